@@ -13,9 +13,9 @@ const REMEMBERED_MAX: usize = 4096;
 const SIMILAR_MESSAGES_MAX: usize = 10;
 /// Seconds without a similar event after which they are no longer combined.
 const SIMILAR_SECONDS_MAX: i64 = 600;
-/// Events of one object that pass at once.
+/// Events of one object and type that pass at once.
 const BURST_MAX: f64 = 25.0;
-/// Events of one object that pass for each second that goes by.
+/// Events of one object and type that pass for each second that goes by.
 const REFILL_PER_SECOND: f64 = 1.0 / 300.0;
 
 /// Something to tell about an object.
@@ -49,7 +49,8 @@ type SimilarKey = (ObjectId, String, String);
 
 #[derive(Default)]
 pub(super) struct Correlator {
-    buckets: Remembered<ObjectId, Bucket>,
+    /// By object and type, so that a flood of warnings does not hide what was done about them.
+    buckets: Remembered<(ObjectId, String), Bucket>,
     similar: Remembered<SimilarKey, Similar>,
     written: Remembered<(SimilarKey, String), Written>,
 }
@@ -97,8 +98,8 @@ impl Correlator {
     }
 
     fn take_token(&mut self, notice: &Notice) -> bool {
-        let bucket =
-            self.buckets.get_or_insert(object_id(&notice.object), || Bucket { tokens: BURST_MAX, at: notice.at });
+        let key = (object_id(&notice.object), notice.type_.clone());
+        let bucket = self.buckets.get_or_insert(key, || Bucket { tokens: BURST_MAX, at: notice.at });
         let seconds = (notice.at.as_second() - bucket.at.as_second()).max(0);
         #[allow(clippy::cast_precision_loss)]
         let refill = seconds as f64 * REFILL_PER_SECOND;
@@ -238,6 +239,14 @@ mod tests {
         store(&mut correlator, &tenth, "web.9");
         assert!(matches!(correlator.decide(&notice("m10", 0)), Decision::Count { count: 2, .. }));
         assert_eq!(correlator.decide(&notice("m10", 601)), Decision::Create { message: "m10".into() });
+    }
+
+    #[test]
+    fn a_flood_of_warnings_leaves_room_for_normal_events() {
+        let mut correlator = Correlator::default();
+        let warning = Notice { type_: "Warning".into(), ..notice("probe failed", 0) };
+        assert_eq!((0..100).filter(|_| correlator.decide(&warning) != Decision::Drop).count(), 25);
+        assert_eq!(correlator.decide(&notice("restarted", 0)), Decision::Create { message: "restarted".into() });
     }
 
     #[test]
