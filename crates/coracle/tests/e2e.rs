@@ -6,9 +6,13 @@
 mod scenarios;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Mutex;
 
 use coracle_testkit::{Cluster, Options, Registry, busybox_files, write_layout};
 use scenarios::World;
+
+/// Each keeps starting kubectl. With many more, containers get so little of the CPU that their probes time out.
+const SCENARIOS_PER_CORE: usize = 4;
 
 #[test]
 fn a_cluster_from_start_to_reset() {
@@ -36,23 +40,7 @@ fn a_cluster_from_start_to_reset() {
 
     // For who works on one scenario.
     let only = std::env::var("CORACLE_TEST_ONLY").ok();
-    let failures: Vec<String> = std::thread::scope(|scope| {
-        let running: Vec<_> = scenarios::ALL
-            .iter()
-            .filter(|(name, _)| only.as_ref().is_none_or(|only| only.split(',').any(|one| one == *name)))
-            .map(|(name, scenario)| {
-                let world = &world;
-                scope.spawn(move || {
-                    let kubectl = world.namespace(name);
-                    let begin = std::time::Instant::now();
-                    let result = catch_unwind(AssertUnwindSafe(|| scenario(world, &kubectl)));
-                    println!("{name}: {} in {:?}", if result.is_ok() { "good" } else { "FAILED" }, begin.elapsed());
-                    result.err().map(|_| (*name).to_owned())
-                })
-            })
-            .collect();
-        running.into_iter().filter_map(|scenario| scenario.join().expect("panics are caught")).collect()
-    });
+    let failures = failed_scenarios(&world, only.as_deref());
     if !failures.is_empty() {
         eprintln!("log of the cluster:\n{}", tail(&world.cluster.log()));
         panic!("failed: {failures:?}");
@@ -65,6 +53,26 @@ fn a_cluster_from_start_to_reset() {
     scenarios::restart::stops_and_goes_on(&mut world);
     scenarios::reset::makes_room_for_a_copy(&mut world, Cluster::new(options).expect("a folder"));
     scenarios::reset::leaves_nothing(&mut world);
+}
+
+/// Runs all scenarios, or those that `only` names between commas.
+fn failed_scenarios(world: &World, only: Option<&str>) -> Vec<&'static str> {
+    let wanted = |name: &str| only.is_none_or(|only| only.split(',').any(|one| one == name));
+    let waiting = Mutex::new(scenarios::ALL.iter().filter(|(name, _)| wanted(name)));
+    let work = || {
+        let failed = std::iter::from_fn(|| waiting.lock().expect("no panic").next()).filter(|(name, scenario)| {
+            let begin = std::time::Instant::now();
+            let result = catch_unwind(AssertUnwindSafe(|| scenario(world, &world.namespace(name))));
+            println!("{name}: {} in {:?}", if result.is_ok() { "good" } else { "FAILED" }, begin.elapsed());
+            result.is_err()
+        });
+        failed.map(|(name, _)| *name).collect::<Vec<_>>()
+    };
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    std::thread::scope(|scope| {
+        let workers: Vec<_> = (0..cores * SCENARIOS_PER_CORE).map(|_| scope.spawn(work)).collect();
+        workers.into_iter().flat_map(|worker| worker.join().expect("panics are caught")).collect()
+    })
 }
 
 fn tail(log: &str) -> String {

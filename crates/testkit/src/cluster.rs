@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail, ensure};
 
 use crate::registry::free_port;
-use crate::wait_for;
+use crate::{LOOK_EVERY, wait_for};
 
 const READY_WAIT_MAX: Duration = Duration::from_secs(90);
 
@@ -313,6 +313,20 @@ impl Kubectl {
         let path = format!("jsonpath={{{jsonpath}}}");
         let output = self.command(&["get", object, "-o", &path, "--ignore-not-found"]).output();
         output.map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).unwrap_or_default()
+    }
+
+    /// Waits until an object's description has all `parts`, and returns it. Events come later than the state that they tell of.
+    ///
+    /// # Panics
+    /// When one is still missing after `limit`; the description is shown.
+    pub fn wait_described(&self, object: &str, parts: &[&str], limit: Duration) -> String {
+        let end = std::time::Instant::now() + limit;
+        loop {
+            let described = self.ok(&["describe", object]);
+            let Some(missing) = parts.iter().find(|part| !described.contains(**part)) else { return described };
+            assert!(std::time::Instant::now() < end, "{missing:?} is missing after {limit:?}:\n{described}");
+            std::thread::sleep(LOOK_EVERY);
+        }
     }
 
     /// Waits until a value is as wanted.

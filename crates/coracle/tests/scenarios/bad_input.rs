@@ -53,29 +53,15 @@ pub fn images(world: &World, kubectl: &Kubectl) {
         (kubectl.value("pod/lost", ".status.containerStatuses[0].state.waiting.reason") == "ImagePullBackOff")
             .then_some(())
     });
-    // Events come on their own way.
-    let told = format!("Back-off pulling image \"{missing}\"");
-    let described = wait_for(&told, SOON, || {
-        Some(kubectl.ok(&["describe", "pod", "lost"])).filter(|described| described.contains(&told))
-    });
-    for part in [&format!("Failed to pull image \"{missing}\""), "not found", "Error: ErrImagePull"] {
-        assert!(described.contains(part), "{part:?} is missing:\n{described}");
-    }
+    let (failed, backed_off) =
+        (format!("Failed to pull image \"{missing}\""), format!("Back-off pulling image \"{missing}\""));
+    kubectl.wait_described("pod/lost", &[&failed, "not found", "Error: ErrImagePull", &backed_off], SOON);
     kubectl.apply(&format!("apiVersion: v1\nkind: Pod\nmetadata: {{name: big}}\nspec:\n  containers: [{{name: main, image: '{}', resources: {{requests: {{cpu: '1000'}}}}}}]\n", world.image));
-    wait_for("FailedScheduling", SOON, || {
-        kubectl.ok(&["describe", "pod", "big"]).contains("0/1 nodes are available: 1 Insufficient cpu.").then_some(())
-    });
+    kubectl.wait_described("pod/big", &["0/1 nodes are available: 1 Insufficient cpu."], SOON);
     kubectl.apply(&format!("apiVersion: v1\nkind: Pod\nmetadata: {{name: typo}}\nspec:\n  restartPolicy: Never\n  containers: [{{name: main, image: '{}', command: [no-such-program]}}]\n", world.image));
-    wait_for("StartError", SOON, || {
-        kubectl.ok(&["describe", "pod", "typo"]).contains("executable file not found in $PATH").then_some(())
-    });
+    kubectl.wait_described("pod/typo", &["executable file not found in $PATH"], SOON);
     kubectl.apply(&format!("apiVersion: v1\nkind: Pod\nmetadata: {{name: no-proc}}\nspec:\n  volumes: [{{name: v, emptyDir: {{}}}}]\n  containers: [{{name: main, image: '{}', volumeMounts: [{{name: v, mountPath: /proc}}]}}]\n", world.image));
-    wait_for("a refused mount", SOON, || {
-        kubectl
-            .ok(&["describe", "pod", "no-proc"])
-            .contains("cannot be mounted because it is inside /proc")
-            .then_some(())
-    });
+    kubectl.wait_described("pod/no-proc", &["cannot be mounted because it is inside /proc"], SOON);
     let _ = kubectl.ok(&["delete", "pods", "--all"]);
 }
 

@@ -189,8 +189,7 @@ spec:
         let reason = kubectl.value("pod/unknown", ".status.containerStatuses[0].state.waiting.reason");
         (reason == "CreateContainerError").then_some(())
     });
-    let described = kubectl.ok(&["describe", "pod", "unknown"]);
-    assert!(described.contains("none.json"), "{described}");
+    kubectl.wait_described("pod/unknown", &["none.json"], SOON);
     let _ = kubectl.ok(&["delete", "pods", "--all"]);
     let _ = kubectl.ok(&["delete", "runtimeclass", "roomy"]);
 }

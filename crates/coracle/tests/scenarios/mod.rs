@@ -61,13 +61,15 @@ impl World {
 
 type Scenario = fn(&World, &Kubectl);
 
-/// Every scenario that may run beside the others.
+/// Every scenario that may run beside the others. Those that wait longest come first.
 pub const ALL: &[(&str, Scenario)] = &[
+    ("registries", faults::registries_in_trouble),
+    ("port_taken", pods::two_containers_want_one_port),
+    ("autoscaling", workloads::scaled_by_load),
     ("discovery", verbs::discovery),
     ("reading", verbs::reading),
     ("writing", verbs::writing),
     ("server_side_apply", verbs::server_side_apply),
-    ("port_taken", pods::two_containers_want_one_port),
     ("init_containers", pods::init_containers_wait_for_services),
     ("probes", pods::probes_and_hooks),
     ("failed_hook", pods::failed_hook),
@@ -93,7 +95,6 @@ pub const ALL: &[(&str, Scenario)] = &[
     ("networking", network::services_names_and_host_ports),
     ("quotas", workloads::quotas_hold_in_haste),
     ("garbage", workloads::owners_take_their_objects_along),
-    ("autoscaling", workloads::scaled_by_load),
     ("exec", access::exec_logs_copy_and_forward),
     ("rotated_logs", kubelet::rotated_logs),
     ("hooks", kubelet::hooks),
@@ -101,7 +102,6 @@ pub const ALL: &[(&str, Scenario)] = &[
     ("profiles", kubelet::profiles_and_sizes),
     ("older_terminal", kubelet::older_terminal),
     ("health", kubelet::health_of_services),
-    ("registries", faults::registries_in_trouble),
     ("killed_shim", faults::killed_shim),
     ("python", clients::python),
     ("javascript", clients::javascript),

@@ -28,11 +28,7 @@ spec:
         let count = kubectl.value("pod/two", ".status.containerStatuses[?(@.name==\"second\")].restartCount");
         (count.parse::<u32>().ok()? >= 2).then_some(())
     });
-    let described = wait_for("BackOff", SOON, || {
-        let text = kubectl.ok(&["describe", "pod", "two"]);
-        (text.contains("Back-off restarting") && text.contains("CrashLoopBackOff")).then_some(text)
-    });
-    for part in [
+    let parts = [
         "QoS Class:                   BestEffort",
         "Status:           Running",
         "kube-api-access-",
@@ -50,9 +46,8 @@ spec:
         "Container started",
         "Back-off restarting failed container second in pod two_port-taken(",
         "node.kubernetes.io/not-ready:NoExecute op=Exists for 300s",
-    ] {
-        assert!(described.contains(part), "{part:?} is missing:\n{described}");
-    }
+    ];
+    let described = kubectl.wait_described("pod/two", &parts, SOON);
     assert!(
         described.lines().any(|line| line.contains("Started") && line.contains(" (x")),
         "no counted event:\n{described}"
@@ -123,10 +118,12 @@ spec:
     livenessProbe:
       exec: {{command: [test, -f, /tmp/alive]}}
       periodSeconds: 1
+      timeoutSeconds: 30
       failureThreshold: 3
     readinessProbe:
       httpGet: {{path: /ready, port: 8080}}
-      periodSeconds: 1
+      # Seldom enough to leave some of the container's 25 warnings to the other probe.
+      periodSeconds: 5
       timeoutSeconds: 5
   terminationGracePeriodSeconds: 0
 "
@@ -138,8 +135,7 @@ spec:
     kubectl.wait("pod/probed", ".status.containerStatuses[0].ready", "true", SOON);
     let _ = kubectl.ok(&["exec", "probed", "--", "rm", "/tmp/alive"]);
     kubectl.wait("pod/probed", ".status.containerStatuses[0].restartCount", "1", SOON);
-    let described = kubectl.ok(&["describe", "pod", "probed"]);
-    assert!(described.contains("Liveness probe failed") && described.contains("will be restarted"), "{described}");
+    kubectl.wait_described("pod/probed", &["Liveness probe failed", "will be restarted"], SOON);
 }
 
 /// What a hook prints is for those who may read the pod, and not for those who read events.
@@ -192,6 +188,7 @@ spec:
     livenessProbe:
       exec: {{command: [sh, -c, '! test -e /seen/sick']}}
       periodSeconds: 1
+      timeoutSeconds: 30
     readinessProbe:
       httpGet: {{path: /ready, port: 8080}}
       periodSeconds: 1

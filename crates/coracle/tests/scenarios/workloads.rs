@@ -245,12 +245,9 @@ spec:
     let _ = kubectl.ok(&["autoscale", "deployment", "busy", "--cpu-percent=80", "--min=2", "--max=3"]);
     // Below the minimum first, then by what the pods use, as soon as there are two samples.
     kubectl.wait("deployment/busy", ".spec.replicas", "3", 3 * SOON);
-    let described = kubectl.ok(&["describe", "hpa", "busy"]);
-    for part in
-        ["resource cpu on pods  (as a percentage of request):", "SuccessfulRescale", "ValidMetricFound", "New size: 3"]
-    {
-        assert!(described.contains(part), "{part:?} is missing:\n{described}");
-    }
+    let parts =
+        ["resource cpu on pods  (as a percentage of request):", "SuccessfulRescale", "ValidMetricFound", "New size: 3"];
+    kubectl.wait_described("hpa/busy", &parts, SOON);
     let used = wait_for("usage of the pods", 2 * SOON, || {
         let output = kubectl.command(&["top", "pods", "--no-headers"]).output().expect("kubectl");
         (output.status.success()).then(|| String::from_utf8_lossy(&output.stdout).into_owned())
