@@ -22,6 +22,10 @@ const DOCUMENT_BYTES_MAX: usize = 256 << 20;
 const CLASS_BYTES: usize = 5 << 10;
 /// Groups inside each other. Source: `maxHeight` of Go.
 const DEPTH_MAX: u32 = 1000;
+/// So many groups are compiled on the caller's stack, however they are nested.
+const FEW_GROUPS_MAX: usize = 8;
+/// The stack for more. Only what is used of it takes memory.
+const STACK_BYTES: usize = 64 << 20;
 /// Counts of repetitions.
 const COUNT_MAX: u32 = 1000;
 const CLASSES: [&str; 14] = [
@@ -113,7 +117,7 @@ impl Room {
             if !self.has(bytes) {
                 break;
             }
-            if let Ok(regex) = RegexBuilder::new(&own).size_limit(bytes).nest_limit(DEPTH_MAX).build() {
+            if let Ok(regex) = build(&own, bytes) {
                 return Ok((regex, bytes));
             }
             if bytes == bytes_max {
@@ -128,6 +132,12 @@ impl Room {
         let take = |taken: usize| taken.checked_add(bytes).filter(|taken| *taken <= self.bytes_max);
         self.taken.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).is_ok()
     }
+}
+
+/// The compiler calls itself for each level, and [`DEPTH_MAX`] of them are too many for the stack of a thread.
+fn build(pattern: &str, bytes_max: usize) -> Result<Regex, regex::Error> {
+    let build = || RegexBuilder::new(pattern).size_limit(bytes_max).nest_limit(DEPTH_MAX).build();
+    if pattern.matches('(').count() <= FEW_GROUPS_MAX { build() } else { stacker::grow(STACK_BYTES, build) }
 }
 
 /// The same expression for the crate `regex`, which reads some characters otherwise: brackets and operators in classes,
@@ -449,6 +459,20 @@ mod tests {
         }
         let repeated = r"^[\p{L}\p{N} ]{1,256}$";
         assert!(compile(repeated).is_err() && Room::new(LARGE_BYTES_MAX * 2).compile_once(repeated).is_ok());
+    }
+
+    #[test]
+    fn deep_expressions_need_little_of_the_stack() {
+        for (open, close, depth) in
+            [("(", ")", 990), ("(?:", ")+", 490), ("(b|c?", ")*", 240), ("(b|c?", ")*", FEW_GROUPS_MAX)]
+        {
+            let pattern = format!("{}a{}", open.repeat(depth), close.repeat(depth));
+            assert_eq!(
+                stacker::grow(512 << 10, || compile(&pattern).map(|regex| regex.is_match("a"))),
+                Ok(true),
+                "{open}"
+            );
+        }
     }
 
     /// Whoever writes a document chooses how many there are in it.
