@@ -7,7 +7,7 @@ use serde_json::Value;
 use tokio::io::AsyncReadExt;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::remote::{BoxRead, PieceReader};
+use crate::remote::{BoxRead, PieceReader, size_text};
 use crate::spdy::{Headers, Role as SpdyRole, Session, Stream};
 use crate::ws::{Message, Reader, Role, Writer};
 use crate::{Io, Result, tunnel};
@@ -131,9 +131,9 @@ async fn send<W: tokio::io::AsyncWrite + Unpin>(mut writer: Writer<W>, mut messa
 }
 
 async fn send_sizes(mut sizes: mpsc::Receiver<(u16, u16)>, queue: mpsc::Sender<Message>) {
-    while let Some((width, height)) = sizes.recv().await {
+    while let Some(size) = sizes.recv().await {
         let mut message = vec![4];
-        message.extend_from_slice(format!("{{\"Width\":{width},\"Height\":{height}}}").as_bytes());
+        message.extend_from_slice(size_text(size).as_bytes());
         if queue.send(Message::Binary(message.into())).await.is_err() {
             return;
         }

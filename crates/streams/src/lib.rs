@@ -10,12 +10,14 @@ mod error;
 pub mod port_forward;
 pub mod remote;
 pub mod spdy;
+mod translate;
 mod tunnel;
 mod upgrade;
 pub mod ws;
 
 pub use client::{Forwarded, PortForwardClient, RemoteClient, RemoteClientOptions};
 pub use error::{Error, Result};
+pub use translate::Translation;
 pub use upgrade::{UpgradeKind, accept_messages, is_upgrade};
 
 /// Input that nobody takes for so long ends a connection: whether its client is still there cannot be seen behind it. Source:

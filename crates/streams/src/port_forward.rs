@@ -22,8 +22,8 @@ use crate::upgrade::{choose, is_upgrade, switching};
 use crate::ws::{Message, Reader, Writer};
 use crate::{Error, Io, READER_WAIT_MAX, Result, UpgradeKind, tunnel, ws};
 
-const SPDY: [&str; 1] = ["portforward.k8s.io"];
-const TUNNEL: &str = "SPDY/3.1+portforward.k8s.io";
+pub(crate) const SPDY: [&str; 1] = ["portforward.k8s.io"];
+pub(crate) const TUNNEL: &str = "SPDY/3.1+portforward.k8s.io";
 const WEBSOCKET: [&str; 5] =
     [TUNNEL, "v4.channel.k8s.io", "v4.base64.channel.k8s.io", "portforward.k8s.io", "base64.channel.k8s.io"];
 /// Halves of pairs that wait for the other one. The oldest goes for one more.

@@ -1,5 +1,6 @@
 //! Remote commands: exec and attach, on the server's side.
 
+mod relay;
 mod spdy_side;
 mod websocket_side;
 
@@ -15,6 +16,7 @@ use tokio::sync::mpsc;
 
 use crate::upgrade::{choose, is_upgrade, switching};
 use crate::{Error, Result, UpgradeKind};
+pub(crate) use relay::relay;
 
 /// Sizes of a terminal that wait to be applied.
 pub(crate) const RESIZES_MAX: usize = 16;
@@ -169,6 +171,10 @@ impl RemoteUpgrade {
             UpgradeKind::Spdy => spdy_side::serve(io, self.protocol, self.options).await,
         }
     }
+}
+
+pub(crate) fn size_text((width, height): (u16, u16)) -> String {
+    format!("{{\"Width\":{width},\"Height\":{height}}}")
 }
 
 /// Reads `{"Width":80,"Height":24}`.

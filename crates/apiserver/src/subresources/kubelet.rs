@@ -7,6 +7,8 @@ use coracle_api_access::Attributes;
 use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{FieldError, FieldPath, Gvk, Gvr, Status, StatusDetails, Value, reason};
 use coracle_client::Body;
+use coracle_streams::Translation;
+use coracle_streams::remote::RemoteOptions;
 use http::{HeaderValue, Request, StatusCode, header};
 use http_body_util::BodyExt;
 
@@ -26,11 +28,32 @@ const KUBELET_PORT: u16 = 10250;
 /// What is read of a kubelet's refusal. Source: `maxReadLength`.
 const REFUSAL_BYTES_MAX: usize = 50_000;
 
-/// How to reach the kubelet of a node.
-pub(super) fn node_target(ctx: &Ctx, name: &str) -> Result<NodeTarget, Status> {
+fn stored_node(ctx: &Ctx, name: &str) -> Result<Value, Status> {
     let entry = ctx.server.store.local_get(&coracle_store::Key::new("nodes", name));
     let entry = entry.ok_or_else(|| Status::not_found(&Gvr::new("", "v1", "nodes"), name))?;
-    let node = storage::parse(&entry.value)?;
+    storage::parse(&entry.value)
+}
+
+/// What stands between a client's WebSocket and a kubelet that does not declare that it speaks it. Source: KEP-4006.
+fn translation(subresource: &str, node: &Value, options: &Value) -> Option<Translation> {
+    let mut features = node.at(&["status", "declaredFeatures"]).and_then(Value::as_array).into_iter().flatten();
+    if features.any(|feature| feature.as_str() == Some("ExtendWebSocketsToKubelet")) {
+        return None;
+    }
+    let [stdin, stdout, stderr, tty] = STREAMS.map(|(name, _)| options.get(name) == Some(&Value::Bool(true)));
+    match subresource {
+        "exec" | "attach" => Some(Translation::Remote(RemoteOptions { stdin, stdout, stderr, tty })),
+        "portforward" => Some(Translation::PortForward),
+        _ => None,
+    }
+}
+
+/// How to reach the kubelet of a node.
+pub(super) fn node_target(ctx: &Ctx, name: &str) -> Result<NodeTarget, Status> {
+    Ok(target_of(&stored_node(ctx, name)?))
+}
+
+fn target_of(node: &Value) -> NodeTarget {
     let list = node.at(&["status", "addresses"]).and_then(Value::as_array);
     let mut addresses: Vec<(bool, std::net::IpAddr)> = list
         .into_iter()
@@ -41,12 +64,12 @@ pub(super) fn node_target(ctx: &Ctx, name: &str) -> Result<NodeTarget, Status> {
         .collect();
     addresses.sort_by_key(|(other, _)| *other);
     let port = node.at(&["status", "daemonEndpoints", "kubeletEndpoint", "Port"]).and_then(Value::as_u64);
-    Ok(NodeTarget {
-        name: name.to_owned(),
+    NodeTarget {
+        name: node.name().to_owned(),
         addresses: addresses.into_iter().map(|(_, address)| address).collect(),
         kubelet_port: port.and_then(|port| u16::try_from(port).ok()).unwrap_or(KUBELET_PORT),
         insecure_skip_tls_verify: false,
-    })
+    }
 }
 
 fn containers(pod: &Value) -> Vec<&str> {
@@ -203,7 +226,13 @@ pub(super) async fn handle(ctx: &Arc<Ctx>, target: &Target, mut request: Request
         }
         return Err(Status::bad_request(format!("pod {} does not have a host assigned", target.name)));
     }
-    let mut node = node_target(ctx, node)?;
+    let node = stored_node(ctx, node)?;
+    if let Some(translation) = translation(&ctx.info.subresource, &node, &options)
+        && translation.is_needed(request.headers())
+    {
+        request.extensions_mut().insert(translation);
+    }
+    let mut node = target_of(&node);
     node.insecure_skip_tls_verify = is_log && ctx.query.flag("insecureSkipTLSVerifyBackend");
     let stream = ctx.server.config.nodes.connect(&node).await.map_err(|error| {
         let address = node.addresses.first().map_or_else(|| node.name.clone(), ToString::to_string);

@@ -4,11 +4,13 @@ use std::time::Duration;
 
 use coracle_api_meta::Status;
 use coracle_client::{Body, BoxError};
+use coracle_streams::{BoxIo, Translation};
 use futures::future::{Either, select};
 use http::{HeaderMap, HeaderName, HeaderValue, Request, StatusCode, header};
 use http_body_util::BodyExt;
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadHalf, WriteHalf, copy, split};
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::config::ByteStream;
 use crate::http::Reply;
@@ -84,7 +86,8 @@ fn unreachable(error: &dyn std::fmt::Display) -> Status {
     Status::unavailable(format!("error trying to reach service: {error}"))
 }
 
-/// Sends `request` over `stream` with `path` as its target, and gives back the answer.
+/// Sends `request` over `stream` with `path` as its target, and gives back the answer. A [`Translation`] among the request's
+/// extensions is carried out.
 pub(crate) async fn forward(
     server: &std::sync::Arc<Server>,
     stream: Box<dyn ByteStream>,
@@ -96,6 +99,9 @@ pub(crate) async fn forward(
     let protocol = request.headers().get(header::UPGRADE);
     let is_websocket = protocol.is_some_and(|protocol| protocol.as_bytes().eq_ignore_ascii_case(b"websocket"));
     let client = upgrade.then(|| hyper::upgrade::on(&mut request));
+    let translation = request.extensions_mut().remove::<Translation>();
+    let translated = translation.map(|translation| translation.rewrite(request.headers_mut())).transpose();
+    let translated: Option<Reply> = translated.map_err(|error| Status::bad_request(error.to_string()))?;
     let (mut sender, connection) =
         hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(|error| unreachable(&error))?;
     tokio::spawn(connection.with_upgrades());
@@ -124,10 +130,17 @@ pub(crate) async fn forward(
     let stopping = server.stopping().clone();
     tokio::spawn(async move {
         let (Ok(client), Ok(backend)) = tokio::join!(client, backend) else { return };
-        let tied = tie(TokioIo::new(client), TokioIo::new(backend), is_websocket, FAREWELL_TIME_MAX);
-        stopping.run_until_cancelled(tied).await;
+        let (client, backend) = (TokioIo::new(client), TokioIo::new(backend));
+        let (backend, _work): (BoxIo, _) = match translation {
+            Some(translation) => {
+                let (adapted, work) = translation.adapt(backend);
+                (adapted, Some(AbortOnDropHandle::new(tokio::spawn(work))))
+            }
+            None => (Box::new(backend), None),
+        };
+        stopping.run_until_cancelled(tie(client, backend, is_websocket, FAREWELL_TIME_MAX)).await;
     });
-    Ok(answer.map(|_| coracle_client::full_body(bytes::Bytes::new())))
+    Ok(translated.unwrap_or_else(|| answer.map(|_| coracle_client::full_body(bytes::Bytes::new()))))
 }
 
 /// Hands on what each side says, until both have ended or one has and the other does not: it may never notice that nobody

@@ -46,7 +46,7 @@ pub(super) async fn serve(io: impl Io, protocol: Protocol, options: RemoteOption
     })
 }
 
-fn wanted(options: RemoteOptions, protocol: Protocol) -> Vec<&'static str> {
+pub(super) fn wanted(options: RemoteOptions, protocol: Protocol) -> Vec<&'static str> {
     let all = [
         ("error", true),
         ("stdin", options.stdin),

@@ -1,0 +1,66 @@
+//! WebSocket towards the client, SPDY towards a kubelet that knows nothing newer: those before 1.36. Source: KEP-4006.
+
+use http::header::{
+    SEC_WEBSOCKET_EXTENSIONS, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_PROTOCOL, SEC_WEBSOCKET_VERSION, UPGRADE,
+};
+use http::{HeaderMap, HeaderValue, Response};
+
+use crate::remote::{self, RemoteOptions};
+use crate::upgrade::{STREAM_PROTOCOL, switching, tokens};
+use crate::{BoxIo, Io, Result, UpgradeKind, is_upgrade, port_forward, tunnel, ws};
+
+const PIPE_BYTES: usize = 64 << 10;
+
+/// What is translated.
+#[derive(Debug, Clone, Copy)]
+pub enum Translation {
+    /// exec or attach.
+    Remote(RemoteOptions),
+    PortForward,
+}
+
+impl Translation {
+    /// Whether a request asks for the one protocol that such a kubelet lacks. It speaks all others itself.
+    #[must_use]
+    pub fn is_needed(self, request: &HeaderMap) -> bool {
+        let (of_client, _) = self.protocols();
+        is_upgrade(request) == Some(UpgradeKind::WebSocket)
+            && tokens(request, &SEC_WEBSOCKET_PROTOCOL).iter().any(|offered| offered == of_client)
+    }
+
+    /// Makes the client's request one for the kubelet, and returns what the client is told once the kubelet has switched.
+    /// Fails for a request without `Sec-WebSocket-Key`.
+    pub fn rewrite<B: Default>(self, request: &mut HeaderMap) -> Result<Response<B>> {
+        let (of_client, of_kubelet) = self.protocols();
+        let answer = switching(request, UpgradeKind::WebSocket, of_client)?;
+        for name in [SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_VERSION, SEC_WEBSOCKET_PROTOCOL, SEC_WEBSOCKET_EXTENSIONS] {
+            request.remove(name);
+        }
+        request.insert(UPGRADE, HeaderValue::from_static("SPDY/3.1"));
+        request.insert(STREAM_PROTOCOL, HeaderValue::from_static(of_kubelet));
+        Ok(answer)
+    }
+
+    /// The kubelet's switched connection as if it spoke the client's protocol, and the work that makes it so.
+    pub fn adapt(self, mut kubelet: impl Io) -> (BoxIo, impl Future<Output = ()>) {
+        let (outer, inner) = tokio::io::duplex(PIPE_BYTES);
+        let work = async move {
+            match self {
+                Self::Remote(options) => remote::relay(inner, kubelet, options).await,
+                Self::PortForward => {
+                    let mut client = tunnel::over_websocket(inner, ws::Role::Server);
+                    // Either side may go at any time.
+                    let _ = tokio::io::copy_bidirectional(&mut client, &mut kubelet).await;
+                }
+            }
+        };
+        (Box::new(outer), work)
+    }
+
+    fn protocols(self) -> (&'static str, &'static str) {
+        match self {
+            Self::Remote(_) => ("v5.channel.k8s.io", "v4.channel.k8s.io"),
+            Self::PortForward => (port_forward::TUNNEL, port_forward::SPDY[0]),
+        }
+    }
+}
