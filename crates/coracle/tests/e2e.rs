@@ -57,7 +57,8 @@ fn a_cluster_from_start_to_reset() {
 
 /// Runs all scenarios, or those that `only` names between commas.
 fn failed_scenarios(world: &World, only: Option<&str>) -> Vec<&'static str> {
-    let wanted = |name: &str| only.is_none_or(|only| only.split(',').any(|one| one == name));
+    let skipped = std::env::var("CORACLE_TEST_SKIP").unwrap_or_default();
+    let wanted = |name: &str| name != skipped && only.is_none_or(|only| only.split(',').any(|one| one == name));
     let waiting = Mutex::new(scenarios::ALL.iter().filter(|(name, _)| wanted(name)));
     let work = || {
         let failed = std::iter::from_fn(|| waiting.lock().expect("no panic").next()).filter(|(name, scenario)| {

@@ -1,12 +1,12 @@
 #!/usr/bin/env bash
-# What Helm, and the kubectl 1.36 beside it, do with a cluster. Arguments: kubeconfig, namespace, image. Runs in their folder.
+# What Helm and the newest kubectl do with a cluster. Arguments: kubeconfig, namespace, image. Runs in `target`.
 set -euxo pipefail
 export KUBECONFIG=$1
 namespace=$2
 chart=$(dirname "$0")/chart
 wait=(--wait --timeout 120s)
-helm() { ./helm --namespace "$namespace" "$@"; }
-kubectl() { ./kubectl --namespace "$namespace" "$@"; }
+helm() { conda-forge/bin/helm --namespace "$namespace" "$@"; }
+kubectl() { debian/usr/bin/kubectl --namespace "$namespace" "$@"; }
 
 # usage: is WANTED OBJECT JSONPATH
 is() { test "$(kubectl get "$2" -o "jsonpath={$3}")" = "$1"; }

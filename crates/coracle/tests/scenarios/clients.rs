@@ -24,7 +24,7 @@ pub fn javascript(world: &World, kubectl: &Kubectl) {
 
 /// Helm, with a chart of the tests.
 pub fn helm(world: &World, kubectl: &Kubectl) {
-    run(Command::new(script("helm.sh")).current_dir(root().join("target/helm")), world, kubectl);
+    run(Command::new(script("helm.sh")).current_dir(root().join("target")), world, kubectl);
 }
 
 fn run(command: &mut Command, world: &World, kubectl: &Kubectl) {

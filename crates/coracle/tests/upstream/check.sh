@@ -1,0 +1,97 @@
+#!/usr/bin/env bash
+# What upstream's scheduler, controller manager, kubelet and kube-proxy do with our API server. To be run by isolated.sh.
+set -Eeuo pipefail
+source "$(dirname "$0")/cluster.sh"
+trap 'echo "failed in line $LINENO: $BASH_COMMAND" >&2' ERR
+trap '[ $? = 0 ] || { tail -n 25 ./*.log; kubectl get nodes,pods,events --request-timeout 10s; }' EXIT
+
+# usage: prints PATTERN COMMAND...
+prints() {
+  local said
+  said=$("${@:2}" 2>&1) || true
+  [[ $said == $1 ]] || { echo "not $1: $said" && return 1; }
+}
+value() { kubectl get "$1" -o "jsonpath={$2}"; }
+page() { curl --silent --max-time 2 "http://$1/"; }
+step() { echo "== $SECONDS s: $1"; }
+
+step 'a node joins'
+start_api_server
+start_control_plane
+start_runtime
+start_node
+soon prints True value node/theirs '.status.conditions[?(@.type=="Ready")].status'
+
+step 'workloads run'
+pod="terminationGracePeriodSeconds: 1, containers: [{name: main, image: $image"
+kubectl create secret generic pages --from-literal first=one --from-literal second=two
+kubectl create secret generic unused
+kubectl apply --server-side -f - <<END
+apiVersion: apps/v1
+kind: Deployment
+metadata: {name: web}
+spec:
+  selector: {matchLabels: {app: web}}
+  template:
+    metadata: {labels: {app: web}}
+    spec: {$pod,
+      command: [sh, -c, 'cp /pages/\$PAGE /tmp/index.html; exec httpd -f -h /tmp'], env: [{name: PAGE, value: first}],
+      volumeMounts: [{name: pages, mountPath: /pages}]}], volumes: [{name: pages, secret: {secretName: pages}}]}
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata: {name: kept}
+spec: {selector: {matchLabels: {app: kept}}, template: {metadata: {labels: {app: kept}}, spec: {$pod}]}}}
+---
+apiVersion: apps/v1
+kind: DaemonSet
+metadata: {name: each}
+spec: {selector: {matchLabels: {app: each}}, template: {metadata: {labels: {app: each}}, spec: {$pod}]}}}
+END
+kubectl create job once --image $image -- echo finished
+kubectl expose deployment web --port 80
+kubectl create poddisruptionbudget kept --selector app=kept --min-available 1
+for workload in deployment/web statefulset/kept daemonset/each; do kubectl rollout status $workload --timeout 180s; done
+kubectl wait --for condition=Complete job/once --timeout 180s
+service=$(value service/web .spec.clusterIP)
+soon prints one page "$service"
+
+step 'streams reach the kubelet'
+prints finished kubectl logs job/once
+for websockets in true false; do
+  export KUBECTL_REMOTE_COMMAND_WEBSOCKETS=$websockets KUBECTL_PORT_FORWARD_WEBSOCKETS=$websockets
+  start kubectl port-forward -v=4 deployment/web 8080:80
+  soon prints one page 127.0.0.1:8080
+  kill $!
+  wait $! || true
+  # kubectl hides a WebSocket that fails, by trying SPDY.
+  prints '' grep -i fallback kubectl.log
+  head -c 1000000 /dev/zero | prints '1000000*exit code 3' timeout 60 kubectl exec -i kept-0 -- sh -c 'wc -c; exit 3'
+done
+# Ours knows nothing but WebSockets.
+echo typed | prints typed timeout 60 "$CORACLE" kubectl exec -i kept-0 -- cat
+
+step 'nobody may do more than their part'
+kubectl --kubeconfig kubelet.conf get secret pages
+prints '*no relationship found*' kubectl --kubeconfig kubelet.conf get secret unused
+token=$(kubectl exec kept-0 -- cat /var/run/secrets/kubernetes.io/serviceaccount/token)
+# The scheduler has tokens and rights reviewed by the same library as any aggregated API server.
+metrics() { curl --silent --insecure --header "Authorization: Bearer $token" https://127.0.0.1:10259/metrics; }
+soon prints '*system:serviceaccount:default:default*cannot get path*' metrics
+prints '*disruption budget*' kubectl create --raw /api/v1/namespaces/default/pods/kept-0/eviction -f - \
+  <<<'{"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": "kept-0"}}'
+
+step 'all go on after a crash of the API server'
+kill -KILL "$api_server"
+wait "$api_server" || true
+start_api_server
+kubectl set env deployment/web PAGE=second
+kubectl rollout status deployment/web --timeout 180s
+soon prints two page "$service"
+prints 0 value pod/kept-0 '.status.containerStatuses[0].restartCount'
+
+step 'owners take their objects along'
+kubectl delete deployment/web --cascade=foreground --timeout 180s
+kubectl delete statefulset/kept daemonset/each job/once
+soon prints '' kubectl get pods,replicasets,controllerrevisions -o name
+step 'good'

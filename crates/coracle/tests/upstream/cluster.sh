@@ -1,0 +1,90 @@
+# Starts our API server and upstream's components around it, each with no more rights than it has in any cluster.
+# Their files and logs go to the working directory, which has an OCI layout named `image`.
+
+PATH=$PROGRAMS/conda-forge/bin:$PROGRAMS/debian/usr/bin:$PROGRAMS/debian/usr/sbin:$PATH
+export KUBECONFIG=$PWD/admin.conf
+image=images.test/busybox:1.0
+
+# usage: start PROGRAM ARGUMENT...
+start() { "$@" >>"$(basename "$1").log" 2>&1 & }
+
+# usage: soon COMMAND... ; runs it until it succeeds
+soon() {
+  local end=$((SECONDS + 180)) said
+  until said=$("$@" 2>&1); do
+    if [ $SECONDS -gt $end ]; then
+      echo "gave up waiting for: $*: $said"
+      return 1
+    fi
+    sleep 0.3
+  done
+}
+
+# usage: kubeconfig TOKEN ; prints the name of a new file
+kubeconfig() {
+  cat >"$1.conf" <<END
+clusters: [{name: test, cluster: {server: 'https://127.0.0.1:6443', certificate-authority: $PWD/data/pki/ca.crt}}]
+users: [{name: test, user: {token: $1}}]
+contexts: [{name: test, context: {cluster: test, user: test}}]
+current-context: test
+END
+  echo "$PWD/$1.conf"
+}
+
+start_api_server() {
+  local name
+  for name in scheduler controller-manager proxy; do echo "$name,system:kube-$name,$name"; done >tokens.csv
+  start "$CORACLE" up --no-node --no-scheduler --no-controllers --data-dir data --kubeconfig "$KUBECONFIG" \
+    --listen 0.0.0.0:6443 --token-auth-file tokens.csv
+  api_server=$!
+  soon kubectl get --raw /readyz
+}
+
+start_control_plane() {
+  # Who cannot renew its lease ends: leave time for a restart of the API server on a busy machine.
+  local patient=(--leader-elect-lease-duration 120s --leader-elect-renew-deadline 100s) file
+  file=$(kubeconfig scheduler)
+  start kube-scheduler --{,authentication-,authorization-}kubeconfig="$file" "${patient[@]}"
+  start kube-controller-manager --kubeconfig "$(kubeconfig controller-manager)" "${patient[@]}" --secure-port 0 \
+    --use-service-account-credentials --root-ca-file data/pki/ca.crt --flex-volume-plugin-dir /run/flex \
+    --cluster-signing-cert-file data/pki/ca.crt --cluster-signing-key-file data/pki/ca.key
+}
+
+start_runtime() {
+  mkdir cni
+  echo '{"cniVersion": "1.0.0", "name": "pods", "plugins": [{"type": "ptp",
+    "ipam": {"type": "host-local", "subnet": "10.244.0.0/24", "routes": [{"dst": "0.0.0.0/0"}]}}]}' >cni/pods.conflist
+  cat >containerd.toml <<END
+version = 2
+disabled_plugins = ["io.containerd.internal.v1.opt"]
+[plugins."io.containerd.grpc.v1.cri"]
+sandbox_image = "$image"
+restrict_oom_score_adj = true
+disable_apparmor = true
+containerd = { snapshotter = "native" }
+cni = { bin_dir = "$PROGRAMS/debian/usr/lib/cni", conf_dir = "$PWD/cni" }
+END
+  start containerd --config containerd.toml
+  tar -cf image.tar -C image blobs index.json oci-layout
+  soon ctr --namespace k8s.io images import --snapshotter native --base-name "${image%:*}" image.tar
+}
+
+# The kubelet comes with a bootstrap token, and asks for its certificate.
+start_node() {
+  cat >kubelet.yaml <<END
+apiVersion: kubelet.config.k8s.io/v1beta1
+kind: KubeletConfiguration
+authentication: {x509: {clientCAFile: $PWD/data/pki/ca.crt}}
+cgroupRoot: $CGROUP
+failCgroupV1: false
+failSwapOn: false
+evictionHard: {memory.available: 1Mi}
+makeIPTablesUtilChains: false
+resolvConf: ''
+volumePluginDir: /run/flex
+END
+  start kubelet --config kubelet.yaml --hostname-override theirs --node-ip "$ADDRESS" \
+    --bootstrap-kubeconfig "$(kubeconfig "$(kubeadm token create --kubeconfig "$KUBECONFIG")")" --kubeconfig kubelet.conf
+  soon kubectl get node theirs
+  start kube-proxy --kubeconfig "$(kubeconfig proxy)" --hostname-override theirs --proxy-mode nftables --conntrack-max-per-core 0
+}

@@ -1,0 +1,27 @@
+#!/usr/bin/env bash
+# Runs a command on a machine made of namespaces, with the address $ADDRESS and the cgroup $CGROUP. Nothing of it stays.
+set -euo pipefail
+
+if [ $$ != 1 ]; then
+  export CGROUP=/upstream-test-$$ ADDRESS=192.0.2.10
+  mapfile -t groups < <(awk -v "name=$CGROUP" '$3 ~ /^cgroup2?$/ { print $2 name }' /proc/mounts)
+  mkdir -p "${groups[@]}"
+  trap 'find "${groups[@]}" -depth -type d -delete' EXIT
+  timeout --signal KILL --foreground 900 unshare --net --uts --ipc --pid --mount-proc --kill-child "$0" "$@"
+  exit
+fi
+
+# Where kubelet, containerd and its plug-ins write, whatever they are told.
+for folder in /run /var/lib /var/log; do mount -t tmpfs tmpfs $folder; done
+# A kubelet insists on changing these for the whole kernel: it gets copies.
+for setting in /proc/sys/{vm/{overcommit_memory,panic_on_oom},kernel/{panic,panic_on_oops,keys/root_max{keys,bytes}}}; do
+  cat "$setting" >"/run/${setting##*/}"
+  mount --bind "/run/${setting##*/}" "$setting"
+done
+mount --make-rshared /
+ip link set lo up
+ip link add eth0 up type bridge
+ip address add "$ADDRESS/24" dev eth0
+ip route add default via 192.0.2.1
+unset HTTP_PROXY HTTPS_PROXY http_proxy https_proxy
+HOME=$PWD "$@"
