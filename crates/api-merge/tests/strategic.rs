@@ -23,6 +23,23 @@ fn check(original: Value, patch: Value, expected: Expect) {
     expected.assert_eq(text.strip_prefix(r#"{"spec":"#).and_then(|rest| rest.strip_suffix('}')).unwrap_or(&text));
 }
 
+/// The answers are those of kube-apiserver.
+#[test]
+fn an_item_that_replaces_another_follows_those_of_others() {
+    let items = |names: &str| names.chars().map(|name| json!({"name": name.to_string()})).collect::<Vec<_>>();
+    for (live, order, added, deleted, wanted) in [
+        ("oh", "n", "n", "o", "hn"),
+        ("ebc", "ed", "d", "b", "ecd"),
+        ("ecdb", "fc", "f", "d", "ebfc"),
+        ("abde", "cf", "cf", "d", "abecf"),
+    ] {
+        let changes = [items(added), vec![json!({"name": deleted, "$patch": "delete"})]].concat();
+        let patch = json!({"spec": {"$setElementOrder/containers": items(order), "containers": changes}});
+        let with = |names| json!({"spec": {"containers": items(names)}});
+        assert_eq!(apply(with(live), &patch), with(wanted).to_string());
+    }
+}
+
 #[test]
 fn scalars_maps_and_nulls() {
     check(

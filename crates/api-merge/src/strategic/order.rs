@@ -1,6 +1,6 @@
 //! The order of merged lists: `$setElementOrder` first, then the patch's own order, then the order of the object.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
 use coracle_api_meta::{Map, Value};
 
@@ -69,10 +69,28 @@ fn merge_ordered_list(
     let order = identities(order, key)?;
     let (named, others) = list::partition(merged, &order, key)?;
     let items = items_of(&[&before, given.as_deref().unwrap_or_default()])?;
-    let arranged = interleave(named, others, &order, &identities(&before, key)?, key, items)?;
+    let merged_in = given.as_deref().filter(|_| found.strategy.merge).unwrap_or_default();
+    let arranged = interleave(named, others, &order, &order_left(&before, merged_in, key)?, key, items)?;
     original.insert(field.to_owned(), Value::Array(arranged));
     patch.shift_remove(field);
     Ok(())
+}
+
+/// The order of the object as upstream sees it after merging. It merges in place, so for each item that is deleted, a new one
+/// counts as having stood at the end. Users see it: variables of a container may refer to earlier ones only.
+fn order_left(before: &[Value], patch: &[Value], key: &str) -> Result<Vec<Value>, PatchError> {
+    let mut order = identities(before, key)?;
+    let with = |directive: Option<&'static str>| {
+        let items = patch.iter().filter(move |item| item.get(DIRECTIVE).and_then(Value::as_str) == directive);
+        items.filter_map(|item| item.get(key))
+    };
+    let deleted: HashSet<&Value> = with(Some(DELETE)).collect();
+    order.retain(|id| !deleted.contains(id));
+    let mut known: HashSet<&Value> = order.iter().collect();
+    let added: Vec<Value> =
+        with(None).filter(|id| known.insert(id)).take(before.len() - order.len()).cloned().collect();
+    order.extend(added);
+    Ok(order)
 }
 
 fn as_list(value: Option<&Value>) -> Result<Option<&[Value]>, PatchError> {
