@@ -67,6 +67,8 @@ fn judge(path: &str, request: &Value) -> Value {
         }
         "/lead" => patch(json!([{"op": "replace", "path": "/command/0", "value": "true"}])),
         "/hurry" => patch(json!([{"op": "add", "path": "/deleteOptions", "value": {"gracePeriodSeconds": 5}}])),
+        "/null" => patch(Value::Null),
+        "/no-list" => patch(json!({})),
         "/hang" => Value::Null,
         _ => json!({"uid": uid, "allowed": true, "warnings": ["seen"]}),
     }
@@ -695,4 +697,20 @@ async fn hooks_change_no_more_than_a_write_can() {
     made["spec"]["replicas"] = 3.into();
     let changed = call(&admin, Method::PUT, &format!("{path}/d"), &made).await.expect("changed");
     assert_eq!((&changed["spec"]["replicas"], changed["status"].get("observedGeneration")), (&json!(3), None));
+}
+
+#[tokio::test]
+async fn null_is_an_empty_patch_and_what_is_no_patch_is_a_failure_of_the_hook() {
+    let (cluster, hooks) = (Cluster::start().await, Hooks::start().await);
+    let admin = cluster.admin();
+    let with = |name: &str, policy: &str| {
+        let mut hook = hook(name, json!(["CREATE"]), hooks.url(&format!("/{name}")));
+        (hook["failurePolicy"], hook["timeoutSeconds"]) = (policy.into(), 30.into());
+        hook
+    };
+    register(&admin, "Mutating", "a", json!([with("null", "Fail"), with("no-list", "Ignore")])).await;
+    create(&admin, MAPS, "a").await.expect("let in");
+    register(&admin, "Mutating", "b", json!([with("no-list", "Fail")])).await;
+    let refused = create(&admin, MAPS, "b").await.expect_err("refused");
+    assert!(refused.contains(r#"webhook "no-list.example.com": received undecodable patch"#), "{refused}");
 }

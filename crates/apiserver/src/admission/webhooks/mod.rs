@@ -253,7 +253,7 @@ async fn call(
     let answer = call.await.map_err(|why| Failure::Call(format!("failed to call webhook: {why}")))?;
     let answer = webhook::read(&answer, &uid, version, mutating)
         .map_err(|why| Failure::Call(format!("received invalid webhook response: {why}")))?;
-    for warning in &answer.warnings {
+    for warning in answer.warnings.iter().filter(|text| !text.is_empty() && !text.contains(char::is_control)) {
         attempt.ctx.warn(warning.as_str());
     }
     for (key, value) in &answer.annotations {
@@ -353,14 +353,22 @@ async fn mutate_once(
     object: &mut Value,
     rows: &[Arc<Resource>],
 ) -> Result<Option<bool>, Status> {
-    let place = format!("mutating.webhook.admission.k8s.io/round_{round}_index_{index}");
-    let mutated = mutate_by(attempt, hook, known, &place, object, rows).await?;
-    if let Some(mutated) = mutated {
-        let note = json!({"configuration": known.configuration, "webhook": hook.name(), "mutated": mutated});
-        let key = format!("mutation.webhook.admission.k8s.io/round_{round}_index_{index}");
-        attempt.ctx.annotate(&key, &note.to_string());
+    let Some(matched) = matched(attempt, (hook, known), object, rows).await? else { return Ok(None) };
+    let place = format!("mutation.webhook.admission.k8s.io/round_{round}_index_{index}");
+    let mutated = mutate_by(attempt, hook, known, &place, object, row(attempt, rows, &matched.gvr)).await;
+    let note =
+        json!({"configuration": known.configuration, "webhook": hook.name(), "mutated": matches!(mutated, Ok(true))});
+    attempt.ctx.annotate(&place, &note.to_string());
+    mutated.map(Some)
+}
+
+/// A list of operations, out of base64. Go writes `null` for one that nothing was put into.
+fn decode_patch(text: &str) -> Option<Value> {
+    let bytes = base64::engine::general_purpose::STANDARD.decode(text).ok()?;
+    match serde_json::from_slice(&bytes).ok()? {
+        Value::Null => Some(json!([])),
+        patch => patch.as_array()?.iter().all(Value::is_object).then_some(patch),
     }
-    Ok(mutated)
 }
 
 async fn mutate_by(
@@ -369,22 +377,19 @@ async fn mutate_by(
     known: &Known,
     place: &str,
     object: &mut Value,
-    rows: &[Arc<Resource>],
-) -> Result<Option<bool>, Status> {
-    let Some(matched) = matched(attempt, (hook, known), object, rows).await? else { return Ok(None) };
-    let row = row(attempt, rows, &matched.gvr);
+    row: &Resource,
+) -> Result<bool, Status> {
     let answer = match ask(attempt, hook, row, object, true).await {
         Ok(answer) => answer,
-        Err(failure) => return settle(attempt, hook, place, failure).map(|()| Some(false)),
+        Err(failure) => return settle(attempt, hook, place, failure).map(|()| false),
     };
-    let Some(patch) = answer.patch else { return Ok(Some(false)) };
-    let decoded = base64::engine::general_purpose::STANDARD.decode(patch).ok();
-    let Some(patch) = decoded.and_then(|bytes| serde_json::from_slice::<Value>(&bytes).ok()) else {
+    let Some(patch) = answer.patch else { return Ok(false) };
+    let Some(patch) = decode_patch(&patch) else {
         let why = "received undecodable patch in webhook response".to_owned();
-        return settle(attempt, hook, place, Failure::Call(why)).map(|()| Some(false));
+        return settle(attempt, hook, place, Failure::Call(why)).map(|()| false);
     };
     if patch.as_array().is_some_and(Vec::is_empty) {
-        return Ok(Some(false));
+        return Ok(false);
     }
     if !object.is_object() {
         return Err(Status::internal(format!(
@@ -394,7 +399,7 @@ async fn mutate_by(
     }
     if attempt.ctx.trail.shows_requests() {
         let note = json!({"configuration": known.configuration, "webhook": hook.name(), "patch": patch, "patchType": "JSONPatch"});
-        let key = place.strip_prefix("mutating.").unwrap_or(place);
+        let key = place.strip_prefix("mutation.").unwrap_or(place);
         attempt.ctx.annotate(&format!("patch.{key}"), &note.to_string());
     }
     let seen = converted(&attempt.ctx.server, &attempt.target.resource, row, object).await?;
@@ -402,7 +407,7 @@ async fn mutate_by(
     let patched = read_again(attempt, row, patched).await?;
     let changed = patched != *object;
     *object = patched;
-    Ok(Some(changed))
+    Ok(changed)
 }
 
 /// A patched object as if a client had sent it: without fields that the kind has not, with defaults.
