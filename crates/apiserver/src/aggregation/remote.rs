@@ -219,11 +219,12 @@ fn of_legacy(list: &Value, service: &ApiService) -> Value {
     };
     let mut found: Vec<Value> = Vec::new();
     let mut places: HashMap<&str, usize> = HashMap::new();
-    for own in all {
+    let (inner, outer): (Vec<_>, Vec<_>) = all.partition(|own| own.str_at(&["name"]).contains('/'));
+    for own in outer.into_iter().chain(inner) {
         let name = own.str_at(&["name"]);
         let verbs = own.get("verbs").cloned().unwrap_or_else(|| json!([]));
+        let scope = if own.get("namespaced") == Some(&Value::Bool(true)) { "Namespaced" } else { "Cluster" };
         let Some((parent, sub)) = name.split_once('/') else {
-            let scope = if own.get("namespaced") == Some(&Value::Bool(true)) { "Namespaced" } else { "Cluster" };
             let mut item = json!({"resource": name, "responseKind": kind(own), "scope": scope,
                 "singularResource": own.str_at(&["singularName"]), "verbs": verbs});
             for field in ["shortNames", "categories"] {
@@ -236,7 +237,14 @@ fn of_legacy(list: &Value, service: &ApiService) -> Value {
             continue;
         };
         let item = json!({"subresource": sub, "responseKind": kind(own), "verbs": verbs});
-        let Some(parent) = places.get(parent).and_then(|place| found.get_mut(*place)) else { continue };
+        // Servers of custom metrics list subresources only.
+        let place = *places.entry(parent).or_insert_with(|| {
+            let mut parent = json!({"resource": parent, "scope": scope, "singularResource": "", "verbs": null});
+            fill_kind(&mut parent);
+            found.push(parent);
+            found.len() - 1
+        });
+        let Some(parent) = found.get_mut(place) else { continue };
         match parent.get_mut("subresources").and_then(Value::as_array_mut) {
             Some(list) => list.push(item),
             None => parent["subresources"] = json!([item]),
@@ -286,6 +294,19 @@ mod tests {
         let read = of_legacy(&json!({"resources": resources}), &ApiService::read(&json!({})));
         assert_eq!(read.as_array().map(Vec::len), Some(100_000));
         assert!(parse(format!("[0{}]", ",0".repeat(VALUES_MAX)).as_bytes()).is_err());
+    }
+
+    #[test]
+    fn subresources_may_come_before_their_parents_or_without_them() {
+        let list = json!({"resources": [{"name": "pods/load"}, {"name": "a/status"}, {"name": "a", "kind": "A"}]});
+        let read = of_legacy(&list, &ApiService::read(&json!({})));
+        let shown = |item: &Value| {
+            json!([item["resource"], item["responseKind"]["kind"], item["subresources"][0]["subresource"]])
+        };
+        assert_eq!(
+            read.as_array().into_iter().flatten().map(shown).collect::<Value>(),
+            json!([["a", "A", "status"], ["pods", "", "load"]])
+        );
     }
 
     #[test]
