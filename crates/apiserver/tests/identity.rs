@@ -193,6 +193,8 @@ async fn tokens_of_an_issuer_name_users() {
         ("aud", json!("elsewhere")),
         ("exp", json!(Timestamp::now().as_second() - 1)),
         ("nbf", json!(Timestamp::now().as_second() + 200)),
+        ("nbf", json!("later")),
+        ("exp", json!(1e30)),
         ("tenant", json!("red")),
         ("verified", json!(false)),
         ("sub", json!("system:admin")),

@@ -241,18 +241,22 @@ impl TokenIssuer {
     fn check_times(&self, claims: &Value) -> Result<(), String> {
         let now = time::now().as_second();
         let seconds = |field: &str| {
-            let value = claims.get(field)?;
+            let Some(value) = claims.get(field).filter(|value| !value.is_null()) else { return Ok(None) };
+            let number = value.as_f64().or_else(|| value.as_str()?.parse().ok());
             #[allow(clippy::cast_possible_truncation)]
-            value.as_i64().or_else(|| value.as_f64().map(|seconds| seconds as i64))
+            match number.filter(|seconds| seconds.abs() < 2_f64.powi(63)) {
+                Some(seconds) => Ok(Some(seconds as i64)),
+                None => Err(format!("oidc: verify token: oidc: failed to unmarshal claims: {field} is no time")),
+            }
         };
-        match seconds("exp") {
+        match seconds("exp")? {
             Some(expires) if now < expires => {}
             Some(expires) => {
                 return Err(format!("oidc: verify token: oidc: token is expired (Token Expiry: {expires})"));
             }
             None => return Err("oidc: verify token: oidc: token has no expiry".to_owned()),
         }
-        if seconds("nbf").is_some_and(|from| from > now + NOT_BEFORE_LEEWAY_SECONDS) {
+        if seconds("nbf")?.is_some_and(|from| from > now + NOT_BEFORE_LEEWAY_SECONDS) {
             return Err("oidc: verify token: oidc: current time is before the nbf (not before) time".to_owned());
         }
         Ok(())
