@@ -95,8 +95,10 @@ fn index_of<'a>(text: &str, part: &str, from: Option<&Val<'a>>, last: bool) -> R
     let length = text.len();
     let from = match from {
         Some(Val::Int(from)) => match usize::try_from(*from) {
-            Ok(from) if from <= length => Some(from),
-            _ => return Err(EvalError::other(format!("index out of range: {from}"))),
+            _ if part.is_empty() => return Ok(Val::Int(*from)),
+            Ok(from) if from < length => Some(from),
+            Ok(_) => return Ok(place(None)),
+            Err(_) => return Err(EvalError::other(format!("index out of range: {from}"))),
         },
         Some(_) => return Err(EvalError::Overload),
         None => None,

@@ -55,6 +55,7 @@ fn expressions_have_values() {
         ("size(self.s) + size('ab') + self.list.size()", json!(10)),
         ("'abc'.substring(1) + 'x'.upperAscii() + ' y '.trim()", json!("bcXy")),
         ("'a,b,c'.split(',').join('-')", json!("a-b-c")),
+        ("['ab'.indexOf('b', 9), 'ab'.lastIndexOf('b', 2), 'ab'.indexOf('', 9)]", json!([-1, -1, 9])),
         ("'hello'.indexOf('l') + 'hello'.lastIndexOf('l')", json!(5)),
         ("'%s is %d and %.2f'.format(['x', 3, 1.5])", json!("x is 3 and 1.50")),
         ("'abc'.matches('^a.c$') && 'abc'.contains('b') && 'abc'.startsWith('ab') && 'abc'.endsWith('c')", json!(true)),
