@@ -5,7 +5,7 @@ use coracle_api_meta::{Gvk, ObjectExt, Value};
 use coracle_api_schema::{Limits, builtin, decode_json};
 use serde_json::{Map, json};
 
-use crate::edit::{make, object, put, remove};
+use crate::edit::{fill, make, object, put, remove};
 use crate::internal::of_type;
 
 /// The form that a kind is stored in.
@@ -293,6 +293,8 @@ fn autoscaler_to_v1(object_: &mut Value) {
     if let Some(status) = object(object_, "status") {
         let metrics = status.get("currentMetrics").and_then(Value::as_array).cloned().unwrap_or_default();
         remove(status, "currentMetrics");
+        // Optional in v2 only.
+        fill(status, "currentReplicas", 0);
         let cpu = metrics.iter().find(|metric| is_cpu(metric));
         if let Some(percent) = cpu.and_then(|metric| metric.at(&["resource", "current", "averageUtilization"])) {
             put(status, "currentCPUUtilizationPercentage", percent.clone());

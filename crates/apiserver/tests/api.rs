@@ -494,7 +494,7 @@ async fn custom_resources_are_served() {
     let patched = call(&admin, Method::PATCH, &format!("{things}/t/status"), MERGE, status).await.expect("status");
     assert_eq!(patched["status"]["ok"], true);
     let grow = async |field: &str| {
-        let status = json!({"status": {field: "x".repeat(5 << 19)}});
+        let status = json!({"status": {field: "x".repeat(1_000_000)}});
         call(&admin, Method::PATCH, &format!("{things}/t/status"), MERGE, status).await
     };
     for field in ["a", "b", "c"] {
@@ -963,4 +963,37 @@ async fn volumes_say_since_when_they_are_in_their_phase() {
     assert_eq!(since(json!({"phase": "Available", "lastPhaseTransitionTime": told})).await, told);
     assert_eq!(since(json!({"message": "x"})).await, told);
     assert_ne!(since(json!({"phase": "Released"})).await, told);
+}
+
+#[tokio::test]
+async fn a_job_without_labels_has_all_of_its_template() {
+    let cluster = Cluster::start().await;
+    for (name, labels, count) in [("none", json!({}), 5), ("own", json!({"a": "b"}), 1)] {
+        let pod = json!({"restartPolicy": "Never", "containers": [{"name": "c", "image": "i"}]});
+        let job = json!({"metadata": {"name": name, "labels": labels}, "spec": {"template": {"metadata": {"labels": {"a": "b"}}, "spec": pod}}});
+        let made =
+            call(&cluster.admin(), Method::POST, "/apis/batch/v1/namespaces/default/jobs", "application/json", job)
+                .await
+                .expect("a job");
+        assert_eq!(made["metadata"]["labels"].as_object().map(|labels| labels.len()), Some(count), "{made}");
+    }
+}
+
+#[tokio::test]
+async fn an_autoscaler_read_as_v1_has_the_fields_that_v1_requires() {
+    let cluster = Cluster::start().await;
+    let path = |version| format!("/apis/autoscaling/{version}/namespaces/default/horizontalpodautoscalers");
+    let target = json!({"apiVersion": "apps/v1", "kind": "Deployment", "name": "a"});
+    let autoscaler = json!({"metadata": {"name": "a"}, "spec": {"maxReplicas": 2, "scaleTargetRef": target}});
+    call(&cluster.admin(), Method::POST, &path("v2"), "application/json", autoscaler).await.expect("made");
+    let list = call(&cluster.admin(), Method::GET, &path("v1"), "", Value::Null).await.expect("a list");
+    assert_eq!(list["items"][0]["status"], json!({"currentReplicas": 0, "desiredReplicas": 0}));
+}
+
+#[tokio::test]
+async fn a_command_has_no_dry_run() {
+    let cluster = Cluster::start().await;
+    let path = "/api/v1/namespaces/default/pods/p/exec?command=reboot&dryRun=All";
+    let answer = call(&cluster.admin(), Method::POST, path, "", Value::Null).await;
+    assert_eq!(answer, Err((400, "dryRun is not supported".to_owned())));
 }

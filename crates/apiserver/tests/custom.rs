@@ -536,7 +536,7 @@ async fn definitions_wait_for_their_objects() {
     let own = conditions.iter().find(|own| own["type"] == "Terminating").expect("a condition");
     assert_eq!((&own["status"], &own["reason"]), (&json!("True"), &json!("InstanceDeletionInProgress")));
     let refused = call(&admin, Method::POST, &path("v1"), &host("v1", "late", json!({}))).await.expect_err("refused");
-    assert_eq!(refused, (405, "create not allowed while custom resource definition is terminating".to_owned()));
+    assert_eq!(refused, (403, "hosts.stable.example.com \"late\" is forbidden: create not allowed while custom resource definition is terminating".to_owned()));
     let applied = host("v1", "late", json!({})).to_string().into_bytes();
     let place = format!("{}/late?fieldManager=one&dryRun=All", path("v1"));
     let error = admin.call(Method::PATCH, &place, "application/apply-patch+yaml", applied).await.expect_err("refused");
@@ -785,4 +785,23 @@ async fn objects_have_no_protobuf_and_old_versions_name_a_newer_one() {
     }
     let warned = list("v1beta1", "*/*").await.2;
     assert_eq!(warned, r#"299 - "stable.example.com/v1beta1 Host is deprecated; use stable.example.com/v1 Host""#);
+}
+
+#[tokio::test]
+async fn openapi_has_all_that_it_refers_to() {
+    let cluster = Cluster::start().await;
+    let admin = cluster.admin();
+    let mut scaled = version("v1", true, &[]);
+    scaled["subresources"] =
+        json!({"scale": {"specReplicasPath": ".spec.count", "statusReplicasPath": ".status.count"}});
+    make(&admin, &definition("hosts", "Host", json!([scaled]))).await;
+    let document =
+        common::found("the document", async || get(&admin, "/openapi/v3/apis/stable.example.com/v1").await.ok()).await;
+    let text = document.to_string();
+    let names: Vec<&str> =
+        text.split("\"#/components/schemas/").skip(1).filter_map(|rest| rest.split('"').next()).collect();
+    assert!(names.contains(&"io.k8s.api.autoscaling.v1.Scale"));
+    for name in names {
+        assert!(document["components"]["schemas"][name].is_object(), "{name}");
+    }
 }

@@ -192,8 +192,17 @@ pub fn write<T>(
     put_all(&parts.paths, &mut known, &mut first, out)?;
     let name_of = |gvk: &Gvk| component_of(schemas, gvk);
     for (gv, row) in &custom {
-        let mut own = Map::new();
-        paths::add(dialect, gv, &[make(row, false)], &name_of, &mut own);
+        let (mut own, resource) = (Map::new(), make(row, false));
+        // `scale` is of a built-in kind.
+        let kinds = resource
+            .subresources
+            .iter()
+            .filter_map(|sub| builtin_name(schemas, &sub.gvk.group_version(), &sub.gvk.kind));
+        let missing: Vec<String> = kinds.filter(|name| !parts.definitions.contains_key(name)).collect();
+        if !missing.is_empty() {
+            schema::add(schemas, dialect, gv, &missing, &mut parts.definitions);
+        }
+        paths::add(dialect, gv, &[resource], &name_of, &mut own);
         put_all(&own, &mut known, &mut first, out)?;
     }
     let (open, security) = match document {

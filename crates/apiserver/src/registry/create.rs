@@ -50,9 +50,6 @@ pub(crate) async fn create_applied(
     object: Value,
     options: &WriteOptions,
 ) -> Result<Bytes, Status> {
-    if target.resource.custom.as_ref().is_some_and(|custom| custom.definition.terminating) {
-        return Err(super::terminating(&target.resource));
-    }
     create_tracked(ctx, target, object, options, false).await
 }
 
@@ -65,8 +62,12 @@ async fn create_tracked(
 ) -> Result<Bytes, Status> {
     let resource = &target.resource;
     check_namespace(target, &mut object)?;
+    if resource.custom.as_ref().is_some_and(|custom| custom.definition.terminating) {
+        return Err(super::terminating(resource, object.name()));
+    }
     wipe(&mut object);
     objects::dedup_owners(ctx, &mut object, false);
+    let shares_labels = resource.is("batch", "jobs") && object.labels().is_none_or(|labels| labels.is_empty());
     objects::default(resource, &mut object);
     if track {
         objects::track(&ctx.server, resource, None, &mut object, "", options).await;
@@ -74,6 +75,10 @@ async fn create_tracked(
     let (name, base) = (object.name().to_owned(), object.meta_str("generateName").to_owned());
     let attempt = Attempt { generate_name: &base, ..attempt(ctx, target, &name, options) };
     admit::mutate(&attempt, &mut object).await?;
+    // A job without labels has those of its template, with the ones that are yet to be generated: it gets them again then.
+    if shares_labels && object.at(&["metadata", "labels"]) == object.at(&["spec", "template", "metadata", "labels"]) {
+        object.remove_meta("labels");
+    }
     objects::dedup_owners(ctx, &mut object, true);
     check_namespace(target, &mut object)?;
     wipe(&mut object);

@@ -112,10 +112,8 @@ fn deprecation(resource: &Resource) -> Option<&str> {
 }
 
 /// Nothing more is created of a custom resource whose definition is about to go.
-fn terminating(resource: &Resource) -> Status {
-    let mut status = Status::method_not_allowed(resource.gvr(), "create");
-    "create not allowed while custom resource definition is terminating".clone_into(&mut status.message);
-    status
+fn terminating(resource: &Resource, name: &str) -> Status {
+    Status::forbidden(resource.gvr(), name, "create not allowed while custom resource definition is terminating")
 }
 
 /// Answers requests about resources.
@@ -135,12 +133,6 @@ pub(crate) async fn handle(ctx: &Arc<Ctx>, request: Request<Body>) -> Result<Rep
         ctx.warn(warning);
         ctx.annotate("k8s.io/deprecated", "true");
         ctx.server.metrics.used_deprecated(info);
-    }
-    if let Some(custom) = &target.resource.custom
-        && custom.definition.terminating
-        && verb == "create"
-    {
-        return Err(terminating(&target.resource));
     }
     // What has a name is not created by a POST to it, and a collection is not changed as a whole.
     let misplaced = match verb {

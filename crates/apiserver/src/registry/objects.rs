@@ -543,6 +543,24 @@ pub(crate) fn dedup_owners(ctx: &Ctx, object: &mut Value, admitted: bool) {
     ));
 }
 
+/// Custom resources may have finalizers that built-in ones are refused for. Source: `validateKubeFinalizerName` of apiextensions.
+fn finalizer_warnings(new: &Value, old: Option<&Value>) -> Vec<String> {
+    fn bare(object: &Value) -> std::collections::BTreeSet<&str> {
+        let all = object.at(&["metadata", "finalizers"]).and_then(Value::as_array).into_iter().flatten();
+        let is_bare =
+            |name: &&str| !name.contains('/') && !["orphan", "foregroundDeletion", "kubernetes"].contains(name);
+        all.filter_map(Value::as_str).filter(is_bare).collect()
+    }
+    let warn = |name: &&str| {
+        let path = if name.contains('.') { " including a path (/)" } else { "" };
+        format!(
+            "metadata.finalizers: {name:?}: prefer a domain-qualified finalizer name{path} to avoid accidental conflicts with \
+             other finalizer writers"
+        )
+    };
+    bare(new).difference(&old.map(bare).unwrap_or_default()).map(warn).collect()
+}
+
 /// Of a new object, or of a change that came through `subresource`.
 pub(crate) fn warnings(resource: &Resource, subresource: &str, new: &Value, old: Option<&Value>) -> Vec<String> {
     let rules = rules(resource);
@@ -554,6 +572,9 @@ pub(crate) fn warnings(resource: &Resource, subresource: &str, new: &Value, old:
     };
     if subresource.is_empty() && resource.is("apiextensions.k8s.io", "customresourcedefinitions") {
         warnings.extend(crate::subresources::crd::warnings(new, old));
+    }
+    if subresource.is_empty() && resource.custom.is_some() {
+        warnings.extend(finalizer_warnings(new, old));
     }
     if resource.is("", "secrets") && has_other_key(new) {
         warnings.push("tls: private key does not match public key".to_owned());
@@ -928,6 +949,13 @@ pub(crate) fn table_of(gvk: &Gvk, objects: &[Value]) -> TableRows {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn finalizers_without_a_domain_are_warned_of_once() {
+        let with = |names: &[&str]| serde_json::json!({"metadata": {"finalizers": names}});
+        let warned = finalizer_warnings(&with(&["old", "new", "orphan", "a.io/b"]), Some(&with(&["old"])));
+        assert!(matches!(&warned[..], [one] if one.starts_with(r#"metadata.finalizers: "new": prefer"#)), "{warned:?}");
+    }
 
     #[test]
     fn json_patches_are_told_of_unknown_fields_and_of_those_they_have_twice() {

@@ -188,7 +188,9 @@ pub(crate) async fn put_sent(
 ) -> Result<Write, Status> {
     let write = put_any(server, resource, item, object).await?;
     let size = if let Write::Put { content, .. } = &write { content.bytes.len() } else { 0 };
-    if size > OBJECT_BYTES_MAX.max(before) {
+    // Custom resources have no shorter form than JSON: nobody could send a larger one back.
+    let bytes_max = if resource.custom.is_some() { crate::http::body::BODY_BYTES_MAX } else { OBJECT_BYTES_MAX };
+    if size > bytes_max.max(before) {
         return Err(Status::failure(500, "", "etcdserver: request is too large"));
     }
     Ok(write)
@@ -217,7 +219,7 @@ fn definition_stays(
     own: Option<&mut Write>,
 ) -> Result<Option<Expectation>, Status> {
     let Some(custom) = &resource.custom else { return Ok(None) };
-    let Some(Write::Put { content, .. }) = own else { return Ok(None) };
+    let Some(Write::Put { key: own, content, .. }) = own else { return Ok(None) };
     let key = Key::new(CRDS, custom.definition.name.as_str());
     let entry = server.store.local_get(&key).ok_or_else(Status::no_such_path)?;
     let changed = entry.modified != custom.definition.changed();
@@ -225,7 +227,7 @@ fn definition_stays(
         let described = Facts::described(&entry);
         // Its objects are being deleted, and nobody would delete this one.
         if condition == Condition::Absent && described.names.terminating {
-            return Err(super::terminating(resource));
+            return Err(super::terminating(resource, own.name.rsplit('/').next().unwrap_or_default()));
         }
         if changed && let Some(present) = described.rows.iter().find_map(|row| row.custom.as_ref()) {
             let object = conversion::as_stored(&present.definition, &content.bytes)?;

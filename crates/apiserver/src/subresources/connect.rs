@@ -12,6 +12,10 @@ const STREAMS: [&str; 4] = ["stdin", "stdout", "stderr", "tty"];
 
 /// How to connect: as the request says, unless hooks change that. Refused when admission refuses the connection.
 pub(super) async fn admit(ctx: &Ctx, target: &Target) -> Result<Value, Status> {
+    // Or it would be done for real.
+    if ctx.query.has("dryRun") {
+        return Err(Status::bad_request("dryRun is not supported"));
+    }
     let attempt = Attempt {
         ctx,
         target,
