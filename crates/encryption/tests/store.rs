@@ -250,3 +250,21 @@ async fn a_configuration_that_cannot_be_used_is_not_taken() {
     assert!(metrics.contains("apiserver_encryption_config_controller_automatic_reloads_total{status=\"failure\"} 2\n"));
     assert!(metrics.contains("apiserver_encryption_config_controller_automatic_reloads_total{status=\"success\"} 1\n"));
 }
+
+#[tokio::test]
+async fn a_start_with_other_keys_leaves_nothing_of_the_old_ones() {
+    let folder = tempfile::tempdir().expect("folder");
+    let store = open(folder.path(), Some(&encryption(Some(&with("secrets", "{identity: {}}"))))).expect("store");
+    put(&store, "secrets", "a/b").await;
+    store.close().await;
+    let new = encryption(Some(&with("secrets", &format!("{{{NEW}}}, {{identity: {{}}}}"))));
+    let store = open(folder.path(), Some(&new)).expect("store");
+    let end = std::time::Instant::now() + std::time::Duration::from_secs(60);
+    while folder.path().join("log-1").exists() {
+        assert!(std::time::Instant::now() < end, "everything is written anew");
+        put(&store, "secrets", "a/other").await;
+    }
+    store.close().await;
+    assert!(!holds(&disk(folder.path()), SECRET));
+    assert!(value(&open(folder.path(), Some(&new)).expect("store"), "secrets", "a/b").contains(SECRET));
+}

@@ -32,8 +32,9 @@ pub(crate) struct Disk {
     notes_mark: bool,
     reserve: Reserve,
     seal: Option<Arc<dyn Seal>>,
-    /// [`Seal::edition`] of the newest snapshot, and of the one that is being written.
-    edition: u64,
+    /// [`Seal::edition`] of the newest snapshot, and of the one that is being written. None: the keys changed while the
+    /// store was closed.
+    edition: Option<u64>,
     begun_edition: u64,
     /// Collections whose writes may be lost by a crash, with where their history starts.
     relaxed: HashMap<Arc<str>, Revision>,
@@ -104,6 +105,7 @@ impl Disk {
         let snapshot = generations.iter().rev().find(|(_, own)| own.snapshot).map_or(1, |(generation, _)| *generation);
         let older = generations.keys().filter(|own| **own < generation);
         let edition = options.seal.as_ref().map_or(0, |seal| seal.edition());
+        let is_stale = |seal: &dyn Seal| entries.iter().any(|(key, entry)| seal.current(&key.collection) != entry.seal);
         let mut disk = Self {
             log: log.map_err(io)?,
             generation,
@@ -113,7 +115,7 @@ impl Disk {
             notes_mark: true,
             reserve: Reserve::new(folder, options.limits.reserve_bytes),
             seal: options.seal.clone(),
-            edition,
+            edition: (!options.seal.as_deref().is_some_and(is_stale)).then_some(edition),
             begun_edition: edition,
             relaxed: past.floors.clone(),
             snapshot: if begins_anew { generation } else { snapshot },
@@ -227,7 +229,8 @@ impl Disk {
         let older = self.older.iter().filter(|older| older.generation >= self.snapshot).map(|older| older.log_bytes);
         let logged = self.log.end().bytes + older.sum::<u64>();
         let may_begin = self.running.is_none() && !self.must_wait();
-        may_begin && (self.edition != self.current_edition() || logged > limits.log_bytes_min && logged > state_bytes())
+        may_begin
+            && (self.edition != Some(self.current_edition()) || logged > limits.log_bytes_min && logged > state_bytes())
     }
 
     fn current_edition(&self) -> u64 {
@@ -295,8 +298,8 @@ impl Disk {
                 Ok(()) => {
                     self.not_before = None;
                     (self.snapshot, self.proven) = (generation, generation);
-                    if self.edition != self.begun_edition {
-                        self.edition = self.begun_edition;
+                    if self.edition != Some(self.begun_edition) {
+                        self.edition = Some(self.begun_edition);
                         self.forget_history();
                         tracing::info!("all that is stored is sealed with the keys that come first now");
                     }

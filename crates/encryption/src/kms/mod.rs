@@ -110,6 +110,7 @@ impl Kms {
 
     /// The key of new values; none before the plug-in has answered.
     pub(crate) fn current(&self) -> SealId {
+        self.wait_for_first_probe();
         lock(&self.shared.state).as_ref().map_or_else(SealId::default, |state| state.id)
     }
 
