@@ -12,7 +12,7 @@ const FILE_NAME: &str = "lock";
 /// Held until dropped; the kernel lets go of it when the process dies.
 #[derive(Debug)]
 pub(crate) struct FolderLock {
-    _file: File,
+    file: File,
 }
 
 impl FolderLock {
@@ -34,6 +34,28 @@ impl FolderLock {
         // Over what is there: a full disk may have no room for more.
         file.write_all_at(line.as_bytes(), 0).map_err(io)?;
         file.set_len(line.len() as u64).map_err(io)?;
-        Ok(Self { _file: file })
+        Ok(Self { file })
+    }
+}
+
+impl Drop for FolderLock {
+    /// To close the file is not enough: a child that another thread is starting has it open until its `exec`.
+    fn drop(&mut self) {
+        let _ = self.file.unlock();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_copy_of_the_descriptor_does_not_keep_the_lock() {
+        let folder = tempfile::tempdir().expect("folder");
+        let lock = FolderLock::take(folder.path()).expect("free");
+        let _inherited = lock.file.try_clone().expect("a copy");
+        assert!(FolderLock::take(folder.path()).is_err());
+        drop(lock);
+        assert!(FolderLock::take(folder.path()).is_ok());
     }
 }
