@@ -106,7 +106,8 @@ struct Evaluator<'v, 'e, 'a> {
     /// The last regular expression that came from a value: folds ask for the same again and again.
     read: Option<(String, Regex)>,
     variables: &'v [(&'v str, Val<'a>)],
-    locals: Vec<(&'e str, Val<'a>)>,
+    /// Each with the levels that it took to evaluate: see [`Meter::again`].
+    locals: Vec<(&'e str, Val<'a>, usize)>,
     meter: &'v mut Meter,
 }
 
@@ -116,6 +117,15 @@ impl<'e, 'a> Evaluator<'_, 'e, 'a> {
         let value = self.value(expr);
         self.meter.depth -= 1;
         value
+    }
+
+    /// The value, and how many levels it took.
+    fn measured(&mut self, expr: &'e Expr) -> Result<(Val<'a>, usize)> {
+        let before = std::mem::replace(&mut self.meter.deepest, self.meter.depth);
+        let value = self.expr(expr);
+        let levels = self.meter.deepest - self.meter.depth;
+        self.meter.deepest = self.meter.deepest.max(before);
+        Ok((value?, levels))
     }
 
     fn value(&mut self, expr: &'e Expr) -> Result<Val<'a>> {
@@ -133,10 +143,10 @@ impl<'e, 'a> Evaluator<'_, 'e, 'a> {
             Kind::Map(entries) => self.map(entries),
             Kind::Object { name, fields } => self.object(name, fields),
             Kind::Fold(fold) => self.fold(fold),
-            Kind::OptMap { target, name, body, flat } => match self.expr(target)? {
-                Val::Optional(None) => Ok(Val::Optional(None)),
-                Val::Optional(Some(inner)) => {
-                    let value = self.with([(name.as_str(), *inner)], |evaluator| evaluator.expr(body))?;
+            Kind::OptMap { target, name, body, flat } => match self.measured(target)? {
+                (Val::Optional(None), _) => Ok(Val::Optional(None)),
+                (Val::Optional(Some(inner)), levels) => {
+                    let value = self.with([(name.as_str(), *inner, levels)], |evaluator| evaluator.expr(body))?;
                     Ok(if *flat { value } else { Val::some(value) })
                 }
                 _ => Err(EvalError::Overload),
@@ -144,7 +154,11 @@ impl<'e, 'a> Evaluator<'_, 'e, 'a> {
         }
     }
 
-    fn with<T>(&mut self, locals: impl IntoIterator<Item = (&'e str, Val<'a>)>, act: impl FnOnce(&mut Self) -> T) -> T {
+    fn with<T>(
+        &mut self,
+        locals: impl IntoIterator<Item = (&'e str, Val<'a>, usize)>,
+        act: impl FnOnce(&mut Self) -> T,
+    ) -> T {
         let before = self.locals.len();
         self.locals.extend(locals);
         let result = act(self);
@@ -153,8 +167,11 @@ impl<'e, 'a> Evaluator<'_, 'e, 'a> {
     }
 
     fn ident(&mut self, name: &str) -> Result<Val<'a>> {
-        let local = self.locals.iter().rev().find(|(local, _)| *local == name);
-        if let Some((_, value)) = local.or_else(|| self.variables.iter().find(|(known, _)| *known == name)) {
+        let local =
+            self.locals.iter().rev().find(|(local, ..)| *local == name).map(|(_, value, levels)| (value, *levels));
+        let given = || self.variables.iter().find(|(known, _)| *known == name).map(|(_, value)| (value, 0));
+        if let Some((value, levels)) = local.or_else(given) {
+            self.meter.again(levels)?;
             self.meter.charge(1)?;
             return Ok(value.clone());
         }
@@ -348,11 +365,11 @@ impl<'e, 'a> Evaluator<'_, 'e, 'a> {
     }
 
     /// One round of a fold: the condition and the transformation.
-    fn round(&mut self, fold: &'e Fold, first: &Val<'a>, second: &Val<'a>) -> Result<Round<'a>> {
+    fn round(&mut self, fold: &'e Fold, first: &Val<'a>, second: &Val<'a>, levels: usize) -> Result<Round<'a>> {
         let (taken, left_out) = cost::round(fold.kind);
         self.meter.charge(cost::made(first) + cost::made(second))?;
-        let second = fold.second.as_deref().map(|name| (name, second.clone()));
-        let locals = std::iter::once((fold.first.as_str(), first.clone())).chain(second);
+        let second = fold.second.as_deref().map(|name| (name, second.clone(), levels));
+        let locals = std::iter::once((fold.first.as_str(), first.clone(), levels)).chain(second);
         self.with(locals, |evaluator| {
             let holds = match &fold.condition {
                 Some(condition) => evaluator.expr(condition)?.as_bool()?,
@@ -368,21 +385,21 @@ impl<'e, 'a> Evaluator<'_, 'e, 'a> {
     }
 
     fn fold(&mut self, fold: &'e Fold) -> Result<Val<'a>> {
-        let range = self.expr(&fold.range)?;
+        let (range, levels) = self.measured(&fold.range)?;
         let pairs = pairs(&range, fold.second.is_some()).ok_or(EvalError::Overload)?;
         self.meter.charge(cost::result(fold.kind))?;
         match fold.kind {
-            FoldKind::All => self.quantify(fold, pairs, false),
-            FoldKind::Exists => self.quantify(fold, pairs, true),
-            _ => self.collect(fold, pairs),
+            FoldKind::All => self.quantify(fold, pairs, levels, false),
+            FoldKind::Exists => self.quantify(fold, pairs, levels, true),
+            _ => self.collect(fold, pairs, levels),
         }
     }
 
     /// `all` and `exists`: one deciding element is enough, even when others fail.
-    fn quantify(&mut self, fold: &'e Fold, pairs: Pairs<'_, 'a>, decides: bool) -> Result<Val<'a>> {
+    fn quantify(&mut self, fold: &'e Fold, pairs: Pairs<'_, 'a>, levels: usize, decides: bool) -> Result<Val<'a>> {
         let mut failed = None;
         for (first, second) in pairs {
-            match self.round(fold, &first, &second) {
+            match self.round(fold, &first, &second, levels) {
                 Ok((holds, _)) if holds == decides => return Ok(Val::Bool(decides)),
                 Ok(_) => {}
                 Err(EvalError::Cost) => return Err(EvalError::Cost),
@@ -392,12 +409,12 @@ impl<'e, 'a> Evaluator<'_, 'e, 'a> {
         failed.map_or(Ok(Val::Bool(!decides)), Err)
     }
 
-    fn collect(&mut self, fold: &'e Fold, pairs: Pairs<'_, 'a>) -> Result<Val<'a>> {
+    fn collect(&mut self, fold: &'e Fold, pairs: Pairs<'_, 'a>, levels: usize) -> Result<Val<'a>> {
         let mut count = 0;
         let mut items = Vec::new();
         let mut entries = Vec::new();
         for (first, second) in pairs {
-            let (holds, transformed) = self.round(fold, &first, &second)?;
+            let (holds, transformed) = self.round(fold, &first, &second, levels)?;
             if !holds {
                 continue;
             }

@@ -430,3 +430,16 @@ proptest! {
         }
     }
 }
+
+/// Each step of a chain may wrap what the one before has made, and even to drop a value takes stack for each level.
+#[test]
+fn chains_make_no_values_of_any_depth() {
+    let wrapped = format!("{}x{}", "[".repeat(80), "]".repeat(80));
+    for (start, step) in [("[1]", "map"), ("optional.of(1)", "optMap")] {
+        let chain = |body: &str, count| {
+            value(&format!("{start}{}", format!(".{step}(x, dyn({body}))").repeat(count)), &Value::Null)
+        };
+        assert_eq!(chain(&wrapped, 120), Err("expression recursion limit exceeded".to_owned()));
+        assert!(chain(&wrapped, 5).is_ok() && chain("x + 1", 100).is_ok());
+    }
+}
