@@ -716,3 +716,26 @@ async fn nodes_and_accounts_are_impersonated_by_their_own_modes() {
         r#"userextras.authentication.k8s.io "a" is forbidden: User "old" cannot impersonate resource "userextras/other" in API group "authentication.k8s.io" at the cluster scope"#
     );
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_answer_that_is_no_review_is_a_failure_of_the_webhook() {
+    for (answer, passes) in [
+        (r#"{"status": {"allowed": false}}"#, true),
+        (r#"{"status": {"denied": "true"}}"#, false),
+        (r#"{"kind": "Status", "status": "Failure"}"#, false),
+        ("[]", false),
+    ] {
+        let handler: Handler = Arc::new(move |request| {
+            async move {
+                request.into_body().collect().await.expect("body");
+                Response::new(full_body(answer))
+            }
+            .boxed()
+        });
+        let judge = Judge { server: TlsServer::start(&["127.0.0.1"], handler).await, asked: Arc::default() };
+        let chain = configuration(&judge.config(), json!({"timeout": "30s", "failurePolicy": "Deny"}));
+        let cluster = Cluster::start_with("127.0.0.1:0", |config| config.access.authorization = chain).await;
+        let jane = cluster.client(UserInfo::authenticated("jane", &[]));
+        assert_eq!(get(&jane, "/api").await.is_ok(), passes, "{answer}");
+    }
+}

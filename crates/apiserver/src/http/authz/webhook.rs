@@ -96,8 +96,8 @@ impl Webhook {
     }
 
     fn learn(&self, spec: &Value, answer: Result<Value, String>) -> Verdict {
-        let status = match answer {
-            Ok(answer) => answer.get("status").cloned().unwrap_or_default(),
+        let status = match answer.and_then(|answer| status_of(&answer)) {
+            Ok(status) => status,
             Err(error) => return self.failed(error),
         };
         let reason = status.str_at(&["reason"]).to_owned();
@@ -190,6 +190,17 @@ fn requirements(terms: &[Requirement]) -> Vec<Value> {
         value
     };
     terms.iter().map(term).collect()
+}
+
+/// The status of a review. What cannot be read is a failure and not "no opinion": it may have been meant as a denial.
+fn status_of(answer: &Value) -> Result<Value, String> {
+    let status = &answer["status"];
+    let is_flag = |field: &str| matches!(status[field], Value::Null | Value::Bool(_));
+    let is_review = answer.is_object() && answer.kind() != "Status" && (status.is_object() || status.is_null());
+    if is_review && is_flag("allowed") && is_flag("denied") {
+        return Ok(status.clone());
+    }
+    Err("the answer of the webhook is no SubjectAccessReview".to_owned())
 }
 
 #[cfg(test)]
