@@ -714,3 +714,12 @@ async fn null_is_an_empty_patch_and_what_is_no_patch_is_a_failure_of_the_hook() 
     let refused = create(&admin, MAPS, "b").await.expect_err("refused");
     assert!(refused.contains(r#"webhook "no-list.example.com": received undecodable patch"#), "{refused}");
 }
+
+#[tokio::test]
+async fn match_conditions_see_no_namespace() {
+    let (cluster, hooks) = (Cluster::start().await, Hooks::start().await);
+    let mut deny = hook("deny", json!(["CREATE"]), hooks.url("/deny"));
+    deny["matchConditions"] = json!([{"name": "always", "expression": "namespaceObject == null"}]);
+    register(&cluster.admin(), "Validating", "v", json!([deny])).await;
+    create(&cluster.admin(), MAPS, "a").await.expect_err("the hook is asked");
+}

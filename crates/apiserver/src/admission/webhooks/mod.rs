@@ -134,7 +134,7 @@ fn conditions_hold(
         Err(error) => return failed(error.clone()),
     };
     let ask = |query: &Query| facts.answer(attempt, query);
-    let request = PolicyRequest { ask: Some(&ask), ..facts.request(attempt, Some(object)) };
+    let request = PolicyRequest { ask: Some(&ask), namespace_object: None, ..facts.request(attempt, Some(object)) };
     match compiled.evaluate(&request) {
         Verdict::Match => Ok(true),
         Verdict::Skip => Ok(false),
