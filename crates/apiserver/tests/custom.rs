@@ -805,3 +805,17 @@ async fn openapi_has_all_that_it_refers_to() {
         assert!(document["components"]["schemas"][name].is_object(), "{name}");
     }
 }
+
+#[tokio::test]
+async fn replicas_that_lie_too_deep_are_not_written() {
+    let cluster = Cluster::start().await;
+    let admin = cluster.admin();
+    let mut scaled = version("v1", true, &[]);
+    scaled["subresources"] =
+        json!({"scale": {"specReplicasPath": ".spec".repeat(30_000), "statusReplicasPath": ".status.count"}});
+    make(&admin, &definition("hosts", "Host", json!([scaled]))).await;
+    call(&admin, Method::POST, &path("v1"), &host("v1", "a", json!({}))).await.expect("made");
+    let answer =
+        call(&admin, Method::PATCH, &format!("{}/a/scale", path("v1")), &json!({"spec": {"replicas": 1}})).await;
+    assert_eq!(answer, Err((400, "the object is nested deeper than 100 levels".to_owned())));
+}

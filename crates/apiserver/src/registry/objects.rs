@@ -26,15 +26,16 @@ use crate::subresources::scale::Sent;
 use crate::time;
 
 /// Objects and lists inside each other: less than what the reader of stored objects takes.
-const DEPTH_MAX: usize = 100;
+pub(crate) const DEPTH_MAX: usize = 100;
 const LIMITS: Limits = Limits { body_bytes_max: crate::http::body::BODY_BYTES_MAX, depth_max: DEPTH_MAX };
 
 /// Refuses what could be stored but not be read back. Patches of custom resources are not held to a depth before.
 pub(crate) fn check_depth(object: &Value) -> Result<(), Status> {
-    if object.fits(DEPTH_MAX + 1) {
-        return Ok(());
-    }
-    Err(Status::bad_request(format!("the object is nested deeper than {DEPTH_MAX} levels")))
+    if object.fits(DEPTH_MAX + 1) { Ok(()) } else { Err(too_deep()) }
+}
+
+pub(crate) fn too_deep() -> Status {
+    Status::bad_request(format!("the object is nested deeper than {DEPTH_MAX} levels"))
 }
 
 fn compiled(resource: &Resource) -> Option<&Compiled> {

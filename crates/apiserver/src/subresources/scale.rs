@@ -127,6 +127,10 @@ impl Change for Scaling<'_> {
             .iter()
             .map(|(version, path)| (version.as_str(), path.split('.').filter(|p| !p.is_empty()).collect()))
             .collect();
+        // Before anything so deep is made.
+        if parts.iter().any(|(_, path)| path.len() > objects::DEPTH_MAX) {
+            return Err(objects::too_deep());
+        }
         let mappings: Vec<ScaleMapping<'_>> =
             parts.iter().map(|(api_version, path)| ScaleMapping { api_version, path }).collect();
         let missing = missing_count(resource, current)?;
