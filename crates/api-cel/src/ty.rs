@@ -133,6 +133,8 @@ impl Bindings {
     /// Whether a value of type `given` may stand where `wanted` is asked for.
     pub fn fits(&mut self, wanted: &Ty, given: &Ty) -> bool {
         match (wanted, given) {
+            // What an empty list or map holds may be anything, each time anew.
+            (Ty::Param('?'), _) => true,
             (Ty::Param(name), given) => match self.get(*name).cloned() {
                 Some(Ty::Null) if !self.fits(&Ty::Null, given) => false,
                 None | Some(Ty::Dyn | Ty::IntOrString(_) | Ty::Null) => {

@@ -35,6 +35,7 @@ fn value(source: &str, object: &Value) -> Result<Value, String> {
 fn expressions_have_values() {
     let object = json!({ "a": 1, "list": [3, 1, 2], "map": { "k": "v", "x-y": true }, "s": "héllo", "n": null });
     for (source, expected) in [
+        ("{} == {} && {} != {'a': 1} && [{}, {}].size() == 2 && (true ? {} : {}).size() == 0", json!(true)),
         ("1 + 2 * 3 - -4", json!(11)),
         ("self.a == 1 && !(self.a != 1)", json!(true)),
         ("self.list.map(x, x * 2)", json!([6, 2, 4])),
@@ -420,7 +421,39 @@ fn deep_sources_are_refused() {
     assert!(compile(&format!("''{}", " + 'a'".repeat(100)), &Env::default()).is_ok());
 }
 
+/// Sources that can be parsed, so that they reach the checker and the evaluator. Values are those at the edges of their types.
+fn well_formed() -> impl Strategy<Value = String> {
+    const VALUES: &str = "{} [] [[]] [1,2] ['a'] {'a':1} null true 0 1 -1 9223372036854775807 -9223372036854775808 0u \
+        18446744073709551615u 0.0 1e308 0.0/0.0 '' 'aé' '%.9999f%s' '(' b'' self self.a self.b x optional.none() int \
+        duration('-2562047h') timestamp('9999-12-31T23:59:59Z') quantity('1e27') ip('::1') cidr('0.0.0.0/0') url('/') semver('1.0.0')";
+    const FORMS: &str = "A+B A-B A*B A/B A%B A==B A<B A&&B (A)in(B) -A !A A?B:C true?A:B A[B] A[?B] A.a A.?a has(A.a) [A,B] [?A] {A:B} \
+        {?A:B} A.map(x,B) A.filter(x,B) A.all(x,B) A.sortBy(x,B) A.optMap(x,B) A.transformMap(k,x,B) A.transformMapEntry(k,x,B) \
+        A.orValue(B) A.or(B) A.value() optional.of(A) optional.ofNonZeroValue(A) dyn(A) type(A) int(A) uint(A) double(A) string(A) \
+        bytes(A) duration(A) timestamp(A) size(A) A.sum() A.min() A.sort() A.isSorted() A.distinct() A.flatten() A.flatten(B) \
+        A.reverse() A.slice(B,C) A.substring(B,C) A.charAt(B) A.indexOf(B) A.lastIndexOf(B,C) A.split(B,C) A.join(B) A.replace(B,C) \
+        A.format([B,C]) A.findAll(B,C) A.add(B) A.sub(B) A.asInteger() A.compareTo(B) A.getHours(B) A.getDayOfYear() A.containsIP(B) \
+        A.masked() lists.range(A) sets.equivalent(A,B)";
+    let one_of = |all: &'static str| prop::sample::select(all.split_whitespace().collect::<Vec<_>>());
+    one_of(VALUES).prop_map(str::to_owned).prop_recursive(3, 12, 3, move |inner| {
+        (one_of(FORMS), [inner.clone(), inner.clone(), inner]).prop_map(|(form, parts)| {
+            let words = form.split_inclusive(|c: char| !c.is_alphabetic());
+            let fill = |word: &str| match word.as_bytes()[0] {
+                letter @ b'A'..=b'C' => format!("({}){}", parts[usize::from(letter - b'A')], &word[1..]),
+                _ => word.to_owned(),
+            };
+            words.map(fill).collect()
+        })
+    })
+}
+
 proptest! {
+    #[test]
+    fn no_expression_makes_checker_or_evaluator_panic(sources in prop::collection::vec(well_formed(), 50)) {
+        for source in sources {
+            let _ = value(&source, &json!({ "a": [1, "x", null], "b": { "c": 1.5 } }));
+        }
+    }
+
     #[test]
     fn no_source_makes_the_compiler_panic(source in "[a-z0-9 .,()\\[\\]{}?:'\"\\\\+*/%<>=!&|_-]{0,40}") {
         let env = Env::default().with("self", Ty::Dyn);
