@@ -22,8 +22,8 @@ const DOCUMENT_BYTES_MAX: usize = 256 << 20;
 const CLASS_BYTES: usize = 5 << 10;
 /// Groups inside each other. Source: `maxHeight` of Go.
 const DEPTH_MAX: u32 = 1000;
-/// So many groups are compiled on the caller's stack, however they are nested.
-const FEW_GROUPS_MAX: usize = 8;
+/// So many groups and repetitions are compiled on the caller's stack, however they are nested.
+const FEW_LEVELS_MAX: usize = 8;
 /// The stack for more. Only what is used of it takes memory.
 const STACK_BYTES: usize = 64 << 20;
 /// Counts of repetitions.
@@ -137,7 +137,11 @@ impl Room {
 /// The compiler calls itself for each level, and [`DEPTH_MAX`] of them are too many for the stack of a thread.
 fn build(pattern: &str, bytes_max: usize) -> Result<Regex, regex::Error> {
     let build = || RegexBuilder::new(pattern).size_limit(bytes_max).nest_limit(DEPTH_MAX).build();
-    if pattern.matches('(').count() <= FEW_GROUPS_MAX { build() } else { stacker::grow(STACK_BYTES, build) }
+    if pattern.matches(['(', '*', '+', '?', '{']).count() <= FEW_LEVELS_MAX {
+        build()
+    } else {
+        stacker::grow(STACK_BYTES, build)
+    }
 }
 
 /// The same expression for the crate `regex`, which reads some characters otherwise: brackets and operators in classes,
@@ -463,9 +467,14 @@ mod tests {
 
     #[test]
     fn deep_expressions_need_little_of_the_stack() {
-        for (open, close, depth) in
-            [("(", ")", 990), ("(?:", ")+", 490), ("(b|c?", ")*", 240), ("(b|c?", ")*", FEW_GROUPS_MAX)]
-        {
+        for (open, close, depth) in [
+            ("(", ")", 990),
+            ("(?:", ")+", 490),
+            ("(b|c?", ")*", 240),
+            ("(b|c?", ")*", 2),
+            ("(a|c", ")", FEW_LEVELS_MAX),
+            ("", r"*\Q\E", 990),
+        ] {
             let pattern = format!("{}a{}", open.repeat(depth), close.repeat(depth));
             assert_eq!(
                 stacker::grow(512 << 10, || compile(&pattern).map(|regex| regex.is_match("a"))),
