@@ -120,6 +120,9 @@ impl MutatingPolicy {
     }
 }
 
+/// Of what one mutation says. Each may wrap what the one before has made, and the object is held to a depth only after all.
+const DEPTH_MAX: usize = 128;
+
 fn apply(
     mutation: &Mutation,
     input: &Input<'_>,
@@ -139,6 +142,9 @@ fn apply(
         return Err(PolicyError::Patch(format!("type mismatch: {why}")));
     }
     let value = json;
+    if !value.fits(DEPTH_MAX) {
+        return Err(PolicyError::Patch("exceeded max depth".to_owned()));
+    }
     match mutation {
         Mutation::Apply(_) if !value.is_object() => {
             Err(PolicyError::Patch("unsupported return type from ApplyConfiguration expression".to_owned()))

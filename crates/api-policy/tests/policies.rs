@@ -281,6 +281,11 @@ fn objects_are_changed() {
         object["spec"]["template"]["spec"]["containers"],
         json!([{ "name": "a", "image": "i", "tty": true }, { "name": "b", "image": "j" }])
     );
+    let wrapped = format!("{}x{}", "{'a': ".repeat(80), "}".repeat(80));
+    let expression = format!("Object{{spec: [1].map(x, {wrapped}).map(x, {wrapped})[0]}}");
+    let deep =
+        changed(json!([{ "patchType": "ApplyConfiguration", "applyConfiguration": { "expression": expression } }]));
+    assert_eq!(deep, Err(PolicyError::Patch("exceeded max depth".into())));
     let atomic = changed(json!([{ "patchType": "ApplyConfiguration", "applyConfiguration": { "expression":
         "Object{spec: Object.spec{selector: Object.spec.selector{matchLabels: {'a': 'b'}}}}" } }]));
     assert_eq!(
