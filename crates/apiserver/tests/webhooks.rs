@@ -69,6 +69,7 @@ fn judge(path: &str, request: &Value) -> Value {
         "/hurry" => patch(json!([{"op": "add", "path": "/deleteOptions", "value": {"gracePeriodSeconds": 5}}])),
         "/null" => patch(Value::Null),
         "/no-list" => patch(json!({})),
+        "/plain" => json!({"uid": uid, "allowed": true, "patch": [{"op": "remove", "path": "/data"}]}),
         "/hang" => Value::Null,
         _ => json!({"uid": uid, "allowed": true, "warnings": ["seen"]}),
     }
@@ -713,6 +714,9 @@ async fn null_is_an_empty_patch_and_what_is_no_patch_is_a_failure_of_the_hook() 
     register(&admin, "Mutating", "b", json!([with("no-list", "Fail")])).await;
     let refused = create(&admin, MAPS, "b").await.expect_err("refused");
     assert!(refused.contains(r#"webhook "no-list.example.com": received undecodable patch"#), "{refused}");
+    register(&admin, "Mutating", "ab", json!([with("plain", "Fail")])).await;
+    let refused = create(&admin, MAPS, "b").await.expect_err("refused");
+    assert!(refused.ends_with("response.patch is no text in base64"), "{refused}");
 }
 
 #[tokio::test]

@@ -38,6 +38,7 @@ pub mod webhook;
 pub use namespace_lifecycle::admit as check_namespace;
 pub use node_restriction::api_reference;
 pub use plugins::{Plugin, Settings, TolerationSeconds, Tolerations};
+pub use toleration_restriction::is_toleration;
 
 use amounts::Amounts;
 use pod_resources::{PodAmounts, pod_limits, pod_requests};

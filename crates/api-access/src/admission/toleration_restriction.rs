@@ -12,6 +12,16 @@ const DEFAULT: &str = "scheduler.alpha.kubernetes.io/defaultTolerations";
 const ALLOWED: &str = "scheduler.alpha.kubernetes.io/tolerationsWhitelist";
 const MEMORY_PRESSURE: &str = "node.kubernetes.io/memory-pressure";
 
+/// Whether the fields have their types. A key that is no text would count as none, which matches every taint.
+#[must_use]
+pub fn is_toleration(value: &Value) -> bool {
+    let is_text = |field: &str| matches!(value[field], Value::Null | Value::String(_));
+    let seconds = &value["tolerationSeconds"];
+    value.is_object()
+        && ["key", "operator", "value", "effect"].into_iter().all(is_text)
+        && (seconds.is_null() || seconds.as_i64().is_some())
+}
+
 fn failed(why: impl Into<String>) -> Status {
     // Upstream gives back a plain error.
     Status::failure(500, "", why)
@@ -25,7 +35,7 @@ fn of_namespace(request: &Request<'_>, lookup: &dyn Lookup, key: &str) -> Result
         None => Ok(None),
         Some("") => Ok(Some(Vec::new())),
         Some(text) => match serde_json::from_str(text) {
-            Ok(Value::Array(all)) if all.iter().all(Value::is_object) => Ok(Some(all)),
+            Ok(Value::Array(all)) if all.iter().all(is_toleration) => Ok(Some(all)),
             Ok(Value::Null) => Ok(Some(Vec::new())),
             Ok(_) => Err(failed("json: cannot unmarshal the annotation into a list of tolerations")),
             Err(error) => Err(failed(error.to_string())),

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use coracle_api_access::admission::pod_security::{self, Level, LevelVersion, Policy, Version};
 use coracle_api_access::admission::quota::Limited;
-use coracle_api_access::admission::{Plugin, Settings, TolerationSeconds, Tolerations};
+use coracle_api_access::admission::{Plugin, Settings, TolerationSeconds, Tolerations, is_toleration};
 use coracle_api_meta::{FieldError, FieldPath, Value, names};
 use coracle_client::{ClientConfig, Kubeconfig};
 use serde::Deserialize;
@@ -181,7 +181,15 @@ struct LimitedResource {
     api_group: String,
     resource: String,
     match_contains: Vec<String>,
-    match_scopes: Vec<Value>,
+    match_scopes: Vec<Scope>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields, rename_all = "camelCase")]
+struct Scope {
+    scope_name: String,
+    operator: Option<String>,
+    values: Option<Vec<String>>,
 }
 
 #[derive(Deserialize)]
@@ -313,6 +321,9 @@ impl Admission {
             }
             Plugin::PodTolerationRestriction => {
                 let lists: TolerationLists = read(text, "Configuration", &TOLERATIONS)?;
+                if let Some(wrong) = lists.default.iter().chain(&lists.whitelist).find(|own| !is_toleration(own)) {
+                    return Err(AccessError::new(format!("{wrong} is no toleration")));
+                }
                 self.settings.tolerations = Tolerations { default: lists.default, allowed: lists.whitelist };
             }
             Plugin::EventRateLimit => self.event_limits = event_limits(&read(text, "Configuration", &EVENT_RATES)?)?,
@@ -385,7 +396,8 @@ fn limited(text: &str) -> Result<Vec<Limited>, AccessError> {
             return Err(FieldError::required(&path.index(at).child("resource"), "").into());
         }
         let LimitedResource { api_group: group, resource, match_contains, match_scopes } = own;
-        Ok(Limited { group, resource, match_contains, match_scopes })
+        let scope = |own: Scope| serde_json::json!({"scopeName": own.scope_name, "operator": own.operator, "values": own.values});
+        Ok(Limited { group, resource, match_contains, match_scopes: match_scopes.into_iter().map(scope).collect() })
     };
     config.limited_resources.into_iter().enumerate().map(one).collect()
 }
@@ -519,6 +531,19 @@ mod tests {
         );
         assert_eq!(refused("enforced: x", ""), "unknown field \"defaults.enforced\"");
         assert_eq!(refused("", "usernames: [a, a]"), "exemptions.usernames[1]: Duplicate value: \"a\"");
+    }
+
+    #[test]
+    fn settings_of_the_wrong_type_do_not_lift_a_restriction() {
+        let quota = "{name: ResourceQuota, configuration: {apiVersion: apiserver.config.k8s.io/v1, kind: ResourceQuotaConfiguration,
+            limitedResources: [{resource: pods, matchScopes: [{scopeName: PriorityClass, operator: In, values: HERE}]}]}}";
+        let tolerations = "{name: PodTolerationRestriction, configuration: {kind: Configuration,
+            apiVersion: podtolerationrestriction.admission.k8s.io/v1alpha1, whitelist: [{key: HERE, operator: Exists}]}}";
+        for (config, good, bad) in [(quota, "[a]", "a"), (tolerations, "a", "[a]")] {
+            let with = |value| parse(&["PodTolerationRestriction"], &config.replace("HERE", value)).err();
+            assert_eq!(with(good), None);
+            assert!(with(bad).is_some(), "{config}");
+        }
     }
 
     #[test]

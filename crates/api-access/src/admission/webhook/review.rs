@@ -73,6 +73,9 @@ pub struct Answer {
 pub fn read(review: &Value, uid: &str, version: &str, mutating: bool) -> Result<Answer, String> {
     let response = review.get("response").filter(|response| response.is_object());
     let response = response.ok_or("webhook response was absent")?;
+    if !matches!(response["patch"], Value::Null | Value::String(_)) {
+        return Err("response.patch is no text in base64".to_owned());
+    }
     let patch = response.str_at(&["patch"]);
     let patch_type = response.get("patchType").and_then(Value::as_str);
     if version == "v1" {

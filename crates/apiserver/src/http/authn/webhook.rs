@@ -63,14 +63,15 @@ fn read(status: &Value, audiences: &[&str], own: &[&str]) -> Result<Option<Ident
         let error = status.str_at(&["error"]);
         return if error.is_empty() { Ok(None) } else { Err(error.to_owned()) };
     }
-    let mut user = status.get("user").filter(|user| user.is_object()).cloned().unwrap_or_else(|| json!({}));
+    let mut user = status.get("user").filter(|user| !user.is_null()).cloned().unwrap_or_else(|| json!({}));
     if let Some(fields) = user.as_object_mut() {
         fields.retain(|_, value| !value.is_null());
     }
     let user: UserInfo = serde_json::from_value(user)
         .map_err(|error| format!("webhook authenticator returned an invalid user: {error}"))?;
-    let told = status.get("audiences").and_then(Value::as_array);
-    let told: Vec<&str> = told.into_iter().flatten().filter_map(Value::as_str).collect();
+    let told: Option<Vec<String>> = serde_json::from_value(status["audiences"].clone())
+        .map_err(|error| format!("webhook authenticator returned invalid audiences: {error}"))?;
+    let told: Vec<&str> = told.iter().flatten().map(String::as_str).collect();
     // A server that says nothing of audiences means those of this API.
     let told = if told.is_empty() { own } else { &told[..] };
     let meant: Vec<String> =
@@ -79,4 +80,19 @@ fn read(status: &Value, audiences: &[&str], own: &[&str]) -> Result<Option<Ident
         return Ok(None);
     }
     Ok(Some(Identity { user, audiences: meant, remarks: None }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_has_the_wrong_type_is_not_taken_for_absent() {
+        let with = |user: Value, audiences: Value| {
+            read(&json!({"authenticated": true, "user": user, "audiences": audiences}), &["api"], &["api"])
+        };
+        assert!(matches!(with(json!({"username": "u"}), Value::Null), Ok(Some(_))));
+        assert!(with(json!({"username": "u"}), json!("other")).is_err());
+        assert!(with(json!("u"), Value::Null).is_err());
+    }
 }

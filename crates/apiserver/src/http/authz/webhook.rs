@@ -196,7 +196,9 @@ fn requirements(terms: &[Requirement]) -> Vec<Value> {
 fn status_of(answer: &Value) -> Result<Value, String> {
     let status = &answer["status"];
     let is_flag = |field: &str| matches!(status[field], Value::Null | Value::Bool(_));
-    let is_review = answer.is_object() && answer.kind() != "Status" && (status.is_object() || status.is_null());
+    let is_review = answer.is_object()
+        && matches!(answer.kind(), "" | "SubjectAccessReview")
+        && (status.is_object() || status.is_null());
     if is_review && is_flag("allowed") && is_flag("denied") {
         return Ok(status.clone());
     }
