@@ -62,7 +62,9 @@ pub fn put_into(object: &mut Value, scale: &Value) {
 pub fn validate(scale: &Value) -> Vec<FieldError> {
     let mut errors = Errors::new();
     let root = At::root(scale);
-    meta::check(&root.get("metadata"), true, meta::NameRule::Subdomain, &mut errors);
+    // Custom resources may be of the whole cluster. The namespace is held against the path before.
+    let namespaced = !root.dig("metadata.namespace").is_empty();
+    meta::check(&root.get("metadata"), namespaced, meta::NameRule::Subdomain, &mut errors);
     let replicas = root.dig("spec.replicas");
     if replicas.int() < 0 {
         replicas.invalid(&mut errors, "must be greater than or equal to 0");

@@ -819,3 +819,38 @@ async fn replicas_that_lie_too_deep_are_not_written() {
         call(&admin, Method::PATCH, &format!("{}/a/scale", path("v1")), &json!({"spec": {"replicas": 1}})).await;
     assert_eq!(answer, Err((400, "the object is nested deeper than 100 levels".to_owned())));
 }
+
+#[tokio::test]
+async fn resources_of_the_whole_cluster_are_scaled() {
+    let cluster = Cluster::start().await;
+    let admin = cluster.admin();
+    let mut scaled = version("v1", true, &[]);
+    scaled["schema"]["openAPIV3Schema"]["x-kubernetes-preserve-unknown-fields"] = true.into();
+    scaled["subresources"] =
+        json!({"scale": {"specReplicasPath": ".spec.count", "statusReplicasPath": ".status.count"}});
+    let mut hosts = definition("hosts", "Host", json!([scaled]));
+    hosts["spec"]["scope"] = "Cluster".into();
+    make(&admin, &hosts).await;
+    let all = "/apis/stable.example.com/v1/hosts";
+    call(&admin, Method::POST, all, &host("v1", "a", json!({}))).await.expect("made");
+    let scale = call(&admin, Method::PATCH, &format!("{all}/a/scale"), &json!({"spec": {"replicas": 2}}))
+        .await
+        .expect("scaled");
+    assert_eq!((&scale["spec"]["replicas"], scale["metadata"].get("namespace")), (&json!(2), None));
+}
+
+#[tokio::test]
+async fn defaults_that_multiply_have_an_end() {
+    let cluster = Cluster::start().await;
+    let admin = cluster.admin();
+    // A million texts of 100 kB.
+    let mut inner = json!({"type": "string", "default": "x".repeat(100_000)});
+    for _ in 0..3 {
+        inner = json!({"type": "array", "default": vec![json!({}); 100], "items": {"type": "object", "properties": {"a": inner}}});
+    }
+    let mut only = version("v1", true, &[]);
+    only["schema"]["openAPIV3Schema"]["properties"]["a"] = inner;
+    make(&admin, &definition("hosts", "Host", json!([only]))).await;
+    let made = call(&admin, Method::POST, &path("v1"), &host("v1", "a", json!({}))).await;
+    assert_eq!(made.err(), Some((500, "etcdserver: request is too large".to_owned())));
+}

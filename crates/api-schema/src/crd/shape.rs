@@ -114,32 +114,50 @@ pub(super) fn drop_nulls(value: &mut Value, node: Option<&Node>) {
     }
 }
 
-/// Fills in defaults.
+/// Defaults of one object, as JSON. More than a custom resource may have, so that none is stored that lacks some.
+const DEFAULTS_BYTES_MAX: usize = 4 << 20;
+
+/// Fills in defaults. Those of lists multiply, so there is an end to it.
 pub(super) fn default(value: &mut Value, node: &Node) {
+    default_counted(value, node, &mut 0);
+}
+
+fn default_counted(value: &mut Value, node: &Node, bytes: &mut usize) {
+    let copy = |default: &Value, bytes: &mut usize| {
+        *bytes += default.to_string().len();
+        default.clone()
+    };
     let null_here = |value: &Value, node: &Node| value.is_null() && !node.nullable;
     match value {
         Value::Object(object) => {
             for (name, property) in &node.properties {
                 let Some(default) = &property.default else { continue };
                 if object.get(name).is_none_or(|value| null_here(value, property)) {
-                    object.insert(name.clone(), default.clone());
+                    *bytes += name.len();
+                    object.insert(name.clone(), copy(default, bytes));
                 }
             }
             for (key, value) in object {
                 let Some(inner) = node.field(key) else { continue };
                 if null_here(value, inner) {
-                    *value = inner.default.clone().unwrap_or_default();
+                    *value = inner.default.as_ref().map(|default| copy(default, bytes)).unwrap_or_default();
                 }
-                default(value, inner);
+                default_counted(value, inner, bytes);
+                if *bytes > DEFAULTS_BYTES_MAX {
+                    return;
+                }
             }
         }
         Value::Array(items) => {
             let Some(inner) = &node.items else { return };
             for item in items {
                 if null_here(item, inner) {
-                    *item = inner.default.clone().unwrap_or_default();
+                    *item = inner.default.as_ref().map(|default| copy(default, bytes)).unwrap_or_default();
                 }
-                default(item, inner);
+                default_counted(item, inner, bytes);
+                if *bytes > DEFAULTS_BYTES_MAX {
+                    return;
+                }
             }
         }
         _ => {}

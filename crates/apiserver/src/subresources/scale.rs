@@ -57,10 +57,10 @@ pub(crate) fn scale_of(resource: &Resource, object: &Value) -> Value {
     if !selector.is_empty() {
         status["selector"] = selector.into();
     }
-    let meta = |field: &str| object.at(&["metadata", field]).cloned().unwrap_or_default();
-    json!({"kind": "Scale", "apiVersion": "autoscaling/v1",
-        "metadata": {"name": meta("name"), "namespace": meta("namespace"), "uid": meta("uid"),
-            "resourceVersion": meta("resourceVersion"), "creationTimestamp": meta("creationTimestamp")},
+    let fields = ["name", "namespace", "uid", "resourceVersion", "creationTimestamp"].into_iter();
+    let metadata: coracle_api_meta::Map =
+        fields.filter_map(|field| Some((field.to_owned(), object.at(&["metadata", field])?.clone()))).collect();
+    json!({"kind": "Scale", "apiVersion": "autoscaling/v1", "metadata": metadata,
         "spec": {"replicas": at("specReplicasPath").unwrap_or_else(|| 0.into())}, "status": status})
 }
 
