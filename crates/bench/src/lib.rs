@@ -1,7 +1,7 @@
 //! A load generator for any Kubernetes API server: the same work against ours and upstream's, so that figures compare.
 //!
 //! [`api`] measures operations on objects, [`pods`] the way of a pod from POST to Running. Latency is taken at the
-//! client; with the server's process id the CPU that the server spent is read from `/proc` and divided by the operations,
+//! client; with the server's process id the CPU that the server spent is read from its clock and divided by the operations,
 //! which is steadier than wall time on a shared machine. It never cleans up objects that it did not make.
 
 pub mod api;

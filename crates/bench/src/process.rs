@@ -1,30 +1,30 @@
-//! CPU time and memory of other processes, from `/proc`.
+//! CPU time and memory of other processes.
+
+use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use nix::time::clock_getcpuclockid;
+use nix::unistd::Pid;
 
-/// Clock ticks of `/proc/<pid>/stat`; 100 a second on every Linux we run on (`USER_HZ`).
-const TICKS_PER_SECOND: f64 = 100.0;
-
-/// User and system seconds of all the processes together.
+/// User and system seconds of all the processes together, threads that ended included. Read from their CPU clocks:
+/// `/proc` counts in steps of 10 ms, a tenth of what some measurements take in all.
 pub fn cpu_seconds(pids: &[u32]) -> Result<Option<f64>> {
     if pids.is_empty() {
         return Ok(None);
     }
-    let mut total = 0.0;
+    let mut total = Duration::ZERO;
     for pid in pids {
-        let text = std::fs::read_to_string(format!("/proc/{pid}/stat")).with_context(|| format!("process {pid}"))?;
-        total += ticks(&text).with_context(|| format!("process {pid}: cannot read its CPU time"))? / TICKS_PER_SECOND;
+        total += cpu_time(*pid).with_context(|| format!("process {pid}: cannot read its CPU time"))?;
     }
-    Ok(Some(total))
+    Ok(Some(total.as_secs_f64()))
 }
 
-/// Fields 14 and 15; the name in field 2 may hold spaces, so counting starts behind it.
-fn ticks(stat: &str) -> Option<f64> {
-    let rest = stat.rsplit_once(')')?.1;
-    let mut fields = rest.split_whitespace().skip(11);
-    let user: f64 = fields.next()?.parse().ok()?;
-    let system: f64 = fields.next()?.parse().ok()?;
-    Some(user + system)
+fn cpu_time(pid: u32) -> Result<Duration> {
+    /// No process has a higher id, and the id of a clock has no room for one. Source: `PID_MAX_LIMIT` of Linux.
+    const PID_MAX: u32 = 1 << 22;
+    // 0 would be the caller.
+    anyhow::ensure!((1..=PID_MAX).contains(&pid), "no such process");
+    Ok(clock_getcpuclockid(Pid::from_raw(pid.cast_signed()))?.now()?.into())
 }
 
 /// Resident bytes of all the processes together.
@@ -45,8 +45,8 @@ mod tests {
     #[test]
     fn own_figures_can_be_read() {
         let own = [std::process::id()];
-        assert!(cpu_seconds(&own).expect("stat").is_some());
+        assert!(cpu_seconds(&own).expect("a clock").is_some_and(|seconds| seconds > 0.0));
         assert!(resident_bytes(&own).is_some_and(|bytes| bytes > 0));
-        assert_eq!(ticks("1 (a b) c) S 1 1 1 0 -1 4 1 0 0 0 30 12 0 0 20"), Some(42.0));
+        assert!([0, 1 << 22, u32::MAX].iter().all(|pid| cpu_seconds(&[*pid]).is_err()));
     }
 }
