@@ -50,7 +50,7 @@ impl Gvk {
     /// `apps/v1`, or `v1` for the core group: what stands in `apiVersion`.
     #[must_use]
     pub fn api_version(&self) -> String {
-        if self.group.is_empty() { self.version.clone() } else { format!("{}/{}", self.group, self.version) }
+        if self.group.is_empty() { self.version.clone() } else { [&self.group, "/", &self.version].concat() }
     }
 
     #[must_use]

@@ -50,10 +50,14 @@ fn edge(byte: u8) -> bool {
     byte.is_ascii_lowercase() || byte.is_ascii_digit()
 }
 
-fn lower_label(text: &str) -> bool {
-    let bytes = text.as_bytes();
+fn lower_label(bytes: &[u8]) -> bool {
     let (Some(&first), Some(&last)) = (bytes.first(), bytes.last()) else { return false };
     edge(first) && edge(last) && bytes.iter().all(|&byte| edge(byte) || byte == b'-')
+}
+
+/// With dots between them.
+fn lower_labels(text: &str) -> bool {
+    text.as_bytes().split(|byte| *byte == b'.').all(lower_label)
 }
 
 fn mixed_name(text: &str) -> bool {
@@ -70,8 +74,8 @@ pub fn is_dns1123_label(text: &str) -> Vec<String> {
     if text.len() > DNS1123_LABEL_BYTES_MAX {
         errors.push(too_many_characters(DNS1123_LABEL_BYTES_MAX));
     }
-    if !lower_label(text) {
-        let dotted = text.split('.').all(lower_label);
+    if !lower_label(text.as_bytes()) {
+        let dotted = lower_labels(text);
         errors.push(if dotted { "must not contain dots".to_owned() } else { DNS1123_LABEL.to_owned() });
     }
     errors
@@ -83,7 +87,7 @@ pub fn is_dns1123_subdomain(text: &str) -> Vec<String> {
     if text.len() > DNS1123_SUBDOMAIN_BYTES_MAX {
         errors.push(too_many_characters(DNS1123_SUBDOMAIN_BYTES_MAX));
     }
-    if !text.split('.').all(lower_label) {
+    if !lower_labels(text) {
         errors.push(DNS1123_SUBDOMAIN.to_owned());
     }
     errors
@@ -95,7 +99,7 @@ pub fn is_dns1035_label(text: &str) -> Vec<String> {
     if text.len() > DNS1123_LABEL_BYTES_MAX {
         errors.push(too_many_characters(DNS1123_LABEL_BYTES_MAX));
     }
-    if !lower_label(text) || !text.starts_with(|c: char| c.is_ascii_lowercase()) {
+    if !lower_label(text.as_bytes()) || !text.starts_with(|c: char| c.is_ascii_lowercase()) {
         errors.push(DNS1035_LABEL.to_owned());
     }
     errors
@@ -105,6 +109,9 @@ pub fn is_dns1035_label(text: &str) -> Vec<String> {
 #[must_use]
 pub fn is_qualified_name(text: &str) -> Vec<String> {
     let mut errors = Vec::new();
+    if text.len() <= QUALIFIED_NAME_BYTES_MAX && mixed_name(text) {
+        return errors;
+    }
     let parts: Vec<&str> = text.split('/').collect();
     let name = match parts.as_slice() {
         [name] => *name,

@@ -44,11 +44,9 @@ impl Quantity {
         if text.is_empty() || text.len() > TEXT_BYTES_MAX || !text.is_ascii() {
             return Err(ParseError::Format);
         }
-        let unsigned = text.strip_prefix(['+', '-']).unwrap_or(text);
-        let digits_end = unsigned.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(unsigned.len());
-        let (number, suffix) = unsigned.split_at(digits_end);
-        let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
-        if (whole.is_empty() && fraction.is_empty()) || fraction.contains('.') {
+        let (whole, rest) = digits(text.strip_prefix(['+', '-']).unwrap_or(text));
+        let (fraction, suffix) = rest.strip_prefix('.').map_or(("", rest), digits);
+        if (whole.is_empty() && fraction.is_empty()) || suffix.starts_with('.') {
             return Err(ParseError::Format);
         }
         let scale = Scale::parse(suffix)?;
@@ -105,6 +103,11 @@ impl Quantity {
     pub fn minus(&self, other: &Self) -> Self {
         self.plus(&Self { nanos: -other.nanos, format: other.format })
     }
+}
+
+/// The digits that a text begins with, and the rest.
+fn digits(text: &str) -> (&str, &str) {
+    text.split_at(text.bytes().take_while(u8::is_ascii_digit).count())
 }
 
 fn div_up(value: i128, by: i128) -> i128 {

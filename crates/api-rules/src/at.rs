@@ -79,7 +79,10 @@ impl<'v> At<'v> {
     /// A dotted path of fields.
     #[must_use]
     pub fn dig(&self, fields: &'static str) -> Self {
-        fields.split('.').fold(self.clone(), |at, field| at.get(field))
+        match fields.bytes().position(|byte| byte == b'.') {
+            Some(dot) => self.get(&fields[..dot]).dig(&fields[dot + 1..]),
+            None => self.get(fields),
+        }
     }
 
     /// Another value at this place: what a field was before, or a part that upstream reports by a different name.

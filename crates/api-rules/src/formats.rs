@@ -20,7 +20,11 @@ fn one(bad: bool, text: impl Into<String>) -> Vec<String> {
 
 #[must_use]
 pub fn in_range(value: i64, low: i64, high: i64) -> Vec<String> {
-    one(!(low..=high).contains(&value), format!("must be between {low} and {high}, inclusive"))
+    if (low..=high).contains(&value) {
+        Vec::new()
+    } else {
+        vec![format!("must be between {low} and {high}, inclusive")]
+    }
 }
 
 #[must_use]

@@ -4,6 +4,7 @@
 //! brought to their canonical form, fields put in Go's order, empty ones left out or written as Go does. The texts of
 //! errors are upstream's, which clients compare.
 
+use std::borrow::Cow;
 use std::collections::HashSet;
 use std::fmt::Write as _;
 
@@ -73,6 +74,7 @@ pub enum DecodeError {
     Yaml(String),
 }
 
+const DEPTH_USUAL: usize = 12;
 const STRICT_MAX: usize = 100;
 /// Bytes of strict problems, those that were told before among them, after which no more are told.
 const STRICT_BYTES_MAX: usize = 1 << 20;
@@ -146,7 +148,7 @@ pub fn decode_value(
 pub(crate) fn decode_part(value: &Value, schemas: &Schemas, ty: TypeId, path: &str) -> Result<Decoded, DecodeError> {
     let bytes = text_of(value);
     let mut walker = Walker::new(&bytes, Limits::default(), schemas, false);
-    path.clone_into(&mut walker.path);
+    walker.path.push(Step::Key(path.into()));
     let name = schemas.as_struct(ty).map(|own| own.name.as_str()).unwrap_or_default();
     walker.root = name.rmatch_indices('.').nth(1).map_or(name, |(dot, _)| &name[dot + 1..]);
     let value = walker.value(Some(ty)).map_err(DecodeError::Syntax)?;
@@ -204,10 +206,10 @@ impl Changed<'_> {
         if !changed {
             return true;
         }
-        let mut slots: Vec<Option<Value>> = vec![None; ty.fields.len()];
+        let mut slots = zero::slots(ty);
         for (key, value) in fields.iter_mut() {
             let Some(slot) = position(ty, key, 0).and_then(|at| slots.get_mut(at)) else { return false };
-            *slot = (!value.is_null()).then(|| value.take());
+            *slot = Some(value.take());
         }
         *fields = zero::finish(self.schemas, ty, slots);
         true
@@ -252,6 +254,11 @@ struct Owner<'s> {
     entered: usize,
 }
 
+enum Step<'a> {
+    Key(Cow<'a, str>),
+    Index(usize),
+}
+
 struct Walker<'a> {
     scanner: Scanner<'a>,
     schemas: &'a Schemas,
@@ -264,8 +271,8 @@ struct Walker<'a> {
     strict: Vec<String>,
     strict_bytes: usize,
     seen: HashSet<String>,
-    /// Where the value is that is being read: `spec.containers[0]`.
-    path: String,
+    /// The way to the value that is being read.
+    path: Vec<Step<'a>>,
     fields: Vec<&'a str>,
     /// Go's name for the type of the whole.
     root: &'a str,
@@ -288,8 +295,8 @@ impl<'a> Walker<'a> {
             strict: Vec::new(),
             strict_bytes: 0,
             seen: HashSet::new(),
-            path: String::new(),
-            fields: Vec::new(),
+            path: Vec::with_capacity(DEPTH_USUAL),
+            fields: Vec::with_capacity(DEPTH_USUAL),
             root: "v1.Object",
             owner: None,
             saved: None,
@@ -346,20 +353,18 @@ impl<'a> Walker<'a> {
     }
 
     fn object(&mut self, ty: &'a StructType) -> Syntax<Value> {
-        let mut slots: Vec<Option<Value>> = vec![None; ty.fields.len()];
-        let mut seen = vec![false; ty.fields.len()];
+        let mut slots = zero::slots(ty);
         let mut hint = 0;
         self.members(|walker, key| {
-            let Some(index) = position(ty, key, hint) else {
-                walker.report("unknown", key);
+            let Some(index) = position(ty, &key, hint) else {
+                walker.report("unknown", &key);
                 return walker.skip().map(drop);
             };
             hint = index + 1;
-            if std::mem::replace(&mut seen[index], true) {
-                walker.report("duplicate", key);
+            if slots[index].is_some() {
+                walker.report("duplicate", &key);
             }
-            let value = walker.field(ty, &ty.fields[index])?;
-            slots[index] = (!value.is_null()).then_some(value);
+            slots[index] = Some(walker.field(ty, &ty.fields[index])?);
             Ok(())
         })?;
         Ok(Value::Object(zero::finish(self.schemas, ty, slots)))
@@ -370,10 +375,9 @@ impl<'a> Walker<'a> {
         let above = self.fields.len();
         self.fields.extend(embedded(ty, field));
         self.fields.push(&field.name);
-        let place = self.path.len();
-        self.push_key(&field.name);
+        self.path.push(Step::Key(Cow::Borrowed(&field.name)));
         let value = self.value(Some(field.ty))?;
-        self.path.truncate(place);
+        self.path.pop();
         self.fields.truncate(above);
         self.owner = outer;
         Ok(value)
@@ -392,10 +396,9 @@ impl<'a> Walker<'a> {
             return Ok(Value::Array(items));
         }
         loop {
-            let place = self.path.len();
-            let _ = write!(self.path, "[{}]", items.len());
+            self.path.push(Step::Index(items.len()));
             let value = self.value(item)?;
-            self.path.truncate(place);
+            self.path.pop();
             items.push(self.or_zero(value, item));
             if self.scanner.accept(b']') {
                 return Ok(Value::Array(items));
@@ -414,28 +417,27 @@ impl<'a> Walker<'a> {
     fn entries(&mut self, ty: Option<TypeId>, duplicates: bool) -> Syntax<Value> {
         let mut out = Map::new();
         self.members(|walker, key| {
-            if duplicates && out.contains_key(key) {
-                walker.report("duplicate", key);
+            if duplicates && out.contains_key(&key) {
+                walker.report("duplicate", &key);
             }
-            let place = walker.path.len();
-            walker.push_key(key);
+            walker.path.push(Step::Key(key.clone()));
             let value = walker.value(ty)?;
-            walker.path.truncate(place);
+            walker.path.pop();
             let value = walker.or_zero(value, ty);
-            out.insert(key.to_owned(), value);
+            out.insert(key.into_owned(), value);
             Ok(())
         })?;
         Ok(Value::Object(out))
     }
 
     /// Calls `member` with each key of an object; it reads the value.
-    fn members(&mut self, mut member: impl FnMut(&mut Self, &str) -> Syntax<()>) -> Syntax<()> {
+    fn members(&mut self, mut member: impl FnMut(&mut Self, Cow<'a, str>) -> Syntax<()>) -> Syntax<()> {
         if self.scanner.accept(b'}') {
             return Ok(());
         }
         loop {
             let key = self.scanner.key()?;
-            member(self, &key)?;
+            member(self, key)?;
             if self.scanner.accept(b'}') {
                 return Ok(());
             }
@@ -523,10 +525,11 @@ impl<'a> Walker<'a> {
                 let text = self.type_error(&what, go);
                 self.fatal.get_or_insert(text);
             }
+            Err(scalar::Refused::Value(_)) if self.fatal.is_some() => {}
             Err(scalar::Refused::Value(text)) => {
                 // Upstream's text alone does not say which of many quantities or times it is.
-                let path = &self.path;
-                self.fatal.get_or_insert_with(|| if path.is_empty() { text } else { format!("{path}: {text}") });
+                let path = self.place(None);
+                self.fatal = Some(if path.is_empty() { text } else { format!("{path}: {text}") });
             }
             Err(scalar::Refused::Saved(text)) => self.save(text),
         }
@@ -566,23 +569,24 @@ impl<'a> Walker<'a> {
         if self.lenient > 0 || self.strict.len() >= STRICT_MAX || self.strict_bytes >= STRICT_BYTES_MAX {
             return;
         }
-        let mut path = self.path.clone();
-        if !path.is_empty() {
-            path.push('.');
-        }
-        path.push_str(key);
-        let text = strict_problem(what, &path);
+        let text = strict_problem(what, &self.place(Some(key)));
         self.strict_bytes += text.len();
         if self.seen.insert(text.clone()) {
             self.strict.push(text);
         }
     }
 
-    fn push_key(&mut self, key: &str) {
-        if !self.path.is_empty() {
-            self.path.push('.');
+    /// Where the value is that is being read, or its member `key`: `spec.containers[0]`.
+    fn place(&self, key: Option<&str>) -> String {
+        let mut text = String::new();
+        for step in self.path.iter().chain(&key.map(|key| Step::Key(key.into()))) {
+            let _ = match step {
+                Step::Key(key) if text.is_empty() => write!(text, "{key}"),
+                Step::Key(key) => write!(text, ".{key}"),
+                Step::Index(index) => write!(text, "[{index}]"),
+            };
         }
-        self.path.push_str(key);
+        text
     }
 
     fn enter(&mut self, by: isize) {

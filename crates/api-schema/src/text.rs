@@ -19,12 +19,14 @@ pub enum Token {
 /// A position in JSON text. Errors are the texts that Go prints.
 pub struct Scanner<'a> {
     bytes: &'a [u8],
+    /// The same, or nothing where it is no UTF-8: to check that once is cheaper than string by string.
+    text: &'a str,
     position: usize,
 }
 
 impl<'a> Scanner<'a> {
     pub fn new(bytes: &'a [u8]) -> Self {
-        Self { bytes, position: 0 }
+        Self { bytes, text: std::str::from_utf8(bytes).unwrap_or_default(), position: 0 }
     }
 
     pub fn peek(&mut self) -> Option<u8> {
@@ -167,8 +169,9 @@ impl<'a> Scanner<'a> {
             Some(b'\\') => return self.escaped(start).map(Cow::Owned),
             _ => return Err(self.invalid("in string literal")),
         }
-        let bytes = &self.bytes[start..self.position];
-        let text = std::str::from_utf8(bytes).map_or_else(|_| String::from_utf8_lossy(bytes), Cow::Borrowed);
+        let place = start..self.position;
+        let text =
+            self.text.get(place.clone()).map_or_else(|| String::from_utf8_lossy(&self.bytes[place]), Cow::Borrowed);
         self.position += 1;
         Ok(text)
     }

@@ -4,7 +4,12 @@ use coracle_api_meta::{Map, Value};
 
 use crate::model::{Field, ScalarKind, Schemas, StructType, Type, TypeId};
 
-/// The JSON of a struct whose fields came as `slots`, in the order of the type's fields.
+/// A place for each field of a type.
+pub(crate) fn slots(ty: &StructType) -> Vec<Option<Value>> {
+    ty.fields.iter().map(|_| None).collect()
+}
+
+/// The JSON of a struct whose fields came as `slots`, in the order of the type's fields. Null is as good as nothing.
 pub(crate) fn finish(schemas: &Schemas, ty: &StructType, slots: Vec<Option<Value>>) -> Map {
     let mut out = Map::with_capacity(slots.iter().flatten().count());
     for (field, slot) in ty.fields.iter().zip(slots) {
@@ -17,7 +22,7 @@ pub(crate) fn finish(schemas: &Schemas, ty: &StructType, slots: Vec<Option<Value
 
 /// What stands for a field, `None` when it is left out.
 fn finish_field(schemas: &Schemas, field: &Field, slot: Option<Value>) -> Option<Value> {
-    let Some(value) = slot else { return unset(schemas, field) };
+    let Some(value) = slot.filter(|value| !value.is_null()) else { return unset(schemas, field) };
     let empty = match &value {
         Value::String(text) => {
             text.is_empty() && matches!(scalar(schemas, field.ty), Some(ScalarKind::String | ScalarKind::Bytes))
@@ -26,8 +31,9 @@ fn finish_field(schemas: &Schemas, field: &Field, slot: Option<Value>) -> Option
         Value::Number(number) => {
             number.as_f64() == Some(0.0) && scalar(schemas, field.ty) != Some(ScalarKind::IntOrString)
         }
-        // Without owners is a wish, unlike not to speak of them: they are to be forgotten.
-        Value::Array(items) => items.is_empty() && field.name != "managedFields",
+        // Without owners is a wish, unlike not to speak of them: they are to be forgotten. So is an autoscaler without
+        // policies, which is refused and not given the default ones.
+        Value::Array(items) => items.is_empty() && !matches!(field.name.as_str(), "managedFields" | "policies"),
         Value::Object(map) => map.is_empty() && matches!(schemas.get(field.ty), Type::Map(_)),
         Value::Null => true,
     };
@@ -62,7 +68,7 @@ fn unset(schemas: &Schemas, field: &Field) -> Option<Value> {
 /// The JSON of Go's zero value.
 pub(crate) fn zero(schemas: &Schemas, ty: TypeId) -> Value {
     match schemas.get(ty) {
-        Type::Struct(ty) => Value::Object(finish(schemas, ty, vec![None; ty.fields.len()])),
+        Type::Struct(ty) => Value::Object(finish(schemas, ty, slots(ty))),
         Type::List(_) | Type::Map(_) | Type::Any => Value::Null,
         Type::Scalar(kind) => match kind {
             ScalarKind::String => "".into(),

@@ -669,3 +669,13 @@ async fn taints_of_devices_say_since_when() {
     let answer = admin.write("PUT", &format!("{path}/a"), "application/json", tainted).await;
     assert!(answer.json()["spec"]["devices"][0]["taints"][0]["timeAdded"].is_string(), "{}", answer.text);
 }
+
+#[tokio::test]
+async fn an_autoscaler_that_wants_no_policies_does_not_get_the_default_ones() {
+    let cluster = Cluster::start().await;
+    let target = json!({"apiVersion": "apps/v1", "kind": "Deployment", "name": "web"});
+    let spec = json!({"scaleTargetRef": target, "maxReplicas": 2, "behavior": {"scaleUp": {"policies": []}}});
+    let path = "/apis/autoscaling/v2/namespaces/default/horizontalpodautoscalers";
+    let refused = Admin::of(&cluster).post(path, json!({"metadata": {"name": "a"}, "spec": spec})).await;
+    assert!(refused.code == 422 && refused.message().ends_with("must specify at least one Policy"), "{}", refused.text);
+}

@@ -85,7 +85,6 @@ impl Map<String, Value> {
     /// As [`Value::fits`].
     pub(crate) fn fits(&self, levels: usize) -> bool {
         // There are no more levels than brackets.
-        let brackets = |text: &str| text.bytes().filter(|byte| matches!(byte, b'{' | b'[')).count();
         if self.text().is_some_and(|text| brackets(text) <= levels) {
             return true;
         }
@@ -121,24 +120,31 @@ impl Map<String, Value> {
 
     fn position(&self, name: &str) -> Option<usize> {
         match self.known() {
-            Fields::Few(fields) => fields.iter().position(|(own, _)| own == name),
+            Fields::Few(fields) => fields.iter().position(|(own, _)| is_same(own, name)),
             Fields::Many(fields) => fields.get_index_of(name),
         }
     }
 
     #[must_use]
     pub fn get<Q: AsRef<str> + ?Sized>(&self, name: &Q) -> Option<&Value> {
-        let name = name.as_ref();
+        self.find(name.as_ref())
+    }
+
+    pub fn get_mut<Q: AsRef<str> + ?Sized>(&mut self, name: &Q) -> Option<&mut Value> {
+        self.find_mut(name.as_ref())
+    }
+
+    /// Not generic: one copy serves the hundreds of look-ups of a request, and stays in the processor's caches.
+    fn find(&self, name: &str) -> Option<&Value> {
         match self.known() {
-            Fields::Few(fields) => fields.iter().find(|(own, _)| own == name).map(|(_, value)| value),
+            Fields::Few(fields) => fields.iter().find(|(own, _)| is_same(own, name)).map(|(_, value)| value),
             Fields::Many(fields) => fields.get(name),
         }
     }
 
-    pub fn get_mut<Q: AsRef<str> + ?Sized>(&mut self, name: &Q) -> Option<&mut Value> {
-        let name = name.as_ref();
+    fn find_mut(&mut self, name: &str) -> Option<&mut Value> {
         match self.known_mut() {
-            Fields::Few(fields) => fields.iter_mut().find(|(own, _)| own == name).map(|(_, value)| value),
+            Fields::Few(fields) => fields.iter_mut().find(|(own, _)| is_same(own, name)).map(|(_, value)| value),
             Fields::Many(fields) => fields.get_mut(name),
         }
     }
@@ -152,7 +158,7 @@ impl Map<String, Value> {
     pub fn insert(&mut self, name: String, value: Value) -> Option<Value> {
         match self.known_mut() {
             Fields::Few(fields) => {
-                if let Some((_, old)) = fields.iter_mut().find(|(own, _)| *own == name) {
+                if let Some((_, old)) = fields.iter_mut().find(|(own, _)| is_same(own, &name)) {
                     return Some(std::mem::replace(old, value));
                 }
                 if fields.len() < FEW_MAX {
@@ -205,6 +211,25 @@ impl Map<String, Value> {
             Fields::Many(fields) => fields.retain(keep),
         }
     }
+}
+
+/// As `==`, without a call for names of up to 16 bytes, which nearly all are.
+fn is_same(one: &str, other: &str) -> bool {
+    fn ends<const N: usize>(text: &str) -> (Option<&[u8; N]>, Option<&[u8; N]>) {
+        (text.as_bytes().first_chunk(), text.as_bytes().last_chunk())
+    }
+    one.len() == other.len()
+        && match one.len() {
+            4..8 => ends::<4>(one) == ends::<4>(other),
+            8..=16 => ends::<8>(one) == ends::<8>(other),
+            _ => one == other,
+        }
+}
+
+/// Brackets that open. Counted in bytes, so that the compiler takes many at once.
+fn brackets(text: &str) -> usize {
+    let count = |part: &[u8]| part.iter().fold(0, |count: u8, byte| count + u8::from(matches!(byte, b'{' | b'[')));
+    text.as_bytes().chunks(128).map(|part| usize::from(count(part))).sum()
 }
 
 /// The place of a field that may be there.
@@ -269,5 +294,26 @@ impl Serialize for Map<String, Value> {
             out.serialize_entry(name, value)?;
         }
         out.end()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_differ_by_any_byte() {
+        for len in 0..40 {
+            let name = "a".repeat(len);
+            assert!(is_same(&name, &name.clone()) && !is_same(&name, &format!("{name}a")));
+            for at in 0..len {
+                assert!(!is_same(&name, &format!("{}b{}", &name[..at], &name[at + 1..])), "byte {at} of {len}");
+            }
+        }
+    }
+
+    #[test]
+    fn brackets_are_counted_beyond_a_byte() {
+        assert_eq!(brackets(&format!("{}x]}}{}", "{".repeat(700), "[".repeat(300))), 1000);
     }
 }

@@ -1,7 +1,6 @@
 //! Trees from text and to text, quicker than by way of serde: what is usual is read and written here, and the rest,
 //! mistakes included, is left to `serde_json`.
 
-use std::io::Write as _;
 use std::sync::Arc;
 
 use crate::unread::Unread;
@@ -263,7 +262,7 @@ impl Value {
             Self::Null => out.extend_from_slice(b"null"),
             Self::Bool(true) => out.extend_from_slice(b"true"),
             Self::Bool(false) => out.extend_from_slice(b"false"),
-            Self::Number(number) => write!(out, "{number}").expect("memory takes every number"),
+            Self::Number(number) => serde_json::to_writer(out, number).expect("memory takes every number"),
             Self::String(text) => write_str(out, text),
             Self::Array(items) => {
                 out.push(b'[');

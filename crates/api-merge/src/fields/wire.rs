@@ -120,7 +120,36 @@ pub(crate) fn write_element(element: &PathElement, out: &mut Vec<u8>) {
             out.extend_from_slice(name.as_bytes());
             out.push(b'"');
         }
+        PathElement::Key(fields) if fields.iter().all(|(name, value)| is_simple(name) && is_simple_value(value)) => {
+            out.extend_from_slice(b"\"k:{");
+            for (index, (name, value)) in fields.iter().enumerate() {
+                out.extend((index > 0).then_some(b','));
+                write_inner(name, out);
+                out.push(b':');
+                match value.as_str() {
+                    Some(text) => write_inner(text, out),
+                    None => value.write(out),
+                }
+            }
+            out.extend_from_slice(b"}\"");
+        }
         other => serde_json::write_str(out, &element_text(other)),
+    }
+}
+
+/// Whether a text stands as it is in JSON, also in Go's.
+fn is_simple(text: &str) -> bool {
+    text.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.' | b'/' | b':'))
+}
+
+fn is_simple_value(value: &Value) -> bool {
+    value.is_number() || value.as_str().is_some_and(is_simple)
+}
+
+/// A simple text as a string of JSON that is inside a string itself.
+fn write_inner(text: &str, out: &mut Vec<u8>) {
+    for part in ["\\\"", text, "\\\""] {
+        out.extend_from_slice(part.as_bytes());
     }
 }
 
@@ -153,4 +182,21 @@ fn json_text(value: &Value) -> String {
         return text.replace('\u{2028}', "\\u2028").replace('\u{2029}', "\\u2029");
     }
     text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keys_are_written_the_same_on_the_short_way() {
+        let values: [Value; 7] =
+            ["web".into(), "".into(), 80.into(), 0.5.into(), "a<b".into(), "\"".into(), true.into()];
+        for (one, other) in values.iter().flat_map(|one| values.iter().map(move |other| (one, other))) {
+            let key = PathElement::Key(vec![("name".to_owned(), one.clone()), ("port".to_owned(), other.clone())]);
+            let mut written = Vec::new();
+            write_element(&key, &mut written);
+            assert_eq!(Value::read(&written).expect("JSON"), element_text(&key));
+        }
+    }
 }

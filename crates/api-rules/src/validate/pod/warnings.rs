@@ -198,7 +198,7 @@ fn template(template: &At<'_>, is_template: bool, warnings: &mut Vec<String>) {
         let text = "must be >= 0; negative values are invalid and will be treated as 1";
         warnings.push(format!("{}: {text}", grace.path()));
     }
-    for kind in ["podAffinity", "podAntiAffinity"] {
+    for kind in ["podAffinity", "podAntiAffinity"].into_iter().filter(|_| spec.has("affinity")) {
         let affinity = spec.get("affinity").get(kind);
         for term in affinity.get("requiredDuringSchedulingIgnoredDuringExecution").items() {
             no_selector(&term, warnings);
@@ -212,6 +212,9 @@ fn template(template: &At<'_>, is_template: bool, warnings: &mut Vec<String>) {
 }
 
 fn node_affinity(affinity: &At<'_>, warnings: &mut Vec<String>) {
+    if !affinity.exists() {
+        return;
+    }
     let required = affinity.get("requiredDuringSchedulingIgnoredDuringExecution");
     for term in required.get("nodeSelectorTerms").items() {
         selector_term(&term, false, warnings);
@@ -289,7 +292,7 @@ fn dead_profiles(spec: &At<'_>, annotations: &At<'_>, is_template: bool, warning
     let pod_profile = spec.get("securityContext").get("appArmorProfile");
     for container in super::all_containers(spec) {
         let context = container.get("securityContext");
-        let seccomp = format!("{SECCOMP}{}", container.text("name"));
+        let seccomp = [SECCOMP, container.text("name")].concat();
         if !context.has("seccompProfile") && annotations.has(&seccomp) {
             warnings.push(format!("{}: {SECCOMP_TEXT}", annotations.key(&seccomp).path()));
         }
