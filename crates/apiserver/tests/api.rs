@@ -176,6 +176,9 @@ async fn lists_come_in_pages_and_selections() {
     assert_eq!((names(&again).as_str(), names(&rest).as_str()), ("m3", "m4"), "again pages show one moment");
     assert_eq!(again["metadata"]["resourceVersion"], rest["metadata"]["resourceVersion"]);
     assert_eq!(names(&get("labelSelector=app%3D1").await.expect("list")), "m1 m3");
+    // The labels are known by now, and the store leaves out what cannot match.
+    assert_eq!(names(&get("labelSelector=app%3D1").await.expect("list")), "m1 m3");
+    assert_eq!(names(&get("labelSelector=app%3D1,other%3D1").await.expect("list")), "");
     assert_eq!(names(&get("labelSelector=app+notin+(1)&limit=1").await.expect("list")), "m0");
     assert_eq!(names(&get("fieldSelector=metadata.name%3Dm3").await.expect("list")), "m3");
     assert_eq!(

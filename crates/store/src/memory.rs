@@ -350,7 +350,8 @@ impl Memory {
             return Ok(past(collection, range, at));
         }
         let limit = if range.limit == 0 { usize::MAX } else { range.limit };
-        let mut found = collection.range(&range.prefix, range.after.as_deref());
+        let found = collection.range(&range.prefix, range.after.as_deref());
+        let mut found = found.filter(|(_, entry)| entry.may_have(range.tags));
         let entries: Vec<_> = found.by_ref().take(limit).map(|(_, entry)| Arc::clone(entry)).collect();
         let remaining = if entries.len() == limit { found.count() } else { 0 };
         Ok(Page { entries, revision: at, remaining })
@@ -428,6 +429,7 @@ fn past(collection: &Collection, range: &Range, at: Revision) -> Page {
             None => view.remove(name),
         };
     }
+    view.retain(|_, entry| entry.may_have(range.tags));
     let limit = if range.limit == 0 { usize::MAX } else { range.limit };
     let total = view.len();
     let entries: Vec<_> = view.into_values().take(limit).cloned().collect();

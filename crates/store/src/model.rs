@@ -80,6 +80,8 @@ pub struct Entry {
     pub expires_at: Option<u64>,
     pub revision_at: Option<usize>,
     pub note: Note,
+    /// A summary of the value, made by a reader, by which ranges pass over entries without a look at them: see [`Range::tags`].
+    pub tags: OnceLock<u64>,
     pub(crate) name: Option<Arc<str>>,
     /// How the entry was put on disk.
     pub(crate) seal: SealId,
@@ -89,6 +91,10 @@ impl Entry {
     #[must_use]
     pub fn name(&self) -> &str {
         self.name.as_deref().unwrap_or_default()
+    }
+
+    pub(crate) fn may_have(&self, tags: u64) -> bool {
+        tags == 0 || self.tags.get().is_none_or(|own| own & tags == tags)
     }
 
     /// The value as it would show another revision: what a deletion shows.
@@ -211,6 +217,8 @@ pub struct Range {
     pub prefix: String,
     /// Only names after this one.
     pub after: Option<String>,
+    /// Leaves out entries whose [`Entry::tags`] lack one of these bits. Those that have no tags yet are there.
+    pub tags: u64,
     /// 0 for all.
     pub limit: usize,
     /// `None` for now.

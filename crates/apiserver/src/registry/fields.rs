@@ -1,6 +1,7 @@
 //! What filters need to know of an object, read from its bytes once and kept beside them.
 
 use std::any::Any;
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 
 use bytes::Bytes;
@@ -63,6 +64,12 @@ impl Labels {
         }
         None
     }
+}
+
+/// Two bits for each label, a Bloom filter: an object that has all of some labels has all their bits.
+pub(crate) fn tags<'a>(labels: impl Iterator<Item = (&'a str, &'a str)>) -> u64 {
+    let hashes = labels.map(|label| BuildHasherDefault::<DefaultHasher>::new().hash_one(label));
+    hashes.fold(0, |tags, hash| tags | 1 << (hash % 64) | 1 << (hash / 64 % 64))
 }
 
 /// Forms that are kept: of as many versions.
@@ -210,7 +217,10 @@ impl Facts {
     pub(crate) fn match_labels(&self, entry: &Entry, selector: &LabelSelector) -> bool {
         let read = || {
             let object = Value::open(&entry.value, "metadata").unwrap_or_default();
-            object.at(&["metadata", "labels"]).and_then(Value::as_object).map(Labels::new).unwrap_or_default()
+            let labels = object.labels();
+            let pairs = labels.into_iter().flatten().filter_map(|(key, value)| Some((key.as_str(), value.as_str()?)));
+            let _ = entry.tags.set(tags(pairs));
+            labels.map(Labels::new).unwrap_or_default()
         };
         let labels = self.labels.get_or_init(read);
         selector.matches_with(|key| labels.get(key))

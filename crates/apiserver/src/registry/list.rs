@@ -107,11 +107,10 @@ async fn page(ctx: &Ctx, target: &Target, selection: &Selection) -> Result<Liste
     let plan = plan(ctx).await?;
     let everything = selection.is_everything();
     let range = Range {
-        collection: Arc::clone(&target.resource.collection),
-        prefix: selection.prefix.clone(),
         after: plan.after.clone(),
         limit: if everything { plan.limit } else { 0 },
         at: plan.at,
+        ..selection.range(&target.resource)
     };
     let page = match ctx.server.store.range(range).await {
         Ok(page) => page,

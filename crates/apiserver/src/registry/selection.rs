@@ -1,12 +1,13 @@
 //! Selectors of lists, watches and collections.
 
 use std::borrow::Cow;
+use std::sync::Arc;
 
-use coracle_api_meta::selector::FieldTerm;
+use coracle_api_meta::selector::{FieldTerm, Requirement};
 use coracle_api_meta::{FieldSelector, LabelSelector, Status};
-use coracle_store::Entry;
+use coracle_store::{Entry, Range};
 
-use super::fields::Facts;
+use super::fields::{Facts, tags};
 use super::objects;
 use super::resources::{Custom, Resource, item_name};
 use super::{Target, conversion, storage};
@@ -47,6 +48,16 @@ impl Selection {
 
     pub(crate) fn is_everything(&self) -> bool {
         self.labels.is_everything() && self.fields.is_everything() && self.names.is_everything()
+    }
+
+    /// The part of the store that can match.
+    pub(crate) fn range(&self, resource: &Resource) -> Range {
+        let required = self.labels.requirements.iter().filter_map(|requirement| match requirement {
+            Requirement::Equals(key, value) => Some((key.as_str(), value.as_str())),
+            _ => None,
+        });
+        let collection = Arc::clone(&resource.collection);
+        Range { collection, prefix: self.prefix.clone(), tags: tags(required), ..Range::default() }
     }
 
     pub(crate) fn holds(&self, resource: &Resource, entry: &Entry) -> bool {

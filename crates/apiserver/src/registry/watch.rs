@@ -1,19 +1,21 @@
 //! Watches: the stored bytes of each change in a small frame, all changes that are ready in one piece.
 //! Source: `k8s.io/apiserver/pkg/endpoints/handlers/watch.go`, KEP-3157 (WatchList), KEP-956 (bookmarks).
 
-use std::sync::Arc;
+use std::pin::Pin;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_api_meta::Status;
 use coracle_api_meta::object::ObjectExt;
 use coracle_client::BoxError;
-use coracle_store::{Entry, Event, Range, Revision, StoreError, Watch};
+use coracle_store::{Entry, Event, Revision, StoreError, Watch};
 use http::header;
 use http_body::Frame;
 use http_body_util::{BodyExt, StreamBody};
 use serde_json::json;
-use tokio::time::Instant;
+use tokio::time::{Instant, Sleep};
+use tokio_util::sync::WaitForCancellationFutureOwned;
 
 use super::list_options::ListOptions;
 use super::resources::{CRDS, Resource};
@@ -34,6 +36,8 @@ const REST_MAX: Duration = Duration::from_millis(20);
 /// However long a client asks for.
 const DURATION_SECONDS_MAX: u64 = 10 * 365 * 24 * 3600;
 const CHUNK_BYTES: usize = 64 * 1024;
+/// Around the object of an event, at most.
+const FRAME_BYTES: usize = 40;
 const INITIAL_EVENTS_END: &str = "k8s.io/initial-events-end";
 
 /// What a watch shows first.
@@ -54,8 +58,10 @@ struct Running {
     watch: Watch,
     initial: std::vec::IntoIter<Arc<Entry>>,
     mark_end: Option<Revision>,
-    bookmarks: Option<Instant>,
     deadline: Instant,
+    /// Rings for the next bookmark, or the end. As `stopping`, it is kept: to set both anew costs more than an event.
+    alarm: Pin<Box<Sleep>>,
+    stopping: Pin<Box<WaitForCancellationFutureOwned>>,
     columns_sent: bool,
     over: bool,
     /// Counts the watch while it runs.
@@ -98,7 +104,7 @@ impl Pace {
         let before = self.woken.replace(now);
         // Timers count in milliseconds.
         let busy = rest.as_millis() > 0 && before.is_some_and(|before| now.duration_since(before) < rest * 2);
-        self.rest_until = busy.then(|| now + rest);
+        self.rest_until = busy.then(|| next_beat(now, rest));
     }
 
     /// Safe to cancel.
@@ -108,6 +114,13 @@ impl Pace {
             self.rest_until = None;
         }
     }
+}
+
+/// The next whole multiple of `period`, the same for all who ask: a crowd that wakes together is told in one write.
+fn next_beat(now: Instant, period: Duration) -> Instant {
+    static FIRST: OnceLock<Instant> = OnceLock::new();
+    let since = now.duration_since(*FIRST.get_or_init(|| now));
+    now + period - Duration::from_nanos_u128(since.as_nanos() % period.as_nanos())
 }
 
 /// Where a watch begins, or the Status of an ERROR event.
@@ -124,11 +137,7 @@ async fn start(ctx: &Ctx, target: &Target, selection: &Selection, options: &List
     if let Some(wanted) = wanted {
         storage::reached(&ctx.server, wanted).await?;
     }
-    let range = Range {
-        collection: Arc::clone(&target.resource.collection),
-        prefix: selection.prefix.clone(),
-        ..Range::default()
-    };
+    let range = selection.range(&target.resource);
     let page = ctx.server.store.range(range).await.map_err(|error| storage::failed(&error))?;
     let mut initial = page.entries;
     conversion::warm(&ctx.server, &target.resource, &initial).await?;
@@ -170,6 +179,7 @@ pub(crate) async fn watch(ctx: &Ctx, target: &Target) -> Result<Reply, Status> {
     definitions.iter_mut().for_each(Definitions::mark_changed);
     let now = Instant::now();
     let deadline = now + time_max(ctx, &options);
+    let bookmarks = next_bookmark(now, deadline).filter(|_| options.bookmarks);
     let running = Running {
         server: Arc::clone(&ctx.server),
         resource: Arc::clone(&target.resource),
@@ -179,15 +189,16 @@ pub(crate) async fn watch(ctx: &Ctx, target: &Target) -> Result<Reply, Status> {
         watch,
         mark_end: start.mark_end.then_some(start.after),
         initial: start.initial.into_iter(),
-        bookmarks: next_bookmark(now, deadline).filter(|_| options.bookmarks),
         deadline,
+        alarm: Box::pin(tokio::time::sleep_until(bookmarks.unwrap_or(deadline))),
+        stopping: Box::pin(ctx.server.stopping().clone().cancelled_owned()),
         columns_sent: false,
         over: false,
         watched: counted,
         pace: Pace::default(),
         definitions,
     };
-    let stream = futures::stream::unfold(running, |mut running| async move {
+    let stream = futures::stream::unfold(Box::new(running), |mut running| async move {
         let chunk = running.next().await?;
         Some((Ok::<_, BoxError>(Frame::data(chunk)), running))
     });
@@ -232,18 +243,17 @@ impl Running {
             return Some(chunk);
         }
         loop {
-            let wake = self.bookmarks.map_or(self.deadline, |at| at.min(self.deadline));
             let changes = async {
                 self.pace.rest().await;
                 self.watch.next().await
             };
             let batch = tokio::select! {
                 batch = changes => batch,
-                () = tokio::time::sleep_until(wake) => {
+                () = &mut self.alarm => {
                     if Instant::now() >= self.deadline {
                         return None;
                     }
-                    self.bookmarks = next_bookmark(Instant::now(), self.deadline);
+                    self.alarm.as_mut().reset(next_bookmark(Instant::now(), self.deadline).unwrap_or(self.deadline));
                     let chunk = self.catch_up(true).await;
                     if chunk.is_empty() {
                         continue;
@@ -260,7 +270,7 @@ impl Running {
                         return (!rest.is_empty()).then_some(rest);
                     }
                 },
-                () = self.server.stopping().cancelled() => return None,
+                () = &mut self.stopping => return None,
             };
             // Clients go on by the new definition, from what they saw last.
             let is_late = self.definitions.as_ref().is_some_and(|own| own.has_changed().unwrap_or(false));
@@ -273,10 +283,7 @@ impl Running {
                     if let Err(status) = self.warm(&batch.events).await {
                         return Some(self.fail(&status));
                     }
-                    let mut out = Vec::new();
-                    for event in &batch.events {
-                        self.put_event(&mut out, event);
-                    }
+                    let out = self.events(&batch.events);
                     if !out.is_empty() {
                         return Some(out.into());
                     }
@@ -318,20 +325,30 @@ impl Running {
         (!out.is_empty()).then(|| out.into())
     }
 
-    fn put_event(&mut self, out: &mut Vec<u8>, event: &Event) {
-        let selected = |entry: &Option<Arc<Entry>>| {
-            entry.as_ref().filter(|entry| self.selection.holds(&self.resource, entry)).cloned()
-        };
-        let resource = Arc::clone(&self.resource);
-        let served = |entry: &Entry| storage::served_bytes(&resource, entry);
-        let (kind, value) = match (selected(&event.prev), selected(&event.entry)) {
-            (None, Some(entry)) => ("ADDED", served(&entry)),
-            (Some(_), Some(entry)) => ("MODIFIED", served(&entry)),
-            (Some(prev), None) => ("DELETED", storage::served_bytes_at(&resource, &prev, event.revision)),
+    /// Those of the events that the client is to see, in their frames.
+    fn events(&mut self, events: &[Arc<Event>]) -> Vec<u8> {
+        let shown = || events.iter().filter_map(|event| event.entry.as_ref().or(event.prev.as_ref()));
+        let sees_all = self.selection.is_everything();
+        let bytes = if sees_all { shown().map(|entry| entry.value.len() + FRAME_BYTES).sum() } else { 0 };
+        let mut out = Vec::with_capacity(bytes);
+        let as_stored = self.accept.form == Form::Whole && self.resource.is_storage_form();
+        for event in events {
+            self.put_event(&mut out, event, as_stored);
+        }
+        out
+    }
+
+    fn put_event(&mut self, out: &mut Vec<u8>, event: &Event, as_stored: bool) {
+        let resource = &self.resource;
+        let is_selected = |entry: &&Entry| self.selection.holds(resource, entry);
+        let (prev, entry) = (event.prev.as_deref().filter(is_selected), event.entry.as_deref().filter(is_selected));
+        let (kind, value) = match (prev, entry) {
+            (None, Some(entry)) => ("ADDED", storage::served_bytes(resource, entry)),
+            (Some(_), Some(entry)) => ("MODIFIED", storage::served_bytes(resource, entry)),
+            (Some(prev), None) => ("DELETED", storage::served_bytes_at(resource, prev, event.revision)),
             (None, None) => return,
         };
-        let whole = self.accept.encoding == Encoding::Protobuf && self.accept.form == Form::Whole;
-        let shared = whole && self.resource.is_storage_form();
+        let shared = as_stored && self.accept.encoding == Encoding::Protobuf;
         if !value.as_ref().is_ok_and(|value| shared && put_shared(out, event, kind, value)) {
             self.put(out, kind, value);
         }
@@ -375,24 +392,21 @@ impl Running {
 
     /// What happened and was not sent yet, and a bookmark if that is wanted.
     async fn catch_up(&mut self, bookmark: bool) -> Bytes {
-        let mut out = Vec::new();
         match self.watch.now() {
             Ok(batch) => {
                 if let Err(status) = self.warm(&batch.events).await {
                     return self.fail(&status);
                 }
-                for event in &batch.events {
-                    self.put_event(&mut out, event);
-                }
+                let mut out = self.events(&batch.events);
                 // A revision that is yet to come is no place to go on from.
                 if bookmark && batch.revision <= self.server.store.local_revision() {
                     self.put_bookmark(&mut out, batch.revision, false);
                 }
+                out.into()
             }
-            Err(StoreError::Compacted { requested, oldest }) => return self.fail(&too_old(requested, oldest)),
-            Err(error) => return self.fail(&storage::failed(&error)),
+            Err(StoreError::Compacted { requested, oldest }) => self.fail(&too_old(requested, oldest)),
+            Err(error) => self.fail(&storage::failed(&error)),
         }
-        out.into()
     }
 
     fn put_bookmark(&mut self, out: &mut Vec<u8>, revision: Revision, end: bool) {
@@ -447,7 +461,7 @@ fn frame(out: &mut Vec<u8>, encoding: Encoding, kind: &str, object: &Bytes) {
     if encoding == Encoding::Protobuf && super::objects::protobuf_frame(out, kind, object) {
         return;
     }
-    out.reserve(object.len() + 40);
+    out.reserve(object.len() + FRAME_BYTES);
     out.extend_from_slice(b"{\"type\":\"");
     out.extend_from_slice(kind.as_bytes());
     out.extend_from_slice(b"\",\"object\":");
@@ -466,12 +480,22 @@ mod tests {
         let mut pace = Pace::default();
         let mut rests = |millis, watchers| {
             pace.woken(at(millis), watchers);
-            pace.rest_until.map(|until| until.duration_since(at(millis)).as_millis())
+            pace.rest_until.map(|until| until.duration_since(at(millis)))
         };
+        let up_to = |millis| move |rest: Duration| rest <= Duration::from_millis(millis);
         // Quiet, then a burst, then quiet again.
-        assert_eq!([rests(0, 100), rests(1, 100), rests(6, 100), rests(99, 100)], [None, Some(5), Some(5), None]);
+        let burst = [rests(0, 100), rests(1, 100), rests(6, 100), rests(99, 100)];
+        assert_eq!(burst.map(|rest| rest.map(up_to(5))), [None, Some(true), Some(true), None]);
         // Few watchers are served at once, a very large crowd within reason.
-        assert_eq!([rests(100, 10), rests(101, 100_000)], [None, Some(20)]);
+        assert_eq!([rests(100, 10), rests(101, 100_000)].map(|rest| rest.map(up_to(20))), [None, Some(true)]);
+    }
+
+    #[test]
+    fn a_crowd_wakes_together() {
+        let period = Duration::from_millis(10);
+        let beat = next_beat(Instant::now() + Duration::from_secs(3600), period);
+        let after = |millis| next_beat(beat + Duration::from_millis(millis), period).duration_since(beat).as_millis();
+        assert_eq!([0, 1, 9, 10, 25].map(after), [10, 10, 10, 20, 30]);
     }
 
     #[test]

@@ -80,7 +80,8 @@ async fn ranges(store: &dyn Store) {
     put(store, "pods", "a/4", "y", Durability::Synced).await;
     let read = async |prefix: &str, after: Option<&str>, limit, at| {
         let (prefix, after) = (prefix.to_owned(), after.map(str::to_owned));
-        let page = store.range(Range { collection: "pods".into(), prefix, after, limit, at }).await.expect("range");
+        let range = Range { collection: "pods".into(), prefix, after, limit, at, tags: 0 };
+        let page = store.range(range).await.expect("range");
         let text: Vec<String> = page.entries.iter().map(|e| format!("{}={}", e.name(), e.value[0] as char)).collect();
         (text.join(" "), page.remaining)
     };
@@ -89,6 +90,16 @@ async fn ranges(store: &dyn Store) {
     assert_eq!(read("a/", Some("a/3"), 2, None).await, ("a/4=y".to_owned(), 0));
     assert_eq!(read("", None, 0, Some(then)).await, ("a/1=x a/2=x a/3=x b/1=x".to_owned(), 0));
     assert_eq!(read("a/", Some("a/1"), 1, Some(then)).await, ("a/2=x".to_owned(), 1));
+    for (name, tags) in [("a/1", 0b011), ("b/1", 0b110)] {
+        store.local_get(&Key::new("pods", name)).expect("entry").tags.set(tags).expect("the first");
+    }
+    let tagged = async |tags, at| {
+        let page = store.range(Range { collection: "pods".into(), tags, at, ..Range::default() }).await.expect("range");
+        page.entries.iter().map(|entry| entry.name()).collect::<Vec<_>>().join(" ")
+    };
+    assert_eq!(tagged(0b010, None).await, "a/1 a/3 a/4 b/1");
+    assert_eq!(tagged(0b011, None).await, "a/1 a/3 a/4");
+    assert_eq!(tagged(0b100, Some(then)).await, "a/2 a/3 b/1");
     store.compact(store.revision().await.expect("revision")).await.expect("compact");
     let range = |at| Range { collection: "pods".into(), at: Some(at), ..Range::default() };
     assert!(matches!(store.range(range(then)).await, Err(StoreError::Compacted { .. })));
