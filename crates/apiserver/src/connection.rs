@@ -22,7 +22,7 @@ use crate::coalesce::coalescing;
 use crate::driven::{Begun, Driven};
 use crate::http::authn::{GoAway, Peer, PeerAddress};
 use crate::http::{body, pipeline, reply};
-use crate::lanes::Place;
+use crate::lanes::{self, Place};
 use crate::server::Server;
 
 const HANDSHAKE_TIME_MAX: Duration = Duration::from_secs(10);
@@ -170,6 +170,9 @@ pub(crate) async fn serve(
     let (own, noted) = (Arc::clone(&server), Arc::clone(&activity));
     let service = hyper::service::service_fn(move |request: Request<Incoming>| {
         let running = noted.enter();
+        if request.method() != Method::GET {
+            lanes::announce_write();
+        }
         let (server, peer) = (Arc::clone(&own), peer.clone());
         // Boxed, as what drives it moves it several times, and it is large.
         Box::pin(async move { Ok::<_, Infallible>(answer(&server, request, peer, address, running).await) })

@@ -3,11 +3,13 @@
 //! Each has its connections to itself: what goes on there wakes one thread, which finds its memory warm, and nobody looks for
 //! work that others took. What takes long goes to the runtime that the server was made in, so that it holds nobody up. A request
 //! that is alone in its thread may: then it waits for the disk itself, and whoever connects meanwhile is answered elsewhere.
+//! Writes that are not alone go to the store together, when the thread has no more of them to work on.
 
-use std::cell::OnceCell;
+use std::cell::{Cell, OnceCell};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
+use std::time::{Duration, Instant};
 
 use tokio::runtime::{Builder, Handle};
 use tokio_util::sync::CancellationToken;
@@ -15,10 +17,53 @@ use tokio_util::sync::CancellationToken;
 /// One for every two processors, as the others have work of their own.
 const PROCESSORS_EACH: usize = 2;
 const LANES_MAX: usize = 8;
+/// However many writes follow each other, those that are ready go on after so long.
+const GATHERING_TIME_MAX: Duration = Duration::from_millis(1);
 
 thread_local! {
     /// The lane that the thread is of.
     static OWN: OnceCell<Arc<Lane>> = const { OnceCell::new() };
+    static GATHERING: Cell<Gathering> = const { Cell::new(Gathering { round: 0, since: None, arrived: 0 }) };
+}
+
+/// The writes of a thread that wait for each other.
+#[derive(Clone, Copy)]
+struct Gathering {
+    /// One more each time that they go on.
+    round: u64,
+    /// When the first one began to wait.
+    since: Option<Instant>,
+    /// Counts the requests that came to write.
+    arrived: u64,
+}
+
+/// Tells the writes that wait in this thread of one more that will soon be ready.
+pub(crate) fn announce_write() {
+    GATHERING.set(Gathering { arrived: GATHERING.get().arrived + 1, ..GATHERING.get() });
+}
+
+/// Waits while more writes come to this thread, never for a clock. A commit costs two threads their sleep, as much CPU as a
+/// write itself, and the store would begin one for every second write.
+pub(crate) async fn gather() {
+    let is_crowded = |lane: &Arc<Lane>| lane.requests.load(Ordering::Relaxed) > 1;
+    if !OWN.with(|own| own.get().is_some_and(is_crowded)) {
+        return;
+    }
+    let mut before = GATHERING.get();
+    let since = *before.since.get_or_insert_with(Instant::now);
+    GATHERING.set(before);
+    loop {
+        // Comes back when the connections of the thread were read.
+        tokio::task::yield_now().await;
+        let now = GATHERING.get();
+        if now.round != before.round {
+            return;
+        }
+        if now.arrived == before.arrived || since.elapsed() >= GATHERING_TIME_MAX {
+            return GATHERING.set(Gathering { round: now.round + 1, since: None, ..now });
+        }
+        before = now;
+    }
 }
 
 struct Lane {
@@ -165,5 +210,46 @@ mod tests {
         assert!(find(&first).await.is_none(), "a stream goes on after its connection");
         upgraded.abort();
         assert!(upgraded.await.is_err() && find(&first).await.is_some());
+    }
+
+    /// Runs `work` in a thread that has other requests.
+    async fn in_a_crowd<T: Send + 'static>(work: impl Future<Output = T> + Send + 'static) -> T {
+        let lanes = Lanes::start();
+        let place = lanes.enter();
+        place.begin_request();
+        place.begin_request();
+        let ended = tokio::time::timeout(Duration::from_secs(60), place.runtime().spawn(work)).await;
+        ended.expect("in time").expect("ran")
+    }
+
+    #[tokio::test]
+    async fn writes_that_are_ready_go_on_together() {
+        let order = in_a_crowd(async {
+            let order = std::sync::Mutex::new(String::new());
+            let write = async |name: char| {
+                order.lock().expect("lock").push(name);
+                gather().await;
+                order.lock().expect("lock").push('!');
+            };
+            futures::future::join_all("abc".chars().map(write)).await;
+            order.into_inner().expect("lock")
+        });
+        assert_eq!(order.await, "abc!!!");
+    }
+
+    #[tokio::test]
+    async fn writes_without_end_hold_none_up() {
+        in_a_crowd(async {
+            let flood = async {
+                loop {
+                    announce_write();
+                    tokio::task::yield_now().await;
+                }
+            };
+            let begun = Instant::now();
+            tokio::select! { biased; () = flood => {}, () = gather() => {} }
+            assert!(begun.elapsed() >= GATHERING_TIME_MAX, "it waits for those that come");
+        })
+        .await;
     }
 }

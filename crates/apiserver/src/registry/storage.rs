@@ -15,7 +15,7 @@ use super::encode;
 use super::fields::Facts;
 use super::objects;
 use super::resources::{CRDS, Resource};
-use crate::lanes::Alone;
+use crate::lanes::{self, Alone};
 use crate::server::Server;
 
 /// Upstream's etcd takes 1.5 MiB, most of it in protobuf, which says the same in a fraction of the bytes.
@@ -246,7 +246,9 @@ pub(crate) async fn commit(
     mut writes: Vec<Write>,
     needs: Needs,
 ) -> Result<Committed, Status> {
-    let mut expect = vec![Expectation { key: key(resource, item), condition }];
+    lanes::gather().await;
+    let mut expect = Vec::with_capacity(needs.expect.len() + 2);
+    expect.push(Expectation { key: key(resource, item), condition });
     expect.extend(needs.expect);
     expect.extend(definition_stays(server, resource, condition, writes.first_mut())?);
     let alone = Alone::find();
