@@ -56,7 +56,7 @@ pub struct AuditConfig {
     /// `-` is standard output.
     pub path: PathBuf,
     pub file_bytes_max: u64,
-    pub files_max: usize,
+    pub rotated_files_max: usize,
     /// Rotated files that are older are removed.
     pub age_max: Option<Duration>,
     /// `None`: who did what, without what requests and answers hold.
@@ -110,7 +110,7 @@ impl AuditConfig {
     /// Three files of 10 MiB.
     #[must_use]
     pub fn new(path: PathBuf) -> Self {
-        Self { path, file_bytes_max: 10 << 20, files_max: 3, age_max: None, policy: None, webhook: None }
+        Self { path, file_bytes_max: 10 << 20, rotated_files_max: 2, age_max: None, policy: None, webhook: None }
     }
 }
 

@@ -411,3 +411,17 @@ async fn a_webhook_that_blocks_may_refuse_requests() {
     assert!(String::from_utf8_lossy(&metrics).contains("apiserver_audit_error_total{plugin=\"webhook\"}"));
     assert!(lists.lock().expect("lock").len() > 4, "it was tried again");
 }
+
+#[tokio::test]
+async fn a_deletion_names_what_is_gone() {
+    let (cluster, folder) = start(None).await;
+    let admin = cluster.admin();
+    let made = call(&admin, Method::POST, MAPS, JSON, &map("a")).await.expect("made");
+    call(&admin, Method::DELETE, &format!("{MAPS}/a"), JSON, &json!({})).await.expect("deleted");
+    let found = events(folder.path(), 1, |event| event["verb"] == "delete" && event["objectRef"]["name"] == "a").await;
+    let details = json!({"name": "a", "kind": "configmaps", "uid": made["metadata"]["uid"]});
+    assert_eq!(
+        found[0]["responseStatus"],
+        json!({"metadata": {}, "status": "Success", "details": details, "code": 200})
+    );
+}

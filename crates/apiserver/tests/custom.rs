@@ -529,7 +529,10 @@ async fn definitions_wait_for_their_objects() {
         call(&admin, Method::POST, &path("v1"), &object).await.expect("created");
     }
     let crd = format!("{CRDS}/hosts.stable.example.com");
-    call(&admin, Method::DELETE, &crd, &json!({})).await.expect("marked");
+    assert_eq!(get(&admin, &crd).await.expect("there")["metadata"]["finalizers"], Value::Null, "as it was sent");
+    let marked = call(&admin, Method::DELETE, &crd, &json!({})).await.expect("marked");
+    assert_eq!(marked["metadata"]["finalizers"], json!(["customresourcecleanup.apiextensions.k8s.io"]));
+    assert_eq!(marked["metadata"]["generation"], 1);
     until("the free object stays", async || get(&admin, &format!("{}/free", path("v1"))).await.is_err()).await;
     let found = get(&admin, &crd).await.expect("still there");
     let conditions = found["status"]["conditions"].as_array().cloned().unwrap_or_default();

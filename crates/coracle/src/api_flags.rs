@@ -75,10 +75,10 @@ pub struct ApiFlags {
     /// Days that rotated files are kept.
     #[arg(long, value_name = "DAYS")]
     audit_log_maxage: Option<u32>,
-    /// Rotated files that are kept [default: 2].
+    /// Rotated files that are kept; 0 for all [default: 2].
     #[arg(long, value_name = "COUNT")]
     audit_log_maxbackup: Option<usize>,
-    /// Megabytes of one file [default: 10].
+    /// Megabytes of one file; 0 for no rotation [default: 10].
     #[arg(long, value_name = "MEGABYTES")]
     audit_log_maxsize: Option<u64>,
     /// Authorities of other nodes' kubelets [default: their certificates are not verified].

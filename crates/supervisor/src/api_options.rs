@@ -303,11 +303,12 @@ impl ApiOptions {
             let policy = AuditPolicy::parse(&text);
             audit.policy = Some(policy.with_context(|| format!("--audit-policy-file {}", path.display()))?);
         }
+        // To upstream 0 means no limit.
         if let Some(megabytes) = self.audit_log_maxsize {
-            audit.file_bytes_max = megabytes.saturating_mul(1 << 20);
+            audit.file_bytes_max = if megabytes == 0 { u64::MAX } else { megabytes.saturating_mul(1 << 20) };
         }
         if let Some(backups) = self.audit_log_maxbackup {
-            audit.files_max = backups.saturating_add(1);
+            audit.rotated_files_max = if backups == 0 { usize::MAX } else { backups };
         }
         audit.age_max = self.audit_log_maxage.filter(|days| *days > 0).map(|days| DAY.saturating_mul(days));
         audit.webhook = self.audit_webhook.webhook()?;

@@ -87,7 +87,7 @@ async fn answer(server: Arc<Server>, request: Request<Body>) -> Reply {
 
 /// The answer to a request that failed, which the audit log is to know of.
 fn failed(ctx: &Ctx, status: &Status) -> Reply {
-    ctx.trail.failed(status);
+    ctx.trail.status(status);
     reply::failure(&ctx.headers, status)
 }
 

@@ -12,11 +12,11 @@ use jiff::{SignedDuration, Timestamp};
 
 use super::admit::{Attempt, Operation};
 use super::options::{DeleteOptions, Propagation};
-use super::resources::{Resource, item_name};
+use super::resources::{CRDS, Resource, item_name};
 use super::storage::{Committed, Needs};
 use super::{Target, admit, conversion, forms, list, objects, storage, update};
 use crate::http::{Ctx, Reply, reply};
-use crate::subresources::allocate;
+use crate::subresources::{allocate, crd};
 use crate::time;
 
 const ATTEMPTS_MAX: usize = 64;
@@ -79,6 +79,7 @@ pub(crate) async fn delete(ctx: &Ctx, target: &Target, body: Bytes) -> Result<Re
             }
             let object = storage::parse(&bytes)?;
             let status = Status::deleted(resource.gvr(), &target.name, object.uid());
+            ctx.trail.status(&status);
             let mut value = serde_json::to_value(&status).map_err(Status::internal)?;
             if let Some(fields) = value.as_object_mut() {
                 fields.shift_remove("code");
@@ -215,6 +216,10 @@ fn mark(resource: &Resource, old: &Value, options: &DeleteOptions) -> Option<Val
     let deleting = !old.meta_str("deletionTimestamp").is_empty();
     let seconds = old.meta().and_then(|meta| meta.get("deletionGracePeriodSeconds")).and_then(Value::as_i64);
     let mut new = old.clone();
+    if !deleting && &*resource.collection == CRDS {
+        crd::mark_deleted(&mut new);
+        return Some(new);
+    }
     let mut left = 0;
     if let Some(seconds) = seconds.filter(|seconds| deleting && *seconds > 0) {
         // Another deletion may only shorten the wait. If it does not, it has no say in what becomes of dependents either.
@@ -238,18 +243,14 @@ fn mark(resource: &Resource, old: &Value, options: &DeleteOptions) -> Option<Val
         return None;
     }
     set_deletion(&mut new, grace);
-    if KEPT_OPEN.iter().any(|(group, plural)| resource.is(group, plural)) {
-        new.remove_meta("deletionGracePeriodSeconds");
-    }
     bump_generation(&mut new);
     if resource.is("", "namespaces") {
+        // Upstream's store of namespaces marks them on its own, without a grace period.
+        new.remove_meta("deletionGracePeriodSeconds");
         new["status"]["phase"] = "Terminating".into();
     }
     if resource.is("", "pods") || !update::is_finished(resource, &new) { Some(new) } else { None }
 }
-
-/// Kinds whose deletion has no grace period to tell of: their stores mark them on their own.
-const KEPT_OPEN: [(&str, &str); 2] = [("", "namespaces"), ("apiextensions.k8s.io", "customresourcedefinitions")];
 
 fn set_deletion(object: &mut Value, grace: i64) {
     let at = time::now().checked_add(SignedDuration::from_secs(grace)).unwrap_or_else(|_| time::now());

@@ -192,8 +192,8 @@ pub(crate) fn warnings(definition: &Value, old: Option<&Value>) -> Vec<String> {
     formats(definition).difference(&known).map(|format| format!("unrecognized format {format:?}")).collect()
 }
 
-/// Sets the conditions and names of a definition that is written, and the finalizer that keeps it for the clean-up. Others of the
-/// group get no names until what this gives back is dropped: when the write is decided.
+/// Sets the conditions and names of a definition that is written. Others of the group get no names until what this gives back is
+/// dropped: when the write is decided.
 pub(crate) async fn prepare(ctx: &Ctx, resource: &Resource, definition: &mut Value) -> Option<Held> {
     if &*resource.collection != CRDS || !definition["spec"].is_object() {
         return None;
@@ -212,17 +212,20 @@ pub(crate) async fn prepare(ctx: &Ctx, resource: &Resource, definition: &mut Val
     if let Some(approval) = approval(definition) {
         set_condition(definition, "KubernetesAPIApprovalPolicyConformant", approval);
     }
-    if definition.meta_str("deletionTimestamp").is_empty()
-        && let Some(meta) = definition.meta_mut()
-    {
-        let list = meta.entry("finalizers").or_insert_with(|| json!([]));
-        if let Some(list) = list.as_array_mut()
-            && !list.iter().any(|own| own == CLEAN_UP)
-        {
-            list.push(CLEAN_UP.into());
-        }
-    }
     Some(Arc::new(turn))
+}
+
+/// Notes the first deletion of a definition, which stays until its objects are gone. Source: `Delete` of
+/// `registry/customresourcedefinition/etcd.go`.
+pub(crate) fn mark_deleted(definition: &mut Value) {
+    let mut finalizers = texts(definition.at(&["metadata", "finalizers"]));
+    if !finalizers.iter().any(|own| own == CLEAN_UP) {
+        finalizers.push(CLEAN_UP.to_owned());
+    }
+    definition.set_meta("finalizers", finalizers);
+    definition.set_meta("deletionTimestamp", time::now_text());
+    let message = "CustomResourceDefinition marked for deletion; CustomResource deletion will begin soon";
+    set_condition(definition, "Terminating", ("True", "InstanceDeletionPending", message.to_owned()));
 }
 
 /// Whether objects of a definition are served from now on; once they are, they stay. Source: `controller/establish`.

@@ -8,8 +8,8 @@ use super::World;
 /// everybody, and says nothing.
 pub fn nothing_of_ours_is_refused(world: &World) {
     let folder = world.cluster.data_dir().join("audit");
-    let read = |name: &str| std::fs::read_to_string(folder.join(name)).unwrap_or_default();
-    let text = ["audit.log.2", "audit.log.1", "audit.log"].map(read).concat();
+    let files = std::fs::read_dir(folder).expect("the audit log").flatten();
+    let text: String = files.filter_map(|file| std::fs::read_to_string(file.path()).ok()).collect();
     let events = text.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
     let mut seen = 0;
     let mut refused = Vec::new();

@@ -1,12 +1,17 @@
 //! The file of the audit log: bounded, rotating, written by a thread of its own, many lines at once.
 
+use std::ffi::OsStr;
 use std::fs::{File, OpenOptions};
 use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
+
+use jiff::Timestamp;
+use jiff::civil::DateTime;
+use jiff::tz::Offset;
 
 use crate::config::AuditConfig;
 
@@ -17,8 +22,9 @@ const ROOM_TIME_MAX: Duration = Duration::from_secs(5);
 /// How long the writer waits for more lines once there is one: a crash loses no older ones.
 const GATHERING_TIME: Duration = Duration::from_millis(20);
 const GATHERED_BYTES_MAX: usize = 1024 * 1024;
-/// Room that the writer keeps between its rounds.
+/// Room that the writer keeps when it has nothing to do.
 const KEPT_BYTES_MAX: usize = 64 * 1024;
+const ROTATED_TIME: &str = "%Y-%m-%dT%H-%M-%S%.3f";
 
 pub(super) struct Lines {
     queue: Arc<Queue>,
@@ -95,7 +101,11 @@ impl Queue {
     /// Puts all lines that gathered into `lines`, in place of what was there. False when there will be no more.
     fn take(&self, lines: &mut Vec<u8>) -> bool {
         lines.clear();
-        let waiting = self.waiting();
+        let mut waiting = self.waiting();
+        if waiting.lines.is_empty() {
+            waiting.lines.shrink_to(KEPT_BYTES_MAX);
+            lines.shrink_to(KEPT_BYTES_MAX);
+        }
         let idle = |waiting: &mut Waiting| waiting.lines.is_empty() && !waiting.closed;
         let waiting = self.changed.wait_while(waiting, idle).unwrap_or_else(PoisonError::into_inner);
         let open = |waiting: &mut Waiting| !waiting.closed && waiting.lines.len() < GATHERED_BYTES_MAX;
@@ -141,42 +151,56 @@ impl Log {
             if let Err(error) = result {
                 tracing::error!(%error, path = %self.config.path.display(), "write the audit log");
             }
-            lines.shrink_to(KEPT_BYTES_MAX);
         }
     }
 
-    fn rotated(&self, number: usize) -> PathBuf {
-        let mut name = self.config.path.clone().into_os_string();
-        name.push(format!(".{number}"));
-        name.into()
+    /// What stands before and behind the time in the names of rotated files: `audit-2026-01-02T03-04-05.678.log`, as upstream's.
+    fn name_parts(&self) -> (String, String) {
+        let text = |part: Option<&OsStr>| part.map(|part| part.to_string_lossy().into_owned());
+        let (stem, extension) = (text(self.config.path.file_stem()), text(self.config.path.extension()));
+        (format!("{}-", stem.unwrap_or_default()), extension.map(|own| format!(".{own}")).unwrap_or_default())
+    }
+
+    /// Rotated files with the times of their rotation, the newest first.
+    fn rotated(&self) -> Vec<(Timestamp, PathBuf)> {
+        let (before, behind) = self.name_parts();
+        let folder = self.config.path.parent().filter(|folder| !folder.as_os_str().is_empty());
+        let files = std::fs::read_dir(folder.unwrap_or(Path::new("."))).into_iter().flatten().flatten();
+        let dated = files.filter_map(|file| {
+            let name = file.file_name().into_string().ok()?;
+            let time = DateTime::strptime(ROTATED_TIME, name.strip_prefix(&before)?.strip_suffix(&behind)?).ok()?;
+            Some((Offset::UTC.to_timestamp(time).ok()?, file.path()))
+        });
+        let mut dated: Vec<_> = dated.collect();
+        dated.sort_by(|one, other| other.cmp(one));
+        dated
     }
 
     fn rotate_if_full(&mut self) -> std::io::Result<()> {
         if self.written < self.config.file_bytes_max || self.config.path.as_os_str() == "-" {
             return Ok(());
         }
-        for number in (1..self.config.files_max.max(2) - 1).rev() {
-            let from = self.rotated(number);
-            if from.exists() {
-                std::fs::rename(from, self.rotated(number + 1))?;
-            }
+        // Behind all others, whatever the clock says: no file is replaced, and the oldest goes first.
+        let next = self.rotated().first().and_then(|(newest, _)| newest.checked_add(Duration::from_millis(1)).ok());
+        let time = next.unwrap_or(Timestamp::MIN).max(Timestamp::now()).strftime(ROTATED_TIME);
+        let (before, behind) = self.name_parts();
+        match std::fs::rename(&self.config.path, self.config.path.with_file_name(format!("{before}{time}{behind}"))) {
+            // Somebody else took it away.
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
+            renamed => renamed?,
         }
-        std::fs::rename(&self.config.path, self.rotated(1))?;
         self.file = Box::new(append(&self.config.path)?);
         self.written = 0;
         self.forget_old();
         Ok(())
     }
 
-    /// Removes files that are older than they may get.
+    /// Removes rotated files that are too many or too old.
     fn forget_old(&self) {
-        let Some(age_max) = self.config.age_max else { return };
-        for number in 1..self.config.files_max.max(2) {
-            let path = self.rotated(number);
-            let modified = path.metadata().and_then(|file| file.modified()).ok();
-            let age = modified.and_then(|at| SystemTime::now().duration_since(at).ok()).unwrap_or(Duration::ZERO);
-            if age > age_max {
-                let _ = std::fs::remove_file(&path);
+        let oldest = self.config.age_max.and_then(|age| Timestamp::now().checked_sub(age).ok());
+        for (index, (time, path)) in self.rotated().into_iter().enumerate() {
+            if index >= self.config.rotated_files_max || oldest.is_some_and(|oldest| time < oldest) {
+                let _ = std::fs::remove_file(path);
             }
         }
     }
@@ -190,7 +214,7 @@ mod tests {
     fn files_rotate_and_the_oldest_goes() {
         let folder = tempfile::tempdir().expect("folder");
         let path = folder.path().join("audit.log");
-        let config = AuditConfig { file_bytes_max: 10, files_max: 3, ..AuditConfig::new(path.clone()) };
+        let config = AuditConfig { file_bytes_max: 10, rotated_files_max: 2, ..AuditConfig::new(path.clone()) };
         let lines = Lines::start(&config).expect("log");
         for number in 0..6 {
             assert!(lines.queue.push(format!("line number {number}\n").as_bytes()));
@@ -199,13 +223,16 @@ mod tests {
             }
         }
         drop(lines);
-        let read = |name: &str| std::fs::read_to_string(folder.path().join(name)).unwrap_or_default();
-        assert_eq!(read("audit.log"), "line number 5\n");
-        assert_eq!(
-            (read("audit.log.1").as_str(), read("audit.log.2").as_str()),
-            ("line number 4\n", "line number 3\n")
-        );
-        assert_eq!(std::fs::read_dir(folder.path()).expect("folder").count(), 3);
+        let read = |name: String| std::fs::read_to_string(folder.path().join(name)).expect("a file");
+        let texts: Vec<String> = names(folder.path()).into_iter().map(read).collect();
+        assert_eq!(texts, ["line number 3\n", "line number 4\n", "line number 5\n"]);
+    }
+
+    fn names(folder: &Path) -> Vec<String> {
+        let files = std::fs::read_dir(folder).expect("folder").flatten();
+        let mut names: Vec<String> = files.filter_map(|file| file.file_name().into_string().ok()).collect();
+        names.sort();
+        names
     }
 
     #[test]
@@ -231,11 +258,10 @@ mod tests {
     fn old_files_go_by_age() {
         let folder = tempfile::tempdir().expect("folder");
         let path = folder.path().join("audit.log");
-        let old = folder.path().join("audit.log.1");
-        let file = File::create(&old).expect("file");
-        file.set_modified(SystemTime::now() - Duration::from_secs(3 * 24 * 3600)).expect("aged");
+        let files = ["audit-2001-02-03T04-05-06.789.log", "audit-9000-02-03T04-05-06.789.log", "audit-notes.log"];
+        files.iter().for_each(|name| drop(File::create(folder.path().join(name)).expect("file")));
         let config = AuditConfig { age_max: Some(Duration::from_secs(24 * 3600)), ..AuditConfig::new(path) };
         Log::open(config).expect("log");
-        assert!(!old.exists());
+        assert_eq!(names(folder.path()), [files[1], files[2], "audit.log"]);
     }
 }

@@ -53,7 +53,7 @@ struct Notes {
     object: Option<[String; 4]>,
     request: Option<Value>,
     response: Option<Value>,
-    /// Of a request that failed.
+    /// Of a request that failed, or of a deletion.
     status: Option<Status>,
     panicked: bool,
 }
@@ -126,7 +126,8 @@ impl Trail {
         }
     }
 
-    pub(crate) fn failed(&self, status: &Status) {
+    /// The answer is a Status.
+    pub(crate) fn status(&self, status: &Status) {
         self.notes().status = Some(status.clone());
     }
 
@@ -217,7 +218,7 @@ impl Audit {
 
     /// The request of nobody was turned away.
     pub(crate) async fn turned_away(&self, ctx: &Ctx, parts: &Parts, status: &Status) {
-        ctx.trail.failed(&Status { message: authn::attempted(parts), ..status.clone() });
+        ctx.trail.status(&Status { message: authn::attempted(parts), ..status.clone() });
         // The only stage. Source: `WithFailedAuthenticationAudit`.
         let event = self.write(ctx, Stage::ResponseStarted, status.code);
         // The answer is a refusal already.
