@@ -50,6 +50,7 @@ fn told(request: &Request<Incoming>) -> Value {
     };
     json!({"method": request.method().as_str(), "path": request.uri().path_and_query().map(ToString::to_string),
         "user": header("x-remote-user"), "groups": header("x-remote-group"), "token": header("authorization"),
+        "forwarded": [header("x-forwarded-proto"), header("x-forwarded-uri")],
         "certificate": request.extensions().get::<Shown>().map(|shown| shown.0.clone())})
 }
 
@@ -196,7 +197,7 @@ async fn requests_go_on_in_the_name_of_their_user() {
     assert_eq!(
         told,
         json!({"method": "PUT", "path": path, "user": ["ann"], "groups": ["system:masters", "dev", "system:authenticated"],
-            "token": [], "certificate": FRONT_PROXY})
+            "token": [], "forwarded": [["https"], [path.trim_end_matches("?x=y")]], "certificate": FRONT_PROXY})
     );
     // Who may not, does not get through.
     let nobody = cluster.client(UserInfo::authenticated("nobody", &[]));

@@ -79,6 +79,12 @@ fn outgoing(to: &Destination, path: &str, request: Request<Body>) -> Result<Requ
     let (mut parts, body) = request.into_parts();
     tunnel::clean(&mut parts.headers, false);
     parts.headers.remove(header::HOST);
+    for (name, value) in
+        [("x-forwarded-uri", parts.uri.path()), ("x-forwarded-proto", "https"), ("x-forwarded-host", &to.authority())]
+    {
+        let value = HeaderValue::from_str(value).map_err(|error| Status::bad_request(format!("{name}: {error}")))?;
+        parts.headers.insert(name, value);
+    }
     let mut outgoing = Request::new(body);
     *outgoing.method_mut() = parts.method;
     let uri: Result<Uri, _> = format!("https://{}{path}", to.authority()).parse();

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# What upstream's scheduler, controller manager, kubelet and kube-proxy do with our API server. To be run by isolated.sh.
+# What upstream's scheduler, controller manager, kubelet, kube-proxy and an aggregated server do with our API server. To be run by isolated.sh.
 set -Eeuo pipefail
 source "$(dirname "$0")/cluster.sh"
 trap 'echo "failed in line $LINENO: $BASH_COMMAND" >&2' ERR
@@ -80,6 +80,49 @@ metrics() { curl --silent --insecure --header "Authorization: Bearer $token" htt
 soon prints '*system:serviceaccount:default:default*cannot get path*' metrics
 prints '*disruption budget*' kubectl create --raw /api/v1/namespaces/default/pods/kept-0/eviction -f - \
   <<<'{"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": "kept-0"}}'
+
+step 'an aggregated API server registers and serves'
+start_extension
+extension create -f - <<END
+apiVersion: apiextensions.k8s.io/v1
+kind: CustomResourceDefinition
+metadata: {name: nets.boats.example.com}
+spec: {group: boats.example.com, scope: Cluster, names: {plural: nets, kind: Net}, versions: [{name: v1, served: true, storage: true,
+  schema: {openAPIV3Schema: {type: object, properties: {mesh: {type: integer, description: In millimetres.}}}}}]}
+END
+kubectl create -f - <<END
+{apiVersion: v1, kind: Service, metadata: {name: extension}, spec: {ports: [{port: 443, targetPort: 8443}]}}
+---
+apiVersion: discovery.k8s.io/v1
+kind: EndpointSlice
+metadata: {name: extension, labels: {kubernetes.io/service-name: extension}}
+addressType: IPv4
+ports: [{name: '', port: 8443}]
+endpoints: [{addresses: [$ADDRESS]}]
+---
+apiVersion: apiregistration.k8s.io/v1
+kind: APIService
+metadata: {name: v1.boats.example.com}
+spec: {group: boats.example.com, version: v1, groupPriorityMinimum: 100, versionPriority: 1,
+  service: {name: extension, namespace: default}, caBundle: $(base64 -w0 extension.crt)}
+END
+kubectl wait --for condition=Available apiservice/v1.boats.example.com --timeout 180s
+echo '{"apiVersion": "boats.example.com/v1", "kind": "Net", "metadata": {"name": "fine"}, "mesh": 4}' >net.json
+soon kubectl apply --server-side -f net.json
+prints 4 extension get net/fine -o 'jsonpath={.mesh}'
+soon prints '*In millimetres*' kubectl explain nets.mesh
+kubectl wait --for 'jsonpath={.mesh}=4' net/fine --timeout 180s
+# Both servers have their say, and know who asks.
+kubectl create clusterrole fisher --verb list --resource nets.boats.example.com
+kubectl create clusterrolebinding fisher --clusterrole fisher --user ann
+soon prints '*User "ann" cannot list*' kubectl get nets --as ann
+extension create clusterrolebinding fisher --clusterrole cluster-admin --user ann
+soon prints '*fine*' kubectl get nets --as ann
+prints '*User "ann" cannot delete*' kubectl delete net/fine --as ann
+kill -KILL $!
+kubectl delete endpointslice/extension
+kubectl wait --for condition=Available=false apiservice/v1.boats.example.com --timeout 180s
+kubectl delete apiservice/v1.boats.example.com
 
 step 'all go on after a crash of the API server'
 kill -KILL "$api_server"

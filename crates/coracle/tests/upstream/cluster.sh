@@ -88,3 +88,21 @@ END
   soon kubectl get node theirs
   start kube-proxy --kubeconfig "$(kubeconfig proxy)" --hostname-override theirs --proxy-mode nftables --conntrack-max-per-core 0
 }
+
+# An API server of upstream's making, behind the Service `extension`. It believes nobody but the proxy that our server names to
+# all such servers, and its own administrator.
+start_extension() {
+  local published=(configmap/extension-apiserver-authentication --namespace kube-system)
+  kubectl get "${published[@]}" -o 'jsonpath={.data.requestheader-client-ca-file}' >proxy-ca.crt
+  openssl req -x509 -newkey rsa:2048 -noenc -keyout extension.key -out extension.crt -subj /CN=extension \
+    -addext subjectAltName=DNS:extension.default.svc 2>/dev/null
+  echo 'extension,extension,extension,system:masters' >extension.csv
+  start etcd --data-dir /run/etcd
+  start kube-apiserver --etcd-servers http://127.0.0.1:2379 --secure-port 8443 --token-auth-file extension.csv \
+    --tls-cert-file extension.crt --tls-private-key-file extension.key --authorization-mode RBAC \
+    --service-account-issuer https://extension --service-account-{signing-,}key-file=extension.key \
+    --requestheader-client-ca-file proxy-ca.crt --requestheader-{username-headers=X-Remote-User,group-headers=X-Remote-Group} \
+    --requestheader-allowed-names "$(kubectl get "${published[@]}" -o 'jsonpath={.data.requestheader-allowed-names}' | tr -d '[]"')"
+  soon extension get --raw /readyz
+}
+extension() { kubectl --kubeconfig /dev/null --server https://127.0.0.1:8443 --insecure-skip-tls-verify --token extension "$@"; }
