@@ -61,8 +61,7 @@ fn decoded(row: &Resource, entry: &Entry) -> Option<Arc<Value>> {
 
 /// The entries of a namespace, or of all.
 fn entries(ctx: &Ctx, row: &Resource, namespace: &str) -> Vec<Arc<Entry>> {
-    let prefix = if namespace.is_empty() { String::new() } else { format!("{namespace}/") };
-    ctx.server.store.local_range(&row.collection, &prefix)
+    ctx.server.store.local_range(&row.collection, &item_name(namespace, ""))
 }
 
 impl Lookup for View<'_> {
@@ -164,6 +163,15 @@ async fn timed<T>(
     result
 }
 
+/// Does the `work` of policies or hooks if their collection has any. Most clusters have none, and what it waits for is large.
+async fn if_any<F: Future<Output = Result<(), Status>>>(
+    attempt: &Attempt<'_>,
+    collection: &str,
+    work: impl FnOnce() -> F,
+) -> Result<(), Status> {
+    if attempt.ctx.server.store.local_count(collection) == 0 { Ok(()) } else { Box::pin(work()).await }
+}
+
 /// Whether a plugin runs for a write.
 pub(crate) fn is_on(attempt: &Attempt<'_>, plugin: Plugin) -> bool {
     !is_internal(attempt) && settings(attempt).is_on(plugin)
@@ -201,10 +209,20 @@ async fn mutate_once(attempt: &Attempt<'_>, object: &mut Value, rounds: &mut Rou
     }
     certificates::mutate(attempt, object)?;
     if is_on(attempt, Plugin::MutatingAdmissionPolicy) {
-        timed(attempt, Plugin::MutatingAdmissionPolicy, Box::pin(policies::mutate(attempt, object, rounds))).await?;
+        timed(
+            attempt,
+            Plugin::MutatingAdmissionPolicy,
+            if_any(attempt, policies::MUTATING, || policies::mutate(attempt, object, rounds)),
+        )
+        .await?;
     }
     if is_on(attempt, Plugin::MutatingAdmissionWebhook) {
-        timed(attempt, Plugin::MutatingAdmissionWebhook, Box::pin(webhooks::mutate(attempt, object, rounds))).await?;
+        timed(
+            attempt,
+            Plugin::MutatingAdmissionWebhook,
+            if_any(attempt, webhooks::MUTATING, || webhooks::mutate(attempt, object, rounds)),
+        )
+        .await?;
     }
     Ok(())
 }
@@ -266,10 +284,20 @@ pub(crate) async fn validate(attempt: &Attempt<'_>, object: &Value) -> Result<()
         Box::pin(mutate(attempt, &mut object.clone())).await?;
     }
     if is_on(attempt, Plugin::ValidatingAdmissionPolicy) {
-        timed(attempt, Plugin::ValidatingAdmissionPolicy, Box::pin(policies::validate(attempt, object))).await?;
+        timed(
+            attempt,
+            Plugin::ValidatingAdmissionPolicy,
+            if_any(attempt, policies::VALIDATING, || policies::validate(attempt, object)),
+        )
+        .await?;
     }
     if is_on(attempt, Plugin::ValidatingAdmissionWebhook) {
-        timed(attempt, Plugin::ValidatingAdmissionWebhook, Box::pin(webhooks::validate(attempt, object))).await?;
+        timed(
+            attempt,
+            Plugin::ValidatingAdmissionWebhook,
+            if_any(attempt, webhooks::VALIDATING, || webhooks::validate(attempt, object)),
+        )
+        .await?;
     }
     if is_on(attempt, Plugin::AlwaysDeny) {
         return Err(attempt.forbidden("admission control is denying all modifications"));

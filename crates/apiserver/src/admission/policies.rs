@@ -29,9 +29,9 @@ use crate::registry::{conversion, objects, storage};
 
 const GROUP: &str = "admissionregistration.k8s.io";
 const DEVICES: &str = "resource.k8s.io";
-const VALIDATING: &str = "admissionregistration.k8s.io/validatingadmissionpolicies";
+pub(super) const VALIDATING: &str = "admissionregistration.k8s.io/validatingadmissionpolicies";
 const VALIDATING_BINDINGS: &str = "admissionregistration.k8s.io/validatingadmissionpolicybindings";
-const MUTATING: &str = "admissionregistration.k8s.io/mutatingadmissionpolicies";
+pub(super) const MUTATING: &str = "admissionregistration.k8s.io/mutatingadmissionpolicies";
 const MUTATING_BINDINGS: &str = "admissionregistration.k8s.io/mutatingadmissionpolicybindings";
 const VALIDATION_FAILURE: &str = "validation.policy.admission.k8s.io/validation_failure";
 
@@ -365,9 +365,6 @@ fn denied(attempt: &Attempt<'_>, message: String, reason: &str) -> Status {
 /// Holds a write against the validating policies.
 pub(super) async fn validate(attempt: &Attempt<'_>, object: &Value) -> Result<(), Status> {
     let store = &*attempt.ctx.server.store;
-    if store.local_count(VALIDATING) == 0 {
-        return Ok(());
-    }
     let facts = Facts::of(attempt);
     if matching::is_exempt(&facts.request(attempt, Some(object))) {
         return Ok(());
@@ -508,7 +505,7 @@ pub(super) type Waiting = HashSet<[String; 3]>;
 pub(super) async fn mutate(attempt: &Attempt<'_>, object: &mut Value, rounds: &mut Rounds) -> Result<(), Status> {
     let store = &*attempt.ctx.server.store;
     let writes = matches!(attempt.operation, Operation::Create | Operation::Update);
-    if !writes || store.local_count(MUTATING) == 0 {
+    if !writes {
         return Ok(());
     }
     let facts = Facts::of(attempt);

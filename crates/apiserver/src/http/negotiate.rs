@@ -112,7 +112,7 @@ impl Accept {
 
     fn choose(headers: &HeaderMap, pretty: bool, protobuf: bool, tables: bool) -> Result<Self, Status> {
         let text = accept_text(headers);
-        if text.is_empty() {
+        if matches!(text, "" | JSON | "*/*" | "application/json, */*") {
             return Ok(Self {
                 encoding: Encoding::Json,
                 form: Form::Whole,

@@ -19,9 +19,12 @@ const META_FIELDS: [&str; 12] = [
     "ownerReferences",
 ];
 
+/// Most objects fit. The store copies them to memory of their own size.
+const BYTES_USUAL: usize = 4096;
+
 /// `kind` and `apiVersion` first, metadata in upstream's order, the rest as it stands.
 pub(crate) fn content(object: &Value) -> Content {
-    let mut out = Vec::with_capacity(1024);
+    let mut out = Vec::with_capacity(BYTES_USUAL);
     let mut revision_at = None;
     out.push(b'{');
     for field in ["kind", "apiVersion"] {

@@ -275,6 +275,9 @@ fn check_custom_kind(object: &Value, wanted: &Gvk) -> Result<(), Status> {
 /// Fills in kind and version where they are missing, and refuses others.
 pub(crate) fn check_kind(object: &mut Value, wanted: &Gvk) -> Result<(), Status> {
     let api_version = wanted.api_version();
+    if object.kind() == wanted.kind && object.api_version() == api_version {
+        return Ok(());
+    }
     let found = (object.kind().to_owned(), object.api_version().to_owned());
     let Some(fields) = object.as_object_mut() else { return Err(unrecognized(&wanted.kind, &"it is no object")) };
     let (kind, version) = found;

@@ -61,11 +61,7 @@ impl WriteOptions {
             }
         };
         refuse(kind, &errors)?;
-        let field_manager = match (sent, manager_of(ctx.user_agent())) {
-            ("", own) if own.is_empty() => "unknown".to_owned(),
-            ("", own) => own,
-            (sent, _) => sent.to_owned(),
-        };
+        let field_manager = if sent.is_empty() { manager_of(ctx.user_agent()) } else { sent.to_owned() };
         Ok(Self { dry_run, validation, field_manager, force: ctx.query.flag("force") })
     }
 }
@@ -79,13 +75,13 @@ fn refuse(kind: &str, errors: &[FieldError]) -> Result<(), Status> {
 }
 
 fn field_manager(name: &str, errors: &mut Vec<FieldError>) {
-    let path = FieldPath::new("fieldManager");
+    let path = || FieldPath::new("fieldManager");
     if name.len() > FIELD_MANAGER_BYTES_MAX {
-        errors.push(FieldError::too_long(&path, FIELD_MANAGER_BYTES_MAX));
+        errors.push(FieldError::too_long(&path(), FIELD_MANAGER_BYTES_MAX));
     }
     for (position, letter) in name.char_indices().filter(|(_, letter)| letter.is_control()) {
         let text = format!("invalid character U+{:04X} (at position {position})", letter as u32);
-        errors.push(FieldError::invalid(&path, name, text));
+        errors.push(FieldError::invalid(&path(), name, text));
     }
 }
 
@@ -99,7 +95,8 @@ fn dry_run(values: &[&str], errors: &mut Vec<FieldError>) -> bool {
 /// The part of a user agent before its first slash.
 fn manager_of(agent: &str) -> String {
     let name = agent.split('/').next().unwrap_or_default();
-    let short: String = name.chars().filter(|c| !c.is_control()).take(FIELD_MANAGER_BYTES_MAX).collect();
+    let mut short = String::with_capacity(name.len().min(FIELD_MANAGER_BYTES_MAX));
+    short.extend(name.chars().filter(|c| !c.is_control()).take(FIELD_MANAGER_BYTES_MAX));
     if short.is_empty() { "unknown".to_owned() } else { short }
 }
 

@@ -255,7 +255,7 @@ fn built_in(row: &catalogue::Resource) -> Resource {
 
 /// The key of an object within its collection.
 pub(crate) fn item_name(namespace: &str, name: &str) -> String {
-    if namespace.is_empty() { name.to_owned() } else { format!("{namespace}/{name}") }
+    if namespace.is_empty() { name.to_owned() } else { [namespace, "/", name].concat() }
 }
 
 /// As [`item_name`], from the object.

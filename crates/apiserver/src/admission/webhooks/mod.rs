@@ -28,8 +28,8 @@ use crate::registry::{conversion, objects};
 use crate::server::Server;
 use crate::time;
 
-const MUTATING: &str = "admissionregistration.k8s.io/mutatingwebhookconfigurations";
-const VALIDATING: &str = "admissionregistration.k8s.io/validatingwebhookconfigurations";
+pub(super) const MUTATING: &str = "admissionregistration.k8s.io/mutatingwebhookconfigurations";
+pub(super) const VALIDATING: &str = "admissionregistration.k8s.io/validatingwebhookconfigurations";
 
 /// Why a hook gave no answer that counts.
 enum Failure {
@@ -284,9 +284,6 @@ fn settle(attempt: &Attempt<'_>, hook: &Hook<'_>, place: &str, failure: Failure)
 pub(super) async fn mutate(attempt: &Attempt<'_>, object: &mut Value, rounds: &mut Rounds) -> Result<(), Status> {
     use coracle_api_meta::object::ObjectExt;
     const OWNERS: [&str; 2] = ["metadata", "managedFields"];
-    if attempt.ctx.server.store.local_count(MUTATING) == 0 {
-        return Ok(());
-    }
     let before = object.at(&OWNERS).cloned();
     mutate_by_all(attempt, object, rounds).await?;
     let after = object.at(&OWNERS).filter(|after| before.as_ref() != Some(*after));
@@ -438,9 +435,6 @@ async fn read_again(attempt: &Attempt<'_>, row: &Resource, mut patched: Value) -
 /// Asks all validating hooks; the first refusal in their order counts.
 pub(super) async fn validate(attempt: &Attempt<'_>, object: &Value) -> Result<(), Status> {
     let store = &*attempt.ctx.server.store;
-    if store.local_count(VALIDATING) == 0 {
-        return Ok(());
-    }
     let configurations = attempt.ctx.server.webhooks.validating.get(store);
     let rows = equivalents(attempt);
     let mut asked = Vec::new();

@@ -56,14 +56,15 @@ fn extra(config: &RequestHeader, headers: &HeaderMap) -> BTreeMap<String, Vec<St
 /// Takes away what vouched for the user, so that nobody behind this server believes it again.
 pub(super) fn strip(config: &RequestHeader, headers: &mut HeaderMap) {
     let named = [&config.username_headers, &config.uid_headers, &config.group_headers];
-    for name in named.into_iter().flatten() {
-        headers.remove(name.as_str());
-    }
-    let extra: Vec<HeaderName> = headers.keys().filter(|name| extra_key(config, name).is_some()).cloned().collect();
-    for name in extra {
+    let vouches = |name: &&HeaderName| {
+        *name == header::AUTHORIZATION
+            || named.into_iter().flatten().any(|own| own.eq_ignore_ascii_case(name.as_str()))
+            || extra_key(config, name).is_some()
+    };
+    let found: Vec<HeaderName> = headers.keys().filter(vouches).cloned().collect();
+    for name in found {
         headers.remove(name);
     }
-    headers.remove(header::AUTHORIZATION);
 }
 
 #[cfg(test)]
