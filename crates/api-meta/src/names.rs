@@ -119,7 +119,9 @@ pub fn is_qualified_name(text: &str) -> Vec<String> {
             if prefix.is_empty() {
                 errors.push("prefix part must be non-empty".to_owned());
             } else {
-                errors.extend(is_dns1123_subdomain(prefix).into_iter().map(|text| format!("prefix part {text}")));
+                let is_long = prefix.len() > DNS1123_SUBDOMAIN_BYTES_MAX;
+                errors.extend(is_long.then(|| format!("prefix part {}", too_long(DNS1123_SUBDOMAIN_BYTES_MAX))));
+                errors.extend((!lower_labels(prefix)).then(|| format!("prefix part {DNS1123_SUBDOMAIN}")));
             }
             *name
         }

@@ -1,5 +1,6 @@
 //! Resource quantities: `100m`, `1.5Gi`, `2e3`. Source: `k8s.io/apimachinery/pkg/api/resource`.
 
+use std::borrow::Cow;
 use std::fmt;
 
 /// Unit family a quantity was written in, which its canonical form keeps.
@@ -40,19 +41,17 @@ pub enum ParseError {
 impl Quantity {
     pub const ZERO: Self = Self { nanos: 0, format: Format::DecimalSi };
 
+    /// A unit without digits is zero: templates whose value is missing leave such ones.
     pub fn parse(text: &str) -> Result<Self, ParseError> {
-        if text.is_empty() || text.len() > TEXT_BYTES_MAX || !text.is_ascii() {
-            return Err(ParseError::Format);
-        }
-        let (whole, rest) = digits(text.strip_prefix(['+', '-']).unwrap_or(text));
-        let (fraction, suffix) = rest.strip_prefix('.').map_or(("", rest), digits);
-        if (whole.is_empty() && fraction.is_empty()) || suffix.starts_with('.') {
-            return Err(ParseError::Format);
-        }
-        let scale = Scale::parse(suffix)?;
-        let magnitude = scale.apply(whole, fraction);
-        let nanos = if text.starts_with('-') { -magnitude } else { magnitude };
-        Ok(Self { nanos, format: scale.format() })
+        Parts::read(text).map(|parts| parts.quantity())
+    }
+
+    /// The quantity, and the text that the API shows for it: the canonical one, or `text` where upstream takes it for that,
+    /// as `1.250` and `1.073741824e+09`. Clients compare it with what they sent. Source: `ParseQuantity`.
+    pub fn parse_shown(text: &str) -> Result<(Self, Cow<'_, str>), ParseError> {
+        let parts = Parts::read(text)?;
+        let quantity = parts.quantity();
+        Ok((quantity, if parts.pass_for_canonical() { text.into() } else { quantity.to_string().into() }))
     }
 
     #[must_use]
@@ -102,6 +101,47 @@ impl Quantity {
     #[must_use]
     pub fn minus(&self, other: &Self) -> Self {
         self.plus(&Self { nanos: -other.nanos, format: other.format })
+    }
+}
+
+/// A quantity as it was written.
+struct Parts<'t> {
+    is_negative: bool,
+    whole: &'t str,
+    fraction: &'t str,
+    scale: Scale,
+}
+
+impl<'t> Parts<'t> {
+    fn read(text: &'t str) -> Result<Self, ParseError> {
+        let (whole, rest) = digits(text.strip_prefix(['+', '-']).unwrap_or(text));
+        let (fraction, suffix) = rest.strip_prefix('.').map_or(("", rest), digits);
+        if text.is_empty() || text.len() > TEXT_BYTES_MAX || !text.is_ascii() || suffix.starts_with('.') {
+            return Err(ParseError::Format);
+        }
+        Ok(Self { is_negative: text.starts_with('-'), whole, fraction, scale: Scale::parse(suffix)? })
+    }
+
+    fn quantity(&self) -> Quantity {
+        let magnitude = self.scale.apply(self.whole, self.fraction);
+        Quantity { nanos: if self.is_negative { -magnitude } else { magnitude }, format: self.scale.format() }
+    }
+
+    /// Whether the digits fit into 64 bits with room to spare, and no larger unit is in sight.
+    fn pass_for_canonical(&self) -> bool {
+        let whole = self.whole.trim_start_matches('0');
+        match self.scale {
+            Scale::Binary(bits) => {
+                let fits = whole.len() + bits as usize * 3 / 10 <= 14;
+                fits && self.fraction.is_empty() && whole.parse::<u64>().is_ok_and(|number| number % 8 != 0)
+            }
+            Scale::Decimal(power) | Scale::Exponent(power) => {
+                let power = power.saturating_sub_unsigned(u32::try_from(self.fraction.len()).unwrap_or(u32::MAX));
+                let zeros = whole.bytes().chain(self.fraction.bytes()).rev().take_while(|digit| *digit == b'0');
+                let fits = whole.len() + self.fraction.len() <= 18 && power >= -9;
+                fits && !whole.is_empty() && power % 3 == 0 && zeros.count() < 3
+            }
+        }
     }
 }
 
@@ -275,6 +315,8 @@ mod tests {
             ("1Ei", "1Ei"),
             (".5", "500m"),
             ("5.", "5"),
+            ("Mi", "0"),
+            ("-", "0"),
         ] {
             assert_eq!(Quantity::parse(text).map(|q| q.to_string()).as_deref(), Ok(canonical), "{text}");
         }
@@ -282,7 +324,7 @@ mod tests {
 
     #[test]
     fn rejects_what_is_no_quantity() {
-        for text in ["", "-", ".", "1.2.3", "Ki", "1KiB", "1ee3", "1 ", "١", "1e999", "1e-2147483648"] {
+        for text in ["", "1.2.3", "1KiB", "1ee3", "1 ", "١", "1e999", "1e-2147483648"] {
             assert!(Quantity::parse(text).is_err(), "{text}");
         }
     }
@@ -293,5 +335,15 @@ mod tests {
         assert_eq!((q.value(), q.milli_value()), (2, 1500));
         assert_eq!(Quantity::parse("1n").expect("quantity").milli_value(), 1);
         assert_eq!(Quantity::parse("9999999999999999999999").expect("quantity").value(), i64::MAX);
+    }
+
+    #[test]
+    fn some_spellings_stay() {
+        let shown = |text| Quantity::parse_shown(text).expect("quantity").1;
+        for text in ["1.073741824e+09", "1.250", "1.500G", "1e+06", "+1Gi", "01Gi", "5.", "100m"] {
+            assert_eq!(shown(text), text);
+        }
+        let others = ["1.5", "0.125", "1.000", "1000m", "1024Mi", "+8Gi", "1.125Gi", "1e4", "00"];
+        assert_eq!(others.map(shown), ["1500m", "125m", "1", "1", "1Gi", "8Gi", "1152Mi", "10e3", "0"]);
     }
 }

@@ -39,15 +39,16 @@ pub fn to_value(amounts: &Amounts) -> Value {
     Value::Object(amounts.iter().map(|(name, amount)| (name.clone(), amount.to_string().into())).collect())
 }
 
-/// Writes each quantity of the map at `field` the canonical way, rounded up to thousandths.
+/// Writes each quantity of the map at `field` as the API shows it, rounded up to thousandths.
 pub fn canonical_list(owner: &mut Value, field: &str) {
     let Some(list) = object(owner, field) else { return };
     for value in list.as_object_mut().into_iter().flat_map(Map::values_mut) {
-        let Some(amount) = quantity(value) else { continue };
-        let text = canonical(&amount).to_string();
-        if value.as_str() != Some(&text) {
-            *value = text.into();
+        let read = value.as_str().and_then(|text| Some((text, Quantity::parse_shown(text).ok()?)));
+        if read.is_some_and(|(text, (amount, shown))| shown == text && canonical(&amount) == amount) {
+            continue;
         }
+        let Some(amount) = quantity(value) else { continue };
+        *value = canonical(&amount).to_string().into();
     }
 }
 
@@ -145,8 +146,8 @@ mod tests {
 
     #[test]
     fn lists_become_canonical() {
-        let mut owner = json!({"requests": {"cpu": 1, "memory": "1024Ki", "x": "0.0001"}});
+        let mut owner = json!({"requests": {"cpu": 1, "memory": "1024Ki", "x": "0.0001", "y": "1.250", "z": "1.250m"}});
         canonical_requirements(&mut owner);
-        assert_eq!(owner, json!({"requests": {"cpu": "1", "memory": "1Mi", "x": "1m"}}));
+        assert_eq!(owner, json!({"requests": {"cpu": "1", "memory": "1Mi", "x": "1m", "y": "1.250", "z": "2m"}}));
     }
 }

@@ -82,8 +82,8 @@ pub(crate) fn number(text: &str) -> Option<Value> {
 }
 
 fn quantity(text: &str) -> Result<Value, Refused> {
-    match Quantity::parse(text.trim()) {
-        Ok(quantity) => Ok(quantity.to_string().into()),
+    match Quantity::parse_shown(text.trim()) {
+        Ok((_, shown)) => Ok(shown.into_owned().into()),
         Err(error) => Err(Refused::Value(error.to_string())),
     }
 }
