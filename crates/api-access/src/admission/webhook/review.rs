@@ -73,9 +73,7 @@ pub struct Answer {
 pub fn read(review: &Value, uid: &str, version: &str, mutating: bool) -> Result<Answer, String> {
     let response = review.get("response").filter(|response| response.is_object());
     let response = response.ok_or("webhook response was absent")?;
-    if !matches!(response["patch"], Value::Null | Value::String(_)) {
-        return Err("response.patch is no text in base64".to_owned());
-    }
+    check_types(response)?;
     let patch = response.str_at(&["patch"]);
     let patch_type = response.get("patchType").and_then(Value::as_str);
     if version == "v1" {
@@ -114,6 +112,24 @@ pub fn read(review: &Value, uid: &str, version: &str, mutating: bool) -> Result<
         patch: (mutating && !patch.is_empty()).then(|| patch.to_owned()),
         status: response.get("status").cloned().unwrap_or(Value::Null),
     })
+}
+
+/// An answer that Go could not read is a failure of the hook, whatever else it says.
+fn check_types(response: &Value) -> Result<(), String> {
+    fn is_text(value: &Value) -> bool {
+        value.is_string() || value.is_null()
+    }
+    let fields: [(&str, &str, fn(&Value) -> bool); 5] = [
+        ("allowed", "boolean", Value::is_boolean),
+        ("patch", "text in base64", Value::is_string),
+        ("status", "Status", |status| status.is_object() && (status["code"].is_null() || status["code"].is_i64())),
+        ("warnings", "list of texts", |all| all.as_array().is_some_and(|all| all.iter().all(is_text))),
+        ("auditAnnotations", "map of texts", |all| all.as_object().is_some_and(|all| all.values().all(is_text))),
+    ];
+    match fields.iter().find(|(field, _, holds)| !response[field].is_null() && !holds(&response[field])) {
+        Some((field, what, _)) => Err(format!("response.{field} is no {what}")),
+        None => Ok(()),
+    }
 }
 
 /// The refusal of a hook, with its own status in it.

@@ -94,6 +94,12 @@ fn answers_are_checked() {
         wrong(of(json!({"uid": "u", "patch": "W10="})), true),
         "webhook returned response.patch but not response.patchType"
     );
+    let bad = [("allowed", json!("true")), ("warnings", json!([1])), ("status", json!({"code": "1"}))];
+    for (field, value) in bad.into_iter().chain([("auditAnnotations", json!({"a": 1}))]) {
+        let mut response = json!({"uid": "u", "allowed": true});
+        response[field] = value;
+        assert!(wrong(of(response), false).starts_with(&format!("response.{field} is no ")), "{field}");
+    }
     let answer = read(&of(json!({"uid": "u", "allowed": true, "warnings": ["w"]})), "u", "v1", true).expect("read");
     assert!(answer.allowed && answer.warnings == ["w"] && answer.patch.is_none());
 }

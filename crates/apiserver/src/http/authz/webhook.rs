@@ -196,10 +196,11 @@ fn requirements(terms: &[Requirement]) -> Vec<Value> {
 fn status_of(answer: &Value) -> Result<Value, String> {
     let status = &answer["status"];
     let is_flag = |field: &str| matches!(status[field], Value::Null | Value::Bool(_));
+    let is_text = |field: &str| matches!(status[field], Value::Null | Value::String(_));
     let is_review = answer.is_object()
         && matches!(answer.kind(), "" | "SubjectAccessReview")
         && (status.is_object() || status.is_null());
-    if is_review && is_flag("allowed") && is_flag("denied") {
+    if is_review && is_flag("allowed") && is_flag("denied") && is_text("reason") && is_text("evaluationError") {
         return Ok(status.clone());
     }
     Err("the answer of the webhook is no SubjectAccessReview".to_owned())
@@ -221,5 +222,12 @@ mod tests {
             shown(true),
             r#"{"resourceAttributes":{"namespace":"","verb":"list","group":"","version":"","resource":"nodes","subresource":"","name":""},"user":"ann","groups":[],"extra":{},"uid":""}"#
         );
+    }
+
+    #[test]
+    fn an_answer_that_is_wrong_in_part_allows_nothing() {
+        assert!(status_of(&json!({"status": {"allowed": true, "reason": null}})).is_ok());
+        assert!(status_of(&json!({"status": {"allowed": true, "reason": 5}})).is_err());
+        assert!(status_of(&json!({"status": {"allowed": true, "evaluationError": {}}})).is_err());
     }
 }
