@@ -182,6 +182,12 @@ impl Server {
         self.stopping.cancel();
     }
 
+    /// Writes and sends the events of the audit log that still wait; later ones are lost. For when nobody asks any more. Takes as
+    /// long as disk and webhook do.
+    pub async fn close_audit(&self) {
+        self.audit.close().await;
+    }
+
     /// Answers TLS connections until [`Server::stop`] is called, then lets running requests end.
     pub async fn serve(self: &Arc<Self>, listener: TcpListener) {
         let places = Arc::new(tokio::sync::Semaphore::new(CONNECTIONS_MAX));

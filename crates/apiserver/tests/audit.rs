@@ -425,3 +425,13 @@ async fn a_deletion_names_what_is_gone() {
         json!({"metadata": {}, "status": "Success", "details": details, "code": 200})
     );
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn what_waits_is_handed_on_at_the_end() {
+    let (server, lists) = listener(200).await;
+    let (cluster, folder) = start_webhook(&server, |webhook| webhook.batch_wait_max = Duration::from_secs(3600)).await;
+    call(&cluster.admin(), Method::POST, MAPS, JSON, &map("the-last-one")).await.expect("made");
+    tokio::time::timeout(Duration::from_secs(60), cluster.server.close_audit()).await.expect("in time");
+    assert!(std::fs::read_to_string(folder.path().join("audit.log")).expect("the log").contains("the-last-one"));
+    assert!(lists.lock().expect("lock").iter().any(|list| list.to_string().contains("the-last-one")));
+}

@@ -128,3 +128,24 @@ fn plugins_versions_certificates_and_origins() {
     assert!(answer.contains("200") && !answer.contains("access-control"), "{answer}");
     assert!(run("curl", &["-sS", "--tls-max", "1.2", "-k", &server]).contains("alert protocol version"));
 }
+
+#[test]
+fn audit_limits_of_zero_are_none() {
+    let folder = Folder::new();
+    let logs = folder.path("logs");
+    std::fs::create_dir(&logs).expect("a folder");
+    for year in 2001..2005 {
+        std::fs::write(logs.join(format!("audit-{year}-01-01T00-00-00.000.log")), "old").expect("written");
+    }
+    let log = logs.join("audit.log");
+    std::fs::write(&log, "first\n").expect("written");
+    let flags = ["--audit-log-path", text(&log), "--audit-log-maxsize=0", "--audit-log-maxbackup=0"];
+    let mut running = folder.started_with(&folder.path("data"), &flags);
+    folder.kubectl(&["get", "namespace", "last"]);
+    // It writes out its lines before it ends.
+    run("kill", &[&running.0.id().to_string()]);
+    running.0.wait().expect("ended");
+    let lines = std::fs::read_to_string(&log).expect("the log");
+    assert!(lines.starts_with("first\n") && lines.contains("/namespaces/last"), "{lines}");
+    assert_eq!(std::fs::read_dir(&logs).expect("the folder").count(), 5);
+}

@@ -235,6 +235,9 @@ impl Cluster {
         self.control_plane.shut_down().await;
         end(&self.stop, &self.tasks).await;
         close(&*self.control_plane.store).await;
+        if tokio::time::timeout(STOP_TIME_MAX, self.control_plane.server.close_audit()).await.is_err() {
+            tracing::warn!("the last events of the audit log were not handed on in time");
+        }
     }
 }
 

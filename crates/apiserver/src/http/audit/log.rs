@@ -12,6 +12,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 use jiff::civil::DateTime;
 use jiff::tz::Offset;
+use tokio_util::sync::CancellationToken;
 
 use crate::config::AuditConfig;
 
@@ -29,6 +30,8 @@ const ROTATED_TIME: &str = "%Y-%m-%dT%H-%M-%S%.3f";
 pub(super) struct Lines {
     queue: Arc<Queue>,
     writer: Option<JoinHandle<()>>,
+    /// The writer has written its last line.
+    ended: CancellationToken,
 }
 
 #[derive(Default)]
@@ -51,8 +54,19 @@ impl Lines {
         let log = Log::open(config.clone())?;
         let queue = Arc::new(Queue::default());
         let lines = Arc::clone(&queue);
-        let writer = std::thread::Builder::new().name("audit".to_owned()).spawn(move || log.run(&lines))?;
-        Ok(Self { queue, writer: Some(writer) })
+        let ended = CancellationToken::new();
+        let running = ended.clone().drop_guard();
+        let writer = std::thread::Builder::new().name("audit".to_owned()).spawn(move || {
+            log.run(&lines);
+            drop(running);
+        })?;
+        Ok(Self { queue, writer: Some(writer), ended })
+    }
+
+    /// Writes the lines that wait, and no later ones.
+    pub(super) async fn close(&self) {
+        self.queue.close();
+        self.ended.cancelled().await;
     }
 
     /// Takes a line with its end.
@@ -65,8 +79,7 @@ impl Lines {
 
 impl Drop for Lines {
     fn drop(&mut self) {
-        self.queue.waiting().closed = true;
-        self.queue.changed.notify_one();
+        self.queue.close();
         if let Some(writer) = self.writer.take() {
             let _ = writer.join();
         }
@@ -76,6 +89,11 @@ impl Drop for Lines {
 impl Queue {
     fn waiting(&self) -> MutexGuard<'_, Waiting> {
         self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn close(&self) {
+        self.waiting().closed = true;
+        self.changed.notify_one();
     }
 
     /// False when there is no room for too long. Only the first line wakes the writer, and those that are many.
@@ -146,7 +164,7 @@ impl Log {
     fn run(mut self, queue: &Queue) {
         let mut lines = Vec::new();
         while queue.take(&mut lines) {
-            let result = self.rotate_if_full().and_then(|()| self.file.write_all(&lines));
+            let result = self.make_room(lines.len() as u64).and_then(|()| self.file.write_all(&lines));
             self.written += lines.len() as u64;
             if let Err(error) = result {
                 tracing::error!(%error, path = %self.config.path.display(), "write the audit log");
@@ -176,8 +194,12 @@ impl Log {
         dated
     }
 
-    fn rotate_if_full(&mut self) -> std::io::Result<()> {
-        if self.written < self.config.file_bytes_max || self.config.path.as_os_str() == "-" {
+    /// Begins a new file unless `bytes` more fit into this one.
+    fn make_room(&mut self, bytes: u64) -> std::io::Result<()> {
+        if self.written == 0
+            || self.written + bytes <= self.config.file_bytes_max
+            || self.config.path.as_os_str() == "-"
+        {
             return Ok(());
         }
         // Behind all others, whatever the clock says: no file is replaced, and the oldest goes first.

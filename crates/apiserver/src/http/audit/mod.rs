@@ -160,6 +160,16 @@ impl Audit {
         Ok(Self { lines, webhook, policy: ArcSwap::from_pointee(policy) })
     }
 
+    /// Hands on the events that wait.
+    pub(crate) async fn close(&self) {
+        if let Some(lines) = &self.lines {
+            lines.close().await;
+        }
+        if let Some(webhook) = &self.webhook {
+            webhook.close().await;
+        }
+    }
+
     /// Counts for `/metrics`.
     pub(crate) fn render(&self, out: &mut Text) {
         let Some(webhook) = &self.webhook else { return };

@@ -10,6 +10,8 @@ use coracle_api_meta::Value;
 use serde_json::json;
 use tokio::sync::mpsc::{Receiver, Sender, channel};
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 
 use crate::config::{AuditMode, AuditWebhook};
 use crate::remote::Remote;
@@ -24,6 +26,8 @@ pub(super) struct Counts {
 pub(super) struct Webhook {
     pub mode: AuditMode,
     queue: Option<Sender<Value>>,
+    closing: CancellationToken,
+    sender: TaskTracker,
     remote: Arc<Remote>,
     initial_backoff: Duration,
     pub counts: Arc<Counts>,
@@ -33,13 +37,21 @@ impl Webhook {
     pub(super) fn start(config: &AuditWebhook) -> Result<Self, String> {
         let remote = Arc::new(Remote::new(&config.server, "kube-apiserver-audit")?);
         let counts = Arc::<Counts>::default();
+        let (closing, sender) = (CancellationToken::new(), TaskTracker::new());
         let queue = (config.mode == AuditMode::Batch).then(|| {
             let (queue, events) = channel(config.buffer_events_max.max(1));
-            let batches = Batches { config: config.clone(), remote: Arc::clone(&remote), counts: Arc::clone(&counts) };
-            tokio::spawn(batches.run(events));
+            let (remote, counts) = (Arc::clone(&remote), Arc::clone(&counts));
+            sender.spawn(Batches { config: config.clone(), remote, counts, closing: closing.clone() }.run(events));
             queue
         });
-        Ok(Self { mode: config.mode, queue, remote, initial_backoff: config.initial_backoff, counts })
+        Ok(Self { mode: config.mode, queue, closing, sender, remote, initial_backoff: config.initial_backoff, counts })
+    }
+
+    /// Sends the events that wait, and no later ones.
+    pub(super) async fn close(&self) {
+        self.closing.cancel();
+        self.sender.close();
+        self.sender.wait().await;
     }
 
     /// For later.
@@ -80,6 +92,7 @@ struct Batches {
     config: AuditWebhook,
     remote: Arc<Remote>,
     counts: Arc<Counts>,
+    closing: CancellationToken,
 }
 
 impl Batches {
@@ -87,7 +100,7 @@ impl Batches {
         let mut throttle = self.config.throttle.map(|(rate, burst)| Throttle::new(rate, burst));
         while let Some(batch) = self.collect(&mut events).await {
             if let Some(throttle) = &mut throttle {
-                throttle.wait().await;
+                self.closing.run_until_cancelled(throttle.wait()).await;
             }
             // What cannot be sent is told of in the log.
             let _ = send(&self.remote, batch, self.config.initial_backoff, &self.counts).await;
@@ -96,15 +109,20 @@ impl Batches {
 
     /// The next batch; `None` when no more events come.
     async fn collect(&self, events: &mut Receiver<Value>) -> Option<Vec<Value>> {
-        let mut batch = vec![events.recv().await?];
+        let mut batch = vec![self.next(events).await?];
         let due = Instant::now() + self.config.batch_wait_max;
         while batch.len() < self.config.batch_events_max {
-            match tokio::time::timeout_at(due, events.recv()).await {
+            match tokio::time::timeout_at(due, self.next(events)).await {
                 Ok(Some(event)) => batch.push(event),
                 Ok(None) | Err(_) => break,
             }
         }
         Some(batch)
+    }
+
+    /// The next event. Once the server ends, none is waited for.
+    async fn next(&self, events: &mut Receiver<Value>) -> Option<Value> {
+        self.closing.run_until_cancelled(events.recv()).await.unwrap_or_else(|| events.try_recv().ok())
     }
 }
 
