@@ -163,13 +163,18 @@ async fn timed<T>(
     result
 }
 
-/// Does the `work` of policies or hooks if their collection has any. Most clusters have none, and what it waits for is large.
-async fn if_any<F: Future<Output = Result<(), Status>>>(
+/// Runs a plugin of policies or hooks. Its `work` is large, and only made if their collection has any.
+async fn dynamic<F: Future<Output = Result<(), Status>>>(
     attempt: &Attempt<'_>,
+    plugin: Plugin,
     collection: &str,
     work: impl FnOnce() -> F,
 ) -> Result<(), Status> {
-    if attempt.ctx.server.store.local_count(collection) == 0 { Ok(()) } else { Box::pin(work()).await }
+    if !is_on(attempt, plugin) {
+        return Ok(());
+    }
+    let has_any = attempt.ctx.server.store.local_count(collection) > 0;
+    timed(attempt, plugin, async { if has_any { Box::pin(work()).await } else { Ok(()) } }).await
 }
 
 /// Whether a plugin runs for a write.
@@ -208,22 +213,12 @@ async fn mutate_once(attempt: &Attempt<'_>, object: &mut Value, rounds: &mut Rou
         Box::pin(await_account(attempt, object, refusal)).await?;
     }
     certificates::mutate(attempt, object)?;
-    if is_on(attempt, Plugin::MutatingAdmissionPolicy) {
-        timed(
-            attempt,
-            Plugin::MutatingAdmissionPolicy,
-            if_any(attempt, policies::MUTATING, || policies::mutate(attempt, object, rounds)),
-        )
+    dynamic(attempt, Plugin::MutatingAdmissionPolicy, policies::MUTATING, || policies::mutate(attempt, object, rounds))
         .await?;
-    }
-    if is_on(attempt, Plugin::MutatingAdmissionWebhook) {
-        timed(
-            attempt,
-            Plugin::MutatingAdmissionWebhook,
-            if_any(attempt, webhooks::MUTATING, || webhooks::mutate(attempt, object, rounds)),
-        )
-        .await?;
-    }
+    dynamic(attempt, Plugin::MutatingAdmissionWebhook, webhooks::MUTATING, || {
+        webhooks::mutate(attempt, object, rounds)
+    })
+    .await?;
     Ok(())
 }
 
@@ -283,22 +278,10 @@ pub(crate) async fn validate(attempt: &Attempt<'_>, object: &Value) -> Result<()
         // Hooks that would change objects may refuse too.
         Box::pin(mutate(attempt, &mut object.clone())).await?;
     }
-    if is_on(attempt, Plugin::ValidatingAdmissionPolicy) {
-        timed(
-            attempt,
-            Plugin::ValidatingAdmissionPolicy,
-            if_any(attempt, policies::VALIDATING, || policies::validate(attempt, object)),
-        )
+    dynamic(attempt, Plugin::ValidatingAdmissionPolicy, policies::VALIDATING, || policies::validate(attempt, object))
         .await?;
-    }
-    if is_on(attempt, Plugin::ValidatingAdmissionWebhook) {
-        timed(
-            attempt,
-            Plugin::ValidatingAdmissionWebhook,
-            if_any(attempt, webhooks::VALIDATING, || webhooks::validate(attempt, object)),
-        )
+    dynamic(attempt, Plugin::ValidatingAdmissionWebhook, webhooks::VALIDATING, || webhooks::validate(attempt, object))
         .await?;
-    }
     if is_on(attempt, Plugin::AlwaysDeny) {
         return Err(attempt.forbidden("admission control is denying all modifications"));
     }
