@@ -24,11 +24,13 @@ pub struct Limits {
     pub body_bytes_max: usize,
     /// Objects and lists inside each other.
     pub depth_max: usize,
+    /// Small values take much more memory than text.
+    pub values_max: usize,
 }
 
 impl Default for Limits {
     fn default() -> Self {
-        Self { body_bytes_max: 3 << 20, depth_max: 192 }
+        Self { body_bytes_max: 3 << 20, depth_max: 192, values_max: VALUES_MAX }
     }
 }
 
@@ -78,8 +80,8 @@ const DEPTH_USUAL: usize = 12;
 const STRICT_MAX: usize = 100;
 /// Bytes of strict problems, those that were told before among them, after which no more are told.
 const STRICT_BYTES_MAX: usize = 1 << 20;
-/// Values of a body. Small ones take much more memory than text.
-pub(crate) const VALUES_MAX: usize = 200_000;
+/// Values of one object, at all levels.
+pub const VALUES_MAX: usize = 200_000;
 pub(crate) const TOO_MANY_VALUES: &str = "request body holds too many values";
 const SCHEMA: &str = "io.k8s.apiextensions-apiserver.pkg.apis.apiextensions.v1.JSONSchemaProps";
 const NO_OBJECT: &str = "json: cannot unmarshal array into Go value of type struct { APIVersion string \
@@ -289,7 +291,7 @@ impl<'a> Walker<'a> {
             scanner: Scanner::new(bytes),
             schemas,
             depth_left: limits.depth_max,
-            values_left: VALUES_MAX,
+            values_left: limits.values_max,
             untyped,
             lenient: 0,
             strict: Vec::new(),

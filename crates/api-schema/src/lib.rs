@@ -25,9 +25,9 @@ mod zero;
 
 pub use builtin::builtin;
 pub use decode::{
-    DecodeError, Decoded, Limits, decode_json, decode_untyped, decode_value, decode_yaml, normalise, settle_changed,
-    strict_error,
+    DecodeError, Decoded, Limits, VALUES_MAX, decode_json, decode_untyped, decode_value, decode_yaml, normalise,
+    settle_changed, strict_error,
 };
 pub use model::{Field, ListKind, MapKind, PatchStrategy, ScalarKind, Schemas, Special, Type, TypeId};
 pub use text::{Scanner, Token};
-pub use zero::drop_empty_lists;
+pub use zero::{blank, drop_empty_lists};

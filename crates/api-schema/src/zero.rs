@@ -85,6 +85,21 @@ pub(crate) fn zero(schemas: &Schemas, ty: TypeId) -> Value {
     }
 }
 
+/// An object that says nothing, with every field that Go writes of one: generated clients refuse objects that lack required fields.
+/// Lists, maps and structs are empty where Go writes null, which they refuse too.
+#[must_use]
+pub fn blank(schemas: &Schemas, ty: TypeId) -> Value {
+    match schemas.get(ty) {
+        Type::Struct(ty) => {
+            let written = ty.fields.iter().filter(|field| unset(schemas, field).is_some());
+            Value::Object(written.map(|field| (field.name.clone(), blank(schemas, field.ty))).collect())
+        }
+        Type::List(_) => Value::Array(Vec::new()),
+        Type::Map(_) => Value::Object(Map::new()),
+        Type::Any | Type::Scalar(_) => zero(schemas, ty),
+    }
+}
+
 /// What a null becomes that stands for an item of a list or a value of a map. Bytes are none then, and not null: so they come
 /// back from where upstream stores them.
 pub(crate) fn zero_inside(schemas: &Schemas, ty: TypeId) -> Value {

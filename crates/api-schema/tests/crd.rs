@@ -20,7 +20,7 @@ fn refused(schema: Value, expect: Expect) {
 
 fn validate(compiled: &Compiled, object: &Value, old: Option<&Value>) -> Vec<FieldError> {
     let mut errors = compiled.validate(object, old);
-    errors.extend(compiled.validate_rules(object, old, &errors));
+    errors.extend(compiled.validate_rules(object, old, &errors, &mut Vec::new()));
     errors
 }
 

@@ -679,3 +679,25 @@ async fn an_autoscaler_that_wants_no_policies_does_not_get_the_default_ones() {
     let refused = Admin::of(&cluster).post(path, json!({"metadata": {"name": "a"}, "spec": spec})).await;
     assert!(refused.code == 422 && refused.message().ends_with("must specify at least one Policy"), "{}", refused.text);
 }
+
+#[tokio::test]
+async fn a_rule_that_came_after_its_object_is_warned_of() {
+    const CRDS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
+    let cluster = Cluster::start().await;
+    let admin = Admin::of(&cluster);
+    let versions = |rules: Value| {
+        let schema =
+            json!({"type": "object", "properties": {"c": {"type": "string", "x-kubernetes-validations": rules}}});
+        json!([{"name": "v1", "served": true, "storage": true, "schema": {"openAPIV3Schema": schema}}])
+    };
+    let spec = json!({"group": "e.x", "scope": "Cluster", "names": {"plural": "ts", "kind": "T"}, "versions": versions(json!([]))});
+    assert_eq!(admin.post(CRDS, json!({"metadata": {"name": "ts.e.x"}, "spec": spec})).await.code, 201);
+    admin
+        .post("/apis/e.x/v1/ts", json!({"apiVersion": "e.x/v1", "kind": "T", "metadata": {"name": "a"}, "c": "bad"}))
+        .await;
+    let stricter = json!({"spec": {"versions": versions(json!([{"rule": "self != 'bad'"}]))}});
+    assert_eq!(admin.write("PATCH", &format!("{CRDS}/ts.e.x"), MERGE, stricter).await.code, 200);
+    let patched = admin.write("PATCH", "/apis/e.x/v1/ts/a", MERGE, json!({"metadata": {"labels": {"a": "b"}}})).await;
+    assert_eq!(patched.code, 200);
+    assert_eq!(patched.headers["warning"], r#"299 - "c: Invalid value: \"bad\": failed rule: self != 'bad'""#);
+}

@@ -857,3 +857,46 @@ async fn defaults_that_multiply_have_an_end() {
     let made = call(&admin, Method::POST, &path("v1"), &host("v1", "a", json!({}))).await;
     assert_eq!(made.err(), Some((500, "etcdserver: request is too large".to_owned())));
 }
+
+/// Hosts that may hold anything, in two versions with a webhook between them.
+async fn open_hosts(admin: &Client, converter: &Converter) {
+    let open = |name: &str| {
+        json!({"name": name, "served": true, "storage": name == "v1",
+            "schema": {"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": true}}})
+    };
+    let mut hosts = definition("hosts", "Host", json!([open("v1"), open("v2")]));
+    hosts["spec"]["conversion"] = converter.conversion("/convert");
+    make(admin, &hosts).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn all_that_is_stored_can_be_converted_together() {
+    let (cluster, converter) = (Cluster::start().await, Converter::start().await);
+    let admin = cluster.admin();
+    open_hosts(&admin, &converter).await;
+    let deep = (0..94).fold(json!(1), |inner, _| json!({"a": inner}));
+    let (many, long) = (json!(vec![0; 110_000]), json!("x".repeat(1_700_000)));
+    for (name, spec) in [("a", &deep), ("b", &many), ("c", &many), ("d", &long), ("e", &long)] {
+        call(&admin, Method::POST, &path("v1"), &host("v1", name, json!({"spec": spec}))).await.expect(name);
+    }
+    let listed = get(&admin, &path("v2")).await.expect("converted");
+    assert_eq!((listed["items"].as_array().map(Vec::len), converter.count()), (Some(5), 1));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nothing_is_stored_that_could_not_be_sent_back() {
+    let (cluster, converter) = (Cluster::start().await, Converter::start().await);
+    let admin = cluster.admin();
+    open_hosts(&admin, &converter).await;
+    let create =
+        async |name, spec| call(&admin, Method::POST, &path("v1"), &host("v1", name, json!({"spec": spec}))).await;
+    let deep = |levels| (0..levels).fold(json!(1), |inner, _| json!({"a": inner}));
+    let made = create("deep", deep(94)).await.expect("made");
+    call(&admin, Method::PUT, &format!("{}/deep", path("v1")), &made).await.expect("sent back");
+    let refused = create("deeper", deep(95)).await;
+    assert_eq!(refused.err(), Some((400, "the object is nested deeper than 100 levels".to_owned())));
+    create("many", json!({"a": vec![0; 110_000]})).await.expect("made");
+    let more = json!({"spec": {"b": vec![0; 110_000]}});
+    let refused = call(&admin, Method::PATCH, &format!("{}/many", path("v1")), &more).await;
+    assert_eq!(refused.err(), Some((400, "the object holds more than 200000 values".to_owned())));
+}

@@ -315,6 +315,15 @@ async fn hooks_have_no_more_time_than_the_request() {
 }
 
 #[tokio::test]
+async fn a_request_whose_time_ends_in_a_hook_has_timed_out() {
+    let (cluster, hooks) = (Cluster::start().await, Hooks::start().await);
+    let admin = cluster.admin();
+    register(&admin, "Validating", "v", json!([hook("hang", json!(["CREATE"]), hooks.url("/hang"))])).await;
+    let refused = create(&admin, &format!("{MAPS}?timeout=300ms"), "a").await.expect_err("refused");
+    assert!(refused.starts_with("504 "), "{refused}");
+}
+
+#[tokio::test]
 async fn services_lead_to_their_endpoints() {
     let (cluster, hooks) = (Cluster::start().await, Hooks::start().await);
     let admin = cluster.admin();

@@ -36,7 +36,7 @@ pub const TARGETS: [Target; 10] = [
 
 /// Between the parts of an input that needs several.
 pub const SEPARATOR: u8 = 0;
-const LIMITS: Limits = Limits { body_bytes_max: 64 * 1024, depth_max: 100 };
+const LIMITS: Limits = Limits { body_bytes_max: 64 * 1024, depth_max: 100, values_max: coracle_api_schema::VALUES_MAX };
 /// Steps of an evaluation.
 const COST_MAX: u64 = 20_000;
 

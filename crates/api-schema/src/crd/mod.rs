@@ -181,14 +181,21 @@ impl Compiled {
         self.places(object).into_iter().filter_map(|(path, pointer)| Some((path, object.pointer(&pointer)?))).collect()
     }
 
-    /// Uniqueness in lists, and rules in CEL; some of what was `found` before makes these pointless.
+    /// Uniqueness in lists, and rules in CEL; some of what was `found` before makes these pointless. Rules that `old` broke in the
+    /// same way give `warnings`.
     #[must_use]
-    pub fn validate_rules(&self, object: &Value, old: Option<&Value>, found: &[FieldError]) -> Vec<FieldError> {
+    pub fn validate_rules(
+        &self,
+        object: &Value,
+        old: Option<&Value>,
+        found: &[FieldError],
+        warnings: &mut Vec<String>,
+    ) -> Vec<FieldError> {
         let mut errors = Vec::new();
         if old.is_none_or(|old| shape::duplicates(&self.node, old).is_empty()) {
             errors = shape::duplicates(&self.node, object);
         }
-        errors.extend(rules::hold(&self.node, object, old, found));
+        errors.extend(rules::hold(&self.node, object, old, found, warnings));
         errors
     }
 }

@@ -390,7 +390,13 @@ fn bytes_min(node: &Node) -> Size {
 }
 
 /// Holds an object against the rules of its schema, unless what was found before makes that pointless.
-pub(super) fn hold(node: &Node, object: &Value, old: Option<&Value>, found: &[FieldError]) -> Vec<FieldError> {
+pub(super) fn hold(
+    node: &Node,
+    object: &Value,
+    old: Option<&Value>,
+    found: &[FieldError],
+    warnings: &mut Vec<String>,
+) -> Vec<FieldError> {
     use FieldErrorKind::{NotSupported, Required, TooLong, TooMany, TypeInvalid};
     if !has_rules(node) {
         return Vec::new();
@@ -401,6 +407,7 @@ pub(super) fn hold(node: &Node, object: &Value, old: Option<&Value>, found: &[Fi
     let mut holder = Holder::new();
     // Running out of budget ends it; what was found stands.
     let _ = holder.node(node, Pair { new: object, old, inherited: false }, &At::Root(""));
+    warnings.append(&mut holder.warnings);
     holder.errors
 }
 
@@ -427,11 +434,16 @@ impl Pair<'_> {
     }
 }
 
+/// More than an answer shows.
+const WARNINGS_MAX: usize = 64;
+
 /// No further rules are run.
 struct Stop;
 
 struct Holder {
     errors: Vec<FieldError>,
+    /// Of broken rules that are let pass, as nothing changed.
+    warnings: Vec<String>,
     left: u64,
     /// Bytes that errors may still take.
     room: usize,
@@ -439,7 +451,7 @@ struct Holder {
 
 impl Holder {
     fn new() -> Self {
-        Self { errors: Vec::new(), left: REQUEST_COST_MAX, room: FINDINGS_BYTES_MAX }
+        Self { errors: Vec::new(), warnings: Vec::new(), left: REQUEST_COST_MAX, room: FINDINGS_BYTES_MAX }
     }
 
     fn defaults(&mut self, node: &Node, path: &FieldPath) -> Result<(), Stop> {
@@ -540,7 +552,13 @@ impl Holder {
         self.left = left;
         match outcome {
             Ok(true) => {}
-            Ok(false) if !rule.uses_old_self && pair.is_unchanged() => {}
+            Ok(false) if !rule.uses_old_self && pair.is_unchanged() => {
+                if self.warnings.len() < WARNINGS_MAX
+                    && let Ok(message) = self.message(rule, &variables)
+                {
+                    self.warnings.push(broken(node, rule, value, &path(), message).to_string());
+                }
+            }
             Ok(false) => {
                 let message = self.message(rule, &variables).map_err(|why| {
                     self.errors.push(FieldError::invalid(&path(), node.ty.clone(), why));

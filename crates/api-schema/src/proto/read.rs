@@ -7,7 +7,7 @@ use super::{
     wire::{self, Fields, Payload, WireError},
 };
 use crate::{
-    decode::{Limits, TOO_MANY_VALUES, VALUES_MAX, decode_json},
+    decode::{Limits, TOO_MANY_VALUES, decode_json},
     model::{ScalarKind, Schemas, Special, StructType, Type, TypeId},
     scalar, time, zero,
 };
@@ -26,7 +26,7 @@ type Via = [u16; 2];
 
 impl<'s> Reader<'s> {
     pub fn new(schemas: &'s Schemas, limits: Limits) -> Self {
-        Self { schemas, limits, depth_left: limits.depth_max, values_left: VALUES_MAX }
+        Self { schemas, limits, depth_left: limits.depth_max, values_left: limits.values_max }
     }
 
     pub fn message(&mut self, ty: TypeId, bytes: &[u8]) -> Result<Value, ProtoError> {
@@ -279,8 +279,8 @@ fn quantity(message: &[u8]) -> Result<Value, ProtoError> {
     if text.is_empty() {
         return Ok("0".into());
     }
-    let quantity = Quantity::parse(&text).map_err(|error| ProtoError::Inner(error.to_string()))?;
-    Ok(quantity.to_string().into())
+    let (_, shown) = Quantity::parse_shown(&text).map_err(|error| ProtoError::Inner(error.to_string()))?;
+    Ok(shown.into_owned().into())
 }
 
 #[allow(clippy::cast_possible_truncation)]

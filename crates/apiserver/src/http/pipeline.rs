@@ -236,7 +236,12 @@ async fn work(ctx: &Arc<Ctx>, request: Request<Body>, time_max: Duration, endles
         // What needs no waiting would still be done.
         return late();
     }
-    tokio::time::timeout(left, Box::pin(route(ctx, request))).await.unwrap_or_else(|_| late())
+    match tokio::time::timeout(left, Box::pin(route(ctx, request))).await {
+        // What the request waited for, such as a webhook, was given up at the same moment.
+        Ok(Err(status)) if status.code == 500 && limits::left_of(ctx, time_max).is_zero() => late(),
+        Ok(answer) => answer,
+        Err(_) => late(),
+    }
 }
 
 /// Marks answers that another server still makes, also if it has told their length.

@@ -7,16 +7,20 @@ use base64::Engine;
 use bytes::Bytes;
 use coracle_api_meta::Value;
 use coracle_api_meta::object::ObjectExt;
+use coracle_api_schema::Limits;
 use coracle_client::full_body;
 use http::{Request, StatusCode, Uri, header};
 use http_body_util::{BodyExt, Limited};
 
 use super::{Certificate, Destination, Identity, Outgoing, Place, Trust};
 use crate::access::HookUsers;
-use crate::registry::objects::decode_any;
+use crate::registry::objects::{DEPTH_MAX, decode_within};
 
 /// Largest answer that is read.
 const ANSWER_BYTES_MAX: usize = 16 * 1024 * 1024;
+/// Not those of a request: a conversion brings back 4 MiB of objects at once, some levels down, and whatever is stored must pass.
+const ANSWER_LIMITS: Limits =
+    Limits { body_bytes_max: ANSWER_BYTES_MAX, depth_max: DEPTH_MAX + 16, values_max: 4_000_000 };
 const HTTPS_PORT: u16 = 443;
 /// Of an answer that is no success, this much is told.
 const TOLD_BYTES_MAX: usize = 2048;
@@ -115,7 +119,7 @@ impl Outgoing {
 
 /// What a hook said; what is wrong with it in Go's words.
 pub(crate) fn read_answer(body: &[u8]) -> Result<Value, String> {
-    let read = decode_any(body).map(|(answer, _)| answer);
+    let read = decode_within(body, ANSWER_LIMITS).map(|decoded| decoded.value);
     read.map_err(|error| format!("couldn't get version/kind; json parse error: {error}"))
 }
 

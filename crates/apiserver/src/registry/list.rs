@@ -50,6 +50,9 @@ impl Continue {
         if token.start.is_empty() {
             return Err(bad(&"encoded start key empty (version meta.k8s.io/v1)"));
         }
+        if token.start.split('/').any(|part| part == "..") {
+            return Err(bad(&token.start));
+        }
         Ok(token)
     }
 }

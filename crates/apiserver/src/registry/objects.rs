@@ -11,7 +11,7 @@ use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{FieldError, FieldPath, GroupVersion, Gvk, Status, Value};
 use coracle_api_rules::{Strategy, convert, strategy, table as tables, validate_embedded};
 use coracle_api_schema::crd::Compiled;
-use coracle_api_schema::{self as schema, DecodeError, Decoded, Limits, Schemas, TypeId, builtin, proto};
+use coracle_api_schema::{self as schema, DecodeError, Decoded, Limits, Schemas, TypeId, VALUES_MAX, builtin, proto};
 use http::StatusCode;
 use serde_json::json;
 
@@ -27,11 +27,28 @@ use crate::time;
 
 /// Objects and lists inside each other: less than what the reader of stored objects takes.
 pub(crate) const DEPTH_MAX: usize = 100;
-const LIMITS: Limits = Limits { body_bytes_max: crate::http::body::BODY_BYTES_MAX, depth_max: DEPTH_MAX };
+const LIMITS: Limits =
+    Limits { body_bytes_max: crate::http::body::BODY_BYTES_MAX, depth_max: DEPTH_MAX, values_max: VALUES_MAX };
 
 /// Refuses what could be stored but not be read back. Patches of custom resources are not held to a depth before.
 pub(crate) fn check_depth(object: &Value) -> Result<(), Status> {
-    if object.fits(DEPTH_MAX + 1) { Ok(()) } else { Err(too_deep()) }
+    if object.fits(DEPTH_MAX) { Ok(()) } else { Err(too_deep()) }
+}
+
+/// Refuses an object of so many `bytes` that nobody could send back as it is: patch by patch, it gets more values than a body may have.
+pub(crate) fn check_values(object: &Value, bytes: usize) -> Result<(), Status> {
+    fn count(value: &Value) -> usize {
+        1 + match value {
+            Value::Array(items) => items.iter().map(count).sum(),
+            Value::Object(fields) => fields.values().map(count).sum(),
+            _ => 0,
+        }
+    }
+    // Each takes two bytes at least.
+    if bytes / 2 < VALUES_MAX || count(object) <= VALUES_MAX {
+        return Ok(());
+    }
+    Err(Status::bad_request(format!("the object holds more than {VALUES_MAX} values")))
 }
 
 pub(crate) fn too_deep() -> Status {
@@ -249,16 +266,21 @@ pub(crate) fn decode_any(body: &[u8]) -> Result<(Value, Vec<String>), String> {
     // What a JSON patch puts into an object lies two levels deeper in the patch.
     let is_patch = body.trim_ascii_start().starts_with(b"[");
     let limits = if is_patch { Limits { depth_max: DEPTH_MAX + 2, ..LIMITS } } else { LIMITS };
-    let decoded = schema::decode_untyped(body, limits, builtin()).map_err(|error| match error {
-        DecodeError::Syntax(error) => error,
-        other => other.to_string(),
-    })?;
+    let decoded = decode_within(body, limits)?;
     if !is_patch {
         return Ok((decoded.value, decoded.strict));
     }
     let mut problems = merge::json_patch_unknown_fields(&decoded.value);
     problems.extend(decoded.strict.iter().map(|problem| format!("json patch {problem}")));
     Ok((decoded.value, problems))
+}
+
+/// JSON of no known shape; the error is worded as Go's.
+pub(crate) fn decode_within(body: &[u8], limits: Limits) -> Result<Decoded, String> {
+    schema::decode_untyped(body, limits, builtin()).map_err(|error| match error {
+        DecodeError::Syntax(error) => error,
+        other => other.to_string(),
+    })
 }
 
 /// Another kind is no other object, where a definition decides what there is: it is an invalid value.
@@ -321,6 +343,12 @@ fn protobuf_of(value: &Value) -> Option<Vec<u8>> {
     let metadata = value.get("metadata").cloned().unwrap_or_default();
     let items = bodies.iter().map(Vec::as_slice);
     proto::encode_list(value.api_version(), value.kind(), &metadata, items, schemas).ok()
+}
+
+/// An object of the resource that says nothing, for bookmarks.
+pub(crate) fn blank(resource: &Resource) -> Value {
+    let ty = type_of(resource.gvk()).filter(|_| resource.custom.is_none());
+    ty.map_or_else(|| json!({}), |ty| schema::blank(builtin(), ty))
 }
 
 /// The message of one object, as it stands in lists.
@@ -471,7 +499,7 @@ pub(crate) fn validate_create(resource: &Resource, object: &Value) -> Vec<FieldE
     if let Some(compiled) = compiled(resource) {
         errors.extend(compiled.validate(object, None));
         errors.extend(validate_scale(resource, object, true));
-        validate_custom(compiled, object, None, &mut errors);
+        validate_custom(compiled, object, None, &mut errors, &mut Vec::new());
     }
     if resource.is("apiextensions.k8s.io", "customresourcedefinitions") {
         errors.extend(crate::subresources::crd::schema_errors(object, None));
@@ -485,14 +513,26 @@ fn validate_scale(resource: &Resource, object: &Value, spec: bool) -> Vec<FieldE
 }
 
 /// What holds beyond the schema: for the objects inside a custom one, and its rules.
-fn validate_custom(compiled: &Compiled, object: &Value, old: Option<&Value>, errors: &mut Vec<FieldError>) {
+fn validate_custom(
+    compiled: &Compiled,
+    object: &Value,
+    old: Option<&Value>,
+    errors: &mut Vec<FieldError>,
+    warnings: &mut Vec<String>,
+) {
     for (path, inner) in compiled.embedded(object) {
         errors.extend(validate_embedded(inner, &path));
     }
-    errors.extend(compiled.validate_rules(object, old, errors));
+    errors.extend(compiled.validate_rules(object, old, errors, warnings));
 }
 
-pub(crate) fn validate_update(resource: &Resource, subresource: &str, new: &Value, old: &Value) -> Vec<FieldError> {
+pub(crate) fn validate_update(
+    ctx: &Ctx,
+    resource: &Resource,
+    subresource: &str,
+    new: &Value,
+    old: &Value,
+) -> Vec<FieldError> {
     let rules = rules(resource);
     let (own_new, own_old) = (judged(resource, new), judged(resource, old));
     let (new, old) = (&*own_new, &*own_old);
@@ -503,15 +543,17 @@ pub(crate) fn validate_update(resource: &Resource, subresource: &str, new: &Valu
         other => rules.validate_subresource_update(other, new, old),
     };
     if let Some(compiled) = compiled(resource) {
+        let mut warnings = Vec::new();
         if subresource == "status" {
             errors.extend(compiled.validate_status(new, old));
             errors.extend(validate_scale(resource, new, false));
-            errors.extend(compiled.validate_rules(new, Some(old), &errors));
+            errors.extend(compiled.validate_rules(new, Some(old), &errors, &mut warnings));
         } else {
             errors.extend(compiled.validate(new, Some(old)));
             errors.extend(validate_scale(resource, new, true));
-            validate_custom(compiled, new, Some(old), &mut errors);
+            validate_custom(compiled, new, Some(old), &mut errors, &mut warnings);
         }
+        warnings.into_iter().for_each(|warning| ctx.warn(warning));
     }
     let has_schemas = subresource.is_empty() && resource.is("apiextensions.k8s.io", "customresourcedefinitions");
     if has_schemas && new.get("spec") != old.get("spec") {

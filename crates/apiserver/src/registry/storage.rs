@@ -193,6 +193,9 @@ pub(crate) async fn put_sent(
     if size > bytes_max.max(before) {
         return Err(Status::failure(500, "", "etcdserver: request is too large"));
     }
+    if size > before {
+        objects::check_values(object, size)?;
+    }
     Ok(write)
 }
 

@@ -192,7 +192,7 @@ async fn apply_once(
     objects::prepare_for_update(resource, subresource, &mut new, &old);
     objects::count_generation(resource, subresource, &mut new, &old);
     let allocated = allocate::on_update(ctx, target, subresource, &mut new, &old)?;
-    let errors = objects::validate_update(resource, subresource, &new, &old);
+    let errors = objects::validate_update(ctx, resource, subresource, &new, &old);
     if !errors.is_empty() {
         return Err(Status::invalid(&objects::shown_kind(resource), &target.name, &errors));
     }

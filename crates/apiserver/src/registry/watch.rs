@@ -6,8 +6,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_api_meta::Status;
 use coracle_api_meta::object::ObjectExt;
+use coracle_api_meta::{Status, Value};
 use coracle_client::BoxError;
 use coracle_store::{Entry, Event, Revision, StoreError, Watch};
 use http::header;
@@ -419,6 +419,9 @@ impl Running {
             _ => (self.resource.kind.clone(), self.resource.gvk().api_version()),
         };
         let mut object = json!({"kind": kind, "apiVersion": version, "metadata": metadata});
+        if let (Form::Whole, Value::Object(blank)) = (self.accept.form, objects::blank(&self.resource)) {
+            blank.into_iter().filter(|(field, _)| field != "metadata").for_each(|(field, value)| object[field] = value);
+        }
         if self.accept.form == Form::Table {
             let meta = json!({"resourceVersion": revision.to_string()});
             // Where the initial objects end is told by metadata, even to who wants none.

@@ -144,3 +144,14 @@ async fn who_saw_more_than_a_copy_holds_lists_again() {
     let list: Value = serde_json::from_str(&get(&transport, MAPS).await.1).expect("JSON");
     assert!(version(&list) > seen && version(&list) < 1 << 53, "{list}");
 }
+
+#[tokio::test]
+async fn bookmarks_have_the_fields_that_their_kind_requires() {
+    let cluster = Cluster::start().await;
+    let admin = admin(&cluster);
+    let bookmark =
+        async |path: &str| first(&admin, &format!("{path}?watch=1&allowWatchBookmarks=1")).await["object"].take();
+    assert_eq!(bookmark("/apis/node.k8s.io/v1/runtimeclasses").await["handler"], "");
+    let spec = bookmark("/apis/apps/v1/deployments").await["spec"].take();
+    assert_eq!(format!("{} {}", spec["selector"], spec["template"]["spec"]), r#"{} {"containers":[]}"#);
+}
