@@ -153,7 +153,7 @@ pub(super) async fn ensure(ctx: &Ctx, object: Value) -> Result<(), Status> {
         let item = item_name_of(&object);
         let gone = vec![Write::Delete { key: storage::key(&target.resource, &item) }];
         let unchanged = Condition::Modified(entry.modified);
-        storage::commit(&ctx.server, &target.resource, &item, unchanged, gone, Default::default()).await?;
+        storage::commit(ctx, &target.resource, &item, unchanged, gone, Default::default()).await?;
         return make(ctx, &target, object).await;
     }
     if reconciled(&current, &object) == current {

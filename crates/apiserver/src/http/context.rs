@@ -47,6 +47,8 @@ pub(crate) struct Ctx {
     pub delete_options: OnceLock<coracle_api_meta::Value>,
     /// Whether authorization let it pass.
     pub is_allowed: AtomicBool,
+    /// Whether it went to the store with a write, whatever became of that.
+    pub has_written: AtomicBool,
     warnings: Mutex<Vec<String>>,
     waited_micros: AtomicU64,
 }
@@ -79,6 +81,7 @@ impl Ctx {
             audit_id,
             delete_options: OnceLock::new(),
             is_allowed: AtomicBool::new(false),
+            has_written: AtomicBool::new(false),
             warnings: Mutex::default(),
             waited_micros: AtomicU64::new(0),
         }

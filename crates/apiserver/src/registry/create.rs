@@ -237,7 +237,7 @@ async fn store(
         writes.append(&mut charge.writes);
         let mut needs = Needs { expect: std::mem::take(&mut charge.expect), held: held.clone() };
         needs.expect.extend(namespace_stays(attempt)?);
-        let committed = storage::commit(server, resource, &item, Condition::Absent, writes, needs).await?;
+        let committed = storage::commit(attempt.ctx, resource, &item, Condition::Absent, writes, needs).await?;
         drop(charge);
         match committed {
             Committed::Done(Some(entry), _) => return storage::answer(server, resource, &entry).await,

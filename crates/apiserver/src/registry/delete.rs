@@ -180,7 +180,7 @@ async fn delete_once(
             return Ok(Tried::Done(Deleted::Marked(storage::dry(object, Some(entry.modified)))));
         }
         let writes = vec![storage::put_any(&ctx.server, resource, item, &object).await?];
-        return match storage::commit(&ctx.server, resource, item, condition, writes, Needs::default()).await? {
+        return match storage::commit(ctx, resource, item, condition, writes, Needs::default()).await? {
             Committed::Done(Some(entry), _) => {
                 Ok(Tried::Done(Deleted::Marked(storage::answer(&ctx.server, resource, &entry).await?)))
             }
@@ -197,7 +197,7 @@ async fn delete_once(
     }
     let mut writes = vec![Write::Delete { key: storage::key(resource, item) }];
     writes.extend(allocate::on_delete(&ctx.server, resource, &old));
-    match storage::commit(&ctx.server, resource, item, condition, writes, Needs::default()).await? {
+    match storage::commit(ctx, resource, item, condition, writes, Needs::default()).await? {
         Committed::Done(_, revision) => {
             let bytes = storage::served_bytes_at(resource, entry, revision)?;
             Ok(Tried::Done(Deleted::Gone(bytes)))

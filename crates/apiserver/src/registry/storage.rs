@@ -1,6 +1,7 @@
 //! Objects in and out of the store.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -15,6 +16,7 @@ use super::encode;
 use super::fields::Facts;
 use super::objects;
 use super::resources::{CRDS, Resource};
+use crate::http::Ctx;
 use crate::lanes::{self, Alone};
 use crate::server::Server;
 
@@ -242,14 +244,18 @@ fn definition_stays(
 
 /// Commits writes when `item` is as expected. The first write is the object's.
 pub(crate) async fn commit(
-    server: &Server,
+    ctx: &Ctx,
     resource: &Resource,
     item: &str,
     condition: Condition,
     mut writes: Vec<Write>,
     needs: Needs,
 ) -> Result<Committed, Status> {
-    lanes::gather().await;
+    let server = &*ctx.server;
+    // Who lost a race goes ahead of those who come new, or he would lose it again and again.
+    if !ctx.has_written.swap(true, Ordering::Relaxed) {
+        lanes::gather().await;
+    }
     let mut expect = Vec::with_capacity(needs.expect.len() + 2);
     expect.push(Expectation { key: key(resource, item), condition });
     expect.extend(needs.expect);

@@ -230,7 +230,7 @@ async fn apply_once(
     let condition = Condition::Modified(entry.modified);
     // A change that names its version finds another one there next time, and fails by that.
     let needs = Needs { expect: charge.expect, held: names.or_else(|| allocated.held()) };
-    match storage::commit(&ctx.server, resource, item, condition, writes, needs).await? {
+    match storage::commit(ctx, resource, item, condition, writes, needs).await? {
         Committed::Done(Some(entry), _) => Ok(Tried::Done(storage::answer(&ctx.server, resource, &entry).await?)),
         Committed::Done(None, revision) => Ok(Tried::Done(storage::dry(new, Some(revision)))),
         Committed::Refused(next) => {

@@ -105,3 +105,20 @@ async fn lists_that_nobody_reads_hold_little() {
         assert!(rest.len() > OBJECTS * filler.len() - (1 << 20), "{} bytes came", rest.len());
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn writers_of_one_object_all_get_their_turn() {
+    const WRITES: usize = 800;
+    let cluster = Cluster::start().await;
+    let client = Client::new(std::sync::Arc::new(over_tls(&cluster)), "test/1");
+    write(&client, Method::POST, MAPS, "application/json", json!({"metadata": {"name": "m"}})).await;
+    let done = std::cell::Cell::new(0);
+    let patch = async |number: usize| {
+        let (before, patch) = (done.get(), json!({"data": {"k": number.to_string()}}));
+        write(&client, Method::PATCH, &format!("{MAPS}/m"), "application/merge-patch+json", patch).await;
+        done.replace(done.get() + 1) - before
+    };
+    let overtaken: Vec<usize> = futures::stream::iter(0..WRITES).map(patch).buffer_unordered(16).collect().await;
+    let most = overtaken.into_iter().max().expect("writes");
+    assert!(most < WRITES / 4, "{most} others were written while one waited");
+}
