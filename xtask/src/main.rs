@@ -11,13 +11,13 @@ use clap::Parser;
 enum Task {
     /// Compares `architecture.toml` with the manifests.
     CheckArchitecture,
-    /// Writes the table of the built-in kinds (`crates/api-schema/data/builtin.txt`).
+    /// Writes the table of the built-in kinds (`crates/api/schema/data/builtin.txt`).
     GenSchema {
         /// Folder with the inputs; see `gen_schema` for how to fill it.
         #[arg(long)]
         inputs: PathBuf,
         /// File to write.
-        #[arg(long, default_value = "crates/api-schema/data/builtin.txt")]
+        #[arg(long, default_value = "crates/api/schema/data/builtin.txt")]
         out: PathBuf,
     },
 }

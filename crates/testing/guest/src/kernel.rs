@@ -19,7 +19,7 @@ pub(crate) struct Kernel {
 impl Kernel {
     /// The one that `scripts/setup` fetched.
     pub fn find() -> Result<Self> {
-        let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../target/guest-kernel");
+        let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../target/guest-kernel");
         let kernel = Self { folder };
         ensure!(kernel.image().exists(), "{} is missing: run scripts/setup", kernel.image().display());
         Ok(kernel)

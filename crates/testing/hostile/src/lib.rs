@@ -6,10 +6,10 @@
 
 pub mod corpus;
 #[allow(dead_code)]
-#[path = "../../apiserver/src/http/query.rs"]
+#[path = "../../../control-plane/apiserver/src/http/query.rs"]
 mod query;
 #[allow(dead_code)]
-#[path = "../../apiserver/src/http/request_info.rs"]
+#[path = "../../../control-plane/apiserver/src/http/request_info.rs"]
 mod request_info;
 
 use coracle_api_cel as cel;
