@@ -174,9 +174,9 @@ fn limits_are_in_force(world: &World) {
     println!("throttled {throttled} times");
     wait_for("usage in the node's summary", SOON, || {
         let text = world.kubectl.ok(&["get", "--raw", "/api/v1/nodes/guest/proxy/stats/summary"]);
-        let summary: serde_json::Value = serde_json::from_str(&text).ok()?;
+        let summary: coracle_json::Value = coracle_json::from_str(&text).ok()?;
         let busy = summary["pods"].as_array()?.iter().find(|pod| pod["podRef"]["name"] == "busy")?.clone();
-        let used = |path: &str| busy["containers"][0].pointer(path).and_then(serde_json::Value::as_u64).unwrap_or(0);
+        let used = |path: &str| busy["containers"][0].pointer(path).and_then(coracle_json::Value::as_u64).unwrap_or(0);
         (used("/cpu/usageCoreNanoSeconds") > 0 && used("/memory/workingSetBytes") > 0).then_some(())
     });
 }

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use alone::Folder;
 use coracle_api_meta::Gvr;
 use coracle_client::{Client, DynamicApi, Kubeconfig, WriteParams};
+use coracle_json::json;
 use http_body_util::BodyExt as _;
-use serde_json::json;
 use tokio::task::JoinSet;
 
 /// Half as many bytes as 10,000 usual pods have, and quicker made.

@@ -7,7 +7,7 @@ use std::{
 };
 
 use anyhow::{Context, Result};
-use serde_json::Value;
+use coracle_json::Value;
 
 pub type Definitions = BTreeMap<String, Definition>;
 
@@ -36,7 +36,7 @@ pub struct Property {
 
 pub fn read(path: &Path) -> Result<Definitions> {
     let text = fs::read(path).with_context(|| format!("read {}", path.display()))?;
-    let document: Value = serde_json::from_slice(&text)?;
+    let document: Value = coracle_json::from_slice(&text)?;
     let definitions = document["$defs"].as_object().context("no $defs")?;
     Ok(definitions.iter().map(|(name, value)| (name.clone(), definition(value))).collect())
 }

@@ -282,7 +282,7 @@ impl Asked<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
+    use coracle_json::json;
 
     #[test]
     fn pods_lead_to_what_they_mention() {

@@ -218,7 +218,7 @@ fn subjects(binding: &Value, default_namespace: &str) -> HashMap<Subject, String
 mod tests {
     use super::*;
     use crate::covers;
-    use serde_json::json;
+    use coracle_json::json;
 
     /// One binding in the namespace `n`.
     struct One;

@@ -4,7 +4,7 @@
 use std::collections::{HashMap, HashSet};
 
 use coracle_api_meta::Value;
-use serde_json::json;
+use coracle_json::json;
 
 use crate::Attributes;
 

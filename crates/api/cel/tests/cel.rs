@@ -3,8 +3,8 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use coracle_api_cel::{CALL_COST_MAX, Env, EvalError, Meter, ObjectType, REQUEST_BYTES_MAX, Ty, Val, compile};
+use coracle_json::{Value, json};
 use proptest::prelude::*;
-use serde_json::{Value, json};
 
 #[derive(Debug)]
 struct Shape(BTreeMap<&'static str, Ty>);

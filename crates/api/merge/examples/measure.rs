@@ -10,7 +10,7 @@ use coracle_api_merge::{
 };
 use coracle_api_meta::Gvk;
 use coracle_api_schema::builtin;
-use serde_json::{Value, json};
+use coracle_json::{Value, json};
 
 const RUNS: u32 = 2_000;
 

@@ -91,7 +91,7 @@ fn sorted(map: &Map) -> Vec<(&String, &Value)> {
     entries
 }
 
-fn write_number(text: &mut String, number: &serde_json::Number) {
+fn write_number(text: &mut String, number: &coracle_json::Number) {
     match number.as_f64().filter(|_| number.is_f64()) {
         Some(float) if float != 0.0 && !(1e-4..1e21).contains(&float.abs()) => {
             let shown = format!("{float:e}");
@@ -128,7 +128,7 @@ pub(crate) fn source(value: &Value) -> String {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use coracle_json::json;
 
     use super::*;
 

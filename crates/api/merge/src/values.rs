@@ -33,9 +33,9 @@ pub(crate) fn compare(left: &Value, right: &Value) -> Ordering {
     }
 }
 
-fn compare_numbers(left: &serde_json::Number, right: &serde_json::Number) -> Ordering {
+fn compare_numbers(left: &coracle_json::Number, right: &coracle_json::Number) -> Ordering {
     if left.is_f64() || right.is_f64() {
-        let float = |number: &serde_json::Number| number.as_f64().unwrap_or_default();
+        let float = |number: &coracle_json::Number| number.as_f64().unwrap_or_default();
         return float(left).total_cmp(&float(right));
     }
     left.as_i128().cmp(&right.as_i128())

@@ -7,8 +7,8 @@ use coracle_api_merge::{
 };
 use coracle_api_meta::Gvk;
 use coracle_api_schema::{Schemas, TypeId};
+use coracle_json::{Value, json};
 use expect_test::{Expect, expect};
-use serde_json::{Value, json};
 
 struct World {
     schemas: Schemas,

@@ -6,8 +6,8 @@ use coracle_api_merge::{
 };
 use coracle_api_meta::object::ObjectExt;
 use coracle_api_schema::builtin;
+use coracle_json::{Value, json};
 use expect_test::{Expect, expect};
-use serde_json::{Value, json};
 
 fn with<T>(object: &Value, subresource: &str, filter: &FieldFilter, work: impl FnOnce(&FieldManager<'_>) -> T) -> T {
     let schemas = builtin();
@@ -37,7 +37,7 @@ fn created(object: &Value, manager: &str) -> Value {
 fn check_created(object: Value, expected: Expect) {
     let created = created(&object, "m");
     let entry = &created["metadata"]["managedFields"][0]["fieldsV1"];
-    expected.assert_eq(&serde_json::to_string_pretty(entry).expect("string keys").replace("  ", " "));
+    expected.assert_eq(&coracle_json::to_string_pretty(entry).expect("string keys").replace("  ", " "));
 }
 
 fn deployment() -> Value {

@@ -7,8 +7,8 @@ use std::collections::BTreeSet;
 use coracle_api_merge::{FieldFilter, FieldManager, FieldSet, OneShape, PathElement};
 use coracle_api_meta::Gvk;
 use coracle_api_schema::{ScalarKind, Schemas, Type, TypeId};
+use coracle_json::{Value, json};
 use proptest::prelude::*;
-use serde_json::{Value, json};
 
 fn with<T>(schemas: &Schemas, ty: Option<TypeId>, work: impl FnOnce(&FieldManager<'_>) -> T) -> T {
     let gvk = Gvk::new("apps", "v1", "Workload");

@@ -4,8 +4,8 @@ use coracle_api_merge::{
     OPERATIONS_MAX, create_merge_patch, create_three_way_json_merge_patch, json_patch, json_patch_unknown_fields,
     merge_patch,
 };
+use coracle_json::{Value, json};
 use expect_test::{Expect, expect};
-use serde_json::{Value, json};
 
 fn shown(result: Result<Value, coracle_api_merge::PatchError>) -> String {
     match result {

@@ -25,6 +25,6 @@ pub use status::{Cause, Status, StatusDetails, reason};
 pub use user::UserInfo;
 
 /// An object, or any part of one. Key order is kept as it came.
-pub type Value = serde_json::Value;
+pub type Value = coracle_json::Value;
 /// The fields of an object. `remove` swaps; use `shift_remove`.
-pub type Map = serde_json::Map<String, Value>;
+pub type Map = coracle_json::Map<String, Value>;

@@ -470,7 +470,7 @@ mod tests {
 
     #[test]
     fn label_selectors_match() {
-        let labels = serde_json::json!({"app": "web", "tier": "front", "n": "5"});
+        let labels = coracle_json::json!({"app": "web", "tier": "front", "n": "5"});
         for yes in [
             "",
             "app=web",

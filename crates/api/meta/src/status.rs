@@ -302,7 +302,7 @@ impl Status {
 
     #[must_use]
     pub fn to_vec(&self) -> Vec<u8> {
-        serde_json::to_vec(self).expect("a Status has string keys only")
+        coracle_json::to_vec(self).expect("a Status has string keys only")
     }
 }
 

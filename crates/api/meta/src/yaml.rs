@@ -657,7 +657,7 @@ fn at_line(line: usize, from: usize, what: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use coracle_json::json;
 
     use super::*;
 

@@ -7,7 +7,7 @@ use std::{
 
 use coracle_api_cel::{CALL_COST_MAX, Env, EvalError, Host, Meter, Program, Ty, Val, compile};
 use coracle_api_meta::{Gvk, Gvr, UserInfo, Value};
-use serde_json::json;
+use coracle_json::json;
 
 use crate::{
     PolicyError,
@@ -96,7 +96,7 @@ pub(crate) fn request_value(request: &Request<'_>) -> Value {
     let kind = |own: &Gvk| json!({ "group": own.group, "version": own.version, "kind": own.kind });
     let resource = |own: &Gvr| json!({ "group": own.group, "version": own.version, "resource": own.resource });
     let (asked_kind, asked_resource) = request.asked.unwrap_or((request.kind, request.resource));
-    let user = serde_json::to_value(request.user).unwrap_or_default();
+    let user = coracle_json::to_value(request.user).unwrap_or_default();
     let mut described = json!({
         "kind": kind(request.kind), "requestKind": kind(asked_kind),
         "resource": resource(request.resource), "requestResource": resource(asked_resource),

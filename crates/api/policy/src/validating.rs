@@ -4,7 +4,7 @@
 
 use coracle_api_cel::{Env, REQUEST_COST_MAX, Ty, Val, compile as compile_cel};
 use coracle_api_meta::Value;
-use serde_json::json;
+use coracle_json::json;
 
 use crate::{
     Conditions, PolicyError, Request, Verdict,

@@ -9,8 +9,8 @@ use coracle_api_policy::{
     matching, type_check,
 };
 use coracle_api_schema::{builtin, cel::builtin_ty};
+use coracle_json::json;
 use expect_test::expect;
-use serde_json::json;
 
 struct Made {
     kind: Gvk,

@@ -365,7 +365,7 @@ mod tests {
 
     #[test]
     fn findings_do_not_fill_the_memory() {
-        let object = serde_json::json!({"list": vec![1; 5000]});
+        let object = coracle_json::json!({"list": vec![1; 5000]});
         let (list, mut errors) = (At::root(&object).get("list"), Errors::new());
         list.items().iter().for_each(|_| list.invalid(&mut errors, "bad"));
         assert_eq!(errors.iter().filter(|error| error.value.is_array()).count(), LONG_FINDINGS_MAX);
@@ -374,7 +374,7 @@ mod tests {
 
     #[test]
     fn findings_carry_the_path() {
-        let pod = serde_json::json!({"spec": {"containers": [{"image": ""}], "nodeSelector": {"a": "b"}}});
+        let pod = coracle_json::json!({"spec": {"containers": [{"image": ""}], "nodeSelector": {"a": "b"}}});
         let mut errors = Errors::new();
         let spec = At::root(&pod).get("spec");
         spec.get("containers").items()[0].get("image").required(&mut errors, "");

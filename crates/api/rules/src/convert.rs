@@ -3,7 +3,7 @@
 
 use coracle_api_meta::{Gvk, ObjectExt, Value};
 use coracle_api_schema::{Limits, builtin, decode_json};
-use serde_json::{Map, json};
+use coracle_json::{Map, json};
 
 use crate::edit::{fill, make, object, put, remove};
 use crate::internal::of_type;
@@ -56,7 +56,7 @@ fn take_annotation(object: &mut Value, name: &str) -> Option<Value> {
     if annotations.is_empty() {
         remove(meta, "annotations");
     }
-    serde_json::from_str(found.as_str()?).ok()
+    coracle_json::from_str(found.as_str()?).ok()
 }
 
 /// Annotations are anybody's text: what has not the shape of the field that it stands for says nothing.

@@ -23,7 +23,7 @@ pub fn diff(old: &Value, new: &Value) -> String {
 }
 
 fn pretty(value: &Value) -> String {
-    use serde_json::ser::{PrettyFormatter, Serializer};
+    use coracle_json::ser::{PrettyFormatter, Serializer};
     let mut bytes = Vec::new();
     let mut serializer = Serializer::with_formatter(&mut bytes, PrettyFormatter::with_indent(b" "));
     if serde::Serialize::serialize(value, &mut serializer).is_err() {
@@ -165,7 +165,7 @@ fn hunk(lines: &[Line<'_>], from: usize, to: usize, text: &mut String) {
 #[cfg(test)]
 mod tests {
     use super::diff;
-    use serde_json::json;
+    use coracle_json::json;
 
     #[test]
     fn shows_what_changed() {

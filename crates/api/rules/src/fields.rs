@@ -124,7 +124,7 @@ fn number<'a>(object: &'a Value, field: &str) -> Cow<'a, str> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
+    use coracle_json::json;
 
     #[test]
     fn selectors_see() {

@@ -135,7 +135,7 @@ fn drop_stop_signal(container: &mut Value) {
         return;
     }
     remove(lifecycle, "stopSignal");
-    if lifecycle.as_object().is_some_and(serde_json::Map::is_empty) {
+    if lifecycle.as_object().is_some_and(coracle_json::Map::is_empty) {
         remove(container, "lifecycle");
     }
 }
@@ -143,7 +143,7 @@ fn drop_stop_signal(container: &mut Value) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
+    use coracle_json::json;
 
     #[test]
     fn reports_are_dropped_too() {

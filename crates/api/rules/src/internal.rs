@@ -236,7 +236,7 @@ fn go_name(owner: &str, field: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
+    use coracle_json::json;
 
     #[test]
     fn all_fields_are_there_by_their_go_names() {

@@ -329,7 +329,7 @@ pub fn conditions(conditions: &At<'_>, errors: &mut Errors) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
+    use coracle_json::json;
 
     fn texts(errors: &Errors) -> Vec<String> {
         errors.iter().map(ToString::to_string).collect()

@@ -47,7 +47,7 @@ fn compute(list: Option<&Value>) -> Amounts {
 #[cfg(test)]
 mod tests {
     use super::class;
-    use serde_json::{Value, json};
+    use coracle_json::{Value, json};
 
     fn of(resources: &[Value]) -> &'static str {
         let containers: Vec<Value> = resources.iter().map(|own| json!({"resources": own})).collect();

@@ -132,7 +132,7 @@ pub fn pod_total(spec: &Value, which: &str) -> Amounts {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
+    use coracle_json::json;
 
     #[test]
     fn pods_need_their_largest_moment() {

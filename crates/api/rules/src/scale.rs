@@ -1,7 +1,7 @@
 //! `autoscaling/v1 Scale` of the kinds that have replicas.
 
 use coracle_api_meta::{FieldError, Gvk, LabelSelector, Map, ObjectExt, Value};
-use serde_json::json;
+use coracle_json::json;
 
 use crate::at::{At, Errors};
 use crate::edit::{make, put};

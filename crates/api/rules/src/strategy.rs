@@ -213,7 +213,7 @@ impl Rules {
             !same(new.at(&[META, field]).unwrap_or(&Value::Null), old.at(&[META, field]).unwrap_or(&Value::Null))
         };
         let rest = || {
-            let keys = [new, old].into_iter().filter_map(Value::as_object).flat_map(serde_json::Map::keys);
+            let keys = [new, old].into_iter().filter_map(Value::as_object).flat_map(coracle_json::Map::keys);
             keys.filter(|key| !matches!(key.as_str(), "apiVersion" | "kind" | META | "status")).any(|key| part(key))
         };
         match self.generation {

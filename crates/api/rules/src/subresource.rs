@@ -59,7 +59,7 @@ pub fn validate_access_review(review: &Value, asks: Asks<'_>) -> Vec<FieldError>
     let spec = At::root(review).get("spec");
     let (resource, other) = (spec.get("resourceAttributes"), spec.get("nonResourceAttributes"));
     if resource.exists() && other.exists() {
-        let shown = serde_json::json!({"Path": other.text("path"), "Verb": other.text("verb")});
+        let shown = coracle_json::json!({"Path": other.text("path"), "Verb": other.text("verb")});
         other.invalid_as(&mut errors, shown, "cannot be specified in combination with resourceAttributes");
     }
     if !resource.exists() && !other.exists() {
@@ -87,7 +87,7 @@ pub fn validate_access_review(review: &Value, asks: Asks<'_>) -> Vec<FieldError>
         }
         if other.exists() {
             // Upstream prints its internal type.
-            let shown = serde_json::json!({"Path": other.text("path"), "Verb": other.text("verb")});
+            let shown = coracle_json::json!({"Path": other.text("path"), "Verb": other.text("verb")});
             other.invalid_as(&mut errors, shown, "disallowed on this kind of request");
         }
     }

@@ -2,8 +2,8 @@
 
 use coracle_api_meta::{FieldError, Gvk, Value};
 use coracle_api_rules::{Strategy, strategy};
+use coracle_json::json;
 use expect_test::{Expect, expect};
-use serde_json::json;
 
 fn rules(object: &Value) -> &'static dyn Strategy {
     let (group, version) = object["apiVersion"].as_str().and_then(|text| text.rsplit_once('/')).unwrap_or(("", "v1"));

@@ -19,7 +19,7 @@ fn rules(object: &Value) -> &'static dyn Strategy {
 }
 
 fn good() -> Vec<Value> {
-    serde_json::from_str(include_str!("data/good.json")).expect("objects")
+    coracle_json::from_str(include_str!("data/good.json")).expect("objects")
 }
 
 fn created(mut object: Value) -> Value {
@@ -90,7 +90,7 @@ fn every_kind_is_tried() {
 fn defaults() {
     let mut text = String::new();
     for object in good() {
-        let _ = writeln!(text, "{}", serde_json::to_string_pretty(&created(object)).expect("JSON"));
+        let _ = writeln!(text, "{}", coracle_json::to_string_pretty(&created(object)).expect("JSON"));
     }
     expect_file!["data/defaults.txt"].assert_eq(&text);
 }
@@ -149,7 +149,7 @@ fn bad_objects() {
         let (mut new, mut old) = (object.clone(), None);
         for change in changes.split("; ") {
             let (path, value) = change.split_once('=').unwrap_or_else(|| panic!("{case}"));
-            let value = serde_json::from_str(value).unwrap_or_else(|error| panic!("{case}: {error}"));
+            let value = coracle_json::from_str(value).unwrap_or_else(|error| panic!("{case}: {error}"));
             match path.strip_prefix("old:") {
                 Some("") => old = Some(object.clone()),
                 Some(path) => *place(old.get_or_insert_with(|| object.clone()), path) = value,
@@ -207,7 +207,7 @@ fn writes_of_a_status_own_what_they_are_for() {
 /// Objects of the wrong shape are for the schema to refuse; here they must do no harm.
 #[test]
 fn nothing_panics() {
-    use serde_json::json;
+    use coracle_json::json;
     let odd = [Value::Null, "é".into(), (-1).into(), i64::MAX.into(), json!([null]), json!(["é"]), json!({"é": "é"})];
     let now: jiff::Timestamp = "2026-01-01T00:10:00Z".parse().expect("a time");
     for object in good() {

@@ -2,8 +2,8 @@
 
 use coracle_api_meta::{FieldError, Gvk, Value};
 use coracle_api_rules::{Strategy, strategy};
+use coracle_json::json;
 use expect_test::{Expect, expect};
-use serde_json::json;
 
 fn rules() -> &'static dyn Strategy {
     strategy(&Gvk::new("", "v1", "Pod"))
@@ -168,7 +168,7 @@ fn defaults() {
             "qosClass": "Guaranteed"
           }
         }"#]]
-    .assert_eq(&serde_json::to_string_pretty(&made).expect("json"));
+    .assert_eq(&coracle_json::to_string_pretty(&made).expect("json"));
     let mut again = made.clone();
     rules().default(&mut again);
     assert_eq!(again, made, "defaulting twice changes nothing");

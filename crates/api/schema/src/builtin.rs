@@ -135,7 +135,7 @@ impl Reader {
             name: name.to_owned(),
             ty: self.ty(ty, attribute("list"), has('a')),
             required: has('r'),
-            default: serde_json::from_str(attribute("default")).ok(),
+            default: coracle_json::from_str(attribute("default")).ok(),
             patch: PatchStrategy {
                 merge: has('m'),
                 retain_keys: has('k'),

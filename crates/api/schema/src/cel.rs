@@ -110,7 +110,7 @@ fn named(source: &Source, id: TypeId, name: &str) -> Ty {
 mod tests {
     use coracle_api_cel::{CALL_COST_MAX, Env, Meter, Val, compile};
     use coracle_api_meta::Gvk;
-    use serde_json::json;
+    use coracle_json::json;
 
     use super::*;
 

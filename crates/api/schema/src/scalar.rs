@@ -78,7 +78,7 @@ pub(crate) fn number(text: &str) -> Option<Value> {
     if float.fract() == 0.0 && float.abs() < 9.0e18 {
         return Some(Value::from(float as i64));
     }
-    serde_json::Number::from_f64(float).map(Value::Number)
+    coracle_json::Number::from_f64(float).map(Value::Number)
 }
 
 fn quantity(text: &str) -> Result<Value, Refused> {

@@ -163,7 +163,7 @@ impl<'a> Scanner<'a> {
     pub fn string(&mut self) -> Result<Cow<'a, str>, String> {
         self.position += 1;
         let start = self.position;
-        self.position += self.bytes.get(start..).map_or(0, serde_json::plain_len);
+        self.position += self.bytes.get(start..).map_or(0, coracle_json::plain_len);
         match self.bytes.get(self.position) {
             Some(b'"') => {}
             Some(b'\\') => return self.escaped(start).map(Cow::Owned),

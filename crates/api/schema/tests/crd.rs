@@ -5,8 +5,8 @@ use coracle_api_schema::{
     ListKind, Type,
     crd::{self, Compiled},
 };
+use coracle_json::json;
 use expect_test::{Expect, expect};
-use serde_json::json;
 
 fn compiled(spec: Value) -> Compiled {
     let schema = json!({ "type": "object", "properties": { "spec": spec } });
@@ -334,7 +334,7 @@ fn rules_that_do_not_compile_or_cost_too_much_are_refused() {
 fn integers_have_64_bits() {
     let compiled = compiled(json!({ "type": "object", "properties": { "i": { "type": "integer" } } }));
     let valid = |text: &str| {
-        let object = serde_json::from_str(&format!("{{\"spec\": {{\"i\": {text}}}}}")).expect("JSON");
+        let object = coracle_json::from_str(&format!("{{\"spec\": {{\"i\": {text}}}}}")).expect("JSON");
         validate(&compiled, &object, None).is_empty()
     };
     assert!(["9223372036854775807", "-9223372036854775808", "1.0", "9007199254740991.0"].into_iter().all(valid));

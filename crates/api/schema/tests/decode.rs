@@ -102,7 +102,7 @@ fn empty_lists_are_as_good_as_none() {
         ),
         ("apps/v1", "ControllerRevision", r#"{"data":{"a":[]},"revision":1}"#, r#"{"data":{"a":[]},"revision":1}"#),
     ] {
-        let mut value = serde_json::from_str(object).expect("JSON");
+        let mut value = coracle_json::from_str(object).expect("JSON");
         drop_empty_lists(&mut value, builtin(), ty(api_version, kind).expect("a type"));
         assert_eq!(value.to_string(), expect);
     }
@@ -288,7 +288,7 @@ fn changes_are_settled_as_the_whole_is() {
     ];
     for (place, new) in changes {
         let mut changed = base.clone();
-        *changed.pointer_mut(place).expect(place) = serde_json::from_str(new).expect("JSON");
+        *changed.pointer_mut(place).expect(place) = coracle_json::from_str(new).expect("JSON");
         let whole = decode_value(&changed, Limits::default(), builtin(), Some(ty));
         let settled = settle_changed(&mut changed, &base, Limits::default(), builtin(), ty);
         match whole {

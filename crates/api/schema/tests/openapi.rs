@@ -6,8 +6,8 @@ use coracle_api_schema::{
     openapi::{Served, hash, path_of, v2_document, v3_document, v3_index},
 };
 use coracle_api_types::catalogue::CATALOGUE;
+use coracle_json::json;
 use expect_test::expect;
-use serde_json::json;
 
 fn served(gv: &GroupVersion) -> Vec<Served> {
     CATALOGUE.iter().filter(|row| row.group == gv.group && row.version == gv.version).map(Served::builtin).collect()
@@ -171,7 +171,7 @@ fn what_is_written_piece_by_piece_is_the_whole() {
             Served { custom, ..row.clone() }
         };
         write(document, builtin(), versions, &|row| row.custom.is_some(), &make, &mut out).expect("written");
-        serde_json::from_slice::<Value>(&out).expect("a document")
+        coracle_json::from_slice::<Value>(&out).expect("a document")
     };
     let each = versions.iter().map(|(gv, rows)| (gv, rows.as_slice()));
     assert_eq!(written(Document::V2("v1"), &versions), v2_document(builtin(), "v1", each));

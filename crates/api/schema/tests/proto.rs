@@ -30,9 +30,9 @@ fn rich(schemas: &Schemas, ty: TypeId, depth: usize, salt: usize) -> Option<Valu
         }
         Type::Any => match schemas.special.get(&ty) {
             Some(Special::SchemaOrBool) => (salt.is_multiple_of(2)).into(),
-            Some(Special::SchemaOrArray) => serde_json::json!({"type": "string"}),
-            Some(Special::SchemaOrStringArray) => serde_json::json!(["x", "y"]),
-            Some(_) => serde_json::json!({"f:a": {}, "n": [1, 1.5, null, "x"]}),
+            Some(Special::SchemaOrArray) => coracle_json::json!({"type": "string"}),
+            Some(Special::SchemaOrStringArray) => coracle_json::json!(["x", "y"]),
+            Some(_) => coracle_json::json!({"f:a": {}, "n": [1, 1.5, null, "x"]}),
             None => return None,
         },
         Type::Scalar(kind) => match kind {
@@ -98,7 +98,7 @@ fn kinds_without_a_form_are_the_known_ones() {
 #[test]
 fn a_config_map_as_go_writes_it() {
     let value =
-        serde_json::json!({"kind": "ConfigMap", "apiVersion": "v1", "metadata": {"name": "n"}, "data": {"k": "v"}});
+        coracle_json::json!({"kind": "ConfigMap", "apiVersion": "v1", "metadata": {"name": "n"}, "data": {"k": "v"}});
     let bytes = proto::encode(&value, builtin()).expect("encodes");
     let mut expected =
         b"k8s\0\x0a\x0f\x0a\x02v1\x12\x09ConfigMap\x12\x0d\x0a\x03\x0a\x01n\x12\x06\x0a\x01k\x12\x01v".to_vec();
@@ -108,7 +108,7 @@ fn a_config_map_as_go_writes_it() {
 
 #[test]
 fn volumes_are_nested_on_the_wire() {
-    let value = serde_json::json!({"kind": "Pod", "apiVersion": "v1", "metadata": {}, "spec": {
+    let value = coracle_json::json!({"kind": "Pod", "apiVersion": "v1", "metadata": {}, "spec": {
         "volumes": [{"name": "v", "emptyDir": {"medium": "Memory"}}], "containers": []}, "status": {}});
     let bytes = proto::encode(&value, builtin()).expect("encodes");
     // Volume: name = 1, volumeSource = 2 { emptyDir = 2 { medium = 1 } }.
@@ -125,13 +125,13 @@ fn watch_frames_carry_their_length() {
 #[test]
 fn lists_are_spliced_from_messages() {
     let schemas = builtin();
-    let item = serde_json::json!({"metadata": {"name": "a"}, "data": {"k": "v"}});
+    let item = coracle_json::json!({"metadata": {"name": "a"}, "data": {"k": "v"}});
     let body = proto::encode_body(&item, schemas, &Gvk::new("", "v1", "ConfigMap")).expect("encodes");
-    let metadata = serde_json::json!({"resourceVersion": "7"});
+    let metadata = coracle_json::json!({"resourceVersion": "7"});
     let bytes = proto::encode_list("v1", "ConfigMapList", &metadata, [body.as_slice()].into_iter(), schemas);
     let list = proto::decode(&bytes.expect("encodes"), Limits::default(), schemas).expect("decodes");
     let expected =
-        serde_json::json!({"kind": "ConfigMapList", "apiVersion": "v1", "metadata": metadata, "items": [item]});
+        coracle_json::json!({"kind": "ConfigMapList", "apiVersion": "v1", "metadata": metadata, "items": [item]});
     assert_eq!(list, expected);
 }
 
@@ -149,9 +149,9 @@ fn foreign_bodies_are_refused() {
     // Seconds that are text.
     let refused = proto::decode_as(b"k8s\0\x12\x03\x0a\x01x", limits, builtin(), Some(&gvk)).expect_err("no number");
     assert_eq!(refused.to_string(), "the body of the object is not protobuf: wrong wiretype for a field");
-    let schema = (0..150).fold(serde_json::json!({}), |inner, _| serde_json::json!({"not": inner}));
-    let version = serde_json::json!({"name": "v1", "schema": {"openAPIV3Schema": schema}});
-    let deep = serde_json::json!({"apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
+    let schema = (0..150).fold(coracle_json::json!({}), |inner, _| coracle_json::json!({"not": inner}));
+    let version = coracle_json::json!({"name": "v1", "schema": {"openAPIV3Schema": schema}});
+    let deep = coracle_json::json!({"apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
         "spec": {"versions": [version]}});
     let body = proto::encode(&deep, builtin()).expect("encodes");
     let refused = proto::decode(&body, Limits { depth_max: 100, ..limits }, builtin()).expect_err("too deep");

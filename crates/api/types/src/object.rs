@@ -1,11 +1,11 @@
 //! Typed kinds with codecs of their own.
 
+use coracle_json::Value;
+use coracle_json::value::RawValue;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use k8s_openapi::jiff::Timestamp;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
-use serde_json::Value;
-use serde_json::value::RawValue;
 
 /// Bytes of `2006-01-02T15:04:05Z`.
 const TIME_BYTES_MIN: usize = 20;
@@ -22,12 +22,12 @@ pub trait Object: Clone + std::fmt::Debug + PartialEq + Send + Sync + 'static {
 
     fn metadata(&self) -> &ObjectMeta;
     fn metadata_mut(&mut self) -> &mut ObjectMeta;
-    fn from_slice(bytes: &[u8]) -> serde_json::Result<Self>;
-    fn from_value(value: &serde_json::Value) -> serde_json::Result<Self>;
+    fn from_slice(bytes: &[u8]) -> coracle_json::Result<Self>;
+    fn from_value(value: &coracle_json::Value) -> coracle_json::Result<Self>;
     /// With `apiVersion` and `kind`.
     fn to_vec(&self) -> Vec<u8>;
     /// With `apiVersion` and `kind`.
-    fn to_value(&self) -> serde_json::Value;
+    fn to_value(&self) -> coracle_json::Value;
 
     fn name(&self) -> &str {
         self.metadata().name.as_deref().unwrap_or_default()
@@ -87,8 +87,8 @@ struct ListMeta {
 }
 
 impl<K: Object> ObjectList<K> {
-    pub fn from_slice(bytes: &[u8]) -> serde_json::Result<Self> {
-        let RawList { metadata, items } = serde_json::from_slice(bytes)?;
+    pub fn from_slice(bytes: &[u8]) -> coracle_json::Result<Self> {
+        let RawList { metadata, items } = coracle_json::from_slice(bytes)?;
         let ListMeta { resource_version, continue_token } = metadata;
         let mut list = Self { resource_version, continue_token, items: Vec::new(), unread: Vec::new() };
         for item in items.unwrap_or_default() {
@@ -118,30 +118,30 @@ macro_rules! objects {
             fn metadata_mut(&mut self) -> &mut ObjectMeta {
                 &mut self.metadata
             }
-            fn from_slice(bytes: &[u8]) -> serde_json::Result<Self> {
+            fn from_slice(bytes: &[u8]) -> coracle_json::Result<Self> {
                 from_slice_lenient(bytes, Self::API_VERSION, Self::KIND)
             }
-            fn from_value(value: &serde_json::Value) -> serde_json::Result<Self> {
+            fn from_value(value: &coracle_json::Value) -> coracle_json::Result<Self> {
                 from_value_lenient(value)
             }
             fn to_vec(&self) -> Vec<u8> {
-                serde_json::to_vec(self).expect("objects have string keys only")
+                coracle_json::to_vec(self).expect("objects have string keys only")
             }
-            fn to_value(&self) -> serde_json::Value {
-                serde_json::to_value(self).expect("objects have string keys only")
+            fn to_value(&self) -> coracle_json::Value {
+                coracle_json::to_value(self).expect("objects have string keys only")
             }
         }
     )*};
 }
 
 /// Items of lists may come without `apiVersion` and `kind`, which the typed reader insists on.
-fn from_slice_lenient<T: DeserializeOwned>(bytes: &[u8], api_version: &str, kind: &str) -> serde_json::Result<T> {
-    let first = match serde_json::from_slice(bytes) {
+fn from_slice_lenient<T: DeserializeOwned>(bytes: &[u8], api_version: &str, kind: &str) -> coracle_json::Result<T> {
+    let first = match coracle_json::from_slice(bytes) {
         Ok(object) => return Ok(object),
         Err(error) => error,
     };
-    let read = || -> serde_json::Result<(Value, bool)> {
-        let mut value: Value = serde_json::from_slice(bytes)?;
+    let read = || -> coracle_json::Result<(Value, bool)> {
+        let mut value: Value = coracle_json::from_slice(bytes)?;
         let Some(fields) = value.as_object_mut() else { return Ok((value, false)) };
         let unnamed = !(fields.contains_key("kind") && fields.contains_key("apiVersion"));
         if unnamed {
@@ -151,19 +151,19 @@ fn from_slice_lenient<T: DeserializeOwned>(bytes: &[u8], api_version: &str, kind
         Ok((value, unnamed))
     };
     let (value, unnamed) = read()?;
-    let error = match unnamed.then(|| serde_json::from_value(value)) {
+    let error = match unnamed.then(|| coracle_json::from_value(value)) {
         Some(Ok(object)) => return Ok(object),
         Some(Err(error)) => error,
         None => first,
     };
     let (mut value, _) = read()?;
-    if bound_times(&mut value) { serde_json::from_value(value) } else { Err(error) }
+    if bound_times(&mut value) { coracle_json::from_value(value) } else { Err(error) }
 }
 
-fn from_value_lenient<T: DeserializeOwned>(value: &Value) -> serde_json::Result<T> {
+fn from_value_lenient<T: DeserializeOwned>(value: &Value) -> coracle_json::Result<T> {
     T::deserialize(value).or_else(|error| {
         let mut value = value.clone();
-        if bound_times(&mut value) { serde_json::from_value(value) } else { Err(error) }
+        if bound_times(&mut value) { coracle_json::from_value(value) } else { Err(error) }
     })
 }
 
@@ -258,18 +258,19 @@ mod tests {
         for time in
             ["9999-12-31T23:59:59Z", "9999-12-31T23:59:59.000000Z", "10000-01-01T11:59:59Z", "-001-12-31T23:00:00Z"]
         {
-            let entry = serde_json::json!({ "manager": "m", "operation": "Update", "apiVersion": "v1", "time": time });
-            let pod = serde_json::json!({ "metadata": { "name": "a", "managedFields": [entry] } });
-            let list = serde_json::json!({ "items": [pod, { "metadata": { "name": "b" } }] }).to_string();
+            let entry =
+                coracle_json::json!({ "manager": "m", "operation": "Update", "apiVersion": "v1", "time": time });
+            let pod = coracle_json::json!({ "metadata": { "name": "a", "managedFields": [entry] } });
+            let list = coracle_json::json!({ "items": [pod, { "metadata": { "name": "b" } }] }).to_string();
             let list = ObjectList::<Pod>::from_slice(list.as_bytes()).expect(time);
             assert_eq!(list.items.iter().map(Object::name).collect::<Vec<_>>(), ["a", "b"]);
             let whole = Pod::from_slice(&list.items[0].to_vec()).expect(time);
             assert_eq!(whole, Pod::from_value(&pod).expect(time));
         }
-        let condition = serde_json::json!({ "type": "a", "status": "True", "reason": "", "message": "", "lastTransitionTime": null });
-        let service = serde_json::json!({ "metadata": { "name": "a" }, "status": { "conditions": [condition] } });
+        let condition = coracle_json::json!({ "type": "a", "status": "True", "reason": "", "message": "", "lastTransitionTime": null });
+        let service = coracle_json::json!({ "metadata": { "name": "a" }, "status": { "conditions": [condition] } });
         assert_eq!(Service::from_value(&service).expect("a Service").name(), "a");
-        let mut other = serde_json::json!({ "args": ["TZ", "9999-12-30T00:00:00Z", "TZ=EUROPE/MADRID, YZ", 7] });
+        let mut other = coracle_json::json!({ "args": ["TZ", "9999-12-30T00:00:00Z", "TZ=EUROPE/MADRID, YZ", 7] });
         assert!(!bound_times(&mut other));
     }
 }

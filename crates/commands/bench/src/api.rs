@@ -8,8 +8,8 @@ use anyhow::Result;
 use clap::Args;
 use coracle_api_meta::Gvr;
 use coracle_client::{Client, DeleteParams, DynamicApi, ListParams, Patch, PatchParams, WatchEvent, WriteParams};
+use coracle_json::{Value, json};
 use http_body_util::BodyExt as _;
-use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
 use crate::figures::{Figures, HEADING};
@@ -230,7 +230,7 @@ impl Run {
         if watchers == 0 || events == 0 {
             return Ok(());
         }
-        let page: Value = serde_json::from_slice(&self.config_maps.list_page(&ListParams::default()).await?)?;
+        let page: Value = coracle_json::from_slice(&self.config_maps.list_page(&ListParams::default()).await?)?;
         let version = page.pointer("/metadata/resourceVersion").and_then(Value::as_str).unwrap_or_default().to_owned();
         let mut tasks = JoinSet::new();
         for _ in 0..watchers {

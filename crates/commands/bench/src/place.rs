@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, bail};
 use coracle_api_meta::Gvr;
 use coracle_client::{Client, DeleteParams, DynamicApi, ListParams, WriteParams};
-use serde_json::{Value, json};
+use coracle_json::{Value, json};
 
 /// A namespace of an earlier run that has not gone after this long ends the run.
 const GONE_WAIT_MAX: Duration = Duration::from_secs(60);
@@ -57,7 +57,7 @@ impl Place {
 
     async fn found(&self) -> Result<Option<Value>> {
         match self.namespaces().get(&self.name).await {
-            Ok(bytes) => Ok(Some(serde_json::from_slice(&bytes)?)),
+            Ok(bytes) => Ok(Some(coracle_json::from_slice(&bytes)?)),
             Err(error) if error.is_not_found() => Ok(None),
             Err(error) => Err(error).context("read the namespace"),
         }

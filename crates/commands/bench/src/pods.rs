@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result, bail};
 use clap::Args;
 use coracle_api_meta::{Gvr, Value};
 use coracle_client::{Client, DeleteParams, DynamicApi, ListParams, WatchEvent, WatchStream, WriteParams};
-use serde_json::json;
+use coracle_json::json;
 
 use crate::figures::{Figures, HEADING};
 use crate::{Target, process};
@@ -36,7 +36,7 @@ pub struct Options {
 /// Measures and prints one line.
 pub(crate) async fn run(options: Options, client: &Client) -> Result<()> {
     let pods = DynamicApi::namespaced(client, &Gvr::new("", "v1", "pods"), &options.target.namespace);
-    let page: Value = serde_json::from_slice(&pods.list_page(&ListParams::default()).await?)?;
+    let page: Value = coracle_json::from_slice(&pods.list_page(&ListParams::default()).await?)?;
     let version = page.pointer("/metadata/resourceVersion").and_then(Value::as_str).unwrap_or_default();
     let params = ListParams { resource_version: version.to_owned(), ..ListParams::default() }.labels("app=bench-pods");
     let mut stream = pods.watch(&params).await?;
@@ -78,7 +78,7 @@ async fn start_one(pods: &DynamicApi, stream: &mut WatchStream, options: &Option
     loop {
         match tokio::time::timeout_at(end, stream.next()).await.context("not Running in time")?? {
             Some(WatchEvent::Modified(bytes) | WatchEvent::Added(bytes)) => {
-                let seen: Value = serde_json::from_slice(&bytes)?;
+                let seen: Value = coracle_json::from_slice(&bytes)?;
                 let is = |pointer, wanted| seen.pointer(pointer).and_then(Value::as_str) == Some(wanted);
                 if is("/metadata/name", name) && is("/status/phase", "Running") {
                     return Ok(start.elapsed());

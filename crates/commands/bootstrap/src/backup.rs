@@ -17,7 +17,7 @@ pub fn copy_settings(folder: &ClusterFolder, target: &Path) -> Result<ClusterFol
     make_folder(target)?;
     // First, and as of a cluster that had data: a copy that is given up before it has any must not start.
     let settings = ClusterSettings { instance: String::new(), begun: true, ..settings };
-    let text = serde_json::to_string_pretty(&settings).expect("settings are plain data");
+    let text = coracle_json::to_string_pretty(&settings).expect("settings are plain data");
     write(&copy.settings(), text.as_bytes(), 0o600)?;
     for (from, to) in [(folder.pki(""), copy.pki("")), (folder.manifests(), copy.manifests())] {
         copy_files(&from, &to)?;

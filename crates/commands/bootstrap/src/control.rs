@@ -74,12 +74,12 @@ pub fn ask(folder: &ClusterFolder, request: &Request) -> Result<Vec<ImageRow>> {
         ErrorKind::PermissionDenied => failed("only root may work on its images".to_owned()),
         _ => failed(format!("is it running? ({error})")),
     })?;
-    let mut line = serde_json::to_vec(request).expect("requests are plain data");
+    let mut line = coracle_json::to_vec(request).expect("requests are plain data");
     line.push(b'\n');
     stream.write_all(&line).map_err(|error| failed(error.to_string()))?;
     let mut answer = String::new();
     BufReader::new(stream).read_line(&mut answer).map_err(|error| failed(error.to_string()))?;
-    match serde_json::from_str(&answer) {
+    match coracle_json::from_str(&answer) {
         Ok(Answer::Images(images)) => Ok(images),
         Ok(Answer::Failed(why)) => Err(Error::Refused(why)),
         Err(error) => Err(failed(error.to_string())),

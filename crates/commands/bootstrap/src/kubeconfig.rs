@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 
 use base64::Engine as _;
 use coracle_client::Kubeconfig;
+use coracle_json::{Map, Value, json};
 use serde::{Deserialize, Serialize};
-use serde_json::{Map, Value, json};
 
 use crate::files::{failed, read, write};
 use crate::{ClusterFolder, Error, Result};
@@ -224,7 +224,7 @@ fn hand_over(heir: &ClusterFolder, gone: &Remembered, own_names: &[String]) -> R
 }
 
 fn write_remembered(folder: &ClusterFolder, known: &[Remembered]) -> Result<()> {
-    let text = serde_json::to_vec(known).expect("paths are plain data");
+    let text = coracle_json::to_vec(known).expect("paths are plain data");
     write(&folder.root().join("kubeconfigs.json"), &text, 0o600)
 }
 
@@ -257,7 +257,7 @@ pub fn remember_kubeconfig(folder: &ClusterFolder, mut new: Remembered, name: &s
 /// What [`remember_kubeconfig`] noted.
 pub fn remembered_kubeconfigs(folder: &ClusterFolder) -> Result<Vec<Remembered>> {
     let text = read(&folder.root().join("kubeconfigs.json"))?.unwrap_or_default();
-    Ok(serde_json::from_str(&text).unwrap_or_default())
+    Ok(coracle_json::from_str(&text).unwrap_or_default())
 }
 
 fn load(path: &Path) -> Result<Option<Kubeconfig>> {

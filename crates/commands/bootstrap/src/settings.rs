@@ -62,7 +62,7 @@ pub fn settle(folder: &ClusterFolder, asked: &Asked<'_>, fresh: ClusterSettings)
         listen.clone_into(&mut settings.listen);
     }
     folder.root().clone_into(&mut settings.root);
-    let text = serde_json::to_string_pretty(&settings).expect("settings are plain data");
+    let text = coracle_json::to_string_pretty(&settings).expect("settings are plain data");
     if read(&path)?.as_deref() != Some(&text) {
         write(&path, text.as_bytes(), 0o600)?;
     }
@@ -90,7 +90,7 @@ pub fn note_begun(folder: &ClusterFolder) -> Result<()> {
         return Ok(());
     }
     settings.begun = true;
-    let text = serde_json::to_string_pretty(&settings).expect("settings are plain data");
+    let text = coracle_json::to_string_pretty(&settings).expect("settings are plain data");
     write(&folder.settings(), text.as_bytes(), 0o600)
 }
 
@@ -127,13 +127,13 @@ fn parse(path: &Path, text: &str) -> Result<ClusterSettings> {
         format_version: u32,
     }
     let damaged =
-        |error: serde_json::Error| Error::Damaged { path: path.to_owned(), why: format!("{error}: {PUT_BACK}") };
-    let Version { format_version: found } = serde_json::from_str(text).map_err(damaged)?;
+        |error: coracle_json::Error| Error::Damaged { path: path.to_owned(), why: format!("{error}: {PUT_BACK}") };
+    let Version { format_version: found } = coracle_json::from_str(text).map_err(damaged)?;
     if found > FORMAT_VERSION {
         let path = path.parent().unwrap_or(path).to_owned();
         return Err(Error::Newer { path, found, known: FORMAT_VERSION });
     }
-    let settings: ClusterSettings = serde_json::from_str(text).map_err(damaged)?;
+    let settings: ClusterSettings = coracle_json::from_str(text).map_err(damaged)?;
     if !is_instance(&settings.instance) {
         let why = format!("{:?} is no name of a cluster's things on the host: {PUT_BACK}", settings.instance);
         return Err(Error::Damaged { path: path.to_owned(), why });
@@ -235,7 +235,7 @@ mod tests {
     fn names_of_what_is_not_the_clusters_are_damage() {
         let read = |instance: &str| {
             let settings = ClusterSettings { instance: instance.to_owned(), ..fresh() };
-            parse(Path::new("cluster.json"), &serde_json::to_string(&settings).expect("json"))
+            parse(Path::new("cluster.json"), &coracle_json::to_string(&settings).expect("json"))
         };
         for instance in ["..", "/home", "systemd", "coracle-network", "coracle-0123456/"] {
             assert!(matches!(read(instance), Err(Error::Damaged { .. })), "{instance}");
@@ -294,7 +294,7 @@ mod tests {
             settle(folder, &Asked::default(), named(name)).expect("settled").instance
         };
         let (first, copy) = (folder("first"), folder("copy"));
-        let text = serde_json::to_string(&named(one)).expect("json");
+        let text = coracle_json::to_string(&named(one)).expect("json");
         std::fs::write(first.settings(), text).expect("written");
         assert_eq!(instance(&first, other), one);
         std::fs::copy(first.settings(), copy.settings()).expect("copied");

@@ -53,14 +53,14 @@ async fn answer(runtime: Arc<Runtime>, stream: UnixStream) {
     if BufReader::new(read.take(limit)).read_line(&mut line).await.is_err() {
         return;
     }
-    let answer = match serde_json::from_str(&line) {
+    let answer = match coracle_json::from_str(&line) {
         Ok(request) => match carry_out(&runtime, request).await {
             Ok(images) => Answer::Images(images),
             Err(error) => Answer::Failed(format!("{error:#}")),
         },
         Err(error) => Answer::Failed(format!("not a request: {error}")),
     };
-    let mut bytes = serde_json::to_vec(&answer).expect("answers are plain data");
+    let mut bytes = coracle_json::to_vec(&answer).expect("answers are plain data");
     bytes.push(b'\n');
     // Who asked may have gone away.
     let _ = write.write_all(&bytes).await;

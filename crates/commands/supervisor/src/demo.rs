@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, bail};
 use coracle_api_meta::{Gvr, Value, object::ObjectExt as _};
 use coracle_client::{Client, DynamicApi, ListParams, Patch, PatchParams, WatchEvent};
 use coracle_image::{NewFile, ProcessConfig};
-use serde_json::json;
+use coracle_json::json;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpStream, UdpSocket};
 
@@ -104,7 +104,7 @@ async fn wait_available(client: &Client) -> Result<()> {
         let mut stream = api.watch(&params).await?;
         while let Some(event) = stream.next().await? {
             let (WatchEvent::Added(bytes) | WatchEvent::Modified(bytes)) = event else { continue };
-            let deployment: Value = serde_json::from_slice(&bytes)?;
+            let deployment: Value = coracle_json::from_slice(&bytes)?;
             if deployment.at(&["status", "availableReplicas"]).and_then(Value::as_i64) == Some(2) {
                 return Ok(());
             }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use coracle_api_meta::UserInfo;
 use coracle_bootstrap::{Asked, ClusterFolder, ClusterSettings, FORMAT_VERSION};
 use coracle_client::{Client, ClientConfig, HttpTransport};
-use serde_json::{Value, json};
+use coracle_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -153,7 +153,7 @@ async fn another_key_is_used_and_a_broken_file_is_not() {
     let admin = plane.admin();
     let secret = json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "a"}, "stringData": {"k": "v"}});
     let made = admin.call(http::Method::POST, SECRETS, "application/json", secret.to_string().into_bytes()).await;
-    let made: Value = serde_json::from_slice(&made.expect("a secret")).expect("JSON");
+    let made: Value = coracle_json::from_slice(&made.expect("a secret")).expect("JSON");
     let path = format!("{SECRETS}/a");
     assert!(on_disk(plane.folder.path(), "k8s:enc:aescbc:v1:old:"));
     plane.replace("encryption", &encryption(&format!("{NEW}, {OLD}")));
@@ -163,11 +163,11 @@ async fn another_key_is_used_and_a_broken_file_is_not() {
     assert!(!on_disk(plane.folder.path(), "k8s:enc:secretbox:v1:new:"), "nothing was written yet");
     // A write that changes nothing encrypts anew, and is a write.
     let again = admin.call(http::Method::PUT, &path, "application/json", made.to_string().into_bytes()).await;
-    let again: Value = serde_json::from_slice(&again.expect("written")).expect("JSON");
+    let again: Value = coracle_json::from_slice(&again.expect("written")).expect("JSON");
     assert_ne!(again["metadata"]["resourceVersion"], made["metadata"]["resourceVersion"]);
     assert!(on_disk(plane.folder.path(), "k8s:enc:secretbox:v1:new:"));
     let same = admin.call(http::Method::PUT, &path, "application/json", again.to_string().into_bytes()).await;
-    let same: Value = serde_json::from_slice(&same.expect("written")).expect("JSON");
+    let same: Value = coracle_json::from_slice(&same.expect("written")).expect("JSON");
     assert_eq!(same["metadata"]["resourceVersion"], again["metadata"]["resourceVersion"], "now it is none");
     plane.replace("encryption", "{kind: Nonsense}");
     becomes("the failure", async || plane.metrics().await.contains(&format!("{reloads}{{status=\"failure\"}} 1")))

@@ -112,7 +112,7 @@ impl DynamicApi {
         let mut params = ListParams { limit: CHUNK_OBJECTS, ..params.clone() };
         let mut items = Vec::new();
         loop {
-            let mut page: Value = serde_json::from_slice(&self.list_page(&params).await?)?;
+            let mut page: Value = coracle_json::from_slice(&self.list_page(&params).await?)?;
             let found = page.get_mut("items").map(Value::take);
             items.extend(with_kind(found, page.kind(), page.api_version()));
             let token = page.pointer("/metadata/continue").and_then(Value::as_str).unwrap_or_default();
@@ -225,7 +225,7 @@ impl<K: Object> Api<K> {
     pub async fn list(&self, params: &ListParams) -> Result<ObjectList<K>> {
         let whole = self.list_readable(params).await?;
         match whole.unread.first() {
-            Some(unread) => Err(serde_json::Error::custom(&unread.why).into()),
+            Some(unread) => Err(coracle_json::Error::custom(&unread.why).into()),
             None => Ok(whole),
         }
     }

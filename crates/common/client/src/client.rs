@@ -85,8 +85,8 @@ impl Client {
         self.call(Method::GET, path, "", Vec::new()).await
     }
 
-    pub async fn get_json(&self, path: &str) -> Result<serde_json::Value> {
-        Ok(serde_json::from_slice(&self.get(path).await?)?)
+    pub async fn get_json(&self, path: &str) -> Result<coracle_json::Value> {
+        Ok(coracle_json::from_slice(&self.get(path).await?)?)
     }
 }
 
@@ -123,7 +123,7 @@ async fn read_body(response: Response<Body>) -> Result<Bytes> {
 async fn read_status(response: Response<Body>) -> Status {
     let code = response.status().as_u16();
     let bytes = read_body(response).await.unwrap_or_default();
-    match serde_json::from_slice::<Status>(&bytes) {
+    match coracle_json::from_slice::<Status>(&bytes) {
         Ok(status) if !status.status.is_empty() => status,
         _ => {
             let text = String::from_utf8_lossy(&bytes).trim().to_owned();

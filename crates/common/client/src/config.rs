@@ -166,7 +166,7 @@ pub struct Kubeconfig {
     pub current_context: String,
     pub users: Vec<Named>,
     #[serde(flatten)]
-    pub extra: serde_json::Map<String, serde_json::Value>,
+    pub extra: coracle_json::Map<String, coracle_json::Value>,
 }
 
 /// An entry of `clusters` (with `cluster`), `contexts` (`context`) or `users` (`user`).
@@ -174,7 +174,7 @@ pub struct Kubeconfig {
 pub struct Named {
     pub name: String,
     #[serde(flatten)]
-    pub body: serde_json::Map<String, serde_json::Value>,
+    pub body: coracle_json::Map<String, coracle_json::Value>,
 }
 
 impl Kubeconfig {
@@ -221,9 +221,9 @@ impl Kubeconfig {
 
     fn settle(&mut self, folder: &Path) {
         let bodies = self.clusters.iter_mut().chain(&mut self.users).flat_map(|entry| entry.body.values_mut());
-        for body in bodies.filter_map(serde_json::Value::as_object_mut) {
+        for body in bodies.filter_map(coracle_json::Value::as_object_mut) {
             for key in ["certificate-authority", "client-certificate", "client-key", "tokenFile"] {
-                if let Some(serde_json::Value::String(file)) = body.get_mut(key)
+                if let Some(coracle_json::Value::String(file)) = body.get_mut(key)
                     && !file.is_empty()
                 {
                     *file = folder.join(&*file).display().to_string();
@@ -275,7 +275,7 @@ impl Kubeconfig {
         config.ca_pem = reader.data("certificate-authority")?;
         config.tls_server_name = reader.text("tls-server-name");
         config.insecure_skip_tls_verify =
-            cluster.get("insecure-skip-tls-verify").and_then(serde_json::Value::as_bool).unwrap_or(false);
+            cluster.get("insecure-skip-tls-verify").and_then(coracle_json::Value::as_bool).unwrap_or(false);
         if text("user").is_empty() {
             return Ok(config);
         }
@@ -297,14 +297,14 @@ impl Kubeconfig {
     }
 }
 
-type Fields = serde_json::Map<String, serde_json::Value>;
+type Fields = coracle_json::Map<String, coracle_json::Value>;
 
 /// An entry that says nothing more than its name is there all the same.
 fn entry<'a>(list: &'a [Named], name: &str, what: &str) -> Result<&'a Fields> {
     static NOTHING: LazyLock<Fields> = LazyLock::new(Fields::new);
     let found = list.iter().find(|entry| entry.name == name);
     found
-        .map(|entry| entry.body.get(what).and_then(serde_json::Value::as_object).unwrap_or(&NOTHING))
+        .map(|entry| entry.body.get(what).and_then(coracle_json::Value::as_object).unwrap_or(&NOTHING))
         .ok_or_else(|| Error::Config(format!("kubeconfig: no {what} named {name:?}")))
 }
 

@@ -15,7 +15,7 @@ pub enum Error {
     #[error("cannot reach the API server")]
     Transport(#[from] TransportError),
     #[error("cannot read the server's answer")]
-    Decode(#[from] serde_json::Error),
+    Decode(#[from] coracle_json::Error),
     #[error("{0}")]
     Config(String),
 }

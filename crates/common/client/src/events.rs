@@ -112,7 +112,7 @@ impl Writer {
         match self.correlator.decide(notice) {
             Decision::Create { message } => self.create(notice, &message).await,
             Decision::Count { name, count, message } => {
-                let patch = Patch::Strategic(serde_json::json!({
+                let patch = Patch::Strategic(coracle_json::json!({
                     "count": count,
                     "lastTimestamp": Time(notice.at),
                     "message": message,

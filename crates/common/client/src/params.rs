@@ -71,10 +71,10 @@ impl WriteParams {
 /// The body of a patch.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Patch {
-    Json(serde_json::Value),
-    Merge(serde_json::Value),
-    Strategic(serde_json::Value),
-    Apply(serde_json::Value),
+    Json(coracle_json::Value),
+    Merge(coracle_json::Value),
+    Strategic(coracle_json::Value),
+    Apply(coracle_json::Value),
 }
 
 impl Patch {
@@ -89,7 +89,7 @@ impl Patch {
 
     pub(crate) fn body(&self) -> Vec<u8> {
         let (Self::Json(value) | Self::Merge(value) | Self::Strategic(value) | Self::Apply(value)) = self;
-        serde_json::to_vec(value).expect("JSON values have string keys")
+        coracle_json::to_vec(value).expect("JSON values have string keys")
     }
 }
 
@@ -162,7 +162,7 @@ impl DeleteParams {
     }
 
     pub(crate) fn body(&self) -> Vec<u8> {
-        let mut value = serde_json::to_value(self).expect("options have string keys");
+        let mut value = coracle_json::to_value(self).expect("options have string keys");
         if let Some(fields) = value.as_object_mut() {
             fields.insert("kind".to_owned(), "DeleteOptions".into());
             fields.insert("apiVersion".to_owned(), "v1".into());

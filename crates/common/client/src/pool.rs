@@ -67,8 +67,8 @@ impl Known {
 
 #[cfg(test)]
 mod tests {
+    use coracle_json::json;
     use k8s_openapi::api::core::v1::{ConfigMap, Secret};
-    use serde_json::json;
 
     use super::*;
 

@@ -4,9 +4,9 @@ use std::io::BufRead as _;
 
 use bytes::{Bytes, BytesMut};
 use coracle_api_meta::Status;
+use coracle_json::value::RawValue;
 use http_body_util::BodyExt;
 use serde::Deserialize;
-use serde_json::value::RawValue;
 
 use crate::{Body, Error, Result, TransportError};
 
@@ -97,7 +97,7 @@ fn decode(line: &Bytes) -> Result<WatchEvent> {
     let (kind, object) = match split(line) {
         Some(split) => split,
         None => {
-            let envelope: Envelope<'_> = serde_json::from_slice(line)?;
+            let envelope: Envelope<'_> = coracle_json::from_slice(line)?;
             (envelope.kind, line.slice_ref(envelope.object.get().as_bytes()))
         }
     };
@@ -106,7 +106,7 @@ fn decode(line: &Bytes) -> Result<WatchEvent> {
         "MODIFIED" => Ok(WatchEvent::Modified(object)),
         "DELETED" => Ok(WatchEvent::Deleted(object)),
         "BOOKMARK" => Ok(WatchEvent::Bookmark(object)),
-        "ERROR" => Err(Error::Api(Box::new(serde_json::from_slice::<Status>(&object)?))),
+        "ERROR" => Err(Error::Api(Box::new(coracle_json::from_slice::<Status>(&object)?))),
         other => Err(TransportError::plain(format!("watch event of unknown type {other:?}")).into()),
     }
 }

@@ -92,7 +92,7 @@ struct WrittenMeta {
 }
 
 fn written(bytes: &Bytes) -> WrittenMeta {
-    serde_json::from_slice::<Written>(bytes).unwrap_or_default().metadata
+    coracle_json::from_slice::<Written>(bytes).unwrap_or_default().metadata
 }
 
 fn text<'a>(object: &'a Value, pointer: &str) -> &'a str {
@@ -219,7 +219,7 @@ impl Hands {
         let Some(kind) = find_kind(&group_version.group, &group_version.version, &owner.kind) else { return Ok(()) };
         let gvr = kind.gvr();
         let found = match DynamicApi::namespaced(&self.client, &gvr, namespace).get(&owner.name).await {
-            Ok(bytes) => serde_json::from_slice(&bytes).unwrap_or(Value::Null),
+            Ok(bytes) => coracle_json::from_slice(&bytes).unwrap_or(Value::Null),
             Err(error) if error.is_not_found() => Value::Null,
             Err(error) => return Err(Failure::read(&gvr.resource, &error)),
         };
@@ -342,10 +342,10 @@ mod tests {
 
     use bytes::Bytes;
     use coracle_client::{Body, Transport, TransportError, full_body};
+    use coracle_json::json;
     use coracle_plan_core::owner;
     use http::{Method, Request, Response};
     use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
-    use serde_json::json;
 
     use super::*;
 
@@ -367,8 +367,8 @@ mod tests {
             metadata.as_object_mut().expect("object").extend(more.as_object().expect("object").clone());
             json!({"metadata": metadata})
         };
-        let cached: Deployment = serde_json::from_value(metadata(json!({}))).expect("deployment");
-        let orphan: ReplicaSet = serde_json::from_value(metadata(json!({"uid": "2"}))).expect("replica set");
+        let cached: Deployment = coracle_json::from_value(metadata(json!({}))).expect("deployment");
+        let orphan: ReplicaSet = coracle_json::from_value(metadata(json!({"uid": "2"}))).expect("replica set");
         let plan = Plan::from(vec![owner::adopt(&orphan, &owner::controller_ref(&cached))]);
         for (now, asked) in [
             (metadata(json!({})), vec![Method::GET, Method::PATCH]),

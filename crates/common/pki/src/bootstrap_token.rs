@@ -28,7 +28,7 @@ impl BootstrapToken {
         use aws_lc_rs::hmac;
         use base64::Engine as _;
         use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-        let header = serde_json::json!({"alg": "HS256", "kid": self.id}).to_string();
+        let header = coracle_json::json!({"alg": "HS256", "kid": self.id}).to_string();
         let header = URL_SAFE_NO_PAD.encode(header);
         let key = hmac::Key::new(hmac::HMAC_SHA256, self.secret.as_bytes());
         let signature = hmac::sign(&key, format!("{header}.{}", URL_SAFE_NO_PAD.encode(text)).as_bytes());

@@ -6,7 +6,7 @@ use aws_lc_rs::signature::{
 };
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use serde_json::Value;
+use coracle_json::Value;
 
 use crate::token::TOKEN_BYTES_MAX;
 
@@ -102,7 +102,7 @@ pub const ALGORITHMS: [&str; 9] = ["RS256", "RS384", "RS512", "ES256", "ES384", 
 
 fn object(part: &str) -> Result<Value, JwtError> {
     let bytes = URL_SAFE_NO_PAD.decode(part).map_err(|_| JwtError::Malformed)?;
-    let value: Value = serde_json::from_slice(&bytes).map_err(|_| JwtError::Malformed)?;
+    let value: Value = coracle_json::from_slice(&bytes).map_err(|_| JwtError::Malformed)?;
     if value.is_object() { Ok(value) } else { Err(JwtError::Malformed) }
 }
 
@@ -211,7 +211,7 @@ mod tests {
         ECDSA_P256_SHA256_FIXED_SIGNING, ECDSA_P384_SHA384_FIXED_SIGNING, ECDSA_P521_SHA512_FIXED_SIGNING,
         EcdsaKeyPair, EcdsaSigningAlgorithm, KeyPair as _, RsaEncoding, RsaKeyPair,
     };
-    use serde_json::json;
+    use coracle_json::json;
 
     use super::*;
 

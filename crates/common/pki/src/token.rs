@@ -3,9 +3,9 @@
 use aws_lc_rs::rand::SystemRandom;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use coracle_json::{Value, json};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
 
 use crate::token_key::{Public, Signer};
 use crate::{Error, JwkSet, Jwt, Result};
@@ -116,7 +116,7 @@ impl TokenKey {
             sub: format!("system:serviceaccount:{}:{}", account.namespace, account.serviceaccount.name),
             kubernetes: token.claims.clone(),
         };
-        self.sign_claims(&serde_json::to_string(&claims).map_err(|error| Error::Token(error.to_string()))?)
+        self.sign_claims(&coracle_json::to_string(&claims).map_err(|error| Error::Token(error.to_string()))?)
     }
 
     /// A token that never ends by itself, only with the secret that keeps it.
@@ -181,7 +181,7 @@ impl TokenKeys {
         let jwt = Jwt::parse(token).map_err(|error| Error::Token(error.to_string()))?;
         jwt.verify(&self.set).map_err(|error| Error::Token(error.to_string()))?;
         let claims: Claims =
-            serde_json::from_value(jwt.claims().clone()).map_err(|error| Error::Token(error.to_string()))?;
+            coracle_json::from_value(jwt.claims().clone()).map_err(|error| Error::Token(error.to_string()))?;
         if !issuers.contains(&claims.iss.as_str()) {
             return Err(invalid("the token is of another issuer"));
         }

@@ -2,7 +2,7 @@
 
 use coracle_api_types::Object;
 use coracle_api_types::k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
-use serde_json::json;
+use coracle_json::json;
 
 use crate::Action;
 

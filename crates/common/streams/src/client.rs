@@ -1,9 +1,9 @@
 //! The client's side, over connections that the server has already switched.
 
 use bytes::Bytes;
+use coracle_json::Value;
 use http::header::{CONNECTION, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_PROTOCOL, SEC_WEBSOCKET_VERSION, UPGRADE};
 use http::{HeaderMap, HeaderValue};
-use serde_json::Value;
 use tokio::io::AsyncReadExt;
 use tokio::sync::{mpsc, oneshot};
 
@@ -108,7 +108,7 @@ async fn receive<R: tokio::io::AsyncRead + Unpin>(
             Some(1) => drop(stdout.send(payload).await),
             Some(2) => drop(stderr.send(payload).await),
             Some(3) => {
-                if let (Some(status), Ok(value)) = (status.take(), serde_json::from_slice(&payload)) {
+                if let (Some(status), Ok(value)) = (status.take(), coracle_json::from_slice(&payload)) {
                     let _ = status.send(value);
                 }
             }

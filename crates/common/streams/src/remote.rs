@@ -7,10 +7,10 @@ mod websocket_side;
 use std::pin::Pin;
 
 use bytes::Bytes;
+use coracle_json::{Value, json};
 use http::{Request, Response};
 use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
-use serde_json::{Value, json};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::mpsc;
 
@@ -179,7 +179,7 @@ pub(crate) fn size_text((width, height): (u16, u16)) -> String {
 
 /// Reads `{"Width":80,"Height":24}`.
 pub(crate) fn parse_size(text: &[u8]) -> Option<(u16, u16)> {
-    let value: Value = serde_json::from_slice(text).ok()?;
+    let value: Value = coracle_json::from_slice(text).ok()?;
     let number = |name: &str| value.get(name).and_then(Value::as_u64).and_then(|number| u16::try_from(number).ok());
     Some((number("Width")?, number("Height")?))
 }
@@ -230,7 +230,7 @@ mod tests {
             finished.recv().await.expect("a last word").0
         };
         assert_eq!(told(Version::V1).await, b"Internal error occurred: it broke");
-        let status: Value = serde_json::from_slice(&told(Version::V5).await).expect("JSON");
+        let status: Value = coracle_json::from_slice(&told(Version::V5).await).expect("JSON");
         let wanted = json!({
             "metadata": {}, "status": "Failure", "message": "Internal error occurred: it broke",
             "reason": "InternalError", "code": 500,

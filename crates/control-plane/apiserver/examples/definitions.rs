@@ -11,8 +11,8 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 use std::time::Duration;
 
 use coracle_client::Client;
+use coracle_json::{Value, json};
 use http::Method;
-use serde_json::{Value, json};
 
 const CRDS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
 /// Makes a schema of about 20 KB.
@@ -36,7 +36,7 @@ fn schema(number: usize) -> Value {
             "labels": {"type": "object", "additionalProperties": {"type": "string"}}}});
         (format!("part{index}"), inner)
     };
-    let properties: serde_json::Map<String, Value> = (0..FIELDS).map(field).collect();
+    let properties: coracle_json::Map<String, Value> = (0..FIELDS).map(field).collect();
     json!({"type": "object", "properties": {"spec": {"type": "object", "properties": properties},
         "status": {"type": "object", "x-kubernetes-preserve-unknown-fields": true}}})
 }

@@ -9,9 +9,9 @@ use std::sync::Arc;
 
 use common::Cluster;
 use coracle_client::{Client, Error};
+use coracle_json::{Value, json};
 use futures::StreamExt;
 use http::Method;
-use serde_json::{Value, json};
 
 /// What the program itself uses.
 #[global_allocator]

@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use coracle_api_meta::Status;
 use coracle_client::Body;
+use coracle_json::json;
 use http::{HeaderValue, Method, Request, StatusCode, header};
-use serde_json::json;
 
 use crate::http::{Ctx, Reply, debug, health, reply};
 
@@ -60,7 +60,7 @@ pub(crate) async fn handle(ctx: &Arc<Ctx>, request: Request<Body>) -> Result<Rep
     }
 }
 
-fn version() -> serde_json::Value {
+fn version() -> coracle_json::Value {
     json!({
         "major": MAJOR, "minor": MINOR, "emulationMajor": MAJOR, "emulationMinor": MINOR,
         "minCompatibilityMajor": MAJOR, "minCompatibilityMinor": "35",

@@ -8,8 +8,8 @@ use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{FieldSelector, Gvk, Gvr, LabelSelector, Status, UserInfo, Value};
 use coracle_api_rules::subresource::{Asks, validate_access_review};
 use coracle_client::Body;
+use coracle_json::json;
 use http::{Request, StatusCode};
-use serde_json::json;
 
 use crate::http::authz::{self, Verdict};
 use crate::http::negotiate::{Form, content_type};

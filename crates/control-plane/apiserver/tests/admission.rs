@@ -4,13 +4,13 @@ mod common;
 
 use common::{Cluster, default_account};
 use coracle_client::Client;
+use coracle_json::{Value, json};
 use http::Method;
-use serde_json::{Value, json};
 
 async fn call(client: &Client, method: Method, path: &str, object: &Value) -> Result<Value, String> {
     let kind = if method == Method::PATCH { "application/merge-patch+json" } else { "application/json" };
     match client.call(method, path, kind, object.to_string().into_bytes()).await {
-        Ok(bytes) => Ok(serde_json::from_slice(&bytes).expect("an object")),
+        Ok(bytes) => Ok(coracle_json::from_slice(&bytes).expect("an object")),
         Err(error) => Err(error
             .status()
             .map_or_else(|| error.to_string(), |status| format!("{} {}", status.code, status.message))),

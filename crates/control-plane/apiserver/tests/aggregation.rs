@@ -11,12 +11,12 @@ use common::{Cluster, FRONT_PROXY, found, until};
 use coracle_api_meta::UserInfo;
 use coracle_apiserver::{AuditConfig, AuditPolicy, Config, RequestHeader};
 use coracle_client::{Body, BoxError, Client, full_body};
+use coracle_json::{Value, json};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use http::{Method, Request, Response, StatusCode};
 use http_body_util::{BodyExt, StreamBody};
 use hyper::body::Incoming;
-use serde_json::{Value, json};
 
 const GROUP: &str = "wardle.example.com";
 const API_SERVICES: &str = "/apis/apiregistration.k8s.io/v1/apiservices";
@@ -127,7 +127,7 @@ async fn get(client: &Client, path: &str) -> Result<Value, (u16, String)> {
 async fn call(client: &Client, method: Method, path: &str, body: &Value) -> Result<Value, (u16, String)> {
     let body = if body.is_null() { Vec::new() } else { body.to_string().into_bytes() };
     match client.call(method, path, "application/json", body).await {
-        Ok(bytes) => Ok(serde_json::from_slice(&bytes).unwrap_or(Value::Null)),
+        Ok(bytes) => Ok(coracle_json::from_slice(&bytes).unwrap_or(Value::Null)),
         Err(error) => {
             Err(error.status().map_or((0, error.to_string()), |status| (status.code, status.message.clone())))
         }

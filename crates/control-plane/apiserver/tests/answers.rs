@@ -6,9 +6,9 @@ use bytes::Bytes;
 use common::{Cluster, default_account};
 use coracle_api_meta::UserInfo;
 use coracle_client::Transport;
+use coracle_json::{Value, json};
 use http::{HeaderMap, Request};
 use http_body_util::BodyExt;
-use serde_json::{Value, json};
 
 const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/default/deployments";
@@ -23,7 +23,7 @@ struct Answer {
 
 impl Answer {
     fn json(&self) -> Value {
-        serde_json::from_str(&self.text).unwrap_or_default()
+        coracle_json::from_str(&self.text).unwrap_or_default()
     }
 
     fn message(&self) -> String {

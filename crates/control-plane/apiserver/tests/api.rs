@@ -11,10 +11,10 @@ use coracle_api_meta::UserInfo;
 use coracle_api_meta::object::ObjectExt;
 use coracle_apiserver::Server;
 use coracle_client::{Client, Error};
+use coracle_json::{Value, json};
 use coracle_store::{Embedded, Key, Opened, Seal, SealId, Sealed};
 use http::{Method, Request};
 use http_body_util::BodyExt;
-use serde_json::{Value, json};
 
 const JSON: &str = "application/json";
 const MERGE: &str = "application/merge-patch+json";
@@ -22,7 +22,7 @@ const MERGE: &str = "application/merge-patch+json";
 async fn call(client: &Client, method: Method, path: &str, kind: &str, body: Value) -> Result<Value, (u16, String)> {
     let body = if body.is_null() { Vec::new() } else { body.to_string().into_bytes() };
     match client.call(method, path, kind, body).await {
-        Ok(bytes) => Ok(serde_json::from_slice(&bytes).unwrap_or(Value::Null)),
+        Ok(bytes) => Ok(coracle_json::from_slice(&bytes).unwrap_or(Value::Null)),
         Err(Error::Api(status)) => Err((status.code, status.message.clone())),
         Err(other) => panic!("{other:?}"),
     }
@@ -211,7 +211,7 @@ async fn events(client: &Client, path: &str, count: usize) -> Vec<String> {
         text.push_str(std::str::from_utf8(&frame.expect("frame").into_data().expect("data")).expect("utf-8"));
     }
     let short = |line: &str| {
-        let event: Value = serde_json::from_str(line).expect("event");
+        let event: Value = coracle_json::from_str(line).expect("event");
         let object = &event["object"];
         let end = object["metadata"]["annotations"]["k8s.io/initial-events-end"].as_str().unwrap_or_default();
         format!("{} {}{end}", event["type"].as_str().unwrap_or_default(), object.name())

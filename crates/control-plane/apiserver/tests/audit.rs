@@ -10,10 +10,10 @@ use common::{Cluster, default_account, found, until};
 use coracle_api_meta::UserInfo;
 use coracle_apiserver::{AuditConfig, AuditMode, AuditPolicy, AuditWebhook};
 use coracle_client::Client;
+use coracle_json::{Value, json};
 use futures::FutureExt;
 use http::{Method, Request};
 use http_body_util::BodyExt;
-use serde_json::{Value, json};
 
 const MAPS: &str = "/api/v1/namespaces/default/configmaps";
 const POLICY: &str = r#"
@@ -38,7 +38,7 @@ async fn start(policy: Option<&str>) -> (Cluster, tempfile::TempDir) {
 async fn events(folder: &Path, count: usize, wanted: impl Fn(&Value) -> bool) -> Vec<Value> {
     let read = || {
         let text = std::fs::read_to_string(folder.join("audit.log")).unwrap_or_default();
-        let all = text.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
+        let all = text.lines().filter_map(|line| coracle_json::from_str::<Value>(line).ok());
         all.filter(|event| wanted(event)).collect::<Vec<_>>()
     };
     found("the events are written", async || Some(read()).filter(|events| events.len() >= count)).await
@@ -46,7 +46,7 @@ async fn events(folder: &Path, count: usize, wanted: impl Fn(&Value) -> bool) ->
 
 async fn call(client: &Client, method: Method, path: &str, kind: &str, object: &Value) -> Result<Value, u16> {
     match client.call(method, path, kind, object.to_string().into_bytes()).await {
-        Ok(bytes) => Ok(serde_json::from_slice(&bytes).unwrap_or_default()),
+        Ok(bytes) => Ok(coracle_json::from_slice(&bytes).unwrap_or_default()),
         Err(error) => Err(error.status().map_or(0, |status| status.code)),
     }
 }
@@ -248,7 +248,7 @@ async fn refusals_of_endless_requests_say_their_length() {
         let length = length.unwrap_or_else(|| panic!("no length: {answer}")).parse::<usize>().expect("a number");
         let mut body = vec![0; length];
         stream.read_exact(&mut body).await.expect("a body");
-        let status: Value = serde_json::from_slice(&body).expect("a Status");
+        let status: Value = coracle_json::from_slice(&body).expect("a Status");
         assert_eq!(status["code"], json!(code));
     }
 }
@@ -284,7 +284,7 @@ async fn admission_leaves_its_notes() {
     let complete = |event: &Value| event["objectRef"]["name"] == "odd" && event["stage"] == "ResponseComplete";
     let annotations = &events(folder.path(), 1, complete).await[0]["annotations"];
     assert_eq!(annotations["p/name"], "called odd");
-    let failure: Value = serde_json::from_str(
+    let failure: Value = coracle_json::from_str(
         annotations["validation.policy.admission.k8s.io/validation_failure"].as_str().expect("text"),
     )
     .expect("JSON");
@@ -347,7 +347,7 @@ async fn listener(code: u16) -> (common::tls::TlsServer, Arc<Mutex<Vec<Value>>>)
         let log = Arc::clone(&log);
         async move {
             let body = request.into_body().collect().await.expect("body").to_bytes();
-            log.lock().expect("lock").push(serde_json::from_slice(&body).expect("a list"));
+            log.lock().expect("lock").push(coracle_json::from_slice(&body).expect("a list"));
             let mut answer = http::Response::new(coracle_client::full_body(""));
             *answer.status_mut() = http::StatusCode::from_u16(code).expect("code");
             answer

@@ -11,10 +11,10 @@ use common::{Cluster, default_account};
 use coracle_api_meta::UserInfo;
 use coracle_apiserver::Authorization;
 use coracle_client::{Client, ClientConfig, full_body};
+use coracle_json::{Value, json};
 use futures::FutureExt;
 use http::{Method, Response};
 use http_body_util::BodyExt;
-use serde_json::{Value, json};
 
 /// A server that is asked whether requests are allowed, and what it was asked.
 struct Judge {
@@ -30,7 +30,7 @@ impl Judge {
             let log = Arc::clone(&log);
             async move {
                 let body = request.into_body().collect().await.expect("body").to_bytes();
-                let review: Value = serde_json::from_slice(&body).expect("a review");
+                let review: Value = coracle_json::from_slice(&body).expect("a review");
                 let attributes = &review["spec"]["resourceAttributes"];
                 let status = match attributes["resource"].as_str() {
                     Some("configmaps") => json!({"allowed": true, "reason": "maps are free"}),
@@ -78,7 +78,7 @@ fn configuration(server: &ClientConfig, webhook: Value) -> Authorization {
 
 async fn call(client: &Client, method: Method, path: &str, object: &Value) -> Result<Value, (u16, String)> {
     match client.call(method, path, "application/json", object.to_string().into_bytes()).await {
-        Ok(bytes) => Ok(serde_json::from_slice(&bytes).expect("JSON")),
+        Ok(bytes) => Ok(coracle_json::from_slice(&bytes).expect("JSON")),
         Err(error) => {
             let status = error.status().expect("a status");
             Err((status.code, status.message.clone()))
@@ -88,7 +88,7 @@ async fn call(client: &Client, method: Method, path: &str, object: &Value) -> Re
 
 async fn get(client: &Client, path: &str) -> Result<Value, (u16, String)> {
     match client.call(Method::GET, path, "", Vec::new()).await {
-        Ok(bytes) => Ok(serde_json::from_slice(&bytes).unwrap_or_default()),
+        Ok(bytes) => Ok(coracle_json::from_slice(&bytes).unwrap_or_default()),
         Err(error) => {
             let status = error.status().expect("a status");
             Err((status.code, status.message.clone()))

@@ -10,12 +10,12 @@ use common::tls::TlsServer;
 use common::{Cluster, until};
 use coracle_api_meta::UserInfo;
 use coracle_client::{Body, Client, Transport, full_body};
+use coracle_json::{Value, json};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use http::{Method, Request, Response};
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
-use serde_json::{Value, json};
 
 const CRDS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
 const PATIENCE: Duration = Duration::from_secs(20);
@@ -24,7 +24,7 @@ async fn call(client: &Client, method: Method, path: &str, body: &Value) -> Resu
     let kind = if method == Method::PATCH { "application/merge-patch+json" } else { "application/json" };
     let body = if body.is_null() { Vec::new() } else { body.to_string().into_bytes() };
     match client.call(method, path, kind, body).await {
-        Ok(bytes) => Ok(serde_json::from_slice(&bytes).unwrap_or(Value::Null)),
+        Ok(bytes) => Ok(coracle_json::from_slice(&bytes).unwrap_or(Value::Null)),
         Err(error) => {
             Err(error.status().map_or((0, error.to_string()), |status| (status.code, status.message.clone())))
         }
@@ -62,7 +62,7 @@ async fn answer(request: Request<Incoming>, reviews: Arc<AtomicUsize>) -> Respon
     reviews.fetch_add(1, Ordering::SeqCst);
     let path = request.uri().path().to_owned();
     let body = request.into_body().collect().await.expect("a body").to_bytes();
-    let review: Value = serde_json::from_slice(&body).expect("a review");
+    let review: Value = coracle_json::from_slice(&body).expect("a review");
     let wanted = review["request"]["desiredAPIVersion"].as_str().unwrap_or_default();
     let objects = review["request"]["objects"].as_array().cloned().unwrap_or_default();
     let mut converted: Vec<Value> = objects.iter().map(|object| convert(object, wanted)).collect();
@@ -101,7 +101,7 @@ impl Converter {
 }
 
 fn version(name: &str, storage: bool, fields: &[&str]) -> Value {
-    let properties: serde_json::Map<String, Value> =
+    let properties: coracle_json::Map<String, Value> =
         fields.iter().map(|&field| (field.to_owned(), json!({"type": "string"}))).collect();
     json!({"name": name, "served": true, "storage": storage,
         "schema": {"openAPIV3Schema": {"type": "object", "properties": properties}}})
@@ -258,7 +258,7 @@ async fn events(watch: &mut Body, count: usize) -> Vec<Value> {
     }
     seen.split(|byte| *byte == b'\n')
         .filter(|line| !line.is_empty())
-        .map(|line| serde_json::from_slice(line).expect("json"))
+        .map(|line| coracle_json::from_slice(line).expect("json"))
         .collect()
 }
 
@@ -313,7 +313,7 @@ async fn the_stored_version_may_change() {
     assert_eq!(get(&admin, &format!("{}/a", path("v2"))).await.expect("a")["port"], "1");
     let stored = || {
         let entry = cluster.store.local_get(&coracle_store::Key::new("stable.example.com/hosts", "default/a"));
-        serde_json::from_slice::<Value>(&entry.expect("an entry").value).expect("json")["apiVersion"].clone()
+        coracle_json::from_slice::<Value>(&entry.expect("an entry").value).expect("json")["apiVersion"].clone()
     };
     assert_eq!(stored(), "stable.example.com/v1");
     // A write that changes nothing stores it anew.
@@ -402,7 +402,7 @@ async fn writes_follow_a_definition_that_changes_while_a_hook_thinks() {
         let admin = own.clone();
         let work = async move {
             let body = request.into_body().collect().await.expect("a body").to_bytes();
-            let review: Value = serde_json::from_slice(&body).expect("a review");
+            let review: Value = coracle_json::from_slice(&body).expect("a review");
             let field = review["request"]["operation"].as_str().expect("an operation");
             let mut versions = json!([version("v1", true, &["a", field])]);
             versions[0]["schema"]["openAPIV3Schema"]["properties"][field]["default"] = "new".into();

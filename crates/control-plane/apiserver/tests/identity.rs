@@ -17,12 +17,12 @@ use common::tls::{Handler, TlsServer};
 use common::{Cluster, FRONT_PROXY, until};
 use coracle_apiserver::{AuditConfig, Authentication, OidcFlags, RequestHeader, TokenWebhook};
 use coracle_client::{Client, ClientConfig, HttpTransport, Transport, full_body};
+use coracle_json::{Value, json};
 use coracle_pki::{Authority, LeafParams};
 use futures::FutureExt;
 use http::{Method, Request, Response};
 use http_body_util::BodyExt;
 use jiff::{SignedDuration, Timestamp};
-use serde_json::{Value, json};
 
 fn key_pair(pem: &str, algorithm: &'static EcdsaSigningAlgorithm) -> EcdsaKeyPair {
     let pem = pem.replace("PRIVATE KEY", "CERTIFICATE");
@@ -139,7 +139,7 @@ async fn send(transport: &HttpTransport, request: Request<Bytes>) -> (u16, Value
     let answer = transport.send(request).await.expect("an answer");
     let code = answer.status().as_u16();
     let body = answer.into_body().collect().await.expect("body").to_bytes();
-    (code, serde_json::from_slice(&body).unwrap_or_default())
+    (code, coracle_json::from_slice(&body).unwrap_or_default())
 }
 
 fn who_am_i() -> http::request::Builder {
@@ -208,7 +208,7 @@ async fn tokens_of_an_issuer_name_users() {
         "spec": {"token": with("verified", json!(false))}});
     let path = "/apis/authentication.k8s.io/v1/tokenreviews";
     let answer = cluster.admin().call(Method::POST, path, "application/json", review.to_string().into_bytes()).await;
-    let answer: Value = serde_json::from_slice(&answer.expect("a review")).expect("JSON");
+    let answer: Value = coracle_json::from_slice(&answer.expect("a review")).expect("JSON");
     let error = answer["status"]["error"].as_str().expect("an error");
     assert!(error.contains("claim validation expression") && error.contains("not verified"), "{error}");
     // The issuer changes its key: found when a token asks for it, not more often than once a second.
@@ -268,7 +268,7 @@ async fn a_webhook_knows_tokens() {
         let log = Arc::clone(&log);
         async move {
             let body = request.into_body().collect().await.expect("body").to_bytes();
-            let review: Value = serde_json::from_slice(&body).expect("a review");
+            let review: Value = coracle_json::from_slice(&body).expect("a review");
             log.lock().expect("lock").push(review.clone());
             let status = if review["spec"]["token"] == "known" {
                 json!({"authenticated": true, "user": {"username": "hook-user", "groups": ["g"], "extra": null}})
@@ -619,7 +619,7 @@ async fn account_token(admin: &Client, spec: Value) -> Value {
 
 async fn post(client: &Client, path: &str, object: Value) -> Value {
     let made = client.call(Method::POST, path, "application/json", object.to_string().into_bytes()).await;
-    serde_json::from_slice(&made.expect("made")).expect("JSON")
+    coracle_json::from_slice(&made.expect("made")).expect("JSON")
 }
 
 async fn review(client: &Client, token: &str) -> Value {
@@ -648,7 +648,7 @@ async fn accounts_have_tokens_of_several_keys_and_issuers() {
     assert_eq!(review(&admin, token).await["authenticated"], true);
     // The same claims, signed with the older key by the older issuer.
     let claims = coracle_pki::Jwt::parse(token).expect("token").claims().clone();
-    let claims: coracle_pki::Claims = serde_json::from_value(claims).expect("claims");
+    let claims: coracle_pki::Claims = coracle_json::from_value(claims).expect("claims");
     let sign = |pem: &str, issuer: &str| {
         let token = coracle_pki::TokenRef {
             issuer,
@@ -665,7 +665,7 @@ async fn accounts_have_tokens_of_several_keys_and_issuers() {
     assert_eq!(review(&admin, &sign(&pem(), "https://new")).await["authenticated"], Value::Null);
     let read = async |path: &str| {
         let bytes = admin.call(Method::GET, path, "", Vec::new()).await.expect(path);
-        serde_json::from_slice::<Value>(&bytes).expect("JSON")
+        coracle_json::from_slice::<Value>(&bytes).expect("JSON")
     };
     assert_eq!(read("/openid/v1/jwks").await["keys"].as_array().map(Vec::len), Some(2));
     let discovery = read("/.well-known/openid-configuration").await;
@@ -769,7 +769,7 @@ async fn bound_tokens_in_secrets_live_with_them() {
     let admin = cluster.admin();
     let short = account_token(&admin, json!({})).await;
     let claims = Jwt::parse(short["status"]["token"].as_str().expect("token")).expect("token").claims().clone();
-    let mut claims: Claims = serde_json::from_value(claims).expect("claims");
+    let mut claims: Claims = coracle_json::from_value(claims).expect("claims");
     let account = &claims.kubernetes.serviceaccount.name;
     let secret = json!({"metadata": {"name": "s", "annotations": {"kubernetes.io/service-account.name": account}},
         "type": "kubernetes.io/service-account-token"});

@@ -23,7 +23,7 @@ async fn usage_is_served_like_any_resource() {
     let rows = resources["resources"].as_array().expect("rows").clone();
     let kinds: Vec<&str> = rows.iter().filter_map(|row| row["kind"].as_str()).collect();
     assert_eq!(kinds, ["NodeMetrics", "PodMetrics"]);
-    assert_eq!(rows[1]["verbs"], serde_json::json!(["get", "list"]));
+    assert_eq!(rows[1]["verbs"], coracle_json::json!(["get", "list"]));
     let nodes = get("/nodes").await.expect("nodes");
     assert_eq!((nodes["kind"].as_str(), &nodes["items"][0]["usage"]["cpu"]), (Some("NodeMetricsList"), &"250m".into()));
     assert_eq!(names(&get("/pods").await.expect("all")), ["one/a", "one/b", "two/a"]);

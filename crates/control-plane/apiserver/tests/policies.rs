@@ -4,8 +4,8 @@ mod common;
 
 use common::{Cluster, default_account, found};
 use coracle_client::{Client, Error};
+use coracle_json::{Value, json};
 use http::Method;
-use serde_json::{Value, json};
 
 const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/default/deployments";
 const ADMISSION: &str = "/apis/admissionregistration.k8s.io/v1";
@@ -13,7 +13,7 @@ const CRDS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
 
 async fn post(client: &Client, path: &str, body: Value) -> Result<Value, (u16, String, String)> {
     match client.call(Method::POST, path, "application/json", body.to_string().into_bytes()).await {
-        Ok(bytes) => Ok(serde_json::from_slice(&bytes).unwrap_or(Value::Null)),
+        Ok(bytes) => Ok(coracle_json::from_slice(&bytes).unwrap_or(Value::Null)),
         Err(Error::Api(status)) => Err((status.code, status.reason.clone(), status.message.clone())),
         Err(other) => panic!("{other:?}"),
     }
@@ -405,7 +405,7 @@ async fn what_policies_say_is_noted_in_the_audit_log() {
     post(&admin, DEPLOYMENTS, deployment("one", 1)).await.expect("noted, not denied");
     let annotations = found("the audit log tells", async || {
         let text = std::fs::read_to_string(&path).unwrap_or_default();
-        let events = text.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
+        let events = text.lines().filter_map(|line| coracle_json::from_str::<Value>(line).ok());
         events
             .into_iter()
             .find(|event| event["annotations"]["p/replicas"].is_string())
@@ -416,7 +416,7 @@ async fn what_policies_say_is_noted_in_the_audit_log() {
     let failure = annotations["validation.policy.admission.k8s.io/validation_failure"].as_str().expect("a failure");
     let expected = json!([{ "message": "failed expression: object.spec.replicas > 1", "policy": "p", "binding": "b",
         "expressionIndex": 0, "validationActions": ["Audit"] }]);
-    assert_eq!(serde_json::from_str::<Value>(failure).expect("json"), expected);
+    assert_eq!(coracle_json::from_str::<Value>(failure).expect("json"), expected);
 }
 
 #[tokio::test]

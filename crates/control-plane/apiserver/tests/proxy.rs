@@ -10,12 +10,12 @@ use common::Cluster;
 use common::tls::TlsServer;
 use coracle_apiserver::{ByteStream, PodDialer, RequestHeader};
 use coracle_client::{Body, full_body};
+use coracle_json::{Value, json};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use http::{Request, Response, StatusCode};
 use hyper::body::Incoming;
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 const POD_IP: &str = "10.1.2.3";
@@ -179,7 +179,7 @@ async fn pods_and_services_are_reached_by_scheme_and_port() {
         (format!("{services}/https:s:443/proxy/a/b?x=y"), format!("{services}/https:s:443/proxy")),
     ] {
         let got = get(&cluster, &path).await;
-        let told: Value = serde_json::from_str(&got.body).unwrap_or_default();
+        let told: Value = coracle_json::from_str(&got.body).unwrap_or_default();
         let expected = json!({"path": "/a/b?x=y", "uri": format!("{prefix}/a/b"), "host": "api.example.com",
             "token": "", "user": ""});
         assert_eq!((got.status, told), (200, expected), "{path}: {}", got.body);
@@ -199,7 +199,7 @@ async fn services_lead_to_pods_alone() {
 async fn paths_of_backends_may_end_as_ours_do() {
     let cluster = start().await;
     let got = get(&cluster, &format!("{PODS}/p/proxy/a/proxy")).await;
-    let told: Value = serde_json::from_str(&got.body).unwrap_or_default();
+    let told: Value = coracle_json::from_str(&got.body).unwrap_or_default();
     assert_eq!((got.status, told["path"].as_str()), (200, Some("/a/proxy")));
 }
 
@@ -217,7 +217,7 @@ async fn what_cannot_be_is_told() {
         ("services/stray:http/proxy/", 503, r#"no endpoints available for service "stray""#),
     ] {
         let got = get(&cluster, &format!("/api/v1/namespaces/default/{path}")).await;
-        let status: Value = serde_json::from_str(&got.body).unwrap_or_default();
+        let status: Value = coracle_json::from_str(&got.body).unwrap_or_default();
         assert_eq!((got.status, status["message"].as_str()), (code, Some(message)), "{path}");
     }
 }

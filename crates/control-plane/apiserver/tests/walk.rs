@@ -7,9 +7,9 @@ use common::{Cluster, until};
 use coracle_api_meta::UserInfo;
 use coracle_api_types::catalogue::{CATALOGUE, Resource, Subresource};
 use coracle_client::Transport;
+use coracle_json::{Value, json};
 use http::{Method, Request};
 use http_body_util::BodyExt;
-use serde_json::{Value, json};
 
 /// Protobuf with a field that is longer than its message.
 const CUT_OFF: &[u8] = b"k8s\0\x12\x04\x0a\x82\x10x";
@@ -62,7 +62,7 @@ async fn send(transport: &dyn Transport, method: &str, path: &str, kind: &str, b
     let response = transport.send(request).await.expect("sent");
     let code = response.status().as_u16();
     let bytes = response.into_body().collect().await.expect("body").to_bytes();
-    (code, serde_json::from_slice(&bytes).unwrap_or_default())
+    (code, coracle_json::from_slice(&bytes).unwrap_or_default())
 }
 
 /// Asserts that the request was refused, in the shape that upstream gives to every refusal.
@@ -340,7 +340,7 @@ async fn bodies_that_break_off_are_refused() {
         let response = cluster.server.handle(request.expect("request")).await;
         let code = response.status().as_u16();
         let bytes = response.into_body().collect().await.expect("body").to_bytes();
-        let status: Value = serde_json::from_slice(&bytes).unwrap_or_default();
+        let status: Value = coracle_json::from_slice(&bytes).unwrap_or_default();
         check_refused(code, &status, &format!("{method} {path}"));
     }
 }

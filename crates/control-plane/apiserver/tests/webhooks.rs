@@ -10,11 +10,11 @@ use base64::engine::general_purpose::STANDARD;
 use common::tls::TlsServer;
 use common::{Cluster, default_account, found, until};
 use coracle_client::{Body, Client, full_body};
+use coracle_json::{Value, json};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use http::{Method, Request, Response};
 use http_body_util::BodyExt;
-use serde_json::{Value, json};
 
 /// A server of hooks, and the authority that it is to be known by, in base64.
 struct Hooks {
@@ -78,7 +78,7 @@ fn judge(path: &str, request: &Value) -> Value {
 async fn answer(request: Request<hyper::body::Incoming>) -> Response<Body> {
     let path = request.uri().path().to_owned();
     let body = request.into_body().collect().await.expect("a body").to_bytes();
-    let review: Value = serde_json::from_slice(&body).unwrap_or_default();
+    let review: Value = coracle_json::from_slice(&body).unwrap_or_default();
     if path == "/garbled" {
         return Response::new(full_body("{\"kind\":"));
     }
@@ -116,7 +116,7 @@ fn hook(name: &str, operations: Value, client: Value) -> Value {
 
 async fn call(client: &Client, method: Method, path: &str, object: &Value) -> Result<Value, String> {
     match client.call(method, path, "application/json", object.to_string().into_bytes()).await {
-        Ok(bytes) => Ok(serde_json::from_slice(&bytes).expect("an object")),
+        Ok(bytes) => Ok(coracle_json::from_slice(&bytes).expect("an object")),
         Err(error) => Err(error
             .status()
             .map_or_else(|| error.to_string(), |status| format!("{} {}", status.code, status.message))),
@@ -546,12 +546,12 @@ async fn what_hooks_change_is_written_down_where_requests_are() {
     create(&admin, MAPS, "a").await.expect("a map");
     let note = async || {
         let text = std::fs::read_to_string(&log).unwrap_or_default();
-        let mut events = text.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
+        let mut events = text.lines().filter_map(|line| coracle_json::from_str::<Value>(line).ok());
         let key = "patch.webhook.admission.k8s.io/round_0_index_0";
         events.find_map(|event| event["annotations"][key].as_str().map(str::to_owned))
     };
     let note = found("the patch is written down", note).await;
-    let note: Value = serde_json::from_str(&note).expect("JSON");
+    let note: Value = coracle_json::from_str(&note).expect("JSON");
     assert_eq!(
         note,
         json!({"configuration": "m", "webhook": "first.example.com", "patchType": "JSONPatch",

@@ -8,9 +8,9 @@ use bytes::Bytes;
 use common::{Cluster, default_account};
 use coracle_api_schema::{Limits, builtin, proto};
 use coracle_client::{HttpTransport, Kubeconfig, Transport};
+use coracle_json::{Value, json};
 use http::Request;
 use http_body_util::BodyExt;
-use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 const PROTOBUF: &str = "application/vnd.kubernetes.protobuf";
@@ -90,14 +90,14 @@ async fn callers_are_who_they_prove_to_be() {
     };
     for (context, wanted) in [("test", "admin"), ("viewer", "viewer")] {
         let (code, body) = text(transport(&cluster, context).send(review()).await.expect("sent")).await;
-        let answer: Value = serde_json::from_slice(&body).expect("json");
+        let answer: Value = coracle_json::from_slice(&body).expect("json");
         assert_eq!((code, answer["status"]["userInfo"]["username"].as_str()), (201, Some(wanted)));
     }
     let config = Kubeconfig::load(&cluster.kubeconfig).expect("kubeconfig");
     let mut config = config.client_config(Some("viewer"), cluster.folder.path()).expect("config");
     config.token = Some("wrong".to_owned());
     let (code, body) = text(HttpTransport::new(config).expect("transport").send(review()).await.expect("sent")).await;
-    let status: Value = serde_json::from_slice(&body).expect("json");
+    let status: Value = coracle_json::from_slice(&body).expect("json");
     assert_eq!((code, status["reason"].as_str()), (401, Some("Unauthorized")));
 }
 
@@ -157,7 +157,7 @@ async fn long_lists_come_in_pieces() {
         } else {
             plain = body.to_vec();
         }
-        let list: Value = serde_json::from_slice(&plain).expect("json");
+        let list: Value = coracle_json::from_slice(&plain).expect("json");
         let items = list["items"].as_array().expect("items");
         assert_eq!((items.len(), items[99]["metadata"]["name"].as_str()), (100, Some("m099")));
         assert_eq!((items[0].get("kind"), items[99].get("apiVersion")), (None, None), "the list says it for all");
@@ -173,13 +173,13 @@ async fn long_lists_come_in_pieces() {
     assert_eq!((items.len(), &items[99]["metadata"]["name"]), (100, &json!("m099")));
     assert!(list["metadata"]["resourceVersion"].is_string());
     let table = "application/json;as=Table;v=v1;g=meta.k8s.io";
-    let table: Value = serde_json::from_slice(&get(table).await).expect("json");
+    let table: Value = coracle_json::from_slice(&get(table).await).expect("json");
     let rows = table["rows"].as_array().expect("rows");
     assert_eq!((rows.len(), &rows[99]["cells"][0]), (100, &json!("m099")));
     assert_eq!(rows[7]["object"]["kind"], "PartialObjectMetadata");
     assert_eq!(table["columnDefinitions"][0]["name"], "Name");
     let partial = "application/json;as=PartialObjectMetadataList;v=v1;g=meta.k8s.io";
-    let partial: Value = serde_json::from_slice(&get(partial).await).expect("json");
+    let partial: Value = coracle_json::from_slice(&get(partial).await).expect("json");
     assert_eq!(partial["kind"], "PartialObjectMetadataList");
     assert_eq!(partial["items"][99]["metadata"]["name"], "m099");
 }
@@ -243,6 +243,6 @@ async fn watches_come_as_messages() {
     cluster.admin().call(http::Method::POST, "/api/v1/namespaces", "application/json", body).await.expect("made");
     let next = tokio::time::timeout(std::time::Duration::from_secs(10), messages.next()).await.expect("in time");
     let Ok(Some(coracle_streams::ws::Message::Text(event))) = next else { panic!("{next:?}") };
-    let event: Value = serde_json::from_slice(&event).expect("event");
+    let event: Value = coracle_json::from_slice(&event).expect("event");
     assert_eq!((&event["type"], &event["object"]["metadata"]["name"]), (&json!("ADDED"), &json!("late")));
 }

@@ -92,7 +92,7 @@ impl Scaler {
         let gvr = self.resource(target).await?;
         let api = DynamicApi::namespaced(&self.client, &gvr, namespace);
         let bytes = api.get_subresource(&target.name, "scale").await.map_err(|error| words(&error))?;
-        let scale: Value = serde_json::from_slice(&bytes).map_err(|error| error.to_string())?;
+        let scale: Value = coracle_json::from_slice(&bytes).map_err(|error| error.to_string())?;
         let number = |path: &str| scale.pointer(path).and_then(Value::as_i64).and_then(|own| i32::try_from(own).ok());
         Ok(Scale {
             target: Target::new(gvr, ObjectKey::new(namespace, &target.name)),

@@ -8,6 +8,7 @@ use coracle_api_meta::{Gvr, ObjectKey};
 use coracle_api_types::Object;
 use coracle_client::{Api, Change, DynamicApi, Informer, ListParams, WriteParams};
 use coracle_driver::{Failure, Hands, Planned, Queue, Reconcile, Request, feed, feed_with};
+use coracle_json::json;
 use coracle_pki::{Authority, BootstrapToken, ObjectRef, TokenKey, Wanted};
 use coracle_plan_controllers::bootstrap_tokens;
 use coracle_plan_controllers::certificates::{self, Asked};
@@ -16,7 +17,6 @@ use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::ByteString;
 use k8s_openapi::api::certificates::v1::{CertificateSigningRequest, CertificateSigningRequestCondition};
 use k8s_openapi::api::core::v1::{ConfigMap, Secret, ServiceAccount};
-use serde_json::json;
 
 use crate::Context;
 use crate::informers::Informers;
@@ -139,7 +139,7 @@ impl Signer {
         let api = DynamicApi::all(self.hands.client(), &gvr);
         let answer = api.create(review.to_string().into_bytes(), &WriteParams::default()).await;
         let answer = answer.map_err(|error| Failure::new("create", "subjectaccessreviews", &error))?;
-        let answer: serde_json::Value = serde_json::from_slice(&answer).unwrap_or_default();
+        let answer: coracle_json::Value = coracle_json::from_slice(&answer).unwrap_or_default();
         Ok(answer["status"]["allowed"] == true)
     }
 

@@ -91,7 +91,7 @@ impl BudgetKeeper {
         let Some(gvr) = self.census.gvr_of_kind(&owner.api_version, &owner.kind) else { return Ok(None) };
         let api = DynamicApi::namespaced(self.hands.client(), &gvr, namespace);
         let scale: Value = match api.get_subresource(&owner.name, "scale").await {
-            Ok(bytes) => serde_json::from_slice(&bytes).unwrap_or_default(),
+            Ok(bytes) => coracle_json::from_slice(&bytes).unwrap_or_default(),
             Err(error) if error.is_not_found() => return Ok(None),
             Err(error) => return Err(Failure::read(&gvr.resource, &error)),
         };

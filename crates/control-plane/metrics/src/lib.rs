@@ -67,7 +67,7 @@ impl Metrics {
         for name in names {
             let path = format!("/api/v1/nodes/{name}/proxy/stats/summary");
             let summary = match tokio::time::timeout(ANSWER_TIME_MAX, self.client.get(&path)).await {
-                Ok(Ok(bytes)) => serde_json::from_slice::<Summary>(&bytes).ok(),
+                Ok(Ok(bytes)) => coracle_json::from_slice::<Summary>(&bytes).ok(),
                 Ok(Err(error)) => {
                     tracing::debug!(%error, node = name, "ask for the summary");
                     None

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use coracle_api_meta::Value;
+use coracle_json::{Map, json};
 use jiff::Timestamp;
-use serde_json::{Map, json};
 
 use crate::sample::{Summary, Usage};
 
@@ -141,7 +141,7 @@ mod tests {
         let cpu = json!({"time": format!("2026-01-01T00:00:{seconds:02}Z"), "usageCoreNanoSeconds": nanos});
         let memory = json!({"workingSetBytes": 5 << 20});
         let container = |name: &str| json!({"name": name, "startTime": started, "cpu": cpu, "memory": memory});
-        serde_json::from_value(json!({
+        coracle_json::from_value(json!({
             "node": {"nodeName": "n", "cpu": cpu, "memory": memory},
             "pods": [{"podRef": {"uid": "u"}, "containers": [container("a"), container("ended")]}],
         }))

@@ -77,7 +77,7 @@ pub fn plan_signatures<'a>(
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use coracle_json::json;
 
     use super::*;
 
@@ -85,20 +85,20 @@ mod tests {
     #[test]
     fn signatures_follow_tokens() {
         let now: Timestamp = "2026-01-01T00:00:00Z".parse().expect("time");
-        let token = |id: &str, change: serde_json::Value| {
+        let token = |id: &str, change: coracle_json::Value| {
             let mut data = json!({"token-id": id, "token-secret": "s", "usage-bootstrap-signing": "true"});
             change.as_object().into_iter().flatten().for_each(|(key, value)| data[key] = value.clone());
             let secret =
                 json!({"metadata": {"name": format!("bootstrap-token-{id}"), "namespace": NAMESPACE}, "type": TYPE});
-            let mut secret: Secret = serde_json::from_value(secret).expect("a secret");
+            let mut secret: Secret = coracle_json::from_value(secret).expect("a secret");
             let data = data.as_object().into_iter().flatten();
-            let bytes = |text: &serde_json::Value| k8s_openapi::ByteString(text.as_str().unwrap_or_default().into());
+            let bytes = |text: &coracle_json::Value| k8s_openapi::ByteString(text.as_str().unwrap_or_default().into());
             secret.data = Some(data.map(|(key, value)| (key.clone(), bytes(value))).collect());
             secret
         };
-        let signed = |data: serde_json::Value, secrets: &[Secret]| {
+        let signed = |data: coracle_json::Value, secrets: &[Secret]| {
             let info =
-                serde_json::from_value(json!({"metadata": {"name": "cluster-info"}, "data": data})).expect("a map");
+                coracle_json::from_value(json!({"metadata": {"name": "cluster-info"}, "data": data})).expect("a map");
             let plan = plan_signatures(&info, secrets.iter(), now, &|id, own, text| format!("{id}{own}{text}"));
             plan.actions.into_iter().next().map(|action| match action {
                 Action::Update { object, .. } => object["data"].clone(),

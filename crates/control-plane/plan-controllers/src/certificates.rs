@@ -187,8 +187,8 @@ pub fn plan_cleaning(request: &CertificateSigningRequest, expires: Option<Timest
 
 #[cfg(test)]
 mod tests {
+    use coracle_json::json;
     use k8s_openapi::ByteString;
-    use serde_json::json;
 
     use super::*;
 
@@ -201,7 +201,7 @@ mod tests {
         let object = json!({"metadata": {"name": "r", "creationTimestamp": "2026-01-01T00:00:00Z"},
             "spec": {"request": "", "signerName": signer, "usages": usages, "username": "system:node:a"},
             "status": {"conditions": conditions}});
-        serde_json::from_value(object).expect("a request")
+        coracle_json::from_value(object).expect("a request")
     }
 
     fn node() -> Asked {

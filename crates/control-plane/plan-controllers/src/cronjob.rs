@@ -258,14 +258,14 @@ fn create(cron_job: &CronJob, spec: &CronJobSpec, name: &str, time: Timestamp, z
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
+    use coracle_json::json;
 
     #[test]
     fn many_missed_times_are_told() {
         let plan_at = |now: &str| {
             let cron_job = json!({"metadata": {"name": "c", "namespace": "d", "creationTimestamp": "2026-01-01T00:00:00Z"},
                 "spec": {"schedule": "* * * * *", "jobTemplate": {"spec": {"template": {}}}}});
-            let cron_job: CronJob = serde_json::from_value(cron_job).expect("cron job");
+            let cron_job: CronJob = coracle_json::from_value(cron_job).expect("cron job");
             plan(&View { cron_job: &cron_job, jobs: &[] }, now.parse().expect("time")).to_string()
         };
         assert!(!plan_at("2026-01-01T01:40:10Z").contains("TooManyMissedTimes"));
@@ -276,7 +276,7 @@ mod tests {
     fn a_changed_interval_counts_from_the_last_job() {
         let cron_job = json!({"metadata": {"name": "c", "creationTimestamp": "2026-01-01T00:00:00Z"},
             "spec": {"schedule": "@every 1h", "jobTemplate": {"spec": {"template": {}}}}});
-        let cron_job: CronJob = serde_json::from_value(cron_job).expect("cron job");
+        let cron_job: CronJob = coracle_json::from_value(cron_job).expect("cron job");
         let wait = next_after_change(&cron_job, "2026-01-01T02:50:00Z".parse().expect("time")).expect("next time");
         assert_eq!(wait.as_secs(), 600);
     }
@@ -286,12 +286,12 @@ mod tests {
         for policy in ["Forbid", "Replace"] {
             let cron_job = json!({"metadata": {"name": "c", "namespace": "d", "uid": "1", "creationTimestamp": "2026-01-01T00:00:00Z"},
                 "spec": {"schedule": "* * * * *", "concurrencyPolicy": policy, "jobTemplate": {"spec": {"template": {}}}}});
-            let cron_job: CronJob = serde_json::from_value(cron_job).expect("cron job");
+            let cron_job: CronJob = coracle_json::from_value(cron_job).expect("cron job");
             let owner = controller_ref(&cron_job);
-            let plan_with = |annotations: serde_json::Value| {
+            let plan_with = |annotations: coracle_json::Value| {
                 let job = json!({"metadata": {"name": "j", "namespace": "d", "uid": "2", "annotations": annotations,
                     "ownerReferences": [owner]}});
-                let jobs: [Arc<Job>; 1] = [Arc::new(serde_json::from_value(job).expect("job"))];
+                let jobs: [Arc<Job>; 1] = [Arc::new(coracle_json::from_value(job).expect("job"))];
                 let now = "2026-01-01T00:01:10Z".parse().expect("time");
                 plan(&View { cron_job: &cron_job, jobs: &jobs }, now).to_string()
             };

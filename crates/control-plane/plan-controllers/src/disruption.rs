@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_api_types::Object;
+use coracle_json::json;
 use coracle_plan_core::owner::controller_of;
 use coracle_plan_core::select::{self, compile_opt};
 use coracle_plan_core::time::{left, seconds};
@@ -14,7 +15,6 @@ use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::policy::v1::{PodDisruptionBudget, PodDisruptionBudgetStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, OwnerReference};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
-use serde_json::json;
 
 use crate::template::scaled;
 
@@ -190,15 +190,15 @@ mod tests {
     fn a_budget_that_names_no_number_allows_nothing() {
         let pod = |name: &str| -> Arc<Pod> {
             let status = json!({"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]});
-            Arc::new(serde_json::from_value(json!({"metadata": {"name": name}, "status": status})).expect("pod"))
+            Arc::new(coracle_json::from_value(json!({"metadata": {"name": name}, "status": status})).expect("pod"))
         };
-        let allowed = |spec: serde_json::Value| {
+        let allowed = |spec: coracle_json::Value| {
             let budget: PodDisruptionBudget =
-                serde_json::from_value(json!({"metadata": {"name": "b"}, "spec": spec})).expect("budget");
+                coracle_json::from_value(json!({"metadata": {"name": "b"}, "spec": spec})).expect("budget");
             let view = View { budget: &budget, pods: &[pod("a"), pod("b")], scale: &|_| None };
             let plan = plan(&view, "2026-01-01T00:00:00Z".parse().expect("time"));
             let Some(Action::Update { object, .. }) = plan.actions.first() else { panic!("{plan}") };
-            object.pointer("/status/disruptionsAllowed").and_then(serde_json::Value::as_i64)
+            object.pointer("/status/disruptionsAllowed").and_then(coracle_json::Value::as_i64)
         };
         assert_eq!(allowed(json!({"selector": {}})), Some(0));
         assert_eq!(allowed(json!({"selector": {}, "minAvailable": 1})), Some(1));
@@ -208,7 +208,7 @@ mod tests {
     fn a_pod_that_stayed_is_no_target() {
         let pod = json!({"metadata": {"name": "a"}, "status": {"phase": "Running", "conditions": [
             {"type": "DisruptionTarget", "status": "True", "lastTransitionTime": "2026-01-01T00:00:00Z"}]}});
-        let pod: Pod = serde_json::from_value(pod).expect("pod");
+        let pod: Pod = coracle_json::from_value(pod).expect("pod");
         let plan = |now: &str| plan_stale(&pod, now.parse().expect("time"));
         assert!(plan("2026-01-01T00:01:00Z").is_nothing() && !plan("2026-01-01T00:02:01Z").is_nothing());
     }

@@ -175,8 +175,8 @@ mod tests {
 
     #[test]
     fn endpoints_go_with_their_service() {
-        let own = serde_json::json!({"metadata": {"name": "s", "namespace": "d"}});
-        let own: Endpoints = serde_json::from_value(own).expect("endpoints");
+        let own = coracle_json::json!({"metadata": {"name": "s", "namespace": "d"}});
+        let own: Endpoints = coracle_json::from_value(own).expect("endpoints");
         let goes =
             |had_service| !plan(&View { service: None, had_service, endpoints: Some(&own), pods: &[] }).is_nothing();
         assert!(goes(true) && !goes(false));

@@ -395,14 +395,14 @@ fn slice_of(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::{Value, json};
+    use coracle_json::{Value, json};
 
     fn service(spec: &Value) -> Service {
         let mut whole = json!({"selector": {"app": "x"}, "ports": [{"port": 80}]});
         for (name, value) in spec.as_object().expect("object") {
             whole[name.as_str()] = value.clone();
         }
-        serde_json::from_value(json!({"metadata": {"name": "s", "namespace": "d", "uid": "new"}, "spec": whole}))
+        coracle_json::from_value(json!({"metadata": {"name": "s", "namespace": "d", "uid": "new"}, "spec": whole}))
             .expect("service")
     }
 
@@ -410,9 +410,9 @@ mod tests {
         let pod = json!({"metadata": {"name": "p", "namespace": "d", "uid": "p", "labels": {"app": "x"}},
             "spec": {"nodeName": "n", "containers": []},
             "status": {"phase": "Running", "podIP": "10.0.0.1", "conditions": [{"type": "Ready", "status": "True"}]}});
-        let pods: [Arc<Pod>; 1] = [Arc::new(serde_json::from_value(pod).expect("pod"))];
+        let pods: [Arc<Pod>; 1] = [Arc::new(coracle_json::from_value(pod).expect("pod"))];
         let node = json!({"metadata": {"name": "n", "labels": {"topology.kubernetes.io/zone": "z"}}});
-        let node: Arc<Node> = Arc::new(serde_json::from_value(node).expect("node"));
+        let node: Arc<Node> = Arc::new(coracle_json::from_value(node).expect("node"));
         let shares = topology::is_wanted(service).then(|| Shares::from([("z".to_owned(), 1.0)]));
         plan(&View { service, slices, pods: &pods, node: &|_| Some(node.clone()), shares })
     }
@@ -439,7 +439,7 @@ mod tests {
         let slice = json!({"metadata": {"name": "s-old", "namespace": "d", "labels": {MANAGED_BY: CONTROLLER},
             "ownerReferences": [{"apiVersion": "v1", "kind": "Service", "name": "s", "uid": "old"}]},
             "addressType": "IPv4", "endpoints": []});
-        let slices: [Arc<EndpointSlice>; 1] = [Arc::new(serde_json::from_value(slice).expect("slice"))];
+        let slices: [Arc<EndpointSlice>; 1] = [Arc::new(coracle_json::from_value(slice).expect("slice"))];
         let text = planned(&service(&json!({})), &slices).to_string();
         assert!(text.contains("delete endpointslices.discovery.k8s.io d/s-old") && text.contains("create"), "{text}");
     }

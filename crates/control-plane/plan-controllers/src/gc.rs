@@ -6,9 +6,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use coracle_api_meta::{Gvr, ObjectKey};
+use coracle_json::json;
 use coracle_plan_core::{Action, EventKind, EventPlan, ObjectRef, Plan, PlannedPatch, Propagation, Target};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
-use serde_json::json;
 
 pub const FOREGROUND: &str = "foregroundDeletion";
 pub const ORPHAN: &str = "orphan";
@@ -356,7 +356,7 @@ fn delete(item: &Item, policy: Propagation) -> Action {
 
 /// Guarded by the version, as the list is replaced.
 fn set_owners(item: &Item, owners: Vec<OwnerReference>) -> Action {
-    let owners = if owners.is_empty() { serde_json::Value::Null } else { json!(owners) };
+    let owners = if owners.is_empty() { coracle_json::Value::Null } else { json!(owners) };
     let patch = json!({"metadata": {
         "uid": item.uid,
         "resourceVersion": item.resource_version,

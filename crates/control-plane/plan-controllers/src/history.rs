@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 
 use coracle_api_types::Object;
+use coracle_json::{Map, Value, json};
 use coracle_plan_core::hash::{Fnv32a, safe_encode};
 use coracle_plan_core::owner::controller_ref;
 use k8s_openapi::api::apps::v1::ControllerRevision;
 use k8s_openapi::api::core::v1::PodTemplateSpec;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use k8s_openapi::apimachinery::pkg::runtime::RawExtension;
-use serde_json::{Map, Value, json};
 
 use crate::template::without_empty_lists;
 
@@ -33,7 +33,7 @@ fn sorted(value: &Value) -> Value {
 /// The patch that restores the template.
 #[must_use]
 pub fn data(template: &PodTemplateSpec) -> Value {
-    let mut template = serde_json::to_value(template).unwrap_or_default();
+    let mut template = coracle_json::to_value(template).unwrap_or_default();
     if let Some(fields) = template.as_object_mut() {
         fields.insert("$patch".to_owned(), json!("replace"));
         fields.entry("metadata").or_insert_with(|| json!({}));
@@ -46,7 +46,7 @@ pub fn data(template: &PodTemplateSpec) -> Value {
 pub fn template(revision: &ControllerRevision) -> Option<PodTemplateSpec> {
     let mut template = Value::from(revision.data.as_ref()?.0.pointer("/spec/template")?.clone());
     template.as_object_mut()?.shift_remove("$patch");
-    serde_json::from_value(template).ok()
+    coracle_json::from_value(template).ok()
 }
 
 /// Whether the revision restores this. Those of earlier versions may have empty lists, which mean nothing.

@@ -172,14 +172,14 @@ fn set(conditions: &mut Vec<NamespaceCondition>, kind: &str, failure: Failure, n
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
+    use coracle_json::json;
 
     #[test]
     fn only_a_namespace_that_is_deleted_is_emptied() {
         let is_ending = |deleted: Option<&str>, finalizers: &[&str]| {
             let namespace =
                 json!({"metadata": {"name": "n", "deletionTimestamp": deleted}, "spec": {"finalizers": finalizers}});
-            is_ending(&serde_json::from_value(namespace).expect("namespace"))
+            is_ending(&coracle_json::from_value(namespace).expect("namespace"))
         };
         assert!(is_ending(Some("2026-01-01T00:00:00Z"), &[FINALIZER]));
         assert!(!is_ending(None, &[FINALIZER]) && !is_ending(Some("2026-01-01T00:00:00Z"), &[]));

@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_api_types::Object;
+use coracle_json::json;
 use coracle_plan_core::node::{self, tolerates_one};
 use coracle_plan_core::time::{from_seconds, left, seconds};
 use coracle_plan_core::{Action, EventKind, Plan, pod};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, NodeCondition, Pod, Taint};
-use serde_json::json;
 
 /// A node that says nothing for so long is not known to be ready.
 const SILENCE_MAX: Duration = Duration::from_secs(40);
@@ -233,7 +233,7 @@ fn sync_taints(node: &Node, evictions: Evictions, now: Timestamp, plan: &mut Pla
     if taints == before {
         return;
     }
-    let taints = if taints.is_empty() { serde_json::Value::Null } else { json!(taints) };
+    let taints = if taints.is_empty() { coracle_json::Value::Null } else { json!(taints) };
     let patch = json!({"metadata": {"resourceVersion": node.resource_version()}, "spec": {"taints": taints}});
     plan.because("change taints", "conditions of the node changed");
     plan.push(Action::merge(node, "", patch));
@@ -320,7 +320,7 @@ pub fn plan_eviction(pod: &Pod, node: &Node, since: Timestamp, now: Timestamp) -
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::Value;
+    use coracle_json::Value;
 
     fn node(status: &str, taints: &Value) -> Node {
         let node = json!({

@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_api_types::Object;
+use coracle_json::{Value, json};
 use coracle_plan_core::time::{left, seconds};
 use coracle_plan_core::{Action, Plan, node, pod};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, Pod};
-use serde_json::{Value, json};
 
 /// A pod's node may be missing for so long before the pod is removed.
 const QUARANTINE: Duration = Duration::from_secs(40);
@@ -90,7 +90,7 @@ mod tests {
     use super::*;
 
     fn pod(value: Value) -> Pod {
-        serde_json::from_value(value).expect("pod")
+        coracle_json::from_value(value).expect("pod")
     }
 
     #[test]
@@ -100,7 +100,8 @@ mod tests {
         let text = plan(&waiting, None, None, now).to_string();
         assert!(text.contains(r#""phase":"Failed""#) && text.contains("grace 0"), "{text}");
         let node = |taint: &str| -> Node {
-            serde_json::from_value(json!({"spec": {"taints": [{"key": taint, "effect": "NoExecute"}]}})).expect("node")
+            coracle_json::from_value(json!({"spec": {"taints": [{"key": taint, "effect": "NoExecute"}]}}))
+                .expect("node")
         };
         let placed = pod(json!({"metadata": {"name": "p", "deletionTimestamp": "2026-01-01T00:00:00Z"},
             "spec": {"nodeName": "n", "containers": []}}));

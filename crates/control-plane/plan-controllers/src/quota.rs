@@ -127,10 +127,10 @@ pub fn counted_resource(name: &str) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
+    use coracle_json::json;
 
     fn used_of(quota: &Value, objects: &dyn Fn(&str, &str) -> Vec<Value>) -> Value {
-        let quota: ResourceQuota = serde_json::from_value(quota.clone()).expect("a quota");
+        let quota: ResourceQuota = coracle_json::from_value(quota.clone()).expect("a quota");
         let now = "2026-01-01T00:01:00Z".parse().expect("a time");
         let plan = plan(&View { quota: &quota, objects, count: &|resource| Some(resource.len()) }, now);
         match plan.actions.first() {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_api_types::Object;
+use coracle_json::json;
 use coracle_plan_core::owner::{self, Claim, claim, controller_ref};
 use coracle_plan_core::select::{self, compile};
 use coracle_plan_core::time::{from_seconds, left};
@@ -15,7 +16,6 @@ use k8s_openapi::api::core::v1::{
     PersistentVolumeClaim, PersistentVolumeClaimVolumeSource, Pod, PodTemplateSpec, Volume,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
-use serde_json::json;
 
 use crate::history::{self, HISTORY_HASH, REVISION_HASH};
 use crate::retention::{self, Policy};

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use coracle_json::Value;
 use coracle_plan_core::hash::short_hash;
 use k8s_openapi::api::core::v1::{Pod, PodTemplateSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta, OwnerReference};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
-use serde_json::Value;
 
 /// Label of a deployment's replica sets and their pods.
 pub const POD_TEMPLATE_HASH: &str = "pod-template-hash";
@@ -42,7 +42,7 @@ pub fn labels(template: &PodTemplateSpec) -> Option<&BTreeMap<String, String>> {
 /// The hash that tells templates apart.
 #[must_use]
 pub fn hash(template: &PodTemplateSpec, collisions: Option<i32>) -> String {
-    let json = serde_json::to_vec(template).unwrap_or_default();
+    let json = coracle_json::to_vec(template).unwrap_or_default();
     short_hash(&json, collisions)
 }
 
@@ -98,7 +98,7 @@ pub fn equal_but_hash(a: &PodTemplateSpec, b: &PodTemplateSpec) -> bool {
 #[must_use]
 pub fn equal_but_empty_lists(a: &PodTemplateSpec, b: &PodTemplateSpec) -> bool {
     let plain =
-        |template: &PodTemplateSpec| without_empty_lists(&serde_json::to_value(bare(template)).unwrap_or_default());
+        |template: &PodTemplateSpec| without_empty_lists(&coracle_json::to_value(bare(template)).unwrap_or_default());
     plain(a) == plain(b)
 }
 

@@ -87,7 +87,7 @@ fn most<'a>(zones: &BTreeMap<&'a str, f64>) -> Option<(&'a str, f64)> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
+    use coracle_json::json;
 
     #[test]
     fn each_zone_gets_its_share() {
@@ -112,7 +112,7 @@ mod tests {
         let node = |zone: &str, cpu: &str, ready: &str| -> Arc<Node> {
             let node = json!({"metadata": {"labels": {"topology.kubernetes.io/zone": zone}},
                 "status": {"allocatable": {"cpu": cpu}, "conditions": [{"type": "Ready", "status": ready}]}});
-            Arc::new(serde_json::from_value(node).expect("node"))
+            Arc::new(coracle_json::from_value(node).expect("node"))
         };
         let (a, b) = (node("a", "1", "True"), node("b", "3", "True"));
         let expected = Shares::from([("a".to_owned(), 0.25), ("b".to_owned(), 0.75)]);

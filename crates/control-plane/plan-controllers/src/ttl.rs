@@ -30,9 +30,9 @@ mod tests {
 
     #[test]
     fn a_job_goes_only_as_it_was_seen() {
-        let job = serde_json::json!({"metadata": {"name": "j", "resourceVersion": "7"}, "spec": {"ttlSecondsAfterFinished": 1, "template": {}},
+        let job = coracle_json::json!({"metadata": {"name": "j", "resourceVersion": "7"}, "spec": {"ttlSecondsAfterFinished": 1, "template": {}},
             "status": {"conditions": [{"type": "Complete", "status": "True", "lastTransitionTime": "2026-01-01T00:00:00Z"}]}});
-        let job: Job = serde_json::from_value(job).expect("job");
+        let job: Job = coracle_json::from_value(job).expect("job");
         let plan = plan(&job, "2026-01-01T00:00:02Z".parse().expect("time"));
         assert!(matches!(plan.actions.as_slice(), [Action::Delete { version: Some(version), .. }] if version == "7"));
     }

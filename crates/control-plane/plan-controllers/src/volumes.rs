@@ -6,13 +6,13 @@ use std::sync::Arc;
 
 use coracle_api_meta::Quantity;
 use coracle_api_types::Object;
+use coracle_json::{Value, json};
 use coracle_plan_core::owner::{controller_ref, is_controlled_by};
 use coracle_plan_core::volume::{class_of_claim, class_of_volume};
 use coracle_plan_core::{Action, EventKind, Plan, pod, select};
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod, Volume};
 use k8s_openapi::api::storage::v1::{StorageClass, VolumeAttributesClass};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use serde_json::{Value, json};
 
 const BIND_COMPLETED: &str = "pv.kubernetes.io/bind-completed";
 const BOUND_BY_CONTROLLER: &str = "pv.kubernetes.io/bound-by-controller";
@@ -454,7 +454,7 @@ mod tests {
     use super::*;
 
     fn read<K: k8s_openapi::serde::de::DeserializeOwned>(value: Value) -> Arc<K> {
-        Arc::new(serde_json::from_value(value).expect("object"))
+        Arc::new(coracle_json::from_value(value).expect("object"))
     }
 
     #[test]

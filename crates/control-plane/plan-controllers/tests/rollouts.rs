@@ -4,12 +4,12 @@ mod world;
 
 use coracle_api_meta::ObjectKey;
 use coracle_api_types::Object;
+use coracle_json::json;
 use coracle_plan_controllers::{deployment, replicaset};
 use expect_test::expect;
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
 use k8s_openapi::api::core::v1::Pod;
-use serde_json::json;
 use world::World;
 
 const STEPS_MAX: usize = 200;
@@ -55,7 +55,7 @@ fn ready_one(world: &mut World) -> bool {
     true
 }
 
-fn deployment(replicas: i32, strategy: &serde_json::Value) -> World {
+fn deployment(replicas: i32, strategy: &coracle_json::Value) -> World {
     let mut world = World::default();
     world.put::<Deployment>(json!({
         "metadata": {"name": "web", "namespace": "default"},

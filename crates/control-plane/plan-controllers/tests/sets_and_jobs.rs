@@ -4,6 +4,7 @@ mod world;
 
 use coracle_api_meta::ObjectKey;
 use coracle_api_types::Object;
+use coracle_json::{Value, json};
 use coracle_plan_controllers::{daemonset, job, statefulset};
 use coracle_plan_core::Action;
 use expect_test::expect;
@@ -11,7 +12,6 @@ use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{ControllerRevision, DaemonSet, StatefulSet};
 use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim, Pod};
-use serde_json::{Value, json};
 use world::World;
 
 const STEPS_MAX: usize = 200;

@@ -94,11 +94,11 @@ fn hash(schema: &str, flow: &str) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
+    use coracle_json::json;
 
     fn config() -> Config {
         let levels = [json!({"metadata": {"name": "some"}, "spec": {"type": "Limited", "limited": {}}})];
-        let schema = |name: &str, precedence: i64, subjects, rules: serde_json::Value| {
+        let schema = |name: &str, precedence: i64, subjects, rules: coracle_json::Value| {
             json!({"metadata": {"name": name}, "spec": {"priorityLevelConfiguration": {"name": "some"},
                 "matchingPrecedence": precedence, "distinguisherMethod": {"type": "ByUser"},
                 "rules": [{"subjects": [subjects], "resourceRules": rules["resources"], "nonResourceRules": rules["paths"]}]}})

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use coracle_api_meta::Value;
 use coracle_api_meta::object::ObjectExt;
-use serde_json::json;
+use coracle_json::json;
 
 /// What tells the flows of a schema apart.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

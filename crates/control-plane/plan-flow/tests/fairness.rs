@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_api_meta::UserInfo;
+use coracle_json::{Value, json};
 use coracle_plan_flow::{Classified, Config, Flow, Rejected, Request, Ticket, Work};
-use serde_json::{Value, json};
 
 const SEATS: u32 = 20;
 

@@ -3,13 +3,13 @@
 use std::sync::Arc;
 
 use coracle_api_types::Object;
+use coracle_json::{Value, json};
 use coracle_plan_core::rng::Rng;
 use coracle_plan_scheduler::{Cluster, Decision, Happening, Nomination, PodInfo, Queue, schedule};
 use expect_test::{Expect, expect};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
-use serde_json::{Value, json};
 
 fn node(name: &str, extra: &Value) -> Arc<Node> {
     let mut node = json!({
@@ -284,8 +284,8 @@ fn an_exclusive_claim_is_for_one_pod() {
         let mut cluster = cluster(&[node("a", &json!({}))], &[pod("x", &on("a", &with_claim))]);
         let claim = json!({"metadata": {"name": "c", "annotations": {"pv.kubernetes.io/bind-completed": "yes"}},
             "spec": {"accessModes": [mode], "volumeName": "v"}});
-        cluster.claims.insert(key("c"), Arc::new(serde_json::from_value(claim).expect("claim")));
-        let volume = serde_json::from_value(json!({"metadata": {"name": "v"}, "spec": {}})).expect("volume");
+        cluster.claims.insert(key("c"), Arc::new(coracle_json::from_value(claim).expect("claim")));
+        let volume = coracle_json::from_value(json!({"metadata": {"name": "v"}, "spec": {}})).expect("volume");
         cluster.volumes.insert("v".to_owned(), Arc::new(volume));
         decide(&cluster, &pod("p", &with_claim))
     };
@@ -316,13 +316,13 @@ fn volumes_are_used_where_they_are_and_as_what_they_are() {
             value["metadata"]["name"] = json!(name);
             value
         };
-        let claim = serde_json::from_value(read(claim, "c")).expect("claim");
+        let claim = coracle_json::from_value(read(claim, "c")).expect("claim");
         cluster.claims.insert(coracle_api_meta::ObjectKey::new("default", "c"), Arc::new(claim));
-        let volume = serde_json::from_value(read(volume, "v")).expect("volume");
+        let volume = coracle_json::from_value(read(volume, "v")).expect("volume");
         cluster.volumes.insert("v".to_owned(), Arc::new(volume));
         let class = json!({"metadata": {"name": "by-hand"}, "provisioner": "kubernetes.io/no-provisioner",
             "volumeBindingMode": "WaitForFirstConsumer"});
-        cluster.classes.insert("by-hand".to_owned(), Arc::new(serde_json::from_value(class).expect("class")));
+        cluster.classes.insert("by-hand".to_owned(), Arc::new(coracle_json::from_value(class).expect("class")));
         let claimed = json!({"spec": {"volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": "c"}}]}});
         decide(&cluster, &pod("p", &claimed))
     };

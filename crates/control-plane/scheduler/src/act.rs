@@ -7,13 +7,13 @@ use coracle_api_types::Object;
 use coracle_client::{
     Api, Client, DeleteParams, EventRecorder, Informer, ListParams, Patch, PatchParams, Result, reference_to,
 };
+use coracle_json::{Value, json};
 use coracle_plan_core::pod::condition;
 use coracle_plan_core::time::seconds;
 use coracle_plan_scheduler::plugins::volume_binding::Choice;
 use coracle_plan_scheduler::{Nomination, PodInfo, Refusal};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
-use serde_json::{Value, json};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;

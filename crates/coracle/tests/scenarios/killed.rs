@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use coracle_json::Value;
 use coracle_testkit::{Cluster, ImageSpec, Kubectl, Registry, busybox_files, write_layout};
-use serde_json::Value;
 
 use super::SOON;
 
@@ -104,7 +104,7 @@ impl Test {
         write_layout(&layout, "1.0", &busybox_files().expect("busybox")).expect("layout");
         registry.push(&layout, "1.0", "busybox:1.0").expect("push");
         let settings = std::fs::read(cluster.data_dir().join("cluster.json")).expect("settings");
-        let settings: Value = serde_json::from_slice(&settings).expect("JSON");
+        let settings: Value = coracle_json::from_slice(&settings).expect("JSON");
         let _ = cluster.kubectl("default").ok(&["create", "namespace", "killed"]);
         Self {
             kubectl: cluster.kubectl("killed"),
@@ -280,7 +280,7 @@ spec:
         }
         for (folder, record) in records(&runtime.join("containers")) {
             let state = std::fs::read(folder.join("state.json")).unwrap_or_default();
-            let state: Value = serde_json::from_slice(&state).unwrap_or_default();
+            let state: Value = coracle_json::from_slice(&state).unwrap_or_default();
             let runs = state["started_at"].as_i64().unwrap_or(0) != 0 && state["finished_at"].as_i64() == Some(0);
             let name = format!("{} {}", record["sandbox_id"], record["config"]["metadata"]["name"]);
             assert!(!runs || seen.insert(name), "two containers of one name: {record}");
@@ -412,7 +412,7 @@ fn records(folder: &Path) -> impl Iterator<Item = (PathBuf, Value)> + use<> {
     names(&folder.clone()).filter_map(move |name| {
         let folder = folder.join(name);
         let text = std::fs::read(folder.join("record.json")).ok()?;
-        Some((folder, serde_json::from_slice(&text).ok()?))
+        Some((folder, coracle_json::from_slice(&text).ok()?))
     })
 }
 

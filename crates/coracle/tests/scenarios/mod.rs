@@ -55,7 +55,7 @@ impl World {
     /// Name of the pods' bridge.
     pub fn bridge(&self) -> String {
         let settings = std::fs::read(self.cluster.data_dir().join("cluster.json")).expect("settings");
-        let settings: serde_json::Value = serde_json::from_slice(&settings).expect("JSON");
+        let settings: coracle_json::Value = coracle_json::from_slice(&settings).expect("JSON");
         settings["instance"].as_str().expect("instance").replace("coracle-", "cor")
     }
 }

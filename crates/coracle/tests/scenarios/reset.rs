@@ -62,7 +62,7 @@ spec:
 pub fn leaves_nothing(world: &mut World) {
     let data = world.cluster.data_dir();
     let settings = std::fs::read_to_string(data.join("cluster.json")).expect("settings");
-    let settings: serde_json::Value = serde_json::from_str(&settings).expect("JSON");
+    let settings: coracle_json::Value = coracle_json::from_str(&settings).expect("JSON");
     let instance = settings["instance"].as_str().expect("instance").to_owned();
     let running = world.cluster.coracle(&["reset", "--yes"]).expect("run");
     assert!(!running.status.success(), "reset of a running cluster");

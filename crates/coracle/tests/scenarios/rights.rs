@@ -1,6 +1,6 @@
 //! Components come in with the rights of their own names, which must suffice.
 
-use serde_json::Value;
+use coracle_json::Value;
 
 use super::World;
 
@@ -10,7 +10,7 @@ pub fn nothing_of_ours_is_refused(world: &World) {
     let folder = world.cluster.data_dir().join("audit");
     let files = std::fs::read_dir(folder).expect("the audit log").flatten();
     let text: String = files.filter_map(|file| std::fs::read_to_string(file.path()).ok()).collect();
-    let events = text.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
+    let events = text.lines().filter_map(|line| coracle_json::from_str::<Value>(line).ok());
     let mut seen = 0;
     let mut refused = Vec::new();
     for event in events {

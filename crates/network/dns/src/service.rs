@@ -6,7 +6,7 @@ use coracle_api_types::Object;
 use coracle_api_types::k8s_openapi::api::core::v1::Service;
 use coracle_api_types::k8s_openapi::api::discovery::v1::EndpointSlice;
 use coracle_client::{Api, Client};
-use serde_json::{Value, json};
+use coracle_json::{Value, json};
 
 use crate::Error;
 
@@ -112,7 +112,7 @@ async fn ensure<K: Object>(
 ) -> coracle_client::Result<()> {
     let name = wanted["metadata"]["name"].as_str().unwrap_or_default();
     let current = match api.dynamic().get(name).await {
-        Ok(bytes) => serde_json::from_slice::<Value>(&bytes).unwrap_or_default(),
+        Ok(bytes) => coracle_json::from_slice::<Value>(&bytes).unwrap_or_default(),
         Err(error) if error.is_not_found() => {
             let body = wanted.to_string().into_bytes();
             let created = api.dynamic().create(body, &coracle_client::WriteParams::default()).await;

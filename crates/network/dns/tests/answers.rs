@@ -8,23 +8,23 @@ use std::time::Duration;
 use coracle_api_types::k8s_openapi::api::core::v1::{Pod, Service};
 use coracle_api_types::k8s_openapi::api::discovery::v1::EndpointSlice;
 use coracle_dns::{Config, Server, Upstreams};
+use coracle_json::json;
 use expect_test::{Expect, expect};
 use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query, ResponseCode};
 use hickory_proto::rr::rdata::{A, SOA};
 use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
-use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 
 const LIMIT: Duration = Duration::from_secs(5);
 
-fn service(name: &str, spec: serde_json::Value) -> (String, Service) {
+fn service(name: &str, spec: coracle_json::Value) -> (String, Service) {
     let object = json!({"metadata": {"name": name, "namespace": "default"}, "spec": spec});
-    (name.to_owned(), serde_json::from_value(object).expect("a Service"))
+    (name.to_owned(), coracle_json::from_value(object).expect("a Service"))
 }
 
-fn slice(service: &str, endpoints: serde_json::Value) -> EndpointSlice {
-    serde_json::from_value(json!({
+fn slice(service: &str, endpoints: coracle_json::Value) -> EndpointSlice {
+    coracle_json::from_value(json!({
         "metadata": {"name": format!("{service}-1"), "namespace": "default",
             "labels": {"kubernetes.io/service-name": service}},
         "addressType": "IPv4",
@@ -582,7 +582,7 @@ async fn other_names_are_asked_for_once() {
 
 /// The test asks from the address of this pod.
 fn pod(searches: &[&str]) -> Pod {
-    serde_json::from_value(json!({
+    coracle_json::from_value(json!({
         "metadata": {"name": "asks", "namespace": "default"},
         "spec": {"containers": [], "dnsConfig": {"searches": searches}},
         "status": {"phase": "Running", "podIPs": [{"ip": "127.0.0.1"}]},
@@ -660,7 +660,7 @@ async fn without_upstreams_other_names_fail_at_once() {
 async fn long_answers_are_truncated_by_udp_and_whole_by_tcp() {
     let world = World::new().await;
     fill(&world.server);
-    let endpoints: Vec<serde_json::Value> =
+    let endpoints: Vec<coracle_json::Value> =
         (1..=200).map(|i| json!({"addresses": [format!("10.244.3.{i}")]})).collect();
     let many = service("many", json!({"clusterIP": "None"})).1;
     world.server.update(|index| {
@@ -697,11 +697,11 @@ async fn thousands_of_ports_are_answered_in_no_time() {
     let world = World::new().await;
     fill(&world.server);
     let port = |number: u32| json!({"name": format!("p{number}"), "port": number, "protocol": "TCP"});
-    let ports: Vec<serde_json::Value> = (1..=20_000).map(port).collect();
-    let endpoints: Vec<serde_json::Value> =
+    let ports: Vec<coracle_json::Value> = (1..=20_000).map(port).collect();
+    let endpoints: Vec<coracle_json::Value> =
         (1..=200).map(|i| json!({"addresses": [format!("10.244.3.{i}")]})).collect();
     let mut endpoints = slice("headless", json!(endpoints));
-    endpoints.ports = serde_json::from_value(json!(ports)).expect("ports");
+    endpoints.ports = coracle_json::from_value(json!(ports)).expect("ports");
     let services = [
         service("many", json!({"clusterIP": "10.96.0.9", "ports": ports})),
         service("headless", json!({"clusterIP": "None", "ports": ports})),

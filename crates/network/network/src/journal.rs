@@ -27,7 +27,7 @@ impl Journal {
     pub(crate) fn load(dir: Option<&Path>) -> Journal {
         let Some(dir) = dir else { return Journal::default() };
         match std::fs::read(path(dir)) {
-            Ok(bytes) => serde_json::from_slice(&bytes).unwrap_or_else(|error| {
+            Ok(bytes) => coracle_json::from_slice(&bytes).unwrap_or_else(|error| {
                 tracing::warn!(%error, path = %path(dir).display(), "the network journal is not readable");
                 Journal::default()
             }),
@@ -41,7 +41,7 @@ impl Journal {
         let write = || -> std::io::Result<()> {
             std::fs::create_dir_all(dir)?;
             let next = path.with_extension("json.new");
-            std::fs::write(&next, serde_json::to_vec(self).map_err(std::io::Error::other)?)?;
+            std::fs::write(&next, coracle_json::to_vec(self).map_err(std::io::Error::other)?)?;
             std::fs::rename(&next, &path)
         };
         write().map_err(|source| Error::Journal { path: path.clone(), source })

@@ -1,11 +1,11 @@
 //! Services and slices in, tables out.
 
+use coracle_json::{Value, json};
 use coracle_nft::{Change, Expr, Family, Parts, Proto, Rule, Table};
 use coracle_plan_network::{Node, Planner, ServiceName, Settings};
 use expect_test::{Expect, expect};
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
-use serde_json::{Value, json};
 
 fn planner() -> Planner {
     Planner::new(Settings {
@@ -22,7 +22,7 @@ fn planner() -> Planner {
 
 fn service(spec: Value) -> Service {
     let object = json!({"metadata": {"name": "web", "namespace": "default"}, "spec": spec});
-    serde_json::from_value(object).expect("a Service")
+    coracle_json::from_value(object).expect("a Service")
 }
 
 /// One endpoint: address, node, whether it is ready.
@@ -33,7 +33,7 @@ fn slice(endpoints: &[(&str, &str, bool)]) -> EndpointSlice {
             json!({"addresses": [address], "nodeName": node, "conditions": {"ready": ready, "serving": ready}})
         })
         .collect();
-    serde_json::from_value(json!({
+    coracle_json::from_value(json!({
         "metadata": {"name": "web-1", "namespace": "default"},
         "addressType": "IPv4",
         "ports": [{"name": "http", "port": 8080, "protocol": "TCP"}],
@@ -316,7 +316,7 @@ fn a_local_load_balancer_with_source_ranges() {
         "externalIPs": ["192.0.2.7"], "loadBalancerSourceRanges": ["198.51.100.0/24"],
         "healthCheckNodePort": 31000, "ports": [{"name": "http", "port": 80, "nodePort": 30080}]});
     let mut with_status = service(spec.clone());
-    with_status.status = serde_json::from_value(json!({"loadBalancer": {"ingress": [
+    with_status.status = coracle_json::from_value(json!({"loadBalancer": {"ingress": [
         {"ip": "203.0.113.1", "ipMode": "VIP"}, {"ip": "203.0.113.2", "ipMode": "Proxy"}]}}))
     .expect("a status");
     let mut planner = planner();
@@ -507,7 +507,7 @@ fn served(slices: &[EndpointSlice], spec: Value) -> Vec<String> {
 
 fn slice_of(endpoints: Value) -> EndpointSlice {
     let mut slice = slice(&[]);
-    slice.endpoints = serde_json::from_value(endpoints).expect("endpoints");
+    slice.endpoints = coracle_json::from_value(endpoints).expect("endpoints");
     slice
 }
 
@@ -619,7 +619,7 @@ fn thousands_of_ports_with_hundreds_of_endpoints_do_not_fill_the_memory() {
         (1..=20_000).map(|port| json!({"name": format!("p{port}"), "port": port, "protocol": "TCP"})).collect();
     let endpoints: Vec<Value> = (1..=110).map(|i| json!({"addresses": [format!("10.244.0.{i}")]})).collect();
     let mut slice = slice_of(json!(endpoints));
-    slice.ports = serde_json::from_value(json!(ports)).expect("ports");
+    slice.ports = coracle_json::from_value(json!(ports)).expect("ports");
     for affinity in ["None", "ClientIP"] {
         let spec = json!({"clusterIP": "10.96.0.10", "ports": ports, "sessionAffinity": affinity});
         let mut planner = planner();

@@ -9,8 +9,8 @@ use coracle_api_types::k8s_openapi::api::core::v1::Service;
 use coracle_api_types::k8s_openapi::api::discovery::v1::EndpointSlice;
 use coracle_host_net::Kernel;
 use coracle_host_net::lab::Namespace;
+use coracle_json::json;
 use coracle_proxy::{Config, Rules};
-use serde_json::json;
 
 fn main() {
     let mut numbers = std::env::args().skip(1).filter_map(|number| number.parse::<usize>().ok());
@@ -58,7 +58,7 @@ async fn measure(services: usize, endpoints: usize) {
 
 fn service(i: usize) -> Service {
     let ip = format!("10.{}.{}.{}", 96 + i / 65_536, i / 256 % 256, i % 256);
-    serde_json::from_value(json!({
+    coracle_json::from_value(json!({
         "metadata": {"name": format!("service-{i}"), "namespace": "default"},
         "spec": {"clusterIP": ip, "ports": [{"name": "http", "port": 80}]},
     }))
@@ -68,8 +68,8 @@ fn service(i: usize) -> Service {
 fn slice(i: usize, endpoints: usize) -> EndpointSlice {
     let address =
         |j: usize| json!({"addresses": [format!("10.244.{}.{}", (i * 7 + j) / 256 % 256, (i * 7 + j) % 256)]});
-    let endpoints: Vec<serde_json::Value> = (0..endpoints).map(address).collect();
-    serde_json::from_value(json!({
+    let endpoints: Vec<coracle_json::Value> = (0..endpoints).map(address).collect();
+    coracle_json::from_value(json!({
         "metadata": {"name": format!("service-{i}-1"), "namespace": "default",
             "labels": {"kubernetes.io/service-name": format!("service-{i}")}},
         "addressType": "IPv4", "ports": [{"name": "http", "port": 8080}], "endpoints": endpoints,

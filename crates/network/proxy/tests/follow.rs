@@ -8,10 +8,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_host_net::{Recorder, UdpFlow};
+use coracle_json::{Value, json};
 use coracle_nft::{Change, Family};
 use coracle_proxy::{Config, run_on};
 use fake::FakeApi;
-use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
 const SERVICES: &str = "/api/v1/services";

@@ -10,9 +10,9 @@ use coracle_api_types::k8s_openapi::api::discovery::v1::EndpointSlice;
 use coracle_cri::{PodNetwork, PodNetworkRequest};
 use coracle_host_net::Kernel;
 use coracle_host_net::lab::Namespace;
+use coracle_json::{Value, json};
 use coracle_network::Network;
 use coracle_proxy::{Config, Rules};
-use serde_json::{Value, json};
 
 const HOST: &str = "192.0.2.1";
 const OUTSIDE: &str = "192.0.2.2";
@@ -92,11 +92,11 @@ fn set(rules: &mut Rules, objects: Vec<(Value, Vec<Value>)>, old: &[EndpointSlic
     }
     let mut slices = Vec::new();
     for (service, of_service) in objects {
-        let service: Service = serde_json::from_value(service).expect("a Service");
+        let service: Service = coracle_json::from_value(service).expect("a Service");
         let name = service.metadata.name.clone().expect("a name");
         rules.set_service("default", &name, Some(Arc::new(service)));
         for slice in of_service {
-            let slice: EndpointSlice = serde_json::from_value(slice).expect("a slice");
+            let slice: EndpointSlice = coracle_json::from_value(slice).expect("a slice");
             rules.set_slice(None, Some(&Arc::new(slice.clone())));
             slices.push(slice);
         }

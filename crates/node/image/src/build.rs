@@ -74,7 +74,7 @@ pub(crate) fn manifest_of(config: &[u8], layers: Vec<Descriptor>) -> Result<Vec<
 }
 
 fn to_json(value: &impl serde::Serialize) -> Result<Vec<u8>> {
-    serde_json::to_vec(value).map_err(|error| Error::Corrupt(format!("encode an image document: {error}")))
+    coracle_json::to_vec(value).map_err(|error| Error::Corrupt(format!("encode an image document: {error}")))
 }
 
 fn write_archive(files: &[NewFile], path: &PathBuf) -> Result<(Digest, u64)> {

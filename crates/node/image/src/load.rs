@@ -163,7 +163,7 @@ fn read_document(folder: &Path, path: &str) -> Result<Vec<u8>> {
 }
 
 fn parse<T: serde::de::DeserializeOwned>(bytes: &[u8]) -> Result<T> {
-    serde_json::from_slice(bytes).map_err(|error| Error::Corrupt(format!("unreadable index: {error}")))
+    coracle_json::from_slice(bytes).map_err(|error| Error::Corrupt(format!("unreadable index: {error}")))
 }
 
 /// Writes the files of an archive to a folder. Links are files too: each becomes a copy by hard link.

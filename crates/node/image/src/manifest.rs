@@ -69,15 +69,15 @@ pub(crate) enum Document {
 impl Document {
     /// Reads a document by its content: media types in the wild are not to be trusted.
     pub fn parse(bytes: &[u8]) -> Result<Self> {
-        let corrupt = |error: serde_json::Error| Error::Corrupt(format!("unreadable image manifest: {error}"));
-        let value: serde_json::Value = serde_json::from_slice(bytes).map_err(corrupt)?;
+        let corrupt = |error: coracle_json::Error| Error::Corrupt(format!("unreadable image manifest: {error}"));
+        let value: coracle_json::Value = coracle_json::from_slice(bytes).map_err(corrupt)?;
         if value.get("manifests").is_some() {
-            return Ok(Self::Index(serde_json::from_value(value).map_err(corrupt)?));
+            return Ok(Self::Index(coracle_json::from_value(value).map_err(corrupt)?));
         }
         if value.get("fsLayers").is_some() {
             return Err(Error::Corrupt("image manifest of Docker schema 1 is not supported".into()));
         }
-        let manifest: Manifest = serde_json::from_value(value).map_err(corrupt)?;
+        let manifest: Manifest = coracle_json::from_value(value).map_err(corrupt)?;
         if manifest.layers.len() > LAYERS_MAX {
             return Err(Error::TooLarge(format!("image has more than {LAYERS_MAX} layers")));
         }
@@ -147,9 +147,9 @@ pub struct ProcessConfig {
     #[serde(default, deserialize_with = "nullable", skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: BTreeMap<String, String>,
     #[serde(default, deserialize_with = "nullable", skip_serializing_if = "BTreeMap::is_empty")]
-    pub volumes: BTreeMap<String, serde_json::Value>,
+    pub volumes: BTreeMap<String, coracle_json::Value>,
     #[serde(default, deserialize_with = "nullable", skip_serializing_if = "BTreeMap::is_empty")]
-    pub exposed_ports: BTreeMap<String, serde_json::Value>,
+    pub exposed_ports: BTreeMap<String, coracle_json::Value>,
 }
 
 /// Docker writes `null` for what is empty.
@@ -161,7 +161,7 @@ fn nullable<'de, D: serde::Deserializer<'de>, T: Default + Deserialize<'de>>(
 
 impl ImageConfig {
     pub(crate) fn parse(bytes: &[u8]) -> Result<Self> {
-        serde_json::from_slice(bytes)
+        coracle_json::from_slice(bytes)
             .map_err(|error| Error::Corrupt(format!("unreadable image configuration: {error}")))
     }
 }
@@ -183,14 +183,14 @@ mod tests {
     fn the_entry_for_this_machine_is_chosen() {
         let digest = |text: &str| Digest::of(text.as_bytes());
         let entry = |architecture: &str| {
-            serde_json::json!({"digest": digest(architecture), "size": 1,
+            coracle_json::json!({"digest": digest(architecture), "size": 1,
                 "platform": {"os": "linux", "architecture": architecture}})
         };
         let own = coracle_host::info::architecture();
-        let text = serde_json::json!({"manifests": [entry("s390x"), entry(own)]}).to_string();
+        let text = coracle_json::json!({"manifests": [entry("s390x"), entry(own)]}).to_string();
         let Document::Index(index) = Document::parse(text.as_bytes()).unwrap() else { panic!("an index") };
         assert_eq!(index.choose().unwrap().digest, digest(own));
-        let text = serde_json::json!({"manifests": [entry("s390x")]}).to_string();
+        let text = coracle_json::json!({"manifests": [entry("s390x")]}).to_string();
         let Document::Index(index) = Document::parse(text.as_bytes()).unwrap() else { panic!("an index") };
         assert!(index.choose().is_err());
     }

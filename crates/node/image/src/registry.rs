@@ -196,7 +196,7 @@ impl<'a> Repository<'a> {
             access_token: Option<String>,
         }
         let body = read_body(response.into_body(), SMALL_BODY_BYTES_MAX).await?;
-        let token: Token = serde_json::from_slice(&body)
+        let token: Token = coracle_json::from_slice(&body)
             .map_err(|error| Error::Registry(format!("unreadable answer of the token service {realm}: {error}")))?;
         let token = token.token.or(token.access_token);
         token.ok_or_else(|| Error::Registry(format!("the token service {realm} gave no token")))
@@ -226,7 +226,7 @@ impl<'a> Repository<'a> {
 
 /// Source: OCI distribution specification, error codes.
 fn server_message(body: &[u8]) -> Option<String> {
-    let value: serde_json::Value = serde_json::from_slice(body).ok()?;
+    let value: coracle_json::Value = coracle_json::from_slice(body).ok()?;
     let first = value.get("errors")?.get(0)?;
     let part = |name: &str| first.get(name).and_then(|part| part.as_str()).unwrap_or_default().to_owned();
     Some(format!("{}: {}", part("code").to_lowercase(), part("message")))

@@ -352,7 +352,7 @@ impl ImageStore {
         let mut next = index.clone();
         change(&mut next);
         let text =
-            serde_json::to_vec(&next).map_err(|error| Error::Corrupt(format!("write the image index: {error}")))?;
+            coracle_json::to_vec(&next).map_err(|error| Error::Corrupt(format!("write the image index: {error}")))?;
         host_fs::replace(&self.dir().join("index.json"), &text, true)?;
         *index = next;
         Ok(())
@@ -459,7 +459,7 @@ impl ImageStore {
         let _nothing_is_rubbish = lock(&self.inner.entering);
         let id = self.put_blob(config)?;
         let manifest_digest = self.put_blob(manifest)?;
-        let document: Manifest = serde_json::from_slice(manifest)
+        let document: Manifest = coracle_json::from_slice(manifest)
             .map_err(|error| Error::Corrupt(format!("unreadable image manifest: {error}")))?;
         let layers_size = document.layers.iter().map(|layer: &Descriptor| layer.size).sum::<u64>();
         if let Some(missing) = parsed.rootfs.diff_ids.iter().find(|diff_id| !self.has_layer(diff_id)) {
@@ -517,13 +517,13 @@ fn read_index(dir: &Path) -> Result<Index> {
     struct Version {
         version: u32,
     }
-    let corrupt = |error: serde_json::Error| Error::Corrupt(format!("read {}: {error}", path.display()));
-    let Version { version } = serde_json::from_slice(&text).map_err(corrupt)?;
+    let corrupt = |error: coracle_json::Error| Error::Corrupt(format!("read {}: {error}", path.display()));
+    let Version { version } = coracle_json::from_slice(&text).map_err(corrupt)?;
     if version > LAYOUT_VERSION {
         let path = path.display();
         return Err(Error::Corrupt(format!("{path} is of version {version}, this program reads {LAYOUT_VERSION}")));
     }
-    serde_json::from_slice(&text).map_err(corrupt)
+    coracle_json::from_slice(&text).map_err(corrupt)
 }
 
 /// Copies `from` to a file, and takes its digest.

@@ -81,19 +81,19 @@ async fn tokens_redirects_and_platforms() {
     let layer = layer();
     let digest = Digest::of(&layer);
     let own = coracle_host::info::architecture();
-    let config = serde_json::json!({"architecture": own, "os": "linux", "config": {"Cmd": ["/file"]},
+    let config = coracle_json::json!({"architecture": own, "os": "linux", "config": {"Cmd": ["/file"]},
         "rootfs": {"type": "layers", "diff_ids": [digest]}})
     .to_string();
-    let manifest = serde_json::json!({"schemaVersion": 2,
+    let manifest = coracle_json::json!({"schemaVersion": 2,
         "config": {"mediaType": "application/vnd.docker.container.image.v1+json", "digest": Digest::of(config.as_bytes()), "size": config.len()},
         "layers": [{"mediaType": "application/vnd.docker.image.rootfs.diff.tar", "digest": digest, "size": layer.len()}]})
     .to_string();
     let entry = |architecture: &str, of: &str| {
-        serde_json::json!({"digest": Digest::of(of.as_bytes()), "size": of.len(),
+        coracle_json::json!({"digest": Digest::of(of.as_bytes()), "size": of.len(),
             "platform": {"os": "linux", "architecture": architecture}})
     };
-    let index =
-        serde_json::json!({"schemaVersion": 2, "manifests": [entry("s390x", "x"), entry(own, &manifest)]}).to_string();
+    let index = coracle_json::json!({"schemaVersion": 2, "manifests": [entry("s390x", "x"), entry(own, &manifest)]})
+        .to_string();
 
     let seen = Seen::default();
     let (elsewhere_seen, body) = (Seen::default(), layer.clone());

@@ -49,7 +49,7 @@ pub(crate) enum Peer {
     /// An API server that showed its certificate, or is in this process.
     ApiServer,
     /// The user of a certificate, if there was one.
-    Other(Option<Arc<serde_json::Value>>),
+    Other(Option<Arc<coracle_json::Value>>),
 }
 
 pub(crate) struct Listener {
@@ -162,7 +162,7 @@ pub(crate) fn text(status: StatusCode, message: impl Into<String>) -> Response<B
     response
 }
 
-pub(crate) fn json(value: &serde_json::Value) -> Response<Body> {
+pub(crate) fn json(value: &coracle_json::Value) -> Response<Body> {
     let mut response = Response::new(full_body(Bytes::from(value.to_string())));
     let kind = http::HeaderValue::from_static("application/json");
     response.headers_mut().insert(http::header::CONTENT_TYPE, kind);
@@ -215,16 +215,16 @@ fn pods(ctx: &Ctx) -> Response<Body> {
     let items = snapshots.into_values().filter_map(|snapshot| {
         let mut pod = snapshot.pod?.as_ref().clone();
         pod.status = snapshot.status.map(|status| status.as_ref().clone());
-        serde_json::to_value(pod).ok()
+        coracle_json::to_value(pod).ok()
     });
-    let items: Vec<serde_json::Value> = items.collect();
-    json(&serde_json::json!({"kind": "PodList", "apiVersion": "v1", "metadata": {}, "items": items}))
+    let items: Vec<coracle_json::Value> = items.collect();
+    json(&coracle_json::json!({"kind": "PodList", "apiVersion": "v1", "metadata": {}, "items": items}))
 }
 
 fn configz(ctx: &Ctx) -> Response<Body> {
     let config = &ctx.config;
     let dns: Vec<String> = config.cluster_dns.iter().map(ToString::to_string).collect();
-    json(&serde_json::json!({"kubeletconfig": {
+    json(&coracle_json::json!({"kubeletconfig": {
         "clusterDNS": dns,
         "clusterDomain": config.cluster_domain,
         "maxPods": config.pods_max,

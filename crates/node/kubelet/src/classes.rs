@@ -67,16 +67,16 @@ fn milli_of(pod: &Pod) -> i64 {
 mod tests {
     use std::sync::Arc;
 
+    use coracle_json::json;
     use k8s_openapi::api::core::v1::PodStatus;
-    use serde_json::json;
 
     use super::*;
 
-    fn snapshot(phase: &str, resources: &serde_json::Value) -> Snapshot {
+    fn snapshot(phase: &str, resources: &coracle_json::Value) -> Snapshot {
         let pod = json!({"metadata": {"name": "p"}, "spec": {"containers": [{"name": "c", "resources": resources}]}});
         let status = PodStatus { phase: Some(phase.to_owned()), ..PodStatus::default() };
         Snapshot {
-            pod: Some(Arc::new(serde_json::from_value(pod).expect("a pod"))),
+            pod: Some(Arc::new(coracle_json::from_value(pod).expect("a pod"))),
             status: Some(Arc::new(status)),
             runtime: Arc::default(),
         }

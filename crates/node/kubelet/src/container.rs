@@ -290,8 +290,8 @@ mod tests {
 
     #[test]
     fn containers_have_volumes_as_devices() {
-        let container = serde_json::json!({"name": "c", "volumeDevices": [{"name": "v", "devicePath": "/dev/x"}]});
-        let container = serde_json::from_value(container).expect("container");
+        let container = coracle_json::json!({"name": "c", "volumeDevices": [{"name": "v", "devicePath": "/dev/x"}]});
+        let container = coracle_json::from_value(container).expect("container");
         assert!(devices(&container, &Volumes::default()).is_err());
         let place = Place::Device { path: "/dev/vdb".into(), readonly: true };
         let volumes = Volumes { places: [("v".to_owned(), place)].into(), refresh: None };

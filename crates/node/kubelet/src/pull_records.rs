@@ -67,7 +67,7 @@ impl Credential {
 
 fn hash(auth: &AuthConfig) -> String {
     let mut hash = Sha256::new();
-    hash.update(serde_json::to_vec(auth).unwrap_or_default());
+    hash.update(coracle_json::to_vec(auth).unwrap_or_default());
     hash.finalize().iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
@@ -150,8 +150,8 @@ impl PullRecords {
         let _one = locked(&self.writing);
         let (records, pulling) = {
             let mut known = locked(&self.known);
-            let records = change(&mut known).then(|| serde_json::to_vec(&known.records).unwrap_or_default());
-            (records, serde_json::to_vec(&known.pulling).unwrap_or_default())
+            let records = change(&mut known).then(|| coracle_json::to_vec(&known.records).unwrap_or_default());
+            (records, coracle_json::to_vec(&known.pulling).unwrap_or_default())
         };
         let written = records.map_or(Ok(()), |text| replace(&self.path, &text, true));
         if let Err(error) = written.and_then(|()| replace(&pulling_path(&self.path), &pulling, false)) {
@@ -166,7 +166,7 @@ fn pulling_path(path: &Path) -> PathBuf {
 
 fn read<T: DeserializeOwned + Default>(path: &Path) -> T {
     let Ok(text) = std::fs::read(path) else { return T::default() };
-    serde_json::from_slice(&text).unwrap_or_else(|error| {
+    coracle_json::from_slice(&text).unwrap_or_else(|error| {
         tracing::warn!(%error, path = %path.display(), "read who may use which image");
         T::default()
     })

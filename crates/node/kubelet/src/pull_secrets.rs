@@ -5,8 +5,8 @@ use std::sync::Arc;
 use base64::Engine as _;
 use coracle_api_types::Object;
 use coracle_cri::AuthConfig;
+use coracle_json::Value;
 use k8s_openapi::api::core::v1::{Pod, Secret};
-use serde_json::Value;
 
 use crate::context::Context;
 use crate::pull_records::Credential;
@@ -42,7 +42,7 @@ pub(crate) async fn credentials(ctx: &Context, pod: &Pod, image: &str) -> Vec<Cr
 fn entries(secret: &Arc<Secret>) -> Vec<(String, AuthConfig)> {
     let data = secret.data.as_ref();
     let get = |key: &str| data.and_then(|data| data.get(key)).map(|bytes| bytes.0.as_slice());
-    let json = |bytes: &[u8]| serde_json::from_slice::<Value>(bytes).ok();
+    let json = |bytes: &[u8]| coracle_json::from_slice::<Value>(bytes).ok();
     let auths = match (get(".dockerconfigjson").and_then(json), get(".dockercfg").and_then(json)) {
         (Some(config), _) => config.get("auths").cloned().unwrap_or_default(),
         (None, Some(config)) => config,

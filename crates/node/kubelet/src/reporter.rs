@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use coracle_api_types::Object;
 use coracle_client::{Api, Client, DeleteParams, Patch, PatchParams};
+use coracle_json::{Map, Value};
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
-use serde_json::{Map, Value};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -44,7 +44,7 @@ impl Reporter {
             name: pod.name().to_owned(),
             uid: Some(pod.uid().to_owned()),
             version: 0,
-            known: serde_json::to_value(pod.status.clone().unwrap_or_default()).unwrap_or_default(),
+            known: coracle_json::to_value(pod.status.clone().unwrap_or_default()).unwrap_or_default(),
         };
         Self { wanted, task: tokio::spawn(sender.run(receiver)) }
     }
@@ -69,7 +69,7 @@ impl Reporter {
     /// The API's view, so that what others changed in the kubelet's part is put right.
     pub(crate) fn seen(&self, pod: &Pod) {
         let Ok(version) = pod.resource_version().parse::<u64>() else { return };
-        let status = serde_json::to_value(pod.status.clone().unwrap_or_default()).unwrap_or_default();
+        let status = coracle_json::to_value(pod.status.clone().unwrap_or_default()).unwrap_or_default();
         self.wanted.send_modify(|wanted| wanted.seen = Some((version, Arc::new(status))));
     }
 
@@ -137,11 +137,11 @@ impl Sender {
             self.known = seen.as_ref().clone();
         }
         if let Some(status) = &wanted.status {
-            let new = serde_json::to_value(status.as_ref()).unwrap_or_default();
+            let new = coracle_json::to_value(status.as_ref()).unwrap_or_default();
             if let Some(patch) = status_patch(&self.known, &new) {
-                let mut body = serde_json::json!({"status": patch});
+                let mut body = coracle_json::json!({"status": patch});
                 if let Some(uid) = &self.uid {
-                    body["metadata"] = serde_json::json!({"uid": uid});
+                    body["metadata"] = coracle_json::json!({"uid": uid});
                 }
                 let written =
                     self.api.patch_status(&self.name, &Patch::Strategic(body), &PatchParams::default()).await?;
@@ -205,7 +205,7 @@ fn merged_list(old: Option<&Value>, new: &Value, key: &str) -> Value {
         }
     }
     for item in old.iter().filter(|item| find(new, item).is_none()) {
-        changes.push(serde_json::json!({"$patch": "delete", key: item.get(key)}));
+        changes.push(coracle_json::json!({"$patch": "delete", key: item.get(key)}));
     }
     Value::Array(changes)
 }
@@ -235,7 +235,7 @@ fn map_patch(old: Option<&Value>, new: &Value) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
+    use coracle_json::json;
 
     #[test]
     fn a_deletion_is_never_given_up() {

@@ -75,7 +75,7 @@ impl TokenCache {
 
     async fn request(&self, pod: &Pod, key: &Key, now: Timestamp) -> Result<Token> {
         let audiences: Vec<&str> = [key.audience.as_str()].into_iter().filter(|name| !name.is_empty()).collect();
-        let request = serde_json::json!({
+        let request = coracle_json::json!({
             "apiVersion": "authentication.k8s.io/v1",
             "kind": "TokenRequest",
             "spec": {
@@ -87,8 +87,8 @@ impl TokenCache {
         let api = DynamicApi::namespaced(&self.client, &Gvr::new("", "v1", "serviceaccounts"), pod.namespace());
         let answer = api.create_subresource(&key.account, "token", request.to_string().into_bytes()).await;
         let answer = answer.map_err(|error| Error::message(format!("failed to fetch token: {error}")))?;
-        let answer: serde_json::Value = serde_json::from_slice(&answer).map_err(coracle_client::Error::from)?;
-        let text = |path: &str| answer.pointer(path).and_then(serde_json::Value::as_str).unwrap_or_default();
+        let answer: coracle_json::Value = coracle_json::from_slice(&answer).map_err(coracle_client::Error::from)?;
+        let text = |path: &str| answer.pointer(path).and_then(coracle_json::Value::as_str).unwrap_or_default();
         let token = text("/status/token").to_owned();
         if token.is_empty() {
             return Err(Error::message("failed to fetch token: the server's answer has none"));

@@ -331,8 +331,8 @@ mod tests {
     #[test]
     fn memory_is_for_those_who_may_have_it() {
         let size = |pod_limit: &str, own: Option<&str>| {
-            let container = serde_json::json!({"name": "a", "resources": {"limits": {"memory": pod_limit}}});
-            let pod = Pod::from_value(&serde_json::json!({"spec": {"containers": [container]}})).expect("pod");
+            let container = coracle_json::json!({"name": "a", "resources": {"limits": {"memory": pod_limit}}});
+            let pod = Pod::from_value(&coracle_json::json!({"spec": {"containers": [container]}})).expect("pod");
             let size_limit = own.map(|size| k8s_openapi::apimachinery::pkg::api::resource::Quantity(size.to_owned()));
             memory_size(1000, &pod, &EmptyDirVolumeSource { size_limit, medium: None })
         };
@@ -342,7 +342,7 @@ mod tests {
 
     #[test]
     fn volumes_are_mounted_or_devices() {
-        let pod = Pod::from_value(&serde_json::json!({"spec": {
+        let pod = Pod::from_value(&coracle_json::json!({"spec": {
             "containers": [{"name": "a", "volumeMounts": [{"name": "m", "mountPath": "/m"}]}],
             "initContainers": [{"name": "b", "volumeDevices": [{"name": "d", "devicePath": "/dev/d"}]}],
             "volumes": [{"name": "unused"}],

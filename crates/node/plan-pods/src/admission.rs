@@ -299,8 +299,8 @@ fn conflict(a: &ContainerPort, b: &ContainerPort) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use coracle_json::{Value, json};
     use expect_test::{Expect, expect};
-    use serde_json::{Value, json};
 
     use super::*;
 

@@ -277,8 +277,8 @@ fn container_over(candidate: &Candidate<'_>) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
+    use coracle_json::{Value, json};
     use expect_test::{Expect, expect};
-    use serde_json::{Value, json};
 
     use super::*;
 

@@ -3,10 +3,10 @@
 //! What the API asks for and what the node has granted may differ for a while: the pod is planned with what was granted.
 
 use coracle_cri::ContainerState;
+use coracle_json::{Map, Value};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container, Pod, PodCondition, ResourceRequirements};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use serde_json::{Map, Value};
 
 use crate::View;
 use crate::resources::{container_resources, differs};
@@ -129,7 +129,7 @@ pub fn summary(pod: &Pod, generation: Option<i64>, error: &str) -> String {
     let list = |containers: Option<&Vec<Container>>| -> Vec<Value> {
         let each = containers.into_iter().flatten().map(|container| {
             let resources = container.resources.clone().unwrap_or_default();
-            serde_json::json!({"name": container.name, "resources": resources})
+            coracle_json::json!({"name": container.name, "resources": resources})
         });
         each.collect()
     };
@@ -154,8 +154,8 @@ pub fn summary(pod: &Pod, generation: Option<i64>, error: &str) -> String {
 #[cfg(test)]
 mod tests {
     use coracle_api_types::Object;
+    use coracle_json::json;
     use expect_test::expect;
-    use serde_json::json;
 
     use super::*;
 

@@ -5,13 +5,13 @@ use std::fmt::Write as _;
 
 use coracle_api_types::Object;
 use coracle_cri::{ContainerState, ContainerStatus, PodSandboxStatus};
+use coracle_json::json;
 use coracle_plan_pods::{
     Backoff, NodeFacts, Plan, ProbeKind, Probes, Resize, RuntimePod, View, Waiting, plan, pod_status,
 };
 use expect_test::{Expect, expect};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
-use serde_json::json;
 
 /// A runtime that does what plans say, at once.
 struct World {
@@ -162,7 +162,7 @@ impl World {
 }
 
 fn sandbox(attempt: u32) -> PodSandboxStatus {
-    serde_json::from_value(json!({
+    coracle_json::from_value(json!({
         "id": format!("s{attempt}"), "state": "Ready", "created_at": attempt, "ips": ["10.0.0.2"],
         "metadata": {"name": "p", "uid": "u", "namespace": "n", "attempt": attempt},
         "labels": {}, "annotations": {}, "runtime_handler": "",
@@ -173,7 +173,7 @@ fn sandbox(attempt: u32) -> PodSandboxStatus {
 
 fn container(name: &str, attempt: u32, second: i64) -> ContainerStatus {
     let nanos = second * 1_000_000_000 + i64::from(attempt) + 1;
-    serde_json::from_value(json!({
+    coracle_json::from_value(json!({
         "id": format!("{name}{attempt}"), "sandbox_id": "s0", "metadata": {"name": name, "attempt": attempt},
         "state": "Running", "created_at": nanos, "started_at": nanos, "finished_at": 0, "exit_code": 0, "signal": 0,
         "reason": "", "message": "", "image": "i", "image_ref": "i", "image_id": "i", "labels": {}, "annotations": {},

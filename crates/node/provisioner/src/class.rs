@@ -1,8 +1,8 @@
 //! The class that claims ask for, or get when they ask for none.
 
 use coracle_client::{Api, Client, Result, WriteParams};
+use coracle_json::json;
 use k8s_openapi::api::storage::v1::StorageClass;
-use serde_json::json;
 
 use crate::PROVISIONER;
 

@@ -10,9 +10,9 @@ use coracle_client::{
     Api, Client, DeleteParams, EventRecorder, Informer, ListParams, Patch, PatchParams, WriteParams, reference_to,
 };
 use coracle_driver::{Failure, Queue, Reconcile, Request, feed, feed_with, run as work};
+use coracle_json::json;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
-use serde_json::json;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 

@@ -4,9 +4,9 @@
 use std::path::{Path, PathBuf};
 
 use coracle_api_types::Object;
+use coracle_json::{Value, json};
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
-use serde_json::{Value, json};
 
 use crate::{Config, PROVISIONER};
 
@@ -184,7 +184,7 @@ mod tests {
     use k8s_openapi::serde::de::DeserializeOwned;
 
     fn read<K: DeserializeOwned>(value: Value) -> K {
-        serde_json::from_value(value).expect("object")
+        coracle_json::from_value(value).expect("object")
     }
 
     fn config() -> Config {

@@ -76,7 +76,7 @@ impl ShimClient {
         let lost = || Error::Unavailable("the shim of the sandbox has ended".into());
         let (sender, receiver) = oneshot::channel();
         lock(&self.shared.waiting).as_mut().ok_or_else(lost)?.insert(id, sender);
-        let bytes = serde_json::to_vec(&Request { id, call }).map_err(|error| Error::Internal(error.to_string()))?;
+        let bytes = coracle_json::to_vec(&Request { id, call }).map_err(|error| Error::Internal(error.to_string()))?;
         if bytes.len() > unix::MESSAGE_BYTES_MAX {
             return Err(Error::InvalidArgument("argument list too long".into()));
         }
@@ -145,7 +145,7 @@ async fn read(socket: Arc<AsyncFd<OwnedFd>>, shared: Arc<Shared>, news: mpsc::Un
             unix::receive(socket).map_err(|error| std::io::Error::from_raw_os_error(error.errno()))
         });
         let Ok(Some(message)) = received.await else { break };
-        match serde_json::from_slice(&message.bytes) {
+        match coracle_json::from_slice(&message.bytes) {
             Ok(Said::Answer { id, answer }) => {
                 let waiting = lock(&shared.waiting).as_mut().and_then(|waiting| waiting.remove(&id));
                 if let Some(sender) = waiting {

@@ -70,7 +70,7 @@ pub(crate) fn command(
 
 fn fail(socket: &OwnedFd, result: Result<std::convert::Infallible, Failure>) -> ! {
     let Err(why) = result;
-    if let Ok(bytes) = serde_json::to_vec(&Prelude::Failed(why)) {
+    if let Ok(bytes) = coracle_json::to_vec(&Prelude::Failed(why)) {
         unix::send(socket, &bytes, &[]).ok();
     }
     process::exit_now(1)
@@ -186,7 +186,7 @@ fn go_inside(
     if let Cloned::Parent(pid) = process::clone_sibling().map_err(during)? {
         // From outside, as a group that is full takes in whom it would not let fork.
         let said = move_into(&mut cgroups, pid).and_then(|()| {
-            let bytes = serde_json::to_vec(&Prelude::Process(pid)).map_err(|error| error.to_string())?;
+            let bytes = coracle_json::to_vec(&Prelude::Process(pid)).map_err(|error| error.to_string())?;
             unix::send(socket, &bytes, &[]).map_err(during)?;
             (&moves).write_all(&[1]).map_err(|error| format!("tell of the cgroup: {error}"))
         });
@@ -295,7 +295,7 @@ fn open_terminal(spec: &ContainerSpec, process: &ProcessSpec, socket: &OwnedFd) 
     let pty::Pty { controller, terminal } = pty::open().map_err(failed)?;
     let (uid, gid) = owner(spec, process);
     host_fs::chown(&terminal, uid, gid).ok();
-    let bytes = serde_json::to_vec(&Prelude::Terminal).map_err(|error| error.to_string())?;
+    let bytes = coracle_json::to_vec(&Prelude::Terminal).map_err(|error| error.to_string())?;
     unix::send(socket, &bytes, &[controller.as_fd()]).map_err(failed)?;
     Ok(terminal)
 }

@@ -136,14 +136,14 @@ impl Folders {
 }
 
 pub(crate) fn save(path: &Path, value: &impl Serialize) -> coracle_host::Result<()> {
-    let text = serde_json::to_vec(value)
+    let text = coracle_json::to_vec(value)
         .map_err(|_| coracle_host::Error::new(format!("encode {}", path.display()), libc::EINVAL))?;
     host_fs::replace(path, &text, false)
 }
 
 fn load<T: DeserializeOwned>(path: &Path) -> Option<T> {
     let text = std::fs::read(path).ok()?;
-    serde_json::from_slice(&text)
+    coracle_json::from_slice(&text)
         .inspect_err(|error| tracing::warn!(path = %path.display(), %error, "a record cannot be read"))
         .ok()
 }

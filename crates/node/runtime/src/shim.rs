@@ -56,7 +56,7 @@ pub(crate) fn main(arguments: &[String]) -> i32 {
 fn start(folder: &Path, not_its: Option<&OwnedFd>) -> Result<(), Failure> {
     let file = folder.join(SHIM_FILE);
     let text = std::fs::read(&file).context(|| format!("read {}", file.display()))?;
-    let spec: ShimSpec = serde_json::from_slice(&text)?;
+    let spec: ShimSpec = coracle_json::from_slice(&text)?;
     drop(text);
     let (mut ready, says) = std::io::pipe()?;
     match process::clone_process(&[])? {

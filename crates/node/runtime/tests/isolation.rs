@@ -65,7 +65,7 @@ async fn images_cannot_move_proc_away_from_its_masks() {
         files.push(support::file(name, NewContent::Link("vol/link/p".into()), 0o777));
         files.push(support::file("vol/link", NewContent::Link("/x".into()), 0o777));
         files.push(support::file("x/p", NewContent::Folder, 0o755));
-        let volumes = [("/vol".to_owned(), serde_json::json!({}))].into();
+        let volumes = [("/vol".to_owned(), coracle_json::json!({}))].into();
         let config = ProcessConfig { volumes, ..ProcessConfig::default() };
         bench.runtime.images().import_single_layer(&format!("moved:{name}"), &files, config).unwrap();
         let mut config = bench.config(name, "true");

@@ -69,7 +69,7 @@ pub fn seeds(target: &str) -> Vec<Vec<u8>> {
 }
 
 fn protobuf(json: &str) -> Vec<u8> {
-    let object = serde_json::from_str(json).expect("seeds are JSON");
+    let object = coracle_json::from_str(json).expect("seeds are JSON");
     coracle_api_schema::proto::encode(&object, coracle_api_schema::builtin()).expect("seeds can be encoded")
 }
 

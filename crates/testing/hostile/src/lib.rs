@@ -47,7 +47,7 @@ fn pod() -> TypeId {
 fn parts(data: &[u8]) -> Option<(Value, Value)> {
     let at = data.iter().position(|byte| *byte == SEPARATOR)?;
     let (first, second) = (data.get(..at)?, data.get(at + 1..)?);
-    Some((serde_json::from_slice(first).ok()?, serde_json::from_slice(second).ok()?))
+    Some((coracle_json::from_slice(first).ok()?, coracle_json::from_slice(second).ok()?))
 }
 
 /// JSON bodies: with the types of a pod, and without any.
@@ -121,7 +121,7 @@ pub fn expression(data: &[u8]) {
     let Ok(source) = std::str::from_utf8(data) else { return };
     let env = cel::Env::default().with("self", cel::Ty::Dyn).with("text", cel::Ty::text());
     let Ok(program) = cel::compile(source, &env) else { return };
-    let object = serde_json::json!({"a": 1, "b": [1, 2, 3], "c": {"d": "e"}, "f": 1.5, "g": null, "h": true});
+    let object = coracle_json::json!({"a": 1, "b": [1, 2, 3], "c": {"d": "e"}, "f": 1.5, "g": null, "h": true});
     let variables = [("self", cel::Val::of(&object, &cel::Ty::Dyn)), ("text", cel::Val::Str(source.into()))];
     let mut meter = cel::Meter::new(COST_MAX);
     if let Ok(value) = program.eval(&variables, &mut meter) {
@@ -137,7 +137,7 @@ pub fn selectors(data: &[u8]) {
     }
     let _ = FieldSelector::parse(text);
     let _ = Quantity::parse(text);
-    if let Ok(value) = serde_json::from_str::<Value>(text) {
+    if let Ok(value) = coracle_json::from_str::<Value>(text) {
         let _ = LabelSelector::from_value(&value);
     }
 }

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
-use serde_json::{Value, json};
+use coracle_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
 /// Debian's `busybox-static`.

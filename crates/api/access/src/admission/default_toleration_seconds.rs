@@ -3,7 +3,7 @@
 
 use coracle_api_meta::Value;
 use coracle_api_meta::object::ObjectExt;
-use serde_json::json;
+use coracle_json::json;
 
 use super::{Request, TolerationSeconds, list, push};
 

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{Value, names};
-use serde_json::json;
+use coracle_json::json;
 
 use super::quota::is_native;
 use super::{Request, list, push};
@@ -44,7 +44,7 @@ pub(super) fn mutate(request: &Request<'_>, pod: &mut Value) {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use coracle_json::json;
 
     use super::super::testing::{Cluster, Write, with};
     use super::*;

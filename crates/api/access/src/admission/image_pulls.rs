@@ -67,7 +67,7 @@ pub(super) fn validate(request: &Request<'_>, pod: &Value) -> Result<(), Status>
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use coracle_json::json;
 
     use super::super::testing::{Cluster, Write, with};
     use super::*;

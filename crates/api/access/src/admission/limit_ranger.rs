@@ -225,7 +225,7 @@ impl Asked<'_> {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use coracle_json::json;
 
     use super::super::testing::{Cluster, Write};
     use super::*;

@@ -92,7 +92,7 @@ pub(super) fn validate(
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use coracle_json::json;
 
     use super::super::testing::{Cluster, Write, with};
     use super::*;

@@ -2,7 +2,7 @@
 
 use coracle_api_meta::Value;
 use coracle_api_meta::object::ObjectExt;
-use serde_json::json;
+use coracle_json::json;
 
 use super::{Request, fields, list, push};
 

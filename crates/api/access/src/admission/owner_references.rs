@@ -71,7 +71,7 @@ fn may_finalize(request: &Request<'_>, reference: &Value, lookup: &dyn Lookup) -
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use coracle_json::json;
 
     use super::super::testing::{Cluster, Write, with};
     use super::*;

@@ -122,7 +122,7 @@ fn effective(container: &Value, status: Option<&Value>, side: Side, infeasible: 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
+    use coracle_json::json;
 
     #[test]
     fn init_containers_sidecars_and_overhead_count() {

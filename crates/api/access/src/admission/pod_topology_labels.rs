@@ -33,7 +33,7 @@ pub(super) fn mutate(request: &Request<'_>, object: &mut Value, lookup: &dyn Loo
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use coracle_json::json;
 
     use super::super::testing::{Cluster, Write};
     use super::*;

@@ -47,7 +47,7 @@ pub(super) fn namespace_exists(request: &Request<'_>, lookup: &dyn Lookup) -> Re
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use coracle_json::json;
 
     use super::super::testing::{Cluster, Write, with};
     use super::*;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{Status, Value};
-use serde_json::json;
+use coracle_json::json;
 
 use super::{Lookup, MIRROR_POD, Operation, Request, annotation, list, push, set};
 use crate::node::references;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{Gvk, Gvr, Status, UserInfo, Value};
-use serde_json::json;
+use coracle_json::json;
 
 use super::{Lookup, Notes, Operation, Request, Settings, mutate, validate};
 use crate::Attributes;

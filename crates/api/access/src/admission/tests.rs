@@ -1,8 +1,8 @@
 //! What the plugins make of writes.
 
 use coracle_api_meta::Value;
+use coracle_json::json;
 use expect_test::{Expect, expect};
-use serde_json::json;
 
 use super::Operation;
 use super::testing::{Cluster, Write};

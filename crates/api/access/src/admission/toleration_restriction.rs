@@ -2,7 +2,7 @@
 //! Source: `plugin/pkg/admission/podtolerationrestriction`.
 
 use coracle_api_meta::{Gvr, Status, Value};
-use serde_json::json;
+use coracle_json::json;
 
 use super::plugins::Settings;
 use super::quota::is_best_effort;
@@ -34,7 +34,7 @@ fn of_namespace(request: &Request<'_>, lookup: &dyn Lookup, key: &str) -> Result
     match annotation(&namespace, key) {
         None => Ok(None),
         Some("") => Ok(Some(Vec::new())),
-        Some(text) => match serde_json::from_str(text) {
+        Some(text) => match coracle_json::from_str(text) {
             Ok(Value::Array(all)) if all.iter().all(is_toleration) => Ok(Some(all)),
             Ok(Value::Null) => Ok(Some(Vec::new())),
             Ok(_) => Err(failed("json: cannot unmarshal the annotation into a list of tolerations")),

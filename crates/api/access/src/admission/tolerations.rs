@@ -54,7 +54,7 @@ pub(super) fn includes(whole: &Value, part: &Value) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
+    use coracle_json::json;
 
     #[test]
     fn very_many_are_merged_in_time() {

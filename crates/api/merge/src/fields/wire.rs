@@ -93,7 +93,7 @@ fn read_element(text: &str) -> Result<Option<PathElement>, String> {
         return Err(format!("missing colon: {text}"));
     }
     let rest = text.get(2..).unwrap_or_default();
-    let json = |rest: &str| serde_json::from_str::<Value>(rest).map_err(|error| error.to_string());
+    let json = |rest: &str| coracle_json::from_str::<Value>(rest).map_err(|error| error.to_string());
     match text.as_bytes().first() {
         Some(b'f') => Ok(Some(PathElement::Field(rest.to_owned()))),
         Some(b'v') => Ok(Some(PathElement::Value(json(rest)?))),
@@ -115,7 +115,7 @@ fn read_element(text: &str) -> Result<Option<PathElement>, String> {
 
 pub(crate) fn write_element(element: &PathElement, out: &mut Vec<u8>) {
     match element {
-        PathElement::Field(name) if serde_json::plain_len(name.as_bytes()) == name.len() => {
+        PathElement::Field(name) if coracle_json::plain_len(name.as_bytes()) == name.len() => {
             out.extend_from_slice(b"\"f:");
             out.extend_from_slice(name.as_bytes());
             out.push(b'"');
@@ -133,7 +133,7 @@ pub(crate) fn write_element(element: &PathElement, out: &mut Vec<u8>) {
             }
             out.extend_from_slice(b"}\"");
         }
-        other => serde_json::write_str(out, &element_text(other)),
+        other => coracle_json::write_str(out, &element_text(other)),
     }
 }
 

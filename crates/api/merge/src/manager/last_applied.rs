@@ -17,7 +17,7 @@ pub(crate) fn of(object: &Value) -> Option<&str> {
 
 /// The fields of the last applied configuration that the live object has unchanged.
 pub(crate) fn still_true(types: Types<'_>, shape: Shape, api_version: &str, live: &Value) -> Option<FieldSet> {
-    let last: Value = serde_json::from_str(of(live)?).ok()?;
+    let last: Value = coracle_json::from_str(of(live)?).ok()?;
     if last.api_version() != api_version {
         return None;
     }

@@ -56,7 +56,7 @@ impl Writer<'_> {
             return;
         }
         let start = self.begin();
-        if serde_json::plain_len(name.as_bytes()) == name.len() {
+        if coracle_json::plain_len(name.as_bytes()) == name.len() {
             self.out.extend_from_slice(b"\"f:");
             self.out.extend_from_slice(name.as_bytes());
             self.out.extend_from_slice(b"\":{");

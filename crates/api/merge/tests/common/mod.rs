@@ -3,7 +3,7 @@
 
 use coracle_api_schema::model::{ListType, MapType, StructType};
 use coracle_api_schema::{Field, ListKind, MapKind, PatchStrategy, ScalarKind, Schemas, Type, TypeId};
-use serde_json::{Value, json};
+use coracle_json::{Value, json};
 
 /// A scalar's name; `{"struct": {field: type}}`; `{"list": type, "keys": [..] | "set": true}`; `{"map": type}`. Beside them
 /// stand `atomic`, `unknown`, and for fields `default`, `required`, `merge` (the key, or "" for scalars), `retainKeys`.

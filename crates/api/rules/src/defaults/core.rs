@@ -1,7 +1,7 @@
 //! Defaults of the core group besides pods. Source: `pkg/apis/core/v1/defaults.go`.
 
 use coracle_api_meta::{Map, ObjectExt, Value};
-use serde_json::json;
+use coracle_json::json;
 
 use super::pod::{network_volume, template};
 use crate::edit::{blank, each, fill, fill_blank, fill_empty, make, missing, object, put, remove};

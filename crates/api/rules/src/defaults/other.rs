@@ -1,7 +1,7 @@
 //! Defaults of the remaining groups. Sources: `pkg/apis/<group>/<version>/defaults.go`.
 
 use coracle_api_meta::{ObjectExt, Value};
-use serde_json::json;
+use coracle_json::json;
 
 use crate::edit::{blank, each, fill, fill_blank, fill_empty, fill_zero, make, missing, object, put};
 

@@ -2,7 +2,7 @@
 //! Source: `pkg/apis/core/v1/defaults.go`, `zz_generated.defaults.go`, `conversion.go`.
 
 use coracle_api_meta::{Map, ObjectExt, Value};
-use serde_json::json;
+use coracle_json::json;
 
 use crate::edit::{blank, each, fill, fill_blank, fill_empty, fill_zero, make, missing, object, put, remove};
 use crate::image;

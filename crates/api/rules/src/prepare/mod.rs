@@ -6,7 +6,7 @@ pub mod service;
 use std::collections::BTreeSet;
 
 use coracle_api_meta::{Map, ObjectExt, Value};
-use serde_json::json;
+use coracle_json::json;
 
 use crate::edit::{copy, copy_meta, each, fill, make, object, put, remove};
 use crate::same::same;

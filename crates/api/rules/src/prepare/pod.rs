@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use coracle_api_meta::{ObjectExt, Value, names};
-use serde_json::json;
+use coracle_json::json;
 
 use crate::edit::{copy, each, fill, make, object, put, remove};
 use crate::qos;

@@ -11,8 +11,8 @@ mod storage;
 mod workloads;
 
 use coracle_api_meta::{Gvk, ObjectExt, Value};
+use coracle_json::json;
 use jiff::Timestamp;
-use serde_json::json;
 
 /// A column of a table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

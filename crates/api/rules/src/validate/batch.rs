@@ -420,7 +420,7 @@ fn allow_moves(allowed: &mut Value, new: &Value) {
     let affinity = sent.get("affinity").cloned().unwrap_or_default();
     if let Some(own) = make(spec, "affinity") {
         copy(own, &affinity, "nodeAffinity");
-        if own.as_object().is_some_and(serde_json::Map::is_empty) && affinity.is_null() {
+        if own.as_object().is_some_and(coracle_json::Map::is_empty) && affinity.is_null() {
             crate::edit::remove(spec, "affinity");
         }
     }

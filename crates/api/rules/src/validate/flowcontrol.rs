@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use coracle_api_meta::{FieldError, Value, names};
-use serde_json::json;
+use coracle_json::json;
 
 use crate::at::{At, Errors};
 use crate::same::same;

@@ -41,7 +41,7 @@ fn annotations(node: &At<'_>, errors: &mut Errors) {
     let all = node.dig("metadata.annotations");
     for key in [TAINTS, AVOIDED].into_iter().filter(|key| !all.text(key).is_empty()) {
         let place = all.get(key);
-        match serde_json::from_str::<Value>(place.str()) {
+        match coracle_json::from_str::<Value>(place.str()) {
             Ok(list) if key == TAINTS && list.is_array() => check_taints(&place.with(&list), errors),
             Ok(avoided) if key == AVOIDED && avoided.is_object() => {
                 avoided_pods(&place.with(avoided.get("preferAvoidPods").unwrap_or(&Value::Null)), errors);

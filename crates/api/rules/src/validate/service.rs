@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use coracle_api_meta::{FieldError, FieldPath, Value, names};
-use serde_json::json;
+use coracle_json::json;
 
 use super::endpoints::usable_ip;
 use super::pod::handlers::port as port_or_name;

@@ -439,7 +439,7 @@ fn azure_disk(source: &At<'_>, errors: &mut Errors) {
 pub fn persistent_volume_update(new: &At<'_>, old: &At<'_>, errors: &mut Errors) {
     let (spec, before) = (new.get("spec"), old.get("spec"));
     let part = |spec: &At<'_>| {
-        let mut only = Value::Object(serde_json::Map::new());
+        let mut only = Value::Object(coracle_json::Map::new());
         SOURCES.iter().for_each(|kind| copy(&mut only, spec.value(), kind));
         only
     };

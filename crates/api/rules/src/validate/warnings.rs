@@ -371,7 +371,7 @@ pub fn resource_slice(slice: &Value, _: Option<&Value>) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
+    use coracle_json::json;
 
     #[test]
     fn addresses_and_networks() {

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::num::IntErrorKind;
 
 use coracle_api_meta::{LabelSelector, Value};
-use serde_json::json;
+use coracle_json::json;
 
 use super::pod;
 use crate::at::{At, Errors};

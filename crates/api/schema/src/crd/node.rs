@@ -3,8 +3,8 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use coracle_api_meta::{Value, regexp::Room};
+use coracle_json::json;
 use regex::Regex;
-use serde_json::json;
 
 use super::format;
 

@@ -93,7 +93,7 @@ fn has_rules(node: &Node) -> bool {
 /// A rule as upstream shows it: with the names of its Go struct.
 fn shown(rule: &Value) -> Value {
     let text = |key: &str| rule[key].as_str().unwrap_or_default();
-    serde_json::json!({
+    coracle_json::json!({
         "Rule": text("rule"), "Message": text("message"), "MessageExpression": text("messageExpression"),
         "Reason": rule["reason"], "FieldPath": text("fieldPath"), "OptionalOldSelf": rule["optionalOldSelf"],
     })

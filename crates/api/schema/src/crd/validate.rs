@@ -262,7 +262,7 @@ fn string(checks: &Checks, text: &str, path: &Place<'_>, out: &mut Outcome) {
     }
 }
 
-fn numbers(node: &Node, checks: &Checks, number: &serde_json::Number, path: &Place<'_>, out: &mut Outcome) {
+fn numbers(node: &Node, checks: &Checks, number: &coracle_json::Number, path: &Place<'_>, out: &mut Outcome) {
     out.checks += 1;
     let Some(float) = number.as_f64() else { return };
     let value = Value::Number(number.clone());

@@ -1,7 +1,7 @@
 //! Custom resources in the documents.
 
 use coracle_api_meta::{GroupVersion, Map, Value};
-use serde_json::json;
+use coracle_json::json;
 
 use super::{Dialect, Served};
 

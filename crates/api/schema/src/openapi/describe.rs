@@ -37,7 +37,7 @@ pub(super) fn list(name: &str, described: &Map, schema: &mut Map) {
     let Some(item) = name.strip_suffix("List") else { return };
     let kind = item.rsplit('.').next().unwrap_or_default();
     let items = format!("The objects of kind {kind}.");
-    let own = serde_json::json!({
+    let own = coracle_json::json!({
         "description": format!("{kind}List is a list of objects of kind {kind}."),
         "properties": {
             "apiVersion": described.get(item).and_then(|all| all.pointer("/properties/apiVersion")),

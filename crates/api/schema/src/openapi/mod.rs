@@ -15,7 +15,7 @@ use std::io;
 
 use coracle_api_meta::{GroupVersion, Gvk, Map, Value};
 use coracle_api_types::catalogue;
-use serde_json::json;
+use coracle_json::json;
 use sha2::{Digest, Sha256};
 
 use crate::model::Schemas;

@@ -1,7 +1,7 @@
 //! Paths and operations of resources.
 
 use coracle_api_meta::{GroupVersion, Gvk, Map, Value};
-use serde_json::json;
+use coracle_json::json;
 
 use super::{Dialect, Served, ServedSubresource, path_of};
 

@@ -3,7 +3,7 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use coracle_api_meta::{GroupVersion, Map, Value};
-use serde_json::json;
+use coracle_json::json;
 
 use super::{Dialect, describe};
 use crate::model::{Field, ListKind, MapKind, ScalarKind, Schemas, StructType, Type, TypeId};

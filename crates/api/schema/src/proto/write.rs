@@ -107,7 +107,7 @@ impl<'s> Writer<'s> {
         match (special, value) {
             (_, Value::Null) => {}
             (Special::RawExtension | Special::FieldsV1 | Special::Json, value) => {
-                let json = serde_json::to_vec(value).map_err(|error| ProtoError::Inner(error.to_string()))?;
+                let json = coracle_json::to_vec(value).map_err(|error| ProtoError::Inner(error.to_string()))?;
                 wire::bytes(1, &json, out);
             }
             (Special::SchemaOrBool, Value::Bool(allows)) => wire::varint(1, u64::from(*allows), out),

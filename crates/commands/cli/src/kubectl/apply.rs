@@ -89,7 +89,7 @@ async fn server_side(
     let api = resource.api(&connection.client, namespace);
     let patch = Patch::Apply(document.object.clone());
     let after = api.patch(document.object.name(), "", &patch, &params).await.map_err(refused)?;
-    warn(on_deleting(&serde_json::from_slice(&after)?));
+    warn(on_deleting(&coracle_json::from_slice(&after)?));
     Ok("serverside-applied")
 }
 
@@ -139,7 +139,7 @@ async fn client_side(
     annotate(&mut wanted)?;
     let name = wanted.name().to_owned();
     let live: Value = match api.get(&name).await {
-        Ok(bytes) => serde_json::from_slice(&bytes)?,
+        Ok(bytes) => coracle_json::from_slice(&bytes)?,
         Err(error) if error.is_not_found() => {
             let made = api.create(wanted.to_string().into_bytes(), &write).await.map_err(worded);
             made.map_err(|error| anyhow::anyhow!(in_file(&error.to_string(), "creating", &document.origin)))?;
@@ -149,13 +149,13 @@ async fn client_side(
     };
     warn(on_not_applied(&live, &resource.gvr.resource));
     let patch = three_way(&wanted, &live)?;
-    if patch_value(&patch).as_object().is_none_or(serde_json::Map::is_empty) {
+    if patch_value(&patch).as_object().is_none_or(coracle_json::Map::is_empty) {
         warn(on_deleting(&live));
         return Ok("unchanged");
     }
     let before = live.resource_version().to_owned();
     let params = PatchParams { write, force: false };
-    let after: Value = serde_json::from_slice(&api.patch(&name, "", &patch, &params).await.map_err(worded)?)?;
+    let after: Value = coracle_json::from_slice(&api.patch(&name, "", &patch, &params).await.map_err(worded)?)?;
     warn(on_deleting(&after));
     Ok(if after.resource_version() == before && !params.write.dry_run { "unchanged" } else { "configured" })
 }
@@ -168,13 +168,13 @@ fn patch_value(patch: &Patch) -> &Value {
 /// Writes the object's own text, without the annotation itself, into the annotation.
 fn annotate(object: &mut Value) -> Result<()> {
     let mut bare = object.clone();
-    let annotations = |object: &mut Value| -> Option<serde_json::Map<String, Value>> {
+    let annotations = |object: &mut Value| -> Option<coracle_json::Map<String, Value>> {
         object.get("metadata")?.get("annotations")?.as_object().cloned()
     };
     let mut own = annotations(&mut bare).unwrap_or_default();
     own.shift_remove(LAST_APPLIED);
     bare.set_meta("annotations", own.clone());
-    let text = format!("{}\n", as_go(&serde_json::to_string(&sorted(&bare))?));
+    let text = format!("{}\n", as_go(&coracle_json::to_string(&sorted(&bare))?));
     own.insert(LAST_APPLIED.to_owned(), text.into());
     object.set_meta("annotations", own);
     Ok(())
@@ -197,7 +197,7 @@ fn as_go(json: &str) -> String {
 fn three_way(wanted: &Value, live: &Value) -> Result<Patch> {
     let last = live.annotations().and_then(|annotations| annotations.get(LAST_APPLIED)).and_then(Value::as_str);
     let last: Value = match last {
-        Some(text) => serde_json::from_str(text).context("read the last applied configuration")?,
+        Some(text) => coracle_json::from_str(text).context("read the last applied configuration")?,
         None => Value::Null,
     };
     let schemas = builtin();
@@ -215,7 +215,7 @@ fn three_way(wanted: &Value, live: &Value) -> Result<Patch> {
 #[cfg(test)]
 mod tests {
     use coracle_api_meta::Status;
-    use serde_json::json;
+    use coracle_json::json;
 
     use super::*;
 

@@ -37,7 +37,7 @@ pub async fn run(connection: &Connection, options: &Options) -> Result<ExitCode>
         let api = resource.api(&connection.client, &namespace);
         match api.create(document.object.to_string().into_bytes(), &params).await {
             Ok(answer) => {
-                let made: Value = serde_json::from_slice(&answer)?;
+                let made: Value = coracle_json::from_slice(&answer)?;
                 println!(
                     "{} created{}",
                     resource.named(made.name()),

@@ -74,7 +74,7 @@ pub async fn run(connection: &Connection, options: &Options) -> Result<ExitCode>
         match target.api.delete(&target.name, &params).await {
             Ok(answer) => {
                 println!("{}", target.deleted(options.force));
-                let answer: Value = serde_json::from_slice(&answer)?;
+                let answer: Value = coracle_json::from_slice(&answer)?;
                 gone.push((target, answer));
             }
             Err(error) if error.is_not_found() && missing_is_fine => {}
@@ -162,7 +162,7 @@ async fn wait_gone(target: &Target<'_>, answer: &Value) -> Result<()> {
     for _ in 0..WATCHES_MAX {
         match target.api.get(&target.name).await {
             Ok(bytes) => {
-                let live: Value = serde_json::from_slice(&bytes)?;
+                let live: Value = coracle_json::from_slice(&bytes)?;
                 if live.uid() != uid {
                     return Ok(());
                 }

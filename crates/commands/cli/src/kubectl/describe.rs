@@ -45,7 +45,7 @@ pub async fn run(connection: &Connection, options: &Options) -> Result<ExitCode>
         } else {
             let mut objects = Vec::new();
             for name in &one.names {
-                objects.push(serde_json::from_slice(&api.get(name).await.map_err(worded)?)?);
+                objects.push(coracle_json::from_slice(&api.get(name).await.map_err(worded)?)?);
             }
             objects
         };

@@ -58,7 +58,7 @@ impl Discovery {
         let mut resources = Vec::new();
         for path in ["/api", "/apis"] {
             let request = Request::get(path).header(header::ACCEPT, AGGREGATED).body(Bytes::new())?;
-            let document: Value = serde_json::from_slice(&client.request(request).await.map_err(worded)?)?;
+            let document: Value = coracle_json::from_slice(&client.request(request).await.map_err(worded)?)?;
             for group in list(&document, "items") {
                 let name = text(group.get("metadata"), "name");
                 for version in list(group, "versions") {

@@ -102,7 +102,7 @@ async fn open(connection: &Connection, uri: &str) -> Result<WebSocket<TokioIo<Up
         let code = response.status().as_u16();
         let body =
             http_body_util::BodyExt::collect(response.into_body()).await.map_err(|error| anyhow!(error))?.to_bytes();
-        let status = serde_json::from_slice::<Status>(&body)
+        let status = coracle_json::from_slice::<Status>(&body)
             .unwrap_or_else(|_| Status::failure(code, "", String::from_utf8_lossy(&body).into_owned()));
         return Err(worded(Error::Api(Box::new(status))));
     }
@@ -131,7 +131,7 @@ async fn receive(mut read: Reader) -> Result<Option<Value>> {
         match *channel {
             STDOUT => write_all(std::io::stdout(), data)?,
             STDERR => write_all(std::io::stderr(), data)?,
-            ERROR => return Ok(Some(serde_json::from_slice(data).unwrap_or(Value::Null))),
+            ERROR => return Ok(Some(coracle_json::from_slice(data).unwrap_or(Value::Null))),
             _ => {}
         }
     }

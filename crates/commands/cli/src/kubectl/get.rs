@@ -8,8 +8,8 @@ use bytes::Bytes;
 use clap::Args;
 use coracle_api_meta::{Quantity, Value, object::ObjectExt as _};
 use coracle_client::{ListParams, WatchEvent};
+use coracle_json::json;
 use http::{Request, header};
-use serde_json::json;
 
 use super::connection::{Connection, worded};
 use super::discovery::{Discovery, Resource};
@@ -188,7 +188,7 @@ impl Getter<'_> {
         let accept = if self.format.is_table() { TABLE } else { "application/json" };
         let request = Request::get(path).header(header::ACCEPT, accept).body(Bytes::new())?;
         let answer = self.connection.client.request(request).await.map_err(worded)?;
-        Ok(serde_json::from_slice(&answer)?)
+        Ok(coracle_json::from_slice(&answer)?)
     }
 
     fn show(&mut self, resource: &Resource, answer: &Value, several: bool) -> Result<()> {
@@ -278,7 +278,7 @@ impl Getter<'_> {
             let (WatchEvent::Added(object) | WatchEvent::Modified(object) | WatchEvent::Deleted(object)) = event else {
                 continue;
             };
-            let object: Value = serde_json::from_slice(&object)?;
+            let object: Value = coracle_json::from_slice(&object)?;
             if self.format.is_table() {
                 // The server prints the row; an object that is gone by now has none.
                 let path = resource.api(&self.connection.client, object.namespace()).path(object.name(), "");

@@ -245,7 +245,7 @@ fn operand(text: &str) -> Result<Operand> {
     if text.starts_with(['"', '\'']) {
         return Ok(Operand::Value(unquoted(text)?.into()));
     }
-    match serde_json::from_str(text) {
+    match coracle_json::from_str(text) {
         Ok(value) => Ok(Operand::Value(value)),
         Err(_) => bail!("error: error parsing jsonpath: unrecognized operand {text:?}"),
     }
@@ -348,7 +348,7 @@ mod tests {
     use super::*;
 
     fn check(template: &str, wanted: &str) {
-        let object = serde_json::json!({
+        let object = coracle_json::json!({
             "items": [
                 {"metadata": {"name": "a", "labels": {"x.y/z": "1"}}, "n": 1, "ok": true},
                 {"metadata": {"name": "b"}, "n": 2},

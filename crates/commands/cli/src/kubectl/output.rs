@@ -128,8 +128,8 @@ pub fn print(format: &Format, object: &Value, name: impl Fn(&Value) -> String) -
 /// With four spaces, as kubectl prints it.
 fn json(object: &Value) -> Result<String> {
     let mut out = Vec::new();
-    let formatter = serde_json::ser::PrettyFormatter::with_indent(b"    ");
-    let mut serializer = serde_json::Serializer::with_formatter(&mut out, formatter);
+    let formatter = coracle_json::ser::PrettyFormatter::with_indent(b"    ");
+    let mut serializer = coracle_json::Serializer::with_formatter(&mut out, formatter);
     serde::Serialize::serialize(object, &mut serializer)?;
     out.push(b'\n');
     Ok(String::from_utf8(out)?)
@@ -173,10 +173,10 @@ mod tests {
     #[test]
     fn custom_columns() {
         let format = Format::parse(Some("custom-columns=NAME:.metadata.name,NONE:spec.x")).expect("format");
-        let object = serde_json::json!({"kind": "Pod", "metadata": {"name": "a"}});
+        let object = coracle_json::json!({"kind": "Pod", "metadata": {"name": "a"}});
         assert_eq!(print(&format, &object, |_| String::new()).expect("text"), "NAME   NONE\na      <none>\n");
         let format = Format::parse(Some("custom-columns=X:.x[*]")).expect("format");
-        let object = serde_json::json!({"kind": "Pod", "x": ["two words", "\u{1b}[2J\r"]});
+        let object = coracle_json::json!({"kind": "Pod", "x": ["two words", "\u{1b}[2J\r"]});
         assert_eq!(print(&format, &object, |_| String::new()).expect("text"), "X\ntwo words,^[[2J\\r\n");
         assert!(Format::parse(Some("custom-columns=x")).is_err());
         assert!(Format::parse(Some("nope")).is_err());

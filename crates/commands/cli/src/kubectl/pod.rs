@@ -31,7 +31,7 @@ pub async fn pick(connection: &Connection, word: &str, action: &str) -> Result<P
         return Ok(Picked { pod: pod(&api, name).await?, candidates: 1 });
     }
     let object = resource.api(&connection.client, &connection.namespace).get(name).await.map_err(Failed::from)?;
-    let object: Value = serde_json::from_slice(&object)?;
+    let object: Value = coracle_json::from_slice(&object)?;
     let selector = selector(&object).ok_or_else(|| {
         let (version, kind) = (&resource.gvr.version, &resource.kind);
         anyhow!("error: cannot {action} *{version}.{kind}: selector for *{version}.{kind} not implemented")
@@ -44,7 +44,7 @@ pub async fn pick(connection: &Connection, word: &str, action: &str) -> Result<P
 }
 
 async fn pod(api: &DynamicApi, name: &str) -> Result<Value, anyhow::Error> {
-    Ok(serde_json::from_slice(&api.get(name).await.map_err(Failed::from)?)?)
+    Ok(coracle_json::from_slice(&api.get(name).await.map_err(Failed::from)?)?)
 }
 
 /// Kept apart from its words, as each verb has its own.
@@ -71,7 +71,7 @@ fn selector(object: &Value) -> Option<String> {
     let selector = object.at(&["spec", "selector"])?.as_object()?;
     let labels = match selector.get("matchLabels") {
         Some(labels) => labels.as_object()?,
-        None if selector.contains_key("matchExpressions") => &serde_json::Map::new(),
+        None if selector.contains_key("matchExpressions") => &coracle_json::Map::new(),
         None => selector,
     };
     let mut parts: Vec<String> =
@@ -128,7 +128,7 @@ pub fn container(named: Option<&str>, pod: &Value) -> Result<String> {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use coracle_json::json;
 
     use super::*;
 

@@ -6,7 +6,7 @@ use anyhow::{Result, bail};
 use clap::Args;
 use coracle_api_meta::{Value, object::ObjectExt as _};
 use coracle_client::{Error, ListParams, Patch, PatchParams};
-use serde_json::json;
+use coracle_json::json;
 
 use super::connection::{Connection, worded};
 use super::discovery::Discovery;
@@ -44,7 +44,8 @@ pub async fn run(connection: &Connection, options: &Options) -> Result<ExitCode>
         }
         for name in names {
             if let Some(expected) = options.current_replicas {
-                let scale: Value = serde_json::from_slice(&api.get_subresource(&name, "scale").await.map_err(worded)?)?;
+                let scale: Value =
+                    coracle_json::from_slice(&api.get_subresource(&name, "scale").await.map_err(worded)?)?;
                 let now = scale.pointer("/spec/replicas").and_then(Value::as_u64).unwrap_or_default();
                 if now != expected {
                     bail!("error: Expected replicas to be {expected}, was {now}");

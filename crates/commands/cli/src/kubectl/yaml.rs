@@ -312,7 +312,7 @@ fn is_base60(text: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
+    use coracle_json::json;
 
     #[test]
     fn as_kubectl_writes_it() {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use serde_json::Value;
+use coracle_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy};
 
 use super::{BoxWrite, Protocol, RemoteOptions, RemoteStreams, Version, failure, size_text, spdy_side, websocket_side};
@@ -66,7 +66,7 @@ async fn status(from: Option<Stream>) -> Result<Value> {
     if let Some(from) = from {
         from.reader.take(STATUS_BYTES_MAX).read_to_end(&mut text).await?;
     }
-    serde_json::from_slice(&text).map_err(|_| Error::protocol("the connection to the kubelet ended without a status"))
+    coracle_json::from_slice(&text).map_err(|_| Error::protocol("the connection to the kubelet ended without a status"))
 }
 
 #[cfg(test)]

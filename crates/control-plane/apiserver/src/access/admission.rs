@@ -396,7 +396,7 @@ fn limited(text: &str) -> Result<Vec<Limited>, AccessError> {
             return Err(FieldError::required(&path.index(at).child("resource"), "").into());
         }
         let LimitedResource { api_group: group, resource, match_contains, match_scopes } = own;
-        let scope = |own: Scope| serde_json::json!({"scopeName": own.scope_name, "operator": own.operator, "values": own.values});
+        let scope = |own: Scope| coracle_json::json!({"scopeName": own.scope_name, "operator": own.operator, "values": own.values});
         Ok(Limited { group, resource, match_contains, match_scopes: match_scopes.into_iter().map(scope).collect() })
     };
     config.limited_resources.into_iter().enumerate().map(one).collect()

@@ -93,7 +93,7 @@ struct Policy {
     #[serde(rename = "kind")]
     _kind: String,
     #[serde(rename = "metadata", default)]
-    _metadata: serde_json::Value,
+    _metadata: coracle_json::Value,
     #[serde(default)]
     rules: Vec<Rule>,
     #[serde(default)]

@@ -6,7 +6,7 @@ use coracle_api_access::admission::{Lookup, Plugin};
 use coracle_api_access::node::node_name;
 use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{FieldError, FieldPath, Status, Value};
-use serde_json::json;
+use coracle_json::json;
 
 use super::{View, is_on};
 use crate::http::Ctx;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{Map, Status, Value};
-use serde_json::json;
+use coracle_json::json;
 use sha2::{Digest, Sha256};
 
 use crate::access::ImagePolicy;

@@ -25,9 +25,9 @@ use coracle_api_access::Attributes;
 use coracle_api_access::admission::{self as decide, Lookup, Notes, Plugin, Request, Settings};
 use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{Gvk, Gvr, Status, Value};
+use coracle_json::json;
 use coracle_store::{Condition, Entry, Expectation, Key};
 use futures::future::BoxFuture;
-use serde_json::json;
 
 use crate::http::Ctx;
 use crate::registry::admit::{Attempt, Operation};

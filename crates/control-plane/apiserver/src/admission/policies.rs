@@ -14,8 +14,8 @@ use coracle_api_policy::{
     device_errors, expression_errors, matching, warning_of,
 };
 use coracle_api_schema::{Limits, builtin, decode_value};
+use coracle_json::json;
 use coracle_store::{Entry, Store};
-use serde_json::json;
 use sha2::{Digest, Sha256};
 
 use super::webhooks::{converted, equivalents};

@@ -9,7 +9,7 @@ use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{GroupVersion, Gvk, Status, Value};
 use coracle_api_policy::type_check;
 use coracle_api_schema::{builtin, cel};
-use serde_json::json;
+use coracle_json::json;
 use tokio_util::sync::CancellationToken;
 
 use crate::bootstrap::{options, target_of};

@@ -4,7 +4,7 @@
 use coracle_api_access::{Attributes, PolicyRule, compact, covers, rules_of};
 use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{Gvr, Status, Value};
-use serde_json::json;
+use coracle_json::json;
 
 use crate::registry::admit::{Attempt, Operation};
 

@@ -6,7 +6,7 @@ use std::sync::{Arc, Weak};
 
 use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{Status, Value};
-use serde_json::json;
+use coracle_json::json;
 use tokio_util::sync::CancellationToken;
 
 use super::services::MANAGED;

@@ -9,9 +9,9 @@ use bytes::Bytes;
 use coracle_api_meta::Value;
 use coracle_api_meta::object::ObjectExt;
 use coracle_client::full_body;
+use coracle_json::json;
 use http::{HeaderValue, Request, StatusCode, header};
 use http_body_util::{BodyExt, Limited};
-use serde_json::json;
 
 use super::{ApiService, proxy, swagger};
 use crate::server::Server;
@@ -161,7 +161,7 @@ fn parse(body: &[u8]) -> Result<Value, String> {
     if body.iter().filter(|byte| matches!(byte, b',' | b'[' | b'{')).count() > VALUES_MAX {
         return Err("it holds too many values".to_owned());
     }
-    serde_json::from_slice(body).map_err(|error| error.to_string())
+    coracle_json::from_slice(body).map_err(|error| error.to_string())
 }
 
 async fn discover(server: &Arc<Server>, service: &ApiService, document: &mut Document) -> Result<(), String> {

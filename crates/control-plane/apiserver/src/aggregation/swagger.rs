@@ -29,7 +29,7 @@ pub(super) fn part(document: &Value, prefix: &str) -> Value {
     }
     let definitions = fields(document, "definitions").filter(|(name, _)| needed.contains(*name));
     let definitions: Map = definitions.map(|(name, definition)| (name.clone(), definition.clone())).collect();
-    serde_json::json!({"paths": paths, "definitions": definitions})
+    coracle_json::json!({"paths": paths, "definitions": definitions})
 }
 
 fn references(value: &Value, out: &mut Vec<String>) {
@@ -120,7 +120,7 @@ fn same(one: &Value, other: &Value) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use coracle_json::json;
 
     use super::*;
 

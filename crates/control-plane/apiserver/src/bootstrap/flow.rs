@@ -1,7 +1,7 @@
 //! Bootstrap objects of priority and fairness. Source: `k8s.io/apiserver/pkg/apis/flowcontrol/bootstrap`.
 
 use coracle_api_meta::Value;
-use serde_json::json;
+use coracle_json::json;
 
 const API_VERSION: &str = "flowcontrol.apiserver.k8s.io/v1";
 

@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 
 use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{Status, Value};
+use coracle_json::json;
 use data_encoding::BASE32_NOPAD;
 use jiff::{SignedDuration, Timestamp};
-use serde_json::json;
 use sha2::{Digest, Sha256};
 
 use super::{ensure, options, target_of};
@@ -70,7 +70,7 @@ fn name(host: &str) -> String {
 
 async fn remove_expired(ctx: &Ctx) -> Result<(), Status> {
     let leases = ctx.server.store.local_range(&collection("coordination.k8s.io", "leases"), &format!("{NAMESPACE}/"));
-    let leases = leases.iter().filter_map(|entry| serde_json::from_slice::<Value>(&entry.value).ok());
+    let leases = leases.iter().filter_map(|entry| coracle_json::from_slice::<Value>(&entry.value).ok());
     for lease in leases.filter(|lease| is_expired(lease, time::now())) {
         let only = DeleteOptions { uid: Some(lease.uid().to_owned()), ..DeleteOptions::default() };
         match delete::delete_object(ctx, &target_of(&ctx.server, &lease)?, &only).await {

@@ -3,7 +3,7 @@
 
 use base64::Engine as _;
 use coracle_api_meta::{Status, Value};
-use serde_json::json;
+use coracle_json::json;
 
 use super::{options, target_of};
 use crate::http::Ctx;

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{Status, Value};
-use serde_json::json;
+use coracle_json::json;
 use tokio_util::sync::CancellationToken;
 
 use crate::aggregation;

@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 use coracle_api_access::{PolicyRule, covers, rules_of};
 use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{Status, Value};
+use coracle_json::json;
 use coracle_store::{Condition, Write};
-use serde_json::json;
 
 use crate::bootstrap::{options, target_of};
 use crate::http::Ctx;

@@ -3,9 +3,9 @@
 
 use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{Status, Value};
+use coracle_json::json;
 use coracle_store::Store;
 use ipnet::IpNet;
-use serde_json::json;
 
 use super::service::NAME;
 use super::{options, target_of};
@@ -26,7 +26,7 @@ const HOST_BITS_MAX: u8 = 64;
 
 fn all(store: &dyn Store) -> Vec<Value> {
     let entries = store.local_range(RANGES, "");
-    entries.iter().filter_map(|entry| serde_json::from_slice(&entry.value).ok()).collect()
+    entries.iter().filter_map(|entry| coracle_json::from_slice(&entry.value).ok()).collect()
 }
 
 fn networks(range: &Value) -> Vec<IpNet> {

@@ -4,8 +4,8 @@
 use std::net::IpAddr;
 
 use coracle_api_meta::{Status, Value};
+use coracle_json::json;
 use ipnet::IpNet;
-use serde_json::json;
 
 use super::{ensure as ensure_object, options, target_of};
 use crate::http::Ctx;

@@ -2,8 +2,8 @@
 //! Source: `pkg/controlplane/controller/clusterauthenticationtrust`.
 
 use coracle_api_meta::{Status, Value};
+use coracle_json::json;
 use coracle_pki::unexpired_bundle;
-use serde_json::json;
 
 use super::{ensure, options, target_of};
 use crate::config::{Config, FRONT_PROXY_NAME, RequestHeader};
@@ -67,7 +67,7 @@ fn combined(config: &Config, known: &Value) -> Value {
         ("requestheader-extra-headers-prefix", |proxy| &proxy.extra_header_prefixes),
     ];
     for (key, list) in lists {
-        let mut all: Vec<String> = serde_json::from_str(text(key)).unwrap_or_default();
+        let mut all: Vec<String> = coracle_json::from_str(text(key)).unwrap_or_default();
         for value in proxies.iter().flat_map(|proxy| list(proxy)) {
             if !all.contains(value) {
                 all.push(value.clone());

@@ -133,7 +133,7 @@ fn add_remote(ctx: &Ctx, index: &mut Value) {
         let known = ctx.server.aggregation.remote.of(&service.name).filter(|_| service.destination.is_some());
         if let Some(known) = known.filter(|known| !known.v3_url.is_empty()) {
             let path = service.path().trim_start_matches('/').to_owned();
-            paths.insert(path, serde_json::json!({"serverRelativeURL": known.v3_url}));
+            paths.insert(path, coracle_json::json!({"serverRelativeURL": known.v3_url}));
         }
     }
 }
@@ -309,7 +309,7 @@ fn pack(plain: &[u8]) -> Bytes {
 }
 
 fn unpack(packed: &Bytes) -> Value {
-    serde_json::from_reader(flate2::read::GzDecoder::new(&packed[..])).unwrap_or_default()
+    coracle_json::from_reader(flate2::read::GzDecoder::new(&packed[..])).unwrap_or_default()
 }
 
 /// A compressed document as the client can read it.

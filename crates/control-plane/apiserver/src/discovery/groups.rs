@@ -6,8 +6,8 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use base64::Engine;
 use bytes::Bytes;
 use coracle_api_meta::{Status, Value};
+use coracle_json::json;
 use http::StatusCode;
-use serde_json::json;
 use sha2::{Digest, Sha256};
 
 use super::documents;

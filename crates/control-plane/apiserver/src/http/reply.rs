@@ -71,7 +71,7 @@ pub(crate) fn encoded(code: StatusCode, accept: &Accept, json_bytes: Bytes) -> R
     match accept.encoding {
         Encoding::Json if accept.pretty => {
             let value = Value::read(&json_bytes).map_err(Status::internal)?;
-            let mut text = serde_json::to_vec_pretty(&value).map_err(Status::internal)?;
+            let mut text = coracle_json::to_vec_pretty(&value).map_err(Status::internal)?;
             text.push(b'\n');
             Ok(bytes(code, JSON, text))
         }
@@ -87,7 +87,7 @@ pub(crate) fn encoded(code: StatusCode, accept: &Accept, json_bytes: Bytes) -> R
 /// YAML as it reads back: long texts are not folded, which would lose spaces at the ends of lines. Keys are sorted, as
 /// upstream's are.
 pub(crate) fn yaml<T: serde::Serialize>(value: &T) -> Result<String, Status> {
-    let value = &sorted(serde_json::to_value(value).map_err(Status::internal)?);
+    let value = &sorted(coracle_json::to_value(value).map_err(Status::internal)?);
     let mut options = serde_saphyr::SerializerOptions::default();
     options.prefer_block_scalars = false;
     serde_saphyr::to_string_with_options(value, options).map_err(Status::internal)

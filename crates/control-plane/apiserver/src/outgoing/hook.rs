@@ -125,7 +125,7 @@ pub(crate) fn read_answer(body: &[u8]) -> Result<Value, String> {
 
 /// Source: `rest.Request.newUnstructuredResponseError`.
 fn refusal(status: StatusCode, body: &[u8]) -> String {
-    let told: Value = serde_json::from_slice(body).unwrap_or_default();
+    let told: Value = coracle_json::from_slice(body).unwrap_or_default();
     if told.kind() == "Status" && told.str_at(&["status"]) == "Failure" {
         return told.str_at(&["message"]).to_owned();
     }

@@ -4,8 +4,8 @@ use std::sync::{Arc, LazyLock};
 
 use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{FieldSelector, LabelSelector, Status, Value};
+use coracle_json::json;
 use http::StatusCode;
-use serde_json::json;
 
 use super::Target;
 use super::forms::{self, Include};

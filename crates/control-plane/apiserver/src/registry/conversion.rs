@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{FieldError, FieldPath, Map, Status, Value, names};
+use coracle_json::json;
 use coracle_store::Entry;
-use serde_json::json;
 
 use super::definition::{Definition, Webhook};
 use super::fields::{Facts, FormBytes, may_keep};

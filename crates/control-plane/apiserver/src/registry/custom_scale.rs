@@ -53,7 +53,7 @@ pub(crate) fn accessor_error(path: &str, value: &Value, wanted: &str) -> String 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
+    use coracle_json::json;
 
     #[test]
     fn counts_are_small_integers() {

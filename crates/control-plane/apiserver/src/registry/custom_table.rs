@@ -5,7 +5,7 @@ use std::cmp::Ordering;
 use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{Value, go_json};
 use coracle_api_rules::table::duration;
-use serde_json::json;
+use coracle_json::json;
 
 use super::objects::TableRows;
 use super::resources::Resource;

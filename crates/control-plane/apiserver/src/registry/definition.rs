@@ -95,7 +95,7 @@ impl Definition {
 
     /// The `openAPIV3Schema` of a version, read anew.
     pub(crate) fn schema(&self, version: usize) -> Value {
-        let mut definition = serde_json::from_slice::<Value>(&self.bytes).unwrap_or_default();
+        let mut definition = coracle_json::from_slice::<Value>(&self.bytes).unwrap_or_default();
         let place = definition.pointer_mut(&format!("/spec/versions/{version}/schema/openAPIV3Schema"));
         place.map(Value::take).unwrap_or_default()
     }

@@ -80,7 +80,7 @@ pub(crate) async fn delete(ctx: &Ctx, target: &Target, body: Bytes) -> Result<Re
             let object = storage::parse(&bytes)?;
             let status = Status::deleted(resource.gvr(), &target.name, object.uid());
             ctx.trail.status(&status);
-            let mut value = serde_json::to_value(&status).map_err(Status::internal)?;
+            let mut value = coracle_json::to_value(&status).map_err(Status::internal)?;
             if let Some(fields) = value.as_object_mut() {
                 fields.shift_remove("code");
             }

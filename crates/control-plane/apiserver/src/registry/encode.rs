@@ -111,7 +111,7 @@ fn separate(out: &mut Vec<u8>) {
 
 fn put_key(out: &mut Vec<u8>, key: &str) {
     separate(out);
-    serde_json::write_str(out, key);
+    coracle_json::write_str(out, key);
     out.push(b':');
 }
 
@@ -123,7 +123,7 @@ fn put_field(out: &mut Vec<u8>, key: &str, value: &Value) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
+    use coracle_json::json;
 
     #[test]
     fn ends_of_lines_are_numbers() {

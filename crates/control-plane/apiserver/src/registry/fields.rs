@@ -251,8 +251,8 @@ mod tests {
 
     #[test]
     fn fields_of_custom_resources_are_read_once() {
-        let version = |name: &str| serde_json::json!({"name": name, "served": true, "storage": name == "v1"});
-        let definition = serde_json::json!({"metadata": {"name": "tabs.e.x"}, "spec": {"group": "e.x", "scope": "Namespaced",
+        let version = |name: &str| coracle_json::json!({"name": name, "served": true, "storage": name == "v1"});
+        let definition = coracle_json::json!({"metadata": {"name": "tabs.e.x"}, "spec": {"group": "e.x", "scope": "Namespaced",
             "names": {"plural": "tabs", "kind": "Tab"}, "versions": [version("v1"), version("v2")]}});
         let rows = crate::subresources::crd::rows_of(&definition);
         let [one, other] = [0, 1].map(|at| rows[at].custom.as_ref().expect("custom"));
@@ -271,7 +271,7 @@ mod tests {
     #[test]
     fn labels_are_found_among_others() {
         let (long, longer) = ("k".repeat(300), "v".repeat(5000));
-        let labels = serde_json::json!({"app": "web", "": "none", "empty": "", "ä": "ö", &*long: &*longer, "number": 5, "last": "x"});
+        let labels = coracle_json::json!({"app": "web", "": "none", "empty": "", "ä": "ö", &*long: &*longer, "number": 5, "last": "x"});
         let labels = labels.as_object().expect("labels");
         let packed = Labels::new(labels);
         for (key, value) in labels {

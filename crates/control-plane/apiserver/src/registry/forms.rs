@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use coracle_api_meta::{FieldError, FieldPath, Status, Value, reason};
+use coracle_json::json;
 use http::StatusCode;
-use serde_json::json;
 
 use super::objects::{self, TableRows};
 use super::resources::Resource;

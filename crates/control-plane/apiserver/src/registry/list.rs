@@ -5,9 +5,9 @@ use std::sync::Arc;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use coracle_api_meta::{ObjectExt, Status, Value};
+use coracle_json::json;
 use coracle_store::{Entry, Range, Revision, StoreError};
 use serde::{Deserialize, Serialize};
-use serde_json::json;
 
 use super::list_options::ListOptions;
 use super::selection::Selection;
@@ -32,7 +32,7 @@ struct Continue {
 impl Continue {
     fn encode(rv: i64, start: &str) -> String {
         let token = Self { v: "meta.k8s.io/v1".to_owned(), rv, start: start.to_owned() };
-        URL_SAFE_NO_PAD.encode(serde_json::to_vec(&token).unwrap_or_default())
+        URL_SAFE_NO_PAD.encode(coracle_json::to_vec(&token).unwrap_or_default())
     }
 
     fn decode(text: &str) -> Result<Self, Status> {
@@ -40,7 +40,7 @@ impl Continue {
             Status::bad_request(format!("invalid continue token: continue key is not valid: {why}"))
         };
         let bytes = URL_SAFE_NO_PAD.decode(text.trim_end_matches('=')).map_err(|error| bad(&misread(&error)))?;
-        let token: Self = serde_json::from_slice(&bytes).map_err(|error| bad(&error))?;
+        let token: Self = coracle_json::from_slice(&bytes).map_err(|error| bad(&error))?;
         if token.v != "meta.k8s.io/v1" {
             return Err(bad(&format!("server does not recognize this encoded version {}", token.v)));
         }
@@ -160,7 +160,7 @@ fn list_meta(listed: &Listed) -> Value {
 /// Tables show flow schemas in the order in which they are tried. Source: `printFlowSchemaList`.
 fn sort_by_precedence(schemas: &mut [Arc<Entry>]) {
     schemas.sort_by_cached_key(|entry| {
-        let schema: Value = serde_json::from_slice(&entry.value).unwrap_or_default();
+        let schema: Value = coracle_json::from_slice(&entry.value).unwrap_or_default();
         (schema.at(&["spec", "matchingPrecedence"]).and_then(Value::as_i64), entry.name().to_owned())
     });
 }

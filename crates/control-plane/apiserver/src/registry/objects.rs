@@ -12,8 +12,8 @@ use coracle_api_meta::{FieldError, FieldPath, GroupVersion, Gvk, Status, Value};
 use coracle_api_rules::{Strategy, convert, strategy, table as tables, validate_embedded};
 use coracle_api_schema::crd::Compiled;
 use coracle_api_schema::{self as schema, DecodeError, Decoded, Limits, Schemas, TypeId, VALUES_MAX, builtin, proto};
+use coracle_json::json;
 use http::StatusCode;
-use serde_json::json;
 
 use super::custom_scale;
 use super::options::{FieldValidation, WriteOptions};
@@ -998,7 +998,7 @@ mod tests {
 
     #[test]
     fn finalizers_without_a_domain_are_warned_of_once() {
-        let with = |names: &[&str]| serde_json::json!({"metadata": {"finalizers": names}});
+        let with = |names: &[&str]| coracle_json::json!({"metadata": {"finalizers": names}});
         let warned = finalizer_warnings(&with(&["old", "new", "orphan", "a.io/b"]), Some(&with(&["old"])));
         assert!(matches!(&warned[..], [one] if one.starts_with(r#"metadata.finalizers: "new": prefer"#)), "{warned:?}");
     }

@@ -151,7 +151,7 @@ impl DeleteOptions {
 
     /// As hooks and policies see them.
     fn shown(&self) -> Value {
-        let mut shown = serde_json::json!({"kind": "DeleteOptions", "apiVersion": "meta.k8s.io/v1"});
+        let mut shown = coracle_json::json!({"kind": "DeleteOptions", "apiVersion": "meta.k8s.io/v1"});
         let mut add = |field: &str, value: Value| shown[field] = value;
         if let Some(seconds) = self.grace_period_seconds {
             add("gracePeriodSeconds", seconds.into());
@@ -170,7 +170,7 @@ impl DeleteOptions {
             add("propagationPolicy", format!("{propagation:?}").into());
         }
         if self.dry_run {
-            add("dryRun", serde_json::json!(["All"]));
+            add("dryRun", coracle_json::json!(["All"]));
         }
         shown
     }

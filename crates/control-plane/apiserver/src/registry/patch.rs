@@ -50,7 +50,7 @@ pub(crate) fn parse(kind: PatchKind, body: &[u8]) -> Result<(Value, Vec<String>)
         let prefix = if kind == PatchKind::Strategic { "" } else { "error decoding patch: " };
         Status::bad_request(format!("{prefix}{error}"))
     })?;
-    let value = if kind == PatchKind::Strategic && value.is_null() { serde_json::json!({}) } else { value };
+    let value = if kind == PatchKind::Strategic && value.is_null() { coracle_json::json!({}) } else { value };
     Ok((value, duplicates))
 }
 

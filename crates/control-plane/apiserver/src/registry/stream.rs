@@ -101,11 +101,11 @@ pub(super) fn text(
 
 /// JSON, laid out.
 fn laid_out(json: &str, layout: Layout) -> Result<String, Status> {
-    let value: Value = serde_json::from_str(json).map_err(Status::internal)?;
+    let value: Value = coracle_json::from_str(json).map_err(Status::internal)?;
     if layout == Layout::Yaml {
         return reply::yaml(&value);
     }
-    Ok(serde_json::to_string_pretty(&value).map_err(Status::internal)? + "\n")
+    Ok(coracle_json::to_string_pretty(&value).map_err(Status::internal)? + "\n")
 }
 
 /// A list as protobuf. Its length stands in front of it, so that every item is measured first; each is only once, and
@@ -265,11 +265,11 @@ impl Pieces {
         match self.layout {
             Layout::Plain => {
                 self.separate(out);
-                serde_json::to_writer(out, value).map_err(Status::internal)
+                coracle_json::to_writer(out, value).map_err(Status::internal)
             }
             Layout::Pretty => {
                 self.separate(out);
-                let text = serde_json::to_string_pretty(value).map_err(Status::internal)?;
+                let text = coracle_json::to_string_pretty(value).map_err(Status::internal)?;
                 out.extend_from_slice(b"\n    ");
                 out.extend_from_slice(text.replace('\n', "\n    ").as_bytes());
                 Ok(())

@@ -9,11 +9,11 @@ use bytes::Bytes;
 use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{Status, Value};
 use coracle_client::BoxError;
+use coracle_json::json;
 use coracle_store::{Entry, Event, Revision, StoreError, Watch};
 use http::header;
 use http_body::Frame;
 use http_body_util::{BodyExt, StreamBody};
-use serde_json::json;
 use tokio::time::{Instant, Sleep};
 use tokio_util::sync::WaitForCancellationFutureOwned;
 

@@ -10,9 +10,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{FieldError, FieldPath, Status, Value};
 use coracle_api_rules::formats::parse_ip_sloppy;
+use coracle_json::json;
 use coracle_store::{Held, Store, Write};
 use ipnet::IpNet;
-use serde_json::json;
 
 use crate::bootstrap::{first_address, usable_ranges};
 use crate::config::Config;

@@ -4,8 +4,8 @@ use bytes::Bytes;
 use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{Gvk, Gvr, Status, Value};
 use coracle_api_rules::subresource::validate_binding;
+use coracle_json::json;
 use http::StatusCode;
-use serde_json::json;
 
 use super::set_condition;
 use crate::http::negotiate::content_type;

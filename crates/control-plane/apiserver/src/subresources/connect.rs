@@ -2,7 +2,7 @@
 //! Source: `PodExecOptions` and its like, `k8s.io/apiserver/pkg/endpoints/handlers/rest.go` (`ConnectResource`).
 
 use coracle_api_meta::{Map, Status, Value};
-use serde_json::json;
+use coracle_json::json;
 
 use crate::http::Ctx;
 use crate::registry::admit::{Attempt, Operation};

@@ -8,8 +8,8 @@ use base64::Engine;
 use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{FieldError, FieldPath, Value};
 use coracle_api_schema::crd as schema;
+use coracle_json::json;
 use coracle_store::{Entry, Held};
-use serde_json::json;
 
 use crate::http::Ctx;
 use crate::outgoing;

@@ -107,7 +107,7 @@ fn waits(server: &Server, name: &str) -> bool {
 
 fn load(server: &Server, name: &str) -> Option<Value> {
     let entry = server.store.local_get(&coracle_store::Key::new(CRDS, name))?;
-    serde_json::from_slice(&entry.value).ok()
+    coracle_json::from_slice(&entry.value).ok()
 }
 
 async fn clean_up_one(server: &Arc<Server>, name: &str) -> Result<(), Status> {

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{Cause, Gvk, LabelSelector, Status, StatusDetails, Value};
+use coracle_json::json;
 use http::StatusCode;
-use serde_json::json;
 
 use super::set_condition;
 use crate::http::negotiate::content_type;
@@ -71,7 +71,7 @@ fn check_dry_run(ctx: &Ctx, eviction: &Value) -> Result<(), Status> {
 
 /// Old clients still say the first beta, which has the same fields.
 fn in_stable_version(body: Bytes) -> Bytes {
-    match serde_json::from_slice::<Value>(&body) {
+    match coracle_json::from_slice::<Value>(&body) {
         Ok(mut sent) if sent.api_version() == "policy/v1beta1" => {
             sent["apiVersion"] = "policy/v1".into();
             sent.to_string().into()

@@ -17,8 +17,8 @@ use std::sync::Arc;
 
 use coracle_api_meta::{Status, Value};
 use coracle_client::Body;
+use coracle_json::json;
 use http::Request;
-use serde_json::json;
 
 use crate::http::{Ctx, Reply, body};
 use crate::registry::{Target, patch, read, update};

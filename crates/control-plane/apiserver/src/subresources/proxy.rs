@@ -320,8 +320,8 @@ fn endpoints(
 mod tests {
     use std::cell::Cell;
 
+    use coracle_json::json;
     use coracle_store::{Content, Embedded, Key, Options, Transaction, Write};
-    use serde_json::json;
 
     use super::*;
 

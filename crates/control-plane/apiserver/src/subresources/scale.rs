@@ -6,8 +6,8 @@ use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{Gvk, LabelSelector, Status, Value};
 use coracle_api_rules::scale;
 use coracle_client::Body;
+use coracle_json::json;
 use http::{Request, StatusCode};
-use serde_json::json;
 
 use crate::http::negotiate::{Form, content_type};
 use crate::http::{Ctx, Reply, body, reply};

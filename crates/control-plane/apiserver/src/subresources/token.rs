@@ -4,10 +4,10 @@ use bytes::Bytes;
 use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{FieldError, FieldPath, Gvk, Gvr, Status, Value};
 use coracle_api_rules::subresource::{default_token_request, validate_token_request};
+use coracle_json::json;
 use coracle_pki::{KubernetesClaims, ObjectRef, TokenRef};
 use http::StatusCode;
 use jiff::SignedDuration;
-use serde_json::json;
 
 use crate::http::negotiate::content_type;
 use crate::http::{Ctx, Reply, reply};

@@ -40,7 +40,7 @@ pub async fn until(what: &str, holds: impl AsyncFn() -> bool) {
 
 /// Makes the account that the pods of a namespace run as. In a whole cluster a controller does that.
 pub async fn default_account(client: &Client, namespace: &str) {
-    let account = serde_json::json!({"metadata": {"name": "default"}}).to_string().into_bytes();
+    let account = coracle_json::json!({"metadata": {"name": "default"}}).to_string().into_bytes();
     let path = format!("/api/v1/namespaces/{namespace}/serviceaccounts");
     client.call(http::Method::POST, &path, "application/json", account).await.expect("an account");
 }
@@ -192,7 +192,7 @@ impl Cluster {
             use base64::Engine;
             base64::engine::general_purpose::STANDARD.encode(pem)
         };
-        let text = serde_json::json!({
+        let text = coracle_json::json!({
             "apiVersion": "v1", "kind": "Config", "current-context": "test",
             "clusters": [{"name": "test", "cluster": {"server": format!("https://{address}"), "certificate-authority-data": encode(&ca.cert_pem)}}],
             "users": [{"name": "admin", "user": {"client-certificate-data": encode(&admin.cert_pem), "client-key-data": encode(&admin.key_pem)}},
@@ -264,13 +264,13 @@ impl Cluster {
     }
 
     /// Aggregated discovery of all groups.
-    pub async fn discover(&self, client: &Client) -> serde_json::Value {
+    pub async fn discover(&self, client: &Client) -> coracle_json::Value {
         let accept = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";
         let request = http::Request::get("/apis").header("accept", accept).body(bytes::Bytes::new()).expect("request");
         let answer = client.send(request).await.expect("an answer");
         use http_body_util::BodyExt;
         let body = answer.into_body().collect().await.expect("a body").to_bytes();
-        serde_json::from_slice(&body).expect("a document")
+        coracle_json::from_slice(&body).expect("a document")
     }
 }
 
@@ -279,11 +279,11 @@ pub struct Usage;
 
 #[async_trait::async_trait]
 impl coracle_apiserver::ResourceMetrics for Usage {
-    async fn list(&self, plural: &str, namespace: &str) -> Result<Vec<serde_json::Value>, coracle_api_meta::Status> {
-        let usage = serde_json::json!({"cpu": "250m", "memory": "10Mi"});
-        let times = serde_json::json!({"timestamp": "2026-01-01T00:00:00Z", "window": "15s"});
-        let object = |kind: &str, namespace: &str, name: &str, field: &str, value: serde_json::Value| {
-            let mut object = serde_json::json!({"kind": kind, "apiVersion": "metrics.k8s.io/v1beta1",
+    async fn list(&self, plural: &str, namespace: &str) -> Result<Vec<coracle_json::Value>, coracle_api_meta::Status> {
+        let usage = coracle_json::json!({"cpu": "250m", "memory": "10Mi"});
+        let times = coracle_json::json!({"timestamp": "2026-01-01T00:00:00Z", "window": "15s"});
+        let object = |kind: &str, namespace: &str, name: &str, field: &str, value: coracle_json::Value| {
+            let mut object = coracle_json::json!({"kind": kind, "apiVersion": "metrics.k8s.io/v1beta1",
                 "metadata": {"name": name, "labels": {"app": name}}, "timestamp": times["timestamp"], "window": times["window"]});
             object[field] = value;
             if !namespace.is_empty() {
@@ -291,7 +291,7 @@ impl coracle_apiserver::ResourceMetrics for Usage {
             }
             object
         };
-        let containers = serde_json::json!([{"name": "main", "usage": usage}]);
+        let containers = coracle_json::json!([{"name": "main", "usage": usage}]);
         let all = match plural {
             "nodes" => vec![object("NodeMetrics", "", "n1", "usage", usage)],
             _ => vec![
@@ -300,7 +300,7 @@ impl coracle_apiserver::ResourceMetrics for Usage {
                 object("PodMetrics", "two", "a", "containers", containers),
             ],
         };
-        let inside = |own: &serde_json::Value| namespace.is_empty() || own["metadata"]["namespace"] == namespace;
+        let inside = |own: &coracle_json::Value| namespace.is_empty() || own["metadata"]["namespace"] == namespace;
         Ok(all.into_iter().filter(inside).collect())
     }
 }

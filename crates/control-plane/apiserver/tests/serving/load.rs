@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_client::{Client, HttpTransport, Kubeconfig, ListParams, Transport, WatchEvent};
+use coracle_json::{Value, json};
 use futures::StreamExt;
 use http_body_util::BodyExt;
-use serde_json::{Value, json};
 
 use crate::common::Cluster;
 use crate::{MAPS, Method};
@@ -33,7 +33,7 @@ async fn watchers_of_one_connection_lose_nothing() {
     let gvr = coracle_api_meta::Gvr::new("", "v1", "configmaps");
     let api = coracle_client::DynamicApi::namespaced(&client, &gvr, "default");
     let page: Value =
-        serde_json::from_slice(&api.list_page(&ListParams::default()).await.expect("list")).expect("json");
+        coracle_json::from_slice(&api.list_page(&ListParams::default()).await.expect("list")).expect("json");
     let version = page["metadata"]["resourceVersion"].as_str().expect("a version").to_owned();
     let mut watchers = tokio::task::JoinSet::new();
     for _ in 0..WATCHERS {
@@ -44,7 +44,7 @@ async fn watchers_of_one_connection_lose_nothing() {
             while seen.len() < EVENTS {
                 let event = tokio::time::timeout(TIME_MAX, stream.next()).await.expect("in time").expect("an event");
                 let Some(WatchEvent::Modified(bytes)) = event else { panic!("{event:?}") };
-                let object: Value = serde_json::from_slice(&bytes).expect("json");
+                let object: Value = coracle_json::from_slice(&bytes).expect("json");
                 seen.push(object["data"]["k"].as_str().expect("text").to_owned());
             }
             seen

@@ -12,9 +12,9 @@ use bytes::Bytes;
 use common::{Cluster, until};
 use coracle_api_meta::UserInfo;
 use coracle_client::{Body, HttpTransport, Kubeconfig, Transport};
+use coracle_json::{Value, json};
 use http::{Method, Request, Response};
 use http_body_util::BodyExt;
-use serde_json::{Value, json};
 
 const FLOWS: &str = "/apis/flowcontrol.apiserver.k8s.io/v1/flowschemas";
 const LEVELS: &str = "/apis/flowcontrol.apiserver.k8s.io/v1/prioritylevelconfigurations";
@@ -38,7 +38,7 @@ async fn get(transport: &dyn Transport, path: &str) -> (u16, String) {
 async fn make(transport: &dyn Transport, path: &str, object: Value) -> Value {
     let (code, body) = text(send(transport, Method::POST, path, object.to_string()).await).await;
     assert_eq!(code, 201, "{body}");
-    serde_json::from_str(&body).expect("json")
+    coracle_json::from_str(&body).expect("json")
 }
 
 async fn allow(admin: &dyn Transport, user: &str) {
@@ -62,7 +62,7 @@ fn level(name: &str, shares: u32, response: Value) -> Value {
 }
 
 fn dangling(schema: &str) -> (Value, Value) {
-    let schema: Value = serde_json::from_str(schema).expect("json");
+    let schema: Value = coracle_json::from_str(schema).expect("json");
     let all = schema["status"]["conditions"].as_array().cloned().unwrap_or_default();
     let condition = all.into_iter().find(|own| own["type"] == "Dangling").unwrap_or_default();
     (condition["status"].clone(), condition["reason"].clone())
@@ -75,7 +75,7 @@ async fn flow_schemas_decide_about_requests() {
     let eve = cluster.server.in_process(UserInfo::authenticated("eve", &[]));
     let (_, usual) = get(&admin, &format!("{FLOWS}/global-default")).await;
     assert_eq!(dangling(&usual), (json!("False"), json!("Found")));
-    let usual: Value = serde_json::from_str(&usual).expect("json");
+    let usual: Value = coracle_json::from_str(&usual).expect("json");
     let answer = send(&eve, Method::GET, "/api/v1/nodes/none", Bytes::new()).await;
     assert_eq!(answer.headers()["x-kubernetes-pf-flowschema-uid"], usual["metadata"]["uid"].as_str().expect("uid"));
 
@@ -226,7 +226,7 @@ async fn requests_have_a_time_limit() {
         .header("authorization", "Bearer viewer-token")
         .body(http_body_util::StreamBody::new(endless).boxed_unsync());
     let (code, status) = text(cluster.server.handle(request.expect("request")).await).await;
-    let status: Value = serde_json::from_str(&status).expect("status");
+    let status: Value = coracle_json::from_str(&status).expect("status");
     assert_eq!((code, status["reason"].as_str()), (504, Some("Timeout")), "{status}");
     assert_eq!(status["message"], "Timeout: request did not complete within the allotted timeout");
     assert_eq!(get(&admin, "/api/v1/pods?timeout=30s").await.0, 200);
@@ -244,7 +244,7 @@ async fn bodies_far_over_the_limit_get_an_answer() {
     let cluster = Cluster::start().await;
     let transport = over_tls(&cluster);
     let (code, status) = text(send(&transport, Method::POST, MAPS, vec![b' '; 20 << 20]).await).await;
-    let status: Value = serde_json::from_str(&status).expect("status");
+    let status: Value = coracle_json::from_str(&status).expect("status");
     assert_eq!((code, status["reason"].as_str()), (413, Some("RequestEntityTooLarge")), "{status}");
     // The connection is still good.
     assert_eq!(get(&transport, "/version").await.0, 200);

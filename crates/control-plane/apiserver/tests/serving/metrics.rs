@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use coracle_api_meta::UserInfo;
-use serde_json::{Value, json};
+use coracle_json::{Value, json};
 
 use crate::common::Cluster;
 use crate::{MAPS, Method, get, make, send};
@@ -127,7 +127,7 @@ async fn pages_about_the_server() {
     }
     // Resource metrics are a group like any other for those who list them.
     let own = get(&admin, "/apis/apiregistration.k8s.io/v1/apiservices/v1beta1.metrics.k8s.io").await.1;
-    let own: Value = serde_json::from_str(&own).expect("JSON");
+    let own: Value = coracle_json::from_str(&own).expect("JSON");
     assert_eq!(own["status"]["conditions"][0]["status"], "True", "{own}");
 }
 
@@ -136,9 +136,9 @@ async fn lists_for_people_are_sent_piece_by_piece_too() {
     let cluster = Cluster::start().await;
     let admin = cluster.server.in_process(UserInfo::authenticated("admin", &["system:masters"]));
     for layout in ["empty", "full"] {
-        let plain: Value = serde_json::from_str(&get(&admin, MAPS).await.1).expect("JSON");
+        let plain: Value = coracle_json::from_str(&get(&admin, MAPS).await.1).expect("JSON");
         let (_, pretty) = get(&admin, &format!("{MAPS}?pretty=true")).await;
-        assert_eq!(pretty, format!("{}\n", serde_json::to_string_pretty(&plain).expect("JSON")), "{layout}");
+        assert_eq!(pretty, format!("{}\n", coracle_json::to_string_pretty(&plain).expect("JSON")), "{layout}");
         let request = http::Request::get(MAPS).header("accept", "application/yaml");
         let answer = coracle_client::Transport::send(&admin, request.body(bytes::Bytes::new()).expect("request")).await;
         let answer = answer.expect("sent");

@@ -1,8 +1,8 @@
 //! What is said about queries that cannot be: upstream's words, seen with kube-apiserver 1.36.2.
 
 use coracle_api_meta::UserInfo;
+use coracle_json::Value;
 use expect_test::{Expect, expect};
-use serde_json::Value;
 
 use crate::common::Cluster;
 use crate::{MAPS, get};
@@ -11,7 +11,7 @@ use crate::{MAPS, get};
 async fn check(cluster: &Cluster, path: &str, expected: Expect) {
     let admin = cluster.server.in_process(UserInfo::authenticated("admin", &["system:masters"]));
     let (code, body) = get(&admin, path).await;
-    let body: Value = serde_json::from_str(&body).unwrap_or_default();
+    let body: Value = coracle_json::from_str(&body).unwrap_or_default();
     expected.assert_eq(&format!("{code} {}", body["message"].as_str().unwrap_or_default()));
 }
 

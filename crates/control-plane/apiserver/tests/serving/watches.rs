@@ -2,9 +2,9 @@
 
 use coracle_api_meta::UserInfo;
 use coracle_client::Transport;
+use coracle_json::{Value, json};
 use coracle_store::Embedded;
 use http_body_util::BodyExt;
-use serde_json::{Value, json};
 
 use crate::common::Cluster;
 use crate::{Body, MAPS, Method, Response, get, make, send};
@@ -23,7 +23,7 @@ async fn first(transport: &dyn Transport, path: &str) -> Value {
 async fn event(answer: Response<Body>) -> Value {
     let frame = answer.into_body().frame().await.expect("an event").expect("no error");
     let bytes = frame.into_data().expect("data");
-    serde_json::from_slice(bytes.split(|byte| *byte == b'\n').next().unwrap_or_default()).expect("JSON")
+    coracle_json::from_slice(bytes.split(|byte| *byte == b'\n').next().unwrap_or_default()).expect("JSON")
 }
 
 fn version(object: &Value) -> u64 {
@@ -109,7 +109,7 @@ async fn watches_and_lists_go_on_over_a_restart() {
     let before = version(&make(&transport, MAPS, map("a")).await);
     make(&transport, MAPS, map("b")).await;
     send(&transport, Method::DELETE, &format!("{MAPS}/a"), "").await;
-    let list: Value = serde_json::from_str(&get(&transport, "/api/v1/configmaps?limit=1").await.1).expect("JSON");
+    let list: Value = coracle_json::from_str(&get(&transport, "/api/v1/configmaps?limit=1").await.1).expect("JSON");
     let token = list["metadata"]["continue"].as_str().expect("a token");
     drop(transport);
     let cluster = cluster.restart().await;
@@ -141,7 +141,7 @@ async fn who_saw_more_than_a_copy_holds_lists_again() {
     // Who holds a version of something that is still there, a lease for example, goes on with it.
     let answer = send(&transport, Method::PUT, &format!("{MAPS}/kept"), kept.to_string()).await;
     assert_eq!(answer.status(), 200);
-    let list: Value = serde_json::from_str(&get(&transport, MAPS).await.1).expect("JSON");
+    let list: Value = coracle_json::from_str(&get(&transport, MAPS).await.1).expect("JSON");
     assert!(version(&list) > seen && version(&list) < 1 << 53, "{list}");
 }
 

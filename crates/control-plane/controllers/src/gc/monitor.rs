@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use coracle_api_meta::{Gvr, ObjectKey};
 use coracle_client::{Client, DynamicApi, Error, ListParams, Result, WatchEvent};
+use coracle_json::value::RawValue;
 use coracle_plan_controllers::gc::Item;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use serde::Deserialize;
-use serde_json::value::RawValue;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -74,7 +74,7 @@ fn item_of(gvr: &Gvr, kind: &str, meta: Meta) -> Item {
 
 /// `None` for what has no uid.
 pub fn read_item(gvr: &Gvr, kind: &str, bytes: &[u8]) -> Option<Item> {
-    let object: Object = serde_json::from_slice(bytes).ok()?;
+    let object: Object = coracle_json::from_slice(bytes).ok()?;
     let item = item_of(gvr, kind, object.metadata);
     (!item.uid.is_empty()).then_some(item)
 }
@@ -261,7 +261,7 @@ impl Monitor {
         let mut present = std::collections::BTreeSet::new();
         loop {
             let bytes = self.api.list_page(&params).await?;
-            let page: List<'_> = serde_json::from_slice(&bytes)?;
+            let page: List<'_> = coracle_json::from_slice(&bytes)?;
             if version.is_empty() {
                 version = page.metadata.resource_version;
             }
@@ -286,7 +286,7 @@ impl Monitor {
         | WatchEvent::Modified(bytes)
         | WatchEvent::Deleted(bytes)
         | WatchEvent::Bookmark(bytes)) = event;
-        let Ok(object) = serde_json::from_slice::<Object>(bytes) else { return };
+        let Ok(object) = coracle_json::from_slice::<Object>(bytes) else { return };
         object.metadata.resource_version.clone_into(version);
         match event {
             WatchEvent::Added(_) | WatchEvent::Modified(_) => {

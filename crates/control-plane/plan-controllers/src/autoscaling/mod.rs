@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_api_types::Object;
+use coracle_json::json;
 use coracle_plan_core::time::seconds;
 use coracle_plan_core::{Action, EventKind, Plan, Target};
 use jiff::Timestamp;
@@ -20,7 +21,6 @@ use k8s_openapi::api::autoscaling::v2::{
     HorizontalPodAutoscaler, HorizontalPodAutoscalerCondition, HorizontalPodAutoscalerStatus, MetricSpec, MetricStatus,
 };
 use k8s_openapi::api::core::v1::Pod;
-use serde_json::json;
 
 pub use limits::Memory;
 use replicas::Computed;
@@ -306,7 +306,7 @@ mod tests {
         "2026-01-01T01:00:00Z".parse().expect("time")
     }
 
-    fn scaler(behavior: serde_json::Value) -> HorizontalPodAutoscaler {
+    fn scaler(behavior: coracle_json::Value) -> HorizontalPodAutoscaler {
         let mut value = json!({"apiVersion": "autoscaling/v2", "kind": "HorizontalPodAutoscaler",
             "metadata": {"name": "h", "namespace": "d", "generation": 1},
             "spec": {"minReplicas": 2, "maxReplicas": 10, "scaleTargetRef": {"kind": "Deployment", "name": "web"},
@@ -360,7 +360,7 @@ mod tests {
 
     #[test]
     fn metrics_of_other_servers_scale_too() {
-        let with = |metric: serde_json::Value, sample: Result<Sample, String>| {
+        let with = |metric: coracle_json::Value, sample: Result<Sample, String>| {
             let mut value = scaler(json!(null)).to_value();
             value["spec"]["metrics"] = json!([metric]);
             let scaler = HorizontalPodAutoscaler::from_value(&value).expect("autoscaler");
@@ -368,7 +368,7 @@ mod tests {
             let view = View { samples: BTreeMap::from([(0, sample)]), ..view(&scaler, &pods, &[], Memory::default()) };
             plan(&view, now()).0.to_string()
         };
-        let external = |target: serde_json::Value| json!({"type": "External", "external": {"metric": {"name": "queue"}, "target": target}});
+        let external = |target: coracle_json::Value| json!({"type": "External", "external": {"metric": {"name": "queue"}, "target": target}});
         let each = external(json!({"type": "AverageValue", "averageValue": "10"}));
         let text = with(each.clone(), Ok(Sample::Value(35_000)));
         assert_eq!(replicas(&text), Some("4"), "{text}");

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_api_types::Object;
+use coracle_json::json;
 use coracle_plan_core::owner::{self, Claim, claim, controller_of, controller_ref};
 use coracle_plan_core::select::{self, compile_opt};
 use coracle_plan_core::time::{from_seconds, left, seconds};
@@ -20,7 +21,6 @@ use jiff::Timestamp;
 use k8s_openapi::api::batch::v1::{Job, JobCondition, JobSpec, JobStatus};
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
-use serde_json::json;
 
 use indexes::Indexes;
 

@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use coracle_api_meta::{Gvr, ObjectExt, ObjectKey, Value};
 use coracle_api_types::Object;
+use coracle_json::json;
 use coracle_plan_core::{Action, Plan, PlannedPatch, Target};
-use serde_json::json;
 
 #[derive(Default)]
 pub struct World {

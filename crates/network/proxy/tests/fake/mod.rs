@@ -6,9 +6,9 @@ use std::sync::{Arc, Mutex};
 use async_trait::async_trait;
 use bytes::Bytes;
 use coracle_client::{Body, BoxError, Client, Transport, TransportError, full_body};
+use coracle_json::{Value, json};
 use http::{Method, Request, Response, StatusCode};
 use http_body_util::{BodyExt, StreamBody};
-use serde_json::{Value, json};
 use tokio::sync::mpsc;
 
 type Frame = Result<http_body::Frame<Bytes>, BoxError>;
@@ -113,7 +113,7 @@ impl Transport for FakeApi {
                 None => not_found(),
             },
             (&Method::POST | &Method::PUT, _) => {
-                let object: Value = serde_json::from_slice(request.body()).expect("JSON");
+                let object: Value = coracle_json::from_slice(request.body()).expect("JSON");
                 self.put(&collection, object.clone());
                 found(object)
             }

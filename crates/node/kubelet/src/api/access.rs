@@ -3,9 +3,9 @@
 
 use coracle_api_meta::Gvr;
 use coracle_client::{DynamicApi, WriteParams};
+use coracle_json::{Value, json};
 use coracle_pki::CertificateInfo;
 use http::{HeaderMap, Method, StatusCode};
-use serde_json::{Value, json};
 
 use crate::context::Context;
 
@@ -73,7 +73,7 @@ async fn review(ctx: &Context, group: &str, kind: &str, spec: &Value) -> Option<
     let review = json!({"apiVersion": format!("{group}/v1"), "kind": kind, "spec": spec});
     let api = DynamicApi::all(&ctx.client, &Gvr::new(group, "v1", format!("{}s", kind.to_lowercase())));
     match api.create(review.to_string().into_bytes(), &WriteParams::default()).await {
-        Ok(answer) => serde_json::from_slice::<Value>(&answer).ok()?.get("status").cloned(),
+        Ok(answer) => coracle_json::from_slice::<Value>(&answer).ok()?.get("status").cloned(),
         Err(error) => {
             tracing::warn!(%error, kind, "ask who may use the kubelet");
             None

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use coracle_client::Body;
+use coracle_json::{Value, json};
 use http::{Response, StatusCode};
 use jiff::Timestamp;
-use serde_json::{Value, json};
 
 use super::text;
 use crate::context::Ctx;

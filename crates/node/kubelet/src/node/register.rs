@@ -44,7 +44,7 @@ async fn try_register(ctx: &Context, port: u16) -> coracle_client::Result<Node> 
     if missing.is_empty() {
         return Ok(found);
     }
-    let patch = Patch::Strategic(serde_json::json!({"metadata": {"labels": missing}}));
+    let patch = Patch::Strategic(coracle_json::json!({"metadata": {"labels": missing}}));
     api.patch(&ctx.config.node_name, &patch, &PatchParams::default()).await
 }
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use coracle_client::{Api, Patch, PatchParams};
 use coracle_host::info::Machine;
+use coracle_json::Value;
 use coracle_plan_pods::resources::ResourceList as QuantityMap;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{
@@ -13,7 +14,6 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use serde_json::Value;
 use tokio::sync::watch;
 
 use crate::Config;
@@ -98,9 +98,9 @@ pub(super) async fn report(ctx: &Context, node: Node, port: u16, ready: watch::S
 }
 
 async fn send(ctx: &Context, known: &NodeStatus, fresh: &NodeStatus) -> coracle_client::Result<()> {
-    let value = |status: &NodeStatus| serde_json::to_value(status).unwrap_or_default();
+    let value = |status: &NodeStatus| coracle_json::to_value(status).unwrap_or_default();
     let (old, new) = (value(known), value(fresh));
-    let mut patch = serde_json::Map::new();
+    let mut patch = coracle_json::Map::new();
     for (field, value) in new.as_object().into_iter().flatten() {
         if old.get(field) == Some(value) {
             continue;
@@ -109,7 +109,7 @@ async fn send(ctx: &Context, known: &NodeStatus, fresh: &NodeStatus) -> coracle_
             // Addresses merge by type, but stale ones have to go.
             ("addresses", Value::Array(list)) => {
                 let mut list = list.clone();
-                list.insert(0, serde_json::json!({"$patch": "replace"}));
+                list.insert(0, coracle_json::json!({"$patch": "replace"}));
                 Value::Array(list)
             }
             (_, other) => other.clone(),
@@ -120,7 +120,7 @@ async fn send(ctx: &Context, known: &NodeStatus, fresh: &NodeStatus) -> coracle_
 }
 
 async fn patch_status(ctx: &Context, status: Value) -> coracle_client::Result<()> {
-    let body = Patch::Strategic(serde_json::json!({"status": status}));
+    let body = Patch::Strategic(coracle_json::json!({"status": status}));
     let api = Api::<Node>::all(&ctx.client);
     api.patch_status(&ctx.config.node_name, &body, &PatchParams::default()).await.map(drop)
 }
@@ -136,9 +136,9 @@ fn extended_resources(node: &Node) -> Option<Value> {
     let (capacity, offered) = (extended(&status.capacity), extended(&status.allocatable));
     let gone = offered.keys().filter(|name| !capacity.contains_key(*name)).map(|name| (name.clone(), Value::Null));
     let new = capacity.iter().filter(|(name, amount)| offered.get(*name) != Some(amount));
-    let changes: serde_json::Map =
+    let changes: coracle_json::Map =
         new.map(|(name, amount)| (name.clone(), amount.0.as_str().into())).chain(gone).collect();
-    (!changes.is_empty()).then(|| serde_json::json!({"allocatable": changes}))
+    (!changes.is_empty()).then(|| coracle_json::json!({"allocatable": changes}))
 }
 
 fn without_heartbeats(status: &NodeStatus) -> NodeStatus {
@@ -323,13 +323,13 @@ async fn why_unready(ctx: &Context) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
+    use coracle_json::json;
 
     #[test]
     fn resources_that_somebody_gave_the_node_are_there_for_pods() {
         let changes = |capacity: Value, allocatable: Value| {
             let node = json!({"metadata": {}, "status": {"capacity": capacity, "allocatable": allocatable}});
-            extended_resources(&serde_json::from_value(node).expect("a node"))
+            extended_resources(&coracle_json::from_value(node).expect("a node"))
         };
         assert_eq!(changes(json!({"cpu": "2", "a.b/c": "4"}), json!({"cpu": "1", "a.b/c": "4"})), None);
         let offered = changes(json!({"a.b/c": "4", "a.b/d": "1"}), json!({"a.b/d": "2", "a.b/e": "1"}));

@@ -151,7 +151,7 @@ fn is_used(ctx: &Context, pod: &Pod, claim: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
+    use coracle_json::json;
 
     #[test]
     fn devices_have_no_file_system() {
@@ -164,7 +164,7 @@ mod tests {
 
     #[test]
     fn a_claim_has_the_volume_that_names_it() {
-        let claim = |status: serde_json::Value, deleted: serde_json::Value, finalizers: &[&str]| {
+        let claim = |status: coracle_json::Value, deleted: coracle_json::Value, finalizers: &[&str]| {
             let meta = json!({"name": "c", "uid": "u", "deletionTimestamp": deleted, "finalizers": finalizers});
             let value = json!({"metadata": meta, "spec": {"volumeName": "v"}, "status": status});
             PersistentVolumeClaim::from_value(&value).expect("claim")
@@ -180,7 +180,7 @@ mod tests {
             claim.metadata.annotations = Some([(BIND_COMPLETED.to_owned(), "yes".to_owned())].into());
             assert_eq!(volume_of(&claim).is_ok(), is_bound, "{phase}");
         }
-        let volume = |owner: serde_json::Value| {
+        let volume = |owner: coracle_json::Value| {
             let value = json!({"metadata": {"name": "v"}, "spec": {"claimRef": owner}});
             PersistentVolume::from_value(&value).expect("volume")
         };

@@ -41,7 +41,8 @@ struct Argument {
 
 /// Reads a profile. System calls that this machine does not have are left out, as elsewhere.
 pub(super) fn parse(text: &[u8]) -> Result<Profile, String> {
-    let file: File = serde_json::from_slice(text).map_err(|error| format!("decode seccomp profile failed: {error}"))?;
+    let file: File =
+        coracle_json::from_slice(text).map_err(|error| format!("decode seccomp profile failed: {error}"))?;
     let default = action(&file.default_action, file.default_errno_ret)?;
     let mut rules = Vec::new();
     for entry in &file.syscalls {

@@ -151,7 +151,7 @@ impl Shim {
         }
         let path = self.spec.containers.join(id).join(SPEC_FILE);
         let text = std::fs::read(&path).context(|| format!("read {}", path.display()))?;
-        serde_json::from_slice(&text).map_err(|_| Error::new(format!("parse {}", path.display()), libc::EBADMSG))
+        coracle_json::from_slice(&text).map_err(|_| Error::new(format!("parse {}", path.display()), libc::EBADMSG))
     }
 
     /// Clones the first process of a container. The answer goes out when it has become the program.
@@ -281,7 +281,7 @@ impl Shim {
         };
         drop((streams, childs, namespaces));
         // Waited for, as its end must find it known. It takes a few calls of the kernel.
-        let said = unix::receive(&socket)?.and_then(|message| serde_json::from_slice(&message.bytes).ok());
+        let said = unix::receive(&socket)?.and_then(|message| coracle_json::from_slice(&message.bytes).ok());
         match said {
             Some(Prelude::Process(pid)) => {
                 self.execs.insert(exec, Exec { pid, asked_by: asked_by.0, ends_by: None });
@@ -331,7 +331,7 @@ impl Shim {
         let Some(launch) = self.launches.get_mut(&token) else { return };
         loop {
             match unix::receive(&launch.socket) {
-                Ok(Some(message)) => match serde_json::from_slice(&message.bytes) {
+                Ok(Some(message)) => match coracle_json::from_slice(&message.bytes) {
                     Ok(Prelude::Terminal) => launch.terminal = message.descriptors.into_iter().next(),
                     Ok(Prelude::Failed(why)) => launch.failed = Some(why),
                     Ok(Prelude::Process(pid)) => {
@@ -450,7 +450,7 @@ impl Shim {
 
     fn save(&self, container: &Container) -> Result<()> {
         let path = self.spec.containers.join(&container.id).join(STATE_FILE);
-        let text = serde_json::to_vec(&container.state)
+        let text = coracle_json::to_vec(&container.state)
             .map_err(|_| Error::new(format!("encode the state of {}", container.id), libc::EINVAL))?;
         host_fs::replace(&path, &text, false)
     }
@@ -482,7 +482,7 @@ mod tests {
         shim.containers.insert("c".into(), container);
         let (ours, theirs) = unix::pair().unwrap();
         shim.await_launch(ours, (0, 0), LaunchKind::Container("c".into())).unwrap();
-        unix::send(&theirs, &serde_json::to_vec(&Prelude::Process(pid)).unwrap(), &[]).unwrap();
+        unix::send(&theirs, &coracle_json::to_vec(&Prelude::Process(pid)).unwrap(), &[]).unwrap();
         (shim, theirs)
     }
 

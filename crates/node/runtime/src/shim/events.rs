@@ -173,7 +173,7 @@ impl Shim {
     /// Says something to one connection. One that does not listen is closed: it lists again when it is back.
     pub(super) fn say(&mut self, connection: u64, said: &Said, files: &[BorrowedFd<'_>]) {
         let Some(socket) = self.connections.get(&connection) else { return };
-        let Ok(bytes) = serde_json::to_vec(said) else { return };
+        let Ok(bytes) = coracle_json::to_vec(said) else { return };
         if unix::send(socket, &bytes, files).is_err() {
             self.close_connection(connection);
         }

@@ -28,7 +28,7 @@ impl Shim {
     }
 
     fn request(&mut self, connection: u64, bytes: &[u8], files: Vec<OwnedFd>) {
-        let Ok(Request { id, call }) = serde_json::from_slice(bytes) else {
+        let Ok(Request { id, call }) = coracle_json::from_slice(bytes) else {
             return self.close_connection(connection);
         };
         let asked_by = (connection, id);

@@ -100,7 +100,7 @@ impl Bench {
         let number = NUMBER.fetch_add(1, Ordering::Relaxed);
         let cgroup = format!("/coracle-test-{}-{number}", std::process::id());
         let images = images(dir.path());
-        let volumes = [("/volume".to_owned(), serde_json::json!({}))].into();
+        let volumes = [("/volume".to_owned(), coracle_json::json!({}))].into();
         let env = vec!["FROM_IMAGE=1".into()];
         let config = ProcessConfig { cmd: vec!["sh".into()], env, volumes, ..Default::default() };
         images.import_single_layer(IMAGE, &rootfs(), config).unwrap();

@@ -1,8 +1,8 @@
 //! Levels, their findings, and what namespaces say.
 
 use coracle_api_meta::Value;
+use coracle_json::json;
 use expect_test::{Expect, expect};
-use serde_json::json;
 
 use super::super::Settings;
 use super::super::testing::{Cluster, Write};

@@ -2,8 +2,8 @@
 
 use coracle_api_meta::Value;
 use coracle_api_meta::object::ObjectExt;
+use coracle_json::json;
 use expect_test::{Expect, expect};
-use serde_json::json;
 
 use super::super::testing::{Cluster, Write};
 use super::usage::evaluator;

@@ -2,7 +2,7 @@
 
 use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{Gvk, Gvr, Status, Value};
-use serde_json::json;
+use coracle_json::json;
 
 use super::super::Request;
 
@@ -136,7 +136,7 @@ fn check_types(response: &Value) -> Result<(), String> {
 #[must_use]
 pub fn denied(hook: &str, status: &Value) -> Status {
     const BAD_REQUEST: u16 = 400;
-    let mut refusal: Status = serde_json::from_value(without_nulls(status)).unwrap_or_default();
+    let mut refusal: Status = coracle_json::from_value(without_nulls(status)).unwrap_or_default();
     refusal.code = refusal.code.max(BAD_REQUEST);
     "Failure".clone_into(&mut refusal.status);
     let start = format!("admission webhook {hook:?} denied the request");

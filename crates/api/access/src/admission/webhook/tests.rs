@@ -1,8 +1,8 @@
 //! Which hooks are asked, what they hear, and what they say.
 
 use coracle_api_meta::{Gvk, Gvr, Value};
+use coracle_json::json;
 use expect_test::expect;
-use serde_json::json;
 
 use super::super::testing::{Cluster, Write};
 use super::{Asked, Hook, denied, hooks, matches, read, review};

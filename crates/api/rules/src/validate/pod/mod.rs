@@ -84,7 +84,7 @@ pub(crate) fn annotations(annotations: &At<'_>, spec: &At<'_>, errors: &mut Erro
     }
     let tolerations = annotations.text(TOLERATIONS);
     if !tolerations.is_empty() {
-        match serde_json::from_str::<Value>(tolerations) {
+        match coracle_json::from_str::<Value>(tolerations) {
             Ok(list) if list.is_array() || list.is_null() => {
                 scheduling::tolerations(&At::placed(&list, annotations.path().child(TOLERATIONS)), errors);
             }

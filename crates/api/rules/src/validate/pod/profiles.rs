@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use coracle_api_meta::Value;
-use serde_json::json;
+use coracle_json::json;
 
 use super::all_containers;
 use super::security::APP_ARMOR_BYTES_MAX;

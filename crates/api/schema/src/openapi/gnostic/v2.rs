@@ -149,7 +149,7 @@ fn schema(schema_value: &Value, out: &mut Bytes) {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use coracle_json::json;
 
     use super::*;
 

@@ -166,7 +166,7 @@ fn default_type(default: &Value) -> Bytes {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use coracle_json::json;
 
     use super::*;
 

@@ -11,8 +11,8 @@ use coracle_api_access::admission::webhook::{self, Hook, Matched};
 use coracle_api_merge::{json_patch, validate_managed_fields};
 use coracle_api_meta::{Gvr, Status, Value};
 use coracle_api_policy::{Conditions, Query, Request as PolicyRequest, Verdict};
+use coracle_json::json;
 use futures::future::join_all;
-use serde_json::json;
 
 use super::policies::Facts;
 use super::{Rounds, View, options, with_request};
@@ -362,7 +362,7 @@ async fn mutate_once(
 /// A list of operations, out of base64. Go writes `null` for one that nothing was put into.
 fn decode_patch(text: &str) -> Option<Value> {
     let bytes = base64::engine::general_purpose::STANDARD.decode(text).ok()?;
-    match serde_json::from_slice(&bytes).ok()? {
+    match coracle_json::from_slice(&bytes).ok()? {
         Value::Null => Some(json!([])),
         patch => patch.as_array()?.iter().all(Value::is_object).then_some(patch),
     }

@@ -39,7 +39,7 @@ impl Object {
     fn text(&mut self, name: &'static str, text: &str) {
         if !text.is_empty() {
             self.field(name);
-            serde_json::write_str(&mut self.0, text);
+            coracle_json::write_str(&mut self.0, text);
         }
     }
 
@@ -55,7 +55,7 @@ impl Object {
         let mut texts = texts.into_iter().peekable();
         self.0.push(b'[');
         while let Some(text) = texts.next() {
-            serde_json::write_str(&mut self.0, text.as_ref());
+            coracle_json::write_str(&mut self.0, text.as_ref());
             self.0.extend(texts.peek().map(|_| b','));
         }
         self.0.push(b']');
@@ -63,7 +63,7 @@ impl Object {
 
     /// A key that somebody chose.
     fn extra(&mut self, key: &str, texts: &[String]) {
-        self.key(|out| serde_json::write_str(out, key));
+        self.key(|out| coracle_json::write_str(out, key));
         self.array(texts);
     }
 
@@ -130,8 +130,8 @@ pub(super) fn line(ctx: &Ctx, notes: &Notes, stage: Stage, code: u16) -> Vec<u8>
     if !notes.annotations.is_empty() {
         out.object("annotations", |out| {
             notes.annotations.iter().for_each(|(key, text)| {
-                out.key(|out| serde_json::write_str(out, key));
-                serde_json::write_str(&mut out.0, text);
+                out.key(|out| coracle_json::write_str(out, key));
+                coracle_json::write_str(&mut out.0, text);
             })
         });
     }
@@ -146,7 +146,7 @@ fn response(out: &mut Object, notes: &Notes, code: u16) {
             out.value("code", &code.into());
         });
     };
-    let mut told = serde_json::to_value(status).unwrap_or_default();
+    let mut told = coracle_json::to_value(status).unwrap_or_default();
     told.as_object_mut().map(|told| (told.shift_remove("kind"), told.shift_remove("apiVersion")));
     out.value("responseStatus", &told);
 }

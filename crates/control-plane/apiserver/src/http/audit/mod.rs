@@ -105,7 +105,7 @@ impl Trail {
     /// What the client sent, as it came: patches.
     pub(crate) fn request_bytes(&self, body: &[u8]) {
         if self.shows_requests()
-            && let Ok(value) = serde_json::from_slice(body)
+            && let Ok(value) = coracle_json::from_slice(body)
         {
             self.notes().request.get_or_insert_with(|| self.shown(value));
         }
@@ -120,7 +120,7 @@ impl Trail {
         if !self.shows_responses() {
             return;
         }
-        if let Ok(value) = serde_json::from_slice(body) {
+        if let Ok(value) = coracle_json::from_slice(body) {
             let shown = self.shown(value);
             self.notes().response.get_or_insert(shown);
         }

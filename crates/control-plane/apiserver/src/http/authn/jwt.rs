@@ -10,11 +10,11 @@ use bytes::Bytes;
 use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{UserInfo, Value};
 use coracle_client::full_body;
+use coracle_json::json;
 use coracle_pki::{JwkSet, Jwt, JwtError};
 use futures::future::BoxFuture;
 use http::{Request, Uri, header};
 use http_body_util::{BodyExt, Limited};
-use serde_json::json;
 use tokio::sync::Mutex;
 
 use crate::access::{Claim, Expression, Issuer, Mapping};
@@ -195,7 +195,7 @@ impl TokenIssuer {
 
     async fn get(&self, outgoing: &Outgoing, url: &str) -> Result<Value, String> {
         let body = self.ask(outgoing, url, "").await?;
-        serde_json::from_slice(&body).map_err(|error| format!("oidc: Get {url:?}: {error}"))
+        coracle_json::from_slice(&body).map_err(|error| format!("oidc: Get {url:?}: {error}"))
     }
 
     async fn ask(&self, outgoing: &Outgoing, url: &str, token: &str) -> Result<Bytes, String> {

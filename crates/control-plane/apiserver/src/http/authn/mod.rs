@@ -434,7 +434,7 @@ fn take_protocol(headers: &mut HeaderMap) -> Result<Option<String>, Status> {
 
 fn load(store: &dyn Store, collection: &str, name: &str) -> Option<Value> {
     let entry = store.local_get(&Key::new(collection, name))?;
-    serde_json::from_slice(&entry.value).ok()
+    coracle_json::from_slice(&entry.value).ok()
 }
 
 #[cfg(test)]

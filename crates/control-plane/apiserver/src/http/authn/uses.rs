@@ -35,8 +35,8 @@ impl Uses {
         let noted = secret.labels().and_then(|labels| labels.get(LAST_USED)?.as_str());
         if noted != Some(&today()) {
             let (namespace, name, uid) = (secret.namespace(), secret.name(), secret.uid());
-            let metadata = serde_json::json!({"namespace": namespace, "name": name, "uid": uid});
-            let _ = self.0.try_send(serde_json::json!({"apiVersion": "v1", "kind": "Secret", "metadata": metadata}));
+            let metadata = coracle_json::json!({"namespace": namespace, "name": name, "uid": uid});
+            let _ = self.0.try_send(coracle_json::json!({"apiVersion": "v1", "kind": "Secret", "metadata": metadata}));
         }
     }
 }
@@ -70,7 +70,7 @@ fn noted(current: &Value, uid: &str) -> Result<Value, Status> {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use coracle_json::json;
 
     use super::*;
 

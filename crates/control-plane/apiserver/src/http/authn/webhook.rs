@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{UserInfo, Value};
-use serde_json::json;
+use coracle_json::json;
 use sha2::{Digest, Sha256};
 
 use super::Identity;
@@ -67,9 +67,9 @@ fn read(status: &Value, audiences: &[&str], own: &[&str]) -> Result<Option<Ident
     if let Some(fields) = user.as_object_mut() {
         fields.retain(|_, value| !value.is_null());
     }
-    let user: UserInfo = serde_json::from_value(user)
+    let user: UserInfo = coracle_json::from_value(user)
         .map_err(|error| format!("webhook authenticator returned an invalid user: {error}"))?;
-    let told: Option<Vec<String>> = serde_json::from_value(status["audiences"].clone())
+    let told: Option<Vec<String>> = coracle_json::from_value(status["audiences"].clone())
         .map_err(|error| format!("webhook authenticator returned invalid audiences: {error}"))?;
     let told: Vec<&str> = told.iter().flatten().map(String::as_str).collect();
     // A server that says nothing of audiences means those of this API.

@@ -67,7 +67,7 @@ const ROLES: &str = "rbac.authorization.k8s.io/roles";
 const ROLE_BINDINGS: &str = "rbac.authorization.k8s.io/rolebindings";
 
 pub(crate) fn objects(store: &dyn Store, collection: &str) -> Vec<Value> {
-    store.local_range(collection, "").iter().filter_map(|entry| serde_json::from_slice(&entry.value).ok()).collect()
+    store.local_range(collection, "").iter().filter_map(|entry| coracle_json::from_slice(&entry.value).ok()).collect()
 }
 
 /// Roles and bindings of namespaces as the store has them, each read once.

@@ -218,7 +218,7 @@ impl Paths for Asked<'_> {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use coracle_json::json;
 
     use super::*;
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use coracle_api_access::{Attributes, Requirement};
 use coracle_api_meta::Value;
 use coracle_api_meta::object::ObjectExt;
-use serde_json::{Map, json};
+use coracle_json::{Map, json};
 use sha2::{Digest, Sha256};
 
 use super::Verdict;
