@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result};
 use coracle_testkit::Kubectl;
 use futures::StreamExt as _;
 use k8s_openapi::api::core::v1::{ConfigMap, Pod};
-use k8s_openapi::coracle_json::{from_value, json};
+use k8s_openapi::serde_json::{from_value, json};
 use kube::api::{
     ApiResource, AttachParams, DeleteParams, DynamicObject, EvictParams, ListParams, LogParams, Patch, PatchParams,
     PostParams,
