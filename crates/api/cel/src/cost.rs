@@ -1,7 +1,7 @@
 //! What evaluation costs while it runs. Sources: cel-go's `interpreter/runtimecost.go` and `ext`, Kubernetes'
 //! `cel/library/cost.go`.
 
-use std::cell::Cell;
+use std::{cell::Cell, sync::Arc};
 
 use crate::{ast::FoldKind, text::Text, val::Val};
 
@@ -25,6 +25,8 @@ pub(crate) const STEPS_MAX: u64 = 1_000_000;
 /// Bytes of a text that is made for nothing, and those that one unit of cost pays for thereafter. Upstream counts none.
 const MADE_FREE_BYTES: u64 = 1000;
 const MADE_BYTES: u64 = 100;
+/// Items of a new list that cost nothing. Each further item costs one unit; upstream counts none.
+const LIST_ITEMS_FREE: u64 = 1000;
 /// Bytes of a regular expression that one unit of cost pays for.
 const PATTERN_BYTES: u64 = 256;
 
@@ -51,6 +53,11 @@ impl Work {
         self.done.get() <= self.max
     }
 
+    /// Whether the remaining budget covers a new list of `items` items.
+    pub fn can_pay_for_items(&self, items: u64) -> bool {
+        items.saturating_sub(LIST_ITEMS_FREE) <= self.max.saturating_sub(self.done.get()) / STEPS
+    }
+
     pub fn cost(&self) -> u64 {
         self.done.get().saturating_sub(STEPS_FREE) / STEPS
     }
@@ -65,6 +72,14 @@ pub(crate) fn pattern(bytes: usize) -> u64 {
 pub(crate) fn made(value: &Val<'_>) -> u64 {
     match value {
         Val::Str(Text::Made(_)) | Val::Bytes(_) => value.size().saturating_sub(MADE_FREE_BYTES) / MADE_BYTES,
+        _ => 0,
+    }
+}
+
+/// Cost of the items of a list that a call allocated, beyond the cost that the call has `paid` already.
+pub(crate) fn allocated_items(value: &Val<'_>, paid: u64) -> u64 {
+    match value {
+        Val::List(items) if Arc::strong_count(items) == 1 => value.size().saturating_sub(LIST_ITEMS_FREE.max(paid)),
         _ => 0,
     }
 }

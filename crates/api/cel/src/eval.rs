@@ -271,9 +271,8 @@ impl<'e, 'a> Evaluator<'_, 'e, 'a> {
         for arg in target.into_iter().chain(args) {
             values.push(self.expr(arg)?);
         }
-        if !is_settled(name, args) {
-            self.meter.charge(cost::call(name, &values))?;
-        }
+        let paid = if is_settled(name, args) { 0 } else { cost::call(name, &values) };
+        self.meter.charge(paid)?;
         if let Some(Val::Host(host)) = values.first() {
             let host = host.clone();
             return host.call(name, &values[1..], self.meter);
@@ -283,11 +282,17 @@ impl<'e, 'a> Evaluator<'_, 'e, 'a> {
                 Some(regex) => regex,
                 None => self.read_pattern(pattern)?,
             };
-            return strings::search(name, text, regex, rest);
+            let found = strings::search(name, text, regex, rest)?;
+            self.meter.charge(cost::allocated_items(&found, paid))?;
+            return Ok(found);
         }
         let work = Work::for_cost(self.meter.left);
         let result = functions::call(name, target.is_some(), &values, &work);
-        self.meter.charge(work.cost() + result.as_ref().map_or(0, cost::made))?;
+        let allocated = result.as_ref().map_or(0, |value| cost::made(value) + cost::allocated_items(value, paid));
+        self.meter.charge(work.cost() + allocated)?;
+        if matches!(result, Err(EvalError::Cost)) {
+            self.meter.charge(u64::MAX)?;
+        }
         result
     }
 

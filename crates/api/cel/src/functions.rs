@@ -329,9 +329,9 @@ fn lists<'a>(name: &str, args: &[Val<'a>], work: &Work) -> Maybe<'a> {
                 Val::list(items)
             })
         }
-        ("flatten", [_]) => Ok(Val::list(flat(items, 1, work))),
-        ("flatten", [_, Val::Int(depth)]) => match u32::try_from(*depth) {
-            Ok(depth) => Ok(Val::list(flat(items, depth, work))),
+        ("flatten", [list]) => flatten(list, 1, work),
+        ("flatten", [list, Val::Int(depth)]) => match u32::try_from(*depth) {
+            Ok(depth) => flatten(list, depth, work),
             Err(_) => Err(EvalError::other("level must be non-negative")),
         },
         ("optional.unwrap" | "unwrapOpt", [_]) => Ok(Val::list(
@@ -386,12 +386,30 @@ fn nearly<'a>(a: &Val<'a>, b: &Val<'a>) -> Ordering {
 }
 
 /// Lists in the list, and so on as deep as asked for, become their items.
-fn flat<'a>(items: Vec<Val<'a>>, depth: u32, work: &Work) -> Vec<Val<'a>> {
-    let Some(depth) = depth.checked_sub(1).filter(|_| work.takes(items.len() as u64)) else { return items };
-    items
-        .into_iter()
-        .flat_map(|item| item.items().map_or_else(|| vec![item], |items| flat(items, depth, work)))
-        .collect()
+/// Counts the result before allocating it: nested lists may share their items, so it can be far larger than its input.
+fn flatten<'a>(list: &Val<'a>, depth: u32, work: &Work) -> Result<Val<'a>> {
+    let len = flattened_len(list, depth, work).filter(|len| work.can_pay_for_items(*len)).ok_or(EvalError::Cost)?;
+    let mut items = Vec::with_capacity(usize::try_from(len).map_err(|_| EvalError::Cost)?);
+    flatten_into(list, depth, &mut items);
+    Ok(Val::list(items))
+}
+
+/// Returns `None` when counting alone exceeds the work limit.
+fn flattened_len(list: &Val<'_>, depth: u32, work: &Work) -> Option<u64> {
+    let Some(depth) = depth.checked_sub(1) else { return Some(list.size()) };
+    let mut items = list.each_item().filter(|_| work.takes(list.size()))?;
+    items.try_fold(0_u64, |len, item| {
+        Some(len.saturating_add(if item.is_list() { flattened_len(&item, depth, work)? } else { 1 }))
+    })
+}
+
+fn flatten_into<'a>(list: &Val<'a>, depth: u32, out: &mut Vec<Val<'a>>) {
+    for item in list.each_item().into_iter().flatten() {
+        match depth.checked_sub(1).filter(|_| item.is_list()) {
+            Some(depth) => flatten_into(&item, depth, out),
+            None => out.push(item),
+        }
+    }
 }
 
 fn slice<'a>(items: Vec<Val<'a>>, start: i64, end: i64) -> Result<Val<'a>> {

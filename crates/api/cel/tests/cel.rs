@@ -250,6 +250,22 @@ fn what_holds_others_many_times_is_not_gone_through() {
     assert_eq!(shown.expect_err("too long").to_string(), "text too long");
 }
 
+/// A list that holds one list many times is cheap to build, and huge once flattened.
+#[test]
+fn lists_cost_what_they_allocate() {
+    let object = json!(vec![1; 4000]);
+    for source in [
+        "self.map(x, self).flatten().size()",
+        "[self.map(x, self)].flatten(2).size()",
+        "self.map(x, [self].flatten()).size()",
+        "[self.map(x, optional.of(x))].map(l, self.map(x, optional.unwrap(l))).size()",
+    ] {
+        assert_eq!(value(source, &object), Err(EvalError::Cost.to_string()), "{source}");
+    }
+    assert_eq!(value("[self, self].flatten().size()", &object), Ok(json!(8000)));
+    assert_eq!(value("[[1, [2]], 3, []].flatten(1)", &object), Ok(json!([1, [2], 3])));
+}
+
 /// Users choose what is in the lists of their objects.
 #[test]
 fn what_has_no_order_is_not_sorted() {
