@@ -179,3 +179,29 @@ fn what_is_written_piece_by_piece_is_the_whole() {
     assert_eq!(written(Document::V3, &one), v3_document(builtin(), &gv, &[custom]));
     assert_eq!(written(Document::V3, &versions[..1]), v3_document(builtin(), &apps, &built_in));
 }
+
+/// kube-openapi drops empty lists and maps when it writes a document, and upstream's tests compare the two forms.
+#[test]
+fn v3_documents_have_no_empty_collections() {
+    fn find_empty(value: &Value, path: &str, found: &mut Vec<String>) {
+        match value {
+            Value::Array(items) if items.is_empty() => found.push(path.to_owned()),
+            Value::Array(items) => items.iter().for_each(|item| find_empty(item, path, found)),
+            Value::Object(fields) => {
+                // A default is an arbitrary value, and an empty schema is a valid one.
+                for (name, field) in fields.iter().filter(|(name, _)| *name != "default") {
+                    if matches!(name.as_str(), "properties" | "content" | "responses") && *field == json!({}) {
+                        found.push(format!("{path}/{name}"));
+                    }
+                    find_empty(field, &format!("{path}/{name}"), found);
+                }
+            }
+            _ => {}
+        }
+    }
+    for gv in versions() {
+        let mut found = Vec::new();
+        find_empty(&v3_document(builtin(), &gv, &served(&gv)), "", &mut found);
+        assert_eq!(found, Vec::<String>::new(), "{gv:?}");
+    }
+}

@@ -284,6 +284,10 @@ impl<N: Fn(&Gvk) -> String> Writer<'_, N> {
         });
         self.media(&mut value, &media);
         self.body(operation, &mut value);
+        // kube-openapi omits an empty list when it writes, so a document with one would not round-trip.
+        if let Some(fields) = value.as_object_mut().filter(|fields| fields.get("parameters") == Some(&json!([]))) {
+            fields.shift_remove("parameters");
+        }
         value
     }
 
