@@ -12,6 +12,7 @@ pub mod quantity;
 pub mod regexp;
 pub mod selector;
 pub mod status;
+pub mod text;
 pub mod user;
 pub mod yaml;
 

@@ -1,8 +1,9 @@
 //! Manifests: files, folders, standard input; YAML or JSON, several documents each.
 
+use std::io::Read;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, bail, ensure};
 use coracle_api_meta::{Gvk, Value, object::ObjectExt as _, yaml};
 
 use super::connection::Connection;
@@ -27,11 +28,13 @@ pub fn read(sources: &[PathBuf], recursive: bool) -> Result<Vec<Document>> {
     let mut documents = Vec::new();
     for source in sources {
         if source == Path::new("-") {
-            documents.extend(parse(&from_stdin()?, "standard input")?);
+            let text = read_text(std::io::stdin().lock()).context("read standard input")?;
+            documents.extend(parse(&text, "standard input")?);
             continue;
         }
         for file in files(source, recursive)? {
-            let text = std::fs::read_to_string(&file).with_context(|| format!("read {}", file.display()))?;
+            let text = std::fs::File::open(&file).map_err(Into::into).and_then(read_text);
+            let text = text.with_context(|| format!("read {}", file.display()))?;
             documents.extend(parse(&text, &file.display().to_string())?);
         }
     }
@@ -41,11 +44,11 @@ pub fn read(sources: &[PathBuf], recursive: bool) -> Result<Vec<Document>> {
     Ok(documents)
 }
 
-fn from_stdin() -> Result<String> {
-    use std::io::Read as _;
-    let mut text = String::new();
-    std::io::stdin().lock().take(MANIFEST_BYTES_MAX).read_to_string(&mut text).context("read standard input")?;
-    Ok(text)
+fn read_text(source: impl Read) -> Result<String> {
+    let mut bytes = Vec::new();
+    source.take(MANIFEST_BYTES_MAX + 1).read_to_end(&mut bytes)?;
+    ensure!(bytes.len() as u64 <= MANIFEST_BYTES_MAX, "the manifest is larger than {} MiB", MANIFEST_BYTES_MAX >> 20);
+    Ok(coracle_api_meta::text::decode(bytes)?)
 }
 
 fn files(source: &Path, recursive: bool) -> Result<Vec<PathBuf>> {
