@@ -181,6 +181,7 @@ async fn create_once(ctx: &Ctx, target: &Target, mut object: Value, options: &Wr
     for warning in objects::warnings(resource, "", &object, None) {
         ctx.warn(warning);
     }
+    super::unimplemented::warn(ctx, resource, &object, None);
     store(&attempt, object, allocated, options).await
 }
 
@@ -235,7 +236,7 @@ async fn store(
         let mut writes = vec![own.clone()];
         writes.extend(allocated.writes(server));
         writes.append(&mut charge.writes);
-        let mut needs = Needs { expect: std::mem::take(&mut charge.expect), held: held.clone() };
+        let mut needs = Needs { expect: std::mem::take(&mut charge.expect), held: held.clone(), is_renewal: false };
         needs.expect.extend(namespace_stays(attempt)?);
         let committed = storage::commit(attempt.ctx, resource, &item, Condition::Absent, writes, needs).await?;
         drop(charge);

@@ -103,11 +103,6 @@ impl Resource {
         self.group == group && self.plural == plural
     }
 
-    /// Events and leases: acknowledged before they are on disk.
-    pub(crate) fn is_relaxed(&self) -> bool {
-        self.is_event() || self.is("coordination.k8s.io", "leases")
-    }
-
     pub(crate) fn is_event(&self) -> bool {
         self.plural == "events" && (self.group.is_empty() || self.group == "events.k8s.io")
     }

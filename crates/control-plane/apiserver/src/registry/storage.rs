@@ -142,10 +142,6 @@ fn served_form(resource: &Resource, bytes: &Bytes) -> Result<Bytes, Status> {
     Ok(object.to_string().into())
 }
 
-fn durability(resource: &Resource) -> Durability {
-    if resource.is_relaxed() { Durability::Relaxed } else { Durability::Synced }
-}
-
 fn ttl(server: &Server, resource: &Resource) -> Option<Duration> {
     resource.is_event().then_some(server.config.event_ttl)
 }
@@ -213,6 +209,8 @@ pub(crate) struct Needs {
     pub expect: Vec<Expectation>,
     /// What others may have as soon as the write is decided, and no sooner.
     pub held: Option<Held>,
+    /// The write only renews a Lease.
+    pub is_renewal: bool,
 }
 
 /// The definition of a custom resource, which stays as it is until the object is written: what is written later than it is served
@@ -261,7 +259,8 @@ pub(crate) async fn commit(
     expect.extend(needs.expect);
     expect.extend(definition_stays(server, resource, condition, writes.first_mut())?);
     let alone = Alone::find();
-    let (durability, may_block) = (durability(resource), alone.is_some());
+    let durability = if needs.is_renewal || resource.is_event() { Durability::Relaxed } else { Durability::Synced };
+    let may_block = alone.is_some();
     let transaction = Transaction { expect, writes, durability, may_block, held: needs.held };
     let operation = operation(condition, &transaction.writes);
     let started = std::time::Instant::now();

@@ -204,6 +204,7 @@ async fn apply_once(
     for warning in objects::warnings(resource, subresource, &new, Some(&old)) {
         ctx.warn(warning);
     }
+    super::unimplemented::warn(ctx, resource, &new, Some(&old));
     let names = crd::prepare(ctx, resource, &mut new).await;
     // What is encrypted with an old key or not at all, or stored in another version, is written again.
     let as_it_should_be =
@@ -229,7 +230,8 @@ async fn apply_once(
     }
     let condition = Condition::Modified(entry.modified);
     // A change that names its version finds another one there next time, and fails by that.
-    let needs = Needs { expect: charge.expect, held: names.or_else(|| allocated.held()) };
+    let is_renewal = !gone && super::lease::is_renewal(resource, &new, &old);
+    let needs = Needs { expect: charge.expect, held: names.or_else(|| allocated.held()), is_renewal };
     match storage::commit(ctx, resource, item, condition, writes, needs).await? {
         Committed::Done(Some(entry), _) => Ok(Tried::Done(storage::answer(&ctx.server, resource, &entry).await?)),
         Committed::Done(None, revision) => Ok(Tried::Done(storage::dry(new, Some(revision)))),

@@ -1,0 +1,41 @@
+//! Warnings for objects that the API accepts but that no Coracle component acts on.
+
+use coracle_api_meta::Value;
+
+use super::resources::{Resource, collection};
+use crate::http::Ctx;
+
+const NETWORK_POLICY: &str =
+    "this NetworkPolicy has no effect: Coracle's pod network does not enforce network policies";
+const INGRESS: &str =
+    "this Ingress has no effect until an ingress controller is installed: Coracle does not include one";
+const LOAD_BALANCER: &str = "type LoadBalancer has no effect until a load balancer controller is installed: \
+    Coracle assigns no external address, but the node port and the cluster IP work";
+
+/// Adds a warning to the response when an object is created or its spec changes.
+pub(super) fn warn(ctx: &Ctx, resource: &Resource, new: &Value, old: Option<&Value>) {
+    let warning = match (&*resource.group, &*resource.plural) {
+        ("networking.k8s.io", "networkpolicies") => NETWORK_POLICY,
+        ("networking.k8s.io", "ingresses") if !has_ingress_class(ctx, new) => INGRESS,
+        // A Service that names a class, or has an address, is served by a controller that the user installed.
+        ("", "services")
+            if new["spec"]["type"] == "LoadBalancer"
+                && new["spec"]["loadBalancerClass"].is_null()
+                && new["status"]["loadBalancer"]["ingress"][0].is_null() =>
+        {
+            LOAD_BALANCER
+        }
+        _ => return,
+    };
+    if old.is_none_or(|old| old["spec"] != new["spec"]) {
+        ctx.warn(warning.to_owned());
+    }
+}
+
+/// Whether the class of an Ingress exists. Ingress controllers install their own.
+fn has_ingress_class(ctx: &Ctx, ingress: &Value) -> bool {
+    let annotation = &ingress["metadata"]["annotations"]["kubernetes.io/ingress.class"];
+    let Some(class) = ingress["spec"]["ingressClassName"].as_str().or(annotation.as_str()) else { return false };
+    let key = coracle_store::Key::new(collection("networking.k8s.io", "ingressclasses"), class);
+    ctx.server.store.local_get(&key).is_some()
+}
