@@ -109,6 +109,11 @@ impl Cluster {
         Ok(())
     }
 
+    /// Replaces the binary that later commands run, as an upgrade does.
+    pub fn set_binary(&mut self, binary: PathBuf) {
+        self.options.binary = binary;
+    }
+
     /// Runs `coracle up` and does not wait.
     pub fn begin(&mut self) -> Result<()> {
         let log = std::fs::File::create(self.folder.path().join("stderr.log"))?;
