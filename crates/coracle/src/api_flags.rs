@@ -175,7 +175,7 @@ struct OidcFlags {
 
 /// Go's notation: `2m0s`.
 pub fn duration(text: &str) -> Result<Duration, String> {
-    coracle_supervisor::parse_duration(text).ok_or_else(|| "not a duration such as 30s or 2m".to_owned())
+    coracle_api_meta::duration::parse_setting(text).ok_or_else(|| "not a duration such as 30s or 2m".to_owned())
 }
 
 impl ApiFlags {

@@ -3,6 +3,8 @@
 //! Stored and served objects are dynamic trees ([`Value`]); this crate knows what all of them have in common.
 //! It never knows HTTP, time of day or IO.
 
+pub mod cron;
+pub mod duration;
 pub mod field;
 mod golang;
 pub mod ids;

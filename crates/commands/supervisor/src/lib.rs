@@ -40,10 +40,3 @@ pub use traces::{Trace, find_traces, remove_traces};
 
 /// The version of the API that is served.
 pub const KUBERNETES_VERSION: &str = "v1.36.2";
-
-/// A duration in Go's notation: `2m0s`, `30s`.
-#[must_use]
-pub fn parse_duration(text: &str) -> Option<std::time::Duration> {
-    let duration: jiff::SignedDuration = text.parse().ok()?;
-    std::time::Duration::try_from(duration).ok()
-}

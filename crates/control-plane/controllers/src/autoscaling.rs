@@ -273,8 +273,7 @@ fn read_usage(item: &Value) -> Option<PodUsage> {
 
 /// As Go writes durations: `1m15.5s`. What cannot be read counts as none.
 fn duration(text: &str) -> Duration {
-    let span = text.parse::<jiff::SignedDuration>().unwrap_or_default();
-    span.try_into().unwrap_or_default()
+    coracle_api_meta::duration::parse_clamped(text).unwrap_or_default()
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use coracle_api_meta::duration::parse_setting;
 use coracle_api_meta::{FieldError, FieldPath};
 use serde::Deserialize;
 
@@ -98,7 +99,7 @@ pub(crate) struct Kms {
 
 impl Kms {
     pub(crate) fn timeout(&self) -> Duration {
-        let given = self.timeout.as_deref().and_then(duration);
+        let given = self.timeout.as_deref().and_then(parse_setting);
         given.unwrap_or(KMS_TIMEOUT)
     }
 
@@ -108,12 +109,6 @@ impl Kms {
         let path = path.unwrap_or(&self.endpoint);
         if path.starts_with("/@") { path.trim_start_matches('/').to_owned() } else { path.to_owned() }
     }
-}
-
-/// Go's notation.
-fn duration(text: &str) -> Option<Duration> {
-    let duration: jiff::SignedDuration = text.parse().ok()?;
-    Duration::try_from(duration).ok()
 }
 
 impl NamedKey {
@@ -304,7 +299,7 @@ fn check_kms(kms: &Kms, path: &FieldPath) -> Option<FieldError> {
         let why = format!("invalid KMS provider name {}, must not contain ':'", kms.name);
         return Some(FieldError::invalid(&path.child("name"), kms.name.as_str(), why));
     }
-    if let Some(text) = kms.timeout.as_deref().filter(|text| duration(text).is_none_or(|own| own.is_zero())) {
+    if let Some(text) = kms.timeout.as_deref().filter(|text| parse_setting(text).is_none_or(|own| own.is_zero())) {
         return Some(FieldError::invalid(&path.child("timeout"), text, "timeout should be a positive value"));
     }
     let endpoint = path.child("endpoint");

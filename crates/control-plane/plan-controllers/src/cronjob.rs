@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_api_meta::cron::Schedule;
 use coracle_api_types::Object;
 use coracle_plan_core::owner::{controller_ref, is_controlled_by};
 use coracle_plan_core::time::{from_seconds, since};
@@ -13,7 +14,6 @@ use k8s_openapi::api::batch::v1::{CronJob, CronJobSpec, Job};
 use k8s_openapi::api::core::v1::ObjectReference;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 
-use crate::cron::Schedule;
 use crate::job::{finished_condition, is_finished};
 
 const SCHEDULED: &str = "batch.kubernetes.io/cronjob-scheduled-timestamp";

@@ -8,7 +8,6 @@ pub mod aggregation;
 pub mod autoscaling;
 pub mod bootstrap_tokens;
 pub mod certificates;
-pub mod cron;
 pub mod cronjob;
 pub mod daemonset;
 pub mod deployment;

@@ -422,27 +422,12 @@ impl Worker {
         let waited = begun.elapsed();
         let message = format!(
             "Successfully pulled image {asked:?} in {} ({} including waiting). Image size: {} bytes.",
-            duration_text(pulled.took.min(waited)),
-            duration_text(waited),
+            coracle_api_meta::duration::format(pulled.took.min(waited)),
+            coracle_api_meta::duration::format(waited),
             found.size
         );
         self.ctx.normal(&self.pod, of, "Pulled", &message);
         Ok(Ok(Ready { id: pulled.id, image: found }))
-    }
-}
-
-/// Go's way to write a duration of whole milliseconds: `85ms`, `1.2s`, `1m3.5s`.
-fn duration_text(duration: Duration) -> String {
-    let millis = duration.as_millis();
-    if millis < 1000 {
-        return format!("{millis}ms");
-    }
-    let seconds = format!("{}.{:03}", millis / 1000 % 60, millis % 1000);
-    let seconds = seconds.trim_end_matches('0').trim_end_matches('.');
-    match millis / 60_000 {
-        0 => format!("{seconds}s"),
-        minutes if minutes < 60 => format!("{minutes}m{seconds}s"),
-        minutes => format!("{}h{}m{seconds}s", minutes / 60, minutes % 60),
     }
 }
 
@@ -456,17 +441,5 @@ pub(crate) fn event_target(event: &RuntimeEvent) -> Option<(&str, &str, Option<&
         }
         RuntimeEvent::SandboxStopped { sandbox_id, pod_uid } => Some((pod_uid, sandbox_id, None)),
         RuntimeEvent::Lagged => None,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn durations_are_written_as_go_does() {
-        for (millis, want) in [(0, "0ms"), (85, "85ms"), (1200, "1.2s"), (61_050, "1m1.05s"), (3_600_000, "1h0m0s")] {
-            assert_eq!(duration_text(Duration::from_millis(millis)), want);
-        }
     }
 }

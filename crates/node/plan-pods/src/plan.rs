@@ -327,19 +327,13 @@ pub(crate) fn start_of(view: &View<'_>, kind: ContainerKind, container: &Contain
     if let Some((until, delay)) = view.backoff.hold(&start.backoff_key, ended, view.now) {
         let message = format!(
             "back-off {} restarting failed container={} pod={}",
-            duration_text(delay),
+            coracle_api_meta::duration::format(delay),
             container.name,
             pod_text(view.pod)
         );
         start.hold = Some((until, message));
     }
     start
-}
-
-/// Go's way to write whole seconds: `10s`, `1m20s`, `5m0s`.
-fn duration_text(delay: Duration) -> String {
-    let seconds = delay.as_secs();
-    if seconds < 60 { format!("{seconds}s") } else { format!("{}m{}s", seconds / 60, seconds % 60) }
 }
 
 /// Whether an exited init container failed for good.

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use coracle_api_meta::{FieldError, FieldPath, LabelSelector, Value, names};
+use coracle_api_meta::{FieldError, FieldPath, LabelSelector, Value, cron, names};
 
-use super::{cron, pod};
+use super::pod;
 use crate::at::{At, Errors};
 use crate::edit::{copy, each, make};
 use crate::formats::regex;
@@ -610,7 +610,7 @@ pub fn cron_job(job: &At<'_>, errors: &mut Errors) {
     if schedule.is_empty() {
         schedule.required(errors, "");
     } else {
-        if let Err(text) = cron::check(schedule.str()) {
+        if let Err(text) = cron::Schedule::parse(schedule.str()) {
             schedule.invalid(errors, text);
         }
         if schedule.str().contains("TZ") {
@@ -657,7 +657,7 @@ fn time_zone(zone: &At<'_>, errors: &mut Errors) {
         let text = "timeZone must be an explicit time zone as defined in https://www.iana.org/time-zones";
         zone.invalid(errors, text);
     }
-    if !cron::is_zone(name) {
+    if !cron::is_time_zone(name) {
         zone.invalid(errors, unknown);
     }
 }

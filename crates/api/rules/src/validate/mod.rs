@@ -5,7 +5,6 @@ pub mod autoscaling;
 pub mod batch;
 pub mod certificates;
 pub mod core;
-pub mod cron;
 pub mod endpoints;
 pub mod events;
 pub mod extensions;

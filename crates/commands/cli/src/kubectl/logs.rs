@@ -102,23 +102,8 @@ async fn one(connection: &Connection, options: &Options, path: &str, container: 
 
 /// `90`, `90s`, `5m`, `1h30m`.
 fn seconds(text: &str) -> Result<u64> {
-    let mut total = 0_u64;
-    let mut number = String::new();
-    for c in text.chars() {
-        let unit = match c {
-            '0'..='9' => {
-                number.push(c);
-                continue;
-            }
-            's' => 1,
-            'm' => 60,
-            'h' => 3600,
-            _ => bail!("error: invalid duration {text:?}"),
-        };
-        total = total.saturating_add(number.parse::<u64>().unwrap_or_default().saturating_mul(unit));
-        number.clear();
-    }
-    if number.is_empty() { Ok(total) } else { Ok(total.saturating_add(number.parse()?)) }
+    let parsed = text.parse().ok().or_else(|| Some(coracle_api_meta::duration::parse_setting(text)?.as_secs()));
+    parsed.ok_or_else(|| anyhow::anyhow!("error: invalid duration {text:?}"))
 }
 
 /// kubectl looks pods up for logs in a way of its own, and says so.

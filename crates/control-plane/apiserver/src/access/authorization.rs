@@ -343,26 +343,13 @@ impl Webhook {
 
 /// Go's notation of durations, of which hours, minutes, seconds and milliseconds are used here: `1m30s`.
 fn duration(text: &str, path: &FieldPath) -> Result<Duration, FieldError> {
-    let bad = || FieldError::invalid(path, text, "must be a duration such as 30s or 5m");
-    let mut total = Duration::ZERO;
-    let mut rest = text;
-    while !rest.is_empty() {
-        let digits = rest.find(|c: char| !c.is_ascii_digit() && c != '.').ok_or_else(bad)?;
-        let (number, unit) = rest.split_at(digits);
-        let end = unit.find(|c: char| c.is_ascii_digit() || c == '.').unwrap_or(unit.len());
-        let (unit, next) = unit.split_at(end);
-        let number: f64 = number.parse().map_err(|_| bad())?;
-        let seconds = match unit {
-            "h" => 3600.0,
-            "m" => 60.0,
-            "s" => 1.0,
-            "ms" => 0.001,
-            _ => return Err(bad()),
-        };
-        total += Duration::try_from_secs_f64(number * seconds).map_err(|_| bad())?;
-        rest = next;
+    if text.is_empty() {
+        return Ok(Duration::ZERO);
     }
-    Ok(total)
+    let nanos = coracle_api_meta::duration::parse_nanos(text).ok().and_then(|nanos| u64::try_from(nanos).ok());
+    nanos
+        .map(Duration::from_nanos)
+        .ok_or_else(|| FieldError::invalid(path, text, "must be a duration such as 30s or 5m"))
 }
 
 #[cfg(test)]
