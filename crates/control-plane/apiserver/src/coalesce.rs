@@ -1,7 +1,6 @@
-//! What many streams of one HTTP/2 connection send at the same time, written together: one TLS record and one call of the
-//! kernel for many small frames instead of one for each.
+//! Write coalescing for HTTP/2 connections: small frames from many streams share one TLS record and one system call.
 //!
-//! Written bytes wait in a buffer until nothing else on the connection is ready. Nothing waits for a clock.
+//! Writes are buffered until nothing else on the connection is ready. No timer is involved.
 
 use std::io;
 use std::pin::Pin;
@@ -11,88 +10,89 @@ use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::OwnedSemaphorePermit;
 
-/// Bytes that wait at most; beyond this, writers wait.
-const WAITING_BYTES_MAX: usize = 64 * 1024;
-/// What waits begins so far behind the start of its memory. TLS copies it to the fifth byte of other memory, and AMD's processors copy
-/// 20 times slower to a place that lies up to 31 bytes further in its page than the source in its own (bug 30994 of glibc).
-const LEAD_BYTES: usize = 64;
-/// Room that an idle connection keeps.
+/// Buffer size above which writers are blocked.
+const PENDING_BYTES_MAX: usize = 64 * 1024;
+/// Offset of the data in the buffer. TLS copies it to the fifth byte of another allocation, and AMD CPUs copy 20 times
+/// slower when the page offset of the destination is up to 31 bytes past that of the source (glibc bug 30994).
+const PADDING_BYTES: usize = 64;
+/// Buffer capacity that an idle connection keeps.
 const IDLE_BYTES_MAX: usize = 4 * 1024;
 
 struct State<S> {
     stream: S,
-    waiting: Vec<u8>,
-    /// Where in that begins what was not written yet.
-    at: usize,
-    /// The stream took bytes that it may still hold: TLS does while the socket is full.
+    pending: Vec<u8>,
+    /// Start of the unwritten bytes in `pending`.
+    offset: usize,
+    /// The stream may still hold bytes that it accepted, as TLS does while the socket is full.
     is_unflushed: bool,
-    /// Nothing waits: the protocol says itself when to flush.
+    /// Bypasses the buffer: the protocol decides when to flush.
     is_direct: bool,
-    /// Given back with the stream, which may carry something else than HTTP by then.
-    _place: Option<OwnedSemaphorePermit>,
+    /// Released with the stream, which outlives the HTTP connection after an upgrade.
+    _permit: Option<OwnedSemaphorePermit>,
 }
 
-/// A stream for a protocol that flushes by itself whenever it is polled.
+/// A buffering stream for a protocol that flushes on every poll.
 pub(crate) struct Coalescing<S>(Arc<Mutex<State<S>>>);
 
-/// Writes out what waits in a [`Coalescing`] stream.
-pub(crate) struct Waiting<S>(Arc<Mutex<State<S>>>);
+/// Flushes the buffer of a [`Coalescing`] stream.
+pub(crate) struct Flusher<S>(Arc<Mutex<State<S>>>);
 
-fn locked<S>(state: &Mutex<State<S>>) -> MutexGuard<'_, State<S>> {
+fn lock_state<S>(state: &Mutex<State<S>>) -> MutexGuard<'_, State<S>> {
     state.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// What is written waits when the protocol is HTTP/2. HTTP/1.1 gives the stream away when it upgrades a connection, and
-/// nothing may wait then. `place` is the stream's among all connections.
+/// Wraps `stream`, buffering writes only for HTTP/2: HTTP/1.1 hands the stream off on an upgrade, after which nothing
+/// would flush it. `permit` counts the stream against the connection limit.
 pub(crate) fn coalescing<S>(
     stream: S,
     is_h2: bool,
-    place: Option<OwnedSemaphorePermit>,
-) -> (Coalescing<S>, Waiting<S>) {
-    let state = State { stream, waiting: Vec::new(), at: 0, is_unflushed: false, is_direct: !is_h2, _place: place };
+    permit: Option<OwnedSemaphorePermit>,
+) -> (Coalescing<S>, Flusher<S>) {
+    let state =
+        State { stream, pending: Vec::new(), offset: 0, is_unflushed: false, is_direct: !is_h2, _permit: permit };
     let state = Arc::new(Mutex::new(state));
-    (Coalescing(Arc::clone(&state)), Waiting(state))
+    (Coalescing(Arc::clone(&state)), Flusher(state))
 }
 
 impl<S> State<S> {
-    fn rest(&self) -> &[u8] {
-        &self.waiting[self.at..]
+    fn unwritten(&self) -> &[u8] {
+        &self.pending[self.offset..]
     }
 
-    /// Takes what there is room for.
-    fn put(&mut self, bytes: &[u8]) -> usize {
-        if self.waiting.is_empty() {
-            self.waiting.resize(LEAD_BYTES, 0);
-            self.at = LEAD_BYTES;
+    /// Buffers as much of `bytes` as fits and returns that length.
+    fn append(&mut self, bytes: &[u8]) -> usize {
+        if self.pending.is_empty() {
+            self.pending.resize(PADDING_BYTES, 0);
+            self.offset = PADDING_BYTES;
         }
-        let room = WAITING_BYTES_MAX - self.rest().len();
-        let taken = bytes.len().min(room);
+        let space = PENDING_BYTES_MAX - self.unwritten().len();
+        let taken = bytes.len().min(space);
         if taken > IDLE_BYTES_MAX {
-            // More will follow.
-            self.waiting.reserve(room);
+            // A large write is likely followed by more.
+            self.pending.reserve(space);
         }
-        self.waiting.extend_from_slice(&bytes[..taken]);
+        self.pending.extend_from_slice(&bytes[..taken]);
         taken
     }
 
-    /// Everything was written.
+    /// Resets the buffer after it has been written.
     fn clear(&mut self) {
-        if self.waiting.capacity() > IDLE_BYTES_MAX {
-            self.waiting = Vec::new();
+        if self.pending.capacity() > IDLE_BYTES_MAX {
+            self.pending = Vec::new();
         }
-        self.waiting.truncate(LEAD_BYTES);
-        self.at = self.waiting.len();
+        self.pending.truncate(PADDING_BYTES);
+        self.offset = self.pending.len();
     }
 }
 
 impl<S: AsyncWrite + Unpin> State<S> {
     fn poll_write_out(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        while !self.rest().is_empty() {
-            let written = ready!(Pin::new(&mut self.stream).poll_write(cx, &self.waiting[self.at..]))?;
+        while !self.unwritten().is_empty() {
+            let written = ready!(Pin::new(&mut self.stream).poll_write(cx, &self.pending[self.offset..]))?;
             if written == 0 {
                 return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
             }
-            self.at += written;
+            self.offset += written;
             self.is_unflushed = true;
         }
         self.clear();
@@ -102,11 +102,12 @@ impl<S: AsyncWrite + Unpin> State<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> Waiting<S> {
-    /// Writes out what there is room for, and the rest when `cx` is woken. Errors show again when the connection next writes.
+impl<S: AsyncWrite + Unpin> Flusher<S> {
+    /// Writes as much as the stream accepts and registers `cx` for the rest. Errors resurface on the connection's next
+    /// write.
     pub(crate) fn write_out(&self, cx: &mut Context<'_>) {
-        let mut state = locked(&self.0);
-        if !state.rest().is_empty() || state.is_unflushed {
+        let mut state = lock_state(&self.0);
+        if !state.unwritten().is_empty() || state.is_unflushed {
             let _ = state.poll_write_out(cx);
         }
     }
@@ -114,20 +115,20 @@ impl<S: AsyncWrite + Unpin> Waiting<S> {
 
 impl<S: AsyncRead + Unpin> AsyncRead for Coalescing<S> {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut locked(&self.0).stream).poll_read(cx, buffer)
+        Pin::new(&mut lock_state(&self.0).stream).poll_read(cx, buffer)
     }
 }
 
 impl<S: AsyncWrite + Unpin> AsyncWrite for Coalescing<S> {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        let mut state = locked(&self.0);
+        let mut state = lock_state(&self.0);
         if state.is_direct {
             return Pin::new(&mut state.stream).poll_write(cx, bytes);
         }
-        if state.rest().len() >= WAITING_BYTES_MAX {
+        if state.unwritten().len() >= PENDING_BYTES_MAX {
             ready!(state.poll_write_out(cx))?;
         }
-        Poll::Ready(Ok(state.put(bytes)))
+        Poll::Ready(Ok(state.append(bytes)))
     }
 
     fn poll_write_vectored(
@@ -135,28 +136,28 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Coalescing<S> {
         cx: &mut Context<'_>,
         parts: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let mut state = locked(&self.0);
+        let mut state = lock_state(&self.0);
         if state.is_direct {
             return Pin::new(&mut state.stream).poll_write_vectored(cx, parts);
         }
-        if state.rest().len() >= WAITING_BYTES_MAX {
+        if state.unwritten().len() >= PENDING_BYTES_MAX {
             ready!(state.poll_write_out(cx))?;
         }
-        Poll::Ready(Ok(parts.iter().map(|part| state.put(part)).sum()))
+        Poll::Ready(Ok(parts.iter().map(|part| state.append(part)).sum()))
     }
 
     fn is_write_vectored(&self) -> bool {
         true
     }
 
-    /// What was written waits for the connection's task.
+    /// Leaves buffered bytes for the connection's task to flush.
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let mut state = locked(&self.0);
+        let mut state = lock_state(&self.0);
         if state.is_direct { Pin::new(&mut state.stream).poll_flush(cx) } else { Poll::Ready(Ok(())) }
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let mut state = locked(&self.0);
+        let mut state = lock_state(&self.0);
         ready!(state.poll_write_out(cx))?;
         Pin::new(&mut state.stream).poll_shutdown(cx)
     }
@@ -165,7 +166,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Coalescing<S> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::driven::{Begun, Driven};
+    use crate::driver::{ConnectionDriver, RequestExecutor};
     use std::sync::atomic::{AtomicUsize, Ordering};
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
@@ -192,23 +193,23 @@ mod tests {
         }
     }
 
-    /// Takes every byte at once, as TLS does, and sends as many as there is room for.
-    struct Sealing {
-        held: usize,
-        room: Arc<AtomicUsize>,
+    /// Accepts every byte at once, as TLS does, and sends as many as there is space for.
+    struct Buffering {
+        buffered: usize,
+        space: Arc<AtomicUsize>,
         sent: Arc<AtomicUsize>,
     }
 
-    impl AsyncWrite for Sealing {
+    impl AsyncWrite for Buffering {
         fn poll_write(mut self: Pin<&mut Self>, _: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-            self.held += bytes.len();
+            self.buffered += bytes.len();
             Poll::Ready(Ok(bytes.len()))
         }
         fn poll_flush(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-            let sent = self.held.min(self.room.swap(0, Ordering::Relaxed));
-            self.held -= sent;
+            let sent = self.buffered.min(self.space.swap(0, Ordering::Relaxed));
+            self.buffered -= sent;
             self.sent.fetch_add(sent, Ordering::Relaxed);
-            if self.held == 0 { Poll::Ready(Ok(())) } else { Poll::Pending }
+            if self.buffered == 0 { Poll::Ready(Ok(())) } else { Poll::Pending }
         }
         fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
             self.poll_flush(cx)
@@ -216,45 +217,45 @@ mod tests {
     }
 
     #[test]
-    fn a_stream_has_its_place_after_its_connection() {
-        let places = Arc::new(tokio::sync::Semaphore::new(1));
-        let place = Arc::clone(&places).try_acquire_owned().ok();
-        let (upgraded, waiting) = coalescing(tokio::io::duplex(1).0, false, place);
-        drop(waiting);
-        assert_eq!(places.available_permits(), 0);
+    fn upgraded_stream_keeps_its_connection_permit() {
+        let permits = Arc::new(tokio::sync::Semaphore::new(1));
+        let permit = Arc::clone(&permits).try_acquire_owned().ok();
+        let (upgraded, pending) = coalescing(tokio::io::duplex(1).0, false, permit);
+        drop(pending);
+        assert_eq!(permits.available_permits(), 0);
         drop(upgraded);
-        assert_eq!(places.available_permits(), 1);
+        assert_eq!(permits.available_permits(), 1);
     }
 
     #[test]
-    fn what_the_stream_holds_goes_out_when_there_is_room_again() {
-        let (room, sent) = (Arc::new(AtomicUsize::new(2)), Arc::new(AtomicUsize::new(0)));
-        let sealing = Sealing { held: 0, room: Arc::clone(&room), sent: Arc::clone(&sent) };
-        let (mut stream, waiting) = coalescing(sealing, true, None);
+    fn flushes_bytes_buffered_by_the_stream_when_writable() {
+        let (space, sent) = (Arc::new(AtomicUsize::new(2)), Arc::new(AtomicUsize::new(0)));
+        let buffering = Buffering { buffered: 0, space: Arc::clone(&space), sent: Arc::clone(&sent) };
+        let (mut stream, pending) = coalescing(buffering, true, None);
         let mut cx = Context::from_waker(std::task::Waker::noop());
         assert!(Pin::new(&mut stream).poll_write(&mut cx, b"event").is_ready());
-        waiting.write_out(&mut cx);
+        pending.write_out(&mut cx);
         assert_eq!(sent.load(Ordering::Relaxed), 2);
-        room.store(100, Ordering::Relaxed);
-        waiting.write_out(&mut cx);
+        space.store(100, Ordering::Relaxed);
+        pending.write_out(&mut cx);
         assert_eq!(sent.load(Ordering::Relaxed), 5);
     }
 
     #[tokio::test]
-    async fn small_writes_go_out_together_and_large_ones_wait_for_room() {
+    async fn coalesces_small_writes_and_applies_backpressure() {
         let (near, mut far) = tokio::io::duplex(1024);
         let writes = Arc::new(AtomicUsize::new(0));
-        let (mut stream, waiting) = coalescing(Counting(near, Arc::clone(&writes)), true, None);
-        let large = vec![b'x'; 3 * WAITING_BYTES_MAX];
+        let (mut stream, pending) = coalescing(Counting(near, Arc::clone(&writes)), true, None);
+        let large = vec![b'x'; 3 * PENDING_BYTES_MAX];
         let total = 300 + large.len();
-        let (written, wanted) = (Arc::clone(&writes), large.clone());
+        let (written, expected) = (Arc::clone(&writes), large.clone());
         let reader = tokio::spawn(async move {
             let mut small = [0; 300];
             far.read_exact(&mut small).await.expect("read");
             assert_eq!((written.load(Ordering::Relaxed), small), (1, [b'a'; 300]));
             let mut rest = Vec::new();
             far.read_to_end(&mut rest).await.expect("read");
-            assert_eq!(rest, wanted);
+            assert_eq!(rest, expected);
             300 + rest.len()
         });
         let connection = async move {
@@ -268,7 +269,7 @@ mod tests {
             stream.write_all(&large).await.expect("written");
             stream.shutdown().await.expect("shut down");
         };
-        Driven::new(Box::pin(connection), Begun::default(), waiting).await;
+        ConnectionDriver::new(Box::pin(connection), RequestExecutor::default(), pending).await;
         assert_eq!(reader.await.expect("reader"), total);
     }
 }

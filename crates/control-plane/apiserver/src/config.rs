@@ -1,4 +1,4 @@
-//! What the server is told.
+//! Server configuration.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
@@ -18,7 +18,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use crate::ServingOptions;
 use crate::access::{Admission, AuditPolicy, Authentication, Authorization};
 
-/// Certificate chain and key, PEM.
+/// A certificate chain and its private key, in PEM.
 #[derive(Clone)]
 pub struct ServingCertificate {
     pub certificate_pem: String,
@@ -26,9 +26,10 @@ pub struct ServingCertificate {
 }
 
 impl ServingCertificate {
-    /// Whether both can be read and belong together.
+    /// Checks that the certificate and the key parse and match.
+    // RENAME: validate
     pub fn check(&self) -> Result<(), StartError> {
-        crate::tls::certified(self, &rustls::crypto::aws_lc_rs::default_provider()).map(drop)
+        crate::tls::certified_key(self, &rustls::crypto::aws_lc_rs::default_provider()).map(drop)
     }
 }
 
@@ -38,60 +39,60 @@ impl std::fmt::Debug for ServingCertificate {
     }
 }
 
-/// With which the server calls aggregated API servers in the name of users.
+/// The credentials used to proxy requests to aggregated API servers.
 #[derive(Clone)]
 pub struct FrontProxy {
-    /// Authority of the certificate: what aggregated servers must trust.
+    /// The CA of the client certificate, which aggregated servers must trust.
     pub ca_pem: String,
-    /// Its common name is the one that aggregated servers allow: [`FRONT_PROXY_NAME`].
+    /// The client certificate. Its common name is [`FRONT_PROXY_NAME`].
     pub client: ServingCertificate,
 }
 
 /// Common name of the front proxy's certificate. Source: kubeadm.
 pub const FRONT_PROXY_NAME: &str = "front-proxy-client";
 
-/// Where the audit log goes, and what stands in it. Files rotate; the oldest is removed.
+/// Audit log destination, rotation and policy.
 #[derive(Clone)]
 pub struct AuditConfig {
     /// `-` is standard output.
     pub path: PathBuf,
     pub file_bytes_max: u64,
     pub rotated_files_max: usize,
-    /// Rotated files that are older are removed.
+    /// Age at which rotated files are removed.
     pub age_max: Option<Duration>,
-    /// `None`: who did what, without what requests and answers hold.
+    /// `None` selects the default policy, which logs metadata but no request or response bodies.
     pub policy: Option<AuditPolicy>,
-    /// `None`: events go into files only.
+    /// `None` logs to the file only.
     pub webhook: Option<AuditWebhook>,
 }
 
-/// When the audit webhook gets events. Source: `--audit-webhook-mode`.
+/// How events are sent to the audit webhook. Source: `--audit-webhook-mode`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AuditMode {
-    /// Many at once, later.
+    /// Asynchronously, in batches.
     Batch,
-    /// Before the client gets its answer.
+    /// Before the response is sent.
     Blocking,
-    /// The same, and requests fail when the webhook cannot be told that they came in.
+    /// Like `Blocking`, but the request fails if its `RequestReceived` event cannot be delivered.
     BlockingStrict,
 }
 
-/// A server that is told of events. Source: `--audit-webhook-*`.
+/// Audit webhook backend configuration. Source: `--audit-webhook-*`.
 #[derive(Clone)]
 pub struct AuditWebhook {
     pub server: ClientConfig,
     pub mode: AuditMode,
     pub initial_backoff: Duration,
-    /// Events that wait; more are dropped.
+    /// Queue capacity. Further events are dropped.
     pub buffer_events_max: usize,
     pub batch_events_max: usize,
     pub batch_wait_max: Duration,
-    /// Batches per second, and how many at once; `None` for any.
+    /// Batches per second and burst size. `None` disables throttling.
     pub throttle: Option<(f64, u32)>,
 }
 
 impl AuditWebhook {
-    /// With upstream's defaults.
+    /// Returns upstream's defaults for `server`.
     #[must_use]
     pub fn new(server: ClientConfig) -> Self {
         Self {
@@ -107,14 +108,14 @@ impl AuditWebhook {
 }
 
 impl AuditConfig {
-    /// Three files of 10 MiB.
+    /// Returns the defaults: three files of 10 MiB each.
     #[must_use]
     pub fn new(path: PathBuf) -> Self {
         Self { path, file_bytes_max: 10 << 20, rotated_files_max: 2, age_max: None, policy: None, webhook: None }
     }
 }
 
-/// A server that knows tokens (`TokenReview`).
+/// Token authentication webhook (`TokenReview`) configuration.
 #[derive(Clone)]
 pub struct TokenWebhook {
     pub server: ClientConfig,
@@ -123,12 +124,12 @@ pub struct TokenWebhook {
     pub cache_ttl: Duration,
 }
 
-/// A proxy that vouches for users. Source: `--requestheader-*`.
+/// Configuration of an authenticating front proxy. Source: `--requestheader-*`.
 #[derive(Debug, Clone)]
 pub struct RequestHeader {
-    /// Authorities of the proxy's certificate, PEM.
+    /// CAs of the proxy's client certificate, in PEM.
     pub client_ca_pem: String,
-    /// Common names that are believed; empty for any.
+    /// Allowed common names. Empty allows any.
     pub allowed_names: Vec<String>,
     pub username_headers: Vec<String>,
     pub uid_headers: Vec<String>,
@@ -137,7 +138,7 @@ pub struct RequestHeader {
 }
 
 impl RequestHeader {
-    /// The headers that upstream's servers use among each other.
+    /// Returns a configuration with upstream's standard `X-Remote-*` headers.
     #[must_use]
     pub fn new(client_ca_pem: String, allowed_names: Vec<String>) -> Self {
         let one = |name: &str| vec![name.to_owned()];
@@ -152,50 +153,52 @@ impl RequestHeader {
     }
 }
 
-/// Tokens of service accounts. Source: `--service-account-*`.
+/// Service account token configuration. Source: `--service-account-*`.
 #[derive(Debug, Clone)]
 pub struct TokenConfig {
-    /// The first one issues, all of them are believed.
+    /// Accepted issuers. New tokens name the first.
     pub issuers: Vec<String>,
-    /// Where the keys are, when clients find them elsewhere than here.
+    /// Overrides the JWKS URL in the OpenID discovery document.
     pub jwks_uri: Option<String>,
-    /// Tokens of longer lives get this one.
+    /// Longer requested lifetimes are capped to this.
     pub expiration_max: Option<Duration>,
-    /// Tokens in pods live for a year, and are told of when they are older than they should be.
+    /// Extends projected tokens to a year, and reports their use after the requested lifetime.
     pub extend_expiration: bool,
 }
 
 impl TokenConfig {
+    /// Returns the defaults for a single issuer.
     #[must_use]
     pub fn new(issuer: &str) -> Self {
         Self { issuers: vec![issuer.to_owned()], jwks_uri: None, expiration_max: None, extend_expiration: true }
     }
 }
 
-/// Who is who, who may do what, and what becomes of it, beyond certificates, service accounts, nodes and roles.
+/// Authentication, authorization and admission settings beyond the built-in client certificates, service accounts, Node
+/// authorizer and RBAC.
 #[derive(Clone, Default)]
 pub struct AccessConfig {
     pub authentication: Authentication,
     pub authorization: Authorization,
     pub token_webhook: Option<TokenWebhook>,
     pub request_header: Option<RequestHeader>,
-    /// Audiences of this API; empty for the issuer alone.
+    /// Audiences of this API server. Empty defaults to the service account issuers.
     pub api_audiences: Vec<String>,
     pub admission: Admission,
 }
 
-/// A connection in both directions.
+/// A bidirectional byte stream.
 pub trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> ByteStream for T {}
 
-/// Which kubelet to reach.
+/// The kubelet to connect to.
 #[derive(Debug, Clone)]
 pub struct NodeTarget {
     pub name: String,
     /// `InternalIP` first.
     pub addresses: Vec<IpAddr>,
     pub kubelet_port: u16,
-    /// Any certificate will do. Source: `insecureSkipTLSVerifyBackend` of `PodLogOptions`.
+    /// Skips verification of the kubelet's certificate. Source: `insecureSkipTLSVerifyBackend` of `PodLogOptions`.
     pub insecure_skip_tls_verify: bool,
 }
 
@@ -211,24 +214,25 @@ pub trait PodDialer: Send + Sync + 'static {
     async fn dial(&self, address: SocketAddr) -> std::io::Result<Box<dyn ByteStream>>;
 }
 
-/// Knows what nodes and pods use.
+/// Provides the resource usage of nodes and pods.
 #[async_trait]
 pub trait ResourceMetrics: Send + Sync + 'static {
-    /// All objects of `nodes` or `pods` of `metrics.k8s.io/v1beta1`, those of a namespace unless it is empty.
+    /// Lists the `nodes` or `pods` of `metrics.k8s.io/v1beta1`. An empty `namespace` selects all namespaces.
     async fn list(&self, plural: &str, namespace: &str) -> Result<Vec<Value>, Status>;
 }
 
-/// What encrypts the store, as far as health checks and metrics show it.
+/// Health and metrics of encryption at rest.
 pub trait StorageEncryption: Send + Sync + 'static {
-    /// Whether there is a health check for it: `kms-providers`.
+    /// Returns whether the `kms-providers` health check applies.
+    // RENAME: has_health_check
     fn has_check(&self) -> bool;
-    /// May wait for others: not called by a thread that many requests share.
+    /// Runs the health check. May block, so it is called on a blocking thread.
     fn check(&self) -> Result<(), String>;
-    /// Families for `/metrics`.
+    /// Returns metric families for `/metrics`.
     fn metrics(&self) -> String;
 }
 
-/// Dials from where the server runs.
+/// Dials directly from the server's network namespace.
 pub struct DirectDialer;
 
 #[async_trait]
@@ -238,25 +242,27 @@ impl PodDialer for DirectDialer {
     }
 }
 
+/// Everything that [`Server::new`](crate::Server::new) needs besides the store.
 #[derive(Clone)]
 pub struct Config {
     pub serving: ServingCertificate,
-    /// Authorities of client certificates, PEM.
+    /// CAs of client certificates, in PEM.
     pub client_ca_pem: String,
-    /// Authority of the serving certificate: what clients must trust.
+    /// The CA of the serving certificate, which clients must trust.
     pub cluster_ca_pem: String,
-    /// `None`: aggregated servers are called without a certificate.
+    /// `None` calls aggregated servers without a client certificate.
     pub front_proxy: Option<FrontProxy>,
-    /// What service account tokens are signed with, and whose signatures are believed.
+    /// Keys that sign and verify service account tokens.
     pub token_keys: Arc<TokenKeys>,
     pub tokens: TokenConfig,
-    /// Address that pods reach this server at (endpoints of the Service `kubernetes`).
+    /// The address at which pods reach this server (the endpoint of the `kubernetes` Service).
     pub advertise: SocketAddr,
-    /// Address that other machines reach this server at (`cluster-info`, by which they join).
+    /// The address at which other machines reach this server, published in `cluster-info` for joining nodes.
+    // RENAME: external_address
     pub outside: SocketAddr,
     pub service_cidr: IpNet,
     pub node_ports: RangeInclusive<u16>,
-    /// By token.
+    /// Users by static bearer token.
     pub static_tokens: HashMap<String, UserInfo>,
     pub anonymous: bool,
     pub access: AccessConfig,
@@ -265,23 +271,23 @@ pub struct Config {
     pub nodes: Arc<dyn NodeConnector>,
     pub pods: Arc<dyn PodDialer>,
     pub encryption: Option<Arc<dyn StorageEncryption>>,
-    /// Where the objects of `metrics.k8s.io` come from; `None`: the group is not served from here.
+    /// The backend of `metrics.k8s.io`. With `None` the group is not served locally.
     pub metrics: Option<Arc<dyn ResourceMetrics>>,
     pub options: ServingOptions,
 }
 
 impl Config {
-    /// The issuer of new tokens of service accounts.
+    /// Returns the issuer of new service account tokens.
     pub(crate) fn issuer(&self) -> &str {
         self.tokens.issuers.first().map_or("", String::as_str)
     }
 
-    /// All issuers whose tokens of service accounts are believed.
+    /// Returns all accepted service account token issuers.
     pub(crate) fn issuers(&self) -> Vec<&str> {
         self.tokens.issuers.iter().map(String::as_str).collect()
     }
 
-    /// The audiences that tokens for this API are made for.
+    /// Returns the audiences of this API server.
     pub(crate) fn audiences(&self) -> Vec<&str> {
         if self.access.api_audiences.is_empty() {
             return self.issuers();
@@ -290,17 +296,17 @@ impl Config {
     }
 }
 
-/// Why the server does not start.
+/// An error that prevents the server from starting.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    #[error("read the serving certificate or the client authorities: {0}")]
+    #[error("failed to load the serving certificate or client CAs: {0}")]
     Certificate(String),
-    #[error("authentication or authorization: {0}")]
+    #[error("invalid authentication, authorization or admission configuration: {0}")]
     Access(String),
-    #[error("open the audit log {path}")]
+    #[error("failed to open the audit log {path}")]
     Audit { path: PathBuf, source: std::io::Error },
-    #[error("read or write the store")]
+    #[error("failed to access the store")]
     Store(#[from] StoreError),
-    #[error("make the first objects: {0}")]
+    #[error("failed to create bootstrap objects: {0}")]
     Bootstrap(String),
 }

@@ -1,4 +1,4 @@
-//! One TLS connection: HTTP/1.1 or HTTP/2 as the handshake settled, bounded in what it may hold and for how long.
+//! Serves one TLS connection with HTTP/1.1 or HTTP/2, as negotiated by ALPN, under size and time limits.
 
 use std::convert::Infallible;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -19,89 +19,90 @@ use tokio::time::Instant;
 use tokio_rustls::TlsAcceptor;
 
 use crate::coalesce::coalescing;
-use crate::driven::{Begun, Driven};
+use crate::driver::{ConnectionDriver, RequestExecutor};
 use crate::http::authn::{GoAway, Peer, PeerAddress};
 use crate::http::{body, pipeline, reply};
-use crate::lanes::{self, Place};
+use crate::io_threads::{self, ThreadAssignment};
 use crate::server::Server;
 
 const HANDSHAKE_TIME_MAX: Duration = Duration::from_secs(10);
-/// All headers of a request over HTTP/2. A path of more bytes cannot be read, and clients would ask again for ever; of this limit
-/// they are told. Each stream may hold so much before anybody knows who asks: with upstream's 1 MiB, 100 MiB a connection.
+/// Limit on the header list of an HTTP/2 request. A longer path cannot be parsed and clients would retry forever,
+/// whereas this limit is advertised to them. Each stream can hold this much before authentication: upstream's 1 MiB
+/// would allow 100 MiB per connection.
 const HEADER_BYTES_MAX: u32 = 64 * 1024;
-/// What is read of a request's head over HTTP/1.1.
+/// Limit on the head of an HTTP/1.1 request.
 const HEAD_BYTES_MAX: usize = 1024 * 1024;
 const HEADERS_MAX: usize = 1000;
 const PING_INTERVAL: Duration = Duration::from_secs(30);
-/// Who is silent for so long is asked whether he is there. Source: `secure_serving.go`, `defaultKeepAlivePeriod`.
-const SILENCE_TIME_MAX: Duration = Duration::from_secs(3 * 60);
-/// Until he is asked again.
-const SILENCE_INTERVAL: Duration = Duration::from_secs(15);
-/// Streams that a client opened and gave up before they were looked at, for each that it may have open: who gives up all its
-/// requests at once keeps the connection. More are an attack (CVE-2023-44487).
+/// Idle time before a TCP keep-alive probe. Source: `secure_serving.go`, `defaultKeepAlivePeriod`.
+const KEEPALIVE_IDLE: Duration = Duration::from_secs(3 * 60);
+/// Time between keep-alive probes.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
+/// Streams that a client may reset before they are accepted, as a multiple of its concurrent stream limit. A client
+/// that cancels all its requests at once keeps its connection; more is a rapid reset attack (CVE-2023-44487).
 const RESET_STREAMS_RATIO: usize = 2;
 const STREAM_WINDOW_BYTES: u32 = 1 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = 1 << 24;
 
-/// What happens on a connection.
+/// Tracks the requests on a connection.
 struct Activity {
-    place: Place,
+    thread: ThreadAssignment,
     running: AtomicUsize,
-    /// A request was read.
+    /// Whether any request has arrived.
     begun: AtomicBool,
-    since: Mutex<Instant>,
-    /// The client shall connect again.
+    idle_since: Mutex<Instant>,
+    /// Triggers a graceful shutdown, so that the client reconnects.
     go_away: Arc<Notify>,
 }
 
-/// A request while its answer goes on.
-struct Running(Arc<Activity>);
+/// Counts a request as active until its response is complete.
+struct ActiveRequest(Arc<Activity>);
 
 impl Activity {
-    fn new(place: Place) -> Arc<Self> {
+    fn new(thread: ThreadAssignment) -> Arc<Self> {
         Arc::new(Self {
-            place,
+            thread,
             running: AtomicUsize::new(0),
             begun: AtomicBool::new(false),
-            since: Mutex::new(Instant::now()),
+            idle_since: Mutex::new(Instant::now()),
             go_away: Arc::default(),
         })
     }
 
-    fn enter(self: &Arc<Self>) -> Running {
-        self.place.begin_request();
+    fn enter(self: &Arc<Self>) -> ActiveRequest {
+        self.thread.begin_request();
         self.running.fetch_add(1, Ordering::Relaxed);
         self.begun.store(true, Ordering::Relaxed);
-        Running(Arc::clone(self))
+        ActiveRequest(Arc::clone(self))
     }
 
     fn is_idle(&self) -> bool {
         self.running.load(Ordering::Relaxed) == 0
     }
 
-    fn since(&self) -> Instant {
-        *self.since.lock().unwrap_or_else(PoisonError::into_inner)
+    fn idle_since(&self) -> Instant {
+        *self.idle_since.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Drop for Running {
+impl Drop for ActiveRequest {
     fn drop(&mut self) {
-        self.0.place.end_request();
+        self.0.thread.end_request();
         if self.0.running.fetch_sub(1, Ordering::Relaxed) == 1 {
-            *self.0.since.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
+            *self.0.idle_since.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
         }
     }
 }
 
-fn builder(server: &Server, is_h2: bool, begun: Begun) -> Builder<Begun> {
+fn builder(server: &Server, is_h2: bool, executor: RequestExecutor) -> Builder<RequestExecutor> {
     let options = &server.config.options;
-    let builder = Builder::new(begun);
-    // Not found out from the first bytes, for which there is no time limit.
+    let builder = Builder::new(executor);
+    // Do not detect the protocol from the first bytes: that read has no timeout.
     let mut builder = if is_h2 { builder.http2_only() } else { builder.http1_only() };
     builder
         .http1()
         .timer(TokioTimer::new())
-        // Counted from the last answer on.
+        // The timer starts at the end of the previous response.
         .header_read_timeout(options.header_timeout.max(options.idle_timeout))
         .max_buf_size(HEAD_BYTES_MAX)
         .max_headers(HEADERS_MAX);
@@ -117,41 +118,43 @@ fn builder(server: &Server, is_h2: bool, begun: Begun) -> Builder<Begun> {
     builder
 }
 
-/// Lets connections end whose other side went without a word, also those that carry something else than HTTP by then. The
-/// kernel hands this on to what is accepted.
-pub(crate) fn notice_silence(listener: &TcpListener) -> std::io::Result<()> {
+/// Enables TCP keep-alive, so that connections to dead peers end, upgraded ones included. Accepted sockets inherit the
+/// options.
+pub(crate) fn enable_keepalive(listener: &TcpListener) -> std::io::Result<()> {
     use rustix::net::sockopt::{set_socket_keepalive, set_tcp_keepidle, set_tcp_keepintvl};
-    set_tcp_keepidle(listener, SILENCE_TIME_MAX)?;
-    set_tcp_keepintvl(listener, SILENCE_INTERVAL)?;
+    set_tcp_keepidle(listener, KEEPALIVE_IDLE)?;
+    set_tcp_keepintvl(listener, KEEPALIVE_INTERVAL)?;
     set_socket_keepalive(listener, true)?;
     Ok(())
 }
 
-/// Answers who speaks HTTP without TLS, and says whether it was so. Source: `tlsRecordHeaderLooksLikeHTTP` of Go's `net/http`.
-async fn turn_away_http(stream: &mut TcpStream) -> bool {
-    const ANSWER: &[u8] = b"HTTP/1.0 400 Bad Request\r\n\r\nClient sent an HTTP request to an HTTPS server.\n";
+/// Sends a 400 to a client that speaks plain HTTP, and returns whether it did.
+/// Source: `tlsRecordHeaderLooksLikeHTTP` of Go's `net/http`.
+async fn reject_plain_http(stream: &mut TcpStream) -> bool {
+    const RESPONSE: &[u8] = b"HTTP/1.0 400 Bad Request\r\n\r\nClient sent an HTTP request to an HTTPS server.\n";
     let mut first = [0; 1];
     if !matches!(stream.peek(&mut first).await, Ok(1)) || !first[0].is_ascii_uppercase() {
         return false;
     }
-    if stream.write_all(ANSWER).await.is_ok() && stream.shutdown().await.is_ok() {
-        // What is closed with unread bytes loses the answer.
+    if stream.write_all(RESPONSE).await.is_ok() && stream.shutdown().await.is_ok() {
+        // Closing with unread bytes resets the connection and discards the response.
         let _ = tokio::io::copy(&mut stream.take(HEAD_BYTES_MAX as u64), &mut tokio::io::sink()).await;
     }
     true
 }
 
+/// Performs the TLS handshake and serves requests until the connection or the server ends.
 pub(crate) async fn serve(
     server: Arc<Server>,
     acceptor: TlsAcceptor,
     stream: TcpStream,
     address: PeerAddress,
-    lane: Place,
-    place: OwnedSemaphorePermit,
+    thread: ThreadAssignment,
+    permit: OwnedSemaphorePermit,
 ) {
     let _ = stream.set_nodelay(true);
     let mut stream = stream;
-    if tokio::time::timeout(HANDSHAKE_TIME_MAX, turn_away_http(&mut stream)).await != Ok(false) {
+    if tokio::time::timeout(HANDSHAKE_TIME_MAX, reject_plain_http(&mut stream)).await != Ok(false) {
         server.metrics.handshake_errors.fetch_add(1, Ordering::Relaxed);
         return;
     }
@@ -164,48 +167,48 @@ pub(crate) async fn serve(
     let is_h2 = tls.alpn_protocol() == Some(b"h2");
     let peer = server.tls.peer(tls.peer_certificates().unwrap_or_default());
     if let Some(expires) = peer.expires.filter(|_| peer.user.is_some()) {
-        server.metrics.shown_certificate(expires);
+        server.metrics.record_client_certificate(expires);
     }
-    let activity = Activity::new(lane);
-    let (own, noted) = (Arc::clone(&server), Arc::clone(&activity));
+    let activity = Activity::new(thread);
+    let (service_server, service_activity) = (Arc::clone(&server), Arc::clone(&activity));
     let service = hyper::service::service_fn(move |request: Request<Incoming>| {
-        let running = noted.enter();
+        let running = service_activity.enter();
         if request.method() != Method::GET {
-            lanes::announce_write();
+            io_threads::announce_write();
         }
-        let (server, peer) = (Arc::clone(&own), peer.clone());
-        // Boxed, as what drives it moves it several times, and it is large.
-        Box::pin(async move { Ok::<_, Infallible>(answer(&server, request, peer, address, running).await) })
+        let (server, peer) = (Arc::clone(&service_server), peer.clone());
+        // Boxed, because the future is large and is moved several times.
+        Box::pin(async move { Ok::<_, Infallible>(handle_request(&server, request, peer, address, running).await) })
     });
-    let begun = Begun::default();
-    let builder = builder(&server, is_h2, begun.clone());
-    let (stream, waiting) = coalescing(stream, is_h2, Some(place));
+    let started = RequestExecutor::default();
+    let builder = builder(&server, is_h2, started.clone());
+    let (stream, flusher) = coalescing(stream, is_h2, Some(permit));
     let connection = builder.serve_connection_with_upgrades(TokioIo::new(stream), service);
-    let mut connection = Driven::new(Box::pin(connection), begun, waiting);
+    let mut connection = ConnectionDriver::new(Box::pin(connection), started, flusher);
     let options = &server.config.options;
-    // Told to end, and told again when that did not help.
-    let mut told = false;
+    // A connection that stays idle after a graceful shutdown is dropped.
+    let mut shutdown_started = false;
     loop {
-        let begun = activity.begun.load(Ordering::Relaxed);
-        let patience = if begun { options.idle_timeout } else { options.header_timeout };
-        let wake = if activity.is_idle() { activity.since() + patience } else { Instant::now() + patience };
+        let started = activity.begun.load(Ordering::Relaxed);
+        let timeout = if started { options.idle_timeout } else { options.header_timeout };
+        let deadline = if activity.is_idle() { activity.idle_since() + timeout } else { Instant::now() + timeout };
         tokio::select! {
             _ = &mut connection => return,
             () = server.stopping().cancelled() => break,
-            () = activity.go_away.notified(), if !told => {
-                told = true;
+            () = activity.go_away.notified(), if !shutdown_started => {
+                shutdown_started = true;
                 connection.inner().graceful_shutdown();
             }
-            () = tokio::time::sleep_until(wake) => {
-                let begun_since = activity.begun.load(Ordering::Relaxed) != begun;
-                if begun_since || !activity.is_idle() || activity.since().elapsed() < patience {
+            () = tokio::time::sleep_until(deadline) => {
+                let got_first_request = activity.begun.load(Ordering::Relaxed) != started;
+                if got_first_request || !activity.is_idle() || activity.idle_since().elapsed() < timeout {
                     continue;
                 }
-                if told || !begun {
+                if shutdown_started || !started {
                     return;
                 }
-                told = true;
-                *activity.since.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
+                shutdown_started = true;
+                *activity.idle_since.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
                 connection.inner().graceful_shutdown();
             }
         }
@@ -214,50 +217,50 @@ pub(crate) async fn serve(
     let _ = connection.await;
 }
 
-async fn answer(
+async fn handle_request(
     server: &Arc<Server>,
     request: Request<Incoming>,
     peer: Peer,
     address: PeerAddress,
-    running: Running,
+    running: ActiveRequest,
 ) -> Response<Body> {
     let chance = server.config.options.goaway_chance;
     if chance > 0.0 && request.version() == Version::HTTP_2 && rand::random::<f64>() < chance {
         running.0.go_away.notify_one();
     }
     if request.version() == Version::HTTP_11 && !request.headers().contains_key(header::HOST) {
-        // RFC 9112, section 3.2; in Go's words.
+        // RFC 9112, section 3.2, with Go's message.
         return reply::text(StatusCode::BAD_REQUEST, "400 Bad Request: missing required Host header");
     }
     let expected = request.headers().get(header::EXPECT).filter(|_| request.version() <= Version::HTTP_11);
     if expected.is_some_and(|value| !value.is_empty() && !value.as_bytes().eq_ignore_ascii_case(b"100-continue")) {
         // RFC 9110, section 10.1.1.
-        let mut answer = reply::text(StatusCode::EXPECTATION_FAILED, "");
-        answer.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
-        return answer;
+        let mut response = reply::text(StatusCode::EXPECTATION_FAILED, "");
+        response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+        return response;
     }
     let is_head = request.method() == Method::HEAD;
-    let (mut request, rest) = body::lend(request);
+    let (mut request, unread) = body::reclaimable(request);
     request.extensions_mut().insert(peer);
     request.extensions_mut().insert(address);
     if request.version() == Version::HTTP_2 {
         request.extensions_mut().insert(GoAway(Arc::clone(&running.0.go_away)));
     }
-    let mut answer = server.handle(request).await;
-    if let Some(Ok(rest)) = rest.map(|mut rest| rest.try_recv()) {
-        Box::pin(body::drain(rest)).await;
+    let mut response = server.handle(request).await;
+    if let Some(Ok(unread)) = unread.map(|mut unread| unread.try_recv()) {
+        Box::pin(body::drain(unread)).await;
     }
     if is_head {
-        // RFC 9110, section 9.3.2. HTTP/2 sends whatever body there is.
-        let length = http_body::Body::size_hint(answer.body()).exact();
+        // RFC 9110, section 9.3.2. The HTTP/2 server would send any body it is given.
+        let length = http_body::Body::size_hint(response.body()).exact();
         let length = length.filter(|length| *length > 0).map(HeaderValue::from);
-        length.map(|length| answer.headers_mut().entry(header::CONTENT_LENGTH).or_insert(length));
-        return answer.map(|_| coracle_client::full_body(Bytes::new()));
+        length.map(|length| response.headers_mut().entry(header::CONTENT_LENGTH).or_insert(length));
+        return response.map(|_| coracle_client::full_body(Bytes::new()));
     }
-    if pipeline::is_made(&answer) {
-        return answer;
+    if pipeline::is_buffered(&response) {
+        return response;
     }
-    answer.map(|body| {
+    response.map(|body| {
         // Unlike `map_frame`, this keeps the length.
         let body = body.map_err(move |error| {
             let _ = &running;
@@ -274,11 +277,11 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn accepted_connections_notice_silence() {
+    async fn accepted_connections_inherit_keepalive() {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("bound");
-        notice_silence(&listener).expect("set");
+        enable_keepalive(&listener).expect("set");
         let _client = TcpStream::connect(listener.local_addr().expect("address")).await.expect("connected");
         let (stream, _) = listener.accept().await.expect("accepted");
-        assert_eq!((socket_keepalive(&stream), tcp_keepidle(&stream)), (Ok(true), Ok(SILENCE_TIME_MAX)));
+        assert_eq!((socket_keepalive(&stream), tcp_keepidle(&stream)), (Ok(true), Ok(KEEPALIVE_IDLE)));
     }
 }

@@ -1,4 +1,4 @@
-//! Values computed from collections of the store, computed again when one of them changed.
+//! Values derived from store collections and recomputed when one of them changes.
 
 use std::sync::{Arc, PoisonError, RwLock};
 
@@ -6,7 +6,7 @@ use coracle_store::{Revision, Store};
 
 type Build<T> = Box<dyn Fn(&dyn Store) -> T + Send + Sync>;
 
-/// A value and the revisions of the collections it was made from.
+/// A cached value and the collection revisions that it was built from.
 pub(crate) struct Derived<T> {
     collections: Vec<&'static str>,
     build: Build<T>,
@@ -18,16 +18,16 @@ impl<T> Derived<T> {
         Self { collections: collections.to_vec(), build: Box::new(build), cached: RwLock::new(None) }
     }
 
-    /// The value for what the store holds now.
+    /// Returns the value for the current state of the store.
     pub(crate) fn get(&self, store: &dyn Store) -> Arc<T> {
-        let now = || self.collections.iter().map(|name| store.local_collection_revision(name));
+        let current_revisions = || self.collections.iter().map(|name| store.local_collection_revision(name));
         {
             let cached = self.cached.read().unwrap_or_else(PoisonError::into_inner);
-            if let Some((_, value)) = cached.as_ref().filter(|(seen, _)| now().eq(seen.iter().copied())) {
+            if let Some((_, value)) = cached.as_ref().filter(|(seen, _)| current_revisions().eq(seen.iter().copied())) {
                 return Arc::clone(value);
             }
         }
-        let revisions: Vec<Revision> = now().collect();
+        let revisions: Vec<Revision> = current_revisions().collect();
         let value = Arc::new((self.build)(store));
         *self.cached.write().unwrap_or_else(PoisonError::into_inner) = Some((revisions, Arc::clone(&value)));
         value

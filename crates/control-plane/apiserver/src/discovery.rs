@@ -1,4 +1,4 @@
-//! Everything that is about no resource: discovery, versions, health, metrics, keys, OpenAPI.
+//! Non-resource endpoints: discovery, version, health, metrics, OpenID configuration and OpenAPI.
 
 mod documents;
 pub(crate) use documents::Documents;
@@ -13,50 +13,51 @@ use http::{HeaderValue, Method, Request, StatusCode, header};
 
 use crate::http::{Ctx, Reply, debug, health, reply};
 
-/// What `/version` says beside our own version.
+/// The Kubernetes version that `/version` reports.
 const MAJOR: &str = "1";
 const MINOR: &str = "36";
 const UPSTREAM: &str = "v1.36.2";
 const METRICS_TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
 
+/// Handles a non-resource request.
 pub(crate) async fn handle(ctx: &Arc<Ctx>, request: Request<Body>) -> Result<Reply, Status> {
     drop(request);
     let path = ctx.info.path.trim_end_matches('/');
     let parts: Vec<&str> = path.split('/').skip(1).collect();
-    // Health is told whatever the method is: some load balancers ask with others.
+    // Health endpoints accept any method, because some load balancers do not use GET.
     let is_health = matches!(parts.first(), Some(&("healthz" | "livez" | "readyz")));
     if !is_health && !matches!(ctx.method, Method::GET | Method::HEAD) {
         return Err(Status::no_such_method());
     }
     match parts.as_slice() {
         [] | [""] => Ok(reply::json(&json!({"paths": groups::paths(ctx)}))),
-        // These are known by their exact paths. Source: `PathRecorderMux`.
+        // These match by exact path. Source: `PathRecorderMux`.
         ["healthz" | "livez" | "readyz" | "metrics" | "statusz" | "flagz", ..] if ctx.info.path.ends_with('/') => {
-            Ok(reply::no_page())
+            Ok(reply::page_not_found())
         }
-        ["apis", group, ..] if !groups::is_known(ctx, group) => Ok(reply::no_page()),
+        ["apis", group, ..] if !groups::is_known(ctx, group) => Ok(reply::page_not_found()),
         ["api"] => groups::core(ctx),
         ["apis"] => groups::all(ctx),
         ["api", version] => groups::resources(ctx, "", version),
-        ["apis", group] => groups::one(ctx, group),
+        ["apis", group] => groups::group(ctx, group),
         ["apis", group, version] => groups::resources(ctx, group, version),
         ["version"] => Ok(reply::json(&version())),
-        ["healthz" | "livez" | "readyz", check @ ..] => Ok(health::answer(ctx, parts[0], check).await),
+        ["healthz" | "livez" | "readyz", check @ ..] => Ok(health::handle(ctx, parts[0], check).await),
         ["metrics"] => Ok(reply::bytes(StatusCode::OK, METRICS_TEXT, ctx.server.metrics.render(ctx))),
         ["metrics", "slis"] => Ok(reply::bytes(StatusCode::OK, METRICS_TEXT, health::slis(ctx))),
         ["statusz"] => Ok(debug::statusz(ctx, UPSTREAM.trim_start_matches('v'))),
         ["flagz"] => Ok(debug::flagz(ctx)),
         ["debug", "pprof", profile @ ..] => Ok(debug::pprof(ctx, profile)),
-        ["debug", "api_priority_and_fairness", what] => ctx.server.gate.dump(what),
+        ["debug", "api_priority_and_fairness", name] => ctx.server.flow_control.dump(name),
         ["openapi", ..] => documents::openapi(ctx, &parts[1..]).await,
-        [".well-known", "openid-configuration"] => Ok(for_everybody(issuer(ctx))),
-        ["openid", "v1", "jwks"] => Ok(for_everybody(reply::bytes(
+        [".well-known", "openid-configuration"] => Ok(publicly_cacheable(openid_configuration(ctx))),
+        ["openid", "v1", "jwks"] => Ok(publicly_cacheable(reply::bytes(
             StatusCode::OK,
             "application/jwk-set+json",
             ctx.server.config.token_keys.jwks().to_string(),
         ))),
         ["api" | "apis", ..] => Err(Status::no_such_path()),
-        _ => Ok(reply::no_page()),
+        _ => Ok(reply::page_not_found()),
     }
 }
 
@@ -70,17 +71,17 @@ fn version() -> coracle_json::Value {
     })
 }
 
-/// An answer that whoever checks tokens keeps for a while. Source: `pkg/routes/openidmetadata.go`.
-fn for_everybody(mut reply: Reply) -> Reply {
+/// Lets token verifiers cache the response. Source: `pkg/routes/openidmetadata.go`.
+fn publicly_cacheable(mut reply: Reply) -> Reply {
     reply.headers_mut().insert(header::CACHE_CONTROL, HeaderValue::from_static("public, max-age=3600"));
     reply
 }
 
-fn issuer(ctx: &Ctx) -> Reply {
+fn openid_configuration(ctx: &Ctx) -> Reply {
     let config = &ctx.server.config;
-    let own = || format!("https://{}/openid/v1/jwks", config.advertise);
+    let local_uri = || format!("https://{}/openid/v1/jwks", config.advertise);
     reply::json(&json!({
-        "issuer": config.issuer(), "jwks_uri": config.tokens.jwks_uri.clone().unwrap_or_else(own),
+        "issuer": config.issuer(), "jwks_uri": config.tokens.jwks_uri.clone().unwrap_or_else(local_uri),
         "response_types_supported": ["id_token"], "subject_types_supported": ["public"],
         "id_token_signing_alg_values_supported": config.token_keys.algorithms(),
     }))

@@ -1,12 +1,13 @@
-//! The API server: one door for every component, client and node.
+//! The Kubernetes API server.
 //!
-//! [`Server::new`] takes a [`Config`] and a store; [`Server::serve`] answers TLS connections, [`Server::in_process`] answers
-//! callers of the same process by the same path: authentication, authorization, admission, audit. Every resource goes
-//! through one generic registry driven by the catalogue; kinds differ by rows and rules.
+//! [`Server::new`] takes a [`Config`] and a store. [`Server::serve`] serves TLS connections and [`Server::in_process`]
+//! serves clients in the same process. Both use one handler chain (`http::pipeline`): authenticate, flow control,
+//! authorize, handle, audit. Every resource goes through one generic registry, driven by the resource catalogue and
+//! per-kind strategies; admission runs there.
 //!
-//! Reads hand out the bytes that the write made: nothing is parsed unless a table, a selector or another form is asked for.
-//! What is derived from objects (roles, quotas, custom resources) is computed when the objects changed, not watched. The
-//! server never knows the other components: nodes are reached through [`NodeConnector`].
+//! Reads return the stored bytes without parsing them, unless a table, a selector or another representation requires
+//! it. State derived from objects (roles, quotas, custom resources) is recomputed when they change, not watched. The
+//! server depends on no other component: it reaches nodes through [`NodeConnector`].
 
 mod access;
 mod admission;
@@ -18,19 +19,19 @@ mod config;
 mod connection;
 mod derived;
 mod discovery;
-mod driven;
+mod driver;
 mod http;
-mod lanes;
+mod io_threads;
+mod lenient_x509;
 mod outgoing;
-mod plain_certificates;
 mod registry;
-mod remote;
 mod reviews;
 mod server;
 mod serving;
 mod subresources;
 mod time;
 mod tls;
+mod webhook_client;
 
 pub use access::{
     AccessError, Admission, AdmissionFiles, AdmissionFlags, AuditPolicy, Authentication, Authorization, OidcFlags,
@@ -42,7 +43,7 @@ pub use config::{
     StorageEncryption, TokenConfig, TokenWebhook,
 };
 pub use http::cors::AllowedOrigins;
-pub use registry::served::RuntimeConfig;
+pub use registry::runtime_config::RuntimeConfig;
 pub use server::{InProcess, Server};
 pub use serving::{GOAWAY_CHANCE_MAX, ServingOptions};
 pub use tls::{CipherSuites, NamedCertificate, TlsOptions};

@@ -1,4 +1,4 @@
-//! Kinds that are asked and never stored: token and access reviews, bindings, component statuses.
+//! Resources that are never stored: token and access reviews, bindings and component statuses.
 
 use std::sync::Arc;
 
@@ -16,7 +16,7 @@ use crate::http::negotiate::{Form, content_type};
 use crate::http::{Ctx, Reply, body, reply};
 use crate::registry::admit::{self, Attempt, Operation};
 use crate::registry::options::WriteOptions;
-use crate::registry::{Target, create, forms, objects};
+use crate::registry::{Target, create, objects, transform};
 use crate::subresources;
 
 pub(crate) async fn handle(ctx: &Arc<Ctx>, target: &Target, request: Request<Body>) -> Result<Reply, Status> {
@@ -45,31 +45,31 @@ pub(crate) async fn handle(ctx: &Arc<Ctx>, target: &Target, request: Request<Bod
         dry_run: options.dry_run,
     };
     admit::mutate(&attempt, &mut review).await?;
-    check(target, &review)?;
+    validate_review(target, &review)?;
     admit::validate(&attempt, &review).await?;
     match plural {
-        "tokenreviews" => token(ctx, &mut review).await,
+        "tokenreviews" => review_token(ctx, &mut review).await,
         "selfsubjectreviews" => {
             review["metadata"] = json!({"creationTimestamp": crate::time::now_text()});
             review["status"] = json!({"userInfo": ctx.user});
         }
-        "selfsubjectrulesreviews" => rules(ctx, &mut review),
-        "selfsubjectaccessreviews" => access(ctx, &mut review, &ctx.user.clone()).await,
+        "selfsubjectrulesreviews" => review_rules(ctx, &mut review),
+        "selfsubjectaccessreviews" => review_access(ctx, &mut review, &ctx.user.clone()).await,
         "subjectaccessreviews" | "localsubjectaccessreviews" => {
             let user = subject(&review);
-            access(ctx, &mut review, &user).await;
+            review_access(ctx, &mut review, &user).await;
         }
         _ => return Err(Status::no_such_path()),
     }
-    let answer = Bytes::from(review.to_string());
-    ctx.trail.response(&answer);
-    reply::encoded(StatusCode::CREATED, &accept, answer)
+    let encoded = Bytes::from(review.to_string());
+    ctx.audit.response(&encoded);
+    reply::encoded(StatusCode::CREATED, &accept, encoded)
 }
 
-/// Whether a review can be answered. Mutating admission may have completed it.
-fn check(target: &Target, review: &Value) -> Result<(), Status> {
+/// Validates a review. Runs after mutating admission, which may fill in fields.
+fn validate_review(target: &Target, review: &Value) -> Result<(), Status> {
     let lacks = |field: &str| review.str_at(&["spec", field]).is_empty();
-    let asks = match target.resource.plural.as_str() {
+    let scope = match target.resource.plural.as_str() {
         "tokenreviews" if lacks("token") => {
             return Err(Status::bad_request("token is required for TokenReview in authentication"));
         }
@@ -81,7 +81,7 @@ fn check(target: &Target, review: &Value) -> Result<(), Status> {
         "localsubjectaccessreviews" => Asks::Within(&target.namespace),
         _ => return Ok(()),
     };
-    let errors = validate_access_review(review, asks);
+    let errors = validate_access_review(review, scope);
     if errors.is_empty() {
         return Ok(());
     }
@@ -105,23 +105,28 @@ fn subject(review: &Value) -> UserInfo {
     }
 }
 
-async fn access(ctx: &Ctx, review: &mut Value, user: &UserInfo) {
+async fn review_access(ctx: &Ctx, review: &mut Value, user: &UserInfo) {
     let empty = Value::Null;
     let resource = review.at(&["spec", "resourceAttributes"]).filter(|value| value.is_object());
-    let other = review.at(&["spec", "nonResourceAttributes"]).unwrap_or(&empty);
-    let (selectors, unread) = resource.map(asked_selectors).unwrap_or_default();
+    let non_resource = review.at(&["spec", "nonResourceAttributes"]).unwrap_or(&empty);
+    let (selectors, parse_errors) = resource.map(parse_selectors).unwrap_or_default();
     let attributes = match resource {
-        Some(asked) => Attributes {
-            subresource: asked.str_at(&["subresource"]),
-            namespace: asked.str_at(&["namespace"]),
-            name: asked.str_at(&["name"]),
-            version: Some(asked.str_at(&["version"])).filter(|version| !version.is_empty()).unwrap_or("*"),
+        Some(requested) => Attributes {
+            subresource: requested.str_at(&["subresource"]),
+            namespace: requested.str_at(&["namespace"]),
+            name: requested.str_at(&["name"]),
+            version: Some(requested.str_at(&["version"])).filter(|version| !version.is_empty()).unwrap_or("*"),
             selectors: selectors.as_ref(),
-            ..Attributes::resource(user, asked.str_at(&["verb"]), asked.str_at(&["group"]), asked.str_at(&["resource"]))
+            ..Attributes::resource(
+                user,
+                requested.str_at(&["verb"]),
+                requested.str_at(&["group"]),
+                requested.str_at(&["resource"]),
+            )
         },
         None => Attributes {
-            path: Some(other.str_at(&["path"])),
-            ..Attributes::resource(user, other.str_at(&["verb"]), "", "")
+            path: Some(non_resource.str_at(&["path"])),
+            ..Attributes::resource(user, non_resource.str_at(&["verb"]), "", "")
         },
     };
     let verdict = ctx.server.authorizer.decide(&*ctx.server.store, &attributes).await;
@@ -136,77 +141,81 @@ async fn access(ctx: &Ctx, review: &mut Value, user: &UserInfo) {
     if !reason.is_empty() {
         status["reason"] = reason.into();
     }
-    let errors: Vec<String> = error.into_iter().chain(unread).collect();
+    let errors: Vec<String> = error.into_iter().chain(parse_errors).collect();
     if !errors.is_empty() {
         status["evaluationError"] = errors.join("; ").into();
     }
     review["status"] = status;
 }
 
-/// The selectors that a review asks with, and what could not be read of them.
+/// Returns the selectors of an access review and their parse errors.
 /// Source: `pkg/registry/authorization/util/helpers.go`.
-fn asked_selectors(asked: &Value) -> (Option<Selectors>, Vec<String>) {
-    let mut unread = Vec::new();
-    let mut note = |name: &str, terms: &[Requirement], all: bool| {
-        if !all {
+fn parse_selectors(attributes: &Value) -> (Option<Selectors>, Vec<String>) {
+    let mut errors = Vec::new();
+    let mut report = |name: &str, terms: &[Requirement], complete: bool| {
+        if !complete {
             let part = if terms.is_empty() { "" } else { "partially " };
-            unread.push(format!("spec.resourceAttributes.{name} {part}ignored due to parse error"));
+            errors.push(format!("spec.resourceAttributes.{name} {part}ignored due to parse error"));
         }
     };
     let mut selectors = Selectors::default();
-    let given = |name: &str| asked.get(name).filter(|value| value.is_object());
+    let given = |name: &str| attributes.get(name).filter(|value| value.is_object());
     let (field, label) = (given("fieldSelector"), given("labelSelector"));
     if let Some(field) = field {
         let raw = FieldSelector::parse(field.str_at(&["rawSelector"]));
-        // More values than one are for later versions.
-        let (terms, all) = asked_terms(field, &["In", "NotIn"], |values| values.len() == 1);
-        note("fieldSelector", &terms, all && raw.is_ok());
+        // Multiple values are reserved for later versions.
+        let (terms, complete) = parse_requirements(field, &["In", "NotIn"], |values| values.len() == 1);
+        report("fieldSelector", &terms, complete && raw.is_ok());
         selectors.field = raw.map(|raw| authz::field_terms(&raw)).unwrap_or_default();
         selectors.field.extend(terms);
     }
     if let Some(label) = label {
         let raw = LabelSelector::parse(label.str_at(&["rawSelector"]));
-        let (terms, all) = asked_terms(label, &["In", "NotIn", "Exists", "DoesNotExist"], |_| true);
-        note("labelSelector", &terms, all && raw.is_ok());
+        let (terms, complete) = parse_requirements(label, &["In", "NotIn", "Exists", "DoesNotExist"], |_| true);
+        report("labelSelector", &terms, complete && raw.is_ok());
         selectors.label = raw.map(|raw| authz::label_terms(&raw)).unwrap_or_default();
         selectors.label.extend(terms);
     }
-    ((field.is_some() || label.is_some()).then_some(selectors), unread)
+    ((field.is_some() || label.is_some()).then_some(selectors), errors)
 }
 
-/// The requirements that are understood, and whether that is all of them.
-fn asked_terms(selector: &Value, known: &[&'static str], fits: impl Fn(&[String]) -> bool) -> (Vec<Requirement>, bool) {
-    let asked = selector.get("requirements").and_then(Value::as_array).map(Vec::as_slice).unwrap_or_default();
+/// Returns the supported requirements and whether none was skipped.
+fn parse_requirements(
+    selector: &Value,
+    operators: &[&'static str],
+    fits: impl Fn(&[String]) -> bool,
+) -> (Vec<Requirement>, bool) {
+    let requirements = selector.get("requirements").and_then(Value::as_array).map(Vec::as_slice).unwrap_or_default();
     let read = |term: &Value| {
-        let operator = *known.iter().find(|own| **own == term.str_at(&["operator"]))?;
+        let operator = *operators.iter().find(|supported| **supported == term.str_at(&["operator"]))?;
         let values = texts(term.get("values"));
         fits(&values).then(|| Requirement { key: term.str_at(&["key"]).to_owned(), operator, values })
     };
-    let terms: Vec<Requirement> = asked.iter().filter_map(read).collect();
-    let all = terms.len() == asked.len();
-    (terms, all)
+    let terms: Vec<Requirement> = requirements.iter().filter_map(read).collect();
+    let complete = terms.len() == requirements.len();
+    (terms, complete)
 }
 
-async fn token(ctx: &Ctx, review: &mut Value) {
+async fn review_token(ctx: &Ctx, review: &mut Value) {
     let token = review.str_at(&["spec", "token"]).to_owned();
     let config = &ctx.server.config;
-    let asked = texts(review.at(&["spec", "audiences"]));
+    let attributes = texts(review.at(&["spec", "audiences"]));
     let audiences: Vec<&str> =
-        if asked.is_empty() { config.audiences() } else { asked.iter().map(String::as_str).collect() };
+        if attributes.is_empty() { config.audiences() } else { attributes.iter().map(String::as_str).collect() };
     review["status"] = match ctx.server.authenticator.token(&ctx.server, &token, &audiences).await {
         Ok(identity) => {
-            if let Some(remarks) = &identity.remarks {
-                remarks.tell(ctx);
+            if let Some(notices) = &identity.notices {
+                notices.apply(ctx);
             }
             json!({"authenticated": true, "user": identity.user, "audiences": identity.audiences})
         }
-        Err(why) => json!({"user": {}, "error": why}),
+        Err(error) => json!({"user": {}, "error": error}),
     };
 }
 
-fn rules(ctx: &Ctx, review: &mut Value) {
+fn review_rules(ctx: &Ctx, review: &mut Value) {
     let namespace = review.str_at(&["spec", "namespace"]).to_owned();
-    // The question is not repeated.
+    // The response does not echo the spec.
     review["spec"] = json!({});
     let mut all = ctx.server.authorizer.rbac(&*ctx.server.store).rules_for(&ctx.user, &namespace);
     if ctx.user.in_group("system:masters") {
@@ -217,15 +226,15 @@ fn rules(ctx: &Ctx, review: &mut Value) {
     let (other, resource): (Vec<PolicyRule>, Vec<PolicyRule>) =
         all.into_iter().partition(|rule| !rule.non_resource_urls.is_empty());
     let values = |rules: Vec<PolicyRule>| rules.iter().map(PolicyRule::to_value).collect::<Vec<_>>();
-    // Rules are RBAC's; what other authorizers allow is not told.
-    let asking = Attributes::resource(&ctx.user, "", "", "");
-    let mut untold = ctx.server.authorizer.untold(&asking);
-    let incomplete = !untold.is_empty();
-    untold.extend(ctx.server.authorizer.rbac(&*ctx.server.store).missing_for(&ctx.user, &namespace));
+    // Only RBAC rules can be listed. Other authorizers make the result incomplete.
+    let attributes = Attributes::resource(&ctx.user, "", "", "");
+    let mut errors = ctx.server.authorizer.unresolvable_rules(&attributes);
+    let incomplete = !errors.is_empty();
+    errors.extend(ctx.server.authorizer.rbac(&*ctx.server.store).missing_for(&ctx.user, &namespace));
     review["status"] =
         json!({"resourceRules": values(resource), "nonResourceRules": values(other), "incomplete": incomplete});
-    if !untold.is_empty() {
-        review["status"]["evaluationError"] = untold.join(", ").into();
+    if !errors.is_empty() {
+        review["status"]["evaluationError"] = errors.join(", ").into();
     }
 }
 
@@ -238,19 +247,21 @@ fn component_statuses(ctx: &Ctx, target: &Target) -> Result<Reply, Status> {
     let value = if target.name.is_empty() {
         json!({"kind": "ComponentStatusList", "apiVersion": "v1", "metadata": {}, "items": all})
     } else {
-        let found = all.iter().find(|own| own.name() == target.name).cloned();
-        // Upstream calls the resource by another name here.
+        let found = all.iter().find(|component| component.name() == target.name).cloned();
+        // Upstream uses the singular here.
         found.ok_or_else(|| Status::not_found(&Gvr::new("", "v1", "componentstatus"), &target.name))?
     };
     let accept = ctx.accept()?;
     if target.name.is_empty() {
-        forms::check_metadata(&accept, &target.resource, true)?;
+        transform::check_partial_metadata(&accept, &target.resource, true)?;
         let list = match accept.form {
             Form::Whole => value,
-            Form::PartialMetadata => forms::partial_list(&all, &json!({}), &accept),
-            Form::Table => forms::table(&target.resource, &all, json!({}), &accept, forms::Include::read(ctx)?, true),
+            Form::PartialMetadata => transform::partial_list(&all, &json!({}), &accept),
+            Form::Table => {
+                transform::table(&target.resource, &all, json!({}), &accept, transform::Include::read(ctx)?, true)
+            }
         };
         return reply::encoded(StatusCode::OK, &accept, list.to_string().into());
     }
-    forms::one(ctx, &target.resource, StatusCode::OK, value.to_string().into())
+    transform::object_response(ctx, &target.resource, StatusCode::OK, value.to_string().into())
 }

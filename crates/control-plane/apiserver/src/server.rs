@@ -1,4 +1,4 @@
-//! The server and its two doors.
+//! The server and its two entry points, TLS and in-process.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,32 +21,32 @@ use crate::aggregation::Aggregation;
 use crate::config::{Config, ServingCertificate, StartError};
 use crate::derived::Derived;
 use crate::http::audit::Audit;
-use crate::http::authn::{Authenticator, Caller, PeerAddress, uses};
+use crate::http::authn::{Authenticator, Caller, PeerAddress, last_used};
 use crate::http::authz::Authorizer;
-use crate::http::flow::{self, Gate};
+use crate::http::flow::{self, FlowController};
 use crate::http::impersonate::Impersonation;
 use crate::http::limits::InFlight;
 use crate::http::metrics::Metrics;
 use crate::http::pipeline;
-use crate::lanes::Lanes;
-use crate::outgoing::{Outgoing, Ways};
+use crate::io_threads::IoThreads;
+use crate::outgoing::{Dialers, Outgoing};
 use crate::registry::resources::{CRDS, Resources};
-use crate::subresources::crd_clean_up;
+use crate::subresources::crd_finalizer;
 use crate::{aggregation, bootstrap, connection, tls};
 
-/// Connections that are open at once: several for each of thousands of nodes, and more than one machine has ports to open
-/// them from, as nobody else gets in while there are so many. Streams of exec and the like count as long as they go on.
+/// Limit on open connections, including upgraded ones such as exec streams. It allows several each for thousands of
+/// nodes, and exceeds the ports of one machine, because no other client can connect once it is reached.
 const CONNECTIONS_MAX: usize = 100_000;
-/// How long running requests may go on after the server was told to stop.
+/// How long in-flight requests may continue after shutdown begins.
 const DRAIN_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// An API server over a store.
+/// An API server backed by a store.
 pub struct Server {
     pub(crate) config: Config,
     pub(crate) store: Arc<dyn Store>,
     pub(crate) authenticator: Authenticator,
     pub(crate) authorizer: Authorizer,
-    pub(crate) gate: Arc<Gate>,
+    pub(crate) flow_control: Arc<FlowController>,
     pub(crate) in_flight: InFlight,
     pub(crate) metrics: Metrics,
     pub(crate) impersonation: Impersonation,
@@ -61,15 +61,15 @@ pub struct Server {
     resources: Derived<Resources>,
     pub(crate) state: crate::registry::State,
     pub(crate) tls: tls::Tls,
-    /// Where work goes that would hold up a connection.
+    /// The runtime for requests that would block an I/O thread.
     pub(crate) workers: Handle,
-    /// Cancelled as soon as the server is told to stop: `/readyz` fails.
-    ending: CancellationToken,
+    /// Cancelled as soon as shutdown is requested, which fails `/readyz`.
+    shutting_down: CancellationToken,
     stopping: CancellationToken,
 }
 
 impl Server {
-    /// Checks the configuration and makes the objects that every cluster has, where they are missing.
+    /// Validates the configuration, creates any missing bootstrap objects and starts the background controllers.
     pub async fn new(config: Config, store: Arc<dyn Store>) -> Result<Arc<Self>, StartError> {
         let tls = tls::Tls::new(&config)?;
         let authenticator = Authenticator::new(&config)?;
@@ -79,12 +79,13 @@ impl Server {
             source,
         })?;
         let metrics = config.metrics.is_some();
-        let served = config.options.runtime_config.clone();
-        let resources = Derived::new(&[CRDS], move |store: &dyn Store| Resources::with_custom(store, &served, metrics));
-        let outgoing = Outgoing::new(Ways {
+        let runtime_config = config.options.runtime_config.clone();
+        let resources =
+            Derived::new(&[CRDS], move |store: &dyn Store| Resources::with_custom(store, &runtime_config, metrics));
+        let outgoing = Outgoing::new(Dialers {
             store: Arc::clone(&store),
             pods: Arc::clone(&config.pods),
-            front_proxy: config.front_proxy.as_ref().map(|own| Arc::new(own.client.clone())),
+            front_proxy: config.front_proxy.as_ref().map(|proxy| Arc::new(proxy.client.clone())),
         });
         let admission = &config.access.admission;
         let event_rates = EventRates::new(&admission.event_limits);
@@ -92,7 +93,7 @@ impl Server {
         let image_reviews = image_reviews.map_err(StartError::Access)?;
         let server = Arc::new(Self {
             state: crate::registry::State::new(&config),
-            gate: Arc::new(Gate::new(config.options.seats())),
+            flow_control: Arc::new(FlowController::new(config.options.seats())),
             config,
             store,
             authenticator,
@@ -111,19 +112,19 @@ impl Server {
             resources,
             tls,
             workers: Handle::current(),
-            ending: CancellationToken::new(),
+            shutting_down: CancellationToken::new(),
             stopping: CancellationToken::new(),
         });
         bootstrap::run(&server).await?;
-        server.policies.read(&*server.store);
-        if let Some(told) = server.authenticator.told() {
-            tokio::spawn(uses::note(Arc::downgrade(&server), told));
+        server.policies.compile_stored(&*server.store);
+        if let Some(receiver) = server.authenticator.usage_receiver() {
+            tokio::spawn(last_used::record_last_used(Arc::downgrade(&server), receiver));
         }
-        tokio::spawn(bootstrap::keep_up(Arc::downgrade(&server), server.stopping.clone()));
+        tokio::spawn(bootstrap::run_reconciler(Arc::downgrade(&server), server.stopping.clone()));
         aggregation::start(&server);
         flow::refresh(&server).await;
-        tokio::spawn(flow::keep_up(Arc::downgrade(&server)));
-        tokio::spawn(crd_clean_up::run(Arc::downgrade(&server), server.stopping.clone()));
+        tokio::spawn(flow::run_reconciler(Arc::downgrade(&server)));
+        tokio::spawn(crd_finalizer::run(Arc::downgrade(&server), server.stopping.clone()));
         tokio::spawn(policy_status::run(Arc::downgrade(&server), server.stopping.clone()));
         Ok(server)
     }
@@ -132,71 +133,71 @@ impl Server {
         self.resources.get(&*self.store)
     }
 
-    /// Ends when the server is told to stop: what watches and tunnels wait for.
+    /// Returns the token that ends watches and tunnels when the server stops.
     pub(crate) fn stopping(&self) -> &CancellationToken {
         &self.stopping
     }
 
-    /// Answers one request, whichever door it came by.
+    /// Runs one request through the handler chain.
     pub async fn handle(self: &Arc<Self>, request: Request<Body>) -> Response<Body> {
         pipeline::handle(Arc::clone(self), request).await
     }
 
-    /// A transport for callers of this process, who are `user`.
+    /// Returns a transport for in-process clients, authenticated as `user`.
     #[must_use]
     pub fn in_process(self: &Arc<Self>, user: UserInfo) -> InProcess {
         InProcess { server: Arc::clone(self), user: user.into() }
     }
 
-    /// Takes another authentication configuration, as soon as its issuers have told their keys.
+    /// Replaces the authentication configuration once the keys of all its issuers have been fetched.
     pub fn configure_authentication(self: &Arc<Self>, authentication: &Authentication) {
         Authenticator::configure(self, authentication);
     }
 
-    /// Shows another certificate, on connections from now on.
+    /// Replaces the default serving certificate for new connections.
     pub fn configure_certificate(&self, certificate: &ServingCertificate) -> Result<(), StartError> {
         self.tls.replace(certificate)
     }
 
-    /// Takes another authorization configuration, for the requests from now on.
+    /// Replaces the authorization configuration for new requests.
     pub fn configure_authorization(&self, authorization: &Authorization) -> Result<(), StartError> {
         self.authorizer.configure(authorization).map_err(StartError::Access)
     }
 
-    /// The server was told to stop, and may serve for a while yet.
-    pub(crate) fn is_ending(&self) -> bool {
-        self.ending.is_cancelled()
+    /// Returns whether shutdown was requested. The server may still be serving.
+    pub(crate) fn is_shutting_down(&self) -> bool {
+        self.shutting_down.is_cancelled()
     }
 
-    /// Says that the server is about to stop, gives others the time to see that, and stops it.
+    /// Fails `/readyz`, waits for the shutdown delay so that load balancers notice, then stops the server.
     /// Source: `--shutdown-delay-duration`.
     pub async fn shut_down(&self) {
-        self.ending.cancel();
+        self.shutting_down.cancel();
         tokio::time::sleep(self.config.options.shutdown_delay_duration).await;
         self.stop();
     }
 
-    /// Tells `serve` and all watches to end.
+    /// Stops [`Server::serve`] and ends all watches.
     pub fn stop(&self) {
-        self.ending.cancel();
+        self.shutting_down.cancel();
         self.stopping.cancel();
     }
 
-    /// Writes and sends the events of the audit log that still wait; later ones are lost. For when nobody asks any more. Takes as
-    /// long as disk and webhook do.
+    /// Flushes pending audit events to the file and the webhook, without a timeout. Later events are lost, so call this
+    /// after serving has ended.
     pub async fn close_audit(&self) {
         self.audit.close().await;
     }
 
-    /// Answers TLS connections until [`Server::stop`] is called, then lets running requests end.
+    /// Serves TLS connections until [`Server::stop`] is called, then drains in-flight requests.
     pub async fn serve(self: &Arc<Self>, listener: TcpListener) {
-        let places = Arc::new(tokio::sync::Semaphore::new(CONNECTIONS_MAX));
+        let permits = Arc::new(tokio::sync::Semaphore::new(CONNECTIONS_MAX));
         let connections = TaskTracker::new();
-        let lanes = Lanes::start();
-        connection::notice_silence(&listener)
-            .unwrap_or_else(|error| tracing::warn!(%error, "have the kernel look after connections"));
+        let io_threads = IoThreads::start();
+        connection::enable_keepalive(&listener)
+            .unwrap_or_else(|error| tracing::warn!(%error, "failed to enable TCP keep-alive"));
         loop {
-            let Ok(place) = Arc::clone(&places).acquire_owned().await else { break };
+            let Ok(permit) = Arc::clone(&permits).acquire_owned().await else { break };
             let accepted = tokio::select! {
                 accepted = listener.accept() => accepted,
                 () = self.stopping.cancelled() => break,
@@ -204,7 +205,7 @@ impl Server {
             let (stream, address) = match accepted {
                 Ok(accepted) => accepted,
                 Err(error) => {
-                    tracing::warn!(%error, "accept a connection");
+                    tracing::warn!(%error, "failed to accept a connection");
                     tokio::time::sleep(Duration::from_millis(100)).await;
                     continue;
                 }
@@ -212,26 +213,26 @@ impl Server {
             let server = Arc::clone(self);
             let acceptor = TlsAcceptor::from(self.tls.acceptor(stream.local_addr().ok()));
             let Ok(stream) = stream.into_std() else { continue };
-            let lane = lanes.enter();
-            let runtime = lane.runtime().clone();
+            let thread = io_threads.assign();
+            let runtime = thread.runtime().clone();
             let serve = async move {
                 match TcpStream::from_std(stream) {
                     Ok(stream) => {
-                        connection::serve(server, acceptor, stream, PeerAddress(address.ip()), lane, place).await
+                        connection::serve(server, acceptor, stream, PeerAddress(address.ip()), thread, permit).await
                     }
-                    Err(error) => tracing::warn!(%error, "take up a connection"),
+                    Err(error) => tracing::warn!(%error, "failed to register a connection with its I/O thread"),
                 }
             };
             connections.spawn_on(serve, &runtime);
         }
-        // Who comes now is refused at once.
+        // Refuse new connections immediately.
         drop(listener);
         connections.close();
         let _ = tokio::time::timeout(DRAIN_TIME_MAX, connections.wait()).await;
     }
 }
 
-/// The server's door for callers of the same process.
+/// A [`Transport`] that calls the server directly, for clients in the same process.
 #[derive(Clone)]
 pub struct InProcess {
     server: Arc<Server>,

@@ -1,45 +1,45 @@
-//! How the server serves, under the names of upstream's flags.
+//! Serving options, named after upstream's flags.
 
 use std::time::Duration;
 
 use crate::http::cors::AllowedOrigins;
-use crate::registry::served::RuntimeConfig;
+use crate::registry::runtime_config::RuntimeConfig;
 use crate::tls::TlsOptions;
 
-/// Limits and times of connections, requests and the end.
+/// Limits and timeouts for connections, requests and shutdown.
 #[derive(Debug, Clone)]
 pub struct ServingOptions {
-    /// Requests of one HTTP/2 connection that run at once. Source: `secure_serving.go`.
+    /// Concurrent requests per HTTP/2 connection. Source: `secure_serving.go`.
     pub http2_max_streams_per_connection: u32,
-    /// With [`Self::max_mutating_requests_inflight`], the seats that priority and fairness gives out.
+    /// Added to [`Self::max_mutating_requests_inflight`] to give the seats of API Priority and Fairness.
     pub max_requests_inflight: u32,
     pub max_mutating_requests_inflight: u32,
-    /// Requests that are not long-running are given up after this.
+    /// Timeout of requests that are not long-running.
     pub request_timeout: Duration,
-    /// Watches without a time of their own end after a random time between this and twice this.
+    /// Watches without `timeoutSeconds` end after a random time between this and twice this.
     pub min_request_timeout: Duration,
-    /// From the word to stop until the server stops: `/readyz` fails, everything else goes on.
+    /// How long the server keeps serving, with `/readyz` failing, after shutdown is requested.
     pub shutdown_delay_duration: Duration,
-    /// The part of requests after which an HTTP/2 client is told to connect again, at most 0.02.
+    /// Probability of sending GOAWAY on an HTTP/2 request, at most 0.02.
     pub goaway_chance: f64,
-    /// What `Strict-Transport-Security` says; empty for no such header.
+    /// Directives of the `Strict-Transport-Security` header. Empty omits the header.
     pub strict_transport_security_directives: Vec<String>,
-    /// Connections on which no request began are closed after this. Source: `ReadHeaderTimeout`.
+    /// Time allowed for a connection's first request. Source: `ReadHeaderTimeout`.
     pub header_timeout: Duration,
-    /// Connections on which nothing runs are closed after this. Source: `IdleTimeout`.
+    /// Idle connections are closed after this. Source: `IdleTimeout`.
     pub idle_timeout: Duration,
-    /// Whether `/debug/pprof` is known.
+    /// Whether `/debug/pprof` is served.
     pub profiling: bool,
-    /// What `/flagz` shows: each flag with its value.
+    /// Flag names and values for `/flagz`.
     pub flags: Vec<(String, String)>,
-    /// Whose pages may call the API.
+    /// Origins allowed by CORS.
     pub allowed_origins: AllowedOrigins,
-    /// Which versions are served.
+    /// The API versions that are served.
     pub runtime_config: RuntimeConfig,
     pub tls: TlsOptions,
 }
 
-/// The greatest part of requests. Source: `--goaway-chance`.
+/// Upper limit of [`ServingOptions::goaway_chance`]. Source: `--goaway-chance`.
 pub const GOAWAY_CHANCE_MAX: f64 = 0.02;
 
 impl Default for ServingOptions {
@@ -65,7 +65,7 @@ impl Default for ServingOptions {
 }
 
 impl ServingOptions {
-    /// Seats of the whole server.
+    /// Returns the server's total concurrency limit, in seats.
     pub(crate) fn seats(&self) -> u32 {
         self.max_requests_inflight.saturating_add(self.max_mutating_requests_inflight).max(1)
     }

@@ -1,4 +1,4 @@
-//! The server's clock, in the forms of the wire.
+//! Timestamps in API formats, UIDs and random name suffixes.
 
 use jiff::Timestamp;
 use jiff::tz::Offset;
@@ -7,33 +7,34 @@ pub(crate) fn now() -> Timestamp {
     Timestamp::now()
 }
 
-/// RFC 3339, seconds: `metav1.Time`.
+/// Formats a `metav1.Time`: RFC 3339 with seconds.
 pub(crate) fn rfc3339(time: Timestamp) -> String {
-    written(time, 6)
+    format_time(time, 6)
 }
 
-/// RFC 3339, microseconds: `metav1.MicroTime`.
+/// Formats a `metav1.MicroTime`: RFC 3339 with microseconds.
 pub(crate) fn rfc3339_micro(time: Timestamp) -> String {
-    written(time, 7)
+    format_time(time, 7)
 }
 
-/// The first `parts` of a time of our era, from the year down to microseconds. Each request writes several times.
-fn written(time: Timestamp, parts: usize) -> String {
+/// Formats the first `parts` fields, from year to microseconds, of a time in the Common Era. Avoids `fmt`, because
+/// every request formats several timestamps.
+fn format_time(time: Timestamp, parts: usize) -> String {
     let time = Offset::UTC.to_datetime(time);
-    let small = |part: i8| u32::from(part.unsigned_abs());
-    // With the place of the last digit.
-    let all = [
+    let unsigned = |part: i8| u32::from(part.unsigned_abs());
+    // Each value with the offset of its last digit.
+    let fields = [
         (u32::from(time.year().unsigned_abs()), 3),
-        (small(time.month()), 6),
-        (small(time.day()), 9),
-        (small(time.hour()), 12),
-        (small(time.minute()), 15),
-        (small(time.second()), 18),
+        (unsigned(time.month()), 6),
+        (unsigned(time.day()), 9),
+        (unsigned(time.hour()), 12),
+        (unsigned(time.minute()), 15),
+        (unsigned(time.second()), 18),
         (time.subsec_nanosecond().unsigned_abs() / 1000, 25),
     ];
     let mut text = *b"0000-00-00T00:00:00.000000";
     let mut end = 0;
-    for (mut number, last) in all.into_iter().take(parts) {
+    for (mut number, last) in fields.into_iter().take(parts) {
         end = last + 1;
         for digit in text[..end].iter_mut().rev() {
             if number == 0 {
@@ -54,11 +55,11 @@ pub(crate) fn now_text() -> String {
 }
 
 pub(crate) fn uid() -> String {
-    // The generator of this thread: each UUID by itself would ask the kernel.
+    // Use the thread-local generator, to avoid a system call per UUID.
     uuid::Builder::from_random_bytes(rand::random()).into_uuid().to_string()
 }
 
-/// Letters of generated names. Source: `k8s.io/apimachinery/pkg/util/rand`.
+/// Characters used in generated names. Source: `k8s.io/apimachinery/pkg/util/rand`.
 const ALPHABET: &[u8] = b"bcdfghjklmnpqrstvwxz2456789";
 
 pub(crate) fn random_suffix(len: usize) -> String {
@@ -70,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_are_written_as_elsewhere() {
+    fn formats_match_jiff() {
         for text in [
             "1969-12-31T23:59:59.123456789Z",
             "1970-01-01T00:00:00Z",

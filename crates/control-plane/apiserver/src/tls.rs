@@ -1,7 +1,9 @@
-//! TLS: the server's certificate, and certificates of clients where they show one.
+//! TLS: serving certificates and optional client certificates.
 //!
-//! Any certificate may be shown; what it is good for is found out once per connection, so that one that is over or unknown
-//! is answered by a Status and not by a broken connection. Source: `RequestClientCert` of the secure serving options.
+//! The handshake accepts any client certificate. It is verified afterwards, once per connection, so that an expired or
+//! untrusted one gets a Status response instead of a handshake failure.
+//!
+//! Source: `RequestClientCert` of the secure serving options.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, PoisonError, RwLock};
@@ -20,39 +22,39 @@ use rustls::{
 };
 
 use crate::config::{Config, ServingCertificate, StartError};
-use crate::http::authn::{Peer, user_of_certificate};
-use crate::plain_certificates::{self, Usage};
+use crate::http::authn::{Peer, certificate_user};
+use crate::lenient_x509::{self, Usage};
 
 static ONLY_TLS13: &[&SupportedProtocolVersion] = &[&rustls::version::TLS13];
 
-/// Who is trusted to sign certificates of clients.
-struct Authorities {
-    all: Vec<Authority>,
+/// The CAs trusted to sign client certificates.
+struct CaBundle {
+    all: Vec<Ca>,
     hints: Vec<DistinguishedName>,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
-/// One of them. Once its own certificate is over it vouches for nobody: its key may be anybody's then.
-struct Authority {
+/// One trusted CA. An expired CA is not trusted, because its key may no longer be protected.
+struct Ca {
     certificate: CertificateDer<'static>,
     verifier: Arc<dyn ClientCertVerifier>,
     expires: Timestamp,
 }
 
-/// When a certificate is over. One that cannot be read is judged by the TLS library alone.
-fn end_of(certificate: &CertificateDer<'_>) -> Timestamp {
+/// Returns a certificate's expiry. One that fails to parse here is left to rustls to judge.
+fn expiry_of(certificate: &CertificateDer<'_>) -> Timestamp {
     coracle_pki::CertificateInfo::from_der(certificate).map_or(Timestamp::MAX, |info| info.not_after)
 }
 
-impl Authorities {
+impl CaBundle {
     fn new(pem: &str, provider: &Arc<CryptoProvider>) -> Result<Self, StartError> {
         let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem.as_bytes()).collect();
-        let certificates = certificates.map_err(|error| failed(&error))?;
+        let certificates = certificates.map_err(|error| certificate_error(&error))?;
         let hints = verifier(&certificates, provider)?.root_hint_subjects().to_vec();
         let authority = |certificate: CertificateDer<'static>| {
-            Ok::<_, StartError>(Authority {
+            Ok::<_, StartError>(Ca {
                 verifier: verifier(std::slice::from_ref(&certificate), provider)?,
-                expires: end_of(&certificate),
+                expires: expiry_of(&certificate),
                 certificate,
             })
         };
@@ -63,51 +65,58 @@ impl Authorities {
         })
     }
 
-    /// Until when one of them vouches for `leaf`; `None` if none does.
-    fn vouch_for(&self, leaf: &CertificateDer<'_>, between: &[CertificateDer<'_>], now: UnixTime) -> Option<Timestamp> {
-        let today = crate::time::now();
-        let valid = self.all.iter().filter(|own| own.expires >= today);
-        let vouching = valid.filter(|own| {
-            let root = std::slice::from_ref(&own.certificate);
-            own.verifier.verify_client_cert(leaf, between, now).is_ok()
-                || plain_certificates::is_signed(leaf, Usage::Client, root, now, &self.algorithms)
+    /// Returns when trust in `leaf` expires, or `None` if no CA has signed it.
+    fn trusted_until(
+        &self,
+        leaf: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Option<Timestamp> {
+        let timestamp = crate::time::now();
+        let valid = self.all.iter().filter(|ca| ca.expires >= timestamp);
+        let issuers = valid.filter(|ca| {
+            let root = std::slice::from_ref(&ca.certificate);
+            ca.verifier.verify_client_cert(leaf, intermediates, now).is_ok()
+                || lenient_x509::is_trusted(leaf, Usage::Client, root, now, &self.algorithms)
         });
-        let until = vouching.map(|own| own.expires).max()?;
-        // Those that were over already had no part in it.
-        let chain = std::iter::once(leaf).chain(between).map(end_of).filter(|at| *at >= today);
+        let until = issuers.map(|ca| ca.expires).max()?;
+        // Already expired certificates were not part of the verified chain.
+        let chain = std::iter::once(leaf).chain(intermediates).map(expiry_of).filter(|at| *at >= timestamp);
         Some(chain.fold(until, Timestamp::min))
     }
 }
 
-/// How connections are secured, beyond the cluster's own certificate. Source: `--tls-*`.
+/// TLS settings beyond the cluster's own serving certificate. Source: `--tls-*`.
 #[derive(Debug, Clone, Default)]
 pub struct TlsOptions {
-    /// Shown instead of the cluster's own certificate, but not to who asks for the cluster by its name inside.
+    /// Replaces the cluster's certificate, except for clients that use the in-cluster `kubernetes*` names.
     pub certificate: Option<ServingCertificate>,
+    // RENAME: sni_certificates
     pub named: Vec<NamedCertificate>,
-    /// Addresses at which the cluster's own certificate is shown all the same: what pods call.
+    /// Addresses that pods connect to, which always get the cluster's own certificate.
+    // RENAME: in_cluster_addresses
     pub own_addresses: Vec<IpAddr>,
     pub cipher_suites: CipherSuites,
 }
 
-/// A certificate for who asks for certain names.
+/// A serving certificate selected by SNI.
 #[derive(Debug, Clone)]
 pub struct NamedCertificate {
     pub certificate: ServingCertificate,
-    /// Names and addresses, with `*.` for one label; empty: those of the certificate.
+    /// Host names, `*.` wildcards for one label, and IP addresses. Empty last_used the names in the certificate.
     pub names: Vec<String>,
 }
 
-/// What may be spoken.
+/// The allowed TLS versions and cipher suites.
 #[derive(Debug, Clone, Default)]
 pub struct CipherSuites {
     only_tls13: bool,
-    /// Empty: all that are safe.
+    /// Empty allows all secure suites.
     chosen: Vec<CipherSuite>,
 }
 
-/// Suites that Go knows and nobody should use.
-const NOT_SPOKEN: [&str; 15] = [
+/// Suites that Go accepts but that are insecure. They are ignored.
+const INSECURE_SUITES: [&str; 15] = [
     "TLS_ECDHE_ECDSA_WITH_AES_128_CBC_SHA",
     "TLS_ECDHE_ECDSA_WITH_AES_128_CBC_SHA256",
     "TLS_ECDHE_ECDSA_WITH_AES_256_CBC_SHA",
@@ -126,7 +135,7 @@ const NOT_SPOKEN: [&str; 15] = [
 ];
 
 impl CipherSuites {
-    /// By the names of `--tls-min-version` and `--tls-cipher-suites`. Suites that are not safe are left out.
+    /// Parses `--tls-min-version` and `--tls-cipher-suites`, dropping insecure suites.
     pub fn new(version_min: &str, names: &[String]) -> Result<Self, String> {
         let only_tls13 = match version_min {
             "" | "VersionTLS12" => false,
@@ -136,27 +145,27 @@ impl CipherSuites {
             }
             other => return Err(format!("unknown tls version {other:?}")),
         };
-        let known = rustls::crypto::aws_lc_rs::default_provider().cipher_suites;
+        let supported = rustls::crypto::aws_lc_rs::default_provider().cipher_suites;
         let mut chosen = Vec::new();
         for name in names {
             let find = |suite: &&SupportedCipherSuite| {
-                let own = format!("{:?}", suite.suite()).replace("TLS13_", "TLS_");
-                own == *name || own == format!("{name}_SHA256")
+                let go_name = format!("{:?}", suite.suite()).replace("TLS13_", "TLS_");
+                go_name == *name || go_name == format!("{name}_SHA256")
             };
-            match known.iter().find(find) {
+            match supported.iter().find(find) {
                 Some(suite) => chosen.push(suite.suite()),
-                None if NOT_SPOKEN.contains(&name.as_str()) => {}
+                None if INSECURE_SUITES.contains(&name.as_str()) => {}
                 None => return Err(format!("Cipher suite {name} not supported or doesn't exist")),
             }
         }
         let is_tls13 = |suite: &CipherSuite| format!("{suite:?}").starts_with("TLS13_");
         if !names.is_empty() && !only_tls13 && chosen.iter().all(is_tls13) {
-            return Err("--tls-cipher-suites names no suite of TLS 1.2 that is safe".to_owned());
+            return Err("--tls-cipher-suites includes no secure TLS 1.2 suite".to_owned());
         }
         Ok(Self { only_tls13, chosen })
     }
 
-    /// Those of TLS 1.3 are not for choosing, as in Go.
+    /// Returns the crypto provider. As in Go, TLS 1.3 suites are not configurable.
     fn provider(&self) -> Arc<CryptoProvider> {
         let mut provider = rustls::crypto::aws_lc_rs::default_provider();
         if !self.chosen.is_empty() {
@@ -170,51 +179,53 @@ impl CipherSuites {
     }
 }
 
-/// The certificates that are shown, by the name that is asked for.
+/// Serving certificates by server name.
 #[derive(Debug)]
 struct Certificates {
     named: Vec<(Vec<String>, Arc<CertifiedKey>)>,
-    usual: RwLock<Arc<CertifiedKey>>,
+    default: RwLock<Arc<CertifiedKey>>,
 }
 
-/// What is shown at one address: a certificate of its own to who asks for no name.
+/// Selects the certificate for one local address. Clients that send no SNI get `at_address`.
 #[derive(Debug)]
-struct Shown {
+struct CertificateResolver {
     certificates: Arc<Certificates>,
     at_address: Option<Arc<CertifiedKey>>,
 }
 
-impl ResolvesServerCert for Shown {
+impl ResolvesServerCert for CertificateResolver {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         let all = &self.certificates;
-        let usual = || Arc::clone(&all.usual.read().unwrap_or_else(PoisonError::into_inner));
+        let default = || Arc::clone(&all.default.read().unwrap_or_else(PoisonError::into_inner));
         match hello.server_name() {
-            Some(name) => Some(all.for_name(name).unwrap_or_else(usual)),
-            None => Some(self.at_address.clone().unwrap_or_else(usual)),
+            Some(name) => Some(all.for_name(name).unwrap_or_else(default)),
+            None => Some(self.at_address.clone().unwrap_or_else(default)),
         }
     }
 }
 
 impl Certificates {
     fn for_name(&self, name: &str) -> Option<Arc<CertifiedKey>> {
-        let any = name.split_once('.').map(|(_, rest)| format!("*.{rest}")).unwrap_or_default();
-        let find = |wanted: &str| self.named.iter().find(|(names, _)| names.iter().any(|own| own == wanted));
-        find(name).or_else(|| find(&any)).map(|(_, key)| Arc::clone(key))
+        let wildcard = name.split_once('.').map(|(_, rest)| format!("*.{rest}")).unwrap_or_default();
+        let find =
+            |requested: &str| self.named.iter().find(|(names, _)| names.iter().any(|candidate| candidate == requested));
+        find(name).or_else(|| find(&wildcard)).map(|(_, key)| Arc::clone(key))
     }
 }
 
-pub(crate) fn certified(
+pub(crate) fn certified_key(
     certificate: &ServingCertificate,
     provider: &CryptoProvider,
 ) -> Result<Arc<CertifiedKey>, StartError> {
     let chain = CertificateDer::pem_slice_iter(certificate.certificate_pem.as_bytes())
         .collect::<Result<Vec<_>, _>>()
-        .map_err(|error| failed(&error))?;
-    let key = PrivateKeyDer::from_pem_slice(certificate.key_pem.as_bytes()).map_err(|error| failed(&error))?;
-    CertifiedKey::from_der(chain, key, provider).map(Arc::new).map_err(|error| failed(&error))
+        .map_err(|error| certificate_error(&error))?;
+    let key =
+        PrivateKeyDer::from_pem_slice(certificate.key_pem.as_bytes()).map_err(|error| certificate_error(&error))?;
+    CertifiedKey::from_der(chain, key, provider).map(Arc::new).map_err(|error| certificate_error(&error))
 }
 
-/// The names and addresses that a certificate is for.
+/// Returns a certificate's DNS names and IP addresses.
 fn names_of(certificate: &ServingCertificate) -> Vec<String> {
     let leaf = CertificateDer::from_pem_slice(certificate.certificate_pem.as_bytes()).ok();
     let Some(info) = leaf.and_then(|leaf| coracle_pki::CertificateInfo::from_der(&leaf).ok()) else {
@@ -223,18 +234,18 @@ fn names_of(certificate: &ServingCertificate) -> Vec<String> {
     info.dns_names.into_iter().chain(info.ip_addresses.iter().map(ToString::to_string)).collect()
 }
 
-/// How connections are secured, and what certificates of clients are good for.
+/// The server's TLS configuration and client certificate verification.
 pub(crate) struct Tls {
     config: Arc<ServerConfig>,
-    /// For those who come to an address that a certificate is for.
+    /// Configurations for local addresses that have their own certificate.
     by_address: Vec<(IpAddr, Arc<ServerConfig>)>,
     certificates: Arc<Certificates>,
     provider: Arc<CryptoProvider>,
-    clients: Authorities,
-    proxies: Option<Authorities>,
+    clients: CaBundle,
+    proxies: Option<CaBundle>,
 }
 
-fn failed(error: &dyn std::fmt::Display) -> StartError {
+fn certificate_error(error: &dyn std::fmt::Display) -> StartError {
     StartError::Certificate(error.to_string())
 }
 
@@ -244,37 +255,37 @@ fn verifier(
 ) -> Result<Arc<dyn ClientCertVerifier>, StartError> {
     let mut roots = RootCertStore::empty();
     for certificate in authorities {
-        roots.add(certificate.clone()).map_err(|error| failed(&error))?;
+        roots.add(certificate.clone()).map_err(|error| certificate_error(&error))?;
     }
     WebPkiClientVerifier::builder_with_provider(Arc::new(roots), Arc::clone(provider))
         .build()
-        .map_err(|error| failed(&error))
+        .map_err(|error| certificate_error(&error))
 }
 
 impl Certificates {
     fn new(config: &Config, provider: &CryptoProvider) -> Result<Self, StartError> {
         let options = &config.options.tls;
-        let own = certified(&config.serving, provider)?;
+        let cluster = certified_key(&config.serving, provider)?;
         let mut named = Vec::new();
-        for one in &options.named {
-            let names = if one.names.is_empty() { names_of(&one.certificate) } else { one.names.clone() };
-            named.push((names, certified(&one.certificate, provider)?));
+        for entry in &options.named {
+            let names = if entry.names.is_empty() { names_of(&entry.certificate) } else { entry.names.clone() };
+            named.push((names, certified_key(&entry.certificate, provider)?));
         }
-        let Some(usual) = &options.certificate else { return Ok(Self { named, usual: RwLock::new(own) }) };
-        let mut inside = names_of(&config.serving);
-        inside.retain(|name| name.starts_with("kubernetes"));
-        inside.extend(options.own_addresses.iter().map(ToString::to_string));
-        named.push((inside, own));
-        Ok(Self { named, usual: RwLock::new(certified(usual, provider)?) })
+        let Some(default) = &options.certificate else { return Ok(Self { named, default: RwLock::new(cluster) }) };
+        let mut in_cluster_names = names_of(&config.serving);
+        in_cluster_names.retain(|name| name.starts_with("kubernetes"));
+        in_cluster_names.extend(options.own_addresses.iter().map(ToString::to_string));
+        named.push((in_cluster_names, cluster));
+        Ok(Self { named, default: RwLock::new(certified_key(default, provider)?) })
     }
 }
 
 impl Tls {
     pub(crate) fn new(config: &Config) -> Result<Self, StartError> {
         let provider = config.options.tls.cipher_suites.provider();
-        let clients = Authorities::new(&config.client_ca_pem, &provider)?;
+        let clients = CaBundle::new(&config.client_ca_pem, &provider)?;
         let proxies = config.access.request_header.as_ref();
-        let proxies = proxies.map(|proxy| Authorities::new(&proxy.client_ca_pem, &provider)).transpose()?;
+        let proxies = proxies.map(|proxy| CaBundle::new(&proxy.client_ca_pem, &provider)).transpose()?;
         let mut hints = clients.hints.clone();
         hints.extend(proxies.iter().flat_map(|proxies| &proxies.hints).cloned());
         let certificates = Arc::new(Certificates::new(config, &provider)?);
@@ -282,9 +293,12 @@ impl Tls {
         let config = |at_address: Option<Arc<CertifiedKey>>| {
             let mut tls = ServerConfig::builder_with_provider(Arc::clone(&provider))
                 .with_protocol_versions(config.options.tls.cipher_suites.versions())
-                .map_err(|error| failed(&error))?
+                .map_err(|error| certificate_error(&error))?
                 .with_client_cert_verifier(Arc::clone(&verifier) as Arc<dyn ClientCertVerifier>)
-                .with_cert_resolver(Arc::new(Shown { certificates: Arc::clone(&certificates), at_address }));
+                .with_cert_resolver(Arc::new(CertificateResolver {
+                    certificates: Arc::clone(&certificates),
+                    at_address,
+                }));
             tls.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
             Ok::<_, StartError>(Arc::new(tls))
         };
@@ -304,44 +318,45 @@ impl Tls {
         })
     }
 
-    /// Shows another certificate to who asks for none in particular.
+    /// Replaces the default serving certificate.
     pub(crate) fn replace(&self, certificate: &ServingCertificate) -> Result<(), StartError> {
-        let key = certified(certificate, &self.provider)?;
-        *self.certificates.usual.write().unwrap_or_else(PoisonError::into_inner) = key;
+        let key = certified_key(certificate, &self.provider)?;
+        *self.certificates.default.write().unwrap_or_else(PoisonError::into_inner) = key;
         Ok(())
     }
 
-    /// For a connection to `local`.
+    /// Returns the configuration for a connection to `local`.
     pub(crate) fn acceptor(&self, local: Option<SocketAddr>) -> Arc<ServerConfig> {
-        let own = self.by_address.iter().find(|(address, _)| local.is_some_and(|local| local.ip() == *address));
-        Arc::clone(own.map_or(&self.config, |(_, config)| config))
+        let matching = self.by_address.iter().find(|(address, _)| local.is_some_and(|local| local.ip() == *address));
+        Arc::clone(matching.map_or(&self.config, |(_, config)| config))
     }
 
-    /// What the certificates that a client showed, its own first, are good for.
+    /// Verifies a client's certificate chain, leaf first, and returns the identities that it proves.
     pub(crate) fn peer(&self, chain: &[CertificateDer<'_>]) -> Peer {
-        let Some((leaf, between)) = chain.split_first() else { return Peer::default() };
+        let Some((leaf, intermediates)) = chain.split_first() else { return Peer::default() };
         let now = UnixTime::now();
-        let client = self.clients.vouch_for(leaf, between, now);
-        let proxy = self.proxies.as_ref().and_then(|proxies| proxies.vouch_for(leaf, between, now));
+        let client = self.clients.trusted_until(leaf, intermediates, now);
+        let proxy = self.proxies.as_ref().and_then(|proxies| proxies.trusted_until(leaf, intermediates, now));
         let name = || coracle_pki::CertificateInfo::from_der(leaf).ok().map(|info| Arc::from(info.common_name));
-        let named = client.map(|_| user_of_certificate(leaf)).transpose();
-        if let Err(why) = &named {
-            tracing::debug!(%why, "a client certificate is refused");
+        let user = client.map(|_| certificate_user(leaf)).transpose();
+        if let Err(error) = &user {
+            tracing::debug!(%error, "rejected a client certificate");
         }
         Peer {
             proxy: proxy.and_then(|_| name()),
-            is_unknown: client.is_none() || named.is_err(),
-            user: named.ok().flatten().flatten().map(Arc::new),
+            is_untrusted: client.is_none() || user.is_err(),
+            user: user.ok().flatten().flatten().map(Arc::new),
             expires: client.into_iter().chain(proxy).min(),
         }
     }
 }
 
-/// Takes every certificate whose key the client has. The TLS library would look at more than the key, such as extensions.
+/// Accepts any certificate whose private key the client holds. The rustls verifier would also check extensions and
+/// more.
 #[derive(Debug)]
 struct AnyCertificate {
     provider: Arc<CryptoProvider>,
-    /// Names of the authorities, by which clients choose.
+    /// CA names, which clients use to choose a certificate.
     hints: Vec<DistinguishedName>,
 }
 
@@ -357,7 +372,7 @@ impl ClientCertVerifier for AnyCertificate {
     fn verify_client_cert(
         &self,
         _leaf: &CertificateDer<'_>,
-        _between: &[CertificateDer<'_>],
+        _intermediates: &[CertificateDer<'_>],
         _now: UnixTime,
     ) -> Result<ClientCertVerified, rustls::Error> {
         Ok(ClientCertVerified::assertion())
@@ -370,9 +385,9 @@ impl ClientCertVerifier for AnyCertificate {
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
         let schemes = self.provider.signature_verification_algorithms.mapping;
-        // The scheme leaves the curve open.
+        // The scheme does not determine the curve.
         let possible = schemes.iter().find(|(scheme, _)| *scheme == signed.scheme).map(|(_, all)| *all);
-        if plain_certificates::has_signed(leaf, possible.unwrap_or_default(), message, signed.signature()) {
+        if lenient_x509::verify_handshake_signature(leaf, possible.unwrap_or_default(), message, signed.signature()) {
             Ok(HandshakeSignatureValid::assertion())
         } else {
             Err(CertificateError::BadSignature.into())
@@ -385,7 +400,7 @@ impl ClientCertVerifier for AnyCertificate {
         leaf: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        let key = plain_certificates::public_key(leaf).ok_or(CertificateError::BadEncoding)?;
+        let key = lenient_x509::public_key(leaf).ok_or(CertificateError::BadEncoding)?;
         verify_tls13_signature_with_raw_key(message, &key, signed, &self.provider.signature_verification_algorithms)
     }
 
@@ -399,7 +414,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn trust_ends_with_the_first_certificate_that_is_over() {
+    fn trust_ends_at_the_earliest_expiry() {
         let (now, provider) = (crate::time::now(), CipherSuites::default().provider());
         let seconds = |of_authority: i64, of_leaf: i64| {
             let valid_for = jiff::SignedDuration::from_secs(of_authority);
@@ -414,21 +429,21 @@ mod tests {
             };
             let issued = authority.issue(&leaf, now).expect("certificate");
             let leaf = CertificateDer::from_pem_slice(issued.cert_pem.as_bytes()).expect("PEM");
-            let authorities = Authorities::new(&ca.cert_pem, &provider).expect("authorities");
-            let until = authorities.vouch_for(&leaf, &[], UnixTime::now()).expect("trust");
+            let authorities = CaBundle::new(&ca.cert_pem, &provider).expect("authorities");
+            let until = authorities.trusted_until(&leaf, &[], UnixTime::now()).expect("trust");
             until.as_second() - now.as_second()
         };
         assert_eq!((seconds(5000, 7000), seconds(7000, 5000)), (5000, 5000));
     }
 
     #[test]
-    fn ciphers_are_chosen_by_their_names_in_go() {
+    fn selects_cipher_suites_by_go_name() {
         let new = |version: &str, names: &[&str]| {
             let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
             CipherSuites::new(version, &names)
         };
         let chosen =
-            new("", &["TLS_RSA_WITH_AES_128_GCM_SHA256", "TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305"]).expect("known");
+            new("", &["TLS_RSA_WITH_AES_128_GCM_SHA256", "TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305"]).expect("valid");
         let tls12: Vec<String> = chosen
             .provider()
             .cipher_suites
@@ -437,10 +452,10 @@ mod tests {
             .map(|suite| format!("{:?}", suite.suite()))
             .collect();
         assert_eq!(tls12, ["TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256"]);
-        assert_eq!(new("VersionTLS13", &[]).expect("known").versions().len(), 1);
-        let refused = |version, names: &[&str]| new(version, names).expect_err("refused");
-        assert!(refused("VersionTLS11", &[]).contains("is not safe"));
-        assert_eq!(refused("", &["TLS_NULL"]), "Cipher suite TLS_NULL not supported or doesn't exist");
-        assert!(refused("", &["TLS_RSA_WITH_AES_128_CBC_SHA"]).contains("no suite of TLS 1.2 that is safe"));
+        assert_eq!(new("VersionTLS13", &[]).expect("valid").versions().len(), 1);
+        let error_of = |version, names: &[&str]| new(version, names).expect_err("rejected");
+        assert!(error_of("VersionTLS11", &[]).contains("is not safe"));
+        assert_eq!(error_of("", &["TLS_NULL"]), "Cipher suite TLS_NULL not supported or doesn't exist");
+        assert!(error_of("", &["TLS_RSA_WITH_AES_128_CBC_SHA"]).contains("no secure TLS 1.2 suite"));
     }
 }

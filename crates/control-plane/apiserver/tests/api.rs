@@ -768,7 +768,7 @@ async fn a_server_without_what_clusters_are_made_of_says_what_is_missing() {
     config.options.runtime_config =
         coracle_apiserver::RuntimeConfig::parse(&["scheduling.k8s.io/v1=false".to_owned()]).expect("a configuration");
     let why = Server::new(config, cluster.store.clone()).await.err().map(|error| error.to_string());
-    let wanted = "make the first objects: the cluster needs PriorityClass of scheduling.k8s.io/v1, which --runtime-config turns off";
+    let wanted = "failed to create bootstrap objects: the cluster needs PriorityClass of scheduling.k8s.io/v1, which --runtime-config turns off";
     assert_eq!(why.as_deref(), Some(wanted));
 }
 

@@ -1,5 +1,5 @@
-//! Which admission plugins run, and with what settings.
-//! Source: `--enable-admission-plugins` and its like, `apiserver.config.k8s.io AdmissionConfiguration`.
+//! Admission configuration: the enabled plugins and their settings. Source: `--enable-admission-plugins` and related
+//! flags, `apiserver.config.k8s.io AdmissionConfiguration`.
 
 use std::collections::{BTreeMap, HashSet};
 use std::path::Path;
@@ -13,7 +13,7 @@ use coracle_client::{ClientConfig, Kubeconfig};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
-use super::{AccessError, read, read_plain};
+use super::{AccessError, read, read_untyped};
 
 const CONFIG: [&str; 2] = ["apiserver.config.k8s.io/v1", "apiserver.k8s.io/v1alpha1"];
 const POD_SECURITY: [&str; 3] = [
@@ -25,27 +25,27 @@ const QUOTA: [&str; 2] = ["resourcequota.admission.k8s.io/v1beta1", "resourcequo
 const QUOTA_V1: [&str; 1] = ["apiserver.config.k8s.io/v1"];
 const TOLERATIONS: [&str; 1] = ["podtolerationrestriction.admission.k8s.io/v1alpha1"];
 const EVENT_RATES: [&str; 1] = ["eventratelimit.admission.k8s.io/v1alpha1"];
-const HOOKS: [&str; 1] = ["apiserver.config.k8s.io/v1"];
-const HOOKS_V1ALPHA1: [&str; 1] = ["apiserver.config.k8s.io/v1alpha1"];
-/// Keys that a limit of events remembers. Source: `defaultCacheSize`.
+const WEBHOOKS: [&str; 1] = ["apiserver.config.k8s.io/v1"];
+const WEBHOOKS_V1ALPHA1: [&str; 1] = ["apiserver.config.k8s.io/v1alpha1"];
+/// Default number of keys that an event rate limit tracks. Source: `defaultCacheSize`.
 const KEYS_MAX: usize = 4096;
 
-/// The names of all admission plugins, and whether each runs when nothing is said.
+/// Returns the name of every admission plugin and whether it is enabled by default.
 pub fn admission_plugins() -> impl Iterator<Item = (&'static str, bool)> {
     Settings::names()
 }
 
-/// A checked configuration.
+/// A validated admission configuration.
 #[derive(Clone, Default)]
 pub struct Admission {
     pub(crate) settings: Settings,
     pub(crate) event_limits: Vec<EventLimit>,
     pub(crate) image_policy: Option<ImagePolicy>,
-    pub(crate) mutating_users: HookUsers,
-    pub(crate) validating_users: HookUsers,
+    pub(crate) mutating_credentials: WebhookCredentials,
+    pub(crate) validating_credentials: WebhookCredentials,
 }
 
-/// What flags say. Empty lists change nothing.
+/// Admission flags. Empty lists keep the defaults.
 #[derive(Debug, Clone, Default)]
 pub struct AdmissionFlags {
     pub enable: Vec<String>,
@@ -54,13 +54,13 @@ pub struct AdmissionFlags {
     pub unreachable_seconds: Option<i64>,
 }
 
-/// How the files are read that a configuration names.
+/// Readers for the files that a configuration refers to.
 pub struct AdmissionFiles<'a> {
     pub text: &'a dyn Fn(&Path) -> Result<String, String>,
     pub kubeconfig: &'a dyn Fn(&Path) -> Result<Kubeconfig, String>,
 }
 
-/// How often events may come.
+/// A rate limit on events.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct EventLimit {
     pub kind: EventLimitKind,
@@ -69,7 +69,7 @@ pub(crate) struct EventLimit {
     pub keys_max: usize,
 }
 
-/// What is counted together.
+/// What an event rate limit is keyed by.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 pub(crate) enum EventLimitKind {
     Server,
@@ -78,42 +78,43 @@ pub(crate) enum EventLimitKind {
     SourceAndObject,
 }
 
-/// The server that is asked about images.
+/// ImagePolicyWebhook configuration.
 #[derive(Clone)]
 pub(crate) struct ImagePolicy {
     pub server: ClientConfig,
     pub allow_ttl: Duration,
     pub deny_ttl: Duration,
-    pub first_pause: Duration,
-    /// What holds when it does not answer.
+    pub initial_backoff: Duration,
+    /// Whether to admit pods when the webhook fails.
     pub default_allow: bool,
 }
 
-/// As whom webhooks are called, by `host:port`. Source: `k8s.io/apiserver/pkg/util/webhook/authentication.go`.
+/// Credentials for calling admission webhooks, by `host:port`.
+/// Source: `k8s.io/apiserver/pkg/util/webhook/authentication.go`.
 #[derive(Clone, Default)]
-pub(crate) struct HookUsers {
+pub(crate) struct WebhookCredentials {
     by_name: BTreeMap<String, ClientConfig>,
-    /// The one of the current context.
+    /// The credentials of the current context, used as the fallback.
     current: Option<ClientConfig>,
 }
 
-impl HookUsers {
-    fn new(config: &Kubeconfig, folder: &Path) -> Result<Self, String> {
-        let user = |name: &str| config.user(name, folder).map_err(|error| error.to_string());
+impl WebhookCredentials {
+    fn new(config: &Kubeconfig, dir: &Path) -> Result<Self, String> {
+        let user = |name: &str| config.user(name, dir).map_err(|error| error.to_string());
         let by_name = config.users.iter().map(|entry| Ok((entry.name.clone(), user(&entry.name)?)));
         let context = config.contexts.iter().find(|context| context.name == config.current_context);
         let current = context.and_then(|context| context.body.get("context")?.get("user")?.as_str());
-        let known = |name: &&str| config.users.iter().any(|entry| entry.name == *name);
+        let exists = |name: &&str| config.users.iter().any(|entry| entry.name == *name);
         Ok(Self {
             by_name: by_name.collect::<Result<_, String>>()?,
-            current: current.filter(known).map(user).transpose()?,
+            current: current.filter(exists).map(user).transpose()?,
         })
     }
 
-    /// Entries are named `host:port`, `host` for port 443, `*.domain` or `*`.
-    pub(crate) fn of(&self, host: &str, port: u16) -> Option<&ClientConfig> {
+    /// Returns the best match among entries named `host:port`, `host` (port 443 only), `*.domain` and `*`.
+    pub(crate) fn for_host(&self, host: &str, port: u16) -> Option<&ClientConfig> {
         let find = |target: &str| {
-            let tails = target.match_indices('.').map(|(at, _)| format!("*{}", &target[at..]));
+            let tails = target.match_indices('.').map(|(index, _)| format!("*{}", &target[index..]));
             std::iter::once(target.to_owned()).chain(tails).find_map(|name| self.by_name.get(&name))
         };
         let found = find(&format!("{host}:{port}"));
@@ -218,7 +219,7 @@ struct EventRate {
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
-struct HookConfiguration {
+struct WebhookConfiguration {
     #[serde(rename = "apiVersion")]
     _api_version: String,
     #[serde(rename = "kind")]
@@ -255,46 +256,46 @@ struct ImagePolicyFields {
 }
 
 impl Admission {
-    /// Reads the flags, and the configuration file where there is one. Paths in it are taken from `folder`.
+    /// Parses the flags and the optional configuration file. Relative paths in the file are resolved against `dir`.
     pub fn new(
         flags: &AdmissionFlags,
         config: Option<&str>,
-        folder: &Path,
+        dir: &Path,
         files: &AdmissionFiles<'_>,
     ) -> Result<Self, AccessError> {
         let mut admission = Self::default();
         admission.settings.choose(&flags.enable, &flags.disable).map_err(AccessError::new)?;
-        let usual = admission.settings.toleration_seconds;
+        let defaults = admission.settings.toleration_seconds;
         admission.settings.toleration_seconds = TolerationSeconds {
-            not_ready: flags.not_ready_seconds.unwrap_or(usual.not_ready),
-            unreachable: flags.unreachable_seconds.unwrap_or(usual.unreachable),
+            not_ready: flags.not_ready_seconds.unwrap_or(defaults.not_ready),
+            unreachable: flags.unreachable_seconds.unwrap_or(defaults.unreachable),
         };
         let config: Option<Configuration> =
             config.map(|text| read(text, "AdmissionConfiguration", &CONFIG)).transpose()?;
-        // The first entry of a name counts.
+        // The first entry for a plugin wins.
         let mut seen = HashSet::new();
-        for own in config.into_iter().flat_map(|config| config.plugins) {
-            let Some(plugin) = Plugin::find(&own.name).filter(|_| seen.insert(own.name.clone())) else { continue };
-            let text = match (&own.configuration, own.path.as_str()) {
+        for entry in config.into_iter().flat_map(|config| config.plugins) {
+            let Some(plugin) = Plugin::find(&entry.name).filter(|_| seen.insert(entry.name.clone())) else { continue };
+            let text = match (&entry.configuration, entry.path.as_str()) {
                 (Some(value), _) => value.to_string(),
                 (None, "") => continue,
-                (None, path) => (files.text)(&folder.join(path)).map_err(AccessError::new)?,
+                (None, path) => (files.text)(&dir.join(path)).map_err(AccessError::new)?,
             };
             if admission.settings.is_on(plugin) {
-                let read = admission.configure(plugin, &text, folder, files);
-                read.map_err(|error| AccessError::new(format!("admission plugin {:?}: {error}", own.name)))?;
+                let result = admission.configure(plugin, &text, dir, files);
+                result.map_err(|error| AccessError::new(format!("admission plugin {:?}: {error}", entry.name)))?;
             }
         }
         admission.check()?;
         Ok(admission)
     }
 
-    /// Plugins that cannot work without a configuration.
+    /// Checks that plugins which require configuration have it.
     fn check(&self) -> Result<(), AccessError> {
         let on = |plugin| self.settings.is_on(plugin);
         if on(Plugin::EventRateLimit) && self.event_limits.is_empty() {
-            let why = "admission plugin \"EventRateLimit\": limits: Invalid value: []: must not be empty";
-            return Err(AccessError::new(why));
+            let message = "admission plugin \"EventRateLimit\": limits: Invalid value: []: must not be empty";
+            return Err(AccessError::new(message));
         }
         if on(Plugin::ImagePolicyWebhook) && self.image_policy.is_none() {
             return Err(AccessError::new("admission plugin \"ImagePolicyWebhook\": no config specified"));
@@ -306,32 +307,36 @@ impl Admission {
         &mut self,
         plugin: Plugin,
         text: &str,
-        folder: &Path,
+        dir: &Path,
         files: &AdmissionFiles<'_>,
     ) -> Result<(), AccessError> {
         match plugin {
             Plugin::PodSecurity => {
                 self.settings.pod_security = pod_security(&read(text, "PodSecurityConfiguration", &POD_SECURITY)?)?;
             }
-            Plugin::ResourceQuota => self.settings.limited = limited(text)?,
+            Plugin::ResourceQuota => self.settings.limited = limited_resources(text)?,
             Plugin::PodNodeSelector => {
-                let read: NodeSelectors = read_plain(text, "podNodeSelectorPluginConfig")?;
-                let all = read.selectors.into_iter().map(|(name, text)| (name, text.unwrap_or_default()));
+                let config: NodeSelectors = read_untyped(text, "podNodeSelectorPluginConfig")?;
+                let all = config.selectors.into_iter().map(|(name, text)| (name, text.unwrap_or_default()));
                 self.settings.node_selectors = all.collect();
             }
             Plugin::PodTolerationRestriction => {
                 let lists: TolerationLists = read(text, "Configuration", &TOLERATIONS)?;
-                if let Some(wrong) = lists.default.iter().chain(&lists.whitelist).find(|own| !is_toleration(own)) {
-                    return Err(AccessError::new(format!("{wrong} is no toleration")));
+                if let Some(invalid) =
+                    lists.default.iter().chain(&lists.whitelist).find(|toleration| !is_toleration(toleration))
+                {
+                    return Err(AccessError::new(format!("{invalid} is not a valid toleration")));
                 }
                 self.settings.tolerations = Tolerations { default: lists.default, allowed: lists.whitelist };
             }
             Plugin::EventRateLimit => self.event_limits = event_limits(&read(text, "Configuration", &EVENT_RATES)?)?,
-            Plugin::ImagePolicyWebhook => self.image_policy = Some(image_policy(text, folder, files)?),
-            Plugin::MutatingAdmissionWebhook => self.mutating_users = hook_users(text, files)?,
-            Plugin::ValidatingAdmissionWebhook => self.validating_users = hook_users(text, files)?,
+            Plugin::ImagePolicyWebhook => self.image_policy = Some(image_policy(text, dir, files)?),
+            Plugin::MutatingAdmissionWebhook => self.mutating_credentials = webhook_credentials(text, files)?,
+            Plugin::ValidatingAdmissionWebhook => self.validating_credentials = webhook_credentials(text, files)?,
             Plugin::ValidatingAdmissionPolicy | Plugin::MutatingAdmissionPolicy => {
-                return Err(AccessError::new("policies come from the API alone, not from manifests on disk"));
+                return Err(AccessError::new(
+                    "static policy manifests are not supported, create policies through the API",
+                ));
             }
             _ => {}
         }
@@ -339,8 +344,12 @@ impl Admission {
     }
 }
 
-/// The first of several kinds that a text may be.
-fn either<T: DeserializeOwned>(text: &str, first: (&str, &[&str]), second: (&str, &[&str])) -> Result<T, AccessError> {
+/// Parses `text` as the first kind, or else as the second.
+fn read_either<T: DeserializeOwned>(
+    text: &str,
+    first: (&str, &[&str]),
+    second: (&str, &[&str]),
+) -> Result<T, AccessError> {
     read(text, first.0, first.1).or_else(|error| read(text, second.0, second.1).map_err(|_: AccessError| error))
 }
 
@@ -353,8 +362,8 @@ fn pod_security(config: &PodSecurity) -> Result<pod_security::Settings, AccessEr
         let parsed = if level.is_empty() { Some(Level::Privileged) } else { Level::parse(&level) };
         let level = parsed.ok_or_else(|| FieldError::invalid(&path.child(name), level, Level::UNKNOWN))?;
         let parsed = if version.is_empty() { Some(Version::Latest) } else { Version::parse(&version) };
-        let wrong = || FieldError::invalid(&path.child(&format!("{name}-version")), version, Version::UNKNOWN);
-        Ok::<_, FieldError>(LevelVersion { level, version: parsed.ok_or_else(wrong)? })
+        let invalid = || FieldError::invalid(&path.child(&format!("{name}-version")), version, Version::UNKNOWN);
+        Ok::<_, FieldError>(LevelVersion { level, version: parsed.ok_or_else(invalid)? })
     };
     let policy = Policy { enforce: mode("enforce")?, audit: mode("audit")?, warn: mode("warn")? };
     if let Some(name) = defaults.keys().next() {
@@ -375,11 +384,11 @@ fn pod_security(config: &PodSecurity) -> Result<pod_security::Settings, AccessEr
 
 fn check_names(field: &str, all: &[String], check: impl Fn(&str) -> Vec<String>) -> Result<(), FieldError> {
     let mut seen = HashSet::new();
-    for (at, name) in all.iter().enumerate() {
-        let path = FieldPath::new("exemptions").child(field).index(at);
-        let wrong = check(name);
-        if !wrong.is_empty() {
-            return Err(FieldError::invalid(&path, name.as_str(), wrong.join(", ")));
+    for (index, name) in all.iter().enumerate() {
+        let path = FieldPath::new("exemptions").child(field).index(index);
+        let invalid = check(name);
+        if !invalid.is_empty() {
+            return Err(FieldError::invalid(&path, name.as_str(), invalid.join(", ")));
         }
         if !seen.insert(name) {
             return Err(FieldError::duplicate(&path, name.as_str()));
@@ -388,18 +397,18 @@ fn check_names(field: &str, all: &[String], check: impl Fn(&str) -> Vec<String>)
     Ok(())
 }
 
-fn limited(text: &str) -> Result<Vec<Limited>, AccessError> {
-    let config: Quota = either(text, ("ResourceQuotaConfiguration", &QUOTA_V1), ("Configuration", &QUOTA))?;
+fn limited_resources(text: &str) -> Result<Vec<Limited>, AccessError> {
+    let config: Quota = read_either(text, ("ResourceQuotaConfiguration", &QUOTA_V1), ("Configuration", &QUOTA))?;
     let path = FieldPath::new("limitedResources");
-    let one = |(at, own): (usize, LimitedResource)| {
-        if own.resource.is_empty() {
-            return Err(FieldError::required(&path.index(at).child("resource"), "").into());
+    let convert = |(index, limit): (usize, LimitedResource)| {
+        if limit.resource.is_empty() {
+            return Err(FieldError::required(&path.index(index).child("resource"), "").into());
         }
-        let LimitedResource { api_group: group, resource, match_contains, match_scopes } = own;
-        let scope = |own: Scope| coracle_json::json!({"scopeName": own.scope_name, "operator": own.operator, "values": own.values});
+        let LimitedResource { api_group: group, resource, match_contains, match_scopes } = limit;
+        let scope = |scope_config: Scope| coracle_json::json!({"scopeName": scope_config.scope_name, "operator": scope_config.operator, "values": scope_config.values});
         Ok(Limited { group, resource, match_contains, match_scopes: match_scopes.into_iter().map(scope).collect() })
     };
-    config.limited_resources.into_iter().enumerate().map(one).collect()
+    config.limited_resources.into_iter().enumerate().map(convert).collect()
 }
 
 fn event_limits(config: &EventRates) -> Result<Vec<EventLimit>, AccessError> {
@@ -409,74 +418,74 @@ fn event_limits(config: &EventRates) -> Result<Vec<EventLimit>, AccessError> {
         ("SourceAndObject", EventLimitKind::SourceAndObject),
         ("User", EventLimitKind::User),
     ];
-    let one = |(at, own): (usize, &EventRate)| {
-        let path = FieldPath::new("limits").index(at);
-        let kind = KINDS.iter().find(|(name, _)| *name == own.kind).map(|(_, kind)| *kind);
+    let convert = |(index, rate): (usize, &EventRate)| {
+        let path = FieldPath::new("limits").index(index);
+        let kind = KINDS.iter().find(|(name, _)| *name == rate.kind).map(|(_, kind)| *kind);
         let kind = kind.ok_or_else(|| {
-            FieldError::not_supported(&path.child("type"), own.kind.as_str(), &KINDS.map(|(name, _)| name))
+            FieldError::not_supported(&path.child("type"), rate.kind.as_str(), &KINDS.map(|(name, _)| name))
         })?;
         let positive = |field: &str, value: i32| {
-            let wrong = || FieldError::invalid(&path.child(field), value, "must be positive");
-            u32::try_from(value).ok().filter(|value| *value > 0).ok_or_else(wrong)
+            let invalid = || FieldError::invalid(&path.child(field), value, "must be positive");
+            u32::try_from(value).ok().filter(|value| *value > 0).ok_or_else(invalid)
         };
-        let negative = || FieldError::invalid(&path.child("cacheSize"), own.cache_size, "must not be negative");
-        let keys_max = usize::try_from(own.cache_size).map_err(|_| negative())?;
+        let negative = || FieldError::invalid(&path.child("cacheSize"), rate.cache_size, "must not be negative");
+        let keys_max = usize::try_from(rate.cache_size).map_err(|_| negative())?;
         Ok(EventLimit {
             kind,
-            burst: positive("burst", own.burst)?,
-            qps: positive("qps", own.qps)?.into(),
+            burst: positive("burst", rate.burst)?,
+            qps: positive("qps", rate.qps)?.into(),
             keys_max: if keys_max == 0 { KEYS_MAX } else { keys_max },
         })
     };
-    config.limits.iter().enumerate().map(|own| one(own).map_err(|error: FieldError| error.into())).collect()
+    config.limits.iter().enumerate().map(|entry| convert(entry).map_err(|error: FieldError| error.into())).collect()
 }
 
-fn image_policy(text: &str, folder: &Path, files: &AdmissionFiles<'_>) -> Result<ImagePolicy, AccessError> {
-    let read: ImagePolicyFile = read_plain(text, "imagePolicy")?;
-    let own = read.image_policy;
-    let path = folder.join(&own.kube_config_file);
+fn image_policy(text: &str, dir: &Path, files: &AdmissionFiles<'_>) -> Result<ImagePolicy, AccessError> {
+    let file: ImagePolicyFile = read_untyped(text, "imagePolicy")?;
+    let fields = file.image_policy;
+    let path = dir.join(&fields.kube_config_file);
     let config = (files.kubeconfig)(&path).map_err(AccessError::new)?;
-    let server = config.client_config(None, path.parent().unwrap_or(folder));
-    /// `-1` is none, 0 the default. Source: `normalizeConfigDuration`.
-    fn time(name: &str, value: i64, unit: Duration, usual: Duration, most: Duration) -> Result<Duration, AccessError> {
+    let server = config.client_config(None, path.parent().unwrap_or(dir));
+    /// `-1` disables and 0 selects the default. Source: `normalizeConfigDuration`.
+    fn time(name: &str, value: i64, unit: Duration, default: Duration, max: Duration) -> Result<Duration, AccessError> {
         match value {
             -1 => Ok(Duration::ZERO),
-            0 => Ok(usual),
+            0 => Ok(default),
             _ => {
                 let time = u32::try_from(value).ok().map(|value| unit.saturating_mul(value));
-                time.filter(|time| *time <= most)
-                    .ok_or_else(|| AccessError::new(format!("{name}: valid value is between {unit:?} and {most:?}")))
+                time.filter(|time| *time <= max)
+                    .ok_or_else(|| AccessError::new(format!("{name}: valid value is between {unit:?} and {max:?}")))
             }
         }
     }
     let (second, minutes) = (Duration::from_secs(1), |count: u64| Duration::from_secs(count * 60));
     Ok(ImagePolicy {
         server: server.map_err(|error| AccessError::new(error.to_string()))?,
-        allow_ttl: time("allowTTL", own.allow_ttl, second, minutes(5), minutes(30))?,
-        deny_ttl: time("denyTTL", own.deny_ttl, second, Duration::from_secs(30), minutes(30))?,
-        first_pause: time("retryBackoff", own.retry_backoff, second / 1000, second / 2, minutes(5))?,
-        default_allow: own.default_allow,
+        allow_ttl: time("allowTTL", fields.allow_ttl, second, minutes(5), minutes(30))?,
+        deny_ttl: time("denyTTL", fields.deny_ttl, second, Duration::from_secs(30), minutes(30))?,
+        initial_backoff: time("retryBackoff", fields.retry_backoff, second / 1000, second / 2, minutes(5))?,
+        default_allow: fields.default_allow,
     })
 }
 
-fn hook_users(text: &str, files: &AdmissionFiles<'_>) -> Result<HookUsers, AccessError> {
-    let config: HookConfiguration =
-        either(text, ("WebhookAdmissionConfiguration", &HOOKS), ("WebhookAdmission", &HOOKS_V1ALPHA1))?;
+fn webhook_credentials(text: &str, files: &AdmissionFiles<'_>) -> Result<WebhookCredentials, AccessError> {
+    let config: WebhookConfiguration =
+        read_either(text, ("WebhookAdmissionConfiguration", &WEBHOOKS), ("WebhookAdmission", &WEBHOOKS_V1ALPHA1))?;
     if !config.static_manifests_dir.is_empty() {
-        let why = "staticManifestsDir requires the ManifestBasedAdmissionControlConfig feature gate to be enabled";
-        return Err(FieldError::forbidden(&FieldPath::new("staticManifestsDir"), why).into());
+        let message = "staticManifestsDir requires the ManifestBasedAdmissionControlConfig feature gate to be enabled";
+        return Err(FieldError::forbidden(&FieldPath::new("staticManifestsDir"), message).into());
     }
     if config.kube_config_file.is_empty() {
-        return Ok(HookUsers::default());
+        return Ok(WebhookCredentials::default());
     }
     let path = Path::new(&config.kube_config_file);
     if !path.is_absolute() {
         let field = FieldPath::new("kubeConfigFile");
-        let why = "must be an absolute file path";
-        return Err(FieldError::invalid(&field, config.kube_config_file.as_str(), why).into());
+        let message = "must be an absolute file path";
+        return Err(FieldError::invalid(&field, config.kube_config_file.as_str(), message).into());
     }
     let kubeconfig = (files.kubeconfig)(path).map_err(AccessError::new)?;
-    HookUsers::new(&kubeconfig, path.parent().unwrap_or(Path::new("/"))).map_err(AccessError::new)
+    WebhookCredentials::new(&kubeconfig, path.parent().unwrap_or(Path::new("/"))).map_err(AccessError::new)
 }
 
 #[cfg(test)]
@@ -512,48 +521,51 @@ mod tests {
     }
 
     #[test]
-    fn pod_security_and_quota() {
+    fn reads_pod_security_and_quota_configuration() {
         let config =
             pod_security("enforce: baseline, enforce-version: v1.30, warn: restricted", "namespaces: [kube-system]");
         let admission = parse(&[], &format!("{config}, {{name: ResourceQuota, path: quota.yaml}}")).expect("read");
-        let own = &admission.settings.pod_security;
-        assert_eq!(own.defaults.enforce, LevelVersion { level: Level::Baseline, version: Version::Minor(30) });
-        assert_eq!((own.defaults.warn.level, own.defaults.audit.level), (Level::Restricted, Level::Privileged));
-        assert_eq!(own.exempt_namespaces, ["kube-system"]);
+        let settings = &admission.settings.pod_security;
+        assert_eq!(settings.defaults.enforce, LevelVersion { level: Level::Baseline, version: Version::Minor(30) });
+        assert_eq!(
+            (settings.defaults.warn.level, settings.defaults.audit.level),
+            (Level::Restricted, Level::Privileged)
+        );
+        assert_eq!(settings.exempt_namespaces, ["kube-system"]);
         assert_eq!(admission.settings.limited[0].match_contains, ["cpu"]);
-        let refused = |defaults: &str, exemptions: &str| {
-            let error = parse(&[], &pod_security(defaults, exemptions)).err().expect("refused");
+        let error_of = |defaults: &str, exemptions: &str| {
+            let error = parse(&[], &pod_security(defaults, exemptions)).err().expect("rejected");
             error.replace("admission plugin \"PodSecurity\": ", "")
         };
         assert_eq!(
-            refused("enforce: x", ""),
+            error_of("enforce: x", ""),
             "defaults.enforce: Invalid value: \"x\": must be one of privileged, baseline, restricted"
         );
-        assert_eq!(refused("enforced: x", ""), "unknown field \"defaults.enforced\"");
-        assert_eq!(refused("", "usernames: [a, a]"), "exemptions.usernames[1]: Duplicate value: \"a\"");
+        assert_eq!(error_of("enforced: x", ""), "unknown field \"defaults.enforced\"");
+        assert_eq!(error_of("", "usernames: [a, a]"), "exemptions.usernames[1]: Duplicate value: \"a\"");
     }
 
     #[test]
-    fn settings_of_the_wrong_type_do_not_lift_a_restriction() {
+    fn rejects_settings_of_the_wrong_type() {
         let quota = "{name: ResourceQuota, configuration: {apiVersion: apiserver.config.k8s.io/v1, kind: ResourceQuotaConfiguration,
             limitedResources: [{resource: pods, matchScopes: [{scopeName: PriorityClass, operator: In, values: HERE}]}]}}";
         let tolerations = "{name: PodTolerationRestriction, configuration: {kind: Configuration,
             apiVersion: podtolerationrestriction.admission.k8s.io/v1alpha1, whitelist: [{key: HERE, operator: Exists}]}}";
-        for (config, good, bad) in [(quota, "[a]", "a"), (tolerations, "a", "[a]")] {
+        for (config, valid, bad) in [(quota, "[a]", "a"), (tolerations, "a", "[a]")] {
             let with = |value| parse(&["PodTolerationRestriction"], &config.replace("HERE", value)).err();
-            assert_eq!(with(good), None);
+            assert_eq!(with(valid), None);
             assert!(with(bad).is_some(), "{config}");
         }
     }
 
     #[test]
-    fn plugins_that_need_settings() {
-        let refused = |enable: &[&str], config: &str| parse(enable, config).err().expect("refused");
+    fn validates_plugins_that_require_configuration() {
+        let error_of = |enable: &[&str], config: &str| parse(enable, config).err().expect("rejected");
         assert_eq!(
-            refused(&["ImagePolicyWebhook"], ""),
+            error_of(&["ImagePolicyWebhook"], ""),
             "admission plugin \"ImagePolicyWebhook\": no config specified"
         );
-        assert!(refused(&["EventRateLimit"], "").ends_with("must not be empty"));
+        assert!(error_of(&["EventRateLimit"], "").ends_with("must not be empty"));
         let limits = |limit: &str| {
             format!(
                 "{{name: EventRateLimit, configuration: {{apiVersion: eventratelimit.admission.k8s.io/v1alpha1, kind: Configuration, limits: [{limit}]}}}}"
@@ -565,7 +577,7 @@ mod tests {
             [EventLimit { kind: EventLimitKind::Namespace, qps: 5.0, burst: 10, keys_max: 4096 }]
         );
         assert_eq!(
-            refused(&["EventRateLimit"], &limits("{type: Server, qps: 0, burst: 1}")),
+            error_of(&["EventRateLimit"], &limits("{type: Server, qps: 0, burst: 1}")),
             "admission plugin \"EventRateLimit\": limits[0].qps: Invalid value: 0: must be positive"
         );
         let images = "{name: ImagePolicyWebhook, configuration: {imagePolicy: {kubeConfigFile: images, allowTTL: 50, denyTTL: -1, defaultAllow: true}}}";
@@ -581,19 +593,19 @@ mod tests {
     }
 
     #[test]
-    fn webhooks_are_called_as_the_kubeconfig_says() {
+    fn selects_webhook_credentials_by_host() {
         let config = |file: &str| {
             format!(
                 "{{name: ValidatingAdmissionWebhook, configuration: {{apiVersion: apiserver.config.k8s.io/v1, kind: WebhookAdmissionConfiguration, kubeConfigFile: {file}}}}}"
             )
         };
-        let users = parse(&[], &config("/etc/hooks")).expect("read").validating_users;
-        let token = |host, port| users.of(host, port).and_then(|user| user.token.clone()).expect("a user");
+        let users = parse(&[], &config("/etc/hooks")).expect("read").validating_credentials;
+        let token = |host, port| users.for_host(host, port).and_then(|user| user.token.clone()).expect("a user");
         assert_eq!(token("hook.a.svc", 443), "service");
         assert_eq!(token("hook.a.svc", 8443), "usual");
         assert_eq!(token("y.example.com", 443), "domain");
         assert_eq!(token("x.example.com", 8443), "port");
-        let error = parse(&[], &config("hooks")).err().expect("refused");
+        let error = parse(&[], &config("hooks")).err().expect("rejected");
         assert!(error.ends_with("kubeConfigFile: Invalid value: \"hooks\": must be an absolute file path"), "{error}");
     }
 }

@@ -1,4 +1,5 @@
-//! Which requests are written down, and how much of them. Source: `audit.k8s.io/v1 Policy`, `k8s.io/apiserver/pkg/audit/policy`.
+//! Audit policy: which requests are logged, and at what level.
+//! Source: `audit.k8s.io/v1 Policy`, `k8s.io/apiserver/pkg/audit/policy`.
 
 use coracle_api_access::Attributes;
 use coracle_api_meta::{FieldError, FieldPath, names};
@@ -6,8 +7,7 @@ use serde::Deserialize;
 
 use super::{AccessError, read};
 
-/// What is written down when the administrator says nothing: who did what, without what the requests and answers hold,
-/// and without the reads of the cluster's own components.
+/// The default policy: metadata only, and no reads by the cluster's own components.
 const DEFAULT: &str = r#"
 apiVersion: audit.k8s.io/v1
 kind: Policy
@@ -67,19 +67,19 @@ impl Stage {
     }
 }
 
-/// A checked policy.
+/// A validated audit policy.
 #[derive(Debug, Clone)]
 pub struct AuditPolicy(Policy);
 
-/// What a policy says of a request.
+/// The policy's decision for one request.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Verdict<'a> {
+pub(crate) struct Decision<'a> {
     pub level: Level,
     omit_stages: &'a [String],
     pub omit_managed_fields: bool,
 }
 
-impl Verdict<'_> {
+impl Decision<'_> {
     pub(crate) fn omits(&self, stage: Stage) -> bool {
         self.omit_stages.iter().any(|omitted| omitted == stage.name())
     }
@@ -127,17 +127,17 @@ struct GroupResources {
 
 impl Default for AuditPolicy {
     fn default() -> Self {
-        Self::parse(DEFAULT).expect("a test reads it")
+        Self::parse(DEFAULT).expect("the default policy is valid")
     }
 }
 
 impl AuditPolicy {
-    /// Reads a policy file.
+    /// Parses and validates a policy file.
     pub fn parse(text: &str) -> Result<Self, AccessError> {
         let mut policy: Policy = read(text, "Policy", &["audit.k8s.io/v1"])?;
         check_stages(&policy.omit_stages, &FieldPath::new("omitStages"))?;
-        for (at, rule) in policy.rules.iter().enumerate() {
-            rule.check(&FieldPath::new("rules").index(at))?;
+        for (index, rule) in policy.rules.iter().enumerate() {
+            rule.check(&FieldPath::new("rules").index(index))?;
         }
         if policy.rules.is_empty() {
             return Err(AccessError::new("rules: loaded illegal policy with 0 rules"));
@@ -148,16 +148,16 @@ impl AuditPolicy {
         Ok(Self(policy))
     }
 
-    /// The first rule that matches decides. `attributes` of nobody where authentication failed.
-    pub(crate) fn evaluate(&self, attributes: &Attributes<'_>) -> Verdict<'_> {
+    /// Returns the decision of the first matching rule. The user in `attributes` is empty if authentication failed.
+    pub(crate) fn evaluate(&self, attributes: &Attributes<'_>) -> Decision<'_> {
         let policy = &self.0;
         match policy.rules.iter().find(|rule| rule.matches(attributes)) {
-            Some(rule) => Verdict {
+            Some(rule) => Decision {
                 level: Level::parse(&rule.level).unwrap_or_default(),
                 omit_stages: &rule.omit_stages,
                 omit_managed_fields: rule.omit_managed_fields.unwrap_or(policy.omit_managed_fields),
             },
-            None => Verdict {
+            None => Decision {
                 level: Level::None,
                 omit_stages: &policy.omit_stages,
                 omit_managed_fields: policy.omit_managed_fields,
@@ -168,14 +168,14 @@ impl AuditPolicy {
 
 fn check_stages(stages: &[String], path: &FieldPath) -> Result<(), FieldError> {
     let bad = stages.iter().enumerate().find(|(_, stage)| !STAGES.contains(&stage.as_str()));
-    bad.map_or(Ok(()), |(at, stage)| {
-        let why = format!("allowed stages are {}", STAGES.join(","));
-        Err(FieldError::invalid(&path.index(at), stage.as_str(), why))
+    bad.map_or(Ok(()), |(index, stage)| {
+        let message = format!("allowed stages are {}", STAGES.join(","));
+        Err(FieldError::invalid(&path.index(index), stage.as_str(), message))
     })
 }
 
-fn has(list: &[String], wanted: &str) -> bool {
-    list.iter().any(|item| item == wanted)
+fn has(list: &[String], requested: &str) -> bool {
+    list.iter().any(|item| item == requested)
 }
 
 impl Rule {
@@ -188,14 +188,14 @@ impl Rule {
             return Err(FieldError::not_supported(&level, self.level.as_str(), &LEVELS));
         }
         let urls = path.child("nonResourceURLs");
-        for (at, url) in self.non_resource_urls.iter().enumerate().filter(|(_, url)| *url != "*") {
+        for (index, url) in self.non_resource_urls.iter().enumerate().filter(|(_, url)| *url != "*") {
             if !url.starts_with('/') {
-                let why = "non-resource URL rules must begin with a '/' character";
-                return Err(FieldError::invalid(&urls.index(at), url.as_str(), why));
+                let message = "non-resource URL rules must begin with a '/' character";
+                return Err(FieldError::invalid(&urls.index(index), url.as_str(), message));
             }
             if url.find('*').is_some_and(|star| star + 1 != url.len()) {
-                let why = "non-resource URL wildcards '*' must be the final character of the rule";
-                return Err(FieldError::invalid(&urls.index(at), url.as_str(), why));
+                let message = "non-resource URL wildcards '*' must be the final character of the rule";
+                return Err(FieldError::invalid(&urls.index(index), url.as_str(), message));
             }
         }
         let resources = path.child("resources");
@@ -207,11 +207,11 @@ impl Rule {
                 }
             }
             if !entry.resource_names.is_empty() && entry.resources.is_empty() {
-                let why = "using resourceNames requires at least one resource";
+                let message = "using resourceNames requires at least one resource";
                 return Err(FieldError::invalid(
                     &resources.child("resourceNames"),
                     entry.resource_names.as_slice(),
-                    why,
+                    message,
                 ));
             }
         }
@@ -219,8 +219,8 @@ impl Rule {
         let resources = !self.resources.is_empty() || !self.namespaces.is_empty();
         let both = resources && !self.non_resource_urls.is_empty();
         if both {
-            let why = "rules cannot apply to both regular resources and non-resource URLs";
-            return Err(FieldError::invalid(&urls, self.non_resource_urls.as_slice(), why));
+            let message = "rules cannot apply to both regular resources and non-resource URLs";
+            return Err(FieldError::invalid(&urls, self.non_resource_urls.as_slice(), message));
         }
         Ok(())
     }
@@ -262,11 +262,11 @@ impl GroupResources {
         let (resource, subresource) = (attributes.resource, attributes.subresource);
         self.resources.is_empty()
             || (named
-                && self.resources.iter().any(|own| match own.split_once('/') {
-                    None => own == "*" || (subresource.is_empty() && own == resource),
+                && self.resources.iter().any(|pattern| match pattern.split_once('/') {
+                    None => pattern == "*" || (subresource.is_empty() && pattern == resource),
                     Some(("*", sub)) => sub == subresource && !sub.is_empty(),
-                    Some((own, "*")) => own == resource,
-                    Some((own, sub)) => own == resource && sub == subresource,
+                    Some((pattern, "*")) => pattern == resource,
+                    Some((pattern, sub)) => pattern == resource && sub == subresource,
                 }))
     }
 }
@@ -286,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_rule_decides() {
+    fn first_matching_rule_decides() {
         let policy = AuditPolicy::parse(&head(
             r#"
 omitManagedFields: true
@@ -299,33 +299,33 @@ rules:
         ));
         let policy = policy.expect("a policy");
         let (jane, ops) = (UserInfo::authenticated("jane", &[]), UserInfo::authenticated("o", &["ops"]));
-        let ask = |user, verb, resource, subresource, namespace, name| {
+        let level = |user, verb, resource, subresource, namespace, name| {
             let base = Attributes::resource(user, verb, "", resource);
             policy.evaluate(&Attributes { subresource, namespace, name, ..base }).level.name()
         };
-        assert_eq!(ask(&jane, "get", "pods", "", "", ""), "Request");
-        assert_eq!(ask(&jane, "get", "pods", "log", "", ""), "Request");
-        assert_eq!(ask(&jane, "get", "pods", "exec", "", ""), "None");
-        assert_eq!(ask(&ops, "get", "secrets", "", "", "one"), "Metadata");
-        assert_eq!(ask(&ops, "get", "secrets", "", "", "two"), "None");
-        assert_eq!(ask(&ops, "delete", "secrets", "", "prod", "two"), "RequestResponse");
-        let verdict = policy.evaluate(&Attributes::resource(&jane, "get", "", "pods"));
-        assert!(!verdict.omit_managed_fields && !verdict.omits(Stage::RequestReceived));
+        assert_eq!(level(&jane, "get", "pods", "", "", ""), "Request");
+        assert_eq!(level(&jane, "get", "pods", "log", "", ""), "Request");
+        assert_eq!(level(&jane, "get", "pods", "exec", "", ""), "None");
+        assert_eq!(level(&ops, "get", "secrets", "", "", "one"), "Metadata");
+        assert_eq!(level(&ops, "get", "secrets", "", "", "two"), "None");
+        assert_eq!(level(&ops, "delete", "secrets", "", "prod", "two"), "RequestResponse");
+        let decision = policy.evaluate(&Attributes::resource(&jane, "get", "", "pods"));
+        assert!(!decision.omit_managed_fields && !decision.omits(Stage::RequestReceived));
     }
 
     #[test]
-    fn the_default_never_holds_contents() {
+    fn default_policy_logs_no_bodies() {
         let policy = AuditPolicy::default();
         let user = UserInfo::authenticated("jane", &[]);
-        let verdict = policy.evaluate(&Attributes::resource(&user, "create", "", "secrets"));
-        assert!(verdict.level == Level::Metadata && verdict.omits(Stage::RequestReceived));
+        let decision = policy.evaluate(&Attributes::resource(&user, "create", "", "secrets"));
+        assert!(decision.level == Level::Metadata && decision.omits(Stage::RequestReceived));
         assert!(policy.0.rules.iter().all(|rule| Level::parse(&rule.level).expect("a level") <= Level::Metadata));
     }
 
     #[test]
     fn errors_name_the_field() {
-        let check = |body: &str, wanted: &str| {
-            assert_eq!(AuditPolicy::parse(&head(body)).expect_err("an error").to_string(), wanted);
+        let check = |body: &str, expected: &str| {
+            assert_eq!(AuditPolicy::parse(&head(body)).expect_err("an error").to_string(), expected);
         };
         check(
             "rules: [{level: All}]",

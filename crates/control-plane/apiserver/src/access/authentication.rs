@@ -1,4 +1,5 @@
-//! Whose tokens are good, and whom they name. Source: `apiserver.config.k8s.io/v1 AuthenticationConfiguration`.
+//! Authentication configuration: JWT issuers, claim mappings and anonymous access.
+//! Source: `apiserver.config.k8s.io/v1 AuthenticationConfiguration`.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -8,7 +9,7 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use serde::Deserialize;
 
-use super::expression::Gives;
+use super::expression::ResultType;
 use super::{AccessError, Expression, read};
 
 const VERSIONS: [&str; 3] =
@@ -16,20 +17,20 @@ const VERSIONS: [&str; 3] =
 const ISSUERS_MAX: usize = 64;
 const WELL_KNOWN: &str = "/.well-known/openid-configuration";
 
-/// A checked configuration.
+/// A validated authentication configuration.
 #[derive(Debug, Clone, Default)]
 pub struct Authentication {
     pub(crate) issuers: Vec<Issuer>,
-    /// `None`: as the flag says.
+    /// `None` defers to `--anonymous-auth`.
     pub(crate) anonymous: Option<Anonymous>,
 }
 
-/// When nobody may ask.
+/// Anonymous authentication settings.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Anonymous {
     pub enabled: bool,
-    /// With any, only these paths.
+    /// If not empty, anonymous requests are limited to these paths.
     #[serde(default)]
     pub conditions: Vec<AnonymousCondition>,
 }
@@ -46,27 +47,27 @@ impl Anonymous {
     }
 }
 
-/// One issuer of JSON Web Tokens, and how their claims become a user.
+/// A JWT issuer and the mapping from its claims to a user.
 #[derive(Debug, Clone)]
 pub(crate) struct Issuer {
     pub url: String,
     pub discovery_url: String,
-    /// PEM; `None`: the machine's authorities.
-    pub authority_pem: Option<String>,
+    /// CA bundle in PEM. `None` uses the system roots.
+    pub ca_pem: Option<String>,
     pub audiences: Vec<String>,
     pub username: Mapping,
     pub groups: Option<Mapping>,
     pub uid: Option<Mapping>,
     pub extra: Vec<(String, Expression)>,
     pub required_claims: BTreeMap<String, String>,
-    /// With what to say when they do not hold.
+    /// Validation rules, each with its failure message.
     pub claim_rules: Vec<(Expression, String)>,
     pub user_rules: Vec<(Expression, String)>,
-    /// Empty: all that are known.
+    /// Allowed signing algorithms. Empty allows all supported ones.
     pub algorithms: Vec<String>,
 }
 
-/// Where a part of the user comes from.
+/// The source of a user attribute.
 #[derive(Debug, Clone)]
 pub(crate) enum Mapping {
     Claim(Claim),
@@ -79,7 +80,7 @@ pub(crate) struct Claim {
     pub prefix: String,
 }
 
-/// The flags of before configuration files: `--oidc-issuer-url` and so on.
+/// The legacy `--oidc-*` flags.
 #[derive(Debug, Clone, Default)]
 pub struct OidcFlags {
     pub issuer_url: String,
@@ -167,8 +168,8 @@ struct Extra {
 }
 
 impl Authentication {
-    /// Reads a configuration file. Tokens of `own_issuers` are service accounts' alone.
-    pub fn parse(text: &str, own_issuers: &[String]) -> Result<Self, AccessError> {
+    /// Parses and validates a configuration file. `service_account_issuers` may not be used as JWT issuers.
+    pub fn parse(text: &str, service_account_issuers: &[String]) -> Result<Self, AccessError> {
         let config: Configuration = read(text, "AuthenticationConfiguration", &VERSIONS)?;
         let root = FieldPath::new("jwt");
         if config.jwt.len() > ISSUERS_MAX {
@@ -176,51 +177,56 @@ impl Authentication {
         }
         let mut seen = HashSet::new();
         let mut issuers = Vec::new();
-        for (at, jwt) in config.jwt.iter().enumerate() {
-            let path = root.index(at);
-            let issuer = jwt.issuer(own_issuers, &path)?;
+        for (index, jwt) in config.jwt.iter().enumerate() {
+            let path = root.index(index);
+            let issuer = jwt.issuer(service_account_issuers, &path)?;
             if !seen.insert(issuer.url.clone()) {
                 let path = path.child("issuer").child("url");
                 return Err(FieldError::duplicate(&path, issuer.url.as_str()).into());
             }
             issuers.push(issuer);
         }
-        if let Some(anonymous) = config.anonymous.as_ref().filter(|own| !own.enabled && !own.conditions.is_empty()) {
+        if let Some(anonymous) = config
+            .anonymous
+            .as_ref()
+            .filter(|anonymous_config| !anonymous_config.enabled && !anonymous_config.conditions.is_empty())
+        {
             let paths: Vec<String> = anonymous.conditions.iter().map(|condition| condition.path.clone()).collect();
             let path = FieldPath::new("anonymous").child("conditions");
-            let why = "enabled should be set to true when conditions are defined";
-            return Err(FieldError::invalid(&path, paths, why).into());
+            let message = "enabled should be set to true when conditions are defined";
+            return Err(FieldError::invalid(&path, paths, message).into());
         }
         Ok(Self { issuers, anonymous: config.anonymous })
     }
 
-    /// Whether it says when nobody may ask.
+    /// Returns whether the configuration has an `anonymous` section.
     #[must_use]
+    // RENAME: configures_anonymous
     pub fn is_about_anonymous(&self) -> bool {
         self.anonymous.is_some()
     }
 
-    /// The same from flags.
+    /// Builds a configuration from the `--oidc-*` flags.
     pub fn from_flags(flags: OidcFlags) -> Result<Self, AccessError> {
-        let fail = |why: &str| Err(AccessError::new(why));
+        let fail = |message: &str| Err(AccessError::new(message));
         if flags.client_id.is_empty() {
             return fail("--oidc-client-id must be specified with --oidc-issuer-url");
         }
         check_url(&flags.issuer_url, &FieldPath::new("--oidc-issuer-url"))?;
         let default = |text: String, other: &str| if text.is_empty() { other.to_owned() } else { text };
         let claim = default(flags.username_claim, "sub");
-        // Source: `--oidc-username-prefix`: names other than mail addresses are told apart by their issuer.
+        // User names other than email addresses are prefixed with their issuer. Source: `--oidc-username-prefix`.
         let prefix = match flags.username_prefix.as_str() {
             "-" => String::new(),
             "" if claim == "email" => String::new(),
             "" => format!("{}#", flags.issuer_url),
-            own => own.to_owned(),
+            explicit => explicit.to_owned(),
         };
         let groups = Mapping::Claim(Claim { name: flags.groups_claim.clone(), prefix: flags.groups_prefix });
         let issuer = Issuer {
             discovery_url: discovery_url(&flags.issuer_url, None),
             url: flags.issuer_url,
-            authority_pem: flags.ca_pem,
+            ca_pem: flags.ca_pem,
             audiences: vec![flags.client_id],
             username: Mapping::Claim(Claim { name: claim, prefix }),
             groups: (!flags.groups_claim.is_empty()).then_some(groups),
@@ -243,7 +249,7 @@ pub(crate) fn discovery_url(url: &str, other: Option<&str>) -> String {
 }
 
 fn check_url(url: &str, path: &FieldPath) -> Result<(), FieldError> {
-    let bad = |why: &str| Err(FieldError::invalid(path, url, why));
+    let bad = |message: &str| Err(FieldError::invalid(path, url, message));
     let uri: Uri = match url.parse() {
         Ok(uri) => uri,
         Err(error) => return bad(&format!("parse {url:?}: {error}")),
@@ -264,15 +270,15 @@ fn check_url(url: &str, path: &FieldPath) -> Result<(), FieldError> {
 }
 
 impl IssuerConfig {
-    fn check(&self, own_issuers: &[String], path: &FieldPath) -> Result<(), FieldError> {
+    fn check(&self, service_account_issuers: &[String], path: &FieldPath) -> Result<(), FieldError> {
         let url = path.child("url");
         if self.url.is_empty() {
             return Err(FieldError::required(&url, ""));
         }
-        if own_issuers.contains(&self.url) {
-            let own = own_issuers.join(" ");
-            let why = format!("URL must not overlap with disallowed issuers: [{own}]");
-            return Err(FieldError::invalid(&url, self.url.as_str(), why));
+        if service_account_issuers.contains(&self.url) {
+            let disallowed = service_account_issuers.join(" ");
+            let message = format!("URL must not overlap with disallowed issuers: [{disallowed}]");
+            return Err(FieldError::invalid(&url, self.url.as_str(), message));
         }
         check_url(&self.url, &url)?;
         if let Some(other) = self.discovery_url.as_deref().filter(|other| !other.is_empty()) {
@@ -286,8 +292,8 @@ impl IssuerConfig {
         let authority = self.certificate_authority.as_bytes();
         let readable = CertificateDer::pem_slice_iter(authority).collect::<Result<Vec<_>, _>>();
         if !authority.is_empty() && readable.is_ok_and(|found| found.is_empty()) {
-            let why = "data does not contain any valid RSA or ECDSA certificates";
-            return Err(FieldError::invalid(&path.child("certificateAuthority"), "<omitted>", why));
+            let message = "data does not contain any valid RSA or ECDSA certificates";
+            return Err(FieldError::invalid(&path.child("certificateAuthority"), "<omitted>", message));
         }
         match self.egress_selector_type.as_str() {
             "" | "controlplane" | "cluster" => Ok(()),
@@ -304,28 +310,28 @@ impl IssuerConfig {
             return Err(FieldError::required(&audiences, format!("at least one {audiences} is required")));
         }
         let mut seen = HashSet::new();
-        for (at, audience) in self.audiences.iter().enumerate() {
+        for (index, audience) in self.audiences.iter().enumerate() {
             if audience.is_empty() {
-                return Err(FieldError::required(&audiences.index(at), ""));
+                return Err(FieldError::required(&audiences.index(index), ""));
             }
             if !seen.insert(audience) {
-                return Err(FieldError::duplicate(&audiences.index(at), audience.as_str()));
+                return Err(FieldError::duplicate(&audiences.index(index), audience.as_str()));
             }
         }
         let policy = self.audience_match_policy.as_str();
-        let why = match (self.audiences.len(), policy) {
+        let message = match (self.audiences.len(), policy) {
             (_, "MatchAny") | (1, "") => return Ok(()),
             (1, _) => "audienceMatchPolicy must be empty or MatchAny for single audience",
             _ => "audienceMatchPolicy must be MatchAny for multiple audiences",
         };
-        Err(FieldError::invalid(&path.child("audienceMatchPolicy"), policy, why))
+        Err(FieldError::invalid(&path.child("audienceMatchPolicy"), policy, message))
     }
 }
 
 impl Jwt {
-    fn issuer(&self, own_issuers: &[String], path: &FieldPath) -> Result<Issuer, FieldError> {
+    fn issuer(&self, service_account_issuers: &[String], path: &FieldPath) -> Result<Issuer, FieldError> {
         let config = &self.issuer;
-        config.check(own_issuers, &path.child("issuer"))?;
+        config.check(service_account_issuers, &path.child("issuer"))?;
         let mut required_claims = BTreeMap::new();
         let rules = path.child("claimValidationRules");
         let claim_rules = claim_rules(&self.claim_validation_rules, &mut required_claims, &rules)?;
@@ -335,7 +341,7 @@ impl Jwt {
         let issuer = Issuer {
             url: config.url.clone(),
             discovery_url: discovery_url(&config.url, config.discovery_url.as_deref()),
-            authority_pem: Some(config.certificate_authority.clone()).filter(|pem| !pem.is_empty()),
+            ca_pem: Some(config.certificate_authority.clone()).filter(|pem| !pem.is_empty()),
             audiences: config.audiences.clone(),
             username,
             groups,
@@ -351,7 +357,7 @@ impl Jwt {
     }
 }
 
-/// A mail address names nobody unless its issuer says that it was verified.
+/// Requires `email_verified` to be checked when the user name comes from `claims.email`.
 fn check_email(issuer: &Issuer, path: &FieldPath) -> Result<(), FieldError> {
     let Mapping::Expression(username) = &issuer.username else { return Ok(()) };
     let all = [username]
@@ -361,8 +367,8 @@ fn check_email(issuer: &Issuer, path: &FieldPath) -> Result<(), FieldError> {
     if !username.names_claim("email") || all.into_iter().any(|expression| expression.names_claim("email_verified")) {
         return Ok(());
     }
-    let why = "claims.email_verified must be used in claimMappings.username.expression or claimMappings.extra[*].valueExpression or claimValidationRules[*].expression when claims.email is used in claimMappings.username.expression";
-    Err(FieldError::invalid(&path.child("username").child("expression"), username.source.as_str(), why))
+    let message = "claims.email_verified must be used in claimMappings.username.expression or claimMappings.extra[*].valueExpression or claimValidationRules[*].expression when claims.email is used in claimMappings.username.expression";
+    Err(FieldError::invalid(&path.child("username").child("expression"), username.source.as_str(), message))
 }
 
 fn claim_rules(
@@ -372,14 +378,14 @@ fn claim_rules(
 ) -> Result<Vec<(Expression, String)>, FieldError> {
     let mut compiled = Vec::new();
     let mut seen = HashSet::new();
-    for (at, rule) in rules.iter().enumerate() {
-        let path = path.index(at);
+    for (index, rule) in rules.iter().enumerate() {
+        let path = path.index(index);
         match (rule.claim.as_str(), rule.expression.as_str()) {
             ("", "") => return Err(FieldError::required(&path, "claim or expression is required")),
             (claim, "") => {
                 if !rule.message.is_empty() {
-                    let why = "may not be specified when claim is set";
-                    return Err(FieldError::invalid(&path.child("message"), rule.message.as_str(), why));
+                    let message = "may not be specified when claim is set";
+                    return Err(FieldError::invalid(&path.child("message"), rule.message.as_str(), message));
                 }
                 if required.insert(claim.to_owned(), rule.required_value.clone()).is_some() {
                     return Err(FieldError::duplicate(&path.child("claim"), claim));
@@ -387,14 +393,18 @@ fn claim_rules(
             }
             ("", expression) => {
                 if !rule.required_value.is_empty() {
-                    let why = "may not be specified when expression is set";
-                    return Err(FieldError::invalid(&path.child("requiredValue"), rule.required_value.as_str(), why));
+                    let message = "may not be specified when expression is set";
+                    return Err(FieldError::invalid(
+                        &path.child("requiredValue"),
+                        rule.required_value.as_str(),
+                        message,
+                    ));
                 }
                 let path = path.child("expression");
                 if !seen.insert(expression) {
                     return Err(FieldError::duplicate(&path, expression));
                 }
-                let expression = Expression::compile(expression, "claims", Gives::Bool, &path)?;
+                let expression = Expression::compile(expression, "claims", ResultType::Bool, &path)?;
                 compiled.push((expression, rule.message.clone()));
             }
             (claim, _) => {
@@ -407,8 +417,8 @@ fn claim_rules(
 
 fn user_rules(rules: &[UserRule], path: &FieldPath) -> Result<Vec<(Expression, String)>, FieldError> {
     let mut seen = HashSet::new();
-    let compile = |(at, rule): (usize, &UserRule)| {
-        let path = path.index(at).child("expression");
+    let compile = |(index, rule): (usize, &UserRule)| {
+        let path = path.index(index).child("expression");
         let source = rule.expression.as_str();
         if source.is_empty() {
             return Err(FieldError::required(&path, ""));
@@ -416,7 +426,7 @@ fn user_rules(rules: &[UserRule], path: &FieldPath) -> Result<Vec<(Expression, S
         if !seen.insert(source.to_owned()) {
             return Err(FieldError::duplicate(&path, source));
         }
-        Ok((Expression::compile(source, "user", Gives::Bool, &path)?, rule.message.clone()))
+        Ok((Expression::compile(source, "user", ResultType::Bool, &path)?, rule.message.clone()))
     };
     rules.iter().enumerate().map(compile).collect()
 }
@@ -432,16 +442,17 @@ impl ClaimOrExpression {
         }
         let prefix = path.child("prefix");
         if !self.expression.is_empty() {
-            if let Some(own) = &self.prefix {
-                let why = "may not be specified when expression is set";
-                return Err(FieldError::invalid(&prefix, own.as_str(), why));
+            if let Some(value) = &self.prefix {
+                let message = "may not be specified when expression is set";
+                return Err(FieldError::invalid(&prefix, value.as_str(), message));
             }
-            let expression = Expression::compile(&self.expression, "claims", Gives::Any, &path.child("expression"))?;
+            let expression =
+                Expression::compile(&self.expression, "claims", ResultType::Any, &path.child("expression"))?;
             return Ok(Mapping::Expression(expression));
         }
         if prefixed && self.prefix.is_none() {
-            let why = "prefix is required when claim is set. It can be set to an empty string to disable prefixing";
-            return Err(FieldError::required(&prefix, why));
+            let message = "prefix is required when claim is set. It can be set to an empty string to disable prefixing";
+            return Err(FieldError::required(&prefix, message));
         }
         Ok(Mapping::Claim(Claim { name: self.claim.clone(), prefix: self.prefix.clone().unwrap_or_default() }))
     }
@@ -465,8 +476,8 @@ impl Mappings {
 
     fn extra(&self, path: &FieldPath) -> Result<Vec<(String, Expression)>, FieldError> {
         let mut seen = HashSet::new();
-        let read = |(at, extra): (usize, &Extra)| {
-            let (key, value) = (path.index(at).child("key"), path.index(at).child("valueExpression"));
+        let read = |(index, extra): (usize, &Extra)| {
+            let (key, value) = (path.index(index).child("key"), path.index(index).child("valueExpression"));
             check_extra_key(&extra.key, &key)?;
             if !seen.insert(extra.key.clone()) {
                 return Err(FieldError::duplicate(&key, extra.key.as_str()));
@@ -474,7 +485,7 @@ impl Mappings {
             if extra.value_expression.is_empty() {
                 return Err(FieldError::required(&value, ""));
             }
-            let expression = Expression::compile(&extra.value_expression, "claims", Gives::Any, &value)?;
+            let expression = Expression::compile(&extra.value_expression, "claims", ResultType::Any, &value)?;
             Ok((extra.key.clone(), expression))
         };
         self.extra.iter().enumerate().map(read).collect()
@@ -487,17 +498,17 @@ fn check_extra_key(key: &str, path: &FieldPath) -> Result<(), FieldError> {
     }
     let Some((domain, rest)) = key.split_once('/').filter(|(domain, rest)| !domain.is_empty() && !rest.is_empty())
     else {
-        let why = "must be a domain-prefixed path (such as \"acme.io/foo\")";
-        return Err(FieldError::invalid(path, key, why));
+        let message = "must be a domain-prefixed path (such as \"acme.io/foo\")";
+        return Err(FieldError::invalid(path, key, message));
     };
     let _ = rest;
     if key.to_lowercase() != key {
         return Err(FieldError::invalid(path, key, "must be lowercase"));
     }
     let reserved = ["kubernetes.io", "k8s.io"];
-    if reserved.iter().any(|own| domain == *own || domain.ends_with(&format!(".{own}"))) {
-        let why = "k8s.io, kubernetes.io and their subdomains are reserved for Kubernetes use";
-        return Err(FieldError::invalid(path, key, why));
+    if reserved.iter().any(|suffix| domain == *suffix || domain.ends_with(&format!(".{suffix}"))) {
+        let message = "k8s.io, kubernetes.io and their subdomains are reserved for Kubernetes use";
+        return Err(FieldError::invalid(path, key, message));
     }
     Ok(())
 }
@@ -507,10 +518,10 @@ mod tests {
     use super::*;
     use expect_test::{Expect, expect};
 
-    fn check(body: &str, wanted: Expect) {
+    fn check(body: &str, expected: Expect) {
         let text = format!("apiVersion: apiserver.config.k8s.io/v1beta1\nkind: AuthenticationConfiguration\n{body}");
         let parsed = Authentication::parse(&text, &["https://own".to_owned()]);
-        wanted.assert_eq(&parsed.map_or_else(|error| error.to_string(), |_| "good".to_owned()));
+        expected.assert_eq(&parsed.map_or_else(|error| error.to_string(), |_| "good".to_owned()));
     }
 
     fn jwt(issuer: &str, rest: &str) -> String {

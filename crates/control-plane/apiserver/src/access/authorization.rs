@@ -1,4 +1,5 @@
-//! Who is asked whether a request is allowed, in order. Source: `apiserver.config.k8s.io/v1 AuthorizationConfiguration`.
+//! Authorization configuration: the ordered chain of authorizers.
+//! Source: `apiserver.config.k8s.io/v1 AuthorizationConfiguration`.
 
 use std::collections::HashSet;
 use std::path::Path;
@@ -8,7 +9,7 @@ use coracle_api_meta::{FieldError, FieldPath, names};
 use coracle_client::ClientConfig;
 use serde::Deserialize;
 
-use super::expression::Gives;
+use super::expression::ResultType;
 use super::{AccessError, Expression, read};
 
 const VERSIONS: [&str; 3] =
@@ -17,7 +18,7 @@ const TYPES: [&str; 5] = ["AlwaysAllow", "AlwaysDeny", "Node", "RBAC", "Webhook"
 const CONDITIONS_MAX: usize = 64;
 const TIMEOUT_MAX: Duration = Duration::from_secs(30);
 
-/// Checked authorizers, in the order in which they are asked.
+/// A validated list of authorizers, in evaluation order.
 #[derive(Clone)]
 pub struct Authorization {
     pub(crate) modes: Vec<Mode>,
@@ -32,7 +33,7 @@ pub(crate) enum Mode {
     Webhook(Box<WebhookMode>),
 }
 
-/// A server that is asked by SubjectAccessReview.
+/// A SubjectAccessReview webhook authorizer.
 #[derive(Clone)]
 pub(crate) struct WebhookMode {
     pub name: String,
@@ -46,7 +47,7 @@ pub(crate) struct WebhookMode {
     pub conditions: Conditions,
 }
 
-/// How long a webhook may take, and how long its answers hold.
+/// The timeout and cache TTLs of an authorization webhook.
 #[derive(Debug, Clone, Copy)]
 pub struct WebhookTimes {
     pub timeout: Duration,
@@ -67,7 +68,7 @@ pub(crate) enum OnFailure {
     Deny,
 }
 
-/// Which requests a webhook is asked about: those for which all hold.
+/// Match conditions. The webhook is called only if all are true.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Conditions(pub Vec<Expression>);
 
@@ -131,8 +132,8 @@ struct Condition {
     expression: String,
 }
 
-/// Gives the server that a kubeconfig file leads to.
-type Servers<'a> = &'a dyn Fn(&Path) -> Result<ClientConfig, String>;
+/// Loads the client configuration from a kubeconfig file.
+type KubeconfigLoader<'a> = &'a dyn Fn(&Path) -> Result<ClientConfig, String>;
 
 impl Default for Authorization {
     fn default() -> Self {
@@ -141,8 +142,8 @@ impl Default for Authorization {
 }
 
 impl Authorization {
-    /// Reads a configuration file. `servers` reads the kubeconfig files that it names.
-    pub fn parse(text: &str, servers: Servers<'_>) -> Result<Self, AccessError> {
+    /// Parses and validates a configuration file, loading its kubeconfig files with `load_kubeconfig`.
+    pub fn parse(text: &str, load_kubeconfig: KubeconfigLoader<'_>) -> Result<Self, AccessError> {
         let config: Configuration = read(text, "AuthorizationConfiguration", &VERSIONS)?;
         let root = FieldPath::new("authorizers");
         if config.authorizers.is_empty() {
@@ -150,8 +151,8 @@ impl Authorization {
         }
         let (mut kinds, mut seen) = (HashSet::new(), HashSet::new());
         let mut modes = Vec::new();
-        for (at, authorizer) in config.authorizers.iter().enumerate() {
-            let path = root.index(at);
+        for (index, authorizer) in config.authorizers.iter().enumerate() {
+            let path = root.index(index);
             let kind = path.child("type");
             if authorizer.kind.is_empty() {
                 return Err(FieldError::required(&kind, "").into());
@@ -163,12 +164,12 @@ impl Authorization {
                 return Err(FieldError::duplicate(&kind, authorizer.kind.as_str()).into());
             }
             check_name(&authorizer.name, &path.child("name"), &mut seen)?;
-            modes.push(authorizer.mode(&path, servers)?);
+            modes.push(authorizer.mode(&path, load_kubeconfig)?);
         }
         Ok(Self { modes })
     }
 
-    /// From `--authorization-mode` and the flags of its webhook.
+    /// Builds a configuration from `--authorization-mode` and the `--authorization-webhook-*` flags.
     pub fn from_flags(
         modes: &[String],
         webhook: Option<ClientConfig>,
@@ -222,12 +223,12 @@ fn check_name(name: &str, path: &FieldPath, seen: &mut HashSet<String>) -> Resul
 }
 
 impl Authorizer {
-    fn mode(&self, path: &FieldPath, servers: Servers<'_>) -> Result<Mode, FieldError> {
+    fn mode(&self, path: &FieldPath, load_kubeconfig: KubeconfigLoader<'_>) -> Result<Mode, FieldError> {
         let webhook_path = path.child("webhook");
         match (self.kind.as_str(), &self.webhook) {
             ("Webhook", None) => Err(FieldError::required(&webhook_path, "required when type=Webhook")),
             ("Webhook", Some(webhook)) => {
-                Ok(Mode::Webhook(Box::new(webhook.mode(&self.name, &webhook_path, servers)?)))
+                Ok(Mode::Webhook(Box::new(webhook.mode(&self.name, &webhook_path, load_kubeconfig)?)))
             }
             (_, Some(_)) => {
                 Err(FieldError::invalid(&webhook_path, "non-null", "may only be specified when type=Webhook"))
@@ -241,7 +242,12 @@ impl Authorizer {
 }
 
 impl Webhook {
-    fn mode(&self, name: &str, path: &FieldPath, servers: Servers<'_>) -> Result<WebhookMode, FieldError> {
+    fn mode(
+        &self,
+        name: &str,
+        path: &FieldPath,
+        load_kubeconfig: KubeconfigLoader<'_>,
+    ) -> Result<WebhookMode, FieldError> {
         let version = path.child("subjectAccessReviewVersion");
         match self.subject_access_review_version.as_str() {
             "v1" | "v1beta1" => {}
@@ -270,7 +276,7 @@ impl Webhook {
             cache_unauthorized: self.cache_unauthorized_requests.unwrap_or(true),
             on_failure,
             conditions: self.conditions(&path.child("matchConditions"))?,
-            server: self.server(&path.child("connectionInfo"), servers)?,
+            server: self.server(&path.child("connectionInfo"), load_kubeconfig)?,
         })
     }
 
@@ -295,7 +301,7 @@ impl Webhook {
         })
     }
 
-    fn server(&self, path: &FieldPath, servers: Servers<'_>) -> Result<ClientConfig, FieldError> {
+    fn server(&self, path: &FieldPath, load_kubeconfig: KubeconfigLoader<'_>) -> Result<ClientConfig, FieldError> {
         let kinds = ["InClusterConfig", "KubeConfigFile"];
         let kind = path.child("type");
         let file_path = path.child("kubeConfigFile");
@@ -311,12 +317,14 @@ impl Webhook {
                 if !file.starts_with('/') {
                     return Err(FieldError::invalid(&file_path, file, "must be an absolute path"));
                 }
-                servers(Path::new(file))
-                    .map_err(|why| FieldError::invalid(&file_path, file, format!("error loading file: {why}")))
+                load_kubeconfig(Path::new(file))
+                    .map_err(|error| FieldError::invalid(&file_path, file, format!("error loading file: {error}")))
             }
-            "InClusterConfig" => {
-                Err(FieldError::invalid(&kind, "InClusterConfig", "the API server has no cluster to be in"))
-            }
+            "InClusterConfig" => Err(FieldError::invalid(
+                &kind,
+                "InClusterConfig",
+                "InClusterConfig is not supported for the API server",
+            )),
             other => Err(FieldError::not_supported(&kind, other, &kinds)),
         }
     }
@@ -326,8 +334,8 @@ impl Webhook {
             return Err(FieldError::too_many(path, self.match_conditions.len(), CONDITIONS_MAX));
         }
         let mut seen = HashSet::new();
-        let compile = |(at, condition): (usize, &Condition)| {
-            let path = path.index(at).child("expression");
+        let compile = |(index, condition): (usize, &Condition)| {
+            let path = path.index(index).child("expression");
             let source = condition.expression.as_str();
             if source.trim().is_empty() {
                 return Err(FieldError::required(&path, ""));
@@ -335,7 +343,7 @@ impl Webhook {
             if !seen.insert(source.to_owned()) {
                 return Err(FieldError::duplicate(&path, source));
             }
-            Expression::compile(source, "request", Gives::Bool, &path)
+            Expression::compile(source, "request", ResultType::Bool, &path)
         };
         Ok(Conditions(self.match_conditions.iter().enumerate().map(compile).collect::<Result<_, _>>()?))
     }
@@ -370,14 +378,15 @@ mod tests {
     use super::*;
     use expect_test::{Expect, expect};
 
-    fn check(body: &str, wanted: Expect) {
+    fn check(body: &str, expected: Expect) {
         let text = format!("apiVersion: apiserver.config.k8s.io/v1\nkind: AuthorizationConfiguration\n{body}");
-        let servers = |path: &Path| match path.to_str() {
+        let load_kubeconfig = |path: &Path| match path.to_str() {
             Some("/good") => Ok(ClientConfig::default()),
             _ => Err("no such file".to_owned()),
         };
-        let parsed = Authorization::parse(&text, &servers);
-        wanted.assert_eq(&parsed.map_or_else(|error| error.to_string(), |good| format!("{} modes", good.modes.len())));
+        let parsed = Authorization::parse(&text, &load_kubeconfig);
+        expected
+            .assert_eq(&parsed.map_or_else(|error| error.to_string(), |valid| format!("{} modes", valid.modes.len())));
     }
 
     fn webhook(rest: &str) -> String {
@@ -388,10 +397,10 @@ mod tests {
 
     #[test]
     fn errors_name_the_field() {
-        let good = "timeout: 3s, failurePolicy: Deny, connectionInfo: {type: KubeConfigFile, kubeConfigFile: /good}, matchConditionSubjectAccessReviewVersion: v1";
+        let valid = "timeout: 3s, failurePolicy: Deny, connectionInfo: {type: KubeConfigFile, kubeConfigFile: /good}, matchConditionSubjectAccessReviewVersion: v1";
         check(
             &webhook(&format!(
-                "{good}, matchConditions: [{{expression: \"request.user != 'a'\"}}], authorizedTTL: 1m30s"
+                "{valid}, matchConditions: [{{expression: \"request.user != 'a'\"}}], authorizedTTL: 1m30s"
             )),
             expect!["2 modes"],
         );
@@ -426,7 +435,7 @@ mod tests {
             ]],
         );
         check(
-            &webhook(&format!("{good}, matchConditions: [{{expression: \"'a'\"}}]")),
+            &webhook(&format!("{valid}, matchConditions: [{{expression: \"'a'\"}}]")),
             expect![[
                 r#"authorizers[1].webhook.matchConditions[0].expression: Invalid value: "'a'": must evaluate to bool"#
             ]],

@@ -1,4 +1,4 @@
-//! Expressions of configurations: compiled once, evaluated per token or request.
+//! CEL expressions in configuration files: compiled once, evaluated per token or request.
 
 use std::sync::Arc;
 
@@ -14,38 +14,38 @@ pub(crate) struct Expression {
 }
 
 #[derive(Debug)]
-struct Described {
+struct DeclaredType {
     name: &'static str,
     fields: Vec<(&'static str, Ty)>,
 }
 
-impl ObjectType for Described {
+impl ObjectType for DeclaredType {
     fn name(&self) -> &str {
         self.name
     }
 
     fn field(&self, name: &str) -> Option<Ty> {
-        self.fields.iter().find(|(own, _)| *own == name).map(|(_, ty)| ty.clone())
+        self.fields.iter().find(|(field_name, _)| *field_name == name).map(|(_, ty)| ty.clone())
     }
 }
 
-/// Slips are found when a configuration is read, not when somebody asks for something.
+/// Returns the declared type of a variable, so that type errors surface at load time instead of at request time.
 /// Source: `apiserver/pkg/authorization/cel/compile.go`, `authentication/cel/compile.go`.
 fn type_of(variable: &str) -> Ty {
-    let object = |name, fields| Ty::Object(Arc::new(Described { name, fields }));
-    let texts = || Ty::list(Ty::text(), REQUEST_BYTES_MAX);
-    let extra = || ("extra", Ty::map(Ty::text(), texts(), REQUEST_BYTES_MAX));
+    let object = |name, fields| Ty::Object(Arc::new(DeclaredType { name, fields }));
+    let strings = || Ty::list(Ty::text(), REQUEST_BYTES_MAX);
+    let extra = || ("extra", Ty::map(Ty::text(), strings(), REQUEST_BYTES_MAX));
     match variable {
         "user" => object(
             "kubernetes.UserInfo",
-            vec![("username", Ty::text()), ("uid", Ty::text()), ("groups", texts()), extra()],
+            vec![("username", Ty::text()), ("uid", Ty::text()), ("groups", strings()), extra()],
         ),
         "request" => {
             let fields = |names: &[&'static str]| names.iter().map(|name| (*name, Ty::text())).collect::<Vec<_>>();
             let requirement = |name| {
-                let mut of_one = fields(&["key", "operator"]);
-                of_one.push(("values", texts()));
-                object(name, of_one)
+                let mut requirement_fields = fields(&["key", "operator"]);
+                requirement_fields.push(("values", strings()));
+                object(name, requirement_fields)
             };
             let selector = |name, requirement| {
                 let requirements = Ty::list(requirement, REQUEST_BYTES_MAX);
@@ -59,21 +59,21 @@ fn type_of(variable: &str) -> Ty {
             resource.extend([("fieldSelector", by_field), ("labelSelector", by_label)]);
             let mut request = fields(&["user", "uid"]);
             request.extend([
-                ("groups", texts()),
+                ("groups", strings()),
                 extra(),
                 ("resourceAttributes", object("kubernetes.ResourceAttributes", resource)),
                 ("nonResourceAttributes", object("kubernetes.NonResourceAttributes", fields(&["path", "verb"]))),
             ]);
             object("kubernetes.SubjectAccessReviewSpec", request)
         }
-        // Whatever an issuer says.
+        // Claims have no schema.
         _ => Ty::map(Ty::text(), Ty::Dyn, REQUEST_BYTES_MAX),
     }
 }
 
-/// What an expression must give. What else than booleans is asked for is known when there is a token.
+/// The required result type of an expression. Types other than bool are checked at evaluation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Gives {
+pub(crate) enum ResultType {
     Bool,
     Any,
 }
@@ -82,19 +82,19 @@ impl Expression {
     pub(crate) fn compile(
         source: &str,
         variable: &'static str,
-        gives: Gives,
+        result_type: ResultType,
         path: &FieldPath,
     ) -> Result<Self, FieldError> {
         let env = Env::default().with(variable, type_of(variable));
         let program = compile(source, &env)
             .map_err(|error| FieldError::invalid(path, source, format!("compilation failed: {error}")))?;
-        if gives == Gives::Bool && !matches!(program.ty, Ty::Bool | Ty::Dyn) {
+        if result_type == ResultType::Bool && !matches!(program.ty, Ty::Bool | Ty::Dyn) {
             return Err(FieldError::invalid(path, source, "must evaluate to bool"));
         }
         Ok(Self { source: source.to_owned(), variable, program })
     }
 
-    /// The value of the expression as JSON.
+    /// Evaluates the expression and returns its value as JSON.
     pub(crate) fn eval(&self, value: &Value) -> Result<Value, String> {
         let mut meter = Meter::new(CALL_COST_MAX);
         let variables = [(self.variable, Val::of(value, &Ty::Dyn))];
@@ -102,21 +102,21 @@ impl Expression {
         result.to_json().ok_or_else(|| self.failed("the value has no JSON"))
     }
 
-    /// Whether it holds; only booleans do.
+    /// Evaluates a boolean expression. Any other result type is an error.
     pub(crate) fn holds(&self, value: &Value) -> Result<bool, String> {
         self.eval(value)?.as_bool().ok_or_else(|| self.failed("the value is no bool"))
     }
 
-    fn failed(&self, why: &str) -> String {
-        format!("expression '{}' resulted in error: {why}", self.source)
+    fn failed(&self, message: &str) -> String {
+        format!("expression '{}' resulted in error: {message}", self.source)
     }
 
-    /// Whether the expression names this claim as a field.
+    /// Returns whether the expression selects `claim` as a field of `claims`.
     pub(crate) fn names_claim(&self, claim: &str) -> bool {
         ["claims.", "claims.?"].iter().any(|prefix| {
-            let wanted = format!("{prefix}{claim}");
-            self.source.match_indices(&wanted).any(|(at, _)| {
-                let next = self.source.get(at + wanted.len()..).and_then(|rest| rest.chars().next());
+            let requested = format!("{prefix}{claim}");
+            self.source.match_indices(&requested).any(|(index, _)| {
+                let next = self.source.get(index + requested.len()..).and_then(|rest| rest.chars().next());
                 !next.is_some_and(|c| c.is_alphanumeric() || c == '_')
             })
         })
@@ -128,16 +128,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn slips_are_found_when_a_configuration_is_read() {
-        let read =
-            |source: &str, variable| Expression::compile(source, variable, Gives::Bool, &FieldPath::new("x")).is_ok();
-        for good in [
+    fn type_errors_are_found_at_compile_time() {
+        let read = |source: &str, variable| {
+            Expression::compile(source, variable, ResultType::Bool, &FieldPath::new("x")).is_ok()
+        };
+        for valid in [
             "has(request.resourceAttributes) && request.resourceAttributes.namespace == 'a'",
             "request.user.startsWith('a') && 'b' in request.groups && request.extra['k'].exists(v, v == 'a')",
             "request.resourceAttributes.labelSelector.requirements.exists(r, r.key == 'a' && 'b' in r.values)",
             "has(request.nonResourceAttributes) && request.nonResourceAttributes.path == '/healthz'",
         ] {
-            assert!(read(good, "request"), "{good}");
+            assert!(read(valid, "request"), "{valid}");
         }
         for bad in
             ["request.foo == 'a'", "request.user", "request.resourceAttributes.namespace == 5", "request.groups == 'a'"]

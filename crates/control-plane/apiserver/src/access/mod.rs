@@ -1,6 +1,6 @@
-//! What the administrator says about identity, rights and audit: upstream's configuration files, read and checked.
+//! Parses and validates upstream's authentication, authorization, admission and audit configuration files.
 //!
-//! Nothing here opens a file: texts come in, and where a configuration names a kubeconfig the caller is asked for it.
+//! This module does no I/O: callers pass in file contents, and callbacks that load any referenced files.
 
 mod admission;
 mod audit_policy;
@@ -12,7 +12,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
 pub use admission::{Admission, AdmissionFiles, AdmissionFlags, admission_plugins};
-pub(crate) use admission::{EventLimit, EventLimitKind, HookUsers, ImagePolicy};
+pub(crate) use admission::{EventLimit, EventLimitKind, ImagePolicy, WebhookCredentials};
 pub use audit_policy::AuditPolicy;
 pub(crate) use audit_policy::{Level, Stage};
 pub(crate) use authentication::{Anonymous, Claim, Issuer, Mapping, discovery_url};
@@ -23,7 +23,7 @@ pub(crate) use expression::Expression;
 
 use coracle_api_meta::FieldError;
 
-/// What is wrong with a configuration: one error, which names the field.
+/// The first error in a configuration, naming the field at fault.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct AccessError(String);
@@ -40,37 +40,37 @@ impl From<FieldError> for AccessError {
     }
 }
 
-/// The head of every configuration file.
+/// The `apiVersion` and `kind` of a configuration file.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Head {
+struct TypeMeta {
     #[serde(default)]
     api_version: String,
     #[serde(default)]
     kind: String,
 }
 
-/// Reads YAML or JSON that says of no kind what it is; `what` is it to users.
-fn read_plain<T: DeserializeOwned>(text: &str, what: &str) -> Result<T, AccessError> {
+/// Parses YAML or JSON without checking its kind. `what` names the document in errors.
+fn read_untyped<T: DeserializeOwned>(text: &str, what: &str) -> Result<T, AccessError> {
     if text.trim().is_empty() {
         return Err(AccessError::new(format!("read {what}: the file is empty")));
     }
     serde_saphyr::from_str(text).map_err(|error| {
-        // The rest shows lines of the file.
+        // The remaining lines quote the file.
         let text = error.to_string();
         let first = text.lines().next().unwrap_or_default();
         AccessError::new(format!("read {what}: {}", first.trim_start_matches("error: ")))
     })
 }
 
-/// Reads YAML or JSON of a kind. Unknown and duplicate fields are errors.
+/// Parses YAML or JSON of the given kind. Unknown and duplicate fields are errors.
 fn read<T: DeserializeOwned>(text: &str, kind: &str, versions: &[&str]) -> Result<T, AccessError> {
-    let head: Head = read_plain(text, kind)?;
-    if head.kind != kind || !versions.contains(&head.api_version.as_str()) {
+    let type_meta: TypeMeta = read_untyped(text, kind)?;
+    if type_meta.kind != kind || !versions.contains(&type_meta.api_version.as_str()) {
         return Err(AccessError::new(format!(
             "read {kind}: apiVersion must be one of {versions:?} and kind {kind:?}, not {:?} and {:?}",
-            head.api_version, head.kind
+            type_meta.api_version, type_meta.kind
         )));
     }
-    read_plain(text, kind)
+    read_untyped(text, kind)
 }

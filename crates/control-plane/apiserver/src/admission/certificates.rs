@@ -1,4 +1,4 @@
-//! CertificateSigningRequests: who asks is written in, who signs must be allowed to.
+//! Admission for CertificateSigningRequests: records the requester and authorizes approval and signing.
 //! Source: `plugin/pkg/admission/certificates`, `pkg/registry/certificates/certificates/strategy.go`.
 
 use coracle_api_access::Attributes;
@@ -15,7 +15,7 @@ use crate::registry::resources::Resource;
 
 const GROUP: &str = "certificates.k8s.io";
 const CLIENT_SIGNER: &str = "kubernetes.io/kube-apiserver-client";
-/// Signers of what kubelets use.
+/// Signers of kubelet certificates.
 const NODE_SIGNERS: [&str; 2] = ["kubernetes.io/kubelet-serving", "kubernetes.io/kube-apiserver-client-kubelet"];
 
 pub(super) fn mutate(attempt: &Attempt<'_>, object: &mut Value) -> Result<(), Status> {
@@ -28,12 +28,13 @@ pub(super) fn mutate(attempt: &Attempt<'_>, object: &mut Value) -> Result<(), St
     {
         return Ok(());
     }
-    check_node(attempt, object)
+    check_node_csr(attempt, object)
 }
 
-/// Writes down who asks, after admission: whoever approves asks for the rights of this user, and what a client, a policy or a hook
-/// says of him counts for nothing. Source: `csrStrategy.PrepareForCreate`.
-pub(crate) fn note_user(ctx: &Ctx, resource: &Resource, object: &mut Value) {
+/// Records the requester in a CSR's spec. Runs after admission: approvers rely on this identity, so no client, policy
+/// or webhook may set it.
+/// Source: `csrStrategy.PrepareForCreate`.
+pub(crate) fn set_csr_requester(ctx: &Ctx, resource: &Resource, object: &mut Value) {
     if !resource.is(GROUP, "certificatesigningrequests") {
         return;
     }
@@ -50,7 +51,7 @@ pub(crate) fn note_user(ctx: &Ctx, resource: &Resource, object: &mut Value) {
     }
 }
 
-/// When conditions were set, where the client does not say. Source: `populateConditionTimestamps`.
+/// Fills in condition timestamps that the client omitted. Source: `populateConditionTimestamps`.
 fn stamp_conditions(object: &mut Value, old: Option<&Value>) {
     let list = |object: &Value| object.at(&["status", "conditions"]).and_then(Value::as_array).cloned();
     let before = old.and_then(list).unwrap_or_default();
@@ -69,8 +70,8 @@ fn stamp_conditions(object: &mut Value, old: Option<&Value>) {
     }
 }
 
-/// Nodes ask for certificates of their own name. Source: `noderestriction.admitCSR`.
-fn check_node(attempt: &Attempt<'_>, object: &Value) -> Result<(), Status> {
+/// A node may request certificates only for its own name. Source: `noderestriction.admitCSR`.
+fn check_node_csr(attempt: &Attempt<'_>, object: &Value) -> Result<(), Status> {
     let node = node_name(&attempt.ctx.user).filter(|_| is_on(attempt, Plugin::NodeRestriction));
     let Some(node) = node else { return Ok(()) };
     if !NODE_SIGNERS.contains(&object.str_at(&["spec", "signerName"])) {
@@ -93,19 +94,20 @@ pub(super) fn validate(attempt: &Attempt<'_>, object: &Value) -> Result<(), Stat
     }
     let updates = |subresource: &str| attempt.operation == Operation::Update && attempt.subresource == subresource;
     if updates("approval") && is_on(attempt, Plugin::CertificateApproval) {
-        return may(attempt, "approve", "approve requests with");
+        return authorize_signer(attempt, "approve", "approve requests with");
     }
     if updates("status") && is_on(attempt, Plugin::CertificateSigning) {
         let signed = |object: &Value| ["certificate", "conditions"].map(|field| object.at(&["status", field]).cloned());
         if attempt.old.map(signed) != Some(signed(object)) {
-            return may(attempt, "sign", "sign requests with");
+            return authorize_signer(attempt, "sign", "sign requests with");
         }
     }
     if attempt.operation == Operation::Create {
         check_request(attempt, object)?;
     }
-    let asks = attempt.operation == Operation::Create && object.str_at(&["spec", "signerName"]) == CLIENT_SIGNER;
-    if asks && is_on(attempt, Plugin::CertificateSubjectRestriction) {
+    let is_client_csr =
+        attempt.operation == Operation::Create && object.str_at(&["spec", "signerName"]) == CLIENT_SIGNER;
+    if is_client_csr && is_on(attempt, Plugin::CertificateSubjectRestriction) {
         let pem = decode_request(object.str_at(&["spec", "request"]));
         let info = pem.and_then(|pem| coracle_pki::request_info(&pem).ok());
         let info = info.ok_or_else(|| attempt.forbidden("failed to parse CSR"))?;
@@ -118,7 +120,7 @@ pub(super) fn validate(attempt: &Attempt<'_>, object: &Value) -> Result<(), Stat
     Ok(())
 }
 
-/// Signers trust that whoever asks has the key.
+/// Verifies the request's signature: signers assume that the requester holds the private key.
 fn check_request(attempt: &Attempt<'_>, object: &Value) -> Result<(), Status> {
     let text = object.str_at(&["spec", "request"]);
     let pem = decode_request(text).unwrap_or_default();
@@ -129,15 +131,15 @@ fn check_request(attempt: &Attempt<'_>, object: &Value) -> Result<(), Status> {
     })
 }
 
-/// The user must be allowed `verb` for the signer of the request as it is stored, or for all of its domain.
-fn may(attempt: &Attempt<'_>, verb: &str, words: &str) -> Result<(), Status> {
+/// Requires `verb` on the signer of the stored request, or on all signers of its domain.
+fn authorize_signer(attempt: &Attempt<'_>, verb: &str, action: &str) -> Result<(), Status> {
     let signer = attempt.old.map_or("", |old| old.str_at(&["spec", "signerName"]));
     let domain = format!("{}/*", signer.split('/').next().unwrap_or_default());
-    let asked = Attributes::resource(&attempt.ctx.user, verb, GROUP, "signers");
-    if [signer, &domain].into_iter().any(|name| View(attempt.ctx).allows(&Attributes { name, ..asked })) {
+    let attributes = Attributes::resource(&attempt.ctx.user, verb, GROUP, "signers");
+    if [signer, &domain].into_iter().any(|name| View(attempt.ctx).allows(&Attributes { name, ..attributes })) {
         return Ok(());
     }
-    Err(attempt.forbidden(&format!("user not permitted to {words} signerName {signer:?}")))
+    Err(attempt.forbidden(&format!("user not permitted to {action} signerName {signer:?}")))
 }
 
 fn decode_request(text: &str) -> Option<String> {

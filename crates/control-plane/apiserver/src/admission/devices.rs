@@ -1,4 +1,5 @@
-//! Claims on devices: who gets at all of them, and who says what was allocated. Source: `pkg/registry/resource/utils.go`.
+//! Admission for ResourceClaims: admin access, and authorization of status changes.
+//! Source: `pkg/registry/resource/utils.go`.
 
 use std::collections::BTreeSet;
 
@@ -21,10 +22,10 @@ pub(super) async fn check(attempt: &Attempt<'_>, object: &Value) -> Result<(), S
         return Ok(());
     }
     let errors = match (resource.plural.as_str(), attempt.subresource, attempt.old) {
-        ("resourceclaims", "", None) => admin_access(attempt, &object["spec"]),
-        ("resourceclaimtemplates", "", None) => admin_access(attempt, &object["spec"]["spec"]),
+        ("resourceclaims", "", None) => validate_admin_access(attempt, &object["spec"]),
+        ("resourceclaimtemplates", "", None) => validate_admin_access(attempt, &object["spec"]["spec"]),
         ("resourceclaims", "status", Some(old)) => {
-            Box::pin(allocation(attempt, &object["status"], &old["status"])).await
+            Box::pin(validate_allocation(attempt, &object["status"], &old["status"])).await
         }
         _ => return Ok(()),
     };
@@ -35,25 +36,26 @@ fn items(value: &Value) -> &[Value] {
     value.as_array().map_or(&[], Vec::as_slice)
 }
 
-/// Only namespaces with a label have access to devices that are others'.
+/// Returns an error unless the namespace has the label that permits admin access.
 fn label_error(attempt: &Attempt<'_>, path: &FieldPath) -> Option<FieldError> {
     let namespace = View(attempt.ctx).find("", "namespaces", "", &attempt.target.namespace);
-    let label = namespace.as_ref().and_then(|own| own.labels()?.get(ADMIN_ACCESS)?.as_str().map(str::to_owned));
-    let why = format!("admin access to devices requires the `{ADMIN_ACCESS}: true` label on the containing namespace");
-    (label.as_deref() != Some("true")).then(|| FieldError::forbidden(path, why))
+    let label = namespace.as_ref().and_then(|object| object.labels()?.get(ADMIN_ACCESS)?.as_str().map(str::to_owned));
+    let message =
+        format!("admin access to devices requires the `{ADMIN_ACCESS}: true` label on the containing namespace");
+    (label.as_deref() != Some("true")).then(|| FieldError::forbidden(path, message))
 }
 
-fn admin_access(attempt: &Attempt<'_>, spec: &Value) -> Vec<FieldError> {
-    let asks = |request: &Value| {
-        // The first beta had no `exactly`.
+fn validate_admin_access(attempt: &Attempt<'_>, spec: &Value) -> Vec<FieldError> {
+    let wants_admin_access = |request: &Value| {
+        // v1beta1 has no `exactly`.
         [&request["exactly"], request].iter().any(|request| request["adminAccess"] == true)
     };
-    let found = items(&spec["devices"]["requests"]).iter().position(asks);
+    let found = items(&spec["devices"]["requests"]).iter().position(wants_admin_access);
     let path = |index| FieldPath::new("spec").child("devices").child("requests").index(index).child("adminAccess");
     found.and_then(|index| label_error(attempt, &path(index))).into_iter().collect()
 }
 
-async fn allocation(attempt: &Attempt<'_>, new: &Value, old: &Value) -> Vec<FieldError> {
+async fn validate_allocation(attempt: &Attempt<'_>, new: &Value, old: &Value) -> Vec<FieldError> {
     let mut errors = Vec::new();
     let granted = |status: &Value| {
         items(&status["allocation"]["devices"]["results"]).iter().position(|result| result["adminAccess"] == true)
@@ -65,9 +67,9 @@ async fn allocation(attempt: &Attempt<'_>, new: &Value, old: &Value) -> Vec<Fiel
     }
     let verb = attempt.ctx.info.verb.as_str();
     if new["allocation"] != old["allocation"] || new["reservedFor"] != old["reservedFor"] {
-        let refused = refusal(attempt, verb, "binding", "", "").await;
-        errors.extend(refused.map(|why| {
-            let what = format!(r#"requires resource="resourceclaims/binding", verb="{verb}" permission: {why}"#);
+        let denial = authorization_error(attempt, verb, "binding", "", "").await;
+        errors.extend(denial.map(|message| {
+            let what = format!(r#"requires resource="resourceclaims/binding", verb="{verb}" permission: {message}"#);
             FieldError::forbidden(
                 &status.child("allocation"),
                 format!("changing status.allocation or status.reservedFor {what}"),
@@ -82,59 +84,68 @@ async fn allocation(attempt: &Attempt<'_>, new: &Value, old: &Value) -> Vec<Fiel
         verbs.insert(0, format!("associated-node:{verb}"));
     }
     for driver in changed_drivers(new, old) {
-        // One of the verbs is enough; the first refusal is told.
-        let mut refused = None;
+        // Any one verb suffices. Otherwise the first denial is reported.
+        let mut denial = None;
         for verb in &verbs {
-            match refusal(attempt, verb, "driver", &attempt.target.namespace, driver).await {
-                Some(why) => refused = refused.or(Some(why)),
+            match authorization_error(attempt, verb, "driver", &attempt.target.namespace, driver).await {
+                Some(message) => denial = denial.or(Some(message)),
                 None => {
-                    refused = None;
+                    denial = None;
                     break;
                 }
             }
         }
-        if let Some(why) = refused {
+        if let Some(message) = denial {
             let verbs = verbs.join(" ");
-            let why = format!(
-                r#"changing status.devices requires resource="resourceclaims/driver", verb="[{verbs}]" permission: {why}"#
+            let message = format!(
+                r#"changing status.devices requires resource="resourceclaims/driver", verb="[{verbs}]" permission: {message}"#
             );
-            errors.push(FieldError::forbidden(&status.child("devices"), why));
+            errors.push(FieldError::forbidden(&status.child("devices"), message));
         }
     }
     errors
 }
 
-/// Why the user may not do something with a part of claims that is no subresource.
-async fn refusal(attempt: &Attempt<'_>, verb: &str, part: &str, namespace: &str, name: &str) -> Option<String> {
-    let asked = Attributes::resource(&attempt.ctx.user, verb, GROUP, "resourceclaims");
+/// Authorizes `verb` on a synthetic subresource of claims, and returns the message if it is denied.
+async fn authorization_error(
+    attempt: &Attempt<'_>,
+    verb: &str,
+    part: &str,
+    namespace: &str,
+    name: &str,
+) -> Option<String> {
+    let attributes = Attributes::resource(&attempt.ctx.user, verb, GROUP, "resourceclaims");
     let version = attempt.target.resource.version.as_str();
-    let asked = Attributes { subresource: part, namespace, name, version, ..asked };
+    let attributes = Attributes { subresource: part, namespace, name, version, ..attributes };
     let server = &attempt.ctx.server;
-    match server.authorizer.decide(&*server.store, &asked).await {
+    match server.authorizer.decide(&*server.store, &attributes).await {
         Verdict::Allow(_) => None,
         Verdict::Deny { reason, .. } | Verdict::NoOpinion { reason, .. } => {
-            Some(authz::forbidden_for(&asked, &reason).message)
+            Some(authz::forbidden_status(&attributes, &reason).message)
         }
     }
 }
 
-/// The drivers of devices whose status is new, gone or another.
+/// Returns the drivers of devices whose status was added, removed or changed.
 fn changed_drivers<'a>(new: &'a Value, old: &'a Value) -> BTreeSet<&'a str> {
     let differs = |from: &'a Value, than: &'a Value| {
         let rest = items(&than["devices"]);
-        items(&from["devices"]).iter().filter(|own| !rest.contains(own)).map(|own| own.str_at(&["driver"]))
+        items(&from["devices"]).iter().filter(|device| !rest.contains(device)).map(|device| device.str_at(&["driver"]))
     };
     differs(new, old).chain(differs(old, new)).collect()
 }
 
-/// Whether the user is a service account on the one node that devices were allocated for.
+/// Returns whether the user is a service account on the single node that the devices were allocated for.
 fn is_on_node_of(attempt: &Attempt<'_>, allocation: &Value) -> bool {
     let user = &attempt.ctx.user;
     let [term] = items(&allocation["nodeSelector"]["nodeSelectorTerms"]) else { return false };
     let ([], [field]) = (items(&term["matchExpressions"]), items(&term["matchFields"])) else { return false };
-    let ([node], Some([own])) = (items(&field["values"]), user.extra.get(NODE_NAME).map(Vec::as_slice)) else {
+    let ([node], Some([user_node])) = (items(&field["values"]), user.extra.get(NODE_NAME).map(Vec::as_slice)) else {
         return false;
     };
     let is_name = field["key"] == "metadata.name" && field["operator"] == "In";
-    user.username.starts_with("system:serviceaccount:") && is_name && !own.is_empty() && *node == own.as_str()
+    user.username.starts_with("system:serviceaccount:")
+        && is_name
+        && !user_node.is_empty()
+        && *node == user_node.as_str()
 }

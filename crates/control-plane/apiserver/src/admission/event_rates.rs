@@ -1,4 +1,4 @@
-//! EventRateLimit: events beyond a rate are turned away. Source: `plugin/pkg/admission/eventratelimit`.
+//! EventRateLimit: rejects events above a configured rate. Source: `plugin/pkg/admission/eventratelimit`.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
@@ -13,21 +13,21 @@ use super::is_on;
 use crate::access::{EventLimit, EventLimitKind};
 use crate::registry::admit::{Attempt, Operation};
 
-/// Events that may still come, as of a time.
+/// A token bucket, as of its last update.
 struct Bucket {
-    left: f64,
+    tokens: f64,
     at: Instant,
 }
 
-/// One limit with what was counted under each key.
+/// One limit and its buckets.
 struct Limiter {
     limit: EventLimit,
-    /// By the hash of the key, as clients choose how long keys are.
+    /// Keyed by hash, because clients control the length of keys.
     buckets: Mutex<HashMap<u64, Bucket>>,
     hasher: RandomState,
 }
 
-/// The limits of the configuration.
+/// All configured limits.
 pub(crate) struct EventRates(Vec<Limiter>);
 
 impl EventRates {
@@ -42,7 +42,7 @@ impl EventRates {
 }
 
 impl Limiter {
-    /// Takes one from the bucket of a key, unless it is empty.
+    /// Takes a token from the key's bucket. Returns false if it is empty.
     fn take(&self, key: &str, now: Instant) -> bool {
         let (full, key) = (f64::from(self.limit.burst), self.hasher.hash_one(key));
         let mut buckets = self.buckets.lock().unwrap_or_else(PoisonError::into_inner);
@@ -50,13 +50,13 @@ impl Limiter {
             let oldest = buckets.iter().min_by_key(|(_, bucket)| bucket.at).map(|(key, _)| *key);
             oldest.map(|key| buckets.remove(&key));
         }
-        let bucket = buckets.entry(key).or_insert(Bucket { left: full, at: now });
+        let bucket = buckets.entry(key).or_insert(Bucket { tokens: full, at: now });
         let since = now.saturating_duration_since(bucket.at).as_secs_f64();
-        bucket.left = (bucket.left + since * self.limit.qps).min(full);
+        bucket.tokens = (bucket.tokens + since * self.limit.qps).min(full);
         bucket.at = now;
-        let taken = bucket.left >= 1.0;
+        let taken = bucket.tokens >= 1.0;
         if taken {
-            bucket.left -= 1.0;
+            bucket.tokens -= 1.0;
         }
         taken
     }
@@ -110,15 +110,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn buckets_fill_again() {
+    fn buckets_refill() {
         let limit = EventLimit { kind: EventLimitKind::User, qps: 2.0, burst: 2, keys_max: 2 };
         let EventRates(limiters) = EventRates::new(&[limit]);
-        let (begin, own) = (Instant::now(), &limiters[0]);
+        let (begin, limiter) = (Instant::now(), &limiters[0]);
         let at = |millis| begin + Duration::from_millis(millis);
-        let answers = [own.take("a", at(0)), own.take("a", at(0)), own.take("a", at(0)), own.take("b", at(0))];
-        assert_eq!(answers, [true, true, false, true]);
-        assert_eq!([own.take("a", at(400)), own.take("a", at(500)), own.take("a", at(500))], [false, true, false]);
-        // The key that was asked for longest ago makes room, and is full when it comes again.
-        assert!(own.take("c", at(500)) && own.take("b", at(500)));
+        let allowed =
+            [limiter.take("a", at(0)), limiter.take("a", at(0)), limiter.take("a", at(0)), limiter.take("b", at(0))];
+        assert_eq!(allowed, [true, true, false, true]);
+        assert_eq!(
+            [limiter.take("a", at(400)), limiter.take("a", at(500)), limiter.take("a", at(500))],
+            [false, true, false]
+        );
+        // The least recently used key is evicted, and returns with a full bucket.
+        assert!(limiter.take("c", at(500)) && limiter.take("b", at(500)));
     }
 }

@@ -1,4 +1,5 @@
-//! ImagePolicyWebhook: a server is asked whether images may run. Source: `plugin/pkg/admission/imagepolicy`.
+//! ImagePolicyWebhook: an external service decides whether a pod's images may run.
+//! Source: `plugin/pkg/admission/imagepolicy`.
 
 use std::time::Duration;
 
@@ -10,54 +11,55 @@ use sha2::{Digest, Sha256};
 use crate::access::ImagePolicy;
 use crate::cache::Cache;
 use crate::registry::admit::{Attempt, Operation};
-use crate::remote::Remote;
+use crate::webhook_client::WebhookClient;
 
 const CACHED_MAX: usize = 1024;
 const TIMEOUT: Duration = Duration::from_secs(30);
-/// Annotations of pods that the server is shown.
-const SHOWN: &str = ".image-policy.k8s.io/";
-const NOTES: &str = "imagepolicywebhook.image-policy.k8s.io/";
+/// Pod annotations that contain this are forwarded to the webhook.
+const FORWARDED_ANNOTATIONS: &str = ".image-policy.k8s.io/";
+const AUDIT_PREFIX: &str = "imagepolicywebhook.image-policy.k8s.io/";
 
-/// The server, and its answers by the hash of what it was asked: pods may be large.
+/// The webhook client and its cached responses, keyed by a hash of the review because pods can be large.
 pub(crate) struct ImageReviews {
     policy: ImagePolicy,
-    remote: Remote,
-    answers: Cache<[u8; 32], Value>,
+    client: WebhookClient,
+    cache: Cache<[u8; 32], Value>,
 }
 
 impl ImageReviews {
     pub(crate) fn new(policy: &ImagePolicy) -> Result<Self, String> {
-        let remote = Remote::new(&policy.server, "kube-apiserver-admission")?.with_first_pause(policy.first_pause);
-        Ok(Self { policy: policy.clone(), remote, answers: Cache::new(CACHED_MAX) })
+        let client = WebhookClient::new(&policy.server, "kube-apiserver-admission")?
+            .with_initial_backoff(policy.initial_backoff);
+        Ok(Self { policy: policy.clone(), client, cache: Cache::new(CACHED_MAX) })
     }
 
-    /// The status of a review, from memory where it is known.
-    async fn ask(&self, spec: &Value) -> Result<Value, String> {
+    /// Returns the status of a review, from the cache if possible.
+    async fn review(&self, spec: &Value) -> Result<Value, String> {
         let key: [u8; 32] = Sha256::digest(spec.to_string().as_bytes()).into();
-        if let Some(known) = self.answers.get(&key) {
-            return Ok(known);
+        if let Some(cached) = self.cache.get(&key) {
+            return Ok(cached);
         }
         let review = json!({"kind": "ImageReview", "apiVersion": "imagepolicy.k8s.io/v1alpha1",
             "metadata": {}, "spec": spec, "status": {"allowed": false}});
-        let answer = self.remote.ask_with_retries(&review, TIMEOUT).await?;
-        let status = answer.get("status").cloned().unwrap_or_default();
+        let response = self.client.post_with_retries(&review, TIMEOUT).await?;
+        let status = response.get("status").cloned().unwrap_or_default();
         let allowed = status["allowed"] == Value::Bool(true);
-        self.answers.put(key, status.clone(), if allowed { self.policy.allow_ttl } else { self.policy.deny_ttl });
+        self.cache.put(key, status.clone(), if allowed { self.policy.allow_ttl } else { self.policy.deny_ttl });
         Ok(status)
     }
 }
 
-/// What the server is asked about a pod.
+/// Builds the `ImageReview` spec for a pod.
 fn spec(attempt: &Attempt<'_>, pod: &Value) -> Value {
     let kinds: &[&str] =
         if attempt.subresource.is_empty() { &["containers", "initContainers"] } else { &["ephemeralContainers"] };
     let containers = kinds.iter().filter_map(|kind| pod.at(&["spec", kind])?.as_array()).flatten();
     let images: Vec<Value> = containers.map(|container| json!({"image": container.str_at(&["image"])})).collect();
     let mut spec = json!({"containers": images, "namespace": attempt.target.namespace});
-    let shown = pod.annotations().into_iter().flatten().filter(|(key, _)| key.contains(SHOWN));
-    let shown: Map = shown.map(|(key, value)| (key.clone(), value.clone())).collect();
-    if !shown.is_empty() {
-        spec["annotations"] = Value::Object(shown);
+    let annotations = pod.annotations().into_iter().flatten().filter(|(key, _)| key.contains(FORWARDED_ANNOTATIONS));
+    let annotations: Map = annotations.map(|(key, value)| (key.clone(), value.clone())).collect();
+    if !annotations.is_empty() {
+        spec["annotations"] = Value::Object(annotations);
     }
     spec
 }
@@ -70,17 +72,17 @@ pub(super) async fn check(attempt: &Attempt<'_>, pod: &Value) -> Result<(), Stat
     if !writes || !about_pods {
         return Ok(());
     }
-    let status = match reviews.ask(&spec(attempt, pod)).await {
+    let status = match reviews.review(&spec(attempt, pod)).await {
         Ok(status) => status,
         Err(error) if reviews.policy.default_allow => {
-            tracing::warn!(error, "images are allowed although the webhook does not answer");
-            attempt.ctx.annotate(&format!("{NOTES}failed-open"), "true");
+            tracing::warn!(error, "image policy webhook failed, admitting the pod because defaultAllow is set");
+            attempt.ctx.annotate(&format!("{AUDIT_PREFIX}failed-open"), "true");
             return Ok(());
         }
         Err(error) => return Err(attempt.forbidden(&error)),
     };
     for (key, value) in status.get("auditAnnotations").and_then(Value::as_object).into_iter().flatten() {
-        attempt.ctx.annotate(&format!("{NOTES}{key}"), value.as_str().unwrap_or_default());
+        attempt.ctx.annotate(&format!("{AUDIT_PREFIX}{key}"), value.as_str().unwrap_or_default());
     }
     if status["allowed"] == Value::Bool(true) {
         return Ok(());

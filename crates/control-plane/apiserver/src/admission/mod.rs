@@ -1,5 +1,5 @@
-//! Admission: the decisions of `api-access` over what the store holds, the plugins that need more than values,
-//! policies, webhooks, and quota.
+//! The admission chain: the pure plugins of `api-access` run against the store, followed by plugins that need I/O,
+//! admission policies, webhooks and quota.
 //! Source: `pkg/kubeapiserver/options/plugins.go`.
 
 mod certificates;
@@ -13,7 +13,7 @@ pub(crate) mod quota;
 mod rbac;
 mod webhooks;
 
-pub(crate) use certificates::note_user;
+pub(crate) use certificates::set_csr_requester;
 pub(crate) use event_rates::EventRates;
 pub(crate) use image_policy::ImageReviews;
 pub(crate) use policies::Policies;
@@ -31,53 +31,57 @@ use futures::future::BoxFuture;
 
 use crate::http::Ctx;
 use crate::registry::admit::{Attempt, Operation};
-use crate::registry::fields::Facts;
-use crate::registry::resources::{Resource, item_name};
+use crate::registry::entry_cache::EntryCache;
+use crate::registry::resources::{Resource, object_key};
 use crate::registry::storage;
 use crate::time;
 
-/// Pods wait this long for the account of their namespace.
+/// How long pod creation waits for the namespace's default ServiceAccount.
 const ACCOUNT_WAIT_MAX: Duration = Duration::from_secs(2);
 
-/// Objects that the server itself writes skip the plugins that exist to stop clients. The name alone may be anybody's.
+/// Returns whether the server itself is writing, which skips plugins that restrict clients. The user name alone is not
+/// proof, so the group is checked too.
 fn is_internal(attempt: &Attempt<'_>) -> bool {
     let user = &attempt.ctx.user;
     user.username == "system:apiserver" && user.in_group("system:masters")
 }
 
-/// What plugins see of the cluster.
+/// The plugins' read-only view of the cluster.
 struct View<'a>(&'a Ctx);
 
-/// Kinds of which there are few objects, and which many writes look at: they are kept decoded.
-const KEPT: [&str; 6] =
+/// Resources with few objects that many writes consult. They are cached in decoded form.
+const CACHED_RESOURCES: [&str; 6] =
     ["namespaces", "serviceaccounts", "limitranges", "priorityclasses", "runtimeclasses", "storageclasses"];
 
-fn decoded(row: &Resource, entry: &Entry) -> Option<Arc<Value>> {
-    if row.custom.is_none() && row.is_storage_form() && KEPT.contains(&row.plural.as_str()) {
-        return Facts::of(entry).object(entry);
+fn decoded(resource: &Resource, entry: &Entry) -> Option<Arc<Value>> {
+    if resource.custom.is_none()
+        && resource.is_storage_version()
+        && CACHED_RESOURCES.contains(&resource.plural.as_str())
+    {
+        return EntryCache::of(entry).object(entry);
     }
-    storage::object(row, entry).ok().map(Arc::new)
+    storage::object(resource, entry).ok().map(Arc::new)
 }
 
-/// The entries of a namespace, or of all.
-fn entries(ctx: &Ctx, row: &Resource, namespace: &str) -> Vec<Arc<Entry>> {
-    ctx.server.store.local_range(&row.collection, &item_name(namespace, ""))
+/// Returns the entries in a namespace, or in all namespaces if it is empty.
+fn entries(ctx: &Ctx, resource: &Resource, namespace: &str) -> Vec<Arc<Entry>> {
+    ctx.server.store.local_range(&resource.collection, &object_key(namespace, ""))
 }
 
 impl Lookup for View<'_> {
     fn find(&self, group: &str, resource: &str, namespace: &str, name: &str) -> Option<Arc<Value>> {
-        let row = self.0.server.resources().any_version(group, resource)?;
-        let entry = self.0.server.store.local_get(&storage::key(&row, &item_name(namespace, name)))?;
-        decoded(&row, &entry)
+        let served = self.0.server.resources().any_version(group, resource)?;
+        let entry = self.0.server.store.local_get(&storage::key(&served, &object_key(namespace, name)))?;
+        decoded(&served, &entry)
     }
 
     fn all(&self, group: &str, resource: &str, namespace: &str) -> Vec<Arc<Value>> {
-        let Some(row) = self.0.server.resources().any_version(group, resource) else { return Vec::new() };
-        entries(self.0, &row, namespace).iter().filter_map(|entry| decoded(&row, entry)).collect()
+        let Some(served) = self.0.server.resources().any_version(group, resource) else { return Vec::new() };
+        entries(self.0, &served, namespace).iter().filter_map(|entry| decoded(&served, entry)).collect()
     }
 
     fn resource_of(&self, gvk: &Gvk) -> Option<(Gvr, bool)> {
-        self.0.server.resources().find_kind(gvk).map(|row| (row.gvr().clone(), row.namespaced))
+        self.0.server.resources().find_kind(gvk).map(|resource| (resource.gvr().clone(), resource.namespaced))
     }
 
     fn allows(&self, attributes: &Attributes<'_>) -> bool {
@@ -89,7 +93,7 @@ impl Lookup for View<'_> {
     }
 }
 
-/// The options of the request, as hooks and policies see them.
+/// Returns the request's options object, as webhooks and policies see it.
 fn options(attempt: &Attempt<'_>) -> Value {
     let kind = match attempt.operation {
         Operation::Create => "CreateOptions",
@@ -121,7 +125,7 @@ fn options(attempt: &Attempt<'_>) -> Value {
     options
 }
 
-/// The write as the decisions see it.
+/// Calls `run` with the request in the form that `api-access` plugins take.
 fn with_request<T>(attempt: &Attempt<'_>, run: impl FnOnce(&Request<'_>) -> T) -> T {
     run(&Request {
         user: &attempt.ctx.user,
@@ -140,7 +144,7 @@ fn settings<'a>(attempt: &Attempt<'a>) -> &'a Settings {
     &attempt.ctx.server.config.access.admission.settings
 }
 
-/// Lets a plugin work that may have to wait, and notes how long it took.
+/// Runs an asynchronous plugin and records its duration.
 async fn timed<T>(
     attempt: &Attempt<'_>,
     plugin: Plugin,
@@ -148,23 +152,23 @@ async fn timed<T>(
 ) -> Result<T, Status> {
     let started = Instant::now();
     let result = work.await;
-    let [changing, refusing] = &attempt.ctx.server.metrics.plugins;
-    let changes = matches!(
+    let [mutating, validating] = &attempt.ctx.server.metrics.plugins;
+    let is_mutating = matches!(
         plugin,
         Plugin::NamespaceAutoProvision | Plugin::MutatingAdmissionPolicy | Plugin::MutatingAdmissionWebhook
     );
-    let [passed, rejected] = if changes { changing } else { refusing };
-    let own = if result.is_ok() { passed } else { rejected };
+    let [passed, rejected] = if is_mutating { mutating } else { validating };
+    let durations = if result.is_ok() { passed } else { rejected };
     let took = started.elapsed();
-    own.took(plugin.name(), attempt.operation.as_str(), took);
+    durations.took(plugin.name(), attempt.operation.as_str(), took);
     if matches!(plugin, Plugin::MutatingAdmissionWebhook | Plugin::ValidatingAdmissionWebhook) {
-        attempt.ctx.waited(took);
+        attempt.ctx.record_wait(took);
     }
     result
 }
 
-/// Runs a plugin of policies or hooks. Its `work` is large, and only made if their collection has any.
-async fn dynamic<F: Future<Output = Result<(), Status>>>(
+/// Runs a policy or webhook plugin. Its future is large, so it is created only if `collection` is not empty.
+async fn run_dynamic<F: Future<Output = Result<(), Status>>>(
     attempt: &Attempt<'_>,
     plugin: Plugin,
     collection: &str,
@@ -177,72 +181,77 @@ async fn dynamic<F: Future<Output = Result<(), Status>>>(
     timed(attempt, plugin, async { if has_any { Box::pin(work()).await } else { Ok(()) } }).await
 }
 
-/// Whether a plugin runs for a write.
+/// Returns whether a plugin applies to this request.
 pub(crate) fn is_on(attempt: &Attempt<'_>, plugin: Plugin) -> bool {
     !is_internal(attempt) && settings(attempt).is_on(plugin)
 }
 
-/// Policies and hooks that change an object are followed by a second round: the built-in plugins see what was made, and so
-/// does who was asked before others changed it. Source: `k8s.io/apiserver/pkg/admission/reinvocation.go`.
+/// Reinvocation state. If a policy or webhook changes the object, mutating admission runs a second time, so that
+/// built-in plugins and earlier webhooks see the change.
+/// Source: `k8s.io/apiserver/pkg/admission/reinvocation.go`.
 #[derive(Default)]
-struct Rounds {
+struct Reinvocation {
     is_second: bool,
     changed: bool,
-    policies: policies::Waiting,
+    policies: policies::PendingPolicies,
     hooks: webhooks::Invoked,
 }
 
+/// Runs the mutating admission chain.
 pub(crate) async fn mutate(attempt: &Attempt<'_>, object: &mut Value) -> Result<(), Status> {
     if attempt.operation == Operation::Create && is_on(attempt, Plugin::NamespaceAutoProvision) {
         timed(attempt, Plugin::NamespaceAutoProvision, Box::pin(provision_namespace(attempt))).await?;
     }
-    let mut rounds = Rounds::default();
-    mutate_once(attempt, object, &mut rounds).await?;
-    if rounds.changed {
-        rounds.is_second = true;
-        mutate_once(attempt, object, &mut rounds).await?;
+    let mut reinvocation = Reinvocation::default();
+    mutate_once(attempt, object, &mut reinvocation).await?;
+    if reinvocation.changed {
+        reinvocation.is_second = true;
+        mutate_once(attempt, object, &mut reinvocation).await?;
     }
     if is_internal(attempt) { Ok(()) } else { rbac::check(attempt, object) }
 }
 
-async fn mutate_once(attempt: &Attempt<'_>, object: &mut Value, rounds: &mut Rounds) -> Result<(), Status> {
-    // Of deletions and connections, the hooks alone are asked.
+async fn mutate_once(attempt: &Attempt<'_>, object: &mut Value, reinvocation: &mut Reinvocation) -> Result<(), Status> {
+    // Only webhooks see DELETE and CONNECT.
     if matches!(attempt.operation, Operation::Create | Operation::Update)
-        && let Err(refusal) = mutate_built_in(attempt, object)
+        && let Err(rejection) = mutate_built_in(attempt, object)
     {
-        Box::pin(await_account(attempt, object, refusal)).await?;
+        Box::pin(await_service_account(attempt, object, rejection)).await?;
     }
     certificates::mutate(attempt, object)?;
-    dynamic(attempt, Plugin::MutatingAdmissionPolicy, policies::MUTATING, || policies::mutate(attempt, object, rounds))
-        .await?;
-    dynamic(attempt, Plugin::MutatingAdmissionWebhook, webhooks::MUTATING, || {
-        webhooks::mutate(attempt, object, rounds)
+    run_dynamic(attempt, Plugin::MutatingAdmissionPolicy, policies::MUTATING, || {
+        policies::mutate(attempt, object, reinvocation)
+    })
+    .await?;
+    run_dynamic(attempt, Plugin::MutatingAdmissionWebhook, webhooks::MUTATING, || {
+        webhooks::mutate(attempt, object, reinvocation)
     })
     .await?;
     Ok(())
 }
 
-/// May run again: the plugins do nothing twice.
+/// Runs the built-in mutating plugins, which are idempotent.
 fn mutate_built_in(attempt: &Attempt<'_>, object: &mut Value) -> Result<(), Status> {
     with_request(attempt, |request| decide::mutate(request, object, &View(attempt.ctx), settings(attempt)))
 }
 
-/// A namespace gets its account soon after it is made. Whoever sends pods right behind the namespace knows nothing of that, so
-/// that these wait for it. Source: `getServiceAccount` in `plugin/pkg/admission/serviceaccount`.
-async fn await_account(attempt: &Attempt<'_>, pod: &mut Value, refusal: Status) -> Result<(), Status> {
+/// Retries a rejected pod once the default ServiceAccount exists. The account is created shortly after its namespace,
+/// and clients may create pods before that.
+/// Source: `getServiceAccount` in `plugin/pkg/admission/serviceaccount`.
+async fn await_service_account(attempt: &Attempt<'_>, pod: &mut Value, rejection: Status) -> Result<(), Status> {
     const DEFAULT: &str = "default";
     let (view, namespace) = (View(attempt.ctx), attempt.target.namespace.as_str());
     let names = ["serviceAccountName", "serviceAccount"];
-    let is_meant = attempt.operation == Operation::Create
+    let needs_default = attempt.operation == Operation::Create
         && attempt.is("", "pods")
         && is_on(attempt, Plugin::ServiceAccount)
         && names.into_iter().all(|field| matches!(pod.str_at(&["spec", field]), "" | DEFAULT));
-    let stays = |namespace: Arc<Value>| namespace.meta_str("deletionTimestamp").is_empty();
-    if !is_meant || !view.find("", "namespaces", "", namespace).is_some_and(stays) {
-        return Err(refusal);
+    let is_active = |namespace: Arc<Value>| namespace.meta_str("deletionTimestamp").is_empty();
+    if !needs_default || !view.find("", "namespaces", "", namespace).is_some_and(is_active) {
+        return Err(rejection);
     }
     let mut changes = attempt.ctx.server.store.changes("serviceaccounts");
-    let comes = async {
+    let created = async {
         while view.find("", "serviceaccounts", namespace, DEFAULT).is_none() {
             if changes.changed().await.is_err() {
                 return false;
@@ -250,73 +259,78 @@ async fn await_account(attempt: &Attempt<'_>, pod: &mut Value, refusal: Status) 
         }
         true
     };
-    if !tokio::time::timeout(ACCOUNT_WAIT_MAX, comes).await.unwrap_or(false) {
-        return Err(refusal);
+    if !tokio::time::timeout(ACCOUNT_WAIT_MAX, created).await.unwrap_or(false) {
+        return Err(rejection);
     }
     mutate_built_in(attempt, pod)
 }
 
+/// Runs the validating admission chain.
 pub(crate) async fn validate(attempt: &Attempt<'_>, object: &Value) -> Result<(), Status> {
     if is_internal(attempt) {
         return Ok(());
     }
     let (settings, mut notes) = (settings(attempt), Notes::default());
     let view = View(attempt.ctx);
-    let answer = with_request(attempt, |request| decide::validate(request, object, &view, settings, &mut notes));
+    let result = with_request(attempt, |request| decide::validate(request, object, &view, settings, &mut notes));
     notes.warnings.into_iter().for_each(|warning| attempt.ctx.warn(warning));
     notes.audit.iter().for_each(|(key, value)| attempt.ctx.annotate(key, value));
-    answer?;
+    result?;
     event_rates::check(attempt, object)?;
     if is_on(attempt, Plugin::ImagePolicyWebhook) {
         timed(attempt, Plugin::ImagePolicyWebhook, Box::pin(image_policy::check(attempt, object))).await?;
     }
     certificates::validate(attempt, object)?;
-    policies::compiles(attempt, object)?;
+    policies::validate_expressions(attempt, object)?;
     params::check(attempt, object)?;
     devices::check(attempt, object).await?;
     if attempt.operation == Operation::Delete {
-        // Hooks that would change objects may refuse too.
+        // Mutating webhooks can reject a deletion too.
         Box::pin(mutate(attempt, &mut object.clone())).await?;
     }
-    dynamic(attempt, Plugin::ValidatingAdmissionPolicy, policies::VALIDATING, || policies::validate(attempt, object))
-        .await?;
-    dynamic(attempt, Plugin::ValidatingAdmissionWebhook, webhooks::VALIDATING, || webhooks::validate(attempt, object))
-        .await?;
+    run_dynamic(attempt, Plugin::ValidatingAdmissionPolicy, policies::VALIDATING, || {
+        policies::validate(attempt, object)
+    })
+    .await?;
+    run_dynamic(attempt, Plugin::ValidatingAdmissionWebhook, webhooks::VALIDATING, || {
+        webhooks::validate(attempt, object)
+    })
+    .await?;
     if is_on(attempt, Plugin::AlwaysDeny) {
         return Err(attempt.forbidden("admission control is denying all modifications"));
     }
     Ok(())
 }
 
-/// The namespace of a new object as it is now. Hooks may have taken so long that it is about to go, and nobody would delete what
-/// comes later than the rest of its content was.
-pub(crate) fn namespace_stays(attempt: &Attempt<'_>) -> Result<Option<Expectation>, Status> {
+/// Rechecks the namespace of a new object and returns a precondition that it stays unchanged. It may have begun
+/// terminating while webhooks ran, and an object created after its content was deleted would be orphaned.
+pub(crate) fn namespace_precondition(attempt: &Attempt<'_>) -> Result<Option<Expectation>, Status> {
     let namespace = attempt.target.namespace.as_str();
     if namespace.is_empty() || !settings(attempt).is_on(Plugin::NamespaceLifecycle) {
         return Ok(None);
     }
     let key = Key::new("namespaces", namespace);
-    // First, so that a change that the plugin does not see is seen by the write.
+    // Read first, so that a change that the plugin misses fails the precondition.
     let entry = attempt.ctx.server.store.local_get(&key);
     with_request(attempt, |request| decide::check_namespace(request, &View(attempt.ctx)))?;
     let condition = entry.map_or(Condition::Absent, |entry| Condition::Modified(entry.modified));
     Ok(Some(Expectation { key, condition }))
 }
 
-/// NamespaceAutoProvision: a namespace is made with the first object in it.
+/// NamespaceAutoProvision: creates a namespace along with its first object.
 /// Source: `plugin/pkg/admission/namespace/autoprovision`.
 async fn provision_namespace(attempt: &Attempt<'_>) -> Result<(), Status> {
     let name = attempt.target.namespace.as_str();
-    let known = View(attempt.ctx).find("", "namespaces", "", name).is_some();
-    if name.is_empty() || known || attempt.dry_run || attempt.target.resource.is("", "namespaces") {
+    let exists = View(attempt.ctx).find("", "namespaces", "", name).is_some();
+    if name.is_empty() || exists || attempt.dry_run || attempt.target.resource.is("", "namespaces") {
         return Ok(());
     }
     let ctx = Ctx::internal(Arc::clone(&attempt.ctx.server));
     let namespace = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}});
-    make(&ctx, namespace).await.map_err(|status| attempt.forbidden(&status.message))
+    ensure_object(&ctx, namespace).await.map_err(|status| attempt.forbidden(&status.message))
 }
 
-/// Boxed, as the object passes admission too.
-fn make(ctx: &Ctx, object: Value) -> BoxFuture<'_, Result<(), Status>> {
+/// Boxed, because creating the object recurses into admission.
+fn ensure_object(ctx: &Ctx, object: Value) -> BoxFuture<'_, Result<(), Status>> {
     Box::pin(crate::bootstrap::ensure(ctx, object))
 }

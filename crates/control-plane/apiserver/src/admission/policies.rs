@@ -1,5 +1,6 @@
-//! ValidatingAdmissionPolicy and MutatingAdmissionPolicy: finds the policies, bindings and parameters that a write meets, and
-//! acts on what `api-policy` decides. Source: `k8s.io/apiserver/pkg/admission/plugin/policy`.
+//! ValidatingAdmissionPolicy and MutatingAdmissionPolicy: finds the policies, bindings and parameters that match a
+//! request, and applies the decisions of `api-policy`.
+//! Source: `k8s.io/apiserver/pkg/admission/plugin/policy`.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -19,12 +20,12 @@ use coracle_store::{Entry, Store};
 use sha2::{Digest, Sha256};
 
 use super::webhooks::{converted, equivalents};
-use super::{Rounds, View, entries, options};
+use super::{Reinvocation, View, entries, options};
 use crate::cache::Cache;
 use crate::derived::Derived;
 use crate::http::authz::{Verdict, objects as stored, read_selectors};
 use crate::registry::admit::{Attempt, Operation};
-use crate::registry::resources::{Resource, item_name, item_name_of};
+use crate::registry::resources::{Resource, object_key, object_key_of};
 use crate::registry::{conversion, objects, storage};
 
 const GROUP: &str = "admissionregistration.k8s.io";
@@ -35,21 +36,21 @@ pub(super) const MUTATING: &str = "admissionregistration.k8s.io/mutatingadmissio
 const MUTATING_BINDINGS: &str = "admissionregistration.k8s.io/mutatingadmissionpolicybindings";
 const VALIDATION_FAILURE: &str = "validation.policy.admission.k8s.io/validation_failure";
 
-/// What a write is to policies, as far as it must be made for them.
-pub(super) struct Facts {
+/// The owned parts of a request that policy expressions evaluate.
+pub(super) struct PolicyInput {
     kind: Gvk,
     resource: Gvr,
-    /// As the client asked, where that is another version.
-    asked: Option<(Gvk, Gvr)>,
+    /// The kind and resource of the original request, if it used another version.
+    original: Option<(Gvk, Gvr)>,
     namespace: Option<Arc<Value>>,
     options: Value,
-    /// In the version that a policy names.
+    /// The old object, converted to the version that the policy matched.
     old: Option<Value>,
-    /// What expressions asked of `authorizer` so far. Source: `NewCachingAuthorizer`.
-    answers: Arc<Mutex<HashMap<Query, Answer>>>,
+    /// Cached results of `authorizer` checks. Source: `NewCachingAuthorizer`.
+    authorizations: Arc<Mutex<HashMap<Query, Answer>>>,
 }
 
-impl Facts {
+impl PolicyInput {
     pub(super) fn of(attempt: &Attempt<'_>) -> Self {
         let resource = &attempt.target.resource;
         let namespace = attempt.target.namespace.as_str();
@@ -57,37 +58,45 @@ impl Facts {
         Self {
             kind: kind_of(resource, attempt.subresource),
             resource: resource.gvr().clone(),
-            asked: None,
+            original: None,
             namespace: within.then(|| View(attempt.ctx).find("", "namespaces", "", namespace)).flatten(),
             options: options(attempt),
             old: None,
-            answers: Arc::default(),
+            authorizations: Arc::default(),
         }
     }
 
-    /// The same request as one about the version of `row`.
-    pub(super) async fn of_version(attempt: &Attempt<'_>, row: &Resource) -> Result<Self, Status> {
-        let own = Self::of(attempt);
-        if row.gvr() == attempt.target.resource.gvr() {
-            return Ok(own);
+    /// Builds the input as if the request had been made to `resource`, an equivalent version.
+    pub(super) async fn of_version(attempt: &Attempt<'_>, resource: &Resource) -> Result<Self, Status> {
+        let original = Self::of(attempt);
+        if resource.gvr() == attempt.target.resource.gvr() {
+            return Ok(original);
         }
         let old = match attempt.old {
-            Some(old) => Some(converted(&attempt.ctx.server, &attempt.target.resource, row, old).await?.into_owned()),
+            Some(old) => {
+                Some(converted(&attempt.ctx.server, &attempt.target.resource, resource, old).await?.into_owned())
+            }
             None => None,
         };
-        let kind = kind_of(row, attempt.subresource);
-        Ok(Self { kind, resource: row.gvr().clone(), asked: Some((own.kind, own.resource)), old, ..own })
+        let kind = kind_of(resource, attempt.subresource);
+        Ok(Self {
+            kind,
+            resource: resource.gvr().clone(),
+            original: Some((original.kind, original.resource)),
+            old,
+            ..original
+        })
     }
 
-    /// Answers what expressions ask of `authorizer`, each question by one look at the authorizers.
-    pub(super) fn answer(&self, attempt: &Attempt<'_>, query: &Query) -> Answer {
-        let known = || self.answers.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(answer) = known().get(query) {
-            return answer.clone();
+    /// Evaluates an `authorizer` check from an expression, once per distinct query.
+    pub(super) fn authorize(&self, attempt: &Attempt<'_>, query: &Query) -> Answer {
+        let cache = || self.authorizations.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(decision) = cache().get(query) {
+            return decision.clone();
         }
-        let answer = asked(attempt, query);
-        known().insert(query.clone(), answer.clone());
-        answer
+        let decision = authorize_query(attempt, query);
+        cache().insert(query.clone(), decision.clone());
+        decision
     }
 
     pub(super) fn request<'a>(&'a self, attempt: &'a Attempt<'_>, object: Option<&'a Value>) -> Request<'a> {
@@ -95,7 +104,7 @@ impl Facts {
             operation: attempt.operation.as_str(),
             kind: &self.kind,
             resource: &self.resource,
-            asked: self.asked.as_ref().map(|(kind, resource)| (kind, resource)),
+            asked: self.original.as_ref().map(|(kind, resource)| (kind, resource)),
             subresource: attempt.subresource,
             namespace: namespace_of(attempt),
             name: attempt.name,
@@ -110,23 +119,24 @@ impl Facts {
     }
 }
 
-/// A namespace is in itself. Source: `ContextBasedNaming`, `createHandler`.
+/// Returns the request's namespace. For a Namespace, that is its own name.
+/// Source: `ContextBasedNaming`, `createHandler`.
 fn namespace_of<'a>(attempt: &'a Attempt<'_>) -> &'a str {
     if attempt.target.resource.is("", "namespaces") { attempt.name } else { &attempt.target.namespace }
 }
 
-/// The kind of what is sent to a resource or to a subresource of it.
+/// Returns the kind of a resource or of one of its subresources.
 fn kind_of(resource: &Resource, subresource: &str) -> Gvk {
     let Some(part) = resource.subresource(subresource).filter(|part| !part.kind.is_empty()) else {
         return resource.gvk().clone();
     };
-    let version = GroupVersion::parse(&part.kind_group_version).filter(|own| !own.version.is_empty());
-    let own = || GroupVersion::new(resource.group.clone(), &resource.version);
-    let GroupVersion { group, version } = version.unwrap_or_else(own);
+    let version = GroupVersion::parse(&part.kind_group_version).filter(|parsed| !parsed.version.is_empty());
+    let resource_version = || GroupVersion::new(resource.group.clone(), &resource.version);
+    let GroupVersion { group, version } = version.unwrap_or_else(resource_version);
     Gvk { group, version, kind: part.kind.clone() }
 }
 
-fn asked(attempt: &Attempt<'_>, query: &Query) -> Answer {
+fn authorize_query(attempt: &Attempt<'_>, query: &Query) -> Answer {
     let account = query
         .service_account
         .as_ref()
@@ -144,7 +154,7 @@ fn asked(attempt: &Attempt<'_>, query: &Query) -> Answer {
         path: (!query.path.is_empty()).then_some(query.path.as_str()),
         selectors: selectors.as_ref(),
     };
-    match attempt.ctx.server.authorizer.decide_now(&*attempt.ctx.server.store, &attributes) {
+    match attempt.ctx.server.authorizer.decide_blocking(&*attempt.ctx.server.store, &attributes) {
         Verdict::Allow(reason) => Answer { allowed: true, reason, error: None },
         Verdict::Deny { reason, error } | Verdict::NoOpinion { reason, error } => {
             Answer { allowed: false, reason, error }
@@ -152,7 +162,7 @@ fn asked(attempt: &Attempt<'_>, query: &Query) -> Answer {
     }
 }
 
-/// A policy as requests meet it: compiled once, with the bindings that name it.
+/// A compiled policy and the bindings that refer to it.
 pub(crate) struct Bound<P> {
     policy: Value,
     compiled: Arc<P>,
@@ -161,40 +171,40 @@ pub(crate) struct Bound<P> {
 
 /// Compiled policies by UID and generation.
 type Compiled<P> = Mutex<HashMap<(String, i64), Arc<P>>>;
-/// Policies that are about to be stored, by a hash of what they say.
+/// Policies compiled during admission and about to be stored, by a hash of their spec.
 type Prepared<P> = Cache<[u8; 32], Arc<P>>;
 
 const PREPARED_MAX: usize = 256;
-/// Soon after its admission a policy is stored, or never.
-const PREPARED_FOR: Duration = Duration::from_secs(60);
+/// A policy is stored soon after admission or not at all.
+const PREPARED_TTL: Duration = Duration::from_secs(60);
 
-/// The policies of one kind, made anew when one of them or of their bindings changes. Who writes a policy has it compiled, which may
-/// take seconds, and no write after that waits for it.
-struct All<P> {
+/// All policies of one kind, rebuilt when a policy or binding changes. Compilation can take seconds, so it happens in
+/// the request that writes the policy and does not delay later writes.
+struct PolicySet<P> {
     bound: Derived<Vec<Bound<P>>>,
     prepared: Arc<Prepared<P>>,
     compile: fn(&Value) -> P,
 }
 
-impl<P: Send + Sync + 'static> All<P> {
+impl<P: Send + Sync + 'static> PolicySet<P> {
     fn new(policies: &'static str, bindings: &'static str, compile: fn(&Value) -> P) -> Self {
         let prepared: Arc<Prepared<P>> = Arc::new(Cache::new(PREPARED_MAX));
-        let (known, ready): (Compiled<P>, _) = (Mutex::default(), Arc::clone(&prepared));
+        let (cache, ready): (Compiled<P>, _) = (Mutex::default(), Arc::clone(&prepared));
         let bound = Derived::new(&[policies, bindings], move |store| {
-            let mut known = known.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut cache = cache.lock().unwrap_or_else(PoisonError::into_inner);
             let mut policies = stored(store, policies);
             policies.sort_by(|a, b| a.name().cmp(b.name()));
             let bindings = stored(store, bindings);
             let bound: Vec<Bound<P>> = policies
                 .into_iter()
                 .map(|policy| {
-                    let make = || ready.get(&hash_of(&policy)).unwrap_or_else(|| Arc::new(compile(&policy)));
-                    let compiled = Arc::clone(known.entry(key_of(&policy)).or_insert_with(make));
-                    let own = bindings.iter().filter(|binding| binding["spec"]["policyName"] == policy.name());
-                    Bound { bindings: own.cloned().collect(), compiled, policy }
+                    let get_or_compile = || ready.get(&hash_of(&policy)).unwrap_or_else(|| Arc::new(compile(&policy)));
+                    let compiled = Arc::clone(cache.entry(key_of(&policy)).or_insert_with(get_or_compile));
+                    let matching = bindings.iter().filter(|binding| binding["spec"]["policyName"] == policy.name());
+                    Bound { bindings: matching.cloned().collect(), compiled, policy }
                 })
                 .collect();
-            known.retain(|key, _| bound.iter().any(|own| key_of(&own.policy) == *key));
+            cache.retain(|key, _| bound.iter().any(|entry| key_of(&entry.policy) == *key));
             bound
         });
         Self { bound, prepared, compile }
@@ -205,25 +215,25 @@ impl<P: Send + Sync + 'static> All<P> {
     }
 
     fn prepare(&self, policy: &Value) {
-        self.prepared.put(hash_of(policy), Arc::new((self.compile)(policy)), PREPARED_FOR);
+        self.prepared.put(hash_of(policy), Arc::new((self.compile)(policy)), PREPARED_TTL);
     }
 }
 
 pub(crate) struct Policies {
-    validating: All<ValidatingPolicy>,
-    mutating: All<MutatingPolicy>,
+    validating: PolicySet<ValidatingPolicy>,
+    mutating: PolicySet<MutatingPolicy>,
 }
 
 impl Policies {
     pub(crate) fn new() -> Self {
         Self {
-            validating: All::new(VALIDATING, VALIDATING_BINDINGS, ValidatingPolicy::compile),
-            mutating: All::new(MUTATING, MUTATING_BINDINGS, MutatingPolicy::compile),
+            validating: PolicySet::new(VALIDATING, VALIDATING_BINDINGS, ValidatingPolicy::compile),
+            mutating: PolicySet::new(MUTATING, MUTATING_BINDINGS, MutatingPolicy::compile),
         }
     }
 
-    /// Compiles what is stored already.
-    pub(crate) fn read(&self, store: &dyn Store) {
+    /// Compiles the policies that are already stored.
+    pub(crate) fn compile_stored(&self, store: &dyn Store) {
         self.validating.get(store);
         self.mutating.get(store);
     }
@@ -246,56 +256,59 @@ fn key_of(policy: &Value) -> (String, i64) {
     (policy.uid().to_owned(), generation)
 }
 
-/// The rows that serve the objects of a write, and their resources.
-struct Rows(Vec<Arc<Resource>>, Vec<Gvr>);
+/// The resources equivalent to the one in a request, and their GVRs.
+struct Equivalents(Vec<Arc<Resource>>, Vec<Gvr>);
 
-impl Rows {
+impl Equivalents {
     fn of(attempt: &Attempt<'_>) -> Self {
-        let rows = equivalents(attempt);
-        let resources = rows.iter().map(|row| row.gvr().clone()).collect();
-        Self(rows, resources)
+        let served = equivalents(attempt);
+        let resources = served.iter().map(|resource| resource.gvr().clone()).collect();
+        Self(served, resources)
     }
 
-    /// The row that a policy means, with those of its bindings that match, whichever version that is; `None` when the request is
-    /// not for the policy. Source: `policy/matching/matching.go`.
-    fn meant<'a, P>(
+    /// Returns the equivalent resource that a policy matches, and those of its bindings that match in any version. Returns
+    /// `None` if the policy does not apply.
+    /// Source: `policy/matching/matching.go`.
+    fn match_policy<'a, P>(
         &self,
         attempt: &Attempt<'_>,
-        own: &'a Bound<P>,
+        bound: &'a Bound<P>,
         request: &Request<'_>,
     ) -> Option<(Arc<Resource>, Vec<&'a Value>)> {
-        let matched = matching::resources(&own.policy["spec"]["matchConstraints"], request, &self.1)?;
-        let matches = |own: &&Value| matching::resources(&own["spec"]["matchResources"], request, &self.1).is_some();
-        let bindings: Vec<&Value> = own.bindings.iter().filter(matches).collect();
-        let row = self.0.iter().find(|row| row.gvr() == matched).unwrap_or(&attempt.target.resource);
-        (!bindings.is_empty()).then(|| (Arc::clone(row), bindings))
+        let matched = matching::resources(&bound.policy["spec"]["matchConstraints"], request, &self.1)?;
+        let matches =
+            |binding: &&Value| matching::resources(&binding["spec"]["matchResources"], request, &self.1).is_some();
+        let bindings: Vec<&Value> = bound.bindings.iter().filter(matches).collect();
+        let resource = self.0.iter().find(|resource| resource.gvr() == matched).unwrap_or(&attempt.target.resource);
+        (!bindings.is_empty()).then(|| (Arc::clone(resource), bindings))
     }
 }
 
-/// Has parameters converted that are stored in another version, where a webhook does that.
+/// Converts parameters in advance if their CRD uses a conversion webhook.
 async fn warm_parameters(attempt: &Attempt<'_>, policy: &Value) -> Result<(), Status> {
     let kind = &policy["spec"]["paramKind"];
     let Some(version) = GroupVersion::parse(kind.str_at(&["apiVersion"])) else { return Ok(()) };
     let server = &attempt.ctx.server;
     let gvk = Gvk::new(version.group, version.version, kind.str_at(&["kind"]));
-    let is_converted = |row: &Arc<Resource>| row.custom.as_ref().is_some_and(|own| own.definition.webhook.is_some());
-    let Some(row) = server.resources().find_kind(&gvk).filter(is_converted) else { return Ok(()) };
-    let entries = server.store.local_range(&row.collection, "");
-    conversion::warm(server, &row, &entries).await
+    let is_converted =
+        |resource: &Arc<Resource>| resource.custom.as_ref().is_some_and(|custom| custom.crd.webhook.is_some());
+    let Some(resource) = server.resources().find_kind(&gvk).filter(is_converted) else { return Ok(()) };
+    let entries = server.store.local_range(&resource.collection, "");
+    conversion::warm(server, &resource, &entries).await
 }
 
-/// Whether parameters can be had. Where they cannot, a policy that ignores failures is passed over.
+/// Returns whether parameters are available. If not, a policy with `failurePolicy: Ignore` is skipped.
 async fn has_parameters(attempt: &Attempt<'_>, policy: &Value) -> Result<bool, Status> {
     match warm_parameters(attempt, policy).await {
         Err(error) if policy["spec"]["failurePolicy"] == "Ignore" => {
-            tracing::warn!(%error, policy = policy.name(), "convert the parameters of a policy");
+            tracing::warn!(%error, policy = policy.name(), "failed to convert policy parameters");
             Ok(false)
         }
         other => other.map(|()| true),
     }
 }
 
-/// The parameters with which a binding runs its policy; a policy without `paramKind` runs once without.
+/// Returns the parameters to evaluate a binding with. A policy without `paramKind` runs once, with none.
 fn parameters(attempt: &Attempt<'_>, policy: &Value, binding: &Value) -> Result<Vec<Option<Value>>, String> {
     let kind = &policy["spec"]["paramKind"];
     let reference = &binding["spec"]["paramRef"];
@@ -307,11 +320,12 @@ fn parameters(attempt: &Attempt<'_>, policy: &Value, binding: &Value) -> Result<
     }
     let (api_version, name) = (kind.str_at(&["apiVersion"]), kind.str_at(&["kind"]));
     let version = GroupVersion::parse(api_version);
-    let row = version.and_then(|gv| attempt.ctx.server.resources().find_kind(&Gvk::new(gv.group, gv.version, name)));
+    let resource =
+        version.and_then(|gv| attempt.ctx.server.resources().find_kind(&Gvk::new(gv.group, gv.version, name)));
     let missing = || format!("failed to find resource referenced by paramKind: '{api_version}, Kind={name}'");
-    let row = row.ok_or_else(missing)?;
-    let own = reference.str_at(&["namespace"]);
-    let namespace = match (row.namespaced, own, namespace_of(attempt)) {
+    let resource = resource.ok_or_else(missing)?;
+    let param_namespace = reference.str_at(&["namespace"]);
+    let namespace = match (resource.namespaced, param_namespace, namespace_of(attempt)) {
         (false, "", _) => "",
         (false, ..) => {
             return Err("paramRef.namespace must not be provided for a cluster-scoped `paramKind`".to_owned());
@@ -321,19 +335,19 @@ fn parameters(attempt: &Attempt<'_>, policy: &Value, binding: &Value) -> Result<
                 "cannot use namespaced paramRef in policy binding that matches cluster-scoped resources".to_owned()
             );
         }
-        (true, "", sent) => sent,
-        (true, own, _) => own,
+        (true, "", request_namespace) => request_namespace,
+        (true, param_namespace, _) => param_namespace,
     };
-    // One that cannot be shown in this version is an error, and not missing.
-    let read = |entry: &Arc<Entry>| storage::object(&row, entry).map_err(|error| error.message);
+    // A parameter that fails to convert is an error, not a missing parameter.
+    let read = |entry: &Arc<Entry>| storage::object(&resource, entry).map_err(|error| error.message);
     let found = match reference["name"].as_str().filter(|name| !name.is_empty()) {
         Some(name) => {
-            let entry = attempt.ctx.server.store.local_get(&storage::key(&row, &item_name(namespace, name)));
+            let entry = attempt.ctx.server.store.local_get(&storage::key(&resource, &object_key(namespace, name)));
             entry.iter().map(read).collect::<Result<Vec<_>, _>>()?
         }
         None => {
             let selector = LabelSelector::from_value(&reference["selector"]).map_err(|error| error.to_string())?;
-            let all = entries(attempt.ctx, &row, namespace);
+            let all = entries(attempt.ctx, &resource, namespace);
             let mut all = all.iter().map(read).collect::<Result<Vec<_>, _>>()?;
             all.retain(|object| selector.matches(object.labels()));
             all
@@ -345,8 +359,8 @@ fn parameters(attempt: &Attempt<'_>, policy: &Value, binding: &Value) -> Result<
     Ok(found.into_iter().map(Some).collect())
 }
 
-/// The Status of a denied write.
-fn denied(attempt: &Attempt<'_>, message: String, reason: &str) -> Status {
+/// Returns the Status for a denied request.
+fn denial_status(attempt: &Attempt<'_>, message: String, reason: &str) -> Status {
     let mut status = attempt.forbidden(&message);
     let reason = if reason.is_empty() { "Invalid" } else { reason };
     status.code = match reason {
@@ -362,28 +376,34 @@ fn denied(attempt: &Attempt<'_>, message: String, reason: &str) -> Status {
     status
 }
 
-/// Holds a write against the validating policies.
+/// Evaluates the validating policies.
 pub(super) async fn validate(attempt: &Attempt<'_>, object: &Value) -> Result<(), Status> {
     let store = &*attempt.ctx.server.store;
-    let facts = Facts::of(attempt);
-    if matching::is_exempt(&facts.request(attempt, Some(object))) {
+    let input = PolicyInput::of(attempt);
+    if matching::is_exempt(&input.request(attempt, Some(object))) {
         return Ok(());
     }
-    let (policies, rows) = (attempt.ctx.server.policies.validating.get(store), Rows::of(attempt));
+    let (policies, resources) = (attempt.ctx.server.policies.validating.get(store), Equivalents::of(attempt));
     let target = &attempt.target.resource;
     let mut annotations: BTreeMap<String, Vec<String>> = BTreeMap::new();
     let mut denial = Ok(());
-    for own in policies.iter() {
-        let Some((row, bindings)) = rows.meant(attempt, own, &facts.request(attempt, Some(object))) else { continue };
-        if !has_parameters(attempt, &own.policy).await? {
+    for bound in policies.iter() {
+        let Some((resource, bindings)) = resources.match_policy(attempt, bound, &input.request(attempt, Some(object)))
+        else {
+            continue;
+        };
+        if !has_parameters(attempt, &bound.policy).await? {
             continue;
         }
-        let found = if row.gvr() == target.gvr() {
-            hold(attempt, &facts, (own, bindings.as_slice()), object, &mut annotations)
+        let found = if resource.gvr() == target.gvr() {
+            validate_with_policy(attempt, &input, (bound, bindings.as_slice()), object, &mut annotations)
         } else {
-            let facts = Facts { answers: Arc::clone(&facts.answers), ..Facts::of_version(attempt, &row).await? };
-            let object = converted(&attempt.ctx.server, target, &row, object).await?;
-            hold(attempt, &facts, (own, bindings.as_slice()), &object, &mut annotations)
+            let input = PolicyInput {
+                authorizations: Arc::clone(&input.authorizations),
+                ..PolicyInput::of_version(attempt, &resource).await?
+            };
+            let object = converted(&attempt.ctx.server, target, &resource, object).await?;
+            validate_with_policy(attempt, &input, (bound, bindings.as_slice()), &object, &mut annotations)
         };
         denial = denial.and(found);
     }
@@ -393,54 +413,56 @@ pub(super) async fn validate(attempt: &Attempt<'_>, object: &Value) -> Result<()
     denial
 }
 
-/// Holds a write against one policy with those of its bindings that match.
-fn hold(
+/// Evaluates one policy with its matching bindings.
+fn validate_with_policy(
     attempt: &Attempt<'_>,
-    facts: &Facts,
-    (own, bindings): (&Bound<ValidatingPolicy>, &[&Value]),
+    input: &PolicyInput,
+    (bound, bindings): (&Bound<ValidatingPolicy>, &[&Value]),
     object: &Value,
     annotations: &mut BTreeMap<String, Vec<String>>,
 ) -> Result<(), Status> {
-    let ask = |query: &Query| facts.answer(attempt, query);
-    let request = Request { ask: Some(&ask), ..facts.request(attempt, Some(object)) };
+    let ask = |query: &Query| input.authorize(attempt, query);
+    let request = Request { ask: Some(&ask), ..input.request(attempt, Some(object)) };
     let mut denial = Ok(());
-    let refused = |binding: &Value, decision: &Decision| {
-        let message = denial_of(own.policy.name(), binding.name(), decision);
-        Err(denied(attempt, message, &decision.reason))
+    let deny = |binding: &Value, decision: &Decision| {
+        let message = denial_of(bound.policy.name(), binding.name(), decision);
+        Err(denial_status(attempt, message, &decision.reason))
     };
     for binding in bindings {
-        let found = match parameters(attempt, &own.policy, binding) {
+        let found = match parameters(attempt, &bound.policy, binding) {
             Ok(found) => found,
-            Err(_) if own.policy["spec"]["failurePolicy"] == "Ignore" => continue,
-            // Denied, whatever the binding does with decisions.
+            Err(_) if bound.policy["spec"]["failurePolicy"] == "Ignore" => continue,
+            // Deny regardless of the binding's `validationActions`.
             Err(error) => {
                 let message = format!("failed to configure binding: {error}");
-                denial = denial.and(refused(binding, &Decision { index: 0, message, reason: String::new() }));
+                denial = denial.and(deny(binding, &Decision { index: 0, message, reason: String::new() }));
                 continue;
             }
         };
-        let outcome = decide(own, &found, &request, annotations);
-        if let Some(decision) = act(attempt, &own.policy, binding, &outcome.decisions).or(outcome.failures.first()) {
-            denial = denial.and(refused(binding, decision));
+        let outcome = evaluate_policy(bound, &found, &request, annotations);
+        if let Some(decision) =
+            apply_actions(attempt, &bound.policy, binding, &outcome.decisions).or(outcome.failures.first())
+        {
+            denial = denial.and(deny(binding, decision));
         }
     }
     denial
 }
 
-/// What a policy says of a request with the parameters of one binding.
-fn decide(
-    own: &Bound<ValidatingPolicy>,
+/// Evaluates a policy once for each parameter of a binding and merges the outcomes.
+fn evaluate_policy(
+    bound: &Bound<ValidatingPolicy>,
     parameters: &[Option<Value>],
     request: &Request<'_>,
     annotations: &mut BTreeMap<String, Vec<String>>,
 ) -> Outcome {
     let mut all = Outcome::default();
     for params in parameters {
-        let outcome = own.compiled.evaluate(request, params.as_ref());
+        let outcome = bound.compiled.evaluate(request, params.as_ref());
         all.decisions.extend(outcome.decisions);
         all.failures.extend(outcome.failures);
         for (key, value) in outcome.annotations {
-            let values = annotations.entry(format!("{}/{key}", own.policy.name())).or_default();
+            let values = annotations.entry(format!("{}/{key}", bound.policy.name())).or_default();
             if !values.contains(&value) {
                 values.push(value);
             }
@@ -449,8 +471,8 @@ fn decide(
     all
 }
 
-/// Whether the expressions of a policy, of a webhook configuration or of a choice of devices compile that is written.
-pub(super) fn compiles(attempt: &Attempt<'_>, object: &Value) -> Result<(), Status> {
+/// Checks that the CEL expressions in a policy, webhook configuration or device selector compile.
+pub(super) fn validate_expressions(attempt: &Attempt<'_>, object: &Value) -> Result<(), Status> {
     let resource = &attempt.target.resource;
     if !matches!(&*resource.group, GROUP | DEVICES) || !attempt.subresource.is_empty() || object.is_null() {
         return Ok(());
@@ -459,16 +481,16 @@ pub(super) fn compiles(attempt: &Attempt<'_>, object: &Value) -> Result<(), Stat
         GROUP => expression_errors(&resource.kind, object),
         _ => device_errors(object),
     };
-    let known: Vec<_> = attempt.old.map(errors_of).unwrap_or_default();
+    let old_errors: Vec<_> = attempt.old.map(errors_of).unwrap_or_default();
     let mut errors = errors_of(object);
-    // What was stored with an error may stay.
-    errors.retain(|error| !known.contains(error));
+    // Errors that the stored object already has are tolerated.
+    errors.retain(|error| !old_errors.contains(error));
     if !errors.is_empty() {
         return Err(Status::invalid(resource.gvk(), attempt.name, &errors));
     }
     let is_new = attempt.old.is_none_or(|old| old.get("spec") != object.get("spec"));
     if is_new && !attempt.dry_run && &*resource.group == GROUP {
-        // As it will be stored.
+        // Normalize as storage will, so that the hash matches.
         let mut policy = object.clone();
         objects::drop_empty_lists(resource, &mut policy);
         attempt.ctx.server.policies.prepare(&resource.kind, &policy);
@@ -476,8 +498,13 @@ pub(super) fn compiles(attempt: &Attempt<'_>, object: &Value) -> Result<(), Stat
     Ok(())
 }
 
-/// Warns and notes, as the binding says, and gives back the decision by which it denies.
-fn act<'a>(attempt: &Attempt<'_>, policy: &Value, binding: &Value, decisions: &'a [Decision]) -> Option<&'a Decision> {
+/// Applies a binding's `Warn` and `Audit` actions, and returns the decision to deny with, if any.
+fn apply_actions<'a>(
+    attempt: &Attempt<'_>,
+    policy: &Value,
+    binding: &Value,
+    decisions: &'a [Decision],
+) -> Option<&'a Decision> {
     let actions = Action::of(binding);
     for decision in decisions {
         if actions.contains(&Action::Warn) {
@@ -497,68 +524,78 @@ fn act<'a>(attempt: &Attempt<'_>, policy: &Value, binding: &Value, decisions: &'
     decisions.first().filter(|_| actions.contains(&Action::Deny))
 }
 
-/// What had a say and wants a second one: policies, each with a binding and the place of a parameter. Source: `keyFor`.
-pub(super) type Waiting = HashSet<[String; 3]>;
+/// The invocations to repeat in the second round, as policy, binding and parameter key. Source: `keyFor`.
+pub(super) type PendingPolicies = HashSet<[String; 3]>;
 
-/// Lets the mutating policies change an object; in the second round those that want it and had a say in the first. Upstream does
-/// not look whether others changed the object after them.
-pub(super) async fn mutate(attempt: &Attempt<'_>, object: &mut Value, rounds: &mut Rounds) -> Result<(), Status> {
+/// Applies the mutating policies. The second round repeats those that ran in the first and request reinvocation; like
+/// upstream, it does not check whether the object changed after them.
+pub(super) async fn mutate(
+    attempt: &Attempt<'_>,
+    object: &mut Value,
+    reinvocation: &mut Reinvocation,
+) -> Result<(), Status> {
     let store = &*attempt.ctx.server.store;
     let writes = matches!(attempt.operation, Operation::Create | Operation::Update);
     if !writes {
         return Ok(());
     }
-    let facts = Facts::of(attempt);
-    if matching::is_exempt(&facts.request(attempt, Some(object))) {
+    let input = PolicyInput::of(attempt);
+    if matching::is_exempt(&input.request(attempt, Some(object))) {
         return Ok(());
     }
-    let (all, rows) = (attempt.ctx.server.policies.mutating.get(store), Rows::of(attempt));
+    let (all, resources) = (attempt.ctx.server.policies.mutating.get(store), Equivalents::of(attempt));
     let mut policies = Vec::new();
-    for own in all.iter() {
-        if let Some((row, bindings)) = rows.meant(attempt, own, &facts.request(attempt, Some(object))) {
-            policies.push((own, row, bindings));
+    for bound in all.iter() {
+        if let Some((resource, bindings)) =
+            resources.match_policy(attempt, bound, &input.request(attempt, Some(object)))
+        {
+            policies.push((bound, resource, bindings));
         }
     }
-    for (own, row, bindings) in policies {
-        if rounds.is_second && !own.compiled.reinvoke {
+    for (bound, resource, bindings) in policies {
+        if reinvocation.is_second && !bound.compiled.reinvoke {
             continue;
         }
-        if !has_parameters(attempt, &own.policy).await? {
+        if !has_parameters(attempt, &bound.policy).await? {
             continue;
         }
         let before = object.clone();
-        let applies = mutate_by(attempt, &facts, (own, bindings.as_slice()), &row, object, rounds).await?;
-        rounds.changed |= applies && *object != before;
+        let applies =
+            mutate_with_policy(attempt, &input, (bound, bindings.as_slice()), &resource, object, reinvocation).await?;
+        reinvocation.changed |= applies && *object != before;
     }
     Ok(())
 }
 
-/// Lets one policy change an object in the version that it means, `row`, and says whether its conditions hold.
-async fn mutate_by(
+/// Applies one policy in the version of `resource`, and returns whether its match conditions held.
+async fn mutate_with_policy(
     attempt: &Attempt<'_>,
-    facts: &Facts,
-    (own, bindings): (&Bound<MutatingPolicy>, &[&Value]),
-    row: &Resource,
+    input: &PolicyInput,
+    (bound, bindings): (&Bound<MutatingPolicy>, &[&Value]),
+    resource: &Resource,
     object: &mut Value,
-    rounds: &mut Rounds,
+    reinvocation: &mut Reinvocation,
 ) -> Result<bool, Status> {
     let (server, target) = (&attempt.ctx.server, &attempt.target.resource);
     let applies;
-    if row.gvr() == target.gvr() {
-        applies = change_all(attempt, facts, (own, bindings), target, object, rounds)?;
+    if resource.gvr() == target.gvr() {
+        applies = mutate_with_bindings(attempt, input, (bound, bindings), target, object, reinvocation)?;
     } else {
-        let facts = Facts { answers: Arc::clone(&facts.answers), ..Facts::of_version(attempt, row).await? };
-        let mut meant = converted(server, target, row, object).await?.into_owned();
-        let before = meant.clone();
-        applies = change_all(attempt, &facts, (own, bindings), row, &mut meant, rounds)?;
-        if meant != before {
-            objects::default(row, &mut meant);
-            *object = converted(server, row, target, &meant).await?.into_owned();
+        let input = PolicyInput {
+            authorizations: Arc::clone(&input.authorizations),
+            ..PolicyInput::of_version(attempt, resource).await?
+        };
+        let mut versioned = converted(server, target, resource, object).await?.into_owned();
+        let before = versioned.clone();
+        applies = mutate_with_bindings(attempt, &input, (bound, bindings), resource, &mut versioned, reinvocation)?;
+        if versioned != before {
+            objects::default(resource, &mut versioned);
+            *object = converted(server, resource, target, &versioned).await?.into_owned();
         }
     }
-    // What is sent to a subresource may be of another kind, which has not these defaults.
+    // The body of a subresource may be of another kind, to which these defaults do not apply.
     if applies && object.kind() == target.kind {
-        // Not before: the version that the policy means may not know all fields of this one.
+        // Prune only after converting back: the policy's version may lack fields of this one.
         if let Some(compiled) = target.compiled() {
             compiled.admit(object).map_err(Status::internal)?;
         }
@@ -567,84 +604,84 @@ async fn mutate_by(
     Ok(applies)
 }
 
-/// Lets one policy with those of its bindings that match change an object in the version of `row`.
-fn change_all(
+/// Applies one policy with its matching bindings to an object in the version of `resource`.
+fn mutate_with_bindings(
     attempt: &Attempt<'_>,
-    facts: &Facts,
-    (own, bindings): (&Bound<MutatingPolicy>, &[&Value]),
-    row: &Resource,
+    input: &PolicyInput,
+    (bound, bindings): (&Bound<MutatingPolicy>, &[&Value]),
+    resource: &Resource,
     object: &mut Value,
-    rounds: &mut Rounds,
+    reinvocation: &mut Reinvocation,
 ) -> Result<bool, Status> {
     let mut applies = false;
     for &binding in bindings {
-        applies |= change(attempt, facts, (own, binding), row, object, rounds)?;
+        applies |= mutate_with_binding(attempt, input, (bound, binding), resource, object, reinvocation)?;
     }
     Ok(applies)
 }
 
-fn change(
+fn mutate_with_binding(
     attempt: &Attempt<'_>,
-    facts: &Facts,
-    (own, binding): (&Bound<MutatingPolicy>, &Value),
-    row: &Resource,
+    input: &PolicyInput,
+    (bound, binding): (&Bound<MutatingPolicy>, &Value),
+    resource: &Resource,
     object: &mut Value,
-    rounds: &mut Rounds,
+    reinvocation: &mut Reinvocation,
 ) -> Result<bool, Status> {
-    let (compiled, policy) = (&own.compiled, &own.policy);
+    let (compiled, policy) = (&bound.compiled, &bound.policy);
     let failed = |error: String, reason: &str| {
         let message = format!("policy '{}' with binding '{}' denied request: {error}", policy.name(), binding.name());
         if !compiled.fail {
             return Ok(());
         }
-        // Words and reason are the policy's, the code is that of every refusal.
-        Err(Status { code: 403, message: message.clone(), ..denied(attempt, message, reason) })
+        // The message and reason come from the policy, but the code is always 403.
+        Err(Status { code: 403, message: message.clone(), ..denial_status(attempt, message, reason) })
     };
     let found = match parameters(attempt, policy, binding) {
         Ok(found) => found,
         Err(error) => return failed(format!("failed to configure binding: {error}"), "Forbidden").map(|()| false),
     };
-    // What is sent to a subresource may be of another kind.
+    // The body of a subresource may be of another kind.
     let sent = if matches!(attempt.subresource, "" | "status") { None } else { object.gvk() };
-    let types = match sent.filter(|gvk| gvk != row.gvk()) {
+    let types = match sent.filter(|gvk| gvk != resource.gvk()) {
         Some(gvk) => builtin().kind(&gvk).map(|ty| (builtin(), ty)),
-        None => objects::types(row),
+        None => objects::types(resource),
     };
     let Some((schemas, ty)) = types else { return Ok(false) };
     let mut applies = false;
     for params in found {
-        let place = params.as_ref().map(item_name_of).unwrap_or_default();
-        let key = [policy.name().to_owned(), binding.name().to_owned(), place];
-        if rounds.is_second && !rounds.policies.contains(&key) {
+        let param_key = params.as_ref().map(object_key_of).unwrap_or_default();
+        let key = [policy.name().to_owned(), binding.name().to_owned(), param_key];
+        if reinvocation.is_second && !reinvocation.policies.contains(&key) {
             continue;
         }
-        let ask = |query: &Query| facts.answer(attempt, query);
-        let request = Request { ask: Some(&ask), ..facts.request(attempt, Some(object)) };
+        let ask = |query: &Query| input.authorize(attempt, query);
+        let request = Request { ask: Some(&ask), ..input.request(attempt, Some(object)) };
         let changed = compiled.evaluate(&request, params.as_ref(), schemas, ty);
         if matches!(changed, Ok(Some(_))) {
             applies = true;
             if compiled.reinvoke {
-                rounds.policies.insert(key);
+                reinvocation.policies.insert(key);
             }
         }
         match changed {
             Ok(Some(changed)) if changed.gvk() != object.gvk() => {
                 let kind = |object: &Value| format!("{}, Kind={}", object.api_version(), object.kind());
-                let why = format!("a policy made {} of {}", kind(&changed), kind(object));
-                return Err(Status::internal(why));
+                let detail = format!("a policy made {} of {}", kind(&changed), kind(object));
+                return Err(Status::internal(detail));
             }
             Ok(Some(mut changed)) if !std::ptr::eq(schemas, builtin()) => {
-                if let Some(compiled) = row.compiled() {
+                if let Some(compiled) = resource.compiled() {
                     compiled.default(&mut changed);
                 }
                 *object = changed;
             }
             Ok(Some(changed)) => {
-                let read = decode_value(&changed, Limits::default(), schemas, Some(ty)).map_err(Status::internal)?;
-                if let Some(error) = read.strict_error() {
+                let decoded = decode_value(&changed, Limits::default(), schemas, Some(ty)).map_err(Status::internal)?;
+                if let Some(error) = decoded.strict_error() {
                     return Err(Status::internal(error));
                 }
-                *object = read.value;
+                *object = decoded.value;
             }
             Ok(None) => {}
             Err(error) => failed(error.to_string(), "Invalid")?,
@@ -664,11 +701,11 @@ mod tests {
     #[tokio::test]
     async fn policies_are_compiled_before_they_are_stored() {
         static COMPILED: AtomicUsize = AtomicUsize::new(0);
-        let policies = All::new(VALIDATING, VALIDATING_BINDINGS, |_| COMPILED.fetch_add(1, Ordering::Relaxed));
+        let policies = PolicySet::new(VALIDATING, VALIDATING_BINDINGS, |_| COMPILED.fetch_add(1, Ordering::Relaxed));
         let policy = json!({"metadata": {"name": "p", "uid": "u", "generation": 1}, "spec": {"failurePolicy": "Fail"}});
         policies.prepare(&policy);
-        let folder = tempfile::tempdir().expect("folder");
-        let store = Embedded::open(folder.path(), Options::default()).expect("store");
+        let dir = tempfile::tempdir().expect("temp dir");
+        let store = Embedded::open(dir.path(), Options::default()).expect("store");
         let content = Content::plain(policy.to_string());
         let writes = vec![Write::Put { key: Key::new(VALIDATING, "p"), content, ttl: None }];
         store.commit(Transaction { writes, ..Transaction::default() }).await.expect("written");

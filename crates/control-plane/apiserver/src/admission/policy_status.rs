@@ -1,4 +1,4 @@
-//! What the types of the kinds that a policy matches have against its expressions: `status.typeChecking`.
+//! Type-checks policy expressions against the matched kinds and writes `status.typeChecking`.
 //! Source: `pkg/controller/validatingadmissionpolicystatus`, `policy/validating/typechecking.go`.
 
 use std::collections::BTreeSet;
@@ -20,17 +20,17 @@ use crate::registry::update;
 use crate::server::Server;
 
 const POLICIES: &str = "admissionregistration.k8s.io/validatingadmissionpolicies";
-/// Kinds that one policy is checked with. Source: `maxTypesToCheck`.
+/// Limit on the kinds that one policy is checked against. Source: `maxTypesToCheck`.
 const KINDS_MAX: usize = 10;
 
-/// Checks policies whenever they change, until the server stops.
+/// Type-checks policies whenever they change, until the server stops.
 pub(crate) async fn run(server: Weak<Server>, stopping: CancellationToken) {
     let Some(mut changes) = server.upgrade().map(|server| server.store.changes(POLICIES)) else { return };
     loop {
         let Some(server) = server.upgrade() else { return };
         for policy in objects(&*server.store, POLICIES).iter().filter(|policy| is_unchecked(policy)) {
-            if let Err(error) = check(&server, policy).await {
-                tracing::warn!(%error, name = policy.name(), "check the types of a policy");
+            if let Err(error) = type_check_policy(&server, policy).await {
+                tracing::warn!(%error, name = policy.name(), "failed to type-check policy");
             }
         }
         drop(server);
@@ -53,7 +53,7 @@ fn is_unchecked(policy: &Value) -> bool {
     generation(policy) > observed
 }
 
-async fn check(server: &Arc<Server>, policy: &Value) -> Result<(), Status> {
+async fn type_check_policy(server: &Arc<Server>, policy: &Value) -> Result<(), Status> {
     let kinds = kinds(server, policy);
     let params = params(server, policy);
     let warnings = type_check(policy, &kinds, params.as_ref());
@@ -63,7 +63,7 @@ async fn check(server: &Arc<Server>, policy: &Value) -> Result<(), Status> {
     let target = target_of(server, policy)?;
     let mut change = |current: &Value| {
         let mut next = current.clone();
-        // A newer one is checked in its turn.
+        // A newer generation gets its own check.
         if generation(current) == checked {
             if !next["status"].is_object() {
                 next["status"] = json!({});
@@ -79,7 +79,7 @@ async fn check(server: &Arc<Server>, policy: &Value) -> Result<(), Status> {
     }
 }
 
-/// The kinds that the policy names, with their types. Wildcards name none.
+/// Returns the kinds that the policy matches, with their CEL types. Wildcard rules are skipped.
 fn kinds(server: &Server, policy: &Value) -> Vec<(String, Ty)> {
     let resources = server.resources();
     let rules = policy.at(&["spec", "matchConstraints", "resourceRules"]).and_then(Value::as_array);
@@ -92,27 +92,27 @@ fn kinds(server: &Server, policy: &Value) -> Vec<(String, Ty)> {
         if groups.iter().chain(&versions).any(|name| name.contains('*')) {
             continue;
         }
-        // There are fewer resources than combinations of what a rule may name.
-        let is_named = |row: &&Arc<Resource>| {
-            groups.contains(row.group.as_str())
-                && versions.contains(row.version.as_str())
-                && names.contains(row.plural.as_str())
+        // Iterate over resources: a rule can name far more combinations than exist.
+        let is_named = |resource: &&Arc<Resource>| {
+            groups.contains(resource.group.as_str())
+                && versions.contains(resource.version.as_str())
+                && names.contains(resource.plural.as_str())
         };
-        found.extend(resources.all().iter().filter(is_named).map(|row| row.gvk().clone()));
+        found.extend(resources.all().iter().filter(is_named).map(|resource| resource.gvk().clone()));
     }
-    let rows = found.into_iter().take(KINDS_MAX).filter_map(|gvk| resources.find_kind(&gvk));
-    rows.filter_map(|row| Some((shown(row.gvk()), type_of(&row)?))).collect()
+    let served = found.into_iter().take(KINDS_MAX).filter_map(|gvk| resources.find_kind(&gvk));
+    served.filter_map(|resource| Some((format_gvk(resource.gvk()), type_of(&resource)?))).collect()
 }
 
 /// Source: `schema.GroupVersionKind`.
-fn shown(gvk: &Gvk) -> String {
+fn format_gvk(gvk: &Gvk) -> String {
     format!("{}/{}, Kind={}", gvk.group, gvk.version, gvk.kind)
 }
 
-fn type_of(row: &Resource) -> Option<Ty> {
-    match row.compiled() {
+fn type_of(resource: &Resource) -> Option<Ty> {
+    match resource.compiled() {
         Some(compiled) => Some(cel::ty(&compiled.schemas, compiled.root)),
-        None => Some(cel::builtin_ty(builtin().kind(row.gvk())?)),
+        None => Some(cel::builtin_ty(builtin().kind(resource.gvk())?)),
     }
 }
 

@@ -1,5 +1,5 @@
-//! Nobody gives more than they have: roles and bindings. Source: `pkg/registry/rbac/{role,rolebinding}/policybased`,
-//! `pkg/registry/rbac/validation`.
+//! Prevents privilege escalation through roles and bindings.
+//! Source: `pkg/registry/rbac/{role,rolebinding}/policybased`, `pkg/registry/rbac/validation`.
 
 use coracle_api_access::{Attributes, PolicyRule, compact, covers, rules_of};
 use coracle_api_meta::object::ObjectExt;
@@ -10,10 +10,10 @@ use crate::registry::admit::{Attempt, Operation};
 
 const GROUP: &str = "rbac.authorization.k8s.io";
 const AGGREGATION: &str = "must have cluster-admin privileges to use the aggregationRule";
-/// What the garbage collector and the server change alone.
-const COLLECTOR_FIELDS: [&str; 4] = ["ownerReferences", "finalizers", "selfLink", "managedFields"];
+/// Metadata fields that the garbage collector and the server update.
+const GC_FIELDS: [&str; 4] = ["ownerReferences", "finalizers", "selfLink", "managedFields"];
 
-/// Refuses a role or binding that would give what the user does not have.
+/// Rejects a role or binding that grants permissions the user does not hold.
 pub(super) fn check(attempt: &Attempt<'_>, object: &Value) -> Result<(), Status> {
     let resource = &attempt.target.resource;
     if resource.group != GROUP || !matches!(attempt.operation, Operation::Create | Operation::Update) {
@@ -29,15 +29,15 @@ pub(super) fn check(attempt: &Attempt<'_>, object: &Value) -> Result<(), Status>
 }
 
 fn check_role(attempt: &Attempt<'_>, object: &Value) -> Result<(), Status> {
-    // A name in the path only: who makes a role escalates by the verb on all of them.
-    if may(attempt, "escalate", GROUP, &attempt.target.resource.plural, &attempt.ctx.info.name)
-        || attempt.old.is_some_and(|old| is_collectors_alone(object, old))
+    // Only a name in the path counts: creating a role requires `escalate` on all roles.
+    if is_authorized(attempt, "escalate", GROUP, &attempt.target.resource.plural, &attempt.ctx.info.name)
+        || attempt.old.is_some_and(|old| only_changes_gc_fields(object, old))
     {
         return Ok(());
     }
-    confirm(attempt, &rules_of(object)).map_err(|why| attempt.forbidden(&why))?;
-    if gathers(object) || attempt.old.is_some_and(gathers) {
-        confirm(attempt, &full_authority()).map_err(|_| attempt.forbidden(AGGREGATION))?;
+    confirm_no_escalation(attempt, &rules_of(object)).map_err(|error| attempt.forbidden(&error))?;
+    if has_aggregation_rule(object) || attempt.old.is_some_and(has_aggregation_rule) {
+        confirm_no_escalation(attempt, &full_authority()).map_err(|_| attempt.forbidden(AGGREGATION))?;
     }
     Ok(())
 }
@@ -46,8 +46,9 @@ fn check_binding(attempt: &Attempt<'_>, object: &Value) -> Result<(), Status> {
     let reference = |field: &str| object.str_at(&["roleRef", field]);
     let (kind, name) = (reference("kind"), reference("name"));
     let plural = if kind == "Role" { "roles" } else { "clusterroles" };
-    if attempt.old.is_some_and(|old| is_collectors_alone(object, old))
-        || (matches!(kind, "Role" | "ClusterRole") && may(attempt, "bind", reference("apiGroup"), plural, name))
+    if attempt.old.is_some_and(|old| only_changes_gc_fields(object, old))
+        || (matches!(kind, "Role" | "ClusterRole")
+            && is_authorized(attempt, "bind", reference("apiGroup"), plural, name))
     {
         return Ok(());
     }
@@ -58,17 +59,17 @@ fn check_binding(attempt: &Attempt<'_>, object: &Value) -> Result<(), Status> {
     }
     let missing = || Status::not_found(&Gvr::new(GROUP, "v1", plural), name);
     let rules = rbac.role_rules(kind, &attempt.target.namespace, name).ok_or_else(missing)?;
-    confirm(attempt, &rules).map_err(|why| attempt.forbidden(&why))
+    confirm_no_escalation(attempt, &rules).map_err(|error| attempt.forbidden(&error))
 }
 
-fn may(attempt: &Attempt<'_>, verb: &str, group: &str, plural: &str, name: &str) -> bool {
+fn is_authorized(attempt: &Attempt<'_>, verb: &str, group: &str, plural: &str, name: &str) -> bool {
     let namespace = attempt.target.namespace.as_str();
-    let asked = Attributes { namespace, name, ..Attributes::resource(&attempt.ctx.user, verb, group, plural) };
-    let asked = Attributes { version: "*", ..asked };
-    attempt.ctx.server.authorizer.allows(&*attempt.ctx.server.store, &asked).is_some()
+    let attributes = Attributes { namespace, name, ..Attributes::resource(&attempt.ctx.user, verb, group, plural) };
+    let attributes = Attributes { version: "*", ..attributes };
+    attempt.ctx.server.authorizer.allows(&*attempt.ctx.server.store, &attributes).is_some()
 }
 
-fn gathers(role: &Value) -> bool {
+fn has_aggregation_rule(role: &Value) -> bool {
     let selectors = role.at(&["aggregationRule", "clusterRoleSelectors"]).and_then(Value::as_array);
     selectors.is_some_and(|selectors| !selectors.is_empty())
 }
@@ -81,20 +82,20 @@ fn full_authority() -> Vec<PolicyRule> {
     ]
 }
 
-fn is_collectors_alone(new: &Value, old: &Value) -> bool {
+fn only_changes_gc_fields(new: &Value, old: &Value) -> bool {
     let rest = |object: &Value| {
         let mut rest = object.clone();
-        COLLECTOR_FIELDS.iter().for_each(|field| rest.remove_meta(field));
+        GC_FIELDS.iter().for_each(|field| rest.remove_meta(field));
         rest
     };
     rest(new) == rest(old)
 }
 
-/// Whether the user has all of the rules, otherwise what is missing, in upstream's words.
-fn confirm(attempt: &Attempt<'_>, asked: &[PolicyRule]) -> Result<(), String> {
+/// Checks that the user holds all `rules`. The error lists the missing ones in upstream's wording.
+fn confirm_no_escalation(attempt: &Attempt<'_>, rules: &[PolicyRule]) -> Result<(), String> {
     let (ctx, namespace) = (attempt.ctx, attempt.target.namespace.as_str());
     let rbac = ctx.server.authorizer.rbac(&*ctx.server.store);
-    let missing = covers(&rbac.rules_for(&ctx.user, namespace), asked);
+    let missing = covers(&rbac.rules_for(&ctx.user, namespace), rules);
     if missing.is_empty() {
         return Ok(());
     }
@@ -102,22 +103,23 @@ fn confirm(attempt: &Attempt<'_>, asked: &[PolicyRule]) -> Result<(), String> {
     lines.sort();
     lines.dedup();
     let groups: Vec<String> = ctx.user.groups.iter().map(|group| json!(group).to_string()).collect();
-    let mut why = format!(
+    let mut cause = format!(
         "user {} (groups=[{}]) is attempting to grant RBAC permissions not currently held:\n{}",
         json!(ctx.user.username),
         groups.join(" "),
         lines.join("\n")
     );
-    let errors: Vec<String> = rbac.missing_for(&ctx.user, namespace).iter().map(|error| of_registry(error)).collect();
+    let errors: Vec<String> =
+        rbac.missing_for(&ctx.user, namespace).iter().map(|error| pluralize_error(error)).collect();
     match errors.as_slice() {
         [] => {}
-        [one] => why.push_str(&format!("; resolution errors: [{one}]")),
-        all => why.push_str(&format!("; resolution errors: [[{}]]", all.join(", "))),
+        [one] => cause.push_str(&format!("; resolution errors: [{one}]")),
+        all => cause.push_str(&format!("; resolution errors: [[{}]]", all.join(", "))),
     }
-    Err(why)
+    Err(cause)
 }
 
-/// The authorizer's words name the kind, those of the registry the resource.
-fn of_registry(error: &str) -> String {
+/// The authorizer's errors name the kind, but the registry's name the resource.
+fn pluralize_error(error: &str) -> String {
     error.replacen("role.rbac.", "roles.rbac.", 1)
 }

@@ -1,4 +1,4 @@
-//! The groups that clients see, ours and those of others, in the order of their priorities.
+//! Local and aggregated API groups, ordered by priority.
 //! Source: `apiregistration/v1/helper` (`SortedByGroupAndVersion`), `handler_apis.go`.
 
 use std::cmp::Reverse;
@@ -9,7 +9,7 @@ use super::{GROUP, priorities};
 use crate::registry::resources::version_rank;
 use crate::server::Server;
 
-/// Who serves a version.
+/// Where a group version is served.
 #[derive(Debug, Clone)]
 pub(crate) enum Source {
     Local,
@@ -20,7 +20,7 @@ pub(crate) enum Source {
 pub(crate) struct Group {
     /// Empty for the core group.
     pub name: String,
-    /// The preferred one first.
+    /// The preferred version comes first.
     pub versions: Vec<(String, Source)>,
 }
 
@@ -31,35 +31,36 @@ struct Entry {
     source: Source,
 }
 
-/// All groups. The group of APIServices comes first after the core group.
+/// Returns all groups. The core group comes first, then `apiregistration.k8s.io`.
 pub(crate) fn groups(server: &Server) -> Vec<Group> {
     let services = server.aggregation.services(&*server.store);
     let mut entries: Vec<Entry> = Vec::new();
     for (group, versions) in server.resources().groups() {
         for version in versions {
-            let own = services.all().iter().find(|own| own.group == group && own.version == version);
-            if own.is_some_and(|own| own.destination.is_some()) {
+            let service = services.all().iter().find(|service| service.group == group && service.version == version);
+            if service.is_some_and(|service| service.destination.is_some()) {
                 continue;
             }
-            let said = own.map(|own| (own.group_priority, own.version_priority));
-            let known = said.or_else(|| priorities::of(&group, &version)).unwrap_or(priorities::CUSTOM);
-            entries.push(Entry { group: group.clone(), version, priorities: known, source: Source::Local });
+            let configured = service.map(|service| (service.group_priority, service.version_priority));
+            let priority = configured.or_else(|| priorities::of(&group, &version)).unwrap_or(priorities::CUSTOM);
+            entries.push(Entry { group: group.clone(), version, priorities: priority, source: Source::Local });
         }
     }
-    entries.extend(services.all().iter().filter(|own| own.destination.is_some()).map(|own| Entry {
-        group: own.group.clone(),
-        version: own.version.clone(),
-        priorities: (own.group_priority, own.version_priority),
-        source: Source::Remote(Arc::clone(own)),
+    entries.extend(services.all().iter().filter(|service| service.destination.is_some()).map(|service| Entry {
+        group: service.group.clone(),
+        version: service.version.clone(),
+        priorities: (service.group_priority, service.version_priority),
+        source: Source::Remote(Arc::clone(service)),
     }));
     sorted(entries)
 }
 
 fn sorted(mut entries: Vec<Entry>) -> Vec<Group> {
-    let king = |entry: &Entry| entry.group.is_empty() || entry.group == GROUP;
+    let is_pinned = |entry: &Entry| entry.group.is_empty() || entry.group == GROUP;
     let name = |entry: &Entry| format!("{}.{}", entry.version, entry.group);
-    entries
-        .sort_by_cached_key(|entry| (!entry.group.is_empty(), !king(entry), Reverse(entry.priorities.0), name(entry)));
+    entries.sort_by_cached_key(|entry| {
+        (!entry.group.is_empty(), !is_pinned(entry), Reverse(entry.priorities.0), name(entry))
+    });
     let mut groups: Vec<(String, Vec<Entry>)> = Vec::new();
     for entry in entries {
         match groups.iter_mut().find(|(group, _)| *group == entry.group) {
@@ -95,7 +96,7 @@ mod tests {
             entry("", "v1", 18000, 1),
             entry("a.example.com", "v1", 1000, 100),
         ]);
-        let shown: Vec<String> = groups
+        let actual: Vec<String> = groups
             .iter()
             .map(|group| {
                 let versions: Vec<&str> = group.versions.iter().map(|(version, _)| version.as_str()).collect();
@@ -110,6 +111,6 @@ mod tests {
             "a.example.com:v1",
             "stable.example.com:v2,v1beta1",
         ];
-        assert_eq!(shown, expected);
+        assert_eq!(actual, expected);
     }
 }

@@ -1,8 +1,9 @@
-//! Aggregation: groups that other API servers serve, behind this one's door.
+//! The aggregation layer: API groups that are served by other API servers.
 //!
-//! APIService objects say who serves a group and version. Requests for those of others are passed on by the request-header
-//! proxy ([`proxy`]); whether they can be reached is checked from time to time ([`availability`]), and their documents are
-//! kept to be merged with our own ([`remote`]). Groups of our own and of custom resources have APIServices too ([`register`]).
+//! APIService objects map a group version to its server. [`proxy`] forwards requests with request-header
+//! authentication, [`availability`] probes the servers, and [`remote`] caches their discovery and OpenAPI documents for
+//! merging. [`register`] creates the APIServices of built-in groups and CRDs.
+//!
 //! Source: `k8s.io/kube-aggregator`.
 
 mod availability;
@@ -16,7 +17,7 @@ mod swagger;
 
 pub(crate) use groups::{Group, Source, groups};
 pub(crate) use proxy::proxy;
-pub(crate) use register::{at_start, built_in};
+pub(crate) use register::{built_in_services, register_built_in};
 pub(crate) use remote::Documents as RemoteDocuments;
 pub(crate) use services::{ApiService, Services};
 pub(crate) use swagger::merge as merge_swagger;
@@ -32,13 +33,13 @@ use crate::server::Server;
 pub(crate) const GROUP: &str = "apiregistration.k8s.io";
 pub(crate) const API_SERVICES: &str = "apiregistration.k8s.io/apiservices";
 
-/// As whom the server itself asks aggregated servers.
-fn itself() -> UserInfo {
+/// Returns the identity for the server's own requests to aggregated servers.
+fn aggregator_user() -> UserInfo {
     let groups = vec!["system:masters".to_owned()];
     UserInfo { username: "system:kube-aggregator".to_owned(), groups, ..UserInfo::default() }
 }
 
-/// What the server knows of aggregated servers.
+/// Cached APIServices and the documents of their servers.
 pub(crate) struct Aggregation {
     services: Derived<Services>,
     pub(crate) remote: RemoteDocuments,
@@ -53,7 +54,7 @@ impl Aggregation {
         self.services.get(store)
     }
 
-    /// The aggregated server that a path is for.
+    /// Returns the aggregated APIService that serves `path`, if any.
     pub(crate) fn route(&self, store: &dyn Store, path: &str) -> Option<Arc<ApiService>> {
         let services = self.services(store);
         if services.is_all_local() {
@@ -66,7 +67,7 @@ impl Aggregation {
             "api" => ("", parts.next()?),
             _ => return None,
         };
-        // Everybody may read documents. What follows one, such as `/../..`, would lead to what is not for everybody.
+        // Any user may read OpenAPI documents, so a suffix such as `/../..` could reach protected paths.
         if document.is_some() && parts.next().is_some() {
             return None;
         }
@@ -74,7 +75,7 @@ impl Aggregation {
     }
 }
 
-/// Starts what keeps APIServices and what is known of their servers up to date, until the server stops.
+/// Starts the registration and availability controllers, which run until the server stops.
 pub(crate) fn start(server: &Arc<Server>) {
     tokio::spawn(register::run(Arc::downgrade(server), server.stopping().clone()));
     tokio::spawn(availability::run(Arc::downgrade(server), server.stopping().clone()));

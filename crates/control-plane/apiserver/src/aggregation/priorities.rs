@@ -1,7 +1,8 @@
-//! Which group comes before which, and which version within a group.
-//! Source: `apiVersionPriorities` of `cmd/kube-apiserver/app/aggregator.go` and `pkg/controlplane/apiserver/aggregator.go`.
+//! Discovery priorities of the built-in groups and versions.
+//! Source: `apiVersionPriorities` of `cmd/kube-apiserver/app/aggregator.go` and
+//! `pkg/controlplane/apiserver/aggregator.go`.
 
-/// Of groups of custom resources. Source: `pkg/controlplane/controller/crdregistration`.
+/// Priorities of CRD groups. Source: `pkg/controlplane/controller/crdregistration`.
 pub(super) const CUSTOM: (i64, i64) = (1000, 100);
 
 const BUILT_IN: &[(&str, &str, i64, i64)] = &[
@@ -55,8 +56,8 @@ const BUILT_IN: &[(&str, &str, i64, i64)] = &[
     ("storagemigration.k8s.io", "v1beta1", 15800, 9),
 ];
 
-/// `groupPriorityMinimum` and `versionPriority` of a built-in group and version. `None` for the group of APIServices, which
-/// has none of its own.
+/// Returns `groupPriorityMinimum` and `versionPriority` of a built-in group version. `apiregistration.k8s.io` has no
+/// APIService and so has none.
 pub(crate) fn of(group: &str, version: &str) -> Option<(i64, i64)> {
     BUILT_IN.iter().find(|row| row.0 == group && row.1 == version).map(|row| (row.2, row.3))
 }
@@ -66,7 +67,7 @@ mod tests {
     use coracle_api_types::catalogue::CATALOGUE;
 
     #[test]
-    fn every_group_that_is_served_has_its_place() {
+    fn every_served_group_has_a_priority() {
         for row in CATALOGUE.iter().filter(|row| row.served_by_default && row.group != crate::aggregation::GROUP) {
             assert!(super::of(row.group, row.version).is_some(), "{}/{}", row.group, row.version);
         }

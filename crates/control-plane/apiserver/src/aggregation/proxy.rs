@@ -1,4 +1,4 @@
-//! The request-header proxy: a request goes on to the server of its group, with its user in headers.
+//! Proxies requests to aggregated API servers, passing the user in `X-Remote-*` headers.
 //! Source: `kube-aggregator/pkg/apiserver/handler_proxy.go`, `client-go/transport/round_trippers.go`.
 
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, Request, StatusCode, Uri, header}
 use http_body_util::BodyExt;
 
 use super::ApiService;
-use crate::http::pipeline::Foreign;
+use crate::http::pipeline::Proxied;
 use crate::http::query::encode;
 use crate::http::{Ctx, Reply, reply};
 use crate::outgoing::Destination;
@@ -18,9 +18,10 @@ use crate::subresources::tunnel;
 const REDIRECTED: &str = "the backend attempted to redirect this request, which is not permitted";
 const EXTRA_PREFIX: &str = "X-Remote-Extra-";
 
-/// Says who asks, or why that cannot be said: half a user is another. What a client said of itself is removed.
+/// Replaces any client-supplied identity headers with those of `user`. Fails if a value cannot be encoded, because a
+/// partial identity would be a different identity.
 pub(crate) fn set_user(headers: &mut HeaderMap, user: &UserInfo) -> Result<(), String> {
-    tunnel::forget_user(headers);
+    tunnel::strip_user_headers(headers);
     let mut add = |name: &str, value: &str| {
         let value = HeaderValue::from_bytes(value.as_bytes())
             .map_err(|_| format!("net/http: invalid header field value for {name:?}"))?;
@@ -37,7 +38,7 @@ pub(crate) fn set_user(headers: &mut HeaderMap, user: &UserInfo) -> Result<(), S
         add("X-Remote-Group", group)?;
     }
     for (key, values) in &user.extra {
-        // A header's name cannot hold every key.
+        // Keys may contain characters that are invalid in header names.
         let name = format!("{EXTRA_PREFIX}{}", encode(key).to_lowercase());
         for value in values {
             add(&name, value)?;
@@ -46,38 +47,38 @@ pub(crate) fn set_user(headers: &mut HeaderMap, user: &UserInfo) -> Result<(), S
     Ok(())
 }
 
-fn unreachable(why: &str) -> Status {
-    Status::unavailable(format!("error trying to reach service: {why}"))
+fn unreachable(message: &str) -> Status {
+    Status::unavailable(format!("error trying to reach service: {message}"))
 }
 
-/// Passes a request on and gives back the answer.
+/// Forwards a request and returns the backend's response.
 pub(crate) async fn proxy(ctx: &Arc<Ctx>, service: &ApiService, mut request: Request<Body>) -> Result<Reply, Status> {
     let Some(to) = service.destination.clone().filter(|_| service.available) else {
         return Err(Status::unavailable("service unavailable"));
     };
-    set_user(request.headers_mut(), &ctx.user).map_err(|why| unreachable(&why))?;
+    set_user(request.headers_mut(), &ctx.user).map_err(|error| unreachable(&error))?;
     tunnel::add_forwarded_for(request.headers_mut(), ctx.peer_address);
     let path = request.uri().path_and_query().map_or("/", http::uri::PathAndQuery::as_str).to_owned();
     if tunnel::wants_upgrade(request.headers()) {
         let connecting = ctx.server.outgoing.connect(&to);
-        let stream = connecting.await.map_err(|why| unreachable(&why))?;
+        let stream = connecting.await.map_err(|error| unreachable(&error))?;
         return tunnel::forward(&ctx.server, stream, &to.authority(), &path, request).await;
     }
-    let sending = ctx.server.outgoing.send(&to, outgoing(&to, &path, request)?);
-    let answer = sending.await.map_err(|why| unreachable(&why))?;
-    if answer.status().is_redirection() && answer.headers().contains_key(header::LOCATION) {
+    let sending = ctx.server.outgoing.send(&to, backend_request(&to, &path, request)?);
+    let response = sending.await.map_err(|error| unreachable(&error))?;
+    if response.status().is_redirection() && response.headers().contains_key(header::LOCATION) {
         return Ok(reply::text(StatusCode::BAD_GATEWAY, REDIRECTED));
     }
-    let mut answer = answer.map(|body| body.map_err(BoxError::from).boxed_unsync());
-    tunnel::clean(answer.headers_mut(), false);
-    let _ = answer.extensions_mut().insert(Foreign);
-    Ok(answer)
+    let mut response = response.map(|body| body.map_err(BoxError::from).boxed_unsync());
+    tunnel::strip_hop_headers(response.headers_mut(), false);
+    let _ = response.extensions_mut().insert(Proxied);
+    Ok(response)
 }
 
-/// The request as the other server gets it.
-fn outgoing(to: &Destination, path: &str, request: Request<Body>) -> Result<Request<Body>, Status> {
+/// Builds the request to the backend.
+fn backend_request(to: &Destination, path: &str, request: Request<Body>) -> Result<Request<Body>, Status> {
     let (mut parts, body) = request.into_parts();
-    tunnel::clean(&mut parts.headers, false);
+    tunnel::strip_hop_headers(&mut parts.headers, false);
     parts.headers.remove(header::HOST);
     for (name, value) in
         [("x-forwarded-uri", parts.uri.path()), ("x-forwarded-proto", "https"), ("x-forwarded-host", &to.authority())]
@@ -98,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn users_are_named_and_nobody_names_himself() {
+    fn replaces_client_supplied_user_headers() {
         let mut headers = HeaderMap::new();
         for name in ["x-remote-user", "x-remote-group", "x-remote-extra-scopes", "x-remote-uid"] {
             headers.insert(name, HeaderValue::from_static("system:masters"));
@@ -107,11 +108,11 @@ mod tests {
         user.uid = "u1".to_owned();
         user.extra.insert("example.com/Scope".to_owned(), vec!["a".to_owned(), "b".to_owned()]);
         set_user(&mut headers, &user).expect("a user");
-        let mut shown: Vec<String> =
+        let mut actual: Vec<String> =
             headers.iter().map(|(name, value)| format!("{name}: {}", value.to_str().expect("text"))).collect();
-        shown.sort();
+        actual.sort();
         assert_eq!(
-            shown,
+            actual,
             [
                 "x-remote-extra-example.com%2fscope: a",
                 "x-remote-extra-example.com%2fscope: b",
@@ -122,7 +123,7 @@ mod tests {
             ]
         );
         user.groups.push("a\nb".to_owned());
-        let refused = set_user(&mut headers, &user).expect_err("half a user");
-        assert_eq!(refused, r#"net/http: invalid header field value for "X-Remote-Group""#);
+        let error = set_user(&mut headers, &user).expect_err("invalid group");
+        assert_eq!(error, r#"net/http: invalid header field value for "X-Remote-Group""#);
     }
 }

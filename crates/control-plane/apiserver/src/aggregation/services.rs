@@ -1,4 +1,4 @@
-//! APIServices as routes.
+//! The routing table built from APIService objects.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -10,10 +10,10 @@ use coracle_store::Store;
 
 use super::API_SERVICES;
 use crate::http::authz::objects;
-use crate::outgoing::{Destination, Identity, Place, Trust};
+use crate::outgoing::{Destination, Identity, Location, Trust};
 
 const PORT: u16 = 443;
-/// Says when an APIService of our own is put right: `onstart` or `true`.
+/// Label that says when an APIService is reconciled: `onstart` or `true` (continuously).
 pub(super) const MANAGED: &str = "kube-aggregator.kubernetes.io/automanaged";
 
 /// One APIService.
@@ -26,13 +26,13 @@ pub(crate) struct ApiService {
     pub version_priority: i64,
     pub available: bool,
     pub uid: String,
-    /// Made for a group of custom resources, and gone with it.
-    pub of_custom: bool,
-    /// `None` for what this server serves itself.
+    /// Whether it was registered for a CRD group and is deleted with it.
+    pub is_for_crd: bool,
+    /// `None` if it is served locally.
     pub destination: Option<Destination>,
 }
 
-/// All of them.
+/// All APIServices, with an index of the aggregated ones.
 #[derive(Debug, Default)]
 pub(crate) struct Services {
     all: Vec<Arc<ApiService>>,
@@ -42,9 +42,9 @@ pub(crate) struct Services {
 impl Services {
     pub(super) fn read(store: &dyn Store) -> Self {
         let all: Vec<Arc<ApiService>> =
-            objects(store, API_SERVICES).iter().map(|own| Arc::new(ApiService::read(own))).collect();
-        let remote = all.iter().filter(|own| own.destination.is_some());
-        let remote = remote.map(|own| ((own.group.clone(), own.version.clone()), Arc::clone(own))).collect();
+            objects(store, API_SERVICES).iter().map(|item| Arc::new(ApiService::read(item))).collect();
+        let remote = all.iter().filter(|item| item.destination.is_some());
+        let remote = remote.map(|item| ((item.group.clone(), item.version.clone()), Arc::clone(item))).collect();
         Self { all, remote }
     }
 
@@ -70,7 +70,7 @@ impl ApiService {
         let text = |field: &str| spec.str_at(&[field]).to_owned();
         let number = |field: &str| spec.get(field).and_then(Value::as_i64).unwrap_or_default();
         let conditions = object.at(&["status", "conditions"]).and_then(Value::as_array).into_iter().flatten();
-        let mut available = conditions.filter(|own| own.str_at(&["type"]) == "Available");
+        let mut available = conditions.filter(|item| item.str_at(&["type"]) == "Available");
         Self {
             name: object.name().to_owned(),
             group: text("group"),
@@ -78,13 +78,16 @@ impl ApiService {
             group_priority: number("groupPriorityMinimum"),
             version_priority: number("versionPriority"),
             uid: object.uid().to_owned(),
-            of_custom: object.labels().and_then(|labels| labels.get(MANAGED)).is_some_and(|managed| managed == "true"),
-            available: available.any(|own| own.str_at(&["status"]) == "True"),
-            destination: spec.get("service").filter(|service| service.is_object()).map(|service| to(spec, service)),
+            is_for_crd: object.labels().and_then(|labels| labels.get(MANAGED)).is_some_and(|managed| managed == "true"),
+            available: available.any(|item| item.str_at(&["status"]) == "True"),
+            destination: spec
+                .get("service")
+                .filter(|service| service.is_object())
+                .map(|service| destination(spec, service)),
         }
     }
 
-    /// `/apis/wardle.example.com/v1alpha1`.
+    /// Returns the URL prefix, such as `/apis/wardle.example.com/v1alpha1`.
     pub(crate) fn path(&self) -> String {
         if self.group.is_empty() {
             format!("/api/{}", self.version)
@@ -94,17 +97,21 @@ impl ApiService {
     }
 }
 
-fn to(spec: &Value, service: &Value) -> Destination {
+fn destination(spec: &Value, service: &Value) -> Destination {
     let (namespace, name) = (service.str_at(&["namespace"]), service.str_at(&["name"]));
     let port = service.get("port").and_then(Value::as_u64).and_then(|port| u16::try_from(port).ok());
     let bundle = base64::engine::general_purpose::STANDARD.decode(spec.str_at(&["caBundle"])).unwrap_or_default();
     let trust = match spec.get("insecureSkipTLSVerify") {
-        Some(Value::Bool(true)) => Trust::Anyone,
+        Some(Value::Bool(true)) => Trust::Insecure,
         _ if bundle.is_empty() => Trust::System,
         _ => Trust::Bundle(bundle),
     };
     Destination {
-        place: Place::Service { namespace: namespace.to_owned(), name: name.to_owned(), port: port.unwrap_or(PORT) },
+        location: Location::Service {
+            namespace: namespace.to_owned(),
+            name: name.to_owned(),
+            port: port.unwrap_or(PORT),
+        },
         server_name: format!("{name}.{namespace}.svc"),
         trust,
         identity: Identity::FrontProxy,

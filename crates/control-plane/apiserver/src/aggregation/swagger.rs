@@ -11,8 +11,8 @@ fn fields<'a>(document: &'a Value, field: &str) -> impl Iterator<Item = (&'a Str
     document.get(field).and_then(Value::as_object).into_iter().flatten()
 }
 
-/// The paths of a document that start with `prefix`, and the definitions that they need.
-pub(super) fn part(document: &Value, prefix: &str) -> Value {
+/// Returns the paths that start with `prefix` and the definitions that they refer to.
+pub(super) fn filter_by_prefix(document: &Value, prefix: &str) -> Value {
     let paths: Map = fields(document, "paths")
         .filter(|(path, _)| path.starts_with(prefix))
         .map(|(path, item)| (path.clone(), item.clone()))
@@ -49,15 +49,15 @@ fn references(value: &Value, out: &mut Vec<String>) {
     }
 }
 
-/// Adds a part to a document. Paths that are there stay; definitions of one name that differ are kept apart.
+/// Merges `part` into `document`. Existing paths win, and conflicting definitions are renamed.
 pub(crate) fn merge(document: &mut Value, part: &Value) {
     let present = document.get("definitions").and_then(Value::as_object).cloned().unwrap_or_default();
     let mut renamed: HashMap<String, String> = HashMap::new();
     for (name, definition) in fields(part, "definitions") {
         let mut candidate = name.clone();
         let mut number = 2;
-        while let Some(known) = present.get(&candidate) {
-            if same(known, definition) {
+        while let Some(existing) = present.get(&candidate) {
+            if equal_ignoring_gvk(existing, definition) {
                 break;
             }
             candidate = format!("{name}_v{number}");
@@ -106,8 +106,8 @@ fn rename(value: &mut Value, renamed: &HashMap<String, String>) {
     }
 }
 
-/// Equal but for the kinds that they stand for.
-fn same(one: &Value, other: &Value) -> bool {
+/// Compares two definitions, ignoring `x-kubernetes-group-version-kind`.
+fn equal_ignoring_gvk(one: &Value, other: &Value) -> bool {
     let without = |value: &Value| {
         let mut value = value.clone();
         if let Some(fields) = value.as_object_mut() {
@@ -125,14 +125,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parts_come_with_what_they_need_and_keep_apart_what_differs() {
+    fn merges_referenced_definitions_and_renames_conflicts() {
         let reference = |name: &str| json!({"$ref": format!("{REFERENCE}{name}")});
         let theirs = json!({
             "paths": {"/apis/w/v1/flunders": {"get": reference("Flunder")}, "/version": {"get": reference("Info")}},
             "definitions": {"Flunder": {"properties": {"metadata": reference("Meta"), "time": reference("Time")}},
                 "Meta": {"type": "object", "description": "theirs"}, "Time": {"type": "string", GVK: [1]}, "Info": {}},
         });
-        let part = part(&theirs, "/apis/w/v1/");
+        let part = filter_by_prefix(&theirs, "/apis/w/v1/");
         assert_eq!(part["definitions"].as_object().map(Map::len), Some(3));
         let mut ours = json!({"paths": {}, "definitions": {"Meta": {"type": "object"}, "Time": {"type": "string"}}});
         merge(&mut ours, &part);

@@ -1,4 +1,5 @@
-//! Bootstrap objects of priority and fairness. Source: `k8s.io/apiserver/pkg/apis/flowcontrol/bootstrap`.
+//! The default FlowSchemas and PriorityLevelConfigurations.
+//! Source: `k8s.io/apiserver/pkg/apis/flowcontrol/bootstrap`.
 
 use coracle_api_meta::Value;
 use coracle_json::json;

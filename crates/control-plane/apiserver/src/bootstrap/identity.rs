@@ -1,4 +1,4 @@
-//! The Lease by which each API server of a cluster says that it is there.
+//! The API server identity Lease.
 //! Source: KEP-1965, `pkg/controlplane/apiserver/server.go`, `pkg/controlplane/controller/apiserverleasegc`.
 
 use std::time::{Duration, Instant};
@@ -20,7 +20,7 @@ use crate::time;
 const NAMESPACE: &str = "kube-system";
 const COMPONENT: &str = "apiserver.kubernetes.io/identity";
 const DURATION_SECONDS: i64 = 3600;
-/// Upstream renews every 10 s, which for a Lease of an hour only wears the disk.
+/// Upstream renews every 10 s, which is needless disk traffic for a one-hour Lease.
 const RENEW_INTERVAL: Duration = Duration::from_secs(300);
 
 /// The Lease of this process.
@@ -41,8 +41,8 @@ impl Identity {
         Self { lease, renewed: None }
     }
 
-    /// Renews the Lease when it is time to, or when it is gone, and removes those of servers that are gone.
-    pub(super) async fn keep(&mut self, ctx: &Ctx) -> Result<(), Status> {
+    /// Renews the Lease if it is due or missing, and deletes the expired Leases of other servers.
+    pub(super) async fn renew(&mut self, ctx: &Ctx) -> Result<(), Status> {
         let is_fresh = self.renewed.is_some_and(|at| at.elapsed() < RENEW_INTERVAL);
         if is_fresh && !super::is_missing(ctx, &self.lease) {
             return Ok(());
@@ -72,8 +72,8 @@ async fn remove_expired(ctx: &Ctx) -> Result<(), Status> {
     let leases = ctx.server.store.local_range(&collection("coordination.k8s.io", "leases"), &format!("{NAMESPACE}/"));
     let leases = leases.iter().filter_map(|entry| coracle_json::from_slice::<Value>(&entry.value).ok());
     for lease in leases.filter(|lease| is_expired(lease, time::now())) {
-        let only = DeleteOptions { uid: Some(lease.uid().to_owned()), ..DeleteOptions::default() };
-        match delete::delete_object(ctx, &target_of(&ctx.server, &lease)?, &only).await {
+        let delete_options = DeleteOptions { uid: Some(lease.uid().to_owned()), ..DeleteOptions::default() };
+        match delete::delete_object(ctx, &target_of(&ctx.server, &lease)?, &delete_options).await {
             Err(status) if matches!(status.code, 404 | 409) => {}
             other => drop(other?),
         }
@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_servers_that_are_gone_expire() {
+    fn only_stale_api_server_leases_expire() {
         let now: Timestamp = "2026-02-09T04:00:00Z".parse().expect("a time");
         let lease = |component: &str, renewed: &str| {
             json!({"metadata": {"labels": {COMPONENT: component}},

@@ -1,17 +1,17 @@
-//! The objects that every cluster has. Made when the server starts, where they are missing; what an administrator changed stays,
-//! except that missing rules come back. What the cluster cannot do without also comes back while the server runs.
+//! Bootstrap objects, created at startup if they are missing. Administrators' changes are kept, except that missing
+//! RBAC rules are restored. Essential objects are also recreated while the server runs.
 //! Source: `pkg/controlplane`, `rbac/bootstrappolicy`, KEP-1040 for flow control.
 
 mod flow;
 mod identity;
-mod joining;
+mod node_join;
 mod policy;
-mod ranges;
 mod service;
+mod service_cidrs;
 mod trust;
 
-pub(crate) use ranges::usable as usable_ranges;
 pub(crate) use service::first_address;
+pub(crate) use service_cidrs::usable as usable_ranges;
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -25,53 +25,59 @@ use crate::aggregation;
 use crate::config::StartError;
 use crate::http::Ctx;
 use crate::registry::options::{FieldValidation, WriteOptions};
-use crate::registry::resources::item_name_of;
+use crate::registry::resources::object_key_of;
 use crate::registry::{Target, create, storage};
 use crate::server::Server;
 
 const NAMESPACES: [&str; 4] = ["default", "kube-system", "kube-public", "kube-node-lease"];
 
-/// How often it is looked whether something was deleted.
+/// Time between checks for deleted objects.
 const REPAIR_INTERVAL: Duration = Duration::from_secs(10);
 
+/// Creates the bootstrap objects.
 pub(crate) async fn run(server: &Arc<Server>) -> Result<(), StartError> {
     let ctx = Ctx::internal(Arc::clone(server));
     let failed = |status: Status| StartError::Bootstrap(status.message);
-    let (roles, for_joining) = (policy::objects(), joining::objects(server));
-    let others = fixed(server).into_iter().chain(flow::objects());
-    check_served(server, roles.iter().chain(&for_joining).chain(&others.collect::<Vec<_>>()))?;
-    make_namespaces(&ctx).await.map_err(failed)?;
-    // All at once: the store commits them together.
+    let (roles, join_objects) = (policy::objects(), node_join::objects(server));
+    let others = static_objects(server).into_iter().chain(flow::objects());
+    check_served(server, roles.iter().chain(&join_objects).chain(&others.collect::<Vec<_>>()))?;
+    ensure_namespaces(&ctx).await.map_err(failed)?;
+    // Concurrently, so that the store commits them as one batch.
     let roles = roles.into_iter().map(|object| policy::ensure(&ctx, object));
     futures::future::try_join_all(roles).await.map_err(failed)?;
-    let for_joining = for_joining.into_iter().map(|object| ensure(&ctx, object));
-    futures::future::try_join_all(for_joining).await.map_err(failed)?;
-    if let Err(error) = joining::follow(&ctx).await {
-        // An administrator may have made the map immutable, and the cluster runs without it.
-        tracing::warn!(error = error.message, "tell joining nodes of this server");
+    let join_objects = join_objects.into_iter().map(|object| ensure(&ctx, object));
+    futures::future::try_join_all(join_objects).await.map_err(failed)?;
+    if let Err(error) = node_join::update_cluster_info(&ctx).await {
+        // Not fatal: the ConfigMap may have been made immutable, and the cluster runs without it.
+        tracing::warn!(error = error.message, "failed to update the cluster-info ConfigMap");
     }
-    make_others(&ctx).await.map_err(failed)
+    ensure_cluster_objects(&ctx).await.map_err(failed)
 }
 
-/// `--runtime-config` may have turned off what the cluster is made of: that is said before anything is made.
+/// Fails before anything is created if `--runtime-config` disables a required resource.
 fn check_served<'a>(server: &Server, mut objects: impl Iterator<Item = &'a Value>) -> Result<(), StartError> {
     let Some(object) = objects.find(|object| target_of(server, object).is_err()) else { return Ok(()) };
     let (kind, version) = (object.str_at(&["kind"]), object.str_at(&["apiVersion"]));
     Err(StartError::Bootstrap(format!("the cluster needs {kind} of {version}, which --runtime-config turns off")))
 }
 
-/// Brings back what was deleted, looks after the ranges of Services and says that the server is there, until it stops.
+/// Recreates deleted objects, reconciles ServiceCIDRs and renews the identity Lease, until the server stops.
 /// Source: `kubernetesservice`, `systemnamespaces`, `defaultservicecidr`, `servicecidrs`, `clusterauthenticationtrust`,
 /// `flowcontrol/ensurer`.
-pub(crate) async fn keep_up(server: Weak<Server>, stopping: CancellationToken) {
+pub(crate) async fn run_reconciler(server: Weak<Server>, stopping: CancellationToken) {
     let mut identity = identity::Identity::new();
     while let Some(server) = server.upgrade() {
-        let mut ranges = server.store.changes(ranges::RANGES);
+        let mut ranges = server.store.changes(service_cidrs::RANGES);
         let ctx = Ctx::internal(server);
-        let kept = [repair(&ctx).await, trust::keep(&ctx).await, ranges::keep(&ctx).await, identity.keep(&ctx).await];
-        for done in kept {
-            if let Err(error) = done {
-                tracing::warn!(error = error.message, "bring back objects of the cluster");
+        let results = [
+            repair(&ctx).await,
+            trust::reconcile(&ctx).await,
+            service_cidrs::reconcile(&ctx).await,
+            identity.renew(&ctx).await,
+        ];
+        for result in results {
+            if let Err(error) = result {
+                tracing::warn!(error = error.message, "failed to reconcile bootstrap objects");
             }
         }
         drop(ctx);
@@ -86,41 +92,41 @@ pub(crate) async fn keep_up(server: Weak<Server>, stopping: CancellationToken) {
 async fn repair(ctx: &Ctx) -> Result<(), Status> {
     let service =
         json!({"apiVersion": "v1", "kind": "Service", "metadata": {"namespace": "default", "name": "kubernetes"}});
-    let mut wanted = NAMESPACES.map(namespace).into_iter().chain([service]).chain(fixed(&ctx.server));
-    let mut more = flow::objects().into_iter().chain(aggregation::built_in(&ctx.server));
-    if !wanted.any(|object| is_missing(ctx, &object)) && !more.any(|object| is_missing(ctx, &object)) {
+    let mut desired = NAMESPACES.map(namespace).into_iter().chain([service]).chain(static_objects(&ctx.server));
+    let mut more = flow::objects().into_iter().chain(aggregation::built_in_services(&ctx.server));
+    if !desired.any(|object| is_missing(ctx, &object)) && !more.any(|object| is_missing(ctx, &object)) {
         return Ok(());
     }
-    make_namespaces(ctx).await?;
-    make_others(ctx).await
+    ensure_namespaces(ctx).await?;
+    ensure_cluster_objects(ctx).await
 }
 
 fn is_missing(ctx: &Ctx, object: &Value) -> bool {
     let Ok(target) = target_of(&ctx.server, object) else { return false };
-    ctx.server.store.local_get(&storage::key(&target.resource, &item_name_of(object))).is_none()
+    ctx.server.store.local_get(&storage::key(&target.resource, &object_key_of(object))).is_none()
 }
 
 fn namespace(name: &str) -> Value {
     json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}})
 }
 
-async fn make_namespaces(ctx: &Ctx) -> Result<(), Status> {
+async fn ensure_namespaces(ctx: &Ctx) -> Result<(), Status> {
     for name in NAMESPACES {
         ensure(ctx, namespace(name)).await?;
     }
     Ok(())
 }
 
-async fn make_others(ctx: &Ctx) -> Result<(), Status> {
-    let others = fixed(&ctx.server).into_iter().chain(flow::objects()).map(|object| ensure(ctx, object));
+async fn ensure_cluster_objects(ctx: &Ctx) -> Result<(), Status> {
+    let others = static_objects(&ctx.server).into_iter().chain(flow::objects()).map(|object| ensure(ctx, object));
     futures::future::try_join_all(others).await?;
-    trust::keep(ctx).await?;
-    aggregation::at_start(ctx).await?;
-    ranges::keep(ctx).await?;
+    trust::reconcile(ctx).await?;
+    aggregation::register_built_in(ctx).await?;
+    service_cidrs::reconcile(ctx).await?;
     service::ensure(ctx).await
 }
 
-fn fixed(server: &Server) -> Vec<Value> {
+fn static_objects(server: &Server) -> Vec<Value> {
     let class = |name: &str, value: i64, what: &str| {
         json!({"apiVersion": "scheduling.k8s.io/v1", "kind": "PriorityClass", "metadata": {"name": name}, "value": value,
             "description": format!("Used for system critical pods that must {what}.")})
@@ -134,25 +140,27 @@ fn fixed(server: &Server) -> Vec<Value> {
         class("system-node-critical", 2_000_001_000, "not be moved from their current node"),
         json!({"apiVersion": "networking.k8s.io/v1", "kind": "ServiceCIDR", "metadata": {"name": "kubernetes"},
             "spec": {"cidrs": [server.config.service_cidr.trunc().to_string()]}}),
-        // The day from which unused tokens of secrets are known to be unused. Source: KEP-2799.
+        // The date since which the use of legacy tokens has been tracked. Source: KEP-2799.
         json!({"apiVersion": "v1", "kind": "ConfigMap", "data": {"since": crate::time::now().strftime("%Y-%m-%d").to_string()},
             "metadata": {"name": "kube-apiserver-legacy-service-account-token-tracking", "namespace": "kube-system"}}),
     ]
 }
 
+/// Returns the write options for an internal write by the field manager `manager`.
 pub(crate) fn options(manager: &str) -> WriteOptions {
     WriteOptions { dry_run: false, validation: FieldValidation::Ignore, field_manager: manager.to_owned(), force: true }
 }
 
+/// Returns the resource, namespace and name of `object`.
 pub(crate) fn target_of(server: &Server, object: &Value) -> Result<Target, Status> {
     let gvk = object.gvk().ok_or_else(|| Status::internal("a built-in object has no kind"))?;
     let resource = server.resources().find_kind(&gvk).ok_or_else(Status::no_such_path)?;
     Ok(Target { resource, namespace: object.namespace().to_owned(), name: object.name().to_owned() })
 }
 
-/// Creates the object unless there is one of its name.
+/// Creates the object unless one with its name exists.
 pub(crate) async fn ensure(ctx: &Ctx, object: Value) -> Result<(), Status> {
-    // A kind that is not served is an error here.
+    // Fails if the kind is not served.
     let target = target_of(&ctx.server, &object)?;
     if !is_missing(ctx, &object) {
         return Ok(());

@@ -1,7 +1,8 @@
-//! Bootstrap roles and bindings, from a table of facts (`policy.txt`).
+//! The default RBAC roles and bindings, read from `policy.txt`.
 //!
-//! Lines: `role <namespace> <name> <labels> <aggregated labels>`, then its rules as `rule <verbs> <groups> <resources> <names>`
-//! and `url <verbs> <urls>`; `bind <namespace> <name> <role kind> <role> <subjects>`. `-` is nothing, `""` the empty text.
+//! Each line is one of `role <namespace> <name> <labels> <aggregated labels>`, followed by that role's `rule <verbs>
+//! <groups> <resources> <names>` and `url <verbs> <urls>`, or `bind <namespace> <name> <role kind> <role> <subjects>`.
+//! `-` means none and `""` is the empty string.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +14,7 @@ use coracle_store::{Condition, Write};
 
 use crate::bootstrap::{options, target_of};
 use crate::http::Ctx;
-use crate::registry::resources::item_name_of;
+use crate::registry::resources::object_key_of;
 use crate::registry::{Target, create, storage, update};
 
 const TABLE: &str = include_str!("policy.txt");
@@ -28,12 +29,12 @@ fn list(text: &str) -> Vec<String> {
     text.split(',').map(|item| if item == "\"\"" { String::new() } else { item.to_owned() }).collect()
 }
 
-/// All roles, then all bindings.
+/// Returns all roles, then all bindings.
 pub(super) fn objects() -> Vec<Value> {
     let mut objects: Vec<Value> = Vec::new();
     for line in TABLE.lines() {
-        let words: Vec<&str> = line.split(' ').filter(|word| !word.is_empty()).collect();
-        match words.as_slice() {
+        let fields: Vec<&str> = line.split(' ').filter(|word| !word.is_empty()).collect();
+        match fields.as_slice() {
             ["role", namespace, name, labels, aggregated] => objects.push(role(namespace, name, labels, aggregated)),
             ["rule", verbs, groups, resources, names] => add_rule(
                 &mut objects,
@@ -91,7 +92,7 @@ fn role(namespace: &str, name: &str, labels: &str, aggregated: &str) -> Value {
 }
 
 fn binding(namespace: &str, name: &str, kind: &str, role: &str, subjects: &[&str]) -> Value {
-    let own = if namespace == "-" { "ClusterRoleBinding" } else { "RoleBinding" };
+    let binding_kind = if namespace == "-" { "ClusterRoleBinding" } else { "RoleBinding" };
     let subjects: Vec<Value> = subjects
         .iter()
         .filter_map(|subject| {
@@ -104,7 +105,7 @@ fn binding(namespace: &str, name: &str, kind: &str, role: &str, subjects: &[&str
             })
         })
         .collect();
-    let mut binding = json!({"apiVersion": API_VERSION, "kind": own, "metadata": metadata(namespace, name),
+    let mut binding = json!({"apiVersion": API_VERSION, "kind": binding_kind, "metadata": metadata(namespace, name),
         "roleRef": {"apiGroup": GROUP, "kind": kind, "name": role}});
     if !subjects.is_empty() {
         binding["subjects"] = subjects.into();
@@ -112,7 +113,7 @@ fn binding(namespace: &str, name: &str, kind: &str, role: &str, subjects: &[&str
     binding
 }
 
-/// Fills the rules of aggregated roles for the start; a controller keeps them later.
+/// Fills in the initial rules of aggregated roles. A controller maintains them afterwards.
 fn aggregate(objects: &mut [Value]) {
     for _ in 0..3 {
         let mut by_label: BTreeMap<String, Vec<Value>> = BTreeMap::new();
@@ -139,22 +140,24 @@ fn aggregate(objects: &mut [Value]) {
     }
 }
 
-/// Creates the object, or gives an existing one what it lacks.
+/// Creates the object, or adds what an existing one is missing.
 /// Source: `component-helpers/auth/rbac/reconciliation`.
 pub(super) async fn ensure(ctx: &Ctx, object: Value) -> Result<(), Status> {
     let target = target_of(&ctx.server, &object)?;
-    let found = ctx.server.store.local_get(&storage::key(&target.resource, &item_name_of(&object)));
-    let Some(entry) = found else { return make(ctx, &target, split(ctx, &target, object)).await };
+    let found = ctx.server.store.local_get(&storage::key(&target.resource, &object_key_of(&object)));
+    let Some(entry) = found else {
+        return create_if_absent(ctx, &target, inherit_discovery_binding(ctx, &target, object)).await;
+    };
     let current = storage::object(&target.resource, &entry)?;
     if is_protected(&current) {
         return Ok(());
     }
-    if object.get("roleRef").is_some_and(|wanted| current.get("roleRef") != Some(wanted)) {
-        let item = item_name_of(&object);
-        let gone = vec![Write::Delete { key: storage::key(&target.resource, &item) }];
+    if object.get("roleRef").is_some_and(|desired| current.get("roleRef") != Some(desired)) {
+        let item = object_key_of(&object);
+        let writes = vec![Write::Delete { key: storage::key(&target.resource, &item) }];
         let unchanged = Condition::Modified(entry.modified);
-        storage::commit(ctx, &target.resource, &item, unchanged, gone, Default::default()).await?;
-        return make(ctx, &target, object).await;
+        storage::commit(ctx, &target.resource, &item, unchanged, writes, Default::default()).await?;
+        return create_if_absent(ctx, &target, object).await;
     }
     if reconciled(&current, &object) == current {
         return Ok(());
@@ -167,9 +170,10 @@ fn is_protected(current: &Value) -> bool {
     current.annotations().and_then(|all| all.get(AUTOUPDATE)).and_then(Value::as_str) == Some("false")
 }
 
-/// Who may see what is public was once said by the binding for discovery. Where that one is an administrator's, a new binding for
-/// the public is like it: nobody else is let in. Source: `primeSplitClusterRoleBindings`.
-fn split(ctx: &Ctx, target: &Target, object: Value) -> Value {
+/// `system:public-info-viewer` was split from the `system:discovery` binding. If an administrator has protected that
+/// binding, the new one copies its subjects, so that no one gains access.
+/// Source: `primeSplitClusterRoleBindings`.
+fn inherit_discovery_binding(ctx: &Ctx, target: &Target, object: Value) -> Value {
     if target.resource.plural != "clusterrolebindings" || object.name() != "system:public-info-viewer" {
         return object;
     }
@@ -178,8 +182,8 @@ fn split(ctx: &Ctx, target: &Target, object: Value) -> Value {
     let Some(discovery) = discovery.filter(is_protected) else { return object };
     let mut metadata = json!({"name": object.name()});
     for field in ["labels", "annotations"] {
-        if let Some(own) = discovery.meta().and_then(|meta| meta.get(field)) {
-            metadata[field] = own.clone();
+        if let Some(value) = discovery.meta().and_then(|meta| meta.get(field)) {
+            metadata[field] = value.clone();
         }
     }
     let subjects = discovery.get("subjects").cloned().unwrap_or_else(|| json!([]));
@@ -187,14 +191,14 @@ fn split(ctx: &Ctx, target: &Target, object: Value) -> Value {
         "roleRef": object["roleRef"]})
 }
 
-async fn make(ctx: &Ctx, target: &Target, object: Value) -> Result<(), Status> {
+async fn create_if_absent(ctx: &Ctx, target: &Target, object: Value) -> Result<(), Status> {
     match create::create_object(ctx, target, object, &options("coracle")).await {
         Err(status) if !status.is("AlreadyExists") => Err(status),
         _ => Ok(()),
     }
 }
 
-/// An existing role or binding with what the expected one has more. What is there beyond stays.
+/// Returns `current` with whatever it lacks from `expected`. Extra entries are kept.
 fn reconciled(current: &Value, expected: &Value) -> Value {
     let mut next = current.clone();
     for field in ["annotations", "labels"] {
@@ -204,17 +208,17 @@ fn reconciled(current: &Value, expected: &Value) -> Value {
             }
         }
     }
-    let lacking = covers(&rules_of(current), &rules_of(expected));
-    extend(&mut next["rules"], lacking.iter().map(PolicyRule::to_value));
+    let missing = covers(&rules_of(current), &rules_of(expected));
+    extend(&mut next["rules"], missing.iter().map(PolicyRule::to_value));
     extend(&mut next["subjects"], absent(&current["subjects"], &expected["subjects"]));
     const SELECTORS: &str = "clusterRoleSelectors";
     match (expected.get("aggregationRule"), current.get("aggregationRule")) {
         (None, Some(_)) => {
             next.as_object_mut().and_then(|next| next.shift_remove("aggregationRule"));
         }
-        (Some(wanted), found) => {
+        (Some(desired), found) => {
             let found = found.map_or(&Value::Null, |found| &found[SELECTORS]);
-            let more: Vec<Value> = absent(found, &wanted[SELECTORS]).collect();
+            let more: Vec<Value> = absent(found, &desired[SELECTORS]).collect();
             if !more.is_empty() {
                 extend(&mut next["aggregationRule"][SELECTORS], more.into_iter());
             }
@@ -229,10 +233,10 @@ fn reconciled(current: &Value, expected: &Value) -> Value {
     next
 }
 
-/// The items of `wanted` that are not in `found`.
-fn absent<'a>(found: &'a Value, wanted: &'a Value) -> impl Iterator<Item = Value> + 'a {
+/// Returns the items of `desired` that are not in `found`.
+fn absent<'a>(found: &'a Value, desired: &'a Value) -> impl Iterator<Item = Value> + 'a {
     let is_there = |item: &Value| found.as_array().is_some_and(|found| found.contains(item));
-    wanted.as_array().into_iter().flatten().filter(move |item| !is_there(item)).cloned()
+    desired.as_array().into_iter().flatten().filter(move |item| !is_there(item)).cloned()
 }
 
 fn extend(list: &mut Value, items: impl Iterator<Item = Value>) {
@@ -253,19 +257,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_table_is_read_whole() {
+    fn parses_the_whole_table() {
         let objects = objects();
         let kinds = |kind: &str| objects.iter().filter(|object| object.kind() == kind).count();
         assert!(kinds("ClusterRole") > 60 && kinds("ClusterRoleBinding") > 40 && kinds("Role") > 5);
         let rules = objects.iter().map(|object| rules_of(object).len()).sum::<usize>();
         let lines = TABLE.lines().filter(|line| line.starts_with("rule ") || line.starts_with("url ")).count();
-        assert!(rules > lines, "aggregated roles have rules of others");
+        assert!(rules > lines, "aggregated roles add rules");
         let view = objects.iter().find(|object| object.name() == "view").expect("view");
         assert!(!rules_of(view).is_empty());
     }
 
     #[test]
-    fn what_lacks_comes_back_and_what_is_more_stays() {
+    fn reconciliation_adds_missing_entries_and_keeps_extra_ones() {
         let expected = json!({"metadata": {"labels": {"a": "1"}, "annotations": {AUTOUPDATE: "true"}},
             "rules": [{"verbs": ["get", "list"], "apiGroups": [""], "resources": ["pods"]}],
             "subjects": [{"kind": "Group", "name": "g"}],

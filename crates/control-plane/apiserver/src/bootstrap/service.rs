@@ -1,4 +1,4 @@
-//! The Service `kubernetes` and its endpoints: how pods reach this server.
+//! The `kubernetes` Service and its endpoints, through which pods reach the server.
 //! Source: `pkg/controlplane/controller/kubernetesservice`, `pkg/controlplane/reconcilers`.
 
 use std::net::IpAddr;
@@ -11,12 +11,12 @@ use super::{ensure as ensure_object, options, target_of};
 use crate::http::Ctx;
 use crate::registry::update;
 
-/// Of the Service, and of the ServiceCIDR with which the server is started.
+/// The name of the Service and of the default ServiceCIDR.
 pub(super) const NAME: &str = "kubernetes";
 const NAMESPACE: &str = "default";
 const PORT: u16 = 443;
 
-/// The first address of the range: the cluster address of this server.
+/// Returns the first address of the range, which is the `kubernetes` Service's cluster IP.
 pub(crate) fn first_address(range: &IpNet) -> IpAddr {
     match range.network() {
         IpAddr::V4(network) => IpAddr::from((u32::from(network) + 1).to_be_bytes()),
@@ -40,8 +40,8 @@ pub(super) async fn ensure(ctx: &Ctx) -> Result<(), Status> {
     )
     .await?;
     if config.advertise.ip().is_loopback() || config.advertise.ip().is_unspecified() {
-        // No pod could reach it; endpoints may not name it either.
-        return follow_service(ctx).await;
+        // Pods cannot reach such an address, and it is invalid in endpoints.
+        return update_target_port(ctx).await;
     }
     let advertise = config.advertise.ip().to_string();
     let endpoints = json!({
@@ -58,25 +58,25 @@ pub(super) async fn ensure(ctx: &Ctx) -> Result<(), Status> {
     });
     for (object, fields) in [(endpoints, &["subsets"][..]), (slice, &["endpoints", "ports"][..])] {
         ensure_object(ctx, object.clone()).await?;
-        follow(ctx, &object, fields).await?;
+        update_fields(ctx, &object, fields).await?;
     }
-    follow_service(ctx).await
+    update_target_port(ctx).await
 }
 
-/// The address or port of the server may have changed since the last start.
-async fn follow(ctx: &Ctx, wanted: &Value, fields: &[&str]) -> Result<(), Status> {
-    let target = target_of(&ctx.server, wanted)?;
+/// Overwrites `fields`, because the server's address or port may have changed since the last start.
+async fn update_fields(ctx: &Ctx, desired: &Value, fields: &[&str]) -> Result<(), Status> {
+    let target = target_of(&ctx.server, desired)?;
     let mut change = |current: &Value| {
         let mut next = current.clone();
         for field in fields {
-            next[*field] = wanted[*field].clone();
+            next[*field] = desired[*field].clone();
         }
         Ok(next)
     };
     update::apply(ctx, &target, "", &options("coracle"), &mut change).await.map(|_| ())
 }
 
-async fn follow_service(ctx: &Ctx) -> Result<(), Status> {
+async fn update_target_port(ctx: &Ctx) -> Result<(), Status> {
     let port = ctx.server.config.advertise.port();
     let named = json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": NAME, "namespace": NAMESPACE}});
     let target = target_of(&ctx.server, &named)?;

@@ -1,4 +1,4 @@
-//! The ConfigMap by which aggregated servers know whom to believe.
+//! The `extension-apiserver-authentication` ConfigMap, from which aggregated servers learn how to authenticate clients.
 //! Source: `pkg/controlplane/controller/clusterauthenticationtrust`.
 
 use coracle_api_meta::{Status, Value};
@@ -8,45 +8,45 @@ use coracle_pki::unexpired_bundle;
 use super::{ensure, options, target_of};
 use crate::config::{Config, FRONT_PROXY_NAME, RequestHeader};
 use crate::http::Ctx;
-use crate::registry::resources::item_name_of;
+use crate::registry::resources::object_key_of;
 use crate::registry::{storage, update};
 use crate::time;
 
 const CLIENTS: &str = "client-ca-file";
 const PROXIES: &str = "requestheader-client-ca-file";
 
-/// Brings the map up to date. What others wrote into it stays, but for authorities that expired.
-pub(super) async fn keep(ctx: &Ctx) -> Result<(), Status> {
+/// Updates the ConfigMap. Entries added by others are kept, except for expired CAs.
+pub(super) async fn reconcile(ctx: &Ctx) -> Result<(), Status> {
     let config = &ctx.server.config;
     let mut map = json!({"apiVersion": "v1", "kind": "ConfigMap",
         "metadata": {"name": "extension-apiserver-authentication", "namespace": "kube-system"}});
     let target = target_of(&ctx.server, &map)?;
-    let Some(entry) = ctx.server.store.local_get(&storage::key(&target.resource, &item_name_of(&map))) else {
-        map["data"] = combined(config, &Value::Null);
+    let Some(entry) = ctx.server.store.local_get(&storage::key(&target.resource, &object_key_of(&map))) else {
+        map["data"] = merged_data(config, &Value::Null);
         return ensure(ctx, map).await;
     };
-    let known = storage::object(&target.resource, &entry)?;
-    if known["data"] == combined(config, &known["data"]) {
+    let existing = storage::object(&target.resource, &entry)?;
+    if existing["data"] == merged_data(config, &existing["data"]) {
         return Ok(());
     }
     let mut change = |current: &Value| {
         let mut next = current.clone();
-        next["data"] = combined(config, &current["data"]);
+        next["data"] = merged_data(config, &current["data"]);
         Ok(next)
     };
     update::apply(ctx, &target, "", &options("coracle"), &mut change).await.map(|_| ())
 }
 
-/// What is `known`, with whom this server believes, and with the server itself, which is a proxy to others.
-fn combined(config: &Config, known: &Value) -> Value {
-    let theirs = config.access.request_header.as_ref();
-    // No names stand for all names.
-    let any = theirs.is_some_and(|proxy| proxy.allowed_names.is_empty());
+/// Merges `existing` with this server's client CAs, its configured front proxy and its own front proxy identity.
+fn merged_data(config: &Config, existing: &Value) -> Value {
+    let configured = config.access.request_header.as_ref();
+    // An empty list allows any name.
+    let any = configured.is_some_and(|proxy| proxy.allowed_names.is_empty());
     let names = if any { Vec::new() } else { vec![FRONT_PROXY_NAME.to_owned()] };
-    let own = config.front_proxy.as_ref().map(|proxy| RequestHeader::new(proxy.ca_pem.clone(), names));
-    let proxies: Vec<&RequestHeader> = own.iter().chain(theirs).collect();
+    let aggregator = config.front_proxy.as_ref().map(|proxy| RequestHeader::new(proxy.ca_pem.clone(), names));
+    let proxies: Vec<&RequestHeader> = aggregator.iter().chain(configured).collect();
 
-    let (text, now) = (|key: &str| known[key].as_str().unwrap_or_default(), time::now());
+    let (text, now) = (|key: &str| existing[key].as_str().unwrap_or_default(), time::now());
     let mut data = json!({});
     let clients = unexpired_bundle(&[text(CLIENTS), &config.client_ca_pem], now);
     if !clients.is_empty() {

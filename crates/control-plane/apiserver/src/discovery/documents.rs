@@ -1,4 +1,4 @@
-//! OpenAPI documents, rendered when they are asked for and kept until the resources change.
+//! OpenAPI documents, rendered on demand and cached until the served resources change.
 
 use std::collections::HashMap;
 use std::io::{Read as _, Write as _};
@@ -20,7 +20,8 @@ use crate::http::negotiate::{JSON, accept_text, media_types};
 use crate::http::{Ctx, Reply, reply};
 use crate::registry::resources::{Resource, Resources};
 
-/// The name that clients ask for, and that of the answer: media types hold no `@` (RFC 6838 section 4.2), and clients check.
+/// The media type that clients request and the one in the response. They differ because `@` is invalid in media types
+/// (RFC 6838 section 4.2), and clients validate the response.
 type ProtobufNames = [&'static str; 2];
 const V2_PROTOBUF: ProtobufNames = [
     "application/com.github.proto-openapi.spec.v2@v1.0+protobuf",
@@ -32,88 +33,88 @@ const V3_PROTOBUF: ProtobufNames = [
 ];
 const IMMUTABLE: &str = "public, immutable";
 
-/// Documents by their hash and content type, compressed. The swagger document is kept with the resources it was made from.
+/// Compressed documents. v3 documents are keyed by hash and content type.
 #[derive(Default)]
 pub(crate) struct Documents {
-    pub(super) lists: super::groups::Lists,
+    pub(super) lists: super::groups::ListCache,
     v3: Mutex<HashMap<(String, &'static str), Bytes>>,
-    /// Made from these resources, and from what aggregated servers said at this generation.
+    /// The v2 document, with the resources and the aggregated documents' generation that it was built from.
     v2: Mutex<Option<(Weak<Resources>, u64, Arc<Swagger>)>>,
-    /// Whose turn it is to make one: that takes long, and the other threads have other work.
-    turn: tokio::sync::Mutex<()>,
+    /// Serializes rendering, which is slow and must not occupy every worker thread.
+    render_lock: tokio::sync::Mutex<()>,
 }
 
 impl Documents {
-    /// What is known, or else made by one for all who ask.
-    async fn made<T>(&self, known: impl Fn() -> Option<T>, make: impl FnOnce() -> T) -> T {
-        if let Some(known) = known() {
-            return known;
+    /// Returns the cached value, or renders it once for all concurrent callers.
+    async fn get_or_render<T>(&self, cached: impl Fn() -> Option<T>, render_document: impl FnOnce() -> T) -> T {
+        if let Some(cached) = cached() {
+            return cached;
         }
-        let _turn = self.turn.lock().await;
-        known().unwrap_or_else(make)
+        let _guard = self.render_lock.lock().await;
+        cached().unwrap_or_else(render_document)
     }
 }
 
 struct Swagger {
     json: Bytes,
-    /// Made when it is asked for first.
+    /// Rendered on first use.
     protobuf: OnceLock<Bytes>,
     tag: String,
 }
 
 impl Swagger {
     fn protobuf(&self) -> Bytes {
-        self.protobuf.get_or_init(|| pack(&gnostic::v2::encode(&unpack(&self.json)))).clone()
+        self.protobuf.get_or_init(|| compress(&gnostic::v2::encode(&decompress(&self.json)))).clone()
     }
 }
 
-const PIECE_BYTES: usize = 64 * 1024;
-/// Rendered documents of group versions that are kept.
+const CHUNK_BYTES: usize = 64 * 1024;
+/// Limit on cached v3 documents.
 const V3_MAX: usize = 256;
 
-/// A row as documents show it; without `schemas` it is enough for their hash.
-fn served(row: &Resource, schemas: bool) -> Served {
-    let subresources = row.subresources.iter().map(|sub| {
+/// Describes a resource for OpenAPI. `schemas` may be false when only the hash is needed.
+fn served(resource: &Resource, schemas: bool) -> Served {
+    let subresources = resource.subresources.iter().map(|sub| {
         let (group, version) = match sub.kind_group_version.rsplit_once('/') {
             Some(pair) => pair,
-            None if sub.kind_group_version.is_empty() => (row.group.as_str(), row.version.as_str()),
+            None if sub.kind_group_version.is_empty() => (resource.group.as_str(), resource.version.as_str()),
             None => ("", sub.kind_group_version.as_str()),
         };
         ServedSubresource { name: sub.name.clone(), gvk: Gvk::new(group, version, &sub.kind), verbs: sub.verbs.clone() }
     });
     Served {
-        plural: row.plural.clone(),
-        kind: row.kind.clone(),
-        list_kind: row.list_kind.clone(),
-        namespaced: row.namespaced,
-        verbs: row.verbs.clone(),
+        plural: resource.plural.clone(),
+        kind: resource.kind.clone(),
+        list_kind: resource.list_kind.clone(),
+        namespaced: resource.namespaced,
+        verbs: resource.verbs.clone(),
         subresources: subresources.collect(),
-        custom: row.custom.as_ref().map(
+        custom: resource.custom.as_ref().map(
             |custom| {
-                if schemas { custom.definition.schema(custom.version) } else { Value::Null }
+                if schemas { custom.crd.schema(custom.version) } else { Value::Null }
             },
         ),
-        fingerprint: row.custom.as_ref().map(|custom| custom.definition.changed().to_string()).unwrap_or_default(),
+        fingerprint: resource.custom.as_ref().map(|custom| custom.crd.changed().to_string()).unwrap_or_default(),
     }
 }
 
-fn rows_of(resources: &Resources, group: &str, version: &str) -> Vec<Arc<Resource>> {
-    resources.all().iter().filter(|row| row.group == group && row.version == version).cloned().collect()
+fn resources_of(resources: &Resources, group: &str, version: &str) -> Vec<Arc<Resource>> {
+    resources.all().iter().filter(|resource| resource.group == group && resource.version == version).cloned().collect()
 }
 
-/// Enough for the hash of a document.
-fn outline(rows: &[Arc<Resource>]) -> Vec<Served> {
-    rows.iter().map(|row| served(row, false)).collect()
+/// Describes resources in just enough detail to compute a document's hash.
+fn outline(resources: &[Arc<Resource>]) -> Vec<Served> {
+    resources.iter().map(|resource| served(resource, false)).collect()
 }
 
-/// `parts` are what follows `/openapi`.
+/// Serves an OpenAPI document. `parts` are the path segments after `/openapi`.
 pub(super) async fn openapi(ctx: &Ctx, parts: &[&str]) -> Result<Reply, Status> {
     let resources = ctx.server.resources();
     match parts {
         ["v2"] => Ok(v2(ctx, &resources).await),
         ["v3"] => {
-            let versions = rows_by_version(&resources);
-            let hashes = versions.iter().map(|(gv, rows)| (gv, openapi::hash(gv, &outline(rows))));
+            let versions = resources_by_version(&resources);
+            let hashes = versions.iter().map(|(gv, served)| (gv, openapi::hash(gv, &outline(served))));
             let mut index = openapi::v3_index(hashes);
             add_remote(ctx, &mut index);
             Ok(reply::json(&index))
@@ -126,54 +127,54 @@ pub(super) async fn openapi(ctx: &Ctx, parts: &[&str]) -> Result<Reply, Status> 
     }
 }
 
-/// Points at the documents of aggregated servers, which are passed on when they are asked for.
+/// Adds links to the documents of aggregated servers. Requests for those are proxied.
 fn add_remote(ctx: &Ctx, index: &mut Value) {
     let Some(paths) = index.get_mut("paths").and_then(Value::as_object_mut) else { return };
     for service in ctx.server.aggregation.services(&*ctx.server.store).all() {
-        let known = ctx.server.aggregation.remote.of(&service.name).filter(|_| service.destination.is_some());
-        if let Some(known) = known.filter(|known| !known.v3_url.is_empty()) {
+        let cached = ctx.server.aggregation.remote.of(&service.name).filter(|_| service.destination.is_some());
+        if let Some(cached) = cached.filter(|cached| !cached.v3_url.is_empty()) {
             let path = service.path().trim_start_matches('/').to_owned();
-            paths.insert(path, coracle_json::json!({"serverRelativeURL": known.v3_url}));
+            paths.insert(path, coracle_json::json!({"serverRelativeURL": cached.v3_url}));
         }
     }
 }
 
 async fn v3(ctx: &Ctx, resources: &Resources, gv: &GroupVersion) -> Result<Reply, Status> {
-    let rows = rows_of(resources, &gv.group, &gv.version);
-    if rows.is_empty() {
+    let served = resources_of(resources, &gv.group, &gv.version);
+    if served.is_empty() {
         return Err(Status::no_such_path());
     }
-    let hash = openapi::hash(gv, &outline(&rows));
-    let asked = ctx.query.get("hash");
-    if !asked.is_empty() && asked != hash {
+    let hash = openapi::hash(gv, &outline(&served));
+    let requested_hash = ctx.query.get("hash");
+    if !requested_hash.is_empty() && requested_hash != hash {
         let mut reply = reply::text(StatusCode::MOVED_PERMANENTLY, Bytes::new());
-        let place = format!("/openapi/v3/{}?hash={hash}", openapi::path_of(gv));
-        let place = HeaderValue::from_str(&place).map_err(Status::internal)?;
-        reply.headers_mut().insert(header::LOCATION, place);
+        let location = format!("/openapi/v3/{}?hash={hash}", openapi::path_of(gv));
+        let location = HeaderValue::from_str(&location).map_err(Status::internal)?;
+        reply.headers_mut().insert(header::LOCATION, location);
         return Ok(reply);
     }
     let Some(content_type) = content_type(ctx, V3_PROTOBUF) else { return Ok(not_acceptable()) };
-    if is_known(ctx, &hash) {
-        return Ok(unchanged(&hash));
+    if matches_etag(ctx, &hash) {
+        return Ok(not_modified(&hash));
     }
-    let kept = || ctx.server.documents.v3.lock().unwrap_or_else(PoisonError::into_inner);
+    let cache = || ctx.server.documents.v3.lock().unwrap_or_else(PoisonError::into_inner);
     let key = (hash.clone(), content_type);
-    let make = || {
-        let (mut body, _) = written(openapi::Document::V3, &[(gv.clone(), rows)]);
+    let render_document = || {
+        let (mut body, _) = render(openapi::Document::V3, &[(gv.clone(), served)]);
         if content_type != JSON {
-            body = pack(&gnostic::v3::encode(&unpack(&body)));
+            body = compress(&gnostic::v3::encode(&decompress(&body)));
         }
-        let mut kept = kept();
-        if kept.len() >= V3_MAX {
-            kept.clear();
+        let mut cache = cache();
+        if cache.len() >= V3_MAX {
+            cache.clear();
         }
-        kept.insert(key.clone(), body.clone());
+        cache.insert(key.clone(), body.clone());
         body
     };
-    let body = ctx.server.documents.made(|| kept().get(&key).cloned(), make).await;
-    let mut reply = packed(ctx, content_type, body);
-    tag(&mut reply, &hash);
-    if asked == hash {
+    let body = ctx.server.documents.get_or_render(|| cache().get(&key).cloned(), render_document).await;
+    let mut reply = compressed_response(ctx, content_type, body);
+    set_etag(&mut reply, &hash);
+    if requested_hash == hash {
         let end = crate::time::now() + SignedDuration::from_hours(365 * 24);
         let end = HeaderValue::from_str(&end.strftime("%a, %d %b %Y %H:%M:%S GMT").to_string());
         reply.headers_mut().insert(header::EXPIRES, end.map_err(Status::internal)?);
@@ -182,7 +183,7 @@ async fn v3(ctx: &Ctx, resources: &Resources, gv: &GroupVersion) -> Result<Reply
     Ok(reply)
 }
 
-/// The form that the client likes best; `None` when there is none that it takes.
+/// Negotiates the content type. Returns `None` if none is acceptable.
 fn content_type(ctx: &Ctx, protobuf: ProtobufNames) -> Option<&'static str> {
     let accepted = accept_text(&ctx.headers);
     if accepted.is_empty() {
@@ -201,34 +202,34 @@ fn not_acceptable() -> Reply {
 async fn v2(ctx: &Ctx, resources: &Arc<Resources>) -> Reply {
     let Some(content_type) = content_type(ctx, V2_PROTOBUF) else { return not_acceptable() };
     let swagger = swagger(ctx, resources).await;
-    if is_known(ctx, &swagger.tag) {
-        return unchanged(&swagger.tag);
+    if matches_etag(ctx, &swagger.tag) {
+        return not_modified(&swagger.tag);
     }
     let body = if content_type == JSON {
         swagger.json.clone()
     } else {
-        ctx.server.documents.made(|| swagger.protobuf.get().cloned(), || swagger.protobuf()).await
+        ctx.server.documents.get_or_render(|| swagger.protobuf.get().cloned(), || swagger.protobuf()).await
     };
-    let mut reply = packed(ctx, content_type, body);
-    tag(&mut reply, &swagger.tag);
+    let mut reply = compressed_response(ctx, content_type, body);
+    set_etag(&mut reply, &swagger.tag);
     reply
 }
 
 async fn swagger(ctx: &Ctx, resources: &Arc<Resources>) -> Arc<Swagger> {
     let generation = ctx.server.aggregation.remote.generation();
     let documents = &ctx.server.documents;
-    let kept = || documents.v2.lock().unwrap_or_else(PoisonError::into_inner);
-    let known = || {
-        let kept = kept();
-        let (of, at, swagger) = kept.as_ref()?;
+    let cache = || documents.v2.lock().unwrap_or_else(PoisonError::into_inner);
+    let cached = || {
+        let cache = cache();
+        let (of, at, swagger) = cache.as_ref()?;
         (of.ptr_eq(&Arc::downgrade(resources)) && *at == generation).then(|| Arc::clone(swagger))
     };
-    let make = || {
+    let render_document = || {
         let swagger = Arc::new(new_swagger(ctx, resources));
-        *kept() = Some((Arc::downgrade(resources), generation, Arc::clone(&swagger)));
+        *cache() = Some((Arc::downgrade(resources), generation, Arc::clone(&swagger)));
         swagger
     };
-    documents.made(known, make).await
+    documents.get_or_render(cached, render_document).await
 }
 
 fn new_swagger(ctx: &Ctx, resources: &Resources) -> Swagger {
@@ -239,44 +240,44 @@ fn new_swagger(ctx: &Ctx, resources: &Resources) -> Swagger {
         .iter()
         .filter_map(|service| aggregation.remote.of(&service.name)?.swagger.clone())
         .collect();
-    let (json, tag) = written(openapi::Document::V2("v1.36.2"), &rows_by_version(resources));
+    let (json, tag) = render(openapi::Document::V2("v1.36.2"), &resources_by_version(resources));
     if parts.is_empty() { Swagger { json, protobuf: OnceLock::new(), tag } } else { merged(&json, &parts) }
 }
 
-fn merged(own: &Bytes, parts: &[Arc<Value>]) -> Swagger {
-    let mut document = unpack(own);
+fn merged(local: &Bytes, parts: &[Arc<Value>]) -> Swagger {
+    let mut document = decompress(local);
     parts.iter().for_each(|part| aggregation::merge_swagger(&mut document, part));
     let json = document.to_string();
     Swagger {
-        json: pack(json.as_bytes()),
+        json: compress(json.as_bytes()),
         protobuf: OnceLock::new(),
-        tag: tag_of(Sha256::digest(json.as_bytes()).as_slice()),
+        tag: etag_of(Sha256::digest(json.as_bytes()).as_slice()),
     }
 }
 
-pub(super) fn tag_of(digest: &[u8]) -> String {
+pub(super) fn etag_of(digest: &[u8]) -> String {
     digest.iter().take(16).map(|byte| format!("{byte:02X}")).collect()
 }
 
-fn rows_by_version(resources: &Resources) -> Vec<(GroupVersion, Vec<Arc<Resource>>)> {
+fn resources_by_version(resources: &Resources) -> Vec<(GroupVersion, Vec<Arc<Resource>>)> {
     let mut all = Vec::new();
     for (group, versions) in resources.groups() {
         for version in versions {
-            let rows = rows_of(resources, &group, &version);
-            all.push((GroupVersion::new(group.clone(), version), rows));
+            let served = resources_of(resources, &group, &version);
+            all.push((GroupVersion::new(group.clone(), version), served));
         }
     }
     all
 }
 
-/// A document, compressed while it is written, and its tag.
-fn written(document: openapi::Document<'_>, versions: &[(GroupVersion, Vec<Arc<Resource>>)]) -> (Bytes, String) {
+/// Renders a document straight into gzip, and returns it with its ETag.
+fn render(document: openapi::Document<'_>, versions: &[(GroupVersion, Vec<Arc<Resource>>)]) -> (Bytes, String) {
     let mut sink = Sink { packed: encoder(0), digest: Sha256::new() };
-    let is_custom = |row: &Arc<Resource>| row.custom.is_some();
-    let make = |row: &Arc<Resource>, schemas: bool| served(row, schemas);
-    let written = openapi::write(document, builtin(), versions, &is_custom, &make, &mut sink);
-    let packed = written.and_then(|()| sink.packed.finish()).expect("writing to memory does not fail");
-    (packed.into(), tag_of(sink.digest.finalize().as_slice()))
+    let is_custom = |resource: &Arc<Resource>| resource.custom.is_some();
+    let to_served = |resource: &Arc<Resource>, schemas: bool| served(resource, schemas);
+    let result = openapi::write(document, builtin(), versions, &is_custom, &to_served, &mut sink);
+    let compressed = result.and_then(|()| sink.packed.finish()).expect("writing to memory does not fail");
+    (compressed.into(), etag_of(sink.digest.finalize().as_slice()))
 }
 
 type Encoder = flate2::write::GzEncoder<Vec<u8>>;
@@ -285,7 +286,7 @@ fn encoder(capacity: usize) -> Encoder {
     Encoder::new(Vec::with_capacity(capacity), flate2::Compression::fast())
 }
 
-/// Compresses and digests what is written.
+/// Compresses and hashes what is written to it.
 struct Sink {
     packed: Encoder,
     digest: Sha256,
@@ -303,60 +304,60 @@ impl std::io::Write for Sink {
     }
 }
 
-fn pack(plain: &[u8]) -> Bytes {
+fn compress(plain: &[u8]) -> Bytes {
     let mut encoder = encoder(plain.len() / 8);
     encoder.write_all(plain).and_then(|()| encoder.finish()).expect("writing to memory does not fail").into()
 }
 
-fn unpack(packed: &Bytes) -> Value {
-    coracle_json::from_reader(flate2::read::GzDecoder::new(&packed[..])).unwrap_or_default()
+fn decompress(compressed: &Bytes) -> Value {
+    coracle_json::from_reader(flate2::read::GzDecoder::new(&compressed[..])).unwrap_or_default()
 }
 
-/// A compressed document as the client can read it.
-fn packed(ctx: &Ctx, content_type: &'static str, body: Bytes) -> Reply {
+/// Responds with a compressed document, decompressing it if the client does not accept gzip.
+fn compressed_response(ctx: &Ctx, content_type: &'static str, body: Bytes) -> Reply {
     if reply::accepts_gzip(&ctx.headers) {
         let mut reply = reply::bytes(StatusCode::OK, content_type, body);
         reply.headers_mut().insert(header::CONTENT_ENCODING, HeaderValue::from_static("gzip"));
         return reply;
     }
-    let mut reply = Reply::new(StreamBody::new(futures::stream::iter(plain(body))).boxed_unsync());
+    let mut reply = Reply::new(StreamBody::new(futures::stream::iter(decompressed_chunks(body))).boxed_unsync());
     reply.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
     reply
 }
 
-/// A compressed document piece by piece: whole, it may be large.
-fn plain(packed: Bytes) -> impl Iterator<Item = Result<Frame<Bytes>, BoxError>> {
-    let mut decoder = flate2::read::GzDecoder::new(std::io::Cursor::new(packed));
+/// Decompresses a document in chunks, because it may be large.
+fn decompressed_chunks(compressed: Bytes) -> impl Iterator<Item = Result<Frame<Bytes>, BoxError>> {
+    let mut decoder = flate2::read::GzDecoder::new(std::io::Cursor::new(compressed));
     std::iter::from_fn(move || {
-        let mut piece = vec![0; PIECE_BYTES];
-        match decoder.read(&mut piece) {
+        let mut chunk = vec![0; CHUNK_BYTES];
+        match decoder.read(&mut chunk) {
             Ok(0) => None,
             Ok(count) => {
-                piece.truncate(count);
-                Some(Ok(Frame::data(piece.into())))
+                chunk.truncate(count);
+                Some(Ok(Frame::data(chunk.into())))
             }
             Err(error) => Some(Err(error.into())),
         }
     })
 }
 
-pub(super) fn is_known(ctx: &Ctx, tag: &str) -> bool {
+pub(super) fn matches_etag(ctx: &Ctx, tag: &str) -> bool {
     let sent = ctx.headers.get(header::IF_NONE_MATCH).and_then(|value| value.to_str().ok()).unwrap_or_default();
-    sent.split(',').any(|own| own.trim().trim_matches('"') == tag)
+    sent.split(',').any(|candidate| candidate.trim().trim_matches('"') == tag)
 }
 
-pub(super) fn tag(reply: &mut Reply, tag: &str) {
+pub(super) fn set_etag(reply: &mut Reply, tag: &str) {
     if let Ok(value) = HeaderValue::from_str(&format!("\"{tag}\"")) {
         reply.headers_mut().insert(header::ETAG, value);
     }
     reply.headers_mut().insert(header::VARY, HeaderValue::from_static("Accept-Encoding, Accept"));
 }
 
-/// What the client has is still so. Headers would take the place of those that it keeps: the type is not told again.
-pub(super) fn unchanged(hash: &str) -> Reply {
+/// Returns a 304. It has no `Content-Type`, which would overwrite the one that the client has cached.
+pub(super) fn not_modified(hash: &str) -> Reply {
     let mut reply = reply::bytes(StatusCode::NOT_MODIFIED, JSON, Bytes::new());
     reply.headers_mut().remove(header::CONTENT_TYPE);
-    tag(&mut reply, hash);
+    set_etag(&mut reply, hash);
     reply
 }
 
@@ -365,13 +366,13 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn one_makes_a_document_while_others_have_other_work() {
-        let (documents, made) = (Documents::default(), OnceLock::new());
-        let other = documents.turn.lock().await;
-        let waiting = documents.made(|| made.get().copied(), || panic!("made twice"));
+    async fn concurrent_requests_wait_for_one_rendering() {
+        let (documents, rendered) = (Documents::default(), OnceLock::new());
+        let other = documents.render_lock.lock().await;
+        let waiting = documents.get_or_render(|| rendered.get().copied(), || panic!("rendered twice"));
         let work = async {
             tokio::task::yield_now().await;
-            made.set(1).expect("made once");
+            rendered.set(1).expect("rendered once");
             drop(other);
         };
         assert_eq!(tokio::join!(waiting, work).0, 1);

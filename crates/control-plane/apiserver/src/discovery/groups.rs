@@ -1,4 +1,4 @@
-//! Groups, versions and resources, in the old form and aggregated (KEP-3352).
+//! Discovery of groups, versions and resources, in legacy and aggregated (KEP-3352) formats.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -16,13 +16,13 @@ use crate::http::negotiate::{Accept, Encoding, accept_text, media_types};
 use crate::http::{Ctx, Reply, reply};
 use crate::registry::resources::{Resource, Resources, Subresource};
 
-/// Whether anything answers for the group.
+/// Returns whether the group is served, locally or by an aggregated server.
 pub(super) fn is_known(ctx: &Ctx, group: &str) -> bool {
-    aggregation::groups(&ctx.server).iter().any(|known| known.name == group && !group.is_empty())
+    aggregation::groups(&ctx.server).iter().any(|served| served.name == group && !group.is_empty())
 }
 
-/// A document in the encoding that the client reads; there is no form but the document itself.
-fn answer(ctx: &Ctx, document: &Value) -> Result<Reply, Status> {
+/// Responds with a document in the negotiated encoding. Tables are not offered.
+fn respond(ctx: &Ctx, document: &Value) -> Result<Reply, Status> {
     let accept = Accept::read_without_table(&ctx.headers, false)?;
     if accept.encoding == Encoding::Yaml {
         return reply::encoded(StatusCode::OK, &accept, document.to_string().into());
@@ -32,42 +32,44 @@ fn answer(ctx: &Ctx, document: &Value) -> Result<Reply, Status> {
 
 fn aggregated_version(ctx: &Ctx) -> Option<&'static str> {
     media_types(accept_text(&ctx.headers)).iter().find_map(|media| {
-        let wanted = media.parameter("as") == "APIGroupDiscoveryList" && media.parameter("g") == "apidiscovery.k8s.io";
+        let is_discovery =
+            media.parameter("as") == "APIGroupDiscoveryList" && media.parameter("g") == "apidiscovery.k8s.io";
         match media.parameter("v") {
-            "v2" if wanted => Some("v2"),
-            "v2beta1" if wanted => Some("v2beta1"),
+            "v2" if is_discovery => Some("v2"),
+            "v2beta1" if is_discovery => Some("v2beta1"),
             _ => None,
         }
     })
 }
 
-/// Aggregated discovery as it was last made, by its version and whether it is about the core group.
+/// Cached aggregated discovery documents, by format version and whether they describe the core group.
 #[derive(Default)]
-pub(super) struct Lists(Mutex<HashMap<(&'static str, bool), (Basis, Arc<List>)>>);
+pub(super) struct ListCache(Mutex<HashMap<(&'static str, bool), (Inputs, Arc<List>)>>);
 
 struct List {
     body: Bytes,
     tag: String,
 }
 
-/// What such a document is made from: resources, APIServices, and what aggregated servers said at this generation.
-struct Basis(Weak<Resources>, Weak<Services>, u64);
+/// What a document was built from: resources, APIServices and the generation of the aggregated servers' documents.
+struct Inputs(Weak<Resources>, Weak<Services>, u64);
 
-impl Basis {
+impl Inputs {
     fn is(&self, other: &Self) -> bool {
         self.0.ptr_eq(&other.0) && self.1.ptr_eq(&other.1) && self.2 == other.2
     }
 }
 
-impl Lists {
-    fn get(&self, of: (&'static str, bool), basis: Basis, make: impl FnOnce() -> String) -> Arc<List> {
-        let kept = || self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let known = kept().get(&of).filter(|(made_from, _)| made_from.is(&basis)).map(|(_, list)| Arc::clone(list));
-        known.unwrap_or_else(|| {
+impl ListCache {
+    fn get(&self, key: (&'static str, bool), inputs: Inputs, make: impl FnOnce() -> String) -> Arc<List> {
+        let cache = || self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let cached =
+            cache().get(&key).filter(|(cached_inputs, _)| cached_inputs.is(&inputs)).map(|(_, list)| Arc::clone(list));
+        cached.unwrap_or_else(|| {
             let body = make();
-            let tag = documents::tag_of(&Sha256::digest(body.as_bytes()));
+            let tag = documents::etag_of(&Sha256::digest(body.as_bytes()));
             let list = Arc::new(List { body: body.into(), tag });
-            kept().insert(of, (basis, Arc::clone(&list)));
+            cache().insert(key, (inputs, Arc::clone(&list)));
             list
         })
     }
@@ -82,7 +84,7 @@ fn list(ctx: &Ctx, resources: &Resources, version: &str, core: bool) -> String {
             let versions: Vec<Value> = group
                 .versions
                 .iter()
-                .map(|(version, source)| of_version(ctx, resources, &group.name, version, source))
+                .map(|(version, source)| version_discovery(ctx, resources, &group.name, version, source))
                 .collect();
             let metadata = if core { json!({}) } else { json!({"name": group.name}) };
             json!({"metadata": metadata, "versions": versions})
@@ -97,18 +99,18 @@ fn list(ctx: &Ctx, resources: &Resources, version: &str, core: bool) -> String {
 fn aggregated(ctx: &Ctx, version: &'static str, core: bool) -> Reply {
     let server = &ctx.server;
     let (resources, services) = (server.resources(), server.aggregation.services(&*server.store));
-    let basis = Basis(Arc::downgrade(&resources), Arc::downgrade(&services), server.aggregation.remote.generation());
-    let list = server.documents.lists.get((version, core), basis, || list(ctx, &resources, version, core));
+    let inputs = Inputs(Arc::downgrade(&resources), Arc::downgrade(&services), server.aggregation.remote.generation());
+    let list = server.documents.lists.get((version, core), inputs, || list(ctx, &resources, version, core));
     let content_type = if version == "v2" {
         "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList"
     } else {
         "application/json;g=apidiscovery.k8s.io;v=v2beta1;as=APIGroupDiscoveryList"
     };
-    let mut reply = if documents::is_known(ctx, &list.tag) {
-        documents::unchanged(&list.tag)
+    let mut reply = if documents::matches_etag(ctx, &list.tag) {
+        documents::not_modified(&list.tag)
     } else {
         let mut reply = reply::bytes(StatusCode::OK, content_type, list.body.clone());
-        documents::tag(&mut reply, &list.tag);
+        documents::set_etag(&mut reply, &list.tag);
         reply
     };
     reply.headers_mut().insert(http::header::VARY, http::HeaderValue::from_static("Accept"));
@@ -116,14 +118,14 @@ fn aggregated(ctx: &Ctx, version: &'static str, core: bool) -> Reply {
     reply
 }
 
-fn of_version(ctx: &Ctx, resources: &Resources, group: &str, version: &str, source: &Source) -> Value {
+fn version_discovery(ctx: &Ctx, resources: &Resources, group: &str, version: &str, source: &Source) -> Value {
     let Source::Remote(service) = source else {
-        let rows = resources.all().iter().filter(|row| row.group == group && row.version == version);
-        let list: Vec<Value> = rows.map(|row| discovered(row)).collect();
+        let served = resources.all().iter().filter(|resource| resource.group == group && resource.version == version);
+        let list: Vec<Value> = served.map(|resource| discovery_entry(resource)).collect();
         return json!({"version": version, "resources": list, "freshness": "Current"});
     };
-    let known = ctx.server.aggregation.remote.of(&service.name);
-    let (list, stale) = known.map_or((Value::Null, true), |known| (known.resources.clone(), known.stale));
+    let cached = ctx.server.aggregation.remote.of(&service.name);
+    let (list, stale) = cached.map_or((Value::Null, true), |cached| (cached.resources.clone(), cached.stale));
     let mut value = json!({"version": version});
     if list.as_array().is_some_and(|list| !list.is_empty()) {
         value["resources"] = list;
@@ -132,40 +134,40 @@ fn of_version(ctx: &Ctx, resources: &Resources, group: &str, version: &str, sour
     value
 }
 
-/// Group and version are left empty where they are those of the resource.
-fn kind_of(row: &Resource, kind: &str, kind_group_version: &str) -> Value {
+/// Returns a `responseKind`. For built-in kinds, group and version are empty if they equal the resource's.
+fn kind_of(resource: &Resource, kind: &str, kind_group_version: &str) -> Value {
     let (group, version) = match kind_group_version {
-        "" if row.custom.is_some() => (row.group.as_str(), row.version.as_str()),
+        "" if resource.custom.is_some() => (resource.group.as_str(), resource.version.as_str()),
         "" => ("", ""),
         other => other.split_once('/').unwrap_or(("", other)),
     };
     json!({"group": group, "version": version, "kind": kind})
 }
 
-/// Tells clients when the form changes in which objects are stored. Source: `discovery.StorageVersionHash`.
-fn storage_version_hash(row: &Resource) -> Option<String> {
-    if !row.stored {
+/// Returns the hash by which clients detect a change of storage version. Source: `discovery.StorageVersionHash`.
+fn storage_version_hash(resource: &Resource) -> Option<String> {
+    if !resource.stored {
         return None;
     }
-    let stored = &row.storage;
+    let stored = &resource.storage;
     let digest = Sha256::digest(format!("{}/{}/{}", stored.group, stored.version, stored.kind));
     Some(base64::engine::general_purpose::STANDARD.encode(digest.get(..8)?))
 }
 
-fn discovered(row: &Resource) -> Value {
+fn discovery_entry(resource: &Resource) -> Value {
     let mut item = json!({
-        "resource": row.plural, "responseKind": kind_of(row, &row.kind, ""),
-        "scope": if row.namespaced { "Namespaced" } else { "Cluster" }, "singularResource": row.singular, "verbs": row.verbs,
+        "resource": resource.plural, "responseKind": kind_of(resource, &resource.kind, ""),
+        "scope": if resource.namespaced { "Namespaced" } else { "Cluster" }, "singularResource": resource.singular, "verbs": resource.verbs,
     });
-    if !row.short_names.is_empty() {
-        item["shortNames"] = json!(row.short_names);
+    if !resource.short_names.is_empty() {
+        item["shortNames"] = json!(resource.short_names);
     }
-    if !row.categories.is_empty() {
-        item["categories"] = json!(row.categories);
+    if !resource.categories.is_empty() {
+        item["categories"] = json!(resource.categories);
     }
-    if !row.subresources.is_empty() {
-        let subresources = row.subresources.iter().map(|sub| {
-            json!({"subresource": sub.name, "responseKind": kind_of(row, &sub.kind, &sub.kind_group_version), "verbs": sub.verbs})
+    if !resource.subresources.is_empty() {
+        let subresources = resource.subresources.iter().map(|sub| {
+            json!({"subresource": sub.name, "responseKind": kind_of(resource, &sub.kind, &sub.kind_group_version), "verbs": sub.verbs})
         });
         item["subresources"] = subresources.collect();
     }
@@ -181,7 +183,7 @@ pub(super) fn core(ctx: &Ctx) -> Result<Reply, Status> {
         "kind": "APIVersions", "versions": ["v1"],
         "serverAddressByClientCIDRs": [{"clientCIDR": "0.0.0.0/0", "serverAddress": address}],
     });
-    answer(ctx, &document)
+    respond(ctx, &document)
 }
 
 pub(super) fn all(ctx: &Ctx) -> Result<Reply, Status> {
@@ -189,11 +191,11 @@ pub(super) fn all(ctx: &Ctx) -> Result<Reply, Status> {
         return Ok(aggregated(ctx, version, false));
     }
     let groups: Vec<Value> =
-        aggregation::groups(&ctx.server).iter().filter(|group| !group.name.is_empty()).map(described).collect();
-    answer(ctx, &json!({"kind": "APIGroupList", "apiVersion": "v1", "groups": groups}))
+        aggregation::groups(&ctx.server).iter().filter(|group| !group.name.is_empty()).map(api_group).collect();
+    respond(ctx, &json!({"kind": "APIGroupList", "apiVersion": "v1", "groups": groups}))
 }
 
-fn described(group: &Group) -> Value {
+fn api_group(group: &Group) -> Value {
     let versions: Vec<Value> = group
         .versions
         .iter()
@@ -202,22 +204,22 @@ fn described(group: &Group) -> Value {
     json!({"name": group.name, "versions": versions, "preferredVersion": versions.first()})
 }
 
-pub(super) fn one(ctx: &Ctx, name: &str) -> Result<Reply, Status> {
+pub(super) fn group(ctx: &Ctx, name: &str) -> Result<Reply, Status> {
     let groups = aggregation::groups(&ctx.server);
     let group = groups.iter().find(|group| group.name == name && !name.is_empty()).ok_or_else(Status::no_such_path)?;
     let mut value = json!({"kind": "APIGroup", "apiVersion": "v1"});
-    if let (Some(fields), Value::Object(more)) = (value.as_object_mut(), described(group)) {
+    if let (Some(fields), Value::Object(more)) = (value.as_object_mut(), api_group(group)) {
         fields.extend(more);
     }
-    answer(ctx, &value)
+    respond(ctx, &value)
 }
 
 pub(super) fn resources(ctx: &Ctx, group: &str, version: &str) -> Result<Reply, Status> {
     let resources = ctx.server.resources();
     let mut list = Vec::new();
-    for row in resources.all().iter().filter(|row| row.group == group && row.version == version) {
-        list.push(listed(row));
-        list.extend(row.subresources.iter().map(|sub| listed_subresource(row, sub)));
+    for resource in resources.all().iter().filter(|resource| resource.group == group && resource.version == version) {
+        list.push(api_resource(resource));
+        list.extend(resource.subresources.iter().map(|sub| api_subresource(resource, sub)));
     }
     if list.is_empty() {
         return Err(Status::no_such_path());
@@ -227,28 +229,28 @@ pub(super) fn resources(ctx: &Ctx, group: &str, version: &str) -> Result<Reply, 
     if !group.is_empty() {
         value["apiVersion"] = "v1".into();
     }
-    answer(ctx, &value)
+    respond(ctx, &value)
 }
 
-fn listed(row: &Resource) -> Value {
+fn api_resource(resource: &Resource) -> Value {
     let mut item = json!({
-        "name": row.plural, "singularName": row.singular, "namespaced": row.namespaced, "kind": row.kind, "verbs": row.verbs,
+        "name": resource.plural, "singularName": resource.singular, "namespaced": resource.namespaced, "kind": resource.kind, "verbs": resource.verbs,
     });
-    if !row.short_names.is_empty() {
-        item["shortNames"] = json!(row.short_names);
+    if !resource.short_names.is_empty() {
+        item["shortNames"] = json!(resource.short_names);
     }
-    if !row.categories.is_empty() {
-        item["categories"] = json!(row.categories);
+    if !resource.categories.is_empty() {
+        item["categories"] = json!(resource.categories);
     }
-    if let Some(hash) = storage_version_hash(row) {
+    if let Some(hash) = storage_version_hash(resource) {
         item["storageVersionHash"] = hash.into();
     }
     item
 }
 
-fn listed_subresource(row: &Resource, sub: &Subresource) -> Value {
+fn api_subresource(resource: &Resource, sub: &Subresource) -> Value {
     let mut item = json!({
-        "name": format!("{}/{}", row.plural, sub.name), "singularName": "", "namespaced": row.namespaced, "kind": sub.kind,
+        "name": format!("{}/{}", resource.plural, sub.name), "singularName": "", "namespaced": resource.namespaced, "kind": sub.kind,
         "verbs": sub.verbs,
     });
     if !sub.kind_group_version.is_empty() {
@@ -259,7 +261,7 @@ fn listed_subresource(row: &Resource, sub: &Subresource) -> Value {
     item
 }
 
-/// What `/` lists.
+/// Returns the paths listed at `/`.
 pub(super) fn paths(ctx: &Ctx) -> Vec<String> {
     let mut paths = vec![
         "/.well-known/openid-configuration".to_owned(),
@@ -294,17 +296,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lists_are_made_again_only_when_something_changed() {
-        let (lists, resources, services) = (Lists::default(), Arc::default(), Arc::default());
-        let made = |resources: &Arc<Resources>, generation: u64, body: &str| {
-            let basis = Basis(Arc::downgrade(resources), Arc::downgrade(&services), generation);
-            lists.get(("v2", true), basis, || body.to_owned()).body.clone()
+    fn rebuilds_lists_only_when_inputs_change() {
+        let (lists, resources, services) = (ListCache::default(), Arc::default(), Arc::default());
+        let cached_body = |resources: &Arc<Resources>, generation: u64, body: &str| {
+            let inputs = Inputs(Arc::downgrade(resources), Arc::downgrade(&services), generation);
+            lists.get(("v2", true), inputs, || body.to_owned()).body.clone()
         };
         let bodies = [
-            made(&resources, 1, "a"),
-            made(&resources, 1, "b"),
-            made(&resources, 2, "c"),
-            made(&Arc::default(), 2, "d"),
+            cached_body(&resources, 1, "a"),
+            cached_body(&resources, 1, "b"),
+            cached_body(&resources, 2, "c"),
+            cached_body(&Arc::default(), 2, "d"),
         ];
         assert_eq!(bodies, ["a", "a", "c", "d"]);
     }

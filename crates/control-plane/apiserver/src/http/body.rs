@@ -1,4 +1,4 @@
-//! Bodies of requests, read whole and bounded, and what becomes of those that nobody reads.
+//! Reads request bodies up to a size limit, and drains those that handlers leave unread.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -15,11 +15,11 @@ use tokio::sync::oneshot;
 
 /// Source: upstream's `MaxRequestBodyBytes`.
 pub(crate) const BODY_BYTES_MAX: usize = 3 * 1024 * 1024;
-/// What is read and thrown away of a body that nobody reads. Who is answered before he has sent everything may lose the answer.
-const DRAINED_BYTES_MAX: usize = 64 * 1024 * 1024;
-/// From one piece of such a body to the next.
-const DRAINED_PAUSE_MAX: Duration = Duration::from_secs(5);
-const DRAINED_TIME_MAX: Duration = Duration::from_secs(60);
+/// Limit on how much of an unread body is drained. A client that is still sending may lose the response.
+const DRAIN_BYTES_MAX: usize = 64 * 1024 * 1024;
+/// Time allowed between chunks while draining.
+const DRAIN_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) async fn read_whole(mut body: Body) -> Result<Bytes, Status> {
     if body.size_hint().lower() > BODY_BYTES_MAX as u64 {
@@ -44,67 +44,67 @@ fn too_large() -> Status {
     Status::too_large(format!("Request entity too large: limit is {BODY_BYTES_MAX}"))
 }
 
-/// A body that is handed back when it is given up before its end.
-struct Lent {
-    own: Option<(Incoming, oneshot::Sender<Incoming>)>,
-    /// The client sends nothing until it is told to, which reading does.
-    waits: bool,
+/// A body that returns itself through a channel if it is dropped before its end.
+struct Reclaimable {
+    inner: Option<(Incoming, oneshot::Sender<Incoming>)>,
+    /// The client sends nothing before `100 Continue`, which the first read triggers.
+    expects_continue: bool,
 }
 
-impl http_body::Body for Lent {
+impl http_body::Body for Reclaimable {
     type Data = Bytes;
     type Error = BoxError;
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
-        self.waits = false;
-        match &mut self.own {
+        self.expects_continue = false;
+        match &mut self.inner {
             Some((body, _)) => Pin::new(body).poll_frame(cx).map_err(BoxError::from),
             None => Poll::Ready(None),
         }
     }
 
     fn is_end_stream(&self) -> bool {
-        self.own.as_ref().is_none_or(|(body, _)| body.is_end_stream())
+        self.inner.as_ref().is_none_or(|(body, _)| body.is_end_stream())
     }
 
     fn size_hint(&self) -> SizeHint {
-        self.own.as_ref().map(|(body, _)| body.size_hint()).unwrap_or_default()
+        self.inner.as_ref().map(|(body, _)| body.size_hint()).unwrap_or_default()
     }
 }
 
-impl Drop for Lent {
+impl Drop for Reclaimable {
     fn drop(&mut self) {
-        if let Some((body, back)) = self.own.take()
-            && !self.waits
+        if let Some((body, sender)) = self.inner.take()
+            && !self.expects_continue
             && !body.is_end_stream()
         {
-            // Who lent it may be gone.
-            let _ = back.send(body);
+            // The receiver may be gone.
+            let _ = sender.send(body);
         }
     }
 }
 
-/// Lends the body of a request to whoever answers it, if it has one. What nobody read comes back.
-pub(crate) fn lend(request: Request<Incoming>) -> (Request<Body>, Option<oneshot::Receiver<Incoming>>) {
+/// Wraps a request's body, if it has one, so that its unread remainder arrives on the returned channel.
+pub(crate) fn reclaimable(request: Request<Incoming>) -> (Request<Body>, Option<oneshot::Receiver<Incoming>>) {
     if request.body().is_end_stream() {
         return (request.map(|body| body.map_err(BoxError::from).boxed_unsync()), None);
     }
-    let (back, rest) = oneshot::channel();
-    let waits = request.headers().contains_key(header::EXPECT);
-    (request.map(|body| Lent { own: Some((body, back)), waits }.boxed_unsync()), Some(rest))
+    let (sender, unread) = oneshot::channel();
+    let expects_continue = request.headers().contains_key(header::EXPECT);
+    (request.map(|body| Reclaimable { inner: Some((body, sender)), expects_continue }.boxed_unsync()), Some(unread))
 }
 
-/// Reads the rest of a body and throws it away, as long as more of it comes, before the answer goes out.
-/// Clients may lose one that comes while they send: curl 7.88 forgets it when RST_STREAM follows at once, and a connection
-/// that is closed with unread bytes, as those of strangers are, takes back what it brought.
-pub(crate) async fn drain(mut rest: Incoming) {
+/// Discards the rest of a body before the response is sent. Clients can lose a response that arrives while they are
+/// sending: curl 7.88 drops it if RST_STREAM follows immediately, and closing a connection with unread bytes, as
+/// happens to unauthenticated clients, resets it.
+pub(crate) async fn drain(mut unread: Incoming) {
     let all = async {
         let mut read = 0;
-        while read <= DRAINED_BYTES_MAX
-            && let Ok(Some(Ok(frame))) = tokio::time::timeout(DRAINED_PAUSE_MAX, rest.frame()).await
+        while read <= DRAIN_BYTES_MAX
+            && let Ok(Some(Ok(frame))) = tokio::time::timeout(DRAIN_IDLE_TIMEOUT, unread.frame()).await
         {
             read += frame.data_ref().map_or(0, Bytes::len);
         }
     };
-    let _ = tokio::time::timeout(DRAINED_TIME_MAX, all).await;
+    let _ = tokio::time::timeout(DRAIN_TIMEOUT, all).await;
 }

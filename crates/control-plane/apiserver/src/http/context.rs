@@ -1,4 +1,4 @@
-//! One request on its way.
+//! The per-request context.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
@@ -8,7 +8,7 @@ use coracle_api_access::Selectors;
 use coracle_api_meta::{Status, UserInfo, go_quote};
 use http::{HeaderMap, Method, Uri};
 
-use super::audit::Trail;
+use super::audit::AuditContext;
 use super::authz;
 use super::negotiate::Accept;
 use super::query::Query;
@@ -16,38 +16,38 @@ use super::request_info::RequestInfo;
 use crate::registry::resources::Resource;
 use crate::server::Server;
 
-/// Warnings of one answer.
+/// Limit on the warnings in one response.
 const WARNINGS_MAX: usize = 50;
 
-/// What handlers know about a request besides its body.
+/// Everything that handlers know about a request except its body.
 pub(crate) struct Ctx {
     pub server: Arc<Server>,
     pub user: Arc<UserInfo>,
     pub info: RequestInfo,
     pub method: Method,
     pub query: Query,
-    /// As it came, for the audit log and what is passed on.
+    /// The original URI, for auditing and proxying.
     pub uri: Uri,
     pub headers: HeaderMap,
     pub audit_id: String,
     pub received: jiff::Timestamp,
-    /// The same moment, for what takes time from then on.
-    pub begun: Instant,
-    /// Who is connected.
+    /// `received` on the monotonic clock.
+    pub started: Instant,
+    /// The client's address. `None` for in-process requests.
     pub peer_address: Option<std::net::IpAddr>,
-    /// What a list, watch or deletion of a collection is limited to, for authorizers.
+    /// The selectors of a list, watch or deletecollection, for authorizers.
     pub selectors: Option<Selectors>,
-    /// Who acts as the user.
+    /// The authenticated user, if `user` is impersonated.
     pub impersonator: Option<Arc<UserInfo>>,
-    /// The verb of the constrained impersonation.
+    /// The verb that allowed a constrained impersonation.
     pub constraint: Option<String>,
-    /// What the audit log wants to know.
-    pub trail: Trail,
-    /// Of a deletion, as the client sent them.
+    /// Data collected for the request's audit events.
+    pub audit: AuditContext,
+    /// The `DeleteOptions` that the client sent.
     pub delete_options: OnceLock<coracle_api_meta::Value>,
-    /// Whether authorization let it pass.
+    /// Whether the request was authorized.
     pub is_allowed: AtomicBool,
-    /// Whether it went to the store with a write, whatever became of that.
+    /// Whether the request has attempted a commit, successfully or not.
     pub has_written: AtomicBool,
     warnings: Mutex<Vec<String>>,
     waited_micros: AtomicU64,
@@ -65,9 +65,9 @@ impl Ctx {
     ) -> Self {
         Self {
             selectors: authz::selectors(&info, &query),
-            trail: Trail::default(),
+            audit: AuditContext::default(),
             received: crate::time::now(),
-            begun: Instant::now(),
+            started: Instant::now(),
             peer_address: None,
             impersonator: None,
             constraint: None,
@@ -87,7 +87,7 @@ impl Ctx {
         }
     }
 
-    /// A request of the server itself, which is no client's.
+    /// Returns a context for an operation of the server itself.
     pub(crate) fn internal(server: Arc<Server>) -> Self {
         let user = UserInfo::authenticated("system:apiserver", &["system:masters"]);
         Self::new(
@@ -103,10 +103,10 @@ impl Ctx {
 
     /// Adds an annotation to the request's audit events.
     pub(crate) fn annotate(&self, key: &str, value: &str) {
-        self.trail.annotate(key, value);
+        self.audit.annotate(key, value);
     }
 
-    /// Adds a `Warning` header to the answer.
+    /// Adds a `Warning` header to the response.
     pub(crate) fn warn(&self, text: impl Into<String>) {
         let text = text.into();
         let mut warnings = self.warnings.lock().unwrap_or_else(PoisonError::into_inner);
@@ -115,13 +115,13 @@ impl Ctx {
         }
     }
 
-    /// Notes time that was spent on others: on webhooks, or on requests that had their turn before.
-    pub(crate) fn waited(&self, time: Duration) {
+    /// Records time spent waiting for webhooks or in a flow control queue.
+    pub(crate) fn record_wait(&self, time: Duration) {
         self.waited_micros.fetch_add(u64::try_from(time.as_micros()).unwrap_or_default(), Ordering::Relaxed);
     }
 
-    /// All of that time. Source: `LatencyTrackers`.
-    pub(crate) fn waits(&self) -> Duration {
+    /// Returns the total recorded wait time. Source: `LatencyTrackers`.
+    pub(crate) fn wait_time(&self) -> Duration {
         Duration::from_micros(self.waited_micros.load(Ordering::Relaxed))
     }
 
@@ -133,31 +133,31 @@ impl Ctx {
         Accept::read(&self.headers, self.is_pretty(), true)
     }
 
-    /// As [`Ctx::accept`], for answers that hold objects of `resource`: custom ones have no protobuf.
+    /// Like [`Ctx::accept`], for objects of `resource`. Custom resources have no protobuf encoding.
     pub(crate) fn accept_of(&self, resource: &Resource) -> Result<Accept, Status> {
         Accept::read(&self.headers, self.is_pretty(), resource.custom.is_none())
     }
 
-    /// As [`Ctx::accept`], for answers that have no rows to show: tables are not offered.
+    /// Like [`Ctx::accept`], for responses that cannot be shown as a table.
     pub(crate) fn accept_without_table(&self) -> Result<Accept, Status> {
         Accept::read_without_table(&self.headers, self.is_pretty())
     }
 
-    /// Whether the server itself has the resource, and the subresource, that the path names.
+    /// Returns whether the resource and subresource in the path are served locally.
     pub(crate) fn is_known(&self) -> bool {
         let info = &self.info;
         if !info.is_resource {
             return false;
         }
         let found = self.server.resources().find(&info.group, &info.version, &info.resource);
-        found.is_some_and(|row| info.subresource.is_empty() || row.subresource(&info.subresource).is_some())
+        found.is_some_and(|resource| info.subresource.is_empty() || resource.subresource(&info.subresource).is_some())
     }
 
-    /// Whether a person reads the answer. Source: `isPrettyPrint`.
+    /// Returns whether to pretty-print the response. Source: `isPrettyPrint`.
     pub(crate) fn is_pretty(&self) -> bool {
         match self.query.get("pretty") {
             "" => ["curl", "Wget", "Mozilla/5.0"].iter().any(|agent| self.user_agent().starts_with(agent)),
-            said => matches!(said, "1" | "t" | "T" | "true" | "TRUE" | "True"),
+            value => matches!(value, "1" | "t" | "T" | "true" | "TRUE" | "True"),
         }
     }
 

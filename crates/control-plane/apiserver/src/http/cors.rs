@@ -1,4 +1,4 @@
-//! Pages of other origins that may call the API. Source: `k8s.io/apiserver/pkg/server/filters/cors.go`.
+//! Cross-origin resource sharing (CORS). Source: `k8s.io/apiserver/pkg/server/filters/cors.go`.
 
 use coracle_api_meta::regexp;
 use coracle_client::full_body;
@@ -7,8 +7,8 @@ use regex::Regex;
 
 use super::Reply;
 
-/// What browsers are told beside the origin.
-const TOLD: [(header::HeaderName, &str); 4] = [
+/// Response headers sent along with the allowed origin.
+const CORS_HEADERS: [(header::HeaderName, &str); 4] = [
     (header::ACCESS_CONTROL_ALLOW_METHODS, "POST, GET, OPTIONS, PUT, DELETE, PATCH"),
     (
         header::ACCESS_CONTROL_ALLOW_HEADERS,
@@ -18,30 +18,31 @@ const TOLD: [(header::HeaderName, &str); 4] = [
     (header::ACCESS_CONTROL_ALLOW_CREDENTIALS, "true"),
 ];
 
-/// Patterns of origins; none allows none.
+/// Regular expressions for allowed origins. An empty list disables CORS.
 #[derive(Debug, Clone, Default)]
 pub struct AllowedOrigins(Vec<Regex>);
 
 impl AllowedOrigins {
-    /// Checks the patterns as upstream does: each must hold the host at both ends.
+    /// Compiles the patterns. As upstream, each must be pinned to the start and end of the host.
     pub fn new(patterns: &[String]) -> Result<Self, String> {
         let read = |pattern: &String| {
-            let wrong = |why: &str| format!("--cors-allowed-origins has an invalid regular expression: {why}");
+            let invalid =
+                |message: &str| format!("--cors-allowed-origins has an invalid regular expression: {message}");
             if pattern.is_empty() {
                 return Err("empty value in --cors-allowed-origins".to_owned());
             }
             let starts = ["^", "//"].iter().any(|mark| pattern.contains(mark));
             let ends = ["$", ":"].iter().any(|mark| pattern.contains(mark));
             if !starts || !ends {
-                let why = "regular expression does not pin to start/end of host in the origin header";
-                return Err(wrong(why));
+                let message = "regular expression does not pin to start/end of host in the origin header";
+                return Err(invalid(message));
             }
-            regexp::compile(pattern).map_err(|error| wrong(&error))
+            regexp::compile(pattern).map_err(|error| invalid(&error))
         };
         patterns.iter().map(read).collect::<Result<_, _>>().map(Self)
     }
 
-    /// The origin of a request, when it may call.
+    /// Returns the request's origin if it is allowed.
     pub(super) fn origin<B>(&self, request: &Request<B>) -> Option<HeaderValue> {
         let origin = request.headers().get(header::ORIGIN).filter(|_| !self.0.is_empty())?;
         let text = origin.to_str().ok()?;
@@ -49,7 +50,7 @@ impl AllowedOrigins {
     }
 }
 
-/// The answer to a browser that asks whether it may ask.
+/// Returns the response to a preflight request, or `None` for any other method.
 pub(super) fn preflight(method: &Method) -> Option<Reply> {
     let mut reply = Reply::new(full_body(""));
     *reply.status_mut() = StatusCode::NO_CONTENT;
@@ -58,7 +59,7 @@ pub(super) fn preflight(method: &Method) -> Option<Reply> {
 
 pub(super) fn add_headers(headers: &mut HeaderMap, origin: HeaderValue) {
     headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
-    for (name, value) in TOLD {
+    for (name, value) in CORS_HEADERS {
         headers.insert(name, HeaderValue::from_static(value));
     }
 }
@@ -68,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn origins_by_pattern() {
+    fn matches_origins_by_pattern() {
         let allowed = |pattern: &str| AllowedOrigins::new(&[pattern.to_owned()]);
         let origins = allowed(r"^https://(\w+\.)?example\.com$").expect("a pattern");
         let is_allowed = |origin: &str| {
@@ -77,13 +78,13 @@ mod tests {
         };
         assert!(is_allowed("https://example.com") && is_allowed("https://a.example.com"));
         assert!(!is_allowed("https://example.com.evil.test") && !is_allowed("http://example.com"));
-        for (pattern, why) in [
+        for (pattern, message) in [
             ("example.com", "does not pin to start/end of host"),
             ("^https://(", "unclosed group"),
             ("", "empty value in --cors-allowed-origins"),
         ] {
-            let error = allowed(pattern).expect_err("refused");
-            assert!(error.contains(why) || pattern == "^https://(", "{error}");
+            let error = allowed(pattern).expect_err("rejected");
+            assert!(error.contains(message) || pattern == "^https://(", "{error}");
         }
     }
 }

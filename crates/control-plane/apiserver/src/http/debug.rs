@@ -1,4 +1,4 @@
-//! Pages about the server itself: `/statusz`, `/flagz`, `/debug/pprof`. Source: `k8s.io/component-base/zpages`.
+//! Debug pages: `/statusz`, `/flagz` and `/debug/pprof`. Source: `k8s.io/component-base/zpages`.
 
 use http::{HeaderValue, StatusCode, header};
 
@@ -19,7 +19,7 @@ pub(crate) fn statusz(ctx: &Ctx, version: &str) -> Reply {
     reply::text(StatusCode::OK, text)
 }
 
-/// The flags that were given.
+/// Lists the command-line flags.
 pub(crate) fn flagz(ctx: &Ctx) -> Reply {
     let mut text = format!("\n\napiserver flagz\n{WARNING}\n");
     for (name, value) in &ctx.server.config.options.flags {
@@ -28,7 +28,7 @@ pub(crate) fn flagz(ctx: &Ctx) -> Reply {
     reply::text(StatusCode::OK, text)
 }
 
-/// There is no Go runtime to profile: the index is empty, and no profile is known.
+/// Serves an empty index and no profiles, because there is no Go runtime to profile.
 pub(crate) fn pprof(ctx: &Ctx, profile: &[&str]) -> Reply {
     if !ctx.server.config.options.profiling {
         return plain(StatusCode::NOT_FOUND, "404 page not found\n");

@@ -7,8 +7,8 @@ use super::metrics::histogram::Text;
 use super::{Ctx, Reply, reply};
 use crate::server::Server;
 
-/// Checks by name, with the endpoints that they are not part of. What upstream starts after it serves is done here before: those
-/// checks are for who looks for them, and name only what this server does too.
+/// Check names, each with the endpoints that omit it. Upstream's post-start hooks run before serving here, so their
+/// checks always pass. They are listed for tools that look for them, and only where this server does the same work.
 const CHECKS: &[(&str, &[&str])] = &[
     ("ping", &[]),
     ("log", &[]),
@@ -48,50 +48,51 @@ const CHECKS: &[(&str, &[&str])] = &[
     ("shutdown", &["healthz", "livez"]),
 ];
 
-/// Where keys are kept by plug-ins. Source: `kmsReloadHealthCheckName`.
-const PLUGINS: &str = "kms-providers";
+/// The check for KMS plugins. Source: `kmsReloadHealthCheckName`.
+const KMS_CHECK: &str = "kms-providers";
 
-/// Why a check fails.
+/// Runs a check and returns its error, if any.
 fn failure(server: &Server, endpoint: &str, check: &str) -> Option<String> {
     match check {
-        // A full disk is no reason to start again.
+        // A restart does not fix a full disk.
         "etcd" if endpoint == "livez" => None,
         "etcd" | "etcd-readiness" => server.store.trouble().map(|error| error.to_string()),
-        "shutdown" => server.is_ending().then(|| "process is shutting down".to_owned()),
+        "shutdown" => server.is_shutting_down().then(|| "process is shutting down".to_owned()),
         _ => None,
     }
 }
 
-/// What plug-ins of the encryption say.
+/// Runs the KMS health check and returns its error, if any.
 async fn encryption_failure(server: &Server) -> Option<String> {
-    let own = server.config.encryption.clone()?;
-    let checked = tokio::task::spawn_blocking(move || own.check()).await;
+    let encryption = server.config.encryption.clone()?;
+    let checked = tokio::task::spawn_blocking(move || encryption.check()).await;
     checked.unwrap_or_else(|error| Err(error.to_string())).err()
 }
 
-/// `check` are the parts of the path behind the endpoint.
-pub(crate) async fn answer(ctx: &Ctx, endpoint: &str, check: &[&str]) -> Reply {
-    // Nor are plug-ins that do not answer.
-    let plugins = endpoint != "livez" && ctx.server.config.encryption.as_ref().is_some_and(|own| own.has_check());
-    let own = CHECKS.iter().filter(|(_, not)| !not.contains(&endpoint)).map(|(name, _)| *name);
-    let own: Vec<&str> = own.chain(plugins.then_some(PLUGINS)).collect();
-    let wanted = check.join("/");
-    if !wanted.is_empty() && !own.contains(&wanted.as_str()) {
+/// Serves a health endpoint. `check` holds the path segments after it.
+pub(crate) async fn handle(ctx: &Ctx, endpoint: &str, check: &[&str]) -> Reply {
+    // A restart does not fix an unresponsive KMS plugin either.
+    let plugins =
+        endpoint != "livez" && ctx.server.config.encryption.as_ref().is_some_and(|encryption| encryption.has_check());
+    let checks = CHECKS.iter().filter(|(_, excluded_from)| !excluded_from.contains(&endpoint)).map(|(name, _)| *name);
+    let checks: Vec<&str> = checks.chain(plugins.then_some(KMS_CHECK)).collect();
+    let requested = check.join("/");
+    if !requested.is_empty() && !checks.contains(&requested.as_str()) {
         return plain(StatusCode::NOT_FOUND, "404 page not found\n".to_owned());
     }
-    let asked = plugins && (wanted.is_empty() || wanted == PLUGINS);
-    let plugins = if asked { encryption_failure(&ctx.server).await } else { None };
-    let failure = |name: &str| if name == PLUGINS { plugins.clone() } else { failure(&ctx.server, endpoint, name) };
-    match own.iter().find(|name| **name == wanted) {
-        None => all(ctx, endpoint, &own, failure),
+    let checks_kms = plugins && (requested.is_empty() || requested == KMS_CHECK);
+    let plugins = if checks_kms { encryption_failure(&ctx.server).await } else { None };
+    let failure = |name: &str| if name == KMS_CHECK { plugins.clone() } else { failure(&ctx.server, endpoint, name) };
+    match checks.iter().find(|name| **name == requested) {
+        None => check_all(ctx, endpoint, &checks, failure),
         Some(name) => match failure(name) {
             None => plain(StatusCode::OK, "ok".to_owned()),
-            Some(why) => plain(StatusCode::INTERNAL_SERVER_ERROR, format!("internal server error: {why}\n")),
+            Some(error) => plain(StatusCode::INTERNAL_SERVER_ERROR, format!("internal server error: {error}\n")),
         },
     }
 }
 
-fn all(ctx: &Ctx, endpoint: &str, checks: &[&str], failure: impl Fn(&str) -> Option<String>) -> Reply {
+fn check_all(ctx: &Ctx, endpoint: &str, checks: &[&str], failure: impl Fn(&str) -> Option<String>) -> Reply {
     let mut unknown: Vec<&str> = ctx.query.all("exclude").collect();
     unknown.sort_unstable();
     unknown.dedup();
@@ -107,8 +108,8 @@ fn all(ctx: &Ctx, endpoint: &str, checks: &[&str], failure: impl Fn(&str) -> Opt
         let status = if problem.is_some() { "error" } else { "success" };
         let labels = format!("name=\"{name}\",status=\"{status}\",type=\"{endpoint}\"");
         ctx.server.metrics.health_checks.add(labels);
-        if let Some(why) = problem {
-            tracing::warn!(check = name, %why, "{endpoint} check failed");
+        if let Some(error) = problem {
+            tracing::warn!(check = name, %error, "{endpoint} check failed");
             failed = true;
             text.push_str(&format!("[-]{name} failed: reason withheld\n"));
         } else {
@@ -129,14 +130,14 @@ fn all(ctx: &Ctx, endpoint: &str, checks: &[&str], failure: impl Fn(&str) -> Opt
     plain(StatusCode::OK, format!("{text}{endpoint} check passed\n"))
 }
 
-/// The text of `/metrics/slis`. Source: `k8s.io/component-base/metrics/prometheus/slis`.
+/// Renders `/metrics/slis`. Source: `k8s.io/component-base/metrics/prometheus/slis`.
 pub(crate) fn slis(ctx: &Ctx) -> String {
     let mut text = Text::default();
     text.family("kubernetes_healthcheck", "gauge", "[STABLE] This metric records the result of a single healthcheck.");
     for endpoint in ["healthz", "livez", "readyz"] {
-        for (name, _) in CHECKS.iter().filter(|(_, not)| !not.contains(&endpoint)) {
-            let good = u8::from(failure(&ctx.server, endpoint, name).is_none());
-            text.sample("kubernetes_healthcheck", &format!("name=\"{name}\",type=\"{endpoint}\""), good);
+        for (name, _) in CHECKS.iter().filter(|(_, excluded_from)| !excluded_from.contains(&endpoint)) {
+            let valid = u8::from(failure(&ctx.server, endpoint, name).is_none());
+            text.sample("kubernetes_healthcheck", &format!("name=\"{name}\",type=\"{endpoint}\""), valid);
         }
     }
     let help = "[STABLE] This metric records the results of all healthcheck.";

@@ -1,4 +1,4 @@
-//! Acting as somebody else: constrained to what is done (KEP-5284), or in the old way.
+//! Impersonation, both constrained (KEP-5284) and legacy.
 //! Source: `k8s.io/apiserver/pkg/endpoints/filters/impersonation`.
 
 use std::collections::{BTreeMap, HashMap};
@@ -9,7 +9,7 @@ use coracle_api_access::Attributes;
 use coracle_api_meta::{FieldError, FieldPath, Status, UserInfo, names};
 use http::HeaderMap;
 
-use super::authz::{Verdict, attributes_of, forbidden_for};
+use super::authz::{Verdict, attributes_of, forbidden_status};
 use super::query::decode;
 use super::{Ctx, metrics::Durations};
 use crate::server::Server;
@@ -17,12 +17,13 @@ use crate::server::Server;
 const AUTHENTICATION: &str = "authentication.k8s.io";
 const NODE_NAME: &str = "authentication.kubernetes.io/node-name";
 const NODE_KEYS: &str = "authentication.kubernetes.io/associated-node-keys";
-/// From so many values on, the right to all of them is looked for first. Source: `manyAuthorizationChecksInLoop`.
-const MANY: usize = 4;
-/// Users of whom the last mode is known.
-const REMEMBERED_MAX: usize = 1024;
+/// With this many values or more, a wildcard permission is checked first.
+/// Source: `manyAuthorizationChecksInLoop`.
+const WILDCARD_THRESHOLD: usize = 4;
+/// Limit on users whose last successful mode is cached.
+const CACHED_MODES_MAX: usize = 1024;
 
-/// The ways of acting as somebody, the most limited first.
+/// Impersonation modes, most constrained first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Mode {
     AssociatedNode,
@@ -54,19 +55,19 @@ impl Mode {
         if self.is_constrained() { format!("impersonate:{}", self.name()) } else { "impersonate".to_owned() }
     }
 
-    /// The group of users and groups.
+    /// Returns the API group in which `users` and `groups` are authorized.
     fn group(self) -> &'static str {
         if self.is_constrained() { AUTHENTICATION } else { "" }
     }
 
-    fn is_for(self, wanted: &UserInfo, user: &UserInfo) -> bool {
-        let bare = wanted.uid.is_empty() && wanted.groups.is_empty() && wanted.extra.is_empty();
-        let (node, account) = (node_of(&wanted.username), account_of(&wanted.username));
+    fn applies_to(self, requested: &UserInfo, user: &UserInfo) -> bool {
+        let bare = requested.uid.is_empty() && requested.groups.is_empty() && requested.extra.is_empty();
+        let (node, account) = (node_of(&requested.username), account_of(&requested.username));
         match self {
             Self::AssociatedNode => {
-                let own =
+                let user_node =
                     user.extra.get(NODE_NAME).filter(|values| values.len() == 1).and_then(|values| values.first());
-                bare && node.is_some() && account_of(&user.username).is_some() && own.map(String::as_str) == node
+                bare && node.is_some() && account_of(&user.username).is_some() && user_node.map(String::as_str) == node
             }
             Self::ArbitraryNode => bare && node.is_some(),
             Self::ServiceAccount => bare && account.is_some(),
@@ -76,7 +77,7 @@ impl Mode {
     }
 }
 
-/// What is remembered and counted of impersonation.
+/// The mode cache and metrics of impersonation.
 #[derive(Default)]
 pub(crate) struct Impersonation {
     last: Mutex<HashMap<String, Mode>>,
@@ -84,55 +85,55 @@ pub(crate) struct Impersonation {
     pub(crate) checks: Durations,
 }
 
-/// Who the request acts as.
-pub(crate) struct Assumed {
+/// The identity that a request has assumed.
+pub(crate) struct Impersonated {
     pub user: UserInfo,
     /// The verb of a constrained mode, for the audit log.
     pub constraint: Option<String>,
 }
 
-/// Whom the request acts as, when its user may; `None` when it acts as itself.
-pub(crate) async fn apply(ctx: &Ctx, headers: &HeaderMap) -> Result<Option<Assumed>, Status> {
-    let Some(wanted) = wanted(headers)? else { return Ok(None) };
-    let (own, started) = (&ctx.server.impersonation, Instant::now());
-    let found = Box::pin(assume(ctx, &wanted, own)).await;
+/// Authorizes the impersonation headers and returns the assumed identity, or `None` if there are no such headers.
+pub(crate) async fn apply(ctx: &Ctx, headers: &HeaderMap) -> Result<Option<Impersonated>, Status> {
+    let Some(requested) = requested_user(headers)? else { return Ok(None) };
+    let (state, started) = (&ctx.server.impersonation, Instant::now());
+    let found = Box::pin(try_modes(ctx, &requested, state)).await;
     let (mode, decision) = match &found {
         Ok((mode, _)) => (mode.name(), "allowed"),
         Err(_) => ("", "denied"),
     };
-    own.attempts.took(mode, decision, started.elapsed());
+    state.attempts.took(mode, decision, started.elapsed());
     let (mode, user) = found?;
-    Ok(Some(Assumed { user, constraint: mode.is_constrained().then(|| mode.verb()) }))
+    Ok(Some(Impersonated { user, constraint: mode.is_constrained().then(|| mode.verb()) }))
 }
 
-/// The user of the headers, as they say it.
-fn wanted(headers: &HeaderMap) -> Result<Option<UserInfo>, Status> {
-    let mut wanted = UserInfo::default();
+/// Parses the `Impersonate-*` headers.
+fn requested_user(headers: &HeaderMap) -> Result<Option<UserInfo>, Status> {
+    let mut requested = UserInfo::default();
     for (key, value) in headers {
         let Some(part) = key.as_str().strip_prefix("impersonate-") else { continue };
-        // Not ASCII alone: who left a name out would act as himself.
+        // Decode lossily: skipping a non-ASCII name would run the request as the impersonator.
         let value = String::from_utf8_lossy(value.as_bytes()).into_owned();
         match part {
-            "user" if wanted.username.is_empty() => wanted.username = value,
-            "uid" if wanted.uid.is_empty() => wanted.uid = value,
-            "group" => wanted.groups.push(value),
+            "user" if requested.username.is_empty() => requested.username = value,
+            "uid" if requested.uid.is_empty() => requested.uid = value,
+            "group" => requested.groups.push(value),
             _ => {
                 let Some(key) = part.strip_prefix("extra-") else { continue };
-                wanted.extra.entry(decode(key, false)).or_default().push(value);
+                requested.extra.entry(decode(key, false)).or_default().push(value);
             }
         }
     }
-    if !wanted.username.is_empty() {
-        return Ok(Some(wanted));
+    if !requested.username.is_empty() {
+        return Ok(Some(requested));
     }
-    if wanted.uid.is_empty() && wanted.groups.is_empty() && wanted.extra.is_empty() {
+    if requested.uid.is_empty() && requested.groups.is_empty() && requested.extra.is_empty() {
         return Ok(None);
     }
-    Err(Status::bad_request(format!("requested {} without impersonating a user name", in_go(&wanted))))
+    Err(Status::bad_request(format!("requested {} without impersonating a user name", format_like_go(&requested))))
 }
 
-/// The user as Go shows its fields.
-fn in_go(user: &UserInfo) -> String {
+/// Formats a user as Go's `%#v` does.
+fn format_like_go(user: &UserInfo) -> String {
     let list = |items: &[String]| {
         let items: Vec<String> = items.iter().map(|item| format!("{item:?}")).collect();
         if items.is_empty() { "[]string(nil)".to_owned() } else { format!("[]string{{{}}}", items.join(", ")) }
@@ -151,33 +152,33 @@ fn in_go(user: &UserInfo) -> String {
     )
 }
 
-/// Tries the modes, that of the last success first. What the first refusal said is told.
-async fn assume(ctx: &Ctx, wanted: &UserInfo, own: &Impersonation) -> Result<(Mode, UserInfo), Status> {
-    let remembered = || own.last.lock().unwrap_or_else(PoisonError::into_inner);
-    let last = remembered().get(&ctx.user.username).copied();
+/// Tries each applicable mode, starting with the last one that succeeded. Returns the first error if all fail.
+async fn try_modes(ctx: &Ctx, requested: &UserInfo, state: &Impersonation) -> Result<(Mode, UserInfo), Status> {
+    let cache = || state.last.lock().unwrap_or_else(PoisonError::into_inner);
+    let last = cache().get(&ctx.user.username).copied();
     let others = MODES.into_iter().filter(|mode| Some(*mode) != last);
-    let mut refusal = None;
-    for mode in last.into_iter().chain(others).filter(|mode| mode.is_for(wanted, &ctx.user)) {
-        match (Attempt { ctx, mode, wanted }).check().await {
+    let mut rejection = None;
+    for mode in last.into_iter().chain(others).filter(|mode| mode.applies_to(requested, &ctx.user)) {
+        match (Attempt { ctx, mode, requested }).check().await {
             Ok(user) => {
-                let mut last = remembered();
-                if last.len() >= REMEMBERED_MAX {
+                let mut last = cache();
+                if last.len() >= CACHED_MODES_MAX {
                     last.clear();
                 }
                 last.insert(ctx.user.username.clone(), mode);
                 return Ok((mode, user));
             }
-            Err(status) => refusal = refusal.or(Some(status)),
+            Err(status) => rejection = rejection.or(Some(status)),
         }
     }
-    Err(refusal.unwrap_or_else(|| Status::internal("all impersonation modes failed")))
+    Err(rejection.unwrap_or_else(|| Status::internal("all impersonation modes failed")))
 }
 
-/// One mode and one wish.
+/// An attempt to impersonate a user in one mode.
 struct Attempt<'a> {
     ctx: &'a Ctx,
     mode: Mode,
-    wanted: &'a UserInfo,
+    requested: &'a UserInfo,
 }
 
 impl Attempt<'_> {
@@ -185,14 +186,14 @@ impl Attempt<'_> {
         if self.mode.is_constrained() {
             let verb = format!("impersonate-on:{}:{}", self.mode.name(), self.ctx.info.verb);
             let request = attributes_of(&self.ctx.info, &self.ctx.user, self.ctx.selectors.as_ref());
-            self.may(&Attributes { verb: &verb, ..request }).await?;
+            self.authorize(&Attributes { verb: &verb, ..request }).await?;
         }
-        let mut user = self.wanted.clone();
+        let mut user = self.requested.clone();
         self.username(&mut user).await?;
         let verb = self.mode.verb();
         if !user.uid.is_empty() {
-            let asked = Attributes { name: &user.uid, ..self.wish(&verb, AUTHENTICATION, "uids") };
-            self.may(&asked).await?;
+            let attributes = Attributes { name: &user.uid, ..self.attributes(&verb, AUTHENTICATION, "uids") };
+            self.authorize(&attributes).await?;
         }
         self.groups(&verb).await?;
         self.extra(&verb).await?;
@@ -204,92 +205,93 @@ impl Attempt<'_> {
         Ok(user)
     }
 
-    fn wish<'a>(&'a self, verb: &'a str, group: &'a str, resource: &'a str) -> Attributes<'a> {
+    fn attributes<'a>(&'a self, verb: &'a str, group: &'a str, resource: &'a str) -> Attributes<'a> {
         Attributes { version: "v1", ..Attributes::resource(&self.ctx.user, verb, group, resource) }
     }
 
     async fn username(&self, user: &mut UserInfo) -> Result<(), Status> {
-        let (verb, name) = (self.mode.verb(), self.wanted.username.as_str());
-        let wish = self.wish(&verb, self.mode.group(), "users");
+        let (verb, name) = (self.mode.verb(), self.requested.username.as_str());
+        let base = self.attributes(&verb, self.mode.group(), "users");
         if let Some((namespace, name)) = account_of(name) {
             if user.groups.is_empty() {
                 user.groups = vec!["system:serviceaccounts".to_owned(), format!("system:serviceaccounts:{namespace}")];
             }
-            return self.may(&Attributes { resource: "serviceaccounts", namespace, name, ..wish }).await;
+            return self.authorize(&Attributes { resource: "serviceaccounts", namespace, name, ..base }).await;
         }
         match node_of(name).filter(|_| self.mode.is_constrained()) {
             Some(node) => {
                 user.groups = vec!["system:nodes".to_owned()];
-                // The right to the own node is the same for all nodes.
+                // The permission for the associated node does not depend on the node's name.
                 let name = if self.mode == Mode::AssociatedNode { "*" } else { node };
-                self.may(&Attributes { resource: "nodes", name, ..wish }).await
+                self.authorize(&Attributes { resource: "nodes", name, ..base }).await
             }
-            None => self.may(&Attributes { name, ..wish }).await,
+            None => self.authorize(&Attributes { name, ..base }).await,
         }
     }
 
     async fn groups(&self, verb: &str) -> Result<(), Status> {
-        let groups = &self.wanted.groups;
-        let wish = self.wish(verb, self.mode.group(), "groups");
+        let groups = &self.requested.groups;
+        let base = self.attributes(verb, self.mode.group(), "groups");
         if self.mode.is_constrained() {
             if groups.iter().any(String::is_empty) {
-                return Err(forbidden_for(&wish, "impersonating the empty string group is not allowed"));
+                return Err(forbidden_status(&base, "impersonating the empty string group is not allowed"));
             }
-            if self.wanted.in_group("system:masters") {
-                let wish = Attributes { name: "system:masters", ..wish };
-                return Err(forbidden_for(&wish, "impersonating the system:masters group is not allowed"));
+            if self.requested.in_group("system:masters") {
+                let base = Attributes { name: "system:masters", ..base };
+                return Err(forbidden_status(&base, "impersonating the system:masters group is not allowed"));
             }
-            if groups.len() >= MANY && self.may(&Attributes { name: "*", ..wish }).await.is_ok() {
+            if groups.len() >= WILDCARD_THRESHOLD && self.authorize(&Attributes { name: "*", ..base }).await.is_ok() {
                 return Ok(());
             }
         }
         for group in groups {
-            self.may(&Attributes { name: group, ..wish }).await?;
+            self.authorize(&Attributes { name: group, ..base }).await?;
         }
         Ok(())
     }
 
     async fn extra(&self, verb: &str) -> Result<(), Status> {
-        let extra = &self.wanted.extra;
-        let wish = self.wish(verb, AUTHENTICATION, "userextras");
+        let extra = &self.requested.extra;
+        let base = self.attributes(verb, AUTHENTICATION, "userextras");
         if self.mode.is_constrained() {
-            check_extra(extra).map_err(|why| forbidden_for(&wish, &why))?;
-            let many = extra.len() >= MANY || extra.values().map(Vec::len).sum::<usize>() >= MANY;
-            if many && self.may(&Attributes { subresource: "*", name: "*", ..wish }).await.is_ok() {
+            check_extra(extra).map_err(|error| forbidden_status(&base, &error))?;
+            let many =
+                extra.len() >= WILDCARD_THRESHOLD || extra.values().map(Vec::len).sum::<usize>() >= WILDCARD_THRESHOLD;
+            if many && self.authorize(&Attributes { subresource: "*", name: "*", ..base }).await.is_ok() {
                 return Ok(());
             }
         }
         for (key, values) in extra {
             for value in values {
-                self.may(&Attributes { subresource: key, name: value, ..wish }).await?;
+                self.authorize(&Attributes { subresource: key, name: value, ..base }).await?;
             }
         }
         Ok(())
     }
 
-    async fn may(&self, asked: &Attributes<'_>) -> Result<(), Status> {
+    async fn authorize(&self, attributes: &Attributes<'_>) -> Result<(), Status> {
         let server: &Server = &self.ctx.server;
         let started = Instant::now();
-        let associated = (self.mode == Mode::AssociatedNode).then(|| with_keys_only(asked.user));
-        let asked = Attributes { user: associated.as_ref().unwrap_or(asked.user), ..*asked };
-        let verdict = server.authorizer.decide(&*server.store, &asked).await;
+        let associated = (self.mode == Mode::AssociatedNode).then(|| with_keys_only(attributes.user));
+        let attributes = Attributes { user: associated.as_ref().unwrap_or(attributes.user), ..*attributes };
+        let verdict = server.authorizer.decide(&*server.store, &attributes).await;
         let decision = if verdict.is_allowed() { "allowed" } else { "denied" };
         server.impersonation.checks.took(self.mode.name(), decision, started.elapsed());
         match verdict {
             Verdict::Allow(_) => Ok(()),
             Verdict::Deny { reason, error } | Verdict::NoOpinion { reason, error } => {
-                let why = match error {
+                let message = match error {
                     Some(error) if reason.is_empty() => error,
                     Some(error) => format!("{error}: {reason}"),
                     None => reason,
                 };
-                Err(forbidden_for(&asked, &why))
+                Err(forbidden_status(&attributes, &message))
             }
         }
     }
 }
 
-/// A service account without what differs from node to node.
+/// Replaces a service account's extra with just its keys, removing what differs between nodes.
 fn with_keys_only(user: &UserInfo) -> UserInfo {
     let keys = user.extra.keys().cloned().collect();
     UserInfo { extra: BTreeMap::from([(NODE_KEYS.to_owned(), keys)]), ..user.clone() }
@@ -320,23 +322,25 @@ fn domain_prefixed_path(key: &str) -> Vec<String> {
     let path = FieldPath::new("extra").child("key");
     let parts = key.split_once('/').filter(|(host, rest)| !host.is_empty() && !rest.is_empty());
     let Some((host, rest)) = parts else {
-        let why = "must be a domain-prefixed path (such as \"acme.io/foo\")";
-        return vec![FieldError::invalid(&path, key, why).to_string()];
+        let message = "must be a domain-prefixed path (such as \"acme.io/foo\")";
+        return vec![FieldError::invalid(&path, key, message).to_string()];
     };
-    let mut errors: Vec<String> =
-        names::is_dns1123_subdomain(host).iter().map(|why| FieldError::invalid(&path, host, why).to_string()).collect();
+    let mut errors: Vec<String> = names::is_dns1123_subdomain(host)
+        .iter()
+        .map(|message| FieldError::invalid(&path, host, message).to_string())
+        .collect();
     if !rest.chars().all(|c| c.is_ascii_alphanumeric() || "/-._~%!$&'()*+,;=:".contains(c)) {
-        let why = r"Invalid path (regex used for validation is '[A-Za-z0-9/\-._~%!$&'()*+,;=:]+')";
-        errors.push(FieldError::invalid(&path, rest, why).to_string());
+        let message = r"Invalid path (regex used for validation is '[A-Za-z0-9/\-._~%!$&'()*+,;=:]+')";
+        errors.push(FieldError::invalid(&path, rest, message).to_string());
     }
     errors
 }
 
-/// Namespace and name of a service account. Source: `serviceaccount.SplitUsername`.
+/// Returns the namespace and name in a service account's user name. Source: `serviceaccount.SplitUsername`.
 fn account_of(username: &str) -> Option<(&str, &str)> {
     let (namespace, name) = username.strip_prefix("system:serviceaccount:")?.split_once(':')?;
-    let good = names::is_dns1123_label(namespace).is_empty() && names::is_dns1123_subdomain(name).is_empty();
-    good.then_some((namespace, name))
+    let valid = names::is_dns1123_label(namespace).is_empty() && names::is_dns1123_subdomain(name).is_empty();
+    valid.then_some((namespace, name))
 }
 
 fn node_of(username: &str) -> Option<&str> {
@@ -348,13 +352,13 @@ mod tests {
     use super::*;
     use expect_test::{Expect, expect};
 
-    fn extra(key: &str, value: &str, wanted: Expect) {
+    fn extra(key: &str, value: &str, expected: Expect) {
         let all = BTreeMap::from([(key.to_owned(), vec![value.to_owned()])]);
-        wanted.assert_eq(&check_extra(&all).err().unwrap_or_default());
+        expected.assert_eq(&check_extra(&all).err().unwrap_or_default());
     }
 
     #[test]
-    fn keys_of_extra_are_paths_of_domains() {
+    fn extra_keys_must_be_domain_prefixed_paths() {
         extra("acme.io/a", "x", expect![""]);
         extra("", "x", expect!["impersonating the empty string key in extra is not allowed"]);
         extra("acme.io/a", "", expect!["impersonating the empty string value in extra is not allowed"]);
@@ -369,20 +373,20 @@ mod tests {
     }
 
     #[test]
-    fn names_have_letters_of_all_languages() {
+    fn accepts_non_ascii_names() {
         let mut headers = HeaderMap::new();
         headers.insert("impersonate-user", http::HeaderValue::from_bytes("jürgen".as_bytes()).expect("value"));
         headers.insert("impersonate-group", http::HeaderValue::from_bytes("büro".as_bytes()).expect("value"));
-        let user = wanted(&headers).expect("good headers").expect("a user");
+        let user = requested_user(&headers).expect("valid headers").expect("a user");
         assert_eq!((user.username.as_str(), user.groups), ("jürgen", vec!["büro".to_owned()]));
     }
 
     #[test]
-    fn wishes_without_a_user_are_shown_as_go_shows_them() {
+    fn reports_a_missing_user_name_in_go_format() {
         let mut headers = HeaderMap::new();
         headers.insert("impersonate-group", "g".parse().expect("value"));
         headers.insert("impersonate-extra-a%2fb", "v".parse().expect("value"));
-        let status = wanted(&headers).expect_err("no user");
+        let status = requested_user(&headers).expect_err("no user");
         expect![[r#"requested &user.DefaultInfo{Name:"", UID:"", Groups:[]string{"g"}, Extra:map[string][]string{"a/b":[]string{"v"}}} without impersonating a user name"#]]
             .assert_eq(&status.message);
     }

@@ -1,4 +1,4 @@
-//! How long requests may take, and how many are worked on.
+//! Request timeouts and in-flight request counts.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -14,49 +14,51 @@ pub(crate) struct InFlight {
     mutating: Arc<AtomicUsize>,
 }
 
-/// Counted until dropped.
-pub(crate) struct Place(Arc<AtomicUsize>);
+/// Counts a request as in flight until dropped.
+pub(crate) struct InFlightGuard(Arc<AtomicUsize>);
 
-impl Drop for Place {
+impl Drop for InFlightGuard {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
 impl InFlight {
-    pub(crate) fn enter(&self, mutating: bool) -> Place {
+    pub(crate) fn enter(&self, mutating: bool) -> InFlightGuard {
         let counter = if mutating { &self.mutating } else { &self.reading };
         counter.fetch_add(1, Ordering::Relaxed);
-        Place(Arc::clone(counter))
+        InFlightGuard(Arc::clone(counter))
     }
 
-    /// Reading, then mutating.
+    /// Returns the read-only and mutating counts, in that order.
     pub(crate) fn counts(&self) -> (usize, usize) {
         (self.reading.load(Ordering::Relaxed), self.mutating.load(Ordering::Relaxed))
     }
 }
 
-/// How long the request may take: what it says itself, within the server's limit.
+/// Returns the request's `timeout` parameter, capped at the server's limit.
 /// Source: `k8s.io/apiserver/pkg/endpoints/filters/request_deadline.go`.
-pub(crate) fn time_max(ctx: &Ctx) -> Result<Duration, Status> {
-    let most = ctx.server.config.options.request_timeout;
+pub(crate) fn request_timeout(ctx: &Ctx) -> Result<Duration, Status> {
+    let max = ctx.server.config.options.request_timeout;
     let text = ctx.query.get("timeout");
     if text.is_empty() {
-        return Ok(most);
+        return Ok(max);
     }
-    let time = go_duration(text)
-        .map_err(|why| Status::bad_request(format!("invalid timeout specified in the request URL - time: {why}")))?;
-    Ok(if time.is_zero() { most } else { time.min(most) })
+    let time = go_duration(text).map_err(|error| {
+        Status::bad_request(format!("invalid timeout specified in the request URL - time: {error}"))
+    })?;
+    Ok(if time.is_zero() { max } else { time.min(max) })
 }
 
-/// What is left of that for what the request waits for. A `timeout` of a request through a proxy is for who answers it.
+/// Returns the time left until the request's deadline. Long-running requests have none: the `timeout` of a proxied
+/// request is meant for the backend.
 pub(crate) fn time_left(ctx: &Ctx) -> Duration {
-    if ctx.info.is_long_running() { Duration::MAX } else { left_of(ctx, time_max(ctx).unwrap_or_default()) }
+    if ctx.info.is_long_running() { Duration::MAX } else { remaining(ctx, request_timeout(ctx).unwrap_or_default()) }
 }
 
-/// What is left of `time_max`, which began when the request came.
-pub(crate) fn left_of(ctx: &Ctx, time_max: Duration) -> Duration {
-    time_max.saturating_sub(ctx.begun.elapsed())
+/// Returns what remains of `timeout`, counted from the arrival of the request.
+pub(crate) fn remaining(ctx: &Ctx, timeout: Duration) -> Duration {
+    timeout.saturating_sub(ctx.started.elapsed())
 }
 
 /// Reads `1h2m3.5s` and the like. Negative ones are zero.
@@ -102,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn durations_are_read_as_go_reads_them() {
+    fn parses_go_durations() {
         let read = |text| go_duration(text).map(|time| time.as_millis());
         assert_eq!(read("30s"), Ok(30_000));
         assert_eq!(read("1m1.5s"), Ok(61_500));

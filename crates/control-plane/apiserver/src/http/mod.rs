@@ -1,4 +1,12 @@
-//! From request to answer: what every request passes, whatever it is about.
+//! The HTTP layer: the handler chain and its stages.
+//!
+//! [`pipeline`] runs every request through, in order:
+//!
+//! 1. authenticate: [`authn`], [`impersonate`]
+//! 2. flow control: [`flow`], [`limits`]
+//! 3. authorize: [`authz`]
+//! 4. handle: [`crate::aggregation`], [`crate::registry`] or [`crate::discovery`]
+//! 5. audit: [`audit`], [`metrics`]
 
 pub(crate) mod audit;
 pub(crate) mod authn;

@@ -1,4 +1,4 @@
-//! Which form of an answer a client wants. Source: `k8s.io/apiserver/pkg/endpoints/handlers/negotiation`.
+//! Content negotiation. Source: `k8s.io/apiserver/pkg/endpoints/handlers/negotiation`.
 
 use coracle_api_meta::Status;
 use http::{HeaderMap, header};
@@ -15,7 +15,7 @@ pub(crate) enum Encoding {
     Protobuf,
 }
 
-/// What stands in for the object itself.
+/// The representation that the `as=` parameter selects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Form {
     Whole,
@@ -27,9 +27,9 @@ pub(crate) enum Form {
 pub(crate) struct Accept {
     pub encoding: Encoding,
     pub form: Form,
-    /// Of `form`: `v1` or `v1beta1`.
+    /// The API version of `form`: `v1` or `v1beta1`.
     pub version: String,
-    /// Metadata is wanted of a list, and not of one object.
+    /// Whether `PartialObjectMetadataList` was requested, rather than `PartialObjectMetadata`.
     pub of_list: bool,
     pub pretty: bool,
 }
@@ -53,7 +53,7 @@ impl MediaType<'_> {
 
 const MEDIA_TYPES_MAX: usize = 64;
 
-/// The items of an `Accept` header, best first.
+/// Parses an `Accept` header, highest quality first.
 pub(crate) fn media_types(text: &str) -> Vec<MediaType<'_>> {
     let mut types: Vec<MediaType<'_>> = text
         .split(',')
@@ -70,7 +70,7 @@ pub(crate) fn media_types(text: &str) -> Vec<MediaType<'_>> {
     types
 }
 
-/// The content type of a body without its parameters.
+/// Returns the request's content type without parameters.
 pub(crate) fn content_type(headers: &HeaderMap) -> &str {
     let text = headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or_default();
     text.split(';').next().unwrap_or_default().trim()
@@ -100,12 +100,13 @@ fn form_of(media: &MediaType<'_>) -> Option<Form> {
 }
 
 impl Accept {
-    /// Chooses by the `Accept` header; without one, JSON. `protobuf` says whether whole objects have such a form.
+    /// Negotiates from the `Accept` header, defaulting to JSON. `protobuf` says whether full objects have that
+    /// encoding.
     pub(crate) fn read(headers: &HeaderMap, pretty: bool, protobuf: bool) -> Result<Self, Status> {
         Self::choose(headers, pretty, protobuf, true)
     }
 
-    /// As [`Accept::read`], for what cannot be shown as a table.
+    /// Like [`Accept::read`], for responses that cannot be shown as a table.
     pub(crate) fn read_without_table(headers: &HeaderMap, pretty: bool) -> Result<Self, Status> {
         Self::choose(headers, pretty, true, false)
     }
@@ -155,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn clients_get_what_they_ask_for() {
+    fn negotiates_encoding_and_form() {
         assert_eq!(chosen("*/*"), Some((Encoding::Json, Form::Whole)));
         let kubectl = "application/json;as=Table;v=v1;g=meta.k8s.io,application/json;as=Table;v=v1beta1;g=meta.k8s.io,application/json";
         assert_eq!(chosen(kubectl), Some((Encoding::Json, Form::Table)));

@@ -1,4 +1,6 @@
-//! The stations of every request, in order: identity, limits, rights, work, and the note of it all.
+//! The handler chain: authenticate, flow control, authorize, handle, audit.
+//!
+//! [`handler_chain`] shows the stages in order. The rest of this module implements them.
 
 use std::panic::AssertUnwindSafe;
 use std::pin::Pin;
@@ -10,6 +12,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use coracle_api_meta::Status;
 use coracle_client::{Body, BoxError};
+use coracle_plan_flow::Classified;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use http::request::Parts;
@@ -18,76 +21,100 @@ use http_body::Frame;
 use http_body_util::BodyExt;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::authn::{PeerAddress, Remarks};
-use super::query::{Query, has_good_escapes};
+use super::authn::{PeerAddress, TokenNotices};
+use super::flow::Seat;
+use super::limits::InFlightGuard;
+use super::query::{Query, has_valid_escapes};
 use super::request_info::RequestInfo;
-use super::websocket::Opening;
+use super::websocket::WebSocketUpgrade;
 use super::{Ctx, Reply, authz, cors, flow, impersonate, limits, reply};
 use crate::server::Server;
 use crate::{aggregation, discovery, registry, time};
 
 const PATH_BYTES_MAX: usize = 64 * 1024;
-/// Bodies up to this size are read and written in the time that others on a connection may wait.
-const LIGHT_BYTES_MAX: u64 = 64 * 1024;
-/// An answer that is made while it is sent keeps its seats so long. Usual ones are sent long before.
-const SEATED_SENDING_TIME_MAX: Duration = Duration::from_secs(1);
+/// Requests with larger bodies move to a worker thread, so that they do not stall the I/O thread.
+const INLINE_BODY_BYTES_MAX: u64 = 64 * 1024;
+/// The longest that a streamed response holds its seats. Most are sent well within it.
+const SEAT_HOLD_TIME_MAX: Duration = Duration::from_secs(1);
 const AUDIT_ID: HeaderName = HeaderName::from_static("audit-id");
 
-/// Answers a request. Never fails and never panics: failures are answers.
+/// Serves one request. Never fails or panics: errors become responses.
 pub(crate) async fn handle(server: Arc<Server>, request: Request<Body>) -> Reply {
     let origin = server.config.options.allowed_origins.origin(&request);
     let preflight = origin.as_ref().and_then(|_| cors::preflight(request.method()));
-    let mut answer = match preflight {
-        Some(answer) => answer,
-        None => answer(server, request).await,
+    let mut response = match preflight {
+        Some(response) => response,
+        None => handler_chain(server, request).await,
     };
     if let Some(origin) = origin {
-        cors::add_headers(answer.headers_mut(), origin);
+        cors::add_headers(response.headers_mut(), origin);
     }
-    answer
+    response
 }
 
-async fn answer(server: Arc<Server>, request: Request<Body>) -> Reply {
+/// Runs the stages of a request in order.
+async fn handler_chain(server: Arc<Server>, request: Request<Body>) -> Reply {
     let (mut parts, body) = request.into_parts();
     let audit_id = audit_id(&parts.headers);
-    let mut answer = match begin(&server, &mut parts, &audit_id).await {
-        Ok((ctx, refused)) => {
-            let refused = match server.audit.received(&ctx).await {
-                Ok(()) => refused,
-                Err(status) => Some(status),
-            };
-            let mut answer = match refused {
-                Some(status) => failed(&ctx, &status),
-                None => begin_work(&ctx, Request::from_parts(parts, body)).await,
-            };
-            reply::add_warnings(&mut answer, ctx.take_warnings());
-            // Source: `InstrumentRouteFunc`, behind authentication and authorization.
-            if ctx.is_allowed.load(Ordering::Relaxed) {
-                answer = counted(&ctx, answer);
-            }
-            server.audit.answered(&ctx, answer).await
-        }
-        Err(status) => reply::status(&status),
+
+    // 1. Authenticate.
+    let (ctx, impersonation_error) = match authenticate(&server, &mut parts, &audit_id).await {
+        Ok(authenticated) => authenticated,
+        Err(status) => return with_standard_headers(reply::status(&status), &server, &audit_id),
     };
-    let headers = answer.headers_mut();
-    if let Ok(mut value) = HeaderValue::from_str(&audit_id) {
-        // No connection sees it again: HTTP/2 need not keep it.
+    let rejection = match server.audit.request_received(&ctx).await {
+        Ok(()) => impersonation_error,
+        Err(status) => Some(status),
+    };
+
+    let stages = |ctx: Arc<Ctx>, request: Request<Body>| async move {
+        // 2. Flow control.
+        let permit = match flow_control(&ctx).await {
+            Ok(permit) => permit,
+            Err(response) => return *response,
+        };
+        // 3. Authorize.
+        let result = match authz::authorize(&ctx).await {
+            // 4. Handle.
+            Ok(()) => dispatch(&ctx, request, permit.timeout).await,
+            Err(status) => Err(status),
+        };
+        permit.release(&ctx, result.unwrap_or_else(|status| error_response(&ctx, &status)))
+    };
+    let mut response = match rejection {
+        Some(status) => error_response(&ctx, &status),
+        None => run_isolated(&ctx, Request::from_parts(parts, body), stages).await,
+    };
+    reply::add_warnings(&mut response, ctx.take_warnings());
+
+    // 5. Audit. Request metrics count only authorized requests. Source: `InstrumentRouteFunc`.
+    if ctx.is_allowed.load(Ordering::Relaxed) {
+        response = instrument(&ctx, response);
+    }
+    with_standard_headers(server.audit.response_ready(&ctx, response).await, &server, &audit_id)
+}
+
+/// Adds the `Audit-ID`, `Strict-Transport-Security` and `Cache-Control` headers.
+fn with_standard_headers(mut response: Reply, server: &Server, audit_id: &str) -> Reply {
+    let headers = response.headers_mut();
+    if let Ok(mut value) = HeaderValue::from_str(audit_id) {
+        // The value never repeats, so keep it out of the HPACK table.
         value.set_sensitive(true);
         headers.insert(AUDIT_ID, value);
     }
     if !server.config.options.strict_transport_security_directives.is_empty() {
-        let said = server.config.options.strict_transport_security_directives.join("; ");
-        if let Ok(value) = HeaderValue::from_str(&said) {
+        let directives = server.config.options.strict_transport_security_directives.join("; ");
+        if let Ok(value) = HeaderValue::from_str(&directives) {
             headers.entry(header::STRICT_TRANSPORT_SECURITY).or_insert(value);
         }
     }
     headers.entry(header::CACHE_CONTROL).or_insert(HeaderValue::from_static("no-cache, private"));
-    answer
+    response
 }
 
-/// The answer to a request that failed, which the audit log is to know of.
-fn failed(ctx: &Ctx, status: &Status) -> Reply {
-    ctx.trail.status(status);
+/// Returns the response for a failed request and records the status for auditing.
+fn error_response(ctx: &Ctx, status: &Status) -> Reply {
+    ctx.audit.status(status);
     reply::failure(&ctx.headers, status)
 }
 
@@ -96,165 +123,220 @@ fn audit_id(headers: &HeaderMap) -> String {
     sent.filter(|id| !id.is_empty() && id.len() <= 64).map_or_else(time::uid, str::to_owned)
 }
 
-/// Finds out who asks for what, and, for those who act as others, whether they may not.
-fn begin<'a>(
+/// Identifies the user, applies impersonation and builds the request's context. An impersonation error is returned with
+/// the context, so that the request is audited under the authenticated user. Boxed, because the future is large.
+fn authenticate<'a>(
     server: &'a Arc<Server>,
     parts: &'a mut Parts,
     audit_id: &'a str,
 ) -> BoxFuture<'a, Result<(Arc<Ctx>, Option<Status>), Status>> {
-    Box::pin(find_out(server, parts, audit_id))
+    Box::pin(build_context(server, parts, audit_id))
 }
 
-async fn find_out(
+async fn build_context(
     server: &Arc<Server>,
     parts: &mut Parts,
     audit_id: &str,
 ) -> Result<(Arc<Ctx>, Option<Status>), Status> {
-    // Who is asked about the user may take a while.
-    let (received, begun) = (time::now(), Instant::now());
+    // Take the time first, because authentication may call a webhook.
+    let (received, started) = (time::now(), Instant::now());
     let raw_query = parts.uri.query().unwrap_or_default();
     if parts.uri.path().len() + raw_query.len() > PATH_BYTES_MAX {
         return Err(Status::failure(414, "", "the request URI is too long"));
     }
-    // Go's server does not get further with such a path.
-    if !has_good_escapes(parts.uri.path()) {
+    // Go's HTTP server rejects such a path too.
+    if !has_valid_escapes(parts.uri.path()) {
         return Err(Status::bad_request("the path has a % that two hexadecimal digits do not follow"));
     }
     let query = Query::parse(raw_query);
     let info = RequestInfo::read(&parts.method, parts.uri.path(), &query);
-    let identified = server.authenticator.request(server, parts).await;
-    server.metrics.authenticated(identified.is_ok());
-    let (user, refused) = match identified {
+    let identified = server.authenticator.authenticate(server, parts).await;
+    server.metrics.record_authentication(identified.is_ok());
+    let (user, rejection) = match identified {
         Ok(user) => (user, None),
         Err(status) => (Default::default(), Some(status)),
     };
     let (headers, method) = (parts.headers.clone(), parts.method.clone());
     let query = (query, parts.uri.clone());
     let mut ctx = Ctx::new(Arc::clone(server), user, info, method, query, headers, audit_id.to_owned());
-    (ctx.received, ctx.begun) = (received, begun);
+    (ctx.received, ctx.started) = (received, started);
     ctx.peer_address = parts.extensions.get::<PeerAddress>().map(|address| address.0);
-    ctx.trail = server.audit.trail(&ctx.info, &ctx.user);
-    if let Some(remarks) = parts.extensions.get::<Remarks>() {
-        remarks.tell(&ctx);
+    ctx.audit = server.audit.context(&ctx.info, &ctx.user);
+    if let Some(notices) = parts.extensions.get::<TokenNotices>() {
+        notices.apply(&ctx);
     }
-    if let Some(status) = refused {
-        server.audit.turned_away(&ctx, parts, &status).await;
+    if let Some(status) = rejection {
+        server.audit.authentication_failed(&ctx, parts, &status).await;
         return Err(status);
     }
     match impersonate::apply(&ctx, &parts.headers).await {
         Ok(None) => Ok((Arc::new(ctx), None)),
-        Ok(Some(other)) => {
-            ctx.impersonator = Some(std::mem::replace(&mut ctx.user, other.user.into()));
-            ctx.constraint = other.constraint;
+        Ok(Some(assumed)) => {
+            ctx.impersonator = Some(std::mem::replace(&mut ctx.user, assumed.user.into()));
+            ctx.constraint = assumed.constraint;
             Ok((Arc::new(ctx), None))
         }
         Err(status) => Ok((Arc::new(ctx), Some(status))),
     }
 }
 
-/// Boxed, as what few requests wait for is large.
-fn begin_work(ctx: &Arc<Ctx>, request: Request<Body>) -> BoxFuture<'_, Reply> {
-    if may_hold_up(ctx, &request) { Box::pin(elsewhere(ctx, request)) } else { Box::pin(guarded(ctx, request)) }
+/// What flow control grants a request. It is held until the handler has returned.
+#[derive(Default)]
+struct Permit {
+    /// The handler's timeout. `None` for long-running requests.
+    timeout: Option<Duration>,
+    in_flight: Option<InFlightGuard>,
+    /// `None` if the request bypasses API Priority and Fairness or matches no FlowSchema.
+    seat: Option<(Seat, Classified)>,
 }
 
-/// Whether others on the connection should not wait for the request to be worked on.
-fn may_hold_up(ctx: &Ctx, request: &Request<Body>) -> bool {
-    // Requests of the same process come by no connection.
+/// Admits a request under API Priority and Fairness, queueing it if necessary. The error is the response to send.
+async fn flow_control(ctx: &Ctx) -> Result<Permit, Box<Reply>> {
+    let long_running = ctx.info.is_long_running();
+    if long_running && ctx.info.verb != "watch" {
+        return Ok(Permit::default());
+    }
+    // A watch has its own time limit and ignores the `timeout` parameter.
+    let timeout = if long_running {
+        ctx.server.config.options.request_timeout
+    } else {
+        limits::request_timeout(ctx).map_err(|status| Box::new(error_response(ctx, &status)))?
+    };
+    let mut seat = None;
+    if let Some(class) = ctx.server.flow_control.classify(ctx) {
+        let acquired = ctx.server.flow_control.acquire(ctx, &class, timeout / 4).await;
+        match acquired {
+            Ok(acquired) => seat = Some((acquired, class)),
+            Err(mut response) => {
+                flow::add_headers(&mut response, &class);
+                return Err(response);
+            }
+        }
+    }
+    let in_flight = Some(ctx.server.in_flight.enter(ctx.info.is_mutating()));
+    Ok(Permit { timeout: (!long_running).then_some(timeout), in_flight, seat })
+}
+
+impl Permit {
+    /// Releases the permit and adds the flow control headers. A streamed response keeps its seats briefly, whereas a
+    /// watch gives them up as soon as it is set up.
+    fn release(self, ctx: &Ctx, mut response: Reply) -> Reply {
+        drop(self.in_flight);
+        let Some((seat, class)) = self.seat else { return response };
+        if let Some(timeout) = self.timeout {
+            response = hold_seat_while_streaming(response, seat, limits::remaining(ctx, timeout));
+        }
+        flow::add_headers(&mut response, &class);
+        response
+    }
+}
+
+/// Routes a request to its handler, which gets what remains of `timeout`.
+async fn dispatch(ctx: &Arc<Ctx>, request: Request<Body>, timeout: Option<Duration>) -> Result<Reply, Status> {
+    let Some(timeout) = timeout else { return Box::pin(route(ctx, request)).await };
+    let timed_out = || Err(Status::timeout("Timeout: request did not complete within the allotted timeout"));
+    let remaining = limits::remaining(ctx, timeout);
+    if remaining.is_zero() {
+        // `tokio::time::timeout` polls once, which would run a handler that never waits.
+        return timed_out();
+    }
+    match tokio::time::timeout(remaining, Box::pin(route(ctx, request))).await {
+        // A call that the handler made, such as to a webhook, hit the same deadline first.
+        Ok(Err(status)) if status.code == 500 && limits::remaining(ctx, timeout).is_zero() => timed_out(),
+        Ok(result) => result,
+        Err(_) => timed_out(),
+    }
+}
+
+/// Routes a request to an aggregated server, the registry or a non-resource endpoint.
+async fn route(ctx: &Arc<Ctx>, mut request: Request<Body>) -> Result<Reply, Status> {
+    if let Some(service) = ctx.server.aggregation.route(&*ctx.server.store, &ctx.info.path) {
+        return Box::pin(aggregation::proxy(ctx, &service, request)).await;
+    }
+    let upgrade = WebSocketUpgrade::take(ctx, &mut request);
+    let response = if ctx.info.is_resource {
+        registry::handle(ctx, request).await
+    } else {
+        Box::pin(discovery::handle(ctx, request)).await
+    }?;
+    match upgrade {
+        Some(upgrade) => upgrade.switch(ctx, response),
+        None => Ok(response),
+    }
+}
+
+/// The stages from flow control to the handler.
+type Stages<F> = fn(Arc<Ctx>, Request<Body>) -> F;
+
+/// Runs `stages` so that they cannot disturb other requests: panics are caught, and slow requests move to a worker
+/// thread. Boxed, because the future is large.
+fn run_isolated<F>(ctx: &Arc<Ctx>, request: Request<Body>, stages: Stages<F>) -> BoxFuture<'_, Reply>
+where
+    F: Future<Output = Reply> + Send + 'static,
+{
+    if needs_worker(ctx, &request) {
+        Box::pin(spawn_on_worker(ctx, request, stages))
+    } else {
+        Box::pin(catch_panic(ctx, request, stages))
+    }
+}
+
+/// Returns whether the request must leave the I/O thread, so as not to stall other requests on it.
+fn needs_worker(ctx: &Ctx, request: &Request<Body>) -> bool {
+    // In-process requests have no connection.
     ctx.peer_address.is_some()
-        && (takes_long(&ctx.info, http_body::Body::size_hint(request.body()).upper())
+        && (is_expensive(&ctx.info, http_body::Body::size_hint(request.body()).upper())
             || ctx.info.is_mutating() && ctx.server.authorizer.may_block())
 }
 
-/// Whether a request with a body of at most `body_bytes` may take long.
-fn takes_long(info: &RequestInfo, body_bytes: Option<u64>) -> bool {
+/// Returns whether a request with a body of at most `body_bytes` may take long to process.
+fn is_expensive(info: &RequestInfo, body_bytes: Option<u64>) -> bool {
     if !info.is_resource || matches!(&*info.subresource, "attach" | "exec" | "log" | "portforward" | "proxy") {
         return true;
     }
     match &*info.verb {
         "get" | "watch" => false,
         "create" | "update" | "patch" | "delete" => {
-            // Definitions and roles are small for what they ask for.
+            // CRDs and roles are expensive to process even when they are small.
             matches!(&*info.group, "apiextensions.k8s.io" | "rbac.authorization.k8s.io")
-                || body_bytes.is_none_or(|bytes| bytes > LIGHT_BYTES_MAX)
+                || body_bytes.is_none_or(|bytes| bytes > INLINE_BODY_BYTES_MAX)
         }
         _ => true,
     }
 }
 
-/// Lets the request run among the server's other work. It ends with the connection.
-async fn elsewhere(ctx: &Arc<Ctx>, request: Request<Body>) -> Reply {
-    let own = Arc::clone(ctx);
-    let work = ctx.server.workers.spawn(async move { guarded(&own, request).await });
-    let ended = AbortOnDropHandle::new(work).await;
-    ended.unwrap_or_else(|_| failed(ctx, &Status::internal("the server ended before the request did")))
+/// Runs `stages` on the worker runtime. The task is aborted if the connection ends.
+async fn spawn_on_worker<F>(ctx: &Arc<Ctx>, request: Request<Body>, stages: Stages<F>) -> Reply
+where
+    F: Future<Output = Reply> + Send + 'static,
+{
+    let task_ctx = Arc::clone(ctx);
+    let task = ctx.server.workers.spawn(async move { catch_panic(&task_ctx, request, stages).await });
+    let joined = AbortOnDropHandle::new(task).await;
+    joined.unwrap_or_else(|_| error_response(ctx, &Status::internal("the server ended before the request did")))
 }
 
-async fn guarded(ctx: &Arc<Ctx>, request: Request<Body>) -> Reply {
-    let work = AssertUnwindSafe(timed(ctx, request)).catch_unwind();
-    match work.await {
-        Ok(Ok(answer)) => answer,
-        Ok(Err(status)) => failed(ctx, &status),
-        Err(_) => {
-            tracing::error!(path = ?ctx.info.path, verb = %ctx.info.verb, "a request panicked");
-            ctx.trail.panicked();
-            failed(ctx, &Status::internal("the request panicked"))
-        }
-    }
+/// Runs `stages` and turns a panic into a 500.
+async fn catch_panic<F: Future<Output = Reply>>(ctx: &Arc<Ctx>, request: Request<Body>, stages: Stages<F>) -> Reply {
+    let result = AssertUnwindSafe(stages(Arc::clone(ctx), request)).catch_unwind().await;
+    result.unwrap_or_else(|_| {
+        tracing::error!(path = ?ctx.info.path, verb = %ctx.info.verb, "a request panicked");
+        ctx.audit.panicked();
+        error_response(ctx, &Status::internal("the request panicked"))
+    })
 }
 
-async fn timed(ctx: &Arc<Ctx>, request: Request<Body>) -> Result<Reply, Status> {
-    let endless = ctx.info.is_long_running();
-    if endless && ctx.info.verb != "watch" {
-        authz::check(ctx).await?;
-        return Box::pin(route(ctx, request)).await;
-    }
-    // A watch has a limit of its own, which is no concern of `timeout`.
-    let time_max = if endless { ctx.server.config.options.request_timeout } else { limits::time_max(ctx)? };
-    let Some(class) = ctx.server.gate.classify(ctx) else { return work(ctx, request, time_max, endless).await };
-    let entered = ctx.server.gate.enter(ctx, &class, time_max / 4).await;
-    let mut answer = match entered {
-        // A watch gives its seats back as soon as it is set up.
-        Ok(seat) => {
-            let answer = work(ctx, request, time_max, endless).await.unwrap_or_else(|status| failed(ctx, &status));
-            if endless { answer } else { until_sent(answer, seat, limits::left_of(ctx, time_max)) }
-        }
-        Err(turned_away) => *turned_away,
-    };
-    flow::add_headers(&mut answer, &class);
-    Ok(answer)
-}
-
-async fn work(ctx: &Arc<Ctx>, request: Request<Body>, time_max: Duration, endless: bool) -> Result<Reply, Status> {
-    let _place = ctx.server.in_flight.enter(ctx.info.is_mutating());
-    authz::check(ctx).await?;
-    if endless {
-        return Box::pin(route(ctx, request)).await;
-    }
-    let late = || Err(Status::timeout("Timeout: request did not complete within the allotted timeout"));
-    let left = limits::left_of(ctx, time_max);
-    if left.is_zero() {
-        // What needs no waiting would still be done.
-        return late();
-    }
-    match tokio::time::timeout(left, Box::pin(route(ctx, request))).await {
-        // What the request waited for, such as a webhook, was given up at the same moment.
-        Ok(Err(status)) if status.code == 500 && limits::left_of(ctx, time_max).is_zero() => late(),
-        Ok(answer) => answer,
-        Err(_) => late(),
-    }
-}
-
-/// Marks answers that another server still makes, also if it has told their length.
+/// Marks a response that another server is still streaming, even if its length is known.
 #[derive(Clone, Copy)]
-pub(crate) struct Foreign;
+pub(crate) struct Proxied;
 
-/// Whether all of an answer is there, and only has to be written out.
-pub(crate) fn is_made(answer: &Reply) -> bool {
-    http_body::Body::size_hint(answer.body()).exact().is_some() && answer.extensions().get::<Foreign>().is_none()
+/// Returns whether the whole response body is already in memory.
+pub(crate) fn is_buffered(response: &Reply) -> bool {
+    http_body::Body::size_hint(response.body()).exact().is_some() && response.extensions().get::<Proxied>().is_none()
 }
 
-/// An answer that is made while it is sent, until it is taken away.
-struct Timely {
+/// A streamed response body that is dropped if it is not sent in time.
+struct ExpiringBody {
     unsent: Arc<Mutex<Unsent>>,
     _sending: tokio::sync::oneshot::Sender<()>,
 }
@@ -262,18 +344,18 @@ struct Timely {
 #[derive(Default)]
 struct Unsent {
     body: Option<Body>,
-    /// Who waits for more of it, such as what an aggregated server has still to say.
+    /// The reader to wake on timeout, if it is waiting for data, such as from an aggregated server.
     reader: Option<Waker>,
 }
 
-impl http_body::Body for Timely {
+impl http_body::Body for ExpiringBody {
     type Data = Bytes;
     type Error = BoxError;
 
     fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         let mut unsent = self.unsent.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(body) = &mut unsent.body else {
-            return Poll::Ready(Some(Err("the answer was not sent in time".into())));
+            return Poll::Ready(Some(Err("timed out sending the response".into())));
         };
         let frame = http_body::Body::poll_frame(Pin::new(body), cx);
         if frame.is_pending() {
@@ -283,93 +365,77 @@ impl http_body::Body for Timely {
     }
 }
 
-/// An answer that is made while it is sent keeps `seat` for a moment only: a few clients that do not read theirs would keep
-/// all others of their priority level waiting. Who has not read it within `time_max` loses the rest, which would keep all that
-/// is listed in memory, however often it was changed since.
+/// Holds `seat` while a response streams, but only briefly: otherwise a few clients that do not read could starve their
+/// priority level. After `timeout` the unsent body is dropped, because it would pin every listed object in memory,
+/// however outdated.
 /// Source: `k8s.io/apiserver/pkg/server/filters/timeout.go`.
-fn until_sent(answer: Reply, seat: impl Send + 'static, time_max: Duration) -> Reply {
-    if is_made(&answer) {
-        return answer;
+fn hold_seat_while_streaming(response: Reply, seat: impl Send + 'static, timeout: Duration) -> Reply {
+    if is_buffered(&response) {
+        return response;
     }
     let (sending, mut sent) = tokio::sync::oneshot::channel::<()>();
-    let seated = time_max.min(SEATED_SENDING_TIME_MAX);
-    answer.map(|body| {
+    let hold_time = timeout.min(SEAT_HOLD_TIME_MAX);
+    response.map(|body| {
         let unsent = Arc::new(Mutex::new(Unsent { body: Some(body), reader: None }));
-        let rest = Arc::downgrade(&unsent);
+        let weak = Arc::downgrade(&unsent);
         tokio::spawn(async move {
-            let is_slow = tokio::time::timeout(seated, &mut sent).await.is_err();
+            let is_slow = tokio::time::timeout(hold_time, &mut sent).await.is_err();
             drop(seat);
-            let is_late = is_slow && tokio::time::timeout(time_max.saturating_sub(seated), sent).await.is_err();
-            if let Some(rest) = rest.upgrade().filter(|_| is_late) {
-                let taken = std::mem::take(&mut *rest.lock().unwrap_or_else(PoisonError::into_inner));
+            let is_late = is_slow && tokio::time::timeout(timeout.saturating_sub(hold_time), sent).await.is_err();
+            if let Some(weak) = weak.upgrade().filter(|_| is_late) {
+                let taken = std::mem::take(&mut *weak.lock().unwrap_or_else(PoisonError::into_inner));
                 if let Some(reader) = taken.reader {
                     reader.wake();
                 }
             }
         });
-        Timely { unsent, _sending: sending }.boxed_unsync()
+        ExpiringBody { unsent, _sending: sending }.boxed_unsync()
     })
 }
 
-/// Counts a request when its answer is sent, and one without an end also while it runs.
-fn counted(ctx: &Arc<Ctx>, answer: Reply) -> Reply {
-    let (requests, code) = (&ctx.server.metrics.requests, answer.status().as_u16());
-    if let Some(bytes) = http_body::Body::size_hint(answer.body()).exact() {
+/// Records request metrics once the response is sent, and counts a long-running request while it runs.
+fn instrument(ctx: &Arc<Ctx>, response: Reply) -> Reply {
+    let (requests, code) = (&ctx.server.metrics.requests, response.status().as_u16());
+    if let Some(bytes) = http_body::Body::size_hint(response.body()).exact() {
         requests.observe(ctx, code, bytes);
-        return answer;
+        return response;
     }
-    let endless = ctx.info.is_long_running().then(|| ctx.is_known());
-    if let Some(is_known) = endless {
-        requests.run(&ctx.info, is_known, true);
+    let long_running = ctx.info.is_long_running().then(|| ctx.is_known());
+    if let Some(is_known) = long_running {
+        requests.record_long_running(&ctx.info, is_known, true);
     }
-    let mut sending = Sending { ctx: Arc::clone(ctx), code, bytes: 0, endless };
-    answer.map(|body| {
+    let mut metrics = ResponseMetrics { ctx: Arc::clone(ctx), code, bytes: 0, long_running };
+    response.map(|body| {
         let body = body.map_frame(move |frame| {
-            sending.add(&frame);
+            metrics.add(&frame);
             frame
         });
         body.boxed_unsync()
     })
 }
 
-/// An answer that is made while it is sent.
-struct Sending {
+/// Counts the bytes of a streamed response and records its metrics when dropped.
+struct ResponseMetrics {
     ctx: Arc<Ctx>,
     code: u16,
     bytes: u64,
-    /// Of a request without an end: whether the server had what it is about when it began.
-    endless: Option<bool>,
+    /// For a long-running request, whether its resource was served when it began.
+    long_running: Option<bool>,
 }
 
-impl Sending {
+impl ResponseMetrics {
     fn add(&mut self, frame: &Frame<Bytes>) {
         self.bytes += frame.data_ref().map_or(0, |data| data.len() as u64);
     }
 }
 
-impl Drop for Sending {
+impl Drop for ResponseMetrics {
     fn drop(&mut self) {
         let requests = &self.ctx.server.metrics.requests;
-        if let Some(is_known) = self.endless {
-            requests.run(&self.ctx.info, is_known, false);
+        if let Some(is_known) = self.long_running {
+            requests.record_long_running(&self.ctx.info, is_known, false);
         }
         requests.observe(&self.ctx, self.code, self.bytes);
-    }
-}
-
-async fn route(ctx: &Arc<Ctx>, mut request: Request<Body>) -> Result<Reply, Status> {
-    if let Some(service) = ctx.server.aggregation.route(&*ctx.server.store, &ctx.info.path) {
-        return Box::pin(aggregation::proxy(ctx, &service, request)).await;
-    }
-    let opening = Opening::take(ctx, &mut request);
-    let answer = if ctx.info.is_resource {
-        registry::handle(ctx, request).await
-    } else {
-        Box::pin(discovery::handle(ctx, request)).await
-    }?;
-    match opening {
-        Some(opening) => opening.switch(ctx, answer),
-        None => Ok(answer),
     }
 }
 
@@ -382,7 +448,7 @@ mod tests {
     }
 
     #[test]
-    fn what_takes_long_is_told_from_the_request() {
+    fn classifies_expensive_requests() {
         let cases = [
             ("GET", "/api/v1/namespaces/a/pods/b", Some(0), false),
             ("GET", "/api/v1/namespaces/a/pods/b/status", Some(0), false),
@@ -390,8 +456,8 @@ mod tests {
             ("GET", "/api/v1/namespaces/a/pods", Some(0), true),
             ("GET", "/api/v1/namespaces/a/pods?watch=1", Some(0), false),
             ("GET", "/openapi/v2", Some(0), true),
-            ("POST", "/api/v1/namespaces/a/pods", Some(LIGHT_BYTES_MAX), false),
-            ("POST", "/api/v1/namespaces/a/pods", Some(LIGHT_BYTES_MAX + 1), true),
+            ("POST", "/api/v1/namespaces/a/pods", Some(INLINE_BODY_BYTES_MAX), false),
+            ("POST", "/api/v1/namespaces/a/pods", Some(INLINE_BODY_BYTES_MAX + 1), true),
             ("POST", "/api/v1/namespaces/a/pods", None, true),
             ("POST", "/api/v1/namespaces/a/pods/b/exec", Some(0), true),
             ("POST", "/apis/apiextensions.k8s.io/v1/customresourcedefinitions", Some(9), true),
@@ -399,69 +465,69 @@ mod tests {
             ("DELETE", "/api/v1/namespaces/a/pods/b", Some(0), false),
             ("DELETE", "/api/v1/namespaces/a/pods", Some(0), true),
         ];
-        for (method, uri, body_bytes, wanted) in cases {
+        for (method, uri, body_bytes, expected) in cases {
             let uri: http::Uri = uri.parse().expect("URI");
             let query = Query::parse(uri.query().unwrap_or_default());
             let info = RequestInfo::read(&method.parse().expect("method"), uri.path(), &query);
-            assert_eq!(takes_long(&info, body_bytes), wanted, "{method} {uri} {body_bytes:?}");
+            assert_eq!(is_expensive(&info, body_bytes), expected, "{method} {uri} {body_bytes:?}");
         }
     }
 
     #[test]
-    fn what_another_server_sends_is_not_there_when_its_length_is_known() {
-        let mut answer = reply::text(http::StatusCode::OK, "a long file");
-        assert!(is_made(&answer));
-        let _ = answer.extensions_mut().insert(Foreign);
-        assert!(!is_made(&answer));
+    fn proxied_responses_are_not_buffered() {
+        let mut response = reply::text(http::StatusCode::OK, "a long file");
+        assert!(is_buffered(&response));
+        let _ = response.extensions_mut().insert(Proxied);
+        assert!(!is_buffered(&response));
     }
 
     #[tokio::test]
-    async fn who_does_not_read_an_answer_keeps_nothing_of_it() {
+    async fn unread_response_releases_its_seat_and_body() {
         let (seat, listed) = (Arc::new(()), Arc::new(()));
-        let own = Arc::clone(&listed);
-        let pieces = futures::stream::repeat_with(move || {
-            let _ = &own;
+        let captured = Arc::clone(&listed);
+        let chunks = futures::stream::repeat_with(move || {
+            let _ = &captured;
             Ok::<_, BoxError>(Frame::data(Bytes::new()))
         });
-        let answer = Reply::new(http_body_util::StreamBody::new(pieces).boxed_unsync());
-        let answer = until_sent(answer, Arc::clone(&seat), Duration::ZERO);
-        let given_back = async {
+        let response = Reply::new(http_body_util::StreamBody::new(chunks).boxed_unsync());
+        let response = hold_seat_while_streaming(response, Arc::clone(&seat), Duration::ZERO);
+        let released = async {
             while Arc::strong_count(&seat) + Arc::strong_count(&listed) > 2 {
                 tokio::task::yield_now().await;
             }
         };
-        tokio::time::timeout(Duration::from_secs(10), given_back).await.expect("in time");
-        assert!(answer.into_body().collect().await.is_err());
+        tokio::time::timeout(Duration::from_secs(10), released).await.expect("in time");
+        assert!(response.into_body().collect().await.is_err());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_reads_an_answer_late_gets_it_but_keeps_no_seat() {
+    async fn slow_reader_gets_the_body_but_loses_its_seat() {
         let seat = Arc::new(());
-        let pieces = futures::stream::iter([Ok::<_, BoxError>(Frame::data(Bytes::from_static(b"all")))]);
-        let answer = Reply::new(http_body_util::StreamBody::new(pieces).boxed_unsync());
-        let answer = until_sent(answer, Arc::clone(&seat), SEATED_SENDING_TIME_MAX * 60);
-        tokio::time::sleep(SEATED_SENDING_TIME_MAX / 2).await;
+        let chunks = futures::stream::iter([Ok::<_, BoxError>(Frame::data(Bytes::from_static(b"all")))]);
+        let response = Reply::new(http_body_util::StreamBody::new(chunks).boxed_unsync());
+        let response = hold_seat_while_streaming(response, Arc::clone(&seat), SEAT_HOLD_TIME_MAX * 60);
+        tokio::time::sleep(SEAT_HOLD_TIME_MAX / 2).await;
         assert_eq!(Arc::strong_count(&seat), 2);
-        tokio::time::sleep(SEATED_SENDING_TIME_MAX).await;
+        tokio::time::sleep(SEAT_HOLD_TIME_MAX).await;
         assert_eq!(Arc::strong_count(&seat), 1);
-        let read = answer.into_body().collect().await.expect("the whole answer");
+        let read = response.into_body().collect().await.expect("the whole body");
         assert_eq!(read.to_bytes(), "all");
     }
 
     #[tokio::test]
-    async fn who_waits_for_an_answer_hears_that_it_ends() {
+    async fn pending_reader_is_woken_on_timeout() {
         let silence = futures::stream::pending::<Result<Frame<Bytes>, BoxError>>();
-        let answer = Reply::new(http_body_util::StreamBody::new(silence).boxed_unsync());
-        let answer = until_sent(answer, (), Duration::ZERO);
-        // Looks at the answer again only when that wakes it.
-        let mut reading = futures::stream::FuturesUnordered::from_iter([answer.into_body().collect()]);
+        let response = Reply::new(http_body_util::StreamBody::new(silence).boxed_unsync());
+        let response = hold_seat_while_streaming(response, (), Duration::ZERO);
+        // `FuturesUnordered` polls the body again only when it is woken.
+        let mut reading = futures::stream::FuturesUnordered::from_iter([response.into_body().collect()]);
         let read = tokio::time::timeout(Duration::from_secs(10), futures::StreamExt::next(&mut reading)).await;
         assert!(read.expect("in time").is_some_and(|read| read.is_err()));
     }
 
-    /// A request is moved some times on its way, with all that it may have to wait for.
+    /// The future is moved several times per request, including the state of everything it may await.
     #[test]
-    fn requests_are_light() {
+    fn request_future_is_small() {
         let bytes = size(handle);
         assert!(bytes <= 2560, "{bytes} bytes; box what few requests wait for");
     }

@@ -2,22 +2,23 @@
 
 use std::borrow::Cow;
 
-/// Parameters in the order they came.
+/// Query parameters in their original order.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Query(Vec<(String, String)>);
 
-/// Of more than these, Go takes none. Source: `urlmaxqueryparams`.
+/// Go ignores the whole query if it has more parameters than this. Source: `urlmaxqueryparams`.
 const PARAMETERS_MAX: usize = 10_000;
 
 impl Query {
-    /// Leaves out what Go leaves out: aggregated servers, to which queries go on as they are, must not see others than those that
-    /// were authorized. Source: `net/url.ParseQuery`.
+    /// Parses a query, skipping the same pairs as Go. Queries are proxied unchanged, so an aggregated server must not
+    /// see parameters other than those that were authorized.
+    /// Source: `net/url.ParseQuery`.
     pub(crate) fn parse(text: &str) -> Self {
         if text.split('&').count() > PARAMETERS_MAX {
             return Self::default();
         }
-        let is_good = |part: &&str| !part.is_empty() && !part.contains(';') && has_good_escapes(part);
-        let pairs = text.split('&').filter(is_good).map(|part| {
+        let is_valid = |part: &&str| !part.is_empty() && !part.contains(';') && has_valid_escapes(part);
+        let pairs = text.split('&').filter(is_valid).map(|part| {
             let (key, value) = part.split_once('=').unwrap_or((part, ""));
             (decode(key, true), decode(value, true))
         });
@@ -36,7 +37,7 @@ impl Query {
         self.0.iter().filter(move |(name, _)| name == key).map(|(_, value)| value.as_str())
     }
 
-    /// Present and neither `false` nor `0`. Source: `Convert_Slice_string_To_bool`.
+    /// Returns whether the parameter is present and neither `false` nor `0`. Source: `Convert_Slice_string_To_bool`.
     pub(crate) fn flag(&self, key: &str) -> bool {
         self.has(key) && self.get(key) != "0" && !self.get(key).eq_ignore_ascii_case("false")
     }
@@ -45,7 +46,7 @@ impl Query {
         self.get(key).parse().ok()
     }
 
-    /// A number, or what Go says when there is none (`strconv.ParseInt`).
+    /// Parses an integer parameter, with the error message of Go's `strconv.ParseInt`.
     pub(crate) fn integer(&self, key: &str) -> Result<i64, String> {
         let text = self.get(key);
         text.parse::<i64>().map_err(|error| {
@@ -59,16 +60,16 @@ impl Query {
     }
 }
 
-/// Percent decoding; `plus` also turns `+` into a space. What is no escape stays.
+/// Percent-decodes `text`, keeping invalid escapes. `plus` also decodes `+` as a space.
 pub(crate) fn decode(text: &str, plus: bool) -> String {
     unescape(text, plus).into_owned()
 }
 
-pub(crate) fn has_good_escapes(text: &str) -> bool {
+pub(crate) fn has_valid_escapes(text: &str) -> bool {
     text.split('%').skip(1).all(|after| escaped(after).is_some())
 }
 
-/// The byte that the two digits after a `%` stand for.
+/// Parses the two hexadecimal digits after a `%`.
 fn escaped(after: &str) -> Option<u8> {
     let digits = after.get(..2).filter(|digits| digits.bytes().all(|byte| byte.is_ascii_hexdigit()))?;
     u8::from_str_radix(digits, 16).ok()
@@ -97,7 +98,7 @@ pub(crate) fn unescape(text: &str, plus: bool) -> Cow<'_, str> {
     String::from_utf8_lossy(&out).into_owned().into()
 }
 
-/// Percent encoding of everything but unreserved characters.
+/// Percent-encodes everything but unreserved characters.
 pub(crate) fn encode(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for byte in text.bytes() {
@@ -115,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn read_as_go_reads_them() {
+    fn parses_queries_like_go() {
         let query = Query::parse("a=1&b=x%2Cy+z&flag&c=&a=2&off=false");
         assert_eq!((query.get("a"), query.get("b"), query.get("c")), ("1", "x,y z", ""));
         assert!(query.flag("flag") && !query.flag("off") && !query.flag("none"));

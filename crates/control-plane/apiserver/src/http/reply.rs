@@ -1,4 +1,4 @@
-//! Answers.
+//! Response constructors, encoding and compression.
 
 use std::io::Write as _;
 
@@ -11,14 +11,15 @@ use super::negotiate::{Accept, Encoding, JSON, YAML};
 
 pub(crate) type Reply = Response<Body>;
 
-/// Answers from this size on are compressed when the client can read that. Source: upstream's `defaultGzipThresholdBytes`.
+/// Responses of at least this size are compressed if the client accepts gzip.
+/// Source: upstream's `defaultGzipThresholdBytes`.
 const GZIP_BYTES_MIN: usize = 128 * 1024;
-const HEADERS_USUAL: usize = 8;
+const HEADERS_CAPACITY: usize = 8;
 
 pub(crate) fn bytes(code: StatusCode, content_type: &'static str, bytes: impl Into<Bytes>) -> Reply {
     let mut reply = Response::new(full_body(bytes));
     *reply.status_mut() = code;
-    reply.headers_mut().reserve(HEADERS_USUAL);
+    reply.headers_mut().reserve(HEADERS_CAPACITY);
     reply.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
     reply
 }
@@ -41,7 +42,7 @@ pub(crate) fn status(status: &Status) -> Reply {
     reply
 }
 
-/// A failure in the encoding that the client reads; JSON for everybody who reads none of ours.
+/// Returns an error response in the negotiated encoding, falling back to JSON.
 pub(crate) fn failure(headers: &HeaderMap, status: &Status) -> Reply {
     let plain = self::status(status);
     let Ok(accept) = Accept::read(headers, false, true) else { return plain };
@@ -59,14 +60,14 @@ pub(crate) fn failure(headers: &HeaderMap, status: &Status) -> Reply {
     }
 }
 
-/// What Go's router says of a path that nothing is behind.
-pub(crate) fn no_page() -> Reply {
+/// Returns the 404 that Go's router sends for an unknown path.
+pub(crate) fn page_not_found() -> Reply {
     let mut reply = text(StatusCode::NOT_FOUND, "404 page not found\n");
     reply.headers_mut().insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     reply
 }
 
-/// JSON bytes in the encoding that the client asked for.
+/// Returns a response with `json_bytes` in the negotiated encoding.
 pub(crate) fn encoded(code: StatusCode, accept: &Accept, json_bytes: Bytes) -> Result<Reply, Status> {
     match accept.encoding {
         Encoding::Json if accept.pretty => {
@@ -84,8 +85,8 @@ pub(crate) fn encoded(code: StatusCode, accept: &Accept, json_bytes: Bytes) -> R
     }
 }
 
-/// YAML as it reads back: long texts are not folded, which would lose spaces at the ends of lines. Keys are sorted, as
-/// upstream's are.
+/// Serializes to YAML with sorted keys, as upstream does. Long strings are not folded, which would lose trailing
+/// spaces.
 pub(crate) fn yaml<T: serde::Serialize>(value: &T) -> Result<String, Status> {
     let value = &sorted(coracle_json::to_value(value).map_err(Status::internal)?);
     let mut options = serde_saphyr::SerializerOptions::default();
@@ -93,7 +94,7 @@ pub(crate) fn yaml<T: serde::Serialize>(value: &T) -> Result<String, Status> {
     serde_saphyr::to_string_with_options(value, options).map_err(Status::internal)
 }
 
-/// The same with the keys of all objects in order, as Go writes maps.
+/// Sorts the keys of all objects recursively, as Go does for maps.
 pub(crate) fn sorted(value: Value) -> Value {
     match value {
         Value::Array(items) => items.into_iter().map(sorted).collect(),
@@ -106,21 +107,22 @@ pub(crate) fn sorted(value: Value) -> Value {
     }
 }
 
-/// As upstream reads it: the plain word alone counts. Source: `negotiateContentEncoding`.
+/// Returns whether the client accepts gzip. As upstream, only a bare `gzip` token counts.
+/// Source: `negotiateContentEncoding`.
 pub(crate) fn accepts_gzip(headers: &HeaderMap) -> bool {
     let accepts = headers.get(header::ACCEPT_ENCODING).and_then(|value| value.to_str().ok()).unwrap_or_default();
     accepts.split(',').any(|coding| coding.trim() == "gzip")
 }
 
-/// Compresses a large whole body for clients that read gzip.
+/// Returns a 200, compressed if the body is large and the client accepts gzip.
 pub(crate) fn compress(headers: &HeaderMap, content_type: &'static str, body: Vec<u8>) -> Reply {
     if body.len() < GZIP_BYTES_MIN || !accepts_gzip(headers) {
         return bytes(StatusCode::OK, content_type, body);
     }
     let mut encoder = flate2::write::GzEncoder::new(Vec::with_capacity(body.len() / 6), flate2::Compression::fast());
     match encoder.write_all(&body).and_then(|()| encoder.finish()) {
-        Ok(packed) => {
-            let mut reply = bytes(StatusCode::OK, content_type, packed);
+        Ok(compressed) => {
+            let mut reply = bytes(StatusCode::OK, content_type, compressed);
             reply.headers_mut().insert(header::CONTENT_ENCODING, HeaderValue::from_static("gzip"));
             reply.headers_mut().insert(header::VARY, HeaderValue::from_static("Accept-Encoding"));
             reply
@@ -129,17 +131,17 @@ pub(crate) fn compress(headers: &HeaderMap, content_type: &'static str, body: Ve
     }
 }
 
-/// Characters of all warnings; where there are more, each is cut. Source: `endpoints/filters/warning.go`.
-const WARNED_CHARS_MAX: usize = 4 * 1024;
-const CUT_WARNING_CHARS_MAX: usize = 256;
+/// Total warning length above which each warning is truncated. Source: `endpoints/filters/warning.go`.
+const WARNING_CHARS_MAX: usize = 4 * 1024;
+const TRUNCATED_WARNING_CHARS_MAX: usize = 256;
 
-/// Adds `Warning` headers (RFC 7234, agent 299).
+/// Adds `Warning` headers (RFC 7234, code 299).
 pub(crate) fn add_warnings(reply: &mut Reply, warnings: Vec<String>) {
-    let are_cut = warnings.iter().map(|text| text.chars().count()).sum::<usize>() > WARNED_CHARS_MAX;
-    let (each, count) = if are_cut {
-        (CUT_WARNING_CHARS_MAX, WARNED_CHARS_MAX / CUT_WARNING_CHARS_MAX)
+    let truncate = warnings.iter().map(|text| text.chars().count()).sum::<usize>() > WARNING_CHARS_MAX;
+    let (each, count) = if truncate {
+        (TRUNCATED_WARNING_CHARS_MAX, WARNING_CHARS_MAX / TRUNCATED_WARNING_CHARS_MAX)
     } else {
-        (WARNED_CHARS_MAX, warnings.len())
+        (WARNING_CHARS_MAX, warnings.len())
     };
     for text in warnings.into_iter().take(count) {
         let text: String = text.chars().take(each).collect();
@@ -155,22 +157,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn warnings_are_cut_when_they_are_long() {
-        let said = |warnings: Vec<String>| {
+    fn truncates_long_warnings() {
+        let header_lengths = |warnings: Vec<String>| {
             let mut reply = bytes(StatusCode::OK, "text/plain", Vec::new());
             add_warnings(&mut reply, warnings);
             reply.headers().get_all(header::WARNING).iter().map(HeaderValue::len).collect::<Vec<_>>()
         };
         let around = "299 - \"\"".len();
-        assert_eq!(said(vec!["ä".into(), "b".repeat(4000)]), [2 + around, 4000 + around]);
-        assert_eq!(said(vec!["ä".repeat(5000), "b".into()]), [512 + around, 1 + around]);
+        assert_eq!(header_lengths(vec!["ä".into(), "b".repeat(4000)]), [2 + around, 4000 + around]);
+        assert_eq!(header_lengths(vec!["ä".repeat(5000), "b".into()]), [512 + around, 1 + around]);
     }
 
     #[test]
-    fn gzip_is_for_those_who_plainly_name_it() {
-        for (said, wanted) in [("gzip", true), ("br, gzip", true), ("gzip;q=0", false), ("xgzip", false), ("", false)] {
-            let headers = HeaderMap::from_iter([(header::ACCEPT_ENCODING, HeaderValue::from_static(said))]);
-            assert_eq!(accepts_gzip(&headers), wanted, "{said}");
+    fn accepts_only_the_plain_gzip_token() {
+        for (accept_encoding, expected) in
+            [("gzip", true), ("br, gzip", true), ("gzip;q=0", false), ("xgzip", false), ("", false)]
+        {
+            let headers = HeaderMap::from_iter([(header::ACCEPT_ENCODING, HeaderValue::from_static(accept_encoding))]);
+            assert_eq!(accepts_gzip(&headers), expected, "{accept_encoding}");
         }
     }
 }

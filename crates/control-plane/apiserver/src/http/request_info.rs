@@ -1,4 +1,5 @@
-//! What a request is about, read from its path. Source: `k8s.io/apiserver/pkg/endpoints/request/requestinfo.go`.
+//! The verb, resource and name of a request, parsed from its URL.
+//! Source: `k8s.io/apiserver/pkg/endpoints/request/requestinfo.go`.
 
 use coracle_api_meta::FieldSelector;
 use http::Method;
@@ -17,13 +18,13 @@ pub(crate) struct RequestInfo {
     pub resource: String,
     pub subresource: String,
     pub name: String,
-    /// What follows the subresource: the path of `proxy`.
+    /// The path after the subresource, used by `proxy`.
     pub rest: String,
 }
 
 impl RequestInfo {
-    /// Exempt from the time limit and from the limit of requests in flight. Source: `BasicLongRunningRequestCheck` and
-    /// `LongRunningFunc` of `pkg/controlplane`.
+    /// Returns whether the request is exempt from the timeout and the in-flight limit.
+    /// Source: `BasicLongRunningRequestCheck` and `LongRunningFunc` of `pkg/controlplane`.
     pub(crate) fn is_long_running(&self) -> bool {
         matches!(self.verb.as_str(), "watch" | "proxy")
             || matches!(self.subresource.as_str(), "exec" | "attach" | "log" | "portforward" | "proxy")
@@ -33,7 +34,9 @@ impl RequestInfo {
         !matches!(self.verb.as_str(), "get" | "list" | "watch" | "head" | "options")
     }
 
-    /// Escaped slashes part names as others do: servers that requests are passed on to see it so, too.
+    /// Parses a request line. An escaped slash separates segments like a literal one, as it does for the servers that
+    /// requests are proxied to.
+    // RENAME: parse
     pub(crate) fn read(method: &Method, raw_path: &str, query: &Query) -> Self {
         let path = unescape(raw_path, false);
         let mut info = Self::default();
@@ -69,14 +72,14 @@ impl RequestInfo {
             && let Some(&namespace) = parts.get(1)
         {
             namespace.clone_into(&mut self.namespace);
-            let own = parts.get(2).is_some_and(|sub| matches!(*sub, "status" | "finalize"));
-            if parts.len() > 2 && !own {
+            let is_namespace_subresource = parts.get(2).is_some_and(|sub| matches!(*sub, "status" | "finalize"));
+            if parts.len() > 2 && !is_namespace_subresource {
                 parts = &parts[2..];
             }
         }
-        let part = |at: usize| parts.get(at).copied().unwrap_or_default().to_owned();
+        let part = |index: usize| parts.get(index).copied().unwrap_or_default().to_owned();
         (self.resource, self.name) = (part(0), part(1));
-        // The old way to a proxy has no subresources.
+        // The legacy `/proxy/` prefix has no subresources.
         if self.verb != "proxy" {
             self.subresource = part(2);
         }
@@ -87,7 +90,7 @@ impl RequestInfo {
             self.rest.push('/');
         }
         if self.resource == "namespaces" {
-            // The namespace of a namespace is itself, for authorization.
+            // For authorization, a Namespace is in itself.
             self.namespace.clone_from(&self.name);
         }
     }
@@ -124,16 +127,16 @@ fn verb_of(method: &Method) -> &'static str {
 mod tests {
     use super::*;
 
-    fn check(method: Method, url: &str, wanted: &str) {
+    fn check(method: Method, url: &str, expected: &str) {
         let (path, query) = url.split_once('?').unwrap_or((url, ""));
         let i = RequestInfo::read(&method, path, &Query::parse(query));
         let fields = [&i.verb, &i.group, &i.version, &i.namespace, &i.resource, &i.name, &i.subresource, &i.rest];
         let text = fields.map(String::as_str).join("|");
-        assert_eq!(format!("{}|{text}", i.is_resource), wanted, "{url}");
+        assert_eq!(format!("{}|{text}", i.is_resource), expected, "{url}");
     }
 
     #[test]
-    fn paths_say_what_they_are_about() {
+    fn parses_paths() {
         check(Method::GET, "/healthz", "false|get|||||||");
         check(Method::GET, "/apis/apps/v1", "false|get|||||||");
         check(Method::GET, "/api/v1/namespaces", "true|list||v1||namespaces|||");
@@ -154,15 +157,15 @@ mod tests {
     }
 
     #[test]
-    fn some_requests_may_take_as_long_as_they_like() {
+    fn detects_long_running_requests() {
         let is_long_running = |path: &str| RequestInfo::read(&Method::GET, path, &Query::default()).is_long_running();
         assert!(is_long_running("/api/v1/watch/pods") && is_long_running("/api/v1/namespaces/a/pods/b/log"));
         assert!(!is_long_running("/api/v1/pods") && !is_long_running("/api/v1/namespaces/a/pods/log"));
     }
 
-    /// Nobody who may see `/apis/*` gets resources by it.
+    /// Permission on the non-resource URL `/apis/*` must not give access to resources.
     #[test]
-    fn escapes_hide_nothing() {
+    fn escaped_slashes_separate_segments() {
         check(Method::GET, "/apis/acme.io%2Fv1%2Fthings", "true|list|acme.io|v1||things|||");
         check(Method::GET, "/apis%2facme.io/v1/namespaces/a%2Fthings/b", "true|get|acme.io|v1|a|things|b||");
         check(Method::GET, "/apis/acme.io/v1/namespaces//things", "true|list|acme.io|v1||things|||");

@@ -1,4 +1,4 @@
-//! Watches and logs as WebSocket messages, for clients that cannot read a body while it grows.
+//! Serves watches and logs over WebSocket, for clients that cannot read a streaming body.
 //! Source: `k8s.io/apiserver/pkg/endpoints/handlers/watch.go`, `k8s.io/apimachinery/pkg/util/httpstream/wsstream`.
 
 use base64::Engine as _;
@@ -14,20 +14,20 @@ use hyper_util::rt::TokioIo;
 
 use super::{Ctx, Reply};
 
-/// Protocols of a stream of bytes; without one, bytes are sent as they are.
-const BYTES: [&str; 2] = ["binary.k8s.io", "base64.binary.k8s.io"];
-/// An event that is longer ends the watch.
+/// Subprotocols for byte streams. Without one, bytes are sent unencoded.
+const BINARY_PROTOCOLS: [&str; 2] = ["binary.k8s.io", "base64.binary.k8s.io"];
+/// A larger event ends the watch.
 const EVENT_BYTES_MAX: usize = 16 << 20;
 
-/// A request whose answer goes out as messages.
-pub(super) struct Opening {
+/// A pending upgrade of a watch or log request.
+pub(super) struct WebSocketUpgrade {
     client: OnUpgrade,
     headers: HeaderMap,
     watch: bool,
 }
 
-impl Opening {
-    /// Takes the upgrade from a request for a watch or a log that asks for one.
+impl WebSocketUpgrade {
+    /// Takes the WebSocket upgrade out of a watch or log request, if it has one.
     pub(super) fn take(ctx: &Ctx, request: &mut Request<Body>) -> Option<Self> {
         let watch = ctx.info.is_resource && ctx.info.verb == "watch";
         let log = ctx.info.is_resource && ctx.info.verb == "get" && ctx.info.subresource == "log";
@@ -40,12 +40,12 @@ impl Opening {
         Some(Self { client, headers: ctx.headers.clone(), watch })
     }
 
-    /// Switches, and sends the body of `answer` as messages. Answers that are failures stay as they are.
-    pub(super) fn switch(self, ctx: &Ctx, answer: Reply) -> Result<Reply, Status> {
-        if answer.status() != StatusCode::OK {
-            return Ok(answer);
+    /// Switches protocols and sends the body of `response` as messages. Error responses are returned unchanged.
+    pub(super) fn switch(self, ctx: &Ctx, result: Reply) -> Result<Reply, Status> {
+        if result.status() != StatusCode::OK {
+            return Ok(result);
         }
-        let supported = if self.watch { &[][..] } else { &BYTES[..] };
+        let supported = if self.watch { &[][..] } else { &BINARY_PROTOCOLS[..] };
         let (response, protocol) =
             accept_messages(&self.headers, supported).map_err(|error| Status::bad_request(error.to_string()))?;
         let stopping = ctx.server.stopping().clone();
@@ -56,9 +56,9 @@ impl Opening {
             let (from, to) = tokio::io::split(TokioIo::new(io));
             let mut to = Writer::new(to, Role::Server);
             tokio::select! {
-                sent = send(answer.into_body(), &mut to, lines, text) => {
+                sent = send(result.into_body(), &mut to, lines, text) => {
                     if sent.is_ok() {
-                        // The client is gone otherwise.
+                        // On error the client is already gone.
                         let _ = to.close().await;
                     }
                 }
@@ -70,7 +70,7 @@ impl Opening {
     }
 }
 
-/// What the client sends means nothing, but its farewell.
+/// Discards the client's messages until it closes the connection.
 async fn until_closed<R: tokio::io::AsyncRead + Unpin>(mut from: Reader<R>) {
     while let Ok(Some(message)) = from.next().await {
         if matches!(message, Message::Close) {

@@ -1,4 +1,4 @@
-//! Connections: found by Service or by name, then secured.
+//! Resolves a destination, by Service or DNS, and opens a TLS connection to it.
 
 use std::io;
 use std::net::SocketAddr;
@@ -16,11 +16,11 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-use super::{Destination, Place, Ways, tls};
+use super::{Destination, Dialers, Location, tls};
 use crate::config::{ByteStream, DirectDialer, PodDialer};
-use crate::subresources::service_place;
+use crate::subresources::resolve_service;
 
-/// Why there is no connection.
+/// A failure to connect.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error("{0}")]
 pub(super) struct DialError(String);
@@ -28,19 +28,19 @@ pub(super) struct DialError(String);
 /// Opens connections to one destination.
 #[derive(Clone)]
 pub(super) struct Connector {
-    ways: Ways,
+    dialers: Dialers,
     to: Arc<Destination>,
     tls: Arc<ClientConfig>,
 }
 
 impl Connector {
-    pub(super) fn new(ways: Ways, to: Destination, tls: Arc<ClientConfig>) -> Self {
-        Self { ways, to: Arc::new(to), tls }
+    pub(super) fn new(dialers: Dialers, to: Destination, tls: Arc<ClientConfig>) -> Self {
+        Self { dialers, to: Arc::new(to), tls }
     }
 }
 
 impl tower_service::Service<Uri> for Connector {
-    type Response = TokioIo<Wire>;
+    type Response = TokioIo<TlsConnection>;
     type Error = DialError;
     type Future = BoxFuture<'static, Result<Self::Response, Self::Error>>;
 
@@ -50,34 +50,38 @@ impl tower_service::Service<Uri> for Connector {
 
     fn call(&mut self, _: Uri) -> Self::Future {
         let connector = self.clone();
-        Box::pin(async move { Ok(TokioIo::new(open(connector.ways, connector.to, connector.tls).await?)) })
+        Box::pin(async move { Ok(TokioIo::new(open(connector.dialers, connector.to, connector.tls).await?)) })
     }
 }
 
-pub(super) async fn open(ways: Ways, to: Arc<Destination>, config: Arc<ClientConfig>) -> Result<Wire, DialError> {
-    let stream = dial(&ways, to.place.clone()).await.map_err(DialError)?;
+pub(super) async fn open(
+    dialers: Dialers,
+    to: Arc<Destination>,
+    config: Arc<ClientConfig>,
+) -> Result<TlsConnection, DialError> {
+    let stream = dial(&dialers, to.location.clone()).await.map_err(DialError)?;
     let name = ServerName::try_from(to.server_name.clone()).map_err(|error| DialError(error.to_string()))?;
     let stream = TlsConnector::from(config).connect(name, stream).await;
-    stream.map(Wire).map_err(|error| DialError(tls::failed(&error, &to.server_name)))
+    stream.map(TlsConnection).map_err(|error| DialError(tls::handshake_error(&error, &to.server_name)))
 }
 
-async fn dial(ways: &Ways, place: Place) -> Result<Box<dyn ByteStream>, String> {
-    let place = match place {
-        Place::Service { namespace, name, port } => {
-            service_place(&*ways.store, &namespace, &name, port).map_err(|status| status.message)?
+async fn dial(dialers: &Dialers, location: Location) -> Result<Box<dyn ByteStream>, String> {
+    let location = match location {
+        Location::Service { namespace, name, port } => {
+            resolve_service(&*dialers.store, &namespace, &name, port).map_err(|status| status.message)?
         }
         other => other,
     };
-    let (host, port) = match place {
-        Place::Pod(address) => {
-            let dialed = ways.pods.dial(address).await;
-            return dialed.map_err(|error| dial_failed(address, &error));
+    let (host, port) = match location {
+        Location::Pod(address) => {
+            let dialed = dialers.pods.dial(address).await;
+            return dialed.map_err(|error| dial_error_message(address, &error));
         }
-        Place::Host { host, port } => (host, port),
-        Place::Service { .. } => return Err("a service leads to a service".to_owned()),
+        Location::Host { host, port } => (host, port),
+        Location::Service { .. } => return Err("a service leads to a service".to_owned()),
     };
-    let known: Option<std::net::IpAddr> = host.parse().ok();
-    let found = match known {
+    let literal: Option<std::net::IpAddr> = host.parse().ok();
+    let found = match literal {
         Some(address) => vec![address],
         None => coracle_resolve::lookup(&host).await.map_err(|error| format!("dial tcp: {error}"))?,
     };
@@ -86,41 +90,41 @@ async fn dial(ways: &Ways, place: Place) -> Result<Box<dyn ByteStream>, String> 
         let address = SocketAddr::new(address, port);
         match DirectDialer.dial(address).await {
             Ok(stream) => return Ok(stream),
-            Err(error) => last = dial_failed(address, &error),
+            Err(error) => last = dial_error_message(address, &error),
         }
     }
     Err(last)
 }
 
-/// Source: `net.OpError`.
-pub(crate) fn dial_failed(address: SocketAddr, error: &io::Error) -> String {
-    let why = match error.kind() {
+/// Formats a dial error as Go does. Source: `net.OpError`.
+pub(crate) fn dial_error_message(address: SocketAddr, error: &io::Error) -> String {
+    let message = match error.kind() {
         io::ErrorKind::ConnectionRefused => "connect: connection refused".to_owned(),
         io::ErrorKind::HostUnreachable => "connect: no route to host".to_owned(),
         io::ErrorKind::NetworkUnreachable => "connect: network is unreachable".to_owned(),
         io::ErrorKind::TimedOut => "i/o timeout".to_owned(),
         _ => error.to_string(),
     };
-    format!("dial tcp {address}: {why}")
+    format!("dial tcp {address}: {message}")
 }
 
-/// A secured connection.
-pub(super) struct Wire(TlsStream<Box<dyn ByteStream>>);
+/// A client TLS connection.
+pub(super) struct TlsConnection(TlsStream<Box<dyn ByteStream>>);
 
-impl Connection for Wire {
+impl Connection for TlsConnection {
     fn connected(&self) -> Connected {
         let connected = Connected::new();
         if self.0.get_ref().1.alpn_protocol() == Some(b"h2") { connected.negotiated_h2() } else { connected }
     }
 }
 
-impl AsyncRead for Wire {
+impl AsyncRead for TlsConnection {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut self.0).poll_read(cx, buf)
     }
 }
 
-impl AsyncWrite for Wire {
+impl AsyncWrite for TlsConnection {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.0).poll_write(cx, buf)
     }

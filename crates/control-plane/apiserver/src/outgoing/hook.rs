@@ -1,4 +1,5 @@
-//! Calls of webhooks: by URL, or through the endpoints of a Service. Source: `k8s.io/apiserver/pkg/util/webhook/client.go`.
+//! Calls admission and conversion webhooks, by URL or through a Service's endpoints.
+//! Source: `k8s.io/apiserver/pkg/util/webhook/client.go`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,29 +13,30 @@ use coracle_client::full_body;
 use http::{Request, StatusCode, Uri, header};
 use http_body_util::{BodyExt, Limited};
 
-use super::{Certificate, Destination, Identity, Outgoing, Place, Trust};
-use crate::access::HookUsers;
+use super::{Certificate, Destination, Identity, Location, Outgoing, Trust};
+use crate::access::WebhookCredentials;
 use crate::registry::objects::{DEPTH_MAX, decode_within};
 
-/// Largest answer that is read.
-const ANSWER_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// Not those of a request: a conversion brings back 4 MiB of objects at once, some levels down, and whatever is stored must pass.
-const ANSWER_LIMITS: Limits =
-    Limits { body_bytes_max: ANSWER_BYTES_MAX, depth_max: DEPTH_MAX + 16, values_max: 4_000_000 };
+/// Limit on the size of a response.
+const RESPONSE_BYTES_MAX: usize = 16 * 1024 * 1024;
+/// Higher than the limits on requests: a conversion returns up to 4 MiB of objects, nested a few levels deep, and every
+/// stored object must fit.
+const RESPONSE_LIMITS: Limits =
+    Limits { body_bytes_max: RESPONSE_BYTES_MAX, depth_max: DEPTH_MAX + 16, values_max: 4_000_000 };
 const HTTPS_PORT: u16 = 443;
-/// Of an answer that is no success, this much is told.
-const TOLD_BYTES_MAX: usize = 2048;
+/// Bytes of an error response that are quoted in the error message.
+const ERROR_BODY_BYTES_MAX: usize = 2048;
 
 /// A webhook as its `clientConfig` describes it.
 pub(crate) struct Hook {
     to: Destination,
-    /// As shown to users, without the query.
+    /// The URL without its query, as it appears in error messages.
     url: String,
     token: Option<String>,
 }
 
 impl Hook {
-    /// Reads a `WebhookClientConfig`.
+    /// Parses a `WebhookClientConfig`.
     pub(crate) fn read(config: &Value) -> Result<Self, String> {
         let bundle = config.str_at(&["caBundle"]);
         let bundle = base64::engine::general_purpose::STANDARD.decode(bundle).unwrap_or_default();
@@ -46,8 +48,8 @@ impl Hook {
             let server_name = format!("{name}.{namespace}.svc");
             let path = format!("/{}", service.str_at(&["path"]).trim_start_matches('/'));
             let url = format!("https://{server_name}:{port}{path}");
-            let place = Place::Service { namespace: namespace.to_owned(), name: name.to_owned(), port };
-            let to = Destination { place, server_name, trust, identity: Identity::Nobody };
+            let location = Location::Service { namespace: namespace.to_owned(), name: name.to_owned(), port };
+            let to = Destination { location, server_name, trust, identity: Identity::Anonymous };
             return Ok(Self { to, url, token: None });
         }
         let url = config.str_at(&["url"]);
@@ -56,22 +58,22 @@ impl Hook {
         }
         let uri: Uri = url.parse().map_err(|error| format!("Unparsable URL: {error}"))?;
         let host = uri.host().unwrap_or_default().trim_matches(['[', ']']).to_owned();
-        let place = Place::Host { host: host.clone(), port: uri.port_u16().unwrap_or(HTTPS_PORT) };
+        let location = Location::Host { host: host.clone(), port: uri.port_u16().unwrap_or(HTTPS_PORT) };
         let url = url.split(['?', '#']).next().unwrap_or(url).to_owned();
-        let to = Destination { place, server_name: host, trust, identity: Identity::Nobody };
+        let to = Destination { location, server_name: host, trust, identity: Identity::Anonymous };
         Ok(Self { to, url, token: None })
     }
 
-    /// The same, called as the user that the administrator chose for this server.
-    pub(crate) fn by(mut self, users: &HookUsers) -> Self {
-        let port = match &self.to.place {
-            Place::Service { port, .. } | Place::Host { port, .. } => *port,
-            Place::Pod(address) => address.port(),
+    /// Adds the credentials that are configured for this webhook's host, if any.
+    pub(crate) fn with_credentials(mut self, users: &WebhookCredentials) -> Self {
+        let port = match &self.to.location {
+            Location::Service { port, .. } | Location::Host { port, .. } => *port,
+            Location::Pod(address) => address.port(),
         };
-        let Some(user) = users.of(&self.to.server_name, port) else { return self };
+        let Some(user) = users.for_host(&self.to.server_name, port) else { return self };
         if let (Some(chain), Some(key)) = (&user.client_cert_pem, &user.client_key_pem) {
-            let own = Certificate { chain_pem: chain.clone(), key_pem: key.clone() };
-            self.to.identity = Identity::Client(Arc::new(own));
+            let certificate = Certificate { chain_pem: chain.clone(), key_pem: key.clone() };
+            self.to.identity = Identity::Client(Arc::new(certificate));
         }
         self.token = user.bearer_token();
         self
@@ -79,22 +81,22 @@ impl Hook {
 }
 
 impl Outgoing {
-    /// Sends a review and gives back what came. `timeout_shown` is told to the hook in the query.
+    /// Posts a review and returns the response. With `send_timeout`, the timeout is also passed as a query parameter.
     pub(crate) async fn call_hook(
         &self,
         hook: &Hook,
         review: &Value,
         timeout: Duration,
-        timeout_shown: bool,
+        send_timeout: bool,
     ) -> Result<Value, String> {
         let seconds = timeout.as_secs() + u64::from(timeout.subsec_nanos() > 0);
-        let query = if timeout_shown { format!("?timeout={seconds}s") } else { String::new() };
+        let query = if send_timeout { format!("?timeout={seconds}s") } else { String::new() };
         let url = format!("{}{query}", hook.url);
-        let failed = |why: String| format!("Post \"{url}\": {why}");
+        let failed = |error: String| format!("Post \"{url}\": {error}");
         match tokio::time::timeout(timeout, self.exchange(hook, &url, review)).await {
-            Ok(Ok((status, body))) if status.is_success() => read_answer(&body),
-            Ok(Ok((status, body))) => Err(refusal(status, &body)),
-            Ok(Err(why)) => Err(failed(why)),
+            Ok(Ok((status, body))) if status.is_success() => parse_response(&body),
+            Ok(Ok((status, body))) => Err(error_message(status, &body)),
+            Ok(Err(error)) => Err(failed(error)),
             Err(_) => Err(failed("context deadline exceeded".to_owned())),
         }
     }
@@ -110,31 +112,31 @@ impl Outgoing {
             .header(header::USER_AGENT, "kube-apiserver-admission")
             .body(full_body(review.to_string()))
             .map_err(|error| error.to_string())?;
-        let answer = self.send(&hook.to, request).await?;
-        let status = answer.status();
-        let body = Limited::new(answer.into_body(), ANSWER_BYTES_MAX).collect().await;
+        let response = self.send(&hook.to, request).await?;
+        let status = response.status();
+        let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect().await;
         Ok((status, body.map_err(|error| error.to_string())?.to_bytes()))
     }
 }
 
-/// What a hook said; what is wrong with it in Go's words.
-pub(crate) fn read_answer(body: &[u8]) -> Result<Value, String> {
-    let read = decode_within(body, ANSWER_LIMITS).map(|decoded| decoded.value);
+/// Parses a webhook's response, with Go's error message.
+pub(crate) fn parse_response(body: &[u8]) -> Result<Value, String> {
+    let read = decode_within(body, RESPONSE_LIMITS).map(|decoded| decoded.value);
     read.map_err(|error| format!("couldn't get version/kind; json parse error: {error}"))
 }
 
 /// Source: `rest.Request.newUnstructuredResponseError`.
-fn refusal(status: StatusCode, body: &[u8]) -> String {
-    let told: Value = coracle_json::from_slice(body).unwrap_or_default();
-    if told.kind() == "Status" && told.str_at(&["status"]) == "Failure" {
-        return told.str_at(&["message"]).to_owned();
+fn error_message(status: StatusCode, body: &[u8]) -> String {
+    let decoded: Value = coracle_json::from_slice(body).unwrap_or_default();
+    if decoded.kind() == "Status" && decoded.str_at(&["status"]) == "Failure" {
+        return decoded.str_at(&["message"]).to_owned();
     }
     match status {
         StatusCode::NOT_FOUND => "the server could not find the requested resource".to_owned(),
         StatusCode::UNAUTHORIZED => "the server has asked for the client to provide credentials".to_owned(),
-        StatusCode::FORBIDDEN => String::from_utf8_lossy(body.get(..TOLD_BYTES_MAX).unwrap_or(body)).into_owned(),
+        StatusCode::FORBIDDEN => String::from_utf8_lossy(body.get(..ERROR_BODY_BYTES_MAX).unwrap_or(body)).into_owned(),
         _ => {
-            let text = String::from_utf8_lossy(body.get(..TOLD_BYTES_MAX).unwrap_or(body));
+            let text = String::from_utf8_lossy(body.get(..ERROR_BODY_BYTES_MAX).unwrap_or(body));
             format!("an error on the server ({:?}) has prevented the request from succeeding", text.trim())
         }
     }

@@ -1,15 +1,15 @@
-//! Requests that the server itself makes: to webhooks and to aggregated API servers.
+//! The HTTP client for requests that the server makes: to webhooks, aggregated API servers and token issuers.
 //!
-//! One client for all. Connections are kept and used again, by HTTP/2 where the other side speaks it. Errors are worded as
-//! Go's client words them, since users see them in Status messages.
+//! Connections are pooled and use HTTP/2 where possible. Errors copy the wording of Go's client, because users see them
+//! in Status messages.
 
 mod connect;
 mod hook;
 mod tls;
 
-pub(crate) use connect::dial_failed;
-pub(crate) use hook::{Hook, read_answer};
-pub(crate) use tls::{bad_bundle, verifier};
+pub(crate) use connect::dial_error_message;
+pub(crate) use hook::{Hook, parse_response};
+pub(crate) use tls::{ca_bundle_error, verifier};
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -27,17 +27,17 @@ use hyper_util::rt::{TokioExecutor, TokioTimer};
 use crate::config::{ByteStream, PodDialer, ServingCertificate};
 use connect::{Connector, DialError};
 
-/// Destinations whose connections are kept.
+/// Limit on destinations with pooled connections.
 const DESTINATIONS_MAX: usize = 256;
 const IDLE_CONNECTIONS_MAX: usize = 16;
 const IDLE_TIME_MAX: Duration = Duration::from_secs(90);
-/// A connection that does not answer a ping for this long is given up. Source: `HTTP2_PING_TIMEOUT_SECONDS`.
+/// Time between HTTP/2 pings, and the time allowed for a reply. Source: `HTTP2_PING_TIMEOUT_SECONDS`.
 const PING_INTERVAL: Duration = Duration::from_secs(30);
 const PING_TIME_MAX: Duration = Duration::from_secs(15);
 
 /// Where to connect.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(crate) enum Place {
+pub(crate) enum Location {
     /// One of the endpoints of a Service.
     Service {
         namespace: String,
@@ -48,29 +48,29 @@ pub(crate) enum Place {
         host: String,
         port: u16,
     },
-    /// An address of the pod network.
+    /// An address on the pod network.
     Pod(SocketAddr),
 }
 
-/// Whose certificates are good.
+/// How the server's certificate is verified.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) enum Trust {
-    /// Authorities, or certificates themselves, in PEM.
+    /// CA certificates or pinned leaf certificates, in PEM.
     Bundle(Vec<u8>),
-    /// The authorities of the machine.
+    /// The system roots.
     System,
-    Anyone,
+    Insecure,
 }
 
-/// Whose certificate is shown.
+/// The client certificate to present.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) enum Identity {
-    Nobody,
+    Anonymous,
     FrontProxy,
     Client(Arc<Certificate>),
 }
 
-/// Certificate chain and key, PEM.
+/// A certificate chain and its private key, in PEM.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub(crate) struct Certificate {
     pub chain_pem: Vec<u8>,
@@ -83,22 +83,22 @@ impl std::fmt::Debug for Certificate {
     }
 }
 
-/// The other side of a connection. Connections are shared by requests to equal ones.
+/// A server and the TLS settings to reach it with. Requests to equal destinations share connections.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) struct Destination {
-    pub place: Place,
-    /// What the certificate must be for.
+    pub location: Location,
+    /// The name that the server's certificate must be valid for.
     pub server_name: String,
     pub trust: Trust,
     pub identity: Identity,
 }
 
 impl Destination {
-    /// `host:port` as it stands in URLs.
+    /// Returns `host:port` as it appears in URLs.
     pub(crate) fn authority(&self) -> String {
-        let port = match &self.place {
-            Place::Service { port, .. } | Place::Host { port, .. } => *port,
-            Place::Pod(address) => address.port(),
+        let port = match &self.location {
+            Location::Service { port, .. } | Location::Host { port, .. } => *port,
+            Location::Pod(address) => address.port(),
         };
         if self.server_name.contains(':') {
             format!("[{}]:{port}", self.server_name)
@@ -108,41 +108,41 @@ impl Destination {
     }
 }
 
-/// What is needed to open connections.
+/// What the client needs to open connections.
 #[derive(Clone)]
-pub(crate) struct Ways {
+pub(crate) struct Dialers {
     pub store: Arc<dyn Store>,
     pub pods: Arc<dyn PodDialer>,
     /// The client certificate of the front proxy.
     pub front_proxy: Option<Arc<ServingCertificate>>,
 }
 
-/// Owns all that it needs, so that it can wait anywhere.
+/// A future that borrows nothing from the client.
 pub(crate) type Sending<T> = BoxFuture<'static, Result<T, String>>;
 
-/// The client.
+/// An HTTP client with one connection pool per destination.
 pub(crate) struct Outgoing {
-    ways: Ways,
+    dialers: Dialers,
     clients: Mutex<HashMap<Destination, Client<Connector, Body>>>,
 }
 
 impl Outgoing {
-    pub(crate) fn new(ways: Ways) -> Self {
-        Self { ways, clients: Mutex::default() }
+    pub(crate) fn new(dialers: Dialers) -> Self {
+        Self { dialers, clients: Mutex::default() }
     }
 
-    /// Sends a request whose URI has authority and path. The error says why it did not come through.
+    /// Sends a request, whose URI must have an authority and a path.
     pub(crate) fn send(&self, to: &Destination, request: Request<Body>) -> Sending<Response<Incoming>> {
         let client = self.client(to);
-        Box::pin(async move { client?.request(request).await.map_err(|error| words(&error)) })
+        Box::pin(async move { client?.request(request).await.map_err(|error| go_error_message(&error)) })
     }
 
-    /// A connection of its own, for one HTTP/1.1 exchange that may be upgraded.
+    /// Opens a dedicated connection for one HTTP/1.1 exchange that may be upgraded.
     pub(crate) fn connect(&self, to: &Destination) -> Sending<Box<dyn ByteStream>> {
-        let tls = tls::client_config(to, &self.ways, false);
-        let (ways, to) = (self.ways.clone(), Arc::new(to.clone()));
+        let tls = tls::client_config(to, &self.dialers, false);
+        let (dialers, to) = (self.dialers.clone(), Arc::new(to.clone()));
         Box::pin(async move {
-            let stream = connect::open(ways, to, tls?).await.map_err(|error| error.to_string())?;
+            let stream = connect::open(dialers, to, tls?).await.map_err(|error| error.to_string())?;
             Ok(Box::new(stream) as Box<dyn ByteStream>)
         })
     }
@@ -155,7 +155,7 @@ impl Outgoing {
         if clients.len() >= DESTINATIONS_MAX {
             clients.clear();
         }
-        let connector = Connector::new(self.ways.clone(), to.clone(), tls::client_config(to, &self.ways, true)?);
+        let connector = Connector::new(self.dialers.clone(), to.clone(), tls::client_config(to, &self.dialers, true)?);
         let client = Client::builder(TokioExecutor::new())
             .timer(TokioTimer::new())
             .pool_timer(TokioTimer::new())
@@ -170,8 +170,8 @@ impl Outgoing {
     }
 }
 
-/// Why a request failed, as Go would say it.
-fn words(error: &hyper_util::client::legacy::Error) -> String {
+/// Formats a client error as Go does.
+fn go_error_message(error: &hyper_util::client::legacy::Error) -> String {
     let mut current: Option<&(dyn std::error::Error + 'static)> = Some(error);
     let mut last = error.to_string();
     while let Some(error) = current {

@@ -1,4 +1,4 @@
-//! Whom to trust, and how it is said when one cannot.
+//! TLS client configuration, server certificate verification and handshake error messages.
 
 use std::sync::{Arc, OnceLock};
 
@@ -11,11 +11,11 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
 
-use crate::plain_certificates::{self, Usage};
+use crate::lenient_x509::{self, Usage};
 
-use super::{Destination, Identity, Trust, Ways};
+use super::{Destination, Dialers, Identity, Trust};
 
-/// Places where distributions keep the root certificates.
+/// Where distributions install the system roots.
 const CA_FILES: [&str; 4] = [
     "/etc/ssl/certs/ca-certificates.crt",
     "/etc/pki/tls/certs/ca-bundle.crt",
@@ -28,7 +28,7 @@ fn provider() -> Arc<CryptoProvider> {
     Arc::clone(PROVIDER.get_or_init(|| Arc::new(rustls::crypto::aws_lc_rs::default_provider())))
 }
 
-/// The authorities of the machine, read once.
+/// Returns the system roots, which are read once.
 fn system_roots() -> Vec<CertificateDer<'static>> {
     static ROOTS: OnceLock<Vec<CertificateDer<'static>>> = OnceLock::new();
     let read = || {
@@ -38,7 +38,7 @@ fn system_roots() -> Vec<CertificateDer<'static>> {
     ROOTS.get_or_init(read).clone()
 }
 
-/// Judges certificates by the authorities in `pem`, or by those of the machine.
+/// Returns a verifier that trusts the CAs in `pem`, or the system roots.
 pub(crate) fn verifier(pem: Option<&[u8]>) -> Result<Arc<dyn ServerCertVerifier>, String> {
     let roots = match pem {
         Some(pem) => CertificateDer::pem_slice_iter(pem).flatten().collect(),
@@ -47,23 +47,23 @@ pub(crate) fn verifier(pem: Option<&[u8]>) -> Result<Arc<dyn ServerCertVerifier>
     Ok(Arc::new(Verifier::new(Some(roots))?))
 }
 
-/// Why no authority of a `caBundle` can be trusted; an empty one stands for those of the machine.
+/// Returns an error if a `caBundle` has no usable certificate. An empty bundle is valid and means the system roots.
 /// Source: `client-go/transport/transport.go`, `rootCertPool`.
-pub(crate) fn bad_bundle(pem: &[u8]) -> Option<String> {
+pub(crate) fn ca_bundle_error(pem: &[u8]) -> Option<String> {
     let certificates = CertificateDer::pem_slice_iter(pem).flatten();
     let read: Vec<_> = certificates.map(|certificate| CertificateInfo::from_der(&certificate)).collect();
     if pem.is_empty() || read.iter().any(Result::is_ok) {
         return None;
     }
-    let why = match read.into_iter().find_map(Result::err) {
+    let message = match read.into_iter().find_map(Result::err) {
         Some(error) => format!("failed to parse certificate: {error}"),
         None => "unable to parse bytes as PEM block".to_owned(),
     };
-    Some(format!("unable to load root certificates: {why}"))
+    Some(format!("unable to load root certificates: {message}"))
 }
 
-/// How to secure connections to a destination; `h2` offers HTTP/2.
-pub(super) fn client_config(to: &Destination, ways: &Ways, h2: bool) -> Result<Arc<ClientConfig>, String> {
+/// Builds the TLS configuration for a destination. `h2` offers HTTP/2 through ALPN.
+pub(super) fn client_config(to: &Destination, dialers: &Dialers, h2: bool) -> Result<Arc<ClientConfig>, String> {
     let roots = match &to.trust {
         Trust::Bundle(pem) => {
             let found: Vec<_> = CertificateDer::pem_slice_iter(pem).flatten().collect();
@@ -73,7 +73,7 @@ pub(super) fn client_config(to: &Destination, ways: &Ways, h2: bool) -> Result<A
             Some(found)
         }
         Trust::System => Some(system_roots()),
-        Trust::Anyone => None,
+        Trust::Insecure => None,
     };
     let verifier = Arc::new(Verifier::new(roots)?);
     let builder = ClientConfig::builder_with_provider(provider())
@@ -81,9 +81,11 @@ pub(super) fn client_config(to: &Destination, ways: &Ways, h2: bool) -> Result<A
         .map_err(|error| error.to_string())?
         .dangerous()
         .with_custom_certificate_verifier(verifier);
-    let identity = match (&to.identity, &ways.front_proxy) {
-        (Identity::Client(own), _) => Some((own.chain_pem.as_slice(), own.key_pem.as_slice())),
-        (Identity::FrontProxy, Some(own)) => Some((own.certificate_pem.as_bytes(), own.key_pem.as_bytes())),
+    let identity = match (&to.identity, &dialers.front_proxy) {
+        (Identity::Client(certificate), _) => Some((certificate.chain_pem.as_slice(), certificate.key_pem.as_slice())),
+        (Identity::FrontProxy, Some(certificate)) => {
+            Some((certificate.certificate_pem.as_bytes(), certificate.key_pem.as_bytes()))
+        }
         _ => None,
     };
     let mut config = match identity {
@@ -101,10 +103,10 @@ pub(super) fn client_config(to: &Destination, ways: &Ways, h2: bool) -> Result<A
     Ok(Arc::new(config))
 }
 
-/// As Go verifies: a certificate is good when it leads to a root, or when it is one of the roots itself.
+/// Verifies as Go does: a certificate is trusted if it chains to a root or is itself a root.
 #[derive(Debug)]
 struct Verifier {
-    /// `None` trusts everyone.
+    /// `None` skips verification.
     roots: Option<Vec<CertificateDer<'static>>>,
     chains: Option<Arc<WebPkiServerVerifier>>,
 }
@@ -114,7 +116,7 @@ impl Verifier {
         let Some(roots) = roots else { return Ok(Self { roots: None, chains: None }) };
         let mut store = RootCertStore::empty();
         store.add_parsable_certificates(roots.iter().cloned());
-        // A store without roots has no verifier; then nobody is trusted.
+        // rustls cannot build a verifier without roots. In that case no chain is trusted.
         let chains = if store.is_empty() {
             None
         } else {
@@ -124,7 +126,7 @@ impl Verifier {
         Ok(Self { roots: Some(roots), chains })
     }
 
-    /// A certificate that is trusted by itself still has its name and its time.
+    /// Checks the name and validity period of a certificate that is itself a root.
     fn verify_pinned(
         leaf: &CertificateDer<'_>,
         name: &ServerName<'_>,
@@ -147,7 +149,7 @@ impl ServerCertVerifier for Verifier {
     fn verify_server_cert(
         &self,
         leaf: &CertificateDer<'_>,
-        between: &[CertificateDer<'_>],
+        intermediates: &[CertificateDer<'_>],
         name: &ServerName<'_>,
         ocsp: &[u8],
         now: UnixTime,
@@ -157,19 +159,19 @@ impl ServerCertVerifier for Verifier {
             return Self::verify_pinned(leaf, name, now);
         }
         let Some(chains) = &self.chains else { return Err(CertificateError::UnknownIssuer.into()) };
-        match chains.verify_server_cert(leaf, between, name, ocsp, now) {
-            // It might sign others, or be good for any usage.
+        match chains.verify_server_cert(leaf, intermediates, name, ocsp, now) {
+            // It may be a CA certificate or have `anyExtendedKeyUsage`, both of which Go accepts.
             Err(rustls::Error::InvalidCertificate(
-                why @ (CertificateError::Other(_)
+                error @ (CertificateError::Other(_)
                 | CertificateError::InvalidPurpose
                 | CertificateError::InvalidPurposeContext { .. }),
             )) => {
                 let algorithms = provider().signature_verification_algorithms;
-                if plain_certificates::is_signed(leaf, Usage::Server, roots, now, &algorithms) {
+                if lenient_x509::is_trusted(leaf, Usage::Server, roots, now, &algorithms) {
                     return Self::verify_pinned(leaf, name, now);
                 }
-                let is_unknown = matches!(why, CertificateError::Other(_));
-                Err(if is_unknown { CertificateError::UnknownIssuer.into() } else { why.into() })
+                let is_untrusted = matches!(error, CertificateError::Other(_));
+                Err(if is_untrusted { CertificateError::UnknownIssuer.into() } else { error.into() })
             }
             verdict => verdict,
         }
@@ -198,8 +200,8 @@ impl ServerCertVerifier for Verifier {
     }
 }
 
-/// A failed handshake in the words that users know. Source: Go's `crypto/tls` and `crypto/x509`.
-pub(super) fn failed(error: &std::io::Error, name: &str) -> String {
+/// Formats a handshake error as Go does. Source: Go's `crypto/tls` and `crypto/x509`.
+pub(super) fn handshake_error(error: &std::io::Error, name: &str) -> String {
     let inner = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
     let Some(rustls::Error::InvalidCertificate(error)) = inner else {
         return match error.kind() {
@@ -207,7 +209,7 @@ pub(super) fn failed(error: &std::io::Error, name: &str) -> String {
             _ => inner.map_or_else(|| error.to_string(), |inner| format!("remote error: tls: {inner}")),
         };
     };
-    let why = match error {
+    let message = match error {
         CertificateError::UnknownIssuer => "certificate signed by unknown authority".to_owned(),
         CertificateError::Expired | CertificateError::ExpiredContext { .. } => {
             "certificate has expired or is not yet valid".to_owned()
@@ -218,18 +220,18 @@ pub(super) fn failed(error: &std::io::Error, name: &str) -> String {
         CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. } => {
             "certificate specifies an incompatible key usage".to_owned()
         }
-        CertificateError::NotValidForNameContext { presented, .. } => not_for(presented, name),
+        CertificateError::NotValidForNameContext { presented, .. } => hostname_error(presented, name),
         other => other.to_string(),
     };
-    format!("tls: failed to verify certificate: x509: {why}")
+    format!("tls: failed to verify certificate: x509: {message}")
 }
 
 /// Source: `x509.HostnameError`. Names are presented as `DnsName("a.b")` or `IpAddress(10.0.0.1)`.
-fn not_for(presented: &[String], name: &str) -> String {
+fn hostname_error(presented: &[String], name: &str) -> String {
     let is_address = name.parse::<std::net::IpAddr>().is_ok();
-    let of_kind = |own: &&String| own.starts_with("IpAddress(") == is_address;
-    let bare = |own: &String| {
-        let bare = own.trim_start_matches("IpAddress(").trim_start_matches("DnsName(").trim_end_matches(')');
+    let of_kind = |entry: &&String| entry.starts_with("IpAddress(") == is_address;
+    let bare = |entry: &String| {
+        let bare = entry.trim_start_matches("IpAddress(").trim_start_matches("DnsName(").trim_end_matches(')');
         bare.trim_matches('"').to_owned()
     };
     let names: Vec<String> = presented.iter().filter(of_kind).map(bare).collect();
@@ -246,24 +248,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn servers_may_show_certificates_for_any_usage() {
+    fn accepts_server_certificates_with_any_key_usage() {
         let mut params = CertificateParams::new([]).expect("params");
         params.distinguished_name.push(rcgen::DnType::CommonName, "root");
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let key = KeyPair::generate().expect("key");
         let root = params.self_signed(&key).expect("signed").der().clone();
         let (issuer, verifier) = (Issuer::new(params, key), Verifier::new(Some(vec![root])).expect("a verifier"));
-        let judge = |usage: ExtendedKeyUsagePurpose| {
+        let verify = |usage: ExtendedKeyUsagePurpose| {
             let mut params = CertificateParams::new(["hook.example".to_owned()]).expect("params");
             params.extended_key_usages = vec![usage];
             let leaf = params.signed_by(&KeyPair::generate().expect("key"), &issuer).expect("signed");
             let name = ServerName::try_from("hook.example").expect("a name");
             let verdict = verifier.verify_server_cert(leaf.der(), &[], &name, &[], UnixTime::now());
-            verdict.map(|_| ()).map_err(|error| failed(&std::io::Error::other(error), "hook.example"))
+            verdict.map(|_| ()).map_err(|error| handshake_error(&std::io::Error::other(error), "hook.example"))
         };
-        assert_eq!(judge(ExtendedKeyUsagePurpose::Any), Ok(()));
-        assert_eq!(judge(ExtendedKeyUsagePurpose::ServerAuth), Ok(()));
-        let wrong = "tls: failed to verify certificate: x509: certificate specifies an incompatible key usage";
-        assert_eq!(judge(ExtendedKeyUsagePurpose::ClientAuth), Err(wrong.to_owned()));
+        assert_eq!(verify(ExtendedKeyUsagePurpose::Any), Ok(()));
+        assert_eq!(verify(ExtendedKeyUsagePurpose::ServerAuth), Ok(()));
+        let expected = "tls: failed to verify certificate: x509: certificate specifies an incompatible key usage";
+        assert_eq!(verify(ExtendedKeyUsagePurpose::ClientAuth), Err(expected.to_owned()));
     }
 }

@@ -1,4 +1,4 @@
-//! Admission as the registry sees it: what a write is, and the two rounds that it passes.
+//! The registry's interface to admission: the request attributes, and the mutating and validating phases.
 
 use std::time::Instant;
 
@@ -9,40 +9,40 @@ use crate::http::Ctx;
 
 pub(crate) use coracle_api_access::admission::Operation;
 
-/// One write on its way through admission.
+/// The attributes of a request under admission.
 pub(crate) struct Attempt<'a> {
     pub ctx: &'a Ctx,
     pub target: &'a Target,
     pub operation: Operation,
     pub subresource: &'a str,
-    /// Empty when it is yet to be made, or when all objects of a collection are deleted.
+    /// Empty if the name is yet to be generated, and for `deletecollection`.
     pub name: &'a str,
-    /// What such a name will begin with.
+    /// The prefix of a name that is yet to be generated.
     pub generate_name: &'a str,
     pub old: Option<&'a Value>,
     pub dry_run: bool,
 }
 
 impl Attempt<'_> {
-    /// About the main resource `plural` of `group`.
+    /// Returns whether the request is for this resource itself, not a subresource.
     pub(crate) fn is(&self, group: &str, plural: &str) -> bool {
         self.subresource.is_empty() && self.target.resource.is(group, plural)
     }
 
     fn took(&self, step: &'static str, started: Instant, result: &Result<(), Status>) {
         let [passed, rejected] = &self.ctx.server.metrics.admission;
-        let own = if result.is_ok() { passed } else { rejected };
-        own.took(step, self.operation.as_str(), started.elapsed());
+        let durations = if result.is_ok() { passed } else { rejected };
+        durations.took(step, self.operation.as_str(), started.elapsed());
     }
 
     /// Source: `admission.NewForbidden`.
-    pub(crate) fn forbidden(&self, why: &str) -> Status {
+    pub(crate) fn forbidden(&self, message: &str) -> Status {
         let name = [self.name, self.generate_name].into_iter().find(|name| !name.is_empty());
-        Status::forbidden(self.target.resource.gvr(), name.unwrap_or("Unknown"), why)
+        Status::forbidden(self.target.resource.gvr(), name.unwrap_or("Unknown"), message)
     }
 }
 
-/// May change the object.
+/// Runs mutating admission.
 pub(crate) async fn mutate(attempt: &Attempt<'_>, object: &mut Value) -> Result<(), Status> {
     let started = Instant::now();
     let result = crate::admission::mutate(attempt, object).await;
@@ -50,7 +50,7 @@ pub(crate) async fn mutate(attempt: &Attempt<'_>, object: &mut Value) -> Result<
     result
 }
 
-/// May refuse. `object` is null for deletions.
+/// Runs validating admission. `object` is null for deletions.
 pub(crate) async fn validate(attempt: &Attempt<'_>, object: &Value) -> Result<(), Status> {
     let started = Instant::now();
     let result = crate::admission::validate(attempt, object).await;

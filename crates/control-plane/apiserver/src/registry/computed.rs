@@ -1,4 +1,4 @@
-//! Resources whose objects are computed when they are asked for: what nodes and pods use.
+//! The `metrics.k8s.io` resources, whose objects are computed on request.
 
 use std::sync::{Arc, LazyLock};
 
@@ -8,39 +8,39 @@ use coracle_json::json;
 use http::StatusCode;
 
 use super::Target;
-use super::forms::{self, Include};
 use super::list_options::ListOptions;
 use super::resources::Resource;
+use super::transform::{self, Include};
 use crate::http::negotiate::Form;
 use crate::http::{Ctx, Reply, reply};
 
 pub(crate) const GROUP: &str = "metrics.k8s.io";
 
-/// The rows of `metrics.k8s.io/v1beta1`, written as definitions of custom resources are.
-pub(crate) fn rows() -> &'static [Arc<Resource>] {
+/// Returns the resources of `metrics.k8s.io/v1beta1`, built from CRD-style descriptions.
+pub(crate) fn resources() -> &'static [Arc<Resource>] {
     static ROWS: LazyLock<Vec<Arc<Resource>>> = LazyLock::new(|| {
         let quantities = json!({"type": "object", "additionalProperties": {"x-kubernetes-int-or-string": true}});
         let times = json!({"timestamp": {"type": "string", "format": "date-time"}, "window": {"type": "string"}});
         let container = json!({"type": "object", "properties": {"name": {"type": "string"}, "usage": quantities}});
         let nodes = ("NodeMetrics", "nodes", "Cluster", "usage", quantities);
         let pods = ("PodMetrics", "pods", "Namespaced", "containers", json!({"type": "array", "items": container}));
-        [nodes, pods].into_iter().flat_map(|(kind, plural, scope, field, of)| {
+        [nodes, pods].into_iter().flat_map(|(kind, plural, scope, field, schema)| {
             let mut properties = times.clone();
-            properties[field] = of;
+            properties[field] = schema;
             let columns = [("CPU", ".usage.cpu"), ("Memory", ".usage.memory"), ("Window", ".window")];
             let columns: Vec<Value> = columns
                 .iter()
                 .filter(|(_, path)| kind == "NodeMetrics" || *path == ".window")
                 .map(|(name, path)| json!({"name": name, "type": "string", "jsonPath": path}))
                 .collect();
-            let definition = json!({"spec": {
+            let crd = json!({"spec": {
                 "group": GROUP, "scope": scope, "names": {"plural": plural, "kind": kind, "singular": plural.trim_end_matches('s')},
                 "versions": [{"name": "v1beta1", "served": true, "storage": true, "additionalPrinterColumns": columns,
                     "schema": {"openAPIV3Schema": {"type": "object", "properties": properties}}}],
             }});
-            crate::subresources::crd::rows_of(&definition).into_iter().map(|row| {
+            crate::subresources::crd::resources_of(&crd).into_iter().map(|resource| {
                 let verbs = vec!["get".to_owned(), "list".to_owned()];
-                Arc::new(Resource { stored: false, verbs, ..Resource::clone(&row) })
+                Arc::new(Resource { stored: false, verbs, ..Resource::clone(&resource) })
             })
         }).collect()
     });
@@ -53,16 +53,16 @@ pub(crate) async fn handle(ctx: &Arc<Ctx>, target: &Target) -> Result<Reply, Sta
     let mut objects = source.list(&resource.plural, &target.namespace).await?;
     let accept = ctx.accept_of(resource)?;
     if !target.name.is_empty() {
-        let found = objects.into_iter().find(|own| own.name() == target.name);
+        let found = objects.into_iter().find(|object| object.name() == target.name);
         let found = found.ok_or_else(|| Status::not_found(resource.gvr(), &target.name))?;
-        return forms::one(ctx, resource, StatusCode::OK, found.to_string().into());
+        return transform::object_response(ctx, resource, StatusCode::OK, found.to_string().into());
     }
     select(ctx, &mut objects)?;
-    forms::check_metadata(&accept, resource, true)?;
+    transform::check_partial_metadata(&accept, resource, true)?;
     let meta = json!({"resourceVersion": ctx.server.store.local_revision().0.to_string()});
     let list = match accept.form {
-        Form::Table => forms::table(resource, &objects, meta, &accept, Include::read(ctx)?, true),
-        Form::PartialMetadata => forms::partial_list(&objects, &meta, &accept),
+        Form::Table => transform::table(resource, &objects, meta, &accept, Include::read(ctx)?, true),
+        Form::PartialMetadata => transform::partial_list(&objects, &meta, &accept),
         Form::Whole => {
             json!({"kind": resource.list_kind, "apiVersion": format!("{GROUP}/v1beta1"), "metadata": meta, "items": objects})
         }
@@ -80,10 +80,10 @@ fn select(ctx: &Ctx, objects: &mut Vec<Value>) -> Result<(), Status> {
     {
         return Err(Status::bad_request(format!("field label not supported: {}", term.field)));
     }
-    objects.retain(|own| {
-        let field = |name: &str| std::borrow::Cow::Borrowed(own.meta_str(name.trim_start_matches("metadata.")));
-        labels.matches(own.labels()) && fields.matches_with(field)
+    objects.retain(|object| {
+        let field = |name: &str| std::borrow::Cow::Borrowed(object.meta_str(name.trim_start_matches("metadata.")));
+        labels.matches(object.labels()) && fields.matches_with(field)
     });
-    // A continue token is never given out: the lists are short.
+    // Only validate the options: these lists are short and never paginated.
     ListOptions::read(&ctx.query, false).map(drop)
 }

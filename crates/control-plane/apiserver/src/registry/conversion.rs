@@ -1,8 +1,9 @@
-//! Custom resources from the version that they are stored in to the one that is asked for, and back.
+//! Converts custom resources between the storage version and the requested version.
 //!
-//! Reading also prunes and defaults by the stored version's schema, since the definition may have changed after the object
-//! was written. What reading made of an entry is kept with the entry. Webhooks are asked before ([`warm`]), for many objects
-//! at once; the readers of bytes themselves never wait.
+//! Reads also prune and default by the stored version's schema, because the CRD may have changed since the object was
+//! written. The result is cached on the store entry. Conversion webhooks are called in advance and in batches
+//! ([`warm`]), so that reading an entry's bytes is synchronous.
+//!
 //! Source: `k8s.io/apiextensions-apiserver/pkg/apiserver/conversion`, `customresource_handler.go`.
 
 use std::collections::VecDeque;
@@ -15,165 +16,172 @@ use coracle_api_meta::{FieldError, FieldPath, Map, Status, Value, names};
 use coracle_json::json;
 use coracle_store::Entry;
 
-use super::definition::{Definition, Webhook};
-use super::fields::{Facts, FormBytes, may_keep};
+use super::crd::{Crd, Webhook};
+use super::entry_cache::{ConvertedBytes, EntryCache, is_cacheable};
 use super::resources::{Custom, Resource};
 use super::storage;
 use crate::server::Server;
 use crate::time;
 
 const CALL_TIME_MAX: Duration = Duration::from_secs(30);
-/// Objects that go into one review.
+/// Limit on the objects in one ConversionReview.
 const REVIEW_OBJECTS_MAX: usize = 500;
-/// What these take as they are stored, unless it is one alone. The answer has a limit, and may be longer.
+/// Limit on their stored size, unless there is only one. The response has its own limit and may be larger.
 const REVIEW_BYTES_MAX: usize = 4 << 20;
-/// What all objects take together that webhooks made much larger.
-const LARGE_BYTES_MAX: usize = 256 << 20;
-/// So much comes before it is looked again for objects that nobody knows any more.
-const LARGE_SWEPT_BYTES: usize = LARGE_BYTES_MAX / 8;
+/// Capacity of the [`OversizedCache`].
+const OVERSIZED_BYTES_MAX: usize = 256 << 20;
+/// Bytes inserted between sweeps for unreferenced objects.
+const SWEEP_INTERVAL_BYTES: usize = OVERSIZED_BYTES_MAX / 8;
 
-/// Objects that webhooks made much larger than they are stored, the last ones.
+/// Holds the most recent converted objects that are too much larger than their stored form to cache on their entries.
 #[derive(Default)]
-pub(crate) struct Large(Mutex<Kept>);
+pub(crate) struct OversizedCache(Mutex<Entries>);
 
 #[derive(Default)]
-struct Kept {
+struct Entries {
     all: VecDeque<Arc<Bytes>>,
     bytes: usize,
     unswept_bytes: usize,
 }
 
-impl Large {
-    /// Keeps it, in place of those that nobody knows any more, and of those that came long before.
-    fn keep(&self, object: Bytes) -> Weak<Bytes> {
+impl OversizedCache {
+    /// Inserts an object, evicting unreferenced objects first and then the oldest.
+    fn insert(&self, object: Bytes) -> Weak<Bytes> {
         let object = Arc::new(object);
-        let lent = Arc::downgrade(&object);
-        let mut kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        kept.bytes += object.len();
-        kept.unswept_bytes += object.len();
-        kept.all.push_back(object);
-        // Who reads one object again and again has it made anew each time, and others are still sending their lists.
-        if kept.bytes > LARGE_BYTES_MAX && kept.unswept_bytes > LARGE_SWEPT_BYTES {
-            kept.all.retain(|object| Arc::weak_count(object) > 0);
-            kept.bytes = kept.all.iter().map(|object| object.len()).sum();
-            kept.unswept_bytes = 0;
+        let weak = Arc::downgrade(&object);
+        let mut entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        entries.bytes += object.len();
+        entries.unswept_bytes += object.len();
+        entries.all.push_back(object);
+        // Repeated reads of one object reconvert it each time, which must not evict objects that lists are still
+        // sending.
+        if entries.bytes > OVERSIZED_BYTES_MAX && entries.unswept_bytes > SWEEP_INTERVAL_BYTES {
+            entries.all.retain(|object| Arc::weak_count(object) > 0);
+            entries.bytes = entries.all.iter().map(|object| object.len()).sum();
+            entries.unswept_bytes = 0;
         }
-        while kept.bytes > LARGE_BYTES_MAX {
-            let Some(first) = kept.all.pop_front() else { break };
-            kept.bytes -= first.len();
+        while entries.bytes > OVERSIZED_BYTES_MAX {
+            let Some(first) = entries.all.pop_front() else { break };
+            entries.bytes -= first.len();
         }
-        lent
+        weak
     }
 }
 
-/// The bytes of an entry as a row serves them.
+/// Returns an entry's bytes in the version of `custom`.
 pub(crate) fn served(custom: &Custom, entry: &Entry) -> Result<Bytes, Status> {
-    let definition = &custom.definition;
-    if definition.serves_as_stored(custom.version, entry) {
+    let crd = &custom.crd;
+    if crd.serves_as_stored(custom.version, entry) {
         return Ok(entry.value.clone());
     }
-    let facts = Facts::of(entry);
-    if let Some(known) = facts.form(definition, custom.version) {
-        return Ok(known.unwrap_or_else(|| entry.value.clone()));
+    let cache = EntryCache::of(entry);
+    if let Some(cached) = cache.conversion(crd, custom.version) {
+        return Ok(cached.unwrap_or_else(|| entry.value.clone()));
     }
-    let from = definition.version_of(&entry.value);
+    let from = crd.version_of(&entry.value);
     let before = storage::parse(&entry.value)?;
-    let mut object = as_read(definition, from, before.clone());
+    let mut object = prune_and_default(crd, from, before.clone());
     if from != Some(custom.version) {
-        if definition.webhook.is_some() {
-            return Err(failed(definition, from, "the webhook was not asked"));
+        if crd.webhook.is_some() {
+            return Err(conversion_error(crd, from, "the webhook was not asked"));
         }
-        rename(definition, custom.version, &mut object);
-        if let Some(compiled) = definition.compiled(custom.version) {
+        set_api_version(crd, custom.version, &mut object);
+        if let Some(compiled) = crd.compiled(custom.version) {
             compiled.prune(&mut object);
         }
     }
     let bytes = (object != before).then(|| Bytes::from(object.to_string()));
     match &bytes {
-        None => facts.keep_form(definition, custom.version, FormBytes::AsStored),
-        Some(own) if may_keep(entry, own.len()) => {
-            facts.keep_form(definition, custom.version, FormBytes::Own(own.clone()));
+        None => cache.cache_conversion(crd, custom.version, ConvertedBytes::AsStored),
+        Some(converted_bytes) if is_cacheable(entry, converted_bytes.len()) => {
+            cache.cache_conversion(crd, custom.version, ConvertedBytes::Owned(converted_bytes.clone()));
         }
         Some(_) => {}
     }
     Ok(bytes.unwrap_or_else(|| entry.value.clone()))
 }
 
-/// An entry needs no rewriting: it is in the version to store, and reading changes nothing.
-pub(crate) fn is_stored_well(resource: &Resource, entry: &Entry) -> bool {
+/// Returns whether an entry needs no rewrite: it is in the storage version, and pruning and defaulting do not change
+/// it.
+pub(crate) fn is_stored_current(resource: &Resource, entry: &Entry) -> bool {
     let Some(custom) = &resource.custom else { return true };
-    let definition = &custom.definition;
-    if definition.version_of(&entry.value) != Some(definition.storage) {
+    let crd = &custom.crd;
+    if crd.version_of(&entry.value) != Some(crd.storage) {
         return false;
     }
-    definition.serves_as_stored(definition.storage, entry)
-        || custom.version != definition.storage
+    crd.serves_as_stored(crd.storage, entry)
+        || custom.version != crd.storage
         || served(custom, entry).is_ok_and(|bytes| bytes == entry.value)
 }
 
-/// The object in stored bytes, in the version that it is stored in.
-pub(crate) fn as_stored(definition: &Definition, bytes: &[u8]) -> Result<Value, Status> {
-    Ok(as_read(definition, definition.version_of(bytes), storage::parse(bytes)?))
+/// Decodes, prunes and defaults stored bytes, without converting them.
+pub(crate) fn as_stored(crd: &Crd, bytes: &[u8]) -> Result<Value, Status> {
+    Ok(prune_and_default(crd, crd.version_of(bytes), storage::parse(bytes)?))
 }
 
-/// Pruned and defaulted by the version that it was stored in.
-fn as_read(definition: &Definition, from: Option<usize>, mut object: Value) -> Value {
-    if let Some(compiled) = from.and_then(|from| definition.compiled(from)) {
+/// Prunes and defaults an object by the schema of the version that it was stored in.
+fn prune_and_default(crd: &Crd, from: Option<usize>, mut object: Value) -> Value {
+    if let Some(compiled) = from.and_then(|from| crd.compiled(from)) {
         compiled.prune(&mut object);
         compiled.default(&mut object);
     }
     object
 }
 
-/// Conversion without a webhook: the name of the version is all that differs. Fields that the version does not know stay: admission
-/// and the owners of fields may bring the object back to the version that it came from.
-pub(crate) fn rename(definition: &Definition, to: usize, object: &mut Value) {
-    if let Some(version) = definition.versions.get(to) {
+/// Converts without a webhook, by setting `apiVersion`. Fields unknown to the target version are kept, because
+/// admission and field management may convert the object back.
+pub(crate) fn set_api_version(crd: &Crd, to: usize, object: &mut Value) {
+    if let Some(version) = crd.versions.get(to) {
         object["apiVersion"] = version.api_version.as_str().into();
     }
 }
 
-/// Asks the webhook for what a row will serve of these entries, where there is one.
+/// Converts entries to the version of `resource` and caches the results, if the CRD has a conversion webhook.
 pub(crate) async fn warm(server: &Server, resource: &Resource, entries: &[Arc<Entry>]) -> Result<(), Status> {
     convert(server, resource, entries, true).await
 }
 
-/// Asks again for what it said before, too: who changes an object sees what the webhook of now makes of it. Lists and watches
-/// keep what they have, as upstream's caches do.
-pub(crate) async fn renew(server: &Server, resource: &Resource, entry: &Arc<Entry>) -> Result<(), Status> {
+/// Like [`warm`], but ignores cached results, so that a write sees what the current webhook returns. Lists and watches
+/// keep using the cache, like upstream's watch cache.
+pub(crate) async fn refresh(server: &Server, resource: &Resource, entry: &Arc<Entry>) -> Result<(), Status> {
     convert(server, resource, std::slice::from_ref(entry), false).await
 }
 
-async fn convert(server: &Server, resource: &Resource, entries: &[Arc<Entry>], kept: bool) -> Result<(), Status> {
+async fn convert(server: &Server, resource: &Resource, entries: &[Arc<Entry>], use_cache: bool) -> Result<(), Status> {
     let Some(custom) = &resource.custom else { return Ok(()) };
-    let definition = &custom.definition;
-    if definition.webhook.is_none() {
+    let crd = &custom.crd;
+    if crd.webhook.is_none() {
         return Ok(());
     }
     let mut waiting = Vec::new();
     for entry in entries {
-        let from = definition.version_of(&entry.value);
-        if from == Some(custom.version) || kept && Facts::of(entry).form(definition, custom.version).is_some() {
+        let from = crd.version_of(&entry.value);
+        if from == Some(custom.version) || use_cache && EntryCache::of(entry).conversion(crd, custom.version).is_some()
+        {
             continue;
         }
-        waiting.push((entry, as_stored(definition, &entry.value)?));
+        waiting.push((entry, as_stored(crd, &entry.value)?));
     }
     while !waiting.is_empty() {
         let count = count_for_review(waiting.iter().map(|(entry, _)| entry.value.len()));
         let batch: Vec<(&Arc<Entry>, Value)> = waiting.drain(..count).collect();
         let (entries, objects): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
-        let converted = Box::pin(ask(server, definition, custom.version, objects)).await?;
+        let converted = Box::pin(call_webhook(server, crd, custom.version, objects)).await?;
         for (entry, object) in entries.into_iter().zip(converted) {
             let bytes = Bytes::from(object.to_string());
-            let is_usual = may_keep(entry, bytes.len());
-            let bytes = if is_usual { FormBytes::Own(bytes) } else { FormBytes::Lent(server.state.large.keep(bytes)) };
-            Facts::of(entry).keep_form(definition, custom.version, bytes);
+            let is_small = is_cacheable(entry, bytes.len());
+            let bytes = if is_small {
+                ConvertedBytes::Owned(bytes)
+            } else {
+                ConvertedBytes::Oversized(server.state.large.insert(bytes))
+            };
+            EntryCache::of(entry).cache_conversion(crd, custom.version, bytes);
         }
     }
     Ok(())
 }
 
-/// How many objects of these sizes, the first ones, go into one review.
+/// Returns how many of the leading objects, given their sizes, fit in one review.
 fn count_for_review(sizes: impl Iterator<Item = usize>) -> usize {
     let mut bytes = 0;
     let fits = |size: &usize| {
@@ -183,19 +191,19 @@ fn count_for_review(sizes: impl Iterator<Item = usize>) -> usize {
     sizes.take(REVIEW_OBJECTS_MAX).take_while(fits).count().max(1)
 }
 
-/// The object in the version that is stored, with the defaults that it has in that version.
+/// Converts an object to the storage version and applies that version's defaults.
 pub(crate) async fn to_stored(server: &Server, resource: &Resource, object: &Value) -> Result<Value, Status> {
     let Some(custom) = &resource.custom else { return Ok(object.clone()) };
-    let definition = &custom.definition;
-    let mut stored = to_version(server, custom, definition.storage, object.clone()).await?;
-    if let Some(compiled) = definition.compiled(definition.storage).filter(|_| custom.version != definition.storage) {
+    let crd = &custom.crd;
+    let mut stored = to_version(server, custom, crd.storage, object.clone()).await?;
+    if let Some(compiled) = crd.compiled(crd.storage).filter(|_| custom.version != crd.storage) {
         compiled.prune(&mut stored);
         compiled.default(&mut stored);
     }
     Ok(stored)
 }
 
-/// An object of one row in the form of another row of the same definition.
+/// Converts an object between two versions of the same CRD.
 pub(crate) async fn between(server: &Server, from: &Resource, to: &Resource, object: Value) -> Result<Value, Status> {
     match (&from.custom, &to.custom) {
         (Some(custom), Some(other)) => to_version(server, custom, other.version, object).await,
@@ -204,66 +212,67 @@ pub(crate) async fn between(server: &Server, from: &Resource, to: &Resource, obj
 }
 
 async fn to_version(server: &Server, custom: &Custom, to: usize, mut object: Value) -> Result<Value, Status> {
-    let definition = &custom.definition;
+    let crd = &custom.crd;
     if to == custom.version {
         return Ok(object);
     }
-    if definition.webhook.is_none() {
-        rename(definition, to, &mut object);
+    if crd.webhook.is_none() {
+        set_api_version(crd, to, &mut object);
         return Ok(object);
     }
-    let converted = Box::pin(ask(server, definition, to, vec![object])).await?;
+    let converted = Box::pin(call_webhook(server, crd, to, vec![object])).await?;
     converted.into_iter().next().ok_or_else(|| Status::internal("a conversion gave nothing"))
 }
 
-fn failed(definition: &Definition, from: Option<usize>, why: &str) -> Status {
-    let version = from.and_then(|from| definition.versions.get(from));
+fn conversion_error(crd: &Crd, from: Option<usize>, message: &str) -> Status {
+    let version = from.and_then(|from| crd.versions.get(from));
     let api_version = version.map_or("", |version| version.api_version.as_str());
-    Status::failure(500, "", format!("conversion webhook for {api_version}, Kind={} failed: {why}", definition.kind))
+    Status::failure(500, "", format!("conversion webhook for {api_version}, Kind={} failed: {message}", crd.kind))
 }
 
-/// Has objects converted by the webhook of their definition.
-pub(super) async fn ask(
+/// Converts objects with the CRD's webhook and validates the result.
+pub(super) async fn call_webhook(
     server: &Server,
-    definition: &Definition,
+    crd: &Crd,
     to: usize,
     objects: Vec<Value>,
 ) -> Result<Vec<Value>, Status> {
     let from = objects
         .first()
-        .and_then(|own| definition.versions.iter().position(|version| version.api_version == own.api_version()));
-    let fail = |why: &str| failed(definition, from, why);
-    let webhook = match &definition.webhook {
+        .and_then(|first| crd.versions.iter().position(|version| version.api_version == first.api_version()));
+    let fail = |message: &str| conversion_error(crd, from, message);
+    let webhook = match &crd.webhook {
         Some(Ok(webhook)) => webhook,
-        Some(Err(why)) => return Err(fail(why)),
+        Some(Err(message)) => return Err(fail(message)),
         None => return Err(fail("there is none")),
     };
-    let wanted = definition.versions.get(to).map(|version| version.api_version.as_str()).unwrap_or_default();
+    let requested = crd.versions.get(to).map(|version| version.api_version.as_str()).unwrap_or_default();
     let Some(version) = webhook.review_version else {
         return Err(Status::failure(500, "", "no supported conversion review versions"));
     };
-    let begun = Instant::now();
-    let exchanged = exchange(server, webhook, version, wanted, &objects).await;
+    let started = Instant::now();
+    let exchanged = exchange(server, webhook, version, requested, &objects).await;
     let (result, failure) =
         if exchanged.is_ok() { ("success", "") } else { ("failure", "conversion_webhook_call_failure") };
     let labels = format!("failure_type=\"{failure}\",result=\"{result}\"");
-    server.metrics.conversion_times.took(labels.clone(), begun.elapsed());
+    server.metrics.conversion_durations.took(labels.clone(), started.elapsed());
     server.metrics.conversions.add(labels);
-    let converted = exchanged.map_err(|why| fail(&why))?;
+    let converted = exchanged.map_err(|message| fail(&message))?;
     let start = format!(
         "conversion webhook for {}, Kind={}",
-        objects.first().map_or("", |own| own.api_version()),
-        definition.kind
+        objects.first().map_or("", |first| first.api_version()),
+        crd.kind
     );
-    let bad = |why: String| Status::failure(500, "", format!("{start} {why}"));
+    let bad = |message: String| Status::failure(500, "", format!("{start} {message}"));
     if converted.len() != objects.len() {
         return Err(bad(format!("returned {} objects, expected {}", converted.len(), objects.len())));
     }
     let many = objects.len() > 1;
     let mut checked = Vec::with_capacity(converted.len());
     for (index, (original, converted)) in objects.iter().zip(converted).enumerate() {
-        let mut object = accept(original, converted, wanted).map_err(|refusal| bad(refusal.told(index, many)))?;
-        if let Some(compiled) = definition.compiled(to) {
+        let mut object = restore_metadata(original, converted, requested)
+            .map_err(|rejection| bad(rejection.message(index, many)))?;
+        if let Some(compiled) = crd.compiled(to) {
             compiled.prune(&mut object);
         }
         checked.push(object);
@@ -271,30 +280,30 @@ pub(super) async fn ask(
     Ok(checked)
 }
 
-/// One review, there and back.
+/// Sends one ConversionReview and returns the converted objects.
 async fn exchange(
     server: &Server,
     webhook: &Webhook,
     version: &str,
-    wanted: &str,
+    requested: &str,
     objects: &[Value],
 ) -> Result<Vec<Value>, String> {
     let uid = time::uid();
     let api_version = format!("apiextensions.k8s.io/{version}");
     let review = json!({"kind": "ConversionReview", "apiVersion": api_version,
-        "request": {"uid": uid, "desiredAPIVersion": wanted, "objects": objects}});
-    let mut answer = server.outgoing.call_hook(&webhook.hook, &review, CALL_TIME_MAX, false).await?;
-    let (own_version, own_kind) = (answer.api_version().to_owned(), answer.kind().to_owned());
-    if version == "v1" && (own_version != api_version || own_kind != "ConversionReview") {
+        "request": {"uid": uid, "desiredAPIVersion": requested, "objects": objects}});
+    let mut result = server.outgoing.call_hook(&webhook.hook, &review, CALL_TIME_MAX, false).await?;
+    let (response_version, response_kind) = (result.api_version().to_owned(), result.kind().to_owned());
+    if version == "v1" && (response_version != api_version || response_kind != "ConversionReview") {
         return Err(format!(
-            "expected webhook response of {api_version}, Kind=ConversionReview, got {own_version}, Kind={own_kind}"
+            "expected webhook response of {api_version}, Kind=ConversionReview, got {response_version}, Kind={response_kind}"
         ));
     }
-    let response = answer.get_mut("response").filter(|response| response.is_object());
+    let response = result.get_mut("response").filter(|response| response.is_object());
     let response = response.ok_or("no response provided")?;
-    let own = response.str_at(&["uid"]);
-    if version == "v1" && own != uid {
-        return Err(format!("expected response.uid={uid:?}, got {own:?}"));
+    let response_uid = response.str_at(&["uid"]);
+    if version == "v1" && response_uid != uid {
+        return Err(format!("expected response.uid={uid:?}, got {response_uid:?}"));
     }
     let status = response.str_at(&["result", "status"]);
     if status != "Success" {
@@ -307,60 +316,61 @@ async fn exchange(
     Ok(response["convertedObjects"].as_array_mut().map(std::mem::take).unwrap_or_default())
 }
 
-/// What is wrong with a converted object.
-enum Refusal {
+/// An invalid object in a webhook's response.
+enum InvalidObject {
     Object(String),
     Metadata(String),
 }
 
-impl Refusal {
-    fn told(self, index: usize, many: bool) -> String {
+impl InvalidObject {
+    fn message(self, index: usize, many: bool) -> String {
         match (self, many) {
-            (Self::Object(why), true) => format!("returned invalid converted object at index {index}: {why}"),
-            (Self::Object(why), false) if why.starts_with("invalid ") => {
-                format!("returned invalid object at index 0: {why}")
+            (Self::Object(error), true) => format!("returned invalid converted object at index {index}: {error}"),
+            (Self::Object(error), false) if error.starts_with("invalid ") => {
+                format!("returned invalid object at index 0: {error}")
             }
-            (Self::Object(why), false) => format!("returned invalid object: {why}"),
-            (Self::Metadata(why), true) => format!("returned invalid metadata in object at index {index}: {why}"),
-            (Self::Metadata(why), false) => format!("returned invalid metadata: {why}"),
+            (Self::Object(error), false) => format!("returned invalid object: {error}"),
+            (Self::Metadata(error), true) => format!("returned invalid metadata in object at index {index}: {error}"),
+            (Self::Metadata(error), false) => format!("returned invalid metadata: {error}"),
         }
     }
 }
 
-/// A converted object with the metadata of the original: labels and annotations are all that a conversion may change.
-fn accept(original: &Value, mut converted: Value, wanted: &str) -> Result<Value, Refusal> {
-    if converted.api_version() != wanted {
-        let why = format!("invalid groupVersion (expected {wanted}, received {})", converted.api_version());
-        return Err(Refusal::Object(why));
+/// Validates a converted object and restores the original's metadata. A conversion may change only labels and
+/// annotations.
+fn restore_metadata(original: &Value, mut converted: Value, requested: &str) -> Result<Value, InvalidObject> {
+    if converted.api_version() != requested {
+        let message = format!("invalid groupVersion (expected {requested}, received {})", converted.api_version());
+        return Err(InvalidObject::Object(message));
     }
     if converted.kind() != original.kind() {
-        let why = format!("invalid kind (expected {}, received {})", original.kind(), converted.kind());
-        return Err(Refusal::Object(why));
+        let message = format!("invalid kind (expected {}, received {})", original.kind(), converted.kind());
+        return Err(InvalidObject::Object(message));
     }
     let same = [
         ("name", original.name(), converted.name()),
         ("namespace", original.namespace(), converted.namespace()),
         ("UID", original.uid(), converted.uid()),
     ];
-    for (what, wanted, found) in same {
-        if wanted != found {
-            return Err(Refusal::Object(format!("must have the same {what}: {wanted} != {found}")));
+    for (what, requested, found) in same {
+        if requested != found {
+            return Err(InvalidObject::Object(format!("must have the same {what}: {requested} != {found}")));
         }
     }
     let metadata = match converted.get("metadata") {
-        None => return Err(Refusal::Metadata("missing metadata in converted object".to_owned())),
+        None => return Err(InvalidObject::Metadata("missing metadata in converted object".to_owned())),
         Some(Value::Object(metadata)) => metadata.clone(),
-        Some(_) => return Err(Refusal::Metadata("invalid metadata in converted object".to_owned())),
+        Some(_) => return Err(InvalidObject::Metadata("invalid metadata in converted object".to_owned())),
     };
-    let mut kept = original.meta().cloned().unwrap_or_default();
+    let mut entries = original.meta().cloned().unwrap_or_default();
     for field in ["labels", "annotations"] {
-        carry(&metadata, &mut kept, field).map_err(Refusal::Metadata)?;
+        copy_metadata_map(&metadata, &mut entries, field).map_err(InvalidObject::Metadata)?;
     }
-    // Fields in the order of stored objects: kind, version, metadata first.
+    // Use the field order of stored objects: `kind`, `apiVersion` and `metadata` first.
     let mut object = Map::new();
     object.insert("kind".to_owned(), converted["kind"].take());
     object.insert("apiVersion".to_owned(), converted["apiVersion"].take());
-    object.insert("metadata".to_owned(), Value::Object(kept));
+    object.insert("metadata".to_owned(), Value::Object(entries));
     if let Value::Object(fields) = converted {
         for (field, value) in fields {
             object.entry(field).or_insert(value);
@@ -369,8 +379,8 @@ fn accept(original: &Value, mut converted: Value, wanted: &str) -> Result<Value,
     Ok(Value::Object(object))
 }
 
-/// Takes labels or annotations over from the converted object.
-fn carry(from: &Map, to: &mut Map, field: &str) -> Result<(), String> {
+/// Validates and copies the labels or annotations of a converted object.
+fn copy_metadata_map(from: &Map, to: &mut Map, field: &str) -> Result<(), String> {
     let new = match from.get(field) {
         None | Some(Value::Null) => {
             to.shift_remove(field);
@@ -384,14 +394,14 @@ fn carry(from: &Map, to: &mut Map, field: &str) -> Result<(), String> {
     }
     let path = FieldPath::new("metadata").child(field);
     for (key, value) in new.iter().filter(|_| to.get(field).and_then(Value::as_object) != Some(new)) {
-        let mut wrong = names::is_qualified_name(&key.to_lowercase());
-        let mut shown = key.as_str();
-        if field == "labels" && wrong.is_empty() {
-            shown = value.as_str().unwrap_or_default();
-            wrong = names::is_label_value(shown);
+        let mut errors = names::is_qualified_name(&key.to_lowercase());
+        let mut bad_value = key.as_str();
+        if field == "labels" && errors.is_empty() {
+            bad_value = value.as_str().unwrap_or_default();
+            errors = names::is_label_value(bad_value);
         }
-        if let Some(why) = wrong.into_iter().next() {
-            return Err(FieldError::invalid(&path, shown, why).to_string());
+        if let Some(message) = errors.into_iter().next() {
+            return Err(FieldError::invalid(&path, bad_value, message).to_string());
         }
     }
     to.insert(field.to_owned(), Value::Object(new.clone()));
@@ -403,16 +413,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn large_objects_are_kept_for_a_while() {
-        let large = Large::default();
-        let half = || Bytes::from(vec![0; LARGE_BYTES_MAX / 2]);
-        let [first, second, third] = [half(), half(), half()].map(|object| large.keep(object));
+    fn oversized_cache_evicts_unreferenced_then_oldest() {
+        let large = OversizedCache::default();
+        let half = || Bytes::from(vec![0; OVERSIZED_BYTES_MAX / 2]);
+        let [first, second, third] = [half(), half(), half()].map(|object| large.insert(object));
         assert!(first.upgrade().is_none() && second.upgrade().is_some() && third.upgrade().is_some());
-        let large = Large::default();
-        let known = large.keep(half());
-        drop(large.keep(half()));
-        let last = large.keep(half());
-        assert!(known.upgrade().is_some() && last.upgrade().is_some(), "what was forgotten goes first");
+        let large = OversizedCache::default();
+        let referenced = large.insert(half());
+        drop(large.insert(half()));
+        let last = large.insert(half());
+        assert!(referenced.upgrade().is_some() && last.upgrade().is_some(), "unreferenced objects are evicted first");
     }
 
     #[test]
@@ -423,7 +433,7 @@ mod tests {
     }
 
     #[test]
-    fn conversions_may_change_labels_and_annotations_alone() {
+    fn conversion_may_change_only_labels_and_annotations() {
         let original = json!({"kind": "Tab", "apiVersion": "e.x/v1", "metadata": {"name": "a", "uid": "u", "labels": {"a": "1"},
             "finalizers": ["f"]}, "spec": {"x": 1}});
         let with = |change: Value| {
@@ -432,27 +442,29 @@ mod tests {
             for (field, value) in change.as_object().into_iter().flatten() {
                 converted[field] = value.clone();
             }
-            accept(&original, converted, "e.x/v2").map_err(|refusal| refusal.told(3, true))
+            restore_metadata(&original, converted, "e.x/v2").map_err(|rejection| rejection.message(3, true))
         };
-        let good = with(
+        let valid = with(
             json!({"metadata": {"name": "a", "uid": "u", "labels": {"b": "2"}, "finalizers": []}, "spec": {"y": 1}}),
         );
         let expected = json!({"kind": "Tab", "apiVersion": "e.x/v2", "metadata": {"name": "a", "uid": "u", "labels": {"b": "2"},
             "finalizers": ["f"]}, "spec": {"y": 1}});
-        assert_eq!(good, Ok(expected));
-        let told = |change: Value| with(change).expect_err("refused");
+        assert_eq!(valid, Ok(expected));
+        let error = |change: Value| with(change).expect_err("rejected");
         let start = "returned invalid converted object at index 3";
         assert_eq!(
-            told(json!({"apiVersion": "e.x/v3"})),
+            error(json!({"apiVersion": "e.x/v3"})),
             format!("{start}: invalid groupVersion (expected e.x/v2, received e.x/v3)")
         );
-        assert_eq!(told(json!({"kind": "Tub"})), format!("{start}: invalid kind (expected Tab, received Tub)"));
+        assert_eq!(error(json!({"kind": "Tub"})), format!("{start}: invalid kind (expected Tab, received Tub)"));
         assert_eq!(
-            told(json!({"metadata": {"name": "b", "uid": "u"}})),
+            error(json!({"metadata": {"name": "b", "uid": "u"}})),
             format!("{start}: must have the same name: a != b")
         );
         assert_eq!(
-            told(json!({"metadata": {"name": "a", "uid": "u", "labels": {"x": "not good"}}})).split(": a valid").next(),
+            error(json!({"metadata": {"name": "a", "uid": "u", "labels": {"x": "not good"}}}))
+                .split(": a valid")
+                .next(),
             Some("returned invalid metadata in object at index 3: metadata.labels: Invalid value: \"not good\"")
         );
     }

@@ -1,4 +1,4 @@
-//! POST of a collection. Source: `k8s.io/apiserver/pkg/registry/rest/create.go`, `generic/registry/store.go`.
+//! The `create` verb. Source: `k8s.io/apiserver/pkg/registry/rest/create.go`, `generic/registry/store.go`.
 
 use bytes::Bytes;
 use coracle_api_meta::object::ObjectExt;
@@ -8,18 +8,18 @@ use http::StatusCode;
 
 use super::admit::{Attempt, Operation};
 use super::options::WriteOptions;
-use super::resources::item_name_of;
-use super::storage::{Committed, Needs};
-use super::{Target, admit, forms, objects, storage};
-use crate::admission::{namespace_stays, note_user, quota};
+use super::resources::object_key_of;
+use super::storage::{Committed, Preconditions};
+use super::{Target, admit, objects, storage, transform};
+use crate::admission::{namespace_precondition, quota, set_csr_requester};
 use crate::http::negotiate::content_type;
 use crate::http::{Ctx, Reply};
 use crate::subresources::{allocate, crd};
 use crate::time;
 
-/// Names that are tried for `generateName`. Source: `maxNameGenerationCreateAttempts`.
+/// Limit on the names tried for `generateName`. Source: `maxNameGenerationCreateAttempts`.
 const GENERATED_NAMES_MAX: usize = 8;
-/// Quotas, and what else a new object needs, are read again this often when they changed meanwhile.
+/// Limit on retries when a quota, the namespace or the CRD changes concurrently.
 const ATTEMPTS_MAX: usize = 16;
 const GENERATE_NAME_BYTES_MAX: usize = 58;
 const GENERATED_SUFFIX_BYTES: usize = 5;
@@ -30,10 +30,10 @@ pub(crate) async fn create(ctx: &Ctx, target: &Target, body: Bytes) -> Result<Re
     let custom = resource.compiled();
     let object = objects::decode(ctx, content_type(&ctx.headers), &body, resource.gvk(), custom, options.validation)?;
     let bytes = create_object(ctx, target, object, &options).await?;
-    forms::one(ctx, &target.resource, StatusCode::CREATED, bytes)
+    transform::object_response(ctx, &target.resource, StatusCode::CREATED, bytes)
 }
 
-/// Creates a decoded object, and gives it back as it was stored.
+/// Creates a decoded object and returns it as stored.
 pub(crate) async fn create_object(
     ctx: &Ctx,
     target: &Target,
@@ -43,7 +43,7 @@ pub(crate) async fn create_object(
     create_tracked(ctx, target, object, options, true).await
 }
 
-/// As [`create_object`], for an object whose managed fields are already what they should be.
+/// Like [`create_object`], for server-side apply, which has already set `managedFields`.
 pub(crate) async fn create_applied(
     ctx: &Ctx,
     target: &Target,
@@ -62,26 +62,27 @@ async fn create_tracked(
 ) -> Result<Bytes, Status> {
     let resource = &target.resource;
     check_namespace(target, &mut object)?;
-    if resource.custom.as_ref().is_some_and(|custom| custom.definition.terminating) {
-        return Err(super::terminating(resource, object.name()));
+    if resource.custom.as_ref().is_some_and(|custom| custom.crd.terminating) {
+        return Err(super::crd_terminating(resource, object.name()));
     }
-    wipe(&mut object);
+    wipe_system_fields(&mut object);
     objects::dedup_owners(ctx, &mut object, false);
     let shares_labels = resource.is("batch", "jobs") && object.labels().is_none_or(|labels| labels.is_empty());
     objects::default(resource, &mut object);
     if track {
-        objects::track(&ctx.server, resource, None, &mut object, "", options).await;
+        objects::track_managed_fields(&ctx.server, resource, None, &mut object, "", options).await;
     }
     let (name, base) = (object.name().to_owned(), object.meta_str("generateName").to_owned());
     let attempt = Attempt { generate_name: &base, ..attempt(ctx, target, &name, options) };
     admit::mutate(&attempt, &mut object).await?;
-    // A job without labels has those of its template, with the ones that are yet to be generated: it gets them again then.
+    // A Job without labels shares those of its template, including ones yet to be generated. They are copied again
+    // then.
     if shares_labels && object.at(&["metadata", "labels"]) == object.at(&["spec", "template", "metadata", "labels"]) {
         object.remove_meta("labels");
     }
     objects::dedup_owners(ctx, &mut object, true);
     check_namespace(target, &mut object)?;
-    wipe(&mut object);
+    wipe_system_fields(&mut object);
     let base = object.meta_str("generateName");
     if !object.name().is_empty() || base.is_empty() {
         return create_once(ctx, target, object, options).await;
@@ -106,7 +107,7 @@ fn generated_name(base: &str) -> String {
     format!("{}{}", &base[..end], time::random_suffix(GENERATED_SUFFIX_BYTES))
 }
 
-/// The namespace of body and path must agree.
+/// Checks that the object's namespace matches the path, and fills it in if it is empty.
 pub(crate) fn check_namespace(target: &Target, object: &mut Value) -> Result<(), Status> {
     if object.meta_mut().is_none() {
         return Err(Status::bad_request("metadata of the object is no object"));
@@ -129,8 +130,8 @@ pub(crate) fn wrong_namespace() -> Status {
     Status::bad_request("the namespace of the provided object does not match the namespace sent on the request")
 }
 
-/// What no client says about a new object. Source: `rest.WipeObjectMetaSystemFields`.
-fn wipe(object: &mut Value) {
+/// Removes the metadata that clients may not set on create. Source: `rest.WipeObjectMetaSystemFields`.
+fn wipe_system_fields(object: &mut Value) {
     const FIELDS: [&str; 5] =
         ["selfLink", "uid", "creationTimestamp", "deletionTimestamp", "deletionGracePeriodSeconds"];
     if let Some(meta) = object.meta_mut() {
@@ -138,8 +139,8 @@ fn wipe(object: &mut Value) {
     }
 }
 
-/// What the server alone says about a new object.
-fn stamp(object: &mut Value) {
+/// Sets the server-generated metadata of a new object.
+fn fill_system_fields(object: &mut Value) {
     object.set_meta("uid", time::uid());
     object.set_meta("creationTimestamp", time::now_text());
 }
@@ -157,17 +158,17 @@ fn attempt<'a>(ctx: &'a Ctx, target: &'a Target, name: &'a str, options: &WriteO
     }
 }
 
-/// Creates an object that has its name and passed mutating admission.
+/// Creates an object that has a name and has passed mutating admission.
 async fn create_once(ctx: &Ctx, target: &Target, mut object: Value, options: &WriteOptions) -> Result<Bytes, Status> {
     let resource = &target.resource;
     let name = object.name().to_owned();
     let attempt = attempt(ctx, target, &name, options);
-    stamp(&mut object);
+    fill_system_fields(&mut object);
     if resource.is("", "pods") {
         coracle_api_rules::warnings_of_new_pod(&object).into_iter().for_each(|warning| ctx.warn(warning));
     }
     objects::prepare_for_create(resource, &mut object);
-    note_user(ctx, resource, &mut object);
+    set_csr_requester(ctx, resource, &mut object);
     let allocated = allocate::on_create(ctx, target, &mut object)?;
     let mut errors = objects::validate_create(resource, &object);
     if object.name().is_empty() && errors.is_empty() {
@@ -175,7 +176,7 @@ async fn create_once(ctx: &Ctx, target: &Target, mut object: Value, options: &Wr
         errors.push(FieldError::required(&path, "name or generateName is required"));
     }
     if !errors.is_empty() {
-        return Err(Status::invalid(&objects::shown_kind(resource), &name, &errors));
+        return Err(Status::invalid(&objects::error_kind(resource), &name, &errors));
     }
     admit::validate(&attempt, &object).await?;
     for warning in objects::warnings(resource, "", &object, None) {
@@ -184,8 +185,9 @@ async fn create_once(ctx: &Ctx, target: &Target, mut object: Value, options: &Wr
     store(&attempt, object, allocated, options).await
 }
 
-/// The name of `new` is taken, maybe by an object that will soon be gone. Source: `rest.CheckGeneratedNameError`.
-fn exists(attempt: &Attempt<'_>, new: &Value, entry: Option<&Entry>) -> Status {
+/// Returns the AlreadyExists error, noting whether the name was generated or the existing object is being deleted.
+/// Source: `rest.CheckGeneratedNameError`.
+fn already_exists(attempt: &Attempt<'_>, new: &Value, entry: Option<&Entry>) -> Status {
     let mut status = Status::already_exists(attempt.target.resource.gvr(), attempt.name);
     if !new.meta_str("generateName").is_empty() {
         status.message.push_str(", the server was not able to generate a unique name for the object");
@@ -200,7 +202,7 @@ fn exists(attempt: &Attempt<'_>, new: &Value, entry: Option<&Entry>) -> Status {
     status
 }
 
-/// Writes the finished object, and what it uses of quotas.
+/// Commits the object together with its quota usage.
 async fn store(
     attempt: &Attempt<'_>,
     mut object: Value,
@@ -209,7 +211,7 @@ async fn store(
 ) -> Result<Bytes, Status> {
     let (server, resource) = (&attempt.ctx.server, &attempt.target.resource);
     if !options.dry_run {
-        // Source: `etcd3.Create`; what is no number passes for none.
+        // A version that is not a number counts as unset. Source: `etcd3.Create`.
         if object.resource_version().parse::<u64>().is_ok_and(|version| version != 0) {
             return Err(Status::failure(500, "", "resourceVersion should not be set on objects to be created"));
         }
@@ -217,33 +219,34 @@ async fn store(
     }
     objects::default_status(resource, &mut object);
     objects::drop_empty_lists(resource, &mut object);
-    let item = item_name_of(&object);
+    let item = object_key_of(&object);
     objects::check_depth(&object)?;
     let names = crd::prepare(attempt.ctx, resource, &mut object).await;
     let held = names.or_else(|| allocated.held());
-    // Before quotas are looked at: others wait for these, and a webhook that converts may take long.
-    let own = if options.dry_run { None } else { Some(storage::put_sent(server, resource, &item, &object, 0).await?) };
+    // Encode before taking the quota lock, because a conversion webhook may be slow.
+    let write =
+        if options.dry_run { None } else { Some(storage::put_limited(server, resource, &item, &object, 0).await?) };
     for _ in 0..ATTEMPTS_MAX {
         let mut charge = quota::charge(attempt, &object).await?;
-        let Some(own) = &own else {
+        let Some(write) = &write else {
             drop(charge);
             if let Some(entry) = storage::load(server, resource, &item).await? {
-                return Err(exists(attempt, &object, Some(&entry)));
+                return Err(already_exists(attempt, &object, Some(&entry)));
             }
-            return Ok(storage::dry(object, None));
+            return Ok(storage::with_revision(object, None));
         };
-        let mut writes = vec![own.clone()];
+        let mut writes = vec![write.clone()];
         writes.extend(allocated.writes(server));
         writes.append(&mut charge.writes);
-        let mut needs = Needs { expect: std::mem::take(&mut charge.expect), held: held.clone() };
-        needs.expect.extend(namespace_stays(attempt)?);
+        let mut needs = Preconditions { expect: std::mem::take(&mut charge.expect), held: held.clone() };
+        needs.expect.extend(namespace_precondition(attempt)?);
         let committed = storage::commit(attempt.ctx, resource, &item, Condition::Absent, writes, needs).await?;
         drop(charge);
         match committed {
-            Committed::Done(Some(entry), _) => return storage::answer(server, resource, &entry).await,
+            Committed::Done(Some(entry), _) => return storage::written_bytes(server, resource, &entry).await,
             Committed::Done(None, _) => return Err(Status::internal("the store kept no entry")),
-            Committed::Refused(current) => return Err(exists(attempt, &object, current.as_deref())),
-            Committed::Elsewhere => {}
+            Committed::Refused(current) => return Err(already_exists(attempt, &object, current.as_deref())),
+            Committed::DependencyChanged => {}
         }
     }
     Err(Status::conflict(resource.gvr(), attempt.name, "the namespace and its quotas change too fast"))

@@ -1,9 +1,9 @@
-//! Counts of replicas in custom resources that have a scale.
+//! Validates the replica fields of custom resources that have a `scale` subresource.
 //! Source: `k8s.io/apiextensions-apiserver/pkg/registry/customresource/validator.go`.
 
 use coracle_api_meta::{FieldError, FieldPath, Value};
 
-/// What is wrong with the counts at the paths of a definition's `scale`; with the one of the spec only where that may change.
+/// Validates the fields that `scale` points to. The spec's replicas are checked only if `spec` is set.
 pub(super) fn validate(scale: &Value, object: &Value, spec: bool) -> Vec<FieldError> {
     let fields: &[&str] = if spec { &["specReplicasPath", "statusReplicasPath"] } else { &["statusReplicasPath"] };
     let mut errors: Vec<FieldError> = fields.iter().filter_map(|field| replicas(path(scale, field), object)).collect();
@@ -32,14 +32,14 @@ fn replicas(path: &str, object: &Value) -> Option<FieldError> {
     Some(FieldError::invalid(&FieldPath::new(path), count, detail))
 }
 
-/// `zero` is what stands for the value in the error.
-fn mismatch(path: &str, value: &Value, wanted: &str, zero: impl Into<Value>) -> FieldError {
-    FieldError::invalid(&FieldPath::new(path), zero, accessor_error(path, value, wanted))
+/// Returns a type mismatch error, which reports `zero` as the value.
+fn mismatch(path: &str, value: &Value, expected: &str, zero: impl Into<Value>) -> FieldError {
+    FieldError::invalid(&FieldPath::new(path), zero, accessor_error(path, value, expected))
 }
 
-/// As Go tells of a value of another type.
-pub(crate) fn accessor_error(path: &str, value: &Value, wanted: &str) -> String {
-    let (shown, found) = match value {
+/// Formats a type mismatch as Go's unstructured accessors do.
+pub(crate) fn accessor_error(path: &str, value: &Value, expected: &str) -> String {
+    let (formatted, found) = match value {
         Value::Null => ("<nil>".to_owned(), "<nil>"),
         Value::Bool(set) => (set.to_string(), "bool"),
         Value::Number(number) => (number.to_string(), if number.is_f64() { "float64" } else { "int64" }),
@@ -47,7 +47,7 @@ pub(crate) fn accessor_error(path: &str, value: &Value, wanted: &str) -> String 
         Value::Array(_) => (value.to_string(), "[]interface {}"),
         Value::Object(_) => (value.to_string(), "map[string]interface {}"),
     };
-    format!(".{} accessor error: {shown} is of the type {found}, expected {wanted}", path.trim_start_matches('.'))
+    format!(".{} accessor error: {formatted} is of the type {found}, expected {expected}", path.trim_start_matches('.'))
 }
 
 #[cfg(test)]
@@ -56,23 +56,23 @@ mod tests {
     use coracle_json::json;
 
     #[test]
-    fn counts_are_small_integers() {
+    fn replica_counts_must_fit_int32() {
         let scale = json!({"specReplicasPath": ".spec.replicas", "statusReplicasPath": ".status.replicas",
             "labelSelectorPath": ".status.selector"});
-        let said = |object: Value, spec: bool| -> Vec<String> {
+        let errors = |object: Value, spec: bool| -> Vec<String> {
             validate(&scale, &object, spec).iter().map(ToString::to_string).collect()
         };
-        assert_eq!(said(json!({"spec": {"replicas": 3}, "status": {}}), true), [""; 0]);
+        assert_eq!(errors(json!({"spec": {"replicas": 3}, "status": {}}), true), [""; 0]);
         let bad = json!({"spec": {"replicas": -1}, "status": {"replicas": 1_u64 << 40, "selector": 5}});
         let expected = [
             ".spec.replicas: Invalid value: -1: should be a non-negative integer",
             ".status.replicas: Invalid value: 1099511627776: should be less than or equal to 2147483647",
             r#".status.selector: Invalid value: "": .status.selector accessor error: 5 is of the type int64, expected string"#,
         ];
-        assert_eq!(said(bad.clone(), true), expected);
-        assert_eq!(said(bad, false), expected[1..]);
+        assert_eq!(errors(bad.clone(), true), expected);
+        assert_eq!(errors(bad, false), expected[1..]);
         let expected =
             ".spec.replicas: Invalid value: 0: .spec.replicas accessor error: x is of the type string, expected int64";
-        assert_eq!(said(json!({"spec": {"replicas": "x"}}), true), [expected]);
+        assert_eq!(errors(json!({"spec": {"replicas": "x"}}), true), [expected]);
     }
 }

@@ -1,4 +1,5 @@
-//! Tables of custom resources: the columns of their definitions. Source: `pkg/registry/customresource/tableconvertor`.
+//! Tables of custom resources, from the CRD's `additionalPrinterColumns`.
+//! Source: `pkg/registry/customresource/tableconvertor`.
 
 use std::cmp::Ordering;
 
@@ -12,7 +13,7 @@ use super::resources::Resource;
 use crate::http::reply;
 use crate::time;
 
-/// Values that one step of a path leads to; a cell shows one.
+/// Limit on the values that one path step yields. A cell shows only the first.
 const VALUES_MAX: usize = 10_000;
 
 pub(crate) fn table(resource: &Resource, objects: &[Value]) -> TableRows {
@@ -31,7 +32,7 @@ pub(crate) fn table(resource: &Resource, objects: &[Value]) -> TableRows {
         }));
     }
     let age = [json!({"name": "Age", "type": "date", "jsonPath": ".metadata.creationTimestamp"})];
-    let own: &[Value] = if declared.is_empty() { &age } else { &declared };
+    let effective: &[Value] = if declared.is_empty() { &age } else { &declared };
     if declared.is_empty() {
         columns.push(
             json!({"name": "Age", "type": "date", "format": "", "priority": 0, "description": "When it was made."}),
@@ -39,7 +40,7 @@ pub(crate) fn table(resource: &Resource, objects: &[Value]) -> TableRows {
     }
     let rows = objects.iter().map(|object| {
         let mut cells = vec![Value::from(object.name())];
-        cells.extend(own.iter().map(|column| cell(object, column)));
+        cells.extend(effective.iter().map(|column| cell(object, column)));
         Value::Array(cells)
     });
     TableRows { columns: columns.into(), rows: rows.collect() }
@@ -65,13 +66,13 @@ fn cell(object: &Value, column: &Value) -> Value {
 
 fn age(stamp: &str) -> String {
     match duration::since(stamp, time::now()) {
-        told if told == "<unknown>" && !stamp.is_empty() => "<invalid>".to_owned(),
-        told => told,
+        formatted if formatted == "<unknown>" && !stamp.is_empty() => "<invalid>".to_owned(),
+        formatted => formatted,
     }
 }
 
-/// Values at a simple JSON path: `.a.b[0]`, `.a[-1:]`, `.a[?(@.type=="X")].b`, `.a["b"]`, `.a[0,2]`, `.a\.b`,
-/// `.a.*`, `..a`.
+/// Evaluates a subset of JSONPath: `.a.b[0]`, `.a[-1:]`, `.a[?(@.type=="X")].b`, `.a["b"]`, `.a[0,2]`, `.a\.b`, `.a.*`
+/// and `..a`.
 /// Source: `k8s.io/client-go/util/jsonpath`.
 fn find<'a>(object: &'a Value, path: &str) -> Vec<&'a Value> {
     let mut found = vec![object];
@@ -94,11 +95,11 @@ fn find<'a>(object: &'a Value, path: &str) -> Vec<&'a Value> {
         let mut name = String::new();
         let mut chars = after.char_indices();
         let mut end = after.len();
-        while let Some((at, c)) = chars.next() {
+        while let Some((index, c)) = chars.next() {
             match c {
                 '\\' => name.extend(chars.next().map(|(_, next)| next)),
                 '.' | '[' => {
-                    end = at;
+                    end = index;
                     break;
                 }
                 _ => name.push(c),
@@ -118,11 +119,11 @@ fn find<'a>(object: &'a Value, path: &str) -> Vec<&'a Value> {
 
 fn closing(text: &str) -> Option<usize> {
     let mut quoted = None;
-    for (at, c) in text.char_indices() {
+    for (index, c) in text.char_indices() {
         match (quoted, c) {
             (None, '"' | '\'') => quoted = Some(c),
             (Some(open), c) if c == open => quoted = None,
-            (None, ']') => return Some(at),
+            (None, ']') => return Some(index),
             _ => {}
         }
     }
@@ -137,7 +138,7 @@ fn children(value: &Value) -> Vec<&Value> {
     }
 }
 
-/// Finds a value and those below it that have something in them.
+/// Collects a value and its descendants, skipping those without children.
 fn descend<'a>(value: &'a Value, found: &mut Vec<&'a Value>) {
     let below = children(value);
     if !below.is_empty() && found.len() < VALUES_MAX {
@@ -150,22 +151,22 @@ fn unquote(text: &str) -> &str {
     text.trim().trim_matches(['"', '\''])
 }
 
-/// Whether a filter is true of an item: `.type=="X"`, or `.type` for one that has such a field.
-fn holds(item: &Value, filter: &str) -> bool {
+/// Evaluates a filter on an item: a comparison such as `.type=="X"`, or an existence test such as `.type`.
+fn matches_filter(item: &Value, filter: &str) -> bool {
     const OPERATORS: [char; 4] = ['!', '<', '>', '='];
     let (path, rest) = filter.split_at(filter.find(OPERATORS).unwrap_or(filter.len()));
     let Some(found) = find(item, path.trim()).first().copied() else { return false };
-    let wanted = rest.trim_start_matches(OPERATORS);
-    let operator = &rest[..rest.len() - wanted.len()];
-    let wanted = unquote(wanted);
+    let requested = rest.trim_start_matches(OPERATORS);
+    let operator = &rest[..rest.len() - requested.len()];
+    let requested = unquote(requested);
     let order = match found {
-        Value::String(text) => Some(text.as_str().cmp(wanted)),
+        Value::String(text) => Some(text.as_str().cmp(requested)),
         Value::Number(_) => {
-            found.as_f64().zip(wanted.parse::<f64>().ok()).and_then(|(own, other)| own.partial_cmp(&other))
+            found.as_f64().zip(requested.parse::<f64>().ok()).and_then(|(left, other)| left.partial_cmp(&other))
         }
         other => {
             let text = other.to_string();
-            (text == wanted).then_some(Ordering::Equal)
+            (text == requested).then_some(Ordering::Equal)
         }
     };
     match operator {
@@ -185,7 +186,7 @@ fn select<'a>(value: &'a Value, inside: &str) -> Vec<&'a Value> {
         return value.as_array().into_iter().flatten().collect();
     }
     if let Some(filter) = inside.strip_prefix("?(@").and_then(|text| text.strip_suffix(')')) {
-        return value.as_array().into_iter().flatten().filter(|item| holds(item, filter)).collect();
+        return value.as_array().into_iter().flatten().filter(|item| matches_filter(item, filter)).collect();
     }
     if inside.contains(',') {
         return inside.split(',').flat_map(|part| select(value, part.trim())).collect();
@@ -197,12 +198,12 @@ fn select<'a>(value: &'a Value, inside: &str) -> Vec<&'a Value> {
     }
     if let Some((start, end)) = inside.split_once(':').filter(|_| !inside.starts_with(['"', '\''])) {
         let items = value.as_array().map(Vec::as_slice).unwrap_or_default();
-        let place = |text: &str, otherwise: usize| match text.trim().parse::<i64>() {
+        let bound = |text: &str, otherwise: usize| match text.trim().parse::<i64>() {
             Ok(at) if at < 0 => items.len().saturating_sub(usize::try_from(at.unsigned_abs()).unwrap_or(usize::MAX)),
             Ok(at) => usize::try_from(at).map_or(items.len(), |at| at.min(items.len())),
             Err(_) => otherwise,
         };
-        return items.get(place(start, 0)..place(end, items.len())).into_iter().flatten().collect();
+        return items.get(bound(start, 0)..bound(end, items.len())).into_iter().flatten().collect();
     }
     value.get(unquote(inside)).into_iter().collect()
 }
@@ -212,27 +213,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_no_value_of_its_type_is_told() {
+    fn mismatched_values_print_as_upstream() {
         let object = json!({"none": null, "when": "soon", "never": "", "flag": true});
-        let shown = |path: &str, ty: &str| cell(&object, &json!({"jsonPath": path, "type": ty}));
-        assert_eq!([shown(".none", "string"), shown(".none", "integer")], [json!("<no value>"), json!(null)]);
-        assert_eq!([shown(".when", "date"), shown(".never", "date")], [json!("<invalid>"), json!("<unknown>")]);
-        assert_eq!([shown(".flag", "string"), shown(".flag", "date")], [json!("true"), json!(null)]);
+        let cell_at = |path: &str, ty: &str| cell(&object, &json!({"jsonPath": path, "type": ty}));
+        assert_eq!([cell_at(".none", "string"), cell_at(".none", "integer")], [json!("<no value>"), json!(null)]);
+        assert_eq!([cell_at(".when", "date"), cell_at(".never", "date")], [json!("<invalid>"), json!("<unknown>")]);
+        assert_eq!([cell_at(".flag", "string"), cell_at(".flag", "date")], [json!("true"), json!(null)]);
     }
 
     #[test]
-    fn cells_are_what_go_makes_of_values() {
+    fn cells_are_formatted_like_go() {
         let object = json!({"map": {"b": "<", "a": [1]}, "most": 1.9, "whole": 2.0});
-        let shown = |path: &str, ty: &str| cell(&object, &json!({"jsonPath": path, "type": ty}));
-        assert_eq!(shown(".map", "string"), json!(r#"{"a":[1],"b":"\u003c"}"#));
-        assert_eq!([shown(".most", "integer"), shown(".most", "number")], [json!(1), json!(1.9)]);
-        assert_eq!([shown(".most", "string"), shown(".whole", "string")], [json!("1.9"), json!("2")]);
+        let cell_at = |path: &str, ty: &str| cell(&object, &json!({"jsonPath": path, "type": ty}));
+        assert_eq!(cell_at(".map", "string"), json!(r#"{"a":[1],"b":"\u003c"}"#));
+        assert_eq!([cell_at(".most", "integer"), cell_at(".most", "number")], [json!(1), json!(1.9)]);
+        assert_eq!([cell_at(".most", "string"), cell_at(".whole", "string")], [json!("1.9"), json!("2")]);
     }
 
     #[test]
-    fn paths_are_followed() {
+    fn evaluates_json_paths() {
         let object = json!({"spec": {"a.b": 1, "list": [{"type": "X", "v": "x"}, {"type": "Y", "v": "y"}]}});
-        let check = |path: &str, wanted: Value| assert_eq!(json!(find(&object, path)), wanted, "{path}");
+        let check = |path: &str, expected: Value| assert_eq!(json!(find(&object, path)), expected, "{path}");
         check(".spec.list[0].v", json!(["x"]));
         check(".spec.list[?(@.type==\"Y\")].v", json!(["y"]));
         check(".spec.list[*].v", json!(["x", "y"]));

@@ -1,4 +1,4 @@
-//! DELETE of one object or of a collection: grace, finalizers, what becomes of dependents.
+//! The `delete` and `deletecollection` verbs: grace periods, finalizers and propagation policies.
 //! Source: `k8s.io/apiserver/pkg/registry/rest/delete.go`, `generic/registry/store.go`.
 
 use std::sync::Arc;
@@ -12,9 +12,9 @@ use jiff::{SignedDuration, Timestamp};
 
 use super::admit::{Attempt, Operation};
 use super::options::{DeleteOptions, Propagation};
-use super::resources::{CRDS, Resource, item_name};
-use super::storage::{Committed, Needs};
-use super::{Target, admit, conversion, forms, list, objects, storage, update};
+use super::resources::{CRDS, Resource, object_key};
+use super::storage::{Committed, Preconditions};
+use super::{Target, admit, conversion, list, objects, storage, transform, update};
 use crate::http::{Ctx, Reply, reply};
 use crate::subresources::{allocate, crd};
 use crate::time;
@@ -24,8 +24,9 @@ const SYSTEM_PRIORITIES: [&str; 2] = ["system-cluster-critical", "system-node-cr
 const ORPHAN: &str = "orphan";
 const FOREGROUND: &str = "foregroundDeletion";
 
-/// Kinds whose deletion answers with the object. Source: `ReturnDeletedObject` of upstream's stores.
-const RETURNED: [(&str, &str); 18] = [
+/// Resources whose deletion returns the object instead of a Status.
+/// Source: `ReturnDeletedObject` of upstream's stores.
+const RETURN_DELETED_OBJECT: [(&str, &str); 18] = [
     ("", "namespaces"),
     ("", "persistentvolumes"),
     ("", "persistentvolumeclaims"),
@@ -46,40 +47,40 @@ const RETURNED: [(&str, &str); 18] = [
     ("storage.k8s.io", "volumeattributesclasses"),
 ];
 
-/// What a deletion left.
+/// The result of a deletion.
 pub(crate) enum Deleted {
-    /// Still there, marked.
+    /// The object still exists, with a deletion timestamp.
     Marked(Bytes),
-    /// Gone; the object as it was at last.
+    /// The object was removed. This is its final state.
     Gone(Bytes),
 }
 
-const JOB_TEXT: &str = "child pods are preserved by default when jobs are deleted; set propagationPolicy=Background to remove them or set propagationPolicy=Orphan to suppress this warning";
+const JOB_ORPHAN_WARNING: &str = "child pods are preserved by default when jobs are deleted; set propagationPolicy=Background to remove them or set propagationPolicy=Orphan to suppress this warning";
 
 pub(crate) async fn delete(ctx: &Ctx, target: &Target, body: Bytes) -> Result<Reply, Status> {
     let options = DeleteOptions::read(ctx, &body)?;
     if target.resource.is("scheduling.k8s.io", "priorityclasses") && SYSTEM_PRIORITIES.contains(&&*target.name) {
-        let why = "this is a system priority class and cannot be deleted";
-        return Err(Status::forbidden(target.resource.gvr(), &target.name, why));
+        let message = "this is a system priority class and cannot be deleted";
+        return Err(Status::forbidden(target.resource.gvr(), &target.name, message));
     }
     if options.propagation.is_none() && target.resource.is("batch", "jobs") {
-        ctx.warn(JOB_TEXT);
+        ctx.warn(JOB_ORPHAN_WARNING);
     }
     match delete_object(ctx, target, &options).await? {
         Deleted::Marked(bytes) => {
-            // Upstream says so to those alone who ask in the old way.
+            // Upstream returns 202 only for the legacy `orphanDependents=false`.
             let waits = options.orphan_dependents == Some(false);
             let code = if waits { StatusCode::ACCEPTED } else { StatusCode::OK };
-            forms::one(ctx, &target.resource, code, bytes)
+            transform::object_response(ctx, &target.resource, code, bytes)
         }
         Deleted::Gone(bytes) => {
             let resource = &target.resource;
-            if RETURNED.iter().any(|(group, plural)| resource.is(group, plural)) {
-                return forms::one(ctx, resource, StatusCode::OK, bytes);
+            if RETURN_DELETED_OBJECT.iter().any(|(group, plural)| resource.is(group, plural)) {
+                return transform::object_response(ctx, resource, StatusCode::OK, bytes);
             }
             let object = storage::parse(&bytes)?;
             let status = Status::deleted(resource.gvr(), &target.name, object.uid());
-            ctx.trail.status(&status);
+            ctx.audit.status(&status);
             let mut value = coracle_json::to_value(&status).map_err(Status::internal)?;
             if let Some(fields) = value.as_object_mut() {
                 fields.shift_remove("code");
@@ -92,38 +93,38 @@ pub(crate) async fn delete(ctx: &Ctx, target: &Target, body: Bytes) -> Result<Re
 pub(crate) async fn collection(ctx: &Ctx, target: &Target, body: Bytes) -> Result<Reply, Status> {
     let options = DeleteOptions::read(ctx, &body)?;
     let accept = ctx.accept_of(&target.resource)?;
-    let listed = list::selected(ctx, target).await?;
-    for entry in &listed.entries {
+    let page = list::selected(ctx, target).await?;
+    for entry in &page.entries {
         let (namespace, name) = entry.name().split_once('/').unwrap_or(("", entry.name()));
-        let one =
+        let item_target =
             Target { resource: Arc::clone(&target.resource), namespace: namespace.to_owned(), name: name.to_owned() };
-        match delete_object(ctx, &one, &options).await {
+        match delete_object(ctx, &item_target, &options).await {
             Err(status) if status.code != 404 => return Err(status),
             _ => {}
         }
     }
-    // As they were, with the token for the rest: who deletes page by page goes on from there.
-    list::answer(ctx, target, &accept, listed).await
+    // Return the objects as listed, with the continue token, so that a client can delete page by page.
+    list::respond(ctx, target, &accept, page).await
 }
 
-/// Deletes one object, or marks it to be deleted.
+/// Deletes one object, or marks it for deletion.
 pub(crate) async fn delete_object(ctx: &Ctx, target: &Target, options: &DeleteOptions) -> Result<Deleted, Status> {
     let resource = &target.resource;
-    let item = item_name(&target.namespace, &target.name);
+    let item = object_key(&target.namespace, &target.name);
     let mut entry = storage::load(&ctx.server, resource, &item).await?;
     for _ in 0..ATTEMPTS_MAX {
         let Some(current) = entry else { return Err(Status::not_found(resource.gvr(), &target.name)) };
         match delete_once(ctx, target, options, &current, &item).await? {
-            Tried::Done(deleted) => return Ok(deleted),
-            Tried::Again(next) => entry = next,
+            AttemptOutcome::Done(deleted) => return Ok(deleted),
+            AttemptOutcome::Retry(next) => entry = next,
         }
     }
     Err(Status::stale(resource.gvr(), &target.name))
 }
 
-enum Tried {
+enum AttemptOutcome {
     Done(Deleted),
-    Again(Option<Arc<Entry>>),
+    Retry(Option<Arc<Entry>>),
 }
 
 pub(crate) fn check_preconditions(target: &Target, options: &DeleteOptions, object: &Value) -> Result<(), Status> {
@@ -131,16 +132,16 @@ pub(crate) fn check_preconditions(target: &Target, options: &DeleteOptions, obje
         ("UID", &options.uid, object.uid(), "deleted and then recreated"),
         ("ResourceVersion", &options.resource_version, object.resource_version(), "modified"),
     ];
-    for (what, wanted, found, fate) in checks {
-        if let Some(wanted) = wanted
-            && wanted != found
+    for (what, expected, found, cause) in checks {
+        if let Some(expected) = expected
+            && expected != found
         {
-            let why = format!(
-                "the {what} in the precondition ({wanted}) does not match the {what} in record ({found}). The object might have been {fate}"
+            let message = format!(
+                "the {what} in the precondition ({expected}) does not match the {what} in record ({found}). The object might have been {cause}"
             );
             // Upstream names the kind here, and not the resource.
             let named = Gvr { resource: target.resource.kind.clone(), ..target.resource.gvr().clone() };
-            return Err(Status::conflict(&named, &target.name, &why));
+            return Err(Status::conflict(&named, &target.name, &message));
         }
     }
     Ok(())
@@ -152,7 +153,7 @@ async fn delete_once(
     options: &DeleteOptions,
     entry: &Arc<Entry>,
     item: &str,
-) -> Result<Tried, Status> {
+) -> Result<AttemptOutcome, Status> {
     let resource = &target.resource;
     let old = storage::object(resource, entry)?;
     check_preconditions(target, options, &old)?;
@@ -161,7 +162,7 @@ async fn delete_once(
         target,
         operation: Operation::Delete,
         subresource: "",
-        // Who deletes a collection names no object.
+        // A `deletecollection` request has no name.
         name: if ctx.info.verb == "deletecollection" { "" } else { &target.name },
         generate_name: "",
         old: Some(&old),
@@ -170,49 +171,51 @@ async fn delete_once(
     if !options.is_admitted {
         admit::validate(&attempt, &Value::Null).await?;
     }
-    let marked = mark(resource, &old, options);
+    let marked = mark_for_deletion(resource, &old, options);
     let condition = Condition::Modified(entry.modified);
     if let Some(mut object) = marked {
-        if objects::same(&mut object, &old) {
-            return Ok(Tried::Done(Deleted::Marked(storage::served_bytes(resource, entry)?)));
+        if objects::is_unchanged(&mut object, &old) {
+            return Ok(AttemptOutcome::Done(Deleted::Marked(storage::served_bytes(resource, entry)?)));
         }
         if options.dry_run {
-            return Ok(Tried::Done(Deleted::Marked(storage::dry(object, Some(entry.modified)))));
+            return Ok(AttemptOutcome::Done(Deleted::Marked(storage::with_revision(object, Some(entry.modified)))));
         }
         let writes = vec![storage::put_any(&ctx.server, resource, item, &object).await?];
-        return match storage::commit(ctx, resource, item, condition, writes, Needs::default()).await? {
+        return match storage::commit(ctx, resource, item, condition, writes, Preconditions::default()).await? {
             Committed::Done(Some(entry), _) => {
-                Ok(Tried::Done(Deleted::Marked(storage::answer(&ctx.server, resource, &entry).await?)))
+                Ok(AttemptOutcome::Done(Deleted::Marked(storage::written_bytes(&ctx.server, resource, &entry).await?)))
             }
             Committed::Done(None, _) => Err(Status::internal("the store kept no entry")),
             Committed::Refused(next) => {
                 conversion::warm(&ctx.server, resource, next.as_slice()).await?;
-                Ok(Tried::Again(next))
+                Ok(AttemptOutcome::Retry(next))
             }
-            Committed::Elsewhere => Ok(Tried::Again(storage::load(&ctx.server, resource, item).await?)),
+            Committed::DependencyChanged => {
+                Ok(AttemptOutcome::Retry(storage::load(&ctx.server, resource, item).await?))
+            }
         };
     }
     if options.dry_run {
-        return Ok(Tried::Done(Deleted::Gone(storage::served_bytes(resource, entry)?)));
+        return Ok(AttemptOutcome::Done(Deleted::Gone(storage::served_bytes(resource, entry)?)));
     }
     let mut writes = vec![Write::Delete { key: storage::key(resource, item) }];
     writes.extend(allocate::on_delete(&ctx.server, resource, &old));
-    match storage::commit(ctx, resource, item, condition, writes, Needs::default()).await? {
+    match storage::commit(ctx, resource, item, condition, writes, Preconditions::default()).await? {
         Committed::Done(_, revision) => {
             let bytes = storage::served_bytes_at(resource, entry, revision)?;
-            Ok(Tried::Done(Deleted::Gone(bytes)))
+            Ok(AttemptOutcome::Done(Deleted::Gone(bytes)))
         }
         Committed::Refused(next) => {
             conversion::warm(&ctx.server, resource, next.as_slice()).await?;
-            Ok(Tried::Again(next))
+            Ok(AttemptOutcome::Retry(next))
         }
-        Committed::Elsewhere => Err(Status::internal("a deletion expects nothing else")),
+        Committed::DependencyChanged => Err(Status::internal("a deletion expects nothing else")),
     }
 }
 
-/// The object with its deletion noted, or `None` when nothing keeps it.
-fn mark(resource: &Resource, old: &Value, options: &DeleteOptions) -> Option<Value> {
-    let asked = options.grace_period_seconds.map(|seconds| if seconds < 0 { 1 } else { seconds });
+/// Returns the object marked for deletion, or `None` if it can be removed immediately.
+fn mark_for_deletion(resource: &Resource, old: &Value, options: &DeleteOptions) -> Option<Value> {
+    let requested = options.grace_period_seconds.map(|seconds| if seconds < 0 { 1 } else { seconds });
     let deleting = !old.meta_str("deletionTimestamp").is_empty();
     let seconds = old.meta().and_then(|meta| meta.get("deletionGracePeriodSeconds")).and_then(Value::as_i64);
     let mut new = old.clone();
@@ -222,10 +225,10 @@ fn mark(resource: &Resource, old: &Value, options: &DeleteOptions) -> Option<Val
     }
     let mut left = 0;
     if let Some(seconds) = seconds.filter(|seconds| deleting && *seconds > 0) {
-        // Another deletion may only shorten the wait. If it does not, it has no say in what becomes of dependents either.
-        let Some(asked) = asked.filter(|asked| *asked < seconds) else { return Some(new) };
-        shorten(&mut new, seconds, asked);
-        left = asked;
+        // A later deletion can only shorten the grace period. If it does not, its propagation policy is ignored too.
+        let Some(requested) = requested.filter(|requested| *requested < seconds) else { return Some(new) };
+        shorten(&mut new, seconds, requested);
+        left = requested;
     }
     let namespace_kept = resource.is("", "namespaces")
         && old.at(&["spec", "finalizers"]).and_then(Value::as_array).is_some_and(|list| !list.is_empty());
@@ -238,18 +241,18 @@ fn mark(resource: &Resource, old: &Value, options: &DeleteOptions) -> Option<Val
         let ends = left == 0 && finalizers.is_empty();
         return (!ends).then_some(new);
     }
-    let grace = objects::grace_seconds(resource, old, asked);
+    let grace = objects::grace_seconds(resource, old, requested);
     if grace == 0 && finalizers.is_empty() && !namespace_kept {
         return None;
     }
     set_deletion(&mut new, grace);
     bump_generation(&mut new);
     if resource.is("", "namespaces") {
-        // Upstream's store of namespaces marks them on its own, without a grace period.
+        // Upstream's namespace storage marks namespaces itself, without a grace period.
         new.remove_meta("deletionGracePeriodSeconds");
         new["status"]["phase"] = "Terminating".into();
     }
-    if resource.is("", "pods") || !update::is_finished(resource, &new) { Some(new) } else { None }
+    if resource.is("", "pods") || !update::should_delete(resource, &new) { Some(new) } else { None }
 }
 
 fn set_deletion(object: &mut Value, grace: i64) {
@@ -258,13 +261,14 @@ fn set_deletion(object: &mut Value, grace: i64) {
     object.set_meta("deletionGracePeriodSeconds", grace);
 }
 
-/// Of `left` seconds, `asked` are to be waited, counted from the first deletion. Source: `rest.BeforeDelete`.
-fn shorten(object: &mut Value, left: i64, asked: i64) {
+/// Shortens the grace period from `left` to `requested` seconds, counted from the first deletion.
+/// Source: `rest.BeforeDelete`.
+fn shorten(object: &mut Value, left: i64, requested: i64) {
     let now = time::now();
     let end = object.meta_str("deletionTimestamp").parse::<Timestamp>().unwrap_or(now);
-    let end = end.checked_sub(SignedDuration::from_secs(left - asked)).unwrap_or(now);
-    // Where these are over, there is a last second for who ends what is deleted.
-    let (end, seconds) = if end < now { (now, asked.min(1)) } else { (end, asked) };
+    let end = end.checked_sub(SignedDuration::from_secs(left - requested)).unwrap_or(now);
+    // If the new period has already passed, allow one second for termination.
+    let (end, seconds) = if end < now { (now, requested.min(1)) } else { (end, requested) };
     object.set_meta("deletionTimestamp", time::rfc3339(end));
     object.set_meta("deletionGracePeriodSeconds", seconds);
 }
@@ -285,13 +289,13 @@ fn set_finalizers(object: &mut Value, finalizers: &[String]) {
     }
 }
 
-/// The finalizers that the object has once its dependents' fate is decided. Nothing is ever owned by an event, and nobody
-/// would take these finalizers away from it.
-fn finalizers(resource: &Resource, object: &Value, asked: Option<Propagation>) -> Vec<String> {
+/// Returns the object's finalizers with the propagation policy applied. Events get none: they own nothing, and the
+/// garbage collector would never remove the finalizer.
+fn finalizers(resource: &Resource, object: &Value, requested: Option<Propagation>) -> Vec<String> {
     let list = object.meta().and_then(|meta| meta.get("finalizers")).and_then(Value::as_array);
     let mut finalizers: Vec<String> = list.into_iter().flatten().filter_map(Value::as_str).map(str::to_owned).collect();
-    let has = |name: &str| finalizers.iter().any(|own| own == name);
-    let propagation = asked.or_else(|| {
+    let has = |name: &str| finalizers.iter().any(|finalizer| finalizer == name);
+    let propagation = requested.or_else(|| {
         if has(ORPHAN) {
             Some(Propagation::Orphan)
         } else if has(FOREGROUND) {
@@ -300,7 +304,7 @@ fn finalizers(resource: &Resource, object: &Value, asked: Option<Propagation>) -
             objects::orphans_dependents(resource).then_some(Propagation::Orphan)
         }
     });
-    finalizers.retain(|own| own != ORPHAN && own != FOREGROUND);
+    finalizers.retain(|finalizer| finalizer != ORPHAN && finalizer != FOREGROUND);
     match propagation.filter(|_| !resource.is_event()) {
         Some(Propagation::Orphan) => finalizers.push(ORPHAN.to_owned()),
         Some(Propagation::Foreground) => finalizers.push(FOREGROUND.to_owned()),

@@ -1,4 +1,4 @@
-//! Objects to bytes: once, when they are written, with a place for the revision that the store fills in.
+//! Encodes objects for storage, leaving a gap for the store to insert the resource version.
 
 use coracle_api_meta::{Map, Value};
 use coracle_store::Content;
@@ -19,12 +19,12 @@ const META_FIELDS: [&str; 12] = [
     "ownerReferences",
 ];
 
-/// Most objects fit. The store copies them to memory of their own size.
-const BYTES_USUAL: usize = 4096;
+/// Enough for most objects. The store copies the result into an allocation of the exact size.
+const INITIAL_CAPACITY: usize = 4096;
 
-/// `kind` and `apiVersion` first, metadata in upstream's order, the rest as it stands.
+/// Encodes an object: `kind` and `apiVersion` first, metadata in upstream's order, and the other fields in their own.
 pub(crate) fn content(object: &Value) -> Content {
-    let mut out = Vec::with_capacity(BYTES_USUAL);
+    let mut out = Vec::with_capacity(INITIAL_CAPACITY);
     let mut revision_at = None;
     out.push(b'{');
     for field in ["kind", "apiVersion"] {
@@ -43,24 +43,24 @@ pub(crate) fn content(object: &Value) -> Content {
         }
     }
     out.push(b'}');
-    Content { bytes: without_separators(out, &mut revision_at).into(), revision_at }
+    Content { bytes: escape_line_separators(out, &mut revision_at).into(), revision_at }
 }
 
-/// Two characters that end lines are written by their numbers, as by Go: there are clients that take watches apart at them. Names
-/// may have them, and then the place of the revision moves.
-fn without_separators(json: Vec<u8>, revision_at: &mut Option<usize>) -> Vec<u8> {
+/// Escapes U+2028 and U+2029 as Go does, because some clients split watch streams at them. They can occur in names,
+/// which moves `revision_at`.
+fn escape_line_separators(json: Vec<u8>, revision_at: &mut Option<usize>) -> Vec<u8> {
     const FIRST_BYTE: u8 = 0xe2;
     if !json.contains(&FIRST_BYTE) {
         return json;
     }
-    let written = |part: &[u8]| {
+    let escape = |part: &[u8]| {
         let text = String::from_utf8_lossy(part);
         text.replace('\u{2028}', "\\u2028").replace('\u{2029}', "\\u2029").into_bytes()
     };
     let (before, after) = json.split_at(revision_at.unwrap_or(0));
-    let mut out = written(before);
+    let mut out = escape(before);
     *revision_at = revision_at.map(|_| out.len());
-    out.append(&mut written(after));
+    out.append(&mut escape(after));
     out
 }
 
@@ -126,7 +126,7 @@ mod tests {
     use coracle_json::json;
 
     #[test]
-    fn ends_of_lines_are_numbers() {
+    fn escapes_unicode_line_separators() {
         let object = json!({"metadata": {"name": "n"}, "data": {"a": "one\u{2028}two\u{2029}three\u{2027}€"}});
         let text = content(&object).bytes;
         let text = std::str::from_utf8(&text).expect("utf-8");
@@ -135,16 +135,16 @@ mod tests {
     }
 
     #[test]
-    fn the_revision_has_its_place_behind_any_name() {
+    fn revision_offset_accounts_for_escapes() {
         let object = json!({"metadata": {"name": "one\u{2028}two\u{2029}", "labels": {"a": "\u{2028}"}}});
         let content = content(&object);
-        let at = content.revision_at.expect("a place");
+        let at = content.revision_at.expect("an offset");
         let text = std::str::from_utf8(&content.bytes).expect("utf-8");
         assert!(text[..at].ends_with("\"resourceVersion\":\"") && text[at..].starts_with("\","), "{text}");
     }
 
     #[test]
-    fn metadata_comes_in_order_with_a_place_for_the_revision() {
+    fn orders_metadata_and_reserves_the_revision() {
         let object = json!({"spec": {"b": 1, "a": {}}, "apiVersion": "v1", "metadata": {"labels": {"z": "1", "a": "2"},
             "resourceVersion": "7", "name": "n", "finalizers": ["x"], "creationTimestamp": null}, "kind": "Pod"});
         let content = content(&object);
@@ -153,7 +153,7 @@ mod tests {
             text,
             r#"{"kind":"Pod","apiVersion":"v1","metadata":{"name":"n","resourceVersion":"","labels":{"a":"2","z":"1"},"finalizers":["x"]},"spec":{"b":1,"a":{}}}"#
         );
-        let at = content.revision_at.expect("place");
+        let at = content.revision_at.expect("an offset");
         assert_eq!(&text[at - 1..=at], "\"\"");
     }
 }

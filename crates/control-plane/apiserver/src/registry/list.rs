@@ -1,4 +1,4 @@
-//! Lists: a header, the stored bytes of each item, commas.
+//! The `list` verb: pagination, selection and response encoding.
 
 use std::sync::Arc;
 
@@ -12,20 +12,20 @@ use serde::{Deserialize, Serialize};
 use super::list_options::ListOptions;
 use super::selection::Selection;
 use super::stream::{Item, Layout};
-use super::{Target, conversion, forms, objects, storage, stream};
+use super::{Target, conversion, objects, storage, stream, transform};
 use crate::http::negotiate::{Accept, Encoding, Form, JSON};
 use crate::http::{Ctx, Reply, reply};
 
 const EXPIRED_CONTINUE: &str = "The provided continue parameter is too old to display a consistent list result. You can start a new list without the continue parameter, or use the continue token in this response to retrieve the remainder of the results. Continuing with the provided token results in an inconsistent list - objects that were created, modified, or deleted between the time the first chunk was returned and now may show up in the list.";
 
-/// Where a list goes on.
+/// A decoded continue token.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 struct Continue {
     v: String,
-    /// -1: at the latest revision, whatever the pages before showed.
+    /// The revision to list at, or -1 for the latest, which gives an inconsistent list.
     rv: i64,
-    /// The last name that was shown.
+    /// The key of the last object returned.
     start: String,
 }
 
@@ -36,10 +36,10 @@ impl Continue {
     }
 
     fn decode(text: &str) -> Result<Self, Status> {
-        let bad = |why: &dyn std::fmt::Display| {
-            Status::bad_request(format!("invalid continue token: continue key is not valid: {why}"))
+        let bad = |message: &dyn std::fmt::Display| {
+            Status::bad_request(format!("invalid continue token: continue key is not valid: {message}"))
         };
-        let bytes = URL_SAFE_NO_PAD.decode(text.trim_end_matches('=')).map_err(|error| bad(&misread(&error)))?;
+        let bytes = URL_SAFE_NO_PAD.decode(text.trim_end_matches('=')).map_err(|error| bad(&base64_error(&error)))?;
         let token: Self = coracle_json::from_slice(&bytes).map_err(|error| bad(&error))?;
         if token.v != "meta.k8s.io/v1" {
             return Err(bad(&format!("server does not recognize this encoded version {}", token.v)));
@@ -57,19 +57,19 @@ impl Continue {
     }
 }
 
-/// As Go says it.
-fn misread(error: &base64::DecodeError) -> String {
+/// Formats a base64 error as Go does.
+fn base64_error(error: &base64::DecodeError) -> String {
     use base64::DecodeError::{InvalidByte, InvalidLastSymbol, InvalidLength, InvalidPadding};
-    let at = match error {
-        InvalidByte(at, _) | InvalidLastSymbol(at, _) => *at,
+    let index = match error {
+        InvalidByte(index, _) | InvalidLastSymbol(index, _) => *index,
         InvalidLength(length) => length.saturating_sub(1),
         InvalidPadding => 0,
     };
-    format!("illegal base64 data at input byte {at}")
+    format!("illegal base64 data at input byte {index}")
 }
 
 /// A page of a collection.
-pub(crate) struct Listed {
+pub(crate) struct ListPage {
     pub entries: Vec<Arc<Entry>>,
     pub revision: Revision,
     continue_token: String,
@@ -93,20 +93,21 @@ async fn plan(ctx: &Ctx) -> Result<Plan, Status> {
         let at = u64::try_from(token.rv).ok().map(Revision);
         return Ok(Plan { at, after: Some(token.start), limit });
     }
-    if let Some(wanted) = options.revision {
-        storage::reached(&ctx.server, wanted).await?;
+    if let Some(requested) = options.revision {
+        storage::wait_for_revision(&ctx.server, requested).await?;
     }
-    // Who wants pages without a word on how to match gets what was there then. Source: `storage.ValidateListOptions`.
+    // A paginated list without `resourceVersionMatch` means `Exact`. Source: `storage.ValidateListOptions`.
     let exact = options.matching == "Exact" || (options.matching.is_empty() && limit > 0);
-    let at = options.revision.filter(|wanted| exact && wanted.0 > 0);
-    // Informers that ask for what is there anyhow take a page for a sign that they must always ask for pages.
+    let at = options.revision.filter(|requested| exact && requested.0 > 0);
+    // Ignore the limit at resource version 0: informers take a paginated response as a sign that they must always
+    // paginate.
     // Source: `computeListLimit` of the watch cache.
     let limit = if options.revision == Some(Revision(0)) { 0 } else { limit };
     Ok(Plan { at, after: None, limit })
 }
 
-/// The page that a request asks for.
-async fn page(ctx: &Ctx, target: &Target, selection: &Selection) -> Result<Listed, Status> {
+/// Reads the requested page.
+async fn page(ctx: &Ctx, target: &Target, selection: &Selection) -> Result<ListPage, Status> {
     let plan = plan(ctx).await?;
     let everything = selection.is_everything();
     let range = Range {
@@ -118,13 +119,13 @@ async fn page(ctx: &Ctx, target: &Target, selection: &Selection) -> Result<Liste
     let page = match ctx.server.store.range(range).await {
         Ok(page) => page,
         Err(StoreError::Compacted { .. }) if plan.after.is_some() => return Err(expired_token(&plan)),
-        Err(error) => return Err(storage::failed(&error)),
+        Err(error) => return Err(storage::error_status(&error)),
     };
     let mut remaining = page.remaining;
     let mut entries = page.entries;
     conversion::warm(&ctx.server, &target.resource, &entries).await?;
     if !everything {
-        entries.retain(|entry| selection.holds(&target.resource, entry));
+        entries.retain(|entry| selection.matches(&target.resource, entry));
         if plan.limit > 0 && entries.len() > plan.limit {
             remaining = entries.len() - plan.limit;
             entries.truncate(plan.limit);
@@ -132,7 +133,7 @@ async fn page(ctx: &Ctx, target: &Target, selection: &Selection) -> Result<Liste
     }
     let more = if remaining > 0 { entries.last() } else { None };
     let rv = i64::try_from(page.revision.0).unwrap_or(i64::MAX);
-    Ok(Listed {
+    Ok(ListPage {
         continue_token: more.map(|last| Continue::encode(rv, last.name())).unwrap_or_default(),
         remaining: (remaining > 0 && everything).then_some(remaining),
         revision: page.revision,
@@ -146,18 +147,18 @@ fn expired_token(plan: &Plan) -> Status {
     status
 }
 
-fn list_meta(listed: &Listed) -> Value {
-    let mut meta = json!({"resourceVersion": listed.revision.to_string()});
-    if !listed.continue_token.is_empty() {
-        meta["continue"] = listed.continue_token.as_str().into();
+fn list_meta(list_page: &ListPage) -> Value {
+    let mut meta = json!({"resourceVersion": list_page.revision.to_string()});
+    if !list_page.continue_token.is_empty() {
+        meta["continue"] = list_page.continue_token.as_str().into();
     }
-    if let Some(remaining) = listed.remaining {
+    if let Some(remaining) = list_page.remaining {
         meta["remainingItemCount"] = remaining.into();
     }
     meta
 }
 
-/// Tables show flow schemas in the order in which they are tried. Source: `printFlowSchemaList`.
+/// Sorts FlowSchemas into matching order, as tables show them. Source: `printFlowSchemaList`.
 fn sort_by_precedence(schemas: &mut [Arc<Entry>]) {
     schemas.sort_by_cached_key(|entry| {
         let schema: Value = coracle_json::from_slice(&entry.value).unwrap_or_default();
@@ -168,53 +169,61 @@ fn sort_by_precedence(schemas: &mut [Arc<Entry>]) {
 pub(crate) async fn list(ctx: &Ctx, target: &Target) -> Result<Reply, Status> {
     let accept = ctx.accept_of(&target.resource)?;
     let selection = Selection::read(target, &ctx.query, &ctx.info.name)?;
-    let listed = page(ctx, target, &selection).await?;
-    answer(ctx, target, &accept, listed).await
+    let list_page = page(ctx, target, &selection).await?;
+    respond(ctx, target, &accept, list_page).await
 }
 
-/// A page in the form that the client wants.
-pub(crate) async fn answer(ctx: &Ctx, target: &Target, accept: &Accept, mut listed: Listed) -> Result<Reply, Status> {
+/// Responds with a page in the negotiated representation.
+pub(crate) async fn respond(
+    ctx: &Ctx,
+    target: &Target,
+    accept: &Accept,
+    mut list_page: ListPage,
+) -> Result<Reply, Status> {
     let resource = &target.resource;
     if accept.form == Form::Table && resource.is("flowcontrol.apiserver.k8s.io", "flowschemas") {
-        sort_by_precedence(&mut listed.entries);
+        sort_by_precedence(&mut list_page.entries);
     }
-    forms::check_metadata(accept, resource, true)?;
-    if ctx.trail.shows_responses() {
-        ctx.trail.response(&document(ctx, target, accept, &listed)?);
+    transform::check_partial_metadata(accept, resource, true)?;
+    if ctx.audit.logs_responses() {
+        ctx.audit.response(&document(ctx, target, accept, &list_page)?);
     }
-    if let Some(streamed) = streamed(ctx, target, accept, &listed).await? {
+    if let Some(streamed) = streamed(ctx, target, accept, &list_page).await? {
         return Ok(streamed);
     }
-    let body = document(ctx, target, accept, &listed)?;
+    let body = document(ctx, target, accept, &list_page)?;
     if accept.encoding == Encoding::Json && !accept.pretty {
         return Ok(reply::compress(&ctx.headers, JSON, body));
     }
     reply::encoded(http::StatusCode::OK, accept, body.into())
 }
 
-/// The list as one piece of JSON, in the form that the client wants.
-fn document(ctx: &Ctx, target: &Target, accept: &Accept, listed: &Listed) -> Result<Vec<u8>, Status> {
+/// Encodes the whole list as one JSON document in the negotiated representation.
+fn document(ctx: &Ctx, target: &Target, accept: &Accept, list_page: &ListPage) -> Result<Vec<u8>, Status> {
     let resource = &target.resource;
-    let items = || listed.entries.iter().map(|entry| storage::object(resource, entry)).collect::<Result<Vec<_>, _>>();
+    let items =
+        || list_page.entries.iter().map(|entry| storage::object(resource, entry)).collect::<Result<Vec<_>, _>>();
     Ok(match accept.form {
-        Form::Whole => whole(target, listed)?,
+        Form::Whole => whole(target, list_page)?,
         Form::Table => {
-            let include = forms::Include::read(ctx)?;
-            forms::table(resource, &items()?, list_meta(listed), accept, include, true).to_string().into_bytes()
+            let include = transform::Include::read(ctx)?;
+            transform::table(resource, &items()?, list_meta(list_page), accept, include, true).to_string().into_bytes()
         }
-        Form::PartialMetadata => forms::partial_list(&items()?, &list_meta(listed), accept).to_string().into_bytes(),
+        Form::PartialMetadata => {
+            transform::partial_list(&items()?, &list_meta(list_page), accept).to_string().into_bytes()
+        }
     })
 }
 
-/// The list piece by piece, in the forms that clients ask for often.
-async fn streamed(ctx: &Ctx, target: &Target, accept: &Accept, listed: &Listed) -> Result<Option<Reply>, Status> {
+/// Returns a streamed response, or `None` if the representation is not one of the common ones that support it.
+async fn streamed(ctx: &Ctx, target: &Target, accept: &Accept, list_page: &ListPage) -> Result<Option<Reply>, Status> {
     let resource = Arc::clone(&target.resource);
-    let entries = listed.entries.clone();
+    let entries = list_page.entries.clone();
     if accept.encoding == Encoding::Protobuf
         && accept.form == Form::Whole
         && objects::has_protobuf(&resource, accept.form)
     {
-        return stream::protobuf(ctx, resource, &list_meta(listed), entries).await.map(Some);
+        return stream::protobuf(ctx, resource, &list_meta(list_page), entries).await.map(Some);
     }
     let layout = match (accept.encoding, accept.pretty) {
         _ if accept.form == Form::PartialMetadata && entries.is_empty() => return Ok(None),
@@ -224,13 +233,13 @@ async fn streamed(ctx: &Ctx, target: &Target, accept: &Accept, listed: &Listed) 
         (Encoding::Json, false) => Layout::Plain,
     };
     let (start, item) = match accept.form {
-        Form::Whole => (header(target, listed), Item::Whole),
+        Form::Whole => (header(target, list_page), Item::Whole),
         Form::Table => {
-            let include = forms::Include::read(ctx)?;
-            (forms::table_start(&resource, &list_meta(listed), accept), Item::Row(accept.clone(), include))
+            let include = transform::Include::read(ctx)?;
+            (transform::table_start(&resource, &list_meta(list_page), accept), Item::Row(accept.clone(), include))
         }
         Form::PartialMetadata => {
-            let empty = forms::partial_list(&[], &list_meta(listed), accept).to_string();
+            let empty = transform::partial_list(&[], &list_meta(list_page), accept).to_string();
             let start = empty.strip_suffix("null}").unwrap_or(&empty);
             (format!("{start}["), Item::Partial(accept.clone()))
         }
@@ -238,19 +247,19 @@ async fn streamed(ctx: &Ctx, target: &Target, accept: &Accept, listed: &Listed) 
     stream::text(ctx, resource, start, item, entries, layout).map(Some)
 }
 
-/// Everything before the first item.
-fn header(target: &Target, listed: &Listed) -> String {
+/// Returns the JSON of a list up to its first item.
+fn header(target: &Target, list_page: &ListPage) -> String {
     format!(
         "{{\"kind\":{:?},\"apiVersion\":{:?},\"metadata\":{},\"items\":[",
         target.resource.list_kind,
         target.resource.gvk().api_version(),
-        list_meta(listed)
+        list_meta(list_page)
     )
 }
 
-fn whole(target: &Target, listed: &Listed) -> Result<Vec<u8>, Status> {
-    let mut body = header(target, listed).into_bytes();
-    for (index, entry) in listed.entries.iter().enumerate() {
+fn whole(target: &Target, list_page: &ListPage) -> Result<Vec<u8>, Status> {
+    let mut body = header(target, list_page).into_bytes();
+    for (index, entry) in list_page.entries.iter().enumerate() {
         if index > 0 {
             body.push(b',');
         }
@@ -260,7 +269,7 @@ fn whole(target: &Target, listed: &Listed) -> Result<Vec<u8>, Status> {
     Ok(body)
 }
 
-/// What a request selects, for `deletecollection`.
-pub(crate) async fn selected(ctx: &Ctx, target: &Target) -> Result<Listed, Status> {
+/// Returns the objects that a `deletecollection` request selects.
+pub(crate) async fn selected(ctx: &Ctx, target: &Target) -> Result<ListPage, Status> {
     page(ctx, target, &Selection::read(target, &ctx.query, "")?).await
 }

@@ -6,20 +6,20 @@ use coracle_store::Revision;
 use super::storage;
 use crate::http::query::Query;
 
-/// What a list or a watch is asked for, besides its selectors.
+/// The options of a list or watch, other than selectors.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ListOptions {
-    /// `None`: not said. Zero: whatever is there.
+    /// `None` if unset. Zero means any revision.
     pub revision: Option<Revision>,
     /// Empty, `Exact` or `NotOlderThan`.
     pub matching: String,
-    /// 0 for all.
+    /// 0 means no limit.
     pub limit: usize,
-    /// Of a list, where it goes on; empty for the start.
+    /// The continue token. Empty on the first page.
     pub token: String,
     pub timeout_seconds: Option<i64>,
     pub bookmarks: bool,
-    /// Of a watch: whether it shows first what is there.
+    /// Whether a watch starts with the existing objects.
     pub send_initial: Option<bool>,
 }
 
@@ -40,36 +40,36 @@ impl ListOptions {
             options.send_initial = Some(true);
             "NotOlderThan".clone_into(&mut options.matching);
         }
-        let errors = if watch { options.wrong_for_watch() } else { options.wrong_for_list(version) };
+        let errors = if watch { options.validate_for_watch() } else { options.validate_for_list(version) };
         if !errors.is_empty() {
             return Err(Status::invalid(&Gvk::new("meta.k8s.io", "v1", "ListOptions"), "", &errors));
         }
-        // Beside a token, a version is wrong whatever it says.
+        // With a continue token, the caller rejects a version without parsing it.
         if watch || options.token.is_empty() {
             options.revision = storage::revision(version)?;
         }
         Ok(options)
     }
 
-    fn wrong_for_list(&self, version: &str) -> Vec<FieldError> {
+    fn validate_for_list(&self, version: &str) -> Vec<FieldError> {
         let path = FieldPath::new("resourceVersionMatch");
         let matching = self.matching.as_str();
         let mut errors = Vec::new();
         if !matching.is_empty() {
             if version.is_empty() {
-                let why = "resourceVersionMatch is forbidden unless resourceVersion is provided";
-                errors.push(FieldError::forbidden(&path, why));
+                let message = "resourceVersionMatch is forbidden unless resourceVersion is provided";
+                errors.push(FieldError::forbidden(&path, message));
             }
             if !self.token.is_empty() {
-                let why = "resourceVersionMatch is forbidden when continue is provided";
-                errors.push(FieldError::forbidden(&path, why));
+                let message = "resourceVersionMatch is forbidden when continue is provided";
+                errors.push(FieldError::forbidden(&path, message));
             }
             if !matches!(matching, "Exact" | "NotOlderThan") {
                 errors.push(unsupported(&path, matching, r#""Exact", "NotOlderThan", """#));
             }
             if matching == "Exact" && version == "0" {
-                let why = r#"resourceVersionMatch "exact" is forbidden for resourceVersion "0""#;
-                errors.push(FieldError::forbidden(&path, why));
+                let message = r#"resourceVersionMatch "exact" is forbidden for resourceVersion "0""#;
+                errors.push(FieldError::forbidden(&path, message));
             }
         }
         if self.send_initial.is_some() {
@@ -79,38 +79,38 @@ impl ListOptions {
         errors
     }
 
-    fn wrong_for_watch(&self) -> Vec<FieldError> {
+    fn validate_for_watch(&self) -> Vec<FieldError> {
         let path = FieldPath::new("resourceVersionMatch");
         let matching = self.matching.as_str();
         let mut errors = Vec::new();
         if self.send_initial.is_some() && matching != "NotOlderThan" {
-            let why = "sendInitialEvents requires setting resourceVersionMatch to NotOlderThan";
-            errors.push(FieldError::forbidden(&path, why));
+            let message = "sendInitialEvents requires setting resourceVersionMatch to NotOlderThan";
+            errors.push(FieldError::forbidden(&path, message));
         }
         if matching.is_empty() {
             return errors;
         }
         if self.send_initial.is_none() {
-            let why = "resourceVersionMatch is forbidden for watch unless sendInitialEvents is provided";
-            errors.push(FieldError::forbidden(&path, why));
+            let message = "resourceVersionMatch is forbidden for watch unless sendInitialEvents is provided";
+            errors.push(FieldError::forbidden(&path, message));
         }
         if matching != "NotOlderThan" {
             errors.push(unsupported(&path, matching, r#""NotOlderThan""#));
         }
         if !self.token.is_empty() {
-            let why = "resourceVersionMatch is forbidden when continue is provided";
-            errors.push(FieldError::forbidden(&path, why));
+            let message = "resourceVersionMatch is forbidden when continue is provided";
+            errors.push(FieldError::forbidden(&path, message));
         }
         errors
     }
 }
 
-/// The supported values stand in upstream's order.
+/// Returns a NotSupported error that lists the values in upstream's order.
 fn unsupported(path: &FieldPath, value: &str, supported: &str) -> FieldError {
     FieldError { detail: format!("supported values: {supported}"), ..FieldError::not_supported(path, value, &[]) }
 }
 
-/// A number of the query. Source: `Convert_Slice_string_To_int64`.
+/// Parses an optional integer parameter. Source: `Convert_Slice_string_To_int64`.
 pub(crate) fn number(query: &Query, key: &str) -> Result<Option<i64>, Status> {
     if !query.has(key) {
         return Ok(None);
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn options_are_refused_in_upstreams_words() {
+    fn rejects_invalid_options_in_upstream_wording() {
         check("limit=x", false, expect![[r#"400 strconv.ParseInt: parsing "x": invalid syntax"#]]);
         check("limit=", false, expect![[r#"400 strconv.ParseInt: parsing "": invalid syntax"#]]);
         check("limit=-1&timeoutSeconds=%2B5", false, expect!["fine"]);

@@ -1,16 +1,17 @@
-//! One path for every resource: rows of [`resources`] say what there is, rules say what is particular, this module does it.
+//! The generic registry, which implements the REST verbs for every resource.
+//!
+//! [`resources`] describes what is served, and [`objects`] applies each kind's schema and strategy.
 
 pub(crate) mod admit;
 pub(crate) mod computed;
 pub(crate) mod conversion;
+pub(crate) mod crd;
 pub(crate) mod create;
 pub(crate) mod custom_scale;
 mod custom_table;
-pub(crate) mod definition;
 pub(crate) mod delete;
 pub(crate) mod encode;
-pub(crate) mod fields;
-pub(crate) mod forms;
+pub(crate) mod entry_cache;
 pub(crate) mod list;
 pub(crate) mod list_options;
 pub(crate) mod objects;
@@ -18,10 +19,11 @@ pub(crate) mod options;
 pub(crate) mod patch;
 pub(crate) mod read;
 pub(crate) mod resources;
+pub(crate) mod runtime_config;
 pub(crate) mod selection;
-pub(crate) mod served;
 pub(crate) mod storage;
 pub(crate) mod stream;
+pub(crate) mod transform;
 pub(crate) mod update;
 pub(crate) mod versions;
 pub(crate) mod watch;
@@ -32,46 +34,46 @@ use coracle_api_meta::Status;
 use coracle_client::Body;
 use http::{Method, Request};
 
-use crate::admission::quota::Turns;
+use crate::admission::quota::KeyedLocks;
 use crate::config::Config;
 use crate::http::{Ctx, Reply, body};
 use crate::{reviews, subresources};
 use resources::Resource;
 
-/// What the registry keeps between requests.
+/// Registry state shared between requests.
 pub(crate) struct State {
     pub(crate) services: subresources::allocate::Allocator,
-    /// Taken while quotas are checked and what they count is written.
-    pub(crate) quotas: Turns,
-    /// Taken while custom resource definitions of a group get their names.
-    pub(crate) names: Turns,
-    pub(crate) large: conversion::Large,
+    /// Per-namespace locks, held from the quota check until the write is committed.
+    pub(crate) quotas: KeyedLocks,
+    /// Per-group locks, held while a CRD claims its names.
+    pub(crate) names: KeyedLocks,
+    pub(crate) large: conversion::OversizedCache,
 }
 
 impl State {
     pub(crate) fn new(config: &Config) -> Self {
         Self {
             services: subresources::allocate::Allocator::new(config),
-            quotas: Turns::default(),
-            names: Turns::default(),
-            large: conversion::Large::default(),
+            quotas: KeyedLocks::default(),
+            names: KeyedLocks::default(),
+            large: conversion::OversizedCache::default(),
         }
     }
 }
 
-/// Where a request goes: the row and the names of the path.
+/// The resource, namespace and name that a request addresses.
 pub(crate) struct Target {
     pub resource: Arc<Resource>,
     pub namespace: String,
     pub name: String,
 }
 
-/// Finds the row of the path and checks that the path fits its scope.
+/// Resolves the request's resource and checks that the path fits its scope.
 fn target(ctx: &Ctx) -> Result<Target, Status> {
     let info = &ctx.info;
     let resources = ctx.server.resources();
     let resource = resources.find(&info.group, &info.version, &info.resource).ok_or_else(Status::no_such_path)?;
-    // Only what is behind a proxy has paths of its own.
+    // Only `proxy` accepts further path segments.
     let too_long = !info.rest.is_empty() && info.subresource != "proxy";
     if too_long || info.name.is_empty() && !info.subresource.is_empty() {
         return Err(Status::no_such_path());
@@ -84,7 +86,7 @@ fn target(ctx: &Ctx) -> Result<Target, Status> {
         return Err(Status::no_such_path());
     }
     let in_path = path_has_name(ctx);
-    // All namespaces together are only read.
+    // Only list and watch work across namespaces.
     if resource.namespaced && namespace.is_empty() && !matches!(info.verb.as_str(), "list" | "watch") {
         let is_collection = info.name.is_empty() && info.subresource.is_empty() && resource.custom.is_none();
         return Err(if is_collection { Status::no_such_method() } else { Status::no_such_path() });
@@ -93,13 +95,13 @@ fn target(ctx: &Ctx) -> Result<Target, Status> {
     Ok(Target { resource, namespace, name })
 }
 
-/// A name may also come from a field selector, for authorization only.
+/// Returns whether the name came from the path. One from a field selector is only for authorization.
 fn path_has_name(ctx: &Ctx) -> bool {
     !matches!(ctx.info.verb.as_str(), "list" | "watch" | "deletecollection" | "create")
         || !ctx.info.subresource.is_empty()
 }
 
-/// What every answer about a deprecated kind warns of. Source: `APILifecycleDeprecated` of the kinds.
+/// Returns the deprecation warning of a resource, if it has one. Source: `APILifecycleDeprecated` of the kinds.
 fn deprecation(resource: &Resource) -> Option<&str> {
     if let Some(custom) = &resource.custom {
         return custom.deprecated.as_deref();
@@ -111,34 +113,34 @@ fn deprecation(resource: &Resource) -> Option<&str> {
     }
 }
 
-/// Nothing more is created of a custom resource whose definition is about to go.
-fn terminating(resource: &Resource, name: &str) -> Status {
+/// Returns the error for creating a custom resource whose CRD is terminating.
+fn crd_terminating(resource: &Resource, name: &str) -> Status {
     Status::forbidden(resource.gvr(), name, "create not allowed while custom resource definition is terminating")
 }
 
-/// Answers requests about resources.
+/// Handles a resource request.
 pub(crate) async fn handle(ctx: &Arc<Ctx>, request: Request<Body>) -> Result<Reply, Status> {
     let target = target(ctx)?;
     let info = &ctx.info;
-    // Upstream's router has HEAD for proxies alone, and custom resources are not its concern.
+    // Upstream's router accepts HEAD only for `proxy`. Custom resources bypass that router.
     if ctx.method == Method::HEAD && info.subresource != "proxy" && target.resource.custom.is_none() {
         return Err(Status::no_such_method());
     }
     if !info.subresource.is_empty() {
-        // Boxed, so that what is rare takes no room in every request.
+        // Boxed, so that rare paths do not enlarge every request's future.
         return Box::pin(subresources::handle(ctx, &target, request)).await;
     }
     let verb = info.verb.as_str();
     if let Some(warning) = deprecation(&target.resource) {
         ctx.warn(warning);
         ctx.annotate("k8s.io/deprecated", "true");
-        ctx.server.metrics.used_deprecated(info);
+        ctx.server.metrics.record_deprecated_api(info);
     }
-    // What has a name is not created by a POST to it, and a collection is not changed as a whole.
+    // Create applies to a collection, while update and patch need a name.
     let misplaced = match verb {
         "create" => !info.name.is_empty(),
         "update" | "patch" => info.name.is_empty(),
-        // By its old path.
+        // Reachable through the legacy `/watch/` prefix.
         "watch" => ctx.method != Method::GET,
         _ => false,
     };
@@ -146,7 +148,7 @@ pub(crate) async fn handle(ctx: &Arc<Ctx>, request: Request<Body>) -> Result<Rep
     if misplaced || !target.resource.has_verb(verb) {
         return Err(match target.resource.custom {
             Some(_) => Status::method_not_allowed(target.resource.gvr(), verb),
-            // What is only asked has no objects, and so no paths with names.
+            // Create-only resources, such as reviews, have no named paths.
             None if is_named && !target.resource.has_verb("get") => Status::no_such_path(),
             None => Status::no_such_method(),
         });
@@ -163,9 +165,9 @@ pub(crate) async fn handle(ctx: &Arc<Ctx>, request: Request<Body>) -> Result<Rep
         "watch" => return Box::pin(watch::watch(ctx, &target)).await,
         _ => {}
     }
-    // Before anything is written: who cannot read the answer takes it for a failure.
+    // Negotiate before writing: a client would take a 406 to mean that the write failed.
     ctx.accept_of(&target.resource)?;
-    // Boxed, so that reads do not carry the room that writes need.
+    // Boxed below, so that reads do not carry the larger futures of writes.
     let body = body::read_whole(request.into_body()).await?;
     match verb {
         "create" => Box::pin(create::create(ctx, &target, body)).await,

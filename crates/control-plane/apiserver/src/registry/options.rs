@@ -1,4 +1,5 @@
-//! Options of writes, from the query or the body. Source: `metav1.{Create,Update,Patch,Delete}Options`.
+//! The options of write requests, from the query or the body.
+//! Source: `metav1.{Create,Update,Patch,Delete}Options`.
 
 use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{FieldError, FieldPath, Gvk, Status, Value};
@@ -6,7 +7,7 @@ use coracle_api_meta::{FieldError, FieldPath, Gvk, Status, Value};
 use crate::http::Ctx;
 use crate::http::negotiate::content_type;
 
-/// What is done about unknown and duplicate fields.
+/// How unknown and duplicate fields are handled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum FieldValidation {
     Ignore,
@@ -34,7 +35,7 @@ impl WriteOptions {
         Self::checked(ctx, kind, Vec::new())
     }
 
-    /// As [`Self::read`], for a patch: applying wants a manager, and only applying knows force.
+    /// Like [`Self::read`], for a patch. Apply requires `fieldManager`, and only apply accepts `force`.
     pub(crate) fn read_patch(ctx: &Ctx, is_apply: bool) -> Result<Self, Status> {
         let mut errors = Vec::new();
         if is_apply && ctx.query.get("fieldManager").is_empty() {
@@ -60,14 +61,14 @@ impl WriteOptions {
                 FieldValidation::Warn
             }
         };
-        refuse(kind, &errors)?;
+        check_errors(kind, &errors)?;
         let field_manager = if sent.is_empty() { manager_of(ctx.user_agent()) } else { sent.to_owned() };
         Ok(Self { dry_run, validation, field_manager, force: ctx.query.flag("force") })
     }
 }
 
-/// The answer to options that do not hold.
-fn refuse(kind: &str, errors: &[FieldError]) -> Result<(), Status> {
+/// Returns an Invalid status if there are any errors.
+fn check_errors(kind: &str, errors: &[FieldError]) -> Result<(), Status> {
     if errors.is_empty() {
         return Ok(());
     }
@@ -79,8 +80,8 @@ fn field_manager(name: &str, errors: &mut Vec<FieldError>) {
     if name.len() > FIELD_MANAGER_BYTES_MAX {
         errors.push(FieldError::too_long(&path(), FIELD_MANAGER_BYTES_MAX));
     }
-    for (position, letter) in name.char_indices().filter(|(_, letter)| letter.is_control()) {
-        let text = format!("invalid character U+{:04X} (at position {position})", letter as u32);
+    for (position, character) in name.char_indices().filter(|(_, character)| character.is_control()) {
+        let text = format!("invalid character U+{:04X} (at position {position})", character as u32);
         errors.push(FieldError::invalid(&path(), name, text));
     }
 }
@@ -92,7 +93,7 @@ fn dry_run(values: &[&str], errors: &mut Vec<FieldError>) -> bool {
     !values.is_empty()
 }
 
-/// The part of a user agent before its first slash.
+/// Returns the default field manager: the user agent up to its first slash.
 fn manager_of(agent: &str) -> String {
     let name = agent.split('/').next().unwrap_or_default();
     let mut short = String::with_capacity(name.len().min(FIELD_MANAGER_BYTES_MAX));
@@ -111,12 +112,12 @@ pub(crate) enum Propagation {
 pub(crate) struct DeleteOptions {
     pub grace_period_seconds: Option<i64>,
     pub propagation: Option<Propagation>,
-    /// The older way to say it, which is also in `propagation`.
+    /// The deprecated form of `propagation`, which reflects it.
     pub orphan_dependents: Option<bool>,
     pub uid: Option<String>,
     pub resource_version: Option<String>,
     pub dry_run: bool,
-    /// Admission saw another request that the deletion is part of.
+    /// The deletion is part of another request that was already admitted, such as an eviction.
     pub is_admitted: bool,
 }
 
@@ -135,31 +136,31 @@ fn propagation(text: &str, orphan: Option<bool>, errors: &mut Vec<FieldError>) -
         }
     };
     if !text.is_empty() && orphan.is_some() {
-        let why = "orphanDependents and deletionPropagation cannot be both set";
-        errors.push(FieldError::invalid(&path, text, why));
+        let message = "orphanDependents and deletionPropagation cannot be both set";
+        errors.push(FieldError::invalid(&path, text, message));
     }
     found.or(orphan.map(orphaning))
 }
 
 impl DeleteOptions {
-    /// From the body when there is one, else from the query.
+    /// Parses the options from the body, or from the query if the body is empty.
     pub(crate) fn read(ctx: &Ctx, body: &[u8]) -> Result<Self, Status> {
         let options = if body.is_empty() { Self::from_query(ctx)? } else { Self::from_body(ctx, body)? };
-        let _ = ctx.delete_options.set(options.shown());
+        let _ = ctx.delete_options.set(options.to_value());
         Ok(options)
     }
 
-    /// As hooks and policies see them.
-    fn shown(&self) -> Value {
-        let mut shown = coracle_json::json!({"kind": "DeleteOptions", "apiVersion": "meta.k8s.io/v1"});
-        let mut add = |field: &str, value: Value| shown[field] = value;
+    /// Returns the options as webhooks and policies see them.
+    fn to_value(&self) -> Value {
+        let mut object = coracle_json::json!({"kind": "DeleteOptions", "apiVersion": "meta.k8s.io/v1"});
+        let mut add = |field: &str, value: Value| object[field] = value;
         if let Some(seconds) = self.grace_period_seconds {
             add("gracePeriodSeconds", seconds.into());
         }
         if self.uid.is_some() || self.resource_version.is_some() {
             let mut preconditions = coracle_api_meta::Map::new();
-            let said = [("uid", &self.uid), ("resourceVersion", &self.resource_version)];
-            for (field, value) in said.into_iter().filter_map(|(field, value)| Some((field, value.as_ref()?))) {
+            let fields = [("uid", &self.uid), ("resourceVersion", &self.resource_version)];
+            for (field, value) in fields.into_iter().filter_map(|(field, value)| Some((field, value.as_ref()?))) {
                 preconditions.insert(field.to_owned(), value.as_str().into());
             }
             add("preconditions", preconditions.into());
@@ -172,7 +173,7 @@ impl DeleteOptions {
         if self.dry_run {
             add("dryRun", coracle_json::json!(["All"]));
         }
-        shown
+        object
     }
 
     fn from_query(ctx: &Ctx) -> Result<Self, Status> {
@@ -181,14 +182,14 @@ impl DeleteOptions {
         let mut errors = Vec::new();
         let propagation = propagation(ctx.query.get("propagationPolicy"), orphan, &mut errors);
         let dry_run = dry_run(&ctx.query.all("dryRun").collect::<Vec<_>>(), &mut errors);
-        refuse("DeleteOptions", &errors)?;
+        check_errors("DeleteOptions", &errors)?;
         Ok(Self { grace_period_seconds: seconds, propagation, orphan_dependents: orphan, dry_run, ..Self::default() })
     }
 
     fn from_body(ctx: &Ctx, body: &[u8]) -> Result<Self, Status> {
         const SCHEME: &str = "k8s.io/apimachinery/pkg/apis/meta/internalversion/scheme/register.go:27";
         let value = super::objects::decode_plain(content_type(&ctx.headers), body, "DeleteOptions")?;
-        // Of any group and version, as upstream takes them.
+        // As upstream, any `apiVersion` is accepted.
         let kind = value.kind();
         if !matches!(kind, "" | "DeleteOptions") {
             let version = if value.api_version().is_empty() { "meta.k8s.io/v1" } else { value.api_version() };
@@ -196,11 +197,11 @@ impl DeleteOptions {
                 "no kind {kind:?} is registered for version {version:?} in scheme {SCHEME:?}"
             )));
         }
-        ctx.trail.request(&value);
+        ctx.audit.request(&value);
         Self::from_value(&value)
     }
 
-    /// From a `DeleteOptions` object.
+    /// Parses a `DeleteOptions` object.
     pub(crate) fn from_value(value: &Value) -> Result<Self, Status> {
         let text = |path: &[&str]| value.at(path).and_then(Value::as_str).map(str::to_owned);
         let orphan = value.get("orphanDependents").and_then(Value::as_bool);
@@ -209,7 +210,7 @@ impl DeleteOptions {
         let mut errors = Vec::new();
         let propagation = propagation(value.str_at(&["propagationPolicy"]), orphan, &mut errors);
         let dry_run = dry_run(&dry, &mut errors);
-        refuse("DeleteOptions", &errors)?;
+        check_errors("DeleteOptions", &errors)?;
         Ok(Self {
             grace_period_seconds: value.get("gracePeriodSeconds").and_then(Value::as_i64),
             propagation,

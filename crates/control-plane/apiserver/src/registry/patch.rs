@@ -1,4 +1,4 @@
-//! PATCH: JSON patch, merge patch, strategic merge patch, server-side apply.
+//! The `patch` verb: JSON patch, merge patch, strategic merge patch and server-side apply.
 //! Source: `k8s.io/apiserver/pkg/endpoints/handlers/patch.go`.
 
 use std::sync::Arc;
@@ -10,10 +10,10 @@ use http::StatusCode;
 
 use super::objects::{self, PatchKind};
 use super::options::{FieldValidation, WriteOptions};
-use super::resources::{Resource, item_name};
+use super::resources::{Resource, object_key};
 use super::update::{self, Change};
 use super::versions::Conversions;
-use super::{Target, create, forms, storage};
+use super::{Target, create, storage, transform};
 use crate::http::authz;
 use crate::http::negotiate::content_type;
 use crate::http::{Ctx, Reply};
@@ -28,7 +28,7 @@ const ACCEPTED: [&str; 4] = [
 pub(crate) fn kind_of(resource: &Resource, content_type: &str) -> Result<PatchKind, Status> {
     let unknown = || match resource.custom {
         Some(_) => Status::unsupported_media_type(&ACCEPTED[..3]),
-        // Upstream's router answers, before the handler is asked.
+        // Upstream's router rejects this before it reaches the handler.
         None => Status::failure(415, coracle_api_meta::reason::UNSUPPORTED_MEDIA_TYPE, "415: Unsupported Media Type"),
     };
     let kind = match content_type {
@@ -44,7 +44,7 @@ pub(crate) fn kind_of(resource: &Resource, content_type: &str) -> Result<PatchKi
     Ok(kind)
 }
 
-/// The patch, and what there is to say against its fields.
+/// Parses a patch, and returns it with warnings about its fields.
 pub(crate) fn parse(kind: PatchKind, body: &[u8]) -> Result<(Value, Vec<String>), Status> {
     let (value, duplicates) = objects::decode_any(body).map_err(|error| {
         let prefix = if kind == PatchKind::Strategic { "" } else { "error decoding patch: " };
@@ -54,8 +54,8 @@ pub(crate) fn parse(kind: PatchKind, body: &[u8]) -> Result<(Value, Vec<String>)
     Ok((value, duplicates))
 }
 
-/// A patch as a change.
-struct Patching<'a> {
+/// A patch as a [`Change`].
+struct PatchChange<'a> {
     ctx: &'a Ctx,
     resource: &'a Resource,
     kind: PatchKind,
@@ -67,13 +67,13 @@ struct Patching<'a> {
     conversions: Arc<Conversions>,
 }
 
-impl Change for Patching<'_> {
+impl Change for PatchChange<'_> {
     fn make(&mut self, current: &Value) -> Result<Value, Status> {
         if self.kind == PatchKind::Apply {
             let (subresource, conversions) = (self.subresource, &self.conversions);
             let mut applied =
                 objects::apply(self.resource, current, &self.patch, subresource, self.options, conversions)?;
-            update::check_place(self.target, &mut applied)?;
+            update::check_name_and_namespace(self.target, &mut applied)?;
             return Ok(applied);
         }
         let (mut patched, problems) = objects::apply_patch(
@@ -87,7 +87,7 @@ impl Change for Patching<'_> {
         if self.options.validation == FieldValidation::Warn {
             problems.into_iter().for_each(|problem| self.ctx.warn(problem));
         }
-        update::check_place(self.target, &mut patched)?;
+        update::check_name_and_namespace(self.target, &mut patched)?;
         objects::check_kind(&mut patched, self.resource.gvk())?;
         Ok(patched)
     }
@@ -113,13 +113,13 @@ pub(crate) async fn patch(ctx: &Ctx, target: &Target, subresource: &str, body: B
     let resource = &target.resource;
     let kind = kind_of(resource, content_type(&ctx.headers))?;
     let options = WriteOptions::read_patch(ctx, kind == PatchKind::Apply)?;
-    ctx.trail.request_bytes(&body);
+    ctx.audit.request_bytes(&body);
     let (patch, duplicates) = match kind {
         PatchKind::Apply => (objects::decode_applied(ctx, resource, &body, options.validation)?, Vec::new()),
         _ => parse(kind, &body)?,
     };
     if kind == PatchKind::Apply {
-        let item = item_name(&target.namespace, &target.name);
+        let item = object_key(&target.namespace, &target.name);
         if subresource.is_empty() && !storage::exists(&ctx.server, resource, &item).await? {
             match Box::pin(apply_new(ctx, target, &patch, &options)).await {
                 Err(status) if status.is("AlreadyExists") => {}
@@ -129,24 +129,24 @@ pub(crate) async fn patch(ctx: &Ctx, target: &Target, subresource: &str, body: B
     }
     let conversions = Arc::default();
     let mut change =
-        Patching { ctx, resource, kind, patch, duplicates, target, subresource, options: &options, conversions };
+        PatchChange { ctx, resource, kind, patch, duplicates, target, subresource, options: &options, conversions };
     let bytes = update::apply(ctx, target, subresource, &options, &mut change).await?;
-    forms::one(ctx, resource, StatusCode::OK, bytes)
+    transform::object_response(ctx, resource, StatusCode::OK, bytes)
 }
 
-/// Apply creates what is not there.
+/// Creates an object by server-side apply.
 async fn apply_new(ctx: &Ctx, target: &Target, patch: &Value, options: &WriteOptions) -> Result<Reply, Status> {
     if !patch.uid().is_empty() {
-        let why = format!(
+        let message = format!(
             "uid mismatch: the provided object specified uid {}, and no existing object was found",
             patch.uid()
         );
-        return Err(Status::conflict(target.resource.gvr(), &target.name, &why));
+        return Err(Status::conflict(target.resource.gvr(), &target.name, &message));
     }
-    authz::check_create(ctx).await?;
+    authz::authorize_create(ctx).await?;
     let mut object = objects::apply(&target.resource, &Value::Null, patch, "", options, &Conversions::default())?;
     object.remove_meta("resourceVersion");
-    update::check_place(target, &mut object)?;
+    update::check_name_and_namespace(target, &mut object)?;
     let bytes = create::create_applied(ctx, target, object, options).await?;
-    forms::one(ctx, &target.resource, StatusCode::CREATED, bytes)
+    transform::object_response(ctx, &target.resource, StatusCode::CREATED, bytes)
 }

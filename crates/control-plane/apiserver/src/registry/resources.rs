@@ -1,4 +1,4 @@
-//! All resources that are served now: the catalogue's and those of custom resource definitions.
+//! The resources that are currently served: those in the built-in catalogue and those defined by CRDs.
 
 use std::collections::HashSet;
 use std::sync::{Arc, OnceLock};
@@ -9,9 +9,9 @@ use coracle_api_schema::crd::Compiled;
 use coracle_api_types::catalogue::{self, CATALOGUE};
 use coracle_store::Store;
 
-use super::definition::Definition;
-use super::fields::Facts;
-use super::served::RuntimeConfig;
+use super::crd::Crd;
+use super::entry_cache::EntryCache;
+use super::runtime_config::RuntimeConfig;
 
 pub(crate) const CRDS: &str = "apiextensions.k8s.io/customresourcedefinitions";
 
@@ -19,16 +19,16 @@ pub(crate) const CRDS: &str = "apiextensions.k8s.io/customresourcedefinitions";
 pub(crate) struct Subresource {
     pub name: String,
     pub kind: String,
-    /// Empty where it is the resource's own.
+    /// Empty if it is the same as the resource's.
     pub kind_group_version: String,
     pub verbs: Vec<String>,
 }
 
-/// What is particular about a version of a custom resource.
+/// The settings of one version of a custom resource.
 #[derive(Debug, Clone)]
 pub(crate) struct Custom {
-    pub definition: Arc<Definition>,
-    /// Index of the row's version in the definition.
+    pub crd: Arc<Crd>,
+    /// Index of this version in the CRD.
     pub version: usize,
     pub columns: Vec<Value>,
     pub scale: Option<Value>,
@@ -37,6 +37,7 @@ pub(crate) struct Custom {
     pub deprecated: Option<String>,
 }
 
+/// One served version of a resource.
 #[derive(Debug, Clone)]
 pub(crate) struct Resource {
     pub group: String,
@@ -50,14 +51,14 @@ pub(crate) struct Resource {
     pub namespaced: bool,
     pub verbs: Vec<String>,
     pub subresources: Vec<Subresource>,
-    /// False for reviews and other kinds that only answer.
+    /// False for reviews and other virtual resources.
     pub stored: bool,
-    /// Of the store. Several versions, and both kinds of events, share one.
+    /// The store collection. All versions of a resource share one, as do both Event APIs.
     pub collection: Arc<str>,
-    /// The form that objects are stored in.
+    /// The storage version and kind.
     pub storage: Gvk,
     pub custom: Option<Arc<Custom>>,
-    /// Made when somebody first asks.
+    /// Computed on first use.
     pub ids: OnceLock<(Gvk, Gvr)>,
 }
 
@@ -75,35 +76,35 @@ impl Resource {
         &self.ids().0
     }
 
-    /// What tells most comes first.
+    /// Returns the sort key, most selective part first.
     fn path(&self) -> (&str, &str, &str) {
         (&self.plural, &self.group, &self.version)
     }
 
     pub(crate) fn has_verb(&self, verb: &str) -> bool {
-        self.verbs.iter().any(|own| own == verb)
+        self.verbs.iter().any(|supported| supported == verb)
     }
 
     pub(crate) fn subresource(&self, name: &str) -> Option<&Subresource> {
         self.subresources.iter().find(|sub| sub.name == name)
     }
 
-    /// Objects are served in the form they are stored in.
-    pub(crate) fn is_storage_form(&self) -> bool {
+    /// Returns whether this is the storage version.
+    pub(crate) fn is_storage_version(&self) -> bool {
         self.storage.version == self.version && self.storage.group == self.group
     }
 
-    /// The compiled schema of a custom resource's version.
+    /// Returns the compiled schema, if this is a custom resource.
     pub(crate) fn compiled(&self) -> Option<&Compiled> {
         let custom = self.custom.as_ref()?;
-        custom.definition.compiled(custom.version)
+        custom.crd.compiled(custom.version)
     }
 
     pub(crate) fn is(&self, group: &str, plural: &str) -> bool {
         self.group == group && self.plural == plural
     }
 
-    /// Events and leases: acknowledged before they are on disk.
+    /// Returns whether writes are acknowledged before they are synced to disk, as for Events and Leases.
     pub(crate) fn is_relaxed(&self) -> bool {
         self.is_event() || self.is("coordination.k8s.io", "leases")
     }
@@ -113,88 +114,93 @@ impl Resource {
     }
 }
 
-/// The rows and how to find them. Replaced whole when a custom resource definition changes.
+/// The served resources with a lookup index. Rebuilt whenever a CRD changes.
 #[derive(Debug, Default)]
 pub(crate) struct Resources {
     rows: Vec<Arc<Resource>>,
-    /// Places of rows, ordered by their paths.
+    /// Indexes into `rows`, sorted by `Resource::path`.
     index: Vec<usize>,
 }
 
-/// A collection name: `pods`, `apps/deployments`.
+/// Returns a collection name, such as `pods` or `apps/deployments`.
 pub(crate) fn collection(group: &str, plural: &str) -> String {
     if group.is_empty() { plural.to_owned() } else { format!("{group}/{plural}") }
 }
 
-/// Definitions that have the name of a built-in resource define nothing, and its objects are not theirs.
+/// Returns whether a resource is built in. A CRD with such a name serves nothing and does not own the stored objects.
 pub(crate) fn is_built_in(group: &str, plural: &str) -> bool {
-    CATALOGUE.iter().any(|row| row.group == group && row.plural == plural)
+    CATALOGUE.iter().any(|resource| resource.group == group && resource.plural == plural)
 }
 
 impl Resources {
-    fn new(rows: Vec<Arc<Resource>>) -> Self {
-        let mut index: Vec<usize> = (0..rows.len()).collect();
-        index.sort_by(|a, b| rows[*a].path().cmp(&rows[*b].path()));
-        Self { rows, index }
+    fn new(resources: Vec<Arc<Resource>>) -> Self {
+        let mut index: Vec<usize> = (0..resources.len()).collect();
+        index.sort_by(|a, b| resources[*a].path().cmp(&resources[*b].path()));
+        Self { rows: resources, index }
     }
 
-    /// The catalogue and the definitions that the store holds.
+    /// Builds the table from the catalogue and the stored CRDs.
     pub(crate) fn with_custom(store: &dyn Store, config: &RuntimeConfig, metrics: bool) -> Self {
-        let mut rows: Vec<Arc<Resource>> =
-            CATALOGUE.iter().filter(|row| config.serves(row)).map(|row| Arc::new(built_in(row))).collect();
+        let mut resources: Vec<Arc<Resource>> = CATALOGUE
+            .iter()
+            .filter(|resource| config.serves(resource))
+            .map(|resource| Arc::new(built_in(resource)))
+            .collect();
         if metrics {
-            rows.extend(super::computed::rows().iter().cloned());
+            resources.extend(super::computed::resources().iter().cloned());
         }
-        if rows.iter().any(|row| &*row.collection == CRDS) {
-            let taken: HashSet<(&str, &str)> = rows.iter().map(|row| (&*row.group, &*row.version)).collect();
+        if resources.iter().any(|resource| &*resource.collection == CRDS) {
+            let taken: HashSet<(&str, &str)> =
+                resources.iter().map(|resource| (&*resource.group, &*resource.version)).collect();
             let entries = store.local_range(CRDS, "");
-            let defined = entries.iter().flat_map(|entry| Facts::described(entry).rows.clone());
-            // Requests for a built-in group and version never come to definitions. Source: `k8s.io/apiserver/pkg/server/handler.go`.
+            let defined = entries.iter().flat_map(|entry| EntryCache::crd_info(entry).rows.clone());
+            // A built-in group version shadows any CRD in it. Source: `k8s.io/apiserver/pkg/server/handler.go`.
             let custom: Vec<Arc<Resource>> =
-                defined.filter(|row| !taken.contains(&(&*row.group, &*row.version))).collect();
-            rows.extend(custom);
+                defined.filter(|resource| !taken.contains(&(&*resource.group, &*resource.version))).collect();
+            resources.extend(custom);
         }
-        Self::new(rows)
+        Self::new(resources)
     }
 
     pub(crate) fn find(&self, group: &str, version: &str, plural: &str) -> Option<Arc<Resource>> {
-        let wanted = (plural, group, version);
-        let place = self.index.partition_point(|at| self.rows[*at].path() <= wanted).checked_sub(1)?;
-        let row = self.rows.get(*self.index.get(place)?)?;
-        (row.path() == wanted).then(|| Arc::clone(row))
+        let requested = (plural, group, version);
+        let position = self.index.partition_point(|at| self.rows[*at].path() <= requested).checked_sub(1)?;
+        let resource = self.rows.get(*self.index.get(position)?)?;
+        (resource.path() == requested).then(|| Arc::clone(resource))
     }
 
-    /// The row that serves a kind.
+    /// Returns the resource that serves a kind.
     pub(crate) fn find_kind(&self, gvk: &Gvk) -> Option<Arc<Resource>> {
-        let serves =
-            |row: &&Arc<Resource>| row.kind == gvk.kind && row.group == gvk.group && row.version == gvk.version;
+        let serves = |resource: &&Arc<Resource>| {
+            resource.kind == gvk.kind && resource.group == gvk.group && resource.version == gvk.version
+        };
         self.rows.iter().find(serves).cloned()
     }
 
-    /// Any version of a group's resource.
+    /// Returns any served version of a resource.
     pub(crate) fn any_version(&self, group: &str, plural: &str) -> Option<Arc<Resource>> {
-        self.rows.iter().find(|row| row.group == group && row.plural == plural).cloned()
+        self.rows.iter().find(|resource| resource.group == group && resource.plural == plural).cloned()
     }
 
     pub(crate) fn all(&self) -> &[Arc<Resource>] {
         &self.rows
     }
 
-    /// One row for each stored collection.
+    /// Returns one resource for each stored collection.
     pub(crate) fn stored(&self) -> impl Iterator<Item = &Arc<Resource>> {
-        self.rows.iter().filter(|row| row.stored && row.is_storage_form())
+        self.rows.iter().filter(|resource| resource.stored && resource.is_storage_version())
     }
 
-    /// Groups and their versions in discovery order.
+    /// Returns the groups and their versions in discovery order.
     pub(crate) fn groups(&self) -> Vec<(String, Vec<String>)> {
         let mut groups: Vec<(String, Vec<String>)> = Vec::new();
-        for row in &self.rows {
-            let at = groups.iter().position(|(group, _)| *group == row.group).unwrap_or_else(|| {
-                groups.push((row.group.clone(), Vec::new()));
+        for resource in &self.rows {
+            let at = groups.iter().position(|(group, _)| *group == resource.group).unwrap_or_else(|| {
+                groups.push((resource.group.clone(), Vec::new()));
                 groups.len() - 1
             });
-            if !groups[at].1.contains(&row.version) {
-                groups[at].1.push(row.version.clone());
+            if !groups[at].1.contains(&resource.version) {
+                groups[at].1.push(resource.version.clone());
             }
         }
         for (_, versions) in &mut groups {
@@ -204,7 +210,8 @@ impl Resources {
     }
 }
 
-/// GA before beta before alpha, higher before lower. Source: `version.CompareKubeAwareVersionStrings`.
+/// Ranks GA above beta above alpha, then higher numbers above lower.
+/// Source: `version.CompareKubeAwareVersionStrings`.
 pub(crate) fn version_rank(version: &str) -> (u8, u32, u32) {
     let Some(rest) = version.strip_prefix('v') else { return (0, 0, 0) };
     let digits: String = rest.chars().take_while(char::is_ascii_digit).collect();
@@ -224,43 +231,43 @@ fn texts(list: &[&str]) -> Vec<String> {
     list.iter().map(|&text| text.to_owned()).collect()
 }
 
-fn built_in(row: &catalogue::Resource) -> Resource {
-    let storage = super::objects::storage_version(&row.gvk());
-    let stored = row.verbs.contains(&"get") && row.plural != "componentstatuses";
-    let subresources = row.subresources.iter().map(|sub| Subresource {
+fn built_in(resource: &catalogue::Resource) -> Resource {
+    let storage = super::objects::storage_version(&resource.gvk());
+    let stored = resource.verbs.contains(&"get") && resource.plural != "componentstatuses";
+    let subresources = resource.subresources.iter().map(|sub| Subresource {
         name: sub.name.to_owned(),
         kind: sub.kind.to_owned(),
         kind_group_version: sub.kind_group_version.to_owned(),
         verbs: texts(sub.verbs),
     });
     Resource {
-        group: row.group.to_owned(),
-        version: row.version.to_owned(),
-        plural: row.plural.to_owned(),
-        kind: row.kind.to_owned(),
-        list_kind: format!("{}List", row.kind),
-        singular: row.singular.to_owned(),
-        short_names: texts(row.short_names),
-        categories: texts(row.categories),
-        namespaced: row.namespaced,
-        verbs: texts(row.verbs),
+        group: resource.group.to_owned(),
+        version: resource.version.to_owned(),
+        plural: resource.plural.to_owned(),
+        kind: resource.kind.to_owned(),
+        list_kind: format!("{}List", resource.kind),
+        singular: resource.singular.to_owned(),
+        short_names: texts(resource.short_names),
+        categories: texts(resource.categories),
+        namespaced: resource.namespaced,
+        verbs: texts(resource.verbs),
         subresources: subresources.collect(),
         stored,
-        collection: collection(&storage.group, row.plural).into(),
+        collection: collection(&storage.group, resource.plural).into(),
         storage,
         custom: None,
         ids: OnceLock::new(),
     }
 }
 
-/// The key of an object within its collection.
-pub(crate) fn item_name(namespace: &str, name: &str) -> String {
+/// Returns the key of an object within its collection.
+pub(crate) fn object_key(namespace: &str, name: &str) -> String {
     if namespace.is_empty() { name.to_owned() } else { [namespace, "/", name].concat() }
 }
 
-/// As [`item_name`], from the object.
-pub(crate) fn item_name_of(object: &Value) -> String {
-    item_name(object.namespace(), object.name())
+/// Like [`object_key`], from the object's metadata.
+pub(crate) fn object_key_of(object: &Value) -> String {
+    object_key(object.namespace(), object.name())
 }
 
 #[cfg(test)]
@@ -276,8 +283,9 @@ mod tests {
 
     #[test]
     fn groups_come_in_discovery_order() {
-        let rows = CATALOGUE.iter().filter(|row| row.served_by_default).map(|row| Arc::new(built_in(row)));
-        let groups = Resources::new(rows.collect()).groups();
+        let resources =
+            CATALOGUE.iter().filter(|resource| resource.served_by_default).map(|resource| Arc::new(built_in(resource)));
+        let groups = Resources::new(resources.collect()).groups();
         let first: Vec<&str> = groups.iter().take(4).map(|(group, _)| group.as_str()).collect();
         assert_eq!(first, ["", "apiregistration.k8s.io", "apps", "events.k8s.io"]);
         let autoscaling = groups.iter().find(|(group, _)| group == "autoscaling").expect("group");

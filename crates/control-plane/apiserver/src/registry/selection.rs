@@ -1,4 +1,4 @@
-//! Selectors of lists, watches and collections.
+//! Label and field selection for list, watch and deletecollection.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -7,24 +7,25 @@ use coracle_api_meta::selector::{FieldTerm, Requirement};
 use coracle_api_meta::{FieldSelector, LabelSelector, Status};
 use coracle_store::{Entry, Range};
 
-use super::fields::{Facts, tags};
+use super::entry_cache::{EntryCache, tags};
 use super::objects;
-use super::resources::{Custom, Resource, item_name};
+use super::resources::{Custom, Resource, object_key};
 use super::{Target, conversion, storage};
 use crate::http::query::Query;
 
-/// What must hold for an object to be seen.
+/// The parsed selectors of a request.
 pub(crate) struct Selection {
     labels: LabelSelector,
-    /// Terms that the key alone decides.
+    /// Terms on name and namespace, which the key alone decides.
     names: FieldSelector,
     fields: FieldSelector,
-    /// Names in the store start with this.
+    /// The prefix of all matching keys.
     pub prefix: String,
 }
 
 impl Selection {
-    /// `name` is that of the only object which is asked for, by the path or by the selector, and which access was given to.
+    /// Parses the selectors. A non-empty `name`, from the path or the field selector, is the only object that was
+    /// authorized, so the selection is restricted to it.
     /// Source: `ListResource` of the handlers.
     pub(crate) fn read(target: &Target, query: &Query, name: &str) -> Result<Self, Status> {
         let resource = &target.resource;
@@ -50,7 +51,7 @@ impl Selection {
         self.labels.is_everything() && self.fields.is_everything() && self.names.is_everything()
     }
 
-    /// The part of the store that can match.
+    /// Returns the range of the store that can contain matches.
     pub(crate) fn range(&self, resource: &Resource) -> Range {
         let required = self.labels.requirements.iter().filter_map(|requirement| match requirement {
             Requirement::Equals(key, value) => Some((key.as_str(), value.as_str())),
@@ -60,34 +61,34 @@ impl Selection {
         Range { collection, prefix: self.prefix.clone(), tags: tags(required), ..Range::default() }
     }
 
-    pub(crate) fn holds(&self, resource: &Resource, entry: &Entry) -> bool {
-        if !self.names_hold(entry.name()) {
+    pub(crate) fn matches(&self, resource: &Resource, entry: &Entry) -> bool {
+        if !self.names_match(entry.name()) {
             return false;
         }
         if self.labels.is_everything() && self.fields.is_everything() {
             return true;
         }
-        let facts = Facts::of(entry);
-        if !self.labels.is_everything() && !facts.match_labels(entry, &self.labels) {
+        let cache = EntryCache::of(entry);
+        if !self.labels.is_everything() && !cache.match_labels(entry, &self.labels) {
             return false;
         }
         match &resource.custom {
-            Some(custom) if !self.fields.is_everything() => self.custom_fields_hold(resource, custom, entry),
-            _ => self.fields.matches_with(|field| Cow::Borrowed(facts.field(resource, entry, field))),
+            Some(custom) if !self.fields.is_everything() => self.custom_fields_match(resource, custom, entry),
+            _ => self.fields.matches_with(|field| Cow::Borrowed(cache.field(resource, entry, field))),
         }
     }
 
-    /// Fields are those of the version that is asked for.
-    fn custom_fields_hold(&self, resource: &Resource, custom: &Custom, entry: &Entry) -> bool {
-        let values = Facts::custom_fields(entry, custom, || {
+    /// Matches the fields in the requested version of a custom resource.
+    fn custom_fields_match(&self, resource: &Resource, custom: &Custom, entry: &Entry) -> bool {
+        let values = EntryCache::custom_fields(entry, custom, || {
             let object = conversion::served(custom, entry).and_then(|bytes| storage::parse(&bytes))?;
             Ok(objects::selectable_values(resource, &object))
         });
-        let value = |field: &str| values.iter().find(|(own, _)| own == field).map_or("", |(_, value)| value.as_str());
+        let value = |field: &str| values.iter().find(|(name, _)| name == field).map_or("", |(_, value)| value.as_str());
         self.fields.matches_with(|field| Cow::Borrowed(value(field)))
     }
 
-    fn names_hold(&self, item: &str) -> bool {
+    fn names_match(&self, item: &str) -> bool {
         if self.names.is_everything() {
             return true;
         }
@@ -100,7 +101,8 @@ fn is_name(field: &str) -> bool {
     matches!(field, "metadata.name" | "metadata.namespace")
 }
 
-/// The narrowest part of the collection that can match. An exact name stays in the selector, since prefixes may be longer names.
+/// Returns the longest key prefix of all matches. An exact name also stays in the selector, because longer names share
+/// the prefix.
 fn prefix(target: &Target, fields: &FieldSelector) -> String {
     let mut namespace = target.namespace.clone();
     if namespace.is_empty() && target.resource.namespaced {
@@ -110,5 +112,5 @@ fn prefix(target: &Target, fields: &FieldSelector) -> String {
     if !target.resource.namespaced {
         return name.to_owned();
     }
-    if namespace.is_empty() { String::new() } else { item_name(&namespace, name) }
+    if namespace.is_empty() { String::new() } else { object_key(&namespace, name) }
 }

@@ -1,4 +1,4 @@
-//! Objects in and out of the store.
+//! Reads objects from the store and commits them to it.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -13,30 +13,30 @@ use coracle_store::{
 
 use super::conversion;
 use super::encode;
-use super::fields::Facts;
+use super::entry_cache::EntryCache;
 use super::objects;
 use super::resources::{CRDS, Resource};
 use crate::http::Ctx;
-use crate::lanes::{self, Alone};
+use crate::io_threads::{self, ExclusiveThread};
 use crate::server::Server;
 
-/// Upstream's etcd takes 1.5 MiB, most of it in protobuf, which says the same in a fraction of the bytes.
+/// Limit on a stored object. Upstream's etcd allows 1.5 MiB, but mostly stores protobuf, which is far more compact.
 const OBJECT_BYTES_MAX: usize = 8 * 1024 * 1024;
 
-/// Requests wait so long for a revision that is yet to come. Source: `blockTimeout` of `storage/cacher/watch_cache.go`.
+/// How long a request waits for a future revision. Source: `blockTimeout` of `storage/cacher/watch_cache.go`.
 const FUTURE_WAIT_MAX: Duration = Duration::from_secs(3);
-const FUTURE_LOOK_INTERVAL: Duration = Duration::from_millis(20);
+const FUTURE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// What became of a conditional write.
+/// The outcome of a conditional write.
 pub(crate) enum Committed {
     Done(Option<Arc<Entry>>, Revision),
-    /// Somebody was faster.
+    /// The object's precondition failed. Holds the current entry.
     Refused(Option<Arc<Entry>>),
-    /// Something that goes with the object changed; the same write may be tried again.
-    Elsewhere,
+    /// Another precondition failed, such as on a quota. The same write can be retried.
+    DependencyChanged,
 }
 
-pub(crate) fn failed(error: &StoreError) -> Status {
+pub(crate) fn error_status(error: &StoreError) -> Status {
     match error {
         StoreError::Busy => Status::too_many_requests("the store has too many writes waiting", 1),
         StoreError::Closed => Status::unavailable("the server is shutting down"),
@@ -50,22 +50,22 @@ pub(crate) fn expired() -> Status {
     Status::expired("The resourceVersion for the provided list is too old.")
 }
 
-/// Waits until the store is at `wanted`, for a while.
-pub(crate) async fn reached(server: &Server, wanted: Revision) -> Result<(), Status> {
-    let begun = tokio::time::Instant::now();
+/// Waits a short time for the store to reach `requested`.
+pub(crate) async fn wait_for_revision(server: &Server, requested: Revision) -> Result<(), Status> {
+    let started = tokio::time::Instant::now();
     loop {
         let latest = server.store.local_revision();
-        if wanted <= latest {
+        if requested <= latest {
             return Ok(());
         }
-        if begun.elapsed() >= FUTURE_WAIT_MAX {
-            return Err(too_large(wanted.0, latest.0));
+        if started.elapsed() >= FUTURE_WAIT_MAX {
+            return Err(too_large(requested.0, latest.0));
         }
-        tokio::time::sleep(FUTURE_LOOK_INTERVAL).await;
+        tokio::time::sleep(FUTURE_POLL_INTERVAL).await;
     }
 }
 
-/// A client asks for what did not happen yet. Source: `storage.NewTooLargeResourceVersionError`.
+/// Returns the error for a resource version in the future. Source: `storage.NewTooLargeResourceVersionError`.
 fn too_large(requested: u64, current: u64) -> Status {
     let mut status = Status::timeout(format!("Timeout: Too large resource version: {requested}, current: {current}"));
     status.details = Some(coracle_api_meta::StatusDetails {
@@ -85,18 +85,18 @@ pub(crate) fn key(resource: &Resource, item: &str) -> Key {
 }
 
 pub(crate) async fn load(server: &Server, resource: &Resource, item: &str) -> Result<Option<Arc<Entry>>, Status> {
-    let entry = server.store.get(&key(resource, item)).await.map_err(|error| failed(&error))?;
+    let entry = server.store.get(&key(resource, item)).await.map_err(|error| error_status(&error))?;
     if let Some(entry) = &entry {
-        conversion::renew(server, resource, entry).await?;
+        conversion::refresh(server, resource, entry).await?;
     }
     Ok(entry)
 }
 
 pub(crate) async fn exists(server: &Server, resource: &Resource, item: &str) -> Result<bool, Status> {
-    server.store.get(&key(resource, item)).await.map(|entry| entry.is_some()).map_err(|error| failed(&error))
+    server.store.get(&key(resource, item)).await.map(|entry| entry.is_some()).map_err(|error| error_status(&error))
 }
 
-/// The object of an entry in the form that `resource` serves.
+/// Decodes an entry in the version of `resource`.
 pub(crate) fn object(resource: &Resource, entry: &Entry) -> Result<Value, Status> {
     if let Some(custom) = &resource.custom {
         return parse(&conversion::served(custom, entry)?);
@@ -110,21 +110,21 @@ pub(crate) fn parse(bytes: &[u8]) -> Result<Value, Status> {
     Value::open(bytes, "metadata").map_err(|error| Status::internal(format!("read a stored object: {error}")))
 }
 
-/// The bytes of an entry in the form that `resource` serves: shared where that is the stored form.
+/// Returns an entry's bytes in the version of `resource`, without copying if that is the storage version.
 pub(crate) fn served_bytes(resource: &Resource, entry: &Entry) -> Result<Bytes, Status> {
     if let Some(custom) = &resource.custom {
         return conversion::served(custom, entry);
     }
-    if resource.is_storage_form() {
+    if resource.is_storage_version() {
         return Ok(entry.value.clone());
     }
-    served_form(resource, &entry.value)
+    convert_to_served(resource, &entry.value)
 }
 
-/// As [`served_bytes`], showing the revision at which the entry was deleted.
+/// Like [`served_bytes`], with the resource version set to the revision of the deletion.
 pub(crate) fn served_bytes_at(resource: &Resource, entry: &Entry, revision: Revision) -> Result<Bytes, Status> {
-    let Some(custom) = &resource.custom else { return served_form(resource, &entry.value_at(revision)) };
-    if custom.definition.serves_as_stored(custom.version, entry) {
+    let Some(custom) = &resource.custom else { return convert_to_served(resource, &entry.value_at(revision)) };
+    if custom.crd.serves_as_stored(custom.version, entry) {
         return Ok(entry.value_at(revision));
     }
     let mut object = object(resource, entry)?;
@@ -132,9 +132,9 @@ pub(crate) fn served_bytes_at(resource: &Resource, entry: &Entry, revision: Revi
     Ok(object.to_string().into())
 }
 
-/// Stored bytes of a built-in kind, rewritten in the form that `resource` serves.
-fn served_form(resource: &Resource, bytes: &Bytes) -> Result<Bytes, Status> {
-    if resource.is_storage_form() {
+/// Converts the stored bytes of a built-in kind to the version of `resource`.
+fn convert_to_served(resource: &Resource, bytes: &Bytes) -> Result<Bytes, Status> {
+    if resource.is_storage_version() {
         return Ok(bytes.clone());
     }
     let mut object = parse(bytes)?;
@@ -150,9 +150,9 @@ fn ttl(server: &Server, resource: &Resource) -> Option<Duration> {
     resource.is_event().then_some(server.config.event_ttl)
 }
 
-/// The write that stores an object of a built-in kind.
+/// Returns the write that stores an object of a built-in kind.
 pub(crate) fn put(server: &Server, resource: &Resource, item: &str, object: &Value) -> Write {
-    let content = if resource.is_storage_form() {
+    let content = if resource.is_storage_version() {
         encode::content(object)
     } else {
         let mut stored = object.clone();
@@ -162,7 +162,7 @@ pub(crate) fn put(server: &Server, resource: &Resource, item: &str, object: &Val
     Write::Put { key: key(resource, item), content, ttl: ttl(server, resource) }
 }
 
-/// What metrics call a write.
+/// Returns the `operation` metric label of a write.
 fn operation(condition: Condition, writes: &[Write]) -> &'static str {
     match (condition, writes.first()) {
         (Condition::Absent, _) => "create",
@@ -171,7 +171,7 @@ fn operation(condition: Condition, writes: &[Write]) -> &'static str {
     }
 }
 
-/// As [`put`], for any resource: webhooks may have to convert a custom one.
+/// Like [`put`], for any resource. A custom resource may need its conversion webhook.
 pub(crate) async fn put_any(server: &Server, resource: &Resource, item: &str, object: &Value) -> Result<Write, Status> {
     if resource.custom.is_none() {
         return Ok(put(server, resource, item, object));
@@ -180,8 +180,9 @@ pub(crate) async fn put_any(server: &Server, resource: &Resource, item: &str, ob
     Ok(Write::Put { key: key(resource, item), content: encode::content(&stored), ttl: None })
 }
 
-/// As [`put_any`], for what a client makes of an object that had `before` bytes: patch by patch, it could grow without end.
-pub(crate) async fn put_sent(
+/// Like [`put_any`], with a size limit, since patches could otherwise grow an object without bound. `before` is its
+/// previous size, which is always allowed.
+pub(crate) async fn put_limited(
     server: &Server,
     resource: &Resource,
     item: &str,
@@ -190,7 +191,7 @@ pub(crate) async fn put_sent(
 ) -> Result<Write, Status> {
     let write = put_any(server, resource, item, object).await?;
     let size = if let Write::Put { content, .. } = &write { content.bytes.len() } else { 0 };
-    // Custom resources have no shorter form than JSON: nobody could send a larger one back.
+    // Custom resources have no encoding more compact than JSON, so no client could update a larger one.
     let bytes_max = if resource.custom.is_some() { crate::http::body::BODY_BYTES_MAX } else { OBJECT_BYTES_MAX };
     if size > bytes_max.max(before) {
         return Err(Status::failure(500, "", "etcdserver: request is too large"));
@@ -201,82 +202,82 @@ pub(crate) async fn put_sent(
     Ok(write)
 }
 
-/// The answer that shows an entry that was just written.
-pub(crate) async fn answer(server: &Server, resource: &Resource, entry: &Arc<Entry>) -> Result<Bytes, Status> {
+/// Returns the served bytes of an entry that was just written.
+pub(crate) async fn written_bytes(server: &Server, resource: &Resource, entry: &Arc<Entry>) -> Result<Bytes, Status> {
     conversion::warm(server, resource, std::slice::from_ref(entry)).await?;
     served_bytes(resource, entry)
 }
 
-/// What a write needs beside the object that it is of.
+/// What a write depends on besides its own object.
 #[derive(Default)]
-pub(crate) struct Needs {
+pub(crate) struct Preconditions {
     pub expect: Vec<Expectation>,
-    /// What others may have as soon as the write is decided, and no sooner.
+    /// Locks and reservations to release once the write has been decided, and no earlier.
     pub held: Option<Held>,
 }
 
-/// The definition of a custom resource, which stays as it is until the object is written: what is written later than it is served
-/// as it is stored. Admission and hooks may have taken so long that it changed: then the object is put as it would be read.
-fn definition_stays(
+/// Returns a precondition that a custom resource's CRD is unchanged at commit, because objects newer than their CRD are
+/// served as stored. If the CRD changed during admission, the object is first pruned and defaulted by the new schema.
+fn crd_precondition(
     server: &Server,
     resource: &Resource,
     condition: Condition,
-    own: Option<&mut Write>,
+    object_write: Option<&mut Write>,
 ) -> Result<Option<Expectation>, Status> {
     let Some(custom) = &resource.custom else { return Ok(None) };
-    let Some(Write::Put { key: own, content, .. }) = own else { return Ok(None) };
-    let key = Key::new(CRDS, custom.definition.name.as_str());
+    let Some(Write::Put { key: object_write, content, .. }) = object_write else { return Ok(None) };
+    let key = Key::new(CRDS, custom.crd.name.as_str());
     let entry = server.store.local_get(&key).ok_or_else(Status::no_such_path)?;
-    let changed = entry.modified != custom.definition.changed();
+    let changed = entry.modified != custom.crd.changed();
     if changed || condition == Condition::Absent {
-        let described = Facts::described(&entry);
-        // Its objects are being deleted, and nobody would delete this one.
-        if condition == Condition::Absent && described.names.terminating {
-            return Err(super::terminating(resource, own.name.rsplit('/').next().unwrap_or_default()));
+        let info = EntryCache::crd_info(&entry);
+        // The CRD's objects are being deleted, and this one would be left behind.
+        if condition == Condition::Absent && info.names.terminating {
+            return Err(super::crd_terminating(resource, object_write.name.rsplit('/').next().unwrap_or_default()));
         }
-        if changed && let Some(present) = described.rows.iter().find_map(|row| row.custom.as_ref()) {
-            let object = conversion::as_stored(&present.definition, &content.bytes)?;
+        if changed && let Some(present) = info.rows.iter().find_map(|served| served.custom.as_ref()) {
+            let object = conversion::as_stored(&present.crd, &content.bytes)?;
             *content = encode::content(&object);
         }
     }
     Ok(Some(Expectation { key, condition: Condition::Modified(entry.modified) }))
 }
 
-/// Commits writes when `item` is as expected. The first write is the object's.
+/// Commits `writes` if `item` meets `condition`. The first write must be the object's.
 pub(crate) async fn commit(
     ctx: &Ctx,
     resource: &Resource,
     item: &str,
     condition: Condition,
     mut writes: Vec<Write>,
-    needs: Needs,
+    preconditions: Preconditions,
 ) -> Result<Committed, Status> {
     let server = &*ctx.server;
-    // Who lost a race goes ahead of those who come new, or he would lose it again and again.
+    // Retries after a conflict skip batching, so that they do not starve.
     if !ctx.has_written.swap(true, Ordering::Relaxed) {
-        lanes::gather().await;
+        io_threads::wait_for_batch().await;
     }
-    let mut expect = Vec::with_capacity(needs.expect.len() + 2);
+    let mut expect = Vec::with_capacity(preconditions.expect.len() + 2);
     expect.push(Expectation { key: key(resource, item), condition });
-    expect.extend(needs.expect);
-    expect.extend(definition_stays(server, resource, condition, writes.first_mut())?);
-    let alone = Alone::find();
-    let (durability, may_block) = (durability(resource), alone.is_some());
-    let transaction = Transaction { expect, writes, durability, may_block, held: needs.held };
+    expect.extend(preconditions.expect);
+    expect.extend(crd_precondition(server, resource, condition, writes.first_mut())?);
+    let exclusive = ExclusiveThread::try_acquire();
+    let (durability, may_block) = (durability(resource), exclusive.is_some());
+    let transaction = Transaction { expect, writes, durability, may_block, held: preconditions.held };
     let operation = operation(condition, &transaction.writes);
     let started = std::time::Instant::now();
     let outcome = server.store.commit(transaction).await;
-    drop(alone);
+    drop(exclusive);
     server.metrics.storage.took(operation, &resource.collection, started.elapsed());
-    match outcome.map_err(|error| failed(&error))? {
+    match outcome.map_err(|error| error_status(&error))? {
         Outcome::Committed { revision, entries } => Ok(Committed::Done(entries.into_iter().next().flatten(), revision)),
         Outcome::Refused { index: 0, current } => Ok(Committed::Refused(current)),
-        Outcome::Refused { .. } => Ok(Committed::Elsewhere),
+        Outcome::Refused { .. } => Ok(Committed::DependencyChanged),
     }
 }
 
-/// As `entry` shows it after a write that was only tried.
-pub(crate) fn dry(mut object: Value, revision: Option<Revision>) -> Bytes {
+/// Encodes an object with the given resource version, for a response that has no stored entry, such as a dry run.
+pub(crate) fn with_revision(mut object: Value, revision: Option<Revision>) -> Bytes {
     match revision {
         Some(revision) => object.set_meta("resourceVersion", revision.to_string()),
         None => object.remove_meta("resourceVersion"),
@@ -284,16 +285,16 @@ pub(crate) fn dry(mut object: Value, revision: Option<Revision>) -> Bytes {
     object.to_string().into()
 }
 
-/// Reads a resource version; empty is `None`.
+/// Parses a resource version. An empty string is `None`.
 pub(crate) fn revision(text: &str) -> Result<Option<Revision>, Status> {
     if text.is_empty() {
         return Ok(None);
     }
     text.parse().map(|number| Some(Revision(number))).map_err(|_| {
         let digits = text.bytes().all(|byte| byte.is_ascii_digit());
-        let why = if digits { "value out of range" } else { "invalid syntax" };
+        let message = if digits { "value out of range" } else { "invalid syntax" };
         Status::bad_request(format!(
-            "invalid resource version: resourceVersion: Invalid value: {text:?}: strconv.ParseUint: parsing {text:?}: {why}"
+            "invalid resource version: resourceVersion: Invalid value: {text:?}: strconv.ParseUint: parsing {text:?}: {message}"
         ))
     })
 }

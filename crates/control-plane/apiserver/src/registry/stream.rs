@@ -1,4 +1,4 @@
-//! Bodies of lists, made piece by piece while they are sent: however many lists run, each holds one piece.
+//! Streams list responses in chunks, so that each running list holds only one chunk in memory.
 
 use std::io::Write as _;
 use std::sync::Arc;
@@ -14,59 +14,59 @@ use http::{HeaderValue, header};
 use http_body::Frame;
 use http_body_util::{BodyExt, StreamBody};
 
-use super::fields::Facts;
+use super::entry_cache::EntryCache;
 use super::resources::Resource;
-use super::{forms, objects, storage};
-use crate::http::metrics::Held;
+use super::{objects, storage, transform};
+use crate::http::metrics::ListBytes;
 use crate::http::negotiate::{Accept, JSON, PROTOBUF, YAML};
 use crate::http::{Ctx, Reply, reply};
 
 const CHUNK_BYTES: usize = 64 * 1024;
-/// A piece begins so far behind the start of its memory, for the reason that [`coalesce`](crate::coalesce) gives.
-const LEAD_BYTES: usize = 2048;
-/// Lists from this size on are compressed. Source: upstream's `defaultGzipThresholdBytes`.
+/// Offset of the data in a chunk's buffer, for the reason given in [`coalesce`](crate::coalesce).
+const PADDING_BYTES: usize = 2048;
+/// Lists of at least this size are compressed. Source: upstream's `defaultGzipThresholdBytes`.
 const GZIP_BYTES_MIN: usize = 128 * 1024;
-/// Objects that are decoded at once, for forms other than the stored one.
+/// Objects decoded per batch, for representations other than the stored one.
 const DECODED_MAX: usize = 32;
 
-/// What an item looks like in the list.
+/// The representation of each list item.
 #[derive(Debug, Clone)]
 pub(super) enum Item {
-    /// The stored bytes, or those of another version.
+    /// The full object.
     Whole,
-    /// A row of a table.
-    Row(Accept, forms::Include),
-    /// Its metadata.
+    /// A table row.
+    Row(Accept, transform::Include),
+    /// A `PartialObjectMetadata`.
     Partial(Accept),
-    /// Messages of `ObjectList`.
+    /// An item of a protobuf list.
     Protobuf,
 }
 
-/// How the text is laid out.
+/// The text format of a list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Layout {
-    /// As few bytes as can be.
+    /// Compact JSON.
     Plain,
-    /// For people, as Go indents.
+    /// JSON, indented as Go does.
     Pretty,
     Yaml,
 }
 
-struct Pieces {
+struct Chunks {
     layout: Layout,
     resource: Arc<Resource>,
     entries: std::vec::IntoIter<Arc<Entry>>,
     item: Item,
-    /// How stored objects begin whose kind the list says for all of them.
+    /// The `kind` and `apiVersion` prefix to strip from items.
     head: Option<String>,
     start: Option<Vec<u8>>,
     end: Vec<u8>,
     gzip: Option<GzEncoder<Vec<u8>>>,
     first: bool,
-    held: Arc<Held>,
+    list_bytes: Arc<ListBytes>,
 }
 
-/// A list as JSON or YAML: `start` up to the bracket of its items, the entries, the end.
+/// Streams a list as JSON or YAML. `start` is its JSON up to the opening bracket of the items.
 pub(super) fn text(
     ctx: &Ctx,
     resource: Arc<Resource>,
@@ -77,14 +77,14 @@ pub(super) fn text(
 ) -> Result<Reply, Status> {
     let (start, end) = match layout {
         Layout::Plain => (start, "]}".to_owned()),
-        _ if entries.is_empty() => (laid_out(&format!("{start}]}}"), layout)?, String::new()),
+        _ if entries.is_empty() => (format_json(&format!("{start}]}}"), layout)?, String::new()),
         Layout::Pretty => {
-            let whole = laid_out(&format!("{start}]}}"), layout)?;
+            let whole = format_json(&format!("{start}]}}"), layout)?;
             (format!("{}[", whole.strip_suffix("[]\n}\n").unwrap_or(&whole)), "\n  ]\n}\n".to_owned())
         }
         Layout::Yaml => {
-            let whole = laid_out(&format!("{start}]}}"), layout)?;
-            // Keys are sorted, so that some may come after the items.
+            let whole = format_json(&format!("{start}]}}"), layout)?;
+            // Keys are sorted, so some may follow the items.
             let around = |list: &'static str| {
                 let (before, after) = whole.split_once(&format!("{list}: []\n"))?;
                 Some((before, list, after))
@@ -95,12 +95,12 @@ pub(super) fn text(
         }
     };
     let content_type = if layout == Layout::Yaml { YAML } else { JSON };
-    let pieces = Pieces { layout, ..Pieces::new(ctx, resource, start.into_bytes(), end.into_bytes(), item, entries) };
-    Ok(body(ctx, pieces, content_type))
+    let chunks = Chunks { layout, ..Chunks::new(ctx, resource, start.into_bytes(), end.into_bytes(), item, entries) };
+    Ok(body(ctx, chunks, content_type))
 }
 
-/// JSON, laid out.
-fn laid_out(json: &str, layout: Layout) -> Result<String, Status> {
+/// Reformats JSON as indented JSON or YAML.
+fn format_json(json: &str, layout: Layout) -> Result<String, Status> {
     let value: Value = coracle_json::from_str(json).map_err(Status::internal)?;
     if layout == Layout::Yaml {
         return reply::yaml(&value);
@@ -108,8 +108,8 @@ fn laid_out(json: &str, layout: Layout) -> Result<String, Status> {
     Ok(coracle_json::to_string_pretty(&value).map_err(Status::internal)? + "\n")
 }
 
-/// A list as protobuf. Its length stands in front of it, so that every item is measured first; each is only once, and
-/// others get their turn meanwhile.
+/// Streams a list as protobuf. The encoding is length-prefixed, so all items are measured first. Sizes are cached, and
+/// the loop yields between batches.
 pub(super) async fn protobuf(
     ctx: &Ctx,
     resource: Arc<Resource>,
@@ -124,11 +124,12 @@ pub(super) async fn protobuf(
         }
     }
     let (start, end) = objects::protobuf_list(&resource, metadata, items)?;
-    Ok(body(ctx, Pieces::new(ctx, resource, start, end, Item::Protobuf, entries), PROTOBUF))
+    Ok(body(ctx, Chunks::new(ctx, resource, start, end, Item::Protobuf, entries), PROTOBUF))
 }
 
-/// How the bytes of built-in objects begin. Items of lists go without it; custom ones keep their kind, as upstream's do.
-fn head(resource: &Resource) -> Option<String> {
+/// Returns the `kind` and `apiVersion` prefix of built-in objects, which list items omit. As upstream, custom resources
+/// keep theirs.
+fn type_meta_prefix(resource: &Resource) -> Option<String> {
     let gvk = resource.gvk();
     resource.custom.is_none().then(|| format!("{{\"kind\":{:?},\"apiVersion\":{:?},", gvk.kind, gvk.api_version()))
 }
@@ -145,37 +146,37 @@ fn put_item(out: &mut Vec<u8>, object: &[u8], head: Option<&str>) {
 
 fn message_size(resource: &Resource, entry: &Entry) -> Result<usize, Status> {
     let measure = || Ok(objects::protobuf_message(resource, &storage::object(resource, entry)?)?.len());
-    if resource.is_storage_form() { Facts::of(entry).message_size(measure) } else { measure() }
+    if resource.is_storage_version() { EntryCache::of(entry).message_size(measure) } else { measure() }
 }
 
-fn body(ctx: &Ctx, mut pieces: Pieces, content_type: &'static str) -> Reply {
-    let size: usize = pieces.entries.as_slice().iter().map(|entry| entry.value.len() + 1).sum();
+fn body(ctx: &Ctx, mut chunks: Chunks, content_type: &'static str) -> Reply {
+    let size: usize = chunks.entries.as_slice().iter().map(|entry| entry.value.len() + 1).sum();
     if size < CHUNK_BYTES {
         let mut whole = Vec::with_capacity(size + 1024);
-        while let Some(piece) = pieces.next() {
-            match piece {
-                Ok(piece) if pieces.is_over() && whole.is_empty() => {
-                    return reply::bytes(http::StatusCode::OK, content_type, piece);
+        while let Some(chunk) = chunks.next() {
+            match chunk {
+                Ok(chunk) if chunks.is_done() && whole.is_empty() => {
+                    return reply::bytes(http::StatusCode::OK, content_type, chunk);
                 }
-                Ok(piece) => whole.extend_from_slice(&piece),
+                Ok(chunk) => whole.extend_from_slice(&chunk),
                 Err(error) => return reply::status(&Status::internal(error)),
             }
         }
         return reply::bytes(http::StatusCode::OK, content_type, whole);
     }
-    let packed = size >= GZIP_BYTES_MIN && reply::accepts_gzip(&ctx.headers);
-    pieces.gzip = packed.then(|| GzEncoder::new(Vec::with_capacity(CHUNK_BYTES), Compression::fast()));
-    let stream = futures::stream::iter(std::iter::from_fn(move || pieces.next())).map(|piece| piece.map(Frame::data));
+    let compressed = size >= GZIP_BYTES_MIN && reply::accepts_gzip(&ctx.headers);
+    chunks.gzip = compressed.then(|| GzEncoder::new(Vec::with_capacity(CHUNK_BYTES), Compression::fast()));
+    let stream = futures::stream::iter(std::iter::from_fn(move || chunks.next())).map(|chunk| chunk.map(Frame::data));
     let mut reply = Reply::new(StreamBody::new(stream).boxed_unsync());
     reply.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
-    if packed {
+    if compressed {
         reply.headers_mut().insert(header::CONTENT_ENCODING, HeaderValue::from_static("gzip"));
         reply.headers_mut().insert(header::VARY, HeaderValue::from_static("Accept-Encoding"));
     }
     reply
 }
 
-impl Pieces {
+impl Chunks {
     fn new(
         ctx: &Ctx,
         resource: Arc<Resource>,
@@ -184,10 +185,10 @@ impl Pieces {
         item: Item,
         entries: Vec<Arc<Entry>>,
     ) -> Self {
-        let held = Arc::clone(&ctx.server.metrics.lists);
+        let list_bytes = Arc::clone(&ctx.server.metrics.lists);
         Self {
             layout: Layout::Plain,
-            head: head(&resource),
+            head: type_meta_prefix(&resource),
             resource,
             entries: entries.into_iter(),
             item,
@@ -195,20 +196,20 @@ impl Pieces {
             end,
             gzip: None,
             first: true,
-            held,
+            list_bytes,
         }
     }
 
-    fn is_over(&self) -> bool {
+    fn is_done(&self) -> bool {
         self.start.is_none() && self.end.is_empty() && self.entries.len() == 0
     }
 
     fn next(&mut self) -> Option<Result<Bytes, BoxError>> {
-        if self.is_over() {
+        if self.is_done() {
             return None;
         }
-        let mut out = Vec::with_capacity(LEAD_BYTES + CHUNK_BYTES + CHUNK_BYTES / 4);
-        out.resize(LEAD_BYTES, 0);
+        let mut out = Vec::with_capacity(PADDING_BYTES + CHUNK_BYTES + CHUNK_BYTES / 4);
+        out.resize(PADDING_BYTES, 0);
         out.extend(self.start.take().unwrap_or_default());
         while out.len() < CHUNK_BYTES && self.entries.len() > 0 {
             if let Err(status) = self.put(&mut out) {
@@ -219,10 +220,10 @@ impl Pieces {
         if last {
             out.append(&mut self.end);
         }
-        Some(self.pack(out, last))
+        Some(self.finish_chunk(out, last))
     }
 
-    /// The next item, or the next few where several are made together.
+    /// Appends the next item, or the next batch of table rows.
     fn put(&mut self, out: &mut Vec<u8>) -> Result<(), Status> {
         let resource = Arc::clone(&self.resource);
         match &self.item {
@@ -245,14 +246,14 @@ impl Pieces {
             }
             Item::Partial(accept) => {
                 let Some(entry) = self.entries.next() else { return Ok(()) };
-                let partial = forms::partial(&storage::object(&resource, &entry)?, accept);
+                let partial = transform::partial(&storage::object(&resource, &entry)?, accept);
                 self.add(out, &partial)?;
             }
             Item::Row(accept, include) => {
                 let entries = self.entries.by_ref().take(DECODED_MAX);
                 let items: Vec<Value> =
                     entries.map(|entry| storage::object(&resource, &entry)).collect::<Result<_, _>>()?;
-                let rows = forms::rows(&resource, items, accept, *include);
+                let rows = transform::rows(&resource, items, accept, *include);
                 for row in rows {
                     self.add(out, &row)?;
                 }
@@ -291,14 +292,14 @@ impl Pieces {
         }
     }
 
-    fn pack(&mut self, out: Vec<u8>, last: bool) -> Result<Bytes, BoxError> {
-        let Some(gzip) = &mut self.gzip else { return Ok(self.held.count(out).slice(LEAD_BYTES..)) };
-        gzip.write_all(&out[LEAD_BYTES..])?;
+    fn finish_chunk(&mut self, out: Vec<u8>, last: bool) -> Result<Bytes, BoxError> {
+        let Some(gzip) = &mut self.gzip else { return Ok(self.list_bytes.count(out).slice(PADDING_BYTES..)) };
+        gzip.write_all(&out[PADDING_BYTES..])?;
         if last {
             gzip.try_finish()?;
         } else {
             gzip.flush()?;
         }
-        Ok(self.held.count(std::mem::take(gzip.get_mut())))
+        Ok(self.list_bytes.count(std::mem::take(gzip.get_mut())))
     }
 }

@@ -1,4 +1,4 @@
-//! Watches: the stored bytes of each change in a small frame, all changes that are ready in one piece.
+//! The `watch` verb. Each event wraps the stored bytes in a small frame, and all ready events are sent as one chunk.
 //! Source: `k8s.io/apiserver/pkg/endpoints/handlers/watch.go`, KEP-3157 (WatchList), KEP-956 (bookmarks).
 
 use std::pin::Pin;
@@ -20,128 +20,131 @@ use tokio_util::sync::WaitForCancellationFutureOwned;
 use super::list_options::ListOptions;
 use super::resources::{CRDS, Resource};
 use super::selection::Selection;
-use super::{Target, conversion, forms, objects, storage};
-use crate::http::flow::Watched;
+use super::{Target, conversion, objects, storage, transform};
+use crate::http::flow::WatchGuard;
 use crate::http::negotiate::{Accept, Encoding, Form, JSON};
 use crate::http::{Ctx, Reply, reply};
 use crate::server::Server;
 
 const BOOKMARK_INTERVAL: Duration = Duration::from_secs(60);
-/// The last bookmark comes so long before the end, for a client that goes on from there. Source: `nextBookmarkTime`.
+/// How long before the deadline the last bookmark is sent, for the client to resume from.
+/// Source: `nextBookmarkTime`.
 const LAST_BOOKMARK_BEFORE_END: Duration = Duration::from_secs(2);
-/// To tell one watcher of changes takes up to 20 us of CPU, however many they are. With this rest for each of them, a
-/// crowd takes less than half a core.
-const REST_PER_WATCHER: Duration = Duration::from_micros(50);
-const REST_MAX: Duration = Duration::from_millis(20);
-/// However long a client asks for.
+/// Notifying a watcher costs up to 20 us of CPU, however many events it gets. This delay per watcher keeps the total
+/// under half a core.
+const DELAY_PER_WATCHER: Duration = Duration::from_micros(50);
+const DELAY_MAX: Duration = Duration::from_millis(20);
+/// Upper limit on `timeoutSeconds`.
 const DURATION_SECONDS_MAX: u64 = 10 * 365 * 24 * 3600;
 const CHUNK_BYTES: usize = 64 * 1024;
-/// Around the object of an event, at most.
+/// Upper bound on the framing around an event's object.
 const FRAME_BYTES: usize = 40;
 const INITIAL_EVENTS_END: &str = "k8s.io/initial-events-end";
 
-/// What a watch shows first.
+/// The starting state of a watch.
 struct Start {
-    /// Present objects, sent as ADDED.
+    /// Existing objects, sent as ADDED events.
     initial: Vec<Arc<Entry>>,
     after: Revision,
-    /// A bookmark tells where the initial objects end.
+    /// Whether to send a bookmark after the initial events.
     mark_end: bool,
 }
 
-struct Running {
+struct WatchStream {
     server: Arc<Server>,
     resource: Arc<Resource>,
     selection: Selection,
     accept: Accept,
-    include: forms::Include,
+    include: transform::Include,
     watch: Watch,
     initial: std::vec::IntoIter<Arc<Entry>>,
     mark_end: Option<Revision>,
     deadline: Instant,
-    /// Rings for the next bookmark, or the end. As `stopping`, it is kept: to set both anew costs more than an event.
-    alarm: Pin<Box<Sleep>>,
+    /// Fires for the next bookmark or the deadline. It is reused, like `stopping`, because recreating both costs more
+    /// than an event.
+    timer: Pin<Box<Sleep>>,
     stopping: Pin<Box<WaitForCancellationFutureOwned>>,
     columns_sent: bool,
-    over: bool,
-    /// Counts the watch while it runs.
-    watched: Option<Watched>,
-    pace: Pace,
-    /// Tells of changed definitions, to watches of custom resources.
-    definitions: Option<Definitions>,
+    done: bool,
+    /// Counts the watch for flow control.
+    watched: Option<WatchGuard>,
+    throttle: Throttle,
+    /// Signals CRD changes, for watches of custom resources.
+    crds: Option<CrdChanges>,
 }
 
-type Definitions = tokio::sync::watch::Receiver<Revision>;
+type CrdChanges = tokio::sync::watch::Receiver<Revision>;
 
-/// What became of the definition of a custom resource.
-enum Defined {
-    AsBefore,
-    Otherwise,
-    NoMore,
+/// The state of a watched resource's CRD, relative to the start of the watch.
+enum CrdState {
+    Unchanged,
+    Changed,
+    Removed,
 }
 
-/// When a definition changed. Never without definitions to look after.
-async fn changed(definitions: &mut Option<Definitions>) {
-    if let Some(definitions) = definitions
-        && definitions.changed().await.is_ok()
+/// Waits for a CRD change. Never completes if `crds` is `None`.
+async fn changed(crds: &mut Option<CrdChanges>) {
+    if let Some(crds) = crds
+        && crds.changed().await.is_ok()
     {
         return;
     }
     std::future::pending().await
 }
 
-/// When a watch looks for changes again. The first ones after a quiet time go out at once; while changes follow each
-/// other, each watcher of a crowd takes rests, and then sends what has gathered.
+/// Throttles a watch. After a quiet period, events are sent immediately. During a burst with many watchers, each pauses
+/// and then sends what has accumulated.
 #[derive(Default)]
-struct Pace {
+struct Throttle {
     woken: Option<Instant>,
-    rest_until: Option<Instant>,
+    delay_until: Option<Instant>,
 }
 
-impl Pace {
+impl Throttle {
     fn woken(&mut self, now: Instant, watchers: usize) {
-        let rest = REST_PER_WATCHER.saturating_mul(u32::try_from(watchers).unwrap_or(u32::MAX)).min(REST_MAX);
+        let delay = DELAY_PER_WATCHER.saturating_mul(u32::try_from(watchers).unwrap_or(u32::MAX)).min(DELAY_MAX);
         let before = self.woken.replace(now);
-        // Timers count in milliseconds.
-        let busy = rest.as_millis() > 0 && before.is_some_and(|before| now.duration_since(before) < rest * 2);
-        self.rest_until = busy.then(|| next_beat(now, rest));
+        // Timers have millisecond resolution.
+        let busy = delay.as_millis() > 0 && before.is_some_and(|before| now.duration_since(before) < delay * 2);
+        self.delay_until = busy.then(|| next_tick(now, delay));
     }
 
-    /// Safe to cancel.
-    async fn rest(&mut self) {
-        if let Some(until) = self.rest_until {
+    /// Waits out the current delay. Cancel safe.
+    async fn wait(&mut self) {
+        if let Some(until) = self.delay_until {
             tokio::time::sleep_until(until).await;
-            self.rest_until = None;
+            self.delay_until = None;
         }
     }
 }
 
-/// The next whole multiple of `period`, the same for all who ask: a crowd that wakes together is told in one write.
-fn next_beat(now: Instant, period: Duration) -> Instant {
+/// Returns the next multiple of `period` on a shared clock, so that watchers wake together and their events share one
+/// write.
+fn next_tick(now: Instant, period: Duration) -> Instant {
     static FIRST: OnceLock<Instant> = OnceLock::new();
     let since = now.duration_since(*FIRST.get_or_init(|| now));
     now + period - Duration::from_nanos_u128(since.as_nanos() % period.as_nanos())
 }
 
-/// Where a watch begins, or the Status of an ERROR event.
+/// Determines where a watch starts. An error becomes an ERROR event.
 async fn start(ctx: &Ctx, target: &Target, selection: &Selection, options: &ListOptions) -> Result<Start, Status> {
-    let wanted = options.revision.filter(|wanted| wanted.0 > 0);
+    let requested = options.revision.filter(|requested| requested.0 > 0);
     if options.send_initial != Some(true) {
-        // One that is yet to come is waited for in silence, without an end.
-        let after = match wanted {
-            Some(wanted) => wanted,
-            None => ctx.server.store.revision().await.map_err(|error| storage::failed(&error))?,
+        // A watch from a future revision waits for it silently and indefinitely.
+        let after = match requested {
+            Some(requested) => requested,
+            None => ctx.server.store.revision().await.map_err(|error| storage::error_status(&error))?,
         };
         return Ok(Start { initial: Vec::new(), after, mark_end: false });
     }
-    if let Some(wanted) = wanted {
-        storage::reached(&ctx.server, wanted).await?;
+    if let Some(requested) = requested {
+        storage::wait_for_revision(&ctx.server, requested).await?;
     }
     let range = selection.range(&target.resource);
-    let page = ctx.server.store.range(range).await.map_err(|error| storage::failed(&error))?;
+    let page = ctx.server.store.range(range).await.map_err(|error| storage::error_status(&error))?;
     let mut initial = page.entries;
     conversion::warm(&ctx.server, &target.resource, &initial).await?;
-    initial.retain(|entry| selection.holds(&target.resource, entry));
+    initial.retain(|entry| selection.matches(&target.resource, entry));
     Ok(Start { initial, after: page.revision, mark_end: options.bookmarks })
 }
 
@@ -157,12 +160,13 @@ pub(crate) async fn watch(ctx: &Ctx, target: &Target) -> Result<Reply, Status> {
     let options = ListOptions::read(&ctx.query, true)?;
     let content_type =
         if accept.encoding == Encoding::Protobuf { "application/vnd.kubernetes.protobuf;stream=watch" } else { JSON };
-    let include = if accept.form == Form::Table { forms::Include::read(ctx)? } else { forms::Include::Metadata };
+    let include =
+        if accept.form == Form::Table { transform::Include::read(ctx)? } else { transform::Include::Metadata };
     let started = match start(ctx, target, &selection, &options).await {
         Ok(start) => open(ctx, target, &selection, start),
         Err(status) => Err(status),
     };
-    // Source: `newErrWatcher`: once a watch is understood, what is wrong with it is an event.
+    // Once the request is parsed, errors are reported as events. Source: `newErrWatcher`.
     let (watch, start) = match started {
         Ok(started) => started,
         Err(status) => {
@@ -172,15 +176,19 @@ pub(crate) async fn watch(ctx: &Ctx, target: &Target) -> Result<Reply, Status> {
         }
     };
     let namespace = selection.prefix.split_once('/').map_or("", |(namespace, _)| namespace);
-    // A watch of one object is woken by few writes.
-    let counted = ctx.info.name.is_empty().then(|| ctx.server.gate.watched(&target.resource.collection, namespace));
-    let mut definitions = target.resource.custom.is_some().then(|| ctx.server.store.changes(CRDS));
-    // It may have changed since the resource was found.
-    definitions.iter_mut().for_each(Definitions::mark_changed);
+    // A watch of one object is not counted, because few writes wake it.
+    let guard = ctx
+        .info
+        .name
+        .is_empty()
+        .then(|| ctx.server.flow_control.register_watch(&target.resource.collection, namespace));
+    let mut crds = target.resource.custom.is_some().then(|| ctx.server.store.changes(CRDS));
+    // The CRD may have changed since the resource was resolved.
+    crds.iter_mut().for_each(CrdChanges::mark_changed);
     let now = Instant::now();
-    let deadline = now + time_max(ctx, &options);
+    let deadline = now + watch_timeout(ctx, &options);
     let bookmarks = next_bookmark(now, deadline).filter(|_| options.bookmarks);
-    let running = Running {
+    let running = WatchStream {
         server: Arc::clone(&ctx.server),
         resource: Arc::clone(&target.resource),
         selection,
@@ -190,13 +198,13 @@ pub(crate) async fn watch(ctx: &Ctx, target: &Target) -> Result<Reply, Status> {
         mark_end: start.mark_end.then_some(start.after),
         initial: start.initial.into_iter(),
         deadline,
-        alarm: Box::pin(tokio::time::sleep_until(bookmarks.unwrap_or(deadline))),
+        timer: Box::pin(tokio::time::sleep_until(bookmarks.unwrap_or(deadline))),
         stopping: Box::pin(ctx.server.stopping().clone().cancelled_owned()),
         columns_sent: false,
-        over: false,
-        watched: counted,
-        pace: Pace::default(),
-        definitions,
+        done: false,
+        watched: guard,
+        throttle: Throttle::default(),
+        crds,
     };
     let stream = futures::stream::unfold(Box::new(running), |mut running| async move {
         let chunk = running.next().await?;
@@ -211,13 +219,13 @@ fn open(ctx: &Ctx, target: &Target, selection: &Selection, start: Start) -> Resu
     let watch = ctx.server.store.watch(&target.resource.collection, &selection.prefix, start.after);
     let watch = watch.map_err(|error| match error {
         StoreError::Compacted { requested, oldest } => too_old(requested, oldest),
-        other => storage::failed(&other),
+        other => storage::error_status(&other),
     })?;
     Ok((watch, start))
 }
 
-/// How long a watch goes on. A negative time is over at once, as upstream has it.
-fn time_max(ctx: &Ctx, options: &ListOptions) -> Duration {
+/// Returns how long a watch runs. As upstream, a negative timeout expires immediately.
+fn watch_timeout(ctx: &Ctx, options: &ListOptions) -> Duration {
     match options.timeout_seconds.unwrap_or(0) {
         0 => ctx.server.config.options.min_request_timeout.mul_f64(1.0 + rand::random::<f64>()),
         seconds => Duration::from_secs(u64::try_from(seconds).unwrap_or(0).min(DURATION_SECONDS_MAX)),
@@ -233,10 +241,10 @@ fn too_old(requested: Revision, oldest: Revision) -> Status {
     Status::expired(format!("too old resource version: {requested} ({oldest})"))
 }
 
-impl Running {
-    /// The next piece of the body, or `None` at the end.
+impl WatchStream {
+    /// Returns the next chunk of the body, or `None` at the end.
     async fn next(&mut self) -> Option<Bytes> {
-        if self.over {
+        if self.done {
             return None;
         }
         if let Some(chunk) = self.initial_chunk() {
@@ -244,40 +252,40 @@ impl Running {
         }
         loop {
             let changes = async {
-                self.pace.rest().await;
+                self.throttle.wait().await;
                 self.watch.next().await
             };
             let batch = tokio::select! {
                 batch = changes => batch,
-                () = &mut self.alarm => {
+                () = &mut self.timer => {
                     if Instant::now() >= self.deadline {
                         return None;
                     }
-                    self.alarm.as_mut().reset(next_bookmark(Instant::now(), self.deadline).unwrap_or(self.deadline));
+                    self.timer.as_mut().reset(next_bookmark(Instant::now(), self.deadline).unwrap_or(self.deadline));
                     let chunk = self.catch_up(true).await;
                     if chunk.is_empty() {
                         continue;
                     }
                     return Some(chunk);
                 }
-                () = changed(&mut self.definitions) => match self.defined() {
-                    Defined::AsBefore => continue,
-                    Defined::Otherwise => return None,
-                    Defined::NoMore => {
-                        // The last objects were deleted before. When there is more to tell of, it is looked at again.
+                () = changed(&mut self.crds) => match self.crd_state() {
+                    CrdState::Unchanged => continue,
+                    CrdState::Changed => return None,
+                    CrdState::Removed => {
+                        // The remaining objects were deleted before the CRD. Send those events, then check again.
                         let rest = self.catch_up(false).await;
-                        self.definitions.iter_mut().for_each(Definitions::mark_changed);
+                        self.crds.iter_mut().for_each(CrdChanges::mark_changed);
                         return (!rest.is_empty()).then_some(rest);
                     }
                 },
                 () = &mut self.stopping => return None,
             };
-            // Clients go on by the new definition, from what they saw last.
-            let is_late = self.definitions.as_ref().is_some_and(|own| own.has_changed().unwrap_or(false));
-            if is_late && matches!(self.defined(), Defined::Otherwise) {
+            // End the watch, so that the client resumes from its last event under the new CRD.
+            let is_late = self.crds.as_ref().is_some_and(|receiver| receiver.has_changed().unwrap_or(false));
+            if is_late && matches!(self.crd_state(), CrdState::Changed) {
                 return None;
             }
-            self.pace.woken(Instant::now(), self.watched.as_ref().map_or(0, Watched::count));
+            self.throttle.woken(Instant::now(), self.watched.as_ref().map_or(0, WatchGuard::count));
             match batch {
                 Ok(batch) => {
                     if let Err(status) = self.warm(&batch.events).await {
@@ -291,23 +299,24 @@ impl Running {
                 Err(StoreError::Compacted { requested, oldest }) => {
                     return Some(self.fail(&too_old(requested, oldest)));
                 }
-                Err(error) => return Some(self.fail(&storage::failed(&error))),
+                Err(error) => return Some(self.fail(&storage::error_status(&error))),
             }
         }
     }
 
-    /// Source: `crdHandler.tearDown`: watches do not outlive what they were made by.
-    fn defined(&mut self) -> Defined {
-        let own = &self.resource;
-        let Some(before) = &own.custom else { return Defined::AsBefore };
-        let Some(row) = self.server.resources().find(&own.group, &own.version, &own.plural) else {
-            return Defined::NoMore;
+    /// Compares the current CRD with the one that the watch started with, which it must not outlive. Source:
+    /// `crdHandler.tearDown`.
+    fn crd_state(&mut self) -> CrdState {
+        let current = &self.resource;
+        let Some(before) = &current.custom else { return CrdState::Unchanged };
+        let Some(resource) = self.server.resources().find(&current.group, &current.version, &current.plural) else {
+            return CrdState::Removed;
         };
-        if !row.custom.as_ref().is_some_and(|now| now.definition.serves_like(&before.definition)) {
-            return Defined::Otherwise;
+        if !resource.custom.as_ref().is_some_and(|now| now.crd.serves_like(&before.crd)) {
+            return CrdState::Changed;
         }
-        self.resource = row;
-        Defined::AsBefore
+        self.resource = resource;
+        CrdState::Unchanged
     }
 
     fn initial_chunk(&mut self) -> Option<Bytes> {
@@ -325,13 +334,13 @@ impl Running {
         (!out.is_empty()).then(|| out.into())
     }
 
-    /// Those of the events that the client is to see, in their frames.
+    /// Encodes the events that match the selection.
     fn events(&mut self, events: &[Arc<Event>]) -> Vec<u8> {
-        let shown = || events.iter().filter_map(|event| event.entry.as_ref().or(event.prev.as_ref()));
+        let entries = || events.iter().filter_map(|event| event.entry.as_ref().or(event.prev.as_ref()));
         let sees_all = self.selection.is_everything();
-        let bytes = if sees_all { shown().map(|entry| entry.value.len() + FRAME_BYTES).sum() } else { 0 };
+        let bytes = if sees_all { entries().map(|entry| entry.value.len() + FRAME_BYTES).sum() } else { 0 };
         let mut out = Vec::with_capacity(bytes);
-        let as_stored = self.accept.form == Form::Whole && self.resource.is_storage_form();
+        let as_stored = self.accept.form == Form::Whole && self.resource.is_storage_version();
         for event in events {
             self.put_event(&mut out, event, as_stored);
         }
@@ -340,7 +349,7 @@ impl Running {
 
     fn put_event(&mut self, out: &mut Vec<u8>, event: &Event, as_stored: bool) {
         let resource = &self.resource;
-        let is_selected = |entry: &&Entry| self.selection.holds(resource, entry);
+        let is_selected = |entry: &&Entry| self.selection.matches(resource, entry);
         let (prev, entry) = (event.prev.as_deref().filter(is_selected), event.entry.as_deref().filter(is_selected));
         let (kind, value) = match (prev, entry) {
             (None, Some(entry)) => ("ADDED", storage::served_bytes(resource, entry)),
@@ -354,7 +363,7 @@ impl Running {
         }
     }
 
-    /// Has custom resources converted where a webhook does that.
+    /// Converts the events' objects in advance if their CRD uses a conversion webhook.
     async fn warm(&self, events: &[Arc<Event>]) -> Result<(), Status> {
         if self.resource.custom.is_none() {
             return Ok(());
@@ -374,23 +383,23 @@ impl Running {
         }
     }
 
-    /// The object of an event as the client wants it.
+    /// Transforms an event's object to the negotiated representation.
     fn form(&mut self, served: Bytes) -> Result<Bytes, Status> {
         if self.accept.form == Form::Whole {
             return Ok(served);
         }
         let object = storage::parse(&served)?;
         let value = if self.accept.form == Form::PartialMetadata {
-            forms::partial(&object, &self.accept)
+            transform::partial(&object, &self.accept)
         } else {
             let meta = json!({"resourceVersion": object.resource_version()});
             let columns = !std::mem::replace(&mut self.columns_sent, true);
-            forms::table(&self.resource, &[object], meta, &self.accept, self.include, columns)
+            transform::table(&self.resource, &[object], meta, &self.accept, self.include, columns)
         };
         Ok(value.to_string().into())
     }
 
-    /// What happened and was not sent yet, and a bookmark if that is wanted.
+    /// Returns the events not yet sent, followed by a bookmark if `bookmark` is set.
     async fn catch_up(&mut self, bookmark: bool) -> Bytes {
         match self.watch.now() {
             Ok(batch) => {
@@ -398,14 +407,14 @@ impl Running {
                     return self.fail(&status);
                 }
                 let mut out = self.events(&batch.events);
-                // A revision that is yet to come is no place to go on from.
+                // A client cannot resume from a future revision.
                 if bookmark && batch.revision <= self.server.store.local_revision() {
                     self.put_bookmark(&mut out, batch.revision, false);
                 }
                 out.into()
             }
             Err(StoreError::Compacted { requested, oldest }) => self.fail(&too_old(requested, oldest)),
-            Err(error) => self.fail(&storage::failed(&error)),
+            Err(error) => self.fail(&storage::error_status(&error)),
         }
     }
 
@@ -415,46 +424,47 @@ impl Running {
             metadata["annotations"] = json!({INITIAL_EVENTS_END: "true"});
         }
         let (kind, version) = match self.accept.form {
-            Form::PartialMetadata => ("PartialObjectMetadata".to_owned(), forms::api_version(&self.accept)),
+            Form::PartialMetadata => ("PartialObjectMetadata".to_owned(), transform::api_version(&self.accept)),
             _ => (self.resource.kind.clone(), self.resource.gvk().api_version()),
         };
         let mut object = json!({"kind": kind, "apiVersion": version, "metadata": metadata});
-        if let (Form::Whole, Value::Object(blank)) = (self.accept.form, objects::blank(&self.resource)) {
+        if let (Form::Whole, Value::Object(blank)) = (self.accept.form, objects::empty_object(&self.resource)) {
             blank.into_iter().filter(|(field, _)| field != "metadata").for_each(|(field, value)| object[field] = value);
         }
         if self.accept.form == Form::Table {
             let meta = json!({"resourceVersion": revision.to_string()});
-            // Where the initial objects end is told by metadata, even to who wants none.
-            let needs_metadata = end && self.include == forms::Include::None;
-            let include = if needs_metadata { forms::Include::Metadata } else { self.include };
-            object = forms::table(&self.resource, &[object], meta, &self.accept, include, false);
+            // The end of the initial events is marked by an annotation, so include metadata even with
+            // `includeObject=None`.
+            let needs_metadata = end && self.include == transform::Include::None;
+            let include = if needs_metadata { transform::Include::Metadata } else { self.include };
+            object = transform::table(&self.resource, &[object], meta, &self.accept, include, false);
         }
         frame(out, self.accept.encoding, "BOOKMARK", &object.to_string().into());
     }
 
     /// Ends the watch with an ERROR event.
     fn fail(&mut self, status: &Status) -> Bytes {
-        self.over = true;
+        self.done = true;
         let mut out = Vec::new();
         frame(&mut out, self.accept.encoding, "ERROR", &status.to_vec().into());
         out.into()
     }
 }
 
-/// An event as a protobuf frame, made once for all watchers that see it as the same kind of change.
-struct Shared {
+/// A protobuf frame, encoded once for all watchers that see the event as the same type.
+struct SharedFrame {
     kind: &'static str,
     frame: Vec<u8>,
 }
 
-/// False when the event has no such frame.
+/// Appends the event's shared frame. Returns false if there is none for this event type.
 fn put_shared(out: &mut Vec<u8>, event: &Event, kind: &'static str, value: &Bytes) -> bool {
     let make = || {
         let mut frame = Vec::new();
         objects::protobuf_frame(&mut frame, kind, value);
-        Arc::new(Shared { kind, frame }) as Arc<dyn std::any::Any + Send + Sync>
+        Arc::new(SharedFrame { kind, frame }) as Arc<dyn std::any::Any + Send + Sync>
     };
-    let shared = event.note.get_or_init(make).downcast_ref::<Shared>();
+    let shared = event.note.get_or_init(make).downcast_ref::<SharedFrame>();
     let Some(shared) = shared.filter(|shared| shared.kind == kind && !shared.frame.is_empty()) else { return false };
     out.extend_from_slice(&shared.frame);
     true
@@ -477,27 +487,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_watches_in_a_crowd_rests_while_changes_follow_each_other() {
+    fn throttles_many_watchers_during_bursts() {
         let start = Instant::now();
         let at = |millis| start + Duration::from_millis(millis);
-        let mut pace = Pace::default();
-        let mut rests = |millis, watchers| {
-            pace.woken(at(millis), watchers);
-            pace.rest_until.map(|until| until.duration_since(at(millis)))
+        let mut throttle = Throttle::default();
+        let mut delay_at = |millis, watchers| {
+            throttle.woken(at(millis), watchers);
+            throttle.delay_until.map(|until| until.duration_since(at(millis)))
         };
-        let up_to = |millis| move |rest: Duration| rest <= Duration::from_millis(millis);
+        let up_to = |millis| move |delay: Duration| delay <= Duration::from_millis(millis);
         // Quiet, then a burst, then quiet again.
-        let burst = [rests(0, 100), rests(1, 100), rests(6, 100), rests(99, 100)];
-        assert_eq!(burst.map(|rest| rest.map(up_to(5))), [None, Some(true), Some(true), None]);
-        // Few watchers are served at once, a very large crowd within reason.
-        assert_eq!([rests(100, 10), rests(101, 100_000)].map(|rest| rest.map(up_to(20))), [None, Some(true)]);
+        let burst = [delay_at(0, 100), delay_at(1, 100), delay_at(6, 100), delay_at(99, 100)];
+        assert_eq!(burst.map(|delay| delay.map(up_to(5))), [None, Some(true), Some(true), None]);
+        // A few watchers are not throttled, and the delay for very many is capped.
+        assert_eq!([delay_at(100, 10), delay_at(101, 100_000)].map(|delay| delay.map(up_to(20))), [None, Some(true)]);
     }
 
     #[test]
-    fn a_crowd_wakes_together() {
+    fn throttled_watchers_wake_together() {
         let period = Duration::from_millis(10);
-        let beat = next_beat(Instant::now() + Duration::from_secs(3600), period);
-        let after = |millis| next_beat(beat + Duration::from_millis(millis), period).duration_since(beat).as_millis();
+        let tick = next_tick(Instant::now() + Duration::from_secs(3600), period);
+        let after = |millis| next_tick(tick + Duration::from_millis(millis), period).duration_since(tick).as_millis();
         assert_eq!([0, 1, 9, 10, 25].map(after), [10, 10, 10, 20, 30]);
     }
 

@@ -1,5 +1,5 @@
-//! Cluster addresses and node ports of Services. What is taken is read from the Services themselves, so that a crash leaks
-//! nothing; what requests in flight chose is held until they are done.
+//! Allocates cluster IPs and node ports to Services. Allocations are read from the stored Services, so a crash leaks
+//! nothing. In-flight requests reserve theirs until they finish.
 //! Source: `pkg/registry/core/service/storage/alloc.go`, `pkg/registry/core/service/ipallocator`.
 
 use std::collections::{HashMap, HashSet};
@@ -17,23 +17,23 @@ use ipnet::IpNet;
 use crate::bootstrap::{first_address, usable_ranges};
 use crate::config::Config;
 use crate::http::Ctx;
-use crate::registry::fields::Facts;
+use crate::registry::entry_cache::EntryCache;
 use crate::registry::resources::Resource;
 use crate::registry::{Target, storage};
 use crate::server::Server;
 use crate::time;
 
-/// Addresses that are tried at random before the range is walked.
+/// Random probes before a linear scan of the range.
 const RANDOM_TRIES: usize = 32;
 const HEADLESS: &str = "None";
-/// Families of addresses. More addresses than these are for validation to refuse; each finding about one shows all.
+/// The number of IP families. Validation rejects further addresses, and every error quotes the whole list.
 const FAMILIES_MAX: usize = 2;
 const ADDRESSES: &str = "networking.k8s.io/ipaddresses";
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct Taken {
     addresses: HashSet<IpAddr>,
-    /// Of all protocols.
+    /// A node port is taken for all protocols.
     ports: HashSet<u16>,
 }
 
@@ -43,18 +43,18 @@ pub(crate) struct Allocator {
     held: Arc<Mutex<Taken>>,
 }
 
-/// What one request chose, and gave back.
+/// The allocations and releases of one request.
 #[derive(Default)]
 pub(crate) struct Allocated {
-    chosen: Option<Arc<Chosen>>,
+    chosen: Option<Arc<Reservation>>,
     released: Vec<IpAddr>,
     /// Namespace and name.
     service: (String, String),
 }
 
-/// What is nobody else's until this is dropped.
-struct Chosen {
-    own: Taken,
+/// Reserves addresses and ports until dropped.
+struct Reservation {
+    claimed: Taken,
     held: Arc<Mutex<Taken>>,
 }
 
@@ -63,7 +63,7 @@ impl Allocator {
         Self { range: config.service_cidr, ports: config.node_ports.clone(), held: Arc::default() }
     }
 
-    /// Those that Services have, or are about to get.
+    /// Returns the addresses that are allocated or reserved.
     pub(crate) fn addresses(&self, store: &dyn Store) -> HashSet<IpAddr> {
         let held = self.held.lock().unwrap_or_else(PoisonError::into_inner);
         taken(&held, store, "").addresses
@@ -71,69 +71,71 @@ impl Allocator {
 }
 
 impl Taken {
-    /// What a Service has.
+    /// Returns the allocations of a Service.
     fn by(service: &Value) -> Self {
         Self { addresses: addresses(service).into_iter().collect(), ports: node_ports(service).into_iter().collect() }
     }
 }
 
-/// What Services other than `except` have, and what requests in flight chose. Each Service is read once: others wait meanwhile.
+/// Returns the allocations of all Services but `except`, and the reservations. Each Service is parsed only once,
+/// because the allocator is locked meanwhile.
 fn taken(held: &Taken, store: &dyn Store, except: &str) -> Taken {
     let mut taken = held.clone();
     for entry in store.local_range("services", "").iter().filter(|entry| entry.name() != except) {
-        let own = Facts::made(entry, Taken::by);
-        taken.addresses.extend(&own.addresses);
-        taken.ports.extend(&own.ports);
+        let claimed = EntryCache::derived(entry, Taken::by);
+        taken.addresses.extend(&claimed.addresses);
+        taken.ports.extend(&claimed.ports);
     }
     taken
 }
 
-/// Addresses of others than Services: gateways have some too. What is said of a Service, it says itself.
+/// Returns the addresses of IPAddress objects that do not belong to Services, such as those of gateways. For a Service,
+/// its own spec is authoritative.
 fn reserved(store: &dyn Store) -> Vec<IpAddr> {
     let read = |address: &Value| -> Option<IpAddr> {
-        let is_others = address.str_at(&["spec", "parentRef", "resource"]) != "services";
-        address.name().parse().ok().filter(|_| is_others)
+        let is_foreign = address.str_at(&["spec", "parentRef", "resource"]) != "services";
+        address.name().parse().ok().filter(|_| is_foreign)
     };
-    store.local_range(ADDRESSES, "").iter().filter_map(|entry| *Facts::made(entry, read)).collect()
+    store.local_range(ADDRESSES, "").iter().filter_map(|entry| *EntryCache::derived(entry, read)).collect()
 }
 
 impl Allocated {
-    /// Writes that go with the object's own: the IPAddress objects.
+    /// Returns the IPAddress writes to commit with the Service.
     pub(crate) fn writes(&self, server: &Server) -> Vec<Write> {
-        let chosen = self.chosen.iter().flat_map(|chosen| &chosen.own.addresses);
+        let chosen = self.chosen.iter().flat_map(|chosen| &chosen.claimed.addresses);
         if chosen.clone().next().is_none() && self.released.is_empty() {
             return Vec::new();
         }
         let Some(resource) = ip_addresses(server) else { return Vec::new() };
-        let made = chosen.map(|address| {
+        let created = chosen.map(|address| {
             let object = ip_address(*address, &self.service);
             storage::put(server, &resource, &address.to_string(), &object)
         });
-        made.chain(self.released.iter().map(|address| release(&resource, *address))).collect()
+        created.chain(self.released.iter().map(|address| release(&resource, *address))).collect()
     }
 
-    /// For the write: a request may end while the store is still at it.
+    /// Returns the reservation for the store to hold, because a request can be cancelled during its commit.
     pub(crate) fn held(&self) -> Option<Held> {
         self.chosen.clone().map(|chosen| chosen as Held)
     }
 }
 
-impl Drop for Chosen {
+impl Drop for Reservation {
     fn drop(&mut self) {
         let mut held = self.held.lock().unwrap_or_else(PoisonError::into_inner);
-        held.addresses.retain(|address| !self.own.addresses.contains(address));
-        held.ports.retain(|port| !self.own.ports.contains(port));
+        held.addresses.retain(|address| !self.claimed.addresses.contains(address));
+        held.ports.retain(|port| !self.claimed.ports.contains(port));
     }
 }
 
 fn addresses(service: &Value) -> Vec<IpAddr> {
     let list = service.at(&["spec", "clusterIPs"]).and_then(Value::as_array);
-    let mut texts: Vec<&str> = list.into_iter().flatten().filter_map(Value::as_str).collect();
-    texts.push(service.str_at(&["spec", "clusterIP"]));
-    texts.into_iter().filter_map(parse_ip_sloppy).collect()
+    let mut strings: Vec<&str> = list.into_iter().flatten().filter_map(Value::as_str).collect();
+    strings.push(service.str_at(&["spec", "clusterIP"]));
+    strings.into_iter().filter_map(parse_ip_sloppy).collect()
 }
 
-/// Also the one for health checks.
+/// Returns a Service's node ports, including the health check port.
 fn node_ports(service: &Value) -> Vec<u16> {
     let list = service.at(&["spec", "ports"]).and_then(Value::as_array).into_iter().flatten();
     let health = service.at(&["spec", "healthCheckNodePort"]);
@@ -171,14 +173,14 @@ pub(crate) fn on_update(
     choose(ctx, target, new, Some(old))
 }
 
-/// The IPAddress objects of a Service go with it.
+/// Returns the writes that delete a Service's IPAddress objects.
 pub(crate) fn on_delete(server: &Server, resource: &Resource, object: &Value) -> Vec<Write> {
     if !resource.is("", "services") {
         return Vec::new();
     }
     let Some(resource) = ip_addresses(server) else { return Vec::new() };
-    let own: HashSet<IpAddr> = addresses(object).into_iter().collect();
-    own.into_iter().map(|address| release(&resource, address)).collect()
+    let assigned: HashSet<IpAddr> = addresses(object).into_iter().collect();
+    assigned.into_iter().map(|address| release(&resource, address)).collect()
 }
 
 fn ip_addresses(server: &Server) -> Option<Arc<Resource>> {
@@ -202,28 +204,28 @@ fn ip_address(address: IpAddr, (namespace, name): &(String, String)) -> Value {
 
 fn choose(ctx: &Ctx, target: &Target, service: &mut Value, old: Option<&Value>) -> Result<Allocated, Status> {
     let allocator = &ctx.server.state.services;
-    let (name, own) = (service.name().to_owned(), crate::registry::resources::item_name_of(service));
+    let (name, key) = (service.name().to_owned(), crate::registry::resources::object_key_of(service));
     let invalid = |errors: &[FieldError]| Status::invalid(target.resource.gvk(), &name, errors);
-    // Two that look at the same time would choose the same.
+    // Hold the lock throughout, or concurrent requests could choose the same value.
     let mut held = allocator.held.lock().unwrap_or_else(PoisonError::into_inner);
-    let kept = old.map(Taken::by).unwrap_or_default();
+    let previous = old.map(Taken::by).unwrap_or_default();
     let store = &*ctx.server.store;
-    let mut taken = taken(&held, store, &own);
+    let mut taken = taken(&held, store, &key);
     taken.addresses.extend(reserved(store));
     let ranges = usable_ranges(store, &allocator.range);
-    let mut choice = Choice { allocator, ranges, taken, kept, chosen: Taken::default() };
+    let mut allocation = Allocation { allocator, ranges, taken, previous, chosen: Taken::default() };
     choose_families(allocator, service, old).map_err(|errors| invalid(&errors))?;
-    choice.address(service).map_err(|refused| refused.status(&invalid))?;
-    choice.node_ports(service, old.is_none()).map_err(|refused| refused.status(&invalid))?;
-    choice.health_port(service, old).map_err(|refused| refused.status(&invalid))?;
-    let Choice { chosen, kept, .. } = choice;
+    allocation.address(service).map_err(|error| error.status(&invalid))?;
+    allocation.node_ports(service, old.is_none()).map_err(|error| error.status(&invalid))?;
+    allocation.health_port(service, old).map_err(|error| error.status(&invalid))?;
+    let Allocation { chosen, previous, .. } = allocation;
     held.addresses.extend(&chosen.addresses);
     held.ports.extend(&chosen.ports);
     drop(held);
     let now: HashSet<IpAddr> = addresses(service).into_iter().collect();
-    let released = kept.addresses.into_iter().filter(|address| !now.contains(address)).collect();
+    let released = previous.addresses.into_iter().filter(|address| !now.contains(address)).collect();
     let service = (service.namespace().to_owned(), name);
-    let chosen = Arc::new(Chosen { own: chosen, held: Arc::clone(&allocator.held) });
+    let chosen = Arc::new(Reservation { claimed: chosen, held: Arc::clone(&allocator.held) });
     Ok(Allocated { chosen: Some(chosen), released, service })
 }
 
@@ -236,38 +238,38 @@ fn texts(service: &Value, field: &str) -> Vec<String> {
     list.filter_map(Value::as_str).map(str::to_owned).collect()
 }
 
-/// The families that a Service is of, in a cluster of one family. Source: `initIPFamilyFields`.
+/// Defaults and validates the IP families of a Service in a single-stack cluster. Source: `initIPFamilyFields`.
 fn choose_families(allocator: &Allocator, service: &mut Value, old: Option<&Value>) -> Result<(), Vec<FieldError>> {
     if service.str_at(&["spec", "type"]) == "ExternalName" {
         return Ok(());
     }
     let configured = family_of(allocator.range.addr());
-    // Whoever makes the endpoints says what they are.
-    let is_free = service.str_at(&["spec", "clusterIP"]) == HEADLESS
+    // Such a Service's families depend only on its manually managed endpoints.
+    let is_selectorless_headless = service.str_at(&["spec", "clusterIP"]) == HEADLESS
         && service.at(&["spec", "selector"]).and_then(Value::as_object).is_none_or(coracle_api_meta::Map::is_empty);
-    let usual = if is_free { "RequireDualStack" } else { "SingleStack" };
+    let default_policy = if is_selectorless_headless { "RequireDualStack" } else { "SingleStack" };
     let policy_of = |service: &Value| service.at(&["spec", "ipFamilyPolicy"])?.as_str().map(str::to_owned);
-    let policy = policy_of(service).or_else(|| old.and_then(policy_of)).unwrap_or_else(|| usual.to_owned());
+    let policy = policy_of(service).or_else(|| old.and_then(policy_of)).unwrap_or_else(|| default_policy.to_owned());
     let (ips, mut families) = (texts(service, "clusterIPs"), texts(service, "ipFamilies"));
-    let known = old.map(|old| texts(old, "ipFamilies")).unwrap_or_default();
-    if policy == "SingleStack" && families == known {
+    let old_families = old.map(|old| texts(old, "ipFamilies")).unwrap_or_default();
+    if policy == "SingleStack" && families == old_families {
         families.truncate(1);
     }
     let path = FieldPath::new("spec");
-    let mut errors = policy_misfits(&policy, ips.len(), families.len(), known.len());
+    let mut errors = policy_errors(&policy, ips.len(), families.len(), old_families.len());
     for (index, ip) in ips.iter().enumerate().take(FAMILIES_MAX).skip(families.len()) {
         let Some(family) = parse_ip_sloppy(ip).map(family_of) else { break };
         if family == configured {
             families.push(family.to_owned());
         } else {
-            let why = format!("{family} is not configured on this cluster");
-            errors.push(FieldError::invalid(&path.child("clusterIPs").index(index), json!(ips), why));
+            let message = format!("{family} is not configured on this cluster");
+            errors.push(FieldError::invalid(&path.child("clusterIPs").index(index), json!(ips), message));
         }
     }
-    if errors.is_empty() && !is_free {
+    if errors.is_empty() && !is_selectorless_headless {
         if policy == "RequireDualStack" {
-            let why = "this cluster is not configured for dual-stack services";
-            errors.push(FieldError::invalid(&path.child("ipFamilyPolicy"), policy.as_str(), why));
+            let message = "this cluster is not configured for dual-stack services";
+            errors.push(FieldError::invalid(&path.child("ipFamilyPolicy"), policy.as_str(), message));
         }
         for (index, family) in families.iter().enumerate().filter(|(_, family)| *family != configured) {
             let path = path.child("ipFamilies").index(index);
@@ -280,7 +282,7 @@ fn choose_families(allocator: &Allocator, service: &mut Value, old: Option<&Valu
     if families.is_empty() {
         families.push(configured.to_owned());
     }
-    if is_free && families.len() == 1 && policy != "SingleStack" {
+    if is_selectorless_headless && families.len() == 1 && policy != "SingleStack" {
         families.push(if families[0] == "IPv4" { "IPv6" } else { "IPv4" }.to_owned());
     }
     if let Some(spec) = service.get_mut("spec").and_then(Value::as_object_mut) {
@@ -290,11 +292,11 @@ fn choose_families(allocator: &Allocator, service: &mut Value, old: Option<&Valu
     Ok(())
 }
 
-/// What a policy says against how many addresses and families there are, and how many families there were.
-fn policy_misfits(policy: &str, ips: usize, families: usize, before: usize) -> Vec<FieldError> {
+/// Validates `ipFamilyPolicy` against the number of addresses, of families and of previous families.
+fn policy_errors(policy: &str, ips: usize, families: usize, before: usize) -> Vec<FieldError> {
     let is_single = policy == "SingleStack";
     let many = "must be 'RequireDualStack' or 'PreferDualStack' when multiple";
-    let findings = [
+    let checks = [
         (
             !is_single && (1..before).contains(&families),
             "must be 'SingleStack' to release the secondary IP family".to_owned(),
@@ -303,69 +305,72 @@ fn policy_misfits(policy: &str, ips: usize, families: usize, before: usize) -> V
         (is_single && families == 2, format!("{many} IP families are specified")),
     ];
     let path = FieldPath::new("spec").child("ipFamilyPolicy");
-    findings.into_iter().filter(|(bad, _)| *bad).map(|(_, why)| FieldError::invalid(&path, policy, why)).collect()
+    checks.into_iter().filter(|(bad, _)| *bad).map(|(_, message)| FieldError::invalid(&path, policy, message)).collect()
 }
 
-/// Why nothing could be chosen.
-enum Refused {
-    /// What was asked for cannot be had.
+/// An allocation failure.
+enum AllocationError {
+    /// The requested value is unavailable.
     Field(FieldError),
-    /// There is nothing left, or no such port for health checks.
+    /// The range is full, or the health check port is unavailable.
     Other(String),
 }
 
-impl Refused {
+impl AllocationError {
     fn status(self, invalid: &dyn Fn(&[FieldError]) -> Status) -> Status {
         match self {
             Self::Field(error) => invalid(&[error]),
-            Self::Other(why) => Status::internal(why),
+            Self::Other(cause) => Status::internal(cause),
         }
     }
 }
 
-/// What one Service gets.
-struct Choice<'a> {
+/// An allocation in progress for one Service.
+struct Allocation<'a> {
     allocator: &'a Allocator,
-    /// That addresses may be from.
+    /// The ranges to allocate addresses from.
     ranges: Vec<IpNet>,
-    /// By others.
+    /// Allocated to other Services.
     taken: Taken,
-    /// What the Service had before.
-    kept: Taken,
+    /// Already allocated to this Service.
+    previous: Taken,
     chosen: Taken,
 }
 
-impl Choice<'_> {
-    fn address(&mut self, service: &mut Value) -> Result<(), Refused> {
+impl Allocation<'_> {
+    fn address(&mut self, service: &mut Value) -> Result<(), AllocationError> {
         if service.str_at(&["spec", "type"]) == "ExternalName" {
             return Ok(());
         }
-        let (wanted, name) = (service.str_at(&["spec", "clusterIP"]).to_owned(), service.name().to_owned());
+        let (requested, name) = (service.str_at(&["spec", "clusterIP"]).to_owned(), service.name().to_owned());
         let Some(spec) = service.get_mut("spec").and_then(Value::as_object_mut) else { return Ok(()) };
-        if wanted == HEADLESS {
+        if requested == HEADLESS {
             spec.insert("clusterIPs".to_owned(), json!([HEADLESS]));
-        } else if wanted.is_empty() {
+        } else if requested.is_empty() {
             let server = first_address(&self.allocator.range);
             let free =
                 self.ranges.iter().find_map(|range| free_address(range, &self.taken, server)).ok_or_else(|| {
-                    Refused::Other(format!("failed to allocate a serviceIP for Service {name:?}: range is full"))
+                    AllocationError::Other(format!(
+                        "failed to allocate a serviceIP for Service {name:?}: range is full"
+                    ))
                 })?;
             self.chosen.addresses.insert(free);
             spec.insert("clusterIP".to_owned(), free.to_string().into());
             spec.insert("clusterIPs".to_owned(), json!([free.to_string()]));
         } else {
-            spec.entry("clusterIPs").or_insert_with(|| json!([wanted]));
-            return self.asked_address(&wanted);
+            spec.entry("clusterIPs").or_insert_with(|| json!([requested]));
+            return self.requested_address(&requested);
         }
         Ok(())
     }
 
-    fn asked_address(&mut self, wanted: &str) -> Result<(), Refused> {
-        // What is no address is for validation to refuse.
-        let Some(address) = parse_ip_sloppy(wanted).filter(|address| !self.kept.addresses.contains(address)) else {
+    fn requested_address(&mut self, requested: &str) -> Result<(), AllocationError> {
+        // Validation rejects an unparsable address.
+        let Some(address) = parse_ip_sloppy(requested).filter(|address| !self.previous.addresses.contains(address))
+        else {
             return Ok(());
         };
-        let why = if !self.ranges.iter().any(|range| is_usable(range, address)) {
+        let message = if !self.ranges.iter().any(|range| is_usable(range, address)) {
             "the provided network does not match the current range"
         } else if self.taken.addresses.contains(&address) {
             "provided IP is already allocated"
@@ -373,78 +378,82 @@ impl Choice<'_> {
             self.chosen.addresses.insert(address);
             return Ok(());
         };
-        let (path, why) =
-            (FieldPath::new("spec").child("clusterIPs"), format!("failed to allocate IP {wanted}: {why}"));
-        Err(Refused::Field(FieldError::invalid(&path, json!([wanted]), why)))
+        let (path, message) =
+            (FieldPath::new("spec").child("clusterIPs"), format!("failed to allocate IP {requested}: {message}"));
+        Err(AllocationError::Field(FieldError::invalid(&path, json!([requested]), message)))
     }
 
-    /// Ports of new Services that differ by protocol alone share a node port. Source: `initNodePorts`, `updateNodePorts`.
-    fn node_ports(&mut self, service: &mut Value, is_new: bool) -> Result<(), Refused> {
+    /// Allocates node ports. In a new Service, ports that differ only by protocol share one.
+    /// Source: `initNodePorts`, `updateNodePorts`.
+    fn node_ports(&mut self, service: &mut Value, is_new: bool) -> Result<(), AllocationError> {
         let kind = service.str_at(&["spec", "type"]).to_owned();
         let automatic = service.at(&["spec", "allocateLoadBalancerNodePorts"]).and_then(Value::as_bool).unwrap_or(true);
         let fills = kind == "NodePort" || (kind == "LoadBalancer" && automatic);
         if !matches!(kind.as_str(), "NodePort" | "LoadBalancer") {
             return Ok(());
         }
-        let own: HashSet<u16> = node_ports(service).into_iter().collect();
+        let claimed: HashSet<u16> = node_ports(service).into_iter().collect();
         let list = service.get_mut("spec").and_then(|spec| spec.get_mut("ports")).and_then(Value::as_array_mut);
         let Some(list) = list else { return Ok(()) };
         let number = |port: &Value, field: &str| port.get(field).and_then(Value::as_i64).unwrap_or_default();
-        let asked = list.iter().rev().map(|port| (number(port, "port"), number(port, "nodePort")));
-        let mut shared: HashMap<i64, i64> = asked.filter(|(_, node_port)| is_new && *node_port != 0).collect();
+        let requested = list.iter().rev().map(|port| (number(port, "port"), number(port, "nodePort")));
+        let mut shared: HashMap<i64, i64> = requested.filter(|(_, node_port)| is_new && *node_port != 0).collect();
         for (index, port) in list.iter_mut().enumerate() {
-            let (of, mut wanted) = (number(port, "port"), number(port, "nodePort"));
-            if wanted == 0 && !fills {
+            let (port_number, mut desired) = (number(port, "port"), number(port, "nodePort"));
+            if desired == 0 && !fills {
                 continue;
             }
-            let common = shared.get(&of).copied().unwrap_or_default();
-            if wanted == 0 && common == 0 {
-                let free = self.free_port(&own);
-                wanted = free
-                    .ok_or_else(|| Refused::Other("failed to allocate a nodePort: range is full".to_owned()))?
+            let common = shared.get(&port_number).copied().unwrap_or_default();
+            if desired == 0 && common == 0 {
+                let free = self.free_port(&claimed);
+                desired = free
+                    .ok_or_else(|| AllocationError::Other("failed to allocate a nodePort: range is full".to_owned()))?
                     .into();
                 if is_new {
-                    shared.insert(of, wanted);
+                    shared.insert(port_number, desired);
                 }
             } else {
-                wanted = if wanted == 0 { common } else { wanted };
-                let again = !is_new || common == wanted;
-                self.port(wanted, again).map_err(|why| {
+                desired = if desired == 0 { common } else { desired };
+                let again = !is_new || common == desired;
+                self.port(desired, again).map_err(|message| {
                     let path = FieldPath::new("spec").child("ports").index(index).child("nodePort");
-                    Refused::Field(FieldError::invalid(&path, wanted, why))
+                    AllocationError::Field(FieldError::invalid(&path, desired, message))
                 })?;
             }
-            port["nodePort"] = wanted.into();
+            port["nodePort"] = desired.into();
         }
         Ok(())
     }
 
-    /// Where load balancers ask whether this node has endpoints. Source: `allocHealthCheckNodePort`.
-    fn health_port(&mut self, service: &mut Value, old: Option<&Value>) -> Result<(), Refused> {
+    /// Allocates the port on which load balancers check whether a node has local endpoints.
+    /// Source: `allocHealthCheckNodePort`.
+    fn health_port(&mut self, service: &mut Value, old: Option<&Value>) -> Result<(), AllocationError> {
         let is_local = service.str_at(&["spec", "externalTrafficPolicy"]) == "Local";
         let port_of = |service: &Value| service.at(&["spec", "healthCheckNodePort"]).and_then(Value::as_i64);
         let had = old.and_then(port_of).is_some_and(|port| port != 0);
         if had || !is_local || service.str_at(&["spec", "type"]) != "LoadBalancer" {
             return Ok(());
         }
-        let wanted = port_of(service).unwrap_or_default();
-        if wanted != 0 {
-            return self.port(wanted, false).map_err(|why| {
-                Refused::Other(format!("failed to allocate requested HealthCheck NodePort {wanted}: {why}"))
+        let requested = port_of(service).unwrap_or_default();
+        if requested != 0 {
+            return self.port(requested, false).map_err(|error| {
+                AllocationError::Other(format!(
+                    "failed to allocate requested HealthCheck NodePort {requested}: {error}"
+                ))
             });
         }
-        let own = node_ports(service).into_iter().collect();
-        let free = self.free_port(&own);
-        let full = || Refused::Other("failed to allocate a HealthCheck NodePort 0: range is full".to_owned());
+        let claimed = node_ports(service).into_iter().collect();
+        let free = self.free_port(&claimed);
+        let full = || AllocationError::Other("failed to allocate a HealthCheck NodePort 0: range is full".to_owned());
         service["spec"]["healthCheckNodePort"] = free.ok_or_else(full)?.into();
         Ok(())
     }
 
-    /// Takes a port that was asked for; `again`: also one that the Service just got.
-    fn port(&mut self, wanted: i64, again: bool) -> Result<(), String> {
+    /// Allocates a requested port. `again` allows one that this Service was just given.
+    fn port(&mut self, requested: i64, again: bool) -> Result<(), String> {
         let range = &self.allocator.ports;
-        let port = u16::try_from(wanted).unwrap_or_default();
-        if self.kept.ports.contains(&port) || (again && self.chosen.ports.contains(&port)) {
+        let port = u16::try_from(requested).unwrap_or_default();
+        if self.previous.ports.contains(&port) || (again && self.chosen.ports.contains(&port)) {
             return Ok(());
         }
         if !range.contains(&port) {
@@ -457,10 +466,10 @@ impl Choice<'_> {
         Ok(())
     }
 
-    /// A port that nobody has, those included that the Service asks for itself.
-    fn free_port(&mut self, own: &HashSet<u16>) -> Option<u16> {
+    /// Allocates a free port, avoiding those that the Service requests explicitly.
+    fn free_port(&mut self, claimed: &HashSet<u16>) -> Option<u16> {
         let range = &self.allocator.ports;
-        let used = [&self.taken.ports, &self.kept.ports, &self.chosen.ports, own];
+        let used = [&self.taken.ports, &self.previous.ports, &self.chosen.ports, claimed];
         let random = (0..RANDOM_TRIES).map(|_| rand::random_range(range.clone()));
         let free = random.chain(range.clone()).find(|port| !used.iter().any(|ports| ports.contains(port)))?;
         self.chosen.ports.insert(free);
@@ -468,12 +477,13 @@ impl Choice<'_> {
     }
 }
 
-/// In the range, and neither the network itself nor its broadcast address. Source: `PrefixContainsIP`.
+/// Returns whether the address is in the range and is neither its network nor its broadcast address.
+/// Source: `PrefixContainsIP`.
 pub(crate) fn is_usable(range: &IpNet, address: IpAddr) -> bool {
     range.contains(&address) && address != range.network() && (address.is_ipv6() || address != range.broadcast())
 }
 
-/// Random above the part of the range that is kept for addresses asked for by name (KEP-3070), then anywhere but at `server`.
+/// Picks a random address above the band reserved for static allocation (KEP-3070), falling back to any but `server`.
 fn free_address(range: &IpNet, taken: &Taken, server: IpAddr) -> Option<IpAddr> {
     let base = first_address(range);
     let bits = u32::from(range.max_prefix_len() - range.prefix_len()).min(20);
@@ -493,7 +503,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_come_from_the_range_and_run_out() {
+    fn allocates_addresses_until_the_range_is_full() {
         let range: IpNet = "10.96.0.0/28".parse().expect("range");
         let mut taken = Taken::default();
         let mut seen = 0;
@@ -503,9 +513,10 @@ mod tests {
             seen += 1;
         }
         assert_eq!(seen, 13, "all but network, broadcast and the server's own");
-        for (address, good) in [("10.96.0.0", false), ("10.96.0.1", true), ("10.96.0.15", false), ("10.96.0.16", false)]
+        for (address, valid) in
+            [("10.96.0.0", false), ("10.96.0.1", true), ("10.96.0.15", false), ("10.96.0.16", false)]
         {
-            assert_eq!(is_usable(&range, address.parse().expect("address")), good, "{address}");
+            assert_eq!(is_usable(&range, address.parse().expect("address")), valid, "{address}");
         }
     }
 
@@ -513,40 +524,41 @@ mod tests {
         Allocator { range: "10.96.0.0/24".parse().expect("range"), ports: 30000..=30009, held: Arc::default() }
     }
 
-    /// The node ports of a Service, where `old` and others have some already.
+    /// Allocates the node ports of a Service, given its previous version and the ports of other Services.
     fn node_ports_of(ports: Value, old: Option<&Value>, taken: &[u16]) -> Result<Vec<u16>, String> {
         let allocator = allocator();
         let taken = Taken { ports: taken.iter().copied().collect(), ..Taken::default() };
-        let kept = Taken { ports: old.map(node_ports).into_iter().flatten().collect(), ..Taken::default() };
-        let mut choice = Choice { allocator: &allocator, ranges: Vec::new(), taken, kept, chosen: Taken::default() };
+        let previous = Taken { ports: old.map(node_ports).into_iter().flatten().collect(), ..Taken::default() };
+        let mut allocation =
+            Allocation { allocator: &allocator, ranges: Vec::new(), taken, previous, chosen: Taken::default() };
         let mut service = json!({"spec": {"type": "NodePort", "ports": ports}});
-        match choice.node_ports(&mut service, old.is_none()) {
+        match allocation.node_ports(&mut service, old.is_none()) {
             Ok(()) => Ok(node_ports(&service)),
-            Err(Refused::Field(error)) => Err(error.to_string()),
-            Err(Refused::Other(why)) => Err(why),
+            Err(AllocationError::Field(error)) => Err(error.to_string()),
+            Err(AllocationError::Other(cause)) => Err(cause),
         }
     }
 
     #[test]
-    fn node_ports_are_of_all_protocols() {
+    fn node_ports_are_shared_across_protocols() {
         let port = |protocol: &str, port: u16, node_port: u16| json!({"protocol": protocol, "port": port, "nodePort": node_port});
         let both = node_ports_of(json!([port("TCP", 53, 0), port("UDP", 53, 0)]), None, &[]).expect("ports");
         assert_eq!(both[0], both[1], "one number for both protocols");
-        let asked = node_ports_of(json!([port("TCP", 53, 0), port("UDP", 53, 30005)]), None, &[]);
-        assert_eq!(asked, Ok(vec![30005, 30005]));
+        let requested = node_ports_of(json!([port("TCP", 53, 0), port("UDP", 53, 30005)]), None, &[]);
+        assert_eq!(requested, Ok(vec![30005, 30005]));
         let taken = node_ports_of(json!([port("UDP", 53, 30005)]), None, &[30005]);
-        let said = "spec.ports[0].nodePort: Invalid value: 30005: provided port is already allocated";
-        assert_eq!(taken, Err(said.to_owned()));
+        let expected = "spec.ports[0].nodePort: Invalid value: 30005: provided port is already allocated";
+        assert_eq!(taken, Err(expected.to_owned()));
         let old = json!({"spec": {"ports": [port("TCP", 53, 30005), port("TCP", 54, 31000)]}});
-        let kept = node_ports_of(json!([port("TCP", 53, 30005), port("TCP", 54, 31000)]), Some(&old), &[30005]);
-        assert_eq!(kept, Ok(vec![30005, 31000]), "what a Service has is no longer asked for");
+        let previous = node_ports_of(json!([port("TCP", 53, 30005), port("TCP", 54, 31000)]), Some(&old), &[30005]);
+        assert_eq!(previous, Ok(vec![30005, 31000]), "existing ports are not reallocated");
         let all: Vec<u16> = (30000..=30009).collect();
         let full = node_ports_of(json!([port("TCP", 53, 0)]), None, &all);
         assert_eq!(full, Err("failed to allocate a nodePort: range is full".to_owned()));
     }
 
     #[test]
-    fn each_address_is_of_a_family_that_the_cluster_has() {
+    fn rejects_unconfigured_ip_families() {
         let families = |spec: Value, old: Option<&Value>| {
             let mut service = json!({"spec": spec});
             choose_families(&allocator(), &mut service, old)
@@ -560,10 +572,8 @@ mod tests {
         assert!(families(many, None).expect_err("no such family").starts_with("spec.clusterIPs[0]: "));
         let two = json!({"clusterIP": "10.96.0.9", "clusterIPs": ["10.96.0.9", "fd00::1"], "ipFamilies": ["IPv4"],
             "ipFamilyPolicy": "PreferDualStack"});
-        let refused = families(two, None).expect_err("no such family");
-        assert!(
-            refused.starts_with("spec.clusterIPs[1]: ") && refused.ends_with("IPv6 is not configured on this cluster")
-        );
+        let error = families(two, None).expect_err("no such family");
+        assert!(error.starts_with("spec.clusterIPs[1]: ") && error.ends_with("IPv6 is not configured on this cluster"));
         let old = json!({"spec": {"ipFamilyPolicy": "PreferDualStack", "ipFamilies": ["IPv4"]}});
         assert_eq!(families(json!({"clusterIP": "10.96.0.9"}), Some(&old)), Ok(json!("PreferDualStack")));
     }

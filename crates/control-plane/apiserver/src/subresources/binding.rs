@@ -1,4 +1,4 @@
-//! Binding of a pod to its node. Source: `pkg/registry/core/pod/storage/storage.go`, `BindingREST`.
+//! Binds pods to nodes. Source: `pkg/registry/core/pod/storage/storage.go`, `BindingREST`.
 
 use bytes::Bytes;
 use coracle_api_meta::object::ObjectExt;
@@ -15,7 +15,7 @@ use crate::registry::options::WriteOptions;
 use crate::registry::{Target, create, objects, update};
 use crate::time;
 
-/// POST of `pods/<name>/binding`.
+/// Handles a POST to `pods/<name>/binding`.
 pub(super) async fn pod(ctx: &Ctx, target: &Target, body: Bytes) -> Result<Reply, Status> {
     let options = WriteOptions::read(ctx)?;
     let gvk = Gvk::new("", "v1", "Binding");
@@ -39,7 +39,7 @@ async fn admit(
     admit::validate(&attempt, binding).await
 }
 
-/// POST of the resource `bindings`.
+/// Handles a POST to the `bindings` resource.
 pub(crate) async fn collection(ctx: &Ctx, target: &Target, body: Bytes) -> Result<Reply, Status> {
     let options = WriteOptions::read(ctx)?;
     let mut binding =
@@ -61,17 +61,17 @@ async fn bind(ctx: &Ctx, target: &Target, binding: &Value, options: &WriteOption
         return Err(Status::invalid(&gvk, binding.name(), &errors));
     }
     let node = binding.str_at(&["target", "name"]).to_owned();
-    let conflict = |why: String| Status::conflict(&Gvr::new("", "v1", "pods/binding"), &target.name, &why);
+    let conflict = |message: String| Status::conflict(&Gvr::new("", "v1", "pods/binding"), &target.name, &message);
     let mut change = |current: &Value| {
         let preconditions = [
             ("UID", binding.uid(), current.uid()),
             ("ResourceVersion", binding.resource_version(), current.resource_version()),
         ];
-        for (what, wanted, found) in preconditions {
-            if !wanted.is_empty() && wanted != found {
-                let why =
-                    format!("Precondition failed: {what} in precondition: {wanted}, {what} in object meta: {found}");
-                return Err(conflict(why));
+        for (what, expected, found) in preconditions {
+            if !expected.is_empty() && expected != found {
+                let message =
+                    format!("Precondition failed: {what} in precondition: {expected}, {what} in object meta: {found}");
+                return Err(conflict(message));
             }
         }
         if !current.meta_str("deletionTimestamp").is_empty() {
@@ -89,16 +89,16 @@ async fn bind(ctx: &Ctx, target: &Target, binding: &Value, options: &WriteOption
         if let Some(status) = next["status"].as_object_mut() {
             status.shift_remove("nominatedNodeName");
         }
-        for (map, empty) in [(binding.annotations(), "annotations"), (binding.labels(), "labels")] {
+        for (map, field) in [(binding.annotations(), "annotations"), (binding.labels(), "labels")] {
             for (key, value) in map.into_iter().flatten() {
-                next["metadata"][empty][key] = value.clone();
+                next["metadata"][field][key] = value.clone();
             }
         }
         let scheduled = json!({"type": "PodScheduled", "status": "True", "lastProbeTime": null});
         set_condition(&mut next, scheduled, &time::now_text());
         Ok(next)
     };
-    update::apply(ctx, target, objects::OWN, options, &mut change).await?;
+    update::apply(ctx, target, objects::INTERNAL, options, &mut change).await?;
     let status = json!({"kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Success", "code": 201});
     Ok(reply::bytes(StatusCode::CREATED, "application/json", status.to_string()))
 }

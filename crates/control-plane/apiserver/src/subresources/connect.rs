@@ -1,5 +1,5 @@
-//! Admission of connections: what is asked about is how to connect, not to what.
-//! Source: `PodExecOptions` and its like, `k8s.io/apiserver/pkg/endpoints/handlers/rest.go` (`ConnectResource`).
+//! Admission for CONNECT requests, whose object is the connection options rather than the target. Source:
+//! `PodExecOptions` and related types, `k8s.io/apiserver/pkg/endpoints/handlers/rest.go` (`ConnectResource`).
 
 use coracle_api_meta::{Map, Status, Value};
 use coracle_json::json;
@@ -10,9 +10,9 @@ use crate::registry::{Target, admit};
 
 const STREAMS: [&str; 4] = ["stdin", "stdout", "stderr", "tty"];
 
-/// How to connect: as the request says, unless hooks change that. Refused when admission refuses the connection.
+/// Runs admission and returns the connection options, which webhooks may have changed.
 pub(super) async fn admit(ctx: &Ctx, target: &Target) -> Result<Value, Status> {
-    // Or it would be done for real.
+    // A connection cannot be a dry run.
     if ctx.query.has("dryRun") {
         return Err(Status::bad_request("dryRun is not supported"));
     }
@@ -32,14 +32,14 @@ pub(super) async fn admit(ctx: &Ctx, target: &Target) -> Result<Value, Status> {
     Ok(options)
 }
 
-/// What follows `proxy` in the path, as options have it.
+/// Returns the path after `proxy`, as it appears in the options.
 pub(super) fn path(ctx: &Ctx) -> String {
     let rest = ctx.info.rest.as_str();
     let slash = if rest.is_empty() || rest.starts_with('/') { "" } else { "/" };
     format!("{slash}{rest}")
 }
 
-/// The query as the object that it stands for.
+/// Converts the query to an options object.
 fn options(ctx: &Ctx, target: &Target) -> Result<Value, Status> {
     let mut fields = Map::new();
     let kind = match ctx.info.subresource.as_str() {
@@ -84,8 +84,8 @@ fn options(ctx: &Ctx, target: &Target) -> Result<Value, Status> {
 fn port(text: &str) -> Result<u16, Status> {
     let is_number = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
     text.parse().ok().filter(|_| is_number).ok_or_else(|| {
-        let why = if is_number { "value out of range" } else { "invalid syntax" };
-        Status::bad_request(format!("cannot convert to []int32: strconv.ParseUint: parsing {text:?}: {why}"))
+        let message = if is_number { "value out of range" } else { "invalid syntax" };
+        Status::bad_request(format!("cannot convert to []int32: strconv.ParseUint: parsing {text:?}: {message}"))
     })
 }
 
@@ -94,13 +94,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ports_are_numbers() {
-        let told = |text: &str| port(text).map_err(|status| (status.code, status.message));
-        let refused = |text: &str, why: &str| {
-            Err((400, format!("cannot convert to []int32: strconv.ParseUint: parsing {text:?}: {why}")))
+    fn parses_ports_like_go() {
+        let parse = |text: &str| port(text).map_err(|status| (status.code, status.message));
+        let rejected = |text: &str, message: &str| {
+            Err((400, format!("cannot convert to []int32: strconv.ParseUint: parsing {text:?}: {message}")))
         };
-        assert_eq!(told("80"), Ok(80));
-        assert_eq!(told("+80"), refused("+80", "invalid syntax"));
-        assert_eq!(told("65536"), refused("65536", "value out of range"));
+        assert_eq!(parse("80"), Ok(80));
+        assert_eq!(parse("+80"), rejected("+80", "invalid syntax"));
+        assert_eq!(parse("65536"), rejected("65536", "value out of range"));
     }
 }

@@ -1,4 +1,4 @@
-//! Custom resource definitions: rows for the registry, and the conditions that say they are served.
+//! CRDs: the resources that they define, their validation, and their naming and `Established` conditions.
 //! Source: `k8s.io/apiextensions-apiserver/pkg/controller/{status,establish}`.
 
 use std::collections::BTreeSet;
@@ -13,14 +13,14 @@ use coracle_store::{Entry, Held};
 
 use crate::http::Ctx;
 use crate::outgoing;
-use crate::registry::definition::{Definition, versions};
-use crate::registry::fields::{Described, Facts, Names};
+use crate::registry::crd::{Crd, versions};
+use crate::registry::entry_cache::{CrdInfo, EntryCache, Names};
 use crate::registry::resources::{CRDS, Custom, Resource, Subresource, collection, is_built_in, version_rank};
 use crate::time;
 
-/// Keeps a definition until its objects are gone.
-pub(super) const CLEAN_UP: &str = "customresourcecleanup.apiextensions.k8s.io";
-/// With which groups of the project say that they were approved.
+/// The finalizer that keeps a CRD until its objects are deleted.
+pub(super) const CLEANUP_FINALIZER: &str = "customresourcecleanup.apiextensions.k8s.io";
+/// The annotation that CRDs in protected Kubernetes groups need.
 const APPROVED: &str = "api-approved.kubernetes.io";
 
 const VERBS: [&str; 8] = ["delete", "deletecollection", "get", "list", "patch", "create", "update", "watch"];
@@ -30,59 +30,59 @@ fn texts(value: Option<&Value>) -> Vec<String> {
     list.into_iter().flatten().filter_map(Value::as_str).map(str::to_owned).collect()
 }
 
-/// What a stored definition defines: one row for each served version once it is established, and the names it holds.
-pub(crate) fn describe(definition: &Value, entry: &Entry) -> Described {
-    let accepted = definition.at(&["status", "acceptedNames"]).unwrap_or(&Value::Null);
+/// Returns the names that a stored CRD holds and, once it is established, one resource per served version.
+pub(crate) fn describe(crd: &Value, entry: &Entry) -> CrdInfo {
+    let accepted = crd.at(&["status", "acceptedNames"]).unwrap_or(&Value::Null);
     let text = |field: &str| accepted.str_at(&[field]).to_owned();
     let mut resources = vec![text("plural"), text("singular")];
     resources.extend(texts(accepted.get("shortNames")));
-    let group = definition.str_at(&["spec", "group"]);
-    let rows = if is_built_in(group, &text("plural")) { Vec::new() } else { rows(definition, entry) };
+    let group = crd.str_at(&["spec", "group"]);
+    let served = if is_built_in(group, &text("plural")) { Vec::new() } else { served_resources(crd, entry) };
     let names = Names {
-        definition: definition.name().to_owned(),
+        crd: crd.name().to_owned(),
         group: group.to_owned(),
         resources,
         kinds: vec![text("kind"), text("listKind")],
-        accepted: has_condition(definition, "NamesAccepted"),
-        terminating: !definition.meta_str("deletionTimestamp").is_empty()
-            && texts(definition.at(&["metadata", "finalizers"])).iter().any(|own| own == CLEAN_UP),
+        accepted: has_condition(crd, "NamesAccepted"),
+        terminating: !crd.meta_str("deletionTimestamp").is_empty()
+            && texts(crd.at(&["metadata", "finalizers"])).iter().any(|finalizer| finalizer == CLEANUP_FINALIZER),
     };
-    Described { rows, names }
+    CrdInfo { rows: served, names }
 }
 
-pub(super) fn has_condition(definition: &Value, kind: &str) -> bool {
-    let conditions = definition.at(&["status", "conditions"]).and_then(Value::as_array).into_iter().flatten();
-    let mut own = conditions.filter(|own| own.str_at(&["type"]) == kind);
-    own.any(|own| own.str_at(&["status"]) == "True")
+pub(super) fn has_condition(crd: &Value, kind: &str) -> bool {
+    let conditions = crd.at(&["status", "conditions"]).and_then(Value::as_array).into_iter().flatten();
+    let mut matching = conditions.filter(|condition| condition.str_at(&["type"]) == kind);
+    matching.any(|condition| condition.str_at(&["status"]) == "True")
 }
 
-/// Rows of a definition that no object of the store is.
-pub(crate) fn rows_of(definition: &Value) -> Vec<Arc<Resource>> {
-    let mut definition = definition.clone();
-    definition["status"] = json!({"acceptedNames": definition["spec"]["names"],
+/// Returns the resources of a CRD that is not stored.
+pub(crate) fn resources_of(crd: &Value) -> Vec<Arc<Resource>> {
+    let mut crd = crd.clone();
+    crd["status"] = json!({"acceptedNames": crd["spec"]["names"],
         "conditions": [{"type": "Established", "status": "True"}]});
     let mut entry = Entry::default();
-    entry.value = definition.to_string().into();
-    rows(&definition, &entry)
+    entry.value = crd.to_string().into();
+    served_resources(&crd, &entry)
 }
 
-fn rows(definition: &Value, entry: &Entry) -> Vec<Arc<Resource>> {
-    if !has_condition(definition, "Established") {
+fn served_resources(crd: &Value, entry: &Entry) -> Vec<Arc<Resource>> {
+    if !has_condition(crd, "Established") {
         return Vec::new();
     }
-    let Some(shared) = Definition::read(definition, entry).map(Arc::new) else { return Vec::new() };
-    let versions = versions(definition).iter().enumerate();
+    let Some(shared) = Crd::read(crd, entry).map(Arc::new) else { return Vec::new() };
+    let versions = versions(crd).iter().enumerate();
     let served = versions.filter(|(_, version)| version.get("served") == Some(&Value::Bool(true)));
-    served.map(|(index, version)| Arc::new(row(definition, &shared, version, index))).collect()
+    served.map(|(index, version)| Arc::new(version_resource(crd, &shared, version, index))).collect()
 }
 
-fn row(definition: &Value, shared: &Arc<Definition>, version: &Value, index: usize) -> Resource {
-    let group = definition.str_at(&["spec", "group"]).to_owned();
-    let names = definition.at(&["status", "acceptedNames"]).cloned().unwrap_or_default();
+fn version_resource(crd: &Value, shared: &Arc<Crd>, version: &Value, index: usize) -> Resource {
+    let group = crd.str_at(&["spec", "group"]).to_owned();
+    let names = crd.at(&["status", "acceptedNames"]).cloned().unwrap_or_default();
     let plural = names.str_at(&["plural"]).to_owned();
     let kind = names.str_at(&["kind"]).to_owned();
     let or = |text: &str, other: String| if text.is_empty() { other } else { text.to_owned() };
-    let custom = custom(definition, shared, version, index);
+    let custom = custom(crd, shared, version, index);
     let verbs = |list: &[&str]| list.iter().map(|&verb| verb.to_owned()).collect::<Vec<_>>();
     let mut subresources = Vec::new();
     let subresource = |name: &str, kind: &str, kind_group_version: &str| Subresource {
@@ -104,7 +104,7 @@ fn row(definition: &Value, shared: &Arc<Definition>, version: &Value, index: usi
         singular: or(names.str_at(&["singular"]), kind.to_lowercase()),
         short_names: texts(names.get("shortNames")),
         categories: texts(names.get("categories")),
-        namespaced: definition.str_at(&["spec", "scope"]) == "Namespaced",
+        namespaced: crd.str_at(&["spec", "scope"]) == "Namespaced",
         verbs: verbs(&VERBS),
         subresources,
         stored: true,
@@ -118,21 +118,22 @@ fn row(definition: &Value, shared: &Arc<Definition>, version: &Value, index: usi
     }
 }
 
-fn custom(definition: &Value, shared: &Arc<Definition>, version: &Value, index: usize) -> Custom {
+fn custom(crd: &Value, shared: &Arc<Crd>, version: &Value, index: usize) -> Custom {
     let list = |field: &str| version.get(field).and_then(Value::as_array).cloned().unwrap_or_default();
     let selectable = list("selectableFields");
     let deprecated = version.get("deprecated") == Some(&Value::Bool(true));
     let warning = version.str_at(&["deprecationWarning"]).to_owned();
-    let group = definition.str_at(&["spec", "group"]);
-    let kind = definition.str_at(&["spec", "names", "kind"]);
-    let own = version.str_at(&["name"]);
+    let group = crd.str_at(&["spec", "group"]);
+    let kind = crd.str_at(&["spec", "names", "kind"]);
+    let version_name = version.str_at(&["name"]);
     let is_set = |version: &Value, field: &str| version.get(field) == Some(&Value::Bool(true));
-    let better = versions(definition).iter().filter(|other| is_set(other, "served") && !is_set(other, "deprecated"));
-    let better = better.map(|other| other.str_at(&["name"])).filter(|name| version_rank(name) > version_rank(own));
-    let instead = better.max_by_key(|name| version_rank(name)).map(|name| format!("; use {group}/{name} {kind}"));
-    let default = format!("{group}/{own} {kind} is deprecated{}", instead.unwrap_or_default());
+    let better = versions(crd).iter().filter(|other| is_set(other, "served") && !is_set(other, "deprecated"));
+    let better =
+        better.map(|other| other.str_at(&["name"])).filter(|name| version_rank(name) > version_rank(version_name));
+    let replacement = better.max_by_key(|name| version_rank(name)).map(|name| format!("; use {group}/{name} {kind}"));
+    let default = format!("{group}/{version_name} {kind} is deprecated{}", replacement.unwrap_or_default());
     Custom {
-        definition: Arc::clone(shared),
+        crd: Arc::clone(shared),
         version: index,
         columns: list("additionalPrinterColumns"),
         scale: version.at(&["subresources", "scale"]).cloned(),
@@ -145,93 +146,94 @@ fn custom(definition: &Value, shared: &Arc<Definition>, version: &Value, index: 
     }
 }
 
-/// What is wrong with the schemas of a definition, which was `old`.
-pub(crate) fn schema_errors(definition: &Value, old: Option<&Value>) -> Vec<FieldError> {
+/// Validates the schemas of a CRD.
+pub(crate) fn schema_errors(crd: &Value, old: Option<&Value>) -> Vec<FieldError> {
     let before = old.map(versions).unwrap_or_default();
-    let versions = versions(definition);
+    let versions = versions(crd);
     let root = FieldPath::new("spec").child("versions");
-    // Upstream moves what all versions share to the top.
+    // Upstream reports a schema that all versions share under `spec.validation`.
     let schema_of = |version: &Value| version.get("schema").cloned();
     let shared = versions.iter().all(|version| schema_of(version) == versions.first().and_then(schema_of));
-    let (mut errors, room) = (Vec::new(), schema::Shared::default());
+    let (mut errors, shared_state) = (Vec::new(), schema::Shared::default());
     for (index, version) in versions.iter().enumerate().take(if shared { 1 } else { versions.len() }) {
         let holder =
             if shared { FieldPath::new("spec").child("validation") } else { root.index(index).child("schema") };
         let path = holder.child("openAPIV3Schema");
         let Some(schema) = version.at(&["schema", "openAPIV3Schema"]) else { continue };
         let is_same = |old: &Value| ["name", "schema"].iter().all(|field| old.get(field) == version.get(field));
-        let compiled = schema::compile_with(&room, schema, &path, before.iter().any(is_same));
+        let compiled = schema::compile_with(&shared_state, schema, &path, before.iter().any(is_same));
         errors.extend(compiled.err().unwrap_or_default());
     }
     errors
 }
 
-/// Why the `caBundle` of the webhook that converts the objects of a definition is of no use.
-fn bad_bundle(definition: &Value) -> Option<String> {
-    let bundle = definition.str_at(&["spec", "conversion", "webhook", "clientConfig", "caBundle"]);
-    outgoing::bad_bundle(&base64::engine::general_purpose::STANDARD.decode(bundle).unwrap_or_default())
+/// Returns the error in the conversion webhook's `caBundle`, if any.
+fn ca_bundle_error(crd: &Value) -> Option<String> {
+    let bundle = crd.str_at(&["spec", "conversion", "webhook", "clientConfig", "caBundle"]);
+    outgoing::ca_bundle_error(&base64::engine::general_purpose::STANDARD.decode(bundle).unwrap_or_default())
 }
 
-/// What is wrong with the `caBundle` of a changed definition. One that is established keeps a good one.
+/// Rejects an update that makes the valid `caBundle` of an established CRD invalid.
 /// Source: `allowInvalidCABundle`.
-pub(crate) fn bundle_error(definition: &Value, old: &Value) -> Option<FieldError> {
-    if !has_condition(old, "Established") || bad_bundle(old).is_some() {
+pub(crate) fn bundle_error(crd: &Value, old: &Value) -> Option<FieldError> {
+    if !has_condition(old, "Established") || ca_bundle_error(old).is_some() {
         return None;
     }
     let path = FieldPath::new("spec").child("conversion").child("webhookClientConfig").child("caBundle");
-    bad_bundle(definition).map(|why| FieldError::invalid_unshown(&path, why))
+    ca_bundle_error(crd).map(|message| FieldError::invalid_unshown(&path, message))
 }
 
-/// What there is to say about the schemas of a definition, which was `old`.
-pub(crate) fn warnings(definition: &Value, old: Option<&Value>) -> Vec<String> {
-    let formats = |definition: &Value| -> BTreeSet<String> {
-        let schemas = versions(definition).iter().filter_map(|version| version.at(&["schema", "openAPIV3Schema"]));
+/// Returns warnings about unrecognized formats that `old` did not have.
+pub(crate) fn warnings(crd: &Value, old: Option<&Value>) -> Vec<String> {
+    let formats = |crd: &Value| -> BTreeSet<String> {
+        let schemas = versions(crd).iter().filter_map(|version| version.at(&["schema", "openAPIV3Schema"]));
         schemas.flat_map(schema::unknown_formats).collect()
     };
-    let known = old.map(formats).unwrap_or_default();
-    formats(definition).difference(&known).map(|format| format!("unrecognized format {format:?}")).collect()
+    let existing = old.map(formats).unwrap_or_default();
+    formats(crd).difference(&existing).map(|format| format!("unrecognized format {format:?}")).collect()
 }
 
-/// Sets the conditions and names of a definition that is written. Others of the group get no names until what this gives back is
-/// dropped: when the write is decided.
-pub(crate) async fn prepare(ctx: &Ctx, resource: &Resource, definition: &mut Value) -> Option<Held> {
-    if &*resource.collection != CRDS || !definition["spec"].is_object() {
+/// Sets the accepted names and conditions of a CRD that is being written. The returned guard blocks other CRDs in the
+/// group from claiming names until the write is decided.
+pub(crate) async fn prepare(ctx: &Ctx, resource: &Resource, crd: &mut Value) -> Option<Held> {
+    if &*resource.collection != CRDS || !crd["spec"].is_object() {
         return None;
     }
-    let turn = ctx.server.state.names.take(definition.str_at(&["spec", "group"])).await;
-    if !definition["status"].is_object() {
-        definition["status"] = json!({});
+    let guard = ctx.server.state.names.lock(crd.str_at(&["spec", "group"])).await;
+    if !crd["status"].is_object() {
+        crd["status"] = json!({});
     }
-    let (names, accepted) = claim(definition, &others(ctx, definition));
-    definition["status"]["acceptedNames"] = names;
-    let good = accepted.0 == "True";
-    set_condition(definition, "NamesAccepted", accepted);
-    if let Some(established) = established(definition, good) {
-        set_condition(definition, "Established", established);
+    let (names, accepted) = claim_names(crd, &names_in_use(ctx, crd));
+    crd["status"]["acceptedNames"] = names;
+    let has_names = accepted.0 == "True";
+    set_condition(crd, "NamesAccepted", accepted);
+    if let Some(established) = established(crd, has_names) {
+        set_condition(crd, "Established", established);
     }
-    if let Some(approval) = approval(definition) {
-        set_condition(definition, "KubernetesAPIApprovalPolicyConformant", approval);
+    if let Some(approval) = approval(crd) {
+        set_condition(crd, "KubernetesAPIApprovalPolicyConformant", approval);
     }
-    Some(Arc::new(turn))
+    Some(Arc::new(guard))
 }
 
-/// Notes the first deletion of a definition, which stays until its objects are gone. Source: `Delete` of
-/// `registry/customresourcedefinition/etcd.go`.
-pub(crate) fn mark_deleted(definition: &mut Value) {
-    let mut finalizers = texts(definition.at(&["metadata", "finalizers"]));
-    if !finalizers.iter().any(|own| own == CLEAN_UP) {
-        finalizers.push(CLEAN_UP.to_owned());
+/// Marks a CRD as terminating and adds the cleanup finalizer.
+/// Source: `Delete` of `registry/customresourcedefinition/etcd.go`.
+pub(crate) fn mark_deleted(crd: &mut Value) {
+    let mut finalizers = texts(crd.at(&["metadata", "finalizers"]));
+    if !finalizers.iter().any(|finalizer| finalizer == CLEANUP_FINALIZER) {
+        finalizers.push(CLEANUP_FINALIZER.to_owned());
     }
-    definition.set_meta("finalizers", finalizers);
-    definition.set_meta("deletionTimestamp", time::now_text());
+    crd.set_meta("finalizers", finalizers);
+    crd.set_meta("deletionTimestamp", time::now_text());
     let message = "CustomResourceDefinition marked for deletion; CustomResource deletion will begin soon";
-    set_condition(definition, "Terminating", ("True", "InstanceDeletionPending", message.to_owned()));
+    set_condition(crd, "Terminating", ("True", "InstanceDeletionPending", message.to_owned()));
 }
 
-/// Whether objects of a definition are served from now on; once they are, they stay. Source: `controller/establish`.
-fn established(definition: &Value, has_names: bool) -> Option<Condition> {
-    let is_established = has_condition(definition, "Established");
-    let (status, reason, message) = if has_names && (is_established || bad_bundle(definition).is_none()) {
+/// Returns the new `Established` condition, or `None` to keep it. An established CRD stays established.
+/// Source: `controller/establish`.
+fn established(crd: &Value, has_names: bool) -> Option<Condition> {
+    let is_established = has_condition(crd, "Established");
+    let (status, reason, message) = if has_names && (is_established || ca_bundle_error(crd).is_none()) {
         ("True", "InitialNamesAccepted", "the initial names have been accepted")
     } else if is_established {
         return None;
@@ -243,14 +245,14 @@ fn established(definition: &Value, has_names: bool) -> Option<Condition> {
     Some((status, reason, message.to_owned()))
 }
 
-/// Names that other definitions of the group hold: of resources, and of kinds.
-fn others(ctx: &Ctx, definition: &Value) -> [BTreeSet<String>; 2] {
-    let group = definition.str_at(&["spec", "group"]);
+/// Returns the resource names and the kinds that other CRDs in the group hold.
+fn names_in_use(ctx: &Ctx, crd: &Value) -> [BTreeSet<String>; 2] {
+    let group = crd.str_at(&["spec", "group"]);
     let mut held = [BTreeSet::new(), BTreeSet::new()];
     for entry in ctx.server.store.local_range(CRDS, "") {
-        let described = Facts::described(&entry);
-        let names = &described.names;
-        if names.group == group && names.definition != definition.name() {
+        let info = EntryCache::crd_info(&entry);
+        let names = &info.names;
+        if names.group == group && names.crd != crd.name() {
             held[0].extend(names.resources.iter().filter(|name| !name.is_empty()).cloned());
             held[1].extend(names.kinds.iter().filter(|name| !name.is_empty()).cloned());
         }
@@ -260,11 +262,12 @@ fn others(ctx: &Ctx, definition: &Value) -> [BTreeSet<String>; 2] {
 
 type Condition = (&'static str, &'static str, String);
 
-/// The names that a definition gets of those that it wants. Source: `status/naming_controller.go`.
-fn claim(definition: &Value, [resources, kinds]: &[BTreeSet<String>; 2]) -> (Value, Condition) {
-    let wanted = definition.at(&["spec", "names"]).cloned().unwrap_or_default();
+/// Returns the requested names that are available, and the `NamesAccepted` condition.
+/// Source: `status/naming_controller.go`.
+fn claim_names(crd: &Value, [resources, kinds]: &[BTreeSet<String>; 2]) -> (Value, Condition) {
+    let requested = crd.at(&["spec", "names"]).cloned().unwrap_or_default();
     let mut names =
-        definition.at(&["status", "acceptedNames"]).filter(|own| own.is_object()).cloned().unwrap_or_else(|| json!({}));
+        crd.at(&["status", "acceptedNames"]).filter(|value| value.is_object()).cloned().unwrap_or_else(|| json!({}));
     let mut condition = ("True", "NoConflicts", "no conflicts found".to_owned());
     let single = [
         ("plural", "PluralConflict", resources),
@@ -273,26 +276,26 @@ fn claim(definition: &Value, [resources, kinds]: &[BTreeSet<String>; 2]) -> (Val
         ("listKind", "ListKindConflict", kinds),
     ];
     for (field, reason, held) in single {
-        let name = wanted.str_at(&[field]);
+        let name = requested.str_at(&[field]);
         if name != names.str_at(&[field]) && held.contains(name) {
             condition = ("False", reason, format!("{name:?} is already in use"));
         } else if !name.is_empty() {
             names[field] = name.into();
         }
         if field == "singular" {
-            short_names(&wanted, &mut names, resources, &mut condition);
+            short_names(&requested, &mut names, resources, &mut condition);
         }
     }
-    match wanted.get("categories").filter(|own| own.is_array()) {
+    match requested.get("categories").filter(|value| value.is_array()) {
         Some(categories) => names["categories"] = categories.clone(),
         None => drop(names.as_object_mut().map(|names| names.shift_remove("categories"))),
     }
     (names, condition)
 }
 
-fn short_names(wanted: &Value, names: &mut Value, held: &BTreeSet<String>, condition: &mut Condition) {
-    let (short, own) = (texts(wanted.get("shortNames")), texts(names.get("shortNames")));
-    let clashes = short.iter().filter(|name| !own.contains(name) && held.contains(*name));
+fn short_names(requested: &Value, names: &mut Value, held: &BTreeSet<String>, condition: &mut Condition) {
+    let (short, accepted) = (texts(requested.get("shortNames")), texts(names.get("shortNames")));
+    let clashes = short.iter().filter(|name| !accepted.contains(name) && held.contains(*name));
     let clashes: Vec<String> = clashes.map(|name| format!("{name:?} is already in use")).collect();
     match clashes.as_slice() {
         [] if short.is_empty() => drop(names.as_object_mut().map(|names| names.shift_remove("shortNames"))),
@@ -302,22 +305,22 @@ fn short_names(wanted: &Value, names: &mut Value, held: &BTreeSet<String>, condi
     }
 }
 
-/// Whether a definition in a group of the project was approved. Source: `controller/apiapproval`.
-fn approval(definition: &Value) -> Option<Condition> {
-    let group = definition.str_at(&["spec", "group"]);
+/// Returns the approval condition of a CRD in a protected group. Source: `controller/apiapproval`.
+fn approval(crd: &Value) -> Option<Condition> {
+    let group = crd.str_at(&["spec", "group"]);
     let protected = |domain: &str| group == domain || group.ends_with(&format!(".{domain}"));
     if !protected("k8s.io") && !protected("kubernetes.io") {
         return None;
     }
     let pull = "see https://github.com/kubernetes/enhancements/pull/1111";
-    let said = definition.annotations().and_then(|all| all.get(APPROVED)).and_then(Value::as_str).unwrap_or_default();
-    let is_url = said.parse::<http::Uri>().is_ok_and(|uri| uri.scheme().is_some() && uri.host().is_some());
-    Some(if said.is_empty() {
+    let annotation = crd.annotations().and_then(|all| all.get(APPROVED)).and_then(Value::as_str).unwrap_or_default();
+    let is_url = annotation.parse::<http::Uri>().is_ok_and(|uri| uri.scheme().is_some() && uri.host().is_some());
+    Some(if annotation.is_empty() {
         ("False", "MissingAnnotation", format!("protected groups must have approval annotation {APPROVED:?}, {pull}"))
-    } else if said.starts_with("unapproved") {
-        ("False", "UnapprovedAnnotation", format!("not approved: {said:?}"))
+    } else if annotation.starts_with("unapproved") {
+        ("False", "UnapprovedAnnotation", format!("not approved: {annotation:?}"))
     } else if is_url {
-        ("True", "ApprovedAnnotation", format!("approved in {said}"))
+        ("True", "ApprovedAnnotation", format!("approved in {annotation}"))
     } else {
         let message = format!(
             "protected groups must have approval annotation {APPROVED:?} with either a URL or a reason starting with \"unapproved\", {pull}"
@@ -326,20 +329,20 @@ fn approval(definition: &Value) -> Option<Condition> {
     })
 }
 
-pub(super) fn set_condition(definition: &mut Value, kind: &str, (status, reason, message): Condition) {
+pub(super) fn set_condition(crd: &mut Value, kind: &str, (status, reason, message): Condition) {
     let condition = json!({"type": kind, "status": status, "lastTransitionTime": time::now_text(), "reason": reason,
         "message": message});
-    let conditions = &mut definition["status"]["conditions"];
+    let conditions = &mut crd["status"]["conditions"];
     let Some(list) = conditions.as_array_mut() else {
         *conditions = json!([condition]);
         return;
     };
-    match list.iter_mut().find(|own| own.str_at(&["type"]) == kind) {
-        Some(own) if own.str_at(&["status"]) == status => {
-            own["reason"] = reason.into();
-            own["message"] = message.into();
+    match list.iter_mut().find(|existing| existing.str_at(&["type"]) == kind) {
+        Some(existing) if existing.str_at(&["status"]) == status => {
+            existing["reason"] = reason.into();
+            existing["message"] = message.into();
         }
-        Some(own) => *own = condition,
+        Some(existing) => *existing = condition,
         None => list.push(condition),
     }
 }
@@ -353,72 +356,73 @@ mod tests {
     }
 
     #[test]
-    fn schemas_that_did_not_change_keep_costly_rules() {
+    fn unchanged_schemas_keep_expensive_rules() {
         let rules = json!([{"rule": "self.all(x, self.all(y, x == y))"}]);
         let list = |max: i64| json!({"type": "array", "maxItems": max, "items": {"type": "integer"}, "x-kubernetes-validations": rules});
-        let definition = |max: i64| with_schema(&json!({"type": "object", "properties": {"spec": list(max)}}));
-        let count = |old: Option<&Value>| schema_errors(&definition(3500), old).len();
-        assert_eq!([count(None), count(Some(&definition(3501))), count(Some(&definition(3500)))], [1, 1, 0]);
+        let crd = |max: i64| with_schema(&json!({"type": "object", "properties": {"spec": list(max)}}));
+        let count = |old: Option<&Value>| schema_errors(&crd(3500), old).len();
+        assert_eq!([count(None), count(Some(&crd(3501))), count(Some(&crd(3500)))], [1, 1, 0]);
     }
 
     #[test]
-    fn formats_without_a_meaning_are_told_once() {
+    fn warns_once_about_unknown_formats() {
         let text = |format: &str| json!({"type": "string", "format": format});
-        let known = with_schema(&json!({"type": "object", "properties": {"a": text("int32"), "b": text("date-time")}}));
+        let existing =
+            with_schema(&json!({"type": "object", "properties": {"a": text("int32"), "b": text("date-time")}}));
         let more =
             with_schema(&json!({"type": "object", "properties": {"a": text("int32"), "b": {"items": text("x")}}}));
-        assert_eq!(warnings(&known, None), [r#"unrecognized format "int32""#]);
-        assert_eq!(warnings(&more, Some(&known)), [r#"unrecognized format "x""#]);
+        assert_eq!(warnings(&existing, None), [r#"unrecognized format "int32""#]);
+        assert_eq!(warnings(&more, Some(&existing)), [r#"unrecognized format "x""#]);
     }
 
     #[test]
-    fn names_are_held_by_who_came_first() {
-        let definition = json!({"spec": {"names": {"plural": "tabs", "singular": "tab", "kind": "Tab", "listKind": "TabList",
+    fn first_crd_keeps_conflicting_names() {
+        let crd = json!({"spec": {"names": {"plural": "tabs", "singular": "tab", "kind": "Tab", "listKind": "TabList",
             "shortNames": ["t", "tb"], "categories": ["all"]}}});
         let held = |resources: &[&str], kinds: &[&str]| {
             [resources, kinds].map(|names| names.iter().map(|&name| name.to_owned()).collect::<BTreeSet<String>>())
         };
-        let (names, condition) = claim(&definition, &held(&[], &[]));
-        assert_eq!((names, condition.0), (definition["spec"]["names"].clone(), "True"));
-        let (names, condition) = claim(&definition, &held(&["tab"], &[]));
+        let (names, condition) = claim_names(&crd, &held(&[], &[]));
+        assert_eq!((names, condition.0), (crd["spec"]["names"].clone(), "True"));
+        let (names, condition) = claim_names(&crd, &held(&["tab"], &[]));
         assert_eq!(condition, ("False", "SingularConflict", "\"tab\" is already in use".to_owned()));
         assert_eq!((names.str_at(&["plural"]), names.str_at(&["singular"])), ("tabs", ""));
-        let (_, condition) = claim(&definition, &held(&["t", "tb"], &[]));
+        let (_, condition) = claim_names(&crd, &held(&["t", "tb"], &[]));
         let both = "[\"t\" is already in use, \"tb\" is already in use]";
         assert_eq!(condition, ("False", "ShortNamesConflict", both.to_owned()));
-        let (_, condition) = claim(&definition, &held(&["tabs"], &["TabList"]));
+        let (_, condition) = claim_names(&crd, &held(&["tabs"], &["TabList"]));
         assert_eq!(condition, ("False", "ListKindConflict", "\"TabList\" is already in use".to_owned()));
     }
 
     #[test]
-    fn definitions_wait_for_authorities_that_can_be_trusted() {
+    fn invalid_ca_bundle_blocks_establishing() {
         let with = |bundle: &str, conditions: &Value| {
             let conversion = json!({"strategy": "Webhook", "webhook": {"clientConfig": {"caBundle": bundle}}});
             json!({"spec": {"conversion": conversion}, "status": {"conditions": conditions}})
         };
         let (none, served) = (json!([]), json!([{"type": "Established", "status": "True"}]));
-        // What tools write where the bundle is put in later: a line feed.
+        // A newline, the placeholder that tools write before the bundle is injected.
         let later = "Cg==";
-        let told = |definition: &Value| established(definition, true).map(|(_, reason, _)| reason);
-        assert_eq!(told(&with(later, &none)), Some("InvalidCABundle"));
-        assert_eq!(told(&with("", &none)), Some("InitialNamesAccepted"));
-        assert_eq!(told(&with(later, &served)), Some("InitialNamesAccepted"));
-        let refused = |new: &str, old: &Value| bundle_error(&with(new, &served), old).is_some();
+        let outcome = |crd: &Value| established(crd, true).map(|(_, reason, _)| reason);
+        assert_eq!(outcome(&with(later, &none)), Some("InvalidCABundle"));
+        assert_eq!(outcome(&with("", &none)), Some("InitialNamesAccepted"));
+        assert_eq!(outcome(&with(later, &served)), Some("InitialNamesAccepted"));
+        let rejected = |new: &str, old: &Value| bundle_error(&with(new, &served), old).is_some();
         let olds = [with("", &none), with("", &served), with(later, &served)];
-        assert_eq!(olds.each_ref().map(|old| refused(later, old)), [false, true, false]);
-        assert!(!refused("", &olds[1]));
+        assert_eq!(olds.each_ref().map(|old| rejected(later, old)), [false, true, false]);
+        assert!(!rejected("", &olds[1]));
     }
 
     #[test]
-    fn groups_of_the_project_ask_for_approval() {
-        let told = |group: &str, said: &str| {
-            let definition = json!({"metadata": {"annotations": {APPROVED: said}}, "spec": {"group": group}});
-            approval(&definition).map(|(status, reason, _)| format!("{status} {reason}")).unwrap_or_default()
+    fn protected_groups_require_approval() {
+        let outcome = |group: &str, annotation: &str| {
+            let crd = json!({"metadata": {"annotations": {APPROVED: annotation}}, "spec": {"group": group}});
+            approval(&crd).map(|(status, reason, _)| format!("{status} {reason}")).unwrap_or_default()
         };
-        assert_eq!(told("example.com", ""), "");
-        assert_eq!(told("x.k8s.io", ""), "False MissingAnnotation");
-        assert_eq!(told("x.k8s.io", "https://github.com/kubernetes/enhancements/pull/1"), "True ApprovedAnnotation");
-        assert_eq!(told("x.k8s.io", "unapproved, testing"), "False UnapprovedAnnotation");
-        assert_eq!(told("x.kubernetes.io", "yes"), "False InvalidAnnotation");
+        assert_eq!(outcome("example.com", ""), "");
+        assert_eq!(outcome("x.k8s.io", ""), "False MissingAnnotation");
+        assert_eq!(outcome("x.k8s.io", "https://github.com/kubernetes/enhancements/pull/1"), "True ApprovedAnnotation");
+        assert_eq!(outcome("x.k8s.io", "unapproved, testing"), "False UnapprovedAnnotation");
+        assert_eq!(outcome("x.kubernetes.io", "yes"), "False InvalidAnnotation");
     }
 }

@@ -1,4 +1,5 @@
-//! Eviction: deletion of a pod that disruption budgets may refuse. Source: `pkg/registry/core/pod/storage/eviction.go`.
+//! The `eviction` subresource: deletes a pod subject to its PodDisruptionBudget (PDB).
+//! Source: `pkg/registry/core/pod/storage/eviction.go`.
 
 use std::sync::Arc;
 
@@ -13,19 +14,19 @@ use crate::http::negotiate::content_type;
 use crate::http::{Ctx, Reply, reply};
 use crate::registry::admit::{Attempt, Operation};
 use crate::registry::options::{DeleteOptions, FieldValidation, WriteOptions};
-use crate::registry::resources::item_name;
+use crate::registry::resources::object_key;
 use crate::registry::{Target, admit, create, delete, objects, storage, update};
 use crate::time;
 
-/// Pods on their way out that a budget remembers.
+/// Limit on a PDB's `disruptedPods`.
 const DISRUPTED_PODS_MAX: usize = 2000;
 
-/// Pods that changed meanwhile are looked at again this often. Source: `EvictionsRetry`.
+/// Limit on retries when the pod changes concurrently. Source: `EvictionsRetry`.
 const ATTEMPTS_MAX: usize = 20;
 
 pub(super) async fn handle(ctx: &Ctx, target: &Target, body: Bytes) -> Result<Reply, Status> {
     let gvk = Gvk::new("policy", "v1", "Eviction");
-    let body = in_stable_version(body);
+    let body = upgrade_to_v1(body);
     let mut eviction = objects::decode(ctx, content_type(&ctx.headers), &body, &gvk, None, FieldValidation::Warn)?;
     create::check_namespace(target, &mut eviction)?;
     if eviction.name() != target.name {
@@ -34,8 +35,8 @@ pub(super) async fn handle(ctx: &Ctx, target: &Target, body: Bytes) -> Result<Re
     let dry_run = ctx.dry_run()?;
     check_dry_run(ctx, &eviction)?;
     let options_of = |eviction: &Value| {
-        let said = eviction.get("deleteOptions").map(DeleteOptions::from_value).transpose()?.unwrap_or_default();
-        Ok::<_, Status>(DeleteOptions { dry_run: said.dry_run || dry_run, is_admitted: true, ..said })
+        let sent = eviction.get("deleteOptions").map(DeleteOptions::from_value).transpose()?.unwrap_or_default();
+        Ok::<_, Status>(DeleteOptions { dry_run: sent.dry_run || dry_run, is_admitted: true, ..sent })
     };
     let attempt = Attempt {
         ctx,
@@ -48,7 +49,7 @@ pub(super) async fn handle(ctx: &Ctx, target: &Target, body: Bytes) -> Result<Re
         dry_run: options_of(&eviction)?.dry_run,
     };
     admit::mutate(&attempt, &mut eviction).await?;
-    // Hooks have a say in how the pod is deleted.
+    // Webhooks may have changed the delete options.
     let options = options_of(&eviction)?;
     admit::validate(&attempt, &eviction).await?;
     evict(ctx, target, &options).await?;
@@ -56,21 +57,21 @@ pub(super) async fn handle(ctx: &Ctx, target: &Target, body: Bytes) -> Result<Re
     Ok(reply::bytes(StatusCode::CREATED, "application/json", status.to_string()))
 }
 
-/// What query and body say of dry runs must not differ. Source: `propagateDryRun`.
+/// Rejects conflicting `dryRun` values in the query and the body. Source: `propagateDryRun`.
 fn check_dry_run(ctx: &Ctx, eviction: &Value) -> Result<(), Status> {
-    let asked: Vec<&str> = ctx.query.all("dryRun").collect();
-    let said = eviction.at(&["deleteOptions", "dryRun"]).and_then(Value::as_array).into_iter().flatten();
-    let said: Vec<&str> = said.filter_map(Value::as_str).collect();
-    if asked.is_empty() || said.is_empty() || asked == said {
+    let in_query: Vec<&str> = ctx.query.all("dryRun").collect();
+    let in_body = eviction.at(&["deleteOptions", "dryRun"]).and_then(Value::as_array).into_iter().flatten();
+    let in_body: Vec<&str> = in_body.filter_map(Value::as_str).collect();
+    if in_query.is_empty() || in_body.is_empty() || in_query == in_body {
         return Ok(());
     }
-    let (asked, said) = (asked.join(" "), said.join(" "));
-    let why = format!("Non-matching dry-run options in request and content: [{asked}] and [{said}]");
-    Err(Status::failure(500, "", why))
+    let (in_query, in_body) = (in_query.join(" "), in_body.join(" "));
+    let message = format!("Non-matching dry-run options in request and content: [{in_query}] and [{in_body}]");
+    Err(Status::failure(500, "", message))
 }
 
-/// Old clients still say the first beta, which has the same fields.
-fn in_stable_version(body: Bytes) -> Bytes {
+/// Rewrites `policy/v1beta1`, which old clients send and which has the same fields, to `policy/v1`.
+fn upgrade_to_v1(body: Bytes) -> Bytes {
     match coracle_json::from_slice::<Value>(&body) {
         Ok(mut sent) if sent.api_version() == "policy/v1beta1" => {
             sent["apiVersion"] = "policy/v1".into();
@@ -82,15 +83,15 @@ fn in_stable_version(body: Bytes) -> Bytes {
 
 async fn evict(ctx: &Ctx, target: &Target, options: &DeleteOptions) -> Result<(), Status> {
     for _ in 0..ATTEMPTS_MAX {
-        let entry = storage::load(&ctx.server, &target.resource, &item_name(&target.namespace, &target.name)).await?;
+        let entry = storage::load(&ctx.server, &target.resource, &object_key(&target.namespace, &target.name)).await?;
         let entry = entry.ok_or_else(|| Status::not_found(target.resource.gvr(), &target.name))?;
         let pod = storage::object(&target.resource, &entry)?;
-        if !ignores_budgets(&pod) {
-            return evict_guarded(ctx, target, &pod, options).await;
+        if !can_ignore_pdb(&pod) {
+            return evict_with_pdb(ctx, target, &pod, options).await;
         }
-        // One that waits may serve in the next moment, and then its budget has a say.
-        let is_waiting = pod.str_at(&["status", "phase"]) == "Pending" && pod.meta_str("deletionTimestamp").is_empty();
-        match remove(ctx, target, &pod, options, is_waiting).await {
+        // A pending pod may start running at any moment, and its PDB would then apply.
+        let is_pending = pod.str_at(&["status", "phase"]) == "Pending" && pod.meta_str("deletionTimestamp").is_empty();
+        match remove(ctx, target, &pod, options, is_pending).await {
             Err(status) if status.is("Conflict") && options.resource_version.is_none() => {}
             done => return done,
         }
@@ -98,49 +99,54 @@ async fn evict(ctx: &Ctx, target: &Target, options: &DeleteOptions) -> Result<()
     Err(Status::stale(target.resource.gvr(), &target.name))
 }
 
-async fn evict_guarded(ctx: &Ctx, target: &Target, pod: &Value, options: &DeleteOptions) -> Result<(), Status> {
-    let unhealthy_of = ask_budget(ctx, target, pod, options).await?;
-    match (remove(ctx, target, pod, options, unhealthy_of.is_some()).await, unhealthy_of) {
-        (Err(status), Some(budget)) if status.is("Conflict") && options.resource_version.is_none() => {
-            Err(still_processed(&budget))
+async fn evict_with_pdb(ctx: &Ctx, target: &Target, pod: &Value, options: &DeleteOptions) -> Result<(), Status> {
+    let bypassed_pdb = check_pdb(ctx, target, pod, options).await?;
+    match (remove(ctx, target, pod, options, bypassed_pdb.is_some()).await, bypassed_pdb) {
+        (Err(status), Some(pdb)) if status.is("Conflict") && options.resource_version.is_none() => {
+            Err(pdb_not_synced(&pdb))
         }
         (done, _) => done,
     }
 }
 
-/// Says in the pod's conditions why it ends, and deletes it; `as_it_is`: unless it changed.
+/// Sets the `DisruptionTarget` condition and deletes the pod. With `if_unchanged`, fails if the pod has changed.
 async fn remove(
     ctx: &Ctx,
     target: &Target,
     pod: &Value,
     options: &DeleteOptions,
-    as_it_is: bool,
+    if_unchanged: bool,
 ) -> Result<(), Status> {
     let mut options = options.clone();
-    if as_it_is && options.resource_version.is_none() {
+    if if_unchanged && options.resource_version.is_none() {
         options.resource_version = Some(pod.resource_version().to_owned());
     }
     if !options.dry_run {
-        let marked = mark(ctx, target, pod, &options).await?;
+        let marked = set_disruption_target(ctx, target, pod, &options).await?;
         options.resource_version = options.resource_version.map(|_| marked);
     }
     delete::delete_object(ctx, target, &options).await.map(drop)
 }
 
-/// Gives back the version that the mark makes.
-async fn mark(ctx: &Ctx, target: &Target, pod: &Value, options: &DeleteOptions) -> Result<String, Status> {
+/// Sets the `DisruptionTarget` condition and returns the new resource version.
+async fn set_disruption_target(
+    ctx: &Ctx,
+    target: &Target,
+    pod: &Value,
+    options: &DeleteOptions,
+) -> Result<String, Status> {
     let mut change = |current: &Value| {
         if current.uid() != pod.uid() {
             return Err(Status::not_found(target.resource.gvr(), &target.name));
         }
         delete::check_preconditions(target, options, current)?;
         let mut next = current.clone();
-        let why = json!({"type": "DisruptionTarget", "status": "True", "lastProbeTime": null,
+        let condition = json!({"type": "DisruptionTarget", "status": "True", "lastProbeTime": null,
             "reason": "EvictionByEvictionAPI", "message": "Eviction API: evicting"});
-        set_condition(&mut next, why, &time::now_text());
+        set_condition(&mut next, condition, &time::now_text());
         Ok(next)
     };
-    let bytes = update::apply(ctx, target, objects::OWN, &write_options(false), &mut change).await?;
+    let bytes = update::apply(ctx, target, objects::INTERNAL, &write_options(false), &mut change).await?;
     Ok(storage::parse(&bytes)?.resource_version().to_owned())
 }
 
@@ -148,35 +154,34 @@ fn write_options(dry_run: bool) -> WriteOptions {
     WriteOptions { dry_run, validation: FieldValidation::Ignore, field_manager: "coracle".to_owned(), force: false }
 }
 
-/// Pods that serve nobody.
-fn ignores_budgets(pod: &Value) -> bool {
+/// Returns whether the pod is finished, pending or terminating, so that evicting it disrupts nothing.
+fn can_ignore_pdb(pod: &Value) -> bool {
     matches!(pod.str_at(&["status", "phase"]), "Succeeded" | "Failed" | "Pending")
         || !pod.meta_str("deletionTimestamp").is_empty()
 }
 
 fn is_ready(pod: &Value) -> bool {
     let conditions = pod.at(&["status", "conditions"]).and_then(Value::as_array);
-    conditions.into_iter().flatten().any(|own| own.str_at(&["type"]) == "Ready" && own.str_at(&["status"]) == "True")
+    conditions
+        .into_iter()
+        .flatten()
+        .any(|condition| condition.str_at(&["type"]) == "Ready" && condition.str_at(&["status"]) == "True")
 }
 
-/// Takes a disruption from the pod's budget. Gives back the name of a budget that lets the pod go for not being healthy.
-async fn ask_budget(
-    ctx: &Ctx,
-    target: &Target,
-    pod: &Value,
-    options: &DeleteOptions,
-) -> Result<Option<String>, Status> {
+/// Consumes a disruption from the pod's PDB. If the pod may bypass its PDB because it is unhealthy, returns that PDB's
+/// name instead.
+async fn check_pdb(ctx: &Ctx, target: &Target, pod: &Value, options: &DeleteOptions) -> Result<Option<String>, Status> {
     let resource =
         ctx.server.resources().find("policy", "v1", "poddisruptionbudgets").ok_or_else(Status::no_such_path)?;
     let prefix = format!("{}/", target.namespace);
-    let budgets = ctx.server.store.local_range(&resource.collection, &prefix);
-    let budgets = budgets.iter().filter_map(|entry| storage::object(&resource, entry).ok());
-    let covers = |budget: &Value| {
-        let selector = budget.at(&["spec", "selector"]).cloned().unwrap_or_default();
+    let pdbs = ctx.server.store.local_range(&resource.collection, &prefix);
+    let pdbs = pdbs.iter().filter_map(|entry| storage::object(&resource, entry).ok());
+    let covers = |pdb: &Value| {
+        let selector = pdb.at(&["spec", "selector"]).cloned().unwrap_or_default();
         LabelSelector::from_value(&selector).is_ok_and(|selector| selector.matches(pod.labels()))
     };
-    let matching: Vec<Value> = budgets.filter(covers).collect();
-    let budget = match matching.as_slice() {
+    let matching: Vec<Value> = pdbs.filter(covers).collect();
+    let pdb = match matching.as_slice() {
         [] => return Ok(None),
         [one] => one,
         _ => {
@@ -186,22 +191,22 @@ async fn ask_budget(
         }
     };
     let healthy_enough = {
-        let number = |field: &str| budget.at(&["status", field]).and_then(Value::as_i64).unwrap_or(0);
-        let always = budget.str_at(&["spec", "unhealthyPodEvictionPolicy"]) == "AlwaysAllow";
+        let number = |field: &str| pdb.at(&["status", field]).and_then(Value::as_i64).unwrap_or(0);
+        let always = pdb.str_at(&["spec", "unhealthyPodEvictionPolicy"]) == "AlwaysAllow";
         let enough = number("currentHealthy") >= number("desiredHealthy") && number("desiredHealthy") > 0;
         !is_ready(pod) && (always || enough)
     };
     if healthy_enough {
-        return Ok(Some(budget.name().to_owned()));
+        return Ok(Some(pdb.name().to_owned()));
     }
-    let place = Target { resource, namespace: target.namespace.clone(), name: budget.name().to_owned() };
-    let mut change = |current: &Value| take_one(current, &target.name);
-    // Who may evict need not be one who may write budgets.
-    let own = Ctx::internal(Arc::clone(&ctx.server));
-    update::apply(&own, &place, "status", &write_options(options.dry_run), &mut change).await.map(|_| None)
+    let pdb_target = Target { resource, namespace: target.namespace.clone(), name: pdb.name().to_owned() };
+    let mut change = |current: &Value| decrement_pdb(current, &target.name);
+    // Write as the server: permission to evict does not imply permission to update PDBs.
+    let internal = Ctx::internal(Arc::clone(&ctx.server));
+    update::apply(&internal, &pdb_target, "status", &write_options(options.dry_run), &mut change).await.map(|_| None)
 }
 
-fn refuse(cause: String) -> Status {
+fn pdb_violation(cause: String) -> Status {
     let message = "Cannot evict pod as it would violate the pod's disruption budget.";
     let mut status = Status::too_many_requests(message, 0);
     let cause = Cause { reason: "DisruptionBudget".to_owned(), message: cause, field: String::new() };
@@ -209,23 +214,23 @@ fn refuse(cause: String) -> Status {
     status
 }
 
-fn still_processed(budget: &str) -> Status {
-    let mut status = refuse(format!("The disruption budget {budget} is still being processed by the server."));
+fn pdb_not_synced(pdb: &str) -> Status {
+    let mut status = pdb_violation(format!("The disruption budget {pdb} is still being processed by the server."));
     if let Some(details) = &mut status.details {
         details.retry_after_seconds = 10;
     }
     status
 }
 
-/// The budget with one disruption less and the pod noted.
-fn take_one(budget: &Value, pod: &str) -> Result<Value, Status> {
-    let number = |path: &[&str]| budget.at(path).and_then(Value::as_i64).unwrap_or(0);
-    let name = budget.name();
+/// Returns the PDB with one disruption consumed and the pod added to `disruptedPods`.
+fn decrement_pdb(pdb: &Value, pod: &str) -> Result<Value, Status> {
+    let number = |path: &[&str]| pdb.at(path).and_then(Value::as_i64).unwrap_or(0);
+    let name = pdb.name();
     if number(&["status", "observedGeneration"]) < number(&["metadata", "generation"]) {
-        return Err(still_processed(name));
+        return Err(pdb_not_synced(name));
     }
     let allowed = number(&["status", "disruptionsAllowed"]);
-    let disrupted = budget.at(&["status", "disruptedPods"]).and_then(Value::as_object).map_or(0, |pods| pods.len());
+    let disrupted = pdb.at(&["status", "disruptedPods"]).and_then(Value::as_object).map_or(0, |pods| pods.len());
     if disrupted > DISRUPTED_PODS_MAX {
         return Err(Status::forbidden(
             &coracle_api_meta::Gvr::new("policy", "v1", "poddisruptionbudgets"),
@@ -234,9 +239,9 @@ fn take_one(budget: &Value, pod: &str) -> Result<Value, Status> {
         ));
     }
     if allowed <= 0 {
-        return Err(refuse(why_not(budget)));
+        return Err(pdb_violation(violation_cause(pdb)));
     }
-    let mut next = budget.clone();
+    let mut next = pdb.clone();
     next["status"]["disruptionsAllowed"] = (allowed - 1).into();
     next["status"]["disruptedPods"][pod] = time::now_text().into();
     if allowed == 1 {
@@ -248,16 +253,16 @@ fn take_one(budget: &Value, pod: &str) -> Result<Value, Status> {
     Ok(next)
 }
 
-/// Why a budget lets no pod go.
-fn why_not(budget: &Value) -> String {
-    let name = budget.name();
-    let number = |field: &str| budget.at(&["status", field]).and_then(Value::as_i64).unwrap_or(0);
+/// Explains why a PDB allows no disruption.
+fn violation_cause(pdb: &Value) -> String {
+    let name = pdb.name();
+    let number = |field: &str| pdb.at(&["status", field]).and_then(Value::as_i64).unwrap_or(0);
     let (desired, current) = (number("desiredHealthy"), number("currentHealthy"));
-    let conditions = budget.at(&["status", "conditions"]).and_then(Value::as_array);
-    let condition = conditions.into_iter().flatten().find(|own| own.str_at(&["type"]) == "DisruptionAllowed");
-    let said = condition.filter(|own| own.str_at(&["status"]) == "False" && !own.str_at(&["message"]).is_empty());
-    let said = said.map(|own| (own.str_at(&["reason"]), own.str_at(&["message"])));
-    match said {
+    let conditions = pdb.at(&["status", "conditions"]).and_then(Value::as_array);
+    let condition = conditions.into_iter().flatten().find(|item| item.str_at(&["type"]) == "DisruptionAllowed");
+    let failure = condition.filter(|item| item.str_at(&["status"]) == "False" && !item.str_at(&["message"]).is_empty());
+    let failure = failure.map(|item| (item.str_at(&["reason"]), item.str_at(&["message"])));
+    match failure {
         Some(("SyncFailed", message)) => format!(
             "The disruption budget {name} does not allow evicting pods currently because it failed sync: {message}"
         ),

@@ -1,4 +1,4 @@
-//! `log`, `exec`, `attach` and `portforward`: passed on to the kubelet of the pod's node.
+//! The `log`, `exec`, `attach` and `portforward` subresources, which are proxied to the pod's kubelet.
 //! Source: `pkg/registry/core/pod/rest`, `pkg/registry/core/pod/strategy.go` (`streamLocation`, `LogLocation`).
 
 use std::sync::Arc;
@@ -17,16 +17,16 @@ use crate::config::NodeTarget;
 use crate::http::authz::Verdict;
 use crate::http::query::encode;
 use crate::http::{Ctx, Reply, authz, reply};
-use crate::registry::resources::item_name;
+use crate::registry::resources::object_key;
 use crate::registry::{Target, storage};
 
-/// Parameters that the kubelet reads, and their names in the kubelet's API where they differ.
+/// The query parameters that are forwarded. `STREAMS` also gives their names in the kubelet API.
 const LOG: [&str; 8] =
     ["follow", "previous", "timestamps", "sinceSeconds", "sinceTime", "limitBytes", "tailLines", "stream"];
 const STREAMS: [(&str, &str); 4] = [("stdin", "input"), ("stdout", "output"), ("stderr", "error"), ("tty", "tty")];
 const KUBELET_PORT: u16 = 10250;
-/// What is read of a kubelet's refusal. Source: `maxReadLength`.
-const REFUSAL_BYTES_MAX: usize = 50_000;
+/// Limit on how much of a kubelet's error response is read. Source: `maxReadLength`.
+const ERROR_BODY_BYTES_MAX: usize = 50_000;
 
 fn stored_node(ctx: &Ctx, name: &str) -> Result<Value, Status> {
     let entry = ctx.server.store.local_get(&coracle_store::Key::new("nodes", name));
@@ -34,7 +34,7 @@ fn stored_node(ctx: &Ctx, name: &str) -> Result<Value, Status> {
     storage::parse(&entry.value)
 }
 
-/// What stands between a client's WebSocket and a kubelet that does not declare that it speaks it. Source: KEP-4006.
+/// Returns the protocol translation for a kubelet that does not declare WebSocket support. Source: KEP-4006.
 fn translation(subresource: &str, node: &Value, options: &Value) -> Option<Translation> {
     let mut features = node.at(&["status", "declaredFeatures"]).and_then(Value::as_array).into_iter().flatten();
     if features.any(|feature| feature.as_str() == Some("ExtendWebSocketsToKubelet")) {
@@ -48,7 +48,7 @@ fn translation(subresource: &str, node: &Value, options: &Value) -> Option<Trans
     }
 }
 
-/// How to reach the kubelet of a node.
+/// Returns the addresses and port of a node's kubelet.
 pub(super) fn node_target(ctx: &Ctx, name: &str) -> Result<NodeTarget, Status> {
     Ok(target_of(&stored_node(ctx, name)?))
 }
@@ -78,19 +78,19 @@ fn containers(pod: &Value) -> Vec<&str> {
     all.map(|container| container.str_at(&["name"])).collect()
 }
 
-/// The container that was asked for, or the only one there is.
-fn container<'a>(asked: &'a str, pod: &'a Value) -> Result<&'a str, Status> {
+/// Returns the requested container, or else the only or the default one.
+fn container<'a>(requested: &'a str, pod: &'a Value) -> Result<&'a str, Status> {
     let all = containers(pod);
     let name = pod.name();
-    if !asked.is_empty() {
-        return if all.contains(&asked) {
-            Ok(asked)
+    if !requested.is_empty() {
+        return if all.contains(&requested) {
+            Ok(requested)
         } else {
-            Err(Status::bad_request(format!("container {asked} is not valid for pod {name}")))
+            Err(Status::bad_request(format!("container {requested} is not valid for pod {name}")))
         };
     }
-    let own = pod.at(&["spec", "containers"]).and_then(Value::as_array).map(Vec::as_slice).unwrap_or_default();
-    if let [one] = own {
+    let regular = pod.at(&["spec", "containers"]).and_then(Value::as_array).map(Vec::as_slice).unwrap_or_default();
+    if let [one] = regular {
         return Ok(one.str_at(&["name"]));
     }
     let default = pod.annotations().and_then(|all| all.get("kubectl.kubernetes.io/default-container"));
@@ -99,7 +99,7 @@ fn container<'a>(asked: &'a str, pod: &'a Value) -> Result<&'a str, Status> {
     }
     let names = |field: &str| {
         let list = pod.at(&["spec", field]).and_then(Value::as_array).into_iter().flatten();
-        list.map(|own| own.str_at(&["name"])).collect::<Vec<_>>().join(" ")
+        list.map(|container| container.str_at(&["name"])).collect::<Vec<_>>().join(" ")
     };
     let init = names("initContainers");
     let mut text =
@@ -110,7 +110,7 @@ fn container<'a>(asked: &'a str, pod: &'a Value) -> Result<&'a str, Status> {
     Err(Status::bad_request(text))
 }
 
-/// `options` say how to connect, which is no matter of logs.
+/// Builds the kubelet URL path and query. `options` are unused for logs.
 fn path(ctx: &Ctx, target: &Target, pod: &Value, options: &Value) -> Result<String, Status> {
     let (namespace, name) = (&target.namespace, &target.name);
     let mut parameters: Vec<(String, String)> = Vec::new();
@@ -128,13 +128,13 @@ fn path(ctx: &Ctx, target: &Target, pod: &Value, options: &Value) -> Result<Stri
             format!("/portForward/{namespace}/{name}")
         }
         _ => {
-            for (sent, own) in STREAMS {
+            for (sent, kubelet_name) in STREAMS {
                 if options.get(sent) == Some(&Value::Bool(true)) {
-                    parameters.push((own.to_owned(), "1".to_owned()));
+                    parameters.push((kubelet_name.to_owned(), "1".to_owned()));
                 }
             }
-            let words = list("command").filter_map(Value::as_str);
-            parameters.extend(words.map(|word| ("command".to_owned(), word.to_owned())));
+            let arguments = list("command").filter_map(Value::as_str);
+            parameters.extend(arguments.map(|argument| ("command".to_owned(), argument.to_owned())));
             format!("/{kind}/{namespace}/{name}/{}", encode(container(options.str_at(&["container"]), pod)?))
         }
     };
@@ -176,16 +176,17 @@ fn check_log_options(ctx: &Ctx, name: &str) -> Result<(), Status> {
         }
         "Stdout" | "Stderr" => {}
         other => {
-            let known = ["All", "Stderr", "Stdout"];
-            errors.push(FieldError::not_supported(&FieldPath::new("stream"), other, &known));
+            let supported = ["All", "Stderr", "Stdout"];
+            errors.push(FieldError::not_supported(&FieldPath::new("stream"), other, &supported));
         }
     }
     let kind = Gvk::new("", "v1", "PodLogOptions");
     if errors.is_empty() { Ok(()) } else { Err(Status::invalid(&kind, name, &errors)) }
 }
 
-/// A stream opened by GET does what POST does, so it needs the same right. Source: `ensureAuthorizedForVerb`.
-async fn may_create(ctx: &Ctx, target: &Target) -> Result<(), Status> {
+/// Requires the `create` verb for a stream opened with GET, which has the same effect as POST.
+/// Source: `ensureAuthorizedForVerb`.
+async fn authorize_create(ctx: &Ctx, target: &Target) -> Result<(), Status> {
     if ctx.info.verb == "create" {
         return Ok(());
     }
@@ -206,15 +207,15 @@ pub(super) async fn handle(ctx: &Arc<Ctx>, target: &Target, mut request: Request
     let is_log = ctx.info.subresource == "log";
     let options = if is_log {
         check_log_options(ctx, &target.name)?;
-        // Some clients offer HTTP/2 so in every request, and a kubelet does not take it up.
+        // Some clients offer an h2c upgrade on every request, which the kubelet does not accept.
         request.headers_mut().remove(header::UPGRADE);
         Value::Null
     } else {
         let options = connect::admit(ctx, target).await?;
-        may_create(ctx, target).await?;
+        authorize_create(ctx, target).await?;
         options
     };
-    let item = item_name(&target.namespace, &target.name);
+    let item = object_key(&target.namespace, &target.name);
     let entry = storage::load(&ctx.server, resource, &item).await?;
     let entry = entry.ok_or_else(|| Status::not_found(resource.gvr(), &target.name))?;
     let pod = storage::object(resource, &entry)?;
@@ -238,29 +239,30 @@ pub(super) async fn handle(ctx: &Arc<Ctx>, target: &Target, mut request: Request
         let address = node.addresses.first().map_or_else(|| node.name.clone(), ToString::to_string);
         Status::internal(format!("dial tcp {address}:{}: {error}", node.kubelet_port))
     })?;
-    let answer = tunnel::forward(&ctx.server, stream, &node.name, &path, request).await?;
-    if is_log { log(&target.name, answer).await } else { Ok(answer) }
+    let response = tunnel::forward(&ctx.server, stream, &node.name, &path, request).await?;
+    if is_log { log(&target.name, response).await } else { Ok(response) }
 }
 
-/// The log that a kubelet sends, or its refusal, which is plain text. Source: `GenericHttpResponseChecker`.
-async fn log(pod: &str, mut answer: Reply) -> Result<Reply, Status> {
-    let code = answer.status().as_u16();
+/// Returns the kubelet's log response, or converts its plain-text error to a Status.
+/// Source: `GenericHttpResponseChecker`.
+async fn log(pod: &str, mut response: Reply) -> Result<Reply, Status> {
+    let code = response.status().as_u16();
     if (200..=206).contains(&code) {
-        // Whatever the log looks like.
-        answer.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("text/plain"));
-        return Ok(answer);
+        // Override any sniffed content type.
+        response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("text/plain"));
+        return Ok(response);
     }
-    let (mut body, mut text) = (answer.into_body(), Vec::new());
-    while text.len() < REFUSAL_BYTES_MAX
+    let (mut body, mut text) = (response.into_body(), Vec::new());
+    while text.len() < ERROR_BODY_BYTES_MAX
         && let Some(frame) = body.frame().await
     {
         if let Ok(data) = frame.map_err(Status::internal)?.into_data() {
             text.extend_from_slice(&data);
         }
     }
-    text.truncate(REFUSAL_BYTES_MAX);
+    text.truncate(ERROR_BODY_BYTES_MAX);
     let text = String::from_utf8_lossy(&text);
-    let (why, message) = match code {
+    let (status_reason, message) = match code {
         400 => return Err(Status::bad_request(text)),
         500 => return Err(Status::internal(text)),
         401 => (reason::UNAUTHORIZED, "the server has asked for the client to provide credentials".to_owned()),
@@ -268,7 +270,7 @@ async fn log(pod: &str, mut answer: Reply) -> Result<Reply, Status> {
         404 => (reason::NOT_FOUND, "the server could not find the requested resource".to_owned()),
         _ => ("", format!("the server responded with the status code {code} but did not return more information")),
     };
-    let mut status = Status::failure(code, why, format!("{message} ( pods/log {pod})"));
+    let mut status = Status::failure(code, status_reason, format!("{message} ( pods/log {pod})"));
     status.details =
         Some(StatusDetails { name: pod.to_owned(), kind: "pods/log".to_owned(), ..StatusDetails::default() });
     Err(status)
@@ -281,16 +283,16 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn refusals_of_kubelets_are_told_as_upstream_tells_them() {
+    async fn maps_kubelet_errors_like_upstream() {
         for (code, message) in [
             (400, "it waits"),
             (500, "Internal error occurred: it waits"),
             (404, "the server could not find the requested resource ( pods/log p)"),
             (302, "the server responded with the status code 302 but did not return more information ( pods/log p)"),
         ] {
-            let mut answer = Reply::new(full_body("it waits"));
-            *answer.status_mut() = StatusCode::from_u16(code).expect("a code");
-            let Err(status) = log("p", answer).await else { panic!("{code} is no log") };
+            let mut response = Reply::new(full_body("it waits"));
+            *response.status_mut() = StatusCode::from_u16(code).expect("a code");
+            let Err(status) = log("p", response).await else { panic!("{code} should be an error") };
             assert_eq!((status.code, &*status.message), (code, message));
         }
     }

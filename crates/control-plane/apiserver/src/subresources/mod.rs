@@ -1,10 +1,10 @@
-//! Subresources, and what writes of some kinds do beside the write.
+//! Subresources, and the side effects of writing Services and CRDs.
 
 pub(crate) mod allocate;
 mod binding;
 mod connect;
 pub(crate) mod crd;
-pub(crate) mod crd_clean_up;
+pub(crate) mod crd_finalizer;
 mod eviction;
 mod kubelet;
 mod proxy;
@@ -23,17 +23,17 @@ use http::Request;
 use crate::http::{Ctx, Reply, body};
 use crate::registry::{Target, patch, read, update};
 
-/// Subresources that hold the object itself and are read and written as it is.
+/// Subresources whose body is the parent object.
 const OF_OBJECT: [&str; 5] = ["status", "ephemeralcontainers", "resize", "approval", "finalize"];
 
 pub(crate) async fn handle(ctx: &Arc<Ctx>, target: &Target, request: Request<Body>) -> Result<Reply, Status> {
     let resource = &target.resource;
     let name = ctx.info.subresource.as_str();
     let verb = ctx.info.verb.as_str();
-    let row = resource.subresource(name).ok_or_else(Status::no_such_path)?;
-    // OPTIONS has no verb, and is for what is behind the proxy to answer.
+    let subresource = resource.subresource(name).ok_or_else(Status::no_such_path)?;
+    // OPTIONS has no verb and is passed to the proxy's backend.
     let options = name == "proxy" && ctx.method == http::Method::OPTIONS && verb.is_empty();
-    if !options && !row.verbs.iter().any(|own| own == verb) {
+    if !options && !subresource.verbs.iter().any(|item| item == verb) {
         return Err(match resource.custom {
             Some(_) => Status::method_not_allowed(resource.gvr(), verb),
             None => Status::no_such_method(),
@@ -55,7 +55,7 @@ async fn of_object(ctx: &Ctx, target: &Target, name: &str, request: Request<Body
     if ctx.info.verb == "get" {
         return read::get(ctx, target).await;
     }
-    // Before anything is written, as for the object itself.
+    // Negotiate before writing, as for the main resource.
     ctx.accept_of(&target.resource)?;
     let body = body::read_whole(request.into_body()).await?;
     if ctx.info.verb == "patch" {
@@ -65,9 +65,9 @@ async fn of_object(ctx: &Ctx, target: &Target, name: &str, request: Request<Body
 }
 
 pub(crate) use binding::collection as bind;
-pub(crate) use proxy::service_place;
+pub(crate) use proxy::resolve_service;
 
-/// Puts `condition` in the place of the one of its type; `lastTransitionTime` is `now` if the status changes.
+/// Adds or replaces a condition by type. `lastTransitionTime` becomes `now` if the status changes.
 fn set_condition(object: &mut Value, mut condition: Value, now: &str) {
     if !object["status"].is_object() {
         object["status"] = json!({});
@@ -76,7 +76,7 @@ fn set_condition(object: &mut Value, mut condition: Value, now: &str) {
         object["status"]["conditions"] = json!([]);
     }
     let Some(list) = object["status"]["conditions"].as_array_mut() else { return };
-    let old = list.iter_mut().find(|own| own["type"] == condition["type"]);
+    let old = list.iter_mut().find(|item| item["type"] == condition["type"]);
     condition["lastTransitionTime"] = match &old {
         Some(old) if old["status"] == condition["status"] => old["lastTransitionTime"].clone(),
         _ => now.into(),

@@ -1,5 +1,5 @@
-//! `proxy` of nodes, pods and services. Source: `k8s.io/apimachinery/pkg/util/proxy/upgradeaware.go`,
-//! `pkg/registry/core/{node,pod,service}/strategy.go`.
+//! The `proxy` subresource of nodes, pods and Services.
+//! Source: `k8s.io/apimachinery/pkg/util/proxy/upgradeaware.go`, `pkg/registry/core/{node,pod,service}/strategy.go`.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -10,20 +10,21 @@ use coracle_client::Body;
 use coracle_store::Store;
 use http::{HeaderValue, Method, Request, StatusCode, header};
 
-use super::rewrite::{self, Rewriting};
+use super::rewrite::{self, UrlRewriter};
 use super::{connect, kubelet, tunnel};
 use crate::config::ByteStream;
 use crate::http::query::{decode, encode};
 use crate::http::{Ctx, Reply, reply};
 use crate::outgoing::{self, Destination, Trust};
-use crate::registry::fields::Facts;
-use crate::registry::resources::item_name;
+use crate::registry::entry_cache::EntryCache;
+use crate::registry::resources::object_key;
 use crate::registry::{Target, storage};
 
 const SLICES: &str = "discovery.k8s.io/endpointslices";
-/// Addresses that are looked at for one request: who writes the slices of a namespace decides how many there are.
+/// Limit on the addresses examined per request, because users control the size of EndpointSlices.
 const ADDRESSES_MAX: usize = 1000;
-/// What a backend says about other origins is not true of this server. Source: `corsRemovingTransport`.
+/// The backend's CORS headers, which do not apply to this server and are removed.
+/// Source: `corsRemovingTransport`.
 const CORS: [&str; 4] = [
     "access-control-allow-credentials",
     "access-control-allow-headers",
@@ -32,29 +33,29 @@ const CORS: [&str; 4] = [
 ];
 
 /// `[scheme:]name[:port]`.
-struct Place<'a> {
+struct ProxyName<'a> {
     scheme: &'a str,
     name: &'a str,
     port: &'a str,
 }
 
 /// Source: `SplitSchemeNamePort`.
-fn place<'a>(plural: &str, text: &'a str) -> Result<Place<'a>, Status> {
+fn parse_proxy_name<'a>(plural: &str, text: &'a str) -> Result<ProxyName<'a>, Status> {
     let parts: Vec<&str> = text.split(':').collect();
-    let place = match parts.as_slice() {
-        [name] => Place { scheme: "", name, port: "" },
-        [name, port] => Place { scheme: "", name, port },
-        [scheme, name, port] => Place { scheme, name, port },
-        _ => Place { scheme: "", name: "", port: "" },
+    let proxy_name = match parts.as_slice() {
+        [name] => ProxyName { scheme: "", name, port: "" },
+        [name, port] => ProxyName { scheme: "", name, port },
+        [scheme, name, port] => ProxyName { scheme, name, port },
+        _ => ProxyName { scheme: "", name: "", port: "" },
     };
-    if place.name.is_empty() || !matches!(place.scheme, "" | "http" | "https") {
+    if proxy_name.name.is_empty() || !matches!(proxy_name.scheme, "" | "http" | "https") {
         let what = plural.trim_end_matches('s');
         return Err(Status::bad_request(format!("invalid {what} request {text:?}")));
     }
-    Ok(place)
+    Ok(proxy_name)
 }
 
-/// The other side.
+/// The server that a request is proxied to.
 enum Backend {
     Kubelet(crate::config::NodeTarget),
     Address { secure: bool, address: SocketAddr },
@@ -62,67 +63,68 @@ enum Backend {
 
 pub(super) async fn handle(ctx: &Arc<Ctx>, target: &Target, request: Request<Body>) -> Result<Reply, Status> {
     let options = connect::admit(ctx, target).await?;
-    let place = place(&target.resource.plural, &target.name)?;
-    let backend = backend(ctx, target, &place)?;
-    let own_path = request.uri().path().to_owned();
-    let wanted = options.str_at(&["path"]);
-    let rest = if wanted == connect::path(ctx) {
-        if let Some(redirect) = redirect(ctx, &own_path) {
+    let proxy_name = parse_proxy_name(&target.resource.plural, &target.name)?;
+    let backend = backend(ctx, target, &proxy_name)?;
+    let request_path = request.uri().path().to_owned();
+    let requested = options.str_at(&["path"]);
+    let rest = if requested == connect::path(ctx) {
+        if let Some(redirect) = redirect(ctx, &request_path) {
             return Ok(redirect);
         }
-        format!("/{}", raw_rest(ctx, target, &own_path)?)
+        format!("/{}", raw_rest(ctx, target, &request_path)?)
     } else {
-        // Hooks say where to.
-        let parts: Vec<String> = wanted.trim_start_matches('/').split('/').map(encode).collect();
+        // A webhook changed the path.
+        let parts: Vec<String> = requested.trim_start_matches('/').split('/').map(encode).collect();
         format!("/{}", parts.join("/"))
     };
     let path = format!("{rest}{}", query(ctx));
     let (stream, authority) = open(ctx, &backend).await?;
     let host = host(&request).unwrap_or_else(|| authority.clone());
-    let rewriting = Rewriting::new(&own_path, &rest, &authority, &host);
+    let rewriter = UrlRewriter::new(&request_path, &rest, &authority, &host);
     let mut request = request;
-    tunnel::forget_user(request.headers_mut());
-    rewriting.announce(request.headers_mut());
+    tunnel::strip_user_headers(request.headers_mut());
+    rewriter.announce(request.headers_mut());
     tunnel::add_forwarded_for(request.headers_mut(), ctx.peer_address);
-    let mut answer = tunnel::forward(&ctx.server, stream, &host, &path, request).await?;
-    if answer.status() == StatusCode::SWITCHING_PROTOCOLS {
-        return Ok(answer);
+    let mut response = tunnel::forward(&ctx.server, stream, &host, &path, request).await?;
+    if response.status() == StatusCode::SWITCHING_PROTOCOLS {
+        return Ok(response);
     }
     for name in CORS {
-        answer.headers_mut().remove(name);
+        response.headers_mut().remove(name);
     }
-    rewrite::answer(&rewriting, answer).await
+    rewrite::rewrite_response(&rewriter, response).await
 }
 
-/// The name that the client called this server by: backends see it.
+/// Returns the host name that the client used, which is passed to the backend.
 fn host(request: &Request<Body>) -> Option<String> {
     let sent = request.headers().get(header::HOST).and_then(|value| value.to_str().ok()).map(str::to_owned);
     sent.or_else(|| request.uri().authority().map(ToString::to_string))
 }
 
-fn backend(ctx: &Ctx, target: &Target, place: &Place<'_>) -> Result<Backend, Status> {
-    let secure = place.scheme == "https";
+fn backend(ctx: &Ctx, target: &Target, proxy_name: &ProxyName<'_>) -> Result<Backend, Status> {
+    let secure = proxy_name.scheme == "https";
     match target.resource.plural.as_str() {
         "nodes" => {
-            let mut node = kubelet::node_target(ctx, place.name)?;
-            // This server calls with rights of its own, and must not call itself. Source: `IsProxyableHostname`.
+            let mut node = kubelet::node_target(ctx, proxy_name.name)?;
+            // The server connects with its own credentials, so it must not be pointed at itself.
+            // Source: `IsProxyableHostname`.
             let has_address = !node.addresses.is_empty();
             node.addresses.retain(|address| is_global(*address));
             if has_address && node.addresses.is_empty() {
                 return Err(Status::bad_request("address not allowed"));
             }
-            if place.port.is_empty() || place.port == node.kubelet_port.to_string() {
+            if proxy_name.port.is_empty() || proxy_name.port == node.kubelet_port.to_string() {
                 return Ok(Backend::Kubelet(node));
             }
             let address = node.addresses.first();
             let address = address.ok_or_else(|| Status::bad_request("address not allowed"))?;
-            Ok(Backend::Address { secure, address: SocketAddr::new(*address, number(place.port)?) })
+            Ok(Backend::Address { secure, address: SocketAddr::new(*address, number(proxy_name.port)?) })
         }
-        "pods" => Ok(Backend::Address { secure, address: pod(ctx, target, place)? }),
+        "pods" => Ok(Backend::Address { secure, address: pod(ctx, target, proxy_name)? }),
         _ => {
             let store = &*ctx.server.store;
-            let allowed = |own: &Value, address: &str| of_pod(store, &target.namespace, own, address);
-            let address = service(store, &target.namespace, place, &allowed)?;
+            let allowed = |endpoint: &Value, address: &str| belongs_to_pod(store, &target.namespace, endpoint, address);
+            let address = service(store, &target.namespace, proxy_name, &allowed)?;
             Ok(Backend::Address { secure, address })
         }
     }
@@ -138,18 +140,18 @@ async fn open(ctx: &Ctx, backend: &Backend) -> Result<(Box<dyn ByteStream>, Stri
         }
         Backend::Address { secure: false, address } => {
             let dialed = config.pods.dial(*address).await;
-            let stream = dialed.map_err(|error| unreachable(&outgoing::dial_failed(*address, &error)))?;
+            let stream = dialed.map_err(|error| unreachable(&outgoing::dial_error_message(*address, &error)))?;
             Ok((stream, address.to_string()))
         }
         Backend::Address { secure: true, address } => {
             let to = Destination {
-                place: outgoing::Place::Pod(*address),
+                location: outgoing::Location::Pod(*address),
                 server_name: address.ip().to_string(),
-                trust: Trust::Anyone,
-                identity: outgoing::Identity::Nobody,
+                trust: Trust::Insecure,
+                identity: outgoing::Identity::Anonymous,
             };
             let connecting = ctx.server.outgoing.connect(&to);
-            let stream = connecting.await.map_err(|why| unreachable(&why))?;
+            let stream = connecting.await.map_err(|cause| unreachable(&cause))?;
             Ok((stream, address.to_string()))
         }
     }
@@ -163,24 +165,24 @@ fn number(text: &str) -> Result<u16, Status> {
     text.parse().map_err(|_| Status::bad_request(format!("invalid port {text:?}")))
 }
 
-/// With its question mark, if there is one.
+/// Returns the query with its leading `?`, or an empty string.
 fn query(ctx: &Ctx) -> String {
     ctx.uri.query().filter(|query| !query.is_empty()).map_or_else(String::new, |query| format!("?{query}"))
 }
 
-/// What follows `proxy` in the path, still escaped.
+/// Returns the path after `proxy`, still escaped.
 fn raw_rest<'a>(ctx: &Ctx, target: &Target, path: &'a str) -> Result<&'a str, Status> {
-    // `api`, `v1`, the namespace, the resource, its name and `proxy`.
+    // Skip `api`, `v1`, the namespace segments, the resource, its name and `proxy`.
     let before = if target.namespace.is_empty() { 5 } else { 7 };
     let rest = path.trim_start_matches('/').splitn(before + 1, '/').nth(before).unwrap_or_default();
-    // Admission saw the path without escapes. Slashes that are escaped before it would make it another one.
+    // Admission saw the unescaped path. Escaped slashes in earlier segments would make this one differ from it.
     if decode(rest, false).trim_end_matches('/') == ctx.info.rest.trim_end_matches('/') {
         return Ok(rest);
     }
     Err(Status::bad_request(format!("invalid path {path:?}")))
 }
 
-/// Browsers need the slash at the end for links to work.
+/// Redirects to the path with a trailing slash, which browsers need to resolve relative links.
 fn redirect(ctx: &Ctx, path: &str) -> Option<Reply> {
     if !ctx.info.rest.is_empty() || !matches!(ctx.method, Method::GET | Method::HEAD) {
         return None;
@@ -191,31 +193,31 @@ fn redirect(ctx: &Ctx, path: &str) -> Option<Reply> {
     Some(reply)
 }
 
-/// Where the port of a Service is: one of its ready endpoints, or what an `ExternalName` says.
-pub(crate) fn service_place(
+/// Resolves a Service port to one of its ready endpoints, or to its `externalName`.
+pub(crate) fn resolve_service(
     store: &dyn Store,
     namespace: &str,
     name: &str,
     port: u16,
-) -> Result<outgoing::Place, Status> {
+) -> Result<outgoing::Location, Status> {
     let found = load(store, "services", namespace, name)?;
-    // Upstream's lister names what it misses in the singular.
+    // Upstream's lister uses the singular in this error.
     let found = found.ok_or_else(|| Status::not_found(&Gvr::new("", "v1", "service"), name))?;
     if found.str_at(&["spec", "type"]) == "ExternalName" {
-        return Ok(outgoing::Place::Host { host: found.str_at(&["spec", "externalName"]).to_owned(), port });
+        return Ok(outgoing::Location::Host { host: found.str_at(&["spec", "externalName"]).to_owned(), port });
     }
-    let place = Place { scheme: "https", name, port: &port.to_string() };
-    Ok(outgoing::Place::Pod(service(store, namespace, &place, &|_, _| true)?))
+    let proxy_name = ProxyName { scheme: "https", name, port: &port.to_string() };
+    Ok(outgoing::Location::Pod(service(store, namespace, &proxy_name, &|_, _| true)?))
 }
 
 fn load(store: &dyn Store, collection: &str, namespace: &str, name: &str) -> Result<Option<Value>, Status> {
-    let entry = store.local_get(&coracle_store::Key::new(collection, item_name(namespace, name)));
+    let entry = store.local_get(&coracle_store::Key::new(collection, object_key(namespace, name)));
     entry.map(|entry| storage::parse(&entry.value)).transpose()
 }
 
 /// Source: Go's `net.IP.IsGlobalUnicast`.
 fn is_global(address: IpAddr) -> bool {
-    // IPv4 may come as IPv6.
+    // Handle IPv4-mapped IPv6 addresses.
     let address = address.to_canonical();
     let link_local = match address {
         IpAddr::V4(address) => address.is_link_local() || address.is_broadcast(),
@@ -224,16 +226,17 @@ fn is_global(address: IpAddr) -> bool {
     !(address.is_loopback() || address.is_unspecified() || address.is_multicast() || link_local)
 }
 
-fn pod(ctx: &Ctx, target: &Target, place: &Place<'_>) -> Result<SocketAddr, Status> {
-    let pod = load(&*ctx.server.store, "pods", &target.namespace, place.name)?;
-    let pod = pod.ok_or_else(|| Status::not_found(target.resource.gvr(), place.name))?;
+fn pod(ctx: &Ctx, target: &Target, proxy_name: &ProxyName<'_>) -> Result<SocketAddr, Status> {
+    let pod = load(&*ctx.server.store, "pods", &target.namespace, proxy_name.name)?;
+    let pod = pod.ok_or_else(|| Status::not_found(target.resource.gvr(), proxy_name.name))?;
     let address: Option<IpAddr> = pod.str_at(&["status", "podIP"]).parse().ok();
     let address = address.filter(|address| is_global(*address));
     let address = address.ok_or_else(|| Status::bad_request("address not allowed"))?;
     let list = pod.at(&["spec", "containers"]).and_then(Value::as_array).into_iter().flatten();
-    let mut ports = list.filter_map(|own| own.get("ports")?.as_array()?.first()?.get("containerPort")?.as_u64());
-    let port = match place.port {
-        "" => ports.next().and_then(|port| u16::try_from(port).ok()).unwrap_or(if place.scheme == "https" {
+    let mut ports =
+        list.filter_map(|container| container.get("ports")?.as_array()?.first()?.get("containerPort")?.as_u64());
+    let port = match proxy_name.port {
+        "" => ports.next().and_then(|port| u16::try_from(port).ok()).unwrap_or(if proxy_name.scheme == "https" {
             443
         } else {
             80
@@ -243,45 +246,52 @@ fn pod(ctx: &Ctx, target: &Target, place: &Place<'_>) -> Result<SocketAddr, Stat
     Ok(SocketAddr::new(address, port))
 }
 
-/// Whether an address of an endpoint is that of the pod that it says it is: clients are not led anywhere else.
-fn of_pod(store: &dyn Store, namespace: &str, endpoint: &Value, address: &str) -> bool {
+/// Returns whether an endpoint address belongs to the pod in its `targetRef`, so that endpoints cannot redirect clients
+/// elsewhere.
+fn belongs_to_pod(store: &dyn Store, namespace: &str, endpoint: &Value, address: &str) -> bool {
     let reference = endpoint.get("targetRef").unwrap_or(&Value::Null);
     let within = reference.str_at(&["namespace"]);
     if reference.str_at(&["kind"]) != "Pod" || !(within.is_empty() || within == namespace) {
         return false;
     }
     let Ok(Some(pod)) = load(store, "pods", namespace, reference.str_at(&["name"])) else { return false };
-    let own = pod.at(&["status", "podIPs"]).and_then(Value::as_array).into_iter().flatten();
-    own.map(|own| own.str_at(&["ip"])).chain([pod.str_at(&["status", "podIP"])]).any(|own| own == address)
+    let pod_ips = pod.at(&["status", "podIPs"]).and_then(Value::as_array).into_iter().flatten();
+    pod_ips.map(|ip| ip.str_at(&["ip"])).chain([pod.str_at(&["status", "podIP"])]).any(|ip| ip == address)
 }
 
-/// Whether an endpoint may be reached at one of its addresses.
+/// Decides whether an address of an endpoint may be used.
 type Allowed<'a> = &'a dyn Fn(&Value, &str) -> bool;
 
-/// One ready endpoint of a service's port, chosen at random among those that are allowed.
-fn service(store: &dyn Store, namespace: &str, place: &Place<'_>, allowed: Allowed<'_>) -> Result<SocketAddr, Status> {
+/// Picks a random ready and allowed endpoint of a Service port.
+fn service(
+    store: &dyn Store,
+    namespace: &str,
+    proxy_name: &ProxyName<'_>,
+    allowed: Allowed<'_>,
+) -> Result<SocketAddr, Status> {
     let gvr = Gvr::new("", "v1", "services");
-    let service = load(store, "services", namespace, place.name)?;
-    let service = service.ok_or_else(|| Status::not_found(&gvr, place.name))?;
+    let service = load(store, "services", namespace, proxy_name.name)?;
+    let service = service.ok_or_else(|| Status::not_found(&gvr, proxy_name.name))?;
     let ports = service.at(&["spec", "ports"]).and_then(Value::as_array).map(Vec::as_slice).unwrap_or_default();
-    let name = match place.port.parse::<u64>() {
+    let name = match proxy_name.port.parse::<u64>() {
         Ok(number) => {
-            let own = ports.iter().find(|port| port.get("port").and_then(Value::as_u64) == Some(number));
-            own.ok_or_else(|| {
-                Status::unavailable(format!("no service port {number} found for service {:?}", place.name))
-            })?
-            .str_at(&["name"])
+            let service_port = ports.iter().find(|port| port.get("port").and_then(Value::as_u64) == Some(number));
+            service_port
+                .ok_or_else(|| {
+                    Status::unavailable(format!("no service port {number} found for service {:?}", proxy_name.name))
+                })?
+                .str_at(&["name"])
         }
-        Err(_) => place.port,
+        Err(_) => proxy_name.port,
     };
-    let found = endpoints(store, namespace, place.name, name, allowed)?;
+    let found = endpoints(store, namespace, proxy_name.name, name, allowed)?;
     if found.is_empty() {
-        return Err(Status::unavailable(format!("no endpoints available for service {:?}", place.name)));
+        return Err(Status::unavailable(format!("no endpoints available for service {:?}", proxy_name.name)));
     }
     Ok(found[rand::random_range(0..found.len())])
 }
 
-/// Ready endpoints of a named port.
+/// Returns the ready endpoints of a named port.
 fn endpoints(
     store: &dyn Store,
     namespace: &str,
@@ -289,13 +299,13 @@ fn endpoints(
     port_name: &str,
     allowed: Allowed<'_>,
 ) -> Result<Vec<SocketAddr>, Status> {
-    let (mut found, mut looked_at): (Vec<SocketAddr>, usize) = (Vec::new(), 0);
+    let (mut found, mut examined): (Vec<SocketAddr>, usize) = (Vec::new(), 0);
     let of_service = LabelSelector::from_pairs([("kubernetes.io/service-name", service)]);
     for entry in store.local_range(SLICES, &format!("{namespace}/")) {
-        if looked_at == ADDRESSES_MAX {
+        if examined == ADDRESSES_MAX {
             break;
         }
-        if !Facts::of(&entry).match_labels(&entry, &of_service) {
+        if !EntryCache::of(&entry).match_labels(&entry, &of_service) {
             continue;
         }
         let slice = storage::parse(&entry.value)?;
@@ -307,8 +317,8 @@ fn endpoints(
                 continue;
             }
             let addresses = endpoint.get("addresses").and_then(Value::as_array).into_iter().flatten();
-            let addresses = addresses.filter_map(Value::as_str).take(ADDRESSES_MAX - looked_at);
-            let addresses = addresses.inspect(|_| looked_at += 1).filter(|address| allowed(endpoint, address));
+            let addresses = addresses.filter_map(Value::as_str).take(ADDRESSES_MAX - examined);
+            let addresses = addresses.inspect(|_| examined += 1).filter(|address| allowed(endpoint, address));
             let addresses = addresses.filter_map(|address| address.parse::<IpAddr>().ok());
             found.extend(addresses.map(|address| SocketAddr::new(address, port)));
         }
@@ -326,9 +336,9 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn of_very_many_addresses_some_are_looked_at_and_none_of_others() {
-        let folder = tempfile::tempdir().expect("folder");
-        let store = Embedded::open(folder.path(), Options::default()).expect("store");
+    async fn bounds_examined_addresses_and_skips_other_services() {
+        let dir = tempfile::tempdir().expect("temp dir");
+        let store = Embedded::open(dir.path(), Options::default()).expect("store");
         let endpoint = json!({"addresses": vec!["10.0.0.1"; 9]});
         let slice = json!({"metadata": {"labels": {"kubernetes.io/service-name": "s"}},
             "ports": [{"name": "", "port": 80}], "endpoints": vec![endpoint; 200]});
@@ -337,15 +347,15 @@ mod tests {
             content: Content::plain(text),
             ttl: None,
         };
-        // What is not of the service is not even read.
+        // Slices of other Services are not parsed.
         let writes = vec![put("n/a", "no slice".to_owned()), put("n/b", slice.to_string())];
         store.commit(Transaction { writes, ..Transaction::default() }).await.expect("written");
-        let asked = Cell::new(0);
-        let refuse = |_: &Value, _: &str| {
-            asked.set(asked.get() + 1);
+        let calls = Cell::new(0);
+        let reject = |_: &Value, _: &str| {
+            calls.set(calls.get() + 1);
             false
         };
-        let found = endpoints(&store, "n", "s", "", &refuse).expect("endpoints");
-        assert_eq!((found.len(), asked.get()), (0, ADDRESSES_MAX));
+        let found = endpoints(&store, "n", "s", "", &reject).expect("endpoints");
+        assert_eq!((found.len(), calls.get()), (0, ADDRESSES_MAX));
     }
 }

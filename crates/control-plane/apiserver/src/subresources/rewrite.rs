@@ -1,5 +1,5 @@
-//! What backends behind `proxy` say about places, so that it leads back through the proxy: `Location` headers and the links
-//! of HTML pages. Source: `k8s.io/apimachinery/pkg/util/proxy/transport.go`.
+//! Rewrites `Location` headers and HTML links in proxied responses, so that they lead back through the proxy.
+//! Source: `k8s.io/apimachinery/pkg/util/proxy/transport.go`.
 
 use std::io::{Read as _, Write as _};
 
@@ -14,13 +14,14 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 
 use crate::http::Reply;
 
-/// Larger pages go through as they are.
+/// Larger pages pass through unchanged.
 const PAGE_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// Pages that their links would make larger than this, too: the way through the proxy is longer than most links.
-const CHANGED_BYTES_MAX: usize = 2 * PAGE_BYTES_MAX;
-/// Room for all pages that are being read, or not taken yet. When there is none, they go through as they are.
+/// Limit on a page after rewriting, since the proxy prefix is longer than most links. Larger pages pass through
+/// unchanged.
+const REWRITTEN_BYTES_MAX: usize = 2 * PAGE_BYTES_MAX;
+/// Memory budget for all buffered pages. When it is exhausted, pages pass through unchanged.
 const PAGES_BYTES_MAX: usize = 256 * 1024 * 1024;
-static ROOM: Semaphore = Semaphore::const_new(PAGES_BYTES_MAX);
+static MEMORY_BUDGET: Semaphore = Semaphore::const_new(PAGES_BYTES_MAX);
 
 /// Attributes that hold URLs, by element.
 const LINKS: [(&str, &[&str]); 28] = [
@@ -57,10 +58,10 @@ const LINKS: [(&str, &[&str]); 28] = [
 /// Elements whose content is not markup.
 const RAW: [&str; 4] = ["script", "style", "textarea", "title"];
 
-/// A page on its way to the client, with the room that it takes.
+/// A buffered page and its share of the memory budget.
 struct Page {
     bytes: Bytes,
-    _room: Option<SemaphorePermit<'static>>,
+    _permit: Option<SemaphorePermit<'static>>,
 }
 
 impl AsRef<[u8]> for Page {
@@ -69,24 +70,24 @@ impl AsRef<[u8]> for Page {
     }
 }
 
-/// How URLs of one exchange are changed.
-pub(super) struct Rewriting {
-    /// The path of this server that stands for the root of the backend.
+/// Rewrites the URLs in one response.
+pub(super) struct UrlRewriter {
+    /// The path on this server that maps to the backend's root.
     prefix: String,
-    /// Path as the backend sees it.
+    /// The path that the backend sees.
     rest: String,
     backend: String,
     host: String,
 }
 
-impl Rewriting {
-    /// `path` is that of the request, `rest` the part for the backend.
+impl UrlRewriter {
+    /// `path` is the request's full path, and `rest` is the part that is sent to the backend.
     pub(super) fn new(path: &str, rest: &str, backend: &str, host: &str) -> Self {
         let prefix = path.strip_suffix(rest).unwrap_or(path).to_owned();
         Self { prefix, rest: rest.to_owned(), backend: backend.to_owned(), host: host.to_owned() }
     }
 
-    /// Tells the backend by which path it was called.
+    /// Sets `X-Forwarded-Uri` to the original path.
     pub(super) fn announce(&self, headers: &mut HeaderMap) {
         let path = join(&self.prefix, &self.rest);
         if let Ok(value) = HeaderValue::from_str(&path) {
@@ -94,16 +95,16 @@ impl Rewriting {
         }
     }
 
-    /// A URL that leads through the proxy, where it was one of the backend.
+    /// Rewrites a backend URL to go through the proxy. Other URLs are unchanged.
     fn url(&self, url: &str) -> String {
         let (authority, rest) = split(url);
-        let elsewhere = !authority.is_empty() && authority != self.backend && authority != self.host;
-        if elsewhere || !rest.starts_with('/') {
+        let is_external = !authority.is_empty() && authority != self.backend && authority != self.host;
+        if is_external || !rest.starts_with('/') {
             return url.to_owned();
         }
         let end = rest.find(['?', '#']).unwrap_or(rest.len());
         let (path, tail) = rest.split_at(end);
-        // Links that name this server itself keep doing so.
+        // Links that name this server keep their scheme and host.
         let start = if !authority.is_empty() && authority == self.host {
             url.get(..url.len() - rest.len()).unwrap_or_default()
         } else {
@@ -116,7 +117,7 @@ impl Rewriting {
     }
 }
 
-/// Authority and what follows it.
+/// Splits a URL into its authority and the rest.
 fn split(url: &str) -> (&str, &str) {
     let scheme = url
         .find("://")
@@ -132,7 +133,7 @@ fn split(url: &str) -> (&str, &str) {
     after.split_at(end)
 }
 
-/// Source: Go's `path.Join`, with the slash at the end kept.
+/// Source: Go's `path.Join`, except that a trailing slash is kept.
 fn join(prefix: &str, path: &str) -> String {
     let whole = format!("{prefix}/{path}");
     let mut parts: Vec<&str> = Vec::new();
@@ -147,56 +148,57 @@ fn join(prefix: &str, path: &str) -> String {
     format!("/{}{slash}", parts.join("/"))
 }
 
-/// The answer of a backend as the client gets it.
-pub(super) async fn answer(rewriting: &Rewriting, mut answer: Reply) -> Result<Reply, Status> {
-    if let Some(location) = answer.headers().get(header::LOCATION) {
+/// Rewrites the `Location` header or the HTML body of a backend's response.
+pub(super) async fn rewrite_response(rewriter: &UrlRewriter, mut response: Reply) -> Result<Reply, Status> {
+    if let Some(location) = response.headers().get(header::LOCATION) {
         let location = location
             .to_str()
             .map_err(|error| Status::internal(format!("error trying to parse Location header: {error}")))?;
-        if let Ok(value) = HeaderValue::from_str(&rewriting.url(location)) {
-            answer.headers_mut().insert(header::LOCATION, value);
+        if let Ok(value) = HeaderValue::from_str(&rewriter.url(location)) {
+            response.headers_mut().insert(header::LOCATION, value);
         }
-        return Ok(answer);
+        return Ok(response);
     }
-    let Some(encoding) = encoding_of_page(answer.headers()) else { return Ok(answer) };
-    let (mut parts, body) = answer.into_parts();
-    let (body, rest, room) = read_page(body).await?;
+    let Some(encoding) = encoding_of_page(response.headers()) else { return Ok(response) };
+    let (mut parts, body) = response.into_parts();
+    let (body, rest, permit) = read_page(body).await?;
     if let Some(rest) = rest {
-        let begun = futures::stream::iter([Ok(Frame::data(body))]);
-        return Ok(Reply::from_parts(parts, StreamBody::new(begun.chain(BodyStream::new(rest))).boxed_unsync()));
+        let first = futures::stream::iter([Ok(Frame::data(body))]);
+        return Ok(Reply::from_parts(parts, StreamBody::new(first.chain(BodyStream::new(rest))).boxed_unsync()));
     }
-    let body = match page(rewriting, &encoding, &body) {
-        Ok(changed) => Bytes::from(changed),
+    let body = match page(rewriter, &encoding, &body) {
+        Ok(rewritten) => Bytes::from(rewritten),
         Err(error) => {
-            tracing::debug!(%error, "a page cannot be read");
+            tracing::debug!(%error, "failed to rewrite a proxied page");
             body
         }
     };
     parts.headers.insert(header::CONTENT_LENGTH, HeaderValue::from(body.len()));
-    Ok(Reply::from_parts(parts, full_body(Bytes::from_owner(Page { bytes: body, _room: room }))))
+    Ok(Reply::from_parts(parts, full_body(Bytes::from_owner(Page { bytes: body, _permit: permit }))))
 }
 
-/// The page, or its beginning and the rest where it is too large, and the room that it takes.
+/// Buffers a page and returns it with its memory permit. If it does not fit, returns what was read and the remaining
+/// body.
 async fn read_page(mut body: Body) -> Result<(Bytes, Option<Body>, Option<SemaphorePermit<'static>>), Status> {
     let mut whole = BytesMut::new();
-    let mut room: Option<SemaphorePermit<'static>> = None;
+    let mut permit: Option<SemaphorePermit<'static>> = None;
     while let Some(frame) = body.frame().await {
         let frame = frame.map_err(|error| Status::internal(format!("read a page: {error}")))?;
         let Ok(data) = frame.into_data() else { continue };
         whole.extend_from_slice(&data);
-        let more = u32::try_from(data.len()).ok().and_then(|bytes| ROOM.try_acquire_many(bytes).ok());
+        let more = u32::try_from(data.len()).ok().and_then(|bytes| MEMORY_BUDGET.try_acquire_many(bytes).ok());
         let Some(more) = more.filter(|_| whole.len() <= PAGE_BYTES_MAX) else {
             return Ok((whole.freeze(), Some(body), None));
         };
-        match &mut room {
-            Some(room) => room.merge(more),
-            None => room = Some(more),
+        match &mut permit {
+            Some(permit) => permit.merge(more),
+            None => permit = Some(more),
         }
     }
-    Ok((whole.freeze(), None, room))
+    Ok((whole.freeze(), None, permit))
 }
 
-/// How a page is packed, where the answer is one that can be read.
+/// Returns the content encoding if the response is an HTML page that can be rewritten.
 fn encoding_of_page(headers: &HeaderMap) -> Option<String> {
     let text = |name: header::HeaderName| headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
     let kind = text(header::CONTENT_TYPE).split(';').next().unwrap_or_default().trim();
@@ -205,39 +207,39 @@ fn encoding_of_page(headers: &HeaderMap) -> Option<String> {
     (kind == "text/html" && !large && matches!(encoding, "" | "gzip" | "deflate")).then(|| encoding.to_owned())
 }
 
-fn page(rewriting: &Rewriting, encoding: &str, body: &[u8]) -> std::io::Result<Vec<u8>> {
+fn page(rewriter: &UrlRewriter, encoding: &str, body: &[u8]) -> std::io::Result<Vec<u8>> {
     let mut plain = Vec::new();
     let max = PAGE_BYTES_MAX as u64 + 1;
     match encoding {
         "gzip" => flate2::read::GzDecoder::new(body).take(max).read_to_end(&mut plain)?,
         "deflate" => flate2::read::DeflateDecoder::new(body).take(max).read_to_end(&mut plain)?,
-        _ => return html(rewriting, body),
+        _ => return html(rewriter, body),
     };
     if plain.len() > PAGE_BYTES_MAX {
         return Err(too_large());
     }
-    let changed = html(rewriting, &plain)?;
+    let rewritten = html(rewriter, &plain)?;
     let level = flate2::Compression::default();
     match encoding {
         "gzip" => {
             let mut encoder = flate2::write::GzEncoder::new(Vec::new(), level);
-            encoder.write_all(&changed)?;
+            encoder.write_all(&rewritten)?;
             encoder.finish()
         }
         _ => {
             let mut encoder = flate2::write::DeflateEncoder::new(Vec::new(), level);
-            encoder.write_all(&changed)?;
+            encoder.write_all(&rewritten)?;
             encoder.finish()
         }
     }
 }
 
 fn too_large() -> std::io::Error {
-    std::io::Error::other("it is too large")
+    std::io::Error::other("the page is too large")
 }
 
-/// Changes the links of a page; everything else stays byte for byte.
-fn html(rewriting: &Rewriting, page: &[u8]) -> std::io::Result<Vec<u8>> {
+/// Rewrites the links in a page, leaving all other bytes unchanged.
+fn html(rewriter: &UrlRewriter, page: &[u8]) -> std::io::Result<Vec<u8>> {
     let mut out = Vec::with_capacity(page.len() + page.len() / 16);
     let mut rest = page;
     while let Some(at) = rest.iter().position(|byte| *byte == b'<') {
@@ -248,8 +250,8 @@ fn html(rewriting: &Rewriting, page: &[u8]) -> std::io::Result<Vec<u8>> {
         let tag = &rest[..end];
         rest = &rest[end..];
         let name = tag_name(tag);
-        out.extend_from_slice(&with_links(rewriting, &name, tag));
-        if out.len() > CHANGED_BYTES_MAX {
+        out.extend_from_slice(&with_links(rewriter, &name, tag));
+        if out.len() > REWRITTEN_BYTES_MAX {
             return Err(too_large());
         }
         if RAW.contains(&name.as_str()) {
@@ -263,42 +265,42 @@ fn html(rewriting: &Rewriting, page: &[u8]) -> std::io::Result<Vec<u8>> {
     Ok(out)
 }
 
-fn find(text: &[u8], wanted: &[u8]) -> Option<usize> {
-    text.windows(wanted.len()).position(|window| window == wanted)
+fn find(text: &[u8], requested: &[u8]) -> Option<usize> {
+    text.windows(requested.len()).position(|window| window == requested)
 }
 
-fn find_ignoring_case(text: &[u8], wanted: &[u8]) -> Option<usize> {
-    text.windows(wanted.len()).position(|window| window.eq_ignore_ascii_case(wanted))
+fn find_ignoring_case(text: &[u8], requested: &[u8]) -> Option<usize> {
+    text.windows(requested.len()).position(|window| window.eq_ignore_ascii_case(requested))
 }
 
-/// Where a tag ends; quotes may hold `>`.
+/// Returns the offset just past a tag, skipping any `>` in quotes.
 fn tag_end(text: &[u8]) -> Option<usize> {
     let mut quote = None;
-    for (at, byte) in text.iter().enumerate() {
+    for (index, byte) in text.iter().enumerate() {
         match (quote, byte) {
             (None, b'"' | b'\'') => quote = Some(*byte),
             (Some(open), byte) if open == *byte => quote = None,
-            (None, b'>') => return Some(at + 1),
+            (None, b'>') => return Some(index + 1),
             _ => {}
         }
     }
     None
 }
 
-/// Empty for what is no start of an element.
+/// Returns the element name of a start tag, or else an empty string.
 fn tag_name(tag: &[u8]) -> String {
     let name = tag.iter().skip(1).take_while(|byte| byte.is_ascii_alphanumeric());
     name.map(|byte| char::from(byte.to_ascii_lowercase())).collect()
 }
 
-fn with_links(rewriting: &Rewriting, name: &str, tag: &[u8]) -> Vec<u8> {
+fn with_links(rewriter: &UrlRewriter, name: &str, tag: &[u8]) -> Vec<u8> {
     let known = LINKS.iter().find(|(element, _)| *element == name).map(|(_, attributes)| *attributes);
     let (Some(attributes), Ok(text)) = (known.filter(|known| !known.is_empty()), std::str::from_utf8(tag)) else {
         return tag.to_vec();
     };
     let mut out = String::with_capacity(text.len() + 64);
     let mut rest = text;
-    while let Some(at) = rest.find('=').filter(|_| out.len() <= CHANGED_BYTES_MAX) {
+    while let Some(at) = rest.find('=').filter(|_| out.len() <= REWRITTEN_BYTES_MAX) {
         let (before, after) = rest.split_at(at + 1);
         out.push_str(before);
         let attribute = before[..at].trim_end().rsplit(|c: char| c.is_whitespace() || c == '"' || c == '\'').next();
@@ -309,7 +311,7 @@ fn with_links(rewriting: &Rewriting, name: &str, tag: &[u8]) -> Vec<u8> {
         let (quote, value, left) = value(after);
         if attributes.contains(&attribute.as_str()) {
             out.push('"');
-            out.push_str(&rewriting.url(&value.replace("&amp;", "&")).replace('&', "&amp;").replace('"', "&#34;"));
+            out.push_str(&rewriter.url(&value.replace("&amp;", "&")).replace('&', "&amp;").replace('"', "&#34;"));
             out.push('"');
         } else {
             out.push_str(quote);
@@ -322,7 +324,7 @@ fn with_links(rewriting: &Rewriting, name: &str, tag: &[u8]) -> Vec<u8> {
     out.into_bytes()
 }
 
-/// The quotes of an attribute's value, the value, and what follows.
+/// Splits an attribute value into its quote character, its content and the remaining text.
 fn value(text: &str) -> (&str, &str, &str) {
     for quote in ["\"", "'"] {
         if let Some(inner) = text.strip_prefix(quote) {
@@ -338,14 +340,14 @@ fn value(text: &str) -> (&str, &str, &str) {
 mod tests {
     use super::*;
 
-    fn rewriting() -> Rewriting {
-        Rewriting::new("/api/v1/namespaces/n/pods/p/proxy/a/b", "/a/b", "10.0.0.1:80", "localhost:8001")
+    fn rewriter() -> UrlRewriter {
+        UrlRewriter::new("/api/v1/namespaces/n/pods/p/proxy/a/b", "/a/b", "10.0.0.1:80", "localhost:8001")
     }
 
     #[test]
-    fn urls_of_the_backend_lead_through_the_proxy() {
+    fn rewrites_backend_urls_to_the_proxy_path() {
         let prefix = "/api/v1/namespaces/n/pods/p/proxy";
-        for (url, wanted) in [
+        for (url, expected) in [
             ("/x/y", format!("{prefix}/x/y")),
             ("/x/", format!("{prefix}/x/")),
             ("/x?a=/b#c", format!("{prefix}/x?a=/b#c")),
@@ -358,55 +360,55 @@ mod tests {
             ("#top", "#top".to_owned()),
             ("mailto:a@b", "mailto:a@b".to_owned()),
         ] {
-            assert_eq!(rewriting().url(url), wanted, "{url}");
+            assert_eq!(rewriter().url(url), expected, "{url}");
         }
         let mut headers = HeaderMap::new();
-        rewriting().announce(&mut headers);
+        rewriter().announce(&mut headers);
         assert_eq!(headers["x-forwarded-uri"], "/api/v1/namespaces/n/pods/p/proxy/a/b");
     }
 
     #[tokio::test]
-    async fn large_pages_go_through_as_they_are() {
+    async fn passes_large_pages_through() {
         let large = vec![b'a'; PAGE_BYTES_MAX + 1];
         let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
-        encoder.write_all(&large).expect("packed");
-        for (encoding, page) in [("gzip", encoder.finish().expect("packed")), ("", large)] {
+        encoder.write_all(&large).expect("compressed");
+        for (encoding, page) in [("gzip", encoder.finish().expect("compressed")), ("", large)] {
             let chunks: Vec<_> = page.chunks(1 << 20).map(Bytes::copy_from_slice).collect();
             let frames = futures::stream::iter(chunks).map(|chunk| Ok(Frame::data(chunk)));
             let mut backend = Reply::new(StreamBody::new(frames).boxed_unsync());
             backend.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("text/html"));
             backend.headers_mut().insert(header::CONTENT_ENCODING, HeaderValue::from_static(encoding));
-            let answer = answer(&rewriting(), backend).await.expect("an answer");
-            let passed = answer.into_body().collect().await.expect("a page").to_bytes();
+            let response = rewrite_response(&rewriter(), backend).await.expect("a response");
+            let passed = response.into_body().collect().await.expect("a page").to_bytes();
             assert!(passed == page, "{encoding}");
         }
     }
 
     #[test]
-    fn links_do_not_make_a_page_as_large_as_they_like() {
-        let far = Rewriting::new(&format!("/{}/a", "p".repeat(10_000)), "/a", "10.0.0.1:80", "localhost:8001");
-        let many = CHANGED_BYTES_MAX / 10_000 + 1;
+    fn bounds_the_size_of_rewritten_pages() {
+        let far = UrlRewriter::new(&format!("/{}/a", "p".repeat(10_000)), "/a", "10.0.0.1:80", "localhost:8001");
+        let many = REWRITTEN_BYTES_MAX / 10_000 + 1;
         for page in ["<a href=/>".repeat(many), format!("<img{}>", " src=/".repeat(many))] {
             assert!(html(&far, page.as_bytes()).is_err());
         }
     }
 
     #[tokio::test]
-    async fn without_room_pages_go_through_as_they_are() {
-        let _all = ROOM.acquire_many(u32::try_from(PAGES_BYTES_MAX).expect("a size")).await.expect("room");
+    async fn passes_pages_through_when_the_budget_is_exhausted() {
+        let _all = MEMORY_BUDGET.acquire_many(u32::try_from(PAGES_BYTES_MAX).expect("a size")).await.expect("permits");
         let page = "<a href=/x>";
         let mut backend = Reply::new(full_body(Bytes::from(page)));
         backend.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("text/html"));
-        let answer = answer(&rewriting(), backend).await.expect("an answer");
-        assert_eq!(answer.into_body().collect().await.expect("a page").to_bytes(), page);
+        let response = rewrite_response(&rewriter(), backend).await.expect("a response");
+        assert_eq!(response.into_body().collect().await.expect("a page").to_bytes(), page);
     }
 
     #[test]
-    fn pages_keep_everything_but_their_links() {
+    fn rewrites_only_links() {
         let prefix = "/api/v1/namespaces/n/pods/p/proxy";
-        let check = |page: &str, wanted: &str| {
-            let found = html(&rewriting(), page.as_bytes()).expect("a page");
-            assert_eq!(String::from_utf8_lossy(&found), wanted.replace("PREFIX", prefix));
+        let check = |page: &str, expected: &str| {
+            let found = html(&rewriter(), page.as_bytes()).expect("a page");
+            assert_eq!(String::from_utf8_lossy(&found), expected.replace("PREFIX", prefix));
         };
         check(
             r#"<A class='x' HREF="/foo?a=1&amp;b=2">1 < 2</A>"#,

@@ -1,4 +1,4 @@
-//! `scale`: the replicas of a workload as `autoscaling/v1 Scale`.
+//! The `scale` subresource, which exposes a workload's replicas as an `autoscaling/v1` Scale.
 
 use bytes::Bytes;
 use coracle_api_merge::{ScaleMapping, scale_to_parent, scale_to_subresource};
@@ -13,27 +13,27 @@ use crate::http::negotiate::{Form, content_type};
 use crate::http::{Ctx, Reply, body, reply};
 use crate::registry::objects::{self, PatchKind};
 use crate::registry::options::{FieldValidation, WriteOptions};
-use crate::registry::resources::{Resource, item_name};
+use crate::registry::resources::{Resource, object_key};
 use crate::registry::update::Change;
-use crate::registry::{Target, custom_scale, forms, patch, storage, update};
+use crate::registry::{Target, custom_scale, patch, storage, transform, update};
 
-/// Stands for a count that is not there while a Scale is patched.
+/// Sentinel for an absent replica count while a Scale is patched.
 const UNSET: i64 = i32::MIN as i64;
 
-/// Where a custom resource has the replicas that it asks for.
+/// Returns the `specReplicasPath` of a custom resource.
 fn spec_path(resource: &Resource) -> Option<&str> {
     Some(resource.custom.as_ref()?.scale.as_ref()?.str_at(&["specReplicasPath"]))
 }
 
-/// The value at a path such as `.spec.replicas`.
+/// Returns the value at a path such as `.spec.replicas`.
 fn find<'v>(object: &'v Value, path: &str) -> Option<&'v Value> {
     let path: Vec<&str> = path.split('.').filter(|part| !part.is_empty()).collect();
     if path.is_empty() { None } else { object.at(&path) }
 }
 
-/// Where a custom resource has no count of replicas though it could; fails where something else is there.
+/// Returns the `specReplicasPath` if a custom resource has no value there. Fails if the value is not an integer.
 /// Source: `scaleFromCustomResource`.
-fn missing_count<'r>(resource: &'r Resource, object: &Value) -> Result<Option<&'r str>, Status> {
+fn missing_replicas_path<'r>(resource: &'r Resource, object: &Value) -> Result<Option<&'r str>, Status> {
     let Some(path) = spec_path(resource) else { return Ok(None) };
     match find(object, path) {
         None => Ok(Some(path)),
@@ -42,7 +42,7 @@ fn missing_count<'r>(resource: &'r Resource, object: &Value) -> Result<Option<&'
     }
 }
 
-/// The Scale of an object.
+/// Returns the Scale of an object.
 pub(crate) fn scale_of(resource: &Resource, object: &Value) -> Value {
     let Some(paths) = resource.custom.as_ref().and_then(|custom| custom.scale.as_ref()) else {
         return scale::get(object);
@@ -64,61 +64,62 @@ pub(crate) fn scale_of(resource: &Resource, object: &Value) -> Value {
         "spec": {"replicas": at("specReplicasPath").unwrap_or_else(|| 0.into())}, "status": status})
 }
 
-/// Gives an object the replicas of a Scale.
+/// Copies the replicas of a Scale into an object.
 pub(crate) fn put_into(resource: &Resource, object: &mut Value, sent: &Value) {
     let Some(paths) = resource.custom.as_ref().and_then(|custom| custom.scale.as_ref()) else {
         scale::put_into(object, sent);
         return;
     };
     let replicas = sent.at(&["spec", "replicas"]).cloned().unwrap_or_else(|| 0.into());
-    let mut place = object;
+    let mut field = object;
     for part in paths.str_at(&["specReplicasPath"]).split('.').filter(|part| !part.is_empty()) {
-        if !place.is_object() {
-            *place = json!({});
+        if !field.is_object() {
+            *field = json!({});
         }
-        place = &mut place[part];
+        field = &mut field[part];
     }
-    *place = replicas;
+    *field = replicas;
 }
 
 pub(super) async fn handle(ctx: &Ctx, target: &Target, request: Request<Body>) -> Result<Reply, Status> {
     let resource = &target.resource;
-    let item = item_name(&target.namespace, &target.name);
+    let item = object_key(&target.namespace, &target.name);
     if ctx.info.verb == "get" {
         let entry = storage::load(&ctx.server, resource, &item).await?;
         let entry = entry.ok_or_else(|| Status::not_found(resource.gvr(), &target.name))?;
         let object = storage::object(resource, &entry)?;
-        if let Some(path) = missing_count(resource, &object)? {
+        if let Some(path) = missing_replicas_path(resource, &object)? {
             return Err(Status::internal(format!("the spec replicas field {path:?} does not exist")));
         }
-        return answer(ctx, resource, &object);
+        return respond(ctx, resource, &object);
     }
-    // Before anything is written, as for the object itself.
+    // Negotiate before writing, as for the main resource.
     ctx.accept()?;
     let body = body::read_whole(request.into_body()).await?;
     let applies = ctx.info.verb == "patch" && content_type(&ctx.headers).starts_with("application/apply-patch");
     let options =
         if ctx.info.verb == "patch" { WriteOptions::read_patch(ctx, applies)? } else { WriteOptions::read(ctx)? };
-    let sent = Sent::read(ctx, resource, &body, options.validation)?;
-    let mut change = Scaling { ctx, target, sent, options: &options };
+    let sent = ScaleWrite::read(ctx, resource, &body, options.validation)?;
+    let mut change = ScaleChange { ctx, target, sent, options: &options };
     let bytes = update::apply(ctx, target, "scale", &options, &mut change).await?;
-    answer(ctx, resource, &storage::parse(&bytes)?)
+    respond(ctx, resource, &storage::parse(&bytes)?)
 }
 
 fn scale_kind() -> Gvk {
     Gvk::new("autoscaling", "v1", "Scale")
 }
 
-/// A write to `scale` as a change of what is scaled. Who owns the replicas is told in the words of the Scale, and then in
-/// those of the object. Source: `apimachinery/pkg/util/managedfields/scalehandler.go`.
-struct Scaling<'a> {
+/// A write to `scale` as a [`Change`] of the parent object. Ownership of the replicas field is mapped to the Scale and
+/// back.
+/// Source: `apimachinery/pkg/util/managedfields/scalehandler.go`.
+struct ScaleChange<'a> {
     ctx: &'a Ctx,
     target: &'a Target,
-    sent: Sent,
+    sent: ScaleWrite,
     options: &'a WriteOptions,
 }
 
-impl Change for Scaling<'_> {
+impl Change for ScaleChange<'_> {
     fn make(&mut self, current: &Value) -> Result<Value, Status> {
         let resource = &self.target.resource;
         let owners = current.at(&["metadata", "managedFields"]);
@@ -127,13 +128,13 @@ impl Change for Scaling<'_> {
             .iter()
             .map(|(version, path)| (version.as_str(), path.split('.').filter(|p| !p.is_empty()).collect()))
             .collect();
-        // Before anything so deep is made.
+        // Check the depth before building the nested value.
         if parts.iter().any(|(_, path)| path.len() > objects::DEPTH_MAX) {
             return Err(objects::too_deep());
         }
         let mappings: Vec<ScaleMapping<'_>> =
             parts.iter().map(|(api_version, path)| ScaleMapping { api_version, path }).collect();
-        let missing = missing_count(resource, current)?;
+        let missing = missing_replicas_path(resource, current)?;
         let mut before = scale_of(resource, current);
         if missing.is_some() {
             before["spec"]["replicas"] = UNSET.into();
@@ -142,7 +143,7 @@ impl Change for Scaling<'_> {
             before.set_meta("managedFields", owned);
         }
         let mut scaled = objects::change_scale(&before, &self.sent, self.options)?;
-        update::check_place(self.target, &mut scaled)?;
+        update::check_name_and_namespace(self.target, &mut scaled)?;
         if let Some(path) = missing.filter(|_| scaled["spec"]["replicas"] == UNSET) {
             return Err(Status::bad_request(format!("the spec replicas field {path:?} cannot be empty")));
         }
@@ -169,9 +170,9 @@ impl Change for Scaling<'_> {
     }
 }
 
-/// Where each version of the resource that owns fields has its replicas, as dotted paths.
+/// Returns the dotted replicas path for each version that appears in `managedFields`.
 fn replica_paths(ctx: &Ctx, resource: &Resource, owners: Option<&Value>) -> Vec<(String, String)> {
-    let path_of = |row: &Resource| match &row.custom {
+    let path_of = |served: &Resource| match &served.custom {
         Some(custom) => custom.scale.as_ref().map(|scale| scale.str_at(&["specReplicasPath"]).to_owned()),
         None => Some("spec.replicas".to_owned()),
     };
@@ -181,43 +182,43 @@ fn replica_paths(ctx: &Ctx, resource: &Resource, owners: Option<&Value>) -> Vec<
     versions.push(resource.gvk().api_version());
     versions.sort();
     versions.dedup();
-    let known = versions.into_iter().filter_map(|api_version| {
+    let paths = versions.into_iter().filter_map(|api_version| {
         let version = api_version.rsplit('/').next().unwrap_or_default();
-        let row = resources.find(&resource.group, version, &resource.plural)?;
-        Some((api_version.clone(), path_of(&row).unwrap_or_default()))
+        let served = resources.find(&resource.group, version, &resource.plural)?;
+        Some((api_version.clone(), path_of(&served).unwrap_or_default()))
     });
-    known.collect()
+    paths.collect()
 }
 
-fn answer(ctx: &Ctx, resource: &Resource, object: &Value) -> Result<Reply, Status> {
+fn respond(ctx: &Ctx, resource: &Resource, object: &Value) -> Result<Reply, Status> {
     let accept = ctx.accept()?;
     let scale = scale_of(resource, object);
-    let told = if accept.form == Form::Table {
-        let (metadata, scales) = (forms::list_meta(&scale), [scale]);
+    let body = if accept.form == Form::Table {
+        let (metadata, scales) = (transform::list_meta(&scale), [scale]);
         let printed = objects::table_of(&scale_kind(), &scales);
-        forms::assemble(printed, &scales, metadata, &accept, forms::Include::read(ctx)?, true)
+        transform::assemble(printed, &scales, metadata, &accept, transform::Include::read(ctx)?, true)
     } else {
         scale
     };
-    let bytes = Bytes::from(told.to_string());
-    ctx.trail.response(&bytes);
+    let bytes = Bytes::from(body.to_string());
+    ctx.audit.response(&bytes);
     reply::encoded(StatusCode::OK, &accept, bytes)
 }
 
 /// A whole Scale, or a patch of one.
-pub(crate) enum Sent {
+pub(crate) enum ScaleWrite {
     Whole(Value),
     Patch(PatchKind, Value),
 }
 
-impl Sent {
+impl ScaleWrite {
     fn read(ctx: &Ctx, resource: &Resource, body: &[u8], validation: FieldValidation) -> Result<Self, Status> {
         let content_type = content_type(&ctx.headers);
         if ctx.info.verb != "patch" {
             return objects::decode(ctx, content_type, body, &scale_kind(), None, validation).map(Self::Whole);
         }
         let kind = patch::kind_of(resource, content_type)?;
-        ctx.trail.request_bytes(body);
+        ctx.audit.request_bytes(body);
         if kind == PatchKind::Apply {
             return objects::decode_applied(ctx, resource, body, validation).map(|patch| Self::Patch(kind, patch));
         }

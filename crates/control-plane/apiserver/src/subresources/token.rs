@@ -1,4 +1,4 @@
-//! Tokens of service accounts. Source: `pkg/registry/core/serviceaccount/storage/token.go`.
+//! The `token` subresource of ServiceAccounts. Source: `pkg/registry/core/serviceaccount/storage/token.go`.
 
 use bytes::Bytes;
 use coracle_api_meta::object::ObjectExt;
@@ -13,11 +13,12 @@ use crate::http::negotiate::content_type;
 use crate::http::{Ctx, Reply, reply};
 use crate::registry::admit::{Attempt, Operation};
 use crate::registry::options::WriteOptions;
-use crate::registry::resources::item_name;
+use crate::registry::resources::object_key;
 use crate::registry::{Target, admit, create, objects, storage};
 use crate::time;
 
-/// Kubelets ask for 3607 s and get a year, with a warning after what they asked for. Source: `WarnOnlyBoundTokenExpirationPeriod`.
+/// Kubelets request 3607 s and get a one-year token that counts as stale after that time.
+/// Source: `WarnOnlyBoundTokenExpirationPeriod`.
 const WARN_ONLY_SECONDS: i64 = 3607;
 const EXTENDED_SECONDS: i64 = 365 * 24 * 3600;
 const DEFAULT_SECONDS: i64 = 3600;
@@ -38,9 +39,9 @@ pub(super) async fn handle(ctx: &Ctx, target: &Target, body: Bytes) -> Result<Re
         old: None,
         dry_run: options.dry_run,
     };
-    // Plugins see what the client asked for, before anything is filled in.
+    // Admission sees the request before any fields are filled in.
     admit::mutate(&attempt, &mut request).await?;
-    let item = item_name(&target.namespace, &target.name);
+    let item = object_key(&target.namespace, &target.name);
     let entry = storage::load(&ctx.server, &target.resource, &item).await?;
     let entry = entry.ok_or_else(|| Status::not_found(target.resource.gvr(), &target.name))?;
     let account = storage::object(&target.resource, &entry)?;
@@ -53,40 +54,40 @@ pub(super) async fn handle(ctx: &Ctx, target: &Target, body: Bytes) -> Result<Re
     }
     admit::validate(&attempt, &request).await?;
     let claims = claims(ctx, target, &account, &request)?;
-    let asked = shortened(ctx, &mut request);
-    let token = token(ctx, claims, &request, asked, now);
+    let seconds = cap_expiration(ctx, &mut request);
+    let token = token(ctx, claims, &request, seconds, now);
     let signed = ctx.server.config.token_keys.sign(&token).map_err(Status::internal)?;
     ctx.annotate("authentication.kubernetes.io/issued-credential-id", &format!("JTI={}", token.jti));
-    let expires = now.checked_add(SignedDuration::from_secs(asked)).map_err(Status::internal)?;
-    if ctx.trail.shows_responses() {
-        // Whoever reads the log must not act as the account.
+    let expires = now.checked_add(SignedDuration::from_secs(seconds)).map_err(Status::internal)?;
+    if ctx.audit.logs_responses() {
+        // Keep the token out of the audit log.
         request["status"] = json!({"expirationTimestamp": time::rfc3339(expires)});
-        ctx.trail.response(request.to_string().as_bytes());
+        ctx.audit.response(request.to_string().as_bytes());
     }
     request["status"] = json!({"token": signed, "expirationTimestamp": time::rfc3339(expires)});
     reply::encoded(StatusCode::CREATED, &ctx.accept()?, request.to_string().into())
 }
 
-/// Fills in what the path and the account say, which the request may repeat.
+/// Fills in the name, namespace, UID and audiences. Values that the request sets must match the account.
 fn complete(ctx: &Ctx, target: &Target, account: &Value, request: &mut Value) -> Result<(), Status> {
     let gvk = Gvk::new("authentication.k8s.io", "v1", "TokenRequest");
     let fields = [
         ("name", target.name.as_str(), "must match the service account name if specified"),
         ("namespace", target.namespace.as_str(), "must match the service account namespace if specified"),
     ];
-    for (field, wanted, why) in fields {
+    for (field, expected, message) in fields {
         let sent = request.meta_str(field);
-        if !sent.is_empty() && sent != wanted {
-            let error = FieldError::invalid(&FieldPath::new("metadata").child(field), sent, why);
+        if !sent.is_empty() && sent != expected {
+            let error = FieldError::invalid(&FieldPath::new("metadata").child(field), sent, message);
             return Err(Status::invalid(&gvk, &target.name, &[error]));
         }
-        request.set_meta(field, wanted);
+        request.set_meta(field, expected);
     }
     let (sent, uid) = (request.uid(), account.uid());
     if !sent.is_empty() && sent != uid {
-        let why =
+        let message =
             format!("the UID in the token request ({sent}) does not match the UID of the service account ({uid})");
-        return Err(Status::conflict(&Gvr::new("authentication.k8s.io", "v1", "TokenRequest"), &target.name, &why));
+        return Err(Status::conflict(&Gvr::new("authentication.k8s.io", "v1", "TokenRequest"), &target.name, &message));
     }
     request.set_meta("uid", uid);
     if request["spec"]["audiences"].as_array().is_none_or(Vec::is_empty) {
@@ -95,12 +96,12 @@ fn complete(ctx: &Ctx, target: &Target, account: &Value, request: &mut Value) ->
     Ok(())
 }
 
-/// The seconds that the token is to live, of which the configuration may allow fewer.
-fn shortened(ctx: &Ctx, request: &mut Value) -> i64 {
-    let asked = request.at(&["spec", "expirationSeconds"]).and_then(Value::as_i64).unwrap_or(DEFAULT_SECONDS);
+/// Caps the requested lifetime at the configured maximum and returns it in seconds.
+fn cap_expiration(ctx: &Ctx, request: &mut Value) -> i64 {
+    let seconds = request.at(&["spec", "expirationSeconds"]).and_then(Value::as_i64).unwrap_or(DEFAULT_SECONDS);
     let max = ctx.server.config.tokens.expiration_max.and_then(|max| i64::try_from(max.as_secs()).ok());
-    let Some(max) = max.filter(|max| asked > *max) else { return asked };
-    ctx.warn(format!("requested expiration of {asked} seconds shortened to {max} seconds"));
+    let Some(max) = max.filter(|max| seconds > *max) else { return seconds };
+    ctx.warn(format!("requested expiration of {seconds} seconds shortened to {max} seconds"));
     request["spec"]["expirationSeconds"] = max.into();
     max
 }
@@ -109,26 +110,26 @@ fn token<'a>(
     ctx: &'a Ctx,
     claims: KubernetesClaims,
     request: &Value,
-    asked: i64,
+    seconds: i64,
     now: jiff::Timestamp,
 ) -> TokenRef<'a> {
     let config = &ctx.server.config;
     let list = request.at(&["spec", "audiences"]).and_then(Value::as_array).into_iter().flatten();
     let audiences: Vec<String> = list.filter_map(Value::as_str).map(str::to_owned).collect();
-    let own = config.audiences();
-    let for_us = audiences.iter().all(|audience| own.contains(&audience.as_str()));
-    let extend = config.tokens.extend_expiration && asked == WARN_ONLY_SECONDS && claims.pod.is_some() && for_us;
+    let api_audiences = config.audiences();
+    let for_us = audiences.iter().all(|audience| api_audiences.contains(&audience.as_str()));
+    let extend = config.tokens.extend_expiration && seconds == WARN_ONLY_SECONDS && claims.pod.is_some() && for_us;
     TokenRef {
         issuer: config.issuer(),
         audiences,
-        claims: KubernetesClaims { warnafter: extend.then(|| now.as_second() + asked), ..claims },
+        claims: KubernetesClaims { warnafter: extend.then(|| now.as_second() + seconds), ..claims },
         jti: time::uid(),
         now,
-        valid_for_seconds: if extend { EXTENDED_SECONDS } else { asked },
+        valid_for_seconds: if extend { EXTENDED_SECONDS } else { seconds },
     }
 }
 
-/// What the token speaks for, checked to be there.
+/// Builds the private claims, checking that the bound object exists.
 fn claims(ctx: &Ctx, target: &Target, account: &Value, request: &Value) -> Result<KubernetesClaims, Status> {
     let mut claims = KubernetesClaims {
         namespace: target.namespace.clone(),
@@ -145,33 +146,35 @@ fn claims(ctx: &Ctx, target: &Target, account: &Value, request: &Value) -> Resul
         ("", "Secret") => "secrets",
         ("", "Node") => "nodes",
         _ => {
-            let why = format!("cannot bind token to object of type {group}/{version}, Kind={kind}");
-            return Err(Status::bad_request(why));
+            let message = format!("cannot bind token to object of type {group}/{version}, Kind={kind}");
+            return Err(Status::bad_request(message));
         }
     };
     let gvr = Gvr::new("", "v1", plural);
     let namespace = if plural == "nodes" { "" } else { &target.namespace };
     let resource = ctx.server.resources().find("", "v1", plural).ok_or_else(Status::no_such_path)?;
-    let found = ctx.server.store.local_get(&storage::key(&resource, &item_name(namespace, name)));
+    let found = ctx.server.store.local_get(&storage::key(&resource, &object_key(namespace, name)));
     let found = found.ok_or_else(|| Status::not_found(&gvr, name))?;
     let object = storage::object(&resource, &found)?;
     let uid = bound.str_at(&["uid"]);
     if !uid.is_empty() && uid != object.uid() {
-        let why = format!(
+        let message = format!(
             "the UID in the bound object reference ({uid}) does not match the UID in record. The object might have been deleted and then recreated"
         );
-        return Err(Status::conflict(&Gvr::new("", "v1", kind), name, &why));
+        return Err(Status::conflict(&Gvr::new("", "v1", kind), name, &message));
     }
     let reference = ObjectRef { name: name.to_owned(), uid: object.uid().to_owned() };
     match kind {
         "Pod" => {
             if object.str_at(&["spec", "serviceAccountName"]) != target.name {
-                let own = object.str_at(&["spec", "serviceAccountName"]);
+                let pod_account = object.str_at(&["spec", "serviceAccountName"]);
                 return Err(Status::bad_request(format!(
                     "cannot bind token for serviceaccount {:?} to pod running with different serviceaccount name.",
                     target.name
                 )))
-                .inspect_err(|_| tracing::debug!(own, "token for another account's pod"));
+                .inspect_err(|_| {
+                    tracing::debug!(pod_account, "rejected a token request for a pod of another service account")
+                });
             }
             claims.pod = Some(reference);
             claims.node = node_of(ctx, object.str_at(&["spec", "nodeName"]));

@@ -1,4 +1,4 @@
-//! Passing a request on to a kubelet or a pod over a stream, upgrades included: after a 101 both sides are tied together.
+//! Forwards a request to a kubelet or pod over a stream. After a 101 response, both connections are spliced together.
 
 use std::time::Duration;
 
@@ -14,10 +14,10 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::config::ByteStream;
 use crate::http::Reply;
-use crate::http::pipeline::Foreign;
+use crate::http::pipeline::Proxied;
 use crate::server::Server;
 
-/// Headers of one hop, which are not passed on. Source: RFC 9110 section 7.6.1.
+/// Hop-by-hop headers, which are not forwarded. Source: RFC 9110 section 7.6.1.
 const HOP_BY_HOP: [&str; 8] = [
     "connection",
     "keep-alive",
@@ -30,17 +30,18 @@ const HOP_BY_HOP: [&str; 8] = [
 ];
 
 const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
-/// When one side has no more to say, the other has so long for its last words.
-const FAREWELL_TIME_MAX: Duration = Duration::from_secs(10);
-const FRAMES_BYTES: usize = 32 << 10;
+/// How long one direction may continue after the other has closed.
+const HALF_CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
+const FRAME_BUFFER_BYTES: usize = 32 << 10;
 
 pub(crate) fn wants_upgrade(headers: &HeaderMap) -> bool {
     let mut connection = headers.get_all(header::CONNECTION).iter().filter_map(|value| value.to_str().ok());
     headers.contains_key(header::UPGRADE) && connection.any(|value| value.to_ascii_lowercase().contains("upgrade"))
 }
 
-/// Removes what the client meant for this server alone. Before anything is said of the user, as that could be named too.
-fn drop_named_by_connection(headers: &mut HeaderMap) {
+/// Removes the headers that `Connection` names. Must run before identity headers are added, or a client could remove
+/// those.
+fn strip_connection_options(headers: &mut HeaderMap) {
     let named = headers.get_all(header::CONNECTION).iter().filter_map(|value| value.to_str().ok());
     let named: Vec<String> = named.flat_map(|names| names.split(',')).map(|name| name.trim().to_lowercase()).collect();
     for name in named.iter().filter(|name| *name != "upgrade") {
@@ -48,7 +49,8 @@ fn drop_named_by_connection(headers: &mut HeaderMap) {
     }
 }
 
-pub(crate) fn clean(headers: &mut HeaderMap, keep_upgrade: bool) {
+/// Removes hop-by-hop, `Authorization` and impersonation headers.
+pub(crate) fn strip_hop_headers(headers: &mut HeaderMap, keep_upgrade: bool) {
     for name in HOP_BY_HOP {
         if keep_upgrade && matches!(name, "connection" | "upgrade") {
             continue;
@@ -56,23 +58,24 @@ pub(crate) fn clean(headers: &mut HeaderMap, keep_upgrade: bool) {
         headers.remove(name);
     }
     headers.remove(header::AUTHORIZATION);
-    let secret: Vec<HeaderName> =
+    let impersonation: Vec<HeaderName> =
         headers.keys().filter(|name| name.as_str().starts_with("impersonate-")).cloned().collect();
-    for name in secret {
+    for name in impersonation {
         headers.remove(name);
     }
 }
 
-/// Removes what a client says of itself as a proxy in front would.
-pub(crate) fn forget_user(headers: &mut HeaderMap) {
-    drop_named_by_connection(headers);
-    let said: Vec<HeaderName> = headers.keys().filter(|name| name.as_str().starts_with("x-remote-")).cloned().collect();
-    for name in said {
+/// Removes client-supplied `X-Remote-*` headers and those that `Connection` names.
+pub(crate) fn strip_user_headers(headers: &mut HeaderMap) {
+    strip_connection_options(headers);
+    let names: Vec<HeaderName> =
+        headers.keys().filter(|name| name.as_str().starts_with("x-remote-")).cloned().collect();
+    for name in names {
         headers.remove(name);
     }
 }
 
-/// Puts the caller's address behind those that are said to have come before. Source: `httputil.ReverseProxy`.
+/// Appends the caller's address to `X-Forwarded-For`. Source: `httputil.ReverseProxy`.
 pub(crate) fn add_forwarded_for(headers: &mut HeaderMap, caller: Option<std::net::IpAddr>) {
     let Some(caller) = caller else { return };
     let before = headers.get_all(FORWARDED_FOR).iter().filter_map(|value| value.to_str().ok());
@@ -86,8 +89,8 @@ fn unreachable(error: &dyn std::fmt::Display) -> Status {
     Status::unavailable(format!("error trying to reach service: {error}"))
 }
 
-/// Sends `request` over `stream` with `path` as its target, and gives back the answer. A [`Translation`] among the request's
-/// extensions is carried out.
+/// Sends `request` for `path` over `stream` and returns the response. Applies a [`Translation`] found in the request's
+/// extensions.
 pub(crate) async fn forward(
     server: &std::sync::Arc<Server>,
     stream: Box<dyn ByteStream>,
@@ -107,26 +110,26 @@ pub(crate) async fn forward(
     tokio::spawn(connection.with_upgrades());
     let (parts, body) = request.into_parts();
     let mut headers = parts.headers;
-    clean(&mut headers, upgrade);
+    strip_hop_headers(&mut headers, upgrade);
     headers.insert(header::HOST, HeaderValue::from_str(host).map_err(Status::internal)?);
     let mut outgoing = Request::new(SyncBody::new(body));
     *outgoing.method_mut() = parts.method;
     *outgoing.uri_mut() = path.parse().map_err(|error| Status::bad_request(format!("path {path:?}: {error}")))?;
     *outgoing.headers_mut() = headers;
-    let mut answer = sender.send_request(outgoing).await.map_err(|error| unreachable(&error))?;
-    if answer.status() != StatusCode::SWITCHING_PROTOCOLS {
-        if upgrade && answer.status().as_u16() < 400 {
-            // A redirect above all would lead clients away, with their credentials.
-            let code = answer.status().as_u16();
+    let mut response = sender.send_request(outgoing).await.map_err(|error| unreachable(&error))?;
+    if response.status() != StatusCode::SWITCHING_PROTOCOLS {
+        if upgrade && response.status().as_u16() < 400 {
+            // A redirect in particular would send clients, and their credentials, elsewhere.
+            let code = response.status().as_u16();
             return Err(Status::unavailable(format!("invalid upgrade response: status code {code}")));
         }
-        let mut reply = answer.map(|body| body.map_err(BoxError::from).boxed_unsync());
-        clean(reply.headers_mut(), false);
-        let _ = reply.extensions_mut().insert(Foreign);
+        let mut reply = response.map(|body| body.map_err(BoxError::from).boxed_unsync());
+        strip_hop_headers(reply.headers_mut(), false);
+        let _ = reply.extensions_mut().insert(Proxied);
         return Ok(reply);
     }
     let Some(client) = client else { return Err(unreachable(&"an upgrade that nobody asked for")) };
-    let backend = hyper::upgrade::on(&mut answer);
+    let backend = hyper::upgrade::on(&mut response);
     let stopping = server.stopping().clone();
     tokio::spawn(async move {
         let (Ok(client), Ok(backend)) = tokio::join!(client, backend) else { return };
@@ -138,29 +141,29 @@ pub(crate) async fn forward(
             }
             None => (Box::new(backend), None),
         };
-        stopping.run_until_cancelled(tie(client, backend, is_websocket, FAREWELL_TIME_MAX)).await;
+        stopping.run_until_cancelled(splice(client, backend, is_websocket, HALF_CLOSE_TIMEOUT)).await;
     });
-    Ok(translated.unwrap_or_else(|| answer.map(|_| coracle_client::full_body(bytes::Bytes::new()))))
+    Ok(translated.unwrap_or_else(|| response.map(|_| coracle_client::full_body(bytes::Bytes::new()))))
 }
 
-/// Hands on what each side says, until both have ended or one has and the other does not: it may never notice that nobody
-/// listens any more.
-async fn tie<C, B>(client: C, backend: B, is_websocket: bool, farewell_max: Duration)
+/// Copies in both directions until both close, or until `half_close_timeout` after the first does: the other side may
+/// never notice that its peer is gone.
+async fn splice<C, B>(client: C, backend: B, is_websocket: bool, half_close_timeout: Duration)
 where
     C: AsyncRead + AsyncWrite,
     B: AsyncRead + AsyncWrite,
 {
     let ((from_client, to_client), (from_backend, to_backend)) = (split(client), split(backend));
-    let there = Box::pin(hand_on(from_client, to_backend, false));
-    let back = Box::pin(hand_on(from_backend, to_client, is_websocket));
-    let _ = match select(there, back).await {
-        Either::Left(((), back)) => tokio::time::timeout(farewell_max, back).await,
-        Either::Right(((), there)) => tokio::time::timeout(farewell_max, there).await,
+    let upstream = Box::pin(copy_and_shutdown(from_client, to_backend, false));
+    let downstream = Box::pin(copy_and_shutdown(from_backend, to_client, is_websocket));
+    let _ = match select(upstream, downstream).await {
+        Either::Left(((), downstream)) => tokio::time::timeout(half_close_timeout, downstream).await,
+        Either::Right(((), upstream)) => tokio::time::timeout(half_close_timeout, upstream).await,
     };
 }
 
-async fn hand_on<F: AsyncRead, T: AsyncWrite>(mut from: ReadHalf<F>, mut to: WriteHalf<T>, by_frames: bool) {
-    // Either side may go at any time.
+async fn copy_and_shutdown<F: AsyncRead, T: AsyncWrite>(mut from: ReadHalf<F>, mut to: WriteHalf<T>, by_frames: bool) {
+    // Either side may disconnect at any time.
     if by_frames {
         let _ = copy_frames(&mut from, &mut to).await;
     } else {
@@ -169,13 +172,13 @@ async fn hand_on<F: AsyncRead, T: AsyncWrite>(mut from: ReadHalf<F>, mut to: Wri
     let _ = to.shutdown().await;
 }
 
-/// Writes each frame by itself. The official Python client waits for the socket before it reads one, and does not see a
-/// frame that came in the same TLS record as the one before.
+/// Writes each WebSocket frame separately. The official Python client polls the socket before reading a frame, and so
+/// misses one that shares a TLS record with the previous frame.
 async fn copy_frames<F: AsyncRead, T: AsyncWrite>(
     from: &mut ReadHalf<F>,
     to: &mut WriteHalf<T>,
 ) -> std::io::Result<()> {
-    let (mut frames, mut buffer) = (Frames::default(), vec![0; FRAMES_BYTES]);
+    let (mut frames, mut buffer) = (Frames::default(), vec![0; FRAME_BUFFER_BYTES]);
     loop {
         let count = from.read(&mut buffer).await?;
         let mut bytes = buffer.get(..count).unwrap_or_default();
@@ -191,7 +194,7 @@ async fn copy_frames<F: AsyncRead, T: AsyncWrite>(
     }
 }
 
-/// Finds where frames of a WebSocket end. Source: RFC 6455 section 5.2.
+/// Finds WebSocket frame boundaries. Source: RFC 6455 section 5.2.
 #[derive(Default)]
 struct Frames {
     head: Vec<u8>,
@@ -199,14 +202,14 @@ struct Frames {
 }
 
 impl Frames {
-    /// How many of the bytes belong to the frame that is under way or begins.
+    /// Returns how many of `bytes` belong to the current frame.
     fn take(&mut self, bytes: &[u8]) -> usize {
         let mut taken = 0;
         while self.left == 0 {
             let Some(byte) = bytes.get(taken) else { return taken };
             taken += 1;
             self.head.push(*byte);
-            if let Some(length) = length_behind(&self.head) {
+            if let Some(length) = remaining_length(&self.head) {
                 self.head.clear();
                 self.left = length;
                 if length == 0 {
@@ -220,8 +223,8 @@ impl Frames {
     }
 }
 
-/// Bytes of the mask and of what a frame says, once its head is there.
-fn length_behind(head: &[u8]) -> Option<u64> {
+/// Returns the length of the mask and payload, once `head` includes the length field.
+fn remaining_length(head: &[u8]) -> Option<u64> {
     let second = *head.get(1)?;
     let length = match second & 0x7f {
         126 => u16::from_be_bytes(head.get(2..4)?.try_into().ok()?).into(),
@@ -231,7 +234,7 @@ fn length_behind(head: &[u8]) -> Option<u64> {
     Some(if second & 0x80 == 0 { length } else { length.saturating_add(4) })
 }
 
-/// A body that can be handed to a connection, which wants nothing shared.
+/// A boxed body that is `Send` but not `Sync`, which is all that hyper needs.
 type SyncBody = http_body_util::combinators::UnsyncBoxBody<bytes::Bytes, BoxError>;
 
 #[cfg(test)]
@@ -239,15 +242,15 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn who_hears_nobody_any_more_is_let_go() {
+    async fn closes_a_half_closed_tunnel_after_the_timeout() {
         let ((ours, client), (_silent, backend)) = (tokio::io::duplex(8), tokio::io::duplex(8));
         drop(ours);
-        let tied = tie(client, backend, false, Duration::ZERO);
-        tokio::time::timeout(Duration::from_secs(10), tied).await.expect("an end");
+        let spliced = splice(client, backend, false, Duration::ZERO);
+        tokio::time::timeout(Duration::from_secs(10), spliced).await.expect("in time");
     }
 
     #[test]
-    fn frames_end_where_their_heads_say() {
+    fn finds_frame_boundaries() {
         let frame = |head: &[u8], length: usize| [head, &vec![0xff; length]].concat();
         let frames = [
             frame(&[0x82, 1], 1),
@@ -257,37 +260,37 @@ mod tests {
             frame(&[0x82, 0x83], 7),
         ];
         let all = frames.concat();
-        // In pieces of all sizes, some of which end inside a head.
+        // Use chunks of various sizes, some of which end inside a header.
         for size in [1, 3, 250, all.len()] {
             let (mut reader, mut ends, mut at) = (Frames::default(), Vec::new(), 0);
-            for mut piece in all.chunks(size) {
-                while !piece.is_empty() {
-                    let taken = reader.take(piece);
+            for mut chunk in all.chunks(size) {
+                while !chunk.is_empty() {
+                    let taken = reader.take(chunk);
                     at += taken;
-                    piece = &piece[taken..];
+                    chunk = &chunk[taken..];
                     if reader.left == 0 && reader.head.is_empty() {
                         ends.push(at);
                     }
                 }
             }
-            let wanted = frames.iter().scan(0, |sum, frame| {
+            let expected = frames.iter().scan(0, |sum, frame| {
                 *sum += frame.len();
                 Some(*sum)
             });
-            assert_eq!(ends, wanted.collect::<Vec<usize>>(), "pieces of {size}");
+            assert_eq!(ends, expected.collect::<Vec<usize>>(), "chunks of {size}");
         }
     }
 
     #[test]
-    fn what_connection_names_goes_no_further() {
+    fn strips_headers_named_by_connection() {
         let mut headers = HeaderMap::new();
         for (name, value) in [("connection", "x-two"), ("connection", "Upgrade, X-One"), ("x-one", "1"), ("x-two", "2")]
         {
             headers.append(HeaderName::from_static(name), HeaderValue::from_static(value));
         }
         headers.insert(header::UPGRADE, HeaderValue::from_static("echo"));
-        drop_named_by_connection(&mut headers);
-        assert!(wants_upgrade(&headers), "the second header says so");
+        strip_connection_options(&mut headers);
+        assert!(wants_upgrade(&headers), "the second Connection header requests the upgrade");
         assert_eq!(headers.keys().map(HeaderName::as_str).collect::<Vec<_>>(), ["connection", "upgrade"]);
     }
 }

@@ -1,4 +1,4 @@
-//! Admission by webhooks: mutating ones one after the other, validating ones at once.
+//! Admission webhooks. Mutating ones are called in sequence, validating ones concurrently.
 //! Source: `k8s.io/apiserver/pkg/admission/plugin/webhook/{mutating,validating}`.
 
 use std::borrow::Cow;
@@ -14,8 +14,8 @@ use coracle_api_policy::{Conditions, Query, Request as PolicyRequest, Verdict};
 use coracle_json::json;
 use futures::future::join_all;
 
-use super::policies::Facts;
-use super::{Rounds, View, options, with_request};
+use super::policies::PolicyInput;
+use super::{Reinvocation, View, options, with_request};
 use crate::derived::Derived;
 use crate::http::authz::objects as stored;
 use crate::http::limits;
@@ -31,33 +31,33 @@ use crate::time;
 pub(super) const MUTATING: &str = "admissionregistration.k8s.io/mutatingwebhookconfigurations";
 pub(super) const VALIDATING: &str = "admissionregistration.k8s.io/validatingwebhookconfigurations";
 
-/// Why a hook gave no answer that counts.
+/// An unsuccessful webhook call.
 enum Failure {
-    /// It refuses, or what it did is an error whatever its policy.
-    Refused(Box<Status>),
-    /// It could not be asked; its policy decides.
+    /// The webhook denied the request, or failed in a way that `failurePolicy` does not cover.
+    Rejected(Box<Status>),
+    /// The call failed, and `failurePolicy` applies.
     Call(String),
 }
 
 impl From<Status> for Failure {
     fn from(status: Status) -> Self {
-        Self::Refused(Box::new(status))
+        Self::Rejected(Box::new(status))
     }
 }
 
-/// Configurations of one kind, and what was compiled of their hooks, in the order of all hooks.
+/// The webhook configurations of one kind, and the compiled state of each of their hooks, in order.
 pub(crate) struct Configurations {
     objects: Vec<Value>,
-    known: Vec<Known>,
+    compiled_hook: Vec<CompiledHook>,
 }
 
-struct Known {
+struct CompiledHook {
     configuration: String,
-    /// `None` without conditions; otherwise what they are, or why they do not compile.
+    /// The compiled match conditions or their compile error. `None` if there are none.
     conditions: Option<Result<Conditions, String>>,
 }
 
-/// All configurations, read anew when one changes.
+/// All webhook configurations, reloaded when one changes.
 pub(crate) struct Webhooks {
     mutating: Derived<Configurations>,
     validating: Derived<Configurations>,
@@ -75,79 +75,81 @@ impl Webhooks {
 impl Configurations {
     fn of(objects: Vec<Value>) -> Self {
         use coracle_api_meta::object::ObjectExt;
-        let known = objects.iter().flat_map(|object| {
-            webhook::hooks(object).map(|hook| Known {
+        let compiled_hook = objects.iter().flat_map(|object| {
+            webhook::hooks(object).map(|hook| CompiledHook {
                 configuration: object.name().to_owned(),
                 conditions: hook
                     .match_conditions()
-                    .map(|own| Conditions::compile(own).map_err(|(_, why)| why.to_string())),
+                    .map(|conditions| Conditions::compile(conditions).map_err(|(_, message)| message.to_string())),
             })
         });
-        Self { known: known.collect(), objects }
+        Self { compiled_hook: compiled_hook.collect(), objects }
     }
 
-    /// The hooks, each with what is known of it.
-    fn hooks(&self) -> Vec<(Hook<'_>, &Known)> {
-        self.objects.iter().flat_map(webhook::hooks).zip(&self.known).collect()
+    /// Returns each hook with its compiled state.
+    fn hooks(&self) -> Vec<(Hook<'_>, &CompiledHook)> {
+        self.objects.iter().flat_map(webhook::hooks).zip(&self.compiled_hook).collect()
     }
 }
 
-/// The rows that serve the same objects, and the subresource that is written.
+/// Returns the resources that serve the same objects as the request's, and that have its subresource.
 pub(super) fn equivalents(attempt: &Attempt<'_>) -> Vec<Arc<Resource>> {
-    let (own, part) = (&attempt.target.resource, attempt.subresource);
-    let serves = |row: &&Arc<Resource>| {
-        row.stored && row.collection == own.collection && (part.is_empty() || row.subresource(part).is_some())
+    let (target, subresource) = (&attempt.target.resource, attempt.subresource);
+    let serves = |resource: &&Arc<Resource>| {
+        resource.stored
+            && resource.collection == target.collection
+            && (subresource.is_empty() || resource.subresource(subresource).is_some())
     };
     attempt.ctx.server.resources().all().iter().filter(serves).cloned().collect()
 }
 
 async fn matched(
     attempt: &Attempt<'_>,
-    (hook, known): (&Hook<'_>, &Known),
+    (hook, compiled_hook): (&Hook<'_>, &CompiledHook),
     object: &Value,
-    rows: &[Arc<Resource>],
+    resources: &[Arc<Resource>],
 ) -> Result<Option<Matched>, Status> {
-    let gvrs: Vec<Gvr> = rows.iter().map(|row| row.gvr().clone()).collect();
+    let gvrs: Vec<Gvr> = resources.iter().map(|resource| resource.gvr().clone()).collect();
     let matches = |request: &Request<'_>| webhook::matches(hook, request, object, &gvrs, &View(attempt.ctx));
     let Some(matched) = with_request(attempt, matches)? else { return Ok(None) };
-    let Some(conditions) = &known.conditions else { return Ok(Some(matched)) };
-    // Conditions are about the version that the hook names, as else another version would lead past it.
-    let row = row(attempt, rows, &matched.gvr);
-    let facts = Facts::of_version(attempt, row).await?;
-    let object = converted(&attempt.ctx.server, &attempt.target.resource, row, object).await?;
-    Ok(conditions_hold(attempt, hook, conditions, &facts, &object)?.then_some(matched))
+    let Some(conditions) = &compiled_hook.conditions else { return Ok(Some(matched)) };
+    // Evaluate conditions in the version that the hook matched, or a request in another version could bypass them.
+    let resource = resource_for(attempt, resources, &matched.gvr);
+    let input = PolicyInput::of_version(attempt, resource).await?;
+    let object = converted(&attempt.ctx.server, &attempt.target.resource, resource, object).await?;
+    Ok(conditions_hold(attempt, hook, conditions, &input, &object)?.then_some(matched))
 }
 
-/// Whether the match conditions of a hook hold. Source: `webhook/matchconditions/matcher.go`.
+/// Evaluates a hook's match conditions. Source: `webhook/matchconditions/matcher.go`.
 fn conditions_hold(
     attempt: &Attempt<'_>,
     hook: &Hook<'_>,
     conditions: &Result<Conditions, String>,
-    facts: &Facts,
+    input: &PolicyInput,
     object: &Value,
 ) -> Result<bool, Status> {
-    let failed = |why: String| {
-        if hook.ignores_failures() { Ok(false) } else { Err(attempt.forbidden(&why)) }
+    let failed = |cause: String| {
+        if hook.ignores_failures() { Ok(false) } else { Err(attempt.forbidden(&cause)) }
     };
     let compiled = match conditions {
         Ok(compiled) => compiled,
         Err(error) => return failed(error.clone()),
     };
-    let ask = |query: &Query| facts.answer(attempt, query);
-    let request = PolicyRequest { ask: Some(&ask), namespace_object: None, ..facts.request(attempt, Some(object)) };
+    let ask = |query: &Query| input.authorize(attempt, query);
+    let request = PolicyRequest { ask: Some(&ask), namespace_object: None, ..input.request(attempt, Some(object)) };
     match compiled.evaluate(&request) {
         Verdict::Match => Ok(true),
         Verdict::Skip => Ok(false),
-        Verdict::Failed(why) => failed(why),
+        Verdict::Failed(cause) => failed(cause),
     }
 }
 
-/// The row whose form of the object a hook sees.
-fn row<'a>(attempt: &'a Attempt<'_>, rows: &'a [Arc<Resource>], gvr: &Gvr) -> &'a Arc<Resource> {
-    rows.iter().find(|row| row.gvr() == gvr).unwrap_or(&attempt.target.resource)
+/// Returns the resource in whose version a hook receives the object.
+fn resource_for<'a>(attempt: &'a Attempt<'_>, resources: &'a [Arc<Resource>], gvr: &Gvr) -> &'a Arc<Resource> {
+    resources.iter().find(|resource| resource.gvr() == gvr).unwrap_or(&attempt.target.resource)
 }
 
-/// An object of the version of one row in that of another.
+/// Converts an object between two versions of a resource.
 pub(super) async fn converted<'a>(
     server: &Server,
     from: &Resource,
@@ -155,7 +157,7 @@ pub(super) async fn converted<'a>(
     object: &'a Value,
 ) -> Result<Cow<'a, Value>, Status> {
     use coracle_api_meta::object::ObjectExt;
-    // Subresources may have a kind of their own, which is the same for all versions.
+    // A subresource may have its own kind, which is the same in every version.
     if from.gvr() == to.gvr() || object.gvk().as_ref() != Some(from.gvk()) {
         return Ok(Cow::Borrowed(object));
     }
@@ -168,34 +170,40 @@ pub(super) async fn converted<'a>(
     Ok(Cow::Owned(object))
 }
 
-/// Asks one hook.
-async fn ask(
+/// Calls one hook and records metrics.
+async fn call_and_record(
     attempt: &Attempt<'_>,
     hook: &Hook<'_>,
-    row: &Resource,
+    resource: &Resource,
     object: &Value,
     mutating: bool,
 ) -> Result<webhook::Answer, Failure> {
-    let begun = std::time::Instant::now();
-    let answer = call(attempt, hook, row, object, mutating).await;
-    count(attempt, hook, if mutating { "admit" } else { "validating" }, begun.elapsed(), answer.as_ref().err());
-    answer
+    let started = std::time::Instant::now();
+    let response = call(attempt, hook, resource, object, mutating).await;
+    record_call(
+        attempt,
+        hook,
+        if mutating { "admit" } else { "validating" },
+        started.elapsed(),
+        response.as_ref().err(),
+    );
+    response
 }
 
 /// Source: `k8s.io/apiserver/pkg/admission/metrics`.
-fn count(attempt: &Attempt<'_>, hook: &Hook<'_>, kind: &str, took: Duration, failure: Option<&Failure>) {
+fn record_call(attempt: &Attempt<'_>, hook: &Hook<'_>, kind: &str, took: Duration, failure: Option<&Failure>) {
     let metrics = &attempt.ctx.server.metrics;
-    let passes = failure.is_none_or(|failure| matches!(failure, Failure::Call(_)) && hook.ignores_failures());
+    let admitted = failure.is_none_or(|failure| matches!(failure, Failure::Call(_)) && hook.ignores_failures());
     let (code, error) = match failure {
         None => (200, ""),
-        Some(Failure::Refused(status)) => (status.code, "no_error"),
+        Some(Failure::Rejected(status)) => (status.code, "no_error"),
         Some(Failure::Call(_)) => (500, "calling_webhook_error"),
     };
     let (name, operation) = (label(hook.name()), attempt.operation.as_str());
-    let own = format!("name=\"{name}\",operation=\"{operation}\",rejected=\"{}\",type=\"{kind}\"", !passes);
-    metrics.webhook_requests.add(format!("code=\"{code}\",{own}"));
-    metrics.webhook_times.took(own, took);
-    if !passes {
+    let labels = format!("name=\"{name}\",operation=\"{operation}\",rejected=\"{}\",type=\"{kind}\"", !admitted);
+    metrics.webhook_requests.add(format!("code=\"{code}\",{labels}"));
+    metrics.webhook_durations.took(labels, took);
+    if !admitted {
         metrics.webhook_rejections.add(format!(
             "error_type=\"{error}\",name=\"{name}\",operation=\"{operation}\",rejection_code=\"{code}\",type=\"{kind}\""
         ));
@@ -207,7 +215,7 @@ fn count(attempt: &Attempt<'_>, hook: &Hook<'_>, kind: &str, took: Duration, fai
 async fn call(
     attempt: &Attempt<'_>,
     hook: &Hook<'_>,
-    row: &Resource,
+    served: &Resource,
     object: &Value,
     mutating: bool,
 ) -> Result<webhook::Answer, Failure> {
@@ -221,19 +229,19 @@ async fn call(
         ));
     };
     let resource = &attempt.target.resource;
-    let (uid, gvr, gvk) = (time::uid(), row.gvr(), row.gvk());
+    let (uid, gvr, gvk) = (time::uid(), served.gvr(), served.gvk());
     let server = &attempt.ctx.server;
-    // Subresources of their own kind, and connections, are not of the resource's kind.
+    // CONNECT options and some subresources are not of the resource's kind.
     let kind_of = |object: &Value| {
         use coracle_api_meta::object::ObjectExt;
         object.gvk().filter(|_| !attempt.subresource.is_empty())
     };
     let request_kind = kind_of(object).unwrap_or_else(|| resource.gvk().clone());
     let nothing = Value::Null;
-    let old = converted(server, resource, row, attempt.old.unwrap_or(&nothing)).await?;
-    let object = converted(server, resource, row, object).await?;
+    let old = converted(server, resource, served, attempt.old.unwrap_or(&nothing)).await?;
+    let object = converted(server, resource, served, object).await?;
     let gvk = kind_of(&object).unwrap_or_else(|| gvk.clone());
-    let asked = webhook::Asked {
+    let review_input = webhook::Asked {
         uid: &uid,
         version,
         gvr,
@@ -244,93 +252,106 @@ async fn call(
         options: &options(attempt),
         dry_run: attempt.dry_run,
     };
-    let review = with_request(attempt, |request: &Request<'_>| webhook::review(request, &asked));
+    let review = with_request(attempt, |request: &Request<'_>| webhook::review(request, &review_input));
     let admission = &attempt.ctx.server.config.access.admission;
-    let users = if mutating { &admission.mutating_users } else { &admission.validating_users };
-    let client = outgoing::Hook::read(hook.client_config()).map_err(Failure::Call)?.by(users);
+    let users = if mutating { &admission.mutating_credentials } else { &admission.validating_credentials };
+    let client = outgoing::Hook::read(hook.client_config()).map_err(Failure::Call)?.with_credentials(users);
     let timeout = Duration::from_secs(hook.timeout_seconds()).min(limits::time_left(attempt.ctx));
     let call = attempt.ctx.server.outgoing.call_hook(&client, &review, timeout, true);
-    let answer = call.await.map_err(|why| Failure::Call(format!("failed to call webhook: {why}")))?;
-    let answer = webhook::read(&answer, &uid, version, mutating)
-        .map_err(|why| Failure::Call(format!("received invalid webhook response: {why}")))?;
-    for warning in answer.warnings.iter().filter(|text| !text.is_empty() && !text.contains(char::is_control)) {
+    let response = call.await.map_err(|error| Failure::Call(format!("failed to call webhook: {error}")))?;
+    let response = webhook::read(&response, &uid, version, mutating)
+        .map_err(|error| Failure::Call(format!("received invalid webhook response: {error}")))?;
+    for warning in response.warnings.iter().filter(|text| !text.is_empty() && !text.contains(char::is_control)) {
         attempt.ctx.warn(warning.as_str());
     }
-    for (key, value) in &answer.annotations {
+    for (key, value) in &response.annotations {
         attempt.ctx.annotate(&format!("{}/{key}", hook.name()), value);
     }
-    if answer.allowed { Ok(answer) } else { Err(webhook::denied(hook.name(), &answer.status).into()) }
+    if response.allowed { Ok(response) } else { Err(webhook::denied(hook.name(), &response.status).into()) }
 }
 
-/// What becomes of a failure by the hook's policy.
-fn settle(attempt: &Attempt<'_>, hook: &Hook<'_>, place: &str, failure: Failure) -> Result<(), Status> {
+/// Turns a failure into an error, or ignores it, according to the hook's `failurePolicy`.
+fn apply_failure_policy(
+    attempt: &Attempt<'_>,
+    hook: &Hook<'_>,
+    audit_key: &str,
+    failure: Failure,
+) -> Result<(), Status> {
     match failure {
-        Failure::Refused(status) => Err(*status),
-        // Nobody waits for the other hooks any more.
+        Failure::Rejected(status) => Err(*status),
+        // The request has timed out, so do not call the remaining hooks.
         Failure::Call(_) if hook.ignores_failures() && limits::time_left(attempt.ctx).is_zero() => {
             Err(Status::timeout("request did not complete within requested timeout"))
         }
-        Failure::Call(why) if hook.ignores_failures() => {
-            attempt.ctx.annotate(&format!("failed-open.{place}"), hook.name());
-            tracing::warn!(webhook = hook.name(), why, "webhook failed, which its policy ignores");
+        Failure::Call(error) if hook.ignores_failures() => {
+            attempt.ctx.annotate(&format!("failed-open.{audit_key}"), hook.name());
+            tracing::warn!(webhook = hook.name(), error, "admission webhook failed, failing open");
             Ok(())
         }
-        Failure::Call(why) => Err(Status::internal(format!("failed calling webhook {:?}: {why}", hook.name()))),
+        Failure::Call(error) => Err(Status::internal(format!("failed calling webhook {:?}: {error}", hook.name()))),
     }
 }
 
-/// Lets hooks change the object. Who owns its fields stays as it was if they spoil that.
+/// Runs the mutating webhooks, and restores `managedFields` if they leave it invalid.
 /// Source: `endpoints/handlers/fieldmanager/admission.go`.
-pub(super) async fn mutate(attempt: &Attempt<'_>, object: &mut Value, rounds: &mut Rounds) -> Result<(), Status> {
+pub(super) async fn mutate(
+    attempt: &Attempt<'_>,
+    object: &mut Value,
+    reinvocation: &mut Reinvocation,
+) -> Result<(), Status> {
     use coracle_api_meta::object::ObjectExt;
-    const OWNERS: [&str; 2] = ["metadata", "managedFields"];
-    let before = object.at(&OWNERS).cloned();
-    mutate_by_all(attempt, object, rounds).await?;
-    let after = object.at(&OWNERS).filter(|after| before.as_ref() != Some(*after));
-    let Some(why) = after.and_then(|after| validate_managed_fields(after).err()) else { return Ok(()) };
+    const MANAGED_FIELDS: [&str; 2] = ["metadata", "managedFields"];
+    let before = object.at(&MANAGED_FIELDS).cloned();
+    call_mutating_hooks(attempt, object, reinvocation).await?;
+    let after = object.at(&MANAGED_FIELDS).filter(|after| before.as_ref() != Some(*after));
+    let Some(error) = after.and_then(|after| validate_managed_fields(after).err()) else { return Ok(()) };
     match before {
         Some(before) => object.set_meta("managedFields", before),
         None => object.remove_meta("managedFields"),
     }
     attempt.ctx.warn(format!(
         ".metadata.managedFields was in an invalid state after admission; this could be caused by an outdated mutating \
-         admission controller; please fix your requests: {why}"
+         admission controller; please fix your requests: {error}"
     ));
     Ok(())
 }
 
-/// Who was asked, by the places of the hooks.
+/// Reinvocation state, by hook index.
 #[derive(Default)]
 pub(super) struct Invoked {
-    /// As they were in the first round.
+    /// The configurations as of the first round.
     configurations: Option<Arc<Configurations>>,
-    /// Those that want to see later changes, of which there are none yet.
+    /// Hooks with `reinvocationPolicy: IfNeeded`, after which the object has not changed.
     waiting: Vec<usize>,
-    /// Those that are asked again.
-    again: Vec<usize>,
-    /// What the first round left to those that wait.
+    /// Hooks to call again.
+    reinvoke: Vec<usize>,
+    /// The object at the end of the first round, if any hook is waiting.
     output: Value,
 }
 
-/// Asks all hooks; in the second round those that want it and that others changed the object after.
-async fn mutate_by_all(attempt: &Attempt<'_>, object: &mut Value, rounds: &mut Rounds) -> Result<(), Status> {
+/// Calls all hooks. The second round calls only those that request reinvocation and after which the object changed.
+async fn call_mutating_hooks(
+    attempt: &Attempt<'_>,
+    object: &mut Value,
+    reinvocation: &mut Reinvocation,
+) -> Result<(), Status> {
     let server = &attempt.ctx.server;
-    let (is_second, invoked) = (rounds.is_second, &mut rounds.hooks);
+    let (is_second, invoked) = (reinvocation.is_second, &mut reinvocation.hooks);
     let configurations = invoked.configurations.get_or_insert_with(|| server.webhooks.mutating.get(&*server.store));
     let configurations = Arc::clone(configurations);
-    let rows = equivalents(attempt);
+    let resources = equivalents(attempt);
     if is_second && invoked.output != *object {
-        invoked.again.append(&mut invoked.waiting);
+        invoked.reinvoke.append(&mut invoked.waiting);
     }
     for (index, hook) in configurations.hooks().iter().enumerate() {
-        if is_second && !invoked.again.contains(&index) {
+        if is_second && !invoked.reinvoke.contains(&index) {
             continue;
         }
-        let place = (usize::from(is_second), index);
-        let Some(changed) = mutate_once(attempt, hook, place, object, &rows).await? else { continue };
+        let position = (usize::from(is_second), index);
+        let Some(changed) = invoke_mutating_hook(attempt, hook, position, object, &resources).await? else { continue };
         if changed {
-            rounds.changed = true;
-            invoked.again.append(&mut invoked.waiting);
+            reinvocation.changed = true;
+            invoked.reinvoke.append(&mut invoked.waiting);
         }
         if hook.0.is_reinvoked() {
             invoked.waiting.push(index);
@@ -342,24 +363,32 @@ async fn mutate_by_all(attempt: &Attempt<'_>, object: &mut Value, rounds: &mut R
     Ok(())
 }
 
-/// Whether the object changed, or `None` when the hook was not asked. What was done is told to the audit log.
-async fn mutate_once(
+/// Returns whether the hook changed the object, or `None` if it did not match. Records the result as an audit
+/// annotation.
+async fn invoke_mutating_hook(
     attempt: &Attempt<'_>,
-    (hook, known): &(Hook<'_>, &Known),
+    (hook, compiled_hook): &(Hook<'_>, &CompiledHook),
     (round, index): (usize, usize),
     object: &mut Value,
-    rows: &[Arc<Resource>],
+    resources: &[Arc<Resource>],
 ) -> Result<Option<bool>, Status> {
-    let Some(matched) = matched(attempt, (hook, known), object, rows).await? else { return Ok(None) };
-    let place = format!("mutation.webhook.admission.k8s.io/round_{round}_index_{index}");
-    let mutated = mutate_by(attempt, hook, known, &place, object, row(attempt, rows, &matched.gvr)).await;
-    let note =
-        json!({"configuration": known.configuration, "webhook": hook.name(), "mutated": matches!(mutated, Ok(true))});
-    attempt.ctx.annotate(&place, &note.to_string());
+    let Some(matched) = matched(attempt, (hook, compiled_hook), object, resources).await? else { return Ok(None) };
+    let audit_key = format!("mutation.webhook.admission.k8s.io/round_{round}_index_{index}");
+    let mutated = call_and_patch(
+        attempt,
+        hook,
+        compiled_hook,
+        &audit_key,
+        object,
+        resource_for(attempt, resources, &matched.gvr),
+    )
+    .await;
+    let annotation = json!({"configuration": compiled_hook.configuration, "webhook": hook.name(), "mutated": matches!(mutated, Ok(true))});
+    attempt.ctx.annotate(&audit_key, &annotation.to_string());
     mutated.map(Some)
 }
 
-/// A list of operations, out of base64. Go writes `null` for one that nothing was put into.
+/// Decodes a base64 JSON patch. Go encodes an empty patch as `null`.
 fn decode_patch(text: &str) -> Option<Value> {
     let bytes = base64::engine::general_purpose::STANDARD.decode(text).ok()?;
     match coracle_json::from_slice(&bytes).ok()? {
@@ -368,22 +397,22 @@ fn decode_patch(text: &str) -> Option<Value> {
     }
 }
 
-async fn mutate_by(
+async fn call_and_patch(
     attempt: &Attempt<'_>,
     hook: &Hook<'_>,
-    known: &Known,
-    place: &str,
+    compiled_hook: &CompiledHook,
+    audit_key: &str,
     object: &mut Value,
-    row: &Resource,
+    resource: &Resource,
 ) -> Result<bool, Status> {
-    let answer = match ask(attempt, hook, row, object, true).await {
-        Ok(answer) => answer,
-        Err(failure) => return settle(attempt, hook, place, failure).map(|()| false),
+    let response = match call_and_record(attempt, hook, resource, object, true).await {
+        Ok(response) => response,
+        Err(failure) => return apply_failure_policy(attempt, hook, audit_key, failure).map(|()| false),
     };
-    let Some(patch) = answer.patch else { return Ok(false) };
+    let Some(patch) = response.patch else { return Ok(false) };
     let Some(patch) = decode_patch(&patch) else {
-        let why = "received undecodable patch in webhook response".to_owned();
-        return settle(attempt, hook, place, Failure::Call(why)).map(|()| false);
+        let message = "received undecodable patch in webhook response".to_owned();
+        return apply_failure_policy(attempt, hook, audit_key, Failure::Call(message)).map(|()| false);
     };
     if patch.as_array().is_some_and(Vec::is_empty) {
         return Ok(false);
@@ -394,60 +423,61 @@ async fn mutate_by(
             hook.name()
         )));
     }
-    if attempt.ctx.trail.shows_requests() {
-        let note = json!({"configuration": known.configuration, "webhook": hook.name(), "patch": patch, "patchType": "JSONPatch"});
-        let key = place.strip_prefix("mutation.").unwrap_or(place);
-        attempt.ctx.annotate(&format!("patch.{key}"), &note.to_string());
+    if attempt.ctx.audit.logs_requests() {
+        let annotation = json!({"configuration": compiled_hook.configuration, "webhook": hook.name(), "patch": patch, "patchType": "JSONPatch"});
+        let key = audit_key.strip_prefix("mutation.").unwrap_or(audit_key);
+        attempt.ctx.annotate(&format!("patch.{key}"), &annotation.to_string());
     }
-    let seen = converted(&attempt.ctx.server, &attempt.target.resource, row, object).await?;
-    let patched = json_patch(seen.into_owned(), &patch).map_err(Status::internal)?;
-    let patched = read_again(attempt, row, patched).await?;
+    let versioned = converted(&attempt.ctx.server, &attempt.target.resource, resource, object).await?;
+    let patched = json_patch(versioned.into_owned(), &patch).map_err(Status::internal)?;
+    let patched = decode_patched(attempt, resource, patched).await?;
     let changed = patched != *object;
     *object = patched;
     Ok(changed)
 }
 
-/// A patched object as if a client had sent it: without fields that the kind has not, with defaults.
-async fn read_again(attempt: &Attempt<'_>, row: &Resource, mut patched: Value) -> Result<Value, Status> {
+/// Decodes a patched object as if a client had sent it: unknown fields are pruned and defaults applied.
+async fn decode_patched(attempt: &Attempt<'_>, resource: &Resource, mut patched: Value) -> Result<Value, Status> {
     use coracle_api_meta::object::ObjectExt;
-    if !matches!(attempt.subresource, "" | "status") && patched.gvk().as_ref() != Some(row.gvk()) {
+    if !matches!(attempt.subresource, "" | "status") && patched.gvk().as_ref() != Some(resource.gvk()) {
         return Ok(patched);
     }
     let target = &attempt.target.resource;
-    let row: &Resource = match row.compiled().filter(|_| row.gvr() != target.gvr()) {
-        // The version that the hook wants may not know all fields of the one that the client wrote in.
+    let resource: &Resource = match resource.compiled().filter(|_| resource.gvr() != target.gvr()) {
+        // Convert back first: the hook's version may lack fields of the request's version.
         Some(compiled) => {
             compiled.default(&mut patched);
-            patched = converted(&attempt.ctx.server, row, target, &patched).await?.into_owned();
+            patched = converted(&attempt.ctx.server, resource, target, &patched).await?.into_owned();
             target
         }
-        None => row,
+        None => resource,
     };
-    let custom = row.compiled();
+    let custom = resource.compiled();
     let bytes = patched.to_string();
     let validation = FieldValidation::Ignore;
-    let read = objects::decode(attempt.ctx, "application/json", bytes.as_bytes(), row.gvk(), custom, validation);
-    let mut read = read.map_err(|status| Status::internal(status.message))?;
-    objects::default(row, &mut read);
-    Ok(converted(&attempt.ctx.server, row, target, &read).await?.into_owned())
+    let decoded =
+        objects::decode(attempt.ctx, "application/json", bytes.as_bytes(), resource.gvk(), custom, validation);
+    let mut decoded = decoded.map_err(|status| Status::internal(status.message))?;
+    objects::default(resource, &mut decoded);
+    Ok(converted(&attempt.ctx.server, resource, target, &decoded).await?.into_owned())
 }
 
-/// Asks all validating hooks; the first refusal in their order counts.
+/// Calls all matching validating hooks. The first rejection in configuration order wins.
 pub(super) async fn validate(attempt: &Attempt<'_>, object: &Value) -> Result<(), Status> {
     let store = &*attempt.ctx.server.store;
     let configurations = attempt.ctx.server.webhooks.validating.get(store);
-    let rows = equivalents(attempt);
-    let mut asked = Vec::new();
-    for (index, (hook, known)) in configurations.hooks().into_iter().enumerate() {
-        if let Some(matched) = matched(attempt, (&hook, known), object, &rows).await? {
-            asked.push((format!("validating.webhook.admission.k8s.io/round_0_index_{index}"), hook, matched));
+    let resources = equivalents(attempt);
+    let mut matching = Vec::new();
+    for (index, (hook, compiled_hook)) in configurations.hooks().into_iter().enumerate() {
+        if let Some(matched) = matched(attempt, (&hook, compiled_hook), object, &resources).await? {
+            matching.push((format!("validating.webhook.admission.k8s.io/round_0_index_{index}"), hook, matched));
         }
     }
-    let calls = asked.iter().map(|(place, hook, matched)| async {
-        let row = row(attempt, &rows, &matched.gvr);
-        match ask(attempt, hook, row, object, false).await {
+    let calls = matching.iter().map(|(audit_key, hook, matched)| async {
+        let resource = resource_for(attempt, &resources, &matched.gvr);
+        match call_and_record(attempt, hook, resource, object, false).await {
             Ok(_) => Ok(()),
-            Err(failure) => settle(attempt, hook, place, failure),
+            Err(failure) => apply_failure_policy(attempt, hook, audit_key, failure),
         }
     });
     join_all(calls).await.into_iter().collect()

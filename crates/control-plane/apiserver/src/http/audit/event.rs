@@ -1,4 +1,4 @@
-//! The event of one stage.
+//! Serializes audit events.
 
 use std::borrow::Cow;
 use std::net::IpAddr;
@@ -8,13 +8,13 @@ use http::uri::PathAndQuery;
 use http::{HeaderMap, HeaderName};
 
 use super::super::Ctx;
-use super::Notes;
+use super::EventData;
 use crate::access::Stage;
 use crate::time;
 
 /// Source: `maxUserAgentLength`.
 const USER_AGENT_BYTES_MAX: usize = 1024;
-const LINE_BYTES_USUAL: usize = 1024;
+const LINE_CAPACITY: usize = 1024;
 const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 const REAL_IP: HeaderName = HeaderName::from_static("x-real-ip");
 
@@ -30,12 +30,12 @@ impl Object {
         self.0.push(b':');
     }
 
-    /// `name` is one of upstream's, which stand in JSON as they are.
+    /// Writes a field name that needs no escaping.
     fn field(&mut self, name: &'static str) {
         self.key(|out| [b"\"", name.as_bytes(), b"\""].into_iter().for_each(|part| out.extend_from_slice(part)));
     }
 
-    /// Nothing when `text` is empty.
+    /// Writes a string field, unless it is empty.
     fn text(&mut self, name: &'static str, text: &str) {
         if !text.is_empty() {
             self.field(name);
@@ -43,28 +43,28 @@ impl Object {
         }
     }
 
-    fn texts(&mut self, name: &'static str, texts: impl IntoIterator<Item: AsRef<str>>) {
-        let mut texts = texts.into_iter().peekable();
-        if texts.peek().is_some() {
+    fn texts(&mut self, name: &'static str, strings: impl IntoIterator<Item: AsRef<str>>) {
+        let mut strings = strings.into_iter().peekable();
+        if strings.peek().is_some() {
             self.field(name);
-            self.array(texts);
+            self.array(strings);
         }
     }
 
-    fn array(&mut self, texts: impl IntoIterator<Item: AsRef<str>>) {
-        let mut texts = texts.into_iter().peekable();
+    fn array(&mut self, strings: impl IntoIterator<Item: AsRef<str>>) {
+        let mut strings = strings.into_iter().peekable();
         self.0.push(b'[');
-        while let Some(text) = texts.next() {
+        while let Some(text) = strings.next() {
             coracle_json::write_str(&mut self.0, text.as_ref());
-            self.0.extend(texts.peek().map(|_| b','));
+            self.0.extend(strings.peek().map(|_| b','));
         }
         self.0.push(b']');
     }
 
-    /// A key that somebody chose.
-    fn extra(&mut self, key: &str, texts: &[String]) {
+    /// Writes a list under a user-supplied key, which is escaped.
+    fn extra(&mut self, key: &str, strings: &[String]) {
         self.key(|out| coracle_json::write_str(out, key));
-        self.array(texts);
+        self.array(strings);
     }
 
     fn value(&mut self, name: &'static str, value: &Value) {
@@ -91,14 +91,14 @@ impl Object {
     }
 }
 
-/// The event of a stage, as one line without its end; fields in the order of upstream's type.
-pub(super) fn line(ctx: &Ctx, notes: &Notes, stage: Stage, code: u16) -> Vec<u8> {
+/// Serializes the event for a stage as one line, without the newline. Fields are in upstream's order.
+pub(super) fn line(ctx: &Ctx, data: &EventData, stage: Stage, code: u16) -> Vec<u8> {
     let info = &ctx.info;
-    let mut out = Object(Vec::with_capacity(LINE_BYTES_USUAL));
+    let mut out = Object(Vec::with_capacity(LINE_CAPACITY));
     out.0.push(b'{');
     out.text("kind", "Event");
     out.text("apiVersion", "audit.k8s.io/v1");
-    out.text("level", ctx.trail.level.name());
+    out.text("level", ctx.audit.level.name());
     out.text("auditID", &ctx.audit_id);
     out.text("stage", stage.name());
     out.text("requestURI", ctx.uri.path_and_query().map_or("/", PathAndQuery::as_str));
@@ -114,22 +114,22 @@ pub(super) fn line(ctx: &Ctx, notes: &Notes, stage: Stage, code: u16) -> Vec<u8>
     out.texts("sourceIPs", sources.iter().map(ToString::to_string));
     out.text("userAgent", &user_agent(ctx.user_agent()));
     if info.is_resource {
-        out.object("objectRef", |out| object_reference(out, ctx, notes.object.as_ref()));
+        out.object("objectRef", |out| object_reference(out, ctx, data.object.as_ref()));
     }
     if stage != Stage::RequestReceived {
-        response(&mut out, notes, code);
+        response(&mut out, data, code);
     }
-    if let Some(object) = &notes.request {
+    if let Some(object) = &data.request {
         out.value("requestObject", object);
     }
-    if let Some(object) = notes.response.as_ref().filter(|_| stage == Stage::ResponseComplete) {
+    if let Some(object) = data.response.as_ref().filter(|_| stage == Stage::ResponseComplete) {
         out.value("responseObject", object);
     }
     out.text("requestReceivedTimestamp", &time::rfc3339_micro(ctx.received));
     out.text("stageTimestamp", &time::rfc3339_micro(time::now()));
-    if !notes.annotations.is_empty() {
+    if !data.annotations.is_empty() {
         out.object("annotations", |out| {
-            notes.annotations.iter().for_each(|(key, text)| {
+            data.annotations.iter().for_each(|(key, text)| {
                 out.key(|out| coracle_json::write_str(out, key));
                 coracle_json::write_str(&mut out.0, text);
             })
@@ -139,16 +139,16 @@ pub(super) fn line(ctx: &Ctx, notes: &Notes, stage: Stage, code: u16) -> Vec<u8>
     out.0
 }
 
-fn response(out: &mut Object, notes: &Notes, code: u16) {
-    let Some(status) = &notes.status else {
+fn response(out: &mut Object, data: &EventData, code: u16) {
+    let Some(status) = &data.status else {
         return out.object("responseStatus", |out| {
             out.object("metadata", |_| {});
             out.value("code", &code.into());
         });
     };
-    let mut told = coracle_json::to_value(status).unwrap_or_default();
-    told.as_object_mut().map(|told| (told.shift_remove("kind"), told.shift_remove("apiVersion")));
-    out.value("responseStatus", &told);
+    let mut value = coracle_json::to_value(status).unwrap_or_default();
+    value.as_object_mut().map(|value| (value.shift_remove("kind"), value.shift_remove("apiVersion")));
+    out.value("responseStatus", &value);
 }
 
 fn user_agent(agent: &str) -> Cow<'_, str> {
@@ -162,24 +162,24 @@ fn user_agent(agent: &str) -> Cow<'_, str> {
     format!("{}...TRUNCATED", &agent[..end]).into()
 }
 
-/// What proxies say, then who is connected. Source: `utilnet.SourceIPs`.
+/// Returns the addresses reported by proxies, then the peer's. Source: `utilnet.SourceIPs`.
 fn source_addresses(headers: &HeaderMap, peer: Option<IpAddr>) -> Vec<IpAddr> {
-    let said = |name: HeaderName| headers.get(name).and_then(|value| value.to_str().ok());
+    let header = |name: HeaderName| headers.get(name).and_then(|value| value.to_str().ok());
     let parse = |text: &str| text.trim().parse::<IpAddr>().ok();
-    let forwarded = said(FORWARDED_FOR).into_iter().flat_map(|said| said.split(','));
+    let forwarded = header(FORWARDED_FOR).into_iter().flat_map(|header| header.split(','));
     let mut found: Vec<IpAddr> = forwarded.filter_map(parse).collect();
-    found.extend(said(REAL_IP).and_then(parse).filter(|address| !found.contains(address)));
+    found.extend(header(REAL_IP).and_then(parse).filter(|address| !found.contains(address)));
     found.extend(peer.filter(|address| found.last() != Some(address)));
     found
 }
 
-/// What the request is about.
+/// Writes the fields of `objectRef`.
 fn object_reference(out: &mut Object, ctx: &Ctx, sent: Option<&[String; 4]>) {
     let info = &ctx.info;
     let [namespace, name, uid, version] = sent.map_or([""; 4], |sent| sent.each_ref().map(String::as_str));
     out.text("resource", &info.resource);
-    for (field, own, sent) in [("namespace", &info.namespace, namespace), ("name", &info.name, name)] {
-        out.text(field, if own.is_empty() { sent } else { own });
+    for (field, from_path, sent) in [("namespace", &info.namespace, namespace), ("name", &info.name, name)] {
+        out.text(field, if from_path.is_empty() { sent } else { from_path });
     }
     out.text("uid", uid);
     out.text("apiGroup", &info.group);
@@ -193,7 +193,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sources_are_the_proxies_then_the_peer() {
+    fn source_ips_list_proxies_then_the_peer() {
         let cases: [(&[(&str, &str)], &[&str]); 6] = [
             (&[], &["10.0.0.9"]),
             (&[("x-forwarded-for", "1.2.3.4, nonsense,2001:db8::1")], &["1.2.3.4", "2001:db8::1", "10.0.0.9"]),
@@ -202,13 +202,13 @@ mod tests {
             (&[("x-real-ip", "5.6.7.8")], &["5.6.7.8", "10.0.0.9"]),
             (&[("x-forwarded-for", "5.6.7.8,1.2.3.4"), ("x-real-ip", "5.6.7.8")], &["5.6.7.8", "1.2.3.4", "10.0.0.9"]),
         ];
-        for (said, wanted) in cases {
+        for (sent, expected) in cases {
             let mut headers = HeaderMap::new();
-            for (name, value) in said {
+            for (name, value) in sent {
                 headers.append(*name, value.parse().expect("a value"));
             }
             let found = source_addresses(&headers, Some([10, 0, 0, 9].into()));
-            assert_eq!(found.iter().map(ToString::to_string).collect::<Vec<_>>(), wanted, "{said:?}");
+            assert_eq!(found.iter().map(ToString::to_string).collect::<Vec<_>>(), expected, "{sent:?}");
         }
     }
 }

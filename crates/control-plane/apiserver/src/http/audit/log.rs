@@ -1,4 +1,4 @@
-//! The file of the audit log: bounded, rotating, written by a thread of its own, many lines at once.
+//! The audit log backend: a rotating file, written in batches by a dedicated thread.
 
 use std::ffi::OsStr;
 use std::fs::{File, OpenOptions};
@@ -16,40 +16,40 @@ use tokio_util::sync::CancellationToken;
 
 use crate::config::AuditConfig;
 
-/// Lines that wait to be written. When full, requests wait: nobody hides what he does behind large requests.
+/// Queue capacity. When it is full, requests block, so that large requests cannot push out other events.
 const QUEUE_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// A disk that takes no lines for so long holds up nobody any longer: they are dropped and told of in the log of the program.
-const ROOM_TIME_MAX: Duration = Duration::from_secs(5);
-/// How long the writer waits for more lines once there is one: a crash loses no older ones.
-const GATHERING_TIME: Duration = Duration::from_millis(20);
-const GATHERED_BYTES_MAX: usize = 1024 * 1024;
-/// Room that the writer keeps when it has nothing to do.
-const KEPT_BYTES_MAX: usize = 64 * 1024;
+/// How long a request blocks on a stalled disk. After that, events are dropped with a warning.
+const ENQUEUE_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long the writer waits to fill a batch, which bounds what a crash can lose.
+const BATCH_DELAY: Duration = Duration::from_millis(20);
+const BATCH_BYTES_MAX: usize = 1024 * 1024;
+/// Buffer capacity that an idle writer keeps.
+const IDLE_CAPACITY: usize = 64 * 1024;
 const ROTATED_TIME: &str = "%Y-%m-%dT%H-%M-%S%.3f";
 
-pub(super) struct Lines {
+pub(super) struct LogWriter {
     queue: Arc<Queue>,
     writer: Option<JoinHandle<()>>,
-    /// The writer has written its last line.
+    /// Cancelled when the writer has finished.
     ended: CancellationToken,
 }
 
 #[derive(Default)]
 struct Queue {
-    waiting: Mutex<Waiting>,
+    pending: Mutex<Pending>,
     changed: Condvar,
     emptied: Condvar,
 }
 
 #[derive(Default)]
-struct Waiting {
+struct Pending {
     lines: Vec<u8>,
     closed: bool,
-    /// Somebody waited for room in vain, and nothing was written since.
+    /// A push timed out and nothing has been written since.
     is_stuck: bool,
 }
 
-impl Lines {
+impl LogWriter {
     pub(super) fn start(config: &AuditConfig) -> std::io::Result<Self> {
         let log = Log::open(config.clone())?;
         let queue = Arc::new(Queue::default());
@@ -63,21 +63,21 @@ impl Lines {
         Ok(Self { queue, writer: Some(writer), ended })
     }
 
-    /// Writes the lines that wait, and no later ones.
+    /// Flushes the queued lines and stops the writer.
     pub(super) async fn close(&self) {
         self.queue.close();
         self.ended.cancelled().await;
     }
 
-    /// Takes a line with its end.
+    /// Queues a line, which must include its newline.
     pub(super) fn send(&self, line: &[u8]) {
         if !self.queue.push(line) {
-            tracing::warn!("the audit log is behind; a line was dropped");
+            tracing::warn!("audit log queue is full, dropped an event");
         }
     }
 }
 
-impl Drop for Lines {
+impl Drop for LogWriter {
     fn drop(&mut self) {
         self.queue.close();
         if let Some(writer) = self.writer.take() {
@@ -87,52 +87,53 @@ impl Drop for Lines {
 }
 
 impl Queue {
-    fn waiting(&self) -> MutexGuard<'_, Waiting> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+    fn pending(&self) -> MutexGuard<'_, Pending> {
+        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn close(&self) {
-        self.waiting().closed = true;
+        self.pending().closed = true;
         self.changed.notify_one();
     }
 
-    /// False when there is no room for too long. Only the first line wakes the writer, and those that are many.
+    /// Returns false if the queue stays full for too long. Wakes the writer only for the first line and for a full
+    /// batch.
     fn push(&self, line: &[u8]) -> bool {
-        let fits = |waiting: &Waiting| waiting.lines.is_empty() || waiting.lines.len() + line.len() <= QUEUE_BYTES_MAX;
-        let waits = |waiting: &mut Waiting| !waiting.is_stuck && !fits(waiting);
-        let waited = self.emptied.wait_timeout_while(self.waiting(), ROOM_TIME_MAX, waits);
-        let (mut waiting, _) = waited.unwrap_or_else(PoisonError::into_inner);
-        if !fits(&waiting) {
-            waiting.is_stuck = true;
+        let fits = |pending: &Pending| pending.lines.is_empty() || pending.lines.len() + line.len() <= QUEUE_BYTES_MAX;
+        let is_blocked = |pending: &mut Pending| !pending.is_stuck && !fits(pending);
+        let waited = self.emptied.wait_timeout_while(self.pending(), ENQUEUE_TIMEOUT, is_blocked);
+        let (mut pending, _) = waited.unwrap_or_else(PoisonError::into_inner);
+        if !fits(&pending) {
+            pending.is_stuck = true;
             return false;
         }
-        let first = waiting.lines.is_empty();
-        waiting.lines.extend_from_slice(line);
-        let many = waiting.lines.len() >= GATHERED_BYTES_MAX;
-        drop(waiting);
+        let first = pending.lines.is_empty();
+        pending.lines.extend_from_slice(line);
+        let many = pending.lines.len() >= BATCH_BYTES_MAX;
+        drop(pending);
         if first || many {
             self.changed.notify_one();
         }
         true
     }
 
-    /// Puts all lines that gathered into `lines`, in place of what was there. False when there will be no more.
+    /// Replaces `lines` with the next batch. Returns false once the queue is closed and empty.
     fn take(&self, lines: &mut Vec<u8>) -> bool {
         lines.clear();
-        let mut waiting = self.waiting();
-        if waiting.lines.is_empty() {
-            waiting.lines.shrink_to(KEPT_BYTES_MAX);
-            lines.shrink_to(KEPT_BYTES_MAX);
+        let mut pending = self.pending();
+        if pending.lines.is_empty() {
+            pending.lines.shrink_to(IDLE_CAPACITY);
+            lines.shrink_to(IDLE_CAPACITY);
         }
-        let idle = |waiting: &mut Waiting| waiting.lines.is_empty() && !waiting.closed;
-        let waiting = self.changed.wait_while(waiting, idle).unwrap_or_else(PoisonError::into_inner);
-        let open = |waiting: &mut Waiting| !waiting.closed && waiting.lines.len() < GATHERED_BYTES_MAX;
-        let gathered = self.changed.wait_timeout_while(waiting, GATHERING_TIME, open);
-        let (mut waiting, _) = gathered.unwrap_or_else(PoisonError::into_inner);
-        std::mem::swap(&mut waiting.lines, lines);
-        waiting.is_stuck = false;
+        let idle = |pending: &mut Pending| pending.lines.is_empty() && !pending.closed;
+        let pending = self.changed.wait_while(pending, idle).unwrap_or_else(PoisonError::into_inner);
+        let open = |pending: &mut Pending| !pending.closed && pending.lines.len() < BATCH_BYTES_MAX;
+        let gathered = self.changed.wait_timeout_while(pending, BATCH_DELAY, open);
+        let (mut pending, _) = gathered.unwrap_or_else(PoisonError::into_inner);
+        std::mem::swap(&mut pending.lines, lines);
+        pending.is_stuck = false;
         self.emptied.notify_all();
-        !lines.is_empty() || !waiting.closed
+        !lines.is_empty() || !pending.closed
     }
 }
 
@@ -151,42 +152,46 @@ impl Log {
         if config.path.as_os_str() == "-" {
             return Ok(Self { config, file: Box::new(std::io::stdout()), written: 0 });
         }
-        if let Some(folder) = config.path.parent() {
-            std::fs::create_dir_all(folder)?;
+        if let Some(dir) = config.path.parent() {
+            std::fs::create_dir_all(dir)?;
         }
         let file = append(&config.path)?;
         let written = file.metadata()?.len();
         let log = Self { config, file: Box::new(file), written };
-        log.forget_old();
+        log.remove_old_files();
         Ok(log)
     }
 
     fn run(mut self, queue: &Queue) {
         let mut lines = Vec::new();
         while queue.take(&mut lines) {
-            let result = self.make_room(lines.len() as u64).and_then(|()| self.file.write_all(&lines));
+            let result = self.rotate_if_full(lines.len() as u64).and_then(|()| self.file.write_all(&lines));
             self.written += lines.len() as u64;
             if let Err(error) = result {
-                tracing::error!(%error, path = %self.config.path.display(), "write the audit log");
+                tracing::error!(%error, path = %self.config.path.display(), "failed to write the audit log");
             }
         }
     }
 
-    /// What stands before and behind the time in the names of rotated files: `audit-2026-01-02T03-04-05.678.log`, as upstream's.
+    /// Returns the text before and after the timestamp in rotated file names, which follow upstream:
+    /// `audit-2026-01-02T03-04-05.678.log`.
     fn name_parts(&self) -> (String, String) {
         let text = |part: Option<&OsStr>| part.map(|part| part.to_string_lossy().into_owned());
         let (stem, extension) = (text(self.config.path.file_stem()), text(self.config.path.extension()));
-        (format!("{}-", stem.unwrap_or_default()), extension.map(|own| format!(".{own}")).unwrap_or_default())
+        (
+            format!("{}-", stem.unwrap_or_default()),
+            extension.map(|extension_name| format!(".{extension_name}")).unwrap_or_default(),
+        )
     }
 
-    /// Rotated files with the times of their rotation, the newest first.
+    /// Returns the rotated files with their rotation times, newest first.
     fn rotated(&self) -> Vec<(Timestamp, PathBuf)> {
-        let (before, behind) = self.name_parts();
-        let folder = self.config.path.parent().filter(|folder| !folder.as_os_str().is_empty());
-        let files = std::fs::read_dir(folder.unwrap_or(Path::new("."))).into_iter().flatten().flatten();
+        let (prefix, suffix) = self.name_parts();
+        let dir = self.config.path.parent().filter(|dir| !dir.as_os_str().is_empty());
+        let files = std::fs::read_dir(dir.unwrap_or(Path::new("."))).into_iter().flatten().flatten();
         let dated = files.filter_map(|file| {
             let name = file.file_name().into_string().ok()?;
-            let time = DateTime::strptime(ROTATED_TIME, name.strip_prefix(&before)?.strip_suffix(&behind)?).ok()?;
+            let time = DateTime::strptime(ROTATED_TIME, name.strip_prefix(&prefix)?.strip_suffix(&suffix)?).ok()?;
             Some((Offset::UTC.to_timestamp(time).ok()?, file.path()))
         });
         let mut dated: Vec<_> = dated.collect();
@@ -194,31 +199,32 @@ impl Log {
         dated
     }
 
-    /// Begins a new file unless `bytes` more fit into this one.
-    fn make_room(&mut self, bytes: u64) -> std::io::Result<()> {
+    /// Rotates the file unless `bytes` more fit in it.
+    fn rotate_if_full(&mut self, bytes: u64) -> std::io::Result<()> {
         if self.written == 0
             || self.written + bytes <= self.config.file_bytes_max
             || self.config.path.as_os_str() == "-"
         {
             return Ok(());
         }
-        // Behind all others, whatever the clock says: no file is replaced, and the oldest goes first.
+        // Sort after all existing files even if the clock went back, so that none is overwritten and the oldest is
+        // removed first.
         let next = self.rotated().first().and_then(|(newest, _)| newest.checked_add(Duration::from_millis(1)).ok());
         let time = next.unwrap_or(Timestamp::MIN).max(Timestamp::now()).strftime(ROTATED_TIME);
-        let (before, behind) = self.name_parts();
-        match std::fs::rename(&self.config.path, self.config.path.with_file_name(format!("{before}{time}{behind}"))) {
-            // Somebody else took it away.
+        let (prefix, suffix) = self.name_parts();
+        match std::fs::rename(&self.config.path, self.config.path.with_file_name(format!("{prefix}{time}{suffix}"))) {
+            // The file was moved or deleted externally.
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
             renamed => renamed?,
         }
         self.file = Box::new(append(&self.config.path)?);
         self.written = 0;
-        self.forget_old();
+        self.remove_old_files();
         Ok(())
     }
 
-    /// Removes rotated files that are too many or too old.
-    fn forget_old(&self) {
+    /// Removes rotated files that exceed the count or age limit.
+    fn remove_old_files(&self) {
         let oldest = self.config.age_max.and_then(|age| Timestamp::now().checked_sub(age).ok());
         for (index, (time, path)) in self.rotated().into_iter().enumerate() {
             if index >= self.config.rotated_files_max || oldest.is_some_and(|oldest| time < oldest) {
@@ -233,11 +239,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_rotate_and_the_oldest_goes() {
-        let folder = tempfile::tempdir().expect("folder");
-        let path = folder.path().join("audit.log");
+    fn rotates_files_and_removes_the_oldest() {
+        let dir = tempfile::tempdir().expect("temp dir");
+        let path = dir.path().join("audit.log");
         let config = AuditConfig { file_bytes_max: 10, rotated_files_max: 2, ..AuditConfig::new(path.clone()) };
-        let lines = Lines::start(&config).expect("log");
+        let lines = LogWriter::start(&config).expect("log");
         for number in 0..6 {
             assert!(lines.queue.push(format!("line number {number}\n").as_bytes()));
             while !std::fs::read_to_string(&path).unwrap_or_default().contains(&number.to_string()) {
@@ -245,45 +251,45 @@ mod tests {
             }
         }
         drop(lines);
-        let read = |name: String| std::fs::read_to_string(folder.path().join(name)).expect("a file");
-        let texts: Vec<String> = names(folder.path()).into_iter().map(read).collect();
-        assert_eq!(texts, ["line number 3\n", "line number 4\n", "line number 5\n"]);
+        let read = |name: String| std::fs::read_to_string(dir.path().join(name)).expect("a file");
+        let strings: Vec<String> = names(dir.path()).into_iter().map(read).collect();
+        assert_eq!(strings, ["line number 3\n", "line number 4\n", "line number 5\n"]);
     }
 
-    fn names(folder: &Path) -> Vec<String> {
-        let files = std::fs::read_dir(folder).expect("folder").flatten();
+    fn names(dir: &Path) -> Vec<String> {
+        let files = std::fs::read_dir(dir).expect("temp dir").flatten();
         let mut names: Vec<String> = files.filter_map(|file| file.file_name().into_string().ok()).collect();
         names.sort();
         names
     }
 
     #[test]
-    fn large_lines_push_out_no_others() {
-        let folder = tempfile::tempdir().expect("folder");
-        let lines = Lines::start(&AuditConfig::new(folder.path().join("audit.log"))).expect("log");
+    fn large_lines_are_not_dropped() {
+        let dir = tempfile::tempdir().expect("temp dir");
+        let lines = LogWriter::start(&AuditConfig::new(dir.path().join("audit.log"))).expect("log");
         let large = vec![b'a'; QUEUE_BYTES_MAX / 8];
         assert!((0..40).all(|_| lines.queue.push(&large)));
     }
 
     #[test]
-    fn a_disk_that_takes_nothing_does_not_hold_up_each_line() {
+    fn stalled_disk_does_not_block_every_line() {
         let queue = Queue::default();
-        *queue.waiting() = Waiting { lines: vec![b'a'; QUEUE_BYTES_MAX], is_stuck: true, ..Waiting::default() };
+        *queue.pending() = Pending { lines: vec![b'a'; QUEUE_BYTES_MAX], is_stuck: true, ..Pending::default() };
         let started = std::time::Instant::now();
         assert!(!queue.push(b"b"));
-        assert!(started.elapsed() < ROOM_TIME_MAX);
+        assert!(started.elapsed() < ENQUEUE_TIMEOUT);
         assert!(queue.take(&mut Vec::new()) && queue.push(b"b"));
-        assert!(!queue.waiting().is_stuck, "the next one that finds no room waits again");
+        assert!(!queue.pending().is_stuck, "the next push to a full queue blocks again");
     }
 
     #[test]
-    fn old_files_go_by_age() {
-        let folder = tempfile::tempdir().expect("folder");
-        let path = folder.path().join("audit.log");
+    fn removes_rotated_files_by_age() {
+        let dir = tempfile::tempdir().expect("temp dir");
+        let path = dir.path().join("audit.log");
         let files = ["audit-2001-02-03T04-05-06.789.log", "audit-9000-02-03T04-05-06.789.log", "audit-notes.log"];
-        files.iter().for_each(|name| drop(File::create(folder.path().join(name)).expect("file")));
+        files.iter().for_each(|name| drop(File::create(dir.path().join(name)).expect("file")));
         let config = AuditConfig { age_max: Some(Duration::from_secs(24 * 3600)), ..AuditConfig::new(path) };
         Log::open(config).expect("log");
-        assert_eq!(names(folder.path()), [files[1], files[2], "audit.log"]);
+        assert_eq!(names(dir.path()), [files[1], files[2], "audit.log"]);
     }
 }

@@ -1,5 +1,5 @@
-//! Who did what, as the policy wants it: one JSON line per stage of a request. Source: `audit.k8s.io/v1 Event`,
-//! `k8s.io/apiserver/pkg/endpoints/filters/audit.go`.
+//! Auditing: emits one JSON event per request stage, as the audit policy requires.
+//! Source: `audit.k8s.io/v1 Event`, `k8s.io/apiserver/pkg/endpoints/filters/audit.go`.
 
 mod event;
 mod log;
@@ -23,119 +23,119 @@ use super::request_info::RequestInfo;
 use super::{Ctx, Reply, authn, authz};
 use crate::access::{AuditPolicy, Level, Stage};
 use crate::config::{AuditConfig, AuditMode};
-use log::Lines;
+use log::LogWriter;
 use webhook::Webhook;
 
-/// Annotations of one event.
+/// Limit on the annotations of one event.
 const ANNOTATIONS_MAX: usize = 256;
-/// Where the path does not say them, the sent object does.
+/// `objectRef` fields that come from the request body when the path lacks them.
 const OBJECT_FIELDS: [&str; 4] = ["namespace", "name", "uid", "resourceVersion"];
 
 pub(crate) struct Audit {
-    lines: Option<Lines>,
+    lines: Option<LogWriter>,
     webhook: Option<Webhook>,
     policy: ArcSwap<AuditPolicy>,
 }
 
-/// What is written down of one request.
+/// The audit level of one request and the data collected for its events.
 #[derive(Default)]
-pub(crate) struct Trail {
+pub(crate) struct AuditContext {
     level: Level,
     omitted: Vec<Stage>,
     omit_managed_fields: bool,
-    notes: Mutex<Notes>,
+    data: Mutex<EventData>,
 }
 
 #[derive(Default)]
-struct Notes {
+struct EventData {
     annotations: BTreeMap<String, String>,
-    /// What the sent object says of `OBJECT_FIELDS`.
+    /// The values of `OBJECT_FIELDS` in the request body.
     object: Option<[String; 4]>,
     request: Option<Value>,
     response: Option<Value>,
-    /// Of a request that failed, or of a deletion.
+    /// The Status returned by a failed request or a deletion.
     status: Option<Status>,
     panicked: bool,
 }
 
-impl Trail {
+impl AuditContext {
     fn of(policy: &AuditPolicy, attributes: &Attributes<'_>) -> Self {
-        let verdict = policy.evaluate(attributes);
+        let decision = policy.evaluate(attributes);
         let all = [Stage::RequestReceived, Stage::ResponseStarted, Stage::ResponseComplete, Stage::Panic];
         Self {
-            level: verdict.level,
-            omitted: all.into_iter().filter(|stage| verdict.omits(*stage)).collect(),
-            omit_managed_fields: verdict.omit_managed_fields,
-            notes: Mutex::default(),
+            level: decision.level,
+            omitted: all.into_iter().filter(|stage| decision.omits(*stage)).collect(),
+            omit_managed_fields: decision.omit_managed_fields,
+            data: Mutex::default(),
         }
     }
 
-    fn notes(&self) -> std::sync::MutexGuard<'_, Notes> {
-        self.notes.lock().unwrap_or_else(PoisonError::into_inner)
+    fn data(&self) -> std::sync::MutexGuard<'_, EventData> {
+        self.data.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn annotate(&self, key: &str, value: &str) {
         if self.level == Level::None {
             return;
         }
-        let annotations = &mut self.notes().annotations;
+        let annotations = &mut self.data().annotations;
         if annotations.len() < ANNOTATIONS_MAX {
-            // The first word counts.
+            // The first value wins.
             annotations.entry(key.to_owned()).or_insert_with(|| value.to_owned());
         }
     }
 
-    /// Whether annotations may show parts of objects.
-    pub(crate) fn shows_requests(&self) -> bool {
+    /// Returns whether request bodies are logged, and so whether annotations may contain parts of objects.
+    pub(crate) fn logs_requests(&self) -> bool {
         self.level >= Level::Request
     }
 
-    /// What the client sent, decoded.
+    /// Records the decoded request body.
     pub(crate) fn request(&self, object: &Value) {
         if self.level == Level::None {
             return;
         }
-        let mut notes = self.notes();
-        notes.object.get_or_insert_with(|| OBJECT_FIELDS.map(|field| object.meta_str(field).to_owned()));
-        if self.shows_requests() {
-            notes.request.get_or_insert_with(|| self.shown(object.clone()));
+        let mut data = self.data();
+        data.object.get_or_insert_with(|| OBJECT_FIELDS.map(|field| object.meta_str(field).to_owned()));
+        if self.logs_requests() {
+            data.request.get_or_insert_with(|| self.filter(object.clone()));
         }
     }
 
-    /// What the client sent, as it came: patches.
+    /// Records a raw JSON request body, such as a patch.
     pub(crate) fn request_bytes(&self, body: &[u8]) {
-        if self.shows_requests()
+        if self.logs_requests()
             && let Ok(value) = coracle_json::from_slice(body)
         {
-            self.notes().request.get_or_insert_with(|| self.shown(value));
+            self.data().request.get_or_insert_with(|| self.filter(value));
         }
     }
 
-    pub(crate) fn shows_responses(&self) -> bool {
+    pub(crate) fn logs_responses(&self) -> bool {
         self.level >= Level::RequestResponse
     }
 
-    /// What the client gets, as JSON.
+    /// Records the JSON response body.
     pub(crate) fn response(&self, body: &[u8]) {
-        if !self.shows_responses() {
+        if !self.logs_responses() {
             return;
         }
         if let Ok(value) = coracle_json::from_slice(body) {
-            let shown = self.shown(value);
-            self.notes().response.get_or_insert(shown);
+            let filtered = self.filter(value);
+            self.data().response.get_or_insert(filtered);
         }
     }
 
-    /// The answer is a Status.
+    /// Records a Status response.
     pub(crate) fn status(&self, status: &Status) {
-        self.notes().status = Some(status.clone());
+        self.data().status = Some(status.clone());
     }
 
     pub(crate) fn panicked(&self) {
-        self.notes().panicked = true;
+        self.data().panicked = true;
     }
 
-    fn shown(&self, mut value: Value) -> Value {
+    fn filter(&self, mut value: Value) -> Value {
         if self.omit_managed_fields {
             let strip = |object: &mut Value| {
                 if let Some(meta) = object.get_mut("metadata").and_then(Value::as_object_mut) {
@@ -153,14 +153,14 @@ impl Trail {
 
 impl Audit {
     pub(crate) fn start(config: Option<&AuditConfig>) -> std::io::Result<Self> {
-        let lines = config.map(Lines::start).transpose()?;
+        let lines = config.map(LogWriter::start).transpose()?;
         let webhook = config.and_then(|config| config.webhook.as_ref()).map(Webhook::start);
         let webhook = webhook.transpose().map_err(std::io::Error::other)?;
         let policy = config.and_then(|config| config.policy.clone()).unwrap_or_default();
         Ok(Self { lines, webhook, policy: ArcSwap::from_pointee(policy) })
     }
 
-    /// Hands on the events that wait.
+    /// Flushes pending events and stops the backends.
     pub(crate) async fn close(&self) {
         if let Some(lines) = &self.lines {
             lines.close().await;
@@ -170,7 +170,7 @@ impl Audit {
         }
     }
 
-    /// Counts for `/metrics`.
+    /// Renders the audit metrics.
     pub(crate) fn render(&self, out: &mut Text) {
         let Some(webhook) = &self.webhook else { return };
         let events = webhook.counts.events.load(Ordering::Relaxed);
@@ -180,21 +180,21 @@ impl Audit {
         out.sample("apiserver_audit_error_total", "plugin=\"webhook\"", webhook.counts.errors.load(Ordering::Relaxed));
     }
 
-    /// What the policy wants to know of a request.
-    pub(crate) fn trail(&self, info: &RequestInfo, user: &UserInfo) -> Trail {
+    /// Evaluates the policy for a request.
+    pub(crate) fn context(&self, info: &RequestInfo, user: &UserInfo) -> AuditContext {
         if self.lines.is_none() {
-            return Trail::default();
+            return AuditContext::default();
         }
-        Trail::of(&self.policy.load(), &authz::attributes_of(info, user, None))
+        AuditContext::of(&self.policy.load(), &authz::attributes_of(info, user, None))
     }
 
-    /// Writes an event down. What a webhook must hear before the request goes on is given back.
+    /// Emits an event. Returns it if the caller must deliver it to a blocking webhook.
     fn write(&self, ctx: &Ctx, stage: Stage, code: u16) -> Option<Value> {
         let lines = self.lines.as_ref()?;
-        if ctx.trail.level == Level::None || ctx.trail.omitted.contains(&stage) {
+        if ctx.audit.level == Level::None || ctx.audit.omitted.contains(&stage) {
             return None;
         }
-        let mut line = event::line(ctx, &ctx.trail.notes(), stage, code);
+        let mut line = event::line(ctx, &ctx.audit.data(), stage, code);
         line.push(b'\n');
         lines.send(&line);
         let webhook = self.webhook.as_ref()?;
@@ -209,13 +209,13 @@ impl Audit {
 
     async fn deliver(&self, event: Option<Value>) -> Result<(), String> {
         match (event, &self.webhook) {
-            (Some(event), Some(webhook)) => Box::pin(webhook.tell(event)).await,
+            (Some(event), Some(webhook)) => Box::pin(webhook.send_now(event)).await,
             _ => Ok(()),
         }
     }
 
-    /// The request came in. An error when it may not go on without having been written down.
-    pub(crate) async fn received(&self, ctx: &Ctx) -> Result<(), Status> {
+    /// Emits the `RequestReceived` event. In blocking-strict mode, fails if it cannot be delivered.
+    pub(crate) async fn request_received(&self, ctx: &Ctx) -> Result<(), Status> {
         let event = self.write(ctx, Stage::RequestReceived, 0);
         let delivered = self.deliver(event).await;
         match &self.webhook {
@@ -226,81 +226,83 @@ impl Audit {
         }
     }
 
-    /// The request of nobody was turned away.
-    pub(crate) async fn turned_away(&self, ctx: &Ctx, parts: &Parts, status: &Status) {
-        ctx.trail.status(&Status { message: authn::attempted(parts), ..status.clone() });
-        // The only stage. Source: `WithFailedAuthenticationAudit`.
+    /// Emits the event for a request that failed authentication.
+    pub(crate) async fn authentication_failed(&self, ctx: &Ctx, parts: &Parts, status: &Status) {
+        ctx.audit.status(&Status { message: authn::failure_message(parts), ..status.clone() });
+        // This is the only stage for such a request. Source: `WithFailedAuthenticationAudit`.
         let event = self.write(ctx, Stage::ResponseStarted, status.code);
-        // The answer is a refusal already.
+        // The request is rejected either way.
         let _ = self.deliver(event).await;
     }
 
-    /// The answer is there; of an endless one, its beginning.
-    pub(crate) fn answered<'a>(&'a self, ctx: &'a Arc<Ctx>, answer: Reply) -> BoxFuture<'a, Reply> {
-        Box::pin(self.tell(ctx, answer))
+    /// Emits `ResponseComplete` or `Panic`. For a long-running request, emits `ResponseStarted` now and
+    /// `ResponseComplete` when the body ends.
+    pub(crate) fn response_ready<'a>(&'a self, ctx: &'a Arc<Ctx>, response: Reply) -> BoxFuture<'a, Reply> {
+        Box::pin(self.record_response(ctx, response))
     }
 
-    async fn tell(&self, ctx: &Arc<Ctx>, answer: Reply) -> Reply {
-        if self.lines.is_none() || ctx.trail.level == Level::None {
-            return answer;
+    async fn record_response(&self, ctx: &Arc<Ctx>, response: Reply) -> Reply {
+        if self.lines.is_none() || ctx.audit.level == Level::None {
+            return response;
         }
-        let code = answer.status().as_u16();
-        if ctx.trail.notes().panicked {
+        let code = response.status().as_u16();
+        if ctx.audit.data().panicked {
             let event = self.write(ctx, Stage::Panic, code);
             let _ = self.deliver(event).await;
-            return answer;
+            return response;
         }
         if ctx.info.is_long_running() {
             let event = self.write(ctx, Stage::ResponseStarted, code);
             let _ = self.deliver(event).await;
-            let rest = Rest { ctx: Arc::clone(ctx), code };
-            return answer.map(|body| {
-                // Unlike `map_frame`, this keeps the length: some clients read a refusal only if it says that.
+            let guard = CompletionGuard { ctx: Arc::clone(ctx), code };
+            return response.map(|body| {
+                // Unlike `map_frame`, this keeps the length, without which some clients do not read an error body.
                 let body = body.map_err(move |error| {
-                    let _ = &rest;
+                    let _ = &guard;
                     error
                 });
                 body.boxed_unsync()
             });
         }
-        let answer = if ctx.trail.level == Level::RequestResponse { keep(ctx, answer).await } else { answer };
+        let response =
+            if ctx.audit.level == Level::RequestResponse { capture_response(ctx, response).await } else { response };
         let event = self.write(ctx, Stage::ResponseComplete, code);
-        // What was done is done, whoever could be told.
+        // The request has taken effect, so a delivery failure cannot fail it.
         let _ = self.deliver(event).await;
-        answer
+        response
     }
 }
 
-/// Reads the body of an answer for the event, where nothing knew it before.
-async fn keep(ctx: &Ctx, answer: Reply) -> Reply {
-    let json = answer.headers().get(http::header::CONTENT_TYPE).is_some_and(|kind| kind == "application/json");
-    let packed = answer.headers().contains_key(http::header::CONTENT_ENCODING);
-    // Answers of other servers may have no end, and are theirs to write down.
-    let is_ours = ctx.info.is_resource && ctx.server.aggregation.route(&*ctx.server.store, &ctx.info.path).is_none();
-    if !json || packed || !is_ours || ctx.trail.notes().response.is_some() {
-        return answer;
+/// Buffers the response body for the event, unless the handler has recorded it.
+async fn capture_response(ctx: &Ctx, response: Reply) -> Reply {
+    let json = response.headers().get(http::header::CONTENT_TYPE).is_some_and(|kind| kind == "application/json");
+    let compressed = response.headers().contains_key(http::header::CONTENT_ENCODING);
+    // Proxied responses may be unbounded, and the aggregated server audits them itself.
+    let is_local = ctx.info.is_resource && ctx.server.aggregation.route(&*ctx.server.store, &ctx.info.path).is_none();
+    if !json || compressed || !is_local || ctx.audit.data().response.is_some() {
+        return response;
     }
-    let (head, body) = answer.into_parts();
+    let (head, body) = response.into_parts();
     match body.collect().boxed().await {
         Ok(body) => {
             let bytes: Bytes = body.to_bytes();
-            ctx.trail.response(&bytes);
+            ctx.audit.response(&bytes);
             Reply::from_parts(head, coracle_client::full_body(bytes))
         }
         Err(error) => {
-            tracing::debug!(%error, "read an answer for the audit log");
+            tracing::debug!(%error, "failed to read the response body for auditing");
             Reply::from_parts(head, coracle_client::full_body(Bytes::new()))
         }
     }
 }
 
-/// Tells of the end of an answer when it is dropped.
-struct Rest {
+/// Emits `ResponseComplete` when dropped.
+struct CompletionGuard {
     ctx: Arc<Ctx>,
     code: u16,
 }
 
-impl Drop for Rest {
+impl Drop for CompletionGuard {
     fn drop(&mut self) {
         let event = self.ctx.server.audit.write(&self.ctx, Stage::ResponseComplete, self.code);
         if let (Some(event), Ok(runtime)) = (event, tokio::runtime::Handle::try_current()) {

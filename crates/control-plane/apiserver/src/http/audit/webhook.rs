@@ -1,4 +1,4 @@
-//! A server that is told of events, many at once or each before its request goes on.
+//! The audit webhook backend, in batch or blocking mode.
 //! Source: `k8s.io/apiserver/plugin/pkg/audit/{webhook,buffered}`.
 
 use std::sync::Arc;
@@ -14,9 +14,9 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::config::{AuditMode, AuditWebhook};
-use crate::remote::Remote;
+use crate::webhook_client::WebhookClient;
 
-/// Counts of `/metrics`.
+/// Counters for `/metrics`.
 #[derive(Default)]
 pub(super) struct Counts {
     pub events: AtomicU64,
@@ -28,59 +28,59 @@ pub(super) struct Webhook {
     queue: Option<Sender<Value>>,
     closing: CancellationToken,
     sender: TaskTracker,
-    remote: Arc<Remote>,
+    client: Arc<WebhookClient>,
     initial_backoff: Duration,
     pub counts: Arc<Counts>,
 }
 
 impl Webhook {
     pub(super) fn start(config: &AuditWebhook) -> Result<Self, String> {
-        let remote = Arc::new(Remote::new(&config.server, "kube-apiserver-audit")?);
+        let client = Arc::new(WebhookClient::new(&config.server, "kube-apiserver-audit")?);
         let counts = Arc::<Counts>::default();
         let (closing, sender) = (CancellationToken::new(), TaskTracker::new());
         let queue = (config.mode == AuditMode::Batch).then(|| {
             let (queue, events) = channel(config.buffer_events_max.max(1));
-            let (remote, counts) = (Arc::clone(&remote), Arc::clone(&counts));
-            sender.spawn(Batches { config: config.clone(), remote, counts, closing: closing.clone() }.run(events));
+            let (client, counts) = (Arc::clone(&client), Arc::clone(&counts));
+            sender.spawn(Batches { config: config.clone(), client, counts, closing: closing.clone() }.run(events));
             queue
         });
-        Ok(Self { mode: config.mode, queue, closing, sender, remote, initial_backoff: config.initial_backoff, counts })
+        Ok(Self { mode: config.mode, queue, closing, sender, client, initial_backoff: config.initial_backoff, counts })
     }
 
-    /// Sends the events that wait, and no later ones.
+    /// Flushes the queued events and stops the sender.
     pub(super) async fn close(&self) {
         self.closing.cancel();
         self.sender.close();
         self.sender.wait().await;
     }
 
-    /// For later.
+    /// Queues an event for the next batch, or drops it if the queue is full.
     pub(super) fn enqueue(&self, event: Value) {
         if self.queue.as_ref().is_some_and(|queue| queue.try_send(event).is_err()) {
             self.counts.errors.fetch_add(1, Ordering::Relaxed);
-            tracing::warn!("audit webhook is behind; an event was dropped: audit buffer queue blocked");
+            tracing::warn!("dropped an audit webhook event: audit buffer queue blocked");
         }
     }
 
-    /// Now. Whether the server took it.
-    pub(super) async fn tell(&self, event: Value) -> Result<(), String> {
-        send(&self.remote, vec![event], self.initial_backoff, &self.counts).await
+    /// Sends one event and waits for the result.
+    pub(super) async fn send_now(&self, event: Value) -> Result<(), String> {
+        send(&self.client, vec![event], self.initial_backoff, &self.counts).await
     }
 }
 
-async fn send(remote: &Remote, events: Vec<Value>, backoff: Duration, counts: &Counts) -> Result<(), String> {
+async fn send(client: &WebhookClient, events: Vec<Value>, backoff: Duration, counts: &Counts) -> Result<(), String> {
     let count = events.len() as u64;
-    let items: Vec<Value> = events.into_iter().map(bare).collect();
+    let items: Vec<Value> = events.into_iter().map(without_type_meta).collect();
     let list = json!({"kind": "EventList", "apiVersion": "audit.k8s.io/v1", "metadata": {}, "items": items});
-    let sent = remote.tell(&Bytes::from(list.to_string()), backoff).await;
-    sent.inspect_err(|why| {
+    let sent = client.send_with_retries(&Bytes::from(list.to_string()), backoff).await;
+    sent.inspect_err(|error| {
         counts.errors.fetch_add(count, Ordering::Relaxed);
-        tracing::error!(%why, events = count, "Error in audit plugin 'webhook' affecting audit events");
+        tracing::error!(%error, events = count, "Error in audit plugin 'webhook' affecting audit events");
     })
 }
 
-/// Items of a list do not repeat their kind.
-fn bare(mut event: Value) -> Value {
+/// Removes `kind` and `apiVersion`, which list items omit.
+fn without_type_meta(mut event: Value) -> Value {
     if let Some(event) = event.as_object_mut() {
         event.shift_remove("kind");
         event.shift_remove("apiVersion");
@@ -90,7 +90,7 @@ fn bare(mut event: Value) -> Value {
 
 struct Batches {
     config: AuditWebhook,
-    remote: Arc<Remote>,
+    client: Arc<WebhookClient>,
     counts: Arc<Counts>,
     closing: CancellationToken,
 }
@@ -102,12 +102,12 @@ impl Batches {
             if let Some(throttle) = &mut throttle {
                 self.closing.run_until_cancelled(throttle.wait()).await;
             }
-            // What cannot be sent is told of in the log.
-            let _ = send(&self.remote, batch, self.config.initial_backoff, &self.counts).await;
+            // `send` logs its failures.
+            let _ = send(&self.client, batch, self.config.initial_backoff, &self.counts).await;
         }
     }
 
-    /// The next batch; `None` when no more events come.
+    /// Returns the next batch, or `None` when no more events will come.
     async fn collect(&self, events: &mut Receiver<Value>) -> Option<Vec<Value>> {
         let mut batch = vec![self.next(events).await?];
         let due = Instant::now() + self.config.batch_wait_max;
@@ -120,13 +120,13 @@ impl Batches {
         Some(batch)
     }
 
-    /// The next event. Once the server ends, none is waited for.
+    /// Returns the next event. During shutdown, does not wait for one.
     async fn next(&self, events: &mut Receiver<Value>) -> Option<Value> {
         self.closing.run_until_cancelled(events.recv()).await.unwrap_or_else(|| events.try_recv().ok())
     }
 }
 
-/// A bucket of tokens.
+/// A token bucket.
 struct Throttle {
     rate: f64,
     burst: f64,

@@ -1,4 +1,5 @@
-//! Tokens of service accounts, and whether what they are bound to still exists. Source: `pkg/serviceaccount/claims.go`.
+//! Authenticates service account tokens and checks that their bound objects exist.
+//! Source: `pkg/serviceaccount/claims.go`.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,28 +14,30 @@ use coracle_pki::{Claims, ObjectRef};
 use coracle_store::Store;
 use sha2::{Digest, Sha256};
 
-use super::uses::Uses;
-use super::{Identity, Remarks, load};
+use super::last_used::UsageReporter;
+use super::{Identity, TokenNotices, load};
 use crate::cache::Cache;
 use crate::config::Config;
 use crate::time;
 
 const CACHED_TOKENS_MAX: usize = 4096;
-/// Longer tokens are checked each time: who asks for one may name very many audiences.
+/// Longer tokens are not cached: a TokenRequest can name any number of audiences.
 const CACHED_TOKEN_BYTES_MAX: usize = 8 * 1024;
 const LEGACY_TTL: Duration = Duration::from_secs(3600);
 const LEGACY_AUTO: &str = "Use tokens from the TokenRequest API or manually created secret-based tokens instead of auto-generated secret-based tokens.";
 const STALE_TOKEN: &str = "authentication.k8s.io/stale-token";
-/// How long after its deletion an object still counts, for those that end well. Source: `now - 60s` of the validator.
+/// How long a deleted object still validates tokens, to allow graceful shutdown.
+/// Source: `now - 60s` of the validator.
 const GRACE_SECONDS: i64 = 60;
 
-/// How often tokens were used.
+/// Token usage counters.
 #[derive(Default)]
 struct Counts {
     valid: AtomicU64,
-    /// After they should have been renewed.
+    /// Uses after `warnafter`.
     stale: AtomicU64,
-    /// Those that never end, and of these: in secrets that somebody made, that the account names, and that are marked invalid.
+    /// Uses of legacy tokens: in total, from manually created Secrets, from auto-generated ones, and from invalidated
+    /// ones.
     legacy: AtomicU64,
     manual: AtomicU64,
     auto: AtomicU64,
@@ -46,34 +49,34 @@ fn count(counter: &AtomicU64) {
 }
 
 pub(super) struct Accounts {
-    /// Claims of tokens whose signature was checked, by the digest of the token.
-    checked: Mutex<HashMap<[u8; 32], Claims>>,
-    /// The same for tokens that never end.
+    /// Claims of tokens with a verified signature, by token digest.
+    verified: Mutex<HashMap<[u8; 32], Claims>>,
+    /// The same for legacy tokens, which do not expire.
     legacy: Cache<[u8; 32], Value>,
-    uses: Uses,
+    usage: UsageReporter,
     counts: Counts,
 }
 
 impl Accounts {
-    pub(super) fn new(uses: Uses) -> Self {
-        Self { checked: Mutex::default(), legacy: Cache::new(CACHED_TOKENS_MAX), uses, counts: Counts::default() }
+    pub(super) fn new(usage: UsageReporter) -> Self {
+        Self { verified: Mutex::default(), legacy: Cache::new(CACHED_TOKENS_MAX), usage, counts: Counts::default() }
     }
 
-    /// By the names of metrics. Source: `pkg/serviceaccount/metrics.go`.
+    /// Returns the counters with their metric names. Source: `pkg/serviceaccount/metrics.go`.
     pub(super) fn counts(&self) -> impl Iterator<Item = (&'static str, u64)> + '_ {
-        let own = &self.counts;
+        let counts = &self.counts;
         let all = [
-            ("serviceaccount_valid_tokens_total", &own.valid),
-            ("serviceaccount_stale_tokens_total", &own.stale),
-            ("serviceaccount_legacy_tokens_total", &own.legacy),
-            ("serviceaccount_legacy_manual_token_uses_total", &own.manual),
-            ("serviceaccount_legacy_auto_token_uses_total", &own.auto),
-            ("serviceaccount_invalid_legacy_auto_token_uses_total", &own.invalid),
+            ("serviceaccount_valid_tokens_total", &counts.valid),
+            ("serviceaccount_stale_tokens_total", &counts.stale),
+            ("serviceaccount_legacy_tokens_total", &counts.legacy),
+            ("serviceaccount_legacy_manual_token_uses_total", &counts.manual),
+            ("serviceaccount_legacy_auto_token_uses_total", &counts.auto),
+            ("serviceaccount_invalid_legacy_auto_token_uses_total", &counts.invalid),
         ];
         all.into_iter().map(|(name, count)| (name, count.load(Ordering::Relaxed)))
     }
 
-    /// The account of a token, if it is meant for one of `audiences` and all it is bound to exists.
+    /// Authenticates a bound token. It must match one of `audiences`, and its bound objects must exist.
     pub(super) fn identify(
         &self,
         config: &Config,
@@ -82,26 +85,27 @@ impl Accounts {
         audiences: &[&str],
     ) -> Result<Identity, String> {
         let claims = self.claims(config, token)?;
-        let meant: Vec<String> = claims.aud.iter().filter(|own| audiences.contains(&own.as_str())).cloned().collect();
-        if meant.is_empty() {
+        let matching: Vec<String> =
+            claims.aud.iter().filter(|audience| audiences.contains(&audience.as_str())).cloned().collect();
+        if matching.is_empty() {
             return Err(format!("token audiences {:?} is invalid for the target audiences {audiences:?}", claims.aud));
         }
-        let user = user(store, &claims, token, &self.uses)?;
-        let stale = stale(&claims);
+        let user = user(store, &claims, token, &self.usage)?;
+        let stale = stale_annotation(&claims);
         if claims.kubernetes.warnafter.is_some_and(|at| at != 0) {
             count(if stale.is_some() { &self.counts.stale } else { &self.counts.valid });
         }
-        let remarks = stale.map(|text| Remarks { annotations: vec![(STALE_TOKEN, text)], warning: None });
-        Ok(Identity { user, audiences: meant, remarks })
+        let notices = stale.map(|text| TokenNotices { annotations: vec![(STALE_TOKEN, text)], warning: None });
+        Ok(Identity { user, audiences: matching, notices })
     }
 
-    /// The account of a token that is bound to nothing but a secret. Source: `pkg/serviceaccount/legacy.go`.
+    /// Authenticates a legacy Secret-based token. Source: `pkg/serviceaccount/legacy.go`.
     pub(super) fn identify_legacy(
         &self,
         config: &Config,
         store: &dyn Store,
         token: &str,
-    ) -> Result<(UserInfo, Remarks), String> {
+    ) -> Result<(UserInfo, TokenNotices), String> {
         let digest: [u8; 32] = Sha256::digest(token.as_bytes()).into();
         let claims = match self.legacy.get(&digest) {
             Some(claims) => claims,
@@ -134,10 +138,10 @@ impl Accounts {
         if account.uid() != uid {
             return Err(format!("ServiceAccount UID ({}) does not match claim ({uid})", account.uid()));
         }
-        self.uses.tell(&secret);
-        check_mark(&secret, &name).inspect_err(|_| count(&self.counts.invalid))?;
+        self.usage.report(&secret);
+        check_not_invalidated(&secret, &name).inspect_err(|_| count(&self.counts.invalid))?;
         let mut named = account.at(&["secrets"]).and_then(Value::as_array).into_iter().flatten();
-        let is_auto = named.any(|own| own.str_at(&["name"]) == secret.name());
+        let is_auto = named.any(|reference| reference.str_at(&["name"]) == secret.name());
         let (counter, kind, warning) = if is_auto {
             (&self.counts.auto, "authentication.k8s.io/legacy-token-autogenerated-secret", Some(LEGACY_AUTO))
         } else {
@@ -146,62 +150,62 @@ impl Accounts {
         count(counter);
         let subject = claims.str_at(&["sub"]).to_owned();
         let annotations = vec![("authentication.k8s.io/legacy-token", subject), (kind, secret.name().to_owned())];
-        Ok((UserInfo::service_account(&namespace, &name, &uid), Remarks { annotations, warning }))
+        Ok((UserInfo::service_account(&namespace, &name, &uid), TokenNotices { annotations, warning }))
     }
 
     fn claims(&self, config: &Config, token: &str) -> Result<Claims, String> {
         let digest: [u8; 32] = Sha256::digest(token.as_bytes()).into();
         let now = time::now();
-        let mut checked = self.checked.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(claims) = checked.get(&digest) {
+        let mut verified = self.verified.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(claims) = verified.get(&digest) {
             if claims.exp > now.as_second() {
                 return Ok(claims.clone());
             }
-            checked.remove(&digest);
+            verified.remove(&digest);
         }
-        drop(checked);
+        drop(verified);
         let claims = config
             .token_keys
             .verify(token, &config.issuers(), &[], now)
             .map_err(|error| format!("invalid bearer token: {error}"))?;
-        self.keep(token, digest, &claims);
+        self.cache_claims(token, digest, &claims);
         Ok(claims)
     }
 
-    fn keep(&self, token: &str, digest: [u8; 32], claims: &Claims) {
+    fn cache_claims(&self, token: &str, digest: [u8; 32], claims: &Claims) {
         if token.len() > CACHED_TOKEN_BYTES_MAX {
             return;
         }
-        let mut checked = self.checked.lock().unwrap_or_else(PoisonError::into_inner);
-        if checked.len() >= CACHED_TOKENS_MAX {
-            checked.clear();
+        let mut verified = self.verified.lock().unwrap_or_else(PoisonError::into_inner);
+        if verified.len() >= CACHED_TOKENS_MAX {
+            verified.clear();
         }
-        checked.insert(digest, claims.clone());
+        verified.insert(digest, claims.clone());
     }
 }
 
-/// What the audit log is to know of a token that outlived what its owner asked for.
-fn stale(claims: &Claims) -> Option<String> {
+/// Returns the audit annotation for a token that has outlived its requested lifetime.
+fn stale_annotation(claims: &Claims) -> Option<String> {
     let due = claims.kubernetes.warnafter.filter(|at| *at != 0)?;
     let late = time::now().as_second().saturating_sub(due);
     (late >= 0).then(|| format!("subject: {}, seconds after warning threshold: {late}", claims.sub))
 }
 
-/// Deleted for so long that nothing may be done in its name any more.
-fn is_over(object: &Value) -> bool {
+/// Returns whether an object was deleted longer ago than the grace period.
+fn is_past_grace(object: &Value) -> bool {
     let deleted: Result<jiff::Timestamp, _> = object.meta_str("deletionTimestamp").parse();
     deleted.is_ok_and(|at| at.as_second() < time::now().as_second() - GRACE_SECONDS)
 }
 
-/// The object that a token is bound to.
-fn bound(store: &dyn Store, collection: &str, item: &str, wanted: &ObjectRef) -> Option<Value> {
-    load(store, collection, item).filter(|found| found.uid() == wanted.uid && !is_over(found))
+/// Returns the object that a token is bound to, if it is still valid.
+fn bound_object(store: &dyn Store, collection: &str, item: &str, expected: &ObjectRef) -> Option<Value> {
+    load(store, collection, item).filter(|found| found.uid() == expected.uid && !is_past_grace(found))
 }
 
 const INVALID_SINCE: &str = "kubernetes.io/legacy-token-invalid-since";
 
-/// Somebody may have marked the secret of a token, and so ended its use. Source: KEP-2799.
-fn check_mark(secret: &Value, account: &str) -> Result<(), String> {
+/// Rejects a token whose Secret is labelled as invalidated. Source: KEP-2799.
+fn check_not_invalidated(secret: &Value, account: &str) -> Result<(), String> {
     let mark = secret.labels().and_then(|labels| labels.get(INVALID_SINCE)?.as_str()).unwrap_or_default();
     if mark.is_empty() {
         return Ok(());
@@ -212,18 +216,18 @@ fn check_mark(secret: &Value, account: &str) -> Result<(), String> {
     ))
 }
 
-fn user(store: &dyn Store, claims: &Claims, token: &str, uses: &Uses) -> Result<UserInfo, String> {
-    let own = &claims.kubernetes;
-    let namespace = &own.namespace;
-    let name = &own.serviceaccount.name;
+fn user(store: &dyn Store, claims: &Claims, token: &str, usage: &UsageReporter) -> Result<UserInfo, String> {
+    let private = &claims.kubernetes;
+    let namespace = &private.namespace;
+    let name = &private.serviceaccount.name;
     let account = load(store, "serviceaccounts", &format!("{namespace}/{name}"))
-        .filter(|account| !is_over(account))
+        .filter(|account| !is_past_grace(account))
         .ok_or_else(|| format!("service account {namespace}/{name} has been deleted"))?;
-    if account.uid() != own.serviceaccount.uid {
+    if account.uid() != private.serviceaccount.uid {
         return Err(format!(
             "service account UID ({}) does not match claim ({})",
             account.uid(),
-            own.serviceaccount.uid
+            private.serviceaccount.uid
         ));
     }
     let mut user = UserInfo::service_account(namespace, name, account.uid());
@@ -235,29 +239,29 @@ fn user(store: &dyn Store, claims: &Claims, token: &str, uses: &Uses) -> Result<
     if !claims.jti.is_empty() {
         extra("credential-id", &format!("JTI={}", claims.jti));
     }
-    if let Some(secret) = &own.secret {
-        let found = bound(store, "secrets", &format!("{namespace}/{}", secret.name), secret)
+    if let Some(secret) = &private.secret {
+        let found = bound_object(store, "secrets", &format!("{namespace}/{}", secret.name), secret)
             .ok_or("service account token has been invalidated")?;
-        // Coracle once filled secrets with tokens that have the secret's identifier: these must still stand there. For others,
-        // the secret only ends their life, whatever it is for.
+        // Older Coracle releases filled Secrets with tokens whose ID is the Secret's UID. Such a token must still be in
+        // its Secret. For any other token, the Secret only bounds its lifetime, whatever its type.
         if claims.jti == secret.uid {
-            let kept = STANDARD.decode(found.str_at(&["data", "token"])).unwrap_or_default();
-            if !kept.is_empty() && kept != token.as_bytes() {
+            let stored = STANDARD.decode(found.str_at(&["data", "token"])).unwrap_or_default();
+            if !stored.is_empty() && stored != token.as_bytes() {
                 return Err("service account token has been invalidated".to_owned());
             }
-            uses.tell(&found);
-            check_mark(&found, name)?;
+            usage.report(&found);
+            check_not_invalidated(&found, name)?;
         }
     }
-    if let Some(pod) = &own.pod {
-        bound(store, "pods", &format!("{namespace}/{}", pod.name), pod)
+    if let Some(pod) = &private.pod {
+        bound_object(store, "pods", &format!("{namespace}/{}", pod.name), pod)
             .ok_or("service account token has been invalidated")?;
         extra("pod-name", &pod.name);
         extra("pod-uid", &pod.uid);
     }
-    if let Some(node) = &own.node {
-        if own.pod.is_none() {
-            bound(store, "nodes", &node.name, node).ok_or("service account token has been invalidated")?;
+    if let Some(node) = &private.node {
+        if private.pod.is_none() {
+            bound_object(store, "nodes", &node.name, node).ok_or("service account token has been invalidated")?;
         }
         extra("node-name", &node.name);
         extra("node-uid", &node.uid);
@@ -270,11 +274,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn long_tokens_do_not_fill_the_memory() {
-        let accounts = Accounts::new(super::super::uses::channel().0);
-        accounts.keep(&"a".repeat(1500), [1; 32], &Claims::default());
-        accounts.keep(&"a".repeat(CACHED_TOKEN_BYTES_MAX + 1), [2; 32], &Claims::default());
-        let checked = accounts.checked.lock().expect("lock");
-        assert_eq!(checked.keys().collect::<Vec<_>>(), [&[1; 32]]);
+    fn long_tokens_are_not_cached() {
+        let accounts = Accounts::new(super::super::last_used::channel().0);
+        accounts.cache_claims(&"a".repeat(1500), [1; 32], &Claims::default());
+        accounts.cache_claims(&"a".repeat(CACHED_TOKEN_BYTES_MAX + 1), [2; 32], &Claims::default());
+        let verified = accounts.verified.lock().expect("lock");
+        assert_eq!(verified.keys().collect::<Vec<_>>(), [&[1; 32]]);
     }
 }

@@ -1,4 +1,5 @@
-//! Tokens that nodes join with. Source: `plugin/pkg/auth/authenticator/token/bootstrap`.
+//! Authenticates bootstrap tokens, which nodes use to join.
+//! Source: `plugin/pkg/auth/authenticator/token/bootstrap`.
 
 use std::collections::BTreeSet;
 
@@ -15,7 +16,7 @@ use crate::time;
 const SECRET_TYPE: &str = "bootstrap.kubernetes.io/token";
 const GROUP: &str = "system:bootstrappers";
 
-/// The user of a token whose secret allows it to authenticate.
+/// Returns the token's user if its Secret allows authentication.
 pub(super) fn identify(store: &dyn Store, token: &BootstrapToken) -> Option<UserInfo> {
     let secret = load(store, "secrets", &format!("kube-system/bootstrap-token-{}", token.id))?;
     let data = |field: &str| -> String {
@@ -23,23 +24,23 @@ pub(super) fn identify(store: &dyn Store, token: &BootstrapToken) -> Option<User
         String::from_utf8(bytes).unwrap_or_default()
     };
     let expiration = data("expiration");
-    // A time that cannot be read has passed.
+    // An unparsable expiration counts as expired.
     let expired = !expiration.is_empty() && expiration.parse::<jiff::Timestamp>().map_or(true, |at| at <= time::now());
     let same =
         aws_lc_rs::constant_time::verify_slices_are_equal(data("token-secret").as_bytes(), token.secret.as_bytes());
-    let good = secret.str_at(&["type"]) == SECRET_TYPE
+    let is_valid = secret.str_at(&["type"]) == SECRET_TYPE
         && secret.meta_str("deletionTimestamp").is_empty()
         && data("token-id") == token.id
         && same.is_ok()
         && data("usage-bootstrap-authentication") == "true"
         && !expired;
-    if !good {
+    if !is_valid {
         return None;
     }
     let groups = data("auth-extra-groups");
     let mut all = BTreeSet::from([GROUP]);
     for group in groups.split(',').filter(|_| !groups.is_empty()) {
-        // One group that is not for bootstrapping spoils the token, and so does an empty one.
+        // Any empty or non-bootstrap group invalidates the token.
         if !is_bootstrap_group(group) {
             return None;
         }
@@ -52,6 +53,6 @@ pub(super) fn identify(store: &dyn Store, token: &BootstrapToken) -> Option<User
 /// Source: `BootstrapGroupPattern`.
 fn is_bootstrap_group(group: &str) -> bool {
     let Some(rest) = group.strip_prefix("system:bootstrappers:") else { return false };
-    let good = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || matches!(c, ':' | '-');
-    !rest.is_empty() && rest.len() <= 256 && rest.chars().all(good) && !rest.ends_with([':', '-'])
+    let is_valid = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || matches!(c, ':' | '-');
+    !rest.is_empty() && rest.len() <= 256 && rest.chars().all(is_valid) && !rest.ends_with([':', '-'])
 }

@@ -1,4 +1,5 @@
-//! Users that a proxy before this server vouches for. Source: `k8s.io/apiserver/pkg/authentication/request/headerrequest`.
+//! Request-header authentication by a front proxy.
+//! Source: `k8s.io/apiserver/pkg/authentication/request/headerrequest`.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +9,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, header};
 use crate::config::RequestHeader;
 use crate::http::query::decode;
 
-/// The user that the headers name, if the proxy's certificate name is allowed.
+/// Returns the user in the headers, if the common name of the proxy's certificate is allowed.
 pub(super) fn identify(config: &RequestHeader, common_name: &str, headers: &HeaderMap) -> Option<UserInfo> {
     if !config.allowed_names.is_empty() && !config.allowed_names.iter().any(|name| name == common_name) {
         return None;
@@ -30,7 +31,7 @@ pub(super) fn identify(config: &RequestHeader, common_name: &str, headers: &Head
     })
 }
 
-/// Names have letters of all languages.
+/// Decodes a header value as UTF-8, since names need not be ASCII.
 fn text(value: &HeaderValue) -> String {
     String::from_utf8_lossy(value.as_bytes()).into_owned()
 }
@@ -53,15 +54,15 @@ fn extra(config: &RequestHeader, headers: &HeaderMap) -> BTreeMap<String, Vec<St
     extra
 }
 
-/// Takes away what vouched for the user, so that nobody behind this server believes it again.
+/// Removes credentials and identity headers, so that no backend trusts them.
 pub(super) fn strip(config: &RequestHeader, headers: &mut HeaderMap) {
     let named = [&config.username_headers, &config.uid_headers, &config.group_headers];
-    let vouches = |name: &&HeaderName| {
+    let is_credential = |name: &&HeaderName| {
         *name == header::AUTHORIZATION
-            || named.into_iter().flatten().any(|own| own.eq_ignore_ascii_case(name.as_str()))
+            || named.into_iter().flatten().any(|configured| configured.eq_ignore_ascii_case(name.as_str()))
             || extra_key(config, name).is_some()
     };
-    let found: Vec<HeaderName> = headers.keys().filter(vouches).cloned().collect();
+    let found: Vec<HeaderName> = headers.keys().filter(is_credential).cloned().collect();
     for name in found {
         headers.remove(name);
     }
@@ -72,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_empty_group_is_none() {
+    fn ignores_empty_group_headers() {
         let mut headers = HeaderMap::new();
         for (name, value) in [("x-remote-user", "ann"), ("x-remote-group", ""), ("x-remote-group", "dev")] {
             headers.append(name, HeaderValue::from_static(value));

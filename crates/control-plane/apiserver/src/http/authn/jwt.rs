@@ -1,4 +1,4 @@
-//! Tokens of other issuers: their keys, found by discovery, and the users that their claims name.
+//! Authenticates JWTs of external issuers: OIDC discovery, key fetching and claim mapping.
 //! Source: `k8s.io/apiserver/plugin/pkg/authenticator/token/oidc`.
 
 use std::collections::{BTreeMap, HashMap};
@@ -18,67 +18,67 @@ use http_body_util::{BodyExt, Limited};
 use tokio::sync::Mutex;
 
 use crate::access::{Claim, Expression, Issuer, Mapping};
-use crate::outgoing::{self, Destination, Outgoing, Place, Trust};
+use crate::outgoing::{self, Destination, Location, Outgoing, Trust};
 use crate::time;
 
 const DOCUMENT_BYTES_MAX: usize = 1 << 20;
 const FETCH_TIME_MAX: Duration = Duration::from_secs(10);
-/// An issuer is not asked for its keys more often than this, whatever tokens come.
+/// Minimum time between key fetches, whatever tokens arrive.
 const FETCH_INTERVAL_MIN: Duration = Duration::from_secs(1);
-/// Issuers that claims were found at.
+/// Limit on cached issuers of distributed claims.
 const OTHER_ISSUERS_MAX: usize = 64;
 const HTTPS_PORT: u16 = 443;
-/// Clocks may differ by so much. Source: go-oidc, which lets `nbf` be a minute ahead.
+/// Allowed clock skew. Source: go-oidc, which lets `nbf` be a minute ahead.
 const NOT_BEFORE_LEEWAY_SECONDS: i64 = 60;
 
-/// An issuer and what is known of its keys.
+/// An issuer and its cached keys.
 pub(super) struct TokenIssuer {
     issuer: Issuer,
-    /// Those that are known. Nobody who has a token of theirs waits for others.
+    /// Read without a lock, so that tokens with a cached key never wait for a fetch.
     keys: ArcSwapOption<JwkSet>,
-    /// Held by who asks for them.
-    asking: Mutex<Asking>,
-    /// Issuers of claims that tokens only point to.
+    /// Locked during a fetch.
+    fetch_state: Mutex<FetchState>,
+    /// Issuers of distributed claims.
     others: Mutex<HashMap<String, Arc<TokenIssuer>>>,
 }
 
 #[derive(Default)]
-struct Asking {
+struct FetchState {
     location: Option<String>,
-    /// When somebody last did.
+    /// The time of the last fetch.
     last: Option<Instant>,
 }
 
 impl TokenIssuer {
     pub(super) fn new(issuer: &Issuer) -> Self {
         let keys = ArcSwapOption::empty();
-        Self { issuer: issuer.clone(), keys, asking: Mutex::default(), others: Mutex::default() }
+        Self { issuer: issuer.clone(), keys, fetch_state: Mutex::default(), others: Mutex::default() }
     }
 
     pub(super) fn url(&self) -> &str {
         &self.issuer.url
     }
 
-    /// Whether its keys are known, or can be read now.
+    /// Returns whether the keys are cached or can be fetched.
     pub(super) async fn is_ready(&self, outgoing: &Outgoing) -> bool {
-        let known = self.keys.load().is_some();
-        known || self.fetch(outgoing).await.is_ok()
+        let cached = self.keys.load().is_some();
+        cached || self.fetch(outgoing).await.is_ok()
     }
 
-    /// The user of a token that says it is this issuer's.
+    /// Authenticates a token that names this issuer.
     pub(super) async fn identify(&self, outgoing: &Outgoing, jwt: &Jwt<'_>) -> Result<UserInfo, String> {
-        self.believe(outgoing, jwt).await?;
+        self.validate(outgoing, jwt).await?;
         let failed = |error| format!("oidc: could not expand distributed claims: {error}");
-        match self.distributed(outgoing, jwt.claims()).await.map_err(failed)? {
-            Some(whole) => self.user(&whole),
+        match self.resolve_distributed_claims(outgoing, jwt.claims()).await.map_err(failed)? {
+            Some(expanded) => self.user(&expanded),
             None => self.user(jwt.claims()),
         }
     }
 
-    /// Whether the token is this issuer's, holds now, and is meant for us.
-    async fn believe(&self, outgoing: &Outgoing, jwt: &Jwt<'_>) -> Result<(), String> {
+    /// Validates the token's algorithm, signature, validity period and audience.
+    async fn validate(&self, outgoing: &Outgoing, jwt: &Jwt<'_>) -> Result<(), String> {
         let allowed = &self.issuer.algorithms;
-        if !allowed.is_empty() && !allowed.iter().any(|own| own == jwt.algorithm()) {
+        if !allowed.is_empty() && !allowed.iter().any(|algorithm| algorithm == jwt.algorithm()) {
             return Err(format!(
                 "oidc: verify token: oidc: id token signed with unsupported algorithm, expected {allowed:?} got {:?}",
                 jwt.algorithm()
@@ -89,8 +89,9 @@ impl TokenIssuer {
         self.check_audience(jwt.claims())
     }
 
-    /// The claims with that of the groups, when the token only says where it is. Source: OpenID Connect Core, 5.6.2.
-    async fn distributed(&self, outgoing: &Outgoing, claims: &Value) -> Result<Option<Value>, String> {
+    /// Returns the claims with a distributed groups claim resolved, or `None` if there is none.
+    /// Source: OpenID Connect Core, 5.6.2.
+    async fn resolve_distributed_claims(&self, outgoing: &Outgoing, claims: &Value) -> Result<Option<Value>, String> {
         let Some(Mapping::Claim(Claim { name, .. })) = &self.issuer.groups else { return Ok(None) };
         let Some(names) = claims.get("_claim_names").filter(|_| claims.get(name).is_none()) else { return Ok(None) };
         let names = names.as_object().ok_or("oidc: error parsing distributed claim names: they are no object")?;
@@ -98,30 +99,30 @@ impl TokenIssuer {
         let sources = sources.as_object().ok_or("oidc: could not parse claim sources: they are no object")?;
         let Some(source) = names.get(name).and_then(Value::as_str) else { return Ok(None) };
         let missing = || format!("id token _claim_names contained a source {source} missing in _claims_sources");
-        let place = sources.get(source).ok_or_else(missing)?;
-        let url = place.str_at(&["endpoint"]);
+        let claim_source = sources.get(source).ok_or_else(missing)?;
+        let url = claim_source.str_at(&["endpoint"]);
         if url.is_empty() {
             return Ok(None);
         }
-        let answer = self.ask(outgoing, url, place.str_at(&["access_token"])).await;
-        let answer = answer.map_err(|error| format!("while getting distributed claim {name:?}: {error}"))?;
-        let token = String::from_utf8_lossy(&answer).trim().to_owned();
+        let response = self.get_bytes(outgoing, url, claim_source.str_at(&["access_token"])).await;
+        let response = response.map_err(|error| format!("while getting distributed claim {name:?}: {error}"))?;
+        let token = String::from_utf8_lossy(&response).trim().to_owned();
         let jwt = Jwt::parse(&token).map_err(|error| {
             format!("getting untrusted issuer from endpoint {url} failed for claim {name:?}: {error}")
         })?;
-        let other = self.other(jwt.issuer()).await;
-        let believed: BoxFuture<'_, _> = Box::pin(other.believe(outgoing, &jwt));
-        believed.await.map_err(|error| format!("verify distributed claim token: {error}"))?;
+        let other = self.other_issuer(jwt.issuer()).await;
+        let validated: BoxFuture<'_, _> = Box::pin(other.validate(outgoing, &jwt));
+        validated.await.map_err(|error| format!("verify distributed claim token: {error}"))?;
         let value = jwt.claims().get(name).cloned().ok_or_else(|| {
             format!("jwt returned by distributed claim endpoint {url:?} did not contain claim: {name}")
         })?;
-        let mut whole = claims.clone();
-        whole[name] = value;
-        Ok(Some(whole))
+        let mut expanded = claims.clone();
+        expanded[name] = value;
+        Ok(Some(expanded))
     }
 
-    /// Another issuer, trusted as this one is.
-    async fn other(&self, url: &str) -> Arc<TokenIssuer> {
+    /// Returns another issuer with this one's trust settings.
+    async fn other_issuer(&self, url: &str) -> Arc<TokenIssuer> {
         let mut others = self.others.lock().await;
         if others.len() >= OTHER_ISSUERS_MAX {
             others.clear();
@@ -134,7 +135,7 @@ impl TokenIssuer {
         Arc::clone(others.entry(url.to_owned()).or_insert_with(|| Arc::new(Self::new(&issuer()))))
     }
 
-    /// Checks the signature; keys that do not fit are asked for again, as issuers change them.
+    /// Verifies the signature. Refetches the keys if none matches, because issuers rotate them.
     async fn verify(&self, outgoing: &Outgoing, jwt: &Jwt<'_>) -> Result<(), String> {
         let failed = |error: JwtError| format!("oidc: verify token: failed to verify signature: {error}");
         if let Some(set) = self.keys.load_full() {
@@ -149,30 +150,30 @@ impl TokenIssuer {
     }
 
     async fn fetch(&self, outgoing: &Outgoing) -> Result<Arc<JwkSet>, String> {
-        let mut asking = self.asking.lock().await;
-        if asking.last.is_some_and(|at| at.elapsed() < FETCH_INTERVAL_MIN) {
+        let mut fetch_state = self.fetch_state.lock().await;
+        if fetch_state.last.is_some_and(|at| at.elapsed() < FETCH_INTERVAL_MIN) {
             return self.keys.load_full().ok_or_else(|| "oidc: authenticator not initialized".to_owned());
         }
-        asking.last = Some(Instant::now());
-        let read = self.read_keys(outgoing, &mut asking.location).await;
-        // Who waited for this does not ask again.
-        asking.last = Some(Instant::now());
+        fetch_state.last = Some(Instant::now());
+        let read = self.read_keys(outgoing, &mut fetch_state.location).await;
+        // Callers that waited for this fetch must not repeat it.
+        fetch_state.last = Some(Instant::now());
         let keys = Arc::new(read.inspect_err(|error| {
-            tracing::warn!(issuer = %self.issuer.url, %error, "read the keys of a token issuer");
+            tracing::warn!(issuer = %self.issuer.url, %error, "failed to fetch the keys of a token issuer");
         })?);
         self.keys.store(Some(Arc::clone(&keys)));
         Ok(keys)
     }
 
-    /// When they cannot be read, where they are may have changed too.
+    /// Fetches the key set. A failure clears `location`, so that the next attempt repeats discovery.
     async fn read_keys(&self, outgoing: &Outgoing, location: &mut Option<String>) -> Result<JwkSet, String> {
-        let place = match location.take() {
-            Some(known) => known,
+        let url = match location.take() {
+            Some(cached) => cached,
             None => self.discover(outgoing).await?,
         };
-        let document = self.get(outgoing, &place).await?;
-        let keys = JwkSet::read(&document).ok_or_else(|| format!("oidc: {place:?} holds no key set"))?;
-        *location = Some(place);
+        let document = self.get(outgoing, &url).await?;
+        let keys = JwkSet::read(&document).ok_or_else(|| format!("oidc: {url:?} holds no key set"))?;
+        *location = Some(url);
         Ok(keys)
     }
 
@@ -194,26 +195,26 @@ impl TokenIssuer {
     }
 
     async fn get(&self, outgoing: &Outgoing, url: &str) -> Result<Value, String> {
-        let body = self.ask(outgoing, url, "").await?;
+        let body = self.get_bytes(outgoing, url, "").await?;
         coracle_json::from_slice(&body).map_err(|error| format!("oidc: Get {url:?}: {error}"))
     }
 
-    async fn ask(&self, outgoing: &Outgoing, url: &str, token: &str) -> Result<Bytes, String> {
-        let failed = |why: String| format!("oidc: Get {url:?}: {why}");
+    async fn get_bytes(&self, outgoing: &Outgoing, url: &str, token: &str) -> Result<Bytes, String> {
+        let failed = |cause: String| format!("oidc: Get {url:?}: {cause}");
         let uri: Uri = url.parse().map_err(|error: http::uri::InvalidUri| failed(error.to_string()))?;
         if uri.scheme_str() != Some("https") {
             return Err(failed("URL scheme must be https".to_owned()));
         }
         let host = uri.host().unwrap_or_default().trim_matches(['[', ']']).to_owned();
-        let trust = match &self.issuer.authority_pem {
+        let trust = match &self.issuer.ca_pem {
             Some(pem) => Trust::Bundle(pem.as_bytes().to_vec()),
             None => Trust::System,
         };
         let to = Destination {
-            place: Place::Host { host: host.clone(), port: uri.port_u16().unwrap_or(HTTPS_PORT) },
+            location: Location::Host { host: host.clone(), port: uri.port_u16().unwrap_or(HTTPS_PORT) },
             server_name: host,
             trust,
-            identity: outgoing::Identity::Nobody,
+            identity: outgoing::Identity::Anonymous,
         };
         let exchange = async {
             let mut request = Request::get(uri)
@@ -223,9 +224,9 @@ impl TokenIssuer {
                 request = request.header(header::AUTHORIZATION, format!("Bearer {token}"));
             }
             let request = request.body(full_body("")).map_err(|error| error.to_string())?;
-            let answer = outgoing.send(&to, request).await?;
-            let status = answer.status();
-            let body = Limited::new(answer.into_body(), DOCUMENT_BYTES_MAX).collect().await;
+            let response = outgoing.send(&to, request).await?;
+            let status = response.status();
+            let body = Limited::new(response.into_body(), DOCUMENT_BYTES_MAX).collect().await;
             let body = body.map_err(|error| error.to_string())?.to_bytes();
             if !status.is_success() {
                 return Err(format!("the provider answered {}", status.as_u16()));
@@ -233,7 +234,7 @@ impl TokenIssuer {
             Ok(body)
         };
         match tokio::time::timeout(FETCH_TIME_MAX, exchange).await {
-            Ok(answer) => answer.map_err(failed),
+            Ok(response) => response.map_err(failed),
             Err(_) => Err(failed("context deadline exceeded".to_owned())),
         }
     }
@@ -263,12 +264,12 @@ impl TokenIssuer {
     }
 
     fn check_audience(&self, claims: &Value) -> Result<(), String> {
-        let told = texts(claims.get("aud").unwrap_or(&Value::Null)).unwrap_or_default();
-        let wanted = &self.issuer.audiences;
-        if told.iter().any(|own| wanted.contains(own)) {
+        let actual = texts(claims.get("aud").unwrap_or(&Value::Null)).unwrap_or_default();
+        let expected = &self.issuer.audiences;
+        if actual.iter().any(|audience| expected.contains(audience)) {
             return Ok(());
         }
-        Err(format!("oidc: verify token: oidc: expected audience in {wanted:?} got {told:?}"))
+        Err(format!("oidc: verify token: oidc: expected audience in {expected:?} got {actual:?}"))
     }
 
     fn user(&self, claims: &Value) -> Result<UserInfo, String> {
@@ -279,23 +280,23 @@ impl TokenIssuer {
             uid: issuer.uid.as_ref().map_or(Ok(String::new()), |mapping| uid(mapping, claims))?,
             extra: extra(&issuer.extra, claims)?,
         };
-        for (claim, wanted) in &issuer.required_claims {
+        for (claim, expected) in &issuer.required_claims {
             let value = claims.get(claim);
             let value = value.ok_or_else(|| format!("oidc: required claim {claim} not present in ID token"))?;
             let value = value.as_str().ok_or_else(|| format!("oidc: parse claim {claim}: it is no string"))?;
-            if value != wanted {
+            if value != expected {
                 return Err(format!(
-                    "oidc: required claim {claim} value does not match. Got = {value}, want = {wanted}"
+                    "oidc: required claim {claim} value does not match. Got = {value}, want = {expected}"
                 ));
             }
         }
         check_rules(&issuer.claim_rules, claims)
             .map_err(|error| format!("oidc: error evaluating claim validation expression: {error}"))?;
         if !issuer.user_rules.is_empty() {
-            // Rules see every field, also those that are empty.
-            let described =
+            // Rules see every field, even empty ones.
+            let user_info =
                 json!({"username": user.username, "uid": user.uid, "groups": user.groups, "extra": user.extra});
-            check_rules(&issuer.user_rules, &described)
+            check_rules(&issuer.user_rules, &user_info)
                 .map_err(|error| format!("oidc: error evaluating user info validation rule: {error}"))?;
         }
         Ok(user)
@@ -329,7 +330,7 @@ fn username(mapping: &Mapping, claims: &Value) -> Result<String, String> {
         Mapping::Claim(Claim { name, prefix }) => {
             let value = claims.get(name).and_then(Value::as_str);
             let value = value.ok_or_else(|| format!("oidc: parse username claims {name:?}: claim not present"))?;
-            // An address that nobody verified names nobody.
+            // An unverified email address is not an identity.
             if name == "email"
                 && let Some(verified) = claims.get("email_verified")
                 && verified.as_bool() != Some(true)
@@ -341,7 +342,7 @@ fn username(mapping: &Mapping, claims: &Value) -> Result<String, String> {
     }
 }
 
-/// One string, or a list of them.
+/// Reads a string or a list of strings.
 fn texts(value: &Value) -> Option<Vec<String>> {
     match value {
         Value::Null => Some(Vec::new()),

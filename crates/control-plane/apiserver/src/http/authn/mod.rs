@@ -1,11 +1,11 @@
-//! Who asks. The proxy in front, then certificates, then bearer tokens, then nobody.
+//! Authentication. Tries the front proxy, client certificates, bearer tokens and anonymous access, in that order.
 //! Source: `k8s.io/apiserver/pkg/authentication`, `pkg/kubeapiserver/authenticator/config.go`.
 
 mod account;
 mod bootstrap;
 mod front_proxy;
 mod jwt;
-pub(crate) mod uses;
+pub(crate) mod last_used;
 mod webhook;
 
 use std::sync::{Arc, Mutex, PoisonError};
@@ -39,33 +39,33 @@ use webhook::Webhook;
 #[derive(Clone)]
 pub(crate) struct Caller(pub Arc<UserInfo>);
 
-/// What the certificate that a connection showed is good for.
+/// The identities that a connection's client certificate proves.
 #[derive(Clone, Default)]
 pub(crate) struct Peer {
-    /// The user that it names, where an authority of clients signed it.
+    /// The certificate's user, if a client CA signed it.
     pub user: Option<Arc<UserInfo>>,
-    /// Its common name, where the authority of front proxies signed it.
+    /// The certificate's common name, if a front proxy CA signed it.
     pub proxy: Option<Arc<str>>,
-    /// A certificate was shown for which no authority of clients vouches, that is over, or that names its user badly. Source:
-    /// `x509.go`, whose error leaves it to tokens to say who it is, and lets nobody be anonymous.
-    pub is_unknown: bool,
-    /// When the certificate, or what it was trusted for, is over.
+    /// A certificate was presented but is not signed by a client CA, has expired, or has a malformed identity. Source:
+    /// `x509.go`, whose error still allows token authentication but rules out anonymous access.
+    pub is_untrusted: bool,
+    /// The earliest expiry in the verified chain.
     pub expires: Option<jiff::Timestamp>,
 }
 
-/// Where a connection comes from.
+/// The client's IP address.
 #[derive(Clone, Copy)]
 pub(crate) struct PeerAddress(pub std::net::IpAddr);
 
-/// Tells the client of an HTTP/2 connection to come again on another.
+/// Sends GOAWAY on the request's HTTP/2 connection when notified.
 #[derive(Clone)]
 pub(crate) struct GoAway(pub Arc<Notify>);
 
 const WEBSOCKET_BEARER: &str = "base64url.bearer.authorization.k8s.io.";
-/// Tokens of other issuers that were checked lately. Source: `tokencache`, 10 s.
+/// Size and TTL of the cache of verified external JWTs. Source: `tokencache`, 10 s.
 const CACHED_TOKENS_MAX: usize = 4096;
 const CACHED_TOKEN_TTL: Duration = Duration::from_secs(10);
-/// Issuers that could not be reached are asked again after this.
+/// Time between attempts to reach an issuer.
 const ISSUER_INTERVAL: Duration = Duration::from_secs(10);
 const CREDENTIAL_ID: &str = "authentication.kubernetes.io/credential-id";
 const BLANK_TOKEN: &str =
@@ -73,23 +73,23 @@ const BLANK_TOKEN: &str =
 
 pub(crate) struct Authenticator {
     accounts: Accounts,
-    /// For who notes uses of tokens, once.
-    told: Mutex<Option<uses::Told>>,
+    /// Taken once, by the task that records token use.
+    usage_receiver: Mutex<Option<last_used::UsageReceiver>>,
     webhook: Option<Webhook>,
-    setup: ArcSwap<Setup>,
-    /// The newest configuration with issuers, and what waits for these.
-    waiting: Mutex<Option<(Arc<Setup>, AbortHandle)>>,
+    active: ArcSwap<ActiveConfig>,
+    /// The newest configuration that has issuers, and the task that waits for their keys.
+    waiting: Mutex<Option<(Arc<ActiveConfig>, AbortHandle)>>,
 }
 
-/// What can be configured anew.
-struct Setup {
+/// The part of the configuration that can be reloaded.
+struct ActiveConfig {
     issuers: Vec<Arc<TokenIssuer>>,
     anonymous: Anonymous,
-    /// Users of tokens that were checked lately. Another configuration may judge the same tokens otherwise.
+    /// Users of recently verified tokens. Per configuration, because another may map the same token differently.
     recent: Cache<[u8; 32], UserInfo>,
 }
 
-impl Setup {
+impl ActiveConfig {
     fn new(config: &Config, authentication: &Authentication) -> Self {
         let default = || Anonymous { enabled: config.anonymous, conditions: Vec::new() };
         Self {
@@ -99,7 +99,7 @@ impl Setup {
         }
     }
 
-    /// Whether the keys of every issuer are known; asks for those that are not.
+    /// Returns whether the keys of every issuer are available, fetching those that are missing.
     async fn is_ready(&self, outgoing: &Outgoing) -> bool {
         futures::future::join_all(self.issuers.iter().map(|issuer| issuer.is_ready(outgoing)))
             .await
@@ -108,25 +108,25 @@ impl Setup {
     }
 }
 
-/// A user and the audiences that its token is for.
+/// An authenticated user and the token's matching audiences.
 #[derive(Debug, Clone)]
 pub(crate) struct Identity {
     pub user: UserInfo,
     pub audiences: Vec<String>,
-    pub remarks: Option<Remarks>,
+    pub notices: Option<TokenNotices>,
 }
 
-/// What is to be said of a token that should be another one.
+/// Notices about a deprecated, stale or malformed token.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Remarks {
-    /// For the audit log.
+pub(crate) struct TokenNotices {
+    /// Audit annotations.
     annotations: Vec<(&'static str, String)>,
-    /// For the client.
+    /// A warning for the client.
     warning: Option<&'static str>,
 }
 
-impl Remarks {
-    pub(crate) fn tell(&self, ctx: &Ctx) {
+impl TokenNotices {
+    pub(crate) fn apply(&self, ctx: &Ctx) {
         for (key, value) in &self.annotations {
             ctx.annotate(key, value);
         }
@@ -136,9 +136,9 @@ impl Remarks {
     }
 }
 
-/// The user that a verified client certificate names, if it does. Who is named in a way that nobody understands is not
-/// anonymous either. Source: `parseUIDFromCert`.
-pub(crate) fn user_of_certificate(der: &[u8]) -> Result<Option<UserInfo>, String> {
+/// Returns the user that a verified client certificate names, if any. A malformed identity is an error, not anonymous.
+/// Source: `parseUIDFromCert`.
+pub(crate) fn certificate_user(der: &[u8]) -> Result<Option<UserInfo>, String> {
     let info = CertificateInfo::from_der(der).map_err(|error| error.to_string())?;
     if info.common_name.is_empty() {
         return Ok(None);
@@ -157,8 +157,8 @@ pub(crate) fn user_of_certificate(der: &[u8]) -> Result<Option<UserInfo>, String
     Ok(Some(user))
 }
 
-/// Everybody who is somebody is in this group. Source: `group.NewAuthenticatedGroupAdder`.
-fn authenticated(mut user: UserInfo) -> UserInfo {
+/// Adds `system:authenticated` to any user that is not anonymous. Source: `group.NewAuthenticatedGroupAdder`.
+fn with_authenticated_group(mut user: UserInfo) -> UserInfo {
     const GROUPS: [&str; 2] = ["system:authenticated", "system:unauthenticated"];
     if user.username != "system:anonymous" && !GROUPS.into_iter().any(|group| user.in_group(group)) {
         user.groups.push(GROUPS[0].to_owned());
@@ -166,73 +166,73 @@ fn authenticated(mut user: UserInfo) -> UserInfo {
     user
 }
 
-fn is_somebody(user: &UserInfo) -> bool {
+fn is_authenticated(user: &UserInfo) -> bool {
     user.username != "system:anonymous" && !user.in_group("system:unauthenticated")
 }
 
 impl Authenticator {
     pub(crate) fn new(config: &Config) -> Result<Self, StartError> {
         let webhook = config.access.token_webhook.as_ref().map(Webhook::new).transpose();
-        let (uses, told) = uses::channel();
+        let (uses, usage_receiver) = last_used::channel();
         Ok(Self {
             accounts: Accounts::new(uses),
-            told: Mutex::new(Some(told)),
+            usage_receiver: Mutex::new(Some(usage_receiver)),
             webhook: webhook.map_err(StartError::Access)?,
-            setup: ArcSwap::from_pointee(Setup::new(config, &config.access.authentication)),
+            active: ArcSwap::from_pointee(ActiveConfig::new(config, &config.access.authentication)),
             waiting: Mutex::default(),
         })
     }
 
-    pub(crate) fn told(&self) -> Option<uses::Told> {
-        self.told.lock().unwrap_or_else(PoisonError::into_inner).take()
+    pub(crate) fn usage_receiver(&self) -> Option<last_used::UsageReceiver> {
+        self.usage_receiver.lock().unwrap_or_else(PoisonError::into_inner).take()
     }
 
-    /// Takes another configuration as soon as each of its issuers has told its keys, unless a newer one comes before.
+    /// Applies a new configuration once the keys of all its issuers are fetched, unless a newer one arrives first.
     /// Source: `updateAuthenticationConfig`.
     pub(crate) fn configure(server: &Arc<Server>, authentication: &Authentication) {
-        let own = &server.authenticator;
-        let setup = Arc::new(Setup::new(&server.config, authentication));
-        let mut waiting = own.waiting.lock().unwrap_or_else(PoisonError::into_inner);
+        let authenticator = &server.authenticator;
+        let active = Arc::new(ActiveConfig::new(&server.config, authentication));
+        let mut waiting = authenticator.waiting.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some((_, older)) = waiting.take() {
             older.abort();
         }
-        if setup.issuers.is_empty() {
-            own.setup.store(setup);
+        if active.issuers.is_empty() {
+            authenticator.active.store(active);
             return;
         }
         let (weak, stopping) = (Arc::downgrade(server), server.stopping().clone());
-        let next = Arc::clone(&setup);
+        let next = Arc::clone(&active);
         let wait = async move {
             while let Some(server) = weak.upgrade() {
                 if next.is_ready(&server.outgoing).await {
-                    server.authenticator.settle(next);
+                    server.authenticator.activate(next);
                     return;
                 }
                 drop(server);
                 tokio::time::sleep(ISSUER_INTERVAL).await;
             }
         };
-        *waiting = Some((setup, tokio::spawn(stopping.run_until_cancelled_owned(wait)).abort_handle()));
+        *waiting = Some((active, tokio::spawn(stopping.run_until_cancelled_owned(wait)).abort_handle()));
     }
 
-    /// Takes a configuration whose issuers are known, unless a newer one came: an end that was asked for comes late.
-    fn settle(&self, setup: Arc<Setup>) {
+    /// Activates a configuration unless it was superseded. The check is needed because aborting a task is asynchronous.
+    fn activate(&self, active: Arc<ActiveConfig>) {
         let waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
-        if waiting.as_ref().is_some_and(|(newest, _)| Arc::ptr_eq(newest, &setup)) {
-            self.setup.store(setup);
-            tracing::info!("the issuers of the new authentication configuration are known: it counts now");
+        if waiting.as_ref().is_some_and(|(newest, _)| Arc::ptr_eq(newest, &active)) {
+            self.active.store(active);
+            tracing::info!("reloaded the authentication configuration");
         }
     }
 
-    /// The user of a request. Credentials that are no longer needed are taken out of its headers, and so is what only a
-    /// proxy in front may say.
-    pub(crate) async fn request(&self, server: &Server, parts: &mut Parts) -> Result<Arc<UserInfo>, Status> {
+    /// Authenticates a request. Removes spent credentials and front proxy headers from it.
+    pub(crate) async fn authenticate(&self, server: &Server, parts: &mut Parts) -> Result<Arc<UserInfo>, Status> {
         let user = self.identify(server, parts).await;
-        // Strangers keep no connection that is so cheap to abuse. Source: `UnauthenticatedHTTP2DOSMitigation`.
-        if !user.as_ref().is_ok_and(|user| is_somebody(user))
-            && let Some(GoAway(told)) = parts.extensions.get::<GoAway>()
+        // Close unauthenticated HTTP/2 connections, which are cheap to abuse.
+        // Source: `UnauthenticatedHTTP2DOSMitigation`.
+        if !user.as_ref().is_ok_and(|user| is_authenticated(user))
+            && let Some(GoAway(go_away)) = parts.extensions.get::<GoAway>()
         {
-            told.notify_one();
+            go_away.notify_one();
         }
         let user = user?;
         if let Some(config) = &server.config.access.request_header {
@@ -246,14 +246,14 @@ impl Authenticator {
             return Ok(Arc::clone(user));
         }
         let mut peer = parts.extensions.get::<Peer>().cloned().unwrap_or_default();
-        // Connections outlive the certificates that they began with, which are then as good as a stranger's.
+        // A connection can outlive its certificate, which then counts as untrusted.
         if peer.expires.is_some_and(|at| at < crate::time::now()) {
-            peer = Peer { is_unknown: true, ..Peer::default() };
+            peer = Peer { is_untrusted: true, ..Peer::default() };
         }
         if let (Some(config), Some(name)) = (&server.config.access.request_header, &peer.proxy)
             && let Some(user) = front_proxy::identify(config, name, &parts.headers)
         {
-            return Ok(authenticated(user).into());
+            return Ok(with_authenticated_group(user).into());
         }
         if let Some(user) = peer.user {
             return Ok(user);
@@ -262,66 +262,66 @@ impl Authenticator {
             Some(token) if !token.is_empty() => Some(token),
             blank => {
                 if blank.is_some() {
-                    parts.extensions.insert(Remarks { warning: Some(BLANK_TOKEN), ..Remarks::default() });
+                    parts.extensions.insert(TokenNotices { warning: Some(BLANK_TOKEN), ..TokenNotices::default() });
                 }
-                take_protocol(&mut parts.headers)?
+                take_websocket_token(&mut parts.headers)?
             }
         };
         if let Some(token) = token {
             let audiences = server.config.audiences();
             return match self.token(server, &token, &audiences).await {
                 Ok(identity) => {
-                    if let Some(remarks) = identity.remarks {
-                        parts.extensions.insert(remarks);
+                    if let Some(notices) = identity.notices {
+                        parts.extensions.insert(notices);
                     }
                     Ok(identity.user.into())
                 }
-                Err(why) => {
-                    tracing::debug!(%why, "a bearer token was refused");
+                Err(error) => {
+                    tracing::debug!(%error, "rejected a bearer token");
                     Err(Status::unauthorized())
                 }
             };
         }
-        if peer.is_unknown || !self.setup.load().anonymous.allows(parts.uri.path()) {
+        if peer.is_untrusted || !self.active.load().anonymous.allows(parts.uri.path()) {
             return Err(Status::unauthorized());
         }
         Ok(UserInfo::anonymous().into())
     }
 
-    /// How often tokens of service accounts were used, by the names of metrics.
+    /// Returns the service account token counters with their metric names.
     pub(crate) fn account_tokens(&self) -> impl Iterator<Item = (&'static str, u64)> + '_ {
         self.accounts.counts()
     }
 
-    /// The user of a token that is meant for one of `audiences`; otherwise why not.
+    /// Authenticates a bearer token for one of `audiences`.
     pub(crate) fn token<'a>(
         &'a self,
         server: &'a Server,
         token: &'a str,
         audiences: &'a [&'a str],
     ) -> BoxFuture<'a, Result<Identity, String>> {
-        Box::pin(self.look_up(server, token, audiences))
+        Box::pin(self.authenticate_token(server, token, audiences))
     }
 
-    async fn look_up(&self, server: &Server, token: &str, audiences: &[&str]) -> Result<Identity, String> {
+    async fn authenticate_token(&self, server: &Server, token: &str, audiences: &[&str]) -> Result<Identity, String> {
         let config = &server.config;
         if let Some(user) = config.static_tokens.get(token) {
-            return own_audiences(config, authenticated(user.clone()), audiences);
+            return with_api_audiences(config, with_authenticated_group(user.clone()), audiences);
         }
         if let Ok(parsed) = BootstrapToken::parse(token)
             && let Some(user) = bootstrap::identify(&*server.store, &parsed)
         {
-            return own_audiences(config, user, audiences);
+            return with_api_audiences(config, user, audiences);
         }
         let mut errors = Vec::new();
         if let Ok(jwt) = Jwt::parse(token) {
-            // The cluster's own issuer may have the same name; its tokens say what they are bound to in a claim of their own.
+            // The cluster's issuer may equal the legacy one. Bound tokens differ by their `kubernetes.io` claim.
             if jwt.issuer() == LEGACY_ISSUER && jwt.claims().get("kubernetes.io").is_none() {
-                // Audiences first: a token that is asked about for others does not count as used.
-                let meant = own_audiences(config, UserInfo::default(), audiences);
-                let found = meant.and_then(|meant| {
-                    let (user, remarks) = self.accounts.identify_legacy(config, &*server.store, token)?;
-                    Ok(Identity { user, remarks: Some(remarks), ..meant })
+                // Check audiences first, so that a review for other audiences does not count as a use.
+                let matching = with_api_audiences(config, UserInfo::default(), audiences);
+                let found = matching.and_then(|matching| {
+                    let (user, notices) = self.accounts.identify_legacy(config, &*server.store, token)?;
+                    Ok(Identity { user, notices: Some(notices), ..matching })
                 });
                 match found {
                     Ok(identity) => return Ok(identity),
@@ -332,16 +332,18 @@ impl Authenticator {
                     Ok(identity) => return Ok(identity),
                     Err(error) => errors.push(error),
                 }
-            } else if let Some(found) = self.issued(server, token, &jwt).await {
+            } else if let Some(found) = self.identify_jwt(server, token, &jwt).await {
                 match found {
-                    Ok(user) => return own_audiences(config, authenticated(user), audiences),
+                    Ok(user) => return with_api_audiences(config, with_authenticated_group(user), audiences),
                     Err(error) => errors.push(error),
                 }
             }
         }
         if let Some(webhook) = &self.webhook {
             match Box::pin(webhook.identify(token, audiences, &config.audiences())).await {
-                Ok(Some(identity)) => return Ok(Identity { user: authenticated(identity.user), ..identity }),
+                Ok(Some(identity)) => {
+                    return Ok(Identity { user: with_authenticated_group(identity.user), ..identity });
+                }
                 Ok(None) => {}
                 Err(error) => errors.push(error),
             }
@@ -350,40 +352,44 @@ impl Authenticator {
         Err(if let [one] = errors.as_slice() { one.clone() } else { format!("[{}]", errors.join(", ")) })
     }
 
-    /// The user of a token of a configured issuer; `None` when there is no such issuer.
-    async fn issued(&self, server: &Server, token: &str, jwt: &Jwt<'_>) -> Option<Result<UserInfo, String>> {
-        let setup = self.setup.load_full();
-        // Google names itself in two ways. Source: `untrustedIssuer`.
+    /// Authenticates a JWT of a configured issuer. Returns `None` if its issuer is not configured.
+    async fn identify_jwt(&self, server: &Server, token: &str, jwt: &Jwt<'_>) -> Option<Result<UserInfo, String>> {
+        let active = self.active.load_full();
+        // Google may omit the scheme. Source: `untrustedIssuer`.
         let named = match jwt.issuer() {
             "accounts.google.com" => "https://accounts.google.com",
             url => url,
         };
-        let issuer = setup.issuers.iter().find(|issuer| issuer.url() == named)?;
+        let issuer = active.issuers.iter().find(|issuer| issuer.url() == named)?;
         let key: [u8; 32] = Sha256::digest(token.as_bytes()).into();
-        if let Some(user) = setup.recent.get(&key) {
+        if let Some(user) = active.recent.get(&key) {
             return Some(Ok(user));
         }
         let found = Box::pin(issuer.identify(&server.outgoing, jwt)).await;
         if let Ok(user) = &found {
-            setup.recent.put(key, user.clone(), CACHED_TOKEN_TTL);
+            active.recent.put(key, user.clone(), CACHED_TOKEN_TTL);
         }
         Some(found)
     }
 }
 
-/// For tokens that say nothing of audiences: they are this API's. Source: `authenticator.WrapAudienceAgnosticToken`.
-fn own_audiences(config: &Config, user: UserInfo, audiences: &[&str]) -> Result<Identity, String> {
-    let own = config.audiences();
-    let meant: Vec<String> =
-        audiences.iter().filter(|audience| own.contains(audience)).map(|&audience| audience.to_owned()).collect();
-    if meant.is_empty() {
-        return Err(format!("token audiences {own:?} is invalid for the target audiences {audiences:?}"));
+/// Treats a token without audiences as having those of the API server.
+/// Source: `authenticator.WrapAudienceAgnosticToken`.
+fn with_api_audiences(config: &Config, user: UserInfo, audiences: &[&str]) -> Result<Identity, String> {
+    let api_audiences = config.audiences();
+    let matching: Vec<String> = audiences
+        .iter()
+        .filter(|audience| api_audiences.contains(audience))
+        .map(|&audience| audience.to_owned())
+        .collect();
+    if matching.is_empty() {
+        return Err(format!("token audiences {api_audiences:?} is invalid for the target audiences {audiences:?}"));
     }
-    Ok(Identity { user, audiences: meant, remarks: None })
+    Ok(Identity { user, audiences: matching, notices: None })
 }
 
-/// What a request that was refused showed, for the audit log. Source: `getAuthMethods`.
-pub(crate) fn attempted(parts: &Parts) -> String {
+/// Describes the credentials of an unauthenticated request, for the audit log. Source: `getAuthMethods`.
+pub(crate) fn failure_message(parts: &Parts) -> String {
     let mut methods = Vec::new();
     let value = parts.headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok()).unwrap_or_default();
     match value.trim().split_once(' ') {
@@ -392,7 +398,7 @@ pub(crate) fn attempted(parts: &Parts) -> String {
         _ => {}
     }
     let peer = parts.extensions.get::<Peer>();
-    if peer.is_some_and(|peer| peer.is_unknown || peer.user.is_some() || peer.proxy.is_some()) {
+    if peer.is_some_and(|peer| peer.is_untrusted || peer.user.is_some() || peer.proxy.is_some()) {
         methods.push("x509");
     }
     if methods.is_empty() {
@@ -401,19 +407,19 @@ pub(crate) fn attempted(parts: &Parts) -> String {
     format!("Authentication failed, attempted: {}", methods.join(", "))
 }
 
-/// The token of the header; empty when another blank stands before it.
+/// Returns the bearer token, which is empty if an extra space precedes it.
 fn bearer(headers: &HeaderMap) -> Option<String> {
-    // Not ASCII alone: who shows a bad token is not nobody.
+    // Decode lossily: a non-ASCII token must fail rather than count as anonymous.
     let value = String::from_utf8_lossy(headers.get(header::AUTHORIZATION)?.as_bytes());
-    // Source: `bearertoken.go`, which splits at each blank.
+    // Source: `bearertoken.go`, which splits at every space.
     let mut parts = value.trim().split(' ');
     let (scheme, token) = (parts.next()?, parts.next()?);
     scheme.eq_ignore_ascii_case("bearer").then(|| token.to_owned())
 }
 
-/// The token that a WebSocket shows as the name of a protocol. It is taken away, so that nobody behind this server gets it.
+/// Extracts the bearer token from the WebSocket subprotocols, and removes it so that no backend receives it.
 /// Source: `k8s.io/apiserver/pkg/authentication/request/websocket`.
-fn take_protocol(headers: &mut HeaderMap) -> Result<Option<String>, Status> {
+fn take_websocket_token(headers: &mut HeaderMap) -> Result<Option<String>, Status> {
     if coracle_streams::is_upgrade(headers) != Some(UpgradeKind::WebSocket) {
         return Ok(None);
     }
@@ -442,52 +448,52 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_configuration_that_waited_gives_way_to_a_newer_one() {
-        let setup = |enabled| {
+    async fn pending_configuration_yields_to_a_newer_one() {
+        let active = |enabled| {
             let anonymous = Anonymous { enabled, conditions: Vec::new() };
-            Arc::new(Setup { issuers: Vec::new(), anonymous, recent: Cache::new(1) })
+            Arc::new(ActiveConfig { issuers: Vec::new(), anonymous, recent: Cache::new(1) })
         };
-        let (uses, _told) = uses::channel();
-        let own = Authenticator {
+        let (uses, _receiver) = last_used::channel();
+        let authenticator = Authenticator {
             accounts: Accounts::new(uses),
-            told: Mutex::default(),
+            usage_receiver: Mutex::default(),
             webhook: None,
-            setup: ArcSwap::new(setup(false)),
+            active: ArcSwap::new(active(false)),
             waiting: Mutex::default(),
         };
-        let (older, newer) = (setup(true), setup(true));
-        own.settle(Arc::clone(&older));
-        assert!(!own.setup.load().anonymous.enabled, "the newest had no issuers to wait for");
+        let (older, newer) = (active(true), active(true));
+        authenticator.activate(Arc::clone(&older));
+        assert!(!authenticator.active.load().anonymous.enabled, "superseded by a configuration without issuers");
         let task = tokio::spawn(async {}).abort_handle();
-        *own.waiting.lock().expect("lock") = Some((Arc::clone(&newer), task));
-        own.settle(older);
-        assert!(!own.setup.load().anonymous.enabled, "a newer one waits");
-        own.settle(newer);
-        assert!(own.setup.load().anonymous.enabled);
+        *authenticator.waiting.lock().expect("lock") = Some((Arc::clone(&newer), task));
+        authenticator.activate(older);
+        assert!(!authenticator.active.load().anonymous.enabled, "superseded by a pending configuration");
+        authenticator.activate(newer);
+        assert!(authenticator.active.load().anonymous.enabled);
     }
 
     #[test]
-    fn tokens_in_letters_of_all_languages_are_tokens() {
+    fn accepts_non_ascii_tokens() {
         let mut headers = HeaderMap::new();
         headers.insert(header::AUTHORIZATION, HeaderValue::from_bytes("Bearer schlüssel".as_bytes()).expect("value"));
         assert_eq!(bearer(&headers).as_deref(), Some("schlüssel"));
     }
 
     #[test]
-    fn tokens_of_websockets_go_no_further() {
+    fn strips_the_token_from_websocket_protocols() {
         let token = format!("{WEBSOCKET_BEARER}{}", URL_SAFE_NO_PAD.encode("secret"));
         let take = |protocols: &str| {
             let mut headers = HeaderMap::new();
             headers.insert(header::CONNECTION, HeaderValue::from_static("Upgrade"));
             headers.insert(header::UPGRADE, HeaderValue::from_static("websocket"));
             headers.insert(header::SEC_WEBSOCKET_PROTOCOL, protocols.parse().expect("value"));
-            let taken = take_protocol(&mut headers).map_err(|status| status.code);
+            let taken = take_websocket_token(&mut headers).map_err(|status| status.code);
             (taken, headers[header::SEC_WEBSOCKET_PROTOCOL].to_str().expect("text").to_owned())
         };
         let (taken, left) = take(&format!("a, {token}, b"));
         assert_eq!((taken, left.as_str()), (Ok(Some("secret".to_owned())), "a,b"));
         assert_eq!(take("a, b").0, Ok(None));
-        assert_eq!(take(&token).0, Err(401), "no protocol is left to agree on");
+        assert_eq!(take(&token).0, Err(401), "no subprotocol is left to negotiate");
         assert_eq!(take(&format!("a, {token}, {token}")).0, Err(401));
     }
 }

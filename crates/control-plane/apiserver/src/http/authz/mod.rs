@@ -1,7 +1,7 @@
-//! May they: the group `system:masters`, then the authorizers of the configuration, one after the other.
+//! Authorization. Allows `system:masters`, then consults the configured authorizers in order.
 //! Source: `k8s.io/apiserver/pkg/authorization/union`, `pkg/endpoints/filters/authorization.go`.
 
-mod nodes;
+mod node_graph;
 mod webhook;
 
 use std::sync::Arc;
@@ -20,8 +20,8 @@ use super::request_info::RequestInfo;
 use crate::access::{Authorization, Mode};
 use crate::config::StartError;
 use crate::derived::Derived;
-use crate::registry::fields::Facts;
-use nodes::Graph;
+use crate::registry::entry_cache::EntryCache;
+use node_graph::Graph;
 use webhook::Webhook;
 
 pub(crate) struct Authorizer {
@@ -39,16 +39,16 @@ enum Link {
     Webhook(Arc<Webhook>),
 }
 
-/// What authorizers say of a request.
+/// An authorization decision.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Verdict {
     Allow(String),
-    /// Whatever others say.
+    /// Denied, without consulting later authorizers.
     Deny {
         reason: String,
         error: Option<String>,
     },
-    /// With what was said on the way, and what went wrong.
+    /// No decision, with the reasons and errors collected so far.
     NoOpinion {
         reason: String,
         error: Option<String>,
@@ -66,22 +66,23 @@ const CLUSTER_ROLE_BINDINGS: &str = "rbac.authorization.k8s.io/clusterrolebindin
 const ROLES: &str = "rbac.authorization.k8s.io/roles";
 const ROLE_BINDINGS: &str = "rbac.authorization.k8s.io/rolebindings";
 
+/// Decodes all objects of a collection, skipping any that fail to parse.
 pub(crate) fn objects(store: &dyn Store, collection: &str) -> Vec<Value> {
     store.local_range(collection, "").iter().filter_map(|entry| coracle_json::from_slice(&entry.value).ok()).collect()
 }
 
-/// Roles and bindings of namespaces as the store has them, each read once.
-pub(crate) struct Stored<'a>(&'a dyn Store);
+/// Looks up Roles and RoleBindings in the store, parsing each once.
+pub(crate) struct StoredRbac<'a>(&'a dyn Store);
 
-impl Namespaces for Stored<'_> {
+impl Namespaces for StoredRbac<'_> {
     fn role(&self, namespace: &str, name: &str) -> Option<Rules> {
         let entry = self.0.local_get(&Key::new(ROLES, format!("{namespace}/{name}")))?;
-        Some(Facts::made(&entry, rules_of))
+        Some(EntryCache::derived(&entry, rules_of))
     }
 
     fn bindings(&self, namespace: &str) -> Vec<Arc<Binding>> {
         let entries = self.0.local_range(ROLE_BINDINGS, &format!("{namespace}/"));
-        entries.iter().map(|entry| Facts::made(entry, Binding::read)).collect()
+        entries.iter().map(|entry| EntryCache::derived(entry, Binding::read)).collect()
     }
 }
 
@@ -107,17 +108,17 @@ impl Authorizer {
         Ok(Self { rbac, graph: Graph::default(), chain })
     }
 
-    /// Takes another configuration for the requests from now on.
+    /// Replaces the chain for new requests.
     pub(crate) fn configure(&self, configuration: &Authorization) -> Result<(), String> {
         self.chain.store(Arc::new(links(configuration)?));
         Ok(())
     }
 
-    pub(crate) fn rbac<'a>(&self, store: &'a dyn Store) -> Rbac<Stored<'a>> {
-        Rbac::new(self.rbac.get(store), Stored(store))
+    pub(crate) fn rbac<'a>(&self, store: &'a dyn Store) -> Rbac<StoredRbac<'a>> {
+        Rbac::new(self.rbac.get(store), StoredRbac(store))
     }
 
-    /// What the chain says. The first that has an opinion decides.
+    /// Runs the chain. The first authorizer with an opinion decides.
     pub(crate) async fn decide(&self, store: &dyn Store, attributes: &Attributes<'_>) -> Verdict {
         let mut chain = Chain::default();
         if let Some(verdict) = chain.privileged(attributes) {
@@ -129,15 +130,15 @@ impl Authorizer {
                 Link::Webhook(webhook) => Box::pin(webhook.decide(attributes)).await,
                 local => self.local(local, store, attributes),
             };
-            if let Some(verdict) = chain.hear(verdict) {
+            if let Some(verdict) = chain.record(verdict) {
                 return verdict;
             }
         }
-        chain.end()
+        chain.finish()
     }
 
-    /// As [`Authorizer::decide`], where the caller cannot wait: a webhook is then asked by a thread of its own.
-    pub(crate) fn decide_now(&self, store: &dyn Store, attributes: &Attributes<'_>) -> Verdict {
+    /// Like [`Authorizer::decide`], for synchronous callers. Webhooks are called on a dedicated thread.
+    pub(crate) fn decide_blocking(&self, store: &dyn Store, attributes: &Attributes<'_>) -> Verdict {
         let mut chain = Chain::default();
         if let Some(verdict) = chain.privileged(attributes) {
             return verdict;
@@ -145,60 +146,60 @@ impl Authorizer {
         let links = self.chain.load_full();
         for link in links.iter() {
             let verdict = match link {
-                Link::Webhook(webhook) => webhook.decide_now(attributes),
+                Link::Webhook(webhook) => webhook.decide_blocking(attributes),
                 local => self.local(local, store, attributes),
             };
-            if let Some(verdict) = chain.hear(verdict) {
+            if let Some(verdict) = chain.record(verdict) {
                 return verdict;
             }
         }
-        chain.end()
+        chain.finish()
     }
 
-    /// Why it is allowed, or `None`.
+    /// Returns the reason if the request is allowed. May block on a webhook.
     pub(crate) fn allows(&self, store: &dyn Store, attributes: &Attributes<'_>) -> Option<String> {
-        match self.decide_now(store, attributes) {
+        match self.decide_blocking(store, attributes) {
             Verdict::Allow(reason) => Some(reason),
             _ => None,
         }
     }
 
     fn local(&self, link: &Link, store: &dyn Store, attributes: &Attributes<'_>) -> Verdict {
-        let quiet = |reason: String| Verdict::NoOpinion { reason, error: None };
+        let no_opinion = |reason: String| Verdict::NoOpinion { reason, error: None };
         match link {
             Link::AlwaysAllow => Verdict::Allow(String::new()),
-            Link::AlwaysDeny => quiet("Everything is forbidden.".to_owned()),
+            Link::AlwaysDeny => no_opinion("Everything is forbidden.".to_owned()),
             Link::Node => match node::node_name(attributes.user) {
                 Some(name) => match node::decide(name, attributes, &self.graph.of(store)) {
                     Ok(()) => Verdict::Allow(String::new()),
-                    Err(why) => quiet(why),
+                    Err(error) => no_opinion(error),
                 },
-                None => quiet(String::new()),
+                None => no_opinion(String::new()),
             },
-            Link::Rbac => self.rbac(store).decide(attributes).map_or_else(quiet, Verdict::Allow),
-            Link::Webhook(_) => quiet(String::new()),
+            Link::Rbac => self.rbac(store).decide(attributes).map_or_else(no_opinion, Verdict::Allow),
+            Link::Webhook(_) => no_opinion(String::new()),
         }
     }
 
-    /// Whether [`Authorizer::decide_now`] may wait for others.
+    /// Returns whether [`Authorizer::decide_blocking`] may block on a webhook.
     pub(crate) fn may_block(&self) -> bool {
         self.chain.load().iter().any(|link| matches!(link, Link::Webhook(_)))
     }
 
-    /// Whether rules that somebody has can be told in full: not where others than RBAC decide.
-    pub(crate) fn untold(&self, attributes: &Attributes<'_>) -> Vec<String> {
-        let told = |link: &Link| match link {
+    /// Returns an error for each applicable authorizer that, unlike RBAC, cannot list a user's rules.
+    pub(crate) fn unresolvable_rules(&self, attributes: &Attributes<'_>) -> Vec<String> {
+        let error = |link: &Link| match link {
             Link::Node if node::node_name(attributes.user).is_some() => {
                 Some("node authorizer does not support user rule resolution".to_owned())
             }
             Link::Webhook(_) => Some("webhook authorizer does not support user rule resolution".to_owned()),
             _ => None,
         };
-        self.chain.load().iter().filter_map(told).collect()
+        self.chain.load().iter().filter_map(error).collect()
     }
 }
 
-/// What was said so far.
+/// The reasons and errors of the authorizers that had no opinion.
 #[derive(Default)]
 struct Chain {
     reasons: Vec<String>,
@@ -210,7 +211,7 @@ impl Chain {
         attributes.user.in_group("system:masters").then(|| Verdict::Allow(String::new()))
     }
 
-    fn hear(&mut self, verdict: Verdict) -> Option<Verdict> {
+    fn record(&mut self, verdict: Verdict) -> Option<Verdict> {
         match verdict {
             Verdict::NoOpinion { reason, error } => {
                 self.reasons.extend(Some(reason).filter(|reason| !reason.is_empty()));
@@ -221,7 +222,7 @@ impl Chain {
         }
     }
 
-    fn end(self) -> Verdict {
+    fn finish(self) -> Verdict {
         let error = match self.errors.as_slice() {
             [] => None,
             [one] => Some(one.clone()),
@@ -231,7 +232,7 @@ impl Chain {
     }
 }
 
-/// The selectors of a request that has some. Those that cannot be read are left to the handler.
+/// Returns the request's selectors, if any. Invalid ones are left for the handler to reject.
 pub(crate) fn selectors(info: &RequestInfo, query: &Query) -> Option<Selectors> {
     if !info.is_resource || !matches!(info.verb.as_str(), "list" | "watch" | "deletecollection") {
         return None;
@@ -268,7 +269,7 @@ pub(crate) fn label_terms(selector: &LabelSelector) -> Vec<Requirement> {
             Label::NotIn(_, values) => ("NotIn", values.iter().cloned().collect()),
             Label::Exists(_) => ("Exists", Vec::new()),
             Label::NotExists(_) => ("DoesNotExist", Vec::new()),
-            // Authorizers know no order of values.
+            // Authorizers do not support ordering operators.
             Label::GreaterThan(..) | Label::LessThan(..) => return None,
         };
         Some(Requirement { key: term.key().to_owned(), operator, values })
@@ -276,7 +277,7 @@ pub(crate) fn label_terms(selector: &LabelSelector) -> Vec<Requirement> {
     selector.requirements.iter().filter_map(term).collect()
 }
 
-/// What a request asks, as authorizers see it.
+/// Returns the request's authorization attributes.
 pub(crate) fn attributes(ctx: &Ctx) -> Attributes<'_> {
     attributes_of(&ctx.info, &ctx.user, ctx.selectors.as_ref())
 }
@@ -299,23 +300,25 @@ pub(crate) fn attributes_of<'a>(
     }
 }
 
-/// The refusal, with the reason of the authorizer that gave one. Source: `responsewriters.ForbiddenStatusError`.
-pub(crate) fn forbidden_for(attributes: &Attributes<'_>, reason: &str) -> Status {
-    let mut why = attributes.refusal();
+/// Returns the 403 Status, with the authorizer's reason if it gave one.
+/// Source: `responsewriters.ForbiddenStatusError`.
+pub(crate) fn forbidden_status(attributes: &Attributes<'_>, reason: &str) -> Status {
+    let mut error = attributes.refusal();
     if !reason.is_empty() {
-        why = format!("{why}: {reason}");
+        error = format!("{error}: {reason}");
     }
     if attributes.path.is_some() {
-        let mut status = Status::failure(403, coracle_api_meta::reason::FORBIDDEN, format!("forbidden: {why}"));
+        let mut status = Status::failure(403, coracle_api_meta::reason::FORBIDDEN, format!("forbidden: {error}"));
         status.details = Some(Default::default());
         return status;
     }
     let gvr = coracle_api_meta::Gvr::new(attributes.group, "", attributes.resource);
-    Status::forbidden(&gvr, attributes.name, &why)
+    Status::forbidden(&gvr, attributes.name, &error)
 }
 
-/// Who makes an object by an update or a patch must be allowed to create it, too. Source: `withAuthorization` of the handlers.
-pub(crate) async fn check_create(ctx: &Ctx) -> Result<(), Status> {
+/// Requires the `create` verb for an update or patch that creates an object.
+/// Source: `withAuthorization` of the handlers.
+pub(crate) async fn authorize_create(ctx: &Ctx) -> Result<(), Status> {
     let attributes = Attributes { verb: "create", ..attributes(ctx) };
     match ctx.server.authorizer.decide(&*ctx.server.store, &attributes).await {
         Verdict::Allow(_) => Ok(()),
@@ -323,22 +326,22 @@ pub(crate) async fn check_create(ctx: &Ctx) -> Result<(), Status> {
             Err(Status::internal(error))
         }
         Verdict::Deny { reason, error: None } | Verdict::NoOpinion { reason, error: None } => {
-            Err(forbidden_for(&attributes, &reason))
+            Err(forbidden_status(&attributes, &reason))
         }
     }
 }
 
-/// Lets a request pass, or says why not.
-pub(crate) async fn check(ctx: &Ctx) -> Result<(), Status> {
+/// Authorizes a request and records the decision as audit annotations.
+pub(crate) async fn authorize(ctx: &Ctx) -> Result<(), Status> {
     let attributes = attributes(ctx);
     let verdict = ctx.server.authorizer.decide(&*ctx.server.store, &attributes).await;
-    let note = |decision: &str, reason: &str| {
+    let annotate = |decision: &str, reason: &str| {
         ctx.annotate("authorization.k8s.io/decision", decision);
         ctx.annotate("authorization.k8s.io/reason", reason);
     };
     match verdict {
         Verdict::Allow(reason) => {
-            note("allow", &reason);
+            annotate("allow", &reason);
             ctx.is_allowed.store(true, Ordering::Relaxed);
             Ok(())
         }
@@ -347,8 +350,8 @@ pub(crate) async fn check(ctx: &Ctx) -> Result<(), Status> {
             Err(Status::failure(500, "InternalError", format!("Internal Server Error: {:?}: {error}", ctx.info.path)))
         }
         Verdict::Deny { reason, error: None } | Verdict::NoOpinion { reason, error: None } => {
-            note("forbid", &reason);
-            Err(forbidden_for(&attributes, &reason))
+            annotate("forbid", &reason);
+            Err(forbidden_status(&attributes, &reason))
         }
     }
 }

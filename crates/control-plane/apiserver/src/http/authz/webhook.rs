@@ -1,4 +1,5 @@
-//! A server that is asked by SubjectAccessReview. Source: `k8s.io/apiserver/plugin/pkg/authorizer/webhook`.
+//! Authorizes requests through a SubjectAccessReview webhook.
+//! Source: `k8s.io/apiserver/plugin/pkg/authorizer/webhook`.
 
 use std::time::Duration;
 
@@ -11,54 +12,55 @@ use sha2::{Digest, Sha256};
 use super::Verdict;
 use crate::access::{OnFailure, WebhookMode};
 use crate::cache::Cache;
-use crate::remote::Remote;
+use crate::webhook_client::WebhookClient;
 
-/// Answers that are remembered, and how large a question may be for that. Source: `maxControllerCacheSize` and others.
+/// Limits on the number of cached decisions and on the size of a cacheable request.
+/// Source: `maxControllerCacheSize` and others.
 const CACHED_MAX: usize = 8192;
-const CACHED_QUESTION_BYTES_MAX: usize = 10_000;
+const CACHED_ATTRIBUTES_BYTES_MAX: usize = 10_000;
 
 pub(super) struct Webhook {
     mode: WebhookMode,
-    remote: Remote,
-    /// By the digest of the question, which may be long.
-    answers: Cache<[u8; 32], Verdict>,
+    client: WebhookClient,
+    /// Keyed by a digest of the review's spec, which can be large.
+    cache: Cache<[u8; 32], Verdict>,
 }
 
 impl Webhook {
     pub(super) fn new(mode: &WebhookMode) -> Result<Self, String> {
-        let remote = Remote::new(&mode.server, "kube-apiserver")?;
-        Ok(Self { mode: mode.clone(), remote, answers: Cache::new(CACHED_MAX) })
+        let client = WebhookClient::new(&mode.server, "kube-apiserver")?;
+        Ok(Self { mode: mode.clone(), client, cache: Cache::new(CACHED_MAX) })
     }
 
     pub(super) async fn decide(&self, attributes: &Attributes<'_>) -> Verdict {
         let spec = spec(attributes, false);
-        if let Some(verdict) = self.known(attributes, &spec) {
+        if let Some(verdict) = self.local_verdict(attributes, &spec) {
             return verdict;
         }
-        let answer = self.remote.ask_with_retries(&self.review(&spec), self.mode.times.timeout).await;
-        self.learn(&spec, answer)
+        let response = self.client.post_with_retries(&self.review(&spec), self.mode.times.timeout).await;
+        self.handle_response(&spec, response)
     }
 
-    /// As [`Webhook::decide`], without waiting on this thread's tasks.
-    pub(super) fn decide_now(&self, attributes: &Attributes<'_>) -> Verdict {
+    /// Like [`Webhook::decide`], for synchronous callers.
+    pub(super) fn decide_blocking(&self, attributes: &Attributes<'_>) -> Verdict {
         let spec = spec(attributes, false);
-        if let Some(verdict) = self.known(attributes, &spec) {
+        if let Some(verdict) = self.local_verdict(attributes, &spec) {
             return verdict;
         }
-        let answer = self.remote.ask_from_a_thread(&self.review(&spec), self.mode.times.timeout);
-        self.learn(&spec, answer)
+        let response = self.client.post_blocking(&self.review(&spec), self.mode.times.timeout);
+        self.handle_response(&spec, response)
     }
 
-    /// What needs no question.
-    fn known(&self, attributes: &Attributes<'_>, spec: &Value) -> Option<Verdict> {
+    /// Returns a verdict from the match conditions or the cache, if no call is needed.
+    fn local_verdict(&self, attributes: &Attributes<'_>, spec: &Value) -> Option<Verdict> {
         match self.matches(attributes) {
-            Ok(true) => self.answers.get(&digest(spec)),
+            Ok(true) => self.cache.get(&digest(spec)),
             Ok(false) => Some(Verdict::NoOpinion { reason: String::new(), error: None }),
-            Err(error) => Some(self.failed(error)),
+            Err(error) => Some(self.on_failure(error)),
         }
     }
 
-    /// One condition that does not hold is enough, whatever becomes of the others.
+    /// Evaluates the match conditions. One false condition outweighs errors in the others.
     fn matches(&self, attributes: &Attributes<'_>) -> Result<bool, String> {
         if self.mode.conditions.0.is_empty() {
             return Ok(true);
@@ -75,8 +77,8 @@ impl Webhook {
         failure.map_or(Ok(true), Err)
     }
 
-    fn failed(&self, error: String) -> Verdict {
-        tracing::warn!(authorizer = %self.mode.name, %error, "ask a webhook whether a request is allowed");
+    fn on_failure(&self, error: String) -> Verdict {
+        tracing::warn!(authorizer = %self.mode.name, %error, "authorization webhook failed");
         match self.mode.on_failure {
             OnFailure::NoOpinion => Verdict::NoOpinion { reason: String::new(), error: Some(error) },
             OnFailure::Deny => Verdict::Deny { reason: String::new(), error: Some(error) },
@@ -85,7 +87,7 @@ impl Webhook {
 
     fn review(&self, spec: &Value) -> Value {
         let mut spec = spec.clone();
-        // The beta called groups by the singular.
+        // v1beta1 names the field `group`.
         if self.mode.version == "v1beta1"
             && let Some(groups) = spec.as_object_mut().and_then(|spec| spec.shift_remove("groups"))
         {
@@ -95,16 +97,16 @@ impl Webhook {
             "metadata": {}, "spec": spec, "status": {"allowed": false}})
     }
 
-    fn learn(&self, spec: &Value, answer: Result<Value, String>) -> Verdict {
-        let status = match answer.and_then(|answer| status_of(&answer)) {
+    fn handle_response(&self, spec: &Value, response: Result<Value, String>) -> Verdict {
+        let status = match response.and_then(|response| status_of(&response)) {
             Ok(status) => status,
-            Err(error) => return self.failed(error),
+            Err(error) => return self.on_failure(error),
         };
         let reason = status.str_at(&["reason"]).to_owned();
         let flag = |field: &str| status.get(field).and_then(Value::as_bool).unwrap_or(false);
         let error = Some(status.str_at(&["evaluationError"]).to_owned()).filter(|error| !error.is_empty());
         if let Some(error) = &error {
-            tracing::debug!(authorizer = %self.mode.name, %error, "a webhook answered in part");
+            tracing::debug!(authorizer = %self.mode.name, %error, "authorization webhook reported an evaluation error");
         }
         let (verdict, cached, ttl) = match (flag("allowed"), flag("denied")) {
             (true, false) => (Verdict::Allow(reason), self.mode.cache_authorized, self.mode.times.authorized_ttl),
@@ -113,8 +115,8 @@ impl Webhook {
                 (denied, self.mode.cache_unauthorized, self.mode.times.unauthorized_ttl)
             }
             (false, false) => {
-                let quiet = Verdict::NoOpinion { reason, error: None };
-                (quiet, self.mode.cache_unauthorized, self.mode.times.unauthorized_ttl)
+                let no_opinion = Verdict::NoOpinion { reason, error: None };
+                (no_opinion, self.mode.cache_unauthorized, self.mode.times.unauthorized_ttl)
             }
             (true, true) => {
                 let error = "webhook subject access review returned both allow and deny response".to_owned();
@@ -122,11 +124,11 @@ impl Webhook {
                 (denied, self.mode.cache_authorized, self.mode.times.authorized_ttl)
             }
         };
-        // Only what the client chooses counts: somebody may be in many groups.
-        let asked = spec.get("resourceAttributes").or_else(|| spec.get("nonResourceAttributes"));
-        let asked_bytes = asked.map_or(0, |asked| asked.to_string().len());
-        if cached && ttl > Duration::ZERO && asked_bytes < CACHED_QUESTION_BYTES_MAX {
-            self.answers.put(digest(spec), verdict.clone(), ttl);
+        // Only client-controlled attributes count toward the size limit: a user may have many groups.
+        let attributes = spec.get("resourceAttributes").or_else(|| spec.get("nonResourceAttributes"));
+        let attributes_bytes = attributes.map_or(0, |attributes| attributes.to_string().len());
+        if cached && ttl > Duration::ZERO && attributes_bytes < CACHED_ATTRIBUTES_BYTES_MAX {
+            self.cache.put(digest(spec), verdict.clone(), ttl);
         }
         verdict
     }
@@ -136,7 +138,7 @@ fn digest(spec: &Value) -> [u8; 32] {
     Sha256::digest(spec.to_string()).into()
 }
 
-/// `SubjectAccessReviewSpec`: on the wire without what is empty, for expressions with all of it.
+/// Builds a `SubjectAccessReviewSpec`. Empty fields are omitted on the wire, and included with `all` for CEL.
 /// Source: `convertObjectToUnstructured` of `authorization/cel`.
 fn spec(attributes: &Attributes<'_>, all: bool) -> Value {
     let text = |fields: &[(&str, &str)]| -> Map<String, Value> {
@@ -192,13 +194,13 @@ fn requirements(terms: &[Requirement]) -> Vec<Value> {
     terms.iter().map(term).collect()
 }
 
-/// The status of a review. What cannot be read is a failure and not "no opinion": it may have been meant as a denial.
-fn status_of(answer: &Value) -> Result<Value, String> {
-    let status = &answer["status"];
+/// Returns the status of a review. A malformed one is a failure rather than no opinion, because it may be a denial.
+fn status_of(response: &Value) -> Result<Value, String> {
+    let status = &response["status"];
     let is_flag = |field: &str| matches!(status[field], Value::Null | Value::Bool(_));
     let is_text = |field: &str| matches!(status[field], Value::Null | Value::String(_));
-    let is_review = answer.is_object()
-        && matches!(answer.kind(), "" | "SubjectAccessReview")
+    let is_review = response.is_object()
+        && matches!(response.kind(), "" | "SubjectAccessReview")
         && (status.is_object() || status.is_null());
     if is_review && is_flag("allowed") && is_flag("denied") && is_text("reason") && is_text("evaluationError") {
         return Ok(status.clone());
@@ -213,19 +215,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn expressions_see_what_is_empty() {
+    fn match_conditions_see_empty_fields() {
         let user = UserInfo { username: "ann".to_owned(), ..UserInfo::default() };
-        let asked = Attributes::resource(&user, "list", "", "nodes");
-        let shown = |all| spec(&asked, all).to_string();
-        assert_eq!(shown(false), r#"{"resourceAttributes":{"verb":"list","resource":"nodes"},"user":"ann"}"#);
+        let attributes = Attributes::resource(&user, "list", "", "nodes");
+        let render = |all| spec(&attributes, all).to_string();
+        assert_eq!(render(false), r#"{"resourceAttributes":{"verb":"list","resource":"nodes"},"user":"ann"}"#);
         assert_eq!(
-            shown(true),
+            render(true),
             r#"{"resourceAttributes":{"namespace":"","verb":"list","group":"","version":"","resource":"nodes","subresource":"","name":""},"user":"ann","groups":[],"extra":{},"uid":""}"#
         );
     }
 
     #[test]
-    fn an_answer_that_is_wrong_in_part_allows_nothing() {
+    fn rejects_partly_malformed_responses() {
         assert!(status_of(&json!({"status": {"allowed": true, "reason": null}})).is_ok());
         assert!(status_of(&json!({"status": {"allowed": true, "reason": 5}})).is_err());
         assert!(status_of(&json!({"status": {"allowed": true, "evaluationError": {}}})).is_err());

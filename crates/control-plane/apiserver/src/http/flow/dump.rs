@@ -1,10 +1,11 @@
-//! What the debugging paths show. Source: `k8s.io/apiserver/pkg/util/flowcontrol/apf_controller_debug.go`.
+//! The `/debug/api_priority_and_fairness/` dumps.
+//! Source: `k8s.io/apiserver/pkg/util/flowcontrol/apf_controller_debug.go`.
 
 use std::time::Duration;
 
 use coracle_plan_flow::Flow;
 
-/// Rows as text, columns under each other.
+/// Formats rows as aligned, comma-separated columns.
 fn table(headers: &[&str], rows: Vec<Vec<String>>) -> String {
     let headers = headers.iter().map(|&header| header.to_owned()).collect();
     let rows: Vec<Vec<String>> = std::iter::once(headers).chain(rows).collect();

@@ -1,5 +1,6 @@
-//! Priority and fairness at the door: every request gets its seats here, waits for them, or is turned away.
-//! What is decided, [`coracle_plan_flow`] decides; this module knows the clock, the waiting tasks and the counters.
+//! API Priority and Fairness: each request gets seats, waits in a queue, or is rejected.
+//!
+//! [`coracle_plan_flow`] makes the decisions. This module supplies the clock, the waiting tasks and the metrics.
 
 mod dump;
 mod reload;
@@ -18,17 +19,17 @@ use tokio::sync::oneshot;
 use super::metrics::histogram::Text;
 use super::{Ctx, Reply, reply};
 
-pub(crate) use reload::{keep_up, refresh};
-pub(crate) use watches::Watched;
+pub(crate) use reload::{refresh, run_reconciler};
+pub(crate) use watches::WatchGuard;
 
-/// Nobody waits longer for seats, however patient.
+/// Upper limit on queueing time, whatever the request's timeout.
 const WAIT_MAX: Duration = Duration::from_secs(60);
 
 const FLOW_SCHEMA: HeaderName = HeaderName::from_static("x-kubernetes-pf-flowschema-uid");
 const PRIORITY_LEVEL: HeaderName = HeaderName::from_static("x-kubernetes-pf-prioritylevel-uid");
 
-/// Hands out seats.
-pub(crate) struct Gate {
+/// Classifies requests and allocates seats to them.
+pub(crate) struct FlowController {
     config: RwLock<Arc<Config>>,
     state: Mutex<State>,
     started: Instant,
@@ -38,32 +39,32 @@ pub(crate) struct Gate {
 struct State {
     flow: Flow,
     waiting: HashMap<u64, oneshot::Sender<Ticket>>,
-    series: series::All,
+    series: series::SeriesBySchema,
     drops: HashMap<Arc<str>, Drops>,
-    /// Requests that were just given seats; empty between calls.
-    out: Vec<Ticket>,
-    /// An alarm for seats that come free by time is set.
-    alarm: bool,
+    /// Requests that were just dispatched. Empty between calls.
+    dispatched: Vec<Ticket>,
+    /// Whether a timer is running for seats that linger.
+    timer_armed: bool,
 }
 
-/// Seats that a request has until this is dropped.
+/// The seats of an executing request, released on drop.
 pub(crate) struct Seat {
-    gate: Arc<Gate>,
+    flow_control: Arc<FlowController>,
     ticket: Ticket,
 }
 
 impl Drop for Seat {
     fn drop(&mut self) {
-        let now = self.gate.now();
-        let mut state = self.gate.state();
+        let now = self.flow_control.now();
+        let mut state = self.flow_control.state();
         state.finish(&self.ticket, now);
-        self.gate.set_alarm(&mut state, now);
+        self.flow_control.arm_timer(&mut state, now);
     }
 }
 
-/// A request in a queue. Gives up its place, or the seats that came too late, when dropped.
-struct Place<'a> {
-    gate: &'a Arc<Gate>,
+/// A queued request. Dropping it leaves the queue, or releases seats that were granted too late.
+struct QueuedRequest<'a> {
+    flow_control: &'a Arc<FlowController>,
     class: &'a Classified,
     work: Work,
     id: u64,
@@ -71,10 +72,10 @@ struct Place<'a> {
     timed_out: bool,
 }
 
-impl Drop for Place<'_> {
+impl Drop for QueuedRequest<'_> {
     fn drop(&mut self) {
-        let now = self.gate.now();
-        let mut state = self.gate.state();
+        let now = self.flow_control.now();
+        let mut state = self.flow_control.state();
         if state.waiting.remove(&self.id).is_some() {
             state.flow.cancel(&self.class.schema.level, self.id, self.timed_out, now);
             state.series.of(&self.class.schema).gave_up(self.work, self.timed_out);
@@ -85,32 +86,32 @@ impl Drop for Place<'_> {
 }
 
 impl State {
-    /// Tells those whose seats are ready. One that is gone gives its seats to others.
-    fn tell(&mut self, now: Duration) {
-        while let Some(ticket) = self.out.pop() {
+    /// Wakes the dispatched requests, and releases the seats of any that were cancelled.
+    fn notify_dispatched(&mut self, now: Duration) {
+        while let Some(ticket) = self.dispatched.pop() {
             self.series.named(&ticket.schema).start(&ticket);
             let Some(sender) = self.waiting.remove(&ticket.id) else {
-                self.finish_quietly(&ticket, now);
+                self.finish_without_notify(&ticket, now);
                 continue;
             };
             if let Err(ticket) = sender.send(ticket) {
-                self.finish_quietly(&ticket, now);
+                self.finish_without_notify(&ticket, now);
             }
         }
     }
 
-    fn finish_quietly(&mut self, ticket: &Ticket, now: Duration) {
+    fn finish_without_notify(&mut self, ticket: &Ticket, now: Duration) {
         self.series.named(&ticket.schema).finish(ticket, now);
-        self.flow.finish(ticket, now, &mut self.out);
+        self.flow.finish(ticket, now, &mut self.dispatched);
     }
 
     fn finish(&mut self, ticket: &Ticket, now: Duration) {
-        self.finish_quietly(ticket, now);
-        self.tell(now);
+        self.finish_without_notify(ticket, now);
+        self.notify_dispatched(now);
     }
 }
 
-/// What schemas look at.
+/// Returns the attributes that FlowSchemas match on.
 fn request(ctx: &Ctx) -> Request<'_> {
     let info = &ctx.info;
     Request {
@@ -125,17 +126,17 @@ fn request(ctx: &Ctx) -> Request<'_> {
     }
 }
 
-impl Gate {
+impl FlowController {
     pub(crate) fn new(seats: u32) -> Self {
         let config = Config::read(&[], &[]);
         let flow = Flow::new(&config, seats, Duration::ZERO);
         let state = State {
             flow,
             waiting: HashMap::new(),
-            series: series::All::default(),
+            series: series::SeriesBySchema::default(),
             drops: HashMap::new(),
-            out: Vec::new(),
-            alarm: false,
+            dispatched: Vec::new(),
+            timer_armed: false,
         };
         Self {
             config: RwLock::new(Arc::new(config)),
@@ -157,35 +158,35 @@ impl Gate {
         Arc::clone(&self.config.read().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Takes other objects into account.
+    /// Applies a new configuration.
     fn configure(&self, config: Config) {
         let now = self.now();
         let mut guard = self.state();
         let state = &mut *guard;
-        state.flow.configure(&config, now, &mut state.out);
-        state.tell(now);
+        state.flow.configure(&config, now, &mut state.dispatched);
+        state.notify_dispatched(now);
         *self.config.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(config);
     }
 
-    /// Where the request belongs.
+    /// Returns the request's FlowSchema and priority level.
     pub(crate) fn classify(&self, ctx: &Ctx) -> Option<Classified> {
         self.config().classify(&request(ctx))
     }
 
-    /// Counts a watch, for what later writes cost.
-    pub(crate) fn watched(self: &Arc<Self>, collection: &Arc<str>, namespace: &str) -> Watched {
+    /// Registers a watch, which raises the estimated cost of writes.
+    pub(crate) fn register_watch(self: &Arc<Self>, collection: &Arc<str>, namespace: &str) -> WatchGuard {
         self.watches.add(self, collection, namespace)
     }
 
     fn load(&self, ctx: &Ctx) -> Load {
         let (info, query) = (&ctx.info, &ctx.query);
         let resources = ctx.server.resources();
-        let Some(row) = resources.find(&info.group, &info.version, &info.resource) else { return Load::default() };
+        let Some(resource) = resources.find(&info.group, &info.version, &info.resource) else { return Load::default() };
         if !matches!(info.verb.as_str(), "list" | "watch") {
-            let watches = self.watches.count(&row.collection, &info.namespace);
+            let watches = self.watches.count(&resource.collection, &info.namespace);
             return Load { watches, ..Load::default() };
         }
-        let (objects, bytes) = ctx.server.store.local_size(&row.collection);
+        let (objects, bytes) = ctx.server.store.local_size(&resource.collection);
         Load {
             objects,
             bytes,
@@ -196,24 +197,24 @@ impl Gate {
         }
     }
 
-    /// Seats for a request, at once or after waiting; otherwise the answer that turns it away.
-    pub(crate) async fn enter(
+    /// Acquires seats, queueing for at most `wait_limit`. The error is the 429 response.
+    pub(crate) async fn acquire(
         self: &Arc<Self>,
         ctx: &Ctx,
         class: &Classified,
-        patience: Duration,
+        wait_limit: Duration,
     ) -> Result<Seat, Box<Reply>> {
-        let place = match self.arrive(ctx, class) {
+        let queued = match self.arrive(ctx, class) {
             Ok(Arrived::Seated(seat)) => return Ok(seat),
-            Ok(Arrived::Queued(place)) => place,
-            Err(why) => return Err(self.turn_away(ctx, class, why)),
+            Ok(Arrived::Queued(queued)) => queued,
+            Err(reason) => return Err(self.reject(ctx, class, reason)),
         };
-        let begun = self.now();
-        let seat = Box::pin(self.wait(place, patience.min(WAIT_MAX))).await;
-        ctx.waited(self.now().saturating_sub(begun));
+        let started = self.now();
+        let seat = Box::pin(self.wait(queued, wait_limit.min(WAIT_MAX))).await;
+        ctx.record_wait(self.now().saturating_sub(started));
         match seat {
             Some(seat) => Ok(seat),
-            None => Err(self.turn_away(ctx, class, Rejected::TimeOut)),
+            None => Err(self.reject(ctx, class, Rejected::TimeOut)),
         }
     }
 
@@ -227,60 +228,61 @@ impl Gate {
         let work = if exempt { Work::ONE } else { Work::estimate(&request(ctx), || load, state.flow.seats_max(level)) };
         let series = state.series.of(&class.schema);
         series.estimated(work);
-        let id = match state.flow.arrive(class, work, now, &mut state.out) {
+        let id = match state.flow.arrive(class, work, now, &mut state.dispatched) {
             Ok(id) => id,
-            Err(why) => {
-                series.rejected(why);
-                state.tell(now);
-                return Err(why);
+            Err(reason) => {
+                series.rejected(reason);
+                state.notify_dispatched(now);
+                return Err(reason);
             }
         };
-        if let Some(own) = state.out.iter().position(|ticket| ticket.id == id) {
-            let ticket = state.out.swap_remove(own);
+        if let Some(position) = state.dispatched.iter().position(|ticket| ticket.id == id) {
+            let ticket = state.dispatched.swap_remove(position);
             state.series.of(&class.schema).start_at_once(&ticket);
-            state.tell(now);
-            return Ok(Arrived::Seated(Seat { gate: Arc::clone(self), ticket }));
+            state.notify_dispatched(now);
+            return Ok(Arrived::Seated(Seat { flow_control: Arc::clone(self), ticket }));
         }
         series.queued(work);
         let (sender, receiver) = oneshot::channel();
         state.waiting.insert(id, sender);
-        state.tell(now);
-        self.set_alarm(state, now);
-        Ok(Arrived::Queued(Place { gate: self, class, work, id, receiver, timed_out: false }))
+        state.notify_dispatched(now);
+        self.arm_timer(state, now);
+        Ok(Arrived::Queued(QueuedRequest { flow_control: self, class, work, id, receiver, timed_out: false }))
     }
 
-    async fn wait(self: &Arc<Self>, mut place: Place<'_>, patience: Duration) -> Option<Seat> {
-        match tokio::time::timeout(patience, &mut place.receiver).await {
-            Ok(Ok(ticket)) => Some(Seat { gate: Arc::clone(self), ticket }),
+    async fn wait(self: &Arc<Self>, mut queued: QueuedRequest<'_>, wait_limit: Duration) -> Option<Seat> {
+        match tokio::time::timeout(wait_limit, &mut queued.receiver).await {
+            Ok(Ok(ticket)) => Some(Seat { flow_control: Arc::clone(self), ticket }),
             Ok(Err(_)) => None,
             Err(_) => {
-                place.timed_out = true;
+                queued.timed_out = true;
                 None
             }
         }
     }
 
-    /// Seats that linger after a write come free by time alone; somebody has to look when others wait for them.
-    fn set_alarm(self: &Arc<Self>, state: &mut State, now: Duration) {
-        let Some(due) = state.flow.due().filter(|_| !state.alarm) else { return };
-        state.alarm = true;
-        let gate = Arc::clone(self);
+    /// Starts a timer for seats that linger after a write, since no other event would dispatch the requests waiting for
+    /// them.
+    fn arm_timer(self: &Arc<Self>, state: &mut State, now: Duration) {
+        let Some(due) = state.flow.due().filter(|_| !state.timer_armed) else { return };
+        state.timer_armed = true;
+        let flow_control = Arc::clone(self);
         tokio::spawn(async move {
             tokio::time::sleep(due.saturating_sub(now) + Duration::from_millis(1)).await;
-            let now = gate.now();
-            let mut guard = gate.state();
+            let now = flow_control.now();
+            let mut guard = flow_control.state();
             let state = &mut *guard;
-            state.alarm = false;
-            state.flow.advance(now, &mut state.out);
-            state.tell(now);
-            gate.set_alarm(state, now);
+            state.timer_armed = false;
+            state.flow.advance(now, &mut state.dispatched);
+            state.notify_dispatched(now);
+            flow_control.arm_timer(state, now);
         });
     }
 
     /// Source: `tooManyRequests` of `k8s.io/apiserver/pkg/server/filters/priority-and-fairness.go`.
-    fn turn_away(&self, ctx: &Ctx, class: &Classified, why: Rejected) -> Box<Reply> {
-        tracing::debug!(%why, level = %class.schema.level, path = %ctx.info.path, "a request was turned away");
-        ctx.server.metrics.requests.drop_one(ctx);
+    fn reject(&self, ctx: &Ctx, class: &Classified, reason: Rejected) -> Box<Reply> {
+        tracing::debug!(%reason, level = %class.schema.level, path = %ctx.info.path, "flow control rejected a request");
+        ctx.server.metrics.requests.record_dropped(ctx);
         let second = self.now().as_secs();
         let after = self.state().drops.entry(Arc::clone(&class.schema.level)).or_default().add(second);
         let mut reply = reply::text(StatusCode::TOO_MANY_REQUESTS, "Too many requests, please try again later.\n");
@@ -294,10 +296,10 @@ impl Gate {
         state.series.render(out, &state.flow);
     }
 
-    /// What `/debug/api_priority_and_fairness/` shows.
-    pub(crate) fn dump(&self, what: &str) -> Result<Reply, Status> {
+    /// Serves `/debug/api_priority_and_fairness/<name>`.
+    pub(crate) fn dump(&self, name: &str) -> Result<Reply, Status> {
         let state = self.state();
-        let text = match what {
+        let text = match name {
             "dump_priority_levels" => dump::levels(&state.flow),
             "dump_queues" => dump::queues(&state.flow),
             "dump_requests" => dump::requests(&state.flow, self.started.elapsed()),
@@ -309,10 +311,10 @@ impl Gate {
 
 enum Arrived<'a> {
     Seated(Seat),
-    Queued(Place<'a>),
+    Queued(QueuedRequest<'a>),
 }
 
-/// Says which objects decided about the request, by their unique names: the given ones may tell too much.
+/// Identifies the FlowSchema and priority level in response headers. UIDs are used because names may be sensitive.
 pub(crate) fn add_headers(reply: &mut Reply, class: &Classified) {
     let headers = reply.headers_mut();
     let mut add = |name: HeaderName, uid: &str| {

@@ -1,4 +1,4 @@
-//! Keeps up with the objects: reads them again when they change, and notes in each FlowSchema whether its level exists.
+//! Reloads FlowSchemas and priority levels when they change, and maintains each FlowSchema's `Dangling` condition.
 
 use std::sync::{Arc, Weak};
 
@@ -16,8 +16,8 @@ const SCHEMAS: &str = "flowcontrol.apiserver.k8s.io/flowschemas";
 const LEVELS: &str = "flowcontrol.apiserver.k8s.io/prioritylevelconfigurations";
 const MANAGER: &str = "api-priority-and-fairness-config-consumer-v1";
 
-/// Runs until the server stops or is gone.
-pub(crate) async fn keep_up(server: Weak<Server>) {
+/// Reloads on every change, until the server stops or is dropped.
+pub(crate) async fn run_reconciler(server: Weak<Server>) {
     let Some(strong) = server.upgrade() else { return };
     let (mut schemas, mut levels) = (strong.store.changes(SCHEMAS), strong.store.changes(LEVELS));
     let stopping = strong.stopping().clone();
@@ -39,33 +39,33 @@ pub(crate) async fn keep_up(server: Weak<Server>) {
     }
 }
 
-/// Reads all objects and takes them into account.
+/// Loads the configuration from the store and updates the conditions.
 pub(crate) async fn refresh(server: &Arc<Server>) {
     let schemas = authz::objects(&*server.store, SCHEMAS);
     let levels = authz::objects(&*server.store, LEVELS);
-    server.gate.configure(Config::read(&schemas, &levels));
+    server.flow_control.configure(Config::read(&schemas, &levels));
     let now = time::now_text();
-    let notes = schemas.iter().map(async |schema| {
+    let updates = schemas.iter().map(async |schema| {
         let level = schema.str_at(&["spec", "priorityLevelConfiguration", "name"]);
-        let exists = levels.iter().any(|own| own.name() == level);
-        if let Some(wanted) = condition(schema, exists, &now)
-            && let Err(status) = note(server, schema, &wanted).await
+        let exists = levels.iter().any(|item| item.name() == level);
+        if let Some(desired) = condition(schema, exists, &now)
+            && let Err(status) = set_condition(server, schema, &desired).await
         {
-            tracing::warn!(schema = schema.name(), why = %status.message, "note whether the priority level exists");
+            tracing::warn!(schema = schema.name(), error = %status.message, "failed to update FlowSchema status");
         }
     });
-    // All at once: the store commits them together.
-    futures::future::join_all(notes).await;
+    // Concurrently, so that the store commits them as one batch.
+    futures::future::join_all(updates).await;
 }
 
-async fn note(server: &Arc<Server>, schema: &Value, wanted: &Value) -> Result<(), Status> {
+async fn set_condition(server: &Arc<Server>, schema: &Value, desired: &Value) -> Result<(), Status> {
     let ctx = Ctx::internal(Arc::clone(server));
     let target = bootstrap::target_of(server, schema)?;
     let mut change = |current: &Value| {
         let mut next = current.clone();
         let others = next.at(&["status", "conditions"]).and_then(Value::as_array).into_iter().flatten();
-        let others = others.filter(|own| own.str_at(&["type"]) != "Dangling").cloned();
-        let all: Vec<Value> = others.chain([wanted.clone()]).collect();
+        let others = others.filter(|item| item.str_at(&["type"]) != "Dangling").cloned();
+        let all: Vec<Value> = others.chain([desired.clone()]).collect();
         next["status"]["conditions"] = all.into();
         Ok(next)
     };

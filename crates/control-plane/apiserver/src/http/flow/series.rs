@@ -1,4 +1,5 @@
-//! Counters by schema, and the metrics of levels. Source: `k8s.io/apiserver/pkg/util/flowcontrol/metrics`.
+//! Flow control metrics, per FlowSchema and per priority level.
+//! Source: `k8s.io/apiserver/pkg/util/flowcontrol/metrics`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,13 +9,13 @@ use coracle_plan_flow::{Flow, LevelReport, Rejected, Schema, Ticket, Work};
 
 use crate::http::metrics::histogram::{Histogram, Text, label};
 
-/// Seconds that requests waited.
+/// Buckets of queueing time, in seconds.
 const WAITED: [f64; 13] = [0.0, 0.005, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0, 15.0, 30.0];
 const EXECUTED: [f64; 12] = [0.0, 0.005, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0, 15.0];
 const SEATS: [f64; 6] = [1.0, 2.0, 4.0, 10.0, 25.0, 50.0];
 const REASONS: [Rejected; 3] = [Rejected::ConcurrencyLimit, Rejected::QueueFull, Rejected::TimeOut];
 
-/// What one schema's requests did.
+/// The metrics of one FlowSchema.
 pub(super) struct Series {
     level: Arc<str>,
     executing: u64,
@@ -29,7 +30,7 @@ pub(super) struct Series {
 }
 
 #[derive(Default)]
-pub(super) struct All(BTreeMap<Arc<str>, Series>);
+pub(super) struct SeriesBySchema(BTreeMap<Arc<str>, Series>);
 
 fn seats(work: Work) -> u64 {
     u64::from(work.initial_seats.max(work.final_seats))
@@ -72,9 +73,9 @@ impl Series {
         }
     }
 
-    pub(super) fn rejected(&mut self, why: Rejected) {
+    pub(super) fn rejected(&mut self, rejection: Rejected) {
         for (count, reason) in self.rejected.iter_mut().zip(REASONS) {
-            *count += u64::from(reason == why);
+            *count += u64::from(reason == rejection);
         }
     }
 
@@ -97,7 +98,7 @@ impl Series {
     }
 }
 
-impl All {
+impl SeriesBySchema {
     pub(super) fn of(&mut self, schema: &Schema) -> &mut Series {
         self.0.entry(Arc::clone(&schema.name)).or_insert_with(|| Series::new(&schema.level))
     }
@@ -122,11 +123,13 @@ impl All {
             out.family(&name, kind, help);
             self.0.iter().for_each(|(schema, series)| out.sample(&name, &labels(schema, series), value(series)));
         };
-        family("dispatched_requests_total", "counter", "Requests that were let in.", |own| own.dispatched);
-        family("current_executing_requests", "gauge", "Requests under way.", |own| own.executing);
-        family("current_executing_seats", "gauge", "Seats of requests under way.", |own| own.executing_seats);
-        family("current_inqueue_requests", "gauge", "Requests in queues.", |own| own.waiting);
-        family("current_inqueue_seats", "gauge", "Seats that requests in queues wait for.", |own| own.waiting_seats);
+        family("dispatched_requests_total", "counter", "Requests that were let in.", |series| series.dispatched);
+        family("current_executing_requests", "gauge", "Requests under way.", |series| series.executing);
+        family("current_executing_seats", "gauge", "Seats of requests under way.", |series| series.executing_seats);
+        family("current_inqueue_requests", "gauge", "Requests in queues.", |series| series.waiting);
+        family("current_inqueue_seats", "gauge", "Seats that requests in queues wait for.", |series| {
+            series.waiting_seats
+        });
         let name = "apiserver_flowcontrol_rejected_requests_total";
         out.family(name, "counter", "Requests that were turned away.");
         for (schema, series) in &self.0 {
@@ -142,9 +145,11 @@ impl All {
             }
         };
         let waited = "Time that requests spent in queues.";
-        histogram("request_wait_duration_seconds", waited, "execute=\"true\",", |own| &own.waited);
-        histogram("request_execution_seconds", "Time that requests took.", "type=\"regular\",", |own| &own.executed);
-        histogram("work_estimated_seats", "Seats that requests were thought to need.", "", |own| &own.seats);
+        histogram("request_wait_duration_seconds", waited, "execute=\"true\",", |series| &series.waited);
+        histogram("request_execution_seconds", "Time that requests took.", "type=\"regular\",", |series| {
+            &series.executed
+        });
+        histogram("work_estimated_seats", "Seats that requests were thought to need.", "", |series| &series.seats);
     }
 }
 

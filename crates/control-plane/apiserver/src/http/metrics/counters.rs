@@ -1,4 +1,4 @@
-//! Counts by labels, for what happens seldom.
+//! Labelled counters and histograms for infrequent events.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
@@ -7,10 +7,10 @@ use std::time::Duration;
 use super::STEPS;
 use super::histogram::{Histogram, Text};
 
-/// Label sets that are counted apart.
+/// Limit on label sets per metric.
 const SERIES_MAX: usize = 1024;
 
-/// Counts by labels, written as they stand in the text.
+/// Counters keyed by their formatted label string.
 #[derive(Default)]
 pub(crate) struct Counters(Mutex<BTreeMap<String, u64>>);
 
@@ -22,7 +22,7 @@ impl Counters {
         }
     }
 
-    /// Nothing when nothing was counted.
+    /// Renders the family, unless it is empty.
     pub(crate) fn render(&self, out: &mut Text, name: &str, help: &str) {
         let all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if all.is_empty() {
@@ -35,7 +35,7 @@ impl Counters {
     }
 }
 
-/// Durations by labels, written as they stand in the text.
+/// Duration histograms keyed by their formatted label string.
 #[derive(Default)]
 pub(crate) struct Timers(Mutex<BTreeMap<String, Histogram>>);
 

@@ -1,7 +1,7 @@
-//! Counts and durations under upstream's names.
+//! Prometheus metrics, under upstream's names.
 
 mod counters;
-mod held;
+mod list_bytes;
 mod process;
 mod requests;
 
@@ -16,12 +16,13 @@ use histogram::{Histogram, Text, label};
 
 pub(crate) use coracle_client::metrics as histogram;
 pub(crate) use counters::{Counters, Timers};
-pub(crate) use held::Held;
+pub(crate) use list_bytes::ListBytes;
 pub(crate) use requests::Requests;
 
-/// Seconds of storage. Source: `etcd_request_duration_seconds`.
+/// Buckets of storage latency, in seconds. Source: `etcd_request_duration_seconds`.
 const STEPS: [f64; 14] = [0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0.2, 0.4, 0.6, 0.8, 1.0, 2.0, 5.0, 10.0];
-/// Seconds. Source: `apiserver_client_certificate_expiration_seconds`.
+/// Buckets of remaining certificate lifetime, in seconds.
+/// Source: `apiserver_client_certificate_expiration_seconds`.
 const CERTIFICATE_SECONDS: [f64; 15] = [
     0.0,
     1800.0,
@@ -39,12 +40,12 @@ const CERTIFICATE_SECONDS: [f64; 15] = [
     31_104_000.0,
     31_536_000.0,
 ];
-/// Seconds of admission. Source: `apiserver_admission_step_admission_duration_seconds`.
+/// Buckets of admission latency, in seconds. Source: `apiserver_admission_step_admission_duration_seconds`.
 const ADMISSION_STEPS: [f64; 6] = [0.005, 0.025, 0.1, 0.5, 1.0, 2.5];
-/// Pairs of labels that are counted apart.
+/// Limit on label pairs per metric.
 const PAIRS_MAX: usize = 2048;
 
-/// Durations by two labels.
+/// Duration histograms with two labels.
 pub(crate) struct Durations {
     all: Mutex<BTreeMap<&'static str, BTreeMap<String, Histogram>>>,
     bounds: &'static [f64],
@@ -63,32 +64,32 @@ impl Durations {
 
     pub(crate) fn took(&self, first: &'static str, second: &str, time: Duration) {
         let mut all = self.all.lock().unwrap_or_else(PoisonError::into_inner);
-        let own = all.entry(first).or_default();
-        if let Some(histogram) = own.get_mut(second) {
+        let by_second = all.entry(first).or_default();
+        if let Some(histogram) = by_second.get_mut(second) {
             return histogram.took(time);
         }
-        if own.len() < PAIRS_MAX {
-            own.entry(second.to_owned()).or_insert_with(|| Histogram::new(self.bounds)).took(time);
+        if by_second.len() < PAIRS_MAX {
+            by_second.entry(second.to_owned()).or_insert_with(|| Histogram::new(self.bounds)).took(time);
         }
     }
 
-    /// How often, by the two labels.
+    /// Renders only the observation counts.
     fn render_counts(&self, out: &mut Text, name: &str, first: &str, second: &str) {
-        for (a, own) in &*self.all.lock().unwrap_or_else(PoisonError::into_inner) {
-            for (b, histogram) in own {
+        for (a, by_second) in &*self.all.lock().unwrap_or_else(PoisonError::into_inner) {
+            for (b, histogram) in by_second {
                 out.sample(name, &format!("{first}=\"{a}\",{second}=\"{}\"", label(b)), histogram.count());
             }
         }
     }
 
     fn render(&self, out: &mut Text, name: &str, first: &str, second: &str) {
-        self.render_more(out, name, first, second, "");
+        self.render_with_labels(out, name, first, second, "");
     }
 
-    /// With `more` labels, which end in a comma.
-    fn render_more(&self, out: &mut Text, name: &str, first: &str, second: &str, more: &str) {
-        for (a, own) in &*self.all.lock().unwrap_or_else(PoisonError::into_inner) {
-            for (b, histogram) in own {
+    /// Renders with the constant labels `more`, which must end in a comma.
+    fn render_with_labels(&self, out: &mut Text, name: &str, first: &str, second: &str, more: &str) {
+        for (a, by_second) in &*self.all.lock().unwrap_or_else(PoisonError::into_inner) {
+            for (b, histogram) in by_second {
                 out.histogram(name, &format!("{more}{first}=\"{a}\",{second}=\"{}\"", label(b)), histogram);
             }
         }
@@ -97,32 +98,32 @@ impl Durations {
 
 pub(crate) struct Metrics {
     pub(crate) started: jiff::Timestamp,
-    /// Those that failed, and those that did not.
+    /// Failed and successful authentications.
     authentications: [AtomicU64; 2],
     pub(crate) handshake_errors: AtomicU64,
-    /// Aggregated servers that became unavailable.
+    /// Times that aggregated servers became unavailable.
     pub(crate) unavailable: Counters,
     pub(crate) conversions: Counters,
-    pub(crate) conversion_times: Timers,
-    pub(crate) webhook_times: Timers,
+    pub(crate) conversion_durations: Timers,
+    pub(crate) webhook_durations: Timers,
     pub(crate) webhook_requests: Counters,
     pub(crate) webhook_rejections: Counters,
-    /// Calls that failed and were passed over.
+    /// Failed calls that `failurePolicy` ignored.
     pub(crate) webhook_fail_opens: Counters,
     /// Results of health checks, for `/metrics/slis`.
     pub(crate) health_checks: Counters,
     pub(crate) requests: Requests,
-    pub(crate) lists: Arc<Held>,
+    pub(crate) lists: Arc<ListBytes>,
     /// By operation and collection.
     pub(crate) storage: Durations,
-    /// By step and operation: of writes that were let pass, and of others.
+    /// By step and operation, for admitted and for rejected requests.
     pub(crate) admission: [Durations; 2],
-    /// By plugin and operation, of plugins that may wait for others: of those that change objects and of those that only refuse,
-    /// and of each as above.
+    /// By plugin and operation, for asynchronous plugins. Indexed by mutating or validating, then by admitted or
+    /// rejected.
     pub(crate) plugins: [[Durations; 2]; 2],
-    /// What is left of the lives of client certificates.
+    /// Remaining lifetimes of client certificates.
     pub(crate) certificates: Mutex<Histogram>,
-    /// Labels of the deprecated resources that somebody used.
+    /// Labels of the deprecated resources that were requested.
     deprecated: Mutex<BTreeSet<String>>,
 }
 
@@ -134,8 +135,8 @@ impl Metrics {
             handshake_errors: AtomicU64::new(0),
             unavailable: Counters::default(),
             conversions: Counters::default(),
-            conversion_times: Timers::default(),
-            webhook_times: Timers::default(),
+            conversion_durations: Timers::default(),
+            webhook_durations: Timers::default(),
             webhook_requests: Counters::default(),
             webhook_rejections: Counters::default(),
             webhook_fail_opens: Counters::default(),
@@ -150,30 +151,30 @@ impl Metrics {
         }
     }
 
-    pub(crate) fn authenticated(&self, succeeded: bool) {
-        let [failed, known] = &self.authentications;
-        (if succeeded { known } else { failed }).fetch_add(1, Ordering::Relaxed);
+    pub(crate) fn record_authentication(&self, succeeded: bool) {
+        let [failed, successful] = &self.authentications;
+        (if succeeded { successful } else { failed }).fetch_add(1, Ordering::Relaxed);
     }
 
-    /// A client showed a certificate that is good until then.
-    pub(crate) fn shown_certificate(&self, expires: jiff::Timestamp) {
+    /// Records the expiry of a presented client certificate.
+    pub(crate) fn record_client_certificate(&self, expires: jiff::Timestamp) {
         let left = expires.duration_since(crate::time::now()).as_secs_f64();
         self.certificates.lock().unwrap_or_else(PoisonError::into_inner).observe(left);
     }
 
-    pub(crate) fn used_deprecated(&self, info: &RequestInfo) {
+    pub(crate) fn record_deprecated_api(&self, info: &RequestInfo) {
         let (group, version, resource) = (&info.group, &info.version, &info.resource);
         let labels = format!(
             "group=\"{group}\",removed_release=\"\",resource=\"{resource}\",subresource=\"{}\",version=\"{version}\"",
             info.subresource
         );
-        let mut known = self.deprecated.lock().unwrap_or_else(PoisonError::into_inner);
-        if known.len() < PAIRS_MAX {
-            known.insert(labels);
+        let mut seen = self.deprecated.lock().unwrap_or_else(PoisonError::into_inner);
+        if seen.len() < PAIRS_MAX {
+            seen.insert(labels);
         }
     }
 
-    fn render_seldom(&self, out: &mut Text, ctx: &Ctx) {
+    fn render_auxiliary(&self, out: &mut Text, ctx: &Ctx) {
         let attempts = "authentication_attempts";
         out.family(attempts, "counter", "Authentications by their result.");
         for (result, count) in ["failure", "success"].into_iter().zip(&self.authentications) {
@@ -188,17 +189,17 @@ impl Metrics {
         out.sample(errors, "", self.handshake_errors.load(Ordering::Relaxed));
         let name = "aggregator_unavailable_apiservice";
         out.family(name, "gauge", "Whether the server of an APIService is unavailable.");
-        for own in ctx.server.aggregation.services(&*ctx.server.store).all() {
-            out.sample(name, &format!("name=\"{}\"", label(&own.name)), u8::from(!own.available));
+        for service in ctx.server.aggregation.services(&*ctx.server.store).all() {
+            out.sample(name, &format!("name=\"{}\"", label(&service.name)), u8::from(!service.available));
         }
-        let went = "Times that servers of APIServices became unavailable.";
-        self.unavailable.render(out, "aggregator_unavailable_apiservice_total", went);
+        let help = "Times that servers of APIServices became unavailable.";
+        self.unavailable.render(out, "aggregator_unavailable_apiservice_total", help);
         let name = "apiserver_crd_conversion_webhook_request_total";
         self.conversions.render(out, name, "Reviews that conversion webhooks were asked for.");
         let name = "apiserver_crd_conversion_webhook_duration_seconds";
-        self.conversion_times.render(out, name, "Time that conversion webhooks took.");
+        self.conversion_durations.render(out, name, "Time that conversion webhooks took.");
         let name = "apiserver_admission_webhook_admission_duration_seconds";
-        self.webhook_times.render(out, name, "Time that admission webhooks took.");
+        self.webhook_durations.render(out, name, "Time that admission webhooks took.");
         let name = "apiserver_admission_webhook_request_total";
         self.webhook_requests.render(out, name, "Calls of admission webhooks by status code.");
         let name = "apiserver_admission_webhook_rejection_count";
@@ -232,7 +233,7 @@ impl Metrics {
         self.storage.render_counts(out, "etcd_requests_total", "operation", "type");
     }
 
-    /// The text of `/metrics`.
+    /// Renders `/metrics`.
     pub(crate) fn render(&self, ctx: &Ctx) -> String {
         let mut out = Text::default();
         render_static(&mut out);
@@ -241,7 +242,7 @@ impl Metrics {
         for (kind, count) in [("mutating", mutating), ("readOnly", reading)] {
             out.sample("apiserver_current_inflight_requests", &format!("request_kind=\"{kind}\""), count);
         }
-        ctx.server.gate.render(&mut out);
+        ctx.server.flow_control.render(&mut out);
         for name in ["apiserver_storage_objects", "apiserver_resource_objects"] {
             out.family(name, "gauge", "Number of stored objects.");
             for resource in ctx.server.resources().stored() {
@@ -259,18 +260,18 @@ impl Metrics {
         let step = "apiserver_admission_step_admission_duration_seconds";
         out.family(step, "histogram", "Time of admission.");
         for (rejected, durations) in [false, true].into_iter().zip(&self.admission) {
-            durations.render_more(&mut out, step, "type", "operation", &format!("rejected=\"{rejected}\","));
+            durations.render_with_labels(&mut out, step, "type", "operation", &format!("rejected=\"{rejected}\","));
         }
         let plugin = "apiserver_admission_controller_admission_duration_seconds";
         out.family(plugin, "histogram", "Time of the admission plugins that may wait for others.");
-        for (step, own) in ["admit", "validate"].into_iter().zip(&self.plugins) {
-            for (rejected, durations) in [false, true].into_iter().zip(own) {
+        for (step, source) in ["admit", "validate"].into_iter().zip(&self.plugins) {
+            for (rejected, durations) in [false, true].into_iter().zip(source) {
                 let more = format!("rejected=\"{rejected}\",type=\"{step}\",");
-                durations.render_more(&mut out, plugin, "name", "operation", &more);
+                durations.render_with_labels(&mut out, plugin, "name", "operation", &more);
             }
         }
-        let (own, whole) = (&ctx.server.impersonation, "apiserver_impersonation");
-        for (what, durations) in [("attempts", &own.attempts), ("authorization_attempts", &own.checks)] {
+        let (source, whole) = (&ctx.server.impersonation, "apiserver_impersonation");
+        for (what, durations) in [("attempts", &source.attempts), ("authorization_attempts", &source.checks)] {
             let (total, time) = (format!("{whole}_{what}_total"), format!("{whole}_{what}_duration_seconds"));
             out.family(&total, "counter", "Attempts to act as somebody else, or checks of rights for that.");
             durations.render_counts(&mut out, &total, "mode", "decision");
@@ -282,7 +283,7 @@ impl Metrics {
             durations.render(&mut out, &time, "mode", "decision");
         }
         self.render_store(&mut out, ctx);
-        self.render_seldom(&mut out, ctx);
+        self.render_auxiliary(&mut out, ctx);
         self.requests.render(&mut out);
         ctx.server.audit.render(&mut out);
         self.lists.render(&mut out);

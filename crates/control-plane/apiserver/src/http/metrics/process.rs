@@ -1,14 +1,14 @@
-//! This process as Prometheus clients show it. Source: `prometheus/client_golang` process collector.
+//! The standard Prometheus `process_*` metrics. Source: `prometheus/client_golang` process collector.
 
 use super::histogram::Text;
 
-/// `USER_HZ`, the same on every Linux we run on.
+/// `USER_HZ`, which is the same on all supported architectures.
 const TICKS_PER_SECOND: f64 = 100.0;
 const PAGE_BYTES: u64 = 4096;
 
 pub(super) fn render(out: &mut Text) {
     let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
-    // The name in the second field may hold spaces.
+    // The command name in the second field may contain spaces.
     let fields: Vec<&str> = stat.rsplit_once(')').map_or("", |(_, rest)| rest).split_whitespace().collect();
     let number = |index: usize| fields.get(index).and_then(|field| field.parse::<u64>().ok()).unwrap_or(0);
     #[allow(clippy::cast_precision_loss)]
@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn figures_of_this_process_are_there() {
+    fn reports_process_metrics() {
         let mut out = Text::default();
         render(&mut out);
         let text = out.finish();

@@ -1,4 +1,4 @@
-//! Requests by what they were about and how they ended. Source: `k8s.io/apiserver/pkg/endpoints/metrics`.
+//! Request metrics by verb, resource and status code. Source: `k8s.io/apiserver/pkg/endpoints/metrics`.
 
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -8,17 +8,17 @@ use super::histogram::{Histogram, Text, label};
 use crate::http::Ctx;
 use crate::http::request_info::RequestInfo;
 
-/// Seconds. Source: `apiserver_request_duration_seconds`.
+/// Buckets of request latency, in seconds. Source: `apiserver_request_duration_seconds`.
 static SECONDS: [f64; 23] = [
     0.005, 0.025, 0.05, 0.1, 0.2, 0.4, 0.6, 0.8, 1.0, 1.25, 1.5, 2.0, 3.0, 4.0, 5.0, 6.0, 8.0, 10.0, 15.0, 20.0, 30.0,
     45.0, 60.0,
 ];
-/// Bytes. Source: `apiserver_response_sizes`.
+/// Buckets of response size, in bytes. Source: `apiserver_response_sizes`.
 const BYTES: [f64; 7] = [1e3, 1e4, 1e5, 1e6, 1e7, 1e8, 1e9];
-/// Label sets that are counted apart.
+/// Limit on label sets.
 const SERIES_MAX: usize = 4096;
 
-/// What a request is counted under.
+/// The labels of a request.
 #[derive(Debug, Clone, Copy, Hash)]
 struct Labels<'a> {
     verb: &'a str,
@@ -33,8 +33,8 @@ struct Labels<'a> {
 struct Series {
     labels: String,
     seconds: Histogram,
-    /// Without what the requests waited for others.
-    own_seconds: Histogram,
+    /// Latency without the time spent in webhooks and queues.
+    sli_seconds: Histogram,
     bytes: Histogram,
     /// By status code and client.
     codes: Vec<((u16, &'static str), u64)>,
@@ -44,7 +44,7 @@ struct Series {
 
 impl Series {
     fn ended(&mut self, code: u16, client: &'static str) {
-        match self.codes.iter_mut().find(|(known, _)| *known == (code, client)) {
+        match self.codes.iter_mut().find(|(key, _)| *key == (code, client)) {
             Some((_, count)) => *count += 1,
             None => self.codes.push(((code, client), 1)),
         }
@@ -54,7 +54,7 @@ impl Series {
 #[derive(Default)]
 pub(crate) struct Requests(Mutex<HashMap<u64, Series>>);
 
-/// Upstream's name of the verb.
+/// Returns upstream's `verb` label.
 fn verb(info: &RequestInfo) -> &'static str {
     if matches!(info.subresource.as_str(), "log" | "exec" | "attach" | "portforward" | "proxy") {
         return "CONNECT";
@@ -80,7 +80,7 @@ fn scope(info: &RequestInfo) -> &'static str {
     }
 }
 
-/// What the server does not have is not told apart: anybody may name anything, and there is no end of it.
+/// Returns a request's labels. Those of unknown resources are left empty, because clients could create any number.
 fn labels(info: &RequestInfo, is_known: bool) -> Labels<'_> {
     let text = |value| if is_known { value } else { "" };
     Labels {
@@ -89,7 +89,7 @@ fn labels(info: &RequestInfo, is_known: bool) -> Labels<'_> {
         group: text(&info.group),
         version: text(&info.version),
         resource: text(&info.resource),
-        subresource: if info.is_resource { text(&info.subresource) } else { own_path(&info.path) },
+        subresource: if info.is_resource { text(&info.subresource) } else { known_path(&info.path) },
         dry_run: "",
     }
 }
@@ -103,14 +103,15 @@ fn dry_run(ctx: &Ctx) -> &'static str {
     }
 }
 
-/// The cluster's own components, as they name themselves; nothing for others.
+/// Returns the control plane component named by the user agent, or an empty string.
 fn system_client(ctx: &Ctx) -> &'static str {
-    const OWN: [&str; 4] = ["kube-apiserver", "kube-controller-manager", "kube-scheduler", "cluster-policy-controller"];
+    const KNOWN: [&str; 4] =
+        ["kube-apiserver", "kube-controller-manager", "kube-scheduler", "cluster-policy-controller"];
     let name = ctx.user_agent().split('/').next().unwrap_or_default();
-    OWN.into_iter().find(|own| *own == name).unwrap_or_default()
+    KNOWN.into_iter().find(|known| *known == name).unwrap_or_default()
 }
 
-/// The labels of a request, with those that only its query and headers tell.
+/// Returns a request's labels, including those derived from its query and headers.
 fn labels_of(ctx: &Ctx, is_known: bool) -> Labels<'_> {
     let labels = Labels { dry_run: dry_run(ctx), ..labels(&ctx.info, is_known) };
     let applies = |kind: &http::HeaderValue| kind == "application/apply-patch+yaml";
@@ -120,10 +121,10 @@ fn labels_of(ctx: &Ctx, is_known: bool) -> Labels<'_> {
     labels
 }
 
-/// The paths that upstream counts by their name.
-fn own_path(path: &str) -> &str {
-    const OWN: [&str; 6] = ["/healthz", "/livez", "/readyz", "/metrics", "/version", "/openapi/v2"];
-    OWN.into_iter().find(|own| *own == path).unwrap_or_default()
+/// Returns the path if upstream reports it as a label, or else an empty string.
+fn known_path(path: &str) -> &str {
+    const KNOWN: [&str; 6] = ["/healthz", "/livez", "/readyz", "/metrics", "/version", "/openapi/v2"];
+    KNOWN.into_iter().find(|known| *known == path).unwrap_or_default()
 }
 
 impl Labels<'_> {
@@ -148,7 +149,7 @@ impl Labels<'_> {
 }
 
 impl Requests {
-    /// Only the first request about something has to find out whether the server has it.
+    /// Updates the request's series. Only the first request for a resource has to check that it is served.
     fn count(&self, ctx: &Ctx, change: impl FnOnce(&mut Series)) {
         let named = labels_of(ctx, ctx.info.is_resource).key();
         if let Some(series) = self.0.lock().unwrap_or_else(PoisonError::into_inner).get_mut(&named) {
@@ -167,7 +168,7 @@ impl Requests {
             let new = Series {
                 labels: labels.text(),
                 seconds: Histogram::new(&SECONDS),
-                own_seconds: Histogram::new(&SECONDS[2..]),
+                sli_seconds: Histogram::new(&SECONDS[2..]),
                 bytes: Histogram::new(&BYTES),
                 codes: Vec::new(),
                 dropped: 0,
@@ -177,15 +178,15 @@ impl Requests {
         }
     }
 
-    /// An answer of so many bytes is sent. Those of writes do not count.
+    /// Records a completed request. Response sizes are recorded for reads only.
     #[allow(clippy::cast_precision_loss)]
     pub(crate) fn observe(&self, ctx: &Ctx, code: u16, bytes: u64) {
-        let took = ctx.begun.elapsed();
-        let own = took.saturating_sub(ctx.waits());
+        let took = ctx.started.elapsed();
+        let sli = took.saturating_sub(ctx.wait_time());
         let client = system_client(ctx);
         self.count(ctx, |series| {
             series.seconds.took(took);
-            series.own_seconds.took(own);
+            series.sli_seconds.took(sli);
             series.ended(code, client);
             if matches!(ctx.info.verb.as_str(), "get" | "list") {
                 series.bytes.observe(bytes as f64);
@@ -193,16 +194,16 @@ impl Requests {
         });
     }
 
-    /// A request was turned away because there were too many.
-    pub(crate) fn drop_one(&self, ctx: &Ctx) {
+    /// Records a request that flow control rejected.
+    pub(crate) fn record_dropped(&self, ctx: &Ctx) {
         self.count(ctx, |series| {
             series.dropped += 1;
             series.ended(429, "");
         });
     }
 
-    /// A long-running request began, or ended. `is_known` as it was at its beginning.
-    pub(crate) fn run(&self, info: &RequestInfo, is_known: bool, begins: bool) {
+    /// Records the start or end of a long-running request. `is_known` must be its value at the start.
+    pub(crate) fn record_long_running(&self, info: &RequestInfo, is_known: bool, begins: bool) {
         self.with(labels(info, is_known), |series| {
             series.running = if begins { series.running + 1 } else { series.running.saturating_sub(1) };
         });
@@ -228,9 +229,9 @@ impl Requests {
             "Time to answer by verb and resource, without dry runs and what was waited for webhooks or in queues.";
         out.family(name, "histogram", help);
         for series in timed() {
-            // Objectives are about what is stored, and this metric has no such label.
+            // The SLI excludes dry runs and has no `dry_run` label.
             if let Some((before, after)) = series.labels.split_once("dry_run=\"\",") {
-                out.histogram(name, &format!("{before}{after}"), &series.own_seconds);
+                out.histogram(name, &format!("{before}{after}"), &series.sli_seconds);
             }
         }
         out.family("apiserver_response_sizes", "histogram", "Bytes of answers by verb and resource.");

@@ -1,5 +1,6 @@
-//! What nodes need to join with a bootstrap token: where the cluster is and whom to trust, and the right to ask for a
-//! certificate. Source: `kubeadm init phase bootstrap-token`, KEP-130.
+//! Objects that let nodes join with a bootstrap token: the `cluster-info` ConfigMap and the RBAC to request a
+//! certificate.
+//! Source: `kubeadm init phase bootstrap-token`, KEP-130.
 
 use base64::Engine as _;
 use coracle_api_meta::{Status, Value};
@@ -12,13 +13,13 @@ use crate::server::Server;
 
 const MANAGER: &str = "coracle";
 const RBAC: &str = "rbac.authorization.k8s.io";
-/// Group of the tokens that `kubeadm token create` makes.
-const JOINING: &str = "system:bootstrappers:kubeadm:default-node-token";
+/// The group of tokens created by `kubeadm token create`.
+const BOOTSTRAP_GROUP: &str = "system:bootstrappers:kubeadm:default-node-token";
 const NODES: &str = "system:nodes";
 /// Name, role and group of the bindings.
 const BINDINGS: [(&str, &str, &str); 3] = [
-    ("kubelet-bootstrap", "system:node-bootstrapper", JOINING),
-    ("node-autoapprove-bootstrap", "system:certificates.k8s.io:certificatesigningrequests:nodeclient", JOINING),
+    ("kubelet-bootstrap", "system:node-bootstrapper", BOOTSTRAP_GROUP),
+    ("node-autoapprove-bootstrap", "system:certificates.k8s.io:certificatesigningrequests:nodeclient", BOOTSTRAP_GROUP),
     (
         "node-autoapprove-certificate-rotation",
         "system:certificates.k8s.io:certificatesigningrequests:selfnodeclient",
@@ -37,7 +38,7 @@ pub(super) fn objects(server: &Server) -> Vec<Value> {
             "roleRef": {"apiGroup": RBAC, "kind": "Role", "name": INFO},
             "subjects": [{"apiGroup": RBAC, "kind": "User", "name": "system:anonymous"}]}),
     ];
-    // By this user the server calls kubelets of other machines, which ask whether he may.
+    // The server authenticates as this user to kubelets on other machines, which authorize it.
     objects.push(json!({"apiVersion": api_version, "kind": "ClusterRoleBinding",
         "metadata": {"name": "coracle:kubelet-client"},
         "roleRef": {"apiGroup": RBAC, "kind": "ClusterRole", "name": "system:kubelet-api-admin"},
@@ -55,23 +56,23 @@ fn cluster_info(server: &Server) -> Value {
         "data": {"kubeconfig": kubeconfig(server)}})
 }
 
-/// The address or the authority may have changed since the last start. What somebody else wrote there stays: it may name a
-/// load balancer.
-pub(super) async fn follow(ctx: &Ctx) -> Result<(), Status> {
-    let wanted = cluster_info(&ctx.server);
+/// Updates `cluster-info`, because the address or CA may have changed since the last start. A kubeconfig owned by
+/// another field manager is kept: it may point to a load balancer.
+pub(super) async fn update_cluster_info(ctx: &Ctx) -> Result<(), Status> {
+    let desired = cluster_info(&ctx.server);
     let mut change = |current: &Value| {
         let mut next = current.clone();
         let owners = current["metadata"]["managedFields"].as_array().into_iter().flatten();
         let mut others = owners.filter(|owner| owner["manager"] != MANAGER);
         if !others.any(|owner| !owner["fieldsV1"]["f:data"]["f:kubeconfig"].is_null()) {
-            next["data"]["kubeconfig"] = wanted["data"]["kubeconfig"].clone();
+            next["data"]["kubeconfig"] = desired["data"]["kubeconfig"].clone();
         }
         Ok(next)
     };
-    update::apply(ctx, &target_of(&ctx.server, &wanted)?, "", &options(MANAGER), &mut change).await.map(|_| ())
+    update::apply(ctx, &target_of(&ctx.server, &desired)?, "", &options(MANAGER), &mut change).await.map(|_| ())
 }
 
-/// A kubeconfig without a user.
+/// Returns a kubeconfig without credentials.
 fn kubeconfig(server: &Server) -> String {
     let authority = base64::engine::general_purpose::STANDARD.encode(&server.config.cluster_ca_pem);
     let address = server.config.outside;

@@ -1,4 +1,5 @@
-//! Other forms of an answer: tables and partial metadata. Source: `k8s.io/apiserver/pkg/endpoints/handlers/response.go`.
+//! Transforms responses to `Table` and `PartialObjectMetadata`.
+//! Source: `k8s.io/apiserver/pkg/endpoints/handlers/response.go`.
 
 use bytes::Bytes;
 use coracle_api_meta::{FieldError, FieldPath, Status, Value, reason};
@@ -11,7 +12,7 @@ use super::storage::parse;
 use crate::http::negotiate::{Accept, Form};
 use crate::http::{Ctx, Reply, reply};
 
-/// Which part of an object stands in rows of tables.
+/// The `includeObject` parameter: how much of the object each table row carries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Include {
     Metadata,
@@ -20,45 +21,45 @@ pub(crate) enum Include {
 }
 
 impl Include {
-    /// For tables alone: nobody else is asked about it. Source: `optionsForTransform`.
+    /// Parses the parameter, which applies only to tables. Source: `optionsForTransform`.
     pub(crate) fn read(ctx: &Ctx) -> Result<Self, Status> {
         match ctx.query.get("includeObject") {
             "" | "Metadata" => Ok(Self::Metadata),
             "Object" => Ok(Self::Object),
             "None" => Ok(Self::None),
             other => {
-                let why = "must be 'Metadata', 'Object', 'None', or empty";
-                let error = FieldError::invalid(&FieldPath::new("includeObject"), other, why);
+                let message = "must be 'Metadata', 'Object', 'None', or empty";
+                let error = FieldError::invalid(&FieldPath::new("includeObject"), other, message);
                 Err(Status::bad_request(format!("Unable to convert to Table as requested: {error}")))
             }
         }
     }
 }
 
-/// Refuses metadata of one object for a list, and of a list for one object.
-pub(crate) fn check_metadata(accept: &Accept, resource: &Resource, is_list: bool) -> Result<(), Status> {
+/// Rejects `PartialObjectMetadata` for a list, and `PartialObjectMetadataList` for a single object.
+pub(crate) fn check_partial_metadata(accept: &Accept, resource: &Resource, is_list: bool) -> Result<(), Status> {
     if accept.form != Form::PartialMetadata || accept.of_list == is_list {
         return Ok(());
     }
-    let (wanted, found, kind, custom) = if is_list {
+    let (requested, found, kind, custom) = if is_list {
         ("PartialObjectMetadata", "a list", &resource.list_kind, "UnstructuredList")
     } else {
         ("PartialObjectMetadataList", "not a list", &resource.kind, "Unstructured")
     };
-    // Upstream names its type.
+    // Upstream's message names the Go type.
     let ty = match resource.group.split('.').next() {
         _ if resource.custom.is_some() => format!("unstructured.{custom}"),
         Some("" | "events") | None => format!("core.{kind}"),
         Some(package) => format!("{package}.{kind}"),
     };
-    let message = format!("you requested {wanted}, but the requested object is {found} (*{ty})");
+    let message = format!("you requested {requested}, but the requested object is {found} (*{ty})");
     Err(Status::failure(406, reason::NOT_ACCEPTABLE, message))
 }
 
-/// An answer of one object in the form that the client wants.
-pub(crate) fn one(ctx: &Ctx, resource: &Resource, code: StatusCode, bytes: Bytes) -> Result<Reply, Status> {
+/// Responds with one object in the negotiated representation.
+pub(crate) fn object_response(ctx: &Ctx, resource: &Resource, code: StatusCode, bytes: Bytes) -> Result<Reply, Status> {
     let accept = ctx.accept_of(resource)?;
-    check_metadata(&accept, resource, false)?;
+    check_partial_metadata(&accept, resource, false)?;
     let bytes = match accept.form {
         Form::Whole => bytes,
         Form::PartialMetadata => partial(&parse(&bytes)?, &accept).to_string().into(),
@@ -68,7 +69,7 @@ pub(crate) fn one(ctx: &Ctx, resource: &Resource, code: StatusCode, bytes: Bytes
             table(resource, &[object], meta, &accept, Include::read(ctx)?, true).to_string().into()
         }
     };
-    ctx.trail.response(&bytes);
+    ctx.audit.response(&bytes);
     reply::encoded(code, &accept, bytes)
 }
 
@@ -84,7 +85,7 @@ pub(crate) fn partial(object: &Value, accept: &Accept) -> Value {
     json!({"kind": "PartialObjectMetadata", "apiVersion": api_version(accept), "metadata": object.get("metadata")})
 }
 
-/// The metadata of a list's objects; `null` if there are none.
+/// Builds a `PartialObjectMetadataList`. Its `items` are `null` if there are none.
 pub(crate) fn partial_list(items: &[Value], metadata: &Value, accept: &Accept) -> Value {
     let items: Vec<Value> = items.iter().map(|item| partial(item, accept)).collect();
     json!({
@@ -93,7 +94,7 @@ pub(crate) fn partial_list(items: &[Value], metadata: &Value, accept: &Accept) -
     })
 }
 
-/// A row with what it stands for.
+/// Attaches the object to its table row.
 fn with_object(mut row: Value, item: Value, accept: &Accept, include: Include) -> Value {
     let object = match include {
         Include::Metadata => partial(&item, accept),
@@ -107,19 +108,20 @@ fn with_object(mut row: Value, item: Value, accept: &Accept, include: Include) -
     json!({"cells": row, "object": object})
 }
 
-/// The rows of a table that is made piece by piece.
+/// Returns table rows for a batch of objects in a streamed list.
 pub(crate) fn rows(resource: &Resource, items: Vec<Value>, accept: &Accept, include: Include) -> Vec<Value> {
     let printed = objects::table(resource, &items);
     items.into_iter().zip(printed.rows).map(|(item, row)| with_object(row, item, accept, include)).collect()
 }
 
-/// A table up to its first row.
+/// Returns the JSON of a table up to its first row.
 pub(crate) fn table_start(resource: &Resource, metadata: &Value, accept: &Accept) -> String {
     let empty = table(resource, &[], metadata.clone(), accept, Include::None, true).to_string();
     empty.strip_suffix("]}").unwrap_or(&empty).to_owned()
 }
 
-/// `metadata` is the table's own. Without `columns`, the definitions are left out (later events of a watch).
+/// Builds a `Table` with the given list metadata. Without `columns` the column definitions are omitted, as in watch
+/// events after the first.
 pub(crate) fn table(
     resource: &Resource,
     items: &[Value],
@@ -131,7 +133,7 @@ pub(crate) fn table(
     assemble(objects::table(resource, items), items, metadata, accept, include, columns)
 }
 
-/// Puts a table together of what was printed and the objects themselves.
+/// Builds a `Table` from printed rows and their objects.
 pub(crate) fn assemble(
     printed: TableRows,
     items: &[Value],

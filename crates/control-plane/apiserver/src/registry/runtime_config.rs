@@ -1,13 +1,14 @@
-//! Which versions of built-in groups are served. Source: `--runtime-config`, `k8s.io/apiserver/pkg/server/resourceconfig`.
+//! Selects the built-in API versions to serve.
+//! Source: `--runtime-config`, `k8s.io/apiserver/pkg/server/resourceconfig`.
 
 use coracle_api_types::catalogue::{CATALOGUE, Resource};
 
 use super::resources::version_rank;
 
-/// Ranks of versions that a group of versions is about, by [`version_rank`]. In this order, later ones count more.
+/// Keys that select whole stability levels, by [`version_rank`]. Later entries override earlier ones.
 const STAGES: [(&str, &[u8]); 4] = [("api/all", &[1, 2, 3]), ("api/ga", &[3]), ("api/beta", &[2]), ("api/alpha", &[1])];
 
-/// Group and plural of what belongs to features that are off in 1.36: there is no storage for it, whatever is asked for.
+/// Resources behind feature gates that are off in 1.36. They have no storage, whatever the configuration says.
 const WITHOUT_FEATURE: [(&str, &str); 5] = [
     ("certificates.k8s.io", "clustertrustbundles"),
     ("certificates.k8s.io", "podcertificaterequests"),
@@ -16,7 +17,7 @@ const WITHOUT_FEATURE: [(&str, &str); 5] = [
     ("storagemigration.k8s.io", "storageversionmigrations"),
 ];
 
-/// What is served other than usual.
+/// Overrides of the API versions that are served by default.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RuntimeConfig {
     stages: Vec<(&'static [u8], bool)>,
@@ -26,7 +27,7 @@ pub struct RuntimeConfig {
     resources: Vec<(String, String, String, bool)>,
 }
 
-fn truth(key: &str, value: &str) -> Result<bool, String> {
+fn parse_bool(key: &str, value: &str) -> Result<bool, String> {
     match value {
         "" | "1" | "t" | "T" | "true" | "TRUE" | "True" => Ok(true),
         "0" | "f" | "F" | "false" | "FALSE" | "False" => Ok(false),
@@ -35,7 +36,7 @@ fn truth(key: &str, value: &str) -> Result<bool, String> {
 }
 
 impl RuntimeConfig {
-    /// Reads `group/version=true` and the like.
+    /// Parses `--runtime-config` entries such as `group/version=true`.
     pub fn parse(entries: &[String]) -> Result<Self, String> {
         let mut config = Self::default();
         let split = |entry: &'_ String| match entry.split_once('=') {
@@ -45,13 +46,13 @@ impl RuntimeConfig {
         let entries: Vec<(String, String)> = entries.iter().map(split).collect();
         if let [(key, value)] = entries.as_slice()
             && key == "api/all"
-            && !truth(key, value)?
+            && !parse_bool(key, value)?
         {
             return Err("invalid runtime-config with only api/all=false".to_owned());
         }
         for (stage, ranks) in STAGES {
             for (key, value) in entries.iter().filter(|(key, _)| key == stage) {
-                config.stages.push((ranks, truth(key, value)?));
+                config.stages.push((ranks, parse_bool(key, value)?));
             }
         }
         for (key, value) in entries.iter().filter(|(key, _)| !key.starts_with("api/")) {
@@ -61,14 +62,14 @@ impl RuntimeConfig {
                 [group, version, plural] => (*group, *version, Some(*plural)),
                 _ => return Err(format!("runtime-config invalid key {key}")),
             };
-            let known = |row: &&Resource| row.group == group;
-            if !CATALOGUE.iter().any(|row| known(&row)) {
+            let in_group = |resource: &&Resource| resource.group == group;
+            if !CATALOGUE.iter().any(|resource| in_group(&resource)) {
                 return Err(format!("unknown api groups {group}"));
             }
-            if !CATALOGUE.iter().filter(known).any(|row| row.version == version) {
+            if !CATALOGUE.iter().filter(in_group).any(|resource| resource.version == version) {
                 return Err(format!("group version {group}/{version} that has not been registered"));
             }
-            let (group, version, is_on) = (group.to_owned(), version.to_owned(), truth(key, value)?);
+            let (group, version, is_on) = (group.to_owned(), version.to_owned(), parse_bool(key, value)?);
             match plural {
                 Some(plural) => config.resources.push((group, version, plural.to_owned(), is_on)),
                 None => config.versions.push((group, version, is_on)),
@@ -77,18 +78,22 @@ impl RuntimeConfig {
         Ok(config)
     }
 
-    pub(crate) fn serves(&self, row: &Resource) -> bool {
-        if WITHOUT_FEATURE.contains(&(row.group, row.plural)) {
+    pub(crate) fn serves(&self, resource: &Resource) -> bool {
+        if WITHOUT_FEATURE.contains(&(resource.group, resource.plural)) {
             return false;
         }
-        let rank = version_rank(row.version).0;
+        let rank = version_rank(resource.version).0;
         let stages = self.stages.iter().filter(|(ranks, _)| ranks.contains(&rank)).map(|(_, on)| *on);
-        let versions = self.versions.iter().filter(|own| (own.0.as_str(), own.1.as_str()) == (row.group, row.version));
-        let same = |own: &&(String, String, String, bool)| {
-            (own.0.as_str(), own.1.as_str(), own.2.as_str()) == (row.group, row.version, row.plural)
+        let versions = self
+            .versions
+            .iter()
+            .filter(|entry| (entry.0.as_str(), entry.1.as_str()) == (resource.group, resource.version));
+        let same = |entry: &&(String, String, String, bool)| {
+            (entry.0.as_str(), entry.1.as_str(), entry.2.as_str())
+                == (resource.group, resource.version, resource.plural)
         };
-        let resources = self.resources.iter().filter(same).map(|own| own.3);
-        stages.chain(versions.map(|own| own.2)).chain(resources).last().unwrap_or(row.served_by_default)
+        let resources = self.resources.iter().filter(same).map(|entry| entry.3);
+        stages.chain(versions.map(|entry| entry.2)).chain(resources).last().unwrap_or(resource.served_by_default)
     }
 }
 
@@ -97,18 +102,18 @@ mod tests {
     use super::*;
 
     fn served(entries: &str) -> Result<Vec<String>, String> {
-        let entries: Vec<String> = entries.split(',').filter(|own| !own.is_empty()).map(str::to_owned).collect();
+        let entries: Vec<String> = entries.split(',').filter(|entry| !entry.is_empty()).map(str::to_owned).collect();
         let config = RuntimeConfig::parse(&entries)?;
-        let rows = CATALOGUE.iter().filter(|row| config.serves(row) != row.served_by_default);
-        Ok(rows.map(|row| format!("{}/{}/{}", row.group, row.version, row.plural)).collect())
+        let resources = CATALOGUE.iter().filter(|resource| config.serves(resource) != resource.served_by_default);
+        Ok(resources.map(|resource| format!("{}/{}/{}", resource.group, resource.version, resource.plural)).collect())
     }
 
     #[test]
-    fn versions_are_turned_on_and_off() {
+    fn enables_and_disables_versions() {
         assert_eq!(served(""), Ok(Vec::new()));
-        assert_eq!(served("api/beta=false"), Ok(Vec::new()), "none is served anyway");
-        let alpha = served("api/alpha").expect("known");
-        assert!(!alpha.is_empty() && alpha.iter().all(|row| row.contains("alpha")), "{alpha:?}");
+        assert_eq!(served("api/beta=false"), Ok(Vec::new()), "no beta is served by default");
+        let alpha = served("api/alpha").expect("valid");
+        assert!(!alpha.is_empty() && alpha.iter().all(|resource| resource.contains("alpha")), "{alpha:?}");
         let storage = "internal.apiserver.k8s.io/v1alpha1/storageversions".to_owned();
         assert_eq!(served("internal.apiserver.k8s.io/v1alpha1=true"), Ok(vec![storage]));
         assert_eq!(served("certificates.k8s.io/v1beta1=true,scheduling.k8s.io/v1alpha2=true"), Ok(Vec::new()));

@@ -1,4 +1,4 @@
-//! The ranges of cluster addresses: which give addresses to Services, and which stay for those that they gave.
+//! The ServiceCIDR controller: decides which ranges allocate cluster IPs, and keeps a range while Services use it.
 //! Source: `pkg/controller/servicecidrs`, `pkg/registry/core/service/ipallocator/cidrallocator.go`.
 
 use coracle_api_meta::object::ObjectExt;
@@ -19,9 +19,9 @@ const FINALIZER: &str = "networking.k8s.io/service-cidr-finalizer";
 const READY: &str = "Kubernetes Service CIDR is ready";
 const IN_USE: &str =
     "There are still IPAddresses referencing the ServiceCIDR, please remove them or create a new ServiceCIDR";
-/// Smaller networks have no address to give.
+/// Smaller networks have no usable address.
 const HOST_BITS_MIN: u8 = 2;
-/// Of IPv6, larger ones are not used either.
+/// Larger IPv6 networks are not used.
 const HOST_BITS_MAX: u8 = 64;
 
 fn all(store: &dyn Store) -> Vec<Value> {
@@ -34,7 +34,7 @@ fn networks(range: &Value) -> Vec<IpNet> {
     list.filter_map(|one| one.as_str()?.parse().ok()).collect()
 }
 
-fn is_leaving(range: &Value) -> bool {
+fn is_terminating(range: &Value) -> bool {
     !range.meta_str("deletionTimestamp").is_empty()
 }
 
@@ -46,26 +46,26 @@ fn ready(range: &Value) -> Option<&Value> {
     conditions(range).iter().find(|condition| condition.str_at(&["type"]) == "Ready")
 }
 
-/// What addresses of new Services are from: `own`, with which the server is started, and what was added.
-pub(crate) fn usable(store: &dyn Store, own: &IpNet) -> Vec<IpNet> {
-    let (own, all) = (own.trunc(), all(store));
-    let own_leaves = all.iter().any(|range| range.name() == NAME && is_leaving(range));
+/// Returns the ranges to allocate from: the configured `primary` range and any ready ServiceCIDRs.
+pub(crate) fn usable(store: &dyn Store, primary: &IpNet) -> Vec<IpNet> {
+    let (primary, all) = (primary.trunc(), all(store));
+    let primary_terminating = all.iter().any(|range| range.name() == NAME && is_terminating(range));
     let is_ready = |range: &&Value| ready(range).is_some_and(|ready| ready.str_at(&["status"]) == "True");
-    let added = all.iter().filter(is_ready).filter(|range| !is_leaving(range)).flat_map(networks).filter(|range| {
+    let added = all.iter().filter(is_ready).filter(|range| !is_terminating(range)).flat_map(networks).filter(|range| {
         let bits = range.max_prefix_len() - range.prefix_len();
-        range.addr().is_ipv4() == own.addr().is_ipv4()
+        range.addr().is_ipv4() == primary.addr().is_ipv4()
             && (HOST_BITS_MIN..=HOST_BITS_MAX).contains(&bits)
-            && *range != own
+            && *range != primary
     });
-    Some(own).filter(|_| !own_leaves).into_iter().chain(added).collect()
+    Some(primary).filter(|_| !primary_terminating).into_iter().chain(added).collect()
 }
 
-/// Says of each range whether it may be used, and lets those go that no Service needs any more.
-pub(super) async fn keep(ctx: &Ctx) -> Result<(), Status> {
+/// Sets each range's `Ready` condition, and releases terminating ranges that no Service needs.
+pub(super) async fn reconcile(ctx: &Ctx) -> Result<(), Status> {
     for range in all(&*ctx.server.store) {
         let target = target_of(&ctx.server, &range)?;
-        match keep_one(ctx, &target, &range).await {
-            // It went meanwhile.
+        match reconcile_one(ctx, &target, &range).await {
+            // Deleted concurrently.
             Err(status) if status.code == 404 => {}
             other => other?,
         }
@@ -73,19 +73,19 @@ pub(super) async fn keep(ctx: &Ctx) -> Result<(), Status> {
     Ok(())
 }
 
-async fn keep_one(ctx: &Ctx, target: &Target, range: &Value) -> Result<(), Status> {
-    if !is_leaving(range) {
-        hold(ctx, target, range, true).await?;
-        return say(ctx, target, range, ("True", "", READY)).await;
+async fn reconcile_one(ctx: &Ctx, target: &Target, range: &Value) -> Result<(), Status> {
+    if !is_terminating(range) {
+        set_finalizer(ctx, target, range, true).await?;
+        return set_ready(ctx, target, range, ("True", "", READY)).await;
     }
-    if is_needed(ctx, range) {
-        return say(ctx, target, range, ("False", "Terminating", IN_USE)).await;
+    if is_in_use(ctx, range) {
+        return set_ready(ctx, target, range, ("False", "Terminating", IN_USE)).await;
     }
-    hold(ctx, target, range, false).await
+    set_finalizer(ctx, target, range, false).await
 }
 
-/// A Service has an address that is in no other range.
-fn is_needed(ctx: &Ctx, range: &Value) -> bool {
+/// Returns whether a Service has an address that only this range contains.
+fn is_in_use(ctx: &Ctx, range: &Value) -> bool {
     let store = &*ctx.server.store;
     let has = |range: &Value, address| networks(range).iter().any(|network| is_usable(network, address));
     let others: Vec<Value> = all(store).into_iter().filter(|other| other.name() != range.name()).collect();
@@ -93,19 +93,19 @@ fn is_needed(ctx: &Ctx, range: &Value) -> bool {
     addresses.into_iter().any(|address| has(range, address) && !others.iter().any(|other| has(other, address)))
 }
 
-/// Puts the finalizer on, or takes it off.
-async fn hold(ctx: &Ctx, target: &Target, range: &Value, holds: bool) -> Result<(), Status> {
+/// Adds or removes the finalizer.
+async fn set_finalizer(ctx: &Ctx, target: &Target, range: &Value, present: bool) -> Result<(), Status> {
     let finalizers = |range: &Value| {
         range.meta().and_then(|meta| meta.get("finalizers")).and_then(Value::as_array).cloned().unwrap_or_default()
     };
     let is_ours = |name: &Value| name.as_str() == Some(FINALIZER);
-    if finalizers(range).iter().any(is_ours) == holds {
+    if finalizers(range).iter().any(is_ours) == present {
         return Ok(());
     }
     let mut change = |current: &Value| {
         let mut next = current.clone();
         let mut names: Vec<Value> = finalizers(current).into_iter().filter(|name| !is_ours(name)).collect();
-        names.extend(Some(Value::from(FINALIZER)).filter(|_| holds && !is_leaving(current)));
+        names.extend(Some(Value::from(FINALIZER)).filter(|_| present && !is_terminating(current)));
         if names.is_empty() {
             next.remove_meta("finalizers");
         } else {
@@ -116,14 +116,14 @@ async fn hold(ctx: &Ctx, target: &Target, range: &Value, holds: bool) -> Result<
     update::apply(ctx, target, "", &options(MANAGER), &mut change).await.map(|_| ())
 }
 
-/// The condition `Ready`: status, reason and message.
-async fn say(ctx: &Ctx, target: &Target, range: &Value, said: (&str, &str, &str)) -> Result<(), Status> {
-    let is_said =
-        |ready: &Value| (ready.str_at(&["status"]), ready.str_at(&["reason"]), ready.str_at(&["message"])) == said;
-    if ready(range).is_some_and(is_said) {
+/// Sets the `Ready` condition to the given status, reason and message.
+async fn set_ready(ctx: &Ctx, target: &Target, range: &Value, desired: (&str, &str, &str)) -> Result<(), Status> {
+    let is_current =
+        |ready: &Value| (ready.str_at(&["status"]), ready.str_at(&["reason"]), ready.str_at(&["message"])) == desired;
+    if ready(range).is_some_and(is_current) {
         return Ok(());
     }
-    let (status, reason, message) = said;
+    let (status, reason, message) = desired;
     let mut change = |current: &Value| {
         let mut next = current.clone();
         let others = conditions(current).iter().filter(|condition| condition.str_at(&["type"]) != "Ready");

@@ -1,0 +1,265 @@
+//! The Node authorizer's graph: the objects that each node reaches through pods, PVCs, PVs and VolumeAttachments. It is
+//! updated incrementally from watches.
+//! Source: `plugin/pkg/auth/authorizer/node/graph.go`.
+
+use std::collections::HashMap;
+use std::hash::Hash;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use coracle_api_access::node::{self, Paths};
+use coracle_api_meta::Value;
+use coracle_api_meta::object::ObjectExt;
+use coracle_store::{Entry, Revision, Store, Watch};
+
+/// The resource, namespace and name of an object.
+type ObjectId = (String, String, String);
+
+/// The edges that one object contributes.
+#[derive(Default, PartialEq)]
+struct Edges {
+    node: String,
+    /// The PVC that a PV is bound to.
+    claim: Option<ObjectId>,
+    targets: Vec<ObjectId>,
+}
+
+type Read = fn(&Value) -> Edges;
+
+#[derive(Default)]
+struct Collection {
+    /// `None` forces a relist.
+    watch: Option<Watch>,
+    /// By object key, with the revision that each was read at.
+    objects: HashMap<Arc<str>, (Revision, Edges)>,
+}
+
+/// The number of objects that contribute each edge.
+type EdgeCounts<Start> = HashMap<Start, HashMap<ObjectId, usize>>;
+
+#[derive(Default)]
+struct Reachability {
+    /// Edges from nodes.
+    nodes: EdgeCounts<String>,
+    /// Edges from PVs and their Secrets to the bound PVCs.
+    claims: EdgeCounts<ObjectId>,
+}
+
+#[derive(Default)]
+struct State {
+    collections: HashMap<&'static str, Collection>,
+    reachability: Reachability,
+}
+
+/// The objects that each node can reach.
+#[derive(Default)]
+pub(super) struct Graph(Mutex<State>);
+
+/// The collections that contribute edges, with their parsers. A binding is read from the PV, because any user may write
+/// a PVC.
+const SOURCES: [(&str, Read); 4] = [
+    ("pods", of_pod),
+    ("storage.k8s.io/volumeattachments", of_attachment),
+    ("resource.k8s.io/resourceslices", of_slice),
+    (VOLUMES, of_volume),
+];
+const VOLUMES: &str = "persistentvolumes";
+const CLAIMS: &str = "persistentvolumeclaims";
+const MIRROR_POD: &str = "kubernetes.io/config.mirror";
+
+fn object_id(resource: &str, namespace: &str, name: &str) -> ObjectId {
+    (resource.to_owned(), namespace.to_owned(), name.to_owned())
+}
+
+fn of_pod(pod: &Value) -> Edges {
+    let namespace = pod.namespace();
+    let mut targets = vec![object_id("pods", namespace, pod.name())];
+    // Nodes create mirror pods themselves, so these grant no access.
+    if pod.annotations().is_none_or(|all| !all.contains_key(MIRROR_POD)) {
+        targets.extend(node::references(pod).into_iter().map(|(resource, name)| object_id(resource, namespace, name)));
+        let volumes = pod.at(&["spec", "volumes"]).and_then(Value::as_array).into_iter().flatten();
+        let ephemeral = volumes.filter(|volume| volume.get("ephemeral").is_some_and(Value::is_object));
+        let claim = |volume: &Value| format!("{}-{}", pod.name(), volume.str_at(&["name"]));
+        targets.extend(ephemeral.map(|volume| object_id(CLAIMS, namespace, &claim(volume))));
+    }
+    Edges { node: pod.str_at(&["spec", "nodeName"]).to_owned(), targets, ..Edges::default() }
+}
+
+fn of_attachment(attachment: &Value) -> Edges {
+    let targets = vec![object_id("volumeattachments", "", attachment.name())];
+    Edges { node: attachment.str_at(&["spec", "nodeName"]).to_owned(), targets, ..Edges::default() }
+}
+
+fn of_slice(slice: &Value) -> Edges {
+    let targets = vec![object_id("resourceslices", "", slice.name())];
+    Edges { node: slice.str_at(&["spec", "nodeName"]).to_owned(), targets, ..Edges::default() }
+}
+
+/// Returns the edges to a PV and to the Secrets that nodes need to mount it. Source: `VisitPVSecretNames`.
+fn of_volume(volume: &Value) -> Edges {
+    let claim = volume.str_at(&["spec", "claimRef", "namespace"]);
+    let name = volume.str_at(&["spec", "claimRef", "name"]);
+    if name.is_empty() {
+        return Edges::default();
+    }
+    let mut targets = vec![object_id(VOLUMES, "", volume.name())];
+    let mut secret = |namespace: &str, name: &str| {
+        if !name.is_empty() {
+            targets.push(object_id("secrets", if namespace.is_empty() { claim } else { namespace }, name));
+        }
+    };
+    for source in ["cephfs", "cinder", "flexVolume", "rbd", "scaleIO", "iscsi", "storageos", "csi"] {
+        for field in ["secretRef", "nodePublishSecretRef", "nodeStageSecretRef", "nodeExpandSecretRef"] {
+            let given = |part| volume.str_at(&["spec", source, field, part]);
+            secret(given("namespace"), given("name"));
+        }
+    }
+    let azure = |part| volume.str_at(&["spec", "azureFile", part]);
+    secret(azure("secretNamespace"), azure("secretName"));
+    Edges { claim: Some(object_id(CLAIMS, claim, name)), targets, ..Edges::default() }
+}
+
+impl Graph {
+    /// Brings the graph up to date with the store and locks it.
+    pub(super) fn of(&self, store: &dyn Store) -> LockedGraph<'_> {
+        let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let State { collections, reachability } = &mut *state;
+        for (name, read) in SOURCES {
+            collections.entry(name).or_default().refresh(store, name, read, reachability);
+        }
+        LockedGraph(state)
+    }
+}
+
+impl Collection {
+    /// Applies the changes since the last refresh.
+    fn refresh(&mut self, store: &dyn Store, name: &str, read: Read, reachability: &mut Reachability) {
+        while let Some(Ok(batch)) = self.watch.as_mut().map(Watch::now) {
+            if batch.events.is_empty() {
+                return;
+            }
+            for event in &batch.events {
+                let edges = event.entry.as_deref().map(|entry| read_entry(entry, read));
+                self.put(&event.name, event.revision, edges, reachability);
+            }
+        }
+        // Relist on first use, and when the watch has fallen behind compaction.
+        self.watch = store.watch(name, "", store.local_revision()).ok();
+        for (_, edges) in std::mem::take(&mut self.objects).into_values() {
+            reachability.count(&edges, false);
+        }
+        for entry in store.local_range(name, "") {
+            self.put(&Arc::from(entry.name()), entry.modified, Some(read_entry(&entry, read)), reachability);
+        }
+    }
+
+    /// Sets an object's edges as of `revision`. `None` means it was deleted.
+    fn put(&mut self, name: &Arc<str>, revision: Revision, edges: Option<Edges>, reachability: &mut Reachability) {
+        if self.objects.get(name).is_some_and(|(seen, _)| *seen >= revision) {
+            return;
+        }
+        let old = self.objects.remove(name).map(|(_, edges)| edges);
+        if old != edges {
+            old.iter().for_each(|old| reachability.count(old, false));
+            edges.iter().for_each(|edges| reachability.count(edges, true));
+        }
+        if let Some(edges) = edges {
+            self.objects.insert(Arc::clone(name), (revision, edges));
+        }
+    }
+}
+
+fn read_entry(entry: &Entry, read: Read) -> Edges {
+    read(&Value::read(&entry.value).unwrap_or_default())
+}
+
+fn count<Start: Eq + Hash + Clone>(counts: &mut EdgeCounts<Start>, from: &Start, to: &ObjectId, is_added: bool) {
+    if is_added {
+        *counts.entry(from.clone()).or_default().entry(to.clone()).or_default() += 1;
+        return;
+    }
+    let Some(targets) = counts.get_mut(from) else { return };
+    if let Some(references) = targets.get_mut(to) {
+        *references -= 1;
+        if *references == 0 {
+            targets.remove(to);
+        }
+    }
+    if targets.is_empty() {
+        counts.remove(from);
+    }
+}
+
+impl Reachability {
+    /// Adds or removes an object's edges.
+    fn count(&mut self, edges: &Edges, is_added: bool) {
+        for object_id in &edges.targets {
+            match &edges.claim {
+                Some(claim) => count(&mut self.claims, object_id, claim, is_added),
+                None if !edges.node.is_empty() => count(&mut self.nodes, &edges.node, object_id, is_added),
+                None => {}
+            }
+        }
+    }
+
+    fn reaches(&self, node: &str, object_id: &ObjectId) -> bool {
+        let Some(reachable) = self.nodes.get(node) else { return false };
+        reachable.contains_key(object_id)
+            || self.claims.get(object_id).is_some_and(|claims| claims.keys().any(|claim| reachable.contains_key(claim)))
+    }
+}
+
+/// The graph, locked for queries.
+pub(super) struct LockedGraph<'a>(MutexGuard<'a, State>);
+
+impl Paths for LockedGraph<'_> {
+    fn lead(&self, node: &str, resource: &str, namespace: &str, name: &str) -> bool {
+        self.0.reachability.reaches(node, &object_id(resource, namespace, name))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use coracle_json::json;
+
+    use super::*;
+
+    /// No edges remain once all objects are deleted.
+    #[test]
+    fn edges_follow_their_objects() {
+        let (mut pods, mut volumes, mut reachability) =
+            (Collection::default(), Collection::default(), Reachability::default());
+        let pod = |name: &str, node: &str| {
+            of_pod(&json!({"metadata": {"name": name, "namespace": "n"}, "spec": {"nodeName": node, "volumes": [
+                {"name": "a", "secret": {"secretName": "s"}}, {"name": "b", "secret": {"secretName": "s"}},
+                {"name": "c", "persistentVolumeClaim": {"claimName": "c"}}]}}))
+        };
+        let volume = |claim: &str| {
+            of_volume(&json!({"metadata": {"name": "v"}, "spec": {"claimRef": {"namespace": "n", "name": claim},
+                "csi": {"nodeStageSecretRef": {"namespace": "x", "name": "stage"}}}}))
+        };
+        let (secret, stage) = (object_id("secrets", "n", "s"), object_id("secrets", "x", "stage"));
+        let (one, two, pv): (Arc<str>, Arc<str>, Arc<str>) = ("n/one".into(), "n/two".into(), "v".into());
+        pods.put(&one, Revision(1), Some(pod("one", "")), &mut reachability);
+        assert!(!reachability.reaches("", &secret), "the pod is not scheduled");
+        pods.put(&one, Revision(2), Some(pod("one", "a")), &mut reachability);
+        pods.put(&two, Revision(3), Some(pod("two", "a")), &mut reachability);
+        volumes.put(&pv, Revision(4), Some(volume("c")), &mut reachability);
+        assert!(
+            reachability.reaches("a", &secret)
+                && reachability.reaches("a", &stage)
+                && !reachability.reaches("b", &stage)
+        );
+        pods.put(&one, Revision(5), None, &mut reachability);
+        assert!(
+            reachability.reaches("a", &secret) && reachability.reaches("a", &stage),
+            "still reachable through the other pod"
+        );
+        volumes.put(&pv, Revision(6), Some(volume("other")), &mut reachability);
+        assert!(!reachability.reaches("a", &stage));
+        pods.put(&two, Revision(2), None, &mut reachability);
+        assert!(reachability.reaches("a", &secret), "stale revisions are ignored");
+        pods.put(&two, Revision(7), None, &mut reachability);
+        volumes.put(&pv, Revision(8), None, &mut reachability);
+        assert!(reachability.nodes.is_empty() && reachability.claims.is_empty());
+    }
+}

@@ -1,0 +1,170 @@
+//! Field ownership: server-side apply and `managedFields` tracking.
+
+use coracle_api_merge as merge;
+use coracle_api_meta::object::ObjectExt;
+use coracle_api_meta::{GroupVersion, Gvk, Status, Value};
+use coracle_api_rules::convert;
+use coracle_api_schema::{self as schema, builtin};
+
+use super::limits::LIMITS;
+use super::patch::{PatchKind, go_json, invalid_patch};
+use super::prepare::INTERNAL;
+use super::{compiled, has_plain_status, rules, type_of};
+use crate::registry::options::WriteOptions;
+use crate::registry::resources::Resource;
+use crate::registry::versions::{Conversions, CrdVersions};
+use crate::server::Server;
+use crate::subresources::scale::ScaleWrite;
+use crate::time;
+
+/// Returns whether `new` equals `old` apart from `managedFields` timestamps, which it then copies from `old`.
+pub(crate) fn is_unchanged(new: &mut Value, old: &Value) -> bool {
+    if new.get("metadata") != old.get("metadata") {
+        merge::revert_times_if_unchanged(old, new);
+    }
+    new == old
+}
+
+/// Returns the fields that a write to `subresource` may own.
+fn field_filter(resource: &Resource, subresource: &str) -> merge::FieldFilter {
+    let only = rules(resource).only_fields(subresource);
+    if !only.is_empty() {
+        let element = |part: &str| (part != "*").then(|| merge::PathElement::field(part));
+        return merge::FieldFilter::Only(only.iter().map(|path| path.split('.').map(element).collect()).collect());
+    }
+    let reset: &[&str] = if has_plain_status(resource) { &[] } else { rules(resource).reset_fields(subresource) };
+    if reset.is_empty() {
+        return merge::FieldFilter::All;
+    }
+    let paths: Vec<Vec<&str>> = reset.iter().map(|path| path.split('.').collect()).collect();
+    let paths: Vec<&[&str]> = paths.iter().map(Vec::as_slice).collect();
+    merge::FieldFilter::Except(merge::FieldSet::of_fields(&paths))
+}
+
+/// Calls `with` with the field manager for one request.
+fn with_manager<T>(
+    resource: &Resource,
+    subresource: &str,
+    conversions: &Conversions,
+    with: impl FnOnce(&merge::FieldManager<'_>) -> T,
+) -> T {
+    let gvk = resource.gvk();
+    let (schemas, ty) = match compiled(resource) {
+        Some(compiled) => (compiled.schemas.as_ref(), Some(compiled.root)),
+        None => (builtin(), type_of(gvk)),
+    };
+    let filter = field_filter(resource, subresource);
+    let crd_versions = resource.custom.as_deref().map(|custom| CrdVersions { custom, conversions });
+    let built_in = BuiltIn(resource);
+    let versions: &dyn merge::Versions = match &crd_versions {
+        Some(crd_versions) => crd_versions,
+        None => &built_in,
+    };
+    let time = time::now_text();
+    with(&merge::FieldManager { schemas, ty, gvk, subresource, filter: &filter, versions, time: &time })
+}
+
+/// Converts a built-in kind between its versions, whose fields may differ.
+struct BuiltIn<'r>(&'r Resource);
+
+impl merge::Versions for BuiltIn<'_> {
+    fn convert(&self, object: &Value, api_version: &str) -> Option<merge::Converted<'_>> {
+        let GroupVersion { group, version } = GroupVersion::parse(api_version)?;
+        let gvk = Gvk { group, version, kind: self.0.kind.clone() };
+        // Removed beta versions have the same fields as the current one.
+        let same_group_type = || type_of(self.0.gvk()).filter(|_| gvk.group == self.0.group);
+        let ty = type_of(&gvk).or_else(same_group_type)?;
+        let mut object = object.clone();
+        convert::convert(&mut object, &gvk);
+        Some(merge::Converted { object, schemas: builtin(), ty: Some(ty) })
+    }
+}
+
+/// Server-side apply: merges `applied` into `live`, which is null if the object does not exist. The result is final
+/// only once `conversions` has nothing pending.
+pub(crate) fn apply(
+    resource: &Resource,
+    live: &Value,
+    applied: &Value,
+    subresource: &str,
+    options: &WriteOptions,
+    conversions: &Conversions,
+) -> Result<Value, Status> {
+    let live = (!live.is_null()).then_some(live);
+    let apply = |manager: &merge::FieldManager<'_>| manager.apply(live, applied, &options.field_manager, options.force);
+    let merged = || with_manager(resource, subresource, conversions, apply).map_err(|error| error.status());
+    let mut object = merged()?;
+    if let Some(compiled) = compiled(resource) {
+        compiled.default(&mut object);
+        object.meta_mut().into_iter().for_each(|metadata| metadata.retain(|_, value| !value.is_null()));
+    }
+    let Some(ty) = type_of(resource.gvk()).filter(|_| resource.custom.is_none()) else { return Ok(object) };
+    // Normalize nulls and empty fields as the typed object would.
+    if let Some(live) = live {
+        // `managedFields` was just generated and needs no normalization.
+        let entries = object.meta_mut().and_then(|meta| meta.shift_remove("managedFields"));
+        if schema::settle_changed(&mut object, live, LIMITS, builtin(), ty) {
+            entries.into_iter().for_each(|entries| object.set_meta("managedFields", entries));
+            return Ok(object);
+        }
+        object = merged()?;
+    }
+    schema::normalise(&object, builtin(), ty).map_err(|error| Status::failure(500, "", error.to_string()))
+}
+
+/// Updates `managedFields` for a write other than an apply.
+pub(crate) async fn track_managed_fields(
+    server: &Server,
+    resource: &Resource,
+    old: Option<&Value>,
+    new: &mut Value,
+    subresource: &str,
+    options: &WriteOptions,
+) {
+    let subresource = if subresource == INTERNAL { "" } else { subresource };
+    let conversions = Conversions::default();
+    let track = |new: &mut Value| {
+        with_manager(resource, subresource, &conversions, |manager| manager.update(old, new, &options.field_manager));
+    };
+    if resource.custom.as_ref().is_none_or(|custom| custom.crd.webhook.is_none()) {
+        return track(new);
+    }
+    loop {
+        let mut tracked = new.clone();
+        track(&mut tracked);
+        match conversions.resolve_pending(server, resource).await {
+            Ok(true) => {}
+            Ok(false) => {
+                *new = tracked;
+                return;
+            }
+            // A conversion failure does not fail the write. Source: `FieldManager.UpdateNoErrors`.
+            Err(_) => return new.remove_meta("managedFields"),
+        }
+    }
+}
+
+/// Applies a write to the `scale` subresource to a Scale, including its `managedFields`.
+pub(crate) fn change_scale(current: &Value, sent: &ScaleWrite, options: &WriteOptions) -> Result<Value, Status> {
+    let gvk = Gvk::new("autoscaling", "v1", "Scale");
+    let (schemas, ty) = (builtin(), type_of(&gvk));
+    let versions = merge::OneShape { schemas, ty };
+    let time = time::now_text();
+    let filter = &merge::FieldFilter::All;
+    let manager =
+        merge::FieldManager { schemas, ty, gvk: &gvk, subresource: "scale", filter, versions: &versions, time: &time };
+    let patched = match sent {
+        ScaleWrite::Whole(scale) => Ok(scale.clone()),
+        ScaleWrite::Patch(PatchKind::Apply, patch) => {
+            let applied = manager.apply(Some(current), patch, &options.field_manager, options.force);
+            return applied.map_err(|error| error.status());
+        }
+        ScaleWrite::Patch(PatchKind::Json, patch) => merge::json_patch(current.clone(), patch),
+        ScaleWrite::Patch(_, patch) => merge::merge_patch(current.clone(), patch),
+    };
+    let patched = patched.map_err(|error| error.status())?;
+    let decoded = schema::decode_value(&patched, LIMITS, schemas, ty);
+    let mut scale = decoded.map_err(|error| invalid_patch(&go_json(&patched), &error.to_string()))?.value;
+    manager.update(Some(current), &mut scale, &options.field_manager);
+    Ok(scale)
+}

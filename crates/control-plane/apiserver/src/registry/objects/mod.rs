@@ -1,0 +1,72 @@
+//! Operations on objects that depend on their kind. This is the only place where the registry calls into schemas,
+//! strategies and merging.
+
+mod convert;
+mod decode;
+mod limits;
+mod managed_fields;
+mod patch;
+mod prepare;
+mod protobuf;
+mod selectable;
+mod table;
+mod validate;
+
+pub(crate) use convert::{drop_empty_lists, storage_version, to_served, to_stored};
+pub(crate) use decode::{check_kind, decode, decode_any, decode_applied, decode_plain, decode_within};
+pub(crate) use limits::{DEPTH_MAX, check_depth, check_values, too_deep};
+pub(crate) use managed_fields::{apply, change_scale, is_unchanged, track_managed_fields};
+pub(crate) use patch::{PatchKind, apply_patch};
+pub(crate) use prepare::{
+    INTERNAL, allows_create_on_update, allows_unconditional_update, count_generation, dedup_owners, default,
+    default_changed, default_status, grace_seconds, orphans_dependents, prepare_for_create, prepare_for_update,
+};
+pub(crate) use protobuf::{
+    has_protobuf, protobuf_frame, protobuf_item, protobuf_item_size, protobuf_list, protobuf_message, protobuf_reply,
+};
+pub(crate) use selectable::{not_selectable, selectable_field, selectable_values};
+pub(crate) use table::{TableRows, table, table_of};
+pub(crate) use validate::{error_kind, validate_create, validate_update, warnings};
+
+use coracle_api_meta::{Gvk, Value};
+use coracle_api_rules::{Strategy, strategy};
+use coracle_api_schema::crd::Compiled;
+use coracle_api_schema::{self as schema, Schemas, TypeId, builtin};
+use coracle_json::json;
+
+use super::resources::Resource;
+
+fn compiled(resource: &Resource) -> Option<&Compiled> {
+    resource.compiled()
+}
+
+/// Returns the schemas and root type of a resource.
+pub(crate) fn types(resource: &Resource) -> Option<(&Schemas, TypeId)> {
+    match compiled(resource) {
+        Some(compiled) => Some((&compiled.schemas, compiled.root)),
+        None => Some((builtin(), type_of(resource.gvk())?)),
+    }
+}
+
+fn rules(resource: &Resource) -> &'static dyn Strategy {
+    strategy(resource.gvk())
+}
+
+fn stored_rules(resource: &Resource) -> &'static dyn Strategy {
+    strategy(&resource.storage)
+}
+
+fn type_of(expected: &Gvk) -> Option<TypeId> {
+    builtin().kind(expected)
+}
+
+/// Returns the zero value of a resource's kind, for bookmarks.
+pub(crate) fn empty_object(resource: &Resource) -> Value {
+    let ty = type_of(resource.gvk()).filter(|_| resource.custom.is_none());
+    ty.map_or_else(|| json!({}), |ty| schema::blank(builtin(), ty))
+}
+
+/// Returns whether `status` is an ordinary field, as in custom resources without a status subresource.
+fn has_plain_status(resource: &Resource) -> bool {
+    resource.custom.as_ref().is_some_and(|custom| !custom.has_status)
+}

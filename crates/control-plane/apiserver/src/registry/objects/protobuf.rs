@@ -1,0 +1,78 @@
+//! Encodes objects, lists and watch events as protobuf.
+
+use bytes::Bytes;
+use coracle_api_meta::object::ObjectExt;
+use coracle_api_meta::{Gvk, Status, Value};
+use coracle_api_schema::{builtin, proto};
+use coracle_json::json;
+use http::StatusCode;
+
+use crate::http::negotiate::{Form, JSON, PROTOBUF};
+use crate::http::{Reply, reply};
+use crate::registry::resources::Resource;
+
+/// Responds with JSON re-encoded as protobuf, or unchanged if its kind has no protobuf encoding.
+pub(crate) fn protobuf_reply(code: StatusCode, json: &Bytes) -> Result<Reply, Status> {
+    let Ok(value) = Value::read(json) else { return Ok(reply::bytes(code, JSON, json.clone())) };
+    match protobuf_of(&value) {
+        Some(body) => Ok(reply::bytes(code, PROTOBUF, body)),
+        None => Ok(reply::bytes(code, JSON, json.clone())),
+    }
+}
+
+fn protobuf_of(value: &Value) -> Option<Vec<u8>> {
+    let schemas = builtin();
+    let Some(items) = value.get("items").and_then(Value::as_array).filter(|_| value.kind().ends_with("List")) else {
+        return proto::encode(value, schemas).ok();
+    };
+    let list = value.gvk()?;
+    let item = Gvk::new(list.group.clone(), list.version.clone(), list.kind.strip_suffix("List")?);
+    let bodies: Vec<Vec<u8>> =
+        items.iter().map(|object| proto::encode_body(object, schemas, &item)).collect::<Result<_, _>>().ok()?;
+    let metadata = value.get("metadata").cloned().unwrap_or_default();
+    let items = bodies.iter().map(Vec::as_slice);
+    proto::encode_list(value.api_version(), value.kind(), &metadata, items, schemas).ok()
+}
+
+/// Encodes an object as the message that a protobuf list embeds.
+pub(crate) fn protobuf_message(resource: &Resource, object: &Value) -> Result<Vec<u8>, Status> {
+    proto::encode_body(object, builtin(), resource.gvk()).map_err(Status::internal)
+}
+
+/// Returns the bytes before and after the items of a protobuf list, which take `items` bytes in total.
+pub(crate) fn protobuf_list(resource: &Resource, metadata: &Value, items: usize) -> Result<(Vec<u8>, Vec<u8>), Status> {
+    let version = resource.gvk().api_version();
+    proto::list_frame(&version, &resource.list_kind, metadata, items, builtin()).map_err(Status::internal)
+}
+
+pub(crate) fn protobuf_item(out: &mut Vec<u8>, message: &[u8]) {
+    proto::put_list_item(out, message);
+}
+
+/// Returns the size of a list item whose message is `message` bytes long.
+pub(crate) fn protobuf_item_size(message: usize) -> usize {
+    proto::list_item_size(message)
+}
+
+/// Returns whether this representation of the resource has a protobuf encoding.
+pub(crate) fn has_protobuf(resource: &Resource, form: Form) -> bool {
+    let gvk = match form {
+        Form::Whole if resource.custom.is_some() => return false,
+        Form::Whole => resource.gvk(),
+        Form::PartialMetadata => &Gvk::new("meta.k8s.io", "v1", "PartialObjectMetadata"),
+        Form::Table => return false,
+    };
+    proto::encode_body(&json!({}), builtin(), gvk).is_ok()
+}
+
+/// Appends a protobuf watch frame. Returns false if the object cannot be encoded.
+pub(crate) fn protobuf_frame(out: &mut Vec<u8>, kind: &str, object: &Bytes) -> bool {
+    let Ok(value) = Value::read(object) else { return false };
+    match proto::encode_watch_event(kind, &value, builtin()) {
+        Ok(frame) => {
+            out.extend_from_slice(&frame);
+            true
+        }
+        Err(_) => false,
+    }
+}
