@@ -1,7 +1,8 @@
-//! Who may do what, and what becomes of it, decided from values alone: RBAC, escalation, the node authorizer, built-in admission.
+//! Authorization and admission as pure functions: RBAC, escalation checks, the node authorizer and the built-in
+//! admission plugins.
 //!
-//! [`Rbac`] knows roles and bindings, and answers [`Attributes`]; [`node`] says what a node's identity may reach.
-//! [`admission`] runs the built-in plugins over a write. This crate never knows HTTP, storage or time.
+//! [`Rbac`] authorizes request [`Attributes`] against roles and bindings, [`node`] authorizes kubelets, and
+//! [`admission`] runs the built-in plugins. This crate does no IO and uses no clock.
 
 pub mod admission;
 pub mod node;
@@ -13,7 +14,7 @@ pub use rule::{PolicyRule, compact, covers, rules_of};
 
 use coracle_api_meta::{UserInfo, go_quote};
 
-/// What a request wants to do. Source: `k8s.io/apiserver/pkg/authorization/authorizer.Attributes`.
+/// The attributes of a request to authorize. Source: `k8s.io/apiserver/pkg/authorization/authorizer.Attributes`.
 #[derive(Debug, Clone, Copy)]
 pub struct Attributes<'a> {
     pub user: &'a UserInfo,
@@ -23,32 +24,32 @@ pub struct Attributes<'a> {
     pub subresource: &'a str,
     pub namespace: &'a str,
     pub name: &'a str,
-    /// Of the resource, where known.
+    /// The API version of the resource, if known.
     pub version: &'a str,
-    /// Set for requests that are about no resource, such as `/healthz`.
+    /// Set for non-resource requests, such as `/healthz`.
     pub path: Option<&'a str>,
-    /// What a list, watch or deletion of a collection is limited to.
+    /// The selectors of a list, watch or deletecollection request.
     pub selectors: Option<&'a Selectors>,
 }
 
-/// The selectors of a request, as far as they could be read.
+/// The selectors of a request, as far as they could be parsed.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Selectors {
     pub field: Vec<Requirement>,
     pub label: Vec<Requirement>,
 }
 
-/// One term of a selector. Source: `metav1.FieldSelectorRequirement`, `metav1.LabelSelectorRequirement`.
+/// One requirement of a selector. Source: `metav1.FieldSelectorRequirement`, `metav1.LabelSelectorRequirement`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Requirement {
     pub key: String,
-    /// `In`, `NotIn`, `Exists`, `DoesNotExist`.
+    /// `In`, `NotIn`, `Exists` or `DoesNotExist`.
     pub operator: &'static str,
     pub values: Vec<String>,
 }
 
 impl Selectors {
-    /// Whether only objects with this value in a field are meant.
+    /// Returns true if the field selector matches only objects whose `field` equals `value`.
     #[must_use]
     pub fn requires(&self, field: &str, value: &str) -> bool {
         self.field.iter().any(|term| term.operator == "In" && term.key == field && term.values == [value])
@@ -56,6 +57,7 @@ impl Selectors {
 }
 
 impl<'a> Attributes<'a> {
+    /// Creates the attributes of a resource request, with no namespace, name or subresource.
     #[must_use]
     pub fn resource(user: &'a UserInfo, verb: &'a str, group: &'a str, resource: &'a str) -> Self {
         Self {
@@ -72,8 +74,9 @@ impl<'a> Attributes<'a> {
         }
     }
 
-    /// The words after `is forbidden:`. Source: `responsewriters.ForbiddenStatusError`.
+    /// Returns the message that follows `is forbidden:`. Source: `responsewriters.ForbiddenStatusError`.
     #[must_use]
+    // RENAME: forbidden_message
     pub fn refusal(&self) -> String {
         let user = go_quote(&self.user.username);
         if let Some(path) = self.path {

@@ -1,4 +1,5 @@
-//! What the identity of a node may do. Source: `plugin/pkg/auth/authorizer/node`, KEP "node authorizer".
+//! The node authorizer, which authorizes requests from kubelets. Source: `plugin/pkg/auth/authorizer/node`, KEP "node
+//! authorizer".
 
 use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{UserInfo, Value};
@@ -9,13 +10,13 @@ const USER_PREFIX: &str = "system:node:";
 const GROUP: &str = "system:nodes";
 const LEASE_NAMESPACE: &str = "kube-node-lease";
 
-/// The node that a user is, if it is one.
+/// Returns the node name if the user is a node identity.
 #[must_use]
 pub fn node_name(user: &UserInfo) -> Option<&str> {
     user.username.strip_prefix(USER_PREFIX).filter(|name| !name.is_empty() && user.in_group(GROUP))
 }
 
-/// Objects that a pod makes its node read: `(resource, name)`, in the pod's namespace.
+/// Returns the objects that a pod's kubelet needs to read, as `(resource, name)` in the pod's namespace.
 #[must_use]
 pub fn references(pod: &Value) -> Vec<(&'static str, &str)> {
     let mut found = Vec::new();
@@ -49,7 +50,7 @@ pub fn references(pod: &Value) -> Vec<(&'static str, &str)> {
     }
     for claim in list(&["spec", "resourceClaims"]) {
         found.push(("resourceclaims", claim.str_at(&["resourceClaimName"])));
-        // What was made from a template.
+        // A claim generated from a template.
         if claim.get("resourceClaimTemplateName").is_some() {
             let made = list(&["status", "resourceClaimStatuses"]).find(|made| made.get("name") == claim.get("name"));
             found.extend(made.map(|made| ("resourceclaims", made.str_at(&["resourceClaimName"]))));
@@ -83,16 +84,19 @@ fn volume_references<'a>(volume: &'a Value, found: &mut Vec<(&'static str, &'a s
     }
 }
 
-/// What leads from objects to the nodes that may read them.
+/// The graph of relationships between nodes and the objects that they may read.
+// RENAME: NodeGraph
 pub trait Paths {
-    /// Whether something that runs on the node, or is the node's, leads to this object.
+    /// Returns true if the object is reachable from the node, through its pods or the objects that belong to it.
+    // RENAME: has_path
     fn lead(&self, node: &str, resource: &str, namespace: &str, name: &str) -> bool;
 }
 
 type Answer = Result<(), String>;
 
-/// Whether a node may do what it asks for; otherwise why not, which may be empty.
+/// Authorizes a request from a node. The error is the reason, which may be empty.
 /// Source: `NodeAuthorizer.Authorize`.
+// RENAME: authorize
 pub fn decide(node: &str, attributes: &Attributes<'_>, paths: &dyn Paths) -> Answer {
     let asked = Asked { node, attributes, paths };
     if attributes.path.is_some() {
@@ -119,7 +123,7 @@ fn no(why: &str) -> Answer {
     Err(why.to_owned())
 }
 
-/// What all nodes may do alike. Source: `bootstrappolicy.NodeRules`.
+/// Returns true if the static rules for all nodes allow the request. Source: `bootstrappolicy.NodeRules`.
 fn by_rule(attributes: &Attributes<'_>) -> bool {
     let verb = attributes.verb;
     let read = matches!(verb, "get" | "list" | "watch");
@@ -140,7 +144,7 @@ fn by_rule(attributes: &Attributes<'_>) -> bool {
     }
 }
 
-/// One question.
+/// A request from a node.
 struct Asked<'a> {
     node: &'a str,
     attributes: &'a Attributes<'a>,
@@ -163,7 +167,7 @@ impl Asked<'_> {
         Err(format!("no relationship found between node '{}' and this object", self.node))
     }
 
-    /// Limited to objects of this node.
+    /// Returns true if the request's field selector restricts `field` to this node.
     fn selects(&self, field: &str) -> bool {
         self.attributes.selectors.is_some_and(|selectors| selectors.requires(field, self.node))
     }
@@ -272,7 +276,7 @@ impl Asked<'_> {
             ("", "list" | "watch") if self.selects("spec.nodeName") => Ok(()),
             ("", "list" | "watch") if !self.attributes.name.is_empty() => self.related(),
             ("", "list" | "watch") => no("can only list/watch pods with spec.nodeName field selector"),
-            // Admission limits these to the node's own pods.
+            // NodeRestriction admission limits these to the node's own pods.
             ("", "create" | "delete") | ("status", "update" | "patch") | ("eviction", "create") => Ok(()),
             _ => no(""),
         }

@@ -1,4 +1,4 @@
-//! RBAC: which rules a user has through bindings. Source: `plugin/pkg/auth/authorizer/rbac`.
+//! The RBAC authorizer. Source: `plugin/pkg/auth/authorizer/rbac`.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -11,7 +11,8 @@ use crate::{Attributes, PolicyRule, rules_of};
 /// The rules of one role.
 pub type Rules = Arc<Vec<PolicyRule>>;
 
-/// Where the roles and bindings of namespaces are found.
+/// Lookup of Roles and RoleBindings by namespace.
+// RENAME: NamespacedRbac
 pub trait Namespaces {
     fn role(&self, namespace: &str, name: &str) -> Option<Rules>;
     fn bindings(&self, namespace: &str) -> Vec<Arc<Binding>>;
@@ -23,22 +24,23 @@ enum Subject {
     Group(String),
 }
 
-/// Who is bound to which role, ready to be asked.
+/// A parsed RoleBinding or ClusterRoleBinding.
 #[derive(Debug)]
 pub struct Binding {
-    /// With the words for each.
+    /// Each subject with its description.
     subjects: HashMap<Subject, String>,
-    /// Empty for the whole cluster.
+    /// Empty for a ClusterRoleBinding.
     namespace: String,
     role_kind: String,
     role: String,
-    /// `RoleBinding "x/n" of Role "y"`, for audit and reviews.
+    /// A description such as `RoleBinding "x/n" of Role "y"`, for audit events and access reviews.
     origin: String,
 }
 
 impl Binding {
-    /// Of a `RoleBinding` or `ClusterRoleBinding`.
+    /// Parses a `RoleBinding` or `ClusterRoleBinding`.
     #[must_use]
+    // RENAME: from_value
     pub fn read(binding: &Value) -> Self {
         let (role_kind, role) = (binding.str_at(&["roleRef", "kind"]), binding.str_at(&["roleRef", "name"]));
         let namespace = binding.namespace();
@@ -56,7 +58,7 @@ impl Binding {
         }
     }
 
-    /// The rules that were found for it, otherwise the words for the role that does not exist.
+    /// Returns the rules of the bound role, or a not-found message if it does not exist.
     fn granted(&self, rules: Option<Rules>) -> Result<Rules, String> {
         let kind = self.role_kind.to_ascii_lowercase();
         rules.ok_or_else(|| format!("{kind}.rbac.authorization.k8s.io {:?} not found", self.role))
@@ -65,12 +67,12 @@ impl Binding {
 
 #[derive(Debug)]
 struct Grant {
-    /// `ClusterRoleBinding "x" of ClusterRole "y" to User "z"`.
+    /// A description such as `ClusterRoleBinding "x" of ClusterRole "y" to User "z"`.
     origin: String,
     rules: Result<Rules, String>,
 }
 
-/// Roles and bindings of the whole cluster, indexed by subject.
+/// ClusterRoles and ClusterRoleBindings, indexed by subject.
 #[derive(Debug, Default)]
 pub struct ClusterRbac {
     grants: HashMap<Subject, Vec<Grant>>,
@@ -94,7 +96,7 @@ impl ClusterRbac {
     }
 }
 
-/// All roles and bindings. Those of a namespace are looked up for each request: whoever writes them costs others nothing.
+/// All roles and bindings. Namespaced ones are looked up per request, so that changing them rebuilds no shared index.
 #[derive(Debug)]
 pub struct Rbac<N> {
     cluster: Arc<ClusterRbac>,
@@ -107,7 +109,7 @@ impl<N: Namespaces> Rbac<N> {
         Self { cluster, namespaces }
     }
 
-    /// The rules of a role by reference; `None` when there is no such role.
+    /// Returns the rules of a referenced role, or `None` if it does not exist.
     #[must_use]
     pub fn role_rules(&self, kind: &str, namespace: &str, name: &str) -> Option<Rules> {
         match kind {
@@ -117,7 +119,7 @@ impl<N: Namespaces> Rbac<N> {
         }
     }
 
-    /// Shows what a user has by each binding, and the words for it, until `seen` says that it is enough.
+    /// Calls `visitor` with the rules and description of each binding that applies to the user, until it returns true.
     fn visit(
         &self,
         user: &UserInfo,
@@ -144,13 +146,14 @@ impl<N: Namespaces> Rbac<N> {
         }
     }
 
-    /// Why the request is allowed, or `None`.
+    /// Returns the reason why the request is allowed, or `None` if it is not.
     #[must_use]
     pub fn allows(&self, attributes: &Attributes<'_>) -> Option<String> {
         self.decide(attributes).ok()
     }
 
-    /// Why the request is allowed; otherwise what else is to be said, such as that a bound role does not exist.
+    /// Authorizes a request. `Ok` has the reason why it is allowed; `Err` lists bound roles that do not exist, if any.
+    // RENAME: authorize
     pub fn decide(&self, attributes: &Attributes<'_>) -> Result<String, String> {
         let (mut allowed, mut missing) = (None, Vec::<String>::new());
         self.visit(attributes.user, attributes.namespace, |rules, origin| {
@@ -171,7 +174,7 @@ impl<N: Namespaces> Rbac<N> {
         })
     }
 
-    /// All rules a user has in a namespace (empty: cluster scope).
+    /// Returns all rules that a user has in a namespace, or at cluster scope if it is empty.
     #[must_use]
     pub fn rules_for(&self, user: &UserInfo, namespace: &str) -> Vec<PolicyRule> {
         let mut all = Vec::new();
@@ -182,8 +185,9 @@ impl<N: Namespaces> Rbac<N> {
         all
     }
 
-    /// Bound roles of a user that do not exist, in words.
+    /// Returns a message for each role that is bound to the user but does not exist.
     #[must_use]
+    // RENAME: missing_roles_for
     pub fn missing_for(&self, user: &UserInfo, namespace: &str) -> Vec<String> {
         let mut missing = Vec::new();
         self.visit(user, namespace, |rules, _| {
@@ -194,7 +198,7 @@ impl<N: Namespaces> Rbac<N> {
     }
 }
 
-/// The subjects of a binding, with the words for each.
+/// Returns the subjects of a binding, each with its description.
 fn subjects(binding: &Value, default_namespace: &str) -> HashMap<Subject, String> {
     let list = binding.get("subjects").and_then(Value::as_array);
     let read = |subject: &Value| {
@@ -220,7 +224,7 @@ mod tests {
     use crate::covers;
     use coracle_json::json;
 
-    /// One binding in the namespace `n`.
+    /// Has one RoleBinding, in the namespace `n`.
     struct One;
 
     impl Namespaces for One {

@@ -1,4 +1,4 @@
-//! Rules of roles: what they match, and when some rules cover others.
+//! Policy rules: matching against requests, and coverage for escalation checks.
 //! Source: `pkg/apis/rbac/v1/evaluation_helpers.go`, `component-helpers/auth/rbac/validation`.
 
 use std::collections::{HashMap, HashSet};
@@ -8,11 +8,12 @@ use coracle_json::json;
 
 use crate::Attributes;
 
-/// Single things of a role that are looked at one by one. Few lists may stand for more than there is memory for.
+/// Maximum number of atomic rules that a role is expanded to. The product of a few lists could exhaust memory.
 const ATOMS_MAX: usize = 100_000;
-/// How often such a thing is held against a rule that somebody has. What is left then counts as not granted.
+/// Maximum number of comparisons with the user's own rules. Anything left unchecked counts as not covered.
 const COMPARED_MAX: usize = 20_000_000;
 
+/// One rule of a Role or ClusterRole.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PolicyRule {
     pub verbs: Vec<String>,
@@ -22,7 +23,7 @@ pub struct PolicyRule {
     pub non_resource_urls: Vec<String>,
 }
 
-/// The rules of a Role or ClusterRole.
+/// Parses the rules of a Role or ClusterRole.
 #[must_use]
 pub fn rules_of(role: &Value) -> Vec<PolicyRule> {
     role.get("rules").and_then(Value::as_array).into_iter().flatten().map(PolicyRule::from_value).collect()
@@ -48,7 +49,7 @@ impl PolicyRule {
         }
     }
 
-    /// As a field of `rules`, without empty lists.
+    /// Returns the rule as an item of `rules`, omitting empty lists.
     #[must_use]
     pub fn to_value(&self) -> Value {
         let mut rule = json!({"verbs": self.verbs});
@@ -66,8 +67,9 @@ impl PolicyRule {
         rule
     }
 
-    /// In upstream's short words. Source: `rbac/v1/evaluation_helpers.go`, `CompactString`.
+    /// Formats the rule in upstream's compact form. Source: `rbac/v1/evaluation_helpers.go`, `CompactString`.
     #[must_use]
+    // RENAME: compact_string
     pub fn shown(&self) -> String {
         let list = |items: &[String]| items.iter().map(|item| json!(item).to_string()).collect::<Vec<_>>().join(" ");
         let parts = [
@@ -95,14 +97,14 @@ impl PolicyRule {
             && (self.resource_names.is_empty() || self.resource_names.iter().any(|name| name == attributes.name))
     }
 
-    /// How many atoms there are.
+    /// Returns the number of atomic rules that this rule expands to.
     fn size(&self) -> usize {
         let names = self.resource_names.len().max(1);
         let objects = self.api_groups.len().saturating_mul(self.resources.len()).saturating_mul(names);
         self.verbs.len().saturating_mul(objects.saturating_add(self.non_resource_urls.len()))
     }
 
-    /// Each single thing the rule grants, as rules of one verb and one resource (and name) or URL.
+    /// Expands the rule to atomic rules, each with one verb and either one resource (and name) or one URL.
     fn atoms(&self) -> Vec<Self> {
         let one = |text: &String| vec![text.clone()];
         let mut atoms = Vec::new();
@@ -127,7 +129,7 @@ impl PolicyRule {
     }
 }
 
-/// A rule that others are held against: they and its own lists may be long.
+/// A rule that the user has, indexed for many coverage checks against possibly long lists.
 struct Owned<'r> {
     verbs: HashSet<&'r str>,
     api_groups: HashSet<&'r str>,
@@ -148,7 +150,7 @@ impl<'r> Owned<'r> {
         }
     }
 
-    /// Whether this one rule grants all of another.
+    /// Returns true if this rule alone grants everything in `requested`.
     fn covers(&self, asked: &PolicyRule) -> bool {
         let has = |own: &HashSet<&str>, wanted: &str| own.contains("*") || own.contains(wanted);
         let all_of = |own: &HashSet<&str>, asked: &[String]| asked.iter().all(|item| has(own, item));
@@ -193,7 +195,7 @@ fn url_covers(own: &str, asked: &str) -> bool {
     own == "*" || own == asked || own.strip_suffix('*').is_some_and(|prefix| asked.starts_with(prefix))
 }
 
-/// Joins rules of one group and resource that differ in their verbs only.
+/// Merges rules for the same group, resource and name that differ only in their verbs.
 /// Source: `pkg/registry/rbac/validation/policy_compact.go`.
 #[must_use]
 pub fn compact(rules: Vec<PolicyRule>) -> Vec<PolicyRule> {
@@ -218,8 +220,8 @@ pub fn compact(rules: Vec<PolicyRule>) -> Vec<PolicyRule> {
     compacted
 }
 
-/// The parts of `asked` that no rule of `owned` grants; empty when all are covered. Rules of more than [`ATOMS_MAX`] parts are
-/// covered by one rule, or not at all.
+/// Returns the parts of `requested` that no rule in `owned` grants; empty if all are covered. A rule with more than
+/// [`ATOMS_MAX`] parts must be covered by a single rule.
 #[must_use]
 pub fn covers(owned: &[PolicyRule], asked: &[PolicyRule]) -> Vec<PolicyRule> {
     let owned: Vec<Owned<'_>> = owned.iter().map(Owned::new).collect();

@@ -1,10 +1,11 @@
-//! A read cursor over an object that knows where it is, so that a rule can report without carrying paths around.
+//! A read-only cursor into an object. It tracks its field path, so validation code can report errors without passing
+//! paths around.
 
 use std::rc::Rc;
 
 use coracle_api_meta::{FieldError, FieldPath, Value};
 
-/// Findings, in the order upstream reports them.
+/// Validation errors, in the order upstream reports them.
 pub type Errors = Vec<FieldError>;
 
 static NULL: Value = Value::Null;
@@ -17,21 +18,21 @@ enum Step<'v> {
     Key(&'v str),
 }
 
-/// A place: the one above it and the step from there.
+/// A node of a field path: its parent and the segment that leads here.
 #[derive(Debug, Clone)]
 struct Place<'v> {
     above: Option<Rc<Place<'v>>>,
     step: Step<'v>,
 }
 
-/// Most places have none below them, and need not be shared.
+/// Only lists and maps have children, so only their path nodes are allocated for sharing.
 #[derive(Debug, Clone)]
 enum Link<'v> {
     Leaf(Place<'v>),
     Inner(Rc<Place<'v>>),
 }
 
-/// A value and its path. A missing field and `null` are the same.
+/// A value and its field path. A missing field is treated as `null`.
 #[derive(Debug, Clone)]
 pub struct At<'v> {
     value: &'v Value,
@@ -39,13 +40,13 @@ pub struct At<'v> {
 }
 
 impl<'v> At<'v> {
-    /// The whole object: the path is empty.
+    /// Creates a cursor at the root of an object, with an empty path.
     #[must_use]
     pub fn root(value: &'v Value) -> Self {
         Self::placed(value, FieldPath::default())
     }
 
-    /// A value that stands at `path`.
+    /// Creates a cursor for a value located at `path`.
     #[must_use]
     pub fn placed(value: &'v Value, path: FieldPath) -> Self {
         Self::new(value, Place { above: None, step: Step::Root(Rc::new(path)) })
@@ -71,12 +72,13 @@ impl<'v> At<'v> {
         Self::new(value, Place { above: Some(above), step })
     }
 
+    /// Moves to a field.
     #[must_use]
     pub fn get(&self, field: &'v str) -> Self {
         self.to(self.value.get(field).unwrap_or(&NULL), Step::Field(field))
     }
 
-    /// A dotted path of fields.
+    /// Moves along a dotted path of fields, such as `spec.template.spec`.
     #[must_use]
     pub fn dig(&self, fields: &'static str) -> Self {
         match fields.bytes().position(|byte| byte == b'.') {
@@ -85,13 +87,13 @@ impl<'v> At<'v> {
         }
     }
 
-    /// Another value at this place: what a field was before, or a part that upstream reports by a different name.
+    /// Returns a cursor with the same path and another value, for errors that upstream reports under a different path.
     #[must_use]
     pub fn with(&self, value: &'v Value) -> Self {
         Self { value, ..self.clone() }
     }
 
-    /// The place of a field beside this one.
+    /// Returns a cursor with the same value and the path of a sibling field.
     #[must_use]
     pub fn parent_field(&self, field: &'v str) -> Self {
         match &self.place().above {
@@ -100,13 +102,13 @@ impl<'v> At<'v> {
         }
     }
 
-    /// The place of map key `key`.
+    /// Moves to the map entry `key`, with path `path[key]`.
     #[must_use]
     pub fn key(&self, key: &'v str) -> Self {
         self.to(self.value.get(key).unwrap_or(&NULL), Step::Key(key))
     }
 
-    /// The place of element `index`.
+    /// Moves to the list element `index`.
     #[must_use]
     pub fn index(&self, index: usize) -> Self {
         self.to(self.value.get(index).unwrap_or(&NULL), Step::Index(index))
@@ -122,7 +124,7 @@ impl<'v> At<'v> {
         !self.value.is_null()
     }
 
-    /// Missing, or an empty string, list or map.
+    /// Returns true for a missing value and for an empty string, list or map.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         match self.value {
@@ -139,19 +141,19 @@ impl<'v> At<'v> {
         self.value.get(field).is_some_and(|value| !value.is_null())
     }
 
-    /// The string, or empty.
+    /// Returns the value as a string, or `""`.
     #[must_use]
     pub fn str(&self) -> &'v str {
         self.value.as_str().unwrap_or_default()
     }
 
-    /// The string of a field, or empty.
+    /// Returns the string in `field`, or `""`.
     #[must_use]
     pub fn text(&self, field: &str) -> &'v str {
         self.value.get(field).and_then(Value::as_str).unwrap_or_default()
     }
 
-    /// The integer, or 0.
+    /// Returns the value as an integer, or 0.
     #[must_use]
     pub fn int(&self) -> i64 {
         self.value.as_i64().unwrap_or_default()
@@ -187,21 +189,21 @@ impl<'v> At<'v> {
         }
     }
 
-    /// The elements of a list.
+    /// Returns the elements of a list.
     #[must_use]
     pub fn items(&self) -> Vec<Self> {
         let items = self.value.as_array().map(Vec::as_slice).unwrap_or_default();
         items.iter().enumerate().map(|(index, item)| self.to(item, Step::Index(index))).collect()
     }
 
-    /// The entries of a map, each at `path[key]`.
+    /// Returns the entries of a map, each at `path[key]`.
     #[must_use]
     pub fn entries(&self) -> Vec<(&'v str, Self)> {
         let Some(fields) = self.value.as_object() else { return Vec::new() };
         fields.iter().map(|(key, value)| (key.as_str(), self.to(value, Step::Key(key.as_str())))).collect()
     }
 
-    /// The entries of a map sorted by key.
+    /// Returns the entries of a map, sorted by key.
     #[must_use]
     pub fn sorted_entries(&self) -> Vec<(&'v str, Self)> {
         let mut entries = self.entries();
@@ -231,7 +233,7 @@ impl<'v> At<'v> {
         errors.push(FieldError::invalid_unshown(&self.path(), detail));
     }
 
-    /// One finding for each text.
+    /// Reports one `Invalid value` error for each of `details`.
     pub fn invalid_all(&self, errors: &mut Errors, details: Vec<String>) {
         for detail in details {
             self.invalid(errors, detail);
@@ -270,21 +272,21 @@ impl<'v> At<'v> {
         errors.push(FieldError::too_many(&self.path(), self.len(), max));
     }
 
-    /// `Unsupported value` unless the string is one of `supported`; a missing one is as bad as an empty one.
+    /// Reports `Unsupported value` unless the string is one of `supported`. A missing value counts as `""`.
     pub fn one_of(&self, errors: &mut Errors, supported: &[&str]) {
         if !supported.contains(&self.str()) {
             self.unsupported(errors, supported);
         }
     }
 
-    /// As [`Self::one_of`], for fields that may be left out.
+    /// Like [`Self::one_of`], for optional fields.
     pub fn one_of_if_set(&self, errors: &mut Errors, supported: &[&str]) {
         if self.exists() {
             self.one_of(errors, supported);
         }
     }
 
-    /// `Required value` for an empty one, else as [`Self::one_of`].
+    /// Reports `Required value` for an empty value; otherwise like [`Self::one_of`].
     pub fn required_one_of(&self, errors: &mut Errors, supported: &[&str]) {
         if self.is_empty() {
             self.required(errors, "");
@@ -305,14 +307,15 @@ impl<'v> At<'v> {
         }
     }
 
-    /// `field is immutable` unless `old` means the same.
+    /// Reports `field is immutable` unless the value is semantically equal to `old`.
     pub fn immutable(&self, errors: &mut Errors, old: &Self) {
         if !crate::same::same(self.value, old.value) {
             self.invalid(errors, IMMUTABLE);
         }
     }
 
-    /// A copy of the value. One for each element of a long list would be more than there is memory.
+    /// Returns a copy of the value for an error. Large values are omitted after the first few errors, because copying a
+    /// long list once per element would exhaust memory.
     fn shown(&self, errors: &Errors) -> Value {
         let mut left = SHOWN_BYTES_MAX;
         if errors.len() >= LONG_FINDINGS_MAX && is_longer(self.value, &mut left) {
@@ -322,17 +325,17 @@ impl<'v> At<'v> {
     }
 }
 
-/// The beginning of a text that is told of beside many others: who writes an object chooses how long its names are.
+/// Truncates a client-supplied string that is repeated in many errors, to bound the size of the response.
 #[must_use]
 pub(crate) fn brief(text: &str, bytes_max: usize) -> &str {
     &text[..text.floor_char_boundary(bytes_max)]
 }
 
-/// After so many findings, long values are not shown.
+/// Number of errors after which large values are omitted.
 const LONG_FINDINGS_MAX: usize = 8;
 const SHOWN_BYTES_MAX: usize = 4096;
 
-/// Whether there is more in a value than `left`, which becomes less by what there is.
+/// Subtracts the size of `value` from `budget`, and returns true if the budget is exceeded.
 fn is_longer(value: &Value, left: &mut usize) -> bool {
     let own = value.as_str().map_or(1, str::len);
     let Some(rest) = left.checked_sub(own) else { return true };

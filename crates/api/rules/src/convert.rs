@@ -1,5 +1,6 @@
-//! Kinds that are served in more than one version or group, over one stored form: horizontal pod autoscalers (stored as
-//! `v2`), events (stored as core `v1`), and those whose betas are served on request. Most betas have the same fields.
+//! Conversion of kinds that are served in several versions or groups and stored in one: HPAs (stored as `v2`), Events
+//! (stored as core `v1`) and kinds whose beta versions can be enabled. Most beta versions have the same fields as the
+//! stored version.
 
 use coracle_api_meta::{Gvk, ObjectExt, Value};
 use coracle_api_schema::{Limits, builtin, decode_json};
@@ -8,7 +9,7 @@ use coracle_json::{Map, json};
 use crate::edit::{fill, make, object, put, remove};
 use crate::internal::of_type;
 
-/// The form that a kind is stored in.
+/// Returns the group and version in which a kind is stored.
 #[must_use]
 pub fn storage_version(gvk: &Gvk) -> Gvk {
     match (gvk.group.as_str(), gvk.kind.as_str()) {
@@ -26,7 +27,7 @@ pub fn storage_version(gvk: &Gvk) -> Gvk {
     }
 }
 
-/// Rewrites the object as `to`, a version of the same kind.
+/// Converts an object in place to `to`, another version of the same kind.
 pub fn convert(from: &mut Value, to: &Gvk) {
     let have = from.gvk().unwrap_or_default();
     if have == *to {
@@ -43,7 +44,7 @@ pub fn convert(from: &mut Value, to: &Gvk) {
     put(from, "apiVersion", to.api_version());
 }
 
-/// Metrics, behaviour and conditions travel as annotations of `v1`.
+/// `autoscaling/v1` carries metrics, behavior and conditions in annotations.
 const METRICS: &str = "autoscaling.alpha.kubernetes.io/metrics";
 const BEHAVIOR: &str = "autoscaling.alpha.kubernetes.io/behavior";
 const CONDITIONS: &str = "autoscaling.alpha.kubernetes.io/conditions";
@@ -59,7 +60,8 @@ fn take_annotation(object: &mut Value, name: &str) -> Option<Value> {
     coracle_json::from_str(found.as_str()?).ok()
 }
 
-/// Annotations are anybody's text: what has not the shape of the field that it stands for says nothing.
+/// Decodes an annotation's value against the schema of the field it represents. Annotations are arbitrary client input,
+/// so a value of the wrong shape is ignored.
 fn well_formed(part: &str, field: &str, value: Value) -> Option<Value> {
     let object = json!({part: {field: value}}).to_string();
     let ty = builtin().kind(&Gvk::new("autoscaling", "v2", "HorizontalPodAutoscaler"));
@@ -67,7 +69,7 @@ fn well_formed(part: &str, field: &str, value: Value) -> Option<Value> {
     decoded.value.at(&[part, field]).filter(|value| !value.is_null()).cloned()
 }
 
-/// Upstream writes behaviour with the names that its fields have in Go.
+/// Lowercases the first letter of each key: upstream serializes the behavior annotation with Go field names.
 fn with_small_names(value: Value) -> Value {
     match value {
         Value::Array(items) => items.into_iter().map(with_small_names).collect(),
@@ -91,7 +93,7 @@ fn set_annotation(object: &mut Value, name: &str, value: &Value) {
     }
 }
 
-/// What is status in `v2` and an annotation in `v1` stays as it is, whatever a client says of it.
+/// Restores the `v1` annotations that represent `v2` status, discarding what the client sent for them.
 pub(crate) fn keep_status_of_autoscaler(new: &mut Value, old: &Value) {
     for name in [CONDITIONS, CURRENT] {
         take_annotation(new, name);
@@ -108,12 +110,12 @@ fn is_cpu(metric: &Value) -> bool {
     metric.str_at(&["type"]) == "Resource" && metric.str_at(&["resource", "name"]) == "cpu"
 }
 
-/// One way between the names that `v1` and `v2` have for the same parts of a metric: where it is in `v1` and where in `v2`.
+/// Maps the `v1` field names of a metric to their `v2` paths.
 type Parts = &'static [(&'static str, &'static [&'static str])];
 
 const NAME: &[&str] = &["metric", "name"];
 const SELECTOR: &[&str] = &["metric", "selector"];
-/// The kinds of metrics with the parts of what they aim for. Source: `pkg/apis/autoscaling/v1/conversion.go`.
+/// Field mappings of metric targets, by metric source. Source: `pkg/apis/autoscaling/v1/conversion.go`.
 const TARGETS: [(&str, Parts); 5] = [
     ("resource", RESOURCE_TARGETS),
     ("containerResource", RESOURCE_TARGETS),
@@ -144,7 +146,7 @@ const RESOURCE_TARGETS: Parts = &[
     ("targetAverageValue", &["target", "averageValue"]),
     ("container", &["container"]),
 ];
-/// The same for what was measured.
+/// Field mappings of current metric values, by metric source.
 const CURRENT_VALUES: [(&str, Parts); 5] = [
     ("resource", RESOURCE_VALUES),
     ("containerResource", RESOURCE_VALUES),
@@ -208,7 +210,7 @@ fn metrics_to_v2(metrics: &Value, kinds: &[(&str, Parts)]) -> Vec<Value> {
                     () if has("value") && !has("averageValue") => "Value",
                     () => "AverageValue",
                 };
-                // What `v1` cannot leave out says nothing.
+                // The field is required in `v1`, so zero means unset.
                 if *kind == "object" && has("averageValue") && target["value"] == "0" {
                     remove(&mut new["target"], "value");
                 }
@@ -226,7 +228,7 @@ fn cpu(percent: i64) -> Value {
     json!({"type": "Resource", "resource": {"name": "cpu", "target": target}})
 }
 
-/// Of CPU, where nothing is said. Source: `autoscaling.DefaultCPUUtilization`.
+/// Default target CPU utilization. Source: `autoscaling.DefaultCPUUtilization`.
 const CPU_PERCENT: i64 = 80;
 
 fn autoscaler_to_v2(object_: &mut Value) {
@@ -253,7 +255,7 @@ fn autoscaler_to_v2(object_: &mut Value) {
     if let Some(status) = object(object_, "status") {
         let utilization = status.get("currentCPUUtilizationPercentage").and_then(Value::as_i64);
         remove(status, "currentCPUUtilizationPercentage");
-        // The annotation knows more.
+        // The annotation takes precedence: it lists all metrics, not only CPU.
         let current = current.map(|current| metrics_to_v2(&current, &CURRENT_VALUES));
         let all = current.and_then(|current| well_formed("status", "currentMetrics", current.into())).or_else(|| {
             let cpu = json!({"name": "cpu", "current": {"averageUtilization": utilization?}});
@@ -285,7 +287,7 @@ fn autoscaler_to_v1(object_: &mut Value) {
             annotations.push((METRICS, metrics_to_v1(&others, &TARGETS)));
         }
         if let Some(behavior) = spec.get("behavior").filter(|behavior| behavior.is_object()).cloned() {
-            // Upstream writes its internal type.
+            // Upstream serializes its internal type.
             annotations.push((BEHAVIOR, of_type("autoscaling.v2.HorizontalPodAutoscalerBehavior", &behavior)));
         }
         remove(spec, "behavior");
@@ -312,7 +314,8 @@ fn autoscaler_to_v1(object_: &mut Value) {
     }
 }
 
-/// In their first beta, requests of claims had the fields of `exactly` themselves, and devices theirs in `basic`.
+/// Converts DRA objects from or to `v1beta1`, where a request has the fields of `exactly` inline and a device nests its
+/// fields under `basic`.
 fn devices(object_: &mut Value, from_beta: bool) {
     let Some(mut spec) = object(object_, "spec") else { return };
     let slice = spec.get("devices").is_some_and(Value::is_array);
@@ -327,7 +330,7 @@ fn devices(object_: &mut Value, from_beta: bool) {
         if item.contains_key("firstAvailable") {
             continue;
         }
-        // Slices are flat now, and requests are not.
+        // Later versions flatten the devices of slices and nest the requests of claims.
         if from_beta == slice {
             if let Some(Value::Object(fields)) = item.shift_remove(inside) {
                 item.extend(fields);
@@ -341,7 +344,7 @@ fn devices(object_: &mut Value, from_beta: bool) {
     }
 }
 
-/// Fields of an event: core name, name in `events.k8s.io`.
+/// Renamed Event fields: the core name and the name in `events.k8s.io`.
 const EVENT_FIELDS: [(&str, &str); 7] = [
     ("involvedObject", "regarding"),
     ("message", "note"),

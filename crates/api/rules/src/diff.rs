@@ -1,4 +1,4 @@
-//! Differences between two objects, for people: a unified diff of their indented JSON, as upstream's `diff.Diff` makes it.
+//! Human-readable diff of two objects: a unified diff of their indented JSON, like upstream's `diff.Diff`.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -7,14 +7,14 @@ use std::ops::Range;
 use coracle_api_meta::{Value, go_json};
 
 const CONTEXT_LINES: usize = 3;
-/// Of longer texts, all between the equal lines at both ends is shown as replaced.
+/// For longer inputs, everything between the common prefix and suffix is shown as replaced.
 const COMPARED_LINES_MAX: usize = 2000;
-/// Lines that are looked at for all equal blocks together. What is left then is shown as replaced.
+/// Total number of lines scanned in search of matching blocks. Whatever remains is shown as replaced.
 const LOOKED_AT_LINES_MAX: usize = 100_000;
-/// From this many lines on, those that are there too often are no start of a match.
+/// From this input length on, very frequent lines cannot start a match.
 const POPULAR_LINES_MIN: usize = 200;
 
-/// What must be done to `old` to get `new`; empty when they are equal.
+/// Returns the diff from `old` to `new`, which is empty if they are equal.
 #[must_use]
 pub fn diff(old: &Value, new: &Value) -> String {
     let (old, new) = (pretty(old), pretty(new));
@@ -41,7 +41,7 @@ enum Edit {
 
 type Line<'a> = (Edit, &'a str);
 
-/// Equal lines: where they begin in both texts, and how many they are.
+/// A run of equal lines: its start in the old text, its start in the new text, and its length.
 type Block = (usize, usize, usize);
 
 fn edits<'a>(old: &[&'a str], new: &[&'a str]) -> Vec<Line<'a>> {
@@ -64,7 +64,7 @@ fn equal_ends(old: &[&str], new: &[&str]) -> Vec<Block> {
     vec![(0, 0, head), (old.len() - tail, new.len() - tail, tail)]
 }
 
-/// The longest block, then the longest ones before and after it, and so on. Source: Python's `difflib`, which upstream uses.
+/// Finds the longest matching block, then repeats on both sides of it. Source: Python's `difflib`, which upstream uses.
 fn equal_blocks(old: &[&str], new: &[&str]) -> Vec<Block> {
     let mut places: BTreeMap<&str, Vec<usize>> = BTreeMap::new();
     for (column, line) in new.iter().enumerate() {
@@ -97,7 +97,7 @@ fn longest(
     columns: &Range<usize>,
 ) -> Block {
     let (mut row, mut column, mut length) = (rows.start, columns.start, 0);
-    // How long the run is that ends in each column of the row before.
+    // Length of the match that ends at each column of the previous row.
     let mut runs: BTreeMap<usize, usize> = BTreeMap::new();
     for at in rows.clone() {
         let mut next = BTreeMap::new();

@@ -1,13 +1,14 @@
-//! Small writes for defaulting: set what is not there.
+//! Helpers that modify object trees, mostly to set defaults.
 
 use coracle_api_meta::{Map, Value};
 
-/// The object of a field, when it is there.
+/// Returns the object in `field`, if there is one.
 pub fn object<'v>(value: &'v mut Value, field: &str) -> Option<&'v mut Value> {
     value.get_mut(field).filter(|value| value.is_object())
 }
 
-/// The object of a field, made when it is missing. `None` when `value` is no object or the field is something else.
+/// Returns the object in `field`, inserting an empty one if it is missing. Returns `None` if `value` or the field is
+/// not an object.
 pub fn make<'v>(value: &'v mut Value, field: &str) -> Option<&'v mut Value> {
     let fields = value.as_object_mut()?;
     if !fields.contains_key(field) {
@@ -20,7 +21,7 @@ pub fn make<'v>(value: &'v mut Value, field: &str) -> Option<&'v mut Value> {
     entry.is_object().then_some(entry)
 }
 
-/// The elements of a list field.
+/// Iterates over the elements of a list field.
 pub fn each<'v>(value: &'v mut Value, field: &str) -> impl Iterator<Item = &'v mut Value> {
     value.get_mut(field).and_then(Value::as_array_mut).into_iter().flatten()
 }
@@ -30,7 +31,7 @@ pub fn missing(value: &Value, field: &str) -> bool {
     value.get(field).is_none_or(Value::is_null)
 }
 
-/// Missing or an empty string: fields that are no pointers upstream.
+/// Returns true if the field is missing or an empty string, as an unset non-pointer field is in Go.
 #[must_use]
 pub fn blank(value: &Value, field: &str) -> bool {
     value.get(field).is_none_or(|value| value.is_null() || value.as_str() == Some(""))
@@ -45,21 +46,21 @@ pub fn put(value: &mut Value, field: &str, to: impl Into<Value>) {
     }
 }
 
-/// Sets a field that is missing.
+/// Sets a field if it is missing.
 pub fn fill(value: &mut Value, field: &str, to: impl Into<Value>) {
     if value.is_object() && missing(value, field) {
         put(value, field, to);
     }
 }
 
-/// Sets a field that is missing or empty.
+/// Sets a field if it is missing or empty.
 pub fn fill_blank(value: &mut Value, field: &str, to: &str) {
     if value.is_object() && blank(value, field) {
         put(value, field, to);
     }
 }
 
-/// Sets a field that is missing or 0.
+/// Sets a field if it is missing or 0.
 pub fn fill_zero(value: &mut Value, field: &str, to: i64) {
     let zero = value.get(field).is_none_or(|value| value.is_null() || value.as_i64() == Some(0));
     if value.is_object() && zero {
@@ -67,7 +68,7 @@ pub fn fill_zero(value: &mut Value, field: &str, to: i64) {
     }
 }
 
-/// Sets a field that is missing to `{}`: structs that upstream always writes.
+/// Sets a missing field to `{}`, for structs that upstream always serializes.
 pub fn fill_empty(value: &mut Value, field: &str) {
     fill(value, field, Value::Object(Map::new()));
 }
@@ -78,7 +79,7 @@ pub fn remove(value: &mut Value, field: &str) {
     }
 }
 
-/// Takes the field from `from`, or removes it when it is not there.
+/// Copies a field from `from`, or removes it if `from` does not have it.
 pub fn copy(value: &mut Value, from: &Value, field: &str) {
     match from.get(field) {
         Some(kept) if value.get(field) == Some(kept) => {}
@@ -87,7 +88,7 @@ pub fn copy(value: &mut Value, from: &Value, field: &str) {
     }
 }
 
-/// Takes a field of `metadata` from `from`.
+/// Like [`copy`], for a field of `metadata`.
 pub fn copy_meta(value: &mut Value, from: &Value, field: &str) {
     let Some(meta) = make(value, "metadata") else { return };
     match from.get("metadata") {

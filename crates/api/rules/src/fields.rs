@@ -1,4 +1,4 @@
-//! What field selectors may name, and what they see.
+//! Fields that field selectors support, and their values.
 
 use std::borrow::Cow;
 
@@ -56,13 +56,13 @@ pub(crate) const JOB: &[&str] = &["metadata.name", "metadata.namespace", "status
 pub(crate) const SIGNING_REQUEST: &[&str] = &["metadata.name", "spec.signerName"];
 pub(crate) const RESOURCE_SLICE: &[&str] = &["metadata.name", "spec.nodeName", "spec.driver"];
 
-/// True when lists of the kind can be selected by the field.
+/// Returns true if the kind supports `field` in field selectors.
 #[must_use]
 pub fn supported_field(gvk: &Gvk, field: &str) -> bool {
     crate::strategy(gvk).selectable_fields().contains(&field)
 }
 
-/// The value a selector compares; empty for what is not there.
+/// Returns the value that a field selector compares against, which is empty for a missing field.
 pub(crate) fn value<'a>(group: &str, kind: &str, object: &'a Value, field: &str) -> Cow<'a, str> {
     match (group, kind, field) {
         ("", "Pod", "spec.host") => plain(object, "spec.nodeName"),

@@ -1,4 +1,5 @@
-//! Formats of strings and numbers, each with upstream's texts (`k8s.io/apimachinery/pkg/util/validation`); empty means good.
+//! Format checks for strings and numbers, with upstream's messages (`k8s.io/apimachinery/pkg/util/validation`). Each
+//! check returns a list of messages, which is empty if the value is valid.
 
 use std::collections::HashSet;
 use std::net::{IpAddr, Ipv4Addr};
@@ -81,7 +82,7 @@ pub fn env_name(name: &str) -> Vec<String> {
     texts
 }
 
-/// Keys of config maps and secrets: they become file names.
+/// Checks a ConfigMap or Secret key, which is also used as a file name.
 #[must_use]
 pub fn config_key(key: &str) -> Vec<String> {
     let mut texts = one(key.len() > names::DNS1123_SUBDOMAIN_BYTES_MAX, "must be no more than 253 characters");
@@ -125,7 +126,7 @@ pub fn condition_reason(text: &str) -> Vec<String> {
     )
 }
 
-/// An address, as fields read it that are older than strict parsing: octets may have leading zeros.
+/// Parses an IP address leniently, allowing leading zeros in octets, for fields that predate strict parsing.
 #[must_use]
 pub fn parse_ip_sloppy(text: &str) -> Option<IpAddr> {
     if let Ok(ip) = text.parse() {
@@ -141,7 +142,7 @@ fn octet(text: &str) -> Option<u8> {
     digits.then(|| text.parse().ok()).flatten()
 }
 
-/// An address that all read alike, in any form. Source: `IsValidIPForLegacyField`.
+/// Checks that an IP address is unambiguous. It need not be canonical. Source: `IsValidIPForLegacyField`.
 #[must_use]
 pub fn ip_legacy(text: &str) -> Vec<String> {
     match text.parse() {
@@ -155,7 +156,7 @@ fn is_mapped(ip: IpAddr) -> bool {
     matches!(ip, IpAddr::V6(v6) if v6.to_ipv4_mapped().is_some())
 }
 
-/// An address in canonical form.
+/// Checks that an IP address is valid and canonical.
 #[must_use]
 pub fn ip(text: &str) -> Vec<String> {
     let texts = ip_legacy(text);
@@ -166,7 +167,7 @@ pub fn ip(text: &str) -> Vec<String> {
     }
 }
 
-/// An address and a prefix length. Bits beyond the prefix may be set.
+/// Parses a CIDR leniently into address and prefix length. Host bits may be set.
 #[must_use]
 pub fn parse_cidr_sloppy(text: &str) -> Option<(IpAddr, u8)> {
     let (ip, length) = text.split_once('/')?;
@@ -176,7 +177,7 @@ pub fn parse_cidr_sloppy(text: &str) -> Option<(IpAddr, u8)> {
     (length <= max).then_some((ip, length))
 }
 
-/// A network that all read alike, in any form. Source: `IsValidCIDRForLegacyField`.
+/// Checks that a CIDR is unambiguous. It need not be canonical. Source: `IsValidCIDRForLegacyField`.
 #[must_use]
 pub fn cidr_legacy(text: &str) -> Vec<String> {
     let Some((ip, length)) = parse_cidr_sloppy(text) else {
@@ -192,14 +193,14 @@ pub fn cidr_legacy(text: &str) -> Vec<String> {
     one(masked(ip, length) != ip, "must not have bits set beyond the prefix length")
 }
 
-/// Drops what is said against the form of addresses and networks that were there before.
+/// Drops format errors for IP addresses and CIDRs that the stored object already has.
 pub(crate) fn keep_old_forms(errors: &mut Vec<FieldError>, known: &[&str]) {
     let known: HashSet<&str> = known.iter().copied().collect();
     let is_known = |value: &Value| value.as_str().is_some_and(|text| !text.is_empty() && known.contains(text));
     errors.retain(|error| !(error.detail.starts_with("must not ") && is_known(&error.value)));
 }
 
-/// The address of a network.
+/// Returns the network address of `ip` for a prefix length.
 pub(crate) fn masked(ip: IpAddr, length: u8) -> IpAddr {
     match ip {
         IpAddr::V4(v4) => {
@@ -213,13 +214,13 @@ pub(crate) fn masked(ip: IpAddr, length: u8) -> IpAddr {
     }
 }
 
-/// True when the address is one of the network's.
+/// Returns true if the network contains `ip`.
 #[must_use]
 pub fn in_network(ip: IpAddr, network: IpAddr, length: u8) -> bool {
     ip.is_ipv4() == network.is_ipv4() && masked(ip, length) == masked(network, length)
 }
 
-/// A network in canonical form.
+/// Checks that a CIDR is valid and canonical.
 #[must_use]
 pub fn cidr(text: &str) -> Vec<String> {
     let texts = cidr_legacy(text);
@@ -230,7 +231,7 @@ pub fn cidr(text: &str) -> Vec<String> {
     }
 }
 
-/// An address of an interface with the length of its network's prefix, in canonical form.
+/// Checks that an interface address with prefix length is valid and canonical. Host bits may be set.
 #[must_use]
 pub fn interface_address(text: &str) -> Vec<String> {
     let Some((ip, length)) = parse_cidr_sloppy(text) else {
@@ -242,7 +243,7 @@ pub fn interface_address(text: &str) -> Vec<String> {
     one(canonical != text, format!("must be in canonical form ({canonical:?})"))
 }
 
-/// Paths inside a volume: no root, no `..`.
+/// Returns true if the path starts with `/`.
 #[must_use]
 pub fn is_absolute(path: &str) -> bool {
     path.starts_with('/')
@@ -253,7 +254,7 @@ pub fn has_backsteps(path: &str) -> bool {
     path.split('/').any(|part| part == "..")
 }
 
-/// The DNS name of service accounts: what a name part in `generateName` becomes for checking.
+/// Replaces the trailing dash of a `generateName` prefix with a letter, so that it can be validated as a name.
 #[must_use]
 pub fn mask_trailing_dash(name: &str) -> String {
     match name.strip_suffix('-') {

@@ -1,11 +1,11 @@
-//! Fields behind features that are off in 1.36: dropped from what is new, kept where they are already.
+//! Fields behind feature gates that are disabled in 1.36. They are dropped unless the stored object already uses them.
 //! Source: `dropDisabledFields` of the kinds, `pkg/features/kube_features.go`.
 
 use coracle_api_meta::{ObjectExt, Value};
 
 use crate::edit::{each, object, remove};
 
-/// Where objects of a kind hold the spec of a pod.
+/// Returns the path of the pod spec in objects of a kind, or an empty path if there is none.
 fn pod_spec_path(kind: &str) -> &'static [&'static str] {
     match kind {
         "Pod" => &["spec"],
@@ -18,7 +18,7 @@ fn pod_spec_path(kind: &str) -> &'static [&'static str] {
     }
 }
 
-/// Drops what the features do not let in; `old` is the object as it is stored.
+/// Drops the fields of disabled features from `new`. `old` is the stored object.
 pub(crate) fn drop_disabled(kind: &str, new: &mut Value, old: Option<&Value>) {
     if kind == "Lease" {
         // CoordinatedLeaderElection.
@@ -41,7 +41,7 @@ pub(crate) fn drop_disabled(kind: &str, new: &mut Value, old: Option<&Value>) {
         let strategy = rolling.iter().try_fold(&mut *new, |value, field| object(value, field));
         strategy.into_iter().for_each(|own| remove(own, "maxUnavailable"));
     }
-    // Nobody may set it any more.
+    // Deprecated and read-only.
     if kind == "EndpointSlice" {
         each(new, "endpoints").for_each(|endpoint| remove(endpoint, "deprecatedTopology"));
     }
@@ -78,7 +78,7 @@ pub(crate) fn drop_disabled(kind: &str, new: &mut Value, old: Option<&Value>) {
     }
 }
 
-/// DRAListTypeAttributes and DRANodeAllocatableResources.
+/// Drops the fields of DRAListTypeAttributes and DRANodeAllocatableResources.
 fn drop_from_devices(slice: &mut Value, old: Option<&Value>) {
     const LISTS: [&str; 4] = ["bools", "ints", "strings", "versions"];
     const MAPPINGS: &str = "nodeAllocatableResourceMappings";
@@ -98,7 +98,7 @@ fn drop_from_devices(slice: &mut Value, old: Option<&Value>) {
     }
 }
 
-/// The same for what is reported of a pod.
+/// Drops the fields of disabled features from a pod's status.
 pub(crate) fn drop_disabled_status(status: &mut Value, old: &Value) {
     const LISTS: [&str; 3] = ["containerStatuses", "initContainerStatuses", "ephemeralContainerStatuses"];
     // DRANodeAllocatableResources.

@@ -1,8 +1,8 @@
-//! What defaulting needs to know of image names.
+//! Image reference parsing, as far as defaulting of the pull policy needs it.
 
 const TAG_BYTES_MAX: usize = 128;
 
-/// True when the name stands for tag `latest`: it says so, or it has neither tag nor digest.
+/// Returns true if the reference has the tag `latest`, or has neither tag nor digest.
 #[must_use]
 pub fn is_latest(name: &str) -> bool {
     if !is_reference(name) {
@@ -16,12 +16,12 @@ pub fn is_latest(name: &str) -> bool {
     }
 }
 
-/// Whether the name can be read at all; what cannot is never `latest`. Source: `distribution/reference`.
+/// Returns true if the reference is valid. An invalid one never counts as `latest`. Source: `distribution/reference`.
 fn is_reference(name: &str) -> bool {
     let (name, digest) = name.split_once('@').map_or((name, None), |(name, digest)| (name, Some(digest)));
     let (place, last) = name.rsplit_once('/').map_or((None, name), |(place, last)| (Some(place), last));
     let (last, tag) = last.split_once(':').map_or((last, None), |(last, tag)| (last, Some(tag)));
-    // An image's own digest is no name.
+    // A bare image ID is not a valid repository name.
     let is_id = place.is_none() && tag.is_none() && digest.is_none() && last.len() == 64 && is_hex(last);
     is_component(last)
         && !is_id
@@ -34,7 +34,7 @@ fn is_reference(name: &str) -> bool {
         })
 }
 
-/// Small letters and digits, between them a dot, one or two underscores, or dashes.
+/// A path component: lowercase letters and digits, separated by a dot, one or two underscores, or dashes.
 fn is_component(text: &str) -> bool {
     let plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
     let between = |gap: &str| matches!(gap, "." | "_" | "__") || gap.bytes().all(|byte| byte == b'-');
@@ -67,7 +67,7 @@ fn is_tag(text: &str) -> bool {
         && !text.starts_with(['.', '-'])
 }
 
-/// One of the digests that there are, in small letters.
+/// A digest with a supported algorithm, in lowercase hex.
 fn is_digest(text: &str) -> bool {
     let Some((algorithm, hex)) = text.split_once(':') else { return false };
     matches!((algorithm, hex.len()), ("sha256", 64) | ("sha384", 96) | ("sha512", 128)) && is_hex(hex)

@@ -1,4 +1,5 @@
-//! Objects as upstream's findings show them: in its internal types, which have Go's names and all of their fields.
+//! Renders values as upstream's validation errors print them: as its internal Go types, with Go field names and every
+//! field present.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -7,7 +8,8 @@ use coracle_api_meta::{FieldError, Map, ObjectExt, Value};
 use coracle_api_schema::model::{Field, StructType};
 use coracle_api_schema::{ScalarKind, Type, TypeId, builtin};
 
-/// Served names, and internal ones that are more than those with a capital letter. `Type.name` goes before `name`.
+/// Pairs of JSON name and Go name, where the Go name is not just the capitalized JSON name. `Type.name` takes
+/// precedence over `name`.
 const NAMES: &str = "$ref=Ref $schema=Schema apiGroup=APIGroup apiGroups=APIGroups apiVersion=APIVersion apiVersions=APIVersions \
     awsElasticBlockStore=AWSElasticBlockStore bool=BoolValue bools=BoolValues caBundle=CABundle cel=CEL \
     cephfs=CephFS chapAuthDiscovery=DiscoveryCHAPAuth chapAuthSession=SessionCHAPAuth cidr=CIDR cidrs=CIDRs csi=CSI \
@@ -27,7 +29,7 @@ const NAMES: &str = "$ref=Ref $schema=Schema apiGroup=APIGroup apiGroups=APIGrou
     x-kubernetes-list-map-keys=XListMapKeys x-kubernetes-list-type=XListType x-kubernetes-map-type=XMapType \
     x-kubernetes-preserve-unknown-fields=XPreserveUnknownFields x-kubernetes-validations=XValidations";
 
-/// Fields that may be unset where they are served, and that are zero then internally.
+/// Fields that are pointers in the versioned type and plain values in the internal type.
 const VALUES: [(&str, &str); 5] = [
     ("RollingUpdateDaemonSet", "maxSurge"),
     ("RollingUpdateDaemonSet", "maxUnavailable"),
@@ -36,7 +38,7 @@ const VALUES: [(&str, &str); 5] = [
     ("RollingUpdateStatefulSetStrategy", "partition"),
 ];
 
-/// Fields of the types whose internal form has them in another order, has fewer or has those of the object around it.
+/// Field lists of internal types that reorder fields, omit some, or include fields of the enclosing type.
 const FIELDS: [(&str, &str); 5] = [
     (
         "JSONSchemaProps",
@@ -77,7 +79,7 @@ const FIELDS: [(&str, &str); 5] = [
     ),
 ];
 
-/// Brings the values that findings about an object show into their internal form.
+/// Converts the values in an object's validation errors to their internal form.
 pub(crate) fn show(object: &Value, errors: &mut [FieldError]) {
     let Some(root) = object.gvk().and_then(|gvk| builtin().kind(&gvk)) else { return };
     for error in errors {
@@ -94,7 +96,7 @@ pub(crate) fn show(object: &Value, errors: &mut [FieldError]) {
     }
 }
 
-/// What is at a path such as `spec.containers[0].securityContext`.
+/// The type and value at a field path such as `spec.containers[0].securityContext`.
 struct Place<'v> {
     ty: TypeId,
     pointer: bool,
@@ -130,7 +132,7 @@ impl<'v> Place<'v> {
     }
 }
 
-/// The internal form of a value of a type such as `core.v1.Taint`.
+/// Returns the internal form of a value of the named type, such as `core.v1.Taint`.
 pub(crate) fn of_type(name: &str, value: &Value) -> Value {
     let ty = builtin().named(&format!("io.k8s.api.{name}"));
     ty.map_or_else(|| value.clone(), |ty| internal(ty, value))
@@ -139,9 +141,9 @@ pub(crate) fn of_type(name: &str, value: &Value) -> Value {
 fn internal(ty: TypeId, value: &Value) -> Value {
     match (builtin().get(ty), value) {
         (Type::List(list), Value::Array(items)) => items.iter().map(|item| internal(list.item, item)).collect(),
-        // What is wrong with an element is sometimes told of the list.
+        // An error about an element is sometimes reported at the path of the list.
         (Type::List(list), Value::Object(_)) => internal(list.item, value),
-        // Some rules show another type than the path has.
+        // Some errors carry a value whose type differs from that of their path.
         (Type::Scalar(_), _) => value.clone(),
         (Type::Struct(_), Value::Object(fields)) if is_internal(fields) => value.clone(),
         (Type::Struct(own), Value::Object(fields)) if is_served(own) => {
@@ -161,12 +163,12 @@ fn internal(ty: TypeId, value: &Value) -> Value {
     }
 }
 
-/// Served names begin with small letters.
+/// Returns true if the fields are already converted: JSON names start with a lowercase letter.
 fn is_internal(fields: &Map) -> bool {
     fields.keys().next().is_some_and(|name| name.starts_with(|first: char| first.is_ascii_uppercase()))
 }
 
-/// Types of `metav1`, which have no internal form.
+/// Returns true for `metav1` types, which have no internal form.
 fn is_served(ty: &StructType) -> bool {
     ty.name.starts_with("io.k8s.apimachinery.")
 }
@@ -180,7 +182,7 @@ fn structure(ty: &StructType, fields: &Map) -> Map {
             (_, own) => fields.get(own).filter(|value| !value.is_null()).cloned(),
         };
         match value.map_or_else(|| zero(name, field), |value| internal(field.ty, &value)) {
-            // Embedded, and so without a name of its own.
+            // An embedded struct: its fields are inlined.
             Value::Object(metadata) if field.name == "metadata" => shown.extend(metadata),
             value => drop(shown.insert(go_name(name, &field.name), value)),
         }
@@ -194,7 +196,8 @@ fn fields_of<'t>(ty: &'t StructType, name: &str) -> Vec<&'t Field> {
     order.split(' ').filter_map(|field| ty.field(field).or_else(|| pod?.field(field))).collect()
 }
 
-/// The security context of a pod, with what is internally there and served beside it.
+/// Returns the pod security context with the fields that the internal type has there and the versioned type has in the
+/// pod spec.
 fn security_context(spec: &Map) -> Value {
     let mut context = spec.get("securityContext").and_then(Value::as_object).cloned().unwrap_or_default();
     for field in ["hostNetwork", "hostPID", "hostIPC", "shareProcessNamespace", "hostUsers"] {
@@ -203,7 +206,7 @@ fn security_context(spec: &Map) -> Value {
     Value::Object(context)
 }
 
-/// What Go has where nothing is said.
+/// Returns the Go zero value of a field.
 fn zero(owner: &str, field: &Field) -> Value {
     match builtin().get(field.ty) {
         _ if field.pointer && !VALUES.contains(&(owner, field.name.as_str())) => Value::Null,

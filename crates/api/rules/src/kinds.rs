@@ -1,4 +1,4 @@
-//! One row per built-in kind. What a row does not say is as in [`BASE`].
+//! The table of strategies, one row per built-in kind. Fields that a row omits come from [`BASE`].
 
 use coracle_api_meta::Value;
 
@@ -56,7 +56,7 @@ const STORAGE: Rules = Rules { group: "storage.k8s.io", ..CLUSTER };
 const RESOURCE: Rules = Rules { group: "resource.k8s.io", ..BASE };
 const NETWORKING: Rules = Rules { group: "networking.k8s.io", ..BASE };
 
-/// Custom resources, and kinds of aggregated servers that ask.
+/// The strategy for custom resources and any other kind without a row, such as those of aggregated API servers.
 pub(crate) static CUSTOM: Rules = Rules {
     namespaced: None,
     status: Status::Own,
@@ -357,7 +357,7 @@ pub(crate) static KINDS: &[Rules] = &[
         names: PathSegment,
         ..BASE
     },
-    // Access.
+    // RBAC and certificates.
     Rules { kind: "Role", default: other::role, validate: validate::rbac::role, ..RBAC },
     Rules {
         kind: "ClusterRole",
@@ -540,7 +540,7 @@ pub(crate) static KINDS: &[Rules] = &[
         warnings: validate::warnings::runtime_class,
         ..CLUSTER
     },
-    // Dynamic resources.
+    // Dynamic resource allocation.
     Rules {
         kind: "DeviceClass",
         namespaced: Some(false),
@@ -582,7 +582,7 @@ pub(crate) static KINDS: &[Rules] = &[
         create: prepare::resource_slice_create,
         ..RESOURCE
     },
-    // The API itself.
+    // API extension, flow control and admission.
     Rules {
         group: "apiextensions.k8s.io",
         kind: "CustomResourceDefinition",

@@ -1,28 +1,28 @@
-//! What is particular about each built-in kind: defaults, validation, what a write may change, field selectors, and how
-//! `kubectl get` shows it.
+//! Per-kind behavior of the built-in API: defaulting, validation, update strategies, field selectors and table
+//! printers.
 //!
-//! - [`strategy`] gives the [`Strategy`] of a kind. Kinds that have nothing particular, custom resources among them, get
-//!   one that only looks after `metadata`, `status` and `generation`.
-//! - [`table`] prints rows of server-side tables.
-//! - [`scale`] reads and writes `autoscaling/v1 Scale` of the kinds that have it.
-//! - [`qos`] and [`resources`] say what a pod needs.
-//! - [`convert`] turns kinds that are served in several versions into each other.
-//! - [`subresource`] holds the rules of pod bindings, evictions, token requests and other kinds that are never stored.
+//! - [`strategy`] returns the [`Strategy`] of a kind. Kinds without their own, such as custom resources, get a generic
+//!   one that handles only `metadata`, `status` and `generation`.
+//! - [`table`] prints the rows of server-side tables (`kubectl get`).
+//! - [`scale`] reads and writes the `autoscaling/v1` Scale subresource.
+//! - [`qos`] and [`resources`] compute a pod's QoS class and total resources.
+//! - [`convert`] converts kinds that are served in several versions.
+//! - [`subresource`] validates bindings, token requests, access reviews and other kinds that are never stored.
 //!
-//! How a registry writes with it:
-//! 1. create: decode, [`Strategy::default`], fill `name` (from `generateName`), `namespace`, `uid` and
-//!    `creationTimestamp`, drop what clients may not send, [`Strategy::prepare_for_create`], admit, default again when
-//!    admission changed it, [`Strategy::validate_create`].
-//! 2. update: decode, default, [`Strategy::prepare_for_update`] (which carries the status over), admit,
-//!    [`Strategy::count_generation`], [`Strategy::validate_update`]. Subresources go through
+//! A registry uses a strategy as follows:
+//! 1. Create: decode, [`Strategy::default`], set `name` (from `generateName`), `namespace`, `uid` and
+//!    `creationTimestamp`, drop fields that clients may not set, [`Strategy::prepare_for_create`], run admission,
+//!    default again if admission changed the object, [`Strategy::validate_create`].
+//! 2. Update: decode, default, [`Strategy::prepare_for_update`] (which keeps the stored status), run admission,
+//!    [`Strategy::update_generation`], [`Strategy::validate_update`]. Subresources use
 //!    [`Strategy::prepare_for_subresource_update`] and [`Strategy::validate_subresource_update`].
-//! 3. The resource version, its absence included, is the registry's business.
+//! 3. The registry itself checks the resource version, including its absence.
 //!
-//! The key decision: rules work on object trees, not on typed views, so that one write path serves every kind. The cost is
-//! that a rule must not assume anything about the shape; [`at::At`] reads wrong shapes as missing ones. Decoding by schema
-//! comes first and reports those.
+//! Strategies work on JSON trees instead of typed structs, so that one write path serves every kind. In return they
+//! cannot assume anything about an object's shape: [`cursor::Cursor`] treats a value of the wrong type as missing.
+//! Schema decoding runs first and reports such values.
 //!
-//! This crate never knows HTTP, storage, time of day or chance.
+//! This crate does no IO and uses no clock or random source.
 
 pub mod at;
 pub mod convert;

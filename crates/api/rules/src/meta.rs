@@ -1,4 +1,4 @@
-//! Rules of `metadata`. Source: `k8s.io/apimachinery/pkg/api/validation/objectmeta.go`.
+//! Validation of `metadata`. Source: `k8s.io/apimachinery/pkg/api/validation/objectmeta.go`.
 
 use std::collections::BTreeSet;
 
@@ -7,25 +7,25 @@ use coracle_api_meta::{FieldPath, ObjectExt, Value, names};
 use crate::at::{At, Errors, brief};
 use crate::formats::mask_trailing_dash;
 
-/// What names of a kind look like.
+/// The format of a kind's object names.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NameRule {
-    /// `a.b-c`: most kinds.
+    /// RFC 1123 subdomain, such as `a.b-c`: most kinds.
     Subdomain,
-    /// RFC 1123 label: namespaces, services.
+    /// RFC 1123 label: Namespaces and Services.
     Label,
     /// RFC 1035 label.
     Label1035,
-    /// As `Subdomain`, checked by the declared rules of the kind: a prefix may be anything that a path can hold.
+    /// Like `Subdomain`, for kinds with declarative validation: `generateName` may be any path segment prefix.
     LongName,
-    /// Anything that can stand in a path: RBAC kinds.
+    /// Any valid URL path segment: RBAC kinds.
     PathSegment,
-    /// Names of resource slices and the like: subdomains with `/`-separated parts are not names of objects, so this is any text.
+    /// Any string. The kind validates its names itself, if at all.
     Any,
 }
 
 impl NameRule {
-    /// `prefix`: the name is a `generateName`.
+    /// Returns the problems with a name. `prefix` is true if it is a `generateName`.
     #[must_use]
     pub fn check(self, name: &str, prefix: bool) -> Vec<String> {
         let masked = if prefix { mask_trailing_dash(name) } else { name.to_owned() };
@@ -47,12 +47,12 @@ impl NameRule {
     }
 }
 
-/// All annotations of an object together.
+/// Limit on the total size of an object's annotations.
 pub const ANNOTATIONS_BYTES_MAX: usize = 256 * 1024;
 pub const FIELD_MANAGER_BYTES_MAX: usize = 128;
 const SUBRESOURCE_BYTES_MAX: usize = 256;
 
-/// `metadata` of a new object, whose name is made already.
+/// Validates the `metadata` of a new object, after its name has been generated.
 #[must_use]
 pub fn validate_object_meta(meta: &Value, namespaced: bool, rule: NameRule, path: &FieldPath) -> Errors {
     let mut errors = Errors::new();
@@ -90,7 +90,7 @@ pub(crate) fn check(meta: &At<'_>, namespaced: bool, rule: NameRule, errors: &mu
     managed_fields(&meta.get("managedFields"), errors);
 }
 
-/// An object that stands inside a custom resource (`x-kubernetes-embedded-resource`), at `path`.
+/// Validates an object embedded in a custom resource (`x-kubernetes-embedded-resource`) at `path`.
 /// Source: `k8s.io/apiextensions-apiserver/pkg/apiserver/schema/objectmeta`.
 #[must_use]
 pub fn validate_embedded(object: &Value, path: &FieldPath) -> Errors {
@@ -120,7 +120,7 @@ pub fn validate_embedded(object: &Value, path: &FieldPath) -> Errors {
     errors
 }
 
-/// `metadata` of a changed object. That the resource version is there and right is the registry's to see.
+/// Validates an update of `metadata`. The registry checks the resource version.
 #[must_use]
 pub fn validate_object_meta_update(new: &Value, old: &Value, path: &FieldPath) -> Errors {
     let mut errors = Errors::new();
@@ -145,7 +145,7 @@ pub(crate) fn check_update(new: &At<'_>, old: &At<'_>, errors: &mut Errors) {
     managed_fields(&new.get("managedFields"), errors);
 }
 
-/// A map of labels.
+/// Validates a map of labels.
 pub fn labels(labels: &At<'_>, errors: &mut Errors) {
     for (key, value) in labels.entries() {
         label_name(labels, key, errors);
@@ -177,7 +177,7 @@ pub(crate) fn annotations(annotations: &At<'_>, errors: &mut Errors) {
 fn owner_references(references: &At<'_>, errors: &mut Errors) {
     let mut controller: Option<String> = None;
     for reference in references.items() {
-        // Upstream names the list here, and not the element.
+        // Upstream reports the path of the list, not of the element.
         let part = |field: &'static str| references.with(reference.value()).get(field);
         let version = reference.text("apiVersion").rsplit('/').next().unwrap_or_default();
         if version.is_empty() {
@@ -251,7 +251,7 @@ fn managed_fields(entries: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// The name of a field manager, as request options and managed fields have it.
+/// Validates the name of a field manager, in request options or managed fields.
 pub fn field_manager(manager: &At<'_>, errors: &mut Errors) {
     let name = manager.str();
     if name.len() > FIELD_MANAGER_BYTES_MAX {
@@ -262,7 +262,7 @@ pub fn field_manager(manager: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// A `metav1.LabelSelector`.
+/// Validates a `metav1.LabelSelector`.
 pub fn label_selector(selector: &At<'_>, errors: &mut Errors) {
     labels(&selector.get("matchLabels"), errors);
     for term in selector.get("matchExpressions").items() {
@@ -274,7 +274,7 @@ pub fn label_selector(selector: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// Whether a requirement of a selector has values when its operator asks for some.
+/// Checks that a selector requirement has values exactly when its operator takes them.
 pub(crate) fn operator_values(term: &At<'_>, errors: &mut Errors) {
     let values = term.get("values");
     match term.text("operator") {
@@ -288,7 +288,7 @@ pub(crate) fn operator_values(term: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// Key and values of a requirement on labels.
+/// Validates the key and values of a label selector requirement.
 pub(crate) fn label_term(term: &At<'_>, errors: &mut Errors) {
     label_name(&term.get("key"), term.text("key"), errors);
     for value in term.get("values").items() {
@@ -296,7 +296,7 @@ pub(crate) fn label_term(term: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// `metav1.Condition` lists.
+/// Validates a list of `metav1.Condition`.
 pub fn conditions(conditions: &At<'_>, errors: &mut Errors) {
     let mut seen = BTreeSet::new();
     for condition in conditions.items() {

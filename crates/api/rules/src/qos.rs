@@ -1,10 +1,10 @@
-//! The quality of service class of a pod. Source: `pkg/apis/core/v1/helper/qos`.
+//! The QoS class of a pod. Source: `pkg/apis/core/v1/helper/qos`.
 
 use coracle_api_meta::Value;
 
 use crate::resources::{Amounts, add, amounts};
 
-/// `Guaranteed`, `Burstable` or `BestEffort`.
+/// Returns the pod's QoS class: `Guaranteed`, `Burstable` or `BestEffort`.
 #[must_use]
 pub fn class(pod: &Value) -> &'static str {
     let Some(spec) = pod.get("spec") else { return "BestEffort" };
@@ -36,7 +36,7 @@ fn items<'v>(spec: &'v Value, list: &str) -> impl Iterator<Item = &'v Value> {
     spec.get(list).and_then(Value::as_array).into_iter().flatten()
 }
 
-/// Only cpu and memory count, and only above zero.
+/// Returns the quantities that affect the QoS class: positive CPU and memory.
 fn compute(list: Option<&Value>) -> Amounts {
     let mut found = amounts(list);
     found

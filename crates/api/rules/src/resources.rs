@@ -7,10 +7,10 @@ use coracle_api_meta::{Map, Quantity, Value};
 use crate::edit::object;
 use crate::same::quantity;
 
-/// Amounts by resource name.
+/// Quantities by resource name.
 pub type Amounts = BTreeMap<String, Quantity>;
 
-/// The quantities of a `requests`, `limits`, `capacity` or `hard` map. What is no quantity is left out.
+/// Parses a `requests`, `limits`, `capacity` or `hard` map, skipping values that are not quantities.
 #[must_use]
 pub fn amounts(list: Option<&Value>) -> Amounts {
     let entries = list.and_then(Value::as_object).into_iter().flatten();
@@ -24,7 +24,7 @@ pub fn add(total: &mut Amounts, more: &Amounts) {
     }
 }
 
-/// The greater of both, per name.
+/// Sets each entry of `total` to the maximum of both lists.
 pub fn raise(total: &mut Amounts, other: &Amounts) {
     for (name, amount) in other {
         let old = total.get(name).copied();
@@ -39,7 +39,7 @@ pub fn to_value(amounts: &Amounts) -> Value {
     Value::Object(amounts.iter().map(|(name, amount)| (name.clone(), amount.to_string().into())).collect())
 }
 
-/// Writes each quantity of the map at `field` as the API shows it, rounded up to thousandths.
+/// Rewrites each quantity of the map in `field` in canonical form, rounded up to milli-units.
 pub fn canonical_list(owner: &mut Value, field: &str) {
     let Some(list) = object(owner, field) else { return };
     for value in list.as_object_mut().into_iter().flat_map(Map::values_mut) {
@@ -52,20 +52,20 @@ pub fn canonical_list(owner: &mut Value, field: &str) {
     }
 }
 
-/// Resource lists keep thousandths; anything finer is rounded up.
+/// Rounds up to milli-units, the precision of resource lists.
 fn canonical(amount: &Quantity) -> Quantity {
     let millis = amount.milli_value();
     let exact = Quantity::from_millis(millis);
     if exact == *amount || millis == i64::MAX || millis == i64::MIN { *amount } else { exact }
 }
 
-/// `requests` and `limits`.
+/// Canonicalizes `requests` and `limits`.
 pub fn canonical_requirements(requirements: &mut Value) {
     canonical_list(requirements, "requests");
     canonical_list(requirements, "limits");
 }
 
-/// Resources that `spec.resources` of a pod may name.
+/// Returns true for resources that a pod's `spec.resources` supports.
 #[must_use]
 pub fn is_pod_level(name: &str) -> bool {
     matches!(name, "cpu" | "memory") || name.starts_with("hugepages-")
@@ -75,14 +75,14 @@ fn list<'v>(spec: &'v Value, field: &str) -> &'v [Value] {
     spec.get(field).and_then(Value::as_array).map(Vec::as_slice).unwrap_or_default()
 }
 
-/// True for init containers that keep running beside the others.
+/// Returns true for a restartable init container.
 #[must_use]
 pub fn is_sidecar(container: &Value) -> bool {
     container.get("restartPolicy").and_then(Value::as_str) == Some("Always")
 }
 
-/// What the containers need together: the running ones and the sidecars, or the largest moment of the start.
-/// `which` is `requests` or `limits`.
+/// Returns the total of a pod's containers: regular containers plus sidecars, or the peak during initialization if that
+/// is higher. `field` is `requests` or `limits`.
 #[must_use]
 pub fn container_total(spec: &Value, which: &str) -> Amounts {
     let of = |container: &Value| amounts(container.get("resources").and_then(|own| own.get(which)));
@@ -106,8 +106,8 @@ pub fn container_total(spec: &Value, which: &str) -> Amounts {
     total
 }
 
-/// What the scheduler and quota count for a pod: containers, pod-level resources where set, and overhead.
-/// `which` is `requests` or `limits`. Takes a pod's `spec`.
+/// Returns the total that the scheduler and quota use for a pod `spec`: containers, or pod-level resources where set,
+/// plus overhead. `field` is `requests` or `limits`.
 #[must_use]
 pub fn pod_total(spec: &Value, which: &str) -> Amounts {
     let mut total = container_total(spec, which);

@@ -1,9 +1,9 @@
-//! Whether two values mean the same, as upstream's `Semantic.DeepEqual` sees it: a missing field, `null`, and an empty
-//! string, list, map or zero are one; quantities are left to whoever knows that they are quantities.
+//! Semantic equality, like upstream's `Semantic.DeepEqual`: a missing field, `null` and an empty string, list or map
+//! are equal. Quantities are compared by value only on request.
 
 use coracle_api_meta::{Quantity, Value};
 
-/// What Go leaves out of JSON.
+/// Returns true for Go zero values, which `omitempty` drops from JSON.
 #[must_use]
 pub fn is_zero(value: &Value) -> bool {
     match value {
@@ -16,8 +16,8 @@ pub fn is_zero(value: &Value) -> bool {
     }
 }
 
-/// Equal up to what is left out. A field that is set to zero differs from a missing one (it may be a pointer);
-/// empty containers and strings do not.
+/// Compares two values, ignoring omitted fields. Empty strings, lists and maps equal a missing field; `0` and `false`
+/// do not, because the field may be a pointer.
 #[must_use]
 pub fn same(a: &Value, b: &Value) -> bool {
     match (a, b) {
@@ -43,7 +43,7 @@ fn is_void(value: &Value) -> bool {
     }
 }
 
-/// As [`same`], reading both sides as quantities where they are such.
+/// Like [`semantic_eq`], but compares by value where both sides parse as quantities.
 #[must_use]
 pub fn same_quantities(a: &Value, b: &Value) -> bool {
     match (a, b) {
@@ -58,7 +58,7 @@ pub fn same_quantities(a: &Value, b: &Value) -> bool {
     }
 }
 
-/// The quantity that a string or number stands for.
+/// Parses a string or number as a quantity.
 #[must_use]
 pub fn quantity(value: &Value) -> Option<Quantity> {
     match value {

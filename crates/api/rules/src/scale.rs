@@ -1,4 +1,4 @@
-//! `autoscaling/v1 Scale` of the kinds that have replicas.
+//! The `autoscaling/v1` Scale subresource of built-in kinds.
 
 use coracle_api_meta::{FieldError, Gvk, LabelSelector, Map, ObjectExt, Value};
 use coracle_json::json;
@@ -7,7 +7,7 @@ use crate::at::{At, Errors};
 use crate::edit::{make, put};
 use crate::meta;
 
-/// True for kinds with subresource `scale`.
+/// Returns true for kinds with a `scale` subresource.
 #[must_use]
 pub fn has_scale(gvk: &Gvk) -> bool {
     matches!(
@@ -16,7 +16,7 @@ pub fn has_scale(gvk: &Gvk) -> bool {
     )
 }
 
-/// The Scale of an object.
+/// Returns the Scale of an object.
 #[must_use]
 pub fn get(object: &Value) -> Value {
     let mut metadata = Map::new();
@@ -49,7 +49,7 @@ fn selector(object: &Value) -> String {
     LabelSelector::from_value(selector).map(|selector| selector.to_string()).unwrap_or_default()
 }
 
-/// Writes the replicas of a Scale into the object. Metadata, the resource version included, is left to the registry.
+/// Copies the replica count of a Scale into the object. The registry handles metadata, including the resource version.
 pub fn put_into(object: &mut Value, scale: &Value) {
     let replicas = scale.at(&["spec", "replicas"]).and_then(Value::as_i64).unwrap_or_default();
     if let Some(spec) = make(object, "spec") {
@@ -57,12 +57,12 @@ pub fn put_into(object: &mut Value, scale: &Value) {
     }
 }
 
-/// Rules of a sent Scale.
+/// Validates a Scale sent by a client.
 #[must_use]
 pub fn validate(scale: &Value) -> Vec<FieldError> {
     let mut errors = Errors::new();
     let root = At::root(scale);
-    // Custom resources may be of the whole cluster. The namespace is held against the path before.
+    // Custom resources may be cluster-scoped. The caller has already checked the namespace against the request path.
     let namespaced = !root.dig("metadata.namespace").is_empty();
     meta::check(&root.get("metadata"), namespaced, meta::NameRule::Subdomain, &mut errors);
     let replicas = root.dig("spec.replicas");

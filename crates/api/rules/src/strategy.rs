@@ -1,4 +1,4 @@
-//! The interface of rules, and the one implementation that all kinds share: a row of functions.
+//! The [`Strategy`] trait and its single, table-driven implementation.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -12,58 +12,62 @@ use crate::kinds::{CUSTOM, KINDS};
 use crate::meta::{self, NameRule};
 use crate::same::same;
 
-/// The rules of one kind.
+/// Defaulting, preparation and validation of one kind.
 pub trait Strategy: Send + Sync {
-    /// Fills what is not there. Idempotent; also right for objects that are read from storage.
+    /// Sets default values. Idempotent, and also suitable for objects read from storage.
     fn default(&self, object: &mut Value);
-    /// As `default`, for what became of `old`, which was stored and so has its defaults.
+    /// Like `default`, for an update of the stored object `old`, which already has its defaults.
     fn default_changed(&self, new: &mut Value, old: &Value);
-    /// Drops what a client may not set, and sets what the server owns. Wants `name` and `uid`.
+    /// Clears fields that clients may not set and sets those that the server owns. `name` and `uid` must be set.
     fn prepare_for_create(&self, object: &mut Value);
-    /// Carries over what an update of the main resource cannot change.
+    /// Restores the fields that an update of the main resource cannot change.
     fn prepare_for_update(&self, new: &mut Value, old: &Value);
-    /// One more when the wishes of the object changed. Not for writes of `status`.
+    /// Increments `metadata.generation` if the desired state changed. Not called for `status` updates.
+    // RENAME: update_generation
     fn count_generation(&self, new: &mut Value, old: &Value);
-    /// `status` as far as the kind has it, and the metadata that the kind lets through.
+    /// Restores everything except `status` and the metadata that the kind lets status updates change.
     fn prepare_for_status_update(&self, new: &mut Value, old: &Value);
     fn validate_create(&self, object: &Value) -> Vec<FieldError>;
     fn validate_update(&self, new: &Value, old: &Value) -> Vec<FieldError>;
     fn validate_status_update(&self, new: &Value, old: &Value) -> Vec<FieldError>;
 
-    /// As the status pair, for any subresource that holds the object: `status`, `ephemeralcontainers`, `resize`,
-    /// `finalize`, `approval`.
+    /// Like `prepare_for_status_update`, for any subresource whose body is the object itself: `status`,
+    /// `ephemeralcontainers`, `resize`, `finalize` or `approval`.
     fn prepare_for_subresource_update(&self, subresource: &str, new: &mut Value, old: &Value);
     fn validate_subresource_update(&self, subresource: &str, new: &Value, old: &Value) -> Vec<FieldError>;
 
-    /// PUT on a name that is not there creates.
+    /// Returns true if a PUT creates an object that does not exist.
     fn allow_create_on_update(&self) -> bool;
-    /// PUT without a resource version overwrites.
+    /// Returns true if a PUT without a resource version overwrites the object.
     fn allow_unconditional_update(&self) -> bool;
-    /// The longest base of a generated name that leaves room for five letters.
+    /// Returns the maximum length of a `generateName` prefix, which leaves room for a five-character suffix.
     fn generate_name_bytes_max(&self) -> usize {
         58
     }
     fn warnings_on_create(&self, object: &Value) -> Vec<String>;
     fn warnings_on_update(&self, new: &Value, old: &Value) -> Vec<String>;
-    /// Writes of other subresources warn of nothing.
+    /// Returns warnings for a `status` update. Other subresources have no warnings.
     fn warnings_on_status_update(&self, new: &Value) -> Vec<String>;
-    /// Deletion waits for the grace period: pods.
+    /// Returns true if deletion waits for a grace period, which it does only for pods.
     fn graceful_deletion(&self) -> bool;
-    /// Seconds to wait before a deletion is final; `asked` comes from the delete options. 0 for all but pods.
+    /// Returns the deletion grace period in seconds; 0 for all kinds but pods. `requested` comes from `DeleteOptions`.
     fn grace_seconds(&self, object: &Value, asked: Option<i64>) -> i64;
-    /// Deletion without a propagation policy leaves the dependents.
+    /// Returns true if deletion orphans dependents when no propagation policy is given.
     fn orphans_dependents(&self) -> bool;
-    /// Names that field selectors may use, `metadata.name` and `metadata.namespace` included.
+    /// Returns the fields that field selectors may use, including `metadata.name` and `metadata.namespace`.
     fn selectable_fields(&self) -> &'static [&'static str];
-    /// The value of a selectable field.
+    /// Returns the value of a selectable field.
     fn field_value<'a>(&self, object: &'a Value, field: &str) -> Cow<'a, str>;
-    /// Fields (dotted) that writes of `subresource` (empty: the main resource) cannot set; server-side apply does not own them.
+    /// Returns the dotted paths that a write to `subresource` (empty for the main resource) cannot set. Server-side
+    /// apply takes no ownership of them.
     fn reset_fields(&self, subresource: &str) -> &'static [&'static str];
-    /// Where writes of `subresource` set few fields: these (dotted, `*` for any item). Empty: all but `reset_fields`.
+    /// Returns the only dotted paths (`*` for any item) that a write to `subresource` can set. If empty, it can set all
+    /// but `reset_fields`.
+    // RENAME: writable_fields
     fn only_fields(&self, subresource: &str) -> &'static [&'static str];
 }
 
-/// The rules of a kind.
+/// Returns the strategy of a kind.
 #[must_use]
 pub fn strategy(gvk: &Gvk) -> &'static dyn Strategy {
     let wanted = |row: &&Rules| {
@@ -72,31 +76,31 @@ pub fn strategy(gvk: &Gvk) -> &'static dyn Strategy {
     KINDS.iter().find(wanted).unwrap_or(&CUSTOM)
 }
 
-/// What becomes of `status`.
+/// How writes to the main resource treat `status`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Status {
-    /// The kind has none.
+    /// The kind has no status subresource.
     None,
-    /// Dropped on create, kept on update.
+    /// Cleared on create, preserved on update.
     Own,
-    /// As sent on create, kept on update.
+    /// Accepted on create, preserved on update.
     KeptOnCreate,
 }
 
-/// What writes of `status` do to metadata.
+/// Which metadata a `status` update may change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum StatusMeta {
-    /// Labels, annotations, finalizers and owners are written.
+    /// Labels, annotations, finalizers and owner references.
     Written,
-    /// As `Written`, without labels.
+    /// Like `Writable`, except labels.
     LabelsKept,
-    /// As `Written`, without owners; a deletion never shows.
+    /// Like `Writable`, except owner references and the deletion timestamp and grace period.
     Pod,
-    /// Only managed fields change.
+    /// Only managed fields.
     Kept,
 }
 
-/// When an update is checked like a new object: before what must not change, after it, or not at all.
+/// When an update also runs create validation: before update validation, after it, or never.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Revalidates {
     First,
@@ -106,29 +110,29 @@ pub enum Revalidates {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Generation {
-    /// The kind does not count; what the client sent on create stays.
+    /// Not tracked; the value sent on create is kept.
     None,
-    /// 1, for ever.
+    /// Always 1.
     One,
-    /// Counts changes of one top-level field.
+    /// Incremented when the given top-level field changes.
     Of(&'static str),
-    /// As `Of`, from 0: new objects have none.
+    /// Like `OnChange`, but unset on new objects.
     Later(&'static str),
-    /// Counts changes of `spec` and of annotations.
+    /// Incremented when `spec` or annotations change.
     SpecAndAnnotations,
-    /// Counts changes of everything but metadata and status.
+    /// Incremented when anything but metadata and status changes.
     AllButMeta,
-    /// As `AllButMeta`, and of labels.
+    /// Like `AllButMeta`, and also when labels change.
     AllAndLabels,
 }
 
-/// One kind. The table is in [`crate::kinds`].
+/// The strategy of one kind: a row of the table in [`crate::kinds`].
 pub(crate) struct Rules {
     pub group: &'static str,
-    /// Empty: every version.
+    /// Empty matches every version.
     pub version: &'static str,
     pub kind: &'static str,
-    /// `None`: as the object says (custom resources).
+    /// `None` for custom resources, where the object's namespace decides.
     pub namespaced: Option<bool>,
     pub names: NameRule,
     pub default: fn(&mut Value),
@@ -139,7 +143,8 @@ pub(crate) struct Rules {
     pub update: fn(&mut Value, &Value),
     pub status_update: fn(&mut Value, &Value),
     pub validate: fn(&At<'_>, &mut Errors),
-    /// Upstream's update rules include those of creation for most kinds; where not, `validate_update` says all.
+    /// For most kinds, upstream's update validation includes create validation. For the others, `validate_update` is
+    /// complete.
     pub revalidates: Revalidates,
     pub validate_update: fn(&At<'_>, &At<'_>, &mut Errors),
     pub validate_status: fn(&At<'_>, &At<'_>, &mut Errors),
@@ -157,14 +162,14 @@ impl Rules {
         self.namespaced.unwrap_or_else(|| !object.namespace().is_empty())
     }
 
-    /// Manifests may name a namespace for kinds that have none.
+    /// Clears the namespace of a cluster-scoped object, which manifests may set.
     fn drop_namespace(&self, object: &mut Value) {
         if self.namespaced == Some(false) {
             object.remove_meta("namespace");
         }
     }
 
-    /// The kinds whose metadata goes through `core/validation` upstream, where finalizers need a domain.
+    /// Returns true for kinds whose metadata upstream validates in `core/validation`, where finalizers need a domain.
     fn checks_short_finalizers(&self) -> bool {
         const PLAIN: [&str; 5] =
             ["apiextensions.k8s.io", "apiregistration.k8s.io", "coordination.k8s.io", "node.k8s.io", "policy"];
@@ -175,13 +180,13 @@ impl Rules {
             && !PLAIN.contains(&self.group)
     }
 
-    /// What holds for metadata after every change. Source: `validateCommonFields` of `k8s.io/apiserver/pkg/registry/rest`.
+    /// Validates metadata on every update. Source: `validateCommonFields` of `k8s.io/apiserver/pkg/registry/rest`.
     fn check_common(&self, object: &Value, new: &At<'_>, old: &At<'_>, errors: &mut Errors) {
         meta::check(&new.get(META), self.is_namespaced(object), NameRule::PathSegment, errors);
         meta::check_update(&new.get(META), &old.get(META), errors);
     }
 
-    /// What the rules of the kind say of a changed object.
+    /// Runs the kind's own validation of an update.
     fn check_change(&self, new: &At<'_>, old: &At<'_>, errors: &mut Errors) {
         if self.revalidates == Revalidates::First {
             (self.validate)(new, errors);
@@ -192,8 +197,8 @@ impl Rules {
         }
     }
 
-    /// Drops the findings that the stored object gives as well: rules may be stricter than when it was made, and who
-    /// changes something else can do nothing about it.
+    /// Validation ratcheting: drops errors that the stored object also has. Validation may have become stricter since
+    /// it was created, and that must not block unrelated updates.
     fn forgive(&self, old: &At<'_>, errors: &mut Errors) {
         if errors.is_empty() {
             return;
@@ -207,7 +212,7 @@ impl Rules {
     }
 
     fn changed(&self, new: &Value, old: &Value) -> bool {
-        // Objects come here as they are stored: what is empty and still there is a pointer, and says something.
+        // Both objects are in stored form, so an empty value that is still present is a non-nil pointer and counts.
         let part = |field: &str| new.get(field).unwrap_or(&Value::Null) != old.get(field).unwrap_or(&Value::Null);
         let meta = |field: &str| {
             !same(new.at(&[META, field]).unwrap_or(&Value::Null), old.at(&[META, field]).unwrap_or(&Value::Null))
@@ -231,13 +236,14 @@ fn differs_in_metadata_alone(new: &Value, old: &Value) -> bool {
     new.len() == old.len() && new.iter().all(|(field, value)| field == META || old.get(field) == Some(value))
 }
 
-/// Whether finalizers, owners and the like are all that changed: the rules of no kind look at them.
+/// Returns true if only metadata other than labels and annotations changed, such as finalizers or owner references. No
+/// kind-specific validation reads those.
 fn differs_in_ties_alone(new: &Value, old: &Value) -> bool {
     let is_kept = |field: &str| new.at(&[META, field]) == old.at(&[META, field]);
     differs_in_metadata_alone(new, old) && ["labels", "annotations"].into_iter().all(is_kept)
 }
 
-/// Replaces all but metadata and status by what was there.
+/// Restores everything but metadata and status from `old`.
 fn keep_all_but_status(new: &mut Value, old: &Value) {
     let keys: Vec<String> = new.as_object().into_iter().flatten().map(|(key, _)| key.clone()).collect();
     let fixed = |key: &str| matches!(key, "apiVersion" | "kind" | META | "status");
@@ -249,7 +255,7 @@ fn keep_all_but_status(new: &mut Value, old: &Value) {
     }
 }
 
-/// Metadata that `ResetObjectMetaForStatus` carries over.
+/// Metadata fields that `ResetObjectMetaForStatus` restores.
 pub(crate) const META_OF_SPEC: [&str; 6] =
     ["deletionTimestamp", "generation", "labels", "annotations", "finalizers", "ownerReferences"];
 
@@ -334,7 +340,7 @@ impl Strategy for Rules {
     fn validate_update(&self, new: &Value, old: &Value) -> Vec<FieldError> {
         let mut errors = Errors::new();
         let (object, new, old) = (new, At::root(new), At::root(old));
-        // Upstream looks at metadata for all kinds, and once more for each.
+        // Upstream validates metadata once generically and once more per kind.
         self.check_common(object, &new, &old, &mut errors);
         meta::check_update(&new.get(META), &old.get(META), &mut errors);
         if self.checks_short_finalizers() {
@@ -444,7 +450,7 @@ impl Strategy for Rules {
             ("status", _, StatusMeta::LabelsKept) => &["spec", "metadata.labels"],
             ("status", _, StatusMeta::Pod) => &["spec", "metadata.deletionTimestamp", "metadata.ownerReferences"],
             ("status", _, StatusMeta::Kept) => &["spec", "metadata"],
-            // Its metadata is written, and owned by nobody for that.
+            // Status updates can write a CRD's metadata, but take no ownership of it.
             ("status", ..) if self.kind == "CustomResourceDefinition" => &["spec", "metadata"],
             ("status", ..) => &["spec"],
             _ => &["status"],

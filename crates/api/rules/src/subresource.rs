@@ -7,7 +7,7 @@ use crate::{
     meta,
 };
 
-/// `Binding` of a pod to a node.
+/// Validates a `Binding` of a pod to a node.
 #[must_use]
 pub fn validate_binding(binding: &Value) -> Vec<FieldError> {
     let mut errors = Errors::new();
@@ -21,7 +21,7 @@ pub fn validate_binding(binding: &Value) -> Vec<FieldError> {
     errors
 }
 
-/// `authentication.k8s.io/v1 TokenRequest`: fills the lifetime that is left out.
+/// Defaults `expirationSeconds` of an `authentication.k8s.io/v1` TokenRequest.
 pub fn default_token_request(request: &mut Value) {
     if let Some(spec) = crate::edit::make(request, "spec") {
         crate::edit::fill(spec, "expirationSeconds", 3600);
@@ -43,16 +43,22 @@ pub fn validate_token_request(request: &Value) -> Vec<FieldError> {
     errors
 }
 
-/// Whom a review of `authorization.k8s.io/v1` asks about.
+/// The kind of an `authorization.k8s.io/v1` access review.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+// RENAME: ReviewKind
 pub enum Asks<'a> {
+    /// `SelfSubjectAccessReview`: about the caller.
+    // RENAME: SelfSubject
     Caller,
+    /// `SubjectAccessReview`: about any user or group.
+    // RENAME: Subject
     Others,
-    /// Others, in one namespace.
+    /// `LocalSubjectAccessReview`: about any user or group, in the given namespace.
+    // RENAME: LocalSubject
     Within(&'a str),
 }
 
-/// `authorization.k8s.io/v1` reviews.
+/// Validates an `authorization.k8s.io/v1` access review.
 #[must_use]
 pub fn validate_access_review(review: &Value, asks: Asks<'_>) -> Vec<FieldError> {
     let mut errors = Errors::new();
@@ -94,7 +100,7 @@ pub fn validate_access_review(review: &Value, asks: Asks<'_>) -> Vec<FieldError>
     errors
 }
 
-/// A selector that access is asked with. Operators that this version does not know are let through.
+/// Validates a field or label selector of an access review. Unknown operators are allowed, for forward compatibility.
 fn asked_selector(selector: &At<'_>, is_label: bool, errors: &mut Errors) {
     if !selector.exists() {
         return;
@@ -120,7 +126,7 @@ fn asked_selector(selector: &At<'_>, is_label: bool, errors: &mut Errors) {
     }
 }
 
-/// What a review's metadata hold that they must not.
+/// Returns the review's metadata if it has fields that must be empty.
 fn strange_metadata(review: &Value, asks: Asks<'_>) -> Option<Value> {
     let mut metadata = review.get("metadata")?.as_object()?.clone();
     metadata.shift_remove("managedFields");

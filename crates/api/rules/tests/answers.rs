@@ -1,4 +1,4 @@
-//! What upstream's API server says of objects that are not quite right, or quietly makes of them.
+//! Checks errors, warnings and silent normalization against the behavior of upstream's API server.
 
 use coracle_api_meta::{FieldError, Gvk, Value};
 use coracle_api_rules::{Strategy, strategy};
@@ -17,7 +17,7 @@ fn created(mut object: Value) -> Value {
     object
 }
 
-/// Changed so little that all rules hold as before.
+/// Adds an annotation: a minimal change that still triggers update validation.
 fn annotated(object: &Value) -> Value {
     let mut object = object.clone();
     object["metadata"]["annotations"]["example.com/a"] = "b".into();
@@ -396,7 +396,7 @@ fn load_balancers_give_node_ports_back() {
     }
 }
 
-/// A client that knows `clusterIP` alone sends it back with the new type.
+/// A client that knows only `clusterIP` sends it back with the new type.
 #[test]
 fn services_without_an_address_forget_it() {
     let ports = json!([{"port": 80}]);
@@ -602,7 +602,7 @@ fn what_is_immutable_gets_no_empty_keys_either() {
     assert_eq!(text(&rules(&old).validate_update(&new, &old)), said);
 }
 
-/// What is said of a change of status alone.
+/// Returns the errors for an update of only the status.
 fn status_said(mut object: Value, old: Value, new: Value) -> String {
     object["metadata"]["resourceVersion"] = "1".into();
     let [old, new] = [old, new].map(|status| {

@@ -1,5 +1,4 @@
-//! One good object of each kind, and what is said about it once it is spoilt. The data files are goldens:
-//! `UPDATE_EXPECT=1` writes them anew.
+//! Tests with one valid object of each kind and invalid variants of it. `UPDATE_EXPECT=1` rewrites the golden files.
 
 use std::collections::BTreeSet;
 use std::fmt::Write;
@@ -61,7 +60,7 @@ fn an_update_that_changes_nothing_is_nothing() {
         rules.prepare_for_update(&mut new, &old);
         rules.count_generation(&mut new, &old);
         assert_eq!(new, old, "{}: prepared", name(&old));
-        // An object that says the same is not looked at.
+        // Validation skips an unchanged object.
         new["metadata"]["annotations"]["example.com/a"] = "b".into();
         let errors = rules.validate_update(&new, &old);
         assert!(errors.is_empty(), "{}: {}", name(&old), lines(&errors));
@@ -114,7 +113,7 @@ fn rows() {
     expect_file!["data/rows.txt"].assert_eq(&text);
 }
 
-/// `path.to[0].field` of an object, made if it is not there. `~` stands for a dot within a key.
+/// Returns the value at `path.to[0].field`, creating it if needed. `~` stands for a dot within a key.
 fn place<'v>(object: &'v mut Value, path: &str) -> &'v mut Value {
     let steps = path.replace('[', ".").replace(']', "");
     let steps = steps.split('.').map(|step| step.replace('~', "."));
@@ -133,7 +132,8 @@ fn place<'v>(object: &'v mut Value, path: &str) -> &'v mut Value {
     })
 }
 
-/// Each case is a line `Kind path=json path=json…`; `old:path` changes the object that is updated.
+/// Each case is a line `Kind path=json; path=json`. A path with the prefix `old:` changes the stored object and makes
+/// the case an update.
 #[test]
 fn bad_objects() {
     let good = good();
@@ -204,7 +204,7 @@ fn writes_of_a_status_own_what_they_are_for() {
     }
 }
 
-/// Objects of the wrong shape are for the schema to refuse; here they must do no harm.
+/// Schema decoding rejects objects of the wrong shape, but strategies must not panic on them either.
 #[test]
 fn nothing_panics() {
     use coracle_json::json;
@@ -215,7 +215,7 @@ fn nothing_panics() {
         let mut found = Vec::new();
         places(&old, "", &mut found);
         for (index, place) in found.iter().enumerate().filter(|(_, place)| !place.is_empty()) {
-            // Trying all at every place takes minutes.
+            // Trying every value at every path would take minutes.
             for odd in odd.iter().cycle().skip(index).take(1) {
                 let mut new = old.clone();
                 *new.pointer_mut(place).expect("a place") = odd.clone();

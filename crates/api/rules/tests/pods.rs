@@ -1,4 +1,4 @@
-//! Pods: what defaulting makes of them, and upstream's words for bad ones.
+//! Defaulting, validation and warnings of pods, with upstream's messages.
 
 use coracle_api_meta::{FieldError, Gvk, Value};
 use coracle_api_rules::{Strategy, strategy};
@@ -24,7 +24,7 @@ fn text(errors: &[FieldError]) -> String {
     errors.iter().map(|error| format!("{error}\n")).collect()
 }
 
-/// Changes a good pod, and shows what is said about it.
+/// Modifies a valid pod and checks the errors on create.
 fn bad(change: impl FnOnce(&mut Value), expected: Expect) {
     let mut pod = pod();
     change(&mut pod);
@@ -691,7 +691,7 @@ fn no_more_is_said_than_anyone_reads() {
     assert_eq!(rules().validate_create(&created(pod)).len(), 20);
 }
 
-/// Who writes an object chooses how long its names are.
+/// Names are client-supplied and can be arbitrarily long.
 #[test]
 fn long_names_are_not_repeated_for_each_item() {
     const BYTES_MAX: usize = 2_000_000;

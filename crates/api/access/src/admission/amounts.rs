@@ -1,16 +1,16 @@
-//! Lists of resources: names and quantities. Source: `k8s.io/apiserver/pkg/quota/v1/resources.go`.
+//! Resource lists. Source: `k8s.io/apiserver/pkg/quota/v1/resources.go`.
 
 use std::collections::BTreeMap;
 
 use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{Map, Quantity, Value};
 
-/// Quantities by the name of a resource.
+/// Quantities by resource name.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Amounts(BTreeMap<String, Quantity>);
 
 impl Amounts {
-    /// Reads a resource list; what is no quantity is left out.
+    /// Parses a resource list, skipping values that are not quantities.
     #[must_use]
     pub fn read(list: Option<&Value>) -> Self {
         let items = list.and_then(Value::as_object).into_iter().flatten();
@@ -62,7 +62,7 @@ impl Amounts {
         }
     }
 
-    /// Adds to the resources that are there already, and no others.
+    /// Like `add`, but only for resources that `self` already has.
     pub fn add_to_known(&mut self, other: &Self) {
         for (name, amount) in &mut self.0 {
             if let Some(more) = other.0.get(name) {
@@ -71,7 +71,7 @@ impl Amounts {
         }
     }
 
-    /// Keeps the larger of both for each resource.
+    /// Sets each resource to the maximum of both lists.
     pub fn raise(&mut self, other: &Self) {
         for (name, amount) in &other.0 {
             if self.0.get(name).is_none_or(|own| amount > own) {
@@ -80,7 +80,7 @@ impl Amounts {
         }
     }
 
-    /// What of `self` is not in `other`; never below zero.
+    /// Subtracts `other`, clamping each result at zero.
     #[must_use]
     pub fn minus(&self, other: &Self) -> Self {
         let mut left = self.clone();
@@ -97,7 +97,7 @@ impl Amounts {
         self.0.retain(|name, amount| keep(name, amount));
     }
 
-    /// Only the resources that `keep` holds of.
+    /// Returns the resources whose names satisfy `keep`.
     #[must_use]
     pub fn only(&self, keep: impl Fn(&str) -> bool) -> Self {
         let mut kept = self.clone();
@@ -105,7 +105,7 @@ impl Amounts {
         kept
     }
 
-    /// `cpu=1,memory=2Gi`. Source: `resourcequota.prettyPrint`.
+    /// Formats the list as `cpu=1,memory=2Gi`. Source: `resourcequota.prettyPrint`.
     #[must_use]
     pub fn shown(&self) -> String {
         self.0.iter().map(|(name, amount)| format!("{name}={amount}")).collect::<Vec<_>>().join(",")
@@ -118,7 +118,7 @@ impl FromIterator<(String, Quantity)> for Amounts {
     }
 }
 
-/// A quantity as JSON has it: a text, or a number.
+/// Parses a JSON string or number as a quantity.
 pub(super) fn quantity(value: &Value) -> Option<Quantity> {
     match value {
         Value::String(text) => Quantity::parse(text).ok(),

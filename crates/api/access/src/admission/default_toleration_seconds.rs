@@ -1,4 +1,4 @@
-//! DefaultTolerationSeconds: pods stay five minutes on nodes that went away.
+//! DefaultTolerationSeconds: lets pods tolerate not-ready and unreachable nodes, by default for five minutes.
 //! Source: `plugin/pkg/admission/defaulttolerationseconds`.
 
 use coracle_api_meta::Value;

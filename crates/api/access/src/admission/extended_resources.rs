@@ -1,4 +1,4 @@
-//! ExtendedResourceToleration: pods that ask for a device tolerate the taint of its nodes.
+//! ExtendedResourceToleration: adds a toleration for each extended resource that a pod requests.
 //! Source: `plugin/pkg/admission/extendedresourcetoleration`.
 
 use std::collections::BTreeSet;

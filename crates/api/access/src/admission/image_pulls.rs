@@ -1,4 +1,5 @@
-//! AlwaysPullImages: who may not pull an image may not run it either. Source: `plugin/pkg/admission/alwayspullimages`.
+//! AlwaysPullImages: forces the pull policy `Always`, so that a cached image cannot be used without credentials.
+//! Source: `plugin/pkg/admission/alwayspullimages`.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +11,7 @@ use super::{Operation, Request, aggregate, list, set};
 const ALWAYS: &str = "Always";
 const CONTAINERS: [&str; 3] = ["initContainers", "containers", "ephemeralContainers"];
 
-/// Whether pods are written with images that they did not have.
+/// Returns true for a pod create, and for an update that introduces a new image.
 fn applies(request: &Request<'_>, pod: &Value) -> bool {
     let images = |pod: &Value| -> BTreeSet<String> {
         let all = CONTAINERS.into_iter().flat_map(|kind| list(pod, &["spec", kind]));
@@ -61,7 +62,7 @@ pub(super) fn validate(request: &Request<'_>, pod: &Value) -> Result<(), Status>
             check(path, image.str_at(&["pullPolicy"]));
         }
     }
-    // Upstream gives back a plain error of many.
+    // Upstream returns a plain aggregate error, which becomes a 500.
     aggregate(&errors).map_or(Ok(()), |why| Err(Status::failure(500, "", why)))
 }
 
@@ -91,7 +92,7 @@ mod tests {
             ]
         };
         assert_eq!(of(&made), ["Always"; 3]);
-        // What was there before the plugin was on stays until an image changes.
+        // A pod created before the plugin was enabled keeps its policy until an image changes.
         let update = Write::update("", "pods", pod("a", "Never"));
         assert_eq!(of(&update.run_with(&cluster, &pod("a", "Never"), &on).expect("admitted").0), ["Never"; 3]);
         assert_eq!(of(&update.run_with(&cluster, &pod("b", "Never"), &on).expect("admitted").0), ["Always"; 3]);

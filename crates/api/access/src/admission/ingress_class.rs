@@ -1,4 +1,5 @@
-//! DefaultIngressClass. Source: `plugin/pkg/admission/network/defaultingressclass`.
+//! DefaultIngressClass: sets the default class on new Ingresses. Source:
+//! `plugin/pkg/admission/network/defaultingressclass`.
 
 use coracle_api_meta::Value;
 

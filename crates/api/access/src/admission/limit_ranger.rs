@@ -1,4 +1,5 @@
-//! LimitRanger: defaults and bounds of resources per namespace. Source: `plugin/pkg/admission/limitranger`.
+//! LimitRanger: applies the resource defaults and bounds of a namespace's LimitRanges.
+//! Source: `plugin/pkg/admission/limitranger`.
 
 use std::sync::Arc;
 
@@ -9,15 +10,16 @@ use super::amounts::quantity;
 use super::{Amounts, Lookup, Operation, PodAmounts, Request, aggregate, fields, list, pod_limits, pod_requests};
 
 const ANNOTATION: &str = "kubernetes.io/limit-ranger";
-/// Amounts in all ranges of a namespace, times the containers of a pod. Each may be written into each, or found wrong.
+/// Limit on the quantities in a namespace's LimitRanges times a pod's containers. Each pair can produce a default or an
+/// error.
 const AMOUNTS_MAX: usize = 100_000;
 
-/// The limits of one type in the ranges of the namespace, range by range.
+/// Returns the LimitRanges of the request's namespace.
 fn ranges(request: &Request<'_>, lookup: &dyn Lookup) -> Vec<Arc<Value>> {
     lookup.all("", "limitranges", request.namespace)
 }
 
-/// Whether the ranges say too much for so many containers.
+/// Returns true if applying the LimitRanges to this pod would exceed [`QUANTITIES_MAX`].
 fn is_too_much(ranges: &[Arc<Value>], pod: &Value) -> bool {
     let containers = ["containers", "initContainers"].into_iter().flat_map(|kind| list(pod, &["spec", kind])).count();
     let limits = ranges.iter().flat_map(|range| list(range, &["spec", "limits"])).filter_map(Value::as_object);
@@ -40,7 +42,7 @@ pub(super) fn mutate(request: &Request<'_>, pod: &mut Value, lookup: &dyn Lookup
     }
     let ranges = ranges(request, lookup);
     if is_too_much(&ranges, pod) {
-        // Refused by `validate`.
+        // `validate` rejects the pod.
         return;
     }
     for range in ranges {
@@ -63,7 +65,7 @@ pub(super) fn mutate(request: &Request<'_>, pod: &mut Value, lookup: &dyn Lookup
     }
 }
 
-/// Gives every container what it does not set itself, and says so.
+/// Sets missing requests and limits on every container, and returns a description of each change.
 fn fill(pod: &mut Value, requests: &Amounts, limits: &Amounts) -> Vec<String> {
     let mut notes = Vec::new();
     for (kind, label) in [("containers", "container"), ("initContainers", "init container")] {
@@ -120,7 +122,7 @@ pub(super) fn validate(request: &Request<'_>, object: &Value, lookup: &dyn Looku
     Ok(())
 }
 
-/// What an object asks for, compared with one limit.
+/// The requests and limits of a container, pod or PVC, to be checked against a LimitRange item.
 struct Asked<'a> {
     kind: &'a str,
     requests: Amounts,
@@ -230,7 +232,8 @@ mod tests {
     use super::super::testing::{Cluster, Write};
     use super::*;
 
-    /// What a pod of `count` containers with these resources hears of a range with one limit.
+    /// Returns the admission outcome for a pod of `count` containers with these resources, under a LimitRange with one
+    /// item.
     fn answer(limit: Value, count: usize, resources: Value, init: Option<Value>, of_pod: Option<Value>) -> String {
         let container = |resources: &Value| json!({"name": "c", "resources": resources});
         let mut pod = json!({"metadata": {"name": "p", "namespace": "n"}, "spec": {"containers": vec![container(&resources); count]}});
@@ -257,7 +260,7 @@ mod tests {
         assert_eq!(answer, "the limit ranges of the namespace say too much for so many containers");
     }
 
-    /// Cases of upstream's `TestPodLimitFunc`.
+    /// Cases from upstream's `TestPodLimitFunc`.
     #[test]
     fn bounds_of_containers_and_pods() {
         let least = |kind: &str, amount: &str| json!({"type": kind, "min": {"cpu": amount}});
@@ -298,7 +301,7 @@ mod tests {
         let with_pod = |limits: &str| answer(most.clone(), 3, cpu("100m", "200m"), None, Some(cpu("200m", limits)));
         assert_eq!(with_pod("400m"), "admitted");
         assert_eq!(with_pod("500m"), "maximum cpu usage per Pod is 400m, but limit is 500m");
-        // Huge pages of pods are not looked at.
+        // Pod-level huge pages are ignored.
         let pages = json!({"requests": {"hugepages-2Mi": "2Mi"}, "limits": {"hugepages-2Mi": "2Mi"}});
         assert_eq!(
             answer(json!({"type": "Pod", "min": {"hugepages-2Mi": "2Mi"}}), 1, cpu("", ""), None, Some(pages)),

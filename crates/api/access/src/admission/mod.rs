@@ -1,8 +1,10 @@
-//! Built-in admission: what the plugins make of a write, from values alone.
+//! The built-in admission plugins, as pure functions.
 //!
-//! [`mutate`] runs the plugins that change objects, [`validate`] those that refuse, both in upstream's order and as the
-//! [`Settings`] say. What plugins need to know of other objects comes through [`Lookup`].
-//! [`quota`] stands alone: it is asked last, and its answer has to be stored. [`webhook`] says which webhooks are asked; calling them is not for here.
+//! [`mutate`] runs the mutating plugins and [`validate`] the validating ones, both in upstream's order and as
+//! configured by [`Settings`]. Plugins read other objects through [`Lookup`].
+//!
+//! [`quota`] is separate, because it runs last and its result must be stored. [`webhook`] matches webhooks and builds
+//! their reviews; the API server calls them.
 
 mod amounts;
 mod default_toleration_seconds;
@@ -62,7 +64,7 @@ pub enum Operation {
 }
 
 impl Operation {
-    /// As admission reviews spell it.
+    /// Returns the operation as spelled in an AdmissionReview.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -74,7 +76,7 @@ impl Operation {
     }
 }
 
-/// One write. Source: `k8s.io/apiserver/pkg/admission.Attributes`.
+/// A request under admission. Source: `k8s.io/apiserver/pkg/admission.Attributes`.
 #[derive(Debug, Clone, Copy)]
 pub struct Request<'a> {
     pub user: &'a UserInfo,
@@ -82,30 +84,33 @@ pub struct Request<'a> {
     pub gvr: &'a Gvr,
     pub kind: &'a str,
     pub subresource: &'a str,
-    /// Empty for objects of the cluster.
+    /// Empty for cluster-scoped objects.
     pub namespace: &'a str,
-    /// Empty when it is yet to be made.
+    /// Empty if the name is yet to be generated.
     pub name: &'a str,
-    /// What such a name will begin with.
+    /// The prefix of the name to be generated.
     pub generate_name: &'a str,
-    /// The object as it is before an update or a deletion.
+    /// The stored object, for updates and deletions.
     pub old: Option<&'a Value>,
 }
 
 impl Request<'_> {
-    /// About `plural` of `group`, and no subresource of it.
+    /// Returns true for a request on the given resource itself, not on a subresource.
     #[must_use]
     pub fn is(&self, group: &str, plural: &str) -> bool {
         self.subresource.is_empty() && self.is_any(group, plural)
     }
 
-    /// About `plural` of `group` or a subresource of it.
+    /// Returns true for a request on the given resource or any of its subresources.
     #[must_use]
+    // RENAME: is_or_subresource_of
     pub fn is_any(&self, group: &str, plural: &str) -> bool {
         self.gvr.group == group && self.gvr.resource == plural
     }
 
+    /// Returns true for a create of the given resource.
     #[must_use]
+    // RENAME: is_create
     pub fn is_new(&self, group: &str, plural: &str) -> bool {
         self.operation == Operation::Create && self.is(group, plural)
     }
@@ -114,7 +119,7 @@ impl Request<'_> {
         matches!(self.operation, Operation::Create | Operation::Update)
     }
 
-    /// Source: `admission.NewForbidden`.
+    /// Returns a Forbidden status for this request. Source: `admission.NewForbidden`.
     #[must_use]
     pub fn forbidden(&self, why: &str) -> Status {
         let name = [self.name, self.generate_name].into_iter().find(|name| !name.is_empty());
@@ -122,28 +127,32 @@ impl Request<'_> {
     }
 }
 
-/// What plugins ask about other objects.
+/// Access to cluster state for admission plugins.
 pub trait Lookup {
-    /// An object as `resource` of `group` serves it. The namespace is empty for objects of the cluster.
+    /// Returns an object by group, resource and name. The namespace is empty for cluster-scoped objects.
     fn find(&self, group: &str, resource: &str, namespace: &str, name: &str) -> Option<Arc<Value>>;
-    /// All objects of a namespace (empty: of the cluster), in the order of their names.
+    /// Returns all objects of a resource in a namespace (empty for cluster-scoped ones), sorted by name.
+    // RENAME: list
     fn all(&self, group: &str, resource: &str, namespace: &str) -> Vec<Arc<Value>>;
-    /// The resource that serves a kind, and whether its objects are in namespaces.
+    /// Returns the resource that serves a kind, and whether it is namespaced.
     fn resource_of(&self, gvk: &Gvk) -> Option<(Gvr, bool)>;
+    /// Returns true if the authorizer allows the request.
     fn allows(&self, attributes: &Attributes<'_>) -> bool;
-    /// Five random characters that names may have.
+    /// Returns five random characters that are valid in a name.
+    // RENAME: random_suffix
     fn suffix(&self) -> String;
 }
 
-/// What a client and the audit log hear of an admitted request.
+/// Warnings for the client and annotations for the audit log, collected during admission.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
+// RENAME: AdmissionOutput
 pub struct Notes {
     pub warnings: Vec<String>,
     /// Annotations of the audit event.
     pub audit: Vec<(String, String)>,
 }
 
-/// Runs the plugins that change objects. The object is what the client sent, with defaults.
+/// Runs the mutating plugins on the defaulted object from the request.
 pub fn mutate(
     request: &Request<'_>,
     object: &mut Value,
@@ -177,7 +186,8 @@ pub fn mutate(
     Ok(())
 }
 
-/// Runs the plugins that refuse. The object is as it would be stored; null for deletions. Notes are made of refused writes too.
+/// Runs the validating plugins on the object as it would be stored, which is null for deletions. `output` is filled
+/// even if the request is rejected.
 pub fn validate(
     request: &Request<'_>,
     object: &Value,
@@ -221,7 +231,7 @@ fn annotation<'a>(object: &'a Value, key: &str) -> Option<&'a str> {
     object.annotations()?.get(key)?.as_str()
 }
 
-/// The fields at `field`, made where there are none. `None` when `object` is no object.
+/// Returns the object in `field`, inserting an empty one if it is missing. Returns `None` if `object` is not an object.
 fn fields<'a>(object: &'a mut Value, field: &str) -> Option<&'a mut Map> {
     let place = object.as_object_mut()?.entry(field).or_insert_with(|| Value::Object(Map::new()));
     if place.is_null() {
@@ -230,7 +240,7 @@ fn fields<'a>(object: &'a mut Value, field: &str) -> Option<&'a mut Map> {
     place.as_object_mut()
 }
 
-/// Appends to the list at `field`, made where there is none.
+/// Appends to the list in `field`, creating the list if it is missing.
 fn push(object: &mut Value, field: &str, item: Value) {
     let Some(owner) = object.as_object_mut() else { return };
     let place = owner.entry(field).or_insert_with(|| Value::Array(Vec::new()));
@@ -248,7 +258,7 @@ fn set(object: &mut Value, field: &str, value: impl Into<Value>) {
     }
 }
 
-/// Source: `k8s.io/apimachinery/pkg/util/errors.Aggregate.Error`.
+/// Joins distinct errors into one message. Source: `k8s.io/apimachinery/pkg/util/errors.Aggregate.Error`.
 fn aggregate(errors: &[String]) -> Option<String> {
     let mut seen = HashSet::new();
     let unique: Vec<&str> = errors.iter().map(String::as_str).filter(|error| seen.insert(*error)).collect();

@@ -1,4 +1,5 @@
-//! NamespaceLifecycle: nothing is made in namespaces that are missing or on their way out; the first ones stay.
+//! NamespaceLifecycle: rejects creates in missing or terminating namespaces, and protects the system namespaces from
+//! deletion.
 //! Source: `k8s.io/apiserver/pkg/admission/plugin/namespace/lifecycle`.
 
 use coracle_api_meta::object::ObjectExt;
@@ -8,7 +9,7 @@ use super::{Lookup, Operation, Request};
 
 const IMMORTAL: [&str; 3] = ["default", "kube-system", "kube-public"];
 
-/// Refuses what would be made in a namespace that is missing or on its way out.
+/// Rejects a create in a namespace that is missing or terminating.
 pub fn admit(request: &Request<'_>, lookup: &dyn Lookup) -> Result<(), Status> {
     let namespace = request.namespace;
     let review = request.is_any("authorization.k8s.io", "localsubjectaccessreviews");

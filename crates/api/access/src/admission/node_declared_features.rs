@@ -1,4 +1,4 @@
-//! NodeDeclaredFeatureValidator: pods are resized only in ways that their node says it can follow.
+//! NodeDeclaredFeatureValidator: rejects pod resizes that need a feature which the node does not declare.
 //! Source: `plugin/pkg/admission/nodedeclaredfeatures`, `k8s.io/component-helpers/nodedeclaredfeatures`.
 
 use coracle_api_meta::object::ObjectExt;
@@ -10,7 +10,7 @@ const POD_LEVEL: &str = "InPlacePodLevelResourcesVerticalScaling";
 const INIT_CONTAINERS: &str = "InPlacePodVerticalScalingInitContainers";
 
 pub(super) fn validate(request: &Request<'_>, pod: &Value, lookup: &dyn Lookup) -> Result<(), Status> {
-    // By no other update do resources change.
+    // Only a resize can change resources.
     let resizes =
         request.operation == Operation::Update && request.is_any("", "pods") && request.subresource == "resize";
     let node_name = pod.str_at(&["spec", "nodeName"]);
@@ -30,7 +30,7 @@ pub(super) fn validate(request: &Request<'_>, pod: &Value, lookup: &dyn Lookup) 
         .forbidden(&format!("pod update requires features {needed} which are not available on node {node_name:?}")))
 }
 
-/// Features that a kubelet needs for what changes, in the order of their names.
+/// Returns the kubelet features that the update needs, sorted by name.
 fn needs(old: &Value, new: &Value) -> Vec<&'static str> {
     let mut needed = Vec::new();
     if old.at(&["spec", "resources"]) != new.at(&["spec", "resources"]) {

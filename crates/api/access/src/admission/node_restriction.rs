@@ -1,4 +1,5 @@
-//! NodeRestriction: nodes touch themselves and their pods. Source: `plugin/pkg/admission/noderestriction`.
+//! NodeRestriction: limits a kubelet to modifying its own Node and the pods bound to it.
+//! Source: `plugin/pkg/admission/noderestriction`.
 
 use std::sync::Arc;
 
@@ -29,7 +30,7 @@ const KUBELET_LABELS: [&str; 11] = [
 ];
 const KUBELET_LABEL_PREFIXES: [&str; 2] = ["kubelet.kubernetes.io", "node.kubernetes.io"];
 
-/// A request of a node, with that node's name.
+/// A request from a kubelet, with the name of its node.
 struct Node<'a> {
     request: &'a Request<'a>,
     name: &'a str,
@@ -38,7 +39,7 @@ struct Node<'a> {
 
 pub(super) fn admit(request: &Request<'_>, object: &Value, lookup: &dyn Lookup) -> Result<(), Status> {
     let Some(name) = node_name(request.user) else {
-        // Somebody among the nodes who is none that can be told apart.
+        // A node identity with an empty node name.
         if request.user.username == "system:node:" && request.user.in_group("system:nodes") {
             let user = &request.user.username;
             return Err(request.forbidden(&format!("could not determine node from user {user:?}")));
@@ -262,7 +263,7 @@ impl Node<'_> {
         self.audience(review, &pod)
     }
 
-    /// A node asks for the audiences only that its pod's volumes name, or that it may ask for.
+    /// A node may request only audiences that its pod's volumes use, or that it is explicitly authorized for.
     fn audience(&self, review: &Value, pod: &Value) -> Result<(), Status> {
         let audiences: Vec<&str> = list(review, &["spec", "audiences"]).filter_map(Value::as_str).collect();
         let audience = match audiences.as_slice() {
@@ -292,7 +293,8 @@ impl Node<'_> {
         ))
     }
 
-    /// Whether a volume of the pod, or the driver of one, names the audience; errors where objects are missing.
+    /// Returns true if a volume of the pod or its CSI driver uses the audience. Fails if a referenced object is
+    /// missing.
     fn volumes_name(&self, pod: &Value, audience: &str) -> Result<bool, String> {
         let mut errors = Vec::new();
         for volume in list(pod, &["spec", "volumes"]) {
@@ -341,7 +343,7 @@ impl Node<'_> {
         self.own(lease, "can only access node lease with the same name as the requesting node")
     }
 
-    /// The object has the name of the node.
+    /// Requires the object to have the same name as the node.
     fn own(&self, object: &Value, why: &str) -> Result<(), Status> {
         let create = self.request.operation == Operation::Create;
         let name = if create { object.name() } else { self.request.name };
@@ -362,7 +364,8 @@ impl Node<'_> {
     }
 }
 
-/// What of the API a pod refers to; static pods and their mirrors may not. Source: `podutil.HasAPIObjectReference`.
+/// Returns the first API resource that a pod references. Static and mirror pods may not reference any.
+/// Source: `podutil.HasAPIObjectReference`.
 #[must_use]
 pub fn api_reference(pod: &Value) -> Option<&'static str> {
     let found = references(pod);
@@ -395,7 +398,7 @@ pub fn api_reference(pod: &Value) -> Option<&'static str> {
     })
 }
 
-/// The labels that changed and that no node may set, sorted.
+/// Returns the changed labels that a kubelet may not set, sorted.
 fn forbidden_labels(node: &Value, old: &Value) -> Vec<String> {
     let get = |object: &Value, key: &str| object.labels().and_then(|labels| labels.get(key)).cloned();
     let keys = [node, old].into_iter().filter_map(|object| object.labels()).flat_map(|labels| labels.keys());

@@ -1,4 +1,5 @@
-//! PodNodeSelector: namespaces choose the nodes of their pods. Source: `plugin/pkg/admission/podnodeselector`.
+//! PodNodeSelector: applies and enforces a namespace's node selector on its pods.
+//! Source: `plugin/pkg/admission/podnodeselector`.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +16,7 @@ const NOT_ALLOWED: &str = "pod node label selector labels conflict with its name
 
 type Labels = BTreeMap<String, String>;
 
-/// `a=b, c=d`. Source: `labels.ConvertSelectorToLabelsMap`.
+/// Parses a selector such as `a=b, c=d`. Source: `labels.ConvertSelectorToLabelsMap`.
 fn parse(text: &str) -> Result<Labels, Status> {
     let mut labels = Labels::new();
     for part in text.split(',').filter(|_| !text.is_empty()) {
@@ -35,7 +36,7 @@ fn own(pod: &Value) -> Labels {
     all.map(|(key, value)| (key.clone(), value.as_str().unwrap_or_default().to_owned())).collect()
 }
 
-/// What the namespace asks for, or the cluster for namespaces that say nothing.
+/// Returns the namespace's node selector, or the cluster default if it has no annotation.
 fn asked(request: &Request<'_>, lookup: &dyn Lookup, settings: &Settings) -> Result<Labels, Status> {
     let name = request.namespace;
     let missing = || Status::not_found(&Gvr::new("", "v1", "namespaces"), name);
@@ -97,8 +98,8 @@ mod tests {
     use super::super::testing::{Cluster, Write, with};
     use super::*;
 
-    /// Selectors of the cluster, of the namespace, what it may have, those of the pod, and what becomes of them.
-    /// Cases of upstream's `TestPodAdmission`.
+    /// Each case has the cluster default, the namespace's selector, its whitelist, the pod's selector and the result.
+    /// Cases from upstream's `TestPodAdmission`.
     #[test]
     fn selectors_of_namespaces_and_pods_are_one() {
         for (cluster, namespace, allowed, own, wanted) in [

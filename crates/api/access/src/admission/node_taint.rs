@@ -1,4 +1,4 @@
-//! TaintNodesByCondition: new nodes get no pods before they are ready. Source: `plugin/pkg/admission/nodetaint`.
+//! TaintNodesByCondition: taints new nodes as not ready. Source: `plugin/pkg/admission/nodetaint`.
 
 use coracle_api_meta::Value;
 use coracle_api_meta::object::ObjectExt;

@@ -1,5 +1,6 @@
-//! OwnerReferencesPermissionEnforcement: who ties an object to an owner must be allowed to delete it, and to hold the
-//! owner's deletion up. Source: `plugin/pkg/admission/gc`.
+//! OwnerReferencesPermissionEnforcement: changing owner references requires permission to delete the object, and
+//! `blockOwnerDeletion` requires permission to update the owner's finalizers.
+//! Source: `plugin/pkg/admission/gc`.
 
 use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{GroupVersion, Gvk, Status, Value};
@@ -44,7 +45,7 @@ pub(super) fn validate(request: &Request<'_>, object: &Value, lookup: &dyn Looku
     new.into_iter().try_for_each(|reference| may_finalize(request, reference, lookup))
 }
 
-/// Whether the user may set finalizers on an owner.
+/// Checks that the user may update the owner's finalizers.
 fn may_finalize(request: &Request<'_>, reference: &Value, lookup: &dyn Lookup) -> Result<(), Status> {
     let (api_version, kind) = (reference.api_version(), reference.kind());
     let gvk = GroupVersion::parse(api_version).map(|gv| Gvk::new(gv.group, gv.version, kind));
@@ -56,7 +57,7 @@ fn may_finalize(request: &Request<'_>, reference: &Value, lookup: &dyn Lookup) -
     let asked = Attributes {
         version: &gvr.version,
         subresource: "finalizers",
-        // An owner with a namespace is in the one of what it owns.
+        // A namespaced owner is in the same namespace as its dependent.
         namespace: if namespaced { request.namespace } else { "" },
         name: reference.str_at(&["name"]),
         ..Attributes::resource(request.user, "update", &gvr.group, &gvr.resource)
@@ -78,7 +79,8 @@ mod tests {
 
     use coracle_api_meta::UserInfo;
 
-    /// What a user hears who makes or changes an object from `old` references to `new` ones.
+    /// Returns the admission outcome when `user` creates an object with the `new` owner references, or updates it from
+    /// `old`.
     fn answer(user: &str, old: Option<Value>, new: Value) -> String {
         let object = |owners| json!({"metadata": {"name": "o", "namespace": "n", "ownerReferences": owners}});
         let write = match old {

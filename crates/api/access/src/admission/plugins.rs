@@ -1,4 +1,4 @@
-//! Which plugins there are, in the order in which they run, and which of them are on with what settings.
+//! The list of admission plugins in execution order, and their configuration.
 //! Source: `pkg/kubeapiserver/options/plugins.go`, `k8s.io/apiserver/pkg/server/options/admission.go`.
 
 use std::collections::BTreeMap;
@@ -10,11 +10,11 @@ use super::quota::Limited;
 
 macro_rules! plugins {
     ($($name:ident: $on:literal,)*) => {
-        /// A plugin under upstream's name.
+        /// An admission plugin, named as upstream.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
         pub enum Plugin { $($name,)* }
 
-        /// All of them in their order, and whether they are on when nothing is said.
+        /// All plugins in execution order, with their names and whether they are enabled by default.
         const ALL: &[(Plugin, &str, bool)] = &[$((Plugin::$name, stringify!($name), $on),)*];
     };
 }
@@ -27,7 +27,7 @@ plugins! {
     LimitPodHardAntiAffinityTopology: false,
     LimitRanger: true,
     ServiceAccount: true,
-    // Off in upstream's program, and on in every cluster that is set up with care.
+    // Disabled by default in kube-apiserver, but enabled in any well-configured cluster.
     NodeRestriction: true,
     TaintNodesByCondition: true,
     AlwaysPullImages: false,
@@ -60,7 +60,7 @@ plugins! {
     AlwaysDeny: false,
 }
 
-/// Plugins of upstream for features that are not on here. They may be named, and stay without effect.
+/// Upstream plugins for features that are disabled here. Their names are accepted and have no effect.
 const IDLE: [&str; 4] = ["PodGroupProtection", "ClusterTrustBundleAttest", "PodGroupWorkloadExists", "JobValidation"];
 
 impl Plugin {
@@ -75,31 +75,32 @@ impl Plugin {
     }
 }
 
-/// Seconds that pods stay on nodes with a taint, when they say nothing.
+/// Default `tolerationSeconds` for the not-ready and unreachable taints.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TolerationSeconds {
     pub not_ready: i64,
     pub unreachable: i64,
 }
 
-/// Tolerations that pods of namespaces without a word of their own get, and may have.
+/// PodTolerationRestriction: the default and allowed tolerations for namespaces without annotations.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Tolerations {
     pub default: Vec<Value>,
-    /// Empty: all.
+    /// Empty allows all.
     pub allowed: Vec<Value>,
 }
 
-/// The plugins that run, and what is set for them.
+/// The enabled plugins and their configuration.
 #[derive(Debug, Clone)]
 pub struct Settings {
     on: Vec<Plugin>,
     pub toleration_seconds: TolerationSeconds,
     pub pod_security: pod_security::Settings,
-    /// PodNodeSelector: selectors by namespace; `clusterDefaultNodeSelector` is for those without an annotation.
+    /// PodNodeSelector: selectors by namespace. The key `clusterDefaultNodeSelector` applies to namespaces without an
+    /// annotation.
     pub node_selectors: BTreeMap<String, String>,
     pub tolerations: Tolerations,
-    /// What must not be used without a quota.
+    /// ResourceQuota: resources that may be consumed only under a quota.
     pub limited: Vec<Limited>,
 }
 
@@ -117,7 +118,8 @@ impl Default for Settings {
 }
 
 impl Settings {
-    /// Turns plugins on and off by name. Errors are worded as upstream's, without the name of the program.
+    /// Enables and disables plugins by name. Errors use upstream's wording, without the program name.
+    // RENAME: select_plugins
     pub fn choose(&mut self, enable: &[String], disable: &[String]) -> Result<(), String> {
         for (flag, names) in [("enable", enable), ("disable", disable)] {
             let known = |name: &&String| Plugin::find(name).is_some() || IDLE.contains(&name.as_str());
@@ -139,16 +141,17 @@ impl Settings {
     }
 
     #[must_use]
+    // RENAME: is_enabled
     pub fn is_on(&self, plugin: Plugin) -> bool {
         self.on.contains(&plugin)
     }
 
-    /// Those that are on, in their order.
+    /// Returns the enabled plugins in execution order.
     pub fn plugins(&self) -> impl Iterator<Item = Plugin> + '_ {
         self.on.iter().copied()
     }
 
-    /// The names of all plugins, and whether each is on by default.
+    /// Returns the names of all plugins and whether each is enabled by default.
     pub fn names() -> impl Iterator<Item = (&'static str, bool)> {
         ALL.iter().map(|(_, name, on)| (*name, *on)).chain(IDLE.into_iter().map(|name| (name, true)))
     }

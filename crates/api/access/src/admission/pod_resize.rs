@@ -1,4 +1,5 @@
-//! PodResizeValidator: pods do not grow beyond their node. Source: `plugin/pkg/admission/podresize`.
+//! PodResizeValidator: rejects resizes beyond the node's allocatable resources. Source:
+//! `plugin/pkg/admission/podresize`.
 
 use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{Cause, Quantity, Status, Value};

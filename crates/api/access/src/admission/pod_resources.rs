@@ -1,4 +1,4 @@
-//! What a pod as a whole asks for. Source: `k8s.io/component-helpers/resource`.
+//! Total requests and limits of a pod. Source: `k8s.io/component-helpers/resource`.
 
 use std::collections::HashMap;
 
@@ -7,14 +7,14 @@ use coracle_api_meta::object::ObjectExt;
 
 use super::{Amounts, list};
 
-/// How the parts of a pod are counted.
+/// What a pod's total includes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum PodAmounts {
-    /// By the spec, without the overhead: what LimitRanger compares.
+    /// The spec without overhead, as LimitRanger checks it.
     SpecOnly,
-    /// By the spec, with overhead: what a resize asks a node for.
+    /// The spec with overhead, as a resize requests it from the node.
     Asked,
-    /// With overhead, and with what the node gave while a resize is under way.
+    /// With overhead, and with the resources in the status while a resize is in progress.
     Effective,
 }
 
@@ -53,12 +53,12 @@ pub(super) fn pod_limits(pod: &Value, how: PodAmounts) -> Amounts {
     sum
 }
 
-/// Resources that may be set for a pod as a whole.
+/// Returns true for resources that can be set at pod level.
 pub(super) fn is_pod_level(name: &str) -> bool {
     matches!(name, "cpu" | "memory") || name.starts_with("hugepages-")
 }
 
-/// Whether the pod itself, not only its containers, has resources.
+/// Returns true if the pod has pod-level requests or limits.
 pub(super) fn has_pod_level(pod: &Value) -> bool {
     let side = |field| Amounts::at(pod, &["spec", "resources", field]);
     side("requests").names().any(is_pod_level) || side("limits").names().any(is_pod_level)
@@ -92,9 +92,9 @@ fn total(pod: &Value, side: Side, how: PodAmounts) -> Amounts {
             init.raise(&own);
         }
     }
-    // Those that restart only become more: what they use together at last is in the sum.
+    // Sidecars only accumulate, so their peak is already part of the sum.
     sum.raise(&init);
-    // LimitRanger does not look at huge pages of pods.
+    // LimitRanger ignores pod-level huge pages.
     let counts = |name: &str| is_pod_level(name) && (how != PodAmounts::SpecOnly || !name.starts_with("hugepages-"));
     for (name, amount) in Amounts::at(pod, &["spec", "resources", side.field()]).only(counts).iter() {
         sum.set(name, *amount);

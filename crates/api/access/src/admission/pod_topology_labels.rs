@@ -1,4 +1,5 @@
-//! PodTopologyLabels: pods say in which zone they run. Source: `plugin/pkg/admission/podtopologylabels`.
+//! PodTopologyLabels: copies the zone and region labels of a node to its pods.
+//! Source: `plugin/pkg/admission/podtopologylabels`.
 
 use coracle_api_meta::Value;
 use coracle_api_meta::object::ObjectExt;
@@ -11,7 +12,7 @@ pub(super) fn mutate(request: &Request<'_>, object: &mut Value, lookup: &dyn Loo
     if !request.is_any("", "pods") || request.operation != Operation::Create {
         return;
     }
-    // The labels of a binding become those of its pod.
+    // The labels of a Binding are later copied to its pod.
     let node = match request.subresource {
         "" => object.str_at(&["spec", "nodeName"]),
         "binding" if object.str_at(&["target", "kind"]) == "Node" => object.str_at(&["target", "name"]),

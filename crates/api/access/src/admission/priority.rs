@@ -1,4 +1,4 @@
-//! Priority: names of priority classes become numbers. Source: `plugin/pkg/admission/priority`.
+//! Priority: resolves a pod's PriorityClass to its priority. Source: `plugin/pkg/admission/priority`.
 
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ fn value_of(class: &Value) -> i64 {
     class.get("value").and_then(Value::as_i64).unwrap_or(0)
 }
 
-/// The default class; the lowest where there are several.
+/// Returns the default class, or the one with the lowest value if there are several.
 fn default_class(lookup: &dyn Lookup) -> Option<Arc<Value>> {
     let mut classes = lookup.all(GROUP, CLASSES, "");
     classes.retain(|class| class.get("globalDefault") == Some(&Value::Bool(true)));
@@ -77,7 +77,7 @@ fn on_create(request: &Request<'_>, pod: &mut Value, lookup: &dyn Lookup) -> Res
     Ok(())
 }
 
-/// One class is the default.
+/// Rejects a second default PriorityClass.
 pub(super) fn validate(request: &Request<'_>, class: &Value, lookup: &dyn Lookup) -> Result<(), Status> {
     let is_default = class.get("globalDefault") == Some(&Value::Bool(true));
     if !request.is(GROUP, CLASSES) || !request.writes() || !is_default {

@@ -1,4 +1,4 @@
-//! Small plugins that only refuse, off unless they are asked for.
+//! Small validating plugins that are disabled by default.
 
 use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{Gvr, Status, Value};
@@ -7,7 +7,7 @@ use super::{Lookup, Request, list};
 
 const HOSTNAME: &str = "kubernetes.io/hostname";
 
-/// LimitPodHardAntiAffinityTopology: no pod keeps others off more than its node.
+/// LimitPodHardAntiAffinityTopology: allows required anti-affinity only with the hostname topology key.
 /// Source: `plugin/pkg/admission/antiaffinity`.
 pub(super) fn anti_affinity(request: &Request<'_>, pod: &Value) -> Result<(), Status> {
     const TERMS: [&str; 4] = ["spec", "affinity", "podAntiAffinity", "requiredDuringSchedulingIgnoredDuringExecution"];
@@ -23,7 +23,8 @@ pub(super) fn anti_affinity(request: &Request<'_>, pod: &Value) -> Result<(), St
     }
 }
 
-/// DenyServiceExternalIPs: what is there may stay. Source: `plugin/pkg/admission/network/denyserviceexternalips`.
+/// DenyServiceExternalIPs: rejects new external IPs; existing ones may stay.
+/// Source: `plugin/pkg/admission/network/denyserviceexternalips`.
 pub(super) fn external_ips(request: &Request<'_>, service: &Value) -> Result<(), Status> {
     const PATH: [&str; 2] = ["spec", "externalIPs"];
     if !request.is("", "services") || !request.writes() {
@@ -36,7 +37,7 @@ pub(super) fn external_ips(request: &Request<'_>, service: &Value) -> Result<(),
     Err(request.forbidden("Use of external IPs is denied by admission control"))
 }
 
-/// NamespaceExists. Source: `plugin/pkg/admission/namespace/exists`.
+/// NamespaceExists: rejects requests in a missing namespace. Source: `plugin/pkg/admission/namespace/exists`.
 pub(super) fn namespace_exists(request: &Request<'_>, lookup: &dyn Lookup) -> Result<(), Status> {
     let name = request.namespace;
     if name.is_empty() || request.is_any("", "namespaces") || lookup.find("", "namespaces", "", name).is_some() {

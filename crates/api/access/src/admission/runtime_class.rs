@@ -1,4 +1,5 @@
-//! RuntimeClass: overhead and scheduling of a class come into its pods. Source: `plugin/pkg/admission/runtimeclass`.
+//! RuntimeClass: applies the overhead and scheduling constraints of a RuntimeClass to its pods.
+//! Source: `plugin/pkg/admission/runtimeclass`.
 
 use std::sync::Arc;
 

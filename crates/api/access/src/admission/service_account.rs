@@ -1,4 +1,4 @@
-//! ServiceAccount: pods get an account and its token. Source: `plugin/pkg/admission/serviceaccount`.
+//! ServiceAccount: sets a pod's service account and mounts its token. Source: `plugin/pkg/admission/serviceaccount`.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -13,7 +13,8 @@ use crate::node::references;
 const DEFAULT: &str = "default";
 const MOUNT_PATH: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 const VOLUME_PREFIX: &str = "kube-api-access-";
-/// Kubelets renew such tokens, and old clients get a year. Source: `WarnOnlyBoundTokenExpirationSeconds`.
+/// The kubelet refreshes tokens with this lifetime hourly, but they stay valid for a year for clients that never reload
+/// them. Source: `WarnOnlyBoundTokenExpirationSeconds`.
 const EXPIRATION_SECONDS: i64 = 60 * 60 + 7;
 const ENFORCE_SECRETS: &str = "kubernetes.io/enforce-mountable-secrets";
 
@@ -31,7 +32,7 @@ pub(super) fn mutate(request: &Request<'_>, pod: &mut Value, lookup: &dyn Lookup
     if !request.is_new("", "pods") || annotation(pod, MIRROR_POD).is_some() || !has_spec {
         return Ok(());
     }
-    // `serviceAccount` is the older name of the field; conversion keeps both the same.
+    // `serviceAccount` is the deprecated name of the field; conversion keeps the two equal.
     let given = ["serviceAccountName", "serviceAccount"].map(|field| pod.str_at(&["spec", field]).to_owned());
     let name = given.into_iter().find(|name| !name.is_empty()).unwrap_or_else(|| DEFAULT.to_owned());
     let account = account(request, &name, lookup)?;
@@ -124,7 +125,8 @@ fn mirror(request: &Request<'_>, pod: &Value, account: &str) -> Result<(), Statu
     Ok(())
 }
 
-/// The first use of a secret that the account does not list. Source: `limitSecretReferences`.
+/// Returns an error message for the first Secret that the service account does not list. Source:
+/// `limitSecretReferences`.
 fn forbidden_secret(pod: &Value, account: &Value, ephemeral: bool) -> Option<String> {
     let named = |field| list(account, &[field]).map(|item| item.str_at(&["name"])).collect::<HashSet<_>>();
     let (mountable, pullable, owner) = (named("secrets"), named("imagePullSecrets"), account.name());

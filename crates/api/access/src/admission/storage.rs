@@ -11,14 +11,14 @@ use super::{Amounts, Lookup, Operation, Request, annotation, list, push, set};
 const DEFAULT: [&str; 2] =
     ["storageclass.kubernetes.io/is-default-class", "storageclass.beta.kubernetes.io/is-default-class"];
 const OLD_CLASS: &str = "volume.beta.kubernetes.io/storage-class";
-/// Group, resource, and the finalizer that its objects get.
+/// Group, resource and the protection finalizer added to its objects.
 const PROTECTED: [(&str, &str, &str); 3] = [
     ("", "persistentvolumeclaims", "kubernetes.io/pvc-protection"),
     ("", "persistentvolumes", "kubernetes.io/pv-protection"),
     ("storage.k8s.io", "volumeattributesclasses", "kubernetes.io/vac-protection"),
 ];
 
-/// The newest object, the first by name where several are of one second.
+/// Returns the newest object. Ties go to the first name in sort order.
 pub(super) fn newest(mut objects: Vec<Arc<Value>>) -> Option<Arc<Value>> {
     objects.sort_by(|a, b| {
         let created = |object: &Value| object.meta_str("creationTimestamp").to_owned();
@@ -50,7 +50,7 @@ pub(super) fn protect(request: &Request<'_>, object: &mut Value) {
     }
 }
 
-/// The class of a claim, as the old annotation or the field has it.
+/// Returns a PVC's storage class from the beta annotation, or else from the field.
 pub(super) fn class_of(claim: &Value) -> &str {
     annotation(claim, OLD_CLASS).unwrap_or_else(|| claim.str_at(&["spec", "storageClassName"]))
 }

@@ -1,4 +1,4 @@
-//! A small cluster for the tests of plugins.
+//! A fake cluster and request builder for plugin tests.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use coracle_json::json;
 use super::{Lookup, Notes, Operation, Request, Settings, mutate, validate};
 use crate::Attributes;
 
-/// The usual settings with these plugins on.
+/// Returns the default settings with these plugins also enabled.
 pub(super) fn with(plugins: &[&str]) -> Settings {
     let mut settings = Settings::default();
     let names: Vec<String> = plugins.iter().map(|name| (*name).to_owned()).collect();
@@ -17,12 +17,12 @@ pub(super) fn with(plugins: &[&str]) -> Settings {
     settings
 }
 
-/// Objects by their resource.
+/// Objects, each with its resource name.
 #[derive(Default)]
 pub(super) struct Cluster(pub(super) Vec<(&'static str, Value)>);
 
 impl Cluster {
-    /// With the namespace `n`, its default account, and these objects.
+    /// Creates a cluster with the namespace `n`, its default service account and these objects.
     pub(super) fn with(objects: &[(&'static str, Value)]) -> Self {
         let mut all = vec![
             ("namespaces", json!({"metadata": {"name": "n"}, "status": {"phase": "Active"}})),
@@ -35,7 +35,7 @@ impl Cluster {
 
 impl Lookup for Cluster {
     fn find(&self, _: &str, resource: &str, namespace: &str, name: &str) -> Option<Arc<Value>> {
-        // The last of a name stands for all: tests may replace what is there by default.
+        // The last object with a name wins, so tests can override the default ones.
         let all = self.0.iter().rev().filter(|(own, _)| *own == resource).map(|(_, object)| object);
         all.into_iter().find(|object| object.namespace() == namespace && object.name() == name).cloned().map(Arc::new)
     }
@@ -50,7 +50,7 @@ impl Lookup for Cluster {
         (gvk.kind != "Unknown").then(|| (Gvr::new(&gvk.group, &gvk.version, plural), gvk.kind != "Node"))
     }
 
-    /// Bob may read only.
+    /// The user `bob` is read-only, and the resource `denied-audience` is denied to all users.
     fn allows(&self, asked: &Attributes<'_>) -> bool {
         asked.resource != "nobody-may" && (asked.user.username != "bob" || asked.verb == "get")
     }
@@ -60,7 +60,7 @@ impl Lookup for Cluster {
     }
 }
 
-/// A write that passes both rounds.
+/// A request that runs through mutating and validating admission.
 pub(super) struct Write {
     pub(super) user: UserInfo,
     pub(super) operation: Operation,
@@ -112,7 +112,7 @@ impl Write {
         }
     }
 
-    /// The object as it would be stored, and what is said of it.
+    /// Returns the admitted object with its warnings and audit annotations.
     pub(super) fn run(&self, cluster: &Cluster, object: &Value) -> Result<(Value, Notes), Status> {
         self.run_with(cluster, object, &Settings::default())
     }
@@ -133,7 +133,7 @@ impl Write {
         Ok((admitted, notes))
     }
 
-    /// Why it is refused.
+    /// Returns `admitted`, or the code and message of the rejection.
     pub(super) fn refusal(&self, cluster: &Cluster, object: &Value) -> String {
         self.refusal_with(cluster, object, &Settings::default())
     }

@@ -1,4 +1,4 @@
-//! What the plugins make of writes.
+//! Tests of the default admission chain.
 
 use coracle_api_meta::Value;
 use coracle_json::json;

@@ -1,4 +1,4 @@
-//! PodTolerationRestriction: namespaces say which taints their pods tolerate, and may tolerate.
+//! PodTolerationRestriction: applies a namespace's default tolerations and enforces its whitelist.
 //! Source: `plugin/pkg/admission/podtolerationrestriction`.
 
 use coracle_api_meta::{Gvr, Status, Value};
@@ -12,7 +12,8 @@ const DEFAULT: &str = "scheduler.alpha.kubernetes.io/defaultTolerations";
 const ALLOWED: &str = "scheduler.alpha.kubernetes.io/tolerationsWhitelist";
 const MEMORY_PRESSURE: &str = "node.kubernetes.io/memory-pressure";
 
-/// Whether the fields have their types. A key that is no text would count as none, which matches every taint.
+/// Returns true if all fields of a toleration have the right type. A non-string key would be read as empty, which
+/// matches every taint.
 #[must_use]
 pub fn is_toleration(value: &Value) -> bool {
     let is_text = |field: &str| matches!(value[field], Value::Null | Value::String(_));
@@ -23,11 +24,11 @@ pub fn is_toleration(value: &Value) -> bool {
 }
 
 fn failed(why: impl Into<String>) -> Status {
-    // Upstream gives back a plain error.
+    // Upstream returns a plain error, which becomes a 500.
     Status::failure(500, "", why)
 }
 
-/// The list in an annotation of the namespace; `None` when there is none.
+/// Parses the tolerations in a namespace annotation. Returns `None` if the annotation is absent.
 fn of_namespace(request: &Request<'_>, lookup: &dyn Lookup, key: &str) -> Result<Option<Vec<Value>>, Status> {
     let missing = || Status::not_found(&Gvr::new("", "v1", "namespaces"), request.namespace);
     let namespace = lookup.find("", "namespaces", "", request.namespace).ok_or_else(missing)?;
@@ -97,7 +98,7 @@ mod tests {
     use super::*;
     use crate::admission::{Plugin, Settings};
 
-    /// The tolerations of a pod, those of the cluster, of its namespace, allowed ones, and what becomes of it.
+    /// Admits a pod under the given cluster defaults, namespace defaults and whitelist, and checks its tolerations.
     fn check(
         pod: &Value,
         cluster: &Value,

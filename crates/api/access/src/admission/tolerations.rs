@@ -1,14 +1,15 @@
-//! Lists of tolerations. Source: `pkg/util/tolerations`.
+//! Merging of tolerations. Source: `pkg/util/tolerations`.
 
 use std::collections::HashSet;
 
 use coracle_api_meta::Value;
 use coracle_api_meta::object::ObjectExt;
 
-/// Of more tolerations only those go that are there twice: what others include does no harm, and looking for it takes long.
+/// Above this count only exact duplicates are removed: redundant tolerations are harmless, and finding them is
+/// quadratic.
 const COMPARED_MAX: usize = 1000;
 
-/// Both lists, without those that others include.
+/// Concatenates both lists and drops tolerations that others make redundant.
 pub(super) fn merge(first: &[Value], second: &[Value]) -> Vec<Value> {
     let all: Vec<&Value> = first.iter().chain(second).collect();
     if all.len() > COMPARED_MAX {
@@ -26,7 +27,7 @@ pub(super) fn merge(first: &[Value], second: &[Value]) -> Vec<Value> {
     merged
 }
 
-/// Whether everything that `part` tolerates is tolerated by `whole`.
+/// Returns true if `superset` tolerates everything that `subset` does.
 pub(super) fn includes(whole: &Value, part: &Value) -> bool {
     if whole == part {
         return true;

@@ -39,7 +39,7 @@ pub fn replica_set(set: &mut Value) {
 }
 
 pub fn daemon_set(set: &mut Value) {
-    // The internal field behind the annotation is always there.
+    // The annotation mirrors an internal field that is always set.
     const TEMPLATE_GENERATION: &str = "deprecated.daemonset.template.generation";
     if let Some(annotations) = make(set, "metadata").and_then(|meta| make(meta, "annotations")) {
         fill(annotations, TEMPLATE_GENERATION, "0");

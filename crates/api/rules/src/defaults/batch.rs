@@ -18,7 +18,7 @@ pub fn job(job: &mut Value) {
     }
 }
 
-/// Defaults that come to life in jobs, and not in the templates of cron jobs.
+/// Defaults that apply to Jobs but not to the job template of a CronJob.
 fn job_spec(spec: &mut Value) {
     template(spec, "template");
     if missing(spec, "completions") && missing(spec, "parallelism") {

@@ -1,4 +1,4 @@
-//! Defaults of the core group besides pods. Source: `pkg/apis/core/v1/defaults.go`.
+//! Defaults of the core group, except pods. Source: `pkg/apis/core/v1/defaults.go`.
 
 use coracle_api_meta::{Map, ObjectExt, Value};
 use coracle_json::json;
@@ -55,7 +55,7 @@ fn session_affinity(spec: &mut Value) {
     }
 }
 
-/// The name's label is always there.
+/// Defaults a Namespace, which always has the label `kubernetes.io/metadata.name`.
 pub fn namespace(namespace: &mut Value) {
     let name = namespace.name().to_owned();
     if !name.is_empty()
@@ -70,7 +70,7 @@ pub fn namespace(namespace: &mut Value) {
     }
 }
 
-/// The one range and the list of ranges say the same.
+/// Fills `podCIDR` and `podCIDRs` from each other.
 fn pod_ranges(spec: &mut Value) {
     let first = spec.at(&["podCIDRs"]).and_then(Value::as_array).and_then(|ranges| ranges.first()).cloned();
     let one = spec.get("podCIDR").filter(|_| !blank(spec, "podCIDR")).cloned();
@@ -116,7 +116,7 @@ pub fn node(node: &mut Value) {
     }
 }
 
-/// `stringData` is for writing only: it becomes `data` on the way in.
+/// Defaults a Secret. `stringData` is write-only and is merged into `data`.
 pub fn secret(secret: &mut Value) {
     use base64::Engine;
     let plain = secret.get("stringData").and_then(Value::as_object).cloned();
@@ -218,7 +218,7 @@ pub fn limit_range(range: &mut Value) {
     }
 }
 
-/// Entries of `from` that `to` lacks.
+/// Copies the entries of `from` that `to` lacks.
 fn inherit(item: &mut Value, to: &str, from: &str) {
     let Some(source) = item.get(from).and_then(Value::as_object).filter(|source| !source.is_empty()).cloned() else {
         return;

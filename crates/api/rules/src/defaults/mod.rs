@@ -1,6 +1,7 @@
-//! Upstream's `SetDefaults_*` and the defaults of its generated code, kind by kind. Each is idempotent.
+//! Upstream's `SetDefaults_*` functions and generated defaults, by kind. All are idempotent.
 //!
-//! They also write what Go always writes (`resources: {}`, `strategy: {}`, `status: {}`), since controllers compare the bytes.
+//! They also set the empty structs that Go always serializes (`resources: {}`, `strategy: {}`, `status: {}`), because
+//! controllers compare serialized objects.
 
 pub mod apps;
 pub mod batch;

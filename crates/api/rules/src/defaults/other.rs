@@ -19,7 +19,7 @@ pub fn role_binding(binding: &mut Value) {
 }
 
 pub fn role(role: &mut Value) {
-    // An empty list and none are the same upstream.
+    // Upstream does not distinguish an empty list from nil.
     if role.get("rules").is_none_or(|rules| rules.as_array().is_some_and(Vec::is_empty)) {
         put(role, "rules", Value::Null);
     }

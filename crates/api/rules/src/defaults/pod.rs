@@ -1,4 +1,4 @@
-//! Defaults of pods and of pod templates, which are not the same: some come to life in pods only.
+//! Defaults of pods and pod templates. Some apply only to pods.
 //! Source: `pkg/apis/core/v1/defaults.go`, `zz_generated.defaults.go`, `conversion.go`.
 
 use coracle_api_meta::{Map, ObjectExt, Value};
@@ -41,7 +41,7 @@ pub fn pod(pod: &mut Value) {
     }
 }
 
-/// `podIP` is the first of `podIPs`, and stands when both say something else.
+/// Keeps `podIP` equal to the first of `podIPs`. `podIP` wins if they differ.
 fn addresses(status: &mut Value) {
     let one = status.str_at(&["podIP"]).to_owned();
     let first = status.get("podIPs").and_then(|all| all.get(0)?.get("ip")?.as_str()).unwrap_or_default().to_owned();
@@ -52,7 +52,7 @@ fn addresses(status: &mut Value) {
     }
 }
 
-/// `spec.template` of workloads, or `template` of pod templates.
+/// Defaults the pod template in `field`: `spec.template` of a workload or `template` of a PodTemplate.
 pub fn template(owner: &mut Value, field: &str) {
     let Some(template) = make(owner, field) else { return };
     fill_empty(template, "metadata");
@@ -78,7 +78,7 @@ fn pod_spec(spec: &mut Value) {
     }
 }
 
-/// The old name of the field is always written beside the new one.
+/// Keeps the deprecated `serviceAccount` equal to `serviceAccountName`.
 fn service_account(spec: &mut Value) {
     if blank(spec, "serviceAccountName") && !blank(spec, "serviceAccount") {
         let name = spec.get("serviceAccount").cloned().unwrap_or_default();
@@ -155,7 +155,7 @@ fn http_get(handler: &mut Value) {
     }
 }
 
-/// Names of the volume sources; a volume without one is an `emptyDir`.
+/// Volume source fields. A volume with none of them defaults to `emptyDir`.
 pub const VOLUME_SOURCES: [&str; 31] = [
     "awsElasticBlockStore",
     "azureDisk",
@@ -226,7 +226,7 @@ fn volume(volume: &mut Value) {
     network_volume(volume);
 }
 
-/// Volume sources of other systems.
+/// Defaults the volume sources of external storage systems.
 pub fn network_volume(volume: &mut Value) {
     if let Some(iscsi) = object(volume, "iscsi") {
         fill_blank(iscsi, "iscsiInterface", "default");
@@ -269,7 +269,7 @@ fn downward_items(api: &mut Value) {
     });
 }
 
-/// A limit without a request is the request as well. Pods only: templates keep what was written.
+/// Defaults missing requests to their limits. Applies to pods, not to templates.
 fn requests_from_limits(spec: &mut Value) {
     for list in ["containers", "initContainers"] {
         for container in each(spec, list) {
@@ -286,7 +286,7 @@ fn requests_from_limits(spec: &mut Value) {
     }
 }
 
-/// KEP-2837: requests (and huge page limits) of the pod as a whole follow from its containers and its limits.
+/// Defaults pod-level requests and huge page limits from the containers and the pod-level limits (KEP-2837).
 fn pod_level_resources(spec: &mut Value) {
     let Some(own) = spec.get("resources").filter(|own| own.is_object()).cloned() else { return };
     let has = |field: &str| own.get(field).and_then(Value::as_object).is_some_and(|list| !list.is_empty());

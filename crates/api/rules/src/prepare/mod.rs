@@ -1,4 +1,4 @@
-//! What a write does to the object besides what the client asked for, where a kind has such (`PrepareFor*` upstream).
+//! Kind-specific changes that the server makes to an object on create and update (upstream's `PrepareFor*`).
 
 pub mod pod;
 pub mod service;
@@ -25,20 +25,20 @@ pub fn namespace_create(namespace: &mut Value) {
     put(spec, "finalizers", finalizers);
 }
 
-/// Finalizers of the spec change through `finalize` only.
+/// `spec.finalizers` can change only through the `finalize` subresource.
 pub fn namespace_update(new: &mut Value, old: &Value) {
     copy(new, old, "spec");
 }
 
 pub fn node_create(node: &mut Value) {
     node_update(node, &Value::Null);
-    // What the feature of `configSource` reported is gone with it.
+    // Dynamic kubelet configuration was removed, and its status with it.
     if let Some(status) = object(node, "status") {
         remove(status, "config");
     }
 }
 
-/// `podCIDR` is the first of `podCIDRs`, and stands when both say something else.
+/// Keeps `podCIDR` equal to the first of `podCIDRs`. `podCIDR` wins if they differ.
 pub fn node_update(node: &mut Value, old: &Value) {
     let Some(spec) = make(node, "spec") else { return };
     if part(old, &["spec", "configSource"]).is_null() {
@@ -53,7 +53,7 @@ pub fn node_update(node: &mut Value, old: &Value) {
     }
 }
 
-/// The type of a secret that is left out stays.
+/// Keeps the stored type if the update omits it.
 pub fn secret_update(new: &mut Value, old: &Value) {
     if new.str_at(&["type"]).is_empty() {
         copy(new, old, "type");
@@ -62,7 +62,7 @@ pub fn secret_update(new: &mut Value, old: &Value) {
 
 const TEMPLATE_GENERATION: &str = "deprecated.daemonset.template.generation";
 
-/// A set that is restored from a backup counts on from where it was.
+/// Keeps a template generation sent by the client, so that a DaemonSet restored from a backup continues from it.
 pub fn daemon_set_create(set: &mut Value) {
     set_template_generation(set, template_generation(set).max(1));
 }
@@ -77,7 +77,7 @@ fn template_generation(set: &Value) -> i64 {
     set.annotations().and_then(|all| all.get(TEMPLATE_GENERATION)?.as_str()?.parse().ok()).unwrap_or(0)
 }
 
-/// `apps/v1` keeps the template's generation as an annotation.
+/// `apps/v1` stores the template generation in an annotation.
 fn set_template_generation(set: &mut Value, generation: i64) {
     if let Some(meta) = make(set, "metadata")
         && let Some(annotations) = make(meta, "annotations")
@@ -89,7 +89,7 @@ fn set_template_generation(set: &mut Value, generation: i64) {
 const JOB_LABELS: [(&str, &str); 2] =
     [("batch.kubernetes.io/controller-uid", "controller-uid"), ("batch.kubernetes.io/job-name", "job-name")];
 
-/// Pods of a job are told apart by its uid, unless the selector is the user's.
+/// Generates the selector and pod labels from the Job's UID, unless `manualSelector` is set.
 pub fn job_create(job: &mut Value) {
     if job.at(&["spec", "manualSelector"]).and_then(Value::as_bool) == Some(true) {
         return;
@@ -113,12 +113,12 @@ pub fn signing_request_create(request: &mut Value) {
     put(request, "status", Value::Object(Map::new()));
 }
 
-/// The request itself never changes; neither do the approval conditions but through `approval`.
+/// A CSR's spec is immutable. Its approval conditions change only through the `approval` subresource.
 pub fn signing_request_update(new: &mut Value, old: &Value) {
     copy(new, old, "spec");
 }
 
-/// Approvals and denials stay as they were; one more or one less is for validation to refuse.
+/// Restores the Approved and Denied conditions. Added or removed ones are left for validation to reject.
 pub fn signing_request_status(new: &mut Value, old: &Value) {
     let list = |request: &Value| part(request, &["status", "conditions"]).as_array().cloned().unwrap_or_default();
     let mut conditions = list(new);
@@ -135,7 +135,7 @@ pub fn signing_request_status(new: &mut Value, old: &Value) {
     }
 }
 
-/// Only the conditions change.
+/// Restores everything but the conditions.
 pub fn signing_request_approval(new: &mut Value, old: &Value) {
     let conditions = part(new, &["status", "conditions"]).clone();
     copy(new, old, "spec");
@@ -157,7 +157,7 @@ pub fn crd_create(crd: &mut Value) {
     put(crd, "status", json!({"storedVersions": names}));
 }
 
-/// The new storage version joins those that objects may be stored in.
+/// Adds the storage version to `status.storedVersions`.
 pub fn crd_update(new: &mut Value, _old: &Value) {
     let versions = part(new, &["spec", "versions"]).as_array().cloned().unwrap_or_default();
     let stored = versions.iter().find(|version| version.get("storage").and_then(Value::as_bool) == Some(true));
@@ -170,12 +170,12 @@ pub fn crd_update(new: &mut Value, _old: &Value) {
     }
 }
 
-/// Everything of `metadata` that a status write must not touch.
+/// Restores the metadata that a subresource update must not change.
 pub fn keep_metadata(new: &mut Value, old: &Value) {
     META_OF_SPEC.iter().for_each(|field| copy_meta(new, old, field));
 }
 
-/// When the object was made: what a write on it may take as the present.
+/// Returns the creation timestamp, which stands in for the current time during a create.
 fn made_at(object: &Value) -> Value {
     part(object, &["metadata", "creationTimestamp"]).clone()
 }
@@ -185,7 +185,7 @@ pub fn persistent_volume_create(volume: &mut Value) {
     put(volume, "status", status);
 }
 
-/// The time of the phase stays while the phase stays.
+/// Keeps `lastPhaseTransitionTime` while the phase is unchanged.
 pub fn persistent_volume_status(new: &mut Value, old: &Value) {
     let then = part(old, &["status", "lastPhaseTransitionTime"]).clone();
     let same_phase = part(new, &["status", "phase"]) == part(old, &["status", "phase"]);
@@ -197,7 +197,7 @@ pub fn persistent_volume_status(new: &mut Value, old: &Value) {
     }
 }
 
-/// A limit range without a name gets one.
+/// Names a LimitRange after its UID if it has no name.
 pub fn limit_range_create(range: &mut Value) {
     if range.name().is_empty() {
         let uid = range.uid().to_owned();
@@ -213,7 +213,7 @@ pub fn resource_slice_create(slice: &mut Value) {
     }
 }
 
-/// What is said of devices goes when they are given back: not all who give them back know of it.
+/// Drops the status of deallocated devices, because not every client that deallocates knows the field.
 pub fn resource_claim_status(new: &mut Value, old: &Value) {
     let device = |entry: &Value| ["driver", "pool", "device", "shareID"].map(|field| entry.str_at(&[field]).to_owned());
     let allocated = |claim: &Value| -> BTreeSet<[String; 4]> {
@@ -229,7 +229,7 @@ pub fn resource_claim_status(new: &mut Value, old: &Value) {
     }
 }
 
-/// Of the secrets of an account, the names count alone.
+/// Strips each secret reference down to its name.
 pub fn service_account_create(account: &mut Value) {
     for secret in each(account, "secrets") {
         *secret = match secret.get("name").filter(|name| **name != "") {
@@ -243,7 +243,7 @@ pub fn service_account_update(account: &mut Value, _: &Value) {
     service_account_create(account);
 }
 
-/// Groups that this server answers for are there at once.
+/// Marks a local APIService as available immediately.
 pub fn api_service_create(service: &mut Value) {
     if part(service, &["spec", "service"]).is_null() {
         let condition = json!({"type": "Available", "status": "True", "lastTransitionTime": made_at(service),
@@ -252,7 +252,8 @@ pub fn api_service_create(service: &mut Value) {
     }
 }
 
-/// A source that is neither a claim nor a snapshot is dropped, as it was before there were references.
+/// Returns true for a PVC or VolumeSnapshot. Any other `dataSource` is dropped, as it was before `dataSourceRef`
+/// existed.
 fn is_known_source(source: &Value) -> bool {
     let group = source.str_at(&["apiGroup"]);
     match source.str_at(&["kind"]) {
@@ -262,7 +263,7 @@ fn is_known_source(source: &Value) -> bool {
     }
 }
 
-/// The source of a claim has an old name and a new one (KEP-1495).
+/// Keeps `dataSource` and `dataSourceRef` of a PVC in sync (KEP-1495).
 pub fn claim_create(claim: &mut Value) {
     claim_update(claim, &Value::Null);
 }
@@ -270,7 +271,7 @@ pub fn claim_create(claim: &mut Value) {
 pub fn claim_update(claim: &mut Value, old: &Value) {
     let had = |field: &str| part(old, &["spec", field]).is_object();
     let Some(spec) = make(claim, "spec") else { return };
-    // CrossNamespaceVolumeDataSource is off.
+    // The CrossNamespaceVolumeDataSource feature is disabled.
     if !spec.str_at(&["dataSourceRef", "namespace"]).is_empty() && !had("dataSourceRef") {
         remove(spec, "dataSourceRef");
     }

@@ -1,4 +1,4 @@
-//! Pods. Source: `pkg/registry/core/pod/strategy.go`.
+//! Preparation of pods. Source: `pkg/registry/core/pod/strategy.go`.
 
 use std::collections::BTreeMap;
 
@@ -30,7 +30,7 @@ pub fn create(pod: &mut Value) {
     app_armor(pod);
 }
 
-/// Profiles by annotation become fields, which are all that nodes read.
+/// Copies AppArmor annotations to the security context fields, which are all that kubelets read.
 fn app_armor(pod: &mut Value) {
     let named = |(key, value): (&String, &Value)| {
         Some((key.strip_prefix(profiles::APP_ARMOR)?.to_owned(), profiles::app_armor(value.as_str()?)?))
@@ -53,10 +53,11 @@ fn app_armor(pod: &mut Value) {
     }
 }
 
-/// `matchLabelKeys` and `mismatchLabelKeys` become terms of the selector, with the pod's own values (KEP-3633, KEP-3243).
+/// Merges `matchLabelKeys` and `mismatchLabelKeys` into the selectors, with the pod's label values (KEP-3633,
+/// KEP-3243).
 fn match_label_keys(pod: &mut Value) {
     let labels = pod.labels().cloned().unwrap_or_default();
-    // A longer one is refused, and need not be copied into very many selectors.
+    // Validation rejects longer values, so avoid copying them into many selectors.
     let is_label = |value: &&str| value.len() <= names::LABEL_VALUE_BYTES_MAX;
     let label = |key: &str| labels.get(key).and_then(Value::as_str).filter(is_label);
     let Some(spec) = object(pod, "spec") else { return };
@@ -90,7 +91,7 @@ fn merge_keys<'a>(term: &mut Value, field: &str, operator: &str, label: &impl Fn
     }
 }
 
-/// Old kubelets drop fields that the server filled; they stay.
+/// Preserves server-set status fields that older kubelets drop.
 pub fn status_update(new: &mut Value, old: &Value) {
     let before = old.get("status").cloned().unwrap_or_default();
     let Some(status) = make(new, "status") else { return };
@@ -100,7 +101,7 @@ pub fn status_update(new: &mut Value, old: &Value) {
     if status.get("observedGeneration").and_then(Value::as_i64).unwrap_or_default() == 0 {
         copy(status, &before, "observedGeneration");
     }
-    // Types may be there more than once: the first of one takes from the first.
+    // A condition type may repeat; occurrences are matched in order.
     let mut known: BTreeMap<&str, Vec<&Value>> = BTreeMap::new();
     for old in before.get("conditions").and_then(Value::as_array).into_iter().flatten().rev() {
         known.entry(old.str_at(&["type"])).or_default().push(old);
@@ -117,7 +118,7 @@ pub fn status_update(new: &mut Value, old: &Value) {
     crate::gates::drop_disabled_status(status, &before);
 }
 
-/// Only ephemeral containers change.
+/// Restores everything but the ephemeral containers.
 pub fn ephemeral_containers(new: &mut Value, old: &Value) {
     let containers = new.at(&["spec", "ephemeralContainers"]).cloned();
     copy(new, old, "spec");
@@ -130,7 +131,8 @@ pub fn ephemeral_containers(new: &mut Value, old: &Value) {
     }
 }
 
-/// Only resources and resize policies change. Containers that come, go or change places are for validation to refuse.
+/// Restores everything but resources and resize policies. Added, removed or reordered containers are left for
+/// validation to reject.
 pub fn resize(new: &mut Value, old: &Value) {
     const LISTS: [&str; 2] = ["containers", "initContainers"];
     let sent = new.get("spec").cloned().unwrap_or_default();
@@ -153,7 +155,7 @@ pub fn resize(new: &mut Value, old: &Value) {
     copy(spec, &sent, "resources");
 }
 
-/// How long a deletion waits: as asked, else as the pod says; not at all where no kubelet holds it or it has ended.
+/// Returns the deletion grace period: the requested one, or else the pod's. It is 0 for unscheduled and terminal pods.
 pub fn grace_seconds(pod: &Value, asked: Option<i64>) -> i64 {
     let own = || pod.at(&["spec", "terminationGracePeriodSeconds"]).and_then(Value::as_i64).unwrap_or_default();
     let ended = matches!(pod.str_at(&["status", "phase"]), "Failed" | "Succeeded");

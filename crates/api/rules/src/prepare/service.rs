@@ -1,4 +1,5 @@
-//! Services: fields that no longer mean anything after a change of type are dropped, unless the client changed them too.
+//! Preparation of Services. Fields that do not apply after a change of type are dropped, unless the client also changed
+//! them.
 //! Source: `pkg/registry/core/service/strategy.go`.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,7 +22,8 @@ fn needs_node_port(service: &Value) -> bool {
     matches!(kind(service), "NodePort" | "LoadBalancer")
 }
 
-/// Load balancers may do without; then a port that is left out is given back.
+/// Returns true if node ports are allocated automatically. A LoadBalancer can opt out; an omitted node port is then
+/// released.
 fn fills_node_ports(service: &Value) -> bool {
     let automatic = service.at(&["spec", "allocateLoadBalancerNodePorts"]).and_then(Value::as_bool);
     needs_node_port(service) && (kind(service) == "NodePort" || automatic != Some(false))
@@ -47,7 +49,7 @@ fn drop_fields(service: &mut Value, fields: &[&str]) {
     }
 }
 
-/// `clusterIP` and `clusterIPs` are one thing under two names.
+/// Fills `clusterIPs` from `clusterIP`.
 pub fn create(service: &mut Value) {
     let Some(spec) = make(service, "spec") else { return };
     let one = spec.str_at(&["clusterIP"]).to_owned();
@@ -56,7 +58,7 @@ pub fn create(service: &mut Value) {
     }
 }
 
-/// A client that knows only one of both names means the other one too.
+/// Keeps `clusterIP` and `clusterIPs` in sync for clients that know only one of them.
 /// Source: `normalizeClusterIPs` in `pkg/registry/core/service/storage/storage.go`.
 fn normalize(new: &mut Value, old: &Value) {
     let (same_one, same_all) = (unchanged(new, old, "clusterIP"), unchanged(new, old, "clusterIPs"));
@@ -114,7 +116,7 @@ pub fn update(new: &mut Value, old: &Value) {
     }
 }
 
-/// An update that leaves out what the server gave keeps it (`patchAllocatedValues` upstream).
+/// Keeps allocated IPs and ports that the update omits (upstream's `patchAllocatedValues`).
 fn keep_allocations(new: &mut Value, old: &Value) {
     let before = old.get("spec").cloned().unwrap_or_default();
     let addresses = needs_cluster_ip(new) && needs_cluster_ip(old);
@@ -147,7 +149,7 @@ fn ports(spec: &Value) -> Vec<Value> {
 
 fn keep_node_ports(spec: &mut Value, before: &Value) {
     let old = ports(before);
-    // Of ports of one name, the last.
+    // If names repeat, the last port wins.
     let old: BTreeMap<&str, &Value> = old.iter().map(|port| (port.str_at(&["name"]), port)).collect();
     let sent: BTreeSet<i64> = ports(spec).iter().map(node_port).filter(|port| *port != 0).collect();
     for port in each(spec, "ports").filter(|port| node_port(port) == 0) {
@@ -158,7 +160,7 @@ fn keep_node_ports(spec: &mut Value, before: &Value) {
     }
 }
 
-/// No node port that was not there before.
+/// Returns true if the update adds no node port.
 fn same_node_ports(new: &Value, old: &Value) -> bool {
     let all = |service: &Value| -> BTreeSet<i64> {
         let list = service.get("spec").map(ports).unwrap_or_default();

@@ -1,4 +1,4 @@
-//! Admission configuration, flow control and API services.
+//! Printers for admission configuration, flow control and APIServices.
 
 use std::collections::BTreeMap;
 
@@ -87,7 +87,7 @@ fn binding(object: &Value, now: Timestamp) -> Vec<Value> {
     vec![object.name().into(), object.str_at(&["spec", "policyName"]).into(), shown.into(), age(object, now).into()]
 }
 
-/// A label selector as Go prints the type, which is what upstream shows.
+/// Formats a label selector like Go's generated `String()`, which is what upstream prints.
 fn selector_text(selector: &Value) -> String {
     let labels = selector.get("matchLabels").and_then(Value::as_object).into_iter().flatten();
     let labels: BTreeMap<&str, &str> =

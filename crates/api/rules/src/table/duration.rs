@@ -1,9 +1,9 @@
-//! Durations for people. Source: `k8s.io/apimachinery/pkg/util/duration.HumanDuration`.
+//! Human-readable durations. Source: `k8s.io/apimachinery/pkg/util/duration.HumanDuration`.
 
 use coracle_api_meta::Value;
 use jiff::Timestamp;
 
-/// Two units at most, and one where the other says little: `9s`, `3m5s`, `47h`, `4d3h`, `2y10d`.
+/// Formats a duration with at most two units: `9s`, `3m5s`, `47h`, `4d3h`, `2y10d`.
 #[must_use]
 pub fn human(seconds: i64) -> String {
     let two = |first: i64, unit: &str, second: i64, below: &str| {
@@ -26,7 +26,7 @@ pub fn human(seconds: i64) -> String {
     }
 }
 
-/// Time since an RFC 3339 stamp, `<unknown>` where there is none.
+/// Formats the time since an RFC 3339 timestamp, or returns `<unknown>` if it is missing or invalid.
 #[must_use]
 pub fn since(stamp: &str, now: Timestamp) -> String {
     match stamp.parse::<Timestamp>() {
@@ -35,7 +35,7 @@ pub fn since(stamp: &str, now: Timestamp) -> String {
     }
 }
 
-/// The age of an object.
+/// Formats the age of an object.
 #[must_use]
 pub fn age(object: &Value, now: Timestamp) -> String {
     let stamp = object.get("metadata").and_then(|meta| meta.get("creationTimestamp")).and_then(Value::as_str);

@@ -1,6 +1,6 @@
-//! Server-side tables: what `kubectl get` shows. Columns, cells and their wording are upstream's
-//! (`pkg/printers/internalversion/printers.go`). Custom resources have their columns in their definitions; the ages of
-//! those are made with [`duration::age`].
+//! Server-side tables, as shown by `kubectl get`. Columns and cells match upstream
+//! (`pkg/printers/internalversion/printers.go`). Custom resources define their columns in their CRD and use
+//! [`duration::age`] for ages.
 
 mod admission;
 pub mod duration;
@@ -20,26 +20,26 @@ pub struct Column {
     pub name: &'static str,
     /// `string`, `integer` or `boolean`.
     pub kind: &'static str,
-    /// `name` for the column that names the object, else empty.
+    /// `name` for the object's name column, otherwise empty.
     pub format: &'static str,
     pub description: &'static str,
-    /// 0 is always shown, 1 with `-o wide`.
+    /// 0 if always shown, 1 if shown only with `-o wide`.
     pub priority: i32,
 }
 
-/// The columns of a kind. Kinds without a printer have `Name` and `Age`.
+/// Returns the columns of a kind. Kinds without a printer have `Name` and `Created At`.
 #[must_use]
 pub fn columns(gvk: &Gvk) -> &'static [Column] {
     rows::printer(gvk).0
 }
 
-/// The cells of an object, one for each column.
+/// Returns the cells of an object, one per column.
 #[must_use]
 pub fn row(gvk: &Gvk, object: &Value, now: Timestamp) -> Vec<Value> {
     rows::printer(gvk).1(object, now)
 }
 
-/// What a row says besides its cells: a pod that has ended is done.
+/// Returns the `Completed` row condition for a pod in a terminal phase.
 #[must_use]
 pub fn completion(gvk: &Gvk, object: &Value) -> Option<Value> {
     let phase = object.str_at(&["status", "phase"]);
@@ -57,7 +57,7 @@ mod tests {
     use super::*;
     use expect_test::{Expect, expect};
 
-    /// A row as `kubectl get -o wide --no-headers` shows it.
+    /// Checks a row as `kubectl get -o wide --no-headers` shows it.
     fn check(api_version: &str, kind: &str, mut object: Value, expected: Expect) {
         let group_version = coracle_api_meta::GroupVersion::parse(api_version).expect("an API version");
         let gvk = Gvk::new(group_version.group, group_version.version, kind);

@@ -1,4 +1,4 @@
-//! The core group and the small groups.
+//! Printers for the core group and the smaller groups.
 
 use coracle_api_meta::{ObjectExt, Value};
 use jiff::Timestamp;
@@ -139,7 +139,7 @@ const ENDPOINTS_MAX: usize = 3;
 
 fn endpoints(object: &Value, now: Timestamp) -> Vec<Value> {
     let subsets = list(object, &["subsets"]);
-    // Each address has each port: there may be more than can be written down.
+    // Addresses times ports can be very large, so format only the first few and count the rest.
     let (mut first, mut count) = (Vec::new(), 0_usize);
     for subset in subsets {
         let (addresses, ports) = (list(subset, &["addresses"]), list(subset, &["ports"]));
@@ -353,7 +353,7 @@ fn ingress(object: &Value, now: Timestamp) -> Vec<Value> {
     let names = first.iter().map(|(_, host)| *host).collect::<Vec<_>>().join(",");
     let shown = match first.last() {
         None => "*".to_owned(),
-        // Upstream counts rules, also those without a host.
+        // Upstream counts all rules, including those without a host.
         Some((last, _)) if first.len() == ENDPOINTS_MAX && last + 1 < rules.len() => {
             format!("{names} + {} more...", rules.len() - ENDPOINTS_MAX)
         }
@@ -410,7 +410,7 @@ fn ip_address(object: &Value, _: Timestamp) -> Vec<Value> {
     vec![object.name().into(), parent.unwrap_or_else(|| "<none>".to_owned()).into()]
 }
 
-// Access.
+// RBAC, certificates and other kinds.
 
 fn role_binding(object: &Value, now: Timestamp) -> Vec<Value> {
     let of = |kind: &str| -> Value {

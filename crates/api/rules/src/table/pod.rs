@@ -1,4 +1,4 @@
-//! Pods.
+//! The printer for pods.
 
 use std::collections::BTreeSet;
 
@@ -24,7 +24,7 @@ pub(crate) const TABLE: Table = (
     row,
 );
 
-/// What is found out while walking the containers.
+/// State accumulated over a pod's container statuses.
 struct Summary<'v> {
     reason: String,
     ready: usize,
@@ -36,7 +36,7 @@ struct Summary<'v> {
 impl<'v> Summary<'v> {
     fn count_restarts(&mut self, status: &'v Value) {
         self.restarts += int(status, &["restartCount"]);
-        // Stamps of one format compare as text.
+        // RFC 3339 timestamps in UTC sort as strings.
         self.last_restart = self.last_restart.max(status.str_at(&["lastState", "terminated", "finishedAt"]));
     }
 }
@@ -92,7 +92,7 @@ fn first_reason(pod: &Value) -> String {
     text_or(pod, &["status", "reason"], pod.str_at(&["status", "phase"])).to_owned()
 }
 
-/// The first init container that is not through gives the reason. True when there is such a one.
+/// Takes the reason from the first unfinished init container. Returns whether there is one, and the sidecars' summary.
 fn init_containers<'v>(pod: &'v Value, summary: &mut Summary<'v>, mut sidecars: Summary<'v>) -> (bool, Summary<'v>) {
     let specs = list(pod, &["spec", "initContainers"]);
     let own: Vec<&str> =
@@ -124,7 +124,7 @@ fn init_containers<'v>(pod: &'v Value, summary: &mut Summary<'v>, mut sidecars: 
     (false, sidecars)
 }
 
-/// Why a container ended.
+/// Returns the reason why a container terminated.
 fn ended(state: &Value) -> String {
     let (reason, signal) = (state.str_at(&["reason"]), int(state, &["signal"]));
     match () {

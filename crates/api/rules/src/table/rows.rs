@@ -1,4 +1,4 @@
-//! Which printer a kind has, and the words that printers share.
+//! Printer lookup by kind, and helpers shared by printers.
 
 use coracle_api_meta::{Gvk, LabelSelector, ObjectExt, Value};
 use jiff::Timestamp;
@@ -15,7 +15,7 @@ const fn column(name: &'static str, kind: &'static str, priority: i32) -> Column
     Column { name, kind, format: "", description: "", priority }
 }
 
-/// A column of text.
+/// A string column.
 pub(crate) const fn text(name: &'static str) -> Column {
     column(name, "string", 0)
 }
@@ -41,7 +41,7 @@ pub(crate) const NAME_AGE: &[Column] = &[NAME, AGE];
 const CREATED_AT: Column =
     Column { name: "Created At", kind: "date", format: "", description: CREATED_TEXT, priority: 0 };
 
-/// Cells of anything that has no printer.
+/// The printer for kinds without their own.
 fn name_created(object: &Value, _: Timestamp) -> Vec<Value> {
     vec![object.name().into(), object.meta_str("creationTimestamp").into()]
 }
@@ -67,7 +67,7 @@ fn pod_like(gvk: &Gvk) -> Option<Table> {
     (gvk.group.is_empty() && gvk.kind == "Pod").then_some(pod::TABLE)
 }
 
-// Reading.
+// Field access.
 
 pub(crate) fn int(object: &Value, path: &[&str]) -> i64 {
     object.at(path).and_then(Value::as_i64).unwrap_or_default()
@@ -89,13 +89,13 @@ pub(crate) fn count(object: &Value, path: &[&str]) -> i64 {
     }
 }
 
-/// The string at a path, or `other` where it is missing or empty.
+/// Returns the string at `path`, or `fallback` if it is missing or empty.
 pub(crate) fn text_or<'v>(object: &'v Value, path: &[&str], other: &'v str) -> &'v str {
     let found = object.str_at(path);
     if found.is_empty() { other } else { found }
 }
 
-/// A string, number or quantity, as Go prints it.
+/// Formats a string, number or quantity as Go prints it.
 pub(crate) fn shown(value: Option<&Value>) -> Option<String> {
     match value? {
         Value::String(text) => Some(text.clone()),
@@ -104,9 +104,9 @@ pub(crate) fn shown(value: Option<&Value>) -> Option<String> {
     }
 }
 
-// Writing.
+// Formatting.
 
-/// `a=b,c=d` in order of keys.
+/// Formats labels as `a=b,c=d`, sorted by key.
 pub(crate) fn labels(labels: Option<&Value>) -> String {
     let mut pairs: Vec<String> = labels
         .and_then(Value::as_object)
@@ -127,14 +127,14 @@ pub(crate) fn selector(selector: Option<&Value>) -> String {
     }
 }
 
-/// Names and images of the containers of a pod template.
+/// Returns the container names and images of a pod template, each joined by commas.
 pub(crate) fn containers(template: Option<&Value>) -> (String, String) {
     let containers = template.map(|template| list(template, &["spec", "containers"])).unwrap_or_default();
     let join = |field: &str| containers.iter().map(|one| one.str_at(&[field])).collect::<Vec<_>>().join(",");
     (join("name"), join("image"))
 }
 
-/// At most `max` of the items, and how many more there are.
+/// Joins at most `max` items and appends the number of remaining ones.
 pub(crate) fn some_of(items: &[String], max: usize) -> String {
     let first = items.get(..max).unwrap_or(items).join(",");
     if items.len() > max { format!("{first} + {} more...", items.len() - max) } else { first }

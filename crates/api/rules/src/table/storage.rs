@@ -1,4 +1,4 @@
-//! Volumes and group `storage.k8s.io`.
+//! Printers for PVs, PVCs and the `storage.k8s.io` group.
 
 use coracle_api_meta::{ObjectExt, Value};
 use jiff::Timestamp;
@@ -92,13 +92,13 @@ fn phase(object: &Value) -> &str {
     if deleted(object) { "Terminating" } else { object.str_at(&["status", "phase"]) }
 }
 
-/// The class, or its annotation of old.
+/// Returns the storage class from the beta annotation, or else from the field.
 fn class(object: &Value) -> &str {
     let old = object.annotations().and_then(|all| all.get("volume.beta.kubernetes.io/storage-class")?.as_str());
     old.unwrap_or_else(|| object.str_at(&["spec", "storageClassName"]))
 }
 
-/// An empty name is one: that of no class.
+/// An empty name is shown as is: it explicitly means no class.
 fn attributes(object: &Value) -> &str {
     object.at(&["spec", "volumeAttributesClassName"]).and_then(Value::as_str).unwrap_or("<unset>")
 }

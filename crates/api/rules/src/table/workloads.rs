@@ -1,4 +1,4 @@
-//! Groups `apps`, `batch`, `autoscaling` and `policy`, and replication controllers.
+//! Printers for the `apps`, `batch`, `autoscaling` and `policy` groups, and for ReplicationControllers.
 
 use coracle_api_meta::{LabelSelector, ObjectExt, Value};
 use jiff::Timestamp;

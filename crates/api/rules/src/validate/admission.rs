@@ -1,4 +1,4 @@
-//! Webhooks and policies. Whether expressions compile is for whoever can compile them.
+//! Validation of admission webhooks and policies. CEL expressions are compiled and checked elsewhere.
 
 use std::collections::BTreeSet;
 
@@ -21,7 +21,7 @@ const MATCH_CONDITIONS_MAX: usize = 64;
 const AUDIT_ANNOTATIONS_MAX: usize = 20;
 const AUDIT_EXPRESSION_BYTES_MAX: usize = 5 * 1024;
 
-/// What a configuration must keep; one that was let in by an older server may go on.
+/// Which checks apply. An update is exempt from those that the stored configuration already fails.
 #[derive(Clone, Copy)]
 struct Strictness {
     no_side_effects: bool,
@@ -101,7 +101,7 @@ fn hook(hook: &At<'_>, strictness: Strictness, errors: &mut Errors) {
     match_conditions(&hook.get("matchConditions"), errors);
 }
 
-/// Reports `*` beside others.
+/// Reports a list that has `*` together with other values.
 fn lone_star(list: &At<'_>, other: &str, errors: &mut Errors) {
     let values = list.strings();
     if values.len() > 1 && values.contains(&"*") {
@@ -142,7 +142,7 @@ fn resources(resources: &At<'_>, errors: &mut Errors) {
         all |= text == "*/*";
         star |= text == "*";
         let Some((name, sub)) = text.split_once('/') else {
-            // As upstream: only the last one without a subresource counts.
+            // As upstream: only the last resource without a subresource counts.
             plain = text != "*";
             continue;
         };
@@ -213,7 +213,8 @@ pub fn validating_policy(policy: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// What both kinds of policy begin with. `operations`: those that rules may name, if not all.
+/// Validates the fields shared by validating and mutating policies. `operations` restricts the rules' operations unless
+/// it is empty.
 fn policy_start(spec: &At<'_>, operations: &[&str], errors: &mut Errors) {
     spec.get("failurePolicy").one_of(errors, FAILURE_POLICIES);
     let parameters = spec.get("paramKind");
@@ -440,7 +441,7 @@ pub fn mutating_binding(binding: &At<'_>, errors: &mut Errors) {
     self::binding(&binding.get("spec"), MUTATING_OPERATIONS, errors);
 }
 
-/// Conditions and warnings of a policy's status.
+/// Validates the conditions and type-checking warnings in a policy's status.
 pub fn policy_status(policy: &At<'_>, old: &At<'_>, errors: &mut Errors) {
     let status = policy.get("status");
     if same(status.value(), old.get("status").value()) {

@@ -1,4 +1,4 @@
-//! Horizontal pod autoscalers, of both versions.
+//! Validation of HPAs in both versions.
 
 use coracle_api_meta::{Gvk, ObjectExt, names};
 
@@ -12,7 +12,7 @@ const WINDOW_SECONDS_MAX: i64 = 3600;
 
 pub fn autoscaler(autoscaler: &At<'_>, errors: &mut Errors) {
     if autoscaler.value().api_version() == "autoscaling/v1" {
-        // What its annotations say counts as well.
+        // Convert first, so that the fields carried in annotations are validated too.
         let mut newer = autoscaler.value().clone();
         convert(&mut newer, &Gvk::new("autoscaling", "v2", "HorizontalPodAutoscaler"));
         return self::autoscaler(&At::root(&newer), errors);
@@ -57,7 +57,8 @@ fn reference(reference: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// `any_group`: also none. Of what is scaled, only replication controllers have none.
+/// Validates the `apiVersion` of a reference. `any_group` also allows the core group, which among scale targets only
+/// ReplicationControllers may use.
 fn version(reference: &At<'_>, any_group: bool, errors: &mut Errors) {
     let version = reference.get("apiVersion");
     let any_group = any_group || reference.text("kind") == "ReplicationController";
@@ -110,7 +111,7 @@ fn scaling_rules(rules: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// Types of metrics and the fields that go with them, in upstream's order.
+/// Metric source types and their fields, in upstream's order.
 const SOURCES: [(&str, &str); 5] = [
     ("Object", "object"),
     ("External", "external"),

@@ -1,4 +1,4 @@
-//! Jobs and cron jobs.
+//! Validation of Jobs and CronJobs.
 
 use std::collections::BTreeSet;
 
@@ -34,7 +34,7 @@ pub fn job(job: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// Selector and labels are made from the uid, unless the user says otherwise.
+/// Checks that selector and labels match those generated from the UID, unless `manualSelector` is set.
 fn generated_selector(job: &At<'_>, errors: &mut Errors) {
     if job.dig("spec.manualSelector").bool() || !job.dig("spec.selector").exists() {
         return;
@@ -81,7 +81,7 @@ fn whole_spec(spec: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// What holds for jobs and for the templates of cron jobs.
+/// Validation shared by Jobs and the job templates of CronJobs.
 fn job_spec(spec: &At<'_>, errors: &mut Errors) {
     for field in [
         "parallelism",
@@ -302,7 +302,7 @@ fn success_policy(spec: &At<'_>, policy: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// `3-5` or `7`, below `completions`.
+/// Parses an interval such as `3-5` or `7`. Indexes must be below `completions`.
 fn parse_interval(text: &str, completions: i64) -> Result<(i64, i64), String> {
     let number = |end: &str| -> Result<i64, String> {
         let number: i64 = end.parse().map_err(|_| format!("cannot convert string to integer for index: {end:?}"))?;
@@ -324,7 +324,7 @@ fn parse_interval(text: &str, completions: i64) -> Result<(i64, i64), String> {
     Ok((first, last))
 }
 
-/// `1,3-5,7`, rising and below `completions`. Gives how many there are.
+/// Parses an ascending list such as `1,3-5,7` and returns the number of indexes. All must be below `completions`.
 fn parse_indexes(text: &str, completions: i64) -> Result<i64, String> {
     let mut before: Option<i64> = None;
     let mut total = 0;
@@ -339,7 +339,7 @@ fn parse_indexes(text: &str, completions: i64) -> Result<i64, String> {
     Ok(total)
 }
 
-/// The first index that both lists have. What is no interval is reported elsewhere.
+/// Returns the first index that is in both lists. Malformed intervals are skipped here and reported elsewhere.
 fn overlap(completed: &str, failed: &str, completions: i64) -> Option<i64> {
     let intervals = |text: &str| -> Vec<(i64, i64)> {
         text.split(',').filter_map(|interval| parse_interval(interval, completions).ok()).collect()
@@ -378,14 +378,15 @@ pub fn job_update(new: &At<'_>, old: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// As everywhere, but a removed number is shown as `null`.
+/// Like [`Cursor::immutable`], but reports a removed value as `null`.
 fn immutable(new: &At<'_>, old: &At<'_>, errors: &mut Errors) {
     if !same(new.value(), old.value()) {
         new.invalid_as(errors, new.value().clone(), crate::at::IMMUTABLE);
     }
 }
 
-/// A suspended job that has no pods may be sent elsewhere, with other resources.
+/// The template is immutable, except for the scheduling constraints and resources of a suspended Job without active
+/// pods.
 fn template_update(spec: &At<'_>, old: &At<'_>, errors: &mut Errors) {
     let template = spec.get("template");
     let mut allowed = old.dig("spec.template").value().clone();
@@ -445,7 +446,8 @@ fn is(job: &At<'_>, kind: &str) -> bool {
     has_condition(job, kind, "True")
 }
 
-/// Most rules wait until what they are about changes: the spec may have changed under a status that was good.
+/// Returns true if any of the status fields changed. Most checks run only then, because a spec update may have
+/// invalidated a status that was valid.
 /// Source: `getStatusValidationOptions`.
 fn changes(new: &At<'_>, old: &At<'_>, fields: &[&'static str]) -> bool {
     let part = |job: &At<'_>, field: &'static str| job.get("status").value().get(field).cloned().unwrap_or_default();
@@ -466,7 +468,7 @@ pub fn job_status(new: &At<'_>, old: &At<'_>, errors: &mut Errors) {
     finished(new, old, errors);
     times(new, old, errors);
     indexes(new, old, errors);
-    // Indexed jobs may become smaller.
+    // Elastic indexed Jobs may scale down.
     let spec = new.get("spec");
     let shrinks = spec.text("completionMode") == "Indexed"
         && spec.get("completions").opt_int() == spec.get("parallelism").opt_int();
@@ -599,7 +601,7 @@ fn indexes(new: &At<'_>, old: &At<'_>, errors: &mut Errors) {
     }
 }
 
-// Cron jobs.
+// CronJobs.
 
 const CRON_NAME_BYTES_MAX: usize = 52;
 const ZONE_IN_SCHEDULE: &str = "cannot use TZ or CRON_TZ in schedule, use timeZone field instead";
@@ -662,7 +664,7 @@ fn time_zone(zone: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// Where the schedule had a zone, it may have one, unless there is a field that says it too.
+/// A schedule that already has a time zone may keep one, unless `timeZone` is also set.
 pub fn cron_job_update(new: &At<'_>, old: &At<'_>, errors: &mut Errors) {
     if !old.dig("spec.schedule").str().contains("TZ") {
         return;

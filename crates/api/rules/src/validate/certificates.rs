@@ -1,4 +1,4 @@
-//! Certificate signing requests. That a request is well signed is for whoever can read certificates.
+//! Validation of CSRs. The signature of the request is verified elsewhere.
 
 use std::collections::BTreeSet;
 
@@ -69,7 +69,7 @@ pub fn signing_request(request: &At<'_>, errors: &mut Errors) {
     conditions(&request.dig("status.conditions"), errors);
 }
 
-/// `example.com/signer`.
+/// Validates a signer name such as `example.com/signer`.
 pub(crate) fn signer_name(signer: &At<'_>, errors: &mut Errors) {
     let text = signer.str();
     if text.is_empty() {
@@ -93,7 +93,7 @@ pub(crate) fn signer_name(signer: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// Reports the first part between dots that is bad, and spares the reader the others.
+/// Reports only the first invalid dot-separated segment.
 fn first_bad_part(signer: &At<'_>, text: &str, check: fn(&str) -> Vec<String>, errors: &mut Errors) {
     let bad = text.split('.').map(|part| (part, check(part))).find(|(_, details)| !details.is_empty());
     for (part, detail) in bad.into_iter().flat_map(|(part, details)| details.into_iter().map(move |one| (part, one))) {
@@ -136,7 +136,7 @@ fn of_type<'v>(request: &At<'v>, kind: &str) -> Vec<Value> {
 
 const CONDITION: &str = "certificates.v1.CertificateSigningRequestCondition";
 
-/// What a write of the main resource, of `status` and of `approval` may change.
+/// Checks what an update may change through the main resource, `status` or `approval`.
 fn changes(new: &At<'_>, old: &At<'_>, approves: bool, issues: bool, errors: &mut Errors) {
     let at = FieldPath::new("status").child("conditions");
     let mut forbid = |text: String| errors.push(FieldError::forbidden(&at, text));
@@ -170,9 +170,9 @@ fn changes(new: &At<'_>, old: &At<'_>, approves: bool, issues: bool, errors: &mu
     }
 }
 
-/// One or more certificates in PEM, in base64 once more. Text that is in no block does no harm.
+/// Checks base64-encoded PEM with one or more certificates. Text outside PEM blocks is ignored.
 fn certificates(encoded: &str) -> Result<(), String> {
-    /// ASN.1's `SEQUENCE`.
+    /// The ASN.1 `SEQUENCE` tag.
     const SEQUENCE: u8 = 0x30;
     let decode = |text: &str| base64::engine::general_purpose::STANDARD.decode(text).ok();
     let bytes = decode(encoded).unwrap_or_default();

@@ -1,4 +1,4 @@
-//! Namespaces, config maps and secrets.
+//! Validation of Namespaces, ConfigMaps and Secrets.
 
 use base64::Engine;
 use coracle_api_meta::{FieldError, FieldPath, names};
@@ -9,7 +9,7 @@ use crate::formats::config_key;
 
 pub(crate) const STANDARD_FINALIZERS: [&str; 3] = ["kubernetes", "orphan", "foregroundDeletion"];
 
-/// Finalizers of `metadata`: short names are Kubernetes' own.
+/// Validates `metadata.finalizers`: names without a domain are reserved for Kubernetes.
 pub(crate) fn short_finalizers(meta: &At<'_>, errors: &mut Errors) {
     meta.get("finalizers").items().iter().for_each(|finalizer| short_finalizer(finalizer, errors));
 }
@@ -47,10 +47,10 @@ pub fn namespace_finalize(new: &At<'_>, _: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// All data of a config map or secret.
+/// Limit on the total data of a ConfigMap or Secret.
 pub const DATA_BYTES_MAX: usize = 1024 * 1024;
 
-/// Bytes that base64 text stands for.
+/// Returns the decoded length of a base64 string.
 fn decoded_len(text: &str) -> usize {
     let padding = text.bytes().rev().take_while(|byte| *byte == b'=').count();
     (text.len() / 4 * 3).saturating_sub(padding)
@@ -88,7 +88,7 @@ fn frozen(new: &At<'_>, old: &At<'_>, fields: &[&'static str], errors: &mut Erro
         new.get("immutable").forbidden(errors, TEXT);
     }
     for field in fields {
-        // A key without content is content.
+        // Compare exactly: a key with an empty value differs from a missing key.
         let [now, then] = [new, old].map(|at| at.get(field).value().as_object().filter(|data| !data.is_empty()));
         if now != then {
             new.get(field).forbidden(errors, TEXT);

@@ -1,4 +1,4 @@
-//! Endpoints and endpoint slices.
+//! Validation of Endpoints and EndpointSlices.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -34,10 +34,10 @@ fn address(address: &At<'_>, errors: &mut Errors) {
     usable_ip(&ip, ip.str(), errors);
 }
 
-/// Addresses that traffic can be sent to from elsewhere.
+/// Rejects unspecified, loopback and link-local addresses, which other hosts cannot reach.
 pub(crate) fn usable_ip(at: &At<'_>, text: &str, errors: &mut Errors) {
     let Some(ip) = parse_ip_sloppy(text) else { return at.invalid_as(errors, text, "must be a valid IP address") };
-    // IPv4 may come as IPv6.
+    // Treat an IPv4-mapped IPv6 address as IPv4.
     let ip = ip.to_canonical();
     let (link_local, multicast) = match ip {
         IpAddr::V4(four) => (four.is_link_local(), four.octets()[..3] == [224, 0, 0]),
@@ -69,7 +69,7 @@ fn port(port: &At<'_>, named: bool, errors: &mut Errors) {
     }
 }
 
-// Slices.
+// EndpointSlices.
 
 const ADDRESSES_MAX: usize = 100;
 const PORTS_MAX: usize = 20_000;
@@ -131,7 +131,7 @@ fn slice_address(address: &At<'_>, addresses: &At<'_>, kind: &str, errors: &mut 
                 return address.invalid_all(errors, texts);
             }
             if parse_ip_sloppy(address.str()).is_some_and(|ip| ip.is_ipv4() != (kind == "IPv4")) {
-                // Upstream names the list here, and not the element.
+                // Upstream reports the path of the list, not of the element.
                 addresses.invalid_as(errors, address.str(), format!("must be an {kind} address"));
             }
             usable_ip(address, address.str(), errors);

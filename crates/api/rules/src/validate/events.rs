@@ -1,4 +1,4 @@
-//! Events, of both groups. They have one set of rules, and stricter ones for `events.k8s.io`.
+//! Validation of Events in both groups. `events.k8s.io` adds stricter checks to the shared ones.
 
 use coracle_api_meta::{FieldError, FieldPath, names};
 
@@ -8,7 +8,7 @@ use crate::same::same;
 const NAME_BYTES_MAX: usize = 128;
 const NOTE_BYTES_MAX: usize = 1024;
 
-/// What a field is called in a group.
+/// Field names that differ between the two groups.
 struct Names {
     about: &'static str,
     message: &'static str,
@@ -28,7 +28,7 @@ fn required(errors: &mut Errors, field: &str) {
 
 fn common(event: &At<'_>, own: &Names, errors: &mut Errors) {
     let namespace = event.dig("metadata.namespace");
-    // Both groups report the names of the core group here.
+    // Both groups report the core group's field name here.
     let about = event.get("involvedObject").with(event.get(own.about).value()).get("namespace");
     let mismatch = |allowed: &[&str]| match about.is_empty() {
         true => !allowed.contains(&namespace.str()),
@@ -49,7 +49,7 @@ fn common(event: &At<'_>, own: &Names, errors: &mut Errors) {
     }
 }
 
-/// Events with a time of their own say who made them.
+/// An Event with `eventTime` must identify its reporter.
 fn timed(event: &At<'_>, own: &Names, errors: &mut Errors) {
     let controller = event.text(own.controller);
     if controller.is_empty() {

@@ -1,4 +1,4 @@
-//! Custom resource definitions, but for what their schemas say, and aggregated servers.
+//! Validation of CRDs (except the contents of their schemas) and APIServices.
 
 use std::collections::BTreeSet;
 
@@ -15,7 +15,7 @@ const APPROVED: &str = "api-approved.kubernetes.io";
 const COLUMN_TYPES: &[&str] = &["boolean", "date", "integer", "number", "string"];
 const COLUMN_FORMATS: &[&str] = &["byte", "date", "date-time", "double", "float", "int32", "int64", "password"];
 const SELECTABLE_FIELDS_MAX: usize = 8;
-/// What the schema of an object with a status may say at its root, in the names of Go.
+/// Go names of the keywords allowed at the root of a schema when the status subresource is enabled.
 const ROOT_FIELDS: [&str; 22] = [
     "Description",
     "Type",
@@ -47,7 +47,7 @@ pub fn definition(definition: &At<'_>, errors: &mut Errors) {
         name.invalid(errors, r#"must be spec.names.plural+"."+spec.group"#);
     }
     spec(&definition.get("spec"), true, errors);
-    // Which names are accepted is found out later upstream.
+    // `acceptedNames` is not validated here: upstream's naming controller sets it later.
     stored_versions(definition, errors);
     approval(definition, None, errors);
     preserve_unknown_fields(definition, errors);
@@ -79,7 +79,7 @@ pub fn definition_status(new: &At<'_>, _old: &At<'_>, errors: &mut Errors) {
     self::names(&new.dig("status.acceptedNames"), errors);
 }
 
-/// Upstream keeps what all versions have in common beside them.
+/// Returns the versions as upstream's internal type has them, without the fields that all versions share.
 fn shown_versions(versions: &At<'_>) -> Value {
     let mut shown: Vec<Value> = versions.items().iter().map(|version| version.value().clone()).collect();
     for field in ["schema", "subresources", "additionalPrinterColumns", "selectableFields"] {
@@ -96,7 +96,7 @@ fn full_name(definition: &At<'_>) -> String {
     format!("{}.{}", spec.get("names").text("plural"), spec.text("group"))
 }
 
-/// Where upstream reports a field of a version: at the top if all versions say the same.
+/// Returns a field of a version at the path that upstream reports: directly under `spec` if all versions agree.
 fn version_part<'v>(spec: &At<'v>, version: &At<'v>, field: &'v str) -> At<'v> {
     let versions = spec.get("versions").items();
     let first = versions.first().map(|version| version.get(field));
@@ -107,7 +107,7 @@ fn version_part<'v>(spec: &At<'v>, version: &At<'v>, field: &'v str) -> At<'v> {
     shared.map_or_else(|| version.get(field), |shared| spec.get(top).with(shared.value()))
 }
 
-/// The part of each version, or the one part of all.
+/// Returns a field of each version, or only once if all versions agree.
 fn parts<'v>(spec: &At<'v>, field: &'v str) -> Vec<At<'v>> {
     let versions = spec.get("versions").items();
     let shared = versions.first().is_some_and(|first| {
@@ -120,7 +120,7 @@ fn parts<'v>(spec: &At<'v>, field: &'v str) -> Vec<At<'v>> {
     versions.iter().map(|version| version.get(field)).collect()
 }
 
-/// Upstream's internal form has the name of the first version once more.
+/// Upstream's internal type repeats the first version's name in `spec.version`.
 fn first_version(name: &At<'_>, errors: &mut Errors) {
     let bad = names::is_dns1035_label(name.str());
     if !name.is_empty() && !bad.is_empty() {
@@ -186,7 +186,7 @@ fn spec(spec: &At<'_>, known_review: bool, errors: &mut Errors) {
     conversion(&spec.get("conversion"), known_review, errors);
 }
 
-/// What hangs on the schemas of the versions.
+/// Checks that depend on the versions' schemas.
 fn schemas(spec: &At<'_>, errors: &mut Errors) {
     let versions = spec.get("versions").items();
     let has_status = |version: &At<'_>| version.get("subresources").has("status");
@@ -202,7 +202,7 @@ fn schemas(spec: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// The schema of a status is that of the field alone, so what the root says beyond fields would be lost.
+/// Status is validated against its own subschema only, so other constraints at the root would not be enforced.
 fn root_fields(schema: &At<'_>, errors: &mut Errors) {
     // `x-kubernetes-validations` is `XValidations` in Go.
     let is_allowed = |keyword: &str| {
@@ -308,7 +308,7 @@ fn column(column: &At<'_>, errors: &mut Errors) {
     if !format.is_empty() && !COLUMN_FORMATS.contains(&format.str()) {
         format.invalid(errors, format!("must be one of {}", COLUMN_FORMATS.join(",")));
     }
-    // Upstream says the field's name of the first beta.
+    // Upstream reports the `v1beta1` field name.
     let path = column.get("JSONPath").with(path.value());
     if path.is_empty() {
         path.required(errors, "");
@@ -317,7 +317,7 @@ fn column(column: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// The schema of the field that a path leads to, through objects and maps.
+/// Returns the schema of the field at a JSON path, following `properties` and `additionalProperties`.
 fn schema_at<'v>(mut schema: &'v Value, path: &str) -> Result<&'v Value, String> {
     let end = |text: &str| text.find(['.', '[', ']']).unwrap_or(text.len());
     let mut rest = path;
@@ -379,7 +379,7 @@ fn conversion(conversion: &At<'_>, known_review: bool, errors: &mut Errors) {
     let strategy = conversion.get("strategy");
     strategy.required_one_of(errors, &["None", "Webhook"]);
     let webhook = conversion.get("webhook");
-    // Upstream's internal form has both beside the strategy.
+    // Upstream's internal type has both fields next to `strategy`.
     let (config, versions) = (webhook.get("clientConfig"), webhook.get("conversionReviewVersions"));
     let config = conversion.get("webhookClientConfig").with(config.value());
     let versions = conversion.get("conversionReviewVersions").with(versions.value());
@@ -450,7 +450,7 @@ fn approval_of(definition: &At<'_>) -> Approval {
     }
 }
 
-/// Groups of the project itself need a word from it.
+/// Groups under `k8s.io` and `kubernetes.io` need the API approval annotation.
 fn approval(new: &At<'_>, old: Option<&At<'_>>, errors: &mut Errors) {
     let group = new.get("spec").text("group");
     let protected = ["k8s.io", "kubernetes.io"]

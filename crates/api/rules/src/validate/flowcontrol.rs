@@ -1,4 +1,4 @@
-//! Priority and fairness.
+//! Validation of FlowSchemas and PriorityLevelConfigurations (API Priority and Fairness).
 
 use std::collections::BTreeSet;
 
@@ -29,7 +29,7 @@ pub fn flow_schema(schema: &At<'_>, errors: &mut Errors) {
     if method.exists() {
         let kinds = ["ByNamespace", "ByUser"];
         if !kinds.contains(&method.text("type")) {
-            // Upstream shows the whole struct.
+            // Upstream reports the whole struct.
             let shown = json!({"Type": method.text("type")});
             errors.push(FieldError::not_supported(&method.get("type").path(), shown, &kinds));
         }
@@ -139,7 +139,7 @@ fn subject(subject: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// Reports an empty list, and `*` beside others. Whether the list names things one by one.
+/// Reports an empty list, or `*` together with other values. Returns true if the list has only explicit values.
 fn named(list: &At<'_>, empty: &str, other: &str, errors: &mut Errors) -> bool {
     let values = list.strings();
     if values.is_empty() {
@@ -207,7 +207,7 @@ fn resource_rule(rule: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// What `v1beta3` needed to say that there are no shares.
+/// The annotation with which `v1beta3` preserved zero concurrency shares.
 const NO_SHARES: &str = "flowcontrol.k8s.io/v1beta3-preserve-zero-concurrency-shares";
 
 pub fn priority_level(level: &At<'_>, errors: &mut Errors) {
@@ -322,11 +322,11 @@ fn queuing(queuing: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// Bits of hash that deal `hand` cards of `deck`.
+/// Returns the hash bits that shuffle sharding needs to deal `hand` cards from `deck`.
 fn entropy_bits(deck: i64, hand: i64) -> u32 {
     let (deck, hand) = (i32::try_from(deck).unwrap_or(i32::MAX), i32::try_from(hand).unwrap_or(i32::MAX));
     let bits = (f64::from(deck).log2() * f64::from(hand)).ceil();
-    // Far fewer than 2^32 bits: at most 24 × 10^7.
+    // At most 24 × 10^7, far below 2^32.
     #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "between 0 and 2^32")]
     let bits = bits as u32;
     bits

@@ -1,4 +1,4 @@
-//! Leases.
+//! Validation of Leases.
 
 use crate::at::{At, Errors, NON_NEGATIVE};
 

@@ -1,4 +1,5 @@
-//! Validation, one module per group of kinds. Texts, reasons and order are upstream's (`pkg/apis/<group>/validation`).
+//! Validation, one module per group of kinds. Messages, reasons and their order match upstream
+//! (`pkg/apis/<group>/validation`).
 
 pub mod admission;
 pub mod autoscaling;

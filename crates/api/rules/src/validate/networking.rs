@@ -1,4 +1,4 @@
-//! Ingresses, network policies, and the cluster's own addresses.
+//! Validation of Ingresses, IngressClasses, NetworkPolicies, IPAddresses and ServiceCIDRs.
 
 use coracle_api_meta::{FieldError, Value, names};
 
@@ -35,7 +35,7 @@ pub fn ingress(ingress: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// On creation, the annotation of old and the field must agree.
+/// On create, the deprecated class annotation must match `ingressClassName`.
 pub fn ingress_create(created: &At<'_>, errors: &mut Errors) {
     ingress(created, errors);
     let annotation = created.dig("metadata.annotations").value().get("kubernetes.io/ingress.class");
@@ -186,7 +186,7 @@ pub fn ingress_class(class: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// `acme.io/foo`.
+/// Validates a domain-prefixed path such as `acme.io/foo`.
 pub(crate) fn domain_path(at: &At<'_>, errors: &mut Errors) {
     if at.is_empty() {
         return at.required(errors, "");
@@ -206,7 +206,7 @@ pub fn ingress_class_update(new: &At<'_>, old: &At<'_>, errors: &mut Errors) {
     new.dig("spec.controller").immutable(errors, &old.dig("spec.controller"));
 }
 
-// Network policies.
+// NetworkPolicies.
 
 pub fn network_policy(policy: &At<'_>, errors: &mut Errors) {
     let spec = policy.get("spec");
@@ -291,7 +291,7 @@ fn ip_block(block: &At<'_>, errors: &mut Errors) {
     }
 }
 
-// Addresses.
+// IPAddresses and ServiceCIDRs.
 
 pub fn ip_address(address: &At<'_>, errors: &mut Errors) {
     let name = address.dig("metadata.name");

@@ -1,4 +1,4 @@
-//! Nodes.
+//! Validation of Nodes.
 
 use std::collections::BTreeSet;
 
@@ -17,7 +17,7 @@ const AVOIDED: &str = "scheduler.alpha.kubernetes.io/preferAvoidPods";
 
 pub fn node(node: &At<'_>, errors: &mut Errors) {
     annotations(node, errors);
-    // Upstream names `metadata.taints`.
+    // Upstream reports the path `metadata.taints`.
     let taints = node.get("metadata").get("taints").with(node.dig("spec.taints").value());
     check_taints(&taints, errors);
     resources(node, errors);
@@ -36,7 +36,7 @@ pub fn node(node: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// What old schedulers read.
+/// Validates the legacy scheduler annotations.
 fn annotations(node: &At<'_>, errors: &mut Errors) {
     let all = node.dig("metadata.annotations");
     for key in [TAINTS, AVOIDED].into_iter().filter(|key| !all.text(key).is_empty()) {
@@ -66,7 +66,7 @@ fn avoided_pods(list: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// Names like `MyFeature/mySubFeature`, in order. Source: KEP-5328.
+/// Validates a sorted list of names such as `MyFeature/mySubFeature`. Source: KEP-5328.
 fn declared_features(node: &At<'_>, errors: &mut Errors) {
     let mut before: Option<&str> = None;
     for feature in node.dig("status.declaredFeatures").items() {
@@ -86,7 +86,7 @@ fn declared_features(node: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// The path of these is `status.capacity.cpu`, with no brackets.
+/// Errors use paths such as `status.capacity.cpu`, without brackets.
 fn resources(node: &At<'_>, errors: &mut Errors) {
     for list in ["capacity", "allocatable"].map(|list| node.get("status").get(list)) {
         for (name, _) in list.entries() {
@@ -105,7 +105,8 @@ pub(crate) fn check_taints(taints: &At<'_>, errors: &mut Errors) {
         }
         taint.get("effect").required_one_of(errors, EFFECTS);
         if !seen.insert((taint.text("effect"), taint.text("key"))) {
-            // The path is none that the object has.
+            // Convert the value here: the reported path does not exist in the object, so its type cannot be looked up
+            // later.
             let shown = of_type("core.v1.Taint", taint.value());
             let mut error = FieldError::duplicate(&taint.path(), shown);
             "taints must be unique by key and effect pair".clone_into(&mut error.detail);

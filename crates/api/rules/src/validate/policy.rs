@@ -1,4 +1,4 @@
-//! Pod disruption budgets.
+//! Validation of PDBs.
 
 use super::workloads::{at_most_whole, count_or_percent};
 use crate::at::{At, Errors};

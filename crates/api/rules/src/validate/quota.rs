@@ -1,4 +1,4 @@
-//! Resource quotas and limit ranges.
+//! Validation of ResourceQuotas and LimitRanges.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -66,7 +66,7 @@ const SCOPES: &[&str] = &[
 const POD_COMPUTE: &[&str] =
     &["cpu", "memory", "limits.cpu", "limits.memory", "requests.cpu", "requests.memory", "pods"];
 
-/// Which resources a scope can count.
+/// Returns true if a quota with this scope can track the resource.
 fn counts(scope: &str, resource: &str) -> bool {
     match scope {
         "BestEffort" => resource == "pods",
@@ -100,10 +100,10 @@ fn scopes(spec: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// Each finding about one shows the whole selector.
+/// Limit on errors about incompatible scopes, because each one prints the whole selector.
 const MISFITS_MAX: usize = 8;
 
-/// The scopes that cannot count all that the quota limits.
+/// Returns the scopes that cannot track some resource in `spec.hard`.
 fn misfits(spec: &At<'_>) -> Vec<&'static str> {
     let hard = spec.get("hard").entries();
     SCOPES.iter().copied().filter(|scope| hard.iter().any(|(name, _)| is_standard_misfit(scope, name))).collect()
@@ -123,7 +123,7 @@ fn selector(spec: &At<'_>, errors: &mut Errors) {
     let mut told = 0;
     for term in list.items() {
         let (scope, operator, values) = (term.get("scopeName"), term.text("operator"), term.get("values"));
-        // Upstream names the list here, and not the element.
+        // Upstream reports the path of the list, not of the element.
         let named = list.with(term.value()).get("scopeName");
         if !SCOPES.contains(&scope.str()) {
             named.invalid(errors, "unsupported scope");
@@ -177,7 +177,7 @@ pub fn quota_status(new: &At<'_>, _: &At<'_>, errors: &mut Errors) {
     quota_list(&new.dig("status.used"), errors);
 }
 
-// Limit ranges.
+// LimitRanges.
 
 const LISTS: [&str; 5] = ["max", "min", "default", "defaultRequest", "maxLimitRequestRatio"];
 

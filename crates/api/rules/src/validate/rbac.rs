@@ -1,4 +1,4 @@
-//! Roles and bindings.
+//! Validation of RBAC roles and bindings.
 
 use coracle_api_meta::{Value, names};
 

@@ -1,4 +1,4 @@
-//! Devices and claims on them. Whether selectors compile is for whoever can compile them.
+//! Validation of the dynamic resource allocation (DRA) kinds. CEL selectors are compiled and checked elsewhere.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -40,7 +40,7 @@ const HARDWARE_BYTES_MAX: usize = 128;
 const VALID_VALUES_MAX: usize = 10;
 const TAINT_EFFECTS: &[&str] = &["NoExecute", "NoSchedule", "None"];
 
-/// The elements, unless there are too many to look at.
+/// Returns the items of a list, or reports `Too many` and returns none.
 fn items<'v>(list: &At<'v>, max: usize, errors: &mut Errors) -> Vec<At<'v>> {
     if list.len() > max {
         list.too_many(errors, max);
@@ -85,8 +85,8 @@ pub fn claim_template(template: &At<'_>, errors: &mut Errors) {
     claim_spec(&spec.get("spec"), errors);
 }
 
-/// Metadata that a template gives to what is made from it: labels and annotations, nothing else.
-/// Upstream reports fields by their Go names.
+/// Validates the metadata of a template, which may have only labels and annotations. Upstream derives the reported
+/// paths from Go field names.
 pub(crate) fn template_meta(found: &At<'_>, errors: &mut Errors) {
     const OTHERS: [(&str, &str); 13] = [
         ("name", "name"),
@@ -252,7 +252,7 @@ fn configuration(config: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// A JSON object of any kind.
+/// Validates an arbitrary JSON object.
 fn raw(value: &At<'_>, bytes_max: usize, errors: &mut Errors) {
     if !value.exists() {
         value.required(errors, "");
@@ -383,7 +383,7 @@ fn allocation(allocation: &At<'_>, known: &Requests<'_>, errors: &mut Errors) {
     }
 }
 
-/// A UUID in small letters.
+/// Validates a lowercase UUID.
 fn share_id(id: &At<'_>, errors: &mut Errors) {
     if !id.exists() || regex!("^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$").is_match(id.str()) {
         return;
@@ -425,7 +425,7 @@ pub fn device_class(class: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// Where a slice or a device is: the fields that are set, quoted for the reader.
+/// Validates the node selection of a slice or device, and returns the quoted names of the fields that are set.
 fn places(at: &At<'_>, of_slice: bool, empty: &str, errors: &mut Errors) -> Vec<&'static str> {
     let mut found = Vec::new();
     let (name, selector) = (at.get("nodeName"), at.get("nodeSelector"));
@@ -623,7 +623,7 @@ fn request_policy(policy: &At<'_>, whole: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// What may be asked for of a capacity, one by one.
+/// Validates `validValues` of a capacity request policy.
 fn valid_values(values: &At<'_>, default: Quantity, whole: Quantity, errors: &mut Errors) {
     let list = items(values, VALID_VALUES_MAX, errors);
     let amounts: Vec<Quantity> = list.iter().filter_map(|one| quantity(one.value())).collect();
@@ -641,7 +641,7 @@ fn valid_values(values: &At<'_>, default: Quantity, whole: Quantity, errors: &mu
     }
 }
 
-/// From `min` to `max`, in steps.
+/// Validates `validRange` of a capacity request policy.
 fn valid_range(range: &At<'_>, min: Quantity, default: Quantity, whole: Quantity, errors: &mut Errors) {
     let mut say = |field: &'static str, shown: Quantity, text: String| {
         range.get(field).invalid_as(errors, shown.to_string(), text);
@@ -672,7 +672,7 @@ fn valid_range(range: &At<'_>, min: Quantity, default: Quantity, whole: Quantity
     }
     for value in [Some(default), max].into_iter().flatten() {
         let above = value.value().saturating_sub(min.value());
-        // Upstream divides by zero here.
+        // Upstream divides by zero here if the step is 0.
         if above.checked_rem(step.value()) != Some(0) {
             say("step", value, format!("value is not a multiple of a given step ({step}) from ({min})"));
         }

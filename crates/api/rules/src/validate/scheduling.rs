@@ -1,4 +1,4 @@
-//! Priority classes and runtime classes.
+//! Validation of PriorityClasses and RuntimeClasses.
 
 use std::collections::BTreeSet;
 
@@ -37,7 +37,7 @@ fn not_system(name: &str, value: i64, is_default: bool) -> Option<String> {
 }
 
 pub fn priority_class_update(new: &At<'_>, old: &At<'_>, errors: &mut Errors) {
-    // The rules of creation do not hold for a changed class.
+    // Create validation does not apply to updates.
     errors.retain(|error| {
         error.path.as_str().starts_with("metadata.") && !error.detail.starts_with("priority class names")
     });

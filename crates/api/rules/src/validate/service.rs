@@ -1,4 +1,4 @@
-//! Services. Addresses and ports of the cluster are given out by the registry, before or after these rules.
+//! Validation of Services. The registry allocates cluster IPs and node ports, before or after validation.
 
 use std::collections::BTreeSet;
 
@@ -282,7 +282,7 @@ fn traffic(service: &At<'_>, errors: &mut Errors) {
     spec.get("trafficDistribution").one_of_if_set(errors, &distribution);
 }
 
-/// What may not change comes first.
+/// Validates an update. Errors about immutable fields come first.
 pub fn update(new: &At<'_>, old: &At<'_>, errors: &mut Errors) {
     if kind(new) != "ExternalName" && kind(old) != "ExternalName" {
         let (now, before) = (is_headless(new), is_headless(old));
@@ -305,7 +305,7 @@ pub fn update(new: &At<'_>, old: &At<'_>, errors: &mut Errors) {
     keep_old_forms(errors, &networks(new, old));
 }
 
-/// The addresses and networks of the old object.
+/// Returns the IP addresses and CIDRs of the old object.
 fn networks<'v>(new: &At<'v>, old: &At<'v>) -> Vec<&'v str> {
     let lists = ["clusterIPs", "externalIPs", "loadBalancerSourceRanges"].map(|list| old.get("spec").get(list));
     let annotation = |service: &At<'v>| service.dig("metadata.annotations").text(RANGES);
@@ -313,7 +313,7 @@ fn networks<'v>(new: &At<'v>, old: &At<'v>) -> Vec<&'v str> {
     lists.iter().flat_map(At::strings).chain(ranges.split(',')).map(str::trim).collect()
 }
 
-/// The first value stays; the second may come and go.
+/// The primary value is immutable; the secondary one may be added or removed.
 fn kept(new: &At<'_>, old: &At<'_>, field: &'static str, one: &str, errors: &mut Errors) {
     let spec = new.get("spec");
     let (now, before) = (spec.get(field), old.get("spec").get(field));
@@ -345,7 +345,7 @@ fn kept(new: &At<'_>, old: &At<'_>, field: &'static str, one: &str, errors: &mut
     }
 }
 
-/// Where the old object was reached from outside.
+/// Returns the load balancer ingress IPs of the old object.
 pub(crate) fn ingress_ips<'v>(old: &At<'v>) -> Vec<&'v str> {
     old.dig("status.loadBalancer.ingress").items().iter().map(|one| one.text("ip")).collect()
 }

@@ -1,4 +1,4 @@
-//! Group `storage.k8s.io`.
+//! Validation of the `storage.k8s.io` group.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,7 +16,7 @@ const METADATA_BYTES_MAX: usize = 256 * 1024;
 const MESSAGE_BYTES_MAX: usize = 1024;
 const NODE_ID_BYTES_MAX: usize = 256;
 
-/// The name of a CSI driver, in any case of letters.
+/// Validates a CSI driver name, ignoring case.
 pub(crate) fn driver_name(name: &At<'_>, errors: &mut Errors) {
     if name.is_empty() {
         return name.required(errors, "");
@@ -71,7 +71,7 @@ pub fn storage_class(class: &At<'_>, errors: &mut Errors) {
         let values = |one: &At<'_>| one.get("values").strings().into_iter().map(str::to_owned).collect();
         let own: BTreeMap<String, BTreeSet<String>> =
             expressions.items().iter().map(|one| (one.text("key").to_owned(), values(one))).collect();
-        // Upstream takes a term that says nothing for one that was there before.
+        // Upstream reports an empty term as a duplicate.
         if own.is_empty() || !seen.insert(own) {
             expressions.duplicate_as(errors, "");
         }
@@ -145,7 +145,7 @@ pub fn volume_attachment_status(new: &At<'_>, _: &At<'_>, errors: &mut Errors) {
     volume_attachment(new, errors);
 }
 
-/// Kinds whose spec never changes.
+/// Update validation for kinds with an immutable spec.
 pub fn spec_immutable(new: &At<'_>, old: &At<'_>, errors: &mut Errors) {
     new.get("spec").immutable(errors, &old.get("spec"));
 }
@@ -220,7 +220,7 @@ pub fn csi_node(node: &At<'_>, errors: &mut Errors) {
             driver.get("name").duplicate(errors);
         }
         let mut keys = BTreeSet::new();
-        // Upstream names the driver here, and not the key.
+        // Upstream reports the path of the driver, not of the key.
         for key in driver.get("topologyKeys").strings() {
             if key.is_empty() {
                 driver.required(errors, "");
@@ -233,7 +233,7 @@ pub fn csi_node(node: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// What can be attached may change, the rest of a driver's entry not.
+/// Only `allocatable` may change in an existing driver entry.
 pub fn csi_node_update(new: &At<'_>, old: &At<'_>, errors: &mut Errors) {
     let (drivers, known) = (new.dig("spec.drivers"), old.dig("spec.drivers").items());
     let known: BTreeMap<&str, &At<'_>> = known.iter().map(|driver| (driver.text("name"), driver)).collect();

@@ -1,4 +1,4 @@
-//! Persistent volumes, claims, and volume sources of other systems.
+//! Validation of PVs, PVCs and the volume sources of external storage systems.
 
 use coracle_api_meta::{FieldError, FieldPath, Value, names};
 
@@ -35,7 +35,7 @@ fn positive(at: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// Whether an amount is below zero, which is reported.
+/// Reports a negative quantity and returns true if it did.
 fn is_negative(at: &At<'_>, errors: &mut Errors) -> bool {
     let whole = quantity(at.value()).map(|amount| amount.value()).filter(|whole| *whole < 0);
     if let Some(whole) = whole {
@@ -50,7 +50,7 @@ fn class_name(at: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// Volume sources that need no pod, in upstream's order.
+/// PV source fields, in upstream's order.
 const SOURCES: [&str; 22] = [
     "hostPath",
     "gcePersistentDisk",
@@ -123,7 +123,7 @@ pub fn persistent_volume(volume: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// A volume that stands in an attachment: nothing can claim it.
+/// Validates the inline PV spec of a VolumeAttachment, which no PVC can bind.
 pub(crate) fn inline_volume(spec: &At<'_>, errors: &mut Errors) {
     const HERE: &str = "in the context of inline volumes";
     let unwanted = format!("may not be specified {HERE}");
@@ -158,7 +158,7 @@ fn sources(spec: &At<'_>, name: &str, errors: &mut Errors) {
     let given: Vec<&&'static str> = SOURCES.iter().filter(|kind| spec.has(kind)).collect();
     for (index, kind) in given.iter().enumerate() {
         let source = spec.get(kind);
-        // One that looks for its driver is never one too many.
+        // Upstream never reports `flexVolume` as an extra source.
         if index > 0 && **kind != "flexVolume" {
             let source = if **kind == "cephfs" { spec.get("cephFS") } else { source };
             source.forbidden(errors, "may not specify more than 1 volume type");
@@ -194,12 +194,12 @@ fn sources(spec: &At<'_>, name: &str, errors: &mut Errors) {
 const PORTAL_BYTES_MAX: usize = 64;
 pub(crate) const LONG_PORTAL: &str = "Total length of <volume name>:<iscsi.targetPortal> must be under 64 characters if iscsi.initiatorName is specified.";
 
-/// Volume and portal name the interface of an initiator.
+/// Returns true if volume name and portal are too long for the name of the initiator's interface.
 pub(crate) fn has_long_portal(iscsi: &At<'_>, volume: &str) -> bool {
     iscsi.has("initiatorName") && volume.len() + 1 + iscsi.text("targetPortal").len() > PORTAL_BYTES_MAX
 }
 
-/// What persistent volumes must say beyond the volumes of pods: they are in no namespace.
+/// Checks that apply to PV sources but not to pod volumes, mostly because a PV has no namespace.
 fn beyond_pods(kind: &str, source: &At<'_>, name: &str, errors: &mut Errors) {
     let secret = source.get("secretRef");
     match kind {
@@ -220,7 +220,7 @@ fn beyond_pods(kind: &str, source: &At<'_>, name: &str, errors: &mut Errors) {
             if has_long_portal(source, name) {
                 source.get("targetportal").invalid_as(errors, source.text("targetPortal"), LONG_PORTAL);
             }
-            // Pods are told more.
+            // Upstream's message for PVs is shorter than the one for pods.
             for error in errors.iter_mut().filter(|error| error.detail == NO_INITIATOR) {
                 "must be valid format".clone_into(&mut error.detail);
             }
@@ -255,7 +255,7 @@ fn secret_reference(secret: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// Fields that a source of another system cannot do without.
+/// Returns the required fields of an external volume source.
 fn needed(kind: &str) -> &'static [&'static str] {
     match kind {
         "gcePersistentDisk" => &["pdName"],
@@ -276,14 +276,15 @@ fn needed(kind: &str) -> &'static [&'static str] {
     }
 }
 
-/// What the sources of other systems must say. Their drivers are gone or live outside; the fields still have rules.
+/// Validates an external volume source. The in-tree drivers were removed or moved to CSI, but the fields are still
+/// validated.
 pub(crate) fn network_source(kind: &str, source: &At<'_>, errors: &mut Errors) {
     let needed = needed(kind);
     if kind == "quobyte" {
         registry(source, errors);
     }
     if kind == "gcePersistentDisk" {
-        // Upstream's path is of a field that was renamed.
+        // Upstream reports the field's former name.
         let place = source.parent_field("persistentDisk");
         required(&place.with(source.value()), needed, errors);
     } else {
@@ -332,7 +333,7 @@ pub(crate) fn network_source(kind: &str, source: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// Options that the kubelet adds itself: who the pod is, and secrets.
+/// Returns true for options in the namespaces that the kubelet uses to pass pod information and secrets.
 fn is_reserved(option: &str) -> bool {
     let namespace = option.split('/').next().unwrap_or_default().to_lowercase();
     let namespace = format!(".{namespace}");
@@ -358,7 +359,7 @@ fn partition(kind: &str, source: &At<'_>, errors: &mut Errors) {
     let number = source.number("partition");
     if !(0..=255).contains(&number) {
         let place = if kind == "gcePersistentDisk" { source.parent_field("persistentDisk") } else { source.clone() };
-        // 0 is as good as none.
+        // 0 means unset.
         place.get("partition").invalid_as(errors, number, "must be between 1 and 255, inclusive");
     }
 }
@@ -402,7 +403,7 @@ fn registry(source: &At<'_>, errors: &mut Errors) {
 
 const NO_INITIATOR: &str = "must be valid format starting with iqn, eui, or naa";
 
-/// A name of an iSCSI node: RFC 3720 and 3980, as loosely as upstream reads them.
+/// Validates an iSCSI name (RFC 3720 and RFC 3980) as leniently as upstream.
 fn initiator(name: &At<'_>, errors: &mut Errors) {
     let text = name.str();
     let good = match text.get(..3) {
@@ -470,7 +471,7 @@ pub fn persistent_volume_update(new: &At<'_>, old: &At<'_>, errors: &mut Errors)
     }
 }
 
-/// Labels of nodes: in the beta, and since.
+/// Beta node labels and their GA names.
 const RENAMED_LABELS: [(&str, &str); 5] = [
     ("failure-domain.beta.kubernetes.io/zone", "topology.kubernetes.io/zone"),
     ("failure-domain.beta.kubernetes.io/region", "topology.kubernetes.io/region"),
@@ -479,7 +480,7 @@ const RENAMED_LABELS: [(&str, &str); 5] = [
     ("beta.kubernetes.io/instance-type", "node.kubernetes.io/instance-type"),
 ];
 
-/// Equal, but for labels that may have got their new name.
+/// Returns true if the affinities are equal, allowing beta labels to change to their GA names.
 fn is_same_affinity(new: &At<'_>, old: &At<'_>) -> bool {
     let (now, then) = (new.dig("required.nodeSelectorTerms").items(), old.dig("required.nodeSelectorTerms").items());
     now.len() == then.len()
@@ -498,7 +499,7 @@ fn is_same_requirement(new: &At<'_>, old: &At<'_>) -> bool {
         && new.get("values").strings() == old.get("values").strings()
 }
 
-/// The sources of a volume alone.
+/// Returns only the source fields of a PV spec, in internal form.
 fn shown_source(spec: &Value) -> Value {
     let mut shown = of_type("core.v1.PersistentVolumeSpec", spec);
     if let Some(fields) = shown.as_object_mut() {
@@ -508,7 +509,7 @@ fn shown_source(spec: &Value) -> Value {
     shown
 }
 
-/// Upstream leaves `spec` out of these paths.
+/// Checks that a spec field is unchanged. Upstream omits `spec` from the reported path.
 fn root_immutable(new: &At<'_>, old: &At<'_>, field: &str, errors: &mut Errors) {
     let part = |spec: &At<'_>| spec.value().get(field).cloned().unwrap_or_default();
     if !same(&part(new), &part(old)) {
@@ -516,7 +517,7 @@ fn root_immutable(new: &At<'_>, old: &At<'_>, field: &str, errors: &mut Errors) 
     }
 }
 
-// Claims.
+// PVCs.
 
 pub fn claim(claim: &At<'_>, errors: &mut Errors) {
     claim_spec(&claim.get("spec"), errors);
@@ -525,7 +526,7 @@ pub fn claim(claim: &At<'_>, errors: &mut Errors) {
 pub(crate) fn claim_spec(spec: &At<'_>, errors: &mut Errors) {
     access_modes_of_claim(spec, errors);
     let storage = spec.dig("resources.requests.storage");
-    // The path of this is `resources[storage]`.
+    // Upstream reports the path `resources[storage]`.
     let place = spec.get("resources").key("storage").with(storage.value());
     if !storage.exists() {
         place.required(errors, "");
@@ -625,7 +626,7 @@ pub fn claim_update(new: &At<'_>, old: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// Amounts may be written another way, and names not.
+/// Compares PVC specs. Only `resources` is compared as quantities, so that names which look like numbers are not.
 fn is_same_claim(a: &Value, b: &Value) -> bool {
     let split = |spec: &Value| {
         let (mut rest, resources) = (spec.clone(), spec.get("resources").cloned().unwrap_or_default());
@@ -636,7 +637,7 @@ fn is_same_claim(a: &Value, b: &Value) -> bool {
     same(&a, &b) && same_quantities(&amounts_a, &amounts_b)
 }
 
-/// A class may be named once, or move from the annotation to the field.
+/// The storage class may be set once, or moved from the beta annotation to the field.
 fn class_upgrade(new: &At<'_>, old: &At<'_>, now: &mut Value, errors: &mut Errors) {
     let annotation = |claim: &At<'_>| claim.dig("metadata.annotations").value().get(BETA_CLASS).cloned();
     let (was, is) = (annotation(old), annotation(new));
@@ -663,7 +664,7 @@ const RESIZE_STATES: &[&str] = &[
     "NodeResizeInfeasible",
 ];
 
-/// Of Kubernetes' own resources, claims have storage alone.
+/// Validates a resource name in a PVC's status. The only native resource allowed is `storage`.
 fn resizable(list: &At<'_>, name: &str, errors: &mut Errors) -> bool {
     let texts = names::is_qualified_name(name);
     if !texts.is_empty() {

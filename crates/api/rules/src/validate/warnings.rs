@@ -1,5 +1,5 @@
-//! Warnings about kinds other than pods, and the ones that kinds share. Source: `WarningsOnCreate` and
-//! `WarningsOnUpdate` of the strategies, `pkg/api/*/warnings.go`.
+//! Warnings for kinds other than pods, and shared helpers. Source: `WarningsOnCreate` and `WarningsOnUpdate` of the
+//! strategies, `pkg/api/*/warnings.go`.
 
 use std::net::IpAddr;
 
@@ -9,7 +9,7 @@ use coracle_api_meta::{ObjectExt, Value, names};
 use crate::at::At;
 use crate::formats::{masked, parse_cidr_sloppy, parse_ip_sloppy};
 
-/// What there is to say about a label of nodes that is no longer used.
+/// Returns the warning for a deprecated node label.
 pub(crate) fn deprecated_label(label: &str) -> Option<&'static str> {
     Some(match label {
         "beta.kubernetes.io/arch" => r#"deprecated since v1.14; use "kubernetes.io/arch" instead"#,
@@ -30,13 +30,14 @@ pub(crate) fn deprecated_label(label: &str) -> Option<&'static str> {
     })
 }
 
-/// Names of admission's configurations that are kept for those from files. Source: `static_suffix.go`.
+/// Warns about admission configuration names that are reserved for static manifests. Source: `static_suffix.go`.
 pub(crate) fn admission(object: &Value, _: Option<&Value>) -> Vec<String> {
     const TEXT: &str = r#"metadata.name: names ending with ".static.k8s.io" are reserved for static manifest-based configurations and cannot be managed via the API"#;
     if object.name().ends_with(".static.k8s.io") { vec![TEXT.to_owned()] } else { Vec::new() }
 }
 
-/// A term of a node selector; values that are no labels are only worth a warning in preferences.
+/// Adds warnings for a node selector term. `check_values` is set for preferred terms, where invalid label values are
+/// only a warning.
 pub(crate) fn selector_term(term: &At<'_>, values: bool, warnings: &mut Vec<String>) {
     for expression in term.get("matchExpressions").items() {
         let key = expression.get("key");
@@ -51,7 +52,7 @@ pub(crate) fn selector_term(term: &At<'_>, values: bool, warnings: &mut Vec<Stri
     }
 }
 
-/// Bytes do not come in parts.
+/// Warns about a fractional number of bytes.
 pub(crate) fn fraction(amount: &At<'_>, warnings: &mut Vec<String>) {
     let found = crate::same::quantity(amount.value());
     if let Some(found) = found.filter(|found| found.milli_value() % 1000 != 0) {
@@ -66,7 +67,7 @@ pub(crate) fn claim_spec(spec: &At<'_>, warnings: &mut Vec<String>) {
     }
 }
 
-/// An address in another form than the canonical one. Source: `GetWarningsForIP`.
+/// Warns about a non-canonical IP address. Source: `GetWarningsForIP`.
 pub(crate) fn ip(place: &At<'_>, warnings: &mut Vec<String>) {
     let text = place.str();
     let Some(found) = parse_ip_sloppy(text) else { return };
@@ -84,7 +85,7 @@ pub(crate) fn ip(place: &At<'_>, warnings: &mut Vec<String>) {
     }
 }
 
-/// An IPv4 address that is written as an IPv6 one is an IPv4 address.
+/// Converts an IPv4-mapped IPv6 address to IPv4.
 fn plain(ip: IpAddr) -> IpAddr {
     match ip {
         IpAddr::V6(v6) => v6.to_ipv4_mapped().map_or(ip, IpAddr::V4),
@@ -92,7 +93,7 @@ fn plain(ip: IpAddr) -> IpAddr {
     }
 }
 
-/// A network in another form than the canonical one. Source: `GetWarningsForCIDR`.
+/// Warns about a non-canonical or ambiguous CIDR. Source: `GetWarningsForCIDR`.
 pub(crate) fn cidr(place: &At<'_>, warnings: &mut Vec<String>) {
     let text = place.str();
     let Some((found, length)) = parse_cidr_sloppy(text) else { return };
@@ -170,7 +171,7 @@ pub fn service(service: &Value, _: Option<&Value>) -> Vec<String> {
 pub(crate) fn service_status(service: &Value) -> Vec<String> {
     let mut warnings = Vec::new();
     for ingress in At::root(service).dig("status.loadBalancer.ingress").items() {
-        // Upstream names the entry.
+        // Upstream reports the path of the entry, not of its `ip`.
         ip(&ingress.with(ingress.get("ip").value()), &mut warnings);
     }
     warnings
@@ -199,7 +200,7 @@ pub fn endpoints(endpoints: &Value, _: Option<&Value>) -> Vec<String> {
     warnings
 }
 
-/// Requests that may be more than limits.
+/// Warns about requests that exceed their limits.
 pub fn resource_quota(quota: &Value, old: Option<&Value>) -> Vec<String> {
     let hard = At::root(quota).dig("spec.hard");
     let amount = |name: &str| crate::same::quantity(hard.value().get(name)?);
@@ -216,7 +217,7 @@ pub fn resource_quota(quota: &Value, old: Option<&Value>) -> Vec<String> {
     resources.iter().filter(|_| old.is_none()).filter_map(one).collect()
 }
 
-/// A pair of certificate and key that is none.
+/// Warns about a TLS Secret without PEM data in its certificate or key.
 pub fn secret(secret: &Value, _: Option<&Value>) -> Vec<String> {
     let secret = At::root(secret);
     if secret.text("type") != "kubernetes.io/tls" {
@@ -275,7 +276,7 @@ pub fn persistent_volume(volume: &Value, _: Option<&Value>) -> Vec<String> {
     warnings
 }
 
-/// Labels of nodes that are no longer used. Source: `GetWarningsForNodeSelector`.
+/// Warns about deprecated node labels. Source: `GetWarningsForNodeSelector`.
 pub fn storage_capacity(capacity: &Value, _: Option<&Value>) -> Vec<String> {
     let mut warnings = Vec::new();
     let topology = At::root(capacity).get("nodeTopology");

@@ -1,4 +1,4 @@
-//! How to reach a webhook, shared by admission and by the conversion of custom resources.
+//! Validation of webhook client configuration, shared by admission and CRD conversion webhooks.
 
 use std::collections::BTreeSet;
 
@@ -7,7 +7,7 @@ use coracle_api_meta::names;
 use crate::at::{At, Errors};
 use crate::formats;
 
-/// `config` holds `url` or `service`.
+/// Validates a client config, which has either `url` or `service`.
 pub fn client(config: &At<'_>, errors: &mut Errors) {
     let (url, service) = (config.get("url"), config.get("service"));
     if url.exists() == service.exists() {
@@ -56,7 +56,7 @@ fn url(url: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// Upstream hands name and namespace over the wrong way round, so each is missed by the other's name.
+/// Upstream swaps the name and namespace arguments, so a missing one is reported under the other's path.
 fn service(service: &At<'_>, errors: &mut Errors) {
     let (name, namespace) = (service.get("name"), service.get("namespace"));
     if namespace.is_empty() {
@@ -94,7 +94,7 @@ fn service(service: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// Versions of the review that a webhook reads; `known` says that one of them must be one of ours.
+/// Validates the review versions that a webhook accepts. With `require_supported`, the server must support one of them.
 pub fn review_versions(versions: &At<'_>, empty: &str, known: bool, errors: &mut Errors) {
     if versions.is_empty() {
         return versions.required(errors, empty);

@@ -1,4 +1,4 @@
-//! Workloads: replication controllers and group `apps`.
+//! Validation of ReplicationControllers and the `apps` group.
 
 use std::collections::BTreeSet;
 use std::num::IntErrorKind;
@@ -18,7 +18,7 @@ fn template_labels<'v>(template: &At<'v>) -> At<'v> {
     template.dig("metadata.labels")
 }
 
-/// What all templates that run for ever share.
+/// Checks shared by the templates of long-running workloads.
 fn always(template: &At<'_>, owner: &str, errors: &mut Errors) {
     let spec = template.get("spec");
     if spec.text("restartPolicy") != "Always" {
@@ -57,7 +57,7 @@ pub fn replication_controller(object: &At<'_>, errors: &mut Errors) {
     always(&template, "ReplicationController", errors);
 }
 
-/// A selector that is required; gives it when it can be used.
+/// Validates a required selector and returns it if it is usable.
 fn selector(selector: &At<'_>, owner: &str, errors: &mut Errors) -> Option<LabelSelector> {
     if !selector.exists() {
         selector.required(errors, "");
@@ -142,7 +142,7 @@ fn deployment_strategy(strategy: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// An integer that is not negative, or a percentage.
+/// Validates a non-negative integer or a percentage.
 pub(crate) fn count_or_percent(at: &At<'_>, errors: &mut Errors) {
     match at.value() {
         Value::String(text) => at.invalid_all(errors, percent(text)),
@@ -150,7 +150,7 @@ pub(crate) fn count_or_percent(at: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// What has too many digits is the most there is, not nothing.
+/// Returns the integer or percentage. Overflow saturates instead of giving 0.
 fn amount(at: &At<'_>) -> i64 {
     match at.value() {
         Value::String(text) => match text.trim_end_matches('%').parse::<i64>() {
@@ -213,7 +213,7 @@ pub fn selector_update(new: &At<'_>, old: &At<'_>, errors: &mut Errors) {
     new.dig("spec.selector").immutable(errors, &old.dig("spec.selector"));
 }
 
-// Stateful sets.
+// StatefulSets.
 
 pub fn stateful_set(object: &At<'_>, errors: &mut Errors) {
     let spec = object.get("spec");
@@ -267,7 +267,8 @@ fn stateful_fields(spec: &At<'_>, claims: bool, errors: &mut Errors) {
     }
 }
 
-/// Claims become volumes of the template; host names are the controller's.
+/// Validates the template as the controller will use it: with a volume for each claim template, and without `hostname`
+/// and `subdomain`.
 fn stateful_template(spec: &At<'_>, errors: &mut Errors) {
     let template = spec.get("template");
     let Some(selector) = selector(&spec.get("selector"), "statefulset", errors) else { return };
@@ -278,7 +279,7 @@ fn stateful_template(spec: &At<'_>, errors: &mut Errors) {
         crate::edit::remove(inner, "subdomain");
         crate::edit::remove(inner, "hostname");
         let names: Vec<&str> = claims.iter().map(|claim| claim.dig("metadata.name").str()).collect();
-        // Of claims of one name, one becomes a volume.
+        // Claim templates with the same name produce one volume.
         let mut known = BTreeSet::new();
         let once: Vec<&str> = names.iter().copied().filter(|name| !name.is_empty() && known.insert(*name)).collect();
         let names = if once.is_empty() { names.into_iter().take(1).collect() } else { once };
@@ -319,7 +320,7 @@ pub fn stateful_set_update(new: &At<'_>, old: &At<'_>, errors: &mut Errors) {
     }
 }
 
-// Controller revisions.
+// ControllerRevisions.
 
 pub fn controller_revision(revision: &At<'_>, errors: &mut Errors) {
     revision.get("revision").non_negative(errors);

@@ -1,4 +1,4 @@
-//! The baseline level: what gives a pod more than other pods have.
+//! Checks of the baseline level, which prevents known privilege escalations.
 
 use std::collections::BTreeSet;
 
@@ -26,7 +26,7 @@ const CONTAINER_CAPABILITIES: [&str; 13] = [
     "SYS_CHROOT",
 ];
 
-/// Names, and the minor version since which they are safe.
+/// Safe sysctls, each with the first minor version that allows it.
 const SYSCTLS: [(u32, &str); 12] = [
     (0, "kernel.shm_rmid_forced"),
     (0, "net.ipv4.ip_local_port_range"),
@@ -230,7 +230,7 @@ pub(super) fn se_linux_options(pod: &Value, minor: u32) -> Option<Finding> {
     Some(Finding::new("seLinuxOptions", detail))
 }
 
-/// The types other than those that confine, and who sets them.
+/// Reports seccomp profile types other than `RuntimeDefault` and `Localhost`.
 pub(super) fn bad_seccomp(pod: &Value) -> Option<Finding> {
     let mut kinds = Set::new();
     let mut bad = |profile: Option<&Value>| {

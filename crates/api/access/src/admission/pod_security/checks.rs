@@ -1,4 +1,4 @@
-//! The table of checks, and what they share. Source: `k8s.io/pod-security-admission/policy`.
+//! The table of checks and their shared helpers. Source: `k8s.io/pod-security-admission/policy`.
 
 use coracle_api_meta::Value;
 use coracle_api_meta::object::ObjectExt;
@@ -6,7 +6,7 @@ use coracle_api_meta::object::ObjectExt;
 use super::super::list;
 use super::{Level, LevelVersion, baseline, restricted};
 
-/// Why a pod breaks a level: `host namespaces`, `hostPID=true`.
+/// A failed check, for example with reason `host namespaces` and detail `hostPID=true`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Finding {
     pub(super) reason: String,
@@ -19,12 +19,12 @@ impl Finding {
     }
 }
 
-/// One rule. `minor` is the version that is asked for.
+/// One check. `run` receives the minor version of the policy.
 pub(super) struct Check {
     level: Level,
-    /// First minor version that has the rule.
+    /// The first minor version that has the check.
     since: u32,
-    /// From this minor version on a rule of the restricted level stands in for it there.
+    /// The minor version from which a restricted check overrides this one at the restricted level.
     replaced: Option<u32>,
     run: fn(pod: &Value, minor: u32) -> Option<Finding>,
 }
@@ -41,7 +41,7 @@ const fn strict(since: u32, run: fn(&Value, u32) -> Option<Finding>) -> Check {
     Check { level: Level::Restricted, since, replaced: None, run }
 }
 
-/// In the order of their names, the baseline first.
+/// Baseline checks, then restricted ones, each sorted by upstream's name.
 const CHECKS: [Check; 19] = [
     base(0, baseline::app_armor_profile),
     replaced(22, baseline::capabilities),
@@ -64,7 +64,7 @@ const CHECKS: [Check; 19] = [
     strict(19, restricted::seccomp_profile),
 ];
 
-/// What breaks a level; empty when the pod may be. `pod` may be a pod template.
+/// Returns the violations of a level, or none if the pod is allowed. `pod` may be a pod template.
 pub(super) fn evaluate(asked: LevelVersion, pod: &Value) -> Vec<Finding> {
     if asked.level == Level::Privileged {
         return Vec::new();
@@ -79,13 +79,13 @@ pub(super) fn evaluate(asked: LevelVersion, pod: &Value) -> Vec<Finding> {
     CHECKS.iter().filter(applies).filter_map(|check| (check.run)(pod, minor)).collect()
 }
 
-/// All containers, in the order in which upstream looks at them.
+/// Returns all containers, in upstream's order.
 pub(super) fn containers(pod: &Value) -> impl Iterator<Item = &Value> {
     let kinds = ["initContainers", "containers", "ephemeralContainers"];
     kinds.into_iter().flat_map(|kind| list(pod, &["spec", kind]))
 }
 
-/// The names of the containers that `bad` holds of.
+/// Returns the names of the containers that satisfy `predicate`.
 pub(super) fn names_where(pod: &Value, mut bad: impl FnMut(&Value) -> bool) -> Vec<String> {
     let found = containers(pod).filter(|container| bad(container));
     found.map(|container| container.str_at(&["name"]).to_owned()).collect()
@@ -95,17 +95,17 @@ pub(super) fn plural<'a>(one: &'a str, many: &'a str, count: usize) -> &'a str {
     if count == 1 { one } else { many }
 }
 
-/// `"a", "b"`.
+/// Formats items as `"a", "b"`.
 pub(super) fn quoted<T: AsRef<str>>(items: impl IntoIterator<Item = T>) -> String {
     items.into_iter().map(|item| format!("\"{}\"", item.as_ref())).collect::<Vec<_>>().join(", ")
 }
 
-/// `container "a"`, `containers "a", "b"`.
+/// Formats names as `container "a"` or `containers "a", "b"`.
 pub(super) fn named(names: &[String]) -> String {
     format!("{} {}", plural("container", "containers", names.len()), quoted(names))
 }
 
-/// `pod and container "a"`: who sets something.
+/// Describes where a field is set, such as `pod and container "a"`.
 pub(super) fn setters(pod: bool, names: &[String]) -> String {
     match (pod, names.is_empty()) {
         (true, true) => "pod".to_owned(),
@@ -118,7 +118,7 @@ pub(super) fn is_windows(pod: &Value) -> bool {
     pod.str_at(&["spec", "os", "name"]) == "windows"
 }
 
-/// Pods in a user namespace are root of nothing.
+/// Returns true if the pod has its own user namespace, where root has no privileges on the host.
 pub(super) fn has_user_namespace(pod: &Value) -> bool {
     pod.at(&["spec", "hostUsers"]) == Some(&Value::Bool(false))
 }

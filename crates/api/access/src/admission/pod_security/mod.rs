@@ -1,4 +1,5 @@
-//! PodSecurity: namespaces say by labels what their pods may be. Source: `k8s.io/pod-security-admission`.
+//! PodSecurity: enforces the Pod Security Standards that a namespace's labels select.
+//! Source: `k8s.io/pod-security-admission`.
 
 mod baseline;
 mod checks;
@@ -21,11 +22,11 @@ use coracle_api_meta::{FieldError, Gvk, Status, Value};
 
 use super::{Lookup, Notes, Operation, Request, list};
 
-/// Pods of a namespace that are looked at when its level changes.
+/// Maximum number of existing pods checked when a namespace's level changes.
 const PODS_MAX: usize = 3000;
 const IGNORED_SUBRESOURCES: [&str; 8] =
     ["exec", "attach", "binding", "eviction", "log", "portforward", "proxy", "status"];
-/// Group, resource, and where the pod template is.
+/// Group, resource and path of the pod template.
 const CONTROLLERS: [(&str, &str, &[&str]); 8] = [
     ("", "podtemplates", &["template"]),
     ("", "replicationcontrollers", &["spec", "template"]),
@@ -68,7 +69,7 @@ pub(super) fn validate(
         return Ok(());
     }
     let Some(found) = lookup.find("", "namespaces", "", request.namespace) else {
-        // It may have gone since the request came, with what it asked for.
+        // The namespace may have been deleted since the request arrived, so its policy is unknown.
         let why = format!("failed to lookup namespace {:?}", request.namespace);
         return if is_pod { Err(Status::internal(why)) } else { Ok(()) };
     };
@@ -98,7 +99,7 @@ fn words(errors: &[FieldError]) -> String {
     super::aggregate(&errors).unwrap_or_default()
 }
 
-/// Refuses pods that the level does not allow; templates are only told of.
+/// Rejects a pod that violates the enforced level. Templates only get warnings and audit annotations.
 fn judge(request: &Request<'_>, policy: &Policy, pod: &Value, enforce: bool, notes: &mut Notes) -> Result<(), Status> {
     let mut refusal = Ok(());
     if enforce {
@@ -183,7 +184,7 @@ fn namespace(
     Ok(())
 }
 
-/// One pod of each controller first, as the others are like it.
+/// Moves one pod of each controller to the front, since its other pods are likely identical.
 fn varied(pods: Vec<Arc<Value>>) -> Vec<Arc<Value>> {
     let mut seen = BTreeSet::new();
     let is_first = |pod: &Arc<Value>| {
@@ -196,7 +197,7 @@ fn varied(pods: Vec<Arc<Value>>) -> Vec<Arc<Value>> {
     first
 }
 
-/// What is said of pods that are already there when the level of their namespace rises.
+/// Returns warnings about existing pods that violate a namespace's new enforce level.
 fn existing_pods(namespace: &str, enforce: LevelVersion, lookup: &dyn Lookup, settings: &Settings) -> Vec<String> {
     let mut pods = lookup.all("", "pods", namespace);
     pods.retain(|pod| !settings.exempts_pod(pod));

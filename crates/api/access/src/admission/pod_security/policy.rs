@@ -1,13 +1,14 @@
-//! What the labels of a namespace ask for. Source: `k8s.io/pod-security-admission/api`.
+//! The policy that a namespace's labels define. Source: `k8s.io/pod-security-admission/api`.
 
 use std::fmt;
 
 use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{FieldError, FieldPath, Value};
 
-/// Of the labels, and of what is noted for the audit log.
+/// Prefix of the namespace labels and the audit annotations.
 pub(super) const PREFIX: &str = "pod-security.kubernetes.io/";
 
+/// A level of the Pod Security Standards.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Level {
     Privileged,
@@ -16,7 +17,7 @@ pub enum Level {
 }
 
 impl Level {
-    /// What is said of a word that is none. Source: `api.ParseLevel`.
+    /// The error message for an invalid level. Source: `api.ParseLevel`.
     pub const UNKNOWN: &str = "must be one of privileged, baseline, restricted";
 
     #[must_use]
@@ -33,7 +34,7 @@ impl Level {
     }
 }
 
-/// The Kubernetes version whose rules are meant.
+/// The Kubernetes version whose checks apply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Version {
     Latest,
@@ -42,7 +43,7 @@ pub enum Version {
 }
 
 impl Version {
-    /// What is said of a word that is none. Source: `api.ParseVersion`.
+    /// The error message for an invalid version. Source: `api.ParseVersion`.
     pub const UNKNOWN: &str = "must be \"latest\" or \"v1.x\"";
 
     #[must_use]
@@ -56,7 +57,7 @@ impl Version {
         digits.parse().ok().filter(|_| canonical && plain).map(Self::Minor)
     }
 
-    /// The minor version to compare with; the latest is larger than all.
+    /// Returns the minor version for comparisons. `Latest` is greater than any other.
     pub(super) fn minor(self) -> u32 {
         match self {
             Self::Latest => u32::MAX,
@@ -103,7 +104,7 @@ impl Default for Policy {
 }
 
 impl Policy {
-    /// The policy of a namespace's labels, and what is wrong with them.
+    /// Parses the policy from a namespace's labels, and returns it with any errors.
     pub(super) fn read(namespace: &Value, defaults: &Self) -> (Self, Vec<FieldError>) {
         let mut errors = Vec::new();
         let mut policy = *defaults;
@@ -113,7 +114,7 @@ impl Policy {
         }
         let label = |name: &str| labels?.get(&format!("{PREFIX}{name}"))?.as_str();
         let mut enforced = false;
-        // Enforcement fails closed, the others open.
+        // On invalid labels, enforce fails closed; audit and warn fail open.
         for (mode, slot, on_error) in [
             ("enforce", &mut policy.enforce, Level::Restricted),
             ("audit", &mut policy.audit, Level::Privileged),
@@ -153,7 +154,7 @@ impl Policy {
         [("enforce", self.enforce), ("audit", self.audit), ("warn", self.warn)]
     }
 
-    /// What is said to who gives labels to an exempt namespace. Source: `exemptNamespaceWarning`.
+    /// Returns the warning for policy labels on an exempt namespace. Source: `exemptNamespaceWarning`.
     pub(super) fn ignored(&self, namespace: &Value, defaults: &Self) -> Option<String> {
         let same = self.modes().iter().zip(defaults.modes()).all(|((_, own), (_, other))| own.is_equivalent(other));
         if same || self.is_privileged() {

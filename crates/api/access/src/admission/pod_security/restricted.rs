@@ -1,4 +1,4 @@
-//! The restricted level: what hardened pods have to say.
+//! Checks of the restricted level, which requires pod hardening.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +11,7 @@ use super::checks::{Finding, has_user_namespace, is_windows, named, names_where,
 
 type Set = BTreeSet<String>;
 
-/// Versions since which pods of Windows need not set what only Linux has.
+/// The first minor version in which Windows pods are exempt from Linux-only checks.
 const WINDOWS_EXEMPT_SINCE: u32 = 25;
 const USER_NAMESPACES_SINCE: u32 = 35;
 const VOLUMES: [&str; 9] = [

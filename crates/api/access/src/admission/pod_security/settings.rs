@@ -1,11 +1,11 @@
-//! What holds for namespaces without labels, and who is exempt.
+//! The default policy for namespaces without labels, and exemptions.
 //! Source: `pod-security.admission.config.k8s.io PodSecurityConfiguration`.
 
 use coracle_api_meta::Value;
 
 use super::Policy;
 
-/// Nothing is asked for and nobody exempt unless the administrator says so.
+/// PodSecurity configuration. The default is the privileged level with no exemptions.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Settings {
     pub defaults: Policy,
@@ -19,7 +19,7 @@ fn has(names: &[String], name: &str) -> bool {
 }
 
 impl Settings {
-    /// Why a request is not looked at, as the audit log says it.
+    /// Returns the reason why a request is exempt, as recorded in the audit log.
     pub(super) fn exempts(&self, namespace: &str, user: &str) -> Option<&'static str> {
         if has(&self.exempt_namespaces, namespace) {
             return Some("namespace");

@@ -1,4 +1,4 @@
-//! Levels, their findings, and what namespaces say.
+//! Tests of levels, violations and namespace labels.
 
 use coracle_api_meta::Value;
 use coracle_json::json;
@@ -89,7 +89,7 @@ fn namespaces_enforce_and_warn() {
     );
     let (_, notes) = create.run(&warning, &host).expect("admitted");
     assert_eq!(notes.warnings, [r#"would violate PodSecurity "baseline:v1.30": host namespaces (hostPID=true)"#]);
-    // Enforcement warns about templates, which it does not refuse.
+    // Templates that violate the enforced level get a warning but are admitted.
     let deployment = json!({"metadata": {"name": "d"}, "spec": {"template": host}});
     let (_, notes) = Write::create("apps", "deployments").run(&enforcing, &deployment).expect("admitted");
     assert_eq!(notes.warnings, [r#"would violate PodSecurity "baseline:latest": host namespaces (hostPID=true)"#]);
@@ -158,7 +158,7 @@ fn who_is_exempt_and_what_the_audit_log_hears() {
         audit(&|own| own.defaults = Policy::default()),
         ["pod-security.kubernetes.io/enforce-policy=privileged:latest"]
     );
-    // A refusal is noted too.
+    // A rejected request gets audit annotations too.
     let (write, object) = (Write::create("", "pods"), host());
     let mut notes = super::Notes::default();
     let settings = strict().pod_security;

@@ -1,4 +1,4 @@
-//! Claims on devices: what they use, also of the extended resources that classes of devices stand for.
+//! Quota usage of ResourceClaims, including the extended resources that DeviceClasses provide.
 //! Source: `pkg/quota/v1/evaluator/core/resource_claims.go`.
 
 use std::collections::BTreeMap;
@@ -14,24 +14,25 @@ use super::usage::pod_usage;
 pub(super) const GROUP: &str = "resource.k8s.io";
 pub(super) const COUNT: &str = "count/resourceclaims.resource.k8s.io";
 pub(super) const BY_CLASS: &str = ".deviceclass.resource.k8s.io/devices";
-/// Before the name of a class: the extended resource that every class stands for.
+/// Prefix of the implicit extended resource of a DeviceClass; the class name follows.
 pub(super) const IMPLICIT: &str = "requests.deviceclass.resource.kubernetes.io/";
-/// On claims that the scheduler made for the extended resources of a pod.
+/// Annotation on claims that the scheduler created for a pod's extended resources.
 const MADE_FOR_POD: &str = "resource.kubernetes.io/extended-resource-claim";
-/// Devices that a request for all of them counts as. Source: `AllocationResultsMaxSize`.
+/// The device count charged for allocation mode `All`. Source: `AllocationResultsMaxSize`.
 const ALL_DEVICES: i64 = 32;
 
-/// What claims are counted with.
+/// The cluster state needed to compute the usage of ResourceClaims.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
+// RENAME: DeviceContext
 pub struct Devices {
-    /// The extended resource of each class that names one.
+    /// Extended resource names by DeviceClass, for classes that have one.
     resources: BTreeMap<String, String>,
     pods: Vec<Arc<Value>>,
     claims: Vec<Arc<Value>>,
 }
 
 impl Devices {
-    /// The classes of the cluster, and the pods and claims of a namespace.
+    /// Creates a context from the cluster's DeviceClasses and one namespace's pods and claims.
     #[must_use]
     pub fn new(classes: &[Arc<Value>], pods: Vec<Arc<Value>>, claims: Vec<Arc<Value>>) -> Self {
         let named = |class: &Arc<Value>| {
@@ -41,7 +42,7 @@ impl Devices {
         Self { resources: classes.iter().filter_map(named).collect(), pods, claims }
     }
 
-    /// As far as one claim needs them.
+    /// Looks up only the state that one claim needs.
     pub(super) fn around(request: &Request<'_>, claim: &Value, lookup: &dyn Lookup) -> Self {
         let owners = [Some(claim), request.old].into_iter().flatten().filter_map(pod_of);
         let pods = owners.filter_map(|pod| lookup.find("", "pods", request.namespace, pod.str_at(&["name"])));
@@ -65,7 +66,8 @@ impl Devices {
         usage
     }
 
-    /// What the pod that a claim was made for uses by itself. Of several claims the first one counts.
+    /// Returns the usage already charged to the pod that owns an extended resource claim. If the pod has several such
+    /// claims, it applies only to the first.
     fn charged(&self, claim: &Value) -> Amounts {
         let Some(owner) = pod_of(claim) else { return Amounts::default() };
         let is_owner = |pod: &&Arc<Value>| owner["name"] == pod.name() && owner["uid"] == pod.uid();
@@ -82,7 +84,7 @@ impl Devices {
     }
 }
 
-/// The reference to the pod that a claim was made for.
+/// Returns the owner reference to the pod for whose extended resources a claim was created.
 fn pod_of(claim: &Value) -> Option<&Value> {
     let owner = list(claim, &["metadata", "ownerReferences"]).find(|owner| owner["controller"] == true)?;
     let is_made = annotation(claim, MADE_FOR_POD) == Some("true");
@@ -106,7 +108,7 @@ fn devices_of(claim: &Value) -> Amounts {
         for choice in list(request, &["firstAvailable"]) {
             most.raise(&asked(choice).into_iter().collect());
         }
-        // The first beta had no `exactly`.
+        // `v1beta1` has no `exactly`.
         most.add(&asked(request.get("exactly").unwrap_or(request)).into_iter().collect());
         usage.add(&most);
     }

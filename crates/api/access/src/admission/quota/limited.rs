@@ -1,4 +1,4 @@
-//! What must not be used unless a quota covers it. Source: `resourcequota.admission.k8s.io LimitedResource`.
+//! Resources that may be consumed only under a quota. Source: `resourcequota.admission.k8s.io LimitedResource`.
 
 use coracle_api_meta::{Status, Value};
 
@@ -9,16 +9,18 @@ use super::{Selector, selector, selectors};
 
 /// One entry of `limitedResources`.
 #[derive(Debug, Clone, Default, PartialEq)]
+// RENAME: LimitedResource
 pub struct Limited {
     pub group: String,
     pub resource: String,
-    /// Parts of names of quotas: `requests.cpu`, `.storageclass.storage.k8s.io/requests.storage`.
+    /// Substrings of quota resource names, such as `requests.cpu` or `.storageclass.storage.k8s.io/requests.storage`.
     pub match_contains: Vec<String>,
-    /// As in the `scopeSelector` of a quota.
+    /// Requirements in the format of a quota's `scopeSelector`.
     pub match_scopes: Vec<Value>,
 }
 
-/// Refuses what is limited and in no quota. `covered` are the names that quotas bound for this object.
+/// Rejects usage of a limited resource that no quota covers. `covered` lists the resource names that quotas limit for
+/// this object.
 pub(super) fn check(
     request: &Request<'_>,
     object: &Value,
@@ -47,6 +49,6 @@ pub(super) fn check(
     if open.is_empty() {
         return Ok(());
     }
-    // Upstream gives back a plain error.
+    // Upstream returns a plain error, which becomes a 500.
     Err(Status::failure(500, "", format!("insufficient quota to match these scopes: [{}]", open.join(" "))))
 }

@@ -1,7 +1,7 @@
-//! ResourceQuota: what a write would use of its namespace's quotas.
+//! ResourceQuota: charges a request to the quotas of its namespace.
 //!
-//! [`check`] answers with the quotas as they have to be stored for the write to count. Whoever asks holds a lock for the
-//! namespace or stores the answer by compare-and-swap, and asks again when it lost.
+//! [`check`] returns the updated quotas, which must be stored for the charge to take effect. The caller either holds a
+//! per-namespace lock, or stores them with compare-and-swap and retries on conflict.
 //! Source: `k8s.io/apiserver/pkg/admission/plugin/resourcequota/controller.go`.
 
 mod devices;
@@ -23,7 +23,7 @@ use super::{Amounts, Lookup, Operation, Request, list};
 use scopes::matches_scopes;
 use usage::{Evaluator, evaluator};
 
-/// Kinds that no quota counts. Source: `pkg/quota/v1/install`.
+/// Resources that quotas ignore. Source: `pkg/quota/v1/install`.
 const IGNORED: [(&str, &str); 10] = [
     ("", "bindings"),
     ("", "componentstatuses"),
@@ -37,26 +37,28 @@ const IGNORED: [(&str, &str); 10] = [
     ("events.k8s.io", "events"),
 ];
 
-/// Whether a write may use quota at all: worth looking for quotas.
+/// Returns true if the request can consume quota, so that quotas need to be looked up.
 #[must_use]
+// RENAME: may_consume
 pub fn counts(request: &Request<'_>, object: &Value) -> bool {
     let gvr = request.gvr;
     let ignored = IGNORED.contains(&(gvr.group.as_str(), gvr.resource.as_str()));
     !ignored && !request.namespace.is_empty() && evaluator(&gvr.group, &gvr.resource).handles(request, object)
 }
 
-/// Resources (group and plural) of which one object may use more than another.
+/// Resources (group and plural) whose usage depends on the object's contents, not only on the number of objects.
+// RENAME: CONTENT_DEPENDENT
 pub const MEASURED: [(&str, &str); 4] =
     [("", "pods"), ("", "services"), ("", "persistentvolumeclaims"), ("resource.k8s.io", "resourceclaims")];
 
-/// What of `quota` is about objects of a resource.
+/// Returns the hard limits of `quota` that apply to a resource.
 #[must_use]
 pub fn limits(quota: &Value, group: &str, resource: &str) -> Amounts {
     let evaluator = evaluator(group, resource);
     Amounts::at(quota, &["spec", "hard"]).only(|name| evaluator.counts(name))
 }
 
-/// What of `quota` the objects of a resource use together: those of its namespace.
+/// Returns the total usage of `quota` by `objects`, which are the objects of one resource in its namespace.
 #[must_use]
 pub fn used(quota: &Value, group: &str, resource: &str, objects: &[Value], devices: &Devices) -> Amounts {
     let limits = limits(quota, group, resource);
@@ -68,15 +70,15 @@ pub fn used(quota: &Value, group: &str, resource: &str, objects: &[Value], devic
     used
 }
 
-/// A quota that the write falls under.
+/// A quota that applies to the request.
 struct Interesting<'a> {
     quota: &'a Value,
     hard: Amounts,
     used: Amounts,
 }
 
-/// The quotas of the namespace that change, as they become; refused when one is exceeded, or when none covers what is
-/// `limited`.
+/// Returns the quotas that the request changes, with their new usage. Fails if a quota would be exceeded, or if no
+/// quota covers a `limited` resource.
 pub fn check(
     request: &Request<'_>,
     object: &Value,
@@ -147,7 +149,7 @@ fn interest<'a>(
     Ok(Some(Interesting { quota, hard, used }))
 }
 
-/// The quota with `delta` used.
+/// Returns the quota with `delta` added to its usage, or fails if that exceeds it.
 fn charge(request: &Request<'_>, found: &Interesting<'_>, delta: &Amounts) -> Result<Value, Status> {
     let mut used = found.used.clone();
     used.add(delta);
@@ -172,7 +174,7 @@ fn charge(request: &Request<'_>, found: &Interesting<'_>, delta: &Amounts) -> Re
     Ok(quota)
 }
 
-/// What chooses objects: the name of a scope, how it is compared, and with which values.
+/// A scope requirement: scope name, operator and values.
 type Selector<'a> = (&'a str, &'a str, Vec<&'a str>);
 
 fn selector(written: &Value) -> Selector<'_> {

@@ -1,4 +1,4 @@
-//! Which objects a quota is about.
+//! Matching of quota scopes.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +8,7 @@ use coracle_api_meta::object::ObjectExt;
 use super::super::{Amounts, list};
 use super::{Evaluator, Selector, selectors};
 
-/// Whether an object is in all scopes of a quota.
+/// Returns true if an object matches all scopes of a quota.
 pub(super) fn matches_scopes(quota: &Value, object: &Value, evaluator: &Evaluator) -> bool {
     selectors(quota).iter().all(|selector| is_selected(object, selector, evaluator))
 }
@@ -38,7 +38,7 @@ fn pod_in_scope(pod: &Value, scope: &str, operator: &str, values: &[&str]) -> bo
     }
 }
 
-/// Whether the names that an object has are selected.
+/// Returns true if an object's class names satisfy a requirement.
 fn named(names: &BTreeSet<&str>, operator: &str, values: &[&str]) -> bool {
     match operator {
         "Exists" => !names.is_empty(),

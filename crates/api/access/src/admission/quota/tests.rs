@@ -1,4 +1,4 @@
-//! What writes use, and when that is too much.
+//! Tests of quota usage and enforcement.
 
 use coracle_api_meta::Value;
 use coracle_api_meta::object::ObjectExt;
@@ -13,7 +13,7 @@ fn quota(hard: Value, used: Value) -> Value {
     json!({"metadata": {"name": "q", "namespace": "n"}, "spec": {"hard": hard}, "status": {"hard": hard, "used": used}})
 }
 
-/// What becomes of the quotas, or why the write is refused.
+/// Checks the new usage of the quotas, or the rejection.
 fn ask(write: &Write, object: &Value, quotas: &[Value], wanted: Expect) {
     let text = match check(&write.request(object), object, &Cluster::default(), quotas, &[]) {
         Ok(changed) => {
@@ -190,7 +190,7 @@ fn scopes_choose_pods() {
     }
 }
 
-/// Cases of `TestAdmitLimitedResource*` and `TestAdmitLimitedScopeWithCoverQuota`.
+/// Cases from upstream's `TestAdmitLimitedResource*` and `TestAdmitLimitedScopeWithCoverQuota`.
 #[test]
 fn what_is_limited_needs_a_quota() {
     let names = |parts: &[&str]| Limited {
@@ -232,12 +232,12 @@ fn what_is_limited_needs_a_quota() {
     ] {
         assert_eq!(answer(&create, &quotas, &limited), wanted, "{limited:?}");
     }
-    // What does not grow needs none.
+    // An update that does not increase usage needs no quota.
     let resize = Write::update("", "pods", asking.clone()).on("resize");
     assert_eq!(answer(&resize, &[], &[names(&["cpu"])]), "0 charged");
 }
 
-/// Cases of `TestAdmitBelowVolumeAttributesClassQuotaLimitWhenPVCScopeUpdated`.
+/// Cases from upstream's `TestAdmitBelowVolumeAttributesClassQuotaLimitWhenPVCScopeUpdated`.
 #[test]
 fn claims_that_change_their_class_are_charged_to_the_new_one() {
     let of_class = |class: &str| {
@@ -271,7 +271,7 @@ fn device_claims_count_devices() {
         .assert_eq(&evaluator("resource.k8s.io", "resourceclaims").usage(&claim).shown());
 }
 
-/// Cases of `TestResourceClaimEvaluatorUsage` with a cluster around.
+/// Cases from upstream's `TestResourceClaimEvaluatorUsage` that need cluster state.
 #[test]
 fn device_claims_use_extended_resources() {
     let mut claim = json!({"metadata": {"name": "c", "namespace": "n"},
@@ -289,7 +289,7 @@ fn device_claims_use_extended_resources() {
     };
     assert!(asked(&claim, &by_name).contains("requested: requests.example.com/gpu=3"));
     assert!(asked(&claim, &by_class).contains("requested: requests.deviceclass.resource.kubernetes.io/gpu=3"));
-    // What the pod asks for is charged with the pod.
+    // The pod's own requests are already charged to the pod.
     claim["metadata"]["annotations"] = json!({"resource.kubernetes.io/extended-resource-claim": "true"});
     claim["metadata"]["ownerReferences"] =
         json!([{"apiVersion": "v1", "kind": "Pod", "name": "p", "uid": "u", "controller": true}]);

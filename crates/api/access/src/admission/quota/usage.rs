@@ -1,4 +1,4 @@
-//! What one object uses, by kind. Source: `pkg/quota/v1/evaluator/core`.
+//! Quota usage of an object, by kind. Source: `pkg/quota/v1/evaluator/core`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,21 +25,21 @@ const POD_RESOURCES: [&str; 11] = [
     "limits.ephemeral-storage",
     "pods",
 ];
-/// Resources that every container has to name once a quota limits them.
+/// Resources that every container must specify if a quota limits them.
 const REQUIRED: [&str; 6] = ["cpu", "memory", "requests.cpu", "requests.memory", "limits.cpu", "limits.memory"];
 const SERVICE_RESOURCES: [&str; 4] = ["count/services", "services", "services.nodeports", "services.loadbalancers"];
 const CLAIM_RESOURCES: [&str; 2] = ["persistentvolumeclaims", "requests.storage"];
 const CLAIM_COUNT: &str = "count/persistentvolumeclaims";
 const BY_STORAGE_CLASS: &str = ".storageclass.storage.k8s.io/";
 
-/// How the objects of a resource are counted.
+/// Computes the usage of one resource's objects.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Evaluator {
     Pods,
     Services,
     VolumeClaims,
     DeviceClaims(Devices),
-    /// By number alone, under these names.
+    /// Only the object count, under these quota resource names.
     Objects(Vec<String>),
 }
 
@@ -67,7 +67,7 @@ fn number(count: usize) -> Quantity {
 }
 
 impl Evaluator {
-    /// The same one, which counts claims with these devices.
+    /// Supplies the device context if this is the evaluator for ResourceClaims.
     pub(super) fn with(self, devices: impl FnOnce() -> Devices) -> Self {
         match self {
             Self::DeviceClaims(_) => Self::DeviceClaims(devices()),
@@ -75,7 +75,7 @@ impl Evaluator {
         }
     }
 
-    /// Whether a write changes what is used.
+    /// Returns true if the request can change usage.
     pub(super) fn handles(&self, request: &Request<'_>, object: &Value) -> bool {
         let operation = request.operation;
         match (self, request.subresource) {
@@ -93,7 +93,7 @@ impl Evaluator {
         }
     }
 
-    /// Whether a name of a quota is about objects of this resource.
+    /// Returns true if this evaluator tracks the quota resource `name`.
     pub(super) fn counts(&self, name: &str) -> bool {
         match self {
             Self::Pods => {
@@ -120,7 +120,7 @@ impl Evaluator {
         }
     }
 
-    /// What an object has to say once a quota limits `required`.
+    /// Returns an error message if the object does not specify resources in `required` that it must.
     pub(super) fn constraints(&self, required: &[&str], object: &Value) -> Option<String> {
         if *self != Self::Pods || has_pod_level(object) {
             return None;
@@ -141,12 +141,12 @@ impl Evaluator {
     }
 }
 
-/// Resources of Kubernetes itself. Source: `helper.IsNativeResource`.
+/// Returns true for resources that Kubernetes defines. Source: `helper.IsNativeResource`.
 pub(crate) fn is_native(name: &str) -> bool {
     !name.contains('/') || name.contains("kubernetes.io/")
 }
 
-/// Whether a quota limits an extended resource by this name. Source: `isExtendedResourceNameForQuota`.
+/// Returns true if `name` is the quota name of an extended resource. Source: `isExtendedResourceNameForQuota`.
 fn is_extended(name: &str) -> bool {
     name.starts_with("requests.") && (!is_native(name) || name.starts_with(devices::IMPLICIT))
 }
@@ -224,7 +224,7 @@ fn volume_claim(claim: &Value) -> Amounts {
     usage
 }
 
-/// Rounded up to whole bytes.
+/// Rounds up to whole bytes.
 fn whole(amount: &Quantity) -> Quantity {
     let units = Quantity::from_units(amount.value(), amount.format());
     if units == *amount { *amount } else { units }

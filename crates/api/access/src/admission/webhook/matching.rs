@@ -1,4 +1,4 @@
-//! Rules and selectors.
+//! Matching of webhook rules and selectors.
 
 use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{Gvr, LabelSelector, Map, Status, Value};
@@ -6,14 +6,15 @@ use coracle_api_meta::{Gvr, LabelSelector, Map, Status, Value};
 use super::super::{Lookup, Operation, Request, list};
 use super::Hook;
 
-/// A webhook that is to be asked.
+/// The result of matching a webhook that must be called.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Matched {
-    /// As the rule names it: another version of the request's resource, where the hook wants equivalents.
+    /// The resource that the rule matched. With `matchPolicy: Equivalent` it may be another version of the requested
+    /// one.
     pub gvr: Gvr,
 }
 
-/// Kinds that decide about admission are not subject to it. Source: `IsExemptAdmissionConfigurationResource`.
+/// Admission configuration is exempt from webhooks. Source: `IsExemptAdmissionConfigurationResource`.
 const EXEMPT: [&str; 6] = [
     "validatingwebhookconfigurations",
     "mutatingwebhookconfigurations",
@@ -23,7 +24,8 @@ const EXEMPT: [&str; 6] = [
     "mutatingadmissionpolicybindings",
 ];
 
-/// Whether a hook is asked about a write. `equivalents` are the other resources that serve the same objects.
+/// Returns a match if the webhook must be called for the request. `equivalents` are the other resources that serve the
+/// same objects.
 pub fn matches(
     hook: &Hook<'_>,
     request: &Request<'_>,
@@ -43,7 +45,7 @@ fn by_rules(hook: &Hook<'_>, request: &Request<'_>, equivalents: &[Gvr]) -> Opti
     if list(hook.0, &["rules"]).any(|rule| rule_matches(rule, request, request.gvr)) {
         return Some(Matched { gvr: request.gvr.clone() });
     }
-    // Source: `SetDefaults_ValidatingWebhook`: equivalents are matched unless told otherwise.
+    // The default match policy is `Equivalent`. Source: `SetDefaults_ValidatingWebhook`.
     if hook.0.str_at(&["matchPolicy"]) == "Exact" {
         return None;
     }
@@ -103,7 +105,7 @@ fn selects_namespace(
 fn selects_object(hook: &Hook<'_>, request: &Request<'_>, object: &Value) -> Result<bool, Status> {
     let selector = selector(hook, "objectSelector")?;
     let none = Map::new();
-    // What has no metadata, as how to connect, is never selected.
+    // Objects without metadata, such as connect options, never match a non-empty selector.
     let selects = |object: &Value| object.meta().is_some() && selector.matches(Some(object.labels().unwrap_or(&none)));
     Ok(selector.is_everything() || selects(object) || request.old.is_some_and(selects))
 }

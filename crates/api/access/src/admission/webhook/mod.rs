@@ -1,4 +1,5 @@
-//! Webhooks: which are asked about a write, what they are asked, and what their answers mean. The call itself is not here.
+//! Admission webhooks: matching, building the AdmissionReview and interpreting the response. The API server makes the
+//! call.
 //! Source: `k8s.io/apiserver/pkg/admission/plugin/webhook`.
 
 mod matching;
@@ -20,9 +21,10 @@ const TIMEOUT_SECONDS_MAX: u64 = 30;
 
 /// One webhook of a configuration.
 #[derive(Debug, Clone, Copy)]
+// RENAME: Webhook
 pub struct Hook<'a>(&'a Value);
 
-/// The webhooks of a configuration, in their order.
+/// Returns the webhooks of a configuration, in order.
 pub fn hooks(configuration: &Value) -> impl Iterator<Item = Hook<'_>> {
     list(configuration, &["webhooks"]).map(Hook)
 }
@@ -38,13 +40,13 @@ impl<'a> Hook<'a> {
         self.0.get("clientConfig").unwrap_or(&Value::Null)
     }
 
-    /// CEL that has to hold for the hook to be asked.
+    /// Returns the CEL conditions that must hold for the webhook to be called, if any.
     #[must_use]
     pub fn match_conditions(&self) -> Option<&'a Value> {
         self.0.get("matchConditions").filter(|conditions| conditions.as_array().is_some_and(|all| !all.is_empty()))
     }
 
-    /// A failed call does not matter.
+    /// Returns true if the failure policy is `Ignore`.
     #[must_use]
     pub fn ignores_failures(&self) -> bool {
         self.0.str_at(&["failurePolicy"]) == "Ignore"
@@ -56,19 +58,19 @@ impl<'a> Hook<'a> {
         asked.clamp(1, TIMEOUT_SECONDS_MAX)
     }
 
-    /// May be asked about writes that are only tried.
+    /// Returns true if the webhook may be called for dry-run requests.
     #[must_use]
     pub fn is_free_of_side_effects(&self) -> bool {
         matches!(self.0.str_at(&["sideEffects"]), "None" | "NoneOnDryRun")
     }
 
-    /// Wants to be asked again when others change the object after it.
+    /// Returns true if the webhook is called again when later plugins change the object.
     #[must_use]
     pub fn is_reinvoked(&self) -> bool {
         self.0.str_at(&["reinvocationPolicy"]) == "IfNeeded"
     }
 
-    /// The version of reviews to send: the first that is known here. Source: `admissionReviewVersions`.
+    /// Returns the AdmissionReview version to send: the first supported one. Source: `admissionReviewVersions`.
     #[must_use]
     pub fn review_version(&self) -> Option<&'a str> {
         let mut versions = list(self.0, &["admissionReviewVersions"]).filter_map(Value::as_str);

@@ -6,17 +6,18 @@ use coracle_json::json;
 
 use super::super::Request;
 
-/// What a hook is asked about.
+/// The parameters of an AdmissionReview that the admission request does not carry.
 #[derive(Debug, Clone, Copy)]
+// RENAME: ReviewParams
 pub struct Asked<'a> {
-    /// Of this review.
+    /// The UID of this review.
     pub uid: &'a str,
     /// `v1` or `v1beta1`.
     pub version: &'a str,
-    /// What the rule matched.
+    /// The resource that the rule matched.
     pub gvr: &'a Gvr,
     pub gvk: &'a Gvk,
-    /// What the client asked for.
+    /// The kind in the client's request.
     pub request_kind: &'a Gvk,
     pub object: &'a Value,
     pub old: &'a Value,
@@ -24,6 +25,7 @@ pub struct Asked<'a> {
     pub dry_run: bool,
 }
 
+/// Builds the AdmissionReview to send to a webhook.
 #[must_use]
 pub fn review(request: &Request<'_>, asked: &Asked<'_>) -> Value {
     let kind = |gvk: &Gvk| json!({"group": gvk.group, "version": gvk.version, "kind": gvk.kind});
@@ -41,7 +43,7 @@ pub fn review(request: &Request<'_>, asked: &Asked<'_>) -> Value {
         "dryRun": asked.dry_run,
         "options": asked.options,
     });
-    // A namespace is in itself. Source: `ContextBasedNaming`, `createHandler`.
+    // For a Namespace, the request's namespace is its own name. Source: `ContextBasedNaming`, `createHandler`.
     let namespace = if request.is_any("", "namespaces") { request.name } else { request.namespace };
     let texts = [
         ("subResource", request.subresource),
@@ -57,19 +59,21 @@ pub fn review(request: &Request<'_>, asked: &Asked<'_>) -> Value {
     json!({"kind": "AdmissionReview", "apiVersion": format!("admission.k8s.io/{}", asked.version), "request": fields})
 }
 
-/// What a hook says.
+/// A webhook's response.
 #[derive(Debug, Clone, PartialEq)]
+// RENAME: ReviewResponse
 pub struct Answer {
     pub allowed: bool,
     pub warnings: Vec<String>,
-    /// Base64 of a JSON patch; only of hooks that mutate.
+    /// A base64-encoded JSON patch. Only mutating webhooks return one.
     pub patch: Option<String>,
     pub status: Value,
-    /// For the audit log, by keys of the hook's own.
+    /// Audit annotations, with keys as the webhook sent them.
     pub annotations: Vec<(String, String)>,
 }
 
-/// Reads the answer to the review `uid` of `version`, or says what is wrong with it.
+/// Parses and validates the response to the review with this `uid` and `version`.
+// RENAME: parse_response
 pub fn read(review: &Value, uid: &str, version: &str, mutating: bool) -> Result<Answer, String> {
     let response = review.get("response").filter(|response| response.is_object());
     let response = response.ok_or("webhook response was absent")?;
@@ -114,7 +118,7 @@ pub fn read(review: &Value, uid: &str, version: &str, mutating: bool) -> Result<
     })
 }
 
-/// An answer that Go could not read is a failure of the hook, whatever else it says.
+/// A response that Go could not decode is a webhook failure, regardless of its contents.
 fn check_types(response: &Value) -> Result<(), String> {
     fn is_text(value: &Value) -> bool {
         value.is_string() || value.is_null()
@@ -132,7 +136,7 @@ fn check_types(response: &Value) -> Result<(), String> {
     }
 }
 
-/// The refusal of a hook, with its own status in it.
+/// Returns the Status for a denied request, based on the webhook's own status.
 #[must_use]
 pub fn denied(hook: &str, status: &Value) -> Status {
     const BAD_REQUEST: u16 = 400;
@@ -148,15 +152,16 @@ pub fn denied(hook: &str, status: &Value) -> Status {
     refusal
 }
 
-/// Hooks in some languages write down what they do not say, too.
+/// Drops null fields, which webhooks written in some languages emit for unset values.
 fn without_nulls(value: &Value) -> Value {
     let Value::Object(fields) = value else { return value.clone() };
     let said = fields.iter().filter(|(_, value)| !value.is_null());
     Value::Object(said.map(|(field, value)| (field.clone(), without_nulls(value))).collect())
 }
 
-/// The hook may do something beside its answer, and nothing is to be done.
+/// Returns the Status for a dry-run request that matches a webhook with side effects.
 #[must_use]
+// RENAME: dry_run_unsupported
 pub fn no_dry_run(hook: &str) -> Status {
     Status::bad_request(format!("admission webhook {hook:?} does not support dry run"))
 }

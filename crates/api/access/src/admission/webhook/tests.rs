@@ -1,4 +1,4 @@
-//! Which hooks are asked, what they hear, and what they say.
+//! Tests of webhook matching, reviews and responses.
 
 use coracle_api_meta::{Gvk, Gvr, Value};
 use coracle_json::json;

@@ -1,4 +1,4 @@
-//! Containers of all three lists.
+//! Validation of regular, init and ephemeral containers.
 
 use std::collections::BTreeSet;
 
@@ -26,7 +26,7 @@ pub(crate) fn containers(list: &At<'_>, context: &Context<'_>, errors: &mut Erro
     host_ports(&list.items(), list, errors);
 }
 
-/// What only containers have that stay: hooks and probes.
+/// Validates lifecycle hooks and probes, which only regular containers and sidecars may have.
 fn running(container: &At<'_>, context: &Context<'_>, errors: &mut Errors) {
     let lifecycle = container.get("lifecycle");
     if lifecycle.exists() {
@@ -51,7 +51,7 @@ pub(crate) fn init_containers(list: &At<'_>, context: &Context<'_>, errors: &mut
         } else if !container.get("restartPolicyRules").is_empty() {
             container.get("restartPolicy").required(errors, NO_POLICY);
         }
-        // Upstream lets init containers alone be without a name more than once.
+        // Upstream does not report repeated empty names among init containers alone.
         if !container.text("name").is_empty() || seen.contains("") {
             unique_name(&container, &mut seen, errors);
         }
@@ -76,7 +76,7 @@ pub(crate) fn init_containers(list: &At<'_>, context: &Context<'_>, errors: &mut
     }
 }
 
-/// Fields of a container that make no sense for a visitor.
+/// Container fields that ephemeral containers may not set.
 const NOT_EPHEMERAL: [&str; 9] = [
     "ports",
     "resources",
@@ -118,7 +118,7 @@ pub(crate) fn ephemeral_containers(list: &At<'_>, context: &Context<'_>, errors:
     }
 }
 
-/// Pods, and not templates: templates may hold a placeholder.
+/// Checks that apply only to pods, because templates may hold placeholders.
 pub(crate) fn only_for_pods(container: &At<'_>, errors: &mut Errors) {
     let image = container.get("image");
     if image.str().trim() != image.str() {
@@ -175,7 +175,7 @@ fn ports(ports: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// One host port serves one container. For init containers upstream counts each one alone, from index 0.
+/// Rejects duplicate host ports. Upstream checks each init container on its own and reports it at index 0.
 fn host_ports(containers: &[At<'_>], list: &At<'_>, errors: &mut Errors) {
     let mut seen: BTreeSet<String> = BTreeSet::new();
     for (index, container) in containers.iter().enumerate() {
@@ -198,7 +198,7 @@ fn resize_policy(policies: &At<'_>, context: &Context<'_>, errors: &mut Errors) 
         if !seen.insert(resource) {
             policy.duplicate_as(errors, resource);
         }
-        // Upstream names the list here, and not the element.
+        // Upstream reports the path of the list, not of the element.
         let whole = |field: &str| policies.with(policy.value().get(field).unwrap_or(policies.value()));
         whole("resourceName").required_one_of(errors, &["cpu", "memory"]);
         whole("restartPolicy").required_one_of(errors, &["NotRequired", "RestartContainer"]);

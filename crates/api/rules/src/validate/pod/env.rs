@@ -1,4 +1,4 @@
-//! Environment variables and the fields they may name.
+//! Validation of environment variables and downward API references.
 
 use coracle_api_meta::names;
 
@@ -66,7 +66,7 @@ fn value_from(from: &At<'_>, value: &str, errors: &mut Errors) {
     }
 }
 
-/// Field labels that the downward API reads, though not every place supports every one.
+/// All field labels of the downward API. Environment variables and volumes each support a subset.
 const FIELD_LABELS: &[&str] = &[
     "metadata.annotations",
     "metadata.labels",
@@ -85,7 +85,7 @@ const FIELD_LABELS: &[&str] = &[
     "spec.host",
 ];
 
-/// A `fieldRef`.
+/// Validates a `fieldRef`.
 pub(crate) fn object_field(field: &At<'_>, supported: &[&str], errors: &mut Errors) {
     let (version, path) = (field.get("apiVersion"), field.get("fieldPath"));
     if version.is_empty() {
@@ -134,7 +134,7 @@ const RESOURCE_FIELDS: &[&str] = &[
 ];
 const BYTE_DIVISORS: &[&str] = &["1", "1k", "1M", "1G", "1T", "1P", "1E", "1Ki", "1Mi", "1Gi", "1Ti", "1Pi", "1Ei"];
 
-/// A `resourceFieldRef`; of volumes, it must name the container.
+/// Validates a `resourceFieldRef`. In a volume it must name the container.
 pub(crate) fn resource_field(field: &At<'_>, in_volume: bool, errors: &mut Errors) {
     let resource = field.text("resource");
     let huge = resource.starts_with("requests.hugepages-") || resource.starts_with("limits.hugepages-");
@@ -220,7 +220,7 @@ pub(crate) fn sources(sources: &At<'_>, errors: &mut Errors) {
                 name.invalid_all(errors, NameRule::Subdomain.check(name.str(), true));
             }
         }
-        // Upstream names the list here, and not the element.
+        // Upstream reports the path of the list, not of the element.
         if count == 0 {
             sources.invalid_as(errors, "", "must specify one of: `configMapRef` or `secretRef`");
         } else if count > 1 {

@@ -1,11 +1,11 @@
-//! Probes and lifecycle hooks.
+//! Validation of probes and lifecycle hooks.
 
 use coracle_api_meta::Value;
 
 use crate::at::{At, Errors};
 use crate::formats::{http_header_name, port_name, port_number};
 
-/// A port by number or by name.
+/// Validates a port number or name.
 pub(crate) fn port(port: &At<'_>, errors: &mut Errors) {
     match port.value() {
         Value::String(name) => port.invalid_all(errors, port_name(name)),

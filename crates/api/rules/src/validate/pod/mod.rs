@@ -1,4 +1,4 @@
-//! Pods and pod templates. Source: `pkg/apis/core/validation/validation.go`.
+//! Validation of pods and pod templates. Source: `pkg/apis/core/validation/validation.go`.
 
 pub mod containers;
 pub mod env;
@@ -21,12 +21,12 @@ use crate::at::{At, Errors};
 use crate::formats::{in_range, ip_legacy};
 use crate::resources;
 
-/// What stands around the container that is looked at.
+/// Pod-level information needed to validate a container.
 pub(crate) struct Context<'v> {
-    /// A pod, not a template.
+    /// True for a pod, false for a template.
     pub is_pod: bool,
     pub spec: At<'v>,
-    /// Good volumes by name.
+    /// The valid volumes, by name.
     pub volumes: BTreeMap<&'v str, At<'v>>,
     pub claims: BTreeSet<&'v str>,
 }
@@ -39,7 +39,7 @@ impl Context<'_> {
 
 pub(crate) const CONTAINER_LISTS: [&str; 3] = ["initContainers", "containers", "ephemeralContainers"];
 
-/// Every container with its place, in upstream's order.
+/// Returns all containers of a pod spec, in upstream's order.
 pub(crate) fn all_containers<'v>(spec: &At<'v>) -> Vec<At<'v>> {
     CONTAINER_LISTS.iter().flat_map(|list| spec.get(list).items()).collect()
 }
@@ -56,7 +56,7 @@ pub fn create(pod: &At<'_>, errors: &mut Errors) {
     profiles::check(&pod.dig("metadata.annotations"), &spec, errors);
 }
 
-/// What holds for new and changed pods.
+/// Validation shared by pod creates and updates.
 pub(crate) fn annotations_and_spec(pod: &At<'_>, errors: &mut Errors) {
     let spec = pod.get("spec");
     annotations(&pod.dig("metadata.annotations"), &spec, errors);
@@ -75,7 +75,7 @@ pub(crate) fn annotations_and_spec(pod: &At<'_>, errors: &mut Errors) {
 }
 
 const MIRROR: &str = "kubernetes.io/config.mirror";
-/// Where tolerations were before there was a field. Nobody follows them any more.
+/// The legacy tolerations annotation. It is validated but has no effect.
 const TOLERATIONS: &str = "scheduler.alpha.kubernetes.io/tolerations";
 
 pub(crate) fn annotations(annotations: &At<'_>, spec: &At<'_>, errors: &mut Errors) {
@@ -103,9 +103,9 @@ pub(crate) fn annotations(annotations: &At<'_>, spec: &At<'_>, errors: &mut Erro
     profiles::well_formed(annotations, spec, errors);
 }
 
-/// The template of a workload. `path` of `template` is where it stands.
+/// Validates the pod template of a workload, reporting errors under the cursor's path.
 pub(crate) fn template(template: &At<'_>, errors: &mut Errors) {
-    // Upstream leaves `metadata` out of these paths.
+    // Upstream omits `metadata` from these paths.
     let part = |field: &'static str| template.with(template.get("metadata").value()).get(field);
     crate::meta::labels(&part("labels"), errors);
     crate::meta::annotations(&part("annotations"), errors);
@@ -118,7 +118,7 @@ pub(crate) fn template(template: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// A pod's spec; `meta` is given for pods, and not for templates.
+/// Validates a pod spec. `meta` is `Some` for pods and `None` for templates.
 pub(crate) fn pod_spec(spec: &At<'_>, meta: Option<&At<'_>>, errors: &mut Errors) {
     if !spec.has("terminationGracePeriodSeconds") {
         spec.get("terminationGracePeriodSeconds").required(errors, "");
@@ -359,7 +359,7 @@ impl UnsupportedSystem for At<'_> {
     }
 }
 
-/// Files of environment variables come from `emptyDir` volumes of the pod.
+/// Checks that each `fileKeyRef` refers to an `emptyDir` volume of the pod.
 fn file_key_volumes(spec: &At<'_>, errors: &mut Errors) {
     let volumes = spec.get("volumes").items();
     let volumes: BTreeMap<&str, &At<'_>> = volumes.iter().map(|volume| (volume.text("name"), volume)).collect();
@@ -381,12 +381,12 @@ fn file_key_volumes(spec: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// True for init containers that run beside the others.
+/// Returns true for a restartable init container.
 pub(crate) fn is_sidecar(container: &At<'_>) -> bool {
     resources::is_sidecar(container.value())
 }
 
-/// True for pods that a node made from a file.
+/// Returns true for the mirror pod of a static pod.
 pub(crate) fn is_mirror(pod: &Value) -> bool {
     pod.get("metadata").and_then(|meta| meta.get("annotations")).is_some_and(|all| all.get(MIRROR).is_some())
 }

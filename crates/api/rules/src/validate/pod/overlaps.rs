@@ -1,21 +1,21 @@
-//! Warnings about files of a volume that hide each other. Source: `warningsForOverlappingVirtualPaths`.
+//! Warnings about overlapping file paths in a volume. Source: `warningsForOverlappingVirtualPaths`.
 
 use coracle_api_meta::names;
 
 use super::warnings::{COMPARED_MAX, room};
 use crate::at::{At, brief};
 
-/// Longest path of Linux; more of one is not shown.
+/// Linux's `PATH_MAX`. Longer paths are truncated in warnings.
 const PATH_BYTES_MAX: usize = 4096;
 
-/// A file and where it comes from, which is not said where the volume has only one source.
+/// A file in a volume and its source. The source is empty unless the volume is projected.
 struct File<'v> {
     path: &'v str,
-    /// `ConfigMap` and its name, where it has one.
+    /// The source's kind, such as `ConfigMap`, and its name if it has one.
     source: (&'static str, Option<&'v str>),
 }
 
-/// `ConfigMap "name"`.
+/// Formats a source as `ConfigMap "name"`.
 fn named(kind: &str, name: &str) -> String {
     format!("{kind} {:?}", brief(name, names::DNS1123_SUBDOMAIN_BYTES_MAX))
 }

@@ -1,4 +1,4 @@
-//! Profiles by annotation, as they were named before there were fields.
+//! Legacy seccomp and AppArmor annotations, which predate the security context fields.
 
 use std::collections::BTreeSet;
 
@@ -15,7 +15,7 @@ pub(super) const SECCOMP: &str = "container.seccomp.security.alpha.kubernetes.io
 pub(super) const SECCOMP_POD: &str = "seccomp.security.alpha.kubernetes.io/pod";
 const LOCAL: &str = "localhost/";
 
-/// The field that says the same as an annotation, if there is such a one.
+/// Converts an AppArmor annotation to the equivalent `appArmorProfile` field, if there is one.
 pub(crate) fn app_armor(annotation: &str) -> Option<Value> {
     match annotation {
         "unconfined" => Some(json!({"type": "Unconfined"})),
@@ -48,7 +48,7 @@ pub(super) fn well_formed(annotations: &At<'_>, spec: &At<'_>, errors: &mut Erro
     }
 }
 
-/// Annotations of what is new must say what the fields say.
+/// Checks that the annotations of a new pod or a template match the fields.
 pub(super) fn check(annotations: &At<'_>, spec: &At<'_>, errors: &mut Errors) {
     if !annotations.entries().iter().any(|(key, _)| is_profile(key)) {
         return;
@@ -93,7 +93,8 @@ fn seccomp_annotation(annotation: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// What is wrong is said of `place`, though the profile may be the pod's. An empty annotation fits no profile.
+/// Checks one annotation against `profile`, which may be inherited from the pod, and reports at `at`. An empty
+/// annotation matches no profile.
 fn agree(what: &str, place: &At<'_>, profile: &At<'_>, annotation: Option<&str>, errors: &mut Errors) {
     let Some(annotation) = annotation else { return };
     let name = annotation.strip_prefix(LOCAL);

@@ -1,4 +1,4 @@
-//! What nodes and the scheduler report of a pod's containers: who they run as, and which devices they have.
+//! Validation of container users and allocated devices in a pod's status, as reported by the kubelet and the scheduler.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,7 +10,7 @@ use crate::formats::user_id;
 /// Source: `ResourceHealthMessageMaxLength`.
 const MESSAGE_BYTES_MAX: usize = 1024;
 
-/// The claim that was made for extended resources (KEP-5004).
+/// Validates the status of the ResourceClaim generated for extended resources (KEP-5004).
 pub(super) fn extended_claim(status: &At<'_>, spec: &At<'_>, errors: &mut Errors) {
     if !status.exists() {
         return;
@@ -63,7 +63,7 @@ pub(super) fn users(statuses: &At<'_>, os: &str, errors: &mut Errors) {
     }
 }
 
-/// The health of devices (KEP-4680).
+/// Validates device health in `allocatedResourcesStatus` (KEP-4680).
 pub(super) fn devices(statuses: &At<'_>, containers: &At<'_>, errors: &mut Errors) {
     let containers = containers.items();
     let containers: BTreeMap<&str, &At<'_>> = containers.iter().map(|own| (own.text("name"), own)).collect();

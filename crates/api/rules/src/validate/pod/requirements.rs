@@ -1,4 +1,4 @@
-//! Requests and limits.
+//! Validation of resource requests and limits.
 
 use std::collections::BTreeSet;
 
@@ -9,7 +9,7 @@ use crate::at::{At, Errors, NON_NEGATIVE};
 use crate::resources::{amounts, container_total, is_pod_level};
 use crate::same::quantity;
 
-/// Names that need no domain.
+/// Standard resource names, which need no domain prefix.
 const STANDARD: &[&str] = &[
     "cpu",
     "memory",
@@ -54,13 +54,13 @@ pub fn is_standard(name: &str) -> bool {
     STANDARD.contains(&name) || is_huge_page(name) || name.starts_with("requests.hugepages-")
 }
 
-/// Known to Kubernetes itself: no domain, or `kubernetes.io`.
+/// Returns true for resources that Kubernetes defines: those without a domain or under `kubernetes.io`.
 #[must_use]
 pub fn is_native(name: &str) -> bool {
     !name.contains('/') || name.contains("kubernetes.io/")
 }
 
-/// A resource of someone else, counted in whole numbers.
+/// Returns true for an extended resource, whose quantities must be integers.
 #[must_use]
 pub fn is_extended(name: &str) -> bool {
     !is_native(name)
@@ -72,7 +72,7 @@ fn overcommits(name: &str) -> bool {
     is_native(name) && !is_huge_page(name)
 }
 
-/// The name of any resource; true when it is good.
+/// Validates a resource name and returns true if it is valid.
 pub(crate) fn resource_name(at: &At<'_>, name: &str, errors: &mut Errors) -> bool {
     let texts = names::is_qualified_name(name);
     if !texts.is_empty() {
@@ -97,7 +97,7 @@ pub(crate) fn container_resource_name(at: &At<'_>, name: &str, errors: &mut Erro
     }
 }
 
-/// An amount of a resource: not negative, and whole where parts make no sense.
+/// Checks that a quantity is not negative, and is an integer if the resource requires that.
 pub(crate) fn resource_value(name: &str, amount: &At<'_>, errors: &mut Errors) {
     let Some(value) = quantity(amount.value()) else { return };
     if value.is_negative() {
@@ -108,7 +108,7 @@ pub(crate) fn resource_value(name: &str, amount: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// One entry of requests, limits or overhead of a container.
+/// Validates one entry of a container's requests or limits, or of a pod's overhead.
 fn container_resource(name: &str, amount: &At<'_>, errors: &mut Errors) {
     container_resource_name(amount, name, errors);
     resource_value(name, amount, errors);
@@ -133,7 +133,7 @@ fn huge_page_value(name: &str, amount: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// `resources` of a container.
+/// Validates a container's `resources`.
 pub(crate) fn container(requirements: &At<'_>, claims: &BTreeSet<&str>, errors: &mut Errors) {
     check(requirements, container_resource, errors);
     claim_names(&requirements.get("claims"), claims, errors);
@@ -170,7 +170,7 @@ fn lone_huge_pages(place: &At<'_>, lists: &[&At<'_>], errors: &mut Errors) {
     }
 }
 
-/// What a pod needs beside its containers. Upstream checks it as limits of a container at `place`.
+/// Validates pod overhead. Upstream treats it as container limits located at `at`.
 pub(crate) fn overhead<'v>(place: &At<'v>, amounts: &At<'v>, errors: &mut Errors) {
     let limits = place.get("limits").with(amounts.value());
     for (name, amount) in limits.sorted_entries() {
@@ -179,7 +179,7 @@ pub(crate) fn overhead<'v>(place: &At<'v>, amounts: &At<'v>, errors: &mut Errors
     lone_huge_pages(place, &[&limits], errors);
 }
 
-/// Findings from which on unknown claims are not told of: each time, all names that there are would be listed.
+/// Number of errors after which unknown claims are not reported, because each such error lists all claim names.
 const LISTING_FINDINGS_MAX: usize = 20;
 
 fn claim_names(claims: &At<'_>, known: &BTreeSet<&str>, errors: &mut Errors) {
@@ -219,7 +219,7 @@ fn claim_names(claims: &At<'_>, known: &BTreeSet<&str>, errors: &mut Errors) {
     }
 }
 
-/// `resources` of the pod as a whole, KEP-2837.
+/// Validates pod-level `resources` (KEP-2837).
 pub(crate) fn pod_level(spec: &At<'_>, context: &Context<'_>, errors: &mut Errors) {
     let own = spec.get("resources");
     if !own.exists() {

@@ -1,4 +1,4 @@
-//! Where a pod may run: affinity, tolerations, spreading, gates.
+//! Validation of affinity, tolerations, topology spread constraints and scheduling gates.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -34,7 +34,7 @@ fn weight(term: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// A `NodeSelector`.
+/// Validates a `NodeSelector`.
 pub(crate) fn node_selector(selector: &At<'_>, errors: &mut Errors) {
     let terms = selector.get("nodeSelectorTerms");
     if terms.is_empty() {
@@ -103,7 +103,7 @@ fn pod_term(term: &At<'_>, errors: &mut Errors) {
     label_name(&key, key.str(), errors);
 }
 
-/// `matchLabelKeys` and `mismatchLabelKeys` beside `labelSelector`.
+/// Validates `matchLabelKeys` and `mismatchLabelKeys` against `labelSelector`.
 fn match_keys(term: &At<'_>, errors: &mut Errors) {
     let selector = term.get("labelSelector");
     let (same, other) = (term.get("matchLabelKeys"), term.get("mismatchLabelKeys"));

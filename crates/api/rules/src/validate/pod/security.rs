@@ -1,4 +1,4 @@
-//! Security contexts.
+//! Validation of security contexts.
 
 use std::collections::BTreeSet;
 
@@ -13,7 +13,7 @@ fn ids(context: &At<'_>, fields: &[&'static str], errors: &mut Errors) {
     }
 }
 
-/// The context of the pod as a whole.
+/// Validates a pod's security context.
 pub(crate) fn pod(context: &At<'_>, spec: &At<'_>, errors: &mut Errors) {
     if !context.exists() {
         return;
@@ -113,7 +113,7 @@ fn app_armor(profile: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// The context of one container.
+/// Validates a container's security context.
 pub(crate) fn container(context: &At<'_>, host_users: bool, errors: &mut Errors) {
     if !context.exists() {
         return;
@@ -163,7 +163,7 @@ pub(crate) fn windows_options(options: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// What is wrong with `DOMAIN\USER` or `USER`.
+/// Returns the problems with a Windows user name, `DOMAIN\USER` or `USER`.
 fn user_name(text: &str) -> Vec<String> {
     let refuse = |text: &str| vec![format!("runAsUserName {text}")];
     if text.is_empty() {
@@ -200,7 +200,7 @@ fn user_name(text: &str) -> Vec<String> {
     found
 }
 
-/// Containers that are processes of a Windows host: all of them or none, on the host's network.
+/// Windows HostProcess containers must be all or none of a pod's containers, and need `hostNetwork`.
 pub(crate) fn host_processes(spec: &At<'_>, errors: &mut Errors) {
     let of = |at: &At<'_>| at.dig("securityContext.windowsOptions.hostProcess").value().as_bool();
     let (pod, containers) = (of(spec), all_containers(spec));
@@ -228,7 +228,7 @@ pub(crate) fn host_processes(spec: &At<'_>, errors: &mut Errors) {
 
 const NOT_ON_WINDOWS: &str = "cannot be set for a windows pod";
 
-/// What Windows does not know.
+/// Rejects Linux-only fields in a Windows pod.
 pub(crate) fn windows(spec: &At<'_>, errors: &mut Errors) {
     let pod = spec.get("securityContext");
     let mut refuse = |at: At<'_>| {

@@ -1,4 +1,4 @@
-//! What may change in a pod.
+//! Validation of updates to a pod and its subresources.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,7 +17,7 @@ const UPDATABLE: &str = "`spec.containers[*].image`,`spec.initContainers[*].imag
 pub fn update(new: &At<'_>, old: &At<'_>, errors: &mut Errors) {
     let (spec, old_spec) = (new.get("spec"), old.get("spec"));
     if spec.value() == old_spec.value() {
-        // It was found well once.
+        // The spec is unchanged and was validated when it was stored.
         annotations(&new.dig("metadata.annotations"), &spec, errors);
         return annotation_changes(new, old, errors);
     }
@@ -82,7 +82,7 @@ fn images(new: &At<'_>, old: &At<'_>, errors: &mut Errors) -> bool {
     true
 }
 
-/// From nothing to something, or downwards.
+/// `activeDeadlineSeconds` may only be set or lowered. Returns false if validation should stop.
 fn deadline(new: &At<'_>, old: &At<'_>, errors: &mut Errors) -> bool {
     match (new.opt_int(), old.opt_int()) {
         (Some(seconds), before) => {
@@ -123,7 +123,7 @@ fn removed_gates(new: &At<'_>, old: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// Takes back what may change, so that the rest can be compared.
+/// Reverts the mutable fields to their old values, so that the rest can be compared.
 fn allow_updatable(munged: &mut Value, old: &Value) {
     for list in ["containers", "initContainers"] {
         let before = old.get(list).and_then(Value::as_array).cloned().unwrap_or_default();
@@ -140,7 +140,7 @@ fn allow_updatable(munged: &mut Value, old: &Value) {
     }
 }
 
-/// A pod that waits behind gates may become pickier about nodes.
+/// A pod with scheduling gates may narrow its node selector and node affinity.
 fn gated(new: &At<'_>, old: &At<'_>, munged: &mut Value, errors: &mut Errors) {
     let (selector, before) = (new.get("nodeSelector"), old.get("nodeSelector"));
     if before.entries().iter().any(|(key, value)| selector.key(key).value() != value.value()) {
@@ -241,7 +241,7 @@ pub fn status(new: &At<'_>, old: &At<'_>, errors: &mut Errors) {
     reports::no_devices(&ephemeral, errors);
 }
 
-/// What has ended for good does not come back.
+/// A terminated container that cannot restart must stay terminated.
 fn transitions(list: &str, new: &At<'_>, old: &At<'_>, spec: &At<'_>, errors: &mut Errors) {
     let (specs, is_ephemeral) = match list {
         "containerStatuses" => (spec.get("containers").items(), false),
@@ -440,7 +440,7 @@ fn container_resizes(new: &At<'_>, old: &At<'_>, munged: &mut Value, errors: &mu
             let changed = !same(container, then.value());
             if let (Some(own), Some(before)) = (object(container, "resources"), then.value().get("resources")) {
                 keep_compute(own, before);
-                // Containers with claims on devices keep their size.
+                // Containers with resource claims cannot be resized.
                 remove(own, "claims");
             }
             if !same(container, then.value()) {
@@ -465,7 +465,7 @@ fn container_resizes(new: &At<'_>, old: &At<'_>, munged: &mut Value, errors: &mu
     }
 }
 
-/// Puts back what was there of cpu and memory.
+/// Reverts CPU and memory to their old values.
 fn keep_compute(own: &mut Value, before: &Value) {
     for list in ["requests", "limits"] {
         let then = before.get(list).cloned().unwrap_or_default();

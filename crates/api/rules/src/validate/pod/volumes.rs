@@ -1,4 +1,4 @@
-//! Volumes of pods, and where containers mount them.
+//! Validation of a pod's volumes, volume mounts and volume devices.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,9 +9,9 @@ use crate::at::{At, Errors, brief};
 use crate::formats::{has_backsteps, is_absolute};
 use crate::validate::volumes::{LONG_PORTAL, has_long_portal};
 
-/// Checks the volumes, and gives the good ones by name.
+/// Validates the volumes and returns the valid ones by name.
 pub(crate) fn volumes<'v>(list: &At<'v>, meta: Option<&At<'v>>, errors: &mut Errors) -> BTreeMap<&'v str, At<'v>> {
-    // A longer one is refused, and need not stand in the names of very many claims.
+    // A longer pod name is rejected anyway, so avoid copying it into many PVC names.
     let pod_name = meta.map(|meta| meta.text("name")).filter(|name| name.len() <= names::DNS1123_SUBDOMAIN_BYTES_MAX);
     let pod_name = pod_name.unwrap_or_default();
     let all = list.items();
@@ -81,7 +81,7 @@ fn source(volume: &At<'_>, pod_name: &str, is_pod: bool, errors: &mut Errors) {
     for (index, kind) in given.iter().enumerate() {
         let source = volume.get(kind);
         if index > 0 {
-            // As upstream spells them here.
+            // Upstream's spelling of these paths, typo included.
             let place = match **kind {
                 "cephfs" => volume.get("cephFS"),
                 "downwardAPI" => volume.get("downwarAPI"),
@@ -129,7 +129,7 @@ fn one_source(kind: &str, source: &At<'_>, is_pod: bool, errors: &mut Errors) {
         "downwardAPI" => {
             mode(&source.get("defaultMode"), errors);
             for item in source.get("items").items() {
-                // Upstream names the source here, and not the item.
+                // Upstream reports the path of the source, not of the item.
                 downward_file(&source.with(item.value()), errors);
             }
         }
@@ -206,7 +206,7 @@ fn downward_file(item: &At<'_>, errors: &mut Errors) {
     mode(&item.get("mode"), errors);
 }
 
-/// Relative, and not upwards.
+/// Checks that a path is relative and has no `..` element.
 pub(crate) fn descending(path: &At<'_>, errors: &mut Errors) {
     if is_absolute(path.str()) {
         path.invalid(errors, "must be a relative path");
@@ -220,7 +220,7 @@ pub(crate) fn no_backsteps(path: &At<'_>, errors: &mut Errors) {
     }
 }
 
-/// Names that start with `..` are the kubelet's own.
+/// Like [`descending_path`], and also rejects names that start with `..`, which the kubelet reserves.
 fn local_path(path: &At<'_>, errors: &mut Errors) {
     descending(path, errors);
     if path.str().starts_with("..") && !path.str().starts_with("../") {
@@ -299,7 +299,7 @@ fn token(source: &At<'_>, whole: &At<'_>, errors: &mut Errors) {
     if seconds.int() > 1 << 32 {
         seconds.invalid(errors, "may not specify a duration larger than 2^32 seconds");
     }
-    // Upstream names the volume here, and not the source.
+    // Upstream reports the path of the volume, not of the source.
     let path = whole.with(source.value()).get("path");
     if path.is_empty() {
         path.required(errors, "");
@@ -337,7 +337,7 @@ fn csi(source: &At<'_>, errors: &mut Errors) {
     if secret.exists() {
         required(&secret, &["name"], errors);
         if !secret.get("name").is_empty() {
-            // Upstream's path lacks the reference.
+            // Upstream omits `nodePublishSecretRef` from the path.
             let name = source.get("name").with(secret.get("name").value());
             name.invalid_all(errors, names::is_dns1123_subdomain(name.str()));
         }
@@ -353,9 +353,9 @@ fn ephemeral(source: &At<'_>, errors: &mut Errors) {
     crate::validate::volumes::claim_spec(&template.get("spec"), errors);
 }
 
-// In containers.
+// Mounts and devices of containers.
 
-/// The names in a list, and what each has in `field`.
+/// Returns the `name` values and the `field` values of a list's items.
 fn texts<'v>(list: &At<'v>, field: &str) -> (BTreeSet<&'v str>, BTreeSet<&'v str>) {
     list.items().iter().map(|item| (item.text("name"), item.text(field))).unzip()
 }
@@ -388,7 +388,7 @@ pub(crate) fn mounts(container: &At<'_>, context: &Context<'_>, errors: &mut Err
     }
 }
 
-/// Upstream names the list for all of these, and not the mount.
+/// Upstream reports these errors at the path of the list, not of the mount.
 fn mount_details(mount: &At<'_>, list: &At<'_>, container: &At<'_>, errors: &mut Errors) {
     let part = |field: &'static str| list.with(mount.value()).get(field);
     let (sub, expression) = (part("subPath"), part("subPathExpr"));

@@ -10,9 +10,9 @@ use crate::at::At;
 use crate::same::same;
 use crate::validate::warnings::{claim_spec, deprecated_label, fraction, ip, selector_term};
 
-/// Things that a later one is compared with.
+/// Maximum number of earlier items that each item is compared with.
 pub(super) const COMPARED_MAX: usize = 256;
-/// More than any answer holds.
+/// Limit on collected warnings; more than fit in a response.
 const WARNINGS_MAX: usize = 1000;
 
 pub(super) fn room(warnings: &[String]) -> usize {
@@ -34,7 +34,7 @@ pub fn pod(pod: &Value, old: Option<&Value>) -> Vec<String> {
     warnings
 }
 
-/// What is said of a new pod while its annotations are not yet fields.
+/// Returns the AppArmor warnings for a new pod. Call it before the annotations are copied to fields.
 #[must_use]
 pub fn new_pod(pod: &Value) -> Vec<String> {
     let pod = At::root(pod);
@@ -54,7 +54,7 @@ pub fn pod_template(object: &Value, old: Option<&Value>) -> Vec<String> {
     warnings
 }
 
-/// Deployments and replica sets.
+/// Warnings for Deployments and ReplicaSets.
 pub fn workload(workload: &Value, old: Option<&Value>) -> Vec<String> {
     let mut warnings = pod_names(workload, old);
     at(workload, old, &["spec", "template"], &mut warnings);
@@ -63,7 +63,7 @@ pub fn workload(workload: &Value, old: Option<&Value>) -> Vec<String> {
 
 pub fn replication_controller(controller: &Value, old: Option<&Value>) -> Vec<String> {
     let mut warnings = pod_names(controller, old);
-    // Upstream looks at the template that was there before.
+    // Upstream checks the old template here.
     match old {
         Some(old) if old.at(&["spec"]) != controller.at(&["spec"]) => {
             at(old, None, &["spec", "template"], &mut warnings);
@@ -84,7 +84,7 @@ pub fn stateful_set(set: &Value, old: Option<&Value>) -> Vec<String> {
     let mut warnings = template_only(set, old);
     let spec = At::root(set).get("spec");
     for claim in spec.get("volumeClaimTemplates").items() {
-        // Upstream leaves `spec` out of the path of new sets, and writes it large in that of changed ones.
+        // Upstream omits `spec` from the path on create and capitalizes it on update.
         let place = if old.is_some() { claim.get("Spec") } else { claim.clone() };
         claim_spec(&place.with(claim.get("spec").value()), &mut warnings);
     }
@@ -147,7 +147,8 @@ fn pod_names(workload: &Value, old: Option<&Value>) -> Vec<String> {
     vec![format!("metadata.name: this is used in Pod names and hostnames, {HOST_TEXT}: [{text}]")]
 }
 
-/// The template at `path`, when the object is new or the template's owner changed.
+/// Adds warnings for the template at `path`, if the object is new or the top-level field that holds the template
+/// changed.
 fn at(object: &Value, old: Option<&Value>, path: &[&str], warnings: &mut Vec<String>) {
     let part = |object: &Value| object.at(path.get(..1).unwrap_or_default()).cloned().unwrap_or_default();
     if old.is_some_and(|old| crate::same::same(&part(object), &part(old))) {
@@ -248,7 +249,7 @@ fn dead_annotations(annotations: &At<'_>, warnings: &mut Vec<String>) {
     }
 }
 
-/// Volume plugins that went away: field, the name upstream warns by, and since when.
+/// Removed volume plugins: the field, its name in upstream's warning, and the message.
 const DEAD_VOLUMES: [(&str, &str, &str); 9] = [
     ("photonPersistentDisk", "photonPersistentDisk", "deprecated in v1.11, non-functional in v1.16+"),
     ("gitRepo", "gitRepo", "deprecated in v1.11, and disabled by default in v1.33+"),
@@ -272,7 +273,7 @@ fn dead_volume(volume: &At<'_>, warnings: &mut Vec<String>) {
     }
 }
 
-/// Elements of a list that name the same as an earlier one.
+/// Warns about items whose `field` repeats that of an earlier item.
 fn repeated(list: &At<'_>, field: &'static str, what: &str, warnings: &mut Vec<String>) {
     let mut seen = BTreeSet::new();
     for name in list.items().iter().map(|item| item.get(field)) {
@@ -284,7 +285,7 @@ fn repeated(list: &At<'_>, field: &'static str, what: &str, warnings: &mut Vec<S
 
 const SECCOMP_TEXT: &str = r#"non-functional in v1.27+; use the "seccompProfile" field instead"#;
 
-/// Profiles by annotation, and what else is said of one container after the other.
+/// Adds warnings for seccomp and AppArmor annotations, and the other per-container warnings.
 fn dead_profiles(spec: &At<'_>, annotations: &At<'_>, is_template: bool, warnings: &mut Vec<String>) {
     if !spec.get("securityContext").has("seccompProfile") && annotations.has(SECCOMP_POD) {
         warnings.push(format!("{}: {SECCOMP_TEXT}", annotations.key(SECCOMP_POD).path()));
@@ -309,7 +310,7 @@ fn dead_profiles(spec: &At<'_>, annotations: &At<'_>, is_template: bool, warning
     }
 }
 
-/// A profile of AppArmor that an annotation alone names, unless the pod's is the same.
+/// Warns about an AppArmor profile that is set only by annotation, unless it equals the pod's profile.
 fn old_profile(container: &At<'_>, annotations: &At<'_>, pod_profile: &At<'_>) -> Option<String> {
     let key = format!("{APP_ARMOR}{}", container.text("name"));
     let annotation = annotations.value().get(key.as_str())?.as_str()?;
