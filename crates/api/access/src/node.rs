@@ -52,8 +52,9 @@ pub fn references(pod: &Value) -> Vec<(&'static str, &str)> {
         found.push(("resourceclaims", claim.str_at(&["resourceClaimName"])));
         // A claim generated from a template.
         if claim.get("resourceClaimTemplateName").is_some() {
-            let made = list(&["status", "resourceClaimStatuses"]).find(|made| made.get("name") == claim.get("name"));
-            found.extend(made.map(|made| ("resourceclaims", made.str_at(&["resourceClaimName"]))));
+            let status =
+                list(&["status", "resourceClaimStatuses"]).find(|status| status.get("name") == claim.get("name"));
+            found.extend(status.map(|status| ("resourceclaims", status.str_at(&["resourceClaimName"]))));
         }
     }
     found.push(("resourceclaims", pod.str_at(&["status", "extendedResourceClaimStatus", "resourceClaimName"])));
@@ -92,39 +93,39 @@ pub trait Paths {
     fn lead(&self, node: &str, resource: &str, namespace: &str, name: &str) -> bool;
 }
 
-type Answer = Result<(), String>;
+type Decision = Result<(), String>;
 
 /// Authorizes a request from a node. The error is the reason, which may be empty.
 /// Source: `NodeAuthorizer.Authorize`.
 // RENAME: authorize
-pub fn decide(node: &str, attributes: &Attributes<'_>, paths: &dyn Paths) -> Answer {
-    let asked = Asked { node, attributes, paths };
+pub fn decide(node: &str, attributes: &Attributes<'_>, graph: &dyn Paths) -> Decision {
+    let request = NodeRequest { node, attributes, graph };
     if attributes.path.is_some() {
-        return no("");
+        return no_opinion("");
     }
     match (attributes.group, attributes.resource) {
-        ("", "secrets" | "configmaps") => asked.read_namespaced(),
-        ("", "persistentvolumeclaims") if attributes.subresource == "status" => asked.update_status(),
+        ("", "secrets" | "configmaps") => request.read_namespaced(),
+        ("", "persistentvolumeclaims") if attributes.subresource == "status" => request.update_status(),
         ("", "persistentvolumeclaims" | "persistentvolumes")
         | ("resource.k8s.io", "resourceclaims")
-        | ("storage.k8s.io", "volumeattachments") => asked.get(),
-        ("", "serviceaccounts") => asked.service_account(),
-        ("coordination.k8s.io", "leases") => asked.lease(),
-        ("storage.k8s.io", "csinodes") => asked.csi_node(),
-        ("resource.k8s.io", "resourceslices") => asked.resource_slice(),
-        ("", "nodes") => asked.own_node(),
-        ("", "pods") => asked.pod(),
-        _ if by_rule(attributes) => Ok(()),
-        _ => no(""),
+        | ("storage.k8s.io", "volumeattachments") => request.get(),
+        ("", "serviceaccounts") => request.service_account(),
+        ("coordination.k8s.io", "leases") => request.lease(),
+        ("storage.k8s.io", "csinodes") => request.csi_node(),
+        ("resource.k8s.io", "resourceslices") => request.resource_slice(),
+        ("", "nodes") => request.own_node(),
+        ("", "pods") => request.pod(),
+        _ if allowed_by_static_rules(attributes) => Ok(()),
+        _ => no_opinion(""),
     }
 }
 
-fn no(why: &str) -> Answer {
-    Err(why.to_owned())
+fn no_opinion(reason: &str) -> Decision {
+    Err(reason.to_owned())
 }
 
 /// Returns true if the static rules for all nodes allow the request. Source: `bootstrappolicy.NodeRules`.
-fn by_rule(attributes: &Attributes<'_>) -> bool {
+fn allowed_by_static_rules(attributes: &Attributes<'_>) -> bool {
     let verb = attributes.verb;
     let read = matches!(verb, "get" | "list" | "watch");
     if !attributes.subresource.is_empty() {
@@ -145,23 +146,23 @@ fn by_rule(attributes: &Attributes<'_>) -> bool {
 }
 
 /// A request from a node.
-struct Asked<'a> {
+struct NodeRequest<'a> {
     node: &'a str,
     attributes: &'a Attributes<'a>,
-    paths: &'a dyn Paths,
+    graph: &'a dyn Paths,
 }
 
-impl Asked<'_> {
+impl NodeRequest<'_> {
     fn verb_in(&self, verbs: &[&str]) -> bool {
         verbs.contains(&self.attributes.verb)
     }
 
-    fn related(&self) -> Answer {
+    fn related(&self) -> Decision {
         let attributes = self.attributes;
         if attributes.name.is_empty() {
-            return no("No Object name found");
+            return no_opinion("No Object name found");
         }
-        if self.paths.lead(self.node, attributes.resource, attributes.namespace, attributes.name) {
+        if self.graph.lead(self.node, attributes.resource, attributes.namespace, attributes.name) {
             return Ok(());
         }
         Err(format!("no relationship found between node '{}' and this object", self.node))
@@ -172,90 +173,94 @@ impl Asked<'_> {
         self.attributes.selectors.is_some_and(|selectors| selectors.requires(field, self.node))
     }
 
-    fn read_namespaced(&self) -> Answer {
+    fn read_namespaced(&self) -> Decision {
         if !self.verb_in(&["get", "list", "watch"]) {
-            return no("can only read resources of this type");
+            return no_opinion("can only read resources of this type");
         }
         if !self.attributes.subresource.is_empty() {
-            return no("cannot read subresource");
+            return no_opinion("cannot read subresource");
         }
         if self.attributes.namespace.is_empty() {
-            return no("can only read namespaced object of this type");
+            return no_opinion("can only read namespaced object of this type");
         }
         self.related()
     }
 
-    fn get(&self) -> Answer {
+    fn get(&self) -> Decision {
         if self.attributes.verb != "get" {
-            return no("can only get individual resources of this type");
+            return no_opinion("can only get individual resources of this type");
         }
         if !self.attributes.subresource.is_empty() {
-            return no("cannot get subresource");
+            return no_opinion("cannot get subresource");
         }
         self.related()
     }
 
-    fn update_status(&self) -> Answer {
-        if self.verb_in(&["update", "patch"]) { self.related() } else { no("can only get/update/patch this type") }
+    fn update_status(&self) -> Decision {
+        if self.verb_in(&["update", "patch"]) {
+            self.related()
+        } else {
+            no_opinion("can only get/update/patch this type")
+        }
     }
 
-    fn service_account(&self) -> Answer {
+    fn service_account(&self) -> Decision {
         if self.attributes.verb == "get" && self.attributes.subresource.is_empty() {
             return self.read_namespaced();
         }
         if self.attributes.verb != "create" || self.attributes.name.is_empty() {
-            return no("can only create tokens for individual service accounts");
+            return no_opinion("can only create tokens for individual service accounts");
         }
         if self.attributes.subresource != "token" {
-            return no("can only create token subresource of serviceaccount");
+            return no_opinion("can only create token subresource of serviceaccount");
         }
         self.related()
     }
 
-    fn lease(&self) -> Answer {
+    fn lease(&self) -> Decision {
         if !self.verb_in(&["get", "create", "update", "patch", "delete"]) {
-            return no("can only get, create, update, patch, or delete a node lease");
+            return no_opinion("can only get, create, update, patch, or delete a node lease");
         }
         if self.attributes.namespace != LEASE_NAMESPACE {
             return Err(format!("can only access leases in the {LEASE_NAMESPACE:?} system namespace"));
         }
         if self.attributes.verb != "create" && self.attributes.name != self.node {
-            return no("can only access node lease with the same name as the requesting node");
+            return no_opinion("can only access node lease with the same name as the requesting node");
         }
         Ok(())
     }
 
-    fn csi_node(&self) -> Answer {
+    fn csi_node(&self) -> Decision {
         if !self.verb_in(&["get", "create", "update", "patch", "delete"]) {
-            return no("can only get, create, update, patch, or delete a CSINode");
+            return no_opinion("can only get, create, update, patch, or delete a CSINode");
         }
         if !self.attributes.subresource.is_empty() {
-            return no("cannot authorize CSINode subresources");
+            return no_opinion("cannot authorize CSINode subresources");
         }
         if self.attributes.verb != "create" && self.attributes.name != self.node {
-            return no("can only access CSINode with the same name as the requesting node");
+            return no_opinion("can only access CSINode with the same name as the requesting node");
         }
         Ok(())
     }
 
-    fn resource_slice(&self) -> Answer {
+    fn resource_slice(&self) -> Decision {
         if !self.attributes.subresource.is_empty() {
-            return no("cannot authorize ResourceSlice subresources");
+            return no_opinion("cannot authorize ResourceSlice subresources");
         }
         match self.attributes.verb {
             "create" => Ok(()),
             "get" | "update" | "patch" | "delete" => self.related(),
             "watch" | "list" | "deletecollection" if self.selects("spec.nodeName") => Ok(()),
             "watch" | "list" | "deletecollection" => {
-                no("can only list/watch/deletecollection resourceslices with nodeName field selector")
+                no_opinion("can only list/watch/deletecollection resourceslices with nodeName field selector")
             }
-            _ => no(
+            _ => no_opinion(
                 "only the following verbs are allowed for a ResourceSlice: get, watch, list, create, update, patch, delete, deletecollection",
             ),
         }
     }
 
-    fn own_node(&self) -> Answer {
+    fn own_node(&self) -> Decision {
         let (node, name) = (self.node, self.attributes.name);
         match (self.attributes.subresource, self.attributes.verb) {
             ("", "create" | "update" | "patch") | ("status", "update" | "patch") => Ok(()),
@@ -266,19 +271,19 @@ impl Asked<'_> {
             ("", "get" | "list" | "watch") => {
                 Err(format!("node '{node}' cannot read '{name}', only its own Node object"))
             }
-            _ => no(""),
+            _ => no_opinion(""),
         }
     }
 
-    fn pod(&self) -> Answer {
+    fn pod(&self) -> Decision {
         match (self.attributes.subresource, self.attributes.verb) {
             ("", "get") => self.related(),
             ("", "list" | "watch") if self.selects("spec.nodeName") => Ok(()),
             ("", "list" | "watch") if !self.attributes.name.is_empty() => self.related(),
-            ("", "list" | "watch") => no("can only list/watch pods with spec.nodeName field selector"),
+            ("", "list" | "watch") => no_opinion("can only list/watch pods with spec.nodeName field selector"),
             // NodeRestriction admission limits these to the node's own pods.
             ("", "create" | "delete") | ("status", "update" | "patch") | ("eviction", "create") => Ok(()),
-            _ => no(""),
+            _ => no_opinion(""),
         }
     }
 }
@@ -289,7 +294,7 @@ mod tests {
     use coracle_json::json;
 
     #[test]
-    fn pods_lead_to_what_they_mention() {
+    fn finds_objects_referenced_by_a_pod() {
         let pod = json!({"spec": {"serviceAccountName": "sa", "containers": [
             {"env": [{"name": "a", "valueFrom": {"secretKeyRef": {"name": "s1"}}}], "envFrom": [{"configMapRef": {"name": "c1"}}]}],
             "volumes": [{"projected": {"sources": [{"configMap": {"name": "kube-root-ca.crt"}}]}},
@@ -313,18 +318,18 @@ mod tests {
         );
     }
 
-    struct Only(&'static str);
+    struct SingleEdge(&'static str);
 
-    impl Paths for Only {
+    impl Paths for SingleEdge {
         fn lead(&self, node: &str, resource: &str, namespace: &str, name: &str) -> bool {
             node == "a" && format!("{resource}/{namespace}/{name}") == self.0
         }
     }
 
     #[test]
-    fn nodes_keep_to_themselves() {
+    fn nodes_may_access_only_related_objects() {
         let user = UserInfo::authenticated("system:node:a", &["system:nodes"]);
-        let mine = crate::Selectors {
+        let own_node = crate::Selectors {
             field: vec![crate::Requirement {
                 key: "spec.nodeName".to_owned(),
                 operator: "In",
@@ -332,26 +337,41 @@ mod tests {
             }],
             ..crate::Selectors::default()
         };
-        let ask = |verb, resource, subresource, name, selectors| {
+        let authorize_as_node = |verb, resource, subresource, name, selectors| {
             let base = Attributes::resource(&user, verb, "", resource);
             let attributes = Attributes { name, subresource, namespace: "n", selectors, ..base };
-            match decide("a", &attributes, &Only("secrets/n/known")) {
-                Ok(()) => "yes".to_owned(),
-                Err(why) => why,
+            match decide("a", &attributes, &SingleEdge("secrets/n/known")) {
+                Ok(()) => "allowed".to_owned(),
+                Err(reason) => reason,
             }
         };
-        assert_eq!(ask("patch", "nodes", "status", "a", None), "yes");
-        assert_eq!(ask("get", "nodes", "", "b", None), "node 'a' cannot read 'b', only its own Node object");
-        assert_eq!(ask("list", "nodes", "", "", None), "node 'a' cannot read all nodes, only its own Node object");
-        assert_eq!(ask("get", "secrets", "", "known", None), "yes");
-        assert_eq!(ask("get", "secrets", "", "other", None), "no relationship found between node 'a' and this object");
-        assert_eq!(ask("list", "secrets", "", "", None), "No Object name found");
-        assert_eq!(ask("update", "secrets", "", "known", None), "can only read resources of this type");
-        assert_eq!(ask("watch", "pods", "", "", Some(&mine)), "yes");
-        assert_eq!(ask("watch", "pods", "", "", None), "can only list/watch pods with spec.nodeName field selector");
-        assert_eq!(ask("list", "services", "", "", None), "yes");
-        assert_eq!(ask("list", "deployments", "", "", None), "");
+        assert_eq!(authorize_as_node("patch", "nodes", "status", "a", None), "allowed");
+        assert_eq!(
+            authorize_as_node("get", "nodes", "", "b", None),
+            "node 'a' cannot read 'b', only its own Node object"
+        );
+        assert_eq!(
+            authorize_as_node("list", "nodes", "", "", None),
+            "node 'a' cannot read all nodes, only its own Node object"
+        );
+        assert_eq!(authorize_as_node("get", "secrets", "", "known", None), "allowed");
+        assert_eq!(
+            authorize_as_node("get", "secrets", "", "other", None),
+            "no relationship found between node 'a' and this object"
+        );
+        assert_eq!(authorize_as_node("list", "secrets", "", "", None), "No Object name found");
+        assert_eq!(authorize_as_node("update", "secrets", "", "known", None), "can only read resources of this type");
+        assert_eq!(authorize_as_node("watch", "pods", "", "", Some(&own_node)), "allowed");
+        assert_eq!(
+            authorize_as_node("watch", "pods", "", "", None),
+            "can only list/watch pods with spec.nodeName field selector"
+        );
+        assert_eq!(authorize_as_node("list", "services", "", "", None), "allowed");
+        assert_eq!(authorize_as_node("list", "deployments", "", "", None), "");
         let certificates = Attributes::resource(&user, "create", "certificates.k8s.io", "podcertificaterequests");
-        assert!(decide("a", &certificates, &Only("")).is_err(), "off by default, and nothing checks what they ask for");
+        assert!(
+            decide("a", &certificates, &SingleEdge("")).is_err(),
+            "the feature is disabled, and no admission plugin restricts these requests"
+        );
     }
 }

@@ -59,7 +59,7 @@ impl Binding {
     }
 
     /// Returns the rules of the bound role, or a not-found message if it does not exist.
-    fn granted(&self, rules: Option<Rules>) -> Result<Rules, String> {
+    fn resolve(&self, rules: Option<Rules>) -> Result<Rules, String> {
         let kind = self.role_kind.to_ascii_lowercase();
         rules.ok_or_else(|| format!("{kind}.rbac.authorization.k8s.io {:?} not found", self.role))
     }
@@ -86,9 +86,9 @@ impl ClusterRbac {
         let mut rbac = Self { roles, grants: HashMap::new() };
         for binding in bindings.iter().map(Binding::read) {
             let found = if binding.role_kind == "ClusterRole" { rbac.roles.get(&binding.role).cloned() } else { None };
-            let rules = binding.granted(found);
-            for (subject, words) in binding.subjects {
-                let grant = Grant { origin: format!("{} to {words}", binding.origin), rules: rules.clone() };
+            let rules = binding.resolve(found);
+            for (subject, description) in binding.subjects {
+                let grant = Grant { origin: format!("{} to {description}", binding.origin), rules: rules.clone() };
                 rbac.grants.entry(subject).or_default().push(grant);
             }
         }
@@ -124,12 +124,12 @@ impl<N: Namespaces> Rbac<N> {
         &self,
         user: &UserInfo,
         namespace: &str,
-        mut seen: impl FnMut(&Result<Rules, String>, &dyn Fn() -> String) -> bool,
+        mut visitor: impl FnMut(&Result<Rules, String>, &dyn Fn() -> String) -> bool,
     ) {
         let mut subjects = vec![Subject::User(user.username.clone())];
         subjects.extend(user.groups.iter().cloned().map(Subject::Group));
         for grant in subjects.iter().filter_map(|subject| self.cluster.grants.get(subject)).flatten() {
-            if seen(&grant.rules, &|| grant.origin.clone()) {
+            if visitor(&grant.rules, &|| grant.origin.clone()) {
                 return;
             }
         }
@@ -137,10 +137,10 @@ impl<N: Namespaces> Rbac<N> {
             return;
         }
         for binding in self.namespaces.bindings(namespace) {
-            let words = subjects.iter().find_map(|subject| binding.subjects.get(subject));
-            let Some(words) = words else { continue };
-            let rules = binding.granted(self.role_rules(&binding.role_kind, &binding.namespace, &binding.role));
-            if seen(&rules, &|| format!("{} to {words}", binding.origin)) {
+            let description = subjects.iter().find_map(|subject| binding.subjects.get(subject));
+            let Some(description) = description else { continue };
+            let rules = binding.resolve(self.role_rules(&binding.role_kind, &binding.namespace, &binding.role));
+            if visitor(&rules, &|| format!("{} to {description}", binding.origin)) {
                 return;
             }
         }
@@ -162,14 +162,14 @@ impl<N: Namespaces> Rbac<N> {
                     allowed = Some(format!("RBAC: allowed by {}", origin()));
                 }
                 Ok(_) => {}
-                Err(why) if missing.contains(why) => {}
-                Err(why) => missing.push(why.clone()),
+                Err(reason) if missing.contains(reason) => {}
+                Err(reason) => missing.push(reason.clone()),
             }
             allowed.is_some()
         });
         allowed.ok_or_else(|| match missing.as_slice() {
             [] => String::new(),
-            [one] => format!("RBAC: {one}"),
+            [single] => format!("RBAC: {single}"),
             all => format!("RBAC: [{}]", all.join(", ")),
         })
     }
@@ -207,10 +207,10 @@ fn subjects(binding: &Value, default_namespace: &str) -> HashMap<Subject, String
             "User" => Some((Subject::User(name.clone()), format!("User {name:?}"))),
             "Group" => Some((Subject::Group(name.clone()), format!("Group {name:?}"))),
             "ServiceAccount" => {
-                let own = subject.str_at(&["namespace"]);
-                let namespace = if own.is_empty() { default_namespace } else { own };
-                let words = format!("ServiceAccount {:?}", format!("{name}/{namespace}"));
-                Some((Subject::User(format!("system:serviceaccount:{namespace}:{name}")), words))
+                let specified = subject.str_at(&["namespace"]);
+                let namespace = if specified.is_empty() { default_namespace } else { specified };
+                let description = format!("ServiceAccount {:?}", format!("{name}/{namespace}"));
+                Some((Subject::User(format!("system:serviceaccount:{namespace}:{name}")), description))
             }
             _ => None,
         }
@@ -225,9 +225,9 @@ mod tests {
     use coracle_json::json;
 
     /// Has one RoleBinding, in the namespace `n`.
-    struct One;
+    struct OneBinding;
 
-    impl Namespaces for One {
+    impl Namespaces for OneBinding {
         fn role(&self, _: &str, _: &str) -> Option<Rules> {
             None
         }
@@ -239,7 +239,7 @@ mod tests {
         }
     }
 
-    fn rbac() -> Rbac<One> {
+    fn rbac() -> Rbac<OneBinding> {
         let roles = [json!({"metadata": {"name": "view"}, "rules": [
                 {"verbs": ["get", "list"], "apiGroups": [""], "resources": ["pods", "pods/log"]},
                 {"verbs": ["get"], "nonResourceURLs": ["/healthz", "/api/*"]},
@@ -250,43 +250,48 @@ mod tests {
             json!({"metadata": {"name": "b"},
                 "subjects": [{"kind": "Group", "name": "viewers"}], "roleRef": {"kind": "ClusterRole", "name": "view"}}),
         ];
-        Rbac::new(Arc::new(ClusterRbac::new(&roles, &bindings)), One)
+        Rbac::new(Arc::new(ClusterRbac::new(&roles, &bindings)), OneBinding)
     }
 
     #[test]
-    fn bindings_grant() {
+    fn bindings_grant_their_roles() {
         let rbac = rbac();
         let viewer = UserInfo::authenticated("v", &["viewers"]);
         let account = UserInfo::service_account("n", "sa", "");
-        let ask = |user: &UserInfo, verb: &str, resource: &str, subresource: &str, namespace: &str, name: &str| {
+        let allowed = |user: &UserInfo, verb: &str, resource: &str, subresource: &str, namespace: &str, name: &str| {
             let attributes =
                 Attributes { subresource, namespace, name, ..Attributes::resource(user, verb, "", resource) };
             rbac.allows(&attributes).is_some()
         };
-        assert!(ask(&viewer, "get", "pods", "", "x", "p") && ask(&viewer, "list", "pods", "log", "", ""));
-        assert!(ask(&account, "get", "pods", "", "n", "p") && !ask(&account, "get", "pods", "", "x", "p"));
-        assert!(!ask(&viewer, "get", "pods", "exec", "x", "p") && !ask(&viewer, "delete", "pods", "", "x", "p"));
+        assert!(allowed(&viewer, "get", "pods", "", "x", "p") && allowed(&viewer, "list", "pods", "log", "", ""));
+        assert!(allowed(&account, "get", "pods", "", "n", "p") && !allowed(&account, "get", "pods", "", "x", "p"));
         assert!(
-            ask(&viewer, "update", "things", "scale", "", "a") && !ask(&viewer, "update", "things", "scale", "", "b")
+            !allowed(&viewer, "get", "pods", "exec", "x", "p") && !allowed(&viewer, "delete", "pods", "", "x", "p")
+        );
+        assert!(
+            allowed(&viewer, "update", "things", "scale", "", "a")
+                && !allowed(&viewer, "update", "things", "scale", "", "b")
         );
         let path = |path| Attributes { path: Some(path), ..Attributes::resource(&viewer, "get", "", "") };
         assert!(rbac.allows(&path("/api/v1")).is_some() && rbac.allows(&path("/metrics")).is_none());
-        let late = UserInfo::authenticated("late", &[]);
-        let asked = Attributes::resource(&late, "get", "", "pods");
+        let dangling = UserInfo::authenticated("late", &[]);
+        let attributes = Attributes::resource(&dangling, "get", "", "pods");
         assert_eq!(
-            rbac.decide(&asked),
+            rbac.decide(&attributes),
             Err(r#"RBAC: clusterrole.rbac.authorization.k8s.io "gone" not found"#.to_owned())
         );
     }
 
     #[test]
-    fn escalation_is_seen() {
+    fn detects_escalation() {
         let viewer = UserInfo::authenticated("v", &["viewers"]);
         let owned = rbac().rules_for(&viewer, "");
-        let asked = |value: Value| [PolicyRule::from_value(&value)];
-        let good = asked(json!({"verbs": ["get"], "apiGroups": [""], "resources": ["pods"], "resourceNames": ["x"]}));
-        assert!(covers(&owned, &good).is_empty());
-        let bad = asked(json!({"verbs": ["get", "delete"], "apiGroups": ["", "apps"], "resources": ["pods"]}));
-        assert_eq!(covers(&owned, &bad).len(), 3);
+        let requested = |value: Value| [PolicyRule::from_value(&value)];
+        let covered =
+            requested(json!({"verbs": ["get"], "apiGroups": [""], "resources": ["pods"], "resourceNames": ["x"]}));
+        assert!(covers(&owned, &covered).is_empty());
+        let escalating =
+            requested(json!({"verbs": ["get", "delete"], "apiGroups": ["", "apps"], "resources": ["pods"]}));
+        assert_eq!(covers(&owned, &escalating).len(), 3);
     }
 }

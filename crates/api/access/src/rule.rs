@@ -29,8 +29,8 @@ pub fn rules_of(role: &Value) -> Vec<PolicyRule> {
     role.get("rules").and_then(Value::as_array).into_iter().flatten().map(PolicyRule::from_value).collect()
 }
 
-fn has(list: &[String], wanted: &str) -> bool {
-    list.iter().any(|item| item == "*" || item == wanted)
+fn has(list: &[String], value: &str) -> bool {
+    list.iter().any(|item| item == "*" || item == value)
 }
 
 impl PolicyRule {
@@ -84,6 +84,7 @@ impl PolicyRule {
         format!("{{{}}}", parts.join(", "))
     }
 
+    /// Returns true if the rule matches the request.
     #[must_use]
     pub fn allows(&self, attributes: &Attributes<'_>) -> bool {
         if !has(&self.verbs, attributes.verb) {
@@ -106,31 +107,41 @@ impl PolicyRule {
 
     /// Expands the rule to atomic rules, each with one verb and either one resource (and name) or one URL.
     fn atoms(&self) -> Vec<Self> {
-        let one = |text: &String| vec![text.clone()];
+        let single = |text: &String| vec![text.clone()];
         let mut atoms = Vec::new();
         for verb in &self.verbs {
             for group in &self.api_groups {
                 for resource in &self.resources {
-                    let base =
-                        Self { verbs: one(verb), api_groups: one(group), resources: one(resource), ..Self::default() };
+                    let base = Self {
+                        verbs: single(verb),
+                        api_groups: single(group),
+                        resources: single(resource),
+                        ..Self::default()
+                    };
                     if self.resource_names.is_empty() {
                         atoms.push(base);
                     } else {
-                        let named =
-                            self.resource_names.iter().map(|name| Self { resource_names: one(name), ..base.clone() });
+                        let named = self
+                            .resource_names
+                            .iter()
+                            .map(|name| Self { resource_names: single(name), ..base.clone() });
                         atoms.extend(named);
                     }
                 }
             }
             let urls = self.non_resource_urls.iter();
-            atoms.extend(urls.map(|url| Self { verbs: one(verb), non_resource_urls: one(url), ..Self::default() }));
+            atoms.extend(urls.map(|url| Self {
+                verbs: single(verb),
+                non_resource_urls: single(url),
+                ..Self::default()
+            }));
         }
         atoms
     }
 }
 
 /// A rule that the user has, indexed for many coverage checks against possibly long lists.
-struct Owned<'r> {
+struct IndexedRule<'r> {
     verbs: HashSet<&'r str>,
     api_groups: HashSet<&'r str>,
     resources: HashSet<&'r str>,
@@ -138,7 +149,7 @@ struct Owned<'r> {
     non_resource_urls: &'r [String],
 }
 
-impl<'r> Owned<'r> {
+impl<'r> IndexedRule<'r> {
     fn new(rule: &'r PolicyRule) -> Self {
         let set = |list: &'r [String]| -> HashSet<&'r str> { list.iter().map(String::as_str).collect() };
         Self {
@@ -151,35 +162,35 @@ impl<'r> Owned<'r> {
     }
 
     /// Returns true if this rule alone grants everything in `requested`.
-    fn covers(&self, asked: &PolicyRule) -> bool {
-        let has = |own: &HashSet<&str>, wanted: &str| own.contains("*") || own.contains(wanted);
-        let all_of = |own: &HashSet<&str>, asked: &[String]| asked.iter().all(|item| has(own, item));
-        if !all_of(&self.verbs, &asked.verbs) {
+    fn covers(&self, requested: &PolicyRule) -> bool {
+        let has = |granted: &HashSet<&str>, value: &str| granted.contains("*") || granted.contains(value);
+        let all_of = |granted: &HashSet<&str>, requested: &[String]| requested.iter().all(|item| has(granted, item));
+        if !all_of(&self.verbs, &requested.verbs) {
             return false;
         }
-        if !asked.non_resource_urls.is_empty() {
-            let covers = |url: &String| self.non_resource_urls.iter().any(|own| url_covers(own, url));
-            return asked.resources.is_empty() && asked.non_resource_urls.iter().all(covers);
+        if !requested.non_resource_urls.is_empty() {
+            let covers = |url: &String| self.non_resource_urls.iter().any(|granted| url_covers(granted, url));
+            return requested.resources.is_empty() && requested.non_resource_urls.iter().all(covers);
         }
         let names = self.resource_names.is_empty()
-            || (!asked.resource_names.is_empty()
-                && asked.resource_names.iter().all(|name| self.resource_names.contains(name.as_str())));
-        let has_resource = |asked: &String| {
+            || (!requested.resource_names.is_empty()
+                && requested.resource_names.iter().all(|name| self.resource_names.contains(name.as_str())));
+        let has_resource = |requested: &String| {
             let of_all = |(_, subresource): (&str, &str)| self.resources.contains(format!("*/{subresource}").as_str());
-            has(&self.resources, asked) || asked.split_once('/').is_some_and(of_all)
+            has(&self.resources, requested) || requested.split_once('/').is_some_and(of_all)
         };
-        all_of(&self.api_groups, &asked.api_groups) && names && asked.resources.iter().all(has_resource)
+        all_of(&self.api_groups, &requested.api_groups) && names && requested.resources.iter().all(has_resource)
     }
 }
 
 fn resource_matches(resources: &[String], resource: &str, subresource: &str) -> bool {
-    resources.iter().any(|own| {
-        if own == "*" {
+    resources.iter().any(|granted| {
+        if granted == "*" {
             return true;
         }
-        match own.split_once('/') {
-            None => subresource.is_empty() && own == resource,
-            Some((own, sub)) => sub == subresource && !sub.is_empty() && (own == "*" || own == resource),
+        match granted.split_once('/') {
+            None => subresource.is_empty() && granted == resource,
+            Some((granted, sub)) => sub == subresource && !sub.is_empty() && (granted == "*" || granted == resource),
         }
     })
 }
@@ -191,8 +202,10 @@ fn url_matches(pattern: &str, path: &str) -> bool {
     }
 }
 
-fn url_covers(own: &str, asked: &str) -> bool {
-    own == "*" || own == asked || own.strip_suffix('*').is_some_and(|prefix| asked.starts_with(prefix))
+fn url_covers(granted: &str, requested: &str) -> bool {
+    granted == "*"
+        || granted == requested
+        || granted.strip_suffix('*').is_some_and(|prefix| requested.starts_with(prefix))
 }
 
 /// Merges rules for the same group, resource and name that differ only in their verbs.
@@ -200,7 +213,7 @@ fn url_covers(own: &str, asked: &str) -> bool {
 #[must_use]
 pub fn compact(rules: Vec<PolicyRule>) -> Vec<PolicyRule> {
     let mut compacted: Vec<PolicyRule> = Vec::new();
-    let mut places: HashMap<[Vec<String>; 3], usize> = HashMap::new();
+    let mut indexes: HashMap<[Vec<String>; 3], usize> = HashMap::new();
     for rule in rules {
         let simple = rule.api_groups.len() == 1
             && rule.resources.len() == 1
@@ -210,10 +223,10 @@ pub fn compact(rules: Vec<PolicyRule>) -> Vec<PolicyRule> {
             compacted.push(rule);
             continue;
         }
-        let what = [rule.api_groups.clone(), rule.resources.clone(), rule.resource_names.clone()];
-        let place = *places.entry(what).or_insert(compacted.len());
-        match compacted.get_mut(place) {
-            Some(joined) => joined.verbs.extend(rule.verbs),
+        let key = [rule.api_groups.clone(), rule.resources.clone(), rule.resource_names.clone()];
+        let index = *indexes.entry(key).or_insert(compacted.len());
+        match compacted.get_mut(index) {
+            Some(merged) => merged.verbs.extend(rule.verbs),
             None => compacted.push(rule),
         }
     }
@@ -223,19 +236,19 @@ pub fn compact(rules: Vec<PolicyRule>) -> Vec<PolicyRule> {
 /// Returns the parts of `requested` that no rule in `owned` grants; empty if all are covered. A rule with more than
 /// [`ATOMS_MAX`] parts must be covered by a single rule.
 #[must_use]
-pub fn covers(owned: &[PolicyRule], asked: &[PolicyRule]) -> Vec<PolicyRule> {
-    let owned: Vec<Owned<'_>> = owned.iter().map(Owned::new).collect();
+pub fn covers(owned: &[PolicyRule], requested: &[PolicyRule]) -> Vec<PolicyRule> {
+    let owned: Vec<IndexedRule<'_>> = owned.iter().map(IndexedRule::new).collect();
     let mut compared = 0;
     let mut is_missing = |part: &PolicyRule| {
-        let found = if compared < COMPARED_MAX { owned.iter().position(|own| own.covers(part)) } else { None };
+        let found = if compared < COMPARED_MAX { owned.iter().position(|granted| granted.covers(part)) } else { None };
         compared += found.unwrap_or(owned.len());
         found.is_none()
     };
-    let (mut missing, mut left) = (Vec::new(), ATOMS_MAX);
-    for rule in asked {
-        let parts = match left.checked_sub(rule.size()) {
+    let (mut missing, mut budget) = (Vec::new(), ATOMS_MAX);
+    for rule in requested {
+        let parts = match budget.checked_sub(rule.size()) {
             Some(rest) => {
-                left = rest;
+                budget = rest;
                 rule.atoms()
             }
             None => vec![rule.clone()],
@@ -256,12 +269,12 @@ mod tests {
     }
 
     #[test]
-    fn rules_that_stand_for_very_much_are_judged() {
+    fn covers_handles_very_large_rules() {
         let many: Vec<String> = (0..10_000).map(|number| format!("r{number}")).collect();
         let (star, get) = (["*".to_owned()], ["get".to_owned()]);
-        let asked = [rule(&many, &many, &many)];
-        assert_eq!(covers(&[rule(&get, &star, &[])], &asked), asked);
-        assert!(covers(&[rule(&star, &star, &[])], &asked).is_empty());
+        let requested = [rule(&many, &many, &many)];
+        assert_eq!(covers(&[rule(&get, &star, &[])], &requested), requested);
+        assert!(covers(&[rule(&star, &star, &[])], &requested).is_empty());
         let mut many: Vec<String> = (0..ATOMS_MAX).map(|number| format!("r{number}")).collect();
         let owned = rule(&star, &star, &many);
         many.reverse();

@@ -10,7 +10,7 @@ const CONTEXT_LINES: usize = 3;
 /// For longer inputs, everything between the common prefix and suffix is shown as replaced.
 const COMPARED_LINES_MAX: usize = 2000;
 /// Total number of lines scanned in search of matching blocks. Whatever remains is shown as replaced.
-const LOOKED_AT_LINES_MAX: usize = 100_000;
+const SCANNED_LINES_MAX: usize = 100_000;
 /// From this input length on, very frequent lines cannot start a match.
 const POPULAR_LINES_MIN: usize = 200;
 
@@ -45,8 +45,11 @@ type Line<'a> = (Edit, &'a str);
 type Block = (usize, usize, usize);
 
 fn edits<'a>(old: &[&'a str], new: &[&'a str]) -> Vec<Line<'a>> {
-    let mut blocks =
-        if old.len().max(new.len()) > COMPARED_LINES_MAX { equal_ends(old, new) } else { equal_blocks(old, new) };
+    let mut blocks = if old.len().max(new.len()) > COMPARED_LINES_MAX {
+        common_prefix_and_suffix(old, new)
+    } else {
+        matching_blocks(old, new)
+    };
     blocks.push((old.len(), new.len(), 0));
     let (mut lines, mut row, mut column) = (Vec::new(), 0, 0);
     for (old_start, new_start, length) in blocks {
@@ -58,27 +61,27 @@ fn edits<'a>(old: &[&'a str], new: &[&'a str]) -> Vec<Line<'a>> {
     lines
 }
 
-fn equal_ends(old: &[&str], new: &[&str]) -> Vec<Block> {
+fn common_prefix_and_suffix(old: &[&str], new: &[&str]) -> Vec<Block> {
     let head = old.iter().zip(new).take_while(|(a, b)| a == b).count();
     let tail = old[head..].iter().rev().zip(new[head..].iter().rev()).take_while(|(a, b)| a == b).count();
     vec![(0, 0, head), (old.len() - tail, new.len() - tail, tail)]
 }
 
 /// Finds the longest matching block, then repeats on both sides of it. Source: Python's `difflib`, which upstream uses.
-fn equal_blocks(old: &[&str], new: &[&str]) -> Vec<Block> {
-    let mut places: BTreeMap<&str, Vec<usize>> = BTreeMap::new();
+fn matching_blocks(old: &[&str], new: &[&str]) -> Vec<Block> {
+    let mut positions: BTreeMap<&str, Vec<usize>> = BTreeMap::new();
     for (column, line) in new.iter().enumerate() {
-        places.entry(line).or_default().push(column);
+        positions.entry(line).or_default().push(column);
     }
     if new.len() >= POPULAR_LINES_MIN {
-        places.retain(|_, columns| columns.len() <= new.len() / 100 + 1);
+        positions.retain(|_, columns| columns.len() <= new.len() / 100 + 1);
     }
     let (mut blocks, mut ranges) = (Vec::new(), vec![(0..old.len(), 0..new.len())]);
-    let mut left = LOOKED_AT_LINES_MAX;
+    let mut budget = SCANNED_LINES_MAX;
     while let Some((rows, columns)) = ranges.pop() {
-        let Some(rest) = left.checked_sub(rows.len()) else { break };
-        left = rest;
-        let (row, column, length) = longest(old, new, &places, &rows, &columns);
+        let Some(rest) = budget.checked_sub(rows.len()) else { break };
+        budget = rest;
+        let (row, column, length) = longest_match(old, new, &positions, &rows, &columns);
         if length > 0 {
             blocks.push((row, column, length));
             ranges.push((rows.start..row, columns.start..column));
@@ -89,23 +92,25 @@ fn equal_blocks(old: &[&str], new: &[&str]) -> Vec<Block> {
     blocks
 }
 
-fn longest(
+fn longest_match(
     old: &[&str],
     new: &[&str],
-    places: &BTreeMap<&str, Vec<usize>>,
+    positions: &BTreeMap<&str, Vec<usize>>,
     rows: &Range<usize>,
     columns: &Range<usize>,
 ) -> Block {
     let (mut row, mut column, mut length) = (rows.start, columns.start, 0);
     // Length of the match that ends at each column of the previous row.
     let mut runs: BTreeMap<usize, usize> = BTreeMap::new();
-    for at in rows.clone() {
+    for old_index in rows.clone() {
         let mut next = BTreeMap::new();
-        for own in places.get(old[at]).into_iter().flatten().copied().filter(|own| columns.contains(own)) {
-            let run = own.checked_sub(1).and_then(|before| runs.get(&before)).unwrap_or(&0) + 1;
-            next.insert(own, run);
+        for new_index in
+            positions.get(old[old_index]).into_iter().flatten().copied().filter(|new_index| columns.contains(new_index))
+        {
+            let run = new_index.checked_sub(1).and_then(|previous| runs.get(&previous)).unwrap_or(&0) + 1;
+            next.insert(new_index, run);
             if run > length {
-                (row, column, length) = (at + 1 - run, own + 1 - run, run);
+                (row, column, length) = (old_index + 1 - run, new_index + 1 - run, run);
             }
         }
         runs = next;
@@ -142,9 +147,9 @@ fn hunks(lines: &[Line<'_>]) -> String {
 
 fn hunk(lines: &[Line<'_>], from: usize, to: usize, text: &mut String) {
     let count = |range: &[Line<'_>], skipped: Edit| range.iter().filter(|(edit, _)| *edit != skipped).count();
-    let (before, own) = (lines.get(..from).unwrap_or_default(), lines.get(from..to).unwrap_or_default());
+    let (before, body) = (lines.get(..from).unwrap_or_default(), lines.get(from..to).unwrap_or_default());
     let range = |skipped: Edit| {
-        let (first, length) = (count(before, skipped) + 1, count(own, skipped));
+        let (first, length) = (count(before, skipped) + 1, count(body, skipped));
         match length {
             1 => first.to_string(),
             0 => format!("{},0", first - 1),
@@ -152,7 +157,7 @@ fn hunk(lines: &[Line<'_>], from: usize, to: usize, text: &mut String) {
         }
     };
     let _ = writeln!(text, "@@ -{} +{} @@", range(Edit::Add), range(Edit::Remove));
-    for (edit, line) in own {
+    for (edit, line) in body {
         let sign = match edit {
             Edit::Keep => ' ',
             Edit::Remove => '-',
@@ -168,7 +173,7 @@ mod tests {
     use coracle_json::json;
 
     #[test]
-    fn shows_what_changed() {
+    fn shows_changed_lines() {
         let old = json!({"a": 1, "b": {"x": "1", "y": "2"}, "c": 3, "d": 4, "e": 5, "f": 6});
         let new = json!({"a": 1, "b": {"x": "1", "y": "9"}, "c": 3, "d": 4, "e": 5, "f": 6});
         expect_test::expect![[r#"
@@ -187,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn very_many_changes_are_not_told_apart() {
+    fn stops_matching_when_the_scan_budget_is_spent() {
         let list = |other: &str| -> Vec<String> {
             (0..990).flat_map(|number| [format!("{number}"), format!("{other}{number}")]).collect()
         };

@@ -65,36 +65,36 @@ pub fn supported_field(gvk: &Gvk, field: &str) -> bool {
 /// Returns the value that a field selector compares against, which is empty for a missing field.
 pub(crate) fn value<'a>(group: &str, kind: &str, object: &'a Value, field: &str) -> Cow<'a, str> {
     match (group, kind, field) {
-        ("", "Pod", "spec.host") => plain(object, "spec.nodeName"),
-        ("", "Pod", "spec.hostNetwork") | ("", "Node", "spec.unschedulable") => flag(object, field),
+        ("", "Pod", "spec.host") => string_value(object, "spec.nodeName"),
+        ("", "Pod", "spec.hostNetwork") | ("", "Node", "spec.unschedulable") => bool_value(object, field),
         ("", "Pod", "status.podIP" | "status.podIPs") => {
             let first = object.at(&["status", "podIPs"]).and_then(|ips| ips.get(0)).map(|ip| ip.str_at(&["ip"]));
             Cow::Borrowed(first.unwrap_or_else(|| object.str_at(&["status", "podIP"])))
         }
         ("", "Namespace", "name") => Cow::Borrowed(object.name()),
-        ("batch", "Job", "status.successful") => number(object, "status.succeeded"),
-        (_, "ReplicationController", "status.replicas") => number(object, field),
+        ("batch", "Job", "status.successful") => int_value(object, "status.succeeded"),
+        (_, "ReplicationController", "status.replicas") => int_value(object, field),
         (_, "Event", _) => event(object, field),
-        _ => plain(object, field),
+        _ => string_value(object, field),
     }
 }
 
 fn event<'a>(object: &'a Value, field: &str) -> Cow<'a, str> {
-    let either = |a: &str, b: &str| {
-        let found = plain(object, a);
-        if found.is_empty() { plain(object, b) } else { found }
+    let first_non_empty = |a: &str, b: &str| {
+        let found = string_value(object, a);
+        if found.is_empty() { string_value(object, b) } else { found }
     };
     match field {
         "source" => {
-            let component = either("source.component", "deprecatedSource.component");
-            if component.is_empty() { either("reportingComponent", "reportingController") } else { component }
+            let component = first_non_empty("source.component", "deprecatedSource.component");
+            if component.is_empty() { first_non_empty("reportingComponent", "reportingController") } else { component }
         }
-        "reportingComponent" | "reportingController" => either("reportingComponent", "reportingController"),
+        "reportingComponent" | "reportingController" => first_non_empty("reportingComponent", "reportingController"),
         _ => match field.split_once('.') {
             Some(("involvedObject" | "regarding", part)) => {
-                either(&format!("involvedObject.{part}"), &format!("regarding.{part}"))
+                first_non_empty(&format!("involvedObject.{part}"), &format!("regarding.{part}"))
             }
-            _ => plain(object, field),
+            _ => string_value(object, field),
         },
     }
 }
@@ -103,7 +103,7 @@ fn find<'a>(object: &'a Value, field: &str) -> Option<&'a Value> {
     field.split('.').try_fold(object, |value, part| value.get(part))
 }
 
-fn plain<'a>(object: &'a Value, field: &str) -> Cow<'a, str> {
+fn string_value<'a>(object: &'a Value, field: &str) -> Cow<'a, str> {
     match find(object, field) {
         Some(Value::String(text)) => Cow::Borrowed(text),
         Some(other @ (Value::Number(_) | Value::Bool(_))) => Cow::Owned(other.to_string()),
@@ -111,12 +111,12 @@ fn plain<'a>(object: &'a Value, field: &str) -> Cow<'a, str> {
     }
 }
 
-fn flag<'a>(object: &'a Value, field: &str) -> Cow<'a, str> {
+fn bool_value<'a>(object: &'a Value, field: &str) -> Cow<'a, str> {
     let set = find(object, field).and_then(Value::as_bool).unwrap_or_default();
     Cow::Borrowed(if set { "true" } else { "false" })
 }
 
-fn number<'a>(object: &'a Value, field: &str) -> Cow<'a, str> {
+fn int_value<'a>(object: &'a Value, field: &str) -> Cow<'a, str> {
     let found = find(object, field).and_then(Value::as_i64).unwrap_or_default();
     Cow::Owned(found.to_string())
 }
@@ -127,7 +127,7 @@ mod tests {
     use coracle_json::json;
 
     #[test]
-    fn selectors_see() {
+    fn extracts_selectable_fields() {
         let pod = json!({"spec": {"nodeName": "n"}, "status": {"podIPs": [{"ip": "1.2.3.4"}]}});
         assert_eq!(value("", "Pod", &pod, "spec.host"), "n");
         assert_eq!(value("", "Pod", &pod, "spec.hostNetwork"), "false");

@@ -3,7 +3,7 @@
 
 use coracle_api_meta::{ObjectExt, Value};
 
-use crate::edit::{each, object, remove};
+use crate::edit::{items_mut, object_mut, remove_field};
 
 /// Returns the path of the pod spec in objects of a kind, or an empty path if there is none.
 fn pod_spec_path(kind: &str) -> &'static [&'static str] {
@@ -24,26 +24,27 @@ pub(crate) fn drop_disabled(kind: &str, new: &mut Value, old: Option<&Value>) {
         // CoordinatedLeaderElection.
         for field in ["strategy", "preferredHolder"] {
             if old.is_none_or(|old| old.at(&["spec", field]).is_none())
-                && let Some(spec) = object(new, "spec")
+                && let Some(spec) = object_mut(new, "spec")
             {
-                remove(spec, field);
+                remove_field(spec, field);
             }
         }
         return;
     }
     if kind == "CSIDriver" && old.is_none_or(|old| old.at(&["spec", "preventPodSchedulingIfMissing"]).is_none()) {
-        object(new, "spec").into_iter().for_each(|spec| remove(spec, "preventPodSchedulingIfMissing"));
+        object_mut(new, "spec").into_iter().for_each(|spec| remove_field(spec, "preventPodSchedulingIfMissing"));
     }
     // MaxUnavailableStatefulSet.
     let rolling = ["spec", "updateStrategy", "rollingUpdate"];
-    let allows = |old: &Value| old.at(&rolling).is_some_and(|own| own.get("maxUnavailable").is_some());
-    if kind == "StatefulSet" && !old.is_some_and(allows) {
-        let strategy = rolling.iter().try_fold(&mut *new, |value, field| object(value, field));
-        strategy.into_iter().for_each(|own| remove(own, "maxUnavailable"));
+    let has_max_unavailable =
+        |old: &Value| old.at(&rolling).is_some_and(|rolling_update| rolling_update.get("maxUnavailable").is_some());
+    if kind == "StatefulSet" && !old.is_some_and(has_max_unavailable) {
+        let strategy = rolling.iter().try_fold(&mut *new, |value, field| object_mut(value, field));
+        strategy.into_iter().for_each(|rolling_update| remove_field(rolling_update, "maxUnavailable"));
     }
     // Deprecated and read-only.
     if kind == "EndpointSlice" {
-        each(new, "endpoints").for_each(|endpoint| remove(endpoint, "deprecatedTopology"));
+        items_mut(new, "endpoints").for_each(|endpoint| remove_field(endpoint, "deprecatedTopology"));
     }
     if kind == "ResourceSlice" {
         drop_from_devices(new, old);
@@ -52,28 +53,28 @@ pub(crate) fn drop_disabled(kind: &str, new: &mut Value, old: Option<&Value>) {
     if path.is_empty() {
         return;
     }
-    let before = old.and_then(|old| old.at(path)).unwrap_or(&Value::Null);
+    let old_spec = old.and_then(|old| old.at(path)).unwrap_or(&Value::Null);
     let mut spec = new;
     for field in path {
-        let Some(inner) = object(spec, field) else { return };
+        let Some(inner) = object_mut(spec, field) else { return };
         spec = inner;
     }
-    if *spec == *before {
+    if *spec == *old_spec {
         return;
     }
     // ClusterTrustBundleProjection, PodCertificateRequest.
-    for field in ["clusterTrustBundle", "podCertificate"].into_iter().filter(|field| !projects(before, field)) {
-        let projected = each(spec, "volumes").filter_map(|volume| object(volume, "projected"));
-        projected.for_each(|volume| each(volume, "sources").for_each(|source| remove(source, field)));
+    for field in ["clusterTrustBundle", "podCertificate"].into_iter().filter(|field| !has_projection(old_spec, field)) {
+        let projected = items_mut(spec, "volumes").filter_map(|volume| object_mut(volume, "projected"));
+        projected.for_each(|volume| items_mut(volume, "sources").for_each(|source| remove_field(source, field)));
     }
     // GenericWorkload.
-    if before.get("schedulingGroup").is_none() {
-        remove(spec, "schedulingGroup");
+    if old_spec.get("schedulingGroup").is_none() {
+        remove_field(spec, "schedulingGroup");
     }
     // ContainerStopSignals.
-    if !has_stop_signal(before) {
+    if !has_stop_signal(old_spec) {
         for list in crate::validate::pod::CONTAINER_LISTS {
-            each(spec, list).for_each(drop_stop_signal);
+            items_mut(spec, list).for_each(drop_stop_signal);
         }
     }
 }
@@ -82,18 +83,19 @@ pub(crate) fn drop_disabled(kind: &str, new: &mut Value, old: Option<&Value>) {
 fn drop_from_devices(slice: &mut Value, old: Option<&Value>) {
     const LISTS: [&str; 4] = ["bools", "ints", "strings", "versions"];
     const MAPPINGS: &str = "nodeAllocatableResourceMappings";
-    let known = old.and_then(|old| old.at(&["spec", "devices"])?.as_array()).map(Vec::as_slice).unwrap_or_default();
-    let has_mappings = known.iter().any(|device| device.get(MAPPINGS).is_some());
-    let mut attributes = known.iter().filter_map(|device| device.get("attributes")?.as_object()).flatten();
+    let old_devices =
+        old.and_then(|old| old.at(&["spec", "devices"])?.as_array()).map(Vec::as_slice).unwrap_or_default();
+    let has_mappings = old_devices.iter().any(|device| device.get(MAPPINGS).is_some());
+    let mut attributes = old_devices.iter().filter_map(|device| device.get("attributes")?.as_object()).flatten();
     let has_lists = attributes.any(|(_, attribute)| LISTS.iter().any(|list| attribute.get(*list).is_some()));
-    let Some(spec) = object(slice, "spec") else { return };
-    for device in each(spec, "devices") {
+    let Some(spec) = object_mut(slice, "spec") else { return };
+    for device in items_mut(spec, "devices") {
         if !has_mappings {
-            remove(device, MAPPINGS);
+            remove_field(device, MAPPINGS);
         }
         let attributes = device.get_mut("attributes").and_then(Value::as_object_mut).filter(|_| !has_lists);
         for (_, attribute) in attributes.into_iter().flatten() {
-            LISTS.iter().for_each(|list| remove(attribute, list));
+            LISTS.iter().for_each(|list| remove_field(attribute, list));
         }
     }
 }
@@ -103,7 +105,7 @@ pub(crate) fn drop_disabled_status(status: &mut Value, old: &Value) {
     const LISTS: [&str; 3] = ["containerStatuses", "initContainerStatuses", "ephemeralContainerStatuses"];
     // DRANodeAllocatableResources.
     if old.get("nodeAllocatableResourceClaimStatuses").is_none() {
-        remove(status, "nodeAllocatableResourceClaimStatuses");
+        remove_field(status, "nodeAllocatableResourceClaimStatuses");
     }
     // ImageVolumeWithDigest.
     let containers = LISTS.iter().filter_map(|list| old.get(list)?.as_array()).flatten();
@@ -112,13 +114,13 @@ pub(crate) fn drop_disabled_status(status: &mut Value, old: &Value) {
         return;
     }
     for list in LISTS {
-        for container in each(status, list) {
-            each(container, "volumeMounts").for_each(|mount| remove(mount, "volumeStatus"));
+        for container in items_mut(status, list) {
+            items_mut(container, "volumeMounts").for_each(|mount| remove_field(mount, "volumeStatus"));
         }
     }
 }
 
-fn projects(spec: &Value, field: &str) -> bool {
+fn has_projection(spec: &Value, field: &str) -> bool {
     let volumes = spec.get("volumes").and_then(Value::as_array).into_iter().flatten();
     let mut sources = volumes.filter_map(|volume| volume.at(&["projected", "sources"])?.as_array()).flatten();
     sources.any(|source| source.get(field).is_some())
@@ -130,13 +132,13 @@ fn has_stop_signal(spec: &Value) -> bool {
 }
 
 fn drop_stop_signal(container: &mut Value) {
-    let Some(lifecycle) = object(container, "lifecycle") else { return };
+    let Some(lifecycle) = object_mut(container, "lifecycle") else { return };
     if lifecycle.get("stopSignal").is_none() {
         return;
     }
-    remove(lifecycle, "stopSignal");
+    remove_field(lifecycle, "stopSignal");
     if lifecycle.as_object().is_some_and(coracle_json::Map::is_empty) {
-        remove(container, "lifecycle");
+        remove_field(container, "lifecycle");
     }
 }
 
@@ -146,7 +148,7 @@ mod tests {
     use coracle_json::json;
 
     #[test]
-    fn reports_are_dropped_too() {
+    fn drops_disabled_status_fields() {
         let mounts = json!([{"name": "a", "volumeStatus": {"image": {"imageRef": "b"}}}]);
         let sent = json!({"nodeAllocatableResourceClaimStatuses": [], "containerStatuses": [{"volumeMounts": mounts}]});
         let mut status = sent.clone();
@@ -158,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn new_uses_are_dropped_and_old_ones_stay() {
+    fn drops_disabled_fields_unless_already_set() {
         let pod = json!({"spec": {"schedulingGroup": {}, "containers": [
             {"name": "a", "lifecycle": {"stopSignal": "SIGTERM"}},
             {"name": "b", "lifecycle": {"stopSignal": "SIGTERM", "preStop": {}}}]}});

@@ -19,16 +19,16 @@ pub fn is_latest(name: &str) -> bool {
 /// Returns true if the reference is valid. An invalid one never counts as `latest`. Source: `distribution/reference`.
 fn is_reference(name: &str) -> bool {
     let (name, digest) = name.split_once('@').map_or((name, None), |(name, digest)| (name, Some(digest)));
-    let (place, last) = name.rsplit_once('/').map_or((None, name), |(place, last)| (Some(place), last));
+    let (prefix, last) = name.rsplit_once('/').map_or((None, name), |(prefix, last)| (Some(prefix), last));
     let (last, tag) = last.split_once(':').map_or((last, None), |(last, tag)| (last, Some(tag)));
     // A bare image ID is not a valid repository name.
-    let is_id = place.is_none() && tag.is_none() && digest.is_none() && last.len() == 64 && is_hex(last);
+    let is_id = prefix.is_none() && tag.is_none() && digest.is_none() && last.len() == 64 && is_hex(last);
     is_component(last)
         && !is_id
         && tag.is_none_or(is_tag)
         && digest.is_none_or(is_digest)
-        && place.is_none_or(|place| {
-            let mut parts = place.split('/');
+        && prefix.is_none_or(|prefix| {
+            let mut parts = prefix.split('/');
             let first = parts.next().unwrap_or_default();
             (is_component(first) || is_domain(first)) && parts.all(is_component)
         })
@@ -36,9 +36,11 @@ fn is_reference(name: &str) -> bool {
 
 /// A path component: lowercase letters and digits, separated by a dot, one or two underscores, or dashes.
 fn is_component(text: &str) -> bool {
-    let plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
-    let between = |gap: &str| matches!(gap, "." | "_" | "__") || gap.bytes().all(|byte| byte == b'-');
-    text.starts_with(plain) && text.ends_with(plain) && text.split(plain).all(between)
+    let is_alphanumeric = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
+    let is_separator = |gap: &str| matches!(gap, "." | "_" | "__") || gap.bytes().all(|byte| byte == b'-');
+    text.starts_with(is_alphanumeric)
+        && text.ends_with(is_alphanumeric)
+        && text.split(is_alphanumeric).all(is_separator)
 }
 
 fn is_domain(text: &str) -> bool {
@@ -56,8 +58,10 @@ fn is_domain(text: &str) -> bool {
 }
 
 fn is_label(text: &str) -> bool {
-    let plain = |c: char| c.is_ascii_alphanumeric();
-    text.starts_with(plain) && text.ends_with(plain) && text.chars().all(|c| plain(c) || c == '-')
+    let is_alphanumeric = |c: char| c.is_ascii_alphanumeric();
+    text.starts_with(is_alphanumeric)
+        && text.ends_with(is_alphanumeric)
+        && text.chars().all(|c| is_alphanumeric(c) || c == '-')
 }
 
 fn is_tag(text: &str) -> bool {
@@ -82,10 +86,10 @@ mod tests {
     use super::is_latest;
 
     #[test]
-    fn tags() {
+    fn detects_latest_tag() {
         let hex = "0a".repeat(32);
-        let whole = [format!("a:latest@sha256:{hex}"), format!("r/{hex}")];
-        assert!(whole.iter().all(|latest| is_latest(latest)));
+        let with_hex = [format!("a:latest@sha256:{hex}"), format!("r/{hex}")];
+        assert!(with_hex.iter().all(|latest| is_latest(latest)));
         let other = [
             hex.clone(),
             format!("a@sha256:{hex}"),

@@ -10,7 +10,7 @@ use coracle_api_schema::{ScalarKind, Type, TypeId, builtin};
 
 /// Pairs of JSON name and Go name, where the Go name is not just the capitalized JSON name. `Type.name` takes
 /// precedence over `name`.
-const NAMES: &str = "$ref=Ref $schema=Schema apiGroup=APIGroup apiGroups=APIGroups apiVersion=APIVersion apiVersions=APIVersions \
+const GO_NAMES: &str = "$ref=Ref $schema=Schema apiGroup=APIGroup apiGroups=APIGroups apiVersion=APIVersion apiVersions=APIVersions \
     awsElasticBlockStore=AWSElasticBlockStore bool=BoolValue bools=BoolValues caBundle=CABundle cel=CEL \
     cephfs=CephFS chapAuthDiscovery=DiscoveryCHAPAuth chapAuthSession=SessionCHAPAuth cidr=CIDR cidrs=CIDRs csi=CSI \
     diskURI=DataDiskURI dnsConfig=DNSConfig dnsPolicy=DNSPolicy fc=FC fsGroup=FSGroup \
@@ -30,7 +30,7 @@ const NAMES: &str = "$ref=Ref $schema=Schema apiGroup=APIGroup apiGroups=APIGrou
     x-kubernetes-preserve-unknown-fields=XPreserveUnknownFields x-kubernetes-validations=XValidations";
 
 /// Fields that are pointers in the versioned type and plain values in the internal type.
-const VALUES: [(&str, &str); 5] = [
+const NON_POINTER_FIELDS: [(&str, &str); 5] = [
     ("RollingUpdateDaemonSet", "maxSurge"),
     ("RollingUpdateDaemonSet", "maxUnavailable"),
     ("RollingUpdateDeployment", "maxSurge"),
@@ -39,7 +39,7 @@ const VALUES: [(&str, &str); 5] = [
 ];
 
 /// Field lists of internal types that reorder fields, omit some, or include fields of the enclosing type.
-const FIELDS: [(&str, &str); 5] = [
+const FIELD_ORDER: [(&str, &str); 5] = [
     (
         "JSONSchemaProps",
         "id $schema $ref description type nullable format title default maximum exclusiveMaximum minimum \
@@ -80,30 +80,30 @@ const FIELDS: [(&str, &str); 5] = [
 ];
 
 /// Converts the values in an object's validation errors to their internal form.
-pub(crate) fn show(object: &Value, errors: &mut [FieldError]) {
+pub(crate) fn convert_error_values(object: &Value, errors: &mut [FieldError]) {
     let Some(root) = object.gvk().and_then(|gvk| builtin().kind(&gvk)) else { return };
     for error in errors {
         let is_missing = error.value == "";
         if !(is_missing || error.value.is_object() || error.value.is_array()) {
             continue;
         }
-        let Some(place) = Place::find(root, object, error.path.as_str()) else { continue };
+        let Some(info) = FieldInfo::find(root, object, error.path.as_str()) else { continue };
         if !is_missing {
-            error.value = internal(place.ty, &error.value);
-        } else if place.value.is_none_or(Value::is_null) && place.is_nullable() {
+            error.value = internal(info.ty, &error.value);
+        } else if info.value.is_none_or(Value::is_null) && info.is_nullable() {
             error.value = Value::Null;
         }
     }
 }
 
 /// The type and value at a field path such as `spec.containers[0].securityContext`.
-struct Place<'v> {
+struct FieldInfo<'v> {
     ty: TypeId,
     pointer: bool,
     value: Option<&'v Value>,
 }
 
-impl<'v> Place<'v> {
+impl<'v> FieldInfo<'v> {
     fn find(root: TypeId, object: &'v Value, path: &str) -> Option<Self> {
         let start = Self { ty: root, pointer: false, value: Some(object) };
         path.split(['.', '[']).try_fold(start, |at, step| {
@@ -117,8 +117,8 @@ impl<'v> Place<'v> {
                     let value = at.value.and_then(|value| value.get(key.unwrap_or(step)));
                     Some(Self { ty: map.value, pointer: false, value })
                 }
-                (Type::Struct(own), None) => {
-                    let field = own.field(step)?;
+                (Type::Struct(struct_type), None) => {
+                    let field = struct_type.field(step)?;
                     let value = at.value.and_then(|value| value.get(step));
                     Some(Self { ty: field.ty, pointer: field.pointer, value })
                 }
@@ -133,7 +133,7 @@ impl<'v> Place<'v> {
 }
 
 /// Returns the internal form of a value of the named type, such as `core.v1.Taint`.
-pub(crate) fn of_type(name: &str, value: &Value) -> Value {
+pub(crate) fn to_internal(name: &str, value: &Value) -> Value {
     let ty = builtin().named(&format!("io.k8s.api.{name}"));
     ty.map_or_else(|| value.clone(), |ty| internal(ty, value))
 }
@@ -146,18 +146,18 @@ fn internal(ty: TypeId, value: &Value) -> Value {
         // Some errors carry a value whose type differs from that of their path.
         (Type::Scalar(_), _) => value.clone(),
         (Type::Struct(_), Value::Object(fields)) if is_internal(fields) => value.clone(),
-        (Type::Struct(own), Value::Object(fields)) if is_served(own) => {
-            let present = own.fields.iter().filter_map(|field| Some((field, fields.get(&field.name)?)));
+        (Type::Struct(struct_type), Value::Object(fields)) if is_meta_type(struct_type) => {
+            let present = struct_type.fields.iter().filter_map(|field| Some((field, fields.get(&field.name)?)));
             let present = present.filter(|(_, value)| !value.is_null());
             Value::Object(present.map(|(field, value)| (field.name.clone(), internal(field.ty, value))).collect())
         }
-        (Type::Struct(own), Value::Object(fields)) => Value::Object(structure(own, fields)),
+        (Type::Struct(struct_type), Value::Object(fields)) => Value::Object(internal_struct(struct_type, fields)),
         (ty, Value::Object(fields)) => {
             let value_type = if let Type::Map(map) = ty { Some(map.value) } else { None };
             let mut sorted: Vec<_> = fields.iter().collect();
             sorted.sort_by_key(|(key, _)| *key);
-            let shown = |value: &Value| value_type.map_or_else(|| value.clone(), |ty| internal(ty, value));
-            Value::Object(sorted.into_iter().map(|(key, value)| (key.clone(), shown(value))).collect())
+            let convert = |value: &Value| value_type.map_or_else(|| value.clone(), |ty| internal(ty, value));
+            Value::Object(sorted.into_iter().map(|(key, value)| (key.clone(), convert(value))).collect())
         }
         _ => value.clone(),
     }
@@ -169,29 +169,31 @@ fn is_internal(fields: &Map) -> bool {
 }
 
 /// Returns true for `metav1` types, which have no internal form.
-fn is_served(ty: &StructType) -> bool {
+fn is_meta_type(ty: &StructType) -> bool {
     ty.name.starts_with("io.k8s.apimachinery.")
 }
 
-fn structure(ty: &StructType, fields: &Map) -> Map {
+fn internal_struct(ty: &StructType, fields: &Map) -> Map {
     let name = ty.name.rsplit('.').next().unwrap_or_default();
-    let mut shown = Map::new();
+    let mut converted = Map::new();
     for field in fields_of(ty, name) {
         let value = match (name, field.name.as_str()) {
             ("PodSpec", "securityContext") => Some(security_context(fields)),
-            (_, own) => fields.get(own).filter(|value| !value.is_null()).cloned(),
+            (_, field_name) => fields.get(field_name).filter(|value| !value.is_null()).cloned(),
         };
-        match value.map_or_else(|| zero(name, field), |value| internal(field.ty, &value)) {
+        match value.map_or_else(|| zero_value(name, field), |value| internal(field.ty, &value)) {
             // An embedded struct: its fields are inlined.
-            Value::Object(metadata) if field.name == "metadata" => shown.extend(metadata),
-            value => drop(shown.insert(go_name(name, &field.name), value)),
+            Value::Object(metadata) if field.name == "metadata" => converted.extend(metadata),
+            value => drop(converted.insert(go_name(name, &field.name), value)),
         }
     }
-    shown
+    converted
 }
 
 fn fields_of<'t>(ty: &'t StructType, name: &str) -> Vec<&'t Field> {
-    let Some((_, order)) = FIELDS.iter().find(|(own, _)| *own == name) else { return ty.fields.iter().collect() };
+    let Some((_, order)) = FIELD_ORDER.iter().find(|(type_name, _)| *type_name == name) else {
+        return ty.fields.iter().collect();
+    };
     let pod = builtin().named("io.k8s.api.core.v1.PodSpec").and_then(|id| builtin().as_struct(id));
     order.split(' ').filter_map(|field| ty.field(field).or_else(|| pod?.field(field))).collect()
 }
@@ -207,9 +209,9 @@ fn security_context(spec: &Map) -> Value {
 }
 
 /// Returns the Go zero value of a field.
-fn zero(owner: &str, field: &Field) -> Value {
+fn zero_value(owner: &str, field: &Field) -> Value {
     match builtin().get(field.ty) {
-        _ if field.pointer && !VALUES.contains(&(owner, field.name.as_str())) => Value::Null,
+        _ if field.pointer && !NON_POINTER_FIELDS.contains(&(owner, field.name.as_str())) => Value::Null,
         Type::Struct(_) => internal(field.ty, &Value::Object(Map::new())),
         Type::Scalar(ScalarKind::String) => "".into(),
         Type::Scalar(ScalarKind::Boolean) => false.into(),
@@ -223,8 +225,8 @@ fn zero(owner: &str, field: &Field) -> Value {
 
 fn go_name(owner: &str, field: &str) -> String {
     static EXCEPTIONS: LazyLock<BTreeMap<(&str, &str), &str>> = LazyLock::new(|| {
-        let names = NAMES.split(' ').filter_map(|name| name.split_once('='));
-        names.map(|(served, go)| (served.split_once('.').unwrap_or(("", served)), go)).collect()
+        let names = GO_NAMES.split(' ').filter_map(|name| name.split_once('='));
+        names.map(|(json_name, go)| (json_name.split_once('.').unwrap_or(("", json_name)), go)).collect()
     });
     if let Some(go) = EXCEPTIONS.get(&(owner, field)).or_else(|| EXCEPTIONS.get(&("", field))) {
         return (*go).to_owned();
@@ -242,14 +244,14 @@ mod tests {
     use coracle_json::json;
 
     #[test]
-    fn all_fields_are_there_by_their_go_names() {
+    fn renders_all_fields_with_go_names() {
         let port = json!({"port": 80, "protocol": "TCP"});
         let expected = r#"{"Name":"","Protocol":"TCP","AppProtocol":null,"Port":80,"TargetPort":0,"NodePort":0}"#;
-        assert_eq!(of_type("core.v1.ServicePort", &port).to_string(), expected);
-        let spec = of_type("core.v1.PodSpec", &json!({"hostNetwork": true, "containers": [{"name": "a"}]}));
+        assert_eq!(to_internal("core.v1.ServicePort", &port).to_string(), expected);
+        let spec = to_internal("core.v1.PodSpec", &json!({"hostNetwork": true, "containers": [{"name": "a"}]}));
         assert_eq!(spec["SecurityContext"]["HostNetwork"], json!(true));
         assert_eq!(spec["Containers"][0]["TTY"], json!(false));
-        let template = of_type("core.v1.PodTemplateSpec", &json!({"metadata": {"labels": {"b": "1", "a": "2"}}}));
+        let template = to_internal("core.v1.PodTemplateSpec", &json!({"metadata": {"labels": {"b": "1", "a": "2"}}}));
         assert!(
             template.to_string().starts_with(r#"{"labels":{"a":"2","b":"1"},"Spec":{"Volumes":null,"#),
             "{template}"

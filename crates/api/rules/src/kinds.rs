@@ -2,39 +2,39 @@
 
 use coracle_api_meta::Value;
 
-use crate::at::{At, Errors};
-use crate::convert::keep_status_of_autoscaler;
+use crate::convert::preserve_hpa_status;
+use crate::cursor::{Cursor, Errors};
 use crate::defaults::{apps, batch, core, other, pod};
 use crate::fields;
 use crate::meta::NameRule::{Any, Label, LongName, PathSegment, Subdomain};
-use crate::strategy::{Generation, Revalidates, Rules, Status, StatusMeta};
+use crate::strategy::{Generation, KindStrategy, Revalidate, Status, StatusMeta};
 use crate::{prepare, validate};
 
-fn nothing(_: &mut Value) {}
-fn nothing_changed(_: &mut Value, _: &Value) {}
-fn valid(_: &At<'_>, _: &mut Errors) {}
-fn valid_change(_: &At<'_>, _: &At<'_>, _: &mut Errors) {}
+fn no_op(_: &mut Value) {}
+fn no_op_update(_: &mut Value, _: &Value) {}
+fn no_validation(_: &Cursor<'_>, _: &mut Errors) {}
+fn no_update_validation(_: &Cursor<'_>, _: &Cursor<'_>, _: &mut Errors) {}
 fn no_warnings(_: &Value, _: Option<&Value>) -> Vec<String> {
     Vec::new()
 }
 
-const BASE: Rules = Rules {
+const BASE: KindStrategy = KindStrategy {
     group: "",
     version: "",
     kind: "",
     namespaced: Some(true),
     names: Subdomain,
-    default: nothing,
+    default: no_op,
     status: Status::None,
-    status_meta: StatusMeta::Written,
+    status_meta: StatusMeta::Writable,
     generation: Generation::None,
-    create: nothing,
-    update: nothing_changed,
-    status_update: nothing_changed,
-    validate: valid,
-    revalidates: Revalidates::First,
-    validate_update: valid_change,
-    validate_status: valid_change,
+    create: no_op,
+    update: no_op_update,
+    status_update: no_op_update,
+    validate: no_validation,
+    revalidate: Revalidate::First,
+    validate_update: no_update_validation,
+    validate_status: no_update_validation,
     warnings: no_warnings,
     create_on_update: false,
     unconditional_update: true,
@@ -42,61 +42,62 @@ const BASE: Rules = Rules {
     fields: &[],
 };
 
-const CLUSTER: Rules = Rules { namespaced: Some(false), ..BASE };
-const APPS: Rules = Rules { group: "apps", ..BASE };
-const RBAC: Rules = Rules { group: "rbac.authorization.k8s.io", names: PathSegment, create_on_update: true, ..BASE };
-const ADMISSION: Rules = Rules {
+const CLUSTER: KindStrategy = KindStrategy { namespaced: Some(false), ..BASE };
+const APPS: KindStrategy = KindStrategy { group: "apps", ..BASE };
+const RBAC: KindStrategy =
+    KindStrategy { group: "rbac.authorization.k8s.io", names: PathSegment, create_on_update: true, ..BASE };
+const ADMISSION: KindStrategy = KindStrategy {
     group: "admissionregistration.k8s.io",
-    generation: Generation::Of("spec"),
+    generation: Generation::OnChange("spec"),
     unconditional_update: false,
     warnings: validate::warnings::admission,
     ..CLUSTER
 };
-const STORAGE: Rules = Rules { group: "storage.k8s.io", ..CLUSTER };
-const RESOURCE: Rules = Rules { group: "resource.k8s.io", ..BASE };
-const NETWORKING: Rules = Rules { group: "networking.k8s.io", ..BASE };
+const STORAGE: KindStrategy = KindStrategy { group: "storage.k8s.io", ..CLUSTER };
+const RESOURCE: KindStrategy = KindStrategy { group: "resource.k8s.io", ..BASE };
+const NETWORKING: KindStrategy = KindStrategy { group: "networking.k8s.io", ..BASE };
 
 /// The strategy for custom resources and any other kind without a row, such as those of aggregated API servers.
-pub(crate) static CUSTOM: Rules = Rules {
+pub(crate) static CUSTOM: KindStrategy = KindStrategy {
     namespaced: None,
-    status: Status::Own,
-    status_meta: StatusMeta::Kept,
+    status: Status::Subresource,
+    status_meta: StatusMeta::ReadOnly,
     generation: Generation::AllButMeta,
     unconditional_update: false,
     ..BASE
 };
 
-pub(crate) static KINDS: &[Rules] = &[
+pub(crate) static KINDS: &[KindStrategy] = &[
     // Core.
-    Rules {
+    KindStrategy {
         kind: "Pod",
         default: pod::pod,
-        status: Status::Own,
+        status: Status::Subresource,
         status_meta: StatusMeta::Pod,
-        generation: Generation::Of("spec"),
+        generation: Generation::OnChange("spec"),
         create: prepare::pod::create,
         status_update: prepare::pod::status_update,
         validate: validate::pod::create,
-        revalidates: Revalidates::Not,
+        revalidate: Revalidate::Never,
         validate_update: validate::pod::update::update,
         validate_status: validate::pod::update::status,
         warnings: validate::pod::warnings::pod,
         fields: fields::POD,
         ..BASE
     },
-    Rules {
+    KindStrategy {
         kind: "PodTemplate",
         default: core::pod_template,
-        generation: Generation::Of("template"),
+        generation: Generation::OnChange("template"),
         validate: validate::workloads::pod_template,
         warnings: validate::pod::warnings::pod_template,
         ..BASE
     },
-    Rules {
+    KindStrategy {
         kind: "Namespace",
         names: Label,
         default: core::namespace,
-        status: Status::Own,
+        status: Status::Subresource,
         create: prepare::namespace_create,
         update: prepare::namespace_update,
         validate: validate::core::namespace,
@@ -104,10 +105,10 @@ pub(crate) static KINDS: &[Rules] = &[
         fields: fields::NAMESPACE,
         ..CLUSTER
     },
-    Rules {
+    KindStrategy {
         kind: "Node",
         default: core::node,
-        status: Status::KeptOnCreate,
+        status: Status::AcceptedOnCreate,
         create: prepare::node_create,
         update: prepare::node_update,
         validate: validate::node::node,
@@ -117,15 +118,15 @@ pub(crate) static KINDS: &[Rules] = &[
         warnings: validate::warnings::node,
         ..CLUSTER
     },
-    Rules {
+    KindStrategy {
         kind: "Service",
         names: Label,
         default: core::service,
-        status: Status::Own,
+        status: Status::Subresource,
         create: prepare::service::create,
         update: prepare::service::update,
         validate: validate::service::service,
-        revalidates: Revalidates::Not,
+        revalidate: Revalidate::Never,
         validate_update: validate::service::update,
         validate_status: validate::service::status,
         create_on_update: true,
@@ -133,32 +134,32 @@ pub(crate) static KINDS: &[Rules] = &[
         warnings: validate::warnings::service,
         ..BASE
     },
-    Rules {
+    KindStrategy {
         kind: "ConfigMap",
         validate: validate::core::config_map,
-        revalidates: Revalidates::Last,
+        revalidate: Revalidate::Last,
         validate_update: validate::core::config_map_update,
         ..BASE
     },
-    Rules {
+    KindStrategy {
         kind: "Secret",
         default: core::secret,
         update: prepare::secret_update,
         validate: validate::core::secret,
-        revalidates: Revalidates::Last,
+        revalidate: Revalidate::Last,
         validate_update: validate::core::secret_update,
         fields: fields::SECRET,
         warnings: validate::warnings::secret,
         ..BASE
     },
-    Rules {
+    KindStrategy {
         kind: "ServiceAccount",
         create: prepare::service_account_create,
         update: prepare::service_account_update,
         warnings: validate::warnings::service_account,
         ..BASE
     },
-    Rules {
+    KindStrategy {
         kind: "Endpoints",
         default: core::endpoints,
         create_on_update: true,
@@ -166,32 +167,32 @@ pub(crate) static KINDS: &[Rules] = &[
         warnings: validate::warnings::endpoints,
         ..BASE
     },
-    Rules {
+    KindStrategy {
         kind: "Event",
         default: core::event,
         names: PathSegment,
         create_on_update: true,
         validate: validate::events::create,
-        revalidates: Revalidates::Not,
+        revalidate: Revalidate::Never,
         validate_update: validate::events::update,
         fields: fields::EVENT,
         ..BASE
     },
-    Rules {
+    KindStrategy {
         group: "events.k8s.io",
         kind: "Event",
         create_on_update: true,
         validate: validate::events::create_v1,
-        revalidates: Revalidates::Not,
+        revalidate: Revalidate::Never,
         validate_update: validate::events::update_v1,
         fields: fields::EVENT_V1,
         ..BASE
     },
-    Rules {
+    KindStrategy {
         kind: "ReplicationController",
         default: core::replication_controller,
-        status: Status::Own,
-        generation: Generation::Of("spec"),
+        status: Status::Subresource,
+        generation: Generation::OnChange("spec"),
         validate: validate::workloads::replication_controller,
         validate_status: validate::workloads::replica_status,
         fields: fields::REPLICAS,
@@ -200,10 +201,10 @@ pub(crate) static KINDS: &[Rules] = &[
         names: LongName,
         ..BASE
     },
-    Rules {
+    KindStrategy {
         kind: "PersistentVolume",
         default: core::persistent_volume,
-        status: Status::Own,
+        status: Status::Subresource,
         validate: validate::volumes::persistent_volume,
         validate_update: validate::volumes::persistent_volume_update,
         warnings: validate::warnings::persistent_volume,
@@ -211,29 +212,29 @@ pub(crate) static KINDS: &[Rules] = &[
         status_update: prepare::persistent_volume_status,
         ..CLUSTER
     },
-    Rules {
+    KindStrategy {
         kind: "PersistentVolumeClaim",
         default: core::persistent_volume_claim,
         create: prepare::claim_create,
         update: prepare::claim_update,
-        status: Status::Own,
+        status: Status::Subresource,
         validate: validate::volumes::claim,
         validate_update: validate::volumes::claim_update,
         validate_status: validate::volumes::claim_status,
         warnings: validate::warnings::claim,
         ..BASE
     },
-    Rules {
+    KindStrategy {
         kind: "ResourceQuota",
         default: core::resource_quota,
-        status: Status::Own,
+        status: Status::Subresource,
         validate: validate::quota::quota,
         validate_update: validate::quota::quota_update,
         validate_status: validate::quota::quota_status,
         warnings: validate::warnings::resource_quota,
         ..BASE
     },
-    Rules {
+    KindStrategy {
         kind: "LimitRange",
         default: core::limit_range,
         create_on_update: true,
@@ -242,11 +243,11 @@ pub(crate) static KINDS: &[Rules] = &[
         ..BASE
     },
     // Workloads.
-    Rules {
+    KindStrategy {
         kind: "Deployment",
         default: apps::deployment,
-        status: Status::Own,
-        status_meta: StatusMeta::LabelsKept,
+        status: Status::Subresource,
+        status_meta: StatusMeta::ExceptLabels,
         generation: Generation::SpecAndAnnotations,
         validate: validate::workloads::deployment,
         validate_update: validate::workloads::selector_update,
@@ -254,58 +255,58 @@ pub(crate) static KINDS: &[Rules] = &[
         warnings: validate::pod::warnings::workload,
         ..APPS
     },
-    Rules {
+    KindStrategy {
         kind: "ReplicaSet",
         default: apps::replica_set,
-        status: Status::Own,
-        generation: Generation::Of("spec"),
+        status: Status::Subresource,
+        generation: Generation::OnChange("spec"),
         validate: validate::workloads::replica_set,
         validate_update: validate::workloads::selector_update,
         validate_status: validate::workloads::replica_status,
         warnings: validate::pod::warnings::workload,
         ..APPS
     },
-    Rules {
+    KindStrategy {
         kind: "DaemonSet",
         default: apps::daemon_set,
-        status: Status::Own,
-        generation: Generation::Of("spec"),
+        status: Status::Subresource,
+        generation: Generation::OnChange("spec"),
         create: prepare::daemon_set_create,
         update: prepare::daemon_set_update,
         validate: validate::workloads::daemon_set,
-        revalidates: Revalidates::Last,
+        revalidate: Revalidate::Last,
         validate_update: validate::workloads::selector_update,
         validate_status: validate::workloads::daemon_set_status,
         warnings: validate::pod::warnings::template_only,
         ..APPS
     },
-    Rules {
+    KindStrategy {
         kind: "StatefulSet",
         names: Label,
         default: apps::stateful_set,
-        status: Status::Own,
-        generation: Generation::Of("spec"),
+        status: Status::Subresource,
+        generation: Generation::OnChange("spec"),
         validate: validate::workloads::stateful_set,
         validate_update: validate::workloads::stateful_set_update,
         validate_status: validate::workloads::stateful_set_status,
         warnings: validate::pod::warnings::stateful_set,
         ..APPS
     },
-    Rules {
+    KindStrategy {
         kind: "ControllerRevision",
         validate: validate::workloads::controller_revision,
         validate_update: validate::workloads::controller_revision_update,
         ..APPS
     },
-    Rules {
+    KindStrategy {
         group: "batch",
         kind: "Job",
         default: batch::job,
-        status: Status::Own,
-        generation: Generation::Of("spec"),
+        status: Status::Subresource,
+        generation: Generation::OnChange("spec"),
         create: prepare::job_create,
         validate: validate::batch::job,
-        revalidates: Revalidates::Not,
+        revalidate: Revalidate::Never,
         validate_update: validate::batch::job_update,
         validate_status: validate::batch::job_status,
         orphans_dependents: true,
@@ -313,44 +314,44 @@ pub(crate) static KINDS: &[Rules] = &[
         warnings: validate::pod::warnings::job,
         ..BASE
     },
-    Rules {
+    KindStrategy {
         group: "batch",
         kind: "CronJob",
         default: batch::cron_job,
-        status: Status::Own,
-        generation: Generation::Of("spec"),
+        status: Status::Subresource,
+        generation: Generation::OnChange("spec"),
         validate: validate::batch::cron_job,
         validate_update: validate::batch::cron_job_update,
         warnings: validate::pod::warnings::cron_job,
         ..BASE
     },
-    Rules {
+    KindStrategy {
         group: "autoscaling",
         version: "v1",
         kind: "HorizontalPodAutoscaler",
         default: other::autoscaler_v1,
-        status: Status::Own,
-        create: |new| keep_status_of_autoscaler(new, &Value::Null),
-        update: keep_status_of_autoscaler,
+        status: Status::Subresource,
+        create: |new| preserve_hpa_status(new, &Value::Null),
+        update: preserve_hpa_status,
         validate: validate::autoscaling::autoscaler,
         validate_status: validate::autoscaling::autoscaler_status,
         ..BASE
     },
-    Rules {
+    KindStrategy {
         group: "autoscaling",
         kind: "HorizontalPodAutoscaler",
         default: other::autoscaler_v2,
-        status: Status::Own,
+        status: Status::Subresource,
         validate: validate::autoscaling::autoscaler,
         validate_status: validate::autoscaling::autoscaler_status,
         ..BASE
     },
-    Rules {
+    KindStrategy {
         group: "policy",
         kind: "PodDisruptionBudget",
         default: other::disruption_budget,
-        status: Status::Own,
-        generation: Generation::Of("spec"),
+        status: Status::Subresource,
+        generation: Generation::OnChange("spec"),
         unconditional_update: false,
         validate: validate::policy::disruption_budget,
         validate_status: validate::policy::disruption_budget_status,
@@ -358,22 +359,22 @@ pub(crate) static KINDS: &[Rules] = &[
         ..BASE
     },
     // RBAC and certificates.
-    Rules { kind: "Role", default: other::role, validate: validate::rbac::role, ..RBAC },
-    Rules {
+    KindStrategy { kind: "Role", default: other::role, validate: validate::rbac::role, ..RBAC },
+    KindStrategy {
         kind: "ClusterRole",
         namespaced: Some(false),
         default: other::role,
         validate: validate::rbac::cluster_role,
         ..RBAC
     },
-    Rules {
+    KindStrategy {
         kind: "RoleBinding",
         default: other::role_binding,
         validate: validate::rbac::role_binding,
         validate_update: validate::rbac::binding_update,
         ..RBAC
     },
-    Rules {
+    KindStrategy {
         kind: "ClusterRoleBinding",
         namespaced: Some(false),
         default: other::role_binding,
@@ -381,12 +382,12 @@ pub(crate) static KINDS: &[Rules] = &[
         validate_update: validate::rbac::binding_update,
         ..RBAC
     },
-    Rules {
+    KindStrategy {
         group: "certificates.k8s.io",
         kind: "CertificateSigningRequest",
         names: Any,
         default: other::signing_request,
-        status: Status::Own,
+        status: Status::Subresource,
         create: prepare::signing_request_create,
         update: prepare::signing_request_update,
         status_update: prepare::signing_request_status,
@@ -397,7 +398,7 @@ pub(crate) static KINDS: &[Rules] = &[
         ..CLUSTER
     },
     // Coordination and discovery.
-    Rules {
+    KindStrategy {
         group: "coordination.k8s.io",
         kind: "Lease",
         default: other::with_spec,
@@ -406,7 +407,7 @@ pub(crate) static KINDS: &[Rules] = &[
         validate: validate::lease::lease,
         ..BASE
     },
-    Rules {
+    KindStrategy {
         group: "discovery.k8s.io",
         kind: "EndpointSlice",
         default: other::endpoint_slice,
@@ -417,37 +418,37 @@ pub(crate) static KINDS: &[Rules] = &[
         ..BASE
     },
     // Networking.
-    Rules {
+    KindStrategy {
         kind: "Ingress",
         default: other::ingress,
-        status: Status::Own,
-        generation: Generation::Of("spec"),
+        status: Status::Subresource,
+        generation: Generation::OnChange("spec"),
         validate: validate::networking::ingress_create,
         validate_update: validate::networking::ingress_update,
         validate_status: validate::networking::ingress_status,
         warnings: validate::warnings::ingress,
         ..NETWORKING
     },
-    Rules {
+    KindStrategy {
         kind: "IngressClass",
         namespaced: Some(false),
         default: other::ingress_class,
-        generation: Generation::Of("spec"),
+        generation: Generation::OnChange("spec"),
         validate: validate::networking::ingress_class,
-        revalidates: Revalidates::Last,
+        revalidate: Revalidate::Last,
         validate_update: validate::networking::ingress_class_update,
         ..NETWORKING
     },
-    Rules {
+    KindStrategy {
         kind: "NetworkPolicy",
         default: other::network_policy,
-        generation: Generation::Of("spec"),
+        generation: Generation::OnChange("spec"),
         validate: validate::networking::network_policy,
         validate_update: validate::networking::network_policy_update,
         warnings: validate::warnings::network_policy,
         ..NETWORKING
     },
-    Rules {
+    KindStrategy {
         kind: "IPAddress",
         names: Any,
         namespaced: Some(false),
@@ -456,19 +457,19 @@ pub(crate) static KINDS: &[Rules] = &[
         validate_update: validate::networking::ip_address_update,
         ..NETWORKING
     },
-    Rules {
+    KindStrategy {
         kind: "ServiceCIDR",
         namespaced: Some(false),
         default: other::with_spec_and_status,
-        status: Status::Own,
-        status_meta: StatusMeta::Kept,
+        status: Status::Subresource,
+        status_meta: StatusMeta::ReadOnly,
         validate: validate::networking::service_cidr,
-        revalidates: Revalidates::Not,
+        revalidate: Revalidate::Never,
         validate_update: validate::networking::service_cidr_update,
         ..NETWORKING
     },
     // Storage.
-    Rules {
+    KindStrategy {
         kind: "StorageClass",
         default: other::storage_class,
         validate: validate::storage::storage_class,
@@ -476,28 +477,28 @@ pub(crate) static KINDS: &[Rules] = &[
         warnings: validate::warnings::storage_class,
         ..STORAGE
     },
-    Rules {
+    KindStrategy {
         kind: "VolumeAttachment",
         default: other::volume_attachment,
-        status: Status::Own,
-        status_meta: StatusMeta::Kept,
+        status: Status::Subresource,
+        status_meta: StatusMeta::ReadOnly,
         unconditional_update: false,
         validate: validate::storage::volume_attachment,
         validate_update: validate::storage::spec_immutable,
         validate_status: validate::storage::volume_attachment_status,
         ..STORAGE
     },
-    Rules {
+    KindStrategy {
         kind: "CSIDriver",
         default: other::csi_driver,
         unconditional_update: false,
-        generation: Generation::Later("spec"),
+        generation: Generation::OnChangeFromZero("spec"),
         validate: validate::storage::csi_driver,
         validate_update: validate::storage::csi_driver_update,
         warnings: validate::warnings::csi_driver,
         ..STORAGE
     },
-    Rules {
+    KindStrategy {
         kind: "CSINode",
         default: other::csi_node,
         unconditional_update: false,
@@ -505,7 +506,7 @@ pub(crate) static KINDS: &[Rules] = &[
         validate_update: validate::storage::csi_node_update,
         ..STORAGE
     },
-    Rules {
+    KindStrategy {
         kind: "CSIStorageCapacity",
         namespaced: Some(true),
         unconditional_update: false,
@@ -514,14 +515,14 @@ pub(crate) static KINDS: &[Rules] = &[
         warnings: validate::warnings::storage_capacity,
         ..STORAGE
     },
-    Rules {
+    KindStrategy {
         kind: "VolumeAttributesClass",
         validate: validate::storage::attributes_class,
         validate_update: validate::storage::attributes_class_update,
         ..STORAGE
     },
     // Scheduling and nodes.
-    Rules {
+    KindStrategy {
         group: "scheduling.k8s.io",
         kind: "PriorityClass",
         default: other::priority_class,
@@ -530,7 +531,7 @@ pub(crate) static KINDS: &[Rules] = &[
         validate_update: validate::scheduling::priority_class_update,
         ..CLUSTER
     },
-    Rules {
+    KindStrategy {
         group: "node.k8s.io",
         kind: "RuntimeClass",
         create_on_update: true,
@@ -541,41 +542,41 @@ pub(crate) static KINDS: &[Rules] = &[
         ..CLUSTER
     },
     // Dynamic resource allocation.
-    Rules {
+    KindStrategy {
         kind: "DeviceClass",
         namespaced: Some(false),
         default: other::device_class,
-        generation: Generation::Of("spec"),
+        generation: Generation::OnChange("spec"),
         validate: validate::resource::device_class,
         names: LongName,
         ..RESOURCE
     },
-    Rules {
+    KindStrategy {
         kind: "ResourceClaim",
         default: other::resource_claim,
-        status: Status::Own,
-        status_meta: StatusMeta::Kept,
+        status: Status::Subresource,
+        status_meta: StatusMeta::ReadOnly,
         status_update: prepare::resource_claim_status,
         validate: validate::resource::claim,
-        revalidates: Revalidates::Not,
+        revalidate: Revalidate::Never,
         validate_status: validate::resource::claim_status,
         validate_update: validate::storage::spec_immutable,
         ..RESOURCE
     },
-    Rules {
+    KindStrategy {
         kind: "ResourceClaimTemplate",
         default: other::resource_claim_template,
         validate: validate::resource::claim_template,
-        revalidates: Revalidates::Not,
+        revalidate: Revalidate::Never,
         validate_update: validate::storage::spec_immutable,
         ..RESOURCE
     },
-    Rules {
+    KindStrategy {
         kind: "ResourceSlice",
         namespaced: Some(false),
-        generation: Generation::Of("spec"),
+        generation: Generation::OnChange("spec"),
         validate: validate::resource::slice,
-        revalidates: Revalidates::Not,
+        revalidate: Revalidate::Never,
         validate_update: validate::resource::slice_update,
         fields: fields::RESOURCE_SLICE,
         warnings: validate::warnings::resource_slice,
@@ -583,97 +584,97 @@ pub(crate) static KINDS: &[Rules] = &[
         ..RESOURCE
     },
     // API extension, flow control and admission.
-    Rules {
+    KindStrategy {
         group: "apiextensions.k8s.io",
         kind: "CustomResourceDefinition",
         default: other::custom_resource_definition,
-        status: Status::Own,
-        status_meta: StatusMeta::Written,
-        generation: Generation::Of("spec"),
+        status: Status::Subresource,
+        status_meta: StatusMeta::Writable,
+        generation: Generation::OnChange("spec"),
         create: prepare::crd_create,
         update: prepare::crd_update,
         unconditional_update: false,
-        validate: validate::extensions::definition,
-        revalidates: Revalidates::Not,
-        validate_status: validate::extensions::definition_status,
-        validate_update: validate::extensions::definition_update,
+        validate: validate::extensions::crd,
+        revalidate: Revalidate::Never,
+        validate_status: validate::extensions::crd_status,
+        validate_update: validate::extensions::crd_update,
         ..CLUSTER
     },
-    Rules {
+    KindStrategy {
         group: "apiregistration.k8s.io",
         kind: "APIService",
         default: other::api_service,
         names: PathSegment,
-        status: Status::Own,
-        status_meta: StatusMeta::Kept,
+        status: Status::Subresource,
+        status_meta: StatusMeta::ReadOnly,
         unconditional_update: false,
         validate: validate::extensions::api_service,
         validate_status: validate::extensions::api_service_status,
         create: prepare::api_service_create,
         ..CLUSTER
     },
-    Rules {
+    KindStrategy {
         group: "flowcontrol.apiserver.k8s.io",
         kind: "FlowSchema",
         default: other::flow_schema,
-        status: Status::Own,
-        status_meta: StatusMeta::Kept,
-        generation: Generation::Of("spec"),
+        status: Status::Subresource,
+        status_meta: StatusMeta::ReadOnly,
+        generation: Generation::OnChange("spec"),
         validate: validate::flowcontrol::flow_schema,
         validate_status: validate::flowcontrol::status,
         ..CLUSTER
     },
-    Rules {
+    KindStrategy {
         group: "flowcontrol.apiserver.k8s.io",
         kind: "PriorityLevelConfiguration",
         default: other::priority_level,
-        status: Status::Own,
-        status_meta: StatusMeta::Kept,
-        generation: Generation::Of("spec"),
+        status: Status::Subresource,
+        status_meta: StatusMeta::ReadOnly,
+        generation: Generation::OnChange("spec"),
         validate: validate::flowcontrol::priority_level,
         validate_status: validate::flowcontrol::status,
         ..CLUSTER
     },
-    Rules {
+    KindStrategy {
         kind: "ValidatingWebhookConfiguration",
         default: other::validating_webhooks,
-        generation: Generation::Of("webhooks"),
+        generation: Generation::OnChange("webhooks"),
         validate: validate::admission::webhooks,
-        revalidates: Revalidates::Not,
+        revalidate: Revalidate::Never,
         validate_update: validate::admission::webhooks_update,
         ..ADMISSION
     },
-    Rules {
+    KindStrategy {
         kind: "MutatingWebhookConfiguration",
         default: other::mutating_webhooks,
-        generation: Generation::Of("webhooks"),
+        generation: Generation::OnChange("webhooks"),
         validate: validate::admission::webhooks,
-        revalidates: Revalidates::Not,
+        revalidate: Revalidate::Never,
         validate_update: validate::admission::webhooks_update,
         ..ADMISSION
     },
-    Rules {
+    KindStrategy {
         kind: "ValidatingAdmissionPolicy",
         default: other::validating_policy,
-        status: Status::Own,
-        status_meta: StatusMeta::Kept,
+        status: Status::Subresource,
+        status_meta: StatusMeta::ReadOnly,
         validate: validate::admission::validating_policy,
         validate_status: validate::admission::policy_status,
         ..ADMISSION
     },
-    Rules {
+    KindStrategy {
         kind: "ValidatingAdmissionPolicyBinding",
         default: other::admission_binding,
         validate: validate::admission::validating_binding,
         ..ADMISSION
     },
-    Rules {
+    KindStrategy {
         kind: "MutatingAdmissionPolicy",
         default: other::admission_policy,
         validate: validate::admission::mutating_policy,
         ..ADMISSION
     },
-    Rules {
+    KindStrategy {
         kind: "MutatingAdmissionPolicyBinding",
         default: other::admission_binding,
         validate: validate::admission::mutating_binding,

@@ -24,11 +24,12 @@
 //!
 //! This crate does no IO and uses no clock or random source.
 
-pub mod at;
 pub mod convert;
+pub mod cursor;
 mod defaults;
 mod diff;
 mod edit;
+mod equality;
 mod fields;
 pub mod formats;
 mod gates;
@@ -39,15 +40,14 @@ mod meta;
 mod prepare;
 pub mod qos;
 pub mod resources;
-mod same;
 pub mod scale;
 mod strategy;
 pub mod subresource;
 pub mod table;
 mod validate;
 
+pub use equality::{semantic_eq, semantic_eq_quantities};
 pub use fields::supported_field;
 pub use meta::{NameRule, validate_embedded, validate_object_meta, validate_object_meta_update};
-pub use same::{same, same_quantities};
 pub use strategy::{Strategy, strategy};
 pub use validate::pod::warnings::new_pod as warnings_of_new_pod;

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use coracle_api_meta::{FieldPath, ObjectExt, Value, names};
 
-use crate::at::{At, Errors, brief};
+use crate::cursor::{Cursor, Errors, truncate};
 use crate::formats::mask_trailing_dash;
 
 /// The format of a kind's object names.
@@ -37,10 +37,10 @@ impl NameRule {
             Self::PathSegment => names::is_path_segment(name),
             Self::LongName if prefix => names::is_path_segment_prefix(name),
             Self::LongName => {
-                let mut texts = names::is_dns1123_subdomain(name);
-                let long = |text: &mut String| *text = text.replace("253 characters", "253 bytes");
-                texts.iter_mut().filter(|text| text.starts_with("must be no more")).for_each(long);
-                texts
+                let mut messages = names::is_dns1123_subdomain(name);
+                let in_bytes = |message: &mut String| *message = message.replace("253 characters", "253 bytes");
+                messages.iter_mut().filter(|message| message.starts_with("must be no more")).for_each(in_bytes);
+                messages
             }
             Self::Any => Vec::new(),
         }
@@ -56,12 +56,12 @@ const SUBRESOURCE_BYTES_MAX: usize = 256;
 #[must_use]
 pub fn validate_object_meta(meta: &Value, namespaced: bool, rule: NameRule, path: &FieldPath) -> Errors {
     let mut errors = Errors::new();
-    let meta = At::placed(meta, path.clone());
+    let meta = Cursor::at_path(meta, path.clone());
     check(&meta, namespaced, rule, &mut errors);
     errors
 }
 
-pub(crate) fn check(meta: &At<'_>, namespaced: bool, rule: NameRule, errors: &mut Errors) {
+pub(crate) fn check(meta: &Cursor<'_>, namespaced: bool, rule: NameRule, errors: &mut Errors) {
     let generate = meta.get("generateName");
     if !generate.is_empty() {
         generate.invalid_all(errors, rule.check(generate.str(), true));
@@ -95,7 +95,7 @@ pub(crate) fn check(meta: &At<'_>, namespaced: bool, rule: NameRule, errors: &mu
 #[must_use]
 pub fn validate_embedded(object: &Value, path: &FieldPath) -> Errors {
     let mut errors = Errors::new();
-    let object = At::placed(object, path.clone());
+    let object = Cursor::at_path(object, path.clone());
     let (version, kind) = (object.get("apiVersion"), object.get("kind"));
     for field in [&version, &kind] {
         if !field.exists() {
@@ -107,16 +107,16 @@ pub fn validate_embedded(object: &Value, path: &FieldPath) -> Errors {
     if version.str().matches('/').count() > 1 {
         version.invalid(&mut errors, format!("unexpected GroupVersion string: {}", version.str()));
     }
-    let bad = names::is_dns1035_label(&kind.str().to_lowercase());
-    if !kind.is_empty() && !bad.is_empty() {
-        kind.invalid(&mut errors, format!("may have mixed case, but should otherwise match: {}", bad.join(",")));
+    let problems = names::is_dns1035_label(&kind.str().to_lowercase());
+    if !kind.is_empty() && !problems.is_empty() {
+        kind.invalid(&mut errors, format!("may have mixed case, but should otherwise match: {}", problems.join(",")));
     }
-    let mut named = object.value().clone();
-    if named.name().is_empty() {
-        named.set_meta("name", "unnamed");
+    let mut with_name = object.value().clone();
+    if with_name.name().is_empty() {
+        with_name.set_meta("name", "unnamed");
     }
-    let namespaced = !named.namespace().is_empty();
-    check(&object.with(&named).get("metadata"), namespaced, NameRule::PathSegment, &mut errors);
+    let namespaced = !with_name.namespace().is_empty();
+    check(&object.with_value(&with_name).get("metadata"), namespaced, NameRule::PathSegment, &mut errors);
     errors
 }
 
@@ -124,15 +124,15 @@ pub fn validate_embedded(object: &Value, path: &FieldPath) -> Errors {
 #[must_use]
 pub fn validate_object_meta_update(new: &Value, old: &Value, path: &FieldPath) -> Errors {
     let mut errors = Errors::new();
-    check_update(&At::placed(new, path.clone()), &At::placed(old, path.clone()), &mut errors);
+    check_update(&Cursor::at_path(new, path.clone()), &Cursor::at_path(old, path.clone()), &mut errors);
     errors
 }
 
-pub(crate) fn check_update(new: &At<'_>, old: &At<'_>, errors: &mut Errors) {
+pub(crate) fn check_update(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
     if old.has("deletionTimestamp") {
         no_new_finalizers(&new.get("finalizers"), &old.get("finalizers"), errors);
     }
-    if new.number("generation") < old.number("generation") {
+    if new.int_field("generation") < old.int_field("generation") {
         let generation = new.get("generation");
         generation.invalid_as(errors, generation.int(), "must not be decremented");
     }
@@ -146,26 +146,26 @@ pub(crate) fn check_update(new: &At<'_>, old: &At<'_>, errors: &mut Errors) {
 }
 
 /// Validates a map of labels.
-pub fn labels(labels: &At<'_>, errors: &mut Errors) {
+pub fn labels(labels: &Cursor<'_>, errors: &mut Errors) {
     for (key, value) in labels.entries() {
         label_name(labels, key, errors);
-        for text in names::is_label_value(value.str()) {
-            labels.invalid_as(errors, value.str(), text);
+        for message in names::is_label_value(value.str()) {
+            labels.invalid_as(errors, value.str(), message);
         }
     }
 }
 
-pub(crate) fn label_name(at: &At<'_>, key: &str, errors: &mut Errors) {
-    for text in names::is_qualified_name(key) {
-        at.invalid_as(errors, key, text);
+pub(crate) fn label_name(at: &Cursor<'_>, key: &str, errors: &mut Errors) {
+    for message in names::is_qualified_name(key) {
+        at.invalid_as(errors, key, message);
     }
 }
 
-pub(crate) fn annotations(annotations: &At<'_>, errors: &mut Errors) {
+pub(crate) fn annotations(annotations: &Cursor<'_>, errors: &mut Errors) {
     let mut bytes = 0;
     for (key, value) in annotations.entries() {
-        for text in names::is_qualified_name(&key.to_lowercase()) {
-            annotations.invalid_as(errors, key, text);
+        for message in names::is_qualified_name(&key.to_lowercase()) {
+            annotations.invalid_as(errors, key, message);
         }
         bytes += key.len() + value.str().len();
     }
@@ -174,46 +174,46 @@ pub(crate) fn annotations(annotations: &At<'_>, errors: &mut Errors) {
     }
 }
 
-fn owner_references(references: &At<'_>, errors: &mut Errors) {
+fn owner_references(references: &Cursor<'_>, errors: &mut Errors) {
     let mut controller: Option<String> = None;
     for reference in references.items() {
         // Upstream reports the path of the list, not of the element.
-        let part = |field: &'static str| references.with(reference.value()).get(field);
-        let version = reference.text("apiVersion").rsplit('/').next().unwrap_or_default();
+        let part = |field: &'static str| references.with_value(reference.value()).get(field);
+        let version = reference.str_field("apiVersion").rsplit('/').next().unwrap_or_default();
         if version.is_empty() {
             part("apiVersion").invalid(errors, "version must not be empty");
         }
         for field in ["kind", "name", "uid"] {
-            if reference.text(field).is_empty() {
+            if reference.str_field(field).is_empty() {
                 part(field).invalid(errors, "must not be empty");
             }
         }
-        if reference.text("kind") == "Event" && reference.text("apiVersion") == "v1" {
+        if reference.str_field("kind") == "Event" && reference.str_field("apiVersion") == "v1" {
             references.invalid_as(
                 errors,
                 reference.value().clone(),
                 "/v1, Kind=Event is disallowed from being an owner",
             );
         }
-        if !reference.flag("controller") {
+        if !reference.bool_field("controller") {
             continue;
         }
-        let part = |field: &str| brief(reference.text(field), names::DNS1123_SUBDOMAIN_BYTES_MAX);
-        let this = format!("{}/{}", part("kind"), part("name"));
+        let part = |field: &str| truncate(reference.str_field(field), names::DNS1123_SUBDOMAIN_BYTES_MAX);
+        let current = format!("{}/{}", part("kind"), part("name"));
         match &controller {
-            None => controller = Some(this),
+            None => controller = Some(current),
             Some(first) => references.invalid(errors, format!(
-                "Only one reference can have Controller set to true. Found \"true\" in references for {first} and {this}"
+                "Only one reference can have Controller set to true. Found \"true\" in references for {first} and {current}"
             )),
         }
     }
 }
 
-fn finalizers(finalizers: &At<'_>, errors: &mut Errors) {
+fn finalizers(finalizers: &Cursor<'_>, errors: &mut Errors) {
     let names = finalizers.strings();
     for name in &names {
-        for text in names::is_qualified_name(name) {
-            finalizers.invalid_as(errors, *name, text);
+        for message in names::is_qualified_name(name) {
+            finalizers.invalid_as(errors, *name, message);
         }
     }
     if names.contains(&"orphan") && names.contains(&"foregroundDeletion") {
@@ -221,11 +221,11 @@ fn finalizers(finalizers: &At<'_>, errors: &mut Errors) {
     }
 }
 
-fn no_new_finalizers(new: &At<'_>, old: &At<'_>, errors: &mut Errors) {
-    let before: BTreeSet<&str> = old.strings().into_iter().collect();
-    let extra: BTreeSet<&str> = new.strings().into_iter().filter(|name| !before.contains(name)).collect();
-    if !extra.is_empty() {
-        let names: Vec<String> = extra.iter().map(|name| format!("{name:?}")).collect();
+fn no_new_finalizers(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
+    let existing: BTreeSet<&str> = old.strings().into_iter().collect();
+    let added: BTreeSet<&str> = new.strings().into_iter().filter(|name| !existing.contains(name)).collect();
+    if !added.is_empty() {
+        let names: Vec<String> = added.iter().map(|name| format!("{name:?}")).collect();
         new.forbidden(
             errors,
             format!(
@@ -236,38 +236,38 @@ fn no_new_finalizers(new: &At<'_>, old: &At<'_>, errors: &mut Errors) {
     }
 }
 
-fn managed_fields(entries: &At<'_>, errors: &mut Errors) {
+fn managed_fields(entries: &Cursor<'_>, errors: &mut Errors) {
     for entry in entries.items() {
-        if !matches!(entry.text("operation"), "Apply" | "Update") {
+        if !matches!(entry.str_field("operation"), "Apply" | "Update") {
             entry.get("operation").invalid(errors, "must be `Apply` or `Update`");
         }
-        if !matches!(entry.text("fieldsType"), "" | "FieldsV1") {
+        if !matches!(entry.str_field("fieldsType"), "" | "FieldsV1") {
             entry.get("fieldsType").invalid(errors, "must be `FieldsV1`");
         }
         field_manager(&entry.get("manager"), errors);
-        if entry.text("subresource").len() > SUBRESOURCE_BYTES_MAX {
+        if entry.str_field("subresource").len() > SUBRESOURCE_BYTES_MAX {
             entry.get("subresource").too_long(errors, SUBRESOURCE_BYTES_MAX);
         }
     }
 }
 
 /// Validates the name of a field manager, in request options or managed fields.
-pub fn field_manager(manager: &At<'_>, errors: &mut Errors) {
+pub fn field_manager(manager: &Cursor<'_>, errors: &mut Errors) {
     let name = manager.str();
     if name.len() > FIELD_MANAGER_BYTES_MAX {
         return manager.too_long(errors, FIELD_MANAGER_BYTES_MAX);
     }
-    for (position, letter) in name.char_indices().filter(|(_, letter)| letter.is_control()) {
-        manager.invalid(errors, format!("invalid character U+{:04X} (at position {position})", letter as u32));
+    for (position, character) in name.char_indices().filter(|(_, character)| character.is_control()) {
+        manager.invalid(errors, format!("invalid character U+{:04X} (at position {position})", character as u32));
     }
 }
 
 /// Validates a `metav1.LabelSelector`.
-pub fn label_selector(selector: &At<'_>, errors: &mut Errors) {
+pub fn label_selector(selector: &Cursor<'_>, errors: &mut Errors) {
     labels(&selector.get("matchLabels"), errors);
     for term in selector.get("matchExpressions").items() {
         operator_values(&term, errors);
-        if !matches!(term.text("operator"), "In" | "NotIn" | "Exists" | "DoesNotExist") {
+        if !matches!(term.str_field("operator"), "In" | "NotIn" | "Exists" | "DoesNotExist") {
             term.get("operator").invalid(errors, "not a valid selector operator");
         }
         label_term(&term, errors);
@@ -275,9 +275,9 @@ pub fn label_selector(selector: &At<'_>, errors: &mut Errors) {
 }
 
 /// Checks that a selector requirement has values exactly when its operator takes them.
-pub(crate) fn operator_values(term: &At<'_>, errors: &mut Errors) {
+pub(crate) fn operator_values(term: &Cursor<'_>, errors: &mut Errors) {
     let values = term.get("values");
-    match term.text("operator") {
+    match term.str_field("operator") {
         "In" | "NotIn" if values.is_empty() => {
             values.required(errors, "must be specified when `operator` is 'In' or 'NotIn'");
         }
@@ -289,26 +289,26 @@ pub(crate) fn operator_values(term: &At<'_>, errors: &mut Errors) {
 }
 
 /// Validates the key and values of a label selector requirement.
-pub(crate) fn label_term(term: &At<'_>, errors: &mut Errors) {
-    label_name(&term.get("key"), term.text("key"), errors);
+pub(crate) fn label_term(term: &Cursor<'_>, errors: &mut Errors) {
+    label_name(&term.get("key"), term.str_field("key"), errors);
     for value in term.get("values").items() {
         value.invalid_all(errors, names::is_label_value(value.str()));
     }
 }
 
 /// Validates a list of `metav1.Condition`.
-pub fn conditions(conditions: &At<'_>, errors: &mut Errors) {
+pub fn conditions(conditions: &Cursor<'_>, errors: &mut Errors) {
     let mut seen = BTreeSet::new();
     for condition in conditions.items() {
-        if !seen.insert(condition.text("type")) {
+        if !seen.insert(condition.str_field("type")) {
             condition.get("type").duplicate(errors);
         }
-        label_name(&condition.get("type"), condition.text("type"), errors);
+        label_name(&condition.get("type"), condition.str_field("type"), errors);
         condition.get("status").one_of(errors, &["False", "True", "Unknown"]);
-        if condition.number("observedGeneration") < 0 {
+        if condition.int_field("observedGeneration") < 0 {
             condition.get("observedGeneration").invalid(errors, "must be greater than or equal to zero");
         }
-        if condition.text("lastTransitionTime").is_empty() {
+        if condition.str_field("lastTransitionTime").is_empty() {
             condition.get("lastTransitionTime").required(errors, "");
         }
         let reason = condition.get("reason");
@@ -320,7 +320,7 @@ pub fn conditions(conditions: &At<'_>, errors: &mut Errors) {
                 reason.too_long(errors, 1024);
             }
         }
-        if condition.text("message").len() > 32 * 1024 {
+        if condition.str_field("message").len() > 32 * 1024 {
             condition.get("message").too_long(errors, 32 * 1024);
         }
     }
@@ -331,18 +331,18 @@ mod tests {
     use super::*;
     use coracle_json::json;
 
-    fn texts(errors: &Errors) -> Vec<String> {
+    fn messages(errors: &Errors) -> Vec<String> {
         errors.iter().map(ToString::to_string).collect()
     }
 
     #[test]
-    fn bad_metadata() {
+    fn rejects_invalid_metadata() {
         let meta = json!({"name": "A", "namespace": "b.c", "generation": -1, "labels": {"a/b/c": "-"},
             "finalizers": ["orphan", "foregroundDeletion"],
             "ownerReferences": [{"apiVersion": "v1", "kind": "Pod", "name": "x", "uid": "1", "controller": true},
                 {"apiVersion": "v1", "kind": "Pod", "name": "y", "uid": "", "controller": true}]});
         let errors = validate_object_meta(&meta, true, NameRule::Label, &FieldPath::new("metadata"));
-        let found = texts(&errors);
+        let found = messages(&errors);
         assert!(found[0].starts_with(r#"metadata.name: Invalid value: "A": a lowercase RFC 1123 label"#), "{found:?}");
         assert_eq!(found[1], r#"metadata.namespace: Invalid value: "b.c": must not contain dots"#);
         assert_eq!(found[2], "metadata.generation: Invalid value: -1: must be greater than or equal to 0");
@@ -352,11 +352,11 @@ mod tests {
     }
 
     #[test]
-    fn changed_metadata() {
+    fn rejects_invalid_metadata_updates() {
         let old = json!({"name": "a", "uid": "1", "generation": 2, "deletionTimestamp": "t", "finalizers": ["x.io/a"]});
         let new = json!({"name": "b", "uid": "1", "generation": 1, "deletionTimestamp": "t", "finalizers": ["x.io/b"]});
         assert_eq!(
-            texts(&validate_object_meta_update(&new, &old, &FieldPath::new("metadata"))),
+            messages(&validate_object_meta_update(&new, &old, &FieldPath::new("metadata"))),
             [
                 r#"metadata.finalizers: Forbidden: no new finalizers can be added if the object is being deleted, found new finalizers []string{"x.io/b"}"#,
                 "metadata.generation: Invalid value: 1: must not be decremented",

@@ -2,23 +2,23 @@
 
 use coracle_api_meta::Value;
 
-use crate::resources::{Amounts, add, amounts};
+use crate::resources::{ResourceList, add, parse_list};
 
 /// Returns the pod's QoS class: `Guaranteed`, `Burstable` or `BestEffort`.
 #[must_use]
 pub fn class(pod: &Value) -> &'static str {
     let Some(spec) = pod.get("spec") else { return "BestEffort" };
-    let (mut requests, mut limits) = (Amounts::new(), Amounts::new());
+    let (mut requests, mut limits) = (ResourceList::new(), ResourceList::new());
     let mut guaranteed = true;
-    if let Some(own) = spec.get("resources").filter(|own| own.is_object()) {
-        requests = compute(own.get("requests"));
-        limits = compute(own.get("limits"));
+    if let Some(resources) = spec.get("resources").filter(|resources| resources.is_object()) {
+        requests = qos_resources(resources.get("requests"));
+        limits = qos_resources(resources.get("limits"));
         guaranteed = limits.is_empty() || limits.len() == 2;
     } else {
         for container in ["containers", "initContainers"].iter().flat_map(|list| items(spec, list)) {
-            let own = container.get("resources");
-            add(&mut requests, &compute(own.and_then(|own| own.get("requests"))));
-            let limit = compute(own.and_then(|own| own.get("limits")));
+            let resources = container.get("resources");
+            add(&mut requests, &qos_resources(resources.and_then(|resources| resources.get("requests"))));
+            let limit = qos_resources(resources.and_then(|resources| resources.get("limits")));
             guaranteed &= limit.len() == 2;
             add(&mut limits, &limit);
         }
@@ -37,8 +37,8 @@ fn items<'v>(spec: &'v Value, list: &str) -> impl Iterator<Item = &'v Value> {
 }
 
 /// Returns the quantities that affect the QoS class: positive CPU and memory.
-fn compute(list: Option<&Value>) -> Amounts {
-    let mut found = amounts(list);
+fn qos_resources(list: Option<&Value>) -> ResourceList {
+    let mut found = parse_list(list);
     found
         .retain(|name, amount| matches!(name.as_str(), "cpu" | "memory") && !amount.is_zero() && !amount.is_negative());
     found
@@ -49,19 +49,22 @@ mod tests {
     use super::class;
     use coracle_json::{Value, json};
 
-    fn of(resources: &[Value]) -> &'static str {
-        let containers: Vec<Value> = resources.iter().map(|own| json!({"resources": own})).collect();
+    fn class_of(resources: &[Value]) -> &'static str {
+        let containers: Vec<Value> = resources.iter().map(|resources| json!({"resources": resources})).collect();
         class(&json!({"spec": {"containers": containers}}))
     }
 
     #[test]
-    fn classes() {
+    fn computes_qos_class() {
         let full = json!({"cpu": "1", "memory": "1Gi"});
-        assert_eq!(of(&[json!({})]), "BestEffort");
-        assert_eq!(of(&[json!({"requests": full, "limits": full})]), "Guaranteed");
-        assert_eq!(of(&[json!({"requests": full, "limits": full}), json!({})]), "Burstable");
-        assert_eq!(of(&[json!({"requests": {"cpu": "0"}})]), "BestEffort");
-        assert_eq!(of(&[json!({"requests": {"cpu": "1"}})]), "Burstable");
-        assert_eq!(of(&[json!({"requests": {"cpu": "1000m", "memory": "1024Mi"}, "limits": full})]), "Guaranteed");
+        assert_eq!(class_of(&[json!({})]), "BestEffort");
+        assert_eq!(class_of(&[json!({"requests": full, "limits": full})]), "Guaranteed");
+        assert_eq!(class_of(&[json!({"requests": full, "limits": full}), json!({})]), "Burstable");
+        assert_eq!(class_of(&[json!({"requests": {"cpu": "0"}})]), "BestEffort");
+        assert_eq!(class_of(&[json!({"requests": {"cpu": "1"}})]), "Burstable");
+        assert_eq!(
+            class_of(&[json!({"requests": {"cpu": "1000m", "memory": "1024Mi"}, "limits": full})]),
+            "Guaranteed"
+        );
     }
 }

@@ -4,20 +4,21 @@ use std::collections::BTreeMap;
 
 use coracle_api_meta::{Map, Quantity, Value};
 
-use crate::edit::object;
-use crate::same::quantity;
+use crate::edit::object_mut;
+use crate::equality::quantity;
 
 /// Quantities by resource name.
-pub type Amounts = BTreeMap<String, Quantity>;
+pub type ResourceList = BTreeMap<String, Quantity>;
 
 /// Parses a `requests`, `limits`, `capacity` or `hard` map, skipping values that are not quantities.
 #[must_use]
-pub fn amounts(list: Option<&Value>) -> Amounts {
+pub fn parse_list(list: Option<&Value>) -> ResourceList {
     let entries = list.and_then(Value::as_object).into_iter().flatten();
     entries.filter_map(|(name, value)| Some((name.clone(), quantity(value)?))).collect()
 }
 
-pub fn add(total: &mut Amounts, more: &Amounts) {
+/// Adds each entry of `more` to `total`.
+pub fn add(total: &mut ResourceList, more: &ResourceList) {
     for (name, amount) in more {
         let sum = total.get(name).map_or(*amount, |old| old.plus(amount));
         total.insert(name.clone(), sum);
@@ -25,7 +26,7 @@ pub fn add(total: &mut Amounts, more: &Amounts) {
 }
 
 /// Sets each entry of `total` to the maximum of both lists.
-pub fn raise(total: &mut Amounts, other: &Amounts) {
+pub fn max_into(total: &mut ResourceList, other: &ResourceList) {
     for (name, amount) in other {
         let old = total.get(name).copied();
         if old.is_none_or(|old| old < *amount) {
@@ -34,17 +35,18 @@ pub fn raise(total: &mut Amounts, other: &Amounts) {
     }
 }
 
+/// Returns the list as a JSON map of quantity strings.
 #[must_use]
-pub fn to_value(amounts: &Amounts) -> Value {
+pub fn to_value(amounts: &ResourceList) -> Value {
     Value::Object(amounts.iter().map(|(name, amount)| (name.clone(), amount.to_string().into())).collect())
 }
 
 /// Rewrites each quantity of the map in `field` in canonical form, rounded up to milli-units.
 pub fn canonical_list(owner: &mut Value, field: &str) {
-    let Some(list) = object(owner, field) else { return };
+    let Some(list) = object_mut(owner, field) else { return };
     for value in list.as_object_mut().into_iter().flat_map(Map::values_mut) {
-        let read = value.as_str().and_then(|text| Some((text, Quantity::parse_shown(text).ok()?)));
-        if read.is_some_and(|(text, (amount, shown))| shown == text && canonical(&amount) == amount) {
+        let parsed = value.as_str().and_then(|text| Some((text, Quantity::parse_shown(text).ok()?)));
+        if parsed.is_some_and(|(text, (amount, formatted))| formatted == text && canonical(&amount) == amount) {
             continue;
         }
         let Some(amount) = quantity(value) else { continue };
@@ -84,40 +86,41 @@ pub fn is_sidecar(container: &Value) -> bool {
 /// Returns the total of a pod's containers: regular containers plus sidecars, or the peak during initialization if that
 /// is higher. `field` is `requests` or `limits`.
 #[must_use]
-pub fn container_total(spec: &Value, which: &str) -> Amounts {
-    let of = |container: &Value| amounts(container.get("resources").and_then(|own| own.get(which)));
-    let mut total = Amounts::new();
+pub fn container_total(spec: &Value, field: &str) -> ResourceList {
+    let of_container =
+        |container: &Value| parse_list(container.get("resources").and_then(|resources| resources.get(field)));
+    let mut total = ResourceList::new();
     for container in list(spec, "containers") {
-        add(&mut total, &of(container));
+        add(&mut total, &of_container(container));
     }
-    let (mut sidecars, mut start) = (Amounts::new(), Amounts::new());
+    let (mut sidecars, mut init_peak) = (ResourceList::new(), ResourceList::new());
     for container in list(spec, "initContainers") {
-        let mut own = of(container);
+        let mut resources = of_container(container);
         if is_sidecar(container) {
-            add(&mut total, &own);
-            add(&mut sidecars, &own);
-            own.clone_from(&sidecars);
+            add(&mut total, &resources);
+            add(&mut sidecars, &resources);
+            resources.clone_from(&sidecars);
         } else {
-            add(&mut own, &sidecars);
+            add(&mut resources, &sidecars);
         }
-        raise(&mut start, &own);
+        max_into(&mut init_peak, &resources);
     }
-    raise(&mut total, &start);
+    max_into(&mut total, &init_peak);
     total
 }
 
 /// Returns the total that the scheduler and quota use for a pod `spec`: containers, or pod-level resources where set,
 /// plus overhead. `field` is `requests` or `limits`.
 #[must_use]
-pub fn pod_total(spec: &Value, which: &str) -> Amounts {
-    let mut total = container_total(spec, which);
-    for (name, amount) in amounts(spec.get("resources").and_then(|own| own.get(which))) {
+pub fn pod_total(spec: &Value, field: &str) -> ResourceList {
+    let mut total = container_total(spec, field);
+    for (name, amount) in parse_list(spec.get("resources").and_then(|resources| resources.get(field))) {
         if is_pod_level(&name) {
             total.insert(name, amount);
         }
     }
-    let overhead = amounts(spec.get("overhead"));
-    if which == "requests" {
+    let overhead = parse_list(spec.get("overhead"));
+    if field == "requests" {
         add(&mut total, &overhead);
     } else {
         for (name, amount) in overhead {
@@ -135,7 +138,7 @@ mod tests {
     use coracle_json::json;
 
     #[test]
-    fn pods_need_their_largest_moment() {
+    fn pod_total_includes_init_peak_and_overhead() {
         let container = |cpu: &str| json!({"resources": {"requests": {"cpu": cpu}}});
         let sidecar = json!({"restartPolicy": "Always", "resources": {"requests": {"cpu": "1"}}});
         let spec = json!({"containers": [container("1"), container("500m")], "initContainers": [sidecar, container("2")],
@@ -145,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn lists_become_canonical() {
+    fn canonicalizes_quantities() {
         let mut owner = json!({"requests": {"cpu": 1, "memory": "1024Ki", "x": "0.0001", "y": "1.250", "z": "1.250m"}});
         canonical_requirements(&mut owner);
         assert_eq!(owner, json!({"requests": {"cpu": "1", "memory": "1Mi", "x": "1m", "y": "1.250", "z": "2m"}}));

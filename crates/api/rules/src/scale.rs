@@ -3,8 +3,8 @@
 use coracle_api_meta::{FieldError, Gvk, LabelSelector, Map, ObjectExt, Value};
 use coracle_json::json;
 
-use crate::at::{At, Errors};
-use crate::edit::{make, put};
+use crate::cursor::{Cursor, Errors};
+use crate::edit::{ensure_object, set_field};
 use crate::meta;
 
 /// Returns true for kinds with a `scale` subresource.
@@ -34,7 +34,7 @@ pub fn get(object: &Value) -> Value {
         json!({"replicas": object.at(&["status", "replicas"]).and_then(Value::as_i64).unwrap_or_default()});
     let selector = selector(object);
     if !selector.is_empty() {
-        put(&mut status, "selector", selector);
+        set_field(&mut status, "selector", selector);
     }
     json!({"kind": "Scale", "apiVersion": "autoscaling/v1", "metadata": metadata, "spec": spec, "status": status})
 }
@@ -52,8 +52,8 @@ fn selector(object: &Value) -> String {
 /// Copies the replica count of a Scale into the object. The registry handles metadata, including the resource version.
 pub fn put_into(object: &mut Value, scale: &Value) {
     let replicas = scale.at(&["spec", "replicas"]).and_then(Value::as_i64).unwrap_or_default();
-    if let Some(spec) = make(object, "spec") {
-        put(spec, "replicas", replicas);
+    if let Some(spec) = ensure_object(object, "spec") {
+        set_field(spec, "replicas", replicas);
     }
 }
 
@@ -61,11 +61,11 @@ pub fn put_into(object: &mut Value, scale: &Value) {
 #[must_use]
 pub fn validate(scale: &Value) -> Vec<FieldError> {
     let mut errors = Errors::new();
-    let root = At::root(scale);
+    let root = Cursor::root(scale);
     // Custom resources may be cluster-scoped. The caller has already checked the namespace against the request path.
-    let namespaced = !root.dig("metadata.namespace").is_empty();
+    let namespaced = !root.get_path("metadata.namespace").is_empty();
     meta::check(&root.get("metadata"), namespaced, meta::NameRule::Subdomain, &mut errors);
-    let replicas = root.dig("spec.replicas");
+    let replicas = root.get_path("spec.replicas");
     if replicas.int() < 0 {
         replicas.invalid(&mut errors, "must be greater than or equal to 0");
     }
@@ -77,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn read_and_written() {
+    fn reads_writes_and_validates_scale() {
         let mut set = json!({"kind": "Deployment", "metadata": {"name": "a", "namespace": "b", "uid": "1", "resourceVersion": "7",
             "labels": {"x": "y"}}, "spec": {"replicas": 2, "selector": {"matchLabels": {"b": "2", "a": "1"}}},
             "status": {"replicas": 1}});
@@ -85,9 +85,9 @@ mod tests {
             .assert_eq(&get(&set).to_string());
         put_into(&mut set, &json!({"spec": {"replicas": 5}}));
         assert_eq!(set["spec"]["replicas"], 5);
-        let bad = json!({"metadata": {"name": "a", "namespace": "b"}, "spec": {"replicas": -1}});
+        let invalid = json!({"metadata": {"name": "a", "namespace": "b"}, "spec": {"replicas": -1}});
         assert_eq!(
-            validate(&bad)[0].to_string(),
+            validate(&invalid)[0].to_string(),
             "spec.replicas: Invalid value: -1: must be greater than or equal to 0"
         );
     }

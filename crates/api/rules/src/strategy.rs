@@ -5,12 +5,12 @@ use std::collections::BTreeSet;
 
 use coracle_api_meta::{FieldError, FieldPath, Gvk, ObjectExt, Value};
 
-use crate::at::{At, Errors};
-use crate::edit::{copy, copy_meta, put, remove};
+use crate::cursor::{Cursor, Errors};
+use crate::edit::{copy_field, copy_meta_field, remove_field, set_field};
+use crate::equality::semantic_eq;
 use crate::internal;
 use crate::kinds::{CUSTOM, KINDS};
 use crate::meta::{self, NameRule};
-use crate::same::same;
 
 /// Defaulting, preparation and validation of one kind.
 pub trait Strategy: Send + Sync {
@@ -27,13 +27,17 @@ pub trait Strategy: Send + Sync {
     fn count_generation(&self, new: &mut Value, old: &Value);
     /// Restores everything except `status` and the metadata that the kind lets status updates change.
     fn prepare_for_status_update(&self, new: &mut Value, old: &Value);
+    /// Validates a new object.
     fn validate_create(&self, object: &Value) -> Vec<FieldError>;
+    /// Validates an update of the main resource.
     fn validate_update(&self, new: &Value, old: &Value) -> Vec<FieldError>;
+    /// Validates an update of the `status` subresource.
     fn validate_status_update(&self, new: &Value, old: &Value) -> Vec<FieldError>;
 
     /// Like `prepare_for_status_update`, for any subresource whose body is the object itself: `status`,
     /// `ephemeralcontainers`, `resize`, `finalize` or `approval`.
     fn prepare_for_subresource_update(&self, subresource: &str, new: &mut Value, old: &Value);
+    /// Validates an update prepared by `prepare_for_subresource_update`.
     fn validate_subresource_update(&self, subresource: &str, new: &Value, old: &Value) -> Vec<FieldError>;
 
     /// Returns true if a PUT creates an object that does not exist.
@@ -44,14 +48,16 @@ pub trait Strategy: Send + Sync {
     fn generate_name_bytes_max(&self) -> usize {
         58
     }
+    /// Returns warnings for a new object.
     fn warnings_on_create(&self, object: &Value) -> Vec<String>;
+    /// Returns warnings for an update of the main resource.
     fn warnings_on_update(&self, new: &Value, old: &Value) -> Vec<String>;
     /// Returns warnings for a `status` update. Other subresources have no warnings.
     fn warnings_on_status_update(&self, new: &Value) -> Vec<String>;
     /// Returns true if deletion waits for a grace period, which it does only for pods.
     fn graceful_deletion(&self) -> bool;
     /// Returns the deletion grace period in seconds; 0 for all kinds but pods. `requested` comes from `DeleteOptions`.
-    fn grace_seconds(&self, object: &Value, asked: Option<i64>) -> i64;
+    fn grace_seconds(&self, object: &Value, requested: Option<i64>) -> i64;
     /// Returns true if deletion orphans dependents when no propagation policy is given.
     fn orphans_dependents(&self) -> bool;
     /// Returns the fields that field selectors may use, including `metadata.name` and `metadata.namespace`.
@@ -70,10 +76,10 @@ pub trait Strategy: Send + Sync {
 /// Returns the strategy of a kind.
 #[must_use]
 pub fn strategy(gvk: &Gvk) -> &'static dyn Strategy {
-    let wanted = |row: &&Rules| {
+    let is_match = |row: &&KindStrategy| {
         row.kind == gvk.kind && row.group == gvk.group && (row.version.is_empty() || row.version == gvk.version)
     };
-    KINDS.iter().find(wanted).unwrap_or(&CUSTOM)
+    KINDS.iter().find(is_match).unwrap_or(&CUSTOM)
 }
 
 /// How writes to the main resource treat `status`.
@@ -82,30 +88,30 @@ pub(crate) enum Status {
     /// The kind has no status subresource.
     None,
     /// Cleared on create, preserved on update.
-    Own,
+    Subresource,
     /// Accepted on create, preserved on update.
-    KeptOnCreate,
+    AcceptedOnCreate,
 }
 
 /// Which metadata a `status` update may change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum StatusMeta {
     /// Labels, annotations, finalizers and owner references.
-    Written,
+    Writable,
     /// Like `Writable`, except labels.
-    LabelsKept,
+    ExceptLabels,
     /// Like `Writable`, except owner references and the deletion timestamp and grace period.
     Pod,
     /// Only managed fields.
-    Kept,
+    ReadOnly,
 }
 
 /// When an update also runs create validation: before update validation, after it, or never.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Revalidates {
+pub enum Revalidate {
     First,
     Last,
-    Not,
+    Never,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -115,9 +121,9 @@ pub(crate) enum Generation {
     /// Always 1.
     One,
     /// Incremented when the given top-level field changes.
-    Of(&'static str),
+    OnChange(&'static str),
     /// Like `OnChange`, but unset on new objects.
-    Later(&'static str),
+    OnChangeFromZero(&'static str),
     /// Incremented when `spec` or annotations change.
     SpecAndAnnotations,
     /// Incremented when anything but metadata and status changes.
@@ -127,7 +133,7 @@ pub(crate) enum Generation {
 }
 
 /// The strategy of one kind: a row of the table in [`crate::kinds`].
-pub(crate) struct Rules {
+pub(crate) struct KindStrategy {
     pub group: &'static str,
     /// Empty matches every version.
     pub version: &'static str,
@@ -142,12 +148,12 @@ pub(crate) struct Rules {
     pub create: fn(&mut Value),
     pub update: fn(&mut Value, &Value),
     pub status_update: fn(&mut Value, &Value),
-    pub validate: fn(&At<'_>, &mut Errors),
+    pub validate: fn(&Cursor<'_>, &mut Errors),
     /// For most kinds, upstream's update validation includes create validation. For the others, `validate_update` is
     /// complete.
-    pub revalidates: Revalidates,
-    pub validate_update: fn(&At<'_>, &At<'_>, &mut Errors),
-    pub validate_status: fn(&At<'_>, &At<'_>, &mut Errors),
+    pub revalidate: Revalidate,
+    pub validate_update: fn(&Cursor<'_>, &Cursor<'_>, &mut Errors),
+    pub validate_status: fn(&Cursor<'_>, &Cursor<'_>, &mut Errors),
     pub warnings: fn(&Value, Option<&Value>) -> Vec<String>,
     pub create_on_update: bool,
     pub unconditional_update: bool,
@@ -157,7 +163,7 @@ pub(crate) struct Rules {
 
 const META: &str = "metadata";
 
-impl Rules {
+impl KindStrategy {
     fn is_namespaced(&self, object: &Value) -> bool {
         self.namespaced.unwrap_or_else(|| !object.namespace().is_empty())
     }
@@ -170,77 +176,79 @@ impl Rules {
     }
 
     /// Returns true for kinds whose metadata upstream validates in `core/validation`, where finalizers need a domain.
-    fn checks_short_finalizers(&self) -> bool {
-        const PLAIN: [&str; 5] =
+    fn requires_qualified_finalizers(&self) -> bool {
+        const EXEMPT_GROUPS: [&str; 5] =
             ["apiextensions.k8s.io", "apiregistration.k8s.io", "coordination.k8s.io", "node.k8s.io", "policy"];
         let event = self.kind == "Event" && self.group.is_empty();
         self.namespaced.is_some()
             && !event
             && self.group != "admissionregistration.k8s.io"
-            && !PLAIN.contains(&self.group)
+            && !EXEMPT_GROUPS.contains(&self.group)
     }
 
     /// Validates metadata on every update. Source: `validateCommonFields` of `k8s.io/apiserver/pkg/registry/rest`.
-    fn check_common(&self, object: &Value, new: &At<'_>, old: &At<'_>, errors: &mut Errors) {
+    fn check_common(&self, object: &Value, new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
         meta::check(&new.get(META), self.is_namespaced(object), NameRule::PathSegment, errors);
         meta::check_update(&new.get(META), &old.get(META), errors);
     }
 
     /// Runs the kind's own validation of an update.
-    fn check_change(&self, new: &At<'_>, old: &At<'_>, errors: &mut Errors) {
-        if self.revalidates == Revalidates::First {
+    fn check_update(&self, new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
+        if self.revalidate == Revalidate::First {
             (self.validate)(new, errors);
         }
         (self.validate_update)(new, old, errors);
-        if self.revalidates == Revalidates::Last {
+        if self.revalidate == Revalidate::Last {
             (self.validate)(new, errors);
         }
     }
 
     /// Validation ratcheting: drops errors that the stored object also has. Validation may have become stricter since
     /// it was created, and that must not block unrelated updates.
-    fn forgive(&self, old: &At<'_>, errors: &mut Errors) {
+    fn drop_existing_errors(&self, old: &Cursor<'_>, errors: &mut Errors) {
         if errors.is_empty() {
             return;
         }
-        let mut known = Errors::new();
-        (self.validate)(old, &mut known);
-        if !known.is_empty() {
-            let known: BTreeSet<String> = known.iter().map(ToString::to_string).collect();
-            errors.retain(|error| !known.contains(&error.to_string()));
+        let mut existing = Errors::new();
+        (self.validate)(old, &mut existing);
+        if !existing.is_empty() {
+            let existing: BTreeSet<String> = existing.iter().map(ToString::to_string).collect();
+            errors.retain(|error| !existing.contains(&error.to_string()));
         }
     }
 
     fn changed(&self, new: &Value, old: &Value) -> bool {
         // Both objects are in stored form, so an empty value that is still present is a non-nil pointer and counts.
-        let part = |field: &str| new.get(field).unwrap_or(&Value::Null) != old.get(field).unwrap_or(&Value::Null);
-        let meta = |field: &str| {
-            !same(new.at(&[META, field]).unwrap_or(&Value::Null), old.at(&[META, field]).unwrap_or(&Value::Null))
+        let field_changed =
+            |field: &str| new.get(field).unwrap_or(&Value::Null) != old.get(field).unwrap_or(&Value::Null);
+        let meta_changed = |field: &str| {
+            !semantic_eq(new.at(&[META, field]).unwrap_or(&Value::Null), old.at(&[META, field]).unwrap_or(&Value::Null))
         };
-        let rest = || {
+        let content_changed = || {
             let keys = [new, old].into_iter().filter_map(Value::as_object).flat_map(coracle_json::Map::keys);
-            keys.filter(|key| !matches!(key.as_str(), "apiVersion" | "kind" | META | "status")).any(|key| part(key))
+            keys.filter(|key| !matches!(key.as_str(), "apiVersion" | "kind" | META | "status"))
+                .any(|key| field_changed(key))
         };
         match self.generation {
             Generation::None | Generation::One => false,
-            Generation::Of(field) | Generation::Later(field) => part(field),
-            Generation::SpecAndAnnotations => part("spec") || meta("annotations"),
-            Generation::AllButMeta => rest(),
-            Generation::AllAndLabels => rest() || meta("labels"),
+            Generation::OnChange(field) | Generation::OnChangeFromZero(field) => field_changed(field),
+            Generation::SpecAndAnnotations => field_changed("spec") || meta_changed("annotations"),
+            Generation::AllButMeta => content_changed(),
+            Generation::AllAndLabels => content_changed() || meta_changed("labels"),
         }
     }
 }
 
-fn differs_in_metadata_alone(new: &Value, old: &Value) -> bool {
+fn only_metadata_changed(new: &Value, old: &Value) -> bool {
     let (Some(new), Some(old)) = (new.as_object(), old.as_object()) else { return false };
     new.len() == old.len() && new.iter().all(|(field, value)| field == META || old.get(field) == Some(value))
 }
 
 /// Returns true if only metadata other than labels and annotations changed, such as finalizers or owner references. No
 /// kind-specific validation reads those.
-fn differs_in_ties_alone(new: &Value, old: &Value) -> bool {
-    let is_kept = |field: &str| new.at(&[META, field]) == old.at(&[META, field]);
-    differs_in_metadata_alone(new, old) && ["labels", "annotations"].into_iter().all(is_kept)
+fn only_lifecycle_metadata_changed(new: &Value, old: &Value) -> bool {
+    let is_unchanged = |field: &str| new.at(&[META, field]) == old.at(&[META, field]);
+    only_metadata_changed(new, old) && ["labels", "annotations"].into_iter().all(is_unchanged)
 }
 
 /// Restores everything but metadata and status from `old`.
@@ -248,25 +256,25 @@ fn keep_all_but_status(new: &mut Value, old: &Value) {
     let keys: Vec<String> = new.as_object().into_iter().flatten().map(|(key, _)| key.clone()).collect();
     let fixed = |key: &str| matches!(key, "apiVersion" | "kind" | META | "status");
     for key in keys.iter().filter(|key| !fixed(key) && old.get(key.as_str()).is_none()) {
-        remove(new, key);
+        remove_field(new, key);
     }
     for (key, value) in old.as_object().into_iter().flatten().filter(|(key, _)| !fixed(key)) {
-        put(new, key, value.clone());
+        set_field(new, key, value.clone());
     }
 }
 
 /// Metadata fields that `ResetObjectMetaForStatus` restores.
-pub(crate) const META_OF_SPEC: [&str; 6] =
+pub(crate) const STATUS_RESET_METADATA: [&str; 6] =
     ["deletionTimestamp", "generation", "labels", "annotations", "finalizers", "ownerReferences"];
 
-impl Strategy for Rules {
+impl Strategy for KindStrategy {
     fn default(&self, object: &mut Value) {
         (self.default)(object);
     }
 
     fn default_changed(&self, new: &mut Value, old: &Value) {
         let has_labels = matches!(self.kind, "Namespace" | "ReplicationController" | "Job" | "DaemonSet");
-        if has_labels || !differs_in_metadata_alone(new, old) {
+        if has_labels || !only_metadata_changed(new, old) {
             self.default(new);
         }
     }
@@ -276,10 +284,10 @@ impl Strategy for Rules {
             object.remove_meta(field);
         }
         self.drop_namespace(object);
-        if self.status == Status::Own && object.get("status").is_some() {
-            remove(object, "status");
+        if self.status == Status::Subresource && object.get("status").is_some() {
+            remove_field(object, "status");
         }
-        if matches!(self.generation, Generation::Later(_)) {
+        if matches!(self.generation, Generation::OnChangeFromZero(_)) {
             object.remove_meta("generation");
         } else if self.generation != Generation::None {
             object.set_meta("generation", 1);
@@ -292,14 +300,14 @@ impl Strategy for Rules {
     fn prepare_for_update(&self, new: &mut Value, old: &Value) {
         self.drop_namespace(new);
         if self.status != Status::None {
-            copy(new, old, "status");
+            copy_field(new, old, "status");
         }
         crate::gates::drop_disabled(self.kind, new, Some(old));
         (self.update)(new, old);
     }
 
     fn count_generation(&self, new: &mut Value, old: &Value) {
-        copy_meta(new, old, "generation");
+        copy_meta_field(new, old, "generation");
         if self.changed(new, old) {
             let generation = old.at(&[META, "generation"]).and_then(Value::as_i64).unwrap_or_default();
             new.set_meta("generation", generation + 1);
@@ -311,57 +319,57 @@ impl Strategy for Rules {
             return;
         }
         keep_all_but_status(new, old);
-        copy_meta(new, old, "generation");
+        copy_meta_field(new, old, "generation");
         match self.status_meta {
-            StatusMeta::Written => {}
-            StatusMeta::LabelsKept => copy_meta(new, old, "labels"),
+            StatusMeta::Writable => {}
+            StatusMeta::ExceptLabels => copy_meta_field(new, old, "labels"),
             StatusMeta::Pod => {
-                copy_meta(new, old, "ownerReferences");
-                copy_meta(new, old, "deletionTimestamp");
-                copy_meta(new, old, "deletionGracePeriodSeconds");
+                copy_meta_field(new, old, "ownerReferences");
+                copy_meta_field(new, old, "deletionTimestamp");
+                copy_meta_field(new, old, "deletionGracePeriodSeconds");
             }
-            StatusMeta::Kept => META_OF_SPEC.iter().for_each(|field| copy_meta(new, old, field)),
+            StatusMeta::ReadOnly => STATUS_RESET_METADATA.iter().for_each(|field| copy_meta_field(new, old, field)),
         }
         (self.status_update)(new, old);
     }
 
     fn validate_create(&self, object: &Value) -> Vec<FieldError> {
         let mut errors = Errors::new();
-        let root = At::root(object);
+        let root = Cursor::root(object);
         meta::check(&root.get(META), self.is_namespaced(object), self.names, &mut errors);
-        if self.checks_short_finalizers() {
-            crate::validate::core::short_finalizers(&root.get(META), &mut errors);
+        if self.requires_qualified_finalizers() {
+            crate::validate::core::finalizer_names(&root.get(META), &mut errors);
         }
         (self.validate)(&root, &mut errors);
-        internal::show(object, &mut errors);
+        internal::convert_error_values(object, &mut errors);
         errors
     }
 
     fn validate_update(&self, new: &Value, old: &Value) -> Vec<FieldError> {
         let mut errors = Errors::new();
-        let (object, new, old) = (new, At::root(new), At::root(old));
+        let (object, new, old) = (new, Cursor::root(new), Cursor::root(old));
         // Upstream validates metadata once generically and once more per kind.
         self.check_common(object, &new, &old, &mut errors);
         meta::check_update(&new.get(META), &old.get(META), &mut errors);
-        if self.checks_short_finalizers() {
-            crate::validate::core::short_finalizers(&new.get(META), &mut errors);
+        if self.requires_qualified_finalizers() {
+            crate::validate::core::finalizer_names(&new.get(META), &mut errors);
         }
-        if !differs_in_ties_alone(object, old.value()) {
-            self.check_change(&new, &old, &mut errors);
-            self.forgive(&old, &mut errors);
+        if !only_lifecycle_metadata_changed(object, old.value()) {
+            self.check_update(&new, &old, &mut errors);
+            self.drop_existing_errors(&old, &mut errors);
         }
-        internal::show(object, &mut errors);
+        internal::convert_error_values(object, &mut errors);
         errors
     }
 
     fn validate_status_update(&self, new: &Value, old: &Value) -> Vec<FieldError> {
         let mut errors = Errors::new();
-        let (object, new, old) = (new, At::root(new), At::root(old));
+        let (object, new, old) = (new, Cursor::root(new), Cursor::root(old));
         self.check_common(object, &new, &old, &mut errors);
         meta::check_update(&new.get(META), &old.get(META), &mut errors);
         (self.validate_status)(&new, &old, &mut errors);
-        self.forgive(&old, &mut errors);
-        internal::show(object, &mut errors);
+        self.drop_existing_errors(&old, &mut errors);
+        internal::convert_error_values(object, &mut errors);
         errors
     }
 
@@ -369,7 +377,7 @@ impl Strategy for Rules {
         match (self.kind, subresource) {
             ("Pod", "ephemeralcontainers") => crate::prepare::pod::ephemeral_containers(new, old),
             ("Pod", "resize") => crate::prepare::pod::resize(new, old),
-            ("Namespace", "finalize") => copy(new, old, "status"),
+            ("Namespace", "finalize") => copy_field(new, old, "status"),
             ("CertificateSigningRequest", "approval") => crate::prepare::signing_request_approval(new, old),
             (_, "status") => self.prepare_for_status_update(new, old),
             _ => self.prepare_for_update(new, old),
@@ -377,7 +385,7 @@ impl Strategy for Rules {
     }
 
     fn validate_subresource_update(&self, subresource: &str, new: &Value, old: &Value) -> Vec<FieldError> {
-        let rule: fn(&At<'_>, &At<'_>, &mut Errors) = match (self.kind, subresource) {
+        let rule: fn(&Cursor<'_>, &Cursor<'_>, &mut Errors) = match (self.kind, subresource) {
             ("Pod", "ephemeralcontainers") => crate::validate::pod::update::ephemeral_containers,
             ("Pod", "resize") => crate::validate::pod::update::resize,
             ("Namespace", "finalize") => crate::validate::core::namespace_finalize,
@@ -386,10 +394,10 @@ impl Strategy for Rules {
             _ => return self.validate_update(new, old),
         };
         let mut errors = validate_meta_update(new, old);
-        let (object, new, old) = (new, At::root(new), At::root(old));
+        let (object, new, old) = (new, Cursor::root(new), Cursor::root(old));
         rule(&new, &old, &mut errors);
-        self.forgive(&old, &mut errors);
-        internal::show(object, &mut errors);
+        self.drop_existing_errors(&old, &mut errors);
+        internal::convert_error_values(object, &mut errors);
         errors
     }
 
@@ -421,8 +429,8 @@ impl Strategy for Rules {
         self.kind == "Pod" && self.group.is_empty()
     }
 
-    fn grace_seconds(&self, object: &Value, asked: Option<i64>) -> i64 {
-        if self.graceful_deletion() { crate::prepare::pod::grace_seconds(object, asked) } else { 0 }
+    fn grace_seconds(&self, object: &Value, requested: Option<i64>) -> i64 {
+        if self.graceful_deletion() { crate::prepare::pod::grace_seconds(object, requested) } else { 0 }
     }
 
     fn orphans_dependents(&self) -> bool {
@@ -432,7 +440,7 @@ impl Strategy for Rules {
     fn selectable_fields(&self) -> &'static [&'static str] {
         match (self.fields, self.namespaced) {
             ([], _) => &["metadata.name", "metadata.namespace"],
-            (own, _) => own,
+            (fields, _) => fields,
         }
     }
 
@@ -447,9 +455,9 @@ impl Strategy for Rules {
             ("status", ..) if self.kind == "CertificateSigningRequest" => &["spec", "status.conditions"],
             ("approval", ..) => &["spec", "status.certificate"],
             ("", ..) => &["status"],
-            ("status", _, StatusMeta::LabelsKept) => &["spec", "metadata.labels"],
+            ("status", _, StatusMeta::ExceptLabels) => &["spec", "metadata.labels"],
             ("status", _, StatusMeta::Pod) => &["spec", "metadata.deletionTimestamp", "metadata.ownerReferences"],
-            ("status", _, StatusMeta::Kept) => &["spec", "metadata"],
+            ("status", _, StatusMeta::ReadOnly) => &["spec", "metadata"],
             // Status updates can write a CRD's metadata, but take no ownership of it.
             ("status", ..) if self.kind == "CustomResourceDefinition" => &["spec", "metadata"],
             ("status", ..) => &["spec"],

@@ -5,7 +5,7 @@ use coracle_api_rules::{Strategy, strategy};
 use coracle_json::json;
 use expect_test::{Expect, expect};
 
-fn rules() -> &'static dyn Strategy {
+fn pod_strategy() -> &'static dyn Strategy {
     strategy(&Gvk::new("", "v1", "Pod"))
 }
 
@@ -15,24 +15,24 @@ fn pod() -> Value {
 }
 
 fn created(mut pod: Value) -> Value {
-    rules().default(&mut pod);
-    rules().prepare_for_create(&mut pod);
+    pod_strategy().default(&mut pod);
+    pod_strategy().prepare_for_create(&mut pod);
     pod
 }
 
-fn text(errors: &[FieldError]) -> String {
+fn render(errors: &[FieldError]) -> String {
     errors.iter().map(|error| format!("{error}\n")).collect()
 }
 
 /// Modifies a valid pod and checks the errors on create.
-fn bad(change: impl FnOnce(&mut Value), expected: Expect) {
+fn check_create(change: impl FnOnce(&mut Value), expected: Expect) {
     let mut pod = pod();
     change(&mut pod);
-    expected.assert_eq(&text(&rules().validate_create(&created(pod))));
+    expected.assert_eq(&render(&pod_strategy().validate_create(&created(pod))));
 }
 
-fn container(fields: Value, expected: Expect) {
-    bad(
+fn check_container(fields: Value, expected: Expect) {
+    check_create(
         |pod| {
             let container = pod["spec"]["containers"][0].as_object_mut().expect("a container");
             container.extend(fields.as_object().expect("fields").clone());
@@ -41,15 +41,15 @@ fn container(fields: Value, expected: Expect) {
     );
 }
 
-fn spec(fields: Value, expected: Expect) {
-    bad(
+fn check_spec(fields: Value, expected: Expect) {
+    check_create(
         |pod| pod["spec"].as_object_mut().expect("a spec").extend(fields.as_object().expect("fields").clone()),
         expected,
     );
 }
 
 #[test]
-fn defaults() {
+fn sets_defaults() {
     let mut full = pod();
     full["spec"]["containers"][0] = json!({"name": "a", "image": "nginx:1", "ports": [{"containerPort": 80}],
         "resources": {"limits": {"cpu": 1, "memory": "1024Mi"}},
@@ -58,7 +58,7 @@ fn defaults() {
     full["spec"]["volumes"] = json!([{"name": "e"}, {"name": "c", "configMap": {"name": "x"}},
         {"name": "p", "projected": {"sources": [{"serviceAccountToken": {"path": "token"}}]}}]);
     full["spec"]["serviceAccount"] = "sa".into();
-    let made = created(full);
+    let actual = created(full);
     expect![[r#"
         {
           "apiVersion": "v1",
@@ -168,19 +168,19 @@ fn defaults() {
             "qosClass": "Guaranteed"
           }
         }"#]]
-    .assert_eq(&coracle_json::to_string_pretty(&made).expect("json"));
-    let mut again = made.clone();
-    rules().default(&mut again);
-    assert_eq!(again, made, "defaulting twice changes nothing");
-    assert_eq!(text(&rules().validate_create(&made)), "");
+    .assert_eq(&coracle_json::to_string_pretty(&actual).expect("json"));
+    let mut again = actual.clone();
+    pod_strategy().default(&mut again);
+    assert_eq!(again, actual, "defaulting twice changes nothing");
+    assert_eq!(render(&pod_strategy().validate_create(&actual)), "");
 }
 
 #[test]
-fn pods_have_defaults_that_templates_have_not() {
+fn some_defaults_apply_only_to_pods() {
     let spec = json!({"hostNetwork": true, "terminationGracePeriodSeconds": -5,
         "containers": [{"name": "a", "image": "x", "ports": [{"containerPort": 80}]}]});
     let mut pod = json!({"metadata": {"name": "a"}, "spec": spec});
-    rules().default(&mut pod);
+    pod_strategy().default(&mut pod);
     assert_eq!(pod["spec"]["containers"][0]["ports"][0]["hostPort"], 80);
     assert_eq!(pod["spec"]["terminationGracePeriodSeconds"], 1);
     let mut set = json!({"spec": {"template": {"spec": spec}}});
@@ -191,10 +191,10 @@ fn pods_have_defaults_that_templates_have_not() {
 }
 
 #[test]
-fn addresses_of_pods_have_two_names() {
+fn syncs_pod_ip_and_pod_ips() {
     let filled = |status: Value| {
         let mut pod = json!({"status": status});
-        rules().default(&mut pod);
+        pod_strategy().default(&mut pod);
         pod["status"].clone()
     };
     let both = json!({"podIP": "10.0.0.1", "podIPs": [{"ip": "10.0.0.1"}]});
@@ -204,14 +204,14 @@ fn addresses_of_pods_have_two_names() {
 }
 
 #[test]
-fn containers() {
-    spec(
+fn validates_containers() {
+    check_spec(
         json!({"containers": []}),
         expect![[r#"
         spec.containers: Required value
     "#]],
     );
-    spec(
+    check_spec(
         json!({"containers": [{"name": "A_", "image": ""}, {"name": "b", "image": " x"}, {"name": "b", "image": "x"}]}),
         expect![[r#"
         spec.containers[0].name: Invalid value: "A_": a lowercase RFC 1123 label must consist of lower case alphanumeric characters or '-', and must start and end with an alphanumeric character (e.g. 'my-name',  or '123-abc', regex used for validation is '[a-z0-9]([-a-z0-9]*[a-z0-9])?')
@@ -220,7 +220,7 @@ fn containers() {
         spec.containers[1].image: Invalid value: " x": must not have leading or trailing whitespace
     "#]],
     );
-    spec(
+    check_spec(
         json!({"containers": [{"image": "x"}, {"image": "x"}]}),
         expect![[r#"
             spec.containers[0].name: Required value
@@ -228,7 +228,7 @@ fn containers() {
             spec.containers[1].name: Duplicate value: ""
         "#]],
     );
-    container(
+    check_container(
         json!({"ports": [{"containerPort": 0, "name": "toolongforaportname"}, {"containerPort": 70000, "protocol": "X", "hostPort": 1}, {"containerPort": 1, "hostPort": 1, "protocol": "X"}]}),
         expect![[r#"
         spec.containers[0].ports[0].name: Invalid value: "toolongforaportname": must be no more than 15 characters
@@ -239,7 +239,7 @@ fn containers() {
         spec.containers[0].ports[2].hostPort: Duplicate value: "X//1"
     "#]],
     );
-    container(
+    check_container(
         json!({"env": [{"name": ""}, {"name": "a=b"}, {"name": "C", "value": "1", "valueFrom": {"fieldRef": {"fieldPath": "metadata.labels"}}},
         {"name": "D", "valueFrom": {}}, {"name": "E", "valueFrom": {"resourceFieldRef": {"resource": "limits.gpu"}}}]}),
         expect![[r#"
@@ -251,7 +251,7 @@ fn containers() {
         spec.containers[0].env[4].valueFrom.resourceFieldRef.resource: Unsupported value: "limits.gpu": supported values: "limits.cpu", "limits.ephemeral-storage", "limits.memory", "requests.cpu", "requests.ephemeral-storage", "requests.memory"
     "#]],
     );
-    container(
+    check_container(
         json!({"resources": {"requests": {"cpu": "2", "nvidia.com/gpu": "1", "x": "1"}, "limits": {"cpu": "1", "memory": "-1"}}}),
         expect![[r#"
         spec.containers[0].resources.limits[memory]: Invalid value: "-1": must be greater than or equal to 0
@@ -263,27 +263,27 @@ fn containers() {
     "#]],
     );
     let field = |path: &str| json!({"name": "F", "valueFrom": {"fieldRef": {"fieldPath": path}}});
-    container(
+    check_container(
         json!({"env": [field("metadata.name['x']"), field("metadata['x']"), field("metadata.labels['x']")]}),
         expect![[r#"
             spec.containers[0].env[0].valueFrom.fieldRef.fieldPath: Invalid value: "metadata.name['x']": error converting fieldPath: field label does not support subscript: metadata.name['x']
             spec.containers[0].env[1].valueFrom.fieldRef.fieldPath: Invalid value: "metadata['x']": error converting fieldPath: field label does not support subscript: metadata['x']
         "#]],
     );
-    container(
+    check_container(
         json!({"resources": {"limits": {"cpu": "1", "hugepages-abc": "1"}}}),
         expect![[r#"
             spec.containers[0].resources.limits[hugepages-abc]: Invalid value: "1": 1 is not positive integer multiple of hugepages-abc
             spec.containers[0].resources.requests[hugepages-abc]: Invalid value: "1": 1 is not positive integer multiple of hugepages-abc
         "#]],
     );
-    spec(
+    check_spec(
         json!({"overhead": {"hugepages-2Mi": "2Mi"}}),
         expect![[r#"
             spec.overhead: Forbidden: HugePages require cpu or memory
         "#]],
     );
-    container(
+    check_container(
         json!({"livenessProbe": {"successThreshold": 2, "periodSeconds": -1}, "lifecycle": {"preStop": {"exec": {}, "sleep": {"seconds": 1}}, "postStart": {"sleep": {"seconds": 99}}}}),
         expect![[r#"
         spec.containers[0].lifecycle.postStart.sleep: Invalid value: 99: must be non-negative and less than terminationGracePeriodSeconds (30)
@@ -294,7 +294,7 @@ fn containers() {
         spec.containers[0].livenessProbe.successThreshold: Invalid value: 2: must be 1
     "#]],
     );
-    container(
+    check_container(
         json!({"imagePullPolicy": "Sometimes", "terminationMessagePolicy": "X", "securityContext": {"runAsUser": -1, "allowPrivilegeEscalation": false, "privileged": true}}),
         expect![[r#"
             spec.containers[0].terminationMessagePolicy: Unsupported value: "X": supported values: "File", "FallbackToLogsOnError"
@@ -303,14 +303,14 @@ fn containers() {
             spec.containers[0].securityContext: Invalid value: {"Capabilities":null,"Privileged":true,"SELinuxOptions":null,"WindowsOptions":null,"RunAsUser":-1,"RunAsGroup":null,"RunAsNonRoot":null,"ReadOnlyRootFilesystem":null,"AllowPrivilegeEscalation":false,"ProcMount":null,"SeccompProfile":null,"AppArmorProfile":null}: cannot set `allowPrivilegeEscalation` to false and `privileged` to true
         "#]],
     );
-    spec(
+    check_spec(
         json!({"initContainers": [{"name": "a", "image": "x", "readinessProbe": {"exec": {"command": ["x"]}}}]}),
         expect![[r#"
         spec.initContainers[0].name: Duplicate value: "a"
         spec.initContainers[0].readinessProbe: Forbidden: may not be set for init containers without restartPolicy=Always
     "#]],
     );
-    spec(
+    check_spec(
         json!({"ephemeralContainers": [{"name": "e", "image": "x", "ports": [{"containerPort": 1}], "targetContainerName": "z"}]}),
         expect![[r#"
         spec.ephemeralContainers[0].targetContainerName: Not found: "z"
@@ -321,8 +321,8 @@ fn containers() {
 }
 
 #[test]
-fn volumes() {
-    bad(
+fn validates_volumes() {
+    check_create(
         |pod| {
             pod["spec"]["volumes"] = json!([{"name": "v", "hostPath": {"path": "/a/../b"}}, {"name": "w", "emptyDir": {}, "secret": {"secretName": "x"}},
                 {"name": "k", "configMap": {"name": "c", "items": [{"key": "a", "path": "../x", "mode": 1000}]}}, {"name": "n", "nfs": {"server": "s", "path": "rel"}}]);
@@ -344,8 +344,8 @@ fn volumes() {
 }
 
 #[test]
-fn places() {
-    spec(
+fn validates_scheduling_and_pod_level_fields() {
+    check_spec(
         json!({"restartPolicy": "Maybe", "dnsPolicy": "None", "nodeSelector": {"a": "-"}, "activeDeadlineSeconds": 0, "hostname": "A.b",
         "tolerations": [{"operator": "Equal", "value": "x"}, {"key": "k", "operator": "Exists", "value": "v", "tolerationSeconds": 1, "effect": "NoSchedule"}],
         "hostAliases": [{"ip": "x"}], "schedulingGates": [{"name": "g"}, {"name": "g"}], "nodeName": "n"}),
@@ -363,7 +363,7 @@ fn places() {
             spec.nodeName: Forbidden: cannot be set until all schedulingGates have been cleared
         "#]],
     );
-    spec(
+    check_spec(
         json!({"affinity": {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": []},
             "preferredDuringSchedulingIgnoredDuringExecution": [{"weight": 0, "preference": {"matchExpressions": [{"key": "a", "operator": "In"}]}}]},
         "podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [{"topologyKey": ""}]}},
@@ -379,7 +379,7 @@ fn places() {
         spec.topologySpreadConstraints[0].whenUnsatisfiable: Unsupported value: "X": supported values: "DoNotSchedule", "ScheduleAnyway"
     "#]],
     );
-    spec(
+    check_spec(
         json!({"securityContext": {"sysctls": [{"name": "net.core.somaxconn"}, {"name": "A"}], "fsGroup": -1, "seccompProfile": {"type": "Localhost"}}, "hostNetwork": true}),
         expect![[r#"
         spec.securityContext.fsGroup: Invalid value: -1: must be between 0 and 2147483647, inclusive
@@ -391,8 +391,8 @@ fn places() {
 }
 
 #[test]
-fn static_pods_have_no_claims() {
-    bad(
+fn static_pods_reject_resource_claims() {
+    check_create(
         |pod| {
             pod["metadata"]["annotations"] = json!({"kubernetes.io/config.mirror": "x"});
             pod["spec"]["nodeName"] = "n".into();
@@ -405,25 +405,25 @@ fn static_pods_have_no_claims() {
 }
 
 #[test]
-fn profiles_by_annotation() {
+fn validates_profile_annotations() {
     const KEY: &str = "container.apparmor.security.beta.kubernetes.io/a";
     let mut old = pod();
     old["metadata"]["annotations"] = json!({KEY: "localhost/strict"});
-    let text_of_old =
+    let expected_warning =
         format!(r#"metadata.annotations[{KEY}]: deprecated since v1.30; use the "appArmorProfile" field instead"#);
-    assert_eq!(coracle_api_rules::warnings_of_new_pod(&old), [text_of_old]);
-    let made = created(old);
+    assert_eq!(coracle_api_rules::warnings_of_new_pod(&old), [expected_warning]);
+    let actual = created(old);
     let profile = json!({"type": "Localhost", "localhostProfile": "strict"});
-    assert_eq!(made["spec"]["containers"][0]["securityContext"]["appArmorProfile"], profile);
-    assert!(coracle_api_rules::warnings_of_new_pod(&made).is_empty());
-    assert_eq!(text(&rules().validate_create(&made)), "");
-    changed(
+    assert_eq!(actual["spec"]["containers"][0]["securityContext"]["appArmorProfile"], profile);
+    assert!(coracle_api_rules::warnings_of_new_pod(&actual).is_empty());
+    assert_eq!(render(&pod_strategy().validate_create(&actual)), "");
+    check_update(
         |pod| pod["metadata"]["annotations"] = json!({"seccomp.security.alpha.kubernetes.io/pod": "x"}),
         expect![[r#"
             metadata.annotations.seccomp.security.alpha.kubernetes.io/pod: Invalid value: "x": must be a valid seccomp profile
         "#]],
     );
-    bad(
+    check_create(
         |pod| {
             pod["metadata"]["annotations"] = json!({KEY: "runtime/default", format!("{KEY}b"): "x",
                 "seccomp.security.alpha.kubernetes.io/pod": "localhost/../x"});
@@ -436,7 +436,7 @@ fn profiles_by_annotation() {
             spec.containers[0].securityContext.appArmorProfile.type: Forbidden: apparmor type in annotation and field must match
         "#]],
     );
-    bad(
+    check_create(
         |pod| {
             pod["metadata"]["annotations"] = json!({KEY: ""});
             pod["spec"]["securityContext"] = json!({"appArmorProfile": {"type": "Unconfined"}});
@@ -448,9 +448,9 @@ fn profiles_by_annotation() {
 }
 
 #[test]
-fn tolerations_by_annotation() {
+fn validates_tolerations_annotation() {
     let text = r#"[{"key": "a", "operator": "Odd"}]"#;
-    bad(
+    check_create(
         |pod| pod["metadata"]["annotations"] = json!({"scheduler.alpha.kubernetes.io/tolerations": text}),
         expect![[r#"
             metadata.annotations.scheduler.alpha.kubernetes.io/tolerations[0].operator: Unsupported value: "Odd": supported values: "Equal", "Exists"
@@ -459,9 +459,9 @@ fn tolerations_by_annotation() {
 }
 
 #[test]
-fn windows_knows_no_switches_of_linux() {
+fn windows_pods_reject_linux_fields() {
     let context = json!({"privileged": false});
-    spec(
+    check_spec(
         json!({"os": {"name": "windows"}, "hostUsers": true, "hostPID": false,
             "containers": [{"name": "a", "image": "x", "securityContext": context}]}),
         expect![[r#"
@@ -471,20 +471,20 @@ fn windows_knows_no_switches_of_linux() {
     );
 }
 
-fn changed(change: impl FnOnce(&mut Value), expected: Expect) {
+fn check_update(change: impl FnOnce(&mut Value), expected: Expect) {
     let old = created(pod());
     let mut new = old.clone();
     change(&mut new);
-    rules().prepare_for_update(&mut new, &old);
-    expected.assert_eq(&text(&rules().validate_update(&new, &old)));
+    pod_strategy().prepare_for_update(&mut new, &old);
+    expected.assert_eq(&render(&pod_strategy().validate_update(&new, &old)));
 }
 
 #[test]
-fn updates() {
-    changed(|pod| pod["spec"]["containers"][0]["image"] = "nginx:2".into(), expect![""]);
-    changed(|pod| pod["metadata"]["labels"] = json!({"a": "b"}), expect![""]);
-    changed(|pod| pod["spec"]["tolerations"] = json!([{"key": "k", "operator": "Exists"}]), expect![""]);
-    changed(
+fn validates_updates() {
+    check_update(|pod| pod["spec"]["containers"][0]["image"] = "nginx:2".into(), expect![""]);
+    check_update(|pod| pod["metadata"]["labels"] = json!({"a": "b"}), expect![""]);
+    check_update(|pod| pod["spec"]["tolerations"] = json!([{"key": "k", "operator": "Exists"}]), expect![""]);
+    check_update(
         |pod| pod["spec"]["hostname"] = "x".into(),
         expect![[r#"
             spec: Forbidden: pod updates may not change fields other than `spec.containers[*].image`,`spec.initContainers[*].image`,`spec.activeDeadlineSeconds`,`spec.tolerations` (only additions to existing tolerations),`spec.terminationGracePeriodSeconds` (allow it to be set to 1 if it was previously negative)
@@ -500,7 +500,7 @@ fn updates() {
 
         "#]],
     );
-    changed(
+    check_update(
         |pod| pod["spec"]["containers"] = json!([]),
         expect![[r#"
         spec.containers: Required value
@@ -510,12 +510,12 @@ fn updates() {
     let old = created(pod());
     let mut new = old.clone();
     new["spec"]["containers"][0]["image"] = "nginx:2".into();
-    rules().count_generation(&mut new, &old);
+    pod_strategy().count_generation(&mut new, &old);
     assert_eq!(new["metadata"]["generation"], 2);
 }
 
 #[test]
-fn statuses() {
+fn validates_status_updates() {
     let mut old = created(pod());
     old["spec"]["restartPolicy"] = "Never".into();
     old["status"]["containerStatuses"] = json!([{"name": "a", "state": {"terminated": {"exitCode": 0}}}]);
@@ -524,7 +524,7 @@ fn statuses() {
     new["metadata"]["labels"] = json!({"kept": "yes"});
     new["metadata"]["ownerReferences"] = json!([{"uid": "x"}]);
     new["status"] = json!({"phase": "Running", "containerStatuses": [{"name": "a", "state": {"running": {}}}]});
-    rules().prepare_for_status_update(&mut new, &old);
+    pod_strategy().prepare_for_status_update(&mut new, &old);
     assert_eq!(new["spec"], old["spec"]);
     assert_eq!(new["metadata"]["labels"]["kept"], "yes");
     assert!(new["metadata"].get("ownerReferences").is_none());
@@ -532,25 +532,25 @@ fn statuses() {
     expect![[r#"
         status.containerStatuses[0].state: Forbidden: may not be transitioned to non-terminated state
     "#]]
-    .assert_eq(&text(&rules().validate_status_update(&new, &old)));
+    .assert_eq(&render(&pod_strategy().validate_status_update(&new, &old)));
 }
 
 #[test]
-fn annotations_are_checked_with_the_status() {
+fn status_updates_validate_annotations() {
     let old = created(pod());
     let mut new = old.clone();
     new["metadata"]["annotations"] = json!({"controller.kubernetes.io/pod-deletion-cost": "x"});
     expect![[r#"
         metadata.annotations[controller.kubernetes.io/pod-deletion-cost]: Invalid value: "x": must be a 32bit integer
     "#]]
-    .assert_eq(&text(&rules().validate_status_update(&new, &old)));
+    .assert_eq(&render(&pod_strategy().validate_status_update(&new, &old)));
     let mut more = new.clone();
     more["metadata"]["annotations"]["example.com/a"] = "b".into();
-    assert_eq!(text(&rules().validate_status_update(&more, &new)), "", "what is there may stay");
+    assert_eq!(render(&pod_strategy().validate_status_update(&more, &new)), "", "existing errors are ignored");
 }
 
 #[test]
-fn reports_of_containers() {
+fn validates_container_users_and_devices() {
     let mut old = pod();
     old["spec"]["containers"][0]["resources"] = json!({"limits": {"example.com/x": "1"}});
     let old = created(old);
@@ -572,20 +572,20 @@ fn reports_of_containers() {
         status.containerStatuses[0].allocatedResourcesStatus[1].name: Invalid value: "claim:a/b": must match one of the container's resource claims in a format 'claim:<claimName>/<request>' or 'claim:<claimName>' if request is empty
         status.ephemeralContainerStatuses[0].allocatedResourcesStatus: Forbidden: must not be specified in container status
     "#]]
-    .assert_eq(&text(&rules().validate_status_update(&new, &old)));
+    .assert_eq(&render(&pod_strategy().validate_status_update(&new, &old)));
 }
 
 #[test]
-fn resizes() {
+fn validates_resizes() {
     let mut old = pod();
     old["spec"]["containers"][0]["resources"] = json!({"requests": {"cpu": "1"}});
     let old = created(old);
     let mut new = old.clone();
     new["spec"]["containers"][0]["resources"]["requests"]["cpu"] = "2".into();
     new["spec"]["hostname"] = "ignored".into();
-    rules().prepare_for_subresource_update("resize", &mut new, &old);
-    rules().count_generation(&mut new, &old);
-    assert_eq!(text(&rules().validate_subresource_update("resize", &new, &old)), "");
+    pod_strategy().prepare_for_subresource_update("resize", &mut new, &old);
+    pod_strategy().count_generation(&mut new, &old);
+    assert_eq!(render(&pod_strategy().validate_subresource_update("resize", &new, &old)), "");
     assert_eq!(new["metadata"]["generation"], 2);
     assert!(new["spec"].get("hostname").is_none());
     new["spec"]["containers"][0]["resources"] = json!({});
@@ -593,13 +593,13 @@ fn resizes() {
         spec: Invalid value: "Burstable": Pod QOS Class may not change as a result of resizing
         spec.containers[0].resources.requests: Forbidden: resource requests cannot be removed
     "#]]
-    .assert_eq(&text(&rules().validate_subresource_update("resize", &new, &old)));
+    .assert_eq(&render(&pod_strategy().validate_subresource_update("resize", &new, &old)));
     let resized = |change: &dyn Fn(&mut Value), expected: Expect| {
         let mut new = old.clone();
         change(&mut new["spec"]);
-        rules().default(&mut new);
-        rules().prepare_for_subresource_update("resize", &mut new, &old);
-        expected.assert_eq(&text(&rules().validate_subresource_update("resize", &new, &old)));
+        pod_strategy().default(&mut new);
+        pod_strategy().prepare_for_subresource_update("resize", &mut new, &old);
+        expected.assert_eq(&render(&pod_strategy().validate_subresource_update("resize", &new, &old)));
     };
     resized(&|spec| spec["resources"] = json!({"requests": {"cpu": "2"}}), expect![""]);
     resized(
@@ -611,15 +611,15 @@ fn resizes() {
             spec: Forbidden: only cpu and memory resources are mutable at pod-level
         "#]],
     );
-    let mut claiming = old.clone();
-    claiming["spec"]["resourceClaims"] = json!([{"name": "a", "resourceClaimName": "b"}]);
-    claiming["spec"]["containers"][0]["resources"]["claims"] = json!([{"name": "a"}]);
-    let mut new = claiming.clone();
+    let mut with_claims = old.clone();
+    with_claims["spec"]["resourceClaims"] = json!([{"name": "a", "resourceClaimName": "b"}]);
+    with_claims["spec"]["containers"][0]["resources"]["claims"] = json!([{"name": "a"}]);
+    let mut new = with_claims.clone();
     new["spec"]["containers"][0]["resources"]["requests"]["cpu"] = "2".into();
     expect![[r#"
         spec: Forbidden: only cpu and memory resources are mutable
     "#]]
-    .assert_eq(&text(&rules().validate_subresource_update("resize", &new, &claiming)));
+    .assert_eq(&render(&pod_strategy().validate_subresource_update("resize", &new, &with_claims)));
     resized(
         &|spec| spec["containers"][0]["name"] = "b".into(),
         expect![[r#"
@@ -632,20 +632,24 @@ fn resizes() {
             spec.initContainers: Forbidden: initContainers may not be added or removed on resize
         "#]],
     );
-    let mut loose = old.clone();
-    loose["spec"]["nodeSelector"] = json!({"a": "-"});
-    let mut new = loose.clone();
+    let mut invalid = old.clone();
+    invalid["spec"]["nodeSelector"] = json!({"a": "-"});
+    let mut new = invalid.clone();
     new["spec"]["containers"][0]["resources"]["requests"]["cpu"] = "2".into();
-    assert_eq!(text(&rules().validate_subresource_update("resize", &new, &loose)), "", "what is there may stay");
+    assert_eq!(
+        render(&pod_strategy().validate_subresource_update("resize", &new, &invalid)),
+        "",
+        "existing errors are ignored"
+    );
     new["spec"]["hostname"] = "x".into();
     expect![[r#"
         spec: Forbidden: only cpu and memory resources are mutable
     "#]]
-    .assert_eq(&text(&rules().validate_subresource_update("resize", &new, &loose)));
+    .assert_eq(&render(&pod_strategy().validate_subresource_update("resize", &new, &invalid)));
 }
 
 #[test]
-fn warnings() {
+fn warns_on_create() {
     let mut pod = pod();
     pod["metadata"]["name"] = "a.b".into();
     pod["spec"] = json!({
@@ -676,19 +680,19 @@ fn warnings() {
         spec.containers[0].ports[1]: duplicate port name "p" with spec.containers[0].ports[0], services and probes that select ports by name will use spec.containers[0].ports[0]
         spec.hostAliases[0].ip: non-standard IP address "010.0.0.1" is invalid: use "10.0.0.1"
     "#]]
-    .assert_eq(&rules().warnings_on_create(&pod).iter().map(|text| format!("{text}\n")).collect::<String>());
+    .assert_eq(&pod_strategy().warnings_on_create(&pod).iter().map(|text| format!("{text}\n")).collect::<String>());
 }
 
 #[test]
-fn no_more_is_said_than_anyone_reads() {
+fn limits_the_number_of_warnings_and_errors() {
     let mut pod = pod();
     let files = vec![json!({"key": "k", "path": "a"}); 1000];
     pod["spec"]["volumes"] = json!([{"name": "c", "configMap": {"name": "c", "items": files}}]);
     pod["spec"]["containers"][0]["ports"] = vec![json!({"containerPort": 80}); 1000].into();
-    assert!(rules().warnings_on_create(&pod).len() < 2000);
+    assert!(pod_strategy().warnings_on_create(&pod).len() < 2000);
     let claims: Vec<Value> = (0..100).map(|index| json!({"name": format!("c{index}")})).collect();
     pod["spec"]["containers"][0]["resources"] = json!({"claims": claims});
-    assert_eq!(rules().validate_create(&created(pod)).len(), 20);
+    assert_eq!(pod_strategy().validate_create(&created(pod)).len(), 20);
 }
 
 /// Names are client-supplied and can be arbitrarily long.
@@ -696,17 +700,17 @@ fn no_more_is_said_than_anyone_reads() {
 fn long_names_are_not_repeated_for_each_item() {
     const BYTES_MAX: usize = 2_000_000;
     let long = "x".repeat(100_000);
-    let said = |pod: Value| text(&rules().validate_create(&created(pod))).len();
+    let error_bytes = |pod: Value| render(&pod_strategy().validate_create(&created(pod))).len();
     let projected = |items: Vec<Value>| {
         let mut pod = pod();
         let source = json!({"configMap": {"name": long, "items": items}});
         pod["spec"]["volumes"] = json!([{"name": "v", "projected": {"sources": [source]}}]);
         pod
     };
-    assert!(said(projected(vec![json!({"key": "k", "path": "a"}); 50])) < BYTES_MAX);
+    assert!(error_bytes(projected(vec![json!({"key": "k", "path": "a"}); 50])) < BYTES_MAX);
     let mut paths = vec![json!({"key": "k", "path": "a"}); 50];
     paths[0]["path"] = format!("a/{long}").into();
-    assert!(rules().warnings_on_create(&projected(paths)).iter().map(String::len).sum::<usize>() < BYTES_MAX);
+    assert!(pod_strategy().warnings_on_create(&projected(paths)).iter().map(String::len).sum::<usize>() < BYTES_MAX);
 
     let owner = |uid: usize| {
         let name = if uid == 0 { long.as_str() } else { "b" };
@@ -714,14 +718,14 @@ fn long_names_are_not_repeated_for_each_item() {
     };
     let mut owned = pod();
     owned["metadata"]["ownerReferences"] = (0..50).map(owner).collect();
-    assert!(said(owned) < BYTES_MAX);
+    assert!(error_bytes(owned) < BYTES_MAX);
 
     let claim = json!({"spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1"}}}});
     let volume = |number: usize| json!({"name": format!("v{number}"), "ephemeral": {"volumeClaimTemplate": claim}});
     let mut named = pod();
     named["metadata"]["name"] = long.as_str().into();
     named["spec"]["volumes"] = (0..50).map(volume).collect();
-    assert!(said(named) < BYTES_MAX);
+    assert!(error_bytes(named) < BYTES_MAX);
 
     let mut spread = pod();
     spread["metadata"]["labels"] = json!({"a": long});
@@ -731,11 +735,11 @@ fn long_names_are_not_repeated_for_each_item() {
 }
 
 #[test]
-fn sources_of_old_plugins() {
+fn validates_legacy_volume_sources() {
     let volume = |source: Value, expected: Expect| {
         let mut volume = json!({"name": "v"});
         volume.as_object_mut().expect("fields").extend(source.as_object().expect("fields").clone());
-        spec(json!({"volumes": [volume]}), expected);
+        check_spec(json!({"volumes": [volume]}), expected);
     };
     volume(
         json!({"iscsi": {"targetPortal": "p", "iqn": "abc", "lun": 300}}),

@@ -7,15 +7,17 @@ use coracle_json::json;
 
 use super::{Request, TolerationSeconds, list, push};
 
-pub(super) fn mutate(request: &Request<'_>, pod: &mut Value, times: TolerationSeconds) {
-    let taints =
-        [("node.kubernetes.io/not-ready", times.not_ready), ("node.kubernetes.io/unreachable", times.unreachable)];
-    if !request.is("", "pods") || !request.writes() {
+pub(super) fn mutate(request: &Request<'_>, pod: &mut Value, defaults: TolerationSeconds) {
+    let taints = [
+        ("node.kubernetes.io/not-ready", defaults.not_ready),
+        ("node.kubernetes.io/unreachable", defaults.unreachable),
+    ];
+    if !request.is("", "pods") || !request.is_write() {
         return;
     }
     let tolerates = |pod: &Value, taint: &str| {
-        list(pod, &["spec", "tolerations"]).any(|own| {
-            let (key, effect) = (own.str_at(&["key"]), own.str_at(&["effect"]));
+        list(pod, &["spec", "tolerations"]).any(|toleration| {
+            let (key, effect) = (toleration.str_at(&["key"]), toleration.str_at(&["effect"]));
             (key == taint || key.is_empty()) && matches!(effect, "" | "NoExecute")
         })
     };

@@ -18,25 +18,25 @@ fn is_extended(name: &str) -> bool {
 }
 
 pub(super) fn mutate(request: &Request<'_>, pod: &mut Value) {
-    if !request.is("", "pods") || !request.writes() {
+    if !request.is("", "pods") || !request.is_write() {
         return;
     }
-    let mut asked: BTreeSet<String> = BTreeSet::new();
+    let mut requested: BTreeSet<String> = BTreeSet::new();
     for container in ["containers", "initContainers"].into_iter().flat_map(|kind| list(pod, &["spec", kind])) {
         let requests = container.at(&["resources", "requests"]).and_then(Value::as_object);
-        asked.extend(requests.into_iter().flat_map(|all| all.keys()).filter(|name| is_extended(name)).cloned());
+        requested.extend(requests.into_iter().flat_map(|all| all.keys()).filter(|name| is_extended(name)).cloned());
     }
     let Some(spec) = pod.get_mut("spec") else { return };
-    for key in asked {
+    for key in requested {
         let toleration = json!({"key": key, "operator": "Exists", "effect": "NoSchedule"});
-        let same = |own: &&mut Value| {
+        let is_same = |existing: &&mut Value| {
             ["key", "operator", "effect", "value"]
                 .iter()
-                .all(|field| own.str_at(&[field]) == toleration.str_at(&[field]))
+                .all(|field| existing.str_at(&[field]) == toleration.str_at(&[field]))
         };
         let all = spec.get_mut("tolerations").and_then(Value::as_array_mut);
-        match all.into_iter().flatten().find(same) {
-            Some(own) => *own = toleration,
+        match all.into_iter().flatten().find(is_same) {
+            Some(existing) => *existing = toleration,
             None => push(spec, "tolerations", toleration),
         }
     }
@@ -46,18 +46,19 @@ pub(super) fn mutate(request: &Request<'_>, pod: &mut Value) {
 mod tests {
     use coracle_json::json;
 
-    use super::super::testing::{Cluster, Write, with};
+    use super::super::testing::{Cluster, Write, enabling};
     use super::*;
 
     #[test]
-    fn pods_tolerate_the_taints_of_their_devices() {
-        let on = with(&["ExtendedResourceToleration"]);
+    fn adds_tolerations_for_extended_resources() {
+        let settings = enabling(&["ExtendedResourceToleration"]);
         let pod = json!({"metadata": {"name": "p", "namespace": "n"}, "spec": {
             "tolerations": [{"key": "example.com/b", "operator": "Exists", "effect": "NoSchedule", "tolerationSeconds": 5}],
             "containers": [{"name": "c", "resources": {"requests": {"cpu": "1", "example.com/b": "1", "example.com/a": "1"}}}]}});
-        let (made, _) = Write::create("", "pods").run_with(&Cluster::with(&[]), &pod, &on).expect("admitted");
-        let keys = list(&made, &["spec", "tolerations"]).filter(|own| own.get("tolerationSeconds").is_none());
-        let keys: Vec<&str> = keys.map(|own| own.str_at(&["key"])).collect();
+        let (admitted, _) = Write::create("", "pods").run_with(&Cluster::with(&[]), &pod, &settings).expect("admitted");
+        let keys =
+            list(&admitted, &["spec", "tolerations"]).filter(|existing| existing.get("tolerationSeconds").is_none());
+        let keys: Vec<&str> = keys.map(|existing| existing.str_at(&["key"])).collect();
         assert_eq!(keys, ["example.com/b", "example.com/a"]);
     }
 }

@@ -17,9 +17,9 @@ fn applies(request: &Request<'_>, pod: &Value) -> bool {
         let all = CONTAINERS.into_iter().flat_map(|kind| list(pod, &["spec", kind]));
         all.map(|container| container.str_at(&["image"]).to_owned()).collect()
     };
-    let kept =
+    let no_new_images =
         request.operation == Operation::Update && request.old.is_some_and(|old| images(pod).is_subset(&images(old)));
-    request.is("", "pods") && request.writes() && !kept
+    request.is("", "pods") && request.is_write() && !no_new_images
 }
 
 pub(super) fn mutate(request: &Request<'_>, pod: &mut Value) {
@@ -63,27 +63,28 @@ pub(super) fn validate(request: &Request<'_>, pod: &Value) -> Result<(), Status>
         }
     }
     // Upstream returns a plain aggregate error, which becomes a 500.
-    aggregate(&errors).map_or(Ok(()), |why| Err(Status::failure(500, "", why)))
+    aggregate(&errors).map_or(Ok(()), |message| Err(Status::failure(500, "", message)))
 }
 
 #[cfg(test)]
 mod tests {
     use coracle_json::json;
 
-    use super::super::testing::{Cluster, Write, with};
+    use super::super::testing::{Cluster, Write, enabling};
     use super::*;
 
     #[test]
-    fn every_image_is_pulled() {
-        let on = with(&["AlwaysPullImages"]);
+    fn forces_pull_policy_always() {
+        let settings = enabling(&["AlwaysPullImages"]);
         let pod = |image: &str, policy: &str| {
             let container = json!({"name": "c", "image": image, "imagePullPolicy": policy});
             json!({"metadata": {"name": "p", "namespace": "n"}, "spec": {"containers": [container], "initContainers": [container],
                 "volumes": [{"name": "v", "image": {"pullPolicy": policy}}]}})
         };
         let cluster = Cluster::with(&[]);
-        let (made, _) = Write::create("", "pods").run_with(&cluster, &pod("a", "Never"), &on).expect("admitted");
-        let of = |pod: &Value| {
+        let (admitted, _) =
+            Write::create("", "pods").run_with(&cluster, &pod("a", "Never"), &settings).expect("admitted");
+        let policies = |pod: &Value| {
             let at = |path: &str| pod.pointer(path).and_then(Value::as_str).unwrap_or_default().to_owned();
             [
                 at("/spec/containers/0/imagePullPolicy"),
@@ -91,16 +92,22 @@ mod tests {
                 at("/spec/volumes/0/image/pullPolicy"),
             ]
         };
-        assert_eq!(of(&made), ["Always"; 3]);
+        assert_eq!(policies(&admitted), ["Always"; 3]);
         // A pod created before the plugin was enabled keeps its policy until an image changes.
         let update = Write::update("", "pods", pod("a", "Never"));
-        assert_eq!(of(&update.run_with(&cluster, &pod("a", "Never"), &on).expect("admitted").0), ["Never"; 3]);
-        assert_eq!(of(&update.run_with(&cluster, &pod("b", "Never"), &on).expect("admitted").0), ["Always"; 3]);
-        let create = Write::create("", "pods");
-        let late = pod("a", "Never");
-        let refused = validate(&create.request(&late), &late).expect_err("changed after the plugin had its say");
         assert_eq!(
-            refused.message,
+            policies(&update.run_with(&cluster, &pod("a", "Never"), &settings).expect("admitted").0),
+            ["Never"; 3]
+        );
+        assert_eq!(
+            policies(&update.run_with(&cluster, &pod("b", "Never"), &settings).expect("admitted").0),
+            ["Always"; 3]
+        );
+        let create = Write::create("", "pods");
+        let unmutated = pod("a", "Never");
+        let rejected = validate(&create.request(&unmutated), &unmutated).expect_err("policy changed after mutation");
+        assert_eq!(
+            rejected.message,
             r#"[pods "p" is forbidden: spec.initContainers[0].imagePullPolicy: Unsupported value: "Never": supported values: "Always", pods "p" is forbidden: spec.containers[0].imagePullPolicy: Unsupported value: "Never": supported values: "Always", pods "p" is forbidden: spec.volumes[0].image.pullPolicy: Unsupported value: "Never": supported values: "Always"]"#
         );
     }

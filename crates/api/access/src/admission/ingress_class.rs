@@ -8,11 +8,12 @@ use super::{Lookup, Request, annotation, set};
 use coracle_api_meta::object::ObjectExt;
 
 const DEFAULT: &str = "ingressclass.kubernetes.io/is-default-class";
-const OLD_CLASS: &str = "kubernetes.io/ingress.class";
+const CLASS_ANNOTATION: &str = "kubernetes.io/ingress.class";
 
 pub(super) fn mutate(request: &Request<'_>, ingress: &mut Value, lookup: &dyn Lookup) {
-    let named = ingress.at(&["spec", "ingressClassName"]).is_some_and(|name| !name.is_null());
-    if !request.is_new("networking.k8s.io", "ingresses") || named || annotation(ingress, OLD_CLASS).is_some() {
+    let has_class = ingress.at(&["spec", "ingressClassName"]).is_some_and(|name| !name.is_null());
+    if !request.is_new("networking.k8s.io", "ingresses") || has_class || annotation(ingress, CLASS_ANNOTATION).is_some()
+    {
         return;
     }
     let mut classes = lookup.all("networking.k8s.io", "ingressclasses", "");

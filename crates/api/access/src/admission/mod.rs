@@ -6,7 +6,6 @@
 //! [`quota`] is separate, because it runs last and its result must be stored. [`webhook`] matches webhooks and builds
 //! their reviews; the API server calls them.
 
-mod amounts;
 mod default_toleration_seconds;
 mod extended_resources;
 mod image_pulls;
@@ -17,6 +16,7 @@ mod node_declared_features;
 mod node_restriction;
 mod node_selector;
 mod node_taint;
+mod optional;
 mod owner_references;
 mod plugins;
 mod pod_resize;
@@ -25,7 +25,7 @@ pub mod pod_security;
 mod pod_topology_labels;
 mod priority;
 pub mod quota;
-mod refusals;
+mod resource_list;
 mod runtime_class;
 mod service_account;
 mod storage;
@@ -42,8 +42,8 @@ pub use node_restriction::api_reference;
 pub use plugins::{Plugin, Settings, TolerationSeconds, Tolerations};
 pub use toleration_restriction::is_toleration;
 
-use amounts::Amounts;
-use pod_resources::{PodAmounts, pod_limits, pod_requests};
+use pod_resources::{TotalMode, pod_limits, pod_requests};
+use resource_list::ResourceList;
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -55,6 +55,7 @@ use crate::Attributes;
 
 pub(crate) const MIRROR_POD: &str = "kubernetes.io/config.mirror";
 
+/// The operation of a request under admission.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Operation {
     Create,
@@ -115,15 +116,15 @@ impl Request<'_> {
         self.operation == Operation::Create && self.is(group, plural)
     }
 
-    fn writes(&self) -> bool {
+    fn is_write(&self) -> bool {
         matches!(self.operation, Operation::Create | Operation::Update)
     }
 
     /// Returns a Forbidden status for this request. Source: `admission.NewForbidden`.
     #[must_use]
-    pub fn forbidden(&self, why: &str) -> Status {
+    pub fn forbidden(&self, reason: &str) -> Status {
         let name = [self.name, self.generate_name].into_iter().find(|name| !name.is_empty());
-        Status::forbidden(self.gvr, name.unwrap_or("Unknown"), why)
+        Status::forbidden(self.gvr, name.unwrap_or("Unknown"), reason)
     }
 }
 
@@ -162,7 +163,7 @@ pub fn mutate(
     for plugin in settings.plugins() {
         match plugin {
             Plugin::NamespaceLifecycle => namespace_lifecycle::admit(request, lookup)?,
-            Plugin::NamespaceExists => refusals::namespace_exists(request, lookup)?,
+            Plugin::NamespaceExists => optional::namespace_exists(request, lookup)?,
             Plugin::LimitRanger => limit_ranger::mutate(request, object, lookup),
             Plugin::ServiceAccount => service_account::mutate(request, object, lookup)?,
             Plugin::NodeRestriction => node_restriction::admit(request, object, lookup)?,
@@ -193,20 +194,20 @@ pub fn validate(
     object: &Value,
     lookup: &dyn Lookup,
     settings: &Settings,
-    notes: &mut Notes,
+    output: &mut Notes,
 ) -> Result<(), Status> {
     let deletes = request.operation == Operation::Delete;
     for plugin in settings.plugins() {
         match plugin {
             Plugin::NamespaceLifecycle => namespace_lifecycle::protect(request)?,
-            Plugin::NamespaceExists if deletes => refusals::namespace_exists(request, lookup)?,
-            Plugin::LimitPodHardAntiAffinityTopology => refusals::anti_affinity(request, object)?,
+            Plugin::NamespaceExists if deletes => optional::namespace_exists(request, lookup)?,
+            Plugin::LimitPodHardAntiAffinityTopology => optional::anti_affinity(request, object)?,
             Plugin::LimitRanger => limit_ranger::validate(request, object, lookup)?,
             Plugin::ServiceAccount => service_account::validate(request, object, lookup)?,
             Plugin::NodeRestriction if deletes => node_restriction::admit(request, object, lookup)?,
             Plugin::AlwaysPullImages => image_pulls::validate(request, object)?,
             Plugin::PodSecurity => {
-                pod_security::validate(request, object, lookup, &settings.pod_security, notes)?;
+                pod_security::validate(request, object, lookup, &settings.pod_security, output)?;
             }
             Plugin::PodNodeSelector => node_selector::validate(request, object, lookup, settings)?,
             Plugin::Priority => priority::validate(request, object, lookup)?,
@@ -214,7 +215,7 @@ pub fn validate(
             Plugin::OwnerReferencesPermissionEnforcement => owner_references::validate(request, object, lookup)?,
             Plugin::PersistentVolumeClaimResize => storage::validate_resize(request, object, lookup)?,
             Plugin::RuntimeClass => runtime_class::validate(request, object, lookup)?,
-            Plugin::DenyServiceExternalIPs => refusals::external_ips(request, object)?,
+            Plugin::DenyServiceExternalIPs => optional::external_ips(request, object)?,
             Plugin::NodeDeclaredFeatureValidator => node_declared_features::validate(request, object, lookup)?,
             Plugin::PodResizeValidator => pod_resize::validate(request, object, lookup)?,
             _ => {}
@@ -232,22 +233,22 @@ fn annotation<'a>(object: &'a Value, key: &str) -> Option<&'a str> {
 }
 
 /// Returns the object in `field`, inserting an empty one if it is missing. Returns `None` if `object` is not an object.
-fn fields<'a>(object: &'a mut Value, field: &str) -> Option<&'a mut Map> {
-    let place = object.as_object_mut()?.entry(field).or_insert_with(|| Value::Object(Map::new()));
-    if place.is_null() {
-        *place = Value::Object(Map::new());
+fn ensure_object<'a>(object: &'a mut Value, field: &str) -> Option<&'a mut Map> {
+    let slot = object.as_object_mut()?.entry(field).or_insert_with(|| Value::Object(Map::new()));
+    if slot.is_null() {
+        *slot = Value::Object(Map::new());
     }
-    place.as_object_mut()
+    slot.as_object_mut()
 }
 
 /// Appends to the list in `field`, creating the list if it is missing.
 fn push(object: &mut Value, field: &str, item: Value) {
     let Some(owner) = object.as_object_mut() else { return };
-    let place = owner.entry(field).or_insert_with(|| Value::Array(Vec::new()));
-    if place.is_null() {
-        *place = Value::Array(Vec::new());
+    let slot = owner.entry(field).or_insert_with(|| Value::Array(Vec::new()));
+    if slot.is_null() {
+        *slot = Value::Array(Vec::new());
     }
-    if let Some(items) = place.as_array_mut() {
+    if let Some(items) = slot.as_array_mut() {
         items.push(item);
     }
 }
@@ -264,7 +265,7 @@ fn aggregate(errors: &[String]) -> Option<String> {
     let unique: Vec<&str> = errors.iter().map(String::as_str).filter(|error| seen.insert(*error)).collect();
     match unique.as_slice() {
         [] => None,
-        [one] => Some((*one).to_owned()),
+        [single] => Some((*single).to_owned()),
         many => Some(format!("[{}]", many.join(", "))),
     }
 }

@@ -22,8 +22,8 @@ pub fn admit(request: &Request<'_>, lookup: &dyn Lookup) -> Result<(), Status> {
     if found.meta_str("deletionTimestamp").is_empty() && found.str_at(&["status", "phase"]) != "Terminating" {
         return Ok(());
     }
-    let why = format!("unable to create new content in namespace {namespace} because it is being terminated");
-    let mut status = request.forbidden(&why);
+    let reason = format!("unable to create new content in namespace {namespace} because it is being terminated");
+    let mut status = request.forbidden(&reason);
     if let Some(details) = &mut status.details {
         details.causes.push(Cause {
             reason: "NamespaceTerminating".to_owned(),

@@ -15,13 +15,15 @@ pub(super) fn validate(request: &Request<'_>, pod: &Value, lookup: &dyn Lookup) 
         request.operation == Operation::Update && request.is_any("", "pods") && request.subresource == "resize";
     let node_name = pod.str_at(&["spec", "nodeName"]);
     let Some(old) = request.old.filter(|_| resizes && !node_name.is_empty()) else { return Ok(()) };
-    let mut needed = needs(old, pod);
+    let mut needed = required_features(old, pod);
     if needed.is_empty() {
         return Ok(());
     }
     let node = lookup.find("", "nodes", "", node_name);
     let node = node.ok_or_else(|| request.forbidden(&format!("node {node_name:?} not found")))?;
-    needed.retain(|feature| !list(&node, &["status", "declaredFeatures"]).any(|own| own.as_str() == Some(*feature)));
+    needed.retain(|feature| {
+        !list(&node, &["status", "declaredFeatures"]).any(|declared| declared.as_str() == Some(*feature))
+    });
     if needed.is_empty() {
         return Ok(());
     }
@@ -31,7 +33,7 @@ pub(super) fn validate(request: &Request<'_>, pod: &Value, lookup: &dyn Lookup) 
 }
 
 /// Returns the kubelet features that the update needs, sorted by name.
-fn needs(old: &Value, new: &Value) -> Vec<&'static str> {
+fn required_features(old: &Value, new: &Value) -> Vec<&'static str> {
     let mut needed = Vec::new();
     if old.at(&["spec", "resources"]) != new.at(&["spec", "resources"]) {
         needed.push(POD_LEVEL);

@@ -12,9 +12,10 @@ use super::{Lookup, MIRROR_POD, Operation, Request, annotation, list};
 use crate::Attributes;
 use crate::node::{node_name, references};
 
-const LEASES: &str = "kube-node-lease";
+const LEASE_NAMESPACE: &str = "kube-node-lease";
 const RESTRICTED_LABELS: &str = "node-restriction.kubernetes.io";
-/// Labels and label prefixes that a kubelet may set on its node. Source: `k8s.io/kubelet/pkg/apis/well_known_labels.go`.
+/// Labels and label prefixes that a kubelet may set on its node.
+/// Source: `k8s.io/kubelet/pkg/apis/well_known_labels.go`.
 const KUBELET_LABELS: [&str; 11] = [
     "kubernetes.io/hostname",
     "topology.kubernetes.io/zone",
@@ -31,7 +32,7 @@ const KUBELET_LABELS: [&str; 11] = [
 const KUBELET_LABEL_PREFIXES: [&str; 2] = ["kubelet.kubernetes.io", "node.kubernetes.io"];
 
 /// A request from a kubelet, with the name of its node.
-struct Node<'a> {
+struct NodeRequest<'a> {
     request: &'a Request<'a>,
     name: &'a str,
     lookup: &'a dyn Lookup,
@@ -46,7 +47,7 @@ pub(super) fn admit(request: &Request<'_>, object: &Value, lookup: &dyn Lookup) 
         }
         return Ok(());
     };
-    let node = Node { request, name, lookup };
+    let node = NodeRequest { request, name, lookup };
     match (request.gvr.group.as_str(), request.gvr.resource.as_str()) {
         ("", "pods") => node.pod(object),
         ("", "nodes") => node.node(object),
@@ -54,19 +55,19 @@ pub(super) fn admit(request: &Request<'_>, object: &Value, lookup: &dyn Lookup) 
         ("", "serviceaccounts") => node.token(object),
         ("coordination.k8s.io", "leases") => node.lease(object),
         ("storage.k8s.io", "csinodes") => {
-            node.own(object, "can only access CSINode with the same name as the requesting node")
+            node.same_name(object, "can only access CSINode with the same name as the requesting node")
         }
         ("resource.k8s.io", "resourceslices") => node.slice(object),
         _ => Ok(()),
     }
 }
 
-impl Node<'_> {
-    fn refuse<T>(&self, why: impl AsRef<str>) -> Result<T, Status> {
-        Err(self.request.forbidden(why.as_ref()))
+impl NodeRequest<'_> {
+    fn reject<T>(&self, reason: impl AsRef<str>) -> Result<T, Status> {
+        Err(self.request.forbidden(reason.as_ref()))
     }
 
-    fn runs(&self, pod: &Value) -> bool {
+    fn is_bound_here(&self, pod: &Value) -> bool {
         pod.str_at(&["spec", "nodeName"]) == self.name
     }
 
@@ -84,12 +85,12 @@ impl Node<'_> {
                     Some(old) => Arc::new(old.clone()),
                     None => self.existing_pod(request.name)?,
                 };
-                if self.runs(&pod) {
+                if self.is_bound_here(&pod) {
                     return Ok(());
                 }
-                self.refuse(format!("node {name:?} can only delete pods with spec.nodeName set to itself"))
+                self.reject(format!("node {name:?} can only delete pods with spec.nodeName set to itself"))
             }
-            ("", operation) => self.refuse(format!(
+            ("", operation) => self.reject(format!(
                 "unexpected operation {:?}, node {name:?} can only create and delete mirror pods",
                 operation.as_str()
             )),
@@ -97,16 +98,16 @@ impl Node<'_> {
             ("eviction", Operation::Create) => {
                 let pod = if request.name.is_empty() { object.name() } else { request.name };
                 if pod.is_empty() {
-                    return self.refuse("could not determine pod from request data");
+                    return self.reject("could not determine pod from request data");
                 }
-                if self.runs(&*self.existing_pod(pod)?) {
+                if self.is_bound_here(&*self.existing_pod(pod)?) {
                     return Ok(());
                 }
-                self.refuse(format!("node {name} can only evict pods with spec.nodeName set to itself"))
+                self.reject(format!("node {name} can only evict pods with spec.nodeName set to itself"))
             }
-            ("status" | "eviction", operation) => self.refuse(format!("unexpected operation {:?}", operation.as_str())),
+            ("status" | "eviction", operation) => self.reject(format!("unexpected operation {:?}", operation.as_str())),
             (other, _) => {
-                self.refuse(format!("unexpected pod subresource {other:?}, only 'status' and 'eviction' are allowed"))
+                self.reject(format!("unexpected pod subresource {other:?}, only 'status' and 'eviction' are allowed"))
             }
         }
     }
@@ -114,21 +115,21 @@ impl Node<'_> {
     fn mirror_pod(&self, pod: &Value) -> Result<(), Status> {
         let name = self.name;
         if annotation(pod, MIRROR_POD).is_none() {
-            return self.refuse(format!(
+            return self.reject(format!(
                 "pod does not have {MIRROR_POD:?} annotation, node {name:?} can only create mirror pods"
             ));
         }
-        if !self.runs(pod) {
-            return self.refuse(format!("node {name:?} can only create pods with spec.nodeName set to itself"));
+        if !self.is_bound_here(pod) {
+            return self.reject(format!("node {name:?} can only create pods with spec.nodeName set to itself"));
         }
         let owners: Vec<&Value> = list(pod, &["metadata", "ownerReferences"]).collect();
         let [owner] = owners.as_slice() else {
             let which = if owners.is_empty() { "an owner reference" } else { "a single owner reference" };
-            return self.refuse(format!("node {name:?} can only create pods with {which} set to itself"));
+            return self.reject(format!("node {name:?} can only create pods with {which} set to itself"));
         };
         self.owner(owner)?;
         match api_reference(pod) {
-            Some(resource) => self.refuse(format!("node {name:?} can not create pods that reference {resource}")),
+            Some(resource) => self.reject(format!("node {name:?} can not create pods that reference {resource}")),
             None => Ok(()),
         }
     }
@@ -137,33 +138,33 @@ impl Node<'_> {
         let name = self.name;
         let is_true = |field: &str| owner.get(field) == Some(&Value::Bool(true));
         if (owner.api_version(), owner.kind(), owner.str_at(&["name"])) != ("v1", "Node", name) {
-            return self.refuse(format!("node {name:?} can only create pods with an owner reference set to itself"));
+            return self.reject(format!("node {name:?} can only create pods with an owner reference set to itself"));
         }
         if !is_true("controller") {
             return self
-                .refuse(format!("node {name:?} can only create pods with a controller owner reference set to itself"));
+                .reject(format!("node {name:?} can only create pods with a controller owner reference set to itself"));
         }
         if is_true("blockOwnerDeletion") {
-            return self.refuse(format!("node {name:?} must not set blockOwnerDeletion on an owner reference"));
+            return self.reject(format!("node {name:?} must not set blockOwnerDeletion on an owner reference"));
         }
         let node = self.lookup.find("", "nodes", "", name);
         let node = node.ok_or_else(|| Status::not_found(&Gvr::new("", "v1", "nodes"), name))?;
-        let (asked, uid) = (owner.str_at(&["uid"]), node.uid());
-        if asked == uid {
+        let (owner_uid, uid) = (owner.str_at(&["uid"]), node.uid());
+        if owner_uid == uid {
             return Ok(());
         }
-        self.refuse(format!("node {name} UID mismatch: expected {asked} got {uid}"))
+        self.reject(format!("node {name} UID mismatch: expected {owner_uid} got {uid}"))
     }
 
     fn pod_status(&self, pod: &Value) -> Result<(), Status> {
         let (name, old) = (self.name, self.request.old.unwrap_or(&Value::Null));
-        if !self.runs(old) {
+        if !self.is_bound_here(old) {
             return self
-                .refuse(format!("node {name:?} can only update pod status for pods with spec.nodeName set to itself"));
+                .reject(format!("node {name:?} can only update pod status for pods with spec.nodeName set to itself"));
         }
         let labels = |pod: &Value| pod.labels().filter(|labels| !labels.is_empty()).cloned();
         if labels(pod) != labels(old) {
-            return self.refuse(format!("node {name:?} cannot update labels through pod status"));
+            return self.reject(format!("node {name:?} cannot update labels through pod status"));
         }
         let claims = |pod: &Value| {
             let all = list(pod, &["status", "resourceClaimStatuses"]);
@@ -171,23 +172,23 @@ impl Node<'_> {
             all.map(pair).collect::<Vec<_>>()
         };
         if claims(pod) != claims(old) {
-            return self.refuse(format!("node {name:?} cannot update resource claim statues"));
+            return self.reject(format!("node {name:?} cannot update resource claim statues"));
         }
         let extended = |pod: &Value| pod.at(&["status", "extendedResourceClaimStatus"]).cloned();
         if extended(pod) != extended(old) {
-            return self.refuse(format!("node {name:?} cannot update extended resource claim status"));
+            return self.reject(format!("node {name:?} cannot update extended resource claim status"));
         }
         Ok(())
     }
 
     fn claim(&self, claim: &Value) -> Result<(), Status> {
         if self.request.subresource != "status" {
-            return self.refuse("may only update PVC status");
+            return self.reject("may only update PVC status");
         }
         if self.request.operation != Operation::Update {
-            return self.refuse(format!("unexpected operation {:?}", self.request.operation.as_str()));
+            return self.reject(format!("unexpected operation {:?}", self.request.operation.as_str()));
         }
-        let bare = |claim: &Value| {
+        let without_mutable_fields = |claim: &Value| {
             let mut claim = claim.clone();
             claim.remove_meta("resourceVersion");
             claim.remove_meta("managedFields");
@@ -198,10 +199,10 @@ impl Node<'_> {
             }
             claim
         };
-        if self.request.old.is_some_and(|old| bare(old) == bare(claim)) {
+        if self.request.old.is_some_and(|old| without_mutable_fields(old) == without_mutable_fields(claim)) {
             return Ok(());
         }
-        self.refuse(format!(
+        self.reject(format!(
             "node {:?} is not allowed to update fields other than status.quantity and status.conditions",
             self.name
         ))
@@ -210,7 +211,7 @@ impl Node<'_> {
     fn node(&self, node: &Value) -> Result<(), Status> {
         let (name, request) = (self.name, self.request);
         if request.name != name {
-            return self.refuse(format!("node {name:?} is not allowed to modify node {:?}", request.name));
+            return self.reject(format!("node {name:?} is not allowed to modify node {:?}", request.name));
         }
         match (request.operation, request.old) {
             (Operation::Create, _) => {
@@ -218,91 +219,91 @@ impl Node<'_> {
                 if labels.is_empty() {
                     return Ok(());
                 }
-                self.refuse(format!("node {name:?} is not allowed to set the following labels: {}", labels.join(", ")))
+                self.reject(format!("node {name:?} is not allowed to set the following labels: {}", labels.join(", ")))
             }
             (Operation::Update, Some(old)) => {
                 let items = |node: &Value, path: &[&str]| list(node, path).cloned().collect::<Vec<_>>();
                 let changed = |path: &[&str]| items(node, path) != items(old, path);
                 if changed(&["spec", "taints"]) {
-                    return self.refuse(format!("node {name:?} is not allowed to modify taints"));
+                    return self.reject(format!("node {name:?} is not allowed to modify taints"));
                 }
                 if changed(&["metadata", "ownerReferences"]) {
-                    return self.refuse(format!("node {name:?} is not allowed to modify ownerReferences"));
+                    return self.reject(format!("node {name:?} is not allowed to modify ownerReferences"));
                 }
                 let labels = forbidden_labels(node, old);
                 if labels.is_empty() {
                     return Ok(());
                 }
-                self.refuse(format!("is not allowed to modify labels: {}", labels.join(", ")))
+                self.reject(format!("is not allowed to modify labels: {}", labels.join(", ")))
             }
             _ => Ok(()),
         }
     }
 
-    fn token(&self, review: &Value) -> Result<(), Status> {
+    fn token(&self, token_request: &Value) -> Result<(), Status> {
         if self.request.operation != Operation::Create || self.request.subresource != "token" {
             return Ok(());
         }
-        let reference = review.at(&["spec", "boundObjectRef"]).unwrap_or(&Value::Null);
+        let reference = token_request.at(&["spec", "boundObjectRef"]).unwrap_or(&Value::Null);
         let (pod_name, uid) = (reference.str_at(&["name"]), reference.str_at(&["uid"]));
         if (reference.api_version(), reference.kind()) != ("v1", "Pod") || pod_name.is_empty() {
-            return self.refuse("node requested token not bound to a pod");
+            return self.reject("node requested token not bound to a pod");
         }
         if uid.is_empty() {
-            return self.refuse("node requested token with a pod binding without a uid");
+            return self.reject("node requested token with a pod binding without a uid");
         }
         let pod = self.existing_pod(pod_name)?;
         if pod.uid() != uid {
-            return self.refuse(format!(
+            return self.reject(format!(
                 "the UID in the bound object reference ({uid}) does not match the UID in record. The object might have been deleted and then recreated"
             ));
         }
-        if !self.runs(&pod) {
-            return self.refuse("node requested token bound to a pod scheduled on a different node");
+        if !self.is_bound_here(&pod) {
+            return self.reject("node requested token bound to a pod scheduled on a different node");
         }
-        self.audience(review, &pod)
+        self.audience(token_request, &pod)
     }
 
     /// A node may request only audiences that its pod's volumes use, or that it is explicitly authorized for.
-    fn audience(&self, review: &Value, pod: &Value) -> Result<(), Status> {
-        let audiences: Vec<&str> = list(review, &["spec", "audiences"]).filter_map(Value::as_str).collect();
+    fn audience(&self, token_request: &Value, pod: &Value) -> Result<(), Status> {
+        let audiences: Vec<&str> = list(token_request, &["spec", "audiences"]).filter_map(Value::as_str).collect();
         let audience = match audiences.as_slice() {
             [] => "",
-            [one] => one,
-            _ => return self.refuse("node may only request 0 or 1 audiences"),
+            [single] => single,
+            _ => return self.reject("node may only request 0 or 1 audiences"),
         };
-        let named = self.volumes_name(pod, audience);
-        if named == Ok(true) {
+        let is_used = self.volumes_use_audience(pod, audience);
+        if is_used == Ok(true) {
             return Ok(());
         }
-        if let Err(errors) = named {
-            return self.refuse(format!("error validating audience {audience:?}: {errors}"));
+        if let Err(errors) = is_used {
+            return self.reject(format!("error validating audience {audience:?}: {errors}"));
         }
-        let asked = Attributes {
+        let attributes = Attributes {
             namespace: self.request.namespace,
             name: self.request.name,
             version: "v1",
             ..Attributes::resource(self.request.user, "request-serviceaccounts-token-audience", "", audience)
         };
-        if self.lookup.allows(&asked) {
+        if self.lookup.allows(&attributes) {
             return Ok(());
         }
         let user = &self.request.user.username;
-        self.refuse(format!(
+        self.reject(format!(
             "audience {audience:?} not found in pod spec volume, {user} is not authorized to request tokens for this audience"
         ))
     }
 
     /// Returns true if a volume of the pod or its CSI driver uses the audience. Fails if a referenced object is
     /// missing.
-    fn volumes_name(&self, pod: &Value, audience: &str) -> Result<bool, String> {
+    fn volumes_use_audience(&self, pod: &Value, audience: &str) -> Result<bool, String> {
         let mut errors = Vec::new();
         for volume in list(pod, &["spec", "volumes"]) {
             let tokens = list(volume, &["projected", "sources"]).filter_map(|source| source.get("serviceAccountToken"));
             if tokens.into_iter().any(|token| token.str_at(&["audience"]) == audience) {
                 return Ok(true);
             }
-            match self.driver_names(pod, volume, audience) {
+            match self.driver_uses_audience(pod, volume, audience) {
                 Ok(true) => return Ok(true),
                 Ok(false) => {}
                 Err(error) => errors.push(error),
@@ -311,7 +312,7 @@ impl Node<'_> {
         super::aggregate(&errors).map_or(Ok(false), Err)
     }
 
-    fn driver_names(&self, pod: &Value, volume: &Value, audience: &str) -> Result<bool, String> {
+    fn driver_uses_audience(&self, pod: &Value, volume: &Value, audience: &str) -> Result<bool, String> {
         let missing = |kind: &str, name: &str| format!("{kind} {name:?} not found");
         let claim = if volume.at(&["ephemeral", "volumeClaimTemplate"]).is_some() {
             format!("{}-{}", pod.name(), volume.str_at(&["name"]))
@@ -337,27 +338,27 @@ impl Node<'_> {
     }
 
     fn lease(&self, lease: &Value) -> Result<(), Status> {
-        if self.request.namespace != LEASES {
-            return self.refuse(format!("can only access leases in the {LEASES:?} system namespace"));
+        if self.request.namespace != LEASE_NAMESPACE {
+            return self.reject(format!("can only access leases in the {LEASE_NAMESPACE:?} system namespace"));
         }
-        self.own(lease, "can only access node lease with the same name as the requesting node")
+        self.same_name(lease, "can only access node lease with the same name as the requesting node")
     }
 
     /// Requires the object to have the same name as the node.
-    fn own(&self, object: &Value, why: &str) -> Result<(), Status> {
+    fn same_name(&self, object: &Value, reason: &str) -> Result<(), Status> {
         let create = self.request.operation == Operation::Create;
         let name = if create { object.name() } else { self.request.name };
-        if name == self.name { Ok(()) } else { self.refuse(why) }
+        if name == self.name { Ok(()) } else { self.reject(reason) }
     }
 
     fn slice(&self, slice: &Value) -> Result<(), Status> {
         let on_node = |slice: &Value| slice.str_at(&["spec", "nodeName"]) == self.name;
         match self.request.operation {
             Operation::Create if !on_node(slice) => {
-                self.refuse("can only create ResourceSlice with the same NodeName as the requesting node")
+                self.reject("can only create ResourceSlice with the same NodeName as the requesting node")
             }
             Operation::Delete if !self.request.old.is_some_and(on_node) => {
-                self.refuse("can only delete ResourceSlice with the same NodeName as the requesting node")
+                self.reject("can only delete ResourceSlice with the same NodeName as the requesting node")
             }
             _ => Ok(()),
         }
@@ -370,7 +371,7 @@ impl Node<'_> {
 pub fn api_reference(pod: &Value) -> Option<&'static str> {
     let found = references(pod);
     for resource in ["serviceaccounts", "secrets", "configmaps"] {
-        if found.iter().any(|(own, _)| *own == resource) {
+        if found.iter().any(|(item, _)| *item == resource) {
             return Some(resource);
         }
     }

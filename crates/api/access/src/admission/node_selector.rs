@@ -7,7 +7,7 @@ use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{Gvr, Status, Value, names};
 
 use super::plugins::Settings;
-use super::{Lookup, Request, annotation, fields};
+use super::{Lookup, Request, annotation, ensure_object};
 
 const ANNOTATION: &str = "scheduler.alpha.kubernetes.io/node-selector";
 const CLUSTER: &str = "clusterDefaultNodeSelector";
@@ -31,13 +31,13 @@ fn parse(text: &str) -> Result<Labels, Status> {
     Ok(labels)
 }
 
-fn own(pod: &Value) -> Labels {
+fn pod_selector(pod: &Value) -> Labels {
     let all = pod.at(&["spec", "nodeSelector"]).and_then(Value::as_object).into_iter().flatten();
     all.map(|(key, value)| (key.clone(), value.as_str().unwrap_or_default().to_owned())).collect()
 }
 
 /// Returns the namespace's node selector, or the cluster default if it has no annotation.
-fn asked(request: &Request<'_>, lookup: &dyn Lookup, settings: &Settings) -> Result<Labels, Status> {
+fn namespace_selector(request: &Request<'_>, lookup: &dyn Lookup, settings: &Settings) -> Result<Labels, Status> {
     let name = request.namespace;
     let missing = || Status::not_found(&Gvr::new("", "v1", "namespaces"), name);
     let namespace = lookup.find("", "namespaces", "", name).ok_or_else(missing)?;
@@ -47,12 +47,12 @@ fn asked(request: &Request<'_>, lookup: &dyn Lookup, settings: &Settings) -> Res
     }
 }
 
-fn check(request: &Request<'_>, own: &Labels, asked: &Labels, settings: &Settings) -> Result<(), Status> {
-    if asked.iter().any(|(key, value)| own.get(key).is_some_and(|other| other != value)) {
+fn check(request: &Request<'_>, selector: &Labels, required: &Labels, settings: &Settings) -> Result<(), Status> {
+    if required.iter().any(|(key, value)| selector.get(key).is_some_and(|other| other != value)) {
         return Err(request.forbidden(CONFLICT));
     }
     let allowed = parse(settings.node_selectors.get(request.namespace).map_or("", String::as_str))?;
-    if !allowed.is_empty() && own.iter().any(|(key, value)| allowed.get(key) != Some(value)) {
+    if !allowed.is_empty() && selector.iter().any(|(key, value)| allowed.get(key) != Some(value)) {
         return Err(request.forbidden(NOT_ALLOWED));
     }
     Ok(())
@@ -67,14 +67,15 @@ pub(super) fn mutate(
     if !request.is_new("", "pods") {
         return Ok(());
     }
-    let asked = asked(request, lookup, settings)?;
-    let mut merged = asked.clone();
-    merged.extend(own(pod));
-    check(request, &merged, &asked, settings)?;
-    let missing = asked.into_iter().collect::<Vec<_>>();
-    let selector = pod.get_mut("spec").filter(|_| !missing.is_empty()).and_then(|spec| fields(spec, "nodeSelector"));
-    if let Some(selector) = selector {
-        selector.extend(missing.into_iter().map(|(key, value)| (key, value.into())));
+    let required = namespace_selector(request, lookup, settings)?;
+    let mut merged = required.clone();
+    merged.extend(pod_selector(pod));
+    check(request, &merged, &required, settings)?;
+    let missing = required.into_iter().collect::<Vec<_>>();
+    let target =
+        pod.get_mut("spec").filter(|_| !missing.is_empty()).and_then(|spec| ensure_object(spec, "nodeSelector"));
+    if let Some(target) = target {
+        target.extend(missing.into_iter().map(|(key, value)| (key, value.into())));
     }
     Ok(())
 }
@@ -88,21 +89,21 @@ pub(super) fn validate(
     if !request.is_new("", "pods") {
         return Ok(());
     }
-    check(request, &own(pod), &asked(request, lookup, settings)?, settings)
+    check(request, &pod_selector(pod), &namespace_selector(request, lookup, settings)?, settings)
 }
 
 #[cfg(test)]
 mod tests {
     use coracle_json::json;
 
-    use super::super::testing::{Cluster, Write, with};
+    use super::super::testing::{Cluster, Write, enabling};
     use super::*;
 
     /// Each case has the cluster default, the namespace's selector, its whitelist, the pod's selector and the result.
     /// Cases from upstream's `TestPodAdmission`.
     #[test]
-    fn selectors_of_namespaces_and_pods_are_one() {
-        for (cluster, namespace, allowed, own, wanted) in [
+    fn merges_namespace_and_pod_selectors() {
+        for (cluster, namespace, allowed, selector, expected) in [
             ("", None, "", json!({}), Ok(json!({}))),
             ("infra = false", None, "", json!({}), Ok(json!({"infra": "false"}))),
             ("", Some(" infra = false "), "", json!({}), Ok(json!({"infra": "false"}))),
@@ -133,18 +134,18 @@ mod tests {
             ),
             ("env=dev", None, "env=prd", json!({}), Err(NOT_ALLOWED)),
         ] {
-            let mut settings = with(&["PodNodeSelector"]);
+            let mut settings = enabling(&["PodNodeSelector"]);
             settings.node_selectors =
                 [(CLUSTER.to_owned(), cluster.to_owned()), ("n".to_owned(), allowed.to_owned())].into();
             let mut object = json!({"metadata": {"name": "n", "annotations": {}}});
             if let Some(text) = namespace {
                 object["metadata"]["annotations"][ANNOTATION] = text.into();
             }
-            let pod = json!({"metadata": {"name": "p", "namespace": "n"}, "spec": {"nodeSelector": own}});
+            let pod = json!({"metadata": {"name": "p", "namespace": "n"}, "spec": {"nodeSelector": selector}});
             let cluster = Cluster::with(&[("namespaces", object)]);
             let found = Write::create("", "pods").run_with(&cluster, &pod, &settings);
             let found = found.map(|(pod, _)| pod["spec"]["nodeSelector"].clone()).map_err(|status| status.message);
-            assert_eq!(found, wanted.map_err(|why| format!("pods \"p\" is forbidden: {why}")));
+            assert_eq!(found, expected.map_err(|reason| format!("pods \"p\" is forbidden: {reason}")));
         }
         assert_eq!(parse("a=b=c").expect_err("invalid").message, "invalid selector: a=b=c");
     }

@@ -15,9 +15,9 @@ fn blocks(reference: &Value) -> bool {
 }
 
 pub(super) fn validate(request: &Request<'_>, object: &Value, lookup: &dyn Lookup) -> Result<(), Status> {
-    let status_of_pod = request.is_any("", "pods") && request.subresource == "status";
+    let is_pod_status = request.is_any("", "pods") && request.subresource == "status";
     let old = request.old.unwrap_or(&Value::Null);
-    if !request.writes() || status_of_pod || list(object, &PATH).eq(list(old, &PATH)) {
+    if !request.is_write() || is_pod_status || list(object, &PATH).eq(list(old, &PATH)) {
         return Ok(());
     }
     let may_delete = Attributes {
@@ -30,8 +30,8 @@ pub(super) fn validate(request: &Request<'_>, object: &Value, lookup: &dyn Looku
     if request.operation != Operation::Create && !lookup.allows(&may_delete) {
         return Err(request.forbidden("cannot set an ownerRef on a resource you can't delete: , <nil>"));
     }
-    let blocked = |uid: &str| list(old, &PATH).any(|own| own.str_at(&["uid"]) == uid && blocks(own));
-    let new = list(object, &PATH).filter(|own| blocks(own) && !blocked(own.str_at(&["uid"])));
+    let blocked = |uid: &str| list(old, &PATH).any(|reference| reference.str_at(&["uid"]) == uid && blocks(reference));
+    let new = list(object, &PATH).filter(|reference| blocks(reference) && !blocked(reference.str_at(&["uid"])));
     let new: Vec<&Value> = new.collect();
     let everything = Attributes {
         version: "*",
@@ -54,7 +54,7 @@ fn may_finalize(request: &Request<'_>, reference: &Value, lookup: &dyn Lookup) -
             "cannot set blockOwnerDeletion in this case because cannot find RESTMapping for APIVersion {api_version} Kind {kind}: no matches for kind {kind:?} in version {api_version:?}"
         )));
     };
-    let asked = Attributes {
+    let attributes = Attributes {
         version: &gvr.version,
         subresource: "finalizers",
         // A namespaced owner is in the same namespace as its dependent.
@@ -62,7 +62,7 @@ fn may_finalize(request: &Request<'_>, reference: &Value, lookup: &dyn Lookup) -
         name: reference.str_at(&["name"]),
         ..Attributes::resource(request.user, "update", &gvr.group, &gvr.resource)
     };
-    if lookup.allows(&asked) {
+    if lookup.allows(&attributes) {
         return Ok(());
     }
     Err(request.forbidden(
@@ -74,43 +74,43 @@ fn may_finalize(request: &Request<'_>, reference: &Value, lookup: &dyn Lookup) -
 mod tests {
     use coracle_json::json;
 
-    use super::super::testing::{Cluster, Write, with};
+    use super::super::testing::{Cluster, Write, enabling};
     use super::*;
 
     use coracle_api_meta::UserInfo;
 
     /// Returns the admission outcome when `user` creates an object with the `new` owner references, or updates it from
     /// `old`.
-    fn answer(user: &str, old: Option<Value>, new: Value) -> String {
+    fn admit(user: &str, old: Option<Value>, new: Value) -> String {
         let object = |owners| json!({"metadata": {"name": "o", "namespace": "n", "ownerReferences": owners}});
         let write = match old {
             Some(old) => Write::update("", "configmaps", object(old)),
             None => Write::create("", "configmaps"),
         };
         let write = Write { user: UserInfo::authenticated(user, &[]), ..write };
-        let answer =
-            write.refusal_with(&Cluster::with(&[]), &object(new), &with(&["OwnerReferencesPermissionEnforcement"]));
-        answer.replace(r#"403 configmaps "o" is forbidden: "#, "")
+        let outcome =
+            write.outcome_with(&Cluster::with(&[]), &object(new), &enabling(&["OwnerReferencesPermissionEnforcement"]));
+        outcome.replace(r#"403 configmaps "o" is forbidden: "#, "")
     }
 
     #[test]
-    fn owners_are_set_by_who_may_delete() {
+    fn owner_references_need_delete_and_finalizer_permissions() {
         let owner = |kind: &str, blocks: bool| json!({"apiVersion": "v1", "kind": kind, "name": "a", "uid": "u", "blockOwnerDeletion": blocks});
-        let plain = json!([owner("Pod", false)]);
+        let non_blocking = json!([owner("Pod", false)]);
         let blocking = json!([owner("Pod", true)]);
-        assert_eq!(answer("bob", None, plain.clone()), "admitted");
-        assert_eq!(answer("bob", Some(plain.clone()), plain.clone()), "admitted");
+        assert_eq!(admit("bob", None, non_blocking.clone()), "admitted");
+        assert_eq!(admit("bob", Some(non_blocking.clone()), non_blocking.clone()), "admitted");
         assert_eq!(
-            answer("bob", Some(json!([])), plain.clone()),
+            admit("bob", Some(json!([])), non_blocking.clone()),
             "cannot set an ownerRef on a resource you can't delete: , <nil>"
         );
-        assert_eq!(answer("ann", Some(plain), blocking.clone()), "admitted");
+        assert_eq!(admit("ann", Some(non_blocking), blocking.clone()), "admitted");
         assert_eq!(
-            answer("bob", None, blocking),
+            admit("bob", None, blocking),
             "cannot set blockOwnerDeletion if an ownerReference refers to a resource you can't set finalizers on: , <nil>"
         );
         assert_eq!(
-            answer("bob", None, json!([owner("Unknown", true)])),
+            admit("bob", None, json!([owner("Unknown", true)])),
             r#"cannot set blockOwnerDeletion in this case because cannot find RESTMapping for APIVersion v1 Kind Unknown: no matches for kind "Unknown" in version "v1""#
         );
     }

@@ -9,13 +9,13 @@ use super::pod_security;
 use super::quota::Limited;
 
 macro_rules! plugins {
-    ($($name:ident: $on:literal,)*) => {
+    ($($name:ident: $enabled:literal,)*) => {
         /// An admission plugin, named as upstream.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
         pub enum Plugin { $($name,)* }
 
         /// All plugins in execution order, with their names and whether they are enabled by default.
-        const ALL: &[(Plugin, &str, bool)] = &[$((Plugin::$name, stringify!($name), $on),)*];
+        const ALL: &[(Plugin, &str, bool)] = &[$((Plugin::$name, stringify!($name), $enabled),)*];
     };
 }
 
@@ -61,12 +61,13 @@ plugins! {
 }
 
 /// Upstream plugins for features that are disabled here. Their names are accepted and have no effect.
-const IDLE: [&str; 4] = ["PodGroupProtection", "ClusterTrustBundleAttest", "PodGroupWorkloadExists", "JobValidation"];
+const NO_OP_PLUGINS: [&str; 4] =
+    ["PodGroupProtection", "ClusterTrustBundleAttest", "PodGroupWorkloadExists", "JobValidation"];
 
 impl Plugin {
     #[must_use]
     pub fn find(name: &str) -> Option<Self> {
-        ALL.iter().find(|(_, own, _)| *own == name).map(|(plugin, _, _)| *plugin)
+        ALL.iter().find(|(_, item, _)| *item == name).map(|(plugin, _, _)| *plugin)
     }
 
     #[must_use]
@@ -93,7 +94,7 @@ pub struct Tolerations {
 /// The enabled plugins and their configuration.
 #[derive(Debug, Clone)]
 pub struct Settings {
-    on: Vec<Plugin>,
+    enabled: Vec<Plugin>,
     pub toleration_seconds: TolerationSeconds,
     pub pod_security: pod_security::Settings,
     /// PodNodeSelector: selectors by namespace. The key `clusterDefaultNodeSelector` applies to namespaces without an
@@ -107,7 +108,7 @@ pub struct Settings {
 impl Default for Settings {
     fn default() -> Self {
         Self {
-            on: ALL.iter().filter(|(_, _, on)| *on).map(|(plugin, _, _)| *plugin).collect(),
+            enabled: ALL.iter().filter(|(_, _, enabled)| *enabled).map(|(plugin, _, _)| *plugin).collect(),
             toleration_seconds: TolerationSeconds { not_ready: 300, unreachable: 300 },
             pod_security: pod_security::Settings::default(),
             node_selectors: BTreeMap::new(),
@@ -122,7 +123,7 @@ impl Settings {
     // RENAME: select_plugins
     pub fn choose(&mut self, enable: &[String], disable: &[String]) -> Result<(), String> {
         for (flag, names) in [("enable", enable), ("disable", disable)] {
-            let known = |name: &&String| Plugin::find(name).is_some() || IDLE.contains(&name.as_str());
+            let known = |name: &&String| Plugin::find(name).is_some() || NO_OP_PLUGINS.contains(&name.as_str());
             if let Some(name) = names.iter().find(|name| !known(name)) {
                 return Err(format!("{flag}-admission-plugins plugin {name:?} is unknown"));
             }
@@ -132,28 +133,28 @@ impl Settings {
             let both = both.join(" ");
             return Err(format!("[{both}] in enable-admission-plugins and disable-admission-plugins overlapped"));
         }
-        let has = |names: &[String], name: &str| names.iter().any(|own| own == name);
-        let wanted = |(plugin, name, _): &&(Plugin, &str, bool)| {
+        let has = |names: &[String], name: &str| names.iter().any(|item| item == name);
+        let is_selected = |(plugin, name, _): &&(Plugin, &str, bool)| {
             has(enable, name) || (self.is_on(*plugin) && !has(disable, name))
         };
-        self.on = ALL.iter().filter(wanted).map(|(plugin, _, _)| *plugin).collect();
+        self.enabled = ALL.iter().filter(is_selected).map(|(plugin, _, _)| *plugin).collect();
         Ok(())
     }
 
     #[must_use]
     // RENAME: is_enabled
     pub fn is_on(&self, plugin: Plugin) -> bool {
-        self.on.contains(&plugin)
+        self.enabled.contains(&plugin)
     }
 
     /// Returns the enabled plugins in execution order.
     pub fn plugins(&self) -> impl Iterator<Item = Plugin> + '_ {
-        self.on.iter().copied()
+        self.enabled.iter().copied()
     }
 
     /// Returns the names of all plugins and whether each is enabled by default.
     pub fn names() -> impl Iterator<Item = (&'static str, bool)> {
-        ALL.iter().map(|(_, name, on)| (*name, *on)).chain(IDLE.into_iter().map(|name| (name, true)))
+        ALL.iter().map(|(_, name, enabled)| (*name, *enabled)).chain(NO_OP_PLUGINS.into_iter().map(|name| (name, true)))
     }
 }
 
@@ -162,20 +163,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn plugins_are_chosen_by_name() {
+    fn selects_plugins_by_name() {
         let choose = |enable: &str, disable: &str| {
             let names = |text: &str| text.split_whitespace().map(str::to_owned).collect::<Vec<_>>();
             let mut settings = Settings::default();
             settings.choose(&names(enable), &names(disable)).map(|()| settings)
         };
-        let settings = choose("AlwaysPullImages JobValidation", "Priority").expect("known");
+        let settings = choose("AlwaysPullImages JobValidation", "Priority").expect("known plugins");
         assert!(settings.is_on(Plugin::AlwaysPullImages) && !settings.is_on(Plugin::Priority));
-        assert!(settings.plugins().is_sorted(), "in their order");
-        let refused = |enable, disable| choose(enable, disable).expect_err("refused");
-        assert_eq!(refused("X", ""), "enable-admission-plugins plugin \"X\" is unknown");
-        assert_eq!(refused("", "Y"), "disable-admission-plugins plugin \"Y\" is unknown");
+        assert!(settings.plugins().is_sorted(), "plugins are in execution order");
+        let rejected = |enable, disable| choose(enable, disable).expect_err("rejected");
+        assert_eq!(rejected("X", ""), "enable-admission-plugins plugin \"X\" is unknown");
+        assert_eq!(rejected("", "Y"), "disable-admission-plugins plugin \"Y\" is unknown");
         assert_eq!(
-            refused("Priority", "Priority"),
+            rejected("Priority", "Priority"),
             "[Priority] in enable-admission-plugins and disable-admission-plugins overlapped"
         );
     }

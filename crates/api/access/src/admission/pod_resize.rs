@@ -4,7 +4,7 @@
 use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{Cause, Quantity, Status, Value};
 
-use super::{Amounts, Lookup, Operation, PodAmounts, Request, pod_requests};
+use super::{Lookup, Operation, Request, ResourceList, TotalMode, pod_requests};
 
 const UNSUPPORTED_PLATFORM: &str = "UnsupportedPlatform";
 const NODE_CAPACITY: &str = "NodeCapacity";
@@ -18,29 +18,30 @@ pub(super) fn validate(request: &Request<'_>, pod: &Value, lookup: &dyn Lookup) 
     }
     let node = lookup.find("", "nodes", "", node_name);
     let node = node.ok_or_else(|| request.forbidden(&format!("node {node_name:?} not found")))?;
-    let system = node.labels().and_then(|labels| labels.get("kubernetes.io/os")).and_then(Value::as_str);
-    if let Some(system) = system.filter(|system| *system != "linux") {
-        let why = format!("pod resize is only supported on linux nodes, node {node_name:?} is {system:?}");
-        return Err(refused(request, &why, UNSUPPORTED_PLATFORM));
+    let os = node.labels().and_then(|labels| labels.get("kubernetes.io/os")).and_then(Value::as_str);
+    if let Some(os) = os.filter(|os| *os != "linux") {
+        let message = format!("pod resize is only supported on linux nodes, node {node_name:?} is {os:?}");
+        return Err(forbidden_with_cause(request, &message, UNSUPPORTED_PLATFORM));
     }
-    let (asked, room) = (pod_requests(pod, PodAmounts::Asked), Amounts::at(&node, &["status", "allocatable"]));
-    let of = |amounts: &Amounts, name: &str| amounts.get(name).copied().unwrap_or(Quantity::ZERO);
+    let (requested, allocatable) =
+        (pod_requests(pod, TotalMode::WithOverhead), ResourceList::at(&node, &["status", "allocatable"]));
+    let quantity_of = |amounts: &ResourceList, name: &str| amounts.get(name).copied().unwrap_or(Quantity::ZERO);
     let mut parts = Vec::new();
     for (name, number) in [("cpu", Quantity::milli_value as fn(&Quantity) -> i64), ("memory", Quantity::value)] {
-        let (asked, room) = (of(&asked, name), of(&room, name));
-        if asked > room {
-            parts.push(format!("{name}, requested: {}, allocatable: {}", number(&asked), number(&room)));
+        let (requested, allocatable) = (quantity_of(&requested, name), quantity_of(&allocatable, name));
+        if requested > allocatable {
+            parts.push(format!("{name}, requested: {}, allocatable: {}", number(&requested), number(&allocatable)));
         }
     }
     if parts.is_empty() {
         return Ok(());
     }
-    let why = format!("node didn't have enough allocatable resources: {}", parts.join("; "));
-    Err(refused(request, &why, NODE_CAPACITY))
+    let message = format!("node didn't have enough allocatable resources: {}", parts.join("; "));
+    Err(forbidden_with_cause(request, &message, NODE_CAPACITY))
 }
 
-fn refused(request: &Request<'_>, why: &str, reason: &str) -> Status {
-    let mut status = request.forbidden(why);
+fn forbidden_with_cause(request: &Request<'_>, message: &str, reason: &str) -> Status {
+    let mut status = request.forbidden(message);
     if let Some(details) = &mut status.details {
         details.causes.push(Cause { reason: reason.to_owned(), ..Cause::default() });
     }

@@ -5,26 +5,26 @@ use std::collections::HashMap;
 use coracle_api_meta::Value;
 use coracle_api_meta::object::ObjectExt;
 
-use super::{Amounts, list};
+use super::{ResourceList, list};
 
 /// What a pod's total includes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum PodAmounts {
+pub(super) enum TotalMode {
     /// The spec without overhead, as LimitRanger checks it.
     SpecOnly,
     /// The spec with overhead, as a resize requests it from the node.
-    Asked,
+    WithOverhead,
     /// With overhead, and with the resources in the status while a resize is in progress.
     Effective,
 }
 
 #[derive(Clone, Copy)]
-enum Side {
+enum ResourceField {
     Requests,
     Limits,
 }
 
-impl Side {
+impl ResourceField {
     fn field(self) -> &'static str {
         match self {
             Self::Requests => "requests",
@@ -34,20 +34,20 @@ impl Side {
 }
 
 #[must_use]
-pub(super) fn pod_requests(pod: &Value, how: PodAmounts) -> Amounts {
-    let mut sum = total(pod, Side::Requests, how);
-    if how != PodAmounts::SpecOnly {
-        sum.add(&Amounts::at(pod, &["spec", "overhead"]));
+pub(super) fn pod_requests(pod: &Value, mode: TotalMode) -> ResourceList {
+    let mut sum = total(pod, ResourceField::Requests, mode);
+    if mode != TotalMode::SpecOnly {
+        sum.add(&ResourceList::at(pod, &["spec", "overhead"]));
     }
     sum
 }
 
 #[must_use]
-pub(super) fn pod_limits(pod: &Value, how: PodAmounts) -> Amounts {
-    let mut sum = total(pod, Side::Limits, how);
-    if how != PodAmounts::SpecOnly {
+pub(super) fn pod_limits(pod: &Value, mode: TotalMode) -> ResourceList {
+    let mut sum = total(pod, ResourceField::Limits, mode);
+    if mode != TotalMode::SpecOnly {
         let limited = |name: &str| sum.get(name).is_some_and(|limit| !limit.is_zero());
-        let overhead = Amounts::at(pod, &["spec", "overhead"]).only(limited);
+        let overhead = ResourceList::at(pod, &["spec", "overhead"]).filter(limited);
         sum.add(&overhead);
     }
     sum
@@ -60,43 +60,43 @@ pub(super) fn is_pod_level(name: &str) -> bool {
 
 /// Returns true if the pod has pod-level requests or limits.
 pub(super) fn has_pod_level(pod: &Value) -> bool {
-    let side = |field| Amounts::at(pod, &["spec", "resources", field]);
-    side("requests").names().any(is_pod_level) || side("limits").names().any(is_pod_level)
+    let list_of = |field| ResourceList::at(pod, &["spec", "resources", field]);
+    list_of("requests").names().any(is_pod_level) || list_of("limits").names().any(is_pod_level)
 }
 
-fn total(pod: &Value, side: Side, how: PodAmounts) -> Amounts {
-    let statuses = match how {
-        PodAmounts::SpecOnly | PodAmounts::Asked => HashMap::new(),
-        PodAmounts::Effective => statuses(pod),
+fn total(pod: &Value, kind: ResourceField, mode: TotalMode) -> ResourceList {
+    let statuses = match mode {
+        TotalMode::SpecOnly | TotalMode::WithOverhead => HashMap::new(),
+        TotalMode::Effective => statuses(pod),
     };
     let infeasible = list(pod, &["status", "conditions"]).any(|condition| {
         condition.str_at(&["type"]) == "PodResizePending" && condition.str_at(&["reason"]) == "Infeasible"
     });
     let amounts = |container: &Value| {
         let status = statuses.get(container.str_at(&["name"])).copied();
-        effective(container, status.filter(|status| status.get("resources").is_some()), side, infeasible)
+        effective(container, status.filter(|status| status.get("resources").is_some()), kind, infeasible)
     };
-    let mut sum = Amounts::default();
+    let mut sum = ResourceList::default();
     for container in list(pod, &["spec", "containers"]) {
         sum.add(&amounts(container));
     }
-    let (mut restartable, mut init) = (Amounts::default(), Amounts::default());
+    let (mut restartable, mut init) = (ResourceList::default(), ResourceList::default());
     for container in list(pod, &["spec", "initContainers"]) {
         if container.str_at(&["restartPolicy"]) == "Always" {
-            let own = amounts(container);
-            sum.add(&own);
-            restartable.add(&own);
+            let resources = amounts(container);
+            sum.add(&resources);
+            restartable.add(&resources);
         } else {
-            let mut own = Amounts::at(container, &["resources", side.field()]);
-            own.add_to_known(&restartable);
-            init.raise(&own);
+            let mut resources = ResourceList::at(container, &["resources", kind.field()]);
+            resources.add_existing(&restartable);
+            init.max_with(&resources);
         }
     }
     // Sidecars only accumulate, so their peak is already part of the sum.
-    sum.raise(&init);
+    sum.max_with(&init);
     // LimitRanger ignores pod-level huge pages.
-    let counts = |name: &str| is_pod_level(name) && (how != PodAmounts::SpecOnly || !name.starts_with("hugepages-"));
-    for (name, amount) in Amounts::at(pod, &["spec", "resources", side.field()]).only(counts).iter() {
+    let counts = |name: &str| is_pod_level(name) && (mode != TotalMode::SpecOnly || !name.starts_with("hugepages-"));
+    for (name, amount) in ResourceList::at(pod, &["spec", "resources", kind.field()]).filter(counts).iter() {
         sum.set(name, *amount);
     }
     sum
@@ -104,17 +104,21 @@ fn total(pod: &Value, side: Side, how: PodAmounts) -> Amounts {
 
 fn statuses(pod: &Value) -> HashMap<&str, &Value> {
     let fields = ["containerStatuses", "initContainerStatuses"];
-    fields.into_iter().flat_map(|field| list(pod, &["status", field])).map(|one| (one.str_at(&["name"]), one)).collect()
+    fields
+        .into_iter()
+        .flat_map(|field| list(pod, &["status", field]))
+        .map(|item| (item.str_at(&["name"]), item))
+        .collect()
 }
 
 /// Source: `determineEffectiveRequests`, `determineEffectiveLimits`.
-fn effective(container: &Value, status: Option<&Value>, side: Side, infeasible: bool) -> Amounts {
-    let wanted = Amounts::at(container, &["resources", side.field()]);
-    let Some(status) = status else { return wanted };
-    let mut amounts = if infeasible { Amounts::default() } else { wanted };
-    amounts.raise(&Amounts::at(status, &["resources", side.field()]));
-    if matches!(side, Side::Requests) {
-        amounts.raise(&Amounts::at(status, &["allocatedResources"]));
+fn effective(container: &Value, status: Option<&Value>, kind: ResourceField, infeasible: bool) -> ResourceList {
+    let desired = ResourceList::at(container, &["resources", kind.field()]);
+    let Some(status) = status else { return desired };
+    let mut amounts = if infeasible { ResourceList::default() } else { desired };
+    amounts.max_with(&ResourceList::at(status, &["resources", kind.field()]));
+    if matches!(kind, ResourceField::Requests) {
+        amounts.max_with(&ResourceList::at(status, &["allocatedResources"]));
     }
     amounts
 }
@@ -125,23 +129,23 @@ mod tests {
     use coracle_json::json;
 
     #[test]
-    fn init_containers_sidecars_and_overhead_count() {
+    fn counts_init_containers_sidecars_and_overhead() {
         let pod = json!({"spec": {
             "containers": [{"name": "a", "resources": {"requests": {"cpu": "100m"}, "limits": {"cpu": "1"}}}, {"name": "b"}],
             "initContainers": [
                 {"name": "s", "restartPolicy": "Always", "resources": {"requests": {"cpu": "50m"}}},
                 {"name": "i", "resources": {"requests": {"cpu": "300m", "memory": "1Gi"}}}],
             "overhead": {"cpu": "10m", "memory": "1Mi"}}});
-        assert_eq!(pod_requests(&pod, PodAmounts::SpecOnly).shown(), "cpu=350m,memory=1Gi");
-        assert_eq!(pod_requests(&pod, PodAmounts::Effective).shown(), "cpu=360m,memory=1025Mi");
-        assert_eq!(pod_limits(&pod, PodAmounts::Effective).shown(), "cpu=1010m");
+        assert_eq!(pod_requests(&pod, TotalMode::SpecOnly).pretty_print(), "cpu=350m,memory=1Gi");
+        assert_eq!(pod_requests(&pod, TotalMode::Effective).pretty_print(), "cpu=360m,memory=1025Mi");
+        assert_eq!(pod_limits(&pod, TotalMode::Effective).pretty_print(), "cpu=1010m");
     }
 
     #[test]
-    fn a_resize_counts_the_larger_of_both() {
+    fn resize_counts_the_maximum_of_spec_and_status() {
         let pod = json!({"spec": {"containers": [{"name": "a", "resources": {"requests": {"cpu": "1"}}}]},
             "status": {"containerStatuses": [{"name": "a", "resources": {"requests": {"cpu": "2"}}, "allocatedResources": {"cpu": "3"}}]}});
-        assert_eq!(pod_requests(&pod, PodAmounts::Effective).shown(), "cpu=3");
-        assert_eq!(pod_requests(&pod, PodAmounts::SpecOnly).shown(), "cpu=1");
+        assert_eq!(pod_requests(&pod, TotalMode::Effective).pretty_print(), "cpu=3");
+        assert_eq!(pod_requests(&pod, TotalMode::SpecOnly).pretty_print(), "cpu=1");
     }
 }

@@ -4,7 +4,7 @@
 use coracle_api_meta::Value;
 use coracle_api_meta::object::ObjectExt;
 
-use super::{Lookup, Operation, Request, fields};
+use super::{Lookup, Operation, Request, ensure_object};
 
 const LABELS: [&str; 2] = ["topology.kubernetes.io/zone", "topology.kubernetes.io/region"];
 
@@ -25,7 +25,7 @@ pub(super) fn mutate(request: &Request<'_>, object: &mut Value, lookup: &dyn Loo
     for key in LABELS {
         let value = node.labels().and_then(|labels| labels.get(key));
         if let (Some(value), Some(meta)) = (value, object.get_mut("metadata"))
-            && let Some(labels) = fields(meta, "labels")
+            && let Some(labels) = ensure_object(meta, "labels")
         {
             labels.insert(key.to_owned(), value.clone());
         }
@@ -40,7 +40,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bindings_bring_the_zone_of_their_node() {
+    fn copies_node_zone_to_bindings() {
         let node = json!({"metadata": {"name": "a", "labels": {(LABELS[0]): "z", "other": "x"}}});
         let cluster = Cluster::with(&[("nodes", node)]);
         let labels = |kind: &str| {

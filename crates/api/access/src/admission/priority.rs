@@ -9,7 +9,7 @@ use super::{Lookup, Operation, Request, set};
 
 const GROUP: &str = "scheduling.k8s.io";
 const CLASSES: &str = "priorityclasses";
-const LOWER: &str = "PreemptLowerPriority";
+const PREEMPT_LOWER_PRIORITY: &str = "PreemptLowerPriority";
 
 fn value_of(class: &Value) -> i64 {
     class.get("value").and_then(Value::as_i64).unwrap_or(0)
@@ -53,17 +53,19 @@ fn on_create(request: &Request<'_>, pod: &mut Value, lookup: &dyn Lookup) -> Res
     let priority = class.as_deref().map_or(0, value_of);
     let policy = match &class {
         Some(class) => class.str_at(&["preemptionPolicy"]).to_owned(),
-        None => LOWER.to_owned(),
+        None => PREEMPT_LOWER_PRIORITY.to_owned(),
     };
-    if let Some(own) = pod.at(&["spec", "priority"]).and_then(Value::as_i64).filter(|own| *own != priority) {
+    if let Some(specified) =
+        pod.at(&["spec", "priority"]).and_then(Value::as_i64).filter(|specified| *specified != priority)
+    {
         return Err(request.forbidden(&format!(
-            "the integer value of priority ({own}) must not be provided in pod spec; priority admission controller computed {priority} from the given PriorityClass name"
+            "the integer value of priority ({specified}) must not be provided in pod spec; priority admission controller computed {priority} from the given PriorityClass name"
         )));
     }
-    let own = pod.str_at(&["spec", "preemptionPolicy"]);
-    if !policy.is_empty() && !own.is_empty() && own != policy {
+    let specified = pod.str_at(&["spec", "preemptionPolicy"]);
+    if !policy.is_empty() && !specified.is_empty() && specified != policy {
         return Err(request.forbidden(&format!(
-            "the string value of PreemptionPolicy ({own}) must not be provided in pod spec; priority admission controller computed {policy} from the given PriorityClass name"
+            "the string value of PreemptionPolicy ({specified}) must not be provided in pod spec; priority admission controller computed {policy} from the given PriorityClass name"
         )));
     }
     let Some(spec) = pod.get_mut("spec") else { return Ok(()) };
@@ -80,7 +82,7 @@ fn on_create(request: &Request<'_>, pod: &mut Value, lookup: &dyn Lookup) -> Res
 /// Rejects a second default PriorityClass.
 pub(super) fn validate(request: &Request<'_>, class: &Value, lookup: &dyn Lookup) -> Result<(), Status> {
     let is_default = class.get("globalDefault") == Some(&Value::Bool(true));
-    if !request.is(GROUP, CLASSES) || !request.writes() || !is_default {
+    if !request.is(GROUP, CLASSES) || !request.is_write() || !is_default {
         return Ok(());
     }
     match default_class(lookup) {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{Status, Value};
 
-use super::{Amounts, Lookup, Request, fields, set, tolerations};
+use super::{Lookup, Request, ResourceList, ensure_object, set, tolerations};
 
 fn class(request: &Request<'_>, pod: &Value, lookup: &dyn Lookup) -> Result<Option<Arc<Value>>, Status> {
     let Some(name) = pod.at(&["spec", "runtimeClassName"]).and_then(Value::as_str) else { return Ok(None) };
@@ -14,8 +14,8 @@ fn class(request: &Request<'_>, pod: &Value, lookup: &dyn Lookup) -> Result<Opti
     found.map(Some).ok_or_else(|| request.forbidden(&format!("pod rejected: RuntimeClass {name:?} not found")))
 }
 
-fn overhead(class: &Value) -> Option<Amounts> {
-    class.get("overhead").filter(|value| value.is_object()).map(|overhead| Amounts::at(overhead, &["podFixed"]))
+fn overhead(class: &Value) -> Option<ResourceList> {
+    class.get("overhead").filter(|value| value.is_object()).map(|overhead| ResourceList::at(overhead, &["podFixed"]))
 }
 
 fn mismatch(request: &Request<'_>) -> Status {
@@ -27,37 +27,37 @@ pub(super) fn mutate(request: &Request<'_>, pod: &mut Value, lookup: &dyn Lookup
         return Ok(());
     }
     let Some(class) = class(request, pod, lookup)? else { return Ok(()) };
-    if let Some(wanted) = overhead(&class) {
-        let own = Amounts::at(pod, &["spec", "overhead"]);
-        if !own.is_empty() && own != wanted {
+    if let Some(expected) = overhead(&class) {
+        let actual = ResourceList::at(pod, &["spec", "overhead"]);
+        if !actual.is_empty() && actual != expected {
             return Err(mismatch(request));
         }
-        if let Some(spec) = pod.get_mut("spec").filter(|_| !wanted.is_empty()) {
-            set(spec, "overhead", wanted.to_value());
+        if let Some(spec) = pod.get_mut("spec").filter(|_| !expected.is_empty()) {
+            set(spec, "overhead", expected.to_value());
         }
     }
-    schedule(request, pod, &class)
+    apply_scheduling(request, pod, &class)
 }
 
-fn schedule(request: &Request<'_>, pod: &mut Value, class: &Value) -> Result<(), Status> {
+fn apply_scheduling(request: &Request<'_>, pod: &mut Value, class: &Value) -> Result<(), Status> {
     let Some(scheduling) = class.get("scheduling").filter(|value| value.is_object()) else { return Ok(()) };
-    for (key, wanted) in scheduling.get("nodeSelector").and_then(Value::as_object).into_iter().flatten() {
-        if let Some(own) = pod.at(&["spec", "nodeSelector", key]).filter(|own| *own != wanted) {
+    for (key, expected) in scheduling.get("nodeSelector").and_then(Value::as_object).into_iter().flatten() {
+        if let Some(actual) = pod.at(&["spec", "nodeSelector", key]).filter(|actual| *actual != expected) {
             let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
             return Err(request.forbidden(&format!(
                 "conflict: runtimeClass.scheduling.nodeSelector[{key}] = {}; pod.spec.nodeSelector[{key}] = {}",
-                text(wanted),
-                text(own)
+                text(expected),
+                text(actual)
             )));
         }
-        if let Some(selector) = pod.get_mut("spec").and_then(|spec| fields(spec, "nodeSelector")) {
-            selector.insert(key.clone(), wanted.clone());
+        if let Some(selector) = pod.get_mut("spec").and_then(|spec| ensure_object(spec, "nodeSelector")) {
+            selector.insert(key.clone(), expected.clone());
         }
     }
     let items = |value: Option<&Value>| value.and_then(Value::as_array).cloned().unwrap_or_default();
-    let own = items(pod.at(&["spec", "tolerations"]));
-    let merged = tolerations::merge(&own, &items(scheduling.get("tolerations")));
-    if let Some(spec) = pod.get_mut("spec").filter(|_| merged != own) {
+    let actual = items(pod.at(&["spec", "tolerations"]));
+    let merged = tolerations::merge(&actual, &items(scheduling.get("tolerations")));
+    if let Some(spec) = pod.get_mut("spec").filter(|_| merged != actual) {
         set(spec, "tolerations", merged);
     }
     Ok(())
@@ -70,10 +70,10 @@ pub(super) fn validate(request: &Request<'_>, pod: &Value, lookup: &dyn Lookup) 
     let class = class(request, pod, lookup)?;
     let set = pod.at(&["spec", "overhead"]).is_some_and(Value::is_object);
     match class.as_deref().and_then(overhead) {
-        Some(wanted) if wanted != Amounts::at(pod, &["spec", "overhead"]) => Err(mismatch(request)),
+        Some(expected) if expected != ResourceList::at(pod, &["spec", "overhead"]) => Err(mismatch(request)),
         None if set => {
-            let why = "pod rejected: Pod Overhead set without corresponding RuntimeClass defined Overhead";
-            Err(request.forbidden(why))
+            let reason = "pod rejected: Pod Overhead set without corresponding RuntimeClass defined Overhead";
+            Err(request.forbidden(reason))
         }
         _ => Ok(()),
     }

@@ -33,28 +33,28 @@ pub(super) fn mutate(request: &Request<'_>, pod: &mut Value, lookup: &dyn Lookup
         return Ok(());
     }
     // `serviceAccount` is the deprecated name of the field; conversion keeps the two equal.
-    let given = ["serviceAccountName", "serviceAccount"].map(|field| pod.str_at(&["spec", field]).to_owned());
-    let name = given.into_iter().find(|name| !name.is_empty()).unwrap_or_else(|| DEFAULT.to_owned());
+    let specified = ["serviceAccountName", "serviceAccount"].map(|field| pod.str_at(&["spec", field]).to_owned());
+    let name = specified.into_iter().find(|name| !name.is_empty()).unwrap_or_else(|| DEFAULT.to_owned());
     let account = account(request, &name, lookup)?;
     if let Some(spec) = pod.get_mut("spec") {
         set(spec, "serviceAccountName", name.as_str());
         set(spec, "serviceAccount", name.as_str());
     }
-    if wants_token(pod, &account) {
+    if should_automount(pod, &account) {
         mount(pod, lookup);
     }
     let secrets: Vec<Value> =
         list(&account, &["imagePullSecrets"]).map(|secret| json!({"name": secret.str_at(&["name"])})).collect();
-    let own = list(pod, &["spec", "imagePullSecrets"]).next().is_some();
-    if let Some(spec) = pod.get_mut("spec").filter(|_| !own && !secrets.is_empty()) {
+    let has_pull_secrets = list(pod, &["spec", "imagePullSecrets"]).next().is_some();
+    if let Some(spec) = pod.get_mut("spec").filter(|_| !has_pull_secrets && !secrets.is_empty()) {
         set(spec, "imagePullSecrets", secrets);
     }
     Ok(())
 }
 
-fn wants_token(pod: &Value, account: &Value) -> bool {
-    let own = pod.at(&["spec", "automountServiceAccountToken"]).and_then(Value::as_bool);
-    own.or_else(|| account.get("automountServiceAccountToken").and_then(Value::as_bool)).unwrap_or(true)
+fn should_automount(pod: &Value, account: &Value) -> bool {
+    let from_pod = pod.at(&["spec", "automountServiceAccountToken"]).and_then(Value::as_bool);
+    from_pod.or_else(|| account.get("automountServiceAccountToken").and_then(Value::as_bool)).unwrap_or(true)
 }
 
 fn mount(pod: &mut Value, lookup: &dyn Lookup) {
@@ -97,8 +97,8 @@ pub(super) fn validate(request: &Request<'_>, pod: &Value, lookup: &dyn Lookup) 
         return mirror(request, pod, name);
     }
     if name.is_empty() {
-        let why = format!("no service account specified for pod {}/{}", request.namespace, pod.name());
-        return Err(request.forbidden(&why));
+        let reason = format!("no service account specified for pod {}/{}", request.namespace, pod.name());
+        return Err(request.forbidden(&reason));
     }
     let account = account(request, name, lookup)?;
     let enforced = annotation(&account, ENFORCE_SECRETS);
@@ -106,7 +106,7 @@ pub(super) fn validate(request: &Request<'_>, pod: &Value, lookup: &dyn Lookup) 
         return Ok(());
     }
     match forbidden_secret(pod, &account, ephemeral) {
-        Some(why) => Err(request.forbidden(&why)),
+        Some(reason) => Err(request.forbidden(&reason)),
         None => Ok(()),
     }
 }
@@ -128,43 +128,43 @@ fn mirror(request: &Request<'_>, pod: &Value, account: &str) -> Result<(), Statu
 /// Returns an error message for the first Secret that the service account does not list. Source:
 /// `limitSecretReferences`.
 fn forbidden_secret(pod: &Value, account: &Value, ephemeral: bool) -> Option<String> {
-    let named = |field| list(account, &[field]).map(|item| item.str_at(&["name"])).collect::<HashSet<_>>();
-    let (mountable, pullable, owner) = (named("secrets"), named("imagePullSecrets"), account.name());
-    let refused = |name: &str| !name.is_empty() && !mountable.contains(name);
-    let tail = |name: &str| {
+    let names_in = |field| list(account, &[field]).map(|item| item.str_at(&["name"])).collect::<HashSet<_>>();
+    let (mountable, pullable, account_name) = (names_in("secrets"), names_in("imagePullSecrets"), account.name());
+    let is_forbidden = |name: &str| !name.is_empty() && !mountable.contains(name);
+    let suffix = |name: &str| {
         format!(
-            "secret.secretName=\"{name}\" is not allowed because service account {owner} does not reference that secret"
+            "secret.secretName=\"{name}\" is not allowed because service account {account_name} does not reference that secret"
         )
     };
     let kinds: &[(&str, &str)] = if ephemeral {
         &[("ephemeralContainers", "ephemeral container")]
     } else {
         let mut volumes = list(pod, &["spec", "volumes"]).map(|volume| volume.str_at(&["secret", "secretName"]));
-        if let Some(name) = volumes.find(|name| refused(name)) {
-            return Some(format!("volume with {}", tail(name)));
+        if let Some(name) = volumes.find(|name| is_forbidden(name)) {
+            return Some(format!("volume with {}", suffix(name)));
         }
         &[("initContainers", "init container"), ("containers", "container")]
     };
     for (field, label) in kinds {
         for container in list(pod, &["spec", field]) {
-            let start = format!("{label} {}", container.str_at(&["name"]));
+            let prefix = format!("{label} {}", container.str_at(&["name"]));
             for variable in list(container, &["env"]) {
                 let name = variable.str_at(&["valueFrom", "secretKeyRef", "name"]);
-                if refused(name) {
+                if is_forbidden(name) {
                     let variable = variable.str_at(&["name"]);
-                    return Some(format!("{start} with envVar {variable} referencing {}", tail(name)));
+                    return Some(format!("{prefix} with envVar {variable} referencing {}", suffix(name)));
                 }
             }
             let mut sources = list(container, &["envFrom"]).map(|source| source.str_at(&["secretRef", "name"]));
-            if let Some(name) = sources.find(|name| refused(name)) {
-                return Some(format!("{start} with envFrom referencing {}", tail(name)));
+            if let Some(name) = sources.find(|name| is_forbidden(name)) {
+                return Some(format!("{prefix} with envFrom referencing {}", suffix(name)));
             }
         }
     }
     let pulls = list(pod, &["spec", "imagePullSecrets"]).filter(|_| !ephemeral).enumerate();
     pulls.map(|(index, secret)| (index, secret.str_at(&["name"]))).find(|(_, name)| !pullable.contains(*name)).map(
         |(index, name)| {
-            format!("imagePullSecrets[{index}].name=\"{name}\" is not allowed because service account {owner} does not reference that imagePullSecret")
+            format!("imagePullSecrets[{index}].name=\"{name}\" is not allowed because service account {account_name} does not reference that imagePullSecret")
         },
     )
 }

@@ -6,11 +6,11 @@ use std::sync::Arc;
 use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{Quantity, Status, Value};
 
-use super::{Amounts, Lookup, Operation, Request, annotation, list, push, set};
+use super::{Lookup, Operation, Request, ResourceList, annotation, list, push, set};
 
 const DEFAULT: [&str; 2] =
     ["storageclass.kubernetes.io/is-default-class", "storageclass.beta.kubernetes.io/is-default-class"];
-const OLD_CLASS: &str = "volume.beta.kubernetes.io/storage-class";
+const CLASS_ANNOTATION: &str = "volume.beta.kubernetes.io/storage-class";
 /// Group, resource and the protection finalizer added to its objects.
 const PROTECTED: [(&str, &str, &str); 3] = [
     ("", "persistentvolumeclaims", "kubernetes.io/pvc-protection"),
@@ -28,8 +28,8 @@ pub(super) fn newest(mut objects: Vec<Arc<Value>>) -> Option<Arc<Value>> {
 }
 
 pub(super) fn default_class(request: &Request<'_>, claim: &mut Value, lookup: &dyn Lookup) {
-    let named = claim.at(&["spec", "storageClassName"]).is_some_and(|name| !name.is_null());
-    if !request.is_new("", "persistentvolumeclaims") || named || annotation(claim, OLD_CLASS).is_some() {
+    let has_class = claim.at(&["spec", "storageClassName"]).is_some_and(|name| !name.is_null());
+    if !request.is_new("", "persistentvolumeclaims") || has_class || annotation(claim, CLASS_ANNOTATION).is_some() {
         return;
     }
     let mut classes = lookup.all("storage.k8s.io", "storageclasses", "");
@@ -42,7 +42,7 @@ pub(super) fn default_class(request: &Request<'_>, claim: &mut Value, lookup: &d
 pub(super) fn protect(request: &Request<'_>, object: &mut Value) {
     let row = PROTECTED.iter().find(|(group, resource, _)| request.is_new(group, resource));
     let Some((_, _, finalizer)) = row else { return };
-    if list(object, &["metadata", "finalizers"]).any(|own| own == finalizer) {
+    if list(object, &["metadata", "finalizers"]).any(|item| item == finalizer) {
         return;
     }
     if let Some(meta) = object.get_mut("metadata") {
@@ -52,7 +52,7 @@ pub(super) fn protect(request: &Request<'_>, object: &mut Value) {
 
 /// Returns a PVC's storage class from the beta annotation, or else from the field.
 pub(super) fn class_of(claim: &Value) -> &str {
-    annotation(claim, OLD_CLASS).unwrap_or_else(|| claim.str_at(&["spec", "storageClassName"]))
+    annotation(claim, CLASS_ANNOTATION).unwrap_or_else(|| claim.str_at(&["spec", "storageClassName"]))
 }
 
 pub(super) fn validate_resize(request: &Request<'_>, claim: &Value, lookup: &dyn Lookup) -> Result<(), Status> {
@@ -61,7 +61,7 @@ pub(super) fn validate_resize(request: &Request<'_>, claim: &Value, lookup: &dyn
     }
     let Some(old) = request.old else { return Ok(()) };
     let size = |claim: &Value| {
-        let requests = Amounts::at(claim, &["spec", "resources", "requests"]);
+        let requests = ResourceList::at(claim, &["spec", "resources", "requests"]);
         requests.get("storage").copied().unwrap_or(Quantity::ZERO)
     };
     if size(claim) <= size(old) {

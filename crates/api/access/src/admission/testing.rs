@@ -10,7 +10,7 @@ use super::{Lookup, Notes, Operation, Request, Settings, mutate, validate};
 use crate::Attributes;
 
 /// Returns the default settings with these plugins also enabled.
-pub(super) fn with(plugins: &[&str]) -> Settings {
+pub(super) fn enabling(plugins: &[&str]) -> Settings {
     let mut settings = Settings::default();
     let names: Vec<String> = plugins.iter().map(|name| (*name).to_owned()).collect();
     settings.choose(&names, &[]).expect("known plugins");
@@ -36,12 +36,12 @@ impl Cluster {
 impl Lookup for Cluster {
     fn find(&self, _: &str, resource: &str, namespace: &str, name: &str) -> Option<Arc<Value>> {
         // The last object with a name wins, so tests can override the default ones.
-        let all = self.0.iter().rev().filter(|(own, _)| *own == resource).map(|(_, object)| object);
+        let all = self.0.iter().rev().filter(|(item, _)| *item == resource).map(|(_, object)| object);
         all.into_iter().find(|object| object.namespace() == namespace && object.name() == name).cloned().map(Arc::new)
     }
 
     fn all(&self, _: &str, resource: &str, namespace: &str) -> Vec<Arc<Value>> {
-        let all = self.0.iter().filter(|(own, object)| *own == resource && object.namespace() == namespace);
+        let all = self.0.iter().filter(|(item, object)| *item == resource && object.namespace() == namespace);
         all.map(|(_, object)| Arc::new(object.clone())).collect()
     }
 
@@ -51,8 +51,8 @@ impl Lookup for Cluster {
     }
 
     /// The user `bob` is read-only, and the resource `denied-audience` is denied to all users.
-    fn allows(&self, asked: &Attributes<'_>) -> bool {
-        asked.resource != "nobody-may" && (asked.user.username != "bob" || asked.verb == "get")
+    fn allows(&self, attributes: &Attributes<'_>) -> bool {
+        attributes.resource != "denied-audience" && (attributes.user.username != "bob" || attributes.verb == "get")
     }
 
     fn suffix(&self) -> String {
@@ -72,13 +72,13 @@ pub(super) struct Write {
 
 impl Write {
     pub(super) fn create(group: &str, resource: &str) -> Self {
-        let global = matches!(resource, "nodes" | "namespaces" | "persistentvolumes" | "priorityclasses");
+        let cluster_scoped = matches!(resource, "nodes" | "namespaces" | "persistentvolumes" | "priorityclasses");
         Self {
             user: UserInfo::authenticated("ann", &[]),
             operation: Operation::Create,
             gvr: Gvr::new(group, "v1", resource),
             subresource: "",
-            namespace: if global { "" } else { "n" },
+            namespace: if cluster_scoped { "" } else { "n" },
             old: None,
         }
     }
@@ -128,17 +128,17 @@ impl Write {
         if self.operation != Operation::Delete {
             mutate(&request, &mut admitted, cluster, settings)?;
         }
-        let mut notes = Notes::default();
-        validate(&request, &admitted, cluster, settings, &mut notes)?;
-        Ok((admitted, notes))
+        let mut output = Notes::default();
+        validate(&request, &admitted, cluster, settings, &mut output)?;
+        Ok((admitted, output))
     }
 
     /// Returns `admitted`, or the code and message of the rejection.
-    pub(super) fn refusal(&self, cluster: &Cluster, object: &Value) -> String {
-        self.refusal_with(cluster, object, &Settings::default())
+    pub(super) fn outcome(&self, cluster: &Cluster, object: &Value) -> String {
+        self.outcome_with(cluster, object, &Settings::default())
     }
 
-    pub(super) fn refusal_with(&self, cluster: &Cluster, object: &Value, settings: &Settings) -> String {
+    pub(super) fn outcome_with(&self, cluster: &Cluster, object: &Value, settings: &Settings) -> String {
         match self.run_with(cluster, object, settings) {
             Ok(_) => "admitted".to_owned(),
             Err(status) => format!("{} {}", status.code, status.message),

@@ -16,20 +16,20 @@ const MEMORY_PRESSURE: &str = "node.kubernetes.io/memory-pressure";
 /// matches every taint.
 #[must_use]
 pub fn is_toleration(value: &Value) -> bool {
-    let is_text = |field: &str| matches!(value[field], Value::Null | Value::String(_));
+    let is_string = |field: &str| matches!(value[field], Value::Null | Value::String(_));
     let seconds = &value["tolerationSeconds"];
     value.is_object()
-        && ["key", "operator", "value", "effect"].into_iter().all(is_text)
+        && ["key", "operator", "value", "effect"].into_iter().all(is_string)
         && (seconds.is_null() || seconds.as_i64().is_some())
 }
 
-fn failed(why: impl Into<String>) -> Status {
+fn internal_error(reason: impl Into<String>) -> Status {
     // Upstream returns a plain error, which becomes a 500.
-    Status::failure(500, "", why)
+    Status::failure(500, "", reason)
 }
 
 /// Parses the tolerations in a namespace annotation. Returns `None` if the annotation is absent.
-fn of_namespace(request: &Request<'_>, lookup: &dyn Lookup, key: &str) -> Result<Option<Vec<Value>>, Status> {
+fn namespace_tolerations(request: &Request<'_>, lookup: &dyn Lookup, key: &str) -> Result<Option<Vec<Value>>, Status> {
     let missing = || Status::not_found(&Gvr::new("", "v1", "namespaces"), request.namespace);
     let namespace = lookup.find("", "namespaces", "", request.namespace).ok_or_else(missing)?;
     match annotation(&namespace, key) {
@@ -38,8 +38,8 @@ fn of_namespace(request: &Request<'_>, lookup: &dyn Lookup, key: &str) -> Result
         Some(text) => match coracle_json::from_str(text) {
             Ok(Value::Array(all)) if all.iter().all(is_toleration) => Ok(Some(all)),
             Ok(Value::Null) => Ok(Some(Vec::new())),
-            Ok(_) => Err(failed("json: cannot unmarshal the annotation into a list of tolerations")),
-            Err(error) => Err(failed(error.to_string())),
+            Ok(_) => Err(internal_error("json: cannot unmarshal the annotation into a list of tolerations")),
+            Err(error) => Err(internal_error(error.to_string())),
         },
     }
 }
@@ -50,19 +50,20 @@ pub(super) fn mutate(
     lookup: &dyn Lookup,
     settings: &Settings,
 ) -> Result<(), Status> {
-    if !request.is("", "pods") || !request.writes() {
+    if !request.is("", "pods") || !request.is_write() {
         return Ok(());
     }
-    let mut more = Vec::new();
+    let mut added = Vec::new();
     if request.operation == Operation::Create {
-        more = of_namespace(request, lookup, DEFAULT)?.unwrap_or_else(|| settings.tolerations.default.clone());
+        added =
+            namespace_tolerations(request, lookup, DEFAULT)?.unwrap_or_else(|| settings.tolerations.default.clone());
     }
     if !is_best_effort(pod) {
-        more.push(json!({"key": MEMORY_PRESSURE, "operator": "Exists", "effect": "NoSchedule"}));
+        added.push(json!({"key": MEMORY_PRESSURE, "operator": "Exists", "effect": "NoSchedule"}));
     }
-    if !more.is_empty() {
-        let own: Vec<Value> = list(pod, &["spec", "tolerations"]).cloned().collect();
-        let merged = tolerations::merge(&own, &more);
+    if !added.is_empty() {
+        let existing: Vec<Value> = list(pod, &["spec", "tolerations"]).cloned().collect();
+        let merged = tolerations::merge(&existing, &added);
         if let Some(spec) = pod.get_mut("spec") {
             set(spec, "tolerations", merged);
         }
@@ -76,19 +77,21 @@ pub(super) fn validate(
     lookup: &dyn Lookup,
     settings: &Settings,
 ) -> Result<(), Status> {
-    let mut own = list(pod, &["spec", "tolerations"]).peekable();
-    if !request.is("", "pods") || !request.writes() || own.peek().is_none() {
+    let mut existing = list(pod, &["spec", "tolerations"]).peekable();
+    if !request.is("", "pods") || !request.is_write() || existing.peek().is_none() {
         return Ok(());
     }
-    let (allowed, whose) = match of_namespace(request, lookup, ALLOWED)? {
+    let (allowed, scope) = match namespace_tolerations(request, lookup, ALLOWED)? {
         Some(allowed) => (allowed, "namespace"),
         None => (settings.tolerations.allowed.clone(), "cluster"),
     };
-    if allowed.is_empty() || own.all(|own| allowed.iter().any(|allowed| tolerations::includes(allowed, own))) {
+    if allowed.is_empty()
+        || existing.all(|existing| allowed.iter().any(|allowed| tolerations::includes(allowed, existing)))
+    {
         return Ok(());
     }
-    Err(failed(format!(
-        "pod tolerations (possibly merged with namespace default tolerations) conflict with its {whose} whitelist"
+    Err(internal_error(format!(
+        "pod tolerations (possibly merged with namespace default tolerations) conflict with its {scope} whitelist"
     )))
 }
 
@@ -104,7 +107,7 @@ mod tests {
         cluster: &Value,
         namespace: Option<&Value>,
         allowed: Option<&Value>,
-        wanted: Result<&Value, &str>,
+        expected: Result<&Value, &str>,
     ) {
         let mut annotations = json!({});
         for (key, value) in [(DEFAULT, namespace), (ALLOWED, allowed)] {
@@ -116,15 +119,15 @@ mod tests {
         let mut settings = Settings::default();
         settings
             .choose(&[Plugin::PodTolerationRestriction.name().to_owned()], &["DefaultTolerationSeconds".to_owned()])
-            .expect("known");
+            .expect("known plugins");
         settings.tolerations.default = cluster.as_array().cloned().unwrap_or_default();
-        settings.tolerations.allowed = vec![of("cluster")];
+        settings.tolerations.allowed = vec![toleration("cluster")];
         let found = Write::create("", "pods").run_with(&Cluster::with(&objects), pod, &settings);
         let found = found.map(|(pod, _)| pod["spec"]["tolerations"].clone()).map_err(|status| status.message);
-        assert_eq!(found.as_ref().map_err(String::as_str), wanted);
+        assert_eq!(found.as_ref().map_err(String::as_str), expected);
     }
 
-    fn of(value: &str) -> Value {
+    fn toleration(value: &str) -> Value {
         json!({"key": "k", "operator": "Equal", "value": value, "effect": "NoSchedule"})
     }
 
@@ -133,25 +136,31 @@ mod tests {
     }
 
     #[test]
-    fn namespaces_come_before_the_cluster() {
+    fn namespace_settings_override_cluster_settings() {
         let none = json!([]);
         let bare = pod(&none, json!({}));
-        let one = |value| json!([of(value)]);
-        check(&bare, &one("cluster"), None, None, Ok(&one("cluster")));
-        check(&bare, &one("cluster"), Some(&none), None, Ok(&none));
-        check(&bare, &none, Some(&one("a")), Some(&none), Ok(&one("a")));
-        check(&pod(&one("b"), json!({})), &none, Some(&one("a")), Some(&none), Ok(&json!([of("b"), of("a")])));
-        let refused = |whose| {
+        let single = |value| json!([toleration(value)]);
+        check(&bare, &single("cluster"), None, None, Ok(&single("cluster")));
+        check(&bare, &single("cluster"), Some(&none), None, Ok(&none));
+        check(&bare, &none, Some(&single("a")), Some(&none), Ok(&single("a")));
+        check(
+            &pod(&single("b"), json!({})),
+            &none,
+            Some(&single("a")),
+            Some(&none),
+            Ok(&json!([toleration("b"), toleration("a")])),
+        );
+        let rejected = |scope| {
             format!(
-                "pod tolerations (possibly merged with namespace default tolerations) conflict with its {whose} whitelist"
+                "pod tolerations (possibly merged with namespace default tolerations) conflict with its {scope} whitelist"
             )
         };
-        check(&bare, &none, Some(&one("a")), Some(&one("b")), Err(&refused("namespace")));
-        check(&pod(&one("b"), json!({})), &none, None, None, Err(&refused("cluster")));
+        check(&bare, &none, Some(&single("a")), Some(&single("b")), Err(&rejected("namespace")));
+        check(&pod(&single("b"), json!({})), &none, None, None, Err(&rejected("cluster")));
     }
 
     #[test]
-    fn pods_that_ask_for_something_stand_memory_pressure() {
+    fn non_best_effort_pods_tolerate_memory_pressure() {
         let pressure = json!([{"key": MEMORY_PRESSURE, "operator": "Exists", "effect": "NoSchedule"}]);
         let burstable = pod(&json!([]), json!({"requests": {"cpu": "1"}}));
         check(&burstable, &json!([]), None, Some(&json!([])), Ok(&pressure));

@@ -18,9 +18,9 @@ pub(super) fn merge(first: &[Value], second: &[Value]) -> Vec<Value> {
     }
     let mut merged: Vec<Value> = Vec::new();
     for (index, toleration) in all.iter().enumerate() {
-        let before = merged.iter().any(|other| includes(other, toleration));
+        let is_redundant = merged.iter().any(|other| includes(other, toleration));
         let mut later = all.iter().skip(index + 1);
-        if !before && !later.any(|other| other != toleration && includes(other, toleration)) {
+        if !is_redundant && !later.any(|other| other != toleration && includes(other, toleration)) {
             merged.push((*toleration).clone());
         }
     }
@@ -28,25 +28,28 @@ pub(super) fn merge(first: &[Value], second: &[Value]) -> Vec<Value> {
 }
 
 /// Returns true if `superset` tolerates everything that `subset` does.
-pub(super) fn includes(whole: &Value, part: &Value) -> bool {
-    if whole == part {
+pub(super) fn includes(superset: &Value, subset: &Value) -> bool {
+    if superset == subset {
         return true;
     }
-    let (key, effect, operator) = (whole.str_at(&["key"]), whole.str_at(&["effect"]), whole.str_at(&["operator"]));
-    if part.str_at(&["key"]) != key && (!key.is_empty() || operator != "Exists") {
+    let (key, effect, operator) =
+        (superset.str_at(&["key"]), superset.str_at(&["effect"]), superset.str_at(&["operator"]));
+    if subset.str_at(&["key"]) != key && (!key.is_empty() || operator != "Exists") {
         return false;
     }
-    if part.str_at(&["effect"]) != effect && !effect.is_empty() {
+    if subset.str_at(&["effect"]) != effect && !effect.is_empty() {
         return false;
     }
     let seconds = |value: &Value| value.get("tolerationSeconds").and_then(Value::as_i64);
-    if let Some(most) = seconds(whole).filter(|_| effect == "NoExecute")
-        && seconds(part).is_none_or(|own| own > most)
+    if let Some(max) = seconds(superset).filter(|_| effect == "NoExecute")
+        && seconds(subset).is_none_or(|item| item > max)
     {
         return false;
     }
     match operator {
-        "" | "Equal" => part.str_at(&["operator"]) == "Equal" && part.str_at(&["value"]) == whole.str_at(&["value"]),
+        "" | "Equal" => {
+            subset.str_at(&["operator"]) == "Equal" && subset.str_at(&["value"]) == superset.str_at(&["value"])
+        }
         "Exists" => true,
         _ => false,
     }
@@ -58,9 +61,9 @@ mod tests {
     use coracle_json::json;
 
     #[test]
-    fn very_many_are_merged_in_time() {
-        let own = |number: usize| json!({"key": "k", "operator": "Equal", "value": number.to_string()});
-        let many: Vec<Value> = (0..50_000).map(own).collect();
+    fn merge_scales_to_long_lists() {
+        let toleration = |number: usize| json!({"key": "k", "operator": "Equal", "value": number.to_string()});
+        let many: Vec<Value> = (0..50_000).map(toleration).collect();
         assert_eq!(merge(&many, &many[..1]).len(), 50_000);
         assert_eq!(merge(&many[..3], &many[..1]).len(), 3);
     }

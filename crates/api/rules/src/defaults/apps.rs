@@ -4,100 +4,102 @@ use coracle_api_meta::Value;
 
 use super::core::persistent_volume_claim;
 use super::pod::template;
-use crate::edit::{blank, each, fill, fill_blank, fill_empty, make, object, put};
+use crate::edit::{
+    default_if_empty, default_struct, ensure_object, is_blank, items_mut, object_mut, set_default, set_field,
+};
 
-fn is(value: &Value, field: &str, expected: &str) -> bool {
+fn field_equals(value: &Value, field: &str, expected: &str) -> bool {
     value.get(field).and_then(Value::as_str) == Some(expected)
 }
 
 pub fn deployment(deployment: &mut Value) {
-    fill_empty(deployment, "status");
-    let Some(spec) = make(deployment, "spec") else { return };
-    fill(spec, "replicas", 1);
+    default_struct(deployment, "status");
+    let Some(spec) = ensure_object(deployment, "spec") else { return };
+    set_default(spec, "replicas", 1);
     template(spec, "template");
-    if let Some(strategy) = make(spec, "strategy") {
-        fill_blank(strategy, "type", "RollingUpdate");
-        if is(strategy, "type", "RollingUpdate")
-            && let Some(rolling) = make(strategy, "rollingUpdate")
+    if let Some(strategy) = ensure_object(spec, "strategy") {
+        default_if_empty(strategy, "type", "RollingUpdate");
+        if field_equals(strategy, "type", "RollingUpdate")
+            && let Some(rolling) = ensure_object(strategy, "rollingUpdate")
         {
-            fill(rolling, "maxUnavailable", "25%");
-            fill(rolling, "maxSurge", "25%");
+            set_default(rolling, "maxUnavailable", "25%");
+            set_default(rolling, "maxSurge", "25%");
         }
     }
-    fill(spec, "revisionHistoryLimit", 10);
-    fill(spec, "progressDeadlineSeconds", 600);
+    set_default(spec, "revisionHistoryLimit", 10);
+    set_default(spec, "progressDeadlineSeconds", 600);
 }
 
 pub fn replica_set(set: &mut Value) {
-    if let Some(spec) = make(set, "spec") {
-        fill(spec, "replicas", 1);
+    if let Some(spec) = ensure_object(set, "spec") {
+        set_default(spec, "replicas", 1);
         template(spec, "template");
     }
-    if let Some(status) = make(set, "status") {
-        fill(status, "replicas", 0);
+    if let Some(status) = ensure_object(set, "status") {
+        set_default(status, "replicas", 0);
     }
 }
 
 pub fn daemon_set(set: &mut Value) {
     // The annotation mirrors an internal field that is always set.
     const TEMPLATE_GENERATION: &str = "deprecated.daemonset.template.generation";
-    if let Some(annotations) = make(set, "metadata").and_then(|meta| make(meta, "annotations")) {
-        fill(annotations, TEMPLATE_GENERATION, "0");
+    if let Some(annotations) = ensure_object(set, "metadata").and_then(|meta| ensure_object(meta, "annotations")) {
+        set_default(annotations, TEMPLATE_GENERATION, "0");
     }
-    if let Some(spec) = make(set, "spec") {
+    if let Some(spec) = ensure_object(set, "spec") {
         template(spec, "template");
-        if let Some(strategy) = make(spec, "updateStrategy") {
-            fill_blank(strategy, "type", "RollingUpdate");
-            if is(strategy, "type", "RollingUpdate")
-                && let Some(rolling) = make(strategy, "rollingUpdate")
+        if let Some(strategy) = ensure_object(spec, "updateStrategy") {
+            default_if_empty(strategy, "type", "RollingUpdate");
+            if field_equals(strategy, "type", "RollingUpdate")
+                && let Some(rolling) = ensure_object(strategy, "rollingUpdate")
             {
-                fill(rolling, "maxUnavailable", 1);
-                fill(rolling, "maxSurge", 0);
+                set_default(rolling, "maxUnavailable", 1);
+                set_default(rolling, "maxSurge", 0);
             }
         }
-        fill(spec, "revisionHistoryLimit", 10);
+        set_default(spec, "revisionHistoryLimit", 10);
     }
-    if let Some(status) = make(set, "status") {
+    if let Some(status) = ensure_object(set, "status") {
         for field in ["currentNumberScheduled", "numberMisscheduled", "desiredNumberScheduled", "numberReady"] {
-            fill(status, field, 0);
+            set_default(status, field, 0);
         }
     }
 }
 
 pub fn stateful_set(set: &mut Value) {
-    if let Some(spec) = make(set, "spec") {
-        fill_blank(spec, "podManagementPolicy", "OrderedReady");
-        fill(spec, "serviceName", "");
+    if let Some(spec) = ensure_object(set, "spec") {
+        default_if_empty(spec, "podManagementPolicy", "OrderedReady");
+        set_default(spec, "serviceName", "");
         template(spec, "template");
         update_strategy(spec);
-        if let Some(retention) = make(spec, "persistentVolumeClaimRetentionPolicy") {
-            fill_blank(retention, "whenDeleted", "Retain");
-            fill_blank(retention, "whenScaled", "Retain");
+        if let Some(retention) = ensure_object(spec, "persistentVolumeClaimRetentionPolicy") {
+            default_if_empty(retention, "whenDeleted", "Retain");
+            default_if_empty(retention, "whenScaled", "Retain");
         }
-        fill(spec, "replicas", 1);
-        fill(spec, "revisionHistoryLimit", 10);
-        for claim in each(spec, "volumeClaimTemplates") {
-            put(claim, "apiVersion", "v1");
-            put(claim, "kind", "PersistentVolumeClaim");
-            fill_empty(claim, "metadata");
+        set_default(spec, "replicas", 1);
+        set_default(spec, "revisionHistoryLimit", 10);
+        for claim in items_mut(spec, "volumeClaimTemplates") {
+            set_field(claim, "apiVersion", "v1");
+            set_field(claim, "kind", "PersistentVolumeClaim");
+            default_struct(claim, "metadata");
             persistent_volume_claim(claim);
         }
     }
-    if let Some(status) = make(set, "status") {
-        fill(status, "replicas", 0);
-        fill(status, "availableReplicas", 0);
+    if let Some(status) = ensure_object(set, "status") {
+        set_default(status, "replicas", 0);
+        set_default(status, "availableReplicas", 0);
     }
 }
 
 fn update_strategy(spec: &mut Value) {
-    let Some(strategy) = make(spec, "updateStrategy") else { return };
-    if blank(strategy, "type") {
-        put(strategy, "type", "RollingUpdate");
-        fill_empty(strategy, "rollingUpdate");
+    let Some(strategy) = ensure_object(spec, "updateStrategy") else { return };
+    if is_blank(strategy, "type") {
+        set_field(strategy, "type", "RollingUpdate");
+        default_struct(strategy, "rollingUpdate");
     }
-    if is(strategy, "type", "RollingUpdate")
-        && let Some(rolling) = object(strategy, "rollingUpdate")
+    if field_equals(strategy, "type", "RollingUpdate")
+        && let Some(rolling) = object_mut(strategy, "rollingUpdate")
     {
-        fill(rolling, "partition", 0);
+        set_default(rolling, "partition", 0);
     }
 }

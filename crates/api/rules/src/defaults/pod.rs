@@ -4,122 +4,125 @@
 use coracle_api_meta::{Map, ObjectExt, Value};
 use coracle_json::json;
 
-use crate::edit::{blank, each, fill, fill_blank, fill_empty, fill_zero, make, missing, object, put, remove};
+use crate::edit::{
+    default_if_empty, default_if_zero, default_struct, ensure_object, is_blank, is_missing, items_mut, object_mut,
+    remove_field, set_default, set_field,
+};
 use crate::image;
 use crate::resources;
 
 const CONTAINERS: [&str; 3] = ["initContainers", "containers", "ephemeralContainers"];
 
 pub fn pod(pod: &mut Value) {
-    fill_empty(pod, "metadata");
-    fill_empty(pod, "status");
-    let Some(spec) = make(pod, "spec") else { return };
+    default_struct(pod, "metadata");
+    default_struct(pod, "status");
+    let Some(spec) = ensure_object(pod, "spec") else { return };
     pod_spec(spec);
     if spec.get("terminationGracePeriodSeconds").and_then(Value::as_i64).is_some_and(|seconds| seconds < 0) {
-        put(spec, "terminationGracePeriodSeconds", 1);
+        set_field(spec, "terminationGracePeriodSeconds", 1);
     }
     requests_from_limits(spec);
     pod_level_resources(spec);
-    fill(spec, "enableServiceLinks", true);
+    set_default(spec, "enableServiceLinks", true);
     if spec.get("hostNetwork").and_then(Value::as_bool) == Some(true) {
         host_ports(spec);
     }
-    if let Some(status) = object(pod, "status") {
-        addresses(status);
+    if let Some(status) = object_mut(pod, "status") {
+        pod_ips(status);
     }
     for list in ["containerStatuses", "initContainerStatuses", "ephemeralContainerStatuses"] {
-        if let Some(status) = object(pod, "status") {
-            each(status, list).for_each(|item| {
-                fill(item, "restartCount", 0);
-                fill(item, "ready", false);
-                fill(item, "image", "");
-                fill(item, "imageID", "");
-                fill_empty(item, "lastState");
-                fill_empty(item, "state");
+        if let Some(status) = object_mut(pod, "status") {
+            items_mut(status, list).for_each(|item| {
+                set_default(item, "restartCount", 0);
+                set_default(item, "ready", false);
+                set_default(item, "image", "");
+                set_default(item, "imageID", "");
+                default_struct(item, "lastState");
+                default_struct(item, "state");
             });
         }
     }
 }
 
 /// Keeps `podIP` equal to the first of `podIPs`. `podIP` wins if they differ.
-fn addresses(status: &mut Value) {
-    let one = status.str_at(&["podIP"]).to_owned();
+fn pod_ips(status: &mut Value) {
+    let single = status.str_at(&["podIP"]).to_owned();
     let first = status.get("podIPs").and_then(|all| all.get(0)?.get("ip")?.as_str()).unwrap_or_default().to_owned();
-    if !one.is_empty() && one != first {
-        put(status, "podIPs", json!([{"ip": one}]));
-    } else if one.is_empty() && !first.is_empty() {
-        put(status, "podIP", first);
+    if !single.is_empty() && single != first {
+        set_field(status, "podIPs", json!([{"ip": single}]));
+    } else if single.is_empty() && !first.is_empty() {
+        set_field(status, "podIP", first);
     }
 }
 
 /// Defaults the pod template in `field`: `spec.template` of a workload or `template` of a PodTemplate.
 pub fn template(owner: &mut Value, field: &str) {
-    let Some(template) = make(owner, field) else { return };
-    fill_empty(template, "metadata");
-    if let Some(spec) = make(template, "spec") {
+    let Some(template) = ensure_object(owner, field) else { return };
+    default_struct(template, "metadata");
+    if let Some(spec) = ensure_object(template, "spec") {
         pod_spec(spec);
     }
 }
 
 fn pod_spec(spec: &mut Value) {
-    fill_blank(spec, "dnsPolicy", "ClusterFirst");
-    fill_blank(spec, "restartPolicy", "Always");
-    fill_empty(spec, "securityContext");
-    fill(spec, "terminationGracePeriodSeconds", 30);
-    fill_blank(spec, "schedulerName", "default-scheduler");
+    default_if_empty(spec, "dnsPolicy", "ClusterFirst");
+    default_if_empty(spec, "restartPolicy", "Always");
+    default_struct(spec, "securityContext");
+    set_default(spec, "terminationGracePeriodSeconds", 30);
+    default_if_empty(spec, "schedulerName", "default-scheduler");
     service_account(spec);
-    each(spec, "volumes").for_each(volume);
+    items_mut(spec, "volumes").for_each(volume);
     for list in CONTAINERS {
-        each(spec, list).for_each(container);
+        items_mut(spec, list).for_each(container);
     }
     resources::canonical_list(spec, "overhead");
-    if let Some(own) = object(spec, "resources") {
-        resources::canonical_requirements(own);
+    if let Some(requirements) = object_mut(spec, "resources") {
+        resources::canonical_requirements(requirements);
     }
 }
 
 /// Keeps the deprecated `serviceAccount` equal to `serviceAccountName`.
 fn service_account(spec: &mut Value) {
-    if blank(spec, "serviceAccountName") && !blank(spec, "serviceAccount") {
+    if is_blank(spec, "serviceAccountName") && !is_blank(spec, "serviceAccount") {
         let name = spec.get("serviceAccount").cloned().unwrap_or_default();
-        put(spec, "serviceAccountName", name);
+        set_field(spec, "serviceAccountName", name);
     }
-    if !blank(spec, "serviceAccountName") {
+    if !is_blank(spec, "serviceAccountName") {
         let name = spec.get("serviceAccountName").cloned().unwrap_or_default();
-        put(spec, "serviceAccount", name);
+        set_field(spec, "serviceAccount", name);
     }
 }
 
 fn container(container: &mut Value) {
-    if blank(container, "imagePullPolicy") {
+    if is_blank(container, "imagePullPolicy") {
         let policy = pull_policy(container.get("image"));
-        put(container, "imagePullPolicy", policy);
+        set_field(container, "imagePullPolicy", policy);
     }
-    fill_blank(container, "terminationMessagePath", "/dev/termination-log");
-    fill_blank(container, "terminationMessagePolicy", "File");
-    fill_empty(container, "resources");
-    if let Some(own) = object(container, "resources") {
-        resources::canonical_requirements(own);
+    default_if_empty(container, "terminationMessagePath", "/dev/termination-log");
+    default_if_empty(container, "terminationMessagePolicy", "File");
+    default_struct(container, "resources");
+    if let Some(requirements) = object_mut(container, "resources") {
+        resources::canonical_requirements(requirements);
     }
-    each(container, "ports").for_each(|port| fill_blank(port, "protocol", "TCP"));
-    each(container, "env").for_each(|env| {
-        let Some(from) = object(env, "valueFrom") else { return };
+    items_mut(container, "ports").for_each(|port| default_if_empty(port, "protocol", "TCP"));
+    items_mut(container, "env").for_each(|env| {
+        let Some(from) = object_mut(env, "valueFrom") else { return };
         field_ref(from);
-        if let Some(resource) = object(from, "resourceFieldRef") {
-            fill(resource, "divisor", "0");
+        if let Some(resource) = object_mut(from, "resourceFieldRef") {
+            set_default(resource, "divisor", "0");
         }
-        if let Some(file) = object(from, "fileKeyRef") {
-            fill(file, "optional", false);
+        if let Some(file) = object_mut(from, "fileKeyRef") {
+            set_default(file, "optional", false);
         }
     });
     for name in ["livenessProbe", "readinessProbe", "startupProbe"] {
-        if let Some(found) = object(container, name) {
+        if let Some(found) = object_mut(container, name) {
             probe(found);
         }
     }
-    if let Some(lifecycle) = object(container, "lifecycle") {
+    if let Some(lifecycle) = object_mut(container, "lifecycle") {
         for name in ["postStart", "preStop"] {
-            if let Some(handler) = object(lifecycle, name) {
+            if let Some(handler) = object_mut(lifecycle, name) {
                 http_get(handler);
             }
         }
@@ -132,26 +135,26 @@ fn pull_policy(image: Option<&Value>) -> &'static str {
 }
 
 fn field_ref(holder: &mut Value) {
-    if let Some(field) = object(holder, "fieldRef") {
-        fill_blank(field, "apiVersion", "v1");
+    if let Some(field) = object_mut(holder, "fieldRef") {
+        default_if_empty(field, "apiVersion", "v1");
     }
 }
 
 fn probe(probe: &mut Value) {
-    fill_zero(probe, "timeoutSeconds", 1);
-    fill_zero(probe, "periodSeconds", 10);
-    fill_zero(probe, "successThreshold", 1);
-    fill_zero(probe, "failureThreshold", 3);
+    default_if_zero(probe, "timeoutSeconds", 1);
+    default_if_zero(probe, "periodSeconds", 10);
+    default_if_zero(probe, "successThreshold", 1);
+    default_if_zero(probe, "failureThreshold", 3);
     http_get(probe);
-    if let Some(grpc) = object(probe, "grpc") {
-        fill(grpc, "service", "");
+    if let Some(grpc) = object_mut(probe, "grpc") {
+        set_default(grpc, "service", "");
     }
 }
 
 fn http_get(handler: &mut Value) {
-    if let Some(get) = object(handler, "httpGet") {
-        fill_blank(get, "path", "/");
-        fill_blank(get, "scheme", "HTTP");
+    if let Some(get) = object_mut(handler, "httpGet") {
+        default_if_empty(get, "path", "/");
+        default_if_empty(get, "scheme", "HTTP");
     }
 }
 
@@ -191,80 +194,81 @@ pub const VOLUME_SOURCES: [&str; 31] = [
 ];
 
 fn volume(volume: &mut Value) {
-    if VOLUME_SOURCES.iter().all(|source| source.is_empty() || missing(volume, source)) {
-        put(volume, "emptyDir", Value::Object(Map::new()));
+    if VOLUME_SOURCES.iter().all(|source| source.is_empty() || is_missing(volume, source)) {
+        set_field(volume, "emptyDir", Value::Object(Map::new()));
     }
     for source in ["secret", "configMap", "downwardAPI", "projected"] {
-        if let Some(found) = object(volume, source) {
-            fill(found, "defaultMode", 0o644);
+        if let Some(found) = object_mut(volume, source) {
+            set_default(found, "defaultMode", 0o644);
         }
     }
-    if let Some(host) = object(volume, "hostPath") {
-        fill(host, "type", "");
+    if let Some(host) = object_mut(volume, "hostPath") {
+        set_default(host, "type", "");
     }
-    if let Some(api) = object(volume, "downwardAPI") {
+    if let Some(api) = object_mut(volume, "downwardAPI") {
         downward_items(api);
     }
-    if let Some(projected) = object(volume, "projected") {
-        each(projected, "sources").for_each(projection);
+    if let Some(projected) = object_mut(volume, "projected") {
+        items_mut(projected, "sources").for_each(projection);
     }
-    if let Some(image) = object(volume, "image")
-        && blank(image, "pullPolicy")
+    if let Some(image) = object_mut(volume, "image")
+        && is_blank(image, "pullPolicy")
     {
         let policy = pull_policy(image.get("reference"));
-        put(image, "pullPolicy", policy);
+        set_field(image, "pullPolicy", policy);
     }
-    if let Some(template) = object(volume, "ephemeral").and_then(|source| object(source, "volumeClaimTemplate")) {
-        fill_empty(template, "metadata");
-        if let Some(spec) = make(template, "spec") {
-            fill(spec, "volumeMode", "Filesystem");
-            if let Some(own) = make(spec, "resources") {
-                resources::canonical_requirements(own);
+    if let Some(template) = object_mut(volume, "ephemeral").and_then(|source| object_mut(source, "volumeClaimTemplate"))
+    {
+        default_struct(template, "metadata");
+        if let Some(spec) = ensure_object(template, "spec") {
+            set_default(spec, "volumeMode", "Filesystem");
+            if let Some(requirements) = ensure_object(spec, "resources") {
+                resources::canonical_requirements(requirements);
             }
         }
     }
-    network_volume(volume);
+    external_volume(volume);
 }
 
 /// Defaults the volume sources of external storage systems.
-pub fn network_volume(volume: &mut Value) {
-    if let Some(iscsi) = object(volume, "iscsi") {
-        fill_blank(iscsi, "iscsiInterface", "default");
+pub fn external_volume(volume: &mut Value) {
+    if let Some(iscsi) = object_mut(volume, "iscsi") {
+        default_if_empty(iscsi, "iscsiInterface", "default");
     }
-    if let Some(rbd) = object(volume, "rbd") {
-        fill_blank(rbd, "pool", "rbd");
-        fill_blank(rbd, "user", "admin");
-        fill_blank(rbd, "keyring", "/etc/ceph/keyring");
+    if let Some(rbd) = object_mut(volume, "rbd") {
+        default_if_empty(rbd, "pool", "rbd");
+        default_if_empty(rbd, "user", "admin");
+        default_if_empty(rbd, "keyring", "/etc/ceph/keyring");
     }
-    if let Some(disk) = object(volume, "azureDisk") {
-        fill(disk, "cachingMode", "ReadWrite");
-        fill(disk, "fsType", "ext4");
-        fill(disk, "readOnly", false);
-        fill(disk, "kind", "Shared");
+    if let Some(disk) = object_mut(volume, "azureDisk") {
+        set_default(disk, "cachingMode", "ReadWrite");
+        set_default(disk, "fsType", "ext4");
+        set_default(disk, "readOnly", false);
+        set_default(disk, "kind", "Shared");
     }
-    if let Some(scale) = object(volume, "scaleIO") {
-        fill_blank(scale, "storageMode", "ThinProvisioned");
-        fill_blank(scale, "fsType", "xfs");
+    if let Some(scale) = object_mut(volume, "scaleIO") {
+        default_if_empty(scale, "storageMode", "ThinProvisioned");
+        default_if_empty(scale, "fsType", "xfs");
     }
 }
 
 fn projection(source: &mut Value) {
-    if let Some(api) = object(source, "downwardAPI") {
+    if let Some(api) = object_mut(source, "downwardAPI") {
         downward_items(api);
     }
-    if let Some(token) = object(source, "serviceAccountToken") {
-        fill(token, "expirationSeconds", 3600);
+    if let Some(token) = object_mut(source, "serviceAccountToken") {
+        set_default(token, "expirationSeconds", 3600);
     }
-    if let Some(certificate) = object(source, "podCertificate") {
-        fill(certificate, "maxExpirationSeconds", 86400);
+    if let Some(certificate) = object_mut(source, "podCertificate") {
+        set_default(certificate, "maxExpirationSeconds", 86400);
     }
 }
 
 fn downward_items(api: &mut Value) {
-    each(api, "items").for_each(|item| {
+    items_mut(api, "items").for_each(|item| {
         field_ref(item);
-        if let Some(resource) = object(item, "resourceFieldRef") {
-            fill(resource, "divisor", "0");
+        if let Some(resource) = object_mut(item, "resourceFieldRef") {
+            set_default(resource, "divisor", "0");
         }
     });
 }
@@ -272,15 +276,15 @@ fn downward_items(api: &mut Value) {
 /// Defaults missing requests to their limits. Applies to pods, not to templates.
 fn requests_from_limits(spec: &mut Value) {
     for list in ["containers", "initContainers"] {
-        for container in each(spec, list) {
-            let Some(own) = object(container, "resources") else { continue };
-            let Some(limits) = own.get("limits").and_then(Value::as_object).cloned() else { continue };
-            let Some(requests) = make(own, "requests") else { continue };
+        for container in items_mut(spec, list) {
+            let Some(requirements) = object_mut(container, "resources") else { continue };
+            let Some(limits) = requirements.get("limits").and_then(Value::as_object).cloned() else { continue };
+            let Some(requests) = ensure_object(requirements, "requests") else { continue };
             for (name, limit) in limits {
-                fill(requests, &name, limit);
+                set_default(requests, &name, limit);
             }
             if requests.as_object().is_some_and(Map::is_empty) {
-                remove(own, "requests");
+                remove_field(requirements, "requests");
             }
         }
     }
@@ -288,45 +292,47 @@ fn requests_from_limits(spec: &mut Value) {
 
 /// Defaults pod-level requests and huge page limits from the containers and the pod-level limits (KEP-2837).
 fn pod_level_resources(spec: &mut Value) {
-    let Some(own) = spec.get("resources").filter(|own| own.is_object()).cloned() else { return };
-    let has = |field: &str| own.get(field).and_then(Value::as_object).is_some_and(|list| !list.is_empty());
-    let mut limits = own.get("limits").cloned().unwrap_or_else(|| json!({}));
+    let Some(requirements) = spec.get("resources").filter(|requirements| requirements.is_object()).cloned() else {
+        return;
+    };
+    let has = |field: &str| requirements.get(field).and_then(Value::as_object).is_some_and(|list| !list.is_empty());
+    let mut limits = requirements.get("limits").cloned().unwrap_or_else(|| json!({}));
     if has("limits") || has("requests") {
         for (name, total) in resources::container_total(spec, "limits") {
-            let is_asked = own.get("requests").is_some_and(|asked| asked.get(&name).is_some());
-            if name.starts_with("hugepages-") && !is_asked {
-                fill(&mut limits, &name, total.to_string());
+            let is_requested = requirements.get("requests").is_some_and(|requested| requested.get(&name).is_some());
+            if name.starts_with("hugepages-") && !is_requested {
+                set_default(&mut limits, &name, total.to_string());
             }
         }
     }
-    let mut requests = own.get("requests").cloned().unwrap_or_else(|| json!({}));
+    let mut requests = requirements.get("requests").cloned().unwrap_or_else(|| json!({}));
     if limits.as_object().is_some_and(|list| !list.is_empty()) {
         for (name, total) in resources::container_total(spec, "requests") {
             if matches!(name.as_str(), "cpu" | "memory") {
-                fill(&mut requests, &name, total.to_string());
+                set_default(&mut requests, &name, total.to_string());
             }
         }
         for (name, limit) in limits.as_object().cloned().unwrap_or_default() {
             if resources::is_pod_level(&name) {
-                fill(&mut requests, &name, limit);
+                set_default(&mut requests, &name, limit);
             }
         }
     }
-    let Some(target) = object(spec, "resources") else { return };
+    let Some(target) = object_mut(spec, "resources") else { return };
     for (field, list) in [("limits", limits), ("requests", requests)] {
         if list.as_object().is_some_and(|list| !list.is_empty()) {
-            put(target, field, list);
+            set_field(target, field, list);
         }
     }
 }
 
 fn host_ports(spec: &mut Value) {
     for list in ["containers", "initContainers"] {
-        for container in each(spec, list) {
-            for port in each(container, "ports") {
+        for container in items_mut(spec, list) {
+            for port in items_mut(container, "ports") {
                 let number = port.get("containerPort").and_then(Value::as_i64).unwrap_or_default();
                 if number != 0 {
-                    fill_zero(port, "hostPort", number);
+                    default_if_zero(port, "hostPort", number);
                 }
             }
         }

@@ -8,55 +8,57 @@ use std::collections::BTreeSet;
 use coracle_api_meta::{Map, ObjectExt, Value};
 use coracle_json::json;
 
-use crate::edit::{copy, copy_meta, each, fill, make, object, put, remove};
-use crate::same::same;
-use crate::strategy::META_OF_SPEC;
+use crate::edit::{
+    copy_field, copy_meta_field, ensure_object, items_mut, object_mut, remove_field, set_default, set_field,
+};
+use crate::equality::semantic_eq;
+use crate::strategy::STATUS_RESET_METADATA;
 
-fn part<'v>(value: &'v Value, path: &[&str]) -> &'v Value {
+fn get_or_null<'v>(value: &'v Value, path: &[&str]) -> &'v Value {
     value.at(path).unwrap_or(&Value::Null)
 }
 
 pub fn namespace_create(namespace: &mut Value) {
-    let Some(spec) = make(namespace, "spec") else { return };
+    let Some(spec) = ensure_object(namespace, "spec") else { return };
     let mut finalizers = spec.get("finalizers").and_then(Value::as_array).cloned().unwrap_or_default();
     if !finalizers.iter().any(|name| name == "kubernetes") {
         finalizers.push("kubernetes".into());
     }
-    put(spec, "finalizers", finalizers);
+    set_field(spec, "finalizers", finalizers);
 }
 
 /// `spec.finalizers` can change only through the `finalize` subresource.
 pub fn namespace_update(new: &mut Value, old: &Value) {
-    copy(new, old, "spec");
+    copy_field(new, old, "spec");
 }
 
 pub fn node_create(node: &mut Value) {
     node_update(node, &Value::Null);
     // Dynamic kubelet configuration was removed, and its status with it.
-    if let Some(status) = object(node, "status") {
-        remove(status, "config");
+    if let Some(status) = object_mut(node, "status") {
+        remove_field(status, "config");
     }
 }
 
 /// Keeps `podCIDR` equal to the first of `podCIDRs`. `podCIDR` wins if they differ.
 pub fn node_update(node: &mut Value, old: &Value) {
-    let Some(spec) = make(node, "spec") else { return };
-    if part(old, &["spec", "configSource"]).is_null() {
-        remove(spec, "configSource");
+    let Some(spec) = ensure_object(node, "spec") else { return };
+    if get_or_null(old, &["spec", "configSource"]).is_null() {
+        remove_field(spec, "configSource");
     }
-    let one = spec.str_at(&["podCIDR"]).to_owned();
+    let single = spec.str_at(&["podCIDR"]).to_owned();
     let first = spec.get("podCIDRs").and_then(|all| all.get(0)?.as_str()).unwrap_or_default().to_owned();
-    if !one.is_empty() && one != first {
-        put(spec, "podCIDRs", vec![Value::from(one)]);
-    } else if one.is_empty() && !first.is_empty() {
-        put(spec, "podCIDR", first);
+    if !single.is_empty() && single != first {
+        set_field(spec, "podCIDRs", vec![Value::from(single)]);
+    } else if single.is_empty() && !first.is_empty() {
+        set_field(spec, "podCIDR", first);
     }
 }
 
 /// Keeps the stored type if the update omits it.
 pub fn secret_update(new: &mut Value, old: &Value) {
     if new.str_at(&["type"]).is_empty() {
-        copy(new, old, "type");
+        copy_field(new, old, "type");
     }
 }
 
@@ -68,9 +70,9 @@ pub fn daemon_set_create(set: &mut Value) {
 }
 
 pub fn daemon_set_update(new: &mut Value, old: &Value) {
-    let before = template_generation(old);
-    let changed = !same(part(new, &["spec", "template"]), part(old, &["spec", "template"]));
-    set_template_generation(new, if changed { before.saturating_add(1) } else { before });
+    let old_generation = template_generation(old);
+    let changed = !semantic_eq(get_or_null(new, &["spec", "template"]), get_or_null(old, &["spec", "template"]));
+    set_template_generation(new, if changed { old_generation.saturating_add(1) } else { old_generation });
 }
 
 fn template_generation(set: &Value) -> i64 {
@@ -79,10 +81,10 @@ fn template_generation(set: &Value) -> i64 {
 
 /// `apps/v1` stores the template generation in an annotation.
 fn set_template_generation(set: &mut Value, generation: i64) {
-    if let Some(meta) = make(set, "metadata")
-        && let Some(annotations) = make(meta, "annotations")
+    if let Some(meta) = ensure_object(set, "metadata")
+        && let Some(annotations) = ensure_object(meta, "annotations")
     {
-        put(annotations, TEMPLATE_GENERATION, generation.to_string());
+        set_field(annotations, TEMPLATE_GENERATION, generation.to_string());
     }
 }
 
@@ -95,105 +97,107 @@ pub fn job_create(job: &mut Value) {
         return;
     }
     let values = [job.uid().to_owned(), job.name().to_owned()];
-    let Some(spec) = make(job, "spec") else { return };
-    let labels =
-        make(spec, "template").and_then(|template| make(template, "metadata")).and_then(|meta| make(meta, "labels"));
+    let Some(spec) = ensure_object(job, "spec") else { return };
+    let labels = ensure_object(spec, "template")
+        .and_then(|template| ensure_object(template, "metadata"))
+        .and_then(|meta| ensure_object(meta, "labels"));
     let Some(labels) = labels else { return };
     for ((name, legacy), value) in JOB_LABELS.iter().zip(&values) {
-        fill(labels, legacy, value.clone());
-        fill(labels, name, value.clone());
+        set_default(labels, legacy, value.clone());
+        set_default(labels, name, value.clone());
     }
-    let Some(selector) = make(spec, "selector") else { return };
-    if let Some(labels) = make(selector, "matchLabels") {
-        fill(labels, JOB_LABELS[0].0, values[0].clone());
+    let Some(selector) = ensure_object(spec, "selector") else { return };
+    if let Some(labels) = ensure_object(selector, "matchLabels") {
+        set_default(labels, JOB_LABELS[0].0, values[0].clone());
     }
 }
 
 pub fn signing_request_create(request: &mut Value) {
-    put(request, "status", Value::Object(Map::new()));
+    set_field(request, "status", Value::Object(Map::new()));
 }
 
 /// A CSR's spec is immutable. Its approval conditions change only through the `approval` subresource.
 pub fn signing_request_update(new: &mut Value, old: &Value) {
-    copy(new, old, "spec");
+    copy_field(new, old, "spec");
 }
 
 /// Restores the Approved and Denied conditions. Added or removed ones are left for validation to reject.
 pub fn signing_request_status(new: &mut Value, old: &Value) {
-    let list = |request: &Value| part(request, &["status", "conditions"]).as_array().cloned().unwrap_or_default();
+    let list =
+        |request: &Value| get_or_null(request, &["status", "conditions"]).as_array().cloned().unwrap_or_default();
     let mut conditions = list(new);
     for kind in ["Approved", "Denied"] {
-        let is_own = |condition: &&Value| condition.str_at(&["type"]) == kind;
-        let before: Vec<Value> = list(old).iter().filter(is_own).cloned().collect();
-        if conditions.iter().filter(is_own).count() == before.len() {
-            let own = conditions.iter_mut().filter(|condition| is_own(&&**condition));
-            own.zip(before).for_each(|(condition, before)| *condition = before);
+        let is_kind = |condition: &&Value| condition.str_at(&["type"]) == kind;
+        let stored: Vec<Value> = list(old).iter().filter(is_kind).cloned().collect();
+        if conditions.iter().filter(is_kind).count() == stored.len() {
+            let matching = conditions.iter_mut().filter(|condition| is_kind(&&**condition));
+            matching.zip(stored).for_each(|(condition, stored)| *condition = stored);
         }
     }
-    if let Some(status) = make(new, "status").filter(|_| !conditions.is_empty()) {
-        put(status, "conditions", conditions);
+    if let Some(status) = ensure_object(new, "status").filter(|_| !conditions.is_empty()) {
+        set_field(status, "conditions", conditions);
     }
 }
 
 /// Restores everything but the conditions.
 pub fn signing_request_approval(new: &mut Value, old: &Value) {
-    let conditions = part(new, &["status", "conditions"]).clone();
-    copy(new, old, "spec");
-    copy(new, old, "status");
-    if let Some(status) = make(new, "status") {
+    let conditions = get_or_null(new, &["status", "conditions"]).clone();
+    copy_field(new, old, "spec");
+    copy_field(new, old, "status");
+    if let Some(status) = ensure_object(new, "status") {
         match conditions {
-            Value::Null => remove(status, "conditions"),
-            found => put(status, "conditions", found),
+            Value::Null => remove_field(status, "conditions"),
+            found => set_field(status, "conditions", found),
         }
     }
-    copy_meta(new, old, "generation");
+    copy_meta_field(new, old, "generation");
 }
 
 pub fn crd_create(crd: &mut Value) {
-    let versions = part(crd, &["spec", "versions"]).as_array().cloned().unwrap_or_default();
+    let versions = get_or_null(crd, &["spec", "versions"]).as_array().cloned().unwrap_or_default();
     let stored = versions.iter().find(|version| version.get("storage").and_then(Value::as_bool) == Some(true));
     let names: Vec<&str> = stored.into_iter().map(|version| version.str_at(&["name"])).collect();
     let names = json!(names);
-    put(crd, "status", json!({"storedVersions": names}));
+    set_field(crd, "status", json!({"storedVersions": names}));
 }
 
 /// Adds the storage version to `status.storedVersions`.
 pub fn crd_update(new: &mut Value, _old: &Value) {
-    let versions = part(new, &["spec", "versions"]).as_array().cloned().unwrap_or_default();
+    let versions = get_or_null(new, &["spec", "versions"]).as_array().cloned().unwrap_or_default();
     let stored = versions.iter().find(|version| version.get("storage").and_then(Value::as_bool) == Some(true));
     let Some(name) = stored.map(|version| version.str_at(&["name"]).to_owned()) else { return };
-    let Some(status) = make(new, "status") else { return };
-    let mut known = status.get("storedVersions").and_then(Value::as_array).cloned().unwrap_or_default();
-    if !known.iter().any(|known| *known == name.as_str()) {
-        known.push(name.into());
-        put(status, "storedVersions", known);
+    let Some(status) = ensure_object(new, "status") else { return };
+    let mut stored_versions = status.get("storedVersions").and_then(Value::as_array).cloned().unwrap_or_default();
+    if !stored_versions.iter().any(|stored_versions| *stored_versions == name.as_str()) {
+        stored_versions.push(name.into());
+        set_field(status, "storedVersions", stored_versions);
     }
 }
 
 /// Restores the metadata that a subresource update must not change.
-pub fn keep_metadata(new: &mut Value, old: &Value) {
-    META_OF_SPEC.iter().for_each(|field| copy_meta(new, old, field));
+pub fn restore_metadata(new: &mut Value, old: &Value) {
+    STATUS_RESET_METADATA.iter().for_each(|field| copy_meta_field(new, old, field));
 }
 
 /// Returns the creation timestamp, which stands in for the current time during a create.
-fn made_at(object: &Value) -> Value {
-    part(object, &["metadata", "creationTimestamp"]).clone()
+fn creation_time(object: &Value) -> Value {
+    get_or_null(object, &["metadata", "creationTimestamp"]).clone()
 }
 
 pub fn persistent_volume_create(volume: &mut Value) {
-    let status = json!({"phase": "Pending", "lastPhaseTransitionTime": made_at(volume)});
-    put(volume, "status", status);
+    let status = json!({"phase": "Pending", "lastPhaseTransitionTime": creation_time(volume)});
+    set_field(volume, "status", status);
 }
 
 /// Keeps `lastPhaseTransitionTime` while the phase is unchanged.
 pub fn persistent_volume_status(new: &mut Value, old: &Value) {
-    let then = part(old, &["status", "lastPhaseTransitionTime"]).clone();
-    let same_phase = part(new, &["status", "phase"]) == part(old, &["status", "phase"]);
-    if let Some(status) = make(new, "status")
+    let old_time = get_or_null(old, &["status", "lastPhaseTransitionTime"]).clone();
+    let same_phase = get_or_null(new, &["status", "phase"]) == get_or_null(old, &["status", "phase"]);
+    if let Some(status) = ensure_object(new, "status")
         && (same_phase && status.get("lastPhaseTransitionTime").is_none_or(Value::is_null))
-        && !then.is_null()
+        && !old_time.is_null()
     {
-        put(status, "lastPhaseTransitionTime", then);
+        set_field(status, "lastPhaseTransitionTime", old_time);
     }
 }
 
@@ -206,10 +210,10 @@ pub fn limit_range_create(range: &mut Value) {
 }
 
 pub fn resource_slice_create(slice: &mut Value) {
-    let now = made_at(slice);
-    let Some(spec) = make(slice, "spec") else { return };
-    for device in each(spec, "devices") {
-        each(device, "taints").for_each(|taint| fill(taint, "timeAdded", now.clone()));
+    let now = creation_time(slice);
+    let Some(spec) = ensure_object(slice, "spec") else { return };
+    for device in items_mut(spec, "devices") {
+        items_mut(device, "taints").for_each(|taint| set_default(taint, "timeAdded", now.clone()));
     }
 }
 
@@ -217,21 +221,21 @@ pub fn resource_slice_create(slice: &mut Value) {
 pub fn resource_claim_status(new: &mut Value, old: &Value) {
     let device = |entry: &Value| ["driver", "pool", "device", "shareID"].map(|field| entry.str_at(&[field]).to_owned());
     let allocated = |claim: &Value| -> BTreeSet<[String; 4]> {
-        let results = part(claim, &["status", "allocation", "devices", "results"]).as_array();
+        let results = get_or_null(claim, &["status", "allocation", "devices", "results"]).as_array();
         results.into_iter().flatten().map(device).collect()
     };
-    let (now, before) = (allocated(new), allocated(old));
-    let Some(status) = object(new, "status") else { return };
+    let (new_devices, old_devices) = (allocated(new), allocated(old));
+    let Some(status) = object_mut(new, "status") else { return };
     let Some(devices) = status.get_mut("devices").and_then(Value::as_array_mut) else { return };
-    devices.retain(|entry| now.contains(&device(entry)) || !before.contains(&device(entry)));
+    devices.retain(|entry| new_devices.contains(&device(entry)) || !old_devices.contains(&device(entry)));
     if devices.is_empty() {
-        remove(status, "devices");
+        remove_field(status, "devices");
     }
 }
 
 /// Strips each secret reference down to its name.
 pub fn service_account_create(account: &mut Value) {
-    for secret in each(account, "secrets") {
+    for secret in items_mut(account, "secrets") {
         *secret = match secret.get("name").filter(|name| **name != "") {
             Some(name) => json!({"name": name}),
             None => json!({}),
@@ -245,16 +249,16 @@ pub fn service_account_update(account: &mut Value, _: &Value) {
 
 /// Marks a local APIService as available immediately.
 pub fn api_service_create(service: &mut Value) {
-    if part(service, &["spec", "service"]).is_null() {
-        let condition = json!({"type": "Available", "status": "True", "lastTransitionTime": made_at(service),
+    if get_or_null(service, &["spec", "service"]).is_null() {
+        let condition = json!({"type": "Available", "status": "True", "lastTransitionTime": creation_time(service),
             "reason": "Local", "message": "Local APIServices are always available"});
-        put(service, "status", json!({"conditions": [condition]}));
+        set_field(service, "status", json!({"conditions": [condition]}));
     }
 }
 
 /// Returns true for a PVC or VolumeSnapshot. Any other `dataSource` is dropped, as it was before `dataSourceRef`
 /// existed.
-fn is_known_source(source: &Value) -> bool {
+fn is_supported_source(source: &Value) -> bool {
     let group = source.str_at(&["apiGroup"]);
     match source.str_at(&["kind"]) {
         "PersistentVolumeClaim" => group.is_empty(),
@@ -269,20 +273,20 @@ pub fn claim_create(claim: &mut Value) {
 }
 
 pub fn claim_update(claim: &mut Value, old: &Value) {
-    let had = |field: &str| part(old, &["spec", field]).is_object();
-    let Some(spec) = make(claim, "spec") else { return };
+    let had = |field: &str| get_or_null(old, &["spec", field]).is_object();
+    let Some(spec) = ensure_object(claim, "spec") else { return };
     // The CrossNamespaceVolumeDataSource feature is disabled.
     if !spec.str_at(&["dataSourceRef", "namespace"]).is_empty() && !had("dataSourceRef") {
-        remove(spec, "dataSourceRef");
+        remove_field(spec, "dataSourceRef");
     }
-    let unknown = spec.get("dataSource").is_some_and(|source| source.is_object() && !is_known_source(source));
+    let unknown = spec.get("dataSource").is_some_and(|source| source.is_object() && !is_supported_source(source));
     if unknown && !had("dataSource") && spec.get("dataSourceRef").is_none_or(Value::is_null) {
-        remove(spec, "dataSource");
+        remove_field(spec, "dataSource");
     }
     let (old, new) = (spec.get("dataSource").cloned(), spec.get("dataSourceRef").cloned());
     match (old.filter(Value::is_object), new.filter(Value::is_object)) {
-        (Some(old), None) => put(spec, "dataSourceRef", old),
-        (None, Some(new)) if new.str_at(&["namespace"]).is_empty() => put(spec, "dataSource", new),
+        (Some(old), None) => set_field(spec, "dataSourceRef", old),
+        (None, Some(new)) if new.str_at(&["namespace"]).is_empty() => set_field(spec, "dataSource", new),
         _ => {}
     }
 }

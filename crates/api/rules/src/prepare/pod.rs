@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use coracle_api_meta::{ObjectExt, Value, names};
 use coracle_json::json;
 
-use crate::edit::{copy, each, fill, make, object, put, remove};
+use crate::edit::{copy_field, ensure_object, items_mut, object_mut, remove_field, set_default, set_field};
+use crate::equality::semantic_eq;
 use crate::qos;
-use crate::same::same;
 use crate::validate::pod::{CONTAINER_LISTS, profiles};
 
 pub fn create(pod: &mut Value) {
@@ -15,7 +15,7 @@ pub fn create(pod: &mut Value) {
     let mut status = json!({"phase": "Pending", "qosClass": class});
     let gated = pod.at(&["spec", "schedulingGates"]).and_then(Value::as_array).is_some_and(|gates| !gates.is_empty());
     if gated {
-        put(
+        set_field(
             &mut status,
             "conditions",
             json!([{
@@ -25,29 +25,31 @@ pub fn create(pod: &mut Value) {
             }]),
         );
     }
-    put(pod, "status", status);
+    set_field(pod, "status", status);
     match_label_keys(pod);
     app_armor(pod);
 }
 
 /// Copies AppArmor annotations to the security context fields, which are all that kubelets read.
 fn app_armor(pod: &mut Value) {
-    let named = |(key, value): (&String, &Value)| {
+    let parse = |(key, value): (&String, &Value)| {
         Some((key.strip_prefix(profiles::APP_ARMOR)?.to_owned(), profiles::app_armor(value.as_str()?)?))
     };
-    let found: BTreeMap<String, Value> = pod.annotations().into_iter().flatten().filter_map(named).collect();
+    let found: BTreeMap<String, Value> = pod.annotations().into_iter().flatten().filter_map(parse).collect();
     if found.is_empty() || pod.str_at(&["spec", "os", "name"]) == "windows" {
         return;
     }
-    let of_pod = pod.at(&["spec", "securityContext", "appArmorProfile"]).cloned().unwrap_or_default();
-    let Some(spec) = object(pod, "spec") else { return };
+    let pod_profile = pod.at(&["spec", "securityContext", "appArmorProfile"]).cloned().unwrap_or_default();
+    let Some(spec) = object_mut(pod, "spec") else { return };
     for list in CONTAINER_LISTS {
-        for container in each(spec, list) {
-            let Some(profile) = found.get(container.str_at(&["name"])).filter(|one| !same(one, &of_pod)) else {
+        for container in items_mut(spec, list) {
+            let Some(profile) =
+                found.get(container.str_at(&["name"])).filter(|profile| !semantic_eq(profile, &pod_profile))
+            else {
                 continue;
             };
-            if let Some(context) = make(container, "securityContext") {
-                fill(context, "appArmorProfile", profile.clone());
+            if let Some(context) = ensure_object(container, "securityContext") {
+                set_default(context, "appArmorProfile", profile.clone());
             }
         }
     }
@@ -60,19 +62,19 @@ fn match_label_keys(pod: &mut Value) {
     // Validation rejects longer values, so avoid copying them into many selectors.
     let is_label = |value: &&str| value.len() <= names::LABEL_VALUE_BYTES_MAX;
     let label = |key: &str| labels.get(key).and_then(Value::as_str).filter(is_label);
-    let Some(spec) = object(pod, "spec") else { return };
-    for constraint in each(spec, "topologySpreadConstraints") {
+    let Some(spec) = object_mut(pod, "spec") else { return };
+    for constraint in items_mut(spec, "topologySpreadConstraints") {
         merge_keys(constraint, "matchLabelKeys", "In", &label);
     }
-    let Some(affinity) = object(spec, "affinity") else { return };
+    let Some(affinity) = object_mut(spec, "affinity") else { return };
     for kind in ["podAffinity", "podAntiAffinity"] {
-        let Some(affinity) = object(affinity, kind) else { continue };
-        for term in each(affinity, "requiredDuringSchedulingIgnoredDuringExecution") {
+        let Some(affinity) = object_mut(affinity, kind) else { continue };
+        for term in items_mut(affinity, "requiredDuringSchedulingIgnoredDuringExecution") {
             merge_keys(term, "matchLabelKeys", "In", &label);
             merge_keys(term, "mismatchLabelKeys", "NotIn", &label);
         }
-        for weighted in each(affinity, "preferredDuringSchedulingIgnoredDuringExecution") {
-            if let Some(term) = object(weighted, "podAffinityTerm") {
+        for weighted in items_mut(affinity, "preferredDuringSchedulingIgnoredDuringExecution") {
+            if let Some(term) = object_mut(weighted, "podAffinityTerm") {
                 merge_keys(term, "matchLabelKeys", "In", &label);
                 merge_keys(term, "mismatchLabelKeys", "NotIn", &label);
             }
@@ -84,49 +86,49 @@ fn merge_keys<'a>(term: &mut Value, field: &str, operator: &str, label: &impl Fn
     let keys = term.get(field).and_then(Value::as_array).into_iter().flatten().filter_map(Value::as_str);
     let added = keys.filter_map(|key| Some(json!({"key": key, "operator": operator, "values": [label(key)?]})));
     let added: Vec<Value> = added.collect();
-    if let Some(selector) = object(term, "labelSelector").filter(|_| !added.is_empty()) {
+    if let Some(selector) = object_mut(term, "labelSelector").filter(|_| !added.is_empty()) {
         let mut terms = selector.get("matchExpressions").and_then(Value::as_array).cloned().unwrap_or_default();
         terms.extend(added);
-        put(selector, "matchExpressions", terms);
+        set_field(selector, "matchExpressions", terms);
     }
 }
 
 /// Preserves server-set status fields that older kubelets drop.
 pub fn status_update(new: &mut Value, old: &Value) {
-    let before = old.get("status").cloned().unwrap_or_default();
-    let Some(status) = make(new, "status") else { return };
+    let old_status = old.get("status").cloned().unwrap_or_default();
+    let Some(status) = ensure_object(new, "status") else { return };
     if status.str_at(&["qosClass"]).is_empty() {
-        copy(status, &before, "qosClass");
+        copy_field(status, &old_status, "qosClass");
     }
     if status.get("observedGeneration").and_then(Value::as_i64).unwrap_or_default() == 0 {
-        copy(status, &before, "observedGeneration");
+        copy_field(status, &old_status, "observedGeneration");
     }
     // A condition type may repeat; occurrences are matched in order.
-    let mut known: BTreeMap<&str, Vec<&Value>> = BTreeMap::new();
-    for old in before.get("conditions").and_then(Value::as_array).into_iter().flatten().rev() {
-        known.entry(old.str_at(&["type"])).or_default().push(old);
+    let mut old_conditions: BTreeMap<&str, Vec<&Value>> = BTreeMap::new();
+    for old in old_status.get("conditions").and_then(Value::as_array).into_iter().flatten().rev() {
+        old_conditions.entry(old.str_at(&["type"])).or_default().push(old);
     }
-    for condition in each(status, "conditions") {
-        let found = known.get_mut(condition.str_at(&["type"])).and_then(Vec::pop);
+    for condition in items_mut(status, "conditions") {
+        let found = old_conditions.get_mut(condition.str_at(&["type"])).and_then(Vec::pop);
         let generation = found.and_then(|old| old.get("observedGeneration").cloned());
         if condition.get("observedGeneration").and_then(Value::as_i64).unwrap_or_default() == 0
             && let Some(generation) = generation
         {
-            put(condition, "observedGeneration", generation);
+            set_field(condition, "observedGeneration", generation);
         }
     }
-    crate::gates::drop_disabled_status(status, &before);
+    crate::gates::drop_disabled_status(status, &old_status);
 }
 
 /// Restores everything but the ephemeral containers.
 pub fn ephemeral_containers(new: &mut Value, old: &Value) {
     let containers = new.at(&["spec", "ephemeralContainers"]).cloned();
-    copy(new, old, "spec");
-    copy(new, old, "status");
-    super::keep_metadata(new, old);
-    match (containers, object(new, "spec")) {
-        (Some(containers), Some(spec)) => put(spec, "ephemeralContainers", containers),
-        (None, Some(spec)) => remove(spec, "ephemeralContainers"),
+    copy_field(new, old, "spec");
+    copy_field(new, old, "status");
+    super::restore_metadata(new, old);
+    match (containers, object_mut(new, "spec")) {
+        (Some(containers), Some(spec)) => set_field(spec, "ephemeralContainers", containers),
+        (None, Some(spec)) => remove_field(spec, "ephemeralContainers"),
         _ => {}
     }
 }
@@ -141,27 +143,27 @@ pub fn resize(new: &mut Value, old: &Value) {
     if LISTS.iter().any(|list| containers(list).len() != count(list)) {
         return;
     }
-    copy(new, old, "spec");
-    copy(new, old, "status");
-    super::keep_metadata(new, old);
-    let Some(spec) = object(new, "spec") else { return };
+    copy_field(new, old, "spec");
+    copy_field(new, old, "status");
+    super::restore_metadata(new, old);
+    let Some(spec) = object_mut(new, "spec") else { return };
     for list in LISTS {
-        for (container, from) in each(spec, list).zip(containers(list)) {
-            copy(container, from, "name");
-            copy(container, from, "resources");
-            copy(container, from, "resizePolicy");
+        for (container, from) in items_mut(spec, list).zip(containers(list)) {
+            copy_field(container, from, "name");
+            copy_field(container, from, "resources");
+            copy_field(container, from, "resizePolicy");
         }
     }
-    copy(spec, &sent, "resources");
+    copy_field(spec, &sent, "resources");
 }
 
 /// Returns the deletion grace period: the requested one, or else the pod's. It is 0 for unscheduled and terminal pods.
-pub fn grace_seconds(pod: &Value, asked: Option<i64>) -> i64 {
-    let own = || pod.at(&["spec", "terminationGracePeriodSeconds"]).and_then(Value::as_i64).unwrap_or_default();
-    let ended = matches!(pod.str_at(&["status", "phase"]), "Failed" | "Succeeded");
-    if ended || pod.str_at(&["spec", "nodeName"]).is_empty() {
+pub fn grace_seconds(pod: &Value, requested: Option<i64>) -> i64 {
+    let from_spec = || pod.at(&["spec", "terminationGracePeriodSeconds"]).and_then(Value::as_i64).unwrap_or_default();
+    let is_terminal = matches!(pod.str_at(&["status", "phase"]), "Failed" | "Succeeded");
+    if is_terminal || pod.str_at(&["spec", "nodeName"]).is_empty() {
         return 0;
     }
-    let seconds = asked.unwrap_or_else(own);
+    let seconds = requested.unwrap_or_else(from_spec);
     if seconds < 0 { 1 } else { seconds }
 }

@@ -6,73 +6,73 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use coracle_api_meta::{Map, ObjectExt, Value};
 
-use super::part;
-use crate::edit::{copy, each, make, object, put, remove};
-use crate::same::same;
+use super::get_or_null;
+use crate::edit::{copy_field, ensure_object, items_mut, object_mut, remove_field, set_field};
+use crate::equality::semantic_eq;
 
-fn kind(service: &Value) -> &str {
+fn service_type(service: &Value) -> &str {
     service.str_at(&["spec", "type"])
 }
 
 fn needs_cluster_ip(service: &Value) -> bool {
-    matches!(kind(service), "ClusterIP" | "NodePort" | "LoadBalancer")
+    matches!(service_type(service), "ClusterIP" | "NodePort" | "LoadBalancer")
 }
 
 fn needs_node_port(service: &Value) -> bool {
-    matches!(kind(service), "NodePort" | "LoadBalancer")
+    matches!(service_type(service), "NodePort" | "LoadBalancer")
 }
 
 /// Returns true if node ports are allocated automatically. A LoadBalancer can opt out; an omitted node port is then
 /// released.
-fn fills_node_ports(service: &Value) -> bool {
+fn allocates_node_ports(service: &Value) -> bool {
     let automatic = service.at(&["spec", "allocateLoadBalancerNodePorts"]).and_then(Value::as_bool);
-    needs_node_port(service) && (kind(service) == "NodePort" || automatic != Some(false))
+    needs_node_port(service) && (service_type(service) == "NodePort" || automatic != Some(false))
 }
 
 fn needs_health_check(service: &Value) -> bool {
-    kind(service) == "LoadBalancer" && service.str_at(&["spec", "externalTrafficPolicy"]) == "Local"
+    service_type(service) == "LoadBalancer" && service.str_at(&["spec", "externalTrafficPolicy"]) == "Local"
 }
 
-fn external(service: &Value) -> bool {
+fn is_externally_accessible(service: &Value) -> bool {
     let ips = service.at(&["spec", "externalIPs"]).and_then(Value::as_array).is_some_and(|ips| !ips.is_empty());
-    matches!(kind(service), "NodePort" | "LoadBalancer") || (kind(service) == "ClusterIP" && ips)
+    matches!(service_type(service), "NodePort" | "LoadBalancer") || (service_type(service) == "ClusterIP" && ips)
 }
 
 fn unchanged(new: &Value, old: &Value, field: &str) -> bool {
-    let part = |service: &Value| service.at(&["spec", field]).cloned().unwrap_or_default();
-    same(&part(new), &part(old))
+    let value_of = |service: &Value| service.at(&["spec", field]).cloned().unwrap_or_default();
+    semantic_eq(&value_of(new), &value_of(old))
 }
 
 fn drop_fields(service: &mut Value, fields: &[&str]) {
-    if let Some(spec) = object(service, "spec") {
-        fields.iter().for_each(|field| remove(spec, field));
+    if let Some(spec) = object_mut(service, "spec") {
+        fields.iter().for_each(|field| remove_field(spec, field));
     }
 }
 
 /// Fills `clusterIPs` from `clusterIP`.
 pub fn create(service: &mut Value) {
-    let Some(spec) = make(service, "spec") else { return };
-    let one = spec.str_at(&["clusterIP"]).to_owned();
-    if !one.is_empty() && spec.get("clusterIPs").and_then(Value::as_array).is_none_or(Vec::is_empty) {
-        put(spec, "clusterIPs", vec![Value::from(one)]);
+    let Some(spec) = ensure_object(service, "spec") else { return };
+    let single = spec.str_at(&["clusterIP"]).to_owned();
+    if !single.is_empty() && spec.get("clusterIPs").and_then(Value::as_array).is_none_or(Vec::is_empty) {
+        set_field(spec, "clusterIPs", vec![Value::from(single)]);
     }
 }
 
 /// Keeps `clusterIP` and `clusterIPs` in sync for clients that know only one of them.
 /// Source: `normalizeClusterIPs` in `pkg/registry/core/service/storage/storage.go`.
 fn normalize(new: &mut Value, old: &Value) {
-    let (same_one, same_all) = (unchanged(new, old, "clusterIP"), unchanged(new, old, "clusterIPs"));
-    let Some(spec) = make(new, "spec") else { return };
-    let one = spec.str_at(&["clusterIP"]).to_owned();
-    if same_one {
+    let (same_ip, same_ips) = (unchanged(new, old, "clusterIP"), unchanged(new, old, "clusterIPs"));
+    let Some(spec) = ensure_object(new, "spec") else { return };
+    let single = spec.str_at(&["clusterIP"]).to_owned();
+    if same_ip {
         if spec.get("clusterIPs").and_then(Value::as_array).is_none_or(Vec::is_empty) {
-            copy(spec, part(old, &["spec"]), "clusterIPs");
+            copy_field(spec, get_or_null(old, &["spec"]), "clusterIPs");
         }
-    } else if same_all {
-        if one.is_empty() {
-            remove(spec, "clusterIPs");
+    } else if same_ips {
+        if single.is_empty() {
+            remove_field(spec, "clusterIPs");
         } else {
-            put(spec, "clusterIPs", vec![Value::from(one)]);
+            set_field(spec, "clusterIPs", vec![Value::from(single)]);
         }
     }
 }
@@ -92,50 +92,50 @@ pub fn update(new: &mut Value, old: &Value) {
     }
     if needs_node_port(old)
         && !needs_node_port(new)
-        && same_node_ports(new, old)
-        && let Some(spec) = object(new, "spec")
+        && adds_no_node_ports(new, old)
+        && let Some(spec) = object_mut(new, "spec")
     {
-        each(spec, "ports").for_each(|port| remove(port, "nodePort"));
+        items_mut(spec, "ports").for_each(|port| remove_field(port, "nodePort"));
     }
     if needs_health_check(old) && !needs_health_check(new) && unchanged(new, old, "healthCheckNodePort") {
         drop_fields(new, &["healthCheckNodePort"]);
     }
-    let was_balancer = kind(old) == "LoadBalancer" && kind(new) != "LoadBalancer";
+    let was_balancer = service_type(old) == "LoadBalancer" && service_type(new) != "LoadBalancer";
     for field in ["allocateLoadBalancerNodePorts", "loadBalancerClass"] {
         if was_balancer && unchanged(new, old, field) {
             drop_fields(new, &[field]);
         }
     }
-    if external(old) && !external(new) && unchanged(new, old, "externalTrafficPolicy") {
+    if is_externally_accessible(old) && !is_externally_accessible(new) && unchanged(new, old, "externalTrafficPolicy") {
         drop_fields(new, &["externalTrafficPolicy"]);
     }
-    if kind(new) != "LoadBalancer"
-        && let Some(status) = make(new, "status")
+    if service_type(new) != "LoadBalancer"
+        && let Some(status) = ensure_object(new, "status")
     {
-        put(status, "loadBalancer", Value::Object(Map::new()));
+        set_field(status, "loadBalancer", Value::Object(Map::new()));
     }
 }
 
 /// Keeps allocated IPs and ports that the update omits (upstream's `patchAllocatedValues`).
 fn keep_allocations(new: &mut Value, old: &Value) {
-    let before = old.get("spec").cloned().unwrap_or_default();
+    let old_spec = old.get("spec").cloned().unwrap_or_default();
     let addresses = needs_cluster_ip(new) && needs_cluster_ip(old);
-    let ports = fills_node_ports(new) && fills_node_ports(old);
+    let ports = allocates_node_ports(new) && allocates_node_ports(old);
     let health = needs_health_check(new) && needs_health_check(old);
-    let Some(spec) = make(new, "spec") else { return };
+    let Some(spec) = ensure_object(new, "spec") else { return };
     if addresses {
         if spec.str_at(&["clusterIP"]).is_empty() {
-            copy(spec, &before, "clusterIP");
+            copy_field(spec, &old_spec, "clusterIP");
         }
         if spec.get("clusterIPs").and_then(Value::as_array).is_none_or(Vec::is_empty) {
-            copy(spec, &before, "clusterIPs");
+            copy_field(spec, &old_spec, "clusterIPs");
         }
     }
     if ports {
-        keep_node_ports(spec, &before);
+        keep_node_ports(spec, &old_spec);
     }
     if health && spec.get("healthCheckNodePort").and_then(Value::as_i64).unwrap_or_default() == 0 {
-        copy(spec, &before, "healthCheckNodePort");
+        copy_field(spec, &old_spec, "healthCheckNodePort");
     }
 }
 
@@ -147,21 +147,21 @@ fn ports(spec: &Value) -> Vec<Value> {
     spec.get("ports").and_then(Value::as_array).cloned().unwrap_or_default()
 }
 
-fn keep_node_ports(spec: &mut Value, before: &Value) {
-    let old = ports(before);
+fn keep_node_ports(spec: &mut Value, old_spec: &Value) {
+    let old = ports(old_spec);
     // If names repeat, the last port wins.
     let old: BTreeMap<&str, &Value> = old.iter().map(|port| (port.str_at(&["name"]), port)).collect();
     let sent: BTreeSet<i64> = ports(spec).iter().map(node_port).filter(|port| *port != 0).collect();
-    for port in each(spec, "ports").filter(|port| node_port(port) == 0) {
+    for port in items_mut(spec, "ports").filter(|port| node_port(port) == 0) {
         let Some(from) = old.get(port.str_at(&["name"])) else { continue };
         if node_port(from) != 0 && !sent.contains(&node_port(from)) {
-            copy(port, from, "nodePort");
+            copy_field(port, from, "nodePort");
         }
     }
 }
 
 /// Returns true if the update adds no node port.
-fn same_node_ports(new: &Value, old: &Value) -> bool {
+fn adds_no_node_ports(new: &Value, old: &Value) -> bool {
     let all = |service: &Value| -> BTreeSet<i64> {
         let list = service.get("spec").map(ports).unwrap_or_default();
         list.iter().map(node_port).filter(|port| *port != 0).collect()

@@ -79,12 +79,12 @@ fn binding(object: &Value, now: Timestamp) -> Vec<Value> {
     let param = object.at(&["spec", "paramRef"]).unwrap_or(&Value::Null);
     let (name, namespace) = (param.str_at(&["name"]), text_or(param, &["namespace"], "*"));
     let selector = param.get("selector").filter(|selector| selector.is_object());
-    let shown = match selector {
+    let cell = match selector {
         _ if !name.is_empty() => format!("{namespace}/{name}"),
         Some(selector) => selector_text(selector),
         None => "<unset>".to_owned(),
     };
-    vec![object.name().into(), object.str_at(&["spec", "policyName"]).into(), shown.into(), age(object, now).into()]
+    vec![object.name().into(), object.str_at(&["spec", "policyName"]).into(), cell.into(), age(object, now).into()]
 }
 
 /// Formats a label selector like Go's generated `String()`, which is what upstream prints.

@@ -6,8 +6,8 @@ use jiff::Timestamp;
 /// Formats a duration with at most two units: `9s`, `3m5s`, `47h`, `4d3h`, `2y10d`.
 #[must_use]
 pub fn human(seconds: i64) -> String {
-    let two = |first: i64, unit: &str, second: i64, below: &str| {
-        if second == 0 { format!("{first}{unit}") } else { format!("{first}{unit}{second}{below}") }
+    let two_units = |first: i64, unit: &str, second: i64, second_unit: &str| {
+        if second == 0 { format!("{first}{unit}") } else { format!("{first}{unit}{second}{second_unit}") }
     };
     let (minutes, hours, days) = (seconds / 60, seconds / 3600, seconds / 86400);
     let years = days / 365;
@@ -15,21 +15,21 @@ pub fn human(seconds: i64) -> String {
         ..-1 => "<invalid>".to_owned(),
         -1 => "0s".to_owned(),
         _ if seconds < 120 => format!("{seconds}s"),
-        _ if minutes < 10 => two(minutes, "m", seconds % 60, "s"),
+        _ if minutes < 10 => two_units(minutes, "m", seconds % 60, "s"),
         _ if minutes < 180 => format!("{minutes}m"),
-        _ if hours < 8 => two(hours, "h", minutes % 60, "m"),
+        _ if hours < 8 => two_units(hours, "h", minutes % 60, "m"),
         _ if hours < 48 => format!("{hours}h"),
-        _ if days < 8 => two(days, "d", hours % 24, "h"),
+        _ if days < 8 => two_units(days, "d", hours % 24, "h"),
         _ if days < 730 => format!("{days}d"),
-        _ if days < 8 * 365 => two(years, "y", days % 365, "d"),
+        _ if days < 8 * 365 => two_units(years, "y", days % 365, "d"),
         _ => format!("{years}y"),
     }
 }
 
 /// Formats the time since an RFC 3339 timestamp, or returns `<unknown>` if it is missing or invalid.
 #[must_use]
-pub fn since(stamp: &str, now: Timestamp) -> String {
-    match stamp.parse::<Timestamp>() {
+pub fn since(timestamp: &str, now: Timestamp) -> String {
+    match timestamp.parse::<Timestamp>() {
         Ok(then) => human(now.duration_since(then).as_secs()),
         Err(_) => "<unknown>".to_owned(),
     }
@@ -38,8 +38,8 @@ pub fn since(stamp: &str, now: Timestamp) -> String {
 /// Formats the age of an object.
 #[must_use]
 pub fn age(object: &Value, now: Timestamp) -> String {
-    let stamp = object.get("metadata").and_then(|meta| meta.get("creationTimestamp")).and_then(Value::as_str);
-    since(stamp.unwrap_or_default(), now)
+    let timestamp = object.get("metadata").and_then(|meta| meta.get("creationTimestamp")).and_then(Value::as_str);
+    since(timestamp.unwrap_or_default(), now)
 }
 
 #[cfg(test)]
@@ -47,7 +47,7 @@ mod tests {
     use super::human;
 
     #[test]
-    fn as_kubectl_shows_them() {
+    fn formats_like_kubectl() {
         let (minute, hour, day) = (60, 3600, 86400);
         let cases = [
             (0, "0s"),
@@ -70,8 +70,8 @@ mod tests {
             (-1, "0s"),
             (-2, "<invalid>"),
         ];
-        for (seconds, shown) in cases {
-            assert_eq!(human(seconds), shown, "{seconds}");
+        for (seconds, expected) in cases {
+            assert_eq!(human(seconds), expected, "{seconds}");
         }
     }
 }

@@ -76,26 +76,26 @@ mod tests {
     }
 
     #[test]
-    fn pods() {
-        let one = json!({"containers": [{"name": "a"}], "nodeName": "n"});
+    fn prints_pods() {
+        let spec = json!({"containers": [{"name": "a"}], "nodeName": "n"});
         pod(
-            one.clone(),
+            spec.clone(),
             json!({"phase": "Pending"}),
             expect!["web | 0/1 | Pending | 0 | 5m | <none> | n | <none> | <none>"],
         );
         let running = json!({"phase": "Running", "podIPs": [{"ip": "10.0.0.2"}], "containerStatuses": [
             {"name": "a", "ready": true, "restartCount": 3, "state": {"running": {}},
              "lastState": {"terminated": {"exitCode": 1, "finishedAt": "2026-01-01T00:01:00Z"}}}]});
-        pod(one.clone(), running, expect!["web | 1/1 | Running | 3 (4m ago) | 5m | 10.0.0.2 | n | <none> | <none>"]);
+        pod(spec.clone(), running, expect!["web | 1/1 | Running | 3 (4m ago) | 5m | 10.0.0.2 | n | <none> | <none>"]);
         let waiting = json!({"phase": "Running", "containerStatuses": [
             {"name": "a", "ready": false, "restartCount": 1, "state": {"waiting": {"reason": "CrashLoopBackOff"}}}]});
-        pod(one.clone(), waiting, expect!["web | 0/1 | CrashLoopBackOff | 1 | 5m | <none> | n | <none> | <none>"]);
+        pod(spec.clone(), waiting, expect!["web | 0/1 | CrashLoopBackOff | 1 | 5m | <none> | n | <none> | <none>"]);
         let done = json!({"phase": "Succeeded", "containerStatuses": [
             {"name": "a", "ready": false, "restartCount": 0, "state": {"terminated": {"exitCode": 0, "reason": "Completed"}}}]});
-        pod(one.clone(), done, expect!["web | 0/1 | Completed | 0 | 5m | <none> | n | <none> | <none>"]);
+        pod(spec.clone(), done, expect!["web | 0/1 | Completed | 0 | 5m | <none> | n | <none> | <none>"]);
         let failed = json!({"phase": "Failed", "containerStatuses": [
             {"name": "a", "ready": false, "restartCount": 0, "state": {"terminated": {"exitCode": 2}}}]});
-        pod(one.clone(), failed, expect!["web | 0/1 | ExitCode:2 | 0 | 5m | <none> | n | <none> | <none>"]);
+        pod(spec.clone(), failed, expect!["web | 0/1 | ExitCode:2 | 0 | 5m | <none> | n | <none> | <none>"]);
         let initializing = json!({"containers": [{"name": "a"}], "initContainers": [{"name": "i"}, {"name": "s", "restartPolicy": "Always"}]});
         let status = json!({"phase": "Pending", "initContainerStatuses": [
             {"name": "i", "state": {"terminated": {"exitCode": 0}}}, {"name": "s", "state": {"waiting": {"reason": "PodInitializing"}}}]});
@@ -103,7 +103,7 @@ mod tests {
         check(
             "v1",
             "Pod",
-            json!({"metadata": {"name": "web", "deletionTimestamp": "2026-01-01T00:04:00Z"}, "spec": one,
+            json!({"metadata": {"name": "web", "deletionTimestamp": "2026-01-01T00:04:00Z"}, "spec": spec,
             "status": {"phase": "Running"}}),
             expect!["web | 0/1 | Terminating | 0 | 5m | <none> | n | <none> | <none>"],
         );
@@ -116,14 +116,14 @@ mod tests {
     }
 
     #[test]
-    fn pods_that_ended_are_done() {
-        let of = |phase: &str| completion(&Gvk::new("", "v1", "Pod"), &json!({"status": {"phase": phase}}));
-        assert_eq!(of("Running"), None);
-        assert_eq!(of("Failed").expect("a condition")["message"], "The pod failed.");
+    fn terminal_pods_have_completed_condition() {
+        let completion_of = |phase: &str| completion(&Gvk::new("", "v1", "Pod"), &json!({"status": {"phase": phase}}));
+        assert_eq!(completion_of("Running"), None);
+        assert_eq!(completion_of("Failed").expect("a condition")["message"], "The pod failed.");
     }
 
     #[test]
-    fn workloads() {
+    fn prints_workloads() {
         let template = json!({"spec": {"containers": [{"name": "a", "image": "i:1"}, {"name": "b", "image": "j"}]}});
         let spec = json!({"replicas": 3, "selector": {"matchLabels": {"app": "web"}}, "template": template});
         check(
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn core_kinds() {
+    fn prints_other_kinds() {
         check(
             "v1",
             "Service",

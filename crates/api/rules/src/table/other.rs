@@ -5,8 +5,8 @@ use jiff::Timestamp;
 
 use super::duration::{age, human, since};
 use super::rows::{
-    AGE, NAME, NAME_AGE, Table, boolean, condition, containers, count, deleted, flag, int, integer, labels, list,
-    name_age, selector, shown, some_of, text, text_or, wide,
+    AGE, NAME, NAME_AGE, Table, boolean, condition, containers, count, flag, format_scalar, int, integer, is_deleting,
+    join_truncated, labels, list, name_age, selector, text, text_or, wide,
 };
 use super::{Column, pod, storage, workloads};
 
@@ -90,9 +90,9 @@ pub(crate) fn table(kind: &str) -> Option<Table> {
 
 // Services and their endpoints.
 
-fn balancer(object: &Value) -> String {
+fn load_balancer_addresses(object: &Value) -> String {
     let ingress = list(object, &["status", "loadBalancer", "ingress"]).iter();
-    let mut names: Vec<&str> = ingress.map(|one| text_or(one, &["ip"], one.str_at(&["hostname"]))).collect();
+    let mut names: Vec<&str> = ingress.map(|item| text_or(item, &["ip"], item.str_at(&["hostname"]))).collect();
     names.retain(|name| !name.is_empty());
     names.sort_unstable();
     names.dedup();
@@ -100,13 +100,14 @@ fn balancer(object: &Value) -> String {
 }
 
 fn external_ip(service: &Value) -> String {
-    let own: Vec<&str> = list(service, &["spec", "externalIPs"]).iter().filter_map(Value::as_str).collect();
+    let external_ips: Vec<&str> = list(service, &["spec", "externalIPs"]).iter().filter_map(Value::as_str).collect();
     let or = |text: String, none: &str| if text.is_empty() { none.to_owned() } else { text };
     match service.str_at(&["spec", "type"]) {
-        "ClusterIP" | "NodePort" => or(own.join(","), "<none>"),
+        "ClusterIP" | "NodePort" => or(external_ips.join(","), "<none>"),
         "LoadBalancer" => {
-            let given = balancer(service);
-            let all: Vec<&str> = [given.as_str()].into_iter().filter(|ip| !ip.is_empty()).chain(own).collect();
+            let ingress = load_balancer_addresses(service);
+            let all: Vec<&str> =
+                [ingress.as_str()].into_iter().filter(|ip| !ip.is_empty()).chain(external_ips).collect();
             or(all.join(","), "<pending>")
         }
         "ExternalName" => service.str_at(&["spec", "externalName"]).to_owned(),
@@ -152,12 +153,12 @@ fn endpoints(object: &Value, now: Timestamp) -> Vec<Value> {
         });
         first.extend(bare.chain(with_port).take(ENDPOINTS_MAX - first.len()));
     }
-    let shown = match count.checked_sub(ENDPOINTS_MAX) {
+    let cell = match count.checked_sub(ENDPOINTS_MAX) {
         _ if subsets.is_empty() => "<none>".to_owned(),
         Some(more @ 1..) => format!("{} + {more} more...", first.join(",")),
         _ => first.join(","),
     };
-    vec![object.name().into(), shown.into(), age(object, now).into()]
+    vec![object.name().into(), cell.into(), age(object, now).into()]
 }
 
 fn host_port(ip: &str, port: i64) -> String {
@@ -169,7 +170,7 @@ fn endpoint_slice(object: &Value, now: Timestamp) -> Vec<Value> {
         .iter()
         .map(|port| {
             let name = port.get("name").and_then(Value::as_str);
-            shown(port.get("port")).unwrap_or_else(|| name.unwrap_or("*").to_owned())
+            format_scalar(port.get("port")).unwrap_or_else(|| name.unwrap_or("*").to_owned())
         })
         .collect();
     let addresses: Vec<String> = list(object, &["endpoints"])
@@ -177,15 +178,15 @@ fn endpoint_slice(object: &Value, now: Timestamp) -> Vec<Value> {
         .flat_map(|endpoint| list(endpoint, &["addresses"]))
         .filter_map(|address| address.as_str().map(str::to_owned))
         .collect();
-    let some = |items: &[String]| {
-        let shown = some_of(items, ENDPOINTS_MAX);
-        if shown.is_empty() { "<unset>".to_owned() } else { shown }
+    let summarize = |items: &[String]| {
+        let cell = join_truncated(items, ENDPOINTS_MAX);
+        if cell.is_empty() { "<unset>".to_owned() } else { cell }
     };
     vec![
         object.name().into(),
         object.str_at(&["addressType"]).into(),
-        some(&ports).into(),
-        some(&addresses).into(),
+        summarize(&ports).into(),
+        summarize(&addresses).into(),
         age(object, now).into(),
     ]
 }
@@ -205,7 +206,10 @@ fn node(object: &Value, now: Timestamp) -> Vec<Value> {
     }
     let address = |kind: &str| {
         let all = list(object, &["status", "addresses"]).iter();
-        all.filter(|one| one.str_at(&["type"]) == kind).map(|one| one.str_at(&["address"])).next().unwrap_or("<none>")
+        all.filter(|item| item.str_at(&["type"]) == kind)
+            .map(|item| item.str_at(&["address"]))
+            .next()
+            .unwrap_or("<none>")
     };
     let info = |field: &'static str| text_or(object, &["status", "nodeInfo", field], "<unknown>");
     let mut kernel = info("kernelVersion").to_owned();
@@ -269,15 +273,15 @@ fn event(object: &Value, now: Timestamp) -> Vec<Value> {
     let last = match (series, object.str_at(&["lastTimestamp"])) {
         (Some(series), _) => since(series.str_at(&["lastObservedTime"]), now),
         (None, "") => first.clone(),
-        (None, stamp) => since(stamp, now),
+        (None, timestamp) => since(timestamp, now),
     };
-    let times = match series {
+    let occurrences = match series {
         Some(series) => int(series, &["count"]),
         None => int(object, &["count"]).max(1),
     };
-    let about = object.get("involvedObject").unwrap_or(&Value::Null);
-    let kind = about.str_at(&["kind"]).to_lowercase();
-    let name = about.str_at(&["name"]);
+    let involved = object.get("involvedObject").unwrap_or(&Value::Null);
+    let kind = involved.str_at(&["kind"]).to_lowercase();
+    let name = involved.str_at(&["name"]);
     let component = text_or(object, &["source", "component"], object.str_at(&["reportingComponent"]));
     let host = text_or(object, &["source", "host"], object.str_at(&["reportingInstance"]));
     vec![
@@ -285,11 +289,11 @@ fn event(object: &Value, now: Timestamp) -> Vec<Value> {
         object.str_at(&["type"]).into(),
         object.str_at(&["reason"]).into(),
         if name.is_empty() { kind } else { format!("{kind}/{name}") }.into(),
-        about.str_at(&["fieldPath"]).into(),
+        involved.str_at(&["fieldPath"]).into(),
         if host.is_empty() { component.to_owned() } else { format!("{component}, {host}") }.into(),
         object.str_at(&["message"]).trim().into(),
         first.into(),
-        times.into(),
+        occurrences.into(),
         object.name().into(),
     ]
 }
@@ -326,15 +330,15 @@ fn quota(object: &Value, now: Timestamp) -> Vec<Value> {
     let mut hard: Vec<(&String, &Value)> = hard.collect();
     hard.sort_by_key(|(name, _)| *name);
     for (name, limit) in hard {
-        let used = shown(object.at(&["status", "used", name])).unwrap_or_else(|| "0".to_owned());
-        let cell = format!("{name}: {used}/{}", shown(Some(limit)).unwrap_or_default());
+        let used = format_scalar(object.at(&["status", "used", name])).unwrap_or_else(|| "0".to_owned());
+        let cell = format!("{name}: {used}/{}", format_scalar(Some(limit)).unwrap_or_default());
         if name.starts_with("limits.") { limits.push(cell) } else { requests.push(cell) }
     }
     vec![object.name().into(), requests.join(", ").into(), limits.join(", ").into(), age(object, now).into()]
 }
 
 fn component_status(object: &Value, _: Timestamp) -> Vec<Value> {
-    let healthy = list(object, &["conditions"]).iter().find(|one| one.str_at(&["type"]) == "Healthy");
+    let healthy = list(object, &["conditions"]).iter().find(|item| item.str_at(&["type"]) == "Healthy");
     let status = match healthy {
         None => "Unknown",
         Some(healthy) if healthy.str_at(&["status"]) == "True" => "Healthy",
@@ -351,7 +355,7 @@ fn ingress(object: &Value, now: Timestamp) -> Vec<Value> {
     let hosts = rules.iter().enumerate().map(|(index, rule)| (index, rule.str_at(&["host"])));
     let first: Vec<(usize, &str)> = hosts.filter(|(_, host)| !host.is_empty()).take(ENDPOINTS_MAX).collect();
     let names = first.iter().map(|(_, host)| *host).collect::<Vec<_>>().join(",");
-    let shown = match first.last() {
+    let cell = match first.last() {
         None => "*".to_owned(),
         // Upstream counts all rules, including those without a host.
         Some((last, _)) if first.len() == ENDPOINTS_MAX && last + 1 < rules.len() => {
@@ -363,8 +367,8 @@ fn ingress(object: &Value, now: Timestamp) -> Vec<Value> {
     vec![
         object.name().into(),
         text_or(object, &["spec", "ingressClassName"], "<none>").into(),
-        shown.into(),
-        balancer(object).into(),
+        cell.into(),
+        load_balancer_addresses(object).into(),
         if tls { "80, 443" } else { "80" }.into(),
         age(object, now).into(),
     ]
@@ -397,15 +401,15 @@ fn service_cidr(object: &Value, now: Timestamp) -> Vec<Value> {
 
 fn ip_address(object: &Value, _: Timestamp) -> Vec<Value> {
     let parent = object.at(&["spec", "parentRef"]).filter(|parent| parent.is_object()).map(|parent| {
-        let mut shown = parent.str_at(&["resource"]).to_lowercase();
+        let mut cell = parent.str_at(&["resource"]).to_lowercase();
         let (group, namespace) = (parent.str_at(&["group"]), parent.str_at(&["namespace"]));
         if !group.is_empty() {
-            shown = format!("{shown}.{}", group.to_lowercase());
+            cell = format!("{cell}.{}", group.to_lowercase());
         }
         if !namespace.is_empty() {
-            shown = format!("{shown}/{namespace}");
+            cell = format!("{cell}/{namespace}");
         }
-        format!("{shown}/{}", parent.str_at(&["name"]))
+        format!("{cell}/{}", parent.str_at(&["name"]))
     });
     vec![object.name().into(), parent.unwrap_or_else(|| "<none>".to_owned()).into()]
 }
@@ -413,7 +417,7 @@ fn ip_address(object: &Value, _: Timestamp) -> Vec<Value> {
 // RBAC, certificates and other kinds.
 
 fn role_binding(object: &Value, now: Timestamp) -> Vec<Value> {
-    let of = |kind: &str| -> Value {
+    let subjects_of = |kind: &str| -> Value {
         let subjects = list(object, &["subjects"]).iter().filter(|subject| subject.str_at(&["kind"]) == kind);
         let names = subjects.map(|subject| match (kind, subject.str_at(&["namespace"])) {
             ("ServiceAccount", namespace) => format!("{namespace}/{}", subject.str_at(&["name"])),
@@ -425,9 +429,9 @@ fn role_binding(object: &Value, now: Timestamp) -> Vec<Value> {
         object.name().into(),
         format!("{}/{}", object.str_at(&["roleRef", "kind"]), object.str_at(&["roleRef", "name"])).into(),
         age(object, now).into(),
-        of("User"),
-        of("Group"),
-        of("ServiceAccount"),
+        subjects_of("User"),
+        subjects_of("Group"),
+        subjects_of("ServiceAccount"),
     ]
 }
 
@@ -494,7 +498,7 @@ fn runtime_class(object: &Value, now: Timestamp) -> Vec<Value> {
 
 fn resource_claim(object: &Value, now: Timestamp) -> Vec<Value> {
     let mut states = Vec::new();
-    if deleted(object) {
+    if is_deleting(object) {
         states.push("deleted");
     }
     if object.at(&["status", "allocation"]).is_some_and(Value::is_object) {
@@ -502,7 +506,7 @@ fn resource_claim(object: &Value, now: Timestamp) -> Vec<Value> {
         if !list(object, &["status", "reservedFor"]).is_empty() {
             states.push("reserved");
         }
-    } else if !deleted(object) {
+    } else if !is_deleting(object) {
         states.push("pending");
     }
     vec![object.name().into(), states.join(",").into(), age(object, now).into()]

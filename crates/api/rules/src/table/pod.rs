@@ -6,7 +6,7 @@ use coracle_api_meta::{ObjectExt, Value};
 use jiff::Timestamp;
 
 use super::duration::{age, since};
-use super::rows::{AGE, NAME, Table, deleted, flag, int, is_true, list, text, text_or, wide};
+use super::rows::{AGE, NAME, Table, flag, has_true_condition, int, is_deleting, list, text, text_or, wide};
 use crate::resources::is_sidecar;
 
 pub(crate) const TABLE: Table = (
@@ -43,7 +43,7 @@ impl<'v> Summary<'v> {
 
 fn row(pod: &Value, now: Timestamp) -> Vec<Value> {
     let mut summary = Summary {
-        reason: first_reason(pod),
+        reason: initial_reason(pod),
         ready: 0,
         total: list(pod, &["spec", "containers"]).len(),
         restarts: 0,
@@ -51,12 +51,12 @@ fn row(pod: &Value, now: Timestamp) -> Vec<Value> {
     };
     let sidecars = Summary { reason: String::new(), ready: 0, total: 0, restarts: 0, last_restart: "" };
     let (initializing, sidecars) = init_containers(pod, &mut summary, sidecars);
-    if !initializing || is_true(pod, "Initialized") {
+    if !initializing || has_true_condition(pod, "Initialized") {
         summary.restarts = sidecars.restarts;
         summary.last_restart = sidecars.last_restart;
         containers(pod, &mut summary);
     }
-    if deleted(pod) {
+    if is_deleting(pod) {
         if pod.str_at(&["status", "reason"]) == "NodeLost" {
             summary.reason = "Unknown".to_owned();
         } else if !matches!(pod.str_at(&["status", "phase"]), "Failed" | "Succeeded") {
@@ -82,7 +82,7 @@ fn row(pod: &Value, now: Timestamp) -> Vec<Value> {
     ]
 }
 
-fn first_reason(pod: &Value) -> String {
+fn initial_reason(pod: &Value) -> String {
     let gated = list(pod, &["status", "conditions"]).iter().any(|condition| {
         condition.str_at(&["type"]) == "PodScheduled" && condition.str_at(&["reason"]) == "SchedulingGated"
     });
@@ -95,12 +95,12 @@ fn first_reason(pod: &Value) -> String {
 /// Takes the reason from the first unfinished init container. Returns whether there is one, and the sidecars' summary.
 fn init_containers<'v>(pod: &'v Value, summary: &mut Summary<'v>, mut sidecars: Summary<'v>) -> (bool, Summary<'v>) {
     let specs = list(pod, &["spec", "initContainers"]);
-    let own: Vec<&str> =
+    let sidecar_names: Vec<&str> =
         specs.iter().filter(|container| is_sidecar(container)).map(|container| container.str_at(&["name"])).collect();
-    summary.total += own.len();
-    let own: BTreeSet<&str> = own.into_iter().collect();
+    summary.total += sidecar_names.len();
+    let sidecar_names: BTreeSet<&str> = sidecar_names.into_iter().collect();
     for (index, status) in list(pod, &["status", "initContainerStatuses"]).iter().enumerate() {
-        let sidecar = own.contains(status.str_at(&["name"]));
+        let sidecar = sidecar_names.contains(status.str_at(&["name"]));
         summary.count_restarts(status);
         if sidecar {
             sidecars.count_restarts(status);
@@ -115,7 +115,7 @@ fn init_containers<'v>(pod: &'v Value, summary: &mut Summary<'v>, mut sidecars: 
         }
         let waiting = status.str_at(&["state", "waiting", "reason"]);
         summary.reason = match terminated {
-            Some(state) => format!("Init:{}", ended(state)),
+            Some(state) => format!("Init:{}", termination_reason(state)),
             None if !waiting.is_empty() && waiting != "PodInitializing" => format!("Init:{waiting}"),
             None => format!("Init:{index}/{}", specs.len()),
         };
@@ -125,7 +125,7 @@ fn init_containers<'v>(pod: &'v Value, summary: &mut Summary<'v>, mut sidecars: 
 }
 
 /// Returns the reason why a container terminated.
-fn ended(state: &Value) -> String {
+fn termination_reason(state: &Value) -> String {
     let (reason, signal) = (state.str_at(&["reason"]), int(state, &["signal"]));
     match () {
         () if !reason.is_empty() => reason.to_owned(),
@@ -144,7 +144,7 @@ fn containers<'v>(pod: &'v Value, summary: &mut Summary<'v>) {
         if !waiting.is_empty() {
             waiting.clone_into(&mut summary.reason);
         } else if let Some(state) = terminated {
-            summary.reason = ended(state);
+            summary.reason = termination_reason(state);
             if int(state, &["exitCode"]) != 0 {
                 failure.clone_from(&summary.reason);
             }
@@ -154,7 +154,7 @@ fn containers<'v>(pod: &'v Value, summary: &mut Summary<'v>) {
         }
     }
     if summary.reason == "Completed" {
-        if running && is_true(pod, "Ready") {
+        if running && has_true_condition(pod, "Ready") {
             "Running".clone_into(&mut summary.reason);
         } else if !failure.is_empty() {
             summary.reason = failure;
@@ -169,6 +169,6 @@ fn readiness_gates(pod: &Value) -> String {
     if gates.is_empty() {
         return "<none>".to_owned();
     }
-    let open = gates.iter().filter(|gate| is_true(pod, gate.str_at(&["conditionType"]))).count();
-    format!("{open}/{}", gates.len())
+    let passed = gates.iter().filter(|gate| has_true_condition(pod, gate.str_at(&["conditionType"]))).count();
+    format!("{passed}/{}", gates.len())
 }

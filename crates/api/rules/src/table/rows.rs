@@ -8,8 +8,8 @@ use super::{Column, admission, duration, other, pod, storage, workloads};
 pub(crate) type Printer = fn(&Value, Timestamp) -> Vec<Value>;
 pub(crate) type Table = (&'static [Column], Printer);
 
-pub(crate) const NAME_TEXT: &str = "Name must be unique within a namespace. Is required when creating resources, although some resources may allow a client to request the generation of an appropriate name automatically. Name is primarily intended for creation idempotence and configuration definition. Cannot be updated. More info: https://kubernetes.io/docs/concepts/overview/working-with-objects/names#names";
-pub(crate) const CREATED_TEXT: &str = "CreationTimestamp is a timestamp representing the server time when this object was created. It is not guaranteed to be set in happens-before order across separate operations. Clients may not set this value. It is represented in RFC3339 form and is in UTC.\n\nPopulated by the system. Read-only. Null for lists. More info: https://git.k8s.io/community/contributors/devel/sig-architecture/api-conventions.md#metadata";
+pub(crate) const NAME_DESCRIPTION: &str = "Name must be unique within a namespace. Is required when creating resources, although some resources may allow a client to request the generation of an appropriate name automatically. Name is primarily intended for creation idempotence and configuration definition. Cannot be updated. More info: https://kubernetes.io/docs/concepts/overview/working-with-objects/names#names";
+pub(crate) const CREATED_DESCRIPTION: &str = "CreationTimestamp is a timestamp representing the server time when this object was created. It is not guaranteed to be set in happens-before order across separate operations. Clients may not set this value. It is represented in RFC3339 form and is in UTC.\n\nPopulated by the system. Read-only. Null for lists. More info: https://git.k8s.io/community/contributors/devel/sig-architecture/api-conventions.md#metadata";
 
 const fn column(name: &'static str, kind: &'static str, priority: i32) -> Column {
     Column { name, kind, format: "", description: "", priority }
@@ -34,12 +34,12 @@ pub(crate) const fn boolean(name: &'static str) -> Column {
 }
 
 pub(crate) const NAME: Column =
-    Column { name: "Name", kind: "string", format: "name", description: NAME_TEXT, priority: 0 };
+    Column { name: "Name", kind: "string", format: "name", description: NAME_DESCRIPTION, priority: 0 };
 pub(crate) const AGE: Column =
-    Column { name: "Age", kind: "string", format: "", description: CREATED_TEXT, priority: 0 };
+    Column { name: "Age", kind: "string", format: "", description: CREATED_DESCRIPTION, priority: 0 };
 pub(crate) const NAME_AGE: &[Column] = &[NAME, AGE];
 const CREATED_AT: Column =
-    Column { name: "Created At", kind: "date", format: "", description: CREATED_TEXT, priority: 0 };
+    Column { name: "Created At", kind: "date", format: "", description: CREATED_DESCRIPTION, priority: 0 };
 
 /// The printer for kinds without their own.
 fn name_created(object: &Value, _: Timestamp) -> Vec<Value> {
@@ -60,10 +60,10 @@ pub(crate) fn printer(gvk: &Gvk) -> Table {
         }
         (_, kind) => other::table(kind),
     };
-    found.or_else(|| pod_like(gvk)).unwrap_or((&[NAME, CREATED_AT], name_created))
+    found.or_else(|| pod_printer(gvk)).unwrap_or((&[NAME, CREATED_AT], name_created))
 }
 
-fn pod_like(gvk: &Gvk) -> Option<Table> {
+fn pod_printer(gvk: &Gvk) -> Option<Table> {
     (gvk.group.is_empty() && gvk.kind == "Pod").then_some(pod::TABLE)
 }
 
@@ -90,13 +90,13 @@ pub(crate) fn count(object: &Value, path: &[&str]) -> i64 {
 }
 
 /// Returns the string at `path`, or `fallback` if it is missing or empty.
-pub(crate) fn text_or<'v>(object: &'v Value, path: &[&str], other: &'v str) -> &'v str {
+pub(crate) fn text_or<'v>(object: &'v Value, path: &[&str], fallback: &'v str) -> &'v str {
     let found = object.str_at(path);
-    if found.is_empty() { other } else { found }
+    if found.is_empty() { fallback } else { found }
 }
 
 /// Formats a string, number or quantity as Go prints it.
-pub(crate) fn shown(value: Option<&Value>) -> Option<String> {
+pub(crate) fn format_scalar(value: Option<&Value>) -> Option<String> {
     match value? {
         Value::String(text) => Some(text.clone()),
         Value::Null => None,
@@ -130,24 +130,24 @@ pub(crate) fn selector(selector: Option<&Value>) -> String {
 /// Returns the container names and images of a pod template, each joined by commas.
 pub(crate) fn containers(template: Option<&Value>) -> (String, String) {
     let containers = template.map(|template| list(template, &["spec", "containers"])).unwrap_or_default();
-    let join = |field: &str| containers.iter().map(|one| one.str_at(&[field])).collect::<Vec<_>>().join(",");
+    let join = |field: &str| containers.iter().map(|item| item.str_at(&[field])).collect::<Vec<_>>().join(",");
     (join("name"), join("image"))
 }
 
 /// Joins at most `max` items and appends the number of remaining ones.
-pub(crate) fn some_of(items: &[String], max: usize) -> String {
+pub(crate) fn join_truncated(items: &[String], max: usize) -> String {
     let first = items.get(..max).unwrap_or(items).join(",");
     if items.len() > max { format!("{first} + {} more...", items.len() - max) } else { first }
 }
 
-pub(crate) fn deleted(object: &Value) -> bool {
-    object.at(&["metadata", "deletionTimestamp"]).is_some_and(|stamp| !stamp.is_null())
+pub(crate) fn is_deleting(object: &Value) -> bool {
+    object.at(&["metadata", "deletionTimestamp"]).is_some_and(|timestamp| !timestamp.is_null())
 }
 
 pub(crate) fn condition<'v>(object: &'v Value, kind: &str) -> Option<&'v Value> {
     list(object, &["status", "conditions"]).iter().find(|condition| condition.str_at(&["type"]) == kind)
 }
 
-pub(crate) fn is_true(object: &Value, kind: &str) -> bool {
+pub(crate) fn has_true_condition(object: &Value, kind: &str) -> bool {
     condition(object, kind).is_some_and(|condition| condition.str_at(&["status"]) == "True")
 }

@@ -5,7 +5,9 @@ use jiff::Timestamp;
 
 use super::Column;
 use super::duration::age;
-use super::rows::{AGE, NAME, Table, boolean, count, deleted, flag, integer, list, shown, text, text_or, wide};
+use super::rows::{
+    AGE, NAME, Table, boolean, count, flag, format_scalar, integer, is_deleting, list, text, text_or, wide,
+};
 
 pub(crate) fn table(kind: &str) -> Option<Table> {
     Some(match kind {
@@ -84,12 +86,12 @@ const MODES: [(&str, &str); 4] =
     [("ReadWriteOnce", "RWO"), ("ReadOnlyMany", "ROX"), ("ReadWriteMany", "RWX"), ("ReadWriteOncePod", "RWOP")];
 
 fn access_modes(modes: &[Value]) -> String {
-    let has = |mode: &str| modes.iter().any(|own| own.as_str() == Some(mode));
+    let has = |mode: &str| modes.iter().any(|item| item.as_str() == Some(mode));
     MODES.iter().filter(|(mode, _)| has(mode)).map(|(_, short)| *short).collect::<Vec<_>>().join(",")
 }
 
 fn phase(object: &Value) -> &str {
-    if deleted(object) { "Terminating" } else { object.str_at(&["status", "phase"]) }
+    if is_deleting(object) { "Terminating" } else { object.str_at(&["status", "phase"]) }
 }
 
 /// Returns the storage class from the beta annotation, or else from the field.
@@ -108,7 +110,7 @@ fn volume(object: &Value, now: Timestamp) -> Vec<Value> {
     let claim = claim.map(|claim| format!("{}/{}", claim.str_at(&["namespace"]), claim.str_at(&["name"])));
     vec![
         object.name().into(),
-        shown(object.at(&["spec", "capacity", "storage"])).unwrap_or_else(|| "0".to_owned()).into(),
+        format_scalar(object.at(&["spec", "capacity", "storage"])).unwrap_or_else(|| "0".to_owned()).into(),
         access_modes(list(object, &["spec", "accessModes"])).into(),
         object.str_at(&["spec", "persistentVolumeReclaimPolicy"]).into(),
         phase(object).into(),
@@ -124,7 +126,7 @@ fn volume(object: &Value, now: Timestamp) -> Vec<Value> {
 fn claim(object: &Value, now: Timestamp) -> Vec<Value> {
     let volume = object.str_at(&["spec", "volumeName"]);
     let bound = !volume.is_empty();
-    let capacity = || shown(object.at(&["status", "capacity", "storage"])).unwrap_or_else(|| "0".to_owned());
+    let capacity = || format_scalar(object.at(&["status", "capacity", "storage"])).unwrap_or_else(|| "0".to_owned());
     vec![
         object.name().into(),
         phase(object).into(),

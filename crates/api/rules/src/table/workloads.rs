@@ -6,7 +6,8 @@ use jiff::Timestamp;
 use super::Column;
 use super::duration::{age, human, since};
 use super::rows::{
-    AGE, NAME, Table, containers, deleted, int, integer, is_true, labels, list, selector, shown, text, wide,
+    AGE, NAME, Table, containers, format_scalar, has_true_condition, int, integer, is_deleting, labels, list, selector,
+    text, wide,
 };
 
 const CONTAINERS: Column = wide("Containers");
@@ -173,7 +174,7 @@ fn job(object: &Value, now: Timestamp) -> Vec<Value> {
     let succeeded = int(object, &["status", "succeeded"]);
     let parallelism = int(object, &["spec", "parallelism"]);
     let completions = match object.at(&["spec", "completions"]).and_then(Value::as_i64) {
-        Some(wanted) => format!("{succeeded}/{wanted}"),
+        Some(desired) => format!("{succeeded}/{desired}"),
         None if parallelism > 1 => format!("{succeeded}/1 of {parallelism}"),
         None => format!("{succeeded}/1"),
     };
@@ -194,19 +195,20 @@ fn job_status(job: &Value) -> &'static str {
     let states = [("Complete", "Complete"), ("Failed", "Failed")];
     let later =
         [("Suspended", "Suspended"), ("FailureTarget", "FailureTarget"), ("SuccessCriteriaMet", "SuccessCriteriaMet")];
-    let find =
-        |states: &[(&str, &'static str)]| states.iter().find(|(kind, _)| is_true(job, kind)).map(|found| found.1);
+    let find = |states: &[(&str, &'static str)]| {
+        states.iter().find(|(kind, _)| has_true_condition(job, kind)).map(|found| found.1)
+    };
     match find(&states) {
-        Some(ended) => ended,
-        None if deleted(job) => "Terminating",
+        Some(terminal) => terminal,
+        None if is_deleting(job) => "Terminating",
         None => find(&later).unwrap_or("Running"),
     }
 }
 
 fn job_duration(job: &Value, now: Timestamp) -> String {
-    let stamp = |field: &str| job.str_at(&["status", field]).parse::<Timestamp>().ok();
-    let Some(start) = stamp("startTime") else { return String::new() };
-    human(stamp("completionTime").unwrap_or(now).duration_since(start).as_secs())
+    let timestamp = |field: &str| job.str_at(&["status", field]).parse::<Timestamp>().ok();
+    let Some(start) = timestamp("startTime") else { return String::new() };
+    human(timestamp("completionTime").unwrap_or(now).duration_since(start).as_secs())
 }
 
 fn cron_job(object: &Value, now: Timestamp) -> Vec<Value> {
@@ -233,7 +235,7 @@ fn cron_job(object: &Value, now: Timestamp) -> Vec<Value> {
 }
 
 fn disruption_budget(object: &Value, now: Timestamp) -> Vec<Value> {
-    let bound = |field: &str| shown(object.at(&["spec", field])).unwrap_or_else(|| "N/A".to_owned());
+    let bound = |field: &str| format_scalar(object.at(&["spec", field])).unwrap_or_else(|| "N/A".to_owned());
     vec![
         object.name().into(),
         bound("minAvailable").into(),
@@ -263,7 +265,7 @@ fn autoscaler(object: &Value, now: Timestamp) -> Vec<Value> {
         object.name().into(),
         format!("{}/{}", target.str_at(&["kind"]), target.str_at(&["name"])).into(),
         metrics(list(&object, &["spec", "metrics"]), list(&object, &["status", "currentMetrics"])).into(),
-        shown(object.at(&["spec", "minReplicas"])).unwrap_or_else(|| "<unset>".to_owned()).into(),
+        format_scalar(object.at(&["spec", "minReplicas"])).unwrap_or_else(|| "<unset>".to_owned()).into(),
         int(&object, &["spec", "maxReplicas"]).into(),
         int(&object, &["status", "currentReplicas"]).into(),
         age(&object, now).into(),
@@ -294,8 +296,9 @@ fn metric(spec: &Value, status: &Value) -> String {
         "ContainerResource" => "containerResource",
         _ => return "<unknown type>".to_owned(),
     };
-    let target = |name: &str| shown(spec.at(&[field, "target", name]));
-    let current = |name: &str| shown(status.at(&[field, "current", name])).unwrap_or_else(|| "<unknown>".to_owned());
+    let target = |name: &str| format_scalar(spec.at(&[field, "target", name]));
+    let current =
+        |name: &str| format_scalar(status.at(&[field, "current", name])).unwrap_or_else(|| "<unknown>".to_owned());
     let average = target("averageValue");
     match field {
         "pods" => format!("{}/{}", current("averageValue"), average.unwrap_or_default()),
@@ -308,9 +311,9 @@ fn metric(spec: &Value, status: &Value) -> String {
             if let Some(average) = average {
                 return format!("{name}: {}/{average}", current("averageValue"));
             }
-            let percent = |shown: Option<String>, none: &str| shown.map_or(none.to_owned(), |text| format!("{text}%"));
-            let now = percent(shown(status.at(&[field, "current", "averageUtilization"])), "<unknown>");
-            format!("{name}: {now}/{}", percent(target("averageUtilization"), "<auto>"))
+            let percent = |value: Option<String>, none: &str| value.map_or(none.to_owned(), |text| format!("{text}%"));
+            let utilization = percent(format_scalar(status.at(&[field, "current", "averageUtilization"])), "<unknown>");
+            format!("{name}: {utilization}/{}", percent(target("averageUtilization"), "<auto>"))
         }
     }
 }

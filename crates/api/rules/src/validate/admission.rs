@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use coracle_api_meta::names;
 
 use super::webhook;
-use crate::at::{At, Errors};
+use crate::cursor::{Cursor, Errors};
+use crate::equality::semantic_eq;
 use crate::formats::regex;
 use crate::meta::{label_name, label_selector};
-use crate::same::same;
 
 const FAILURE_POLICIES: &[&str] = &["Fail", "Ignore"];
 const MATCH_POLICIES: &[&str] = &["Equivalent", "Exact"];
@@ -25,42 +25,42 @@ const AUDIT_EXPRESSION_BYTES_MAX: usize = 5 * 1024;
 #[derive(Clone, Copy)]
 struct Strictness {
     no_side_effects: bool,
-    known_version: bool,
+    supported_version: bool,
     unique_names: bool,
 }
 
 impl Strictness {
-    const FULL: Self = Self { no_side_effects: true, known_version: true, unique_names: true };
+    const FULL: Self = Self { no_side_effects: true, supported_version: true, unique_names: true };
 
-    fn of_old(old: &At<'_>) -> Self {
+    fn for_update(old: &Cursor<'_>) -> Self {
         let hooks = old.get("webhooks").items();
-        let names: BTreeSet<&str> = hooks.iter().map(|hook| hook.text("name")).collect();
-        let versions = |hook: &At<'_>| {
+        let names: BTreeSet<&str> = hooks.iter().map(|hook| hook.str_field("name")).collect();
+        let versions = |hook: &Cursor<'_>| {
             let versions = hook.get("admissionReviewVersions");
-            versions.is_empty() || webhook::knows_version(&versions)
+            versions.is_empty() || webhook::has_supported_version(&versions)
         };
         Self {
-            no_side_effects: hooks.iter().all(|hook| NO_SIDE_EFFECTS.contains(&hook.text("sideEffects"))),
-            known_version: hooks.iter().all(versions),
+            no_side_effects: hooks.iter().all(|hook| NO_SIDE_EFFECTS.contains(&hook.str_field("sideEffects"))),
+            supported_version: hooks.iter().all(versions),
             unique_names: names.len() == hooks.len(),
         }
     }
 }
 
-pub fn webhooks(configuration: &At<'_>, errors: &mut Errors) {
+pub fn webhooks(configuration: &Cursor<'_>, errors: &mut Errors) {
     all_webhooks(configuration, Strictness::FULL, errors);
 }
 
-pub fn webhooks_update(new: &At<'_>, old: &At<'_>, errors: &mut Errors) {
-    all_webhooks(new, Strictness::of_old(old), errors);
+pub fn webhooks_update(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
+    all_webhooks(new, Strictness::for_update(old), errors);
 }
 
-fn all_webhooks(configuration: &At<'_>, strictness: Strictness, errors: &mut Errors) {
+fn all_webhooks(configuration: &Cursor<'_>, strictness: Strictness, errors: &mut Errors) {
     let mut seen = BTreeSet::new();
     for hook in configuration.get("webhooks").items() {
         self::hook(&hook, strictness, errors);
         let empty = "must specify one of v1, v1beta1";
-        webhook::review_versions(&hook.get("admissionReviewVersions"), empty, strictness.known_version, errors);
+        webhook::review_versions(&hook.get("admissionReviewVersions"), empty, strictness.supported_version, errors);
         let name = hook.get("name");
         if strictness.unique_names && !name.is_empty() && !seen.insert(name.str()) {
             name.duplicate(errors);
@@ -68,19 +68,19 @@ fn all_webhooks(configuration: &At<'_>, strictness: Strictness, errors: &mut Err
     }
 }
 
-fn hook(hook: &At<'_>, strictness: Strictness, errors: &mut Errors) {
+fn hook(hook: &Cursor<'_>, strictness: Strictness, errors: &mut Errors) {
     let name = hook.get("name");
     if name.is_empty() {
         name.required(errors, "");
     } else {
-        let bad = names::is_dns1123_subdomain(name.str());
-        if !bad.is_empty() {
-            name.invalid(errors, bad.join(","));
+        let problems = names::is_dns1123_subdomain(name.str());
+        if !problems.is_empty() {
+            name.invalid(errors, problems.join(","));
         } else if name.str().split('.').count() < 3 {
             name.invalid(errors, "should be a domain with at least three segments separated by dots");
         }
     }
-    hook.get("rules").items().iter().for_each(|one| rule(one, errors));
+    hook.get("rules").items().iter().for_each(|item| rule(item, errors));
     hook.get("failurePolicy").one_of_if_set(errors, FAILURE_POLICIES);
     hook.get("matchPolicy").one_of_if_set(errors, MATCH_POLICIES);
     let effects = hook.get("sideEffects");
@@ -102,27 +102,27 @@ fn hook(hook: &At<'_>, strictness: Strictness, errors: &mut Errors) {
 }
 
 /// Reports a list that has `*` together with other values.
-fn lone_star(list: &At<'_>, other: &str, errors: &mut Errors) {
+fn exclusive_wildcard(list: &Cursor<'_>, other: &str, errors: &mut Errors) {
     let values = list.strings();
     if values.len() > 1 && values.contains(&"*") {
         list.invalid(errors, format!("if '*' is present, must not specify other {other}"));
     }
 }
 
-fn rule(rule: &At<'_>, errors: &mut Errors) {
-    let required = |list: &At<'_>, errors: &mut Errors| {
+fn rule(rule: &Cursor<'_>, errors: &mut Errors) {
+    let required = |list: &Cursor<'_>, errors: &mut Errors| {
         if list.is_empty() {
             list.required(errors, "");
         }
     };
     let (operations, groups, versions) = (rule.get("operations"), rule.get("apiGroups"), rule.get("apiVersions"));
     required(&operations, errors);
-    lone_star(&operations, "operations", errors);
+    exclusive_wildcard(&operations, "operations", errors);
     operations.items().iter().for_each(|operation| operation.one_of(errors, OPERATIONS));
     required(&groups, errors);
-    lone_star(&groups, "API groups", errors);
+    exclusive_wildcard(&groups, "API groups", errors);
     required(&versions, errors);
-    lone_star(&versions, "API versions", errors);
+    exclusive_wildcard(&versions, "API versions", errors);
     versions.items().iter().filter(|version| version.is_empty()).for_each(|version| version.required(errors, ""));
     let resources = rule.get("resources");
     required(&resources, errors);
@@ -130,44 +130,44 @@ fn rule(rule: &At<'_>, errors: &mut Errors) {
     rule.get("scope").one_of_if_set(errors, &["*", "Cluster", "Namespaced"]);
 }
 
-fn resources(resources: &At<'_>, errors: &mut Errors) {
-    let (mut of_resource, mut of_subresource) = (BTreeSet::new(), BTreeSet::new());
-    let (mut all, mut star, mut plain) = (false, false, false);
+fn resources(resources: &Cursor<'_>, errors: &mut Errors) {
+    let (mut wildcard_resources, mut wildcard_subresources) = (BTreeSet::new(), BTreeSet::new());
+    let (mut all, mut star, mut has_named) = (false, false, false);
     for resource in resources.items() {
-        let text = resource.str();
-        if text.is_empty() {
+        let entry = resource.str();
+        if entry.is_empty() {
             resource.required(errors, "");
             continue;
         }
-        all |= text == "*/*";
-        star |= text == "*";
-        let Some((name, sub)) = text.split_once('/') else {
+        all |= entry == "*/*";
+        star |= entry == "*";
+        let Some((name, sub)) = entry.split_once('/') else {
             // As upstream: only the last resource without a subresource counts.
-            plain = text != "*";
+            has_named = entry != "*";
             continue;
         };
-        if of_resource.contains(name) {
-            resource.invalid(errors, format!("if '{name}/*' is present, must not specify {text}"));
+        if wildcard_resources.contains(name) {
+            resource.invalid(errors, format!("if '{name}/*' is present, must not specify {entry}"));
         }
-        if of_subresource.contains(sub) {
-            resource.invalid(errors, format!("if '*/{sub}' is present, must not specify {text}"));
+        if wildcard_subresources.contains(sub) {
+            resource.invalid(errors, format!("if '*/{sub}' is present, must not specify {entry}"));
         }
         if sub == "*" {
-            of_resource.insert(name);
+            wildcard_resources.insert(name);
         }
         if name == "*" {
-            of_subresource.insert(sub);
+            wildcard_subresources.insert(sub);
         }
     }
     if resources.len() > 1 && all {
         resources.invalid(errors, "if '*/*' is present, must not specify other resources");
     }
-    if star && plain {
+    if star && has_named {
         resources.invalid(errors, "if '*' is present, must not specify other resources without subresources");
     }
 }
 
-fn match_conditions(conditions: &At<'_>, errors: &mut Errors) {
+fn match_conditions(conditions: &Cursor<'_>, errors: &mut Errors) {
     if conditions.len() > MATCH_CONDITIONS_MAX {
         conditions.too_many(errors, MATCH_CONDITIONS_MAX);
     }
@@ -188,9 +188,9 @@ fn match_conditions(conditions: &At<'_>, errors: &mut Errors) {
     }
 }
 
-pub fn validating_policy(policy: &At<'_>, errors: &mut Errors) {
+pub fn validating_policy(policy: &Cursor<'_>, errors: &mut Errors) {
     let spec = policy.get("spec");
-    policy_start(&spec, &[], errors);
+    policy_common(&spec, &[], errors);
     let (validations, annotations) = (spec.get("validations"), spec.get("auditAnnotations"));
     if validations.is_empty() && annotations.is_empty() {
         for list in [&validations, &annotations] {
@@ -198,11 +198,11 @@ pub fn validating_policy(policy: &At<'_>, errors: &mut Errors) {
         }
         return;
     }
-    validations.items().iter().for_each(|one| validation(one, errors));
+    validations.items().iter().for_each(|item| validation(item, errors));
     if annotations.len() > AUDIT_ANNOTATIONS_MAX {
         annotations.invalid(errors, format!("must not have more than {AUDIT_ANNOTATIONS_MAX} auditAnnotations"));
     }
-    let name = policy.get("metadata").text("name");
+    let name = policy.get("metadata").str_field("name");
     let mut seen = BTreeSet::new();
     for annotation in annotations.items() {
         let key = annotation.get("key");
@@ -215,7 +215,7 @@ pub fn validating_policy(policy: &At<'_>, errors: &mut Errors) {
 
 /// Validates the fields shared by validating and mutating policies. `operations` restricts the rules' operations unless
 /// it is empty.
-fn policy_start(spec: &At<'_>, operations: &[&str], errors: &mut Errors) {
+fn policy_common(spec: &Cursor<'_>, operations: &[&str], errors: &mut Errors) {
     spec.get("failurePolicy").one_of(errors, FAILURE_POLICIES);
     let parameters = spec.get("paramKind");
     if parameters.exists() {
@@ -250,47 +250,47 @@ fn is_cel_identifier(name: &str) -> bool {
     regex!("^[_a-zA-Z][_a-zA-Z0-9]*$").is_match(name) && !names::CEL_RESERVED.contains(&name)
 }
 
-fn only_operations(constraints: &At<'_>, operations: &[&str], errors: &mut Errors) {
+fn only_operations(constraints: &Cursor<'_>, operations: &[&str], errors: &mut Errors) {
     if operations.is_empty() {
         return;
     }
     let rules = constraints.get("resourceRules");
     for rule in rules.items() {
         for operation in rule.get("operations").items() {
-            rules.get("operations").with(operation.value()).one_of(errors, operations);
+            rules.get("operations").with_value(operation.value()).one_of(errors, operations);
         }
     }
 }
 
-fn parameter_kind(parameters: &At<'_>, errors: &mut Errors) {
+fn parameter_kind(parameters: &Cursor<'_>, errors: &mut Errors) {
     let (version, kind) = (parameters.get("apiVersion"), parameters.get("kind"));
-    let text = version.str();
-    if text.is_empty() {
+    let api_version = version.str();
+    if api_version.is_empty() {
         version.required(errors, "");
-    } else if text.matches('/').count() > 1 {
-        version.invalid(errors, format!("unexpected GroupVersion string: {text}"));
+    } else if api_version.matches('/').count() > 1 {
+        version.invalid(errors, format!("unexpected GroupVersion string: {api_version}"));
     } else {
-        let (group, name) = text.split_once('/').unwrap_or(("", text));
-        let bad = names::is_dns1123_subdomain(group);
-        if !group.is_empty() && !bad.is_empty() {
-            version.invalid_as(errors, group, bad.join(","));
+        let (group, name) = api_version.split_once('/').unwrap_or(("", api_version));
+        let problems = names::is_dns1123_subdomain(group);
+        if !group.is_empty() && !problems.is_empty() {
+            version.invalid_as(errors, group, problems.join(","));
         }
-        let bad = names::is_dns1035_label(name);
+        let problems = names::is_dns1035_label(name);
         if name.is_empty() {
             version.invalid(errors, "version must be specified");
-        } else if !bad.is_empty() {
-            version.invalid_as(errors, name, bad.join(","));
+        } else if !problems.is_empty() {
+            version.invalid_as(errors, name, problems.join(","));
         }
     }
-    let bad = names::is_dns1035_label(&kind.str().to_lowercase());
+    let problems = names::is_dns1035_label(&kind.str().to_lowercase());
     if kind.is_empty() {
         kind.required(errors, "");
-    } else if !bad.is_empty() {
-        kind.invalid(errors, format!("may have mixed case, but should otherwise match: {}", bad.join(",")));
+    } else if !problems.is_empty() {
+        kind.invalid(errors, format!("may have mixed case, but should otherwise match: {}", problems.join(",")));
     }
 }
 
-fn match_resources(resources: &At<'_>, errors: &mut Errors) {
+fn match_resources(resources: &Cursor<'_>, errors: &mut Errors) {
     resources.get("matchPolicy").one_of(errors, MATCH_POLICIES);
     for field in ["namespaceSelector", "objectSelector"] {
         let selector = resources.get(field);
@@ -301,28 +301,28 @@ fn match_resources(resources: &At<'_>, errors: &mut Errors) {
         }
     }
     for field in ["resourceRules", "excludeResourceRules"] {
-        for one in resources.get(field).items() {
+        for item in resources.get(field).items() {
             let mut seen = BTreeSet::new();
-            for name in one.get("resourceNames").items() {
+            for name in item.get("resourceNames").items() {
                 name.invalid_all(errors, names::is_path_segment(name.str()));
                 if !seen.insert(name.str()) {
                     name.duplicate(errors);
                 }
             }
-            rule(&one, errors);
+            rule(&item, errors);
         }
     }
 }
 
-fn validation(validation: &At<'_>, errors: &mut Errors) {
+fn validation(validation: &Cursor<'_>, errors: &mut Errors) {
     let get = |field| validation.get(field);
-    let (expression, message, made) = (get("expression"), get("message"), get("messageExpression"));
+    let (expression, message, message_expression) = (get("expression"), get("message"), get("messageExpression"));
     if expression.str().trim().is_empty() {
         expression.required(errors, "expression is not specified");
     }
-    for text in [made, message.clone()] {
-        if !text.is_empty() && text.str().trim().is_empty() {
-            text.invalid(errors, "must be non-empty if specified");
+    for field in [message_expression, message.clone()] {
+        if !field.is_empty() && field.str().trim().is_empty() {
+            field.invalid(errors, "must be non-empty if specified");
         }
     }
     if message.str().trim().contains(['\n', '\r']) {
@@ -331,13 +331,13 @@ fn validation(validation: &At<'_>, errors: &mut Errors) {
     get("reason").one_of_if_set(errors, &["Forbidden", "Invalid", "RequestEntityTooLarge"]);
 }
 
-fn audit_annotation(annotation: &At<'_>, policy: &str, errors: &mut Errors) {
+fn audit_annotation(annotation: &Cursor<'_>, policy: &str, errors: &mut Errors) {
     let (key, expression) = (annotation.get("key"), annotation.get("valueExpression"));
     if policy.is_empty() {
         key.invalid(errors, "requires metadata.name be non-empty");
     } else {
         let name = coracle_api_meta::Value::from(format!("{policy}/{}", key.str()));
-        label_name(&key.with(&name), name.as_str().unwrap_or_default(), errors);
+        label_name(&key.with_value(&name), name.as_str().unwrap_or_default(), errors);
     }
     let bytes = expression.str().trim().len();
     if bytes == 0 {
@@ -347,7 +347,7 @@ fn audit_annotation(annotation: &At<'_>, policy: &str, errors: &mut Errors) {
     }
 }
 
-fn binding(spec: &At<'_>, operations: &[&str], errors: &mut Errors) {
+fn binding(spec: &Cursor<'_>, operations: &[&str], errors: &mut Errors) {
     let name = spec.get("policyName");
     if name.is_empty() {
         name.required(errors, "");
@@ -365,7 +365,7 @@ fn binding(spec: &At<'_>, operations: &[&str], errors: &mut Errors) {
     }
 }
 
-fn parameter_ref(parameters: &At<'_>, errors: &mut Errors) {
+fn parameter_ref(parameters: &Cursor<'_>, errors: &mut Errors) {
     let (name, selector) = (parameters.get("name"), parameters.get("selector"));
     let both = "name and selector are mutually exclusive";
     if !name.is_empty() {
@@ -386,7 +386,7 @@ fn parameter_ref(parameters: &At<'_>, errors: &mut Errors) {
     parameters.get("parameterNotFoundAction").required_one_of(errors, &["Deny", "Allow"]);
 }
 
-pub fn validating_binding(binding: &At<'_>, errors: &mut Errors) {
+pub fn validating_binding(binding: &Cursor<'_>, errors: &mut Errors) {
     let spec = binding.get("spec");
     self::binding(&spec, &[], errors);
     let actions = spec.get("validationActions");
@@ -398,56 +398,57 @@ pub fn validating_binding(binding: &At<'_>, errors: &mut Errors) {
         }
     }
     if seen.contains("Deny") && seen.contains("Warn") {
-        let why = "repeating the same validation failure information in the API response and headers serves no purpose";
-        actions.invalid(errors, format!("must not contain both Deny and Warn ({why})"));
+        let reason =
+            "repeating the same validation failure information in the API response and headers serves no purpose";
+        actions.invalid(errors, format!("must not contain both Deny and Warn ({reason})"));
     }
     if seen.is_empty() {
         actions.required(errors, "at least one validation action is required");
     }
 }
 
-pub fn mutating_policy(policy: &At<'_>, errors: &mut Errors) {
+pub fn mutating_policy(policy: &Cursor<'_>, errors: &mut Errors) {
     let spec = policy.get("spec");
-    policy_start(&spec, MUTATING_OPERATIONS, errors);
+    policy_common(&spec, MUTATING_OPERATIONS, errors);
     let mutations = spec.get("mutations");
     if mutations.is_empty() {
         mutations.required(errors, "mutations must contain at least one item");
     }
-    mutations.items().iter().for_each(|one| mutation(one, errors));
+    mutations.items().iter().for_each(|item| mutation(item, errors));
     spec.get("reinvocationPolicy").required_one_of(errors, REINVOCATION_POLICIES);
 }
 
-fn mutation(mutation: &At<'_>, errors: &mut Errors) {
+fn mutation(mutation: &Cursor<'_>, errors: &mut Errors) {
     let kind = mutation.get("patchType");
-    let (wanted, other) = match kind.str() {
+    let (required, other) = match kind.str() {
         "" => return kind.required(errors, ""),
         "JSONPatch" => ("jsonPatch", "applyConfiguration"),
         "ApplyConfiguration" => ("applyConfiguration", "jsonPatch"),
         _ => return kind.unsupported(errors, &["ApplyConfiguration", "JSONPatch"]),
     };
-    let (wanted, unwanted) = (mutation.get(wanted), mutation.get(other));
-    if !wanted.exists() {
-        wanted.required(errors, format!("must be specified when patchType is {}", kind.str()));
-    } else if wanted.text("expression").trim().is_empty() {
-        wanted.get("expression").required(errors, "");
+    let (required, forbidden) = (mutation.get(required), mutation.get(other));
+    if !required.exists() {
+        required.required(errors, format!("must be specified when patchType is {}", kind.str()));
+    } else if required.str_field("expression").trim().is_empty() {
+        required.get("expression").required(errors, "");
     }
-    if unwanted.exists() {
+    if forbidden.exists() {
         let detail = format!("must not be specified when patchType is {}", kind.str());
-        unwanted.invalid_as(errors, format!("{{{other}}}"), detail);
+        forbidden.invalid_as(errors, format!("{{{other}}}"), detail);
     }
 }
 
-pub fn mutating_binding(binding: &At<'_>, errors: &mut Errors) {
+pub fn mutating_binding(binding: &Cursor<'_>, errors: &mut Errors) {
     self::binding(&binding.get("spec"), MUTATING_OPERATIONS, errors);
 }
 
 /// Validates the conditions and type-checking warnings in a policy's status.
-pub fn policy_status(policy: &At<'_>, old: &At<'_>, errors: &mut Errors) {
+pub fn policy_status(policy: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
     let status = policy.get("status");
-    if same(status.value(), old.get("status").value()) {
+    if semantic_eq(status.value(), old.get("status").value()) {
         return;
     }
-    for warning in status.dig("typeChecking.expressionWarnings").items() {
+    for warning in status.get_path("typeChecking.expressionWarnings").items() {
         for field in ["warning", "fieldRef"] {
             let part = warning.get(field);
             if part.str().trim().is_empty() {

@@ -3,37 +3,37 @@
 use coracle_api_meta::{Gvk, ObjectExt, names};
 
 use super::pod::requirements;
-use crate::at::{At, Errors};
 use crate::convert::convert;
-use crate::same::quantity;
+use crate::cursor::{Cursor, Errors};
+use crate::equality::quantity;
 
 const PERIOD_SECONDS_MAX: i64 = 1800;
 const WINDOW_SECONDS_MAX: i64 = 3600;
 
-pub fn autoscaler(autoscaler: &At<'_>, errors: &mut Errors) {
+pub fn autoscaler(autoscaler: &Cursor<'_>, errors: &mut Errors) {
     if autoscaler.value().api_version() == "autoscaling/v1" {
         // Convert first, so that the fields carried in annotations are validated too.
-        let mut newer = autoscaler.value().clone();
-        convert(&mut newer, &Gvk::new("autoscaling", "v2", "HorizontalPodAutoscaler"));
-        return self::autoscaler(&At::root(&newer), errors);
+        let mut v2 = autoscaler.value().clone();
+        convert(&mut v2, &Gvk::new("autoscaling", "v2", "HorizontalPodAutoscaler"));
+        return self::autoscaler(&Cursor::root(&v2), errors);
     }
     let spec = autoscaler.get("spec");
-    let (low, high) = (spec.get("minReplicas"), spec.get("maxReplicas"));
-    if low.exists() && low.int() < 1 {
-        low.invalid(errors, "must be greater than or equal to 1");
+    let (min, max) = (spec.get("minReplicas"), spec.get("maxReplicas"));
+    if min.exists() && min.int() < 1 {
+        min.invalid(errors, "must be greater than or equal to 1");
     }
-    if high.int() == 0 {
-        high.required(errors, "must be set and greater than 0");
-    } else if high.int() < 0 {
-        high.invalid(errors, "must be greater than or equal to 1");
+    if max.int() == 0 {
+        max.required(errors, "must be set and greater than 0");
+    } else if max.int() < 0 {
+        max.invalid(errors, "must be greater than or equal to 1");
     }
-    if low.exists() && high.int() < low.int() {
-        high.invalid_as(errors, high.int(), "must be greater than or equal to `minReplicas`");
+    if min.exists() && max.int() < min.int() {
+        max.invalid_as(errors, max.int(), "must be greater than or equal to `minReplicas`");
     }
     let target = spec.get("scaleTargetRef");
     reference(&target, errors);
     version(&target, false, errors);
-    spec.get("metrics").items().iter().for_each(|one| metric(one, errors));
+    spec.get("metrics").items().iter().for_each(|item| metric(item, errors));
     scales_to_zero(&spec, errors);
     let behavior = spec.get("behavior");
     for rules in ["scaleUp", "scaleDown"].map(|field| behavior.get(field)).iter().filter(|rules| rules.exists()) {
@@ -41,13 +41,13 @@ pub fn autoscaler(autoscaler: &At<'_>, errors: &mut Errors) {
     }
 }
 
-pub fn autoscaler_status(new: &At<'_>, _: &At<'_>, errors: &mut Errors) {
+pub fn autoscaler_status(new: &Cursor<'_>, _: &Cursor<'_>, errors: &mut Errors) {
     for field in ["currentReplicas", "desiredReplicas"] {
         new.get("status").get(field).non_negative(errors);
     }
 }
 
-fn reference(reference: &At<'_>, errors: &mut Errors) {
+fn reference(reference: &Cursor<'_>, errors: &mut Errors) {
     for field in ["kind", "name"].map(|field| reference.get(field)) {
         if field.is_empty() {
             field.required(errors, "");
@@ -59,9 +59,9 @@ fn reference(reference: &At<'_>, errors: &mut Errors) {
 
 /// Validates the `apiVersion` of a reference. `any_group` also allows the core group, which among scale targets only
 /// ReplicationControllers may use.
-fn version(reference: &At<'_>, any_group: bool, errors: &mut Errors) {
+fn version(reference: &Cursor<'_>, any_group: bool, errors: &mut Errors) {
     let version = reference.get("apiVersion");
-    let any_group = any_group || reference.text("kind") == "ReplicationController";
+    let any_group = any_group || reference.str_field("kind") == "ReplicationController";
     match coracle_api_meta::GroupVersion::parse(version.str()).filter(|_| !version.is_empty()) {
         Some(found) if any_group || !found.group.is_empty() => {}
         None if !version.is_empty() => {
@@ -72,10 +72,10 @@ fn version(reference: &At<'_>, any_group: bool, errors: &mut Errors) {
     }
 }
 
-fn scales_to_zero(spec: &At<'_>, errors: &mut Errors) {
-    let (low, metrics) = (spec.get("minReplicas"), spec.get("metrics"));
-    let wakes = |metric: &At<'_>| matches!(metric.text("type"), "Object" | "External");
-    if low.exists() && low.int() == 0 && !metrics.items().iter().any(wakes) {
+fn scales_to_zero(spec: &Cursor<'_>, errors: &mut Errors) {
+    let (min, metrics) = (spec.get("minReplicas"), spec.get("metrics"));
+    let can_scale_from_zero = |metric: &Cursor<'_>| matches!(metric.str_field("type"), "Object" | "External");
+    if min.exists() && min.int() == 0 && !metrics.items().iter().any(can_scale_from_zero) {
         metrics.forbidden(
             errors,
             "must specify at least one Object or External metric to support scaling to zero replicas",
@@ -83,7 +83,7 @@ fn scales_to_zero(spec: &At<'_>, errors: &mut Errors) {
     }
 }
 
-fn scaling_rules(rules: &At<'_>, errors: &mut Errors) {
+fn scaling_rules(rules: &Cursor<'_>, errors: &mut Errors) {
     let window = rules.get("stabilizationWindowSeconds");
     if window.int() < 0 {
         window.invalid(errors, "must be greater than or equal to zero");
@@ -107,7 +107,7 @@ fn scaling_rules(rules: &At<'_>, errors: &mut Errors) {
     }
     let tolerance = rules.get("tolerance");
     if let Some(value) = quantity(tolerance.value()).filter(|value| value.is_negative()) {
-        tolerance.invalid_as(errors, value.to_string(), crate::at::NON_NEGATIVE);
+        tolerance.invalid_as(errors, value.to_string(), crate::cursor::NON_NEGATIVE);
     }
 }
 
@@ -120,7 +120,7 @@ const SOURCES: [(&str, &str); 5] = [
     ("ContainerResource", "containerResource"),
 ];
 
-fn metric(metric: &At<'_>, errors: &mut Errors) {
+fn metric(metric: &Cursor<'_>, errors: &mut Errors) {
     let kind = metric.get("type");
     if kind.is_empty() {
         kind.required(errors, "must specify a metric source type");
@@ -128,8 +128,9 @@ fn metric(metric: &At<'_>, errors: &mut Errors) {
     let mut names: Vec<&str> = SOURCES.iter().map(|(name, _)| *name).collect();
     names.sort_unstable();
     kind.one_of(errors, &names);
-    let given: Vec<&'static str> = SOURCES.iter().map(|(_, field)| *field).filter(|field| metric.has(field)).collect();
-    if let Some(first) = given.first() {
+    let present: Vec<&'static str> =
+        SOURCES.iter().map(|(_, field)| *field).filter(|field| metric.has(field)).collect();
+    if let Some(first) = present.first() {
         source(first, &metric.get(first), errors);
     }
     let expected = SOURCES.iter().find(|(name, _)| *name == kind.str()).map(|(_, field)| *field);
@@ -140,14 +141,14 @@ fn metric(metric: &At<'_>, errors: &mut Errors) {
         Some(_) => {}
         None => kind.one_of(errors, &names),
     }
-    if given.len() != 1 {
-        for field in given.iter().filter(|field| Some(**field) != expected) {
+    if present.len() != 1 {
+        for field in present.iter().filter(|field| Some(**field) != expected) {
             metric.get(field).forbidden(errors, "must populate the given metric source only");
         }
     }
 }
 
-fn source(kind: &str, source: &At<'_>, errors: &mut Errors) {
+fn source(kind: &str, source: &Cursor<'_>, errors: &mut Errors) {
     let target = source.get("target");
     let (value, average, percent) = (target.get("value"), target.get("averageValue"), target.get("averageUtilization"));
     match kind {
@@ -199,7 +200,7 @@ fn source(kind: &str, source: &At<'_>, errors: &mut Errors) {
     }
 }
 
-fn identifier(name: &At<'_>, errors: &mut Errors) {
+fn identifier(name: &Cursor<'_>, errors: &mut Errors) {
     if name.is_empty() {
         name.required(errors, "must specify a metric name");
     } else {
@@ -207,7 +208,7 @@ fn identifier(name: &At<'_>, errors: &mut Errors) {
     }
 }
 
-fn metric_target(target: &At<'_>, errors: &mut Errors) {
+fn metric_target(target: &Cursor<'_>, errors: &mut Errors) {
     let kind = target.get("type");
     if kind.is_empty() {
         kind.required(errors, "must specify a metric target type");

@@ -5,11 +5,11 @@ use std::collections::BTreeSet;
 use coracle_api_meta::{FieldError, FieldPath, LabelSelector, Value, names};
 
 use super::{cron, pod};
-use crate::at::{At, Errors};
-use crate::edit::{copy, each, make};
+use crate::cursor::{Cursor, Errors};
+use crate::edit::{copy_field, ensure_object, items_mut};
+use crate::equality::semantic_eq;
 use crate::formats::regex;
 use crate::meta::label_selector;
-use crate::same::same;
 
 const PARALLELISM_INDEXED_MAX: i64 = 100_000;
 const FAILED_INDEXES_MAX: i64 = 100_000;
@@ -21,12 +21,12 @@ const RULES_MAX: usize = 20;
 const EXIT_CODES_MAX: usize = 255;
 const INDEXES_BYTES_MAX: usize = 64 * 1024;
 
-pub fn job(job: &At<'_>, errors: &mut Errors) {
+pub fn job(job: &Cursor<'_>, errors: &mut Errors) {
     generated_selector(job, errors);
-    whole_spec(&job.get("spec"), errors);
-    let (spec, name) = (job.get("spec"), job.dig("metadata.name"));
-    let completions = spec.number("completions");
-    if spec.text("completionMode") == "Indexed" && completions > 0 {
+    job_spec_with_selector(&job.get("spec"), errors);
+    let (spec, name) = (job.get("spec"), job.get_path("metadata.name"));
+    let completions = spec.int_field("completions");
+    if spec.str_field("completionMode") == "Indexed" && completions > 0 {
         let host = format!("{}-{}", name.str(), completions - 1);
         if !names::is_dns1123_label(&host).is_empty() {
             name.invalid(errors, format!("will not able to create pod with invalid DNS label: {host}"));
@@ -35,12 +35,12 @@ pub fn job(job: &At<'_>, errors: &mut Errors) {
 }
 
 /// Checks that selector and labels match those generated from the UID, unless `manualSelector` is set.
-fn generated_selector(job: &At<'_>, errors: &mut Errors) {
-    if job.dig("spec.manualSelector").bool() || !job.dig("spec.selector").exists() {
+fn generated_selector(job: &Cursor<'_>, errors: &mut Errors) {
+    if job.get_path("spec.manualSelector").bool() || !job.get_path("spec.selector").exists() {
         return;
     }
-    let (uid, name) = (job.dig("metadata.uid").str(), job.dig("metadata.name").str());
-    let labels = job.dig("spec.template.metadata.labels");
+    let (uid, name) = (job.get_path("metadata.uid").str(), job.get_path("metadata.name").str());
+    let labels = job.get_path("spec.template.metadata.labels");
     let expected = [
         ("controller-uid", uid),
         ("job-name", name),
@@ -57,16 +57,16 @@ fn generated_selector(job: &At<'_>, errors: &mut Errors) {
             found.invalid_as(errors, Value::Object(sorted.collect()), format!("must be '{value}'"));
         }
     }
-    let selector = job.dig("spec.selector");
+    let selector = job.get_path("spec.selector");
     if let Ok(parsed) = LabelSelector::from_value(selector.value()) {
-        let get = |key: &str| expected.iter().find(|(known, _)| *known == key).map(|(_, value)| *value);
+        let get = |key: &str| expected.iter().find(|(label, _)| *label == key).map(|(_, value)| *value);
         if !parsed.matches_with(get) {
             selector.invalid(errors, "`selector` not auto-generated");
         }
     }
 }
 
-fn whole_spec(spec: &At<'_>, errors: &mut Errors) {
+fn job_spec_with_selector(spec: &Cursor<'_>, errors: &mut Errors) {
     job_spec(spec, errors);
     let selector = spec.get("selector");
     if selector.exists() {
@@ -74,7 +74,7 @@ fn whole_spec(spec: &At<'_>, errors: &mut Errors) {
     } else {
         selector.required(errors, "");
     }
-    let labels = spec.dig("template.metadata.labels");
+    let labels = spec.get_path("template.metadata.labels");
     let matches = |found: LabelSelector| selector.exists() && found.matches(labels.value().as_object());
     if LabelSelector::from_value(selector.value()).is_ok_and(|found| !matches(found)) {
         labels.invalid(errors, "`selector` does not match template `labels`");
@@ -82,7 +82,7 @@ fn whole_spec(spec: &At<'_>, errors: &mut Errors) {
 }
 
 /// Validation shared by Jobs and the job templates of CronJobs.
-fn job_spec(spec: &At<'_>, errors: &mut Errors) {
+fn job_spec(spec: &Cursor<'_>, errors: &mut Errors) {
     for field in [
         "parallelism",
         "completions",
@@ -105,7 +105,7 @@ fn job_spec(spec: &At<'_>, errors: &mut Errors) {
     }
     let success = spec.get("successPolicy");
     if success.exists() {
-        if spec.text("completionMode") == "Indexed" {
+        if spec.str_field("completionMode") == "Indexed" {
             success_policy(spec, &success, errors);
         } else {
             success.invalid(errors, "requires indexed completion mode");
@@ -115,7 +115,7 @@ fn job_spec(spec: &At<'_>, errors: &mut Errors) {
     let supported: &[&str] = if failure.exists() { &["Failed"] } else { &["Failed", "TerminatingOrFailed"] };
     replacement.one_of_if_set(errors, supported);
     pod::template(&spec.get("template"), errors);
-    let restart = spec.dig("template.spec.restartPolicy");
+    let restart = spec.get_path("template.spec.restartPolicy");
     match restart.str() {
         "Always" | "" => restart.required(errors, "valid values: \"OnFailure\", \"Never\""),
         "OnFailure" if failure.exists() => {
@@ -126,13 +126,13 @@ fn job_spec(spec: &At<'_>, errors: &mut Errors) {
     }
 }
 
-fn managed_by(managed: &At<'_>, errors: &mut Errors) {
+fn managed_by(managed: &Cursor<'_>, errors: &mut Errors) {
     if !managed.exists() {
         return;
     }
-    let text = managed.str();
-    match text.split_once('/') {
-        _ if text.is_empty() => managed.required(errors, ""),
+    let value = managed.str();
+    match value.split_once('/') {
+        _ if value.is_empty() => managed.required(errors, ""),
         Some((host, path)) if !host.is_empty() && !path.is_empty() => {
             names::is_dns1123_subdomain(host).into_iter().for_each(|detail| managed.invalid_as(errors, host, detail));
             if !regex!(r"^[A-Za-z0-9/\-._~%!$&'()*+,;=:]+$").is_match(path) {
@@ -142,12 +142,12 @@ fn managed_by(managed: &At<'_>, errors: &mut Errors) {
         }
         _ => managed.invalid(errors, "must be a domain-prefixed path (such as \"acme.io/foo\")"),
     }
-    if text.len() > MANAGED_BY_BYTES_MAX {
+    if value.len() > MANAGED_BY_BYTES_MAX {
         managed.too_long(errors, MANAGED_BY_BYTES_MAX);
     }
 }
 
-fn completion_mode(spec: &At<'_>, errors: &mut Errors) {
+fn completion_mode(spec: &Cursor<'_>, errors: &mut Errors) {
     let mode = spec.get("completionMode");
     mode.one_of_if_set(errors, &["NonIndexed", "Indexed"]);
     let (completions, parallelism) = (spec.get("completions"), spec.get("parallelism"));
@@ -163,7 +163,7 @@ fn completion_mode(spec: &At<'_>, errors: &mut Errors) {
     if !completions.exists() {
         completions.required(errors, "when completion mode is Indexed");
     }
-    let bound = |at: &At<'_>, max: i64, when: &str, errors: &mut Errors| {
+    let bound = |at: &Cursor<'_>, max: i64, when: &str, errors: &mut Errors| {
         if at.int() > max {
             at.invalid(errors, format!("must be less than or equal to {max}{when}"));
         }
@@ -183,13 +183,13 @@ fn completion_mode(spec: &At<'_>, errors: &mut Errors) {
     }
 }
 
-fn failure_policy(spec: &At<'_>, policy: &At<'_>, errors: &mut Errors) {
+fn failure_policy(spec: &Cursor<'_>, policy: &Cursor<'_>, errors: &mut Errors) {
     let rules = policy.get("rules");
     if rules.len() > RULES_MAX {
         rules.too_many(errors, RULES_MAX);
     }
-    let lists = ["containers", "initContainers"].map(|list| spec.dig("template.spec").get(list).items());
-    let containers: BTreeSet<&str> = lists.iter().flatten().map(|container| container.text("name")).collect();
+    let lists = ["containers", "initContainers"].map(|list| spec.get_path("template.spec").get(list).items());
+    let containers: BTreeSet<&str> = lists.iter().flatten().map(|container| container.str_field("name")).collect();
     for rule in rules.items() {
         let action = rule.get("action");
         let actions = ["Count", "FailIndex", "FailJob", "Ignore"];
@@ -217,7 +217,7 @@ fn failure_policy(spec: &At<'_>, policy: &At<'_>, errors: &mut Errors) {
     }
 }
 
-fn pod_conditions(conditions: &At<'_>, errors: &mut Errors) {
+fn pod_conditions(conditions: &Cursor<'_>, errors: &mut Errors) {
     if conditions.len() > RULES_MAX {
         conditions.too_many(errors, RULES_MAX);
     }
@@ -232,7 +232,7 @@ fn pod_conditions(conditions: &At<'_>, errors: &mut Errors) {
     }
 }
 
-fn exit_codes(containers: &BTreeSet<&str>, codes: &At<'_>, errors: &mut Errors) {
+fn exit_codes(containers: &BTreeSet<&str>, codes: &Cursor<'_>, errors: &mut Errors) {
     let (operator, container, values) = (codes.get("operator"), codes.get("containerName"), codes.get("values"));
     if operator.is_empty() {
         operator.required(errors, "valid values: [\"In\" \"NotIn\"]");
@@ -243,13 +243,13 @@ fn exit_codes(containers: &BTreeSet<&str>, codes: &At<'_>, errors: &mut Errors) 
         container.invalid(errors, "must be one of the container or initContainer names in the pod template");
     }
     if values.is_empty() {
-        let shown = if values.exists() { values.value().clone() } else { Value::Null };
-        values.invalid_as(errors, shown, "at least one value is required");
+        let reported = if values.exists() { values.value().clone() } else { Value::Null };
+        values.invalid_as(errors, reported, "at least one value is required");
     } else if values.len() > EXIT_CODES_MAX {
         values.too_many(errors, EXIT_CODES_MAX);
     }
     let mut seen = BTreeSet::new();
-    let numbers: Vec<i64> = values.items().iter().map(At::int).collect();
+    let numbers: Vec<i64> = values.items().iter().map(Cursor::int).collect();
     for value in values.items() {
         if operator.str() == "In" && value.int() == 0 {
             value.invalid(errors, "must not be 0 for the In operator");
@@ -263,9 +263,9 @@ fn exit_codes(containers: &BTreeSet<&str>, codes: &At<'_>, errors: &mut Errors) 
     }
 }
 
-fn success_policy(spec: &At<'_>, policy: &At<'_>, errors: &mut Errors) {
+fn success_policy(spec: &Cursor<'_>, policy: &Cursor<'_>, errors: &mut Errors) {
     let rules = policy.get("rules");
-    let completions = spec.number("completions");
+    let completions = spec.int_field("completions");
     if rules.is_empty() {
         rules.required(errors, "at least one rules must be specified when the successPolicy is specified");
     }
@@ -284,7 +284,7 @@ fn success_policy(spec: &At<'_>, policy: &At<'_>, errors: &mut Errors) {
             }
             match parse_indexes(indexes.str(), completions) {
                 Ok(found) => total = found,
-                Err(text) => indexes.invalid(errors, format!("error parsing succeededIndexes: {text}")),
+                Err(message) => indexes.invalid(errors, format!("error parsing succeededIndexes: {message}")),
             }
         }
         if count.exists() {
@@ -303,18 +303,18 @@ fn success_policy(spec: &At<'_>, policy: &At<'_>, errors: &mut Errors) {
 }
 
 /// Parses an interval such as `3-5` or `7`. Indexes must be below `completions`.
-fn parse_interval(text: &str, completions: i64) -> Result<(i64, i64), String> {
+fn parse_interval(value: &str, completions: i64) -> Result<(i64, i64), String> {
     let number = |end: &str| -> Result<i64, String> {
         let number: i64 = end.parse().map_err(|_| format!("cannot convert string to integer for index: {end:?}"))?;
         if number >= completions { Err(format!("too large index: {end:?}")) } else { Ok(number) }
     };
-    let Some((first, last)) = text.split_once('-') else {
-        let only = number(text)?;
+    let Some((first, last)) = value.split_once('-') else {
+        let only = number(value)?;
         return Ok((only, only));
     };
     if last.contains('-') {
         return Err(format!(
-            "the fragment {text:?} violates the requirement that an index interval can have at most two parts separated by '-'"
+            "the fragment {value:?} violates the requirement that an index interval can have at most two parts separated by '-'"
         ));
     }
     let (first, last) = (number(first)?, number(last)?);
@@ -325,32 +325,32 @@ fn parse_interval(text: &str, completions: i64) -> Result<(i64, i64), String> {
 }
 
 /// Parses an ascending list such as `1,3-5,7` and returns the number of indexes. All must be below `completions`.
-fn parse_indexes(text: &str, completions: i64) -> Result<i64, String> {
-    let mut before: Option<i64> = None;
+fn parse_indexes(value: &str, completions: i64) -> Result<i64, String> {
+    let mut last_index: Option<i64> = None;
     let mut total = 0;
-    for interval in text.split(',').filter(|_| !text.is_empty()) {
+    for interval in value.split(',').filter(|_| !value.is_empty()) {
         let (first, last) = parse_interval(interval, completions)?;
-        if let Some(previous) = before.filter(|previous| *previous >= first) {
+        if let Some(previous) = last_index.filter(|previous| *previous >= first) {
             return Err(format!("non-increasing order, previous: {previous}, current: {first}"));
         }
         total += last - first + 1;
-        before = Some(last);
+        last_index = Some(last);
     }
     Ok(total)
 }
 
 /// Returns the first index that is in both lists. Malformed intervals are skipped here and reported elsewhere.
 fn overlap(completed: &str, failed: &str, completions: i64) -> Option<i64> {
-    let intervals = |text: &str| -> Vec<(i64, i64)> {
-        text.split(',').filter_map(|interval| parse_interval(interval, completions).ok()).collect()
+    let intervals = |value: &str| -> Vec<(i64, i64)> {
+        value.split(',').filter_map(|interval| parse_interval(interval, completions).ok()).collect()
     };
     let (completed, failed) = (intervals(completed), intervals(failed));
     let (mut completed, mut failed) = (completed.iter().peekable(), failed.iter().peekable());
-    while let (Some(done), Some(bad)) = (completed.peek(), failed.peek()) {
-        if done.0 <= bad.1 && bad.0 <= done.1 {
-            return Some(done.0.max(bad.0));
+    while let (Some(completed_range), Some(failed_range)) = (completed.peek(), failed.peek()) {
+        if completed_range.0 <= failed_range.1 && failed_range.0 <= completed_range.1 {
+            return Some(completed_range.0.max(failed_range.0));
         }
-        if done.0 <= bad.0 {
+        if completed_range.0 <= failed_range.0 {
             completed.next();
         } else {
             failed.next();
@@ -359,106 +359,108 @@ fn overlap(completed: &str, failed: &str, completions: i64) -> Option<i64> {
     None
 }
 
-pub fn job_update(new: &At<'_>, old: &At<'_>, errors: &mut Errors) {
-    let (spec, before) = (new.get("spec"), old.get("spec"));
+pub fn job_update(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
+    let (spec, old_spec) = (new.get("spec"), old.get("spec"));
     job(new, errors);
-    let (completions, then) = (spec.get("completions"), before.get("completions"));
-    if spec.text("completionMode") != "Indexed" {
-        immutable(&completions, &then, errors);
+    let (completions, old_completions) = (spec.get("completions"), old_spec.get("completions"));
+    if spec.str_field("completionMode") != "Indexed" {
+        immutable(&completions, &old_completions, errors);
     } else if completions.exists()
-        && !same(completions.value(), then.value())
-        && completions.int() != spec.number("parallelism")
+        && !semantic_eq(completions.value(), old_completions.value())
+        && completions.int() != spec.int_field("parallelism")
     {
         completions.invalid(errors, "can only be modified in tandem with spec.parallelism");
     }
-    immutable(&spec.get("selector"), &before.get("selector"), errors);
+    immutable(&spec.get("selector"), &old_spec.get("selector"), errors);
     template_update(&spec, old, errors);
     for field in ["completionMode", "podFailurePolicy", "backoffLimitPerIndex", "managedBy", "successPolicy"] {
-        immutable(&spec.get(field), &before.get(field), errors);
+        immutable(&spec.get(field), &old_spec.get(field), errors);
     }
 }
 
 /// Like [`Cursor::immutable`], but reports a removed value as `null`.
-fn immutable(new: &At<'_>, old: &At<'_>, errors: &mut Errors) {
-    if !same(new.value(), old.value()) {
-        new.invalid_as(errors, new.value().clone(), crate::at::IMMUTABLE);
+fn immutable(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
+    if !semantic_eq(new.value(), old.value()) {
+        new.invalid_as(errors, new.value().clone(), crate::cursor::IMMUTABLE);
     }
 }
 
 /// The template is immutable, except for the scheduling constraints and resources of a suspended Job without active
 /// pods.
-fn template_update(spec: &At<'_>, old: &At<'_>, errors: &mut Errors) {
+fn template_update(spec: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
     let template = spec.get("template");
-    let mut allowed = old.dig("spec.template").value().clone();
-    let suspended = old.dig("spec.suspend").bool();
-    let conditions = old.dig("status.conditions").items();
-    let says_so = conditions.iter().any(|one| one.text("type") == "Suspended" && one.text("status") == "True");
+    let mut allowed = old.get_path("spec.template").value().clone();
+    let suspended = old.get_path("spec.suspend").bool();
+    let conditions = old.get_path("status.conditions").items();
+    let has_suspended_condition =
+        conditions.iter().any(|item| item.str_field("type") == "Suspended" && item.str_field("status") == "True");
     let started = old.get("status").has("startTime");
-    if suspended && (!started || says_so) && old.dig("status.active").int() == 0 {
-        allow_moves(&mut allowed, template.value());
-        let (now, then) = (template.get("spec"), allowed.get("spec").unwrap_or(&Value::Null));
-        if !same(now.value(), then) {
-            now.invalid(errors, crate::at::IMMUTABLE);
+    if suspended && (!started || has_suspended_condition) && old.get_path("status.active").int() == 0 {
+        copy_mutable_fields(&mut allowed, template.value());
+        let (new_spec, allowed_spec) = (template.get("spec"), allowed.get("spec").unwrap_or(&Value::Null));
+        if !semantic_eq(new_spec.value(), allowed_spec) {
+            new_spec.invalid(errors, crate::cursor::IMMUTABLE);
         }
         return;
     }
-    if !same(template.value(), &allowed) {
-        template.invalid(errors, crate::at::IMMUTABLE);
+    if !semantic_eq(template.value(), &allowed) {
+        template.invalid(errors, crate::cursor::IMMUTABLE);
     }
 }
 
-fn allow_moves(allowed: &mut Value, new: &Value) {
+fn copy_mutable_fields(allowed: &mut Value, new: &Value) {
     let part = |field: &str| new.get(field).cloned().unwrap_or_default();
-    if let Some(meta) = make(allowed, "metadata") {
-        copy(meta, &part("metadata"), "annotations");
-        copy(meta, &part("metadata"), "labels");
+    if let Some(meta) = ensure_object(allowed, "metadata") {
+        copy_field(meta, &part("metadata"), "annotations");
+        copy_field(meta, &part("metadata"), "labels");
     }
-    let Some(spec) = make(allowed, "spec") else { return };
+    let Some(spec) = ensure_object(allowed, "spec") else { return };
     let sent = part("spec");
     for field in ["nodeSelector", "tolerations", "schedulingGates"] {
-        copy(spec, &sent, field);
+        copy_field(spec, &sent, field);
     }
     let affinity = sent.get("affinity").cloned().unwrap_or_default();
-    if let Some(own) = make(spec, "affinity") {
-        copy(own, &affinity, "nodeAffinity");
-        if own.as_object().is_some_and(coracle_json::Map::is_empty) && affinity.is_null() {
-            crate::edit::remove(spec, "affinity");
+    if let Some(target) = ensure_object(spec, "affinity") {
+        copy_field(target, &affinity, "nodeAffinity");
+        if target.as_object().is_some_and(coracle_json::Map::is_empty) && affinity.is_null() {
+            crate::edit::remove_field(spec, "affinity");
         }
     }
     for list in ["containers", "initContainers"] {
         let containers = sent.get(list).and_then(Value::as_array).cloned().unwrap_or_default();
         for (container, sent) in
-            each(spec, list).zip(&containers).filter(|(own, sent)| own.get("name") == sent.get("name"))
+            items_mut(spec, list).zip(&containers).filter(|(target, sent)| target.get("name") == sent.get("name"))
         {
-            copy(container, sent, "resources");
+            copy_field(container, sent, "resources");
         }
     }
 }
 
 // Status.
 
-fn has_condition(job: &At<'_>, kind: &str, status: &str) -> bool {
-    let conditions = job.dig("status.conditions").items();
-    conditions.iter().any(|one| one.text("type") == kind && one.text("status") == status)
+fn has_condition(job: &Cursor<'_>, kind: &str, status: &str) -> bool {
+    let conditions = job.get_path("status.conditions").items();
+    conditions.iter().any(|item| item.str_field("type") == kind && item.str_field("status") == status)
 }
 
-fn is(job: &At<'_>, kind: &str) -> bool {
+fn is_condition_true(job: &Cursor<'_>, kind: &str) -> bool {
     has_condition(job, kind, "True")
 }
 
 /// Returns true if any of the status fields changed. Most checks run only then, because a spec update may have
 /// invalidated a status that was valid.
 /// Source: `getStatusValidationOptions`.
-fn changes(new: &At<'_>, old: &At<'_>, fields: &[&'static str]) -> bool {
-    let part = |job: &At<'_>, field: &'static str| job.get("status").value().get(field).cloned().unwrap_or_default();
-    fields.iter().any(|field| !same(&part(new, field), &part(old, field)))
+fn status_changed(new: &Cursor<'_>, old: &Cursor<'_>, fields: &[&'static str]) -> bool {
+    let part =
+        |job: &Cursor<'_>, field: &'static str| job.get("status").value().get(field).cloned().unwrap_or_default();
+    fields.iter().any(|field| !semantic_eq(&part(new, field), &part(old, field)))
 }
 
-fn turns(new: &At<'_>, old: &At<'_>, kinds: &[&str]) -> bool {
-    kinds.iter().any(|kind| is(new, kind) != is(old, kind))
+fn condition_changed(new: &Cursor<'_>, old: &Cursor<'_>, kinds: &[&str]) -> bool {
+    kinds.iter().any(|kind| is_condition_true(new, kind) != is_condition_true(old, kind))
 }
 
-pub fn job_status(new: &At<'_>, old: &At<'_>, errors: &mut Errors) {
+pub fn job_status(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
     let status = new.get("status");
     for field in ["active", "succeeded", "failed", "ready", "terminating"] {
         status.get(field).non_negative(errors);
@@ -466,21 +468,21 @@ pub fn job_status(new: &At<'_>, old: &At<'_>, errors: &mut Errors) {
     uncounted(&status.get("uncountedTerminatedPods"), errors);
     conditions(new, old, errors);
     finished(new, old, errors);
-    times(new, old, errors);
+    timestamps(new, old, errors);
     indexes(new, old, errors);
     // Elastic indexed Jobs may scale down.
     let spec = new.get("spec");
-    let shrinks = spec.text("completionMode") == "Indexed"
+    let shrinks = spec.str_field("completionMode") == "Indexed"
         && spec.get("completions").opt_int() == spec.get("parallelism").opt_int();
     for field in ["failed", "succeeded"].into_iter().take(if shrinks { 1 } else { 2 }) {
-        if status.number(field) < old.get("status").number(field) {
+        if status.int_field(field) < old.get("status").int_field(field) {
             let at = status.get(field);
             at.invalid_as(errors, at.int(), format!("cannot decrease the {field} counter"));
         }
     }
 }
 
-fn uncounted(pods: &At<'_>, errors: &mut Errors) {
+fn uncounted(pods: &Cursor<'_>, errors: &mut Errors) {
     let mut seen = BTreeSet::new();
     for uid in ["succeeded", "failed"].iter().flat_map(|list| pods.get(list).items()) {
         if uid.is_empty() {
@@ -491,11 +493,11 @@ fn uncounted(pods: &At<'_>, errors: &mut Errors) {
     }
 }
 
-fn conditions(new: &At<'_>, old: &At<'_>, errors: &mut Errors) {
+fn conditions(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
     let at = FieldPath::new("status").child("conditions");
-    let mut say = |bad: bool, text: String| {
-        if bad {
-            errors.push(FieldError::invalid_unshown(&at, text));
+    let mut report = |failed: bool, message: String| {
+        if failed {
+            errors.push(FieldError::invalid_unshown(&at, message));
         }
     };
     let pairs = [
@@ -505,82 +507,93 @@ fn conditions(new: &At<'_>, old: &At<'_>, errors: &mut Errors) {
         ("SuccessCriteriaMet", "FailureTarget"),
     ];
     for (a, b) in pairs {
-        let matters = a != "Complete" || turns(new, old, &[a, b]);
-        say(matters && is(new, a) && is(new, b), format!("cannot set {a}=True and {b}=true conditions"));
+        let applies = a != "Complete" || condition_changed(new, old, &[a, b]);
+        report(
+            applies && is_condition_true(new, a) && is_condition_true(new, b),
+            format!("cannot set {a}=True and {b}=true conditions"),
+        );
     }
-    let fails = turns(new, old, &["Failed"]) || changes(new, old, &["failedIndexes"]);
-    let completes = turns(new, old, &["Complete", "SuccessCriteriaMet"]);
-    for (matters, end, sign) in [(fails, "Failed", "FailureTarget"), (completes, "Complete", "SuccessCriteriaMet")] {
-        let bad = matters && is(new, end) && !is(new, sign);
-        say(bad, format!("cannot set {end}=True condition without the {sign}=true condition"));
+    let fails = condition_changed(new, old, &["Failed"]) || status_changed(new, old, &["failedIndexes"]);
+    let completes = condition_changed(new, old, &["Complete", "SuccessCriteriaMet"]);
+    for (applies, end, interim) in [(fails, "Failed", "FailureTarget"), (completes, "Complete", "SuccessCriteriaMet")] {
+        let failed = applies && is_condition_true(new, end) && !is_condition_true(new, interim);
+        report(failed, format!("cannot set {end}=True condition without the {interim}=true condition"));
     }
     for end in ["Failed", "Complete", "FailureTarget"] {
-        say(is(old, end) && !is(new, end), format!("cannot disable the terminal {end}=True condition"));
+        report(
+            is_condition_true(old, end) && !is_condition_true(new, end),
+            format!("cannot disable the terminal {end}=True condition"),
+        );
     }
     let met = "SuccessCriteriaMet";
-    say(is(old, met) && !is(new, met), "cannot disable the SuccessCriteriaMet=True condition".to_owned());
-    let late = is(old, "Complete") && !is(old, met) && is(new, met);
-    say(late, "cannot set SuccessCriteriaMet=True for Job already has Complete=true conditions".to_owned());
-    let unmet = new.get("spec").has("successPolicy") && is(new, "Complete") && !is(new, met);
-    say(unmet, "cannot set Complete=True for Job with SuccessPolicy unless SuccessCriteriaMet=True".to_owned());
+    report(
+        is_condition_true(old, met) && !is_condition_true(new, met),
+        "cannot disable the SuccessCriteriaMet=True condition".to_owned(),
+    );
+    let late = is_condition_true(old, "Complete") && !is_condition_true(old, met) && is_condition_true(new, met);
+    report(late, "cannot set SuccessCriteriaMet=True for Job already has Complete=true conditions".to_owned());
+    let unmet =
+        new.get("spec").has("successPolicy") && is_condition_true(new, "Complete") && !is_condition_true(new, met);
+    report(unmet, "cannot set Complete=True for Job with SuccessPolicy unless SuccessCriteriaMet=True".to_owned());
 }
 
-fn finished(new: &At<'_>, old: &At<'_>, errors: &mut Errors) {
-    let is_finished = |job: &At<'_>| is(job, "Complete") || is(job, "Failed");
+fn finished(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
+    let is_finished = |job: &Cursor<'_>| is_condition_true(job, "Complete") || is_condition_true(job, "Failed");
     if !is_finished(new) {
         return;
     }
-    let (status, fresh) = (new.get("status"), !is_finished(old));
-    let matters = |field: &'static str| fresh || changes(new, old, &[field]);
-    for field in ["active", "terminating"].into_iter().filter(|field| matters(field)) {
+    let (status, just_finished) = (new.get("status"), !is_finished(old));
+    let applies = |field: &'static str| just_finished || status_changed(new, old, &[field]);
+    for field in ["active", "terminating"].into_iter().filter(|field| applies(field)) {
         let count = status.get(field);
         if count.int() > 0 {
             count.invalid(errors, format!("{field}>0 is invalid for finished job"));
         }
     }
     let spec = new.get("spec");
-    let never_ran = spec.flag("suspend") && spec.get("completions").opt_int() == Some(0);
-    if !status.has("startTime") && matters("startTime") && !never_ran {
+    let never_ran = spec.bool_field("suspend") && spec.get("completions").opt_int() == Some(0);
+    if !status.has("startTime") && applies("startTime") && !never_ran {
         status.get("startTime").required(errors, "startTime is required for finished job");
     }
     let pods = status.get("uncountedTerminatedPods");
     let counted = pods.get("succeeded").is_empty() && pods.get("failed").is_empty();
-    if !counted && matters("uncountedTerminatedPods") {
+    if !counted && applies("uncountedTerminatedPods") {
         pods.invalid(errors, "must be empty for finished job");
     }
 }
 
-fn times(new: &At<'_>, old: &At<'_>, errors: &mut Errors) {
-    let (status, before) = (new.get("status"), old.get("status"));
+fn timestamps(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
+    let (status, old_status) = (new.get("status"), old.get("status"));
     let (end, start) = (status.get("completionTime"), status.get("startTime"));
-    let ends = turns(new, old, &["Complete"]) || changes(new, old, &["completionTime"]);
-    match (end.exists(), is(new, "Complete")) {
+    let ends = condition_changed(new, old, &["Complete"]) || status_changed(new, old, &["completionTime"]);
+    match (end.exists(), is_condition_true(new, "Complete")) {
         (true, false) if ends => {
             end.invalid(errors, "cannot set completionTime when there is no Complete=True condition");
         }
         (false, true) if ends => end.required(errors, "completionTime is required for Complete jobs"),
         _ => {}
     }
-    let moved = changes(new, old, &["startTime", "completionTime"]);
-    if moved && end.exists() && start.exists() && end.str() < start.str() {
+    let times_changed = status_changed(new, old, &["startTime", "completionTime"]);
+    if times_changed && end.exists() && start.exists() && end.str() < start.str() {
         end.invalid(errors, "must be equal to or after `startTime`");
     }
-    let (was_end, was_start) = (before.get("completionTime"), before.get("startTime"));
-    if end.exists() && was_end.exists() && end.str() != was_end.str() {
-        end.invalid(errors, crate::at::IMMUTABLE);
+    let (old_end, old_start) = (old_status.get("completionTime"), old_status.get("startTime"));
+    if end.exists() && old_end.exists() && end.str() != old_end.str() {
+        end.invalid(errors, crate::cursor::IMMUTABLE);
     }
-    let resumes = is(old, "Suspended") && has_condition(new, "Suspended", "False");
-    if was_start.exists() && start.str() != was_start.str() && !new.dig("spec.suspend").bool() && !resumes {
+    let resumes = is_condition_true(old, "Suspended") && has_condition(new, "Suspended", "False");
+    if old_start.exists() && start.str() != old_start.str() && !new.get_path("spec.suspend").bool() && !resumes {
         start.invalid(errors, "field is immutable for unsuspended job once set");
     }
 }
 
-fn indexes(new: &At<'_>, old: &At<'_>, errors: &mut Errors) {
+fn indexes(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
     let (spec, status) = (new.get("spec"), new.get("status"));
     let (completed, failed) = (status.get("completedIndexes"), status.get("failedIndexes"));
-    let (completes, fails) = (changes(new, old, &["completedIndexes"]), changes(new, old, &["failedIndexes"]));
+    let (completes, fails) =
+        (status_changed(new, old, &["completedIndexes"]), status_changed(new, old, &["failedIndexes"]));
     let completions = spec.get("completions").opt_int();
-    if completes && !completed.is_empty() && spec.text("completionMode") != "Indexed" {
+    if completes && !completed.is_empty() && spec.str_field("completionMode") != "Indexed" {
         completed.invalid(errors, "cannot set non-empty completedIndexes when non-indexed completion mode");
     }
     if fails && failed.exists() && !spec.has("backoffLimitPerIndex") {
@@ -588,15 +601,15 @@ fn indexes(new: &At<'_>, old: &At<'_>, errors: &mut Errors) {
     }
     let lists = [(completes, "completedIndexes", &completed), (fails, "failedIndexes", &failed)];
     for (_, name, list) in lists.into_iter().filter(|(changed, _, list)| *changed && list.exists()) {
-        if let Some(Err(text)) = completions.map(|completions| parse_indexes(list.str(), completions)) {
-            list.invalid(errors, format!("error parsing {name}: {text}"));
+        if let Some(Err(message)) = completions.map(|completions| parse_indexes(list.str(), completions)) {
+            list.invalid(errors, format!("error parsing {name}: {message}"));
         }
     }
     let both = completions.filter(|_| completes || fails);
     if let Some(index) = both.and_then(|completions| overlap(completed.str(), failed.str(), completions)) {
         failed.invalid(errors, format!("failedIndexes and completedIndexes overlap at index: {index}"));
     }
-    if changes(new, old, &["ready", "active"]) && status.number("ready") > status.number("active") {
+    if status_changed(new, old, &["ready", "active"]) && status.int_field("ready") > status.int_field("active") {
         status.get("ready").invalid(errors, "cannot set more ready pods than active");
     }
 }
@@ -606,14 +619,14 @@ fn indexes(new: &At<'_>, old: &At<'_>, errors: &mut Errors) {
 const CRON_NAME_BYTES_MAX: usize = 52;
 const ZONE_IN_SCHEDULE: &str = "cannot use TZ or CRON_TZ in schedule, use timeZone field instead";
 
-pub fn cron_job(job: &At<'_>, errors: &mut Errors) {
+pub fn cron_job(job: &Cursor<'_>, errors: &mut Errors) {
     let spec = job.get("spec");
     let schedule = spec.get("schedule");
     if schedule.is_empty() {
         schedule.required(errors, "");
     } else {
-        if let Err(text) = cron::check(schedule.str()) {
-            schedule.invalid(errors, text);
+        if let Err(message) = cron::check(schedule.str()) {
+            schedule.invalid(errors, message);
         }
         if schedule.str().contains("TZ") {
             schedule.invalid(errors, ZONE_IN_SCHEDULE);
@@ -622,25 +635,25 @@ pub fn cron_job(job: &At<'_>, errors: &mut Errors) {
     spec.get("startingDeadlineSeconds").non_negative(errors);
     time_zone(&spec.get("timeZone"), errors);
     spec.get("concurrencyPolicy").required_one_of(errors, &["Allow", "Forbid", "Replace"]);
-    let inner = spec.dig("jobTemplate.spec");
+    let inner = spec.get_path("jobTemplate.spec");
     job_spec(&inner, errors);
     if inner.has("selector") {
         inner.get("selector").invalid(errors, "`selector` will be auto-generated");
     }
-    if inner.flag("manualSelector") {
+    if inner.bool_field("manualSelector") {
         let path = inner.get("manualSelector").path();
         errors.push(FieldError::not_supported(&path, true, &["nil", "false"]));
     }
     for field in ["successfulJobsHistoryLimit", "failedJobsHistoryLimit"] {
         spec.get(field).non_negative(errors);
     }
-    let name = job.dig("metadata.name");
+    let name = job.get_path("metadata.name");
     if name.len() > CRON_NAME_BYTES_MAX {
         name.invalid(errors, format!("must be no more than {CRON_NAME_BYTES_MAX} characters"));
     }
 }
 
-fn time_zone(zone: &At<'_>, errors: &mut Errors) {
+fn time_zone(zone: &Cursor<'_>, errors: &mut Errors) {
     if !zone.exists() {
         return;
     }
@@ -648,16 +661,16 @@ fn time_zone(zone: &At<'_>, errors: &mut Errors) {
     if name.is_empty() {
         return zone.invalid(errors, "timeZone must be nil or non-empty string");
     }
-    let good = |part: &str| {
+    let valid = |part: &str| {
         !matches!(part, "." | "..") && !part.starts_with('-') && regex!(r"^[A-Za-z\.\-_0-9+]{1,14}$").is_match(part)
     };
     let unknown = format!("unknown time zone {name}");
-    if !name.split('/').all(good) {
+    if !name.split('/').all(valid) {
         return zone.invalid(errors, unknown);
     }
     if name.eq_ignore_ascii_case("local") {
-        let text = "timeZone must be an explicit time zone as defined in https://www.iana.org/time-zones";
-        zone.invalid(errors, text);
+        let message = "timeZone must be an explicit time zone as defined in https://www.iana.org/time-zones";
+        zone.invalid(errors, message);
     }
     if !cron::is_zone(name) {
         zone.invalid(errors, unknown);
@@ -665,8 +678,8 @@ fn time_zone(zone: &At<'_>, errors: &mut Errors) {
 }
 
 /// A schedule that already has a time zone may keep one, unless `timeZone` is also set.
-pub fn cron_job_update(new: &At<'_>, old: &At<'_>, errors: &mut Errors) {
-    if !old.dig("spec.schedule").str().contains("TZ") {
+pub fn cron_job_update(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
+    if !old.get_path("spec.schedule").str().contains("TZ") {
         return;
     }
     if !new.get("spec").has("timeZone") {

@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use base64::Engine;
 use coracle_api_meta::{FieldError, FieldPath, Value, names};
 
-use crate::at::{At, Errors};
+use crate::cursor::{Cursor, Errors};
 use crate::diff::diff;
+use crate::equality::semantic_eq;
 use crate::internal;
-use crate::same::same;
 
 const USAGES: &[&str] = &[
     "any",
@@ -38,11 +38,11 @@ const USAGES: &[&str] = &[
 const EXPIRATION_SECONDS_MIN: i64 = 600;
 const SIGNER_BYTES_MAX: usize = 571;
 
-pub fn signing_request(request: &At<'_>, errors: &mut Errors) {
+pub fn signing_request(request: &Cursor<'_>, errors: &mut Errors) {
     let spec = request.get("spec");
     let pem = spec.get("request");
-    let text = base64::engine::general_purpose::STANDARD.decode(pem.str()).unwrap_or_default();
-    if !String::from_utf8_lossy(&text).contains("-----BEGIN CERTIFICATE REQUEST-----") {
+    let decoded = base64::engine::general_purpose::STANDARD.decode(pem.str()).unwrap_or_default();
+    if !String::from_utf8_lossy(&decoded).contains("-----BEGIN CERTIFICATE REQUEST-----") {
         pem.invalid(errors, "PEM block type must be CERTIFICATE REQUEST");
     }
     let usages = spec.get("usages");
@@ -66,16 +66,16 @@ pub fn signing_request(request: &At<'_>, errors: &mut Errors) {
     if seconds.exists() && seconds.int() < EXPIRATION_SECONDS_MIN {
         seconds.invalid(errors, "may not specify a duration less than 600 seconds (10 minutes)");
     }
-    conditions(&request.dig("status.conditions"), errors);
+    conditions(&request.get_path("status.conditions"), errors);
 }
 
 /// Validates a signer name such as `example.com/signer`.
-pub(crate) fn signer_name(signer: &At<'_>, errors: &mut Errors) {
-    let text = signer.str();
-    if text.is_empty() {
+pub(crate) fn signer_name(signer: &Cursor<'_>, errors: &mut Errors) {
+    let name = signer.str();
+    if name.is_empty() {
         return signer.required(errors, "");
     }
-    let parts: Vec<&str> = text.split('/').collect();
+    let parts: Vec<&str> = name.split('/').collect();
     let [domain, path] = parts.as_slice() else {
         let detail = "must be a fully qualified domain and path of the form 'example.com/signer-name'";
         return signer.invalid(errors, detail);
@@ -83,25 +83,27 @@ pub(crate) fn signer_name(signer: &At<'_>, errors: &mut Errors) {
     if domain.len() > names::DNS1123_SUBDOMAIN_BYTES_MAX {
         signer.too_long(errors, names::DNS1123_SUBDOMAIN_BYTES_MAX);
     }
-    first_bad_part(signer, domain, names::is_dns1123_label, errors);
+    first_invalid_segment(signer, domain, names::is_dns1123_label, errors);
     if !domain.contains('.') {
         signer.invalid_as(errors, *domain, "should be a domain with at least two segments separated by dots");
     }
-    first_bad_part(signer, path, names::is_dns1123_subdomain, errors);
-    if text.len() > SIGNER_BYTES_MAX {
+    first_invalid_segment(signer, path, names::is_dns1123_subdomain, errors);
+    if name.len() > SIGNER_BYTES_MAX {
         signer.too_long(errors, SIGNER_BYTES_MAX);
     }
 }
 
 /// Reports only the first invalid dot-separated segment.
-fn first_bad_part(signer: &At<'_>, text: &str, check: fn(&str) -> Vec<String>, errors: &mut Errors) {
-    let bad = text.split('.').map(|part| (part, check(part))).find(|(_, details)| !details.is_empty());
-    for (part, detail) in bad.into_iter().flat_map(|(part, details)| details.into_iter().map(move |one| (part, one))) {
-        signer.invalid_as(errors, text, format!("validating label {part:?}: {detail}"));
+fn first_invalid_segment(signer: &Cursor<'_>, name: &str, check: fn(&str) -> Vec<String>, errors: &mut Errors) {
+    let invalid = name.split('.').map(|part| (part, check(part))).find(|(_, details)| !details.is_empty());
+    for (part, detail) in
+        invalid.into_iter().flat_map(|(part, details)| details.into_iter().map(move |item| (part, item)))
+    {
+        signer.invalid_as(errors, name, format!("validating label {part:?}: {detail}"));
     }
 }
 
-fn conditions(list: &At<'_>, errors: &mut Errors) {
+fn conditions(list: &Cursor<'_>, errors: &mut Errors) {
     let mut seen = BTreeSet::new();
     for condition in list.items() {
         let (kind, status) = (condition.get("type"), condition.get("status"));
@@ -129,43 +131,45 @@ fn conditions(list: &At<'_>, errors: &mut Errors) {
     }
 }
 
-fn of_type<'v>(request: &At<'v>, kind: &str) -> Vec<Value> {
-    let list = request.dig("status.conditions").items();
-    list.iter().filter(|one| one.text("type") == kind).map(|one| one.value().clone()).collect()
+fn conditions_of_type<'v>(request: &Cursor<'v>, kind: &str) -> Vec<Value> {
+    let list = request.get_path("status.conditions").items();
+    list.iter().filter(|item| item.str_field("type") == kind).map(|item| item.value().clone()).collect()
 }
 
 const CONDITION: &str = "certificates.v1.CertificateSigningRequestCondition";
 
 /// Checks what an update may change through the main resource, `status` or `approval`.
-fn changes(new: &At<'_>, old: &At<'_>, approves: bool, issues: bool, errors: &mut Errors) {
+fn check_update(new: &Cursor<'_>, old: &Cursor<'_>, may_approve: bool, may_issue: bool, errors: &mut Errors) {
     let at = FieldPath::new("status").child("conditions");
-    let mut forbid = |text: String| errors.push(FieldError::forbidden(&at, text));
+    let mut forbid = |message: String| errors.push(FieldError::forbidden(&at, message));
     for kind in ["Approved", "Denied", "Failed"] {
-        if of_type(new, kind).len() < of_type(old, kind).len() {
+        if conditions_of_type(new, kind).len() < conditions_of_type(old, kind).len() {
             forbid(format!("updates may not remove a condition of type {kind:?}"));
         }
     }
-    for kind in ["Approved", "Denied"].into_iter().filter(|_| !approves) {
-        let (now, before) = (of_type(new, kind), of_type(old, kind));
-        if now.len() > before.len() {
+    for kind in ["Approved", "Denied"].into_iter().filter(|_| !may_approve) {
+        let (new_conditions, stored) = (conditions_of_type(new, kind), conditions_of_type(old, kind));
+        if new_conditions.len() > stored.len() {
             forbid(format!("updates may not add a condition of type {kind:?}"));
-        } else if now.len() == before.len() && !same(&now.clone().into(), &before.clone().into()) {
-            let shown = |conditions: Vec<Value>| -> Value {
-                conditions.iter().map(|one| internal::of_type(CONDITION, one)).collect()
+        } else if new_conditions.len() == stored.len()
+            && !semantic_eq(&new_conditions.clone().into(), &stored.clone().into())
+        {
+            let internal_form = |conditions: Vec<Value>| -> Value {
+                conditions.iter().map(|item| internal::to_internal(CONDITION, item)).collect()
             };
-            let changes = diff(&shown(before), &shown(now));
+            let changes = diff(&internal_form(stored), &internal_form(new_conditions));
             forbid(format!("updates may not modify a condition of type {kind:?}\n{changes}"));
         }
     }
-    let (certificate, before) = (new.dig("status.certificate"), old.dig("status.certificate"));
-    if certificate.str() != before.str() {
-        if !issues {
+    let (certificate, stored) = (new.get_path("status.certificate"), old.get_path("status.certificate"));
+    if certificate.str() != stored.str() {
+        if !may_issue {
             certificate.forbidden(errors, "updates may not set certificate content");
-        } else if !before.is_empty() {
+        } else if !stored.is_empty() {
             certificate.forbidden(errors, "updates may not modify existing certificate content");
         }
-        if let Err(text) = certificates(certificate.str()) {
-            certificate.invalid_as(errors, "<certificate data>", text);
+        if let Err(message) = certificates(certificate.str()) {
+            certificate.invalid_as(errors, "<certificate data>", message);
         }
     }
 }
@@ -174,11 +178,11 @@ fn changes(new: &At<'_>, old: &At<'_>, approves: bool, issues: bool, errors: &mu
 fn certificates(encoded: &str) -> Result<(), String> {
     /// The ASN.1 `SEQUENCE` tag.
     const SEQUENCE: u8 = 0x30;
-    let decode = |text: &str| base64::engine::general_purpose::STANDARD.decode(text).ok();
+    let decode = |pem: &str| base64::engine::general_purpose::STANDARD.decode(pem).ok();
     let bytes = decode(encoded).unwrap_or_default();
-    let text = String::from_utf8_lossy(&bytes);
-    let mut is_there = encoded.is_empty();
-    for block in text.split("-----BEGIN ").skip(1) {
+    let pem = String::from_utf8_lossy(&bytes);
+    let mut has_certificate = encoded.is_empty();
+    for block in pem.split("-----BEGIN ").skip(1) {
         let Some((kind, rest)) = block.split_once("-----") else { continue };
         let Some((body, _)) = rest.split_once(&format!("-----END {kind}-----")) else { continue };
         if kind != "CERTIFICATE" {
@@ -191,21 +195,21 @@ fn certificates(encoded: &str) -> Result<(), String> {
         if der.first() != Some(&SEQUENCE) {
             return Err("x509: malformed certificate".to_owned());
         }
-        is_there = true;
+        has_certificate = true;
     }
-    if is_there { Ok(()) } else { Err("must contain at least one CERTIFICATE PEM block".to_owned()) }
+    if has_certificate { Ok(()) } else { Err("must contain at least one CERTIFICATE PEM block".to_owned()) }
 }
 
-pub fn signing_request_update(new: &At<'_>, old: &At<'_>, errors: &mut Errors) {
-    changes(new, old, false, false, errors);
+pub fn signing_request_update(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
+    check_update(new, old, false, false, errors);
 }
 
-pub fn status_update(new: &At<'_>, old: &At<'_>, errors: &mut Errors) {
+pub fn status_update(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
     signing_request(new, errors);
-    changes(new, old, false, true, errors);
+    check_update(new, old, false, true, errors);
 }
 
-pub fn approval_update(new: &At<'_>, old: &At<'_>, errors: &mut Errors) {
+pub fn approval_update(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
     signing_request(new, errors);
-    changes(new, old, true, false, errors);
+    check_update(new, old, true, false, errors);
 }

@@ -5,24 +5,24 @@ use std::net::IpAddr;
 
 use coracle_api_meta::names;
 
-use crate::at::{At, Errors};
+use crate::cursor::{Cursor, Errors};
 use crate::formats::{ip, ip_legacy, parse_ip_sloppy, port_number};
 
-pub fn endpoints(endpoints: &At<'_>, errors: &mut Errors) {
+pub fn endpoints(endpoints: &Cursor<'_>, errors: &mut Errors) {
     for subset in endpoints.get("subsets").items() {
-        let (ready, waiting, ports) = (subset.get("addresses"), subset.get("notReadyAddresses"), subset.get("ports"));
-        if ready.is_empty() && waiting.is_empty() {
+        let (ready, not_ready, ports) = (subset.get("addresses"), subset.get("notReadyAddresses"), subset.get("ports"));
+        if ready.is_empty() && not_ready.is_empty() {
             subset.required(errors, "must specify `addresses` or `notReadyAddresses`");
         }
-        ready.items().iter().chain(&waiting.items()).for_each(|one| address(one, errors));
-        ports.items().iter().for_each(|one| port(one, ports.len() > 1, errors));
+        ready.items().iter().chain(&not_ready.items()).for_each(|item| address(item, errors));
+        ports.items().iter().for_each(|item| port(item, ports.len() > 1, errors));
     }
 }
 
-fn address(address: &At<'_>, errors: &mut Errors) {
+fn address(address: &Cursor<'_>, errors: &mut Errors) {
     let ip = address.get("ip");
-    for text in ip_legacy(ip.str()) {
-        ip.invalid(errors, text);
+    for message in ip_legacy(ip.str()) {
+        ip.invalid(errors, message);
     }
     let (host, node) = (address.get("hostname"), address.get("nodeName"));
     if !host.is_empty() {
@@ -31,36 +31,36 @@ fn address(address: &At<'_>, errors: &mut Errors) {
     if node.exists() {
         node.invalid_all(errors, names::is_dns1123_subdomain(node.str()));
     }
-    usable_ip(&ip, ip.str(), errors);
+    routable_ip(&ip, ip.str(), errors);
 }
 
 /// Rejects unspecified, loopback and link-local addresses, which other hosts cannot reach.
-pub(crate) fn usable_ip(at: &At<'_>, text: &str, errors: &mut Errors) {
-    let Some(ip) = parse_ip_sloppy(text) else { return at.invalid_as(errors, text, "must be a valid IP address") };
+pub(crate) fn routable_ip(at: &Cursor<'_>, value: &str, errors: &mut Errors) {
+    let Some(ip) = parse_ip_sloppy(value) else { return at.invalid_as(errors, value, "must be a valid IP address") };
     // Treat an IPv4-mapped IPv6 address as IPv4.
     let ip = ip.to_canonical();
     let (link_local, multicast) = match ip {
-        IpAddr::V4(four) => (four.is_link_local(), four.octets()[..3] == [224, 0, 0]),
-        IpAddr::V6(six) => (six.is_unicast_link_local(), six.segments()[0] & 0xff0f == 0xff02),
+        IpAddr::V4(v4) => (v4.is_link_local(), v4.octets()[..3] == [224, 0, 0]),
+        IpAddr::V6(v6) => (v6.is_unicast_link_local(), v6.segments()[0] & 0xff0f == 0xff02),
     };
-    let findings = [
-        (ip.is_unspecified(), format!("may not be unspecified ({text})")),
+    let checks = [
+        (ip.is_unspecified(), format!("may not be unspecified ({value})")),
         (ip.is_loopback(), "may not be in the loopback range (127.0.0.0/8, ::1/128)".to_owned()),
         (link_local, "may not be in the link-local range (169.254.0.0/16, fe80::/10)".to_owned()),
         (multicast, "may not be in the link-local multicast range (224.0.0.0/24, ff02::/10)".to_owned()),
     ];
-    findings.into_iter().filter(|(bad, _)| *bad).for_each(|(_, detail)| at.invalid_as(errors, text, detail));
+    checks.into_iter().filter(|(failed, _)| *failed).for_each(|(_, detail)| at.invalid_as(errors, value, detail));
 }
 
-fn port(port: &At<'_>, named: bool, errors: &mut Errors) {
+fn port(port: &Cursor<'_>, name_required: bool, errors: &mut Errors) {
     let name = port.get("name");
     if !name.is_empty() {
         name.invalid_all(errors, names::is_dns1123_label(name.str()));
-    } else if named {
+    } else if name_required {
         name.required(errors, "");
     }
-    for text in port_number(port.number("port")) {
-        port.get("port").invalid_as(errors, port.number("port"), text);
+    for message in port_number(port.int_field("port")) {
+        port.get("port").invalid_as(errors, port.int_field("port"), message);
     }
     port.get("protocol").required_one_of(errors, &["SCTP", "TCP", "UDP"]);
     let application = port.get("appProtocol");
@@ -78,14 +78,14 @@ const ZONE_HINTS_MAX: usize = 8;
 const TOPOLOGY_MAX: usize = 16;
 const FAMILIES: &[&str] = &["FQDN", "IPv4", "IPv6"];
 
-pub fn slice(slice: &At<'_>, errors: &mut Errors) {
+pub fn slice(slice: &Cursor<'_>, errors: &mut Errors) {
     let kind = slice.get("addressType");
     kind.required_one_of(errors, FAMILIES);
     slice_ports(&slice.get("ports"), errors);
     slice_endpoints(&slice.get("endpoints"), kind.str(), errors);
 }
 
-fn slice_endpoints(endpoints: &At<'_>, kind: &str, errors: &mut Errors) {
+fn slice_endpoints(endpoints: &Cursor<'_>, kind: &str, errors: &mut Errors) {
     if endpoints.len() > ENDPOINTS_MAX {
         return endpoints.too_many(errors, ENDPOINTS_MAX);
     }
@@ -114,27 +114,27 @@ fn slice_endpoints(endpoints: &At<'_>, kind: &str, errors: &mut Errors) {
     }
 }
 
-fn slice_address(address: &At<'_>, addresses: &At<'_>, kind: &str, errors: &mut Errors) {
+fn slice_address(address: &Cursor<'_>, addresses: &Cursor<'_>, kind: &str, errors: &mut Errors) {
     match kind {
         "FQDN" => {
             let bare = address.str().strip_suffix('.').unwrap_or(address.str());
-            let texts = names::is_dns1123_subdomain(bare);
-            if !texts.is_empty() {
-                address.invalid_as(errors, bare, texts.join(","));
+            let messages = names::is_dns1123_subdomain(bare);
+            if !messages.is_empty() {
+                address.invalid_as(errors, bare, messages.join(","));
             } else if !bare.contains('.') {
                 address.invalid_as(errors, bare, "should be a domain with at least two segments separated by dots");
             }
         }
         "IPv4" | "IPv6" => {
-            let texts = if kind == "IPv4" { ip_legacy(address.str()) } else { ip(address.str()) };
-            if !texts.is_empty() {
-                return address.invalid_all(errors, texts);
+            let messages = if kind == "IPv4" { ip_legacy(address.str()) } else { ip(address.str()) };
+            if !messages.is_empty() {
+                return address.invalid_all(errors, messages);
             }
             if parse_ip_sloppy(address.str()).is_some_and(|ip| ip.is_ipv4() != (kind == "IPv4")) {
                 // Upstream reports the path of the list, not of the element.
                 addresses.invalid_as(errors, address.str(), format!("must be an {kind} address"));
             }
-            usable_ip(address, address.str(), errors);
+            routable_ip(address, address.str(), errors);
         }
         _ => {}
     }
@@ -143,7 +143,7 @@ fn slice_address(address: &At<'_>, addresses: &At<'_>, kind: &str, errors: &mut 
 type NameCheck = fn(&str) -> Vec<String>;
 const HINTS: [(&str, NameCheck); 2] = [("forZones", names::is_label_value), ("forNodes", names::is_dns1123_subdomain)];
 
-fn hints(hints: &At<'_>, errors: &mut Errors) {
+fn hints(hints: &Cursor<'_>, errors: &mut Errors) {
     for (field, check) in HINTS {
         let list = hints.get(field);
         let mut seen = BTreeSet::new();
@@ -160,7 +160,7 @@ fn hints(hints: &At<'_>, errors: &mut Errors) {
     }
 }
 
-fn slice_ports(ports: &At<'_>, errors: &mut Errors) {
+fn slice_ports(ports: &Cursor<'_>, errors: &mut Errors) {
     if ports.len() > PORTS_MAX {
         return ports.too_many(errors, PORTS_MAX);
     }
@@ -180,6 +180,6 @@ fn slice_ports(ports: &At<'_>, errors: &mut Errors) {
     }
 }
 
-pub fn slice_update(new: &At<'_>, old: &At<'_>, errors: &mut Errors) {
+pub fn slice_update(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
     new.get("addressType").immutable(errors, &old.get("addressType"));
 }

@@ -2,21 +2,22 @@
 
 use coracle_api_meta::{FieldError, FieldPath, names};
 
-use crate::at::{At, Errors};
-use crate::same::same;
+use crate::cursor::{Cursor, Errors};
+use crate::equality::semantic_eq;
 
 const NAME_BYTES_MAX: usize = 128;
 const NOTE_BYTES_MAX: usize = 1024;
 
 /// Field names that differ between the two groups.
-struct Names {
-    about: &'static str,
+struct FieldNames {
+    involved: &'static str,
     message: &'static str,
     controller: &'static str,
 }
 
-const CORE: Names = Names { about: "involvedObject", message: "message", controller: "reportingComponent" };
-const EVENTS: Names = Names { about: "regarding", message: "note", controller: "reportingController" };
+const CORE: FieldNames =
+    FieldNames { involved: "involvedObject", message: "message", controller: "reportingComponent" };
+const EVENTS: FieldNames = FieldNames { involved: "regarding", message: "note", controller: "reportingController" };
 
 fn invalid(errors: &mut Errors, field: &str, detail: impl Into<String>) {
     errors.push(FieldError::invalid(&FieldPath::new(field), "", detail));
@@ -26,78 +27,78 @@ fn required(errors: &mut Errors, field: &str) {
     errors.push(FieldError::required(&FieldPath::new(field), ""));
 }
 
-fn common(event: &At<'_>, own: &Names, errors: &mut Errors) {
-    let namespace = event.dig("metadata.namespace");
+fn common(event: &Cursor<'_>, fields: &FieldNames, errors: &mut Errors) {
+    let namespace = event.get_path("metadata.namespace");
     // Both groups report the core group's field name here.
-    let about = event.get("involvedObject").with(event.get(own.about).value()).get("namespace");
-    let mismatch = |allowed: &[&str]| match about.is_empty() {
+    let involved = event.get("involvedObject").with_value(event.get(fields.involved).value()).get("namespace");
+    let mismatch = |allowed: &[&str]| match involved.is_empty() {
         true => !allowed.contains(&namespace.str()),
-        false => namespace.str() != about.str(),
+        false => namespace.str() != involved.str(),
     };
-    if event.text("eventTime").is_empty() {
+    if event.str_field("eventTime").is_empty() {
         if mismatch(&["", "default"]) {
-            about.invalid(errors, "does not match event.namespace");
+            involved.invalid(errors, "does not match event.namespace");
         }
     } else {
-        if about.is_empty() && !["default", "kube-system"].contains(&namespace.str()) {
-            about.invalid(errors, "does not match event.namespace");
+        if involved.is_empty() && !["default", "kube-system"].contains(&namespace.str()) {
+            involved.invalid(errors, "does not match event.namespace");
         }
-        timed(event, own, errors);
+        reporter(event, fields, errors);
     }
-    for text in names::is_dns1123_subdomain(namespace.str()) {
-        errors.push(FieldError::invalid(&FieldPath::new("namespace"), namespace.str(), text));
+    for message in names::is_dns1123_subdomain(namespace.str()) {
+        errors.push(FieldError::invalid(&FieldPath::new("namespace"), namespace.str(), message));
     }
 }
 
 /// An Event with `eventTime` must identify its reporter.
-fn timed(event: &At<'_>, own: &Names, errors: &mut Errors) {
-    let controller = event.text(own.controller);
+fn reporter(event: &Cursor<'_>, fields: &FieldNames, errors: &mut Errors) {
+    let controller = event.str_field(fields.controller);
     if controller.is_empty() {
-        required(errors, own.controller);
+        required(errors, fields.controller);
     }
-    for text in names::is_qualified_name(controller) {
-        errors.push(FieldError::invalid(&FieldPath::new(own.controller), controller, text));
+    for message in names::is_qualified_name(controller) {
+        errors.push(FieldError::invalid(&FieldPath::new(fields.controller), controller, message));
     }
     for field in ["reportingInstance", "action", "reason"] {
-        if event.text(field).is_empty() {
+        if event.str_field(field).is_empty() {
             required(errors, field);
         }
-        if event.text(field).len() > NAME_BYTES_MAX {
+        if event.str_field(field).len() > NAME_BYTES_MAX {
             invalid(errors, field, format!("can have at most {NAME_BYTES_MAX} characters"));
         }
     }
-    if event.text(own.message).len() > NOTE_BYTES_MAX {
+    if event.str_field(fields.message).len() > NOTE_BYTES_MAX {
         invalid(errors, "message", format!("can have at most {NOTE_BYTES_MAX} characters"));
     }
 }
 
-pub fn create(event: &At<'_>, errors: &mut Errors) {
+pub fn create(event: &Cursor<'_>, errors: &mut Errors) {
     common(event, &CORE, errors);
 }
 
-pub fn update(new: &At<'_>, _: &At<'_>, errors: &mut Errors) {
+pub fn update(new: &Cursor<'_>, _: &Cursor<'_>, errors: &mut Errors) {
     common(new, &CORE, errors);
 }
 
-fn series(event: &At<'_>, errors: &mut Errors) {
+fn series(event: &Cursor<'_>, errors: &mut Errors) {
     let series = event.get("series");
     if series.exists() {
-        if series.number("count") < 2 {
+        if series.int_field("count") < 2 {
             invalid(errors, "series.count", "should be at least 2");
         }
-        if series.text("lastObservedTime").is_empty() {
+        if series.str_field("lastObservedTime").is_empty() {
             required(errors, "series.lastObservedTime");
         }
     }
 }
 
-pub fn create_v1(event: &At<'_>, errors: &mut Errors) {
+pub fn create_v1(event: &Cursor<'_>, errors: &mut Errors) {
     common(event, &EVENTS, errors);
     series(event, errors);
-    if event.text("eventTime").is_empty() {
+    if event.str_field("eventTime").is_empty() {
         required(errors, "eventTime");
     }
-    let kind = event.text("type");
+    let kind = event.str_field("type");
     if !matches!(kind, "Normal" | "Warning") {
         invalid(errors, "type", format!("has invalid value: {kind}"));
     }
@@ -107,14 +108,14 @@ pub fn create_v1(event: &At<'_>, errors: &mut Errors) {
         ("deprecatedCount", "count"),
         ("deprecatedSource", "source"),
     ];
-    for (field, shown) in unset {
-        if event.value().get(field).is_some_and(|value| !crate::same::is_zero(value)) {
-            invalid(errors, shown, "needs to be unset");
+    for (field, reported) in unset {
+        if event.value().get(field).is_some_and(|value| !crate::equality::is_zero(value)) {
+            invalid(errors, reported, "needs to be unset");
         }
     }
 }
 
-const FIXED: [(&str, &str); 13] = [
+const IMMUTABLE_FIELDS: [(&str, &str); 13] = [
     ("regarding", "involvedObject"),
     ("reason", "reason"),
     ("note", "message"),
@@ -130,13 +131,13 @@ const FIXED: [(&str, &str); 13] = [
     ("reportingInstance", "reportingInstance"),
 ];
 
-pub fn update_v1(new: &At<'_>, old: &At<'_>, errors: &mut Errors) {
+pub fn update_v1(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
     common(new, &EVENTS, errors);
-    if !same(new.get("series").value(), old.get("series").value()) {
+    if !semantic_eq(new.get("series").value(), old.get("series").value()) {
         series(new, errors);
     }
-    for (field, shown) in FIXED {
-        let (now, before) = (new.get(field), old.get(field));
-        new.get(shown).with(now.value()).immutable(errors, &before);
+    for (field, reported) in IMMUTABLE_FIELDS {
+        let (new_value, old_value) = (new.get(field), old.get(field));
+        new.get(reported).with_value(new_value.value()).immutable(errors, &old_value);
     }
 }

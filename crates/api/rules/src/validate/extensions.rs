@@ -6,10 +6,10 @@ use base64::Engine;
 use coracle_api_meta::{FieldError, FieldPath, Value, go_is_print, names};
 
 use super::webhook;
-use crate::at::{At, Errors};
-use crate::edit::remove;
+use crate::cursor::{Cursor, Errors};
+use crate::edit::remove_field;
+use crate::equality::semantic_eq;
 use crate::formats;
-use crate::same::same;
 
 const APPROVED: &str = "api-approved.kubernetes.io";
 const COLUMN_TYPES: &[&str] = &["boolean", "date", "integer", "number", "string"];
@@ -41,78 +41,80 @@ const ROOT_FIELDS: [&str; 22] = [
     "XValidations",
 ];
 
-pub fn definition(definition: &At<'_>, errors: &mut Errors) {
-    let name = definition.dig("metadata.name");
-    if !name.is_empty() && name.str() != full_name(definition) {
+pub fn crd(crd: &Cursor<'_>, errors: &mut Errors) {
+    let name = crd.get_path("metadata.name");
+    if !name.is_empty() && name.str() != full_name(crd) {
         name.invalid(errors, r#"must be spec.names.plural+"."+spec.group"#);
     }
-    spec(&definition.get("spec"), true, errors);
+    spec(&crd.get("spec"), true, errors);
     // `acceptedNames` is not validated here: upstream's naming controller sets it later.
-    stored_versions(definition, errors);
-    approval(definition, None, errors);
-    preserve_unknown_fields(definition, errors);
+    stored_versions(crd, errors);
+    approval(crd, None, errors);
+    preserve_unknown_fields(crd, errors);
 }
 
-pub fn definition_update(new: &At<'_>, old: &At<'_>, errors: &mut Errors) {
-    let (spec, before) = (new.get("spec"), old.get("spec"));
-    let known = before.dig("conversion.webhook.conversionReviewVersions");
-    self::spec(&spec, known.is_empty() || webhook::knows_version(&known), errors);
+pub fn crd_update(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
+    let (spec, old_spec) = (new.get("spec"), old.get("spec"));
+    let old_versions = old_spec.get_path("conversion.webhook.conversionReviewVersions");
+    self::spec(&spec, old_versions.is_empty() || webhook::has_supported_version(&old_versions), errors);
     let established = old
-        .dig("status.conditions")
+        .get_path("status.conditions")
         .items()
         .iter()
-        .any(|condition| condition.text("type") == "Established" && condition.text("status") == "True");
+        .any(|condition| condition.str_field("type") == "Established" && condition.str_field("status") == "True");
     if established {
-        spec.get("scope").immutable(errors, &before.get("scope"));
-        spec.dig("names.kind").immutable(errors, &before.dig("names.kind"));
+        spec.get("scope").immutable(errors, &old_spec.get("scope"));
+        spec.get_path("names.kind").immutable(errors, &old_spec.get_path("names.kind"));
     }
-    spec.get("group").immutable(errors, &before.get("group"));
-    spec.dig("names.plural").immutable(errors, &before.dig("names.plural"));
+    spec.get("group").immutable(errors, &old_spec.get("group"));
+    spec.get_path("names.plural").immutable(errors, &old_spec.get_path("names.plural"));
     status(new, errors);
     approval(new, Some(old), errors);
-    if !before.flag("preserveUnknownFields") {
+    if !old_spec.bool_field("preserveUnknownFields") {
         preserve_unknown_fields(new, errors);
     }
 }
 
-pub fn definition_status(new: &At<'_>, _old: &At<'_>, errors: &mut Errors) {
-    self::names(&new.dig("status.acceptedNames"), errors);
+pub fn crd_status(new: &Cursor<'_>, _old: &Cursor<'_>, errors: &mut Errors) {
+    self::names(&new.get_path("status.acceptedNames"), errors);
 }
 
 /// Returns the versions as upstream's internal type has them, without the fields that all versions share.
-fn shown_versions(versions: &At<'_>) -> Value {
-    let mut shown: Vec<Value> = versions.items().iter().map(|version| version.value().clone()).collect();
+fn internal_versions(versions: &Cursor<'_>) -> Value {
+    let mut internal: Vec<Value> = versions.items().iter().map(|version| version.value().clone()).collect();
     for field in ["schema", "subresources", "additionalPrinterColumns", "selectableFields"] {
-        if shown.windows(2).all(|pair| pair.first().map(|own| own.get(field)) == pair.last().map(|own| own.get(field)))
+        if internal
+            .windows(2)
+            .all(|pair| pair.first().map(|version| version.get(field)) == pair.last().map(|version| version.get(field)))
         {
-            shown.iter_mut().for_each(|version| remove(version, field));
+            internal.iter_mut().for_each(|version| remove_field(version, field));
         }
     }
-    shown.into()
+    internal.into()
 }
 
-fn full_name(definition: &At<'_>) -> String {
-    let spec = definition.get("spec");
-    format!("{}.{}", spec.get("names").text("plural"), spec.text("group"))
+fn full_name(crd: &Cursor<'_>) -> String {
+    let spec = crd.get("spec");
+    format!("{}.{}", spec.get("names").str_field("plural"), spec.str_field("group"))
 }
 
 /// Returns a field of a version at the path that upstream reports: directly under `spec` if all versions agree.
-fn version_part<'v>(spec: &At<'v>, version: &At<'v>, field: &'v str) -> At<'v> {
+fn version_part<'v>(spec: &Cursor<'v>, version: &Cursor<'v>, field: &'v str) -> Cursor<'v> {
     let versions = spec.get("versions").items();
     let first = versions.first().map(|version| version.get(field));
     let shared = first.filter(|first| {
-        !first.is_empty() && versions.iter().all(|version| same(version.get(field).value(), first.value()))
+        !first.is_empty() && versions.iter().all(|version| semantic_eq(version.get(field).value(), first.value()))
     });
     let top = if field == "schema" { "validation" } else { field };
-    shared.map_or_else(|| version.get(field), |shared| spec.get(top).with(shared.value()))
+    shared.map_or_else(|| version.get(field), |shared| spec.get(top).with_value(shared.value()))
 }
 
 /// Returns a field of each version, or only once if all versions agree.
-fn parts<'v>(spec: &At<'v>, field: &'v str) -> Vec<At<'v>> {
+fn parts<'v>(spec: &Cursor<'v>, field: &'v str) -> Vec<Cursor<'v>> {
     let versions = spec.get("versions").items();
     let shared = versions.first().is_some_and(|first| {
         !first.get(field).is_empty()
-            && versions.iter().all(|version| same(version.get(field).value(), first.get(field).value()))
+            && versions.iter().all(|version| semantic_eq(version.get(field).value(), first.get(field).value()))
     });
     if shared {
         return versions.first().map(|version| version_part(spec, version, field)).into_iter().collect();
@@ -121,20 +123,20 @@ fn parts<'v>(spec: &At<'v>, field: &'v str) -> Vec<At<'v>> {
 }
 
 /// Upstream's internal type repeats the first version's name in `spec.version`.
-fn first_version(name: &At<'_>, errors: &mut Errors) {
-    let bad = names::is_dns1035_label(name.str());
-    if !name.is_empty() && !bad.is_empty() {
-        name.invalid(errors, bad.join(","));
+fn first_version(name: &Cursor<'_>, errors: &mut Errors) {
+    let problems = names::is_dns1035_label(name.str());
+    if !name.is_empty() && !problems.is_empty() {
+        name.invalid(errors, problems.join(","));
     }
 }
 
-fn spec(spec: &At<'_>, known_review: bool, errors: &mut Errors) {
+fn spec(spec: &Cursor<'_>, require_supported_version: bool, errors: &mut Errors) {
     let group = spec.get("group");
-    let bad = names::is_dns1123_subdomain(group.str());
+    let problems = names::is_dns1123_subdomain(group.str());
     if group.is_empty() {
         group.required(errors, "");
-    } else if !bad.is_empty() {
-        group.invalid(errors, bad.join(","));
+    } else if !problems.is_empty() {
+        group.invalid(errors, problems.join(","));
     } else if !group.str().contains('.') {
         group.invalid(errors, "should be a domain with at least one dot");
     }
@@ -150,9 +152,9 @@ fn spec(spec: &At<'_>, known_review: bool, errors: &mut Errors) {
     let mut seen = Vec::new();
     for version in versions.items() {
         let name = version.get("name");
-        let bad = names::is_dns1035_label(name.str());
-        if !bad.is_empty() {
-            name.invalid(errors, bad.join(","));
+        let problems = names::is_dns1035_label(name.str());
+        if !problems.is_empty() {
+            name.invalid(errors, problems.join(","));
         }
         seen.push(name.str());
         deprecation_warning(&version, errors);
@@ -161,16 +163,16 @@ fn spec(spec: &At<'_>, known_review: bool, errors: &mut Errors) {
     seen.sort_unstable();
     seen.dedup();
     if seen.len() != count {
-        versions.invalid_as(errors, shown_versions(&versions), "must contain unique version names");
+        versions.invalid_as(errors, internal_versions(&versions), "must contain unique version names");
     }
-    if versions.items().iter().filter(|version| version.flag("storage")).count() != 1 {
+    if versions.items().iter().filter(|version| version.bool_field("storage")).count() != 1 {
         versions.invalid_as(
             errors,
-            shown_versions(&versions),
+            internal_versions(&versions),
             "must have exactly one version marked as storage version",
         );
     }
-    first_version(&spec.get("version").with(versions.index(0).get("name").value()), errors);
+    first_version(&spec.get("version").with_value(versions.index(0).get("name").value()), errors);
     let names = spec.get("names");
     for field in ["plural", "singular", "kind", "listKind"] {
         if names.get(field).is_empty() {
@@ -180,16 +182,16 @@ fn spec(spec: &At<'_>, known_review: bool, errors: &mut Errors) {
     self::names(&names, errors);
     parts(spec, "subresources").iter().for_each(|part| subresources(part, errors));
     for columns in parts(spec, "additionalPrinterColumns") {
-        columns.items().iter().for_each(|one| column(one, errors));
+        columns.items().iter().for_each(|item| column(item, errors));
     }
     schemas(spec, errors);
-    conversion(&spec.get("conversion"), known_review, errors);
+    conversion(&spec.get("conversion"), require_supported_version, errors);
 }
 
 /// Checks that depend on the versions' schemas.
-fn schemas(spec: &At<'_>, errors: &mut Errors) {
+fn schemas(spec: &Cursor<'_>, errors: &mut Errors) {
     let versions = spec.get("versions").items();
-    let has_status = |version: &At<'_>| version.get("subresources").has("status");
+    let has_status = |version: &Cursor<'_>| version.get("subresources").has("status");
     let schemas = parts(spec, "schema");
     let is_shared = schemas.len() < versions.len();
     for (schema, version) in schemas.iter().zip(&versions) {
@@ -203,7 +205,7 @@ fn schemas(spec: &At<'_>, errors: &mut Errors) {
 }
 
 /// Status is validated against its own subschema only, so other constraints at the root would not be enforced.
-fn root_fields(schema: &At<'_>, errors: &mut Errors) {
+fn root_fields(schema: &Cursor<'_>, errors: &mut Errors) {
     // `x-kubernetes-validations` is `XValidations` in Go.
     let is_allowed = |keyword: &str| {
         let name = keyword.replace("-kubernetes", "").replace('-', "");
@@ -219,12 +221,12 @@ fn root_fields(schema: &At<'_>, errors: &mut Errors) {
     }
 }
 
-fn deprecation_warning(version: &At<'_>, errors: &mut Errors) {
+fn deprecation_warning(version: &Cursor<'_>, errors: &mut Errors) {
     let warning = version.get("deprecationWarning");
     if !warning.exists() {
         return;
     }
-    if !version.flag("deprecated") {
+    if !version.bool_field("deprecated") {
         return warning.invalid(errors, "can only be set for deprecated versions");
     }
     if warning.str().len() > 256 {
@@ -239,14 +241,17 @@ fn deprecation_warning(version: &At<'_>, errors: &mut Errors) {
     }
 }
 
-fn names(names: &At<'_>, errors: &mut Errors) {
-    let check = |at: &At<'_>, mixed: bool, errors: &mut Errors| {
-        let text = if mixed { at.str().to_lowercase() } else { at.str().to_owned() };
-        let bad = names::is_dns1035_label(&text).join(",");
-        if bad.is_empty() {
+fn names(names: &Cursor<'_>, errors: &mut Errors) {
+    let check = |at: &Cursor<'_>, mixed: bool, errors: &mut Errors| {
+        let name_text = if mixed { at.str().to_lowercase() } else { at.str().to_owned() };
+        let problems = names::is_dns1035_label(&name_text).join(",");
+        if problems.is_empty() {
             return;
         }
-        at.invalid(errors, if mixed { format!("may have mixed case, but should otherwise match: {bad}") } else { bad });
+        at.invalid(
+            errors,
+            if mixed { format!("may have mixed case, but should otherwise match: {problems}") } else { problems },
+        );
     };
     for (field, mixed) in [("plural", false), ("singular", false), ("kind", true), ("listKind", true)] {
         let name = names.get(field);
@@ -262,15 +267,15 @@ fn names(names: &At<'_>, errors: &mut Errors) {
     names.get("categories").items().iter().for_each(|name| check(name, false, errors));
 }
 
-fn simple_path(path: &At<'_>, errors: &mut Errors) -> bool {
-    let good = path.str().starts_with('.');
-    if !good {
+fn simple_path(path: &Cursor<'_>, errors: &mut Errors) -> bool {
+    let valid = path.str().starts_with('.');
+    if !valid {
         path.invalid(errors, "must be a simple json path starting with .");
     }
-    good
+    valid
 }
 
-fn subresources(subresources: &At<'_>, errors: &mut Errors) {
+fn subresources(subresources: &Cursor<'_>, errors: &mut Errors) {
     let scale = subresources.get("scale");
     if !scale.exists() {
         return;
@@ -293,7 +298,7 @@ fn subresources(subresources: &At<'_>, errors: &mut Errors) {
     }
 }
 
-fn column(column: &At<'_>, errors: &mut Errors) {
+fn column(column: &Cursor<'_>, errors: &mut Errors) {
     let get = |field| column.get(field);
     let (name, kind, format, path) = (get("name"), get("type"), get("format"), get("jsonPath"));
     if name.is_empty() {
@@ -309,7 +314,7 @@ fn column(column: &At<'_>, errors: &mut Errors) {
         format.invalid(errors, format!("must be one of {}", COLUMN_FORMATS.join(",")));
     }
     // Upstream reports the `v1beta1` field name.
-    let path = column.get("JSONPath").with(path.value());
+    let path = column.get("JSONPath").with_value(path.value());
     if path.is_empty() {
         path.required(errors, "");
     } else {
@@ -319,7 +324,7 @@ fn column(column: &At<'_>, errors: &mut Errors) {
 
 /// Returns the schema of the field at a JSON path, following `properties` and `additionalProperties`.
 fn schema_at<'v>(mut schema: &'v Value, path: &str) -> Result<&'v Value, String> {
-    let end = |text: &str| text.find(['.', '[', ']']).unwrap_or(text.len());
+    let end = |value: &str| value.find(['.', '[', ']']).unwrap_or(value.len());
     let mut rest = path;
     while !rest.is_empty() {
         let step = match rest.strip_prefix('.') {
@@ -341,7 +346,7 @@ fn schema_at<'v>(mut schema: &'v Value, path: &str) -> Result<&'v Value, String>
     Ok(schema)
 }
 
-fn selectable_fields(fields: &At<'_>, schema: &Value, errors: &mut Errors) {
+fn selectable_fields(fields: &Cursor<'_>, schema: &Value, errors: &mut Errors) {
     let mut seen = BTreeSet::new();
     for field in fields.items() {
         let path = field.get("jsonPath");
@@ -372,7 +377,7 @@ fn selectable_fields(fields: &At<'_>, schema: &Value, errors: &mut Errors) {
     }
 }
 
-fn conversion(conversion: &At<'_>, known_review: bool, errors: &mut Errors) {
+fn conversion(conversion: &Cursor<'_>, require_supported_version: bool, errors: &mut Errors) {
     if !conversion.exists() {
         return;
     }
@@ -381,15 +386,15 @@ fn conversion(conversion: &At<'_>, known_review: bool, errors: &mut Errors) {
     let webhook = conversion.get("webhook");
     // Upstream's internal type has both fields next to `strategy`.
     let (config, versions) = (webhook.get("clientConfig"), webhook.get("conversionReviewVersions"));
-    let config = conversion.get("webhookClientConfig").with(config.value());
-    let versions = conversion.get("conversionReviewVersions").with(versions.value());
+    let config = conversion.get("webhookClientConfig").with_value(config.value());
+    let versions = conversion.get("conversionReviewVersions").with_value(versions.value());
     if strategy.str() == "Webhook" {
         if config.exists() {
             webhook::client(&config, errors);
         } else {
             config.required(errors, "required when strategy is set to Webhook");
         }
-        webhook::review_versions(&versions, "", known_review, errors);
+        webhook::review_versions(&versions, "", require_supported_version, errors);
     } else {
         let detail = "should not be set when strategy is not set to Webhook";
         if config.exists() {
@@ -401,30 +406,30 @@ fn conversion(conversion: &At<'_>, known_review: bool, errors: &mut Errors) {
     }
 }
 
-fn status(definition: &At<'_>, errors: &mut Errors) {
-    self::names(&definition.dig("status.acceptedNames"), errors);
-    stored_versions(definition, errors);
+fn status(crd: &Cursor<'_>, errors: &mut Errors) {
+    self::names(&crd.get_path("status.acceptedNames"), errors);
+    stored_versions(crd, errors);
 }
 
-fn stored_versions(definition: &At<'_>, errors: &mut Errors) {
-    let stored = definition.dig("status.storedVersions");
+fn stored_versions(crd: &Cursor<'_>, errors: &mut Errors) {
+    let stored = crd.get_path("status.storedVersions");
     if stored.is_empty() {
         return stored.invalid_as(errors, Value::Null, "must have at least one stored version");
     }
-    let versions = definition.dig("spec.versions").items();
-    let served: BTreeSet<&str> = versions.iter().map(|version| version.text("name")).collect();
+    let versions = crd.get_path("spec.versions").items();
+    let served: BTreeSet<&str> = versions.iter().map(|version| version.str_field("name")).collect();
     let names: BTreeSet<&str> = stored.strings().into_iter().collect();
     for version in &versions {
-        let name = version.text("name");
-        if version.flag("storage") && !names.contains(name) {
+        let name = version.str_field("name");
+        if version.bool_field("storage") && !names.contains(name) {
             stored.invalid(errors, format!("must have the storage version {name}"));
         }
     }
     for name in stored.items() {
-        let text = name.str();
-        if !served.contains(text) {
+        let value = name.str();
+        if !served.contains(value) {
             let detail = format!(
-                "missing from spec.versions; {text} was previously a storage version, and must remain in spec.versions until a storage migration ensures no data remains persisted in {text} and removes {text} from status.storedVersions"
+                "missing from spec.versions; {value} was previously a storage version, and must remain in spec.versions until a storage migration ensures no data remains persisted in {value} and removes {value} from status.storedVersions"
             );
             name.invalid(errors, detail);
         }
@@ -439,11 +444,11 @@ enum Approval {
     Bypassed,
 }
 
-fn approval_of(definition: &At<'_>) -> Approval {
-    match definition.dig("metadata.annotations").text(APPROVED) {
+fn approval_of(crd: &Cursor<'_>) -> Approval {
+    match crd.get_path("metadata.annotations").str_field(APPROVED) {
         "" => Approval::Missing,
-        text if text.starts_with("unapproved") => Approval::Bypassed,
-        text if text.split_once("://").is_some_and(|(_, rest)| !rest.is_empty() && !rest.starts_with('/')) => {
+        value if value.starts_with("unapproved") => Approval::Bypassed,
+        value if value.split_once("://").is_some_and(|(_, rest)| !rest.is_empty() && !rest.starts_with('/')) => {
             Approval::Given
         }
         _ => Approval::Invalid,
@@ -451,8 +456,8 @@ fn approval_of(definition: &At<'_>) -> Approval {
 }
 
 /// Groups under `k8s.io` and `kubernetes.io` need the API approval annotation.
-fn approval(new: &At<'_>, old: Option<&At<'_>>, errors: &mut Errors) {
-    let group = new.get("spec").text("group");
+fn approval(new: &Cursor<'_>, old: Option<&Cursor<'_>>, errors: &mut Errors) {
+    let group = new.get("spec").str_field("group");
     let protected = ["k8s.io", "kubernetes.io"]
         .iter()
         .any(|root| group.strip_suffix(root).is_some_and(|rest| rest.is_empty() || rest.ends_with('.')));
@@ -467,29 +472,29 @@ fn approval(new: &At<'_>, old: Option<&At<'_>>, errors: &mut Errors) {
             errors.push(FieldError::required(&path, detail));
         }
         Approval::Invalid => {
-            let text = new.dig("metadata.annotations").text(APPROVED);
+            let value = new.get_path("metadata.annotations").str_field(APPROVED);
             let detail = "protected groups must have approval annotation \"api-approved.kubernetes.io\" with either a URL or a reason starting with \"unapproved\", see https://github.com/kubernetes/enhancements/pull/1111";
-            errors.push(FieldError::invalid(&path, text, detail));
+            errors.push(FieldError::invalid(&path, value, detail));
         }
         Approval::Given | Approval::Bypassed => {}
     }
 }
 
-fn preserve_unknown_fields(definition: &At<'_>, errors: &mut Errors) {
-    let flag = definition.dig("spec.preserveUnknownFields");
+fn preserve_unknown_fields(crd: &Cursor<'_>, errors: &mut Errors) {
+    let flag = crd.get_path("spec.preserveUnknownFields");
     if flag.bool() {
         let instead = "set x-kubernetes-preserve-unknown-fields to true in spec.versions[*].schema instead";
         flag.invalid(errors, format!("cannot set to true, {instead}"));
     }
 }
 
-pub fn api_service(service: &At<'_>, errors: &mut Errors) {
+pub fn api_service(service: &Cursor<'_>, errors: &mut Errors) {
     let spec = service.get("spec");
     let (group, version) = (spec.get("group"), spec.get("version"));
-    let name = service.dig("metadata.name");
-    let wanted = format!("{}.{}", version.str(), group.str());
-    if !name.is_empty() && name.str() != wanted && names::is_path_segment(name.str()).is_empty() {
-        name.invalid(errors, format!("must be `spec.version+\".\"+spec.group`: {wanted:?}"));
+    let name = service.get_path("metadata.name");
+    let expected = format!("{}.{}", version.str(), group.str());
+    if !name.is_empty() && name.str() != expected && names::is_path_segment(name.str()).is_empty() {
+        name.invalid(errors, format!("must be `spec.version+\".\"+spec.group`: {expected:?}"));
     }
     if group.is_empty() && version.str() != "v1" {
         group.required(errors, "only v1 may have an empty group and it better be legacy kube");
@@ -521,17 +526,17 @@ pub fn api_service(service: &At<'_>, errors: &mut Errors) {
         }
     }
     let port = target.get("port");
-    let bad = formats::port_number(port.int());
-    if !bad.is_empty() {
-        port.invalid_as(errors, port.int(), format!("port is not valid: {}", bad.join(", ")));
+    let problems = formats::port_number(port.int());
+    if !problems.is_empty() {
+        port.invalid_as(errors, port.int(), format!("port is not valid: {}", problems.join(", ")));
     }
     if insecure.bool() && !bundle.is_empty() {
         insecure.invalid(errors, "may not be true if caBundle is present");
     }
 }
 
-pub fn api_service_status(new: &At<'_>, _old: &At<'_>, errors: &mut Errors) {
-    for condition in new.dig("status.conditions").items() {
+pub fn api_service_status(new: &Cursor<'_>, _old: &Cursor<'_>, errors: &mut Errors) {
+    for condition in new.get_path("status.conditions").items() {
         condition.get("status").one_of(errors, &["True", "False", "Unknown"]);
     }
 }

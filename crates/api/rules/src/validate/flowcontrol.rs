@@ -5,16 +5,16 @@ use std::collections::BTreeSet;
 use coracle_api_meta::{FieldError, Value, names};
 use coracle_json::json;
 
-use crate::at::{At, Errors};
-use crate::same::same;
+use crate::cursor::{Cursor, Errors};
+use crate::equality::semantic_eq;
 
 const PRECEDENCE_MAX: i64 = 10_000;
 const QUEUES_MAX: i64 = 10_000_000;
 const HASH_BITS_MAX: u32 = 60;
 const VERBS: &[&str] = &["create", "delete", "deletecollection", "get", "list", "patch", "proxy", "update", "watch"];
 
-pub fn flow_schema(schema: &At<'_>, errors: &mut Errors) {
-    let (spec, name) = (schema.get("spec"), schema.get("metadata").text("name"));
+pub fn flow_schema(schema: &Cursor<'_>, errors: &mut Errors) {
+    let (spec, name) = (schema.get("spec"), schema.get("metadata").str_field("name"));
     let precedence = spec.get("matchingPrecedence");
     if precedence.int() <= 0 {
         precedence.invalid_as(errors, precedence.int(), "must be a positive value");
@@ -28,20 +28,20 @@ pub fn flow_schema(schema: &At<'_>, errors: &mut Errors) {
     let method = spec.get("distinguisherMethod");
     if method.exists() {
         let kinds = ["ByNamespace", "ByUser"];
-        if !kinds.contains(&method.text("type")) {
+        if !kinds.contains(&method.str_field("type")) {
             // Upstream reports the whole struct.
-            let shown = json!({"Type": method.text("type")});
-            errors.push(FieldError::not_supported(&method.get("type").path(), shown, &kinds));
+            let reported = json!({"Type": method.str_field("type")});
+            errors.push(FieldError::not_supported(&method.get("type").path(), reported, &kinds));
         }
     }
-    let level = spec.dig("priorityLevelConfiguration.name");
+    let level = spec.get_path("priorityLevelConfiguration.name");
     if level.is_empty() {
         level.required(errors, "must reference a priority level");
     } else {
         level.invalid_all(errors, names::is_dns1123_subdomain(level.str()));
     }
-    spec.get("rules").items().iter().for_each(|one| rule(one, errors));
-    if mandatory_schema(name).is_some_and(|fixed| !same(&fixed, spec.value())) {
+    spec.get("rules").items().iter().for_each(|item| rule(item, errors));
+    if mandatory_schema(name).is_some_and(|fixed| !semantic_eq(&fixed, spec.value())) {
         spec.invalid(errors, format!("spec of '{name}' must equal the fixed value"));
     }
     conditions(schema, errors);
@@ -72,9 +72,9 @@ fn mandatory_schema(name: &str) -> Option<Value> {
     }))
 }
 
-fn conditions(object: &At<'_>, errors: &mut Errors) {
+fn conditions(object: &Cursor<'_>, errors: &mut Errors) {
     let mut seen = BTreeSet::new();
-    for condition in object.dig("status.conditions").items() {
+    for condition in object.get_path("status.conditions").items() {
         let kind = condition.get("type");
         if !seen.insert(kind.str()) {
             kind.duplicate(errors);
@@ -85,35 +85,35 @@ fn conditions(object: &At<'_>, errors: &mut Errors) {
     }
 }
 
-pub fn status(new: &At<'_>, _: &At<'_>, errors: &mut Errors) {
+pub fn status(new: &Cursor<'_>, _: &Cursor<'_>, errors: &mut Errors) {
     conditions(new, errors);
 }
 
-fn rule(rule: &At<'_>, errors: &mut Errors) {
+fn rule(rule: &Cursor<'_>, errors: &mut Errors) {
     let subjects = rule.get("subjects");
     if subjects.is_empty() {
         subjects.required(errors, "subjects must contain at least one value");
     }
-    subjects.items().iter().for_each(|one| subject(one, errors));
+    subjects.items().iter().for_each(|item| subject(item, errors));
     let (resources, urls) = (rule.get("resourceRules"), rule.get("nonResourceRules"));
     if resources.is_empty() && urls.is_empty() {
         rule.required(errors, "at least one of resourceRules and nonResourceRules has to be non-empty");
     }
-    resources.items().iter().for_each(|one| resource_rule(one, errors));
-    urls.items().iter().for_each(|one| url_rule(one, errors));
+    resources.items().iter().for_each(|item| resource_rule(item, errors));
+    urls.items().iter().for_each(|item| url_rule(item, errors));
 }
 
-fn subject(subject: &At<'_>, errors: &mut Errors) {
-    let known = [("ServiceAccount", "serviceAccount"), ("User", "user"), ("Group", "group")];
+fn subject(subject: &Cursor<'_>, errors: &mut Errors) {
+    let kinds = [("ServiceAccount", "serviceAccount"), ("User", "user"), ("Group", "group")];
     let kind = subject.get("kind");
-    let Some((kind, field)) = known.into_iter().find(|(known, _)| *known == kind.str()) else {
+    let Some((kind, field)) = kinds.into_iter().find(|(kinds, _)| *kinds == kind.str()) else {
         return kind.unsupported(errors, &["Group", "ServiceAccount", "User"]);
     };
-    let who = subject.get(field);
-    if !who.exists() {
-        who.required(errors, format!("{field} is required when subject kind is '{kind}'"));
+    let details = subject.get(field);
+    if !details.exists() {
+        details.required(errors, format!("{field} is required when subject kind is '{kind}'"));
     } else {
-        let (name, namespace) = (who.get("name"), who.get("namespace"));
+        let (name, namespace) = (details.get("name"), details.get("namespace"));
         let account = kind == "ServiceAccount";
         if name.is_empty() {
             name.required(errors, "");
@@ -140,7 +140,7 @@ fn subject(subject: &At<'_>, errors: &mut Errors) {
 }
 
 /// Reports an empty list, or `*` together with other values. Returns true if the list has only explicit values.
-fn named(list: &At<'_>, empty: &str, other: &str, errors: &mut Errors) -> bool {
+fn explicit_values(list: &Cursor<'_>, empty: &str, other: &str, errors: &mut Errors) -> bool {
     let values = list.strings();
     if values.is_empty() {
         list.required(errors, empty);
@@ -155,18 +155,18 @@ fn named(list: &At<'_>, empty: &str, other: &str, errors: &mut Errors) -> bool {
     false
 }
 
-fn verbs(rule: &At<'_>, errors: &mut Errors) {
+fn verbs(rule: &Cursor<'_>, errors: &mut Errors) {
     let verbs = rule.get("verbs");
-    let named = named(&verbs, "verbs must contain at least one value", "verbs", errors);
-    if named && verbs.strings().iter().any(|verb| !VERBS.contains(verb)) {
+    let is_explicit = explicit_values(&verbs, "verbs must contain at least one value", "verbs", errors);
+    if is_explicit && verbs.strings().iter().any(|verb| !VERBS.contains(verb)) {
         verbs.unsupported(errors, VERBS);
     }
 }
 
-fn url_rule(rule: &At<'_>, errors: &mut Errors) {
+fn url_rule(rule: &Cursor<'_>, errors: &mut Errors) {
     verbs(rule, errors);
     let urls = rule.get("nonResourceURLs");
-    if named(&urls, "nonResourceURLs must contain at least one value", "non-resource URLs", errors) {
+    if explicit_values(&urls, "nonResourceURLs must contain at least one value", "non-resource URLs", errors) {
         for url in urls.items() {
             if let Some(detail) = url_path(url.str()) {
                 url.invalid(errors, detail);
@@ -188,16 +188,16 @@ fn url_path(path: &str) -> Option<&'static str> {
     }
 }
 
-fn resource_rule(rule: &At<'_>, errors: &mut Errors) {
+fn resource_rule(rule: &Cursor<'_>, errors: &mut Errors) {
     verbs(rule, errors);
-    named(&rule.get("apiGroups"), "resource rules must supply at least one api group", "api groups", errors);
-    named(&rule.get("resources"), "resource rules must supply at least one resource", "resources", errors);
+    explicit_values(&rule.get("apiGroups"), "resource rules must supply at least one api group", "api groups", errors);
+    explicit_values(&rule.get("resources"), "resource rules must supply at least one resource", "resources", errors);
     let namespaces = rule.get("namespaces");
-    if namespaces.is_empty() && rule.flag("clusterScope") {
+    if namespaces.is_empty() && rule.bool_field("clusterScope") {
         return;
     }
     let empty = "resource rules that are not cluster scoped must supply at least one namespace";
-    if named(&namespaces, empty, "namespaces", errors) {
+    if explicit_values(&namespaces, empty, "namespaces", errors) {
         for namespace in namespaces.items() {
             for detail in names::is_dns1123_label(namespace.str()) {
                 let intro = "each member of this list must be '*' or a DNS-1123 label; ";
@@ -208,14 +208,14 @@ fn resource_rule(rule: &At<'_>, errors: &mut Errors) {
 }
 
 /// The annotation with which `v1beta3` preserved zero concurrency shares.
-const NO_SHARES: &str = "flowcontrol.k8s.io/v1beta3-preserve-zero-concurrency-shares";
+const PRESERVE_ZERO_SHARES: &str = "flowcontrol.k8s.io/v1beta3-preserve-zero-concurrency-shares";
 
-pub fn priority_level(level: &At<'_>, errors: &mut Errors) {
-    let annotations = level.dig("metadata.annotations");
-    if annotations.has(NO_SHARES) {
-        annotations.forbidden(errors, format!("annotation '{NO_SHARES}' is forbidden"));
+pub fn priority_level(level: &Cursor<'_>, errors: &mut Errors) {
+    let annotations = level.get_path("metadata.annotations");
+    if annotations.has(PRESERVE_ZERO_SHARES) {
+        annotations.forbidden(errors, format!("annotation '{PRESERVE_ZERO_SHARES}' is forbidden"));
     }
-    let (spec, name) = (level.get("spec"), level.get("metadata").text("name"));
+    let (spec, name) = (level.get("spec"), level.get("metadata").str_field("name"));
     let (kind, limited, exempt) = (spec.get("type"), spec.get("limited"), spec.get("exempt"));
     if (name == "exempt") != (kind.str() == "Exempt") {
         kind.invalid(errors, "must be 'Exempt' if and only if `name` is 'exempt'");
@@ -244,16 +244,16 @@ pub fn priority_level(level: &At<'_>, errors: &mut Errors) {
     conditions(level, errors);
 }
 
-fn mandatory_level(spec: &At<'_>, name: &str, errors: &mut Errors) {
+fn mandatory_level(spec: &Cursor<'_>, name: &str, errors: &mut Errors) {
     match name {
-        "exempt" if spec.text("type") != "Exempt" || spec.has("limited") => {
+        "exempt" if spec.str_field("type") != "Exempt" || spec.has("limited") => {
             spec.invalid(errors, "spec of 'exempt' except the 'spec.exempt' field must equal the fixed value");
         }
         "catch-all" => {
             let fixed = json!({"type": "Limited", "limited": {
                 "nominalConcurrencyShares": 5, "lendablePercent": 0, "limitResponse": {"type": "Reject"},
             }});
-            if !same(&fixed, spec.value()) {
+            if !semantic_eq(&fixed, spec.value()) {
                 spec.invalid(errors, "spec of 'catch-all' must equal the fixed value");
             }
         }
@@ -261,21 +261,21 @@ fn mandatory_level(spec: &At<'_>, name: &str, errors: &mut Errors) {
     }
 }
 
-fn shares(part: &At<'_>, errors: &mut Errors) {
+fn shares(part: &Cursor<'_>, errors: &mut Errors) {
     let shares = part.get("nominalConcurrencyShares");
     if shares.int() < 0 {
         shares.invalid(errors, "must be a non-negative integer");
     }
 }
 
-fn lendable(part: &At<'_>, errors: &mut Errors) {
+fn lendable(part: &Cursor<'_>, errors: &mut Errors) {
     let percent = part.get("lendablePercent");
     if !(0..=100).contains(&percent.int()) {
         percent.invalid(errors, "must be between 0 and 100, inclusive");
     }
 }
 
-fn limited(limited: &At<'_>, errors: &mut Errors) {
+fn limited(limited: &Cursor<'_>, errors: &mut Errors) {
     shares(limited, errors);
     let response = limited.get("limitResponse");
     let (kind, queuing) = (response.get("type"), response.get("queuing"));
@@ -297,7 +297,7 @@ fn limited(limited: &At<'_>, errors: &mut Errors) {
     }
 }
 
-fn queuing(queuing: &At<'_>, errors: &mut Errors) {
+fn queuing(queuing: &Cursor<'_>, errors: &mut Errors) {
     let positive = "must be positive";
     let (length, queues) = (queuing.get("queueLengthLimit"), queuing.get("queues"));
     if length.int() <= 0 {

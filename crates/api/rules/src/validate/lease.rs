@@ -1,8 +1,8 @@
 //! Validation of Leases.
 
-use crate::at::{At, Errors, NON_NEGATIVE};
+use crate::cursor::{Cursor, Errors, NON_NEGATIVE};
 
-pub fn lease(lease: &At<'_>, errors: &mut Errors) {
+pub fn lease(lease: &Cursor<'_>, errors: &mut Errors) {
     let spec = lease.get("spec");
     let (seconds, transitions) = (spec.get("leaseDurationSeconds"), spec.get("leaseTransitions"));
     if seconds.exists() && seconds.int() <= 0 {

@@ -2,28 +2,28 @@
 
 use coracle_api_meta::{FieldError, Value, names};
 
-use crate::at::{At, Errors, IMMUTABLE};
+use crate::cursor::{Cursor, Errors, IMMUTABLE};
+use crate::equality::semantic_eq;
 use crate::formats::{
-    cidr, cidr_legacy, in_network, ip_legacy, keep_old_forms, parse_cidr_sloppy, parse_ip_sloppy, port_name,
+    allow_existing_addresses, cidr, cidr_legacy, in_network, ip_legacy, parse_cidr_sloppy, parse_ip_sloppy, port_name,
     port_number, regex, wildcard_subdomain,
 };
-use crate::internal::of_type;
+use crate::internal::to_internal;
 use crate::meta::label_selector;
-use crate::same::same;
 
-pub fn ingress(ingress: &At<'_>, errors: &mut Errors) {
+pub fn ingress(ingress: &Cursor<'_>, errors: &mut Errors) {
     let spec = ingress.get("spec");
-    let (rules, backend_) = (spec.get("rules"), spec.get("defaultBackend"));
-    if rules.is_empty() && !backend_.exists() {
-        let shown = if rules.exists() { rules.value().clone() } else { Value::Null };
-        spec.invalid_as(errors, shown, "either `defaultBackend` or `rules` must be specified");
+    let (rules, default_backend) = (spec.get("rules"), spec.get("defaultBackend"));
+    if rules.is_empty() && !default_backend.exists() {
+        let reported = if rules.exists() { rules.value().clone() } else { Value::Null };
+        spec.invalid_as(errors, reported, "either `defaultBackend` or `rules` must be specified");
     }
-    if backend_.exists() {
-        backend(&backend_, errors);
+    if default_backend.exists() {
+        backend(&default_backend, errors);
     }
-    rules.items().iter().for_each(|one| rule(one, errors));
+    rules.items().iter().for_each(|item| rule(item, errors));
     for entry in spec.get("tls").items() {
-        entry.get("hosts").items().iter().for_each(|one| host(one, errors));
+        entry.get("hosts").items().iter().for_each(|item| host(item, errors));
         let secret = entry.get("secretName");
         if !secret.is_empty() {
             secret.invalid_all(errors, names::is_dns1123_subdomain(secret.str()));
@@ -36,28 +36,28 @@ pub fn ingress(ingress: &At<'_>, errors: &mut Errors) {
 }
 
 /// On create, the deprecated class annotation must match `ingressClassName`.
-pub fn ingress_create(created: &At<'_>, errors: &mut Errors) {
+pub fn ingress_create(created: &Cursor<'_>, errors: &mut Errors) {
     ingress(created, errors);
-    let annotation = created.dig("metadata.annotations").value().get("kubernetes.io/ingress.class");
-    let class = created.dig("spec.ingressClassName");
+    let annotation = created.get_path("metadata.annotations").value().get("kubernetes.io/ingress.class");
+    let class = created.get_path("spec.ingressClassName");
     if let Some(annotation) = annotation.filter(|annotation| class.exists() && *annotation != class.value()) {
         let path = coracle_api_meta::FieldPath::new("annotations").child("kubernetes.io/ingress.class");
-        let text = "must match `ingressClassName` when both are specified";
-        errors.push(FieldError::invalid(&path, annotation.clone(), text));
+        let message = "must match `ingressClassName` when both are specified";
+        errors.push(FieldError::invalid(&path, annotation.clone(), message));
     }
 }
 
-pub fn ingress_update(_: &At<'_>, _: &At<'_>, errors: &mut Errors) {
+pub fn ingress_update(_: &Cursor<'_>, _: &Cursor<'_>, errors: &mut Errors) {
     errors.retain(|error| !error.path.as_str().starts_with("annotations."));
 }
 
-fn host(host: &At<'_>, errors: &mut Errors) {
-    let texts =
+fn host(host: &Cursor<'_>, errors: &mut Errors) {
+    let messages =
         if host.str().contains('*') { wildcard_subdomain(host.str()) } else { names::is_dns1123_subdomain(host.str()) };
-    host.invalid_all(errors, texts);
+    host.invalid_all(errors, messages);
 }
 
-fn rule(rule: &At<'_>, errors: &mut Errors) {
+fn rule(rule: &Cursor<'_>, errors: &mut Errors) {
     let name = rule.get("host");
     if !name.is_empty() {
         if parse_ip_sloppy(name.str()).is_some() {
@@ -73,12 +73,12 @@ fn rule(rule: &At<'_>, errors: &mut Errors) {
     if paths.is_empty() {
         paths.required(errors, "");
     }
-    paths.items().iter().for_each(|one| http_path(one, errors));
+    paths.items().iter().for_each(|item| http_path(item, errors));
 }
 
-const BAD_SEQUENCES: [&str; 5] = ["//", "/./", "/../", "%2f", "%2F"];
+const INVALID_SEQUENCES: [&str; 5] = ["//", "/./", "/../", "%2f", "%2F"];
 
-fn http_path(entry: &At<'_>, errors: &mut Errors) {
+fn http_path(entry: &Cursor<'_>, errors: &mut Errors) {
     let (kind, path) = (entry.get("pathType"), entry.get("path"));
     if !kind.exists() {
         return kind.required(errors, "pathType must be specified");
@@ -89,7 +89,7 @@ fn http_path(entry: &At<'_>, errors: &mut Errors) {
             if !absolute {
                 path.invalid(errors, "must be an absolute path");
             }
-            for sequence in BAD_SEQUENCES.into_iter().filter(|sequence| path.str().contains(sequence)) {
+            for sequence in INVALID_SEQUENCES.into_iter().filter(|sequence| path.str().contains(sequence)) {
                 path.invalid(errors, format!("must not contain '{sequence}'"));
             }
             for suffix in ["/..", "/."].into_iter().filter(|suffix| path.str().ends_with(suffix)) {
@@ -106,7 +106,7 @@ fn http_path(entry: &At<'_>, errors: &mut Errors) {
     backend(&entry.get("backend"), errors);
 }
 
-fn backend(backend: &At<'_>, errors: &mut Errors) {
+fn backend(backend: &Cursor<'_>, errors: &mut Errors) {
     let (resource, service) = (backend.get("resource"), backend.get("service"));
     match (resource.exists(), service.exists()) {
         (true, true) => backend.invalid_as(errors, "", "cannot set both resource and service backends"),
@@ -119,10 +119,10 @@ fn backend(backend: &At<'_>, errors: &mut Errors) {
             } else {
                 name.invalid_all(errors, names::is_dns1123_label(name.str()));
             }
-            let (text, number) = (port.get("name"), port.get("number"));
-            match (!text.is_empty(), number.int() != 0) {
+            let (port_name_field, number) = (port.get("name"), port.get("number"));
+            match (!port_name_field.is_empty(), number.int() != 0) {
                 (true, true) => backend.invalid_as(errors, "", "cannot set both port name & port number"),
-                (true, false) => text.invalid_all(errors, port_name(text.str())),
+                (true, false) => port_name_field.invalid_all(errors, port_name(port_name_field.str())),
                 (false, true) => number.invalid_all(errors, port_number(number.int())),
                 (false, false) => backend.required(errors, "port name or number is required"),
             }
@@ -130,7 +130,7 @@ fn backend(backend: &At<'_>, errors: &mut Errors) {
     }
 }
 
-fn local_reference(reference: &At<'_>, errors: &mut Errors) {
+fn local_reference(reference: &Cursor<'_>, errors: &mut Errors) {
     let group = reference.get("apiGroup");
     if group.exists() {
         group.invalid_all(errors, names::is_dns1123_subdomain(group.str()));
@@ -144,9 +144,9 @@ fn local_reference(reference: &At<'_>, errors: &mut Errors) {
     }
 }
 
-pub fn ingress_status(new: &At<'_>, old: &At<'_>, errors: &mut Errors) {
-    for one in new.dig("status.loadBalancer.ingress").items() {
-        let (ip, host) = (one.get("ip"), one.get("hostname"));
+pub fn ingress_status(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
+    for item in new.get_path("status.loadBalancer.ingress").items() {
+        let (ip, host) = (item.get("ip"), item.get("hostname"));
         if !ip.is_empty() {
             ip.invalid_all(errors, ip_legacy(ip.str()));
         }
@@ -157,18 +157,18 @@ pub fn ingress_status(new: &At<'_>, old: &At<'_>, errors: &mut Errors) {
             }
         }
     }
-    keep_old_forms(errors, &super::service::ingress_ips(old));
+    allow_existing_addresses(errors, &super::service::ingress_ips(old));
 }
 
 const CONTROLLER_BYTES_MAX: usize = 250;
 
-pub fn ingress_class(class: &At<'_>, errors: &mut Errors) {
-    let controller = class.dig("spec.controller");
+pub fn ingress_class(class: &Cursor<'_>, errors: &mut Errors) {
+    let controller = class.get_path("spec.controller");
     if controller.len() > CONTROLLER_BYTES_MAX {
         controller.too_long(errors, CONTROLLER_BYTES_MAX);
     }
     domain_path(&controller, errors);
-    let parameters = class.dig("spec.parameters");
+    let parameters = class.get_path("spec.parameters");
     if !parameters.exists() {
         return;
     }
@@ -187,7 +187,7 @@ pub fn ingress_class(class: &At<'_>, errors: &mut Errors) {
 }
 
 /// Validates a domain-prefixed path such as `acme.io/foo`.
-pub(crate) fn domain_path(at: &At<'_>, errors: &mut Errors) {
+pub(crate) fn domain_path(at: &Cursor<'_>, errors: &mut Errors) {
     if at.is_empty() {
         return at.required(errors, "");
     }
@@ -195,26 +195,26 @@ pub(crate) fn domain_path(at: &At<'_>, errors: &mut Errors) {
     else {
         return at.invalid(errors, "must be a domain-prefixed path (such as \"acme.io/foo\")");
     };
-    names::is_dns1123_subdomain(host).into_iter().for_each(|text| at.invalid_as(errors, host, text));
+    names::is_dns1123_subdomain(host).into_iter().for_each(|message| at.invalid_as(errors, host, message));
     if !regex!(r"^[A-Za-z0-9/\-._~%!$&'()*+,;=:]+$").is_match(path) {
-        let text = "Invalid path (regex used for validation is '[A-Za-z0-9/\\-._~%!$&'()*+,;=:]+')";
-        at.invalid_as(errors, path, text);
+        let message = "Invalid path (regex used for validation is '[A-Za-z0-9/\\-._~%!$&'()*+,;=:]+')";
+        at.invalid_as(errors, path, message);
     }
 }
 
-pub fn ingress_class_update(new: &At<'_>, old: &At<'_>, errors: &mut Errors) {
-    new.dig("spec.controller").immutable(errors, &old.dig("spec.controller"));
+pub fn ingress_class_update(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
+    new.get_path("spec.controller").immutable(errors, &old.get_path("spec.controller"));
 }
 
 // NetworkPolicies.
 
-pub fn network_policy(policy: &At<'_>, errors: &mut Errors) {
+pub fn network_policy(policy: &Cursor<'_>, errors: &mut Errors) {
     let spec = policy.get("spec");
     label_selector(&spec.get("podSelector"), errors);
     for (direction, peers) in [("ingress", "from"), ("egress", "to")] {
         for rule in spec.get(direction).items() {
-            rule.get("ports").items().iter().for_each(|one| policy_port(one, errors));
-            rule.get(peers).items().iter().for_each(|one| peer(one, errors));
+            rule.get("ports").items().iter().for_each(|item| policy_port(item, errors));
+            rule.get(peers).items().iter().for_each(|item| peer(item, errors));
         }
     }
     let types = spec.get("policyTypes");
@@ -224,19 +224,19 @@ pub fn network_policy(policy: &At<'_>, errors: &mut Errors) {
     types.items().iter().for_each(|kind| kind.one_of(errors, &["Ingress", "Egress"]));
 }
 
-pub fn network_policy_update(_: &At<'_>, old: &At<'_>, errors: &mut Errors) {
-    let mut known = Vec::new();
+pub fn network_policy_update(_: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
+    let mut existing = Vec::new();
     for (direction, peers) in [("ingress", "from"), ("egress", "to")] {
         for peer in old.get("spec").get(direction).items().iter().flat_map(|rule| rule.get(peers).items()) {
             let block = peer.get("ipBlock");
-            known.push(block.text("cidr"));
-            known.extend(block.get("except").strings());
+            existing.push(block.str_field("cidr"));
+            existing.extend(block.get("except").strings());
         }
     }
-    keep_old_forms(errors, &known);
+    allow_existing_addresses(errors, &existing);
 }
 
-fn policy_port(port: &At<'_>, errors: &mut Errors) {
+fn policy_port(port: &Cursor<'_>, errors: &mut Errors) {
     port.get("protocol").one_of_if_set(errors, &["TCP", "UDP", "SCTP"]);
     let (number, end) = (port.get("port"), port.get("endPort"));
     match number.value() {
@@ -260,14 +260,14 @@ fn policy_port(port: &At<'_>, errors: &mut Errors) {
     }
 }
 
-fn peer(peer: &At<'_>, errors: &mut Errors) {
+fn peer(peer: &Cursor<'_>, errors: &mut Errors) {
     let selectors = ["podSelector", "namespaceSelector"].map(|field| peer.get(field));
     selectors.iter().for_each(|selector| label_selector(selector, errors));
     let block = peer.get("ipBlock");
     if block.exists() {
         ip_block(&block, errors);
     }
-    let selected = selectors.iter().any(At::exists);
+    let selected = selectors.iter().any(Cursor::exists);
     if !selected && !block.exists() {
         peer.required(errors, "must specify a peer");
     } else if selected && block.exists() {
@@ -275,13 +275,13 @@ fn peer(peer: &At<'_>, errors: &mut Errors) {
     }
 }
 
-fn ip_block(block: &At<'_>, errors: &mut Errors) {
-    let whole = block.get("cidr");
-    if whole.is_empty() {
-        return whole.required(errors, "");
+fn ip_block(block: &Cursor<'_>, errors: &mut Errors) {
+    let cidr_field = block.get("cidr");
+    if cidr_field.is_empty() {
+        return cidr_field.required(errors, "");
     }
-    whole.invalid_all(errors, cidr_legacy(whole.str()));
-    let Some((network, length)) = parse_cidr_sloppy(whole.str()) else { return };
+    cidr_field.invalid_all(errors, cidr_legacy(cidr_field.str()));
+    let Some((network, length)) = parse_cidr_sloppy(cidr_field.str()) else { return };
     for except in block.get("except").items() {
         except.invalid_all(errors, cidr_legacy(except.str()));
         let Some((inner, inner_length)) = parse_cidr_sloppy(except.str()) else { continue };
@@ -293,12 +293,12 @@ fn ip_block(block: &At<'_>, errors: &mut Errors) {
 
 // IPAddresses and ServiceCIDRs.
 
-pub fn ip_address(address: &At<'_>, errors: &mut Errors) {
-    let name = address.dig("metadata.name");
+pub fn ip_address(address: &Cursor<'_>, errors: &mut Errors) {
+    let name = address.get_path("metadata.name");
     if !name.is_empty() {
         name.invalid_all(errors, crate::formats::ip(name.str()));
     }
-    let parent = address.dig("spec.parentRef");
+    let parent = address.get_path("spec.parentRef");
     if !parent.exists() {
         return parent.required(errors, "");
     }
@@ -316,40 +316,40 @@ pub fn ip_address(address: &At<'_>, errors: &mut Errors) {
     }
 }
 
-pub fn ip_address_update(new: &At<'_>, old: &At<'_>, errors: &mut Errors) {
-    new.dig("spec.parentRef").immutable(errors, &old.dig("spec.parentRef"));
+pub fn ip_address_update(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
+    new.get_path("spec.parentRef").immutable(errors, &old.get_path("spec.parentRef"));
 }
 
-pub fn service_cidr(object: &At<'_>, errors: &mut Errors) {
-    let list = object.dig("spec.cidrs");
+pub fn service_cidr(object: &Cursor<'_>, errors: &mut Errors) {
+    let list = object.get_path("spec.cidrs");
     if list.is_empty() {
         return list.required(errors, "at least one CIDR required");
     }
     if list.len() > 2 {
-        let shown = of_type("networking.v1.ServiceCIDRSpec", object.get("spec").value());
-        return list.invalid_as(errors, shown, "may only hold up to 2 values");
+        let reported = to_internal("networking.v1.ServiceCIDRSpec", object.get("spec").value());
+        return list.invalid_as(errors, reported, "may only hold up to 2 values");
     }
-    for one in list.items() {
-        one.invalid_all(errors, cidr(one.str()));
+    for item in list.items() {
+        item.invalid_all(errors, cidr(item.str()));
     }
     let families: Vec<bool> =
-        list.strings().iter().filter_map(|text| parse_cidr_sloppy(text)).map(|(ip, _)| ip.is_ipv4()).collect();
+        list.strings().iter().filter_map(|message| parse_cidr_sloppy(message)).map(|(ip, _)| ip.is_ipv4()).collect();
     if families.len() == 2 && families.first() == families.last() {
-        let text = "may specify no more than one IP for each IP family, i.e 192.168.0.0/24 and 2001:db8::/64";
-        list.invalid(errors, text);
+        let message = "may specify no more than one IP for each IP family, i.e 192.168.0.0/24 and 2001:db8::/64";
+        list.invalid(errors, message);
     }
 }
 
-pub fn service_cidr_update(new: &At<'_>, old: &At<'_>, errors: &mut Errors) {
-    let (list, before) = (new.dig("spec.cidrs"), old.dig("spec.cidrs"));
-    let grows = before.len() == 1 && list.len() == 2;
-    if list.len() != before.len() && !grows {
-        let shown: Value = list.items().iter().map(|one| one.value().clone()).collect();
-        return list.invalid_as(errors, shown, IMMUTABLE);
+pub fn service_cidr_update(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
+    let (list, old_list) = (new.get_path("spec.cidrs"), old.get_path("spec.cidrs"));
+    let grows = old_list.len() == 1 && list.len() == 2;
+    if list.len() != old_list.len() && !grows {
+        let reported: Value = list.items().iter().map(|item| item.value().clone()).collect();
+        return list.invalid_as(errors, reported, IMMUTABLE);
     }
-    for (now, then) in list.items().iter().zip(&before.items()) {
-        if !same(now.value(), then.value()) {
-            now.invalid(errors, IMMUTABLE);
+    for (new_value, old_value) in list.items().iter().zip(&old_list.items()) {
+        if !semantic_eq(new_value.value(), old_value.value()) {
+            new_value.invalid(errors, IMMUTABLE);
         }
     }
     if grows {

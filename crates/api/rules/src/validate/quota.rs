@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use coracle_api_meta::{FieldError, Quantity};
 
 use super::pod::requirements::{container_resource_name, is_huge_page, is_native, resource_name, resource_value};
-use crate::at::{At, Errors, IMMUTABLE};
-use crate::internal::of_type;
-use crate::same::quantity;
+use crate::cursor::{Cursor, Errors, IMMUTABLE};
+use crate::equality::quantity;
+use crate::internal::to_internal;
 
 const QUOTA_NAMES: &[&str] = &[
     "cpu",
@@ -35,7 +35,7 @@ fn is_standard(name: &str) -> bool {
     QUOTA_NAMES.contains(&name) || is_huge_page(name) || name.starts_with("requests.hugepages-")
 }
 
-fn quota_list(list: &At<'_>, errors: &mut Errors) {
+fn quota_list(list: &Cursor<'_>, errors: &mut Errors) {
     for (name, amount) in list.sorted_entries() {
         resource_name(&amount, name, errors);
         if !name.contains('/') && !is_standard(name) {
@@ -45,13 +45,13 @@ fn quota_list(list: &At<'_>, errors: &mut Errors) {
     }
 }
 
-pub fn quota(quota: &At<'_>, errors: &mut Errors) {
+pub fn quota(quota: &Cursor<'_>, errors: &mut Errors) {
     let spec = quota.get("spec");
     quota_list(&spec.get("hard"), errors);
     scopes(&spec, errors);
     selector(&spec, errors);
-    quota_list(&quota.dig("status.hard"), errors);
-    quota_list(&quota.dig("status.used"), errors);
+    quota_list(&quota.get_path("status.hard"), errors);
+    quota_list(&quota.get_path("status.used"), errors);
 }
 
 const SCOPES: &[&str] = &[
@@ -67,7 +67,7 @@ const POD_COMPUTE: &[&str] =
     &["cpu", "memory", "limits.cpu", "limits.memory", "requests.cpu", "requests.memory", "pods"];
 
 /// Returns true if a quota with this scope can track the resource.
-fn counts(scope: &str, resource: &str) -> bool {
+fn scope_tracks(scope: &str, resource: &str) -> bool {
     match scope {
         "BestEffort" => resource == "pods",
         "VolumeAttributesClass" => matches!(resource, "persistentvolumeclaims" | "requests.storage"),
@@ -81,14 +81,14 @@ fn conflicting(scopes: &BTreeSet<&str>) -> bool {
     pair("BestEffort", "NotBestEffort") || pair("Terminating", "NotTerminating")
 }
 
-fn scopes(spec: &At<'_>, errors: &mut Errors) {
+fn scopes(spec: &Cursor<'_>, errors: &mut Errors) {
     let list = spec.get("scopes");
     if list.is_empty() {
         return;
     }
-    let (mut seen, misfits) = (BTreeSet::new(), misfits(spec));
+    let (mut seen, incompatible_scopes) = (BTreeSet::new(), incompatible_scopes(spec));
     for scope in list.strings() {
-        if misfits.contains(&scope) {
+        if incompatible_scopes.contains(&scope) {
             list.invalid(errors, "unsupported scope applied to resource");
         } else if !SCOPES.contains(&scope) {
             list.invalid(errors, "unsupported scope");
@@ -101,43 +101,44 @@ fn scopes(spec: &At<'_>, errors: &mut Errors) {
 }
 
 /// Limit on errors about incompatible scopes, because each one prints the whole selector.
-const MISFITS_MAX: usize = 8;
+const SCOPE_ERRORS_MAX: usize = 8;
 
 /// Returns the scopes that cannot track some resource in `spec.hard`.
-fn misfits(spec: &At<'_>) -> Vec<&'static str> {
+fn incompatible_scopes(spec: &Cursor<'_>) -> Vec<&'static str> {
     let hard = spec.get("hard").entries();
-    SCOPES.iter().copied().filter(|scope| hard.iter().any(|(name, _)| is_standard_misfit(scope, name))).collect()
+    SCOPES.iter().copied().filter(|scope| hard.iter().any(|(name, _)| is_incompatible(scope, name))).collect()
 }
 
-fn is_standard_misfit(scope: &str, resource: &str) -> bool {
-    is_standard(resource) && !counts(scope, resource)
+fn is_incompatible(scope: &str, resource: &str) -> bool {
+    is_standard(resource) && !scope_tracks(scope, resource)
 }
 
-fn selector(spec: &At<'_>, errors: &mut Errors) {
+fn selector(spec: &Cursor<'_>, errors: &mut Errors) {
     let selector = spec.get("scopeSelector");
     if !selector.exists() {
         return;
     }
     let list = selector.get("matchExpressions");
-    let (mut seen, misfits) = (BTreeSet::new(), misfits(spec));
-    let mut told = 0;
+    let (mut seen, incompatible_scopes) = (BTreeSet::new(), incompatible_scopes(spec));
+    let mut error_count = 0;
     for term in list.items() {
-        let (scope, operator, values) = (term.get("scopeName"), term.text("operator"), term.get("values"));
+        let (scope, operator, values) = (term.get("scopeName"), term.str_field("operator"), term.get("values"));
         // Upstream reports the path of the list, not of the element.
-        let named = list.with(term.value()).get("scopeName");
+        let scope_name = list.with_value(term.value()).get("scopeName");
         if !SCOPES.contains(&scope.str()) {
-            named.invalid(errors, "unsupported scope");
-        } else if told < MISFITS_MAX && misfits.contains(&scope.str()) {
-            told += 1;
-            let shown = of_type("core.v1.ScopeSelector", selector.value());
-            list.invalid_as(errors, shown, "unsupported scope applied to resource");
+            scope_name.invalid(errors, "unsupported scope");
+        } else if error_count < SCOPE_ERRORS_MAX && incompatible_scopes.contains(&scope.str()) {
+            error_count += 1;
+            let reported = to_internal("core.v1.ScopeSelector", selector.value());
+            list.invalid_as(errors, reported, "unsupported scope applied to resource");
         }
-        let plain = SCOPES.contains(&scope.str()) && !matches!(scope.str(), "PriorityClass" | "VolumeAttributesClass");
-        if plain && operator != "Exists" {
-            let text = "must be 'Exists' when scope is any of ResourceQuotaScopeTerminating, ResourceQuotaScopeNotTerminating, ResourceQuotaScopeBestEffort, ResourceQuotaScopeNotBestEffort or ResourceQuotaScopeCrossNamespacePodAffinity";
-            list.get("operator").with(term.get("operator").value()).invalid(errors, text);
+        let needs_exists =
+            SCOPES.contains(&scope.str()) && !matches!(scope.str(), "PriorityClass" | "VolumeAttributesClass");
+        if needs_exists && operator != "Exists" {
+            let message = "must be 'Exists' when scope is any of ResourceQuotaScopeTerminating, ResourceQuotaScopeNotTerminating, ResourceQuotaScopeBestEffort, ResourceQuotaScopeNotBestEffort or ResourceQuotaScopeCrossNamespacePodAffinity";
+            list.get("operator").with_value(term.get("operator").value()).invalid(errors, message);
         }
-        let values = list.get("values").with(values.value());
+        let values = list.get("values").with_value(values.value());
         match operator {
             "In" | "NotIn" if values.is_empty() => {
                 values.required(
@@ -152,9 +153,10 @@ fn selector(spec: &At<'_>, errors: &mut Errors) {
                 );
             }
             "In" | "NotIn" | "Exists" | "DoesNotExist" => {}
-            _ => {
-                list.get("operator").with(term.get("operator").value()).invalid(errors, "not a valid selector operator")
-            }
+            _ => list
+                .get("operator")
+                .with_value(term.get("operator").value())
+                .invalid(errors, "not a valid selector operator"),
         }
         seen.insert(scope.str());
     }
@@ -163,31 +165,31 @@ fn selector(spec: &At<'_>, errors: &mut Errors) {
     }
 }
 
-pub fn quota_update(new: &At<'_>, old: &At<'_>, errors: &mut Errors) {
-    let set = |quota: &At<'_>| -> BTreeSet<String> {
-        quota.dig("spec.scopes").strings().into_iter().map(str::to_owned).collect()
+pub fn quota_update(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
+    let set = |quota: &Cursor<'_>| -> BTreeSet<String> {
+        quota.get_path("spec.scopes").strings().into_iter().map(str::to_owned).collect()
     };
     if set(new) != set(old) {
-        new.dig("spec.scopes").invalid(errors, IMMUTABLE);
+        new.get_path("spec.scopes").invalid(errors, IMMUTABLE);
     }
 }
 
-pub fn quota_status(new: &At<'_>, _: &At<'_>, errors: &mut Errors) {
-    quota_list(&new.dig("status.hard"), errors);
-    quota_list(&new.dig("status.used"), errors);
+pub fn quota_status(new: &Cursor<'_>, _: &Cursor<'_>, errors: &mut Errors) {
+    quota_list(&new.get_path("status.hard"), errors);
+    quota_list(&new.get_path("status.used"), errors);
 }
 
 // LimitRanges.
 
 const LISTS: [&str; 5] = ["max", "min", "default", "defaultRequest", "maxLimitRequestRatio"];
 
-pub fn limit_range(range: &At<'_>, errors: &mut Errors) {
+pub fn limit_range(range: &Cursor<'_>, errors: &mut Errors) {
     let mut seen = BTreeSet::new();
-    for limit in range.dig("spec.limits").items() {
+    for limit in range.get_path("spec.limits").items() {
         let kind = limit.get("type");
-        let texts = coracle_api_meta::names::is_qualified_name(kind.str());
-        if !texts.is_empty() {
-            kind.invalid_all(errors, texts);
+        let messages = coracle_api_meta::names::is_qualified_name(kind.str());
+        if !messages.is_empty() {
+            kind.invalid_all(errors, messages);
         } else if !kind.str().contains('/') && !matches!(kind.str(), "Pod" | "Container" | "PersistentVolumeClaim") {
             kind.invalid(errors, "must be a standard limit type or fully qualified");
         }
@@ -199,13 +201,13 @@ pub fn limit_range(range: &At<'_>, errors: &mut Errors) {
     }
 }
 
-fn limit_lists(limit: &At<'_>, kind: &str, errors: &mut Errors) {
+fn limit_lists(limit: &Cursor<'_>, kind: &str, errors: &mut Errors) {
     for list in LISTS.map(|list| (list, limit.get(list))) {
         if list.0 == "maxLimitRequestRatio" && kind == "PersistentVolumeClaim" {
             let storage = |list: &str| limit.get(list).has("storage");
             if !["min", "max"].iter().any(|list| storage(list)) {
-                let text = "either minimum or maximum storage value is required, but neither was provided";
-                limit.get("limits").required(errors, text);
+                let message = "either minimum or maximum storage value is required, but neither was provided";
+                limit.get("limits").required(errors, message);
             }
         }
         if kind == "Pod" && list.0.starts_with("default") {
@@ -224,7 +226,7 @@ fn limit_lists(limit: &At<'_>, kind: &str, errors: &mut Errors) {
     }
 }
 
-fn limit_relations(limit: &At<'_>, kind: &str, errors: &mut Errors) {
+fn limit_relations(limit: &Cursor<'_>, kind: &str, errors: &mut Errors) {
     let mut names = BTreeSet::new();
     let mut lists: BTreeMap<&str, BTreeMap<&str, Quantity>> = BTreeMap::new();
     for list in LISTS.iter().filter(|list| kind != "Pod" || !list.starts_with("default")) {
@@ -241,10 +243,10 @@ fn limit_relations(limit: &At<'_>, kind: &str, errors: &mut Errors) {
     }
 }
 
-fn relations_of(limit: &At<'_>, name: &str, get: &impl Fn(&str) -> Option<Quantity>, errors: &mut Errors) {
-    let mut invalid = |list: &'static str, shown: Quantity, text: String| {
+fn relations_of(limit: &Cursor<'_>, name: &str, get: &impl Fn(&str) -> Option<Quantity>, errors: &mut Errors) {
+    let mut invalid = |list: &'static str, reported: Quantity, message: String| {
         let path = limit.get(list).path().key(name);
-        errors.push(FieldError::invalid(&path, shown.to_string(), text));
+        errors.push(FieldError::invalid(&path, reported.to_string(), message));
     };
     let (min, max, default, request) = (get("min"), get("max"), get("default"), get("defaultRequest"));
     let exceeds = |a: Option<Quantity>, b: Option<Quantity>| a.zip(b).filter(|(a, b)| a > b);
@@ -258,8 +260,8 @@ fn relations_of(limit: &At<'_>, name: &str, get: &impl Fn(&str) -> Option<Quanti
         invalid("defaultRequest", request, format!("default request value {request} is greater than max value {max}"));
     }
     if let Some((request, default)) = exceeds(request, default) {
-        let text = format!("default request value {request} is greater than default limit value {default}");
-        invalid("defaultRequest", request, text);
+        let message = format!("default request value {request} is greater than default limit value {default}");
+        invalid("defaultRequest", request, message);
     }
     if let Some((min, default)) = exceeds(min, default) {
         invalid("default", min, format!("min value {min} is greater than default value {default}"));
@@ -274,15 +276,15 @@ fn relations_of(limit: &At<'_>, name: &str, get: &impl Fn(&str) -> Option<Quanti
         if let Some((min, max)) = min.zip(max) {
             let bound = max.milli_value() as f64 / min.milli_value() as f64;
             if ratio.milli_value() as f64 / 1000.0 > bound {
-                let text = format!("ratio {ratio} is greater than max/min = {bound:.6}");
-                invalid("maxLimitRequestRatio", ratio, text);
+                let message = format!("ratio {ratio} is greater than max/min = {bound:.6}");
+                invalid("maxLimitRequestRatio", ratio, message);
             }
         }
     }
     if let Some((default, request)) = default.zip(request).filter(|(a, b)| a != b)
         && (!is_native(name) || is_huge_page(name))
     {
-        let text = format!("default value {default} must equal to defaultRequest value {request} in {name}");
-        invalid("defaultRequest", request, text);
+        let message = format!("default value {default} must equal to defaultRequest value {request} in {name}");
+        invalid("defaultRequest", request, message);
     }
 }

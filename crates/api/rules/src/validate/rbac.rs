@@ -2,17 +2,17 @@
 
 use coracle_api_meta::{Value, names};
 
-use crate::at::{At, Errors};
-use crate::same::same;
+use crate::cursor::{Cursor, Errors};
+use crate::equality::semantic_eq;
 
 const GROUP: &str = "rbac.authorization.k8s.io";
 
-pub fn role(role: &At<'_>, errors: &mut Errors) {
-    role.get("rules").items().iter().for_each(|one| rule(one, true, errors));
+pub fn role(role: &Cursor<'_>, errors: &mut Errors) {
+    role.get("rules").items().iter().for_each(|item| rule(item, true, errors));
 }
 
-pub fn cluster_role(role: &At<'_>, errors: &mut Errors) {
-    role.get("rules").items().iter().for_each(|one| rule(one, false, errors));
+pub fn cluster_role(role: &Cursor<'_>, errors: &mut Errors) {
+    role.get("rules").items().iter().for_each(|item| rule(item, false, errors));
     let aggregation = role.get("aggregationRule");
     if aggregation.exists() {
         let selectors = aggregation.get("clusterRoleSelectors");
@@ -20,16 +20,16 @@ pub fn cluster_role(role: &At<'_>, errors: &mut Errors) {
             selectors.required(errors, "at least one clusterRoleSelector required if aggregationRule is non-nil");
         }
         for selector in selectors.items() {
-            let before = errors.len();
+            let error_count = errors.len();
             crate::meta::label_selector(&selector, errors);
-            if errors.len() > before {
+            if errors.len() > error_count {
                 selector.invalid_as(errors, Value::Null, "invalid label selector.");
             }
         }
     }
 }
 
-fn rule(rule: &At<'_>, namespaced: bool, errors: &mut Errors) {
+fn rule(rule: &Cursor<'_>, namespaced: bool, errors: &mut Errors) {
     if rule.get("verbs").is_empty() {
         rule.get("verbs").required(errors, "verbs must contain at least one value");
     }
@@ -51,17 +51,17 @@ fn rule(rule: &At<'_>, namespaced: bool, errors: &mut Errors) {
     }
 }
 
-pub fn role_binding(binding: &At<'_>, errors: &mut Errors) {
+pub fn role_binding(binding: &Cursor<'_>, errors: &mut Errors) {
     role_ref(binding, &["Role", "ClusterRole"], errors);
-    binding.get("subjects").items().iter().for_each(|one| subject(one, true, errors));
+    binding.get("subjects").items().iter().for_each(|item| subject(item, true, errors));
 }
 
-pub fn cluster_role_binding(binding: &At<'_>, errors: &mut Errors) {
+pub fn cluster_role_binding(binding: &Cursor<'_>, errors: &mut Errors) {
     role_ref(binding, &["ClusterRole"], errors);
-    binding.get("subjects").items().iter().for_each(|one| subject(one, false, errors));
+    binding.get("subjects").items().iter().for_each(|item| subject(item, false, errors));
 }
 
-fn role_ref(binding: &At<'_>, kinds: &[&str], errors: &mut Errors) {
+fn role_ref(binding: &Cursor<'_>, kinds: &[&str], errors: &mut Errors) {
     let role = binding.get("roleRef");
     role.get("apiGroup").one_of(errors, &[GROUP]);
     role.get("kind").one_of(errors, kinds);
@@ -73,12 +73,12 @@ fn role_ref(binding: &At<'_>, kinds: &[&str], errors: &mut Errors) {
     }
 }
 
-fn subject(subject: &At<'_>, namespaced: bool, errors: &mut Errors) {
+fn subject(subject: &Cursor<'_>, namespaced: bool, errors: &mut Errors) {
     let (name, group) = (subject.get("name"), subject.get("apiGroup"));
     if name.is_empty() {
         name.required(errors, "");
     }
-    match subject.text("kind") {
+    match subject.str_field("kind") {
         "ServiceAccount" => {
             if !name.is_empty() {
                 name.invalid_all(errors, names::is_dns1123_subdomain(name.str()));
@@ -86,7 +86,7 @@ fn subject(subject: &At<'_>, namespaced: bool, errors: &mut Errors) {
             if !group.is_empty() {
                 group.unsupported(errors, &[""]);
             }
-            if !namespaced && subject.text("namespace").is_empty() {
+            if !namespaced && subject.str_field("namespace").is_empty() {
                 subject.get("namespace").required(errors, "");
             }
         }
@@ -95,8 +95,8 @@ fn subject(subject: &At<'_>, namespaced: bool, errors: &mut Errors) {
     }
 }
 
-pub fn binding_update(new: &At<'_>, old: &At<'_>, errors: &mut Errors) {
-    if !same(new.get("roleRef").value(), old.get("roleRef").value()) {
+pub fn binding_update(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
+    if !semantic_eq(new.get("roleRef").value(), old.get("roleRef").value()) {
         new.get("roleRef").invalid(errors, "cannot change roleRef");
     }
 }

@@ -7,22 +7,22 @@ use coracle_api_meta::{FieldError, Quantity, Value, names};
 use super::pod::requirements::{is_extended, is_native};
 use super::pod::scheduling::node_selector;
 use super::storage::driver_name;
-use crate::at::{At, Errors};
+use crate::cursor::{Cursor, Errors};
+use crate::equality::{quantity, semantic_eq};
 use crate::formats::{self, regex};
 use crate::meta::{self, label_name};
-use crate::same::{quantity, same};
 
 const REQUESTS_MAX: usize = 32;
 const CONSTRAINTS_MAX: usize = 32;
 const CONFIGS_MAX: usize = 32;
 const SELECTORS_MAX: usize = 32;
-const CHOICES_MAX: usize = 8;
+const SUBREQUESTS_MAX: usize = 8;
 const EXPRESSION_BYTES_MAX: usize = 10 * 1024;
 const PARAMETERS_BYTES_MAX: usize = 10 * 1024;
 const RESERVED_MAX: usize = 256;
 const RESULTS_MAX: usize = 32;
 const DEVICES_MAX: usize = 128;
-const RICH_DEVICES_MAX: usize = 64;
+const ADVANCED_DEVICES_MAX: usize = 64;
 const COUNTER_SETS_MAX: usize = 8;
 const COUNTERS_MAX: usize = 32;
 const CONSUMPTIONS_MAX: usize = 2;
@@ -41,7 +41,7 @@ const VALID_VALUES_MAX: usize = 10;
 const TAINT_EFFECTS: &[&str] = &["NoExecute", "NoSchedule", "None"];
 
 /// Returns the items of a list, or reports `Too many` and returns none.
-fn items<'v>(list: &At<'v>, max: usize, errors: &mut Errors) -> Vec<At<'v>> {
+fn items<'v>(list: &Cursor<'v>, max: usize, errors: &mut Errors) -> Vec<Cursor<'v>> {
     if list.len() > max {
         list.too_many(errors, max);
         return Vec::new();
@@ -49,7 +49,7 @@ fn items<'v>(list: &At<'v>, max: usize, errors: &mut Errors) -> Vec<At<'v>> {
     list.items()
 }
 
-fn unique<'v>(items: &[At<'v>], key: impl Fn(&At<'v>) -> String, errors: &mut Errors) {
+fn unique<'v>(items: &[Cursor<'v>], key: impl Fn(&Cursor<'v>) -> String, errors: &mut Errors) {
     let mut seen = BTreeSet::new();
     for item in items {
         let key = key(item);
@@ -59,11 +59,11 @@ fn unique<'v>(items: &[At<'v>], key: impl Fn(&At<'v>) -> String, errors: &mut Er
     }
 }
 
-fn label(name: &At<'_>, errors: &mut Errors) {
+fn label(name: &Cursor<'_>, errors: &mut Errors) {
     name.invalid_all(errors, names::is_dns1123_label(name.str()));
 }
 
-fn pool_name(name: &At<'_>, errors: &mut Errors) {
+fn pool_name(name: &Cursor<'_>, errors: &mut Errors) {
     if name.is_empty() {
         return name.required(errors, "");
     }
@@ -75,11 +75,11 @@ fn pool_name(name: &At<'_>, errors: &mut Errors) {
     }
 }
 
-pub fn claim(claim: &At<'_>, errors: &mut Errors) {
+pub fn claim(claim: &Cursor<'_>, errors: &mut Errors) {
     claim_spec(&claim.get("spec"), errors);
 }
 
-pub fn claim_template(template: &At<'_>, errors: &mut Errors) {
+pub fn claim_template(template: &Cursor<'_>, errors: &mut Errors) {
     let spec = template.get("spec");
     template_meta(&spec.get("metadata"), errors);
     claim_spec(&spec.get("spec"), errors);
@@ -87,7 +87,7 @@ pub fn claim_template(template: &At<'_>, errors: &mut Errors) {
 
 /// Validates the metadata of a template, which may have only labels and annotations. Upstream derives the reported
 /// paths from Go field names.
-pub(crate) fn template_meta(found: &At<'_>, errors: &mut Errors) {
+pub(crate) fn template_meta(metadata: &Cursor<'_>, errors: &mut Errors) {
     const OTHERS: [(&str, &str); 13] = [
         ("name", "name"),
         ("generateName", "generateName"),
@@ -103,20 +103,20 @@ pub(crate) fn template_meta(found: &At<'_>, errors: &mut Errors) {
         ("finalizers", "finalizers"),
         ("managedFields", "managedFields"),
     ];
-    meta::annotations(&found.get("annotations"), errors);
-    meta::labels(&found.get("labels"), errors);
-    for (field, shown) in OTHERS.iter().filter(|(field, _)| found.has(field)) {
-        let value = found.get(field);
-        if value.value().is_number() || !crate::same::is_zero(value.value()) {
-            found.get(shown).forbidden(errors, "cannot be set");
+    meta::annotations(&metadata.get("annotations"), errors);
+    meta::labels(&metadata.get("labels"), errors);
+    for (field, reported) in OTHERS.iter().filter(|(field, _)| metadata.has(field)) {
+        let value = metadata.get(field);
+        if value.value().is_number() || !crate::equality::is_zero(value.value()) {
+            metadata.get(reported).forbidden(errors, "cannot be set");
         }
     }
 }
 
 type Requests<'v> = BTreeMap<&'v str, Vec<&'v str>>;
 
-fn requests_of<'v>(devices: &At<'v>) -> Requests<'v> {
-    let name = |at: &At<'v>| at.text("name");
+fn requests_of<'v>(devices: &Cursor<'v>) -> Requests<'v> {
+    let name = |at: &Cursor<'v>| at.str_field("name");
     let requests = devices.get("requests").items();
     requests
         .iter()
@@ -124,19 +124,19 @@ fn requests_of<'v>(devices: &At<'v>) -> Requests<'v> {
         .collect()
 }
 
-fn claim_spec(spec: &At<'_>, errors: &mut Errors) {
+fn claim_spec(spec: &Cursor<'_>, errors: &mut Errors) {
     let devices = spec.get("devices");
     let known = requests_of(&devices);
     let requests = items(&devices.get("requests"), REQUESTS_MAX, errors);
-    requests.iter().for_each(|one| request(one, errors));
-    unique(&requests, |request| request.text("name").to_owned(), errors);
+    requests.iter().for_each(|item| request(item, errors));
+    unique(&requests, |request| request.str_field("name").to_owned(), errors);
     for constraint in items(&devices.get("constraints"), CONSTRAINTS_MAX, errors) {
         request_refs(&constraint.get("requests"), &known, errors);
-        let (same, distinct) = (constraint.get("matchAttribute"), constraint.get("distinctAttribute"));
-        if same.exists() {
-            full_name(&same, errors);
+        let (matching, distinct) = (constraint.get("matchAttribute"), constraint.get("distinctAttribute"));
+        if matching.exists() {
+            fully_qualified_name(&matching, errors);
         } else if distinct.exists() {
-            full_name(&distinct, errors);
+            fully_qualified_name(&distinct, errors);
         } else {
             let detail =
                 r#"exactly one of "matchAttribute" or "distinctAttribute" is required, but multiple fields are set"#;
@@ -149,26 +149,26 @@ fn claim_spec(spec: &At<'_>, errors: &mut Errors) {
     }
 }
 
-fn request(request: &At<'_>, errors: &mut Errors) {
+fn request(request: &Cursor<'_>, errors: &mut Errors) {
     label(&request.get("name"), errors);
-    let (exactly, choices) = (request.get("exactly"), request.get("firstAvailable"));
-    let one = "exactly one of `exactly` or `firstAvailable` is required";
-    match (exactly.exists(), !choices.is_empty()) {
-        (false, false) => request.required(errors, one),
-        (true, true) => request.invalid_as(errors, Value::Null, format!("{one}, but multiple fields are set")),
-        (true, false) => wanted(&exactly, errors),
+    let (exactly, subrequests) = (request.get("exactly"), request.get("firstAvailable"));
+    let exactly_one = "exactly one of `exactly` or `firstAvailable` is required";
+    match (exactly.exists(), !subrequests.is_empty()) {
+        (false, false) => request.required(errors, exactly_one),
+        (true, true) => request.invalid_as(errors, Value::Null, format!("{exactly_one}, but multiple fields are set")),
+        (true, false) => request_details(&exactly, errors),
         (false, true) => {
-            let choices = items(&choices, CHOICES_MAX, errors);
-            for choice in &choices {
-                label(&choice.get("name"), errors);
-                wanted(choice, errors);
+            let subrequests = items(&subrequests, SUBREQUESTS_MAX, errors);
+            for subrequest in &subrequests {
+                label(&subrequest.get("name"), errors);
+                request_details(subrequest, errors);
             }
-            unique(&choices, |choice| choice.text("name").to_owned(), errors);
+            unique(&subrequests, |subrequest| subrequest.str_field("name").to_owned(), errors);
         }
     }
 }
 
-fn wanted(request: &At<'_>, errors: &mut Errors) {
+fn request_details(request: &Cursor<'_>, errors: &mut Errors) {
     let class = request.get("deviceClassName");
     if class.is_empty() {
         class.required(errors, "");
@@ -185,10 +185,10 @@ fn wanted(request: &At<'_>, errors: &mut Errors) {
         "All" => {}
         _ => mode.unsupported(errors, &["All", "ExactCount"]),
     }
-    request.get("tolerations").items().iter().for_each(|one| toleration(one, errors));
+    request.get("tolerations").items().iter().for_each(|item| toleration(item, errors));
 }
 
-fn toleration(toleration: &At<'_>, errors: &mut Errors) {
+fn toleration(toleration: &Cursor<'_>, errors: &mut Errors) {
     let get = |field| toleration.get(field);
     let (key, operator, value, effect) = (get("key"), get("operator"), get("value"), get("effect"));
     if !key.is_empty() {
@@ -206,26 +206,26 @@ fn toleration(toleration: &At<'_>, errors: &mut Errors) {
     }
 }
 
-fn selectors(list: &At<'_>, errors: &mut Errors) {
+fn selectors(list: &Cursor<'_>, errors: &mut Errors) {
     for selector in items(list, SELECTORS_MAX, errors) {
         let cel = selector.get("cel");
         if !cel.exists() {
             cel.required(errors, "");
             continue;
         }
-        if cel.text("expression").len() > EXPRESSION_BYTES_MAX {
+        if cel.str_field("expression").len() > EXPRESSION_BYTES_MAX {
             cel.get("expression").too_long(errors, EXPRESSION_BYTES_MAX);
         }
     }
 }
 
-fn request_refs(refs: &At<'_>, known: &Requests<'_>, errors: &mut Errors) {
+fn request_refs(refs: &Cursor<'_>, known: &Requests<'_>, errors: &mut Errors) {
     let refs = items(refs, REQUESTS_MAX, errors);
-    refs.iter().for_each(|one| request_ref(one, known, errors));
-    unique(&refs, |one| one.str().to_owned(), errors);
+    refs.iter().for_each(|item| request_ref(item, known, errors));
+    unique(&refs, |item| item.str().to_owned(), errors);
 }
 
-fn request_ref(name: &At<'_>, known: &Requests<'_>, errors: &mut Errors) {
+fn request_ref(name: &Cursor<'_>, known: &Requests<'_>, errors: &mut Errors) {
     let detail =
         "must be the name of a request in the claim or the name of a request and a subrequest separated by '/'";
     let parts: Vec<&str> = name.str().split('/').collect();
@@ -235,25 +235,26 @@ fn request_ref(name: &At<'_>, known: &Requests<'_>, errors: &mut Errors) {
     for part in &parts {
         names::is_dns1123_label(part).into_iter().for_each(|detail| name.invalid_as(errors, *part, detail));
     }
-    let choices = parts.first().and_then(|first| known.get(first));
-    let found = choices.is_some_and(|choices| parts.get(1).is_none_or(|choice| choices.contains(choice)));
+    let subrequests = parts.first().and_then(|first| known.get(first));
+    let found =
+        subrequests.is_some_and(|subrequests| parts.get(1).is_none_or(|subrequest| subrequests.contains(subrequest)));
     if !found {
         name.invalid(errors, detail);
     }
 }
 
-fn configuration(config: &At<'_>, errors: &mut Errors) {
+fn configuration(config: &Cursor<'_>, errors: &mut Errors) {
     let opaque = config.get("opaque");
     if opaque.exists() {
         driver_name(&opaque.get("driver"), errors);
-        raw(&opaque.get("parameters"), PARAMETERS_BYTES_MAX, errors);
+        raw_object(&opaque.get("parameters"), PARAMETERS_BYTES_MAX, errors);
     } else {
         opaque.required(errors, "");
     }
 }
 
 /// Validates an arbitrary JSON object.
-fn raw(value: &At<'_>, bytes_max: usize, errors: &mut Errors) {
+fn raw_object(value: &Cursor<'_>, bytes_max: usize, errors: &mut Errors) {
     if !value.exists() {
         value.required(errors, "");
     } else if value.value().to_string().len() > bytes_max {
@@ -263,14 +264,14 @@ fn raw(value: &At<'_>, bytes_max: usize, errors: &mut Errors) {
     }
 }
 
-fn full_name(name: &At<'_>, errors: &mut Errors) {
+fn fully_qualified_name(name: &Cursor<'_>, errors: &mut Errors) {
     qualified_name(name, name.str(), errors);
     if !name.str().contains('/') {
         name.invalid(errors, "a fully qualified name must be a domain and a name separated by a slash");
     }
 }
 
-fn qualified_name(at: &At<'_>, name: &str, errors: &mut Errors) {
+fn qualified_name(at: &Cursor<'_>, name: &str, errors: &mut Errors) {
     let identifier = |id: &str, errors: &mut Errors| {
         if id.len() > NAME_BYTES_MAX {
             at.too_long(errors, NAME_BYTES_MAX);
@@ -285,7 +286,7 @@ fn qualified_name(at: &At<'_>, name: &str, errors: &mut Errors) {
                 at.invalid_as(errors, "", "the domain must not be empty");
             } else {
                 let domain = Value::from(*domain);
-                driver_name(&At::placed(&domain, at.path()), errors);
+                driver_name(&Cursor::at_path(&domain, at.path()), errors);
             }
             if id.is_empty() {
                 at.invalid_as(errors, "", "the name must not be empty");
@@ -297,9 +298,9 @@ fn qualified_name(at: &At<'_>, name: &str, errors: &mut Errors) {
     }
 }
 
-pub fn claim_status(new: &At<'_>, old: &At<'_>, errors: &mut Errors) {
-    let (status, before) = (new.get("status"), old.get("status"));
-    let known = requests_of(&new.dig("spec.devices"));
+pub fn claim_status(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
+    let (status, old_status) = (new.get("status"), old.get("status"));
+    let known = requests_of(&new.get_path("spec.devices"));
     let reserved = status.get("reservedFor");
     let consumers = items(&reserved, RESERVED_MAX, errors);
     for consumer in &consumers {
@@ -309,34 +310,34 @@ pub fn claim_status(new: &At<'_>, old: &At<'_>, errors: &mut Errors) {
             }
         }
     }
-    unique(&consumers, |consumer| consumer.text("uid").to_owned(), errors);
+    unique(&consumers, |consumer| consumer.str_field("uid").to_owned(), errors);
     let allocation = status.get("allocation");
-    let device = |at: &At<'_>| {
-        let id = format!("{}/{}/{}", at.text("driver"), at.text("pool"), at.text("device"));
-        if at.text("shareID").is_empty() { id } else { format!("{id}/{}", at.text("shareID")) }
+    let device = |at: &Cursor<'_>| {
+        let id = format!("{}/{}/{}", at.str_field("driver"), at.str_field("pool"), at.str_field("device"));
+        if at.str_field("shareID").is_empty() { id } else { format!("{id}/{}", at.str_field("shareID")) }
     };
-    let allocated: BTreeSet<String> = allocation.dig("devices.results").items().iter().map(device).collect();
+    let allocated: BTreeSet<String> = allocation.get_path("devices.results").items().iter().map(device).collect();
     let devices = status.get("devices").items();
-    devices.iter().for_each(|one| device_status(one, &device(one), &allocated, errors));
+    devices.iter().for_each(|item| device_status(item, &device(item), &allocated, errors));
     unique(&devices, device, errors);
     if !reserved.is_empty() && !allocation.exists() {
         reserved.forbidden(errors, "may not be specified when `allocated` is not set");
-    } else if !new.dig("metadata.deletionTimestamp").is_empty() {
-        let known = before.get("reservedFor").items();
-        let is_new = |one: &At<'_>| !known.iter().any(|known| same(known.value(), one.value()));
+    } else if !new.get_path("metadata.deletionTimestamp").is_empty() {
+        let known = old_status.get("reservedFor").items();
+        let is_new = |item: &Cursor<'_>| !known.iter().any(|known| semantic_eq(known.value(), item.value()));
         if consumers.iter().any(is_new) {
             let detail = "new entries may not be added while `deallocationRequested` or `deletionTimestamp` are set";
             reserved.forbidden(errors, detail);
         }
     }
-    if before.has("allocation") && allocation.exists() {
-        allocation.immutable(errors, &before.get("allocation"));
+    if old_status.has("allocation") && allocation.exists() {
+        allocation.immutable(errors, &old_status.get("allocation"));
     } else if allocation.exists() {
         self::allocation(&allocation, &known, errors);
     }
 }
 
-fn device_status(device: &At<'_>, id: &str, allocated: &BTreeSet<String>, errors: &mut Errors) {
+fn device_status(device: &Cursor<'_>, id: &str, allocated: &BTreeSet<String>, errors: &mut Errors) {
     driver_name(&device.get("driver"), errors);
     pool_name(&device.get("pool"), errors);
     label(&device.get("device"), errors);
@@ -350,20 +351,20 @@ fn device_status(device: &At<'_>, id: &str, allocated: &BTreeSet<String>, errors
     }
     meta::conditions(&conditions, errors);
     if device.has("data") {
-        raw(&device.get("data"), PARAMETERS_BYTES_MAX, errors);
+        raw_object(&device.get("data"), PARAMETERS_BYTES_MAX, errors);
     }
     let network = device.get("networkData");
     for (field, max) in [("interfaceName", INTERFACE_BYTES_MAX), ("hardwareAddress", HARDWARE_BYTES_MAX)] {
-        if network.text(field).len() > max {
+        if network.str_field(field).len() > max {
             network.get(field).too_long(errors, max);
         }
     }
     let addresses = items(&network.get("ips"), ADDRESSES_MAX, errors);
-    addresses.iter().for_each(|one| one.invalid_all(errors, formats::interface_address(one.str())));
-    unique(&addresses, |one| one.str().to_owned(), errors);
+    addresses.iter().for_each(|item| item.invalid_all(errors, formats::interface_address(item.str())));
+    unique(&addresses, |item| item.str().to_owned(), errors);
 }
 
-fn allocation(allocation: &At<'_>, known: &Requests<'_>, errors: &mut Errors) {
+fn allocation(allocation: &Cursor<'_>, known: &Requests<'_>, errors: &mut Errors) {
     let devices = allocation.get("devices");
     for result in items(&devices.get("results"), RESULTS_MAX, errors) {
         request_ref(&result.get("request"), known, errors);
@@ -384,7 +385,7 @@ fn allocation(allocation: &At<'_>, known: &Requests<'_>, errors: &mut Errors) {
 }
 
 /// Validates a lowercase UUID.
-fn share_id(id: &At<'_>, errors: &mut Errors) {
+fn share_id(id: &Cursor<'_>, errors: &mut Errors) {
     if !id.exists() || regex!("^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$").is_match(id.str()) {
         return;
     }
@@ -392,33 +393,33 @@ fn share_id(id: &At<'_>, errors: &mut Errors) {
         let form = "`xxxxxxxx-xxxx-xxxx-xxxx-xxxxxxxxxxxx` with lowercase hexadecimal characters";
         return id.invalid(errors, format!("uid must be in RFC 4122 normalized form, {form}"));
     }
-    let why = if id.len() == 36 { "format".to_owned() } else { format!("length: {}", id.len()) };
-    id.invalid(errors, format!("error validating uid: invalid UUID {why}"));
+    let reason = if id.len() == 36 { "format".to_owned() } else { format!("length: {}", id.len()) };
+    id.invalid(errors, format!("error validating uid: invalid UUID {reason}"));
 }
 
-fn binding_conditions(device: &At<'_>, errors: &mut Errors) {
-    let (wanted, failing) = (device.get("bindingConditions"), device.get("bindingFailureConditions"));
-    for list in [&wanted, &failing] {
+fn binding_conditions(device: &Cursor<'_>, errors: &mut Errors) {
+    let (conditions, failure_conditions) = (device.get("bindingConditions"), device.get("bindingFailureConditions"));
+    for list in [&conditions, &failure_conditions] {
         items(list, BINDING_CONDITIONS_MAX, errors).iter().for_each(|name| label_name(name, name.str(), errors));
     }
-    unique(&wanted.items(), |name| name.str().to_owned(), errors);
-    unique(&failing.items(), |name| name.str().to_owned(), errors);
-    let good: BTreeSet<&str> = wanted.strings().into_iter().collect();
-    for name in failing.items().iter().filter(|name| good.contains(name.str())) {
+    unique(&conditions.items(), |name| name.str().to_owned(), errors);
+    unique(&failure_conditions.items(), |name| name.str().to_owned(), errors);
+    let condition_names: BTreeSet<&str> = conditions.strings().into_iter().collect();
+    for name in failure_conditions.items().iter().filter(|name| condition_names.contains(name.str())) {
         name.invalid(errors, "bindingFailureConditions must not overlap with bindingConditions");
     }
-    if wanted.is_empty() && !failing.is_empty() {
-        wanted.invalid(errors, "bindingConditions are required to use bindingFailureConditions");
+    if conditions.is_empty() && !failure_conditions.is_empty() {
+        conditions.invalid(errors, "bindingConditions are required to use bindingFailureConditions");
     }
-    if failing.is_empty() && !wanted.is_empty() {
-        failing.invalid(errors, "bindingFailureConditions are required to use bindingConditions");
+    if failure_conditions.is_empty() && !conditions.is_empty() {
+        failure_conditions.invalid(errors, "bindingFailureConditions are required to use bindingConditions");
     }
 }
 
-pub fn device_class(class: &At<'_>, errors: &mut Errors) {
+pub fn device_class(class: &Cursor<'_>, errors: &mut Errors) {
     let spec = class.get("spec");
     selectors(&spec.get("selectors"), errors);
-    items(&spec.get("config"), CONFIGS_MAX, errors).iter().for_each(|one| configuration(one, errors));
+    items(&spec.get("config"), CONFIGS_MAX, errors).iter().for_each(|item| configuration(item, errors));
     let name = spec.get("extendedResourceName");
     if name.exists() && !is_extended(name.str()) {
         name.invalid(errors, "must be a valid extended resource name");
@@ -426,7 +427,7 @@ pub fn device_class(class: &At<'_>, errors: &mut Errors) {
 }
 
 /// Validates the node selection of a slice or device, and returns the quoted names of the fields that are set.
-fn places(at: &At<'_>, of_slice: bool, empty: &str, errors: &mut Errors) -> Vec<&'static str> {
+fn node_selection(at: &Cursor<'_>, of_slice: bool, empty: &str, errors: &mut Errors) -> Vec<&'static str> {
     let mut found = Vec::new();
     let (name, selector) = (at.get("nodeName"), at.get("nodeSelector"));
     if name.exists() && name.is_empty() {
@@ -455,7 +456,7 @@ fn places(at: &At<'_>, of_slice: bool, empty: &str, errors: &mut Errors) -> Vec<
     found
 }
 
-fn one_place(at: &At<'_>, found: &[&str], missing: &str, many: &str, errors: &mut Errors) {
+fn exactly_one_selection(at: &Cursor<'_>, found: &[&str], missing: &str, many: &str, errors: &mut Errors) {
     match found.len() {
         0 => at.required(errors, missing),
         1 => {}
@@ -463,50 +464,50 @@ fn one_place(at: &At<'_>, found: &[&str], missing: &str, many: &str, errors: &mu
     }
 }
 
-pub fn slice(slice: &At<'_>, errors: &mut Errors) {
+pub fn slice(slice: &Cursor<'_>, errors: &mut Errors) {
     slice_spec(&slice.get("spec"), None, errors);
 }
 
-pub fn slice_update(new: &At<'_>, old: &At<'_>, errors: &mut Errors) {
+pub fn slice_update(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
     slice_spec(&new.get("spec"), Some(&old.get("spec")), errors);
 }
 
-fn slice_spec(spec: &At<'_>, old: Option<&At<'_>>, errors: &mut Errors) {
+fn slice_spec(spec: &Cursor<'_>, old: Option<&Cursor<'_>>, errors: &mut Errors) {
     driver_name(&spec.get("driver"), errors);
     let pool = spec.get("pool");
     pool_name(&pool.get("name"), errors);
     pool.get("resourceSliceCount").positive(errors);
-    if pool.number("generation") < 0 {
+    if pool.int_field("generation") < 0 {
         pool.get("generation").invalid(errors, "must be greater than or equal to zero");
     }
     if let Some(old) = old {
-        pool.get("name").immutable(errors, &old.dig("pool.name"));
+        pool.get("name").immutable(errors, &old.get_path("pool.name"));
         spec.get("driver").immutable(errors, &old.get("driver"));
         spec.get("nodeName").immutable(errors, &old.get("nodeName"));
     }
-    let found = places(spec, true, "must be either unset or set to a non-empty string", errors);
-    let one = "exactly one of `nodeName`, `nodeSelector`, `allNodes`, `perDeviceNodeSelection` is required";
-    one_place(spec, &found, one, &format!("{one}, but multiple fields are set"), errors);
+    let found = node_selection(spec, true, "must be either unset or set to a non-empty string", errors);
+    let exactly_one = "exactly one of `nodeName`, `nodeSelector`, `allNodes`, `perDeviceNodeSelection` is required";
+    exactly_one_selection(spec, &found, exactly_one, &format!("{exactly_one}, but multiple fields are set"), errors);
     let (devices, counters) = (spec.get("devices"), spec.get("sharedCounters"));
     if devices.exists() && counters.exists() {
         spec.invalid_as(errors, "", "only one of `sharedCounters` or `devices` is allowed");
     }
-    let rich = |device: &At<'_>| {
+    let uses_advanced_features = |device: &Cursor<'_>| {
         let lists = ["bools", "ints", "strings", "versions"];
         let attributes = device.get("attributes").entries();
         !device.get("taints").is_empty()
             || !device.get("consumesCounters").is_empty()
             || attributes.iter().any(|(_, attribute)| lists.iter().any(|field| attribute.has(field)))
     };
-    let max = if devices.items().iter().any(rich) { RICH_DEVICES_MAX } else { DEVICES_MAX };
+    let max = if devices.items().iter().any(uses_advanced_features) { ADVANCED_DEVICES_MAX } else { DEVICES_MAX };
     let devices = items(&devices, max, errors);
-    let per_device = spec.flag("perDeviceNodeSelection");
+    let per_device = spec.bool_field("perDeviceNodeSelection");
     for device in &devices {
-        let known = old.map(|old| old.get("devices").items()).unwrap_or_default();
-        let before = known.iter().find(|before| before.text("name") == device.text("name"));
-        self::device(device, before, per_device, errors);
+        let old_devices = old.map(|old| old.get("devices").items()).unwrap_or_default();
+        let old_device = old_devices.iter().find(|old_device| old_device.str_field("name") == device.str_field("name"));
+        self::device(device, old_device, per_device, errors);
     }
-    unique(&devices, |device| device.text("name").to_owned(), errors);
+    unique(&devices, |device| device.str_field("name").to_owned(), errors);
     let sets = items(&counters, COUNTER_SETS_MAX, errors);
     for set in &sets {
         if set.get("name").is_empty() {
@@ -516,10 +517,10 @@ fn slice_spec(spec: &At<'_>, old: Option<&At<'_>>, errors: &mut Errors) {
         }
         counter_map(&set.get("counters"), errors);
     }
-    unique(&sets, |set| set.text("name").to_owned(), errors);
+    unique(&sets, |set| set.str_field("name").to_owned(), errors);
 }
 
-fn counter_map(counters: &At<'_>, errors: &mut Errors) {
+fn counter_map(counters: &Cursor<'_>, errors: &mut Errors) {
     if counters.is_empty() {
         return counters.required(errors, "");
     }
@@ -531,7 +532,7 @@ fn counter_map(counters: &At<'_>, errors: &mut Errors) {
     }
 }
 
-fn device(device: &At<'_>, old: Option<&At<'_>>, per_device: bool, errors: &mut Errors) {
+fn device(device: &Cursor<'_>, old: Option<&Cursor<'_>>, per_device: bool, errors: &mut Errors) {
     label(&device.get("name"), errors);
     let (attributes, capacity) = (device.get("attributes"), device.get("capacity"));
     let count = attributes.len() + capacity.len();
@@ -540,7 +541,7 @@ fn device(device: &At<'_>, old: Option<&At<'_>>, per_device: bool, errors: &mut 
         device.invalid_as(errors, count, detail);
     }
     let lists = ["bools", "ints", "strings", "versions"];
-    let values = |attribute: &At<'_>| lists.iter().map(|field| attribute.get(field).len()).sum::<usize>().max(1);
+    let values = |attribute: &Cursor<'_>| lists.iter().map(|field| attribute.get(field).len()).sum::<usize>().max(1);
     let count: usize = attributes.entries().iter().map(|(_, attribute)| values(attribute)).sum();
     if count > ATTRIBUTE_VALUES_MAX {
         let detail = format!("the total number of attribute values must not exceed {ATTRIBUTE_VALUES_MAX}");
@@ -553,15 +554,15 @@ fn device(device: &At<'_>, old: Option<&At<'_>>, per_device: bool, errors: &mut 
     for (key, amount) in capacity.sorted_entries() {
         qualified_name(&capacity, key, errors);
         let policy = amount.get("requestPolicy");
-        if policy.exists() && !device.flag("allowMultipleAllocations") {
+        if policy.exists() && !device.bool_field("allowMultipleAllocations") {
             policy.forbidden(errors, "allowMultipleAllocations must be true");
         } else {
             request_policy(&policy, &amount.get("value"), errors);
         }
     }
     let list = device.get("taints");
-    if old.is_none_or(|old| !same(old.get("taints").value(), list.value())) {
-        items(&list, TAINTS_MAX, errors).iter().for_each(|one| taint(one, errors));
+    if old.is_none_or(|old| !semantic_eq(old.get("taints").value(), list.value())) {
+        items(&list, TAINTS_MAX, errors).iter().for_each(|exactly_one| taint(exactly_one, errors));
     }
     let consumptions = items(&device.get("consumesCounters"), CONSUMPTIONS_MAX, errors);
     for consumption in &consumptions {
@@ -573,11 +574,11 @@ fn device(device: &At<'_>, old: Option<&At<'_>>, per_device: bool, errors: &mut 
         }
         counter_map(&consumption.get("counters"), errors);
     }
-    unique(&consumptions, |consumption| consumption.text("counterSet").to_owned(), errors);
+    unique(&consumptions, |consumption| consumption.str_field("counterSet").to_owned(), errors);
     if per_device {
-        let found = places(device, false, "must not be empty", errors);
-        let one = "exactly one of `nodeName`, `nodeSelector`, or `allNodes` is required when `perDeviceNodeSelection` is set to true in the ResourceSlice spec";
-        one_place(device, &found, one, one, errors);
+        let found = node_selection(device, false, "must not be empty", errors);
+        let exactly_one = "exactly one of `nodeName`, `nodeSelector`, or `allNodes` is required when `perDeviceNodeSelection` is set to true in the ResourceSlice spec";
+        exactly_one_selection(device, &found, exactly_one, exactly_one, errors);
     } else if ["nodeName", "nodeSelector", "allNodes"].iter().any(|field| device.has(field)) {
         let detail = "`nodeName`, `nodeSelector` and `allNodes` can only be set if `perDeviceNodeSelection` is set to true in the ResourceSlice spec";
         device.invalid_as(errors, Value::Null, detail);
@@ -602,7 +603,7 @@ fn device(device: &At<'_>, old: Option<&At<'_>>, per_device: bool, errors: &mut 
     }
 }
 
-fn request_policy(policy: &At<'_>, whole: &At<'_>, errors: &mut Errors) {
+fn request_policy(policy: &Cursor<'_>, capacity: &Cursor<'_>, errors: &mut Errors) {
     let (values, range, default) = (policy.get("validValues"), policy.get("validRange"), policy.get("default"));
     if !values.is_empty() && range.exists() {
         let detail =
@@ -614,85 +615,85 @@ fn request_policy(policy: &At<'_>, whole: &At<'_>, errors: &mut Errors) {
         default.required(errors, "required when validRange is defined");
     } else if range.exists() && !range.has("min") {
         range.get("min").required(errors, "required when validRange is defined");
-    } else if let (Some(default), Some(whole)) = (quantity(default.value()), quantity(whole.value())) {
+    } else if let (Some(default), Some(capacity)) = (quantity(default.value()), quantity(capacity.value())) {
         if !values.is_empty() {
-            valid_values(&values, default, whole, errors);
+            valid_values(&values, default, capacity, errors);
         } else if let Some(min) = quantity(range.get("min").value()) {
-            valid_range(&range, min, default, whole, errors);
+            valid_range(&range, min, default, capacity, errors);
         }
     }
 }
 
 /// Validates `validValues` of a capacity request policy.
-fn valid_values(values: &At<'_>, default: Quantity, whole: Quantity, errors: &mut Errors) {
+fn valid_values(values: &Cursor<'_>, default: Quantity, capacity: Quantity, errors: &mut Errors) {
     let list = items(values, VALID_VALUES_MAX, errors);
-    let amounts: Vec<Quantity> = list.iter().filter_map(|one| quantity(one.value())).collect();
-    for ((one, amount), before) in list.iter().zip(&amounts).skip(1).zip(&amounts) {
-        if before > amount {
-            one.invalid_as(errors, amount.to_string(), "values must be sorted in ascending order");
+    let amounts: Vec<Quantity> = list.iter().filter_map(|item| quantity(item.value())).collect();
+    for ((item, amount), previous) in list.iter().zip(&amounts).skip(1).zip(&amounts) {
+        if previous > amount {
+            item.invalid_as(errors, amount.to_string(), "values must be sorted in ascending order");
         }
     }
-    for (one, amount) in list.iter().zip(&amounts).filter(|(_, amount)| **amount > whole) {
-        one.invalid_as(errors, amount.to_string(), format!("option is larger than capacity value: {whole}"));
+    for (item, amount) in list.iter().zip(&amounts).filter(|(_, amount)| **amount > capacity) {
+        item.invalid_as(errors, amount.to_string(), format!("option is larger than capacity value: {capacity}"));
     }
-    unique(&list, |one| quantity(one.value()).map(|amount| amount.to_string()).unwrap_or_default(), errors);
+    unique(&list, |item| quantity(item.value()).map(|amount| amount.to_string()).unwrap_or_default(), errors);
     if !amounts.contains(&default) {
         values.invalid_as(errors, default.to_string(), "default value is not valid according to the requestPolicy");
     }
 }
 
 /// Validates `validRange` of a capacity request policy.
-fn valid_range(range: &At<'_>, min: Quantity, default: Quantity, whole: Quantity, errors: &mut Errors) {
-    let mut say = |field: &'static str, shown: Quantity, text: String| {
-        range.get(field).invalid_as(errors, shown.to_string(), text);
+fn valid_range(range: &Cursor<'_>, min: Quantity, default: Quantity, capacity: Quantity, errors: &mut Errors) {
+    let mut report = |field: &'static str, reported: Quantity, message: String| {
+        range.get(field).invalid_as(errors, reported.to_string(), message);
     };
     let part = |field: &str| quantity(range.value().get(field)?);
-    if min > whole {
-        say("min", min, format!("min is larger than capacity value: {whole}"));
+    if min > capacity {
+        report("min", min, format!("min is larger than capacity value: {capacity}"));
     }
     if default < min {
-        say("min", default, format!("default is less than min: {min}"));
+        report("min", default, format!("default is less than min: {min}"));
     }
     let max = part("max");
     if let Some(max) = max {
         if min > max {
-            say("max", min, format!("min is larger than max: {max}"));
+            report("max", min, format!("min is larger than max: {max}"));
         }
-        if max > whole {
-            say("max", max, format!("max is larger than capacity value: {whole}"));
+        if max > capacity {
+            report("max", max, format!("max is larger than capacity value: {capacity}"));
         }
         if default > max {
-            say("max", default, format!("default is more than max: {max}"));
+            report("max", default, format!("default is more than max: {max}"));
         }
     }
     let Some(step) = part("step") else { return };
     let first = min.plus(&step);
-    if first > whole {
-        say("step", step, format!("one step {first} is larger than capacity value: {whole}"));
+    if first > capacity {
+        report("step", step, format!("one step {first} is larger than capacity value: {capacity}"));
     }
     for value in [Some(default), max].into_iter().flatten() {
         let above = value.value().saturating_sub(min.value());
         // Upstream divides by zero here if the step is 0.
         if above.checked_rem(step.value()) != Some(0) {
-            say("step", value, format!("value is not a multiple of a given step ({step}) from ({min})"));
+            report("step", value, format!("value is not a multiple of a given step ({step}) from ({min})"));
         }
     }
 }
 
-fn attribute(attribute: &At<'_>, errors: &mut Errors) {
-    let text = |value: &At<'_>, errors: &mut Errors| {
+fn attribute(attribute: &Cursor<'_>, errors: &mut Errors) {
+    let check_length = |value: &Cursor<'_>, errors: &mut Errors| {
         if value.str().len() > ATTRIBUTE_BYTES_MAX {
             value.too_long(errors, ATTRIBUTE_BYTES_MAX);
         }
     };
-    let version = |value: &At<'_>, errors: &mut Errors| {
+    let version = |value: &Cursor<'_>, errors: &mut Errors| {
         if !is_semantic_version(value.str()) {
             value.invalid(errors, "must be a string compatible with semver.org spec 2.0.0");
         }
-        text(value, errors);
+        check_length(value, errors);
     };
     if attribute.has("string") {
-        text(&attribute.get("string"), errors);
+        check_length(&attribute.get("string"), errors);
     }
     if attribute.has("version") {
         version(&attribute.get("version"), errors);
@@ -704,7 +705,7 @@ fn attribute(attribute: &At<'_>, errors: &mut Errors) {
             list.invalid(errors, "must not be empty if specified");
         }
         match field {
-            "strings" => list.items().iter().for_each(|value| text(value, errors)),
+            "strings" => list.items().iter().for_each(|value| check_length(value, errors)),
             "versions" => list.items().iter().for_each(|value| version(value, errors)),
             _ => {}
         }
@@ -717,15 +718,15 @@ fn attribute(attribute: &At<'_>, errors: &mut Errors) {
     }
 }
 
-fn is_semantic_version(text: &str) -> bool {
+fn is_semantic_version(version: &str) -> bool {
     regex!(
         r"^(0|[1-9]\d*)\.(0|[1-9]\d*)\.(0|[1-9]\d*)(-(0|[1-9]\d*|\d*[a-zA-Z-][0-9a-zA-Z-]*)(\.(0|[1-9]\d*|\d*[a-zA-Z-][0-9a-zA-Z-]*))*)?(\+[0-9a-zA-Z-]+(\.[0-9a-zA-Z-]+)*)?$"
     )
-    .is_match(text)
+    .is_match(version)
 }
 
-fn taint(taint: &At<'_>, errors: &mut Errors) {
-    label_name(&taint.get("key"), taint.text("key"), errors);
+fn taint(taint: &Cursor<'_>, errors: &mut Errors) {
+    label_name(&taint.get("key"), taint.str_field("key"), errors);
     let value = taint.get("value");
     value.invalid_all(errors, names::is_label_value(value.str()));
     taint.get("effect").required_one_of(errors, TAINT_EFFECTS);

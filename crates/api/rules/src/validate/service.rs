@@ -5,25 +5,25 @@ use std::collections::BTreeSet;
 use coracle_api_meta::{FieldError, FieldPath, Value, names};
 use coracle_json::json;
 
-use super::endpoints::usable_ip;
+use super::endpoints::routable_ip;
 use super::pod::handlers::port as port_or_name;
-use crate::at::{At, Errors, IMMUTABLE};
-use crate::formats::{cidr_legacy, ip_legacy, keep_old_forms, parse_ip_sloppy, port_number};
-use crate::same::same;
+use crate::cursor::{Cursor, Errors, IMMUTABLE};
+use crate::equality::semantic_eq;
+use crate::formats::{allow_existing_addresses, cidr_legacy, ip_legacy, parse_ip_sloppy, port_number};
 
-fn kind<'v>(service: &At<'v>) -> &'v str {
-    service.dig("spec.type").str()
+fn service_type<'v>(service: &Cursor<'v>) -> &'v str {
+    service.get_path("spec.type").str()
 }
 
-fn is_headless(service: &At<'_>) -> bool {
-    service.dig("spec.clusterIPs").strings() == ["None"]
+fn is_headless(service: &Cursor<'_>) -> bool {
+    service.get_path("spec.clusterIPs").strings() == ["None"]
 }
 
-pub fn service(service: &At<'_>, errors: &mut Errors) {
+pub fn service(service: &Cursor<'_>, errors: &mut Errors) {
     topology_annotations(service, errors);
     let spec = service.get("spec");
     let (ports, headless) = (spec.get("ports"), is_headless(service));
-    if ports.is_empty() && !headless && kind(service) != "ExternalName" {
+    if ports.is_empty() && !headless && service_type(service) != "ExternalName" {
         ports.required(errors, "");
     }
     by_type(service, errors);
@@ -32,34 +32,34 @@ pub fn service(service: &At<'_>, errors: &mut Errors) {
     affinity(&spec, errors);
     cluster_ips(service, errors);
     for ip in spec.get("externalIPs").items() {
-        let texts = ip_legacy(ip.str());
-        if texts.is_empty() {
-            usable_ip(&ip, ip.str(), errors);
+        let messages = ip_legacy(ip.str());
+        if messages.is_empty() {
+            routable_ip(&ip, ip.str(), errors);
         } else {
-            ip.invalid_all(errors, texts);
+            ip.invalid_all(errors, messages);
         }
     }
     spec.get("type").required_one_of(errors, &["ClusterIP", "ExternalName", "LoadBalancer", "NodePort"]);
-    unique_ports(&ports, kind(service), errors);
+    unique_ports(&ports, service_type(service), errors);
     load_balancer(service, errors);
     traffic(service, errors);
 }
 
-fn topology_annotations(service: &At<'_>, errors: &mut Errors) {
-    let annotations = service.dig("metadata.annotations");
+fn topology_annotations(service: &Cursor<'_>, errors: &mut Errors) {
+    let annotations = service.get_path("metadata.annotations");
     let (mode, hints) = (
         annotations.key("service.kubernetes.io/topology-mode"),
         annotations.key("service.kubernetes.io/topology-aware-hints"),
     );
     if mode.exists() && hints.exists() && mode.str() != hints.str() {
-        let text = "must match annotations[service.kubernetes.io/topology-aware-hints] when both are specified";
-        mode.invalid(errors, text);
+        let message = "must match annotations[service.kubernetes.io/topology-aware-hints] when both are specified";
+        mode.invalid(errors, message);
     }
 }
 
-fn by_type(service: &At<'_>, errors: &mut Errors) {
+fn by_type(service: &Cursor<'_>, errors: &mut Errors) {
     let spec = service.get("spec");
-    match kind(service) {
+    match service_type(service) {
         kind @ ("LoadBalancer" | "NodePort") if is_headless(service) => {
             spec.get("clusterIPs").index(0).invalid(errors, format!("may not be set to 'None' for {kind} services"));
         }
@@ -74,14 +74,16 @@ fn by_type(service: &At<'_>, errors: &mut Errors) {
             if bare.is_empty() {
                 name.required(errors, "");
             } else {
-                names::is_dns1123_subdomain(bare).into_iter().for_each(|text| name.invalid_as(errors, bare, text));
+                names::is_dns1123_subdomain(bare)
+                    .into_iter()
+                    .for_each(|message| name.invalid_as(errors, bare, message));
             }
         }
         _ => {}
     }
 }
 
-fn check_ports(ports: &At<'_>, errors: &mut Errors) {
+fn check_ports(ports: &Cursor<'_>, errors: &mut Errors) {
     let mut seen = BTreeSet::new();
     for port in ports.items() {
         let name = port.get("name");
@@ -95,8 +97,8 @@ fn check_ports(ports: &At<'_>, errors: &mut Errors) {
                 name.duplicate(errors);
             }
         }
-        for text in port_number(port.number("port")) {
-            port.get("port").invalid_as(errors, port.number("port"), text);
+        for message in port_number(port.int_field("port")) {
+            port.get("port").invalid_as(errors, port.int_field("port"), message);
         }
         port.get("protocol").required_one_of(errors, &["SCTP", "TCP", "UDP"]);
         port_or_name(&port.get("targetPort"), errors);
@@ -107,22 +109,22 @@ fn check_ports(ports: &At<'_>, errors: &mut Errors) {
     }
 }
 
-fn unique_ports(ports: &At<'_>, kind: &str, errors: &mut Errors) {
+fn unique_ports(ports: &Cursor<'_>, kind: &str, errors: &mut Errors) {
     let (mut node_ports, mut numbers) = (BTreeSet::new(), BTreeSet::new());
     let items = ports.items();
-    let with_node_port = || items.iter().filter(|port| port.number("nodePort") != 0);
+    let with_node_port = || items.iter().filter(|port| port.int_field("nodePort") != 0);
     if kind == "ClusterIP" {
         with_node_port().for_each(|port| {
             port.get("nodePort").forbidden(errors, "may not be used when `type` is 'ClusterIP'");
         });
     }
     for port in with_node_port() {
-        if !node_ports.insert((port.text("protocol"), port.number("nodePort"))) {
+        if !node_ports.insert((port.str_field("protocol"), port.int_field("nodePort"))) {
             port.get("nodePort").duplicate(errors);
         }
     }
     for port in &items {
-        let (protocol, number) = (port.text("protocol"), port.number("port"));
+        let (protocol, number) = (port.str_field("protocol"), port.int_field("port"));
         if !numbers.insert((protocol, number)) {
             port.duplicate_as(errors, json!({"protocol": protocol, "port": number}));
         }
@@ -131,13 +133,13 @@ fn unique_ports(ports: &At<'_>, kind: &str, errors: &mut Errors) {
 
 const AFFINITY_SECONDS_MAX: i64 = 86400;
 
-fn affinity(spec: &At<'_>, errors: &mut Errors) {
+fn affinity(spec: &Cursor<'_>, errors: &mut Errors) {
     let affinity = spec.get("sessionAffinity");
     affinity.required_one_of(errors, &["ClientIP", "None"]);
     let config = spec.get("sessionAffinityConfig");
     match affinity.str() {
         "ClientIP" => {
-            let parts = [config.clone(), config.get("clientIP"), config.dig("clientIP.timeoutSeconds")];
+            let parts = [config.clone(), config.get("clientIP"), config.get_path("clientIP.timeoutSeconds")];
             if let Some(missing) = parts.iter().find(|part| !part.exists()) {
                 return missing.required(errors, "when session affinity type is ClientIP");
             }
@@ -151,19 +153,19 @@ fn affinity(spec: &At<'_>, errors: &mut Errors) {
     }
 }
 
-fn is_six(ip: &str) -> bool {
+fn is_ipv6(ip: &str) -> bool {
     parse_ip_sloppy(ip).is_some_and(|ip| ip.is_ipv6())
 }
 
-fn cluster_ips(service: &At<'_>, errors: &mut Errors) {
-    if kind(service) == "ExternalName" {
+fn cluster_ips(service: &Cursor<'_>, errors: &mut Errors) {
+    if service_type(service) == "ExternalName" {
         return;
     }
     let spec = service.get("spec");
-    let (one, ips) = (spec.text("clusterIP"), spec.get("clusterIPs"));
-    match (one.is_empty(), ips.strings().first()) {
+    let (cluster_ip, ips) = (spec.str_field("clusterIP"), spec.get("clusterIPs"));
+    match (cluster_ip.is_empty(), ips.strings().first()) {
         (false, None) => ips.required(errors, ""),
-        (false, Some(first)) if *first != one => ips.invalid(errors, "first value must match `clusterIP`"),
+        (false, Some(first)) if *first != cluster_ip => ips.invalid(errors, "first value must match `clusterIP`"),
         (true, Some(_)) => ips.invalid(errors, "must be empty when `clusterIP` is not specified"),
         _ => {}
     }
@@ -176,7 +178,7 @@ fn cluster_ips(service: &At<'_>, errors: &mut Errors) {
     }
     let policies = ["PreferDualStack", "RequireDualStack", "SingleStack"];
     spec.get("ipFamilyPolicy").one_of_if_set(errors, &policies);
-    let before = errors.len();
+    let error_count = errors.len();
     for (index, ip) in ips.items().iter().enumerate() {
         if index == 0 && ip.str() == "None" {
             if ips.len() > 1 {
@@ -186,15 +188,15 @@ fn cluster_ips(service: &At<'_>, errors: &mut Errors) {
             ip.invalid_all(errors, ip_legacy(ip.str()));
         }
     }
-    let bad = errors.len() > before;
+    let has_errors = errors.len() > error_count;
     if ips.len() > 2 {
         ips.invalid(errors, "may only hold up to 2 values");
     }
-    if bad {
+    if has_errors {
         return;
     }
-    let sixes = ips.strings().iter().filter(|ip| is_six(ip)).count();
-    if ips.len() > 1 && (sixes == 0 || sixes == ips.len()) {
+    let ipv6_count = ips.strings().iter().filter(|ip| is_ipv6(ip)).count();
+    if ips.len() > 1 && (ipv6_count == 0 || ipv6_count == ips.len()) {
         ips.invalid(errors, "may specify no more than one IP for each IP family");
     }
     if is_headless(service) {
@@ -202,7 +204,7 @@ fn cluster_ips(service: &At<'_>, errors: &mut Errors) {
     }
     let families = spec.get("ipFamilies").strings();
     for (index, (ip, family)) in ips.items().iter().zip(families).enumerate() {
-        if (family == "IPv4" && is_six(ip.str())) || (family == "IPv6" && !is_six(ip.str())) {
+        if (family == "IPv4" && is_ipv6(ip.str())) || (family == "IPv6" && !is_ipv6(ip.str())) {
             ip.invalid(errors, format!("expected an {family} value as indicated by `ipFamilies[{index}]`"));
         }
     }
@@ -211,25 +213,25 @@ fn cluster_ips(service: &At<'_>, errors: &mut Errors) {
 const BALANCER_ONLY: &str = "may only be used when `type` is 'LoadBalancer'";
 const RANGES: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
 
-fn load_balancer(service: &At<'_>, errors: &mut Errors) {
+fn load_balancer(service: &Cursor<'_>, errors: &mut Errors) {
     let spec = service.get("spec");
-    let is_balancer = kind(service) == "LoadBalancer";
-    let ranges = spec.get("LoadBalancerSourceRanges").with(spec.get("loadBalancerSourceRanges").value());
-    let annotation = service.dig("metadata.annotations").key(RANGES);
+    let is_balancer = service_type(service) == "LoadBalancer";
+    let ranges = spec.get("LoadBalancerSourceRanges").with_value(spec.get("loadBalancerSourceRanges").value());
+    let annotation = service.get_path("metadata.annotations").key(RANGES);
     if !ranges.is_empty() {
         if !is_balancer {
             ranges.forbidden(errors, BALANCER_ONLY);
         }
         for range in ranges.items() {
-            let text = range.str().trim();
-            cidr_legacy(text).into_iter().for_each(|detail| range.invalid_as(errors, text, detail));
+            let cidr = range.str().trim();
+            cidr_legacy(cidr).into_iter().for_each(|detail| range.invalid_as(errors, cidr, detail));
         }
     } else if annotation.exists() {
         if !is_balancer {
             annotation.forbidden(errors, BALANCER_ONLY);
         }
-        for text in annotation.str().split(',').map(str::trim).filter(|_| !annotation.str().trim().is_empty()) {
-            cidr_legacy(text).into_iter().for_each(|detail| annotation.invalid_as(errors, text, detail));
+        for cidr in annotation.str().split(',').map(str::trim).filter(|_| !annotation.str().trim().is_empty()) {
+            cidr_legacy(cidr).into_iter().for_each(|detail| annotation.invalid_as(errors, cidr, detail));
         }
     }
     let allocate = spec.get("allocateLoadBalancerNodePorts");
@@ -249,13 +251,13 @@ fn load_balancer(service: &At<'_>, errors: &mut Errors) {
     }
 }
 
-fn needs_health_check(service: &At<'_>) -> bool {
-    kind(service) == "LoadBalancer" && service.dig("spec.externalTrafficPolicy").str() == "Local"
+fn needs_health_check(service: &Cursor<'_>) -> bool {
+    service_type(service) == "LoadBalancer" && service.get_path("spec.externalTrafficPolicy").str() == "Local"
 }
 
-fn traffic(service: &At<'_>, errors: &mut Errors) {
+fn traffic(service: &Cursor<'_>, errors: &mut Errors) {
     let spec = service.get("spec");
-    let kind = kind(service);
+    let kind = service_type(service);
     let external =
         matches!(kind, "NodePort" | "LoadBalancer") || (kind == "ClusterIP" && !spec.get("externalIPs").is_empty());
     let policy = spec.get("externalTrafficPolicy");
@@ -270,8 +272,8 @@ fn traffic(service: &At<'_>, errors: &mut Errors) {
             health.invalid_all(errors, port_number(health.int()));
         }
     } else if health.int() != 0 {
-        let text = "may only be set when `type` is 'LoadBalancer' and `externalTrafficPolicy` is 'Local'";
-        health.invalid(errors, text);
+        let message = "may only be set when `type` is 'LoadBalancer' and `externalTrafficPolicy` is 'Local'";
+        health.invalid(errors, message);
     }
     let internal = spec.get("internalTrafficPolicy");
     if !internal.exists() && matches!(kind, "NodePort" | "LoadBalancer" | "ClusterIP") {
@@ -283,80 +285,83 @@ fn traffic(service: &At<'_>, errors: &mut Errors) {
 }
 
 /// Validates an update. Errors about immutable fields come first.
-pub fn update(new: &At<'_>, old: &At<'_>, errors: &mut Errors) {
-    if kind(new) != "ExternalName" && kind(old) != "ExternalName" {
-        let (now, before) = (is_headless(new), is_headless(old));
-        if !(now && before) {
-            kept(new, old, "clusterIPs", "clusterIP", errors);
+pub fn update(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
+    if service_type(new) != "ExternalName" && service_type(old) != "ExternalName" {
+        let (headless, was_headless) = (is_headless(new), is_headless(old));
+        if !(headless && was_headless) {
+            primary_immutable(new, old, "clusterIPs", "clusterIP", errors);
         }
-        if !now && !before {
-            kept(new, old, "ipFamilies", "ipFamily", errors);
+        if !headless && !was_headless {
+            primary_immutable(new, old, "ipFamilies", "ipFamily", errors);
         }
     }
-    let (class, before) = (new.dig("spec.loadBalancerClass"), old.dig("spec.loadBalancerClass"));
-    if kind(new) == "LoadBalancer" && kind(old) == "LoadBalancer" && !same(class.value(), before.value()) {
+    let (class, old_class) = (new.get_path("spec.loadBalancerClass"), old.get_path("spec.loadBalancerClass"));
+    if service_type(new) == "LoadBalancer"
+        && service_type(old) == "LoadBalancer"
+        && !semantic_eq(class.value(), old_class.value())
+    {
         class.invalid_as(errors, class.value().clone(), "may not change once set");
     }
-    let (port, before) = (new.dig("spec.healthCheckNodePort"), old.dig("spec.healthCheckNodePort"));
-    if needs_health_check(new) && needs_health_check(old) && port.int() != before.int() {
+    let (port, old_port) = (new.get_path("spec.healthCheckNodePort"), old.get_path("spec.healthCheckNodePort"));
+    if needs_health_check(new) && needs_health_check(old) && port.int() != old_port.int() {
         port.forbidden(errors, IMMUTABLE);
     }
     service(new, errors);
-    keep_old_forms(errors, &networks(new, old));
+    allow_existing_addresses(errors, &existing_addresses(new, old));
 }
 
 /// Returns the IP addresses and CIDRs of the old object.
-fn networks<'v>(new: &At<'v>, old: &At<'v>) -> Vec<&'v str> {
+fn existing_addresses<'v>(new: &Cursor<'v>, old: &Cursor<'v>) -> Vec<&'v str> {
     let lists = ["clusterIPs", "externalIPs", "loadBalancerSourceRanges"].map(|list| old.get("spec").get(list));
-    let annotation = |service: &At<'v>| service.dig("metadata.annotations").text(RANGES);
+    let annotation = |service: &Cursor<'v>| service.get_path("metadata.annotations").str_field(RANGES);
     let ranges = Some(annotation(old)).filter(|ranges| *ranges == annotation(new)).unwrap_or_default();
-    lists.iter().flat_map(At::strings).chain(ranges.split(',')).map(str::trim).collect()
+    lists.iter().flat_map(Cursor::strings).chain(ranges.split(',')).map(str::trim).collect()
 }
 
 /// The primary value is immutable; the secondary one may be added or removed.
-fn kept(new: &At<'_>, old: &At<'_>, field: &'static str, one: &str, errors: &mut Errors) {
+fn primary_immutable(new: &Cursor<'_>, old: &Cursor<'_>, field: &'static str, singular: &str, errors: &mut Errors) {
     let spec = new.get("spec");
-    let (now, before) = (spec.get(field), old.get("spec").get(field));
-    let (values, old_values) = (now.strings(), before.strings());
-    let first = now.index(0);
-    let shown = || now.value().clone();
+    let (new_list, old_list) = (spec.get(field), old.get("spec").get(field));
+    let (values, old_values) = (new_list.strings(), old_list.strings());
+    let first = new_list.index(0);
+    let reported = || new_list.value().clone();
     if old_values.len() == values.len() {
         for (index, _) in old_values.iter().zip(&values).enumerate().filter(|(_, (a, b))| a != b) {
-            now.index(if field == "clusterIPs" { index } else { 0 }).invalid_as(
+            new_list.index(if field == "clusterIPs" { index } else { 0 }).invalid_as(
                 errors,
-                shown(),
+                reported(),
                 "may not change once set",
             );
         }
         return;
     }
     if values.is_empty() {
-        first.invalid_as(errors, Value::Array(Vec::new()), format!("primary {one} can not be unset"));
+        first.invalid_as(errors, Value::Array(Vec::new()), format!("primary {singular} can not be unset"));
     }
-    if let (Some(was), Some(is)) = (old_values.first(), values.first())
-        && was != is
+    if let (Some(old_first), Some(new_first)) = (old_values.first(), values.first())
+        && old_first != new_first
     {
-        first.invalid_as(errors, shown(), "may not change once set");
+        first.invalid_as(errors, reported(), "may not change once set");
     }
     let policy = spec.get("ipFamilyPolicy");
     if old_values.len() > values.len() && values.len() == 1 && policy.str() != "SingleStack" {
-        let text = format!("must be set to 'SingleStack' when releasing the secondary {one}");
-        policy.invalid_as(errors, policy.value().clone(), text);
+        let message = format!("must be set to 'SingleStack' when releasing the secondary {singular}");
+        policy.invalid_as(errors, policy.value().clone(), message);
     }
 }
 
 /// Returns the load balancer ingress IPs of the old object.
-pub(crate) fn ingress_ips<'v>(old: &At<'v>) -> Vec<&'v str> {
-    old.dig("status.loadBalancer.ingress").items().iter().map(|one| one.text("ip")).collect()
+pub(crate) fn ingress_ips<'v>(old: &Cursor<'v>) -> Vec<&'v str> {
+    old.get_path("status.loadBalancer.ingress").items().iter().map(|item| item.str_field("ip")).collect()
 }
 
-pub fn status(new: &At<'_>, old: &At<'_>, errors: &mut Errors) {
-    let ingress = new.dig("status.loadBalancer.ingress");
-    if kind(new) != "LoadBalancer" && !ingress.is_empty() {
+pub fn status(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
+    let ingress = new.get_path("status.loadBalancer.ingress");
+    if service_type(new) != "LoadBalancer" && !ingress.is_empty() {
         return ingress.forbidden(errors, "may only be used when `spec.type` is 'LoadBalancer'");
     }
-    for one in ingress.items() {
-        let (ip, mode, host) = (one.get("ip"), one.get("ipMode"), one.get("hostname"));
+    for item in ingress.items() {
+        let (ip, mode, host) = (item.get("ip"), item.get("ipMode"), item.get("hostname"));
         if !ip.is_empty() {
             ip.invalid_all(errors, ip_legacy(ip.str()));
         }
@@ -373,5 +378,5 @@ pub fn status(new: &At<'_>, old: &At<'_>, errors: &mut Errors) {
             }
         }
     }
-    keep_old_forms(errors, &ingress_ips(old));
+    allow_existing_addresses(errors, &ingress_ips(old));
 }

@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use coracle_api_meta::{FieldError, FieldPath, names};
 
-use crate::at::{At, Errors, IMMUTABLE, NON_NEGATIVE};
-use crate::edit::remove;
+use crate::cursor::{Cursor, Errors, IMMUTABLE, NON_NEGATIVE};
+use crate::edit::remove_field;
+use crate::equality::{quantity, semantic_eq};
 use crate::meta::{label_name, label_selector};
-use crate::same::{quantity, same};
 
 const DRIVER_BYTES_MAX: usize = 63;
 const PARAMETERS_MAX: usize = 512;
@@ -17,7 +17,7 @@ const MESSAGE_BYTES_MAX: usize = 1024;
 const NODE_ID_BYTES_MAX: usize = 256;
 
 /// Validates a CSI driver name, ignoring case.
-pub(crate) fn driver_name(name: &At<'_>, errors: &mut Errors) {
+pub(crate) fn driver_name(name: &Cursor<'_>, errors: &mut Errors) {
     if name.is_empty() {
         return name.required(errors, "");
     }
@@ -27,15 +27,15 @@ pub(crate) fn driver_name(name: &At<'_>, errors: &mut Errors) {
     name.invalid_all(errors, names::is_dns1123_subdomain(&name.str().to_lowercase()));
 }
 
-fn provisioner(name: &At<'_>, errors: &mut Errors) {
+fn provisioner(name: &Cursor<'_>, errors: &mut Errors) {
     if name.is_empty() {
         return name.required(errors, "");
     }
     let lower = name.str().to_lowercase();
-    names::is_qualified_name(&lower).into_iter().for_each(|text| name.invalid_as(errors, lower.as_str(), text));
+    names::is_qualified_name(&lower).into_iter().for_each(|message| name.invalid_as(errors, lower.as_str(), message));
 }
 
-fn parameters(parameters: &At<'_>, errors: &mut Errors) {
+fn parameters(parameters: &Cursor<'_>, errors: &mut Errors) {
     if parameters.len() > PARAMETERS_MAX {
         return parameters.too_long(errors, PARAMETERS_MAX);
     }
@@ -51,7 +51,7 @@ fn parameters(parameters: &At<'_>, errors: &mut Errors) {
     }
 }
 
-pub fn storage_class(class: &At<'_>, errors: &mut Errors) {
+pub fn storage_class(class: &Cursor<'_>, errors: &mut Errors) {
     provisioner(&class.get("provisioner"), errors);
     parameters(&class.get("parameters"), errors);
     let policy = class.get("reclaimPolicy");
@@ -68,17 +68,17 @@ pub fn storage_class(class: &At<'_>, errors: &mut Errors) {
     for term in class.get("allowedTopologies").items() {
         topology_term(&term, errors);
         let expressions = term.get("matchLabelExpressions");
-        let values = |one: &At<'_>| one.get("values").strings().into_iter().map(str::to_owned).collect();
-        let own: BTreeMap<String, BTreeSet<String>> =
-            expressions.items().iter().map(|one| (one.text("key").to_owned(), values(one))).collect();
+        let values = |item: &Cursor<'_>| item.get("values").strings().into_iter().map(str::to_owned).collect();
+        let requirements: BTreeMap<String, BTreeSet<String>> =
+            expressions.items().iter().map(|item| (item.str_field("key").to_owned(), values(item))).collect();
         // Upstream reports an empty term as a duplicate.
-        if own.is_empty() || !seen.insert(own) {
+        if requirements.is_empty() || !seen.insert(requirements) {
             expressions.duplicate_as(errors, "");
         }
     }
 }
 
-fn topology_term(term: &At<'_>, errors: &mut Errors) {
+fn topology_term(term: &Cursor<'_>, errors: &mut Errors) {
     let mut keys = BTreeSet::new();
     for expression in term.get("matchLabelExpressions").items() {
         let (key, values) = (expression.get("key"), expression.get("values"));
@@ -98,21 +98,21 @@ fn topology_term(term: &At<'_>, errors: &mut Errors) {
     }
 }
 
-pub fn storage_class_update(new: &At<'_>, old: &At<'_>, errors: &mut Errors) {
+pub fn storage_class_update(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
     for field in ["parameters", "provisioner", "reclaimPolicy", "volumeBindingMode"] {
         new.get(field).immutable(errors, &old.get(field));
     }
 }
 
-pub fn volume_attachment(attachment: &At<'_>, errors: &mut Errors) {
-    const ONE: &str = "must specify exactly one of inlineVolumeSpec and persistentVolumeName";
+pub fn volume_attachment(attachment: &Cursor<'_>, errors: &mut Errors) {
+    const EXACTLY_ONE: &str = "must specify exactly one of inlineVolumeSpec and persistentVolumeName";
     let spec = attachment.get("spec");
     driver_name(&spec.get("attacher"), errors);
     let source = spec.get("source");
     let (inline, name) = (source.get("inlineVolumeSpec"), source.get("persistentVolumeName"));
     match (inline.exists(), name.exists()) {
-        (false, false) => source.required(errors, ONE),
-        (true, true) => source.forbidden(errors, ONE),
+        (false, false) => source.required(errors, EXACTLY_ONE),
+        (true, true) => source.forbidden(errors, EXACTLY_ONE),
         (true, false) => super::volumes::inline_volume(&inline, errors),
         (false, true) if name.is_empty() => name.required(errors, "must specify non empty persistentVolumeName"),
         (false, true) => {}
@@ -126,39 +126,39 @@ pub fn volume_attachment(attachment: &At<'_>, errors: &mut Errors) {
         metadata.too_long(errors, METADATA_BYTES_MAX);
     }
     for failure in ["attachError", "detachError"].map(|field| status.get(field)) {
-        if failure.text("message").len() > MESSAGE_BYTES_MAX {
+        if failure.str_field("message").len() > MESSAGE_BYTES_MAX {
             failure.get("message").too_long(errors, METADATA_BYTES_MAX);
         }
-        if failure.number("errorCode") < 0 {
+        if failure.int_field("errorCode") < 0 {
             failure.get("errorCode").invalid(errors, "must be between 0 and 2147483647, inclusive");
         }
     }
     if name.exists() {
         let path = FieldPath::new("spec.source.persistentVolumeName");
-        for text in names::is_dns1123_subdomain(name.str()) {
-            errors.push(FieldError::invalid(&path, name.str(), text));
+        for message in names::is_dns1123_subdomain(name.str()) {
+            errors.push(FieldError::invalid(&path, name.str(), message));
         }
     }
 }
 
-pub fn volume_attachment_status(new: &At<'_>, _: &At<'_>, errors: &mut Errors) {
+pub fn volume_attachment_status(new: &Cursor<'_>, _: &Cursor<'_>, errors: &mut Errors) {
     volume_attachment(new, errors);
 }
 
 /// Update validation for kinds with an immutable spec.
-pub fn spec_immutable(new: &At<'_>, old: &At<'_>, errors: &mut Errors) {
+pub fn spec_immutable(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
     new.get("spec").immutable(errors, &old.get("spec"));
 }
 
-pub fn csi_driver(driver: &At<'_>, errors: &mut Errors) {
+pub fn csi_driver(driver: &Cursor<'_>, errors: &mut Errors) {
     let spec = driver.get("spec");
-    for (field, shown) in [
+    for (field, reported) in [
         ("attachRequired", "attachedRequired"),
         ("podInfoOnMount", "podInfoOnMount"),
         ("storageCapacity", "storageCapacity"),
     ] {
         if !spec.has(field) {
-            spec.get(shown).required(errors, "");
+            spec.get(reported).required(errors, "");
         }
     }
     spec.get("fsGroupPolicy").one_of_if_set(errors, &["File", "None", "ReadWriteOnceWithFSType"]);
@@ -180,7 +180,7 @@ pub fn csi_driver(driver: &At<'_>, errors: &mut Errors) {
     }
 }
 
-fn token_requests(requests: &At<'_>, errors: &mut Errors) {
+fn token_requests(requests: &Cursor<'_>, errors: &mut Errors) {
     let mut seen = BTreeSet::new();
     for request in requests.items() {
         let (audience, seconds) = (request.get("audience"), request.get("expirationSeconds"));
@@ -197,16 +197,16 @@ fn token_requests(requests: &At<'_>, errors: &mut Errors) {
     }
 }
 
-pub fn csi_driver_update(new: &At<'_>, old: &At<'_>, errors: &mut Errors) {
-    let (spec, before) = (new.get("spec"), old.get("spec"));
-    let attach = spec.get("attachedRequired").with(spec.get("attachRequired").value());
-    attach.immutable(errors, &before.get("attachRequired"));
-    spec.get("volumeLifecycleModes").immutable(errors, &before.get("volumeLifecycleModes"));
+pub fn csi_driver_update(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
+    let (spec, old_spec) = (new.get("spec"), old.get("spec"));
+    let attach = spec.get("attachedRequired").with_value(spec.get("attachRequired").value());
+    attach.immutable(errors, &old_spec.get("attachRequired"));
+    spec.get("volumeLifecycleModes").immutable(errors, &old_spec.get("volumeLifecycleModes"));
 }
 
-pub fn csi_node(node: &At<'_>, errors: &mut Errors) {
+pub fn csi_node(node: &Cursor<'_>, errors: &mut Errors) {
     let mut seen = BTreeSet::new();
-    for driver in node.dig("spec.drivers").items() {
+    for driver in node.get_path("spec.drivers").items() {
         driver_name(&driver.get("name"), errors);
         let id = driver.get("nodeID");
         if id.is_empty() {
@@ -215,8 +215,8 @@ pub fn csi_node(node: &At<'_>, errors: &mut Errors) {
         if id.len() > NODE_ID_BYTES_MAX {
             id.invalid(errors, format!("must be {NODE_ID_BYTES_MAX} characters or less"));
         }
-        driver.dig("allocatable.count").non_negative(errors);
-        if !seen.insert(driver.text("name")) {
+        driver.get_path("allocatable.count").non_negative(errors);
+        if !seen.insert(driver.str_field("name")) {
             driver.get("name").duplicate(errors);
         }
         let mut keys = BTreeSet::new();
@@ -228,27 +228,28 @@ pub fn csi_node(node: &At<'_>, errors: &mut Errors) {
             if !keys.insert(key) {
                 driver.duplicate_as(errors, key);
             }
-            names::is_qualified_name(key).into_iter().for_each(|text| driver.invalid_as(errors, key, text));
+            names::is_qualified_name(key).into_iter().for_each(|message| driver.invalid_as(errors, key, message));
         }
     }
 }
 
 /// Only `allocatable` may change in an existing driver entry.
-pub fn csi_node_update(new: &At<'_>, old: &At<'_>, errors: &mut Errors) {
-    let (drivers, known) = (new.dig("spec.drivers"), old.dig("spec.drivers").items());
-    let known: BTreeMap<&str, &At<'_>> = known.iter().map(|driver| (driver.text("name"), driver)).collect();
+pub fn csi_node_update(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
+    let (drivers, old_drivers) = (new.get_path("spec.drivers"), old.get_path("spec.drivers").items());
+    let old_drivers: BTreeMap<&str, &Cursor<'_>> =
+        old_drivers.iter().map(|driver| (driver.str_field("name"), driver)).collect();
     for driver in drivers.items() {
-        let Some(before) = known.get(driver.text("name")) else { continue };
-        let (mut now, mut then) = (driver.value().clone(), before.value().clone());
-        remove(&mut now, "allocatable");
-        remove(&mut then, "allocatable");
-        if !same(&now, &then) {
-            drivers.invalid_as(errors, now, IMMUTABLE);
+        let Some(old_driver) = old_drivers.get(driver.str_field("name")) else { continue };
+        let (mut new_value, mut old_value) = (driver.value().clone(), old_driver.value().clone());
+        remove_field(&mut new_value, "allocatable");
+        remove_field(&mut old_value, "allocatable");
+        if !semantic_eq(&new_value, &old_value) {
+            drivers.invalid_as(errors, new_value, IMMUTABLE);
         }
     }
 }
 
-pub fn storage_capacity(capacity: &At<'_>, errors: &mut Errors) {
+pub fn storage_capacity(capacity: &Cursor<'_>, errors: &mut Errors) {
     label_selector(&capacity.get("nodeTopology"), errors);
     let class = capacity.get("storageClassName");
     class.invalid_all(errors, names::is_dns1123_subdomain(class.str()));
@@ -258,13 +259,13 @@ pub fn storage_capacity(capacity: &At<'_>, errors: &mut Errors) {
     }
 }
 
-pub fn storage_capacity_update(new: &At<'_>, old: &At<'_>, errors: &mut Errors) {
+pub fn storage_capacity_update(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
     for field in ["nodeTopology", "storageClassName"] {
         new.get(field).immutable(errors, &old.get(field));
     }
 }
 
-pub fn attributes_class(class: &At<'_>, errors: &mut Errors) {
+pub fn attributes_class(class: &Cursor<'_>, errors: &mut Errors) {
     provisioner(&class.get("driverName"), errors);
     let all = class.get("parameters");
     parameters(&all, errors);
@@ -273,9 +274,9 @@ pub fn attributes_class(class: &At<'_>, errors: &mut Errors) {
     }
 }
 
-pub fn attributes_class_update(new: &At<'_>, old: &At<'_>, errors: &mut Errors) {
+pub fn attributes_class_update(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
     for field in ["driverName", "parameters"] {
-        if !same(new.get(field).value(), old.get(field).value()) {
+        if !semantic_eq(new.get(field).value(), old.get(field).value()) {
             new.get(field).forbidden(errors, format!("updates to {field} are forbidden."));
         }
     }

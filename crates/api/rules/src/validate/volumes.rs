@@ -4,19 +4,19 @@ use coracle_api_meta::{FieldError, FieldPath, Value, names};
 
 use super::pod::volumes::{host_path, no_backsteps, required};
 use super::pod::{requirements, scheduling};
-use crate::at::{At, Errors, IMMUTABLE};
+use crate::cursor::{Cursor, Errors, IMMUTABLE};
 use crate::diff::diff;
-use crate::edit::{copy, make, put};
+use crate::edit::{copy_field, ensure_object, set_field};
+use crate::equality::{quantity, semantic_eq, semantic_eq_quantities};
 use crate::formats::is_absolute;
-use crate::internal::of_type;
-use crate::same::{quantity, same, same_quantities};
+use crate::internal::to_internal;
 
 const MODES: &[&str] = &["ReadOnlyMany", "ReadWriteMany", "ReadWriteOnce", "ReadWriteOncePod"];
 
-fn access_modes(spec: &At<'_>, text: &str, errors: &mut Errors) {
+fn access_modes(spec: &Cursor<'_>, message: &str, errors: &mut Errors) {
     let modes = spec.get("accessModes");
     if modes.is_empty() {
-        modes.required(errors, text);
+        modes.required(errors, message);
     }
     for mode in modes.strings().into_iter().filter(|mode| !MODES.contains(mode)) {
         errors.push(FieldError::not_supported(&modes.path(), mode, MODES));
@@ -28,7 +28,7 @@ fn access_modes(spec: &At<'_>, text: &str, errors: &mut Errors) {
     }
 }
 
-fn positive(at: &At<'_>, errors: &mut Errors) {
+fn positive(at: &Cursor<'_>, errors: &mut Errors) {
     let Some(amount) = quantity(at.value()) else { return };
     if amount.is_zero() || amount.is_negative() {
         at.invalid_as(errors, amount.to_string(), "must be greater than zero");
@@ -36,15 +36,15 @@ fn positive(at: &At<'_>, errors: &mut Errors) {
 }
 
 /// Reports a negative quantity and returns true if it did.
-fn is_negative(at: &At<'_>, errors: &mut Errors) -> bool {
-    let whole = quantity(at.value()).map(|amount| amount.value()).filter(|whole| *whole < 0);
-    if let Some(whole) = whole {
-        at.invalid_as(errors, whole, "must be a valid resource quantity");
+fn is_negative(at: &Cursor<'_>, errors: &mut Errors) -> bool {
+    let units = quantity(at.value()).map(|amount| amount.value()).filter(|units| *units < 0);
+    if let Some(units) = units {
+        at.invalid_as(errors, units, "must be a valid resource quantity");
     }
-    whole.is_some()
+    units.is_some()
 }
 
-fn class_name(at: &At<'_>, errors: &mut Errors) {
+fn class_name(at: &Cursor<'_>, errors: &mut Errors) {
     if !at.is_empty() {
         at.invalid_all(errors, names::is_dns1123_subdomain(at.str()));
     }
@@ -76,7 +76,7 @@ const SOURCES: [&str; 22] = [
     "csi",
 ];
 
-pub fn persistent_volume(volume: &At<'_>, errors: &mut Errors) {
+pub fn persistent_volume(volume: &Cursor<'_>, errors: &mut Errors) {
     let spec = volume.get("spec");
     access_modes(&spec, "", errors);
     let capacity = spec.get("capacity");
@@ -84,8 +84,8 @@ pub fn persistent_volume(volume: &At<'_>, errors: &mut Errors) {
         capacity.required(errors, "");
     }
     if !capacity.has("storage") || capacity.len() > 1 {
-        let shown = if capacity.exists() { capacity.value().clone() } else { Value::Null };
-        errors.push(FieldError::not_supported(&capacity.path(), shown, &["storage"]));
+        let reported = if capacity.exists() { capacity.value().clone() } else { Value::Null };
+        errors.push(FieldError::not_supported(&capacity.path(), reported, &["storage"]));
     }
     for (_, amount) in capacity.sorted_entries() {
         is_negative(&amount, errors);
@@ -103,8 +103,8 @@ pub fn persistent_volume(volume: &At<'_>, errors: &mut Errors) {
             affinity.get("required").required(errors, "must specify required node constraints");
         }
     }
-    sources(&spec, volume.get("metadata").text("name"), errors);
-    let root = spec.dig("hostPath.path").str();
+    sources(&spec, volume.get("metadata").str_field("name"), errors);
+    let root = spec.get_path("hostPath.path").str();
     let is_root = root.starts_with('/') && root.split('/').all(|step| matches!(step, "" | "."));
     if is_root && policy.str() == "Recycle" {
         policy.forbidden(errors, "may not be 'recycle' for a hostPath mount of '/'");
@@ -124,39 +124,39 @@ pub fn persistent_volume(volume: &At<'_>, errors: &mut Errors) {
 }
 
 /// Validates the inline PV spec of a VolumeAttachment, which no PVC can bind.
-pub(crate) fn inline_volume(spec: &At<'_>, errors: &mut Errors) {
-    const HERE: &str = "in the context of inline volumes";
-    let unwanted = format!("may not be specified {HERE}");
+pub(crate) fn inline_volume(spec: &Cursor<'_>, errors: &mut Errors) {
+    const CONTEXT: &str = "in the context of inline volumes";
+    let forbidden = format!("may not be specified {CONTEXT}");
     let get = |field| spec.get(field);
     if spec.has("claimRef") {
-        get("claimRef").forbidden(errors, unwanted.as_str());
+        get("claimRef").forbidden(errors, forbidden.as_str());
     }
     if !get("capacity").is_empty() {
-        get("capacity").forbidden(errors, unwanted.as_str());
+        get("capacity").forbidden(errors, forbidden.as_str());
     }
     if !spec.has("csi") {
-        get("csi").required(errors, format!("has to be specified {HERE}"));
+        get("csi").required(errors, format!("has to be specified {CONTEXT}"));
     }
     access_modes(spec, "", errors);
     let (policy, mode) = (get("persistentVolumeReclaimPolicy"), get("volumeMode"));
     if !matches!(policy.str(), "" | "Retain") {
-        policy.forbidden(errors, format!("may only be Retain {HERE}"));
+        policy.forbidden(errors, format!("may only be Retain {CONTEXT}"));
     }
     if spec.has("nodeAffinity") {
-        get("nodeAffinity").forbidden(errors, unwanted.as_str());
+        get("nodeAffinity").forbidden(errors, forbidden.as_str());
     }
     sources(spec, "", errors);
     if !get("storageClassName").is_empty() {
-        get("storageClassName").forbidden(errors, unwanted.as_str());
+        get("storageClassName").forbidden(errors, forbidden.as_str());
     }
     if mode.exists() && mode.str() != "Filesystem" {
-        mode.forbidden(errors, format!("may not specify volumeMode other than Filesystem {HERE}"));
+        mode.forbidden(errors, format!("may not specify volumeMode other than Filesystem {CONTEXT}"));
     }
 }
 
-fn sources(spec: &At<'_>, name: &str, errors: &mut Errors) {
-    let given: Vec<&&'static str> = SOURCES.iter().filter(|kind| spec.has(kind)).collect();
-    for (index, kind) in given.iter().enumerate() {
+fn sources(spec: &Cursor<'_>, name: &str, errors: &mut Errors) {
+    let present: Vec<&&'static str> = SOURCES.iter().filter(|kind| spec.has(kind)).collect();
+    for (index, kind) in present.iter().enumerate() {
         let source = spec.get(kind);
         // Upstream never reports `flexVolume` as an extra source.
         if index > 0 && **kind != "flexVolume" {
@@ -168,7 +168,7 @@ fn sources(spec: &At<'_>, name: &str, errors: &mut Errors) {
             "hostPath" => host_path(&source, errors),
             "nfs" => {
                 required(&source, &["server", "path"], errors);
-                if !is_absolute(source.text("path")) {
+                if !is_absolute(source.str_field("path")) {
                     source.get("path").invalid(errors, "must be an absolute path");
                 }
             }
@@ -181,12 +181,12 @@ fn sources(spec: &At<'_>, name: &str, errors: &mut Errors) {
             }
             "csi" => csi(&source, errors),
             other => {
-                network_source(other, &source, errors);
-                beyond_pods(other, &source, name, errors);
+                external_source(other, &source, errors);
+                persistent_source(other, &source, name, errors);
             }
         }
     }
-    if given.is_empty() {
+    if present.is_empty() {
         spec.required(errors, "must specify a volume type");
     }
 }
@@ -195,12 +195,12 @@ const PORTAL_BYTES_MAX: usize = 64;
 pub(crate) const LONG_PORTAL: &str = "Total length of <volume name>:<iscsi.targetPortal> must be under 64 characters if iscsi.initiatorName is specified.";
 
 /// Returns true if volume name and portal are too long for the name of the initiator's interface.
-pub(crate) fn has_long_portal(iscsi: &At<'_>, volume: &str) -> bool {
-    iscsi.has("initiatorName") && volume.len() + 1 + iscsi.text("targetPortal").len() > PORTAL_BYTES_MAX
+pub(crate) fn has_long_portal(iscsi: &Cursor<'_>, volume: &str) -> bool {
+    iscsi.has("initiatorName") && volume.len() + 1 + iscsi.str_field("targetPortal").len() > PORTAL_BYTES_MAX
 }
 
 /// Checks that apply to PV sources but not to pod volumes, mostly because a PV has no namespace.
-fn beyond_pods(kind: &str, source: &At<'_>, name: &str, errors: &mut Errors) {
+fn persistent_source(kind: &str, source: &Cursor<'_>, name: &str, errors: &mut Errors) {
     let secret = source.get("secretRef");
     match kind {
         "cinder" | "storageos" if secret.exists() => required(&secret, &["namespace"], errors),
@@ -218,10 +218,10 @@ fn beyond_pods(kind: &str, source: &At<'_>, name: &str, errors: &mut Errors) {
                 required(&secret, &["name"], errors);
             }
             if has_long_portal(source, name) {
-                source.get("targetportal").invalid_as(errors, source.text("targetPortal"), LONG_PORTAL);
+                source.get("targetportal").invalid_as(errors, source.str_field("targetPortal"), LONG_PORTAL);
             }
             // Upstream's message for PVs is shorter than the one for pods.
-            for error in errors.iter_mut().filter(|error| error.detail == NO_INITIATOR) {
+            for error in errors.iter_mut().filter(|error| error.detail == INVALID_INITIATOR) {
                 "must be valid format".clone_into(&mut error.detail);
             }
         }
@@ -229,7 +229,7 @@ fn beyond_pods(kind: &str, source: &At<'_>, name: &str, errors: &mut Errors) {
     }
 }
 
-fn csi(source: &At<'_>, errors: &mut Errors) {
+fn csi(source: &Cursor<'_>, errors: &mut Errors) {
     super::storage::driver_name(&source.get("driver"), errors);
     required(source, &["volumeHandle"], errors);
     for field in
@@ -242,7 +242,7 @@ fn csi(source: &At<'_>, errors: &mut Errors) {
     }
 }
 
-fn secret_reference(secret: &At<'_>, errors: &mut Errors) {
+fn secret_reference(secret: &Cursor<'_>, errors: &mut Errors) {
     for (field, check) in
         [("name", names::is_dns1123_subdomain as fn(&str) -> Vec<String>), ("namespace", names::is_dns1123_label)]
     {
@@ -256,7 +256,7 @@ fn secret_reference(secret: &At<'_>, errors: &mut Errors) {
 }
 
 /// Returns the required fields of an external volume source.
-fn needed(kind: &str) -> &'static [&'static str] {
+fn required_fields(kind: &str) -> &'static [&'static str] {
     match kind {
         "gcePersistentDisk" => &["pdName"],
         "awsElasticBlockStore" | "cinder" | "portworxVolume" => &["volumeID"],
@@ -278,17 +278,17 @@ fn needed(kind: &str) -> &'static [&'static str] {
 
 /// Validates an external volume source. The in-tree drivers were removed or moved to CSI, but the fields are still
 /// validated.
-pub(crate) fn network_source(kind: &str, source: &At<'_>, errors: &mut Errors) {
-    let needed = needed(kind);
+pub(crate) fn external_source(kind: &str, source: &Cursor<'_>, errors: &mut Errors) {
+    let required_fields = required_fields(kind);
     if kind == "quobyte" {
         registry(source, errors);
     }
     if kind == "gcePersistentDisk" {
         // Upstream reports the field's former name.
-        let place = source.parent_field("persistentDisk");
-        required(&place.with(source.value()), needed, errors);
+        let at = source.sibling("persistentDisk");
+        required(&at.with_value(source.value()), required_fields, errors);
     } else {
-        required(source, needed, errors);
+        required(source, required_fields, errors);
     }
     if matches!(kind, "gcePersistentDisk" | "awsElasticBlockStore") {
         partition(kind, source, errors);
@@ -298,14 +298,16 @@ pub(crate) fn network_source(kind: &str, source: &At<'_>, errors: &mut Errors) {
             if !source.get("iqn").is_empty() {
                 initiator(&source.get("iqn"), errors);
             }
-            if !(0..=255).contains(&source.number("lun")) {
-                source.get("lun").invalid_as(errors, source.number("lun"), "must be between 0 and 255, inclusive");
+            if !(0..=255).contains(&source.int_field("lun")) {
+                source.get("lun").invalid_as(errors, source.int_field("lun"), "must be between 0 and 255, inclusive");
             }
-            if (source.flag("chapAuthDiscovery") || source.flag("chapAuthSession")) && !source.has("secretRef") {
+            if (source.bool_field("chapAuthDiscovery") || source.bool_field("chapAuthSession"))
+                && !source.has("secretRef")
+            {
                 source.get("secretRef").required(errors, "");
             }
             if source.has("initiatorName") {
-                initiator(&source.get("initiatorname").with(source.get("initiatorName").value()), errors);
+                initiator(&source.get("initiatorname").with_value(source.get("initiatorName").value()), errors);
             }
         }
         "azureDisk" => azure_disk(source, errors),
@@ -340,7 +342,7 @@ fn is_reserved(option: &str) -> bool {
     namespace.ends_with(".kubernetes.io") || namespace.ends_with(".k8s.io")
 }
 
-fn fibre_channel(source: &At<'_>, errors: &mut Errors) {
+fn fibre_channel(source: &Cursor<'_>, errors: &mut Errors) {
     let (names, ids, lun) = (source.get("targetWWNs"), source.get("wwids"), source.get("lun"));
     if names.is_empty() && ids.is_empty() {
         names.required(errors, "must specify either targetWWNs or wwids, but not both");
@@ -355,71 +357,71 @@ fn fibre_channel(source: &At<'_>, errors: &mut Errors) {
     }
 }
 
-fn partition(kind: &str, source: &At<'_>, errors: &mut Errors) {
-    let number = source.number("partition");
+fn partition(kind: &str, source: &Cursor<'_>, errors: &mut Errors) {
+    let number = source.int_field("partition");
     if !(0..=255).contains(&number) {
-        let place = if kind == "gcePersistentDisk" { source.parent_field("persistentDisk") } else { source.clone() };
+        let at = if kind == "gcePersistentDisk" { source.sibling("persistentDisk") } else { source.clone() };
         // 0 means unset.
-        place.get("partition").invalid_as(errors, number, "must be between 1 and 255, inclusive");
+        at.get("partition").invalid_as(errors, number, "must be between 1 and 255, inclusive");
     }
 }
 
-fn flocker(source: &At<'_>, errors: &mut Errors) {
+fn flocker(source: &Cursor<'_>, errors: &mut Errors) {
     let (name, uuid) = (source.get("datasetName"), source.get("datasetUUID"));
     if name.is_empty() && uuid.is_empty() {
         source.required(errors, "one of datasetName and datasetUUID is required");
     }
     if !name.is_empty() && !uuid.is_empty() {
-        let text = "datasetName and datasetUUID can not be specified simultaneously";
-        source.invalid_as(errors, "resource", text);
+        let message = "datasetName and datasetUUID can not be specified simultaneously";
+        source.invalid_as(errors, "resource", message);
     }
     if name.str().contains('/') {
         name.invalid(errors, "must not contain '/'");
     }
 }
 
-const REGISTRY_TEXT: &str = "must be a host:port pair or multiple pairs separated by commas";
+const REGISTRY_MESSAGE: &str = "must be a host:port pair or multiple pairs separated by commas";
 const TENANT_BYTES_MAX: usize = 64;
 
-fn registry(source: &At<'_>, errors: &mut Errors) {
+fn registry(source: &Cursor<'_>, errors: &mut Errors) {
     let registry = source.get("registry");
     if registry.is_empty() {
-        return registry.required(errors, REGISTRY_TEXT);
+        return registry.required(errors, REGISTRY_MESSAGE);
     }
-    if source.text("tenant").len() > TENANT_BYTES_MAX {
-        let text = "must be a UUID and may not exceed a length of 64 characters";
-        return source.get("tenant").required(errors, text);
+    if source.str_field("tenant").len() > TENANT_BYTES_MAX {
+        let message = "must be a UUID and may not exceed a length of 64 characters";
+        return source.get("tenant").required(errors, message);
     }
     for pair in registry.str().split(',') {
-        let good = match pair.rsplit_once(':') {
+        let valid = match pair.rsplit_once(':') {
             Some((host, _)) => !host.contains(':') || (host.starts_with('[') && host.ends_with(']')),
             None => false,
         };
-        if !good {
-            registry.invalid(errors, REGISTRY_TEXT);
+        if !valid {
+            registry.invalid(errors, REGISTRY_MESSAGE);
         }
     }
 }
 
-const NO_INITIATOR: &str = "must be valid format starting with iqn, eui, or naa";
+const INVALID_INITIATOR: &str = "must be valid format starting with iqn, eui, or naa";
 
 /// Validates an iSCSI name (RFC 3720 and RFC 3980) as leniently as upstream.
-fn initiator(name: &At<'_>, errors: &mut Errors) {
-    let text = name.str();
-    let good = match text.get(..3) {
+fn initiator(name: &Cursor<'_>, errors: &mut Errors) {
+    let value = name.str();
+    let valid = match value.get(..3) {
         Some("iqn") => {
-            crate::formats::regex!(r"iqn\.[0-9]{4}-[0-9]{2}\.[[:alnum:]\-.]+:[^,;*&$|\t\n\f\r ]+$").is_match(text)
+            crate::formats::regex!(r"iqn\.[0-9]{4}-[0-9]{2}\.[[:alnum:]\-.]+:[^,;*&$|\t\n\f\r ]+$").is_match(value)
         }
-        Some("eui") => crate::formats::regex!(r"^eui.[[:alnum:]]{16}$").is_match(text),
-        Some("naa") => crate::formats::regex!(r"^naa.[[:alnum:]]{32}$").is_match(text),
-        _ => return name.invalid(errors, NO_INITIATOR),
+        Some("eui") => crate::formats::regex!(r"^eui.[[:alnum:]]{16}$").is_match(value),
+        Some("naa") => crate::formats::regex!(r"^naa.[[:alnum:]]{32}$").is_match(value),
+        _ => return name.invalid(errors, INVALID_INITIATOR),
     };
-    if !good {
+    if !valid {
         name.invalid(errors, "must be valid format");
     }
 }
 
-fn azure_disk(source: &At<'_>, errors: &mut Errors) {
+fn azure_disk(source: &Cursor<'_>, errors: &mut Errors) {
     source.get("cachingMode").one_of_if_set(errors, &["None", "ReadOnly", "ReadWrite"]);
     let (kind, uri) = (source.get("kind"), source.get("diskURI"));
     if !kind.exists() {
@@ -437,36 +439,36 @@ fn azure_disk(source: &At<'_>, errors: &mut Errors) {
     }
 }
 
-pub fn persistent_volume_update(new: &At<'_>, old: &At<'_>, errors: &mut Errors) {
-    let (spec, before) = (new.get("spec"), old.get("spec"));
-    let part = |spec: &At<'_>| {
+pub fn persistent_volume_update(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
+    let (spec, old_spec) = (new.get("spec"), old.get("spec"));
+    let part = |spec: &Cursor<'_>| {
         let mut only = Value::Object(coracle_json::Map::new());
-        SOURCES.iter().for_each(|kind| copy(&mut only, spec.value(), kind));
+        SOURCES.iter().for_each(|kind| copy_field(&mut only, spec.value(), kind));
         only
     };
-    let (mut now, then) = (part(&spec), part(&before));
+    let (mut new_source, old_source) = (part(&spec), part(&old_spec));
     let secret = "controllerExpandSecretRef";
-    if before.has("csi")
-        && !before.get("csi").has(secret)
-        && let Some(csi) = crate::edit::object(&mut now, "csi")
+    if old_spec.has("csi")
+        && !old_spec.get("csi").has(secret)
+        && let Some(csi) = crate::edit::object_mut(&mut new_source, "csi")
     {
-        crate::edit::remove(csi, secret);
+        crate::edit::remove_field(csi, secret);
     }
-    if !same(&now, &then) {
+    if !semantic_eq(&new_source, &old_source) {
         let path = FieldPath::new("spec").child("persistentvolumesource");
-        let changes = diff(&shown_source(&then), &shown_source(&now));
-        let text = format!("spec.persistentvolumesource is immutable after creation\n{changes}");
-        errors.push(FieldError::forbidden(&path, text));
+        let changes = diff(&internal_source(&old_source), &internal_source(&new_source));
+        let message = format!("spec.persistentvolumesource is immutable after creation\n{changes}");
+        errors.push(FieldError::forbidden(&path, message));
     }
-    root_immutable(&spec, &before, "volumeMode", errors);
-    let (affinity, had) = (spec.get("nodeAffinity"), before.get("nodeAffinity"));
-    if had.exists() && !is_same_affinity(&affinity, &had) {
-        let shown = of_type("core.v1.VolumeNodeAffinity", affinity.value());
-        let text = format!("{IMMUTABLE}, except for updating from beta label to GA");
-        errors.push(FieldError::invalid(&FieldPath::new("nodeAffinity"), shown, text));
+    root_immutable(&spec, &old_spec, "volumeMode", errors);
+    let (affinity, old_affinity) = (spec.get("nodeAffinity"), old_spec.get("nodeAffinity"));
+    if old_affinity.exists() && !is_same_affinity(&affinity, &old_affinity) {
+        let reported = to_internal("core.v1.VolumeNodeAffinity", affinity.value());
+        let message = format!("{IMMUTABLE}, except for updating from beta label to GA");
+        errors.push(FieldError::invalid(&FieldPath::new("nodeAffinity"), reported, message));
     }
     let attributes = spec.get("volumeAttributesClassName");
-    if before.has("volumeAttributesClassName") && !attributes.exists() {
+    if old_spec.has("volumeAttributesClassName") && !attributes.exists() {
         attributes.forbidden(errors, "update from non-nil value to nil is forbidden");
     }
 }
@@ -481,73 +483,75 @@ const RENAMED_LABELS: [(&str, &str); 5] = [
 ];
 
 /// Returns true if the affinities are equal, allowing beta labels to change to their GA names.
-fn is_same_affinity(new: &At<'_>, old: &At<'_>) -> bool {
-    let (now, then) = (new.dig("required.nodeSelectorTerms").items(), old.dig("required.nodeSelectorTerms").items());
-    now.len() == then.len()
-        && now.iter().zip(&then).all(|(now, then)| {
+fn is_same_affinity(new: &Cursor<'_>, old: &Cursor<'_>) -> bool {
+    let (new, old) =
+        (new.get_path("required.nodeSelectorTerms").items(), old.get_path("required.nodeSelectorTerms").items());
+    new.len() == old.len()
+        && new.iter().zip(&old).all(|(new, old)| {
             ["matchExpressions", "matchFields"].into_iter().all(|list| {
-                let (now, then) = (now.get(list).items(), then.get(list).items());
-                now.len() == then.len() && now.iter().zip(&then).all(|(now, then)| is_same_requirement(now, then))
+                let (new, old) = (new.get(list).items(), old.get(list).items());
+                new.len() == old.len() && new.iter().zip(&old).all(|(new, old)| is_same_requirement(new, old))
             })
         })
 }
 
-fn is_same_requirement(new: &At<'_>, old: &At<'_>) -> bool {
-    let (now, then) = (new.text("key"), old.text("key"));
-    (now == then || RENAMED_LABELS.contains(&(then, now)))
-        && new.text("operator") == old.text("operator")
+fn is_same_requirement(new: &Cursor<'_>, old: &Cursor<'_>) -> bool {
+    let (new_key, old_key) = (new.str_field("key"), old.str_field("key"));
+    (new_key == old_key || RENAMED_LABELS.contains(&(old_key, new_key)))
+        && new.str_field("operator") == old.str_field("operator")
         && new.get("values").strings() == old.get("values").strings()
 }
 
 /// Returns only the source fields of a PV spec, in internal form.
-fn shown_source(spec: &Value) -> Value {
-    let mut shown = of_type("core.v1.PersistentVolumeSpec", spec);
-    if let Some(fields) = shown.as_object_mut() {
+fn internal_source(spec: &Value) -> Value {
+    let mut internal = to_internal("core.v1.PersistentVolumeSpec", spec);
+    if let Some(fields) = internal.as_object_mut() {
         let is_source = |field: &str| SOURCES.iter().any(|kind| kind.eq_ignore_ascii_case(field));
         fields.retain(|field, _| is_source(field));
     }
-    shown
+    internal
 }
 
 /// Checks that a spec field is unchanged. Upstream omits `spec` from the reported path.
-fn root_immutable(new: &At<'_>, old: &At<'_>, field: &str, errors: &mut Errors) {
-    let part = |spec: &At<'_>| spec.value().get(field).cloned().unwrap_or_default();
-    if !same(&part(new), &part(old)) {
+fn root_immutable(new: &Cursor<'_>, old: &Cursor<'_>, field: &str, errors: &mut Errors) {
+    let part = |spec: &Cursor<'_>| spec.value().get(field).cloned().unwrap_or_default();
+    if !semantic_eq(&part(new), &part(old)) {
         errors.push(FieldError::invalid(&FieldPath::new(field), part(new), IMMUTABLE));
     }
 }
 
 // PVCs.
 
-pub fn claim(claim: &At<'_>, errors: &mut Errors) {
+pub fn claim(claim: &Cursor<'_>, errors: &mut Errors) {
     claim_spec(&claim.get("spec"), errors);
 }
 
-pub(crate) fn claim_spec(spec: &At<'_>, errors: &mut Errors) {
-    access_modes_of_claim(spec, errors);
-    let storage = spec.dig("resources.requests.storage");
+pub(crate) fn claim_spec(spec: &Cursor<'_>, errors: &mut Errors) {
+    claim_access_modes(spec, errors);
+    let storage = spec.get_path("resources.requests.storage");
     // Upstream reports the path `resources[storage]`.
-    let place = spec.get("resources").key("storage").with(storage.value());
+    let at = spec.get("resources").key("storage").with_value(storage.value());
     if !storage.exists() {
-        place.required(errors, "");
+        at.required(errors, "");
     } else {
-        positive(&place, errors);
+        positive(&at, errors);
     }
     class_name(&spec.get("storageClassName"), errors);
     spec.get("volumeMode").one_of_if_set(errors, &["Block", "Filesystem"]);
     let (source, reference) = (spec.get("dataSource"), spec.get("dataSourceRef"));
-    for one in [&source, &reference].into_iter().filter(|one| one.exists()) {
-        data_source(one, errors);
+    for item in [&source, &reference].into_iter().filter(|item| item.exists()) {
+        data_source(item, errors);
     }
     let namespace = reference.get("namespace");
     if !namespace.is_empty() {
         namespace.invalid_all(errors, names::is_dns1123_label(namespace.str()));
         if source.exists() {
-            let shown = source.path().to_string();
-            spec.invalid_as(errors, shown, "may not be specified when dataSourceRef.namespace is specified");
+            let reported = source.path().to_string();
+            spec.invalid_as(errors, reported, "may not be specified when dataSourceRef.namespace is specified");
         }
     } else if source.exists() && reference.exists() {
-        let equal = ["apiGroup", "kind", "name"].iter().all(|field| source.text(field) == reference.text(field));
+        let equal =
+            ["apiGroup", "kind", "name"].iter().all(|field| source.str_field(field) == reference.str_field(field));
         if !equal {
             spec.invalid_as(errors, source.path().to_string(), "must match dataSourceRef");
         }
@@ -555,7 +559,7 @@ pub(crate) fn claim_spec(spec: &At<'_>, errors: &mut Errors) {
     class_name(&spec.get("volumeAttributesClassName"), errors);
 }
 
-fn access_modes_of_claim(spec: &At<'_>, errors: &mut Errors) {
+fn claim_access_modes(spec: &Cursor<'_>, errors: &mut Errors) {
     let selector = spec.get("selector");
     let mut found = Errors::new();
     access_modes(spec, "at least 1 access mode is required", &mut found);
@@ -567,9 +571,9 @@ fn access_modes_of_claim(spec: &At<'_>, errors: &mut Errors) {
     errors.append(&mut found);
 }
 
-fn data_source(source: &At<'_>, errors: &mut Errors) {
+fn data_source(source: &Cursor<'_>, errors: &mut Errors) {
     required(source, &["name", "kind"], errors);
-    let (group, kind) = (source.get("apiGroup"), source.text("kind"));
+    let (group, kind) = (source.get("apiGroup"), source.str_field("kind"));
     if group.is_empty() {
         if kind != "PersistentVolumeClaim" {
             source.invalid_as(errors, kind, "must be 'PersistentVolumeClaim' when referencing the default apiGroup");
@@ -581,47 +585,49 @@ fn data_source(source: &At<'_>, errors: &mut Errors) {
 
 const BETA_CLASS: &str = "volume.beta.kubernetes.io/storage-class";
 
-pub fn claim_update(new: &At<'_>, old: &At<'_>, errors: &mut Errors) {
-    let (spec, before) = (new.get("spec"), old.get("spec"));
-    let (mut now, mut then) = (spec.value().clone(), before.value().clone());
-    if before.text("volumeName").is_empty() {
-        copy(&mut then, &now.clone(), "volumeName");
+pub fn claim_update(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
+    let (spec, old_spec) = (new.get("spec"), old.get("spec"));
+    let (mut new_copy, mut old_copy) = (spec.value().clone(), old_spec.value().clone());
+    if old_spec.str_field("volumeName").is_empty() {
+        copy_field(&mut old_copy, &new_copy.clone(), "volumeName");
     }
-    class_upgrade(new, old, &mut now, errors);
-    let bound = new.dig("status.phase").str() == "Bound";
+    class_upgrade(new, old, &mut new_copy, errors);
+    let bound = new.get_path("status.phase").str() == "Bound";
     if bound {
-        if let Some(requests) =
-            make(&mut now, "resources").and_then(|own| own.get_mut("requests")).filter(|one| one.is_object())
+        if let Some(requests) = ensure_object(&mut new_copy, "resources")
+            .and_then(|resources| resources.get_mut("requests"))
+            .filter(|item| item.is_object())
         {
-            let storage = before.dig("resources.requests.storage").value().clone();
-            put(requests, "storage", storage);
+            let storage = old_spec.get_path("resources.requests.storage").value().clone();
+            set_field(requests, "storage", storage);
         }
-        copy(&mut now, before.value(), "volumeAttributesClassName");
+        copy_field(&mut new_copy, old_spec.value(), "volumeAttributesClassName");
     }
-    if !is_same_claim(&now, &then) {
-        let text =
+    if !is_same_claim(&new_copy, &old_copy) {
+        let message =
             "spec is immutable after creation except resources.requests and volumeAttributesClassName for bound claims";
-        let shown = |spec: &Value| of_type("core.v1.PersistentVolumeClaimSpec", spec);
-        spec.forbidden(errors, format!("{text}\n{}", diff(&shown(&then), &shown(&now))));
+        let internal_form = |spec: &Value| to_internal("core.v1.PersistentVolumeClaimSpec", spec);
+        spec.forbidden(errors, format!("{message}\n{}", diff(&internal_form(&old_copy), &internal_form(&new_copy))));
     }
-    let size = |at: At<'_>| quantity(at.value());
-    let (asked, had) = (size(spec.dig("resources.requests.storage")), size(before.dig("resources.requests.storage")));
-    if let Some((asked, _)) = asked.zip(had).filter(|(asked, had)| asked < had) {
-        let real = size(old.dig("status.capacity.storage"));
-        if real.is_none_or(|real| asked <= real) && real.is_some() {
-            spec.dig("resources.requests.storage").forbidden(errors, "field can not be less than status.capacity");
+    let size = |at: Cursor<'_>| quantity(at.value());
+    let (requested, old_size) =
+        (size(spec.get_path("resources.requests.storage")), size(old_spec.get_path("resources.requests.storage")));
+    if let Some((requested, _)) = requested.zip(old_size).filter(|(requested, old_size)| requested < old_size) {
+        let capacity = size(old.get_path("status.capacity.storage"));
+        if capacity.is_none_or(|capacity| requested <= capacity) && capacity.is_some() {
+            spec.get_path("resources.requests.storage").forbidden(errors, "field can not be less than status.capacity");
         }
     }
-    root_immutable(&spec, &before, "volumeMode", errors);
+    root_immutable(&spec, &old_spec, "volumeMode", errors);
     let (class, current) = (spec.get("volumeAttributesClassName"), old.get("status"));
     if current.has("currentVolumeAttributesClassName")
-        && !same(class.value(), before.get("volumeAttributesClassName").value())
+        && !semantic_eq(class.value(), old_spec.get("volumeAttributesClassName").value())
     {
-        let text = "is forbidden when status.currentVolumeAttributesClassName is not nil";
+        let message = "is forbidden when status.currentVolumeAttributesClassName is not nil";
         if !class.exists() {
-            class.forbidden(errors, format!("update to nil {text}"));
+            class.forbidden(errors, format!("update to nil {message}"));
         } else if class.is_empty() {
-            class.forbidden(errors, format!("update to empty string {text}"));
+            class.forbidden(errors, format!("update to empty string {message}"));
         }
     }
 }
@@ -630,29 +636,29 @@ pub fn claim_update(new: &At<'_>, old: &At<'_>, errors: &mut Errors) {
 fn is_same_claim(a: &Value, b: &Value) -> bool {
     let split = |spec: &Value| {
         let (mut rest, resources) = (spec.clone(), spec.get("resources").cloned().unwrap_or_default());
-        crate::edit::remove(&mut rest, "resources");
+        crate::edit::remove_field(&mut rest, "resources");
         (rest, resources)
     };
     let ((a, amounts_a), (b, amounts_b)) = (split(a), split(b));
-    same(&a, &b) && same_quantities(&amounts_a, &amounts_b)
+    semantic_eq(&a, &b) && semantic_eq_quantities(&amounts_a, &amounts_b)
 }
 
 /// The storage class may be set once, or moved from the beta annotation to the field.
-fn class_upgrade(new: &At<'_>, old: &At<'_>, now: &mut Value, errors: &mut Errors) {
-    let annotation = |claim: &At<'_>| claim.dig("metadata.annotations").value().get(BETA_CLASS).cloned();
-    let (was, is) = (annotation(old), annotation(new));
-    let (had, has) = (old.dig("spec.storageClassName"), new.dig("spec.storageClassName"));
-    let fresh = !had.exists() && has.exists();
-    let agrees = was.as_ref().is_none_or(|was| was == has.value());
-    if fresh && agrees {
-        crate::edit::remove(now, "storageClassName");
-        if was.is_some() && (is.is_none() || is == was) {
+fn class_upgrade(new: &Cursor<'_>, old: &Cursor<'_>, new_spec: &mut Value, errors: &mut Errors) {
+    let annotation = |claim: &Cursor<'_>| claim.get_path("metadata.annotations").value().get(BETA_CLASS).cloned();
+    let (old_annotation, new_annotation) = (annotation(old), annotation(new));
+    let (old_class, new_class) = (old.get_path("spec.storageClassName"), new.get_path("spec.storageClassName"));
+    let newly_set = !old_class.exists() && new_class.exists();
+    let agrees = old_annotation.as_ref().is_none_or(|old_annotation| old_annotation == new_class.value());
+    if newly_set && agrees {
+        crate::edit::remove_field(new_spec, "storageClassName");
+        if old_annotation.is_some() && (new_annotation.is_none() || new_annotation == old_annotation) {
             return;
         }
     }
-    if is != was {
+    if new_annotation != old_annotation {
         let path = FieldPath::new("metadata").child("annotations").child(BETA_CLASS);
-        errors.push(FieldError::invalid(&path, is.unwrap_or_else(|| "".into()), IMMUTABLE));
+        errors.push(FieldError::invalid(&path, new_annotation.unwrap_or_else(|| "".into()), IMMUTABLE));
     }
 }
 
@@ -665,10 +671,10 @@ const RESIZE_STATES: &[&str] = &[
 ];
 
 /// Validates a resource name in a PVC's status. The only native resource allowed is `storage`.
-fn resizable(list: &At<'_>, name: &str, errors: &mut Errors) -> bool {
-    let texts = names::is_qualified_name(name);
-    if !texts.is_empty() {
-        texts.into_iter().for_each(|text| list.invalid_as(errors, name, text));
+fn resizable_resource(list: &Cursor<'_>, name: &str, errors: &mut Errors) -> bool {
+    let messages = names::is_qualified_name(name);
+    if !messages.is_empty() {
+        messages.into_iter().for_each(|message| list.invalid_as(errors, name, message));
         return false;
     }
     let known = name == "storage" || !requirements::is_native(name);
@@ -678,15 +684,15 @@ fn resizable(list: &At<'_>, name: &str, errors: &mut Errors) -> bool {
     known
 }
 
-pub fn claim_status(new: &At<'_>, _: &At<'_>, errors: &mut Errors) {
-    if new.dig("spec.accessModes").is_empty() {
+pub fn claim_status(new: &Cursor<'_>, _: &Cursor<'_>, errors: &mut Errors) {
+    if new.get_path("spec.accessModes").is_empty() {
         errors.push(FieldError::required(&FieldPath::new("Spec").child("accessModes"), ""));
     }
     let status = new.get("status");
     for list in ["capacity", "allocatedResources"] {
         let (amounts, is_allocated) = (status.get(list), list == "allocatedResources");
         for (name, amount) in amounts.sorted_entries() {
-            if is_allocated && !resizable(&amounts, name, errors) {
+            if is_allocated && !resizable_resource(&amounts, name, errors) {
                 continue;
             }
             if !is_negative(&amount, errors) && is_allocated {
@@ -696,7 +702,7 @@ pub fn claim_status(new: &At<'_>, _: &At<'_>, errors: &mut Errors) {
     }
     let states = status.get("allocatedResourceStatuses");
     for (name, state) in states.sorted_entries() {
-        resizable(&states, name, errors);
+        resizable_resource(&states, name, errors);
         if !RESIZE_STATES.contains(&state.str()) {
             errors.push(FieldError::not_supported(&states.path(), name, RESIZE_STATES));
         }

@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 
 use coracle_api_meta::names;
 
-use crate::at::{At, Errors};
+use crate::cursor::{Cursor, Errors};
 use crate::formats;
 
 /// Validates a client config, which has either `url` or `service`.
-pub fn client(config: &At<'_>, errors: &mut Errors) {
+pub fn client(config: &Cursor<'_>, errors: &mut Errors) {
     let (url, service) = (config.get("url"), config.get("service"));
     if url.exists() == service.exists() {
         config.required(errors, "exactly one of url or service is required");
@@ -19,23 +19,23 @@ pub fn client(config: &At<'_>, errors: &mut Errors) {
     }
 }
 
-fn url(url: &At<'_>, errors: &mut Errors) {
+fn url(url: &Cursor<'_>, errors: &mut Errors) {
     const FORM: &str = "; desired format: https://host[/path]";
-    let text = url.str();
-    let (text, fragment) = text.split_once('#').unwrap_or((text, ""));
-    let (text, query) = text.split_once('?').unwrap_or((text, ""));
+    let value = url.str();
+    let (value, fragment) = value.split_once('#').unwrap_or((value, ""));
+    let (value, query) = value.split_once('?').unwrap_or((value, ""));
     let is_scheme = |scheme: &str| {
         scheme.starts_with(|first: char| first.is_ascii_alphabetic())
             && scheme.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"+-.".contains(&byte))
     };
-    let parts = text.split_once(':').filter(|(scheme, _)| is_scheme(scheme));
-    let (scheme, rest) = parts.map_or_else(|| (String::new(), text), |(scheme, rest)| (scheme.to_lowercase(), rest));
+    let parts = value.split_once(':').filter(|(scheme, _)| is_scheme(scheme));
+    let (scheme, rest) = parts.map_or_else(|| (String::new(), value), |(scheme, rest)| (scheme.to_lowercase(), rest));
     let authority = rest.strip_prefix("//").map(|rest| rest.split('/').next().unwrap_or_default());
     let (user, host) = authority
         .unwrap_or_default()
         .rsplit_once('@')
         .map_or_else(|| (None, authority.unwrap_or_default()), |(user, host)| (Some(user), host));
-    if scheme.is_empty() && text.starts_with(':') {
+    if scheme.is_empty() && value.starts_with(':') {
         let reason = format!("url must be a valid URL: parse {:?}: missing protocol scheme{FORM}", url.str());
         return url.required(errors, reason);
     }
@@ -57,7 +57,7 @@ fn url(url: &At<'_>, errors: &mut Errors) {
 }
 
 /// Upstream swaps the name and namespace arguments, so a missing one is reported under the other's path.
-fn service(service: &At<'_>, errors: &mut Errors) {
+fn service(service: &Cursor<'_>, errors: &mut Errors) {
     let (name, namespace) = (service.get("name"), service.get("namespace"));
     if namespace.is_empty() {
         name.required(errors, "");
@@ -66,36 +66,36 @@ fn service(service: &At<'_>, errors: &mut Errors) {
         namespace.required(errors, "");
     }
     let port = service.get("port");
-    let bad = formats::port_number(port.int());
-    if !bad.is_empty() {
-        port.invalid_as(errors, port.int(), format!("port is not valid: {}", bad.join(", ")));
+    let problems = formats::port_number(port.int());
+    if !problems.is_empty() {
+        port.invalid_as(errors, port.int(), format!("port is not valid: {}", problems.join(", ")));
     }
     let path = service.get("path");
-    let text = path.str();
-    match text {
+    let value = path.str();
+    match value {
         "" | "/" => return,
         "//" => return path.invalid(errors, "segment[0] may not be empty"),
         _ => {}
     }
-    if !text.starts_with('/') {
+    if !value.starts_with('/') {
         path.invalid(errors, "must start with a '/'");
     }
-    let mut letters = text.chars();
-    letters.next();
-    let steps = letters.as_str();
-    for (index, step) in steps.strip_suffix('/').unwrap_or(steps).split('/').enumerate() {
-        if step.is_empty() {
+    let mut chars = value.chars();
+    chars.next();
+    let segments = chars.as_str();
+    for (index, segment) in segments.strip_suffix('/').unwrap_or(segments).split('/').enumerate() {
+        if segment.is_empty() {
             path.invalid(errors, format!("segment[{index}] may not be empty"));
             continue;
         }
-        for detail in names::is_dns1123_subdomain(step) {
+        for detail in names::is_dns1123_subdomain(segment) {
             path.invalid(errors, format!("segment[{index}]: {detail}"));
         }
     }
 }
 
 /// Validates the review versions that a webhook accepts. With `require_supported`, the server must support one of them.
-pub fn review_versions(versions: &At<'_>, empty: &str, known: bool, errors: &mut Errors) {
+pub fn review_versions(versions: &Cursor<'_>, empty: &str, require_supported: bool, errors: &mut Errors) {
     if versions.is_empty() {
         return versions.required(errors, empty);
     }
@@ -107,11 +107,11 @@ pub fn review_versions(versions: &At<'_>, empty: &str, known: bool, errors: &mut
         }
         version.invalid_all(errors, names::is_dns1035_label(version.str()));
     }
-    if known && !knows_version(versions) {
+    if require_supported && !has_supported_version(versions) {
         versions.invalid(errors, "must include at least one of v1, v1beta1");
     }
 }
 
-pub fn knows_version(versions: &At<'_>) -> bool {
+pub fn has_supported_version(versions: &Cursor<'_>) -> bool {
     versions.strings().iter().any(|version| matches!(*version, "v1" | "v1beta1"))
 }

@@ -7,21 +7,21 @@ use coracle_api_meta::{LabelSelector, Value};
 use coracle_json::json;
 
 use super::pod;
-use crate::at::{At, Errors};
+use crate::cursor::{Cursor, Errors};
+use crate::equality::semantic_eq;
 use crate::formats::percent;
 use crate::meta::label_selector;
-use crate::same::same;
 
 const MISMATCH: &str = "`selector` does not match template `labels`";
 
-fn template_labels<'v>(template: &At<'v>) -> At<'v> {
-    template.dig("metadata.labels")
+fn template_labels<'v>(template: &Cursor<'v>) -> Cursor<'v> {
+    template.get_path("metadata.labels")
 }
 
 /// Checks shared by the templates of long-running workloads.
-fn always(template: &At<'_>, owner: &str, errors: &mut Errors) {
+fn long_running_template(template: &Cursor<'_>, owner: &str, errors: &mut Errors) {
     let spec = template.get("spec");
-    if spec.text("restartPolicy") != "Always" {
+    if spec.str_field("restartPolicy") != "Always" {
         spec.get("restartPolicy").unsupported(errors, &["Always"]);
     }
     let deadline = spec.get("activeDeadlineSeconds");
@@ -30,11 +30,11 @@ fn always(template: &At<'_>, owner: &str, errors: &mut Errors) {
     }
 }
 
-pub fn pod_template(object: &At<'_>, errors: &mut Errors) {
+pub fn pod_template(object: &Cursor<'_>, errors: &mut Errors) {
     pod::template(&object.get("template"), errors);
 }
 
-pub fn replication_controller(object: &At<'_>, errors: &mut Errors) {
+pub fn replication_controller(object: &Cursor<'_>, errors: &mut Errors) {
     let spec = object.get("spec");
     spec.get("minReadySeconds").non_negative(errors);
     let (selector, template) = (spec.get("selector"), spec.get("template"));
@@ -50,22 +50,22 @@ pub fn replication_controller(object: &At<'_>, errors: &mut Errors) {
         return template.required(errors, "");
     }
     let labels = template_labels(&template);
-    if selector.entries().iter().any(|(key, value)| labels.text(key) != value.str()) {
+    if selector.entries().iter().any(|(key, value)| labels.str_field(key) != value.str()) {
         mismatch(&labels, errors);
     }
     pod::template(&template, errors);
-    always(&template, "ReplicationController", errors);
+    long_running_template(&template, "ReplicationController", errors);
 }
 
 /// Validates a required selector and returns it if it is usable.
-fn selector(selector: &At<'_>, owner: &str, errors: &mut Errors) -> Option<LabelSelector> {
+fn selector(selector: &Cursor<'_>, owner: &str, errors: &mut Errors) -> Option<LabelSelector> {
     if !selector.exists() {
         selector.required(errors, "");
         return Some(LabelSelector::nothing());
     }
-    let before = errors.len();
+    let error_count = errors.len();
     label_selector(selector, errors);
-    let is_well_formed = errors.len() == before;
+    let is_well_formed = errors.len() == error_count;
     if selector.get("matchLabels").is_empty() && selector.get("matchExpressions").is_empty() {
         selector.invalid(errors, format!("empty selector is invalid for {owner}"));
     }
@@ -78,34 +78,34 @@ fn selector(selector: &At<'_>, owner: &str, errors: &mut Errors) -> Option<Label
     }
 }
 
-fn mismatch(labels: &At<'_>, errors: &mut Errors) {
+fn mismatch(labels: &Cursor<'_>, errors: &mut Errors) {
     labels.invalid_as(errors, labels.value().clone(), MISMATCH);
 }
 
-fn matched(template: &At<'_>, selector: &LabelSelector, errors: &mut Errors) {
+fn selector_matches(template: &Cursor<'_>, selector: &LabelSelector, errors: &mut Errors) {
     let labels = template_labels(template);
     if !selector.is_everything() && !selector.matches(labels.value().as_object()) {
         mismatch(&labels, errors);
     }
 }
 
-fn replica_template(spec: &At<'_>, errors: &mut Errors) {
+fn replica_template(spec: &Cursor<'_>, errors: &mut Errors) {
     let template = spec.get("template");
     if let Some(selector) = selector(&spec.get("selector"), "deployment", errors) {
-        matched(&template, &selector, errors);
+        selector_matches(&template, &selector, errors);
         pod::template(&template, errors);
-        always(&template, "ReplicaSet", errors);
+        long_running_template(&template, "ReplicaSet", errors);
     }
 }
 
-pub fn replica_set(object: &At<'_>, errors: &mut Errors) {
+pub fn replica_set(object: &Cursor<'_>, errors: &mut Errors) {
     let spec = object.get("spec");
     spec.get("replicas").non_negative(errors);
     spec.get("minReadySeconds").non_negative(errors);
     replica_template(&spec, errors);
 }
 
-pub fn deployment(object: &At<'_>, errors: &mut Errors) {
+pub fn deployment(object: &Cursor<'_>, errors: &mut Errors) {
     let spec = object.get("spec");
     spec.get("replicas").non_negative(errors);
     replica_template(&spec, errors);
@@ -115,15 +115,15 @@ pub fn deployment(object: &At<'_>, errors: &mut Errors) {
     let deadline = spec.get("progressDeadlineSeconds");
     if deadline.exists() {
         deadline.non_negative(errors);
-        if deadline.int() <= spec.number("minReadySeconds") {
+        if deadline.int() <= spec.int_field("minReadySeconds") {
             deadline.invalid(errors, "must be greater than minReadySeconds");
         }
     }
 }
 
-fn deployment_strategy(strategy: &At<'_>, errors: &mut Errors) {
+fn deployment_strategy(strategy: &Cursor<'_>, errors: &mut Errors) {
     let rolling = strategy.get("rollingUpdate");
-    match strategy.text("type") {
+    match strategy.str_field("type") {
         "Recreate" if rolling.exists() => {
             rolling.forbidden(errors, "may not be specified when strategy `type` is 'Recreate'");
         }
@@ -131,29 +131,29 @@ fn deployment_strategy(strategy: &At<'_>, errors: &mut Errors) {
         "RollingUpdate" if !rolling.exists() => rolling.required(errors, "this should be defaulted and never be nil"),
         "RollingUpdate" => {
             let (unavailable, surge) = (rolling.get("maxUnavailable"), rolling.get("maxSurge"));
-            count_or_percent(&unavailable, errors);
-            count_or_percent(&surge, errors);
+            int_or_percent(&unavailable, errors);
+            int_or_percent(&surge, errors);
             if amount(&unavailable) == 0 && amount(&surge) == 0 {
                 unavailable.invalid(errors, "may not be 0 when `maxSurge` is 0");
             }
-            at_most_whole(&unavailable, errors);
+            at_most_100_percent(&unavailable, errors);
         }
         _ => strategy.unsupported(errors, &["Recreate", "RollingUpdate"]),
     }
 }
 
 /// Validates a non-negative integer or a percentage.
-pub(crate) fn count_or_percent(at: &At<'_>, errors: &mut Errors) {
+pub(crate) fn int_or_percent(at: &Cursor<'_>, errors: &mut Errors) {
     match at.value() {
-        Value::String(text) => at.invalid_all(errors, percent(text)),
+        Value::String(value) => at.invalid_all(errors, percent(value)),
         _ => at.non_negative(errors),
     }
 }
 
 /// Returns the integer or percentage. Overflow saturates instead of giving 0.
-fn amount(at: &At<'_>) -> i64 {
+fn amount(at: &Cursor<'_>) -> i64 {
     match at.value() {
-        Value::String(text) => match text.trim_end_matches('%').parse::<i64>() {
+        Value::String(value) => match value.trim_end_matches('%').parse::<i64>() {
             Err(error) if *error.kind() == IntErrorKind::PosOverflow => i64::MAX,
             amount => amount.unwrap_or_default(),
         },
@@ -161,44 +161,47 @@ fn amount(at: &At<'_>) -> i64 {
     }
 }
 
-pub(crate) fn at_most_whole(at: &At<'_>, errors: &mut Errors) {
+pub(crate) fn at_most_100_percent(at: &Cursor<'_>, errors: &mut Errors) {
     if at.str().ends_with('%') && percent(at.str()).is_empty() && amount(at) > 100 {
         at.invalid(errors, "must not be greater than 100%");
     }
 }
 
-pub fn daemon_set(object: &At<'_>, errors: &mut Errors) {
+pub fn daemon_set(object: &Cursor<'_>, errors: &mut Errors) {
     let spec = object.get("spec");
-    let (chosen, template) = (spec.get("selector"), spec.get("template"));
-    let before = errors.len();
-    label_selector(&chosen, errors);
-    if errors.len() == before
-        && let Ok(selector) = LabelSelector::from_value(chosen.value())
+    let (selector_field, template) = (spec.get("selector"), spec.get("template"));
+    let error_count = errors.len();
+    label_selector(&selector_field, errors);
+    if errors.len() == error_count
+        && let Ok(selector) = LabelSelector::from_value(selector_field.value())
     {
         let labels = template_labels(&template);
         if !selector.matches(labels.value().as_object()) {
             mismatch(&labels, errors);
         }
     }
-    if chosen.exists() && chosen.get("matchLabels").is_empty() && chosen.get("matchExpressions").is_empty() {
-        chosen.invalid(errors, "empty selector is invalid for daemonset");
+    if selector_field.exists()
+        && selector_field.get("matchLabels").is_empty()
+        && selector_field.get("matchExpressions").is_empty()
+    {
+        selector_field.invalid(errors, "empty selector is invalid for daemonset");
     }
     pod::template(&template, errors);
-    always(&template, "DaemonSet", errors);
+    long_running_template(&template, "DaemonSet", errors);
     spec.get("minReadySeconds").non_negative(errors);
     daemon_strategy(&spec.get("updateStrategy"), errors);
     spec.get("revisionHistoryLimit").non_negative(errors);
 }
 
-fn daemon_strategy(strategy: &At<'_>, errors: &mut Errors) {
+fn daemon_strategy(strategy: &Cursor<'_>, errors: &mut Errors) {
     let rolling = strategy.get("rollingUpdate");
-    match strategy.text("type") {
+    match strategy.str_field("type") {
         "OnDelete" => {}
         "RollingUpdate" if !rolling.exists() => rolling.required(errors, ""),
         "RollingUpdate" => {
             let (unavailable, surge) = (rolling.get("maxUnavailable"), rolling.get("maxSurge"));
-            [&unavailable, &surge].iter().for_each(|at| count_or_percent(at, errors));
-            [&unavailable, &surge].iter().for_each(|at| at_most_whole(at, errors));
+            [&unavailable, &surge].iter().for_each(|at| int_or_percent(at, errors));
+            [&unavailable, &surge].iter().for_each(|at| at_most_100_percent(at, errors));
             match (amount(&unavailable) != 0, amount(&surge) != 0) {
                 (true, true) => surge.invalid(errors, "may not be set when maxUnavailable is non-zero"),
                 (false, false) => unavailable.required(errors, "cannot be 0 when maxSurge is 0"),
@@ -209,13 +212,13 @@ fn daemon_strategy(strategy: &At<'_>, errors: &mut Errors) {
     }
 }
 
-pub fn selector_update(new: &At<'_>, old: &At<'_>, errors: &mut Errors) {
-    new.dig("spec.selector").immutable(errors, &old.dig("spec.selector"));
+pub fn selector_update(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
+    new.get_path("spec.selector").immutable(errors, &old.get_path("spec.selector"));
 }
 
 // StatefulSets.
 
-pub fn stateful_set(object: &At<'_>, errors: &mut Errors) {
+pub fn stateful_set(object: &Cursor<'_>, errors: &mut Errors) {
     let spec = object.get("spec");
     stateful_fields(&spec, true, errors);
     let name = spec.get("serviceName");
@@ -225,7 +228,7 @@ pub fn stateful_set(object: &At<'_>, errors: &mut Errors) {
     stateful_template(&spec, errors);
 }
 
-fn stateful_fields(spec: &At<'_>, claims: bool, errors: &mut Errors) {
+fn stateful_fields(spec: &Cursor<'_>, claims: bool, errors: &mut Errors) {
     let management = spec.get("podManagementPolicy");
     match management.str() {
         "" => management.required(errors, ""),
@@ -234,7 +237,7 @@ fn stateful_fields(spec: &At<'_>, claims: bool, errors: &mut Errors) {
     }
     let strategy = spec.get("updateStrategy");
     let rolling = strategy.get("rollingUpdate");
-    match strategy.text("type") {
+    match strategy.str_field("type") {
         "" => strategy.required(errors, ""),
         "OnDelete" if rolling.exists() => rolling.invalid(errors, "only allowed for updateStrategy 'RollingUpdate'"),
         "OnDelete" => {}
@@ -242,11 +245,11 @@ fn stateful_fields(spec: &At<'_>, claims: bool, errors: &mut Errors) {
             rolling.get("partition").non_negative(errors);
             let unavailable = rolling.get("maxUnavailable");
             if unavailable.exists() {
-                count_or_percent(&unavailable, errors);
+                int_or_percent(&unavailable, errors);
                 if amount(&unavailable) == 0 {
                     unavailable.invalid(errors, "cannot be 0");
                 }
-                at_most_whole(&unavailable, errors);
+                at_most_100_percent(&unavailable, errors);
             }
         }
         _ => strategy.invalid(errors, "must be 'RollingUpdate' or 'OnDelete'"),
@@ -261,42 +264,43 @@ fn stateful_fields(spec: &At<'_>, claims: bool, errors: &mut Errors) {
     }
     spec.get("replicas").non_negative(errors);
     spec.get("minReadySeconds").non_negative(errors);
-    let start = spec.dig("ordinals.start");
+    let start = spec.get_path("ordinals.start");
     if start.int() < 0 {
-        spec.get("ordinals.start").with(start.value()).non_negative(errors);
+        spec.get("ordinals.start").with_value(start.value()).non_negative(errors);
     }
 }
 
 /// Validates the template as the controller will use it: with a volume for each claim template, and without `hostname`
 /// and `subdomain`.
-fn stateful_template(spec: &At<'_>, errors: &mut Errors) {
+fn stateful_template(spec: &Cursor<'_>, errors: &mut Errors) {
     let template = spec.get("template");
     let Some(selector) = selector(&spec.get("selector"), "statefulset", errors) else { return };
-    matched(&template, &selector, errors);
+    selector_matches(&template, &selector, errors);
     let mut value = template.value().clone();
     let claims = spec.get("volumeClaimTemplates").items();
-    if let Some(inner) = crate::edit::object(&mut value, "spec") {
-        crate::edit::remove(inner, "subdomain");
-        crate::edit::remove(inner, "hostname");
-        let names: Vec<&str> = claims.iter().map(|claim| claim.dig("metadata.name").str()).collect();
+    if let Some(inner) = crate::edit::object_mut(&mut value, "spec") {
+        crate::edit::remove_field(inner, "subdomain");
+        crate::edit::remove_field(inner, "hostname");
+        let names: Vec<&str> = claims.iter().map(|claim| claim.get_path("metadata.name").str()).collect();
         // Claim templates with the same name produce one volume.
-        let mut known = BTreeSet::new();
-        let once: Vec<&str> = names.iter().copied().filter(|name| !name.is_empty() && known.insert(*name)).collect();
-        let names = if once.is_empty() { names.into_iter().take(1).collect() } else { once };
-        known.extend(&names);
-        let own = inner.get("volumes").and_then(Value::as_array).cloned().unwrap_or_default();
-        let is_claimed = |volume: &Value| volume["name"].as_str().is_some_and(|name| known.contains(name));
-        let kept = own.into_iter().filter(|volume| !is_claimed(volume));
-        let made = names.iter().map(|name| json!({"name": name, "persistentVolumeClaim": {"claimName": name}}));
-        let volumes: Vec<Value> = made.chain(kept).collect();
+        let mut claim_names = BTreeSet::new();
+        let unique: Vec<&str> =
+            names.iter().copied().filter(|name| !name.is_empty() && claim_names.insert(*name)).collect();
+        let names = if unique.is_empty() { names.into_iter().take(1).collect() } else { unique };
+        claim_names.extend(&names);
+        let existing = inner.get("volumes").and_then(Value::as_array).cloned().unwrap_or_default();
+        let is_claimed = |volume: &Value| volume["name"].as_str().is_some_and(|name| claim_names.contains(name));
+        let kept = existing.into_iter().filter(|volume| !is_claimed(volume));
+        let generated = names.iter().map(|name| json!({"name": name, "persistentVolumeClaim": {"claimName": name}}));
+        let volumes: Vec<Value> = generated.chain(kept).collect();
         if !volumes.is_empty() {
-            crate::edit::put(inner, "volumes", volumes);
+            crate::edit::set_field(inner, "volumes", volumes);
         }
     }
     let mut found = Errors::new();
-    pod::template(&At::placed(&value, template.path()), &mut found);
+    pod::template(&Cursor::at_path(&value, template.path()), &mut found);
     errors.append(&mut found);
-    always(&template, "StatefulSet", errors);
+    long_running_template(&template, "StatefulSet", errors);
 }
 
 const STATEFUL_UPDATABLE: [&str; 7] = [
@@ -309,20 +313,20 @@ const STATEFUL_UPDATABLE: [&str; 7] = [
     "persistentVolumeClaimRetentionPolicy",
 ];
 
-pub fn stateful_set_update(new: &At<'_>, old: &At<'_>, errors: &mut Errors) {
+pub fn stateful_set_update(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
     let spec = new.get("spec");
     let mut munged = spec.value().clone();
     for field in STATEFUL_UPDATABLE {
-        crate::edit::copy(&mut munged, old.get("spec").value(), field);
+        crate::edit::copy_field(&mut munged, old.get("spec").value(), field);
     }
-    if !same(&munged, old.get("spec").value()) {
+    if !semantic_eq(&munged, old.get("spec").value()) {
         spec.forbidden(errors, "updates to statefulset spec for fields other than 'replicas', 'ordinals', 'template', 'updateStrategy', 'revisionHistoryLimit', 'persistentVolumeClaimRetentionPolicy' and 'minReadySeconds' are forbidden");
     }
 }
 
 // ControllerRevisions.
 
-pub fn controller_revision(revision: &At<'_>, errors: &mut Errors) {
+pub fn controller_revision(revision: &Cursor<'_>, errors: &mut Errors) {
     revision.get("revision").non_negative(errors);
     let data = revision.get("data");
     if !data.exists() {
@@ -332,34 +336,34 @@ pub fn controller_revision(revision: &At<'_>, errors: &mut Errors) {
     }
 }
 
-pub fn controller_revision_update(new: &At<'_>, old: &At<'_>, errors: &mut Errors) {
+pub fn controller_revision_update(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
     new.get("data").immutable(errors, &old.get("data"));
 }
 
 // Status.
 
-fn counts(status: &At<'_>, fields: &[&'static str], errors: &mut Errors) {
+fn counts(status: &Cursor<'_>, fields: &[&'static str], errors: &mut Errors) {
     fields.iter().for_each(|field| status.get(field).non_negative(errors));
 }
 
-fn at_most(status: &At<'_>, fields: &[&'static str], ready: &str, errors: &mut Errors) {
-    let total = status.number("replicas");
+fn at_most(status: &Cursor<'_>, fields: &[&'static str], ready: &str, errors: &mut Errors) {
+    let total = status.int_field("replicas");
     for field in fields.iter().map(|field| status.get(field)).filter(|field| field.int() > total) {
         field.invalid_as(errors, field.int(), "cannot be greater than status.replicas");
     }
-    if status.number("availableReplicas") > status.number("readyReplicas") {
+    if status.int_field("availableReplicas") > status.int_field("readyReplicas") {
         status.get("availableReplicas").invalid(errors, format!("cannot be greater than {ready}"));
     }
 }
 
-fn collisions(new: &At<'_>, old: &At<'_>, errors: &mut Errors) {
-    let (now, before) = (new.dig("status.collisionCount"), old.dig("status.collisionCount"));
-    if before.exists() && now.int() < before.int() {
-        now.invalid_as(errors, now.int(), "cannot be decremented");
+fn collisions(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
+    let (new_count, old_count) = (new.get_path("status.collisionCount"), old.get_path("status.collisionCount"));
+    if old_count.exists() && new_count.int() < old_count.int() {
+        new_count.invalid_as(errors, new_count.int(), "cannot be decremented");
     }
 }
 
-pub fn replica_status(new: &At<'_>, _: &At<'_>, errors: &mut Errors) {
+pub fn replica_status(new: &Cursor<'_>, _: &Cursor<'_>, errors: &mut Errors) {
     let status = new.get("status");
     let fields = ["replicas", "fullyLabeledReplicas", "readyReplicas", "availableReplicas", "observedGeneration"];
     counts(&status, &fields, errors);
@@ -367,7 +371,7 @@ pub fn replica_status(new: &At<'_>, _: &At<'_>, errors: &mut Errors) {
     at_most(&status, &["fullyLabeledReplicas", "readyReplicas", "availableReplicas"], "readyReplicas", errors);
 }
 
-pub fn deployment_status(new: &At<'_>, old: &At<'_>, errors: &mut Errors) {
+pub fn deployment_status(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
     let status = new.get("status");
     let fields = [
         "observedGeneration",
@@ -384,7 +388,7 @@ pub fn deployment_status(new: &At<'_>, old: &At<'_>, errors: &mut Errors) {
     collisions(new, old, errors);
 }
 
-pub fn daemon_set_status(new: &At<'_>, old: &At<'_>, errors: &mut Errors) {
+pub fn daemon_set_status(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
     let fields = [
         "currentNumberScheduled",
         "numberMisscheduled",
@@ -400,7 +404,7 @@ pub fn daemon_set_status(new: &At<'_>, old: &At<'_>, errors: &mut Errors) {
     collisions(new, old, errors);
 }
 
-pub fn stateful_set_status(new: &At<'_>, old: &At<'_>, errors: &mut Errors) {
+pub fn stateful_set_status(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
     let status = new.get("status");
     let replicas = ["readyReplicas", "currentReplicas", "updatedReplicas", "availableReplicas"];
     counts(&status, &["replicas"], errors);

@@ -8,12 +8,12 @@ use super::{Level, LevelVersion, baseline, restricted};
 
 /// A failed check, for example with reason `host namespaces` and detail `hostPID=true`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Finding {
+pub(super) struct Violation {
     pub(super) reason: String,
     pub(super) detail: String,
 }
 
-impl Finding {
+impl Violation {
     pub(super) fn new(reason: impl Into<String>, detail: impl Into<String>) -> Self {
         Self { reason: reason.into(), detail: detail.into() }
     }
@@ -25,56 +25,56 @@ pub(super) struct Check {
     /// The first minor version that has the check.
     since: u32,
     /// The minor version from which a restricted check overrides this one at the restricted level.
-    replaced: Option<u32>,
-    run: fn(pod: &Value, minor: u32) -> Option<Finding>,
+    overridden_since: Option<u32>,
+    run: fn(pod: &Value, minor: u32) -> Option<Violation>,
 }
 
-const fn base(since: u32, run: fn(&Value, u32) -> Option<Finding>) -> Check {
-    Check { level: Level::Baseline, since, replaced: None, run }
+const fn baseline_check(since: u32, run: fn(&Value, u32) -> Option<Violation>) -> Check {
+    Check { level: Level::Baseline, since, overridden_since: None, run }
 }
 
-const fn replaced(by: u32, run: fn(&Value, u32) -> Option<Finding>) -> Check {
-    Check { level: Level::Baseline, since: 0, replaced: Some(by), run }
+const fn overridable_check(by: u32, run: fn(&Value, u32) -> Option<Violation>) -> Check {
+    Check { level: Level::Baseline, since: 0, overridden_since: Some(by), run }
 }
 
-const fn strict(since: u32, run: fn(&Value, u32) -> Option<Finding>) -> Check {
-    Check { level: Level::Restricted, since, replaced: None, run }
+const fn restricted_check(since: u32, run: fn(&Value, u32) -> Option<Violation>) -> Check {
+    Check { level: Level::Restricted, since, overridden_since: None, run }
 }
 
 /// Baseline checks, then restricted ones, each sorted by upstream's name.
 const CHECKS: [Check; 19] = [
-    base(0, baseline::app_armor_profile),
-    replaced(22, baseline::capabilities),
-    base(0, baseline::host_namespaces),
-    replaced(0, baseline::host_path_volumes),
-    base(0, baseline::host_ports),
-    base(34, baseline::host_probes_and_lifecycle),
-    base(0, baseline::privileged),
-    replaced(35, baseline::proc_mount),
-    base(0, baseline::se_linux_options),
-    replaced(19, baseline::seccomp_profile),
-    base(0, baseline::sysctls),
-    base(0, baseline::windows_host_process),
-    strict(8, restricted::allow_privilege_escalation),
-    strict(22, restricted::capabilities),
-    strict(35, restricted::proc_mount),
-    strict(0, restricted::volumes),
-    strict(0, restricted::run_as_non_root),
-    strict(23, restricted::run_as_user),
-    strict(19, restricted::seccomp_profile),
+    baseline_check(0, baseline::app_armor_profile),
+    overridable_check(22, baseline::capabilities),
+    baseline_check(0, baseline::host_namespaces),
+    overridable_check(0, baseline::host_path_volumes),
+    baseline_check(0, baseline::host_ports),
+    baseline_check(34, baseline::host_probes_and_lifecycle),
+    baseline_check(0, baseline::privileged),
+    overridable_check(35, baseline::proc_mount),
+    baseline_check(0, baseline::se_linux_options),
+    overridable_check(19, baseline::seccomp_profile),
+    baseline_check(0, baseline::sysctls),
+    baseline_check(0, baseline::windows_host_process),
+    restricted_check(8, restricted::allow_privilege_escalation),
+    restricted_check(22, restricted::capabilities),
+    restricted_check(35, restricted::proc_mount),
+    restricted_check(0, restricted::volumes),
+    restricted_check(0, restricted::run_as_non_root),
+    restricted_check(23, restricted::run_as_user),
+    restricted_check(19, restricted::seccomp_profile),
 ];
 
 /// Returns the violations of a level, or none if the pod is allowed. `pod` may be a pod template.
-pub(super) fn evaluate(asked: LevelVersion, pod: &Value) -> Vec<Finding> {
-    if asked.level == Level::Privileged {
+pub(super) fn evaluate(target: LevelVersion, pod: &Value) -> Vec<Violation> {
+    if target.level == Level::Privileged {
         return Vec::new();
     }
-    let minor = asked.version.minor();
+    let minor = target.version.minor();
     let applies = |check: &&Check| {
-        let restricted = asked.level == Level::Restricted;
-        check.level <= asked.level
+        let restricted = target.level == Level::Restricted;
+        check.level <= target.level
             && check.since <= minor
-            && !(restricted && check.replaced.is_some_and(|by| by <= minor))
+            && !(restricted && check.overridden_since.is_some_and(|by| by <= minor))
     };
     CHECKS.iter().filter(applies).filter_map(|check| (check.run)(pod, minor)).collect()
 }
@@ -86,13 +86,13 @@ pub(super) fn containers(pod: &Value) -> impl Iterator<Item = &Value> {
 }
 
 /// Returns the names of the containers that satisfy `predicate`.
-pub(super) fn names_where(pod: &Value, mut bad: impl FnMut(&Value) -> bool) -> Vec<String> {
-    let found = containers(pod).filter(|container| bad(container));
+pub(super) fn names_where(pod: &Value, mut predicate: impl FnMut(&Value) -> bool) -> Vec<String> {
+    let found = containers(pod).filter(|container| predicate(container));
     found.map(|container| container.str_at(&["name"]).to_owned()).collect()
 }
 
-pub(super) fn plural<'a>(one: &'a str, many: &'a str, count: usize) -> &'a str {
-    if count == 1 { one } else { many }
+pub(super) fn plural<'a>(singular: &'a str, many: &'a str, count: usize) -> &'a str {
+    if count == 1 { singular } else { many }
 }
 
 /// Formats items as `"a", "b"`.
@@ -101,16 +101,16 @@ pub(super) fn quoted<T: AsRef<str>>(items: impl IntoIterator<Item = T>) -> Strin
 }
 
 /// Formats names as `container "a"` or `containers "a", "b"`.
-pub(super) fn named(names: &[String]) -> String {
+pub(super) fn describe_containers(names: &[String]) -> String {
     format!("{} {}", plural("container", "containers", names.len()), quoted(names))
 }
 
 /// Describes where a field is set, such as `pod and container "a"`.
-pub(super) fn setters(pod: bool, names: &[String]) -> String {
+pub(super) fn describe_locations(pod: bool, names: &[String]) -> String {
     match (pod, names.is_empty()) {
         (true, true) => "pod".to_owned(),
-        (true, false) => format!("pod and {}", named(names)),
-        (false, _) => named(names),
+        (true, false) => format!("pod and {}", describe_containers(names)),
+        (false, _) => describe_containers(names),
     }
 }
 

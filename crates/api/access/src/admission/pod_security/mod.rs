@@ -12,7 +12,7 @@ mod tests;
 pub use policy::{Level, LevelVersion, Policy, Version};
 pub use settings::Settings;
 
-use checks::{Finding, evaluate};
+use checks::{Violation, evaluate};
 use policy::PREFIX;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -49,13 +49,13 @@ pub(super) fn validate(
     object: &Value,
     lookup: &dyn Lookup,
     settings: &Settings,
-    notes: &mut Notes,
+    output: &mut Notes,
 ) -> Result<(), Status> {
-    if !request.writes() {
+    if !request.is_write() {
         return Ok(());
     }
     if request.is("", "namespaces") {
-        return namespace(request, object, lookup, settings, notes);
+        return namespace(request, object, lookup, settings, output);
     }
     let is_pod = request.is_any("", "pods") && !IGNORED_SUBRESOURCES.contains(&request.subresource);
     let template = CONTROLLERS.iter().find(|(group, resource, _)| request.is(group, resource));
@@ -64,74 +64,80 @@ pub(super) fn validate(
         None => Some(object).filter(|_| is_pod),
     };
     let Some(pod) = pod else { return Ok(()) };
-    if let Some(why) = settings.exempts(request.namespace, &request.user.username) {
-        notes.audit("exempt", why);
+    if let Some(reason) = settings.exemption(request.namespace, &request.user.username) {
+        output.audit("exempt", reason);
         return Ok(());
     }
     let Some(found) = lookup.find("", "namespaces", "", request.namespace) else {
         // The namespace may have been deleted since the request arrived, so its policy is unknown.
-        let why = format!("failed to lookup namespace {:?}", request.namespace);
-        return if is_pod { Err(Status::internal(why)) } else { Ok(()) };
+        let reason = format!("failed to lookup namespace {:?}", request.namespace);
+        return if is_pod { Err(Status::internal(reason)) } else { Ok(()) };
     };
-    let (policy, errors) = Policy::read(&found, &settings.defaults);
+    let (policy, errors) = Policy::from_labels(&found, &settings.defaults);
     if errors.is_empty() && is_pod && policy.is_privileged() {
-        notes.audit("enforce-policy", LevelVersion::PRIVILEGED.to_string());
+        output.audit("enforce-policy", LevelVersion::PRIVILEGED.to_string());
         return Ok(());
     }
-    let silent = [policy.audit, policy.warn].iter().all(|one| one.level == Level::Privileged);
+    let no_audit_or_warn = [policy.audit, policy.warn].iter().all(|item| item.level == Level::Privileged);
     let updates = is_pod && request.operation == Operation::Update;
-    let kept = updates && !request.old.is_some_and(|old| is_significant(pod, old));
-    if kept || (!is_pod && errors.is_empty() && silent) {
+    let is_insignificant = updates && !request.old.is_some_and(|old| is_significant(pod, old));
+    if is_insignificant || (!is_pod && errors.is_empty() && no_audit_or_warn) {
         return Ok(());
     }
     if settings.exempts_pod(pod) {
-        notes.audit("exempt", "runtimeClass");
+        output.audit("exempt", "runtimeClass");
         return Ok(());
     }
     if !errors.is_empty() {
-        notes.audit("error", format!("Failed to parse policy: {}", words(&errors)));
+        output.audit("error", format!("Failed to parse policy: {}", error_message(&errors)));
     }
-    judge(request, &policy, pod, is_pod, notes)
+    evaluate_policy(request, &policy, pod, is_pod, output)
 }
 
-fn words(errors: &[FieldError]) -> String {
+fn error_message(errors: &[FieldError]) -> String {
     let errors: Vec<String> = errors.iter().map(ToString::to_string).collect();
     super::aggregate(&errors).unwrap_or_default()
 }
 
 /// Rejects a pod that violates the enforced level. Templates only get warnings and audit annotations.
-fn judge(request: &Request<'_>, policy: &Policy, pod: &Value, enforce: bool, notes: &mut Notes) -> Result<(), Status> {
-    let mut refusal = Ok(());
+fn evaluate_policy(
+    request: &Request<'_>,
+    policy: &Policy,
+    pod: &Value,
+    enforce: bool,
+    output: &mut Notes,
+) -> Result<(), Status> {
+    let mut result = Ok(());
     if enforce {
-        notes.audit("enforce-policy", policy.enforce.to_string());
-        let findings = evaluate(policy.enforce, pod);
-        if !findings.is_empty() {
-            let why = format!("violates PodSecurity \"{}\": {}", policy.enforce, details(&findings));
-            refusal = Err(request.forbidden(&why));
+        output.audit("enforce-policy", policy.enforce.to_string());
+        let violations = evaluate(policy.enforce, pod);
+        if !violations.is_empty() {
+            let reason = format!("violates PodSecurity \"{}\": {}", policy.enforce, details(&violations));
+            result = Err(request.forbidden(&reason));
         }
     }
-    let would = |asked: LevelVersion| {
-        let findings = evaluate(asked, pod);
-        (!findings.is_empty()).then(|| format!("would violate PodSecurity \"{asked}\": {}", details(&findings)))
+    let would_violate = |target: LevelVersion| {
+        let violations = evaluate(target, pod);
+        (!violations.is_empty()).then(|| format!("would violate PodSecurity \"{target}\": {}", details(&violations)))
     };
-    if let Some(text) = would(policy.audit) {
-        notes.audit("audit-violations", text);
+    if let Some(text) = would_violate(policy.audit) {
+        output.audit("audit-violations", text);
     }
-    if refusal.is_ok() {
-        notes.warnings.extend(would(policy.warn));
+    if result.is_ok() {
+        output.warnings.extend(would_violate(policy.warn));
     }
-    refusal
+    result
 }
 
-fn details(findings: &[Finding]) -> String {
-    let one = |finding: &Finding| {
-        if finding.detail.is_empty() {
-            finding.reason.clone()
+fn details(violations: &[Violation]) -> String {
+    let describe = |violation: &Violation| {
+        if violation.detail.is_empty() {
+            violation.reason.clone()
         } else {
-            format!("{} ({})", finding.reason, finding.detail)
+            format!("{} ({})", violation.reason, violation.detail)
         }
     };
-    findings.iter().map(one).collect::<Vec<_>>().join(", ")
+    violations.iter().map(describe).collect::<Vec<_>>().join(", ")
 }
 
 fn is_significant(pod: &Value, old: &Value) -> bool {
@@ -146,8 +152,8 @@ fn is_significant(pod: &Value, old: &Value) -> bool {
         let all = list(pod, &["spec", "ephemeralContainers"]);
         all.map(|container| (container.str_at(&["name"]), container.str_at(&["image"])))
     };
-    let before: HashMap<&str, &str> = ephemeral(old).collect();
-    ephemeral(pod).any(|(name, image)| before.get(name) != Some(&image))
+    let previous: HashMap<&str, &str> = ephemeral(old).collect();
+    ephemeral(pod).any(|(name, image)| previous.get(name) != Some(&image))
 }
 
 fn namespace(
@@ -155,37 +161,37 @@ fn namespace(
     namespace: &Value,
     lookup: &dyn Lookup,
     settings: &Settings,
-    notes: &mut Notes,
+    output: &mut Notes,
 ) -> Result<(), Status> {
-    let (policy, errors) = Policy::read(namespace, &settings.defaults);
+    let (policy, errors) = Policy::from_labels(namespace, &settings.defaults);
     let invalid = || Err(Status::invalid(&Gvk::new("", "v1", "Namespace"), request.name, &errors));
-    let is_exempt = settings.exempt_namespaces.iter().any(|own| own == request.name);
+    let is_exempt = settings.exempt_namespaces.iter().any(|item| item == request.name);
     let Some(old) = request.old.filter(|_| request.operation == Operation::Update) else {
         if !errors.is_empty() {
             return invalid();
         }
-        notes.warnings.extend(policy.ignored(namespace, &settings.defaults).filter(|_| is_exempt));
+        output.warnings.extend(policy.exempt_warning(namespace, &settings.defaults).filter(|_| is_exempt));
         return Ok(());
     };
-    let (before, old_errors) = Policy::read(old, &settings.defaults);
+    let (previous, old_errors) = Policy::from_labels(old, &settings.defaults);
     if !errors.is_empty() && errors != old_errors {
         return invalid();
     }
-    let (new, was) = (policy.enforce, before.enforce);
-    let looser = new.version == was.version && new.level <= was.level;
-    if new == was || new.level == Level::Privileged || looser {
+    let (new, old_level) = (policy.enforce, previous.enforce);
+    let looser = new.version == old_level.version && new.level <= old_level.level;
+    if new == old_level || new.level == Level::Privileged || looser {
         return Ok(());
     }
     if is_exempt {
-        notes.warnings.extend(policy.ignored(namespace, &settings.defaults));
+        output.warnings.extend(policy.exempt_warning(namespace, &settings.defaults));
     } else {
-        notes.warnings.extend(existing_pods(request.name, new, lookup, settings));
+        output.warnings.extend(existing_pods(request.name, new, lookup, settings));
     }
     Ok(())
 }
 
 /// Moves one pod of each controller to the front, since its other pods are likely identical.
-fn varied(pods: Vec<Arc<Value>>) -> Vec<Arc<Value>> {
+fn prioritize(pods: Vec<Arc<Value>>) -> Vec<Arc<Value>> {
     let mut seen = BTreeSet::new();
     let is_first = |pod: &Arc<Value>| {
         let mut owners = list(pod, &["metadata", "ownerReferences"]);
@@ -201,10 +207,10 @@ fn varied(pods: Vec<Arc<Value>>) -> Vec<Arc<Value>> {
 fn existing_pods(namespace: &str, enforce: LevelVersion, lookup: &dyn Lookup, settings: &Settings) -> Vec<String> {
     let mut pods = lookup.all("", "pods", namespace);
     pods.retain(|pod| !settings.exempts_pod(pod));
-    let pods = varied(pods);
+    let pods = prioritize(pods);
     let mut found: BTreeMap<String, (String, usize)> = BTreeMap::new();
     for pod in pods.iter().take(PODS_MAX) {
-        let reasons: Vec<String> = evaluate(enforce, pod).into_iter().map(|finding| finding.reason).collect();
+        let reasons: Vec<String> = evaluate(enforce, pod).into_iter().map(|violation| violation.reason).collect();
         if !reasons.is_empty() {
             let (name, count) = found.entry(reasons.join(", ")).or_insert_with(|| (pod.name().to_owned(), 0));
             if pod.name() < name.as_str() {

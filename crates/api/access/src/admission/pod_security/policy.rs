@@ -53,8 +53,8 @@ impl Version {
         }
         let digits = text.strip_prefix("v1.")?;
         let canonical = digits == "0" || !digits.starts_with('0');
-        let plain = !digits.is_empty() && digits.bytes().all(|byte| byte.is_ascii_digit());
-        digits.parse().ok().filter(|_| canonical && plain).map(Self::Minor)
+        let is_numeric = !digits.is_empty() && digits.bytes().all(|byte| byte.is_ascii_digit());
+        digits.parse().ok().filter(|_| canonical && is_numeric).map(Self::Minor)
     }
 
     /// Returns the minor version for comparisons. `Latest` is greater than any other.
@@ -66,6 +66,7 @@ impl Version {
     }
 }
 
+/// A level pinned to a version, such as `baseline:v1.30`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LevelVersion {
     pub level: Level,
@@ -89,6 +90,7 @@ impl fmt::Display for LevelVersion {
     }
 }
 
+/// The level of each PodSecurity mode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Policy {
     pub enforce: LevelVersion,
@@ -105,7 +107,7 @@ impl Default for Policy {
 
 impl Policy {
     /// Parses the policy from a namespace's labels, and returns it with any errors.
-    pub(super) fn read(namespace: &Value, defaults: &Self) -> (Self, Vec<FieldError>) {
+    pub(super) fn from_labels(namespace: &Value, defaults: &Self) -> (Self, Vec<FieldError>) {
         let mut errors = Vec::new();
         let mut policy = *defaults;
         let labels = namespace.labels().filter(|labels| labels.keys().any(|name| name.starts_with(PREFIX)));
@@ -147,7 +149,7 @@ impl Policy {
     }
 
     pub(super) fn is_privileged(&self) -> bool {
-        self.modes().iter().all(|(_, one)| one.level == Level::Privileged)
+        self.modes().iter().all(|(_, item)| item.level == Level::Privileged)
     }
 
     fn modes(&self) -> [(&'static str, LevelVersion); 3] {
@@ -155,26 +157,31 @@ impl Policy {
     }
 
     /// Returns the warning for policy labels on an exempt namespace. Source: `exemptNamespaceWarning`.
-    pub(super) fn ignored(&self, namespace: &Value, defaults: &Self) -> Option<String> {
-        let same = self.modes().iter().zip(defaults.modes()).all(|((_, own), (_, other))| own.is_equivalent(other));
-        if same || self.is_privileged() {
+    pub(super) fn exempt_warning(&self, namespace: &Value, defaults: &Self) -> Option<String> {
+        let is_default =
+            self.modes().iter().zip(defaults.modes()).all(|((_, level), (_, other))| level.is_equivalent(other));
+        if is_default || self.is_privileged() {
             return None;
         }
         let label = |name: String| namespace.labels().is_some_and(|all| all.contains_key(&format!("{PREFIX}{name}")));
-        let said = |(mode, one): &(&str, LevelVersion)| {
-            one.level != Level::Privileged && (label((*mode).to_owned()) || label(format!("{mode}-version")))
+        let is_labeled = |(mode, level): &(&str, LevelVersion)| {
+            level.level != Level::Privileged && (label((*mode).to_owned()) || label(format!("{mode}-version")))
         };
-        let said: Vec<String> =
-            self.modes().iter().filter(|mode| said(mode)).map(|(mode, one)| format!("{mode}={one}")).collect();
+        let labeled: Vec<String> = self
+            .modes()
+            .iter()
+            .filter(|mode| is_labeled(mode))
+            .map(|(mode, level)| format!("{mode}={level}"))
+            .collect();
         Some(format!(
             "namespace {:?} is exempt from Pod Security, and the policy ({}) will be ignored",
             namespace.name(),
-            said.join(", ")
+            labeled.join(", ")
         ))
     }
 }
 
-fn invalid(label: &str, value: &str, why: &str) -> FieldError {
+fn invalid(label: &str, value: &str, reason: &str) -> FieldError {
     let path = FieldPath::new("metadata").child("labels").key(&format!("{PREFIX}{label}"));
-    FieldError::invalid(&path, value, why)
+    FieldError::invalid(&path, value, reason)
 }

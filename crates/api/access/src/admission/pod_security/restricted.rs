@@ -6,8 +6,10 @@ use coracle_api_meta::Value;
 use coracle_api_meta::object::ObjectExt;
 
 use super::super::list;
-use super::baseline::{bad_seccomp, masked_proc_mount};
-use super::checks::{Finding, has_user_namespace, is_windows, named, names_where, plural, quoted, setters};
+use super::baseline::{forbidden_seccomp_type, masked_proc_mount};
+use super::checks::{
+    Violation, describe_containers, describe_locations, has_user_namespace, is_windows, names_where, plural, quoted,
+};
 
 type Set = BTreeSet<String>;
 
@@ -30,52 +32,55 @@ fn exempt(pod: &Value, minor: u32) -> bool {
     minor >= WINDOWS_EXEMPT_SINCE && is_windows(pod)
 }
 
-pub(super) fn allow_privilege_escalation(pod: &Value, minor: u32) -> Option<Finding> {
+pub(super) fn allow_privilege_escalation(pod: &Value, minor: u32) -> Option<Violation> {
     const PATH: [&str; 2] = ["securityContext", "allowPrivilegeEscalation"];
     if exempt(pod, minor) {
         return None;
     }
     let names = names_where(pod, |container| container.at(&PATH) != Some(&Value::Bool(false)));
     (!names.is_empty()).then(|| {
-        let detail = format!("{} must set securityContext.allowPrivilegeEscalation=false", named(&names));
-        Finding::new("allowPrivilegeEscalation != false", detail)
+        let detail = format!("{} must set securityContext.allowPrivilegeEscalation=false", describe_containers(&names));
+        Violation::new("allowPrivilegeEscalation != false", detail)
     })
 }
 
-pub(super) fn capabilities(pod: &Value, minor: u32) -> Option<Finding> {
+pub(super) fn capabilities(pod: &Value, minor: u32) -> Option<Violation> {
     if exempt(pod, minor) {
         return None;
     }
     let drops_all =
         |container: &Value| list(container, &["securityContext", "capabilities", "drop"]).any(|name| name == "ALL");
-    let keeping = names_where(pod, |container| !drops_all(container));
+    let not_dropping = names_where(pod, |container| !drops_all(container));
     let mut added = Set::new();
     let adding = names_where(pod, |container| {
         let all = list(container, &["securityContext", "capabilities", "add"]).filter_map(Value::as_str);
         let extra: Vec<String> = all.filter(|name| *name != "NET_BIND_SERVICE").map(str::to_owned).collect();
-        let bad = !extra.is_empty();
+        let forbidden = !extra.is_empty();
         added.extend(extra);
-        bad
+        forbidden
     });
     let mut details = Vec::new();
-    if !keeping.is_empty() {
-        details.push(format!("{} must set securityContext.capabilities.drop=[\"ALL\"]", named(&keeping)));
+    if !not_dropping.is_empty() {
+        details.push(format!(
+            "{} must set securityContext.capabilities.drop=[\"ALL\"]",
+            describe_containers(&not_dropping)
+        ));
     }
     if !adding.is_empty() {
         details.push(format!(
             "{} must not include {} in securityContext.capabilities.add",
-            named(&adding),
+            describe_containers(&adding),
             quoted(&added)
         ));
     }
-    (!details.is_empty()).then(|| Finding::new("unrestricted capabilities", details.join("; ")))
+    (!details.is_empty()).then(|| Violation::new("unrestricted capabilities", details.join("; ")))
 }
 
-pub(super) fn proc_mount(pod: &Value, _: u32) -> Option<Finding> {
+pub(super) fn proc_mount(pod: &Value, _: u32) -> Option<Violation> {
     masked_proc_mount(pod)
 }
 
-pub(super) fn volumes(pod: &Value, _: u32) -> Option<Finding> {
+pub(super) fn volumes(pod: &Value, _: u32) -> Option<Violation> {
     let has = |volume: &Value, kind: &str| volume.get(kind).is_some_and(Value::is_object);
     let (mut names, mut kinds) = (Vec::new(), Set::new());
     for volume in list(pod, &["spec", "volumes"]) {
@@ -96,55 +101,60 @@ pub(super) fn volumes(pod: &Value, _: u32) -> Option<Finding> {
             plural("restricted volume type", "restricted volume types", kinds.len()),
             quoted(&kinds)
         );
-        Finding::new("restricted volume types", detail)
+        Violation::new("restricted volume types", detail)
     })
 }
 
-pub(super) fn run_as_non_root(pod: &Value, minor: u32) -> Option<Finding> {
+pub(super) fn run_as_non_root(pod: &Value, minor: u32) -> Option<Violation> {
     const REASON: &str = "runAsNonRoot != true";
     if minor >= USER_NAMESPACES_SINCE && has_user_namespace(pod) {
         return None;
     }
-    let of_pod = pod.at(&["spec", "securityContext", "runAsNonRoot"]).and_then(Value::as_bool);
-    let own = |container: &Value| container.at(&["securityContext", "runAsNonRoot"]).and_then(Value::as_bool);
-    let denying = names_where(pod, |container| own(container) == Some(false));
-    if of_pod == Some(false) || !denying.is_empty() {
-        let who = setters(of_pod == Some(false), &denying);
-        return Some(Finding::new(REASON, format!("{who} must not set securityContext.runAsNonRoot=false")));
+    let pod_setting = pod.at(&["spec", "securityContext", "runAsNonRoot"]).and_then(Value::as_bool);
+    let setting = |container: &Value| container.at(&["securityContext", "runAsNonRoot"]).and_then(Value::as_bool);
+    let explicitly_false = names_where(pod, |container| setting(container) == Some(false));
+    if pod_setting == Some(false) || !explicitly_false.is_empty() {
+        let locations = describe_locations(pod_setting == Some(false), &explicitly_false);
+        return Some(Violation::new(REASON, format!("{locations} must not set securityContext.runAsNonRoot=false")));
     }
-    let silent = names_where(pod, |container| own(container).is_none() && of_pod != Some(true));
-    (!silent.is_empty())
-        .then(|| Finding::new(REASON, format!("pod or {} must set securityContext.runAsNonRoot=true", named(&silent))))
+    let unset = names_where(pod, |container| setting(container).is_none() && pod_setting != Some(true));
+    (!unset.is_empty()).then(|| {
+        Violation::new(
+            REASON,
+            format!("pod or {} must set securityContext.runAsNonRoot=true", describe_containers(&unset)),
+        )
+    })
 }
 
-pub(super) fn run_as_user(pod: &Value, minor: u32) -> Option<Finding> {
+pub(super) fn run_as_user(pod: &Value, minor: u32) -> Option<Violation> {
     if minor >= USER_NAMESPACES_SINCE && has_user_namespace(pod) {
         return None;
     }
     let root = |owner: &Value, path: &[&str]| owner.at(path).and_then(Value::as_i64) == Some(0);
-    let by_pod = root(pod, &["spec", "securityContext", "runAsUser"]);
+    let at_pod_level = root(pod, &["spec", "securityContext", "runAsUser"]);
     let names = names_where(pod, |container| root(container, &["securityContext", "runAsUser"]));
-    (by_pod || !names.is_empty())
-        .then(|| Finding::new("runAsUser=0", format!("{} must not set runAsUser=0", setters(by_pod, &names))))
+    (at_pod_level || !names.is_empty()).then(|| {
+        Violation::new("runAsUser=0", format!("{} must not set runAsUser=0", describe_locations(at_pod_level, &names)))
+    })
 }
 
-pub(super) fn seccomp_profile(pod: &Value, minor: u32) -> Option<Finding> {
+pub(super) fn seccomp_profile(pod: &Value, minor: u32) -> Option<Violation> {
     if exempt(pod, minor) {
         return None;
     }
-    if let Some(finding) = bad_seccomp(pod) {
-        return Some(finding);
+    if let Some(violation) = forbidden_seccomp_type(pod) {
+        return Some(violation);
     }
     let sets = |owner: &Value, path: &[&str]| owner.at(path).is_some_and(Value::is_object);
     if sets(pod, &["spec", "securityContext", "seccompProfile"]) {
         return None;
     }
-    let silent = names_where(pod, |container| !sets(container, &["securityContext", "seccompProfile"]));
-    (!silent.is_empty()).then(|| {
+    let unset = names_where(pod, |container| !sets(container, &["securityContext", "seccompProfile"]));
+    (!unset.is_empty()).then(|| {
         let detail = format!(
             "pod or {} must set securityContext.seccompProfile.type to \"RuntimeDefault\" or \"Localhost\"",
-            named(&silent)
+            describe_containers(&unset)
         );
-        Finding::new("seccompProfile", detail)
+        Violation::new("seccompProfile", detail)
     })
 }

@@ -15,12 +15,12 @@ pub struct Settings {
 }
 
 fn has(names: &[String], name: &str) -> bool {
-    names.iter().any(|own| own == name)
+    names.iter().any(|item| item == name)
 }
 
 impl Settings {
     /// Returns the reason why a request is exempt, as recorded in the audit log.
-    pub(super) fn exempts(&self, namespace: &str, user: &str) -> Option<&'static str> {
+    pub(super) fn exemption(&self, namespace: &str, user: &str) -> Option<&'static str> {
         if has(&self.exempt_namespaces, namespace) {
             return Some("namespace");
         }

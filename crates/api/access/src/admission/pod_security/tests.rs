@@ -8,21 +8,21 @@ use super::super::Settings;
 use super::super::testing::{Cluster, Write};
 use super::{Level, LevelVersion, Policy, Version, details, evaluate};
 
-fn check(level: Level, version: Version, pod: &Value, wanted: Expect) {
-    wanted.assert_eq(&details(&evaluate(LevelVersion { level, version }, pod)));
+fn check(level: Level, version: Version, pod: &Value, expected: Expect) {
+    expected.assert_eq(&details(&evaluate(LevelVersion { level, version }, pod)));
 }
 
-fn plain() -> Value {
+fn minimal_pod() -> Value {
     json!({"metadata": {"name": "p"}, "spec": {"containers": [{"name": "a"}]}})
 }
 
 #[test]
-fn a_plain_pod_is_baseline_and_not_restricted() {
-    check(Level::Baseline, Version::Latest, &plain(), expect![""]);
+fn minimal_pod_passes_baseline_but_not_restricted() {
+    check(Level::Baseline, Version::Latest, &minimal_pod(), expect![""]);
     check(
         Level::Restricted,
         Version::Latest,
-        &plain(),
+        &minimal_pod(),
         expect![[
             r#"allowPrivilegeEscalation != false (container "a" must set securityContext.allowPrivilegeEscalation=false), unrestricted capabilities (container "a" must set securityContext.capabilities.drop=["ALL"]), runAsNonRoot != true (pod or container "a" must set securityContext.runAsNonRoot=true), seccompProfile (pod or container "a" must set securityContext.seccompProfile.type to "RuntimeDefault" or "Localhost")"#
         ]],
@@ -30,13 +30,13 @@ fn a_plain_pod_is_baseline_and_not_restricted() {
     check(
         Level::Restricted,
         Version::Minor(7),
-        &plain(),
+        &minimal_pod(),
         expect![[r#"runAsNonRoot != true (pod or container "a" must set securityContext.runAsNonRoot=true)"#]],
     );
 }
 
 #[test]
-fn a_hardened_pod_is_restricted() {
+fn hardened_pod_passes_restricted() {
     let pod = json!({"spec": {
         "securityContext": {"runAsNonRoot": true, "seccompProfile": {"type": "RuntimeDefault"}},
         "containers": [{"name": "a", "securityContext": {"allowPrivilegeEscalation": false, "capabilities": {"drop": ["ALL"], "add": ["NET_BIND_SERVICE"]}}}],
@@ -45,7 +45,7 @@ fn a_hardened_pod_is_restricted() {
 }
 
 #[test]
-fn everything_wrong() {
+fn reports_all_violations() {
     let pod = json!({"metadata": {"annotations": {"container.apparmor.security.beta.kubernetes.io/a": "unconfined"}}, "spec": {
         "hostNetwork": true, "hostPID": true,
         "securityContext": {"sysctls": [{"name": "kernel.msgmax"}, {"name": "net.ipv4.tcp_rmem"}], "runAsUser": 0, "runAsNonRoot": false,
@@ -83,32 +83,32 @@ fn namespaces_enforce_and_warn() {
     let host = json!({"metadata": {"name": "p"}, "spec": {"hostPID": true, "containers": [{"name": "a"}]}});
     let enforcing = cluster(json!({"pod-security.kubernetes.io/enforce": "baseline"}));
     expect![[r#"403 pods "p" is forbidden: violates PodSecurity "baseline:latest": host namespaces (hostPID=true)"#]]
-        .assert_eq(&create.refusal(&enforcing, &host));
+        .assert_eq(&create.outcome(&enforcing, &host));
     let warning = cluster(
         json!({"pod-security.kubernetes.io/warn": "baseline", "pod-security.kubernetes.io/warn-version": "v1.30"}),
     );
-    let (_, notes) = create.run(&warning, &host).expect("admitted");
-    assert_eq!(notes.warnings, [r#"would violate PodSecurity "baseline:v1.30": host namespaces (hostPID=true)"#]);
+    let (_, output) = create.run(&warning, &host).expect("admitted");
+    assert_eq!(output.warnings, [r#"would violate PodSecurity "baseline:v1.30": host namespaces (hostPID=true)"#]);
     // Templates that violate the enforced level get a warning but are admitted.
     let deployment = json!({"metadata": {"name": "d"}, "spec": {"template": host}});
-    let (_, notes) = Write::create("apps", "deployments").run(&enforcing, &deployment).expect("admitted");
-    assert_eq!(notes.warnings, [r#"would violate PodSecurity "baseline:latest": host namespaces (hostPID=true)"#]);
+    let (_, output) = Write::create("apps", "deployments").run(&enforcing, &deployment).expect("admitted");
+    assert_eq!(output.warnings, [r#"would violate PodSecurity "baseline:latest": host namespaces (hostPID=true)"#]);
 }
 
 #[test]
-fn labels_are_checked_and_pods_that_are_there_looked_at() {
+fn validates_labels_and_warns_about_existing_pods() {
     let namespace = |labels: Value| json!({"metadata": {"name": "n", "labels": labels}});
-    let bad =
+    let invalid =
         namespace(json!({"pod-security.kubernetes.io/enforce": "x", "pod-security.kubernetes.io/warn-version": "v2"}));
     expect![[r#"422 Namespace "n" is invalid: [metadata.labels[pod-security.kubernetes.io/enforce]: Invalid value: "x": must be one of privileged, baseline, restricted, metadata.labels[pod-security.kubernetes.io/warn-version]: Invalid value: "v2": must be "latest" or "v1.x"]"#]]
-        .assert_eq(&Write::create("", "namespaces").refusal(&Cluster::default(), &bad));
+        .assert_eq(&Write::create("", "namespaces").outcome(&Cluster::default(), &invalid));
     let pod =
         |name: &str| json!({"metadata": {"name": name, "namespace": "n"}, "spec": {"hostIPC": true, "containers": []}});
     let cluster = Cluster::with(&[("pods", pod("b")), ("pods", pod("a")), ("pods", pod("c"))]);
     let strict = namespace(json!({"pod-security.kubernetes.io/enforce": "baseline"}));
-    let (_, notes) = Write::update("", "namespaces", namespace(json!({}))).run(&cluster, &strict).expect("admitted");
+    let (_, output) = Write::update("", "namespaces", namespace(json!({}))).run(&cluster, &strict).expect("admitted");
     assert_eq!(
-        notes.warnings,
+        output.warnings,
         [
             r#"existing pods in namespace "n" violate the new PodSecurity enforce level "baseline:latest""#,
             "a (and 2 other pods): host namespaces"
@@ -116,7 +116,7 @@ fn labels_are_checked_and_pods_that_are_there_looked_at() {
     );
 }
 
-fn host() -> Value {
+fn host_pid_pod() -> Value {
     json!({"metadata": {"name": "p", "namespace": "n"}, "spec": {"hostPID": true, "runtimeClassName": "vm", "containers": [{"name": "a"}]}})
 }
 
@@ -129,63 +129,63 @@ fn strict() -> Settings {
 }
 
 #[test]
-fn the_cluster_speaks_for_namespaces_that_are_silent() {
+fn cluster_defaults_apply_to_unlabeled_namespaces() {
     let create = Write::create("", "pods");
     let classes = ("runtimeclasses", json!({"metadata": {"name": "vm"}}));
-    let silent = Cluster::with(std::slice::from_ref(&classes));
+    let unlabeled = Cluster::with(std::slice::from_ref(&classes));
     let violates =
         r#"403 pods "p" is forbidden: violates PodSecurity "baseline:latest": host namespaces (hostPID=true)"#;
-    assert_eq!(create.refusal_with(&silent, &host(), &strict()), violates);
+    assert_eq!(create.outcome_with(&unlabeled, &host_pid_pod(), &strict()), violates);
     let labels = json!({"pod-security.kubernetes.io/enforce": "privileged"});
-    let free = Cluster::with(&[classes, ("namespaces", json!({"metadata": {"name": "n", "labels": labels}}))]);
-    assert_eq!(create.refusal_with(&free, &host(), &strict()), "admitted");
+    let privileged = Cluster::with(&[classes, ("namespaces", json!({"metadata": {"name": "n", "labels": labels}}))]);
+    assert_eq!(create.outcome_with(&privileged, &host_pid_pod(), &strict()), "admitted");
 }
 
 #[test]
-fn who_is_exempt_and_what_the_audit_log_hears() {
-    let silent = Cluster::with(&[("runtimeclasses", json!({"metadata": {"name": "vm"}}))]);
+fn records_exemptions_and_violations_in_audit_annotations() {
+    let unlabeled = Cluster::with(&[("runtimeclasses", json!({"metadata": {"name": "vm"}}))]);
     let audit = |change: &dyn Fn(&mut super::Settings)| {
         let mut settings = strict();
         change(&mut settings.pod_security);
-        let (_, notes) = Write::create("", "pods").run_with(&silent, &host(), &settings).expect("admitted");
-        notes.audit.into_iter().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>()
+        let (_, output) = Write::create("", "pods").run_with(&unlabeled, &host_pid_pod(), &settings).expect("admitted");
+        output.audit.into_iter().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>()
     };
-    let exempt = |why: &str| [format!("pod-security.kubernetes.io/exempt={why}")];
-    assert_eq!(audit(&|own| own.exempt_namespaces = vec!["n".to_owned()]), exempt("namespace"));
-    assert_eq!(audit(&|own| own.exempt_users = vec!["ann".to_owned()]), exempt("user"));
-    assert_eq!(audit(&|own| own.exempt_runtime_classes = vec!["vm".to_owned()]), exempt("runtimeClass"));
+    let exempt = |reason: &str| [format!("pod-security.kubernetes.io/exempt={reason}")];
+    assert_eq!(audit(&|config| config.exempt_namespaces = vec!["n".to_owned()]), exempt("namespace"));
+    assert_eq!(audit(&|config| config.exempt_users = vec!["ann".to_owned()]), exempt("user"));
+    assert_eq!(audit(&|config| config.exempt_runtime_classes = vec!["vm".to_owned()]), exempt("runtimeClass"));
     assert_eq!(
-        audit(&|own| own.defaults = Policy::default()),
+        audit(&|config| config.defaults = Policy::default()),
         ["pod-security.kubernetes.io/enforce-policy=privileged:latest"]
     );
     // A rejected request gets audit annotations too.
-    let (write, object) = (Write::create("", "pods"), host());
-    let mut notes = super::Notes::default();
+    let (write, object) = (Write::create("", "pods"), host_pid_pod());
+    let mut output = super::Notes::default();
     let settings = strict().pod_security;
-    super::validate(&write.request(&object), &object, &silent, &settings, &mut notes).expect_err("refused");
-    let keys: Vec<&str> = notes.audit.iter().map(|(key, _)| key.as_str()).collect();
+    super::validate(&write.request(&object), &object, &unlabeled, &settings, &mut output).expect_err("rejected");
+    let keys: Vec<&str> = output.audit.iter().map(|(key, _)| key.as_str()).collect();
     assert_eq!(keys, ["pod-security.kubernetes.io/enforce-policy", "pod-security.kubernetes.io/audit-violations"]);
 }
 
 #[test]
-fn labels_of_exempt_namespaces_are_told_to_be_ignored() {
+fn warns_about_labels_on_exempt_namespaces() {
     let mut settings = Settings::default();
     settings.pod_security.exempt_namespaces = vec!["n".to_owned()];
     let namespace = |labels: Value| json!({"metadata": {"name": "n", "labels": labels}});
     let labels =
         json!({"pod-security.kubernetes.io/enforce": "baseline", "pod-security.kubernetes.io/audit-version": "v1.30"});
     let update = Write::update("", "namespaces", namespace(json!({})));
-    let (_, notes) = update.run_with(&Cluster::default(), &namespace(labels), &settings).expect("admitted");
+    let (_, output) = update.run_with(&Cluster::default(), &namespace(labels), &settings).expect("admitted");
     assert_eq!(
-        notes.warnings,
+        output.warnings,
         [r#"namespace "n" is exempt from Pod Security, and the policy (enforce=baseline:latest) will be ignored"#]
     );
 }
 
 #[test]
-fn pods_of_a_namespace_that_is_gone_are_refused() {
-    let (write, pod) = (Write::create("", "pods"), plain());
-    let (settings, mut notes) = (super::Settings::default(), super::Notes::default());
-    let answer = super::validate(&write.request(&pod), &pod, &Cluster::default(), &settings, &mut notes);
-    assert_eq!(answer.expect_err("refused").message, r#"Internal error occurred: failed to lookup namespace "n""#);
+fn rejects_pods_in_a_missing_namespace() {
+    let (write, pod) = (Write::create("", "pods"), minimal_pod());
+    let (settings, mut output) = (super::Settings::default(), super::Notes::default());
+    let outcome = super::validate(&write.request(&pod), &pod, &Cluster::default(), &settings, &mut output);
+    assert_eq!(outcome.expect_err("rejected").message, r#"Internal error occurred: failed to lookup namespace "n""#);
 }

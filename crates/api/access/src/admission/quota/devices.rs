@@ -8,7 +8,7 @@ use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::quantity::Format;
 use coracle_api_meta::{Quantity, Value};
 
-use super::super::{Amounts, Lookup, Request, annotation, list};
+use super::super::{Lookup, Request, ResourceList, annotation, list};
 use super::usage::pod_usage;
 
 pub(super) const GROUP: &str = "resource.k8s.io";
@@ -17,7 +17,7 @@ pub(super) const BY_CLASS: &str = ".deviceclass.resource.k8s.io/devices";
 /// Prefix of the implicit extended resource of a DeviceClass; the class name follows.
 pub(super) const IMPLICIT: &str = "requests.deviceclass.resource.kubernetes.io/";
 /// Annotation on claims that the scheduler created for a pod's extended resources.
-const MADE_FOR_POD: &str = "resource.kubernetes.io/extended-resource-claim";
+const EXTENDED_RESOURCE_CLAIM: &str = "resource.kubernetes.io/extended-resource-claim";
 /// The device count charged for allocation mode `All`. Source: `AllocationResultsMaxSize`.
 const ALL_DEVICES: i64 = 32;
 
@@ -43,24 +43,24 @@ impl Devices {
     }
 
     /// Looks up only the state that one claim needs.
-    pub(super) fn around(request: &Request<'_>, claim: &Value, lookup: &dyn Lookup) -> Self {
-        let owners = [Some(claim), request.old].into_iter().flatten().filter_map(pod_of);
+    pub(super) fn for_claim(request: &Request<'_>, claim: &Value, lookup: &dyn Lookup) -> Self {
+        let owners = [Some(claim), request.old].into_iter().flatten().filter_map(owner_pod);
         let pods = owners.filter_map(|pod| lookup.find("", "pods", request.namespace, pod.str_at(&["name"])));
         let pods: Vec<Arc<Value>> = pods.collect();
         let claims = if pods.is_empty() { Vec::new() } else { lookup.all(GROUP, "resourceclaims", request.namespace) };
         Self::new(&lookup.all(GROUP, "deviceclasses", ""), pods, claims)
     }
 
-    pub(super) fn usage(&self, claim: &Value) -> Amounts {
+    pub(super) fn usage(&self, claim: &Value) -> ResourceList {
         let mut usage = devices_of(claim);
-        let mut extended = Amounts::default();
+        let mut extended = ResourceList::default();
         for (name, amount) in usage.iter() {
             let Some(class) = name.strip_suffix(BY_CLASS) else { continue };
             let named = self.resources.get(class).map(|resource| format!("requests.{resource}"));
             let names = [Some(format!("{IMPLICIT}{class}")), named].into_iter().flatten();
             extended.add(&names.map(|name| (name, *amount)).collect());
         }
-        let mut extended = extended.minus(&self.charged(claim));
+        let mut extended = extended.minus(&self.charged_to_pod(claim));
         extended.retain(|_, amount| !amount.is_zero());
         usage.add(&extended);
         usage
@@ -68,33 +68,33 @@ impl Devices {
 
     /// Returns the usage already charged to the pod that owns an extended resource claim. If the pod has several such
     /// claims, it applies only to the first.
-    fn charged(&self, claim: &Value) -> Amounts {
-        let Some(owner) = pod_of(claim) else { return Amounts::default() };
+    fn charged_to_pod(&self, claim: &Value) -> ResourceList {
+        let Some(owner) = owner_pod(claim) else { return ResourceList::default() };
         let is_owner = |pod: &&Arc<Value>| owner["name"] == pod.name() && owner["uid"] == pod.uid();
-        let Some(pod) = self.pods.iter().find(is_owner) else { return Amounts::default() };
+        let Some(pod) = self.pods.iter().find(is_owner) else { return ResourceList::default() };
         let age = |claim: &Value| (claim.meta_str("creationTimestamp").to_owned(), claim.name().to_owned());
-        let is_before = |other: &Arc<Value>| {
-            age(other) < age(claim) && pod_of(other).is_some_and(|owner| owner["uid"] == pod.uid())
+        let is_older = |other: &Arc<Value>| {
+            age(other) < age(claim) && owner_pod(other).is_some_and(|owner| owner["uid"] == pod.uid())
         };
-        let is_its_claim = match pod.at(&["status", "extendedResourceClaimStatus"]).filter(|said| !said.is_null()) {
-            Some(said) => said.str_at(&["resourceClaimName"]) == claim.name(),
-            None => !self.claims.iter().any(is_before),
+        let is_its_claim = match pod.at(&["status", "extendedResourceClaimStatus"]).filter(|status| !status.is_null()) {
+            Some(status) => status.str_at(&["resourceClaimName"]) == claim.name(),
+            None => !self.claims.iter().any(is_older),
         };
-        if is_its_claim { pod_usage(pod) } else { Amounts::default() }
+        if is_its_claim { pod_usage(pod) } else { ResourceList::default() }
     }
 }
 
 /// Returns the owner reference to the pod for whose extended resources a claim was created.
-fn pod_of(claim: &Value) -> Option<&Value> {
+fn owner_pod(claim: &Value) -> Option<&Value> {
     let owner = list(claim, &["metadata", "ownerReferences"]).find(|owner| owner["controller"] == true)?;
-    let is_made = annotation(claim, MADE_FOR_POD) == Some("true");
-    (is_made && owner["kind"] == "Pod" && owner["apiVersion"] == "v1").then_some(owner)
+    let is_generated = annotation(claim, EXTENDED_RESOURCE_CLAIM) == Some("true");
+    (is_generated && owner["kind"] == "Pod" && owner["apiVersion"] == "v1").then_some(owner)
 }
 
-fn devices_of(claim: &Value) -> Amounts {
+fn devices_of(claim: &Value) -> ResourceList {
     let one = Quantity::from_units(1, Format::DecimalSi);
-    let mut usage: Amounts = [(COUNT.to_owned(), one)].into_iter().collect();
-    let asked = |request: &Value| {
+    let mut usage: ResourceList = [(COUNT.to_owned(), one)].into_iter().collect();
+    let requested = |request: &Value| {
         let class = request.str_at(&["deviceClassName"]);
         let count = match request.str_at(&["allocationMode"]) {
             "All" => ALL_DEVICES,
@@ -104,13 +104,13 @@ fn devices_of(claim: &Value) -> Amounts {
         (!class.is_empty()).then(|| (format!("{class}{BY_CLASS}"), amount))
     };
     for request in list(claim, &["spec", "devices", "requests"]) {
-        let mut most = Amounts::default();
-        for choice in list(request, &["firstAvailable"]) {
-            most.raise(&asked(choice).into_iter().collect());
+        let mut max = ResourceList::default();
+        for subrequest in list(request, &["firstAvailable"]) {
+            max.max_with(&requested(subrequest).into_iter().collect());
         }
         // `v1beta1` has no `exactly`.
-        most.add(&asked(request.get("exactly").unwrap_or(request)).into_iter().collect());
-        usage.add(&most);
+        max.add(&requested(request.get("exactly").unwrap_or(request)).into_iter().collect());
+        usage.add(&max);
     }
     usage
 }

@@ -2,7 +2,7 @@
 
 use coracle_api_meta::{Status, Value};
 
-use super::super::{Amounts, Request};
+use super::super::{Request, ResourceList};
 use super::scopes::is_selected;
 use super::usage::Evaluator;
 use super::{Selector, selector, selectors};
@@ -24,31 +24,31 @@ pub struct Limited {
 pub(super) fn check(
     request: &Request<'_>,
     object: &Value,
-    (evaluator, usage): (&Evaluator, &Amounts),
+    (evaluator, usage): (&Evaluator, &ResourceList),
     (quotas, covered): (&[Value], &[&str]),
     limited: &[Limited],
 ) -> Result<(), Status> {
     let gvr = request.gvr;
-    let own = limited.iter().filter(|own| own.group == gvr.group && own.resource == gvr.resource);
-    let parts: Vec<&String> = own.flat_map(|own| &own.match_contains).collect();
+    let entries = limited.iter().filter(|entry| entry.group == gvr.group && entry.resource == gvr.resource);
+    let parts: Vec<&String> = entries.flat_map(|entry| &entry.match_contains).collect();
     let uses = usage.iter().filter(|(_, amount)| !amount.is_zero() && !amount.is_negative()).map(|(name, _)| name);
-    let open: Vec<&str> = uses
+    let uncovered: Vec<&str> = uses
         .filter(|name| parts.iter().any(|part| name.contains(part.as_str())))
-        .filter(|name| !covered.contains(name) || !evaluator.counts(name))
+        .filter(|name| !covered.contains(name) || !evaluator.tracks(name))
         .collect();
-    if !open.is_empty() {
-        return Err(request.forbidden(&format!("insufficient quota to consume: {}", open.join(","))));
+    if !uncovered.is_empty() {
+        return Err(request.forbidden(&format!("insufficient quota to consume: {}", uncovered.join(","))));
     }
     let selected = |selector: &Selector<'_>| is_selected(object, selector, evaluator);
     let covering: Vec<Selector<'_>> = quotas.iter().flat_map(selectors).filter(selected).collect();
-    let scopes = limited.iter().flat_map(|own| &own.match_scopes).map(selector).filter(selected);
-    let open: Vec<String> = scopes
-        .filter(|(scope, _, _)| !covering.iter().any(|(own, _, _)| own == scope))
+    let scopes = limited.iter().flat_map(|entry| &entry.match_scopes).map(selector).filter(selected);
+    let uncovered: Vec<String> = scopes
+        .filter(|(scope, _, _)| !covering.iter().any(|(entry, _, _)| entry == scope))
         .map(|(scope, operator, values)| format!("{{{scope} {operator} [{}]}}", values.join(" ")))
         .collect();
-    if open.is_empty() {
+    if uncovered.is_empty() {
         return Ok(());
     }
     // Upstream returns a plain error, which becomes a 500.
-    Err(Status::failure(500, "", format!("insufficient quota to match these scopes: [{}]", open.join(" "))))
+    Err(Status::failure(500, "", format!("insufficient quota to match these scopes: [{}]", uncovered.join(" "))))
 }

@@ -19,7 +19,7 @@ pub(super) use usage::is_native;
 use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{Status, Value};
 
-use super::{Amounts, Lookup, Operation, Request, list};
+use super::{Lookup, Operation, Request, ResourceList, list};
 use scopes::matches_scopes;
 use usage::{Evaluator, evaluator};
 
@@ -53,28 +53,28 @@ pub const MEASURED: [(&str, &str); 4] =
 
 /// Returns the hard limits of `quota` that apply to a resource.
 #[must_use]
-pub fn limits(quota: &Value, group: &str, resource: &str) -> Amounts {
+pub fn limits(quota: &Value, group: &str, resource: &str) -> ResourceList {
     let evaluator = evaluator(group, resource);
-    Amounts::at(quota, &["spec", "hard"]).only(|name| evaluator.counts(name))
+    ResourceList::at(quota, &["spec", "hard"]).filter(|name| evaluator.tracks(name))
 }
 
 /// Returns the total usage of `quota` by `objects`, which are the objects of one resource in its namespace.
 #[must_use]
-pub fn used(quota: &Value, group: &str, resource: &str, objects: &[Value], devices: &Devices) -> Amounts {
+pub fn used(quota: &Value, group: &str, resource: &str, objects: &[Value], devices: &Devices) -> ResourceList {
     let limits = limits(quota, group, resource);
-    let evaluator = evaluator(group, resource).with(|| devices.clone());
-    let mut used = Amounts::default();
+    let evaluator = evaluator(group, resource).with_devices(|| devices.clone());
+    let mut used = ResourceList::default();
     for object in objects.iter().filter(|object| matches_scopes(quota, object, &evaluator)) {
-        used.add(&evaluator.usage(object).only(|name| limits.contains(name)));
+        used.add(&evaluator.usage(object).filter(|name| limits.contains(name)));
     }
     used
 }
 
 /// A quota that applies to the request.
-struct Interesting<'a> {
+struct MatchingQuota<'a> {
     quota: &'a Value,
-    hard: Amounts,
-    used: Amounts,
+    hard: ResourceList,
+    used: ResourceList,
 }
 
 /// Returns the quotas that the request changes, with their new usage. Fails if a quota would be exceeded, or if no
@@ -90,11 +90,11 @@ pub fn check(
         return Ok(Vec::new());
     }
     let evaluator = evaluator(&request.gvr.group, &request.gvr.resource);
-    let evaluator = evaluator.with(|| Devices::around(request, object, lookup));
-    let mut interesting = Vec::new();
+    let evaluator = evaluator.with_devices(|| Devices::for_claim(request, object, lookup));
+    let mut matching = Vec::new();
     for quota in quotas {
-        if let Some(found) = interest(request, object, quota, &evaluator)? {
-            interesting.push(found);
+        if let Some(found) = matching_quota(request, object, quota, &evaluator)? {
+            matching.push(found);
         }
     }
     let usage = evaluator.usage(object);
@@ -105,70 +105,71 @@ pub fn check(
         return Err(request.forbidden(&format!("quota usage is negative for resource(s): {}", names.join(","))));
     }
     let old = request.old.filter(|_| request.operation == Operation::Update);
-    let more = |quota: Option<&Value>| {
-        let before = old.filter(|old| quota.is_none_or(|quota| matches(quota, old, &evaluator)));
-        let mut more = before.map_or_else(|| usage.clone(), |old| usage.minus(&evaluator.usage(old)));
-        more.retain(|_, amount| !amount.is_zero());
-        more
+    let delta_for = |quota: Option<&Value>| {
+        let previous = old.filter(|old| quota.is_none_or(|quota| matches(quota, old, &evaluator)));
+        let mut delta_for = previous.map_or_else(|| usage.clone(), |old| usage.minus(&evaluator.usage(old)));
+        delta_for.retain(|_, amount| !amount.is_zero());
+        delta_for
     };
-    let deltas: Vec<Amounts> = interesting.iter().map(|found| more(Some(found.quota))).collect();
-    let grows = if deltas.is_empty() { !more(None).is_empty() } else { deltas.iter().any(|delta| !delta.is_empty()) };
+    let deltas: Vec<ResourceList> = matching.iter().map(|found| delta_for(Some(found.quota))).collect();
+    let grows =
+        if deltas.is_empty() { !delta_for(None).is_empty() } else { deltas.iter().any(|delta| !delta.is_empty()) };
     if grows {
-        let covered: Vec<&str> = interesting.iter().flat_map(|found| found.hard.names()).collect();
+        let covered: Vec<&str> = matching.iter().flat_map(|found| found.hard.names()).collect();
         limited::check(request, object, (&evaluator, &usage), (quotas, &covered), limited)?;
     }
     let charged =
-        interesting.iter().zip(deltas).map(|(found, delta)| (found, delta.only(|name| found.hard.contains(name))));
+        matching.iter().zip(deltas).map(|(found, delta)| (found, delta.filter(|name| found.hard.contains(name))));
     charged.filter(|(_, delta)| !delta.is_empty()).map(|(found, delta)| charge(request, found, &delta)).collect()
 }
 
 fn matches(quota: &Value, object: &Value, evaluator: &Evaluator) -> bool {
-    let hard = Amounts::at(quota, &["status", "hard"]);
-    hard.names().any(|name| evaluator.counts(name)) && matches_scopes(quota, object, evaluator)
+    let hard = ResourceList::at(quota, &["status", "hard"]);
+    hard.names().any(|name| evaluator.tracks(name)) && matches_scopes(quota, object, evaluator)
 }
 
-fn interest<'a>(
+fn matching_quota<'a>(
     request: &Request<'_>,
     object: &Value,
     quota: &'a Value,
     evaluator: &Evaluator,
-) -> Result<Option<Interesting<'a>>, Status> {
+) -> Result<Option<MatchingQuota<'a>>, Status> {
     if !matches(quota, object, evaluator) {
         return Ok(None);
     }
-    let hard = Amounts::at(quota, &["status", "hard"]);
-    let used = Amounts::at(quota, &["status", "used"]);
-    let restricted: Vec<&str> = hard.names().filter(|name| evaluator.counts(name)).collect();
-    if let Some(why) = evaluator.constraints(&restricted, object) {
-        return Err(request.forbidden(&format!("failed quota: {}: {why}", quota.name())));
+    let hard = ResourceList::at(quota, &["status", "hard"]);
+    let used = ResourceList::at(quota, &["status", "used"]);
+    let restricted: Vec<&str> = hard.names().filter(|name| evaluator.tracks(name)).collect();
+    if let Some(reason) = evaluator.constraints(&restricted, object) {
+        return Err(request.forbidden(&format!("failed quota: {}: {reason}", quota.name())));
     }
     if restricted.iter().any(|name| !used.contains(name)) {
-        let why = format!("status unknown for quota: {}, resources: {}", quota.name(), restricted.join(","));
-        return Err(request.forbidden(&why));
+        let reason = format!("status unknown for quota: {}, resources: {}", quota.name(), restricted.join(","));
+        return Err(request.forbidden(&reason));
     }
-    Ok(Some(Interesting { quota, hard, used }))
+    Ok(Some(MatchingQuota { quota, hard, used }))
 }
 
 /// Returns the quota with `delta` added to its usage, or fails if that exceeds it.
-fn charge(request: &Request<'_>, found: &Interesting<'_>, delta: &Amounts) -> Result<Value, Status> {
+fn charge(request: &Request<'_>, found: &MatchingQuota<'_>, delta: &ResourceList) -> Result<Value, Status> {
     let mut used = found.used.clone();
     used.add(delta);
     let exceeds = |name: &str| {
-        delta.contains(name) && found.hard.get(name).zip(used.get(name)).is_some_and(|(most, used)| used > most)
+        delta.contains(name) && found.hard.get(name).zip(used.get(name)).is_some_and(|(max, used)| used > max)
     };
-    let exceeded = found.hard.only(exceeds);
+    let exceeded = found.hard.filter(exceeds);
     if !exceeded.is_empty() && request.subresource != "status" {
-        let why = format!(
+        let reason = format!(
             "exceeded quota: {}, requested: {}, used: {}, limited: {}",
             found.quota.name(),
-            delta.only(exceeds).shown(),
-            found.used.only(exceeds).shown(),
-            exceeded.shown()
+            delta.filter(exceeds).pretty_print(),
+            found.used.filter(exceeds).pretty_print(),
+            exceeded.pretty_print()
         );
-        return Err(request.forbidden(&why));
+        return Err(request.forbidden(&reason));
     }
     let mut quota = found.quota.clone();
-    if let Some(status) = super::fields(&mut quota, "status") {
+    if let Some(status) = super::ensure_object(&mut quota, "status") {
         status.insert("used".to_owned(), used.to_value());
     }
     Ok(quota)
@@ -177,12 +178,12 @@ fn charge(request: &Request<'_>, found: &Interesting<'_>, delta: &Amounts) -> Re
 /// A scope requirement: scope name, operator and values.
 type Selector<'a> = (&'a str, &'a str, Vec<&'a str>);
 
-fn selector(written: &Value) -> Selector<'_> {
-    let values = list(written, &["values"]).filter_map(Value::as_str).collect();
-    (written.str_at(&["scopeName"]), written.str_at(&["operator"]), values)
+fn selector(requirement: &Value) -> Selector<'_> {
+    let values = list(requirement, &["values"]).filter_map(Value::as_str).collect();
+    (requirement.str_at(&["scopeName"]), requirement.str_at(&["operator"]), values)
 }
 
 fn selectors(quota: &Value) -> Vec<Selector<'_>> {
-    let plain = list(quota, &["spec", "scopes"]).filter_map(Value::as_str).map(|scope| (scope, "Exists", Vec::new()));
-    plain.chain(list(quota, &["spec", "scopeSelector", "matchExpressions"]).map(selector)).collect()
+    let scopes = list(quota, &["spec", "scopes"]).filter_map(Value::as_str).map(|scope| (scope, "Exists", Vec::new()));
+    scopes.chain(list(quota, &["spec", "scopeSelector", "matchExpressions"]).map(selector)).collect()
 }

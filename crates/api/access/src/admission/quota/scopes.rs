@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use coracle_api_meta::Value;
 use coracle_api_meta::object::ObjectExt;
 
-use super::super::{Amounts, list};
+use super::super::{ResourceList, list};
 use super::{Evaluator, Selector, selectors};
 
 /// Returns true if an object matches all scopes of a quota.
@@ -17,7 +17,7 @@ pub(super) fn is_selected(object: &Value, (scope, operator, values): &Selector<'
     match evaluator {
         Evaluator::Pods => pod_in_scope(object, scope, operator, values),
         Evaluator::VolumeClaims => {
-            *scope == "VolumeAttributesClass" && named(&attribute_classes(object), operator, values)
+            *scope == "VolumeAttributesClass" && matches_names(&attribute_classes(object), operator, values)
         }
         _ => false,
     }
@@ -31,7 +31,7 @@ fn pod_in_scope(pod: &Value, scope: &str, operator: &str, values: &[&str]) -> bo
         "NotBestEffort" => !is_best_effort(pod),
         "PriorityClass" => {
             let class = pod.str_at(&["spec", "priorityClassName"]);
-            named(&Some(class).filter(|class| !class.is_empty()).into_iter().collect(), operator, values)
+            matches_names(&Some(class).filter(|class| !class.is_empty()).into_iter().collect(), operator, values)
         }
         "CrossNamespacePodAffinity" => crosses_namespaces(pod),
         _ => false,
@@ -39,7 +39,7 @@ fn pod_in_scope(pod: &Value, scope: &str, operator: &str, values: &[&str]) -> bo
 }
 
 /// Returns true if an object's class names satisfy a requirement.
-fn named(names: &BTreeSet<&str>, operator: &str, values: &[&str]) -> bool {
+fn matches_names(names: &BTreeSet<&str>, operator: &str, values: &[&str]) -> bool {
     match operator {
         "Exists" => !names.is_empty(),
         "DoesNotExist" => names.is_empty(),
@@ -56,10 +56,10 @@ pub(super) fn is_terminating(pod: &Value) -> bool {
 /// Source: `qos.GetPodQOS`.
 pub(crate) fn is_best_effort(pod: &Value) -> bool {
     let set = |owner: &Value, path: [&str; 2]| {
-        let computes = |(name, amount): (&str, &coracle_api_meta::Quantity)| {
+        let is_compute = |(name, amount): (&str, &coracle_api_meta::Quantity)| {
             matches!(name, "cpu" | "memory") && !amount.is_zero() && !amount.is_negative()
         };
-        Amounts::at(owner, &path).iter().any(computes)
+        ResourceList::at(owner, &path).iter().any(is_compute)
     };
     let any = |owner: &Value| set(owner, ["resources", "requests"]) || set(owner, ["resources", "limits"]);
     let containers = ["containers", "initContainers"].into_iter().flat_map(|kind| list(pod, &["spec", kind]));
@@ -75,7 +75,7 @@ fn crosses_namespaces(pod: &Value) -> bool {
     ["podAffinity", "podAntiAffinity"].into_iter().any(|kind| {
         let mut required = list(pod, &["spec", "affinity", kind, REQUIRED]);
         let mut preferred =
-            list(pod, &["spec", "affinity", kind, PREFERRED]).filter_map(|one| one.get("podAffinityTerm"));
+            list(pod, &["spec", "affinity", kind, PREFERRED]).filter_map(|item| item.get("podAffinityTerm"));
         required.any(crosses) || preferred.any(crosses)
     })
 }

@@ -8,7 +8,7 @@ use coracle_api_meta::{Quantity, Value};
 
 use super::super::pod_resources::has_pod_level;
 use super::super::storage::class_of;
-use super::super::{Amounts, Operation, PodAmounts, Request, list, pod_limits, pod_requests};
+use super::super::{Operation, Request, ResourceList, TotalMode, list, pod_limits, pod_requests};
 use super::devices::{self, Devices};
 use super::scopes::is_terminating;
 
@@ -62,13 +62,13 @@ pub(super) fn evaluator(group: &str, resource: &str) -> Evaluator {
     }
 }
 
-fn number(count: usize) -> Quantity {
+fn count_quantity(count: usize) -> Quantity {
     Quantity::from_units(i64::try_from(count).unwrap_or(i64::MAX), Format::DecimalSi)
 }
 
 impl Evaluator {
     /// Supplies the device context if this is the evaluator for ResourceClaims.
-    pub(super) fn with(self, devices: impl FnOnce() -> Devices) -> Self {
+    pub(super) fn with_devices(self, devices: impl FnOnce() -> Devices) -> Self {
         match self {
             Self::DeviceClaims(_) => Self::DeviceClaims(devices()),
             other => other,
@@ -80,8 +80,9 @@ impl Evaluator {
         let operation = request.operation;
         match (self, request.subresource) {
             (Self::Pods, "") => {
-                let moves = |old: &Value| is_terminating(old) != is_terminating(object);
-                operation == Operation::Create || (operation == Operation::Update && request.old.is_some_and(moves))
+                let changes_scope = |old: &Value| is_terminating(old) != is_terminating(object);
+                operation == Operation::Create
+                    || (operation == Operation::Update && request.old.is_some_and(changes_scope))
             }
             (Self::Pods, "resize") => operation == Operation::Update,
             (Self::VolumeClaims, "status") => operation == Operation::Update,
@@ -94,7 +95,7 @@ impl Evaluator {
     }
 
     /// Returns true if this evaluator tracks the quota resource `name`.
-    pub(super) fn counts(&self, name: &str) -> bool {
+    pub(super) fn tracks(&self, name: &str) -> bool {
         match self {
             Self::Pods => {
                 let huge = name.starts_with("hugepages-") || name.starts_with("requests.hugepages-");
@@ -102,21 +103,21 @@ impl Evaluator {
             }
             Self::Services => SERVICE_RESOURCES.contains(&name),
             Self::VolumeClaims => {
-                let by_class = |own: &&str| name.ends_with(&format!("{BY_STORAGE_CLASS}{own}"));
+                let by_class = |item: &&str| name.ends_with(&format!("{BY_STORAGE_CLASS}{item}"));
                 name == CLAIM_COUNT || CLAIM_RESOURCES.contains(&name) || CLAIM_RESOURCES.iter().any(by_class)
             }
             Self::DeviceClaims(_) => name == devices::COUNT || name.ends_with(devices::BY_CLASS) || is_extended(name),
-            Self::Objects(names) => names.iter().any(|own| own == name),
+            Self::Objects(names) => names.iter().any(|item| item == name),
         }
     }
 
-    pub(super) fn usage(&self, object: &Value) -> Amounts {
+    pub(super) fn usage(&self, object: &Value) -> ResourceList {
         match self {
             Self::Pods => pod_usage(object),
             Self::Services => service(object),
             Self::VolumeClaims => volume_claim(object),
             Self::DeviceClaims(devices) => devices.usage(object),
-            Self::Objects(names) => names.iter().map(|name| (name.clone(), number(1))).collect(),
+            Self::Objects(names) => names.iter().map(|name| (name.clone(), count_quantity(1))).collect(),
         }
     }
 
@@ -127,8 +128,8 @@ impl Evaluator {
         }
         let mut missing: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
         for container in ["containers", "initContainers"].into_iter().flat_map(|kind| list(object, &["spec", kind])) {
-            let side = |field| Amounts::at(container, &["resources", field]);
-            let has = compute(&side("requests"), &side("limits"));
+            let list_of = |field| ResourceList::at(container, &["resources", field]);
+            let has = compute(&list_of("requests"), &list_of("limits"));
             for name in required.iter().filter(|name| REQUIRED.contains(name) && !has.contains(name)) {
                 missing.entry(name).or_default().insert(container.str_at(&["name"]));
             }
@@ -151,19 +152,19 @@ fn is_extended(name: &str) -> bool {
     name.starts_with("requests.") && (!is_native(name) || name.starts_with(devices::IMPLICIT))
 }
 
-pub(super) fn pod_usage(pod: &Value) -> Amounts {
-    let mut usage: Amounts = [("count/pods".to_owned(), number(1))].into_iter().collect();
+pub(super) fn pod_usage(pod: &Value) -> ResourceList {
+    let mut usage: ResourceList = [("count/pods".to_owned(), count_quantity(1))].into_iter().collect();
     if matches!(pod.str_at(&["status", "phase"]), "Failed" | "Succeeded") {
         return usage;
     }
-    let how = PodAmounts::Effective;
-    usage.add(&compute(&pod_requests(pod, how), &pod_limits(pod, how)));
+    let mode = TotalMode::Effective;
+    usage.add(&compute(&pod_requests(pod, mode), &pod_limits(pod, mode)));
     usage
 }
 
 /// Source: `podComputeUsageHelper`.
-fn compute(requests: &Amounts, limits: &Amounts) -> Amounts {
-    let mut usage: Amounts = [("pods".to_owned(), number(1))].into_iter().collect();
+fn compute(requests: &ResourceList, limits: &ResourceList) -> ResourceList {
+    let mut usage: ResourceList = [("pods".to_owned(), count_quantity(1))].into_iter().collect();
     for name in ["cpu", "memory", "ephemeral-storage"] {
         if let Some(amount) = requests.get(name) {
             usage.set(name, *amount);
@@ -185,14 +186,14 @@ fn compute(requests: &Amounts, limits: &Amounts) -> Amounts {
     usage
 }
 
-fn service(service: &Value) -> Amounts {
+fn service(service: &Value) -> ResourceList {
     let ports: Vec<&Value> = list(service, &["spec", "ports"]).collect();
-    let given = |port: &&&Value| port.get("nodePort").and_then(Value::as_i64).unwrap_or(0) != 0;
+    let assigned = |port: &&&Value| port.get("nodePort").and_then(Value::as_i64).unwrap_or(0) != 0;
     let allocates = service.at(&["spec", "allocateLoadBalancerNodePorts"]) != Some(&Value::Bool(false));
     let (node_ports, balancers) = match service.str_at(&["spec", "type"]) {
         "NodePort" => (ports.len(), 0),
         "LoadBalancer" if allocates => (ports.len(), 1),
-        "LoadBalancer" => (ports.iter().filter(given).count(), 1),
+        "LoadBalancer" => (ports.iter().filter(assigned).count(), 1),
         _ => (0, 0),
     };
     let amounts = [
@@ -201,31 +202,31 @@ fn service(service: &Value) -> Amounts {
         ("services.nodeports", node_ports),
         ("services.loadbalancers", balancers),
     ];
-    amounts.into_iter().map(|(name, count)| (name.to_owned(), number(count))).collect()
+    amounts.into_iter().map(|(name, count)| (name.to_owned(), count_quantity(count))).collect()
 }
 
-fn volume_claim(claim: &Value) -> Amounts {
+fn volume_claim(claim: &Value) -> ResourceList {
     let class = class_of(claim);
-    let mut usage = Amounts::default();
+    let mut usage = ResourceList::default();
     let mut put = |name: &str, amount: Quantity| {
         usage.set(name, amount);
         if !class.is_empty() && name != CLAIM_COUNT {
             usage.set(format!("{class}{BY_STORAGE_CLASS}{name}"), amount);
         }
     };
-    put(CLAIM_COUNT, number(1));
-    put("persistentvolumeclaims", number(1));
-    let requests = Amounts::at(claim, &["spec", "resources", "requests"]);
-    if let Some(asked) = requests.get("storage") {
-        let allocated = Amounts::at(claim, &["status", "allocatedResources"]);
-        let given = allocated.get("storage").filter(|given| *given > asked);
-        put("requests.storage", whole(given.unwrap_or(asked)));
+    put(CLAIM_COUNT, count_quantity(1));
+    put("persistentvolumeclaims", count_quantity(1));
+    let requests = ResourceList::at(claim, &["spec", "resources", "requests"]);
+    if let Some(requested) = requests.get("storage") {
+        let allocated = ResourceList::at(claim, &["status", "allocatedResources"]);
+        let assigned = allocated.get("storage").filter(|assigned| *assigned > requested);
+        put("requests.storage", round_up(assigned.unwrap_or(requested)));
     }
     usage
 }
 
 /// Rounds up to whole bytes.
-fn whole(amount: &Quantity) -> Quantity {
+fn round_up(amount: &Quantity) -> Quantity {
     let units = Quantity::from_units(amount.value(), amount.format());
     if units == *amount { *amount } else { units }
 }

@@ -36,12 +36,12 @@ pub fn matches(
     if request.gvr.group == "admissionregistration.k8s.io" && EXEMPT.contains(&request.gvr.resource.as_str()) {
         return Ok(None);
     }
-    let Some(matched) = by_rules(hook, request, equivalents) else { return Ok(None) };
+    let Some(matched) = match_rules(hook, request, equivalents) else { return Ok(None) };
     let selected = selects_namespace(hook, request, object, lookup)? && selects_object(hook, request, object)?;
     Ok(selected.then_some(matched))
 }
 
-fn by_rules(hook: &Hook<'_>, request: &Request<'_>, equivalents: &[Gvr]) -> Option<Matched> {
+fn match_rules(hook: &Hook<'_>, request: &Request<'_>, equivalents: &[Gvr]) -> Option<Matched> {
     if list(hook.0, &["rules"]).any(|rule| rule_matches(rule, request, request.gvr)) {
         return Some(Matched { gvr: request.gvr.clone() });
     }
@@ -54,17 +54,17 @@ fn by_rules(hook: &Hook<'_>, request: &Request<'_>, equivalents: &[Gvr]) -> Opti
 }
 
 fn rule_matches(rule: &Value, request: &Request<'_>, gvr: &Gvr) -> bool {
-    let has = |field: &str, wanted: &str| {
-        list(rule, &[field]).filter_map(Value::as_str).any(|own| own == "*" || own == wanted)
+    let has = |field: &str, expected: &str| {
+        list(rule, &[field]).filter_map(Value::as_str).any(|item| item == "*" || item == expected)
     };
-    let of_cluster = request.namespace.is_empty() || (gvr.group.is_empty() && gvr.resource == "namespaces");
+    let cluster_scoped = request.namespace.is_empty() || (gvr.group.is_empty() && gvr.resource == "namespaces");
     let scope = match rule.str_at(&["scope"]) {
-        "Namespaced" => !of_cluster,
-        "Cluster" => of_cluster,
+        "Namespaced" => !cluster_scoped,
+        "Cluster" => cluster_scoped,
         _ => true,
     };
-    let resource = list(rule, &["resources"]).filter_map(Value::as_str).any(|own| {
-        let (resource, subresource) = own.split_once('/').unwrap_or((own, ""));
+    let resource = list(rule, &["resources"]).filter_map(Value::as_str).any(|item| {
+        let (resource, subresource) = item.split_once('/').unwrap_or((item, ""));
         (resource == "*" || resource == gvr.resource) && (subresource == "*" || subresource == request.subresource)
     });
     scope
@@ -92,8 +92,8 @@ fn selects_namespace(
     if selector.is_everything() || (request.namespace.is_empty() && !is_namespace) {
         return Ok(true);
     }
-    let written = matches!(request.operation, Operation::Create | Operation::Update) && request.subresource.is_empty();
-    if is_namespace && written {
+    let is_write = matches!(request.operation, Operation::Create | Operation::Update) && request.subresource.is_empty();
+    if is_namespace && is_write {
         return Ok(selector.matches(object.labels()));
     }
     let name = if is_namespace { request.name } else { request.namespace };

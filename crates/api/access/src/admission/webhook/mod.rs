@@ -52,10 +52,11 @@ impl<'a> Hook<'a> {
         self.0.str_at(&["failurePolicy"]) == "Ignore"
     }
 
+    /// Returns the call timeout, defaulted and clamped to 1 to 30 seconds.
     #[must_use]
     pub fn timeout_seconds(&self) -> u64 {
-        let asked = self.0.get("timeoutSeconds").and_then(Value::as_u64).unwrap_or(TIMEOUT_SECONDS);
-        asked.clamp(1, TIMEOUT_SECONDS_MAX)
+        let requested = self.0.get("timeoutSeconds").and_then(Value::as_u64).unwrap_or(TIMEOUT_SECONDS);
+        requested.clamp(1, TIMEOUT_SECONDS_MAX)
     }
 
     /// Returns true if the webhook may be called for dry-run requests.

@@ -1,4 +1,5 @@
-//! Admission reviews. Source: `admission.k8s.io`, `webhook/request/admissionreview.go`, `webhook/errors/statuserror.go`.
+//! AdmissionReview requests and responses.
+//! Source: `admission.k8s.io`, `webhook/request/admissionreview.go`, `webhook/errors/statuserror.go`.
 
 use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{Gvk, Gvr, Status, Value};
@@ -27,36 +28,36 @@ pub struct Asked<'a> {
 
 /// Builds the AdmissionReview to send to a webhook.
 #[must_use]
-pub fn review(request: &Request<'_>, asked: &Asked<'_>) -> Value {
+pub fn review(request: &Request<'_>, params: &Asked<'_>) -> Value {
     let kind = |gvk: &Gvk| json!({"group": gvk.group, "version": gvk.version, "kind": gvk.kind});
     let resource = |gvr: &Gvr| json!({"group": gvr.group, "version": gvr.version, "resource": gvr.resource});
     let mut fields = json!({
-        "uid": asked.uid,
-        "kind": kind(asked.gvk),
-        "resource": resource(asked.gvr),
-        "requestKind": kind(asked.request_kind),
+        "uid": params.uid,
+        "kind": kind(params.gvk),
+        "resource": resource(params.gvr),
+        "requestKind": kind(params.request_kind),
         "requestResource": resource(request.gvr),
         "operation": request.operation.as_str(),
         "userInfo": request.user,
-        "object": asked.object,
-        "oldObject": asked.old,
-        "dryRun": asked.dry_run,
-        "options": asked.options,
+        "object": params.object,
+        "oldObject": params.old,
+        "dryRun": params.dry_run,
+        "options": params.options,
     });
     // For a Namespace, the request's namespace is its own name. Source: `ContextBasedNaming`, `createHandler`.
     let namespace = if request.is_any("", "namespaces") { request.name } else { request.namespace };
-    let texts = [
+    let optional = [
         ("subResource", request.subresource),
         ("requestSubResource", request.subresource),
         ("name", request.name),
         ("namespace", namespace),
     ];
-    for (field, text) in texts {
+    for (field, text) in optional {
         if !text.is_empty() {
             fields[field] = text.into();
         }
     }
-    json!({"kind": "AdmissionReview", "apiVersion": format!("admission.k8s.io/{}", asked.version), "request": fields})
+    json!({"kind": "AdmissionReview", "apiVersion": format!("admission.k8s.io/{}", params.version), "request": fields})
 }
 
 /// A webhook's response.
@@ -81,9 +82,9 @@ pub fn read(review: &Value, uid: &str, version: &str, mutating: bool) -> Result<
     let patch = response.str_at(&["patch"]);
     let patch_type = response.get("patchType").and_then(Value::as_str);
     if version == "v1" {
-        let own = response.str_at(&["uid"]);
-        if own != uid {
-            return Err(format!("expected response.uid={uid:?}, got {own:?}"));
+        let response_uid = response.str_at(&["uid"]);
+        if response_uid != uid {
+            return Err(format!("expected response.uid={uid:?}, got {response_uid:?}"));
         }
         if (review.api_version(), review.kind()) != ("admission.k8s.io/v1", "AdmissionReview") {
             return Err(format!(
@@ -120,17 +121,17 @@ pub fn read(review: &Value, uid: &str, version: &str, mutating: bool) -> Result<
 
 /// A response that Go could not decode is a webhook failure, regardless of its contents.
 fn check_types(response: &Value) -> Result<(), String> {
-    fn is_text(value: &Value) -> bool {
+    fn is_string(value: &Value) -> bool {
         value.is_string() || value.is_null()
     }
     let fields: [(&str, &str, fn(&Value) -> bool); 5] = [
         ("allowed", "boolean", Value::is_boolean),
         ("patch", "text in base64", Value::is_string),
         ("status", "Status", |status| status.is_object() && (status["code"].is_null() || status["code"].is_i64())),
-        ("warnings", "list of texts", |all| all.as_array().is_some_and(|all| all.iter().all(is_text))),
-        ("auditAnnotations", "map of texts", |all| all.as_object().is_some_and(|all| all.values().all(is_text))),
+        ("warnings", "list of texts", |all| all.as_array().is_some_and(|all| all.iter().all(is_string))),
+        ("auditAnnotations", "map of texts", |all| all.as_object().is_some_and(|all| all.values().all(is_string))),
     ];
-    match fields.iter().find(|(field, _, holds)| !response[field].is_null() && !holds(&response[field])) {
+    match fields.iter().find(|(field, _, has_type)| !response[field].is_null() && !has_type(&response[field])) {
         Some((field, what, _)) => Err(format!("response.{field} is no {what}")),
         None => Ok(()),
     }
@@ -140,23 +141,23 @@ fn check_types(response: &Value) -> Result<(), String> {
 #[must_use]
 pub fn denied(hook: &str, status: &Value) -> Status {
     const BAD_REQUEST: u16 = 400;
-    let mut refusal: Status = coracle_json::from_value(without_nulls(status)).unwrap_or_default();
-    refusal.code = refusal.code.max(BAD_REQUEST);
-    "Failure".clone_into(&mut refusal.status);
-    let start = format!("admission webhook {hook:?} denied the request");
-    refusal.message = match (refusal.message.as_str(), refusal.reason.as_str()) {
-        ("", "") => format!("{start} without explanation"),
-        ("", reason) => format!("{start}: {reason}"),
-        (message, _) => format!("{start}: {message}"),
+    let mut denial: Status = coracle_json::from_value(without_nulls(status)).unwrap_or_default();
+    denial.code = denial.code.max(BAD_REQUEST);
+    "Failure".clone_into(&mut denial.status);
+    let prefix = format!("admission webhook {hook:?} denied the request");
+    denial.message = match (denial.message.as_str(), denial.reason.as_str()) {
+        ("", "") => format!("{prefix} without explanation"),
+        ("", reason) => format!("{prefix}: {reason}"),
+        (message, _) => format!("{prefix}: {message}"),
     };
-    refusal
+    denial
 }
 
 /// Drops null fields, which webhooks written in some languages emit for unset values.
 fn without_nulls(value: &Value) -> Value {
     let Value::Object(fields) = value else { return value.clone() };
-    let said = fields.iter().filter(|(_, value)| !value.is_null());
-    Value::Object(said.map(|(field, value)| (field.clone(), without_nulls(value))).collect())
+    let non_null = fields.iter().filter(|(_, value)| !value.is_null());
+    Value::Object(non_null.map(|(field, value)| (field.clone(), without_nulls(value))).collect())
 }
 
 /// Returns the Status for a dry-run request that matches a webhook with side effects.

@@ -21,12 +21,12 @@ fn hook(rule: Value, more: Value) -> Value {
 }
 
 #[test]
-fn rules_and_selectors() {
+fn matches_rules_and_selectors() {
     let cluster = Cluster::with(&[("namespaces", json!({"metadata": {"name": "n", "labels": {"team": "a"}}}))]);
     let write = Write::create("", "configmaps");
     let object = json!({"metadata": {"name": "c", "labels": {"app": "x"}}});
     let v2 = [Gvr::new("", "v1", "configmaps"), Gvr::new("", "v2", "configmaps")];
-    for (rule, more, wanted) in [
+    for (rule, more, expected) in [
         (json!({}), json!({}), true),
         (json!({"operations": ["*"], "apiGroups": ["*"], "apiVersions": ["*"], "resources": ["*"]}), json!({}), true),
         (json!({"operations": ["UPDATE"]}), json!({}), false),
@@ -44,24 +44,27 @@ fn rules_and_selectors() {
         (json!({}), json!({"objectSelector": {"matchExpressions": [{"key": "z", "operator": "DoesNotExist"}]}}), true),
     ] {
         let hook = hook(rule, more);
-        let found = matches(&Hook(&hook), &write.request(&object), &object, &v2, &cluster).expect("an answer");
-        assert_eq!(found.is_some(), wanted, "{hook}");
+        let found = matches(&Hook(&hook), &write.request(&object), &object, &v2, &cluster).expect("matching succeeds");
+        assert_eq!(found.is_some(), expected, "{hook}");
     }
     let unlabelled = json!({"objectSelector": {"matchExpressions": [{"key": "z", "operator": "DoesNotExist"}]}});
     let (unlabelled, options) = (hook(json!({}), unlabelled), json!({"kind": "PodExecOptions"}));
     let found = matches(&Hook(&unlabelled), &write.request(&options), &options, &v2, &cluster);
-    assert_eq!(found.expect("an answer"), None, "how to connect has no labels");
-    let own = Write::create("admissionregistration.k8s.io", "validatingwebhookconfigurations");
+    assert_eq!(found.expect("matching succeeds"), None, "connect options have no labels");
+    let exempt = Write::create("admissionregistration.k8s.io", "validatingwebhookconfigurations");
     let all = hook(json!({"apiGroups": ["*"], "resources": ["*"]}), json!({}));
-    assert_eq!(matches(&Hook(&all), &own.request(&object), &object, &[], &cluster).expect("an answer"), None);
+    assert_eq!(
+        matches(&Hook(&all), &exempt.request(&object), &object, &[], &cluster).expect("matching succeeds"),
+        None
+    );
 }
 
 #[test]
-fn what_a_hook_hears() {
+fn builds_admission_review() {
     let write = Write::create("", "configmaps");
     let object = json!({"metadata": {"name": "c"}});
     let (gvr, gvk) = (Gvr::new("", "v1", "configmaps"), Gvk::new("", "v1", "ConfigMap"));
-    let asked = Asked {
+    let params = Asked {
         uid: "u",
         version: "v1",
         gvr: &gvr,
@@ -73,39 +76,40 @@ fn what_a_hook_hears() {
         dry_run: false,
     };
     expect![[r#"{"kind":"AdmissionReview","apiVersion":"admission.k8s.io/v1","request":{"uid":"u","kind":{"group":"","version":"v1","kind":"ConfigMap"},"resource":{"group":"","version":"v1","resource":"configmaps"},"requestKind":{"group":"","version":"v1","kind":"ConfigMap"},"requestResource":{"group":"","version":"v1","resource":"configmaps"},"operation":"CREATE","userInfo":{"username":"ann","groups":["system:authenticated"]},"object":{"metadata":{"name":"c"}},"oldObject":null,"dryRun":false,"options":{},"name":"c","namespace":"n"}}"#]]
-        .assert_eq(&review(&write.request(&object), &asked).to_string());
+        .assert_eq(&review(&write.request(&object), &params).to_string());
     for write in [Write::create("", "namespaces"), Write::update("", "namespaces", json!({})).on("finalize")] {
-        assert_eq!(review(&write.request(&object), &asked)["request"]["namespace"], "c");
+        assert_eq!(review(&write.request(&object), &params)["request"]["namespace"], "c");
     }
 }
 
 #[test]
-fn answers_are_checked() {
-    let of =
+fn validates_responses() {
+    let review_with =
         |response: Value| json!({"apiVersion": "admission.k8s.io/v1", "kind": "AdmissionReview", "response": response});
-    let wrong = |review: Value, mutating| read(&review, "u", "v1", mutating).expect_err("wrong");
-    assert_eq!(wrong(json!({}), false), "webhook response was absent");
-    assert_eq!(wrong(of(json!({"uid": "x"})), false), "expected response.uid=\"u\", got \"x\"");
+    let error_of = |review: Value, mutating| read(&review, "u", "v1", mutating).expect_err("invalid response");
+    assert_eq!(error_of(json!({}), false), "webhook response was absent");
+    assert_eq!(error_of(review_with(json!({"uid": "x"})), false), "expected response.uid=\"u\", got \"x\"");
     assert_eq!(
-        wrong(of(json!({"uid": "u", "patch": "W10="})), false),
+        error_of(review_with(json!({"uid": "u", "patch": "W10="})), false),
         "validating webhook may not return response.patch"
     );
     assert_eq!(
-        wrong(of(json!({"uid": "u", "patch": "W10="})), true),
+        error_of(review_with(json!({"uid": "u", "patch": "W10="})), true),
         "webhook returned response.patch but not response.patchType"
     );
-    let bad = [("allowed", json!("true")), ("warnings", json!([1])), ("status", json!({"code": "1"}))];
-    for (field, value) in bad.into_iter().chain([("auditAnnotations", json!({"a": 1}))]) {
+    let invalid = [("allowed", json!("true")), ("warnings", json!([1])), ("status", json!({"code": "1"}))];
+    for (field, value) in invalid.into_iter().chain([("auditAnnotations", json!({"a": 1}))]) {
         let mut response = json!({"uid": "u", "allowed": true});
         response[field] = value;
-        assert!(wrong(of(response), false).starts_with(&format!("response.{field} is no ")), "{field}");
+        assert!(error_of(review_with(response), false).starts_with(&format!("response.{field} is no ")), "{field}");
     }
-    let answer = read(&of(json!({"uid": "u", "allowed": true, "warnings": ["w"]})), "u", "v1", true).expect("read");
-    assert!(answer.allowed && answer.warnings == ["w"] && answer.patch.is_none());
+    let parsed = read(&review_with(json!({"uid": "u", "allowed": true, "warnings": ["w"]})), "u", "v1", true)
+        .expect("valid response");
+    assert!(parsed.allowed && parsed.warnings == ["w"] && parsed.patch.is_none());
 }
 
 #[test]
-fn refusals_are_worded_as_upstream() {
+fn denial_messages_match_upstream() {
     let text = |status: Value| {
         let status = denied("h.example.com", &status);
         format!("{} {} {}", status.code, status.reason, status.message)
@@ -121,9 +125,9 @@ fn refusals_are_worded_as_upstream() {
 }
 
 #[test]
-fn defaults_of_hooks() {
+fn defaults_timeout_and_review_version() {
     let configuration = json!({"webhooks": [{"name": "a", "admissionReviewVersions": ["v9", "v1beta1"]}, {"name": "b", "timeoutSeconds": 1}]});
-    let shown: Vec<_> =
+    let actual: Vec<_> =
         hooks(&configuration).map(|hook| (hook.name(), hook.timeout_seconds(), hook.review_version())).collect();
-    assert_eq!(shown, [("a", 10, Some("v1beta1")), ("b", 1, None)]);
+    assert_eq!(actual, [("a", 10, Some("v1beta1")), ("b", 1, None)]);
 }

@@ -5,14 +5,14 @@ use std::collections::BTreeSet;
 use coracle_api_meta::names;
 
 use super::{Context, env, handlers, is_sidecar, requirements, security, volumes};
-use crate::at::{At, Errors};
+use crate::cursor::{Cursor, Errors};
 use crate::formats::{port_name, port_number};
 
-fn grace(context: &Context<'_>) -> Option<i64> {
+fn grace_period(context: &Context<'_>) -> Option<i64> {
     context.spec.get("terminationGracePeriodSeconds").opt_int()
 }
 
-pub(crate) fn containers(list: &At<'_>, context: &Context<'_>, errors: &mut Errors) {
+pub(crate) fn containers(list: &Cursor<'_>, context: &Context<'_>, errors: &mut Errors) {
     if list.is_empty() {
         return list.required(errors, "");
     }
@@ -20,30 +20,31 @@ pub(crate) fn containers(list: &At<'_>, context: &Context<'_>, errors: &mut Erro
     for container in list.items() {
         common(&container, context, errors);
         unique_name(&container, &mut seen, errors);
-        running(&container, context, errors);
+        hooks_and_probes(&container, context, errors);
         restart_policy(&container, errors);
     }
     host_ports(&list.items(), list, errors);
 }
 
 /// Validates lifecycle hooks and probes, which only regular containers and sidecars may have.
-fn running(container: &At<'_>, context: &Context<'_>, errors: &mut Errors) {
+fn hooks_and_probes(container: &Cursor<'_>, context: &Context<'_>, errors: &mut Errors) {
     let lifecycle = container.get("lifecycle");
     if lifecycle.exists() {
-        handlers::lifecycle(&lifecycle, grace(context), &context.spec.get("os"), errors);
+        handlers::lifecycle(&lifecycle, grace_period(context), &context.spec.get("os"), errors);
     }
-    handlers::probes(container, grace(context), errors);
+    handlers::probes(container, grace_period(context), errors);
 }
 
-fn unique_name<'v>(container: &At<'v>, seen: &mut BTreeSet<&'v str>, errors: &mut Errors) {
+fn unique_name<'v>(container: &Cursor<'v>, seen: &mut BTreeSet<&'v str>, errors: &mut Errors) {
     let name = container.get("name");
     if !seen.insert(name.str()) {
         name.duplicate(errors);
     }
 }
 
-pub(crate) fn init_containers(list: &At<'_>, context: &Context<'_>, errors: &mut Errors) {
-    let mut seen: BTreeSet<&str> = context.spec.get("containers").items().iter().map(|one| one.text("name")).collect();
+pub(crate) fn init_containers(list: &Cursor<'_>, context: &Context<'_>, errors: &mut Errors) {
+    let mut seen: BTreeSet<&str> =
+        context.spec.get("containers").items().iter().map(|item| item.str_field("name")).collect();
     for container in list.items() {
         common(&container, context, errors);
         if container.has("restartPolicy") {
@@ -52,12 +53,12 @@ pub(crate) fn init_containers(list: &At<'_>, context: &Context<'_>, errors: &mut
             container.get("restartPolicy").required(errors, NO_POLICY);
         }
         // Upstream does not report repeated empty names among init containers alone.
-        if !container.text("name").is_empty() || seen.contains("") {
+        if !container.str_field("name").is_empty() || seen.contains("") {
             unique_name(&container, &mut seen, errors);
         }
         host_ports(std::slice::from_ref(&container), list, errors);
         if is_sidecar(&container) {
-            running(&container, context, errors);
+            hooks_and_probes(&container, context, errors);
             continue;
         }
         for field in ["lifecycle", "livenessProbe", "readinessProbe", "startupProbe"] {
@@ -68,16 +69,16 @@ pub(crate) fn init_containers(list: &At<'_>, context: &Context<'_>, errors: &mut
             }
         }
         for policy in container.get("resizePolicy").items() {
-            if policy.text("restartPolicy") == "RestartContainer" {
-                let text = "must not be set to 'RestartContainer' for non-sidecar initContainers";
-                policy.get("restartPolicy").invalid(errors, text);
+            if policy.str_field("restartPolicy") == "RestartContainer" {
+                let message = "must not be set to 'RestartContainer' for non-sidecar initContainers";
+                policy.get("restartPolicy").invalid(errors, message);
             }
         }
     }
 }
 
 /// Container fields that ephemeral containers may not set.
-const NOT_EPHEMERAL: [&str; 9] = [
+const NOT_FOR_EPHEMERAL: [&str; 9] = [
     "ports",
     "resources",
     "resizePolicy",
@@ -89,29 +90,30 @@ const NOT_EPHEMERAL: [&str; 9] = [
     "lifecycle",
 ];
 
-pub(crate) fn ephemeral_containers(list: &At<'_>, context: &Context<'_>, errors: &mut Errors) {
+pub(crate) fn ephemeral_containers(list: &Cursor<'_>, context: &Context<'_>, errors: &mut Errors) {
     let others: BTreeSet<&str> = ["containers", "initContainers"]
         .iter()
         .flat_map(|list| context.spec.get(list).items())
-        .map(|container| container.text("name"))
+        .map(|container| container.str_field("name"))
         .collect();
     let mut seen = others.clone();
     for container in list.items() {
         common(&container, context, errors);
-        only_for_pods(&container, errors);
+        pod_only_checks(&container, errors);
         unique_name(&container, &mut seen, errors);
         let target = container.get("targetContainerName");
         if !target.is_empty() && !others.contains(&target.str()) {
             target.not_found(errors);
         }
-        let set = |field: &At<'_>| {
+        let set = |field: &Cursor<'_>| {
             !field.is_empty() || field.value().is_object() && !field.path().as_str().ends_with(".resources")
         };
-        for field in NOT_EPHEMERAL.map(|field| container.get(field)).iter().filter(|field| set(field)) {
+        for field in NOT_FOR_EPHEMERAL.map(|field| container.get(field)).iter().filter(|field| set(field)) {
             field.forbidden(errors, "cannot be set for an Ephemeral Container");
         }
         for mount in container.get("volumeMounts").items() {
-            for field in ["subPath", "subPathExpr"].map(|field| mount.get(field)).iter().filter(|one| !one.is_empty()) {
+            for field in ["subPath", "subPathExpr"].map(|field| mount.get(field)).iter().filter(|item| !item.is_empty())
+            {
                 field.forbidden(errors, "cannot be set for an Ephemeral Container");
             }
         }
@@ -119,14 +121,14 @@ pub(crate) fn ephemeral_containers(list: &At<'_>, context: &Context<'_>, errors:
 }
 
 /// Checks that apply only to pods, because templates may hold placeholders.
-pub(crate) fn only_for_pods(container: &At<'_>, errors: &mut Errors) {
+pub(crate) fn pod_only_checks(container: &Cursor<'_>, errors: &mut Errors) {
     let image = container.get("image");
     if image.str().trim() != image.str() {
         image.invalid(errors, "must not have leading or trailing whitespace");
     }
 }
 
-fn common(container: &At<'_>, context: &Context<'_>, errors: &mut Errors) {
+fn common(container: &Cursor<'_>, context: &Context<'_>, errors: &mut Errors) {
     let name = container.get("name");
     if name.is_empty() {
         name.required(errors, "");
@@ -148,25 +150,25 @@ fn common(container: &At<'_>, context: &Context<'_>, errors: &mut Errors) {
     security::container(&container.get("securityContext"), context.host_users(), errors);
 }
 
-fn ports(ports: &At<'_>, errors: &mut Errors) {
+fn ports(ports: &Cursor<'_>, errors: &mut Errors) {
     let mut seen = BTreeSet::new();
     for port in ports.items() {
         let name = port.get("name");
         if !name.is_empty() {
-            let texts = port_name(name.str());
-            if !texts.is_empty() {
-                name.invalid_all(errors, texts);
+            let messages = port_name(name.str());
+            if !messages.is_empty() {
+                name.invalid_all(errors, messages);
             } else if seen.contains(&name.str()) {
                 name.duplicate(errors);
             } else {
                 seen.insert(name.str());
             }
         }
-        let (own, host) = (port.get("containerPort"), port.get("hostPort"));
-        if own.int() == 0 {
-            own.required(errors, "");
+        let (container_port, host) = (port.get("containerPort"), port.get("hostPort"));
+        if container_port.int() == 0 {
+            container_port.required(errors, "");
         } else {
-            own.invalid_all(errors, port_number(own.int()));
+            container_port.invalid_all(errors, port_number(container_port.int()));
         }
         if host.int() != 0 {
             host.invalid_all(errors, port_number(host.int()));
@@ -176,12 +178,13 @@ fn ports(ports: &At<'_>, errors: &mut Errors) {
 }
 
 /// Rejects duplicate host ports. Upstream checks each init container on its own and reports it at index 0.
-fn host_ports(containers: &[At<'_>], list: &At<'_>, errors: &mut Errors) {
+fn host_ports(containers: &[Cursor<'_>], list: &Cursor<'_>, errors: &mut Errors) {
     let mut seen: BTreeSet<String> = BTreeSet::new();
     for (index, container) in containers.iter().enumerate() {
-        let place = list.index(index).with(container.value());
-        for port in place.get("ports").items().iter().filter(|port| port.number("hostPort") != 0) {
-            let key = format!("{}/{}/{}", port.text("protocol"), port.text("hostIP"), port.number("hostPort"));
+        let at = list.index(index).with_value(container.value());
+        for port in at.get("ports").items().iter().filter(|port| port.int_field("hostPort") != 0) {
+            let key =
+                format!("{}/{}/{}", port.str_field("protocol"), port.str_field("hostIP"), port.int_field("hostPort"));
             if seen.contains(&key) {
                 port.get("hostPort").duplicate_as(errors, key);
             } else {
@@ -191,18 +194,18 @@ fn host_ports(containers: &[At<'_>], list: &At<'_>, errors: &mut Errors) {
     }
 }
 
-fn resize_policy(policies: &At<'_>, context: &Context<'_>, errors: &mut Errors) {
+fn resize_policy(policies: &Cursor<'_>, context: &Context<'_>, errors: &mut Errors) {
     let mut seen = BTreeSet::new();
     for policy in policies.items() {
-        let (resource, restart) = (policy.text("resourceName"), policy.text("restartPolicy"));
+        let (resource, restart) = (policy.str_field("resourceName"), policy.str_field("restartPolicy"));
         if !seen.insert(resource) {
             policy.duplicate_as(errors, resource);
         }
         // Upstream reports the path of the list, not of the element.
-        let whole = |field: &str| policies.with(policy.value().get(field).unwrap_or(policies.value()));
-        whole("resourceName").required_one_of(errors, &["cpu", "memory"]);
-        whole("restartPolicy").required_one_of(errors, &["NotRequired", "RestartContainer"]);
-        if context.spec.text("restartPolicy") == "Never" && restart != "NotRequired" {
+        let at_list = |field: &str| policies.with_value(policy.value().get(field).unwrap_or(policies.value()));
+        at_list("resourceName").required_one_of(errors, &["cpu", "memory"]);
+        at_list("restartPolicy").required_one_of(errors, &["NotRequired", "RestartContainer"]);
+        if context.spec.str_field("restartPolicy") == "Never" && restart != "NotRequired" {
             policies.invalid_as(errors, restart, "must be 'NotRequired' when pod `restartPolicy` is 'Never'");
         }
     }
@@ -212,7 +215,7 @@ const NO_POLICY: &str = "must specify restartPolicy when restart rules are used"
 const RESTART_RULES_MAX: usize = 20;
 const EXIT_CODES_MAX: usize = 255;
 
-fn restart_policy(container: &At<'_>, errors: &mut Errors) {
+fn restart_policy(container: &Cursor<'_>, errors: &mut Errors) {
     let (policy, rules) = (container.get("restartPolicy"), container.get("restartPolicyRules"));
     if policy.exists() {
         policy.one_of(errors, &["Always", "Never", "OnFailure"]);

@@ -2,11 +2,11 @@
 
 use coracle_api_meta::names;
 
-use crate::at::{At, Errors};
+use crate::cursor::{Cursor, Errors};
 use crate::formats::{config_key, env_name};
 use crate::meta::NameRule;
 
-pub(crate) fn variables(variables: &At<'_>, errors: &mut Errors) {
+pub(crate) fn variables(variables: &Cursor<'_>, errors: &mut Errors) {
     for variable in variables.items() {
         let name = variable.get("name");
         if name.is_empty() {
@@ -15,7 +15,7 @@ pub(crate) fn variables(variables: &At<'_>, errors: &mut Errors) {
             name.invalid_all(errors, env_name(name.str()));
         }
         if variable.has("valueFrom") {
-            value_from(&variable.get("valueFrom"), variable.text("value"), errors);
+            value_from(&variable.get("valueFrom"), variable.str_field("value"), errors);
         }
     }
 }
@@ -32,7 +32,7 @@ const ENV_FIELDS: &[&str] = &[
     "status.podIPs",
 ];
 
-fn value_from(from: &At<'_>, value: &str, errors: &mut Errors) {
+fn value_from(from: &Cursor<'_>, value: &str, errors: &mut Errors) {
     let mut sources = 0;
     let mut source = |field: &'static str| {
         let found = from.get(field);
@@ -86,7 +86,7 @@ const FIELD_LABELS: &[&str] = &[
 ];
 
 /// Validates a `fieldRef`.
-pub(crate) fn object_field(field: &At<'_>, supported: &[&str], errors: &mut Errors) {
+pub(crate) fn object_field(field: &Cursor<'_>, supported: &[&str], errors: &mut Errors) {
     let (version, path) = (field.get("apiVersion"), field.get("fieldPath"));
     if version.is_empty() {
         return version.required(errors, "");
@@ -97,9 +97,9 @@ pub(crate) fn object_field(field: &At<'_>, supported: &[&str], errors: &mut Erro
     if version.str() != "v1" {
         return path.invalid(errors, format!("error converting fieldPath: unsupported pod version: {}", version.str()));
     }
-    let text = path.str();
+    let value = path.str();
     let subscript =
-        text.strip_suffix("']").and_then(|rest| rest.split_once("['")).filter(|(label, _)| !label.is_empty());
+        value.strip_suffix("']").and_then(|rest| rest.split_once("['")).filter(|(label, _)| !label.is_empty());
     match subscript {
         Some(("metadata.annotations", key)) => {
             for detail in names::is_qualified_name(&key.to_lowercase()) {
@@ -112,15 +112,18 @@ pub(crate) fn object_field(field: &At<'_>, supported: &[&str], errors: &mut Erro
             }
         }
         Some(_) => {
-            path.invalid(errors, format!("error converting fieldPath: field label does not support subscript: {text}"));
+            path.invalid(
+                errors,
+                format!("error converting fieldPath: field label does not support subscript: {value}"),
+            );
         }
-        None if FIELD_LABELS.contains(&text) => {
-            let name = if text == "spec.host" { "spec.nodeName" } else { text };
+        None if FIELD_LABELS.contains(&value) => {
+            let name = if value == "spec.host" { "spec.nodeName" } else { value };
             if !supported.contains(&name) {
                 errors.push(coracle_api_meta::FieldError::not_supported(&path.path(), name, supported));
             }
         }
-        None => path.invalid(errors, format!("error converting fieldPath: field label not supported: {text}")),
+        None => path.invalid(errors, format!("error converting fieldPath: field label not supported: {value}")),
     }
 }
 
@@ -135,10 +138,10 @@ const RESOURCE_FIELDS: &[&str] = &[
 const BYTE_DIVISORS: &[&str] = &["1", "1k", "1M", "1G", "1T", "1P", "1E", "1Ki", "1Mi", "1Gi", "1Ti", "1Pi", "1Ei"];
 
 /// Validates a `resourceFieldRef`. In a volume it must name the container.
-pub(crate) fn resource_field(field: &At<'_>, in_volume: bool, errors: &mut Errors) {
-    let resource = field.text("resource");
+pub(crate) fn resource_field(field: &Cursor<'_>, in_volume: bool, errors: &mut Errors) {
+    let resource = field.str_field("resource");
     let huge = resource.starts_with("requests.hugepages-") || resource.starts_with("limits.hugepages-");
-    if in_volume && field.text("containerName").is_empty() {
+    if in_volume && field.str_field("containerName").is_empty() {
         field.get("containerName").required(errors, "");
     } else if resource.is_empty() {
         field.get("resource").required(errors, "");
@@ -146,11 +149,11 @@ pub(crate) fn resource_field(field: &At<'_>, in_volume: bool, errors: &mut Error
         field.get("resource").unsupported(errors, RESOURCE_FIELDS);
     }
     let divisor = field.get("divisor");
-    let Some(amount) = crate::same::quantity(divisor.value()).filter(|amount| !amount.is_zero()) else { return };
-    let text = amount.to_string();
+    let Some(amount) = crate::equality::quantity(divisor.value()).filter(|amount| !amount.is_zero()) else { return };
+    let value = amount.to_string();
     let bytes = match resource.rsplit('.').next().unwrap_or_default() {
         "cpu" => {
-            if !matches!(text.as_str(), "1m" | "1") {
+            if !matches!(value.as_str(), "1m" | "1") {
                 divisor.invalid_as(
                     errors,
                     resource,
@@ -164,7 +167,7 @@ pub(crate) fn resource_field(field: &At<'_>, in_volume: bool, errors: &mut Error
         _ if huge => "hugepages",
         _ => return,
     };
-    if !BYTE_DIVISORS.contains(&text.as_str()) {
+    if !BYTE_DIVISORS.contains(&value.as_str()) {
         let all = BYTE_DIVISORS.join(", ");
         divisor.invalid_as(
             errors,
@@ -174,7 +177,7 @@ pub(crate) fn resource_field(field: &At<'_>, in_volume: bool, errors: &mut Error
     }
 }
 
-fn key_selector(selector: &At<'_>, errors: &mut Errors) {
+fn key_selector(selector: &Cursor<'_>, errors: &mut Errors) {
     let (name, key) = (selector.get("name"), selector.get("key"));
     name.invalid_all(errors, NameRule::Subdomain.check(name.str(), false));
     if key.is_empty() {
@@ -184,7 +187,7 @@ fn key_selector(selector: &At<'_>, errors: &mut Errors) {
     }
 }
 
-fn file_key(file: &At<'_>, errors: &mut Errors) {
+fn file_key(file: &Cursor<'_>, errors: &mut Errors) {
     let (key, volume, path) = (file.get("key"), file.get("volumeName"), file.get("path"));
     if key.is_empty() {
         key.required(errors, "");
@@ -203,14 +206,15 @@ fn file_key(file: &At<'_>, errors: &mut Errors) {
     }
 }
 
-pub(crate) fn sources(sources: &At<'_>, errors: &mut Errors) {
+pub(crate) fn sources(sources: &Cursor<'_>, errors: &mut Errors) {
     for source in sources.items() {
         let prefix = source.get("prefix");
         if !prefix.is_empty() {
             prefix.invalid_all(errors, env_name(prefix.str()));
         }
         let mut count = 0;
-        for reference in ["configMapRef", "secretRef"].map(|field| source.get(field)).iter().filter(|one| one.exists())
+        for reference in
+            ["configMapRef", "secretRef"].map(|field| source.get(field)).iter().filter(|item| item.exists())
         {
             count += 1;
             let name = reference.get("name");

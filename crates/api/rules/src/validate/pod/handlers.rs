@@ -2,16 +2,16 @@
 
 use coracle_api_meta::Value;
 
-use crate::at::{At, Errors};
+use crate::cursor::{Cursor, Errors};
 use crate::formats::{http_header_name, port_name, port_number};
 
 /// Validates a port number or name.
-pub(crate) fn port(port: &At<'_>, errors: &mut Errors) {
+pub(crate) fn port(port: &Cursor<'_>, errors: &mut Errors) {
     match port.value() {
         Value::String(name) => port.invalid_all(errors, port_name(name)),
         _ => {
-            for text in port_number(port.int()) {
-                port.invalid_as(errors, port.int(), text);
+            for message in port_number(port.int()) {
+                port.invalid_as(errors, port.int(), message);
             }
         }
     }
@@ -20,9 +20,9 @@ pub(crate) fn port(port: &At<'_>, errors: &mut Errors) {
 const PROBE_HANDLERS: &[&str] = &["exec", "httpGet", "tcpSocket", "grpc"];
 const HOOK_HANDLERS: &[&str] = &["exec", "httpGet", "tcpSocket", "sleep"];
 
-fn handler(handler: &At<'_>, kinds: &[&'static str], grace: Option<i64>, errors: &mut Errors) {
-    let given: Vec<&'static str> = kinds.iter().copied().filter(|kind| handler.has(kind)).collect();
-    for (index, kind) in given.iter().enumerate() {
+fn handler(handler: &Cursor<'_>, kinds: &[&'static str], grace: Option<i64>, errors: &mut Errors) {
+    let present: Vec<&'static str> = kinds.iter().copied().filter(|kind| handler.has(kind)).collect();
+    for (index, kind) in present.iter().enumerate() {
         let action = handler.get(kind);
         if index > 0 {
             action.forbidden(errors, "may not specify more than 1 handler type");
@@ -39,45 +39,45 @@ fn handler(handler: &At<'_>, kinds: &[&'static str], grace: Option<i64>, errors:
             _ => port(&action.get("port"), errors),
         }
     }
-    if given.is_empty() {
+    if present.is_empty() {
         handler.required(errors, "must specify a handler type");
     }
 }
 
-fn http_get(get: &At<'_>, errors: &mut Errors) {
-    if get.text("path").is_empty() {
+fn http_get(get: &Cursor<'_>, errors: &mut Errors) {
+    if get.str_field("path").is_empty() {
         get.get("path").required(errors, "");
     }
     port(&get.get("port"), errors);
     get.get("scheme").one_of(errors, &["HTTP", "HTTPS"]);
     let headers = get.get("httpHeaders");
     for header in headers.items() {
-        for text in http_header_name(header.text("name")) {
-            headers.invalid_as(errors, header.text("name"), text);
+        for message in http_header_name(header.str_field("name")) {
+            headers.invalid_as(errors, header.str_field("name"), message);
         }
     }
 }
 
-fn sleep(sleep: &At<'_>, grace: Option<i64>, errors: &mut Errors) {
-    let seconds = sleep.number("seconds");
+fn sleep(sleep: &Cursor<'_>, grace: Option<i64>, errors: &mut Errors) {
+    let seconds = sleep.int_field("seconds");
     if let Some(grace) = grace.filter(|grace| seconds < 0 || seconds > *grace) {
-        let text = format!("must be non-negative and less than terminationGracePeriodSeconds ({grace})");
-        sleep.invalid_as(errors, seconds, text);
+        let message = format!("must be non-negative and less than terminationGracePeriodSeconds ({grace})");
+        sleep.invalid_as(errors, seconds, message);
     }
 }
 
-fn probe(probe: &At<'_>, grace: Option<i64>, errors: &mut Errors) {
+fn probe(probe: &Cursor<'_>, grace: Option<i64>, errors: &mut Errors) {
     handler(probe, PROBE_HANDLERS, grace, errors);
     for field in ["initialDelaySeconds", "timeoutSeconds", "periodSeconds", "successThreshold", "failureThreshold"] {
         probe.get(field).non_negative(errors);
     }
-    let own = probe.get("terminationGracePeriodSeconds");
-    if own.exists() && own.int() <= 0 {
-        own.invalid(errors, "must be greater than 0");
+    let probe_grace = probe.get("terminationGracePeriodSeconds");
+    if probe_grace.exists() && probe_grace.int() <= 0 {
+        probe_grace.invalid(errors, "must be greater than 0");
     }
 }
 
-pub(crate) fn probes(container: &At<'_>, grace: Option<i64>, errors: &mut Errors) {
+pub(crate) fn probes(container: &Cursor<'_>, grace: Option<i64>, errors: &mut Errors) {
     for field in ["livenessProbe", "readinessProbe", "startupProbe"] {
         let found = container.get(field);
         if !found.exists() {
@@ -85,12 +85,12 @@ pub(crate) fn probes(container: &At<'_>, grace: Option<i64>, errors: &mut Errors
         }
         probe(&found, grace, errors);
         if field == "readinessProbe" {
-            let own = found.get("terminationGracePeriodSeconds");
-            if own.exists() {
-                own.invalid(errors, "must not be set for readinessProbes");
+            let probe_grace = found.get("terminationGracePeriodSeconds");
+            if probe_grace.exists() {
+                probe_grace.invalid(errors, "must not be set for readinessProbes");
             }
-        } else if found.number("successThreshold") != 1 {
-            found.get("successThreshold").invalid_as(errors, found.number("successThreshold"), "must be 1");
+        } else if found.int_field("successThreshold") != 1 {
+            found.get("successThreshold").invalid_as(errors, found.int_field("successThreshold"), "must be 1");
         }
     }
 }
@@ -163,7 +163,7 @@ const SIGNALS: &[&str] = &[
     "SIGXFSZ",
 ];
 
-pub(crate) fn lifecycle(lifecycle: &At<'_>, grace: Option<i64>, system: &At<'_>, errors: &mut Errors) {
+pub(crate) fn lifecycle(lifecycle: &Cursor<'_>, grace: Option<i64>, os: &Cursor<'_>, errors: &mut Errors) {
     for hook in ["postStart", "preStop"].map(|field| lifecycle.get(field)).iter().filter(|hook| hook.exists()) {
         handler(hook, HOOK_HANDLERS, grace, errors);
     }
@@ -171,8 +171,8 @@ pub(crate) fn lifecycle(lifecycle: &At<'_>, grace: Option<i64>, system: &At<'_>,
     if !signal.exists() {
         return;
     }
-    match system.text("name") {
-        _ if !system.exists() => signal.forbidden(errors, "may not be set for containers with empty `spec.os.name`"),
+    match os.str_field("name") {
+        _ if !os.exists() => signal.forbidden(errors, "may not be set for containers with empty `spec.os.name`"),
         "windows" => signal.one_of(errors, &["SIGKILL", "SIGTERM"]),
         "linux" => signal.one_of(errors, SIGNALS),
         _ => {}

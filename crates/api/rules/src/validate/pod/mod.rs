@@ -1,11 +1,11 @@
 //! Validation of pods and pod templates. Source: `pkg/apis/core/validation/validation.go`.
 
+mod container_status;
 pub mod containers;
 pub mod env;
 pub mod handlers;
 mod overlaps;
 pub(crate) mod profiles;
-mod reports;
 pub mod requirements;
 pub mod scheduling;
 pub mod security;
@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use coracle_api_meta::{FieldError, FieldPath, Value, names};
 
-use crate::at::{At, Errors};
+use crate::cursor::{Cursor, Errors};
 use crate::formats::{in_range, ip_legacy};
 use crate::resources;
 
@@ -25,9 +25,9 @@ use crate::resources;
 pub(crate) struct Context<'v> {
     /// True for a pod, false for a template.
     pub is_pod: bool,
-    pub spec: At<'v>,
+    pub spec: Cursor<'v>,
     /// The valid volumes, by name.
-    pub volumes: BTreeMap<&'v str, At<'v>>,
+    pub volumes: BTreeMap<&'v str, Cursor<'v>>,
     pub claims: BTreeSet<&'v str>,
 }
 
@@ -40,11 +40,11 @@ impl Context<'_> {
 pub(crate) const CONTAINER_LISTS: [&str; 3] = ["initContainers", "containers", "ephemeralContainers"];
 
 /// Returns all containers of a pod spec, in upstream's order.
-pub(crate) fn all_containers<'v>(spec: &At<'v>) -> Vec<At<'v>> {
+pub(crate) fn all_containers<'v>(spec: &Cursor<'v>) -> Vec<Cursor<'v>> {
     CONTAINER_LISTS.iter().flat_map(|list| spec.get(list).items()).collect()
 }
 
-pub fn create(pod: &At<'_>, errors: &mut Errors) {
+pub fn create(pod: &Cursor<'_>, errors: &mut Errors) {
     annotations_and_spec(pod, errors);
     let spec = pod.get("spec");
     if !spec.get("ephemeralContainers").is_empty() {
@@ -53,24 +53,26 @@ pub fn create(pod: &At<'_>, errors: &mut Errors) {
     if !spec.get("nodeName").is_empty() && !spec.get("schedulingGates").is_empty() {
         spec.get("nodeName").forbidden(errors, "cannot be set until all schedulingGates have been cleared");
     }
-    profiles::check(&pod.dig("metadata.annotations"), &spec, errors);
+    profiles::check(&pod.get_path("metadata.annotations"), &spec, errors);
 }
 
 /// Validation shared by pod creates and updates.
-pub(crate) fn annotations_and_spec(pod: &At<'_>, errors: &mut Errors) {
+pub(crate) fn annotations_and_spec(pod: &Cursor<'_>, errors: &mut Errors) {
     let spec = pod.get("spec");
-    annotations(&pod.dig("metadata.annotations"), &spec, errors);
+    annotations(&pod.get_path("metadata.annotations"), &spec, errors);
     pod_spec(&spec, Some(&pod.get("metadata")), errors);
-    if spec.text("serviceAccountName").is_empty() {
+    if spec.str_field("serviceAccountName").is_empty() {
         for volume in spec.get("volumes").items() {
-            for source in volume.dig("projected.sources").items().iter().filter(|one| one.has("serviceAccountToken")) {
-                let text = "must not be specified when serviceAccountName is not set";
-                source.get("serviceAccountToken").forbidden(errors, text);
+            for source in
+                volume.get_path("projected.sources").items().iter().filter(|item| item.has("serviceAccountToken"))
+            {
+                let message = "must not be specified when serviceAccountName is not set";
+                source.get("serviceAccountToken").forbidden(errors, message);
             }
         }
     }
     for list in ["containers", "initContainers"] {
-        spec.get(list).items().iter().for_each(|container| containers::only_for_pods(container, errors));
+        spec.get(list).items().iter().for_each(|container| containers::pod_only_checks(container, errors));
     }
 }
 
@@ -78,25 +80,25 @@ const MIRROR: &str = "kubernetes.io/config.mirror";
 /// The legacy tolerations annotation. It is validated but has no effect.
 const TOLERATIONS: &str = "scheduler.alpha.kubernetes.io/tolerations";
 
-pub(crate) fn annotations(annotations: &At<'_>, spec: &At<'_>, errors: &mut Errors) {
-    if annotations.has(MIRROR) && spec.text("nodeName").is_empty() {
+pub(crate) fn annotations(annotations: &Cursor<'_>, spec: &Cursor<'_>, errors: &mut Errors) {
+    if annotations.has(MIRROR) && spec.str_field("nodeName").is_empty() {
         annotations.key(MIRROR).invalid(errors, "must set spec.nodeName if mirror pod annotation is set");
     }
-    let tolerations = annotations.text(TOLERATIONS);
+    let tolerations = annotations.str_field(TOLERATIONS);
     if !tolerations.is_empty() {
         match coracle_json::from_str::<Value>(tolerations) {
             Ok(list) if list.is_array() || list.is_null() => {
-                scheduling::tolerations(&At::placed(&list, annotations.path().child(TOLERATIONS)), errors);
+                scheduling::tolerations(&Cursor::at_path(&list, annotations.path().child(TOLERATIONS)), errors);
             }
             Ok(_) => {
-                let text = "json: cannot unmarshal object into Go value of type []core.Toleration";
-                annotations.invalid_as(errors, TOLERATIONS, text);
+                let message = "json: cannot unmarshal object into Go value of type []core.Toleration";
+                annotations.invalid_as(errors, TOLERATIONS, message);
             }
             Err(error) => annotations.invalid_as(errors, TOLERATIONS, error.to_string()),
         }
     }
     let cost = annotations.key("controller.kubernetes.io/pod-deletion-cost");
-    let well_formed = |text: &str| text == "0" || (!text.starts_with('0') && !text.starts_with('+'));
+    let well_formed = |message: &str| message == "0" || (!message.starts_with('0') && !message.starts_with('+'));
     if cost.exists() && !(well_formed(cost.str()) && cost.str().parse::<i32>().is_ok()) {
         cost.invalid(errors, "must be a 32bit integer");
     }
@@ -104,9 +106,9 @@ pub(crate) fn annotations(annotations: &At<'_>, spec: &At<'_>, errors: &mut Erro
 }
 
 /// Validates the pod template of a workload, reporting errors under the cursor's path.
-pub(crate) fn template(template: &At<'_>, errors: &mut Errors) {
+pub(crate) fn template(template: &Cursor<'_>, errors: &mut Errors) {
     // Upstream omits `metadata` from these paths.
-    let part = |field: &'static str| template.with(template.get("metadata").value()).get(field);
+    let part = |field: &'static str| template.with_value(template.get("metadata").value()).get(field);
     crate::meta::labels(&part("labels"), errors);
     crate::meta::annotations(&part("annotations"), errors);
     let spec = template.get("spec");
@@ -119,13 +121,13 @@ pub(crate) fn template(template: &At<'_>, errors: &mut Errors) {
 }
 
 /// Validates a pod spec. `meta` is `Some` for pods and `None` for templates.
-pub(crate) fn pod_spec(spec: &At<'_>, meta: Option<&At<'_>>, errors: &mut Errors) {
+pub(crate) fn pod_spec(spec: &Cursor<'_>, meta: Option<&Cursor<'_>>, errors: &mut Errors) {
     if !spec.has("terminationGracePeriodSeconds") {
         spec.get("terminationGracePeriodSeconds").required(errors, "");
     }
     let volumes = volumes::volumes(&spec.get("volumes"), meta, errors);
     let claims = spec.get("resourceClaims").items();
-    let claims = claims.iter().map(|claim| claim.text("name")).filter(|name| !name.is_empty()).collect();
+    let claims = claims.iter().map(|claim| claim.str_field("name")).filter(|name| !name.is_empty()).collect();
     let context = Context { is_pod: meta.is_some(), spec: spec.clone(), volumes, claims };
     resource_claims(&spec.get("resourceClaims"), meta.is_some_and(|meta| meta.get("annotations").has(MIRROR)), errors);
     containers::containers(&spec.get("containers"), &context, errors);
@@ -137,9 +139,9 @@ pub(crate) fn pod_spec(spec: &At<'_>, meta: Option<&At<'_>>, errors: &mut Errors
     spec.get("dnsPolicy").required_one_of(errors, &["ClusterFirstWithHostNet", "ClusterFirst", "Default", "None"]);
     crate::meta::labels(&spec.get("nodeSelector"), errors);
     security::pod(&spec.get("securityContext"), spec, errors);
-    security::windows_options(&spec.dig("securityContext.windowsOptions"), errors);
+    security::windows_options(&spec.get_path("securityContext.windowsOptions"), errors);
     scheduling::affinity(&spec.get("affinity"), errors);
-    dns_config(&spec.get("dnsConfig"), spec.text("dnsPolicy"), errors);
+    dns_config(&spec.get("dnsConfig"), spec.str_field("dnsPolicy"), errors);
     for gate in spec.get("readinessGates").items() {
         let kind = gate.get("conditionType");
         kind.invalid_all(errors, names::is_qualified_name(kind.str()));
@@ -148,7 +150,7 @@ pub(crate) fn pod_spec(spec: &At<'_>, meta: Option<&At<'_>>, errors: &mut Errors
     scheduling::topology_spread(&spec.get("topologySpreadConstraints"), errors);
     security::host_processes(spec, errors);
     host_users(&context, errors);
-    names_of_spec(spec, errors);
+    names_and_deadline(spec, errors);
     scheduling::tolerations(&spec.get("tolerations"), errors);
     host_aliases(&spec.get("hostAliases"), errors);
     classes(spec, errors);
@@ -156,7 +158,7 @@ pub(crate) fn pod_spec(spec: &At<'_>, meta: Option<&At<'_>>, errors: &mut Errors
     file_key_volumes(spec, errors);
 }
 
-fn resource_claims(claims: &At<'_>, is_mirror: bool, errors: &mut Errors) {
+fn resource_claims(claims: &Cursor<'_>, is_mirror: bool, errors: &mut Errors) {
     let mut seen = BTreeSet::new();
     for claim in claims.items() {
         if is_mirror {
@@ -172,27 +174,27 @@ fn resource_claims(claims: &At<'_>, is_mirror: bool, errors: &mut Errors) {
             name.invalid_all(errors, names::is_dns1123_label(name.str()));
             seen.insert(name.str());
         }
-        let (own, template) = (claim.get("resourceClaimName"), claim.get("resourceClaimTemplateName"));
-        if own.exists() && template.exists() {
+        let (claim_name, template) = (claim.get("resourceClaimName"), claim.get("resourceClaimTemplateName"));
+        if claim_name.exists() && template.exists() {
             claim.invalid(errors, "at most one of `resourceClaimName` or `resourceClaimTemplateName` may be specified");
         }
-        if !own.exists() && !template.exists() {
+        if !claim_name.exists() && !template.exists() {
             claim.invalid(errors, "must specify one of: `resourceClaimName`, `resourceClaimTemplateName`");
         }
-        for reference in [own, template].iter().filter(|reference| reference.exists()) {
+        for reference in [claim_name, template].iter().filter(|reference| reference.exists()) {
             reference.invalid_all(errors, names::is_dns1123_subdomain(reference.str()));
         }
     }
 }
 
 fn host_network(context: &Context<'_>, errors: &mut Errors) {
-    if !context.spec.flag("hostNetwork") {
+    if !context.spec.bool_field("hostNetwork") {
         return;
     }
     for container in context.spec.get("containers").items() {
         for port in container.get("ports").items() {
-            let (host, own) = (port.number("hostPort"), port.number("containerPort"));
-            if (context.is_pod || host != 0) && host != own {
+            let (host, container_port) = (port.int_field("hostPort"), port.int_field("containerPort"));
+            if (context.is_pod || host != 0) && host != container_port {
                 port.get("hostPort").invalid_as(errors, host, "must match `containerPort` when `hostNetwork` is true");
             }
         }
@@ -203,7 +205,7 @@ const NAMESERVERS_MAX: usize = 3;
 const SEARCH_PATHS_MAX: usize = 32;
 const SEARCH_BYTES_MAX: usize = 2048;
 
-fn dns_config(config: &At<'_>, policy: &str, errors: &mut Errors) {
+fn dns_config(config: &Cursor<'_>, policy: &str, errors: &mut Errors) {
     let servers = config.get("nameservers");
     if policy == "None" {
         if !config.exists() {
@@ -231,26 +233,26 @@ fn dns_config(config: &At<'_>, policy: &str, errors: &mut Errors) {
     }
     for search in searches.items().iter().filter(|search| search.str() != ".") {
         let name = search.str().strip_suffix('.').unwrap_or(search.str());
-        for text in subdomain_with_underscores(name) {
-            search.invalid_as(errors, name, text);
+        for message in subdomain_with_underscores(name) {
+            search.invalid_as(errors, name, message);
         }
     }
-    for option in config.get("options").items().iter().filter(|option| option.text("name").is_empty()) {
+    for option in config.get("options").items().iter().filter(|option| option.str_field("name").is_empty()) {
         option.required(errors, "must not be empty");
     }
 }
 
 fn subdomain_with_underscores(name: &str) -> Vec<String> {
-    const TEXT: &str = "a lowercase RFC 1123 subdomain must consist of lower case alphanumeric characters, '_', '-' or '.', and must start and end with an alphanumeric character (e.g. 'example.com', regex used for validation is '_?[a-z0-9]([-_a-z0-9]*[a-z0-9])?(\\._?[a-z0-9]([-_a-z0-9]*[a-z0-9])?)*')";
-    let mut texts = Vec::new();
+    const MESSAGE: &str = "a lowercase RFC 1123 subdomain must consist of lower case alphanumeric characters, '_', '-' or '.', and must start and end with an alphanumeric character (e.g. 'example.com', regex used for validation is '_?[a-z0-9]([-_a-z0-9]*[a-z0-9])?(\\._?[a-z0-9]([-_a-z0-9]*[a-z0-9])?)*')";
+    let mut messages = Vec::new();
     if name.len() > names::DNS1123_SUBDOMAIN_BYTES_MAX {
-        texts.push("must be no more than 253 characters".to_owned());
+        messages.push("must be no more than 253 characters".to_owned());
     }
-    let whole = crate::formats::regex!(r"^_?[a-z0-9]([-_a-z0-9]*[a-z0-9])?(\._?[a-z0-9]([-_a-z0-9]*[a-z0-9])?)*$");
-    if !whole.is_match(name) {
-        texts.push(TEXT.to_owned());
+    let pattern = crate::formats::regex!(r"^_?[a-z0-9]([-_a-z0-9]*[a-z0-9])?(\._?[a-z0-9]([-_a-z0-9]*[a-z0-9])?)*$");
+    if !pattern.is_match(name) {
+        messages.push(MESSAGE.to_owned());
     }
-    texts
+    messages
 }
 
 fn host_users(context: &Context<'_>, errors: &mut Errors) {
@@ -258,27 +260,27 @@ fn host_users(context: &Context<'_>, errors: &mut Errors) {
         return;
     }
     let spec = &context.spec;
-    let text = "when `hostUsers` is false";
-    if spec.flag("hostNetwork") {
-        spec.get("hostNetwork").forbidden(errors, text);
+    let message = "when `hostUsers` is false";
+    if spec.bool_field("hostNetwork") {
+        spec.get("hostNetwork").forbidden(errors, message);
     }
-    for (field, shown) in [("hostPID", "HostPID"), ("hostIPC", "HostIPC")] {
-        if spec.flag(field) {
-            spec.get(shown).forbidden(errors, text);
+    for (field, reported) in [("hostPID", "HostPID"), ("hostIPC", "HostIPC")] {
+        if spec.bool_field(field) {
+            spec.get(reported).forbidden(errors, message);
         }
     }
     for container in all_containers(spec).iter().filter(|container| !container.get("volumeDevices").is_empty()) {
-        container.get("volumeDevices").forbidden(errors, text);
+        container.get("volumeDevices").forbidden(errors, message);
     }
 }
 
 const HOSTNAME_OVERRIDE_BYTES_MAX: usize = 64;
 
-fn names_of_spec(spec: &At<'_>, errors: &mut Errors) {
+fn names_and_deadline(spec: &Cursor<'_>, errors: &mut Errors) {
     let host = spec.get("hostnameOverride");
     if host.exists() {
         for field in ["setHostnameAsFQDN", "hostNetwork"] {
-            if spec.flag(field) {
+            if spec.bool_field(field) {
                 host.forbidden(errors, format!("may not be specified when {field} is true"));
             }
         }
@@ -305,7 +307,7 @@ fn names_of_spec(spec: &At<'_>, errors: &mut Errors) {
     }
 }
 
-fn host_aliases(aliases: &At<'_>, errors: &mut Errors) {
+fn host_aliases(aliases: &Cursor<'_>, errors: &mut Errors) {
     for alias in aliases.items() {
         let ip = alias.get("ip");
         ip.invalid_all(errors, ip_legacy(ip.str()));
@@ -315,7 +317,7 @@ fn host_aliases(aliases: &At<'_>, errors: &mut Errors) {
     }
 }
 
-fn classes(spec: &At<'_>, errors: &mut Errors) {
+fn classes(spec: &Cursor<'_>, errors: &mut Errors) {
     for field in ["priorityClassName", "runtimeClassName"] {
         let name = spec.get(field);
         if !name.is_empty() || (field == "runtimeClassName" && name.exists()) {
@@ -330,29 +332,29 @@ fn classes(spec: &At<'_>, errors: &mut Errors) {
     requirements::overhead(&overhead, &overhead, errors);
 }
 
-fn operating_system(spec: &At<'_>, errors: &mut Errors) {
-    let system = spec.get("os");
-    if !system.exists() {
+fn operating_system(spec: &Cursor<'_>, errors: &mut Errors) {
+    let os = spec.get("os");
+    if !os.exists() {
         return;
     }
-    match system.text("name") {
-        "" => system.get("name").required(errors, ""),
+    match os.str_field("name") {
+        "" => os.get("name").required(errors, ""),
         "linux" => {
-            let places = std::iter::once(spec.clone()).chain(all_containers(spec));
-            for context in places.map(|place| place.get("securityContext")).filter(|one| one.has("windowsOptions")) {
+            let owners = std::iter::once(spec.clone()).chain(all_containers(spec));
+            for context in owners.map(|owner| owner.get("securityContext")).filter(|item| item.has("windowsOptions")) {
                 context.get("windowsOptions").forbidden(errors, "windows options cannot be set for a linux pod");
             }
         }
         "windows" => security::windows(spec, errors),
-        name => system.invalid_unsupported(errors, name),
+        name => os.invalid_unsupported(errors, name),
     }
 }
 
-trait UnsupportedSystem {
+trait UnsupportedOs {
     fn invalid_unsupported(&self, errors: &mut Errors, name: &str);
 }
 
-impl UnsupportedSystem for At<'_> {
+impl UnsupportedOs for Cursor<'_> {
     fn invalid_unsupported(&self, errors: &mut Errors, name: &str) {
         let supported = ["linux", "windows"];
         errors.push(FieldError::not_supported(&self.path(), name, &supported));
@@ -360,12 +362,13 @@ impl UnsupportedSystem for At<'_> {
 }
 
 /// Checks that each `fileKeyRef` refers to an `emptyDir` volume of the pod.
-fn file_key_volumes(spec: &At<'_>, errors: &mut Errors) {
+fn file_key_volumes(spec: &Cursor<'_>, errors: &mut Errors) {
     let volumes = spec.get("volumes").items();
-    let volumes: BTreeMap<&str, &At<'_>> = volumes.iter().map(|volume| (volume.text("name"), volume)).collect();
+    let volumes: BTreeMap<&str, &Cursor<'_>> =
+        volumes.iter().map(|volume| (volume.str_field("name"), volume)).collect();
     for container in all_containers(spec) {
         for variable in container.get("env").items() {
-            let file = variable.dig("valueFrom.fileKeyRef");
+            let file = variable.get_path("valueFrom.fileKeyRef");
             if !file.exists() {
                 continue;
             }
@@ -382,7 +385,7 @@ fn file_key_volumes(spec: &At<'_>, errors: &mut Errors) {
 }
 
 /// Returns true for a restartable init container.
-pub(crate) fn is_sidecar(container: &At<'_>) -> bool {
+pub(crate) fn is_sidecar(container: &Cursor<'_>) -> bool {
     resources::is_sidecar(container.value())
 }
 

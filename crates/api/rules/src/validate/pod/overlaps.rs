@@ -2,8 +2,8 @@
 
 use coracle_api_meta::names;
 
-use super::warnings::{COMPARED_MAX, room};
-use crate::at::{At, brief};
+use super::warnings::{COMPARED_MAX, remaining_capacity};
+use crate::cursor::{Cursor, truncate};
 
 /// Linux's `PATH_MAX`. Longer paths are truncated in warnings.
 const PATH_BYTES_MAX: usize = 4096;
@@ -16,8 +16,8 @@ struct File<'v> {
 }
 
 /// Formats a source as `ConfigMap "name"`.
-fn named(kind: &str, name: &str) -> String {
-    format!("{kind} {:?}", brief(name, names::DNS1123_SUBDOMAIN_BYTES_MAX))
+fn describe_source(kind: &str, name: &str) -> String {
+    format!("{kind} {:?}", truncate(name, names::DNS1123_SUBDOMAIN_BYTES_MAX))
 }
 
 impl<'v> File<'v> {
@@ -25,18 +25,18 @@ impl<'v> File<'v> {
         Self { path: path.trim_end_matches('/'), source }
     }
 
-    fn shown(&self) -> String {
-        let path = brief(self.path, PATH_BYTES_MAX);
+    fn describe(&self) -> String {
+        let path = truncate(self.path, PATH_BYTES_MAX);
         match self.source {
             ("", _) => format!("{path:?}"),
             (kind, None) => format!("{path:?} ({kind})"),
-            (kind, Some(name)) => format!("{path:?} ({})", named(kind, name)),
+            (kind, Some(name)) => format!("{path:?} ({})", describe_source(kind, name)),
         }
     }
 
-    fn hides(&self, other: &Self) -> bool {
-        let within = |path: &str, folder: &str| {
-            path.strip_prefix(folder).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+    fn overlaps(&self, other: &Self) -> bool {
+        let within = |path: &str, directory: &str| {
+            path.strip_prefix(directory).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
         };
         !self.path.is_empty()
             && !other.path.is_empty()
@@ -44,26 +44,26 @@ impl<'v> File<'v> {
     }
 }
 
-pub(super) fn volumes(volumes: &At<'_>, warnings: &mut Vec<String>) {
+pub(super) fn volumes(volumes: &Cursor<'_>, warnings: &mut Vec<String>) {
     for volume in volumes.items() {
-        let name = volume.text("name");
+        let name = volume.str_field("name");
         let kinds = [
-            ("configMap", named("ConfigMap", volume.get("configMap").text("name"))),
-            ("secret", named("Secret", volume.get("secret").text("secretName"))),
+            ("configMap", describe_source("ConfigMap", volume.get("configMap").str_field("name"))),
+            ("secret", describe_source("Secret", volume.get("secret").str_field("secretName"))),
             ("downwardAPI", "DownwardAPI".to_owned()),
         ];
-        for (field, what) in &kinds {
+        for (field, source_name) in &kinds {
             let mut seen = Vec::new();
             for file in items(&volume.get(field), ("", None)) {
-                note(file, &mut seen, name, what, warnings);
+                check_file(file, &mut seen, name, source_name, warnings);
             }
         }
         projected(&volume, warnings);
     }
 }
 
-fn projected(volume: &At<'_>, warnings: &mut Vec<String>) {
-    let name = volume.text("name");
+fn projected(volume: &Cursor<'_>, warnings: &mut Vec<String>) {
+    let name = volume.str_field("name");
     let mut seen = Vec::new();
     for source in volume.get("projected").get("sources").items() {
         if source.is_empty() {
@@ -71,44 +71,50 @@ fn projected(volume: &At<'_>, warnings: &mut Vec<String>) {
             continue;
         }
         for file in files(&source) {
-            note(file, &mut seen, name, "Projected", warnings);
+            check_file(file, &mut seen, name, "Projected", warnings);
         }
     }
 }
 
-fn note<'v>(file: File<'v>, seen: &mut Vec<File<'v>>, volume: &str, what: &str, warnings: &mut Vec<String>) {
-    for other in seen.iter().filter(|other| file.hides(other)).take(room(warnings)) {
-        let (own, other) = (file.shown(), other.shown());
-        warnings.push(format!("volume {volume:?} ({what}): overlapping paths: {own} with {other}"));
+fn check_file<'v>(
+    file: File<'v>,
+    seen: &mut Vec<File<'v>>,
+    volume: &str,
+    source_name: &str,
+    warnings: &mut Vec<String>,
+) {
+    for other in seen.iter().filter(|other| file.overlaps(other)).take(remaining_capacity(warnings)) {
+        let (this, other) = (file.describe(), other.describe());
+        warnings.push(format!("volume {volume:?} ({source_name}): overlapping paths: {this} with {other}"));
     }
     if seen.len() < COMPARED_MAX {
         seen.push(file);
     }
 }
 
-fn items<'v>(volume: &At<'v>, source: (&'static str, Option<&'v str>)) -> Vec<File<'v>> {
-    volume.get("items").items().iter().map(|item| File::new(item.text("path"), source)).collect()
+fn items<'v>(volume: &Cursor<'v>, source: (&'static str, Option<&'v str>)) -> Vec<File<'v>> {
+    volume.get("items").items().iter().map(|item| File::new(item.str_field("path"), source)).collect()
 }
 
-fn files<'v>(source: &At<'v>) -> Vec<File<'v>> {
+fn files<'v>(source: &Cursor<'v>) -> Vec<File<'v>> {
     let (map, secret, downward) = (source.get("configMap"), source.get("secret"), source.get("downwardAPI"));
     if map.has("items") {
-        return items(&map, ("ConfigMap", Some(map.text("name"))));
+        return items(&map, ("ConfigMap", Some(map.str_field("name"))));
     }
     if secret.has("items") {
-        return items(&secret, ("Secret", Some(secret.text("name"))));
+        return items(&secret, ("Secret", Some(secret.str_field("name"))));
     }
     if downward.has("items") {
         return items(&downward, ("DownwardAPI", None));
     }
     if source.has("serviceAccountToken") {
-        let path = source.get("serviceAccountToken").text("path");
+        let path = source.get("serviceAccountToken").str_field("path");
         return vec![File::new(path, ("ServiceAccountToken", None))];
     }
     let bundle = source.get("clusterTrustBundle");
     if bundle.exists() {
-        let name = if bundle.has("name") { bundle.text("name") } else { bundle.text("signerName") };
-        return vec![File::new(bundle.text("path"), ("ClusterTrustBundle", Some(name)))];
+        let name = if bundle.has("name") { bundle.str_field("name") } else { bundle.str_field("signerName") };
+        return vec![File::new(bundle.str_field("path"), ("ClusterTrustBundle", Some(name)))];
     }
     let certificate = source.get("podCertificate");
     let paths = [
@@ -116,6 +122,6 @@ fn files<'v>(source: &At<'v>) -> Vec<File<'v>> {
         ("keyPath", "PodCertificate key"),
         ("credentialBundlePath", "PodCertificate credential bundle"),
     ];
-    let files = paths.map(|(field, what)| File::new(certificate.text(field), (what, None)));
+    let files = paths.map(|(field, source_name)| File::new(certificate.str_field(field), (source_name, None)));
     files.into_iter().filter(|file| !file.path.is_empty()).collect()
 }

@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use coracle_api_meta::{FieldError, Quantity, names};
 
 use super::Context;
-use crate::at::{At, Errors, NON_NEGATIVE};
-use crate::resources::{amounts, container_total, is_pod_level};
-use crate::same::quantity;
+use crate::cursor::{Cursor, Errors, NON_NEGATIVE};
+use crate::equality::quantity;
+use crate::resources::{container_total, is_pod_level, parse_list};
 
 /// Standard resource names, which need no domain prefix.
 const STANDARD: &[&str] = &[
@@ -68,15 +68,15 @@ pub fn is_extended(name: &str) -> bool {
         && names::is_qualified_name(&format!("requests.{name}")).is_empty()
 }
 
-fn overcommits(name: &str) -> bool {
+fn allows_overcommit(name: &str) -> bool {
     is_native(name) && !is_huge_page(name)
 }
 
 /// Validates a resource name and returns true if it is valid.
-pub(crate) fn resource_name(at: &At<'_>, name: &str, errors: &mut Errors) -> bool {
-    let texts = names::is_qualified_name(name);
-    if !texts.is_empty() {
-        texts.into_iter().for_each(|text| at.invalid_as(errors, name, text));
+pub(crate) fn resource_name(at: &Cursor<'_>, name: &str, errors: &mut Errors) -> bool {
+    let messages = names::is_qualified_name(name);
+    if !messages.is_empty() {
+        messages.into_iter().for_each(|message| at.invalid_as(errors, name, message));
         return false;
     }
     if !name.contains('/') && !is_standard(name) {
@@ -86,7 +86,7 @@ pub(crate) fn resource_name(at: &At<'_>, name: &str, errors: &mut Errors) -> boo
     true
 }
 
-pub(crate) fn container_resource_name(at: &At<'_>, name: &str, errors: &mut Errors) {
+pub(crate) fn container_resource_name(at: &Cursor<'_>, name: &str, errors: &mut Errors) {
     resource_name(at, name, errors);
     if !name.contains('/') {
         if !matches!(name, "cpu" | "memory" | "ephemeral-storage") && !is_huge_page(name) {
@@ -98,7 +98,7 @@ pub(crate) fn container_resource_name(at: &At<'_>, name: &str, errors: &mut Erro
 }
 
 /// Checks that a quantity is not negative, and is an integer if the resource requires that.
-pub(crate) fn resource_value(name: &str, amount: &At<'_>, errors: &mut Errors) {
+pub(crate) fn resource_value(name: &str, amount: &Cursor<'_>, errors: &mut Errors) {
     let Some(value) = quantity(amount.value()) else { return };
     if value.is_negative() {
         amount.invalid_as(errors, value.to_string(), NON_NEGATIVE);
@@ -109,13 +109,13 @@ pub(crate) fn resource_value(name: &str, amount: &At<'_>, errors: &mut Errors) {
 }
 
 /// Validates one entry of a container's requests or limits, or of a pod's overhead.
-fn container_resource(name: &str, amount: &At<'_>, errors: &mut Errors) {
+fn container_resource(name: &str, amount: &Cursor<'_>, errors: &mut Errors) {
     container_resource_name(amount, name, errors);
     resource_value(name, amount, errors);
     huge_page_value(name, amount, errors);
 }
 
-fn pod_resource(name: &str, amount: &At<'_>, errors: &mut Errors) {
+fn pod_resource(name: &str, amount: &Cursor<'_>, errors: &mut Errors) {
     if resource_name(amount, name, errors) && !is_pod_level(name) {
         let supported = ["cpu", "hugepages-", "memory"];
         errors.push(FieldError::not_supported(&amount.path(), name, &supported));
@@ -124,7 +124,7 @@ fn pod_resource(name: &str, amount: &At<'_>, errors: &mut Errors) {
     huge_page_value(name, amount, errors);
 }
 
-fn huge_page_value(name: &str, amount: &At<'_>, errors: &mut Errors) {
+fn huge_page_value(name: &str, amount: &Cursor<'_>, errors: &mut Errors) {
     let Some(size) = name.strip_prefix("hugepages-") else { return };
     let Some(value) = quantity(amount.value()) else { return };
     let size = Quantity::parse(size).ok().filter(|size| size.milli_value() % 1000 == 0).map_or(0, |size| size.value());
@@ -134,12 +134,12 @@ fn huge_page_value(name: &str, amount: &At<'_>, errors: &mut Errors) {
 }
 
 /// Validates a container's `resources`.
-pub(crate) fn container(requirements: &At<'_>, claims: &BTreeSet<&str>, errors: &mut Errors) {
+pub(crate) fn container(requirements: &Cursor<'_>, claims: &BTreeSet<&str>, errors: &mut Errors) {
     check(requirements, container_resource, errors);
     claim_names(&requirements.get("claims"), claims, errors);
 }
 
-fn check(requirements: &At<'_>, entry: fn(&str, &At<'_>, &mut Errors), errors: &mut Errors) {
+fn check(requirements: &Cursor<'_>, entry: fn(&str, &Cursor<'_>, &mut Errors), errors: &mut Errors) {
     let (limits, requests) = (requirements.get("limits"), requirements.get("requests"));
     for (name, amount) in limits.sorted_entries() {
         entry(name, &amount, errors);
@@ -147,46 +147,48 @@ fn check(requirements: &At<'_>, entry: fn(&str, &At<'_>, &mut Errors), errors: &
     for (name, amount) in requests.sorted_entries() {
         entry(name, &amount, errors);
         let limit = limits.key(name);
-        let Some(asked) = quantity(amount.value()) else { continue };
+        let Some(requested) = quantity(amount.value()) else { continue };
         match quantity(limit.value()) {
-            Some(most) if asked != most && !overcommits(name) => {
-                requests.invalid_as(errors, asked.to_string(), format!("must be equal to {name} limit of {most}"));
+            Some(max) if requested != max && !allows_overcommit(name) => {
+                requests.invalid_as(errors, requested.to_string(), format!("must be equal to {name} limit of {max}"));
             }
-            Some(most) if asked > most => {
-                let text = format!("must be less than or equal to {name} limit of {most}");
-                requests.invalid_as(errors, asked.to_string(), text);
+            Some(max) if requested > max => {
+                let message = format!("must be less than or equal to {name} limit of {max}");
+                requests.invalid_as(errors, requested.to_string(), message);
             }
-            None if !overcommits(name) => limits.required(errors, "Limit must be set for non overcommitable resources"),
+            None if !allows_overcommit(name) => {
+                limits.required(errors, "Limit must be set for non overcommitable resources")
+            }
             _ => {}
         }
     }
-    lone_huge_pages(requirements, &[&limits, &requests], errors);
+    huge_pages_need_cpu_or_memory(requirements, &[&limits, &requests], errors);
 }
 
-fn lone_huge_pages(place: &At<'_>, lists: &[&At<'_>], errors: &mut Errors) {
+fn huge_pages_need_cpu_or_memory(at: &Cursor<'_>, lists: &[&Cursor<'_>], errors: &mut Errors) {
     let names: Vec<&str> = lists.iter().flat_map(|list| list.entries()).map(|(name, _)| name).collect();
     if names.iter().any(|name| is_huge_page(name)) && !names.iter().any(|name| matches!(*name, "cpu" | "memory")) {
-        place.forbidden(errors, "HugePages require cpu or memory");
+        at.forbidden(errors, "HugePages require cpu or memory");
     }
 }
 
 /// Validates pod overhead. Upstream treats it as container limits located at `at`.
-pub(crate) fn overhead<'v>(place: &At<'v>, amounts: &At<'v>, errors: &mut Errors) {
-    let limits = place.get("limits").with(amounts.value());
+pub(crate) fn overhead<'v>(at: &Cursor<'v>, amounts: &Cursor<'v>, errors: &mut Errors) {
+    let limits = at.get("limits").with_value(amounts.value());
     for (name, amount) in limits.sorted_entries() {
         container_resource(name, &amount, errors);
     }
-    lone_huge_pages(place, &[&limits], errors);
+    huge_pages_need_cpu_or_memory(at, &[&limits], errors);
 }
 
 /// Number of errors after which unknown claims are not reported, because each such error lists all claim names.
-const LISTING_FINDINGS_MAX: usize = 20;
+const UNKNOWN_CLAIM_ERRORS_MAX: usize = 20;
 
-fn claim_names(claims: &At<'_>, known: &BTreeSet<&str>, errors: &mut Errors) {
+fn claim_names(claims: &Cursor<'_>, known: &BTreeSet<&str>, errors: &mut Errors) {
     let mut seen: BTreeSet<String> = BTreeSet::new();
-    let mut parted: BTreeSet<&str> = BTreeSet::new();
+    let mut with_request: BTreeSet<&str> = BTreeSet::new();
     for claim in claims.items() {
-        let (name, request) = (claim.text("name"), claim.text("request"));
+        let (name, request) = (claim.str_field("name"), claim.str_field("request"));
         if name.is_empty() {
             claim.required(errors, "");
             continue;
@@ -200,15 +202,15 @@ fn claim_names(claims: &At<'_>, known: &BTreeSet<&str>, errors: &mut Errors) {
             }
             if seen.contains(&key) {
                 claim.duplicate_as(errors, key.as_str());
-            } else if request.is_empty() && parted.contains(name) {
+            } else if request.is_empty() && with_request.contains(name) {
                 claim.duplicate_as(errors, name);
             }
             if !request.is_empty() {
-                parted.insert(name);
+                with_request.insert(name);
             }
             seen.insert(key);
         }
-        if !known.contains(name) && errors.len() < LISTING_FINDINGS_MAX {
+        if !known.contains(name) && errors.len() < UNKNOWN_CLAIM_ERRORS_MAX {
             let mut error = FieldError::not_found(&claim.path(), name);
             "must be one of the names in pod.spec.resourceClaims".clone_into(&mut error.detail);
             let known: Vec<&str> = known.iter().copied().collect();
@@ -220,38 +222,43 @@ fn claim_names(claims: &At<'_>, known: &BTreeSet<&str>, errors: &mut Errors) {
 }
 
 /// Validates pod-level `resources` (KEP-2837).
-pub(crate) fn pod_level(spec: &At<'_>, context: &Context<'_>, errors: &mut Errors) {
-    let own = spec.get("resources");
-    if !own.exists() {
+pub(crate) fn pod_level(spec: &Cursor<'_>, context: &Context<'_>, errors: &mut Errors) {
+    let pod_resources = spec.get("resources");
+    if !pod_resources.exists() {
         return;
     }
-    if spec.dig("os.name").str() == "windows" {
-        return own.forbidden(errors, "may not be set for a windows pod");
+    if spec.get_path("os.name").str() == "windows" {
+        return pod_resources.forbidden(errors, "may not be set for a windows pod");
     }
-    if own.has("claims") {
-        own.get("claims").forbidden(errors, "claims may not be set for Resources at pod-level");
+    if pod_resources.has("claims") {
+        pod_resources.get("claims").forbidden(errors, "claims may not be set for Resources at pod-level");
     }
-    claim_names(&own.get("claims"), &context.claims, errors);
-    check(&own, pod_resource, errors);
-    let (requests, limits) = (amounts(own.value().get("requests")), amounts(own.value().get("limits")));
+    claim_names(&pod_resources.get("claims"), &context.claims, errors);
+    check(&pod_resources, pod_resource, errors);
+    let (requests, limits) =
+        (parse_list(pod_resources.value().get("requests")), parse_list(pod_resources.value().get("limits")));
     for (name, total) in container_total(spec.value(), "requests") {
-        if let Some(asked) = requests.get(&name).filter(|asked| total > **asked) {
-            let text = format!("must be greater than or equal to aggregate container requests of {total}");
-            errors.push(FieldError::invalid(&own.get("requests").path().key(&name), asked.to_string(), text));
+        if let Some(requested) = requests.get(&name).filter(|requested| total > **requested) {
+            let message = format!("must be greater than or equal to aggregate container requests of {total}");
+            errors.push(FieldError::invalid(
+                &pod_resources.get("requests").path().key(&name),
+                requested.to_string(),
+                message,
+            ));
         }
     }
     for (name, total) in container_total(spec.value(), "limits").into_iter().filter(|(name, _)| is_huge_page(name)) {
-        if let Some(most) = limits.get(&name).filter(|most| total > **most) {
-            let text = format!("must be greater than or equal to aggregate container limits of {total}");
-            errors.push(FieldError::invalid(&own.get("limits").path().key(&name), most.to_string(), text));
+        if let Some(max) = limits.get(&name).filter(|max| total > **max) {
+            let message = format!("must be greater than or equal to aggregate container limits of {total}");
+            errors.push(FieldError::invalid(&pod_resources.get("limits").path().key(&name), max.to_string(), message));
         }
     }
     for (index, container) in spec.get("containers").items().iter().enumerate() {
-        for (name, limit) in amounts(Some(container.dig("resources.limits").value())) {
-            if let Some(most) = limits.get(&name).filter(|most| limit > **most) {
-                let path = own.get("containers").path().index(index).key(&name).child("limits");
-                let text = format!("must be less than or equal to pod limits of {most}");
-                errors.push(FieldError::invalid(&path, limit.to_string(), text));
+        for (name, limit) in parse_list(Some(container.get_path("resources.limits").value())) {
+            if let Some(max) = limits.get(&name).filter(|max| limit > **max) {
+                let path = pod_resources.get("containers").path().index(index).key(&name).child("limits");
+                let message = format!("must be less than or equal to pod limits of {max}");
+                errors.push(FieldError::invalid(&path, limit.to_string(), message));
             }
         }
     }

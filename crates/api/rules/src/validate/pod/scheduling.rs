@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use coracle_api_meta::{FieldError, names};
 
-use crate::at::{At, Errors};
+use crate::cursor::{Cursor, Errors};
 use crate::meta::{label_name, label_selector};
 
 const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
 const PREFERRED: &str = "preferredDuringSchedulingIgnoredDuringExecution";
 
-pub(crate) fn affinity(affinity: &At<'_>, errors: &mut Errors) {
+pub(crate) fn affinity(affinity: &Cursor<'_>, errors: &mut Errors) {
     let nodes = affinity.get("nodeAffinity");
     if nodes.has(REQUIRED) {
         node_selector(&nodes.get(REQUIRED), errors);
@@ -28,14 +28,14 @@ pub(crate) fn affinity(affinity: &At<'_>, errors: &mut Errors) {
     }
 }
 
-fn weight(term: &At<'_>, errors: &mut Errors) {
-    if !(1..=100).contains(&term.number("weight")) {
-        term.get("weight").invalid_as(errors, term.number("weight"), "must be in the range 1-100");
+fn weight(term: &Cursor<'_>, errors: &mut Errors) {
+    if !(1..=100).contains(&term.int_field("weight")) {
+        term.get("weight").invalid_as(errors, term.int_field("weight"), "must be in the range 1-100");
     }
 }
 
 /// Validates a `NodeSelector`.
-pub(crate) fn node_selector(selector: &At<'_>, errors: &mut Errors) {
+pub(crate) fn node_selector(selector: &Cursor<'_>, errors: &mut Errors) {
     let terms = selector.get("nodeSelectorTerms");
     if terms.is_empty() {
         return terms.required(errors, "must have at least one node selector term");
@@ -43,10 +43,10 @@ pub(crate) fn node_selector(selector: &At<'_>, errors: &mut Errors) {
     terms.items().iter().for_each(|term| node_term(term, true, errors));
 }
 
-fn node_term(term: &At<'_>, strict: bool, errors: &mut Errors) {
+fn node_term(term: &Cursor<'_>, strict: bool, errors: &mut Errors) {
     for requirement in term.get("matchExpressions").items() {
         let values = requirement.get("values");
-        match requirement.text("operator") {
+        match requirement.str_field("operator") {
             "In" | "NotIn" if values.is_empty() => {
                 values.required(errors, "must be specified when `operator` is 'In' or 'NotIn'");
             }
@@ -59,7 +59,7 @@ fn node_term(term: &At<'_>, strict: bool, errors: &mut Errors) {
             "In" | "NotIn" | "Exists" | "DoesNotExist" | "Gt" | "Lt" => {}
             _ => requirement.get("operator").invalid(errors, "not a valid selector operator"),
         }
-        label_name(&requirement.get("key"), requirement.text("key"), errors);
+        label_name(&requirement.get("key"), requirement.str_field("key"), errors);
         for value in values.items().iter().filter(|_| strict) {
             value.invalid_all(errors, names::is_label_value(value.str()));
         }
@@ -69,9 +69,9 @@ fn node_term(term: &At<'_>, strict: bool, errors: &mut Errors) {
     }
 }
 
-fn node_field(requirement: &At<'_>, errors: &mut Errors) {
+fn node_field(requirement: &Cursor<'_>, errors: &mut Errors) {
     let (values, key) = (requirement.get("values"), requirement.get("key"));
-    match requirement.text("operator") {
+    match requirement.str_field("operator") {
         "In" | "NotIn" if values.len() == 1 => {}
         "In" | "NotIn" => {
             values
@@ -87,12 +87,12 @@ fn node_field(requirement: &At<'_>, errors: &mut Errors) {
     }
 }
 
-fn pod_term(term: &At<'_>, errors: &mut Errors) {
+fn pod_term(term: &Cursor<'_>, errors: &mut Errors) {
     label_selector(&term.get("labelSelector"), errors);
     label_selector(&term.get("namespaceSelector"), errors);
     for name in term.get("namespaces").strings() {
-        for text in names::is_dns1123_label(name) {
-            term.get("namespace").invalid_as(errors, name, text);
+        for message in names::is_dns1123_label(name) {
+            term.get("namespace").invalid_as(errors, name, message);
         }
     }
     match_keys(term, errors);
@@ -104,34 +104,35 @@ fn pod_term(term: &At<'_>, errors: &mut Errors) {
 }
 
 /// Validates `matchLabelKeys` and `mismatchLabelKeys` against `labelSelector`.
-fn match_keys(term: &At<'_>, errors: &mut Errors) {
+fn match_keys(term: &Cursor<'_>, errors: &mut Errors) {
     let selector = term.get("labelSelector");
-    let (same, other) = (term.get("matchLabelKeys"), term.get("mismatchLabelKeys"));
-    for keys in [&same, &other].into_iter().filter(|keys| !keys.is_empty()) {
+    let (included, mismatched) = (term.get("matchLabelKeys"), term.get("mismatchLabelKeys"));
+    for keys in [&included, &mismatched].into_iter().filter(|keys| !keys.is_empty()) {
         if !selector.exists() {
             keys.forbidden(errors, "must not be specified when labelSelector is not set");
             continue;
         }
         keys.items().iter().for_each(|key| label_name(key, key.str(), errors));
     }
-    let wanted: BTreeMap<&str, usize> = same.strings().into_iter().enumerate().map(|(at, key)| (key, at)).collect();
+    let key_indexes: BTreeMap<&str, usize> =
+        included.strings().into_iter().enumerate().map(|(at, key)| (key, at)).collect();
     let mut seen: BTreeSet<&str> = selector.get("matchLabels").entries().into_iter().map(|(key, _)| key).collect();
-    for key in selector.get("matchExpressions").items().iter().map(|expression| expression.text("key")) {
-        if let Some(index) = wanted.get(key).filter(|_| seen.contains(key)) {
+    for key in selector.get("matchExpressions").items().iter().map(|expression| expression.str_field("key")) {
+        if let Some(index) = key_indexes.get(key).filter(|_| seen.contains(key)) {
             term.index(*index).invalid_as(errors, key, "exists in both matchLabelKeys and labelSelector");
         }
         seen.insert(key);
     }
-    let excluded: BTreeSet<&str> = other.strings().into_iter().collect();
-    for key in same.items().iter().filter(|key| excluded.contains(key.str())) {
+    let excluded: BTreeSet<&str> = mismatched.strings().into_iter().collect();
+    for key in included.items().iter().filter(|key| excluded.contains(key.str())) {
         key.invalid(errors, "exists in both matchLabelKeys and mismatchLabelKeys");
     }
 }
 
-pub(crate) fn tolerations(tolerations: &At<'_>, errors: &mut Errors) {
+pub(crate) fn tolerations(tolerations: &Cursor<'_>, errors: &mut Errors) {
     for toleration in tolerations.items() {
         let (key, operator, effect) = (toleration.get("key"), toleration.get("operator"), toleration.get("effect"));
-        let value = toleration.text("value");
+        let value = toleration.str_field("value");
         if !key.is_empty() {
             label_name(&key, key.str(), errors);
         } else if operator.str() != "Exists" {
@@ -145,9 +146,9 @@ pub(crate) fn tolerations(tolerations: &At<'_>, errors: &mut Errors) {
         }
         match operator.str() {
             "Equal" | "" => {
-                let texts = names::is_label_value(value);
-                if !texts.is_empty() {
-                    operator.invalid_as(errors, value, texts.join(";"));
+                let messages = names::is_label_value(value);
+                if !messages.is_empty() {
+                    operator.invalid_as(errors, value, messages.join(";"));
                 }
             }
             "Exists" if !value.is_empty() => {
@@ -165,12 +166,12 @@ pub(crate) fn tolerations(tolerations: &At<'_>, errors: &mut Errors) {
 
 pub(crate) const EFFECTS: &[&str] = &["NoSchedule", "PreferNoSchedule", "NoExecute"];
 
-pub(crate) fn gates(gates: &At<'_>, errors: &mut Errors) {
+pub(crate) fn gates(gates: &Cursor<'_>, errors: &mut Errors) {
     let mut seen = BTreeSet::new();
     for gate in gates.items() {
-        let name = gate.text("name");
-        for text in names::is_qualified_name(name) {
-            gate.invalid_as(errors, name, text);
+        let name = gate.str_field("name");
+        for message in names::is_qualified_name(name) {
+            gate.invalid_as(errors, name, message);
         }
         if !seen.insert(name) {
             gate.duplicate_as(errors, name);
@@ -178,12 +179,12 @@ pub(crate) fn gates(gates: &At<'_>, errors: &mut Errors) {
     }
 }
 
-pub(crate) fn topology_spread(constraints: &At<'_>, errors: &mut Errors) {
+pub(crate) fn topology_spread(constraints: &Cursor<'_>, errors: &mut Errors) {
     let all = constraints.items();
-    let pair = |constraint: &At<'_>| {
-        (constraint.text("topologyKey").to_owned(), constraint.text("whenUnsatisfiable").to_owned())
+    let pair = |constraint: &Cursor<'_>| {
+        (constraint.str_field("topologyKey").to_owned(), constraint.str_field("whenUnsatisfiable").to_owned())
     };
-    let last: BTreeMap<_, usize> = all.iter().enumerate().map(|(index, one)| (pair(one), index)).collect();
+    let last: BTreeMap<_, usize> = all.iter().enumerate().map(|(index, item)| (pair(item), index)).collect();
     for (index, constraint) in all.iter().enumerate() {
         constraint.get("maxSkew").positive(errors);
         let (key, action) = (constraint.get("topologyKey"), constraint.get("whenUnsatisfiable"));
@@ -199,8 +200,9 @@ pub(crate) fn topology_spread(constraints: &At<'_>, errors: &mut Errors) {
         if domains.exists() {
             domains.positive(errors);
             if action.str() != "DoNotSchedule" {
-                let text = format!("can only use minDomains if whenUnsatisfiable=DoNotSchedule, not {}", action.str());
-                domains.invalid(errors, text);
+                let message =
+                    format!("can only use minDomains if whenUnsatisfiable=DoNotSchedule, not {}", action.str());
+                domains.invalid(errors, message);
             }
         }
         for policy in ["nodeAffinityPolicy", "nodeTaintsPolicy"] {

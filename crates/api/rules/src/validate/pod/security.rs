@@ -3,18 +3,18 @@
 use std::collections::BTreeSet;
 
 use super::{all_containers, volumes};
-use crate::at::{At, Errors};
+use crate::cursor::{Cursor, Errors};
 use crate::formats::{regex, user_id};
-use crate::internal::of_type;
+use crate::internal::to_internal;
 
-fn ids(context: &At<'_>, fields: &[&'static str], errors: &mut Errors) {
-    for id in fields.iter().map(|field| context.get(field)).filter(At::exists) {
+fn ids(context: &Cursor<'_>, fields: &[&'static str], errors: &mut Errors) {
+    for id in fields.iter().map(|field| context.get(field)).filter(Cursor::exists) {
         id.invalid_all(errors, user_id(id.int()));
     }
 }
 
 /// Validates a pod's security context.
-pub(crate) fn pod(context: &At<'_>, spec: &At<'_>, errors: &mut Errors) {
+pub(crate) fn pod(context: &Cursor<'_>, spec: &Cursor<'_>, errors: &mut Errors) {
     if !context.exists() {
         return;
     }
@@ -22,10 +22,10 @@ pub(crate) fn pod(context: &At<'_>, spec: &At<'_>, errors: &mut Errors) {
     for group in context.get("supplementalGroups").items() {
         group.invalid_all(errors, user_id(group.int()));
     }
-    let shared = spec.flag("shareProcessNamespace");
-    if shared && spec.flag("hostPID") {
-        let text = "ShareProcessNamespace and HostPID cannot both be enabled";
-        context.get("shareProcessNamespace").invalid_as(errors, true, text);
+    let shared = spec.bool_field("shareProcessNamespace");
+    if shared && spec.bool_field("hostPID") {
+        let message = "ShareProcessNamespace and HostPID cannot both be enabled";
+        context.get("shareProcessNamespace").invalid_as(errors, true, message);
     }
     sysctls(&context.get("sysctls"), spec, errors);
     context.get("fsGroupChangePolicy").one_of_if_set(errors, &["Always", "OnRootMismatch"]);
@@ -38,7 +38,7 @@ pub(crate) fn pod(context: &At<'_>, spec: &At<'_>, errors: &mut Errors) {
 const SYSCTL_BYTES_MAX: usize = 253;
 const SYSCTL: &str = r"^([a-z0-9]([-_a-z0-9]*[a-z0-9])?[\./])*[a-z0-9]([-_a-z0-9]*[a-z0-9])?$";
 
-fn sysctls(sysctls: &At<'_>, spec: &At<'_>, errors: &mut Errors) {
+fn sysctls(sysctls: &Cursor<'_>, spec: &Cursor<'_>, errors: &mut Errors) {
     let mut seen = BTreeSet::new();
     for sysctl in sysctls.items() {
         let name = sysctl.get("name");
@@ -50,9 +50,9 @@ fn sysctls(sysctls: &At<'_>, spec: &At<'_>, errors: &mut Errors) {
             name.duplicate(errors);
         }
         let dotted = name.str().replace('/', ".");
-        if spec.flag("hostNetwork") && dotted.starts_with("net.") {
+        if spec.bool_field("hostNetwork") && dotted.starts_with("net.") {
             name.invalid(errors, "may not be specified when 'hostNetwork' is true");
-        } else if spec.flag("hostIPC") && is_ipc(&dotted) {
+        } else if spec.bool_field("hostIPC") && is_ipc(&dotted) {
             name.invalid(errors, "may not be specified when 'hostIPC' is true");
         }
         seen.insert(name.str());
@@ -63,7 +63,7 @@ fn is_ipc(name: &str) -> bool {
     name == "kernel.sem" || ["kernel.shm", "kernel.msg", "fs.mqueue."].iter().any(|prefix| name.starts_with(prefix))
 }
 
-fn seccomp(profile: &At<'_>, errors: &mut Errors) {
+fn seccomp(profile: &Cursor<'_>, errors: &mut Errors) {
     if !profile.exists() {
         return;
     }
@@ -76,10 +76,10 @@ fn seccomp(profile: &At<'_>, errors: &mut Errors) {
     let local = profile.get("localhostProfile");
     match (kind.str() == "Localhost", local.exists()) {
         (true, false) => local.required(errors, "must be set when seccomp type is Localhost"),
-        (true, true) => volumes::descending(&local, errors),
+        (true, true) => volumes::descending_path(&local, errors),
         (false, true) => {
-            let shown = of_type("core.v1.SeccompProfile", profile.value());
-            local.invalid_as(errors, shown, "can only be set when seccomp type is Localhost");
+            let reported = to_internal("core.v1.SeccompProfile", profile.value());
+            local.invalid_as(errors, reported, "can only be set when seccomp type is Localhost");
         }
         (false, false) => {}
     }
@@ -87,12 +87,12 @@ fn seccomp(profile: &At<'_>, errors: &mut Errors) {
 
 pub(super) const APP_ARMOR_BYTES_MAX: usize = 4095;
 
-fn app_armor(profile: &At<'_>, errors: &mut Errors) {
+fn app_armor(profile: &Cursor<'_>, errors: &mut Errors) {
     if !profile.exists() {
         return;
     }
     let local = profile.get("localhostProfile");
-    match profile.text("type") {
+    match profile.str_field("type") {
         "Localhost" => {
             if local.str() != local.str().trim() {
                 local.invalid(errors, "must not be padded with whitespace");
@@ -114,7 +114,7 @@ fn app_armor(profile: &At<'_>, errors: &mut Errors) {
 }
 
 /// Validates a container's security context.
-pub(crate) fn container(context: &At<'_>, host_users: bool, errors: &mut Errors) {
+pub(crate) fn container(context: &Cursor<'_>, host_users: bool, errors: &mut Errors) {
     if !context.exists() {
         return;
     }
@@ -128,12 +128,12 @@ pub(crate) fn container(context: &At<'_>, host_users: bool, errors: &mut Errors)
     }
     seccomp(&context.get("seccompProfile"), errors);
     if context.get("allowPrivilegeEscalation").value().as_bool() == Some(false) {
-        if context.flag("privileged") {
+        if context.bool_field("privileged") {
             context.invalid(errors, "cannot set `allowPrivilegeEscalation` to false and `privileged` to true");
         }
-        if context.dig("capabilities.add").strings().contains(&"CAP_SYS_ADMIN") {
-            let text = "cannot set `allowPrivilegeEscalation` to false and `capabilities.Add` CAP_SYS_ADMIN";
-            context.invalid(errors, text);
+        if context.get_path("capabilities.add").strings().contains(&"CAP_SYS_ADMIN") {
+            let message = "cannot set `allowPrivilegeEscalation` to false and `capabilities.Add` CAP_SYS_ADMIN";
+            context.invalid(errors, message);
         }
     }
     app_armor(&context.get("appArmorProfile"), errors);
@@ -147,7 +147,7 @@ const NETBIOS_DOMAIN: &str = r#"^[^\\/:*?"<>|.][^\\/:*?"<>|]{0,14}$"#;
 const DNS_DOMAIN: &str =
     r"^[a-zA-Z0-9]([a-zA-Z0-9-]{0,61}[a-zA-Z0-9])?(\.[a-zA-Z0-9]([a-zA-Z0-9-]{0,61}[a-zA-Z0-9])?)*$";
 
-pub(crate) fn windows_options(options: &At<'_>, errors: &mut Errors) {
+pub(crate) fn windows_options(options: &Cursor<'_>, errors: &mut Errors) {
     let (name, spec) = (options.get("gmsaCredentialSpecName"), options.get("gmsaCredentialSpec"));
     if name.exists() {
         name.invalid_all(errors, coracle_api_meta::names::is_dns1123_subdomain(name.str()));
@@ -159,84 +159,84 @@ pub(crate) fn windows_options(options: &At<'_>, errors: &mut Errors) {
     }
     let user = options.get("runAsUserName");
     if user.exists() {
-        user_name(user.str()).into_iter().for_each(|text| user.invalid(errors, text));
+        user_name(user.str()).into_iter().for_each(|message| user.invalid(errors, message));
     }
 }
 
 /// Returns the problems with a Windows user name, `DOMAIN\USER` or `USER`.
-fn user_name(text: &str) -> Vec<String> {
-    let refuse = |text: &str| vec![format!("runAsUserName {text}")];
-    if text.is_empty() {
-        return refuse("cannot be an empty string");
+fn user_name(value: &str) -> Vec<String> {
+    let reject = |value: &str| vec![format!("runAsUserName {value}")];
+    if value.is_empty() {
+        return reject("cannot be an empty string");
     }
-    if text.contains(|letter: char| letter.is_ascii_control()) {
-        return refuse("cannot contain control characters");
+    if value.contains(|character: char| character.is_ascii_control()) {
+        return reject("cannot contain control characters");
     }
-    if text.matches('\\').count() > 1 {
-        return refuse("cannot contain more than one backslash");
+    if value.matches('\\').count() > 1 {
+        return reject("cannot contain more than one backslash");
     }
-    let (domain, user) = text.split_once('\\').map_or((None, text), |(domain, user)| (Some(domain), user));
-    let mut found = Vec::new();
+    let (domain, user) = value.split_once('\\').map_or((None, value), |(domain, user)| (Some(domain), user));
+    let mut problems = Vec::new();
     if domain.is_some_and(|domain| domain.len() > DOMAIN_CHARACTERS_MAX) {
         let max = DOMAIN_CHARACTERS_MAX + 1;
-        found.push(format!("runAsUserName's Domain length must be under {max} characters"));
+        problems.push(format!("runAsUserName's Domain length must be under {max} characters"));
     }
     if domain.is_some_and(|domain| !regex!(NETBIOS_DOMAIN).is_match(domain) && !regex!(DNS_DOMAIN).is_match(domain)) {
-        found.push("runAsUserName's Domain doesn't match the NetBios nor the DNS format".to_owned());
+        problems.push("runAsUserName's Domain doesn't match the NetBios nor the DNS format".to_owned());
     }
     if user.is_empty() {
-        found.push("runAsUserName's User cannot be empty".to_owned());
+        problems.push("runAsUserName's User cannot be empty".to_owned());
     } else if user.len() > USER_NAME_CHARACTERS_MAX {
         let max = USER_NAME_CHARACTERS_MAX;
-        found.push(format!("runAsUserName's User length must not be longer than {max} characters"));
+        problems.push(format!("runAsUserName's User length must not be longer than {max} characters"));
     }
-    if !user.is_empty() && user.chars().all(|letter| matches!(letter, '.' | ' ')) {
-        found.push("runAsUserName's User cannot contain only periods or spaces".to_owned());
+    if !user.is_empty() && user.chars().all(|character| matches!(character, '.' | ' ')) {
+        problems.push("runAsUserName's User cannot contain only periods or spaces".to_owned());
     }
     if user.contains(['"', '/', ':', ';', '|', '=', ',', '+', '*', '?', '<', '>', '@', '[', ']']) {
-        let text = r#"runAsUserName's User cannot contain the following characters: "/\:;|=,+*?<>@[]"#;
-        found.push(text.to_owned());
+        let value = r#"runAsUserName's User cannot contain the following characters: "/\:;|=,+*?<>@[]"#;
+        problems.push(value.to_owned());
     }
-    found
+    problems
 }
 
 /// Windows HostProcess containers must be all or none of a pod's containers, and need `hostNetwork`.
-pub(crate) fn host_processes(spec: &At<'_>, errors: &mut Errors) {
-    let of = |at: &At<'_>| at.dig("securityContext.windowsOptions.hostProcess").value().as_bool();
-    let (pod, containers) = (of(spec), all_containers(spec));
+pub(crate) fn host_processes(spec: &Cursor<'_>, errors: &mut Errors) {
+    let host_process = |at: &Cursor<'_>| at.get_path("securityContext.windowsOptions.hostProcess").value().as_bool();
+    let (pod, containers) = (host_process(spec), all_containers(spec));
     for container in &containers {
-        if let (Some(pod), Some(own)) = (pod, of(container))
-            && pod != own
+        if let (Some(pod), Some(value)) = (pod, host_process(container))
+            && pod != value
         {
-            let text = format!("pod hostProcess value must be identical if both are specified, was {pod}");
-            container.dig("securityContext.windowsOptions.hostProcess").invalid(errors, text);
+            let message = format!("pod hostProcess value must be identical if both are specified, was {pod}");
+            container.get_path("securityContext.windowsOptions.hostProcess").invalid(errors, message);
         }
     }
-    let count = containers.iter().filter(|container| of(container).or(pod) == Some(true)).count();
+    let count = containers.iter().filter(|container| host_process(container).or(pod) == Some(true)).count();
     if count == 0 {
         return;
     }
     if count != containers.len() {
-        let text = "If pod contains any hostProcess containers then all containers must be HostProcess containers";
-        spec.invalid_as(errors, "", text);
+        let message = "If pod contains any hostProcess containers then all containers must be HostProcess containers";
+        spec.invalid_as(errors, "", message);
     }
-    if !spec.flag("hostNetwork") {
-        let text = "hostNetwork must be true if pod contains any hostProcess containers";
-        spec.get("hostNetwork").invalid_as(errors, false, text);
+    if !spec.bool_field("hostNetwork") {
+        let message = "hostNetwork must be true if pod contains any hostProcess containers";
+        spec.get("hostNetwork").invalid_as(errors, false, message);
     }
 }
 
 const NOT_ON_WINDOWS: &str = "cannot be set for a windows pod";
 
 /// Rejects Linux-only fields in a Windows pod.
-pub(crate) fn windows(spec: &At<'_>, errors: &mut Errors) {
+pub(crate) fn windows(spec: &Cursor<'_>, errors: &mut Errors) {
     let pod = spec.get("securityContext");
-    let mut refuse = |at: At<'_>| {
+    let mut reject = |at: Cursor<'_>| {
         if at.exists() {
             at.forbidden(errors, NOT_ON_WINDOWS);
         }
     };
-    let of_pod = [
+    let pod_fields = [
         "appArmorProfile",
         "seLinuxOptions",
         "seccompProfile",
@@ -249,10 +249,10 @@ pub(crate) fn windows(spec: &At<'_>, errors: &mut Errors) {
         "supplementalGroupsPolicy",
         "seLinuxChangePolicy",
     ];
-    of_pod.iter().for_each(|field| refuse(pod.get(field)));
-    ["hostUsers", "shareProcessNamespace"].iter().for_each(|field| refuse(spec.get(field)));
-    ["hostPID", "hostIPC"].iter().filter(|field| spec.flag(field)).for_each(|field| refuse(spec.get(field)));
-    let of_container = [
+    pod_fields.iter().for_each(|field| reject(pod.get(field)));
+    ["hostUsers", "shareProcessNamespace"].iter().for_each(|field| reject(spec.get(field)));
+    ["hostPID", "hostIPC"].iter().filter(|field| spec.bool_field(field)).for_each(|field| reject(spec.get(field)));
+    let container_fields = [
         "appArmorProfile",
         "seLinuxOptions",
         "seccompProfile",
@@ -265,6 +265,6 @@ pub(crate) fn windows(spec: &At<'_>, errors: &mut Errors) {
         "runAsGroup",
     ];
     for context in all_containers(spec).iter().map(|container| container.get("securityContext")) {
-        of_container.iter().for_each(|field| refuse(context.get(field)));
+        container_fields.iter().for_each(|field| reject(context.get(field)));
     }
 }

@@ -5,41 +5,47 @@ use std::collections::{BTreeMap, BTreeSet};
 use coracle_api_meta::names;
 
 use super::{Context, env};
-use crate::at::{At, Errors, brief};
+use crate::cursor::{Cursor, Errors, truncate};
 use crate::formats::{has_backsteps, is_absolute};
 use crate::validate::volumes::{LONG_PORTAL, has_long_portal};
 
 /// Validates the volumes and returns the valid ones by name.
-pub(crate) fn volumes<'v>(list: &At<'v>, meta: Option<&At<'v>>, errors: &mut Errors) -> BTreeMap<&'v str, At<'v>> {
+pub(crate) fn volumes<'v>(
+    list: &Cursor<'v>,
+    meta: Option<&Cursor<'v>>,
+    errors: &mut Errors,
+) -> BTreeMap<&'v str, Cursor<'v>> {
     // A longer pod name is rejected anyway, so avoid copying it into many PVC names.
-    let pod_name = meta.map(|meta| meta.text("name")).filter(|name| name.len() <= names::DNS1123_SUBDOMAIN_BYTES_MAX);
+    let pod_name =
+        meta.map(|meta| meta.str_field("name")).filter(|name| name.len() <= names::DNS1123_SUBDOMAIN_BYTES_MAX);
     let pod_name = pod_name.unwrap_or_default();
     let all = list.items();
     let ephemeral = all.iter().filter(|volume| volume.has("ephemeral") && !pod_name.is_empty());
-    let made: BTreeSet<String> = ephemeral.map(|volume| format!("{pod_name}-{}", volume.text("name"))).collect();
-    let mut good: BTreeMap<&str, At<'_>> = BTreeMap::new();
+    let ephemeral_claims: BTreeSet<String> =
+        ephemeral.map(|volume| format!("{pod_name}-{}", volume.str_field("name"))).collect();
+    let mut valid: BTreeMap<&str, Cursor<'_>> = BTreeMap::new();
     for volume in all {
-        let mut own = Errors::new();
-        source(&volume, pod_name, meta.is_some(), &mut own);
+        let mut volume_errors = Errors::new();
+        source(&volume, pod_name, meta.is_some(), &mut volume_errors);
         let name = volume.get("name");
         if name.is_empty() {
-            name.required(&mut own, "");
+            name.required(&mut volume_errors, "");
         } else {
-            name.invalid_all(&mut own, names::is_dns1123_label(name.str()));
+            name.invalid_all(&mut volume_errors, names::is_dns1123_label(name.str()));
         }
-        if good.contains_key(name.str()) {
-            name.duplicate(&mut own);
+        if valid.contains_key(name.str()) {
+            name.duplicate(&mut volume_errors);
         }
-        if own.is_empty() {
-            good.insert(name.str(), volume.clone());
+        if volume_errors.is_empty() {
+            valid.insert(name.str(), volume.clone());
         }
-        errors.append(&mut own);
-        let claim = volume.dig("persistentVolumeClaim.claimName");
-        if made.contains(claim.str()) {
+        errors.append(&mut volume_errors);
+        let claim = volume.get_path("persistentVolumeClaim.claimName");
+        if ephemeral_claims.contains(claim.str()) {
             claim.invalid(errors, "must not reference a PVC that gets created for an ephemeral volume");
         }
     }
-    good
+    valid
 }
 
 const SOURCES: [&str; 31] = [
@@ -76,42 +82,42 @@ const SOURCES: [&str; 31] = [
     "",
 ];
 
-fn source(volume: &At<'_>, pod_name: &str, is_pod: bool, errors: &mut Errors) {
-    let given: Vec<&&'static str> = SOURCES.iter().filter(|kind| !kind.is_empty() && volume.has(kind)).collect();
-    for (index, kind) in given.iter().enumerate() {
+fn source(volume: &Cursor<'_>, pod_name: &str, is_pod: bool, errors: &mut Errors) {
+    let present: Vec<&&'static str> = SOURCES.iter().filter(|kind| !kind.is_empty() && volume.has(kind)).collect();
+    for (index, kind) in present.iter().enumerate() {
         let source = volume.get(kind);
         if index > 0 {
             // Upstream's spelling of these paths, typo included.
-            let place = match **kind {
+            let at = match **kind {
                 "cephfs" => volume.get("cephFS"),
                 "downwardAPI" => volume.get("downwarAPI"),
                 _ => source,
             };
-            place.forbidden(errors, "may not specify more than 1 volume type");
+            at.forbidden(errors, "may not specify more than 1 volume type");
         } else {
-            one_source(kind, &source, is_pod, errors);
+            source_fields(kind, &source, is_pod, errors);
         }
     }
-    if given.is_empty() {
+    if present.is_empty() {
         volume.required(errors, "must specify a volume type");
     }
-    let name = volume.text("name");
+    let name = volume.str_field("name");
     if has_long_portal(&volume.get("iscsi"), name) {
         volume.get("name").invalid(errors, LONG_PORTAL);
     }
     if volume.has("ephemeral") && !pod_name.is_empty() && !name.is_empty() {
         let claim = format!("{pod_name}-{name}");
-        for text in names::is_dns1123_subdomain(&claim) {
-            volume.get("name").invalid(errors, format!("PVC name {claim:?}: {text}"));
+        for message in names::is_dns1123_subdomain(&claim) {
+            volume.get("name").invalid(errors, format!("PVC name {claim:?}: {message}"));
         }
     }
 }
 
-fn one_source(kind: &str, source: &At<'_>, is_pod: bool, errors: &mut Errors) {
+fn source_fields(kind: &str, source: &Cursor<'_>, is_pod: bool, errors: &mut Errors) {
     match kind {
         "emptyDir" => {
             let limit = source.get("sizeLimit");
-            if crate::same::quantity(limit.value()).is_some_and(|limit| limit.is_negative()) {
+            if crate::equality::quantity(limit.value()).is_some_and(|limit| limit.is_negative()) {
                 limit.forbidden(errors, "SizeLimit field must be a valid resource quantity");
             }
         }
@@ -130,7 +136,7 @@ fn one_source(kind: &str, source: &At<'_>, is_pod: bool, errors: &mut Errors) {
             mode(&source.get("defaultMode"), errors);
             for item in source.get("items").items() {
                 // Upstream reports the path of the source, not of the item.
-                downward_file(&source.with(item.value()), errors);
+                downward_file(&source.with_value(item.value()), errors);
             }
         }
         "projected" => projected(source, errors),
@@ -144,19 +150,19 @@ fn one_source(kind: &str, source: &At<'_>, is_pod: bool, errors: &mut Errors) {
         }
         "gitRepo" => {
             required(source, &["repository"], errors);
-            descending(&source.get("directory"), errors);
+            descending_path(&source.get("directory"), errors);
         }
-        _ => super::super::volumes::network_source(kind, source, errors),
+        _ => super::super::volumes::external_source(kind, source, errors),
     }
 }
 
-pub(crate) fn required(at: &At<'_>, fields: &[&'static str], errors: &mut Errors) {
-    for field in fields.iter().map(|field| at.get(field)).filter(At::is_empty) {
+pub(crate) fn required(at: &Cursor<'_>, fields: &[&'static str], errors: &mut Errors) {
+    for field in fields.iter().map(|field| at.get(field)).filter(Cursor::is_empty) {
         field.required(errors, "");
     }
 }
 
-pub(crate) fn host_path(source: &At<'_>, errors: &mut Errors) {
+pub(crate) fn host_path(source: &Cursor<'_>, errors: &mut Errors) {
     let path = source.get("path");
     if path.is_empty() {
         return path.required(errors, "");
@@ -166,21 +172,21 @@ pub(crate) fn host_path(source: &At<'_>, errors: &mut Errors) {
     source.get("type").one_of_if_set(errors, &kinds);
 }
 
-const MODE_TEXT: &str = "must be a number between 0 and 0777 (octal), both inclusive";
+const MODE_MESSAGE: &str = "must be a number between 0 and 0777 (octal), both inclusive";
 
-fn mode(mode: &At<'_>, errors: &mut Errors) {
+fn mode(mode: &Cursor<'_>, errors: &mut Errors) {
     if mode.exists() && !(0..=0o777).contains(&mode.int()) {
-        mode.invalid(errors, MODE_TEXT);
+        mode.invalid(errors, MODE_MESSAGE);
     }
 }
 
-fn keys_volume(source: &At<'_>, name: &'static str, errors: &mut Errors) {
+fn keys_volume(source: &Cursor<'_>, name: &'static str, errors: &mut Errors) {
     required(source, &[name], errors);
     mode(&source.get("defaultMode"), errors);
     source.get("items").items().iter().for_each(|item| key_to_path(item, errors));
 }
 
-fn key_to_path(item: &At<'_>, errors: &mut Errors) {
+fn key_to_path(item: &Cursor<'_>, errors: &mut Errors) {
     required(item, &["key", "path"], errors);
     local_path(&item.get("path"), errors);
     mode(&item.get("mode"), errors);
@@ -189,7 +195,7 @@ fn key_to_path(item: &At<'_>, errors: &mut Errors) {
 const VOLUME_FIELDS: &[&str] =
     &["metadata.annotations", "metadata.labels", "metadata.name", "metadata.namespace", "metadata.uid"];
 
-fn downward_file(item: &At<'_>, errors: &mut Errors) {
+fn downward_file(item: &Cursor<'_>, errors: &mut Errors) {
     required(item, &["path"], errors);
     local_path(&item.get("path"), errors);
     let (field, resource) = (item.get("fieldRef"), item.get("resourceFieldRef"));
@@ -207,51 +213,51 @@ fn downward_file(item: &At<'_>, errors: &mut Errors) {
 }
 
 /// Checks that a path is relative and has no `..` element.
-pub(crate) fn descending(path: &At<'_>, errors: &mut Errors) {
+pub(crate) fn descending_path(path: &Cursor<'_>, errors: &mut Errors) {
     if is_absolute(path.str()) {
         path.invalid(errors, "must be a relative path");
     }
     no_backsteps(path, errors);
 }
 
-pub(crate) fn no_backsteps(path: &At<'_>, errors: &mut Errors) {
+pub(crate) fn no_backsteps(path: &Cursor<'_>, errors: &mut Errors) {
     if has_backsteps(path.str()) {
         path.invalid(errors, "must not contain '..'");
     }
 }
 
 /// Like [`descending_path`], and also rejects names that start with `..`, which the kubelet reserves.
-fn local_path(path: &At<'_>, errors: &mut Errors) {
-    descending(path, errors);
+fn local_path(path: &Cursor<'_>, errors: &mut Errors) {
+    descending_path(path, errors);
     if path.str().starts_with("..") && !path.str().starts_with("../") {
         path.invalid(errors, "must not start with '..'");
     }
 }
 
-fn projected(projected: &At<'_>, errors: &mut Errors) {
+fn projected(projected: &Cursor<'_>, errors: &mut Errors) {
     mode(&projected.get("defaultMode"), errors);
     let mut paths = BTreeSet::new();
     for source in projected.get("sources").items() {
         let kinds =
             ["secret", "configMap", "downwardAPI", "serviceAccountToken", "clusterTrustBundle", "podCertificate"];
-        let given: Vec<At<'_>> = kinds.iter().map(|kind| source.get(kind)).filter(At::exists).collect();
-        for (kind, found) in kinds.iter().filter(|kind| source.has(kind)).zip(&given) {
+        let present: Vec<Cursor<'_>> = kinds.iter().map(|kind| source.get(kind)).filter(Cursor::exists).collect();
+        for (kind, found) in kinds.iter().filter(|kind| source.has(kind)).zip(&present) {
             projection(kind, found, projected, &mut paths, errors);
         }
-        if given.len() > 1 {
+        if present.len() > 1 {
             source.forbidden(errors, "may not specify more than 1 volume type per source");
         }
     }
 }
 
-fn projection(kind: &str, source: &At<'_>, whole: &At<'_>, paths: &mut BTreeSet<String>, errors: &mut Errors) {
-    let mut take = |path: &str, shown: &str, errors: &mut Errors| {
+fn projection(kind: &str, source: &Cursor<'_>, volume: &Cursor<'_>, paths: &mut BTreeSet<String>, errors: &mut Errors) {
+    let mut add_path = |path: &str, reported: &str, errors: &mut Errors| {
         if path.is_empty() {
             return;
         }
         if !paths.insert(path.to_owned()) {
-            let shown = brief(shown, names::DNS1123_SUBDOMAIN_BYTES_MAX);
-            whole.invalid_as(errors, shown, "conflicting duplicate paths");
+            let reported = truncate(reported, names::DNS1123_SUBDOMAIN_BYTES_MAX);
+            volume.invalid_as(errors, reported, "conflicting duplicate paths");
         }
     };
     match kind {
@@ -259,27 +265,27 @@ fn projection(kind: &str, source: &At<'_>, whole: &At<'_>, paths: &mut BTreeSet<
             required(source, &["name"], errors);
             for item in source.get("items").items() {
                 key_to_path(&item, errors);
-                take(item.text("path"), source.text("name"), errors);
+                add_path(item.str_field("path"), source.str_field("name"), errors);
             }
         }
         "downwardAPI" => {
             for item in source.get("items").items() {
-                downward_file(&source.with(item.value()), errors);
-                take(item.text("path"), item.text("path"), errors);
+                downward_file(&source.with_value(item.value()), errors);
+                add_path(item.str_field("path"), item.str_field("path"), errors);
             }
         }
-        "serviceAccountToken" => token(source, whole, errors),
+        "serviceAccountToken" => token(source, volume, errors),
         "clusterTrustBundle" => {
             trust_bundle(source, errors);
-            take(source.text("path"), source.text("path"), errors);
+            add_path(source.str_field("path"), source.str_field("path"), errors);
         }
         _ => {
             let fields = ["credentialBundlePath", "keyPath", "certificateChainPath"];
             for path in fields.map(|field| source.get(field)).iter().filter(|path| !path.is_empty()) {
                 local_path(path, errors);
-                take(path.str(), path.str(), errors);
+                add_path(path.str(), path.str(), errors);
             }
-            if fields.iter().all(|field| source.text(field).is_empty()) {
+            if fields.iter().all(|field| source.str_field(field).is_empty()) {
                 source.required(
                     errors,
                     "specify at least one of credentialBundlePath, keyPath, and certificateChainPath",
@@ -291,7 +297,7 @@ fn projection(kind: &str, source: &At<'_>, whole: &At<'_>, paths: &mut BTreeSet<
     }
 }
 
-fn token(source: &At<'_>, whole: &At<'_>, errors: &mut Errors) {
+fn token(source: &Cursor<'_>, volume: &Cursor<'_>, errors: &mut Errors) {
     let seconds = source.get("expirationSeconds");
     if seconds.int() < 600 {
         seconds.invalid_as(errors, seconds.int(), "may not specify a duration less than 10 minutes");
@@ -300,7 +306,7 @@ fn token(source: &At<'_>, whole: &At<'_>, errors: &mut Errors) {
         seconds.invalid(errors, "may not specify a duration larger than 2^32 seconds");
     }
     // Upstream reports the path of the volume, not of the source.
-    let path = whole.with(source.value()).get("path");
+    let path = volume.with_value(source.value()).get("path");
     if path.is_empty() {
         path.required(errors, "");
     } else {
@@ -308,11 +314,11 @@ fn token(source: &At<'_>, whole: &At<'_>, errors: &mut Errors) {
     }
 }
 
-fn trust_bundle(source: &At<'_>, errors: &mut Errors) {
+fn trust_bundle(source: &Cursor<'_>, errors: &mut Errors) {
     match (source.has("name"), source.has("signerName")) {
         (true, true) => source.invalid(errors, "only one of name and signerName may be used"),
         (true, false) => {
-            if source.text("name").is_empty() {
+            if source.str_field("name").is_empty() {
                 source.get("name").required(errors, "must be a valid object name");
             }
             if source.has("labelSelector") {
@@ -320,7 +326,7 @@ fn trust_bundle(source: &At<'_>, errors: &mut Errors) {
             }
         }
         (false, true) => {
-            if source.text("signerName").is_empty() {
+            if source.str_field("signerName").is_empty() {
                 source.get("signerName").required(errors, "must be a valid signer name");
             }
             crate::meta::label_selector(&source.get("labelSelector"), errors);
@@ -331,20 +337,20 @@ fn trust_bundle(source: &At<'_>, errors: &mut Errors) {
     local_path(&source.get("path"), errors);
 }
 
-fn csi(source: &At<'_>, errors: &mut Errors) {
+fn csi(source: &Cursor<'_>, errors: &mut Errors) {
     crate::validate::storage::driver_name(&source.get("driver"), errors);
     let secret = source.get("nodePublishSecretRef");
     if secret.exists() {
         required(&secret, &["name"], errors);
         if !secret.get("name").is_empty() {
             // Upstream omits `nodePublishSecretRef` from the path.
-            let name = source.get("name").with(secret.get("name").value());
+            let name = source.get("name").with_value(secret.get("name").value());
             name.invalid_all(errors, names::is_dns1123_subdomain(name.str()));
         }
     }
 }
 
-fn ephemeral(source: &At<'_>, errors: &mut Errors) {
+fn ephemeral(source: &Cursor<'_>, errors: &mut Errors) {
     let template = source.get("volumeClaimTemplate");
     if !template.exists() {
         return template.required(errors, "");
@@ -356,14 +362,14 @@ fn ephemeral(source: &At<'_>, errors: &mut Errors) {
 // Mounts and devices of containers.
 
 /// Returns the `name` values and the `field` values of a list's items.
-fn texts<'v>(list: &At<'v>, field: &str) -> (BTreeSet<&'v str>, BTreeSet<&'v str>) {
-    list.items().iter().map(|item| (item.text("name"), item.text(field))).unzip()
+fn names_and_values<'v>(list: &Cursor<'v>, field: &str) -> (BTreeSet<&'v str>, BTreeSet<&'v str>) {
+    list.items().iter().map(|item| (item.str_field("name"), item.str_field(field))).unzip()
 }
 
-pub(crate) fn mounts(container: &At<'_>, context: &Context<'_>, errors: &mut Errors) {
+pub(crate) fn mounts(container: &Cursor<'_>, context: &Context<'_>, errors: &mut Errors) {
     let list = container.get("volumeMounts");
-    let (devices, device_paths) = texts(&container.get("volumeDevices"), "devicePath");
-    let mut points = BTreeSet::new();
+    let (devices, device_paths) = names_and_values(&container.get("volumeDevices"), "devicePath");
+    let mut mount_paths = BTreeSet::new();
     for mount in list.items() {
         let (name, path) = (mount.get("name"), mount.get("mountPath"));
         if name.is_empty() {
@@ -375,7 +381,7 @@ pub(crate) fn mounts(container: &At<'_>, context: &Context<'_>, errors: &mut Err
         if path.is_empty() {
             path.required(errors, "");
         }
-        if !points.insert(path.str()) {
+        if !mount_paths.insert(path.str()) {
             path.invalid(errors, "must be unique");
         }
         if devices.contains(name.str()) {
@@ -389,22 +395,22 @@ pub(crate) fn mounts(container: &At<'_>, context: &Context<'_>, errors: &mut Err
 }
 
 /// Upstream reports these errors at the path of the list, not of the mount.
-fn mount_details(mount: &At<'_>, list: &At<'_>, container: &At<'_>, errors: &mut Errors) {
-    let part = |field: &'static str| list.with(mount.value()).get(field);
+fn mount_details(mount: &Cursor<'_>, list: &Cursor<'_>, container: &Cursor<'_>, errors: &mut Errors) {
+    let part = |field: &'static str| list.with_value(mount.value()).get(field);
     let (sub, expression) = (part("subPath"), part("subPathExpr"));
     if !sub.is_empty() {
-        descending(&sub, errors);
+        descending_path(&sub, errors);
     }
     if !expression.is_empty() {
         if !sub.is_empty() {
             mount.get("subPathExpr").invalid(errors, "subPathExpr and subPath are mutually exclusive");
         }
-        descending(&expression, errors);
+        descending_path(&expression, errors);
     }
     let propagation = part("mountPropagation");
     if propagation.exists() {
         propagation.one_of(errors, &["Bidirectional", "HostToContainer", "None"]);
-        let privileged = container.get("securityContext").flag("privileged");
+        let privileged = container.get("securityContext").bool_field("privileged");
         if propagation.str() == "Bidirectional" && !privileged {
             propagation.forbidden(errors, "Bidirectional mount propagation is available only to privileged containers");
         }
@@ -414,7 +420,7 @@ fn mount_details(mount: &At<'_>, list: &At<'_>, container: &At<'_>, errors: &mut
         _ if !recursive.exists() => {}
         "Disabled" => {}
         "Enabled" | "IfPossible" => {
-            if !mount.flag("readOnly") {
+            if !mount.bool_field("readOnly") {
                 recursive.forbidden(errors, "may only be specified when readOnly is true");
             }
             if propagation.exists() && propagation.str() != "None" {
@@ -425,8 +431,8 @@ fn mount_details(mount: &At<'_>, list: &At<'_>, container: &At<'_>, errors: &mut
     }
 }
 
-pub(crate) fn devices(container: &At<'_>, context: &Context<'_>, errors: &mut Errors) {
-    let (mounts, points) = texts(&container.get("volumeMounts"), "mountPath");
+pub(crate) fn devices(container: &Cursor<'_>, context: &Context<'_>, errors: &mut Errors) {
+    let (mounts, mount_paths) = names_and_values(&container.get("volumeMounts"), "mountPath");
     let (mut paths, mut seen) = (BTreeSet::new(), BTreeSet::new());
     for device in container.get("volumeDevices").items() {
         let (name, path) = (device.get("name"), device.get("devicePath"));
@@ -458,7 +464,7 @@ pub(crate) fn devices(container: &At<'_>, context: &Context<'_>, errors: &mut Er
         if mounts.contains(name.str()) {
             name.invalid(errors, "must not already exist in volumeMounts");
         }
-        if points.contains(path.str()) {
+        if mount_paths.contains(path.str()) {
             path.invalid(errors, "must not already exist as a path in volumeMounts");
         }
         if !name.is_empty() {

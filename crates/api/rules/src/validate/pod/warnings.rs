@@ -6,58 +6,61 @@ use coracle_api_meta::{FieldPath, ObjectExt, Value, names};
 
 use super::overlaps;
 use super::profiles::{self, APP_ARMOR, SECCOMP, SECCOMP_POD};
-use crate::at::At;
-use crate::same::same;
-use crate::validate::warnings::{claim_spec, deprecated_label, fraction, ip, selector_term};
+use crate::cursor::Cursor;
+use crate::equality::semantic_eq;
+use crate::validate::warnings::{claim_spec, deprecated_label, fractional_bytes, ip, selector_term};
 
 /// Maximum number of earlier items that each item is compared with.
 pub(super) const COMPARED_MAX: usize = 256;
 /// Limit on collected warnings; more than fit in a response.
 const WARNINGS_MAX: usize = 1000;
 
-pub(super) fn room(warnings: &[String]) -> usize {
+pub(super) fn remaining_capacity(warnings: &[String]) -> usize {
     WARNINGS_MAX.saturating_sub(warnings.len())
 }
 
-const HOST_TEXT: &str = "which can result in surprising behavior; a DNS label is recommended";
+const HOSTNAME_MESSAGE: &str = "which can result in surprising behavior; a DNS label is recommended";
 
 pub fn pod(pod: &Value, old: Option<&Value>) -> Vec<String> {
     if old.is_some() {
         return Vec::new();
     }
     let mut warnings = Vec::new();
-    let texts = names::is_dns1123_label(pod.name());
-    if !texts.is_empty() {
-        warnings.push(format!("metadata.name: this is used in the Pod's hostname, {HOST_TEXT}: [{}]", texts.join(" ")));
+    let messages = names::is_dns1123_label(pod.name());
+    if !messages.is_empty() {
+        warnings.push(format!(
+            "metadata.name: this is used in the Pod's hostname, {HOSTNAME_MESSAGE}: [{}]",
+            messages.join(" ")
+        ));
     }
-    template(&At::root(pod), false, &mut warnings);
+    template(&Cursor::root(pod), false, &mut warnings);
     warnings
 }
 
 /// Returns the AppArmor warnings for a new pod. Call it before the annotations are copied to fields.
 #[must_use]
 pub fn new_pod(pod: &Value) -> Vec<String> {
-    let pod = At::root(pod);
+    let pod = Cursor::root(pod);
     let (spec, annotations) = (pod.get("spec"), pod.get("metadata").get("annotations"));
     let any = annotations.entries().iter().any(|(key, _)| key.starts_with(APP_ARMOR));
-    if !any || spec.get("os").text("name") == "windows" {
+    if !any || spec.get("os").str_field("name") == "windows" {
         return Vec::new();
     }
     let profile = spec.get("securityContext").get("appArmorProfile");
     let containers = super::all_containers(&spec);
-    containers.iter().filter_map(|container| old_profile(container, &annotations, &profile)).collect()
+    containers.iter().filter_map(|container| app_armor_annotation(container, &annotations, &profile)).collect()
 }
 
 pub fn pod_template(object: &Value, old: Option<&Value>) -> Vec<String> {
     let mut warnings = Vec::new();
-    at(object, old, &["template"], &mut warnings);
+    template_at(object, old, &["template"], &mut warnings);
     warnings
 }
 
 /// Warnings for Deployments and ReplicaSets.
 pub fn workload(workload: &Value, old: Option<&Value>) -> Vec<String> {
     let mut warnings = pod_names(workload, old);
-    at(workload, old, &["spec", "template"], &mut warnings);
+    template_at(workload, old, &["spec", "template"], &mut warnings);
     warnings
 }
 
@@ -66,29 +69,29 @@ pub fn replication_controller(controller: &Value, old: Option<&Value>) -> Vec<St
     // Upstream checks the old template here.
     match old {
         Some(old) if old.at(&["spec"]) != controller.at(&["spec"]) => {
-            at(old, None, &["spec", "template"], &mut warnings);
+            template_at(old, None, &["spec", "template"], &mut warnings);
         }
         Some(_) => {}
-        None => at(controller, None, &["spec", "template"], &mut warnings),
+        None => template_at(controller, None, &["spec", "template"], &mut warnings),
     }
     warnings
 }
 
 pub fn template_only(workload: &Value, old: Option<&Value>) -> Vec<String> {
     let mut warnings = Vec::new();
-    at(workload, old, &["spec", "template"], &mut warnings);
+    template_at(workload, old, &["spec", "template"], &mut warnings);
     warnings
 }
 
 pub fn stateful_set(set: &Value, old: Option<&Value>) -> Vec<String> {
     let mut warnings = template_only(set, old);
-    let spec = At::root(set).get("spec");
+    let spec = Cursor::root(set).get("spec");
     for claim in spec.get("volumeClaimTemplates").items() {
         // Upstream omits `spec` from the path on create and capitalizes it on update.
-        let place = if old.is_some() { claim.get("Spec") } else { claim.clone() };
-        claim_spec(&place.with(claim.get("spec").value()), &mut warnings);
+        let at = if old.is_some() { claim.get("Spec") } else { claim.clone() };
+        claim_spec(&at.with_value(claim.get("spec").value()), &mut warnings);
     }
-    if spec.number("revisionHistoryLimit") < 0 {
+    if spec.int_field("revisionHistoryLimit") < 0 {
         warnings.push(
             "spec.revisionHistoryLimit: a negative value retains all historical revisions; a value >= 0 is recommended"
                 .to_owned(),
@@ -133,71 +136,71 @@ fn job_spec(job: &Value, old: Option<&Value>, path: &[&str], warnings: &mut Vec<
             path.join(".")
         ));
     }
-    let mut place = path.to_vec();
-    place.push("template");
-    at(job, None, &place, warnings);
+    let mut template_path = path.to_vec();
+    template_path.push("template");
+    template_at(job, None, &template_path, warnings);
 }
 
 fn pod_names(workload: &Value, old: Option<&Value>) -> Vec<String> {
-    let texts = names::is_dns1123_label(workload.name());
-    if old.is_some() || texts.is_empty() {
+    let messages = names::is_dns1123_label(workload.name());
+    if old.is_some() || messages.is_empty() {
         return Vec::new();
     }
-    let text = texts.join(" ");
-    vec![format!("metadata.name: this is used in Pod names and hostnames, {HOST_TEXT}: [{text}]")]
+    let message = messages.join(" ");
+    vec![format!("metadata.name: this is used in Pod names and hostnames, {HOSTNAME_MESSAGE}: [{message}]")]
 }
 
 /// Adds warnings for the template at `path`, if the object is new or the top-level field that holds the template
 /// changed.
-fn at(object: &Value, old: Option<&Value>, path: &[&str], warnings: &mut Vec<String>) {
+fn template_at(object: &Value, old: Option<&Value>, path: &[&str], warnings: &mut Vec<String>) {
     let part = |object: &Value| object.at(path.get(..1).unwrap_or_default()).cloned().unwrap_or_default();
-    if old.is_some_and(|old| crate::same::same(&part(object), &part(old))) {
+    if old.is_some_and(|old| crate::equality::semantic_eq(&part(object), &part(old))) {
         return;
     }
     let Some(found) = object.at(path) else { return };
-    let mut place = FieldPath::default();
+    let mut template_path = FieldPath::default();
     for (index, field) in path.iter().enumerate() {
-        place = if index == 0 { FieldPath::new(field) } else { place.child(field) };
+        template_path = if index == 0 { FieldPath::new(field) } else { template_path.child(field) };
     }
-    template(&At::placed(found, place), true, warnings);
+    template(&Cursor::at_path(found, template_path), true, warnings);
 }
 
-fn template(template: &At<'_>, is_template: bool, warnings: &mut Vec<String>) {
+fn template(template: &Cursor<'_>, is_template: bool, warnings: &mut Vec<String>) {
     let spec = template.get("spec");
     let annotations = template.get("metadata").get("annotations");
-    for (key, place) in spec.get("nodeSelector").entries() {
-        if let Some(text) = deprecated_label(key) {
-            warnings.push(format!("{}: {text}", place.path()));
+    for (key, at) in spec.get("nodeSelector").entries() {
+        if let Some(message) = deprecated_label(key) {
+            warnings.push(format!("{}: {message}", at.path()));
         }
     }
     node_affinity(&spec.get("affinity").get("nodeAffinity"), warnings);
     for constraint in spec.get("topologySpreadConstraints").items() {
         let key = constraint.get("topologyKey");
-        if let Some(text) = deprecated_label(key.str()) {
-            warnings.push(format!("{}: {} is {text}", key.path(), key.str()));
+        if let Some(message) = deprecated_label(key.str()) {
+            warnings.push(format!("{}: {} is {message}", key.path(), key.str()));
         }
         no_selector(&constraint, warnings);
     }
-    dead_annotations(&annotations, warnings);
-    spec.get("volumes").items().iter().for_each(|volume| dead_volume(volume, warnings));
+    removed_annotations(&annotations, warnings);
+    spec.get("volumes").items().iter().for_each(|volume| removed_volume(volume, warnings));
     overlaps::volumes(&spec.get("volumes"), warnings);
-    repeated(&spec.get("hostAliases"), "ip", "ip", warnings);
+    duplicates(&spec.get("hostAliases"), "ip", "ip", warnings);
     let secrets = spec.get("imagePullSecrets");
-    repeated(&secrets, "name", "name", warnings);
-    for name in secrets.items().iter().map(|secret| secret.get("name")).filter(At::is_empty) {
+    duplicates(&secrets, "name", "name", warnings);
+    for name in secrets.items().iter().map(|secret| secret.get("name")).filter(Cursor::is_empty) {
         warnings.push(format!("{}: invalid empty name \"\"", name.path()));
     }
     for resource in ["memory", "ephemeral-storage"] {
-        fraction(&spec.get("overhead").key(resource), warnings);
+        fractional_bytes(&spec.get("overhead").key(resource), warnings);
     }
-    dead_profiles(&spec, &annotations, is_template, warnings);
+    profiles_and_containers(&spec, &annotations, is_template, warnings);
     let containers = super::all_containers(&spec);
     ports(&containers, warnings);
     port_names(&containers, warnings);
     let grace = spec.get("terminationGracePeriodSeconds");
     if grace.int() < 0 {
-        let text = "must be >= 0; negative values are invalid and will be treated as 1";
-        warnings.push(format!("{}: {text}", grace.path()));
+        let message = "must be >= 0; negative values are invalid and will be treated as 1";
+        warnings.push(format!("{}: {message}", grace.path()));
     }
     for kind in ["podAffinity", "podAntiAffinity"].into_iter().filter(|_| spec.has("affinity")) {
         let affinity = spec.get("affinity").get(kind);
@@ -212,7 +215,7 @@ fn template(template: &At<'_>, is_template: bool, warnings: &mut Vec<String>) {
     spec.get("hostAliases").items().iter().for_each(|alias| ip(&alias.get("ip"), warnings));
 }
 
-fn node_affinity(affinity: &At<'_>, warnings: &mut Vec<String>) {
+fn node_affinity(affinity: &Cursor<'_>, warnings: &mut Vec<String>) {
     if !affinity.exists() {
         return;
     }
@@ -225,14 +228,14 @@ fn node_affinity(affinity: &At<'_>, warnings: &mut Vec<String>) {
     }
 }
 
-fn no_selector(term: &At<'_>, warnings: &mut Vec<String>) {
+fn no_selector(term: &Cursor<'_>, warnings: &mut Vec<String>) {
     let selector = term.get("labelSelector");
     if !selector.exists() {
         warnings.push(format!("{}: a null labelSelector results in matching no pod", selector.path()));
     }
 }
 
-const DEAD_ANNOTATIONS: [(&str, &str); 3] = [
+const REMOVED_ANNOTATIONS: [(&str, &str); 3] = [
     (
         "scheduler.alpha.kubernetes.io/critical-pod",
         r#"non-functional in v1.16+; use the "priorityClassName" field instead"#,
@@ -241,16 +244,16 @@ const DEAD_ANNOTATIONS: [(&str, &str); 3] = [
     ("security.alpha.kubernetes.io/unsafe-sysctls", r#"non-functional in v1.11+; use the "sysctls" field instead"#),
 ];
 
-fn dead_annotations(annotations: &At<'_>, warnings: &mut Vec<String>) {
-    for (key, text) in DEAD_ANNOTATIONS {
+fn removed_annotations(annotations: &Cursor<'_>, warnings: &mut Vec<String>) {
+    for (key, message) in REMOVED_ANNOTATIONS {
         if annotations.has(key) {
-            warnings.push(format!("{}: {text}", annotations.key(key).path()));
+            warnings.push(format!("{}: {message}", annotations.key(key).path()));
         }
     }
 }
 
 /// Removed volume plugins: the field, its name in upstream's warning, and the message.
-const DEAD_VOLUMES: [(&str, &str, &str); 9] = [
+const REMOVED_VOLUMES: [(&str, &str, &str); 9] = [
     ("photonPersistentDisk", "photonPersistentDisk", "deprecated in v1.11, non-functional in v1.16+"),
     ("gitRepo", "gitRepo", "deprecated in v1.11, and disabled by default in v1.33+"),
     ("scaleIO", "scaleIO", "deprecated in v1.16, non-functional in v1.22+"),
@@ -262,10 +265,10 @@ const DEAD_VOLUMES: [(&str, &str, &str); 9] = [
     ("rbd", "rbd", "deprecated in v1.28, non-functional in v1.31+"),
 ];
 
-fn dead_volume(volume: &At<'_>, warnings: &mut Vec<String>) {
-    for (field, shown, text) in DEAD_VOLUMES.iter().filter(|(field, ..)| volume.has(field)) {
+fn removed_volume(volume: &Cursor<'_>, warnings: &mut Vec<String>) {
+    for (field, reported, message) in REMOVED_VOLUMES.iter().filter(|(field, ..)| volume.has(field)) {
         debug_assert!(!field.is_empty());
-        warnings.push(format!("{}: {text}", volume.get(shown).path()));
+        warnings.push(format!("{}: {message}", volume.get(reported).path()));
     }
     let template = volume.get("ephemeral").get("volumeClaimTemplate");
     if template.exists() {
@@ -274,7 +277,7 @@ fn dead_volume(volume: &At<'_>, warnings: &mut Vec<String>) {
 }
 
 /// Warns about items whose `field` repeats that of an earlier item.
-fn repeated(list: &At<'_>, field: &'static str, what: &str, warnings: &mut Vec<String>) {
+fn duplicates(list: &Cursor<'_>, field: &'static str, what: &str, warnings: &mut Vec<String>) {
     let mut seen = BTreeSet::new();
     for name in list.items().iter().map(|item| item.get(field)) {
         if !seen.insert(name.str()) {
@@ -283,27 +286,27 @@ fn repeated(list: &At<'_>, field: &'static str, what: &str, warnings: &mut Vec<S
     }
 }
 
-const SECCOMP_TEXT: &str = r#"non-functional in v1.27+; use the "seccompProfile" field instead"#;
+const SECCOMP_MESSAGE: &str = r#"non-functional in v1.27+; use the "seccompProfile" field instead"#;
 
 /// Adds warnings for seccomp and AppArmor annotations, and the other per-container warnings.
-fn dead_profiles(spec: &At<'_>, annotations: &At<'_>, is_template: bool, warnings: &mut Vec<String>) {
+fn profiles_and_containers(spec: &Cursor<'_>, annotations: &Cursor<'_>, is_template: bool, warnings: &mut Vec<String>) {
     if !spec.get("securityContext").has("seccompProfile") && annotations.has(SECCOMP_POD) {
-        warnings.push(format!("{}: {SECCOMP_TEXT}", annotations.key(SECCOMP_POD).path()));
+        warnings.push(format!("{}: {SECCOMP_MESSAGE}", annotations.key(SECCOMP_POD).path()));
     }
     let pod_profile = spec.get("securityContext").get("appArmorProfile");
     for container in super::all_containers(spec) {
         let context = container.get("securityContext");
-        let seccomp = [SECCOMP, container.text("name")].concat();
+        let seccomp = [SECCOMP, container.str_field("name")].concat();
         if !context.has("seccompProfile") && annotations.has(&seccomp) {
-            warnings.push(format!("{}: {SECCOMP_TEXT}", annotations.key(&seccomp).path()));
+            warnings.push(format!("{}: {SECCOMP_MESSAGE}", annotations.key(&seccomp).path()));
         }
         if is_template {
-            warnings.extend(old_profile(&container, annotations, &pod_profile));
+            warnings.extend(app_armor_annotation(&container, annotations, &pod_profile));
         }
         let resources = container.get("resources");
         for resource in ["memory", "ephemeral-storage"] {
             for list in ["limits", "requests"] {
-                fraction(&resources.get(list).key(resource), warnings);
+                fractional_bytes(&resources.get(list).key(resource), warnings);
             }
         }
         hidden_variables(&container, warnings);
@@ -311,47 +314,47 @@ fn dead_profiles(spec: &At<'_>, annotations: &At<'_>, is_template: bool, warning
 }
 
 /// Warns about an AppArmor profile that is set only by annotation, unless it equals the pod's profile.
-fn old_profile(container: &At<'_>, annotations: &At<'_>, pod_profile: &At<'_>) -> Option<String> {
-    let key = format!("{APP_ARMOR}{}", container.text("name"));
+fn app_armor_annotation(container: &Cursor<'_>, annotations: &Cursor<'_>, pod_profile: &Cursor<'_>) -> Option<String> {
+    let key = format!("{APP_ARMOR}{}", container.str_field("name"));
     let annotation = annotations.value().get(key.as_str())?.as_str()?;
-    let is_said = profiles::app_armor(annotation).is_some_and(|profile| same(&profile, pod_profile.value()));
-    if container.get("securityContext").has("appArmorProfile") || is_said {
+    let matches_pod = profiles::app_armor(annotation).is_some_and(|profile| semantic_eq(&profile, pod_profile.value()));
+    if container.get("securityContext").has("appArmorProfile") || matches_pod {
         return None;
     }
-    let text = r#"deprecated since v1.30; use the "appArmorProfile" field instead"#;
-    Some(format!("{}: {text}", annotations.key(&key).path()))
+    let message = r#"deprecated since v1.30; use the "appArmorProfile" field instead"#;
+    Some(format!("{}: {message}", annotations.key(&key).path()))
 }
 
-fn hidden_variables(container: &At<'_>, warnings: &mut Vec<String>) {
+fn hidden_variables(container: &Cursor<'_>, warnings: &mut Vec<String>) {
     let mut seen = BTreeSet::new();
     for variable in container.get("env").items() {
-        let (name, value) = (variable.text("name"), variable.text("value"));
-        let earlier = !seen.insert(name);
+        let (name, value) = (variable.str_field("name"), variable.str_field("value"));
+        let is_repeated = !seen.insert(name);
         let reference = format!("$({name})");
-        let bad = variable.has("valueFrom") || value == reference || !value.contains(&reference);
-        if earlier && bad {
-            let text = format!("hides previous definition of {name:?}, which may be dropped when using apply");
-            warnings.push(format!("{}: {text}", variable.path()));
+        let hides = variable.has("valueFrom") || value == reference || !value.contains(&reference);
+        if is_repeated && hides {
+            let message = format!("hides previous definition of {name:?}, which may be dropped when using apply");
+            warnings.push(format!("{}: {message}", variable.path()));
         }
     }
 }
 
-fn ports(containers: &[At<'_>], warnings: &mut Vec<String>) {
-    let mut seen: BTreeMap<(i64, &str), Vec<At<'_>>> = BTreeMap::new();
+fn ports(containers: &[Cursor<'_>], warnings: &mut Vec<String>) {
+    let mut seen: BTreeMap<(i64, &str), Vec<Cursor<'_>>> = BTreeMap::new();
     for port in containers.iter().flat_map(|container| container.get("ports").items()) {
-        let (ip, host) = (port.text("hostIP"), port.number("hostPort"));
+        let (ip, host) = (port.str_field("hostIP"), port.int_field("hostPort"));
         if !ip.is_empty() && host == 0 {
             warnings.push(format!(
                 "{}: hostIP set without hostPort: {{Name:{} HostPort:0 ContainerPort:{} Protocol:{} HostIP:{ip}}}",
                 port.path(),
-                port.text("name"),
-                port.number("containerPort"),
-                port.text("protocol"),
+                port.str_field("name"),
+                port.int_field("containerPort"),
+                port.str_field("protocol"),
             ));
         }
-        let others = seen.entry((port.number("containerPort"), port.text("protocol"))).or_default();
-        for other in others.iter().take(room(warnings)) {
-            let (other_ip, other_host) = (other.text("hostIP"), other.number("hostPort"));
+        let others = seen.entry((port.int_field("containerPort"), port.str_field("protocol"))).or_default();
+        for other in others.iter().take(remaining_capacity(warnings)) {
+            let (other_ip, other_host) = (other.str_field("hostIP"), other.int_field("hostPort"));
             let what = if ip == other_ip && host == other_host {
                 "duplicate"
             } else if host == 0 || other_host == 0 {
@@ -369,10 +372,10 @@ fn ports(containers: &[At<'_>], warnings: &mut Vec<String>) {
     }
 }
 
-fn port_names(containers: &[At<'_>], warnings: &mut Vec<String>) {
-    let mut seen: BTreeMap<&str, At<'_>> = BTreeMap::new();
+fn port_names(containers: &[Cursor<'_>], warnings: &mut Vec<String>) {
+    let mut seen: BTreeMap<&str, Cursor<'_>> = BTreeMap::new();
     for port in containers.iter().flat_map(|container| container.get("ports").items()) {
-        let name = port.text("name");
+        let name = port.str_field("name");
         if name.is_empty() {
             continue;
         }

@@ -19,21 +19,21 @@ pub fn is_zero(value: &Value) -> bool {
 /// Compares two values, ignoring omitted fields. Empty strings, lists and maps equal a missing field; `0` and `false`
 /// do not, because the field may be a pointer.
 #[must_use]
-pub fn same(a: &Value, b: &Value) -> bool {
+pub fn semantic_eq(a: &Value, b: &Value) -> bool {
     match (a, b) {
         (Value::Object(a), Value::Object(b)) if a.is_same_text(b) => true,
         (Value::Object(a), Value::Object(b)) => {
-            a.iter().all(|(key, value)| same(value, b.get(key).unwrap_or(&Value::Null)))
-                && b.iter().all(|(key, value)| a.contains_key(key) || is_void(value))
+            a.iter().all(|(key, value)| semantic_eq(value, b.get(key).unwrap_or(&Value::Null)))
+                && b.iter().all(|(key, value)| a.contains_key(key) || is_empty(value))
         }
-        (Value::Array(a), Value::Array(b)) => a.len() == b.len() && a.iter().zip(b).all(|(a, b)| same(a, b)),
-        (Value::Null, other) | (other, Value::Null) => is_void(other),
+        (Value::Array(a), Value::Array(b)) => a.len() == b.len() && a.iter().zip(b).all(|(a, b)| semantic_eq(a, b)),
+        (Value::Null, other) | (other, Value::Null) => is_empty(other),
         (Value::Number(a), Value::Number(b)) => a == b || a.as_f64() == b.as_f64(),
         (a, b) => a == b,
     }
 }
 
-fn is_void(value: &Value) -> bool {
+fn is_empty(value: &Value) -> bool {
     match value {
         Value::Null => true,
         Value::String(text) => text.is_empty(),
@@ -45,15 +45,15 @@ fn is_void(value: &Value) -> bool {
 
 /// Like [`semantic_eq`], but compares by value where both sides parse as quantities.
 #[must_use]
-pub fn same_quantities(a: &Value, b: &Value) -> bool {
+pub fn semantic_eq_quantities(a: &Value, b: &Value) -> bool {
     match (a, b) {
         (Value::Object(left), Value::Object(right)) => {
-            left.iter().all(|(key, value)| same_quantities(value, right.get(key).unwrap_or(&Value::Null)))
-                && right.iter().all(|(key, value)| left.contains_key(key) || is_void(value))
+            left.iter().all(|(key, value)| semantic_eq_quantities(value, right.get(key).unwrap_or(&Value::Null)))
+                && right.iter().all(|(key, value)| left.contains_key(key) || is_empty(value))
         }
         _ => match (quantity(a), quantity(b)) {
             (Some(left), Some(right)) => left == right,
-            _ => same(a, b),
+            _ => semantic_eq(a, b),
         },
     }
 }

@@ -11,7 +11,7 @@ const HOSTNAME: &str = "kubernetes.io/hostname";
 /// Source: `plugin/pkg/admission/antiaffinity`.
 pub(super) fn anti_affinity(request: &Request<'_>, pod: &Value) -> Result<(), Status> {
     const TERMS: [&str; 4] = ["spec", "affinity", "podAntiAffinity", "requiredDuringSchedulingIgnoredDuringExecution"];
-    if !request.is("", "pods") || !request.writes() {
+    if !request.is("", "pods") || !request.is_write() {
         return Ok(());
     }
     let mut keys = list(pod, &TERMS).map(|term| term.str_at(&["topologyKey"]));
@@ -27,11 +27,11 @@ pub(super) fn anti_affinity(request: &Request<'_>, pod: &Value) -> Result<(), St
 /// Source: `plugin/pkg/admission/network/denyserviceexternalips`.
 pub(super) fn external_ips(request: &Request<'_>, service: &Value) -> Result<(), Status> {
     const PATH: [&str; 2] = ["spec", "externalIPs"];
-    if !request.is("", "services") || !request.writes() {
+    if !request.is("", "services") || !request.is_write() {
         return Ok(());
     }
-    let known = |address: &Value| request.old.is_some_and(|old| list(old, &PATH).any(|own| own == address));
-    if list(service, &PATH).all(known) {
+    let is_existing = |address: &Value| request.old.is_some_and(|old| list(old, &PATH).any(|item| item == address));
+    if list(service, &PATH).all(is_existing) {
         return Ok(());
     }
     Err(request.forbidden("Use of external IPs is denied by admission control"))
@@ -50,58 +50,58 @@ pub(super) fn namespace_exists(request: &Request<'_>, lookup: &dyn Lookup) -> Re
 mod tests {
     use coracle_json::json;
 
-    use super::super::testing::{Cluster, Write, with};
+    use super::super::testing::{Cluster, Write, enabling};
     use super::*;
 
     #[test]
-    fn pods_keep_others_off_their_node_alone() {
-        let on = with(&["LimitPodHardAntiAffinityTopology"]);
-        let refusal = |key: &str| {
+    fn required_anti_affinity_must_use_hostname() {
+        let settings = enabling(&["LimitPodHardAntiAffinityTopology"]);
+        let outcome = |key: &str| {
             let terms = json!([{"topologyKey": key}]);
             let pod = json!({"metadata": {"name": "p", "namespace": "n"}, "spec": {"affinity": {"podAntiAffinity":
                 {"requiredDuringSchedulingIgnoredDuringExecution": terms}}}});
-            Write::create("", "pods").refusal_with(&Cluster::with(&[]), &pod, &on)
+            Write::create("", "pods").outcome_with(&Cluster::with(&[]), &pod, &settings)
         };
-        assert_eq!(refusal(HOSTNAME), "admitted");
+        assert_eq!(outcome(HOSTNAME), "admitted");
         assert_eq!(
-            refusal("zone"),
+            outcome("zone"),
             r#"403 pods "p" is forbidden: affinity.PodAntiAffinity.RequiredDuringScheduling has TopologyKey zone but only key kubernetes.io/hostname is allowed"#
         );
     }
 
     #[test]
-    fn external_addresses_only_go() {
-        let on = with(&["DenyServiceExternalIPs"]);
+    fn external_ips_can_only_be_removed() {
+        let settings = enabling(&["DenyServiceExternalIPs"]);
         let service = |ips: Value| json!({"metadata": {"name": "s", "namespace": "n"}, "spec": {"externalIPs": ips}});
         let cluster = Cluster::with(&[]);
-        let refused = r#"403 services "s" is forbidden: Use of external IPs is denied by admission control"#;
-        let create = |ips| Write::create("", "services").refusal_with(&cluster, &service(ips), &on);
-        assert_eq!((create(json!([])).as_str(), create(json!(["1.1.1.1"])).as_str()), ("admitted", refused));
+        let rejected = r#"403 services "s" is forbidden: Use of external IPs is denied by admission control"#;
+        let create = |ips| Write::create("", "services").outcome_with(&cluster, &service(ips), &settings);
+        assert_eq!((create(json!([])).as_str(), create(json!(["1.1.1.1"])).as_str()), ("admitted", rejected));
         let update = |ips| {
-            Write::update("", "services", service(json!(["1.1.1.1", "2.2.2.2"]))).refusal_with(
+            Write::update("", "services", service(json!(["1.1.1.1", "2.2.2.2"]))).outcome_with(
                 &cluster,
                 &service(ips),
-                &on,
+                &settings,
             )
         };
         assert_eq!(update(json!(["2.2.2.2", "1.1.1.1"])), "admitted");
         assert_eq!(update(json!(["2.2.2.2"])), "admitted");
-        assert_eq!(update(json!(["3.3.3.3", "1.1.1.1"])), refused);
+        assert_eq!(update(json!(["3.3.3.3", "1.1.1.1"])), rejected);
     }
 
     #[test]
-    fn plugins_that_are_off_say_nothing() {
+    fn disabled_plugins_do_not_run() {
         let mut settings = super::super::Settings::default();
-        settings.choose(&["NamespaceExists".to_owned()], &["NamespaceLifecycle".to_owned()]).expect("known");
+        settings.choose(&["NamespaceExists".to_owned()], &["NamespaceLifecycle".to_owned()]).expect("known plugins");
         let object = json!({"metadata": {"name": "c", "namespace": "n"}});
-        let refusal = |cluster: &Cluster, settings: &super::super::Settings| {
-            Write::create("", "configmaps").refusal_with(cluster, &object, settings)
+        let outcome = |cluster: &Cluster, settings: &super::super::Settings| {
+            Write::create("", "configmaps").outcome_with(cluster, &object, settings)
         };
-        let ending =
+        let terminating =
             Cluster::with(&[("namespaces", json!({"metadata": {"name": "n"}, "status": {"phase": "Terminating"}}))]);
-        assert_eq!(refusal(&ending, &settings), "admitted");
-        assert_eq!(refusal(&Cluster::default(), &settings), r#"404 namespaces "n" not found"#);
-        settings.choose(&[], &["NamespaceExists".to_owned()]).expect("known");
-        assert_eq!(refusal(&Cluster::default(), &settings), "admitted");
+        assert_eq!(outcome(&terminating, &settings), "admitted");
+        assert_eq!(outcome(&Cluster::default(), &settings), r#"404 namespaces "n" not found"#);
+        settings.choose(&[], &["NamespaceExists".to_owned()]).expect("known plugins");
+        assert_eq!(outcome(&Cluster::default(), &settings), "admitted");
     }
 }

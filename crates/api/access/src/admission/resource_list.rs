@@ -7,19 +7,19 @@ use coracle_api_meta::{Map, Quantity, Value};
 
 /// Quantities by resource name.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Amounts(BTreeMap<String, Quantity>);
+pub struct ResourceList(BTreeMap<String, Quantity>);
 
-impl Amounts {
+impl ResourceList {
     /// Parses a resource list, skipping values that are not quantities.
     #[must_use]
-    pub fn read(list: Option<&Value>) -> Self {
+    pub fn parse(list: Option<&Value>) -> Self {
         let items = list.and_then(Value::as_object).into_iter().flatten();
         Self(items.filter_map(|(name, value)| Some((name.clone(), quantity(value)?))).collect())
     }
 
     #[must_use]
     pub fn at(object: &Value, path: &[&str]) -> Self {
-        Self::read(object.at(path))
+        Self::parse(object.at(path))
     }
 
     #[must_use]
@@ -57,13 +57,13 @@ impl Amounts {
 
     pub fn add(&mut self, other: &Self) {
         for (name, amount) in &other.0 {
-            let sum = self.0.get(name).map_or(*amount, |own| own.plus(amount));
+            let sum = self.0.get(name).map_or(*amount, |current| current.plus(amount));
             self.0.insert(name.clone(), sum);
         }
     }
 
     /// Like `add`, but only for resources that `self` already has.
-    pub fn add_to_known(&mut self, other: &Self) {
+    pub fn add_existing(&mut self, other: &Self) {
         for (name, amount) in &mut self.0 {
             if let Some(more) = other.0.get(name) {
                 *amount = amount.plus(more);
@@ -72,9 +72,9 @@ impl Amounts {
     }
 
     /// Sets each resource to the maximum of both lists.
-    pub fn raise(&mut self, other: &Self) {
+    pub fn max_with(&mut self, other: &Self) {
         for (name, amount) in &other.0 {
-            if self.0.get(name).is_none_or(|own| amount > own) {
+            if self.0.get(name).is_none_or(|current| amount > current) {
                 self.0.insert(name.clone(), *amount);
             }
         }
@@ -83,14 +83,14 @@ impl Amounts {
     /// Subtracts `other`, clamping each result at zero.
     #[must_use]
     pub fn minus(&self, other: &Self) -> Self {
-        let mut left = self.clone();
-        for (name, amount) in &mut left.0 {
-            if let Some(own) = other.0.get(name) {
-                let difference = amount.minus(own);
+        let mut remainder = self.clone();
+        for (name, amount) in &mut remainder.0 {
+            if let Some(current) = other.0.get(name) {
+                let difference = amount.minus(current);
                 *amount = if difference.is_negative() { Quantity::ZERO } else { difference };
             }
         }
-        left
+        remainder
     }
 
     pub fn retain(&mut self, keep: impl Fn(&str, &Quantity) -> bool) {
@@ -99,7 +99,7 @@ impl Amounts {
 
     /// Returns the resources whose names satisfy `keep`.
     #[must_use]
-    pub fn only(&self, keep: impl Fn(&str) -> bool) -> Self {
+    pub fn filter(&self, keep: impl Fn(&str) -> bool) -> Self {
         let mut kept = self.clone();
         kept.retain(|name, _| keep(name));
         kept
@@ -107,12 +107,12 @@ impl Amounts {
 
     /// Formats the list as `cpu=1,memory=2Gi`. Source: `resourcequota.prettyPrint`.
     #[must_use]
-    pub fn shown(&self) -> String {
+    pub fn pretty_print(&self) -> String {
         self.0.iter().map(|(name, amount)| format!("{name}={amount}")).collect::<Vec<_>>().join(",")
     }
 }
 
-impl FromIterator<(String, Quantity)> for Amounts {
+impl FromIterator<(String, Quantity)> for ResourceList {
     fn from_iter<I: IntoIterator<Item = (String, Quantity)>>(items: I) -> Self {
         Self(items.into_iter().collect())
     }

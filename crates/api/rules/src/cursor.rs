@@ -11,7 +11,7 @@ pub type Errors = Vec<FieldError>;
 static NULL: Value = Value::Null;
 
 #[derive(Debug, Clone)]
-enum Step<'v> {
+enum Segment<'v> {
     Root(Rc<FieldPath>),
     Field(&'v str),
     Index(usize),
@@ -20,84 +20,86 @@ enum Step<'v> {
 
 /// A node of a field path: its parent and the segment that leads here.
 #[derive(Debug, Clone)]
-struct Place<'v> {
-    above: Option<Rc<Place<'v>>>,
-    step: Step<'v>,
+struct PathNode<'v> {
+    parent: Option<Rc<PathNode<'v>>>,
+    segment: Segment<'v>,
 }
 
 /// Only lists and maps have children, so only their path nodes are allocated for sharing.
 #[derive(Debug, Clone)]
-enum Link<'v> {
-    Leaf(Place<'v>),
-    Inner(Rc<Place<'v>>),
+enum NodeRef<'v> {
+    Leaf(PathNode<'v>),
+    Inner(Rc<PathNode<'v>>),
 }
 
 /// A value and its field path. A missing field is treated as `null`.
 #[derive(Debug, Clone)]
-pub struct At<'v> {
+pub struct Cursor<'v> {
     value: &'v Value,
-    link: Link<'v>,
+    node: NodeRef<'v>,
 }
 
-impl<'v> At<'v> {
+impl<'v> Cursor<'v> {
     /// Creates a cursor at the root of an object, with an empty path.
     #[must_use]
     pub fn root(value: &'v Value) -> Self {
-        Self::placed(value, FieldPath::default())
+        Self::at_path(value, FieldPath::default())
     }
 
     /// Creates a cursor for a value located at `path`.
     #[must_use]
-    pub fn placed(value: &'v Value, path: FieldPath) -> Self {
-        Self::new(value, Place { above: None, step: Step::Root(Rc::new(path)) })
+    pub fn at_path(value: &'v Value, path: FieldPath) -> Self {
+        Self::new(value, PathNode { parent: None, segment: Segment::Root(Rc::new(path)) })
     }
 
-    fn new(value: &'v Value, place: Place<'v>) -> Self {
+    fn new(value: &'v Value, node: PathNode<'v>) -> Self {
         let is_inner = matches!(value, Value::Array(_) | Value::Object(_));
-        Self { value, link: if is_inner { Link::Inner(Rc::new(place)) } else { Link::Leaf(place) } }
+        Self { value, node: if is_inner { NodeRef::Inner(Rc::new(node)) } else { NodeRef::Leaf(node) } }
     }
 
-    fn place(&self) -> &Place<'v> {
-        match &self.link {
-            Link::Leaf(place) => place,
-            Link::Inner(place) => place,
+    fn node(&self) -> &PathNode<'v> {
+        match &self.node {
+            NodeRef::Leaf(node) => node,
+            NodeRef::Inner(node) => node,
         }
     }
 
-    fn to(&self, value: &'v Value, step: Step<'v>) -> Self {
-        let above = match &self.link {
-            Link::Leaf(place) => Rc::new(place.clone()),
-            Link::Inner(place) => Rc::clone(place),
+    fn child(&self, value: &'v Value, segment: Segment<'v>) -> Self {
+        let parent = match &self.node {
+            NodeRef::Leaf(node) => Rc::new(node.clone()),
+            NodeRef::Inner(node) => Rc::clone(node),
         };
-        Self::new(value, Place { above: Some(above), step })
+        Self::new(value, PathNode { parent: Some(parent), segment })
     }
 
     /// Moves to a field.
     #[must_use]
     pub fn get(&self, field: &'v str) -> Self {
-        self.to(self.value.get(field).unwrap_or(&NULL), Step::Field(field))
+        self.child(self.value.get(field).unwrap_or(&NULL), Segment::Field(field))
     }
 
     /// Moves along a dotted path of fields, such as `spec.template.spec`.
     #[must_use]
-    pub fn dig(&self, fields: &'static str) -> Self {
+    pub fn get_path(&self, fields: &'static str) -> Self {
         match fields.bytes().position(|byte| byte == b'.') {
-            Some(dot) => self.get(&fields[..dot]).dig(&fields[dot + 1..]),
+            Some(dot) => self.get(&fields[..dot]).get_path(&fields[dot + 1..]),
             None => self.get(fields),
         }
     }
 
     /// Returns a cursor with the same path and another value, for errors that upstream reports under a different path.
     #[must_use]
-    pub fn with(&self, value: &'v Value) -> Self {
+    pub fn with_value(&self, value: &'v Value) -> Self {
         Self { value, ..self.clone() }
     }
 
     /// Returns a cursor with the same value and the path of a sibling field.
     #[must_use]
-    pub fn parent_field(&self, field: &'v str) -> Self {
-        match &self.place().above {
-            Some(above) => Self::new(self.value, Place { above: Some(Rc::clone(above)), step: Step::Field(field) }),
+    pub fn sibling(&self, field: &'v str) -> Self {
+        match &self.node().parent {
+            Some(parent) => {
+                Self::new(self.value, PathNode { parent: Some(Rc::clone(parent)), segment: Segment::Field(field) })
+            }
             None => self.clone(),
         }
     }
@@ -105,13 +107,13 @@ impl<'v> At<'v> {
     /// Moves to the map entry `key`, with path `path[key]`.
     #[must_use]
     pub fn key(&self, key: &'v str) -> Self {
-        self.to(self.value.get(key).unwrap_or(&NULL), Step::Key(key))
+        self.child(self.value.get(key).unwrap_or(&NULL), Segment::Key(key))
     }
 
     /// Moves to the list element `index`.
     #[must_use]
     pub fn index(&self, index: usize) -> Self {
-        self.to(self.value.get(index).unwrap_or(&NULL), Step::Index(index))
+        self.child(self.value.get(index).unwrap_or(&NULL), Segment::Index(index))
     }
 
     #[must_use]
@@ -119,6 +121,7 @@ impl<'v> At<'v> {
         self.value
     }
 
+    /// Returns true unless the value is missing or `null`.
     #[must_use]
     pub fn exists(&self) -> bool {
         !self.value.is_null()
@@ -136,6 +139,7 @@ impl<'v> At<'v> {
         }
     }
 
+    /// Returns true if `field` is present and not `null`.
     #[must_use]
     pub fn has(&self, field: &str) -> bool {
         self.value.get(field).is_some_and(|value| !value.is_null())
@@ -149,7 +153,7 @@ impl<'v> At<'v> {
 
     /// Returns the string in `field`, or `""`.
     #[must_use]
-    pub fn text(&self, field: &str) -> &'v str {
+    pub fn str_field(&self, field: &str) -> &'v str {
         self.value.get(field).and_then(Value::as_str).unwrap_or_default()
     }
 
@@ -159,26 +163,31 @@ impl<'v> At<'v> {
         self.value.as_i64().unwrap_or_default()
     }
 
+    /// Returns the value if it is an integer.
     #[must_use]
     pub fn opt_int(&self) -> Option<i64> {
         self.value.as_i64()
     }
 
+    /// Returns the integer in `field`, or 0.
     #[must_use]
-    pub fn number(&self, field: &str) -> i64 {
+    pub fn int_field(&self, field: &str) -> i64 {
         self.value.get(field).and_then(Value::as_i64).unwrap_or_default()
     }
 
+    /// Returns the value as a boolean, or false.
     #[must_use]
     pub fn bool(&self) -> bool {
         self.value.as_bool().unwrap_or_default()
     }
 
+    /// Returns the boolean in `field`, or false.
     #[must_use]
-    pub fn flag(&self, field: &str) -> bool {
+    pub fn bool_field(&self, field: &str) -> bool {
         self.value.get(field).and_then(Value::as_bool).unwrap_or_default()
     }
 
+    /// Returns the number of items of a list or map, the bytes of a string, or 0.
     #[must_use]
     pub fn len(&self) -> usize {
         match self.value {
@@ -193,14 +202,14 @@ impl<'v> At<'v> {
     #[must_use]
     pub fn items(&self) -> Vec<Self> {
         let items = self.value.as_array().map(Vec::as_slice).unwrap_or_default();
-        items.iter().enumerate().map(|(index, item)| self.to(item, Step::Index(index))).collect()
+        items.iter().enumerate().map(|(index, item)| self.child(item, Segment::Index(index))).collect()
     }
 
     /// Returns the entries of a map, each at `path[key]`.
     #[must_use]
     pub fn entries(&self) -> Vec<(&'v str, Self)> {
         let Some(fields) = self.value.as_object() else { return Vec::new() };
-        fields.iter().map(|(key, value)| (key.as_str(), self.to(value, Step::Key(key.as_str())))).collect()
+        fields.iter().map(|(key, value)| (key.as_str(), self.child(value, Segment::Key(key.as_str())))).collect()
     }
 
     /// Returns the entries of a map, sorted by key.
@@ -211,6 +220,7 @@ impl<'v> At<'v> {
         entries
     }
 
+    /// Returns the strings of a list, skipping other items.
     #[must_use]
     pub fn strings(&self) -> Vec<&'v str> {
         self.value.as_array().into_iter().flatten().filter_map(Value::as_str).collect()
@@ -218,17 +228,20 @@ impl<'v> At<'v> {
 
     #[must_use]
     pub fn path(&self) -> FieldPath {
-        self.place().path()
+        self.node().path()
     }
 
+    /// Reports `Invalid value` with the value at the cursor.
     pub fn invalid(&self, errors: &mut Errors, detail: impl Into<String>) {
-        errors.push(FieldError::invalid(&self.path(), self.shown(errors), detail));
+        errors.push(FieldError::invalid(&self.path(), self.error_value(errors), detail));
     }
 
-    pub fn invalid_as(&self, errors: &mut Errors, shown: impl Into<Value>, detail: impl Into<String>) {
-        errors.push(FieldError::invalid(&self.path(), shown, detail));
+    /// Reports `Invalid value` with the given value.
+    pub fn invalid_as(&self, errors: &mut Errors, value: impl Into<Value>, detail: impl Into<String>) {
+        errors.push(FieldError::invalid(&self.path(), value, detail));
     }
 
+    /// Reports `Invalid value` without printing the value.
     pub fn invalid_unshown(&self, errors: &mut Errors, detail: impl Into<String>) {
         errors.push(FieldError::invalid_unshown(&self.path(), detail));
     }
@@ -240,34 +253,42 @@ impl<'v> At<'v> {
         }
     }
 
+    /// Reports `Required value`.
     pub fn required(&self, errors: &mut Errors, detail: impl Into<String>) {
         errors.push(FieldError::required(&self.path(), detail));
     }
 
+    /// Reports `Forbidden`.
     pub fn forbidden(&self, errors: &mut Errors, detail: impl Into<String>) {
         errors.push(FieldError::forbidden(&self.path(), detail));
     }
 
+    /// Reports `Unsupported value`.
     pub fn unsupported(&self, errors: &mut Errors, supported: &[&str]) {
-        errors.push(FieldError::not_supported(&self.path(), self.shown(errors), supported));
+        errors.push(FieldError::not_supported(&self.path(), self.error_value(errors), supported));
     }
 
+    /// Reports `Duplicate value` with the value at the cursor.
     pub fn duplicate(&self, errors: &mut Errors) {
-        errors.push(FieldError::duplicate(&self.path(), self.shown(errors)));
+        errors.push(FieldError::duplicate(&self.path(), self.error_value(errors)));
     }
 
-    pub fn duplicate_as(&self, errors: &mut Errors, shown: impl Into<Value>) {
-        errors.push(FieldError::duplicate(&self.path(), shown));
+    /// Reports `Duplicate value` with the given value.
+    pub fn duplicate_as(&self, errors: &mut Errors, value: impl Into<Value>) {
+        errors.push(FieldError::duplicate(&self.path(), value));
     }
 
+    /// Reports `Not found`.
     pub fn not_found(&self, errors: &mut Errors) {
-        errors.push(FieldError::not_found(&self.path(), self.shown(errors)));
+        errors.push(FieldError::not_found(&self.path(), self.error_value(errors)));
     }
 
+    /// Reports `Too long`, with a limit in bytes.
     pub fn too_long(&self, errors: &mut Errors, max: usize) {
         errors.push(FieldError::too_long(&self.path(), max));
     }
 
+    /// Reports `Too many`, with a limit in items.
     pub fn too_many(&self, errors: &mut Errors, max: usize) {
         errors.push(FieldError::too_many(&self.path(), self.len(), max));
     }
@@ -295,12 +316,14 @@ impl<'v> At<'v> {
         }
     }
 
+    /// Reports an integer below zero.
     pub fn non_negative(&self, errors: &mut Errors) {
         if self.int() < 0 {
             self.invalid(errors, NON_NEGATIVE);
         }
     }
 
+    /// Reports an integer that is missing or not above zero.
     pub fn positive(&self, errors: &mut Errors) {
         if self.int() <= 0 {
             self.invalid_as(errors, self.int(), "must be greater than zero");
@@ -309,16 +332,16 @@ impl<'v> At<'v> {
 
     /// Reports `field is immutable` unless the value is semantically equal to `old`.
     pub fn immutable(&self, errors: &mut Errors, old: &Self) {
-        if !crate::same::same(self.value, old.value) {
+        if !crate::equality::semantic_eq(self.value, old.value) {
             self.invalid(errors, IMMUTABLE);
         }
     }
 
     /// Returns a copy of the value for an error. Large values are omitted after the first few errors, because copying a
     /// long list once per element would exhaust memory.
-    fn shown(&self, errors: &Errors) -> Value {
-        let mut left = SHOWN_BYTES_MAX;
-        if errors.len() >= LONG_FINDINGS_MAX && is_longer(self.value, &mut left) {
+    fn error_value(&self, errors: &Errors) -> Value {
+        let mut budget = VALUE_BYTES_MAX;
+        if errors.len() >= LARGE_VALUE_ERRORS_MAX && exceeds_size(self.value, &mut budget) {
             return "<value omitted>".into();
         }
         if self.value.is_null() { Value::from("") } else { self.value.clone() }
@@ -327,22 +350,22 @@ impl<'v> At<'v> {
 
 /// Truncates a client-supplied string that is repeated in many errors, to bound the size of the response.
 #[must_use]
-pub(crate) fn brief(text: &str, bytes_max: usize) -> &str {
+pub(crate) fn truncate(text: &str, bytes_max: usize) -> &str {
     &text[..text.floor_char_boundary(bytes_max)]
 }
 
 /// Number of errors after which large values are omitted.
-const LONG_FINDINGS_MAX: usize = 8;
-const SHOWN_BYTES_MAX: usize = 4096;
+const LARGE_VALUE_ERRORS_MAX: usize = 8;
+const VALUE_BYTES_MAX: usize = 4096;
 
 /// Subtracts the size of `value` from `budget`, and returns true if the budget is exceeded.
-fn is_longer(value: &Value, left: &mut usize) -> bool {
-    let own = value.as_str().map_or(1, str::len);
-    let Some(rest) = left.checked_sub(own) else { return true };
-    *left = rest;
+fn exceeds_size(value: &Value, budget: &mut usize) -> bool {
+    let size = value.as_str().map_or(1, str::len);
+    let Some(rest) = budget.checked_sub(size) else { return true };
+    *budget = rest;
     match value {
-        Value::Array(items) => items.iter().any(|item| is_longer(item, left)),
-        Value::Object(fields) => fields.iter().any(|(_, field)| is_longer(field, left)),
+        Value::Array(items) => items.iter().any(|item| exceeds_size(item, budget)),
+        Value::Object(fields) => fields.iter().any(|(_, field)| exceeds_size(field, budget)),
         _ => false,
     }
 }
@@ -350,14 +373,14 @@ fn is_longer(value: &Value, left: &mut usize) -> bool {
 pub const NON_NEGATIVE: &str = "must be greater than or equal to 0";
 pub const IMMUTABLE: &str = "field is immutable";
 
-impl Place<'_> {
+impl PathNode<'_> {
     fn path(&self) -> FieldPath {
-        let above = self.above.as_ref().map(|above| above.path()).unwrap_or_default();
-        match &self.step {
-            Step::Root(path) => FieldPath::clone(path),
-            Step::Field(name) => above.child(name),
-            Step::Index(index) => above.index(*index),
-            Step::Key(key) => above.key(key),
+        let parent = self.parent.as_ref().map(|parent| parent.path()).unwrap_or_default();
+        match &self.segment {
+            Segment::Root(path) => FieldPath::clone(path),
+            Segment::Field(name) => parent.child(name),
+            Segment::Index(index) => parent.index(*index),
+            Segment::Key(key) => parent.key(key),
         }
     }
 }
@@ -367,25 +390,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn findings_do_not_fill_the_memory() {
+    fn omits_large_values_after_the_first_errors() {
         let object = coracle_json::json!({"list": vec![1; 5000]});
-        let (list, mut errors) = (At::root(&object).get("list"), Errors::new());
+        let (list, mut errors) = (Cursor::root(&object).get("list"), Errors::new());
         list.items().iter().for_each(|_| list.invalid(&mut errors, "bad"));
-        assert_eq!(errors.iter().filter(|error| error.value.is_array()).count(), LONG_FINDINGS_MAX);
+        assert_eq!(errors.iter().filter(|error| error.value.is_array()).count(), LARGE_VALUE_ERRORS_MAX);
         assert_eq!(errors.len(), 5000);
     }
 
     #[test]
-    fn findings_carry_the_path() {
+    fn errors_have_field_paths() {
         let pod = coracle_json::json!({"spec": {"containers": [{"image": ""}], "nodeSelector": {"a": "b"}}});
         let mut errors = Errors::new();
-        let spec = At::root(&pod).get("spec");
+        let spec = Cursor::root(&pod).get("spec");
         spec.get("containers").items()[0].get("image").required(&mut errors, "");
         spec.get("nodeSelector").entries()[0].1.invalid(&mut errors, "bad");
         spec.get("restartPolicy").one_of(&mut errors, &["Never", "Always"]);
-        let texts: Vec<String> = errors.iter().map(ToString::to_string).collect();
+        let messages: Vec<String> = errors.iter().map(ToString::to_string).collect();
         assert_eq!(
-            texts,
+            messages,
             [
                 "spec.containers[0].image: Required value",
                 r#"spec.nodeSelector[a]: Invalid value: "b": bad"#,

@@ -5,15 +5,15 @@ use coracle_api_rules::{Strategy, strategy};
 use coracle_json::json;
 use expect_test::{Expect, expect};
 
-fn rules(object: &Value) -> &'static dyn Strategy {
+fn strategy_for(object: &Value) -> &'static dyn Strategy {
     let (group, version) = object["apiVersion"].as_str().and_then(|text| text.rsplit_once('/')).unwrap_or(("", "v1"));
     strategy(&Gvk::new(group, version, object["kind"].as_str().expect("a kind")))
 }
 
 fn created(mut object: Value) -> Value {
-    let rules = rules(&object);
-    rules.default(&mut object);
-    rules.prepare_for_create(&mut object);
+    let strategy = strategy_for(&object);
+    strategy.default(&mut object);
+    strategy.prepare_for_create(&mut object);
     object
 }
 
@@ -24,31 +24,31 @@ fn annotated(object: &Value) -> Value {
     object
 }
 
-fn text(errors: &[FieldError]) -> String {
+fn render(errors: &[FieldError]) -> String {
     errors.iter().map(|error| format!("{error}\n")).collect()
 }
 
-fn said(object: Value, expected: Expect) {
+fn check_create(object: Value, expected: Expect) {
     let object = created(object);
-    expected.assert_eq(&text(&rules(&object).validate_create(&object)));
+    expected.assert_eq(&render(&strategy_for(&object).validate_create(&object)));
 }
 
-fn autoscaler(target: Value, low: i64) -> Value {
+fn autoscaler(target: Value, min_replicas: i64) -> Value {
     json!({"apiVersion": "autoscaling/v2", "kind": "HorizontalPodAutoscaler", "metadata": {"name": "a", "namespace": "b"},
-        "spec": {"scaleTargetRef": target, "minReplicas": low, "maxReplicas": 3}})
+        "spec": {"scaleTargetRef": target, "minReplicas": min_replicas, "maxReplicas": 3}})
 }
 
 #[test]
-fn autoscalers_name_the_group_of_their_target() {
-    said(
+fn hpa_target_needs_an_api_group() {
+    check_create(
         autoscaler(json!({"kind": "Deployment", "name": "web"}), 1),
         expect![[r#"
             spec.scaleTargetRef.apiVersion: Invalid value: "": apiVersion must specify API group
         "#]],
     );
-    said(autoscaler(json!({"kind": "ReplicationController", "name": "web"}), 1), expect![[""]]);
+    check_create(autoscaler(json!({"kind": "ReplicationController", "name": "web"}), 1), expect![[""]]);
     let target = json!({"apiVersion": "apps/v1", "kind": "Deployment", "name": "web"});
-    said(
+    check_create(
         autoscaler(target, 0),
         expect![[r#"
             spec.minReplicas: Invalid value: 0: must be greater than or equal to 1
@@ -56,40 +56,44 @@ fn autoscalers_name_the_group_of_their_target() {
         "#]],
     );
     let old = created(autoscaler(json!({"kind": "Deployment", "name": "web"}), 1));
-    assert_eq!(text(&rules(&old).validate_update(&annotated(&old), &old)), "", "what is there may stay");
+    assert_eq!(render(&strategy_for(&old).validate_update(&annotated(&old), &old)), "", "existing errors are ignored");
 }
 
 #[test]
-fn autoscalers_name_what_they_measure() {
-    let measuring = |version: &str| {
-        let mut scaler = autoscaler(json!({"apiVersion": "apps/v1", "kind": "Deployment", "name": "web"}), 1);
-        let entrance = json!({"apiVersion": version, "kind": "Ingress", "name": "web"});
-        scaler["spec"]["metrics"] = json!([{"type": "Object", "object": {"describedObject": entrance,
+fn validates_hpa_object_metrics_and_status() {
+    let with_object_metric = |version: &str| {
+        let mut hpa = autoscaler(json!({"apiVersion": "apps/v1", "kind": "Deployment", "name": "web"}), 1);
+        let ingress = json!({"apiVersion": version, "kind": "Ingress", "name": "web"});
+        hpa["spec"]["metrics"] = json!([{"type": "Object", "object": {"describedObject": ingress,
             "metric": {"name": "hits"}, "target": {"type": "Value", "value": "1"}}}]);
-        scaler
+        hpa
     };
-    said(measuring("networking.k8s.io/v1"), expect![""]);
-    said(
-        measuring("a/b/c"),
+    check_create(with_object_metric("networking.k8s.io/v1"), expect![""]);
+    check_create(
+        with_object_metric("a/b/c"),
         expect![[r#"
             spec.metrics[0].object.describedObject.apiVersion: Invalid value: "a/b/c": unexpected GroupVersion string: a/b/c
         "#]],
     );
-    let (good, bad) = (created(measuring("v1")), created(measuring("a/b/c")));
-    assert_eq!(text(&rules(&bad).validate_update(&annotated(&bad), &bad)), "", "what is there may stay");
-    assert_ne!(text(&rules(&bad).validate_update(&bad, &good)), "");
-    let said = status_said(good, json!({}), json!({"currentReplicas": -1, "desiredReplicas": 1}));
-    assert_eq!(said, "status.currentReplicas: Invalid value: -1: must be greater than or equal to 0\n");
+    let (valid, invalid) = (created(with_object_metric("v1")), created(with_object_metric("a/b/c")));
+    assert_eq!(
+        render(&strategy_for(&invalid).validate_update(&annotated(&invalid), &invalid)),
+        "",
+        "existing errors are ignored"
+    );
+    assert_ne!(render(&strategy_for(&invalid).validate_update(&invalid, &valid)), "");
+    let actual = status_errors(valid, json!({}), json!({"currentReplicas": -1, "desiredReplicas": 1}));
+    assert_eq!(actual, "status.currentReplicas: Invalid value: -1: must be greater than or equal to 0\n");
 }
 
 #[test]
-fn selectors_that_are_none_match_nothing() {
+fn rejects_invalid_selectors() {
     let set = |labels: Value| {
         json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "a", "namespace": "b"}, "spec": {
             "selector": {"matchLabels": labels}, "template": {"metadata": {"labels": {"app": "a"}},
                 "spec": {"containers": [{"name": "a", "image": "nginx"}]}}}})
     };
-    said(
+    check_create(
         set(json!({"Bad Key!": "x"})),
         expect![[r#"
             spec.selector.matchLabels: Invalid value: "Bad Key!": name part must consist of alphanumeric characters, '-', '_' or '.', and must start and end with an alphanumeric character (e.g. 'MyName',  or 'my.name',  or '123-abc', regex used for validation is '([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9]')
@@ -99,12 +103,12 @@ fn selectors_that_are_none_match_nothing() {
 }
 
 #[test]
-fn options_of_windows_are_looked_at() {
+fn validates_windows_options() {
     let pod = |security: Value| {
         json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "a", "namespace": "b"}, "spec": {
             "containers": [{"name": "a", "image": "x", "securityContext": {"windowsOptions": security}}]}})
     };
-    said(
+    check_create(
         pod(json!({"gmsaCredentialSpec": "", "runAsUserName": "a\\b\\c", "hostProcess": true})),
         expect![[r#"
             spec.containers[0].securityContext.windowsOptions.gmsaCredentialSpec: Invalid value: "": gmsaCredentialSpec cannot be an empty string
@@ -112,8 +116,8 @@ fn options_of_windows_are_looked_at() {
             spec.hostNetwork: Invalid value: false: hostNetwork must be true if pod contains any hostProcess containers
         "#]],
     );
-    said(pod(json!({"runAsUserName": "example.com\\user"})), expect![[""]]);
-    said(
+    check_create(pod(json!({"runAsUserName": "example.com\\user"})), expect![[""]]);
+    check_create(
         pod(json!({"runAsUserName": ".domain\\user"})),
         expect![[r#"
             spec.containers[0].securityContext.windowsOptions.runAsUserName: Invalid value: ".domain\\user": runAsUserName's Domain doesn't match the NetBios nor the DNS format
@@ -122,10 +126,10 @@ fn options_of_windows_are_looked_at() {
 }
 
 #[test]
-fn fields_without_a_feature_are_dropped() {
+fn drops_fields_of_disabled_features() {
     let node = created(json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "a"},
         "spec": {"podCIDR": "10.1.0.0/24", "podCIDRs": ["10.2.0.0/24"]}, "status": {"config": {"error": "x"}}}));
-    assert_eq!(node["spec"]["podCIDRs"], json!(["10.1.0.0/24"]), "the one stands");
+    assert_eq!(node["spec"]["podCIDRs"], json!(["10.1.0.0/24"]), "podCIDR wins");
     assert_eq!(node["status"].get("config"), None);
     let driver = created(json!({"apiVersion": "storage.k8s.io/v1", "kind": "CSIDriver", "metadata": {"name": "a.b"},
         "spec": {"preventPodSchedulingIfMissing": true}}));
@@ -138,7 +142,7 @@ fn fields_without_a_feature_are_dropped() {
 }
 
 #[test]
-fn volumes_may_follow_labels_that_were_renamed() {
+fn pv_affinity_may_change_from_beta_to_ga_labels() {
     let volume = |key: &str, zone: &str| {
         let terms = json!([{"matchExpressions": [{"key": key, "operator": "In", "values": [zone]}]}]);
         created(json!({"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": "a"}, "spec": {
@@ -146,19 +150,19 @@ fn volumes_may_follow_labels_that_were_renamed() {
             "nodeAffinity": {"required": {"nodeSelectorTerms": terms}}}}))
     };
     let (beta, stable) = ("failure-domain.beta.kubernetes.io/zone", "topology.kubernetes.io/zone");
-    let update = |new: Value, old: Value| rules(&new).validate_update(&new, &old).len();
+    let update = |new: Value, old: Value| strategy_for(&new).validate_update(&new, &old).len();
     assert_eq!(update(volume(stable, "a"), volume(beta, "a")), 0);
     assert_eq!(update(volume(stable, "b"), volume(beta, "a")), 1);
-    assert_eq!(update(volume(beta, "a"), volume(stable, "a")), 1, "not back");
+    assert_eq!(update(volume(beta, "a"), volume(stable, "a")), 1, "GA to beta is rejected");
 }
 
 #[test]
-fn volumes_of_other_systems_are_in_no_namespace() {
+fn validates_pv_sources() {
     let volume = |source: Value, expected: Expect| {
         let mut volume = json!({"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": "a"},
             "spec": {"accessModes": ["ReadWriteOnce"], "capacity": {"storage": "1Gi"}}});
         volume["spec"].as_object_mut().expect("a spec").extend(source.as_object().expect("a source").clone());
-        said(volume, expected);
+        check_create(volume, expected);
     };
     volume(
         json!({"cinder": {"volumeID": "a", "secretRef": {"name": "b"}}}),
@@ -202,14 +206,14 @@ fn volumes_of_other_systems_are_in_no_namespace() {
 }
 
 #[test]
-fn volumes_of_attachments_belong_to_no_claim() {
+fn inline_volumes_reject_binding_fields() {
     let attachment = |volume: Value| {
         json!({"apiVersion": "storage.k8s.io/v1", "kind": "VolumeAttachment", "metadata": {"name": "a"},
             "spec": {"attacher": "d", "nodeName": "n", "source": {"inlineVolumeSpec": volume}}})
     };
     let source = json!({"driver": "d", "volumeHandle": "h"});
-    said(attachment(json!({"accessModes": ["ReadWriteOnce"], "csi": source})), expect![""]);
-    said(
+    check_create(attachment(json!({"accessModes": ["ReadWriteOnce"], "csi": source})), expect![""]);
+    check_create(
         attachment(
             json!({"accessModes": ["ReadWriteOnce"], "hostPath": {"path": "/a"}, "capacity": {"storage": "1Gi"},
             "persistentVolumeReclaimPolicy": "Delete", "storageClassName": "c", "volumeMode": "Block"}),
@@ -225,7 +229,7 @@ fn volumes_of_attachments_belong_to_no_claim() {
 }
 
 #[test]
-fn claims_keep_their_class() {
+fn pvc_class_annotation_is_immutable() {
     let claim = |class: &str| {
         created(json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": "a", "namespace": "b",
             "annotations": {"volume.beta.kubernetes.io/storage-class": class}},
@@ -235,11 +239,11 @@ fn claims_keep_their_class() {
     expect![[r#"
         metadata.annotations.volume.beta.kubernetes.io/storage-class: Invalid value: "fast": field is immutable
     "#]]
-    .assert_eq(&text(&rules(&new).validate_update(&new, &old)));
+    .assert_eq(&render(&strategy_for(&new).validate_update(&new, &old)));
 }
 
 #[test]
-fn claims_grow_in_storage_alone() {
+fn pvc_status_rejects_native_resources_other_than_storage() {
     let mut claim = created(json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim",
         "metadata": {"name": "a", "namespace": "b"},
         "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}}));
@@ -250,15 +254,15 @@ fn claims_grow_in_storage_alone() {
         status.allocatedResources: Unsupported value: "cpu": supported values: "storage"
         status.allocatedResourceStatuses: Unsupported value: "cpu": supported values: "storage"
     "#]]
-    .assert_eq(&text(&rules(&claim).validate_status_update(&claim, &old)));
+    .assert_eq(&render(&strategy_for(&claim).validate_status_update(&claim, &old)));
 }
 
 #[test]
-fn amounts_of_claims_are_rounded_up() {
+fn rounds_up_pvc_quantities() {
     let spec = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1500u"}}});
     let mut claim = json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": "a"}, "spec": spec,
         "status": {"allocatedResources": {"storage": "1500u"}}});
-    rules(&claim).default(&mut claim);
+    strategy_for(&claim).default(&mut claim);
     let volume = json!({"name": "a", "ephemeral": {"volumeClaimTemplate": {"spec": spec}}});
     let pod =
         created(json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "a"}, "spec": {"volumes": [volume]}}));
@@ -273,23 +277,23 @@ fn amounts_of_claims_are_rounded_up() {
 }
 
 #[test]
-fn only_amounts_of_claims_may_be_written_another_way() {
+fn pvc_update_compares_only_resources_as_quantities() {
     let claim = |volume: &str, size: &str| {
         created(
             json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": "a", "namespace": "b"},
             "spec": {"accessModes": ["ReadWriteOnce"], "volumeName": volume, "resources": {"requests": {"storage": size}}}}),
         )
     };
-    let update = |new: Value, old: Value| rules(&new).validate_update(&new, &old).len();
+    let update = |new: Value, old: Value| strategy_for(&new).validate_update(&new, &old).len();
     assert_eq!(update(claim("100", "1Gi"), claim("100", "1073741824")), 0);
     assert_eq!(update(claim("1e2", "1Gi"), claim("100", "1Gi")), 1);
 }
 
 #[test]
-fn claims_of_one_name_are_one_volume() {
+fn allows_duplicate_claim_template_names() {
     let claim = json!({"metadata": {"name": "data"}, "spec": {"accessModes": ["ReadWriteOnce"],
         "resources": {"requests": {"storage": "1Gi"}}}});
-    said(
+    check_create(
         json!({"apiVersion": "apps/v1", "kind": "StatefulSet", "metadata": {"name": "a", "namespace": "b"}, "spec": {
             "selector": {"matchLabels": {"app": "a"}}, "volumeClaimTemplates": [claim, claim],
             "template": {"metadata": {"labels": {"app": "a"}}, "spec": {"containers": [{"name": "a", "image": "nginx"}]}}}}),
@@ -298,9 +302,9 @@ fn claims_of_one_name_are_one_volume() {
 }
 
 #[test]
-fn definitions_are_told_what_is_wrong_once() {
-    said(
-        definition(json!({"name": "v1", "served": true, "storage": true, "selectableFields": [{"jsonPath": "x"}],
+fn reports_an_invalid_selectable_field_once() {
+    check_create(
+        crd(json!({"name": "v1", "served": true, "storage": true, "selectableFields": [{"jsonPath": "x"}],
             "schema": {"openAPIV3Schema": {"type": "object"}}})),
         expect![[r#"
             spec.selectableFields[0].jsonPath: Invalid value: "x": is an invalid path: expected [ or . but got: x
@@ -308,14 +312,14 @@ fn definitions_are_told_what_is_wrong_once() {
     );
 }
 
-fn definition(version: Value) -> Value {
+fn crd(version: Value) -> Value {
     json!({"apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition", "metadata": {"name": "as.b.c"},
         "spec": {"group": "b.c", "scope": "Namespaced", "names": {"plural": "as", "singular": "a", "kind": "A", "listKind": "AList"},
             "versions": [version]}})
 }
 
 #[test]
-fn objects_are_selected_by_fields_that_they_have() {
+fn validates_selectable_fields_against_the_schema() {
     let fields = json!({"color": {"type": "string"}, "size": {"type": "number"},
         "tags": {"type": "object", "additionalProperties": {"type": "string"}}});
     let schema = json!({"type": "object", "properties": {"spec": {"type": "object", "properties": fields},
@@ -323,8 +327,8 @@ fn objects_are_selected_by_fields_that_they_have() {
     let paths =
         [".spec.color", ".spec.tags.a", ".spec.nope", ".spec.size", ".spec['color']", ".metadata.name", ".spec."];
     let selectable: Vec<Value> = paths.iter().map(|path| json!({"jsonPath": path})).collect();
-    said(
-        definition(json!({"name": "v1", "served": true, "storage": true, "selectableFields": selectable,
+    check_create(
+        crd(json!({"name": "v1", "served": true, "storage": true, "selectableFields": selectable,
             "schema": {"openAPIV3Schema": schema}})),
         expect![[r#"
             spec.selectableFields[2].jsonPath: Invalid value: ".spec.nope": is an invalid path: does not refer to a valid field
@@ -337,13 +341,16 @@ fn objects_are_selected_by_fields_that_they_have() {
 }
 
 #[test]
-fn schemas_with_a_status_say_nothing_at_their_root_that_it_would_lose() {
+fn status_subresource_restricts_root_schema_keywords() {
     let version = |schema: Value| {
-        definition(json!({"name": "v1", "served": true, "storage": true, "subresources": {"status": {}},
+        crd(json!({"name": "v1", "served": true, "storage": true, "subresources": {"status": {}},
             "schema": {"openAPIV3Schema": schema}}))
     };
-    said(version(json!({"type": "object", "required": ["spec"], "x-kubernetes-validations": []})), expect![[""]]);
-    said(
+    check_create(
+        version(json!({"type": "object", "required": ["spec"], "x-kubernetes-validations": []})),
+        expect![[""]],
+    );
+    check_create(
         version(json!({"type": "object", "minProperties": 1})),
         expect![[r#"
             spec.validation.openAPIV3Schema: Invalid value: {"type":"object","minProperties":1}: only [Description Type Format Title Maximum ExclusiveMaximum Minimum ExclusiveMinimum MaxLength MinLength Pattern MaxItems MinItems UniqueItems MultipleOf Required Items Properties ExternalDocs Example XPreserveUnknownFields XValidations] fields are allowed at the root of the schema if the status subresource is enabled
@@ -352,8 +359,8 @@ fn schemas_with_a_status_say_nothing_at_their_root_that_it_would_lose() {
 }
 
 #[test]
-fn large_config_maps_have_no_place() {
-    said(
+fn oversized_config_map_error_has_no_field_path() {
+    check_create(
         json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "a", "namespace": "b"},
             "data": {"k": "x".repeat(1 << 21)}}),
         expect![[r#"
@@ -368,66 +375,66 @@ fn service(spec: Value) -> Value {
 }
 
 #[test]
-fn addresses_are_written_so_that_all_read_the_same() {
-    let loose =
+fn rejects_ambiguous_ip_addresses() {
+    let ambiguous =
         service(json!({"clusterIP": "010.96.0.10", "ports": [{"port": 53}], "externalIPs": ["::ffff:1.2.3.4"]}));
-    said(
-        loose.clone(),
+    check_create(
+        ambiguous.clone(),
         expect![[r#"
             spec.clusterIPs[0]: Invalid value: "010.96.0.10": must not have leading 0s
             spec.externalIPs[0]: Invalid value: "::ffff:1.2.3.4": must not be an IPv4-mapped IPv6 address
         "#]],
     );
-    let old = created(loose);
-    assert_eq!(text(&rules(&old).validate_update(&annotated(&old), &old)), "", "what is there may stay");
+    let old = created(ambiguous);
+    assert_eq!(render(&strategy_for(&old).validate_update(&annotated(&old), &old)), "", "existing errors are ignored");
 }
 
 #[test]
-fn load_balancers_give_node_ports_back() {
-    let spec = |fills: bool, node_port: u16| {
-        json!({"type": "LoadBalancer", "allocateLoadBalancerNodePorts": fills,
+fn load_balancer_without_allocation_releases_node_ports() {
+    let spec = |allocates: bool, node_port: u16| {
+        json!({"type": "LoadBalancer", "allocateLoadBalancerNodePorts": allocates,
             "ports": [{"port": 80, "protocol": "TCP", "targetPort": 80, "nodePort": node_port}]})
     };
     let old = created(service(spec(true, 30080)));
-    for (fills, expected) in [(true, 30080), (false, 0)] {
-        let mut new = created(service(spec(fills, 0)));
-        rules(&new).prepare_for_update(&mut new, &old);
-        assert_eq!(new["spec"]["ports"][0]["nodePort"], expected, "allocated by itself: {fills}");
+    for (allocates, expected) in [(true, 30080), (false, 0)] {
+        let mut new = created(service(spec(allocates, 0)));
+        strategy_for(&new).prepare_for_update(&mut new, &old);
+        assert_eq!(new["spec"]["ports"][0]["nodePort"], expected, "allocateLoadBalancerNodePorts: {allocates}");
     }
 }
 
 /// A client that knows only `clusterIP` sends it back with the new type.
 #[test]
-fn services_without_an_address_forget_it() {
+fn change_to_external_name_drops_cluster_ip() {
     let ports = json!([{"port": 80}]);
     let old = created(service(json!({"clusterIP": "10.96.0.7", "ports": ports})));
     let spec = json!({"type": "ExternalName", "externalName": "a.example", "clusterIP": "10.96.0.7", "ports": ports});
     let mut new = service(spec);
-    rules(&new).default(&mut new);
-    rules(&new).prepare_for_update(&mut new, &old);
+    strategy_for(&new).default(&mut new);
+    strategy_for(&new).prepare_for_update(&mut new, &old);
     assert!(new["spec"]["clusterIP"].is_null(), "{new}");
-    assert_eq!(text(&rules(&new).validate_update(&new, &old)), "");
+    assert_eq!(render(&strategy_for(&new).validate_update(&new, &old)), "");
 }
 
 #[test]
-fn daemon_sets_count_on_from_what_they_say() {
+fn daemon_set_continues_from_the_given_template_generation() {
     const GENERATION: &str = "deprecated.daemonset.template.generation";
-    const MOST: &str = "9223372036854775807";
-    for (sent, first, then) in [("7", "7", "8"), ("0", "1", "2"), (MOST, MOST, MOST)] {
+    const MAX: &str = "9223372036854775807";
+    for (sent, first, second) in [("7", "7", "8"), ("0", "1", "2"), (MAX, MAX, MAX)] {
         let set = |image: &str| {
             json!({"apiVersion": "apps/v1", "kind": "DaemonSet",
                 "metadata": {"name": "a", "annotations": {GENERATION: sent}},
                 "spec": {"template": {"spec": {"containers": [{"name": "a", "image": image}]}}}})
         };
         let (old, mut new) = (created(set("x")), set("y"));
-        rules(&new).prepare_for_update(&mut new, &old);
+        strategy_for(&new).prepare_for_update(&mut new, &old);
         let generations = [&old, &new].map(|set| &set["metadata"]["annotations"][GENERATION]);
-        assert_eq!(generations, [first, then], "{sent}");
+        assert_eq!(generations, [first, second], "{sent}");
     }
 }
 
 #[test]
-fn a_job_may_change_under_its_status() {
+fn job_status_validation_tolerates_spec_changes() {
     let job = |spec: Value, status: Value| {
         let mut spec = spec;
         spec["template"] = json!({"spec": {"restartPolicy": "Never", "containers": [{"name": "a", "image": "x"}]}});
@@ -439,7 +446,7 @@ fn a_job_may_change_under_its_status() {
     };
     let change = |spec: Value, old: Value, new: Value| {
         let (old, new) = (job(spec.clone(), old), job(spec, new));
-        text(&rules(&old).validate_status_update(&new, &old))
+        render(&strategy_for(&old).validate_status_update(&new, &old))
     };
     let indexed = json!({"completionMode": "Indexed", "completions": 2, "parallelism": 2});
     let four = json!({"succeeded": 4, "completedIndexes": "0-3"});
@@ -450,29 +457,33 @@ fn a_job_may_change_under_its_status() {
     };
     let met = conditions(&[("SuccessCriteriaMet", "True"), ("Complete", "True")]);
     let ended = json!({"conditions": met, "completionTime": "2026-01-01T00:00:00Z"});
-    assert_eq!(change(json!({"suspend": true, "completions": 0}), json!({}), ended), "", "it never ran");
+    assert_eq!(
+        change(json!({"suspend": true, "completions": 0}), json!({}), ended),
+        "",
+        "a Job that never ran needs no startTime"
+    );
     let paused = json!({"startTime": "2026-01-01T00:00:00Z", "conditions": conditions(&[("Suspended", "True")])});
     let resumed = json!({"startTime": "2026-01-02T00:00:00Z", "conditions": conditions(&[("Suspended", "False")])});
     assert_eq!(change(json!({}), paused, resumed), "");
 }
 
 #[test]
-fn jobs_that_wait_may_ask_for_other_resources() {
+fn suspended_job_may_change_resources() {
     let template = json!({"spec": {"restartPolicy": "Never", "containers": [{"name": "a", "image": "x"}]}});
     let old = created(json!({"apiVersion": "batch/v1", "kind": "Job", "metadata": {"name": "a", "namespace": "b",
         "uid": "u", "resourceVersion": "1"}, "spec": {"suspend": true, "template": template}}));
     let update = |field: &str, value: Value| {
         let mut new = old.clone();
         new["spec"]["template"]["spec"]["containers"][0][field] = value;
-        text(&rules(&old).validate_update(&new, &old))
+        render(&strategy_for(&old).validate_update(&new, &old))
     };
     assert_eq!(update("resources", json!({"limits": {"cpu": "1"}})), "");
-    let said = update("image", "y".into());
-    assert!(said.starts_with("spec.template.spec: Invalid value: "), "{said}");
+    let actual = update("image", "y".into());
+    assert!(actual.starts_with("spec.template.spec: Invalid value: "), "{actual}");
 }
 
 #[test]
-fn claims_forget_devices_that_are_given_back() {
+fn drops_status_of_deallocated_devices() {
     let claim = |status: Value| {
         json!({"apiVersion": "resource.k8s.io/v1", "kind": "ResourceClaim", "metadata": {"name": "a", "namespace": "b"},
             "spec": {"devices": {"requests": [{"name": "r", "exactly": {"deviceClassName": "c", "count": 1}}]}}, "status": status})
@@ -481,13 +492,13 @@ fn claims_forget_devices_that_are_given_back() {
     let result = json!({"request": "r", "driver": "d", "pool": "p", "device": "x"});
     let old = claim(json!({"allocation": {"devices": {"results": [result]}}, "devices": [device]}));
     let mut new = claim(json!({"devices": [device]}));
-    rules(&new).prepare_for_status_update(&mut new, &old);
-    assert_eq!(text(&rules(&new).validate_status_update(&new, &old)), "");
+    strategy_for(&new).prepare_for_status_update(&mut new, &old);
+    assert_eq!(render(&strategy_for(&new).validate_status_update(&new, &old)), "");
     assert_eq!(new["status"], json!({}));
 }
 
 #[test]
-fn accounts_name_their_secrets_and_no_more() {
+fn service_account_secrets_keep_only_names() {
     let account =
         created(json!({"apiVersion": "v1", "kind": "ServiceAccount", "metadata": {"name": "a", "namespace": "b"},
         "secrets": [{"name": "s", "namespace": "other", "kind": "Secret"}]}));
@@ -495,40 +506,40 @@ fn accounts_name_their_secrets_and_no_more() {
 }
 
 #[test]
-fn finalizers_go_whatever_the_rules_have_become() {
+fn finalizers_can_be_removed_from_invalid_objects() {
     let old = json!({"apiVersion": "apps/v1", "kind": "Deployment", "spec": {"replicas": -1},
         "metadata": {"name": "a", "namespace": "b", "resourceVersion": "1", "finalizers": ["foregroundDeletion"]}});
     let mut new = old.clone();
     new["metadata"]["finalizers"] = json!([]);
-    assert_eq!(text(&rules(&old).validate_update(&new, &old)), "");
+    assert_eq!(render(&strategy_for(&old).validate_update(&new, &old)), "");
 }
 
 #[test]
-fn what_is_stored_may_stay() {
+fn updates_ignore_existing_errors() {
     let old = json!({"apiVersion": "apps/v1", "kind": "Deployment", "spec": {"replicas": -1},
         "metadata": {"name": "a", "namespace": "b", "resourceVersion": "1"}});
     let mut new = annotated(&old);
-    assert_eq!(text(&rules(&old).validate_update(&new, &old)), "");
+    assert_eq!(render(&strategy_for(&old).validate_update(&new, &old)), "");
     new["spec"]["replicas"] = (-2).into();
-    let said = "spec.replicas: Invalid value: -2: must be greater than or equal to 0\n";
-    assert_eq!(text(&rules(&old).validate_update(&new, &old)), said);
+    let expected = "spec.replicas: Invalid value: -2: must be greater than or equal to 0\n";
+    assert_eq!(render(&strategy_for(&old).validate_update(&new, &old)), expected);
     let claim = json!({"metadata": {"name": "data"}, "spec": {"accessModes": ["ReadWriteOnce"]}});
     let template =
         json!({"metadata": {"labels": {"app": "a"}}, "spec": {"containers": [{"name": "a", "image": "nginx"}]}});
     let old = created(json!({"apiVersion": "apps/v1", "kind": "StatefulSet",
         "metadata": {"name": "a", "namespace": "b", "resourceVersion": "1"}, "spec": {"serviceName": "a.b",
             "selector": {"matchLabels": {"app": "a"}}, "volumeClaimTemplates": [claim], "template": template}}));
-    assert_ne!(text(&rules(&old).validate_create(&old)), "");
+    assert_ne!(render(&strategy_for(&old).validate_create(&old)), "");
     let mut new = old.clone();
     new["spec"]["replicas"] = 3.into();
-    assert_eq!(text(&rules(&old).validate_update(&new, &old)), "");
+    assert_eq!(render(&strategy_for(&old).validate_update(&new, &old)), "");
     new["spec"]["template"]["spec"]["containers"][0]["image"] = "".into();
-    let said = "spec.template.spec.containers[0].image: Required value\n";
-    assert_eq!(text(&rules(&old).validate_update(&new, &old)), said);
+    let expected = "spec.template.spec.containers[0].image: Required value\n";
+    assert_eq!(render(&strategy_for(&old).validate_update(&new, &old)), expected);
 }
 
 #[test]
-fn schedules_keep_their_zone() {
+fn existing_schedule_may_keep_its_time_zone() {
     let template = json!({"spec": {"restartPolicy": "Never", "containers": [{"name": "a", "image": "x"}]}});
     let job = |schedule: &str, zone: Value| {
         created(json!({"apiVersion": "batch/v1", "kind": "CronJob",
@@ -536,26 +547,26 @@ fn schedules_keep_their_zone() {
             "spec": {"schedule": schedule, "timeZone": zone, "jobTemplate": {"spec": {"template": template}}}}))
     };
     let old = job("TZ=UTC 0 0 * * *", Value::Null);
-    let update = |schedule: &str, zone: Value| text(&rules(&old).validate_update(&job(schedule, zone), &old));
+    let update = |schedule: &str, zone: Value| render(&strategy_for(&old).validate_update(&job(schedule, zone), &old));
     assert_eq!(update("TZ=UTC 1 0 * * *", Value::Null), "");
-    let said = update("TZ=UTC 0 0 * * *", "UTC".into());
-    assert!(said.contains("cannot use both timeZone field and TZ or CRON_TZ in schedule"), "{said}");
+    let actual = update("TZ=UTC 0 0 * * *", "UTC".into());
+    assert!(actual.contains("cannot use both timeZone field and TZ or CRON_TZ in schedule"), "{actual}");
 }
 
 #[test]
-fn services_hear_first_what_may_not_change() {
+fn service_update_reports_immutable_fields_first() {
     let old = created(service(json!({"clusterIP": "10.96.0.7", "ports": [{"port": 53}]})));
     let spec = json!({"clusterIP": "10.96.0.8", "ports": [{"port": 53}], "sessionAffinity": "Odd"});
-    let errors = rules(&old).validate_update(&created(service(spec)), &old);
-    let places: Vec<&str> = errors.iter().map(|error| error.path.as_str()).collect();
-    assert_eq!(places, ["spec.clusterIPs[0]", "spec.sessionAffinity"]);
+    let errors = strategy_for(&old).validate_update(&created(service(spec)), &old);
+    let paths: Vec<&str> = errors.iter().map(|error| error.path.as_str()).collect();
+    assert_eq!(paths, ["spec.clusterIPs[0]", "spec.sessionAffinity"]);
 }
 
 #[test]
-fn hints_are_read_until_there_are_too_many() {
+fn too_many_hints_stop_hint_validation() {
     let zones: Vec<Value> = (0..9).map(|index| json!({"name": format!("z{index}")})).collect();
     let hints = json!({"forZones": zones, "forNodes": [{"name": "B_"}]});
-    said(
+    check_create(
         json!({"apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice", "metadata": {"name": "a", "namespace": "b"},
             "addressType": "IPv4", "endpoints": [{"addresses": ["10.0.0.1"], "hints": hints}]}),
         expect![[r#"
@@ -565,31 +576,34 @@ fn hints_are_read_until_there_are_too_many() {
 }
 
 #[test]
-fn shares_of_devices_have_a_uuid() {
+fn share_id_must_be_a_uuid() {
     let claim = json!({"apiVersion": "resource.k8s.io/v1", "kind": "ResourceClaim", "metadata": {"name": "a", "namespace": "b"},
         "spec": {"devices": {"requests": [{"name": "r", "exactly": {"deviceClassName": "c"}}]}}});
-    let said = |share: &str| {
+    let errors_for = |share: &str| {
         let result = json!({"request": "r", "driver": "d", "pool": "p", "device": "x", "shareID": share});
-        status_said(claim.clone(), json!({}), json!({"allocation": {"devices": {"results": [result]}}}))
+        status_errors(claim.clone(), json!({}), json!({"allocation": {"devices": {"results": [result]}}}))
     };
-    assert_eq!(said("0a000000-0000-0000-0000-000000000000"), "");
-    let place = "status.allocation.devices.results[0].shareID";
-    let wrong = format!("{place}: Invalid value: \"a\": error validating uid: invalid UUID length: 1\n");
-    assert_eq!(said("a"), wrong);
-    let large = said("0A000000-0000-0000-0000-000000000000");
-    assert!(large.contains("uid must be in RFC 4122 normalized form"), "{large}");
+    assert_eq!(errors_for("0a000000-0000-0000-0000-000000000000"), "");
+    let path = "status.allocation.devices.results[0].shareID";
+    let expected = format!("{path}: Invalid value: \"a\": error validating uid: invalid UUID length: 1\n");
+    assert_eq!(errors_for("a"), expected);
+    let uppercase = errors_for("0A000000-0000-0000-0000-000000000000");
+    assert!(uppercase.contains("uid must be in RFC 4122 normalized form"), "{uppercase}");
 }
 
 #[test]
-fn names_of_configurations_from_files_are_warned_of() {
+fn warns_about_reserved_static_names() {
     let hooks = json!({"apiVersion": "admissionregistration.k8s.io/v1", "kind": "ValidatingWebhookConfiguration",
         "metadata": {"name": "a.static.k8s.io"}});
-    let warned = rules(&hooks).warnings_on_create(&hooks);
-    assert!(warned[0].starts_with(r#"metadata.name: names ending with ".static.k8s.io" are reserved"#), "{warned:?}");
+    let warnings = strategy_for(&hooks).warnings_on_create(&hooks);
+    assert!(
+        warnings[0].starts_with(r#"metadata.name: names ending with ".static.k8s.io" are reserved"#),
+        "{warnings:?}"
+    );
 }
 
 #[test]
-fn what_is_immutable_gets_no_empty_keys_either() {
+fn immutable_config_map_rejects_new_empty_keys() {
     let map = |data: Value| {
         created(
             json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "a", "namespace": "b", "resourceVersion": "1"},
@@ -597,63 +611,63 @@ fn what_is_immutable_gets_no_empty_keys_either() {
         )
     };
     let (old, new) = (map(json!({"a": "b"})), map(json!({"a": "b", "c": ""})));
-    assert_eq!(text(&rules(&old).validate_update(&annotated(&old), &old)), "");
-    let said = "data: Forbidden: field is immutable when `immutable` is set\n";
-    assert_eq!(text(&rules(&old).validate_update(&new, &old)), said);
+    assert_eq!(render(&strategy_for(&old).validate_update(&annotated(&old), &old)), "");
+    let expected = "data: Forbidden: field is immutable when `immutable` is set\n";
+    assert_eq!(render(&strategy_for(&old).validate_update(&new, &old)), expected);
 }
 
 /// Returns the errors for an update of only the status.
-fn status_said(mut object: Value, old: Value, new: Value) -> String {
+fn status_errors(mut object: Value, old: Value, new: Value) -> String {
     object["metadata"]["resourceVersion"] = "1".into();
     let [old, new] = [old, new].map(|status| {
         let mut object = created(object.clone());
         object["status"] = status;
         object
     });
-    text(&rules(&old).validate_status_update(&new, &old))
+    render(&strategy_for(&old).validate_status_update(&new, &old))
 }
 
 #[test]
-fn indexes_fail_or_complete() {
+fn validates_indexed_job_status() {
     let template = json!({"spec": {"restartPolicy": "Never", "containers": [{"name": "a", "image": "x"}]}});
     let job = json!({"apiVersion": "batch/v1", "kind": "Job", "metadata": {"name": "a", "namespace": "b", "uid": "u"},
         "spec": {"completionMode": "Indexed", "completions": 9, "parallelism": 1, "backoffLimitPerIndex": 1,
             "successPolicy": {"rules": [{"succeededCount": 1}]}, "template": template}});
-    let said = |status: Value| status_said(job.clone(), json!({}), status);
-    assert_eq!(said(json!({"completedIndexes": "0,2-4,8", "failedIndexes": "1,5-7"})), "");
+    let errors_for = |status: Value| status_errors(job.clone(), json!({}), status);
+    assert_eq!(errors_for(json!({"completedIndexes": "0,2-4,8", "failedIndexes": "1,5-7"})), "");
     assert_eq!(
-        said(json!({"completedIndexes": "0,2-4", "failedIndexes": "1,4-7"})),
+        errors_for(json!({"completedIndexes": "0,2-4", "failedIndexes": "1,4-7"})),
         "status.failedIndexes: Invalid value: \"1,4-7\": failedIndexes and completedIndexes overlap at index: 4\n"
     );
     let complete = json!({"conditions": [{"type": "Complete", "status": "True"}]});
     let unmet = "status.conditions: Invalid value: cannot set Complete=True for Job with SuccessPolicy unless SuccessCriteriaMet=True\n";
-    assert_eq!(status_said(job.clone(), complete.clone(), complete), unmet);
+    assert_eq!(status_errors(job.clone(), complete.clone(), complete), unmet);
 }
 
 #[test]
-fn statuses_have_limits() {
+fn validates_attachment_and_csr_status() {
     let attachment = json!({"apiVersion": "storage.k8s.io/v1", "kind": "VolumeAttachment", "metadata": {"name": "a"},
         "spec": {"attacher": "d", "nodeName": "n", "source": {"persistentVolumeName": "v"}}});
     let long = json!({"attached": false, "attachError": {"message": "x".repeat(1025)}});
-    let said = status_said(attachment, json!({"attached": false}), long);
-    assert!(said.starts_with("status.attachError.message: Too long"), "{said}");
+    let actual = status_errors(attachment, json!({"attached": false}), long);
+    assert!(actual.starts_with("status.attachError.message: Too long"), "{actual}");
     let request = json!({"apiVersion": "certificates.k8s.io/v1", "kind": "CertificateSigningRequest", "metadata": {"name": "a"},
         "spec": {"signerName": "example.com/a", "usages": ["client auth"],
             "request": "LS0tLS1CRUdJTiBDRVJUSUZJQ0FURSBSRVFVRVNULS0tLS0K"}});
-    let said = |certificate: &str| status_said(request.clone(), json!({}), json!({"certificate": certificate}));
+    let errors_for = |certificate: &str| status_errors(request.clone(), json!({}), json!({"certificate": certificate}));
     assert_eq!(
-        said("eA=="),
+        errors_for("eA=="),
         "status.certificate: Invalid value: \"<certificate data>\": must contain at least one CERTIFICATE PEM block\n"
     );
     let pem = "LS0tLS1CRUdJTiBDRVJUSUZJQ0FURS0tLS0tCk1BQT0KLS0tLS1FTkQgQ0VSVElGSUNBVEUtLS0tLQo=";
-    assert_eq!(said(pem), "");
+    assert_eq!(errors_for(pem), "");
 }
 
 #[test]
-fn nodes_declare_features_in_order() {
+fn validates_node_features_swap_and_annotations() {
     let node = |annotations: Value, status: Value| json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "n", "annotations": annotations}, "status": status});
-    said(node(json!({}), json!({"declaredFeatures": ["GuaranteedQoS", "Resize/inPlace"]})), expect![""]);
-    said(
+    check_create(node(json!({}), json!({"declaredFeatures": ["GuaranteedQoS", "Resize/inPlace"]})), expect![""]);
+    check_create(
         node(
             json!({"scheduler.alpha.kubernetes.io/preferAvoidPods": "{\"preferAvoidPods\": [{\"podSignature\": {}}]}"}),
             json!({"declaredFeatures": ["B", "A", "A"], "nodeInfo": {"swap": {"capacity": 0}}}),
@@ -668,50 +682,50 @@ fn nodes_declare_features_in_order() {
 }
 
 #[test]
-fn quotas_and_addresses_are_warned_of() {
+fn warns_about_quotas_and_ip_addresses() {
     let quota = json!({"apiVersion": "v1", "kind": "ResourceQuota", "metadata": {"name": "a", "namespace": "b"},
         "spec": {"hard": {"cpu": "3", "limits.cpu": "2", "requests.memory": "1Gi", "limits.memory": "1Gi"}}});
-    let warned = ["ResourceQuota cpu (3) should be less than limits.cpu (2)"];
-    assert_eq!(rules(&quota).warnings_on_create(&quota), warned);
-    let odd = json!([{"ip": "010.0.0.1"}]);
-    let endpoints = json!({"apiVersion": "v1", "kind": "Endpoints", "subsets": [{"notReadyAddresses": odd}]});
-    let warned = rules(&endpoints).warnings_on_create(&endpoints);
-    assert!(warned[0].starts_with("subsets[0].notReadyAddresses[0].ip: non-standard IP address"), "{warned:?}");
-    let service = json!({"apiVersion": "v1", "kind": "Service", "status": {"loadBalancer": {"ingress": odd}}});
-    let warned = rules(&service).warnings_on_status_update(&service);
-    assert!(warned[0].starts_with("status.loadBalancer.ingress[0]: non-standard IP address"), "{warned:?}");
+    let warnings = ["ResourceQuota cpu (3) should be less than limits.cpu (2)"];
+    assert_eq!(strategy_for(&quota).warnings_on_create(&quota), warnings);
+    let unusual = json!([{"ip": "010.0.0.1"}]);
+    let endpoints = json!({"apiVersion": "v1", "kind": "Endpoints", "subsets": [{"notReadyAddresses": unusual}]});
+    let warnings = strategy_for(&endpoints).warnings_on_create(&endpoints);
+    assert!(warnings[0].starts_with("subsets[0].notReadyAddresses[0].ip: non-standard IP address"), "{warnings:?}");
+    let service = json!({"apiVersion": "v1", "kind": "Service", "status": {"loadBalancer": {"ingress": unusual}}});
+    let warnings = strategy_for(&service).warnings_on_status_update(&service);
+    assert!(warnings[0].starts_with("status.loadBalancer.ingress[0]: non-standard IP address"), "{warnings:?}");
 }
 
 #[test]
-fn capacities_name_labels_that_nodes_have() {
+fn warns_about_deprecated_labels_in_storage_capacity() {
     let topology = json!({"matchLabels": {"beta.kubernetes.io/os": "linux", "zone": "a"},
         "matchExpressions": [{"key": "beta.kubernetes.io/arch", "operator": "Exists"}]});
     let capacity = json!({"apiVersion": "storage.k8s.io/v1", "kind": "CSIStorageCapacity", "nodeTopology": topology});
-    let warned = [
+    let warnings = [
         r#"nodeTopology.matchExpressions[0].key: beta.kubernetes.io/arch is deprecated since v1.14; use "kubernetes.io/arch" instead"#,
         r#"nodeTopology.matchLabels.beta.kubernetes.io/os: deprecated since v1.14; use "kubernetes.io/os" instead"#,
     ];
-    assert_eq!(rules(&capacity).warnings_on_create(&capacity), warned);
-    assert_eq!(rules(&capacity).warnings_on_update(&capacity, &capacity), warned);
+    assert_eq!(strategy_for(&capacity).warnings_on_create(&capacity), warnings);
+    assert_eq!(strategy_for(&capacity).warnings_on_update(&capacity, &capacity), warnings);
 }
 
 #[test]
-fn storage_and_quotas_as_upstream() {
+fn storage_and_quota_edge_cases_match_upstream() {
     let node = |id: &str| {
         json!({"apiVersion": "storage.k8s.io/v1", "kind": "CSINode", "metadata": {"name": "n"},
             "spec": {"drivers": [{"name": "d", "nodeID": id}]}})
     };
-    said(node(&"x".repeat(256)), expect![""]);
+    check_create(node(&"x".repeat(256)), expect![""]);
     let topology = json!({"matchLabelExpressions": [{"key": "zone", "values": ["a", "b"]}]});
     let class = json!({"apiVersion": "storage.k8s.io/v1", "kind": "StorageClass", "metadata": {"name": "c"},
         "provisioner": "d", "allowedTopologies": [topology, topology]});
-    said(
+    check_create(
         class,
         expect![[r#"
             allowedTopologies[1].matchLabelExpressions: Duplicate value: ""
         "#]],
     );
-    said(
+    check_create(
         json!({"apiVersion": "node.k8s.io/v1", "kind": "RuntimeClass", "metadata": {"name": "r"}, "handler": "h",
             "overhead": {"podFixed": {"hugepages-2Mi": "2Mi"}}}),
         expect![[r#"
@@ -720,7 +734,7 @@ fn storage_and_quotas_as_upstream() {
     );
     let quota = json!({"apiVersion": "v1", "kind": "ResourceQuota", "metadata": {"name": "q", "namespace": "b"},
         "spec": {"hard": {"requests.hugepages-2Mi": "1"}, "scopes": ["NotTerminating"]}});
-    said(
+    check_create(
         quota,
         expect![[r#"
             spec.scopes: Invalid value: ["NotTerminating"]: unsupported scope applied to resource
@@ -728,20 +742,23 @@ fn storage_and_quotas_as_upstream() {
     );
     let schema = json!({"apiVersion": "flowcontrol.apiserver.k8s.io/v1", "kind": "FlowSchema", "metadata": {"name": "f"},
         "spec": {"priorityLevelConfiguration": {"name": "p"}}});
-    let said = status_said(schema, json!({}), json!({"conditions": [{"type": "", "status": "True"}]}));
-    assert_eq!(said, "status.conditions[0].type: Required value\n");
+    let actual = status_errors(schema, json!({}), json!({"conditions": [{"type": "", "status": "True"}]}));
+    assert_eq!(actual, "status.conditions[0].type: Required value\n");
 }
 
 #[test]
-fn capacities_are_shared_by_rules() {
+fn validates_capacity_request_policies() {
     let slice = |policy: Value| {
         let capacity = json!({"memory": {"value": "8Gi", "requestPolicy": policy}});
         json!({"apiVersion": "resource.k8s.io/v1", "kind": "ResourceSlice", "metadata": {"name": "s"},
             "spec": {"driver": "d", "nodeName": "n", "pool": {"name": "p", "resourceSliceCount": 1},
                 "devices": [{"name": "x", "allowMultipleAllocations": true, "capacity": capacity}]}})
     };
-    said(slice(json!({"default": "1Gi", "validRange": {"min": "1Gi", "max": "4Gi", "step": "1Gi"}})), expect![""]);
-    said(
+    check_create(
+        slice(json!({"default": "1Gi", "validRange": {"min": "1Gi", "max": "4Gi", "step": "1Gi"}})),
+        expect![""],
+    );
+    check_create(
         slice(json!({"default": "3Gi", "validValues": ["2Gi", "1Gi", "9Gi"]})),
         expect![[r#"
             spec.devices[0].capacity[memory].requestPolicy.validValues[1]: Invalid value: "1Gi": values must be sorted in ascending order
@@ -752,7 +769,7 @@ fn capacities_are_shared_by_rules() {
 }
 
 #[test]
-fn writes_of_status_leave_the_metadata() {
+fn status_updates_preserve_metadata() {
     let kinds = [
         ("flowcontrol.apiserver.k8s.io", "FlowSchema"),
         ("flowcontrol.apiserver.k8s.io", "PriorityLevelConfiguration"),
@@ -762,7 +779,7 @@ fn writes_of_status_leave_the_metadata() {
         let object = |metadata: Value| json!({"apiVersion": format!("{group}/v1"), "kind": kind, "metadata": metadata});
         let old = object(json!({"name": "a", "labels": {"a": "b"}}));
         let mut new = object(json!({"name": "a", "labels": {"a": "c"}, "finalizers": ["a.example/b"]}));
-        rules(&new).prepare_for_status_update(&mut new, &old);
+        strategy_for(&new).prepare_for_status_update(&mut new, &old);
         assert_eq!(new, old, "{kind}");
     }
 }
