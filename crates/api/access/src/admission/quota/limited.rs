@@ -9,7 +9,7 @@ use super::{Selector, selector, selectors};
 
 /// One entry of `limitedResources`.
 #[derive(Debug, Clone, Default, PartialEq)]
-// RENAME: LimitedResource
+// RENAME: LimitedResourceRule
 pub struct Limited {
     pub group: String,
     pub resource: String,

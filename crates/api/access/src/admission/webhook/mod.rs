@@ -21,7 +21,7 @@ const TIMEOUT_SECONDS_MAX: u64 = 30;
 
 /// One webhook of a configuration.
 #[derive(Debug, Clone, Copy)]
-// RENAME: Webhook
+// RENAME: AdmissionWebhook
 pub struct Hook<'a>(&'a Value);
 
 /// Returns the webhooks of a configuration, in order.
