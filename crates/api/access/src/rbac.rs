@@ -1,4 +1,4 @@
-//! RBAC: which rules a user has through bindings. Source: `plugin/pkg/auth/authorizer/rbac`.
+//! The RBAC authorizer. Source: `plugin/pkg/auth/authorizer/rbac`.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -11,7 +11,8 @@ use crate::{Attributes, PolicyRule, rules_of};
 /// The rules of one role.
 pub type Rules = Arc<Vec<PolicyRule>>;
 
-/// Where the roles and bindings of namespaces are found.
+/// Lookup of Roles and RoleBindings by namespace.
+// RENAME: NamespacedRbac
 pub trait Namespaces {
     fn role(&self, namespace: &str, name: &str) -> Option<Rules>;
     fn bindings(&self, namespace: &str) -> Vec<Arc<Binding>>;
@@ -23,22 +24,23 @@ enum Subject {
     Group(String),
 }
 
-/// Who is bound to which role, ready to be asked.
+/// A parsed RoleBinding or ClusterRoleBinding.
 #[derive(Debug)]
 pub struct Binding {
-    /// With the words for each.
+    /// Each subject with its description.
     subjects: HashMap<Subject, String>,
-    /// Empty for the whole cluster.
+    /// Empty for a ClusterRoleBinding.
     namespace: String,
     role_kind: String,
     role: String,
-    /// `RoleBinding "x/n" of Role "y"`, for audit and reviews.
+    /// A description such as `RoleBinding "x/n" of Role "y"`, for audit events and access reviews.
     origin: String,
 }
 
 impl Binding {
-    /// Of a `RoleBinding` or `ClusterRoleBinding`.
+    /// Parses a `RoleBinding` or `ClusterRoleBinding`.
     #[must_use]
+    // RENAME: from_value
     pub fn read(binding: &Value) -> Self {
         let (role_kind, role) = (binding.str_at(&["roleRef", "kind"]), binding.str_at(&["roleRef", "name"]));
         let namespace = binding.namespace();
@@ -56,8 +58,8 @@ impl Binding {
         }
     }
 
-    /// The rules that were found for it, otherwise the words for the role that does not exist.
-    fn granted(&self, rules: Option<Rules>) -> Result<Rules, String> {
+    /// Returns the rules of the bound role, or a not-found message if it does not exist.
+    fn resolve(&self, rules: Option<Rules>) -> Result<Rules, String> {
         let kind = self.role_kind.to_ascii_lowercase();
         rules.ok_or_else(|| format!("{kind}.rbac.authorization.k8s.io {:?} not found", self.role))
     }
@@ -65,12 +67,12 @@ impl Binding {
 
 #[derive(Debug)]
 struct Grant {
-    /// `ClusterRoleBinding "x" of ClusterRole "y" to User "z"`.
+    /// A description such as `ClusterRoleBinding "x" of ClusterRole "y" to User "z"`.
     origin: String,
     rules: Result<Rules, String>,
 }
 
-/// Roles and bindings of the whole cluster, indexed by subject.
+/// ClusterRoles and ClusterRoleBindings, indexed by subject.
 #[derive(Debug, Default)]
 pub struct ClusterRbac {
     grants: HashMap<Subject, Vec<Grant>>,
@@ -84,9 +86,9 @@ impl ClusterRbac {
         let mut rbac = Self { roles, grants: HashMap::new() };
         for binding in bindings.iter().map(Binding::read) {
             let found = if binding.role_kind == "ClusterRole" { rbac.roles.get(&binding.role).cloned() } else { None };
-            let rules = binding.granted(found);
-            for (subject, words) in binding.subjects {
-                let grant = Grant { origin: format!("{} to {words}", binding.origin), rules: rules.clone() };
+            let rules = binding.resolve(found);
+            for (subject, description) in binding.subjects {
+                let grant = Grant { origin: format!("{} to {description}", binding.origin), rules: rules.clone() };
                 rbac.grants.entry(subject).or_default().push(grant);
             }
         }
@@ -94,7 +96,7 @@ impl ClusterRbac {
     }
 }
 
-/// All roles and bindings. Those of a namespace are looked up for each request: whoever writes them costs others nothing.
+/// All roles and bindings. Namespaced ones are looked up per request, so that changing them rebuilds no shared index.
 #[derive(Debug)]
 pub struct Rbac<N> {
     cluster: Arc<ClusterRbac>,
@@ -107,7 +109,7 @@ impl<N: Namespaces> Rbac<N> {
         Self { cluster, namespaces }
     }
 
-    /// The rules of a role by reference; `None` when there is no such role.
+    /// Returns the rules of a referenced role, or `None` if it does not exist.
     #[must_use]
     pub fn role_rules(&self, kind: &str, namespace: &str, name: &str) -> Option<Rules> {
         match kind {
@@ -117,17 +119,17 @@ impl<N: Namespaces> Rbac<N> {
         }
     }
 
-    /// Shows what a user has by each binding, and the words for it, until `seen` says that it is enough.
+    /// Calls `visitor` with the rules and description of each binding that applies to the user, until it returns true.
     fn visit(
         &self,
         user: &UserInfo,
         namespace: &str,
-        mut seen: impl FnMut(&Result<Rules, String>, &dyn Fn() -> String) -> bool,
+        mut visitor: impl FnMut(&Result<Rules, String>, &dyn Fn() -> String) -> bool,
     ) {
         let mut subjects = vec![Subject::User(user.username.clone())];
         subjects.extend(user.groups.iter().cloned().map(Subject::Group));
         for grant in subjects.iter().filter_map(|subject| self.cluster.grants.get(subject)).flatten() {
-            if seen(&grant.rules, &|| grant.origin.clone()) {
+            if visitor(&grant.rules, &|| grant.origin.clone()) {
                 return;
             }
         }
@@ -135,22 +137,23 @@ impl<N: Namespaces> Rbac<N> {
             return;
         }
         for binding in self.namespaces.bindings(namespace) {
-            let words = subjects.iter().find_map(|subject| binding.subjects.get(subject));
-            let Some(words) = words else { continue };
-            let rules = binding.granted(self.role_rules(&binding.role_kind, &binding.namespace, &binding.role));
-            if seen(&rules, &|| format!("{} to {words}", binding.origin)) {
+            let description = subjects.iter().find_map(|subject| binding.subjects.get(subject));
+            let Some(description) = description else { continue };
+            let rules = binding.resolve(self.role_rules(&binding.role_kind, &binding.namespace, &binding.role));
+            if visitor(&rules, &|| format!("{} to {description}", binding.origin)) {
                 return;
             }
         }
     }
 
-    /// Why the request is allowed, or `None`.
+    /// Returns the reason why the request is allowed, or `None` if it is not.
     #[must_use]
     pub fn allows(&self, attributes: &Attributes<'_>) -> Option<String> {
         self.decide(attributes).ok()
     }
 
-    /// Why the request is allowed; otherwise what else is to be said, such as that a bound role does not exist.
+    /// Authorizes a request. `Ok` has the reason why it is allowed; `Err` lists bound roles that do not exist, if any.
+    // RENAME: authorize
     pub fn decide(&self, attributes: &Attributes<'_>) -> Result<String, String> {
         let (mut allowed, mut missing) = (None, Vec::<String>::new());
         self.visit(attributes.user, attributes.namespace, |rules, origin| {
@@ -159,19 +162,19 @@ impl<N: Namespaces> Rbac<N> {
                     allowed = Some(format!("RBAC: allowed by {}", origin()));
                 }
                 Ok(_) => {}
-                Err(why) if missing.contains(why) => {}
-                Err(why) => missing.push(why.clone()),
+                Err(reason) if missing.contains(reason) => {}
+                Err(reason) => missing.push(reason.clone()),
             }
             allowed.is_some()
         });
         allowed.ok_or_else(|| match missing.as_slice() {
             [] => String::new(),
-            [one] => format!("RBAC: {one}"),
+            [single] => format!("RBAC: {single}"),
             all => format!("RBAC: [{}]", all.join(", ")),
         })
     }
 
-    /// All rules a user has in a namespace (empty: cluster scope).
+    /// Returns all rules that a user has in a namespace, or at cluster scope if it is empty.
     #[must_use]
     pub fn rules_for(&self, user: &UserInfo, namespace: &str) -> Vec<PolicyRule> {
         let mut all = Vec::new();
@@ -182,8 +185,9 @@ impl<N: Namespaces> Rbac<N> {
         all
     }
 
-    /// Bound roles of a user that do not exist, in words.
+    /// Returns a message for each role that is bound to the user but does not exist.
     #[must_use]
+    // RENAME: missing_roles_for
     pub fn missing_for(&self, user: &UserInfo, namespace: &str) -> Vec<String> {
         let mut missing = Vec::new();
         self.visit(user, namespace, |rules, _| {
@@ -194,7 +198,7 @@ impl<N: Namespaces> Rbac<N> {
     }
 }
 
-/// The subjects of a binding, with the words for each.
+/// Returns the subjects of a binding, each with its description.
 fn subjects(binding: &Value, default_namespace: &str) -> HashMap<Subject, String> {
     let list = binding.get("subjects").and_then(Value::as_array);
     let read = |subject: &Value| {
@@ -203,10 +207,10 @@ fn subjects(binding: &Value, default_namespace: &str) -> HashMap<Subject, String
             "User" => Some((Subject::User(name.clone()), format!("User {name:?}"))),
             "Group" => Some((Subject::Group(name.clone()), format!("Group {name:?}"))),
             "ServiceAccount" => {
-                let own = subject.str_at(&["namespace"]);
-                let namespace = if own.is_empty() { default_namespace } else { own };
-                let words = format!("ServiceAccount {:?}", format!("{name}/{namespace}"));
-                Some((Subject::User(format!("system:serviceaccount:{namespace}:{name}")), words))
+                let specified = subject.str_at(&["namespace"]);
+                let namespace = if specified.is_empty() { default_namespace } else { specified };
+                let description = format!("ServiceAccount {:?}", format!("{name}/{namespace}"));
+                Some((Subject::User(format!("system:serviceaccount:{namespace}:{name}")), description))
             }
             _ => None,
         }
@@ -220,10 +224,10 @@ mod tests {
     use crate::covers;
     use coracle_json::json;
 
-    /// One binding in the namespace `n`.
-    struct One;
+    /// Has one RoleBinding, in the namespace `n`.
+    struct OneBinding;
 
-    impl Namespaces for One {
+    impl Namespaces for OneBinding {
         fn role(&self, _: &str, _: &str) -> Option<Rules> {
             None
         }
@@ -235,7 +239,7 @@ mod tests {
         }
     }
 
-    fn rbac() -> Rbac<One> {
+    fn rbac() -> Rbac<OneBinding> {
         let roles = [json!({"metadata": {"name": "view"}, "rules": [
                 {"verbs": ["get", "list"], "apiGroups": [""], "resources": ["pods", "pods/log"]},
                 {"verbs": ["get"], "nonResourceURLs": ["/healthz", "/api/*"]},
@@ -246,43 +250,48 @@ mod tests {
             json!({"metadata": {"name": "b"},
                 "subjects": [{"kind": "Group", "name": "viewers"}], "roleRef": {"kind": "ClusterRole", "name": "view"}}),
         ];
-        Rbac::new(Arc::new(ClusterRbac::new(&roles, &bindings)), One)
+        Rbac::new(Arc::new(ClusterRbac::new(&roles, &bindings)), OneBinding)
     }
 
     #[test]
-    fn bindings_grant() {
+    fn bindings_grant_their_roles() {
         let rbac = rbac();
         let viewer = UserInfo::authenticated("v", &["viewers"]);
         let account = UserInfo::service_account("n", "sa", "");
-        let ask = |user: &UserInfo, verb: &str, resource: &str, subresource: &str, namespace: &str, name: &str| {
+        let allowed = |user: &UserInfo, verb: &str, resource: &str, subresource: &str, namespace: &str, name: &str| {
             let attributes =
                 Attributes { subresource, namespace, name, ..Attributes::resource(user, verb, "", resource) };
             rbac.allows(&attributes).is_some()
         };
-        assert!(ask(&viewer, "get", "pods", "", "x", "p") && ask(&viewer, "list", "pods", "log", "", ""));
-        assert!(ask(&account, "get", "pods", "", "n", "p") && !ask(&account, "get", "pods", "", "x", "p"));
-        assert!(!ask(&viewer, "get", "pods", "exec", "x", "p") && !ask(&viewer, "delete", "pods", "", "x", "p"));
+        assert!(allowed(&viewer, "get", "pods", "", "x", "p") && allowed(&viewer, "list", "pods", "log", "", ""));
+        assert!(allowed(&account, "get", "pods", "", "n", "p") && !allowed(&account, "get", "pods", "", "x", "p"));
         assert!(
-            ask(&viewer, "update", "things", "scale", "", "a") && !ask(&viewer, "update", "things", "scale", "", "b")
+            !allowed(&viewer, "get", "pods", "exec", "x", "p") && !allowed(&viewer, "delete", "pods", "", "x", "p")
+        );
+        assert!(
+            allowed(&viewer, "update", "things", "scale", "", "a")
+                && !allowed(&viewer, "update", "things", "scale", "", "b")
         );
         let path = |path| Attributes { path: Some(path), ..Attributes::resource(&viewer, "get", "", "") };
         assert!(rbac.allows(&path("/api/v1")).is_some() && rbac.allows(&path("/metrics")).is_none());
-        let late = UserInfo::authenticated("late", &[]);
-        let asked = Attributes::resource(&late, "get", "", "pods");
+        let dangling = UserInfo::authenticated("late", &[]);
+        let attributes = Attributes::resource(&dangling, "get", "", "pods");
         assert_eq!(
-            rbac.decide(&asked),
+            rbac.decide(&attributes),
             Err(r#"RBAC: clusterrole.rbac.authorization.k8s.io "gone" not found"#.to_owned())
         );
     }
 
     #[test]
-    fn escalation_is_seen() {
+    fn detects_escalation() {
         let viewer = UserInfo::authenticated("v", &["viewers"]);
         let owned = rbac().rules_for(&viewer, "");
-        let asked = |value: Value| [PolicyRule::from_value(&value)];
-        let good = asked(json!({"verbs": ["get"], "apiGroups": [""], "resources": ["pods"], "resourceNames": ["x"]}));
-        assert!(covers(&owned, &good).is_empty());
-        let bad = asked(json!({"verbs": ["get", "delete"], "apiGroups": ["", "apps"], "resources": ["pods"]}));
-        assert_eq!(covers(&owned, &bad).len(), 3);
+        let requested = |value: Value| [PolicyRule::from_value(&value)];
+        let covered =
+            requested(json!({"verbs": ["get"], "apiGroups": [""], "resources": ["pods"], "resourceNames": ["x"]}));
+        assert!(covers(&owned, &covered).is_empty());
+        let escalating =
+            requested(json!({"verbs": ["get", "delete"], "apiGroups": ["", "apps"], "resources": ["pods"]}));
+        assert_eq!(covers(&owned, &escalating).len(), 3);
     }
 }

@@ -1,4 +1,4 @@
-//! NodeDeclaredFeatureValidator: pods are resized only in ways that their node says it can follow.
+//! NodeDeclaredFeatureValidator: rejects pod resizes that need a feature which the node does not declare.
 //! Source: `plugin/pkg/admission/nodedeclaredfeatures`, `k8s.io/component-helpers/nodedeclaredfeatures`.
 
 use coracle_api_meta::object::ObjectExt;
@@ -10,18 +10,20 @@ const POD_LEVEL: &str = "InPlacePodLevelResourcesVerticalScaling";
 const INIT_CONTAINERS: &str = "InPlacePodVerticalScalingInitContainers";
 
 pub(super) fn validate(request: &Request<'_>, pod: &Value, lookup: &dyn Lookup) -> Result<(), Status> {
-    // By no other update do resources change.
+    // Only a resize can change resources.
     let resizes =
         request.operation == Operation::Update && request.is_any("", "pods") && request.subresource == "resize";
     let node_name = pod.str_at(&["spec", "nodeName"]);
     let Some(old) = request.old.filter(|_| resizes && !node_name.is_empty()) else { return Ok(()) };
-    let mut needed = needs(old, pod);
+    let mut needed = required_features(old, pod);
     if needed.is_empty() {
         return Ok(());
     }
     let node = lookup.find("", "nodes", "", node_name);
     let node = node.ok_or_else(|| request.forbidden(&format!("node {node_name:?} not found")))?;
-    needed.retain(|feature| !list(&node, &["status", "declaredFeatures"]).any(|own| own.as_str() == Some(*feature)));
+    needed.retain(|feature| {
+        !list(&node, &["status", "declaredFeatures"]).any(|declared| declared.as_str() == Some(*feature))
+    });
     if needed.is_empty() {
         return Ok(());
     }
@@ -30,8 +32,8 @@ pub(super) fn validate(request: &Request<'_>, pod: &Value, lookup: &dyn Lookup) 
         .forbidden(&format!("pod update requires features {needed} which are not available on node {node_name:?}")))
 }
 
-/// Features that a kubelet needs for what changes, in the order of their names.
-fn needs(old: &Value, new: &Value) -> Vec<&'static str> {
+/// Returns the kubelet features that the update needs, sorted by name.
+fn required_features(old: &Value, new: &Value) -> Vec<&'static str> {
     let mut needed = Vec::new();
     if old.at(&["spec", "resources"]) != new.at(&["spec", "resources"]) {
         needed.push(POD_LEVEL);

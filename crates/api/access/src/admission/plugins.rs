@@ -1,4 +1,4 @@
-//! Which plugins there are, in the order in which they run, and which of them are on with what settings.
+//! The list of admission plugins in execution order, and their configuration.
 //! Source: `pkg/kubeapiserver/options/plugins.go`, `k8s.io/apiserver/pkg/server/options/admission.go`.
 
 use std::collections::BTreeMap;
@@ -9,13 +9,13 @@ use super::pod_security;
 use super::quota::Limited;
 
 macro_rules! plugins {
-    ($($name:ident: $on:literal,)*) => {
-        /// A plugin under upstream's name.
+    ($($name:ident: $enabled:literal,)*) => {
+        /// An admission plugin, named as upstream.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
         pub enum Plugin { $($name,)* }
 
-        /// All of them in their order, and whether they are on when nothing is said.
-        const ALL: &[(Plugin, &str, bool)] = &[$((Plugin::$name, stringify!($name), $on),)*];
+        /// All plugins in execution order, with their names and whether they are enabled by default.
+        const ALL: &[(Plugin, &str, bool)] = &[$((Plugin::$name, stringify!($name), $enabled),)*];
     };
 }
 
@@ -27,7 +27,7 @@ plugins! {
     LimitPodHardAntiAffinityTopology: false,
     LimitRanger: true,
     ServiceAccount: true,
-    // Off in upstream's program, and on in every cluster that is set up with care.
+    // Disabled by default in kube-apiserver, but enabled in any well-configured cluster.
     NodeRestriction: true,
     TaintNodesByCondition: true,
     AlwaysPullImages: false,
@@ -60,13 +60,14 @@ plugins! {
     AlwaysDeny: false,
 }
 
-/// Plugins of upstream for features that are not on here. They may be named, and stay without effect.
-const IDLE: [&str; 4] = ["PodGroupProtection", "ClusterTrustBundleAttest", "PodGroupWorkloadExists", "JobValidation"];
+/// Upstream plugins for features that are disabled here. Their names are accepted and have no effect.
+const NO_OP_PLUGINS: [&str; 4] =
+    ["PodGroupProtection", "ClusterTrustBundleAttest", "PodGroupWorkloadExists", "JobValidation"];
 
 impl Plugin {
     #[must_use]
     pub fn find(name: &str) -> Option<Self> {
-        ALL.iter().find(|(_, own, _)| *own == name).map(|(plugin, _, _)| *plugin)
+        ALL.iter().find(|(_, item, _)| *item == name).map(|(plugin, _, _)| *plugin)
     }
 
     #[must_use]
@@ -75,38 +76,39 @@ impl Plugin {
     }
 }
 
-/// Seconds that pods stay on nodes with a taint, when they say nothing.
+/// Default `tolerationSeconds` for the not-ready and unreachable taints.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TolerationSeconds {
     pub not_ready: i64,
     pub unreachable: i64,
 }
 
-/// Tolerations that pods of namespaces without a word of their own get, and may have.
+/// PodTolerationRestriction: the default and allowed tolerations for namespaces without annotations.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Tolerations {
     pub default: Vec<Value>,
-    /// Empty: all.
+    /// Empty allows all.
     pub allowed: Vec<Value>,
 }
 
-/// The plugins that run, and what is set for them.
+/// The enabled plugins and their configuration.
 #[derive(Debug, Clone)]
 pub struct Settings {
-    on: Vec<Plugin>,
+    enabled: Vec<Plugin>,
     pub toleration_seconds: TolerationSeconds,
     pub pod_security: pod_security::Settings,
-    /// PodNodeSelector: selectors by namespace; `clusterDefaultNodeSelector` is for those without an annotation.
+    /// PodNodeSelector: selectors by namespace. The key `clusterDefaultNodeSelector` applies to namespaces without an
+    /// annotation.
     pub node_selectors: BTreeMap<String, String>,
     pub tolerations: Tolerations,
-    /// What must not be used without a quota.
+    /// ResourceQuota: resources that may be consumed only under a quota.
     pub limited: Vec<Limited>,
 }
 
 impl Default for Settings {
     fn default() -> Self {
         Self {
-            on: ALL.iter().filter(|(_, _, on)| *on).map(|(plugin, _, _)| *plugin).collect(),
+            enabled: ALL.iter().filter(|(_, _, enabled)| *enabled).map(|(plugin, _, _)| *plugin).collect(),
             toleration_seconds: TolerationSeconds { not_ready: 300, unreachable: 300 },
             pod_security: pod_security::Settings::default(),
             node_selectors: BTreeMap::new(),
@@ -117,10 +119,11 @@ impl Default for Settings {
 }
 
 impl Settings {
-    /// Turns plugins on and off by name. Errors are worded as upstream's, without the name of the program.
+    /// Enables and disables plugins by name. Errors use upstream's wording, without the program name.
+    // RENAME: select_plugins
     pub fn choose(&mut self, enable: &[String], disable: &[String]) -> Result<(), String> {
         for (flag, names) in [("enable", enable), ("disable", disable)] {
-            let known = |name: &&String| Plugin::find(name).is_some() || IDLE.contains(&name.as_str());
+            let known = |name: &&String| Plugin::find(name).is_some() || NO_OP_PLUGINS.contains(&name.as_str());
             if let Some(name) = names.iter().find(|name| !known(name)) {
                 return Err(format!("{flag}-admission-plugins plugin {name:?} is unknown"));
             }
@@ -130,27 +133,28 @@ impl Settings {
             let both = both.join(" ");
             return Err(format!("[{both}] in enable-admission-plugins and disable-admission-plugins overlapped"));
         }
-        let has = |names: &[String], name: &str| names.iter().any(|own| own == name);
-        let wanted = |(plugin, name, _): &&(Plugin, &str, bool)| {
+        let has = |names: &[String], name: &str| names.iter().any(|item| item == name);
+        let is_selected = |(plugin, name, _): &&(Plugin, &str, bool)| {
             has(enable, name) || (self.is_on(*plugin) && !has(disable, name))
         };
-        self.on = ALL.iter().filter(wanted).map(|(plugin, _, _)| *plugin).collect();
+        self.enabled = ALL.iter().filter(is_selected).map(|(plugin, _, _)| *plugin).collect();
         Ok(())
     }
 
     #[must_use]
+    // RENAME: is_enabled
     pub fn is_on(&self, plugin: Plugin) -> bool {
-        self.on.contains(&plugin)
+        self.enabled.contains(&plugin)
     }
 
-    /// Those that are on, in their order.
+    /// Returns the enabled plugins in execution order.
     pub fn plugins(&self) -> impl Iterator<Item = Plugin> + '_ {
-        self.on.iter().copied()
+        self.enabled.iter().copied()
     }
 
-    /// The names of all plugins, and whether each is on by default.
+    /// Returns the names of all plugins and whether each is enabled by default.
     pub fn names() -> impl Iterator<Item = (&'static str, bool)> {
-        ALL.iter().map(|(_, name, on)| (*name, *on)).chain(IDLE.into_iter().map(|name| (name, true)))
+        ALL.iter().map(|(_, name, enabled)| (*name, *enabled)).chain(NO_OP_PLUGINS.into_iter().map(|name| (name, true)))
     }
 }
 
@@ -159,20 +163,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn plugins_are_chosen_by_name() {
+    fn selects_plugins_by_name() {
         let choose = |enable: &str, disable: &str| {
             let names = |text: &str| text.split_whitespace().map(str::to_owned).collect::<Vec<_>>();
             let mut settings = Settings::default();
             settings.choose(&names(enable), &names(disable)).map(|()| settings)
         };
-        let settings = choose("AlwaysPullImages JobValidation", "Priority").expect("known");
+        let settings = choose("AlwaysPullImages JobValidation", "Priority").expect("known plugins");
         assert!(settings.is_on(Plugin::AlwaysPullImages) && !settings.is_on(Plugin::Priority));
-        assert!(settings.plugins().is_sorted(), "in their order");
-        let refused = |enable, disable| choose(enable, disable).expect_err("refused");
-        assert_eq!(refused("X", ""), "enable-admission-plugins plugin \"X\" is unknown");
-        assert_eq!(refused("", "Y"), "disable-admission-plugins plugin \"Y\" is unknown");
+        assert!(settings.plugins().is_sorted(), "plugins are in execution order");
+        let rejected = |enable, disable| choose(enable, disable).expect_err("rejected");
+        assert_eq!(rejected("X", ""), "enable-admission-plugins plugin \"X\" is unknown");
+        assert_eq!(rejected("", "Y"), "disable-admission-plugins plugin \"Y\" is unknown");
         assert_eq!(
-            refused("Priority", "Priority"),
+            rejected("Priority", "Priority"),
             "[Priority] in enable-admission-plugins and disable-admission-plugins overlapped"
         );
     }

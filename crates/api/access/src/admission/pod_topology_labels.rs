@@ -1,9 +1,10 @@
-//! PodTopologyLabels: pods say in which zone they run. Source: `plugin/pkg/admission/podtopologylabels`.
+//! PodTopologyLabels: copies the zone and region labels of a node to its pods.
+//! Source: `plugin/pkg/admission/podtopologylabels`.
 
 use coracle_api_meta::Value;
 use coracle_api_meta::object::ObjectExt;
 
-use super::{Lookup, Operation, Request, fields};
+use super::{Lookup, Operation, Request, ensure_object};
 
 const LABELS: [&str; 2] = ["topology.kubernetes.io/zone", "topology.kubernetes.io/region"];
 
@@ -11,7 +12,7 @@ pub(super) fn mutate(request: &Request<'_>, object: &mut Value, lookup: &dyn Loo
     if !request.is_any("", "pods") || request.operation != Operation::Create {
         return;
     }
-    // The labels of a binding become those of its pod.
+    // The labels of a Binding are later copied to its pod.
     let node = match request.subresource {
         "" => object.str_at(&["spec", "nodeName"]),
         "binding" if object.str_at(&["target", "kind"]) == "Node" => object.str_at(&["target", "name"]),
@@ -24,7 +25,7 @@ pub(super) fn mutate(request: &Request<'_>, object: &mut Value, lookup: &dyn Loo
     for key in LABELS {
         let value = node.labels().and_then(|labels| labels.get(key));
         if let (Some(value), Some(meta)) = (value, object.get_mut("metadata"))
-            && let Some(labels) = fields(meta, "labels")
+            && let Some(labels) = ensure_object(meta, "labels")
         {
             labels.insert(key.to_owned(), value.clone());
         }
@@ -39,7 +40,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bindings_bring_the_zone_of_their_node() {
+    fn copies_node_zone_to_bindings() {
         let node = json!({"metadata": {"name": "a", "labels": {(LABELS[0]): "z", "other": "x"}}});
         let cluster = Cluster::with(&[("nodes", node)]);
         let labels = |kind: &str| {

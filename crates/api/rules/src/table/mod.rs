@@ -1,6 +1,6 @@
-//! Server-side tables: what `kubectl get` shows. Columns, cells and their wording are upstream's
-//! (`pkg/printers/internalversion/printers.go`). Custom resources have their columns in their definitions; the ages of
-//! those are made with [`duration::age`].
+//! Server-side tables, as shown by `kubectl get`. Columns and cells match upstream
+//! (`pkg/printers/internalversion/printers.go`). Custom resources define their columns in their CRD and use
+//! [`duration::age`] for ages.
 
 mod admission;
 pub mod duration;
@@ -20,26 +20,26 @@ pub struct Column {
     pub name: &'static str,
     /// `string`, `integer` or `boolean`.
     pub kind: &'static str,
-    /// `name` for the column that names the object, else empty.
+    /// `name` for the object's name column, otherwise empty.
     pub format: &'static str,
     pub description: &'static str,
-    /// 0 is always shown, 1 with `-o wide`.
+    /// 0 if always shown, 1 if shown only with `-o wide`.
     pub priority: i32,
 }
 
-/// The columns of a kind. Kinds without a printer have `Name` and `Age`.
+/// Returns the columns of a kind. Kinds without a printer have `Name` and `Created At`.
 #[must_use]
 pub fn columns(gvk: &Gvk) -> &'static [Column] {
     rows::printer(gvk).0
 }
 
-/// The cells of an object, one for each column.
+/// Returns the cells of an object, one per column.
 #[must_use]
 pub fn row(gvk: &Gvk, object: &Value, now: Timestamp) -> Vec<Value> {
     rows::printer(gvk).1(object, now)
 }
 
-/// What a row says besides its cells: a pod that has ended is done.
+/// Returns the `Completed` row condition for a pod in a terminal phase.
 #[must_use]
 pub fn completion(gvk: &Gvk, object: &Value) -> Option<Value> {
     let phase = object.str_at(&["status", "phase"]);
@@ -57,7 +57,7 @@ mod tests {
     use super::*;
     use expect_test::{Expect, expect};
 
-    /// A row as `kubectl get -o wide --no-headers` shows it.
+    /// Checks a row as `kubectl get -o wide --no-headers` shows it.
     fn check(api_version: &str, kind: &str, mut object: Value, expected: Expect) {
         let group_version = coracle_api_meta::GroupVersion::parse(api_version).expect("an API version");
         let gvk = Gvk::new(group_version.group, group_version.version, kind);
@@ -76,26 +76,26 @@ mod tests {
     }
 
     #[test]
-    fn pods() {
-        let one = json!({"containers": [{"name": "a"}], "nodeName": "n"});
+    fn prints_pods() {
+        let spec = json!({"containers": [{"name": "a"}], "nodeName": "n"});
         pod(
-            one.clone(),
+            spec.clone(),
             json!({"phase": "Pending"}),
             expect!["web | 0/1 | Pending | 0 | 5m | <none> | n | <none> | <none>"],
         );
         let running = json!({"phase": "Running", "podIPs": [{"ip": "10.0.0.2"}], "containerStatuses": [
             {"name": "a", "ready": true, "restartCount": 3, "state": {"running": {}},
              "lastState": {"terminated": {"exitCode": 1, "finishedAt": "2026-01-01T00:01:00Z"}}}]});
-        pod(one.clone(), running, expect!["web | 1/1 | Running | 3 (4m ago) | 5m | 10.0.0.2 | n | <none> | <none>"]);
+        pod(spec.clone(), running, expect!["web | 1/1 | Running | 3 (4m ago) | 5m | 10.0.0.2 | n | <none> | <none>"]);
         let waiting = json!({"phase": "Running", "containerStatuses": [
             {"name": "a", "ready": false, "restartCount": 1, "state": {"waiting": {"reason": "CrashLoopBackOff"}}}]});
-        pod(one.clone(), waiting, expect!["web | 0/1 | CrashLoopBackOff | 1 | 5m | <none> | n | <none> | <none>"]);
+        pod(spec.clone(), waiting, expect!["web | 0/1 | CrashLoopBackOff | 1 | 5m | <none> | n | <none> | <none>"]);
         let done = json!({"phase": "Succeeded", "containerStatuses": [
             {"name": "a", "ready": false, "restartCount": 0, "state": {"terminated": {"exitCode": 0, "reason": "Completed"}}}]});
-        pod(one.clone(), done, expect!["web | 0/1 | Completed | 0 | 5m | <none> | n | <none> | <none>"]);
+        pod(spec.clone(), done, expect!["web | 0/1 | Completed | 0 | 5m | <none> | n | <none> | <none>"]);
         let failed = json!({"phase": "Failed", "containerStatuses": [
             {"name": "a", "ready": false, "restartCount": 0, "state": {"terminated": {"exitCode": 2}}}]});
-        pod(one.clone(), failed, expect!["web | 0/1 | ExitCode:2 | 0 | 5m | <none> | n | <none> | <none>"]);
+        pod(spec.clone(), failed, expect!["web | 0/1 | ExitCode:2 | 0 | 5m | <none> | n | <none> | <none>"]);
         let initializing = json!({"containers": [{"name": "a"}], "initContainers": [{"name": "i"}, {"name": "s", "restartPolicy": "Always"}]});
         let status = json!({"phase": "Pending", "initContainerStatuses": [
             {"name": "i", "state": {"terminated": {"exitCode": 0}}}, {"name": "s", "state": {"waiting": {"reason": "PodInitializing"}}}]});
@@ -103,7 +103,7 @@ mod tests {
         check(
             "v1",
             "Pod",
-            json!({"metadata": {"name": "web", "deletionTimestamp": "2026-01-01T00:04:00Z"}, "spec": one,
+            json!({"metadata": {"name": "web", "deletionTimestamp": "2026-01-01T00:04:00Z"}, "spec": spec,
             "status": {"phase": "Running"}}),
             expect!["web | 0/1 | Terminating | 0 | 5m | <none> | n | <none> | <none>"],
         );
@@ -116,14 +116,14 @@ mod tests {
     }
 
     #[test]
-    fn pods_that_ended_are_done() {
-        let of = |phase: &str| completion(&Gvk::new("", "v1", "Pod"), &json!({"status": {"phase": phase}}));
-        assert_eq!(of("Running"), None);
-        assert_eq!(of("Failed").expect("a condition")["message"], "The pod failed.");
+    fn terminal_pods_have_completed_condition() {
+        let completion_of = |phase: &str| completion(&Gvk::new("", "v1", "Pod"), &json!({"status": {"phase": phase}}));
+        assert_eq!(completion_of("Running"), None);
+        assert_eq!(completion_of("Failed").expect("a condition")["message"], "The pod failed.");
     }
 
     #[test]
-    fn workloads() {
+    fn prints_workloads() {
         let template = json!({"spec": {"containers": [{"name": "a", "image": "i:1"}, {"name": "b", "image": "j"}]}});
         let spec = json!({"replicas": 3, "selector": {"matchLabels": {"app": "web"}}, "template": template});
         check(
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn core_kinds() {
+    fn prints_other_kinds() {
         check(
             "v1",
             "Service",

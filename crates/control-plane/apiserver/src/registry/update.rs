@@ -230,7 +230,7 @@ async fn apply_once(
         writes.extend(allocate::on_delete(&ctx.server, resource, &new));
     }
     let condition = Condition::Modified(entry.modified);
-    let is_renewal = !gone && super::lease::is_renewal(resource, &new, &old);
+    let is_renewal = !deletes && super::lease::is_renewal(resource, &new, &old);
     // On a conflict, a change that names a resource version fails its precondition in the next attempt.
     let needs = Preconditions { expect: charge.expect, held: names.or_else(|| allocated.held()), is_renewal };
     match storage::commit(ctx, resource, item, condition, writes, needs).await? {

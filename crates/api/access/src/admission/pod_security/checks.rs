@@ -1,4 +1,4 @@
-//! The table of checks, and what they share. Source: `k8s.io/pod-security-admission/policy`.
+//! The table of checks and their shared helpers. Source: `k8s.io/pod-security-admission/policy`.
 
 use coracle_api_meta::Value;
 use coracle_api_meta::object::ObjectExt;
@@ -6,111 +6,111 @@ use coracle_api_meta::object::ObjectExt;
 use super::super::list;
 use super::{Level, LevelVersion, baseline, restricted};
 
-/// Why a pod breaks a level: `host namespaces`, `hostPID=true`.
+/// A failed check, for example with reason `host namespaces` and detail `hostPID=true`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Finding {
+pub(super) struct Violation {
     pub(super) reason: String,
     pub(super) detail: String,
 }
 
-impl Finding {
+impl Violation {
     pub(super) fn new(reason: impl Into<String>, detail: impl Into<String>) -> Self {
         Self { reason: reason.into(), detail: detail.into() }
     }
 }
 
-/// One rule. `minor` is the version that is asked for.
+/// One check. `run` receives the minor version of the policy.
 pub(super) struct Check {
     level: Level,
-    /// First minor version that has the rule.
+    /// The first minor version that has the check.
     since: u32,
-    /// From this minor version on a rule of the restricted level stands in for it there.
-    replaced: Option<u32>,
-    run: fn(pod: &Value, minor: u32) -> Option<Finding>,
+    /// The minor version from which a restricted check overrides this one at the restricted level.
+    overridden_since: Option<u32>,
+    run: fn(pod: &Value, minor: u32) -> Option<Violation>,
 }
 
-const fn base(since: u32, run: fn(&Value, u32) -> Option<Finding>) -> Check {
-    Check { level: Level::Baseline, since, replaced: None, run }
+const fn baseline_check(since: u32, run: fn(&Value, u32) -> Option<Violation>) -> Check {
+    Check { level: Level::Baseline, since, overridden_since: None, run }
 }
 
-const fn replaced(by: u32, run: fn(&Value, u32) -> Option<Finding>) -> Check {
-    Check { level: Level::Baseline, since: 0, replaced: Some(by), run }
+const fn overridable_check(by: u32, run: fn(&Value, u32) -> Option<Violation>) -> Check {
+    Check { level: Level::Baseline, since: 0, overridden_since: Some(by), run }
 }
 
-const fn strict(since: u32, run: fn(&Value, u32) -> Option<Finding>) -> Check {
-    Check { level: Level::Restricted, since, replaced: None, run }
+const fn restricted_check(since: u32, run: fn(&Value, u32) -> Option<Violation>) -> Check {
+    Check { level: Level::Restricted, since, overridden_since: None, run }
 }
 
-/// In the order of their names, the baseline first.
+/// Baseline checks, then restricted ones, each sorted by upstream's name.
 const CHECKS: [Check; 19] = [
-    base(0, baseline::app_armor_profile),
-    replaced(22, baseline::capabilities),
-    base(0, baseline::host_namespaces),
-    replaced(0, baseline::host_path_volumes),
-    base(0, baseline::host_ports),
-    base(34, baseline::host_probes_and_lifecycle),
-    base(0, baseline::privileged),
-    replaced(35, baseline::proc_mount),
-    base(0, baseline::se_linux_options),
-    replaced(19, baseline::seccomp_profile),
-    base(0, baseline::sysctls),
-    base(0, baseline::windows_host_process),
-    strict(8, restricted::allow_privilege_escalation),
-    strict(22, restricted::capabilities),
-    strict(35, restricted::proc_mount),
-    strict(0, restricted::volumes),
-    strict(0, restricted::run_as_non_root),
-    strict(23, restricted::run_as_user),
-    strict(19, restricted::seccomp_profile),
+    baseline_check(0, baseline::app_armor_profile),
+    overridable_check(22, baseline::capabilities),
+    baseline_check(0, baseline::host_namespaces),
+    overridable_check(0, baseline::host_path_volumes),
+    baseline_check(0, baseline::host_ports),
+    baseline_check(34, baseline::host_probes_and_lifecycle),
+    baseline_check(0, baseline::privileged),
+    overridable_check(35, baseline::proc_mount),
+    baseline_check(0, baseline::se_linux_options),
+    overridable_check(19, baseline::seccomp_profile),
+    baseline_check(0, baseline::sysctls),
+    baseline_check(0, baseline::windows_host_process),
+    restricted_check(8, restricted::allow_privilege_escalation),
+    restricted_check(22, restricted::capabilities),
+    restricted_check(35, restricted::proc_mount),
+    restricted_check(0, restricted::volumes),
+    restricted_check(0, restricted::run_as_non_root),
+    restricted_check(23, restricted::run_as_user),
+    restricted_check(19, restricted::seccomp_profile),
 ];
 
-/// What breaks a level; empty when the pod may be. `pod` may be a pod template.
-pub(super) fn evaluate(asked: LevelVersion, pod: &Value) -> Vec<Finding> {
-    if asked.level == Level::Privileged {
+/// Returns the violations of a level, or none if the pod is allowed. `pod` may be a pod template.
+pub(super) fn evaluate(target: LevelVersion, pod: &Value) -> Vec<Violation> {
+    if target.level == Level::Privileged {
         return Vec::new();
     }
-    let minor = asked.version.minor();
+    let minor = target.version.minor();
     let applies = |check: &&Check| {
-        let restricted = asked.level == Level::Restricted;
-        check.level <= asked.level
+        let restricted = target.level == Level::Restricted;
+        check.level <= target.level
             && check.since <= minor
-            && !(restricted && check.replaced.is_some_and(|by| by <= minor))
+            && !(restricted && check.overridden_since.is_some_and(|by| by <= minor))
     };
     CHECKS.iter().filter(applies).filter_map(|check| (check.run)(pod, minor)).collect()
 }
 
-/// All containers, in the order in which upstream looks at them.
+/// Returns all containers, in upstream's order.
 pub(super) fn containers(pod: &Value) -> impl Iterator<Item = &Value> {
     let kinds = ["initContainers", "containers", "ephemeralContainers"];
     kinds.into_iter().flat_map(|kind| list(pod, &["spec", kind]))
 }
 
-/// The names of the containers that `bad` holds of.
-pub(super) fn names_where(pod: &Value, mut bad: impl FnMut(&Value) -> bool) -> Vec<String> {
-    let found = containers(pod).filter(|container| bad(container));
+/// Returns the names of the containers that satisfy `predicate`.
+pub(super) fn names_where(pod: &Value, mut predicate: impl FnMut(&Value) -> bool) -> Vec<String> {
+    let found = containers(pod).filter(|container| predicate(container));
     found.map(|container| container.str_at(&["name"]).to_owned()).collect()
 }
 
-pub(super) fn plural<'a>(one: &'a str, many: &'a str, count: usize) -> &'a str {
-    if count == 1 { one } else { many }
+pub(super) fn plural<'a>(singular: &'a str, many: &'a str, count: usize) -> &'a str {
+    if count == 1 { singular } else { many }
 }
 
-/// `"a", "b"`.
+/// Formats items as `"a", "b"`.
 pub(super) fn quoted<T: AsRef<str>>(items: impl IntoIterator<Item = T>) -> String {
     items.into_iter().map(|item| format!("\"{}\"", item.as_ref())).collect::<Vec<_>>().join(", ")
 }
 
-/// `container "a"`, `containers "a", "b"`.
-pub(super) fn named(names: &[String]) -> String {
+/// Formats names as `container "a"` or `containers "a", "b"`.
+pub(super) fn describe_containers(names: &[String]) -> String {
     format!("{} {}", plural("container", "containers", names.len()), quoted(names))
 }
 
-/// `pod and container "a"`: who sets something.
-pub(super) fn setters(pod: bool, names: &[String]) -> String {
+/// Describes where a field is set, such as `pod and container "a"`.
+pub(super) fn describe_locations(pod: bool, names: &[String]) -> String {
     match (pod, names.is_empty()) {
         (true, true) => "pod".to_owned(),
-        (true, false) => format!("pod and {}", named(names)),
-        (false, _) => named(names),
+        (true, false) => format!("pod and {}", describe_containers(names)),
+        (false, _) => describe_containers(names),
     }
 }
 
@@ -118,7 +118,7 @@ pub(super) fn is_windows(pod: &Value) -> bool {
     pod.str_at(&["spec", "os", "name"]) == "windows"
 }
 
-/// Pods in a user namespace are root of nothing.
+/// Returns true if the pod has its own user namespace, where root has no privileges on the host.
 pub(super) fn has_user_namespace(pod: &Value) -> bool {
     pod.at(&["spec", "hostUsers"]) == Some(&Value::Bool(false))
 }

@@ -1,13 +1,14 @@
-//! What the labels of a namespace ask for. Source: `k8s.io/pod-security-admission/api`.
+//! The policy that a namespace's labels define. Source: `k8s.io/pod-security-admission/api`.
 
 use std::fmt;
 
 use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{FieldError, FieldPath, Value};
 
-/// Of the labels, and of what is noted for the audit log.
+/// Prefix of the namespace labels and the audit annotations.
 pub(super) const PREFIX: &str = "pod-security.kubernetes.io/";
 
+/// A level of the Pod Security Standards.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Level {
     Privileged,
@@ -16,7 +17,7 @@ pub enum Level {
 }
 
 impl Level {
-    /// What is said of a word that is none. Source: `api.ParseLevel`.
+    /// The error message for an invalid level. Source: `api.ParseLevel`.
     pub const UNKNOWN: &str = "must be one of privileged, baseline, restricted";
 
     #[must_use]
@@ -33,7 +34,7 @@ impl Level {
     }
 }
 
-/// The Kubernetes version whose rules are meant.
+/// The Kubernetes version whose checks apply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Version {
     Latest,
@@ -42,7 +43,7 @@ pub enum Version {
 }
 
 impl Version {
-    /// What is said of a word that is none. Source: `api.ParseVersion`.
+    /// The error message for an invalid version. Source: `api.ParseVersion`.
     pub const UNKNOWN: &str = "must be \"latest\" or \"v1.x\"";
 
     #[must_use]
@@ -52,11 +53,11 @@ impl Version {
         }
         let digits = text.strip_prefix("v1.")?;
         let canonical = digits == "0" || !digits.starts_with('0');
-        let plain = !digits.is_empty() && digits.bytes().all(|byte| byte.is_ascii_digit());
-        digits.parse().ok().filter(|_| canonical && plain).map(Self::Minor)
+        let is_numeric = !digits.is_empty() && digits.bytes().all(|byte| byte.is_ascii_digit());
+        digits.parse().ok().filter(|_| canonical && is_numeric).map(Self::Minor)
     }
 
-    /// The minor version to compare with; the latest is larger than all.
+    /// Returns the minor version for comparisons. `Latest` is greater than any other.
     pub(super) fn minor(self) -> u32 {
         match self {
             Self::Latest => u32::MAX,
@@ -65,6 +66,7 @@ impl Version {
     }
 }
 
+/// A level pinned to a version, such as `baseline:v1.30`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LevelVersion {
     pub level: Level,
@@ -88,6 +90,7 @@ impl fmt::Display for LevelVersion {
     }
 }
 
+/// The level of each PodSecurity mode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Policy {
     pub enforce: LevelVersion,
@@ -103,8 +106,8 @@ impl Default for Policy {
 }
 
 impl Policy {
-    /// The policy of a namespace's labels, and what is wrong with them.
-    pub(super) fn read(namespace: &Value, defaults: &Self) -> (Self, Vec<FieldError>) {
+    /// Parses the policy from a namespace's labels, and returns it with any errors.
+    pub(super) fn from_labels(namespace: &Value, defaults: &Self) -> (Self, Vec<FieldError>) {
         let mut errors = Vec::new();
         let mut policy = *defaults;
         let labels = namespace.labels().filter(|labels| labels.keys().any(|name| name.starts_with(PREFIX)));
@@ -113,7 +116,7 @@ impl Policy {
         }
         let label = |name: &str| labels?.get(&format!("{PREFIX}{name}"))?.as_str();
         let mut enforced = false;
-        // Enforcement fails closed, the others open.
+        // On invalid labels, enforce fails closed; audit and warn fail open.
         for (mode, slot, on_error) in [
             ("enforce", &mut policy.enforce, Level::Restricted),
             ("audit", &mut policy.audit, Level::Privileged),
@@ -146,34 +149,39 @@ impl Policy {
     }
 
     pub(super) fn is_privileged(&self) -> bool {
-        self.modes().iter().all(|(_, one)| one.level == Level::Privileged)
+        self.modes().iter().all(|(_, item)| item.level == Level::Privileged)
     }
 
     fn modes(&self) -> [(&'static str, LevelVersion); 3] {
         [("enforce", self.enforce), ("audit", self.audit), ("warn", self.warn)]
     }
 
-    /// What is said to who gives labels to an exempt namespace. Source: `exemptNamespaceWarning`.
-    pub(super) fn ignored(&self, namespace: &Value, defaults: &Self) -> Option<String> {
-        let same = self.modes().iter().zip(defaults.modes()).all(|((_, own), (_, other))| own.is_equivalent(other));
-        if same || self.is_privileged() {
+    /// Returns the warning for policy labels on an exempt namespace. Source: `exemptNamespaceWarning`.
+    pub(super) fn exempt_warning(&self, namespace: &Value, defaults: &Self) -> Option<String> {
+        let is_default =
+            self.modes().iter().zip(defaults.modes()).all(|((_, level), (_, other))| level.is_equivalent(other));
+        if is_default || self.is_privileged() {
             return None;
         }
         let label = |name: String| namespace.labels().is_some_and(|all| all.contains_key(&format!("{PREFIX}{name}")));
-        let said = |(mode, one): &(&str, LevelVersion)| {
-            one.level != Level::Privileged && (label((*mode).to_owned()) || label(format!("{mode}-version")))
+        let is_labeled = |(mode, level): &(&str, LevelVersion)| {
+            level.level != Level::Privileged && (label((*mode).to_owned()) || label(format!("{mode}-version")))
         };
-        let said: Vec<String> =
-            self.modes().iter().filter(|mode| said(mode)).map(|(mode, one)| format!("{mode}={one}")).collect();
+        let labeled: Vec<String> = self
+            .modes()
+            .iter()
+            .filter(|mode| is_labeled(mode))
+            .map(|(mode, level)| format!("{mode}={level}"))
+            .collect();
         Some(format!(
             "namespace {:?} is exempt from Pod Security, and the policy ({}) will be ignored",
             namespace.name(),
-            said.join(", ")
+            labeled.join(", ")
         ))
     }
 }
 
-fn invalid(label: &str, value: &str, why: &str) -> FieldError {
+fn invalid(label: &str, value: &str, reason: &str) -> FieldError {
     let path = FieldPath::new("metadata").child("labels").key(&format!("{PREFIX}{label}"));
-    FieldError::invalid(&path, value, why)
+    FieldError::invalid(&path, value, reason)
 }

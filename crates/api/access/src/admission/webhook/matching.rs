@@ -1,4 +1,4 @@
-//! Rules and selectors.
+//! Matching of webhook rules and selectors.
 
 use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{Gvr, LabelSelector, Map, Status, Value};
@@ -6,14 +6,15 @@ use coracle_api_meta::{Gvr, LabelSelector, Map, Status, Value};
 use super::super::{Lookup, Operation, Request, list};
 use super::Hook;
 
-/// A webhook that is to be asked.
+/// The result of matching a webhook that must be called.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Matched {
-    /// As the rule names it: another version of the request's resource, where the hook wants equivalents.
+    /// The resource that the rule matched. With `matchPolicy: Equivalent` it may be another version of the requested
+    /// one.
     pub gvr: Gvr,
 }
 
-/// Kinds that decide about admission are not subject to it. Source: `IsExemptAdmissionConfigurationResource`.
+/// Admission configuration is exempt from webhooks. Source: `IsExemptAdmissionConfigurationResource`.
 const EXEMPT: [&str; 6] = [
     "validatingwebhookconfigurations",
     "mutatingwebhookconfigurations",
@@ -23,7 +24,8 @@ const EXEMPT: [&str; 6] = [
     "mutatingadmissionpolicybindings",
 ];
 
-/// Whether a hook is asked about a write. `equivalents` are the other resources that serve the same objects.
+/// Returns a match if the webhook must be called for the request. `equivalents` are the other resources that serve the
+/// same objects.
 pub fn matches(
     hook: &Hook<'_>,
     request: &Request<'_>,
@@ -34,16 +36,16 @@ pub fn matches(
     if request.gvr.group == "admissionregistration.k8s.io" && EXEMPT.contains(&request.gvr.resource.as_str()) {
         return Ok(None);
     }
-    let Some(matched) = by_rules(hook, request, equivalents) else { return Ok(None) };
+    let Some(matched) = match_rules(hook, request, equivalents) else { return Ok(None) };
     let selected = selects_namespace(hook, request, object, lookup)? && selects_object(hook, request, object)?;
     Ok(selected.then_some(matched))
 }
 
-fn by_rules(hook: &Hook<'_>, request: &Request<'_>, equivalents: &[Gvr]) -> Option<Matched> {
+fn match_rules(hook: &Hook<'_>, request: &Request<'_>, equivalents: &[Gvr]) -> Option<Matched> {
     if list(hook.0, &["rules"]).any(|rule| rule_matches(rule, request, request.gvr)) {
         return Some(Matched { gvr: request.gvr.clone() });
     }
-    // Source: `SetDefaults_ValidatingWebhook`: equivalents are matched unless told otherwise.
+    // The default match policy is `Equivalent`. Source: `SetDefaults_ValidatingWebhook`.
     if hook.0.str_at(&["matchPolicy"]) == "Exact" {
         return None;
     }
@@ -52,17 +54,17 @@ fn by_rules(hook: &Hook<'_>, request: &Request<'_>, equivalents: &[Gvr]) -> Opti
 }
 
 fn rule_matches(rule: &Value, request: &Request<'_>, gvr: &Gvr) -> bool {
-    let has = |field: &str, wanted: &str| {
-        list(rule, &[field]).filter_map(Value::as_str).any(|own| own == "*" || own == wanted)
+    let has = |field: &str, expected: &str| {
+        list(rule, &[field]).filter_map(Value::as_str).any(|item| item == "*" || item == expected)
     };
-    let of_cluster = request.namespace.is_empty() || (gvr.group.is_empty() && gvr.resource == "namespaces");
+    let cluster_scoped = request.namespace.is_empty() || (gvr.group.is_empty() && gvr.resource == "namespaces");
     let scope = match rule.str_at(&["scope"]) {
-        "Namespaced" => !of_cluster,
-        "Cluster" => of_cluster,
+        "Namespaced" => !cluster_scoped,
+        "Cluster" => cluster_scoped,
         _ => true,
     };
-    let resource = list(rule, &["resources"]).filter_map(Value::as_str).any(|own| {
-        let (resource, subresource) = own.split_once('/').unwrap_or((own, ""));
+    let resource = list(rule, &["resources"]).filter_map(Value::as_str).any(|item| {
+        let (resource, subresource) = item.split_once('/').unwrap_or((item, ""));
         (resource == "*" || resource == gvr.resource) && (subresource == "*" || subresource == request.subresource)
     });
     scope
@@ -90,8 +92,8 @@ fn selects_namespace(
     if selector.is_everything() || (request.namespace.is_empty() && !is_namespace) {
         return Ok(true);
     }
-    let written = matches!(request.operation, Operation::Create | Operation::Update) && request.subresource.is_empty();
-    if is_namespace && written {
+    let is_write = matches!(request.operation, Operation::Create | Operation::Update) && request.subresource.is_empty();
+    if is_namespace && is_write {
         return Ok(selector.matches(object.labels()));
     }
     let name = if is_namespace { request.name } else { request.namespace };
@@ -103,7 +105,7 @@ fn selects_namespace(
 fn selects_object(hook: &Hook<'_>, request: &Request<'_>, object: &Value) -> Result<bool, Status> {
     let selector = selector(hook, "objectSelector")?;
     let none = Map::new();
-    // What has no metadata, as how to connect, is never selected.
+    // Objects without metadata, such as connect options, never match a non-empty selector.
     let selects = |object: &Value| object.meta().is_some() && selector.matches(Some(object.labels().unwrap_or(&none)));
     Ok(selector.is_everything() || selects(object) || request.old.is_some_and(selects))
 }

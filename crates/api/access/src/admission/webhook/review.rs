@@ -1,4 +1,5 @@
-//! Admission reviews. Source: `admission.k8s.io`, `webhook/request/admissionreview.go`, `webhook/errors/statuserror.go`.
+//! AdmissionReview requests and responses.
+//! Source: `admission.k8s.io`, `webhook/request/admissionreview.go`, `webhook/errors/statuserror.go`.
 
 use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{Gvk, Gvr, Status, Value};
@@ -6,17 +7,18 @@ use coracle_json::json;
 
 use super::super::Request;
 
-/// What a hook is asked about.
+/// The parameters of an AdmissionReview that the admission request does not carry.
 #[derive(Debug, Clone, Copy)]
+// RENAME: ReviewParams
 pub struct Asked<'a> {
-    /// Of this review.
+    /// The UID of this review.
     pub uid: &'a str,
     /// `v1` or `v1beta1`.
     pub version: &'a str,
-    /// What the rule matched.
+    /// The resource that the rule matched.
     pub gvr: &'a Gvr,
     pub gvk: &'a Gvk,
-    /// What the client asked for.
+    /// The kind in the client's request.
     pub request_kind: &'a Gvk,
     pub object: &'a Value,
     pub old: &'a Value,
@@ -24,52 +26,55 @@ pub struct Asked<'a> {
     pub dry_run: bool,
 }
 
+/// Builds the AdmissionReview to send to a webhook.
 #[must_use]
-pub fn review(request: &Request<'_>, asked: &Asked<'_>) -> Value {
+pub fn review(request: &Request<'_>, params: &Asked<'_>) -> Value {
     let kind = |gvk: &Gvk| json!({"group": gvk.group, "version": gvk.version, "kind": gvk.kind});
     let resource = |gvr: &Gvr| json!({"group": gvr.group, "version": gvr.version, "resource": gvr.resource});
     let mut fields = json!({
-        "uid": asked.uid,
-        "kind": kind(asked.gvk),
-        "resource": resource(asked.gvr),
-        "requestKind": kind(asked.request_kind),
+        "uid": params.uid,
+        "kind": kind(params.gvk),
+        "resource": resource(params.gvr),
+        "requestKind": kind(params.request_kind),
         "requestResource": resource(request.gvr),
         "operation": request.operation.as_str(),
         "userInfo": request.user,
-        "object": asked.object,
-        "oldObject": asked.old,
-        "dryRun": asked.dry_run,
-        "options": asked.options,
+        "object": params.object,
+        "oldObject": params.old,
+        "dryRun": params.dry_run,
+        "options": params.options,
     });
-    // A namespace is in itself. Source: `ContextBasedNaming`, `createHandler`.
+    // For a Namespace, the request's namespace is its own name. Source: `ContextBasedNaming`, `createHandler`.
     let namespace = if request.is_any("", "namespaces") { request.name } else { request.namespace };
-    let texts = [
+    let optional = [
         ("subResource", request.subresource),
         ("requestSubResource", request.subresource),
         ("name", request.name),
         ("namespace", namespace),
     ];
-    for (field, text) in texts {
+    for (field, text) in optional {
         if !text.is_empty() {
             fields[field] = text.into();
         }
     }
-    json!({"kind": "AdmissionReview", "apiVersion": format!("admission.k8s.io/{}", asked.version), "request": fields})
+    json!({"kind": "AdmissionReview", "apiVersion": format!("admission.k8s.io/{}", params.version), "request": fields})
 }
 
-/// What a hook says.
+/// A webhook's response.
 #[derive(Debug, Clone, PartialEq)]
+// RENAME: ReviewResponse
 pub struct Answer {
     pub allowed: bool,
     pub warnings: Vec<String>,
-    /// Base64 of a JSON patch; only of hooks that mutate.
+    /// A base64-encoded JSON patch. Only mutating webhooks return one.
     pub patch: Option<String>,
     pub status: Value,
-    /// For the audit log, by keys of the hook's own.
+    /// Audit annotations, with keys as the webhook sent them.
     pub annotations: Vec<(String, String)>,
 }
 
-/// Reads the answer to the review `uid` of `version`, or says what is wrong with it.
+/// Parses and validates the response to the review with this `uid` and `version`.
+// RENAME: parse_response
 pub fn read(review: &Value, uid: &str, version: &str, mutating: bool) -> Result<Answer, String> {
     let response = review.get("response").filter(|response| response.is_object());
     let response = response.ok_or("webhook response was absent")?;
@@ -77,9 +82,9 @@ pub fn read(review: &Value, uid: &str, version: &str, mutating: bool) -> Result<
     let patch = response.str_at(&["patch"]);
     let patch_type = response.get("patchType").and_then(Value::as_str);
     if version == "v1" {
-        let own = response.str_at(&["uid"]);
-        if own != uid {
-            return Err(format!("expected response.uid={uid:?}, got {own:?}"));
+        let response_uid = response.str_at(&["uid"]);
+        if response_uid != uid {
+            return Err(format!("expected response.uid={uid:?}, got {response_uid:?}"));
         }
         if (review.api_version(), review.kind()) != ("admission.k8s.io/v1", "AdmissionReview") {
             return Err(format!(
@@ -114,49 +119,50 @@ pub fn read(review: &Value, uid: &str, version: &str, mutating: bool) -> Result<
     })
 }
 
-/// An answer that Go could not read is a failure of the hook, whatever else it says.
+/// A response that Go could not decode is a webhook failure, regardless of its contents.
 fn check_types(response: &Value) -> Result<(), String> {
-    fn is_text(value: &Value) -> bool {
+    fn is_string(value: &Value) -> bool {
         value.is_string() || value.is_null()
     }
     let fields: [(&str, &str, fn(&Value) -> bool); 5] = [
         ("allowed", "boolean", Value::is_boolean),
         ("patch", "text in base64", Value::is_string),
         ("status", "Status", |status| status.is_object() && (status["code"].is_null() || status["code"].is_i64())),
-        ("warnings", "list of texts", |all| all.as_array().is_some_and(|all| all.iter().all(is_text))),
-        ("auditAnnotations", "map of texts", |all| all.as_object().is_some_and(|all| all.values().all(is_text))),
+        ("warnings", "list of texts", |all| all.as_array().is_some_and(|all| all.iter().all(is_string))),
+        ("auditAnnotations", "map of texts", |all| all.as_object().is_some_and(|all| all.values().all(is_string))),
     ];
-    match fields.iter().find(|(field, _, holds)| !response[field].is_null() && !holds(&response[field])) {
+    match fields.iter().find(|(field, _, has_type)| !response[field].is_null() && !has_type(&response[field])) {
         Some((field, what, _)) => Err(format!("response.{field} is no {what}")),
         None => Ok(()),
     }
 }
 
-/// The refusal of a hook, with its own status in it.
+/// Returns the Status for a denied request, based on the webhook's own status.
 #[must_use]
 pub fn denied(hook: &str, status: &Value) -> Status {
     const BAD_REQUEST: u16 = 400;
-    let mut refusal: Status = coracle_json::from_value(without_nulls(status)).unwrap_or_default();
-    refusal.code = refusal.code.max(BAD_REQUEST);
-    "Failure".clone_into(&mut refusal.status);
-    let start = format!("admission webhook {hook:?} denied the request");
-    refusal.message = match (refusal.message.as_str(), refusal.reason.as_str()) {
-        ("", "") => format!("{start} without explanation"),
-        ("", reason) => format!("{start}: {reason}"),
-        (message, _) => format!("{start}: {message}"),
+    let mut denial: Status = coracle_json::from_value(without_nulls(status)).unwrap_or_default();
+    denial.code = denial.code.max(BAD_REQUEST);
+    "Failure".clone_into(&mut denial.status);
+    let prefix = format!("admission webhook {hook:?} denied the request");
+    denial.message = match (denial.message.as_str(), denial.reason.as_str()) {
+        ("", "") => format!("{prefix} without explanation"),
+        ("", reason) => format!("{prefix}: {reason}"),
+        (message, _) => format!("{prefix}: {message}"),
     };
-    refusal
+    denial
 }
 
-/// Hooks in some languages write down what they do not say, too.
+/// Drops null fields, which webhooks written in some languages emit for unset values.
 fn without_nulls(value: &Value) -> Value {
     let Value::Object(fields) = value else { return value.clone() };
-    let said = fields.iter().filter(|(_, value)| !value.is_null());
-    Value::Object(said.map(|(field, value)| (field.clone(), without_nulls(value))).collect())
+    let non_null = fields.iter().filter(|(_, value)| !value.is_null());
+    Value::Object(non_null.map(|(field, value)| (field.clone(), without_nulls(value))).collect())
 }
 
-/// The hook may do something beside its answer, and nothing is to be done.
+/// Returns the Status for a dry-run request that matches a webhook with side effects.
 #[must_use]
+// RENAME: dry_run_unsupported
 pub fn no_dry_run(hook: &str) -> Status {
     Status::bad_request(format!("admission webhook {hook:?} does not support dry run"))
 }

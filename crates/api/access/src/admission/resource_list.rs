@@ -1,25 +1,25 @@
-//! Lists of resources: names and quantities. Source: `k8s.io/apiserver/pkg/quota/v1/resources.go`.
+//! Resource lists. Source: `k8s.io/apiserver/pkg/quota/v1/resources.go`.
 
 use std::collections::BTreeMap;
 
 use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{Map, Quantity, Value};
 
-/// Quantities by the name of a resource.
+/// Quantities by resource name.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Amounts(BTreeMap<String, Quantity>);
+pub struct ResourceList(BTreeMap<String, Quantity>);
 
-impl Amounts {
-    /// Reads a resource list; what is no quantity is left out.
+impl ResourceList {
+    /// Parses a resource list, skipping values that are not quantities.
     #[must_use]
-    pub fn read(list: Option<&Value>) -> Self {
+    pub fn parse(list: Option<&Value>) -> Self {
         let items = list.and_then(Value::as_object).into_iter().flatten();
         Self(items.filter_map(|(name, value)| Some((name.clone(), quantity(value)?))).collect())
     }
 
     #[must_use]
     pub fn at(object: &Value, path: &[&str]) -> Self {
-        Self::read(object.at(path))
+        Self::parse(object.at(path))
     }
 
     #[must_use]
@@ -57,13 +57,13 @@ impl Amounts {
 
     pub fn add(&mut self, other: &Self) {
         for (name, amount) in &other.0 {
-            let sum = self.0.get(name).map_or(*amount, |own| own.plus(amount));
+            let sum = self.0.get(name).map_or(*amount, |current| current.plus(amount));
             self.0.insert(name.clone(), sum);
         }
     }
 
-    /// Adds to the resources that are there already, and no others.
-    pub fn add_to_known(&mut self, other: &Self) {
+    /// Like `add`, but only for resources that `self` already has.
+    pub fn add_existing(&mut self, other: &Self) {
         for (name, amount) in &mut self.0 {
             if let Some(more) = other.0.get(name) {
                 *amount = amount.plus(more);
@@ -71,54 +71,54 @@ impl Amounts {
         }
     }
 
-    /// Keeps the larger of both for each resource.
-    pub fn raise(&mut self, other: &Self) {
+    /// Sets each resource to the maximum of both lists.
+    pub fn max_with(&mut self, other: &Self) {
         for (name, amount) in &other.0 {
-            if self.0.get(name).is_none_or(|own| amount > own) {
+            if self.0.get(name).is_none_or(|current| amount > current) {
                 self.0.insert(name.clone(), *amount);
             }
         }
     }
 
-    /// What of `self` is not in `other`; never below zero.
+    /// Subtracts `other`, clamping each result at zero.
     #[must_use]
     pub fn minus(&self, other: &Self) -> Self {
-        let mut left = self.clone();
-        for (name, amount) in &mut left.0 {
-            if let Some(own) = other.0.get(name) {
-                let difference = amount.minus(own);
+        let mut remainder = self.clone();
+        for (name, amount) in &mut remainder.0 {
+            if let Some(current) = other.0.get(name) {
+                let difference = amount.minus(current);
                 *amount = if difference.is_negative() { Quantity::ZERO } else { difference };
             }
         }
-        left
+        remainder
     }
 
     pub fn retain(&mut self, keep: impl Fn(&str, &Quantity) -> bool) {
         self.0.retain(|name, amount| keep(name, amount));
     }
 
-    /// Only the resources that `keep` holds of.
+    /// Returns the resources whose names satisfy `keep`.
     #[must_use]
-    pub fn only(&self, keep: impl Fn(&str) -> bool) -> Self {
+    pub fn filter(&self, keep: impl Fn(&str) -> bool) -> Self {
         let mut kept = self.clone();
         kept.retain(|name, _| keep(name));
         kept
     }
 
-    /// `cpu=1,memory=2Gi`. Source: `resourcequota.prettyPrint`.
+    /// Formats the list as `cpu=1,memory=2Gi`. Source: `resourcequota.prettyPrint`.
     #[must_use]
-    pub fn shown(&self) -> String {
+    pub fn pretty_print(&self) -> String {
         self.0.iter().map(|(name, amount)| format!("{name}={amount}")).collect::<Vec<_>>().join(",")
     }
 }
 
-impl FromIterator<(String, Quantity)> for Amounts {
+impl FromIterator<(String, Quantity)> for ResourceList {
     fn from_iter<I: IntoIterator<Item = (String, Quantity)>>(items: I) -> Self {
         Self(items.into_iter().collect())
     }
 }
 
-/// A quantity as JSON has it: a text, or a number.
+/// Parses a JSON string or number as a quantity.
 pub(super) fn quantity(value: &Value) -> Option<Quantity> {
     match value {
         Value::String(text) => Quantity::parse(text).ok(),
