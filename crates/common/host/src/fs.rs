@@ -22,6 +22,8 @@ use crate::{Context, Error, Result};
 const REMOVED_LEVELS: usize = 64;
 /// Links followed on the way to what is made. Source: linux/namei.h `MAXSYMLINKS`.
 const LINKS_MAX: usize = 40;
+/// `openat2` fails with `EAGAIN` when any mount or rename on the host races with the resolution of a `..`.
+const RESOLVE_ATTEMPTS_MAX: usize = 128;
 
 /// Opens a folder to resolve paths in.
 pub fn open_dir(path: &Path) -> Result<OwnedFd> {
@@ -32,8 +34,10 @@ pub fn open_dir(path: &Path) -> Result<OwnedFd> {
 /// Opens `path` as if `root` were `/`: links and `..` stay inside.
 pub fn open_in_root(root: impl AsFd, path: &Path, flags: OFlags, mode: u32) -> Result<OwnedFd> {
     let mode = if flags.contains(OFlags::CREATE) { Mode::from_raw_mode(mode) } else { Mode::empty() };
-    openat2(root, relative(path), flags | OFlags::CLOEXEC, mode, ResolveFlags::IN_ROOT)
-        .context(|| format!("open {}", path.display()))
+    let open = || openat2(&root, relative(path), flags | OFlags::CLOEXEC, mode, ResolveFlags::IN_ROOT);
+    let mut attempts = std::iter::repeat_with(open).take(RESOLVE_ATTEMPTS_MAX);
+    let result = attempts.find(|result| !matches!(result, Err(Errno::AGAIN))).unwrap_or(Err(Errno::AGAIN));
+    result.context(|| format!("open {}", path.display()))
 }
 
 /// Makes `path` and what leads to it inside `root`, and opens it. Links on the way are followed inside the root, also to

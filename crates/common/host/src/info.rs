@@ -53,6 +53,14 @@ pub fn machine() -> Machine {
     }
 }
 
+/// Returns the major and minor version of the running kernel, or zeros if the release cannot be parsed.
+#[must_use]
+pub fn kernel_version() -> (u32, u32) {
+    let release = rustix::system::uname().release().to_string_lossy().into_owned();
+    let mut numbers = release.split(|c: char| !c.is_ascii_digit()).map(|part| part.parse().unwrap_or(0));
+    (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0))
+}
+
 /// Changes with every boot of the machine.
 #[must_use]
 pub fn boot_id() -> String {

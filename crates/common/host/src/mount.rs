@@ -1,5 +1,7 @@
 //! Mounts: by path, by descriptor, overlays, propagation, and the table of what is mounted.
 
+mod overlay;
+
 use std::ffi::CString;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
@@ -13,6 +15,7 @@ use rustix::mount::{
 
 use crate::{Context, Error, Result};
 
+pub use overlay::{OverlayUpper, distinct_layers, overlay, overlay_at};
 /// Flags of a mount, as `mount(2)` takes them.
 pub use rustix::mount::MountFlags as Flags;
 
@@ -241,63 +244,10 @@ pub fn clone_mapped(path: &Path, userns: impl AsFd) -> Result<OwnedFd> {
     Ok(tree)
 }
 
-/// Where the changes of an overlay go.
-#[derive(Debug, Clone, Copy)]
-pub struct OverlayUpper<'a> {
-    pub upper: &'a Path,
-    pub work: &'a Path,
-}
-
-/// A detached overlay of `layers` (the lowest first). Without `upper` it is read-only.
-pub fn overlay(layers: &[PathBuf], upper: Option<OverlayUpper<'_>>) -> Result<OwnedFd> {
-    let Some(only) = layers.first() else {
-        return Err(Error::new("overlay without layers", libc::EINVAL));
-    };
-    if upper.is_none() && layers.len() == 1 {
-        let tree = clone_tree(only, false)?;
-        set_attributes(
-            &tree,
-            Attributes { readonly: true, propagation: Some(Propagation::Private), recursive: false },
-        )?;
-        return Ok(tree);
-    }
-    match overlay_with(layers, upper, true) {
-        // `lowerdir+` came with Linux 6.5.
-        Err(error) if error.errno() == libc::EINVAL => overlay_with(layers, upper, false),
-        other => other,
-    }
-}
-
-fn overlay_with(layers: &[PathBuf], upper: Option<OverlayUpper<'_>>, one_by_one: bool) -> Result<OwnedFd> {
-    let what = || "mount overlay".to_owned();
-    let context = fsopen("overlay", FsOpenFlags::FSOPEN_CLOEXEC).context(what)?;
-    fsconfig_set_string(&context, "source", "overlay").context(what)?;
-    if one_by_one {
-        for layer in layers.iter().rev() {
-            fsconfig_set_string(&context, "lowerdir+", layer.as_path())
-                .context(|| format!("add layer {} to an overlay", layer.display()))?;
-        }
-    } else {
-        let joined = layers.iter().rev().map(|layer| escaped(layer).replace(':', "\\:")).collect::<Vec<_>>().join(":");
-        fsconfig_set_string(&context, "lowerdir", joined.as_str()).context(what)?;
-    }
-    if let Some(OverlayUpper { upper, work }) = upper {
-        fsconfig_set_string(&context, "upperdir", escaped(upper).as_str()).context(what)?;
-        fsconfig_set_string(&context, "workdir", escaped(work).as_str()).context(what)?;
-    }
-    fsconfig_create(&context).context(what)?;
-    fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::empty()).context(what)
-}
-
-/// The kernel takes backslashes out of these paths. Source: `ovl_unescape` of Linux' `fs/overlayfs/params.c`.
-fn escaped(path: &Path) -> String {
-    path.to_string_lossy().replace('\\', "\\\\")
-}
-
 /// The mount table of this process, in the order of mounting.
 pub fn mounts() -> Result<Vec<MountInfo>> {
-    let text = std::fs::read_to_string("/proc/self/mountinfo").context(|| "read /proc/self/mountinfo".to_owned())?;
-    Ok(text.lines().filter_map(parse_mountinfo).collect())
+    let table = std::fs::read("/proc/self/mountinfo").context(|| "read /proc/self/mountinfo".to_owned())?;
+    Ok(String::from_utf8_lossy(&table).lines().filter_map(parse_mountinfo).collect())
 }
 
 /// Whether something is mounted at `path`; nothing is where there is no such path.

@@ -85,13 +85,13 @@ pub(crate) fn unshare(flags: UnshareFlags) -> rustix::io::Result<()> {
     unsafe { rustix::thread::unshare_unsafe(flags) }
 }
 
-fn in_thread<T: Send>(work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
+pub(crate) fn in_thread<T: Send>(work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
     std::thread::scope(|scope| {
         let thread = std::thread::Builder::new()
             .name("netns".into())
             .spawn_scoped(scope, work)
             .context(|| "start a thread".to_owned())?;
-        thread.join().unwrap_or_else(|_| Err(Error::new("thread in a network namespace panicked", libc::EIO)))
+        thread.join().unwrap_or_else(|_| Err(Error::new("thread in a namespace panicked", libc::EIO)))
     })
 }
 

@@ -14,7 +14,7 @@ use coracle_image::{Claim, ImageRecord};
 use crate::client::done;
 use crate::image_volumes;
 use crate::prepare;
-use crate::records::{ContainerRecord, Phase, save};
+use crate::records::{ContainerRecord, Phase, create_public_dir, save};
 use crate::runtime::{Container, Runtime, blocking, internal, new_id};
 use crate::shim::START_ERROR_CODE;
 use crate::signals;
@@ -66,18 +66,17 @@ impl Runtime {
             config: &config,
             sandbox,
             image: &image_config,
-            layers: self.images.layer_dirs(&image.layers),
+            layers: prepare::layer_dirs(&image, &self.images, &self.folders),
             folders: &self.folders,
             images: &self.images,
             own_caps: self.own_caps,
         })?;
         let folder = self.folders.container(id);
-        let anonymous = image_volumes::make(&image_config, &config, &self.images.layer_dirs(&image.layers), &folder);
+        let anonymous = image_volumes::make(&image_config, &config, &prepared.spec.layers, &folder);
         prepared.spec.mounts.extend(anonymous.map_err(internal)?);
         prepared.spec.mounts.sort_by_key(|mount| mount.target.components().count());
         for name in ["", "upper", "work", "rootfs"] {
-            let path = folder.join(name);
-            std::fs::create_dir_all(&path).context(|| format!("create {}", path.display())).map_err(internal)?;
+            create_public_dir(&folder.join(name)).map_err(internal)?;
         }
         make_mapped_folders(&prepared.spec).map_err(internal)?;
         let cgroup = format!("{}/{id}", sandbox.linux.cgroup_parent.trim_end_matches('/'));
@@ -368,7 +367,8 @@ impl Runtime {
     }
 }
 
-/// Folders that a container with users of its own needs besides: its root is its own, and its layers have a place each.
+/// Gives the root directory to the root user of the pod's user namespace, and creates one mount point per layer, which shims
+/// of an earlier release expect.
 fn make_mapped_folders(spec: &ContainerSpec) -> coracle_host::Result<()> {
     let Some(map) = &spec.users else { return Ok(()) };
     let upper = std::fs::File::open(&spec.upper).context(|| format!("open {}", spec.upper.display()))?;

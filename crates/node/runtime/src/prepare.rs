@@ -8,7 +8,7 @@ use coracle_host::caps::Caps;
 use coracle_host::cgroup::{DeviceRule, Limits};
 use coracle_host::userns::{IdMap, IdRange};
 use coracle_host::{Context, fs as host_fs};
-use coracle_image::{ImageConfig, ImageStore};
+use coracle_image::{ImageConfig, ImageRecord, ImageStore};
 
 use crate::privileges;
 use crate::records::Folders;
@@ -41,6 +41,12 @@ pub(crate) struct Prepared {
     pub spec: ContainerSpec,
     pub user: User,
     pub device_rules: Vec<DeviceRule>,
+}
+
+/// Returns the distinct layer directories of an image, the lowest first. An image without layers gets the empty one.
+pub(crate) fn layer_dirs(image: &ImageRecord, images: &ImageStore, folders: &Folders) -> Vec<PathBuf> {
+    let layers = coracle_host::mount::distinct_layers(&images.layer_dirs(&image.layers));
+    if layers.is_empty() { vec![folders.empty_layer()] } else { layers }
 }
 
 pub(crate) fn container(request: Request<'_>) -> Result<Prepared> {
@@ -186,19 +192,25 @@ fn mounts(request: &Request<'_>) -> Result<Vec<MountSpec>> {
         }
     }
     for mount in &request.config.mounts {
-        mounts.push(mount_spec(mount, request.images)?);
+        mounts.push(mount_spec(mount, request)?);
     }
     // A mount must come after the one it lies in.
     mounts.sort_by_key(|mount| mount.target.components().count());
     Ok(mounts)
 }
 
-fn mount_spec(mount: &cri::Mount, images: &ImageStore) -> Result<MountSpec> {
+fn mount_spec(mount: &cri::Mount, request: &Request<'_>) -> Result<MountSpec> {
+    let Request { images, folders, .. } = request;
     let is_image = mount.image.is_some();
     let source = match &mount.image {
         Some(image) => {
             let record = images.find(image).ok_or_else(|| Error::NotFound(format!("image {image:?}: not found")))?;
-            MountSource::Image { layers: images.layer_dirs(&record.layers), sub_path: mount.image_sub_path.clone() }
+            let mut layers = layer_dirs(&record, images, folders);
+            if layers.len() == 1 {
+                // A single layer would be bind-mounted, which shows its whiteouts as device nodes.
+                layers.insert(0, folders.empty_layer());
+            }
+            MountSource::Image { layers, sub_path: mount.image_sub_path.clone() }
         }
         None => MountSource::Path(host_source(&mount.host_path)?),
     };

@@ -73,6 +73,11 @@ impl Folders {
         self.data.join("containers")
     }
 
+    /// An empty directory that serves as the lowest layer of images with too few layers for an overlay.
+    pub fn empty_layer(&self) -> PathBuf {
+        self.data.join("empty")
+    }
+
     pub fn sandbox(&self, id: &str) -> PathBuf {
         self.sandboxes().join(id)
     }
@@ -105,7 +110,7 @@ impl Folders {
             let mode = std::os::unix::fs::PermissionsExt::from_mode(0o700);
             std::fs::set_permissions(&folder, mode).context(|| format!("chmod {}", folder.display()))?;
         }
-        Ok(())
+        create_public_dir(&self.empty_layer())
     }
 
     pub fn save_sandbox(&self, record: &SandboxRecord) -> coracle_host::Result<()> {
@@ -133,6 +138,13 @@ impl Folders {
     pub fn save_run_state(&self, id: &str, state: &RunState) -> coracle_host::Result<()> {
         save(&self.container(id).join(STATE_FILE), state)
     }
+}
+
+/// Creates a directory with mode 0755 regardless of the umask, for use inside a container.
+pub(crate) fn create_public_dir(path: &Path) -> coracle_host::Result<()> {
+    let mode = std::os::unix::fs::PermissionsExt::from_mode(0o755);
+    let created = std::fs::create_dir_all(path).and_then(|()| std::fs::set_permissions(path, mode));
+    created.context(|| format!("create {}", path.display()))
 }
 
 pub(crate) fn save(path: &Path, value: &impl Serialize) -> coracle_host::Result<()> {

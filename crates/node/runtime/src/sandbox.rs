@@ -106,6 +106,10 @@ impl Runtime {
             let shm = self.folders.shm(&record.id);
             std::fs::create_dir_all(&shm).context(|| format!("create {}", shm.display())).map_err(internal)?;
             mount::tmpfs(&shm, SHM_BYTES, 0o1777).map_err(internal)?;
+            if let Some(map) = prepare::users(config) {
+                // Not an idmapped mount, which tmpfs supports only since Linux 6.3.
+                std::os::unix::fs::chown(&shm, Some(map.uid(0)), Some(map.gid(0))).map_err(internal)?;
+            }
         }
         let parent = self.cgroups.group(&config.linux.cgroup_parent).map_err(internal)?;
         parent.create().map_err(internal)?;

@@ -1,7 +1,7 @@
 //! The root file system of a container: overlay, system mounts, volumes, masks.
 
 use std::os::fd::{AsFd, OwnedFd};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use coracle_host::mount::{self, Attributes, NewAttributes, OverlayUpper};
 use coracle_host::{Context, Error, Result, fs as host_fs, process};
@@ -20,24 +20,25 @@ pub(super) fn enter(
     users: Option<&OwnedFd>,
     others: Option<&Others>,
 ) -> std::result::Result<(), Failure> {
-    // Sources first: below, the host's mounts stop to be shared with this namespace.
-    let volumes = spec.mounts.iter().map(|volume| open_volume(volume, spec, users));
-    let volumes = volumes.collect::<std::result::Result<Vec<_>, _>>()?;
-    let shm = spec.shm.as_deref().map(|path| match users {
-        Some(users) => mount::clone_mapped(path, users),
-        None => mount::clone_tree(path, false),
+    // Host paths are cloned first, while the mounts of this namespace are still peers of the host's.
+    let host_trees = spec.mounts.iter().map(|volume| match &volume.source {
+        MountSource::Path(path) => open_host_path(volume, path, users).map(Some),
+        MountSource::Image { .. } => Ok(None),
     });
-    let shm = shm.transpose().map_err(text)?;
+    let host_trees = host_trees.collect::<std::result::Result<Vec<_>, _>>()?;
+    let shm = spec.shm.as_deref().map(|path| mount::clone_tree(path, false)).transpose().map_err(text)?;
     let proc = others.map_or_else(own_proc, proc_of).map_err(text)?;
     mount::set_propagation(Path::new("/"), mount::Propagation::Slave, true).map_err(text)?;
+    let mut volumes = Vec::new();
+    for (volume, host_tree) in spec.mounts.iter().zip(host_trees) {
+        volumes.extend(host_tree);
+        if let MountSource::Image { layers, sub_path } = &volume.source {
+            let failed = |error| format!("error mounting image to rootfs at {:?}: {error}", volume.target);
+            volumes.push(open_image(layers, sub_path, spec, users).map_err(failed)?);
+        }
+    }
     let upper = OverlayUpper { upper: &spec.upper, work: &spec.work };
-    let layers = match users {
-        Some(users) => mapped_layers(spec, users).map_err(text)?,
-        None => spec.layers.clone(),
-    };
-    let tree = mount::overlay(&layers, Some(upper)).map_err(|error| format!("mount the root: {error}"))?;
-    mount::attach_at(&tree, &spec.rootfs).map_err(text)?;
-    drop(tree);
+    mount_layers(&spec.layers, Some(upper), spec, users).map_err(|error| format!("mount the root: {error}"))?;
     let root = host_fs::open_dir(&spec.rootfs).map_err(text)?;
     system(&root, spec, shm, &proc).map_err(text)?;
     for (volume, tree) in spec.mounts.iter().zip(volumes) {
@@ -64,14 +65,43 @@ fn text(error: Error) -> Failure {
     error.to_string()
 }
 
-/// Mounts the layers with the owners that the pod's users see. The kernel cannot shift those of the overlay itself.
-fn mapped_layers(spec: &ContainerSpec, users: &OwnedFd) -> Result<Vec<std::path::PathBuf>> {
-    let each = spec.layers.iter().enumerate().map(|(number, layer)| {
-        let place = spec.lower.join(number.to_string());
-        mount::attach_at(mount::clone_mapped(layer, users)?, &place)?;
-        Ok(place)
+/// Mounts an overlay of `layers` at `spec.rootfs`. With a user namespace each layer is idmapped, because the kernel cannot
+/// idmap the overlay itself.
+fn mount_layers(
+    layers: &[PathBuf],
+    upper: Option<OverlayUpper<'_>>,
+    spec: &ContainerSpec,
+    users: Option<&OwnedFd>,
+) -> Result<()> {
+    let Some(users) = users else { return mount::overlay_at(layers, upper, &spec.rootfs) };
+    mount_idmapped_layers(layers, upper, users, &spec.lower, &spec.rootfs)
+}
+
+/// Mounts an overlay of idmapped `layers` at `target`, using `scratch` as a temporary mount point.
+pub(crate) fn mount_idmapped_layers(
+    layers: &[PathBuf],
+    upper: Option<OverlayUpper<'_>>,
+    users: &OwnedFd,
+    scratch: &Path,
+    target: &Path,
+) -> Result<()> {
+    let unsupported = |error: Error| match error.errno() {
+        libc::EINVAL => {
+            let what =
+                "idmap the image layers (user namespaces need Linux 5.19 and a data directory with idmapped mounts)";
+            Error::new(what, libc::EINVAL)
+        }
+        _ => error,
+    };
+    mount::tmpfs(scratch, 0, 0o700)?;
+    let mapped = mount::distinct_layers(layers).into_iter().enumerate().map(|(index, layer)| {
+        let mount_point = scratch.join(index.to_string());
+        std::fs::create_dir(&mount_point).context(|| format!("create {}", mount_point.display()))?;
+        mount::attach_at(mount::clone_mapped(&layer, users).map_err(unsupported)?, &mount_point)?;
+        Ok(mount_point)
     });
-    each.collect()
+    mount::overlay_at(&mapped.collect::<Result<Vec<_>>>()?, upper, target).map_err(unsupported)?;
+    mount::umount_detach(scratch)
 }
 
 /// Makes the root mount read-only; what is mounted below keeps its own mode.
@@ -148,22 +178,12 @@ fn cgroups(root: &OwnedFd, spec: &ContainerSpec) -> Result<()> {
     if spec.privileged { Ok(()) } else { mount::set_attributes(&folder, readonly) }
 }
 
-fn open_volume(
-    volume: &MountSpec,
-    spec: &ContainerSpec,
-    users: Option<&OwnedFd>,
-) -> std::result::Result<OwnedFd, Failure> {
-    let tree = match &volume.source {
-        MountSource::Path(path) => mount::clone_tree(path, true)
-            .map_err(|error| format!("error mounting {:?} to rootfs at {:?}: {error}", path, volume.target))?,
-        MountSource::Image { layers, sub_path } => open_image(layers, sub_path, &spec.rootfs).map_err(text)?,
-    };
+fn open_host_path(volume: &MountSpec, path: &Path, users: Option<&OwnedFd>) -> std::result::Result<OwnedFd, Failure> {
+    let tree = mount::clone_tree(path, true)
+        .map_err(|error| format!("error mounting {:?} to rootfs at {:?}: {error}", path, volume.target))?;
     if let Some(users) = users {
         mount::set_id_map(&tree, users).map_err(|error| {
-            let source = match &volume.source {
-                MountSource::Path(path) => path.display().to_string(),
-                MountSource::Image { .. } => "image".to_owned(),
-            };
+            let source = path.display();
             format!("failed to set MOUNT_ATTR_IDMAP on {source}: {error} (maybe the filesystem used doesn't support idmap mounts on this kernel?)")
         })?;
     }
@@ -181,23 +201,15 @@ fn open_volume(
     Ok(tree)
 }
 
-/// The layers of an image, or a folder in it, read-only. `scratch` is a folder to mount on for a moment.
-fn open_image(layers: &[std::path::PathBuf], sub_path: &str, scratch: &Path) -> Result<OwnedFd> {
-    let tree = mount::overlay(layers, None)?;
-    if sub_path.is_empty() {
-        return Ok(tree);
-    }
-    mount::attach_at(&tree, scratch)?;
-    drop(tree);
-    let root = host_fs::open_dir(scratch)?;
-    let found = host_fs::open_in_root(&root, Path::new(sub_path), OFlags::PATH, 0).and_then(|folder| {
-        let tree = mount::clone_tree_of(folder, false)?;
-        mount::set_attributes(&tree, Attributes { readonly: true, ..Attributes::default() })?;
-        Ok(tree)
-    });
-    drop(root);
-    mount::umount_detach(scratch)?;
-    found
+/// Returns a detached, read-only mount of an image volume. `spec.rootfs` serves as a temporary mount point.
+fn open_image(layers: &[PathBuf], sub_path: &str, spec: &ContainerSpec, users: Option<&OwnedFd>) -> Result<OwnedFd> {
+    mount_layers(layers, None, spec, users)?;
+    let root = host_fs::open_dir(&spec.rootfs)?;
+    let tree = mount::clone_tree_of(host_fs::open_in_root(root, Path::new(sub_path), OFlags::PATH, 0)?, false)?;
+    let propagation = Some(mount::Propagation::Private);
+    mount::set_attributes(&tree, Attributes { readonly: true, recursive: false, propagation })?;
+    mount::umount_detach(&spec.rootfs)?;
+    Ok(tree)
 }
 
 fn attach_volume(root: &OwnedFd, volume: &MountSpec, tree: &OwnedFd) -> Result<()> {

@@ -96,7 +96,12 @@ pub fn options(dir: &Path, cgroup: &str) -> Config {
 
 impl Bench {
     pub async fn new() -> Self {
-        let dir = tempfile::tempdir().unwrap();
+        Self::with_dir_prefix(".tmp").await
+    }
+
+    /// Starts a runtime in a temporary directory whose name begins with `prefix`.
+    pub async fn with_dir_prefix(prefix: &str) -> Self {
+        let dir = tempfile::Builder::new().prefix(prefix).tempdir().unwrap();
         let number = NUMBER.fetch_add(1, Ordering::Relaxed);
         let cgroup = format!("/coracle-test-{}-{number}", std::process::id());
         let images = images(dir.path());

@@ -1,0 +1,204 @@
+//! Overlay mounts.
+//!
+//! Linux 6.8 and later take one layer per `fsconfig` call (`lowerdir+`). Older kernels need all layers in one option, and
+//! `fsconfig` caps each string at 255 bytes. Older kernels and longer paths therefore use `mount(2)` and name each
+//! directory as `/proc/self/fd/N`, which is short and needs no escaping.
+
+use std::collections::BTreeSet;
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::path::{Path, PathBuf};
+
+use rustix::mount::{
+    FsMountFlags, FsOpenFlags, MountAttrFlags, MountFlags, fsconfig_create, fsconfig_set_string, fsmount, fsopen,
+};
+use rustix::thread::UnshareFlags;
+
+use super::{Attributes, Propagation, attach_at, clone_tree, mount, set_attributes, set_propagation};
+use crate::fs::open_dir;
+use crate::{Context, Error, Result, info, netns};
+
+/// The first kernel with `lowerdir+`.
+const LOWERDIR_APPEND_SINCE: (u32, u32) = (6, 8);
+/// `mount(2)` silently truncates its data to one page, including the terminating NUL.
+const MOUNT_DATA_BYTES_MAX: usize = 4095;
+
+/// The writable layer of an overlay.
+#[derive(Debug, Clone, Copy)]
+pub struct OverlayUpper<'a> {
+    pub upper: &'a Path,
+    pub work: &'a Path,
+}
+
+/// Removes repeated layers, which overlayfs rejects. `layers` are ordered from the lowest.
+///
+/// The highest occurrence stays: it restores what the layers in between changed, and hides all that a lower occurrence
+/// would contribute.
+#[must_use]
+pub fn distinct_layers(layers: &[PathBuf]) -> Vec<PathBuf> {
+    let mut seen = BTreeSet::new();
+    let mut distinct: Vec<PathBuf> = layers.iter().rev().filter(|layer| seen.insert(*layer)).cloned().collect();
+    distinct.reverse();
+    distinct
+}
+
+/// Returns a detached overlay of `layers` (the lowest first), read-only without `upper`.
+///
+/// May start a thread; a process that must stay single-threaded uses [`overlay_at`].
+pub fn overlay(layers: &[PathBuf], upper: Option<OverlayUpper<'_>>) -> Result<OwnedFd> {
+    let layers = distinct_layers(layers);
+    create_detached(&layers, upper)?.map_or_else(|| create_detached_legacy(&layers, upper), Ok)
+}
+
+/// Mounts an overlay of `layers` (the lowest first) at `target`, read-only without `upper`.
+pub fn overlay_at(layers: &[PathBuf], upper: Option<OverlayUpper<'_>>, target: &Path) -> Result<()> {
+    let layers = distinct_layers(layers);
+    match create_detached(&layers, upper)? {
+        Some(tree) => attach_at(tree, target),
+        None => mount_legacy(&layers, upper, target),
+    }
+}
+
+/// Returns `None` if this overlay needs `mount(2)`.
+fn create_detached(layers: &[PathBuf], upper: Option<OverlayUpper<'_>>) -> Result<Option<OwnedFd>> {
+    match (layers, upper) {
+        ([], _) => Err(Error::new("overlay without layers", libc::EINVAL)),
+        // A read-only overlay needs at least two layers.
+        ([only], None) => {
+            let tree = clone_tree(only, false)?;
+            let propagation = Some(Propagation::Private);
+            set_attributes(&tree, Attributes { readonly: true, propagation, recursive: false })?;
+            Ok(Some(tree))
+        }
+        _ if info::kernel_version() < LOWERDIR_APPEND_SINCE => Ok(None),
+        _ => match create_with_fsconfig(layers, upper) {
+            Err(error) if error.errno() == libc::EINVAL => Ok(None),
+            result => result.map(Some),
+        },
+    }
+}
+
+fn create_with_fsconfig(layers: &[PathBuf], upper: Option<OverlayUpper<'_>>) -> Result<OwnedFd> {
+    let what = || "mount overlay".to_owned();
+    let context = fsopen("overlay", FsOpenFlags::FSOPEN_CLOEXEC).context(what)?;
+    fsconfig_set_string(&context, "source", "overlay").context(what)?;
+    for layer in layers.iter().rev() {
+        fsconfig_set_string(&context, "lowerdir+", layer.as_path())
+            .context(|| format!("add layer {} to an overlay", layer.display()))?;
+    }
+    if let Some(OverlayUpper { upper, work }) = upper {
+        fsconfig_set_string(&context, "upperdir", escaped(upper).as_str()).context(what)?;
+        fsconfig_set_string(&context, "workdir", escaped(work).as_str()).context(what)?;
+        fsconfig_set_string(&context, "index", "off").context(what)?;
+    }
+    fsconfig_create(&context).context(what)?;
+    fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::empty()).context(what)
+}
+
+/// The kernel unescapes backslashes in these paths. Source: `ovl_unescape` of Linux' `fs/overlayfs/params.c`.
+fn escaped(path: &Path) -> String {
+    path.to_string_lossy().replace('\\', "\\\\")
+}
+
+fn mount_legacy(layers: &[PathBuf], upper: Option<OverlayUpper<'_>>, target: &Path) -> Result<()> {
+    let mut descriptors = Vec::new();
+    let mut short_name = |dir: &Path| -> Result<String> {
+        let descriptor = open_dir(dir)?;
+        let name = format!("/proc/self/fd/{}", descriptor.as_raw_fd());
+        descriptors.push(descriptor);
+        Ok(name)
+    };
+    let lowers = layers.iter().rev().map(|layer| short_name(layer)).collect::<Result<Vec<_>>>()?;
+    let mut data = format!("lowerdir={}", lowers.join(":"));
+    if let Some(OverlayUpper { upper, work }) = upper {
+        data += &format!(",upperdir={},workdir={},index=off", short_name(upper)?, short_name(work)?);
+    }
+    if data.len() > MOUNT_DATA_BYTES_MAX {
+        return Err(Error::new(format!("mount an overlay of {} layers", layers.len()), libc::E2BIG));
+    }
+    mount("overlay", target, "overlay", MountFlags::empty(), &data)
+}
+
+/// `mount(2)` needs a mount point, so this mounts over the top layer in a temporary mount namespace and clones the result.
+fn create_detached_legacy(layers: &[PathBuf], upper: Option<OverlayUpper<'_>>) -> Result<OwnedFd> {
+    let target = layers.last().ok_or_else(|| Error::new("overlay without layers", libc::EINVAL))?;
+    netns::in_thread(|| {
+        netns::unshare(UnshareFlags::NEWNS).context(|| "create a mount namespace".to_owned())?;
+        set_propagation(Path::new("/"), Propagation::Slave, true)?;
+        mount_legacy(layers, upper, target)?;
+        clone_tree(target, false)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fs::read_in_root;
+    use crate::mount::{is_mountpoint, umount};
+
+    /// Creates layers that each write the file `top` and a file named by their index.
+    fn create_layers(dir: &Path, count: usize) -> Vec<PathBuf> {
+        let create = |index: usize| {
+            let layer = dir.join(format!("{index:064}"));
+            std::fs::create_dir_all(&layer).unwrap();
+            std::fs::write(layer.join("top"), index.to_string()).unwrap();
+            std::fs::write(layer.join(index.to_string()), "").unwrap();
+            layer
+        };
+        (0..count).map(create).collect()
+    }
+
+    fn read_top(tree: &OwnedFd) -> String {
+        String::from_utf8(read_in_root(tree, Path::new("top"), 100).unwrap().unwrap()).unwrap()
+    }
+
+    #[test]
+    fn mounts_127_layers_with_either_interface_and_any_path() {
+        type Mount = fn(&[PathBuf], Option<OverlayUpper<'_>>, &Path) -> Result<()>;
+        let odd = r#"a,b:c\d "e"=f"#;
+        for mount in [overlay_at as Mount, mount_legacy] {
+            for name in [odd.to_owned(), odd.repeat(18)] {
+                let dir = tempfile::tempdir().unwrap();
+                let root = dir.path().join(name);
+                let layers = create_layers(&root, 127);
+                let [upper, work, target] = ["upper", "work", "target"].map(|name| root.join(name));
+                [&upper, &work, &target].iter().for_each(|path| std::fs::create_dir(path).unwrap());
+                mount(&layers, Some(OverlayUpper { upper: &upper, work: &work }), &target).unwrap();
+                let top = std::fs::read_to_string(target.join("top"));
+                let entries = std::fs::read_dir(&target).map(Iterator::count);
+                let written = std::fs::write(target.join("0"), "new");
+                umount(&target).unwrap();
+                written.unwrap();
+                assert_eq!((top.unwrap().as_str(), entries.unwrap()), ("126", 128));
+                assert_eq!(std::fs::read_to_string(upper.join("0")).unwrap(), "new");
+            }
+        }
+    }
+
+    #[test]
+    fn detached_legacy_overlay_leaves_no_mount_behind() {
+        let dir = tempfile::tempdir().unwrap();
+        let layers = create_layers(dir.path(), 127);
+        let tree = create_detached_legacy(&layers, None).unwrap();
+        assert_eq!(read_top(&tree), "126");
+        assert!(read_in_root(&tree, Path::new("0"), 1).unwrap().is_some());
+        assert!(!is_mountpoint(&layers[126]).unwrap());
+    }
+
+    #[test]
+    fn highest_occurrence_of_a_repeated_layer_wins() {
+        let dir = tempfile::tempdir().unwrap();
+        let layers = create_layers(dir.path(), 2);
+        let top = |order: &[usize]| {
+            let stack = order.iter().map(|index| layers[*index].clone()).collect::<Vec<_>>();
+            read_top(&overlay(&stack, None).unwrap())
+        };
+        assert_eq!([top(&[0, 1, 0]), top(&[0, 1, 0, 1]), top(&[1, 1])], ["0", "1", "1"]);
+    }
+
+    #[test]
+    fn rejects_more_layers_than_mount_data_holds() {
+        let dir = tempfile::tempdir().unwrap();
+        let layers = create_layers(dir.path(), 300);
+        assert_eq!(create_detached_legacy(&layers, None).unwrap_err().errno(), libc::E2BIG);
+    }
+}
