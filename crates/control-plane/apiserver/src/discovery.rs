@@ -78,7 +78,7 @@ fn for_everybody(mut reply: Reply) -> Reply {
 
 fn issuer(ctx: &Ctx) -> Reply {
     let config = &ctx.server.config;
-    let own = || format!("https://{}/openid/v1/jwks", config.advertise);
+    let own = || format!("https://{}/openid/v1/jwks", ctx.server.addresses.advertised());
     reply::json(&json!({
         "issuer": config.issuer(), "jwks_uri": config.tokens.jwks_uri.clone().unwrap_or_else(own),
         "response_types_supported": ["id_token"], "subject_types_supported": ["public"],

@@ -23,6 +23,7 @@ mod http;
 mod lanes;
 mod outgoing;
 mod plain_certificates;
+mod reconfigure;
 mod registry;
 mod remote;
 mod reviews;

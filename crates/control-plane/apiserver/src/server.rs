@@ -61,6 +61,7 @@ pub struct Server {
     resources: Derived<Resources>,
     pub(crate) state: crate::registry::State,
     pub(crate) tls: tls::Tls,
+    pub(crate) addresses: crate::reconfigure::Addresses,
     /// Where work goes that would hold up a connection.
     pub(crate) workers: Handle,
     /// Cancelled as soon as the server is told to stop: `/readyz` fails.
@@ -84,7 +85,7 @@ impl Server {
         let outgoing = Outgoing::new(Ways {
             store: Arc::clone(&store),
             pods: Arc::clone(&config.pods),
-            front_proxy: config.front_proxy.as_ref().map(|own| Arc::new(own.client.clone())),
+            front_proxy: config.front_proxy.as_ref().map(|own| tokio::sync::watch::Sender::new(own.client.clone())),
         });
         let admission = &config.access.admission;
         let event_rates = EventRates::new(&admission.event_limits);
@@ -93,6 +94,7 @@ impl Server {
         let server = Arc::new(Self {
             state: crate::registry::State::new(&config),
             gate: Arc::new(Gate::new(config.options.seats())),
+            addresses: crate::reconfigure::Addresses::new(&config),
             config,
             store,
             authenticator,

@@ -173,24 +173,44 @@ impl CipherSuites {
 /// The certificates that are shown, by the name that is asked for.
 #[derive(Debug)]
 struct Certificates {
-    named: Vec<(Vec<String>, Arc<CertifiedKey>)>,
-    usual: RwLock<Arc<CertifiedKey>>,
+    named: Vec<(Vec<String>, Slot)>,
+    usual: Slot,
+    /// The certificate issued by the cluster CA. It is also `usual` or one of `named`.
+    cluster: Slot,
+}
+
+/// A certificate that can be replaced while the server runs.
+#[derive(Debug, Clone)]
+struct Slot(Arc<RwLock<Arc<CertifiedKey>>>);
+
+impl Slot {
+    fn new(key: Arc<CertifiedKey>) -> Self {
+        Self(Arc::new(RwLock::new(key)))
+    }
+
+    fn get(&self) -> Arc<CertifiedKey> {
+        Arc::clone(&self.0.read().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    fn set(&self, key: Arc<CertifiedKey>) {
+        *self.0.write().unwrap_or_else(PoisonError::into_inner) = key;
+    }
 }
 
 /// What is shown at one address: a certificate of its own to who asks for no name.
 #[derive(Debug)]
 struct Shown {
     certificates: Arc<Certificates>,
-    at_address: Option<Arc<CertifiedKey>>,
+    at_address: Option<Slot>,
 }
 
 impl ResolvesServerCert for Shown {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         let all = &self.certificates;
-        let usual = || Arc::clone(&all.usual.read().unwrap_or_else(PoisonError::into_inner));
+        let usual = || all.usual.get();
         match hello.server_name() {
             Some(name) => Some(all.for_name(name).unwrap_or_else(usual)),
-            None => Some(self.at_address.clone().unwrap_or_else(usual)),
+            None => Some(self.at_address.as_ref().map_or_else(usual, Slot::get)),
         }
     }
 }
@@ -199,7 +219,7 @@ impl Certificates {
     fn for_name(&self, name: &str) -> Option<Arc<CertifiedKey>> {
         let any = name.split_once('.').map(|(_, rest)| format!("*.{rest}")).unwrap_or_default();
         let find = |wanted: &str| self.named.iter().find(|(names, _)| names.iter().any(|own| own == wanted));
-        find(name).or_else(|| find(&any)).map(|(_, key)| Arc::clone(key))
+        find(name).or_else(|| find(&any)).map(|(_, key)| key.get())
     }
 }
 
@@ -254,18 +274,18 @@ fn verifier(
 impl Certificates {
     fn new(config: &Config, provider: &CryptoProvider) -> Result<Self, StartError> {
         let options = &config.options.tls;
-        let own = certified(&config.serving, provider)?;
+        let own = Slot::new(certified(&config.serving, provider)?);
         let mut named = Vec::new();
         for one in &options.named {
             let names = if one.names.is_empty() { names_of(&one.certificate) } else { one.names.clone() };
-            named.push((names, certified(&one.certificate, provider)?));
+            named.push((names, Slot::new(certified(&one.certificate, provider)?)));
         }
-        let Some(usual) = &options.certificate else { return Ok(Self { named, usual: RwLock::new(own) }) };
+        let Some(usual) = &options.certificate else { return Ok(Self { named, usual: own.clone(), cluster: own }) };
         let mut inside = names_of(&config.serving);
         inside.retain(|name| name.starts_with("kubernetes"));
         inside.extend(options.own_addresses.iter().map(ToString::to_string));
-        named.push((inside, own));
-        Ok(Self { named, usual: RwLock::new(certified(usual, provider)?) })
+        named.push((inside, own.clone()));
+        Ok(Self { named, usual: Slot::new(certified(usual, provider)?), cluster: own })
     }
 }
 
@@ -279,7 +299,7 @@ impl Tls {
         hints.extend(proxies.iter().flat_map(|proxies| &proxies.hints).cloned());
         let certificates = Arc::new(Certificates::new(config, &provider)?);
         let verifier = Arc::new(AnyCertificate { provider: Arc::clone(&provider), hints });
-        let config = |at_address: Option<Arc<CertifiedKey>>| {
+        let config = |at_address: Option<Slot>| {
             let mut tls = ServerConfig::builder_with_provider(Arc::clone(&provider))
                 .with_protocol_versions(config.options.tls.cipher_suites.versions())
                 .map_err(|error| failed(&error))?
@@ -291,7 +311,7 @@ impl Tls {
         let mut by_address = Vec::new();
         for (names, key) in &certificates.named {
             for address in names.iter().filter_map(|name| name.parse::<IpAddr>().ok()) {
-                by_address.push((address, config(Some(Arc::clone(key)))?));
+                by_address.push((address, config(Some(key.clone()))?));
             }
         }
         Ok(Self {
@@ -307,7 +327,13 @@ impl Tls {
     /// Shows another certificate to who asks for none in particular.
     pub(crate) fn replace(&self, certificate: &ServingCertificate) -> Result<(), StartError> {
         let key = certified(certificate, &self.provider)?;
-        *self.certificates.usual.write().unwrap_or_else(PoisonError::into_inner) = key;
+        self.certificates.usual.set(key);
+        Ok(())
+    }
+
+    /// Replaces the certificate issued by the cluster CA.
+    pub(crate) fn replace_cluster_certificate(&self, certificate: &ServingCertificate) -> Result<(), StartError> {
+        self.certificates.cluster.set(certified(certificate, &self.provider)?);
         Ok(())
     }
 

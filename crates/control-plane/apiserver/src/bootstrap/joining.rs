@@ -74,7 +74,7 @@ pub(super) async fn follow(ctx: &Ctx) -> Result<(), Status> {
 /// A kubeconfig without a user.
 fn kubeconfig(server: &Server) -> String {
     let authority = base64::engine::general_purpose::STANDARD.encode(&server.config.cluster_ca_pem);
-    let address = server.config.outside;
+    let address = server.addresses.external();
     format!(
         "apiVersion: v1\nclusters:\n- cluster:\n    certificate-authority-data: {authority}\n    server: https://{address}\n  name: \"\"\ncontexts: null\ncurrent-context: \"\"\nkind: Config\nusers: null\n"
     )

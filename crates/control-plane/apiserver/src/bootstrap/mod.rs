@@ -53,6 +53,15 @@ pub(crate) async fn run(server: &Arc<Server>) -> Result<(), StartError> {
     make_others(&ctx).await.map_err(failed)
 }
 
+/// Updates the objects that hold the server's address.
+pub(crate) async fn publish_addresses(server: &Arc<Server>) -> Result<(), StartError> {
+    let ctx = Ctx::internal(Arc::clone(server));
+    if let Err(error) = joining::follow(&ctx).await {
+        tracing::warn!(error = error.message, "failed to update the cluster-info ConfigMap");
+    }
+    service::ensure(&ctx).await.map_err(|status| StartError::Bootstrap(status.message))
+}
+
 /// `--runtime-config` may have turned off what the cluster is made of: that is said before anything is made.
 fn check_served<'a>(server: &Server, mut objects: impl Iterator<Item = &'a Value>) -> Result<(), StartError> {
     let Some(object) = objects.find(|object| target_of(server, object).is_err()) else { return Ok(()) };

@@ -26,6 +26,7 @@ pub(crate) fn first_address(range: &IpNet) -> IpAddr {
 
 pub(super) async fn ensure(ctx: &Ctx) -> Result<(), Status> {
     let config = &ctx.server.config;
+    let advertised = ctx.server.addresses.advertised();
     let address = first_address(&config.service_cidr).to_string();
     let family = if config.service_cidr.addr().is_ipv4() { "IPv4" } else { "IPv6" };
     let labels = json!({"component": "apiserver", "provider": "kubernetes"});
@@ -35,26 +36,26 @@ pub(super) async fn ensure(ctx: &Ctx) -> Result<(), Status> {
             "apiVersion": "v1", "kind": "Service", "metadata": {"name": NAME, "namespace": NAMESPACE, "labels": labels},
             "spec": {"type": "ClusterIP", "clusterIP": address, "clusterIPs": [address], "sessionAffinity": "None",
                 "ipFamilies": [family], "ipFamilyPolicy": "SingleStack",
-                "ports": [{"name": "https", "port": PORT, "protocol": "TCP", "targetPort": config.advertise.port()}]},
+                "ports": [{"name": "https", "port": PORT, "protocol": "TCP", "targetPort": advertised.port()}]},
         }),
     )
     .await?;
-    if config.advertise.ip().is_loopback() || config.advertise.ip().is_unspecified() {
+    if advertised.ip().is_loopback() || advertised.ip().is_unspecified() {
         // No pod could reach it; endpoints may not name it either.
         return follow_service(ctx).await;
     }
-    let advertise = config.advertise.ip().to_string();
+    let advertise = advertised.ip().to_string();
     let endpoints = json!({
         "apiVersion": "v1", "kind": "Endpoints",
         "metadata": {"name": NAME, "namespace": NAMESPACE, "labels": {"endpointslice.kubernetes.io/skip-mirror": "true"}},
-        "subsets": [{"addresses": [{"ip": advertise}], "ports": [{"name": "https", "port": config.advertise.port(), "protocol": "TCP"}]}],
+        "subsets": [{"addresses": [{"ip": advertise}], "ports": [{"name": "https", "port": advertised.port(), "protocol": "TCP"}]}],
     });
     let slice = json!({
         "apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice",
         "metadata": {"name": NAME, "namespace": NAMESPACE, "labels": {"kubernetes.io/service-name": NAME}},
-        "addressType": if config.advertise.is_ipv4() { "IPv4" } else { "IPv6" },
+        "addressType": if advertised.is_ipv4() { "IPv4" } else { "IPv6" },
         "endpoints": [{"addresses": [advertise], "conditions": {"ready": true}}],
-        "ports": [{"name": "https", "port": config.advertise.port(), "protocol": "TCP"}],
+        "ports": [{"name": "https", "port": advertised.port(), "protocol": "TCP"}],
     });
     for (object, fields) in [(endpoints, &["subsets"][..]), (slice, &["endpoints", "ports"][..])] {
         ensure_object(ctx, object.clone()).await?;
@@ -77,7 +78,7 @@ async fn follow(ctx: &Ctx, wanted: &Value, fields: &[&str]) -> Result<(), Status
 }
 
 async fn follow_service(ctx: &Ctx) -> Result<(), Status> {
-    let port = ctx.server.config.advertise.port();
+    let port = ctx.server.addresses.advertised().port();
     let named = json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": NAME, "namespace": NAMESPACE}});
     let target = target_of(&ctx.server, &named)?;
     let mut change = |current: &Value| {

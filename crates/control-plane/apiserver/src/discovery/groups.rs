@@ -176,7 +176,7 @@ pub(super) fn core(ctx: &Ctx) -> Result<Reply, Status> {
     if let Some(version) = aggregated_version(ctx) {
         return Ok(aggregated(ctx, version, true));
     }
-    let address = ctx.server.config.advertise.to_string();
+    let address = ctx.server.addresses.advertised().to_string();
     let document = json!({
         "kind": "APIVersions", "versions": ["v1"],
         "serverAddressByClientCIDRs": [{"clientCIDR": "0.0.0.0/0", "serverAddress": address}],

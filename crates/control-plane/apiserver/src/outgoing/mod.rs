@@ -114,7 +114,7 @@ pub(crate) struct Ways {
     pub store: Arc<dyn Store>,
     pub pods: Arc<dyn PodDialer>,
     /// The client certificate of the front proxy.
-    pub front_proxy: Option<Arc<ServingCertificate>>,
+    pub front_proxy: Option<tokio::sync::watch::Sender<ServingCertificate>>,
 }
 
 /// Owns all that it needs, so that it can wait anywhere.
@@ -129,6 +129,14 @@ pub(crate) struct Outgoing {
 impl Outgoing {
     pub(crate) fn new(ways: Ways) -> Self {
         Self { ways, clients: Mutex::default() }
+    }
+
+    /// Replaces the front proxy's client certificate and drops the clients that use the old one.
+    pub(crate) fn set_front_proxy(&self, certificate: &ServingCertificate) {
+        let Some(current) = &self.ways.front_proxy else { return };
+        current.send_replace(certificate.clone());
+        let mut clients = self.clients.lock().unwrap_or_else(PoisonError::into_inner);
+        clients.retain(|destination, _| !matches!(destination.identity, Identity::FrontProxy));
     }
 
     /// Sends a request whose URI has authority and path. The error says why it did not come through.

@@ -81,7 +81,8 @@ pub(super) fn client_config(to: &Destination, ways: &Ways, h2: bool) -> Result<A
         .map_err(|error| error.to_string())?
         .dangerous()
         .with_custom_certificate_verifier(verifier);
-    let identity = match (&to.identity, &ways.front_proxy) {
+    let front_proxy = ways.front_proxy.as_ref().map(|current| current.borrow().clone());
+    let identity = match (&to.identity, &front_proxy) {
         (Identity::Client(own), _) => Some((own.chain_pem.as_slice(), own.key_pem.as_slice())),
         (Identity::FrontProxy, Some(own)) => Some((own.certificate_pem.as_bytes(), own.key_pem.as_bytes())),
         _ => None,
