@@ -16,6 +16,7 @@ mod api_flags;
 mod backup;
 mod demo;
 mod feature_gates;
+mod node_flags;
 mod registries;
 mod reset;
 mod serving_flags;

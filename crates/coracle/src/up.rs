@@ -10,17 +10,13 @@ use anyhow::{Context as _, Result, bail};
 use clap::Args;
 use coracle_bootstrap::{Asked, ClusterFolder, ClusterSettings, FORMAT_VERSION};
 use coracle_client::Kubeconfig;
-use coracle_supervisor::{ApiOptions, Cluster, Config, Parts, ProxyAddresses, ServingOptions};
+use coracle_supervisor::{ApiOptions, Cluster, Config, Defaults, Parts, ProxyAddresses, ServingOptions};
 use tokio::signal::unix::{SignalKind, signal};
 
-/// Addresses of a cluster that the user said nothing about.
-const POD_CIDR: &str = "10.244.0.0/24";
-const SERVICE_CIDR: &str = "10.96.0.0/16";
 /// Pods are killed for want of memory before what runs them. Source: kubelet `--oom-score-adj`.
 const OOM_SCORE: i32 = -999;
 /// Longest value of a label.
 const LABEL_BYTES_MAX: usize = 63;
-const LISTEN: &str = "127.0.0.1:6443";
 
 #[derive(Debug, Args)]
 #[command(after_long_help = crate::upstream_flags::help())]
@@ -31,16 +27,16 @@ pub struct Options {
     /// Folder that holds the cluster [default: /var/lib/coracle, or ~/.local/share/coracle for users other than root].
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
-    /// Where to serve the API [default: 127.0.0.1:6443].
+    /// Where to serve the API [default: 127.0.0.1:6443, or the next free port].
     #[arg(long, value_name = "ADDRESS:PORT")]
     listen: Option<String>,
     /// Name of this node [default: the host's name].
     #[arg(long, value_name = "NAME")]
     node_name: Option<String>,
-    /// Addresses of pods [default: 10.244.0.0/24].
+    /// Addresses of pods [default: 10.244.0.0/24, or the next free /24].
     #[arg(long, value_name = "CIDR")]
     pod_cidr: Option<String>,
-    /// Addresses of services [default: 10.96.0.0/16].
+    /// Addresses of services [default: 10.96.0.0/16, or the next free /16].
     #[arg(long, value_name = "CIDR", visible_alias = "service-cluster-ip-range")]
     service_cidr: Option<String>,
     /// Only the control plane: no pods run here, and root is not needed.
@@ -73,6 +69,8 @@ pub struct Options {
     /// What to log to standard error: `warn`, `info`, `debug`, or a filter such as `coracle_kubelet=debug`.
     #[arg(long, value_name = "FILTER", default_value = "warn,nlink=error")]
     log: String,
+    #[command(flatten)]
+    node: crate::node_flags::NodeFlags,
     #[command(flatten)]
     api: crate::api_flags::ApiFlags,
     #[command(flatten)]
@@ -146,8 +144,11 @@ pub async fn run(options: Options) -> Result<ExitCode> {
     };
     say!("Ready after {} ms. The context `coracle` is in {}.", begin.elapsed().as_millis(), shown.display());
     say!();
+    if !absolute(&Kubeconfig::default_path()).is_ok_and(|default| default == shown) {
+        say!("  export KUBECONFIG={}", shell_word(&shown.to_string_lossy()));
+    }
     say!("  kubectl get nodes                    (or: coracle kubectl get nodes)");
-    say!("  kubectl create deployment web --image=registry.example/web --replicas=2");
+    say!("  kubectl get pods --all-namespaces");
     say!();
     say!(
         "Ctrl-C stops Coracle and leaves the pods running; `coracle up` takes them up again; `coracle reset` removes it all."
@@ -175,13 +176,25 @@ pub async fn run(options: Options) -> Result<ExitCode> {
     Ok(code)
 }
 
+/// Quotes `text` for a POSIX shell if it needs it.
+fn shell_word(text: &str) -> String {
+    let is_plain = text.chars().all(|character| character.is_ascii_alphanumeric() || "/._-".contains(character));
+    if is_plain { text.to_owned() } else { format!("'{}'", text.replace('\'', r"'\''")) }
+}
+
 /// `None` when it was interrupted.
 async fn start(
     options: &Options,
     folder: &ClusterFolder,
     interrupted: impl Future<Output = ()>,
 ) -> Result<Option<Cluster>> {
-    let settings = settle(options, folder)?;
+    let lacks_cidr = !options.no_node && (options.pod_cidr.is_none() || options.service_cidr.is_none());
+    // Held until the cluster has taken its port and networks.
+    let defaults = match !folder.store().exists() && (options.listen.is_none() || lacks_cidr) {
+        true => Defaults::find(folder, !options.no_node).await?,
+        false => Defaults::default(),
+    };
+    let settings = settle(options, folder, &defaults)?;
     say!(
         "Coracle {} (Kubernetes {}), data in {}",
         env!("CARGO_PKG_VERSION"),
@@ -191,6 +204,7 @@ async fn start(
     let config = Config {
         listen: address(&settings.listen)?,
         folder: folder.clone(),
+        node_options: options.node.options(&settings.pod_cidr)?,
         settings,
         node: !options.no_node,
         parts: Parts { scheduler: !options.no_scheduler, controllers: !options.no_controllers },
@@ -242,7 +256,7 @@ fn address(text: &str) -> Result<SocketAddr> {
     text.parse().with_context(|| format!("--listen {text:?} is not ADDRESS:PORT, such as 127.0.0.1:6443"))
 }
 
-fn settle(options: &Options, folder: &ClusterFolder) -> Result<ClusterSettings> {
+fn settle(options: &Options, folder: &ClusterFolder, defaults: &Defaults) -> Result<ClusterSettings> {
     for (flag, value) in [("--pod-cidr", &options.pod_cidr), ("--service-cidr", &options.service_cidr)] {
         if let Some(value) = value {
             check_cidr(flag, value)?;
@@ -265,10 +279,10 @@ fn settle(options: &Options, folder: &ClusterFolder) -> Result<ClusterSettings> 
     let fresh = ClusterSettings {
         format_version: FORMAT_VERSION,
         node_name: text(&options.node_name, &coracle_supervisor::default_node_name()),
-        pod_cidr: text(&options.pod_cidr, POD_CIDR),
-        service_cidr: text(&options.service_cidr, SERVICE_CIDR),
+        pod_cidr: text(&options.pod_cidr, &defaults.pod_cidr.to_string()),
+        service_cidr: text(&options.service_cidr, &defaults.service_cidr.to_string()),
         cluster_domain: "cluster.local".to_owned(),
-        listen: text(&options.listen, LISTEN),
+        listen: text(&options.listen, &defaults.listen.to_string()),
         instance: coracle_supervisor::instance_name(folder.root()),
         root: Default::default(),
         begun: false,

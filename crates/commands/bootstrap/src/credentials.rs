@@ -12,7 +12,7 @@ const CA_VALID: SignedDuration = SignedDuration::from_hours(24 * 3650);
 const FRONT_PROXY_NAME: &str = "front-proxy-client";
 const ENCRYPTION_KEY_BYTES: usize = 32;
 const LEAF_VALID: SignedDuration = SignedDuration::from_hours(24 * 365);
-/// Leaves are made anew at a start when they have less than this left.
+/// Leaf certificates are renewed when they have less than this left.
 const RENEW_BEFORE: SignedDuration = SignedDuration::from_hours(24 * 120);
 
 /// What components authenticate with, in PEM.
@@ -78,6 +78,13 @@ pub fn prepare_admin(folder: &ClusterFolder, now: Timestamp) -> Result<Issued> {
     let (authority, _) = authority(folder, now)?;
     let leaf = LeafParams { organizations: &["system:masters"], ..client("kubernetes-admin") };
     Maker { folder, authority: &authority, issue: Authority::issue_rsa, now }.leaf("admin", &leaf)
+}
+
+/// Returns whether a leaf certificate is near expiry, not yet valid, or unreadable.
+#[must_use]
+pub fn is_renewal_due(leaf: &Issued, now: Timestamp) -> bool {
+    let Ok(info) = certificate_info(&leaf.cert_pem) else { return true };
+    now < info.not_before || info.not_after.duration_since(now) <= RENEW_BEFORE
 }
 
 fn client(common_name: &str) -> LeafParams<'_> {
@@ -218,8 +225,7 @@ impl Maker<'_> {
         };
         info.common_name == leaf.common_name
             && info.organizations == leaf.organizations
-            && info.not_before <= self.now
-            && info.not_after.duration_since(self.now) > RENEW_BEFORE
+            && !is_renewal_due(issued, self.now)
             && leaf.alt_names.iter().all(covers)
     }
 }

@@ -101,6 +101,12 @@ impl ClusterFolder {
         self.0.join("volumes")
     }
 
+    /// The host ports and paths that the node has claimed.
+    #[must_use]
+    pub fn claims(&self) -> PathBuf {
+        self.0.join("host.json")
+    }
+
     /// Static pods.
     #[must_use]
     pub fn manifests(&self) -> PathBuf {
@@ -125,8 +131,18 @@ impl ClusterFolder {
     /// What of a cluster is there, the settings last.
     #[must_use]
     pub fn entries(&self) -> Vec<PathBuf> {
-        let names =
-            ["node", "volumes", "store", "pki", "audit", "manifests", "admin.kubeconfig", "kubeconfigs.json", "lock"];
+        let names = [
+            "node",
+            "volumes",
+            "store",
+            "pki",
+            "audit",
+            "manifests",
+            "admin.kubeconfig",
+            "kubeconfigs.json",
+            "host.json",
+            "lock",
+        ];
         let found = std::fs::read_dir(&self.0).into_iter().flatten().flatten();
         let cut_off = found.map(|entry| entry.path()).filter(|path| {
             crate::files::written_as(path).is_some_and(|name| names.contains(&name) || name == SETTINGS)

@@ -1,7 +1,7 @@
 //! One machine's cluster, from start to stop.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
@@ -19,9 +19,12 @@ use tokio_util::task::TaskTracker;
 
 use crate::api_options::ApiOptions;
 use crate::beginning::Beginning;
+use crate::claims::{Claims, Logs};
 use crate::control_plane::{ControlPlane, listen};
-use crate::node::Node;
-use crate::{Names, control};
+use crate::host_address::HostAddresses;
+use crate::node::{Node, NodeHost};
+use crate::refresh::{Refresher, prepare_credentials};
+use crate::{Names, NodeOptions, control};
 
 /// Components that take longer to stop are left to the end of the process.
 const STOP_TIME_MAX: std::time::Duration = std::time::Duration::from_secs(5);
@@ -37,6 +40,7 @@ pub struct Config {
     pub listen: SocketAddr,
     /// Whether pods run here.
     pub node: bool,
+    pub node_options: NodeOptions,
     pub parts: Parts,
     /// The binary that containers are started through.
     pub shim: PathBuf,
@@ -115,6 +119,7 @@ impl Cluster {
         if config.node {
             // Before any data is kept, with which the settings would be, too.
             coracle_host::cgroup::Cgroups::discover()?;
+            crate::host_address::validate_node_ips(&config.node_options.ips)?;
         }
         let store_exists = coracle_store::Embedded::exists(&config.folder.store());
         coracle_bootstrap::check_not_lost(&config.folder, &config.settings, store_exists)?;
@@ -125,6 +130,7 @@ impl Cluster {
         let stop = CancellationToken::new();
         let tasks = TaskTracker::new();
         let opened = Arc::new(Opened::default());
+        let (folder, instance, node) = (config.folder.clone(), config.settings.instance.clone(), config.node);
         let begun = Begun { config, names, stop: stop.clone(), tasks: tasks.clone(), opened: opened.clone() };
         let started = tokio::select! {
             started = Self::bring_up(begun) => started.map(Some),
@@ -139,13 +145,19 @@ impl Cluster {
                 network.leave().await;
             }
             beginning.undo().await;
+            if node && !coracle_bootstrap::kept_settings(&folder).is_ok_and(|settings| settings.begun) {
+                for left in crate::claims::release(Some(&folder), &instance, Logs::Remove).await {
+                    tracing::warn!("failed to clean up after the failed start: {left}");
+                }
+            }
         }
         started
     }
 
     async fn bring_up(begun: Begun) -> Result<Self> {
-        let Begun { config, names, stop, tasks, opened } = begun;
-        let credentials = credentials(&config, &names)?;
+        let Begun { config, mut names, stop, tasks, opened } = begun;
+        let addresses = HostAddresses::detect(&config, &names, None).await;
+        let credentials = prepare_credentials(&config, &names, &addresses, jiff::Timestamp::now())?;
         // Takes a while the first time, and is needed last.
         let folder = config.folder.clone();
         let admin = tasks.spawn_blocking(move || coracle_bootstrap::prepare_admin(&folder, jiff::Timestamp::now()));
@@ -154,20 +166,23 @@ impl Cluster {
         let mut steps = Vec::new();
         // Before anything is done to the host, so that a port in use leaves nothing behind.
         let listener = listen(config.listen).await?;
-        let network = match config.node {
-            true => Some(crate::node::start_network(&config, &names, listener.local_addr()?).await?),
-            false => None,
-        };
-        if let Some(network) = &network {
+        let mut host = None;
+        if config.node {
+            let ipv6 =
+                names.gateway.is_ipv6() || addresses.node.iter().chain(&config.node_options.ips).any(IpAddr::is_ipv6);
+            let claims = Claims::acquire(&config, ipv6).await?;
+            names.kubelet = Some(claims.kubelet_listener.local_addr()?);
+            let network = crate::node::start_network(&config, &names, listener.local_addr()?).await?;
             let _ = scope.opened.network.set(network.clone());
             steps.push(step("network", format!("pods {}, services {}", names.pod_cidr, names.service_cidr)));
+            host = Some(NodeHost { network, claims, ips: addresses.node.clone() });
         }
-        let control_plane = ControlPlane::start(&config, &names, &credentials, listener, &scope).await?;
+        let control_plane = ControlPlane::start(&config, &names, &addresses, &credentials, listener, &scope).await?;
         steps.push(step("API server", format!("https://{}", control_plane.listen)));
-        let node = match network {
-            Some(network) => {
-                let node = Node::start(&config, &names, &credentials, network, &control_plane, &scope).await?;
-                steps.push(step("node", config.settings.node_name.clone()));
+        let node = match host {
+            Some(host) => {
+                let node = Node::start(&config, &names, &credentials, &host, &control_plane, &scope).await?;
+                steps.extend(node_steps(&config, &host)?);
                 node.wait_ready(&names, &config).await?;
                 steps.push(step("DNS", format!("{} at {}", config.settings.cluster_domain, names.dns)));
                 Some(node)
@@ -179,6 +194,18 @@ impl Cluster {
         }
         tasks.spawn(stop.clone().run_until_cancelled_owned(crate::memory::keep_small()));
         let admin = admin.await?.context("prepare credentials")?;
+        let refresher = Refresher {
+            config: config.clone(),
+            names: names.clone(),
+            addresses,
+            credentials: credentials.clone(),
+            admin: admin.clone(),
+            api_port: control_plane.listen.port(),
+            server: control_plane.server.clone(),
+            kubelets: control_plane.kubelets.clone(),
+            kubelet: node.as_ref().map(Node::kubelet_updater),
+        };
+        tasks.spawn(stop.clone().run_until_cancelled_owned(refresher.run()));
         Ok(Self { config, names, credentials, admin, steps, control_plane, node, stop, tasks, failure })
     }
 
@@ -268,6 +295,16 @@ fn step(name: &'static str, detail: String) -> Step {
     Step { name, at: Instant::now(), detail }
 }
 
+fn node_steps(config: &Config, host: &NodeHost) -> Result<[Step; 3]> {
+    let Claims { kubelet_listener, kubelet_root, logs } = &host.claims;
+    let address = SocketAddr::new(host.ips[0], kubelet_listener.local_addr()?.port());
+    Ok([
+        step("node", config.settings.node_name.clone()),
+        step("kubelet", format!("https://{address}, root {}", kubelet_root.display())),
+        step("pod logs", format!("{}, links in {}", logs.pods.display(), logs.containers.display())),
+    ])
+}
+
 /// An address that clients of this machine can use.
 fn reachable(listen: SocketAddr) -> SocketAddr {
     if listen.ip().is_unspecified() { SocketAddr::new([127, 0, 0, 1].into(), listen.port()) } else { listen }
@@ -316,24 +353,4 @@ impl Scope {
             component.await;
         });
     }
-}
-
-fn credentials(config: &Config, names: &Names) -> Result<Credentials> {
-    let domain = &config.settings.cluster_domain;
-    let mut server: Vec<String> =
-        ["localhost", "127.0.0.1", "::1", "kubernetes", "kubernetes.default", "kubernetes.default.svc"]
-            .map(str::to_owned)
-            .to_vec();
-    server.push(format!("kubernetes.default.svc.{domain}"));
-    server.extend([names.kubernetes, names.gateway].map(|address| address.to_string()));
-    server.push(config.settings.node_name.clone());
-    if !config.listen.ip().is_unspecified() {
-        server.push(config.listen.ip().to_string());
-    } else {
-        server.extend(crate::node::host_addresses().iter().map(ToString::to_string));
-    }
-    let node = vec![config.settings.node_name.clone(), "127.0.0.1".to_owned(), names.gateway.to_string()];
-    let now = jiff::Timestamp::now();
-    coracle_bootstrap::prepare(&config.folder, &config.settings.node_name, &server, &node, now, config.accept_data_loss)
-        .context("prepare credentials")
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use coracle_api_meta::UserInfo;
-use coracle_apiserver::{DirectDialer, FrontProxy, Server, ServingCertificate, ServingOptions};
+use coracle_apiserver::{DirectDialer, FrontProxy, Server, ServingOptions};
 use coracle_bootstrap::{ClusterFolder, Credentials};
 use coracle_client::{Client, Pool};
 use coracle_encryption::Encryption;
@@ -18,8 +18,10 @@ use crate::Names;
 use crate::account_options::AccountOptions;
 use crate::api_options::ShownEncryption;
 use crate::cluster::{Config, Scope};
+use crate::host_address::HostAddresses;
 use crate::kubelets::Kubelets;
 use crate::metrics::LocalMetrics;
+use crate::refresh::serving_certificate;
 
 const EVENT_TTL: Duration = Duration::from_secs(3600);
 /// Source: `--service-node-port-range`.
@@ -38,6 +40,7 @@ impl ControlPlane {
     pub async fn start(
         config: &Config,
         names: &Names,
+        addresses: &HostAddresses,
         credentials: &Credentials,
         listener: TcpListener,
         scope: &Scope,
@@ -47,31 +50,15 @@ impl ControlPlane {
         let listen_address = listener.local_addr()?;
         let kubelets = Arc::new(Kubelets::new(credentials, config.api.kubelet_authority()?)?);
         let metrics = Arc::new(LocalMetrics::default());
-        let mut outside = listen_address;
-        if outside.ip().is_unspecified() {
-            outside.set_ip(crate::node::node_address(names));
-        }
-        let advertise = match config.node {
-            true => SocketAddr::new(names.gateway, listen_address.port()),
-            false => outside,
-        };
-        if outside.ip().is_loopback() {
-            outside = advertise;
-        }
+        let (advertise, outside) = addresses.api_endpoints(config, names, listen_address.port());
         let server = Server::new(
             coracle_apiserver::Config {
-                serving: ServingCertificate {
-                    certificate_pem: credentials.apiserver.cert_pem.clone(),
-                    key_pem: credentials.apiserver.key_pem.clone(),
-                },
+                serving: serving_certificate(&credentials.apiserver),
                 client_ca_pem: config.api.certificates.client_authorities(&credentials.ca_cert_pem)?,
                 cluster_ca_pem: credentials.ca_cert_pem.clone(),
                 front_proxy: Some(FrontProxy {
                     ca_pem: credentials.front_proxy_ca_cert_pem.clone(),
-                    client: ServingCertificate {
-                        certificate_pem: credentials.front_proxy_client.cert_pem.clone(),
-                        key_pem: credentials.front_proxy_client.key_pem.clone(),
-                    },
+                    client: serving_certificate(&credentials.front_proxy_client),
                 }),
                 token_keys: Arc::new(config.api.accounts.keys(credentials)?),
                 tokens: config.api.accounts.config()?,
@@ -101,7 +88,7 @@ impl ControlPlane {
         // From here on somebody may write.
         coracle_bootstrap::note_begun(&config.folder)?;
         plane.serve(listener, scope);
-        if config.node && !covers(config.listen, advertise) {
+        if config.node && !covers(listen_address, advertise) {
             plane.serve(listen(advertise).await?, scope);
         }
         plane.start_metrics(&metrics, scope);
@@ -229,7 +216,7 @@ pub(crate) async fn listen(address: SocketAddr) -> Result<TcpListener> {
     }
 }
 
-/// Whether a socket on `listen` also answers on `address`.
+/// Returns whether a socket bound to `listen` also serves `address`, which has the same port.
 fn covers(listen: SocketAddr, address: SocketAddr) -> bool {
-    listen == address || (listen.ip().is_unspecified() && listen.port() == address.port())
+    listen == address || (listen.ip().is_unspecified() && (listen.is_ipv6() || address.is_ipv4()))
 }

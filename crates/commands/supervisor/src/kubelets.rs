@@ -11,7 +11,7 @@ use coracle_bootstrap::Credentials;
 use coracle_client::ClientConfig;
 use rustls::pki_types::ServerName;
 use tokio::net::TcpStream;
-use tokio::sync::OnceCell;
+use tokio::sync::{OnceCell, watch};
 use tokio_rustls::TlsConnector;
 
 use crate::node::KubeletDoor;
@@ -21,8 +21,14 @@ const CONNECT_TIME_MAX: Duration = Duration::from_secs(5);
 
 pub(crate) struct Kubelets {
     own: OnceCell<(String, KubeletDoor)>,
-    tls: TlsConnector,
-    /// Takes any certificate.
+    authority: Option<Vec<u8>>,
+    connectors: watch::Sender<Connectors>,
+}
+
+#[derive(Clone)]
+struct Connectors {
+    verifying: TlsConnector,
+    /// Accepts any certificate.
     insecure: TlsConnector,
 }
 
@@ -30,6 +36,17 @@ impl Kubelets {
     /// Calls with the certificate `kube-apiserver-kubelet-client`. Kubelets must show a certificate of `authority` (PEM);
     /// with `None` any will do, as kubelets that sign their own are common.
     pub fn new(credentials: &Credentials, authority: Option<Vec<u8>>) -> anyhow::Result<Self> {
+        let connectors = watch::Sender::new(Self::connectors(credentials, authority.clone())?);
+        Ok(Self { own: OnceCell::new(), authority, connectors })
+    }
+
+    /// Uses a renewed client certificate for new connections.
+    pub fn set_credentials(&self, credentials: &Credentials) -> anyhow::Result<()> {
+        self.connectors.send_replace(Self::connectors(credentials, self.authority.clone())?);
+        Ok(())
+    }
+
+    fn connectors(credentials: &Credentials, authority: Option<Vec<u8>>) -> anyhow::Result<Connectors> {
         let connector = |authority: Option<Vec<u8>>| {
             let config = ClientConfig {
                 insecure_skip_tls_verify: authority.is_none(),
@@ -41,7 +58,7 @@ impl Kubelets {
             let tls = config.tls().context("--kubelet-certificate-authority")?;
             anyhow::Ok(TlsConnector::from(Arc::new(tls)))
         };
-        Ok(Self { own: OnceCell::new(), tls: connector(authority)?, insecure: connector(None)? })
+        Ok(Connectors { verifying: connector(authority)?, insecure: connector(None)? })
     }
 
     pub fn set_own(&self, node_name: &str, door: KubeletDoor) {
@@ -56,7 +73,8 @@ impl Kubelets {
                 Ok(stream) => {
                     stream.set_nodelay(true)?;
                     let name = ServerName::IpAddress((*address).into());
-                    let tls = if node.insecure_skip_tls_verify { &self.insecure } else { &self.tls };
+                    let Connectors { verifying, insecure } = self.connectors.borrow().clone();
+                    let tls = if node.insecure_skip_tls_verify { insecure } else { verifying };
                     return Ok(Box::new(tls.connect(name, stream).await?));
                 }
                 Err(error) => last = error,

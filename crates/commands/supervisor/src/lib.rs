@@ -8,16 +8,22 @@ mod account_options;
 mod admission_options;
 mod api_options;
 mod beginning;
+mod claims;
 mod cluster;
 mod control;
 mod control_plane;
 pub mod demo;
 mod files;
+mod host_address;
 mod kubelets;
 mod memory;
 mod metrics;
 mod names;
 mod node;
+mod node_options;
+mod refresh;
+#[cfg(test)]
+mod refresh_tests;
 #[cfg(test)]
 mod reload_tests;
 mod reset;
@@ -27,13 +33,17 @@ mod traces;
 pub use account_options::AccountOptions;
 pub use admission_options::AdmissionOptions;
 pub use api_options::{ApiOptions, AuditWebhookOptions, OidcOptions};
+pub use claims::Defaults;
 pub use cluster::{Cluster, Config, Parts, ProxyAddresses, Registries, Step};
 pub use control_plane::copy_store;
 pub use coracle_apiserver::{
     AllowedOrigins, CipherSuites, GOAWAY_CHANCE_MAX, RuntimeConfig, ServingOptions, admission_plugins,
 };
 pub use coracle_image::Proxies;
+pub use coracle_kubelet::Reserved;
+pub use host_address::is_global_unicast;
 pub use names::{Names, default_node_name, instance_name, is_root};
+pub use node_options::NodeOptions;
 pub use reset::{release, reset, reset_unsettled};
 pub use tls_options::{CertificateOptions, NamedFiles};
 pub use traces::{Trace, find_traces, remove_traces};

@@ -1,6 +1,6 @@
 //! Names of what one cluster makes on the host, so that several clusters can live side by side.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
 
 use anyhow::{Context as _, Result};
@@ -71,6 +71,8 @@ pub struct Names {
     pub dns: IpAddr,
     /// First address of the service CIDR.
     pub kubernetes: IpAddr,
+    /// Where the kubelet listens, once its port is claimed.
+    pub kubelet: Option<SocketAddr>,
 }
 
 impl Names {
@@ -82,6 +84,7 @@ impl Names {
             gateway: nth(&pod_cidr, 1)?,
             dns: nth(&service_cidr, 10)?,
             kubernetes: nth(&service_cidr, 1)?,
+            kubelet: None,
             pod_cidr,
             service_cidr,
         })

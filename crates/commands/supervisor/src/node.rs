@@ -1,6 +1,6 @@
 //! Everything that runs pods on this machine: network, runtime, kubelet, service rules, DNS.
 
-use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,12 +12,13 @@ use coracle_client::{Api, Client, Informer, ListParams};
 use coracle_cri::PodNetwork;
 use coracle_host_net::Kernel;
 use coracle_image::ImageStore;
-use coracle_kubelet::{Kubelet, ServingTls};
+use coracle_kubelet::{Kubelet, Updater};
 use coracle_network::{Network, Proto};
 use coracle_runtime::Runtime;
 use tokio_util::sync::CancellationToken;
 
 use crate::Names;
+use crate::claims::Claims;
 use crate::cluster::{Config, Registries, Scope};
 use crate::control_plane::{ControlPlane, system_account};
 
@@ -35,6 +36,14 @@ const DNS_MONITOR_PORT: u16 = 9153;
 pub(crate) struct Node {
     pub runtime: Arc<Runtime>,
     kubelet: Kubelet,
+}
+
+/// What was set up on the host before the node starts.
+pub(crate) struct NodeHost {
+    pub network: Arc<Network>,
+    pub claims: Claims,
+    /// The node's addresses, the primary one first.
+    pub ips: Vec<IpAddr>,
 }
 
 /// The folders and names of the runtime.
@@ -86,9 +95,10 @@ pub(crate) async fn start_network(config: &Config, names: &Names, api: SocketAdd
 }
 
 /// Where this process answers over TCP at ports that no pod can have: the API server, which listens on `api` and on the
-/// bridge's address, and the service proxy.
+/// bridge's address, the service proxy and the kubelet.
 pub(crate) fn host_sockets(config: &Config, names: &Names, api: SocketAddr) -> Vec<SocketAddr> {
-    vec![api, SocketAddr::new(names.gateway, api.port()), config.proxy.healthz, config.proxy.metrics]
+    let fixed = [api, SocketAddr::new(names.gateway, api.port()), config.proxy.healthz, config.proxy.metrics];
+    fixed.into_iter().chain(names.kubelet).collect()
 }
 
 /// What no packet rule may lead elsewhere. A pod can have the ports of DNS, but not on the bridge's address.
@@ -119,17 +129,17 @@ impl Node {
         config: &Config,
         names: &Names,
         credentials: &Credentials,
-        network: Arc<Network>,
+        host: &NodeHost,
         plane: &ControlPlane,
         scope: &Scope,
     ) -> Result<Self> {
         // Mostly there is none. One that stays refuses a reset, which harms nothing.
         let _ = std::fs::remove_file(crate::traces::released_mark(&config.folder));
         let images = open_images(&config.folder, config.registries.clone()).await.context("open the images")?;
-        let pod_network: Arc<dyn PodNetwork> = network.clone();
+        let pod_network: Arc<dyn PodNetwork> = host.network.clone();
         let runtime =
             Runtime::start(runtime_config(config, names), images, pod_network).await.context("start the runtime")?;
-        let kubelet = start_kubelet(config, names, credentials, runtime.clone(), plane, scope).await?;
+        let kubelet = start_kubelet(config, names, credentials, host, runtime.clone(), plane, scope).await?;
         plane.kubelets.set_own(&config.settings.node_name, kubelet.door());
         let client = plane.client(UserInfo::authenticated("system:kube-proxy", &[]), "kube-proxy");
         let proxy = coracle_proxy::Config {
@@ -138,12 +148,16 @@ impl Node {
             metrics: Some(config.proxy.metrics),
             ..proxy_config(&config.settings.node_name, names)
         };
-        let follow = follow_service_cidrs(network, client.clone(), scope.stop.clone());
+        let follow = follow_service_cidrs(host.network.clone(), client.clone(), scope.stop.clone());
         scope.tasks.spawn(scope.stop.clone().run_until_cancelled_owned(follow));
         scope.run("service rules", coracle_proxy::run(proxy, client, scope.stop.clone()));
         start_dns(config, names, plane, scope).await?;
         start_provisioner(config, plane, scope).await?;
         Ok(Self { runtime, kubelet })
+    }
+
+    pub fn kubelet_updater(&self) -> Updater {
+        self.kubelet.updater()
     }
 
     /// Waits until the kubelet has reported the node Ready and DNS answers.
@@ -164,31 +178,35 @@ async fn start_kubelet(
     config: &Config,
     names: &Names,
     credentials: &Credentials,
+    host: &NodeHost,
     runtime: Arc<Runtime>,
     plane: &ControlPlane,
     scope: &Scope,
 ) -> Result<Kubelet> {
     let node_name = &config.settings.node_name;
-    let folder = config.folder.node();
+    let root_dir = crate::claims::kubelet_dir(&config.folder);
+    std::fs::create_dir_all(root_dir.join("pods")).with_context(|| format!("create {}", root_dir.display()))?;
+    host.claims.expose_root(&config.folder).await?;
+    let (options, defaults) = (&config.node_options, coracle_kubelet::Config::default());
     let settings = coracle_kubelet::Config {
         node_name: node_name.clone(),
-        node_ips: vec![node_address(names)],
-        root_dir: folder.join("kubelet"),
-        pod_logs_dir: folder.join("logs"),
+        node_ips: host.ips.clone(),
+        root_dir,
+        logs: host.claims.logs.clone(),
         static_pod_dir: Some(config.folder.manifests()),
-        listen: SocketAddr::new(names.gateway, 0),
+        listener: Some(host.claims.kubelet_listener.clone()),
         host_sockets: host_sockets(config, names, plane.listen),
-        tls: Some(ServingTls {
-            cert_chain_pem: credentials.kubelet.cert_pem.clone().into_bytes(),
-            key_pem: credentials.kubelet.key_pem.clone().into_bytes(),
-            client_ca_pem: credentials.ca_cert_pem.clone().into_bytes(),
-        }),
+        tls: Some(crate::refresh::kubelet_tls(credentials)),
         cgroup_root: names.host.cgroup_root.trim_start_matches('/').to_owned(),
         cluster_dns: vec![names.dns],
         cluster_domain: config.settings.cluster_domain.clone(),
         version: crate::KUBERNETES_VERSION.to_owned(),
         pod_pids_max: config.pod_pids_max,
-        ..coracle_kubelet::Config::default()
+        pods_max: options.max_pods.unwrap_or(defaults.pods_max),
+        labels: options.labels.clone(),
+        taints: options.taints.clone(),
+        reserved: options.reserved,
+        ..defaults
     };
     let user = UserInfo::authenticated(&format!("system:node:{node_name}"), &["system:nodes"]);
     let deps =
@@ -238,21 +256,4 @@ async fn start_provisioner(config: &Config, plane: &ControlPlane, scope: &Scope)
     let client = plane.client(system_account("local-path-provisioner"), "local-path-provisioner");
     scope.run("volumes", coracle_provisioner::run(volumes, client, scope.stop.clone()));
     Ok(())
-}
-
-/// The address by which others reach this machine: that of the way out, or the bridge's where there is none.
-pub(crate) fn node_address(names: &Names) -> IpAddr {
-    way_out().unwrap_or(names.gateway)
-}
-
-/// Addresses of this machine that are worth a place in the server's certificate.
-pub(crate) fn host_addresses() -> Vec<IpAddr> {
-    way_out().into_iter().collect()
-}
-
-/// Connecting a datagram socket sends nothing, and tells which address would be used (TEST-NET-1, RFC 5737).
-fn way_out() -> Option<IpAddr> {
-    let socket = UdpSocket::bind("0.0.0.0:0").ok()?;
-    socket.connect("192.0.2.1:9").ok()?;
-    socket.local_addr().ok().map(|address| address.ip()).filter(|address| !address.is_unspecified())
 }

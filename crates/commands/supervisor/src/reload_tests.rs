@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use coracle_api_meta::UserInfo;
-use coracle_bootstrap::{Asked, ClusterFolder, ClusterSettings, FORMAT_VERSION};
+use coracle_bootstrap::{Asked, ClusterFolder, ClusterSettings, Credentials, FORMAT_VERSION};
 use coracle_client::{Client, ClientConfig, HttpTransport};
 use coracle_json::{Value, json};
 use tokio_util::sync::CancellationToken;
@@ -13,6 +13,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::cluster::{Config, Parts, Scope};
 use crate::control_plane::{ControlPlane, listen};
+use crate::host_address::HostAddresses;
 use crate::{ApiOptions, Names, ProxyAddresses, Registries};
 
 const OLD: &str = "{aescbc: {keys: [{name: old, secret: AQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQE=}]}}";
@@ -21,8 +22,11 @@ const WAIT_MAX: Duration = Duration::from_secs(20);
 const SECRETS: &str = "/api/v1/namespaces/default/secrets";
 
 /// A control plane without nodes, controllers and scheduler, and the files that it follows.
-struct Plane {
-    plane: ControlPlane,
+pub(crate) struct Plane {
+    pub plane: ControlPlane,
+    pub config: Config,
+    pub addresses: HostAddresses,
+    pub credentials: Credentials,
     folder: tempfile::TempDir,
     stop: CancellationToken,
 }
@@ -46,6 +50,11 @@ fn authorization(modes: &[&str]) -> String {
 
 impl Plane {
     async fn start() -> Self {
+        Self::start_at(jiff::Timestamp::now()).await
+    }
+
+    /// Starts with certificates that were issued at `issued_at`.
+    pub async fn start_at(issued_at: jiff::Timestamp) -> Self {
         let folder = tempfile::tempdir().expect("folder");
         let file = |name: &str, text: String| -> Option<PathBuf> {
             let path = folder.path().join(name);
@@ -77,6 +86,7 @@ impl Plane {
             folder: data,
             listen: any_port,
             node: false,
+            node_options: Default::default(),
             parts: Parts { scheduler: false, controllers: false },
             shim: PathBuf::new(),
             api,
@@ -87,16 +97,17 @@ impl Plane {
             settings,
         };
         let names = Names::of(&config.settings).expect("names");
-        let server_names = ["127.0.0.1".to_owned()];
-        let now = jiff::Timestamp::now();
-        let credentials = coracle_bootstrap::prepare(&config.folder, "n", &server_names, &server_names, now, false)
-            .expect("credentials");
+        let addresses = HostAddresses { node: vec![names.gateway], api: any_port.ip() };
+        let credentials =
+            crate::refresh::prepare_credentials(&config, &names, &addresses, issued_at).expect("credentials");
         let (stop, tasks) = (CancellationToken::new(), TaskTracker::new());
         let (failed, _) = tokio::sync::watch::channel(None);
         let scope = Scope { stop: stop.clone(), tasks, failed, opened: Default::default() };
         let listener = listen(config.listen).await.expect("socket");
-        let plane = ControlPlane::start(&config, &names, &credentials, listener, &scope).await.expect("control plane");
-        Self { plane, folder, stop }
+        let plane = ControlPlane::start(&config, &names, &addresses, &credentials, listener, &scope)
+            .await
+            .expect("control plane");
+        Self { plane, config, addresses, credentials, folder, stop }
     }
 
     fn admin(&self) -> Client {

@@ -10,6 +10,7 @@ use coracle_host_net::Kernel;
 use coracle_network::Network;
 use coracle_runtime::Runtime;
 
+use crate::claims::{self, Logs};
 use crate::node::{network_config, open_images, proxy_config};
 use crate::{Names, Trace};
 
@@ -26,6 +27,9 @@ pub async fn reset(folder: &ClusterFolder) -> Result<Vec<String>> {
     // The bridge is made before the node's folder is.
     if crate::is_root() && (folder.node().exists() || names.host.run_dir.exists()) {
         left.extend(reset_node(folder, &settings, &names).await?);
+    }
+    if crate::is_root() && (folder.claims().exists() || folder.node().exists() || names.host.run_dir.exists()) {
+        left.extend(claims::release(Some(folder), &settings.instance, Logs::Remove).await);
     }
     for known in remembered_kubeconfigs(folder)? {
         if let Err(error) = remove_from_kubeconfig(&known, "coracle", folder.root()) {
@@ -65,7 +69,9 @@ async fn reset_copy(folder: &ClusterFolder) -> Result<Vec<String>> {
 pub async fn release(folder: &ClusterFolder, settings: ClusterSettings) -> Result<Vec<String>> {
     let instance = if is_copy(folder, &settings) { crate::instance_name(folder.root()) } else { settings.instance };
     // What is mounted elsewhere in the folder is the user's: volumes may be on a disk of their own.
-    let left = crate::remove_traces(&Trace { instance, data_dir: Some(folder.node()) }).await?;
+    let trace = Trace { instance, data_dir: Some(folder.node()) };
+    let mut left = crate::traces::remove_node_traces(&trace).await?;
+    left.extend(claims::release(Some(folder), &trace.instance, Logs::Keep).await);
     if folder.node().exists() {
         let mark = crate::traces::released_mark(folder);
         std::fs::write(&mark, "").with_context(|| format!("write {}", mark.display()))?;
@@ -83,6 +89,7 @@ async fn reset_node(folder: &ClusterFolder, settings: &ClusterSettings, names: &
         settings: settings.clone(),
         listen: ([127, 0, 0, 1], 0).into(),
         node: true,
+        node_options: Default::default(),
         parts: crate::Parts { scheduler: true, controllers: true },
         shim: std::env::current_exe().context("find this binary")?,
         registries: Default::default(),

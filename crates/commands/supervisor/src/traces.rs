@@ -11,6 +11,7 @@ use coracle_host::cgroup::Cgroups;
 use coracle_host_net::{HostNet as _, Kernel};
 use coracle_nft::Family;
 
+use crate::claims::{self, Logs};
 use crate::names::HostNames;
 
 /// In a cluster's folder below `/run`: where its data is.
@@ -61,6 +62,12 @@ fn noted_data_dir(instance: &str) -> Option<PathBuf> {
     String::from_utf8(noted).ok().map(PathBuf::from)
 }
 
+/// Returns the data directories of the clusters that have run a node since boot.
+pub(crate) fn noted_data_dirs() -> Vec<PathBuf> {
+    let entries = std::fs::read_dir("/run").into_iter().flatten().flatten();
+    entries.filter_map(|entry| noted_data_dir(&instance_of(entry.file_name().to_str()?)?)).collect()
+}
+
 /// There since [`crate::release`], until the cluster goes on: a copy may have its claims in the volumes.
 pub(crate) fn released_mark(folder: &ClusterFolder) -> PathBuf {
     folder.node().join("released")
@@ -101,6 +108,9 @@ pub async fn find_traces() -> Result<Vec<Trace>> {
         let noted = noted_data_dir(&instance);
         let usual = (instance == "coracle").then(|| ClusterFolder::default_path(true));
         instances.insert(instance, noted.or(usual));
+    }
+    for (instance, data_dir) in claims::abandoned() {
+        instances.entry(instance).or_insert(None).get_or_insert(data_dir);
     }
     let usual = ClusterFolder::default_path(true);
     if ClusterFolder::new(&usual).exists() {
@@ -145,6 +155,14 @@ fn instance_of(name: &str) -> Option<String> {
 
 /// Removes what a cluster whose process does not live has on this host, but for its data. Returns what could not be removed.
 pub async fn remove_traces(trace: &Trace) -> Result<Vec<String>> {
+    let mut left = remove_node_traces(trace).await?;
+    let folder = trace.data_dir.as_deref().map(ClusterFolder::new);
+    left.extend(claims::release(folder.as_ref(), &trace.instance, Logs::Remove).await);
+    Ok(left)
+}
+
+/// Removes a stopped cluster's pods, mounts and network. Returns what could not be removed.
+pub(crate) async fn remove_node_traces(trace: &Trace) -> Result<Vec<String>> {
     let names = HostNames::of(&trace.instance);
     let mut folders = vec![names.run_dir.clone()];
     folders.extend(trace.data_dir.clone());

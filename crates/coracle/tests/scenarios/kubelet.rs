@@ -46,7 +46,7 @@ spec:
     };
     touch("go");
     let uid = kubectl.value("pod/chatty", ".metadata.uid");
-    let folder = world.cluster.data_dir().join(format!("node/logs/{}_chatty_{uid}/main", kubectl.namespace));
+    let folder = world.cluster.pod_logs_dir().join(format!("{}_chatty_{uid}/main", kubectl.namespace));
     wait_for("a rotated log", SOON, || (std::fs::read_dir(&folder).ok()?.count() > 1).then_some(()));
     touch("on");
     let last = format!("{}", LINES + 50);

@@ -148,7 +148,10 @@ impl Worker {
                     Ok(handler) => handler,
                     Err(error) => return self.sandbox_failed(&error.to_string()),
                 };
-                std::fs::create_dir_all(&config.log_directory)
+                self.ctx
+                    .config
+                    .logs
+                    .create_pod_dir(&self.pod)
                     .map_err(|error| error.to_string())
                     .map(|()| (config, handler))
             }

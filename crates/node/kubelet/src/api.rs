@@ -20,12 +20,12 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::WebPkiClientVerifier;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, watch};
 use tokio_rustls::TlsAcceptor;
 
 use crate::context::Ctx;
 use crate::error::IoContext;
-use crate::{Config, Error, Result, ServingTls};
+use crate::{Error, Result, ServingTls};
 
 /// Bytes on their way inside a pipe.
 pub(crate) const PIPE_BYTES: usize = 256 << 10;
@@ -54,18 +54,16 @@ pub(crate) enum Peer {
 
 pub(crate) struct Listener {
     tcp: TcpListener,
-    tls: TlsAcceptor,
+    tls: watch::Sender<Arc<rustls::ServerConfig>>,
 }
 
-/// `None` without a certificate.
-pub(crate) async fn listen(config: &Config) -> Result<Option<Listener>> {
-    let Some(tls) = &config.tls else { return Ok(None) };
-    let tls = TlsAcceptor::from(Arc::new(server_config(tls)?));
-    let tcp = TcpListener::bind(config.listen).await.context(|| format!("listen on {}", config.listen))?;
-    Ok(Some(Listener { tcp, tls }))
+pub(crate) fn listen(socket: &std::net::TcpListener, tls: &ServingTls) -> Result<Listener> {
+    let tcp = socket.set_nonblocking(true).and_then(|()| socket.try_clone()).and_then(TcpListener::from_std);
+    let tcp = tcp.context(|| "listen on the kubelet's port".to_owned())?;
+    Ok(Listener { tcp, tls: watch::Sender::new(Arc::new(server_config(tls)?)) })
 }
 
-fn server_config(tls: &ServingTls) -> Result<rustls::ServerConfig> {
+pub(crate) fn server_config(tls: &ServingTls) -> Result<rustls::ServerConfig> {
     let bad = |what: &str, error: &dyn std::fmt::Display| Error::message(format!("{what}: {error}"));
     let chain: Vec<CertificateDer<'static>> = CertificateDer::pem_slice_iter(&tls.cert_chain_pem)
         .collect::<std::result::Result<_, _>>()
@@ -92,13 +90,18 @@ fn server_config(tls: &ServingTls) -> Result<rustls::ServerConfig> {
 }
 
 impl Listener {
+    /// Returns the TLS configuration of new connections, for replacing it.
+    pub(crate) fn tls(&self) -> watch::Sender<Arc<rustls::ServerConfig>> {
+        self.tls.clone()
+    }
+
     pub(crate) fn local_address(&self) -> Option<SocketAddr> {
         self.tcp.local_addr().ok()
     }
 
     pub(crate) async fn serve(self, ctx: Ctx) {
         let work = |tcp: TcpStream| {
-            let (tls, ctx) = (self.tls.clone(), ctx.clone());
+            let (tls, ctx) = (TlsAcceptor::from(self.tls.borrow().clone()), ctx.clone());
             async move {
                 let Ok(Ok(stream)) = tokio::time::timeout(HANDSHAKE_WAIT_MAX, tls.accept(tcp)).await else { return };
                 let peer = peer_of(stream.get_ref().1.peer_certificates().and_then(|chain| chain.first()));
@@ -172,9 +175,6 @@ pub(crate) fn json(value: &coracle_json::Value) -> Response<Body> {
 async fn handle(ctx: &Ctx, request: Request<Incoming>, peer: &Peer) -> Response<Body> {
     let path = request.uri().path().to_owned();
     let parts: Vec<&str> = path.trim_matches('/').split('/').collect();
-    if parts == ["healthz"] {
-        return text(StatusCode::OK, "ok");
-    }
     if let Peer::Other(user) = peer
         && let Err((status, message)) =
             access::check(ctx, user.as_deref(), request.method(), &path, request.headers()).await
@@ -197,6 +197,7 @@ async fn handle(ctx: &Ctx, request: Request<Incoming>, peer: &Peer) -> Response<
         }
         ["portForward", namespace, pod] => exec::forward_ports(ctx, [namespace, pod], "", request),
         ["portForward", namespace, pod, uid] => exec::forward_ports(ctx, [namespace, pod], uid, request),
+        ["healthz"] => text(StatusCode::OK, "ok"),
         ["pods"] if reads => pods(ctx),
         ["containerLogs", namespace, pod, container] if reads => {
             let query = request.uri().query().unwrap_or_default();
@@ -228,6 +229,7 @@ fn configz(ctx: &Ctx) -> Response<Body> {
         "clusterDNS": dns,
         "clusterDomain": config.cluster_domain,
         "maxPods": config.pods_max,
+        "podLogsDir": config.logs.pods,
         "staticPodPath": config.static_pod_dir,
         "containerLogMaxSize": config.container_log_bytes_max.to_string(),
         "containerLogMaxFiles": config.container_log_files_max,

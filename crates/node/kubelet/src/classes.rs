@@ -10,7 +10,8 @@ use coracle_plan_pods::qos::{QosClass, qos_class};
 use coracle_plan_pods::resources::{cpu_shares, pod_requests, quantity};
 use k8s_openapi::api::core::v1::Pod;
 
-use crate::context::Ctx;
+use crate::context::{Context, Ctx};
+use crate::node::resources::Capacity;
 use crate::source::Snapshot;
 
 /// Changes that come together make one.
@@ -18,6 +19,9 @@ const SETTLE: Duration = Duration::from_secs(1);
 
 /// Keeps the weights as the node's pods want them.
 pub(crate) async fn keep(ctx: Ctx) {
+    if let Err(error) = enforce_allocatable(&ctx) {
+        tracing::warn!(%error, "failed to limit the cgroup of pods to the node's allocatable resources");
+    }
     let mut in_force = None;
     loop {
         let snapshots = ctx.workers.snapshots();
@@ -33,6 +37,13 @@ pub(crate) async fn keep(ctx: Ctx) {
         ctx.workers.changed().await;
         tokio::time::sleep(SETTLE).await;
     }
+}
+
+fn enforce_allocatable(ctx: &Context) -> coracle_host::Result<()> {
+    let groups = Cgroups::discover()?;
+    let group = groups.group(ctx.config.cgroup_root.trim_matches('/'))?;
+    group.create()?;
+    group.set(&Capacity::read(&ctx.config, &ctx.machine).pod_cgroup_limits(&ctx.config.reserved))
 }
 
 fn set(root: &str, burstable: u64) -> coracle_host::Result<()> {

@@ -1,7 +1,7 @@
 //! What a kubelet is told at its start.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,20 +10,21 @@ use coracle_client::Client;
 use coracle_cri::{ImageService, RuntimeService};
 use k8s_openapi::api::core::v1::Taint;
 
+use crate::LogDirs;
+
 /// Settings of one node.
 #[derive(Debug, Clone)]
 pub struct Config {
     pub node_name: String,
-    /// Addresses of the node, the leading one first.
+    /// Initial addresses of the node, the primary one first. See [`crate::Updater::set_node_ips`].
     pub node_ips: Vec<IpAddr>,
     /// Volumes and files of pods are kept below it.
     pub root_dir: PathBuf,
-    /// Logs of containers are kept below it, one folder for each pod.
-    pub pod_logs_dir: PathBuf,
+    pub logs: LogDirs,
     /// Manifests of static pods.
     pub static_pod_dir: Option<PathBuf>,
-    /// Where the kubelet's own API listens; port 0 chooses one.
-    pub listen: SocketAddr,
+    /// Socket of the kubelet API. `None`: the API is served in-process only.
+    pub listener: Option<Arc<TcpListener>>,
     /// Where else this machine answers over TCP, at ports that pods cannot have.
     pub host_sockets: Vec<SocketAddr>,
     /// `None`: the API is served in-process only.
@@ -41,6 +42,8 @@ pub struct Config {
     /// Of the node when it is registered.
     pub taints: Vec<Taint>,
     pub pods_max: u32,
+    /// Sum of `--kube-reserved` and `--system-reserved`.
+    pub reserved: Reserved,
     /// Processes and threads of one pod; `None`: nine tenths of what the machine can have, so that one that multiplies
     /// without end leaves room for the others. Source: `podPidsLimit`.
     pub pod_pids_max: Option<u64>,
@@ -68,9 +71,9 @@ impl Default for Config {
             node_name: String::new(),
             node_ips: Vec::new(),
             root_dir: PathBuf::from("/var/lib/kubelet"),
-            pod_logs_dir: PathBuf::from("/var/log/pods"),
+            logs: LogDirs::standard("coracle"),
             static_pod_dir: None,
-            listen: SocketAddr::from(([0, 0, 0, 0], 10250)),
+            listener: None,
             host_sockets: Vec::new(),
             tls: None,
             cgroup_root: "coracle".to_owned(),
@@ -81,6 +84,7 @@ impl Default for Config {
             labels: BTreeMap::new(),
             taints: Vec::new(),
             pods_max: 110,
+            reserved: Reserved::default(),
             pod_pids_max: None,
             image_pulls_parallel_max: 5,
             container_log_bytes_max: 10 << 20,
@@ -95,6 +99,17 @@ impl Default for Config {
             lease_duration: Duration::from_secs(40),
         }
     }
+}
+
+/// Resources that pods cannot use.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Reserved {
+    pub cpu_millis: u64,
+    /// Bytes.
+    pub memory: u64,
+    /// Bytes.
+    pub ephemeral_storage: u64,
+    pub pids: u64,
 }
 
 /// The kubelet's serving certificate, and whose clients it believes.

@@ -1,13 +1,14 @@
 //! What all parts of one kubelet share.
 
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use coracle_api_types::Object;
 use coracle_client::{Client, EventRecorder, Informer};
 use coracle_cri::RuntimeService;
 use coracle_plan_pods::{NodeFacts, pod_reference};
 use k8s_openapi::api::core::v1::{ConfigMap, Container, Pod, Secret, Service};
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::admission::Admission;
@@ -28,7 +29,10 @@ pub(crate) struct Context {
     pub(crate) secrets: ObjectCache<Secret>,
     pub(crate) tokens: TokenCache,
     pub(crate) runtime_version: String,
+    /// The facts that never change. [`Context::node_facts`] adds the addresses.
     pub(crate) facts: NodeFacts,
+    /// Current addresses of the node, the primary one first.
+    pub(crate) node_ips: watch::Sender<Vec<IpAddr>>,
     pub(crate) machine: coracle_host::info::Machine,
     pub(crate) workers: Workers,
     pub(crate) admission: Admission,
@@ -48,9 +52,12 @@ impl Context {
         self.config.root_dir.join("pods")
     }
 
-    /// Source: kubelet `BuildPodLogsDirectory`.
+    pub(crate) fn node_facts(&self) -> NodeFacts {
+        NodeFacts { ips: self.node_ips.borrow().iter().map(ToString::to_string).collect(), ..self.facts.clone() }
+    }
+
     pub(crate) fn pod_log_dir(&self, pod: &Pod) -> PathBuf {
-        self.config.pod_logs_dir.join(format!("{}_{}_{}", pod.namespace(), pod.name(), pod.uid()))
+        self.config.logs.pod_dir(pod)
     }
 
     pub(crate) fn normal(&self, pod: &Pod, container: Option<&Container>, reason: &str, message: &str) {

@@ -77,6 +77,9 @@ async fn unused_images(ctx: &Context) -> Vec<Image> {
 
 /// Folders that a crash left behind.
 async fn collect_folders(ctx: &Context) {
+    for error in ctx.config.logs.remove_where(|uid| ctx.workers.is_gone(uid)) {
+        tracing::warn!(%error, "failed to remove the logs of a deleted pod");
+    }
     let Ok(entries) = std::fs::read_dir(ctx.pods_dir()) else { return };
     for entry in entries.flatten() {
         let uid = entry.file_name().to_string_lossy().into_owned();

@@ -3,6 +3,7 @@
 mod lease;
 mod pods;
 mod register;
+pub(crate) mod resources;
 pub(crate) mod start;
 mod static_pods;
 mod status;

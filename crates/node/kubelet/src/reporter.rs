@@ -1,7 +1,7 @@
 //! Sends the status of one pod to the API, and removes the pod at its end.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use coracle_api_types::Object;
 use coracle_client::{Api, Client, DeleteParams, Patch, PatchParams};
@@ -9,6 +9,8 @@ use coracle_json::{Map, Value};
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
+
+use crate::failures::Failures;
 
 const RETRY_FIRST: Duration = Duration::from_millis(100);
 const RETRY_MAX: Duration = Duration::from_secs(10);
@@ -41,6 +43,7 @@ impl Reporter {
         let (wanted, receiver) = watch::channel(Wanted::default());
         let sender = Sender {
             api: Api::namespaced(client, pod.namespace()),
+            namespace: pod.namespace().to_owned(),
             name: pod.name().to_owned(),
             uid: Some(pod.uid().to_owned()),
             version: 0,
@@ -54,6 +57,7 @@ impl Reporter {
         let (wanted, receiver) = watch::channel(Wanted::default());
         let sender = Sender {
             api: Api::namespaced(client, pod.namespace()),
+            namespace: pod.namespace().to_owned(),
             name: pod.name().to_owned(),
             uid: None,
             version: 0,
@@ -90,6 +94,7 @@ impl Reporter {
 
 struct Sender {
     api: Api<Pod>,
+    namespace: String,
     name: String,
     uid: Option<String>,
     /// As the API has it, and the resource version of the last write.
@@ -100,12 +105,14 @@ struct Sender {
 impl Sender {
     async fn run(mut self, mut wanted: watch::Receiver<Wanted>) {
         let mut retry = RETRY_FIRST;
+        let mut failures = Failures::default();
         loop {
             let now = wanted.borrow_and_update().clone();
             match self.bring_about(&now).await {
                 Ok(()) if now.delete => return,
                 Ok(()) => {
                     retry = RETRY_FIRST;
+                    failures.reset();
                     if wanted.changed().await.is_err() {
                         return;
                     }
@@ -118,7 +125,10 @@ impl Sender {
                     }
                 }
                 Err(error) => {
-                    tracing::debug!(pod = self.name, %error, "report a pod's status");
+                    if failures.record(Instant::now()) {
+                        let (namespace, pod) = (&self.namespace, &self.name);
+                        tracing::warn!(namespace, pod, %error, "failed to update pod status; retrying");
+                    }
                     tokio::time::sleep(retry).await;
                     retry = (retry * 2).min(RETRY_MAX);
                     if wanted.has_changed().is_err() && now.may_be_left(retry) {
@@ -143,10 +153,18 @@ impl Sender {
                 if let Some(uid) = &self.uid {
                     body["metadata"] = coracle_json::json!({"uid": uid});
                 }
-                let written =
-                    self.api.patch_status(&self.name, &Patch::Strategic(body), &PatchParams::default()).await?;
-                self.version = written.resource_version().parse().unwrap_or(self.version);
-                self.known = new;
+                match self.api.patch_status(&self.name, &Patch::Strategic(body), &PatchParams::default()).await {
+                    Ok(written) => {
+                        self.version = written.resource_version().parse().unwrap_or(self.version);
+                        self.known = new;
+                    }
+                    // An invalid status stays invalid, and must not keep the pod in Terminating.
+                    Err(coracle_client::Error::Api(error)) if wanted.delete && error.code == 422 => {
+                        let (namespace, pod) = (&self.namespace, &self.name);
+                        tracing::warn!(namespace, pod, error = error.message, "failed to write the final pod status");
+                    }
+                    Err(error) => return Err(error),
+                }
             }
         }
         if wanted.delete {
@@ -166,9 +184,10 @@ fn status_patch(old: &Value, new: &Value) -> Option<Value> {
             continue;
         }
         let change = match field.as_str() {
-            "conditions" | "podIPs" => {
-                let key = if field == "podIPs" { "ip" } else { "type" };
-                let list = merged_list(old.get(field), value, key);
+            // These lists merge by `ip`: a new address would be added to the old one, and in no defined order.
+            "podIPs" | "hostIPs" => replacing_list(value),
+            "conditions" => {
+                let list = merged_list(old.get(field), value, "type");
                 if list.as_array().is_some_and(Vec::is_empty) {
                     continue;
                 }
@@ -183,6 +202,12 @@ fn status_patch(old: &Value, new: &Value) -> Option<Value> {
         patch.insert(field.clone(), Value::Null);
     }
     (!patch.is_empty()).then_some(Value::Object(patch))
+}
+
+/// Returns a strategic merge patch that replaces a list instead of merging into it.
+pub(crate) fn replacing_list(list: &Value) -> Value {
+    let items = list.as_array().into_iter().flatten().cloned();
+    Value::Array(std::iter::once(coracle_json::json!({"$patch": "replace"})).chain(items).collect())
 }
 
 /// Items that differ, and deletions of those that are gone. Conditions of others stay untouched.
@@ -255,10 +280,14 @@ mod tests {
                 "conditions": [{"type": "Ready", "status": "True", "reason": null}], "reason": null}))
         );
         assert_eq!(status_patch(&new, &new), None);
-        let ips = |ip: &str| json!({"podIPs": [{"ip": ip}]});
-        assert_eq!(
-            status_patch(&ips("1"), &ips("2")),
-            Some(json!({"podIPs": [{"ip": "2"}, {"$patch": "delete", "ip": "1"}]}))
-        );
+    }
+
+    #[test]
+    fn address_lists_are_replaced() {
+        for field in ["podIPs", "hostIPs"] {
+            let status = |ip: &str| json!({field: [{"ip": ip}]});
+            let patch = status_patch(&status("1"), &status("2"));
+            assert_eq!(patch, Some(json!({field: [{"$patch": "replace"}, {"ip": "2"}]})));
+        }
     }
 }

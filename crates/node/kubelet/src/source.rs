@@ -173,6 +173,13 @@ impl Workers {
         }
     }
 
+    pub(crate) fn wake_all(&self) {
+        let inboxes: Vec<_> = self.locked().values().cloned().collect();
+        for inbox in inboxes {
+            inbox.post(|news| news.objects = true);
+        }
+    }
+
     /// All pods by uid, as their workers last saw them.
     pub(crate) fn snapshots(&self) -> BTreeMap<String, Snapshot> {
         self.locked().iter().map(|(uid, inbox)| (uid.clone(), inbox.snapshot())).collect()

@@ -3,6 +3,7 @@
 mod atomic;
 mod claims;
 mod host_path;
+mod huge_pages;
 mod ownership;
 mod payload;
 mod sub_path;
@@ -190,7 +191,9 @@ async fn empty_dir(ctx: &Context, pod: &Pod, name: &str, source: &EmptyDirVolume
     let path = folder_of(ctx, pod, "kubernetes.io~empty-dir", name);
     let place = Place::Folder { path: path.clone(), readonly: false };
     let marker = path.with_extension("ready");
-    let in_memory = is_in_memory(source.medium.as_deref().unwrap_or_default())?;
+    let medium = source.medium.as_deref().unwrap_or_default();
+    let page_size = huge_pages::page_size(medium, pod)?;
+    let in_memory = page_size.is_some() || is_in_memory(medium)?;
     let size = memory_size(ctx.facts.memory_capacity, pod, source);
     let group = fs_group(pod);
     blocking(move || {
@@ -200,7 +203,10 @@ async fn empty_dir(ctx: &Context, pod: &Pod, name: &str, source: &EmptyDirVolume
             return Ok(());
         }
         if in_memory && !mounted {
-            coracle_host::mount::tmpfs(&path, size, 0o777)?;
+            match page_size {
+                Some(page_size) => huge_pages::mount(&path, page_size)?,
+                None => coracle_host::mount::tmpfs(&path, size, 0o777)?,
+            }
         }
         set_mode(&path, 0o777)?;
         ownership::apply(&path, group, ownership::Access::ReadWrite)?;
@@ -210,14 +216,11 @@ async fn empty_dir(ctx: &Context, pod: &Pod, name: &str, source: &EmptyDirVolume
     Ok(place)
 }
 
-/// Whether a medium is memory. Huge pages are refused: the node offers none, so no pod that runs here requests them.
+/// Returns whether a medium other than huge pages is memory.
 fn is_in_memory(medium: &str) -> Result<bool> {
     match medium {
         "" => Ok(false),
         "Memory" => Ok(true),
-        _ if medium == "HugePages" || medium.starts_with("HugePages-") => Err(Error::message(format!(
-            "medium {medium}: hugePages storage requested, but there is no resource request for huge pages"
-        ))),
         _ => Err(Error::message(format!("unknown storage medium {medium:?}"))),
     }
 }
@@ -316,16 +319,10 @@ mod tests {
     }
 
     #[test]
-    fn no_folder_stands_in_for_huge_pages() {
+    fn rejects_unknown_media() {
         assert!(!is_in_memory("").expect("disk") && is_in_memory("Memory").expect("memory"));
-        for (medium, why) in [
-            ("HugePages", "there is no resource request for huge pages"),
-            ("HugePages-2Mi", "there is no resource request for huge pages"),
-            ("Tape", "unknown storage medium \"Tape\""),
-        ] {
-            let error = is_in_memory(medium).expect_err(medium).to_string();
-            assert!(error.contains(why), "{error}");
-        }
+        let error = is_in_memory("Tape").expect_err("unknown medium").to_string();
+        assert!(error.contains("unknown storage medium \"Tape\""), "{error}");
     }
 
     #[test]

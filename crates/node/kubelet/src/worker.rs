@@ -21,6 +21,7 @@ use crate::act::Interrupted;
 use crate::admission::Resized;
 use crate::context::Ctx;
 use crate::fieldpath::{PodFacts, find_container};
+use crate::log_dirs::LogLinks;
 use crate::probes::{ProbeSet, Subject};
 use crate::reporter::Reporter;
 use crate::source::{Inbox, News, Verdict};
@@ -65,6 +66,9 @@ pub(crate) struct Worker {
     pub(crate) pull_errors: BTreeMap<String, String>,
     probes: Probes,
     probe_set: ProbeSet,
+    /// The address that the running probes use.
+    probed_ip: String,
+    log_links: LogLinks,
     status: PodStatus,
     reporter: Option<Reporter>,
     stage: Stage,
@@ -98,6 +102,8 @@ impl Worker {
             pull_errors: BTreeMap::new(),
             probes: Probes::default(),
             probe_set: ProbeSet::default(),
+            probed_ip: String::new(),
+            log_links: LogLinks::default(),
             status,
             reporter,
             stage: Stage::Living,
@@ -471,7 +477,7 @@ impl Worker {
         if let Err(error) = volumes::tear_down(self.ctx.pod_dir(self.pod.uid())).await {
             tracing::warn!(%error, pod = self.pod.name(), "take down volumes");
         }
-        if let Err(error) = coracle_host::fs::remove_all(&self.ctx.pod_log_dir(&self.pod)) {
+        if let Err(error) = self.ctx.config.logs.remove_pod(&self.pod) {
             tracing::warn!(%error, pod = self.pod.name(), "remove logs");
         }
     }
@@ -521,6 +527,7 @@ impl Worker {
         self.runtime = found;
         self.forget_what_is_gone();
         self.collect_dead().await;
+        self.log_links.sync(&self.ctx.config.logs, &self.pod, &self.runtime.containers);
     }
 
     /// An exited container does not change any more, so its last words are read once.
@@ -575,7 +582,7 @@ impl Worker {
             waiting: &self.waiting,
             backoff: &self.backoff,
             resize: &self.resize,
-            node: &self.ctx.facts,
+            node: &self.ctx.node_facts(),
             now: Timestamp::now(),
         })
     }
@@ -622,6 +629,11 @@ impl Worker {
         }
         let ending = self.gone || self.pod.is_deleting() || self.ended.is_some();
         let pod_ip = self.pod_ip();
+        if pod_ip != self.probed_ip {
+            // A hostNetwork pod follows the node's address.
+            self.probe_set.clear();
+            self.probed_ip.clone_from(&pod_ip);
+        }
         self.probe_set.adjust(&self.ctx, &pod, &self.inbox, &pod_ip, &subjects, ending);
     }
 
@@ -631,7 +643,7 @@ impl Worker {
 
     fn pod_ips(&self) -> Vec<String> {
         if self.pod.spec.as_ref().and_then(|spec| spec.host_network) == Some(true) {
-            return self.ctx.facts.ips.clone();
+            return self.ctx.node_facts().ips;
         }
         self.runtime.sandboxes.first().map(|sandbox| sandbox.ips.clone()).unwrap_or_default()
     }
@@ -640,7 +652,7 @@ impl Worker {
         let node = self.ctx.admission.node();
         PodFacts {
             pod_ips: self.pod_ips(),
-            host_ips: self.ctx.facts.ips.clone(),
+            host_ips: self.ctx.node_facts().ips,
             allocatable: node.status.as_ref().and_then(|status| status.allocatable.clone()).unwrap_or_default(),
         }
     }

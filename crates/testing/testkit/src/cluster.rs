@@ -158,6 +158,17 @@ impl Cluster {
         self.folder.path().join("data")
     }
 
+    /// Returns the directory of pod logs, which is `/var/log/pods` for only one cluster of a host.
+    ///
+    /// # Panics
+    /// If the cluster has not started a node.
+    #[must_use]
+    pub fn pod_logs_dir(&self) -> PathBuf {
+        let output = self.output();
+        let dir = output.lines().find_map(|line| line.split_once(" ms  ")?.1.split_once(", links in "));
+        dir.expect("`up` prints the log directories").0.into()
+    }
+
     #[must_use]
     pub fn kubeconfig(&self) -> PathBuf {
         self.folder.path().join("kubeconfig")

@@ -36,7 +36,7 @@ mod tolerations;
 pub mod webhook;
 
 pub use namespace_lifecycle::admit as check_namespace;
-pub use node_restriction::api_reference;
+pub use node_restriction::{api_reference, is_restricted_node_label};
 pub use plugins::{Plugin, Settings, TolerationSeconds, Tolerations};
 pub use toleration_restriction::is_toleration;
 

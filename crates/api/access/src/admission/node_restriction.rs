@@ -400,10 +400,12 @@ fn forbidden_labels(node: &Value, old: &Value) -> Vec<String> {
     let get = |object: &Value, key: &str| object.labels().and_then(|labels| labels.get(key)).cloned();
     let keys = [node, old].into_iter().filter_map(|object| object.labels()).flat_map(|labels| labels.keys());
     let changed: BTreeSet<&String> = keys.filter(|key| get(node, key) != get(old, key)).collect();
-    changed.into_iter().filter(|key| is_forbidden(key)).cloned().collect()
+    changed.into_iter().filter(|key| is_restricted_node_label(key)).cloned().collect()
 }
 
-fn is_forbidden(label: &str) -> bool {
+/// Returns whether a kubelet is forbidden to set this label on its Node.
+#[must_use]
+pub fn is_restricted_node_label(label: &str) -> bool {
     let prefix = label.split_once('/').map_or("", |(prefix, _)| prefix);
     let under = |domain: &str| prefix == domain || prefix.strip_suffix(domain).is_some_and(|rest| rest.ends_with('.'));
     let kubernetes = under("kubernetes.io") || under("k8s.io");

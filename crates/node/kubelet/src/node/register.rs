@@ -1,7 +1,7 @@
 //! Makes the Node object, or takes over the one that is there.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use coracle_api_types::Object;
 use coracle_client::{Api, Patch, PatchParams};
@@ -9,9 +9,11 @@ use coracle_host::info::Machine;
 use k8s_openapi::api::core::v1::{Node, NodeSpec, NodeStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
+use super::resources::Capacity;
 use super::status;
 use crate::Config;
 use crate::context::Context;
+use crate::failures::Failures;
 
 const RETRY_FIRST: Duration = Duration::from_millis(20);
 const RETRY_MAX: Duration = Duration::from_secs(7);
@@ -19,9 +21,13 @@ const RETRY_MAX: Duration = Duration::from_secs(7);
 /// Tries until it succeeds.
 pub(super) async fn register(ctx: &Context, port: u16) -> Node {
     let mut retry = RETRY_FIRST;
+    let mut failures = Failures::default();
     loop {
         match try_register(ctx, port).await {
             Ok(node) => return node,
+            Err(error) if failures.record(Instant::now()) => {
+                tracing::warn!(%error, "failed to register the node; retrying")
+            }
             Err(error) => tracing::debug!(%error, "register the node"),
         }
         tokio::time::sleep(retry).await;
@@ -37,6 +43,7 @@ async fn try_register(ctx: &Context, port: u16) -> coracle_client::Result<Node> 
         other => return other,
     }
     let found = api.get(&ctx.config.node_name).await?;
+    warn_about_missing_taints(&ctx.config, &found);
     let missing: BTreeMap<_, _> = labels(&ctx.config, &ctx.machine)
         .into_iter()
         .filter(|(key, value)| found.label(key) != Some(value.as_str()))
@@ -46,6 +53,17 @@ async fn try_register(ctx: &Context, port: u16) -> coracle_client::Result<Node> 
     }
     let patch = Patch::Strategic(coracle_json::json!({"metadata": {"labels": missing}}));
     api.patch(&ctx.config.node_name, &patch, &PatchParams::default()).await
+}
+
+/// A kubelet may not change the taints of its Node after registration.
+fn warn_about_missing_taints(config: &Config, node: &Node) {
+    let present = node.spec.as_ref().and_then(|spec| spec.taints.as_deref()).unwrap_or_default();
+    for taint in &config.taints {
+        if !present.iter().any(|other| other.key == taint.key && other.effect == taint.effect) {
+            let hint = "--register-with-taints applies only when the node first registers: use `kubectl taint`";
+            tracing::warn!(key = taint.key, "{hint}");
+        }
+    }
 }
 
 /// What is known of the node without the API: enough to judge pods by.
@@ -58,7 +76,7 @@ pub(super) fn stand_in(config: &Config, machine: &Machine) -> Node {
         },
         spec: None,
         status: Some(NodeStatus {
-            allocatable: Some(status::capacity(config, machine, true)),
+            allocatable: Some(Capacity::read(config, machine).allocatable(config)),
             ..NodeStatus::default()
         }),
     }

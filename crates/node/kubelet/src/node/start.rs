@@ -1,6 +1,6 @@
 //! Brings a kubelet up.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use coracle_api_types::Object;
@@ -10,6 +10,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
+use super::resources::Capacity;
 use super::{lease, pods, register, status};
 use crate::admission::Admission;
 use crate::context::{Context, Ctx};
@@ -19,25 +20,30 @@ use crate::objects::ObjectCache;
 use crate::pull_records::PullRecords;
 use crate::source::Workers;
 use crate::tokens::TokenCache;
-use crate::{BoxIo, Config, Deps, Result, api, classes, eviction, gc};
+use crate::{BoxIo, Config, Deps, Result, ServingTls, api, classes, eviction, gc};
 
 /// A running kubelet. Its tasks end with the token that it was started with; containers go on.
 pub struct Kubelet {
     ctx: Ctx,
     address: Option<SocketAddr>,
+    updater: Updater,
     ready: watch::Receiver<bool>,
     tasks: JoinSet<()>,
 }
 
 impl Kubelet {
     /// Registers the node and begins to run its pods. Returns as soon as the kubelet's own API listens.
-    pub async fn start(config: Config, deps: Deps, stop: CancellationToken) -> Result<Self> {
-        for dir in [config.root_dir.join("pods"), config.pod_logs_dir.clone()] {
+    pub async fn start(mut config: Config, deps: Deps, stop: CancellationToken) -> Result<Self> {
+        for dir in ["pods", "plugins", "plugins_registry"].map(|name| config.root_dir.join(name)) {
             std::fs::create_dir_all(&dir).context(|| format!("create {}", dir.display()))?;
         }
-        let listener = api::listen(&config).await?;
+        config.logs.prepare().context(|| format!("create {}", config.logs.pods.display()))?;
+        Capacity::read(&config, &coracle_host::info::machine()).validate(&config.reserved)?;
+        let serving = config.listener.take().zip(config.tls.as_ref());
+        let listener = serving.map(|(socket, tls)| api::listen(&socket, tls)).transpose()?;
         let address = listener.as_ref().and_then(api::Listener::local_address);
         let ctx = context(config, &deps, stop.clone()).await?;
+        let updater = Updater { ctx: ctx.clone(), tls: listener.as_ref().map(api::Listener::tls) };
         let (ready_sender, ready) = watch::channel(false);
         let mut tasks = JoinSet::new();
         if let Some(listener) = listener {
@@ -50,7 +56,13 @@ impl Kubelet {
         tasks.spawn(stop.clone().run_until_cancelled_owned(gc::run(ctx.clone())).discard());
         tasks.spawn(stop.clone().run_until_cancelled_owned(classes::keep(ctx.clone())).discard());
         tasks.spawn(stop.clone().run_until_cancelled_owned(eviction::run(ctx.clone())).discard());
-        Ok(Self { ctx, address, ready, tasks })
+        Ok(Self { ctx, address, updater, ready, tasks })
+    }
+
+    /// Returns a handle for changing the settings that can change at run time.
+    #[must_use]
+    pub fn updater(&self) -> Updater {
+        self.updater.clone()
     }
 
     /// Where the kubelet's API listens; `None` when it is served in-process only.
@@ -78,6 +90,30 @@ impl Kubelet {
     /// Waits for all tasks to end, after the token was cancelled.
     pub async fn join(mut self) {
         while self.tasks.join_next().await.is_some() {}
+    }
+}
+
+/// Changes the settings of a running kubelet.
+#[derive(Clone)]
+pub struct Updater {
+    ctx: Ctx,
+    tls: Option<watch::Sender<Arc<rustls::ServerConfig>>>,
+}
+
+impl Updater {
+    /// Sets the node's addresses, the primary one first. The Node, pod statuses and probes follow.
+    pub fn set_node_ips(&self, ips: &[IpAddr]) {
+        if self.ctx.node_ips.send_if_modified(|current| std::mem::replace(current, ips.to_vec()) != ips) {
+            self.ctx.workers.wake_all();
+        }
+    }
+
+    /// Sets the serving certificate for new connections. Fails if it cannot be parsed.
+    pub fn set_tls(&self, tls: &ServingTls) -> Result<()> {
+        if let Some(current) = &self.tls {
+            current.send_replace(Arc::new(api::server_config(tls)?));
+        }
+        Ok(())
     }
 }
 
@@ -109,7 +145,7 @@ async fn context(config: Config, deps: &Deps, stop: CancellationToken) -> Result
     let version = deps.runtime.version().await?;
     let machine = coracle_host::info::machine();
     let facts = NodeFacts {
-        ips: config.node_ips.iter().map(ToString::to_string).collect(),
+        ips: Vec::new(),
         runtime_name: version.runtime_name,
         memory_capacity: i64::try_from(machine.memory).unwrap_or(i64::MAX),
     };
@@ -129,6 +165,7 @@ async fn context(config: Config, deps: &Deps, stop: CancellationToken) -> Result
         runtime: deps.runtime.clone(),
         runtime_version: version.runtime_version,
         facts,
+        node_ips: watch::Sender::new(config.node_ips.clone()),
         admission: Admission::new(
             node,
             register::stand_in(&config, &machine),

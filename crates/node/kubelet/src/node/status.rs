@@ -1,10 +1,8 @@
 //! What the node says about itself.
 
-use std::collections::BTreeMap;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use coracle_client::{Api, Patch, PatchParams};
-use coracle_host::info::Machine;
 use coracle_json::Value;
 use coracle_plan_pods::resources::ResourceList as QuantityMap;
 use jiff::Timestamp;
@@ -12,12 +10,13 @@ use k8s_openapi::api::core::v1::{
     ContainerImage, DaemonEndpoint, Node, NodeAddress, NodeCondition, NodeDaemonEndpoints, NodeFeatures,
     NodeRuntimeHandler, NodeRuntimeHandlerFeatures, NodeStatus, NodeSystemInfo, ObjectReference,
 };
-use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use tokio::sync::watch;
 
-use crate::Config;
+use super::resources::Capacity;
 use crate::context::Context;
+use crate::failures::Failures;
+use crate::reporter::replacing_list;
 
 /// How often the machine is looked at. Source: kubelet `nodeStatusUpdateFrequency`.
 const LOOK_INTERVAL: Duration = Duration::from_secs(10);
@@ -37,10 +36,11 @@ const DECLARED_FEATURES: [&str; 4] = [
 
 /// The whole status; conditions keep the time of their last change from `old`.
 pub(super) async fn current(ctx: &Context, port: u16, old: Option<&NodeStatus>) -> NodeStatus {
+    let capacity = Capacity::read(&ctx.config, &ctx.machine);
     NodeStatus {
         addresses: Some(addresses(ctx)),
-        capacity: Some(capacity(&ctx.config, &ctx.machine, false)),
-        allocatable: Some(capacity(&ctx.config, &ctx.machine, true)),
+        capacity: Some(capacity.total(&ctx.config)),
+        allocatable: Some(capacity.allocatable(&ctx.config)),
         conditions: Some(conditions(ctx, old).await),
         daemon_endpoints: Some(NodeDaemonEndpoints {
             kubelet_endpoint: Some(DaemonEndpoint { port: i32::from(port) }),
@@ -66,6 +66,8 @@ pub(super) async fn report(ctx: &Context, node: Node, port: u16, ready: watch::S
     ctx.events.normal(&reference, "Starting", "Starting kubelet.");
     let mut known = node.status.unwrap_or_default();
     let mut sent = Timestamp::UNIX_EPOCH;
+    let mut failures = Failures::default();
+    let mut node_ips = ctx.node_ips.subscribe();
     loop {
         let fresh = current(ctx, port, Some(&known)).await;
         let due = Timestamp::now().as_second() - sent.as_second() >= REPORT_SECONDS;
@@ -75,9 +77,12 @@ pub(super) async fn report(ctx: &Context, node: Node, port: u16, ready: watch::S
                     tell_changes(ctx, &reference, &known, &fresh);
                     sent = Timestamp::now();
                     known = fresh;
+                    failures.reset();
                 }
                 Err(error) => {
-                    tracing::debug!(%error, "report the node's status");
+                    if failures.record(Instant::now()) {
+                        tracing::warn!(%error, "failed to update node status; retrying");
+                    }
                     tokio::time::sleep(LOOK_INTERVAL_UNREADY).await;
                     continue;
                 }
@@ -93,6 +98,7 @@ pub(super) async fn report(ctx: &Context, node: Node, port: u16, ready: watch::S
         tokio::select! {
             () = tokio::time::sleep(if is_ready { LOOK_INTERVAL } else { LOOK_INTERVAL_UNREADY }) => {}
             () = ctx.admission.pressure_changed() => {}
+            Ok(()) = node_ips.changed() => {}
         }
     }
 }
@@ -105,18 +111,26 @@ async fn send(ctx: &Context, known: &NodeStatus, fresh: &NodeStatus) -> coracle_
         if old.get(field) == Some(value) {
             continue;
         }
-        let value = match (field.as_str(), value) {
+        let value = match field.as_str() {
             // Addresses merge by type, but stale ones have to go.
-            ("addresses", Value::Array(list)) => {
-                let mut list = list.clone();
-                list.insert(0, coracle_json::json!({"$patch": "replace"}));
-                Value::Array(list)
-            }
-            (_, other) => other.clone(),
+            "addresses" => replacing_list(value),
+            "capacity" | "allocatable" => without_stale_resources(old.get(field), value),
+            _ => value.clone(),
         };
         patch.insert(field.clone(), value);
     }
     patch_status(ctx, patch.into()).await
+}
+
+/// Adds deletions for resources that the machine has lost, such as a huge page size. Extended resources are not ours.
+fn without_stale_resources(old: Option<&Value>, new: &Value) -> Value {
+    let mut patch = new.clone();
+    for (name, _) in old.and_then(Value::as_object).into_iter().flatten() {
+        if !name.contains('/') && new.get(name).is_none() {
+            patch[name.as_str()] = Value::Null;
+        }
+    }
+    patch
 }
 
 async fn patch_status(ctx: &Context, status: Value) -> coracle_client::Result<()> {
@@ -203,28 +217,10 @@ fn tell_changes(ctx: &Context, reference: &ObjectReference, old: &NodeStatus, ne
 }
 
 fn addresses(ctx: &Context) -> Vec<NodeAddress> {
-    let internal = ctx.config.node_ips.iter().map(|ip| ("InternalIP", ip.to_string()));
+    let ips = ctx.node_facts().ips;
+    let internal = ips.into_iter().map(|ip| ("InternalIP", ip));
     let all = internal.chain([("Hostname", ctx.config.node_name.clone())]);
     all.map(|(kind, address)| NodeAddress { type_: kind.to_owned(), address }).collect()
-}
-
-pub(super) fn capacity(config: &Config, machine: &Machine, allocatable: bool) -> BTreeMap<String, Quantity> {
-    let disk = coracle_host::info::statfs(&config.root_dir).map_or(0, |stat| stat.capacity);
-    let (memory, disk) = if allocatable {
-        let memory = machine.memory.saturating_sub(config.eviction_memory_available);
-        (memory, format!("{}", disk / 10 * 9))
-    } else {
-        (machine.memory, format!("{}Ki", disk >> 10))
-    };
-    let list = [
-        ("cpu", machine.cpus.to_string()),
-        ("memory", format!("{}Ki", memory >> 10)),
-        ("ephemeral-storage", disk),
-        ("hugepages-1Gi", "0".to_owned()),
-        ("hugepages-2Mi", "0".to_owned()),
-        ("pods", config.pods_max.to_string()),
-    ];
-    list.into_iter().map(|(name, amount)| (name.to_owned(), Quantity(amount))).collect()
 }
 
 fn node_info(ctx: &Context) -> NodeSystemInfo {

@@ -1,0 +1,50 @@
+//! Renews the admin certificate in kubeconfigs that were already written.
+
+use std::io::{self, Read as _, Seek as _, Write as _};
+use std::path::Path;
+
+use base64::Engine as _;
+use coracle_pki::Issued;
+use jiff::Timestamp;
+
+use crate::{ClusterFolder, Result, prepare_admin, remembered_kubeconfigs};
+
+const KUBECONFIG_BYTES_MAX: u64 = 16 << 20;
+
+/// Renews the admin certificate if it is due, and replaces `current` in the cluster's kubeconfigs.
+pub fn renew_admin(folder: &ClusterFolder, current: &Issued, now: Timestamp) -> Result<Issued> {
+    let users = remembered_kubeconfigs(folder)?.into_iter().map(|kubeconfig| kubeconfig.path);
+    let renewed = prepare_admin(folder, now)?;
+    if renewed != *current {
+        for path in users.chain([folder.admin_kubeconfig()]) {
+            match replace_credentials(&path, current, &renewed) {
+                Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                    tracing::warn!(%error, path = %path.display(), "failed to renew the certificate in a kubeconfig");
+                }
+                _ => {}
+            }
+        }
+    }
+    Ok(renewed)
+}
+
+/// Edits the text in place, which preserves the file's owner, mode and current context.
+fn replace_credentials(path: &Path, old: &Issued, new: &Issued) -> io::Result<()> {
+    let encode = |pem: &str| base64::engine::general_purpose::STANDARD.encode(pem);
+    let mut file = std::fs::OpenOptions::new().read(true).write(true).open(path)?;
+    let metadata = file.metadata()?;
+    if !metadata.is_file() || metadata.len() > KUBECONFIG_BYTES_MAX {
+        return Err(io::Error::other("not a regular file of a kubeconfig's size"));
+    }
+    let mut text = String::new();
+    file.read_to_string(&mut text)?;
+    let (certificate, key) = (encode(&old.cert_pem), encode(&old.key_pem));
+    if !text.contains(&certificate) || !text.contains(&key) {
+        return Ok(());
+    }
+    let text = text.replace(&certificate, &encode(&new.cert_pem)).replace(&key, &encode(&new.key_pem));
+    file.rewind()?;
+    file.write_all(text.as_bytes())?;
+    file.set_len(text.len() as u64)?;
+    file.sync_all()
+}

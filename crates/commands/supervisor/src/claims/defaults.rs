@@ -1,0 +1,93 @@
+//! Default API port and CIDRs of a new cluster: the first that no other cluster or program uses.
+
+use std::fs::File;
+use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::path::Path;
+
+use anyhow::{Context as _, Result};
+use coracle_bootstrap::ClusterFolder;
+use coracle_host_net::{HostNet as _, Kernel};
+use ipnet::{IpNet, Ipv4Net};
+
+use crate::names::HostNames;
+
+const API_PORT: u16 = 6443;
+/// Number of ports and of CIDRs that are tried.
+const CANDIDATES_MAX: u8 = 100;
+
+/// Values for flags that were not given.
+#[derive(Debug)]
+pub struct Defaults {
+    pub listen: SocketAddr,
+    pub pod_cidr: IpNet,
+    pub service_cidr: IpNet,
+    /// Keeps other new clusters from choosing the same values. Hold it until the cluster has started.
+    _lock: Option<File>,
+}
+
+impl Default for Defaults {
+    /// The values of the first cluster on a host.
+    fn default() -> Self {
+        Self { listen: listen(0), pod_cidr: pod_cidr(0), service_cidr: service_cidr(0), _lock: None }
+    }
+}
+
+impl Defaults {
+    /// Finds free values for a new cluster in `folder`. Without a node, CIDRs cannot conflict.
+    pub async fn find(folder: &ClusterFolder, node: bool) -> Result<Self> {
+        let lock = super::lock_dir(Path::new("/run")).await;
+        let peers = super::peers(folder);
+        let port_of = |listen: &str| listen.rsplit(':').next()?.parse::<u16>().ok();
+        let is_free = |address: &SocketAddr| {
+            let reserved = peers.iter().any(|peer| port_of(&peer.settings.listen) == Some(address.port()));
+            !reserved && TcpListener::bind(address).is_ok()
+        };
+        // If none is free, the start reports the conflict of the first.
+        let listen = (0..CANDIDATES_MAX).map(listen).find(is_free).unwrap_or(listen(0));
+        if !node {
+            return Ok(Self { listen, _lock: lock, ..Self::default() });
+        }
+        let bridge = HostNames::of(&crate::instance_name(folder.root())).bridge;
+        let routes = Kernel::new().context("open netlink")?.routes().await?;
+        let routed = routes.into_iter().filter(|route| route.device != bridge).map(|route| route.net);
+        let cidrs = peers.iter().flat_map(|peer| [&peer.settings.pod_cidr, &peer.settings.service_cidr]);
+        let (routed, reserved): (Vec<_>, Vec<_>) =
+            (routed.collect(), cidrs.filter_map(|cidr| cidr.parse().ok()).collect());
+        let [pod_cidr, service_cidr] = [pod_cidr, service_cidr].map(|nth| first_free(nth, &routed, &reserved));
+        Ok(Self { listen, pod_cidr, service_cidr, _lock: lock })
+    }
+}
+
+/// A wider route, such as a VPN's `10.0.0.0/8`, is no conflict; a wider CIDR of another cluster is.
+fn first_free(nth: fn(u8) -> IpNet, routed: &[IpNet], reserved: &[IpNet]) -> IpNet {
+    let is_free = |cidr: &IpNet| {
+        !routed.iter().chain(reserved).any(|net| cidr.contains(net)) && !reserved.iter().any(|net| net.contains(cidr))
+    };
+    (0..CANDIDATES_MAX).map(nth).find(is_free).unwrap_or(nth(0))
+}
+
+fn listen(index: u8) -> SocketAddr {
+    (Ipv4Addr::LOCALHOST, API_PORT + u16::from(index)).into()
+}
+
+fn pod_cidr(index: u8) -> IpNet {
+    Ipv4Net::new_assert(Ipv4Addr::new(10, 244, index, 0), 24).into()
+}
+
+fn service_cidr(index: u8) -> IpNet {
+    Ipv4Net::new_assert(Ipv4Addr::new(10, 96 + index, 0, 0), 16).into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn skips_cidrs_in_use() {
+        let nets = |all: &[&str]| all.iter().map(|net| net.parse().expect("CIDR")).collect::<Vec<IpNet>>();
+        let first = |routed, reserved| first_free(pod_cidr, &nets(routed), &nets(reserved)).to_string();
+        assert_eq!(first(&["10.0.0.0/8"], &[]), "10.244.0.0/24");
+        assert_eq!(first(&["10.244.0.128/25"], &[]), "10.244.1.0/24");
+        assert_eq!(first(&[], &["10.244.0.0/22"]), "10.244.4.0/24");
+    }
+}
