@@ -1,9 +1,11 @@
 //! The resolver configuration of a pod.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
+use std::path::Path;
 
 use coracle_api_types::Object;
 use coracle_cri::DnsConfig;
+use coracle_resolve::{Nameserver, ResolvConf};
 use k8s_openapi::api::core::v1::{Pod, PodDNSConfig};
 
 /// Limits of resolvers. Source: kubelet `dns` (`MaxDNSNameservers`, `MaxDNSSearchPaths`, `MaxDNSSearchListChars`).
@@ -11,16 +13,84 @@ const SERVERS_MAX: usize = 3;
 const SEARCHES_MAX: usize = 32;
 const SEARCH_CHARACTERS_MAX: usize = 2048;
 
-/// What a pod is told. `host` is the content of the node's resolver configuration.
-pub(crate) fn config_for(pod: &Pod, cluster_dns: &[IpAddr], cluster_domain: &str, host: &str) -> DnsConfig {
+/// The addresses of systemd-resolved's stub, and the file that lists the servers behind it. Source: systemd-resolved(8).
+const RESOLVED_STUBS: [Ipv4Addr; 2] = [Ipv4Addr::new(127, 0, 0, 53), Ipv4Addr::new(127, 0, 0, 54)];
+const RESOLVED_UPSTREAM_CONF: &str = "/run/systemd/resolve/resolv.conf";
+
+/// The node's resolver configuration.
+#[derive(Debug, Default)]
+pub(crate) struct HostConfig {
+    conf: ResolvConf,
+    /// The servers behind systemd-resolved, if `conf` names its stub.
+    behind_stub: Vec<Nameserver>,
+}
+
+impl HostConfig {
+    /// Reads the configuration. As for the C library, a missing file is an empty one.
+    pub(crate) fn read(path: &Path) -> HostConfig {
+        let read = |path: &Path| {
+            ResolvConf::read(path).unwrap_or_else(|error| {
+                if error.kind() != std::io::ErrorKind::NotFound {
+                    tracing::warn!(%error, path = %path.display(), "failed to read the resolver configuration");
+                }
+                ResolvConf::default()
+            })
+        };
+        let conf = read(path);
+        let uses_stub = conf.nameservers.iter().any(is_stub);
+        let behind_stub = if uses_stub { read(Path::new(RESOLVED_UPSTREAM_CONF)).nameservers } else { Vec::new() };
+        HostConfig { conf, behind_stub }
+    }
+
+    /// The configuration as it is, for pods on the host network.
+    fn verbatim(&self) -> DnsConfig {
+        DnsConfig {
+            servers: self.conf.nameservers.iter().map(ToString::to_string).collect(),
+            searches: self.conf.searches.clone(),
+            options: self.conf.options.clone(),
+        }
+    }
+
+    /// The configuration for a pod with its own network namespace. The stub is replaced by the servers behind it, and a
+    /// server that the pod cannot reach by cluster DNS, which forwards to it from the host's namespace.
+    fn for_pod_network(&self, cluster_dns: &[IpAddr]) -> DnsConfig {
+        let mut servers = Vec::new();
+        for server in self.conf.effective_nameservers() {
+            let expand = is_stub(&server) && !self.behind_stub.is_empty();
+            for server in if expand { self.behind_stub.clone() } else { vec![server] } {
+                if is_reachable(server.address.ip(), cluster_dns) {
+                    servers.push(server.to_string());
+                } else {
+                    servers.extend(cluster_dns.iter().map(ToString::to_string));
+                }
+            }
+        }
+        DnsConfig { servers, ..self.verbatim() }
+    }
+}
+
+fn is_stub(server: &Nameserver) -> bool {
+    RESOLVED_STUBS.iter().any(|stub| server.address.ip() == *stub)
+}
+
+/// Whether a pod can reach the address. Pods have the address families of cluster DNS.
+fn is_reachable(address: IpAddr, cluster_dns: &[IpAddr]) -> bool {
+    let link_local = matches!(address, IpAddr::V6(v6) if v6.is_unicast_link_local());
+    let has_family = cluster_dns.is_empty() || cluster_dns.iter().any(|dns| dns.is_ipv4() == address.is_ipv4());
+    has_family && !link_local && !address.is_loopback() && !address.is_unspecified()
+}
+
+/// Returns the resolver configuration of a pod, according to its `dnsPolicy` and `dnsConfig`.
+pub(crate) fn config_for(pod: &Pod, cluster_dns: &[IpAddr], cluster_domain: &str, host: &HostConfig) -> DnsConfig {
     let Some(spec) = &pod.spec else { return DnsConfig::default() };
     let host_network = spec.host_network == Some(true);
+    let inherited = || if host_network { host.verbatim() } else { host.for_pod_network(cluster_dns) };
     let mut config = match spec.dns_policy.as_deref() {
         Some("None") => DnsConfig::default(),
-        Some("Default") => parse(host),
-        Some("ClusterFirst") | None if host_network => parse(host),
-        _ if cluster_dns.is_empty() => parse(host),
-        _ => cluster_first(pod.namespace(), cluster_dns, cluster_domain, &parse(host)),
+        Some("Default") => inherited(),
+        Some("ClusterFirst") | None if host_network => inherited(),
+        _ if cluster_dns.is_empty() => inherited(),
+        _ => cluster_first(pod.namespace(), cluster_dns, cluster_domain, &host.conf),
     };
     if let Some(own) = &spec.dns_config {
         append(&mut config, own);
@@ -29,7 +99,7 @@ pub(crate) fn config_for(pod: &Pod, cluster_dns: &[IpAddr], cluster_domain: &str
     config
 }
 
-fn cluster_first(namespace: &str, cluster_dns: &[IpAddr], domain: &str, host: &DnsConfig) -> DnsConfig {
+fn cluster_first(namespace: &str, cluster_dns: &[IpAddr], domain: &str, host: &ResolvConf) -> DnsConfig {
     let mut searches = vec![format!("{namespace}.svc.{domain}"), format!("svc.{domain}"), domain.to_owned()];
     searches.extend(host.searches.iter().cloned());
     DnsConfig {
@@ -66,40 +136,43 @@ fn limit(config: &mut DnsConfig) {
     }
 }
 
-fn parse(text: &str) -> DnsConfig {
-    let mut config = DnsConfig::default();
-    for line in text.lines() {
-        let line = line.split(['#', ';']).next().unwrap_or_default();
-        let mut words = line.split_whitespace();
-        let Some(keyword) = words.next() else { continue };
-        let rest = words.map(str::to_owned);
-        match keyword {
-            "nameserver" => config.servers.extend(rest.take(1)),
-            "search" => config.searches = rest.filter(|name| name != ".").map(|name| trim_dot(&name)).collect(),
-            "options" => config.options = rest.collect(),
-            _ => {}
-        }
-    }
-    config
-}
-
-fn trim_dot(name: &str) -> String {
-    name.trim_end_matches('.').to_owned()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use expect_test::{Expect, expect};
 
-    fn check(spec: &str, want: Expect) {
+    fn config(spec: &str, conf: &str, behind_stub: &str) -> DnsConfig {
         let text = format!(
             r#"{{"apiVersion":"v1","kind":"Pod","metadata":{{"namespace":"n"}},"spec":{{"containers":[],{spec}}}}}"#
         );
         let pod = Pod::from_slice(text.as_bytes()).expect("pod");
-        let host = "# host\nnameserver 9.9.9.9\nsearch corp.example.\noptions timeout:2\n";
-        let dns = config_for(&pod, &["10.96.0.10".parse().expect("ip")], "cluster.local", host);
+        let host =
+            HostConfig { conf: ResolvConf::parse(conf), behind_stub: ResolvConf::parse(behind_stub).nameservers };
+        config_for(&pod, &["10.96.0.10".parse().expect("ip")], "cluster.local", &host)
+    }
+
+    fn check(spec: &str, want: Expect) {
+        let dns = config(spec, "# host\nnameserver 9.9.9.9\nsearch corp.example.\noptions timeout:2\n", "");
         want.assert_eq(&format!("{} | {} | {}", dns.servers.join(" "), dns.searches.join(" "), dns.options.join(" ")));
+    }
+
+    #[test]
+    fn default_policy_gives_reachable_servers() {
+        let servers = |conf, behind_stub| config(r#""dnsPolicy":"Default""#, conf, behind_stub).servers.join(" ");
+        assert_eq!(servers("nameserver 192.0.2.1", ""), "192.0.2.1");
+        assert_eq!(servers("nameserver 127.0.0.53", "nameserver 192.0.2.53"), "192.0.2.53");
+        assert_eq!(servers("nameserver 127.0.0.53", "nameserver fe80::1%2"), "10.96.0.10");
+        assert_eq!(servers("nameserver 127.0.0.1\nnameserver ::1\nnameserver 192.0.2.1", ""), "10.96.0.10 192.0.2.1");
+        for conf in ["", "nameserver 127.0.0.53", "nameserver 0.0.0.0", "nameserver 2001:db8::1"] {
+            assert_eq!(servers(conf, ""), "10.96.0.10", "{conf}");
+        }
+    }
+
+    #[test]
+    fn host_network_pods_keep_the_stub() {
+        let conf = "nameserver 127.0.0.53\nnameserver fe80::1%wlan0";
+        let dns = config(r#""dnsPolicy":"Default","hostNetwork":true"#, conf, "nameserver 192.0.2.53");
+        assert_eq!(dns.servers, ["127.0.0.53", "fe80::1%wlan0"]);
     }
 
     #[test]

@@ -38,7 +38,7 @@ pub(crate) fn config_for(ctx: &Context, pod: &Pod, attempt: u32) -> Result<PodSa
     } else {
         hosts::kernel_hostname(pod, &name, &domain).map_err(Error::message)?
     };
-    let resolv_conf = std::fs::read_to_string(&ctx.config.resolv_conf).unwrap_or_default();
+    let resolv_conf = dns::HostConfig::read(&ctx.config.resolv_conf);
     let dns_config = dns::config_for(pod, &ctx.config.cluster_dns, &ctx.config.cluster_domain, &resolv_conf);
     let mut labels = labels(pod);
     labels.extend(pod.metadata.labels.clone().unwrap_or_default());
