@@ -55,15 +55,39 @@ pub trait HostNet: Send + Sync + 'static {
     }
     /// Tells of the changes that others make to tables, from now on.
     fn meddling(&self) -> Meddling;
-    /// Lets what comes from and goes to the interface pass other programs' tables, where they drop by default. Returns
-    /// how many rules were missing.
-    async fn admit(&self, interface: &str) -> Result<usize>;
+    /// Allows traffic from and to the interface in the firewalls of other programs that drop by default.
+    async fn admit(&self, interface: &str) -> Result<Admitted>;
     /// Takes back what `admit` did. Returns how many rules there were.
     async fn withdraw(&self, interface: &str) -> Result<usize>;
     /// The UDP flows that connection tracking knows.
     async fn udp_flows(&self, family: Family) -> Result<Vec<UdpFlow>>;
     /// Forgets UDP flows, so that their next packet is translated anew. Returns how many were there.
     async fn delete_udp_flows(&self, flows: &[UdpFlow]) -> Result<usize>;
+}
+
+/// The result of [`HostNet::admit`].
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Admitted {
+    /// The number of rules and zone bindings that were changed.
+    pub changes: usize,
+    /// Firewalls that could not be changed, and may still block pods.
+    pub unhandled: Vec<FirewallFinding>,
+}
+
+/// A firewall on the host that affects pod traffic.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct FirewallFinding {
+    pub found: String,
+    /// Whether Coracle lets pods through by itself.
+    pub handled: bool,
+    /// What Coracle does if it is handled; otherwise what the user must do.
+    pub remedy: String,
+}
+
+impl std::fmt::Display for FirewallFinding {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(formatter, "{}: {}", self.found, self.remedy)
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]

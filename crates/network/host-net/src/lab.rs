@@ -10,6 +10,7 @@ use std::sync::mpsc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
 
 type Job = Box<dyn FnOnce() + Send>;
@@ -48,6 +49,15 @@ impl Namespace {
     /// A path that names the namespace as long as this value lives.
     pub fn path(&self) -> &Path {
         &self.path
+    }
+
+    /// Gives the namespace's thread, and the threads and processes that it starts, private mounts.
+    pub fn isolate_mounts(&self) {
+        self.run(|| {
+            unshare(CloneFlags::CLONE_NEWNS).expect("creating a mount namespace needs root");
+            let flags = MsFlags::MS_REC | MsFlags::MS_PRIVATE;
+            mount(None::<&str>, "/", None::<&str>, flags, None::<&str>).expect("make mounts private");
+        });
     }
 
     /// Runs a closure inside the namespace.

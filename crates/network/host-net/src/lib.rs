@@ -18,7 +18,9 @@ mod meddling;
 mod recorder;
 
 pub use error::{Error, Result};
-pub use host::{BridgeSpec, HostNet, PodInterface, PodPlace, Port, RouteTo, UdpFlow, VethSpec};
+pub use host::{
+    Admitted, BridgeSpec, FirewallFinding, HostNet, PodInterface, PodPlace, Port, RouteTo, UdpFlow, VethSpec,
+};
 pub use kernel::Kernel;
 pub use meddling::{Meddling, Touched};
 pub use recorder::Recorder;

@@ -10,7 +10,7 @@ use coracle_nft::{Change, Family};
 use ipnet::IpNet;
 use tokio::sync::mpsc;
 
-use crate::host::{BridgeSpec, HostNet, PodInterface, PodPlace, Port, RouteTo, UdpFlow, VethSpec};
+use crate::host::{Admitted, BridgeSpec, HostNet, PodInterface, PodPlace, Port, RouteTo, UdpFlow, VethSpec};
 use crate::{Meddling, Result, Touched};
 
 /// Succeeds at everything and keeps a line for each call that changes something.
@@ -187,9 +187,9 @@ impl HostNet for Recorder {
         meddling
     }
 
-    async fn admit(&self, interface: &str) -> Result<usize> {
+    async fn admit(&self, interface: &str) -> Result<Admitted> {
         self.note(format!("admit {interface}"));
-        Ok(0)
+        Ok(Admitted::default())
     }
 
     async fn withdraw(&self, interface: &str) -> Result<usize> {

@@ -59,6 +59,13 @@ impl Journal {
         }
     }
 
+    /// Records the value of a sysctl that is about to change as a side effect.
+    pub(crate) async fn remember(&mut self, host: &dyn HostNet, dir: Option<&Path>, key: &str) -> Result<(), Error> {
+        let Some(current) = host.sysctl(key).await? else { return Ok(()) };
+        self.sysctls.entry(key.to_owned()).or_insert(current);
+        self.save(dir)
+    }
+
     /// Sets a sysctl of the whole host, noting first what it was.
     pub(crate) async fn set(
         &mut self,

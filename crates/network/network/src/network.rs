@@ -8,7 +8,9 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use coracle_cri::{PodNetwork, PodNetworkRequest, PodNetworkStatus};
-use coracle_host_net::{BridgeSpec, HostNet, Meddling, PodInterface, PodPlace, Touched, UdpFlow, VethSpec};
+use coracle_host_net::{
+    Admitted, BridgeSpec, FirewallFinding, HostNet, Meddling, PodInterface, PodPlace, Touched, UdpFlow, VethSpec,
+};
 use coracle_nft::{Change, Family, Parts, Proto};
 use ipnet::IpNet;
 
@@ -46,6 +48,8 @@ struct State {
     sandboxes: BTreeMap<String, Sandbox>,
     /// Networks of Services that were added to those of the configuration.
     more_service_cidrs: Vec<IpNet>,
+    /// Already logged.
+    unhandled_firewalls: Vec<FirewallFinding>,
 }
 
 #[derive(Debug, Clone, Default)]
@@ -82,6 +86,9 @@ impl Network {
             left: tokio::sync::Mutex::default(),
         };
         network.prepare_host().await?;
+        if !network.families().is_empty() {
+            network.admit().await?;
+        }
         for family in network.families() {
             if !network.host.has_table(family, &network.config.table).await? {
                 network.replace_table(family).await?;
@@ -121,7 +128,6 @@ impl Network {
         let bridge = &self.config.bridge;
         self.host.ensure_bridge(&BridgeSpec { name: bridge.clone(), addresses, mtu: self.mtu }).await?;
         self.set_sysctls(&pools).await?;
-        self.admit().await?;
         self.route_services(&self.config.service_cidrs).await?;
         let more = self.state().more_service_cidrs.clone();
         self.route_services(&more).await
@@ -248,9 +254,13 @@ impl Network {
     }
 
     async fn admit(&self) -> Result<(), Error> {
-        let rules = self.host.admit(&self.config.bridge).await?;
-        if rules > 0 {
-            tracing::info!(rules, bridge = self.config.bridge, "the host's firewall lets pods pass");
+        let Admitted { changes, unhandled } = self.host.admit(&self.config.bridge).await?;
+        if changes > 0 {
+            tracing::info!(changes, bridge = self.config.bridge, "allowed pod traffic in the host's firewall");
+        }
+        let reported = std::mem::replace(&mut self.state().unhandled_firewalls, unhandled.clone());
+        for finding in unhandled.iter().filter(|finding| !reported.contains(finding)) {
+            tracing::warn!("pods may have no network: {finding}");
         }
         Ok(())
     }
@@ -260,7 +270,6 @@ impl Network {
         if self.state().pools.is_empty() {
             return Ok(());
         }
-        self.admit().await?;
         if matches!(touched, Touched::Unknown) {
             self.put_ports_back().await?;
         }
@@ -272,13 +281,17 @@ impl Network {
                 self.replace_table(family).await?;
             }
         }
-        Ok(())
+        // Last, as it may run a slow program.
+        self.admit().await
     }
 
     async fn set_sysctls(&self, pools: &[Pool]) -> Result<(), Error> {
         let dir = self.config.state_dir.as_deref();
         let mut journal = Journal::load(dir);
         for pool in pools {
+            if self.host.sysctl(forwarding(pool)).await?.as_deref() != Some("1") {
+                self.prepare_forwarding(pool, &mut journal).await?;
+            }
             journal.set(&*self.host, dir, forwarding(pool), "1").await?;
         }
         // Pods are not to be told that they could reach each other without us; and whoever was just told so gets no
@@ -293,6 +306,23 @@ impl Network {
         let key = format!("net/ipv6/conf/{}/accept_ra", self.config.bridge);
         if self.host.sysctl(&key).await?.is_some_and(|value| value != "0") {
             self.host.set_sysctl(&key, "0").await?;
+        }
+        Ok(())
+    }
+
+    /// Deals with the side effects of turning forwarding on. Source: the kernel's `ip-sysctl.rst`.
+    async fn prepare_forwarding(&self, pool: &Pool, journal: &mut Journal) -> Result<(), Error> {
+        let dir = self.config.state_dir.as_deref();
+        if pool.gateway().is_ipv4() {
+            // The kernel overwrites it whenever `ip_forward` changes.
+            return journal.remember(&*self.host, dir, "net/ipv4/conf/all/accept_redirects").await;
+        }
+        // A forwarding host ignores router advertisements, and loses its default route, unless `accept_ra` is 2.
+        for route in self.host.routes().await?.iter().filter(|route| route.device != self.config.bridge) {
+            let key = format!("net/ipv6/conf/{}/accept_ra", route.device);
+            if self.host.sysctl(&key).await?.as_deref() == Some("1") {
+                journal.set(&*self.host, dir, &key, "2").await?;
+            }
         }
         Ok(())
     }
@@ -530,6 +560,7 @@ impl Network {
             state.pools = new;
         }
         self.prepare_host().await?;
+        self.admit().await?;
         for family in self.families() {
             self.replace_table(family).await?;
         }

@@ -47,8 +47,12 @@ async fn restore_sysctls(config: &Config, host: &dyn HostNet, left: &mut Vec<Lef
     }
     let dir = config.state_dir.as_deref();
     let before = left.len();
-    for (key, value) in &Journal::load(dir).sysctls {
-        note(left, format!("sysctl {key}"), host.set_sysctl(key, value).await);
+    // In reverse order `ip_forward` precedes `conf/all/accept_redirects`, which it overwrites.
+    for (key, value) in Journal::load(dir).sysctls.iter().rev() {
+        // The interface of a setting may be gone.
+        if !matches!(host.sysctl(key).await, Ok(None)) {
+            note(left, format!("sysctl {key}"), host.set_sysctl(key, value).await);
+        }
     }
     if left.len() > before {
         return;

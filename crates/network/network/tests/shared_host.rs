@@ -28,8 +28,8 @@ async fn the_last_cluster_restores_what_the_first_one_found() {
         sysctl net/ipv4/ip_forward = 1
         sysctl net/ipv4/conf/a/send_redirects = 0
         sysctl net/ipv4/conf/a/route_localnet = 1
-        admit a
         route 10.96.0.0/12 dev a src 10.1.0.1
+        admit a
         21 changes to table ip coracle-a-network"#]]
     .assert_eq(&host.take().join("\n"));
     let _b = Network::start(b.clone(), host.clone()).await.expect("a network");

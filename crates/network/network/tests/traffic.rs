@@ -330,7 +330,7 @@ fn a_firewall_that_drops_by_default_lets_pods_pass() {
     let config = world.config();
     world.host.block_on(async move || {
         let host = Kernel::new().expect("netlink");
-        assert_eq!(host.admit(&config.bridge).await.expect("rules"), 0, "none is missing");
+        assert_eq!(host.admit(&config.bridge).await.expect("rules").changes, 0, "none is missing");
         assert_eq!(reset(&config, &host).await, []);
     });
     assert_eq!(nft(&world.host, &["list", "table", "ip", "filter"]), before);

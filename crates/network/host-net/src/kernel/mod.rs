@@ -21,7 +21,9 @@ use nix::sys::socket::{setsockopt, sockopt};
 use nlink::netlink::{Connection, Netfilter, Nftables, Route};
 
 use crate::error::Context;
-use crate::host::{BridgeSpec, HostNet, PodInterface, PodPlace, Port, RouteTo, UdpFlow, VethSpec};
+use crate::host::{
+    Admitted, BridgeSpec, FirewallFinding, HostNet, PodInterface, PodPlace, Port, RouteTo, UdpFlow, VethSpec,
+};
 use crate::{Error, Meddling, Result};
 
 /// A transaction is one message to the kernel: the send buffer must hold all of it.
@@ -51,6 +53,11 @@ impl Kernel {
         let number = monitor::number_of(nftables.socket())?;
         let notices = Mutex::new(Some(monitor::open()?));
         Ok(Kernel { route, nftables, conntrack, number, notices })
+    }
+
+    /// Reports the firewalls that would block pods, and whether Coracle handles each. Changes nothing.
+    pub async fn firewall_findings(&self) -> Result<Vec<FirewallFinding>> {
+        firewall::findings(&self.nftables).await
     }
 }
 
@@ -153,7 +160,7 @@ impl HostNet for Kernel {
         meddling
     }
 
-    async fn admit(&self, interface: &str) -> Result<usize> {
+    async fn admit(&self, interface: &str) -> Result<Admitted> {
         firewall::admit(&self.nftables, interface).await
     }
 

@@ -111,17 +111,9 @@ fn next_message(bytes: &[u8]) -> Option<(Message<'_>, &[u8])> {
     Some((message, bytes.get(aligned(length)..).unwrap_or_default()))
 }
 
-fn text_attribute(mut attributes: &[u8], wanted: u16) -> Option<String> {
-    while let Some(head) = attributes.get(..4) {
-        let length = usize::from(u16::from_ne_bytes(head.get(..2)?.try_into().ok()?));
-        let kind = u16::from_ne_bytes(head.get(2..4)?.try_into().ok()?);
-        let value = attributes.get(4..length)?;
-        if kind == wanted {
-            return String::from_utf8(value.split(|byte| *byte == 0).next()?.to_vec()).ok();
-        }
-        attributes = attributes.get(aligned(length)..)?;
-    }
-    None
+fn text_attribute(attributes: &[u8], kind: u16) -> Option<String> {
+    let value = super::wire::attribute(attributes, kind)?;
+    String::from_utf8(value.split(|byte| *byte == 0).next()?.to_vec()).ok()
 }
 
 fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {

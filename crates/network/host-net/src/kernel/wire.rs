@@ -45,6 +45,22 @@ impl Attrs {
     }
 }
 
+/// Iterates over the types and payloads of encoded attributes, up to the first malformed one.
+pub(super) fn attributes(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
+    std::iter::from_fn(move || {
+        let [a, b, c, d] = *bytes.first_chunk()?;
+        let length = usize::from(u16::from_ne_bytes([a, b]));
+        let payload = bytes.get(4..length)?;
+        bytes = bytes.get(length.next_multiple_of(4)..).unwrap_or_default();
+        Some((u16::from_ne_bytes([c, d]) & !NESTED, payload))
+    })
+}
+
+/// Returns the payload of the first attribute of the type.
+pub(super) fn attribute(bytes: &[u8], kind: u16) -> Option<&[u8]> {
+    attributes(bytes).find(|(other, _)| *other == kind).map(|(_, payload)| payload)
+}
+
 /// `NFTA_DATA_VALUE` of an address and a port, each in whole words.
 pub(super) fn socket(socket: SocketAddr) -> Attrs {
     let mut bytes = match socket.ip() {

@@ -1,0 +1,134 @@
+//! Decides which rules a foreign table needs, whether it belongs to nftables or to legacy iptables.
+//!
+//! Only catch-all drops are overridden. A rule that drops particular addresses, ports or interfaces is the administrator's
+//! intent, and a chain that has only such rules is left alone.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Hook {
+    Input,
+    Forward,
+    Output,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Chain {
+    /// Set for base chains of type `filter` at a hook that pod traffic passes.
+    pub(super) hook: Option<Hook>,
+    pub(super) policy_drop: bool,
+    pub(super) rules: Vec<Rule>,
+}
+
+/// The chains of one table, by name.
+pub(super) type Chains = BTreeMap<String, Chain>;
+
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct Rule {
+    /// Legacy rules have none.
+    pub(super) handle: u64,
+    pub(super) action: Action,
+    pub(super) comment: Option<String>,
+}
+
+/// What a rule does to a new connection of the bridge, whatever its addresses and ports.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) enum Action {
+    Drop,
+    Jump(String),
+    #[default]
+    Other,
+}
+
+/// Whether the bridge is the input or the output interface of a packet.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Side {
+    In,
+    Out,
+}
+
+impl Side {
+    /// The comment that marks our rule. Later releases find the rule by it.
+    pub(super) fn comment(self, interface: &str) -> String {
+        match self {
+            Side::In => format!("coracle: from {interface}"),
+            Side::Out => format!("coracle: to {interface}"),
+        }
+    }
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Edit<'a> {
+    /// Inserts an accept rule at the head of the chain.
+    Insert {
+        chain: &'a str,
+        side: Side,
+    },
+    Delete {
+        chain: &'a str,
+        side: Side,
+        handle: u64,
+    },
+}
+
+/// Whether any base chain drops by its policy or by a catch-all rule.
+pub(super) fn drops_by_default(chains: &Chains) -> bool {
+    chains.values().any(|chain| chain.hook.is_some() && first_drop(chains, chain).is_some())
+}
+
+/// The edits after which our rules precede every catch-all drop.
+pub(super) fn admit<'a>(chains: &'a Chains, interface: &str) -> Vec<Edit<'a>> {
+    let mut edits = Vec::new();
+    for (name, chain) in chains {
+        let sides: &[Side] = match chain.hook {
+            Some(Hook::Input) => &[Side::In],
+            Some(Hook::Forward) => &[Side::Out, Side::In],
+            Some(Hook::Output) => &[Side::Out],
+            None => continue,
+        };
+        let Some(first_drop) = first_drop(chains, chain) else { continue };
+        let (effective, shadowed) = chain.rules.split_at(first_drop);
+        for side in sides.iter().copied() {
+            if deletions(name, effective, side, interface).is_empty() {
+                edits.extend(deletions(name, shadowed, side, interface));
+                edits.push(Edit::Insert { chain: name, side });
+            }
+        }
+    }
+    edits
+}
+
+/// The edits that remove our rules.
+pub(super) fn withdraw<'a>(chains: &'a Chains, interface: &str) -> Vec<Edit<'a>> {
+    let of_chain = |(name, chain): (&'a String, &'a Chain)| {
+        [Side::In, Side::Out].into_iter().flat_map(move |side| deletions(name, &chain.rules, side, interface))
+    };
+    chains.iter().flat_map(of_chain).collect()
+}
+
+fn deletions<'a>(chain: &'a str, rules: &[Rule], side: Side, interface: &str) -> Vec<Edit<'a>> {
+    let comment = Some(side.comment(interface));
+    let ours = rules.iter().filter(|rule| rule.comment == comment);
+    ours.map(|rule| Edit::Delete { chain, side, handle: rule.handle }).collect()
+}
+
+/// The index of the first rule that leads to a catch-all drop; the number of rules if only the policy drops.
+fn first_drop(chains: &Chains, chain: &Chain) -> Option<usize> {
+    let mut visited = BTreeSet::new();
+    let by_rule = chain.rules.iter().position(|rule| leads_to_drop(chains, rule, &mut visited));
+    by_rule.or(chain.policy_drop.then_some(chain.rules.len()))
+}
+
+fn leads_to_drop<'a>(chains: &'a Chains, rule: &'a Rule, visited: &mut BTreeSet<&'a str>) -> bool {
+    let mut pending = vec![rule];
+    while let Some(rule) = pending.pop() {
+        match &rule.action {
+            Action::Drop => return true,
+            Action::Jump(name) if visited.insert(name) => {
+                pending.extend(chains.get(name).into_iter().flat_map(|chain| &chain.rules));
+            }
+            Action::Jump(_) | Action::Other => {}
+        }
+    }
+    false
+}

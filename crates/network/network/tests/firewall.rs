@@ -1,0 +1,298 @@
+//! Pod traffic under real firewalls, each in network namespaces of its own.
+
+use std::io::Write as _;
+use std::process::{Child, Command, Stdio};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use coracle_cri::{PodNetwork, PodNetworkRequest, PortMapping, Protocol};
+use coracle_host_net::lab::Namespace;
+use coracle_host_net::{FirewallFinding, HostNet, Kernel};
+use coracle_network::{Config, Network, reset};
+use tempfile::TempDir;
+
+const TIMEOUT: Duration = Duration::from_secs(120);
+/// Prints every firewall without counters and timestamps.
+const DUMP: &str =
+    "nft --stateless list ruleset 2>/dev/null; iptables-legacy-save | grep -v '^#' | sed 's/\\[.*\\]$//'";
+
+/// A host with an uplink and two pods. The host has its own mount namespace, so it sees no D-Bus but its own.
+struct Lab {
+    host: Namespace,
+    outside: Namespace,
+    pods: [Namespace; 2],
+    config: Config,
+    /// Its threads are in the host's namespaces.
+    runtime: Arc<tokio::runtime::Runtime>,
+    network: Option<Arc<Network>>,
+    daemons: Vec<Child>,
+    dir: TempDir,
+}
+
+impl Lab {
+    fn new() -> Lab {
+        let (host, outside, dir) = (Namespace::new(), Namespace::new(), TempDir::new().expect("temp dir"));
+        host.isolate_mounts();
+        let runtime = host.run(|| {
+            let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
+            Arc::new(runtime.expect("runtime"))
+        });
+        let config = Config {
+            pod_cidrs: vec!["10.244.0.0/24".parse().expect("CIDR"), "fd00:244::/64".parse().expect("CIDR")],
+            state_dir: Some(dir.path().join("state")),
+            ..Config::default()
+        };
+        let pods = [Namespace::new(), Namespace::new()];
+        let lab = Lab { host, outside, pods, config, runtime, network: None, daemons: Vec::new(), dir };
+        lab.sh(&format!(
+            "mount -t tmpfs tmpfs /run; ip link set lo up
+             ip link add uplink type veth peer name uplink netns {outside}
+             ip addr add 192.0.2.1/24 dev uplink; ip link set uplink up
+             nsenter --net={outside} sh -ec 'ip addr add 192.0.2.2/24 dev uplink; ip link set uplink up'",
+            outside = lab.outside.path().display()
+        ));
+        lab.pods[0].serve_tcp(80, "pod");
+        lab.host.serve_tcp(81, "host");
+        lab.outside.serve_tcp(82, "outside");
+        lab
+    }
+
+    fn try_sh(&self, script: &str) -> Result<String, String> {
+        let script = script.to_owned();
+        let output = self.host.run(move || Command::new("sh").args(["-ec", &script]).output().expect("sh"));
+        let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+        if output.status.success() { Ok(text) } else { Err(text) }
+    }
+
+    fn sh(&self, script: &str) -> String {
+        self.try_sh(script).unwrap_or_else(|output| panic!("{script}\n{output}"))
+    }
+
+    /// Starts a process that is killed with the lab.
+    fn daemon(&mut self, command: &str) -> &mut Child {
+        let command = format!("exec {command}");
+        let spawn =
+            move || Command::new("sh").args(["-c", &command]).stdin(Stdio::piped()).stdout(Stdio::null()).spawn();
+        self.daemons.push(self.host.run(spawn).expect("daemon"));
+        self.daemons.last_mut().expect("just pushed")
+    }
+
+    fn with_kernel<T: Send + 'static>(&self, job: impl AsyncFnOnce(Kernel) -> T + Send + 'static) -> T {
+        let runtime = self.runtime.clone();
+        self.host.run(move || runtime.block_on(async { job(Kernel::new().expect("netlink")).await }))
+    }
+
+    fn start(&mut self) {
+        let request = |index: usize, port_mappings| PodNetworkRequest {
+            sandbox_id: index.to_string(),
+            netns_path: self.pods[index].path().display().to_string(),
+            port_mappings,
+            ..PodNetworkRequest::default()
+        };
+        let port = PortMapping { protocol: Protocol::Tcp, container_port: 80, host_port: 8080, host_ip: String::new() };
+        let (config, requests) = (self.config.clone(), [request(0, vec![port]), request(1, Vec::new())]);
+        self.network = Some(self.with_kernel(async move |kernel| {
+            let network = Network::start(config, Arc::new(kernel)).await.expect("network starts");
+            for request in &requests {
+                network.setup(request).await.expect("pod network");
+            }
+            network
+        }));
+    }
+
+    fn reset(&mut self) {
+        let (config, network) = (self.config.clone(), self.network.take().expect("started"));
+        self.with_kernel(async move |kernel| {
+            network.leave().await;
+            assert_eq!(reset(&config, &kernel).await, []);
+        });
+    }
+
+    fn findings(&self) -> Vec<FirewallFinding> {
+        self.with_kernel(async |kernel| kernel.firewall_findings().await.expect("findings"))
+    }
+
+    /// Waits until every path of pod traffic works.
+    fn assert_connected(&self, case: &str) {
+        let paths = [
+            (&self.pods[1], "10.244.0.2:80", "pod"),
+            (&self.pods[1], "[fd00:244::2]:80", "pod"),
+            (&self.pods[1], "10.244.0.1:81", "host"),
+            (&self.pods[1], "[fd00:244::1]:81", "host"),
+            (&self.pods[1], "192.0.2.2:82", "outside"),
+            (&self.host, "10.244.0.2:80", "pod"),
+            (&self.outside, "192.0.2.1:8080", "pod"),
+        ];
+        for (from, to, server) in paths {
+            wait(&format!("{to} under {case}"), || from.call_tcp(to).starts_with(server));
+        }
+    }
+
+    /// The firewall is reported, lets pods through, and is as before after a reset.
+    fn check(mut self, script: &str) {
+        self.sh(script);
+        let before = self.sh(DUMP);
+        let findings = self.findings();
+        assert!(!findings.is_empty() && findings.iter().all(|finding| finding.handled), "{script}: {findings:?}");
+        assert_eq!(self.sh(DUMP), before, "findings are read-only");
+        self.start();
+        self.assert_connected(script);
+        let again = self.with_kernel(async |kernel| kernel.admit("coracle0").await.expect("admit"));
+        assert_eq!((again.changes, again.unhandled), (0, Vec::new()), "{script}");
+        self.reset();
+        assert_eq!(self.sh(DUMP), before, "{script}");
+    }
+}
+
+impl Drop for Lab {
+    fn drop(&mut self) {
+        for daemon in self.daemons.iter_mut().rev() {
+            let _ = daemon.kill();
+            let _ = daemon.wait();
+        }
+    }
+}
+
+fn wait(what: &str, mut condition: impl FnMut() -> bool) {
+    let deadline = Instant::now() + TIMEOUT;
+    while !condition() {
+        assert!(Instant::now() < deadline, "timed out waiting for {what}");
+        std::thread::sleep(Duration::from_millis(100));
+    }
+}
+
+#[test]
+fn nftables_chains_that_end_in_a_drop() {
+    for (family, hook, rules) in [
+        ("ip", "forward", "reject"),
+        ("ip6", "forward", "counter log drop"),
+        ("inet", "input", "ct state established accept; reject with icmpx type admin-prohibited"),
+        ("inet", "output", "drop"),
+        ("inet", "forward", "jump middle"),
+        ("inet", "forward", "iifname != lo goto last; tcp dport 22 accept"),
+        ("inet", "input", "meta l4proto tcp reject with tcp reset"),
+        ("ip", "forward", "ct state new drop"),
+    ] {
+        Lab::new().check(&format!(
+            "nft 'table {family} wall {{ chain last {{ drop; }}; chain middle {{ jump last; }};
+                  chain base {{ type filter hook {hook} priority 10; policy accept; {rules}; }}; }}'"
+        ));
+    }
+}
+
+#[test]
+fn iptables_rules_of_both_backends() {
+    for backend in ["nft", "legacy"] {
+        for rules in [
+            // RHEL's iptables service and Oracle Cloud's images.
+            "$t -A INPUT -m state --state ESTABLISHED -j ACCEPT; $t -A INPUT -j REJECT; $t -A FORWARD -j REJECT",
+            // Docker.
+            "$t -P FORWARD DROP; $t -N DOCKER-USER; $t -A DOCKER-USER -j RETURN; $t -A FORWARD -j DOCKER-USER",
+            "$t -N WALL; $t -A WALL -m comment --comment 'the \"end\"' -j DROP; $t -A FORWARD -j WALL",
+            "$t -A FORWARD ! -i lo -p tcp -m conntrack --ctstate NEW -j REJECT",
+        ] {
+            Lab::new().check(&format!("for t in iptables-{backend} ip6tables-{backend}; do {rules}; done"));
+        }
+    }
+}
+
+#[test]
+fn specific_drops_are_left_in_force() {
+    let mut lab = Lab::new();
+    lab.sh("for t in iptables-nft iptables-legacy; do
+              $t -A FORWARD -d 192.0.2.2 -p tcp --dport 83 -j REJECT; $t -A FORWARD -o docker0 -j DROP
+              $t -A FORWARD -m conntrack --ctstate INVALID -j DROP; $t -A INPUT -p icmp -j DROP
+            done
+            nft 'table inet wall { chain base { type filter hook forward priority 0; ct state invalid drop; }; }'");
+    assert_eq!(lab.findings(), []);
+    lab.start();
+    assert!(!lab.sh(DUMP).contains("coracle: "));
+}
+
+#[test]
+fn iptables_can_save_and_restore_our_rules() {
+    let mut lab = Lab::new();
+    lab.sh("iptables-nft -A FORWARD -j REJECT");
+    let before = lab.sh("iptables-nft -S");
+    lab.start();
+    let listed = lab.sh("iptables-nft -L -v -n >/dev/null; iptables-nft -Z; iptables-nft -S");
+    assert!(listed.contains(r#"-A FORWARD -i coracle0 -m comment --comment "coracle: from coracle0" -j ACCEPT"#));
+    lab.sh("iptables-nft-save -t filter >/run/rules; iptables-nft-restore /run/rules");
+    assert_eq!(lab.with_kernel(async |kernel| kernel.admit("coracle0").await.expect("admit")).changes, 0);
+    assert_eq!(lab.sh("iptables-nft -S"), listed);
+    lab.sh("iptables-nft -I FORWARD -j DROP");
+    lab.assert_connected("a drop above our rules");
+    lab.sh("iptables-nft -D FORWARD -j DROP");
+    lab.reset();
+    assert_eq!(lab.sh("iptables-nft -S"), before);
+}
+
+#[test]
+fn ufw_with_its_defaults() {
+    // ufw also writes sysctls, of which some are not per namespace.
+    Lab::new().check(
+        "cp -a /etc/ufw /run/ufw; : >/run/ufw/sysctl.conf; mount --bind /run/ufw /etc/ufw
+         ufw logging off; ufw --force enable",
+    );
+}
+
+#[test]
+fn owned_table_is_reported_and_does_not_stop_the_start() {
+    let mut lab = Lab::new();
+    let table = "add table inet firewalld { flags owner; chain f { type filter hook forward priority 10; reject; }; }";
+    writeln!(lab.daemon("nft -i").stdin.as_mut().expect("piped"), "{table}").expect("write");
+    wait("the owned table", || lab.sh("nft list ruleset").contains("flags owner"));
+    lab.sh("iptables-nft -P INPUT DROP");
+    lab.start();
+    let admitted = lab.with_kernel(async |kernel| kernel.admit("coracle0").await.expect("admit"));
+    let [finding] = admitted.unhandled.as_slice() else { panic!("{admitted:?}") };
+    assert_eq!(finding.remedy, "run `firewall-cmd --zone=trusted --change-interface=coracle0`");
+    assert_eq!(lab.pods[1].call_tcp("10.244.0.1:81"), "host 10.244.0.3", "other tables are still handled");
+    lab.reset();
+}
+
+#[test]
+fn firewalld_trusts_the_bridge_across_reloads_and_restarts() {
+    const FIREWALLD: &str = "firewalld --nofork --nopid --log-file /run/firewalld.log";
+    let mut lab = Lab::new();
+    let bus = lab.dir.path().join("bus.conf");
+    let config = r#"<busconfig><listen>unix:path=/run/dbus/system_bus_socket</listen><policy context="default">
+        <allow own="*"/><allow send_destination="*"/><allow receive_sender="*"/></policy></busconfig>"#;
+    std::fs::write(&bus, config).expect("write");
+    lab.sh("mkdir /run/dbus; cp -a /etc/firewalld /run/config; mount --bind /run/config /etc/firewalld");
+    lab.daemon(&format!("dbus-daemon --nofork --config-file {}", bus.display()));
+    wait("D-Bus", || lab.try_sh("test -S /run/dbus/system_bus_socket").is_ok());
+    lab.daemon(FIREWALLD);
+    wait("firewalld", || lab.try_sh("firewall-cmd --state").is_ok());
+    let trusted =
+        |lab: &Lab| lab.try_sh("firewall-cmd --zone=trusted --list-interfaces").map(|text| text.trim().to_owned());
+    assert!(lab.findings().iter().any(|finding| finding.handled && finding.remedy.contains("trusted zone")));
+    lab.start();
+    assert_eq!(trusted(&lab).as_deref(), Ok("coracle0"));
+    lab.assert_connected("firewalld");
+    lab.sh("firewall-cmd --reload");
+    lab.assert_connected("firewalld after a reload");
+    let mut daemon = lab.daemons.pop().expect("firewalld");
+    lab.sh(&format!("kill {}", daemon.id()));
+    daemon.wait().expect("firewalld exits");
+    lab.daemon(FIREWALLD);
+    wait("the bridge in the trusted zone", || trusted(&lab).as_deref() == Ok("coracle0"));
+    lab.assert_connected("firewalld after a restart");
+    lab.reset();
+    assert_eq!(trusted(&lab).as_deref(), Ok(""));
+    assert!(!lab.sh(DUMP).contains("coracle"));
+}
+
+#[test]
+fn reset_restores_the_side_effects_of_forwarding() {
+    const SYSCTLS: &str =
+        "cd /proc/sys/net; grep . ipv4/ip_forward ipv4/conf/all/*_redirects ipv6/conf/uplink/accept_ra";
+    let mut lab = Lab::new();
+    lab.sh("sysctl -w net.ipv4.ip_forward=0 net.ipv4.conf.all.accept_redirects=0 net.ipv6.conf.all.forwarding=0 \
+            net.ipv6.conf.uplink.accept_ra=1");
+    let before = lab.sh(SYSCTLS);
+    lab.start();
+    assert!(lab.sh(SYSCTLS).contains("accept_ra:2"), "a forwarding host keeps the routes of router advertisements");
+    lab.reset();
+    assert_eq!(lab.sh(SYSCTLS), before);
+}
