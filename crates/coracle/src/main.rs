@@ -15,6 +15,7 @@ mod admission_flags;
 mod api_flags;
 mod backup;
 mod demo;
+mod dns;
 mod feature_gates;
 mod node_flags;
 mod registries;
@@ -62,6 +63,9 @@ fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args_os().map(|word| word.to_string_lossy().into_owned()).collect();
     if let Some(code) = coracle_runtime::personality(&arguments) {
         return ExitCode::from(u8::try_from(code & 0xff).unwrap_or(1));
+    }
+    if arguments.get(1).is_some_and(|command| command == coracle_supervisor::DNS_SERVER_COMMAND) {
+        return dns::server_main(arguments.get(2));
     }
     let arguments = match settle(arguments) {
         Ok(settled) => settled,

@@ -39,6 +39,9 @@ pub struct Options {
     /// Addresses of services [default: 10.96.0.0/16, or the next free /16].
     #[arg(long, value_name = "CIDR", visible_alias = "service-cluster-ip-range")]
     service_cidr: Option<String>,
+    /// Resolver configuration for pods and for the upstream servers of cluster DNS; "" for none.
+    #[arg(long, value_name = "FILE", default_value = crate::dns::HOST_RESOLV_CONF)]
+    resolv_conf: String,
     /// Only the control plane: no pods run here, and root is not needed.
     #[arg(long)]
     no_node: bool,
@@ -207,6 +210,7 @@ async fn start(
         node_options: options.node.options(&settings.pod_cidr)?,
         settings,
         node: !options.no_node,
+        resolv_conf: crate::dns::resolv_conf(&options.resolv_conf)?,
         parts: Parts { scheduler: !options.no_scheduler, controllers: !options.no_controllers },
         api: api(options)?,
         shim: std::env::current_exe().context("find this binary")?,

@@ -1,6 +1,5 @@
 //! What the host was like before a start, so that one that does not succeed can be undone.
 
-use std::path::PathBuf;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
@@ -8,13 +7,14 @@ use coracle_host_net::{HostNet as _, Kernel};
 
 use crate::Names;
 use crate::cluster::Config;
+use crate::names::HostNames;
 use crate::node::{network_config, proxy_config};
 
 /// The host's network before a start.
 #[expect(clippy::large_enum_variant, reason = "there is one")]
 pub(crate) enum Beginning {
     /// Nothing of the cluster was there.
-    Fresh { host: Arc<Kernel>, network: coracle_network::Config, proxy: coracle_proxy::Config, run_dir: PathBuf },
+    Fresh { host: Arc<Kernel>, network: coracle_network::Config, proxy: coracle_proxy::Config, names: HostNames },
     /// Pods may be running with what is there, or no pods run here at all.
     Used,
 }
@@ -29,12 +29,12 @@ impl Beginning {
             return Ok(Self::Used);
         }
         let proxy = proxy_config(&config.settings.node_name, names);
-        Ok(Self::Fresh { host, network: network_config(names), proxy, run_dir: names.host.run_dir.clone() })
+        Ok(Self::Fresh { host, network: network_config(names), proxy, names: names.host.clone() })
     }
 
     /// Removes the network of a start that failed, unless it has got as far as to run pods.
     pub(crate) async fn undo(self) {
-        let Self::Fresh { host, network, proxy, run_dir } = self else { return };
+        let Self::Fresh { host, network, proxy, names } = self else { return };
         if !host.bridge_ports(&network.bridge).await.is_ok_and(|ports| ports.is_empty()) {
             return;
         }
@@ -44,6 +44,9 @@ impl Beginning {
         for left in coracle_network::reset(&network, &*host).await {
             tracing::warn!(what = left.what, why = left.why, "a failed start leaves something on the host");
         }
-        crate::traces::forget_data_dir(&run_dir);
+        if let Err(error) = crate::dns::remove(&names) {
+            tracing::warn!(%error, "failed to stop the DNS server after a failed start");
+        }
+        crate::traces::forget_data_dir(&names.run_dir);
     }
 }

@@ -44,6 +44,8 @@ pub struct Config {
     pub parts: Parts,
     /// The binary that containers are started through.
     pub shim: PathBuf,
+    /// The resolver configuration of pods and of cluster DNS.
+    pub resolv_conf: PathBuf,
     pub api: ApiOptions,
     pub registries: Registries,
     pub proxy: ProxyAddresses,

@@ -13,6 +13,7 @@ mod cluster;
 mod control;
 mod control_plane;
 pub mod demo;
+mod dns;
 mod files;
 mod host_address;
 mod kubelets;
@@ -41,6 +42,7 @@ pub use coracle_apiserver::{
 };
 pub use coracle_image::Proxies;
 pub use coracle_kubelet::Reserved;
+pub use dns::{DNS_SERVER_COMMAND, dns_server_main};
 pub use host_address::is_global_unicast;
 pub use names::{Names, default_node_name, instance_name, is_root};
 pub use node_options::NodeOptions;

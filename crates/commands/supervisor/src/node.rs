@@ -199,6 +199,7 @@ async fn start_kubelet(
         tls: Some(crate::refresh::kubelet_tls(credentials)),
         cgroup_root: names.host.cgroup_root.trim_start_matches('/').to_owned(),
         cluster_dns: vec![names.dns],
+        resolv_conf: config.resolv_conf.clone(),
         cluster_domain: config.settings.cluster_domain.clone(),
         version: crate::KUBERNETES_VERSION.to_owned(),
         pod_pids_max: config.pod_pids_max,
@@ -237,14 +238,14 @@ async fn start_dns(config: &Config, names: &Names, plane: &ControlPlane, scope: 
     let client = plane.client(system_account("coredns"), "coracle-dns");
     let dns = coracle_dns::Config {
         listen: vec![SocketAddr::new(names.gateway, DNS_PORT)],
-        // Of the bridge's address alone: the host's own programs have the port on theirs.
-        monitor: Some(SocketAddr::new(names.gateway, DNS_MONITOR_PORT)),
-        node_name: config.settings.node_name.clone(),
+        upstreams: coracle_dns::Upstreams::ResolvConf(config.resolv_conf.clone()),
         cluster_domain: config.settings.cluster_domain.clone(),
         ..coracle_dns::Config::default()
     };
-    scope.run("DNS", coracle_dns::run(dns, client, scope.stop.clone()));
-    Ok(())
+    // On the bridge's address only: the host's own programs may use the port on other addresses.
+    let monitor = SocketAddr::new(names.gateway, DNS_MONITOR_PORT);
+    let feed = coracle_dns::Feed::start(&client, &config.settings.node_name, &scope.stop);
+    crate::dns::start(dns, monitor, feed, &names.host, scope).await
 }
 
 /// Volumes on this machine's disk. Like the other parts of a cluster, its class is made again when it is missing.

@@ -83,6 +83,7 @@ impl Plane {
         let settings = coracle_bootstrap::settle(&data, &Asked::default(), settings).expect("settings");
         let any_port: SocketAddr = "127.0.0.1:0".parse().expect("address");
         let config = Config {
+            resolv_conf: Default::default(),
             folder: data,
             listen: any_port,
             node: false,

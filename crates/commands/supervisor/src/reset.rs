@@ -90,6 +90,7 @@ async fn reset_node(folder: &ClusterFolder, settings: &ClusterSettings, names: &
         listen: ([127, 0, 0, 1], 0).into(),
         node: true,
         node_options: Default::default(),
+        resolv_conf: Default::default(),
         parts: crate::Parts { scheduler: true, controllers: true },
         shim: std::env::current_exe().context("find this binary")?,
         registries: Default::default(),

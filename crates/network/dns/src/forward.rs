@@ -1,35 +1,30 @@
-//! Questions that others answer.
+//! Forwards queries for names outside the cluster to the upstream servers.
 
 use std::collections::HashMap;
-use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpStream, UdpSocket};
+use coracle_resolve::{Query, ResolvConf, Resolver};
+use hickory_proto::op::Message;
 use tokio::sync::watch;
 
 use crate::cache::{Cache, Question};
-use crate::message::{Code, Sections, UDP_BYTES_MAX};
-use crate::resolv::Servers;
+use crate::message::{Code, Sections};
+use crate::resolv::UpstreamConfig;
 
-/// How long one server has. A stub resolver gives up after five seconds.
-const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1500);
-/// Servers asked for one question, the same one again when there are not so many.
-const ATTEMPTS_MAX: usize = 2;
-/// Different questions that may wait for a server at a time.
+/// The default timeout of a pod's resolver. Source: resolv.conf(5).
+const CLIENT_TIMEOUT: Duration = Duration::from_secs(5);
+/// A client gets SERVFAIL this long before it would time out. The upstream query continues, and a retry joins it.
+const CLIENT_TIMEOUT_MARGIN: Duration = Duration::from_millis(300);
+/// Distinct questions that may wait for an upstream server at a time.
 const IN_FLIGHT_MAX: usize = 1024;
 
-/// Asks the upstream servers.
 pub(crate) struct Forwarder {
-    servers: Servers,
-    cache: Mutex<Cache>,
+    config: UpstreamConfig,
+    resolver: Resolver,
+    /// Responses, and the configuration under which they were received.
+    cache: Mutex<(Cache, Arc<ResolvConf>)>,
     in_flight: Mutex<HashMap<Question, watch::Receiver<Outcome>>>,
-    /// The server that answered last is asked first.
-    preferred: AtomicUsize,
 }
 
 #[derive(Debug, Clone)]
@@ -44,41 +39,46 @@ fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Forwarder {
-    pub(crate) fn new(servers: Servers) -> Forwarder {
-        let (cache, in_flight) = (Mutex::default(), Mutex::default());
-        Forwarder { servers, cache, in_flight, preferred: AtomicUsize::new(0) }
+    pub(crate) fn new(config: UpstreamConfig) -> Forwarder {
+        Forwarder { config, resolver: Resolver::default(), cache: Mutex::default(), in_flight: Mutex::default() }
     }
 
-    /// Search domains of the host.
-    pub(crate) fn searches(&self) -> Arc<[String]> {
-        self.servers.current().searches
+    /// The host's resolver configuration.
+    pub(crate) fn conf(&self) -> Arc<ResolvConf> {
+        self.config.current()
     }
 
-    /// Answers that are remembered, some of them for no longer.
-    pub(crate) fn remembered(&self) -> usize {
-        locked(&self.cache).len()
+    /// The number of cache entries, expired ones included.
+    pub(crate) fn cache_entries(&self) -> usize {
+        locked(&self.cache).0.len()
     }
 
-    /// The answer if it is remembered.
+    /// Returns the cached response. A change of the configuration, as when a VPN connects, empties the cache.
     pub(crate) fn cached(&self, question: &Question) -> Option<Sections> {
-        locked(&self.cache).get(question, Instant::now())
+        let conf = self.conf();
+        let mut cache = locked(&self.cache);
+        if !Arc::ptr_eq(&cache.1, &conf) {
+            *cache = (Cache::default(), conf);
+        }
+        cache.0.get(question, Instant::now())
     }
 
-    /// The answer of a server; `None` when none answers or too much is asked.
+    /// Returns the upstream response; `None` when there is none in time or too many queries are in flight.
     pub(crate) async fn resolve(self: &Arc<Self>, question: Question) -> Option<Sections> {
-        if let Some(known) = self.cached(&question) {
-            return Some(known);
+        if let Some(cached) = self.cached(&question) {
+            return Some(cached);
         }
+        let limit = self.conf().timeout().max(CLIENT_TIMEOUT) - CLIENT_TIMEOUT_MARGIN;
         let mut outcome = self.join(question)?;
-        let done = outcome.wait_for(|outcome| !matches!(outcome, Outcome::Waiting)).await.ok()?;
-        match &*done {
+        let done = outcome.wait_for(|outcome| !matches!(outcome, Outcome::Waiting));
+        match &*tokio::time::timeout(limit, done).await.ok()?.ok()? {
             Outcome::Answer(sections) => Some(Sections::clone(sections)),
             Outcome::Waiting | Outcome::Failed => None,
         }
     }
 
-    /// Asks, or waits with those who asked before: a question that comes back to us by a loop of servers waits for
-    /// itself, and ends by the time limit instead of going round.
+    /// Starts an upstream query, or joins the one in flight. A query that returns through a forwarding loop thus waits for
+    /// itself and times out instead of circling.
     fn join(self: &Arc<Self>, question: Question) -> Option<watch::Receiver<Outcome>> {
         let mut in_flight = locked(&self.in_flight);
         if let Some(waiting) = in_flight.get(&question) {
@@ -92,9 +92,9 @@ impl Forwarder {
         drop(in_flight);
         let forwarder = self.clone();
         tokio::spawn(async move {
-            let outcome = match forwarder.ask(&question).await {
+            let outcome = match forwarder.query_upstream(&question).await {
                 Some(sections) => {
-                    locked(&forwarder.cache).put(question.clone(), &sections, Instant::now());
+                    locked(&forwarder.cache).0.put(question.clone(), &sections, Instant::now());
                     Outcome::Answer(Arc::new(sections))
                 }
                 None => Outcome::Failed,
@@ -105,90 +105,27 @@ impl Forwarder {
         Some(receiver)
     }
 
-    async fn ask(&self, question: &Question) -> Option<Sections> {
-        let servers = self.servers.current().servers;
-        if servers.is_empty() {
+    async fn query_upstream(&self, question: &Question) -> Option<Sections> {
+        let conf = self.conf();
+        if conf.nameservers.is_empty() {
             return None;
         }
-        let first = self.preferred.load(Ordering::Relaxed);
-        for attempt in 0..ATTEMPTS_MAX {
-            let position = (first + attempt) % servers.len();
-            let Some(server) = servers.get(position) else { continue };
-            match tokio::time::timeout(ATTEMPT_TIMEOUT, ask_server(*server, question)).await {
-                Ok(Ok(sections)) => {
-                    self.preferred.store(position, Ordering::Relaxed);
-                    return Some(sections);
-                }
-                Ok(Err(error)) => tracing::debug!(%server, %error, "a name server does not answer"),
-                Err(_) => tracing::debug!(%server, "a name server does not answer in time"),
-            }
-        }
-        None
+        let mut query = Query::new(question.name.iter(), question.kind.into())?;
+        query.dnssec_ok = question.dnssec_ok;
+        query.checking_disabled = question.checking_disabled;
+        let name = &question.name;
+        let response = self.resolver.query(&conf, &query).await;
+        let response =
+            response.inspect_err(|error| tracing::debug!(%name, %error, "no upstream server responded")).ok()?;
+        let message = Message::from_vec(response.as_bytes());
+        let message =
+            message.inspect_err(|error| tracing::debug!(%name, %error, "malformed upstream response")).ok()?;
+        Some(Sections {
+            code: Code(message.metadata.response_code),
+            authoritative: false,
+            answers: message.answers,
+            authorities: message.authorities,
+            additionals: message.additionals,
+        })
     }
-}
-
-async fn ask_server(server: SocketAddr, question: &Question) -> io::Result<Sections> {
-    let id: u16 = rand::random();
-    let query = encode(question, id)?;
-    let response = by_udp(server, &query, question, id).await?;
-    let response = if response.metadata.truncation { by_tcp(server, &query, question, id).await? } else { response };
-    Ok(Sections {
-        code: Code(response.metadata.response_code),
-        authoritative: false,
-        answers: response.answers,
-        authorities: response.authorities,
-        additionals: response.additionals,
-    })
-}
-
-fn encode(question: &Question, id: u16) -> io::Result<Vec<u8>> {
-    let mut message = Message::new(id, MessageType::Query, OpCode::Query);
-    message.metadata.recursion_desired = true;
-    message.metadata.checking_disabled = question.checking_disabled;
-    message.add_query(Query::query(question.name.clone(), question.kind));
-    let mut edns = Edns::new();
-    edns.set_max_payload(UDP_BYTES_MAX);
-    edns.set_dnssec_ok(question.dnssec_ok);
-    message.set_edns(edns);
-    message.to_vec().map_err(io::Error::other)
-}
-
-/// A socket of its own for each question: its random port and the kernel's check of the sender make forging hard.
-async fn by_udp(server: SocketAddr, query: &[u8], question: &Question, id: u16) -> io::Result<Message> {
-    let any: IpAddr = match server {
-        SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
-        SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
-    };
-    let socket = UdpSocket::bind((any, 0)).await?;
-    socket.connect(server).await?;
-    socket.send(query).await?;
-    let mut buffer = [0; 4096];
-    loop {
-        let size = socket.recv(&mut buffer).await?;
-        // What is not the answer may be late, or a forgery: the true one may still come.
-        if let Some(response) = buffer.get(..size).and_then(|bytes| answer_to(bytes, question, id)) {
-            return Ok(response);
-        }
-    }
-}
-
-async fn by_tcp(server: SocketAddr, query: &[u8], question: &Question, id: u16) -> io::Result<Message> {
-    let mut stream = TcpStream::connect(server).await?;
-    let length = u16::try_from(query.len()).map_err(io::Error::other)?;
-    stream.write_all(&length.to_be_bytes()).await?;
-    stream.write_all(query).await?;
-    let length = stream.read_u16().await?;
-    let mut bytes = vec![0; length.into()];
-    stream.read_exact(&mut bytes).await?;
-    answer_to(&bytes, question, id).ok_or_else(|| io::Error::other("the response is to another question"))
-}
-
-fn answer_to(bytes: &[u8], question: &Question, id: u16) -> Option<Message> {
-    let message = Message::from_vec(bytes).ok()?;
-    let metadata = &message.metadata;
-    let asked = message
-        .queries
-        .first()
-        .is_some_and(|query| query.name.to_lowercase() == question.name && query.query_type == question.kind);
-    (metadata.id == id && metadata.message_type == MessageType::Response && asked).then_some(message)
 }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use coracle_api_types::k8s_openapi::api::core::v1::{Pod, Service};
 use coracle_api_types::k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
+use serde::{Deserialize, Serialize};
 
 use crate::searches::Searches;
 
@@ -29,13 +30,13 @@ pub struct Index {
     pub(crate) searches: HashMap<IpAddr, Searches>,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ServiceEntry {
     pub(crate) kind: ServiceKind,
     pub(crate) ports: Vec<Port>,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum ServiceKind {
     ClusterIps(Vec<IpAddr>),
     Headless,
@@ -43,7 +44,7 @@ pub(crate) enum ServiceKind {
     External(String),
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Port {
     pub(crate) name: String,
     /// `tcp`, `udp`, `sctp`
@@ -60,11 +61,62 @@ pub(crate) struct EndpointEntry {
     pub(crate) ports: Arc<[Port]>,
 }
 
+/// A change of one object, reduced to what DNS needs.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum Update {
+    Namespace {
+        name: String,
+        exists: bool,
+    },
+    Service {
+        key: Key,
+        entry: Option<ServiceEntry>,
+    },
+    /// `old` is the Service and the name of the slice before the change.
+    Slice {
+        old: Option<(Key, String)>,
+        new: Option<Slice>,
+    },
+    Pod {
+        old: Option<PodSearches>,
+        new: Option<PodSearches>,
+    },
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Slice {
+    service: Key,
+    name: String,
+    ports: Arc<[Port]>,
+    /// Address and hostname of the ready endpoints.
+    endpoints: Vec<(IpAddr, String)>,
+}
+
+type PodSearches = (Vec<IpAddr>, Searches);
+
+impl Update {
+    pub(crate) fn service(namespace: &str, name: &str, service: Option<&Service>) -> Update {
+        Update::Service { key: (namespace.to_owned(), name.to_owned()), entry: service.and_then(service_entry) }
+    }
+
+    pub(crate) fn slice(old: Option<&EndpointSlice>, new: Option<&EndpointSlice>) -> Update {
+        Update::Slice { old: old.and_then(owner), new: new.and_then(reduce_slice) }
+    }
+
+    /// Returns `None` when neither the addresses nor the search path have changed.
+    pub(crate) fn pod(old: Option<&Pod>, new: Option<&Pod>) -> Option<Update> {
+        let reduce = |pod: &Pod| Some((addresses(pod), Searches::of(pod)?)).filter(|(ips, _)| !ips.is_empty());
+        let (old, new) = (old.and_then(reduce), new.and_then(reduce));
+        (old != new).then_some(Update::Pod { old, new })
+    }
+}
+
 impl Index {
     pub fn new() -> Index {
         Index::default()
     }
 
+    /// Records that a namespace exists or was deleted.
     pub fn set_namespace(&mut self, name: &str, exists: bool) {
         if exists {
             self.namespaces.insert(name.to_owned());
@@ -73,9 +125,33 @@ impl Index {
         }
     }
 
-    /// A Service is now so; `None` when it is gone.
+    /// Records a Service; `None` when it was deleted.
     pub fn set_service(&mut self, namespace: &str, name: &str, service: Option<&Service>) {
-        let key = (namespace.to_owned(), name.to_owned());
+        self.apply(Update::service(namespace, name, service));
+    }
+
+    /// Records a change of an EndpointSlice. `old` names the Service that it belonged to.
+    pub fn set_slice(&mut self, old: Option<&EndpointSlice>, new: Option<&EndpointSlice>) {
+        self.apply(Update::slice(old, new));
+    }
+
+    /// Records a change of a pod. A terminated pod has no address.
+    pub fn set_pod(&mut self, old: Option<&Pod>, new: Option<&Pod>) {
+        if let Some(update) = Update::pod(old, new) {
+            self.apply(update);
+        }
+    }
+
+    pub(crate) fn apply(&mut self, update: Update) {
+        match update {
+            Update::Namespace { name, exists } => self.set_namespace(&name, exists),
+            Update::Service { key, entry } => self.replace_service(key, entry),
+            Update::Slice { old, new } => self.replace_slice(old, new),
+            Update::Pod { old, new } => self.replace_pod(old, new),
+        }
+    }
+
+    fn replace_service(&mut self, key: Key, entry: Option<ServiceEntry>) {
         if let Some(ServiceEntry { kind: ServiceKind::ClusterIps(ips), .. }) = self.services.remove(&key) {
             for ip in ips {
                 if self.by_cluster_ip.get(&ip) == Some(&key) {
@@ -83,21 +159,21 @@ impl Index {
                 }
             }
         }
-        let Some(entry) = service.and_then(service_entry) else { return };
+        let Some(entry) = entry else { return };
         if let ServiceKind::ClusterIps(ips) = &entry.kind {
             self.by_cluster_ip.extend(ips.iter().map(|ip| (*ip, key.clone())));
         }
         self.services.insert(key, entry);
     }
 
-    /// A slice is now so; `old` is as it was given before, for the Service it belonged to.
-    pub fn set_slice(&mut self, old: Option<&EndpointSlice>, new: Option<&EndpointSlice>) {
-        if let Some((key, slice)) = old.and_then(owner) {
+    fn replace_slice(&mut self, old: Option<(Key, String)>, new: Option<Slice>) {
+        if let Some((key, slice)) = old {
             self.remove_slice(&key, &slice);
         }
-        let Some((key, slice)) = new.and_then(owner) else { return };
+        let Some(Slice { service: key, name: slice, ports, endpoints }) = new else { return };
         self.remove_slice(&key, &slice);
-        let entries = new.map(endpoint_entries).unwrap_or_default();
+        let entry = |(address, hostname)| EndpointEntry { address, hostname, ports: ports.clone() };
+        let entries: Vec<EndpointEntry> = endpoints.into_iter().map(entry).collect();
         for entry in &entries {
             let names = self.by_endpoint.entry(entry.address).or_default();
             *names.entry((key.clone(), entry.hostname.clone())).or_default() += 1;
@@ -126,16 +202,17 @@ impl Index {
         }
     }
 
-    /// A pod is now so; `old` is as it was given before. One that has ended has no address any more.
-    pub fn set_pod(&mut self, old: Option<&Pod>, new: Option<&Pod>) {
-        let before = old.and_then(Searches::of);
-        for ip in old.map(addresses).unwrap_or_default() {
-            if self.searches.get(&ip) == before.as_ref() {
-                self.searches.remove(&ip);
+    fn replace_pod(&mut self, old: Option<PodSearches>, new: Option<PodSearches>) {
+        if let Some((ips, searches)) = old {
+            for ip in ips {
+                if self.searches.get(&ip) == Some(&searches) {
+                    self.searches.remove(&ip);
+                }
             }
         }
-        let Some((pod, searches)) = new.and_then(|pod| Some((pod, Searches::of(pod)?))) else { return };
-        self.searches.extend(addresses(pod).into_iter().map(|ip| (ip, searches.clone())));
+        if let Some((ips, searches)) = new {
+            self.searches.extend(ips.into_iter().map(|ip| (ip, searches.clone())));
+        }
     }
 
     /// The ready endpoints of a Service.
@@ -192,15 +269,15 @@ fn owner(slice: &EndpointSlice) -> Option<(Key, String)> {
     Some(((namespace, service.clone()), slice.metadata.name.clone()?))
 }
 
-fn endpoint_entries(slice: &EndpointSlice) -> Vec<EndpointEntry> {
+fn reduce_slice(slice: &EndpointSlice) -> Option<Slice> {
+    let (service, name) = owner(slice)?;
     let ports = slice.ports.iter().flatten().filter_map(|port| {
         let name = port.name.clone().unwrap_or_default().to_ascii_lowercase();
         let protocol = port.protocol.as_deref().unwrap_or("TCP").to_ascii_lowercase();
         Some(Port { name, protocol, number: u16::try_from(port.port?).ok()? })
     });
-    let ports: Arc<[Port]> = ports.collect();
     let ready = slice.endpoints.iter().flatten().filter(|endpoint| is_ready(endpoint));
-    ready.flat_map(|endpoint| entries_of(endpoint, &ports)).collect()
+    Some(Slice { service, name, ports: ports.collect(), endpoints: ready.flat_map(hostnames).collect() })
 }
 
 /// The slices of a Service that publishes addresses which are not ready say that they are.
@@ -208,16 +285,10 @@ fn is_ready(endpoint: &Endpoint) -> bool {
     endpoint.conditions.as_ref().and_then(|conditions| conditions.ready).unwrap_or(true)
 }
 
-fn entries_of(endpoint: &Endpoint, ports: &Arc<[Port]>) -> Vec<EndpointEntry> {
+fn hostnames(endpoint: &Endpoint) -> Vec<(IpAddr, String)> {
     let addresses = endpoint.addresses.iter().filter_map(|text| text.parse::<IpAddr>().ok());
     let named = endpoint.hostname.as_deref().filter(|hostname| !hostname.is_empty());
-    addresses
-        .map(|address| EndpointEntry {
-            address,
-            hostname: named.map_or_else(|| dashed(&address), str::to_ascii_lowercase),
-            ports: ports.clone(),
-        })
-        .collect()
+    addresses.map(|address| (address, named.map_or_else(|| dashed(&address), str::to_ascii_lowercase))).collect()
 }
 
 /// `10-244-0-5`, `fd00--5`

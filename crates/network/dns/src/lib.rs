@@ -1,8 +1,8 @@
 //! Cluster DNS: the names of Services, endpoints and pods, and a forwarder for all others.
 //!
-//! Entry types: [`run`] follows Services, EndpointSlices and Namespaces and serves until it is stopped; [`Config`] says
-//! where, for which domain and by which upstream servers; [`ensure_service`] makes the Service `kube-dns` through which
-//! pods and the host find it. [`Server`] and [`Index`] are the parts, for who has the objects already.
+//! A [`Feed`] watches Services, EndpointSlices, Namespaces and Pods and streams them to a [`FeedReader`], which fills the
+//! [`Index`] of a [`Server`]. The server answers on [`Sockets`], and keeps the last state when the feed ends. [`Config`] sets
+//! the domain and the upstream servers. [`ensure_service`] creates the `kube-dns` Service.
 //!
 //! What is answered is the Kubernetes DNS specification 1.1.0: A and AAAA of Services, headless ones with a name per
 //! endpoint, SRV of named ports, PTR of ClusterIPs and endpoints, CNAME of ExternalName Services, A of pods by their
@@ -20,6 +20,7 @@
 mod cache;
 mod config;
 mod error;
+mod feed;
 mod forward;
 mod index;
 mod lookup;
@@ -27,14 +28,15 @@ mod message;
 mod metrics;
 mod places;
 mod resolv;
-mod run;
 mod searches;
 mod server;
 mod service;
+mod sockets;
 
 pub use config::{Config, Upstreams};
 pub use error::Error;
+pub use feed::{Feed, FeedReader};
 pub use index::Index;
-pub use run::run;
 pub use server::Server;
 pub use service::{DnsService, ensure_service};
+pub use sockets::Sockets;

@@ -6,7 +6,7 @@ use hickory_proto::rr::{DNSClass, Record, RecordType};
 /// What a UDP response may be at most without EDNS (RFC 1035).
 const UDP_BYTES_PLAIN: u16 = 512;
 /// What we announce and send at most by UDP: no fragments on any path (DNS flag day 2020).
-pub(crate) const UDP_BYTES_MAX: u16 = 1232;
+const UDP_BYTES_MAX: u16 = 1232;
 /// A TCP message is counted by 16 bits.
 const TCP_BYTES_MAX: usize = u16::MAX as usize;
 /// A record of the shortest name, without data.

@@ -16,7 +16,7 @@ use hickory_proto::rr::Name;
 const LABELS_OF_CLUSTER_MAX: usize = 2;
 
 /// What the resolver of a pod adds to names: the domains of its namespace and the cluster, those of the node, its own.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub(crate) struct Searches {
     pub(crate) namespace: String,
     pub(crate) own: Vec<String>,

@@ -11,6 +11,8 @@ use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::{Name, Record, RecordType};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 
 use crate::cache::Question;
 use crate::forward::Forwarder;
@@ -19,7 +21,7 @@ use crate::lookup::{Found, Zone};
 use crate::message::{self, Code, Read, Request, Sections, Via};
 use crate::metrics::Metrics;
 use crate::places::Places;
-use crate::resolv::Servers;
+use crate::resolv::UpstreamConfig;
 use crate::{Config, Error};
 
 /// UDP queries that may wait for an upstream server at a time; whose share is used up is told to try later.
@@ -44,6 +46,9 @@ pub struct Server {
     connections: Places,
     rotation: AtomicUsize,
     metrics: Metrics,
+    stopping: CancellationToken,
+    /// Forwarded UDP queries and TCP connections.
+    tasks: TaskTracker,
 }
 
 /// What is to be sent, or who must be asked first.
@@ -57,16 +62,18 @@ enum Step {
 
 impl Server {
     pub fn new(config: &Config) -> Result<Arc<Server>, Error> {
-        let servers = Servers::new(config.upstreams.clone(), config.listen.clone());
+        let upstream = UpstreamConfig::new(config.upstreams.clone(), config.listen.clone());
         Ok(Arc::new(Server {
             zone: Zone::new(&config.cluster_domain, config.ttl_seconds)?,
             index: RwLock::default(),
             complete: AtomicBool::new(false),
-            forwarder: Arc::new(Forwarder::new(servers)),
+            forwarder: Arc::new(Forwarder::new(upstream)),
             forwarded: Places::new(FORWARDED_MAX),
             connections: Places::new(CONNECTIONS_MAX),
             rotation: AtomicUsize::new(0),
             metrics: Metrics::default(),
+            stopping: CancellationToken::new(),
+            tasks: TaskTracker::new(),
         }))
     }
 
@@ -87,7 +94,18 @@ impl Server {
 
     /// What monitors read.
     pub fn metrics(&self) -> String {
-        self.metrics.render(self.forwarder.remembered())
+        self.metrics.render(self.forwarder.cache_entries())
+    }
+
+    /// Ends [`Server::serve_udp`] and [`Server::serve_tcp`]. Queries that were already read are still answered.
+    pub(crate) fn stop_accepting(&self) {
+        self.stopping.cancel();
+        self.tasks.close();
+    }
+
+    /// Waits for those queries.
+    pub(crate) async fn drained(&self) {
+        self.tasks.wait().await;
     }
 
     fn lookup(&self, request: &Request, name: &Name) -> Found {
@@ -110,7 +128,7 @@ impl Server {
             return None;
         }
         let index = self.index.read().unwrap_or_else(PoisonError::into_inner);
-        index.searches.get(&by.to_canonical())?.after(name, self.zone.origin(), &self.forwarder.searches())
+        index.searches.get(&by.to_canonical())?.after(name, self.zone.origin(), &self.forwarder.conf().searches)
     }
 
     fn search(&self, request: &Request, mut names: VecDeque<Name>) -> Step {
@@ -241,8 +259,8 @@ impl Server {
     pub async fn serve_udp(self: Arc<Self>, socket: UdpSocket) {
         let socket = Arc::new(socket);
         let mut buffer = [0; QUERY_BYTES_MAX];
-        loop {
-            let (size, peer) = match socket.recv_from(&mut buffer).await {
+        while let Some(received) = self.stopping.run_until_cancelled(socket.recv_from(&mut buffer)).await {
+            let (size, peer) = match received {
                 Ok(received) => received,
                 // An ICMP error to an earlier answer; nothing is wrong with the socket.
                 Err(_) => continue,
@@ -270,7 +288,7 @@ impl Server {
             return send(socket, &request.fail().unwrap_or_default(), peer).await;
         };
         let (server, socket) = (self.clone(), socket.clone());
-        tokio::spawn(async move {
+        self.tasks.spawn(async move {
             let response = server.finish(&request, step).await.unwrap_or_default();
             server.metrics.answered(&response, began);
             send(&socket, &response, peer).await;
@@ -280,14 +298,14 @@ impl Server {
 
     /// Answers on connections of a TCP listener until it is dropped.
     pub async fn serve_tcp(self: Arc<Self>, listener: TcpListener) {
-        loop {
-            let Ok((stream, peer)) = listener.accept().await else {
+        while let Some(accepted) = self.stopping.run_until_cancelled(listener.accept()).await {
+            let Ok((stream, peer)) = accepted else {
                 tokio::time::sleep(Duration::from_millis(10)).await;
                 continue;
             };
             let Some(place) = self.connections.take(peer.ip()) else { continue };
             let server = self.clone();
-            tokio::spawn(async move {
+            self.tasks.spawn(async move {
                 // A client that goes away is no error of ours.
                 let _ = server.serve_connection(stream, peer.ip()).await;
                 drop(place);
@@ -313,6 +331,13 @@ impl Server {
             let mut frame = length.to_be_bytes().to_vec();
             frame.extend(response);
             tokio::time::timeout(CONNECTION_IDLE_MAX, stream.write_all(&frame)).await??;
+            // A server that is stopping closes connections between queries; clients reconnect to its successor.
+            let mut next = [0];
+            tokio::select! {
+                biased;
+                ready = tokio::time::timeout(CONNECTION_IDLE_MAX, stream.peek(&mut next)) => ready??,
+                () = self.stopping.cancelled() => return Ok(()),
+            };
         }
     }
 }

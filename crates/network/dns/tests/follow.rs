@@ -6,7 +6,7 @@ mod fake;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
-use coracle_dns::{Config, DnsService, Upstreams, ensure_service, run};
+use coracle_dns::{Config, DnsService, Feed, FeedReader, Server, Sockets, Upstreams, ensure_service};
 use coracle_json::json;
 use fake::FakeApi;
 use hickory_proto::op::{Message, MessageType, OpCode, Query, ResponseCode};
@@ -46,13 +46,20 @@ async fn until(server: SocketAddr, name: &str, wanted: &str) {
 #[tokio::test]
 async fn names_come_and_go_with_their_objects() {
     let (api, stop) = (FakeApi::default(), CancellationToken::new());
-    let free = std::net::UdpSocket::bind("127.0.0.1:0").expect("a port");
-    let address = free.local_addr().expect("an address");
+    let any_port = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
+    let sockets = Sockets::bind(any_port).expect("bind");
+    let address = sockets.local_addr().expect("local address");
     let config = Config { listen: vec![address], upstreams: Upstreams::Fixed(Vec::new()), ..Config::default() };
-    let running = tokio::spawn(run(config, api.client(), stop.clone()));
-    // The server waits for its address.
-    tokio::task::yield_now().await;
-    drop(free);
+    let server = Server::new(&config).expect("server");
+    let (reader, writer) = tokio::io::duplex(64);
+    let feed = Feed::start(&api.client(), "node-1", &stop);
+    let feeding = tokio::spawn(async move { feed.write_to(writer).await });
+    let mut reader = FeedReader::new(reader);
+    reader.load(&server).await.expect("initial state");
+    let running = tokio::spawn({
+        let stop = stop.clone();
+        async move { tokio::try_join!(reader.follow(&server), sockets.serve(&server, &stop)) }
+    });
     let name = "web.default.svc.cluster.local.";
     until(address, name, &format!("{:?}", ResponseCode::NXDomain)).await;
     let service = |ip: &str| {
@@ -71,6 +78,11 @@ async fn names_come_and_go_with_their_objects() {
     until(address, name, "10.244.0.5").await;
     api.delete(SERVICES, "default", "web");
     until(address, name, &format!("{:?}", ResponseCode::NXDomain)).await;
+    api.put(SERVICES, service("10.96.0.2"));
+    until(address, name, "10.96.0.2").await;
+    feeding.abort();
+    assert!(feeding.await.is_err());
+    until(address, name, "10.96.0.2").await;
     stop.cancel();
     running.await.expect("no panic").expect("no error");
 }
