@@ -207,6 +207,44 @@ fn follows_the_host_address() {
 }
 
 #[test]
+fn kubernetes_endpoints_follow_the_host_address_without_a_node() {
+    if !in_private_host("kubernetes_endpoints_follow_the_host_address_without_a_node") {
+        return;
+    }
+    let cluster = Cluster::start("--no-node --listen 0.0.0.0:6443");
+    cluster.wait("endpointslice/kubernetes", ".endpoints[*].addresses[*]", "192.0.2.10");
+    move_host_to("192.0.2.20");
+    cluster.wait("endpointslice/kubernetes", ".endpoints[*].addresses[*]", "192.0.2.20");
+}
+
+#[test]
+fn logs_rejected_status_updates() {
+    if !in_private_host("logs_rejected_status_updates") {
+        return;
+    }
+    let cluster = Cluster::start("");
+    cluster.load_image();
+    cluster.kubectl.apply(
+        "apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata: {name: frozen}
+spec:
+  matchConstraints: {resourceRules: [{apiGroups: [''], apiVersions: [v1], operations: [UPDATE], resources: [pods/status]}]}
+  validations: [{expression: 'false', message: status is frozen}]
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata: {name: frozen}
+spec: {policyName: frozen, validationActions: [Deny]}",
+    );
+    // It keeps restarting, so there is a status to write however late the policy takes effect.
+    cluster.kubectl.apply(&pod("plain", "sleep 2", "", ""));
+    let is_warning = |line: &str| line.contains("failed to update pod status") && line.contains("status is frozen");
+    wait_for("a warning", WAIT_MAX, || cluster.log().lines().any(is_warning).then_some(()));
+    let _ = cluster.kubectl.ok(&["delete", "pod/plain", "--timeout=120s"]);
+}
+
+#[test]
 fn ipv6_cluster_publishes_an_ipv6_address() {
     if !in_private_host("ipv6_cluster_publishes_an_ipv6_address") {
         return;

@@ -81,8 +81,12 @@ fn hugepages(limits: Option<&ResourceList>) -> Vec<(String, u64)> {
     for (name, amount) in limits.into_iter().flatten() {
         let Some(size) = name.strip_prefix("hugepages-").and_then(|size| Quantity::parse(size).ok()) else { continue };
         let Ok(bytes) = Quantity::parse(&amount.0) else { continue };
-        let mebibytes = size.value() >> 20;
-        let name = if mebibytes >= 1024 { format!("{}GB", mebibytes >> 10) } else { format!("{mebibytes}MB") };
+        // As the hugetlb controller names its files. arm64 has pages of 64 KiB.
+        let name = match size.value() >> 10 {
+            kibibytes @ ..1024 => format!("{kibibytes}KB"),
+            kibibytes @ ..1_048_576 => format!("{}MB", kibibytes >> 10),
+            kibibytes => format!("{}GB", kibibytes >> 20),
+        };
         found.push((name, u64::try_from(bytes.value()).unwrap_or(0)));
     }
     found
@@ -245,6 +249,13 @@ mod tests {
         let check = |actual, wanted| differs(&with(actual), &with(wanted));
         assert!(!check(12_290_844 << 10, 12_290_846 << 10));
         assert!(check(64 << 20, 65 << 20) && check(64 << 20, 0));
+    }
+
+    #[test]
+    fn huge_page_sizes_have_the_kernels_names() {
+        let limits = ["1Gi", "2Mi", "64Ki"].map(|size| (format!("hugepages-{size}"), ApiQuantity("0".to_owned())));
+        let names: Vec<String> = hugepages(Some(&limits.into())).into_iter().map(|(name, _)| name).collect();
+        assert_eq!(names, ["1GB", "2MB", "64KB"]);
     }
 
     #[test]
