@@ -28,14 +28,13 @@ impl World {
         let layout = folder.path().join("busybox");
         write_layout(&layout, IMAGE, &busybox_files().expect("busybox")).expect("layout");
         let file = |source: PathBuf, target: &str| File { source, target: target.to_owned() };
-        let options = Options {
-            files: vec![file(stripped_binary(folder.path()), "/bin/coracle"), file(layout, "/busybox")],
-            ports: vec![PORT],
-            ..Options::default()
-        };
+        let mut files = vec![file(stripped_binary(folder.path()), "/bin/coracle"), file(layout, "/busybox")];
+        files.extend(apparmor_parser_files());
+        let options = Options { files, ports: vec![PORT], ..Options::default() };
         let guest = Guest::start(&options).expect("a guest");
         guest.ok(
-            "coracle up --listen 0.0.0.0:6443 --node-name guest --kubeconfig /root/kubeconfig --log info >/run/up.log 2>&1 &\n\
+            "grep -q securityfs /proc/mounts || mount -t securityfs securityfs /sys/kernel/security\n\
+             coracle up --listen 0.0.0.0:6443 --node-name guest --kubeconfig /root/kubeconfig --log info >/run/up.log 2>&1 &\n\
              echo $! >/run/up.pid\n\
              until grep -q 'Ready after' /run/up.log; do kill -0 $! || { cat /run/up.log; exit 1; }; sleep 0.1; done\n\
              coracle image load /busybox",
@@ -95,6 +94,19 @@ fn stripped_binary(folder: &Path) -> PathBuf {
     target
 }
 
+/// Returns the host's `apparmor_parser` with its shared libraries.
+fn apparmor_parser_files() -> Vec<File> {
+    const PARSER: &str = "/sbin/apparmor_parser";
+    let libraries = String::from_utf8(Command::new("ldd").arg(PARSER).output().expect("ldd").stdout).expect("UTF-8");
+    let paths =
+        libraries.split_whitespace().filter(|word| word.starts_with('/')).chain([PARSER, "/etc/apparmor.d/abi"]);
+    let file = |path: &str| File {
+        source: Path::new(path).canonicalize().expect("apparmor_parser: run scripts/setup"),
+        target: path.to_owned(),
+    };
+    paths.map(file).collect()
+}
+
 /// A pod of one container with `command` and `resources` (in JSON).
 fn pod(name: &str, command: &str, resources: &str) -> String {
     format!(
@@ -140,6 +152,9 @@ fn pods_are_limited_by_cgroup_v2() {
     limits_are_in_force(&world);
     scores_and_weights(&world);
     resized_in_place(&world);
+    apparmor_confines_containers_and_exec(&world);
+    exec_joins_nested_cgroups(&world);
+    user_namespaces_are_announced_where_they_work(&world);
     nothing_is_left_of_a_pod(&world);
     nothing_is_left_of_the_cluster(&world);
 }
@@ -157,6 +172,10 @@ fn killed_for_want_of_memory(world: &World) {
 fn limits_are_in_force(world: &World) {
     let container = "cat /sys/fs/cgroup/cpu.max /sys/fs/cgroup/memory.max /sys/fs/cgroup/memory.oom.group";
     assert_eq!(world.in_container("guaranteed", container), "20000 100000\n67108864\n1");
+    assert_eq!(world.cgroup_file("guaranteed", "memory.oom.group"), "0");
+    assert_eq!(world.in_container("besteffort", "cat /sys/fs/cgroup/memory.oom.group"), "1");
+    assert_eq!(world.in_container("besteffort", "cat /sys/fs/cgroup/hugetlb.2MB.max"), "0");
+    assert_eq!(world.in_container("besteffort", "ulimit -u; ulimit -c"), "unlimited\nunlimited");
     assert_eq!(world.cgroup_file("guaranteed", "cpu.max"), "20000 100000");
     assert_eq!(world.cgroup_file("guaranteed", "memory.max"), "67108864");
     assert_eq!(
@@ -225,6 +244,59 @@ fn resized_in_place(world: &World) {
     assert_eq!(world.kubectl.value("pod/guaranteed", ".status.containerStatuses[0].restartCount"), "0");
 }
 
+/// Starts a pod whose container has the given `securityContext`, and waits until it runs.
+fn start_with_context(world: &World, name: &str, command: &str, context: &str) {
+    world.kubectl.apply(&pod(name, command, &format!("{{}}\n    securityContext: {context}")));
+    world.kubectl.wait(&format!("pod/{name}"), ".status.phase", "Running", SOON);
+}
+
+fn apparmor_confines_containers_and_exec(world: &World) {
+    let _ = world.ok("echo 'profile custom flags=(attach_disconnected) { file, signal, ptrace, deny /denied w, }' \
+                      | /sbin/apparmor_parser -rK");
+    let default = "{appArmorProfile: {type: RuntimeDefault}, capabilities: {add: [SYS_ADMIN, NO_SUCH]}}";
+    let custom = "{appArmorProfile: {type: Localhost, localhostProfile: custom}, allowPrivilegeEscalation: false}";
+    start_with_context(world, "default", SLEEP, default);
+    start_with_context(world, "custom", SLEEP, custom);
+    start_with_context(world, "unconfined", SLEEP, "{appArmorProfile: {type: Unconfined}}");
+    let script = "cat /proc/1/attr/current /proc/self/attr/current; mkdir /m; \
+                  mount -t tmpfs x /m 2>/dev/null || echo no mount; touch /denied 2>/dev/null || echo no write";
+    let confined = "coracle-default (enforce)\ncoracle-default (enforce)\nno mount";
+    assert_eq!(world.in_container("default", script), confined);
+    assert_eq!(world.in_container("burstable", script), confined);
+    assert_eq!(world.in_container("custom", script), "custom (enforce)\ncustom (enforce)\nno mount\nno write");
+    assert_eq!(world.in_container("unconfined", script), "unconfined\nunconfined\nno mount");
+    wait_for("the warning about the unknown capability", SOON, || {
+        world.kubectl.ok(&["get", "events"]).contains("UnknownCapability").then_some(())
+    });
+}
+
+/// Like systemd or Docker in a container, the first process moves to a child cgroup and enables controllers.
+fn exec_joins_nested_cgroups(world: &World) {
+    let nest = "cd /sys/fs/cgroup$(cut -d: -f3 /proc/1/cgroup) && mkdir inner && echo 1 >inner/cgroup.procs && \
+                echo +memory >cgroup.subtree_control && echo nested && exec sleep 100000";
+    start_with_context(world, "nested", nest, "{privileged: true}");
+    wait_for("nested cgroups", SOON, || world.kubectl.ok(&["logs", "nested"]).contains("nested").then_some(()));
+    let cgroup = world.in_container("nested", "cat /proc/self/cgroup");
+    assert!(cgroup.starts_with("0::/coracle/besteffort/pod") && cgroup.ends_with("/inner"), "{cgroup}");
+}
+
+/// Before Linux 6.3 they work only for pods without a volume on tmpfs.
+fn user_namespaces_are_announced_where_they_work(world: &World) {
+    let release = world.ok("uname -r");
+    let version: Vec<u32> = release.split('.').take(2).map(|part| part.parse().expect("a number")).collect();
+    let is_supported = version >= vec![6, 3];
+    let announced = world.kubectl.value("node/guest", ".status.runtimeHandlers[0].features.userNamespaces");
+    assert_eq!(announced, is_supported.to_string(), "{release}");
+    let spec = format!(
+        "spec:\n  hostUsers: false\n  automountServiceAccountToken: {is_supported}\n  \
+         volumes: [{{name: image, image: {{reference: '{IMAGE}'}}}}]\n"
+    );
+    let manifest = pod("userns", SLEEP, "{}\n    volumeMounts: [{name: image, mountPath: /image}]");
+    world.kubectl.apply(&manifest.replace("spec:\n", &spec));
+    world.kubectl.wait("pod/userns", ".status.phase", "Running", SOON);
+    assert_eq!(world.in_container("userns", "stat -c %u /bin/busybox /image/bin/busybox /dev/shm"), "0\n0\n0");
+}
+
 /// A process that left its parent and its session is still of the pod.
 fn nothing_is_left_of_a_pod(world: &World) {
     let group = world.cgroup("besteffort");
@@ -245,6 +317,6 @@ fn nothing_is_left_of_the_cluster(world: &World) {
     });
     let left = world.ok("find /sys/fs/cgroup -name '*coracle*'\n\
          find /run/netns /var/lib/coracle 2>/dev/null | grep coracle || true\n\
-         grep coracle /proc/mounts || true");
+         grep coracle /proc/mounts /sys/kernel/security/apparmor/profiles || true");
     assert_eq!(left, "");
 }

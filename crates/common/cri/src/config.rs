@@ -113,7 +113,7 @@ pub enum SecurityProfile {
     #[default]
     Unconfined,
     RuntimeDefault,
-    /// Absolute path of a profile on the node.
+    /// For seccomp, the absolute path of a profile on the node; for AppArmor, the name of a loaded profile.
     Localhost(String),
 }
 
@@ -239,6 +239,9 @@ pub struct ContainerSecurityContext {
     pub masked_paths: Vec<String>,
     pub readonly_paths: Vec<String>,
     pub seccomp: SecurityProfile,
+    /// `None` selects the default profile on hosts with AppArmor, and none elsewhere.
+    #[serde(default)]
+    pub apparmor: Option<SecurityProfile>,
     pub namespaces: NamespaceOptions,
 }
 

@@ -21,6 +21,14 @@ pub struct RuntimeStatus {
     pub network_ready: std::result::Result<(), String>,
     /// Names that `RuntimeClass.handler` may carry; empty string is the default one.
     pub handlers: Vec<String>,
+    pub features: RuntimeFeatures,
+}
+
+/// Optional features that work on this host. Source: CRI `RuntimeHandlerFeatures`.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct RuntimeFeatures {
+    pub recursive_read_only_mounts: bool,
+    pub user_namespaces: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -63,6 +63,16 @@ impl Cgroups {
         self.v1.is_empty()
     }
 
+    /// Returns whether any hierarchy offers the controller.
+    #[must_use]
+    pub fn has_controller(&self, controller: &str) -> bool {
+        let is_listed = |mount: &PathBuf| {
+            read(&mount.join("cgroup.controllers"))
+                .is_ok_and(|list| list.split_whitespace().any(|name| name == controller))
+        };
+        self.v1_mount(controller).is_some() || self.unified.as_ref().is_some_and(is_listed)
+    }
+
     /// Mounts that a container sees: controllers (joined by commas; empty for v2) and the folder name they go by.
     #[must_use]
     pub fn hierarchies(&self) -> Vec<(String, String)> {
@@ -124,6 +134,12 @@ impl Cgroup<'_> {
             }
         }
         Ok(())
+    }
+
+    /// Enables the controllers of the unified hierarchy in every ancestor of the group.
+    fn enable_unified_controllers(&self) {
+        let Some(mount) = &self.all.unified else { return };
+        steps(mount, &self.path).iter().filter_map(|dir| dir.parent()).for_each(hand_down);
     }
 
     /// The files that take process ids, one for each hierarchy.
@@ -354,6 +370,8 @@ mod tests {
         };
         group.set(&limits).unwrap();
         let read = |file: &str| std::fs::read_to_string(dir.path().join("a/b").join(file)).unwrap();
+        assert_eq!(read("memory.oom.group"), "", "only containers are killed as a group");
+        group.set_container_defaults().unwrap();
         let files = ["cpu.weight", "cpu.max", "memory.max", "memory.swap.max", "memory.oom.group", "pids.max"];
         assert_eq!(files.map(read), ["100", "20000 100000", "1048576", "0", "1", "7"]);
         assert_eq!(read("memory.high"), "5");
@@ -384,5 +402,38 @@ mod tests {
         child.wait().unwrap();
         parent.remove().unwrap();
         assert!(!parent.exists());
+    }
+
+    #[test]
+    fn missing_controller_fails_only_limits_that_need_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let all = Cgroups { v1: Vec::new(), unified: Some(dir.path().into()) };
+        std::fs::write(dir.path().join("cgroup.controllers"), "cpuset io").unwrap();
+        let group = all.group("/pod").unwrap();
+        group.create().unwrap();
+        group.set(&Limits { cpu_shares: 2, cpu_period: 100_000, memory: -1, pids: 9, ..Limits::default() }).unwrap();
+        assert_eq!(std::fs::read_dir(dir.path().join("pod")).unwrap().count(), 0);
+        assert_eq!(
+            group.set(&Limits { memory: 1 << 20, ..Limits::default() }).unwrap_err().to_string(),
+            "cannot enforce the memory limit: this node has no memory cgroup controller (boot with \
+             cgroup_enable=memory): operation not supported"
+        );
+        assert!(group.set(&Limits { cpu_quota: 1000, ..Limits::default() }).is_err());
+        assert!(group.set(&Limits { hugepages: vec![("2MB".into(), 2 << 20)], ..Limits::default() }).is_err());
+    }
+
+    #[test]
+    fn containers_get_only_the_huge_pages_they_request() {
+        let dir = tempfile::tempdir().unwrap();
+        let v1 = vec![(vec!["memory".to_owned()], dir.path().join("memory"))];
+        let all = Cgroups { v1, unified: Some(dir.path().into()) };
+        std::fs::write(dir.path().join("cgroup.controllers"), "hugetlb").unwrap();
+        std::fs::create_dir(dir.path().join("c")).unwrap();
+        let files = ["2MB.max", "2MB.rsvd.max", "1GB.max"].map(|name| dir.path().join(format!("c/hugetlb.{name}")));
+        files.iter().for_each(|file| std::fs::write(file, "max").unwrap());
+        let group = all.group("/c").unwrap();
+        group.set_container_defaults().unwrap();
+        group.set(&Limits { hugepages: vec![("2MB".into(), 4 << 20)], ..Limits::default() }).unwrap();
+        assert_eq!(files.map(|file| read(&file).unwrap()), ["4194304", "4194304", "0"]);
     }
 }

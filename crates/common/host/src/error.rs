@@ -75,6 +75,10 @@ impl<T, E: ErrorNumber> Context<T> for std::result::Result<T, E> {
 /// The text of an error number as container tools write it: `no such file or directory`.
 #[must_use]
 pub fn describe(errno: i32) -> String {
+    if errno == libc::EOPNOTSUPP {
+        // nix appends "on transport endpoint".
+        return "operation not supported".to_owned();
+    }
     let text = nix::errno::Errno::from_raw(errno).desc();
     let mut characters = text.chars();
     match characters.next() {

@@ -1,5 +1,7 @@
 //! Files: paths inside a root that cannot be escaped, replacement in one step, disk usage.
 
+mod copy;
+
 use std::ffi::{CStr, OsStr, OsString};
 use std::fs::File;
 use std::io::Write;
@@ -8,6 +10,7 @@ use std::os::unix::ffi::OsStringExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
 
+pub use copy::copy_tree;
 pub use rustix::fs::OFlags;
 use rustix::fs::{
     AtFlags, CWD, Dir, FileType, Mode, ResolveFlags, fchmod, fstat, mkdirat, mknodat, openat, openat2, readlinkat,
@@ -328,48 +331,6 @@ pub fn disk_usage(path: &Path) -> (u64, u64) {
         }
     }
     (bytes, inodes)
-}
-
-/// Copies what lies in the folder `from` into the folder `to`, with owners, modes and links. Devices and sockets stay behind.
-pub fn copy_tree(from: impl AsFd, to: &Path) -> Result<()> {
-    use std::os::fd::AsRawFd;
-    use std::os::unix::fs::{PermissionsExt, lchown, symlink};
-    let source = format!("/proc/self/fd/{}", from.as_fd().as_raw_fd());
-    let what = || format!("copy to {}", to.display());
-    let begin = |source: &Path, target: &Path| {
-        let own = std::fs::metadata(source).context(what)?;
-        lchown(target, Some(own.uid()), Some(own.gid())).context(what)?;
-        std::fs::set_permissions(target, own.permissions()).context(what)?;
-        std::fs::read_dir(source).context(what)
-    };
-    let mut open = vec![(begin(Path::new(&source), to)?, to.to_owned())];
-    while let Some((folder, target)) = open.last_mut() {
-        let Some(entry) = folder.next() else {
-            open.pop();
-            continue;
-        };
-        let entry = entry.context(what)?;
-        let (metadata, place) = (entry.metadata().context(what)?, target.join(entry.file_name()));
-        if metadata.is_dir() {
-            std::fs::create_dir(&place).context(what)?;
-            open.push((begin(&entry.path(), &place)?, place));
-            continue;
-        }
-        if metadata.is_symlink() {
-            symlink(std::fs::read_link(entry.path()).context(what)?, &place).context(what)?;
-        } else if metadata.is_file() {
-            std::fs::copy(entry.path(), &place).context(what)?;
-        } else {
-            continue;
-        }
-        lchown(&place, Some(metadata.uid()), Some(metadata.gid())).context(what)?;
-        if metadata.is_file() {
-            // After the owner, whose change takes bits away.
-            let mode = std::fs::Permissions::from_mode(metadata.mode() & 0o7777);
-            std::fs::set_permissions(&place, mode).context(what)?;
-        }
-    }
-    Ok(())
 }
 
 /// Whether `path` lies in a `proc` file system.

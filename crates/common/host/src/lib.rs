@@ -7,7 +7,7 @@
 //! - [`fs`]: paths inside a root that cannot be escaped, atomic file replacement, disk usage
 //! - [`cgroup`]: one interface over cgroup v1, v2 and the hybrid of both
 //! - [`process`]: cloning single-threaded processes, waiting, signals, start times
-//! - [`caps`], [`seccomp`]: what a process may do
+//! - [`caps`], [`seccomp`], [`lsm`]: what a process may do
 //! - [`netns`]: named network namespaces
 //! - [`pty`], [`unix`]: terminals, and sockets that carry descriptors
 //! - [`info`]: facts of the machine
@@ -22,6 +22,7 @@ mod device_filter;
 mod error;
 pub mod fs;
 pub mod info;
+pub mod lsm;
 pub mod memory;
 pub mod mount;
 pub mod netns;

@@ -375,6 +375,32 @@ pub fn raise_open_files() -> u64 {
     wanted.into_iter().flatten().find(set).or(now.current).unwrap_or(OPEN_FILES_WANTED)
 }
 
+/// Replaces the resource limits inherited from a shell with those of a systemd service like containerd's, as far as the hard
+/// limits and capabilities allow. The limit of open files is left to [`raise_open_files`].
+///
+/// Source: containerd's service unit (`LimitNPROC`, `LimitCORE`) and the defaults of systemd.exec(5).
+pub fn reset_resource_limits() {
+    use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+    const STACK_BYTES: u64 = 8 << 20;
+    let unlimited = [
+        Resource::Nproc,
+        Resource::Core,
+        Resource::Cpu,
+        Resource::Fsize,
+        Resource::Data,
+        Resource::As,
+        Resource::Locks,
+    ];
+    let defaults = unlimited.map(|resource| (resource, None)).into_iter();
+    for (resource, soft) in defaults.chain([(Resource::Stack, Some(STACK_BYTES))]) {
+        // Raising a hard limit needs CAP_SYS_RESOURCE.
+        if setrlimit(resource, Rlimit { current: soft, maximum: None }).is_err() {
+            let maximum = getrlimit(resource).maximum;
+            setrlimit(resource, Rlimit { current: soft.into_iter().chain(maximum).min(), maximum }).ok();
+        }
+    }
+}
+
 /// Sets the file creation mask.
 pub fn set_umask(mask: u32) {
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(mask));
@@ -454,12 +480,13 @@ pub fn close_inherited() -> Result<()> {
     if result == 0 { Ok(()) } else { Err(std::io::Error::last_os_error()).context(|| "close descriptors".to_owned()) }
 }
 
-/// A descriptor that becomes readable when a child changes its state. Blocks SIGCHLD for the calling thread.
+/// Returns a descriptor that delivers SIGCHLD and SIGTERM, and blocks both for the calling thread.
 pub fn child_signals() -> Result<nix::sys::signalfd::SignalFd> {
     use nix::sys::signal::{SigSet, Signal};
     let what = || "watch children".to_owned();
     let mut set = SigSet::empty();
     set.add(Signal::SIGCHLD);
+    set.add(Signal::SIGTERM);
     set.thread_block().context(what)?;
     let flags = nix::sys::signalfd::SfdFlags::SFD_CLOEXEC | nix::sys::signalfd::SfdFlags::SFD_NONBLOCK;
     nix::sys::signalfd::SignalFd::with_flags(&set, flags).context(what)

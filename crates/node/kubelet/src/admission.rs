@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use coracle_api_types::Object;
 use coracle_client::Informer;
+use coracle_host::lsm::is_apparmor_enabled;
 use coracle_plan_pods::Ended;
 use coracle_plan_pods::admission::{Rejection, Room, admit, make_room};
 use coracle_plan_pods::resize::{same_resources, with_reported_resources, with_resources_of};
@@ -175,12 +176,30 @@ fn preempted() -> Ended {
 impl State {
     fn check(&self, pod: &Pod, node: &Node, pressure: &[&str]) -> Result<(), Rejection> {
         let others: Vec<&Pod> = self.pods.values().map(Arc::as_ref).filter(|other| other.uid() != pod.uid()).collect();
-        admit(pod, &Room { node, others: &others, pressure, host_sockets: &self.host_sockets })
+        admit(
+            pod,
+            &Room {
+                node,
+                others: &others,
+                pressure,
+                host_sockets: &self.host_sockets,
+                apparmor: is_apparmor_enabled(),
+            },
+        )
     }
 
     fn make_room(&self, pod: &Pod, node: &Node, pressure: &[&str]) -> Option<Vec<String>> {
         let others: Vec<&Pod> = self.pods.values().map(Arc::as_ref).filter(|other| other.uid() != pod.uid()).collect();
-        make_room(pod, &Room { node, others: &others, pressure, host_sockets: &self.host_sockets })
+        make_room(
+            pod,
+            &Room {
+                node,
+                others: &others,
+                pressure,
+                host_sockets: &self.host_sockets,
+                apparmor: is_apparmor_enabled(),
+            },
+        )
     }
 
     fn waiting(&self) -> Vec<String> {

@@ -46,6 +46,9 @@ pub(crate) async fn config_for(ctx: &Context, recipe: &Recipe<'_>) -> Result<Con
     let (pod, container) = (recipe.pod, recipe.container);
     let environment = env::environment(ctx, pod, container, recipe.facts, recipe.volumes).await?;
     let mut security_context = security::container_context(pod, container, &recipe.image, &seccomp_dir(ctx))?;
+    for (reason, message) in security::check_unsupported(pod, container, coracle_host::lsm::is_selinux_enabled())? {
+        ctx.warning(pod, Some(container), reason, &message);
+    }
     if let Some(target) = target_of(ctx, recipe).await? {
         security_context.namespaces.pid = NamespaceMode::Target;
         security_context.namespaces.target_id = target;

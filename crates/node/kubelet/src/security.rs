@@ -7,6 +7,7 @@ use coracle_cri::{
     ContainerSecurityContext, Image, NamespaceMode, NamespaceOptions, SandboxSecurityContext, SecurityProfile,
     UserNamespace,
 };
+use coracle_host::caps::Caps;
 use k8s_openapi::api::core::v1::{Container, Pod, PodSecurityContext, PodSpec, SeccompProfile, SecurityContext};
 
 use crate::{Error, Result};
@@ -123,8 +124,60 @@ pub(crate) fn container_context(
         masked_paths: masked,
         readonly_paths: readonly,
         seccomp: if privileged { SecurityProfile::Unconfined } else { seccomp(profile, profiles)? },
+        apparmor: apparmor(pod, container)?,
         namespaces: namespaces(spec, None),
     })
+}
+
+/// Source: kubelet `getAppArmorProfile`.
+fn apparmor(pod: &Pod, container: &Container) -> Result<Option<SecurityProfile>> {
+    let Some(profile) = coracle_plan_pods::admission::apparmor_profile(pod, container) else { return Ok(None) };
+    match (profile.type_.as_str(), profile.localhost_profile) {
+        ("RuntimeDefault", _) => Ok(Some(SecurityProfile::RuntimeDefault)),
+        ("Unconfined", _) => Ok(Some(SecurityProfile::Unconfined)),
+        ("Localhost", Some(name)) => Ok(Some(SecurityProfile::Localhost(name))),
+        ("Localhost", None) => Err(Error::message("missing localhost apparmor profile name")),
+        (other, _) => Err(Error::message(format!("unknown apparmor profile type: {other:?}"))),
+    }
+}
+
+/// Returns the reason and message of a Warning event for each security setting of the container that has no effect.
+///
+/// The runtime does not label containers. Where SELinux is enabled, options that would confine the container are an error.
+pub(crate) fn check_unsupported(
+    pod: &Pod,
+    container: &Container,
+    selinux: bool,
+) -> Result<Vec<(&'static str, String)>> {
+    let own = container.security_context.as_ref();
+    let of_pod = pod.spec.as_ref().and_then(|spec| spec.security_context.as_ref()?.se_linux_options.as_ref());
+    let options = own.and_then(|own| own.se_linux_options.as_ref()).or(of_pod).filter(|options| {
+        let fields = [&options.user, &options.role, &options.type_, &options.level];
+        fields.into_iter().flatten().any(|field| !field.is_empty())
+    });
+    let mut warnings = Vec::new();
+    if let Some(options) = options {
+        let is_unconfined =
+            own.and_then(|own| own.privileged) == Some(true) || options.type_.as_deref() == Some("spc_t");
+        let reason = match (selinux, is_unconfined) {
+            (false, _) => "SELinux is not enabled on this node",
+            (true, true) => "the container runs unconfined",
+            (true, false) => {
+                return Err(Error::message(
+                    "seLinuxOptions cannot be applied: Coracle does not support SELinux labels",
+                ));
+            }
+        };
+        warnings.push(("SELinuxOptionsIgnored", format!("seLinuxOptions have no effect: {reason}")));
+    }
+    let capabilities = own.and_then(|own| own.capabilities.as_ref());
+    let names = capabilities.into_iter().flat_map(|lists| lists.add.iter().chain(&lists.drop).flatten());
+    let unknown = names.filter(|name| !name.eq_ignore_ascii_case("ALL") && Caps::of_name(name).is_none());
+    let unknown = unknown.collect::<Vec<_>>();
+    if !unknown.is_empty() {
+        warnings.push(("UnknownCapability", format!("Ignoring unknown capabilities {unknown:?}")));
+    }
+    Ok(warnings)
 }
 
 fn default_paths() -> (Vec<String>, Vec<String>) {
@@ -178,5 +231,21 @@ mod tests {
         std::fs::create_dir_all(&path).unwrap();
         std::fs::create_dir(cpus.path().join("cpufreq")).unwrap();
         assert_eq!(thermal_paths(cpus.path()), [path.to_str().unwrap()]);
+    }
+
+    #[test]
+    fn ineffective_settings_are_reported_or_rejected() {
+        use coracle_json::{Value, from_value, json};
+        let reasons = |context: &Value, selinux| {
+            let container = from_value(json!({"name": "c", "securityContext": context})).unwrap();
+            let warnings = check_unsupported(&Pod::default(), &container, selinux).ok()?;
+            Some(warnings.into_iter().map(|(reason, _)| reason).collect::<Vec<_>>())
+        };
+        let level = json!({"seLinuxOptions": {"level": "s0:c1,c2"}});
+        assert_eq!(reasons(&level, false), Some(vec!["SELinuxOptionsIgnored"]));
+        assert_eq!(reasons(&level, true), None);
+        assert_eq!(reasons(&json!({"seLinuxOptions": {"type": "spc_t"}}), true), Some(vec!["SELinuxOptionsIgnored"]));
+        assert_eq!(reasons(&json!({"seLinuxOptions": {}, "capabilities": {"drop": ["all"]}}), true), Some(vec![]));
+        assert_eq!(reasons(&json!({"capabilities": {"add": ["FLY"]}}), false), Some(vec!["UnknownCapability"]));
     }
 }

@@ -10,7 +10,7 @@ use std::net::SocketAddr;
 use coracle_api_meta::Quantity;
 use coracle_api_types::Object;
 use coracle_plan_core::node::{affinity_allows, is_of_host, taints, tolerates};
-use k8s_openapi::api::core::v1::{ContainerPort, Node, Pod, PodSpec, Taint};
+use k8s_openapi::api::core::v1::{AppArmorProfile, Container, ContainerPort, Node, Pod, PodSpec, Taint};
 
 use crate::is_sidecar;
 use crate::qos::{QosClass, qos_class};
@@ -59,6 +59,8 @@ pub struct Room<'a> {
     pub pressure: &'a [&'a str],
     /// Where the node itself answers over TCP.
     pub host_sockets: &'a [SocketAddr],
+    /// Whether the node's kernel enforces AppArmor.
+    pub apparmor: bool,
 }
 
 /// Decides in upstream's order; the first reason counts.
@@ -79,7 +81,7 @@ pub fn admit(pod: &Pod, room: &Room<'_>) -> Result<(), Rejection> {
         return Err(predicate("NodeName", "node(s) didn't match the requested node name"));
     }
     check_ports(spec, room)?;
-    if wants_apparmor(spec) {
+    if !room.apparmor && requires_apparmor(pod, spec) {
         let message = "Cannot enforce AppArmor: AppArmor is not enabled on the host";
         return Err(rejection("AppArmor", message));
     }
@@ -212,13 +214,30 @@ fn check_os(pod: &Pod, spec: &PodSpec) -> Result<(), Rejection> {
     Ok(())
 }
 
-/// Profiles are not enforced here, and a pod that asks for one must not run without.
-fn wants_apparmor(spec: &PodSpec) -> bool {
-    let of_pod = spec.security_context.iter().filter_map(|context| context.app_armor_profile.as_ref());
-    let init = spec.init_containers.as_deref().unwrap_or_default();
-    let contexts = spec.containers.iter().chain(init).filter_map(|container| container.security_context.as_ref());
-    let of_containers = contexts.filter_map(|context| context.app_armor_profile.as_ref());
+/// Source: kubelet `apparmor.isRequired`.
+fn requires_apparmor(pod: &Pod, spec: &PodSpec) -> bool {
+    let of_pod = spec.security_context.iter().filter_map(|context| context.app_armor_profile.clone());
+    let containers = spec.containers.iter().chain(spec.init_containers.iter().flatten());
+    let of_containers = containers.filter_map(|container| apparmor_profile(pod, container));
     of_pod.chain(of_containers).any(|profile| profile.type_ != "Unconfined")
+}
+
+/// Returns the AppArmor profile of a container: its own, that of the deprecated annotation (static pods), or the pod's.
+/// Source: kubelet `apparmor.GetProfile`.
+#[must_use]
+pub fn apparmor_profile(pod: &Pod, container: &Container) -> Option<AppArmorProfile> {
+    let of_annotation = || {
+        let key = format!("container.apparmor.security.beta.kubernetes.io/{}", container.name);
+        let (type_, name) = match pod.annotation(&key)? {
+            "runtime/default" => ("RuntimeDefault", None),
+            "unconfined" => ("Unconfined", None),
+            other => ("Localhost", Some(other.strip_prefix("localhost/")?.to_owned())),
+        };
+        Some(AppArmorProfile { type_: type_.to_owned(), localhost_profile: name })
+    };
+    let of_pod = || pod.spec.as_ref()?.security_context.as_ref()?.app_armor_profile.clone();
+    let own = container.security_context.as_ref().and_then(|context| context.app_armor_profile.clone());
+    own.or_else(of_annotation).or_else(of_pod)
 }
 
 /// Thousandths of a CPU, whole units of everything else.
@@ -334,7 +353,7 @@ mod tests {
         );
         let others = [&other, &ports];
         let host_sockets = [([127, 0, 0, 1], 6443), ([0, 0, 0, 0], 10256)].map(SocketAddr::from);
-        let room = Room { node: &node, others: &others, pressure, host_sockets: &host_sockets };
+        let room = Room { node: &node, others: &others, pressure, host_sockets: &host_sockets, apparmor: false };
         let text = match admit(&pod("p", &tolerant(spec.clone())), &room) {
             Ok(()) => "taken".to_owned(),
             Err(Rejection { reason, message }) => format!("{reason}: {message}"),
@@ -369,7 +388,7 @@ mod tests {
         let node = Node::from_value(&json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "n1"},
             "status": {"allocatable": {"pods": "0"}}}))
         .expect("node");
-        let room = Room { node: &node, others: &[], pressure: &[], host_sockets: &[] };
+        let room = Room { node: &node, others: &[], pressure: &[], host_sockets: &[], apparmor: false };
         let full = admit(&pod("p", &json!({"containers": []})), &room);
         assert_eq!(
             full.map_err(|rejection| rejection.message),
@@ -469,7 +488,7 @@ mod tests {
         let large = named("large", &requests("1200m", "1Mi"));
         let idle = named("idle", &json!({"containers": [{"name": "c"}]}));
         let others = [&small, &large, &idle];
-        let room = Room { node: &node, others: &others, pressure: &[], host_sockets: &[] };
+        let room = Room { node: &node, others: &others, pressure: &[], host_sockets: &[], apparmor: false };
         let critical = |cpu: &str| {
             let mut spec = requests(cpu, "1Mi");
             spec["priority"] = json!(2_000_001_000);
@@ -489,5 +508,17 @@ mod tests {
         check(&requests("1m", "1Mi"), &["DiskPressure"], expect!["Evicted: The node had condition: [DiskPressure]. "]);
         let critical = json!({"containers": [{"name": "c"}], "priority": 2_000_001_000});
         check(&critical, &["DiskPressure"], expect!["taken"]);
+    }
+
+    #[test]
+    fn apparmor_profiles_need_a_node_with_apparmor() {
+        let node = Node::from_value(&json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "n1"},
+            "status": {"allocatable": {"pods": "1"}}}))
+        .expect("node");
+        let mut pod = pod("p", &json!({"containers": [{"name": "c"}]}));
+        let key = "container.apparmor.security.beta.kubernetes.io/c";
+        pod.metadata.annotations = Some([(key.to_owned(), "localhost/custom".to_owned())].into());
+        let room = |apparmor| Room { node: &node, others: &[], pressure: &[], host_sockets: &[], apparmor };
+        assert_eq!([true, false].map(|apparmor| admit(&pod, &room(apparmor)).is_ok()), [true, false]);
     }
 }

@@ -71,7 +71,8 @@ pub fn container_resources(pod: &Pod, container: &Container, memory_capacity: i6
         cpu_shares: cpu_shares(shares_from),
         memory_limit,
         oom_score_adj: qos::oom_score_adj(pod, container, memory_capacity),
-        hugepage_limits: hugepages(limits(own)),
+        // Later entries win, so a container without a limit of its own gets the pod's.
+        hugepage_limits: [hugepages(limits(pod_level)), hugepages(limits(own))].concat(),
         ..LinuxContainerResources::default()
     }
 }
@@ -101,6 +102,7 @@ pub fn pod_resources(pod: &Pod) -> LinuxContainerResources {
     let mut resources = LinuxContainerResources {
         cpu_period: CPU_PERIOD,
         cpu_shares: cpu_shares(cpu_request),
+        hugepage_limits: hugepages(Some(&asked)),
         ..LinuxContainerResources::default()
     };
     if let Some(cpu) = limit.cpu {
@@ -262,5 +264,13 @@ mod tests {
     fn kernel_units() {
         assert_eq!([0, 1, 2, 100, 1000, 1_000_000].map(cpu_shares), [2, 2, 2, 102, 1024, 262_144]);
         assert_eq!([0, 1, 10, 100, 1500].map(cpu_quota), [0, 1000, 1000, 10_000, 150_000]);
+    }
+
+    #[test]
+    fn pod_cgroup_gets_the_sum_of_huge_pages() {
+        let container = coracle_json::json!({"name": "c", "resources": {"requests": {"hugepages-2Mi": "4Mi"}}});
+        let pod = coracle_json::json!({"spec": {"containers": [container.clone(), container]}});
+        let pod: Pod = coracle_json::from_value(pod).expect("pod");
+        assert_eq!(pod_resources(&pod).hugepage_limits, [("2MB".to_owned(), 8 << 20)]);
     }
 }

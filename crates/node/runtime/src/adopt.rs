@@ -13,6 +13,7 @@ use crate::records::{Phase, SOCKET_FILE, SandboxRecord};
 use crate::runtime::{Container, Runtime, Sandbox, internal};
 use crate::sandbox::{is_netns_name, network_request};
 use crate::spec::{Answer, Call};
+use crate::{apparmor, propagation};
 
 /// Ends the names of folders of sandboxes that are given up.
 const ABANDONED: &str = ".gone";
@@ -36,7 +37,9 @@ pub fn remove_traces(cgroup_root: &str, netns_prefix: &str, folders: &[PathBuf])
     for path in netns_of(netns_prefix) {
         left.extend(netns::remove_at(&path).err().map(|error| error.to_string()));
     }
+    left.extend(apparmor::remove_default_profile(netns_prefix).err().map(|error| error.to_string()));
     for folder in folders {
+        left.extend(propagation::restore(&folder.join("runtime")));
         match mount::umount_below(folder) {
             Ok(failed) => left.extend(failed.into_iter().map(|(path, error)| format!("{}: {error}", path.display()))),
             Err(error) => left.push(error.to_string()),
@@ -195,6 +198,8 @@ impl Runtime {
         for path in cgroups {
             left.extend(self.remove_cgroup(&path));
         }
+        left.extend(propagation::restore(&self.folders.run));
+        left.extend(apparmor::remove_default_profile(&self.config.netns_prefix).err().map(|error| error.to_string()));
         for folder in [&self.folders.run, &self.folders.data, &self.config.data_dir] {
             match mount::umount_below(folder) {
                 Ok(failed) => {

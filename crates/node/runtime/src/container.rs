@@ -70,6 +70,7 @@ impl Runtime {
             folders: &self.folders,
             images: &self.images,
             own_caps: self.own_caps,
+            instance: &self.config.netns_prefix,
         })?;
         let folder = self.folders.container(id);
         let anonymous = image_volumes::make(&image_config, &config, &prepared.spec.layers, &folder);
@@ -88,6 +89,7 @@ impl Runtime {
             )),
             _ => internal(error),
         })?;
+        group.set_container_defaults().map_err(internal)?;
         group.set(&prepare::limits(&config.linux.resources)).map_err(internal)?;
         group.set_devices(&prepared.device_rules).map_err(internal)?;
         let log_path = (!config.log_path.is_empty() && !sandbox.log_directory.is_empty())

@@ -2,13 +2,16 @@
 //!
 //! Source: OCI image specification, `config.Volumes`; containerd `internal/cri/server` `volumeMounts`.
 
+use std::collections::BTreeSet;
 use std::os::fd::{AsFd, OwnedFd};
-use std::path::{Component, Path, PathBuf};
+use std::path::{Path, PathBuf};
 
 use coracle_cri::ContainerConfig;
-use coracle_host::{Context, Result, fs as host_fs, mount};
+use coracle_host::{Result, fs as host_fs, mount};
 use coracle_image::ImageConfig;
 
+use crate::prepare::clean_path;
+use crate::records::create_public_dir;
 use crate::spec::{MountSource, MountSpec, Propagation};
 
 /// Folder of the container's that holds them.
@@ -21,9 +24,7 @@ pub(crate) fn make(
     layers: &[PathBuf],
     container: &Path,
 ) -> Result<Vec<MountSpec>> {
-    let taken = |target: &Path| config.mounts.iter().any(|mount| Path::new("/").join(&mount.container_path) == target);
-    let asked = image.config.volumes.keys().map(|path| Path::new("/").join(path));
-    let asked: Vec<PathBuf> = asked.filter(|target| is_plain(target) && !taken(target)).collect();
+    let asked = targets(image, config);
     if asked.is_empty() {
         return Ok(Vec::new());
     }
@@ -34,7 +35,7 @@ pub(crate) fn make(
     let mut mounts = Vec::new();
     for (number, target) in asked.into_iter().enumerate() {
         let folder = container.join(FOLDER).join(number.to_string());
-        std::fs::create_dir_all(&folder).context(|| format!("create {}", folder.display()))?;
+        create_public_dir(&folder)?;
         fill(&root, &target, &folder)?;
         mounts.push(MountSpec {
             source: MountSource::Path(folder),
@@ -47,10 +48,13 @@ pub(crate) fn make(
     Ok(mounts)
 }
 
-/// A path that names something below the root and leads nowhere else.
-fn is_plain(path: &Path) -> bool {
-    let mut parts = path.components().skip(1).peekable();
-    parts.peek().is_some() && parts.all(|part| matches!(part, Component::Normal(_)))
+/// Returns the image's volume paths, cleaned, except `/` and those where the container has a mount of its own.
+fn targets(image: &ImageConfig, config: &ContainerConfig) -> BTreeSet<PathBuf> {
+    let mut targets: BTreeSet<_> = image.config.volumes.keys().map(|path| clean_path(Path::new(path))).collect();
+    for path in config.mounts.iter().map(|mount| mount.container_path.as_str()).chain(["/"]) {
+        targets.remove(&clean_path(Path::new(path)));
+    }
+    targets
 }
 
 fn fill(root: &OwnedFd, target: &Path, folder: &Path) -> Result<()> {
@@ -67,8 +71,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_plain_paths_are_volumes() {
-        let plain = ["/data", "/", "/a/../b", "/var/lib/x"].map(|path| is_plain(Path::new(path)));
-        assert_eq!(plain, [true, false, false, true]);
+    fn volume_paths_are_cleaned_and_yield_to_mounts() {
+        let mut image = ImageConfig::default();
+        let paths = ["/data", "/data/", "relative", "/", "/a/../b", "/../c", "/mounted"];
+        image.config.volumes = paths.map(|path| (path.to_owned(), coracle_json::json!({}))).into();
+        let mount = coracle_cri::Mount { container_path: "/mounted/".into(), ..Default::default() };
+        let config = ContainerConfig { mounts: vec![mount], ..ContainerConfig::default() };
+        assert_eq!(targets(&image, &config), ["/b", "/c", "/data", "/relative"].map(PathBuf::from).into());
     }
 }

@@ -3,6 +3,7 @@
 //! Runs in the child of a shim, which has one thread, so that any code may run here. Every failure is said to the
 //! shim through the socket; when the program starts, the socket closes by itself.
 
+mod cgroups;
 mod dev;
 mod identity;
 mod rootfs;
@@ -15,8 +16,10 @@ use std::path::{Path, PathBuf};
 use coracle_host::caps::{self, Caps};
 use coracle_host::mount::{self, Attributes, Propagation};
 use coracle_host::process::{self, Cloned, Namespace};
-use coracle_host::{fs as host_fs, pty, unix};
+use coracle_host::{fs as host_fs, lsm, pty, unix};
 
+use self::cgroups::CgroupFiles;
+pub(crate) use self::rootfs::mount_idmapped_layers;
 use crate::shim::Streams;
 use crate::spec::{ContainerSpec, Prelude, ProcessSpec};
 
@@ -85,10 +88,11 @@ fn start_container(
 ) -> Result<std::convert::Infallible, Failure> {
     let during = |error: coracle_host::Error| format!("error during container init: {error}");
     process::new_session().map_err(during)?;
-    move_into(&mut cgroups(spec)?, 0)?;
-    set_oom_score(spec.process.oom_score_adj);
-    process::hide().map_err(during)?;
-    process::unshare(&[Namespace::Cgroup]).map_err(during)?;
+    CgroupFiles::open(spec)?.add(0)?;
+    set_process_attributes(&spec.process).map_err(during)?;
+    if spec.has_cgroup_namespace() {
+        process::unshare(&[Namespace::Cgroup]).map_err(during)?;
+    }
     set_streams(&streams, spec, &spec.process)?;
     drop(streams);
     rootfs::enter(spec, users, others.as_ref()).map_err(|why| format!("error during container init: {why}"))?;
@@ -109,7 +113,7 @@ fn start_container(
         process::enter(&others.pids, Namespace::Pid).map_err(during)?;
         drop(others);
         // It is in its groups already.
-        go_inside(&spec.process, users, terminal.as_ref(), Vec::new(), socket)?;
+        go_inside(&spec.process, users, terminal.as_ref(), CgroupFiles::default(), socket)?;
     }
     if let Some(terminal) = &terminal {
         take_terminal(terminal)?;
@@ -128,6 +132,8 @@ pub(crate) struct Namespaces {
 pub(crate) struct Joined<'a> {
     pub namespaces: Namespaces,
     pub users: Option<&'a OwnedFd>,
+    /// The container's first process.
+    pub init_pid: i32,
 }
 
 impl Namespaces {
@@ -140,14 +146,13 @@ impl Namespaces {
 fn start_command(
     spec: &ContainerSpec,
     process: &ProcessSpec,
-    Joined { namespaces, users }: Joined<'_>,
+    Joined { namespaces, users, init_pid }: Joined<'_>,
     streams: Streams,
     socket: &OwnedFd,
 ) -> Result<std::convert::Infallible, Failure> {
     let during = |error: coracle_host::Error| error.to_string();
-    let cgroups = cgroups(spec)?;
-    set_oom_score(process.oom_score_adj);
-    process::hide().map_err(during)?;
+    let cgroups = CgroupFiles::open_for_exec(spec, init_pid)?;
+    set_process_attributes(process).map_err(during)?;
     set_streams(&streams, spec, process)?;
     drop(streams);
     process::enter(&namespaces.cgroup, Namespace::Cgroup).map_err(during)?;
@@ -170,14 +175,14 @@ fn go_inside(
     process: &ProcessSpec,
     users: Option<&OwnedFd>,
     terminal: Option<&OwnedFd>,
-    mut cgroups: Vec<(&Path, File)>,
+    cgroups: CgroupFiles,
     socket: &OwnedFd,
 ) -> Result<(), Failure> {
     let during = |error: coracle_host::Error| error.to_string();
     let (mut moved, moves) = std::io::pipe().map_err(|error| format!("create a pipe: {error}"))?;
     let mut kept = vec![socket.as_fd(), moved.as_fd(), moves.as_fd()];
     kept.extend([users, terminal].into_iter().flatten().map(AsFd::as_fd));
-    kept.extend(cgroups.iter().map(|(_, file)| file.as_fd()));
+    kept.extend(cgroups.descriptors());
     process::keep_only(&kept).map_err(during)?;
     if users.is_none() {
         // Nobody in users of the pod's own may trace a process that is not in them yet.
@@ -185,7 +190,7 @@ fn go_inside(
     }
     if let Cloned::Parent(pid) = process::clone_sibling().map_err(during)? {
         // From outside, as a group that is full takes in whom it would not let fork.
-        let said = move_into(&mut cgroups, pid).and_then(|()| {
+        let said = cgroups.add(pid).and_then(|()| {
             let bytes = coracle_json::to_vec(&Prelude::Process(pid)).map_err(|error| error.to_string())?;
             unix::send(socket, &bytes, &[]).map_err(during)?;
             (&moves).write_all(&[1]).map_err(|error| format!("tell of the cgroup: {error}"))
@@ -211,27 +216,14 @@ fn give_up_rights(process: &ProcessSpec) -> coracle_host::Result<()> {
     caps::apply(caps::effective()?.and(kept))
 }
 
-/// The files that take processes into the groups of a container.
-fn cgroups(spec: &ContainerSpec) -> Result<Vec<(&Path, File)>, Failure> {
-    let open = |path: &PathBuf| File::options().write(true).open(path);
-    let files = spec.cgroup_procs.iter().map(|path| match open(path) {
-        Ok(file) => Ok((path.as_path(), file)),
-        Err(error) => Err(not_moved(path, &error)),
-    });
-    files.collect()
-}
-
-/// `pid` 0 is the calling process.
-fn move_into(cgroups: &mut [(&Path, File)], pid: i32) -> Result<(), Failure> {
-    for (path, file) in cgroups {
-        file.write_all(pid.to_string().as_bytes()).map_err(|error| not_moved(path, &error))?;
+/// Sets the attributes that need the host's `/proc` or capabilities, and that the program inherits.
+fn set_process_attributes(spec: &ProcessSpec) -> coracle_host::Result<()> {
+    set_oom_score(spec.oom_score_adj);
+    process::reset_resource_limits();
+    if let Some(profile) = &spec.apparmor_profile {
+        lsm::set_apparmor_profile_on_exec(profile)?;
     }
-    Ok(())
-}
-
-fn not_moved(path: &Path, error: &std::io::Error) -> Failure {
-    let why = coracle_host::describe(error.raw_os_error().unwrap_or(libc::EIO));
-    format!("unable to apply cgroup configuration: failed to write {}: {why}", path.display())
+    process::hide()
 }
 
 /// Shows the processes of this one's pid namespace at `place`, also to others, and leaves the mounts that they see.

@@ -10,13 +10,17 @@
 //! It never talks to the Kubernetes API, and never touches a cgroup, mount or process that it did not make.
 
 mod adopt;
+mod apparmor;
 mod client;
 mod container;
+mod features;
+mod host_shutdown;
 mod image_volumes;
 mod images;
 mod init;
 mod prepare;
 mod privileges;
+mod propagation;
 mod records;
 mod runtime;
 mod sandbox;
@@ -30,6 +34,7 @@ mod streams;
 mod users;
 
 pub use adopt::remove_traces;
+pub use host_shutdown::terminate_shims;
 pub use runtime::{Config, Runtime};
 pub use sandbox::is_netns_name;
 
@@ -41,6 +46,8 @@ pub fn personality(arguments: &[String]) -> Option<i32> {
     match arguments.get(1).map(String::as_str) {
         Some("shim") => Some(shim::main(rest)),
         Some("shims") => Some(shim::nursery::main()),
+        Some("host-shutdown") => Some(host_shutdown::main()),
+        Some(features::PROBE_COMMAND) => Some(features::probe_main(rest)),
         _ => None,
     }
 }

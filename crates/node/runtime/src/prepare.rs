@@ -10,14 +10,15 @@ use coracle_host::userns::{IdMap, IdRange};
 use coracle_host::{Context, fs as host_fs};
 use coracle_image::{ImageConfig, ImageRecord, ImageStore};
 
-use crate::privileges;
 use crate::records::Folders;
-use crate::seccomp;
-use crate::spec::{ContainerSpec, DeviceSpec, MountSource, MountSpec, PidMode, ProcessSpec, Propagation};
+use crate::spec::{ContainerSpec, DeviceSpec, MountSource, MountSpec, PidMode, ProcessSpec, Propagation, StopSpec};
 use crate::users::{Tables, User};
+use crate::{apparmor, privileges, propagation, seccomp, signals};
 
 /// Source: containerd `defaultUnixEnv`.
 const DEFAULT_PATH: &str = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+/// Source: kubelet `podTerminationGracePeriodLabel`.
+const GRACE_PERIOD_ANNOTATION: &str = "io.kubernetes.pod.terminationGracePeriod";
 /// Files of a sandbox that its containers see unless the pod mounts something else there.
 const SANDBOX_FILES: [(&str, &str); 3] =
     [("resolv.conf", "/etc/resolv.conf"), ("hostname", "/etc/hostname"), ("hosts", "/etc/hosts")];
@@ -34,6 +35,8 @@ pub(crate) struct Request<'a> {
     pub images: &'a ImageStore,
     /// Capabilities of this process.
     pub own_caps: Caps,
+    /// Prefix of the names that this runtime gives to objects of the host.
+    pub instance: &'a str,
 }
 
 /// The parts of a spec that the caller completes with cgroups and the log.
@@ -83,10 +86,22 @@ pub(crate) fn container(request: Request<'_>) -> Result<Prepared> {
         process,
         stdin: request.config.stdin,
         stdin_once: request.config.stdin_once,
+        stop: stop_spec(request.config, request.image),
         layers: request.layers,
         ..ContainerSpec::default()
     };
     Ok(Prepared { spec, user, device_rules })
+}
+
+fn stop_spec(config: &ContainerConfig, image: &ImageConfig) -> StopSpec {
+    let default = StopSpec::default();
+    let name = config.stop_signal.as_ref().unwrap_or(&image.config.stop_signal);
+    let signal = signals::number(name);
+    if signal.is_none() && !name.is_empty() {
+        tracing::warn!(image = config.user_specified_image, "unknown stop signal {name:?}, using SIGTERM");
+    }
+    let grace_seconds = config.annotations.get(GRACE_PERIOD_ANNOTATION).and_then(|seconds| seconds.parse().ok());
+    StopSpec { signal: signal.unwrap_or(default.signal), grace_seconds: grace_seconds.unwrap_or(default.grace_seconds) }
 }
 
 /// How the pod's users are numbered outside, if they are others there.
@@ -111,12 +126,16 @@ fn process(request: &Request<'_>, user: &User) -> Result<ProcessSpec> {
     let (config, image) = (request.config, &request.image.config);
     let context = &config.linux.security_context;
     let seccomp = if context.privileged { &cri::SecurityProfile::Unconfined } else { &context.seccomp };
-    let caps = privileges::capabilities(context, request.own_caps).map_err(Error::InvalidArgument)?;
+    let caps = privileges::capabilities(context, request.own_caps);
     let working_dir = [&config.working_dir, &image.working_dir].into_iter().find(|dir| !dir.is_empty());
     let working_dir = working_dir.cloned().unwrap_or_else(|| "/".to_owned());
+    let hostname = match request.sandbox.hostname.as_str() {
+        "" => coracle_host::info::machine().hostname,
+        name => name.to_owned(),
+    };
     Ok(ProcessSpec {
         arguments: arguments(config, request.image)?,
-        environment: environment(request, user),
+        environment: environment(config, request.image, &hostname, &user.home),
         working_dir: Path::new("/").join(working_dir).to_string_lossy().into_owned(),
         uid: user.uid,
         gid: user.gid,
@@ -124,6 +143,7 @@ fn process(request: &Request<'_>, user: &User) -> Result<ProcessSpec> {
         caps,
         no_new_privs: context.no_new_privs,
         seccomp: seccomp::filter(seccomp, caps).map_err(Error::InvalidArgument)?,
+        apparmor_profile: apparmor::profile_for(context, request.instance)?,
         tty: config.tty,
         oom_score_adj: config.linux.resources.oom_score_adj,
     })
@@ -136,7 +156,10 @@ fn arguments(config: &ContainerConfig, image: &ImageConfig) -> Result<Vec<String
         if args.is_empty() {
             args.clone_from(&image.config.cmd);
         }
-        command.clone_from(&image.config.entrypoint);
+        // `ENTRYPOINT [""]` clears the entrypoint of the base image. Source: containerd `WithProcessArgs`.
+        if image.config.entrypoint != [""] {
+            command.clone_from(&image.config.entrypoint);
+        }
     }
     command.append(&mut args);
     if command.first().is_none_or(String::is_empty) {
@@ -145,32 +168,24 @@ fn arguments(config: &ContainerConfig, image: &ImageConfig) -> Result<Vec<String
     Ok(command)
 }
 
-/// Later entries of the same name win, in the place of the first.
-fn environment(request: &Request<'_>, user: &User) -> Vec<String> {
-    let mut entries: Vec<(String, String)> = Vec::new();
-    let mut set = |name: &str, value: &str| match entries.iter_mut().find(|(known, _)| known == name) {
-        Some((_, old)) => value.clone_into(old),
-        None => entries.push((name.to_owned(), value.to_owned())),
-    };
-    let image = request.image.config.env.iter().map(String::as_str);
-    for entry in [DEFAULT_PATH].into_iter().chain(image) {
-        let (name, value) = entry.split_once('=').unwrap_or((entry, ""));
-        set(name, value);
+/// Merges the runtime's defaults, the image's variables and the container's, in rising precedence. Source: containerd
+/// `buildLinuxSpec`; runc `setupUser` for `HOME`.
+fn environment(config: &ContainerConfig, image: &ImageConfig, hostname: &str, home: &str) -> Vec<String> {
+    let defaults =
+        [DEFAULT_PATH.split_once('='), Some(("HOSTNAME", hostname)), config.tty.then_some(("TERM", "xterm"))];
+    // Images in the wild have entries without a name or a value.
+    let of_image = image.config.env.iter().filter_map(|entry| entry.split_once('='));
+    let of_container = config.envs.iter().map(|(name, value)| (name.as_str(), value.as_str()));
+    let mut entries: Vec<(&str, &str)> = Vec::new();
+    for (name, value) in defaults.into_iter().flatten().chain(of_image).chain(of_container) {
+        match entries.iter_mut().find(|(existing, _)| *existing == name) {
+            Some(entry) => entry.1 = value,
+            None => entries.push((name, value)),
+        }
     }
-    if request.config.tty {
-        set("TERM", "xterm");
-    }
-    let hostname = if request.sandbox.hostname.is_empty() {
-        coracle_host::info::machine().hostname
-    } else {
-        request.sandbox.hostname.clone()
-    };
-    set("HOSTNAME", &hostname);
-    for (name, value) in &request.config.envs {
-        set(name, value);
-    }
-    if !entries.iter().any(|(name, _)| name == "HOME") {
-        entries.push(("HOME".to_owned(), user.home.clone()));
+    entries.retain(|entry| !entry.0.is_empty() && *entry != ("HOME", ""));
+    if !entries.iter().any(|(name, _)| *name == "HOME") {
+        entries.push(("HOME", home));
     }
     entries.into_iter().map(|(name, value)| format!("{name}={value}")).collect()
 }
@@ -214,16 +229,11 @@ fn mount_spec(mount: &cri::Mount, request: &Request<'_>) -> Result<MountSpec> {
         }
         None => MountSource::Path(host_source(&mount.host_path)?),
     };
-    if mount.propagation == cri::MountPropagation::Bidirectional
-        && !is_shared(Path::new(&mount.host_path)).map_err(internal)?
-    {
-        let path = &mount.host_path;
-        return Err(Error::FailedPrecondition(format!(
-            "path {path:?} is mounted on \"/\" but it is not a shared mount"
-        )));
-    }
     let target = Path::new("/").join(&mount.container_path);
     check_target(&target, &source)?;
+    if let (MountSource::Path(path), false) = (&source, mount.propagation == cri::MountPropagation::Private) {
+        propagation::share(path, &folders.run).map_err(internal)?;
+    }
     Ok(MountSpec {
         source,
         target,
@@ -252,14 +262,7 @@ fn check_target(target: &Path, source: &MountSource) -> Result<()> {
         "sys/kernel/ns_last_pid",
         "sys/crypto/fips_enabled",
     ];
-    let mut plain = PathBuf::from("/");
-    for part in target.components() {
-        match part {
-            Component::ParentDir => drop(plain.pop()),
-            Component::Normal(name) => plain.push(name),
-            _ => {}
-        }
-    }
+    let plain = clean_path(target);
     let Ok(inside) = plain.strip_prefix("/proc") else { return Ok(()) };
     let is_proc = match source {
         MountSource::Path(path) => host_fs::is_proc(path),
@@ -274,6 +277,19 @@ fn check_target(target: &Path, source: &MountSource) -> Result<()> {
     )))
 }
 
+/// Returns `path` as an absolute path without `.` and `..`, resolved lexically.
+pub(crate) fn clean_path(path: &Path) -> PathBuf {
+    let mut clean = PathBuf::from("/");
+    for component in path.components() {
+        match component {
+            Component::ParentDir => drop(clean.pop()),
+            Component::Normal(name) => clean.push(name),
+            _ => {}
+        }
+    }
+    clean
+}
+
 /// The place on the host, made as a folder when it is missing.
 fn host_source(path: &str) -> Result<PathBuf> {
     if path.is_empty() {
@@ -284,15 +300,6 @@ fn host_source(path: &str) -> Result<PathBuf> {
         std::fs::create_dir_all(path).context(|| format!("failed to mkdir {}", path.display())).map_err(internal)?;
     }
     path.canonicalize().context(|| format!("failed to resolve symlink {}", path.display())).map_err(internal)
-}
-
-/// Whether what is mounted below `path` travels both ways.
-fn is_shared(path: &Path) -> coracle_host::Result<bool> {
-    let path = path.canonicalize().context(|| format!("resolve {}", path.display()))?;
-    let mounts = coracle_host::mount::mounts()?;
-    let holds = mounts.iter().filter(|info| path.starts_with(&info.target));
-    let nearest = holds.max_by_key(|info| info.target.components().count());
-    Ok(nearest.is_some_and(|info| info.shared))
 }
 
 fn devices(config: &ContainerConfig) -> Result<(Vec<DeviceSpec>, Vec<DeviceRule>)> {
@@ -397,5 +404,23 @@ mod tests {
         check(&[], &["a"], &["entry", "a"]);
         check(&["c"], &["a"], &["c", "a"]);
         assert!(arguments(&ContainerConfig::default(), &ImageConfig::default()).is_err());
+    }
+
+    #[test]
+    fn empty_entrypoint_runs_the_images_cmd() {
+        let mut image = ImageConfig::default();
+        image.config.entrypoint = vec![String::new()];
+        image.config.cmd = vec!["cmd".into()];
+        assert_eq!(arguments(&ContainerConfig::default(), &image).unwrap(), ["cmd"]);
+    }
+
+    #[test]
+    fn image_overrides_default_variables_and_container_overrides_image() {
+        let mut image = ImageConfig::default();
+        let env = ["PATH=/app", "HOSTNAME=0.0.0.0", "TERM=dumb", "A=1", "B=x=y", "BARE", "=nameless", "HOME="];
+        image.config.env = env.map(str::to_owned).into();
+        let config = ContainerConfig { envs: vec![("A".into(), "2".into())], tty: true, ..ContainerConfig::default() };
+        let expected = ["PATH=/app", "HOSTNAME=0.0.0.0", "TERM=dumb", "A=2", "B=x=y", "HOME=/home/web"];
+        assert_eq!(environment(&config, &image, "pod", "/home/web"), expected);
     }
 }

@@ -22,13 +22,15 @@ const DEFAULT: [&str; 14] = [
 ];
 
 /// The capabilities of a container, never more than `own`, which are those of this process.
-pub(crate) fn capabilities(context: &ContainerSecurityContext, own: Caps) -> Result<Caps, String> {
+///
+/// Unknown names are skipped, as in runc; the kubelet reports them in an event.
+pub(crate) fn capabilities(context: &ContainerSecurityContext, own: Caps) -> Caps {
     if context.privileged {
-        return Ok(own);
+        return own;
     }
     let mut caps = DEFAULT.iter().filter_map(|name| Caps::of_name(name)).fold(Caps::default(), Caps::with);
     let is_all = |name: &String| name.eq_ignore_ascii_case("ALL");
-    let named = |name: &String| Caps::of_name(name).ok_or_else(|| format!("unknown capability {name:?}"));
+    let named = |name: &String| Caps::of_name(name).unwrap_or_default();
     // ALL first, whatever the order: what is then named is an exception from it. Source: containerd `WithCapabilities`.
     if context.add_capabilities.iter().any(is_all) {
         caps = Caps::ALL;
@@ -37,12 +39,12 @@ pub(crate) fn capabilities(context: &ContainerSecurityContext, own: Caps) -> Res
         caps = Caps::default();
     }
     for name in context.add_capabilities.iter().filter(|name| !is_all(name)) {
-        caps = caps.with(named(name)?);
+        caps = caps.with(named(name));
     }
     for name in context.drop_capabilities.iter().filter(|name| !is_all(name)) {
-        caps = caps.without(named(name)?);
+        caps = caps.without(named(name));
     }
-    Ok(caps.and(own))
+    caps.and(own)
 }
 
 #[cfg(test)]
@@ -58,7 +60,7 @@ mod tests {
             ..ContainerSecurityContext::default()
         };
         let own = Caps::ALL.without(Caps::of_name("SYS_RESOURCE").unwrap());
-        assert_eq!(capabilities(&context, own).unwrap().0, expected, "{add:?} {drop:?}");
+        assert_eq!(capabilities(&context, own).0, expected, "{add:?} {drop:?}");
     }
 
     #[test]
@@ -67,6 +69,7 @@ mod tests {
         check(&["NET_ADMIN"], &["ALL"], false, 1 << 12);
         check(&["ALL"], &["CAP_CHOWN"], false, 0x1ff_feff_fffe);
         check(&[], &["ALL"], false, 0);
+        check(&["NO_SUCH"], &["NET_RAWW"], false, 0xa804_25fb);
         check(&["SYS_RESOURCE"], &["ALL"], false, 0);
         check(&[], &[], true, 0x1ff_feff_ffff);
     }

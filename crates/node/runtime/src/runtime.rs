@@ -63,6 +63,7 @@ pub struct Runtime {
     pub(crate) shim_program: Option<OwnedFd>,
     /// The socket to the process that shims are forked from, once there was a pod.
     pub(crate) nursery: tokio::sync::OnceCell<Arc<OwnedFd>>,
+    pub(crate) features: tokio::sync::OnceCell<coracle_cri::RuntimeFeatures>,
     state: Mutex<State>,
     me: std::sync::Weak<Self>,
     pub(crate) events: broadcast::Sender<RuntimeEvent>,
@@ -110,11 +111,15 @@ impl Runtime {
         folders.prepare().map_err(internal)?;
         let (cgroups, own_caps) =
             (Cgroups::discover().map_err(internal)?, coracle_host::caps::effective().map_err(internal)?);
+        for controller in ["cpu", "memory", "pids"].into_iter().filter(|name| !cgroups.has_controller(name)) {
+            tracing::warn!("this node has no {controller} cgroup controller and cannot enforce such limits");
+        }
         let shim_program = read_only(&config.shim_exe)
             .inspect_err(|error| tracing::warn!(%error, "the binary cannot be mounted read-only for containers"));
         let runtime = Arc::new_cyclic(|me| Self {
             shim_program: shim_program.ok(),
             nursery: tokio::sync::OnceCell::new(),
+            features: tokio::sync::OnceCell::new(),
             me: me.clone(),
             folders,
             images,

@@ -150,7 +150,7 @@ impl Runtime {
         self.connect_shim(&record.id)
     }
 
-    fn shim_command(&self) -> tokio::process::Command {
+    pub(crate) fn shim_command(&self) -> tokio::process::Command {
         let program = match &self.shim_program {
             Some(file) => PathBuf::from(format!("/proc/self/fd/{}", file.as_raw_fd())),
             None => self.config.shim_exe.clone(),

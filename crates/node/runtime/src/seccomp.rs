@@ -12,24 +12,23 @@ use coracle_cri::SecurityProfile;
 use coracle_host::caps::Caps;
 use coracle_host::seccomp::Instruction;
 
+use self::numbers::Abi;
+
 /// Largest profile that is read.
 const PROFILE_BYTES_MAX: u64 = 4 << 20;
 
 /// The filter of a profile for a container with `caps`; `None`: no filter.
 pub(crate) fn filter(profile: &SecurityProfile, caps: Caps) -> Result<Option<Vec<Instruction>>, String> {
-    let parsed = match profile {
+    let profiles = match profile {
         SecurityProfile::Unconfined => return Ok(None),
-        SecurityProfile::RuntimeDefault => {
-            let narrow = cfg!(target_arch = "x86_64").then(|| default::profile(caps, numbers::number_32));
-            return compile::compile(&default::profile(caps, numbers::number), narrow.as_ref()).map(Some);
-        }
+        SecurityProfile::RuntimeDefault => Abi::HOST.iter().map(|abi| default::profile(caps, *abi)).collect(),
         SecurityProfile::Localhost(path) => {
             let failed = |why: String| format!("cannot load seccomp profile {path:?}: {why}");
             let text = read(path).map_err(|error| failed(error.to_string()))?;
-            profile::parse(&text).map_err(failed)?
+            profile::parse(&text, Abi::HOST).map_err(failed)?
         }
     };
-    compile::compile(&parsed, None).map(Some)
+    compile::compile(&profiles).map(Some)
 }
 
 fn read(path: &str) -> coracle_host::Result<Vec<u8>> {
@@ -86,6 +85,7 @@ struct Rule {
 /// The first rule that fits counts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Profile {
+    abi: Abi,
     default: Action,
     rules: Vec<Rule>,
 }

@@ -24,6 +24,7 @@ impl RuntimeService for Runtime {
             runtime_ready: Ok(()),
             network_ready: self.network.ready().await,
             handlers: HANDLERS.iter().map(|name| (*name).to_owned()).collect(),
+            features: self.features().await,
         })
     }
 

@@ -10,6 +10,7 @@ mod io;
 mod log;
 pub(crate) mod nursery;
 mod requests;
+mod termination;
 
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -29,6 +30,8 @@ use crate::spec::{SHIM_FILE, ShimSpec};
 pub(crate) use children::{START_ERROR_CODE, Streams};
 use events::Shim;
 
+/// The name of a shim in the process list.
+pub(crate) const PROCESS_NAME: &str = "coracle-shim";
 /// How long everything in the pod waits for a port.
 const CONNECT_WAIT: Timespec = Timespec { tv_sec: 0, tv_nsec: 50_000_000 };
 
@@ -99,7 +102,7 @@ fn prepare(spec: ShimSpec) -> Result<Shim, Failure> {
     process::new_session()?;
     process::ignore_session_signals();
     process::become_subreaper()?;
-    process::set_name("coracle-shim");
+    process::set_name(PROCESS_NAME);
     process::change_dir(Path::new("/"))?;
     process::set_umask(0o022);
     let null = std::fs::File::options().read(true).write(true).open("/dev/null")?;

@@ -16,13 +16,19 @@ pub(crate) fn number(text: &str) -> Option<i32> {
     if let Ok(number) = name.parse::<i32>() {
         return (1..=REAL_TIME.1).contains(&number).then_some(number);
     }
+    let name = match name {
+        "IOT" => "ABRT",
+        "CLD" => "CHLD",
+        "POLL" => "IO",
+        name => name,
+    };
     if let Some(at) = NAMES.iter().position(|known| *known == name) {
         return i32::try_from(at + 1).ok();
     }
     let offset = |rest: &str| if rest.is_empty() { Some(0) } else { rest.parse::<i32>().ok() };
     let number = match (name.strip_prefix("RTMIN"), name.strip_prefix("RTMAX")) {
-        (Some(rest), _) => REAL_TIME.0 + offset(rest)?,
-        (_, Some(rest)) => REAL_TIME.1 + offset(rest)?,
+        (Some(rest), _) => REAL_TIME.0.checked_add(offset(rest)?)?,
+        (_, Some(rest)) => REAL_TIME.1.checked_add(offset(rest)?)?,
         _ => return None,
     };
     (REAL_TIME.0..=REAL_TIME.1).contains(&number).then_some(number)
@@ -36,6 +42,9 @@ pub(crate) fn name(text: &str) -> String {
         Some(name) => format!("SIG{name}"),
         None if number == REAL_TIME.0 => "SIGRTMIN".to_owned(),
         None if number == REAL_TIME.1 => "SIGRTMAX".to_owned(),
+        // The API names the upper half from the end, as `kill -l` does.
+        None if number > REAL_TIME.0.midpoint(REAL_TIME.1) => format!("SIGRTMAX-{}", REAL_TIME.1 - number),
+        None if number < REAL_TIME.0 => number.to_string(),
         None => format!("SIGRTMIN+{}", number - REAL_TIME.0),
     }
 }
@@ -49,6 +58,8 @@ mod tests {
         let numbers = ["SIGTERM", "quit", "9", "SIGRTMIN+3", "SIGRTMAX", "SIGNOPE", "99"].map(number);
         assert_eq!(numbers, [Some(15), Some(3), Some(9), Some(37), Some(64), None, None]);
         assert_eq!(["", "3", "SIGRTMIN+3"].map(name), ["SIGTERM", "SIGQUIT", "SIGRTMIN+3"]);
+        assert_eq!(["SIGIOT", "cld", "SIGPOLL", "50"].map(name), ["SIGABRT", "SIGCHLD", "SIGIO", "SIGRTMAX-14"]);
+        assert_eq!(number("RTMIN+2147483647"), None);
         assert_eq!(number("SYS"), Some(libc::SIGSYS));
     }
 }

@@ -82,6 +82,28 @@ pub(crate) struct ContainerSpec {
     pub log_path: Option<PathBuf>,
     pub stdin: bool,
     pub stdin_once: bool,
+    #[serde(default)]
+    pub stop: StopSpec,
+}
+
+impl ContainerSpec {
+    /// Privileged containers see the host's cgroups. Source: containerd `buildLinuxSpec`.
+    pub fn has_cgroup_namespace(&self) -> bool {
+        !self.privileged || self.users.is_some()
+    }
+}
+
+/// How the shim stops a container when the host shuts down.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct StopSpec {
+    pub signal: i32,
+    pub grace_seconds: u64,
+}
+
+impl Default for StopSpec {
+    fn default() -> Self {
+        Self { signal: libc::SIGTERM, grace_seconds: 30 }
+    }
 }
 
 /// A process, the first or a later one.
@@ -96,6 +118,9 @@ pub(crate) struct ProcessSpec {
     pub caps: Caps,
     pub no_new_privs: bool,
     pub seccomp: Option<Vec<Instruction>>,
+    /// The name of a loaded AppArmor profile.
+    #[serde(default)]
+    pub apparmor_profile: Option<String>,
     pub tty: bool,
     pub oom_score_adj: i32,
 }

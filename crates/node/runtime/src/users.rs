@@ -44,7 +44,7 @@ impl Tables {
     /// Resolves what the pod and the image ask for. Source: CRI `LinuxContainerSecurityContext`, KEP-3619.
     pub fn resolve(&self, context: &ContainerSecurityContext, image_user: &str) -> Result<User, String> {
         let (image_name, image_group) = match image_user.split_once(':') {
-            Some((user, group)) => (user, Some(group)),
+            Some((user, group)) => (user, Some(group).filter(|group| !group.is_empty())),
             None => (image_user, None),
         };
         let name = match (context.run_as_user, &context.run_as_username) {
@@ -88,16 +88,14 @@ impl Tables {
         match (lines.iter().find(fits), number) {
             (Some(found), _) => {
                 let number = |at: usize| found.get(at).and_then(|text| parse_id(text));
-                let (Some(uid), Some(gid)) = (number(2), number(3)) else {
+                let gid = if found.get(3).is_none_or(|gid| gid.is_empty()) { Some(0) } else { number(3) };
+                let (Some(uid), Some(gid)) = (number(2), gid) else {
                     return Err(format!("unable to find user {name}: no matching entries in passwd file"));
                 };
                 let home = found.get(5).filter(|home| home.starts_with('/')).unwrap_or(&"/");
                 Ok(User { uid, gid, groups: Vec::new(), home: (*home).to_owned() })
             }
-            (None, Some(uid)) => {
-                let home = if uid == 0 { "/root" } else { "/" };
-                Ok(User { uid, gid: 0, groups: Vec::new(), home: home.to_owned() })
-            }
+            (None, Some(uid)) => Ok(User { uid, gid: 0, groups: Vec::new(), home: "/".to_owned() }),
             (None, None) => Err(format!("unable to find user {name}: no matching entries in passwd file")),
         }
     }
@@ -118,8 +116,9 @@ impl Tables {
         let users = fields(&self.passwd);
         let by_id = users.iter().find(|fields| fields.get(2).and_then(|text| parse_id(text)) == Some(uid));
         let name = match by_id.and_then(|fields| fields.first()) {
-            Some(listed) => *listed,
-            None => name,
+            // Several names may share one id.
+            Some(listed) if parse_id(name).is_some() || name.is_empty() => *listed,
+            _ => name,
         };
         let lines = fields(&self.group);
         let members = |fields: &&Vec<&str>| fields.get(3).is_some_and(|list| list.split(',').any(|one| one == name));
@@ -158,9 +157,9 @@ mod tests {
     fn check(context: &ContainerSecurityContext, image_user: &str, expected: Expect) {
         let tables = Tables {
             passwd: "root:x:0:0:root:/root:/bin/sh\n# note\nweb:x:33:33::/var/www:/bin/false\n\
-                     last:x:4294967295:0::/:/bin/sh\n4294967296:x:0:0::/:/bin/sh\n"
+                     last:x:4294967295:0::/:/bin/sh\n4294967296:x:0:0::/:/bin/sh\nother:x:33:33::/other:\r\nshort:x:7\n"
                 .into(),
-            group: "root:x:0:\nwww:x:33:\nextra:x:44:web,other\n".into(),
+            group: "root:x:0:\nwww:x:33:\nextra:x:44:web,other\nalias:x:45:other".into(),
         };
         let user = tables.resolve(context, image_user);
         expected.assert_eq(&match user {
@@ -181,6 +180,10 @@ mod tests {
         check(&nothing, "", expect!["0:0 [0] /root"]);
         check(&nothing, "web", expect!["33:33 [33, 44] /var/www"]);
         check(&nothing, "web:extra", expect!["33:44 [44] /var/www"]);
+        check(&nothing, "web:", expect!["33:33 [33, 44] /var/www"]);
+        check(&nothing, ":extra", expect!["0:44 [44] /root"]);
+        check(&nothing, "other", expect!["33:33 [33, 44, 45] /other"]);
+        check(&nothing, "short", expect!["7:0 [0] /"]);
         check(&nothing, "1234:5678", expect!["1234:5678 [5678] /"]);
         check(&nothing, "nobody", expect!["unable to find user nobody: no matching entries in passwd file"]);
         let unknown = expect!["unable to find user 4294967295: no matching entries in passwd file"];

@@ -364,6 +364,10 @@ async fn mounts_travel_as_asked() {
     let bench = Bench::new().await;
     let pod = bench.pod("travel").await;
     let shared = bench.dir.path().join("shared");
+    // A private mount, as on a host without systemd.
+    std::fs::create_dir(&shared).unwrap();
+    coracle_host::mount::tmpfs(&shared, 1 << 20, 0o755).unwrap();
+    coracle_host::mount::set_propagation(&shared, coracle_host::mount::Propagation::Private, false).unwrap();
     std::fs::create_dir_all(shared.join("in")).unwrap();
     std::fs::create_dir_all(shared.join("out")).unwrap();
     let mount = |propagation| Mount {
@@ -375,9 +379,6 @@ async fn mounts_travel_as_asked() {
     let mut config = bench.config("both", "mount -t tmpfs x /shared/out && touch /shared/out/seen; exec sleep 1000");
     config.linux.security_context.privileged = true;
     config.mounts.push(mount(MountPropagation::Bidirectional));
-    let error = bench.runtime.create_container(&pod.id, &config, &pod.config).await.unwrap_err().to_string();
-    assert!(error.contains("is not a shared mount"), "{error}");
-    coracle_host::mount::make_shared(&shared).unwrap();
     let both = bench.start_of(&pod, &config).await;
     bench.wait_for("the mount of the container", || shared.join("out/seen").exists()).await;
     let mut config = bench.config("down", "until [ -e /shared/in/seen ]; do :; done; umount /shared/in; echo got");
@@ -394,7 +395,9 @@ async fn mounts_travel_as_asked() {
     assert_eq!((bench.log(&pod, "down").as_str(), bench.log(&pod, "apart").as_str()), ("stdout F got\n", ""));
     assert!(shared.join("in/seen").exists());
     bench.runtime.remove_container(&both).await.unwrap();
-    coracle_host::mount::umount_below(&shared).unwrap();
+    assert_eq!(bench.runtime.reset().await, Vec::<String>::new());
+    let mounts = coracle_host::mount::mounts().unwrap();
+    assert!(!mounts.iter().find(|info| info.target == shared).unwrap().shared, "reset restores the propagation");
     bench.end().await;
 }
 

@@ -53,6 +53,7 @@ fn no_more_processes_than_permitted() {
 #[test]
 fn who_takes_too_much_memory_is_killed() {
     with_group("memory", |all, group| {
+        group.set_container_defaults().unwrap();
         group.set(&Limits { memory: 16 << 20, ..Limits::default() }).unwrap();
         let output = Inside::start(group, "tail /dev/zero; echo tail ended with $?").output();
         assert!(group.oom_kills() > 0, "{output:?}");

@@ -1,6 +1,6 @@
 //! Limits: what a group may use, written to and read from the kernel's files.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
@@ -72,6 +72,7 @@ impl DeviceRule {
 impl Cgroup<'_> {
     /// Puts limits in force; what is zero or empty stays as it is.
     pub fn set(&self, limits: &Limits) -> Result<()> {
+        self.require_controllers(limits)?;
         self.set_cpu(limits)?;
         self.set_memory(limits.memory)?;
         self.set_number("pids", "pids.max", limits.pids)?;
@@ -80,12 +81,7 @@ impl Cgroup<'_> {
                 write(&folder.join(file), value)?;
             }
         }
-        for (size, bytes) in &limits.hugepages {
-            let file = if self.all.is_v2() { "max" } else { "limit_in_bytes" };
-            if let Some(folder) = self.folder_of("hugetlb") {
-                write(&folder.join(format!("hugetlb.{size}.{file}")), &bytes.to_string())?;
-            }
-        }
+        self.set_hugepages(&limits.hugepages)?;
         if let (true, Some(mount)) = (self.all.is_v2(), &self.all.unified) {
             for (file, value) in limits.unified.iter().filter(|(file, _)| !file.contains('/')) {
                 write(&mount.join(&self.path).join(file), value)?;
@@ -94,8 +90,74 @@ impl Cgroup<'_> {
         Ok(())
     }
 
+    /// Applies what every container gets regardless of its limits, and a pod's cgroup must not: an OOM kill takes all of its
+    /// processes, and it uses no swap and no huge pages. Call it before [`Self::set`].
+    ///
+    /// Source: kubelet `generateLinuxContainerResources`, `GetHugepageLimitsFromResources`.
+    pub fn set_container_defaults(&self) -> Result<()> {
+        if let Some(dir) = self.folder_of("memory") {
+            write_if_present(&dir.join("memory.oom.group"), "1")?;
+            write_if_present(&dir.join("memory.swap.max"), "0")?;
+        }
+        let Some((dir, suffix)) = self.hugetlb_files() else { return Ok(()) };
+        for entry in std::fs::read_dir(dir).into_iter().flatten().flatten() {
+            let name = entry.file_name().to_string_lossy().into_owned();
+            if name.starts_with("hugetlb.") && name.rsplit('.').next() == Some(suffix) {
+                write(&entry.path(), "0")?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Fails if a limit cannot be enforced. CPU shares and the PID limit, which every pod has, are skipped instead.
+    fn require_controllers(&self, limits: &Limits) -> Result<()> {
+        let required = [
+            ("memory", limits.memory > 0),
+            ("cpu", limits.cpu_quota > 0),
+            ("cpuset", !limits.cpuset_cpus.is_empty() || !limits.cpuset_mems.is_empty()),
+            ("hugetlb", limits.hugepages.iter().any(|(_, bytes)| *bytes > 0)),
+        ];
+        let missing = required.iter().find(|(name, is_required)| *is_required && !self.all.has_controller(name));
+        let Some((name, _)) = missing else { return Ok(()) };
+        let hint = if *name == "memory" { " (boot with cgroup_enable=memory)" } else { "" };
+        let what = format!("cannot enforce the {name} limit: this node has no {name} cgroup controller{hint}");
+        Err(Error::new(what, libc::EOPNOTSUPP))
+    }
+
+    /// Returns the directory of the hugetlb files and the suffix of those that hold limits.
+    fn hugetlb_files(&self) -> Option<(PathBuf, &'static str)> {
+        match self.all.v1_mount("hugetlb") {
+            Some(mount) => Some((mount.join(&self.path), "limit_in_bytes")),
+            None => Some((self.all.unified.as_ref()?.join(&self.path), "max")),
+        }
+    }
+
+    fn set_hugepages(&self, limits: &[(String, u64)]) -> Result<()> {
+        let Some((dir, suffix)) = self.hugetlb_files() else { return Ok(()) };
+        for (size, bytes) in limits {
+            let limit = dir.join(format!("hugetlb.{size}.{suffix}"));
+            if *bytes == 0 {
+                write_if_present(&limit, "0")?;
+            } else {
+                if !limit.exists() {
+                    // On a hybrid host the controller may be in the unified hierarchy, where `create` enables none.
+                    self.enable_unified_controllers();
+                }
+                write(&limit, &bytes.to_string())?;
+            }
+            // With a limit on reservations, mmap fails instead of the program getting SIGBUS later.
+            write_if_present(&dir.join(format!("hugetlb.{size}.rsvd.{suffix}")), &bytes.to_string())?;
+        }
+        Ok(())
+    }
+
+    /// Returns the directory of a controller's files, or `None` if the host lacks the controller.
+    fn controller_dir(&self, controller: &str) -> Option<PathBuf> {
+        self.folder_of(controller).filter(|_| self.all.has_controller(controller))
+    }
+
     fn set_cpu(&self, limits: &Limits) -> Result<()> {
-        let Some(folder) = self.folder_of("cpu") else { return Ok(()) };
+        let Some(folder) = self.controller_dir("cpu") else { return Ok(()) };
         if self.all.is_v2() {
             if limits.cpu_shares > 0 {
                 write(&folder.join("cpu.weight"), &weight_of_shares(limits.cpu_shares).to_string())?;
@@ -125,16 +187,11 @@ impl Cgroup<'_> {
     }
 
     fn set_memory(&self, bytes: i64) -> Result<()> {
-        let Some(folder) = self.folder_of("memory").filter(|_| bytes != 0) else { return Ok(()) };
+        let Some(folder) = self.controller_dir("memory").filter(|_| bytes != 0) else { return Ok(()) };
         let number = if bytes < 0 { "-1".to_owned() } else { bytes.to_string() };
         if self.all.is_v2() {
-            let swap = folder.join("memory.swap.max");
-            if bytes > 0 && swap.exists() {
-                write(&swap, "0")?;
-            }
-            if bytes > 0 && folder.join("memory.oom.group").exists() {
-                // Without this a container may live on with some of its processes gone.
-                write(&folder.join("memory.oom.group"), "1")?;
+            if bytes > 0 {
+                write_if_present(&folder.join("memory.swap.max"), "0")?;
             }
             return write(&folder.join("memory.max"), if bytes < 0 { "max" } else { &number });
         }
@@ -151,7 +208,7 @@ impl Cgroup<'_> {
     }
 
     fn set_number(&self, controller: &str, file: &str, value: i64) -> Result<()> {
-        match self.folder_of(controller) {
+        match self.controller_dir(controller) {
             Some(folder) if value != 0 => {
                 write(&folder.join(file), &if value < 0 { "max".to_owned() } else { value.to_string() })
             }
@@ -219,6 +276,10 @@ impl Cgroup<'_> {
         }
         limits
     }
+}
+
+fn write_if_present(file: &Path, value: &str) -> Result<()> {
+    if file.exists() { write(file, value) } else { Ok(()) }
 }
 
 /// The v2 weight (1 to 10000) of v1 shares (2 to 262144); 1024 shares are 100. Source: KEP-2254, as runtimes convert

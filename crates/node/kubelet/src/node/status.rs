@@ -48,15 +48,19 @@ pub(super) async fn current(ctx: &Context, port: u16, old: Option<&NodeStatus>) 
         images: Some(images(ctx).await),
         node_info: Some(node_info(ctx)),
         features: Some(NodeFeatures { supplemental_groups_policy: Some(true) }),
-        runtime_handlers: Some(vec![handler()]),
+        runtime_handlers: Some(vec![handler(ctx).await]),
         declared_features: Some(DECLARED_FEATURES.map(str::to_owned).into()),
         ..NodeStatus::default()
     }
 }
 
 /// What the runtime can do for pods of any runtime class.
-fn handler() -> NodeRuntimeHandler {
-    let features = NodeRuntimeHandlerFeatures { recursive_read_only_mounts: Some(true), user_namespaces: Some(true) };
+async fn handler(ctx: &Context) -> NodeRuntimeHandler {
+    let probed = ctx.runtime.status().await.ok().map(|status| status.features);
+    let features = NodeRuntimeHandlerFeatures {
+        recursive_read_only_mounts: probed.map(|features| features.recursive_read_only_mounts),
+        user_namespaces: probed.map(|features| features.user_namespaces),
+    };
     NodeRuntimeHandler { name: None, features: Some(features) }
 }
 

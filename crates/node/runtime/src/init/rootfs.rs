@@ -158,17 +158,37 @@ fn attach_dir(root: &OwnedFd, path: &str, tree: &OwnedFd) -> Result<()> {
     mount::attach(tree, host_fs::mkdir_all_in_root(root, Path::new(path), 0o755)?)
 }
 
-/// Shows the container its own cgroup, as seen from its cgroup namespace.
+/// Mounts `/sys/fs/cgroup`. A container sees its own cgroup, except that a privileged one sees all of cgroup v2.
+///
+/// Without a cgroup namespace the host's mounts are cloned: a new mount would reset their options, such as `nsdelegate`.
 fn cgroups(root: &OwnedFd, spec: &ContainerSpec) -> Result<()> {
     let attributes = NewAttributes { readonly: !spec.privileged, ..STILL };
+    // `cgroup_procs` has one file per entry of `hierarchies`, followed by that of the unified hierarchy.
+    let clone_host = |index: usize, levels_up: usize| {
+        let dir = spec.cgroup_procs.get(index).and_then(|procs| procs.ancestors().nth(1 + levels_up));
+        let tree =
+            mount::clone_tree(dir.ok_or_else(|| Error::new("find the container's cgroup", libc::ENOENT))?, false)?;
+        let propagation = Some(mount::Propagation::Private);
+        mount::set_attributes(&tree, Attributes { propagation, ..Attributes::default() })?;
+        Ok::<_, Error>(tree)
+    };
     if spec.hierarchies.is_empty() {
-        return attach_dir(root, "/sys/fs/cgroup", &mount::filesystem("cgroup2", &[], attributes)?);
+        let tree = if spec.has_cgroup_namespace() {
+            mount::filesystem("cgroup2", &[], attributes)?
+        } else {
+            clone_host(0, spec.cgroup.trim_matches('/').split('/').count())?
+        };
+        return attach_dir(root, "/sys/fs/cgroup", &tree);
     }
     let folder = mount::filesystem("tmpfs", &[("mode", "755")], STILL)?;
     attach_dir(root, "/sys/fs/cgroup", &folder)?;
-    for (controllers, name) in &spec.hierarchies {
+    for (index, (controllers, name)) in spec.hierarchies.iter().enumerate() {
         let options = controllers.split(',').map(|controller| (controller, "")).collect::<Vec<_>>();
-        let tree = mount::filesystem("cgroup", &options, attributes)?;
+        let tree = if spec.has_cgroup_namespace() {
+            mount::filesystem("cgroup", &options, attributes)?
+        } else {
+            clone_host(index, 0)?
+        };
         attach_dir(root, &format!("/sys/fs/cgroup/{name}"), &tree)?;
         for link in controllers.split(',').filter(|controller| controller != name) {
             rustix::fs::symlinkat(name.as_str(), &folder, link).ok();

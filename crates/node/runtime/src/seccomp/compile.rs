@@ -4,8 +4,10 @@ use std::collections::BTreeMap;
 
 use coracle_host::seccomp::{INSTRUCTIONS_MAX, Instruction};
 
+use super::numbers::{Abi, X32_BIT};
 use super::{Action, Compare, Condition, Profile, Rule};
 
+const LOAD_CONSTANT: u16 = 0x00;
 const LOAD: u16 = 0x20;
 const JUMP: u16 = 0x05;
 const JUMP_EQUAL: u16 = 0x15;
@@ -19,56 +21,58 @@ const NUMBER: u32 = 0;
 const ARCHITECTURE: u32 = 4;
 const ARGUMENTS: u32 = 16;
 
-#[cfg(target_arch = "x86_64")]
-const OWN_ARCHITECTURE: u32 = 0xc000_003e;
-#[cfg(target_arch = "aarch64")]
-const OWN_ARCHITECTURE: u32 = 0xc000_00b7;
-/// `AUDIT_ARCH_I386`.
-const NARROW_ARCHITECTURE: u32 = 0x4000_0003;
 /// For calls that nobody knows.
 const MISSING: Action = Action::Errno(38);
-/// Numbers from here on are those of the x32 interface.
-const X32: u32 = 0x4000_0000;
 
 /// A jump to the end of the rule, until its distance is known.
 const FAIL: u8 = u8::MAX;
 
-/// `narrow`: for the 32-bit programs of this machine, whose calls have other numbers. Without it none is known.
-pub(super) fn compile(profile: &Profile, narrow: Option<&Profile>) -> Result<Vec<Instruction>, String> {
-    let mut foreign = vec![ret(MISSING)];
-    if let Some(narrow) = narrow {
-        foreign.insert(0, jump(JUMP_EQUAL, NARROW_ARCHITECTURE, 1, 0));
-        foreign.append(&mut body(narrow)?);
+/// Compiles one profile per ABI into a filter. Calls of any other ABI fail with `ENOSYS`.
+pub(super) fn compile(profiles: &[Profile]) -> Result<Vec<Instruction>, String> {
+    let mut program = Vec::new();
+    for profile in profiles {
+        let mut body = body(profile)?;
+        // x32 shares its audit architecture with x86-64 and differs by a bit in the number.
+        let (with_bit, without_bit) = if profile.abi == Abi::X32 { (1, 0) } else { (0, 1) };
+        program.extend([
+            plain(LOAD, ARCHITECTURE),
+            jump(JUMP_EQUAL, profile.abi.audit_arch(), 0, 2),
+            plain(LOAD, NUMBER),
+            jump(JUMP_GREATER_OR_EQUAL, X32_BIT, with_bit, without_bit),
+            plain(JUMP, u32::try_from(body.len()).unwrap_or(u32::MAX)),
+        ]);
+        program.append(&mut body);
     }
-    let length = u32::try_from(foreign.len()).unwrap_or(u32::MAX);
-    let mut program = vec![plain(LOAD, ARCHITECTURE), jump(JUMP_EQUAL, OWN_ARCHITECTURE, 0, 1), plain(JUMP, length)];
-    program.append(&mut foreign);
-    program.append(&mut body(profile)?);
+    program.push(ret(MISSING));
     if program.len() > INSTRUCTIONS_MAX {
         return Err("seccomp profile is too large".to_owned());
     }
     Ok(program)
 }
 
-/// What happens to the calls of one architecture.
+/// Compiles the rules of one ABI. The accumulator holds the number of the call.
 fn body(profile: &Profile) -> Result<Vec<Instruction>, String> {
     let deny = ret(profile.default);
-    // Calls younger than the profile are missing, as programs only do without those that are. Source: runc
-    // `libcontainer/seccomp/patchbpf`.
-    let last = profile.rules.iter().map(|rule| rule.number).max();
-    let allows = matches!(profile.default, Action::Allow | Action::Log | Action::Trace(_));
-    let unknown = last.filter(|_| !allows).map_or(X32, |last| last + 1);
-    let mut program = vec![plain(LOAD, NUMBER), jump(JUMP_GREATER_OR_EQUAL, unknown, 0, 1), ret(MISSING)];
     let mut by_number: BTreeMap<u32, Vec<&Rule>> = BTreeMap::new();
     for rule in &profile.rules {
         by_number.entry(rule.number).or_default().push(rule);
     }
-    let mut allowed = Vec::new();
+    let (mut program, mut allowed) = (Vec::new(), Vec::new());
     for (number, rules) in &by_number {
         match rules.as_slice() {
-            [Rule { conditions, action: Action::Allow, .. }, ..] if conditions.is_empty() => allowed.push(*number),
-            rules => special(&mut program, *number, rules, profile.default)?,
+            [Rule { conditions, action: Action::Allow, .. }, ..]
+                if conditions.is_empty() && !profile.abi.is_private(*number) =>
+            {
+                allowed.push(*number);
+            }
+            rules => special(&mut program, *number, rules, profile)?,
         }
+    }
+    // Calls newer than the profile fail with ENOSYS, the only error on which programs fall back to older calls. Source: runc
+    // `libcontainer/seccomp/patchbpf`.
+    let allows = matches!(profile.default, Action::Allow | Action::Log | Action::Trace(_));
+    if let (Some(last), false) = (by_number.keys().rfind(|number| !profile.abi.is_private(**number)), allows) {
+        program.extend([jump(JUMP_GREATER, *last, 0, 1), ret(MISSING)]);
     }
     for (low, high) in ranges(&allowed) {
         program.extend([
@@ -95,10 +99,10 @@ fn ranges(numbers: &[u32]) -> Vec<(u32, u32)> {
 }
 
 /// The rules of a system call that is not simply allowed.
-fn special(program: &mut Vec<Instruction>, number: u32, rules: &[&Rule], default: Action) -> Result<(), String> {
+fn special(program: &mut Vec<Instruction>, number: u32, rules: &[&Rule], profile: &Profile) -> Result<(), String> {
     let mut body = Vec::new();
     for rule in rules {
-        let mut part = rule.conditions.iter().flat_map(condition).collect::<Vec<_>>();
+        let mut part = rule.conditions.iter().flat_map(|each| condition(each, profile.abi)).collect::<Vec<_>>();
         part.push(ret(rule.action));
         let length = part.len();
         for (at, step) in part.iter_mut().enumerate() {
@@ -111,7 +115,7 @@ fn special(program: &mut Vec<Instruction>, number: u32, rules: &[&Rule], default
         }
         body.append(&mut part);
     }
-    body.push(ret(default));
+    body.push(ret(profile.default));
     let length = u32::try_from(body.len()).unwrap_or(u32::MAX);
     program.push(jump(JUMP_EQUAL, number, 1, 0));
     program.push(plain(JUMP, length));
@@ -120,9 +124,10 @@ fn special(program: &mut Vec<Instruction>, number: u32, rules: &[&Rule], default
 }
 
 /// Goes on behind its last instruction when the condition holds, else jumps to [`FAIL`].
-fn condition(condition: &Condition) -> Vec<Instruction> {
+fn condition(condition: &Condition, abi: Abi) -> Vec<Instruction> {
     let at = ARGUMENTS + 8 * u32::from(condition.argument);
-    let (load_low, load_high) = (plain(LOAD, at), plain(LOAD, at + 4));
+    let load_low = plain(LOAD, at);
+    let load_high = if abi.has_32_bit_arguments() { plain(LOAD_CONSTANT, 0) } else { plain(LOAD, at + 4) };
     match condition.compare {
         Compare::Equal(value) => {
             vec![load_high, jump(JUMP_EQUAL, high(value), 0, FAIL), load_low, jump(JUMP_EQUAL, low(value), 0, FAIL)]
@@ -201,7 +206,7 @@ mod tests {
 
     /// Runs a program as the kernel does.
     fn run(program: &[Instruction], number: u32, arguments: [u64; 6]) -> u32 {
-        run_on(OWN_ARCHITECTURE, program, number, arguments)
+        run_on(Abi::X86_64.audit_arch(), program, number, arguments)
     }
 
     fn run_on(architecture: u32, program: &[Instruction], number: u32, arguments: [u64; 6]) -> u32 {
@@ -214,6 +219,10 @@ mod tests {
             let condition = match code {
                 LOAD => {
                     accumulator = data[k as usize / 4];
+                    continue;
+                }
+                LOAD_CONSTANT => {
+                    accumulator = k;
                     continue;
                 }
                 AND => {
@@ -254,7 +263,7 @@ mod tests {
         ];
         for (compare, expected) in cases {
             let rules = vec![rule(7, &[(2, compare)], Action::Allow)];
-            let program = compile(&Profile { default: Action::Errno(1), rules }, None).unwrap();
+            let program = compile(&[Profile { abi: Abi::X86_64, default: Action::Errno(1), rules }]).unwrap();
             for value in around {
                 let allowed = run(&program, 7, [0, 0, value, 0, 0, 0]) == 0x7fff_0000;
                 assert_eq!(allowed, expected(value, big), "{compare:?} {value:#x}");
@@ -263,18 +272,47 @@ mod tests {
     }
 
     #[test]
-    fn programs_of_32_bits_have_their_own_numbers() {
-        let profile = |number| Profile { default: Action::Errno(1), rules: vec![rule(number, &[], Action::Allow)] };
-        let check = |narrow: Option<&Profile>, architecture, expected: [Action; 3]| {
-            let program = compile(&profile(1), narrow).unwrap();
+    fn each_abi_has_its_own_numbers() {
+        let profile =
+            |abi, number| Profile { abi, default: Action::Errno(1), rules: vec![rule(number, &[], Action::Allow)] };
+        let profiles = [profile(Abi::X86_64, 1), profile(Abi::X86, 2)];
+        let check = |count: usize, architecture: u32, expected: [Action; 3]| {
+            let program = compile(&profiles[..count]).unwrap();
             let results = [0, 1, 2].map(|number| run_on(architecture, &program, number, [0; 6]));
             assert_eq!(results, expected.map(|action| ret(action).k), "{architecture:#x}");
         };
-        let (deny, narrow) = (Action::Errno(1), profile(2));
-        check(Some(&narrow), OWN_ARCHITECTURE, [deny, Action::Allow, MISSING]);
-        check(Some(&narrow), NARROW_ARCHITECTURE, [deny, deny, Action::Allow]);
-        check(Some(&narrow), 7, [MISSING; 3]);
-        check(None, NARROW_ARCHITECTURE, [MISSING; 3]);
+        let deny = Action::Errno(1);
+        check(2, Abi::X86_64.audit_arch(), [deny, Action::Allow, MISSING]);
+        check(2, Abi::X86.audit_arch(), [deny, deny, Action::Allow]);
+        check(2, 7, [MISSING; 3]);
+        check(1, Abi::X86.audit_arch(), [MISSING; 3]);
+    }
+
+    #[test]
+    fn default_profile_works_on_every_abi() {
+        let caps = coracle_host::caps::Caps::default();
+        for abis in [&[Abi::X86_64, Abi::X86, Abi::X32][..], &[Abi::Arm64, Abi::Arm]] {
+            let profiles = abis.iter().map(|abi| crate::seccomp::default::profile(caps, *abi)).collect::<Vec<_>>();
+            let program = compile(&profiles).unwrap();
+            for abi in abis {
+                let check = |name: &str, argument: u64, expected| {
+                    let result =
+                        run_on(abi.audit_arch(), &program, abi.number(name).unwrap(), [argument, 0, 0, 0, 0, 0]);
+                    assert_eq!(result, ret(expected).k, "{abi:?} {name}");
+                };
+                let own: &[&str] = match abi {
+                    Abi::Arm => &["set_tls", "cacheflush", "ugetrlimit", "arm_sync_file_range", "send", "recv"],
+                    _ => &["getrlimit", "sync_file_range"],
+                };
+                for name in ["read", "execve", "renameat", "setrlimit", "fchmodat2"].iter().chain(own) {
+                    check(name, 0, Action::Allow);
+                }
+                check("mount", 0, Action::Errno(1));
+                check("socket", 2, Action::Allow);
+                check("socket", 40 | 1 << 32, Action::Errno(1));
+                check("file_setattr", 0, MISSING);
+            }
+        }
     }
 
     #[test]
@@ -286,7 +324,7 @@ mod tests {
             rule(4, &[(0, Compare::Equal(9))], Action::Log),
             rule(5, &[], Action::Errno(38)),
         ];
-        let program = compile(&Profile { default: Action::Errno(1), rules }, None).unwrap();
+        let program = compile(&[Profile { abi: Abi::X86_64, default: Action::Errno(1), rules }]).unwrap();
         let check = |number, first, second, expected| {
             assert_eq!(
                 run(&program, number, [first, second, 0, 0, 0, 0]),
@@ -303,6 +341,6 @@ mod tests {
         check(4, 9, 3, Action::Log);
         check(5, 0, 0, Action::Errno(38));
         check(6, 0, 0, Action::Errno(38));
-        check(X32 + 1, 0, 0, Action::Errno(38));
+        check(X32_BIT + 1, 0, 0, Action::Errno(38));
     }
 }

@@ -3,6 +3,7 @@
 
 use coracle_host::caps::Caps;
 
+use super::numbers::Abi;
 use super::{Action, Compare, Condition, Profile, Rule};
 
 const EPERM: u16 = 1;
@@ -69,6 +70,8 @@ const ALWAYS_32: &[&str] = &[
     "setresgid32", "setresuid32", "setreuid32", "setuid32", "sigprocmask", "sigreturn", "socketcall", "stat64",
     "statfs64", "timer_gettime64", "timer_settime64", "timerfd_gettime64", "timerfd_settime64", "truncate64",
     "ugetrlimit", "utimensat_time64", "waitpid",
+    // ARM only.
+    "arm_fadvise64_64", "arm_sync_file_range", "breakpoint", "cacheflush", "recv", "send", "set_tls", "sync_file_range2",
 ];
 
 /// Allowed with a capability.
@@ -94,11 +97,11 @@ const WITH_CAPABILITY: &[(&str, &[&str])] = &[
     ("PERFMON", &["perf_event_open"]),
 ];
 
-/// `number`: of the system calls of one architecture.
-pub(super) fn profile(caps: Caps, number: fn(&str) -> Option<u32>) -> Profile {
+/// Returns the rules of one ABI for a container with `caps`.
+pub(super) fn profile(caps: Caps, abi: Abi) -> Profile {
     let mut rules = Vec::new();
     let mut add = |name: &str, conditions: &[Condition], action| {
-        if let Some(number) = number(name) {
+        if let Some(number) = abi.number(name) {
             rules.push(Rule { number, conditions: conditions.to_vec(), action });
         }
     };
@@ -123,20 +126,18 @@ pub(super) fn profile(caps: Caps, number: fn(&str) -> Option<u32>) -> Profile {
         // Its flags are in memory, where no filter can look: programs fall back to clone.
         add("clone3", &[], Action::Errno(ENOSYS));
     }
-    Profile { default: Action::Errno(EPERM), rules }
+    Profile { abi, default: Action::Errno(EPERM), rules }
 }
 
 #[cfg(test)]
 mod tests {
     use super::super::compile::compile;
-    use super::super::numbers;
     use super::*;
 
     #[test]
-    #[cfg(target_arch = "x86_64")]
     fn every_name_is_known() {
         let names = ALWAYS.iter().chain(ALWAYS_32).chain(WITH_CAPABILITY.iter().flat_map(|(_, names)| names.iter()));
-        let unknown = |name: &&&str| numbers::number(name).or_else(|| numbers::number_32(name)).is_none();
+        let unknown = |name: &&&str| [Abi::X86_64, Abi::X86, Abi::Arm].iter().all(|abi| abi.number(name).is_none());
         let unknown = names.filter(unknown).collect::<Vec<_>>();
         assert_eq!(unknown, Vec::<&&str>::new());
         assert!(WITH_CAPABILITY.iter().all(|(cap, _)| Caps::of_name(cap).is_some()));
@@ -144,8 +145,8 @@ mod tests {
 
     #[test]
     fn some_address_families_are_refused() {
-        let socket = numbers::number("socket").unwrap();
-        let rules = profile(Caps::ALL, numbers::number).rules.into_iter();
+        let socket = Abi::X86_64.number("socket").unwrap();
+        let rules = profile(Caps::ALL, Abi::X86_64).rules.into_iter();
         let rules = rules.filter(|rule| rule.number == socket).collect::<Vec<_>>();
         let compared = rules[0].conditions.iter().map(|condition| condition.compare).collect::<Vec<_>>();
         let expected = [Compare::Masked(0xffff_ffff_0000_0000, 0), Compare::NotEqual(38), Compare::NotEqual(40)];
@@ -155,8 +156,8 @@ mod tests {
     #[test]
     fn the_profile_fits_into_a_filter() {
         for caps in [Caps::default(), Caps::ALL] {
-            let [own, narrow] = [profile(caps, numbers::number), profile(caps, numbers::number_32)];
-            assert!(compile(&own, Some(&narrow)).unwrap().len() < 2000);
+            let profiles = Abi::HOST.iter().map(|abi| profile(caps, *abi)).collect::<Vec<_>>();
+            assert!(compile(&profiles).unwrap().len() < 2000);
         }
     }
 }

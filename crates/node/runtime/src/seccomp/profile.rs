@@ -2,7 +2,8 @@
 
 use serde::Deserialize;
 
-use super::{Action, Compare, Condition, Profile, Rule, numbers};
+use super::numbers::Abi;
+use super::{Action, Compare, Condition, Profile, Rule};
 
 const EPERM: u16 = 1;
 const ARGUMENTS_MAX: u32 = 6;
@@ -13,6 +14,8 @@ struct File {
     default_action: String,
     #[serde(default)]
     default_errno_ret: Option<u16>,
+    #[serde(default)]
+    architectures: Option<Vec<String>>,
     #[serde(default)]
     syscalls: Vec<Entry>,
 }
@@ -39,22 +42,28 @@ struct Argument {
     op: String,
 }
 
-/// Reads a profile. System calls that this machine does not have are left out, as elsewhere.
-pub(super) fn parse(text: &[u8]) -> Result<Profile, String> {
+/// Parses a profile into rules for the first of `abis`, the native one, and for the others that the profile lists.
+pub(super) fn parse(text: &[u8], abis: &[Abi]) -> Result<Vec<Profile>, String> {
     let file: File =
         coracle_json::from_slice(text).map_err(|error| format!("decode seccomp profile failed: {error}"))?;
+    let is_listed = |abi: &Abi| file.architectures.iter().flatten().any(|name| name == abi.profile_name());
+    abis.iter().filter(|abi| abis.first() == Some(abi) || is_listed(abi)).map(|abi| resolve(&file, *abi)).collect()
+}
+
+/// System calls that the ABI does not have are skipped, as in runc.
+fn resolve(file: &File, abi: Abi) -> Result<Profile, String> {
     let default = action(&file.default_action, file.default_errno_ret)?;
     let mut rules = Vec::new();
     for entry in &file.syscalls {
         let action = action(&entry.action, entry.errno_ret)?;
         let conditions = entry.args.iter().flatten().map(condition).collect::<Result<Vec<_>, _>>()?;
-        for number in entry.names.iter().filter_map(|name| numbers::number(name)) {
+        for number in entry.names.iter().filter_map(|name| abi.number(name)) {
             rules.extend(alternatives(&conditions).into_iter().map(|conditions| Rule { number, conditions, action }));
         }
     }
     // Rules without conditions come last for their call, or they would hide the others.
     rules.sort_by_key(|rule| rule.conditions.is_empty());
-    Ok(Profile { default, rules })
+    Ok(Profile { abi, default, rules })
 }
 
 /// Several conditions on one argument are alternatives, on several arguments they hold together. Source: runc
@@ -101,19 +110,20 @@ mod tests {
 
     #[test]
     fn profiles_are_read() {
-        let text =
-            br#"{"defaultAction": "SCMP_ACT_ERRNO", "defaultErrnoRet": 38, "architectures": ["SCMP_ARCH_X86_64"],
+        let text = br#"{"defaultAction": "SCMP_ACT_ERRNO", "defaultErrnoRet": 38, "architectures": ["SCMP_ARCH_X86"],
             "syscalls": [
                 {"names": ["read", "no_such_call"], "action": "SCMP_ACT_ALLOW"},
                 {"names": ["write"], "action": "SCMP_ACT_LOG", "args": [
                     {"index": 0, "value": 1, "op": "SCMP_CMP_EQ"}, {"index": 0, "value": 2, "op": "SCMP_CMP_EQ"}]}]}"#;
-        let profile = parse(text).unwrap();
+        let profiles = parse(text, &[Abi::X86_64, Abi::X86, Abi::X32]).unwrap();
+        assert_eq!(profiles.iter().map(|profile| profile.abi).collect::<Vec<_>>(), [Abi::X86_64, Abi::X86]);
+        let profile = &profiles[0];
         assert_eq!(profile.default, Action::Errno(38));
         let shown = profile.rules.iter().map(|rule| (rule.number, rule.conditions.len(), rule.action));
-        let (read, write) = (numbers::number("read").unwrap(), numbers::number("write").unwrap());
+        let (read, write) = (Abi::X86_64.number("read").unwrap(), Abi::X86_64.number("write").unwrap());
         let expected = [(write, 1, Action::Log), (write, 1, Action::Log), (read, 0, Action::Allow)];
         assert_eq!(shown.collect::<Vec<_>>(), expected);
-        assert!(parse(b"{}").is_err());
-        assert!(parse(br#"{"defaultAction": "SCMP_ACT_DANCE"}"#).is_err());
+        assert!(parse(b"{}", Abi::HOST).is_err());
+        assert!(parse(br#"{"defaultAction": "SCMP_ACT_DANCE"}"#, Abi::HOST).is_err());
     }
 }

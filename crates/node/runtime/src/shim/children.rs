@@ -12,7 +12,9 @@ use super::io::Sink;
 use super::log::{Lines, Log};
 use super::{End, pipe, proc_of, set_nonblocking};
 use crate::init;
-use crate::spec::{Answer, ContainerSpec, PidMode, Prelude, ProcessSpec, RunState, SPEC_FILE, STATE_FILE, Said};
+use crate::spec::{
+    Answer, ContainerSpec, PidMode, Prelude, ProcessSpec, RunState, SPEC_FILE, STATE_FILE, Said, StopSpec,
+};
 use crate::streams::HANGUP_WAIT;
 
 /// How the containers of Kubernetes report what could not be started. Source: containerd `internal/cri/server`
@@ -39,6 +41,7 @@ pub(super) struct Container {
     pub id: String,
     pub cgroup: String,
     pub state: RunState,
+    pub stop: StopSpec,
     pub log: Log,
     pub outputs: [Option<Output>; 2],
     pub input: Option<Sink>,
@@ -159,11 +162,15 @@ impl Shim {
         if self.containers.contains_key(id) {
             return Err(Error::new(format!("start container {id} again"), libc::EALREADY));
         }
+        if self.termination.is_some() {
+            return Err(Error::new(format!("start container {id} in a terminating pod"), libc::ECANCELED));
+        }
         let spec = self.read_spec(id)?;
         let mut container = Container {
             id: id.to_owned(),
             cgroup: spec.cgroup.clone(),
             state: RunState { boot_id: self.boot_id.clone(), ..RunState::default() },
+            stop: spec.stop,
             log: Log::open(spec.log_path.clone())?,
             outputs: [None, None],
             input: None,
@@ -276,7 +283,7 @@ impl Shim {
         let (socket, childs) = unix::pair()?;
         let namespaces = init::Namespaces::of(target)?;
         let Cloned::Parent(_) = process::clone_process(&[])? else {
-            let joined = init::Joined { namespaces, users: self.users.as_ref() };
+            let joined = init::Joined { namespaces, users: self.users.as_ref(), init_pid: target };
             init::command(&spec, &process, joined, streams, childs)
         };
         drop((streams, childs, namespaces));
@@ -471,6 +478,7 @@ mod tests {
             id: "c".into(),
             cgroup: String::new(),
             state: RunState { pid: 7, ..RunState::default() },
+            stop: StopSpec::default(),
             log: Log::open(None).unwrap(),
             outputs: [None, None],
             input: None,

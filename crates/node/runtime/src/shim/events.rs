@@ -9,10 +9,13 @@ use rustix::event::epoll;
 
 use super::children::{Container, Exec, Launch, is_hung_up};
 use super::io::{Moved, READ_BYTES, read};
+use super::termination::Termination;
 use crate::spec::{Said, ShimSpec};
 
 /// Connections at once: the runtime's, and that of one who takes over.
 const CONNECTIONS_MAX: usize = 16;
+/// Longer timeouts do not fit `epoll_pwait`.
+const POLL_WAIT_MAX: std::time::Duration = std::time::Duration::from_secs(3600);
 /// Events taken from the kernel at once.
 const EVENTS_MAX: usize = 64;
 /// Bytes read of a stream after the end of its container: more than a pipe holds (1 MiB). Others may write on without end.
@@ -57,6 +60,8 @@ pub(crate) struct Shim {
     pub(super) boot_id: String,
     /// Who waits for everything to end: connection and request.
     pub(super) shutdown: Option<(u64, u64)>,
+    /// Set once the shim has received SIGTERM.
+    pub(super) termination: Option<Termination>,
     pub(super) over: bool,
 }
 
@@ -86,6 +91,7 @@ impl Shim {
             cgroups: coracle_host::cgroup::Cgroups::discover()?,
             boot_id: info::boot_id(),
             shutdown: None,
+            termination: None,
             over: false,
         };
         let (listener, signals) = (shim.token(Source::Listener), shim.token(Source::Signals));
@@ -99,7 +105,8 @@ impl Shim {
         let mut buffer = Vec::with_capacity(EVENTS_MAX);
         while !self.over {
             buffer.clear();
-            let limit = self.next_kill().and_then(|wait| wait.try_into().ok());
+            let deadline = self.next_kill().into_iter().chain(self.next_termination_deadline()).min();
+            let limit = deadline.and_then(|wait| wait.min(POLL_WAIT_MAX).try_into().ok());
             match epoll::wait(&self.epoll, rustix::buffer::spare_capacity(&mut buffer), limit.as_ref()) {
                 Err(rustix::io::Errno::INTR) => continue,
                 other => other.context(|| "wait for events".to_owned())?,
@@ -112,6 +119,7 @@ impl Shim {
                 }
             }
             self.kill_overdue();
+            self.advance_termination();
         }
         std::fs::remove_file(&self.spec.socket).ok();
         Ok(())
@@ -186,7 +194,11 @@ impl Shim {
     }
 
     fn reap(&mut self) {
-        while let Ok(Some(_)) = self.signals.read_signal() {}
+        while let Ok(Some(signal)) = self.signals.read_signal() {
+            if signal.ssi_signo == libc::SIGTERM.cast_unsigned() {
+                self.begin_termination();
+            }
+        }
         while let Some(exit) = process::reap() {
             self.exited(exit);
         }

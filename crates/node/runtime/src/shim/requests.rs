@@ -98,11 +98,11 @@ impl Shim {
         self.containers.iter().map(|(id, container)| (id.clone(), container.state.clone())).collect()
     }
 
-    fn is_running(&self, id: &str) -> bool {
+    pub(super) fn is_running(&self, id: &str) -> bool {
         self.containers.get(id).is_some_and(|container| container.state.finished_at == 0)
     }
 
-    fn kill(&self, id: &str, signal: i32, all: bool) -> Result<()> {
+    pub(super) fn kill(&self, id: &str, signal: i32, all: bool) -> Result<()> {
         let Some(container) = self.containers.get(id).filter(|_| self.is_running(id)) else { return Ok(()) };
         process::kill(container.state.pid, signal)?;
         if all && signal == libc::SIGKILL {
