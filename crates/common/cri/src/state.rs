@@ -167,6 +167,8 @@ pub struct ContainerStats {
     pub memory_rss: u64,
     pub writable_layer: FsUsage,
     pub pids: u64,
+    /// Path of the container's cgroup from the root of the hierarchy.
+    pub cgroup: String,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -176,9 +178,45 @@ pub struct PodSandboxStats {
     pub timestamp: i64,
     pub cpu_usage_core_nanos: u64,
     pub memory_working_set: u64,
-    pub network_rx_bytes: u64,
-    pub network_tx_bytes: u64,
+    /// Every interface but loopback. Empty for a pod in the host's network namespace.
+    pub interfaces: Vec<InterfaceStats>,
     pub pids: u64,
+    /// Path of the pod's cgroup from the root of the hierarchy.
+    pub cgroup: String,
+}
+
+/// Counters of one network interface. Source: CRI `NetworkInterfaceUsage`.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct InterfaceStats {
+    pub name: String,
+    pub receive: TrafficStats,
+    pub transmit: TrafficStats,
+}
+
+/// Counters of one direction of a network interface.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct TrafficStats {
+    pub bytes: u64,
+    pub packets: u64,
+    pub errors: u64,
+    pub dropped: u64,
+}
+
+impl InterfaceStats {
+    /// Parses `/proc/net/dev`, skipping the loopback interface. Source: proc_pid_net(5).
+    #[must_use]
+    pub fn parse_all(net_dev: &str) -> Vec<Self> {
+        let parse = |line: &str| {
+            let (name, counters) = line.rsplit_once(':')?;
+            let counters: Vec<u64> = counters.split_whitespace().map_while(|text| text.parse().ok()).collect();
+            let traffic = |first: usize| match *counters.get(first..first + 4)? {
+                [bytes, packets, errors, dropped] => Some(TrafficStats { bytes, packets, errors, dropped }),
+                _ => None,
+            };
+            Some(Self { name: name.trim().to_owned(), receive: traffic(0)?, transmit: traffic(8)? })
+        };
+        net_dev.lines().filter_map(parse).filter(|interface| interface.name != "lo").collect()
+    }
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -230,5 +268,18 @@ impl EventReceiver {
             Err(RecvError::Lagged(_)) => Some(RuntimeEvent::Lagged),
             Err(RecvError::Closed) => None,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parses_interface_counters() {
+        let text = "Inter-| Receive\n    lo: 1 0 0 0 0 0 0 0 1 0 0 0\n  eth0: 10 1 2 3 0 0 0 0 20 4 5 6 0 0 0 0\n";
+        let receive = TrafficStats { bytes: 10, packets: 1, errors: 2, dropped: 3 };
+        let transmit = TrafficStats { bytes: 20, packets: 4, errors: 5, dropped: 6 };
+        assert_eq!(InterfaceStats::parse_all(text), [InterfaceStats { name: "eth0".to_owned(), receive, transmit }]);
     }
 }

@@ -8,6 +8,7 @@
 #[cfg(test)]
 mod enforced;
 mod limits;
+pub mod stats;
 mod usage;
 
 use std::path::{Path, PathBuf};

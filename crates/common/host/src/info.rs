@@ -73,6 +73,13 @@ pub fn memory_available() -> u64 {
     meminfo_bytes(&read("/proc/meminfo"), "MemAvailable")
 }
 
+/// Returns the bytes of swap in use.
+#[must_use]
+pub fn swap_used() -> u64 {
+    let meminfo = read("/proc/meminfo");
+    meminfo_bytes(&meminfo, "SwapTotal").saturating_sub(meminfo_bytes(&meminfo, "SwapFree"))
+}
+
 /// CPU time of all processes since the machine started, in nanoseconds.
 #[must_use]
 pub fn cpu_usage_nanos() -> u64 {
