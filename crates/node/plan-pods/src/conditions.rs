@@ -96,6 +96,11 @@ fn could_restart_all(spec: &PodSpec) -> bool {
     rules.into_iter().any(|rule| rule.action == "RestartAllContainers")
 }
 
+/// Returns whether `status` reports that a `RestartAllContainers` rule is being applied.
+pub(crate) fn is_restarting_all(status: &PodStatus) -> bool {
+    find(status.conditions.as_deref(), ALL_RESTARTING).is_some_and(|condition| condition.status == "True")
+}
+
 fn restarting_all(view: &View<'_>, phase: &str) -> Verdict {
     match phase {
         "Succeeded" => Verdict::no("PodCompleted", String::new()),

@@ -12,17 +12,36 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use crate::resources::{MILLI_CPU_LIMIT_MIN, cpu_shares, is_same_memory, quantity};
 use crate::{ContainerKind, ProbeKind, View, is_sidecar};
 
-/// Statuses of one list of containers, in the order of `containers`. `terminal`: nothing will be started again.
+/// The waiting and termination reason of a container that was removed by a `RestartAllContainers` rule.
+pub(crate) const RESTARTING_ALL: &str = "RestartingAllContainers";
+
+/// Where a pod is in its lifecycle, as far as container statuses depend on it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Lifecycle {
+    Active,
+    /// A `RestartAllContainers` rule is removing the pod's containers.
+    RestartingAll,
+    /// No container will be started again.
+    Terminal,
+}
+
+/// Returns the statuses of one list of containers: init containers in spec order, others by name.
 pub(crate) fn statuses(
     view: &View<'_>,
     containers: &[Container],
     old: &[ContainerStatus],
     kind: ContainerKind,
-    terminal: bool,
+    lifecycle: Lifecycle,
 ) -> Vec<ContainerStatus> {
     let each = containers.iter().map(|container| {
         let old = old.iter().find(|status| status.name == container.name);
-        let mut status = one(view, container, old, kind, terminal);
+        let removed = lifecycle == Lifecycle::RestartingAll
+            && kind != ContainerKind::Ephemeral
+            && view.runtime.latest(&container.name).is_none();
+        let mut status = match old.filter(|_| removed).and_then(removed_for_restart) {
+            Some(status) => status,
+            None => one(view, container, old, kind, lifecycle == Lifecycle::Terminal),
+        };
         judge(view, container, old, kind, &mut status);
         status
     });
@@ -66,6 +85,30 @@ fn one(
         put_on_wait(&mut status, &waiting.reason, &waiting.message);
     }
     status
+}
+
+/// Returns the status of a container that a `RestartAllContainers` rule has just removed, or `None` if it was waiting.
+/// Source: kubelet `convertToAPIContainerStatuses`.
+fn removed_for_restart(old: &ContainerStatus) -> Option<ContainerStatus> {
+    const MESSAGE: &str = "The container is removed because RestartAllContainers in place";
+    old.state.as_ref().filter(|state| state.waiting.is_none())?;
+    let terminated = ContainerStateTerminated {
+        reason: Some(RESTARTING_ALL.to_owned()),
+        message: Some(MESSAGE.to_owned()),
+        exit_code: 137,
+        // Upstream leaves this empty. With it, `logs --previous` finds the run.
+        container_id: old.container_id.clone(),
+        ..ContainerStateTerminated::default()
+    };
+    Some(ContainerStatus {
+        name: old.name.clone(),
+        image: old.image.clone(),
+        volume_mounts: old.volume_mounts.clone(),
+        restart_count: old.restart_count.saturating_add(1),
+        state: Some(waiting(RESTARTING_ALL, MESSAGE)),
+        last_state: Some(ContainerState { terminated: Some(terminated), ..ContainerState::default() }),
+        ..ContainerStatus::default()
+    })
 }
 
 /// The end of the container before, when the runtime no longer has it.
@@ -116,8 +159,7 @@ fn without_runtime(
     }
     status.restart_count = old.restart_count;
     status.last_state.clone_from(&old.last_state);
-    let has_end = status.last_state.as_ref().is_some_and(|state| state.terminated.is_some());
-    if old_state.running.is_some() && !has_end {
+    if old_state.running.is_some() {
         // It ran, and nothing says how it ended.
         let end = ContainerStateTerminated {
             reason: Some("ContainerStatusUnknown".to_owned()),
@@ -126,6 +168,7 @@ fn without_runtime(
                     .to_owned(),
             ),
             exit_code: 137,
+            container_id: old.container_id.clone(),
             ..ContainerStateTerminated::default()
         };
         status.last_state = Some(ContainerState { terminated: Some(end), ..ContainerState::default() });

@@ -12,6 +12,7 @@ mod container_status;
 pub mod eviction;
 mod init;
 mod kill;
+pub mod logs;
 mod names;
 mod phase;
 mod plan;

@@ -2,6 +2,7 @@
 
 use k8s_openapi::api::core::v1::{Container, ContainerState, ContainerStateTerminated, ContainerStatus, PodSpec};
 
+use crate::container_status::RESTARTING_ALL;
 use crate::{is_sidecar, should_restart};
 
 /// `terminal`: nothing of the pod will be started again. `initialized`: a container of the pod is there.
@@ -45,7 +46,7 @@ fn last_end<'a>(statuses: &[&'a ContainerStatus], name: &str) -> Option<&'a Cont
 }
 
 fn for_good(container: &Container, policy: Option<&str>, end: &ContainerStateTerminated) -> bool {
-    !should_restart(container, policy, end.exit_code) && end.reason.as_deref() != Some("RestartingAllContainers")
+    !should_restart(container, policy, end.exit_code) && end.reason.as_deref() != Some(RESTARTING_ALL)
 }
 
 #[derive(Default)]

@@ -27,6 +27,8 @@ pub struct Plan {
     pub create_sandbox: Option<u32>,
     /// The pod had a sandbox before, which is gone or broken.
     pub sandbox_changed: bool,
+    /// Apply the allocated resources to the pod's cgroup: increases before `update`, decreases after it.
+    pub resize_pod: bool,
     pub update: Vec<Update>,
     /// One after the other; the failure of an init container that is no sidecar ends the row.
     pub start: Vec<Start>,
@@ -70,6 +72,7 @@ impl Plan {
             && self.kill.is_empty()
             && self.remove.is_empty()
             && self.create_sandbox.is_none()
+            && !self.resize_pod
             && self.update.is_empty()
             && self.start.iter().all(|start| start.hold.is_some())
     }
@@ -108,6 +111,7 @@ pub fn plan(view: &View<'_>) -> Plan {
         plan_sandbox(view, &mut plan, attempt, had);
         return plan;
     }
+    plan.resize_pod = crate::resize::pod_cgroup_needs_update(view);
     for container in view.ephemeral_containers() {
         if view.runtime.latest(&container.name).is_none() {
             plan.start.push(fresh(ContainerKind::Ephemeral, &container.name));

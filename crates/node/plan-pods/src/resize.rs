@@ -21,6 +21,9 @@ const ERROR: &str = "Error";
 pub struct Resize {
     pub pending: Option<Pending>,
     pub in_progress: Option<InProgress>,
+    /// The pod's cgroup may not have the allocated resources. A pod-level resize can change it without changing any
+    /// container, so the runtime's statuses do not reveal this.
+    pub pod_cgroup_stale: bool,
 }
 
 /// The node has no room for what is asked.
@@ -111,9 +114,17 @@ pub fn with_reported_resources(pod: &Pod) -> Pod {
     granted
 }
 
-/// Whether some running container does not have yet what it was granted.
+/// Returns whether the pod has a cgroup that may lack the allocated resources. A new sandbox gets them when created.
+pub(crate) fn pod_cgroup_needs_update(view: &View<'_>) -> bool {
+    view.resize.pod_cgroup_stale && crate::plan::sandbox_is_ready(view)
+}
+
+/// Returns whether the pod's cgroup or a running container does not have its allocated resources yet.
 #[must_use]
 pub fn is_in_progress(view: &View<'_>) -> bool {
+    if pod_cgroup_needs_update(view) {
+        return true;
+    }
     resizable(view.pod).any(|container| {
         let running = view.runtime.latest(&container.name).filter(|status| status.state == ContainerState::Running);
         running.is_some_and(|status| {

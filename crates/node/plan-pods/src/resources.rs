@@ -127,22 +127,25 @@ fn pod_limits(pod: &Pod) -> PodLimits {
     let Some(spec) = &pod.spec else { return PodLimits::default() };
     let pod_level = limits(spec.resources.as_ref());
     let init = spec.init_containers.as_deref().unwrap_or_default();
-    let limit_of = |container: &Container, name: &str| quantity(limits(container.resources.as_ref()), name);
+    let limit_of = |list: Option<&ResourceList>, name: &str| quantity(list, name).filter(|limit| !limit.is_zero());
+    let of_containers = |name: &str| -> Option<Quantity> {
+        let (mut sidecars, mut init_max) = (Quantity::ZERO, Quantity::ZERO);
+        for container in init {
+            let with_sidecars = sidecars.plus(&limit_of(limits(container.resources.as_ref()), name)?);
+            init_max = init_max.max(with_sidecars);
+            if is_sidecar(container) {
+                sidecars = with_sidecars;
+            }
+        }
+        let mut running = sidecars;
+        for container in &spec.containers {
+            running = running.plus(&limit_of(limits(container.resources.as_ref()), name)?);
+        }
+        Some(running.max(init_max))
+    };
     let whole = |name: &str| -> Option<Quantity> {
-        if let Some(own) = quantity(pod_level, name) {
-            return Some(own);
-        }
-        let sidecars = init.iter().filter(|container| is_sidecar(container));
-        let running = spec.containers.iter().chain(sidecars);
-        let mut sum = Quantity::ZERO;
-        for container in running {
-            sum = sum.plus(&limit_of(container, name).filter(|quantity| !quantity.is_zero())?);
-        }
-        for container in init.iter().filter(|container| !is_sidecar(container)) {
-            sum = sum.max(limit_of(container, name).filter(|quantity| !quantity.is_zero())?);
-        }
-        let overhead = quantity(spec.overhead.as_ref(), name);
-        Some(overhead.map_or(sum, |overhead| sum.plus(&overhead)))
+        let limit = limit_of(pod_level, name).or_else(|| of_containers(name))?;
+        Some(quantity(spec.overhead.as_ref(), name).map_or(limit, |overhead| limit.plus(&overhead)))
     };
     PodLimits { cpu: whole("cpu").map(|q| q.milli_value()), memory: whole("memory").map(|q| q.value()) }
 }
@@ -258,6 +261,24 @@ mod tests {
         let limits = ["1Gi", "2Mi", "64Ki"].map(|size| (format!("hugepages-{size}"), ApiQuantity("0".to_owned())));
         let names: Vec<String> = hugepages(Some(&limits.into())).into_iter().map(|(name, _)| name).collect();
         assert_eq!(names, ["1GB", "2MB", "64KB"]);
+    }
+
+    #[test]
+    fn pod_limits_include_overhead_and_earlier_sidecars() {
+        let quota = |spec: coracle_json::Value| {
+            pod_resources(&coracle_json::from_value(coracle_json::json!({"spec": spec})).expect("pod")).cpu_quota
+        };
+        let limit = |cpu: &str| coracle_json::json!({"limits": {"cpu": cpu}});
+        let pod_level = coracle_json::json!({"containers": [], "resources": limit("1"), "overhead": {"cpu": "100m"}});
+        assert_eq!(quota(pod_level), 110_000);
+        let with_sidecar = coracle_json::json!({
+            "initContainers": [
+                {"name": "sidecar", "restartPolicy": "Always", "resources": limit("200m")},
+                {"name": "init", "resources": limit("1")},
+            ],
+            "containers": [{"name": "app", "resources": limit("100m")}],
+        });
+        assert_eq!(quota(with_sidecar), 120_000);
     }
 
     #[test]

@@ -4,7 +4,8 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container, EphemeralContainer, HostIP, Pod, PodIP, PodStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
-use crate::{ContainerKind, View, conditions::conditions, container_status::statuses, phase::phase, qos::qos_class};
+use crate::container_status::{Lifecycle, statuses};
+use crate::{ContainerKind, View, conditions::conditions, phase::phase, qos::qos_class};
 
 /// Why a pod ended other than by its containers: an eviction, a deadline, a refusal.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -50,7 +51,7 @@ pub fn pod_status(view: &View<'_>, old: &PodStatus, terminal: bool, ended: Optio
         };
         crate::conditions::disrupt(view, &mut new, message);
     }
-    set_resources(view, &mut new);
+    set_resources(view, old, &mut new);
     new
 }
 
@@ -90,8 +91,15 @@ fn set_addresses(view: &View<'_>, old: &PodStatus, new: &mut PodStatus) {
 }
 
 fn set_containers(view: &View<'_>, old: &PodStatus, terminal: bool, new: &mut PodStatus) {
+    let lifecycle = if terminal {
+        Lifecycle::Terminal
+    } else if view.restarts_all() || crate::conditions::is_restarting_all(old) {
+        Lifecycle::RestartingAll
+    } else {
+        Lifecycle::Active
+    };
     let list = |containers: &[Container], old: &Option<Vec<_>>, kind| {
-        let all = statuses(view, containers, old.as_deref().unwrap_or_default(), kind, terminal);
+        let all = statuses(view, containers, old.as_deref().unwrap_or_default(), kind, lifecycle);
         Some(all).filter(|all| !all.is_empty())
     };
     new.init_container_statuses = list(view.init_containers(), &old.init_container_statuses, ContainerKind::Init);
@@ -138,10 +146,15 @@ fn set_phase(view: &View<'_>, old: &PodStatus, terminal: bool, new: &mut PodStat
     new.phase = Some(told.to_owned());
 }
 
-fn set_resources(view: &View<'_>, new: &mut PodStatus) {
-    let Some(resources) = &view.spec().resources else { return };
-    let mut shown = resources.clone();
-    shown.claims = None;
-    new.resources = Some(shown);
-    new.allocated_resources = Some(crate::resources::pod_requests(view.pod));
+/// `allocatedResources` is what the node admitted; `resources` is what the pod's cgroup enforces.
+fn set_resources(view: &View<'_>, old: &PodStatus, new: &mut PodStatus) {
+    new.allocated_resources = Some(crate::resources::pod_requests(view.pod)).filter(|requests| !requests.is_empty());
+    if view.resize.in_progress.is_some() && crate::resize::pod_cgroup_needs_update(view) {
+        new.resources.clone_from(&old.resources);
+        return;
+    }
+    new.resources = view.spec().resources.clone();
+    if let Some(resources) = &mut new.resources {
+        resources.claims = None;
+    }
 }

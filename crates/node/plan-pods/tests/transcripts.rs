@@ -351,3 +351,50 @@ fn a_container_can_restart_all_of_them() {
     let next = plan(&world.view());
     assert_eq!((next.kill.len(), next.remove.as_slice()), (1, &["b0".to_owned(), "a0".to_owned()][..]));
 }
+
+#[test]
+fn restart_all_gives_every_container_a_last_state() {
+    let spec = r#"{"restartPolicy":"Never","initContainers":[{"name":"i"},{"name":"s","restartPolicy":"Always"}],
+        "containers":[{"name":"a","restartPolicy":"Never","restartPolicyRules":
+        [{"action":"RestartAllContainers","exitCodes":{"operator":"In","values":[42]}}]},{"name":"b"}]}"#;
+    let mut world = World::new(spec);
+    world.settle();
+    world.exit("i", 0);
+    world.settle();
+    world.exit("b", 1);
+    world.exit("a", 42);
+    world.status = pod_status(&world.view(), &world.status, false, None);
+    let removed = plan(&world.view()).remove;
+    world.runtime.containers.retain(|container| !removed.contains(&container.id));
+    world.status = pod_status(&world.view(), &world.status, false, None);
+    let check = |status: &PodStatus| {
+        assert_ne!(status.phase.as_deref(), Some("Failed"));
+        for container in [&status.init_container_statuses, &status.container_statuses].into_iter().flatten().flatten() {
+            let last = container.last_state.as_ref().and_then(|state| state.terminated.as_ref());
+            let reason = last.and_then(|last| last.reason.as_deref());
+            assert_eq!((container.restart_count, reason), (1, Some("RestartingAllContainers")), "{}", container.name);
+        }
+    };
+    check(&world.status);
+    world.settle();
+    check(&world.status);
+    world.exit("i", 0);
+    world.settle();
+    check(&world.status);
+}
+
+#[test]
+fn pod_level_resize_is_planned_without_container_changes() {
+    let mut world = World::new(r#"{"resources":{"requests":{"cpu":"1"}},"containers":[{"name":"a"}]}"#);
+    world.settle();
+    let before = world.status.resources.clone();
+    world.pod = World::new(r#"{"resources":{"requests":{"cpu":"2"}},"containers":[{"name":"a"}]}"#).pod;
+    let in_progress = coracle_plan_pods::resize::InProgress { generation: None, since: world.now(), error: None };
+    world.resize = Resize { pending: None, in_progress: Some(in_progress), pod_cgroup_stale: true };
+    let next = plan(&world.view());
+    assert!(next.resize_pod && next.update.is_empty() && !next.is_idle());
+    assert_eq!(pod_status(&world.view(), &world.status, false, None).resources, before);
+    world.resize.pod_cgroup_stale = false;
+    assert!(plan(&world.view()).is_idle());
+    assert_ne!(pod_status(&world.view(), &world.status, false, None).resources, before);
+}
