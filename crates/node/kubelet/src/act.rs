@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use coracle_api_types::Object;
 use coracle_cri::{Image, RuntimeEvent};
+use coracle_plan_pods::resources::pod_resources;
 use coracle_plan_pods::{ContainerKind, Plan, Start, Update, Waiting, is_sidecar};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Container;
@@ -12,6 +12,7 @@ use k8s_openapi::api::core::v1::Container;
 use crate::container::{self, Recipe, from_ephemeral};
 use crate::fieldpath::find_container;
 use crate::images::with_default_tag;
+use crate::metrics::CGROUP_MANAGER_DURATION;
 use crate::volumes::Place;
 use crate::worker::Worker;
 use crate::{hooks, kill, pull_secrets, resize, sandbox};
@@ -55,31 +56,37 @@ impl Worker {
         {
             return Ok(false);
         }
-        // Some may have been killed to get other resources.
-        let resizes = !(plan.update.is_empty() && plan.kill.is_empty());
-        if resizes {
-            if let Err(error) = self.may_shrink(&plan.update).await {
-                self.resize_failed(error);
-                return Ok(false);
-            }
-            self.resize_pod(resize::Step::Grow).await;
+        // A resize that fails is retried, and must not keep containers from restarting meanwhile.
+        let resized = self.apply_resize(plan).await.map_err(|error| self.resize_failed(error)).is_ok();
+        Ok(self.start_all(plan).await? && resized)
+    }
+
+    /// The pod's cgroup bounds those of its containers, so it grows before them and shrinks after them.
+    /// Source: kubelet `doPodResizeAction`.
+    async fn apply_resize(&mut self, plan: &Plan) -> Result<(), String> {
+        if !plan.resize_pod && plan.update.is_empty() {
+            return Ok(());
         }
+        self.may_shrink(&plan.update).await?;
+        self.resize_pod(resize::Step::Grow).await?;
         for update in &plan.update {
             if let Err(error) = self.ctx.runtime.update_container_resources(&update.id, &update.resources).await {
-                tracing::warn!(%error, container = update.name, "resize a container");
-                self.resize_failed(format!("failed to update resources for container {:?}: {error}", update.name));
-                return Ok(false);
+                tracing::warn!(%error, container = update.name, "failed to resize container");
+                return Err(format!("failed to update resources for container {:?}: {error}", update.name));
             }
         }
-        if resizes {
-            self.resize_pod(resize::Step::Settle).await;
-        }
-        self.start_all(plan).await
+        self.resize_pod(resize::Step::Settle).await?;
+        self.resize.pod_cgroup_stale = false;
+        Ok(())
     }
 
     /// Refuses limits that the memory in use would not fit into: the kernel would kill for them.
     async fn may_shrink(&self, updates: &[Update]) -> Result<(), String> {
         let mut errors = Vec::new();
+        let limit = pod_resources(&self.pod).memory_limit;
+        if let Some(usage) = self.with_pod_cgroup(move |path| resize::usage_above_new_limit(path, limit)).await? {
+            errors.push(format!("attempting to set pod memory limit ({limit}) below current usage ({usage})"));
+        }
         for update in updates.iter().filter(|update| update.resources.memory_limit > 0) {
             let now = self.runtime.latest(&update.name).map_or(0, |status| status.resources.memory_limit);
             if now > 0 && update.resources.memory_limit >= now {
@@ -104,15 +111,22 @@ impl Worker {
         }
     }
 
-    /// The pod's group bounds those of its containers, so it grows before them and shrinks after them.
-    async fn resize_pod(&self, step: resize::Step) {
+    async fn resize_pod(&self, step: resize::Step) -> Result<(), String> {
+        let (resources, started) = (pod_resources(&self.pod), Instant::now());
+        let result = self.with_pod_cgroup(move |path| resize::resize(path, &resources, step)).await;
+        self.ctx.metrics.observe(CGROUP_MANAGER_DURATION, &[("operation_type", "update")], started.elapsed());
+        result
+    }
+
+    /// Runs `work` with the path of the pod's cgroup on a blocking thread.
+    async fn with_pod_cgroup<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&str) -> coracle_host::Result<T> + Send + 'static,
+    ) -> Result<T, String> {
         let path = sandbox::cgroup_parent(&self.ctx, &self.pod);
-        let wanted = coracle_plan_pods::resources::pod_resources(&self.pod);
-        let work = move || resize::resize(&path, &wanted, step);
-        match tokio::task::spawn_blocking(work).await {
-            Ok(Ok(())) => {}
-            Ok(Err(error)) => tracing::warn!(%error, pod = self.pod.name(), "resize the group of a pod"),
-            Err(error) => tracing::warn!(%error, "resize the group of a pod"),
+        match tokio::task::spawn_blocking(move || work(&path)).await {
+            Ok(result) => result.map_err(|error| format!("failed to resize the pod's cgroup: {error}")),
+            Err(error) => Err(error.to_string()),
         }
     }
 
@@ -164,6 +178,7 @@ impl Worker {
         match self.ctx.runtime.run_pod_sandbox(&config, &handler).await {
             Ok(id) => {
                 self.known_sandboxes.push(id);
+                self.resize.pod_cgroup_stale = false;
                 self.gather().await;
                 self.publish();
                 true
@@ -405,7 +420,9 @@ impl Worker {
             let credentials = pull_secrets::credentials(&ctx, &pod, image).await;
             ctx.images.pull(image, &credentials).await
         };
-        let pulled = match self.unless_ending(pull).await? {
+        let result = self.unless_ending(pull).await?;
+        self.ctx.metrics.record_runtime_operation("pull_image", begun.elapsed(), result.is_err());
+        let pulled = match result {
             Ok(pulled) => pulled,
             Err(error) => {
                 let message = format!("Failed to pull image {asked:?}: {error}");

@@ -3,6 +3,8 @@
 mod access;
 mod exec;
 mod logs;
+mod metrics;
+mod node_logs;
 mod stats;
 
 use std::net::SocketAddr;
@@ -206,7 +208,8 @@ async fn handle(ctx: &Ctx, request: Request<Incoming>, peer: &Peer) -> Response<
         }
         ["stats", "summary"] if reads => stats::summary(ctx).await,
         ["configz"] if reads => configz(ctx),
-        ["metrics", rest @ ..] if reads => stats::metrics(ctx, rest).await,
+        ["metrics", rest @ ..] if reads => metrics::serve(ctx, rest).await,
+        ["logs", ..] if reads => node_logs::serve(request.uri(), request.headers()).await,
         _ => text(StatusCode::NOT_FOUND, "404 page not found\n"),
     }
 }

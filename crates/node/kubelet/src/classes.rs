@@ -3,7 +3,7 @@
 //! Pods without requests get next to nothing, burstable ones together what they asked for. Source: kubelet
 //! `qosContainerManagerImpl`.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use coracle_host::cgroup::{Cgroups, Limits};
 use coracle_plan_pods::qos::{QosClass, qos_class};
@@ -11,6 +11,7 @@ use coracle_plan_pods::resources::{cpu_shares, pod_requests, quantity};
 use k8s_openapi::api::core::v1::Pod;
 
 use crate::context::{Context, Ctx};
+use crate::metrics::CGROUP_MANAGER_DURATION;
 use crate::node::resources::Capacity;
 use crate::source::Snapshot;
 
@@ -28,7 +29,10 @@ pub(crate) async fn keep(ctx: Ctx) {
         let wanted = burstable_shares(snapshots.values());
         if in_force != Some(wanted) {
             let root = ctx.config.cgroup_root.trim_matches('/').to_owned();
-            match tokio::task::spawn_blocking(move || set(&root, wanted)).await {
+            let started = Instant::now();
+            let result = tokio::task::spawn_blocking(move || set(&root, wanted)).await;
+            ctx.metrics.observe(CGROUP_MANAGER_DURATION, &[("operation_type", "update")], started.elapsed());
+            match result {
                 Ok(Ok(())) => in_force = Some(wanted),
                 Ok(Err(error)) => tracing::warn!(%error, "weights of the classes of pods"),
                 Err(error) => tracing::warn!(%error, "weights of the classes of pods"),

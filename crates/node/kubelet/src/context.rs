@@ -13,6 +13,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::admission::Admission;
 use crate::images::ImagePuller;
+use crate::metrics::Metrics;
 use crate::objects::ObjectCache;
 use crate::tokens::TokenCache;
 use crate::users::UserRanges;
@@ -23,6 +24,7 @@ pub(crate) struct Context {
     pub(crate) client: Client,
     pub(crate) runtime: Arc<dyn RuntimeService>,
     pub(crate) images: ImagePuller,
+    pub(crate) metrics: Arc<Metrics>,
     pub(crate) events: EventRecorder,
     pub(crate) services: Informer<Service>,
     pub(crate) config_maps: ObjectCache<ConfigMap>,

@@ -18,6 +18,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{ObjectReference, Pod};
 
 use crate::context::{Context, Ctx};
+use crate::metrics::EVICTIONS;
 use crate::source::Snapshot;
 use crate::{Config, gc};
 
@@ -145,10 +146,23 @@ async fn relieve(ctx: &Ctx, shortage: &Shortage, thresholds: &[Threshold]) {
     };
     if let Some((_, pod, _)) = measured.iter().find(|(other, ..)| *other == uid) {
         evict(ctx, &uid, pod, ended);
+        ctx.metrics.increment(EVICTIONS, &[("eviction_signal", signal_name(shortage.signal))]);
         let left = ctx.admission.wait_released(&uid);
         if tokio::time::timeout(LEAVE_WAIT_MAX, left).await.is_err() {
             tracing::warn!(pod = pod.name(), "an evicted pod takes long to leave");
         }
+    }
+}
+
+/// Returns the name that a kubelet configuration uses for the signal.
+fn signal_name(signal: Signal) -> &'static str {
+    match signal {
+        Signal::MemoryAvailable => "memory.available",
+        Signal::NodeFsAvailable => "nodefs.available",
+        Signal::NodeFsInodesFree => "nodefs.inodesFree",
+        Signal::ImageFsAvailable => "imagefs.available",
+        Signal::ImageFsInodesFree => "imagefs.inodesFree",
+        Signal::PidAvailable => "pid.available",
     }
 }
 
@@ -183,7 +197,7 @@ async fn measure(ctx: &Ctx, pod: &Pod, snapshot: &Snapshot) -> PodUsage {
     }
     let volumes = ctx.pod_dir(pod.uid()).join("volumes").join("kubernetes.io~empty-dir");
     for volume in pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten()) {
-        if volume.empty_dir.as_ref().is_none_or(|own| own.medium.as_deref() == Some("Memory")) {
+        if volume.empty_dir.as_ref().is_none_or(|own| !own.medium.as_deref().unwrap_or_default().is_empty()) {
             continue;
         }
         let (bytes, inodes) = disk_usage(&volumes.join(&volume.name)).await;

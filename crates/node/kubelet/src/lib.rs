@@ -27,6 +27,7 @@ mod images;
 mod kill;
 mod log_dirs;
 mod logs;
+mod metrics;
 mod node;
 mod notify;
 mod objects;

@@ -6,7 +6,7 @@ pub(crate) mod tcp;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use coracle_plan_pods::{ProbeKind, ProbeRun, ProbeVerdict};
 use jiff::Timestamp;
@@ -15,6 +15,7 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::context::Ctx;
+use crate::env::{Environment, expand};
 use crate::source::Inbox;
 use http::Target;
 
@@ -125,7 +126,10 @@ impl Prober {
         let mut run = ProbeRun::default();
         loop {
             ticks.tick().await;
-            let Some(success) = self.attempt().await else { continue };
+            let started = Instant::now();
+            let success = self.attempt().await;
+            self.ctx.metrics.record_probe(&self.pod, &self.container.name, self.kind, success, started.elapsed());
+            let Some(success) = success else { continue };
             let ProbeVerdict::Set { success, hold } = run.record(self.kind, &self.probe, success) else { continue };
             let verdict = (self.id.clone(), self.kind, success);
             self.inbox.post(|news| news.verdicts.push(verdict));
@@ -169,7 +173,9 @@ impl Prober {
     async fn once(&self) -> Outcome {
         let limit = Duration::from_secs(u64::try_from(self.probe.timeout_seconds.unwrap_or(1).max(1)).unwrap_or(1));
         if let Some(exec) = &self.probe.exec {
-            return self.exec(&exec.command.clone().unwrap_or_default(), limit).await;
+            return self
+                .exec(&expand_command(exec.command.as_deref().unwrap_or_default(), &self.container), limit)
+                .await;
         }
         if let Some(get) = &self.probe.http_get {
             return match Target::of(get, &self.container, &self.pod_ip) {
@@ -214,6 +220,14 @@ impl Prober {
     }
 }
 
+/// Expands `$(VAR)` from the literal values in the container's `env`. As upstream, a variable with `valueFrom` expands to
+/// nothing, so that no secret reaches an event. Source: kubelet `ExpandContainerCommandOnlyStatic`.
+fn expand_command(command: &[String], container: &Container) -> Vec<String> {
+    let variables = container.env.iter().flatten();
+    let env: Environment = variables.map(|var| (var.name.clone(), var.value.clone().unwrap_or_default())).collect();
+    command.iter().map(|argument| expand(argument, &[&env])).collect()
+}
+
 async fn http_outcome(target: &Target, limit: Duration) -> Outcome {
     match http::get(target, limit).await {
         Ok(answer) if (200..300).contains(&answer.status) => Outcome::Success,
@@ -247,4 +261,21 @@ fn cut(text: &str) -> &str {
         end -= 1;
     }
     &text[..end]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn exec_commands_expand_literal_variables() {
+        let container = coracle_json::json!({"name": "c", "env": [
+            {"name": "A", "value": "first"},
+            {"name": "A", "value": "last"},
+            {"name": "B", "valueFrom": {"secretKeyRef": {"name": "s", "key": "k"}}},
+        ]});
+        let container = coracle_json::from_value(container).expect("valid container");
+        let command = ["$(A)", "<$(B)>", "$(date)", "$$(A)"].map(String::from);
+        assert_eq!(expand_command(&command, &container), ["last", "<>", "$(date)", "$(A)"]);
+    }
 }

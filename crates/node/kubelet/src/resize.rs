@@ -12,15 +12,33 @@ pub(crate) enum Step {
     Settle,
 }
 
-/// Changes the limits of the group at `path`.
+/// Applies one step of a resize to the pod's cgroup at `path`.
 pub(crate) fn resize(path: &str, wanted: &LinuxContainerResources, step: Step) -> coracle_host::Result<()> {
     let groups = Cgroups::discover()?;
     let group = groups.group(path)?;
     if !group.exists() {
         return Ok(());
     }
-    let now = group.limits();
-    group.set(&limits(wanted, &now, step))
+    let limits = limits(wanted, &group.limits(), step);
+    if !groups.is_v2() && limits.cpu_quota > 0 {
+        // cgroup v1 rejects a quota below that of a child, even the leftover cgroup of an exited container.
+        for name in group.children() {
+            let child = groups.group(&format!("{path}/{name}"))?;
+            if child.limits().cpu_quota > limits.cpu_quota && child.pids().is_empty() {
+                child.set(&Limits { cpu_quota: -1, ..Limits::default() })?;
+            }
+        }
+    }
+    group.set(&limits)
+}
+
+/// Returns the memory usage of the pod's cgroup at `path` if `limit` would lower its limit to that usage or below.
+pub(crate) fn usage_above_new_limit(path: &str, limit: i64) -> coracle_host::Result<Option<u64>> {
+    let groups = Cgroups::discover()?;
+    let group = groups.group(path)?;
+    let current = group.limits().memory;
+    let decreases = limit > 0 && (current <= 0 || limit < current);
+    Ok(Some(group.usage().memory).filter(|usage| decreases && *usage >= limit.unsigned_abs()))
 }
 
 fn limits(wanted: &LinuxContainerResources, now: &Limits, step: Step) -> Limits {

@@ -2,8 +2,11 @@
 
 mod atomic;
 mod claims;
+mod device;
+mod empty_dir;
 mod host_path;
-mod huge_pages;
+mod local;
+mod mount_options;
 mod ownership;
 mod payload;
 mod sub_path;
@@ -11,18 +14,21 @@ mod sub_path;
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
+use std::time::Instant;
 
-use coracle_api_meta::Quantity;
 use coracle_api_types::Object;
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{EmptyDirVolumeSource, Pod, Volume};
+use k8s_openapi::api::core::v1::{Pod, Volume};
 
 use crate::context::Context;
 use crate::error::IoContext;
 use crate::fieldpath::PodFacts;
+use crate::metrics::STORAGE_OPERATION_DURATION;
 use crate::{Error, Result};
 
 pub(crate) use sub_path::{check as check_sub_path, prepare as prepare_sub_path};
+
+const HOST_PATH_PLUGIN: &str = "kubernetes.io/host-path";
 
 /// Where a volume is.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -59,6 +65,24 @@ impl Volumes {
     }
 }
 
+/// What metrics report about one volume of a pod.
+#[derive(Debug, Clone)]
+pub(crate) struct VolumeInfo {
+    pub(crate) name: String,
+    /// Upstream's name of the volume plugin.
+    pub(crate) plugin: &'static str,
+    pub(crate) mounted: bool,
+    pub(crate) claim: Option<MountedClaim>,
+}
+
+/// A PVC whose file system can be measured at `path`.
+#[derive(Debug, Clone)]
+pub(crate) struct MountedClaim {
+    pub(crate) namespace: String,
+    pub(crate) name: String,
+    pub(crate) path: PathBuf,
+}
+
 /// A volume that could not be set up, and why.
 #[derive(Debug)]
 pub(crate) struct Failure {
@@ -76,21 +100,55 @@ pub(crate) struct References {
 /// Makes or renews every volume that some container mounts or has as a device.
 pub(crate) async fn set_up(ctx: &Context, pod: &Pod, facts: &PodFacts) -> (Volumes, Vec<Failure>) {
     let mut volumes = Volumes::default();
-    let mut failures = Vec::new();
+    let (mut failures, mut infos) = (Vec::new(), Vec::new());
     let (mounted, devices) = used_names(pod);
     for volume in pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten()) {
         let is_device = devices.contains(volume.name.as_str());
         if !is_device && !mounted.contains(volume.name.as_str()) {
             continue;
         }
-        match set_up_one(ctx, pod, volume, is_device, facts, &mut volumes.refresh).await {
+        let mut info =
+            VolumeInfo { name: volume.name.clone(), plugin: plugin_name(volume), mounted: false, claim: None };
+        let started = Instant::now();
+        let result = set_up_one(ctx, pod, volume, is_device, facts, &mut volumes.refresh, &mut info).await;
+        info.mounted = result.is_ok();
+        let status = if info.mounted { "success" } else { "fail-unknown" };
+        let labels = [("operation_name", "volume_mount"), ("status", status), ("volume_plugin", info.plugin)];
+        ctx.metrics.observe(STORAGE_OPERATION_DURATION, &labels, started.elapsed());
+        infos.push(info);
+        match result {
             Ok(place) => {
                 volumes.places.insert(volume.name.clone(), place);
             }
             Err(error) => failures.push(Failure { volume: volume.name.clone(), error }),
         }
     }
+    ctx.metrics.set_volumes(pod.uid(), infos);
     (volumes, failures)
+}
+
+/// Returns upstream's name of the plugin for a volume. That of a PVC is known only once its PV has been fetched.
+fn plugin_name(volume: &Volume) -> &'static str {
+    match volume {
+        Volume { empty_dir: Some(_), .. } => "kubernetes.io/empty-dir",
+        Volume { host_path: Some(_), .. } => HOST_PATH_PLUGIN,
+        Volume { image: Some(_), .. } => "kubernetes.io/image",
+        Volume { config_map: Some(_), .. } => "kubernetes.io/configmap",
+        Volume { secret: Some(_), .. } => "kubernetes.io/secret",
+        Volume { downward_api: Some(_), .. } => "kubernetes.io/downward-api",
+        Volume { projected: Some(_), .. } => "kubernetes.io/projected",
+        _ => "N/A",
+    }
+}
+
+/// Returns the error for a `Volume` or `PersistentVolumeSpec` of a type that is not implemented. The type is the one
+/// field that holds an object and is not among `other_fields`.
+fn unsupported(spec: &impl serde::Serialize, other_fields: &[&str]) -> Error {
+    let spec = coracle_json::to_value(spec).unwrap_or_default();
+    let mut fields = spec.as_object().into_iter().flat_map(|fields| fields.iter());
+    let source = fields.find(|(name, value)| value.is_object() && !other_fields.iter().any(|other| **name == **other));
+    let name = source.map(|(name, _)| name.to_string()).unwrap_or_default();
+    Error::message(format!("no volume plugin matched: volume type {name:?} is not supported"))
 }
 
 /// Names of the volumes that containers mount, and of those that they have as devices.
@@ -116,9 +174,14 @@ async fn set_up_one(
     is_device: bool,
     facts: &PodFacts,
     refresh: &mut Option<Timestamp>,
+    info: &mut VolumeInfo,
 ) -> Result<Place> {
     if let Some(source) = &volume.empty_dir {
-        return empty_dir(ctx, pod, &volume.name, source).await;
+        let path = folder_of(ctx, pod, "kubernetes.io~empty-dir", &volume.name);
+        let medium = empty_dir::Medium::of(source, pod, ctx.facts.memory_capacity)?;
+        let (target, group) = (path.clone(), fs_group(pod));
+        blocking(move || empty_dir::set_up(&target, medium, group)).await?;
+        return Ok(Place::Folder { path, readonly: false });
     }
     if let Some(source) = &volume.host_path {
         let (path, kind) = (source.path.clone(), source.type_.clone().unwrap_or_default());
@@ -130,7 +193,7 @@ async fn set_up_one(
         let pull_policy = source.pull_policy.clone().unwrap_or_default();
         return Ok(Place::Image { reference, pull_policy });
     }
-    if let Some(place) = claims::set_up(ctx, pod, volume, is_device).await? {
+    if let Some(place) = claims::set_up(ctx, pod, volume, is_device, info).await? {
         return Ok(place);
     }
     if let Some(payload) = payload::of(ctx, pod, volume, facts, refresh).await? {
@@ -147,10 +210,10 @@ async fn set_up_one(
         .await?;
         return Ok(Place::Folder { path, readonly: true });
     }
-    Err(Error::message(format!("no volume plugin matched for volume {:?}", volume.name)))
+    Err(unsupported(volume, &[]))
 }
 
-async fn blocking(work: impl FnOnce() -> Result<()> + Send + 'static) -> Result<()> {
+async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
     match tokio::task::spawn_blocking(work).await {
         Ok(result) => result,
         Err(error) => Err(Error::message(format!("volume work was interrupted: {error}"))),
@@ -185,52 +248,6 @@ fn keep_in_memory(path: &Path) -> Result<()> {
 fn set_mode(path: &Path, mode: u32) -> Result<()> {
     std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode))
         .context(|| format!("set the mode of {}", path.display()))
-}
-
-async fn empty_dir(ctx: &Context, pod: &Pod, name: &str, source: &EmptyDirVolumeSource) -> Result<Place> {
-    let path = folder_of(ctx, pod, "kubernetes.io~empty-dir", name);
-    let place = Place::Folder { path: path.clone(), readonly: false };
-    let marker = path.with_extension("ready");
-    let medium = source.medium.as_deref().unwrap_or_default();
-    let page_size = huge_pages::page_size(medium, pod)?;
-    let in_memory = page_size.is_some() || is_in_memory(medium)?;
-    let size = memory_size(ctx.facts.memory_capacity, pod, source);
-    let group = fs_group(pod);
-    blocking(move || {
-        std::fs::create_dir_all(&path).context(|| format!("create {}", path.display()))?;
-        let mounted = in_memory && coracle_host::mount::is_mountpoint(&path)?;
-        if marker.exists() && (mounted || !in_memory) && path.is_dir() {
-            return Ok(());
-        }
-        if in_memory && !mounted {
-            match page_size {
-                Some(page_size) => huge_pages::mount(&path, page_size)?,
-                None => coracle_host::mount::tmpfs(&path, size, 0o777)?,
-            }
-        }
-        set_mode(&path, 0o777)?;
-        ownership::apply(&path, group, ownership::Access::ReadWrite)?;
-        std::fs::write(&marker, b"").context(|| format!("write {}", marker.display()))
-    })
-    .await?;
-    Ok(place)
-}
-
-/// Returns whether a medium other than huge pages is memory.
-fn is_in_memory(medium: &str) -> Result<bool> {
-    match medium {
-        "" => Ok(false),
-        "Memory" => Ok(true),
-        _ => Err(Error::message(format!("unknown storage medium {medium:?}"))),
-    }
-}
-
-/// Bytes that an empty folder in memory has room for. Source: kubelet `calculateEmptyDirMemorySize`.
-fn memory_size(of_node: i64, pod: &Pod, source: &EmptyDirVolumeSource) -> u64 {
-    let own = source.size_limit.as_ref().and_then(|size| Quantity::parse(&size.0).ok()).map_or(0, |size| size.value());
-    let of_pod = coracle_plan_pods::resources::pod_resources(pod).memory_limit;
-    let sizes = [of_node, of_pod, own].into_iter().filter_map(|size| u64::try_from(size).ok());
-    sizes.filter(|size| *size > 0).min().unwrap_or(0)
 }
 
 /// Takes away the volumes of a pod that has ended. What its containers said at last is read again after a restart.
@@ -319,22 +336,11 @@ mod tests {
     }
 
     #[test]
-    fn rejects_unknown_media() {
-        assert!(!is_in_memory("").expect("disk") && is_in_memory("Memory").expect("memory"));
-        let error = is_in_memory("Tape").expect_err("unknown medium").to_string();
-        assert!(error.contains("unknown storage medium \"Tape\""), "{error}");
-    }
-
-    #[test]
-    fn memory_is_for_those_who_may_have_it() {
-        let size = |pod_limit: &str, own: Option<&str>| {
-            let container = coracle_json::json!({"name": "a", "resources": {"limits": {"memory": pod_limit}}});
-            let pod = Pod::from_value(&coracle_json::json!({"spec": {"containers": [container]}})).expect("pod");
-            let size_limit = own.map(|size| k8s_openapi::apimachinery::pkg::api::resource::Quantity(size.to_owned()));
-            memory_size(1000, &pod, &EmptyDirVolumeSource { size_limit, medium: None })
-        };
-        assert_eq!([size("0", None), size("500", None), size("2k", None)], [1000, 500, 1000]);
-        assert_eq!([size("500", Some("400")), size("500", Some("600"))], [400, 500]);
+    fn unsupported_volume_types_are_named() {
+        let volume = coracle_json::json!({"name": "v", "nfs": {"server": "s", "path": "/"}});
+        let volume: Volume = coracle_json::from_value(volume).expect("valid volume");
+        let message = unsupported(&volume, &[]).to_string();
+        assert_eq!(message, "no volume plugin matched: volume type \"nfs\" is not supported");
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use coracle_api_types::Object;
 use coracle_cri::{ContainerState, ContainerStatus};
@@ -22,6 +22,7 @@ use crate::admission::Resized;
 use crate::context::Ctx;
 use crate::fieldpath::{PodFacts, find_container};
 use crate::log_dirs::LogLinks;
+use crate::metrics::{POD_START_DURATION, POD_WORKER_DURATION};
 use crate::probes::{ProbeSet, Subject};
 use crate::reporter::Reporter;
 use crate::source::{Inbox, News, Verdict};
@@ -81,6 +82,8 @@ pub(crate) struct Worker {
     last_words: BTreeMap<String, ContainerStatus>,
     /// After a failure: nothing is tried before, unless something changes.
     retry_at: Option<Timestamp>,
+    /// When the worker got the pod, until the pod leaves the Pending phase.
+    pending_since: Option<Instant>,
     /// Ends of delays that have been told of, by container.
     pub(crate) told_holds: BTreeMap<String, Timestamp>,
 }
@@ -89,6 +92,7 @@ impl Worker {
     /// `reporter`: `None` for pods that the API does not know.
     pub(crate) fn new(ctx: Ctx, inbox: Arc<Inbox>, pod: Arc<Pod>, reporter: Option<Reporter>) -> Self {
         let status = pod.status.clone().unwrap_or_default();
+        let pending_since = matches!(status.phase.as_deref(), None | Some("Pending")).then(Instant::now);
         Self {
             ctx,
             inbox,
@@ -114,8 +118,10 @@ impl Worker {
             volume_backoff: Backoff::new(VOLUME_BACKOFF.0, VOLUME_BACKOFF.1),
             last_words: BTreeMap::new(),
             retry_at: None,
+            pending_since,
             told_holds: BTreeMap::new(),
-            resize: Resize::default(),
+            // A restart of the kubelet may have interrupted a resize.
+            resize: Resize { pod_cgroup_stale: true, ..Resize::default() },
             asked: pod.clone(),
             pod,
         }
@@ -146,6 +152,7 @@ impl Worker {
     pub(crate) async fn run(mut self) {
         let uid = self.pod.uid().to_owned();
         let stop = self.ctx.stop.clone();
+        self.ctx.metrics.add_pod(&uid);
         // Containers outlive the kubelet: stopping means to let go.
         let _ = stop.run_until_cancelled(self.live_and_die()).await;
         if stop.is_cancelled() {
@@ -156,6 +163,7 @@ impl Worker {
         self.ctx.tokens.release(&uid);
         self.ctx.admission.release(&uid);
         self.ctx.users.release(&uid);
+        self.ctx.metrics.remove_pod(&uid);
         // Last: a static pod whose file is back begins again with this uid.
         self.ctx.workers.close(&uid);
         if let Some(reporter) = self.reporter.take() {
@@ -167,9 +175,17 @@ impl Worker {
     }
 
     async fn live_and_die(&mut self) {
+        let mut operation = "create";
         loop {
             self.absorb();
-            let wake = match self.step().await {
+            if self.must_end() {
+                operation = "kill";
+            }
+            let started = Instant::now();
+            let next = self.step().await;
+            self.ctx.metrics.observe(POD_WORKER_DURATION, &[("operation_type", operation)], started.elapsed());
+            operation = "sync";
+            let wake = match next {
                 Ok(Next::Done) => return,
                 Ok(Next::At(wake)) => wake,
                 // The end is in the inbox.
@@ -240,8 +256,8 @@ impl Worker {
         match resized {
             Resized::Same => self.resize.pending = None,
             Resized::Granted => {
-                self.resize =
-                    Resize { pending: None, in_progress: Some(InProgress { generation, since, error: None }) };
+                let in_progress = Some(InProgress { generation, since, error: None });
+                self.resize = Resize { pending: None, in_progress, pod_cgroup_stale: true };
                 let message = format!("Pod resize started: {}", summary(&self.pod, generation, ""));
                 self.ctx.normal(&self.pod, None, "ResizeStarted", &message);
             }
@@ -449,6 +465,7 @@ impl Worker {
         self.gather().await;
         self.stage = Stage::Ended;
         self.publish();
+        self.ctx.metrics.set_volumes(self.pod.uid(), Vec::new());
         if let Err(error) = volumes::tear_down_volumes(&self.ctx.pod_dir(self.pod.uid())).await {
             tracing::warn!(%error, pod = self.pod.name(), "take down volumes");
         }
@@ -598,6 +615,9 @@ impl Worker {
         if matches!(status.phase.as_deref(), Some("Succeeded" | "Failed")) {
             // Before anybody can hear of it and send another pod.
             self.ctx.admission.release(self.asked.uid());
+        }
+        if let Some(since) = self.pending_since.take_if(|_| status.phase.as_deref() == Some("Running")) {
+            self.ctx.metrics.observe(POD_START_DURATION, &[], since.elapsed());
         }
         if status != self.status || !terminal {
             if let Some(reporter) = &self.reporter {

@@ -74,7 +74,7 @@ fn object(name: &str, path: &Path, claim: &PersistentVolumeClaim, class: &Storag
     let spec = claim.spec.as_ref();
     let requests = spec.and_then(|spec| spec.resources.as_ref()?.requests.as_ref());
     let node = json!({"key": HOST_NAME, "operator": "In", "values": [config.node_name]});
-    json!({
+    let mut volume = json!({
         "apiVersion": "v1",
         "kind": "PersistentVolume",
         "metadata": {"name": name, "annotations": {PROVISIONED_BY: PROVISIONER}, "finalizers": [FINALIZER]},
@@ -95,7 +95,11 @@ fn object(name: &str, path: &Path, claim: &PersistentVolumeClaim, class: &Storag
             "local": {"path": path},
             "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [node]}]}},
         },
-    })
+    });
+    if let Some(options) = &class.mount_options {
+        volume["spec"]["mountOptions"] = json!(options);
+    }
+    volume
 }
 
 /// What becomes of a volume that we made.

@@ -97,6 +97,7 @@ fn subresources(path: &str) -> &'static [&'static str] {
     match path.trim_start_matches('/').split('/').next().unwrap_or_default() {
         "stats" => &["stats"],
         "metrics" => &["metrics"],
+        "logs" => &["log"],
         "pods" => &["pods", "proxy"],
         "healthz" => &["healthz", "proxy"],
         "configz" => &["configz", "proxy"],
@@ -113,6 +114,7 @@ mod tests {
         for (path, want) in [
             ("/metrics/cadvisor", "metrics"),
             ("/stats/summary", "stats"),
+            ("/logs/syslog", "log"),
             ("/pods", "pods proxy"),
             ("/exec/n/p/c", "proxy"),
             ("/metricsx", "proxy"),

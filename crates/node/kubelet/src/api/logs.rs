@@ -6,6 +6,7 @@ use bytes::Bytes;
 use coracle_api_types::Object;
 use coracle_client::{Body, BoxError};
 use coracle_cri::{ContainerState, ContainerStatus};
+use coracle_plan_pods::logs::select_run;
 use futures::StreamExt;
 use http::{Response, StatusCode};
 use http_body_util::{BodyExt, StreamBody};
@@ -33,17 +34,16 @@ pub(super) async fn serve(
 ) -> Result<Response<Body>, Refusal> {
     let parsed = parse(query).map_err(|error| (StatusCode::BAD_REQUEST, error))?;
     let found = find(ctx, namespace, pod, container, query_flag(query, "previous"))?;
-    let path = PathBuf::from(&found.log_path);
+    let LogFile { pod_uid: uid, container_id: id, path } = found;
     if tokio::fs::metadata(&path).await.is_err() {
         let message = format!(
-            "failed to try resolving symlinks in path {:?}: lstat {}: no such file or directory",
-            found.log_path, found.log_path
+            "failed to try resolving symlinks in path {path:?}: lstat {}: no such file or directory",
+            path.display()
         );
         return Err((StatusCode::INTERNAL_SERVER_ERROR, message));
     }
     let (sender, receiver) = mpsc::channel(PIECES_MAX);
-    let (workers, id) = (ctx.workers.clone(), found.id);
-    let uid = found.labels.get(crate::sandbox::LABEL_POD_UID).cloned().unwrap_or_default();
+    let workers = ctx.workers.clone();
     let own = uid.clone();
     let ended = move || {
         let snapshot = workers.get(&own).map(|inbox| inbox.snapshot());
@@ -75,14 +75,15 @@ fn streamed(receiver: mpsc::Receiver<Bytes>) -> Response<Body> {
     response
 }
 
-/// The container whose log is asked for. Source: kubelet `validateContainerLogStatus`.
-fn find(
-    ctx: &Ctx,
-    namespace: &str,
-    pod_name: &str,
-    container: &str,
-    previous: bool,
-) -> Result<ContainerStatus, Refusal> {
+/// The log of one run of a container.
+struct LogFile {
+    pod_uid: String,
+    container_id: String,
+    path: PathBuf,
+}
+
+/// Finds the log of the run that the pod's status names. Source: kubelet `GetKubeletContainerLogs`.
+fn find(ctx: &Ctx, namespace: &str, pod_name: &str, container: &str, previous: bool) -> Result<LogFile, Refusal> {
     let not_found = |message: String| Err((StatusCode::NOT_FOUND, message));
     let Some(snapshot) = ctx.workers.find(namespace, pod_name, "") else {
         return not_found(format!("pod \"{namespace}/{pod_name}\" not found\n"));
@@ -92,40 +93,14 @@ fn find(
     if find_container(pod, container).is_none() && !ephemeral.into_iter().any(|other| other.name == container) {
         return not_found(format!("container {container:?} not found in pod {:?}\n", pod.name()));
     }
-    let mut all = snapshot.runtime.containers.iter().filter(|status| status.metadata.name == container);
-    let latest = all.next();
-    let before = all.next();
-    let shown = match (previous, latest, before) {
-        (true, _, Some(before)) => Some(before),
-        (true, Some(latest), None) if latest.state == ContainerState::Exited => None,
-        (true, ..) => None,
-        (false, Some(latest), _) if latest.state == ContainerState::Created => before,
-        (false, latest, _) => latest,
+    let status = snapshot.status.clone().unwrap_or_default();
+    let run = select_run(pod_name, &status, container, previous).map_err(|error| (StatusCode::BAD_REQUEST, error))?;
+    let path = match snapshot.runtime.containers.iter().find(|status| status.id == run.container_id) {
+        Some(status) => PathBuf::from(&status.log_path),
+        // A new sandbox or RestartAllContainers removes containers and keeps their logs.
+        None => ctx.pod_log_dir(pod).join(container).join(format!("{}.log", run.attempt)),
     };
-    if let Some(shown) = shown {
-        return Ok(shown.clone());
-    }
-    let message = if previous {
-        format!("previous terminated container {container:?} in pod {pod_name:?} not found")
-    } else {
-        let status = snapshot.status.as_deref();
-        let lists = status.map(|status| [&status.init_container_statuses, &status.container_statuses]);
-        let waiting = lists.into_iter().flatten().flat_map(|list| list.as_deref().unwrap_or_default());
-        let waiting = waiting.filter(|status| status.name == container);
-        let reason = waiting.filter_map(|status| status.state.as_ref()?.waiting.as_ref()).next();
-        match reason.map(|waiting| (waiting.reason.clone().unwrap_or_default(), waiting.message.clone())) {
-            Some((reason, _)) if matches!(reason.as_str(), "ErrImagePull" | "ImagePullBackOff") => {
-                let why =
-                    if reason == "ErrImagePull" { "image can't be pulled" } else { "trying and failing to pull image" };
-                format!("container {container:?} in pod {pod_name:?} is waiting to start: {why}")
-            }
-            Some((reason, _)) => {
-                format!("container {container:?} in pod {pod_name:?} is waiting to start: {reason}")
-            }
-            None => format!("container {container:?} in pod {pod_name:?} is not available"),
-        }
-    };
-    Err((StatusCode::BAD_REQUEST, message))
+    Ok(LogFile { pod_uid: pod.uid().to_owned(), container_id: run.container_id, path })
 }
 
 fn parse(query: &str) -> Result<LogQuery, String> {

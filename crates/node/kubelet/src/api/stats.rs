@@ -1,15 +1,15 @@
-//! Usage of the node and its pods: the summary API and metrics.
+//! `/stats/summary`: resource usage of the node and its pods.
 
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
 
 use coracle_client::Body;
+use coracle_cri::InterfaceStats;
 use coracle_json::{Value, json};
-use http::{Response, StatusCode};
+use http::Response;
 use jiff::Timestamp;
 
-use super::text;
 use crate::context::Ctx;
+use crate::volumes::VolumeInfo;
 
 /// To the nanosecond, as rates are made from it.
 fn time(nanos: i64) -> String {
@@ -49,16 +49,20 @@ pub(super) async fn summary(ctx: &Ctx) -> Response<Body> {
             },
         }));
     }
+    let volumes = ctx.metrics.volumes();
     let pods: Vec<Value> = sandboxes
         .iter()
         .map(|stats| {
             let at = time(stats.timestamp);
+            let volumes = volumes.get(&stats.metadata.uid).into_iter().flatten();
+            let claims: Vec<Value> = volumes.filter_map(|volume| claim_usage(&at, volume)).collect();
             json!({
                 "podRef": {"name": stats.metadata.name, "namespace": stats.metadata.namespace, "uid": stats.metadata.uid},
                 "containers": of_pod.remove(&stats.metadata.uid).unwrap_or_default(),
                 "cpu": {"time": at, "usageCoreNanoSeconds": stats.cpu_usage_core_nanos},
                 "memory": {"time": at, "workingSetBytes": stats.memory_working_set},
-                "network": {"time": at, "name": "eth0", "rxBytes": stats.network_rx_bytes, "txBytes": stats.network_tx_bytes},
+                "network": network(&at, &stats.interfaces),
+                "volume": claims,
                 "process_stats": {"process_count": stats.pids},
             })
         })
@@ -89,126 +93,38 @@ fn node(ctx: &Ctx) -> Value {
     })
 }
 
-/// Prometheus text; `rest` names one of the kubelet's endpoints below `/metrics`.
-pub(super) async fn metrics(ctx: &Ctx, rest: &[&str]) -> Response<Body> {
-    let mut out = String::new();
-    match rest {
-        [] => own(ctx, &mut out),
-        ["resource"] => resource(ctx, &mut out).await,
-        ["cadvisor"] => cadvisor(ctx, &mut out).await,
-        ["probes"] => {}
-        _ => return text(StatusCode::NOT_FOUND, "404 page not found\n"),
-    }
-    text(StatusCode::OK, out)
-}
-
-fn own(ctx: &Ctx, out: &mut String) {
-    let snapshots = ctx.workers.snapshots();
-    let mut states: BTreeMap<String, usize> = BTreeMap::new();
-    for container in snapshots.values().flat_map(|snapshot| &snapshot.runtime.containers) {
-        *states.entry(format!("{:?}", container.state).to_lowercase()).or_default() += 1;
-    }
-    let _ = writeln!(out, "# TYPE kubelet_running_pods gauge");
-    let running = snapshots.values().filter(|snapshot| snapshot.runtime.ready_sandbox().is_some()).count();
-    let _ = writeln!(out, "kubelet_running_pods {running}");
-    let _ = writeln!(out, "# TYPE kubelet_running_containers gauge");
-    for (state, count) in states {
-        let _ = writeln!(out, "kubelet_running_containers{{container_state=\"{state}\"}} {count}");
-    }
-    let _ = writeln!(out, "# TYPE kubelet_node_name gauge\nkubelet_node_name{{node={:?}}} 1", ctx.config.node_name);
-}
-
-/// What metrics-server reads. Source: `pkg/kubelet/metrics/collectors/resource_metrics.go`.
-#[allow(clippy::cast_precision_loss)]
-async fn resource(ctx: &Ctx, out: &mut String) {
-    let seconds = |nanos: u64| nanos as f64 / 1e9;
-    let now = coracle_host::info::now_nanos() / 1_000_000;
-    let memory = ctx.machine.memory.saturating_sub(coracle_host::info::memory_available());
-    let cpu = seconds(coracle_host::info::cpu_usage_nanos());
-    let mut families = Families::new();
-    let mut put = |name: &'static str, kind: &'static str, line: String| {
-        families.entry(name).or_insert_with(|| (kind, Vec::new())).1.push(format!("{name}{line}"));
+/// Returns the `network` of a pod's summary: the default interface's counters, and those of all interfaces.
+fn network(time: &str, interfaces: &[InterfaceStats]) -> Value {
+    let counters = |interface: &InterfaceStats| {
+        let InterfaceStats { name, receive, transmit } = interface;
+        json!({
+            "name": name,
+            "rxBytes": receive.bytes,
+            "rxErrors": receive.errors,
+            "txBytes": transmit.bytes,
+            "txErrors": transmit.errors,
+        })
     };
-    put("node_cpu_usage_seconds_total", "counter", format!(" {cpu} {now}"));
-    put("node_memory_working_set_bytes", "gauge", format!(" {memory} {now}"));
-    put("resource_scrape_error", "gauge", " 0".to_owned());
-    let sandboxes = ctx.runtime.list_pod_sandbox_stats().await.unwrap_or_default();
-    let mut pods: BTreeMap<&str, String> = BTreeMap::new();
-    for stats in &sandboxes {
-        let labels = format!("namespace={:?},pod={:?}", stats.metadata.namespace, stats.metadata.name);
-        let at = stats.timestamp / 1_000_000;
-        let cpu = seconds(stats.cpu_usage_core_nanos);
-        put("pod_cpu_usage_seconds_total", "counter", format!("{{{labels}}} {cpu} {at}"));
-        put("pod_memory_working_set_bytes", "gauge", format!("{{{labels}}} {} {at}", stats.memory_working_set));
-        pods.insert(&stats.id, labels);
-    }
-    let started = start_times(ctx).await;
-    for stats in &ctx.runtime.list_container_stats().await.unwrap_or_default() {
-        let Some(pod) = pods.get(stats.sandbox_id.as_str()) else { continue };
-        let labels = format!("{{container={:?},{pod}}}", stats.name);
-        let at = stats.timestamp / 1_000_000;
-        let cpu = seconds(stats.cpu_usage_core_nanos);
-        put("container_cpu_usage_seconds_total", "counter", format!("{labels} {cpu} {at}"));
-        put("container_memory_working_set_bytes", "gauge", format!("{labels} {} {at}", stats.memory_working_set));
-        if let Some(started) = started.get(&stats.id).and_then(|nanos| u64::try_from(*nanos).ok()) {
-            put("container_start_time_seconds", "gauge", format!("{labels} {}", seconds(started)));
-        }
-    }
-    write_families(families, out);
+    let default = InterfaceStats { name: "eth0".to_owned(), ..InterfaceStats::default() };
+    let mut network = counters(interfaces.iter().find(|interface| interface.name == default.name).unwrap_or(&default));
+    network["time"] = json!(time);
+    network["interfaces"] = Value::Array(interfaces.iter().map(counters).collect());
+    network
 }
 
-/// Kind and lines of metrics by name.
-type Families = BTreeMap<&'static str, (&'static str, Vec<String>)>;
-
-fn write_families(families: Families, out: &mut String) {
-    for (name, (kind, lines)) in families {
-        let _ = writeln!(out, "# TYPE {name} {kind}");
-        for line in lines {
-            let _ = writeln!(out, "{line}");
-        }
-    }
-}
-
-/// The part of cAdvisor's metrics that dashboards build on. Source: cAdvisor `docs/storage/prometheus.md`.
-#[allow(clippy::cast_precision_loss)]
-async fn cadvisor(ctx: &Ctx, out: &mut String) {
-    let mut families = Families::new();
-    let mut put = |name: &'static str, kind: &'static str, labels: &str, value: String| {
-        let line = if labels.is_empty() { format!("{name} {value}") } else { format!("{name}{{{labels}}} {value}") };
-        families.entry(name).or_insert_with(|| (kind, Vec::new())).1.push(line);
-    };
-    put("machine_cpu_cores", "gauge", "", ctx.machine.cpus.to_string());
-    put("machine_memory_bytes", "gauge", "", ctx.machine.memory.to_string());
-    let mut pods: BTreeMap<String, String> = BTreeMap::new();
-    for stats in ctx.runtime.list_pod_sandbox_stats().await.unwrap_or_default() {
-        let pod = format!("namespace={:?},pod={:?}", stats.metadata.namespace, stats.metadata.name);
-        let labels = format!("interface=\"eth0\",{pod}");
-        put("container_network_receive_bytes_total", "counter", &labels, stats.network_rx_bytes.to_string());
-        put("container_network_transmit_bytes_total", "counter", &labels, stats.network_tx_bytes.to_string());
-        pods.insert(stats.id, pod);
-    }
-    let images: BTreeMap<String, String> = ctx
-        .workers
-        .snapshots()
-        .into_values()
-        .flat_map(|snapshot| snapshot.runtime.containers.clone())
-        .map(|status| (status.id, status.image))
-        .collect();
-    for stats in ctx.runtime.list_container_stats().await.unwrap_or_default() {
-        let Some(pod) = pods.get(&stats.sandbox_id) else { continue };
-        let image = images.get(&stats.id).map(String::as_str).unwrap_or_default();
-        let labels = format!("container={:?},id={:?},image={image:?},{pod}", stats.name, stats.id);
-        let cpu = stats.cpu_usage_core_nanos as f64 / 1e9;
-        put("container_cpu_usage_seconds_total", "counter", &format!("{labels},cpu=\"total\""), cpu.to_string());
-        for (name, value) in [
-            ("container_memory_working_set_bytes", stats.memory_working_set),
-            ("container_memory_usage_bytes", stats.memory_usage),
-            ("container_memory_rss", stats.memory_rss),
-            ("container_fs_usage_bytes", stats.writable_layer.used_bytes),
-            ("container_processes", stats.pids),
-        ] {
-            put(name, "gauge", &labels, value.to_string());
-        }
-    }
-    write_families(families, out);
+/// Returns the usage of a volume's file system if the volume is a PVC.
+fn claim_usage(time: &str, volume: &VolumeInfo) -> Option<Value> {
+    let claim = volume.claim.as_ref()?;
+    let fs = coracle_host::info::statfs(&claim.path).ok()?;
+    Some(json!({
+        "time": time,
+        "name": volume.name,
+        "pvcRef": {"name": claim.name, "namespace": claim.namespace},
+        "availableBytes": fs.available,
+        "capacityBytes": fs.capacity,
+        "usedBytes": fs.used,
+        "inodes": fs.inodes,
+        "inodesFree": fs.inodes_free,
+        "inodesUsed": fs.inodes.saturating_sub(fs.inodes_free),
+    }))
 }

@@ -16,6 +16,7 @@ use crate::admission::Admission;
 use crate::context::{Context, Ctx};
 use crate::error::IoContext;
 use crate::images::ImagePuller;
+use crate::metrics::{InstrumentedRuntime, Metrics};
 use crate::objects::ObjectCache;
 use crate::pull_records::PullRecords;
 use crate::source::Workers;
@@ -151,6 +152,7 @@ async fn context(config: Config, deps: &Deps, stop: CancellationToken) -> Result
     };
     let client = deps.client.with_user_agent("kubelet");
     let workers = Workers::default();
+    let metrics = Arc::new(Metrics::default());
     let own = ListParams::default().fields(&format!("metadata.name={}", config.node_name));
     let node = Informer::start(Api::all(&client), own, stop.clone());
     let services = Informer::start(Api::all(&client), ListParams::default(), stop.clone());
@@ -162,7 +164,8 @@ async fn context(config: Config, deps: &Deps, stop: CancellationToken) -> Result
         config_maps: ObjectCache::new(&client, &workers, &stop),
         secrets: ObjectCache::new(&client, &workers, &stop),
         tokens: TokenCache::new(&client),
-        runtime: deps.runtime.clone(),
+        runtime: Arc::new(InstrumentedRuntime::new(deps.runtime.clone(), metrics.clone())),
+        metrics,
         runtime_version: version.runtime_version,
         facts,
         node_ips: watch::Sender::new(config.node_ips.clone()),

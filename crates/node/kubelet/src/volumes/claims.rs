@@ -1,21 +1,27 @@
 //! Claims that are bound to volumes of this node. Source: kubelet `desired_state_of_world_populator.go`, `pkg/volume/local`.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use coracle_api_types::Object;
 use coracle_client::Api;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod, Volume};
 
-use super::{Place, blocking, folder_of, fs_group, host_path, ownership};
+use super::mount_options::MountOptions;
+use super::{HOST_PATH_PLUGIN, MountedClaim, Place, VolumeInfo, blocking, host_path, local, unsupported};
 use crate::context::Context;
-use crate::error::IoContext;
 use crate::{Error, Result};
 
 const PROTECTION: &str = "kubernetes.io/pvc-protection";
 const BIND_COMPLETED: &str = "pv.kubernetes.io/bind-completed";
 
 /// `None` for volumes of other sorts. `is_device`: containers have it as a block device.
-pub(super) async fn set_up(ctx: &Context, pod: &Pod, volume: &Volume, is_device: bool) -> Result<Option<Place>> {
+pub(super) async fn set_up(
+    ctx: &Context,
+    pod: &Pod,
+    volume: &Volume,
+    is_device: bool,
+    info: &mut VolumeInfo,
+) -> Result<Option<Place>> {
     let (name, readonly) = match (&volume.persistent_volume_claim, &volume.ephemeral) {
         (Some(source), _) => (source.claim_name.clone(), source.read_only == Some(true)),
         (None, Some(_)) => (format!("{}-{}", pod.name(), volume.name), false),
@@ -36,26 +42,29 @@ pub(super) async fn set_up(ctx: &Context, pod: &Pod, volume: &Volume, is_device:
     check_owner(&found, &claim).map_err(failed)?;
     let spec = found.spec.unwrap_or_default();
     check_mode(&volume.name, spec.volume_mode.as_deref(), is_device).map_err(Error::message)?;
-    let path = match (spec.host_path, spec.local) {
-        (None, Some(source)) if is_device => {
-            let path = PathBuf::from(source.path);
-            let checked = path.clone();
-            blocking(move || host_path::check(&checked, "BlockDevice")).await?;
-            return Ok(Some(Place::Device { path, readonly }));
+    let mount_options = spec.mount_options.as_deref().unwrap_or_default();
+    if let Some(source) = spec.host_path.clone().filter(|_| !is_device) {
+        info.plugin = HOST_PATH_PLUGIN;
+        if !mount_options.is_empty() {
+            return Err(Error::message("mount options are not supported for this volume type"));
         }
-        (Some(source), _) if !is_device => {
-            let (path, kind) = (PathBuf::from(source.path), source.type_.unwrap_or_default());
-            let checked = path.clone();
-            blocking(move || host_path::check(&checked, &kind)).await?;
-            path
-        }
-        (None, Some(source)) => {
-            let path = PathBuf::from(source.path);
-            own(ctx, pod, volume, &name, path.clone(), readonly).await?;
-            path
-        }
-        _ => return Err(Error::message("no volume plugin matched for the persistent volume")),
+        let path = PathBuf::from(&source.path);
+        blocking(move || host_path::check(Path::new(&source.path), &source.type_.unwrap_or_default())).await?;
+        return Ok(Some(Place::Folder { path, readonly }));
+    }
+    let Some(source) = spec.local.clone() else {
+        return Err(unsupported(&spec, &["capacity", "claimRef", "nodeAffinity"]));
     };
+    info.plugin = "kubernetes.io/local-volume";
+    if is_device {
+        let path = PathBuf::from(&source.path);
+        blocking(move || host_path::check(Path::new(&source.path), "BlockDevice")).await?;
+        return Ok(Some(Place::Device { path, readonly }));
+    }
+    let options = MountOptions::parse(mount_options, readonly);
+    let readonly = options.is_read_only();
+    let path = local::set_up(ctx, pod, &volume.name, &name, source, options).await?;
+    info.claim = Some(MountedClaim { namespace: pod.namespace().to_owned(), name, path: path.clone() });
     Ok(Some(Place::Folder { path, readonly }))
 }
 
@@ -106,46 +115,6 @@ fn check_owner(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> std:
         return Ok(());
     }
     Err(format!("found PV object {name} but its pv.Spec.ClaimRef.UID {owner} does not point to claim.UID {uid}"))
-}
-
-/// Gives a local volume to the pod's group, once for each pod, and not while another pod uses it.
-async fn own(ctx: &Context, pod: &Pod, volume: &Volume, claim: &str, path: PathBuf, readonly: bool) -> Result<()> {
-    let group = fs_group(pod).filter(|_| !readonly);
-    let context = pod.spec.as_ref().and_then(|spec| spec.security_context.as_ref());
-    let policy = context.and_then(|context| context.fs_group_change_policy.as_deref());
-    let (if_needed, is_used) = (policy == Some("OnRootMismatch"), is_used(ctx, pod, claim));
-    let marker = marker(ctx, pod, &volume.name);
-    blocking(move || {
-        host_path::check(&path, "Directory")?;
-        if marker.exists() {
-            return Ok(());
-        }
-        let is_done = is_used || if_needed && ownership::belongs_to(&path, group);
-        if !is_done {
-            ownership::apply(&path, group, ownership::Access::ReadWrite)?;
-        }
-        if let Some(parent) = marker.parent() {
-            std::fs::create_dir_all(parent).context(|| format!("create {}", parent.display()))?;
-        }
-        std::fs::write(&marker, b"").context(|| format!("write {}", marker.display()))
-    })
-    .await
-}
-
-/// There as long as the pod has the volume.
-fn marker(ctx: &Context, pod: &Pod, volume: &str) -> PathBuf {
-    folder_of(ctx, pod, "kubernetes.io~local-volume", volume).with_extension("ready")
-}
-
-fn is_used(ctx: &Context, pod: &Pod, claim: &str) -> bool {
-    let others = ctx.workers.snapshots().into_values().filter_map(|snapshot| snapshot.pod);
-    let mut others = others.filter(|other| other.uid() != pod.uid() && other.namespace() == pod.namespace());
-    others.any(|other| {
-        other.spec.iter().flat_map(|spec| spec.volumes.iter().flatten()).any(|volume| {
-            volume.persistent_volume_claim.as_ref().is_some_and(|source| source.claim_name == claim)
-                && marker(ctx, &other, &volume.name).exists()
-        })
-    })
 }
 
 #[cfg(test)]

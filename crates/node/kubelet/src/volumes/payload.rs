@@ -99,7 +99,11 @@ async fn project(
     if let Some(source) = &source.service_account_token {
         return token(ctx, pod, source, mode, refresh).await;
     }
-    Err(Error::message("ClusterTrustBundle projection is not supported in static kubelet mode"))
+    if source.cluster_trust_bundle.is_some() || source.pod_certificate.is_some() {
+        return Err(super::unsupported(source, &[]));
+    }
+    // The API allows a projection without a source.
+    Ok(Files::new())
 }
 
 async fn token(

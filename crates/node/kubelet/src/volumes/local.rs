@@ -1,0 +1,125 @@
+//! `local` PersistentVolumes in `Filesystem` mode: a directory or a block device of the node.
+//! Source: `pkg/volume/local`.
+
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
+use std::path::{Path, PathBuf};
+
+use coracle_api_types::Object;
+use k8s_openapi::api::core::v1::{LocalVolumeSource, Pod};
+
+use super::mount_options::MountOptions;
+use super::{blocking, device, folder_of, fs_group, ownership};
+use crate::context::Context;
+use crate::error::IoContext;
+use crate::{Error, Result};
+
+const PLUGIN_DIR: &str = "kubernetes.io~local-volume";
+
+/// Prepares the pod's volume `name`, which uses the PVC `claim`. Returns the directory that containers mount.
+pub(super) async fn set_up(
+    ctx: &Context,
+    pod: &Pod,
+    name: &str,
+    claim: &str,
+    source: LocalVolumeSource,
+    options: MountOptions,
+) -> Result<PathBuf> {
+    let group = fs_group(pod).filter(|_| !options.is_read_only());
+    let context = pod.spec.as_ref().and_then(|spec| spec.security_context.as_ref());
+    let on_root_mismatch =
+        context.and_then(|context| context.fs_group_change_policy.as_deref()) == Some("OnRootMismatch");
+    let shared = is_used_by_another_pod(ctx, pod, claim);
+    let (target, marker) = (folder_of(ctx, pod, PLUGIN_DIR, name), ready_marker(ctx, pod, name));
+    let (path, other_group) = blocking(move || {
+        let path = mount(&source, target, &options)?;
+        if marker.exists() {
+            return Ok((path, None));
+        }
+        // Changing ownership would pull the files from under the pods that use them.
+        if !(shared || on_root_mismatch && ownership::belongs_to(&path, group)) {
+            ownership::apply(&path, group, ownership::Access::ReadWrite)?;
+        }
+        if let Some(parent) = marker.parent() {
+            create_dir(parent)?;
+        }
+        std::fs::write(&marker, b"").context(|| format!("write {}", marker.display()))?;
+        let owner = path.metadata().context(|| format!("stat {}", path.display()))?.gid();
+        Ok((path, Some(owner).filter(|owner| shared && Some(*owner) != group)))
+    })
+    .await?;
+    if let (Some(group), Some(other)) = (group, other_group) {
+        let message = format!(
+            "The requested fsGroup is {group}, but the volume {name} has GID {other}. The volume may not be shareable."
+        );
+        ctx.warning(pod, None, "AlreadyMountedVolume", &message);
+    }
+    Ok(path)
+}
+
+/// Mounts the volume at `target` unless it is a directory that can be used as it is. Returns where its files are.
+fn mount(source: &LocalVolumeSource, target: PathBuf, options: &MountOptions) -> Result<PathBuf> {
+    if target.exists() && coracle_host::mount::is_mountpoint(&target)? {
+        return Ok(target);
+    }
+    let path = Path::new(&source.path);
+    let file_type = match path.metadata() {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
+            return Err(Error::message(format!("path {path:?} does not exist")));
+        }
+        result => result.context(|| format!("stat {}", path.display()))?.file_type(),
+    };
+    if file_type.is_block_device() {
+        // Created before the slow steps: if the pod is deleted meanwhile, the mount fails instead of leaking.
+        create_dir(&target)?;
+        let fs_type = source.fs_type.as_deref().filter(|fs_type| !fs_type.is_empty());
+        device::format_and_mount(path, &target, fs_type, options)?;
+    } else if !file_type.is_dir() {
+        return Err(Error::message(format!("path {path:?}: only directory and block device are supported")));
+    } else if (options.flags - coracle_host::mount::Flags::RDONLY).is_empty() {
+        return Ok(path.to_owned());
+    } else {
+        create_dir(&target)?;
+        device::bind(path, &target, options)?;
+    }
+    Ok(target)
+}
+
+fn create_dir(path: &Path) -> Result<()> {
+    std::fs::create_dir_all(path).context(|| format!("create {}", path.display()))
+}
+
+/// Returns the path of a file that exists from the pod's first use of the volume until teardown.
+fn ready_marker(ctx: &Context, pod: &Pod, volume: &str) -> PathBuf {
+    folder_of(ctx, pod, PLUGIN_DIR, volume).with_extension("ready")
+}
+
+fn is_used_by_another_pod(ctx: &Context, pod: &Pod, claim: &str) -> bool {
+    let others = ctx.workers.snapshots().into_values().filter_map(|snapshot| snapshot.pod);
+    let mut others = others.filter(|other| other.uid() != pod.uid() && other.namespace() == pod.namespace());
+    others.any(|other| {
+        other.spec.iter().flat_map(|spec| spec.volumes.iter().flatten()).any(|volume| {
+            volume.persistent_volume_claim.as_ref().is_some_and(|source| source.claim_name == claim)
+                && ready_marker(ctx, &other, &volume.name).exists()
+        })
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn mount_options_apply_to_a_directory() {
+        let dir = tempfile::tempdir().expect("create a directory");
+        let (data, target) = (dir.path().join("data"), dir.path().join("target"));
+        create_dir(&data).expect("create a directory");
+        let source = LocalVolumeSource { path: data.to_string_lossy().into_owned(), fs_type: None };
+        let mount_with =
+            |option: &str| mount(&source, target.clone(), &MountOptions::parse(&[option.to_owned()], false));
+        assert_eq!(mount_with("ro").expect("mount"), data);
+        assert_eq!(mount_with("noexec").expect("mount"), target);
+        let mounts = coracle_host::mount::mounts().expect("read the mount table");
+        coracle_host::mount::umount_detach(&target).expect("unmount");
+        assert!(mounts.iter().any(|mount| mount.target == target && mount.options.contains("noexec")));
+    }
+}
