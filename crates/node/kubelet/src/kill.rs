@@ -35,7 +35,10 @@ pub(crate) async fn kill_one(
     reason: KillReason,
     pod_ip: &str,
 ) -> bool {
-    let container = container_of(pod, name);
+    let mut container = container_of(pod, name);
+    if reason == KillReason::RestartAll {
+        container.lifecycle = None;
+    }
     let seconds = grace_seconds(pod, Some(&container), reason);
     let victim = Victim { id: id.to_owned(), name: name.to_owned(), container, message: message.to_owned() };
     let (_sender, deadline) = watch::channel(deadline_in(seconds));

@@ -14,6 +14,8 @@ pub enum KillReason {
     Other,
     StartupProbe,
     LivenessProbe,
+    /// A `RestartAllContainers` rule, which allows no grace period and no preStop hook.
+    RestartAll,
 }
 
 /// Seconds of grace for hook and signal together.
@@ -28,6 +30,7 @@ pub fn grace_seconds(pod: &Pod, container: Option<&Container>, reason: KillReaso
     let own = |probe: &Option<Probe>| probe.as_ref().and_then(|probe| probe.termination_grace_period_seconds);
     let of_probe = match reason {
         KillReason::Other => None,
+        KillReason::RestartAll => Some(0),
         KillReason::StartupProbe => container.and_then(|container| own(&container.startup_probe)),
         KillReason::LivenessProbe => container.and_then(|container| own(&container.liveness_probe)),
     };

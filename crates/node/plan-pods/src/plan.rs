@@ -209,7 +209,7 @@ fn plan_reset(view: &View<'_>) -> Plan {
                 id: status.id.clone(),
                 name: container.name.clone(),
                 message,
-                reason: KillReason::Other,
+                reason: KillReason::RestartAll,
             });
         }
         let ids = view.runtime.containers.iter().filter(|other| other.metadata.name == container.name);

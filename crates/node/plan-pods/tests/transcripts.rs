@@ -364,7 +364,11 @@ fn restart_all_gives_every_container_a_last_state() {
     world.exit("b", 1);
     world.exit("a", 42);
     world.status = pod_status(&world.view(), &world.status, false, None);
-    let removed = plan(&world.view()).remove;
+    let Plan { kill, remove: removed, .. } = plan(&world.view());
+    world.pod.spec.as_mut().expect("spec").termination_grace_period_seconds = Some(30);
+    let grace: Vec<i64> =
+        kill.iter().map(|kill| coracle_plan_pods::grace_seconds(&world.pod, None, kill.reason)).collect();
+    assert_eq!(grace, [0], "the sidecar is killed without a grace period");
     world.runtime.containers.retain(|container| !removed.contains(&container.id));
     world.status = pod_status(&world.view(), &world.status, false, None);
     let check = |status: &PodStatus| {
