@@ -79,7 +79,7 @@ fn publicly_cacheable(mut reply: Reply) -> Reply {
 
 fn openid_configuration(ctx: &Ctx) -> Reply {
     let config = &ctx.server.config;
-    let local_uri = || format!("https://{}/openid/v1/jwks", config.advertise);
+    let local_uri = || format!("https://{}/openid/v1/jwks", ctx.server.addresses.advertised());
     reply::json(&json!({
         "issuer": config.issuer(), "jwks_uri": config.tokens.jwks_uri.clone().unwrap_or_else(local_uri),
         "response_types_supported": ["id_token"], "subject_types_supported": ["public"],

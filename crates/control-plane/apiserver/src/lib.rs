@@ -24,6 +24,7 @@ mod http;
 mod io_threads;
 mod lenient_x509;
 mod outgoing;
+mod reconfigure;
 mod registry;
 mod reviews;
 mod server;

@@ -61,6 +61,7 @@ pub struct Server {
     resources: Derived<Resources>,
     pub(crate) state: crate::registry::State,
     pub(crate) tls: tls::Tls,
+    pub(crate) addresses: crate::reconfigure::Addresses,
     /// The runtime for requests that would block an I/O thread.
     pub(crate) workers: Handle,
     /// Cancelled as soon as shutdown is requested, which fails `/readyz`.
@@ -85,7 +86,7 @@ impl Server {
         let outgoing = Outgoing::new(Dialers {
             store: Arc::clone(&store),
             pods: Arc::clone(&config.pods),
-            front_proxy: config.front_proxy.as_ref().map(|proxy| Arc::new(proxy.client.clone())),
+            front_proxy: config.front_proxy.as_ref().map(|proxy| tokio::sync::watch::Sender::new(proxy.client.clone())),
         });
         let admission = &config.access.admission;
         let event_rates = EventRates::new(&admission.event_limits);
@@ -94,6 +95,7 @@ impl Server {
         let server = Arc::new(Self {
             state: crate::registry::State::new(&config),
             flow_control: Arc::new(FlowController::new(config.options.seats())),
+            addresses: crate::reconfigure::Addresses::new(&config),
             config,
             store,
             authenticator,

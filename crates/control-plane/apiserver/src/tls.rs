@@ -182,24 +182,44 @@ impl CipherSuites {
 /// Serving certificates by server name.
 #[derive(Debug)]
 struct Certificates {
-    named: Vec<(Vec<String>, Arc<CertifiedKey>)>,
-    default: RwLock<Arc<CertifiedKey>>,
+    named: Vec<(Vec<String>, Slot)>,
+    default: Slot,
+    /// The certificate issued by the cluster CA. It is also `default` or one of `named`.
+    cluster: Slot,
+}
+
+/// A certificate that can be replaced while the server runs.
+#[derive(Debug, Clone)]
+struct Slot(Arc<RwLock<Arc<CertifiedKey>>>);
+
+impl Slot {
+    fn new(key: Arc<CertifiedKey>) -> Self {
+        Self(Arc::new(RwLock::new(key)))
+    }
+
+    fn get(&self) -> Arc<CertifiedKey> {
+        Arc::clone(&self.0.read().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    fn set(&self, key: Arc<CertifiedKey>) {
+        *self.0.write().unwrap_or_else(PoisonError::into_inner) = key;
+    }
 }
 
 /// Selects the certificate for one local address. Clients that send no SNI get `at_address`.
 #[derive(Debug)]
 struct CertificateResolver {
     certificates: Arc<Certificates>,
-    at_address: Option<Arc<CertifiedKey>>,
+    at_address: Option<Slot>,
 }
 
 impl ResolvesServerCert for CertificateResolver {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         let all = &self.certificates;
-        let default = || Arc::clone(&all.default.read().unwrap_or_else(PoisonError::into_inner));
+        let default = || all.default.get();
         match hello.server_name() {
             Some(name) => Some(all.for_name(name).unwrap_or_else(default)),
-            None => Some(self.at_address.clone().unwrap_or_else(default)),
+            None => Some(self.at_address.as_ref().map_or_else(default, Slot::get)),
         }
     }
 }
@@ -207,9 +227,8 @@ impl ResolvesServerCert for CertificateResolver {
 impl Certificates {
     fn for_name(&self, name: &str) -> Option<Arc<CertifiedKey>> {
         let wildcard = name.split_once('.').map(|(_, rest)| format!("*.{rest}")).unwrap_or_default();
-        let find =
-            |requested: &str| self.named.iter().find(|(names, _)| names.iter().any(|candidate| candidate == requested));
-        find(name).or_else(|| find(&wildcard)).map(|(_, key)| Arc::clone(key))
+        let find = |requested: &str| self.named.iter().find(|(names, _)| names.iter().any(|candidate| candidate == requested));
+        find(name).or_else(|| find(&wildcard)).map(|(_, key)| key.get())
     }
 }
 
@@ -265,18 +284,18 @@ fn verifier(
 impl Certificates {
     fn new(config: &Config, provider: &CryptoProvider) -> Result<Self, StartError> {
         let options = &config.options.tls;
-        let cluster = certified_key(&config.serving, provider)?;
+        let cluster = Slot::new(certified_key(&config.serving, provider)?);
         let mut named = Vec::new();
         for entry in &options.named {
             let names = if entry.names.is_empty() { names_of(&entry.certificate) } else { entry.names.clone() };
-            named.push((names, certified_key(&entry.certificate, provider)?));
+            named.push((names, Slot::new(certified_key(&entry.certificate, provider)?)));
         }
-        let Some(default) = &options.certificate else { return Ok(Self { named, default: RwLock::new(cluster) }) };
+        let Some(default) = &options.certificate else { return Ok(Self { named, default: cluster.clone(), cluster }) };
         let mut in_cluster_names = names_of(&config.serving);
         in_cluster_names.retain(|name| name.starts_with("kubernetes"));
         in_cluster_names.extend(options.own_addresses.iter().map(ToString::to_string));
-        named.push((in_cluster_names, cluster));
-        Ok(Self { named, default: RwLock::new(certified_key(default, provider)?) })
+        named.push((in_cluster_names, cluster.clone()));
+        Ok(Self { named, default: Slot::new(certified_key(default, provider)?), cluster })
     }
 }
 
@@ -290,7 +309,7 @@ impl Tls {
         hints.extend(proxies.iter().flat_map(|proxies| &proxies.hints).cloned());
         let certificates = Arc::new(Certificates::new(config, &provider)?);
         let verifier = Arc::new(AnyCertificate { provider: Arc::clone(&provider), hints });
-        let config = |at_address: Option<Arc<CertifiedKey>>| {
+        let config = |at_address: Option<Slot>| {
             let mut tls = ServerConfig::builder_with_provider(Arc::clone(&provider))
                 .with_protocol_versions(config.options.tls.cipher_suites.versions())
                 .map_err(|error| certificate_error(&error))?
@@ -305,7 +324,7 @@ impl Tls {
         let mut by_address = Vec::new();
         for (names, key) in &certificates.named {
             for address in names.iter().filter_map(|name| name.parse::<IpAddr>().ok()) {
-                by_address.push((address, config(Some(Arc::clone(key)))?));
+                by_address.push((address, config(Some(key.clone()))?));
             }
         }
         Ok(Self {
@@ -321,7 +340,13 @@ impl Tls {
     /// Replaces the default serving certificate.
     pub(crate) fn replace(&self, certificate: &ServingCertificate) -> Result<(), StartError> {
         let key = certified_key(certificate, &self.provider)?;
-        *self.certificates.default.write().unwrap_or_else(PoisonError::into_inner) = key;
+        self.certificates.default.set(key);
+        Ok(())
+    }
+
+    /// Replaces the certificate issued by the cluster CA.
+    pub(crate) fn replace_cluster_certificate(&self, certificate: &ServingCertificate) -> Result<(), StartError> {
+        self.certificates.cluster.set(certified_key(certificate, &self.provider)?);
         Ok(())
     }
 

@@ -3,14 +3,16 @@
 //! Pods without requests get next to nothing, burstable ones together what they asked for. Source: kubelet
 //! `qosContainerManagerImpl`.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use coracle_host::cgroup::{Cgroups, Limits};
 use coracle_plan_pods::qos::{QosClass, qos_class};
 use coracle_plan_pods::resources::{cpu_shares, pod_requests, quantity};
 use k8s_openapi::api::core::v1::Pod;
 
-use crate::context::Ctx;
+use crate::context::{Context, Ctx};
+use crate::metrics::CGROUP_MANAGER_DURATION;
+use crate::node::resources::Capacity;
 use crate::source::Snapshot;
 
 /// Changes that come together make one.
@@ -18,13 +20,19 @@ const SETTLE: Duration = Duration::from_secs(1);
 
 /// Keeps the weights as the node's pods want them.
 pub(crate) async fn keep(ctx: Ctx) {
+    if let Err(error) = enforce_allocatable(&ctx) {
+        tracing::warn!(%error, "failed to limit the cgroup of pods to the node's allocatable resources");
+    }
     let mut in_force = None;
     loop {
         let snapshots = ctx.workers.snapshots();
         let wanted = burstable_shares(snapshots.values());
         if in_force != Some(wanted) {
             let root = ctx.config.cgroup_root.trim_matches('/').to_owned();
-            match tokio::task::spawn_blocking(move || set(&root, wanted)).await {
+            let started = Instant::now();
+            let result = tokio::task::spawn_blocking(move || set(&root, wanted)).await;
+            ctx.metrics.observe(CGROUP_MANAGER_DURATION, &[("operation_type", "update")], started.elapsed());
+            match result {
                 Ok(Ok(())) => in_force = Some(wanted),
                 Ok(Err(error)) => tracing::warn!(%error, "weights of the classes of pods"),
                 Err(error) => tracing::warn!(%error, "weights of the classes of pods"),
@@ -33,6 +41,13 @@ pub(crate) async fn keep(ctx: Ctx) {
         ctx.workers.changed().await;
         tokio::time::sleep(SETTLE).await;
     }
+}
+
+fn enforce_allocatable(ctx: &Context) -> coracle_host::Result<()> {
+    let groups = Cgroups::discover()?;
+    let group = groups.group(ctx.config.cgroup_root.trim_matches('/'))?;
+    group.create()?;
+    group.set(&Capacity::read(&ctx.config, &ctx.machine).pod_cgroup_limits(&ctx.config.reserved))
 }
 
 fn set(root: &str, burstable: u64) -> coracle_host::Result<()> {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use coracle_api_types::Object;
 use coracle_cri::{ContainerState, ContainerStatus};
@@ -21,6 +21,8 @@ use crate::act::Interrupted;
 use crate::admission::Resized;
 use crate::context::Ctx;
 use crate::fieldpath::{PodFacts, find_container};
+use crate::log_dirs::LogLinks;
+use crate::metrics::{POD_START_DURATION, POD_WORKER_DURATION};
 use crate::probes::{ProbeSet, Subject};
 use crate::reporter::Reporter;
 use crate::source::{Inbox, News, Verdict};
@@ -65,6 +67,9 @@ pub(crate) struct Worker {
     pub(crate) pull_errors: BTreeMap<String, String>,
     probes: Probes,
     probe_set: ProbeSet,
+    /// The address that the running probes use.
+    probed_ip: String,
+    log_links: LogLinks,
     status: PodStatus,
     reporter: Option<Reporter>,
     stage: Stage,
@@ -77,6 +82,8 @@ pub(crate) struct Worker {
     last_words: BTreeMap<String, ContainerStatus>,
     /// After a failure: nothing is tried before, unless something changes.
     retry_at: Option<Timestamp>,
+    /// When the worker got the pod, until the pod leaves the Pending phase.
+    pending_since: Option<Instant>,
     /// Ends of delays that have been told of, by container.
     pub(crate) told_holds: BTreeMap<String, Timestamp>,
 }
@@ -85,6 +92,7 @@ impl Worker {
     /// `reporter`: `None` for pods that the API does not know.
     pub(crate) fn new(ctx: Ctx, inbox: Arc<Inbox>, pod: Arc<Pod>, reporter: Option<Reporter>) -> Self {
         let status = pod.status.clone().unwrap_or_default();
+        let pending_since = matches!(status.phase.as_deref(), None | Some("Pending")).then(Instant::now);
         Self {
             ctx,
             inbox,
@@ -98,6 +106,8 @@ impl Worker {
             pull_errors: BTreeMap::new(),
             probes: Probes::default(),
             probe_set: ProbeSet::default(),
+            probed_ip: String::new(),
+            log_links: LogLinks::default(),
             status,
             reporter,
             stage: Stage::Living,
@@ -108,8 +118,10 @@ impl Worker {
             volume_backoff: Backoff::new(VOLUME_BACKOFF.0, VOLUME_BACKOFF.1),
             last_words: BTreeMap::new(),
             retry_at: None,
+            pending_since,
             told_holds: BTreeMap::new(),
-            resize: Resize::default(),
+            // A restart of the kubelet may have interrupted a resize.
+            resize: Resize { pod_cgroup_stale: true, ..Resize::default() },
             asked: pod.clone(),
             pod,
         }
@@ -140,6 +152,7 @@ impl Worker {
     pub(crate) async fn run(mut self) {
         let uid = self.pod.uid().to_owned();
         let stop = self.ctx.stop.clone();
+        self.ctx.metrics.add_pod(&uid);
         // Containers outlive the kubelet: stopping means to let go.
         let _ = stop.run_until_cancelled(self.live_and_die()).await;
         if stop.is_cancelled() {
@@ -150,6 +163,7 @@ impl Worker {
         self.ctx.tokens.release(&uid);
         self.ctx.admission.release(&uid);
         self.ctx.users.release(&uid);
+        self.ctx.metrics.remove_pod(&uid);
         // Last: a static pod whose file is back begins again with this uid.
         self.ctx.workers.close(&uid);
         if let Some(reporter) = self.reporter.take() {
@@ -161,9 +175,17 @@ impl Worker {
     }
 
     async fn live_and_die(&mut self) {
+        let mut operation = "create";
         loop {
             self.absorb();
-            let wake = match self.step().await {
+            if self.must_end() {
+                operation = "kill";
+            }
+            let started = Instant::now();
+            let next = self.step().await;
+            self.ctx.metrics.observe(POD_WORKER_DURATION, &[("operation_type", operation)], started.elapsed());
+            operation = "sync";
+            let wake = match next {
                 Ok(Next::Done) => return,
                 Ok(Next::At(wake)) => wake,
                 // The end is in the inbox.
@@ -234,8 +256,8 @@ impl Worker {
         match resized {
             Resized::Same => self.resize.pending = None,
             Resized::Granted => {
-                self.resize =
-                    Resize { pending: None, in_progress: Some(InProgress { generation, since, error: None }) };
+                let in_progress = Some(InProgress { generation, since, error: None });
+                self.resize = Resize { pending: None, in_progress, pod_cgroup_stale: true };
                 let message = format!("Pod resize started: {}", summary(&self.pod, generation, ""));
                 self.ctx.normal(&self.pod, None, "ResizeStarted", &message);
             }
@@ -443,6 +465,7 @@ impl Worker {
         self.gather().await;
         self.stage = Stage::Ended;
         self.publish();
+        self.ctx.metrics.set_volumes(self.pod.uid(), Vec::new());
         if let Err(error) = volumes::tear_down_volumes(&self.ctx.pod_dir(self.pod.uid())).await {
             tracing::warn!(%error, pod = self.pod.name(), "take down volumes");
         }
@@ -471,7 +494,7 @@ impl Worker {
         if let Err(error) = volumes::tear_down(self.ctx.pod_dir(self.pod.uid())).await {
             tracing::warn!(%error, pod = self.pod.name(), "take down volumes");
         }
-        if let Err(error) = coracle_host::fs::remove_all(&self.ctx.pod_log_dir(&self.pod)) {
+        if let Err(error) = self.ctx.config.logs.remove_pod(&self.pod) {
             tracing::warn!(%error, pod = self.pod.name(), "remove logs");
         }
     }
@@ -521,6 +544,7 @@ impl Worker {
         self.runtime = found;
         self.forget_what_is_gone();
         self.collect_dead().await;
+        self.log_links.sync(&self.ctx.config.logs, &self.pod, &self.runtime.containers);
     }
 
     /// An exited container does not change any more, so its last words are read once.
@@ -575,7 +599,7 @@ impl Worker {
             waiting: &self.waiting,
             backoff: &self.backoff,
             resize: &self.resize,
-            node: &self.ctx.facts,
+            node: &self.ctx.node_facts(),
             now: Timestamp::now(),
         })
     }
@@ -591,6 +615,9 @@ impl Worker {
         if matches!(status.phase.as_deref(), Some("Succeeded" | "Failed")) {
             // Before anybody can hear of it and send another pod.
             self.ctx.admission.release(self.asked.uid());
+        }
+        if let Some(since) = self.pending_since.take_if(|_| status.phase.as_deref() == Some("Running")) {
+            self.ctx.metrics.observe(POD_START_DURATION, &[], since.elapsed());
         }
         if status != self.status || !terminal {
             if let Some(reporter) = &self.reporter {
@@ -622,6 +649,11 @@ impl Worker {
         }
         let ending = self.gone || self.pod.is_deleting() || self.ended.is_some();
         let pod_ip = self.pod_ip();
+        if pod_ip != self.probed_ip {
+            // A hostNetwork pod follows the node's address.
+            self.probe_set.clear();
+            self.probed_ip.clone_from(&pod_ip);
+        }
         self.probe_set.adjust(&self.ctx, &pod, &self.inbox, &pod_ip, &subjects, ending);
     }
 
@@ -631,7 +663,7 @@ impl Worker {
 
     fn pod_ips(&self) -> Vec<String> {
         if self.pod.spec.as_ref().and_then(|spec| spec.host_network) == Some(true) {
-            return self.ctx.facts.ips.clone();
+            return self.ctx.node_facts().ips;
         }
         self.runtime.sandboxes.first().map(|sandbox| sandbox.ips.clone()).unwrap_or_default()
     }
@@ -640,7 +672,7 @@ impl Worker {
         let node = self.ctx.admission.node();
         PodFacts {
             pod_ips: self.pod_ips(),
-            host_ips: self.ctx.facts.ips.clone(),
+            host_ips: self.ctx.node_facts().ips,
             allocatable: node.status.as_ref().and_then(|status| status.allocatable.clone()).unwrap_or_default(),
         }
     }

@@ -71,7 +71,8 @@ pub fn container_resources(pod: &Pod, container: &Container, memory_capacity: i6
         cpu_shares: cpu_shares(shares_from),
         memory_limit,
         oom_score_adj: qos::oom_score_adj(pod, container, memory_capacity),
-        hugepage_limits: hugepages(limits(own)),
+        // Later entries win, so a container without a limit of its own gets the pod's.
+        hugepage_limits: [hugepages(limits(pod_level)), hugepages(limits(own))].concat(),
         ..LinuxContainerResources::default()
     }
 }
@@ -81,8 +82,12 @@ fn hugepages(limits: Option<&ResourceList>) -> Vec<(String, u64)> {
     for (name, amount) in limits.into_iter().flatten() {
         let Some(size) = name.strip_prefix("hugepages-").and_then(|size| Quantity::parse(size).ok()) else { continue };
         let Ok(bytes) = Quantity::parse(&amount.0) else { continue };
-        let mebibytes = size.value() >> 20;
-        let name = if mebibytes >= 1024 { format!("{}GB", mebibytes >> 10) } else { format!("{mebibytes}MB") };
+        // As the hugetlb controller names its files. arm64 has pages of 64 KiB.
+        let name = match size.value() >> 10 {
+            kibibytes @ ..1024 => format!("{kibibytes}KB"),
+            kibibytes @ ..1_048_576 => format!("{}MB", kibibytes >> 10),
+            kibibytes => format!("{}GB", kibibytes >> 20),
+        };
         found.push((name, u64::try_from(bytes.value()).unwrap_or(0)));
     }
     found
@@ -97,6 +102,7 @@ pub fn pod_resources(pod: &Pod) -> LinuxContainerResources {
     let mut resources = LinuxContainerResources {
         cpu_period: CPU_PERIOD,
         cpu_shares: cpu_shares(cpu_request),
+        hugepage_limits: hugepages(Some(&asked)),
         ..LinuxContainerResources::default()
     };
     if let Some(cpu) = limit.cpu {
@@ -121,22 +127,25 @@ fn pod_limits(pod: &Pod) -> PodLimits {
     let Some(spec) = &pod.spec else { return PodLimits::default() };
     let pod_level = limits(spec.resources.as_ref());
     let init = spec.init_containers.as_deref().unwrap_or_default();
-    let limit_of = |container: &Container, name: &str| quantity(limits(container.resources.as_ref()), name);
+    let limit_of = |list: Option<&ResourceList>, name: &str| quantity(list, name).filter(|limit| !limit.is_zero());
+    let of_containers = |name: &str| -> Option<Quantity> {
+        let (mut sidecars, mut init_max) = (Quantity::ZERO, Quantity::ZERO);
+        for container in init {
+            let with_sidecars = sidecars.plus(&limit_of(limits(container.resources.as_ref()), name)?);
+            init_max = init_max.max(with_sidecars);
+            if is_sidecar(container) {
+                sidecars = with_sidecars;
+            }
+        }
+        let mut running = sidecars;
+        for container in &spec.containers {
+            running = running.plus(&limit_of(limits(container.resources.as_ref()), name)?);
+        }
+        Some(running.max(init_max))
+    };
     let whole = |name: &str| -> Option<Quantity> {
-        if let Some(own) = quantity(pod_level, name) {
-            return Some(own);
-        }
-        let sidecars = init.iter().filter(|container| is_sidecar(container));
-        let running = spec.containers.iter().chain(sidecars);
-        let mut sum = Quantity::ZERO;
-        for container in running {
-            sum = sum.plus(&limit_of(container, name).filter(|quantity| !quantity.is_zero())?);
-        }
-        for container in init.iter().filter(|container| !is_sidecar(container)) {
-            sum = sum.max(limit_of(container, name).filter(|quantity| !quantity.is_zero())?);
-        }
-        let overhead = quantity(spec.overhead.as_ref(), name);
-        Some(overhead.map_or(sum, |overhead| sum.plus(&overhead)))
+        let limit = limit_of(pod_level, name).or_else(|| of_containers(name))?;
+        Some(quantity(spec.overhead.as_ref(), name).map_or(limit, |overhead| limit.plus(&overhead)))
     };
     PodLimits { cpu: whole("cpu").map(|q| q.milli_value()), memory: whole("memory").map(|q| q.value()) }
 }
@@ -248,8 +257,41 @@ mod tests {
     }
 
     #[test]
+    fn huge_page_sizes_have_the_kernels_names() {
+        let limits = ["1Gi", "2Mi", "64Ki"].map(|size| (format!("hugepages-{size}"), ApiQuantity("0".to_owned())));
+        let names: Vec<String> = hugepages(Some(&limits.into())).into_iter().map(|(name, _)| name).collect();
+        assert_eq!(names, ["1GB", "2MB", "64KB"]);
+    }
+
+    #[test]
+    fn pod_limits_include_overhead_and_earlier_sidecars() {
+        let quota = |spec: coracle_json::Value| {
+            pod_resources(&coracle_json::from_value(coracle_json::json!({"spec": spec})).expect("pod")).cpu_quota
+        };
+        let limit = |cpu: &str| coracle_json::json!({"limits": {"cpu": cpu}});
+        let pod_level = coracle_json::json!({"containers": [], "resources": limit("1"), "overhead": {"cpu": "100m"}});
+        assert_eq!(quota(pod_level), 110_000);
+        let with_sidecar = coracle_json::json!({
+            "initContainers": [
+                {"name": "sidecar", "restartPolicy": "Always", "resources": limit("200m")},
+                {"name": "init", "resources": limit("1")},
+            ],
+            "containers": [{"name": "app", "resources": limit("100m")}],
+        });
+        assert_eq!(quota(with_sidecar), 120_000);
+    }
+
+    #[test]
     fn kernel_units() {
         assert_eq!([0, 1, 2, 100, 1000, 1_000_000].map(cpu_shares), [2, 2, 2, 102, 1024, 262_144]);
         assert_eq!([0, 1, 10, 100, 1500].map(cpu_quota), [0, 1000, 1000, 10_000, 150_000]);
+    }
+
+    #[test]
+    fn pod_cgroup_gets_the_sum_of_huge_pages() {
+        let container = coracle_json::json!({"name": "c", "resources": {"requests": {"hugepages-2Mi": "4Mi"}}});
+        let pod = coracle_json::json!({"spec": {"containers": [container.clone(), container]}});
+        let pod: Pod = coracle_json::from_value(pod).expect("pod");
+        assert_eq!(pod_resources(&pod).hugepage_limits, [("2MB".to_owned(), 8 << 20)]);
     }
 }

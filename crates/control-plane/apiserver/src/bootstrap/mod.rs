@@ -54,6 +54,15 @@ pub(crate) async fn run(server: &Arc<Server>) -> Result<(), StartError> {
     ensure_cluster_objects(&ctx).await.map_err(failed)
 }
 
+/// Updates the objects that hold the server's address.
+pub(crate) async fn publish_addresses(server: &Arc<Server>) -> Result<(), StartError> {
+    let ctx = Ctx::internal(Arc::clone(server));
+    if let Err(error) = node_join::FOLLOW(&ctx).await {
+        tracing::warn!(error = error.message, "failed to update the cluster-info ConfigMap");
+    }
+    service::ensure(&ctx).await.map_err(|status| StartError::Bootstrap(status.message))
+}
+
 /// Fails before anything is created if `--runtime-config` disables a required resource.
 fn check_served<'a>(server: &Server, mut objects: impl Iterator<Item = &'a Value>) -> Result<(), StartError> {
     let Some(object) = objects.find(|object| target_of(server, object).is_err()) else { return Ok(()) };

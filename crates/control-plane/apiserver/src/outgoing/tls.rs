@@ -81,11 +81,10 @@ pub(super) fn client_config(to: &Destination, dialers: &Dialers, h2: bool) -> Re
         .map_err(|error| error.to_string())?
         .dangerous()
         .with_custom_certificate_verifier(verifier);
-    let identity = match (&to.identity, &dialers.front_proxy) {
+    let front_proxy = dialers.front_proxy.as_ref().map(|current| current.borrow().clone());
+    let identity = match (&to.identity, &front_proxy) {
         (Identity::Client(certificate), _) => Some((certificate.chain_pem.as_slice(), certificate.key_pem.as_slice())),
-        (Identity::FrontProxy, Some(certificate)) => {
-            Some((certificate.certificate_pem.as_bytes(), certificate.key_pem.as_bytes()))
-        }
+        (Identity::FrontProxy, Some(certificate)) => Some((certificate.certificate_pem.as_bytes(), certificate.key_pem.as_bytes())),
         _ => None,
     };
     let mut config = match identity {
