@@ -217,7 +217,7 @@ async fn start(
         proxy: ProxyAddresses { healthz: options.healthz_bind_address, metrics: options.metrics_bind_address },
         pod_pids_max: pids_max(options.pod_max_pids)?,
         accept_data_loss: options.accept_data_loss,
-        registries: options.registries.settle(|name| std::env::var(name).ok())?,
+        registries: options.registries.settle(folder.root(), |name| std::env::var(name).ok())?,
     };
     Cluster::start(config, interrupted).await
 }

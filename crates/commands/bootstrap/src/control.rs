@@ -25,6 +25,9 @@ pub enum Request {
     },
     PullImage {
         image: String,
+        /// Tried in turn. If there are none, the node's are used.
+        #[serde(default)]
+        credentials: Vec<coracle_keyring::Credentials>,
     },
     RemoveImage {
         image: String,
@@ -66,12 +69,20 @@ pub fn socket_path(instance: &str) -> PathBuf {
     Path::new("/run").join(instance).join("control.sock")
 }
 
+/// Whether the process that the lock file names is a cluster without a node, which has no control socket.
+fn runs_without_node(folder: &ClusterFolder) -> bool {
+    let pid = std::fs::read_to_string(folder.root().join("lock")).ok().and_then(|text| text.trim().parse::<u32>().ok());
+    let arguments = pid.and_then(|pid| std::fs::read(format!("/proc/{pid}/cmdline")).ok());
+    arguments.is_some_and(|arguments| arguments.split(|byte| *byte == 0).any(|argument| argument == b"--no-node"))
+}
+
 /// Asks the cluster that runs from `folder`.
 pub fn ask(folder: &ClusterFolder, request: &Request) -> Result<Vec<ImageRow>> {
     let path = socket_path(&kept_settings(folder)?.instance);
     let failed = |why: String| Error::Control { path: folder.root().to_owned(), why };
     let mut stream = UnixStream::connect(&path).map_err(|error| match error.kind() {
         ErrorKind::PermissionDenied => failed("only root may work on its images".to_owned()),
+        _ if runs_without_node(folder) => Error::NoNode(folder.root().to_owned()),
         _ => failed(format!("is it running? ({error})")),
     })?;
     let mut line = coracle_json::to_vec(request).expect("requests are plain data");

@@ -35,6 +35,8 @@ pub enum Error {
     NoCluster(PathBuf),
     #[error("cannot talk to the cluster in {}: {why}", path.display())]
     Control { path: PathBuf, why: String },
+    #[error("the cluster in {} has no node, and so no images: it was started with --no-node", .0.display())]
+    NoNode(PathBuf),
     /// The running cluster's own words.
     #[error("{0}")]
     Refused(String),

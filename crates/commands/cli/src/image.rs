@@ -1,14 +1,19 @@
 //! `coracle image`: the images of the running node.
 
-use std::io::Write as _;
+use std::fs::File;
+use std::io::{IsTerminal as _, Read};
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use anyhow::{Context as _, Result};
-use clap::Subcommand;
+use anyhow::{Context as _, Result, bail, ensure};
+use clap::{Args, Subcommand};
 use coracle_bootstrap::control::{ImageRow, Request, ask};
+use coracle_keyring::{ConfigFiles, Credentials};
 
 use crate::Place;
+
+const PASSWORD_BYTES_MAX: u64 = 1 << 20;
 
 #[derive(Debug, Subcommand)]
 pub enum Command {
@@ -30,6 +35,8 @@ pub enum Command {
     Pull {
         #[command(flatten)]
         common: Place,
+        #[command(flatten)]
+        login: Login,
         image: String,
     },
     /// Gives an image a further name.
@@ -51,29 +58,70 @@ pub enum Command {
     },
 }
 
+/// The credentials for a pull. Without these flags they come from the caller's Docker configuration.
+#[derive(Debug, Args)]
+pub struct Login {
+    /// Credentials for the registry [default: those of `docker login`, else the node's].
+    #[arg(long, value_name = "USERNAME:PASSWORD", conflicts_with = "username")]
+    creds: Option<String>,
+    /// Username for the registry.
+    #[arg(long, short, requires = "password_stdin")]
+    username: Option<String>,
+    /// Reads the password for --username from standard input.
+    #[arg(long, requires = "username")]
+    password_stdin: bool,
+}
+
+impl Login {
+    /// Returns the credentials to try for `image`. Blocks.
+    fn credentials(&self, image: &str) -> Result<Vec<Credentials>> {
+        if let Some(creds) = &self.creds {
+            let (username, password) = creds.split_once(':').context("--creds must be USERNAME:PASSWORD")?;
+            return Ok(vec![Credentials::basic(username, password)]);
+        }
+        if let Some(username) = self.username.as_ref().filter(|_| self.password_stdin) {
+            let input = std::io::read_to_string(std::io::stdin().take(PASSWORD_BYTES_MAX));
+            let input = input.context("read the password from standard input")?;
+            let password = input.trim_end_matches(['\r', '\n']);
+            ensure!(!password.is_empty(), "--password-stdin: standard input is empty");
+            return Ok(vec![Credentials::basic(username, password)]);
+        }
+        let variable = |name| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
+        let docker_dir = variable("DOCKER_CONFIG").or_else(|| Some(variable("HOME")?.join(".docker")));
+        let paths = variable("REGISTRY_AUTH_FILE").into_iter().chain(docker_dir.map(|dir| dir.join("config.json")));
+        let files = ConfigFiles { paths: paths.collect(), helper_path: None };
+        let (found, errors) = tokio::runtime::Handle::current().block_on(files.lookup_with_errors(image));
+        for error in errors {
+            eprintln!("coracle: warning: {error}");
+        }
+        Ok(found)
+    }
+}
+
 pub async fn run(command: Command) -> Result<ExitCode> {
     tokio::task::spawn_blocking(move || execute(command)).await?
 }
 
 fn execute(command: Command) -> Result<ExitCode> {
-    // What standard input held is kept in a file for as long as the request lasts.
+    // The node cannot open the caller's pipes, so their content is kept in a file until the request ends.
     let mut spooled = None;
     let (common, request) = match command {
         Command::Ls(common) => (common, Request::ListImages),
         Command::Load { common, source, name } => {
-            let path = if source == Path::new("-") { spooled.insert(Spool::from_stdin()?).0.clone() } else { source };
-            let path = std::fs::canonicalize(&path).with_context(|| format!("image archive {}", path.display()))?;
+            let path = match source.canonicalize() {
+                Ok(path) if source != Path::new("-") && (path.is_file() || path.is_dir()) => path,
+                _ => spooled.insert(Spool::new(&source)?).path.clone(),
+            };
             (common, Request::LoadImage { path, name })
         }
-        Command::Pull { common, image } => (common, Request::PullImage { image }),
+        Command::Pull { common, login, image } => {
+            (common, Request::PullImage { credentials: login.credentials(&image)?, image })
+        }
         Command::Tag { common, image, name } => (common, Request::TagImage { image, name }),
         Command::Rm { common, image, force } => (common, Request::RemoveImage { image, force }),
     };
     let rows = ask(&common.folder(true)?, &request).map_err(|error| match &spooled {
-        Some(spool) => {
-            let place = spool.0.display().to_string();
-            anyhow::anyhow!(error.to_string().replace(&place, "standard input"))
-        }
+        Some(spool) => anyhow::anyhow!(error.to_string().replace(&spool.path.display().to_string(), &spool.source)),
         None => error.into(),
     })?;
     match request {
@@ -91,17 +139,31 @@ fn line(row: &ImageRow) -> String {
     }
 }
 
-/// A temporary file, gone when dropped.
-struct Spool(PathBuf);
+/// A temporary copy of a stream, removed when dropped.
+struct Spool {
+    path: PathBuf,
+    /// What to call the stream in messages.
+    source: String,
+}
 
 impl Spool {
-    fn from_stdin() -> Result<Self> {
-        // The dot keeps images from being called by it.
-        let path = std::env::temp_dir().join(format!(".coracle-image-{}.tar", std::process::id()));
-        let mut file = std::fs::OpenOptions::new().write(true).create_new(true).open(&path)?;
-        let spool = Self(path);
-        std::io::copy(&mut std::io::stdin().lock(), &mut file).context("read standard input")?;
-        file.flush()?;
+    fn new(source: &Path) -> Result<Self> {
+        let (mut stream, source): (Box<dyn Read>, _) = if source != Path::new("-") {
+            let file = File::open(source).with_context(|| format!("image archive {}", source.display()))?;
+            (Box::new(file), source.display().to_string())
+        } else if std::io::stdin().is_terminal() {
+            bail!("standard input is a terminal: pipe an archive into this command, or name a file");
+        } else {
+            (Box::new(std::io::stdin()), "standard input".to_owned())
+        };
+        // The leading dot is invalid in an image name, so that no image is named after this file.
+        let path =
+            std::path::absolute(std::env::temp_dir())?.join(format!(".coracle-image-{}.tar", uuid::Uuid::new_v4()));
+        let file = File::options().write(true).create_new(true).mode(0o600).open(&path);
+        let mut file = file.with_context(|| format!("create {}", path.display()))?;
+        let spool = Self { path, source };
+        std::io::copy(&mut stream, &mut file)
+            .with_context(|| format!("copy {} to {}", spool.source, spool.path.display()))?;
         Ok(spool)
     }
 }
@@ -109,7 +171,7 @@ impl Spool {
 impl Drop for Spool {
     fn drop(&mut self) {
         // A temporary file that stays is no reason to fail.
-        let _ = std::fs::remove_file(&self.0);
+        let _ = std::fs::remove_file(&self.path);
     }
 }
 

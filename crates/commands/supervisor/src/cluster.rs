@@ -86,8 +86,13 @@ pub struct Registries {
     /// `host:port` of those that are spoken to without TLS.
     pub insecure: Vec<String>,
     pub proxies: coracle_image::Proxies,
-    /// PEM file of the root certificates that registries are verified by; `None`: that of the system.
+    /// A PEM file of root certificates that are trusted in addition to the system's.
     pub ca_file: Option<PathBuf>,
+    /// Directories in the layout of containerd's `certs.d`, in order of precedence.
+    pub hosts_dirs: Vec<PathBuf>,
+    /// Docker configuration files whose credentials every pod may use.
+    pub node_credentials: coracle_keyring::ConfigFiles,
+    pub credential_providers: Vec<coracle_keyring::ProviderConfig>,
 }
 
 /// Something that is ready, and since when.

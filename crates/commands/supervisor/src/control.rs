@@ -6,7 +6,7 @@ use std::sync::Arc;
 use anyhow::{Context as _, Result};
 use coracle_bootstrap::control::{Answer, ImageRow, MESSAGE_BYTES_MAX, Request, socket_path};
 use coracle_cri::ImageService as _;
-use coracle_image::{ImageRecord, ImageStore};
+use coracle_image::{Credentials, ImageRecord, ImageStore};
 use coracle_runtime::Runtime;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::{UnixListener, UnixStream};
@@ -74,8 +74,8 @@ async fn carry_out(runtime: &Arc<Runtime>, request: Request) -> Result<Vec<Image
             let loaded = tokio::task::spawn_blocking(move || images.load(&path, name.as_deref())).await??;
             Ok(loaded.iter().flat_map(rows).collect())
         }
-        Request::PullImage { image } => {
-            let id = runtime.pull_image(&image, None).await?;
+        Request::PullImage { image, credentials } => {
+            let id = pull(&images, &image, credentials).await?.id.to_string();
             Ok(vec![ImageRow { name: image, id, digest: String::new(), size: 0 }])
         }
         Request::RemoveImage { image, force } => {
@@ -98,6 +98,19 @@ async fn carry_out(runtime: &Arc<Runtime>, request: Request) -> Result<Vec<Image
             Ok(images.find(&name).iter().flat_map(rows).collect())
         }
     }
+}
+
+/// Tries the caller's credentials in turn. A caller without any gets the node's.
+async fn pull(images: &ImageStore, image: &str, mut candidates: Vec<Credentials>) -> Result<ImageRecord> {
+    if candidates.is_empty() {
+        candidates = images.config().node_credentials.lookup(image).await;
+    }
+    let mut candidates = candidates.into_iter();
+    let mut result = images.pull(image, &candidates.next().unwrap_or_default()).await;
+    while let (Err(_), Some(credentials)) = (&result, candidates.next()) {
+        result = images.pull(image, &credentials).await;
+    }
+    Ok(result?)
 }
 
 /// `image ls` shows the first digits of ids: they stand for the whole where nothing else begins so.

@@ -119,6 +119,8 @@ pub(crate) async fn open_images(
         mirrors: registries.mirrors,
         proxies: registries.proxies,
         ca_file: registries.ca_file,
+        hosts_dirs: registries.hosts_dirs,
+        node_credentials: registries.node_credentials,
     };
     let open = move || ImageStore::open(config);
     Ok(tokio::task::spawn_blocking(open).await??)
@@ -198,6 +200,8 @@ async fn start_kubelet(
         host_sockets: host_sockets(config, names, plane.listen),
         tls: Some(crate::refresh::kubelet_tls(credentials)),
         cgroup_root: names.host.cgroup_root.trim_start_matches('/').to_owned(),
+        node_credentials: config.registries.node_credentials.clone(),
+        credential_providers: config.registries.credential_providers.clone(),
         cluster_dns: vec![names.dns],
         resolv_conf: config.resolv_conf.clone(),
         cluster_domain: config.settings.cluster_domain.clone(),

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use coracle_host::{Context, fs as host_fs};
 
-use crate::digest::Hashing;
+use crate::digest::{Hasher, Hashing};
 use crate::manifest::{Descriptor, ImageConfig, Manifest, OCI_CONFIG, OCI_LAYER, OCI_MANIFEST, RootFs};
 use crate::{Digest, Error, ImageRecord, ImageStore, ProcessConfig, Reference, Result};
 
@@ -33,7 +33,7 @@ impl ImageStore {
     /// Makes an image of one layer. The same files give the same image. Blocks.
     pub fn import_single_layer(&self, name: &str, files: &[NewFile], config: ProcessConfig) -> Result<ImageRecord> {
         let name = Reference::parse(name)?;
-        let _arriving = self.arriving();
+        let _arriving = self.pause_collection();
         let archive = self.temporary_path("import");
         let result = self.import_through(&name, files, config, &archive);
         host_fs::remove_all(&archive)?;
@@ -49,7 +49,6 @@ impl ImageStore {
     ) -> Result<ImageRecord> {
         let (layer, size) = write_archive(files, archive)?;
         let opened = File::open(archive).context(|| format!("open {}", archive.display()))?;
-        let layer = self.put_layer(opened, Some(&layer))?;
         let config = ImageConfig {
             architecture: coracle_host::info::architecture().to_owned(),
             os: "linux".to_owned(),
@@ -57,19 +56,17 @@ impl ImageStore {
             rootfs: RootFs { kind: "layers".to_owned(), diff_ids: vec![layer.clone()] },
         };
         let config = to_json(&config)?;
-        let manifest = manifest_of(&config, vec![descriptor(OCI_LAYER, layer, size)])?;
+        let chain = self.layer_chain(&Digest::of(&config), vec![layer.clone()]);
+        self.put_layer(opened, &chain, 0)?;
+        let manifest = manifest_of(&config, vec![Descriptor::new(OCI_LAYER, layer, size)])?;
         let by_digest = Reference { tag: None, digest: Some(Digest::of(&manifest)), ..name.clone() };
-        self.enter(&manifest, &config, &[name.clone(), by_digest])
+        self.register(&manifest, &config, &chain, &[name.clone(), by_digest])
     }
-}
-
-pub(crate) fn descriptor(media_type: &str, digest: Digest, size: u64) -> Descriptor {
-    Descriptor { media_type: media_type.to_owned(), digest, size, platform: None, annotations: Default::default() }
 }
 
 /// The manifest of a configuration and layers.
 pub(crate) fn manifest_of(config: &[u8], layers: Vec<Descriptor>) -> Result<Vec<u8>> {
-    let config = descriptor(OCI_CONFIG, Digest::of(config), config.len() as u64);
+    let config = Descriptor::new(OCI_CONFIG, Digest::of(config), config.len() as u64);
     to_json(&Manifest { schema_version: 2, media_type: OCI_MANIFEST.to_owned(), config, layers })
 }
 
@@ -80,7 +77,7 @@ fn to_json(value: &impl serde::Serialize) -> Result<Vec<u8>> {
 fn write_archive(files: &[NewFile], path: &PathBuf) -> Result<(Digest, u64)> {
     let what = || format!("write {}", path.display());
     let file = File::create(path).context(what)?;
-    let mut builder = tar::Builder::new(Hashing::new(file));
+    let mut builder = tar::Builder::new(Hashing::new(file, Hasher::default()));
     for file in files {
         append(&mut builder, file)?;
     }

@@ -1,27 +1,30 @@
-//! Content digests: `sha256:<64 hex digits>`.
+//! Content digests such as `sha256:<64 hex digits>`. Source: OCI image specification, "Digests".
 
 use std::fmt;
 use std::io::{self, Read, Write};
 
 use serde::{Deserialize, Serialize};
-use sha2::{Digest as _, Sha256};
+use sha2::{Digest as _, Sha256, Sha384, Sha512};
 
 use crate::{Error, Result};
 
-/// A checked `sha256:` digest.
+/// A validated SHA-256, SHA-384 or SHA-512 digest.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Digest(String);
 
 impl Digest {
+    /// Parses `algorithm:hex`. Fails for other algorithms and for malformed digits.
     pub fn parse(text: &str) -> Result<Self> {
-        let hex = text.strip_prefix("sha256:").filter(|hex| hex.len() == 64);
-        match hex {
-            Some(hex) if hex.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f')) => Ok(Self(text.to_owned())),
-            _ => Err(Error::Corrupt(format!("unsupported digest {:?}", text.chars().take(100).collect::<String>()))),
+        let (algorithm, hex) = text.split_once(':').unwrap_or_default();
+        let supported = matches!((algorithm, hex.len()), ("sha256", 64) | ("sha384", 96) | ("sha512", 128));
+        if supported && hex.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f')) {
+            return Ok(Self(text.to_owned()));
         }
+        Err(Error::Corrupt(format!("unsupported digest {:?}", text.chars().take(100).collect::<String>())))
     }
 
+    /// Returns the SHA-256 digest of `content`.
     #[must_use]
     pub fn of(content: &[u8]) -> Self {
         let mut hasher = Hasher::default();
@@ -29,15 +32,39 @@ impl Digest {
         hasher.finish()
     }
 
-    /// The digits alone.
+    /// Returns the hex digits without the algorithm.
     #[must_use]
     pub fn hex(&self) -> &str {
-        self.0.strip_prefix("sha256:").unwrap_or(&self.0)
+        self.0.split_once(':').unwrap_or_default().1
     }
 
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
+    }
+
+    pub(crate) fn algorithm(&self) -> &str {
+        self.0.split_once(':').unwrap_or_default().0
+    }
+
+    /// Returns an empty hasher of this digest's algorithm.
+    pub(crate) fn hasher(&self) -> Hasher {
+        match self.algorithm() {
+            "sha384" => Hasher::Sha384(Sha384::default()),
+            "sha512" => Hasher::Sha512(Sha512::default()),
+            _ => Hasher::default(),
+        }
+    }
+
+    pub(crate) fn matches(&self, content: &[u8]) -> bool {
+        let mut hasher = self.hasher();
+        hasher.update(content);
+        hasher.finish() == *self
+    }
+
+    /// Returns the chain ID of this layer on top of the chain `parent`. Source: OCI image specification, "ChainID".
+    pub(crate) fn chained_to(&self, parent: Option<&Self>) -> Self {
+        parent.map_or_else(|| self.clone(), |parent| Self::of(format!("{parent} {self}").as_bytes()))
     }
 }
 
@@ -61,27 +88,40 @@ impl From<Digest> for String {
     }
 }
 
-#[derive(Default, Clone)]
-pub(crate) struct Hasher(Sha256);
+#[derive(Clone)]
+pub(crate) enum Hasher {
+    Sha256(Sha256),
+    Sha384(Sha384),
+    Sha512(Sha512),
+}
 
-impl Hasher {
-    pub fn update(&mut self, bytes: &[u8]) {
-        self.0.update(bytes);
-    }
-
-    pub fn finish(self) -> Digest {
-        use std::fmt::Write as _;
-        let mut text = String::with_capacity(71);
-        text.push_str("sha256:");
-        for byte in self.0.finalize() {
-            // Writing to a string does not fail.
-            write!(text, "{byte:02x}").ok();
-        }
-        Digest(text)
+impl Default for Hasher {
+    fn default() -> Self {
+        Self::Sha256(Sha256::default())
     }
 }
 
-/// Passes bytes on and takes their digest.
+impl Hasher {
+    pub fn update(&mut self, bytes: &[u8]) {
+        match self {
+            Self::Sha256(hasher) => hasher.update(bytes),
+            Self::Sha384(hasher) => hasher.update(bytes),
+            Self::Sha512(hasher) => hasher.update(bytes),
+        }
+    }
+
+    pub fn finish(self) -> Digest {
+        let (algorithm, bytes) = match self {
+            Self::Sha256(hasher) => ("sha256", hasher.finalize().to_vec()),
+            Self::Sha384(hasher) => ("sha384", hasher.finalize().to_vec()),
+            Self::Sha512(hasher) => ("sha512", hasher.finalize().to_vec()),
+        };
+        let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
+        Digest(format!("{algorithm}:{hex}"))
+    }
+}
+
+/// A reader or writer that hashes and counts the bytes that pass through it.
 pub(crate) struct Hashing<T> {
     pub inner: T,
     pub hasher: Hasher,
@@ -89,8 +129,8 @@ pub(crate) struct Hashing<T> {
 }
 
 impl<T> Hashing<T> {
-    pub fn new(inner: T) -> Self {
-        Self { inner, hasher: Hasher::default(), bytes: 0 }
+    pub fn new(inner: T, hasher: Hasher) -> Self {
+        Self { inner, hasher, bytes: 0 }
     }
 }
 
@@ -121,7 +161,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn digests_are_checked() {
+    fn validates_digests() {
         let empty = Digest::of(b"");
         assert_eq!(empty.as_str(), "sha256:e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855");
         assert_eq!(Digest::parse(empty.as_str()), Ok(empty));

@@ -22,6 +22,9 @@ pub enum Error {
     Corrupt(String),
     #[error(transparent)]
     Host(#[from] coracle_host::Error),
+    /// A `hosts.toml`, a certificate file or a proxy setting is invalid.
+    #[error("{0}")]
+    Config(String),
     /// A limit of this store was reached.
     #[error("{0}")]
     TooLarge(String),
@@ -38,6 +41,7 @@ impl Error {
             Self::Denied(_) => Self::Denied(text),
             Self::Registry(_) => Self::Registry(text),
             Self::Corrupt(_) => Self::Corrupt(text),
+            Self::Config(_) => Self::Config(text),
             Self::TooLarge(_) => Self::TooLarge(text),
             Self::Host(error) => Self::Host(coracle_host::Error::new(
                 text.strip_suffix(&format!(": {}", coracle_host::describe(error.errno()))).unwrap_or(&text),

@@ -1,193 +1,246 @@
-//! A small HTTP client: one connection for each request, own name resolution, TLS by rustls.
+//! A small HTTP/1.1 client: one connection per request, name resolution without libc, TLS by rustls.
 
-use std::sync::{Arc, OnceLock};
+use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::header::{HOST, USER_AGENT};
+use http::header::{HOST, HeaderValue, PROXY_AUTHORIZATION, USER_AGENT};
 use http::{HeaderMap, Method, Request, Response, Uri};
 use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, ServerName};
-use rustls::{ClientConfig, RootCertStore};
+use rustls::ClientConfig;
+use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
+use tokio::sync::OnceCell;
+use tokio::time::timeout;
 
+use crate::hosts::Endpoint;
 use crate::proxy::{self, Proxy};
-use crate::store::{Config, Proxies};
-use crate::{Error, Result};
+use crate::tls::TlsOptions;
+use crate::url::{self, Origin};
+use crate::{Config, Error, Proxies, Result, blocking};
 
-/// Places where distributions keep the root certificates.
-const CA_FILES: [&str; 4] = [
-    "/etc/ssl/certs/ca-certificates.crt",
-    "/etc/pki/tls/certs/ca-bundle.crt",
-    "/etc/ssl/ca-bundle.pem",
-    "/etc/ssl/cert.pem",
-];
-const CONNECT_WAIT: Duration = Duration::from_secs(30);
-const ANSWER_WAIT: Duration = Duration::from_secs(60);
-/// How long a body may stand still.
-const STALL_WAIT: Duration = Duration::from_secs(60);
+const DIAL_TIMEOUT: Duration = Duration::from_secs(30);
+/// The least time that one of several addresses gets. Source: Go `net.partialDeadline`.
+const ADDRESS_TIMEOUT_MIN: Duration = Duration::from_secs(2);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(30);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a response body may stall.
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// Sends the requests of one endpoint, including those to its token service and blob storage.
 pub(crate) struct Client {
-    ca_file: Option<std::path::PathBuf>,
-    insecure: Vec<String>,
+    tls: TlsOptions,
     proxies: Proxies,
-    tls: OnceLock<std::result::Result<Arc<ClientConfig>, String>>,
+    dial_timeout: Duration,
+    verified: OnceCell<Arc<ClientConfig>>,
+    unverified: OnceCell<Arc<ClientConfig>>,
 }
 
-trait Wire: AsyncRead + AsyncWrite + Send + Unpin {}
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Wire for T {}
+/// At which step a request failed. It decides whether a retry or another scheme can help.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Stage {
+    /// No connection was made.
+    Dial,
+    /// The server closed the connection or spoke another protocol.
+    Protocol,
+    /// The server did not respond in time.
+    Timeout,
+    /// A certificate was rejected, or the configuration is invalid.
+    Fatal,
+}
+
+/// A request that got no response.
+#[derive(Debug)]
+pub(crate) struct SendError {
+    pub stage: Stage,
+    pub message: String,
+}
+
+impl SendError {
+    fn new(stage: Stage, message: impl ToString) -> Self {
+        Self { stage, message: message.to_string() }
+    }
+
+    #[must_use]
+    fn prefixed(self, prefix: &str) -> Self {
+        Self::new(self.stage, format!("{prefix}: {}", self.message))
+    }
+}
+
+impl From<SendError> for Error {
+    fn from(error: SendError) -> Self {
+        Self::Registry(error.message)
+    }
+}
+
+pub(crate) type SendResult<T> = std::result::Result<T, SendError>;
+
+trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
 impl Client {
-    pub fn new(config: &Config) -> Self {
+    pub fn new(config: &Config, endpoint: &Endpoint) -> Self {
+        let mut tls = endpoint.tls.clone();
+        tls.ca_files.extend(config.ca_file.clone());
         Self {
-            ca_file: config.ca_file.clone(),
-            insecure: config.insecure_registries.clone(),
+            tls,
             proxies: config.proxies.clone(),
-            tls: OnceLock::new(),
+            dial_timeout: endpoint.dial_timeout.unwrap_or(DIAL_TIMEOUT),
+            verified: OnceCell::new(),
+            unverified: OnceCell::new(),
         }
     }
 
-    /// `http` for registries of this machine and those configured so, else `https`.
-    pub fn scheme_of(&self, authority: &str) -> &'static str {
-        let host = host_of(authority);
-        let local = host == "localhost" || host == "::1" || host.starts_with("127.");
-        if local || self.insecure.iter().any(|known| known == authority) { "http" } else { "https" }
-    }
-
-    /// Sends one request. Errors are worded as Go's client words them, as users know them from other runtimes.
-    pub async fn send(&self, method: Method, uri: &Uri, headers: HeaderMap, body: Bytes) -> Result<Response<Incoming>> {
+    /// Sends one request. Errors use the wording of Go's HTTP client, which users know from other runtimes.
+    pub async fn send(
+        &self,
+        method: &Method,
+        uri: &Uri,
+        headers: HeaderMap,
+        body: Bytes,
+    ) -> SendResult<Response<Incoming>> {
         let verb = match method.as_str() {
             "GET" => "Get",
             "HEAD" => "Head",
             _ => "Post",
         };
-        let failed = |why: String| Error::Registry(format!("failed to do request: {verb} \"{uri}\": {why}"));
-        let proxy = self.proxy_for(uri);
-        let wire = match tokio::time::timeout(CONNECT_WAIT, self.connect(uri, proxy.as_ref())).await {
-            Ok(wire) => wire.map_err(failed)?,
-            Err(_) => return Err(failed("dial tcp: i/o timeout".into())),
+        let result = self.exchange(method, uri, headers, body).await;
+        result.map_err(|error| error.prefixed(&format!("failed to do request: {verb} \"{}\"", url::redacted(uri))))
+    }
+
+    async fn exchange(
+        &self,
+        method: &Method,
+        uri: &Uri,
+        mut headers: HeaderMap,
+        body: Bytes,
+    ) -> SendResult<Response<Incoming>> {
+        let origin = Origin::of(uri);
+        let proxy = self.proxies.select(&origin).map_err(|error| SendError::new(Stage::Fatal, error))?;
+        let stream = self.connect(&origin, proxy.as_ref()).await?;
+        let broken = |error: hyper::Error| {
+            let cause = std::error::Error::source(&error).map(|cause| format!(": {cause}")).unwrap_or_default();
+            SendError::new(Stage::Protocol, format!("{error}{cause}"))
         };
-        let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(wire))
-            .await
-            .map_err(|error| failed(error.to_string()))?;
-        // Ends with the response: both are dropped together.
+        let (mut sender, connection) =
+            hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(broken)?;
+        // The task ends when the response is dropped.
         tokio::spawn(async move {
             if let Err(error) = connection.await {
-                tracing::debug!(%error, "a connection to a registry broke");
+                tracing::debug!(%error, "registry connection failed");
             }
         });
-        // A proxy is told the whole address, unless it only carries an encrypted connection.
-        let plain_proxy = proxy.filter(|_| uri.scheme_str() == Some("http"));
-        let path = uri.path_and_query().map_or("/", http::uri::PathAndQuery::as_str);
-        let target = if plain_proxy.is_some() { uri.to_string() } else { path.to_owned() };
-        let mut request = Request::builder().method(method.clone()).uri(target);
-        if let Some(target) = request.headers_mut() {
-            *target = headers;
+        let mut target = uri.path_and_query().map_or("/", http::uri::PathAndQuery::as_str).to_owned();
+        let invalid = |error: &dyn std::fmt::Display| SendError::new(Stage::Fatal, error);
+        // A proxy gets the absolute URL, unless it only tunnels a TLS connection.
+        if let Some(proxy) = proxy.filter(|_| !origin.tls) {
+            target = uri.to_string();
+            if let Some(value) = &proxy.authorization {
+                headers.insert(PROXY_AUTHORIZATION, HeaderValue::from_str(value).map_err(|error| invalid(&error))?);
+            }
         }
-        if let Some(authorization) = plain_proxy.and_then(|proxy| proxy.authorization) {
-            request = request.header(http::header::PROXY_AUTHORIZATION, authorization);
-        }
-        let request = request
-            .header(HOST, uri.authority().map_or("", http::uri::Authority::as_str))
-            .header(USER_AGENT, concat!("coracle/", env!("CARGO_PKG_VERSION")))
-            .body(Full::new(body))
-            .map_err(|error| failed(error.to_string()))?;
-        match tokio::time::timeout(ANSWER_WAIT, sender.send_request(request)).await {
-            Ok(response) => response.map_err(|error| failed(error.to_string())),
-            Err(_) => Err(failed("net/http: timeout awaiting response headers".into())),
+        let authority = url::split_userinfo(uri.authority().map_or("", http::uri::Authority::as_str)).1;
+        headers.entry(HOST).or_insert(HeaderValue::from_str(authority).map_err(|error| invalid(&error))?);
+        headers.entry(USER_AGENT).or_insert(HeaderValue::from_static(concat!("coracle/", env!("CARGO_PKG_VERSION"))));
+        let request = Request::builder().method(method).uri(target).body(Full::new(body));
+        let mut request = request.map_err(|error| invalid(&error))?;
+        *request.headers_mut() = headers;
+        match timeout(RESPONSE_TIMEOUT, sender.send_request(request)).await {
+            Ok(response) => response.map_err(broken),
+            Err(_) => Err(SendError::new(Stage::Timeout, "net/http: timeout awaiting response headers")),
         }
     }
 
-    fn proxy_for(&self, uri: &Uri) -> Option<Proxy> {
-        let (host, port, secure) = place_of(uri);
-        self.proxies.of(secure, host, port)
+    async fn connect(&self, origin: &Origin, proxy: Option<&Proxy>) -> SendResult<Box<dyn Stream>> {
+        let Some(proxy) = proxy else { return self.connect_directly(origin).await };
+        let stream = self.connect_directly(&proxy.origin).await;
+        let mut stream = stream.map_err(|error| error.prefixed("proxyconnect tcp"))?;
+        if !origin.tls {
+            return Ok(stream);
+        }
+        match timeout(HANDSHAKE_TIMEOUT, proxy::open_tunnel(&mut stream, proxy, origin)).await {
+            Ok(result) => result.map_err(|error| SendError::new(Stage::Dial, error))?,
+            Err(_) => return Err(SendError::new(Stage::Dial, "proxyconnect tcp: i/o timeout")),
+        }
+        self.handshake(&origin.host, stream).await
     }
 
-    async fn connect(&self, uri: &Uri, proxy: Option<&Proxy>) -> std::result::Result<Box<dyn Wire>, String> {
-        let (host, port, secure) = place_of(uri);
-        let Some(proxy) = proxy else {
-            let stream = dial(host, port).await?;
-            return if secure { self.secure(host, stream).await } else { Ok(Box::new(stream)) };
+    async fn connect_directly(&self, origin: &Origin) -> SendResult<Box<dyn Stream>> {
+        let stream = Box::new(self.dial(origin).await?);
+        if origin.tls { self.handshake(&origin.host, stream).await } else { Ok(stream) }
+    }
+
+    async fn dial(&self, origin: &Origin) -> SendResult<TcpStream> {
+        let addresses = match timeout(DIAL_TIMEOUT, coracle_resolve::lookup(&origin.host)).await {
+            Ok(result) => result.map_err(|error| SendError::new(Stage::Dial, format!("dial tcp: {error}")))?,
+            Err(_) => {
+                return Err(SendError::new(Stage::Dial, format!("dial tcp: lookup {}: i/o timeout", origin.host)));
+            }
         };
-        let mut stream = dial(&proxy.host, proxy.port).await.map_err(|why| format!("proxyconnect tcp: {why}"))?;
-        if !secure {
-            return Ok(Box::new(stream));
+        let share = self.dial_timeout / u32::try_from(addresses.len()).unwrap_or(u32::MAX).max(1);
+        let address_timeout = share.max(ADDRESS_TIMEOUT_MIN.min(self.dial_timeout));
+        let mut first_error = None;
+        for address in addresses.into_iter().map(|address| SocketAddr::new(address, origin.port)) {
+            let reason = match timeout(address_timeout, TcpStream::connect(address)).await {
+                Ok(Ok(stream)) => {
+                    stream.set_nodelay(true).ok();
+                    return Ok(stream);
+                }
+                Ok(Err(error)) => {
+                    format!(
+                        "connect: {}",
+                        error.raw_os_error().map_or_else(|| error.to_string(), coracle_host::describe)
+                    )
+                }
+                Err(_) => "i/o timeout".to_owned(),
+            };
+            first_error.get_or_insert(format!("dial tcp {address}: {reason}"));
         }
-        proxy::connect(&mut stream, proxy, &format!("{host}:{port}")).await?;
-        self.secure(host, stream).await
+        Err(SendError::new(Stage::Dial, first_error.unwrap_or_else(|| "dial tcp: no address".to_owned())))
     }
 
-    async fn secure(&self, host: &str, stream: TcpStream) -> std::result::Result<Box<dyn Wire>, String> {
-        let config = self.tls.get_or_init(|| self.tls_config()).clone()?;
-        let name = ServerName::try_from(host.to_owned()).map_err(|error| error.to_string())?;
-        let connector = tokio_rustls::TlsConnector::from(config);
-        let stream = connector.connect(name, stream).await.map_err(|error| format!("tls: {error}"))?;
-        Ok(Box::new(stream))
-    }
-
-    fn tls_config(&self) -> std::result::Result<Arc<ClientConfig>, String> {
-        let own = self.ca_file.as_deref();
-        let found = own.or_else(|| CA_FILES.iter().map(std::path::Path::new).find(|path| path.exists()));
-        let path = found.ok_or("no root certificates on this machine (install ca-certificates)")?;
-        let pem = std::fs::read(path).map_err(|error| format!("read {}: {error}", path.display()))?;
-        let mut roots = RootCertStore::empty();
-        roots.add_parsable_certificates(CertificateDer::pem_slice_iter(&pem).flatten());
-        let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-        let config = ClientConfig::builder_with_provider(provider)
-            .with_safe_default_protocol_versions()
-            .map_err(|error| error.to_string())?
-            .with_root_certificates(roots)
-            .with_no_client_auth();
-        Ok(Arc::new(config))
-    }
-}
-
-async fn dial(host: &str, port: u16) -> std::result::Result<TcpStream, String> {
-    let addresses = coracle_resolve::lookup(host).await.map_err(|error| format!("dial tcp: {error}"))?;
-    let mut last = "no address".to_owned();
-    for address in addresses {
-        match TcpStream::connect((address, port)).await {
-            Ok(stream) => {
-                stream.set_nodelay(true).ok();
-                return Ok(stream);
-            }
-            Err(error) => {
-                let why = error.raw_os_error().map_or_else(|| error.to_string(), coracle_host::describe);
-                last = format!("dial tcp {}: connect: {why}", std::net::SocketAddr::new(address, port));
-            }
+    async fn handshake(&self, host: &str, stream: Box<dyn Stream>) -> SendResult<Box<dyn Stream>> {
+        let verify = self.tls.verifies(host);
+        let load = || {
+            let options = self.tls.clone();
+            blocking(move || options.client_config(verify))
+        };
+        let config = if verify { &self.verified } else { &self.unverified }.get_or_try_init(load).await;
+        let config = config.map_err(|error| SendError::new(Stage::Fatal, error))?.clone();
+        let name = ServerName::try_from(host.to_owned()).map_err(|error| SendError::new(Stage::Fatal, error))?;
+        match timeout(HANDSHAKE_TIMEOUT, tokio_rustls::TlsConnector::from(config).connect(name, stream)).await {
+            Ok(Ok(stream)) => Ok(Box::new(stream)),
+            Ok(Err(error)) => Err(handshake_error(&error)),
+            Err(_) => Err(SendError::new(Stage::Timeout, "net/http: TLS handshake timeout")),
         }
     }
-    Err(last)
 }
 
-/// Host, port, and whether it is spoken to by TLS.
-fn place_of(uri: &Uri) -> (&str, u16, bool) {
-    let secure = uri.scheme_str() == Some("https");
-    let host = host_of(uri.authority().map_or("", http::uri::Authority::as_str));
-    (host, uri.port_u16().unwrap_or(if secure { 443 } else { 80 }), secure)
-}
-
-/// The host without port and brackets.
-fn host_of(authority: &str) -> &str {
-    let authority = authority.rsplit_once('@').map_or(authority, |(_, rest)| rest);
-    if let Some((address, _)) = authority.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
-        return address;
+fn handshake_error(error: &std::io::Error) -> SendError {
+    match error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) {
+        None => SendError::new(Stage::Protocol, format!("tls: {error}")),
+        Some(rustls::Error::InvalidMessage(_)) => {
+            SendError::new(Stage::Protocol, "http: server gave HTTP response to HTTPS client (see --insecure-registry)")
+        }
+        Some(rustls::Error::InvalidCertificate(_)) => SendError::new(
+            Stage::Fatal,
+            format!("tls: failed to verify certificate: {error} (for a private CA see --registry-config-dir)"),
+        ),
+        Some(_) => SendError::new(Stage::Fatal, format!("tls: {error}")),
     }
-    authority.split_once(':').map_or(authority, |(host, _)| host)
 }
 
-/// The next part of a body; `None` at its end.
-pub(crate) async fn next_part(body: &mut Incoming) -> Result<Option<Bytes>> {
+/// Returns the next chunk of a body, or `None` at its end.
+pub(crate) async fn next_chunk(body: &mut Incoming) -> Result<Option<Bytes>> {
     loop {
-        let frame = tokio::time::timeout(STALL_WAIT, body.frame()).await;
-        let frame = frame.map_err(|_| Error::Registry("the registry stopped sending".into()))?;
-        match frame {
+        let frame = timeout(STALL_TIMEOUT, body.frame()).await;
+        match frame.map_err(|_| Error::Registry("the registry stopped sending".into()))? {
             None => return Ok(None),
-            Some(Err(error)) => return Err(Error::Registry(format!("the registry broke off: {error}"))),
+            Some(Err(error)) => return Err(Error::Registry(format!("the download was interrupted: {error}"))),
             Some(Ok(frame)) => {
                 if let Ok(data) = frame.into_data() {
                     return Ok(Some(data));
@@ -197,28 +250,14 @@ pub(crate) async fn next_part(body: &mut Incoming) -> Result<Option<Bytes>> {
     }
 }
 
-/// A whole body of bounded size.
+/// Reads a whole body of at most `bytes_max` bytes.
 pub(crate) async fn read_body(mut body: Incoming, bytes_max: u64) -> Result<Vec<u8>> {
     let mut content = Vec::new();
-    while let Some(part) = next_part(&mut body).await? {
-        content.extend_from_slice(&part);
+    while let Some(chunk) = next_chunk(&mut body).await? {
+        content.extend_from_slice(&chunk);
         if content.len() as u64 > bytes_max {
             return Err(Error::TooLarge(format!("the registry sent more than {bytes_max} bytes")));
         }
     }
     Ok(content)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn registries_of_this_machine_need_no_tls() {
-        let config = Config { insecure_registries: vec!["reg.test:5000".into()], ..Config::default() };
-        let client = Client::new(&config);
-        let schemes = ["localhost:5000", "127.0.0.1", "[::1]:5000", "reg.test:5000", "reg.test", "docker.io"]
-            .map(|authority| client.scheme_of(authority));
-        assert_eq!(schemes, ["http", "http", "http", "http", "https", "https"]);
-    }
 }

@@ -1,160 +1,174 @@
-//! Images from OCI layouts and `docker save` archives, as folders or tar files.
+//! Loads images from OCI layouts and `docker save` archives, as directories or tar files.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsStr;
 use std::fs::File;
-use std::io::Read;
-use std::path::{Component, Path, PathBuf};
+use std::io::{ErrorKind, Read};
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
 
 use coracle_host::{Context, fs as host_fs};
 use serde::Deserialize;
 
-use crate::build::{descriptor, manifest_of};
-use crate::manifest::{Descriptor, Document, Index, LAYERS_MAX, Manifest, OCI_LAYER};
+use crate::archive::{Kind, Reader, unreadable};
+use crate::build::manifest_of;
+use crate::compression::decompress;
+use crate::manifest::{Descriptor, Document, INDEX_DEPTH_MAX, Index, LAYERS_MAX, Manifest, OCI_LAYER};
 use crate::naming::Naming;
-use crate::store::{DOCUMENT_BYTES_MAX, copy_to};
-use crate::{Digest, Error, ImageConfig, ImageRecord, ImageStore, Reference, Result, layer};
+use crate::store::DOCUMENT_BYTES_MAX;
+use crate::{Digest, Error, ImageConfig, ImageRecord, ImageStore, Reference, Result, go_json, layer};
 
-/// Most files of one archive of images.
 const ARCHIVE_ENTRIES_MAX: usize = 100_000;
+const UNKNOWN_FORMAT: &str = "neither an OCI layout nor an archive of `docker save`";
 
-/// One image of a `docker save` archive.
+/// An entry of the `manifest.json` that `docker save` writes.
 #[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
 struct SavedImage {
     config: String,
+    #[serde(default, rename = "RepoTags")]
+    repo_tags: Vec<String>,
     #[serde(default)]
-    repo_tags: Option<Vec<String>>,
     layers: Vec<String>,
 }
 
 impl ImageStore {
-    /// Loads every image of a folder or an archive (plain, gzip or zstd); returns them in order, each with the tags that
-    /// it was given here, if it was given one. Blocks.
+    /// Loads all images of a directory or a plain, gzip or zstd archive. Blocks.
     ///
-    /// `name` is what to call them instead of what they bring; without a tag in it, they keep theirs. An image that
-    /// brings a bare tag, as `skopeo copy ... oci:web:1.0` writes it, is called by the file or folder and that tag.
+    /// `name` replaces the names in the source; if it has no tag, the images keep theirs. An image with a bare tag, as
+    /// `skopeo copy ... oci:web:1.0` writes it, is named after the source. The records are returned in order, each
+    /// with only the tags that this call gave it, if any.
     pub fn load(&self, source: &Path, name: Option<&str>) -> Result<Vec<ImageRecord>> {
         let naming = Naming::new(source, name)?;
-        let what = format!("load {}", source.display());
-        let _arriving = self.arriving();
+        let action = format!("load {}", source.display());
+        let _guard = self.pause_collection();
         if source.is_dir() {
-            return self.load_folder(source, &naming).map_err(|error| error.during(&what));
+            return self.load_dir(source, &naming).map_err(|error| error.during(&action));
         }
-        let folder = self.temporary_path("load");
-        let result = layer::open_archive(source)
-            .and_then(|archive| extract(archive, &folder))
-            .and_then(|()| self.load_folder(&folder, &naming));
-        host_fs::remove_all(&folder)?;
-        result.map_err(|error| error.during(&what))
+        let archive = File::open(source).context(|| format!("open {}", source.display()))?;
+        let dir = self.temporary_path("load");
+        let result = decompress(archive).and_then(|archive| extract(archive, &dir));
+        let result = result.and_then(|()| self.load_dir(&dir, &naming));
+        host_fs::remove_all(&dir)?;
+        result.map_err(|error| error.during(&action))
     }
 
-    fn load_folder(&self, folder: &Path, naming: &Naming) -> Result<Vec<ImageRecord>> {
-        if folder.join("manifest.json").is_file() {
-            return self.load_saved(folder, naming);
+    fn load_dir(&self, dir: &Path, naming: &Naming) -> Result<Vec<ImageRecord>> {
+        // Docker and containerd write both files, and only this one has the full names in all their versions.
+        if dir.join("manifest.json").is_file() {
+            return self.load_saved(dir, naming);
         }
-        if !folder.join("index.json").is_file() {
-            if folder.join("blobs").is_dir() {
-                return Err(Error::Corrupt(
-                    "it holds layers but no index: it was cut off, or not written whole".into(),
-                ));
-            }
-            return Err(Error::Corrupt("neither an OCI layout nor an archive of `docker save`".into()));
+        match (dir.join("index.json").is_file(), dir.join("blobs").is_dir()) {
+            (true, _) => self.load_layout(dir, naming),
+            (false, true) => Err(Error::Corrupt("it has layers but no index: it is truncated or incomplete".into())),
+            (false, false) => Err(Error::Corrupt(UNKNOWN_FORMAT.into())),
         }
-        let index: Index = parse(&read_document(folder, "index.json")?)?;
-        let given = index.manifests.iter().map(|entry| naming.of_annotations(&entry.annotations)).collect::<Vec<_>>();
-        naming.check_distinct(given.iter().flatten())?;
-        let entries = index.manifests.iter().zip(given);
-        entries.map(|(entry, name)| self.load_entry(folder, entry, name)).collect()
     }
 
-    fn load_entry(&self, folder: &Path, entry: &Descriptor, name: Option<Reference>) -> Result<ImageRecord> {
-        let mut current = entry.clone();
-        let (bytes, manifest) = loop {
-            let bytes = read_blob(folder, &current.digest)?;
-            match Document::parse(&bytes)? {
-                Document::Manifest(manifest) => break (bytes, manifest),
-                Document::Index(index) => current = index.choose()?.clone(),
-            }
+    fn load_layout(&self, dir: &Path, naming: &Naming) -> Result<Vec<ImageRecord>> {
+        let index: Index = parse_index(&read_document(dir, "index.json")?)?;
+        index.select(|_| true)?;
+        // Entries that differ only in their platform are variants of one image.
+        let is_outranked = |entry: &Descriptor| {
+            let mut variants = index.manifests.iter().filter(|other| other.annotations == entry.annotations);
+            entry.platform.is_some() && variants.any(|other| other.rank().is_some() && other.rank() < entry.rank())
         };
-        let config = read_blob(folder, &manifest.config.digest)?;
+        let (entries, skipped): (Vec<_>, Vec<_>) =
+            index.manifests.iter().partition(|entry| entry.rank().is_some() && !is_outranked(entry));
+        for entry in skipped {
+            tracing::info!(digest = %entry.digest, "skipping an attestation or an image for another platform");
+        }
+        let names: Vec<_> = entries.iter().map(|entry| naming.for_annotations(&entry.annotations)).collect();
+        naming.check_distinct(names.iter().flatten())?;
+        entries.into_iter().zip(names).map(|(entry, name)| self.load_layout_image(dir, entry, name)).collect()
+    }
+
+    fn load_layout_image(&self, dir: &Path, entry: &Descriptor, name: Option<Reference>) -> Result<ImageRecord> {
+        let (bytes, manifest) = platform_manifest(dir, entry.clone())?;
+        let config = read_blob(dir, &manifest.config)?;
         let diff_ids = ImageConfig::parse(&config)?.rootfs.diff_ids;
-        check_layers(&manifest, &diff_ids)?;
-        for (descriptor, diff_id) in manifest.layers.iter().zip(&diff_ids) {
-            let path = blob_in(folder, &descriptor.digest);
-            let file = File::open(&path).context(|| format!("open layer {}", descriptor.digest))?;
-            self.put_layer(file, Some(diff_id))?;
+        let layers = manifest.filesystem_layers(diff_ids.len())?;
+        let chain = self.layer_chain(&Digest::of(&config), diff_ids);
+        for (index, layer) in layers.into_iter().enumerate() {
+            match layer.inline_content() {
+                Some(content) => self.put_layer(content.as_slice(), &chain, index)?,
+                None => self.put_layer(open_inside(dir, &blob_path(&layer.digest))?, &chain, index)?,
+            }
         }
-        let mut names = Vec::new();
-        if let Some(name) = name {
-            names.push(Reference { tag: None, digest: Some(entry.digest.clone()), ..name.clone() });
-            names.push(name);
-        }
-        Ok(only_given(self.enter(&bytes, &config, &names)?, &names))
+        let by_digest = name.clone().map(|name| Reference { tag: None, digest: Some(entry.digest.clone()), ..name });
+        let names: Vec<_> = by_digest.into_iter().chain(name).collect();
+        Ok(retain_tags(self.register(&bytes, &config, &chain, &names)?, &names))
     }
 
-    fn load_saved(&self, folder: &Path, naming: &Naming) -> Result<Vec<ImageRecord>> {
-        let images: Vec<SavedImage> = parse(&read_document(folder, "manifest.json")?)?;
-        let given =
-            images.iter().map(|image| naming.of_tags(image.repo_tags.as_deref())).collect::<Result<Vec<_>>>()?;
-        naming.check_distinct(given.iter().flatten())?;
-        images.iter().zip(given).map(|(image, names)| self.load_saved_image(folder, image, &names)).collect()
+    fn load_saved(&self, dir: &Path, naming: &Naming) -> Result<Vec<ImageRecord>> {
+        let images: Vec<SavedImage> = parse_index(&read_document(dir, "manifest.json")?)?;
+        let names = images.iter().map(|image| naming.for_tags(&image.repo_tags)).collect::<Result<Vec<_>>>()?;
+        naming.check_distinct(names.iter().flatten())?;
+        images.iter().zip(names).map(|(image, names)| self.load_saved_image(dir, image, &names)).collect()
     }
 
-    fn load_saved_image(&self, folder: &Path, image: &SavedImage, names: &[Reference]) -> Result<ImageRecord> {
-        let config = read_document(folder, &image.config)?;
+    fn load_saved_image(&self, dir: &Path, image: &SavedImage, names: &[Reference]) -> Result<ImageRecord> {
+        let config = read_document(dir, &image.config)?;
         let diff_ids = ImageConfig::parse(&config)?.rootfs.diff_ids;
         if diff_ids.len() != image.layers.len() || diff_ids.len() > LAYERS_MAX {
             return Err(Error::Corrupt(format!("image {} has the wrong number of layers", image.config)));
         }
+        let chain = self.layer_chain(&Digest::of(&config), diff_ids);
         let mut layers = Vec::new();
-        for (path, diff_id) in image.layers.iter().zip(&diff_ids) {
-            let file = open_inside(folder, path)?;
+        for (index, (path, diff_id)) in image.layers.iter().zip(&chain.diff_ids).enumerate() {
+            let file = open_inside(dir, path)?;
             let size = file.metadata().map_or(0, |metadata| metadata.len());
-            self.put_layer(file, Some(diff_id))?;
-            layers.push(descriptor(OCI_LAYER, diff_id.clone(), size));
+            self.put_layer(file, &chain, index)?;
+            layers.push(Descriptor::new(OCI_LAYER, diff_id.clone(), size));
         }
         let manifest = manifest_of(&config, layers)?;
-        Ok(only_given(self.enter(&manifest, &config, names)?, names))
+        Ok(retain_tags(self.register(&manifest, &config, &chain, names)?, names))
     }
 }
 
-fn only_given(mut record: ImageRecord, names: &[Reference]) -> ImageRecord {
-    let given: BTreeSet<String> = names.iter().map(ToString::to_string).collect();
-    if record.tags.iter().any(|tag| given.contains(tag)) {
-        record.tags.retain(|tag| given.contains(tag));
+/// Follows indexes to the manifest for this machine. An export may hold only some of the platforms that it lists.
+fn platform_manifest(dir: &Path, mut entry: Descriptor) -> Result<(Vec<u8>, Manifest)> {
+    for _ in 0..INDEX_DEPTH_MAX {
+        let bytes = read_blob(dir, &entry)?;
+        let is_present = |entry: &Descriptor| open_inside(dir, &blob_path(&entry.digest)).is_ok();
+        match Document::parse(&bytes)? {
+            Document::Manifest(manifest) => return Ok((bytes, *manifest)),
+            Document::Index(index) => entry = index.select(is_present).or_else(|_| index.select(|_| true))?.clone(),
+        }
+    }
+    Err(Error::Corrupt("image indexes are nested too deeply".into()))
+}
+
+/// Keeps only those tags of a record that are among `names`, unless none is.
+fn retain_tags(mut record: ImageRecord, names: &[Reference]) -> ImageRecord {
+    let names: BTreeSet<String> = names.iter().map(ToString::to_string).collect();
+    if !record.tags.is_disjoint(&names) {
+        record.tags.retain(|tag| names.contains(tag));
     }
     record
 }
 
-pub(crate) fn check_layers(manifest: &Manifest, diff_ids: &[Digest]) -> Result<()> {
-    if manifest.layers.len() == diff_ids.len() {
-        return Ok(());
-    }
-    let (manifest, config) = (manifest.layers.len(), diff_ids.len());
-    Err(Error::Corrupt(format!("image manifest has {manifest} layers, its configuration {config}")))
+fn blob_path(digest: &Digest) -> String {
+    format!("blobs/{}/{}", digest.algorithm(), digest.hex())
 }
 
-fn blob_in(folder: &Path, digest: &Digest) -> PathBuf {
-    folder.join("blobs/sha256").join(digest.hex())
-}
-
-fn read_blob(folder: &Path, digest: &Digest) -> Result<Vec<u8>> {
-    let content = read_document(folder, &format!("blobs/sha256/{}", digest.hex()))?;
-    if Digest::of(&content) == *digest {
+fn read_blob(dir: &Path, descriptor: &Descriptor) -> Result<Vec<u8>> {
+    let digest = &descriptor.digest;
+    let content = descriptor.inline_content().map_or_else(|| read_document(dir, &blob_path(digest)), Ok)?;
+    if digest.matches(&content) {
         return Ok(content);
     }
     Err(Error::Corrupt(format!("blob {digest} does not match its digest")))
 }
 
-/// Opens a file inside the folder, wherever its links lead.
-fn open_inside(folder: &Path, path: &str) -> Result<File> {
-    let root = host_fs::open_dir(folder)?;
+/// Opens a file with `dir` as the root, so that symlinks cannot lead out of it.
+fn open_inside(dir: &Path, path: &str) -> Result<File> {
+    let root = host_fs::open_dir(dir)?;
     Ok(host_fs::open_in_root(root, Path::new(path), rustix::fs::OFlags::RDONLY, 0)?.into())
 }
 
-fn read_document(folder: &Path, path: &str) -> Result<Vec<u8>> {
+fn read_document(dir: &Path, path: &str) -> Result<Vec<u8>> {
     let mut content = Vec::new();
-    let file = open_inside(folder, path)?;
+    let file = open_inside(dir, path)?;
     file.take(DOCUMENT_BYTES_MAX + 1).read_to_end(&mut content).context(|| format!("read {path}"))?;
     if content.len() as u64 > DOCUMENT_BYTES_MAX {
         return Err(Error::TooLarge(format!("{path} is larger than {DOCUMENT_BYTES_MAX} bytes")));
@@ -162,54 +176,42 @@ fn read_document(folder: &Path, path: &str) -> Result<Vec<u8>> {
     Ok(content)
 }
 
-fn parse<T: serde::de::DeserializeOwned>(bytes: &[u8]) -> Result<T> {
-    coracle_json::from_slice(bytes).map_err(|error| Error::Corrupt(format!("unreadable index: {error}")))
+fn parse_index<T: serde::de::DeserializeOwned>(bytes: &[u8]) -> Result<T> {
+    go_json::decode(bytes).map_err(|error| Error::Corrupt(format!("unreadable index: {error}")))
 }
 
-/// Writes the files of an archive to a folder. Links are files too: each becomes a copy by hard link.
-fn extract(archive: impl Read, folder: &Path) -> Result<()> {
-    std::fs::create_dir_all(folder).context(|| format!("create {}", folder.display()))?;
-    let mut tar = tar::Archive::new(archive);
-    let mut links = BTreeMap::new();
-    let what = || "read the archive".to_owned();
-    let neither = |error: std::io::Error| match error.raw_os_error() {
-        Some(_) => layer::unreadable(error),
-        None if error.kind() == std::io::ErrorKind::UnexpectedEof => {
-            Error::Corrupt("the archive ends before its end: it was cut off".into())
-        }
-        None => Error::Corrupt("neither an OCI layout nor an archive of `docker save`".into()),
-    };
-    for (count, entry) in tar.entries().map_err(neither)?.enumerate() {
+/// Writes the files of an archive to `dir`. Hard links become symlinks, which [`open_inside`] resolves.
+fn extract(archive: impl Read, dir: &Path) -> Result<()> {
+    let create_dir = |path: &Path| std::fs::create_dir_all(path).context(|| format!("create {}", path.display()));
+    create_dir(dir)?;
+    let (mut reader, mut links) = (Reader::new(archive), BTreeMap::<PathBuf, PathBuf>::new());
+    for count in 0.. {
+        let entry = reader.next_entry().map_err(|error| match error.raw_os_error() {
+            None if count == 0 && error.kind() != ErrorKind::UnexpectedEof => Error::Corrupt(UNKNOWN_FORMAT.into()),
+            _ => unreadable(error),
+        })?;
+        let Some(entry) = entry else { break };
         if count >= ARCHIVE_ENTRIES_MAX {
             return Err(Error::TooLarge(format!("archive has more than {ARCHIVE_ENTRIES_MAX} files")));
         }
-        let mut entry = entry.map_err(neither)?;
-        let path = entry.path().context(what)?.into_owned();
-        if !path.components().all(|part| matches!(part, Component::Normal(_) | Component::CurDir)) {
-            return Err(Error::Corrupt(format!("archive has the path {}", path.display())));
-        }
-        let place = folder.join(&path);
-        match entry.header().entry_type() {
-            tar::EntryType::Directory => {
-                std::fs::create_dir_all(&place).context(|| format!("create {}", place.display()))?;
+        let relative = layer::clean(&entry.path)?;
+        let Some(parent) = relative.parent() else { continue };
+        create_dir(&dir.join(parent))?;
+        let path = dir.join(&relative);
+        match entry.kind {
+            Kind::Directory => create_dir(&path)?,
+            Kind::File => {
+                let action = || format!("write {}", path.display());
+                reader.copy_to(&mut File::create(&path).context(action)?, action)?;
             }
-            tar::EntryType::Symlink => {
-                if let Some(target) = entry.link_name().context(what)? {
-                    links.insert(place, target.into_owned());
-                }
-            }
-            tar::EntryType::Regular => {
-                if let Some(parent) = place.parent() {
-                    std::fs::create_dir_all(parent).context(|| format!("create {}", parent.display()))?;
-                }
-                copy_to(&mut entry, &place)?;
-            }
-            _ => {}
+            Kind::Symlink => _ = links.insert(path, OsStr::from_bytes(&entry.link_target).into()),
+            Kind::HardLink => _ = links.insert(path, Path::new("/").join(layer::clean(&entry.link_target)?)),
+            Kind::CharDevice | Kind::BlockDevice | Kind::Fifo => {}
         }
     }
-    for (place, target) in links {
-        // Opened inside the folder later, so that it cannot lead out.
-        std::os::unix::fs::symlink(target, &place).context(|| format!("link {}", place.display()))?;
+    // Symlinks come last, when all their parents are real directories, so that nothing is written through one.
+    for (path, target) in links {
+        std::os::unix::fs::symlink(target, &path).context(|| format!("link {}", path.display()))?;
     }
     Ok(())
 }

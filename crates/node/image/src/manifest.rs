@@ -1,11 +1,14 @@
-//! The documents of an image: index, manifest, configuration. Sources: OCI image specification 1.1, Docker image
-//! manifest version 2 schema 2.
+//! The documents of an image: index, manifest and configuration.
+//!
+//! Source: OCI image specification 1.1; Docker image manifest version 2, schema 2.
 
 use std::collections::BTreeMap;
 
+use base64::Engine as _;
 use serde::{Deserialize, Serialize};
 
-use crate::{Digest, Error, Result};
+use crate::platform::Platform;
+use crate::{Digest, Error, Result, go_json};
 
 pub(crate) const OCI_INDEX: &str = "application/vnd.oci.image.index.v1+json";
 pub(crate) const OCI_MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
@@ -13,11 +16,16 @@ pub(crate) const OCI_CONFIG: &str = "application/vnd.oci.image.config.v1+json";
 pub(crate) const OCI_LAYER: &str = "application/vnd.oci.image.layer.v1.tar";
 pub(crate) const DOCKER_LIST: &str = "application/vnd.docker.distribution.manifest.list.v2+json";
 pub(crate) const DOCKER_MANIFEST: &str = "application/vnd.docker.distribution.manifest.v2+json";
+const LAYER_TYPE_PREFIXES: [&str; 2] = ["application/vnd.oci.image.layer.", "application/vnd.docker.image.rootfs."];
+/// Annotations that mark an entry of an index as an attestation or a signature of another entry.
+const REFERRER_ANNOTATIONS: [&str; 2] = ["vnd.docker.reference.type", "io.containerd.manifest.subject"];
 
-/// Most layers of one image: the kernel overlays 500.
+/// Overlayfs supports 500 lower directories.
 pub(crate) const LAYERS_MAX: usize = 400;
+/// How many indexes and manifests may lead to an image.
+pub(crate) const INDEX_DEPTH_MAX: usize = 4;
 
-/// Points at content.
+/// A reference to content by digest.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Descriptor {
@@ -26,172 +34,226 @@ pub(crate) struct Descriptor {
     pub digest: Digest,
     #[serde(default)]
     pub size: u64,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(default, skip_serializing)]
     pub platform: Option<Platform>,
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[serde(default, skip_serializing)]
     pub annotations: BTreeMap<String, String>,
+    #[serde(default, skip_serializing)]
+    artifact_type: String,
+    /// Where a foreign layer can be downloaded.
+    #[serde(default, skip_serializing)]
+    pub urls: Vec<String>,
+    /// The content itself, in base64.
+    #[serde(default, skip_serializing)]
+    data: String,
 }
 
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Platform {
-    #[serde(default)]
-    pub os: String,
-    #[serde(default)]
-    pub architecture: String,
-    #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub variant: String,
+impl Descriptor {
+    pub fn new(media_type: &str, digest: Digest, size: u64) -> Self {
+        Self {
+            media_type: media_type.to_owned(),
+            digest,
+            size,
+            platform: None,
+            annotations: BTreeMap::new(),
+            artifact_type: String::new(),
+            urls: Vec::new(),
+            data: String::new(),
+        }
+    }
+
+    /// Returns the content if the descriptor embeds it and it matches the digest.
+    pub fn inline_content(&self) -> Option<Vec<u8>> {
+        let content = base64::engine::general_purpose::STANDARD.decode(&self.data).ok()?;
+        self.digest.matches(&content).then_some(content)
+    }
+
+    /// Returns how well an entry of an index suits this machine: lower is better, `None` is no image for it.
+    pub fn rank(&self) -> Option<usize> {
+        let is_artifact = !["", OCI_CONFIG].contains(&self.artifact_type.as_str());
+        if REFERRER_ANNOTATIONS.iter().any(|key| self.annotations.contains_key(*key)) {
+            return None;
+        }
+        match self.platform.as_ref().filter(|platform| !platform.architecture.is_empty()) {
+            Some(platform) => platform.rank(coracle_host::info::architecture()),
+            None => (!is_artifact).then_some(usize::MAX),
+        }
+    }
 }
 
-/// One document of images for several platforms.
+/// A list of manifests, usually one for each platform.
 #[derive(Debug, Clone, Deserialize)]
 pub(crate) struct Index {
     #[serde(default)]
     pub manifests: Vec<Descriptor>,
 }
 
-/// One image for one platform.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub(crate) struct Manifest {
-    pub schema_version: u32,
-    #[serde(default)]
-    pub media_type: String,
-    pub config: Descriptor,
-    pub layers: Vec<Descriptor>,
-}
-
-/// An index or a manifest.
-pub(crate) enum Document {
-    Index(Index),
-    Manifest(Manifest),
-}
-
-impl Document {
-    /// Reads a document by its content: media types in the wild are not to be trusted.
-    pub fn parse(bytes: &[u8]) -> Result<Self> {
-        let corrupt = |error: coracle_json::Error| Error::Corrupt(format!("unreadable image manifest: {error}"));
-        let value: coracle_json::Value = coracle_json::from_slice(bytes).map_err(corrupt)?;
-        if value.get("manifests").is_some() {
-            return Ok(Self::Index(coracle_json::from_value(value).map_err(corrupt)?));
-        }
-        if value.get("fsLayers").is_some() {
-            return Err(Error::Corrupt("image manifest of Docker schema 1 is not supported".into()));
-        }
-        let manifest: Manifest = coracle_json::from_value(value).map_err(corrupt)?;
-        if manifest.layers.len() > LAYERS_MAX {
-            return Err(Error::TooLarge(format!("image has more than {LAYERS_MAX} layers")));
-        }
-        Ok(Self::Manifest(manifest))
-    }
-}
-
 impl Index {
-    /// The entry for this machine.
-    pub fn choose(&self) -> Result<&Descriptor> {
-        let architecture = coracle_host::info::architecture();
-        let fits = |entry: &&Descriptor| {
-            entry.platform.as_ref().is_some_and(|platform| {
-                platform.os == "linux" && platform.architecture == architecture && variant_fits(&platform.variant)
-            })
-        };
-        let found = self.manifests.iter().find(fits);
-        let any = self.manifests.iter().find(|entry| entry.platform.is_none());
-        found.or(any).ok_or_else(|| {
+    /// Returns the available entry that suits this machine best.
+    pub fn select(&self, is_available: impl Fn(&Descriptor) -> bool) -> Result<&Descriptor> {
+        let candidates = self.manifests.iter().filter(|entry| entry.rank().is_some() && is_available(entry));
+        candidates.min_by_key(|entry| entry.rank()).ok_or_else(|| {
+            let architecture = coracle_host::info::architecture();
             Error::NotFound(format!("no match for platform in manifest: linux/{architecture}: not found"))
         })
     }
 }
 
-/// The oldest variant runs everywhere.
-fn variant_fits(variant: &str) -> bool {
-    matches!(variant, "" | "v1" | "v8")
+/// An image for one platform.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Manifest {
+    #[serde(default)]
+    pub schema_version: u32,
+    #[serde(default)]
+    pub media_type: String,
+    pub config: Descriptor,
+    #[serde(default)]
+    pub layers: Vec<Descriptor>,
 }
 
-/// The image's configuration.
+impl Manifest {
+    /// Returns the `count` layers that the configuration has diff IDs for. Other blobs may be listed among them.
+    pub fn filesystem_layers(&self, count: usize) -> Result<Vec<&Descriptor>> {
+        let mut layers: Vec<_> = self.layers.iter().collect();
+        if layers.len() != count {
+            layers.retain(|layer| LAYER_TYPE_PREFIXES.iter().any(|prefix| layer.media_type.starts_with(prefix)));
+        }
+        if count == 0 && !self.layers.is_empty() {
+            let media_type = &self.config.media_type;
+            return Err(Error::Corrupt(format!(
+                "not a container image: its config of type {media_type:?} has no layers"
+            )));
+        }
+        if layers.len() != count {
+            let listed = layers.len();
+            return Err(Error::Corrupt(format!("image manifest has {listed} layers, its configuration {count}")));
+        }
+        match layers.iter().find(|layer| layer.media_type.ends_with("+encrypted")) {
+            Some(layer) => Err(Error::Corrupt(format!("layer {} is encrypted, which is not supported", layer.digest))),
+            None => Ok(layers),
+        }
+    }
+}
+
+pub(crate) enum Document {
+    Index(Index),
+    Manifest(Box<Manifest>),
+}
+
+impl Document {
+    /// Parses an index or a manifest. The content decides which it is, because media types are often wrong.
+    pub fn parse(bytes: &[u8]) -> Result<Self> {
+        let invalid = |error: coracle_json::Error| Error::Corrupt(format!("unreadable image manifest: {error}"));
+        let value = go_json::parse(bytes).map_err(invalid)?;
+        if value.get("manifests").is_some() {
+            return Ok(Self::Index(coracle_json::from_value(value).map_err(invalid)?));
+        }
+        if value.get("fsLayers").is_some() {
+            return Err(Error::Corrupt("image manifest of Docker schema 1 is not supported".into()));
+        }
+        let manifest: Manifest = coracle_json::from_value(value).map_err(invalid)?;
+        if manifest.layers.len() > LAYERS_MAX {
+            return Err(Error::TooLarge(format!("image has more than {LAYERS_MAX} layers")));
+        }
+        Ok(Self::Manifest(Box::new(manifest)))
+    }
+}
+
+/// The configuration of an image.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct ImageConfig {
-    #[serde(default)]
     pub architecture: String,
-    #[serde(default)]
     pub os: String,
-    #[serde(default, deserialize_with = "nullable")]
     pub config: ProcessConfig,
-    #[serde(default)]
     pub rootfs: RootFs,
 }
 
+/// The layers of an image.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct RootFs {
-    #[serde(rename = "type", default)]
+    #[serde(rename = "type")]
     pub kind: String,
-    #[serde(default)]
+    /// Digests of the uncompressed layers, the lowest first.
     pub diff_ids: Vec<Digest>,
 }
 
-/// What the image says about the process to run.
+/// The defaults of an image for the container's process.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase")]
+#[serde(rename_all = "PascalCase", default)]
 pub struct ProcessConfig {
-    #[serde(default, skip_serializing_if = "String::is_empty")]
+    #[serde(skip_serializing_if = "String::is_empty")]
     pub user: String,
-    #[serde(default, deserialize_with = "nullable")]
     pub env: Vec<String>,
-    #[serde(default, deserialize_with = "nullable")]
     pub entrypoint: Vec<String>,
-    #[serde(default, deserialize_with = "nullable")]
     pub cmd: Vec<String>,
-    #[serde(default, skip_serializing_if = "String::is_empty")]
+    #[serde(skip_serializing_if = "String::is_empty")]
     pub working_dir: String,
-    #[serde(default, skip_serializing_if = "String::is_empty")]
+    #[serde(skip_serializing_if = "String::is_empty")]
     pub stop_signal: String,
-    #[serde(default, deserialize_with = "nullable", skip_serializing_if = "BTreeMap::is_empty")]
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: BTreeMap<String, String>,
-    #[serde(default, deserialize_with = "nullable", skip_serializing_if = "BTreeMap::is_empty")]
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub volumes: BTreeMap<String, coracle_json::Value>,
-    #[serde(default, deserialize_with = "nullable", skip_serializing_if = "BTreeMap::is_empty")]
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub exposed_ports: BTreeMap<String, coracle_json::Value>,
-}
-
-/// Docker writes `null` for what is empty.
-fn nullable<'de, D: serde::Deserializer<'de>, T: Default + Deserialize<'de>>(
-    from: D,
-) -> std::result::Result<T, D::Error> {
-    Ok(Option::deserialize(from)?.unwrap_or_default())
 }
 
 impl ImageConfig {
     pub(crate) fn parse(bytes: &[u8]) -> Result<Self> {
-        coracle_json::from_slice(bytes)
-            .map_err(|error| Error::Corrupt(format!("unreadable image configuration: {error}")))
+        go_json::decode(bytes).map_err(|error| Error::Corrupt(format!("unreadable image configuration: {error}")))
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use coracle_json::{Value, json};
+
     use super::*;
 
     #[test]
-    fn nulls_of_docker_are_read() {
-        let text = br#"{"architecture":"amd64","os":"linux","config":{"Cmd":["sh"],"Entrypoint":null,"Volumes":null},
-            "rootfs":{"type":"layers","diff_ids":[]}}"#;
-        let config = ImageConfig::parse(text).unwrap();
-        assert_eq!(config.config.cmd, ["sh"]);
-        assert!(config.config.entrypoint.is_empty());
+    fn treats_null_as_absent() {
+        let text = br#"{"architecture":null,"os":"linux","rootfs":{"type":null,"diff_ids":null},"config":{"Cmd":["sh",null],
+            "Entrypoint":null,"Volumes":{"/Data":null},"User":null,"WorkingDir":null,"StopSignal":null,"Labels":{"A":null}}}"#;
+        let config = ImageConfig::parse(text).unwrap().config;
+        assert_eq!(config.cmd, ["sh", ""]);
+        assert!(config.entrypoint.is_empty() && config.volumes.contains_key("/Data"));
+        assert_eq!(config.labels["A"], "");
+        assert_eq!(ImageConfig::parse(br#"{"config":null,"rootfs":null}"#).unwrap(), ImageConfig::default());
     }
 
     #[test]
-    fn the_entry_for_this_machine_is_chosen() {
-        let digest = |text: &str| Digest::of(text.as_bytes());
-        let entry = |architecture: &str| {
-            coracle_json::json!({"digest": digest(architecture), "size": 1,
-                "platform": {"os": "linux", "architecture": architecture}})
+    fn matches_field_names_in_any_case() {
+        let text = br#"{"Config":{"cmd":"sh","ENV":["A=b"],"User":"1","user":"2","workingdir":"/w"},"RootFS":{"Type":"layers"}}"#;
+        let ImageConfig { config, rootfs, .. } = ImageConfig::parse(text).unwrap();
+        assert_eq!((config.cmd, config.env), (vec!["sh".to_owned()], vec!["A=b".to_owned()]));
+        assert_eq!([config.user, config.working_dir, rootfs.kind], ["2", "/w", "layers"]);
+    }
+
+    #[test]
+    fn replaces_invalid_unicode() {
+        let text = [br#"{"config":{"Env":["\ud800a","\ud83d\ude00","\\ud800",""#.as_slice(), b"\xff\"]}}"].concat();
+        assert_eq!(ImageConfig::parse(&text).unwrap().config.env, ["\u{fffd}a", "\u{1f600}", "\\ud800", "\u{fffd}"]);
+    }
+
+    #[test]
+    fn selects_the_best_platform_and_skips_attestations() {
+        let digest = |name: &str| Digest::of(name.as_bytes());
+        let entry = |name: &str| json!({"digest": digest(name), "platform": {"os": "linux", "architecture": name}});
+        let select = |entries: Vec<Value>| {
+            let text = json!({"manifests": entries}).to_string();
+            let Document::Index(index) = Document::parse(text.as_bytes()).unwrap() else { panic!("not an index") };
+            index.select(|_| true).ok().map(|entry| entry.digest.clone())
         };
-        let own = coracle_host::info::architecture();
-        let text = coracle_json::json!({"manifests": [entry("s390x"), entry(own)]}).to_string();
-        let Document::Index(index) = Document::parse(text.as_bytes()).unwrap() else { panic!("an index") };
-        assert_eq!(index.choose().unwrap().digest, digest(own));
-        let text = coracle_json::json!({"manifests": [entry("s390x")]}).to_string();
-        let Document::Index(index) = Document::parse(text.as_bytes()).unwrap() else { panic!("an index") };
-        assert!(index.choose().is_err());
+        let native = coracle_host::info::architecture();
+        let fallback = if native == "amd64" { "386" } else { "arm" };
+        let attestation = json!({"digest": digest("a"), "annotations": {"vnd.docker.reference.type": "attestation"}});
+        let unspecified = json!({"digest": digest("any"), "platform": null, "annotations": null});
+        assert_eq!(select(vec![entry("s390x"), entry(fallback), entry(native)]), Some(digest(native)));
+        assert_eq!(select(vec![unspecified.clone(), entry(fallback)]), Some(digest(fallback)));
+        assert_eq!(select(vec![attestation.clone(), unspecified]), Some(digest("any")));
+        assert_eq!(select(vec![attestation, entry("s390x")]), None);
     }
 }

@@ -24,7 +24,7 @@ impl Naming {
     }
 
     /// The name of an image of an OCI layout, if it has one.
-    pub fn of_annotations(&self, annotations: &BTreeMap<String, String>) -> Option<Reference> {
+    pub fn for_annotations(&self, annotations: &BTreeMap<String, String>) -> Option<Reference> {
         let brought = NAME_ANNOTATIONS.iter().find_map(|key| annotations.get(*key));
         // Source: containerd, which puts a prefix of its own before a bare tag.
         let Some(tag) = brought.filter(|name| !name.contains(['/', ':', '@'])) else {
@@ -35,8 +35,8 @@ impl Naming {
     }
 
     /// The names of an image of `docker save`.
-    pub fn of_tags(&self, tags: Option<&[String]>) -> Result<Vec<Reference>> {
-        let brought = tags.unwrap_or_default().iter().map(|tag| Reference::parse(tag)).collect::<Result<Vec<_>>>()?;
+    pub fn for_tags(&self, tags: &[String]) -> Result<Vec<Reference>> {
+        let brought = tags.iter().map(|tag| Reference::parse(tag)).collect::<Result<Vec<_>>>()?;
         if brought.is_empty() {
             return Ok(self.settle(None).into_iter().collect());
         }
@@ -89,7 +89,7 @@ mod tests {
     fn named(source: &str, asked: Option<&str>, brought: &str) -> String {
         let annotations = BTreeMap::from([(NAME_ANNOTATIONS[1].to_owned(), brought.to_owned())]);
         let naming = Naming::new(Path::new(source), asked).unwrap();
-        naming.of_annotations(&annotations).map_or_else(|| "none".to_owned(), |name| name.to_string())
+        naming.for_annotations(&annotations).map_or_else(|| "none".to_owned(), |name| name.to_string())
     }
 
     #[test]
@@ -107,9 +107,9 @@ mod tests {
         assert_eq!(named("/tmp/x", Some("web:3"), "other.test/app:2"), "docker.io/library/web:3");
         assert_eq!(named("/tmp/.hidden.tar", Some("web"), "1.0"), "docker.io/library/web:1.0");
         let naming = Naming::new(Path::new("x"), Some("web")).unwrap();
-        assert_eq!(naming.of_annotations(&BTreeMap::new()).unwrap().to_string(), "docker.io/library/web:latest");
+        assert_eq!(naming.for_annotations(&BTreeMap::new()).unwrap().to_string(), "docker.io/library/web:latest");
         let tags = ["a:1", "b:1", "a:2"].map(str::to_owned);
-        let names: Vec<_> = naming.of_tags(Some(&tags)).unwrap().iter().map(ToString::to_string).collect();
+        let names: Vec<_> = naming.for_tags(&tags).unwrap().iter().map(ToString::to_string).collect();
         assert_eq!(names, ["docker.io/library/web:1", "docker.io/library/web:2"]);
         let twice = [naming.settle(None), naming.settle(None)];
         let error = naming.check_distinct(twice.iter().flatten()).unwrap_err().to_string();

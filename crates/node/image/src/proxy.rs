@@ -1,112 +1,106 @@
-//! Proxies: which one serves a host, and how a connection through it is opened.
+//! HTTP proxies: selecting one for a server, and opening a tunnel through it.
 
 use std::net::IpAddr;
 
-use base64::Engine as _;
-use http::Uri;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-use crate::store::Proxies;
+use crate::url::{self, Origin};
+use crate::{Error, Result};
 
-/// Bytes of a proxy's answer.
-const ANSWER_BYTES_MAX: usize = 16 << 10;
+/// Size limit of the response to `CONNECT`.
+const RESPONSE_BYTES_MAX: usize = 16 << 10;
 
-/// A proxy to go through.
+/// The values of `HTTP_PROXY`, `HTTPS_PROXY` and `NO_PROXY`. An empty URL means no proxy.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Proxies {
+    pub http: String,
+    pub https: String,
+    /// Hosts, domains and networks that are reached directly.
+    pub except: Vec<String>,
+}
+
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Proxy {
-    pub host: String,
-    pub port: u16,
-    /// `Basic ...`, when its URL names a user.
+    pub origin: Origin,
+    /// The value of `Proxy-Authorization`, if the URL has user information.
     pub authorization: Option<String>,
 }
 
 impl Proxies {
-    /// The proxy for a host; `None`: it is reached directly.
-    pub(crate) fn of(&self, secure: bool, host: &str, port: u16) -> Option<Proxy> {
-        let url = if secure { &self.https } else { &self.http };
-        if url.is_empty() || is_local(host) || self.except.iter().any(|rule| excepts(rule, host, port)) {
-            return None;
+    /// Returns the proxy for a server, or `None` if it is reached directly.
+    pub(crate) fn select(&self, server: &Origin) -> Result<Option<Proxy>> {
+        let proxy_url = if server.tls { &self.https } else { &self.http };
+        let excluded = self.except.iter().any(|rule| rule_matches(rule, server));
+        if proxy_url.is_empty() || url::is_loopback(&server.host) || excluded {
+            return Ok(None);
         }
-        parse(url)
+        let (scheme, rest) = proxy_url.split_once("://").unwrap_or(("http", proxy_url));
+        let (credentials, rest) = url::split_userinfo(rest);
+        let uri = url::parse(&format!("{scheme}://{rest}"))
+            .map_err(|_| Error::Config(format!("proxy \"{scheme}://{rest}\" is not an HTTP or HTTPS URL")))?;
+        Ok(Some(Proxy { origin: Origin::of(&uri), authorization: credentials.as_ref().map(url::basic_authorization) }))
     }
 }
 
-fn is_local(host: &str) -> bool {
-    host == "localhost" || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback())
-}
-
-/// Source: Go `golang.org/x/net/http/httpproxy`, on which users of other runtimes rely.
-fn excepts(rule: &str, host: &str, port: u16) -> bool {
+/// Whether an entry of `NO_PROXY` covers a server. Source: Go `golang.org/x/net/http/httpproxy`.
+fn rule_matches(rule: &str, server: &Origin) -> bool {
     let rule = rule.trim().to_ascii_lowercase();
-    if rule.is_empty() {
+    if rule.is_empty() || rule == "*" {
+        return rule == "*";
+    }
+    let address = server.host.parse::<IpAddr>().ok();
+    if let (Some(address), Some((network, prefix_len))) = (address, rule.split_once('/')) {
+        return in_network(address, network, prefix_len);
+    }
+    if let Ok(bare_address) = rule.parse::<IpAddr>() {
+        return address == Some(bare_address);
+    }
+    if url::port_of(&rule).is_some_and(|port| port != server.port) {
         return false;
     }
-    if rule == "*" {
-        return true;
-    }
-    let address = host.parse::<IpAddr>().ok();
-    if let (Some(address), Some((network, bits))) = (address, rule.split_once('/')) {
-        return in_network(address, network, bits);
-    }
-    let (name, wanted) = match rule.rsplit_once(':') {
-        Some((name, digits)) if !name.contains(':') => (name.to_owned(), digits.parse::<u16>().ok()),
-        _ => (rule, None),
-    };
-    if wanted.is_some_and(|wanted| wanted != port) {
-        return false;
-    }
-    let host = host.to_ascii_lowercase();
+    let name = url::host_of(&rule);
     let domain = name.trim_start_matches('*').trim_start_matches('.');
-    let whole = !name.starts_with(['.', '*']) && host == domain;
-    whole || (address.is_none() && host.strip_suffix(domain).is_some_and(|rest| rest.ends_with('.')))
+    let is_subdomain = server.host.strip_suffix(domain).is_some_and(|rest| rest.ends_with('.'));
+    server.host == name || (address.is_none() && is_subdomain)
 }
 
-fn in_network(address: IpAddr, network: &str, bits: &str) -> bool {
-    let (Ok(network), Ok(bits)) = (network.parse::<IpAddr>(), bits.parse::<u32>()) else { return false };
-    let number = |address: IpAddr| match address {
+fn in_network(address: IpAddr, network: &str, prefix_len: &str) -> bool {
+    let (Ok(network), Ok(prefix_len)) = (network.parse::<IpAddr>(), prefix_len.parse::<u32>()) else { return false };
+    let bits = |address: IpAddr| match address {
         IpAddr::V4(address) => u128::from(u32::from(address)) << 96,
         IpAddr::V6(address) => u128::from(address),
     };
-    let shift = 128_u32.saturating_sub(bits);
+    let shift = 128_u32.saturating_sub(prefix_len);
     address.is_ipv4() == network.is_ipv4()
-        && number(address).checked_shr(shift).unwrap_or(0) == number(network).checked_shr(shift).unwrap_or(0)
+        && bits(address).checked_shr(shift).unwrap_or(0) == bits(network).checked_shr(shift).unwrap_or(0)
 }
 
-fn parse(url: &str) -> Option<Proxy> {
-    let full = if url.contains("://") { url.to_owned() } else { format!("http://{url}") };
-    let uri: Uri = full.parse().ok()?;
-    let user = uri.authority()?.as_str().rsplit_once('@').map(|(user, _)| user);
-    let encoded = user.map(|user| base64::engine::general_purpose::STANDARD.encode(user));
-    Some(Proxy {
-        host: uri.host()?.trim_matches(['[', ']']).to_owned(),
-        port: uri.port_u16().unwrap_or(if uri.scheme_str() == Some("https") { 443 } else { 80 }),
-        authorization: encoded.map(|encoded| format!("Basic {encoded}")),
-    })
-}
-
-/// Asks for a connection to `target` (`host:port`) through a proxy that is connected.
-pub(crate) async fn connect(stream: &mut TcpStream, proxy: &Proxy, target: &str) -> Result<(), String> {
-    let failed = |error: std::io::Error| format!("proxyconnect tcp: {error}");
+/// Sends `CONNECT` for `target` on a connection to the proxy and reads the response.
+pub(crate) async fn open_tunnel(
+    stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
+    proxy: &Proxy,
+    target: &Origin,
+) -> Result<()> {
+    let failed = |reason: &dyn std::fmt::Display| Error::Registry(format!("proxyconnect tcp: {reason}"));
     let mut request = format!("CONNECT {target} HTTP/1.1\r\nHost: {target}\r\n");
     if let Some(authorization) = &proxy.authorization {
         request += &format!("Proxy-Authorization: {authorization}\r\n");
     }
     request += "\r\n";
-    stream.write_all(request.as_bytes()).await.map_err(failed)?;
-    let mut answer = Vec::new();
-    // Byte by byte: what follows the answer belongs to the other end.
-    while !answer.ends_with(b"\r\n\r\n") {
-        if answer.len() >= ANSWER_BYTES_MAX {
-            return Err("proxyconnect tcp: the answer of the proxy has no end".to_owned());
+    stream.write_all(request.as_bytes()).await.map_err(|error| failed(&error))?;
+    stream.flush().await.map_err(|error| failed(&error))?;
+    let mut response = Vec::new();
+    // Unbuffered, because what follows the response belongs to the tunnel.
+    while !response.ends_with(b"\r\n\r\n") {
+        if response.len() >= RESPONSE_BYTES_MAX {
+            return Err(failed(&"the response of the proxy is too long"));
         }
-        let byte = stream.read_u8().await.map_err(failed)?;
-        answer.push(byte);
+        let byte = stream.read_u8().await.map_err(|error| failed(&error))?;
+        response.push(byte);
     }
-    let text = String::from_utf8_lossy(&answer);
-    let first = text.lines().next().unwrap_or_default();
-    let status = first.split_once(' ').map_or("", |(_, rest)| rest);
-    if status.starts_with("200") { Ok(()) } else { Err(status.to_owned()) }
+    let text = String::from_utf8_lossy(&response);
+    let status = text.lines().next().and_then(|line| line.split_once(' ')).map_or("", |(_, status)| status);
+    if status.starts_with("200") { Ok(()) } else { Err(failed(&status)) }
 }
 
 #[cfg(test)]
@@ -114,11 +108,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn some_hosts_are_reached_directly() {
-        let except = ["example.com", ".internal", "10.0.0.0/8", "host:5000"].map(str::to_owned).to_vec();
+    fn bypasses_the_proxy_for_excluded_hosts() {
+        let except = ["example.com", ".internal", "10.0.0.0/8", "host:5000", "[fd00::1]:443", "fd00::2"];
+        let except = except.map(str::to_owned).to_vec();
         let proxies = Proxies { http: "proxy:3128".into(), https: "http://me:pw@proxy.test:8080".into(), except };
-        let through = |host: &str| proxies.of(true, host, 443).is_some();
-        for (host, want) in [
+        let select = |tls, authority: &str| proxies.select(&Origin::new(tls, authority)).unwrap();
+        for (host, expected) in [
             ("registry.test", true),
             ("example.com", false),
             ("a.example.com", false),
@@ -128,15 +123,29 @@ mod tests {
             ("10.1.2.3", false),
             ("11.1.2.3", true),
             ("host", true),
+            ("host:5000", false),
             ("localhost", false),
             ("127.0.0.1", false),
+            ("[fd00::1]", false),
+            ("[fd00::2]", false),
+            ("[fd00::3]", true),
         ] {
-            assert_eq!(through(host), want, "{host}");
+            assert_eq!(select(true, host).is_some(), expected, "{host}");
         }
-        assert_eq!(proxies.of(true, "host", 5000), None);
-        let secure = proxies.of(true, "registry.test", 443).unwrap();
-        assert_eq!((secure.host.as_str(), secure.port), ("proxy.test", 8080));
-        assert_eq!(secure.authorization.as_deref(), Some("Basic bWU6cHc="));
-        assert_eq!(proxies.of(false, "registry.test", 80).map(|proxy| proxy.port), Some(3128));
+        let proxy = select(true, "registry.test").unwrap();
+        assert_eq!(proxy.origin.to_string(), "proxy.test:8080");
+        assert_eq!(proxy.authorization.as_deref(), Some("Basic bWU6cHc="));
+        assert_eq!(select(false, "registry.test").map(|proxy| proxy.origin.port), Some(3128));
+    }
+
+    #[test]
+    fn decodes_the_password_and_rejects_other_schemes() {
+        let select =
+            |https: &str| Proxies { https: https.into(), ..Proxies::default() }.select(&Origin::new(true, "a"));
+        let expected = url::basic_authorization(&crate::Credentials::basic("dom\\me", "p@ss:/%"));
+        assert_eq!(select("http://dom%5Cme:p%40ss%3A%2F%25@proxy:1").unwrap().unwrap().authorization, Some(expected));
+        assert!(select("https://proxy").unwrap().unwrap().origin.tls);
+        let error = select("socks5://me:secret@proxy:1").unwrap_err().to_string();
+        assert_eq!(error, "proxy \"socks5://proxy:1\" is not an HTTP or HTTPS URL");
     }
 }

@@ -1,339 +1,217 @@
-//! One repository of a registry: finding endpoints, authentication, redirects. Source: OCI distribution specification
-//! 1.1, and the token authentication of the distribution registry.
+//! One repository of a registry and its mirrors. Source: OCI distribution specification 1.1.
 
-use std::sync::{Mutex, PoisonError};
-
-use base64::Engine;
-use bytes::Bytes;
-use http::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, HeaderValue, LOCATION, RANGE, WWW_AUTHENTICATE};
-use http::{HeaderMap, Method, Response, StatusCode, Uri};
+use http::header::{ACCEPT, RANGE, RETRY_AFTER};
+use http::{HeaderMap, Method, Response, StatusCode};
 use hyper::body::Incoming;
 
-use crate::http::{Client, read_body};
-use crate::manifest::{DOCKER_LIST, DOCKER_MANIFEST, OCI_INDEX, OCI_MANIFEST};
-use crate::pull::Credentials;
-use crate::store::{Config, DOCUMENT_BYTES_MAX};
-use crate::{Digest, Error, Reference, Result};
+use crate::hosts::Endpoint;
+use crate::http::read_body;
+use crate::manifest::{DOCKER_LIST, DOCKER_MANIFEST, Descriptor, OCI_INDEX, OCI_MANIFEST};
+use crate::retry::{self, Backoff};
+use crate::session::{Session, header_value};
+use crate::store::DOCUMENT_BYTES_MAX;
+use crate::{Config, Credentials, Digest, Error, Reference, Result, url};
 
-const REDIRECTS_MAX: usize = 10;
-/// Largest answer of a token service, and of an error.
-const SMALL_BODY_BYTES_MAX: u64 = 1 << 20;
+const ERROR_BODY_BYTES_MAX: u64 = 1 << 20;
+const DIGEST_HEADER: &str = "docker-content-digest";
 
-/// A place to ask for a repository.
-#[derive(Debug, Clone)]
-struct Endpoint {
-    /// `https://host:port`.
-    base: String,
-    is_mirror: bool,
+pub(crate) struct Repository<'a> {
+    reference: &'a Reference,
+    /// One for each endpoint, in the order in which they are tried.
+    sessions: Vec<Session<'a>>,
 }
 
-/// A repository with what was learnt about reaching it.
-pub(crate) struct Repository<'a> {
-    client: &'a Client,
-    reference: &'a Reference,
-    credentials: &'a Credentials,
-    endpoints: Vec<Endpoint>,
-    /// `Authorization` header by endpoint, once one was asked for.
-    authorization: Mutex<std::collections::BTreeMap<String, String>>,
+/// What a reference stands for.
+pub(crate) struct Resolved {
+    pub digest: Digest,
+    /// The manifest or index, if it had to be downloaded to learn the digest.
+    pub content: Option<Vec<u8>>,
 }
 
 impl<'a> Repository<'a> {
-    pub fn new(client: &'a Client, config: &Config, reference: &'a Reference, credentials: &'a Credentials) -> Self {
-        let host = if reference.registry == "docker.io" { "registry-1.docker.io" } else { &reference.registry };
-        let mirrors = config.mirrors.get(&reference.registry).or_else(|| config.mirrors.get("*"));
-        let mut endpoints = mirrors
-            .into_iter()
-            .flatten()
-            .map(|base| Endpoint { base: base.trim_end_matches('/').to_owned(), is_mirror: true })
-            .collect::<Vec<_>>();
-        endpoints.push(Endpoint { base: format!("{}://{host}", client.scheme_of(host)), is_mirror: false });
-        Self { client, reference, credentials, endpoints, authorization: Mutex::default() }
+    pub fn new(
+        endpoints: Vec<Endpoint>,
+        config: &'a Config,
+        reference: &'a Reference,
+        credentials: &'a Credentials,
+    ) -> Self {
+        let count = endpoints.len();
+        let session = |(index, endpoint)| Session::new(endpoint, config, reference, credentials, index + 1 == count);
+        Self { reference, sessions: endpoints.into_iter().enumerate().map(session).collect() }
     }
 
-    /// A manifest or an index by tag or digest.
-    pub async fn manifest(&self, target: &str) -> Result<Vec<u8>> {
-        let accept = [OCI_INDEX, DOCKER_LIST, OCI_MANIFEST, DOCKER_MANIFEST, "*/*"].join(", ");
-        let mut headers = HeaderMap::new();
-        headers.insert(ACCEPT, header(&accept)?);
-        let response = self.get(&format!("manifests/{target}"), &headers).await?;
-        let content = read_body(response.into_body(), DOCUMENT_BYTES_MAX).await?;
-        match Digest::parse(target) {
-            Ok(digest) if Digest::of(&content) != digest => {
-                Err(Error::Corrupt(format!("manifest does not match its digest {digest}")))
+    /// Resolves the reference with `HEAD`, which does not count against Docker Hub's pull quota.
+    pub async fn resolve(&self) -> Result<Resolved> {
+        let (mut failures, by_tag) = (Failures::default(), self.reference.digest.is_none());
+        for session in self.sessions(by_tag) {
+            match self.resolve_at(session).await {
+                Ok(resolved) => return Ok(resolved),
+                Err(error) => failures.push(session, error),
             }
-            _ => Ok(content),
         }
+        Err(failures.into_error())
     }
 
-    /// A small blob, checked.
+    async fn resolve_at(&self, session: &Session<'_>) -> Result<Resolved> {
+        let path = format!("manifests/{}", self.reference.target());
+        let response = session.request(&Method::HEAD, &path, &accept_manifests()?).await?;
+        let status = response.status();
+        if status == StatusCode::NOT_FOUND || retry::is_transient(status, true) {
+            return Err(self.status_error(session, &Method::HEAD, &path, response).await);
+        }
+        let reported = response.headers().get(DIGEST_HEADER).and_then(|value| Digest::parse(value.to_str().ok()?).ok());
+        if let Some(digest) = self.reference.digest.clone().or(reported).filter(|_| status.is_success()) {
+            return Ok(Resolved { digest, content: None });
+        }
+        // The server does not support `HEAD`, reports no digest, or refuses: only a body says why.
+        let content = self.document_at(session, &path, self.reference.digest.as_ref()).await?;
+        let digest = self.reference.digest.clone().unwrap_or_else(|| Digest::of(&content));
+        Ok(Resolved { digest, content: Some(content) })
+    }
+
+    /// Downloads and verifies a manifest or an index.
+    pub async fn manifest(&self, digest: &Digest) -> Result<Vec<u8>> {
+        self.document(&format!("manifests/{digest}"), Some(digest)).await
+    }
+
+    /// Downloads the manifest or index that the reference's tag names.
+    pub async fn manifest_by_tag(&self) -> Result<Vec<u8>> {
+        self.document(&format!("manifests/{}", self.reference.target()), None).await
+    }
+
+    /// Downloads and verifies a blob that fits in memory.
     pub async fn small_blob(&self, digest: &Digest) -> Result<Vec<u8>> {
-        let response = self.get(&format!("blobs/{digest}"), &HeaderMap::new()).await?;
-        let content = read_body(response.into_body(), DOCUMENT_BYTES_MAX).await?;
-        if Digest::of(&content) != *digest {
-            return Err(Error::Corrupt(format!("blob does not match its digest {digest}")));
-        }
-        Ok(content)
+        self.document(&format!("blobs/{digest}"), Some(digest)).await
     }
 
-    /// A blob from byte `from` on; the answer says by its status whether it begins there (206) or at the beginning.
-    pub async fn blob(&self, digest: &Digest, from: u64) -> Result<Response<Incoming>> {
-        let mut headers = HeaderMap::new();
-        if from > 0 {
-            headers.insert(RANGE, header(&format!("bytes={from}-"))?);
-        }
-        self.get(&format!("blobs/{digest}"), &headers).await
-    }
-
-    /// Asks the mirrors, then the registry itself, whose answer counts.
-    async fn get(&self, path: &str, headers: &HeaderMap) -> Result<Response<Incoming>> {
-        let mut last = Error::Registry("no endpoint".into());
-        for endpoint in &self.endpoints {
-            match self.get_at(endpoint, path, headers).await {
-                Ok(response) => return Ok(response),
-                Err(error) => {
-                    if endpoint.is_mirror {
-                        tracing::debug!(mirror = endpoint.base, %error, "a mirror does not help");
-                    }
-                    last = error;
-                }
+    async fn document(&self, path: &str, digest: Option<&Digest>) -> Result<Vec<u8>> {
+        let mut failures = Failures::default();
+        for session in self.sessions(digest.is_none()) {
+            match self.document_at(session, path, digest).await {
+                Ok(content) => return Ok(content),
+                Err(error) => failures.push(session, error),
             }
         }
-        Err(last)
+        Err(failures.into_error())
     }
 
-    async fn get_at(&self, endpoint: &Endpoint, path: &str, headers: &HeaderMap) -> Result<Response<Incoming>> {
-        let uri = parse_uri(&format!("{}/v2/{}/{path}", endpoint.base, self.reference.repository))?;
-        let known = self.known(&endpoint.base);
-        let response = self.follow(&uri, headers, known.as_deref()).await?;
-        if response.status() != StatusCode::UNAUTHORIZED {
-            return self.checked(response, &uri).await;
-        }
-        let challenges = challenges(response.headers());
-        let authorization = self.authorize(&challenges).await?;
-        let Some(authorization) = authorization else { return self.checked(response, &uri).await };
-        self.remember(&endpoint.base, &authorization);
-        let response = self.follow(&uri, headers, Some(&authorization)).await?;
-        self.checked(response, &uri).await
-    }
-
-    fn remember(&self, base: &str, authorization: &str) {
-        let mut all = self.authorization.lock().unwrap_or_else(PoisonError::into_inner);
-        all.insert(base.to_owned(), authorization.to_owned());
-    }
-
-    fn known(&self, base: &str) -> Option<String> {
-        self.authorization.lock().unwrap_or_else(PoisonError::into_inner).get(base).cloned()
-    }
-
-    /// Follows redirects; another host is not told our credentials.
-    async fn follow(&self, uri: &Uri, headers: &HeaderMap, authorization: Option<&str>) -> Result<Response<Incoming>> {
-        let mut current = uri.clone();
-        for _ in 0..REDIRECTS_MAX {
-            let mut headers = headers.clone();
-            if let (Some(value), true) = (authorization, current.authority() == uri.authority()) {
-                headers.insert(AUTHORIZATION, header(value)?);
+    async fn document_at(&self, session: &Session<'_>, path: &str, digest: Option<&Digest>) -> Result<Vec<u8>> {
+        let is_manifest = path.starts_with("manifests/");
+        let headers = if is_manifest { accept_manifests()? } else { HeaderMap::new() };
+        let mut backoff = Backoff::default();
+        let content = loop {
+            let response = self.get(session, path, &headers).await?;
+            match read_body(response.into_body(), DOCUMENT_BYTES_MAX).await {
+                Err(Error::Registry(_)) if backoff.wait(None).await => {}
+                result => break result?,
             }
-            let response = self.client.send(Method::GET, &current, headers, Bytes::new()).await?;
-            let location = response.headers().get(LOCATION).and_then(|value| value.to_str().ok());
-            match location {
-                Some(location) if response.status().is_redirection() => current = join(&current, location)?,
-                _ => return Ok(response),
-            }
-        }
-        Err(Error::Registry(format!("{uri} redirects more than {REDIRECTS_MAX} times")))
-    }
-
-    /// Answers a challenge: what to send as `Authorization`. `None` when nothing can be done about it.
-    async fn authorize(&self, challenges: &[Challenge]) -> Result<Option<String>> {
-        let credentials = self.credentials;
-        if !credentials.registry_token.is_empty() {
-            return Ok(Some(format!("Bearer {}", credentials.registry_token)));
-        }
-        for challenge in challenges {
-            if challenge.scheme.eq_ignore_ascii_case("bearer") {
-                return Ok(Some(format!("Bearer {}", self.token(challenge).await?)));
-            }
-            if challenge.scheme.eq_ignore_ascii_case("basic") && !credentials.username.is_empty() {
-                return Ok(Some(credentials.basic()));
-            }
-        }
-        Ok(None)
-    }
-
-    async fn token(&self, challenge: &Challenge) -> Result<String> {
-        let realm =
-            challenge.get("realm").ok_or_else(|| Error::Registry("no realm in the registry's challenge".into()))?;
-        let scope = challenge.get("scope").map(str::to_owned);
-        let scope = scope.unwrap_or_else(|| format!("repository:{}:pull", self.reference.repository));
-        let mut fields = vec![("scope", scope)];
-        if let Some(service) = challenge.get("service") {
-            fields.push(("service", service.to_owned()));
-        }
-        let (mut headers, credentials) = (HeaderMap::new(), self.credentials);
-        let response = if credentials.identity_token.is_empty() {
-            if !credentials.username.is_empty() {
-                headers.insert(AUTHORIZATION, header(&credentials.basic())?);
-            }
-            let separator = if realm.contains('?') { '&' } else { '?' };
-            let uri = parse_uri(&format!("{realm}{separator}{}", form(&fields)))?;
-            self.client.send(Method::GET, &uri, headers, Bytes::new()).await?
-        } else {
-            fields.push(("grant_type", "refresh_token".to_owned()));
-            fields.push(("refresh_token", credentials.identity_token.clone()));
-            fields.push(("client_id", "coracle".to_owned()));
-            headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/x-www-form-urlencoded"));
-            self.client.send(Method::POST, &parse_uri(realm)?, headers, form(&fields).into()).await?
         };
-        let status = response.status();
-        if !status.is_success() {
-            let text =
-                format!("failed to authorize: failed to fetch oauth token: unexpected status from {realm}: {status}");
-            return Err(if status.is_client_error() { Error::Denied(text) } else { Error::Registry(text) });
+        match digest.filter(|digest| !digest.matches(&content)) {
+            Some(digest) => {
+                let kind = if is_manifest { "manifest" } else { "blob" };
+                Err(Error::Corrupt(format!("{kind} does not match its digest {digest}")))
+            }
+            None => Ok(content),
         }
-        #[derive(serde::Deserialize)]
-        struct Token {
-            token: Option<String>,
-            access_token: Option<String>,
-        }
-        let body = read_body(response.into_body(), SMALL_BODY_BYTES_MAX).await?;
-        let token: Token = coracle_json::from_slice(&body)
-            .map_err(|error| Error::Registry(format!("unreadable answer of the token service {realm}: {error}")))?;
-        let token = token.token.or(token.access_token);
-        token.ok_or_else(|| Error::Registry(format!("the token service {realm} gave no token")))
     }
 
-    /// Turns what is not a success into an error, with what the registry says about it.
-    async fn checked(&self, response: Response<Incoming>, uri: &Uri) -> Result<Response<Incoming>> {
-        let status = response.status();
-        if status.is_success() {
+    /// Starts to download a layer at `offset`. The response may begin at 0 instead: see its status.
+    pub async fn layer(&self, layer: &Descriptor, offset: u64) -> Result<Response<Incoming>> {
+        let mut headers = HeaderMap::new();
+        if offset > 0 {
+            headers.insert(RANGE, header_value(&format!("bytes={offset}-"))?);
+        }
+        let (mut failures, path) = (Failures::default(), format!("blobs/{}", layer.digest));
+        for session in self.sessions(false) {
+            match self.get(session, &path, &headers).await {
+                Ok(response) => return Ok(response),
+                Err(error) => failures.push(session, error),
+            }
+        }
+        // A foreign layer is not stored in the registry.
+        for (session, location) in self.sessions.last().into_iter().cycle().zip(&layer.urls) {
+            match session.request_uri(&Method::GET, url::parse(location)?, &headers).await {
+                Ok(response) if response.status().is_success() => return Ok(response),
+                Ok(response) => tracing::warn!(status = %response.status(), "failed to download a foreign layer"),
+                Err(error) => tracing::warn!(%error, "failed to download a foreign layer"),
+            }
+        }
+        Err(failures.into_error())
+    }
+
+    fn sessions(&self, by_tag: bool) -> Vec<&Session<'a>> {
+        let is_capable = |endpoint: &Endpoint| if by_tag { endpoint.can_resolve } else { endpoint.can_pull };
+        self.sessions.iter().filter(|session| is_capable(&session.endpoint) && !session.is_unreachable()).collect()
+    }
+
+    async fn get(&self, session: &Session<'_>, path: &str, headers: &HeaderMap) -> Result<Response<Incoming>> {
+        let mut response = session.request(&Method::GET, path, headers).await?;
+        if response.status() == StatusCode::RANGE_NOT_SATISFIABLE {
+            response = session.request(&Method::GET, path, &HeaderMap::new()).await?;
+        }
+        if response.status().is_success() {
             return Ok(response);
         }
-        let said = read_body(response.into_body(), SMALL_BODY_BYTES_MAX).await.unwrap_or_default();
-        let said = server_message(&said);
-        Err(match status {
+        Err(self.status_error(session, &Method::GET, path, response).await)
+    }
+
+    /// Turns an unsuccessful response into an error that includes the server's explanation.
+    async fn status_error(
+        &self,
+        session: &Session<'_>,
+        method: &Method,
+        path: &str,
+        response: Response<Incoming>,
+    ) -> Error {
+        let (head, body) = response.into_parts();
+        let message = read_body(body, ERROR_BODY_BYTES_MAX).await.ok().and_then(|body| server_message(&body));
+        match head.status {
             StatusCode::NOT_FOUND => Error::NotFound(format!("{}: not found", self.reference)),
             StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => Error::Denied(format!(
                 "pull access denied, repository does not exist or may require authorization: server message: {}",
-                said.unwrap_or_else(|| "insufficient_scope: authorization failed".to_owned())
+                message.unwrap_or_else(|| "insufficient_scope: authorization failed".to_owned())
             )),
-            _ => {
-                let said = said.map(|text| format!(": {text}")).unwrap_or_default();
-                Error::Registry(format!("unexpected status from GET request to {uri}: {status}{said}"))
+            status => {
+                let uri = session.uri(path).map_or_else(|_| path.to_owned(), |uri| url::redacted(&uri));
+                let mut text = format!("unexpected status from {method} request to {uri}: {status}");
+                text.extend(message.map(|message| format!(": {message}")));
+                let retry_after = head.headers.get(RETRY_AFTER).and_then(|value| value.to_str().ok());
+                text.extend(retry_after.map(|value| format!(" (Retry-After: {value})")));
+                Error::Registry(text)
             }
-        })
+        }
     }
+}
+
+/// The errors of the endpoints that were tried for one request.
+#[derive(Default)]
+struct Failures(Vec<(String, Error)>);
+
+impl Failures {
+    fn push(&mut self, session: &Session<'_>, error: Error) {
+        tracing::debug!(endpoint = session.endpoint.authority, %error, "registry request failed");
+        self.0.push((session.endpoint.authority.clone(), error));
+    }
+
+    /// Returns the error of the last endpoint, prefixed with those of the mirrors.
+    fn into_error(mut self) -> Error {
+        let Some((authority, last)) = self.0.pop() else {
+            return Error::Config("no reachable host in hosts.toml has the capability for this request".into());
+        };
+        let mirrors: String = self.0.iter().map(|(mirror, error)| format!("mirror {mirror}: {error}; ")).collect();
+        if mirrors.is_empty() { last } else { last.during(&format!("{mirrors}{authority}")) }
+    }
+}
+
+fn accept_manifests() -> Result<HeaderMap> {
+    let media_types = [OCI_INDEX, DOCKER_LIST, OCI_MANIFEST, DOCKER_MANIFEST, "*/*"].join(", ");
+    Ok(HeaderMap::from_iter([(ACCEPT, header_value(&media_types)?)]))
 }
 
 /// Source: OCI distribution specification, error codes.
 fn server_message(body: &[u8]) -> Option<String> {
     let value: coracle_json::Value = coracle_json::from_slice(body).ok()?;
     let first = value.get("errors")?.get(0)?;
-    let part = |name: &str| first.get(name).and_then(|part| part.as_str()).unwrap_or_default().to_owned();
-    Some(format!("{}: {}", part("code").to_lowercase(), part("message")))
-}
-
-/// One `WWW-Authenticate` challenge. Source: RFC 9110 section 11.6.1.
-#[derive(Debug, PartialEq, Eq)]
-struct Challenge {
-    scheme: String,
-    parameters: Vec<(String, String)>,
-}
-
-impl Challenge {
-    fn get(&self, name: &str) -> Option<&str> {
-        let found = self.parameters.iter().find(|(known, _)| known.eq_ignore_ascii_case(name));
-        found.map(|(_, value)| value.as_str())
-    }
-}
-
-fn challenges(headers: &HeaderMap) -> Vec<Challenge> {
-    let values = headers.get_all(WWW_AUTHENTICATE).iter().filter_map(|value| value.to_str().ok());
-    values.map(parse_challenge).collect()
-}
-
-fn parse_challenge(text: &str) -> Challenge {
-    let (scheme, mut rest) = text.trim().split_once(' ').unwrap_or((text.trim(), ""));
-    let mut parameters = Vec::new();
-    while let Some((name, after)) = rest.split_once('=') {
-        let name = name.trim_matches([' ', ',']).to_owned();
-        let (value, next) = match after.strip_prefix('"') {
-            Some(quoted) => quoted.split_once('"').unwrap_or((quoted, "")),
-            None => after.split_once(',').unwrap_or((after, "")),
-        };
-        parameters.push((name, value.trim().to_owned()));
-        rest = next;
-    }
-    Challenge { scheme: scheme.to_owned(), parameters }
-}
-
-impl Credentials {
-    fn basic(&self) -> String {
-        let pair = format!("{}:{}", self.username, self.password);
-        format!("Basic {}", base64::engine::general_purpose::STANDARD.encode(pair))
-    }
-}
-
-fn form(fields: &[(&str, String)]) -> String {
-    fields.iter().map(|(name, value)| format!("{name}={}", escape(value))).collect::<Vec<_>>().join("&")
-}
-
-fn escape(text: &str) -> String {
-    let mut escaped = String::new();
-    for byte in text.bytes() {
-        if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
-            escaped.push(char::from(byte));
-        } else {
-            escaped.push_str(&format!("%{byte:02X}"));
-        }
-    }
-    escaped
-}
-
-fn header(value: &str) -> Result<HeaderValue> {
-    HeaderValue::from_str(value).map_err(|_| Error::Denied("credentials hold characters that cannot be sent".into()))
-}
-
-fn parse_uri(text: &str) -> Result<Uri> {
-    let uri = text.parse::<Uri>().ok().filter(|uri| uri.authority().is_some() && uri.scheme().is_some());
-    uri.ok_or_else(|| Error::Registry(format!("{text:?} is not a URL")))
-}
-
-/// Where a redirect leads.
-fn join(from: &Uri, location: &str) -> Result<Uri> {
-    if location.starts_with("http://") || location.starts_with("https://") {
-        return parse_uri(location);
-    }
-    let (scheme, authority) = (from.scheme_str().unwrap_or("https"), from.authority().map_or("", |it| it.as_str()));
-    if let Some(rest) = location.strip_prefix("//") {
-        return parse_uri(&format!("{scheme}://{rest}"));
-    }
-    let path = location.trim_start_matches('/');
-    parse_uri(&format!("{scheme}://{authority}/{path}"))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn challenges_are_read() {
-        let text = r#"Bearer realm="https://auth.test/token",service="registry.test",scope="repository:a/b:pull,push""#;
-        let challenge = parse_challenge(text);
-        assert_eq!(challenge.scheme, "Bearer");
-        let values = ["realm", "service", "scope", "error"].map(|name| challenge.get(name));
-        let expected = [Some("https://auth.test/token"), Some("registry.test"), Some("repository:a/b:pull,push"), None];
-        assert_eq!(values, expected);
-        assert_eq!(parse_challenge("Basic realm=x").get("realm"), Some("x"));
-        assert_eq!(parse_challenge("Basic").scheme, "Basic");
-    }
-
-    #[test]
-    fn redirects_lead_on() {
-        let from = parse_uri("https://a.test/v2/x").unwrap();
-        let check = |location: &str, expected: &str| assert_eq!(join(&from, location).unwrap().to_string(), expected);
-        check("https://b.test/y?z=1", "https://b.test/y?z=1");
-        check("/y", "https://a.test/y");
-        check("//c.test/y", "https://c.test/y");
-        assert_eq!(escape("repository:a/b:pull"), "repository%3Aa%2Fb%3Apull");
-    }
+    let field = |name: &str| first.get(name).and_then(|field| field.as_str()).unwrap_or_default().to_owned();
+    Some(format!("{}: {}", field("code").to_lowercase(), field("message")))
 }

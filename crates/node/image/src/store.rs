@@ -3,17 +3,18 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::fs::File;
-use std::io::{Read, Write};
+use std::io::Read;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use coracle_host::{Context, fs as host_fs};
+use coracle_keyring::ConfigFiles;
 use serde::{Deserialize, Serialize};
 
-use crate::digest::Hashing;
-use crate::manifest::{Descriptor, Manifest};
-use crate::{Digest, Error, ImageConfig, Reference, Result, layer};
+use crate::manifest::Manifest;
+use crate::{Digest, Error, ImageConfig, Proxies, Reference, Result, go_json, layer};
 
 /// Version of the layout on disk; a newer one is refused.
 const LAYOUT_VERSION: u32 = 1;
@@ -33,17 +34,12 @@ pub struct Config {
     pub mirrors: BTreeMap<String, Vec<String>>,
     /// How to reach what is not reached directly.
     pub proxies: Proxies,
-    /// PEM file of root certificates; `None`: that of the system.
+    /// A PEM file of root certificates that are trusted in addition to the system's.
     pub ca_file: Option<PathBuf>,
-}
-
-/// HTTP proxies, as the variables `HTTP_PROXY`, `HTTPS_PROXY` and `NO_PROXY` name them. Empty: none.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Proxies {
-    pub http: String,
-    pub https: String,
-    /// Hosts, domains and networks that are reached without.
-    pub except: Vec<String>,
+    /// Directories in the layout of containerd's `certs.d`, in order of precedence. They are read at each pull.
+    pub hosts_dirs: Vec<PathBuf>,
+    /// Where the credentials of mirrors are looked up. Those of the registry itself are an argument of each pull.
+    pub node_credentials: ConfigFiles,
 }
 
 /// One image of the store.
@@ -54,7 +50,7 @@ pub struct ImageRecord {
     pub manifest: Digest,
     /// Bytes of the manifest, the configuration and the layers as they travel.
     pub size: u64,
-    /// Digests of the unpacked layers, the lowest first.
+    /// Names of the layer directories, the lowest first: chain IDs, or diff IDs in records of release 0.1.
     pub layers: Vec<Digest>,
     /// Full names with a tag.
     pub tags: BTreeSet<String>,
@@ -96,18 +92,26 @@ struct Inner {
     entering: Mutex<()>,
     /// One fetches a layer at a time.
     turns: Mutex<BTreeMap<Digest, Weak<tokio::sync::Mutex<()>>>>,
-    client: crate::http::Client,
     /// Bytes and inodes of layers, by folder.
     measured: Mutex<BTreeMap<OsString, (u64, u64)>>,
     /// One unpacks a layer at a time: the same layer must not be unpacked twice at once.
     unpacking: Mutex<()>,
-    /// Folders that new layers lack the facts of, until an image tells what lies below them.
-    implied: Mutex<BTreeMap<Digest, Vec<PathBuf>>>,
     temporary: AtomicU64,
 }
 
 /// Layers that stay for as long as this is held, whatever becomes of their images.
 pub type Claim = Arc<Vec<Digest>>;
+
+/// The layers of an image that is being pulled or loaded.
+///
+/// The directory of a layer depends on the layers below it, through implicit parents, hard links and whiteouts. So it
+/// is named by its chain ID.
+#[derive(Clone)]
+pub(crate) struct LayerChain {
+    pub diff_ids: Vec<Digest>,
+    /// Names of the directories. They are protected from garbage collection while the chain exists.
+    pub ids: Claim,
+}
 
 /// Content that no image of the index has yet.
 #[derive(Default)]
@@ -139,7 +143,6 @@ impl ImageStore {
             std::fs::create_dir_all(&path).context(|| format!("create {}", path.display()))?;
         }
         let index = read_index(&config.dir)?;
-        let client = crate::http::Client::new(&config);
         let inner = Inner {
             config,
             index: Mutex::new(index),
@@ -147,9 +150,7 @@ impl ImageStore {
             entering: Mutex::default(),
             turns: Mutex::default(),
             measured: Mutex::default(),
-            client,
             unpacking: Mutex::default(),
-            implied: Mutex::default(),
             temporary: AtomicU64::new(0),
         };
         let store = Self { inner: Arc::new(inner) };
@@ -280,9 +281,9 @@ impl ImageStore {
         }
         for (folder, keep) in [("blobs/sha256", &keep_blobs), ("layers", &keep_layers)] {
             let folder = self.dir().join(folder);
+            let keep: BTreeSet<_> = keep.iter().map(Digest::hex).collect();
             for entry in std::fs::read_dir(&folder).context(|| format!("list {}", folder.display()))?.flatten() {
-                let digest = Digest::parse(&format!("sha256:{}", entry.file_name().to_string_lossy()));
-                if digest.is_ok_and(|digest| keep.contains(&digest)) {
+                if entry.file_name().to_str().is_some_and(|name| keep.contains(name)) {
                     continue;
                 }
                 let place = self.temporary_path("rubbish");
@@ -311,7 +312,7 @@ impl ImageStore {
     }
 
     /// Keeps [`Self::collect`] away until what this returns is dropped.
-    pub(crate) fn arriving(&self) -> Arriving {
+    pub(crate) fn pause_collection(&self) -> Arriving {
         lock(&self.inner.arriving).unnamed += 1;
         Arriving(self.clone())
     }
@@ -327,7 +328,7 @@ impl ImageStore {
     }
 
     /// Whoever holds the lock of this fetches the blob.
-    pub(crate) fn turn_of(&self, digest: &Digest) -> Arc<tokio::sync::Mutex<()>> {
+    pub(crate) fn layer_lock(&self, digest: &Digest) -> Arc<tokio::sync::Mutex<()>> {
         let mut turns = lock(&self.inner.turns);
         turns.retain(|_, turn| turn.strong_count() > 0);
         if let Some(turn) = turns.get(digest).and_then(Weak::upgrade) {
@@ -336,10 +337,6 @@ impl ImageStore {
         let turn = Arc::default();
         turns.insert(digest.clone(), Arc::downgrade(&turn));
         turn
-    }
-
-    pub(crate) fn client(&self) -> &crate::http::Client {
-        &self.inner.client
     }
 
     fn index(&self) -> MutexGuard<'_, Index> {
@@ -410,84 +407,129 @@ impl ImageStore {
         Ok(digest)
     }
 
-    /// Unpacks an archive as the layer `expected`, unless it is there. `None`: whatever it is.
-    pub(crate) fn put_layer(&self, archive: impl Read + Send, expected: Option<&Digest>) -> Result<Digest> {
-        if let Some(diff_id) = expected.filter(|diff_id| self.has_layer(diff_id)) {
-            return Ok(diff_id.clone());
+    /// Returns the path of an unfinished download.
+    pub(crate) fn partial_path(&self, key: &Digest) -> PathBuf {
+        self.dir().join("tmp").join(format!("{}.partial", key.hex()))
+    }
+
+    /// Returns the layer directories for the image `id`. An image that is already in the store keeps its own.
+    pub(crate) fn layer_chain(&self, id: &Digest, diff_ids: Vec<Digest>) -> LayerChain {
+        let existing = self.find(id.as_str()).map(|record| self.claim(&record.layers));
+        if let Some(ids) = existing.filter(|ids| self.is_unpacked(ids) && ids.len() == diff_ids.len()) {
+            return LayerChain { diff_ids, ids };
         }
-        let folder = self.temporary_path("layer");
-        std::fs::create_dir(&folder).context(|| format!("create {}", folder.display()))?;
-        let result = self.fill_layer(archive, expected, &folder);
-        if result.is_err() {
-            host_fs::remove_all(&folder)?;
+        let mut ids: Vec<Digest> = Vec::new();
+        for diff_id in &diff_ids {
+            ids.push(diff_id.chained_to(ids.last()));
         }
+        if ids.is_empty() {
+            // An overlay needs a lower directory.
+            ids.push(Digest::of(b""));
+        }
+        LayerChain { diff_ids, ids: self.claim(&ids) }
+    }
+
+    fn is_unpacked(&self, layers: &[Digest]) -> bool {
+        !layers.is_empty() && layers.iter().all(|id| self.has_layer(id))
+    }
+
+    /// Unpacks `archive` as the layer at `index`, unless that exists. The layers below it must be unpacked.
+    pub(crate) fn put_layer(&self, archive: impl Read + Send, chain: &LayerChain, index: usize) -> Result<()> {
+        if self.has_layer(&chain.ids[index]) {
+            return Ok(());
+        }
+        let dir = self.temporary_path("layer");
+        create_layer_dir(&dir)?;
+        let result = self.unpack_layer(archive, chain, index, &dir);
+        host_fs::remove_all(&dir)?;
         result
     }
 
-    fn fill_layer(&self, archive: impl Read + Send, expected: Option<&Digest>, folder: &Path) -> Result<Digest> {
-        let unpacked = layer::unpack(archive, folder)?;
-        if let Some(expected) = expected.filter(|expected| **expected != unpacked.diff_id) {
+    fn unpack_layer(&self, archive: impl Read + Send, chain: &LayerChain, index: usize, dir: &Path) -> Result<()> {
+        let expected = &chain.diff_ids[index];
+        let unpacked = layer::unpack(archive, dir, &self.layer_dirs(&chain.ids[..index]), expected.hasher())?;
+        if unpacked.diff_id != *expected {
             return Err(Error::Corrupt(format!("layer is {}, not {expected} as its image says", unpacked.diff_id)));
         }
-        host_fs::sync_of(folder)?;
-        let _one = lock(&self.inner.unpacking);
-        let place = self.layer_dir(&unpacked.diff_id);
-        if place.exists() {
-            host_fs::remove_all(folder)?;
-        } else {
-            std::fs::rename(folder, &place).context(|| format!("place layer {}", place.display()))?;
-            host_fs::sync_dir(&self.dir().join("layers"))?;
-            lock(&self.inner.implied).insert(unpacked.diff_id.clone(), unpacked.implied);
+        if !unpacked.skipped_xattrs.is_empty() {
+            tracing::warn!(layer = %expected, names = ?unpacked.skipped_xattrs, "skipped unsupported extended attributes");
         }
-        Ok(unpacked.diff_id)
-    }
-
-    fn complete_layers(&self, layers: &[Digest]) -> Result<()> {
-        let folders = self.layer_dirs(layers);
-        for (at, (diff_id, folder)) in layers.iter().zip(&folders).enumerate() {
-            let implied = lock(&self.inner.implied).remove(diff_id);
-            if let Some(implied) = implied.filter(|implied| !implied.is_empty()) {
-                layer::inherit(folder, &implied, folders.get(..at).unwrap_or_default())?;
-            }
+        host_fs::sync_of(dir)?;
+        let _guard = lock(&self.inner.unpacking);
+        let destination = self.layer_dir(&chain.ids[index]);
+        if !destination.exists() {
+            std::fs::rename(dir, &destination).context(|| format!("create {}", destination.display()))?;
+            host_fs::sync_dir(&self.dir().join("layers"))?;
         }
         Ok(())
     }
 
-    /// Enters an image whose layers are unpacked. `names` are tags or digests of it.
-    pub(crate) fn enter(&self, manifest: &[u8], config: &[u8], names: &[Reference]) -> Result<ImageRecord> {
-        let parsed = ImageConfig::parse(config)?;
-        let _nothing_is_rubbish = lock(&self.inner.entering);
+    /// Adds an image whose layers are unpacked to the index, under the tags and digests `names`.
+    pub(crate) fn register(
+        &self,
+        manifest: &[u8],
+        config: &[u8],
+        chain: &LayerChain,
+        names: &[Reference],
+    ) -> Result<ImageRecord> {
+        let user = ImageConfig::parse(config)?.config.user;
+        let document: Manifest =
+            go_json::decode(manifest).map_err(|error| Error::Corrupt(format!("unreadable image manifest: {error}")))?;
+        let layers_size = document.layers.iter().fold(0_u64, |sum, layer| sum.saturating_add(layer.size));
+        let _guard = lock(&self.inner.entering);
         let id = self.put_blob(config)?;
-        let manifest_digest = self.put_blob(manifest)?;
-        let document: Manifest = coracle_json::from_slice(manifest)
-            .map_err(|error| Error::Corrupt(format!("unreadable image manifest: {error}")))?;
-        let layers_size = document.layers.iter().map(|layer: &Descriptor| layer.size).sum::<u64>();
-        if let Some(missing) = parsed.rootfs.diff_ids.iter().find(|diff_id| !self.has_layer(diff_id)) {
+        if chain.diff_ids.is_empty() {
+            create_layer_dir(&self.layer_dir(&chain.ids[0]))?;
+            host_fs::sync_dir(&self.dir().join("layers"))?;
+        }
+        if let Some(missing) = chain.ids.iter().find(|layer| !self.has_layer(layer)) {
             return Err(Error::Corrupt(format!("image {id} lacks layer {missing}")));
         }
-        self.complete_layers(&parsed.rootfs.diff_ids)?;
-        let fresh = ImageRecord {
+        let record = ImageRecord {
             id: id.clone(),
-            manifest: manifest_digest,
-            size: layers_size + (manifest.len() + config.len()) as u64,
-            layers: parsed.rootfs.diff_ids,
+            manifest: self.put_blob(manifest)?,
+            size: layers_size.saturating_add((manifest.len() + config.len()) as u64),
+            layers: Vec::new(),
             tags: BTreeSet::new(),
             digests: BTreeSet::new(),
             pinned: false,
-            user: parsed.config.user,
+            user,
         };
         self.change(|index| {
-            index.images.entry(id.clone()).or_insert(fresh);
-            for name in names {
-                if let (Some(digest), Some(record)) = (&name.digest, index.images.get_mut(&id)) {
-                    record.digests.insert(format!("{}@{digest}", name.name()));
-                }
-                if let Some(tag) = &name.tag {
-                    add_tag(index, &id, &format!("{}:{tag}", name.name()));
-                }
-            }
+            index.images.entry(id.clone()).or_insert(record).layers = chain.ids.to_vec();
+            add_names(index, &id, names);
         })?;
         self.find(id.as_str()).ok_or_else(|| not_found(id.as_str()))
+    }
+
+    /// If the store has a complete image under the first of `names`, gives it the others too and returns it.
+    pub(crate) fn add_names_if_present(&self, names: &[Reference]) -> Result<Option<ImageRecord>> {
+        let found = names.first().and_then(|name| self.find(&name.to_string()));
+        let is_complete =
+            |record: &ImageRecord| self.is_unpacked(&record.layers) && self.image_config(&record.id).is_ok();
+        let Some(record) = found.filter(is_complete) else { return Ok(None) };
+        if names.iter().any(|name| name.digest.is_none() && !record.tags.contains(&name.to_string())) {
+            self.change(|index| add_names(index, &record.id, names))?;
+        }
+        Ok(self.find(record.id.as_str()))
+    }
+}
+
+/// Creates the root of a layer with mode 0755, whatever the umask.
+fn create_layer_dir(dir: &Path) -> Result<()> {
+    let created =
+        std::fs::create_dir_all(dir).and_then(|()| std::fs::set_permissions(dir, PermissionsExt::from_mode(0o755)));
+    Ok(created.context(|| format!("create {}", dir.display()))?)
+}
+
+fn add_names(index: &mut Index, id: &Digest, names: &[Reference]) {
+    for name in names {
+        if let (Some(digest), Some(record)) = (&name.digest, index.images.get_mut(id)) {
+            record.digests.insert(format!("{}@{digest}", name.name()));
+        }
+        if let Some(tag) = &name.tag {
+            add_tag(index, id, &format!("{}:{tag}", name.name()));
+        }
     }
 }
 
@@ -524,13 +566,4 @@ fn read_index(dir: &Path) -> Result<Index> {
         return Err(Error::Corrupt(format!("{path} is of version {version}, this program reads {LAYOUT_VERSION}")));
     }
     coracle_json::from_slice(&text).map_err(corrupt)
-}
-
-/// Copies `from` to a file, and takes its digest.
-pub(crate) fn copy_to(mut from: impl Read, path: &Path) -> Result<(Digest, u64)> {
-    let what = || format!("write {}", path.display());
-    let mut to = Hashing::new(File::create(path).context(what)?);
-    std::io::copy(&mut from, &mut to).context(what)?;
-    to.flush().context(what)?;
-    Ok((to.hasher.finish(), to.bytes))
 }

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use coracle_image::{Config, Credentials, ImageStore, NewContent, NewFile, ProcessConfig, Proxies};
 
+const UNREACHABLE: &str = "127.0.0.1:1";
 const WAIT_MAX: Duration = Duration::from_secs(30);
 /// User `me`, password `secret`.
 const HTPASSWD: &str = "me:$2y$05$abcdefghijklmnopqrstuuOQiyCxlgf/oeuTqixKmWdcYUh4Hjl0a\n";
@@ -159,15 +160,23 @@ async fn passwords_and_mirrors_are_used() {
     let name = format!("{}/library/app:v1", registry.address);
     let source = format!("oci:{}:latest", layout.display());
     skopeo(&["copy", "--dest-tls-verify=false", "--dest-creds", "me:secret", &source, &format!("docker://{name}")]);
-    let mirrors = BTreeMap::from([("docker.io".to_owned(), vec![format!("http://{}", registry.address)])]);
-    let config = Config { dir: dir.path().join("store"), mirrors, ..Config::default() };
+    let mirrors = BTreeMap::from([(UNREACHABLE.to_owned(), vec![format!("http://{}", registry.address)])]);
+    let mut config = Config { dir: dir.path().join("store"), mirrors, ..Config::default() };
+    let docker_config = dir.path().join("config.json");
+    config.node_credentials.paths.push(docker_config.clone());
     let store = ImageStore::open(config).unwrap();
     let error = store.pull(&name, &Credentials::default()).await.unwrap_err().to_string();
     assert!(error.contains("pull access denied") && error.contains("unauthorized"), "{error}");
     let me = Credentials { username: "me".into(), password: "secret".into(), ..Credentials::default() };
     store.pull(&name, &me).await.unwrap();
-    store.pull("app:v1", &me).await.unwrap();
-    check_content(&store, "app:v1");
+    // The mirror gets the credentials that name it, and not those of the registry.
+    let mirrored = format!("{UNREACHABLE}/library/app:v1");
+    let error = store.pull(&mirrored, &me).await.unwrap_err().to_string();
+    assert!(error.contains(&format!("mirror {}: pull access denied", registry.address)), "{error}");
+    let auths = format!(r#"{{"auths": {{"{}": {{"auth": "bWU6c2VjcmV0"}}}}}}"#, registry.address);
+    std::fs::write(docker_config, auths).unwrap();
+    store.pull(&mirrored, &Credentials::default()).await.unwrap();
+    check_content(&store, &mirrored);
     let wrong = Credentials { password: "wrong".into(), ..me };
     assert!(store.pull(&name, &wrong).await.is_err());
 }
@@ -332,9 +341,9 @@ fn proxy(registry: &str) -> String {
                 let mut first = String::new();
                 from_client.read_line(&mut first).unwrap();
                 // An address with its host, as proxies are told.
-                let path = first.strip_prefix("GET http://far.test:81/").unwrap();
+                let (method, path) = first.split_once(" http://far.test:81/").unwrap();
                 let mut server = std::net::TcpStream::connect(&registry).unwrap();
-                server.write_all(format!("GET /{path}").as_bytes()).unwrap();
+                server.write_all(format!("{method} /{path}").as_bytes()).unwrap();
                 let (mut answer, mut to_client) = (server.try_clone().unwrap(), client);
                 std::thread::spawn(move || {
                     std::io::copy(&mut answer, &mut to_client).ok();
@@ -357,8 +366,10 @@ async fn mirrors_and_proxies_lead_to_an_image() {
     let open = |name: &str, config: Config| ImageStore::open(Config { dir: dir.path().join(name), ..config }).unwrap();
 
     let mirrors = vec!["http://127.0.0.1:1".to_owned(), format!("http://{}/", registry.address)];
-    let mirrored =
-        open("mirrored", Config { mirrors: [("docker.io".to_owned(), mirrors)].into(), ..Config::default() });
+    // The dead proxy keeps a failing test from contacting Docker Hub.
+    let proxies = Proxies { https: UNREACHABLE.to_owned(), ..Proxies::default() };
+    let mirrors = [("docker.io".to_owned(), mirrors)].into();
+    let mirrored = open("mirrored", Config { mirrors, proxies, ..Config::default() });
     let record = mirrored.pull("app:v1", &Credentials::default()).await.unwrap();
     assert!(record.tags.contains("docker.io/library/app:v1"));
 

@@ -48,6 +48,10 @@ pub struct Config {
     /// without end leaves room for the others. Source: `podPidsLimit`.
     pub pod_pids_max: Option<u64>,
     pub image_pulls_parallel_max: usize,
+    /// Docker configuration files whose credentials every pod may use.
+    pub node_credentials: coracle_keyring::ConfigFiles,
+    /// Source: `--image-credential-provider-config`.
+    pub credential_providers: Vec<coracle_keyring::ProviderConfig>,
     pub container_log_bytes_max: u64,
     pub container_log_files_max: usize,
     pub image_gc_high_percent: u64,
@@ -87,6 +91,8 @@ impl Default for Config {
             reserved: Reserved::default(),
             pod_pids_max: None,
             image_pulls_parallel_max: 5,
+            node_credentials: coracle_keyring::ConfigFiles::default(),
+            credential_providers: Vec::new(),
             container_log_bytes_max: 10 << 20,
             container_log_files_max: 5,
             image_gc_high_percent: 85,

@@ -23,6 +23,7 @@ pub(crate) struct Context {
     pub(crate) client: Client,
     pub(crate) runtime: Arc<dyn RuntimeService>,
     pub(crate) images: ImagePuller,
+    pub(crate) credential_providers: Vec<coracle_keyring::Provider>,
     pub(crate) events: EventRecorder,
     pub(crate) services: Informer<Service>,
     pub(crate) config_maps: ObjectCache<ConfigMap>,

@@ -76,7 +76,7 @@ impl ImagePuller {
     }
 
     async fn pull_with(&self, image: &str, credential: Option<Credential>) -> coracle_cri::Result<Pulled> {
-        let key = (image.to_owned(), credential.as_ref().map(|credential| credential.source.hash().to_owned()));
+        let key = (image.to_owned(), credential.as_ref().map(|credential| credential.hash()));
         let pull = {
             let mut running = self.running.lock().unwrap_or_else(PoisonError::into_inner);
             running.entry(key.clone()).or_insert_with(|| self.begin(key, credential)).clone()
@@ -96,7 +96,7 @@ impl ImagePuller {
             let took = begun.elapsed();
             drop(permit);
             let (image, id) = (key.0.clone(), result.as_ref().ok().cloned());
-            let source = credential.map(|credential| credential.source);
+            let source = credential.and_then(|credential| credential.source);
             let _ = tokio::task::spawn_blocking(move || records.end(&image, id.as_deref(), source)).await;
             running.lock().unwrap_or_else(PoisonError::into_inner).remove(&key);
             result.map(|id| Pulled { id, took })

@@ -8,7 +8,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use coracle_api_types::Object;
 use coracle_cri::{AuthConfig, Image};
 use coracle_host::fs::replace;
-use k8s_openapi::api::core::v1::Secret;
+use coracle_keyring::{Credentials, repository};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
@@ -25,7 +25,8 @@ pub(crate) struct Source {
 
 #[derive(Debug, Clone)]
 pub(crate) struct Credential {
-    pub(crate) source: Source,
+    /// `None` for credentials of the node, which every pod may use.
+    pub(crate) source: Option<Source>,
     pub(crate) auth: AuthConfig,
 }
 
@@ -54,14 +55,26 @@ pub(crate) struct PullRecords {
 }
 
 impl Credential {
-    pub(crate) fn of(secret: &Secret, auth: AuthConfig) -> Self {
+    /// Returns credentials that belong to a Secret or a ServiceAccount.
+    pub(crate) fn owned_by(owner: &impl Object, credentials: Credentials) -> Self {
+        let Self { auth, .. } = Self::of_node(credentials);
         let source = Source {
-            namespace: secret.namespace().to_owned(),
-            name: secret.name().to_owned(),
-            uid: secret.uid().to_owned(),
+            namespace: owner.namespace().to_owned(),
+            name: owner.name().to_owned(),
+            uid: owner.uid().to_owned(),
             hash: hash(&auth),
         };
-        Self { source, auth }
+        Self { source: Some(source), auth }
+    }
+
+    /// Returns credentials that every pod of the node may use.
+    pub(crate) fn of_node(credentials: Credentials) -> Self {
+        let Credentials { username, password, identity_token, registry_token } = credentials;
+        Self { source: None, auth: AuthConfig { username, password, identity_token, registry_token } }
+    }
+
+    pub(crate) fn hash(&self) -> String {
+        hash(&self.auth)
     }
 }
 
@@ -71,18 +84,12 @@ fn hash(auth: &AuthConfig) -> String {
     hash.finalize().iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-impl Source {
-    pub(crate) fn hash(&self) -> &str {
-        &self.hash
-    }
-}
-
 impl Access {
     /// The same credentials open the same registry, and so does a secret whose content was renewed.
     pub(crate) fn is_open_to(&self, credentials: &[Credential]) -> bool {
         let Self::Secrets(known) = self else { return true };
         let place = |source: &Source| (source.namespace.clone(), source.name.clone(), source.uid.clone());
-        let mut own = credentials.iter().map(|credential| &credential.source);
+        let mut own = credentials.iter().filter_map(|credential| credential.source.as_ref());
         own.any(|own| known.iter().any(|known| known.hash == own.hash || place(known) == place(own)))
     }
 }
@@ -192,26 +199,16 @@ fn name_of(image: &str) -> &str {
     name[last..].find(':').map_or(name, |at| &name[..last + at])
 }
 
-/// The same for all names of a repository: `nginx` is `docker.io/library/nginx`.
-fn repository(image: &str) -> String {
-    let name = name_of(image);
-    let (host, path) = match name.split_once('/') {
-        Some((host, path)) if host.contains(['.', ':']) || host == "localhost" => (host, path),
-        _ => ("docker.io", name),
-    };
-    let host = if host == "index.docker.io" { "docker.io" } else { host };
-    let library = if host == "docker.io" && !path.contains('/') { "library/" } else { "" };
-    format!("{host}/{library}{path}")
-}
-
 #[cfg(test)]
 mod tests {
+    use k8s_openapi::api::core::v1::Secret;
+
     use super::*;
 
     fn credential(name: &str, password: &str) -> Credential {
         let mut secret = Secret::default();
         secret.metadata.name = Some(name.to_owned());
-        Credential::of(&secret, AuthConfig { password: password.to_owned(), ..AuthConfig::default() })
+        Credential::owned_by(&secret, Credentials::basic("", password))
     }
 
     #[test]
@@ -222,7 +219,7 @@ mod tests {
         let records = PullRecords::open(path.clone(), &present);
         let image = "r.example:5000/a";
         assert_eq!(records.access("i", image), Access::Everybody);
-        records.end(&format!("{image}:1"), Some("i"), Some(credential("s", "p").source));
+        records.end(&format!("{image}:1"), Some("i"), credential("s", "p").source);
         let check = |records: &PullRecords, image: &str, credentials: &[Credential], open: bool| {
             assert_eq!(records.access("i", image).is_open_to(credentials), open, "{image} {credentials:?}");
         };
@@ -259,14 +256,5 @@ mod tests {
         for _ in 0..2 {
             assert_eq!(open(&PullRecords::open(path.clone(), &present)), [true, false, true]);
         }
-    }
-
-    #[test]
-    fn repositories_have_one_name() {
-        let same =
-            ["nginx:1", "library/nginx@sha256:00", "docker.io/nginx", "index.docker.io/library/nginx:1@sha256:00"];
-        assert_eq!(same.map(repository), ["docker.io/library/nginx"; 4]);
-        assert_eq!(repository("localhost/a/b:1"), "localhost/a/b");
-        assert_eq!(repository("r.example:5000/a"), "r.example:5000/a");
     }
 }

@@ -15,7 +15,7 @@ pub(crate) fn image_error(error: coracle_image::Error) -> Error {
         From::Denied(_) => Error::PermissionDenied(text),
         From::Registry(_) => Error::Unavailable(text),
         From::TooLarge(_) => Error::ResourceExhausted(text),
-        From::Corrupt(_) | From::Host(_) => Error::Internal(text),
+        From::Corrupt(_) | From::Config(_) | From::Host(_) => Error::Internal(text),
     }
 }
 

@@ -158,6 +158,7 @@ async fn context(config: Config, deps: &Deps, stop: CancellationToken) -> Result
     Ok(Arc::new(Context {
         events: EventRecorder::new(&client, "kubelet", &config.node_name),
         images: ImagePuller::new(deps.images.clone(), config.image_pulls_parallel_max, pulls),
+        credential_providers: config.credential_providers.iter().cloned().map(coracle_keyring::Provider::new).collect(),
         services,
         config_maps: ObjectCache::new(&client, &workers, &stop),
         secrets: ObjectCache::new(&client, &workers, &stop),

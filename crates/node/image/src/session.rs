@@ -1,0 +1,266 @@
+//! The requests of one pull to one endpoint: choice of scheme, redirects, authentication and retries.
+//!
+//! Credentials and tokens are kept per origin. A mirror or the target of a redirect gets only the credentials that
+//! name it, never those of the registry.
+
+use std::collections::BTreeMap;
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::SystemTime;
+
+use bytes::Bytes;
+use http::header::{AUTHORIZATION, HeaderValue, LOCATION};
+use http::{HeaderMap, Method, Response, StatusCode, Uri};
+use hyper::body::Incoming;
+use tokio::sync::Mutex;
+
+use crate::challenge::Challenge;
+use crate::hosts::{Endpoint, is_registry_itself};
+use crate::http::{Client, SendResult, Stage};
+use crate::retry::{self, Backoff};
+use crate::token::TokenRequest;
+use crate::url::{self, Origin};
+use crate::{Config, Credentials, Error, Reference, Result};
+
+pub(crate) const REDIRECTS_MAX: usize = 10;
+
+pub(crate) struct Session<'a> {
+    pub endpoint: Endpoint,
+    config: &'a Config,
+    reference: &'a Reference,
+    /// For the registry that the reference names.
+    credentials: &'a Credentials,
+    client: Client,
+    is_last: bool,
+    /// Set by the first response.
+    scheme: OnceLock<&'static str>,
+    unreachable: AtomicBool,
+    /// The `Authorization` header of each origin that has challenged a request.
+    authorizations: Mutex<BTreeMap<Origin, HeaderValue>>,
+}
+
+impl<'a> Session<'a> {
+    /// `is_last` says that no other endpoint can be tried, so that server errors are worth a retry.
+    pub fn new(
+        endpoint: Endpoint,
+        config: &'a Config,
+        reference: &'a Reference,
+        credentials: &'a Credentials,
+        is_last: bool,
+    ) -> Self {
+        Self {
+            client: Client::new(config, &endpoint),
+            endpoint,
+            config,
+            reference,
+            credentials,
+            is_last,
+            scheme: OnceLock::new(),
+            unreachable: AtomicBool::new(false),
+            authorizations: Mutex::default(),
+        }
+    }
+
+    /// Whether this is a mirror that has never responded, and so is not worth another timeout in this pull.
+    pub fn is_unreachable(&self) -> bool {
+        !self.is_last && self.scheme.get().is_none() && self.unreachable.load(Ordering::Relaxed)
+    }
+
+    /// Returns the URL of a path below the repository, such as `manifests/latest`.
+    pub fn uri(&self, path: &str) -> Result<Uri> {
+        let Endpoint { authority, path: root, .. } = &self.endpoint;
+        let Reference { registry, repository, .. } = self.reference;
+        let scheme = *self.scheme.get().unwrap_or(&self.endpoint.scheme);
+        let mut text = format!("{scheme}://{authority}{root}/{repository}/{path}");
+        if !is_registry_itself(&Origin::new(scheme == "https", authority), registry) {
+            // A mirror of several registries learns from this which one is meant.
+            text += "?ns=";
+            text.extend(form_urlencoded::byte_serialize(registry.as_bytes()));
+        }
+        url::parse(&text)
+    }
+
+    /// Requests a path below the repository and returns the final response, whatever its status.
+    pub async fn request(&self, method: &Method, path: &str, headers: &HeaderMap) -> Result<Response<Incoming>> {
+        self.request_uri(method, self.uri(path)?, headers).await
+    }
+
+    /// Like [`Self::request`], for any URL.
+    pub async fn request_uri(&self, method: &Method, mut uri: Uri, headers: &HeaderMap) -> Result<Response<Incoming>> {
+        let (mut redirects, mut backoff, mut challenged) = (0, Backoff::default(), Vec::new());
+        loop {
+            let authorization = self.authorizations.lock().await.get(&Origin::of(&uri)).cloned();
+            let mut headers = headers.clone();
+            headers.extend(authorization.clone().map(|value| (AUTHORIZATION, value)));
+            let response = match self.send(method, &mut uri, headers).await {
+                Ok(response) => response,
+                Err(error) if self.may_retry(error.stage) && backoff.wait(None).await => continue,
+                Err(error) => {
+                    self.unreachable.store(true, Ordering::Relaxed);
+                    return Err(error.into());
+                }
+            };
+            let (status, origin) = (response.status(), Origin::of(&uri));
+            let retry_after = retry::retry_after(response.headers(), SystemTime::now());
+            if let Some(target) = redirect_target(&uri, &response)? {
+                redirects += 1;
+                if redirects > REDIRECTS_MAX {
+                    return Err(Error::Registry(format!(
+                        "{}: stopped after {REDIRECTS_MAX} redirects",
+                        url::redacted(&uri)
+                    )));
+                }
+                uri = target;
+            } else if status == StatusCode::UNAUTHORIZED && !challenged.contains(&origin) {
+                if !self.authorize(&origin, &Challenge::all(response.headers()), authorization).await? {
+                    return Ok(response);
+                }
+                challenged.push(origin);
+            } else if retry::is_transient(status, self.is_last) && backoff.wait(retry_after).await {
+                // The token may have expired during the wait.
+                challenged.clear();
+            } else {
+                return Ok(response);
+            }
+        }
+    }
+
+    /// A server that has responded during this pull may be restarting. One that never has is given up at once.
+    fn may_retry(&self, stage: Stage) -> bool {
+        let has_responded = self.scheme.get().is_some();
+        match stage {
+            Stage::Protocol => self.is_last || has_responded,
+            Stage::Dial | Stage::Timeout => self.is_last && has_responded,
+            Stage::Fatal => false,
+        }
+    }
+
+    /// Whether `origin` is the endpoint, over the scheme in use or over TLS.
+    fn is_endpoint(&self, origin: &Origin) -> bool {
+        origin.has_authority(&self.endpoint.authority) && !self.is_downgrade(origin)
+    }
+
+    fn is_downgrade(&self, origin: &Origin) -> bool {
+        !origin.tls && self.scheme.get() == Some(&"https")
+    }
+
+    /// Sends one request. The first to the endpoint finds out its scheme, and changes `uri` if it is the fallback.
+    async fn send(&self, method: &Method, uri: &mut Uri, mut headers: HeaderMap) -> SendResult<Response<Incoming>> {
+        if !self.is_endpoint(&Origin::of(uri)) {
+            return self.client.send(method, uri, headers, Bytes::new()).await;
+        }
+        for (name, value) in &self.endpoint.headers {
+            // A token from a challenge replaces a configured `Authorization`.
+            if name != AUTHORIZATION || !headers.contains_key(AUTHORIZATION) {
+                headers.append(name, value.clone());
+            }
+        }
+        let result = self.client.send(method, uri, headers.clone(), Bytes::new()).await;
+        if self.scheme.get().is_none()
+            && let Some(scheme) = self.endpoint.fallback_scheme
+            && self.suggests_other_scheme(&result)
+            && let Some((_, rest)) = uri.to_string().split_once("://")
+            && let Ok(fallback) = url::parse(&format!("{scheme}://{rest}"))
+        {
+            match self.client.send(method, &fallback, headers, Bytes::new()).await {
+                // A TLS server's reply to plain HTTP, after a handshake that failed for another reason.
+                Ok(response) if scheme == "http" && response.status() == StatusCode::BAD_REQUEST => {}
+                Ok(response) => {
+                    self.scheme.get_or_init(|| scheme);
+                    *uri = fallback;
+                    return Ok(response);
+                }
+                // The server does speak TLS, so this error is the informative one.
+                Err(error) if scheme == "https" && error.stage == Stage::Fatal => return Err(error),
+                Err(_) => {}
+            }
+        }
+        if result.is_ok() {
+            self.scheme.get_or_init(|| self.endpoint.scheme);
+        }
+        result
+    }
+
+    fn suggests_other_scheme(&self, result: &SendResult<Response<Incoming>>) -> bool {
+        match result {
+            Ok(response) => self.endpoint.scheme == "http" && response.status() == StatusCode::BAD_REQUEST,
+            // Without a port, the other scheme uses another one.
+            Err(error) if error.stage == Stage::Dial => url::port_of(&self.endpoint.authority).is_none(),
+            Err(error) => error.stage == Stage::Protocol,
+        }
+    }
+
+    /// Responds to a challenge. Returns whether there is a new `Authorization` header to repeat the request with.
+    async fn authorize(
+        &self,
+        origin: &Origin,
+        challenges: &[Challenge],
+        rejected: Option<HeaderValue>,
+    ) -> Result<bool> {
+        let mut authorizations = self.authorizations.lock().await;
+        if authorizations.get(origin) != rejected.as_ref() {
+            // A concurrent request has renewed it.
+            return Ok(true);
+        }
+        let credentials = self.credentials_for(origin).await;
+        let offered = |scheme: &str| challenges.iter().find(|challenge| challenge.scheme == scheme);
+        let value = if !credentials.registry_token.is_empty() {
+            format!("Bearer {}", credentials.registry_token)
+        } else if let Some(challenge) = offered("bearer") {
+            format!("Bearer {}", self.fetch_token(origin, challenge, &credentials).await?)
+        } else if offered("basic").is_some() && !credentials.username.is_empty() {
+            url::basic_authorization(&credentials)
+        } else {
+            return Ok(false);
+        };
+        authorizations.insert(origin.clone(), header_value(&value)?);
+        Ok(true)
+    }
+
+    async fn fetch_token(&self, origin: &Origin, challenge: &Challenge, credentials: &Credentials) -> Result<String> {
+        let request = TokenRequest::new(&self.client, credentials, challenge, &self.reference.repository)?;
+        let realm = Origin::of(&request.realm);
+        let insecure = self.config.insecure_registries.iter().any(|authority| realm.has_authority(authority));
+        if origin.tls && !realm.tls && !credentials.is_anonymous() && !url::is_loopback(&realm.host) && !insecure {
+            return Err(Error::Denied(format!(
+                "refusing to send credentials to the token service at {realm} without TLS (see --insecure-registry)"
+            )));
+        }
+        request.fetch().await
+    }
+
+    async fn credentials_for(&self, origin: &Origin) -> Credentials {
+        let is_protected = origin.tls || self.is_endpoint(origin) || url::is_loopback(&origin.host);
+        if self.is_downgrade(origin) || !is_protected {
+            return Credentials::default();
+        }
+        if let Some(credentials) = self.endpoint.credentials.as_ref().filter(|_| self.is_endpoint(origin)) {
+            return credentials.clone();
+        }
+        if is_registry_itself(origin, &self.reference.registry) {
+            return self.credentials.clone();
+        }
+        let (name, repository) = (origin.registry_name(), &self.reference.repository);
+        // In an image name, a bare host name such as `mirror` would be read as a Docker Hub user.
+        if !name.contains(['.', ':']) && name != "localhost" {
+            return Credentials::default();
+        }
+        self.config
+            .node_credentials
+            .lookup(&format!("{name}/{repository}"))
+            .await
+            .into_iter()
+            .next()
+            .unwrap_or_default()
+    }
+}
+
+/// Returns where a response redirects to, if it does.
+pub(crate) fn redirect_target(uri: &Uri, response: &Response<Incoming>) -> Result<Option<Uri>> {
+    let location = response.headers().get(LOCATION).and_then(|value| value.to_str().ok());
+    location.filter(|_| response.status().is_redirection()).map(|location| url::join(uri, location)).transpose()
+}
+
+pub(crate) fn header_value(text: &str) -> Result<HeaderValue> {
+    HeaderValue::from_str(text).map_err(|_| Error::Denied("credentials contain characters that cannot be sent".into()))
+}

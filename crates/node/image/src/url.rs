@@ -1,0 +1,155 @@
+//! Parsing and comparing the URLs of registries, token services and proxies.
+
+use std::fmt;
+use std::net::IpAddr;
+
+use base64::Engine as _;
+use http::Uri;
+use percent_encoding::percent_decode_str;
+
+use crate::{Credentials, Error, Result};
+
+/// The scheme, host and port of a URL. Credentials never cross from one origin to another.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Origin {
+    pub tls: bool,
+    /// In lower case, without brackets.
+    pub host: String,
+    pub port: u16,
+}
+
+impl Origin {
+    pub fn of(uri: &Uri) -> Self {
+        Self::new(uri.scheme_str() == Some("https"), uri.authority().map_or("", |authority| authority.as_str()))
+    }
+
+    pub fn new(tls: bool, authority: &str) -> Self {
+        let port = port_of(authority).unwrap_or(if tls { 443 } else { 80 });
+        Self { tls, host: host_of(authority).to_ascii_lowercase(), port }
+    }
+
+    /// Whether `host[:port]` names this server. A missing port is the scheme's default.
+    pub fn has_authority(&self, authority: &str) -> bool {
+        *self == Self::new(self.tls, authority)
+    }
+
+    /// Returns the registry part of an image name for this server: `host`, or `host:port` for another than the default.
+    pub fn registry_name(&self) -> String {
+        let authority = self.to_string();
+        authority.strip_suffix(if self.tls { ":443" } else { ":80" }).unwrap_or(&authority).to_owned()
+    }
+}
+
+/// Formats as `host:port`.
+impl fmt::Display for Origin {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { host, port, .. } = self;
+        if host.contains(':') { write!(f, "[{host}]:{port}") } else { write!(f, "{host}:{port}") }
+    }
+}
+
+/// Returns the host of an authority, without user information, brackets and port.
+pub(crate) fn host_of(authority: &str) -> &str {
+    let authority = authority.rsplit_once('@').map_or(authority, |(_, rest)| rest);
+    if let Some((address, _)) = authority.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
+        return address;
+    }
+    authority.split_once(':').map_or(authority, |(host, _)| host)
+}
+
+pub(crate) fn port_of(authority: &str) -> Option<u16> {
+    authority.rsplit_once(':')?.1.parse().ok()
+}
+
+pub(crate) fn is_loopback(host: &str) -> bool {
+    host == "localhost" || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback())
+}
+
+/// Splits `user:password@rest` and percent-decodes the user and the password.
+pub(crate) fn split_userinfo(text: &str) -> (Option<Credentials>, &str) {
+    let Some((userinfo, rest)) = text.rsplit_once('@') else { return (None, text) };
+    let (username, password) = userinfo.split_once(':').unwrap_or((userinfo, ""));
+    let decode = |text| percent_decode_str(text).decode_utf8_lossy();
+    (Some(Credentials::basic(&decode(username), &decode(password))), rest)
+}
+
+/// Returns the value of an `Authorization` header for HTTP basic authentication.
+pub(crate) fn basic_authorization(credentials: &Credentials) -> String {
+    let pair = format!("{}:{}", credentials.username, credentials.password);
+    format!("Basic {}", base64::engine::general_purpose::STANDARD.encode(pair))
+}
+
+/// Parses an absolute HTTP or HTTPS URL.
+pub(crate) fn parse(text: &str) -> Result<Uri> {
+    let uri = text.replace(' ', "%20").parse::<Uri>().ok();
+    let uri = uri.filter(|uri| uri.authority().is_some() && matches!(uri.scheme_str(), Some("http" | "https")));
+    uri.ok_or_else(|| Error::Registry(format!("{:?} is not a URL", text.split('?').next().unwrap_or_default())))
+}
+
+/// Resolves the `Location` of a redirect. Source: RFC 3986 section 5.2.
+pub(crate) fn join(base: &Uri, location: &str) -> Result<Uri> {
+    let (scheme, authority) = (base.scheme_str().unwrap_or("https"), base.authority().map_or("", |it| it.as_str()));
+    let first_segment = location.split(['/', '?']).next().unwrap_or_default();
+    if first_segment.ends_with(':') {
+        return parse(location);
+    }
+    if location.starts_with("//") {
+        return parse(&format!("{scheme}:{location}"));
+    }
+    let (path, query) = location.split_at(location.find('?').unwrap_or(location.len()));
+    let path = match path {
+        "" => base.path().to_owned(),
+        absolute if absolute.starts_with('/') => absolute.to_owned(),
+        relative => {
+            let mut segments: Vec<_> = base.path().split('/').skip(1).collect();
+            segments.pop();
+            for segment in relative.split('/').filter(|segment| *segment != ".") {
+                if segment == ".." {
+                    segments.pop();
+                } else {
+                    segments.push(segment);
+                }
+            }
+            format!("/{}", segments.join("/"))
+        }
+    };
+    parse(&format!("{scheme}://{authority}{path}{query}"))
+}
+
+/// Returns a URL for messages. The query is left out, because that of a signed storage URL is a credential.
+pub(crate) fn redacted(uri: &Uri) -> String {
+    let authority = split_userinfo(uri.authority().map_or("", |authority| authority.as_str())).1;
+    format!("{}://{authority}{}", uri.scheme_str().unwrap_or_default(), uri.path())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn resolves_redirects() {
+        let base = parse("https://a.test/v2/x/y").unwrap();
+        for (location, expected) in [
+            ("https://b.test/y?z=1", "https://b.test/y?z=1"),
+            ("/y", "https://a.test/y"),
+            ("//c.test/y", "https://c.test/y"),
+            ("sha256:0?a=/b", "https://a.test/v2/x/sha256:0?a=/b"),
+            ("../z", "https://a.test/v2/z"),
+            ("?a=b", "https://a.test/v2/x/y?a=b"),
+        ] {
+            assert_eq!(join(&base, location).unwrap().to_string(), expected);
+        }
+        assert!(join(&base, "ftp://a.test/y").is_err());
+    }
+
+    #[test]
+    fn origins_differ_by_scheme_host_and_port() {
+        let origin = |text: &str| Origin::of(&parse(text).unwrap());
+        assert_eq!(origin("https://A.test:443/x"), origin("https://a.test/y"));
+        assert_ne!(origin("https://a.test:5000"), origin("http://a.test:5000"));
+        assert!(origin("https://a.test:443").has_authority("a.test"));
+        assert!(!origin("https://a.test:444").has_authority("a.test"));
+        assert_eq!(origin("https://[::1]").to_string(), "[::1]:443");
+        assert_eq!(origin("https://a.test").registry_name(), "a.test");
+    }
+}
