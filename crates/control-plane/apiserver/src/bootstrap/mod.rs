@@ -57,7 +57,7 @@ pub(crate) async fn run(server: &Arc<Server>) -> Result<(), StartError> {
 /// Updates the objects that hold the server's address.
 pub(crate) async fn publish_addresses(server: &Arc<Server>) -> Result<(), StartError> {
     let ctx = Ctx::internal(Arc::clone(server));
-    if let Err(error) = node_join::FOLLOW(&ctx).await {
+    if let Err(error) = node_join::update_cluster_info(&ctx).await {
         tracing::warn!(error = error.message, "failed to update the cluster-info ConfigMap");
     }
     service::ensure(&ctx).await.map_err(|status| StartError::Bootstrap(status.message))
