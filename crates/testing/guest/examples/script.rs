@@ -1,4 +1,4 @@
-//! Runs a shell script in an emulated guest, for trying things by hand:
+//! Runs a shell script in an emulated guest, for manual experiments:
 //! `cargo run -p coracle-guest --example script -- SCRIPT [SOURCE:TARGET]...`
 
 use std::time::{Duration, Instant};
@@ -14,12 +14,12 @@ fn main() -> Result<()> {
         Ok(File { source: source.into(), target: target.to_owned() })
     });
     let options = Options { files: files.collect::<Result<_>>()?, ..Options::default() };
-    let begin = Instant::now();
+    let start = Instant::now();
     let guest = Guest::start(&options)?;
-    eprintln!("up after {:?}", begin.elapsed());
+    eprintln!("up after {:?}", start.elapsed());
     let text = std::fs::read_to_string(&script).with_context(|| script.clone())?;
     let outcome = guest.run(&text, Duration::from_secs(600))?;
     print!("{}", outcome.text);
-    eprintln!("exit {} after {:?}", outcome.code, begin.elapsed());
+    eprintln!("exit {} after {:?}", outcome.code, start.elapsed());
     Ok(())
 }

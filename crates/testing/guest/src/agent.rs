@@ -1,4 +1,4 @@
-//! The conversation with the guest: a script goes in, its exit code and output come back.
+//! Client of the agent in the guest (`files/agent.sh`): sends a script, receives its exit code and output.
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::os::unix::net::UnixStream;
@@ -7,48 +7,56 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
 
-/// More output than this is a mistake of the test.
+/// Longer output is a bug in the test.
 const OUTPUT_BYTES_MAX: u64 = 16 << 20;
-const CONNECT_EVERY: Duration = Duration::from_millis(10);
+const CONNECT_INTERVAL: Duration = Duration::from_millis(10);
 
-/// What a script did.
+/// The result of a script.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Outcome {
+    /// Exit code.
     pub code: i32,
-    /// Both outputs.
+    /// Standard output and standard error, interleaved.
     pub text: String,
 }
 
-/// This side of the port.
+/// The host's end of the agent's virtio serial port.
 pub(crate) struct Agent {
     reader: BufReader<UnixStream>,
 }
 
 impl Agent {
-    /// Connects to the emulator's side, which may not be there yet.
-    pub fn connect(socket: &Path, limit: Duration) -> Result<Self> {
-        let end = Instant::now() + limit;
+    /// Connects to QEMU's socket, retrying until it exists.
+    pub fn connect(socket: &Path, timeout: Duration) -> Result<Self> {
+        let deadline = Instant::now() + timeout;
         loop {
             match UnixStream::connect(socket) {
                 Ok(stream) => return Ok(Self { reader: BufReader::new(stream) }),
-                Err(error) if Instant::now() > end => return Err(error).context("connect to the guest"),
-                Err(_) => std::thread::sleep(CONNECT_EVERY),
+                Err(error) if Instant::now() > deadline => return Err(error).context("connect to the guest"),
+                Err(_) => std::thread::sleep(CONNECT_INTERVAL),
             }
         }
     }
 
-    /// Waits until the guest listens.
-    pub fn wait_ready(&mut self, limit: Duration) -> Result<()> {
-        let line = self.line(limit).context("the guest does not start")?;
-        ensure!(line == "ready", "the guest said {line:?}");
+    /// Waits until the agent accepts scripts.
+    pub fn wait_ready(&mut self, timeout: Duration) -> Result<()> {
+        let line = self.read_line(timeout).context("the guest did not boot")?;
+        ensure!(line == "ready", "unexpected line from the guest: {line:?}");
         Ok(())
     }
 
-    pub fn run(&mut self, script: &str, limit: Duration) -> Result<Outcome> {
+    /// Starts a script without waiting for its result.
+    pub fn send(&mut self, script: &str) -> Result<()> {
         let mut stream = self.reader.get_ref();
-        write!(stream, "{}\n{script}", script.len()).context("send a script to the guest")?;
-        let line = self.line(limit).context("a script in the guest does not end")?;
-        let (code, length) = line.split_once(' ').with_context(|| format!("the guest said {line:?}"))?;
+        write!(stream, "{}\n{script}", script.len()).context("send a script to the guest")
+    }
+
+    /// Runs a script and waits for its result.
+    pub fn run(&mut self, script: &str, timeout: Duration) -> Result<Outcome> {
+        self.send(script)?;
+        let line = self.read_line(timeout).with_context(|| format!("a script did not finish:\n{script}"))?;
+        let (code, length) =
+            line.split_once(' ').with_context(|| format!("unexpected line from the guest: {line:?}"))?;
         let (code, length): (i32, u64) = (code.parse()?, length.trim().parse()?);
         ensure!(length <= OUTPUT_BYTES_MAX, "a script in the guest printed {length} bytes");
         let mut text = Vec::new();
@@ -56,13 +64,13 @@ impl Agent {
         Ok(Outcome { code, text: String::from_utf8_lossy(&text).into_owned() })
     }
 
-    fn line(&mut self, limit: Duration) -> Result<String> {
-        self.reader.get_ref().set_read_timeout(Some(limit))?;
+    fn read_line(&mut self, timeout: Duration) -> Result<String> {
+        self.reader.get_ref().set_read_timeout(Some(timeout))?;
         let mut line = String::new();
         match self.reader.read_line(&mut line) {
-            Ok(0) => bail!("it has ended"),
+            Ok(0) => bail!("the guest has stopped"),
             Ok(_) => Ok(line.trim_end().to_owned()),
-            Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => bail!("nothing came in {limit:?}"),
+            Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => bail!("timed out after {timeout:?}"),
             Err(error) => Err(error.into()),
         }
     }

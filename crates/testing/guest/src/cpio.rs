@@ -1,4 +1,4 @@
-//! Archives of the kind that the kernel unpacks as its first file system.
+//! Writer of cpio archives, the format of an initramfs.
 //!
 //! Source: linux `Documentation/driver-api/early-userspace/buffer-format.rst`, "newc".
 
@@ -9,13 +9,13 @@ pub(crate) struct Archive {
     entries: u32,
 }
 
-const FOLDER: u32 = 0o040_000;
+const DIRECTORY: u32 = 0o040_000;
 const REGULAR: u32 = 0o100_000;
 const CHARACTER_DEVICE: u32 = 0o020_000;
 
 impl Archive {
-    pub fn folder(&mut self, path: &str) {
-        self.entry(path, FOLDER | 0o755, (0, 0), &[]);
+    pub fn directory(&mut self, path: &str) {
+        self.entry(path, DIRECTORY | 0o755, (0, 0), &[]);
     }
 
     pub fn file(&mut self, path: &str, mode: u32, contents: &[u8]) {
@@ -26,7 +26,7 @@ impl Archive {
         self.entry(path, CHARACTER_DEVICE | 0o600, (major, minor), &[]);
     }
 
-    /// The whole archive.
+    /// Appends the trailer and returns the archive.
     pub fn finish(mut self) -> Vec<u8> {
         self.entry("TRAILER!!!", 0, (0, 0), &[]);
         self.bytes
@@ -34,7 +34,7 @@ impl Archive {
 
     fn entry(&mut self, path: &str, mode: u32, device: (u32, u32), contents: &[u8]) {
         self.entries += 1;
-        let size = u32::try_from(contents.len()).expect("files of the first file system are small");
+        let size = u32::try_from(contents.len()).expect("initramfs files are small");
         let name_size = u32::try_from(path.len() + 1).expect("paths are short");
         let fields = [self.entries, mode, 0, 0, 1, 0, size, 0, 0, device.0, device.1, name_size, 0];
         self.bytes.extend_from_slice(b"070701");
@@ -58,9 +58,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn entries_start_at_multiples_of_four() {
+    fn aligns_entries_to_four_bytes() {
         let mut archive = Archive::default();
-        archive.folder("dev");
+        archive.directory("dev");
         archive.character_device("dev/console", 5, 1);
         archive.file("init", 0o755, b"#!/bin/sh\n");
         let bytes = archive.finish();

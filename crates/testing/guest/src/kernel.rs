@@ -1,51 +1,50 @@
-//! The guest's kernel, as `scripts/setup` left it, and the first file system that finds the disks.
+//! The guest's kernel, as `scripts/setup` unpacked it, and the initramfs that mounts the disks.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use anyhow::{Context as _, Result, ensure};
 
+use crate::System;
 use crate::cpio::Archive;
 use crate::disk::BUSYBOX;
 
-/// Runs before the disks are there.
-const FIRST_INIT: &str = include_str!("files/first-init.sh");
+const INIT: &str = include_str!("files/initramfs-init.sh");
 
-/// Where a kernel and its modules lie.
+/// A kernel and its modules on the test host.
 #[derive(Debug, Clone)]
 pub(crate) struct Kernel {
-    folder: PathBuf,
+    dir: PathBuf,
 }
 
 impl Kernel {
-    /// The one that `scripts/setup` fetched.
-    pub fn find() -> Result<Self> {
-        let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../target/guest-kernel");
-        let kernel = Self { folder };
+    /// Returns the kernel of `system`; fails if `scripts/setup` has not fetched it.
+    pub fn find(system: System) -> Result<Self> {
+        let kernel = Self { dir: system.cache_dir() };
         ensure!(kernel.image().exists(), "{} is missing: run scripts/setup", kernel.image().display());
         Ok(kernel)
     }
 
     pub fn image(&self) -> PathBuf {
-        self.folder.join("vmlinuz")
+        self.dir.join("vmlinuz")
     }
 
-    /// A disk with every module.
+    /// Returns the disk image with all modules.
     pub fn modules(&self) -> PathBuf {
-        self.folder.join("modules.img")
+        self.dir.join("modules.img")
     }
 
-    /// Busybox, the modules that disks need, and a script that goes on to the disk.
-    pub fn first_file_system(&self) -> Result<Vec<u8>> {
+    /// Builds an initramfs with busybox, the disk drivers and a script that switches to the root disk.
+    pub fn initramfs(&self) -> Result<Vec<u8>> {
         let mut archive = Archive::default();
-        for folder in ["bin", "dev", "proc", "sys", "root", "modules"] {
-            archive.folder(folder);
+        for dir in ["bin", "dev", "proc", "sys", "root", "modules"] {
+            archive.directory(dir);
         }
         archive.character_device("dev/console", 5, 1);
         let busybox = std::fs::read(BUSYBOX).with_context(|| format!("{BUSYBOX}: run scripts/setup"))?;
         archive.file("bin/busybox", 0o755, &busybox);
-        archive.file("init", 0o755, FIRST_INIT.as_bytes());
-        let folder = self.folder.join("boot");
-        for entry in std::fs::read_dir(&folder).with_context(|| format!("{}: run scripts/setup", folder.display()))? {
+        archive.file("init", 0o755, INIT.as_bytes());
+        let dir = self.dir.join("boot");
+        for entry in std::fs::read_dir(&dir).with_context(|| format!("{}: run scripts/setup", dir.display()))? {
             let entry = entry?;
             let name = format!("modules/{}", entry.file_name().to_string_lossy());
             archive.file(&name, 0o644, &std::fs::read(entry.path())?);

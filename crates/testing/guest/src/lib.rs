@@ -1,19 +1,23 @@
-//! Emulated machines for tests: what this host's kernel cannot do (cgroup v2 with its controllers, IPVS, IPIP, WireGuard,
-//! netem, dummy links, high limits) is tested in a guest that has it.
+//! Emulated machines for tests that need what the test host lacks: cgroup v2 with all controllers, IPVS, IPIP, WireGuard,
+//! netem, dummy links, high resource limits, an older kernel, systemd or a reboot.
 //!
-//! [`Guest::start`] boots Debian's kernel for virtual machines in QEMU, on a disk made of [`Options::files`] and busybox;
-//! [`Guest::run`] runs a shell script in it and gives back its exit code and what it printed. Modules are loaded by the
-//! kernel when they are asked for, or with `modprobe`. A new test is a new script.
+//! [`Guest::start`] boots one of Debian's cloud kernels in QEMU, on a disk with the chosen [`System`] and
+//! [`Options::files`]. [`Guest::run`] runs a shell script in the guest and returns its exit code and output. Kernel modules
+//! load on demand or with `modprobe`.
 //!
-//! The guest is interpreted: programs run about ten times slower than on the host. That works on every machine,
-//! with or without `/dev/kvm`. `scripts/setup` installs the emulator and fetches the kernel; where either is missing, starting
-//! a guest is an error, not a skipped test. A guest ends with its [`Guest`], and by itself when the test process dies.
+//! The guest's network is closed: it reaches only [`Options::host_ports`], and only [`Options::ports`] reach it.
+//!
+//! QEMU runs without KVM, so guests work on every machine and programs are about ten times slower than on the host.
+//! `scripts/setup` installs QEMU, the kernels and the Debian root; if one is missing, starting a guest fails instead of
+//! skipping the test. A guest stops when its [`Guest`] is dropped or the test process dies.
 
 mod agent;
 mod cpio;
 mod disk;
 mod kernel;
 mod machine;
+mod qemu;
 
+pub use agent::Outcome;
 pub use disk::File;
-pub use machine::{Guest, Options, Outcome};
+pub use machine::{Guest, HOST_ADDRESS, Options, System};

@@ -1,166 +1,164 @@
-//! One emulated machine: started, asked to run scripts, ended.
+//! One emulated machine: boot, run scripts, reboot.
 
-use std::net::TcpListener;
-use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::net::{Ipv4Addr, TcpListener};
+use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 
-use crate::agent::Agent;
-pub use crate::agent::Outcome;
+use crate::agent::{Agent, Outcome};
 use crate::disk::{self, File};
 use crate::kernel::Kernel;
+use crate::qemu::{Forward, Qemu};
 
-const CONNECT_WAIT_MAX: Duration = Duration::from_secs(20);
-/// A loaded machine takes ten times as long as an idle one.
-const BOOT_WAIT_MAX: Duration = Duration::from_secs(120);
-/// How much of the console a failure shows.
-const CONSOLE_LINES_SHOWN: usize = 60;
+/// The address at which the guest reaches [`Options::host_ports`].
+pub const HOST_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 0, 2, 100);
 
-/// What the machine is like.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(60);
+/// For booting and for shutting down. A loaded host takes ten times as long as an idle one.
+const BOOT_TIMEOUT: Duration = Duration::from_secs(600);
+/// Lines of the console that an error includes.
+const CONSOLE_TAIL_LINES: usize = 60;
+
+/// The guest's operating system.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum System {
+    /// busybox on Debian 13's kernel (6.12), with cgroup v2 only. Boots in seconds.
+    Busybox,
+    /// A minimal Debian 12 on its own kernel (6.1), with systemd, AppArmor and sudo.
+    Debian12,
+}
+
+impl System {
+    /// Returns the directory in which `scripts/setup` stores the system's files.
+    pub(crate) fn cache_dir(self) -> PathBuf {
+        let name = match self {
+            Self::Busybox => "guest-kernel",
+            Self::Debian12 => "guest-debian12",
+        };
+        Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../target").join(name)
+    }
+}
+
+/// Configuration of a guest.
 #[derive(Debug, Clone)]
 pub struct Options {
+    pub system: System,
     pub memory_mib: u32,
     pub cpus: u32,
     pub disk_mib: u32,
     pub files: Vec<File>,
-    /// TCP ports of the guest that [`Guest::port`] reaches from this host.
+    /// The guest's address, in 10.0.2.0/24.
+    pub address: Ipv4Addr,
+    /// TCP ports of the guest that the host reaches through [`Guest::port`].
     pub ports: Vec<u16>,
-    /// Further words of the kernel's command line.
+    /// TCP ports of the host's loopback interface that the guest reaches at [`HOST_ADDRESS`].
+    pub host_ports: Vec<u16>,
+    /// Appended to the kernel command line.
     pub kernel_arguments: String,
 }
 
 impl Default for Options {
     fn default() -> Self {
-        let none = (Vec::new(), Vec::new());
         Self {
+            system: System::Busybox,
             memory_mib: 1024,
             cpus: 2,
             disk_mib: 1024,
-            files: none.0,
-            ports: none.1,
+            files: Vec::new(),
+            address: Ipv4Addr::new(10, 0, 2, 15),
+            ports: Vec::new(),
+            host_ports: Vec::new(),
             kernel_arguments: String::new(),
         }
     }
 }
 
-/// A running guest. Scripts run one after another.
+/// A running guest. Scripts run one at a time.
 pub struct Guest {
-    process: Child,
-    folder: tempfile::TempDir,
+    qemu: Qemu,
     agent: Mutex<Agent>,
-    /// Of the guest, of this host.
-    ports: Vec<(u16, u16)>,
+    options: Options,
+    forwards: Vec<Forward>,
+    dir: tempfile::TempDir,
 }
 
 impl Guest {
-    /// Boots a machine and waits until it takes scripts.
+    /// Boots a guest and waits until it accepts scripts.
     pub fn start(options: &Options) -> Result<Self> {
-        let kernel = Kernel::find()?;
-        let folder = tempfile::Builder::new().prefix("coracle-guest-").tempdir()?;
-        std::fs::write(folder.path().join("first.cpio"), kernel.first_file_system()?)?;
-        disk::write(&folder.path().join("disk.img"), options.disk_mib, &options.files, folder.path())?;
-        let ports = options.ports.iter().map(|port| Ok((*port, free_port()?))).collect::<Result<Vec<_>>>()?;
-        let mut process = command(&kernel, options, &ports, folder.path())
-            .spawn()
-            .context("qemu-system-x86_64: run scripts/setup")?;
-        match Agent::connect(&folder.path().join("agent"), CONNECT_WAIT_MAX) {
-            Ok(agent) => {
-                let guest = Self { process, folder, agent: Mutex::new(agent), ports };
-                guest.with_console(|agent| agent.wait_ready(BOOT_WAIT_MAX))?;
-                Ok(guest)
-            }
-            Err(error) => {
-                // It may have ended already.
-                let _ = process.kill();
-                process.wait()?;
-                let said = std::fs::read_to_string(folder.path().join("qemu.log")).unwrap_or_default();
-                Err(error.context(said))
-            }
-        }
+        let kernel = Kernel::find(options.system)?;
+        let dir = tempfile::Builder::new().prefix("coracle-guest-").tempdir()?;
+        std::fs::write(dir.path().join("initramfs"), kernel.initramfs()?)?;
+        disk::write(&dir.path().join("disk.img"), options, dir.path())?;
+        let (qemu, agent, forwards) = boot(options, dir.path())?;
+        Ok(Self { qemu, agent: Mutex::new(agent), options: options.clone(), forwards, dir })
     }
 
-    /// Runs a shell script as root and waits for its end; what it leaves in the background goes on.
-    pub fn run(&self, script: &str, limit: Duration) -> Result<Outcome> {
-        self.with_console(|agent| agent.run(script, limit))
+    /// Shuts the guest down cleanly and boots the same disk with another address and other kernel arguments. Forwarded
+    /// ports change. Returns the console output of the boot that ended, including the informational messages of the shutdown.
+    pub fn reboot(&mut self, address: Ipv4Addr, kernel_arguments: &str) -> Result<String> {
+        self.with_agent(|agent| agent.send("dmesg -n 7; reboot"))?;
+        self.qemu.wait(BOOT_TIMEOUT).with_context(|| console_tail(self.dir.path()))?;
+        let console = self.console();
+        self.options.address = address;
+        kernel_arguments.clone_into(&mut self.options.kernel_arguments);
+        let (qemu, agent, forwards) = boot(&self.options, self.dir.path())?;
+        (self.qemu, self.agent, self.forwards) = (qemu, Mutex::new(agent), forwards);
+        Ok(console)
     }
 
-    /// Output of a script that must succeed.
-    pub fn ok(&self, script: &str, limit: Duration) -> Result<String> {
-        let outcome = self.run(&format!("set -e\n{script}"), limit)?;
-        ensure!(outcome.code == 0, "the script ended with {}:\n{script}\n--\n{}", outcome.code, outcome.text);
+    /// Runs a shell script as root and waits for it to exit. Its background processes keep running.
+    pub fn run(&self, script: &str, timeout: Duration) -> Result<Outcome> {
+        self.with_agent(|agent| agent.run(script, timeout))
+    }
+
+    /// Runs a script with `set -e` and returns its output; fails if the script does.
+    pub fn ok(&self, script: &str, timeout: Duration) -> Result<String> {
+        let outcome = self.run(&format!("set -e\n{script}"), timeout)?;
+        ensure!(outcome.code == 0, "the script exited with {}:\n{script}\n--\n{}", outcome.code, outcome.text);
         Ok(outcome.text)
     }
 
-    /// Port of this host's loopback that leads to `port` of the guest, if [`Options::ports`] has it.
+    /// Returns the port of the host's loopback interface that is forwarded to `port`, one of [`Options::ports`].
     #[must_use]
     pub fn port(&self, port: u16) -> Option<u16> {
-        self.ports.iter().find(|(guest, _)| *guest == port).map(|(_, host)| *host)
+        self.forwards.iter().find(|forward| forward.guest == port).map(|forward| forward.host)
     }
 
-    /// What the guest's kernel said, and the emulator.
+    /// Returns the output of the serial console and of QEMU since the last boot.
     #[must_use]
     pub fn console(&self) -> String {
-        let read = |name: &str| std::fs::read(self.folder.path().join(name)).unwrap_or_default();
-        String::from_utf8_lossy(&[read("console.log"), read("qemu.log")].concat()).into_owned()
+        console(self.dir.path())
     }
 
-    fn with_console<T>(&self, run: impl FnOnce(&mut Agent) -> Result<T>) -> Result<T> {
+    fn with_agent<T>(&self, run: impl FnOnce(&mut Agent) -> Result<T>) -> Result<T> {
         let mut agent = self.agent.lock().unwrap_or_else(PoisonError::into_inner);
-        run(&mut agent).with_context(|| {
-            let console = self.console();
-            let lines: Vec<&str> = console.lines().collect();
-            format!("console:\n{}", lines[lines.len().saturating_sub(CONSOLE_LINES_SHOWN)..].join("\n"))
-        })
+        run(&mut agent).with_context(|| console_tail(self.dir.path()))
     }
 }
 
-impl Drop for Guest {
-    fn drop(&mut self) {
-        // It may have ended already.
-        let _ = self.process.kill();
-        let _ = self.process.wait();
-    }
+fn boot(options: &Options, dir: &Path) -> Result<(Qemu, Agent, Vec<Forward>)> {
+    // All listeners stay open until each port is chosen, so that the ports differ.
+    let listeners = options.ports.iter().map(|_| TcpListener::bind("127.0.0.1:0")).collect::<Result<Vec<_>, _>>()?;
+    let forwards = listeners
+        .into_iter()
+        .zip(&options.ports)
+        .map(|(listener, guest)| Ok(Forward { host: listener.local_addr()?.port(), guest: *guest }))
+        .collect::<Result<Vec<_>>>()?;
+    let qemu = Qemu::spawn(&Kernel::find(options.system)?, options, &forwards, dir)?;
+    let mut agent = Agent::connect(&dir.join("agent"), CONNECT_TIMEOUT).with_context(|| console_tail(dir))?;
+    agent.wait_ready(BOOT_TIMEOUT).with_context(|| console_tail(dir))?;
+    Ok((qemu, agent, forwards))
 }
 
-fn command(kernel: &Kernel, options: &Options, ports: &[(u16, u16)], folder: &Path) -> Command {
-    let mut command = Command::new("qemu-system-x86_64");
-    command.args(["-nodefaults", "-no-user-config", "-display", "none", "-no-reboot", "-machine", "q35"]);
-    command.args(["-accel", "tcg,thread=multi,tb-size=512", "-cpu", "max,la57=off"]);
-    command.args(["-m", &options.memory_mib.to_string(), "-smp", &options.cpus.to_string()]);
-    command.arg("-kernel").arg(kernel.image()).arg("-initrd").arg(folder.join("first.cpio"));
-    command.arg("-append").arg(format!(
-        "console=ttyS0 quiet loglevel=4 panic=-1 cgroup_no_v1=all mitigations=off random.trust_cpu=on {}",
-        options.kernel_arguments
-    ));
-    let drive = |path: &Path, more: &str| format!("file={},if=virtio,format=raw,{more}", path.display());
-    command.args(["-drive", &drive(&folder.join("disk.img"), "cache=unsafe")]);
-    command.args(["-drive", &drive(&kernel.modules(), "readonly=on")]);
-    let forwards: String =
-        ports.iter().map(|(guest, host)| format!(",hostfwd=tcp:127.0.0.1:{host}-:{guest}")).collect();
-    command.arg("-netdev").arg(format!("user,id=net{forwards}"));
-    command.args([
-        "-device",
-        "virtio-net-pci,netdev=net,romfile=",
-        "-device",
-        "virtio-rng-pci",
-        "-device",
-        "virtio-serial-pci",
-    ]);
-    command.arg("-chardev").arg(format!("socket,id=agent,path={},server=on,wait=off", folder.join("agent").display()));
-    command.args(["-device", "virtserialport,chardev=agent,name=agent"]);
-    command.arg("-serial").arg(format!("file:{}", folder.join("console.log").display()));
-    command.stdin(Stdio::null()).stdout(Stdio::null());
-    match std::fs::File::create(folder.join("qemu.log")) {
-        Ok(log) => command.stderr(log),
-        Err(_) => command.stderr(Stdio::inherit()),
-    };
-    command
+fn console(dir: &Path) -> String {
+    let read = |name: &str| std::fs::read(dir.join(name)).unwrap_or_default();
+    String::from_utf8_lossy(&[read("console.log"), read("qemu.log")].concat()).into_owned()
 }
 
-/// A port that nobody listens on right now.
-fn free_port() -> Result<u16> {
-    Ok(TcpListener::bind("127.0.0.1:0")?.local_addr()?.port())
+fn console_tail(dir: &Path) -> String {
+    let console = console(dir);
+    let lines: Vec<&str> = console.lines().collect();
+    format!("console:\n{}", lines[lines.len().saturating_sub(CONSOLE_TAIL_LINES)..].join("\n"))
 }

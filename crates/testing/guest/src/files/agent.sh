@@ -1,6 +1,7 @@
 #!/bin/sh
-# Runs what the test sends through the port of a name: the script's length on a line, then the script. Answers with its
-# exit code and the length of its output on a line, then the output. The end of the test is the end of the guest.
+# Runs the scripts that the test sends through the virtio serial port "agent". A request is the script's length on one line,
+# then the script. A response is the exit code and the output's length on one line, then the output. When the test closes the
+# port, the guest powers off.
 port=
 for name in /sys/class/virtio-ports/*/name; do
   if [ "$(cat "$name")" = agent ]; then
@@ -14,9 +15,9 @@ while read -r length <&3; do
   head -c "$length" <&3 >/run/agent.script
   sh /run/agent.script >/run/agent.output 2>&1 </dev/null 3>&-
   code=$?
-  # What still runs may go on writing.
-  cp /run/agent.output /run/agent.answer
-  echo "$code $(wc -c </run/agent.answer)" >&3
-  cat /run/agent.answer >&3
+  # Background processes may still be writing.
+  cp /run/agent.output /run/agent.response
+  echo "$code $(wc -c </run/agent.response)" >&3
+  cat /run/agent.response >&3
 done
 poweroff -f

@@ -1,5 +1,5 @@
 #!/bin/sh
-# What a machine has before anything is tested on it: kernel file systems, one cgroup hierarchy (v2), a network.
+# Boots the busybox guest: kernel file systems, the cgroup v2 hierarchy and the network.
 mount -t proc proc /proc
 mount -t sysfs sysfs /sys
 mount -t cgroup2 none /sys/fs/cgroup
@@ -12,10 +12,4 @@ mount -t bpf bpf /sys/fs/bpf 2>/dev/null
 [ -e /dev/ptmx ] || ln -s pts/ptmx /dev/ptmx
 ln -sf /proc/self/fd /dev/fd
 hostname guest
-ip link set lo up
-modprobe virtio_net
-if [ -e /sys/class/net/eth0 ]; then
-  ip link set eth0 up
-  ip address add 10.0.2.15/24 dev eth0
-  ip route add default via 10.0.2.2
-fi
+/etc/start-network

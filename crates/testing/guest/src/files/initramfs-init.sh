@@ -1,5 +1,5 @@
 #!/bin/busybox sh
-# First process of the guest: finds the disks, and goes on there.
+# The init of the initramfs: mounts the disks and switches to the root disk.
 bb=/bin/busybox
 $bb mount -t devtmpfs none /dev
 for module in /modules/*.ko; do $bb insmod "$module"; done
@@ -7,4 +7,4 @@ until [ -b /dev/vda ] && [ -b /dev/vdb ]; do $bb sleep 0.02; done
 $bb mount -t ext4 -o noatime /dev/vda /root
 $bb mount -t ext4 -o ro /dev/vdb /root/lib/modules
 $bb mount --move /dev /root/dev
-exec $bb switch_root /root /bin/busybox init
+exec $bb switch_root /root /sbin/init
