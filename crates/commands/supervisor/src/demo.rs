@@ -6,7 +6,6 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, bail};
 use coracle_api_meta::{Gvr, Value, object::ObjectExt as _};
 use coracle_client::{Client, DynamicApi, ListParams, Patch, PatchParams, WatchEvent};
-use coracle_image::{NewFile, ProcessConfig};
 use coracle_json::json;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpStream, UdpSocket};
@@ -34,7 +33,7 @@ pub async fn deploy(cluster: &Cluster) -> Result<Shown> {
     let mut timings = Vec::new();
     let mut lap = Lap(Instant::now());
     let images = node.runtime.images().clone();
-    tokio::task::spawn_blocking(move || make_image(&images)).await??;
+    tokio::task::spawn_blocking(move || crate::demo_image::import(&images, IMAGE)).await??;
     timings.push(("image made from this binary", lap.millis()));
     let client = cluster.admin();
     apply(&client).await?;
@@ -55,15 +54,6 @@ impl Lap {
         self.0 = Instant::now();
         passed
     }
-}
-
-fn make_image(images: &coracle_image::ImageStore) -> Result<()> {
-    let binary = coracle_image::NewContent::CopyOf("/proc/self/exe".into());
-    let files = [NewFile { path: "coracle".to_owned(), content: binary, mode: 0o755 }];
-    let process =
-        ProcessConfig { entrypoint: vec!["/coracle".to_owned(), "demo-web".to_owned()], ..ProcessConfig::default() };
-    images.import_single_layer(IMAGE, &files, process)?;
-    Ok(())
 }
 
 async fn apply(client: &Client) -> Result<()> {

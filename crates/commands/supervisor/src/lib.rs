@@ -14,6 +14,7 @@ mod control;
 mod control_plane;
 pub mod demo;
 mod dns;
+mod demo_image;
 mod files;
 mod host_address;
 mod kubelets;
