@@ -1,6 +1,7 @@
 //! Maintenance tasks of the repository.
 
 mod architecture;
+mod dist;
 mod gen_schema;
 
 use std::path::{Path, PathBuf};
@@ -11,6 +12,8 @@ use clap::Parser;
 enum Task {
     /// Compares `architecture.toml` with the manifests.
     CheckArchitecture,
+    /// Builds a tarball and a Debian package of the static binary.
+    Dist(dist::Options),
     /// Writes the table of the built-in kinds (`crates/api/schema/data/builtin.txt`).
     GenSchema {
         /// Folder with the inputs; see `gen_schema` for how to fill it.
@@ -25,6 +28,7 @@ enum Task {
 fn main() -> anyhow::Result<()> {
     match Task::parse() {
         Task::CheckArchitecture => architecture::check(Path::new(".")),
+        Task::Dist(options) => dist::run(&options),
         Task::GenSchema { inputs, out } => gen_schema::run(&inputs, &out),
     }
 }

@@ -1,9 +1,9 @@
-//! The binary: picks the personality by subcommand and runs it.
+//! The `coracle` binary: parses the command line and runs the subcommand.
 //!
-//! Containers start through this same file: the runtime runs it again as shim and as the first process of a container.
-//! Those personalities are looked at before anything else, so that they never pay for what only the server needs.
+//! The runtime executes this same file as a pod's shim and as a container's first process. Those modes are dispatched first,
+//! so that they skip the initialization that only the server needs.
 
-/// As `println!`, but nobody who reads it is no reason to end.
+/// Like `println!`, but ignores a closed standard output instead of panicking.
 macro_rules! say {
     ($($text:tt)*) => {{
         use std::io::Write as _;
@@ -16,18 +16,22 @@ mod api_flags;
 mod backup;
 mod demo;
 mod dns;
+mod doctor;
 mod feature_gates;
+mod kubeconfigs;
 mod node_flags;
 mod registries;
 mod reset;
+mod service;
 mod serving_flags;
 mod tls_flags;
 mod up;
 mod upstream_flags;
 
+use std::io::Write as _;
 use std::process::ExitCode;
 
-use clap::{Parser, Subcommand};
+use clap::{ArgMatches, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 
 #[global_allocator]
 static ALLOCATOR: coracle_host::Allocator = coracle_host::Allocator;
@@ -41,99 +45,122 @@ struct Arguments {
 }
 
 #[derive(Debug, Subcommand)]
-#[expect(clippy::large_enum_variant, reason = "there is one")]
 enum Command {
     /// Runs a whole cluster in the foreground.
     Up(up::Options),
-    /// Stops every pod and removes everything that Coracle did to this host.
+    /// Runs the cluster as a systemd service.
+    #[command(subcommand)]
+    Service(service::Command),
+    /// Checks whether this host can run a cluster, and prints a remedy for each problem.
+    Doctor(doctor::Options),
+    /// Stops all pods, deletes the cluster's data and undoes all changes to this host.
     Reset(reset::Options),
-    /// Copies a cluster, running or not, to a folder that `coracle up --data-dir` starts from.
+    /// Copies a cluster, running or not, to a directory that `coracle up --data-dir` starts from.
     Backup(backup::Options),
-    /// Measures an API server, this one or any other.
+    /// Benchmarks any Kubernetes API server.
     #[command(subcommand)]
     Bench(coracle_bench::Bench),
     #[command(flatten)]
     Cli(coracle_cli::Command),
+    /// Prints the completion script for a shell.
+    Completion { shell: clap_complete::Shell },
     /// The web application of `up --demo`.
     #[command(hide = true)]
     DemoWeb(demo::WebOptions),
 }
 
 fn main() -> ExitCode {
-    let arguments: Vec<String> = std::env::args_os().map(|word| word.to_string_lossy().into_owned()).collect();
+    let arguments: Vec<String> = std::env::args_os().map(|argument| argument.to_string_lossy().into_owned()).collect();
     if let Some(code) = coracle_runtime::personality(&arguments) {
         return ExitCode::from(u8::try_from(code & 0xff).unwrap_or(1));
     }
     if arguments.get(1).is_some_and(|command| command == coracle_supervisor::DNS_SERVER_COMMAND) {
         return dns::server_main(arguments.get(2));
     }
-    let arguments = match settle(arguments) {
-        Ok(settled) => settled,
-        Err(why) => {
-            eprintln!("coracle: {why}");
+    let arguments = match strip_upstream_flags(arguments) {
+        Ok(arguments) => arguments,
+        Err(error) => {
+            eprintln!("coracle: {error}");
             return ExitCode::from(2);
         }
     };
-    let arguments = match Arguments::try_parse_from(&arguments) {
+    let parsed = Arguments::command()
+        .try_get_matches_from(&arguments)
+        .and_then(|matches| Ok((Arguments::from_arg_matches(&matches)?, matches)));
+    let (arguments, matches) = match parsed {
         Ok(parsed) => parsed,
-        Err(error) => return unread(&arguments, &error),
+        Err(error) => return report_usage_error(&arguments, &error),
     };
-    if let Command::Cli(_) | Command::Bench(_) = arguments.command {
-        // Who asked to see something may go before all of it is shown: `| head`.
+    if let Command::Cli(_) | Command::Bench(_) | Command::Completion { .. } = arguments.command {
+        // Exit quietly when the output is piped into a program such as `head`.
         coracle_host::process::end_with_reader();
     }
-    match run(arguments) {
+    match run(arguments, &matches).map_err(service::explain_lock_error) {
         Ok(code) => code,
         Err(error) => {
             let text = format!("{error:#}");
-            // kubectl's own words stay as they are.
-            let as_it_is = text.starts_with("error:")
+            // Messages that copy kubectl's get no prefix.
+            let is_kubectl_error = text.starts_with("error:")
                 || text.starts_with("Error from server")
                 || text.starts_with("the server doesn't have");
-            eprintln!("{}{text}", if as_it_is { "" } else { "coracle: " });
+            eprintln!("{}{text}", if is_kubectl_error { "" } else { "coracle: " });
             ExitCode::FAILURE
         }
     }
 }
 
-/// Only `up` knows flags of kube-apiserver.
-fn settle(arguments: Vec<String>) -> Result<Vec<String>, String> {
-    if arguments.get(1).is_none_or(|word| word != "up") {
-        return Ok(arguments);
-    }
-    let settled = upstream_flags::settle(arguments.get(2..).unwrap_or_default())?;
-    Ok(arguments.into_iter().take(2).chain(settled).collect())
+/// Checks and removes the flags of kube-apiserver that `up` and `service install` accept but have no use for.
+fn strip_upstream_flags(mut arguments: Vec<String>) -> Result<Vec<String>, String> {
+    let first_flag = match arguments.as_slice() {
+        [_, command, ..] if command == "up" => 2,
+        [_, command, verb, ..] if command == "service" && verb == "install" => 3,
+        _ => return Ok(arguments),
+    };
+    let flags = arguments.split_off(first_flag);
+    arguments.extend(upstream_flags::settle(&flags)?);
+    Ok(arguments)
 }
 
-/// kubectl has its own words for a flag that it does not know, and another exit code.
-fn unread(arguments: &[String], error: &clap::Error) -> ExitCode {
-    let kubectl = arguments.get(1).is_some_and(|word| word == "kubectl");
+/// Prints a parse error. For an unknown flag of `coracle kubectl`, the message and exit code are kubectl's.
+fn report_usage_error(arguments: &[String], error: &clap::Error) -> ExitCode {
+    let kubectl = arguments.get(1).is_some_and(|command| command == "kubectl");
     let flag = error.get(clap::error::ContextKind::InvalidArg).map(ToString::to_string);
     match flag {
         Some(flag) if kubectl && error.kind() == clap::error::ErrorKind::UnknownArgument && flag.starts_with('-') => {
-            let known = <coracle_cli::Command as clap::Subcommand>::augment_subcommands(clap::Command::new(""));
-            let known = known.find_subcommand("kubectl").cloned().unwrap_or_default();
-            let verb = arguments.iter().skip(2).find(|word| known.find_subcommand(word).is_some());
+            let commands = <coracle_cli::Command as clap::Subcommand>::augment_subcommands(clap::Command::new(""));
+            let verbs = commands.find_subcommand("kubectl").cloned().unwrap_or_default();
+            let verb = arguments.iter().skip(2).find(|argument| verbs.find_subcommand(argument).is_some());
             let verb = verb.map(|verb| format!("{verb} ")).unwrap_or_default();
-            let what = match flag.strip_prefix('-').filter(|rest| !rest.starts_with('-')) {
+            let message = match flag.strip_prefix('-').filter(|rest| !rest.starts_with('-')) {
                 Some(short) => {
                     format!("unknown shorthand flag: '{}' in {flag}", short.chars().next().unwrap_or_default())
                 }
                 None => format!("unknown flag: {flag}"),
             };
-            eprintln!("Error: {what}\nSee 'kubectl {verb}--help' for usage.");
+            eprintln!("Error: {message}\nSee 'kubectl {verb}--help' for usage.");
             ExitCode::FAILURE
         }
         _ => error.exit(),
     }
 }
 
-fn run(arguments: Arguments) -> anyhow::Result<ExitCode> {
+fn print_completion(shell: clap_complete::Shell) -> anyhow::Result<ExitCode> {
+    // The generator panics if a write fails.
+    let mut script = Vec::new();
+    clap_complete::generate(shell, &mut Arguments::command(), "coracle", &mut script);
+    std::io::stdout().write_all(&script)?;
+    Ok(ExitCode::SUCCESS)
+}
+
+fn run(arguments: Arguments, matches: &ArgMatches) -> anyhow::Result<ExitCode> {
     let threads = std::thread::available_parallelism().map_or(2, std::num::NonZero::get).clamp(2, 8);
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(threads).enable_all().build()?;
     runtime.block_on(async {
         match arguments.command {
             Command::Up(options) => up::run(options).await,
+            Command::Service(command) => service::run(&command, matches),
+            Command::Doctor(options) => doctor::run(options).await,
+            Command::Completion { shell } => print_completion(shell),
             Command::Reset(options) => reset::run(options).await,
             Command::Backup(options) => backup::run(options).await,
             Command::Bench(bench) => coracle_bench::run(bench).await.map(|()| ExitCode::SUCCESS),

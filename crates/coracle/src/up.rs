@@ -9,7 +9,6 @@ use std::time::Instant;
 use anyhow::{Context as _, Result, bail};
 use clap::Args;
 use coracle_bootstrap::{Asked, ClusterFolder, ClusterSettings, FORMAT_VERSION};
-use coracle_client::Kubeconfig;
 use coracle_supervisor::{ApiOptions, Cluster, Config, Defaults, Parts, ProxyAddresses, ServingOptions};
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -21,9 +20,8 @@ const LABEL_BYTES_MAX: usize = 63;
 #[derive(Debug, Args)]
 #[command(after_long_help = crate::upstream_flags::help())]
 pub struct Options {
-    /// Kubeconfig to put the context `coracle` into [default: $KUBECONFIG or ~/.kube/config].
-    #[arg(long, value_name = "FILE")]
-    kubeconfig: Option<PathBuf>,
+    #[command(flatten)]
+    pub kubeconfigs: crate::kubeconfigs::Options,
     /// Folder that holds the cluster [default: /var/lib/coracle, or ~/.local/share/coracle for users other than root].
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
@@ -68,7 +66,10 @@ pub struct Options {
     /// Goes on with what can be read of a store that is damaged, lacks writes or holds what no key opens. Without it such a
     /// store is refused.
     #[arg(long)]
-    accept_data_loss: bool,
+    pub accept_data_loss: bool,
+    /// Starts despite the errors of these checks of `coracle doctor`, such as `cgroups,kernel`.
+    #[arg(long, value_name = "CHECKS", value_delimiter = ',')]
+    ignore_preflight_errors: Vec<coracle_doctor::Check>,
     /// What to log to standard error: `warn`, `info`, `debug`, or a filter such as `coracle_kubelet=debug`.
     #[arg(long, value_name = "FILTER", default_value = "warn,nlink=error")]
     log: String,
@@ -82,6 +83,30 @@ pub struct Options {
     admission: crate::admission_flags::AdmissionFlags,
     #[command(flatten)]
     tls: crate::tls_flags::TlsFlags,
+}
+
+impl Options {
+    /// Returns the data directory, with an absolute path.
+    pub fn data_dir(&self) -> Result<ClusterFolder> {
+        let default = || ClusterFolder::default_path(coracle_supervisor::is_root());
+        Ok(ClusterFolder::new(&absolute(&self.data_dir.clone().unwrap_or_else(default))?))
+    }
+
+    /// Checks that the host can run pods, if it is to.
+    pub fn preflight(&self, data_dir: &ClusterFolder) -> Result<()> {
+        if self.no_node { Ok(()) } else { crate::doctor::preflight(data_dir.root(), &self.ignore_preflight_errors) }
+    }
+
+    /// Checks the flags as far as that is possible without starting.
+    pub fn validate(&self) -> Result<()> {
+        tracing_subscriber::EnvFilter::try_new(&self.log).context("--log")?;
+        check_settings(self)?;
+        pids_max(self.pod_max_pids)?;
+        // An existing cluster's pod CIDR is only read at the start, so assume a large one.
+        self.node.options(self.pod_cidr.as_deref().unwrap_or("10.0.0.0/8"))?;
+        self.registries.settle(|name| std::env::var(name).ok())?;
+        api(self).map(drop)
+    }
 }
 
 pub async fn run(options: Options) -> Result<ExitCode> {
@@ -111,11 +136,9 @@ pub async fn run(options: Options) -> Result<ExitCode> {
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
 
-    let kubeconfig = absolute(&options.kubeconfig.clone().unwrap_or_else(Kubeconfig::default_path))?;
-    coracle_bootstrap::check_kubeconfig(&kubeconfig)?;
-    let folder = ClusterFolder::new(&absolute(
-        &options.data_dir.clone().unwrap_or_else(|| ClusterFolder::default_path(coracle_supervisor::is_root())),
-    )?);
+    let kubeconfigs = options.kubeconfigs.targets()?;
+    let folder = options.data_dir()?;
+    options.preflight(&folder)?;
     let lock = folder.lock()?;
     let mut code = ExitCode::SUCCESS;
     let interrupted = async {
@@ -137,17 +160,11 @@ pub async fn run(options: Options) -> Result<ExitCode> {
     for step in started.steps() {
         say!("  {:<12}{:>6} ms  {}", step.name, step.at.saturating_duration_since(begin).as_millis(), step.detail);
     }
-    let shown = match started.write_kubeconfigs(&kubeconfig) {
-        Ok(()) => kubeconfig,
-        // The cluster works all the same, and its own file is there.
-        Err(error) => {
-            eprintln!("coracle: the context is not in {}: {error:#}", kubeconfig.display());
-            folder.admin_kubeconfig()
-        }
-    };
+    let shown = crate::kubeconfigs::write(&started, &kubeconfigs, &folder);
+    crate::service::notify_ready();
     say!("Ready after {} ms. The context `coracle` is in {}.", begin.elapsed().as_millis(), shown.display());
     say!();
-    if !absolute(&Kubeconfig::default_path()).is_ok_and(|default| default == shown) {
+    if !options.kubeconfigs.is_found_by_kubectl(&shown) {
         say!("  export KUBECONFIG={}", shell_word(&shown.to_string_lossy()));
     }
     say!("  kubectl get nodes                    (or: coracle kubectl get nodes)");
@@ -260,7 +277,7 @@ fn address(text: &str) -> Result<SocketAddr> {
     text.parse().with_context(|| format!("--listen {text:?} is not ADDRESS:PORT, such as 127.0.0.1:6443"))
 }
 
-fn settle(options: &Options, folder: &ClusterFolder, defaults: &Defaults) -> Result<ClusterSettings> {
+fn check_settings(options: &Options) -> Result<()> {
     for (flag, value) in [("--pod-cidr", &options.pod_cidr), ("--service-cidr", &options.service_cidr)] {
         if let Some(value) = value {
             check_cidr(flag, value)?;
@@ -279,6 +296,11 @@ fn settle(options: &Options, folder: &ClusterFolder, defaults: &Defaults) -> Res
     if let Some(listen) = &options.listen {
         address(listen)?;
     }
+    Ok(())
+}
+
+fn settle(options: &Options, folder: &ClusterFolder, defaults: &Defaults) -> Result<ClusterSettings> {
+    check_settings(options)?;
     let text = |value: &Option<String>, fallback: &str| value.clone().unwrap_or_else(|| fallback.to_owned());
     let fresh = ClusterSettings {
         format_version: FORMAT_VERSION,

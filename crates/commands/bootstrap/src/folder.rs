@@ -186,6 +186,17 @@ impl ClusterFolder {
         Ok(FolderLock { _file: file, before })
     }
 
+    /// Returns the ID of the process that holds the lock, without taking it.
+    #[must_use]
+    pub fn lock_holder(&self) -> Option<u32> {
+        let path = self.0.join("lock");
+        let pid = std::fs::read_to_string(&path).ok()?.trim().parse().ok()?;
+        // The file outlives its holder, whose ID may have been reused.
+        let mut descriptors = std::fs::read_dir(format!("/proc/{pid}/fd")).ok()?.flatten();
+        let lock = File::open(&path).ok()?;
+        descriptors.any(|descriptor| is_at(&lock, &descriptor.path())).then_some(pid)
+    }
+
     fn open_lock(&self, path: &Path) -> Result<File> {
         make_folder(&self.0)?;
         let mut options = OpenOptions::new();

@@ -9,7 +9,7 @@ use coracle_json::{Map, Value, json};
 use serde::{Deserialize, Serialize};
 
 use crate::files::{failed, read, write};
-use crate::{ClusterFolder, Error, Result};
+use crate::{ClusterFolder, Error, Owner, Result};
 
 /// What a context needs.
 #[derive(Debug, Clone)]
@@ -27,6 +27,16 @@ pub struct Access<'a> {
     pub data_dir: &'a Path,
 }
 
+/// A kubeconfig file that gets the cluster's context.
+#[derive(Debug, Clone, Default)]
+pub struct KubeconfigTarget {
+    pub path: PathBuf,
+    /// The user whose permissions the file is read and written with; `None` for this process's.
+    pub owner: Option<Owner>,
+    /// Makes the context the current one only when it is first added.
+    pub keep_current_context: bool,
+}
+
 /// Name of the extension of a cluster's entry that says where the cluster is.
 const EXTENSION: &str = "coracle";
 
@@ -41,6 +51,9 @@ pub struct Remembered {
     pub set_aside: String,
     /// The file was made for the context.
     pub made: bool,
+    /// See [`KubeconfigTarget::owner`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub owner: Option<Owner>,
 }
 
 /// What earlier versions noted was the path alone.
@@ -55,6 +68,8 @@ enum Known {
         set_aside: String,
         #[serde(default)]
         made: bool,
+        #[serde(default)]
+        owner: Option<Owner>,
     },
 }
 
@@ -62,7 +77,9 @@ impl From<Known> for Remembered {
     fn from(known: Known) -> Self {
         match known {
             Known::Path(path) => Self { path, ..Self::default() },
-            Known::Whole { path, former_context, set_aside, made } => Self { path, former_context, set_aside, made },
+            Known::Whole { path, former_context, set_aside, made, owner } => {
+                Self { path, former_context, set_aside, made, owner }
+            }
         }
     }
 }
@@ -75,9 +92,18 @@ pub fn check_kubeconfig(path: &Path) -> Result<()> {
 /// Adds or replaces the context, makes it the current one, and leaves all else as it was. The file is made when missing.
 /// What bears the name and is another cluster's gets another one. Returns what it takes to undo this.
 pub fn merge_kubeconfig(path: &Path, access: &Access<'_>) -> Result<Remembered> {
-    let found = load(path)?;
+    merge_kubeconfig_into(&KubeconfigTarget { path: path.to_owned(), ..KubeconfigTarget::default() }, access)
+}
+
+/// Like [`merge_kubeconfig`], with the options of `target`.
+pub fn merge_kubeconfig_into(target: &KubeconfigTarget, access: &Access<'_>) -> Result<Remembered> {
+    let (path, owner) = (target.path.as_path(), target.owner);
+    let found = as_owner(owner, path, load)?;
     let made = found.is_none();
     let mut config = found.unwrap_or_default();
+    let keep_current = target.keep_current_context
+        && !config.current_context.is_empty()
+        && own_names(&config, access.data_dir) == [access.name];
     // Of an earlier time, when another cluster took the name.
     for old in own_names(&config, access.data_dir).iter().filter(|old| *old != access.name) {
         remove_entries(&mut config, old);
@@ -107,9 +133,26 @@ pub fn merge_kubeconfig(path: &Path, access: &Access<'_>) -> Result<Remembered> 
         }),
     );
     put(&mut config.contexts, access.name, "context", json!({"cluster": access.name, "user": access.name}));
-    let former_context = std::mem::replace(&mut config.current_context, access.name.to_owned());
-    save(path, &config)?;
-    Ok(Remembered { path: path.to_owned(), former_context, set_aside, made })
+    let former_context = if keep_current {
+        String::new()
+    } else {
+        std::mem::replace(&mut config.current_context, access.name.to_owned())
+    };
+    as_owner(owner, path, |path| save(path, &config))?;
+    Ok(Remembered { path: path.to_owned(), former_context, set_aside, made, owner })
+}
+
+/// Runs `work` on `path` with the permissions of `owner`.
+fn as_owner<T: Send>(owner: Option<Owner>, path: &Path, work: impl FnOnce(&Path) -> Result<T> + Send) -> Result<T> {
+    let Some(owner) = owner else { return work(path) };
+    match owner.impersonate(|| work(path)).map_err(failed("open", path))? {
+        Err(Error::Denied { verb, path, .. }) => Err(Error::Kubeconfig(format!(
+            "{verb} {} as user {}: permission denied: make that user its owner",
+            path.display(),
+            owner.uid
+        ))),
+        result => result,
+    }
 }
 
 /// Contexts of the cluster in `data_dir` that Coracle made, whatever they are called by now.
@@ -174,7 +217,7 @@ fn rename(config: &mut Kubeconfig, name: &str, new: &str) {
 /// former one is again, if there still is one of the name; what was set aside gets its name back; a file that was made for
 /// the context and holds nothing else goes. Returns whether there was anything to take.
 pub fn remove_from_kubeconfig(known: &Remembered, name: &str, data_dir: &Path) -> Result<bool> {
-    let Some(mut config) = load(&known.path)? else { return Ok(false) };
+    let Some(mut config) = as_owner(known.owner, &known.path, load)? else { return Ok(false) };
     let own = own_names(&config, data_dir);
     if own.is_empty() {
         return Ok(false);
@@ -194,10 +237,10 @@ pub fn remove_from_kubeconfig(known: &Remembered, name: &str, data_dir: &Path) -
     if !known.set_aside.is_empty() && is_there(&known.set_aside) && !is_there(name) {
         rename(&mut config, &known.set_aside, name);
     } else if known.made && lists.iter().all(|list| list.is_empty()) {
-        std::fs::remove_file(&known.path).map_err(failed("remove", &known.path))?;
+        as_owner(known.owner, &known.path, |path| std::fs::remove_file(path).map_err(failed("remove", path)))?;
         return Ok(true);
     }
-    save(&known.path, &config)?;
+    as_owner(known.owner, &known.path, |path| save(path, &config))?;
     Ok(true)
 }
 
@@ -245,6 +288,7 @@ pub fn remember_kubeconfig(folder: &ClusterFolder, mut new: Remembered, name: &s
                 }
             }
             other.made |= new.made;
+            other.owner = new.owner;
         }
         None => known.push(new),
     }
@@ -430,6 +474,21 @@ contexts: [{name: coracle, context: {cluster: coracle, user: coracle}}, {name: b
                 assert_eq!(path.exists(), before.is_some(), "{order:?}");
             }
         }
+    }
+
+    #[test]
+    fn a_service_restart_keeps_the_current_context() {
+        let temporary = tempfile::tempdir().expect("temporary directory");
+        let path = temporary.path().join("config");
+        let target = KubeconfigTarget { path: path.clone(), owner: None, keep_current_context: true };
+        let start = || {
+            merge_kubeconfig_into(&target, &access("coracle", Path::new("/data"))).expect("merge");
+            Kubeconfig::load(&path).expect("kubeconfig").current_context
+        };
+        merge_kubeconfig(&path, &access("work", Path::new("/work"))).expect("merge");
+        assert_eq!(start(), "coracle");
+        merge_kubeconfig(&path, &access("work", Path::new("/work"))).expect("merge");
+        assert_eq!(start(), "work");
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
@@ -232,7 +232,7 @@ impl Cluster {
     }
 
     /// Writes the folder's own kubeconfig and merges the context into the user's.
-    pub fn write_kubeconfigs(&self, user: &Path) -> Result<()> {
+    pub fn write_kubeconfigs(&self, user: &coracle_bootstrap::KubeconfigTarget) -> Result<()> {
         let server = format!("https://{}", reachable(self.control_plane.listen));
         let access = Access {
             name: "coracle",
@@ -245,7 +245,7 @@ impl Cluster {
             data_dir: self.config.folder.root(),
         };
         coracle_bootstrap::merge_kubeconfig(&self.config.folder.admin_kubeconfig(), &access)?;
-        let merged = coracle_bootstrap::merge_kubeconfig(user, &access)?;
+        let merged = coracle_bootstrap::merge_kubeconfig_into(user, &access)?;
         coracle_bootstrap::remember_kubeconfig(&self.config.folder, merged, access.name)?;
         Ok(())
     }

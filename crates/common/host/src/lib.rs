@@ -18,6 +18,7 @@
 mod allocator;
 pub mod caps;
 pub mod cgroup;
+pub mod clock;
 mod device_filter;
 mod error;
 pub mod fs;

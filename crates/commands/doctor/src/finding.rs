@@ -1,0 +1,113 @@
+//! The result of a check.
+
+use std::fmt;
+use std::str::FromStr;
+
+/// How much a finding matters.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Severity {
+    Ok,
+    /// Worth knowing, but common and mostly harmless. `up` does not print it.
+    Note,
+    /// The cluster starts, but some of it will not work.
+    Warning,
+    /// The cluster cannot work.
+    Error,
+}
+
+/// What a finding is about.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Check {
+    Privileges,
+    Kernel,
+    Features,
+    Cgroups,
+    Swap,
+    Sysctls,
+    DataDir,
+    Ports,
+    Clock,
+    Firewall,
+}
+
+impl Check {
+    const ALL: [Self; 10] = [
+        Self::Privileges,
+        Self::Kernel,
+        Self::Features,
+        Self::Cgroups,
+        Self::Swap,
+        Self::Sysctls,
+        Self::DataDir,
+        Self::Ports,
+        Self::Clock,
+        Self::Firewall,
+    ];
+
+    /// Returns the name in the output and in `--ignore-preflight-errors`.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Privileges => "privileges",
+            Self::Kernel => "kernel",
+            Self::Features => "features",
+            Self::Cgroups => "cgroups",
+            Self::Swap => "swap",
+            Self::Sysctls => "sysctls",
+            Self::DataDir => "data-dir",
+            Self::Ports => "ports",
+            Self::Clock => "clock",
+            Self::Firewall => "firewall",
+        }
+    }
+
+    /// Creates a finding of this check. Unless all is well, `message` ends with the remedy.
+    pub fn finding(self, severity: Severity, message: impl Into<String>) -> Finding {
+        Finding { check: self, severity, message: message.into() }
+    }
+
+    pub(crate) fn ok(self, message: impl Into<String>) -> Finding {
+        self.finding(Severity::Ok, message)
+    }
+
+    pub(crate) fn note(self, message: impl Into<String>) -> Finding {
+        self.finding(Severity::Note, message)
+    }
+
+    pub(crate) fn warning(self, message: impl Into<String>) -> Finding {
+        self.finding(Severity::Warning, message)
+    }
+
+    pub(crate) fn error(self, message: impl Into<String>) -> Finding {
+        self.finding(Severity::Error, message)
+    }
+}
+
+impl FromStr for Check {
+    type Err = String;
+
+    fn from_str(name: &str) -> Result<Self, String> {
+        let check = Self::ALL.into_iter().find(|check| check.name() == name);
+        check.ok_or_else(|| format!("expected one of {}", Self::ALL.map(Self::name).join(", ")))
+    }
+}
+
+/// One result, displayed as one line.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Finding {
+    pub check: Check,
+    pub severity: Severity,
+    pub message: String,
+}
+
+impl fmt::Display for Finding {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let severity = match self.severity {
+            Severity::Ok => "ok",
+            Severity::Note => "note",
+            Severity::Warning => "warning",
+            Severity::Error => "error",
+        };
+        write!(formatter, "{severity:<8}{:<11}{}", self.check.name(), self.message)
+    }
+}

@@ -1,0 +1,172 @@
+//! Ports that other programs listen on. Reads the kernel's socket tables and binds nothing.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+
+use crate::{Check, Finding, Severity, read};
+
+/// The socket tables, and the state of a listening socket in each. Source: proc_net(5), `include/net/tcp_states.h`.
+const TABLES: [(&str, Protocol, &str); 4] = [
+    ("tcp", Protocol::Tcp, "0A"),
+    ("tcp6", Protocol::Tcp, "0A"),
+    ("udp", Protocol::Udp, "07"),
+    ("udp6", Protocol::Udp, "07"),
+];
+
+/// A transport protocol.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Protocol {
+    Tcp,
+    Udp,
+}
+
+/// What a port is for, and what happens if it is taken.
+#[derive(Debug, Clone, Copy)]
+pub struct PortUse {
+    /// "the API server".
+    pub component: &'static str,
+    pub severity: Severity,
+    pub remedy: &'static str,
+}
+
+/// An address that the cluster listens on.
+#[derive(Debug, Clone, Copy)]
+pub struct Port {
+    pub protocol: Protocol,
+    pub address: SocketAddr,
+    pub usage: PortUse,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Listener {
+    protocol: Protocol,
+    address: SocketAddr,
+    inode: u64,
+    /// ID and name of each process that has the socket open.
+    processes: Vec<(u32, String)>,
+}
+
+impl Listener {
+    fn conflicts_with(&self, port: &Port) -> bool {
+        // The IPv6 wildcard covers IPv4 too.
+        let covers =
+            |wildcard: IpAddr, other: IpAddr| wildcard.is_unspecified() && (wildcard.is_ipv6() || other.is_ipv4());
+        let (taken, needed) = (self.address.ip().to_canonical(), port.address.ip());
+        self.protocol == port.protocol
+            && self.address.port() == port.address.port()
+            && (taken == needed || covers(taken, needed) || covers(needed, taken))
+    }
+}
+
+/// Returns the listeners that conflict with one of `ports`.
+pub(crate) fn probe(ports: &[Port]) -> Vec<Listener> {
+    let mut listeners = Vec::new();
+    for (table, protocol, state) in TABLES {
+        let text = read(format!("/proc/self/net/{table}"));
+        listeners.extend(text.lines().filter_map(|line| parse_listener(line, protocol, state)));
+    }
+    listeners.retain(|listener| ports.iter().any(|port| listener.conflicts_with(port)));
+    if !listeners.is_empty() {
+        find_processes(&mut listeners);
+    }
+    listeners
+}
+
+fn parse_listener(line: &str, protocol: Protocol, listening: &str) -> Option<Listener> {
+    let fields: Vec<&str> = line.split_whitespace().collect();
+    if *fields.get(3)? != listening {
+        return None;
+    }
+    let (host, port) = fields.get(1)?.split_once(':')?;
+    // The address is printed as 32-bit words in host byte order.
+    let word = |index: usize| u32::from_str_radix(host.get(index * 8..index * 8 + 8)?, 16).ok().map(u32::to_ne_bytes);
+    let ip = match host.len() {
+        8 => IpAddr::V4(Ipv4Addr::from(word(0)?)),
+        _ => IpAddr::V6(Ipv6Addr::from(<[u8; 16]>::try_from([word(0)?, word(1)?, word(2)?, word(3)?].concat()).ok()?)),
+    };
+    let address = SocketAddr::new(ip, u16::from_str_radix(port, 16).ok()?);
+    Some(Listener { protocol, address, inode: fields.get(9)?.parse().ok()?, processes: Vec::new() })
+}
+
+fn find_processes(listeners: &mut [Listener]) {
+    for process in std::fs::read_dir("/proc").into_iter().flatten().flatten() {
+        let Ok(pid) = process.file_name().to_string_lossy().parse() else { continue };
+        for descriptor in std::fs::read_dir(process.path().join("fd")).into_iter().flatten().flatten() {
+            let target = std::fs::read_link(descriptor.path()).unwrap_or_default();
+            let inode = target.to_str().and_then(|text| text.strip_prefix("socket:[")?.strip_suffix(']')?.parse().ok());
+            for listener in listeners.iter_mut().filter(|listener| Some(listener.inode) == inode) {
+                listener.processes.push((pid, read(process.path().join("comm")).trim().to_owned()));
+            }
+        }
+    }
+}
+
+pub(crate) fn check(ports: &[Port], listeners: &[Listener], running_pid: Option<u32>) -> Vec<Finding> {
+    let is_own = |listener: &Listener| listener.processes.iter().any(|(pid, _)| Some(*pid) == running_pid);
+    let mut findings = Vec::new();
+    for port in ports {
+        let conflicts: Vec<&Listener> = listeners.iter().filter(|listener| listener.conflicts_with(port)).collect();
+        let Some(listener) = conflicts.first().filter(|_| !conflicts.iter().any(|listener| is_own(listener))) else {
+            continue;
+        };
+        let owner = match listener.processes.first() {
+            Some((pid, name)) => format!("{name} (pid {pid})"),
+            None => "another program".to_owned(),
+        };
+        let PortUse { component, severity, remedy } = port.usage;
+        let protocol = if port.protocol == Protocol::Tcp { "TCP" } else { "UDP" };
+        let message = format!("{owner} listens on {protocol} {}, the port of {component}: {remedy}", listener.address);
+        findings.push(Check::Ports.finding(severity, message));
+    }
+    if findings.is_empty() {
+        let mut numbers: Vec<String> = ports.iter().map(|port| port.address.port().to_string()).collect();
+        numbers.dedup();
+        findings.push(Check::Ports.ok(format!("no other program uses {}", numbers.join(", "))));
+    }
+    findings
+}
+
+#[cfg(test)]
+mod tests {
+    use expect_test::expect;
+
+    use super::*;
+    use crate::lines;
+
+    fn port(address: SocketAddr) -> Port {
+        let usage = PortUse { component: "the API server", severity: Severity::Error, remedy: "stop it" };
+        Port { protocol: Protocol::Tcp, address, usage }
+    }
+
+    #[test]
+    fn reports_only_overlapping_listeners_of_other_programs() {
+        let check = |taken: &str, needed: &str, running_pid| {
+            let address = taken.parse().expect("address");
+            let listener = Listener { protocol: Protocol::Tcp, address, inode: 1, processes: vec![(7, "k3s".into())] };
+            check(&[port(needed.parse().expect("address"))], &[listener], running_pid)
+        };
+        let findings = [
+            check("[::]:6443", "127.0.0.1:6443", None),
+            check("10.0.0.1:6443", "0.0.0.0:6443", Some(8)),
+            check("10.0.0.1:6443", "127.0.0.1:6443", None),
+            check("[::1]:6443", "0.0.0.0:6443", None),
+            check("127.0.0.1:6443", "127.0.0.1:6443", Some(7)),
+        ];
+        expect![[r#"
+            error   ports      k3s (pid 7) listens on TCP [::]:6443, the port of the API server: stop it
+            error   ports      k3s (pid 7) listens on TCP 10.0.0.1:6443, the port of the API server: stop it
+            ok      ports      no other program uses 6443
+            ok      ports      no other program uses 6443
+            ok      ports      no other program uses 6443
+        "#]]
+        .assert_eq(&lines(findings.concat()));
+    }
+
+    #[test]
+    fn finds_the_process_of_a_real_socket() {
+        let socket = std::net::TcpListener::bind("127.0.0.1:0").expect("bind");
+        let address = socket.local_addr().expect("address");
+        let listeners = probe(&[port(address)]);
+        assert_eq!(listeners.len(), 1, "{listeners:?}");
+        assert_eq!((listeners[0].address, listeners[0].processes[0].0), (address, std::process::id()));
+    }
+}

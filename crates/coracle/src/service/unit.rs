@@ -1,0 +1,97 @@
+//! The text of the unit file and of its environment file. Source: systemd.service(5), systemd.exec(5), systemd.syntax(7).
+
+use std::path::Path;
+
+use anyhow::{Result, ensure};
+
+/// Only root can read it, as proxy URLs may hold passwords.
+pub const ENVIRONMENT_FILE: &str = "/etc/systemd/system/coracle.service.env";
+
+/// Renders the unit that runs `binary up` with `flags`.
+pub fn unit(binary: &Path, flags: &[String], data_dir: &Path) -> Result<String> {
+    let binary = quote(&binary.to_string_lossy())?;
+    let data_dir = quote(&data_dir.to_string_lossy())?;
+    let mut command = format!("{binary} up");
+    for flag in flags {
+        // Command lines also expand variables.
+        command = format!("{command} \\\n    {}", quote(flag)?.replace('$', "$$"));
+    }
+    Ok(format!(
+        "# Written by `coracle service install`, which replaces this file. Make changes with `systemctl edit coracle`.
+[Unit]
+Description=Coracle (Kubernetes)
+Wants=network-online.target
+After=network-online.target local-fs.target time-sync.target firewalld.service nftables.service
+RequiresMountsFor={data_dir}
+StartLimitIntervalSec=0
+
+[Service]
+Type=notify
+SyslogIdentifier=coracle
+EnvironmentFile=-{ENVIRONMENT_FILE}
+ExecStart={command}
+# Stops the pods gracefully, but only when the host shuts down.
+ExecStopPost=-{binary} host-shutdown
+# Pods keep running when the service stops or restarts.
+KillMode=process
+Delegate=yes
+Restart=always
+RestartSec=5
+TimeoutStartSec=300
+TimeoutStopSec=150
+OOMScoreAdjust=-999
+TasksMax=infinity
+LimitNOFILE=1048576
+LimitNPROC=infinity
+LimitCORE=infinity
+
+[Install]
+WantedBy=multi-user.target
+"
+    ))
+}
+
+/// Renders an environment file.
+pub fn environment(variables: &[(String, String)]) -> Result<String> {
+    let line = |(name, value): &(String, String)| {
+        ensure!(!value.contains(char::is_control), "${name} contains a control character");
+        Ok(format!("{name}=\"{}\"\n", escape(value, &['\\', '"', '$', '`'])))
+    };
+    variables.iter().map(line).collect()
+}
+
+fn quote(word: &str) -> Result<String> {
+    ensure!(!word.contains(char::is_control), "{word:?} contains a control character");
+    let is_plain = word.chars().all(|character| character.is_ascii_alphanumeric() || "-_=/.,:".contains(character));
+    Ok(if is_plain { word.to_owned() } else { format!("\"{}\"", escape(word, &['\\', '"']).replace('%', "%%")) })
+}
+
+/// `special` must start with the backslash.
+fn escape(text: &str, special: &[char]) -> String {
+    special.iter().fold(text.to_owned(), |text, character| text.replace(*character, &format!("\\{character}")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn quotes_what_systemd_would_interpret() {
+        let flags = ["--no-node".to_owned(), r#"--data-dir=/a b/100%/$HOME/"x"\"#.to_owned()];
+        let text = unit(Path::new("/usr/bin/coracle"), &flags, Path::new("/a b/100%")).expect("unit");
+        let command = r#"
+ExecStart=/usr/bin/coracle up \
+    --no-node \
+    "--data-dir=/a b/100%%/$$HOME/\"x\"\\"
+"#;
+        assert!(text.contains(command) && text.contains("\nRequiresMountsFor=\"/a b/100%%\"\n"), "{text}");
+        let variables = [("HTTPS_PROXY".to_owned(), r#"http://u:p%40$"\@proxy"#.to_owned())];
+        assert_eq!(environment(&variables).expect("file"), "HTTPS_PROXY=\"http://u:p%40\\$\\\"\\\\@proxy\"\n");
+    }
+
+    #[test]
+    fn rejects_line_breaks() {
+        assert!(unit(Path::new("/usr/bin/coracle"), &["--log=a\nb".to_owned()], Path::new("/data")).is_err());
+        assert!(environment(&[("NO_PROXY".to_owned(), "a\nb".to_owned())]).is_err());
+    }
+}

@@ -1,0 +1,239 @@
+//! Release artifacts: a tarball and a Debian package of the static binary.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use anyhow::{Context as _, Result, bail, ensure};
+
+/// Each shell, its completion file's name, and the directory in which Debian's build of the shell looks for it.
+const COMPLETIONS: [(&str, &str, &str); 3] = [
+    ("bash", "coracle", "usr/share/bash-completion/completions"),
+    ("zsh", "_coracle", "usr/share/zsh/vendor-completions"),
+    ("fish", "coracle.fish", "usr/share/fish/vendor_completions.d"),
+];
+
+/// After an upgrade, restarts a service that runs the package's binary. Pods keep running.
+const POSTINST: &str = r#"#!/bin/sh
+set -e
+if [ "$1" = configure ] && [ -d /run/systemd/system ] && grep -qs '^ExecStart=/usr/bin/coracle ' /etc/systemd/system/coracle.service; then
+  systemctl try-restart coracle.service || echo "coracle.service failed to restart: see journalctl -u coracle" >&2
+fi
+"#;
+/// Removes a service that would lose its binary.
+const PRERM: &str = r#"#!/bin/sh
+set -e
+if [ "$1" = remove ] && [ -d /run/systemd/system ] && grep -qs '^ExecStart=/usr/bin/coracle ' /etc/systemd/system/coracle.service; then
+  /usr/bin/coracle service uninstall
+fi
+"#;
+
+#[derive(Debug, clap::Args)]
+pub struct Options {
+    /// Packages this binary instead of making a release build. It must be static and run on this host.
+    #[arg(long, value_name = "FILE")]
+    binary: Option<PathBuf>,
+    /// Directory for the artifacts [default: target/dist].
+    #[arg(long, value_name = "DIR")]
+    out: Option<PathBuf>,
+}
+
+/// What both artifacts contain.
+struct Release {
+    version: String,
+    /// Debian's and Go's name: `amd64`.
+    architecture: &'static str,
+    binary: Vec<u8>,
+    license: Vec<u8>,
+    /// In the order of [`COMPLETIONS`].
+    completions: Vec<String>,
+}
+
+/// Builds the artifacts and prints their paths.
+pub fn run(options: &Options) -> Result<()> {
+    let binary = std::path::absolute(options.binary.clone().map_or_else(build, Ok)?)?;
+    let release = Release::of(&binary)?;
+    let out = std::path::absolute(options.out.clone().unwrap_or_else(|| workspace().join("target/dist")))?;
+    fs::create_dir_all(&out).with_context(|| format!("create {}", out.display()))?;
+    let staging = tempfile::tempdir_in(&out)?;
+    println!("{}", tarball(&release, staging.path(), &out)?.display());
+    println!("{}", deb(&release, &staging.path().join("deb"), &out)?.display());
+    Ok(())
+}
+
+fn workspace() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
+}
+
+fn cargo() -> Command {
+    let mut command = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
+    // For `.cargo/config.toml`, which makes the binary static.
+    command.current_dir(workspace());
+    command
+}
+
+/// Makes a release build and returns the binary's path.
+fn build() -> Result<PathBuf> {
+    let arguments = ["build", "--release", "--locked", "--package=coracle", "--message-format=json-render-diagnostics"];
+    let messages = output(cargo().args(arguments))?;
+    let executable = |line: &str| {
+        let message: coracle_json::Value = coracle_json::from_str(line).ok()?;
+        message["executable"].as_str().map(PathBuf::from)
+    };
+    messages.lines().rev().find_map(executable).context("cargo built no executable")
+}
+
+impl Release {
+    fn of(binary: &Path) -> Result<Self> {
+        let headers = output(Command::new("readelf").arg("--program-headers").arg(binary))?;
+        ensure!(
+            !headers.contains("INTERP"),
+            "{} is linked dynamically: build it in the repository, without RUSTFLAGS",
+            binary.display()
+        );
+        let architecture = match std::env::consts::ARCH {
+            "x86_64" => "amd64",
+            "aarch64" => "arm64",
+            other => bail!("no packages are defined for {other}"),
+        };
+        let version = output(Command::new(binary).arg("--version"))?;
+        let version = version.trim().strip_prefix("coracle ").context("the binary is not coracle")?.to_owned();
+        let completions =
+            COMPLETIONS.iter().map(|(shell, ..)| output(Command::new(binary).args(["completion", shell])));
+        Ok(Self {
+            version,
+            architecture,
+            binary: fs::read(binary)?,
+            license: fs::read(workspace().join("LICENSE"))?,
+            completions: completions.collect::<Result<_>>()?,
+        })
+    }
+}
+
+fn tarball(release: &Release, staging: &Path, out: &Path) -> Result<PathBuf> {
+    let name = format!("coracle-{}-linux-{}", release.version, release.architecture);
+    let root = staging.join(&name);
+    install(&root, "coracle", &release.binary, 0o755)?;
+    install(&root, "LICENSE", &release.license, 0o644)?;
+    for ((_, file, _), script) in COMPLETIONS.iter().zip(&release.completions) {
+        install(&root, &format!("completions/{file}"), script.as_bytes(), 0o644)?;
+    }
+    let path = out.join(format!("{name}.tar.gz"));
+    let mut tar = Command::new("tar");
+    output(tar.args(["--owner=0", "--group=0", "--sort=name", "-czf"]).arg(&path).arg("-C").arg(staging).arg(name))?;
+    Ok(path)
+}
+
+fn deb(release: &Release, root: &Path, out: &Path) -> Result<PathBuf> {
+    // In Debian, `~` sorts a pre-release before its release.
+    let (version, architecture) = (release.version.replace('-', "~"), release.architecture);
+    let control = format!(
+        "Package: coracle
+Version: {version}
+Architecture: {architecture}
+Maintainer: The Coracle developers <coracle@coracle.example>
+Installed-Size: {}
+Recommends: ca-certificates
+Suggests: apparmor
+Section: admin
+Priority: optional
+Description: Kubernetes in one binary
+ API server, scheduler, controllers, kubelet, container runtime, pod network
+ and DNS. Run \"coracle service install\" to start a cluster at boot.
+",
+        release.binary.len().div_ceil(1024)
+    );
+    install(root, "DEBIAN/control", control.as_bytes(), 0o644)?;
+    install(root, "DEBIAN/postinst", POSTINST.as_bytes(), 0o755)?;
+    install(root, "DEBIAN/prerm", PRERM.as_bytes(), 0o755)?;
+    install(root, "usr/bin/coracle", &release.binary, 0o755)?;
+    install(root, "usr/share/doc/coracle/copyright", &release.license, 0o644)?;
+    for ((_, file, dir), script) in COMPLETIONS.iter().zip(&release.completions) {
+        install(root, &format!("{dir}/{file}"), script.as_bytes(), 0o644)?;
+    }
+    let path = out.join(format!("coracle_{version}_{architecture}.deb"));
+    // Every release of dpkg reads gzip.
+    output(Command::new("dpkg-deb").args(["--root-owner-group", "-Zgzip", "--build"]).arg(root).arg(&path))?;
+    Ok(path)
+}
+
+/// Writes a file below `root`, with permissions that do not depend on the umask.
+fn install(root: &Path, path: &str, contents: &[u8], mode: u32) -> Result<()> {
+    let path = root.join(path);
+    fs::create_dir_all(path.parent().unwrap_or(root))?;
+    fs::write(&path, contents).with_context(|| format!("write {}", path.display()))?;
+    fs::set_permissions(&path, fs::Permissions::from_mode(mode))?;
+    for dir in path.ancestors().skip(1).take_while(|dir| dir.starts_with(root)) {
+        fs::set_permissions(dir, fs::Permissions::from_mode(0o755))?;
+    }
+    Ok(())
+}
+
+fn output(command: &mut Command) -> Result<String> {
+    let output = command.stderr(Stdio::inherit()).output().with_context(|| format!("run {command:?}"))?;
+    ensure!(output.status.success(), "{command:?}: {}", output.status);
+    Ok(String::from_utf8(output.stdout)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Stands in for the binary, whose release build takes many minutes.
+    const PROGRAM: &str = r#"#include <stdio.h>
+int main(int argc, char **argv) { return argc > 2 ? !printf("completes %s\n", argv[2]) : !puts("coracle 1.2.3-rc.1"); }
+"#;
+
+    fn compile(dir: &Path, flags: &[&str]) -> Options {
+        fs::write(dir.join("main.c"), PROGRAM).expect("write");
+        output(Command::new("cc").current_dir(dir).args(flags).args(["main.c", "-o", "program"])).expect("compile");
+        Options { binary: Some(dir.join("program")), out: Some(dir.join("out")) }
+    }
+
+    #[test]
+    fn packages_the_binary_license_and_completions() {
+        let dir = tempfile::tempdir().expect("temporary directory");
+        run(&compile(dir.path(), &["-static"])).expect("dist");
+        let shell =
+            |script: &str| output(Command::new("sh").current_dir(dir.path()).args(["-ec", script])).expect("sh");
+        assert_eq!(
+            shell("ls -A out | sed 's/a[mr][dm]64/ARCH/' | LC_ALL=C sort"),
+            "coracle-1.2.3-rc.1-linux-ARCH.tar.gz\ncoracle_1.2.3~rc.1_ARCH.deb\n"
+        );
+        let list = "find . -type f -printf '%m %P\\n' | LC_ALL=C sort";
+        assert_eq!(
+            shell(&format!("mkdir tar; tar -xzf out/*.tar.gz -C tar; cd tar/coracle-*; {list}; ./coracle --version")),
+            "644 LICENSE\n644 completions/_coracle\n644 completions/coracle\n644 completions/coracle.fish\n755 coracle\n\
+             coracle 1.2.3-rc.1\n"
+        );
+        assert_eq!(
+            shell(&format!("dpkg-deb -R out/*.deb deb; cd deb; {list}; cat usr/share/zsh/*/_coracle")),
+            "644 DEBIAN/control\n644 usr/share/bash-completion/completions/coracle\n644 usr/share/doc/coracle/copyright\n\
+             644 usr/share/fish/vendor_completions.d/coracle.fish\n644 usr/share/zsh/vendor-completions/_coracle\n\
+             755 DEBIAN/postinst\n755 DEBIAN/prerm\n755 usr/bin/coracle\ncompletes zsh\n"
+        );
+        assert_eq!(
+            shell("sh -n deb/DEBIAN/postinst; sh -n deb/DEBIAN/prerm; dpkg-deb -f out/*.deb Version"),
+            "1.2.3~rc.1\n"
+        );
+    }
+
+    #[test]
+    fn rejects_a_dynamically_linked_binary() {
+        let dir = tempfile::tempdir().expect("temporary directory");
+        let error = run(&compile(dir.path(), &[])).expect_err("not static").to_string();
+        assert!(error.contains("is linked dynamically"), "{error}");
+    }
+
+    #[test]
+    fn cargo_install_installs_one_binary() {
+        let metadata = output(cargo().args(["metadata", "--no-deps", "--offline", "--format-version=1"]));
+        let metadata: coracle_json::Value = coracle_json::from_str(&metadata.expect("cargo metadata")).expect("JSON");
+        let packages = metadata["packages"].as_array().expect("packages");
+        let package = packages.iter().find(|package| package["name"] == "coracle").expect("package coracle");
+        let targets = package["targets"].as_array().expect("targets").iter();
+        let binaries: Vec<_> = targets.filter(|target| target["kind"][0] == "bin").map(|bin| &bin["name"]).collect();
+        assert!(binaries.len() == 1 && binaries[0] == "coracle", "{binaries:?}");
+    }
+}
