@@ -13,6 +13,7 @@ mod cluster;
 mod control;
 mod control_plane;
 pub mod demo;
+mod demo_image;
 mod dns;
 mod files;
 mod host_address;
