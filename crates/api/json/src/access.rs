@@ -1,4 +1,4 @@
-//! Looking into a [`Value`].
+//! Accessors and indexing for [`Value`].
 
 use std::ops;
 
@@ -7,18 +7,19 @@ use crate::{Map, Number, Value};
 static NULL: Value = Value::Null;
 
 impl Value {
-    /// The field or item at `index`.
+    /// Returns the field or array item at `index`.
     pub fn get(&self, index: impl Index) -> Option<&Self> {
-        index.of(self)
+        index.index_into(self)
     }
 
     pub fn get_mut(&mut self, index: impl Index) -> Option<&mut Self> {
-        index.of_mut(self)
+        index.index_into_mut(self)
     }
 
-    /// Whether objects and lists lie at most `levels` deep in each other. Text that nobody read yet is
-    /// read only when it may not fit.
+    /// Returns whether objects and arrays are nested at most `levels` deep. A lazy object is parsed only if it might
+    /// exceed the limit.
     #[must_use]
+    // RENAME: is_within_depth
     pub fn fits(&self, levels: usize) -> bool {
         match self {
             Self::Object(fields) => fields.fits(levels),
@@ -120,56 +121,56 @@ impl Value {
         self.as_number().is_some_and(Number::is_f64)
     }
 
-    /// What a JSON pointer (RFC 6901) leads to.
+    /// Looks up a value by JSON pointer (RFC 6901).
     #[must_use]
     pub fn pointer(&self, pointer: &str) -> Option<&Self> {
-        steps(pointer)?.try_fold(self, |value, step| match value {
-            Self::Object(fields) => fields.get(&step),
-            Self::Array(items) => items.get(place(&step)?),
+        pointer_tokens(pointer)?.try_fold(self, |value, token| match value {
+            Self::Object(fields) => fields.get(&token),
+            Self::Array(items) => items.get(parse_index(&token)?),
             _ => None,
         })
     }
 
     pub fn pointer_mut(&mut self, pointer: &str) -> Option<&mut Self> {
-        steps(pointer)?.try_fold(self, |value, step| match value {
-            Self::Object(fields) => fields.get_mut(&step),
-            Self::Array(items) => items.get_mut(place(&step)?),
+        pointer_tokens(pointer)?.try_fold(self, |value, token| match value {
+            Self::Object(fields) => fields.get_mut(&token),
+            Self::Array(items) => items.get_mut(parse_index(&token)?),
             _ => None,
         })
     }
 }
 
-/// The names in a pointer; `None` when it is none.
-fn steps(pointer: &str) -> Option<impl Iterator<Item = String>> {
+/// Splits a pointer into unescaped reference tokens. Returns `None` if it is malformed.
+fn pointer_tokens(pointer: &str) -> Option<impl Iterator<Item = String>> {
     if !pointer.is_empty() && !pointer.starts_with('/') {
         return None;
     }
-    Some(pointer.split('/').skip(1).map(|step| step.replace("~1", "/").replace("~0", "~")))
+    Some(pointer.split('/').skip(1).map(|token| token.replace("~1", "/").replace("~0", "~")))
 }
 
-fn place(step: &str) -> Option<usize> {
-    let plain = !step.starts_with('+') && (step.len() == 1 || !step.starts_with('0'));
-    plain.then(|| step.parse().ok()).flatten()
+fn parse_index(token: &str) -> Option<usize> {
+    let is_canonical = !token.starts_with('+') && (token.len() == 1 || !token.starts_with('0'));
+    is_canonical.then(|| token.parse().ok()).flatten()
 }
 
-/// What leads to a part of a value: the name of a field or the place of an item.
+/// An index into a [`Value`]: a field name or an array position.
 pub trait Index {
-    fn of<'v>(&self, value: &'v Value) -> Option<&'v Value>;
-    fn of_mut<'v>(&self, value: &'v mut Value) -> Option<&'v mut Value>;
-    /// Makes the field when it is not there. Panics where there can be none.
-    fn make<'v>(&self, value: &'v mut Value) -> &'v mut Value;
+    fn index_into<'v>(&self, value: &'v Value) -> Option<&'v Value>;
+    fn index_into_mut<'v>(&self, value: &'v mut Value) -> Option<&'v mut Value>;
+    /// Inserts the field if it is missing. Panics if the value has the wrong type or the position is out of bounds.
+    fn index_or_insert<'v>(&self, value: &'v mut Value) -> &'v mut Value;
 }
 
 impl Index for str {
-    fn of<'v>(&self, value: &'v Value) -> Option<&'v Value> {
+    fn index_into<'v>(&self, value: &'v Value) -> Option<&'v Value> {
         value.as_object()?.get(self)
     }
 
-    fn of_mut<'v>(&self, value: &'v mut Value) -> Option<&'v mut Value> {
+    fn index_into_mut<'v>(&self, value: &'v mut Value) -> Option<&'v mut Value> {
         value.as_object_mut()?.get_mut(self)
     }
 
-    fn make<'v>(&self, value: &'v mut Value) -> &'v mut Value {
+    fn index_or_insert<'v>(&self, value: &'v mut Value) -> &'v mut Value {
         if value.is_null() {
             *value = Value::Object(Map::new());
         }
@@ -181,29 +182,29 @@ impl Index for str {
 }
 
 impl Index for String {
-    fn of<'v>(&self, value: &'v Value) -> Option<&'v Value> {
-        self.as_str().of(value)
+    fn index_into<'v>(&self, value: &'v Value) -> Option<&'v Value> {
+        self.as_str().index_into(value)
     }
 
-    fn of_mut<'v>(&self, value: &'v mut Value) -> Option<&'v mut Value> {
-        self.as_str().of_mut(value)
+    fn index_into_mut<'v>(&self, value: &'v mut Value) -> Option<&'v mut Value> {
+        self.as_str().index_into_mut(value)
     }
 
-    fn make<'v>(&self, value: &'v mut Value) -> &'v mut Value {
-        self.as_str().make(value)
+    fn index_or_insert<'v>(&self, value: &'v mut Value) -> &'v mut Value {
+        self.as_str().index_or_insert(value)
     }
 }
 
 impl Index for usize {
-    fn of<'v>(&self, value: &'v Value) -> Option<&'v Value> {
+    fn index_into<'v>(&self, value: &'v Value) -> Option<&'v Value> {
         value.as_array()?.get(*self)
     }
 
-    fn of_mut<'v>(&self, value: &'v mut Value) -> Option<&'v mut Value> {
+    fn index_into_mut<'v>(&self, value: &'v mut Value) -> Option<&'v mut Value> {
         value.as_array_mut()?.get_mut(*self)
     }
 
-    fn make<'v>(&self, value: &'v mut Value) -> &'v mut Value {
+    fn index_or_insert<'v>(&self, value: &'v mut Value) -> &'v mut Value {
         match value {
             Value::Array(items) => &mut items[*self],
             other => panic!("no item {self} in {other}"),
@@ -212,36 +213,36 @@ impl Index for usize {
 }
 
 impl<T: Index + ?Sized> Index for &T {
-    fn of<'v>(&self, value: &'v Value) -> Option<&'v Value> {
-        (**self).of(value)
+    fn index_into<'v>(&self, value: &'v Value) -> Option<&'v Value> {
+        (**self).index_into(value)
     }
 
-    fn of_mut<'v>(&self, value: &'v mut Value) -> Option<&'v mut Value> {
-        (**self).of_mut(value)
+    fn index_into_mut<'v>(&self, value: &'v mut Value) -> Option<&'v mut Value> {
+        (**self).index_into_mut(value)
     }
 
-    fn make<'v>(&self, value: &'v mut Value) -> &'v mut Value {
-        (**self).make(value)
+    fn index_or_insert<'v>(&self, value: &'v mut Value) -> &'v mut Value {
+        (**self).index_or_insert(value)
     }
 }
 
-/// Null where there is nothing.
+/// Returns null for a missing field or item.
 impl<I: Index> ops::Index<I> for Value {
     type Output = Self;
 
     fn index(&self, index: I) -> &Self {
-        index.of(self).unwrap_or(&NULL)
+        index.index_into(self).unwrap_or(&NULL)
     }
 }
 
-/// Makes fields that are not there.
+/// Inserts missing fields.
 impl<I: Index> ops::IndexMut<I> for Value {
     fn index_mut(&mut self, index: I) -> &mut Self {
-        index.make(self)
+        index.index_or_insert(self)
     }
 }
 
-/// Panics when the field is not there.
+/// Panics if the field is missing.
 impl<Q: AsRef<str> + ?Sized> ops::Index<&Q> for Map {
     type Output = Value;
 
@@ -250,7 +251,7 @@ impl<Q: AsRef<str> + ?Sized> ops::Index<&Q> for Map {
     }
 }
 
-/// Panics when the field is not there.
+/// Panics if the field is missing.
 impl<Q: AsRef<str> + ?Sized> ops::IndexMut<&Q> for Map {
     fn index_mut(&mut self, name: &Q) -> &mut Value {
         self.get_mut(name).unwrap_or_else(|| panic!("no field {:?}", name.as_ref()))

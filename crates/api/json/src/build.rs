@@ -1,52 +1,52 @@
-//! Anything that can be written, as a [`Value`].
+//! Serializes any type into a [`Value`].
 
 use serde::ser::{self, Error as _, Serialize, Serializer};
 
 use crate::{Error, Map, Result, Value};
 
-/// The tree of what `value` would be written as.
+/// Converts `value` into a [`Value`].
 pub fn to_value<T: Serialize>(value: T) -> Result<Value> {
-    value.serialize(Builder)
+    value.serialize(ValueSerializer)
 }
 
-/// What `json!` makes of an expression.
+/// Converts an expression in `json!`.
 ///
 /// # Panics
-/// When the expression cannot be JSON.
+/// If the expression cannot be represented as JSON.
 #[doc(hidden)]
 pub fn value_of<T: Serialize + ?Sized>(value: &T) -> Value {
-    to_value(value).expect("the value can be written as JSON")
+    to_value(value).expect("value is serializable as JSON")
 }
 
-/// What `json!` makes of the name of a field.
+/// Converts an object key in `json!`.
 #[doc(hidden)]
-pub fn name_of(name: impl Into<String>) -> String {
+pub fn key_of(name: impl Into<String>) -> String {
     name.into()
 }
 
-struct Builder;
+struct ValueSerializer;
 
-/// Items of a list so far. Those of an enum's variant stand under its name.
-struct Items {
+/// An array being built. For an enum variant, it is wrapped in an object keyed by the variant's name.
+struct ArrayBuilder {
     items: Vec<Value>,
     variant: Option<&'static str>,
 }
 
-/// Fields of an object so far.
-struct Members {
+/// An object being built.
+struct ObjectBuilder {
     fields: Map,
     name: Option<String>,
     variant: Option<&'static str>,
 }
 
-fn within(variant: Option<&'static str>, value: Value) -> Value {
+fn wrap_in_variant(variant: Option<&'static str>, value: Value) -> Value {
     match variant {
         Some(variant) => std::iter::once((variant, value)).collect(),
         None => value,
     }
 }
 
-impl Items {
+impl ArrayBuilder {
     fn new(len: Option<usize>, variant: Option<&'static str>) -> Self {
         Self { items: Vec::with_capacity(len.unwrap_or_default()), variant }
     }
@@ -57,11 +57,11 @@ impl Items {
     }
 
     fn finish(self) -> Value {
-        within(self.variant, Value::Array(self.items))
+        wrap_in_variant(self.variant, Value::Array(self.items))
     }
 }
 
-impl Members {
+impl ObjectBuilder {
     fn new(len: Option<usize>, variant: Option<&'static str>) -> Self {
         Self { fields: Map::with_capacity(len.unwrap_or_default()), name: None, variant }
     }
@@ -72,11 +72,11 @@ impl Members {
     }
 
     fn finish(self) -> Value {
-        within(self.variant, Value::Object(self.fields))
+        wrap_in_variant(self.variant, Value::Object(self.fields))
     }
 }
 
-macro_rules! plain {
+macro_rules! serialize_scalars {
     ($($method:ident: $ty:ty),*) => {$(
         fn $method(self, value: $ty) -> Result<Value> {
             Ok(value.into())
@@ -84,18 +84,18 @@ macro_rules! plain {
     )*};
 }
 
-impl Serializer for Builder {
+impl Serializer for ValueSerializer {
     type Ok = Value;
     type Error = Error;
-    type SerializeSeq = Items;
-    type SerializeTuple = Items;
-    type SerializeTupleStruct = Items;
-    type SerializeTupleVariant = Items;
-    type SerializeMap = Members;
-    type SerializeStruct = Members;
-    type SerializeStructVariant = Members;
+    type SerializeSeq = ArrayBuilder;
+    type SerializeTuple = ArrayBuilder;
+    type SerializeTupleStruct = ArrayBuilder;
+    type SerializeTupleVariant = ArrayBuilder;
+    type SerializeMap = ObjectBuilder;
+    type SerializeStruct = ObjectBuilder;
+    type SerializeStructVariant = ObjectBuilder;
 
-    plain!(
+    serialize_scalars!(
         serialize_bool: bool, serialize_i8: i8, serialize_i16: i16, serialize_i32: i32, serialize_i64: i64,
         serialize_u8: u8, serialize_u16: u16, serialize_u32: u32, serialize_u64: u64, serialize_f32: f32,
         serialize_f64: f64, serialize_str: &str
@@ -140,41 +140,53 @@ impl Serializer for Builder {
         variant: &'static str,
         value: &T,
     ) -> Result<Value> {
-        Ok(within(Some(variant), to_value(value)?))
+        Ok(wrap_in_variant(Some(variant), to_value(value)?))
     }
 
-    fn serialize_seq(self, len: Option<usize>) -> Result<Items> {
-        Ok(Items::new(len, None))
+    fn serialize_seq(self, len: Option<usize>) -> Result<ArrayBuilder> {
+        Ok(ArrayBuilder::new(len, None))
     }
 
-    fn serialize_tuple(self, len: usize) -> Result<Items> {
-        Ok(Items::new(Some(len), None))
+    fn serialize_tuple(self, len: usize) -> Result<ArrayBuilder> {
+        Ok(ArrayBuilder::new(Some(len), None))
     }
 
-    fn serialize_tuple_struct(self, _: &'static str, len: usize) -> Result<Items> {
-        Ok(Items::new(Some(len), None))
+    fn serialize_tuple_struct(self, _: &'static str, len: usize) -> Result<ArrayBuilder> {
+        Ok(ArrayBuilder::new(Some(len), None))
     }
 
-    fn serialize_tuple_variant(self, _: &'static str, _: u32, variant: &'static str, len: usize) -> Result<Items> {
-        Ok(Items::new(Some(len), Some(variant)))
+    fn serialize_tuple_variant(
+        self,
+        _: &'static str,
+        _: u32,
+        variant: &'static str,
+        len: usize,
+    ) -> Result<ArrayBuilder> {
+        Ok(ArrayBuilder::new(Some(len), Some(variant)))
     }
 
-    fn serialize_map(self, len: Option<usize>) -> Result<Members> {
-        Ok(Members::new(len, None))
+    fn serialize_map(self, len: Option<usize>) -> Result<ObjectBuilder> {
+        Ok(ObjectBuilder::new(len, None))
     }
 
-    fn serialize_struct(self, _: &'static str, len: usize) -> Result<Members> {
-        Ok(Members::new(Some(len), None))
+    fn serialize_struct(self, _: &'static str, len: usize) -> Result<ObjectBuilder> {
+        Ok(ObjectBuilder::new(Some(len), None))
     }
 
-    fn serialize_struct_variant(self, _: &'static str, _: u32, variant: &'static str, len: usize) -> Result<Members> {
-        Ok(Members::new(Some(len), Some(variant)))
+    fn serialize_struct_variant(
+        self,
+        _: &'static str,
+        _: u32,
+        variant: &'static str,
+        len: usize,
+    ) -> Result<ObjectBuilder> {
+        Ok(ObjectBuilder::new(Some(len), Some(variant)))
     }
 }
 
-macro_rules! lists {
+macro_rules! impl_serialize_seq {
     ($($kind:ident $method:ident),*) => {$(
-        impl ser::$kind for Items {
+        impl ser::$kind for ArrayBuilder {
             type Ok = Value;
             type Error = Error;
 
@@ -189,16 +201,16 @@ macro_rules! lists {
     )*};
 }
 
-lists!(
+impl_serialize_seq!(
     SerializeSeq serialize_element,
     SerializeTuple serialize_element,
     SerializeTupleStruct serialize_field,
     SerializeTupleVariant serialize_field
 );
 
-macro_rules! structs {
+macro_rules! impl_serialize_struct {
     ($($kind:ident),*) => {$(
-        impl ser::$kind for Members {
+        impl ser::$kind for ObjectBuilder {
             type Ok = Value;
             type Error = Error;
 
@@ -213,9 +225,9 @@ macro_rules! structs {
     )*};
 }
 
-structs!(SerializeStruct, SerializeStructVariant);
+impl_serialize_struct!(SerializeStruct, SerializeStructVariant);
 
-impl ser::SerializeMap for Members {
+impl ser::SerializeMap for ObjectBuilder {
     type Ok = Value;
     type Error = Error;
 

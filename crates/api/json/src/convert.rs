@@ -1,10 +1,10 @@
-//! Plain values as [`Value`], and compared with it.
+//! Conversions and comparisons between [`Value`] and standard types.
 
 use std::borrow::Cow;
 
 use crate::{Map, Number, Value};
 
-macro_rules! integers {
+macro_rules! impl_integers {
     ($($ty:ty => $wide:ty, $read:ident;)*) => {$(
         impl From<$ty> for Value {
             fn from(value: $ty) -> Self {
@@ -19,12 +19,12 @@ macro_rules! integers {
             }
         }
 
-        plain!($ty);
+        impl_symmetric_eq!($ty);
     )*};
 }
 
-/// Comparison the other way round, and of references.
-macro_rules! plain {
+/// Implements the reversed comparison, and comparisons of references.
+macro_rules! impl_symmetric_eq {
     ($ty:ty) => {
         impl PartialEq<Value> for $ty {
             fn eq(&self, other: &Value) -> bool {
@@ -46,7 +46,7 @@ macro_rules! plain {
     };
 }
 
-integers! {
+impl_integers! {
     i8 => i64, as_i64;
     i16 => i64, as_i64;
     i32 => i64, as_i64;
@@ -58,8 +58,8 @@ integers! {
     u64 => u64, as_u64;
     usize => u64, as_u64;
 }
-plain!(f64);
-plain!(bool);
+impl_symmetric_eq!(f64);
+impl_symmetric_eq!(bool);
 
 impl PartialEq<f64> for Value {
     fn eq(&self, other: &f64) -> bool {
@@ -109,7 +109,7 @@ impl PartialEq<Value> for String {
     }
 }
 
-/// Null for what JSON cannot say.
+/// NaN and infinities become null.
 impl From<f64> for Value {
     fn from(value: f64) -> Self {
         Number::from_f64(value).map_or(Self::Null, Self::Number)
@@ -194,7 +194,7 @@ impl<K: Into<String>, V: Into<Self>> FromIterator<(K, V)> for Value {
     }
 }
 
-/// The tree of libraries that know `serde_json` alone.
+/// For libraries that only accept `serde_json::Value`.
 impl From<Value> for serde_json::Value {
     fn from(value: Value) -> Self {
         match value {

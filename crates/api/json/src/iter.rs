@@ -1,30 +1,30 @@
-//! Walks over the fields of a [`Map`], and maps made of fields.
+//! Iterators over a [`Map`], and collecting into one.
 
 use indexmap::map;
 
 use crate::map::Fields;
 use crate::{Map, Value};
 
-/// An iterator over fields, few or many, that shows them as `$item`.
-macro_rules! walk {
-    ($name:ident $(<$life:lifetime>)?, $item:ty, $few:ty, $many:ty, $show:expr) => {
+/// Defines an iterator over either representation of a map that yields `$item`.
+macro_rules! map_iterator {
+    ($name:ident $(<$life:lifetime>)?, $item:ty, $small:ty, $large:ty, $project:expr) => {
         #[derive(Debug)]
-        pub struct $name $(<$life>)? (Walk<$few, $many>);
+        pub struct $name $(<$life>)? (Inner<$small, $large>);
 
         impl $(<$life>)? Iterator for $name $(<$life>)? {
             type Item = $item;
 
             fn next(&mut self) -> Option<Self::Item> {
                 match &mut self.0 {
-                    Walk::Few(fields) => fields.next().map($show),
-                    Walk::Many(fields) => fields.next(),
+                    Inner::Small(fields) => fields.next().map($project),
+                    Inner::Large(fields) => fields.next(),
                 }
             }
 
             fn size_hint(&self) -> (usize, Option<usize>) {
                 match &self.0 {
-                    Walk::Few(fields) => fields.size_hint(),
-                    Walk::Many(fields) => fields.size_hint(),
+                    Inner::Small(fields) => fields.size_hint(),
+                    Inner::Large(fields) => fields.size_hint(),
                 }
             }
         }
@@ -32,8 +32,8 @@ macro_rules! walk {
         impl $(<$life>)? DoubleEndedIterator for $name $(<$life>)? {
             fn next_back(&mut self) -> Option<Self::Item> {
                 match &mut self.0 {
-                    Walk::Few(fields) => fields.next_back().map($show),
-                    Walk::Many(fields) => fields.next_back(),
+                    Inner::Small(fields) => fields.next_back().map($project),
+                    Inner::Large(fields) => fields.next_back(),
                 }
             }
         }
@@ -43,23 +43,27 @@ macro_rules! walk {
 }
 
 #[derive(Debug, Clone)]
-enum Walk<F, M> {
-    Few(F),
-    Many(M),
+enum Inner<F, M> {
+    Small(F),
+    Large(M),
 }
 
 type Field = (String, Value);
 
-walk!(Iter<'a>, (&'a String, &'a Value), std::slice::Iter<'a, Field>, map::Iter<'a, String, Value>, |(name, value)| {
-    (name, value)
-});
-walk!(IterMut<'a>, (&'a String, &'a mut Value), std::slice::IterMut<'a, Field>, map::IterMut<'a, String, Value>, |(
+map_iterator!(Iter<'a>, (&'a String, &'a Value), std::slice::Iter<'a, Field>, map::Iter<'a, String, Value>, |(
     name,
     value,
-)| (
-    &*name, value
-));
-walk!(IntoIter, Field, std::vec::IntoIter<Field>, map::IntoIter<String, Value>, |field| field);
+)| {
+    (name, value)
+});
+map_iterator!(
+    IterMut<'a>,
+    (&'a String, &'a mut Value),
+    std::slice::IterMut<'a, Field>,
+    map::IterMut<'a, String, Value>,
+    |(name, value)| (&*name, value)
+);
+map_iterator!(IntoIter, Field, std::vec::IntoIter<Field>, map::IntoIter<String, Value>, |field| field);
 
 impl Clone for Iter<'_> {
     fn clone(&self) -> Self {
@@ -69,16 +73,16 @@ impl Clone for Iter<'_> {
 
 impl Map {
     pub fn iter(&self) -> Iter<'_> {
-        Iter(match self.known() {
-            Fields::Few(fields) => Walk::Few(fields.iter()),
-            Fields::Many(fields) => Walk::Many(fields.iter()),
+        Iter(match self.parsed() {
+            Fields::Small(fields) => Inner::Small(fields.iter()),
+            Fields::Large(fields) => Inner::Large(fields.iter()),
         })
     }
 
     pub fn iter_mut(&mut self) -> IterMut<'_> {
-        IterMut(match self.known_mut() {
-            Fields::Few(fields) => Walk::Few(fields.iter_mut()),
-            Fields::Many(fields) => Walk::Many(fields.iter_mut()),
+        IterMut(match self.parsed_mut() {
+            Fields::Small(fields) => Inner::Small(fields.iter_mut()),
+            Fields::Large(fields) => Inner::Large(fields.iter_mut()),
         })
     }
 
@@ -118,9 +122,9 @@ impl IntoIterator for Map {
     type IntoIter = IntoIter;
 
     fn into_iter(self) -> IntoIter {
-        IntoIter(match self.into_known() {
-            Fields::Few(fields) => Walk::Few(fields.into_iter()),
-            Fields::Many(fields) => Walk::Many(fields.into_iter()),
+        IntoIter(match self.into_parsed() {
+            Fields::Small(fields) => Inner::Small(fields.into_iter()),
+            Fields::Large(fields) => Inner::Large(fields.into_iter()),
         })
     }
 }

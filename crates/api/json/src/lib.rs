@@ -1,20 +1,20 @@
-//! JSON as the rest of the workspace knows it: `serde_json` with a tree of its own.
+//! The workspace's JSON library, imported as `coracle_json`: the API of `serde_json` with a more compact [`Value`].
 //!
-//! The API server makes and takes apart trees all day. Most objects in them have few fields, so a [`Map`] is a list that
-//! is searched from the start, and becomes a hash table only when it grows: half the bytes of `serde_json`'s tree, half the
-//! allocations, and no hashing. Types are read and written by `serde_json` itself, whose names all stand here, too: the
-//! workspace calls this crate `serde_json`.
+//! The API server constantly builds and drops JSON trees. Most of their objects have few fields, so a [`Map`] is a
+//! vector with linear search that becomes a hash table only when it grows. Compared with `serde_json::Value`, this
+//! takes half the memory, half the allocations and no hashing. Typed serialization is done by `serde_json`, whose
+//! functions are re-exported here. The two `Value` types are distinct; convert between them with `From`.
 
 mod access;
 mod build;
 mod convert;
 mod iter;
+mod lazy;
 mod macros;
 mod map;
 mod read;
 mod text;
 mod tree;
-mod unread;
 
 pub use access::Index;
 pub use build::to_value;
@@ -27,11 +27,11 @@ pub use serde_json::{
 pub use text::{plain_len, write_str};
 pub use tree::Value;
 
-/// What `serde_json` has in its module of this name.
+/// The counterpart of `serde_json::value`.
 pub mod value {
     pub use crate::{Index, Map, Number, Value, from_value, to_value};
     pub use serde_json::value::{RawValue, to_raw_value};
 }
 
 #[doc(hidden)]
-pub use build::{name_of, value_of};
+pub use build::{key_of, value_of};

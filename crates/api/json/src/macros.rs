@@ -1,6 +1,6 @@
-//! `json!`: a [`Value`](crate::Value) written as JSON, with expressions in it.
+//! The `json!` macro: JSON literals with interpolated expressions.
 
-/// Makes a [`Value`](crate::Value): `json!({"name": name, "ports": [80, null], (key): {}})`.
+/// Builds a [`Value`](crate::Value): `json!({"name": name, "ports": [80, null], (key): {}})`.
 #[macro_export]
 macro_rules! json {
     (null) => { $crate::Value::Null };
@@ -15,7 +15,7 @@ macro_rules! json {
     ($value:expr) => { $crate::value_of(&$value) };
 }
 
-/// The items that are done stand in the brackets.
+/// Parses array items, accumulating finished ones in the brackets.
 #[doc(hidden)]
 #[macro_export]
 macro_rules! json_items {
@@ -34,25 +34,25 @@ macro_rules! json_items {
     };
 }
 
-/// The name of the next field gathers in the brackets until its colon comes.
+/// Parses object fields, accumulating the tokens of the next key in the brackets until its colon.
 #[doc(hidden)]
 #[macro_export]
 macro_rules! json_fields {
     ($into:ident []) => {};
     ($into:ident [$($name:tt)+] : null $(, $($rest:tt)*)?) => {
-        $into.insert($crate::name_of($($name)+), $crate::Value::Null);
+        $into.insert($crate::key_of($($name)+), $crate::Value::Null);
         $crate::json_fields!($into [] $($($rest)*)?)
     };
     ($into:ident [$($name:tt)+] : [$($items:tt)*] $(, $($rest:tt)*)?) => {
-        $into.insert($crate::name_of($($name)+), $crate::json!([$($items)*]));
+        $into.insert($crate::key_of($($name)+), $crate::json!([$($items)*]));
         $crate::json_fields!($into [] $($($rest)*)?)
     };
     ($into:ident [$($name:tt)+] : {$($fields:tt)*} $(, $($rest:tt)*)?) => {
-        $into.insert($crate::name_of($($name)+), $crate::json!({$($fields)*}));
+        $into.insert($crate::key_of($($name)+), $crate::json!({$($fields)*}));
         $crate::json_fields!($into [] $($($rest)*)?)
     };
     ($into:ident [$($name:tt)+] : $value:expr $(, $($rest:tt)*)?) => {
-        $into.insert($crate::name_of($($name)+), $crate::value_of(&$value));
+        $into.insert($crate::key_of($($name)+), $crate::value_of(&$value));
         $crate::json_fields!($into [] $($($rest)*)?)
     };
     ($into:ident [$($name:tt)*] $next:tt $($rest:tt)*) => { $crate::json_fields!($into [$($name)* $next] $($rest)*) };

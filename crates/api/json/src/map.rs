@@ -1,4 +1,4 @@
-//! The fields of an object, in the order in which they came.
+//! A JSON object that preserves insertion order.
 
 use std::fmt;
 use std::hash::{Hash, Hasher};
@@ -8,104 +8,104 @@ use indexmap::IndexMap;
 use serde::ser::{Serialize, SerializeMap, Serializer};
 
 use crate::Value;
-use crate::unread::Unread;
+use crate::lazy::LazyObject;
 
-/// Fields that are found by looking at one after the other. More are found by their hash.
-const FEW_MAX: usize = 24;
+/// Maps up to this size use linear search; larger ones use a hash table.
+const SMALL_MAX: usize = 24;
 
-/// Of more fields, none are moved to keep the order: whoever takes many away would wait for all of them each time.
-const MOVED_MAX: usize = 1000;
+/// Above this size, removal does not preserve order: shifting would make removing many fields quadratic.
+const SHIFT_MAX: usize = 1000;
 
-/// Names and values; no name is there twice.
+/// The fields of a JSON object. Keys are unique.
 #[derive(Clone)]
-pub struct Map<K = String, V = Value>(Form<K, V>);
+pub struct Map<K = String, V = Value>(Repr<K, V>);
 
 #[derive(Clone)]
-enum Form<K, V> {
-    Known(Fields<K, V>),
-    Unread(Arc<Unread>),
+enum Repr<K, V> {
+    Parsed(Fields<K, V>),
+    LazyObject(Arc<LazyObject>),
 }
 
 #[derive(Clone)]
 pub(crate) enum Fields<K, V> {
-    Few(Vec<(K, V)>),
-    Many(Box<IndexMap<K, V>>),
+    Small(Vec<(K, V)>),
+    Large(Box<IndexMap<K, V>>),
 }
 
 impl Map<String, Value> {
     #[must_use]
     pub const fn new() -> Self {
-        Self(Form::Known(Fields::Few(Vec::new())))
+        Self(Repr::Parsed(Fields::Small(Vec::new())))
     }
 
     #[must_use]
     pub fn with_capacity(capacity: usize) -> Self {
-        Self(Form::Known(if capacity <= FEW_MAX {
-            Fields::Few(Vec::with_capacity(capacity))
+        Self(Repr::Parsed(if capacity <= SMALL_MAX {
+            Fields::Small(Vec::with_capacity(capacity))
         } else {
-            Fields::Many(Box::new(IndexMap::with_capacity(capacity)))
+            Fields::Large(Box::new(IndexMap::with_capacity(capacity)))
         }))
     }
 
-    pub(crate) fn unread(unread: Unread) -> Self {
-        Self(Form::Unread(Arc::new(unread)))
+    pub(crate) fn lazy(lazy: LazyObject) -> Self {
+        Self(Repr::LazyObject(Arc::new(lazy)))
     }
 
-    /// What was not read yet is read now.
-    pub(crate) fn known(&self) -> &Fields<String, Value> {
+    /// Returns the fields, parsing a lazy object first.
+    pub(crate) fn parsed(&self) -> &Fields<String, Value> {
         match &self.0 {
-            Form::Known(fields) => fields,
-            Form::Unread(unread) => unread.fields().known(),
+            Repr::Parsed(fields) => fields,
+            Repr::LazyObject(lazy) => lazy.fields().parsed(),
         }
     }
 
-    pub(crate) fn known_mut(&mut self) -> &mut Fields<String, Value> {
-        if matches!(self.0, Form::Unread(_)) {
-            *self = Self(Form::Known(std::mem::take(self).into_known()));
+    pub(crate) fn parsed_mut(&mut self) -> &mut Fields<String, Value> {
+        if matches!(self.0, Repr::LazyObject(_)) {
+            *self = Self(Repr::Parsed(std::mem::take(self).into_parsed()));
         }
         match &mut self.0 {
-            Form::Known(fields) => fields,
-            Form::Unread(_) => unreachable!("it was read"),
+            Repr::Parsed(fields) => fields,
+            Repr::LazyObject(_) => unreachable!("parsed above"),
         }
     }
 
-    pub(crate) fn into_known(self) -> Fields<String, Value> {
+    pub(crate) fn into_parsed(self) -> Fields<String, Value> {
         match self.0 {
-            Form::Known(fields) => fields,
-            Form::Unread(unread) => Unread::into_fields(unread).into_known(),
+            Repr::Parsed(fields) => fields,
+            Repr::LazyObject(lazy) => LazyObject::into_fields(lazy).into_parsed(),
         }
     }
 
-    /// The text of an object that nobody changed since it was opened.
+    /// Returns the source text if this is a lazy object that has not been modified.
     #[must_use]
     pub fn text(&self) -> Option<&str> {
-        if let Form::Unread(unread) = &self.0 { Some(unread.text()) } else { None }
+        if let Repr::LazyObject(lazy) = &self.0 { Some(lazy.text()) } else { None }
     }
 
-    /// As [`Value::fits`].
+    /// See [`Value::is_within_depth`].
     pub(crate) fn fits(&self, levels: usize) -> bool {
-        // There are no more levels than brackets.
-        if self.text().is_some_and(|text| brackets(text) <= levels) {
+        // The number of opening brackets bounds the depth.
+        if self.text().is_some_and(|text| count_open_brackets(text) <= levels) {
             return true;
         }
         let Some(levels) = levels.checked_sub(1) else { return false };
-        match self.known() {
-            Fields::Few(fields) => fields.iter().all(|(_, value)| value.fits(levels)),
-            Fields::Many(fields) => fields.values().all(|value| value.fits(levels)),
+        match self.parsed() {
+            Fields::Small(fields) => fields.iter().all(|(_, value)| value.fits(levels)),
+            Fields::Large(fields) => fields.values().all(|value| value.fits(levels)),
         }
     }
 
-    /// Whether both are the same text that nobody changed since it was opened. Others may still be equal.
+    /// Returns whether both are unmodified lazy objects with identical text. Maps may be equal even if this is false.
     #[must_use]
     pub fn is_same_text(&self, other: &Self) -> bool {
-        matches!((&self.0, &other.0), (Form::Unread(one), Form::Unread(other)) if one.is_same(other))
+        matches!((&self.0, &other.0), (Repr::LazyObject(left), Repr::LazyObject(other)) if left.is_same(other))
     }
 
     #[must_use]
     pub fn len(&self) -> usize {
-        match self.known() {
-            Fields::Few(fields) => fields.len(),
-            Fields::Many(fields) => fields.len(),
+        match self.parsed() {
+            Fields::Small(fields) => fields.len(),
+            Fields::Large(fields) => fields.len(),
         }
     }
 
@@ -119,9 +119,9 @@ impl Map<String, Value> {
     }
 
     fn position(&self, name: &str) -> Option<usize> {
-        match self.known() {
-            Fields::Few(fields) => fields.iter().position(|(own, _)| is_same(own, name)),
-            Fields::Many(fields) => fields.get_index_of(name),
+        match self.parsed() {
+            Fields::Small(fields) => fields.iter().position(|(key, _)| keys_equal(key, name)),
+            Fields::Large(fields) => fields.get_index_of(name),
         }
     }
 
@@ -134,18 +134,18 @@ impl Map<String, Value> {
         self.find_mut(name.as_ref())
     }
 
-    /// Not generic: one copy serves the hundreds of look-ups of a request, and stays in the processor's caches.
+    /// Not generic, so that one copy serves the hundreds of lookups in a request and stays in the instruction cache.
     fn find(&self, name: &str) -> Option<&Value> {
-        match self.known() {
-            Fields::Few(fields) => fields.iter().find(|(own, _)| is_same(own, name)).map(|(_, value)| value),
-            Fields::Many(fields) => fields.get(name),
+        match self.parsed() {
+            Fields::Small(fields) => fields.iter().find(|(key, _)| keys_equal(key, name)).map(|(_, value)| value),
+            Fields::Large(fields) => fields.get(name),
         }
     }
 
     fn find_mut(&mut self, name: &str) -> Option<&mut Value> {
-        match self.known_mut() {
-            Fields::Few(fields) => fields.iter_mut().find(|(own, _)| is_same(own, name)).map(|(_, value)| value),
-            Fields::Many(fields) => fields.get_mut(name),
+        match self.parsed_mut() {
+            Fields::Small(fields) => fields.iter_mut().find(|(key, _)| keys_equal(key, name)).map(|(_, value)| value),
+            Fields::Large(fields) => fields.get_mut(name),
         }
     }
 
@@ -154,85 +154,87 @@ impl Map<String, Value> {
         self.get(name).is_some()
     }
 
-    /// Puts a new field at the end; one that is there keeps its place. The value that was there.
+    /// Appends a field, or replaces an existing one in place and returns its previous value.
     pub fn insert(&mut self, name: String, value: Value) -> Option<Value> {
-        match self.known_mut() {
-            Fields::Few(fields) => {
-                if let Some((_, old)) = fields.iter_mut().find(|(own, _)| is_same(own, &name)) {
+        match self.parsed_mut() {
+            Fields::Small(fields) => {
+                if let Some((_, old)) = fields.iter_mut().find(|(key, _)| keys_equal(key, &name)) {
                     return Some(std::mem::replace(old, value));
                 }
-                if fields.len() < FEW_MAX {
+                if fields.len() < SMALL_MAX {
                     fields.push((name, value));
                     return None;
                 }
-                let mut many = IndexMap::with_capacity(2 * FEW_MAX);
-                many.extend(fields.drain(..));
-                many.insert(name, value);
-                *self = Self(Form::Known(Fields::Many(Box::new(many))));
+                let mut large = IndexMap::with_capacity(2 * SMALL_MAX);
+                large.extend(fields.drain(..));
+                large.insert(name, value);
+                *self = Self(Repr::Parsed(Fields::Large(Box::new(large))));
                 None
             }
-            Fields::Many(fields) => fields.insert(name, value),
+            Fields::Large(fields) => fields.insert(name, value),
         }
     }
 
-    /// The place of `name`, for what is to be there unless something is.
+    /// Returns the entry for `name`, for inserting a value if it is missing.
     pub fn entry(&mut self, name: impl Into<String>) -> Entry<'_> {
         Entry { map: self, name: name.into() }
     }
 
-    /// As [`Map::swap_remove`].
+    /// Same as [`Map::swap_remove`].
     pub fn remove<Q: AsRef<str> + ?Sized>(&mut self, name: &Q) -> Option<Value> {
         self.swap_remove(name)
     }
 
-    /// Takes a field away; the last one takes its place.
+    /// Removes a field and moves the last field into its position.
     pub fn swap_remove<Q: AsRef<str> + ?Sized>(&mut self, name: &Q) -> Option<Value> {
-        let at = self.position(name.as_ref())?;
-        match self.known_mut() {
-            Fields::Few(fields) => Some(fields.swap_remove(at).1),
-            Fields::Many(fields) => fields.swap_remove_index(at).map(|(_, value)| value),
+        let index = self.position(name.as_ref())?;
+        match self.parsed_mut() {
+            Fields::Small(fields) => Some(fields.swap_remove(index).1),
+            Fields::Large(fields) => fields.swap_remove_index(index).map(|(_, value)| value),
         }
     }
 
-    /// Takes a field away and keeps the order of the others, unless there are a thousand.
+    /// Removes a field, preserving the order of the rest unless the map has more than 1000 fields.
     pub fn shift_remove<Q: AsRef<str> + ?Sized>(&mut self, name: &Q) -> Option<Value> {
-        let at = self.position(name.as_ref())?;
-        match self.known_mut() {
-            Fields::Few(fields) => Some(fields.remove(at).1),
-            Fields::Many(fields) if fields.len() > MOVED_MAX => fields.swap_remove_index(at).map(|(_, value)| value),
-            Fields::Many(fields) => fields.shift_remove_index(at).map(|(_, value)| value),
+        let index = self.position(name.as_ref())?;
+        match self.parsed_mut() {
+            Fields::Small(fields) => Some(fields.remove(index).1),
+            Fields::Large(fields) if fields.len() > SHIFT_MAX => {
+                fields.swap_remove_index(index).map(|(_, value)| value)
+            }
+            Fields::Large(fields) => fields.shift_remove_index(index).map(|(_, value)| value),
         }
     }
 
-    /// Keeps the fields that `keep` wants.
+    /// Keeps only the fields for which `keep` returns true.
     pub fn retain(&mut self, mut keep: impl FnMut(&String, &mut Value) -> bool) {
-        match self.known_mut() {
-            Fields::Few(fields) => fields.retain_mut(|(name, value)| keep(name, value)),
-            Fields::Many(fields) => fields.retain(keep),
+        match self.parsed_mut() {
+            Fields::Small(fields) => fields.retain_mut(|(name, value)| keep(name, value)),
+            Fields::Large(fields) => fields.retain(keep),
         }
     }
 }
 
-/// As `==`, without a call for names of up to 16 bytes, which nearly all are.
-fn is_same(one: &str, other: &str) -> bool {
+/// Like `==`, but avoids a `memcmp` call for keys of up to 16 bytes, which nearly all are.
+fn keys_equal(left: &str, other: &str) -> bool {
     fn ends<const N: usize>(text: &str) -> (Option<&[u8; N]>, Option<&[u8; N]>) {
         (text.as_bytes().first_chunk(), text.as_bytes().last_chunk())
     }
-    one.len() == other.len()
-        && match one.len() {
-            4..8 => ends::<4>(one) == ends::<4>(other),
-            8..=16 => ends::<8>(one) == ends::<8>(other),
-            _ => one == other,
+    left.len() == other.len()
+        && match left.len() {
+            4..8 => ends::<4>(left) == ends::<4>(other),
+            8..=16 => ends::<8>(left) == ends::<8>(other),
+            _ => left == other,
         }
 }
 
-/// Brackets that open. Counted in bytes, so that the compiler takes many at once.
-fn brackets(text: &str) -> usize {
+/// Counts `{` and `[`. Sums in `u8` so that the loop vectorizes.
+fn count_open_brackets(text: &str) -> usize {
     let count = |part: &[u8]| part.iter().fold(0, |count: u8, byte| count + u8::from(matches!(byte, b'{' | b'[')));
     text.as_bytes().chunks(128).map(|part| usize::from(count(part))).sum()
 }
 
-/// The place of a field that may be there.
+/// A field of a [`Map`] that may or may not exist.
 pub struct Entry<'a> {
     map: &'a mut Map,
     name: String,
@@ -244,13 +246,13 @@ impl<'a> Entry<'a> {
     }
 
     pub fn or_insert_with(self, make: impl FnOnce() -> Value) -> &'a mut Value {
-        let place = self.map.position(&self.name).unwrap_or_else(|| {
+        let index = self.map.position(&self.name).unwrap_or_else(|| {
             self.map.insert(self.name, make());
             self.map.len() - 1
         });
-        match self.map.known_mut() {
-            Fields::Few(fields) => &mut fields[place].1,
-            Fields::Many(fields) => &mut fields[place],
+        match self.map.parsed_mut() {
+            Fields::Small(fields) => &mut fields[index].1,
+            Fields::Large(fields) => &mut fields[index],
         }
     }
 }
@@ -261,7 +263,7 @@ impl Default for Map<String, Value> {
     }
 }
 
-/// Order does not count.
+/// Ignores field order.
 impl PartialEq for Map<String, Value> {
     fn eq(&self, other: &Self) -> bool {
         let same = |((name, value), (other_name, other_value)): ((&String, &Value), (&String, &Value))| {
@@ -302,18 +304,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_differ_by_any_byte() {
+    fn key_comparison_checks_every_byte() {
         for len in 0..40 {
             let name = "a".repeat(len);
-            assert!(is_same(&name, &name.clone()) && !is_same(&name, &format!("{name}a")));
-            for at in 0..len {
-                assert!(!is_same(&name, &format!("{}b{}", &name[..at], &name[at + 1..])), "byte {at} of {len}");
+            assert!(keys_equal(&name, &name.clone()) && !keys_equal(&name, &format!("{name}a")));
+            for index in 0..len {
+                assert!(
+                    !keys_equal(&name, &format!("{}b{}", &name[..index], &name[index + 1..])),
+                    "byte {index} of {len}"
+                );
             }
         }
     }
 
     #[test]
-    fn brackets_are_counted_beyond_a_byte() {
-        assert_eq!(brackets(&format!("{}x]}}{}", "{".repeat(700), "[".repeat(300))), 1000);
+    fn bracket_count_does_not_overflow() {
+        assert_eq!(count_open_brackets(&format!("{}x]}}{}", "{".repeat(700), "[".repeat(300))), 1000);
     }
 }

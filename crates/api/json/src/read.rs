@@ -1,4 +1,4 @@
-//! A [`Value`] from any format, and any type from a [`Value`].
+//! Deserializes a [`Value`] from any format, and any type from a [`Value`].
 
 use std::fmt;
 
@@ -11,14 +11,14 @@ use serde::forward_to_deserialize_any;
 
 use crate::{Error, Map, Result, Value};
 
-/// The type that `value` is the tree of.
+/// Converts a [`Value`] into a `T`.
 pub fn from_value<T: DeserializeOwned>(value: Value) -> Result<T> {
     T::deserialize(value)
 }
 
-struct AnyValue;
+struct ValueVisitor;
 
-impl<'de> Visitor<'de> for AnyValue {
+impl<'de> Visitor<'de> for ValueVisitor {
     type Value = Value;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -70,19 +70,19 @@ impl<'de> Visitor<'de> for AnyValue {
     }
 
     fn visit_map<A: MapAccess<'de>>(self, fields: A) -> std::result::Result<Value, A::Error> {
-        AnyMap.visit_map(fields).map(Value::Object)
+        MapVisitor.visit_map(fields).map(Value::Object)
     }
 }
 
 impl<'de> Deserialize<'de> for Value {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> std::result::Result<Self, D::Error> {
-        deserializer.deserialize_any(AnyValue)
+        deserializer.deserialize_any(ValueVisitor)
     }
 }
 
-struct AnyMap;
+struct MapVisitor;
 
-impl<'de> Visitor<'de> for AnyMap {
+impl<'de> Visitor<'de> for MapVisitor {
     type Value = Map;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -104,7 +104,7 @@ impl<'de> Visitor<'de> for AnyMap {
 
 impl<'de> Deserialize<'de> for Map {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> std::result::Result<Self, D::Error> {
-        deserializer.deserialize_map(AnyMap)
+        deserializer.deserialize_map(MapVisitor)
     }
 }
 
@@ -121,7 +121,7 @@ impl Value {
     }
 }
 
-/// A tree that is read once. `$text` is how its texts are handed over.
+/// Implements `Deserializer` for an owned or borrowed value. `$text` is the visitor method for strings.
 macro_rules! deserializer {
     ($ty:ty, $text:ident, $fields:expr) => {
         impl<'de> Deserializer<'de> for $ty {

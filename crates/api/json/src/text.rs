@@ -1,120 +1,119 @@
-//! Trees from text and to text, quicker than by way of serde: what is usual is read and written here, and the rest,
-//! mistakes included, is left to `serde_json`.
+//! Fast paths for parsing and writing JSON text without serde. Uncommon input and all errors fall back to `serde_json`.
 
 use std::sync::Arc;
 
-use crate::unread::Unread;
+use crate::lazy::LazyObject;
 use crate::{Map, Number, Result, Value};
 
-/// Lists and objects inside each other. Deeper ones are `serde_json`'s, which has the same limit.
+/// Maximum nesting depth. Deeper input falls back to `serde_json`, which has the same limit.
 const DEPTH_MAX: usize = 127;
-/// Digits of whole numbers that fit into every type.
+/// Integers with up to this many digits fit both `i64` and `u64`.
 const DIGITS_MAX: usize = 18;
-const EACH: u64 = u64::from_ne_bytes([1; 8]);
+const ONES: u64 = u64::from_ne_bytes([1; 8]);
 
-/// The top bits of bytes below `bound`: right up to the lowest one, and so right about whether there is any.
-fn below(word: u64, bound: u64) -> u64 {
-    word.wrapping_sub(EACH * bound) & !word
+/// Sets the top bit of each byte below `bound`. Exact up to the lowest match, and therefore about whether there is one.
+fn bytes_below(word: u64, bound: u64) -> u64 {
+    word.wrapping_sub(ONES * bound) & !word
 }
 
-/// As [`below`], of bytes that are `byte`.
-fn is(word: u64, byte: u8) -> u64 {
-    below(word ^ (EACH * u64::from(byte)), 1)
+/// Like [`bytes_below`], for bytes equal to `byte`.
+fn bytes_equal(word: u64, byte: u8) -> u64 {
+    bytes_below(word ^ (ONES * u64::from(byte)), 1)
 }
 
-/// The top bits of bytes that do not stand for themselves in a JSON string: quotes, backslashes, control characters.
-fn special(word: u64) -> u64 {
-    (below(word, 0x20) | is(word, b'"') | is(word, b'\\')) & (EACH << 7)
+/// Sets the top bit of each byte that a JSON string must escape: quotes, backslashes and control characters.
+fn escape_mask(word: u64) -> u64 {
+    (bytes_below(word, 0x20) | bytes_equal(word, b'"') | bytes_equal(word, b'\\')) & (ONES << 7)
 }
 
-/// Bytes at the start that stand in a JSON string as they are.
+/// Returns the length of the prefix that needs no escaping in a JSON string.
 #[must_use]
 pub fn plain_len(bytes: &[u8]) -> usize {
     let mut rest = bytes;
     while let Some((word, after)) = rest.split_first_chunk() {
-        let special = special(u64::from_le_bytes(*word));
-        if special != 0 {
-            return bytes.len() - rest.len() + special.trailing_zeros() as usize / 8;
+        let escape_mask = escape_mask(u64::from_le_bytes(*word));
+        if escape_mask != 0 {
+            return bytes.len() - rest.len() + escape_mask.trailing_zeros() as usize / 8;
         }
         rest = after;
     }
-    bytes.len() - rest.len() + rest.iter().take_while(|byte| special(EACH * u64::from(**byte)) == 0).count()
+    bytes.len() - rest.len() + rest.iter().take_while(|byte| escape_mask(ONES * u64::from(**byte)) == 0).count()
 }
 
-/// Whether all of it stands in a JSON string as it is.
+/// Returns whether no byte needs escaping.
 fn is_plain(bytes: &[u8]) -> bool {
     let half = |bytes: &[u8; 4]| u64::from(u32::from_le_bytes(*bytes));
-    // The last bytes are looked at in one piece with some before them.
+    // The last word may overlap the one before it.
     if let Some(last) = bytes.last_chunk() {
         let (words, _) = bytes.as_chunks();
-        words.iter().chain([last]).all(|word| special(u64::from_le_bytes(*word)) == 0)
+        words.iter().chain([last]).all(|word| escape_mask(u64::from_le_bytes(*word)) == 0)
     } else if let (Some(first), Some(last)) = (bytes.first_chunk(), bytes.last_chunk()) {
-        special(half(first) | half(last) << 32) == 0
+        escape_mask(half(first) | half(last) << 32) == 0
     } else {
-        bytes.iter().all(|byte| special(EACH * u64::from(*byte)) == 0)
+        bytes.iter().all(|byte| escape_mask(ONES * u64::from(*byte)) == 0)
     }
 }
 
-/// Bytes of the object that `bytes` starts with. Its text is taken for JSON; `None` when it has no end.
+/// Returns the length of the object at the start of `bytes` without validating it, or `None` if it is unterminated.
 pub(crate) fn object_len(bytes: &[u8]) -> Option<usize> {
-    let (mut at, mut depth) = (0, 0_usize);
+    let (mut offset, mut depth) = (0, 0_usize);
     loop {
-        match bytes.get(at)? {
-            b'"' => at += string_len(bytes.get(at + 1..)?)?,
+        match bytes.get(offset)? {
+            b'"' => offset += string_len(bytes.get(offset + 1..)?)?,
             b'{' => depth += 1,
-            b'}' if depth <= 1 => return Some(at + 1),
+            b'}' if depth <= 1 => return Some(offset + 1),
             b'}' => depth -= 1,
             _ => {}
         }
-        at += 1;
+        offset += 1;
     }
 }
 
-/// Bytes up to the quote that ends a string, with it.
+/// Returns the length of a string's remainder, including the closing quote.
 fn string_len(bytes: &[u8]) -> Option<usize> {
-    let mut at = 0;
+    let mut offset = 0;
     loop {
-        let rest = bytes.get(at..)?;
+        let rest = bytes.get(offset..)?;
         if let Some(word) = rest.first_chunk() {
             let word = u64::from_le_bytes(*word);
-            let found = (is(word, b'"') | is(word, b'\\')) & (EACH << 7);
+            let found = (bytes_equal(word, b'"') | bytes_equal(word, b'\\')) & (ONES << 7);
             if found == 0 {
-                at += 8;
+                offset += 8;
                 continue;
             }
-            at += found.trailing_zeros() as usize / 8;
+            offset += found.trailing_zeros() as usize / 8;
         }
-        match bytes.get(at)? {
-            b'"' => return Some(at + 1),
-            b'\\' => at += 2,
-            _ => at += 1,
+        match bytes.get(offset)? {
+            b'"' => return Some(offset + 1),
+            b'\\' => offset += 2,
+            _ => offset += 1,
         }
     }
 }
 
-pub(crate) struct Reader<'a> {
+pub(crate) struct Parser<'a> {
     text: &'a str,
     at: usize,
-    /// `text`, when objects inside are to stay unread.
-    kept: Option<&'a Arc<str>>,
-    /// The next field of this name does not.
-    known: &'a str,
+    /// The shared `text`, if nested objects are to be parsed lazily.
+    lazy_source: Option<&'a Arc<str>>,
+    /// The next field with this name is parsed eagerly regardless.
+    eager_field: &'a str,
 }
 
-impl<'a> Reader<'a> {
-    /// At a place in a text whose objects stay unread.
-    pub(crate) fn inside(text: &'a Arc<str>, at: usize) -> Self {
-        Self { text, at, kept: Some(text), known: "" }
+impl<'a> Parser<'a> {
+    /// Creates a parser at offset `at` that leaves nested objects unparsed.
+    pub(crate) fn lazy_at(text: &'a Arc<str>, offset: usize) -> Self {
+        Self { text, at: offset, lazy_source: Some(text), eager_field: "" }
     }
 
-    /// The fields of an object that comes next.
+    /// Parses the object at the current position.
     pub(crate) fn object(&mut self) -> Option<Map> {
         self.fields(DEPTH_MAX - 1)
     }
 
-    /// The fields of the object that the text is, and of the one in its field `known`.
-    pub(crate) fn whole_object(&mut self, known: &'a str) -> Option<Map> {
-        self.known = known;
+    /// Parses the entire text as an object, including the object in its field `eager_field`.
+    pub(crate) fn root_object(&mut self, eager_field: &'a str) -> Option<Map> {
+        self.eager_field = eager_field;
         let fields = (self.peek()? == b'{').then(|| self.object())??;
         self.peek().is_none().then_some(fields)
     }
@@ -127,11 +126,11 @@ impl<'a> Reader<'a> {
         bytes.get(self.at).copied()
     }
 
-    fn accept(&mut self, wanted: u8) -> Option<()> {
-        (self.peek()? == wanted).then(|| self.at += 1)
+    fn accept(&mut self, expected: u8) -> Option<()> {
+        (self.peek()? == expected).then(|| self.at += 1)
     }
 
-    /// A string whose opening quote comes next.
+    /// Parses the string whose opening quote is at the current position.
     fn string(&mut self) -> Option<String> {
         let start = self.at + 1;
         self.at = start + plain_len(&self.text.as_bytes()[start..]);
@@ -156,8 +155,8 @@ impl<'a> Reader<'a> {
             rest.bytes().take_while(|byte| matches!(byte, b'0'..=b'9' | b'-' | b'+' | b'.' | b'e' | b'E')).count();
         self.at += len;
         let text = &rest[..len];
-        let whole = len <= DIGITS_MAX && text.bytes().all(|byte| byte.is_ascii_digit());
-        if whole && (len == 1 || !text.starts_with('0')) {
+        let is_integer = len <= DIGITS_MAX && text.bytes().all(|byte| byte.is_ascii_digit());
+        if is_integer && (len == 1 || !text.starts_with('0')) {
             return Some(text.bytes().fold(0, |number, digit| number * 10 + u64::from(digit - b'0')).into());
         }
         serde_json::from_str(text).ok()
@@ -173,7 +172,7 @@ impl<'a> Reader<'a> {
     fn value(&mut self, depth: usize) -> Option<Value> {
         match self.peek()? {
             b'"' => self.string().map(Value::String),
-            b'{' => self.unread().or_else(|| self.fields(depth.checked_sub(1)?)).map(Value::Object),
+            b'{' => self.lazy().or_else(|| self.fields(depth.checked_sub(1)?)).map(Value::Object),
             b'[' => self.list(depth.checked_sub(1)?),
             b't' => self.word("true", Value::Bool(true)),
             b'f' => self.word("false", Value::Bool(false)),
@@ -183,10 +182,10 @@ impl<'a> Reader<'a> {
         }
     }
 
-    fn unread(&mut self) -> Option<Map> {
-        let unread = Unread::find(self.kept?, self.at)?;
-        self.at = unread.end();
-        Some(Map::unread(unread))
+    fn lazy(&mut self) -> Option<Map> {
+        let lazy = LazyObject::find(self.lazy_source?, self.at)?;
+        self.at = lazy.end();
+        Some(Map::lazy(lazy))
     }
 
     fn fields(&mut self, depth: usize) -> Option<Map> {
@@ -201,8 +200,8 @@ impl<'a> Reader<'a> {
             }
             let name = self.string()?;
             self.accept(b':')?;
-            let value = if !self.known.is_empty() && name == self.known && self.peek()? == b'{' {
-                self.known = "";
+            let value = if !self.eager_field.is_empty() && name == self.eager_field && self.peek()? == b'{' {
+                self.eager_field = "";
                 self.fields(depth.checked_sub(1)?).map(Value::Object)
             } else {
                 self.value(depth)
@@ -231,10 +230,10 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// Puts a string with its quotes behind `out`.
+/// Appends `text` to `out` as a quoted JSON string.
 pub fn write_str(out: &mut Vec<u8>, text: &str) {
     if !is_plain(text.as_bytes()) {
-        return serde_json::to_writer(out, text).expect("memory takes every text");
+        return serde_json::to_writer(out, text).expect("writing to a Vec cannot fail");
     }
     out.reserve(text.len() + 2);
     out.push(b'"');
@@ -243,31 +242,31 @@ pub fn write_str(out: &mut Vec<u8>, text: &str) {
 }
 
 impl Value {
-    /// What [`from_slice`](crate::from_slice) gives, sooner.
+    /// Parses JSON. Equivalent to [`from_slice`](crate::from_slice), but faster.
     ///
     /// # Errors
-    /// When `text` is no JSON.
+    /// If `text` is not valid JSON.
     pub fn read(text: &[u8]) -> Result<Self> {
-        let quick = std::str::from_utf8(text).ok().and_then(|text| {
-            let mut reader = Reader { text, at: 0, kept: None, known: "" };
+        let parsed = std::str::from_utf8(text).ok().and_then(|text| {
+            let mut reader = Parser { text, at: 0, lazy_source: None, eager_field: "" };
             let value = reader.value(DEPTH_MAX)?;
             reader.peek().is_none().then_some(value)
         });
-        quick.map_or_else(|| serde_json::from_slice(text), Ok)
+        parsed.map_or_else(|| serde_json::from_slice(text), Ok)
     }
 
-    /// Puts the text that [`to_vec`](crate::to_vec) gives behind `out`.
+    /// Appends compact JSON to `out`, the same as [`to_vec`](crate::to_vec) produces.
     pub fn write(&self, out: &mut Vec<u8>) {
         match self {
             Self::Null => out.extend_from_slice(b"null"),
             Self::Bool(true) => out.extend_from_slice(b"true"),
             Self::Bool(false) => out.extend_from_slice(b"false"),
-            Self::Number(number) => serde_json::to_writer(out, number).expect("memory takes every number"),
+            Self::Number(number) => serde_json::to_writer(out, number).expect("writing to a Vec cannot fail"),
             Self::String(text) => write_str(out, text),
             Self::Array(items) => {
                 out.push(b'[');
-                for (at, item) in items.iter().enumerate() {
-                    if at > 0 {
+                for (offset, item) in items.iter().enumerate() {
+                    if offset > 0 {
                         out.push(b',');
                     }
                     item.write(out);
@@ -279,8 +278,8 @@ impl Value {
                     return out.extend_from_slice(text.as_bytes());
                 }
                 out.push(b'{');
-                for (at, (name, value)) in fields.iter().enumerate() {
-                    if at > 0 {
+                for (offset, (name, value)) in fields.iter().enumerate() {
+                    if offset > 0 {
                         out.push(b',');
                     }
                     write_str(out, name);

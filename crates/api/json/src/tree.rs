@@ -1,4 +1,4 @@
-//! Any part of a JSON text.
+//! The [`Value`] type.
 
 use std::fmt;
 use std::str::FromStr;
@@ -20,7 +20,7 @@ pub enum Value {
 }
 
 impl Value {
-    /// The value; null stays in its place.
+    /// Takes the value, leaving null in its place.
     pub fn take(&mut self) -> Self {
         std::mem::take(self)
     }
@@ -45,7 +45,7 @@ impl fmt::Debug for Value {
     }
 }
 
-/// Compact JSON; `{:#}` indents it.
+/// Writes compact JSON, or indented JSON with `{:#}`.
 impl fmt::Display for Value {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if f.alternate() {
