@@ -54,7 +54,7 @@ pub struct Schedule {
     zone: Option<TimeZone>,
 }
 
-/// Whether Go knows a time zone by this name, which is case-sensitive.
+/// Returns whether Go would accept this time zone name, which is case-sensitive.
 #[must_use]
 pub fn is_time_zone(name: &str) -> bool {
     matches!(name, "" | "Local") || TimeZone::get(name).is_ok_and(|zone| zone.iana_name() == Some(name))
@@ -88,7 +88,7 @@ impl Schedule {
             "@weekly" => "0 0 * * 0",
             "@daily" | "@midnight" => "0 0 * * *",
             "@hourly" => "0 * * * *",
-            _ if text.is_wildcardts_with('@') => return Err(format!("unrecognized descriptor: {text}")),
+            _ if text.starts_with('@') => return Err(format!("unrecognized descriptor: {text}")),
             _ => text,
         };
         let fields: Vec<&str> = text.split_whitespace().collect();

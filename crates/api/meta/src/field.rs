@@ -1,14 +1,14 @@
-//! Errors about one field of an object, worded as upstream words them (`k8s.io/apimachinery/pkg/util/validation/field`).
+//! Field validation errors, with upstream's messages (`k8s.io/apimachinery/pkg/util/validation/field`).
 
 use std::fmt;
 
 use crate::{Cause, Value, go_json, go_quote};
 
-/// Longest path that grows, and longest name in it: whoever writes an object chooses its names, and a long one begins the
-/// paths of all below it.
+/// Limit for a path and for each name in it. Clients choose map keys, and a long key is repeated in the path of every
+/// field below it.
 const PATH_BYTES_MAX: usize = 4096;
 
-/// Path of a field: `spec.containers[0].image`, `metadata.labels[app]`.
+/// The path of a field: `spec.containers[0].image`, `metadata.labels[app]`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct FieldPath(String);
 
@@ -33,8 +33,9 @@ impl FieldPath {
         self.then("[", key, "]")
     }
 
-    /// The path with one more part. A long name is cut, and what follows it left out.
+    /// Returns the path with one more segment. An overlong name is truncated, and later segments are dropped.
     #[must_use]
+    // RENAME: join_segment
     pub fn then(&self, before: &str, name: &str, after: &str) -> Self {
         if self.0.len() > PATH_BYTES_MAX {
             return self.clone();
@@ -58,14 +59,15 @@ impl fmt::Display for FieldPath {
     }
 }
 
-/// What is wrong with a field; the wire names are in [`FieldErrorKind::reason`].
+/// The type of a field error. See [`FieldErrorKind::reason`] for the wire names.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FieldErrorKind {
     NotFound,
     Required,
     Duplicate,
     Invalid,
-    /// As `Invalid`, where the value would say nothing.
+    /// Like `Invalid`, but the message omits the value.
+    // RENAME: InvalidWithoutValue
     InvalidUnshown,
     NotSupported,
     Forbidden,
@@ -76,7 +78,7 @@ pub enum FieldErrorKind {
 }
 
 impl FieldErrorKind {
-    /// `CauseType` of the wire.
+    /// Returns the `CauseType` used on the wire.
     #[must_use]
     pub fn reason(self) -> &'static str {
         match self {
@@ -112,7 +114,7 @@ impl FieldErrorKind {
     }
 }
 
-/// One finding of validation.
+/// A validation error for one field.
 #[derive(Debug, Clone, PartialEq)]
 pub struct FieldError {
     pub path: FieldPath,
@@ -126,7 +128,8 @@ impl FieldError {
         Self::with(FieldErrorKind::Invalid, path, value.into(), detail.into())
     }
 
-    /// An error whose value is not shown.
+    /// Creates an `Invalid value` error that omits the value.
+    // RENAME: invalid_without_value
     pub fn invalid_unshown(path: &FieldPath, detail: impl Into<String>) -> Self {
         Self::with(FieldErrorKind::InvalidUnshown, path, Value::Null, detail.into())
     }
@@ -151,7 +154,8 @@ impl FieldError {
         Self::with(FieldErrorKind::NotFound, path, value.into(), String::new())
     }
 
-    /// `supported` is shown in its order: sorted where upstream has a set, declared where it has a list.
+    /// Lists `supported` in the given order: pass it sorted where upstream uses a set, as declared where it uses a
+    /// list.
     pub fn not_supported(path: &FieldPath, value: impl Into<Value>, supported: &[&str]) -> Self {
         let names: Vec<String> = supported.iter().map(|name| go_quote(name)).collect();
         let detail = if names.is_empty() { String::new() } else { format!("supported values: {}", names.join(", ")) };
@@ -176,13 +180,13 @@ impl FieldError {
         Self { path: path.clone(), kind, value, detail }
     }
 
-    /// The text without the path: `Invalid value: "x": must be ...`.
+    /// Returns the message without the path: `Invalid value: "x": must be ...`.
     #[must_use]
     pub fn body(&self) -> String {
         let mut text = self.kind.text().to_owned();
         if self.kind.shows_value() {
             text.push_str(": ");
-            text.push_str(&shown(&self.value));
+            text.push_str(&format_value(&self.value));
         }
         if !self.detail.is_empty() {
             text.push_str(": ");
@@ -203,8 +207,8 @@ impl fmt::Display for FieldError {
     }
 }
 
-/// Strings in quotes, all else as JSON.
-fn shown(value: &Value) -> String {
+/// Formats strings Go-quoted and other values as JSON.
+fn format_value(value: &Value) -> String {
     match value {
         Value::String(text) => go_quote(text),
         Value::Null => "null".to_owned(),
@@ -217,14 +221,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn paths_stay_short() {
+    fn truncates_long_paths() {
         let path = FieldPath::new("data").key(&"ä".repeat(1_000_000));
         assert!(path.as_str().ends_with("ä...]") && path.as_str().len() < 5000);
         assert_eq!(path.child("more").index(1), path);
     }
 
     #[test]
-    fn worded_as_upstream() {
+    fn messages_match_upstream() {
         let path = FieldPath::new("spec").child("containers").index(0).child("image");
         assert_eq!(FieldError::required(&path, "").to_string(), "spec.containers[0].image: Required value");
         assert_eq!(

@@ -1,8 +1,8 @@
-//! Texts as Go prints them, which upstream's messages hold and clients compare.
+//! Go's string formatting, which appears in upstream messages that clients compare.
 
 use std::fmt::Write as _;
 
-/// `strconv.Quote`, `%q`.
+/// Quotes a string like `strconv.Quote` and `%q`.
 #[must_use]
 pub fn go_quote(text: &str) -> String {
     let mut out = String::with_capacity(text.len() + 2);
@@ -14,10 +14,10 @@ pub fn go_quote(text: &str) -> String {
     out
 }
 
-/// One character inside quotes of the kind `quote`.
+/// Appends one character, escaped for a literal delimited by `quote`.
 pub fn go_escape(character: char, quote: char, out: &mut String) {
     let code = u32::from(character);
-    // Writing to a string does not fail.
+    // Writing to a `String` cannot fail.
     let _ = match character {
         '\\' => out.write_str("\\\\"),
         '\n' => out.write_str("\\n"),
@@ -36,7 +36,7 @@ pub fn go_escape(character: char, quote: char, out: &mut String) {
     };
 }
 
-/// `unicode.IsPrint`: beyond ASCII, Rust escapes the same characters.
+/// Equivalent of `unicode.IsPrint`. Outside ASCII, Rust's `escape_debug` escapes the same characters.
 #[must_use]
 pub fn go_is_print(character: char) -> bool {
     if character.is_ascii() {
@@ -44,11 +44,11 @@ pub fn go_is_print(character: char) -> bool {
     }
     let mut buffer = [b'a'; 5];
     let len = 1 + character.encode_utf8(&mut buffer[1..]).len();
-    // Marks are escaped where they begin a text.
+    // Combining marks are escaped at the start of a string, hence the leading `a`.
     std::str::from_utf8(&buffer[..len]).is_ok_and(|text| text.escape_debug().nth(2).is_none())
 }
 
-/// JSON with the letters escaped that Go escapes. They stand in strings alone.
+/// Applies Go's HTML escaping to JSON text. These characters can only occur inside strings.
 #[must_use]
 pub fn go_json(json: &str) -> String {
     json.replace('&', "\\u0026").replace('<', "\\u003c").replace('>', "\\u003e")

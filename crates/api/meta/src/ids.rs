@@ -17,7 +17,7 @@ impl GroupVersion {
         Self { group: group.into(), version: version.into() }
     }
 
-    /// Reads `v1` or `apps/v1`. `None` when there is more than one slash or the version is empty.
+    /// Parses `v1` or `apps/v1`. Returns `None` if there is more than one slash or the version is empty.
     #[must_use]
     pub fn parse(api_version: &str) -> Option<Self> {
         let (group, version) = api_version.split_once('/').unwrap_or(("", api_version));
@@ -47,7 +47,7 @@ impl Gvk {
         Self { group: group.into(), version: version.into(), kind: kind.into() }
     }
 
-    /// `apps/v1`, or `v1` for the core group: what stands in `apiVersion`.
+    /// Returns the `apiVersion` value: `apps/v1`, or `v1` for the core group.
     #[must_use]
     pub fn api_version(&self) -> String {
         if self.group.is_empty() { self.version.clone() } else { [&self.group, "/", &self.version].concat() }
@@ -58,7 +58,7 @@ impl Gvk {
         GroupVersion::new(&self.group, &self.version)
     }
 
-    /// `Deployment.apps`, as Status messages about invalid objects write it; `Pod` for the core group.
+    /// Returns `Deployment.apps`, or `Pod` for the core group, as used in `Invalid` Status messages.
     #[must_use]
     pub fn group_kind(&self) -> String {
         if self.group.is_empty() { self.kind.clone() } else { format!("{}.{}", self.kind, self.group) }
@@ -91,13 +91,13 @@ impl Gvr {
         GroupVersion::new(&self.group, &self.version)
     }
 
-    /// `deployments.apps`, as Status messages write it; `pods` for the core group.
+    /// Returns `deployments.apps`, or `pods` for the core group, as used in Status messages.
     #[must_use]
     pub fn group_resource(&self) -> String {
         if self.group.is_empty() { self.resource.clone() } else { format!("{}.{}", self.resource, self.group) }
     }
 
-    /// `/api/v1` or `/apis/apps/v1`.
+    /// Returns the URL prefix: `/api/v1` or `/apis/apps/v1`.
     #[must_use]
     pub fn root_path(&self) -> String {
         if self.group.is_empty() {
@@ -121,7 +121,7 @@ impl ObjectKey {
         Self { namespace: namespace.into(), name: name.into() }
     }
 
-    /// Reads `namespace/name` or `name`.
+    /// Parses `namespace/name` or `name`.
     #[must_use]
     pub fn parse(text: &str) -> Self {
         match text.split_once('/') {
@@ -142,7 +142,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn group_versions_are_read_as_written() {
+    fn group_version_round_trips() {
         for text in ["v1", "apps/v1", "networking.k8s.io/v1"] {
             assert_eq!(GroupVersion::parse(text).map(|gv| gv.to_string()).as_deref(), Some(text));
         }

@@ -1,7 +1,7 @@
-//! Words shared by everything: identifiers, metadata, selectors, quantities, names and Status errors.
+//! Basic API types shared by all crates: identifiers, metadata, selectors, quantities, names and Status errors.
 //!
-//! Stored and served objects are dynamic trees ([`Value`]); this crate knows what all of them have in common.
-//! It never knows HTTP, time of day or IO.
+//! Objects are stored and served as dynamic JSON trees ([`Value`]); this crate covers what they all have in common. It
+//! does no HTTP or IO and never reads the clock.
 
 pub mod cron;
 pub mod duration;
@@ -27,7 +27,7 @@ pub use selector::{FieldSelector, LabelSelector};
 pub use status::{Cause, Status, StatusDetails, reason};
 pub use user::UserInfo;
 
-/// An object, or any part of one. Key order is kept as it came.
+/// An API object or any part of one. Preserves key order.
 pub type Value = coracle_json::Value;
-/// The fields of an object. `remove` swaps; use `shift_remove`.
+/// The fields of an object. `remove` changes their order; prefer `shift_remove`.
 pub type Map = coracle_json::Map<String, Value>;

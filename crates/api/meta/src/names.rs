@@ -1,12 +1,12 @@
-//! Rules for names, labels and annotations. Each check gives upstream's texts (`k8s.io/apimachinery/pkg/util/validation`),
-//! empty when the value is good.
+//! Validation of names, labels and annotations. Each check returns upstream's error messages
+//! (`k8s.io/apimachinery/pkg/util/validation`), or an empty list if the value is valid.
 
 pub const DNS1123_LABEL_BYTES_MAX: usize = 63;
 pub const DNS1123_SUBDOMAIN_BYTES_MAX: usize = 253;
 pub const LABEL_VALUE_BYTES_MAX: usize = 63;
 pub const QUALIFIED_NAME_BYTES_MAX: usize = 63;
 
-/// Words of CEL that no field or variable may have as its name.
+/// CEL keywords, which cannot be used as field or variable names.
 pub const CEL_RESERVED: [&str; 21] = [
     "true",
     "false",
@@ -41,26 +41,28 @@ fn too_long(max: usize) -> String {
     format!("must be no more than {max} bytes")
 }
 
-/// DNS names are counted in characters.
+/// Upstream reports the length of DNS names in characters.
 fn too_many_characters(max: usize) -> String {
     format!("must be no more than {max} characters")
 }
 
-fn edge(byte: u8) -> bool {
+fn is_lower_alphanumeric(byte: u8) -> bool {
     byte.is_ascii_lowercase() || byte.is_ascii_digit()
 }
 
-fn lower_label(bytes: &[u8]) -> bool {
+fn matches_dns_label(bytes: &[u8]) -> bool {
     let (Some(&first), Some(&last)) = (bytes.first(), bytes.last()) else { return false };
-    edge(first) && edge(last) && bytes.iter().all(|&byte| edge(byte) || byte == b'-')
+    is_lower_alphanumeric(first)
+        && is_lower_alphanumeric(last)
+        && bytes.iter().all(|&byte| is_lower_alphanumeric(byte) || byte == b'-')
 }
 
-/// With dots between them.
-fn lower_labels(text: &str) -> bool {
-    text.as_bytes().split(|byte| *byte == b'.').all(lower_label)
+/// Matches dot-separated DNS labels.
+fn matches_dns_subdomain(text: &str) -> bool {
+    text.as_bytes().split(|byte| *byte == b'.').all(matches_dns_label)
 }
 
-fn mixed_name(text: &str) -> bool {
+fn matches_name_part(text: &str) -> bool {
     let bytes = text.as_bytes();
     let (Some(first), Some(last)) = (bytes.first(), bytes.last()) else { return false };
     first.is_ascii_alphanumeric()
@@ -74,8 +76,8 @@ pub fn is_dns1123_label(text: &str) -> Vec<String> {
     if text.len() > DNS1123_LABEL_BYTES_MAX {
         errors.push(too_many_characters(DNS1123_LABEL_BYTES_MAX));
     }
-    if !lower_label(text.as_bytes()) {
-        let dotted = lower_labels(text);
+    if !matches_dns_label(text.as_bytes()) {
+        let dotted = matches_dns_subdomain(text);
         errors.push(if dotted { "must not contain dots".to_owned() } else { DNS1123_LABEL.to_owned() });
     }
     errors
@@ -87,7 +89,7 @@ pub fn is_dns1123_subdomain(text: &str) -> Vec<String> {
     if text.len() > DNS1123_SUBDOMAIN_BYTES_MAX {
         errors.push(too_many_characters(DNS1123_SUBDOMAIN_BYTES_MAX));
     }
-    if !lower_labels(text) {
+    if !matches_dns_subdomain(text) {
         errors.push(DNS1123_SUBDOMAIN.to_owned());
     }
     errors
@@ -99,17 +101,17 @@ pub fn is_dns1035_label(text: &str) -> Vec<String> {
     if text.len() > DNS1123_LABEL_BYTES_MAX {
         errors.push(too_many_characters(DNS1123_LABEL_BYTES_MAX));
     }
-    if !lower_label(text.as_bytes()) || !text.starts_with(|c: char| c.is_ascii_lowercase()) {
+    if !matches_dns_label(text.as_bytes()) || !text.starts_with(|c: char| c.is_ascii_lowercase()) {
         errors.push(DNS1035_LABEL.to_owned());
     }
     errors
 }
 
-/// Keys of labels and annotations, resource names, condition types: `[prefix/]name`.
+/// Validates `[prefix/]name`, the form of label and annotation keys, resource names and condition types.
 #[must_use]
 pub fn is_qualified_name(text: &str) -> Vec<String> {
     let mut errors = Vec::new();
-    if text.len() <= QUALIFIED_NAME_BYTES_MAX && mixed_name(text) {
+    if text.len() <= QUALIFIED_NAME_BYTES_MAX && matches_name_part(text) {
         return errors;
     }
     let parts: Vec<&str> = text.split('/').collect();
@@ -121,7 +123,7 @@ pub fn is_qualified_name(text: &str) -> Vec<String> {
             } else {
                 let is_long = prefix.len() > DNS1123_SUBDOMAIN_BYTES_MAX;
                 errors.extend(is_long.then(|| format!("prefix part {}", too_long(DNS1123_SUBDOMAIN_BYTES_MAX))));
-                errors.extend((!lower_labels(prefix)).then(|| format!("prefix part {DNS1123_SUBDOMAIN}")));
+                errors.extend((!matches_dns_subdomain(prefix)).then(|| format!("prefix part {DNS1123_SUBDOMAIN}")));
             }
             *name
         }
@@ -136,7 +138,7 @@ pub fn is_qualified_name(text: &str) -> Vec<String> {
     } else if name.len() > QUALIFIED_NAME_BYTES_MAX {
         errors.push(format!("name part {}", too_long(QUALIFIED_NAME_BYTES_MAX)));
     }
-    if !mixed_name(name) {
+    if !matches_name_part(name) {
         errors.push(QUALIFIED_NAME.to_owned());
     }
     errors
@@ -148,13 +150,13 @@ pub fn is_label_value(text: &str) -> Vec<String> {
     if text.len() > LABEL_VALUE_BYTES_MAX {
         errors.push(too_long(LABEL_VALUE_BYTES_MAX));
     }
-    if !text.is_empty() && !mixed_name(text) {
+    if !text.is_empty() && !matches_name_part(text) {
         errors.push(LABEL_VALUE.to_owned());
     }
     errors
 }
 
-/// Names of objects that become one segment of a path, such as roles.
+/// Validates a name that only has to be usable as a URL path segment, such as a Role's.
 #[must_use]
 pub fn is_path_segment(text: &str) -> Vec<String> {
     if text == "." || text == ".." {
@@ -163,7 +165,7 @@ pub fn is_path_segment(text: &str) -> Vec<String> {
     is_path_segment_prefix(text)
 }
 
-/// What a generated name may start with, for kinds whose names are path segments.
+/// Validates `generateName` for kinds whose names are path segments.
 #[must_use]
 pub fn is_path_segment_prefix(text: &str) -> Vec<String> {
     ["/", "%"].iter().filter(|part| text.contains(**part)).map(|part| format!("may not contain '{part}'")).collect()
@@ -174,7 +176,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_good_and_bad() {
+    fn validates_names() {
         for good in ["a", "my-name", "0a"] {
             assert!(is_dns1123_label(good).is_empty(), "{good}");
         }

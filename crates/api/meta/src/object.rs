@@ -1,16 +1,16 @@
-//! Access to the metadata of a dynamic object.
+//! Metadata accessors for dynamic objects.
 
 use crate::{GroupVersion, Gvk, Map, ObjectKey, Value};
 
-/// Reads and writes of what every object has. Reads of missing or mistyped fields give the empty value.
+/// Accessors for the fields common to all objects. Getters return an empty value if a field is missing or mistyped.
 pub trait ObjectExt {
     fn api_version(&self) -> &str;
     fn kind(&self) -> &str;
     fn gvk(&self) -> Option<Gvk>;
     fn meta(&self) -> Option<&Map>;
-    /// Makes `metadata` when it is missing. `None` when the value is not an object.
+    /// Returns `metadata`, creating it if missing, or `None` if the value is not an object.
     fn meta_mut(&mut self) -> Option<&mut Map>;
-    /// A string field of `metadata`.
+    /// Returns a string field of `metadata`.
     fn meta_str(&self, field: &str) -> &str;
     fn set_meta(&mut self, field: &str, value: impl Into<Value>);
     fn remove_meta(&mut self, field: &str);
@@ -31,9 +31,9 @@ pub trait ObjectExt {
     }
     fn labels(&self) -> Option<&Map>;
     fn annotations(&self) -> Option<&Map>;
-    /// The value at a path of field names.
+    /// Returns the value at a path of field names.
     fn at(&self, path: &[&str]) -> Option<&Value>;
-    /// The string at a path of field names, or empty.
+    /// Returns the string at a path of field names, or `""`.
     fn str_at(&self, path: &[&str]) -> &str {
         self.at(path).and_then(Value::as_str).unwrap_or_default()
     }
@@ -76,7 +76,7 @@ impl ObjectExt for Value {
     fn set_meta(&mut self, field: &str, value: impl Into<Value>) {
         let Some(meta) = self.meta_mut() else { return };
         match meta.get_mut(field) {
-            Some(place) => *place = value.into(),
+            Some(slot) => *slot = value.into(),
             None => drop(meta.insert(field.to_owned(), value.into())),
         }
     }

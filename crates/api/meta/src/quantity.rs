@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::fmt;
 
-/// Unit family a quantity was written in, which its canonical form keeps.
+/// The suffix family that a quantity was written in. The canonical form preserves it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Format {
     /// `Ki`, `Mi`, ...
@@ -22,14 +22,14 @@ pub struct Quantity {
 }
 
 const NANO: i128 = 1_000_000_000;
-/// Longest text that is read.
+/// Maximum length of the input.
 const TEXT_BYTES_MAX: usize = 128;
 
 const BINARY: [(&str, u32); 6] = [("Ki", 10), ("Mi", 20), ("Gi", 30), ("Ti", 40), ("Pi", 50), ("Ei", 60)];
 const DECIMAL: [(&str, i32); 10] =
     [("n", -9), ("u", -6), ("m", -3), ("", 0), ("k", 3), ("M", 6), ("G", 9), ("T", 12), ("P", 15), ("E", 18)];
 
-/// Why a text is no quantity, in upstream's words.
+/// An invalid quantity. The messages are upstream's.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ParseError {
     #[error("quantities must match the regular expression '^([+-]?[0-9.]+)([eEinumkKMGTP]*[-+]?[0-9]*)$'")]
@@ -41,17 +41,19 @@ pub enum ParseError {
 impl Quantity {
     pub const ZERO: Self = Self { nanos: 0, format: Format::DecimalSi };
 
-    /// A unit without digits is zero: templates whose value is missing leave such ones.
+    /// Parses a quantity. A suffix without digits, as left by a template with a missing value, is zero.
     pub fn parse(text: &str) -> Result<Self, ParseError> {
-        Parts::read(text).map(|parts| parts.quantity())
+        Parts::parse(text).map(|parts| parts.quantity())
     }
 
-    /// The quantity, and the text that the API shows for it: the canonical one, or `text` where upstream takes it for that,
-    /// as `1.250` and `1.073741824e+09`. Clients compare it with what they sent. Source: `ParseQuantity`.
+    /// Parses a quantity and returns it with the text that the API serves for it: the canonical form, or `text` itself
+    /// where upstream treats it as canonical (`1.250`, `1.073741824e+09`). Clients compare this with what they sent.
+    /// Source: `ParseQuantity`.
+    // RENAME: parse_with_text
     pub fn parse_shown(text: &str) -> Result<(Self, Cow<'_, str>), ParseError> {
-        let parts = Parts::read(text)?;
+        let parts = Parts::parse(text)?;
         let quantity = parts.quantity();
-        Ok((quantity, if parts.pass_for_canonical() { text.into() } else { quantity.to_string().into() }))
+        Ok((quantity, if parts.keeps_original_text() { text.into() } else { quantity.to_string().into() }))
     }
 
     #[must_use]
@@ -64,13 +66,13 @@ impl Quantity {
         Self { nanos: i128::from(millis) * 1_000_000, format: Format::DecimalSi }
     }
 
-    /// Whole units, rounded up, saturating.
+    /// Returns the value in whole units, rounded up and saturating.
     #[must_use]
     pub fn value(&self) -> i64 {
         saturate(div_up(self.nanos, NANO))
     }
 
-    /// Thousandths, rounded up, saturating.
+    /// Returns the value in thousandths, rounded up and saturating.
     #[must_use]
     pub fn milli_value(&self) -> i64 {
         saturate(div_up(self.nanos, 1_000_000))
@@ -91,7 +93,7 @@ impl Quantity {
         self.format
     }
 
-    /// The sum, in the format of `self` (of `other` when `self` is zero).
+    /// Returns the sum, in the format of `self` (or of `other` if `self` is zero).
     #[must_use]
     pub fn plus(&self, other: &Self) -> Self {
         let format = if self.is_zero() { other.format } else { self.format };
@@ -104,7 +106,7 @@ impl Quantity {
     }
 }
 
-/// A quantity as it was written.
+/// The lexical parts of a quantity.
 struct Parts<'t> {
     is_negative: bool,
     whole: &'t str,
@@ -113,7 +115,7 @@ struct Parts<'t> {
 }
 
 impl<'t> Parts<'t> {
-    fn read(text: &'t str) -> Result<Self, ParseError> {
+    fn parse(text: &'t str) -> Result<Self, ParseError> {
         let (whole, rest) = digits(text.strip_prefix(['+', '-']).unwrap_or(text));
         let (fraction, suffix) = rest.strip_prefix('.').map_or(("", rest), digits);
         if text.is_empty() || text.len() > TEXT_BYTES_MAX || !text.is_ascii() || suffix.starts_with('.') {
@@ -127,8 +129,9 @@ impl<'t> Parts<'t> {
         Quantity { nanos: if self.is_negative { -magnitude } else { magnitude }, format: self.scale.format() }
     }
 
-    /// Whether the digits fit into 64 bits with room to spare, and no larger unit is in sight.
-    fn pass_for_canonical(&self) -> bool {
+    /// Returns whether upstream treats the input as canonical: the digits fit well within 64 bits and no larger suffix
+    /// applies.
+    fn keeps_original_text(&self) -> bool {
         let whole = self.whole.trim_start_matches('0');
         match self.scale {
             Scale::Binary(bits) => {
@@ -145,7 +148,7 @@ impl<'t> Parts<'t> {
     }
 }
 
-/// The digits that a text begins with, and the rest.
+/// Splits `text` after its leading digits.
 fn digits(text: &str) -> (&str, &str) {
     text.split_at(text.bytes().take_while(u8::is_ascii_digit).count())
 }
@@ -191,12 +194,12 @@ impl Scale {
         }
     }
 
-    /// Nanos, rounded up. Binary ones are capped at 2^63-1 units.
+    /// Returns the value in nano units, rounded up. Binary quantities are capped at 2^63-1 units.
     fn apply(&self, whole: &str, fraction: &str) -> i128 {
         const BINARY_MAX: i128 = i64::MAX as i128 * NANO;
-        /// Many of these can be added up.
+        /// Leaves headroom for summing many quantities.
         const DECIMAL_MAX: i128 = 10_i128.pow(36);
-        /// The least number of 36 digits. More do not count.
+        /// The smallest 36-digit number. Further digits are dropped.
         const DIGITS_MAX: i128 = 10_i128.pow(35);
         let max = if matches!(self, Self::Binary(_)) { BINARY_MAX } else { DECIMAL_MAX };
         let fraction_len = i32::try_from(fraction.len()).unwrap_or(i32::MAX);
@@ -227,7 +230,7 @@ impl Scale {
     }
 }
 
-/// The canonical form: the largest unit that keeps the number whole.
+/// Writes the canonical form, with the largest suffix that keeps the number an integer.
 impl fmt::Display for Quantity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.nanos == 0 {
@@ -265,7 +268,7 @@ impl Quantity {
         if exponent {
             return if power == 0 { write!(f, "{value}") } else { write!(f, "{value}e{power}") };
         }
-        let suffix = DECIMAL.iter().find(|(_, known)| *known == power).map_or("", |(name, _)| *name);
+        let suffix = DECIMAL.iter().find(|(_, unit_power)| *unit_power == power).map_or("", |(name, _)| *name);
         write!(f, "{value}{suffix}")
     }
 }
@@ -323,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn rejects_what_is_no_quantity() {
+    fn rejects_invalid_quantities() {
         for text in ["", "1.2.3", "1KiB", "1ee3", "1 ", "١", "1e999", "1e-2147483648"] {
             assert!(Quantity::parse(text).is_err(), "{text}");
         }
@@ -338,12 +341,12 @@ mod tests {
     }
 
     #[test]
-    fn some_spellings_stay() {
-        let shown = |text| Quantity::parse_shown(text).expect("quantity").1;
+    fn preserves_spellings_that_upstream_keeps() {
+        let display = |text| Quantity::parse_shown(text).expect("quantity").1;
         for text in ["1.073741824e+09", "1.250", "1.500G", "1e+06", "+1Gi", "01Gi", "5.", "100m"] {
-            assert_eq!(shown(text), text);
+            assert_eq!(display(text), text);
         }
         let others = ["1.5", "0.125", "1.000", "1000m", "1024Mi", "+8Gi", "1.125Gi", "1e4", "00"];
-        assert_eq!(others.map(shown), ["1500m", "125m", "1", "1", "1Gi", "8Gi", "1152Mi", "10e3", "0"]);
+        assert_eq!(others.map(display), ["1500m", "125m", "1", "1", "1Gi", "8Gi", "1152Mi", "10e3", "0"]);
     }
 }

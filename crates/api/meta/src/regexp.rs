@@ -1,4 +1,4 @@
-//! Regular expressions as Go reads them. Source: `regexp/syntax` of Go, <https://github.com/google/re2/wiki/Syntax>.
+//! Regular expressions in Go's syntax. Source: `regexp/syntax` of Go, <https://github.com/google/re2/wiki/Syntax>.
 
 use std::collections::HashMap;
 use std::ops::RangeInclusive;
@@ -7,50 +7,52 @@ use std::sync::{LazyLock, Mutex, PoisonError};
 
 use regex::{Regex, RegexBuilder};
 
-/// Expressions that are remembered, and what they take together.
-const KNOWN_MAX: usize = 256;
-const KNOWN_BYTES_MAX: usize = 256 << 20;
-/// Memory of one expression, where anybody may have written it.
+/// Limits of the cache of compiled patterns: entries and total size.
+const CACHE_ENTRIES_MAX: usize = 256;
+const CACHE_BYTES_MAX: usize = 256 << 20;
+/// Maximum compiled size of an untrusted pattern.
 const BYTES_MAX: usize = 10 << 20;
-/// The same where an administrator has: classes of Unicode that are repeated a thousand times take this much.
+/// Maximum compiled size of an administrator's pattern. A Unicode class repeated 1000 times needs this much.
 const LARGE_BYTES_MAX: usize = 100 << 20;
-/// Sizes that an expression is tried in, until one is enough: so it shows what it takes.
-const TRIED_BYTES: [usize; 6] = [16 << 10, 128 << 10, 1 << 20, 8 << 20, 32 << 20, LARGE_BYTES_MAX];
-/// What all expressions of one document take together.
+/// Size limits to try in turn. The first that suffices is an upper bound on the pattern's size.
+const SIZE_LIMIT_STEPS: [usize; 6] = [16 << 10, 128 << 10, 1 << 20, 8 << 20, 32 << 20, LARGE_BYTES_MAX];
+/// Maximum total size of the patterns in one document.
 const DOCUMENT_BYTES_MAX: usize = 256 << 20;
-/// A class of Unicode, before it is compiled.
+/// Size of a Unicode class before compilation.
 const CLASS_BYTES: usize = 5 << 10;
-/// Groups inside each other. Source: `maxHeight` of Go.
+/// Maximum nesting of groups. Source: `maxHeight` of Go.
 const DEPTH_MAX: u32 = 1000;
-/// So many groups and repetitions are compiled on the caller's stack, however they are nested.
-const FEW_LEVELS_MAX: usize = 8;
-/// The stack for more. Only what is used of it takes memory.
+/// Patterns with at most this many groups and repetitions are compiled on the caller's stack.
+const SHALLOW_DEPTH_MAX: usize = 8;
+/// Stack size for other patterns. Only touched pages use memory.
 const STACK_BYTES: usize = 64 << 20;
-/// Counts of repetitions.
-const COUNT_MAX: u32 = 1000;
+/// Maximum repetition count.
+const REPEAT_MAX: u32 = 1000;
 const CLASSES: [&str; 14] = [
     "alnum", "alpha", "ascii", "blank", "cntrl", "digit", "graph", "lower", "print", "punct", "space", "upper", "word",
     "xdigit",
 ];
 
-/// No character, and any. Text has no surrogates, of which expressions may speak.
-const NOTHING: &str = "[^\\x{0}-\\x{10ffff}]";
-const ANYTHING: &str = "[\\x{0}-\\x{10ffff}]";
+/// Classes that match no character and any character. They stand in for surrogates, which patterns may name but strings
+/// cannot contain.
+const NO_CHAR: &str = "[^\\x{0}-\\x{10ffff}]";
+const ANY_CHAR: &str = "[\\x{0}-\\x{10ffff}]";
 const SURROGATES: RangeInclusive<u32> = 0xd800..=0xdfff;
 
-/// What is wrong, and the part of the expression that is.
-type Wrong<'a> = (&'static str, &'a str);
+/// An error message and the offending part of the pattern.
+type SyntaxError<'a> = (&'static str, &'a str);
 
-/// Reads an expression that anybody may have written.
+/// Compiles an untrusted pattern.
 ///
 /// # Errors
-/// In Go's words, as upstream shows them.
+/// Returns Go's error message, as upstream does.
 pub fn compile(pattern: &str) -> Result<Regex, String> {
     Room::default().compile(pattern)
 }
 
-/// Room for the expressions of one document: for thousands of usual ones, or for a few large ones.
+/// A size budget for the patterns of one document: enough for thousands of typical patterns or a few large ones.
 #[derive(Debug)]
+// RENAME: SizeBudget
 pub struct Room {
     bytes_max: usize,
     taken: AtomicUsize,
@@ -68,95 +70,97 @@ impl Room {
         Self { bytes_max, taken: AtomicUsize::new(0) }
     }
 
-    /// Bytes that the expressions so far took to read.
+    /// Returns the bytes charged so far.
     #[must_use]
+    // RENAME: used_bytes
     pub fn taken(&self) -> usize {
         self.taken.load(Ordering::Relaxed)
     }
 
-    /// As [`compile`], where there is room.
+    /// Like [`compile`], but charges this budget.
     ///
     /// # Errors
-    /// As [`compile`].
+    /// See [`compile`].
     pub fn compile(&self, pattern: &str) -> Result<Regex, String> {
-        self.take(pattern, BYTES_MAX).map(|(regex, _)| regex)
+        self.compile_within(pattern, BYTES_MAX).map(|(regex, _)| regex)
     }
 
-    /// Reads an expression of an administrator: it may be large, and is compiled once however many fields and definitions have it,
-    /// as some take a tenth of a second.
+    /// Compiles an administrator's pattern, which may be large. The result is cached across fields and CRDs, because
+    /// some patterns take 100 ms to compile.
     ///
     /// # Errors
-    /// As [`compile`].
+    /// See [`compile`].
+    // RENAME: compile_cached
     pub fn compile_once(&self, pattern: &str) -> Result<Regex, String> {
-        static KNOWN: LazyLock<Mutex<HashMap<String, (Regex, usize)>>> = LazyLock::new(Mutex::default);
-        let known = || KNOWN.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some((regex, _)) = known().get(pattern) {
+        static CACHE: LazyLock<Mutex<HashMap<String, (Regex, usize)>>> = LazyLock::new(Mutex::default);
+        let cache = || CACHE.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((regex, _)) = cache().get(pattern) {
             return Ok(regex.clone());
         }
-        let (regex, bytes) = self.take(pattern, LARGE_BYTES_MAX)?;
-        let mut known = known();
-        let all: usize = known.values().map(|(_, bytes)| bytes).sum();
-        if known.len() >= KNOWN_MAX || all + bytes > KNOWN_BYTES_MAX {
-            known.clear();
+        let (regex, bytes) = self.compile_within(pattern, LARGE_BYTES_MAX)?;
+        let mut cache = cache();
+        let all: usize = cache.values().map(|(_, bytes)| bytes).sum();
+        if cache.len() >= CACHE_ENTRIES_MAX || all + bytes > CACHE_BYTES_MAX {
+            cache.clear();
         }
-        known.insert(pattern.to_owned(), (regex.clone(), bytes));
+        cache.insert(pattern.to_owned(), (regex.clone(), bytes));
         Ok(regex)
     }
 
-    /// The expression, and the bytes that it takes at most.
-    fn take(&self, pattern: &str, bytes_max: usize) -> Result<(Regex, usize), String> {
-        let told = |(what, part): Wrong<'_>| format!("error parsing regexp: {what}: `{part}`");
+    /// Returns the compiled pattern and an upper bound on its size.
+    fn compile_within(&self, pattern: &str, bytes_max: usize) -> Result<(Regex, usize), String> {
+        let format_error = |(message, part): SyntaxError<'_>| format!("error parsing regexp: {message}: `{part}`");
         let too_large = ("expression too large", pattern);
         let classes = CLASS_BYTES * (pattern.matches("\\p").count() + pattern.matches("\\P").count());
-        if classes > bytes_max || !self.has(classes) {
-            return Err(told(too_large));
+        if classes > bytes_max || !self.try_reserve(classes) {
+            return Err(format_error(too_large));
         }
-        let own = translate(pattern).map_err(told)?;
-        for bytes in TRIED_BYTES.map(|bytes| bytes.min(bytes_max)) {
-            // What is not enough took its time, too.
-            if !self.has(bytes) {
+        let translated = translate(pattern).map_err(format_error)?;
+        for bytes in SIZE_LIMIT_STEPS.map(|bytes| bytes.min(bytes_max)) {
+            // Failed attempts cost time, so they are charged too.
+            if !self.try_reserve(bytes) {
                 break;
             }
-            if let Ok(regex) = build(&own, bytes) {
+            if let Ok(regex) = build(&translated, bytes) {
                 return Ok((regex, bytes));
             }
             if bytes == bytes_max {
                 break;
             }
         }
-        Err(told(too_large))
+        Err(format_error(too_large))
     }
 
-    /// Takes so many bytes if they are left.
-    fn has(&self, bytes: usize) -> bool {
+    /// Charges `bytes` if the budget allows it.
+    fn try_reserve(&self, bytes: usize) -> bool {
         let take = |taken: usize| taken.checked_add(bytes).filter(|taken| *taken <= self.bytes_max);
         self.taken.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).is_ok()
     }
 }
 
-/// The compiler calls itself for each level, and [`DEPTH_MAX`] of them are too many for the stack of a thread.
+/// The regex compiler recurses per nesting level, and [`DEPTH_MAX`] levels would overflow a thread's stack.
 fn build(pattern: &str, bytes_max: usize) -> Result<Regex, regex::Error> {
     let build = || RegexBuilder::new(pattern).size_limit(bytes_max).nest_limit(DEPTH_MAX).build();
-    if pattern.matches(['(', '*', '+', '?', '{']).count() <= FEW_LEVELS_MAX {
+    if pattern.matches(['(', '*', '+', '?', '{']).count() <= SHALLOW_DEPTH_MAX {
         build()
     } else {
         stacker::grow(STACK_BYTES, build)
     }
 }
 
-/// The same expression for the crate `regex`, which reads some characters otherwise: brackets and operators in classes,
-/// braces that repeat nothing, and classes such as `\d`, which are of all scripts there.
-fn translate(pattern: &str) -> Result<String, Wrong<'_>> {
+/// Translates Go syntax for the `regex` crate. The two differ in brackets and operators inside classes, in braces that
+/// are not repetitions, and in classes such as `\d`, which `regex` makes Unicode-aware.
+fn translate(pattern: &str) -> Result<String, SyntaxError<'_>> {
     let mut out = String::with_capacity(pattern.len() + 16);
     let mut rest = pattern;
-    // How often the most repeated character stands in each open group and in the last operand, all repetitions multiplied.
+    // The largest product of nested repetition counts, for each open group and for the last operand.
     let (mut groups, mut last) = (vec![1], 1);
-    // Whether there is something to repeat, and where the repetition begins that was read last.
+    // Whether there is an operand to repeat, and where the preceding repetition operator starts.
     let (mut is_operand, mut repeated) = (false, None);
     while let Some(c) = rest.chars().next() {
         let before = rest;
         rest = &rest[c.len_utf8()..];
-        let counted = if c == '{' { repetition(before)? } else { None };
+        let counted = if c == '{' { parse_repetition(before)? } else { None };
         if matches!(c, '*' | '+' | '?') || counted.is_some() {
             let count = counted.map_or(1, |(count, _)| count.max(1));
             rest = counted.map_or(rest, |(_, after)| after);
@@ -168,11 +172,11 @@ fn translate(pattern: &str) -> Result<String, Wrong<'_>> {
                 return Err(("missing argument to repetition operator", up_to(before, rest)));
             }
             last *= count;
-            if last > COUNT_MAX {
+            if last > REPEAT_MAX {
                 return Err(("invalid repeat count", up_to(before, rest)));
             }
-            if let Some(most) = groups.last_mut() {
-                *most = last.max(*most);
+            if let Some(max) = groups.last_mut() {
+                *max = last.max(*max);
             }
             out.push_str(up_to(before, rest));
             repeated = Some(before);
@@ -181,7 +185,7 @@ fn translate(pattern: &str) -> Result<String, Wrong<'_>> {
         (repeated, last) = (None, 1);
         match c {
             '(' if rest.starts_with('?') => {
-                let (after, opens) = flags(before, &mut out)?;
+                let (after, opens) = translate_flags(before, &mut out)?;
                 rest = after;
                 groups.extend(opens.then_some(1));
                 is_operand &= !opens;
@@ -191,14 +195,14 @@ fn translate(pattern: &str) -> Result<String, Wrong<'_>> {
             ')' if groups.len() == 1 => return Err(("unexpected )", pattern)),
             ')' => {
                 last = groups.pop().unwrap_or(1);
-                if let Some(most) = groups.last_mut() {
-                    *most = last.max(*most);
+                if let Some(max) = groups.last_mut() {
+                    *max = last.max(*max);
                 }
             }
-            '[' => rest = class(before, &mut out)?,
-            '\\' => rest = escape(before, &mut out)?,
+            '[' => rest = translate_class(before, &mut out)?,
+            '\\' => rest = translate_escape(before, &mut out)?,
             '|' | '^' | '$' | '.' => {}
-            other => literal(other, &mut out),
+            other => push_literal(other, &mut out),
         }
         if matches!(c, '(' | ')' | '|' | '^' | '$' | '.') {
             out.push(c);
@@ -208,39 +212,39 @@ fn translate(pattern: &str) -> Result<String, Wrong<'_>> {
     if groups.len() > 1 { Err(("missing closing )", pattern)) } else { Ok(out) }
 }
 
-/// The part of `text` before `rest`, in which it ends.
+/// Returns `text` without its suffix `rest`.
 fn up_to<'a>(text: &'a str, rest: &str) -> &'a str {
     &text[..text.len() - rest.len()]
 }
 
-/// The count of `{2}`, `{2,}` or `{1,2}`, and what follows; other braces stand for themselves.
-fn repetition(text: &str) -> Result<Option<(u32, &str)>, Wrong<'_>> {
+/// Parses `{2}`, `{2,}` or `{1,2}` into its count and the remaining text. Other braces are literals.
+fn parse_repetition(text: &str) -> Result<Option<(u32, &str)>, SyntaxError<'_>> {
     let Some((inside, rest)) = text[1..].split_once('}') else { return Ok(None) };
-    let (least, most) = inside.split_once(',').unwrap_or((inside, inside));
+    let (min, max) = inside.split_once(',').unwrap_or((inside, inside));
     let is_number = |text: &str| {
         !text.is_empty()
             && text.bytes().all(|byte| byte.is_ascii_digit())
             && (text.len() == 1 || !text.starts_with('0'))
     };
-    if !is_number(least) || !most.is_empty() && !is_number(most) {
+    if !is_number(min) || !max.is_empty() && !is_number(max) {
         return Ok(None);
     }
-    let count = |text: &str| text.parse().ok().filter(|count| *count <= COUNT_MAX);
-    match (count(least), if most.is_empty() { count(least) } else { count(most) }) {
-        (Some(least), Some(most)) if least <= most => Ok(Some((most, rest))),
+    let count = |text: &str| text.parse().ok().filter(|count| *count <= REPEAT_MAX);
+    match (count(min), if max.is_empty() { count(min) } else { count(max) }) {
+        (Some(min), Some(max)) if min <= max => Ok(Some((max, rest))),
         _ => Err(("invalid repeat count", up_to(text, rest))),
     }
 }
 
-/// `(?i)`, `(?s:` and `(?P<name>`. Returns what follows and whether a group begins.
-fn flags<'a>(text: &'a str, out: &mut String) -> Result<(&'a str, bool), Wrong<'a>> {
+/// Translates `(?i)`, `(?s:` or `(?P<name>`. Returns the remaining text and whether a group was opened.
+fn translate_flags<'a>(text: &'a str, out: &mut String) -> Result<(&'a str, bool), SyntaxError<'a>> {
     let named = text.strip_prefix("(?P<").filter(|rest| !rest.is_empty());
     if let Some(name) = named.or_else(|| text.strip_prefix("(?<").filter(|rest| !rest.is_empty())) {
         let (name, rest) = name.split_once('>').ok_or(("invalid named capture", text))?;
         if name.is_empty() || !name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_') {
             return Err(("invalid named capture", up_to(text, rest)));
         }
-        // Nobody asks for groups by their names.
+        // No caller uses capture names.
         out.push('(');
         return Ok((rest, true));
     }
@@ -252,8 +256,8 @@ fn flags<'a>(text: &'a str, out: &mut String) -> Result<(&'a str, bool), Wrong<'
             'i' | 'm' | 's' | 'U' => is_flag = true,
             '-' if !negates => (negates, is_flag) = (true, false),
             ':' | ')' if !negates || is_flag => {
-                let own = up_to(text, rest);
-                out.push_str(if own == "(?)" { "" } else { own });
+                let token = up_to(text, rest);
+                out.push_str(if token == "(?)" { "" } else { token });
                 return Ok((rest, c == ':'));
             }
             _ => break,
@@ -262,30 +266,30 @@ fn flags<'a>(text: &'a str, out: &mut String) -> Result<(&'a str, bool), Wrong<'
     Err(("invalid or unsupported Perl syntax", up_to(text, rest)))
 }
 
-/// What begins with a backslash, outside of brackets.
-fn escape<'a>(text: &'a str, out: &mut String) -> Result<&'a str, Wrong<'a>> {
+/// Translates an escape sequence outside a character class.
+fn translate_escape<'a>(text: &'a str, out: &mut String) -> Result<&'a str, SyntaxError<'a>> {
     match text.as_bytes().get(1) {
         Some(b'A' | b'B' | b'z') => out.push_str(&text[..2]),
         Some(b'b') => out.push_str("(?-u:\\b)"),
         Some(b'Q') => {
             let (quoted, rest) = text[2..].split_once("\\E").unwrap_or((&text[2..], ""));
-            quoted.chars().for_each(|c| literal(c, out));
+            quoted.chars().for_each(|c| push_literal(c, out));
             return Ok(rest);
         }
         _ => {
-            if let Some(rest) = set(text, out)? {
+            if let Some(rest) = translate_named_class(text, out)? {
                 return Ok(rest);
             }
-            let (code, rest) = character(text)?;
-            range(code, code, out);
+            let (code, rest) = parse_escaped_char(text)?;
+            push_range(code, code, out);
             return Ok(rest);
         }
     }
     Ok(&text[2..])
 }
 
-/// `\d`, `\pN` and `\p{Greek}`.
-fn set<'a>(text: &'a str, out: &mut String) -> Result<Option<&'a str>, Wrong<'a>> {
+/// Translates `\d`, `\pN` and `\p{Greek}`.
+fn translate_named_class<'a>(text: &'a str, out: &mut String) -> Result<Option<&'a str>, SyntaxError<'a>> {
     let ascii = match text.as_bytes().get(1) {
         Some(b'd') => "[0-9]",
         Some(b'D') => "[^0-9]",
@@ -294,22 +298,22 @@ fn set<'a>(text: &'a str, out: &mut String) -> Result<Option<&'a str>, Wrong<'a>
         Some(b'w') => "[0-9A-Za-z_]",
         Some(b'W') => "[^0-9A-Za-z_]",
         Some(b'p' | b'P') => {
-            let wrong = |part| ("invalid character class range", part);
+            let error = |part| ("invalid character class range", part);
             let length = if text[2..].starts_with('{') {
-                text.find('}').ok_or(wrong(text))? + 1
+                text.find('}').ok_or(error(text))? + 1
             } else {
                 2 + text[2..].chars().next().map_or(0, char::len_utf8)
             };
-            let (own, rest) = text.split_at(length);
-            let name = own[2..].trim_start_matches('{').trim_end_matches('}');
-            let is_negated = own.starts_with("\\P") != name.starts_with('^');
+            let (token, rest) = text.split_at(length);
+            let name = token[2..].trim_start_matches('{').trim_end_matches('}');
+            let is_negated = token.starts_with("\\P") != name.starts_with('^');
             let name = name.trim_start_matches('^');
-            // Categories and scripts, but no properties such as `Alphabetic`.
-            let known = ["gc=", "sc="].into_iter().find(|of| is_class(&format!("\\p{{{of}{name}}}")));
-            match (known, name) {
-                _ if name.contains(['=', ':']) => return Err(wrong(own)),
-                (_, "Cs") => out.push_str(if is_negated { ANYTHING } else { NOTHING }),
-                (None, _) => return Err(wrong(own)),
+            // Go accepts categories and scripts, but not properties such as `Alphabetic`.
+            let property = ["gc=", "sc="].into_iter().find(|of| is_class(&format!("\\p{{{of}{name}}}")));
+            match (property, name) {
+                _ if name.contains(['=', ':']) => return Err(error(token)),
+                (_, "Cs") => out.push_str(if is_negated { ANY_CHAR } else { NO_CHAR }),
+                (None, _) => return Err(error(token)),
                 (Some(_), _) => out.push_str(&format!("\\{}{{{name}}}", if is_negated { 'P' } else { 'p' })),
             }
             return Ok(Some(rest));
@@ -321,16 +325,16 @@ fn set<'a>(text: &'a str, out: &mut String) -> Result<Option<&'a str>, Wrong<'a>
 }
 
 fn is_class(class: &str) -> bool {
-    // That there is one shows before it is compiled, which takes longer.
+    // Syntax errors are reported before the slower compilation, which the zero limit aborts.
     !matches!(RegexBuilder::new(class).size_limit(0).build(), Err(regex::Error::Syntax(_)))
 }
 
-/// The number of a character that is written with a backslash.
-fn character(text: &str) -> Result<(u32, &str), Wrong<'_>> {
+/// Parses an escaped character into its code point and the remaining text.
+fn parse_escaped_char(text: &str) -> Result<(u32, &str), SyntaxError<'_>> {
     let mut rest = text[1..].chars();
     let Some(c) = rest.next() else { return Err(("trailing backslash at end of expression", "")) };
     let after = rest.as_str();
-    let digits = |text: &str, radix, most| text.chars().take(most).take_while(|c| c.is_digit(radix)).count();
+    let digits = |text: &str, radix, max| text.chars().take(max).take_while(|c| c.is_digit(radix)).count();
     let code = |text: &str, radix| u32::from_str_radix(text, radix).ok().filter(|code| *code <= u32::from(char::MAX));
     let found = match c {
         'a' => Some((7, after)),
@@ -339,22 +343,22 @@ fn character(text: &str) -> Result<(u32, &str), Wrong<'_>> {
         'r' => Some((13, after)),
         't' => Some((9, after)),
         'v' => Some((11, after)),
-        // A single digit but 0 would refer to a group, which neither can.
+        // A single non-zero digit would be a backreference, which neither engine supports.
         '0'..='7' => {
             let length = digits(&text[1..], 8, 3);
-            let own = code(&text[1..=length], 8).filter(|_| c == '0' || length > 1);
-            own.map(|own| (own, &text[1 + length..]))
+            let value = code(&text[1..=length], 8).filter(|_| c == '0' || length > 1);
+            value.map(|value| (value, &text[1 + length..]))
         }
         'x' if after.starts_with('{') => {
             let length = digits(&after[1..], 16, usize::MAX);
             rest = after[1 + length..].chars();
             let is_closed = rest.next() == Some('}');
-            code(&after[1..=length], 16).filter(|_| is_closed).map(|own| (own, rest.as_str()))
+            code(&after[1..=length], 16).filter(|_| is_closed).map(|value| (value, rest.as_str()))
         }
         'x' => {
             let length = digits(after, 16, 2);
             rest.by_ref().take(2).for_each(drop);
-            code(&after[..length], 16).filter(|_| length == 2).map(|own| (own, &after[2..]))
+            code(&after[..length], 16).filter(|_| length == 2).map(|value| (value, &after[2..]))
         }
         c if c.is_ascii() && !c.is_ascii_alphanumeric() => Some((u32::from(c), after)),
         _ => None,
@@ -362,7 +366,7 @@ fn character(text: &str) -> Result<(u32, &str), Wrong<'_>> {
     found.ok_or_else(|| ("invalid escape sequence", up_to(text, rest.as_str())))
 }
 
-fn literal(c: char, out: &mut String) {
+fn push_literal(c: char, out: &mut String) {
     if c.is_ascii_control() {
         return out.push_str(&format!("\\x{{{:x}}}", u32::from(c)));
     }
@@ -372,26 +376,26 @@ fn literal(c: char, out: &mut String) {
     out.push(c);
 }
 
-/// The characters from `low` to `high`, in brackets or, when it is one, outside.
-fn range(low: u32, high: u32, out: &mut String) {
+/// Appends the range `low` to `high`. A single character is also valid outside a class.
+fn push_range(low: u32, high: u32, out: &mut String) {
     let low = if SURROGATES.contains(&low) { SURROGATES.end() + 1 } else { low };
     let high = if SURROGATES.contains(&high) { SURROGATES.start() - 1 } else { high };
     match (char::from_u32(low), char::from_u32(high)) {
         (Some(low), Some(high)) if low < high => {
-            literal(low, out);
+            push_literal(low, out);
             out.push('-');
-            literal(high, out);
+            push_literal(high, out);
         }
-        (Some(one), _) if low == high => literal(one, out),
-        _ => out.push_str(NOTHING),
+        (Some(one), _) if low == high => push_literal(one, out),
+        _ => out.push_str(NO_CHAR),
     }
 }
 
-/// What stands in brackets. Returns what follows.
-fn class<'a>(text: &'a str, out: &mut String) -> Result<&'a str, Wrong<'a>> {
+/// Translates a bracketed character class and returns the remaining text.
+fn translate_class<'a>(text: &'a str, out: &mut String) -> Result<&'a str, SyntaxError<'a>> {
     let one = |rest: &'a str| match rest.chars().next() {
         None => Err(("missing closing ]", text)),
-        Some('\\') => character(rest),
+        Some('\\') => parse_escaped_char(rest),
         Some(c) => Ok((u32::from(c), &rest[c.len_utf8()..])),
     };
     out.push('[');
@@ -403,7 +407,7 @@ fn class<'a>(text: &'a str, out: &mut String) -> Result<&'a str, Wrong<'a>> {
     let mut is_first = true;
     while is_first || !rest.starts_with(']') {
         is_first = false;
-        if let Some((name, after)) = rest.strip_prefix("[:").and_then(|own| own.split_once(":]")) {
+        if let Some((name, after)) = rest.strip_prefix("[:").and_then(|inner| inner.split_once(":]")) {
             if !CLASSES.contains(&name.strip_prefix('^').unwrap_or(name)) {
                 return Err(("invalid character class range", up_to(rest, after)));
             }
@@ -412,7 +416,7 @@ fn class<'a>(text: &'a str, out: &mut String) -> Result<&'a str, Wrong<'a>> {
             continue;
         }
         if rest.starts_with('\\')
-            && let Some(after) = set(rest, out)?
+            && let Some(after) = translate_named_class(rest, out)?
         {
             rest = after;
             continue;
@@ -421,14 +425,14 @@ fn class<'a>(text: &'a str, out: &mut String) -> Result<&'a str, Wrong<'a>> {
         let (low, after) = one(rest)?;
         rest = after;
         let mut high = low;
-        // At the end it stands for itself.
+        // A trailing `-` is a literal.
         if let Some(end) = rest.strip_prefix('-').filter(|end| !end.is_empty() && !end.starts_with(']')) {
             (high, rest) = one(end)?;
             if high < low {
                 return Err(("invalid character class range", up_to(begin, rest)));
             }
         }
-        range(low, high, out);
+        push_range(low, high, out);
     }
     out.push(']');
     Ok(&rest[1..])
@@ -439,7 +443,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_wrong_is_said_in_gos_words() {
+    fn errors_match_go() {
         for (pattern, wrong) in [
             ("a(b", "missing closing ): `a(b`"),
             ("a)", "unexpected ): `a)`"),
@@ -466,13 +470,13 @@ mod tests {
     }
 
     #[test]
-    fn deep_expressions_need_little_of_the_stack() {
+    fn deep_nesting_compiles_on_a_small_stack() {
         for (open, close, depth) in [
             ("(", ")", 990),
             ("(?:", ")+", 490),
             ("(b|c?", ")*", 240),
             ("(b|c?", ")*", 2),
-            ("(a|c", ")", FEW_LEVELS_MAX),
+            ("(a|c", ")", SHALLOW_DEPTH_MAX),
             ("", r"*\Q\E", 990),
         ] {
             let pattern = format!("{}a{}", open.repeat(depth), close.repeat(depth));
@@ -484,21 +488,21 @@ mod tests {
         }
     }
 
-    /// Whoever writes a document chooses how many there are in it.
+    /// The author of a document controls how many patterns it has.
     #[test]
-    fn the_expressions_of_a_document_have_a_limit() {
-        let room = Room::new(32 << 20);
+    fn budget_limits_total_size() {
+        let budget = Room::new(32 << 20);
         let large = |number: usize| format!(r"x{number}\pL{{50}}");
-        let good = (0..100).take_while(|number| room.compile(&large(*number)).is_ok()).count();
-        assert!((1..50).contains(&good) && room.taken() <= 32 << 20, "{good}");
-        let room = Room::new(32 << 20);
-        assert!((0..100).all(|number| room.compile(&format!("^[a-z]([-a-z0-9]*[a-z0-9])?{number}$")).is_ok()));
+        let good = (0..100).take_while(|number| budget.compile(&large(*number)).is_ok()).count();
+        assert!((1..50).contains(&good) && budget.taken() <= 32 << 20, "{good}");
+        let budget = Room::new(32 << 20);
+        assert!((0..100).all(|number| budget.compile(&format!("^[a-z]([-a-z0-9]*[a-z0-9])?{number}$")).is_ok()));
         assert!(compile(&r"\pL".repeat(100_000)).is_err());
     }
 
     #[test]
-    fn expressions_mean_what_they_mean_to_go() {
-        for (go, ours) in [
+    fn translates_go_syntax() {
+        for (go, translated) in [
             ("^[a-z0-9]([-a-z0-9]*[a-z0-9])?$", r"^[a-z0-9]([\-a-z0-9]*[a-z0-9])?$"),
             (r"[^()<>\[\]?={} \t\x7f]", r"[^\(\)<>\[\]\?\=\{\} \x{9}\x{7f}]"),
             ("[[a&&b~~c]", r"[\[a\&\&b\~\~c]"),
@@ -512,8 +516,8 @@ mod tests {
             ("((a{10}){10}b){10}(a{1000}){0}", "((a{10}){10}b){10}(a{1000}){0}"),
             ("(?P<1a>x)(?<b>y)(?i-s:z)(?)", "(x)(y)(?i-s:z)"),
         ] {
-            assert_eq!(translate(go), Ok(ours.to_owned()), "{go}");
-            assert!(Regex::new(ours).is_ok(), "{ours}");
+            assert_eq!(translate(go), Ok(translated.to_owned()), "{go}");
+            assert!(Regex::new(translated).is_ok(), "{translated}");
         }
     }
 }

@@ -6,10 +6,10 @@ use std::fmt;
 
 use crate::{Map, Value, go_quote, names};
 
-/// Terms of one selector that are read at most.
+/// Maximum number of terms in a selector.
 pub const SELECTOR_TERMS_MAX: usize = 1000;
 
-/// Why a text is no selector.
+/// An invalid selector.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct ParseError(pub String);
@@ -18,10 +18,10 @@ pub struct ParseError(pub String);
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Requirement {
     Equals(String, String),
-    /// Also true where the label is absent.
+    /// Also matches if the label is absent.
     NotEquals(String, String),
     In(String, BTreeSet<String>),
-    /// Also true where the label is absent.
+    /// Also matches if the label is absent.
     NotIn(String, BTreeSet<String>),
     Exists(String),
     NotExists(String),
@@ -29,11 +29,11 @@ pub enum Requirement {
     LessThan(String, i64),
 }
 
-/// All requirements must hold; with none, everything matches.
+/// A conjunction of requirements. An empty selector matches everything.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LabelSelector {
     pub requirements: Vec<Requirement>,
-    /// Matches nothing: what a nil `LabelSelector` field means.
+    /// Matches nothing, like a nil `LabelSelector` field.
     nothing: bool,
 }
 
@@ -48,20 +48,20 @@ impl LabelSelector {
         Self { requirements: Vec::new(), nothing: true }
     }
 
-    /// Reads the form of query strings: `a=b,c!=d,e in (f,g),h notin (i),j,!k`.
+    /// Parses the query string syntax: `a=b,c!=d,e in (f,g),h notin (i),j,!k`.
     pub fn parse(text: &str) -> Result<Self, ParseError> {
         let requirements = Parser::new(text).selector()?;
         Ok(Self { requirements, nothing: false })
     }
 
-    /// From a map of equalities (`Service.spec.selector`).
+    /// Builds a selector from a map of equalities, such as `Service.spec.selector`.
     pub fn from_pairs<'a>(pairs: impl IntoIterator<Item = (&'a str, &'a str)>) -> Self {
         let requirements =
             pairs.into_iter().map(|(key, value)| Requirement::Equals(key.to_owned(), value.to_owned())).collect();
         Self { requirements, nothing: false }
     }
 
-    /// From a `metav1.LabelSelector`: null matches nothing, `{}` everything.
+    /// Converts a `metav1.LabelSelector`: null matches nothing, `{}` matches everything.
     pub fn from_value(selector: &Value) -> Result<Self, ParseError> {
         let Some(selector) = selector.as_object() else { return Ok(Self::nothing()) };
         let mut requirements = Vec::new();
@@ -79,7 +79,7 @@ impl LabelSelector {
         !self.nothing && self.requirements.is_empty()
     }
 
-    /// `get` looks a label up.
+    /// Matches against the labels that `get` looks up.
     pub fn matches_with<'a>(&self, get: impl Fn(&str) -> Option<&'a str>) -> bool {
         !self.nothing && self.requirements.iter().all(|requirement| requirement.holds(&get))
     }
@@ -125,8 +125,8 @@ impl Requirement {
         let value = get(self.key());
         let number = || value.and_then(|value| value.parse::<i64>().ok());
         match self {
-            Self::Equals(_, wanted) => value == Some(wanted),
-            Self::NotEquals(_, unwanted) => value != Some(unwanted),
+            Self::Equals(_, expected) => value == Some(expected),
+            Self::NotEquals(_, excluded) => value != Some(excluded),
             Self::In(_, set) => value.is_some_and(|value| set.contains(value)),
             Self::NotIn(_, set) => value.is_none_or(|value| !set.contains(value)),
             Self::Exists(_) => value.is_some(),
@@ -153,7 +153,7 @@ impl fmt::Display for Requirement {
     }
 }
 
-/// Sorted by key, as upstream writes it.
+/// Sorts by key, as upstream does.
 impl fmt::Display for LabelSelector {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut sorted: Vec<&Requirement> = self.requirements.iter().collect();
@@ -163,10 +163,10 @@ impl fmt::Display for LabelSelector {
     }
 }
 
-/// A piece of a label selector.
+/// A token of a label selector.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Token<'a> {
-    /// Also `in` and `notin`: where they are meant as operators is seen from their place.
+    /// Includes `in` and `notin`, which are operators only by position.
     Word(&'a str),
     Symbol(&'a str),
     End,
@@ -189,11 +189,11 @@ const SYMBOLS: &str = "=!(),<>";
 /// Longest first.
 const OPERATORS: [&str; 9] = ["==", "!=", "=", "!", "(", ")", ",", "<", ">"];
 
-fn found(token: Token<'_>, expected: &str) -> ParseError {
+fn unexpected_token(token: Token<'_>, expected: &str) -> ParseError {
     ParseError(format!("found '{}', expected: {expected}", token.text()))
 }
 
-/// Errors worded as those of upstream's parser of label selectors.
+/// Error messages match upstream's label selector parser.
 impl<'a> Parser<'a> {
     fn new(rest: &'a str) -> Self {
         Self { rest }
@@ -225,37 +225,37 @@ impl<'a> Parser<'a> {
             match self.peek() {
                 Token::End => return Ok(requirements),
                 Token::Word(_) | Token::Symbol("!") => {}
-                other => return Err(found(other, "!, identifier, or 'end of string'")),
+                other => return Err(unexpected_token(other, "!, identifier, or 'end of string'")),
             }
             if requirements.len() == SELECTOR_TERMS_MAX {
                 return Err(ParseError(format!("a selector has at most {SELECTOR_TERMS_MAX} terms")));
             }
             let requirement = self.requirement();
             requirements.push(
-                requirement.map_err(|ParseError(why)| ParseError(format!("unable to parse requirement: {why}")))?,
+                requirement.map_err(|ParseError(error)| ParseError(format!("unable to parse requirement: {error}")))?,
             );
             match self.take() {
                 Token::End => return Ok(requirements),
                 Token::Symbol(",") => {}
-                other => return Err(found(other, "',' or 'end of string'")),
+                other => return Err(unexpected_token(other, "',' or 'end of string'")),
             }
             if !matches!(self.peek(), Token::Word(_) | Token::Symbol("!")) {
-                return Err(found(self.peek(), "identifier after ','"));
+                return Err(unexpected_token(self.peek(), "identifier after ','"));
             }
         }
     }
 
     fn requirement(&mut self) -> Result<Requirement, ParseError> {
         let mut token = self.take();
-        let absent = token == Token::Symbol("!");
-        if absent {
+        let is_negated = token == Token::Symbol("!");
+        if is_negated {
             token = self.take();
         }
-        let Token::Word(key) = token else { return Err(found(token, "identifier")) };
-        if let Some(why) = names::is_qualified_name(key).first() {
-            return Err(ParseError(format!("<nil>: Invalid value: {}: {why}", go_quote(key))));
+        let Token::Word(key) = token else { return Err(unexpected_token(token, "identifier")) };
+        if let Some(error) = names::is_qualified_name(key).first() {
+            return Err(ParseError(format!("<nil>: Invalid value: {}: {error}", go_quote(key))));
         }
-        if absent {
+        if is_negated {
             return Ok(Requirement::NotExists(key.to_owned()));
         }
         if matches!(self.peek(), Token::End | Token::Symbol(",")) {
@@ -265,12 +265,12 @@ impl<'a> Parser<'a> {
         let values = match operator {
             Token::Word("in" | "notin") => self.set()?,
             Token::Symbol("=" | "==" | "!=" | ">" | "<") => BTreeSet::from([self.exact_value()?]),
-            other => return Err(found(other, "in, notin, =, ==, !=, gt, lt")),
+            other => return Err(unexpected_token(other, "in, notin, =, ==, !=, gt, lt")),
         };
-        made(key, operator.text(), values)
+        new_requirement(key, operator.text(), values)
     }
 
-    /// Commas without a word before or after them stand for the empty value.
+    /// Parses `(a,b)`. A comma with no word before or after it denotes the empty value.
     fn set(&mut self) -> Result<BTreeSet<String>, ParseError> {
         let open = self.take();
         if open != Token::Symbol("(") {
@@ -283,7 +283,7 @@ impl<'a> Parser<'a> {
                 self.take();
                 return Ok(BTreeSet::from([String::new()]));
             }
-            other => return Err(found(other, "',', ')' or identifier")),
+            other => return Err(unexpected_token(other, "',', ')' or identifier")),
         }
         loop {
             match self.take() {
@@ -292,7 +292,7 @@ impl<'a> Parser<'a> {
                     match self.peek() {
                         Token::Symbol(",") => {}
                         Token::Symbol(")") => break,
-                        other => return Err(found(other, "',' or ')'")),
+                        other => return Err(unexpected_token(other, "',' or ')'")),
                     }
                 }
                 Token::Symbol(",") => {
@@ -304,7 +304,7 @@ impl<'a> Parser<'a> {
                         break;
                     }
                 }
-                other => return Err(found(other, "',', or identifier")),
+                other => return Err(unexpected_token(other, "',', or identifier")),
             }
         }
         self.take();
@@ -317,13 +317,13 @@ impl<'a> Parser<'a> {
         }
         match self.take() {
             Token::Word(value) => Ok(value.to_owned()),
-            other => Err(found(other, "identifier")),
+            other => Err(unexpected_token(other, "identifier")),
         }
     }
 }
 
-/// Checks the values. Source: `labels.NewRequirement`.
-fn made(key: &str, operator: &str, values: BTreeSet<String>) -> Result<Requirement, ParseError> {
+/// Validates the values and builds the requirement. Source: `labels.NewRequirement`.
+fn new_requirement(key: &str, operator: &str, values: BTreeSet<String>) -> Result<Requirement, ParseError> {
     let mut errors = Vec::new();
     let mut limit = 0;
     for (index, value) in values.iter().enumerate() {
@@ -336,10 +336,10 @@ fn made(key: &str, operator: &str, values: BTreeSet<String>) -> Result<Requireme
                 )),
             }
         }
-        let wrong = names::is_label_value(value);
-        if !wrong.is_empty() {
-            let (value, wrong) = (go_quote(value), wrong.join("; "));
-            errors.push(format!("values[{index}][{key}]: Invalid value: {value}: {wrong}"));
+        let messages = names::is_label_value(value);
+        if !messages.is_empty() {
+            let (value, messages) = (go_quote(value), messages.join("; "));
+            errors.push(format!("values[{index}][{key}]: Invalid value: {value}: {messages}"));
         }
     }
     match errors.as_slice() {
@@ -374,7 +374,7 @@ pub struct FieldTerm {
 }
 
 impl FieldSelector {
-    /// Reads `a=b,c!=d`; `\,`, `\=` and `\\` stand for themselves in values.
+    /// Parses `a=b,c!=d`. Values may contain the escapes `\,`, `\=` and `\\`.
     pub fn parse(text: &str) -> Result<Self, ParseError> {
         let mut terms = Vec::new();
         for part in split_unescaped(text) {
@@ -399,12 +399,12 @@ impl FieldSelector {
         self.terms.is_empty()
     }
 
-    /// `get` gives the value of a field, empty where it is absent.
+    /// Matches against the fields that `get` looks up; it returns `""` for an absent field.
     pub fn matches_with<'a>(&self, get: impl Fn(&str) -> std::borrow::Cow<'a, str>) -> bool {
         self.terms.iter().all(|term| (get(&term.field) == term.value.as_str()) == term.equal)
     }
 
-    /// The value that `field` must have, if the selector says so.
+    /// Returns the value that the selector requires `field` to equal, if any.
     #[must_use]
     pub fn required(&self, field: &str) -> Option<&str> {
         self.terms.iter().find(|term| term.equal && term.field == field).map(|term| term.value.as_str())
@@ -471,7 +471,7 @@ mod tests {
     #[test]
     fn label_selectors_match() {
         let labels = coracle_json::json!({"app": "web", "tier": "front", "n": "5"});
-        for yes in [
+        for matching in [
             "",
             "app=web",
             "app==web",
@@ -484,25 +484,25 @@ mod tests {
             "n>4",
             "n<6,app=web",
         ] {
-            assert!(matches(yes, &labels), "{yes}");
+            assert!(matches(matching, &labels), "{matching}");
         }
-        for no in ["app=x", "app!=web", "app in (a)", "app notin (web)", "!app", "x", "n>5", "app=web,x"] {
-            assert!(!matches(no, &labels), "{no}");
+        for other in ["app=x", "app!=web", "app in (a)", "app notin (web)", "!app", "x", "n>5", "app=web,x"] {
+            assert!(!matches(other, &labels), "{other}");
         }
     }
 
     #[test]
-    fn bad_selectors_are_refused() {
+    fn rejects_invalid_selectors() {
         for bad in ["=", "a=b,", "a in", "a in (b", "a b", "-a", "a=b c", "a,,b", "a=-", "(", "a>x"] {
             assert!(LabelSelector::parse(bad).is_err(), "{bad}");
         }
     }
 
     #[test]
-    fn printed_sorted() {
+    fn displays_sorted_by_key() {
         assert_eq!(LabelSelector::parse("b in (z,y),a=1").expect("selector").to_string(), "a=1,b in (y,z)");
-        let ParseError(why) = LabelSelector::parse("\u{1b}=a").expect_err("no label");
-        assert!(why.contains(r#"Invalid value: "\x1b": "#), "{why}");
+        let ParseError(error) = LabelSelector::parse("\u{1b}=a").expect_err("invalid key");
+        assert!(error.contains(r#"Invalid value: "\x1b": "#), "{error}");
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Errors of the API as `metav1.Status`, with upstream's codes, reasons and wording (`k8s.io/apimachinery/pkg/api/errors`).
+//! API errors as `metav1.Status`, with upstream's codes, reasons and messages (`k8s.io/apimachinery/pkg/api/errors`).
 
 use std::collections::HashSet;
 use std::fmt;
@@ -7,8 +7,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::{FieldError, Gvk, Gvr, go_quote};
 
-/// Findings of validation that a client is told of. Each is there twice, and takes a hundred times what it is about.
-const FINDINGS_MAX: usize = 1000;
+/// Maximum number of validation errors in a response. Each appears twice and can be 100 times the size of its input.
+const CAUSES_MAX: usize = 1000;
 
 /// Values of `Status.reason`.
 pub mod reason {
@@ -32,7 +32,7 @@ pub mod reason {
     pub const SERVICE_UNAVAILABLE: &str = "ServiceUnavailable";
 }
 
-/// A failed (or, for deletions, successful) request. Serialises as the wire object, with `apiVersion: v1, kind: Status`.
+/// The result of a failed request or a successful deletion. Serializes with `apiVersion: v1, kind: Status`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Status {
@@ -114,7 +114,7 @@ fn is_zero(seconds: &i32) -> bool {
 }
 
 impl Status {
-    /// A failure with no details.
+    /// Creates a failure without details.
     pub fn failure(code: u16, reason: &str, message: impl Into<String>) -> Self {
         Self {
             status: "Failure".to_owned(),
@@ -125,7 +125,7 @@ impl Status {
         }
     }
 
-    fn about(mut self, gvr: &Gvr, name: &str) -> Self {
+    fn with_details(mut self, gvr: &Gvr, name: &str) -> Self {
         self.details = Some(StatusDetails {
             name: name.to_owned(),
             group: gvr.group.clone(),
@@ -138,10 +138,10 @@ impl Status {
     #[must_use]
     pub fn not_found(gvr: &Gvr, name: &str) -> Self {
         let message = format!("{} {} not found", gvr.group_resource(), go_quote(name));
-        Self::failure(404, reason::NOT_FOUND, message).about(gvr, name)
+        Self::failure(404, reason::NOT_FOUND, message).with_details(gvr, name)
     }
 
-    /// The path is not served at all.
+    /// 404 for a path that is not served.
     #[must_use]
     pub fn no_such_path() -> Self {
         let mut status = Self::failure(404, reason::NOT_FOUND, "the server could not find the requested resource");
@@ -152,17 +152,17 @@ impl Status {
     #[must_use]
     pub fn already_exists(gvr: &Gvr, name: &str) -> Self {
         let message = format!("{} {} already exists", gvr.group_resource(), go_quote(name));
-        Self::failure(409, reason::ALREADY_EXISTS, message).about(gvr, name)
+        Self::failure(409, reason::ALREADY_EXISTS, message).with_details(gvr, name)
     }
 
-    /// `why` is the part after the colon.
+    /// 409 Conflict. `detail` follows the colon in the message.
     #[must_use]
-    pub fn conflict(gvr: &Gvr, name: &str, why: &str) -> Self {
-        let message = format!("Operation cannot be fulfilled on {} {}: {why}", gvr.group_resource(), go_quote(name));
-        Self::failure(409, reason::CONFLICT, message).about(gvr, name)
+    pub fn conflict(gvr: &Gvr, name: &str, detail: &str) -> Self {
+        let message = format!("Operation cannot be fulfilled on {} {}: {detail}", gvr.group_resource(), go_quote(name));
+        Self::failure(409, reason::CONFLICT, message).with_details(gvr, name)
     }
 
-    /// The object changed since the client read it.
+    /// 409 Conflict for an object that changed since the client read it.
     #[must_use]
     pub fn stale(gvr: &Gvr, name: &str) -> Self {
         Self::conflict(
@@ -172,10 +172,10 @@ impl Status {
         )
     }
 
-    /// `errors` must not be empty.
+    /// 422 Invalid. `errors` must not be empty.
     #[must_use]
     pub fn invalid(gvk: &Gvk, name: &str, errors: &[FieldError]) -> Self {
-        let errors = errors.get(..FINDINGS_MAX).unwrap_or(errors);
+        let errors = errors.get(..CAUSES_MAX).unwrap_or(errors);
         let text = match unique(errors.iter().map(ToString::to_string)).as_slice() {
             [one] => one.clone(),
             many => format!("[{}]", many.join(", ")),
@@ -201,24 +201,24 @@ impl Status {
         Self::failure(401, reason::UNAUTHORIZED, "Unauthorized")
     }
 
-    /// `why` is the part after the colon.
+    /// 403 Forbidden. `detail` follows the colon in the message.
     #[must_use]
-    pub fn forbidden(gvr: &Gvr, name: &str, why: &str) -> Self {
+    pub fn forbidden(gvr: &Gvr, name: &str, detail: &str) -> Self {
         let message = if name.is_empty() {
-            format!("{} is forbidden: {why}", gvr.group_resource())
+            format!("{} is forbidden: {detail}", gvr.group_resource())
         } else {
-            format!("{} {} is forbidden: {why}", gvr.group_resource(), go_quote(name))
+            format!("{} {} is forbidden: {detail}", gvr.group_resource(), go_quote(name))
         };
-        Self::failure(403, reason::FORBIDDEN, message).about(gvr, name)
+        Self::failure(403, reason::FORBIDDEN, message).with_details(gvr, name)
     }
 
     #[must_use]
     pub fn method_not_allowed(gvr: &Gvr, verb: &str) -> Self {
         let message = format!("{verb} is not supported on resources of kind {:?}", gvr.group_resource());
-        Self::failure(405, reason::METHOD_NOT_ALLOWED, message).about(gvr, "")
+        Self::failure(405, reason::METHOD_NOT_ALLOWED, message).with_details(gvr, "")
     }
 
-    /// A method that no route has: upstream's router answers, which knows of no resource.
+    /// 405 for a method without a route. Upstream's router sends this, so it names no resource.
     #[must_use]
     pub fn no_such_method() -> Self {
         let message = "the server does not allow this method on the requested resource";
@@ -227,7 +227,7 @@ impl Status {
         status
     }
 
-    /// A `resourceVersion` or continue token that history no longer reaches.
+    /// 410 for a `resourceVersion` or continue token that has been compacted.
     pub fn expired(message: impl Into<String>) -> Self {
         Self::failure(410, reason::EXPIRED, message)
     }
@@ -238,7 +238,7 @@ impl Status {
         Self::failure(406, reason::NOT_ACCEPTABLE, message)
     }
 
-    /// A client that reads none of the encodings: upstream's router answers.
+    /// 406 for a client that accepts none of the encodings, as sent by upstream's router.
     #[must_use]
     pub fn no_such_representation(available: &[&str]) -> Self {
         let message = format!("406: Not Acceptable\n\nAvailable representations: {}", available.join(", "));
@@ -281,7 +281,7 @@ impl Status {
         Self::failure(504, reason::TIMEOUT, message)
     }
 
-    /// What a deletion answers when the object is gone at once.
+    /// The response to a deletion that removed the object immediately.
     #[must_use]
     pub fn deleted(gvr: &Gvr, name: &str, uid: &str) -> Self {
         let mut status = Self { status: "Success".to_owned(), code: 200, ..Self::default() };
@@ -325,7 +325,7 @@ mod tests {
     use crate::FieldPath;
 
     #[test]
-    fn invalid_names_kind_object_and_fields() {
+    fn invalid_lists_kind_name_and_fields() {
         let gvk = Gvk::new("apps", "v1", "Deployment");
         let path = FieldPath::new("spec");
         let one = [FieldError::required(&path, "x")];
@@ -338,12 +338,12 @@ mod tests {
             Status::invalid(&gvk, "web", &two).message,
             r#"Deployment.apps "web" is invalid: [spec: Required value: x, spec: Forbidden: y]"#
         );
-        let many = vec![one[0].clone(); 2 * FINDINGS_MAX];
-        assert_eq!(Status::invalid(&gvk, "web", &many).details.map(|details| details.causes.len()), Some(FINDINGS_MAX));
+        let many = vec![one[0].clone(); 2 * CAUSES_MAX];
+        assert_eq!(Status::invalid(&gvk, "web", &many).details.map(|details| details.causes.len()), Some(CAUSES_MAX));
     }
 
     #[test]
-    fn names_are_quoted_as_go_quotes_them() {
+    fn quotes_names_like_go() {
         let (gvr, name) = (Gvr::new("", "v1", "pods"), "\0\u{1b}\u{7f}");
         let invalid =
             Status::invalid(&Gvk::new("", "v1", "Pod"), name, &[FieldError::required(&FieldPath::new("a"), "")]);

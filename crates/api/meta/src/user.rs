@@ -1,4 +1,4 @@
-//! Who makes a request.
+//! The identity of a request's user.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +18,7 @@ pub struct UserInfo {
 }
 
 impl UserInfo {
-    /// A user with `groups` and `system:authenticated`.
+    /// Creates a user in `groups` and `system:authenticated`.
     #[must_use]
     pub fn authenticated(username: &str, groups: &[&str]) -> Self {
         let mut all: Vec<String> = groups.iter().map(|&group| group.to_owned()).collect();
@@ -35,7 +35,7 @@ impl UserInfo {
         }
     }
 
-    /// The identity that a service account's token stands for.
+    /// Returns the user that a service account token authenticates as.
     #[must_use]
     pub fn service_account(namespace: &str, name: &str, uid: &str) -> Self {
         let groups = ["system:serviceaccounts", &format!("system:serviceaccounts:{namespace}")];
@@ -46,6 +46,6 @@ impl UserInfo {
 
     #[must_use]
     pub fn in_group(&self, group: &str) -> bool {
-        self.groups.iter().any(|own| own == group)
+        self.groups.iter().any(|member_of| member_of == group)
     }
 }

@@ -1,8 +1,8 @@
-//! YAML as Kubernetes reads it: plain words by the rules of YAML 1.1, keys as text, aliases and merges bounded.
+//! YAML as Kubernetes parses it: YAML 1.1 plain scalars, string keys, and bounded aliases and merges.
 //!
-//! Source: `sigs.k8s.io/yaml`, `go.yaml.in/yaml/v2`. Errors have their words.
+//! Source: `sigs.k8s.io/yaml`, `go.yaml.in/yaml/v2`. Error messages match theirs.
 
-mod mend;
+mod repair;
 
 use std::borrow::Cow;
 use std::collections::{HashMap, HashSet};
@@ -13,32 +13,33 @@ use granit_parser::{ErrorKind, Event, Parser, ScalarStyle, ScanError, Span, StrI
 
 use crate::{Map, Value, go_quote};
 
-/// Values that a document may hold which others sent, those of its aliases counted each time.
+/// Maximum number of values in an untrusted document, counting every alias expansion.
 const VALUES_MAX: usize = 400_000;
-/// Text that may come from aliases: a long one can be named a hundred thousand times.
+/// Maximum bytes produced by aliases: a long scalar could be referenced 100,000 times.
 const ALIASED_BYTES_MAX: usize = 3 << 20;
 const TOO_MANY: &str = "document holds too many values";
-const EXCESSIVE: &str = "document contains excessive aliasing";
+const EXCESSIVE_ALIASING: &str = "document contains excessive aliasing";
 const DEPTH_MAX: usize = 600;
 const TOO_DEEP: &str = "exceeded max depth";
 const DUPLICATES_MAX: usize = 100;
 
-/// What a document holds, and what strict reading has against it.
+/// A parsed document, and the errors that strict decoding reports for it.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Document {
-    /// The last of equal keys counts.
+    /// For duplicate keys, the last value wins.
     pub value: Value,
     /// `line 7: key "k" already set in map`; at most 100.
     pub duplicates: Vec<String>,
 }
 
-/// What bytes say: UTF-8, or UTF-16 behind a byte order mark.
+/// Decodes UTF-8, or UTF-16 with a byte order mark.
 pub fn text(bytes: &[u8]) -> Result<Cow<'_, str>, String> {
     let (units, number): (&[u8], fn([u8; 2]) -> u16) = match bytes {
         [0xff, 0xfe, units @ ..] => (units, u16::from_le_bytes),
         [0xfe, 0xff, units @ ..] => (units, u16::from_be_bytes),
         _ => {
-            let text = std::str::from_utf8(bytes).map_err(|error| complete(no_utf8(bytes, error).to_owned()))?;
+            let text =
+                std::str::from_utf8(bytes).map_err(|error| add_prefix(utf8_error_message(bytes, error).to_owned()))?;
             return Ok(Cow::Borrowed(text));
         }
     };
@@ -46,13 +47,13 @@ pub fn text(bytes: &[u8]) -> Result<Cow<'_, str>, String> {
     let text: Result<String, _> = char::decode_utf16(units.iter().map(|unit| number(*unit))).collect();
     match text {
         Ok(text) if rest.is_empty() => Ok(Cow::Owned(text)),
-        Ok(_) => Err(complete("incomplete UTF-16 character".to_owned())),
-        Err(error) if error.unpaired_surrogate() < 0xdc00 => Err(complete("expected low surrogate area".to_owned())),
-        Err(_) => Err(complete("unexpected low surrogate area".to_owned())),
+        Ok(_) => Err(add_prefix("incomplete UTF-16 character".to_owned())),
+        Err(error) if error.unpaired_surrogate() < 0xdc00 => Err(add_prefix("expected low surrogate area".to_owned())),
+        Err(_) => Err(add_prefix("unexpected low surrogate area".to_owned())),
     }
 }
 
-fn no_utf8(bytes: &[u8], error: Utf8Error) -> &'static str {
+fn utf8_error_message(bytes: &[u8], error: Utf8Error) -> &'static str {
     match (bytes.get(error.valid_up_to()).copied(), error.error_len()) {
         (Some(0x80..=0xbf | 0xf8..), _) => "invalid leading UTF-8 octet",
         (_, None) => "incomplete UTF-8 octet sequence",
@@ -60,31 +61,31 @@ fn no_utf8(bytes: &[u8], error: Utf8Error) -> &'static str {
     }
 }
 
-/// Reads the first document, of at most 400,000 values. What follows it is not looked at.
+/// Parses the first document, which may have at most 400,000 values, and ignores the rest of the text.
 pub fn first(text: &str) -> Result<Document, String> {
-    let read = read(text, mend::WORK_MAX, |text| Reader::new(text, VALUES_MAX)?.document())?;
+    let read = read(text, repair::WORK_MAX, |text| Reader::new(text, VALUES_MAX)?.document())?;
     Ok(read.unwrap_or(Document { value: Value::Null, duplicates: Vec::new() }))
 }
 
-/// Reads all documents, with empty ones as `Null`. They may be as large as they are.
+/// Parses all documents, without a size limit. Empty documents become `Null`.
 pub fn all(text: &str) -> Result<Vec<Value>, String> {
-    // As `kubectl` does, which goes by lines: the last one has an end too.
+    // `kubectl` reads line by line, which terminates the last line too.
     let text = if text.ends_with('\n') { Cow::Borrowed(text) } else { Cow::Owned(format!("{text}\n")) };
-    read(&text, mend::OWN_WORK_MAX, |text| {
+    read(&text, repair::LOCAL_WORK_MAX, |text| {
         let mut reader = Reader::new(text, usize::MAX)?;
         let documents = std::iter::from_fn(|| reader.document().transpose());
         documents.map(|read| read.map(|document| document.value)).collect()
     })
 }
 
-/// Reads a text, and once more if it was refused for what upstream takes.
-fn read<T>(text: &str, mending_max: usize, read: impl Fn(&str) -> Result<T, String>) -> Result<T, String> {
-    let again = |error| mend::mended(text, mending_max).map_or(Err(error), |text| read(&text));
-    read(text).or_else(again).map_err(complete)
+/// Runs `read`, and retries on repaired text if the parser rejects syntax that upstream accepts.
+fn read<T>(text: &str, repair_work_max: usize, read: impl Fn(&str) -> Result<T, String>) -> Result<T, String> {
+    let retry = |error| repair::repaired(text, repair_work_max).map_or(Err(error), |text| read(&text));
+    read(text).or_else(retry).map_err(add_prefix)
 }
 
-/// Says whose words an error has. What JSON cannot hold is found after the YAML was read.
-fn complete(error: String) -> String {
+/// Adds the `yaml: ` prefix, except to errors from the later conversion to JSON.
+fn add_prefix(error: String) -> String {
     if error.starts_with("json: ") || error.starts_with("unsupported map key") {
         error
     } else {
@@ -92,7 +93,7 @@ fn complete(error: String) -> String {
     }
 }
 
-/// What the text of a node says.
+/// The content of a YAML node.
 enum Content {
     Scalar {
         text: String,
@@ -100,17 +101,17 @@ enum Content {
         plain: bool,
     },
     List(Vec<usize>),
-    /// Keys and values by turns.
+    /// Alternating keys and values.
     Map(Vec<usize>),
     Alias {
-        of: usize,
+        target: usize,
         name: String,
     },
 }
 
 struct Node {
     content: Content,
-    /// From 1.
+    /// One-based.
     line: usize,
 }
 
@@ -137,18 +138,18 @@ impl<'t> Reader<'t> {
     fn document(&mut self) -> Result<Option<Document>, String> {
         let mut nodes: Vec<Node> = Vec::new();
         let mut anchors = HashMap::new();
-        // Lists and maps that are not ended, and what they hold so far.
+        // Unclosed sequences and mappings, with their children so far.
         let mut open: Vec<(usize, Vec<usize>)> = Vec::new();
         let mut root = None;
         for next in self.events.by_ref() {
-            let (event, span) = next.map_err(|error| worded(&error, self.text))?;
+            let (event, span) = next.map_err(|error| libyaml_message(&error, self.text))?;
             let mut line = span.start.line();
             let (content, anchor) = match event {
                 Event::DocumentEnd => break,
                 Event::SequenceEnd | Event::MappingEnd => {
-                    let Some((at, inside)) = open.pop() else { break };
-                    if let Content::List(items) | Content::Map(items) = &mut nodes[at].content {
-                        *items = inside;
+                    let Some((index, children)) = open.pop() else { break };
+                    if let Content::List(items) | Content::Map(items) = &mut nodes[index].content {
+                        *items = children;
                     }
                     continue;
                 }
@@ -158,7 +159,7 @@ impl<'t> Reader<'t> {
                     let mut text = text.into_owned();
                     if matches!(style, ScalarStyle::Literal | ScalarStyle::Folded) {
                         line = line.saturating_sub(breaks_before(self.text, &span));
-                        cut_off(&mut text, self.text, &span);
+                        trim_implied_newline(&mut text, self.text, &span);
                     }
                     (Content::Scalar { text, tag, plain }, anchor)
                 }
@@ -167,26 +168,26 @@ impl<'t> Reader<'t> {
                 Event::Alias(anchor) => {
                     let name =
                         anchor_name(span.slice(self.text).unwrap_or_default().trim_start_matches('*')).to_owned();
-                    let of = anchors.get(&anchor).copied();
-                    (Content::Alias { of: of.ok_or_else(|| unknown_anchor(&name, line))?, name }, 0)
+                    let target = anchors.get(&anchor).copied();
+                    (Content::Alias { target: target.ok_or_else(|| unknown_anchor(&name, line))?, name }, 0)
                 }
                 Event::UnresolvedAlias(name) => return Err(unknown_anchor(&name, line)),
-                Event::Anchor(_, name) if !is_anchor_name(&name) => return Err(no_anchor_name(line)),
+                Event::Anchor(_, name) if !is_anchor_name(&name) => return Err(invalid_anchor_name(line)),
                 _ => continue,
             };
-            let at = nodes.len();
-            if at >= self.values_max {
+            let index = nodes.len();
+            if index >= self.values_max {
                 return Err(TOO_MANY.to_owned());
             }
             if anchor != 0 {
-                anchors.insert(anchor, at);
+                anchors.insert(anchor, index);
             }
             match open.last_mut() {
-                Some((_, inside)) => inside.push(at),
-                None => root = Some(at),
+                Some((_, children)) => children.push(index),
+                None => root = Some(index),
             }
             if matches!(content, Content::List(_) | Content::Map(_)) {
-                open.push((at, Vec::new()));
+                open.push((index, Vec::new()));
             }
             nodes.push(Node { content, line });
         }
@@ -194,10 +195,10 @@ impl<'t> Reader<'t> {
         let mut decoder = Decoder {
             nodes: &nodes,
             values_max: self.values_max,
-            within: Vec::new(),
+            active_aliases: Vec::new(),
             depth: 0,
             read: 1,
-            by_alias: 0,
+            aliased_values: 0,
             aliased_bytes: 0,
             duplicates: vec![],
         };
@@ -206,7 +207,7 @@ impl<'t> Reader<'t> {
     }
 }
 
-/// Lines from the `|` of a block scalar to its first that is not empty, which the parser has it begin with.
+/// Counts the lines from a block scalar's `|` to its first non-empty line, which the parser reports as its start.
 fn breaks_before(text: &str, scalar: &Span) -> usize {
     let before = scalar.start.byte_offset().and_then(|start| text.get(..start)).unwrap_or_default();
     before
@@ -217,12 +218,12 @@ fn breaks_before(text: &str, scalar: &Span) -> usize {
         .count()
 }
 
-/// Takes off the line break that the parser gives to the last line of a text that has none.
-fn cut_off(said: &mut String, text: &str, scalar: &Span) {
+/// Removes the newline that the parser adds to a block scalar at the end of input that has no final newline.
+fn trim_implied_newline(content: &mut String, text: &str, scalar: &Span) {
     let last_line = || text.rsplit(['\n', '\r']).next().unwrap_or_default();
     let is_last = scalar.end.byte_offset() == Some(text.len());
-    if is_last && scalar.indent.is_some_and(|indent| last_line().len() > indent) && said.ends_with('\n') {
-        said.pop();
+    if is_last && scalar.indent.is_some_and(|indent| last_line().len() > indent) && content.ends_with('\n') {
+        content.pop();
     }
 }
 
@@ -230,12 +231,12 @@ fn unknown_anchor(name: &str, line: usize) -> String {
     if is_anchor_name(name) {
         format!("unknown anchor '{}' referenced", anchor_name(name))
     } else {
-        no_anchor_name(line)
+        invalid_anchor_name(line)
     }
 }
 
-/// As for `*.example.com`, which lacks quotes.
-fn no_anchor_name(line: usize) -> String {
+/// The error for input such as an unquoted `*.example.com`.
+fn invalid_anchor_name(line: usize) -> String {
     at_line(line.saturating_sub(1), 1, "did not find expected alphabetic or numeric character")
 }
 
@@ -245,7 +246,7 @@ fn is_anchor_name(text: &str) -> bool {
     !name.is_empty() && (after.is_empty() || after.starts_with(['?', ':', '%', '@', '`']))
 }
 
-/// Names end earlier than in YAML 1.2.
+/// Returns the leading anchor name. `libyaml` allows fewer characters than YAML 1.2.
 fn anchor_name(text: &str) -> &str {
     let end = text.find(|character: char| !(character.is_ascii_alphanumeric() || matches!(character, '_' | '-')));
     &text[..end.unwrap_or(text.len())]
@@ -255,11 +256,11 @@ fn is_control(character: char) -> bool {
     !matches!(character, '\t' | '\n' | '\r' | ' '..='~' | '\u{85}' | '\u{a0}'..='\u{fffd}' | '\u{10000}'..)
 }
 
-/// `!!int`, or the tag as it stands.
+/// Returns the short form of a core tag (`!!int`), or any other tag unchanged.
 fn short_tag(tag: &Tag) -> String {
     match (tag.handle(), tag.suffix()) {
         ("tag:yaml.org,2002:", suffix) => format!("!!{suffix}"),
-        // It says that a scalar is text.
+        // The non-specific tag makes a scalar a string.
         ("" | "!", "" | "!") => "!!str".to_owned(),
         (handle, suffix) => format!("{handle}{suffix}"),
     }
@@ -268,142 +269,150 @@ fn short_tag(tag: &Tag) -> String {
 struct Decoder<'n> {
     nodes: &'n [Node],
     values_max: usize,
-    /// Aliases that are being read.
-    within: Vec<usize>,
+    /// Targets of the aliases being expanded.
+    active_aliases: Vec<usize>,
     depth: usize,
     read: usize,
-    by_alias: usize,
+    aliased_values: usize,
     aliased_bytes: usize,
     duplicates: Vec<String>,
 }
 
 impl Decoder<'_> {
-    /// Counts a value that is read. Not too many may come from aliases.
+    /// Counts a decoded value, and fails if there are too many or too many come from aliases.
     fn count(&mut self) -> Result<(), String> {
         self.read += 1;
-        // It begins with one.
+        // The counter starts at 1.
         if self.read - 1 > self.values_max {
             return Err(TOO_MANY.to_owned());
         }
-        if !self.within.is_empty() {
-            self.by_alias += 1;
+        if !self.active_aliases.is_empty() {
+            self.aliased_values += 1;
         }
-        // From 99 in 100 in small documents to 10 in 100 in large ones.
+        // The allowed ratio falls from 99% in small documents to 10% in large ones.
         let allowed = 99 - self.read.saturating_sub(400_000).min(3_600_000) * 89 / 3_600_000;
-        if self.by_alias > 100 && self.read > 1000 && self.by_alias * 100 > self.read * allowed {
-            return Err(EXCESSIVE.to_owned());
+        if self.aliased_values > 100 && self.read > 1000 && self.aliased_values * 100 > self.read * allowed {
+            return Err(EXCESSIVE_ALIASING.to_owned());
         }
         Ok(())
     }
 
-    /// Follows aliases to a node that is none, and reads it.
-    fn follow<T>(&mut self, at: usize, read: impl FnOnce(&mut Self, usize) -> Result<T, String>) -> Result<T, String> {
+    /// Calls `read` on the node, or on its target if it is an alias.
+    fn follow<T>(
+        &mut self,
+        index: usize,
+        read: impl FnOnce(&mut Self, usize) -> Result<T, String>,
+    ) -> Result<T, String> {
         self.count()?;
         let nodes = self.nodes;
-        let Content::Alias { of, name } = &nodes[at].content else { return read(self, at) };
-        if self.within.contains(of) {
+        let Content::Alias { target, name } = &nodes[index].content else { return read(self, index) };
+        if self.active_aliases.contains(target) {
             return Err(format!("anchor '{name}' value contains itself"));
         }
-        self.within.push(*of);
+        self.active_aliases.push(*target);
         self.count()?;
-        let value = read(self, *of)?;
-        self.within.pop();
+        let value = read(self, *target)?;
+        self.active_aliases.pop();
         Ok(value)
     }
 
-    fn value(&mut self, at: usize) -> Result<Value, String> {
+    fn value(&mut self, index: usize) -> Result<Value, String> {
         if self.depth >= DEPTH_MAX {
             return Err(TOO_DEEP.to_owned());
         }
         self.depth += 1;
         let nodes = self.nodes;
-        let value = self.follow(at, |own, at| match &nodes[at].content {
+        let value = self.follow(index, |this, index| match &nodes[index].content {
             Content::List(items) => {
-                items.iter().map(|item| own.value(*item)).collect::<Result<_, _>>().map(Value::Array)
+                items.iter().map(|item| this.value(*item)).collect::<Result<_, _>>().map(Value::Array)
             }
             Content::Map(_) => {
                 let mut fields = Fields::default();
-                own.fill(at, &mut fields)?;
+                this.fill(index, &mut fields)?;
                 Ok(Value::Object(fields.map))
             }
-            _ => own.scalar(at)?.into_value(),
+            _ => this.scalar(index)?.into_value(),
         })?;
         self.depth -= 1;
         Ok(value)
     }
 
-    fn scalar(&mut self, at: usize) -> Result<Scalar, String> {
+    fn scalar(&mut self, index: usize) -> Result<Scalar, String> {
         let nodes = self.nodes;
-        if let (Content::Scalar { text, .. }, false) = (&nodes[at].content, self.within.is_empty()) {
+        if let (Content::Scalar { text, .. }, false) = (&nodes[index].content, self.active_aliases.is_empty()) {
             self.aliased_bytes += text.len();
             if self.aliased_bytes > ALIASED_BYTES_MAX {
-                return Err(EXCESSIVE.to_owned());
+                return Err(EXCESSIVE_ALIASING.to_owned());
             }
         }
-        match &nodes[at].content {
+        match &nodes[index].content {
             Content::Scalar { text, tag, plain } if *plain || !tag.is_empty() => Scalar::resolve(text, tag),
             Content::Scalar { text, .. } => Ok(Scalar::Text(text.clone())),
             _ => Ok(Scalar::Null),
         }
     }
 
-    /// Puts the pairs of a map into `fields`.
-    fn fill(&mut self, at: usize, fields: &mut Fields) -> Result<(), String> {
+    /// Decodes the entries of a mapping into `fields`.
+    fn fill(&mut self, index: usize, fields: &mut Fields) -> Result<(), String> {
         let nodes = self.nodes;
-        let Content::Map(pairs) = &nodes[at].content else { return Err(NO_MAP.to_owned()) };
+        let Content::Map(pairs) = &nodes[index].content else { return Err(INVALID_MERGE.to_owned()) };
         for pair in pairs.chunks_exact(2) {
-            let (key, of) = (pair[0], pair[1]);
+            let (key, target) = (pair[0], pair[1]);
             if matches!(&nodes[key].content, Content::Scalar { text, plain: true, .. } if text == "<<") {
-                self.merge(of, fields)?;
+                self.merge(target, fields)?;
                 continue;
             }
-            let key = self.follow(key, |own, at| match &nodes[at].content {
+            let key = self.follow(key, |this, index| match &nodes[index].content {
                 Content::List(_) | Content::Map(_) => {
-                    let value = own.value(at)?;
-                    Err(format!("invalid map key: {}", shown(&value)))
+                    let value = this.value(index)?;
+                    Err(format!("invalid map key: {}", go_syntax(&value)))
                 }
-                _ => own.scalar(at),
+                _ => this.scalar(index),
             })?;
-            let value = self.value(of)?;
+            let value = self.value(target)?;
             let Some(name) = key.name() else {
                 let kind = if key == Scalar::Null { "%!s(<nil>)" } else { "uint64" };
-                let value = if value.is_null() { "<nil>".to_owned() } else { shown(&value) };
-                return Err(format!("unsupported map key of type: {kind}, key: {}, value: {value}", key.shown()));
+                let value = if value.is_null() { "<nil>".to_owned() } else { go_syntax(&value) };
+                return Err(format!("unsupported map key of type: {kind}, key: {}, value: {value}", key.go_syntax()));
             };
-            if !fields.seen.insert(key.shown()) && self.duplicates.len() < DUPLICATES_MAX {
-                self.duplicates.push(format!("line {}: key {} already set in map", nodes[of].line, key.shown()));
+            if !fields.seen.insert(key.go_syntax()) && self.duplicates.len() < DUPLICATES_MAX {
+                self.duplicates.push(format!(
+                    "line {}: key {} already set in map",
+                    nodes[target].line,
+                    key.go_syntax()
+                ));
             }
             fields.map.insert(name, value);
         }
         Ok(())
     }
 
-    /// `<<`: takes over the pairs of a map, or of several, of which the first counts.
-    fn merge(&mut self, at: usize, fields: &mut Fields) -> Result<(), String> {
+    /// Handles `<<`: merges a mapping, or a sequence of mappings in which earlier ones take precedence.
+    fn merge(&mut self, index: usize, fields: &mut Fields) -> Result<(), String> {
         if self.depth >= DEPTH_MAX {
             return Err(TOO_DEEP.to_owned());
         }
         self.depth += 1;
         let nodes = self.nodes;
-        match &nodes[at].content {
+        match &nodes[index].content {
             Content::List(maps) => {
                 for map in maps.iter().rev() {
-                    self.follow(*map, |own, at| own.fill(at, fields))?;
+                    self.follow(*map, |this, index| this.fill(index, fields))?;
                 }
             }
-            _ => self.follow(at, |own, at| own.fill(at, fields))?,
+            _ => self.follow(index, |this, index| this.fill(index, fields))?,
         }
         self.depth -= 1;
         Ok(())
     }
 }
 
-const NO_MAP: &str = "map merge requires map or sequence of maps as the value";
+const INVALID_MERGE: &str = "map merge requires map or sequence of maps as the value";
 
 #[derive(Default)]
 struct Fields {
     map: Map,
-    /// Keys as Go shows them: `1` is not `"1"`.
+    /// Keys in Go syntax, so that `1` differs from `"1"`.
     seen: HashSet<String>,
 }
 
@@ -418,9 +427,9 @@ enum Scalar {
 }
 
 impl Scalar {
-    /// What a scalar with a tag, or a plain one without, stands for.
+    /// Resolves a tagged or plain scalar to a typed value.
     fn resolve(text: &str, tag: &str) -> Result<Self, String> {
-        let own = match tag {
+        let resolved = match tag {
             "!!binary" => {
                 let bytes = base64::engine::general_purpose::STANDARD.decode(text.replace(['\n', '\r'], ""));
                 let bytes = bytes.map_err(|_| "!!binary value contains invalid base64 data".to_owned())?;
@@ -429,16 +438,16 @@ impl Scalar {
             "" | "!!bool" | "!!int" | "!!float" | "!!null" | "!!timestamp" => Self::plain(text),
             _ => return Ok(Self::Text(text.to_owned())),
         };
-        #[expect(clippy::cast_precision_loss, reason = "Go does so")]
-        match (&own, tag) {
+        #[expect(clippy::cast_precision_loss, reason = "matches Go")]
+        match (&resolved, tag) {
             (_, "")
             | (Self::Bool(_), "!!bool")
             | (Self::Int(_) | Self::Uint(_), "!!int")
             | (Self::Float(_), "!!float")
             | (Self::Null, "!!null")
-            | (Self::Text(_), "!!timestamp") => Ok(own),
+            | (Self::Text(_), "!!timestamp") => Ok(resolved),
             (Self::Int(number), "!!float") => Ok(Self::Float(*number as f64)),
-            _ => Err(format!("cannot decode {} `{text}` as a {tag}", own.tag())),
+            _ => Err(format!("cannot decode {} `{text}` as a {tag}", resolved.tag())),
         }
     }
 
@@ -478,7 +487,7 @@ impl Scalar {
             if let Ok(number) = i64::from_str_radix(&format!("{minus}{digits}"), radix) {
                 return Some(Self::Int(number));
             }
-            // Go takes no sign here.
+            // Go's `ParseUint` accepts no sign.
             if let (false, Ok(number)) = (text.starts_with(['+', '-']), u64::from_str_radix(digits, radix)) {
                 return Some(Self::Uint(number));
             }
@@ -498,7 +507,7 @@ impl Scalar {
     }
 
     fn into_value(self) -> Result<Value, String> {
-        /// Up to here Go writes a float that is whole as an integer, which fits.
+        /// Below this, Go writes an integral float as an integer that fits `i64`.
         const WHOLE_MAX: f64 = 9.0e18;
         Ok(match self {
             Self::Null => Value::Null,
@@ -508,14 +517,14 @@ impl Scalar {
             Self::Float(number) if !number.is_finite() => {
                 return Err(format!("json: unsupported value: {}", go_float(number)));
             }
-            #[expect(clippy::cast_possible_truncation, reason = "it is whole and small enough")]
+            #[expect(clippy::cast_possible_truncation, reason = "integral and in range")]
             Self::Float(number) if number.fract() == 0.0 && number.abs() < WHOLE_MAX => (number as i64).into(),
             Self::Float(number) => number.into(),
             Self::Text(text) => text.into(),
         })
     }
 
-    /// The key that it is in JSON, if it can be one.
+    /// Returns the JSON key for this scalar, if it can be one.
     fn name(&self) -> Option<String> {
         match self {
             Self::Null | Self::Uint(_) => None,
@@ -531,8 +540,8 @@ impl Scalar {
         }
     }
 
-    /// `%#v`.
-    fn shown(&self) -> String {
+    /// Formats like Go's `%#v`.
+    fn go_syntax(&self) -> String {
         match self {
             Self::Null => "<nil>".to_owned(),
             Self::Uint(number) => format!("{number:#x}"),
@@ -542,8 +551,8 @@ impl Scalar {
     }
 }
 
-/// `strconv.FormatFloat(number, 'g', -1, 32)`.
-#[expect(clippy::cast_possible_truncation, reason = "Go does so")]
+/// Formats like `strconv.FormatFloat(number, 'g', -1, 32)`.
+#[expect(clippy::cast_possible_truncation, reason = "matches Go")]
 fn go_float(number: f64) -> String {
     let number = number as f32;
     if number.is_nan() {
@@ -561,18 +570,18 @@ fn go_float(number: f64) -> String {
     format!("{digits}e{}{:02}", if exponent < 0 { '-' } else { '+' }, exponent.abs())
 }
 
-/// `%#v` of what YAML decodes to.
-fn shown(value: &Value) -> String {
+/// Formats a decoded YAML value like Go's `%#v`.
+fn go_syntax(value: &Value) -> String {
     match value {
         Value::Null => "interface {}(nil)".to_owned(),
         Value::String(text) => go_quote(text),
         Value::Array(items) => {
-            let items: Vec<String> = items.iter().map(shown).collect();
+            let items: Vec<String> = items.iter().map(go_syntax).collect();
             format!("[]interface {{}}{{{}}}", items.join(", "))
         }
         Value::Object(fields) => {
             let mut fields: Vec<String> =
-                fields.iter().map(|(key, value)| format!("{}:{}", go_quote(key), shown(value))).collect();
+                fields.iter().map(|(key, value)| format!("{}:{}", go_quote(key), go_syntax(value))).collect();
             fields.sort();
             format!("map[interface {{}}]interface {{}}{{{}}}", fields.join(", "))
         }
@@ -580,14 +589,14 @@ fn shown(value: &Value) -> String {
     }
 }
 
-const NO_LIST_END: &str = "did not find expected ',' or ']'";
-const NO_MAP_END: &str = "did not find expected ',' or '}'";
+const UNCLOSED_SEQUENCE: &str = "did not find expected ',' or ']'";
+const UNCLOSED_MAPPING: &str = "did not find expected ',' or '}'";
 
-/// What the parser has against a text, in the words of `libyaml`, where it has some.
-fn worded(error: &ScanError, text: &str) -> String {
-    let own;
-    // Upstream counts the lines of what its parser finds from 0, of what its scanner finds from 1, and is silent about 0.
-    let (from, what) = match error.kind() {
+/// Translates a parser error into `libyaml`'s message, where there is one.
+fn libyaml_message(error: &ScanError, text: &str) -> String {
+    let fallback;
+    // Upstream numbers lines from 0 for parser errors and from 1 for scanner errors, and omits line 0.
+    let (from, message) = match error.kind() {
         ErrorKind::MappingValueNotAllowed => (1, "mapping values are not allowed in this context"),
         ErrorKind::MappingKeyNotAllowed => (1, "mapping keys are not allowed in this context"),
         ErrorKind::BlockSequenceEntryNotAllowed => (1, "block sequence entries are not allowed in this context"),
@@ -597,7 +606,7 @@ fn worded(error: &ScanError, text: &str) -> String {
         | ErrorKind::TabInBlockIndentation
         | ErrorKind::TabInIndentation => (1, "found character that cannot start any token"),
         ErrorKind::TabInPlainScalar => {
-            // It stands in a line after the one that the scalar begins in.
+            // The tab is on a line after the scalar's first.
             let begin = error.marker().line();
             let between = text.lines().skip(begin).position(|line| line.trim_start_matches(' ').starts_with('\t'));
             let line = begin + between.unwrap_or_default();
@@ -606,30 +615,30 @@ fn worded(error: &ScanError, text: &str) -> String {
         ErrorKind::UnclosedQuotedScalar => {
             return at_line(text.matches('\n').count(), 1, "found unexpected end of stream");
         }
-        // Other lines are indented before they are read again.
+        // Other under-indented lines are fixed by the repair pass.
         ErrorKind::DocumentIndicatorInQuotedScalar | ErrorKind::InvalidQuotedScalarIndent => {
             (1, "found unexpected document indicator")
         }
         ErrorKind::UnknownQuotedScalarEscape => (1, "found unknown escape character"),
         ErrorKind::InvalidQuotedScalarHexEscape => (1, "did not find expected hexdecimal number"),
         ErrorKind::MissingAnchorOrAliasName => (1, "did not find expected alphabetic or numeric character"),
-        // It stands in the next line.
+        // `libyaml` reports the following line.
         ErrorKind::CommentInterceptedScalar => return at_line(error.marker().line(), 0, "did not find expected key"),
         ErrorKind::TabAtBlockScalarStart => {
-            let what = "found a tab character where an indentation space is expected";
-            return at_line(error.marker().line(), 1, what);
+            let message = "found a tab character where an indentation space is expected";
+            return at_line(error.marker().line(), 1, message);
         }
         ErrorKind::UnclosedFlowCollection { open } => {
-            let what = if *open == '[' { NO_LIST_END } else { NO_MAP_END };
-            return at_line(text.lines().count(), 0, what);
+            let message = if *open == '[' { UNCLOSED_SEQUENCE } else { UNCLOSED_MAPPING };
+            return at_line(text.lines().count(), 0, message);
         }
         ErrorKind::InvalidColonPlacement
         | ErrorKind::MismatchedFlowCollectionEnd { open: '[', .. }
         | ErrorKind::UnexpectedEofFlowSequence
-        | ErrorKind::ExpectedFlowSequenceSeparator => (0, NO_LIST_END),
+        | ErrorKind::ExpectedFlowSequenceSeparator => (0, UNCLOSED_SEQUENCE),
         ErrorKind::MismatchedFlowCollectionEnd { .. }
         | ErrorKind::UnexpectedEofFlowMapping
-        | ErrorKind::ExpectedFlowMappingSeparator => (0, NO_MAP_END),
+        | ErrorKind::ExpectedFlowMappingSeparator => (0, UNCLOSED_MAPPING),
         ErrorKind::ExpectedBlockMappingKey
         | ErrorKind::InvalidTrailingSingleQuotedScalar
         | ErrorKind::InvalidTrailingDoubleQuotedScalar => (0, "did not find expected key"),
@@ -643,16 +652,16 @@ fn worded(error: &ScanError, text: &str) -> String {
         ErrorKind::UndeclaredTagHandle => (0, "found undefined tag handle"),
         ErrorKind::RecursionLimitExceeded => (1, TOO_DEEP),
         other => {
-            own = other.to_string();
-            (1, own.split_once(", ").map_or(own.as_str(), |(_, what)| what))
+            fallback = other.to_string();
+            (1, fallback.split_once(", ").map_or(fallback.as_str(), |(_, message)| message))
         }
     };
-    at_line(error.marker().line().saturating_sub(1), from, what)
+    at_line(error.marker().line().saturating_sub(1), from, message)
 }
 
-/// `line` counts from 0.
-fn at_line(line: usize, from: usize, what: &str) -> String {
-    if line == 0 { what.to_owned() } else { format!("line {}: {what}", line + from) }
+/// Prefixes the message with a line number. `line` is zero-based.
+fn at_line(line: usize, from: usize, message: &str) -> String {
+    if line == 0 { message.to_owned() } else { format!("line {}: {message}", line + from) }
 }
 
 #[cfg(test)]
@@ -662,11 +671,11 @@ mod tests {
     use super::*;
 
     fn value(text: &str) -> Value {
-        first(text).expect("reads").value
+        first(text).expect("valid").value
     }
 
     #[test]
-    fn plain_words_are_those_of_yaml_1_1() {
+    fn resolves_plain_scalars_as_yaml_1_1() {
         let text = "[y, off, tRue, nUll, ~, 0644, 08, 0x1F, 0b11, 0o17, 1__0, 685_230.15, 1.0, 1e3, .5, 1e999, 1:30, 2001-01-01, '1', !!str 1, !!float 1]";
         let read = json!([
             true,
@@ -692,28 +701,28 @@ mod tests {
             1
         ]);
         assert_eq!(value(text), read);
-        assert_eq!(first("a: .inf").expect_err("no JSON"), "json: unsupported value: +Inf");
-        assert_eq!(first("a: !!int x").expect_err("no number"), "yaml: cannot decode !!str `x` as a !!int");
+        assert_eq!(first("a: .inf").expect_err("not JSON"), "json: unsupported value: +Inf");
+        assert_eq!(first("a: !!int x").expect_err("not a number"), "yaml: cannot decode !!str `x` as a !!int");
     }
 
     #[test]
-    fn keys_are_text() {
+    fn converts_keys_to_strings() {
         assert_eq!(
             value("{on: 1, 0x10: 2, 0644: 3, 1.10: 4, 1e6: 5, '0x10': 6}").to_string(),
             r#"{"true":1,"16":2,"420":3,"1.1":4,"1e+06":5,"0x10":6}"#
         );
-        let why = first("image: {{ .Values.image }}").expect_err("no key");
-        assert_eq!(why, r#"yaml: invalid map key: map[interface {}]interface {}{".Values.image":interface {}(nil)}"#);
-        let why = first("~: 1").expect_err("no key");
-        assert_eq!(why, "unsupported map key of type: %!s(<nil>), key: <nil>, value: 1");
+        let error = first("image: {{ .Values.image }}").expect_err("invalid key");
+        assert_eq!(error, r#"yaml: invalid map key: map[interface {}]interface {}{".Values.image":interface {}(nil)}"#);
+        let error = first("~: 1").expect_err("invalid key");
+        assert_eq!(error, "unsupported map key of type: %!s(<nil>), key: <nil>, value: 1");
     }
 
     #[test]
-    fn later_keys_count_and_equal_ones_are_told_of() {
-        let read = first("a: 1\nb: 2\na: 3\n'1': 4\n1: 5\n").expect("reads");
+    fn last_duplicate_key_wins_and_is_reported() {
+        let read = first("a: 1\nb: 2\na: 3\n'1': 4\n1: 5\n").expect("valid");
         assert_eq!(read.value, json!({"a": 3, "b": 2, "1": 5}));
         assert_eq!(read.duplicates, [r#"line 3: key "a" already set in map"#]);
-        let read = first("a: |\n  b\na: |\n\n  c\n").expect("reads");
+        let read = first("a: |\n  b\na: |\n\n  c\n").expect("valid");
         assert_eq!(read.duplicates, [r#"line 3: key "a" already set in map"#]);
     }
 
@@ -722,9 +731,9 @@ mod tests {
         let text = "x: &x {a: 1, b: 2}\ny: &y {b: 3}\nz:\n  <<: [*x, *y]\n  c: 4\nl: [*x]";
         assert_eq!(value(text)["z"], json!({"b": 2, "a": 1, "c": 4}));
         assert_eq!(value(text)["l"], json!([{"a": 1, "b": 2}]));
-        assert_eq!(first("a: &a [*a]").expect_err("no end"), "yaml: anchor 'a' value contains itself");
-        assert_eq!(first("a: *b").expect_err("no anchor"), "yaml: unknown anchor 'b' referenced");
-        assert_eq!(first("<<: 1").expect_err("no map"), format!("yaml: {NO_MAP}"));
+        assert_eq!(first("a: &a [*a]").expect_err("recursive alias"), "yaml: anchor 'a' value contains itself");
+        assert_eq!(first("a: *b").expect_err("unknown anchor"), "yaml: unknown anchor 'b' referenced");
+        assert_eq!(first("<<: 1").expect_err("not a map"), format!("yaml: {INVALID_MERGE}"));
         let mut bomb = "a0: &a0 [x,x,x,x,x,x,x,x,x]\n".to_owned();
         for level in 1..30 {
             let before = format!("*a{}", level - 1);
@@ -742,10 +751,10 @@ mod tests {
 
     #[test]
     fn documents_and_errors() {
-        assert_eq!(all("a: 1\n---\n---\n- 2\n").expect("reads"), [json!({"a": 1}), Value::Null, json!([2])]);
+        assert_eq!(all("a: 1\n---\n---\n- 2\n").expect("valid"), [json!({"a": 1}), Value::Null, json!([2])]);
         assert_eq!(value("a: 1\n---\nb: 2\n"), json!({"a": 1}));
         assert_eq!(value("# nothing\n"), Value::Null);
-        for (text, why) in [
+        for (text, error) in [
             ("a: 1\nb: c: 2\n", "yaml: line 2: mapping values are not allowed in this context"),
             ("a: @b\n", "yaml: found character that cannot start any token"),
             ("a:\n\tb: 1\n", "yaml: line 2: found character that cannot start any token"),
@@ -761,12 +770,12 @@ mod tests {
             ("a: [1, 2}\n", "yaml: did not find expected ',' or ']'"),
             ("a\u{1}", "yaml: control characters are not allowed"),
         ] {
-            assert_eq!(first(text).expect_err("refused"), why, "{text:?}");
+            assert_eq!(first(text).expect_err("invalid"), error, "{text:?}");
         }
     }
 
     #[test]
-    fn lines_of_quoted_scalars_may_begin_anywhere() {
+    fn accepts_unindented_quoted_lines() {
         let text = r#"
 a:
   b: 'it''s
@@ -784,21 +793,21 @@ e: 1
         let read = json!({"a": {"b": "it's\nx y", "c": r#"x"y \ z"#, "d": "'x\ny'\n"}, "e": 1});
         assert_eq!(value(text), read);
         assert_eq!(value("- \"x\ny\"\n- 'x\r\ny'\n"), json!(["x y", "x y"]));
-        assert_eq!(all("a: 'x\ny'\n---\nb: 'x\n\ny'\n").expect("reads"), [json!({"a": "x y"}), json!({"b": "x\ny"})]);
-        // Lines keep their numbers.
-        let why = first("a: 'x\ny'\nb: c: 2\n").expect_err("refused");
-        assert_eq!(why, "yaml: line 3: mapping values are not allowed in this context");
+        assert_eq!(all("a: 'x\ny'\n---\nb: 'x\n\ny'\n").expect("valid"), [json!({"a": "x y"}), json!({"b": "x\ny"})]);
+        // Repair preserves line numbers.
+        let error = first("a: 'x\ny'\nb: c: 2\n").expect_err("invalid");
+        assert_eq!(error, "yaml: line 3: mapping values are not allowed in this context");
     }
 
     #[test]
-    fn what_yaml_1_2_refuses_is_read() {
+    fn accepts_libyaml_extensions() {
         assert_eq!(value(r#"a: "it\'s""#), json!({"a": "it's"}));
         assert_eq!(value("a: 'b'#c\nd: [1,#e\n  2]#f\n"), json!({"a": "b", "d": [1, 2]}));
         assert_eq!(value("a:\n  b: {\n\t\"c\": [\n\t\t\"d\"\n\t]\n  }\n"), json!({"a": {"b": {"c": ["d"]}}}));
     }
 
     #[test]
-    fn the_last_line_of_a_block_scalar_ends_as_the_text_does() {
+    fn block_scalar_gets_no_implied_final_newline() {
         for (text, read) in [
             ("a: |\n  b\n  c", "b\nc"),
             ("a: >\n  b\n  c", "b c"),
@@ -809,18 +818,18 @@ e: 1
         ] {
             assert_eq!(value(text), json!({"a": read}), "{text:?}");
         }
-        assert_eq!(all("a: |\n  b").expect("reads"), [json!({"a": "b\n"})]);
+        assert_eq!(all("a: |\n  b").expect("valid"), [json!({"a": "b\n"})]);
     }
 
     #[test]
-    fn bytes_are_utf_8_or_utf_16() {
+    fn decodes_utf_8_and_utf_16() {
         let units: Vec<u16> = "\u{feff}a: é😀".encode_utf16().collect();
         let little: Vec<u8> = units.iter().flat_map(|unit| unit.to_le_bytes()).collect();
         let big: Vec<u8> = units.iter().flat_map(|unit| unit.to_be_bytes()).collect();
         for bytes in [little.as_slice(), big.as_slice(), "a: é😀".as_bytes()] {
-            assert_eq!(text(bytes).expect("reads"), "a: é😀");
+            assert_eq!(text(bytes).expect("valid"), "a: é😀");
         }
-        let refused: [(&[u8], &str); 6] = [
+        let invalid: [(&[u8], &str); 6] = [
             (b"\xff\xfea", "yaml: incomplete UTF-16 character"),
             (b"\xfe\xff\xdc\x00", "yaml: unexpected low surrogate area"),
             (b"\xfe\xff\xd8\x00\x00a", "yaml: expected low surrogate area"),
@@ -828,8 +837,8 @@ e: 1
             (b"a\xe9 b", "yaml: invalid trailing UTF-8 octet"),
             (b"a\xe9", "yaml: incomplete UTF-8 octet sequence"),
         ];
-        for (bytes, why) in refused {
-            assert_eq!(text(bytes).expect_err("refused"), why);
+        for (bytes, error) in invalid {
+            assert_eq!(text(bytes).expect_err("invalid"), error);
         }
     }
 }
