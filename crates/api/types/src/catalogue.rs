@@ -1,13 +1,13 @@
-//! One row per served resource: what discovery, routing and clients need to know. Rows are in discovery order.
+//! The served resources, with what discovery, routing and clients need to know about each, in discovery order.
 //! Source: Kubernetes 1.36 discovery.
 
-/// A resource of the API.
+/// An API resource.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Resource {
     /// Empty for the core group.
     pub group: &'static str,
     pub version: &'static str,
-    /// Plural, as in paths.
+    /// The plural name used in URL paths.
     pub plural: &'static str,
     pub kind: &'static str,
     pub singular: &'static str,
@@ -16,7 +16,7 @@ pub struct Resource {
     pub namespaced: bool,
     pub verbs: &'static [&'static str],
     pub subresources: &'static [Subresource],
-    /// Alpha and beta versions are served only on request.
+    /// False for alpha and beta versions, which must be enabled explicitly.
     pub served_by_default: bool,
 }
 
@@ -25,18 +25,18 @@ pub struct Resource {
 pub struct Subresource {
     pub name: &'static str,
     pub kind: &'static str,
-    /// `autoscaling/v1` where the kind is of another group or version than the resource; else empty.
+    /// The kind's group and version (`autoscaling/v1`) if they differ from the resource's; otherwise empty.
     pub kind_group_version: &'static str,
     pub verbs: &'static [&'static str],
 }
 
-/// The row of a resource.
+/// Looks up a resource by its plural name.
 #[must_use]
 pub fn find(group: &str, version: &str, plural: &str) -> Option<&'static Resource> {
     CATALOGUE.iter().find(|row| row.plural == plural && row.version == version && row.group == group)
 }
 
-/// The row that serves a kind.
+/// Looks up the resource that serves a kind.
 #[must_use]
 pub fn find_kind(group: &str, version: &str, kind: &str) -> Option<&'static Resource> {
     CATALOGUE.iter().find(|row| row.kind == kind && row.version == version && row.group == group)

@@ -1,8 +1,8 @@
-//! The built-in kinds as typed views, and the catalogue of every served resource.
+//! Typed views of the built-in kinds, and the catalogue of served resources.
 //!
-//! Objects are stored and served as trees; the types here ([`k8s_openapi`], one version feature) are for rules, deciders
-//! and the node. [`Object`] gives each kind codecs that are compiled once, here, and not in every crate that uses them.
-//! This crate never knows behaviour.
+//! Objects are stored and served as JSON trees; the types here ([`k8s_openapi`], with one version feature) are for
+//! validation, planners and the node. [`Object`] gives each kind codecs that are compiled once, in this crate, instead
+//! of in every crate that uses them. This crate contains no behaviour.
 
 pub mod catalogue;
 mod object;

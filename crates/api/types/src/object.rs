@@ -1,4 +1,4 @@
-//! Typed kinds with codecs of their own.
+//! Typed kinds with non-generic codecs.
 
 use coracle_json::Value;
 use coracle_json::value::RawValue;
@@ -7,10 +7,10 @@ use k8s_openapi::jiff::Timestamp;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
-/// Bytes of `2006-01-02T15:04:05Z`.
+/// The length of `2006-01-02T15:04:05Z`.
 const TIME_BYTES_MIN: usize = 20;
 
-/// A built-in kind that components read and write as a type. Codecs are not generic, so that their code exists once.
+/// A built-in kind that components use as a typed struct. The codecs are not generic, so they are compiled only once.
 pub trait Object: Clone + std::fmt::Debug + PartialEq + Send + Sync + 'static {
     const GROUP: &'static str;
     const VERSION: &'static str;
@@ -24,9 +24,9 @@ pub trait Object: Clone + std::fmt::Debug + PartialEq + Send + Sync + 'static {
     fn metadata_mut(&mut self) -> &mut ObjectMeta;
     fn from_slice(bytes: &[u8]) -> coracle_json::Result<Self>;
     fn from_value(value: &coracle_json::Value) -> coracle_json::Result<Self>;
-    /// With `apiVersion` and `kind`.
+    /// Serializes the object, including `apiVersion` and `kind`.
     fn to_vec(&self) -> Vec<u8>;
-    /// With `apiVersion` and `kind`.
+    /// Converts the object to a tree, including `apiVersion` and `kind`.
     fn to_value(&self) -> coracle_json::Value;
 
     fn name(&self) -> &str {
@@ -52,21 +52,24 @@ pub trait Object: Clone + std::fmt::Debug + PartialEq + Send + Sync + 'static {
     }
 }
 
-/// A list as the API sends it. Items without `apiVersion` and `kind` are read all the same.
+/// A list response. Items may omit `apiVersion` and `kind`.
 #[derive(Debug, Clone)]
 pub struct ObjectList<K> {
     pub resource_version: String,
-    /// Where to go on, empty at the end.
+    /// The token for the next page; empty on the last page.
     pub continue_token: String,
     pub items: Vec<K>,
-    /// Items that the type has no room for.
+    /// Items that failed to decode as `K`.
+    // RENAME: undecoded
     pub unread: Vec<Unread>,
 }
 
-/// An object as it was sent, and why it could not be read.
+/// The raw bytes of a list item that failed to decode, and the error.
 #[derive(Debug, Clone)]
+// RENAME: UndecodedItem
 pub struct Unread {
     pub bytes: Vec<u8>,
+    // RENAME: error
     pub why: String,
 }
 
@@ -134,42 +137,43 @@ macro_rules! objects {
     )*};
 }
 
-/// Items of lists may come without `apiVersion` and `kind`, which the typed reader insists on.
+/// Decodes an object that may omit `apiVersion` and `kind`, as list items do. The typed decoder requires them.
 fn from_slice_lenient<T: DeserializeOwned>(bytes: &[u8], api_version: &str, kind: &str) -> coracle_json::Result<T> {
-    let first = match coracle_json::from_slice(bytes) {
+    let first_error = match coracle_json::from_slice(bytes) {
         Ok(object) => return Ok(object),
         Err(error) => error,
     };
     let read = || -> coracle_json::Result<(Value, bool)> {
         let mut value: Value = coracle_json::from_slice(bytes)?;
         let Some(fields) = value.as_object_mut() else { return Ok((value, false)) };
-        let unnamed = !(fields.contains_key("kind") && fields.contains_key("apiVersion"));
-        if unnamed {
+        let lacks_type_meta = !(fields.contains_key("kind") && fields.contains_key("apiVersion"));
+        if lacks_type_meta {
             fields.insert("apiVersion".to_owned(), api_version.into());
             fields.insert("kind".to_owned(), kind.into());
         }
-        Ok((value, unnamed))
+        Ok((value, lacks_type_meta))
     };
-    let (value, unnamed) = read()?;
-    let error = match unnamed.then(|| coracle_json::from_value(value)) {
+    let (value, lacks_type_meta) = read()?;
+    let error = match lacks_type_meta.then(|| coracle_json::from_value(value)) {
         Some(Ok(object)) => return Ok(object),
         Some(Err(error)) => error,
-        None => first,
+        None => first_error,
     };
     let (mut value, _) = read()?;
-    if bound_times(&mut value) { coracle_json::from_value(value) } else { Err(error) }
+    if clamp_timestamps(&mut value) { coracle_json::from_value(value) } else { Err(error) }
 }
 
 fn from_value_lenient<T: DeserializeOwned>(value: &Value) -> coracle_json::Result<T> {
     T::deserialize(value).or_else(|error| {
         let mut value = value.clone();
-        if bound_times(&mut value) { coracle_json::from_value(value) } else { Err(error) }
+        if clamp_timestamps(&mut value) { coracle_json::from_value(value) } else { Err(error) }
     })
 }
 
-/// Servers keep times that the types have no room for, such as the last second of the year 9999, and anybody may write them:
-/// one such object must not hide all others of a list. The nearest time takes their place. Whether there was one.
-fn bound_times(value: &mut Value) -> bool {
+/// Replaces timestamps that the types cannot represent with the nearest one that they can, and returns whether it
+/// changed any. Any client can store such a time (the last second of year 9999), and one such object must not break a
+/// whole list.
+fn clamp_timestamps(value: &mut Value) -> bool {
     match value {
         Value::String(text) => {
             let is_time = text.len() >= TIME_BYTES_MIN
@@ -183,12 +187,12 @@ fn bound_times(value: &mut Value) -> bool {
             nearest.clone_into(text);
             true
         }
-        Value::Array(items) => items.iter_mut().map(bound_times).filter(|bound| *bound).count() > 0,
+        Value::Array(items) => items.iter_mut().map(clamp_timestamps).filter(|clamped| *clamped).count() > 0,
         Value::Object(fields) => {
-            // Go writes the time that nobody set so, where it must be there: in conditions.
+            // Go serializes an unset time as null where the field is required, as in conditions.
             let unset = fields.get_mut("lastTransitionTime").filter(|time| time.is_null());
             let was_unset = unset.map(|time| *time = "0001-01-01T00:00:00Z".into()).is_some();
-            fields.values_mut().map(bound_times).filter(|bound| *bound).count() > 0 || was_unset
+            fields.values_mut().map(clamp_timestamps).filter(|clamped| *clamped).count() > 0 || was_unset
         }
         Value::Null | Value::Bool(_) | Value::Number(_) => false,
     }
@@ -243,7 +247,7 @@ mod tests {
     use k8s_openapi::api::core::v1::{Pod, Service};
 
     #[test]
-    fn items_of_lists_are_read_without_kind() {
+    fn decodes_list_items_without_kind() {
         let bytes = br#"{"kind":"PodList","apiVersion":"v1","metadata":{"resourceVersion":"7"},"items":[{"metadata":{"name":"a"}}]}"#;
         let list = ObjectList::<Pod>::from_slice(bytes).expect("list");
         assert_eq!((list.resource_version.as_str(), list.items[0].name()), ("7", "a"));
@@ -254,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn times_at_the_end_of_all_years_hide_nothing() {
+    fn clamps_out_of_range_timestamps() {
         for time in
             ["9999-12-31T23:59:59Z", "9999-12-31T23:59:59.000000Z", "10000-01-01T11:59:59Z", "-001-12-31T23:00:00Z"]
         {
@@ -264,13 +268,13 @@ mod tests {
             let list = coracle_json::json!({ "items": [pod, { "metadata": { "name": "b" } }] }).to_string();
             let list = ObjectList::<Pod>::from_slice(list.as_bytes()).expect(time);
             assert_eq!(list.items.iter().map(Object::name).collect::<Vec<_>>(), ["a", "b"]);
-            let whole = Pod::from_slice(&list.items[0].to_vec()).expect(time);
-            assert_eq!(whole, Pod::from_value(&pod).expect(time));
+            let round_tripped = Pod::from_slice(&list.items[0].to_vec()).expect(time);
+            assert_eq!(round_tripped, Pod::from_value(&pod).expect(time));
         }
         let condition = coracle_json::json!({ "type": "a", "status": "True", "reason": "", "message": "", "lastTransitionTime": null });
         let service = coracle_json::json!({ "metadata": { "name": "a" }, "status": { "conditions": [condition] } });
         assert_eq!(Service::from_value(&service).expect("a Service").name(), "a");
         let mut other = coracle_json::json!({ "args": ["TZ", "9999-12-30T00:00:00Z", "TZ=EUROPE/MADRID, YZ", 7] });
-        assert!(!bound_times(&mut other));
+        assert!(!clamp_timestamps(&mut other));
     }
 }
