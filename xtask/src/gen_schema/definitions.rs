@@ -1,4 +1,4 @@
-//! What the OpenAPI definitions know and the Go sources do not say in one place.
+//! Reads the OpenAPI definitions, for information that is scattered across the Go sources.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -30,7 +30,7 @@ pub struct Property {
     pub retain_keys: bool,
     pub replace: bool,
     pub merge_key: String,
-    /// Type of the property as this table writes it.
+    /// The property's type in the table's notation.
     pub ty: String,
 }
 

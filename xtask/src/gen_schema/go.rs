@@ -1,4 +1,4 @@
-//! Reads type declarations out of gofmt'ed Go sources: as much of the language as API packages use.
+//! Parses type declarations from gofmt-formatted Go sources, covering the subset of Go that API packages use.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,7 +17,7 @@ pub struct Package {
     pub group: String,
     pub types: BTreeMap<String, Declaration>,
     pub constants: BTreeMap<String, String>,
-    /// What constants of a named type are: a text in quotes, or the name of another constant.
+    /// The constants of each named type, as quoted strings or names of other constants.
     pub values: BTreeMap<String, BTreeSet<String>>,
 }
 
@@ -25,7 +25,7 @@ pub struct Package {
 pub struct Declaration {
     pub body: Body,
     pub markers: Vec<String>,
-    /// Import path by local name.
+    /// Import paths by local name.
     pub imports: BTreeMap<String, String>,
 }
 
@@ -46,7 +46,7 @@ pub struct Member {
 }
 
 impl Member {
-    /// Value of a key of the struct tag.
+    /// Returns the value of a key in the struct tag.
     pub fn tag(&self, key: &str) -> Option<&str> {
         let start = self.tag.find(&format!("{key}:\""))? + key.len() + 2;
         self.tag[start..].split('"').next()
@@ -66,24 +66,24 @@ const ROOTS: [&str; 8] = [
 
 pub fn read_all(root: &Path) -> Result<Packages> {
     let mut packages = Packages::new();
-    for folder in ROOTS {
-        read_folder(root, folder, &mut packages).with_context(|| format!("read {folder}"))?;
+    for directory in ROOTS {
+        read_directory(root, directory, &mut packages).with_context(|| format!("read {directory}"))?;
     }
     Ok(packages)
 }
 
-fn read_folder(root: &Path, folder: &str, packages: &mut Packages) -> Result<()> {
-    let mut entries: Vec<_> = fs::read_dir(root.join(folder))?.collect::<Result<_, _>>()?;
+fn read_directory(root: &Path, directory: &str, packages: &mut Packages) -> Result<()> {
+    let mut entries: Vec<_> = fs::read_dir(root.join(directory))?.collect::<Result<_, _>>()?;
     entries.sort_by_key(|entry| entry.file_name());
     for entry in entries {
         let name = entry.file_name().to_string_lossy().into_owned();
         if entry.file_type()?.is_dir() {
             if !matches!(name.as_str(), "testdata" | "testing" | "internalversion") {
-                read_folder(root, &format!("{folder}/{name}"), packages)?;
+                read_directory(root, &format!("{directory}/{name}"), packages)?;
             }
         } else if is_source(&name) {
             let text = fs::read_to_string(entry.path())?;
-            read_file(&text, packages.entry(format!("k8s.io/{folder}")).or_default());
+            read_file(&text, packages.entry(format!("k8s.io/{directory}")).or_default());
         }
     }
     Ok(())
@@ -127,7 +127,7 @@ fn add_import(line: &str, imports: &mut BTreeMap<String, String>) {
     imports.insert(name.to_owned(), path.to_owned());
 }
 
-/// `const GroupName = "apps"`, and the typed constants that defaults refer to.
+/// Parses `const GroupName = "apps"`, and the typed constants that defaults refer to.
 fn constant(line: &str, package: &mut Package) {
     let Some((left, right)) = line.split_once('=') else { return };
     let mut words = left.trim_start_matches("const ").split_whitespace();
@@ -148,7 +148,7 @@ fn constant(line: &str, package: &mut Package) {
     }
 }
 
-/// What stands in quotes.
+/// Returns the contents of a string literal.
 pub fn text(expression: &str) -> Option<&str> {
     expression.strip_prefix('"')?.split('"').next()
 }

@@ -1,4 +1,4 @@
-//! Joins Go declarations and definitions into the table.
+//! Combines Go declarations and OpenAPI definitions into the table.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -13,9 +13,10 @@ use super::{
 };
 
 const APIEXTENSIONS: &str = "io.k8s.apiextensions-apiserver.pkg.apis.apiextensions.v1";
-/// Packages whose kinds are wanted although no definition names them.
+/// Packages whose kinds are included although no definition names them.
 const EXTRA_KINDS: [&str; 4] = ["core/v1", "apidiscovery/v2", "admission/v1", "imagepolicy/v1alpha1"];
-/// kube-aggregator is not packaged: its numbers, omitempty (`e`) and pointers (`p`), in Go order.
+/// kube-aggregator is not packaged, so its field numbers, omitempty (`e`) and pointers (`p`) are listed here in Go
+/// order.
 const APIREGISTRATION: [(&str, &[(&str, u32, &str)]); 6] = [
     (
         "APIService",
@@ -43,7 +44,7 @@ const APIREGISTRATION: [(&str, &[(&str, u32, &str)]); 6] = [
 ];
 const AGGREGATOR: &str = "io.k8s.kube-aggregator.pkg.apis.apiregistration.v1";
 
-/// Name of the definition of a Go type.
+/// Returns the definition name of a Go type.
 fn definition_name(package: &str, name: &str) -> String {
     format!("io.k8s.{}.{name}", package.trim_start_matches("k8s.io/").replace('/', "."))
 }
@@ -52,7 +53,7 @@ fn short(name: &str) -> &str {
     name.trim_start_matches("io.k8s.")
 }
 
-/// Types with a JSON or protobuf form that their fields do not show.
+/// Identifies types with a custom JSON or protobuf encoding.
 fn special(name: &str) -> Option<&'static str> {
     Some(match name.strip_prefix("io.k8s.")? {
         "apimachinery.pkg.runtime.RawExtension" => "RawExtension",
@@ -78,24 +79,24 @@ fn scalar(name: &str) -> Option<&'static str> {
     })
 }
 
-/// What the table tells of a named scalar.
+/// The attributes of a named scalar type.
 #[derive(Default)]
-struct Named {
-    /// Its Go name.
+struct NamedScalar {
+    /// The Go type name.
     go: String,
-    /// Its values, if it is an enumeration.
+    /// The allowed values, if it is an enum.
     values: String,
 }
 
-/// A line of a struct.
+/// A struct field in the table.
 struct Row {
     name: String,
     ty: String,
-    /// Numbers of inlined messages, then the field's own.
+    /// Field numbers of the inlined messages, then of the field itself.
     numbers: Vec<u32>,
     flags: String,
     go: String,
-    /// The values of an enumeration.
+    /// The allowed values of an enum.
     values: String,
     merge: bool,
     retain_keys: bool,
@@ -110,7 +111,7 @@ struct Writer<'a> {
     queue: VecDeque<String>,
     seen: BTreeSet<String>,
     specials: BTreeSet<String>,
-    complaints: Vec<String>,
+    warnings: Vec<String>,
 }
 
 pub fn table(packages: &Packages, definitions: &Definitions) -> Result<String> {
@@ -121,10 +122,10 @@ pub fn table(packages: &Packages, definitions: &Definitions) -> Result<String> {
         queue: VecDeque::new(),
         seen: BTreeSet::new(),
         specials: BTreeSet::new(),
-        complaints: Vec::new(),
+        warnings: Vec::new(),
     };
     for name in definitions.keys().chain(kinds.values()) {
-        writer.want(name);
+        writer.require(name);
     }
     let mut structs = BTreeMap::new();
     while let Some(name) = writer.queue.pop_front() {
@@ -138,13 +139,13 @@ pub fn table(packages: &Packages, definitions: &Definitions) -> Result<String> {
     for ((group, version, kind), name) in kinds {
         writeln!(out, "K {} {version} {kind} {}", if group.is_empty() { "-" } else { &group }, short(&name))?;
     }
-    for complaint in &writer.complaints {
-        eprintln!("{complaint}");
+    for warning in &writer.warnings {
+        eprintln!("{warning}");
     }
     Ok(out)
 }
 
-/// Type by group, version and kind. Options and watch events, which every group has, appear once.
+/// Returns type names by group, version and kind. Options and watch events, which every group has, appear once.
 fn kinds(packages: &Packages, definitions: &Definitions) -> BTreeMap<(String, String, String), String> {
     let mut kinds = BTreeMap::new();
     for (name, definition) in definitions {
@@ -156,11 +157,11 @@ fn kinds(packages: &Packages, definitions: &Definitions) -> BTreeMap<(String, St
     }
     for (path, package) in packages {
         let meta = path.ends_with("apis/meta/v1");
-        let wanted = EXTRA_KINDS.iter().any(|end| path == &format!("k8s.io/api/{end}"))
+        let include = EXTRA_KINDS.iter().any(|end| path == &format!("k8s.io/api/{end}"))
             || path.ends_with("apis/apiextensions/v1")
             || meta;
         let version = path.rsplit('/').next().unwrap_or_default();
-        for (name, declaration) in package.types.iter().filter(|_| wanted) {
+        for (name, declaration) in package.types.iter().filter(|_| include) {
             if !is_kind(declaration) {
                 continue;
             }
@@ -185,22 +186,22 @@ fn is_kind(declaration: &Declaration) -> bool {
 }
 
 impl<'a> Writer<'a> {
-    fn want(&mut self, name: &str) {
+    fn require(&mut self, name: &str) {
         if scalar(name).is_some() {
             return;
         }
         if special(name).is_some() {
             self.specials.insert(name.to_owned());
-            self.want(&format!("{APIEXTENSIONS}.JSONSchemaProps"));
+            self.require(&format!("{APIEXTENSIONS}.JSONSchemaProps"));
         } else if self.seen.insert(name.to_owned()) {
             self.queue.push_back(name.to_owned());
         }
     }
 
     fn write_struct(&mut self, name: &str) -> Result<String> {
-        let nothing = Definition::default();
+        let empty = Definition::default();
         let definitions = self.definitions;
-        let definition = definitions.get(name).unwrap_or(&nothing);
+        let definition = definitions.get(name).unwrap_or(&empty);
         let mut rows = Vec::new();
         let mut atomic = definition.atomic;
         if let Some(aggregated) = name.strip_prefix(AGGREGATOR) {
@@ -234,8 +235,8 @@ impl<'a> Writer<'a> {
         bail!("no declaration of {name}")
     }
 
-    /// Appends the fields of a struct, those of inlined structs included.
-    fn rows(&mut self, path: &str, local: &str, via: &[u32], out: &mut Vec<Row>) -> Result<()> {
+    /// Appends the fields of a struct, including those of inlined structs.
+    fn rows(&mut self, path: &str, local: &str, inline_path: &[u32], out: &mut Vec<Row>) -> Result<()> {
         let packages = self.packages;
         let package = &packages[path];
         let declaration = &package.types[local];
@@ -243,12 +244,12 @@ impl<'a> Writer<'a> {
             Body::Struct(members) => members,
             Body::Other(other) => {
                 let (path, local) = target(path, declaration, other)?;
-                return self.rows(&path, &local, via, out);
+                return self.rows(&path, &local, inline_path, out);
             }
         };
         for member in members {
             let Some(json) = member.tag("json") else { continue };
-            let mut numbers = via.to_vec();
+            let mut numbers = inline_path.to_vec();
             numbers.push(number(member)?);
             let mut options = json.split(',');
             let name = options.next().unwrap_or_default();
@@ -283,7 +284,7 @@ impl<'a> Writer<'a> {
             }
         }
         let expression = member.ty.strip_prefix('*').inspect(|_| flags.push('p')).unwrap_or(&member.ty);
-        let mut named = Named::default();
+        let mut named = NamedScalar::default();
         let ty = self.ty(path, declaration, expression, &mut named)?;
         let strategy = member.tag("patchStrategy").unwrap_or_default();
         let default = member.markers.iter().find_map(|m| m.strip_prefix("default=")).unwrap_or_default();
@@ -310,8 +311,14 @@ impl<'a> Writer<'a> {
         })
     }
 
-    /// The table's word for a Go type expression; `scalar` is told of a named scalar.
-    fn ty(&mut self, path: &str, declaration: &Declaration, expression: &str, scalar: &mut Named) -> Result<String> {
+    /// Converts a Go type expression to the table's notation, and fills in `scalar` for a named scalar.
+    fn ty(
+        &mut self,
+        path: &str,
+        declaration: &Declaration,
+        expression: &str,
+        scalar: &mut NamedScalar,
+    ) -> Result<String> {
         let expression = expression.trim_start_matches('*');
         if expression == "[]byte" {
             return Ok("bytes".to_owned());
@@ -335,14 +342,20 @@ impl<'a> Writer<'a> {
         if builtin.is_empty() { self.named(path, declaration, expression, scalar) } else { Ok(builtin.to_owned()) }
     }
 
-    fn named(&mut self, path: &str, declaration: &Declaration, expression: &str, told: &mut Named) -> Result<String> {
+    fn named(
+        &mut self,
+        path: &str,
+        declaration: &Declaration,
+        expression: &str,
+        named_scalar: &mut NamedScalar,
+    ) -> Result<String> {
         let (path, local) = target(path, declaration, expression)?;
         let name = definition_name(&path, &local);
         if let Some(scalar) = scalar(&name) {
             return Ok(scalar.to_owned());
         }
         if special(&name).is_some() {
-            self.want(&name);
+            self.require(&name);
             return Ok(short(&name).to_owned());
         }
         let packages = self.packages;
@@ -350,27 +363,27 @@ impl<'a> Writer<'a> {
         let found = package.types.get(&local).with_context(|| format!("no type {path} {local}"))?;
         match &found.body {
             _ if self.definitions.contains_key(&name) || matches!(found.body, Body::Struct(_)) => {
-                self.want(&name);
+                self.require(&name);
                 Ok(short(&name).to_owned())
             }
             Body::Struct(_) => bail!("a struct"),
             Body::Other(other) => {
                 if !other.contains(['[', '{']) && !other.starts_with(char::is_uppercase) {
-                    told.go = format!("{}.{local}", path.rsplit('/').next().unwrap_or_default());
+                    named_scalar.go = format!("{}.{local}", path.rsplit('/').next().unwrap_or_default());
                 }
                 if found.markers.iter().any(|m| m == "enum") {
                     let values = package.values.get(&local).into_iter().flatten();
                     let values: BTreeSet<_> = values.filter_map(|value| self.constant(value)).collect();
-                    told.values = Vec::from_iter(values).join(",").replace(' ', "_");
+                    named_scalar.values = Vec::from_iter(values).join(",").replace(' ', "_");
                 }
-                let ty = self.ty(&path, found, other, told)?;
+                let ty = self.ty(&path, found, other, named_scalar)?;
                 let wrapped = found.markers.iter().any(|m| m == "protobuf.nullable=true");
                 Ok(if wrapped { ty.replacen("[]", "<>", 1) } else { ty })
             }
         }
     }
 
-    /// The text that an expression stands for: itself or a constant of some package.
+    /// Resolves a string literal, or a constant from any package.
     fn constant(&self, expression: &'a str) -> Option<&'a str> {
         let name = expression.rsplit('.').next()?;
         let named = || self.packages.values().find_map(|package| package.constants.get(name).map(String::as_str));
@@ -378,13 +391,13 @@ impl<'a> Writer<'a> {
     }
 
     fn aggregated(&mut self, local: &str, definition: &Definition) -> Result<Vec<Row>> {
-        let facts = APIREGISTRATION.iter().find(|(name, _)| *name == local).context("not in the table")?.1;
+        let fields = APIREGISTRATION.iter().find(|(name, _)| *name == local).context("not in the table")?.1;
         let mut rows = Vec::new();
-        for (name, number, flags) in facts {
+        for (name, number, flags) in fields {
             let property = definition.properties.get(*name).with_context(|| (*name).to_owned())?;
             let element = property.ty.trim_start_matches("[]");
             if element.starts_with("io.k8s.") {
-                self.want(element);
+                self.require(element);
             }
             rows.push(Row {
                 name: (*name).to_owned(),
@@ -408,7 +421,7 @@ impl<'a> Writer<'a> {
         let defined: BTreeSet<&str> = definition.properties.keys().map(String::as_str).collect();
         if known != defined {
             let difference: Vec<_> = known.symmetric_difference(&defined).collect();
-            self.complaints.push(format!("{name}: only on one side: {difference:?}"));
+            self.warnings.push(format!("{name}: only on one side: {difference:?}"));
         }
         for row in rows {
             let Some(property) = definition.properties.get(&row.name) else { continue };
@@ -416,13 +429,13 @@ impl<'a> Writer<'a> {
             let same_patch = (property.merge, property.retain_keys, &property.merge_key)
                 == (row.merge, row.retain_keys, &row.merge_key);
             if ty != row.ty.replace("<>", "[]") || !same_patch {
-                self.complaints.push(format!("{name}.{}: {ty} is not {}, or patch differs", row.name, row.ty));
+                self.warnings.push(format!("{name}.{}: {ty} is not {}, or patch differs", row.name, row.ty));
             }
         }
     }
 }
 
-/// Package and name of a type that an expression of a declaration names.
+/// Resolves a type expression in a declaration to its package and name.
 fn target(path: &str, declaration: &Declaration, expression: &str) -> Result<(String, String)> {
     match expression.trim_start_matches('*').split_once('.') {
         None => Ok((path.to_owned(), expression.trim_start_matches('*').to_owned())),
@@ -441,8 +454,8 @@ fn number(member: &Member) -> Result<u32> {
 }
 
 fn write_row(row: &Row, property: Option<&Property>, out: &mut String) -> Result<()> {
-    let nothing = Property::default();
-    let property = property.unwrap_or(&nothing);
+    let empty = Property::default();
+    let property = property.unwrap_or(&empty);
     let on_the_wire = !row.numbers.contains(&0);
     let numbers: Vec<String> = row.numbers.iter().filter(|_| on_the_wire).map(u32::to_string).collect();
     let numbers = if on_the_wire { numbers.join("/") } else { "0".to_owned() };

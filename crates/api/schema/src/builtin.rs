@@ -1,4 +1,4 @@
-//! The built-in kinds: reads `data/builtin.txt`, whose head describes its form.
+//! Schemas of the built-in kinds, parsed from `data/builtin.txt`. The file's header describes its format.
 
 use std::{collections::HashMap, sync::OnceLock};
 
@@ -11,14 +11,15 @@ use crate::model::{
 const TABLE: &str = include_str!("../data/builtin.txt");
 const PREFIX: &str = "io.k8s.";
 
-/// Types of every built-in kind of Kubernetes 1.36, lists, options and reviews included. Read once, on first use.
+/// Returns the types of all built-in kinds of Kubernetes 1.36, including lists, options and reviews. Parsed on first
+/// use.
 #[must_use]
 pub fn builtin() -> &'static Schemas {
     static BUILTIN: OnceLock<Schemas> = OnceLock::new();
-    BUILTIN.get_or_init(|| Reader::default().read(TABLE))
+    BUILTIN.get_or_init(|| TableParser::default().read(TABLE))
 }
 
-/// The Go name of the type of a field, as decoding errors print it: `v1.PullPolicy`, `[]v1.Container`.
+/// Returns the Go type of a field as it appears in decoding errors: `v1.PullPolicy`, `[]v1.Container`.
 pub(crate) fn go_type(owner: &str, field: &str) -> Option<String> {
     let owner = owner.strip_prefix(PREFIX)?;
     let mut lines = TABLE.lines();
@@ -59,19 +60,19 @@ fn go_expression(ty: &str, go: Option<&str>) -> String {
 }
 
 #[derive(Default)]
-struct Reader {
+struct TableParser {
     schemas: Schemas,
-    /// Types by the table's word for them.
-    words: HashMap<String, TypeId>,
+    /// Type IDs by their name in the table.
+    ids: HashMap<String, TypeId>,
 }
 
-impl Reader {
+impl TableParser {
     fn read(mut self, table: &str) -> Schemas {
-        self.name_types(table);
+        self.declare_types(table);
         let mut current: Option<TypeId> = None;
         for line in table.lines() {
             match line.split_once(' ') {
-                Some(("T", rest)) => current = self.words.get(rest.split(' ').next().unwrap_or_default()).copied(),
+                Some(("T", rest)) => current = self.ids.get(rest.split(' ').next().unwrap_or_default()).copied(),
                 Some(("#" | "S", _)) | None => {}
                 Some(("K", rest)) => self.kind(rest),
                 Some((name, rest)) => {
@@ -82,13 +83,13 @@ impl Reader {
                 }
             }
         }
-        self.loosen(table);
+        self.add_granular_copies(table);
         self.schemas.types.shrink_to_fit();
         self.schemas
     }
 
-    /// First pass: every named type gets its id.
-    fn name_types(&mut self, table: &str) {
+    /// First pass: assigns an ID to every named type.
+    fn declare_types(&mut self, table: &str) {
         for line in table.lines() {
             if let Some(rest) = line.strip_prefix("T ") {
                 let (name, atomic) = rest.split_once(' ').unwrap_or((rest, ""));
@@ -105,7 +106,7 @@ impl Reader {
     }
 
     fn name(&mut self, name: &str, id: TypeId) {
-        self.words.insert(name.to_owned(), id);
+        self.ids.insert(name.to_owned(), id);
         self.schemas.by_name.insert(format!("{PREFIX}{name}"), id);
     }
 
@@ -113,7 +114,7 @@ impl Reader {
         let mut words = rest.split(' ');
         let mut word = || words.next().unwrap_or_default();
         let (group, version, kind, name) = (word(), word(), word(), word());
-        if let Some(&id) = self.words.get(name) {
+        if let Some(&id) = self.ids.get(name) {
             let group = if group == "-" { "" } else { group };
             self.schemas.by_gvk.insert(Gvk::new(group, version, kind), id);
         }
@@ -155,10 +156,10 @@ impl Reader {
         }
     }
 
-    /// The type that a word of the table stands for; lists and maps are made once per meaning.
+    /// Resolves a type expression of the table. List and map types are interned.
     fn ty(&mut self, word: &str, list: &str, atomic: bool) -> TypeId {
         let key = if list.is_empty() && !atomic { word.to_owned() } else { format!("{word} {list} {atomic}") };
-        if let Some(&id) = self.words.get(&key) {
+        if let Some(&id) = self.ids.get(&key) {
             return id;
         }
         let (ty, wrapped) = if let Some(item) = word.strip_prefix("[]").or_else(|| word.strip_prefix("<>")) {
@@ -175,12 +176,12 @@ impl Reader {
         if wrapped {
             self.schemas.special.insert(id, Special::Wrapped);
         }
-        self.words.insert(key, id);
+        self.ids.insert(key, id);
         id
     }
 
-    /// Fields that hold an atomic struct but are granular themselves (flag `g`) get a copy of it.
-    fn loosen(&mut self, table: &str) {
+    /// Gives each granular field (flag `g`) of an atomic struct type a non-atomic copy of that type.
+    fn add_granular_copies(&mut self, table: &str) {
         let mut owner = "";
         for line in table.lines() {
             let mut words = line.split(' ');
@@ -188,13 +189,13 @@ impl Reader {
             if first == Some("T") {
                 owner = second.unwrap_or_default();
             } else if flags.is_some_and(|flags| flags.contains('g')) && !matches!(first, Some("K" | "#")) {
-                self.loosen_field(owner, first.unwrap_or_default());
+                self.make_granular(owner, first.unwrap_or_default());
             }
         }
     }
 
-    fn loosen_field(&mut self, owner: &str, name: &str) {
-        let Some(&owner) = self.words.get(owner) else { return };
+    fn make_granular(&mut self, owner: &str, name: &str) {
+        let Some(&owner) = self.ids.get(owner) else { return };
         let Some(ty) = self.schemas.child(owner, name) else { return };
         let Type::Struct(mut copy) = self.schemas.get(ty).clone() else { return };
         copy.atomic = false;
@@ -256,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn every_row_of_the_catalogue_has_a_type() {
+    fn every_catalogue_resource_has_a_type() {
         for row in coracle_api_types::catalogue::CATALOGUE {
             let gvk = Gvk::new(row.group, row.version, row.kind);
             assert!(builtin().kind(&gvk).is_some(), "{gvk:?}");
@@ -274,10 +275,10 @@ mod tests {
     }
 
     #[test]
-    fn fields_carry_their_facts() {
+    fn parses_field_attributes() {
         let ports = field("api.core.v1.Container", "ports");
         assert_eq!((ports.protobuf, ports.patch.merge, ports.patch.merge_key.as_str()), (6, true, "containerPort"));
-        let Type::List(list) = builtin().get(ports.ty) else { panic!("no list") };
+        let Type::List(list) = builtin().get(ports.ty) else { panic!("not a list") };
         assert_eq!(list.kind, ListKind::Map { keys: vec!["containerPort".to_owned(), "protocol".to_owned()] });
         let protocol = field("api.core.v1.ContainerPort", "protocol");
         assert_eq!(protocol.default, Some("TCP".into()));
@@ -300,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn go_types_are_spelt_as_go_does() {
+    fn formats_go_type_names() {
         for (owner, name, expected) in [
             ("api.core.v1.Container", "imagePullPolicy", "v1.PullPolicy"),
             ("api.core.v1.PodSpec", "containers", "[]v1.Container"),

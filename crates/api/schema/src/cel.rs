@@ -1,4 +1,4 @@
-//! Types of CEL for what a schema describes: `object` in admission policies, and what they construct (`Object.spec{...}`).
+//! CEL types for schemas: `object` in admission policies, and the objects that they construct (`Object.spec{...}`).
 
 use std::sync::Arc;
 
@@ -6,31 +6,31 @@ use coracle_api_cel::{ObjectType, Objects, REQUEST_BYTES_MAX, Ty};
 
 use crate::model::{ScalarKind, Schemas, Type, TypeId};
 
-/// The CEL type of a type of an arena. Structs are looked into when they are asked for.
+/// Returns the CEL type for a schema type. Struct fields are resolved lazily.
 #[must_use]
 pub fn ty(schemas: &Arc<Schemas>, id: TypeId) -> Ty {
-    named(&Source::Shared(Arc::clone(schemas)), id, "Object")
+    cel_type(&Source::Shared(Arc::clone(schemas)), id, "Object")
 }
 
-/// The CEL type of a built-in type.
+/// Returns the CEL type for a built-in type.
 #[must_use]
 pub fn builtin_ty(id: TypeId) -> Ty {
-    named(&Source::Builtin, id, "Object")
+    cel_type(&Source::Builtin, id, "Object")
 }
 
-/// The types that mutating policies construct: `Object` is `root`, `Object.spec` the type of its field.
+/// Returns the types that mutating policies can construct: `Object` is `root`, `Object.spec` the type of its field.
 #[must_use]
 pub fn objects(schemas: &Arc<Schemas>, root: TypeId) -> Objects {
-    constructed(Source::Shared(Arc::clone(schemas)), root)
+    object_resolver(Source::Shared(Arc::clone(schemas)), root)
 }
 
-/// [`objects`] of a built-in type.
+/// Like [`objects`], for a built-in type.
 #[must_use]
 pub fn builtin_objects(root: TypeId) -> Objects {
-    constructed(Source::Builtin, root)
+    object_resolver(Source::Builtin, root)
 }
 
-fn constructed(source: Source, root: TypeId) -> Objects {
+fn object_resolver(source: Source, root: TypeId) -> Objects {
     Arc::new(move |name: &str| {
         let mut path = name.split('.');
         if path.next() != Some("Object") {
@@ -41,11 +41,11 @@ fn constructed(source: Source, root: TypeId) -> Objects {
             let id = element(schemas, schemas.child(id, &coracle_api_cel::unescape(field))?);
             schemas.as_struct(id).map(|_| id).or(matches!(schemas.get(id), Type::Map(_)).then_some(id))
         })?;
-        Some(Arc::new(Shape { source: source.clone(), id, name: name.to_owned() }) as Arc<dyn ObjectType>)
+        Some(Arc::new(SchemaObjectType { source: source.clone(), id, name: name.to_owned() }) as Arc<dyn ObjectType>)
     })
 }
 
-/// What a list holds; other types as they are.
+/// Returns the innermost item type of a list, or any other type unchanged.
 fn element(schemas: &Schemas, id: TypeId) -> TypeId {
     match schemas.get(id) {
         Type::List(list) => element(schemas, list.item),
@@ -69,29 +69,29 @@ impl Source {
 }
 
 #[derive(Debug)]
-struct Shape {
+struct SchemaObjectType {
     source: Source,
     id: TypeId,
     name: String,
 }
 
-impl ObjectType for Shape {
+impl ObjectType for SchemaObjectType {
     fn name(&self) -> &str {
         &self.name
     }
 
     fn field(&self, name: &str) -> Option<Ty> {
         let id = self.source.schemas().child(self.id, name)?;
-        Some(named(&self.source, id, &format!("{}.{name}", self.name)))
+        Some(cel_type(&self.source, id, &format!("{}.{name}", self.name)))
     }
 }
 
-fn named(source: &Source, id: TypeId, name: &str) -> Ty {
+fn cel_type(source: &Source, id: TypeId, name: &str) -> Ty {
     match source.schemas().get(id) {
         Type::Struct(ty) if ty.fields.is_empty() || ty.preserve_unknown => Ty::Dyn,
-        Type::Struct(_) => Ty::Object(Arc::new(Shape { source: source.clone(), id, name: name.to_owned() })),
-        Type::List(list) => Ty::list(named(source, list.item, name), REQUEST_BYTES_MAX / 3),
-        Type::Map(map) => Ty::map(Ty::text(), named(source, map.value, name), REQUEST_BYTES_MAX / 8),
+        Type::Struct(_) => Ty::Object(Arc::new(SchemaObjectType { source: source.clone(), id, name: name.to_owned() })),
+        Type::List(list) => Ty::list(cel_type(source, list.item, name), REQUEST_BYTES_MAX / 3),
+        Type::Map(map) => Ty::map(Ty::text(), cel_type(source, map.value, name), REQUEST_BYTES_MAX / 8),
         Type::Any => Ty::Dyn,
         Type::Scalar(kind) => match kind {
             ScalarKind::Boolean => Ty::Bool,
@@ -100,7 +100,7 @@ fn named(source: &Source, id: TypeId, name: &str) -> Ty {
             ScalarKind::Bytes => Ty::Bytes(REQUEST_BYTES_MAX),
             ScalarKind::Time | ScalarKind::MicroTime => Ty::Timestamp,
             ScalarKind::IntOrString => Ty::Dyn,
-            // Quantities are texts until `quantity()` reads them.
+            // Quantities are strings until `quantity()` parses them.
             ScalarKind::String | ScalarKind::Quantity | ScalarKind::Duration => Ty::text(),
         },
     }
@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn policies_see_the_fields_of_the_kind() {
+    fn type_checks_fields_of_the_kind() {
         let env = Env::default().with("object", builtin_ty(deployment()));
         let object = json!({ "spec": { "replicas": 3, "template": { "spec": { "containers": [{ "image": "a:1" }] } } },
             "metadata": { "creationTimestamp": "2024-01-01T00:00:00Z" } });
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn policies_construct_parts_of_the_kind() {
+    fn type_checks_object_construction() {
         let env = Env { objects: Some(builtin_objects(deployment())), ..Env::default() };
         let source =
             "Object{metadata: Object.metadata{annotations: {'mutated-by': 'x'}}, spec: Object.spec{replicas: 1337}}";

@@ -1,8 +1,8 @@
-//! Request bodies to objects, in the shape that Go's decoding and encoding of the typed object would leave.
+//! Decodes request bodies into the form that a round trip through the typed Go object would produce.
 //!
-//! One pass over the text: unknown fields are dropped and reported, duplicate fields reported (the last wins), scalars
-//! brought to their canonical form, fields put in Go's order, empty ones left out or written as Go does. The texts of
-//! errors are upstream's, which clients compare.
+//! In a single pass, unknown fields are dropped and reported, duplicate fields are reported (the last wins), scalars
+//! are canonicalized, fields are put in Go's order, and empty fields are omitted or written as Go does. Error messages
+//! are upstream's, because clients compare them.
 
 use std::borrow::Cow;
 use std::collections::HashSet;
@@ -18,13 +18,13 @@ use crate::{
     zero,
 };
 
-/// Bounds on what is read.
+/// Limits on decoded input.
 #[derive(Debug, Clone, Copy)]
 pub struct Limits {
     pub body_bytes_max: usize,
-    /// Objects and lists inside each other.
+    /// Maximum nesting of objects and arrays.
     pub depth_max: usize,
-    /// Small values take much more memory than text.
+    /// Maximum number of values. Small values take far more memory than their text.
     pub values_max: usize,
 }
 
@@ -34,61 +34,62 @@ impl Default for Limits {
     }
 }
 
-/// An object and what strict decoding has against it.
+/// A decoded object and its strict decoding errors.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Decoded {
     pub value: Value,
-    /// `unknown field "spec.foo"`, `duplicate field "spec.bar"`, in the order of the text; at most 100.
+    /// `unknown field "spec.foo"`, `duplicate field "spec.bar"`, in input order; at most 100.
+    // RENAME: strict_errors
     pub strict: Vec<String>,
 }
 
 impl Decoded {
-    /// The error of strict field validation.
+    /// Returns the error for strict field validation, if there is one.
     #[must_use]
     pub fn strict_error(&self) -> Option<String> {
         strict_error(&self.strict)
     }
 }
 
-/// `strict decoding error: unknown field "spec.foo", duplicate field "spec.bar"`.
+/// Joins errors into `strict decoding error: unknown field "spec.foo", duplicate field "spec.bar"`.
 #[must_use]
 pub fn strict_error(problems: &[String]) -> Option<String> {
     (!problems.is_empty()).then(|| format!("strict decoding error: {}", problems.join(", ")))
 }
 
-/// `unknown field "spec.foo"`.
-pub(crate) fn strict_problem(what: &str, path: &str) -> String {
-    format!("{what} field {}", go_quote(path))
+/// Formats one error, such as `unknown field "spec.foo"`.
+pub(crate) fn strict_problem(kind: &str, path: &str) -> String {
+    format!("{kind} field {}", go_quote(path))
 }
 
-/// Why a body is no object. `Display` is what stands behind upstream's `cannot be handled as a Pod: `.
+/// A body that failed to decode. `Display` gives the text after upstream's `cannot be handled as a Pod: `.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
     #[error("request body too large: {size} bytes, at most {max}")]
     TooLarge { size: usize, max: usize },
-    /// No JSON.
+    /// Invalid JSON.
     #[error("couldn't get version/kind; json parse error: {0}")]
     Syntax(String),
-    /// JSON of another shape than the type.
+    /// Valid JSON that does not match the type.
     #[error("{0}")]
     Type(String),
     #[error("{0}")]
     Yaml(String),
 }
 
-const DEPTH_USUAL: usize = 12;
+const TYPICAL_DEPTH: usize = 12;
 const STRICT_MAX: usize = 100;
-/// Bytes of strict problems, those that were told before among them, after which no more are told.
+/// Total size of strict errors, including repeated ones, after which no more are reported.
 const STRICT_BYTES_MAX: usize = 1 << 20;
-/// Values of one object, at all levels.
+/// Maximum number of values in one object, at all levels.
 pub const VALUES_MAX: usize = 200_000;
 pub(crate) const TOO_MANY_VALUES: &str = "request body holds too many values";
 const SCHEMA: &str = "io.k8s.apiextensions-apiserver.pkg.apis.apiextensions.v1.JSONSchemaProps";
-const NO_OBJECT: &str = "json: cannot unmarshal array into Go value of type struct { APIVersion string \
+const NOT_AN_OBJECT: &str = "json: cannot unmarshal array into Go value of type struct { APIVersion string \
                          \"json:\\\"apiVersion,omitempty\\\"\"; Kind string \"json:\\\"kind,omitempty\\\"\" }";
 
-/// Reads a JSON body as a type of the built-in schemas. Without a type (custom resources) the object stays as it is and
-/// only duplicates are reported.
+/// Decodes a JSON body as a built-in type. Without a type (custom resources), the object is kept as it is and only
+/// duplicate fields are reported.
 pub fn decode_json(
     bytes: &[u8],
     limits: Limits,
@@ -96,10 +97,10 @@ pub fn decode_json(
     ty: Option<TypeId>,
 ) -> Result<Decoded, DecodeError> {
     let decoded = decode(bytes, limits, schemas, ty)?;
-    if decoded.value.is_array() { Err(DecodeError::Syntax(NO_OBJECT.to_owned())) } else { Ok(decoded) }
+    if decoded.value.is_array() { Err(DecodeError::Syntax(NOT_AN_OBJECT.to_owned())) } else { Ok(decoded) }
 }
 
-/// As [`decode_json`] without a type, for what may also be a list, such as a JSON patch.
+/// Like [`decode_json`] without a type, but also accepts an array, such as a JSON patch.
 pub fn decode_untyped(bytes: &[u8], limits: Limits, schemas: &Schemas) -> Result<Decoded, DecodeError> {
     decode(bytes, limits, schemas, None)
 }
@@ -108,15 +109,16 @@ fn decode(bytes: &[u8], limits: Limits, schemas: &Schemas, ty: Option<TypeId>) -
     if bytes.len() > limits.body_bytes_max {
         return Err(DecodeError::TooLarge { size: bytes.len(), max: limits.body_bytes_max });
     }
-    let mut walker = Walker::new(bytes, limits, schemas, ty.is_none());
-    let value = walker.value(ty).and_then(|value| walker.scanner.end().map(|()| value)).map_err(DecodeError::Syntax)?;
-    if let Some(error) = walker.fatal.or(walker.saved) {
+    let mut decoder = Decoder::new(bytes, limits, schemas, ty.is_none());
+    let value =
+        decoder.value(ty).and_then(|value| decoder.scanner.end().map(|()| value)).map_err(DecodeError::Syntax)?;
+    if let Some(error) = decoder.fatal.or(decoder.saved) {
         return Err(DecodeError::Type(error));
     }
-    Ok(Decoded { value, strict: walker.strict })
+    Ok(Decoded { value, strict: decoder.strict })
 }
 
-/// Reads a YAML body, its first document, as [`decode_json`] reads JSON.
+/// Like [`decode_json`], for the first document of a YAML body.
 pub fn decode_yaml(
     bytes: &[u8],
     limits: Limits,
@@ -134,55 +136,56 @@ pub fn decode_yaml(
     Ok(decoded)
 }
 
-/// Reads a tree, such as the outcome of a patch, as [`decode_json`] reads text.
+/// Like [`decode_json`], for a tree such as the result of a patch.
 pub fn decode_value(
     value: &Value,
     limits: Limits,
     schemas: &Schemas,
     ty: Option<TypeId>,
 ) -> Result<Decoded, DecodeError> {
-    let bytes = text_of(value);
+    let bytes = serialize(value);
     let limits = Limits { body_bytes_max: limits.body_bytes_max.max(bytes.len()), ..limits };
     decode_json(&bytes, limits, schemas, ty)
 }
 
-/// As [`decode_value`], for a part of an object that stands at `path`.
+/// Like [`decode_value`], for the part of an object at `path`.
 pub(crate) fn decode_part(value: &Value, schemas: &Schemas, ty: TypeId, path: &str) -> Result<Decoded, DecodeError> {
-    let bytes = text_of(value);
-    let mut walker = Walker::new(&bytes, Limits::default(), schemas, false);
-    walker.path.push(Step::Key(path.into()));
-    let name = schemas.as_struct(ty).map(|own| own.name.as_str()).unwrap_or_default();
-    walker.root = name.rmatch_indices('.').nth(1).map_or(name, |(dot, _)| &name[dot + 1..]);
-    let value = walker.value(Some(ty)).map_err(DecodeError::Syntax)?;
-    match walker.fatal.or(walker.saved) {
+    let bytes = serialize(value);
+    let mut decoder = Decoder::new(&bytes, Limits::default(), schemas, false);
+    decoder.path.push(Step::Key(path.into()));
+    let name = schemas.as_struct(ty).map(|struct_type| struct_type.name.as_str()).unwrap_or_default();
+    decoder.root = name.rmatch_indices('.').nth(1).map_or(name, |(dot, _)| &name[dot + 1..]);
+    let value = decoder.value(Some(ty)).map_err(DecodeError::Syntax)?;
+    match decoder.fatal.or(decoder.saved) {
         Some(error) => Err(DecodeError::Type(error)),
-        None => Ok(Decoded { value, strict: walker.strict }),
+        None => Ok(Decoded { value, strict: decoder.strict }),
     }
 }
 
-fn text_of(value: &Value) -> Vec<u8> {
+fn serialize(value: &Value) -> Vec<u8> {
     let mut text = Vec::new();
     value.write(&mut text);
     text
 }
 
-/// Brings what a patch made of `base` to the form that [`decode_value`] gives, reading only what differs from `base`, which
-/// has that form. False when there is anything to say against it; `value` is of no use then.
+/// Normalizes a patched copy of the normalized object `base` as [`decode_value`] would, decoding only the parts that
+/// differ. Returns false on any error or strict error, in which case `value` must be discarded.
+// RENAME: normalize_changed
 pub fn settle_changed(value: &mut Value, base: &Value, limits: Limits, schemas: &Schemas, ty: TypeId) -> bool {
-    Changed { schemas, limits }.settle(value, base, ty, 0)
+    IncrementalDecoder { schemas, limits }.normalize(value, base, ty, 0)
 }
 
-/// What differs from an object that was decoded before.
-struct Changed<'s> {
+/// Decodes only the differences from a previously decoded object.
+struct IncrementalDecoder<'s> {
     schemas: &'s Schemas,
     limits: Limits,
 }
 
-impl Changed<'_> {
-    fn settle(&self, value: &mut Value, base: &Value, id: TypeId, depth: usize) -> bool {
+impl IncrementalDecoder<'_> {
+    fn normalize(&self, value: &mut Value, base: &Value, id: TypeId, depth: usize) -> bool {
         if let (Type::List(list), Some(old), Value::Array(items)) = (self.schemas.get(id), base.as_array(), &mut *value)
         {
-            return self.settle_items(items, old, list.item, depth);
+            return self.normalize_items(items, old, list.item, depth);
         }
         let (Type::Struct(ty), Some(old), Value::Object(fields)) =
             (self.schemas.get(id), base.as_object(), &mut *value)
@@ -197,11 +200,11 @@ impl Changed<'_> {
             }
             changed = true;
             let Some(field) = ty.field(key) else { return false };
-            let settled = match before {
-                Some(before) => self.settle(value, before, field.ty, depth + 1),
+            let is_valid = match before {
+                Some(before) => self.normalize(value, before, field.ty, depth + 1),
                 None => self.read(value, field.ty, depth + 1),
             };
-            if !settled {
+            if !is_valid {
                 return false;
             }
         }
@@ -210,29 +213,29 @@ impl Changed<'_> {
         }
         let mut slots = zero::slots(ty);
         for (key, value) in fields.iter_mut() {
-            let Some(slot) = position(ty, key, 0).and_then(|at| slots.get_mut(at)) else { return false };
+            let Some(slot) = position(ty, key, 0).and_then(|index| slots.get_mut(index)) else { return false };
             *slot = Some(value.take());
         }
         *fields = zero::finish(self.schemas, ty, slots);
         true
     }
 
-    fn settle_items(&self, items: &mut [Value], old: &[Value], id: TypeId, depth: usize) -> bool {
-        items.iter_mut().enumerate().all(|(at, item)| match old.get(at) {
+    fn normalize_items(&self, items: &mut [Value], old: &[Value], id: TypeId, depth: usize) -> bool {
+        items.iter_mut().enumerate().all(|(index, item)| match old.get(index) {
             Some(before) if before == item => true,
-            // What takes the place of a null is for the whole list to say.
+            // Replacing a null item requires decoding the whole list.
             _ if item.is_null() => false,
-            Some(before) => self.settle(item, before, id, depth + 1),
+            Some(before) => self.normalize(item, before, id, depth + 1),
             None => self.read(item, id, depth + 1),
         })
     }
 
     fn read(&self, value: &mut Value, id: TypeId, depth: usize) -> bool {
-        let bytes = text_of(value);
+        let bytes = serialize(value);
         let Some(depth_max) = self.limits.depth_max.checked_sub(depth) else { return false };
-        let mut walker = Walker::new(&bytes, Limits { depth_max, ..self.limits }, self.schemas, false);
-        let Ok(read) = walker.value(Some(id)) else { return false };
-        if walker.fatal.is_some() || walker.saved.is_some() || !walker.strict.is_empty() {
+        let mut decoder = Decoder::new(&bytes, Limits { depth_max, ..self.limits }, self.schemas, false);
+        let Ok(read) = decoder.value(Some(id)) else { return false };
+        if decoder.fatal.is_some() || decoder.saved.is_some() || !decoder.strict.is_empty() {
             return false;
         }
         *value = read;
@@ -240,19 +243,19 @@ impl Changed<'_> {
     }
 }
 
-/// Brings a built-in object to the form in which it is stored: what [`decode_value`] gives, strict problems aside.
+/// Normalizes a built-in object to its stored form. Like [`decode_value`], but ignores strict errors.
 pub fn normalise(value: &Value, schemas: &Schemas, ty: TypeId) -> Result<Value, DecodeError> {
     decode_value(value, Limits::default(), schemas, Some(ty)).map(|decoded| decoded.value)
 }
 
-type Syntax<T> = Result<T, String>;
+type SyntaxResult<T> = Result<T, String>;
 
-/// The field whose value is being read, for Go's type errors.
+/// The field being decoded, for Go's type errors.
 #[derive(Clone, Copy)]
 struct Owner<'s> {
     ty: &'s StructType,
     field: &'s Field,
-    /// Lists and maps of the field's type that were entered.
+    /// The number of list and map levels entered within the field's type.
     entered: usize,
 }
 
@@ -261,31 +264,31 @@ enum Step<'a> {
     Index(usize),
 }
 
-struct Walker<'a> {
+struct Decoder<'a> {
     scanner: Scanner<'a>,
     schemas: &'a Schemas,
     depth_left: usize,
     values_left: usize,
-    /// Whether objects of unknown shape are checked for duplicates.
+    /// Whether untyped objects are checked for duplicate fields.
     untyped: bool,
-    /// Custom unmarshalers, inside which Go is not strict.
+    /// Nesting depth of custom unmarshalers, inside which Go is not strict.
     lenient: usize,
     strict: Vec<String>,
     strict_bytes: usize,
     seen: HashSet<String>,
-    /// The way to the value that is being read.
+    /// The path to the current value.
     path: Vec<Step<'a>>,
     fields: Vec<&'a str>,
-    /// Go's name for the type of the whole.
+    /// The Go name of the root type.
     root: &'a str,
     owner: Option<Owner<'a>>,
-    /// The first type error; reading goes on for syntax errors.
+    /// The first type error. Decoding continues, to find syntax errors.
     saved: Option<String>,
-    /// The first error of a custom unmarshaler, which ends Go's decoding.
+    /// The first error from a custom unmarshaler, which aborts decoding in Go.
     fatal: Option<String>,
 }
 
-impl<'a> Walker<'a> {
+impl<'a> Decoder<'a> {
     fn new(bytes: &'a [u8], limits: Limits, schemas: &'a Schemas, untyped: bool) -> Self {
         Self {
             scanner: Scanner::new(bytes),
@@ -297,8 +300,8 @@ impl<'a> Walker<'a> {
             strict: Vec::new(),
             strict_bytes: 0,
             seen: HashSet::new(),
-            path: Vec::with_capacity(DEPTH_USUAL),
-            fields: Vec::with_capacity(DEPTH_USUAL),
+            path: Vec::with_capacity(TYPICAL_DEPTH),
+            fields: Vec::with_capacity(TYPICAL_DEPTH),
             root: "v1.Object",
             owner: None,
             saved: None,
@@ -306,8 +309,8 @@ impl<'a> Walker<'a> {
         }
     }
 
-    /// Reads a value of a type. `Null` stands for unset.
-    fn value(&mut self, ty: Option<TypeId>) -> Syntax<Value> {
+    /// Decodes a value of type `ty`. `Null` means unset.
+    fn value(&mut self, ty: Option<TypeId>) -> SyntaxResult<Value> {
         self.values_left = self.values_left.checked_sub(1).ok_or_else(|| TOO_MANY_VALUES.to_owned())?;
         let Some(id) = ty else { return self.any() };
         match self.schemas.get(id) {
@@ -327,15 +330,19 @@ impl<'a> Walker<'a> {
                 None => self.any(),
             },
             Type::Scalar(kind) => self.scalar(*kind),
-            Type::Struct(ty) => self.container(Token::Object, |walker| walker.object(ty)),
-            Type::List(list) => self.container(Token::Array, |walker| walker.list(list.item)),
-            Type::Map(map) => self.container(Token::Object, |walker| walker.map(map.value)),
+            Type::Struct(ty) => self.container(Token::Object, |decoder| decoder.object(ty)),
+            Type::List(list) => self.container(Token::Array, |decoder| decoder.list(list.item)),
+            Type::Map(map) => self.container(Token::Object, |decoder| decoder.map(map.value)),
         }
     }
 
-    fn container(&mut self, wanted: Token, read: impl FnOnce(&mut Self) -> Syntax<Value>) -> Syntax<Value> {
+    fn container(
+        &mut self,
+        expected: Token,
+        read: impl FnOnce(&mut Self) -> SyntaxResult<Value>,
+    ) -> SyntaxResult<Value> {
         let token = self.scanner.token()?;
-        if token == wanted {
+        if token == expected {
             return self.nested(read);
         }
         if token == Token::Null {
@@ -345,8 +352,8 @@ impl<'a> Walker<'a> {
         self.skip()
     }
 
-    /// Enters an object or list, which the scanner stands before.
-    fn nested(&mut self, read: impl FnOnce(&mut Self) -> Syntax<Value>) -> Syntax<Value> {
+    /// Enters the object or array at the scanner's position.
+    fn nested(&mut self, read: impl FnOnce(&mut Self) -> SyntaxResult<Value>) -> SyntaxResult<Value> {
         self.depth_left = self.depth_left.checked_sub(1).ok_or_else(|| self.scanner.invalid("exceeded max depth"))?;
         self.scanner.bump();
         let value = read(self)?;
@@ -354,45 +361,45 @@ impl<'a> Walker<'a> {
         Ok(value)
     }
 
-    fn object(&mut self, ty: &'a StructType) -> Syntax<Value> {
+    fn object(&mut self, ty: &'a StructType) -> SyntaxResult<Value> {
         let mut slots = zero::slots(ty);
         let mut hint = 0;
-        self.members(|walker, key| {
+        self.members(|decoder, key| {
             let Some(index) = position(ty, &key, hint) else {
-                walker.report("unknown", &key);
-                return walker.skip().map(drop);
+                decoder.report("unknown", &key);
+                return decoder.skip().map(drop);
             };
             hint = index + 1;
             if slots[index].is_some() {
-                walker.report("duplicate", &key);
+                decoder.report("duplicate", &key);
             }
-            slots[index] = Some(walker.field(ty, &ty.fields[index])?);
+            slots[index] = Some(decoder.field(ty, &ty.fields[index])?);
             Ok(())
         })?;
         Ok(Value::Object(zero::finish(self.schemas, ty, slots)))
     }
 
-    fn field(&mut self, ty: &'a StructType, field: &'a Field) -> Syntax<Value> {
+    fn field(&mut self, ty: &'a StructType, field: &'a Field) -> SyntaxResult<Value> {
         let outer = self.owner.replace(Owner { ty, field, entered: 0 });
-        let above = self.fields.len();
+        let outer_len = self.fields.len();
         self.fields.extend(embedded(ty, field));
         self.fields.push(&field.name);
         self.path.push(Step::Key(Cow::Borrowed(&field.name)));
         let value = self.value(Some(field.ty))?;
         self.path.pop();
-        self.fields.truncate(above);
+        self.fields.truncate(outer_len);
         self.owner = outer;
         Ok(value)
     }
 
-    fn list(&mut self, item: TypeId) -> Syntax<Value> {
+    fn list(&mut self, item: TypeId) -> SyntaxResult<Value> {
         self.enter(1);
         let value = self.items(Some(item))?;
         self.enter(-1);
         Ok(value)
     }
 
-    fn items(&mut self, item: Option<TypeId>) -> Syntax<Value> {
+    fn items(&mut self, item: Option<TypeId>) -> SyntaxResult<Value> {
         let mut items = Vec::new();
         if self.scanner.accept(b']') {
             return Ok(Value::Array(items));
@@ -409,31 +416,31 @@ impl<'a> Walker<'a> {
         }
     }
 
-    fn map(&mut self, ty: TypeId) -> Syntax<Value> {
+    fn map(&mut self, ty: TypeId) -> SyntaxResult<Value> {
         self.enter(1);
         let value = self.entries(Some(ty), true)?;
         self.enter(-1);
         Ok(value)
     }
 
-    fn entries(&mut self, ty: Option<TypeId>, duplicates: bool) -> Syntax<Value> {
+    fn entries(&mut self, ty: Option<TypeId>, duplicates: bool) -> SyntaxResult<Value> {
         let mut out = Map::new();
-        self.members(|walker, key| {
+        self.members(|decoder, key| {
             if duplicates && out.contains_key(&key) {
-                walker.report("duplicate", &key);
+                decoder.report("duplicate", &key);
             }
-            walker.path.push(Step::Key(key.clone()));
-            let value = walker.value(ty)?;
-            walker.path.pop();
-            let value = walker.or_zero(value, ty);
+            decoder.path.push(Step::Key(key.clone()));
+            let value = decoder.value(ty)?;
+            decoder.path.pop();
+            let value = decoder.or_zero(value, ty);
             out.insert(key.into_owned(), value);
             Ok(())
         })?;
         Ok(Value::Object(out))
     }
 
-    /// Calls `member` with each key of an object; it reads the value.
-    fn members(&mut self, mut member: impl FnMut(&mut Self, Cow<'a, str>) -> Syntax<()>) -> Syntax<()> {
+    /// Calls `member` for each key of an object; the callback must consume the value.
+    fn members(&mut self, mut member: impl FnMut(&mut Self, Cow<'a, str>) -> SyntaxResult<()>) -> SyntaxResult<()> {
         if self.scanner.accept(b'}') {
             return Ok(());
         }
@@ -447,11 +454,11 @@ impl<'a> Walker<'a> {
         }
     }
 
-    /// Reads a value of no known type.
-    fn any(&mut self) -> Syntax<Value> {
+    /// Decodes an untyped value.
+    fn any(&mut self) -> SyntaxResult<Value> {
         match self.scanner.token()? {
-            Token::Object => self.nested(|walker| walker.entries(None, walker.untyped)),
-            Token::Array => self.nested(|walker| walker.items(None)),
+            Token::Object => self.nested(|decoder| decoder.entries(None, decoder.untyped)),
+            Token::Array => self.nested(|decoder| decoder.items(None)),
             Token::String => Ok(Value::String(self.scanner.string()?.into_owned())),
             Token::Number => {
                 let text = self.scanner.number()?;
@@ -466,19 +473,19 @@ impl<'a> Walker<'a> {
         }
     }
 
-    /// Reads a value and forgets it; only its syntax counts.
-    fn skip(&mut self) -> Syntax<Value> {
+    /// Skips a value, checking only its syntax.
+    fn skip(&mut self) -> SyntaxResult<Value> {
         let untyped = std::mem::replace(&mut self.untyped, false);
         self.any()?;
         self.untyped = untyped;
         Ok(Value::Null)
     }
 
-    fn schema_or(&mut self, special: Special) -> Syntax<Value> {
+    fn schema_or(&mut self, special: Special) -> SyntaxResult<Value> {
         let schema = self.schemas.named(SCHEMA);
         match (self.scanner.token()?, special) {
             (Token::Object, _) => self.value(schema),
-            (Token::Array, Special::SchemaOrArray) => self.nested(|walker| walker.items(schema)),
+            (Token::Array, Special::SchemaOrArray) => self.nested(|decoder| decoder.items(schema)),
             (Token::Array, Special::SchemaOrStringArray) | (Token::True | Token::False, Special::SchemaOrBool) => {
                 self.any()
             }
@@ -490,11 +497,11 @@ impl<'a> Walker<'a> {
         }
     }
 
-    fn scalar(&mut self, kind: ScalarKind) -> Syntax<Value> {
+    fn scalar(&mut self, kind: ScalarKind) -> SyntaxResult<Value> {
         let token = self.scanner.token()?;
         match token {
             Token::Object | Token::Array => {
-                self.outcome(token, "", Err(scalar::Refused::of(kind)));
+                self.outcome(token, "", Err(scalar::ScalarError::of(kind)));
                 return self.skip();
             }
             Token::Null => return self.scanner.word("null").map(|()| Value::Null),
@@ -507,40 +514,40 @@ impl<'a> Walker<'a> {
                 let text = self.scanner.number()?;
                 let read = scalar::from_number(kind, text);
                 let numeric = !matches!(kind, ScalarKind::String | ScalarKind::Boolean | ScalarKind::Bytes)
-                    && !matches!(read, Err(scalar::Refused::Inner("string")));
+                    && !matches!(read, Err(scalar::ScalarError::Inner("string")));
                 return Ok(self.outcome(token, if numeric { text } else { "" }, read));
             }
             Token::True | Token::False => {}
         }
         let set = token == Token::True;
         self.scanner.word(if set { "true" } else { "false" })?;
-        let read = if kind == ScalarKind::Boolean { Ok(set.into()) } else { Err(scalar::Refused::of(kind)) };
+        let read = if kind == ScalarKind::Boolean { Ok(set.into()) } else { Err(scalar::ScalarError::of(kind)) };
         Ok(self.outcome(token, "", read))
     }
 
-    fn outcome(&mut self, token: Token, number: &str, read: Result<Value, scalar::Refused>) -> Value {
+    fn outcome(&mut self, token: Token, number: &str, read: Result<Value, scalar::ScalarError>) -> Value {
         match read {
             Ok(value) => return value,
-            Err(scalar::Refused::Kind) => self.mismatch(token, number),
-            Err(scalar::Refused::Inner(go)) => {
-                let what = described(token, number);
-                let text = self.type_error(&what, go);
+            Err(scalar::ScalarError::Kind) => self.mismatch(token, number),
+            Err(scalar::ScalarError::Inner(go)) => {
+                let kind = json_type_name(token, number);
+                let text = self.type_error(&kind, go);
                 self.fatal.get_or_insert(text);
             }
-            Err(scalar::Refused::Value(_)) if self.fatal.is_some() => {}
-            Err(scalar::Refused::Value(text)) => {
-                // Upstream's text alone does not say which of many quantities or times it is.
-                let path = self.place(None);
+            Err(scalar::ScalarError::Value(_)) if self.fatal.is_some() => {}
+            Err(scalar::ScalarError::Value(text)) => {
+                // Upstream's message alone does not identify which quantity or time is invalid.
+                let path = self.path_string(None);
                 self.fatal = Some(if path.is_empty() { text } else { format!("{path}: {text}") });
             }
-            Err(scalar::Refused::Saved(text)) => self.save(text),
+            Err(scalar::ScalarError::Saved(text)) => self.save(text),
         }
         Value::Null
     }
 
-    /// Notes that a value of another type stands here.
+    /// Records a type mismatch at the current position.
     fn mismatch(&mut self, token: Token, number: &str) {
-        let what = described(token, number);
+        let kind = json_type_name(token, number);
         let go = match self.owner {
             Some(owner) => go_type(&owner.ty.name, &owner.field.name).unwrap_or_default(),
             None => self.root.to_owned(),
@@ -548,17 +555,17 @@ impl<'a> Walker<'a> {
         let entered = self.owner.map_or(0, |owner| owner.entered);
         let go = (0..entered)
             .fold(go.as_str(), |go, _| go.strip_prefix("[]").or_else(|| go.strip_prefix("map[string]")).unwrap_or(go));
-        let text = self.type_error(&what, go);
+        let text = self.type_error(&kind, go);
         self.save(text);
     }
 
-    fn type_error(&self, what: &str, go: &str) -> String {
+    fn type_error(&self, kind: &str, go: &str) -> String {
         match self.owner {
-            None => format!("json: cannot unmarshal {what} into Go value of type {go}"),
+            None => format!("json: cannot unmarshal {kind} into Go value of type {go}"),
             Some(owner) => {
                 let name = owner.ty.name.rsplit('.').next().unwrap_or_default();
                 let fields = self.fields.join(".");
-                format!("json: cannot unmarshal {what} into Go struct field {name}.{fields} of type {go}")
+                format!("json: cannot unmarshal {kind} into Go struct field {name}.{fields} of type {go}")
             }
         }
     }
@@ -567,19 +574,19 @@ impl<'a> Walker<'a> {
         self.saved.get_or_insert(text);
     }
 
-    fn report(&mut self, what: &str, key: &str) {
+    fn report(&mut self, kind: &str, key: &str) {
         if self.lenient > 0 || self.strict.len() >= STRICT_MAX || self.strict_bytes >= STRICT_BYTES_MAX {
             return;
         }
-        let text = strict_problem(what, &self.place(Some(key)));
+        let text = strict_problem(kind, &self.path_string(Some(key)));
         self.strict_bytes += text.len();
         if self.seen.insert(text.clone()) {
             self.strict.push(text);
         }
     }
 
-    /// Where the value is that is being read, or its member `key`: `spec.containers[0]`.
-    fn place(&self, key: Option<&str>) -> String {
+    /// Returns the path of the current value, or of its member `key`: `spec.containers[0]`.
+    fn path_string(&self, key: Option<&str>) -> String {
         let mut text = String::new();
         for step in self.path.iter().chain(&key.map(|key| Step::Key(key.into()))) {
             let _ = match step {
@@ -605,7 +612,7 @@ impl<'a> Walker<'a> {
     }
 }
 
-/// The names of the Go structs that a field is embedded in, which stand in the path of type errors.
+/// Returns the names of the embedded Go structs that contain a field. They appear in the paths of type errors.
 fn embedded(ty: &StructType, field: &Field) -> &'static [&'static str] {
     if field.inlined == [0, 0] {
         return &[];
@@ -640,7 +647,7 @@ fn position(ty: &StructType, key: &str, hint: usize) -> Option<usize> {
     ty.fields.iter().position(|field| field.name == key)
 }
 
-fn described(token: Token, number: &str) -> String {
+fn json_type_name(token: Token, number: &str) -> String {
     match token {
         Token::Object => "object".to_owned(),
         Token::Array => "array".to_owned(),

@@ -1,15 +1,15 @@
-//! Schemas of the kinds, built-in and custom alike: what a field is, how lists and maps merge, what is defaulted, how the
-//! wire numbers it.
+//! Schemas of built-in and custom kinds: field types, list and map merge semantics, defaults and protobuf field
+//! numbers.
 //!
-//! The model ([`Schemas`]) is one arena of types. Built-in types come from a table in the crate ([`builtin()`]); custom
-//! resources are compiled into the same model ([`crd::compile`]). On it stand decoding of JSON and YAML with strict problems
-//! ([`decode_json`]), the protobuf form ([`proto`]), OpenAPI documents ([`openapi`]) and the types that CEL sees ([`cel`]).
+//! The model ([`Schemas`]) is an arena of types. Built-in types come from a table in this crate ([`builtin()`]), and
+//! CRDs are compiled into the same model ([`crd::compile`]). It drives strict JSON and YAML decoding ([`decode_json`]),
+//! protobuf ([`proto`]), OpenAPI documents ([`openapi`]) and CEL types ([`cel`]).
 //!
-//! The decision: objects are trees that tables describe, so one decoder, one transcoder and one renderer serve all kinds, and
-//! decoding leaves the very form that Go's decode and encode would. The price is that the tables must carry Go's emptiness
-//! rules; `cargo xtask gen-schema` reads them from Go's struct tags.
+//! Objects are JSON trees described by tables, so one decoder, one transcoder and one renderer serve all kinds, and
+//! decoding produces exactly what a round trip through Go would. In return, the tables must carry Go's rules for empty
+//! values; `cargo xtask gen-schema` extracts them from Go's struct tags.
 //!
-//! This crate never knows which kinds exist, storage, HTTP or time of day.
+//! This crate does not decide which kinds are served, and uses no storage, HTTP or clock.
 
 mod builtin;
 pub mod cel;

@@ -1,10 +1,10 @@
-//! The model of types that decoding, patching, applying, defaulting and OpenAPI rendering share.
+//! The type model shared by decoding, patching, server-side apply, defaulting and OpenAPI rendering.
 
 use coracle_api_meta::{Gvk, Value};
 use foldhash::HashMap;
 
-/// Kinds that every group and version has (`metav1.AddToGroupVersion`); they are kept under `v1` alone.
-const EVERYWHERE: [&str; 8] = [
+/// Kinds that exist in every group and version (`metav1.AddToGroupVersion`). They are stored only under `v1`.
+const COMMON_KINDS: [&str; 8] = [
     "CreateOptions",
     "DeleteOptions",
     "GetOptions",
@@ -19,17 +19,17 @@ const EVERYWHERE: [&str; 8] = [
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct TypeId(pub u32);
 
-/// Types that refer to each other. Built-in kinds share one; each version of a custom resource has its own.
+/// An arena of types that refer to each other. Built-in kinds share one; each CRD version has its own.
 #[derive(Debug, Clone, Default)]
 pub struct Schemas {
     pub types: Vec<Type>,
     pub by_name: HashMap<String, TypeId>,
     pub by_gvk: HashMap<Gvk, TypeId>,
-    /// Types whose JSON or protobuf form their model does not show.
+    /// Types with a custom JSON or protobuf encoding.
     pub special: HashMap<TypeId, Special>,
 }
 
-/// Types with encodings of their own. All but [`Special::Wrapped`] are [`Type::Any`] in the model.
+/// A custom encoding. All except [`Special::Wrapped`] are [`Type::Any`] in the model.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Special {
     RawExtension,
@@ -38,7 +38,7 @@ pub enum Special {
     SchemaOrArray,
     SchemaOrBool,
     SchemaOrStringArray,
-    /// A list that is a protobuf message with the items in field 1 (`ExtraValue`, `Verbs`).
+    /// A list encoded as a protobuf message with its items in field 1 (`ExtraValue`, `Verbs`).
     Wrapped,
 }
 
@@ -48,7 +48,7 @@ pub enum Type {
     List(ListType),
     Map(MapType),
     Scalar(ScalarKind),
-    /// Anything: `RawExtension`, `JSON`, `x-kubernetes-preserve-unknown-fields`. Atomic for apply.
+    /// Any value: `RawExtension`, `JSON`, `x-kubernetes-preserve-unknown-fields`. Atomic for server-side apply.
     Any,
 }
 
@@ -60,9 +60,9 @@ pub struct StructType {
     pub fields: Vec<Field>,
     /// Applied and merged as one value (`x-kubernetes-map-type: atomic`).
     pub atomic: bool,
-    /// Fields that are not named here are kept (`x-kubernetes-preserve-unknown-fields`).
+    /// Unknown fields are preserved (`x-kubernetes-preserve-unknown-fields`).
     pub preserve_unknown: bool,
-    /// Holds a whole object with `apiVersion`, `kind` and `metadata` (`x-kubernetes-embedded-resource`).
+    /// An embedded resource with `apiVersion`, `kind` and `metadata` (`x-kubernetes-embedded-resource`).
     pub embedded_resource: bool,
 }
 
@@ -71,22 +71,23 @@ pub struct Field {
     pub name: String,
     pub ty: TypeId,
     pub required: bool,
-    /// The schema's own default, as in OpenAPI. Defaults that depend on other fields belong to the kind's rules.
+    /// The OpenAPI default. Defaults that depend on other fields are applied by the kind's defaulting code.
     pub default: Option<Value>,
     /// How strategic merge patch treats the field (`patchStrategy`, `patchMergeKey`).
     pub patch: PatchStrategy,
-    /// Number in the protobuf message, 0 where there is none.
+    /// The protobuf field number, or 0 if there is none.
     pub protobuf: u32,
-    /// Numbers of the messages that the field is nested in on the wire while JSON has it inline, outermost first; 0 is none.
+    /// Field numbers of the protobuf messages that enclose a field that is inline in JSON, outermost first; 0 means
+    /// none.
     pub inlined: [u16; 2],
     pub nullable: bool,
-    /// Go leaves the field out when it is empty; without this an empty one is written.
+    /// Go's `omitempty`: the field is omitted when empty.
     pub omit_empty: bool,
-    /// Go leaves the field out when it is zero, structs included.
+    /// Go's `omitzero`: the field is omitted when zero, even if it is a struct.
     pub omit_zero: bool,
-    /// Unset and zero differ.
+    /// The Go field is a pointer, so unset differs from zero.
     pub pointer: bool,
-    /// The values that there are (`enum`), of the items if it is a list or a map; empty when there are others.
+    /// The allowed values (`enum`), of the items for a list or map. Empty if unrestricted.
     pub values: Box<[String]>,
 }
 
@@ -95,11 +96,11 @@ pub struct Field {
 pub struct PatchStrategy {
     /// Lists merge instead of being replaced.
     pub merge: bool,
-    /// Only the keys named by the patch's `$retainKeys` stay.
+    /// Only the keys listed in the patch's `$retainKeys` are kept.
     pub retain_keys: bool,
     /// Maps are replaced instead of merged.
     pub replace: bool,
-    /// For lists of objects that merge; empty for lists of scalars.
+    /// The key for merging lists of objects; empty for lists of scalars.
     pub merge_key: String,
 }
 
@@ -140,7 +141,7 @@ pub enum ScalarKind {
     Boolean,
     Int32,
     Int64,
-    /// An integer of no named format.
+    /// An integer without a format.
     Integer,
     Double,
     /// Base64 text.
@@ -155,10 +156,10 @@ pub enum ScalarKind {
 }
 
 impl Schemas {
-    /// The type of an id of this arena.
+    /// Returns the type with the given ID.
     ///
     /// # Panics
-    /// When the id belongs to another arena.
+    /// If the ID belongs to another arena.
     #[must_use]
     pub fn get(&self, id: TypeId) -> &Type {
         &self.types[id.0 as usize]
@@ -166,11 +167,11 @@ impl Schemas {
 
     #[must_use]
     pub fn kind(&self, gvk: &Gvk) -> Option<TypeId> {
-        let everywhere = || {
-            let known = EVERYWHERE.contains(&gvk.kind.as_str());
-            known.then(|| self.by_gvk.get(&Gvk::new("", "v1", gvk.kind.clone()))).flatten()
+        let common = || {
+            let is_common = COMMON_KINDS.contains(&gvk.kind.as_str());
+            is_common.then(|| self.by_gvk.get(&Gvk::new("", "v1", gvk.kind.clone()))).flatten()
         };
-        self.by_gvk.get(gvk).or_else(everywhere).copied()
+        self.by_gvk.get(gvk).or_else(common).copied()
     }
 
     #[must_use]
@@ -186,7 +187,7 @@ impl Schemas {
         }
     }
 
-    /// The field of a struct, or the value type of a map, that `key` leads to.
+    /// Returns the type of a struct's field `key`, or the value type of a map.
     #[must_use]
     pub fn child(&self, id: TypeId, key: &str) -> Option<TypeId> {
         match self.get(id) {

@@ -1,30 +1,30 @@
-//! Scalars of the built-in kinds: what JSON they are read from and their canonical form.
+//! Decoding and canonical forms of scalars in built-in kinds.
 
 use base64::{Engine, alphabet, engine};
 use coracle_api_meta::{Quantity, Value};
 
 use crate::{model::ScalarKind, time};
 
-/// Go's standard encoding, which does not mind trailing bits.
+/// Go's standard encoding, which ignores trailing bits.
 const BASE64: engine::GeneralPurpose = engine::GeneralPurpose::new(
     &alphabet::STANDARD,
     engine::GeneralPurposeConfig::new().with_decode_allow_trailing_bits(true),
 );
 
-/// Why a JSON scalar does not do.
-pub(crate) enum Refused {
-    /// Of another kind than the field.
+/// The reason a JSON scalar was rejected.
+pub(crate) enum ScalarError {
+    /// The JSON type does not match the field.
     Kind,
-    /// Of another kind than the Go type inside the field's type.
+    /// The JSON type does not match the Go type that the field's type wraps.
     Inner(&'static str),
-    /// A text that ends decoding.
+    /// An error that aborts decoding.
     Value(String),
-    /// A text that decoding remembers.
+    /// An error that is recorded while decoding continues.
     Saved(String),
 }
 
-impl Refused {
-    /// How a type refuses a boolean.
+impl ScalarError {
+    /// Returns the error for a boolean, object or array in a field of this kind.
     pub fn of(kind: ScalarKind) -> Self {
         match kind {
             ScalarKind::Time | ScalarKind::MicroTime | ScalarKind::Duration => Self::Inner("string"),
@@ -35,40 +35,40 @@ impl Refused {
     }
 }
 
-pub(crate) fn from_string(kind: ScalarKind, text: &str) -> Result<Value, Refused> {
+pub(crate) fn from_string(kind: ScalarKind, text: &str) -> Result<Value, ScalarError> {
     match kind {
         ScalarKind::String => Ok(text.into()),
         ScalarKind::IntOrString => Ok(text.into()),
-        ScalarKind::Bytes => bytes(text).map(|bytes| base64(&bytes).into()).map_err(Refused::Saved),
+        ScalarKind::Bytes => bytes(text).map(|bytes| base64(&bytes).into()).map_err(ScalarError::Saved),
         ScalarKind::Quantity => quantity(text),
         ScalarKind::Time => {
-            let (seconds, _) = time::parse(text, false).map_err(Refused::Value)?;
+            let (seconds, _) = time::parse(text, false).map_err(ScalarError::Value)?;
             Ok(if seconds == time::ZERO_SECONDS { Value::Null } else { time::seconds(seconds).into() })
         }
         ScalarKind::MicroTime => {
-            let instant = time::parse(text, true).map_err(Refused::Value)?;
+            let instant = time::parse(text, true).map_err(ScalarError::Value)?;
             Ok(if instant.0 == time::ZERO_SECONDS { Value::Null } else { time::micros(instant).into() })
         }
         ScalarKind::Duration => Ok(text.into()),
         ScalarKind::Boolean | ScalarKind::Int32 | ScalarKind::Int64 | ScalarKind::Integer | ScalarKind::Double => {
-            Err(Refused::Kind)
+            Err(ScalarError::Kind)
         }
     }
 }
 
-pub(crate) fn from_number(kind: ScalarKind, text: &str) -> Result<Value, Refused> {
+pub(crate) fn from_number(kind: ScalarKind, text: &str) -> Result<Value, ScalarError> {
     match kind {
-        ScalarKind::Int32 => text.parse::<i32>().map(Value::from).map_err(|_| Refused::Kind),
-        ScalarKind::Int64 | ScalarKind::Integer => text.parse::<i64>().map(Value::from).map_err(|_| Refused::Kind),
-        ScalarKind::Double => number(text).ok_or(Refused::Kind),
-        ScalarKind::IntOrString => text.parse::<i32>().map(Value::from).map_err(|_| Refused::Inner("int32")),
+        ScalarKind::Int32 => text.parse::<i32>().map(Value::from).map_err(|_| ScalarError::Kind),
+        ScalarKind::Int64 | ScalarKind::Integer => text.parse::<i64>().map(Value::from).map_err(|_| ScalarError::Kind),
+        ScalarKind::Double => number(text).ok_or(ScalarError::Kind),
+        ScalarKind::IntOrString => text.parse::<i32>().map(Value::from).map_err(|_| ScalarError::Inner("int32")),
         ScalarKind::Quantity => quantity(text),
-        ScalarKind::Time | ScalarKind::MicroTime | ScalarKind::Duration => Err(Refused::Inner("string")),
-        ScalarKind::String | ScalarKind::Boolean | ScalarKind::Bytes => Err(Refused::Kind),
+        ScalarKind::Time | ScalarKind::MicroTime | ScalarKind::Duration => Err(ScalarError::Inner("string")),
+        ScalarKind::String | ScalarKind::Boolean | ScalarKind::Bytes => Err(ScalarError::Kind),
     }
 }
 
-/// A number of no known type: an integer where it is one. `None` when it is too large for Go.
+/// Parses an untyped number, as an integer if it is integral. Returns `None` if it is out of range for Go.
 pub(crate) fn number(text: &str) -> Option<Value> {
     if let Ok(integer) = text.parse::<i64>() {
         return Some(integer.into());
@@ -81,14 +81,14 @@ pub(crate) fn number(text: &str) -> Option<Value> {
     coracle_json::Number::from_f64(float).map(Value::Number)
 }
 
-fn quantity(text: &str) -> Result<Value, Refused> {
+fn quantity(text: &str) -> Result<Value, ScalarError> {
     match Quantity::parse_shown(text.trim()) {
-        Ok((_, shown)) => Ok(shown.into_owned().into()),
-        Err(error) => Err(Refused::Value(error.to_string())),
+        Ok((_, display)) => Ok(display.into_owned().into()),
+        Err(error) => Err(ScalarError::Value(error.to_string())),
     }
 }
 
-/// Reads base64; the error is worded as Go's.
+/// Decodes base64, with Go's error message.
 pub(crate) fn bytes(text: &str) -> Result<Vec<u8>, String> {
     let clean: String;
     let text = if text.contains(['\r', '\n']) {

@@ -1,10 +1,10 @@
-//! JSON text: a scanner whose errors read as those of Go's `encoding/json`.
+//! A JSON scanner with the error messages of Go's `encoding/json`.
 
 use std::borrow::Cow;
 
 use coracle_api_meta::go_escape;
 
-/// What a value starts with.
+/// The type of the next value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Token {
     Object,
@@ -16,10 +16,10 @@ pub enum Token {
     Null,
 }
 
-/// A position in JSON text. Errors are the texts that Go prints.
+/// A cursor over JSON text. Errors are Go's messages.
 pub struct Scanner<'a> {
     bytes: &'a [u8],
-    /// The same, or nothing where it is no UTF-8: to check that once is cheaper than string by string.
+    /// `bytes` as a string, or empty if they are not UTF-8. Validating once is cheaper than validating each string.
     text: &'a str,
     position: usize,
 }
@@ -40,18 +40,18 @@ impl<'a> Scanner<'a> {
         self.position += 1;
     }
 
-    /// Goes one character on when it is `wanted`.
-    pub fn accept(&mut self, wanted: u8) -> bool {
-        let found = self.peek() == Some(wanted);
+    /// Consumes the next character if it is `expected`.
+    pub fn accept(&mut self, expected: u8) -> bool {
+        let found = self.peek() == Some(expected);
         self.position += usize::from(found);
         found
     }
 
-    pub fn expect(&mut self, wanted: u8, context: &str) -> Result<(), String> {
-        if self.accept(wanted) { Ok(()) } else { Err(self.invalid(context)) }
+    pub fn expect(&mut self, expected: u8, context: &str) -> Result<(), String> {
+        if self.accept(expected) { Ok(()) } else { Err(self.invalid(context)) }
     }
 
-    /// The error about the character at the position.
+    /// Returns the error for the character at the current position.
     pub fn invalid(&self, context: &str) -> String {
         let Some(&byte) = self.bytes.get(self.position) else { return "unexpected end of JSON input".to_owned() };
         let mut quoted = String::new();
@@ -59,7 +59,7 @@ impl<'a> Scanner<'a> {
         format!("invalid character '{quoted}' {context}")
     }
 
-    /// What comes next; scalars stay unread.
+    /// Returns the type of the next value without consuming it.
     pub fn token(&mut self) -> Result<Token, String> {
         Ok(match self.peek() {
             Some(b'{') => Token::Object,
@@ -73,7 +73,7 @@ impl<'a> Scanner<'a> {
         })
     }
 
-    /// Goes over a value of any kind.
+    /// Skips a value of any type.
     pub fn skip(&mut self) -> Result<(), String> {
         match self.token()? {
             Token::String => self.string().map(drop),
@@ -89,7 +89,7 @@ impl<'a> Scanner<'a> {
         }
     }
 
-    /// Calls `read` at each member of the list or object that comes next, up to `end`.
+    /// Calls `read` for each member of the next array or object, which is closed by `end`.
     pub fn each(&mut self, end: u8, mut read: impl FnMut(&mut Self) -> Result<(), String>) -> Result<(), String> {
         self.bump();
         if self.accept(end) {
@@ -104,7 +104,7 @@ impl<'a> Scanner<'a> {
         }
     }
 
-    /// Reads the name of a member and its colon.
+    /// Reads an object key and its colon.
     pub fn key(&mut self) -> Result<Cow<'a, str>, String> {
         if self.peek() != Some(b'"') {
             return Err(self.invalid("looking for beginning of object key string"));
@@ -159,7 +159,7 @@ impl<'a> Scanner<'a> {
         if self.position == start { Err(self.invalid(context)) } else { Ok(()) }
     }
 
-    /// Reads a string, the opening quote included.
+    /// Reads a string, starting at its opening quote.
     pub fn string(&mut self) -> Result<Cow<'a, str>, String> {
         self.position += 1;
         let start = self.position;
@@ -169,9 +169,9 @@ impl<'a> Scanner<'a> {
             Some(b'\\') => return self.escaped(start).map(Cow::Owned),
             _ => return Err(self.invalid("in string literal")),
         }
-        let place = start..self.position;
+        let range = start..self.position;
         let text =
-            self.text.get(place.clone()).map_or_else(|| String::from_utf8_lossy(&self.bytes[place]), Cow::Borrowed);
+            self.text.get(range.clone()).map_or_else(|| String::from_utf8_lossy(&self.bytes[range]), Cow::Borrowed);
         self.position += 1;
         Ok(text)
     }
@@ -220,14 +220,14 @@ impl<'a> Scanner<'a> {
         let first = self.hex4()?;
         let high = (0xD800..0xDC00).contains(&first);
         if high && self.bytes.get(self.position) == Some(&b'\\') && self.bytes.get(self.position + 1) == Some(&b'u') {
-            let back = self.position;
+            let checkpoint = self.position;
             self.position += 1;
             let second = self.hex4()?;
             if (0xDC00..0xE000).contains(&second) {
                 let code = 0x10000 + ((first - 0xD800) << 10) + (second - 0xDC00);
                 return Ok(char::from_u32(code).unwrap_or(char::REPLACEMENT_CHARACTER));
             }
-            self.position = back;
+            self.position = checkpoint;
         }
         Ok(char::from_u32(first).unwrap_or(char::REPLACEMENT_CHARACTER))
     }

@@ -1,20 +1,20 @@
-//! RFC 3339 as Go's `time.Parse` reads it, and seconds since 1970 back to text.
+//! RFC 3339 parsing that matches Go's `time.Parse`, and formatting of Unix times.
 
 use coracle_api_meta::go_quote;
 
-/// Seconds of Go's zero time, which Kubernetes writes as `null`.
+/// The Unix time of Go's zero time, which Kubernetes writes as `null`.
 pub(crate) const ZERO_SECONDS: i64 = -62_135_596_800;
-/// The first and the last second that four digits of a year can tell.
+/// The range of Unix times with a four-digit year.
 const FIRST_SECONDS: i64 = -62_167_219_200;
 pub(crate) const LAST_SECONDS: i64 = 253_402_300_799;
 const LAYOUT: &str = "2006-01-02T15:04:05Z07:00";
 const LAYOUT_MICRO: &str = "2006-01-02T15:04:05.000000Z07:00";
 const DAY_SECONDS: i64 = 86_400;
 
-/// A point in time: seconds since 1970 and nanoseconds.
+/// Unix seconds and nanoseconds.
 pub(crate) type Instant = (i64, u32);
 
-/// Reads RFC 3339; the error is worded as Go's.
+/// Parses RFC 3339, with Go's error messages.
 pub(crate) fn parse(text: &str, micro: bool) -> Result<Instant, String> {
     let layout = if micro { LAYOUT_MICRO } else { LAYOUT };
     let quoted = go_quote(text);
@@ -27,10 +27,10 @@ pub(crate) fn parse(text: &str, micro: bool) -> Result<Instant, String> {
         let rest = go_quote(reader.rest);
         return Err(format!("parsing time {quoted}: extra text: {rest}"));
     }
-    fields.instant().map_err(|what| format!("parsing time {quoted}: {what} out of range"))
+    fields.instant().map_err(|component| format!("parsing time {quoted}: {component} out of range"))
 }
 
-/// `2006-01-02T15:04:05Z`.
+/// Formats as `2006-01-02T15:04:05Z`.
 pub(crate) fn seconds(seconds: i64) -> String {
     let days = seconds.div_euclid(DAY_SECONDS);
     let rest = seconds.rem_euclid(DAY_SECONDS);
@@ -38,7 +38,7 @@ pub(crate) fn seconds(seconds: i64) -> String {
     format!("{year:04}-{month:02}-{day:02}T{:02}:{:02}:{:02}Z", rest / 3600, rest / 60 % 60, rest % 60)
 }
 
-/// `2006-01-02T15:04:05.000000Z`.
+/// Formats as `2006-01-02T15:04:05.000000Z`.
 pub(crate) fn micros((whole, nanos): Instant) -> String {
     let mut text = seconds(whole);
     text.pop();
@@ -56,20 +56,20 @@ impl Fields {
     fn instant(&self) -> Result<Instant, &'static str> {
         let [year, month, day] = self.date;
         let [hour, minute, second] = self.time;
-        for (what, fine) in [
+        for (component, in_range) in [
             ("month", (1..=12).contains(&month)),
             ("hour", hour < 24),
             ("minute", minute < 60),
             ("second", second < 60),
             ("day", day >= 1 && day <= month_days(year, month)),
         ] {
-            if !fine {
-                return Err(what);
+            if !in_range {
+                return Err(component);
             }
         }
         let local = days(year, month, day) * DAY_SECONDS + hour * 3600 + minute * 60 + second;
         let seconds = local - self.offset_seconds;
-        // Nobody could read the text again.
+        // The formatted time could not be parsed back.
         if !(FIRST_SECONDS..=LAST_SECONDS).contains(&seconds) {
             return Err("year");
         }
@@ -160,7 +160,7 @@ fn month_days(year: i64, month: i64) -> i64 {
     }
 }
 
-/// Days since 1970 of a date of the proleptic Gregorian calendar.
+/// Returns the days since 1970 for a date in the proleptic Gregorian calendar.
 fn days(year: i64, month: i64, day: i64) -> i64 {
     let year = if month <= 2 { year - 1 } else { year };
     let era = year.div_euclid(400);
@@ -187,7 +187,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reads_and_writes() {
+    fn parses_and_formats() {
         for (text, expected) in [
             ("1970-01-01T00:00:00Z", "1970-01-01T00:00:00Z"),
             ("2024-02-29T23:59:59+02:00", "2024-02-29T21:59:59Z"),
@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn refuses_in_gos_words() {
+    fn errors_match_go() {
         for (text, expected) in [
             ("soon", r#"parsing time "soon" as "2006-01-02T15:04:05Z07:00": cannot parse "soon" as "2006""#),
             ("2024-02-30T00:00:00Z", r#"parsing time "2024-02-30T00:00:00Z": day out of range"#),

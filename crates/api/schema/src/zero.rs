@@ -1,15 +1,15 @@
-//! What Go writes for fields that hold nothing: `omitempty`, `omitzero`, pointers and zero values.
+//! Go's serialization of empty fields: `omitempty`, `omitzero`, pointers and zero values.
 
 use coracle_api_meta::{Map, Value};
 
 use crate::model::{Field, ScalarKind, Schemas, StructType, Type, TypeId};
 
-/// A place for each field of a type.
+/// Returns an empty slot for each field of a type.
 pub(crate) fn slots(ty: &StructType) -> Vec<Option<Value>> {
     ty.fields.iter().map(|_| None).collect()
 }
 
-/// The JSON of a struct whose fields came as `slots`, in the order of the type's fields. Null is as good as nothing.
+/// Builds a struct's JSON from `slots`, in field order. Null counts as unset.
 pub(crate) fn finish(schemas: &Schemas, ty: &StructType, slots: Vec<Option<Value>>) -> Map {
     let mut out = Map::with_capacity(slots.iter().flatten().count());
     for (field, slot) in ty.fields.iter().zip(slots) {
@@ -20,7 +20,7 @@ pub(crate) fn finish(schemas: &Schemas, ty: &StructType, slots: Vec<Option<Value
     out
 }
 
-/// What stands for a field, `None` when it is left out.
+/// Returns the value to write for a field, or `None` to omit it.
 fn finish_field(schemas: &Schemas, field: &Field, slot: Option<Value>) -> Option<Value> {
     let Some(value) = slot.filter(|value| !value.is_null()) else { return unset(schemas, field) };
     let empty = match &value {
@@ -31,8 +31,8 @@ fn finish_field(schemas: &Schemas, field: &Field, slot: Option<Value>) -> Option
         Value::Number(number) => {
             number.as_f64() == Some(0.0) && scalar(schemas, field.ty) != Some(ScalarKind::IntOrString)
         }
-        // Without owners is a wish, unlike not to speak of them: they are to be forgotten. So is an autoscaler without
-        // policies, which is refused and not given the default ones.
+        // Empty differs from absent for two lists. Empty `managedFields` clears the managers, and empty HPA `policies`
+        // are rejected instead of defaulted.
         Value::Array(items) => items.is_empty() && !matches!(field.name.as_str(), "managedFields" | "policies"),
         Value::Object(map) => map.is_empty() && matches!(schemas.get(field.ty), Type::Map(_)),
         Value::Null => true,
@@ -45,7 +45,7 @@ fn unset(schemas: &Schemas, field: &Field) -> Option<Value> {
     if field.pointer {
         return (!field.omit_empty).then_some(Value::Null);
     }
-    // Structs, and what Go keeps in structs, are never empty.
+    // `omitempty` never omits structs, including scalars that Go represents as structs.
     let is_struct = match schemas.get(field.ty) {
         Type::Struct(_) => true,
         Type::Any => schemas.special.contains_key(&field.ty),
@@ -65,7 +65,7 @@ fn unset(schemas: &Schemas, field: &Field) -> Option<Value> {
     Some(zero(schemas, field.ty))
 }
 
-/// The JSON of Go's zero value.
+/// Returns the JSON of Go's zero value.
 pub(crate) fn zero(schemas: &Schemas, ty: TypeId) -> Value {
     match schemas.get(ty) {
         Type::Struct(ty) => Value::Object(finish(schemas, ty, slots(ty))),
@@ -85,8 +85,8 @@ pub(crate) fn zero(schemas: &Schemas, ty: TypeId) -> Value {
     }
 }
 
-/// An object that says nothing, with every field that Go writes of one: generated clients refuse objects that lack required fields.
-/// Lists, maps and structs are empty where Go writes null, which they refuse too.
+/// Returns an empty object with every field that Go would write, because generated clients reject objects that lack
+/// required fields. Lists, maps and structs are empty instead of null, which those clients reject too.
 #[must_use]
 pub fn blank(schemas: &Schemas, ty: TypeId) -> Value {
     match schemas.get(ty) {
@@ -100,16 +100,16 @@ pub fn blank(schemas: &Schemas, ty: TypeId) -> Value {
     }
 }
 
-/// What a null becomes that stands for an item of a list or a value of a map. Bytes are none then, and not null: so they come
-/// back from where upstream stores them.
+/// Returns the replacement for a null list item or map value. Bytes become empty rather than null, as after a round
+/// trip through upstream's storage.
 pub(crate) fn zero_inside(schemas: &Schemas, ty: TypeId) -> Value {
     if scalar(schemas, ty) == Some(ScalarKind::Bytes) { "".into() } else { zero(schemas, ty) }
 }
 
-/// Takes empty lists out of an object, as the way through protobuf does, which is how upstream stores built-in kinds: the field
-/// is left out, or null where it is always written.
+/// Removes empty lists, as a round trip through upstream's protobuf storage does. The field is omitted, or null if it
+/// is always serialized.
 pub fn drop_empty_lists(value: &mut Value, schemas: &Schemas, ty: TypeId) {
-    // Few objects have any. To look for them needs no types, and leaves what is still text as it is.
+    // Few objects have any. This check needs no types and leaves lazy objects unparsed.
     if !has_empty_list(value) {
         return;
     }
@@ -129,7 +129,7 @@ pub fn drop_empty_lists(value: &mut Value, schemas: &Schemas, ty: TypeId) {
     }
 }
 
-/// A value inside of another, null when it is an empty list itself.
+/// Handles a nested value, which becomes null if it is an empty list.
 fn drop_item(value: &mut Value, schemas: &Schemas, ty: TypeId) {
     if matches!(schemas.get(ty), Type::List(_)) && value.as_array().is_some_and(Vec::is_empty) {
         *value = Value::Null;

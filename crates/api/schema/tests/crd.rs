@@ -13,7 +13,7 @@ fn compiled(spec: Value) -> Compiled {
     crd::compile(&schema, &FieldPath::new("openAPIV3Schema")).expect("compiles")
 }
 
-fn refused(schema: Value, expect: Expect) {
+fn assert_rejected(schema: Value, expect: Expect) {
     let errors = crd::compile(&schema, &FieldPath::new("openAPIV3Schema")).expect_err("errors");
     expect.assert_eq(&errors.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n"));
 }
@@ -53,7 +53,7 @@ fn cron_tab() -> Compiled {
 }
 
 #[test]
-fn findings_of_a_status_begin_below_it() {
+fn status_errors_are_relative_to_status() {
     let schema = json!({ "type": "object", "properties": {
         "spec": { "type": "string" },
         "status": { "type": "object", "properties": { "a": { "type": "integer", "maximum": 3 } } } } });
@@ -63,10 +63,10 @@ fn findings_of_a_status_begin_below_it() {
     assert_eq!(texts, ["status.a: Invalid value: 4: a in body should be less than or equal to 3"]);
 }
 
-/// As the definitions of contour and others have them: Go takes a bracket in a class and a lone brace for themselves, and
-/// only ASCII for digits.
+/// Patterns like those in Contour's CRDs: Go treats a bracket in a class and a lone brace as literals, and `\d` as
+/// ASCII only.
 #[test]
-fn patterns_are_those_of_go() {
+fn patterns_use_go_syntax() {
     let cookie = compiled(json!({ "type": "string", "pattern": "^[^()<>@,;:\\\"\\/[\\]?={} \\t\\x7f]+$" }));
     errors(&cookie, json!("session-1"), expect![""]);
     assert_eq!(["a[b", "a]b", "a b", "a{"].map(|text| cookie.validate(&json!({ "spec": text }), None).len()), [1; 4]);
@@ -78,7 +78,7 @@ fn patterns_are_those_of_go() {
 }
 
 #[test]
-fn durations_are_numbers_with_units() {
+fn validates_duration_format() {
     let timeout = compiled(json!({ "type": "string", "format": "duration" }));
     for good in ["0", "-1s", "1h30m", "1.5h", "5 minutes", "1 day 2 hours", "2W"] {
         assert_eq!(timeout.validate(&json!({ "spec": good }), None), [], "{good}");
@@ -94,7 +94,7 @@ fn durations_are_numbers_with_units() {
 }
 
 #[test]
-fn formats_are_those_of_upstream() {
+fn formats_match_upstream() {
     let label = format!("a-{}", "a".repeat(62));
     for (format, good, bad) in [
         ("isbn", "978-0321751041", "978-0321751042"),
@@ -129,9 +129,9 @@ fn admission_prunes_and_defaults() {
         .assert_eq(&format!("{problems:?}"));
 }
 
-/// The paths of all that is in a map begin with its keys, which users choose.
+/// Users choose map keys, and a key is repeated in every path below it.
 #[test]
-fn a_long_key_is_not_told_with_each_item_below_it() {
+fn bounds_errors_under_long_keys() {
     let long = "a".repeat(1_000_000);
     let maps = compiled(json!({ "type": "object", "additionalProperties": { "type": "object" } }));
     let unknown: Value = (0..100_000).map(|name| (format!("{name}"), json!(1))).collect();
@@ -143,7 +143,7 @@ fn a_long_key_is_not_told_with_each_item_below_it() {
 }
 
 #[test]
-fn values_are_refused_in_upstreams_words() {
+fn value_errors_match_upstream() {
     let compiled = cron_tab();
     errors(&compiled, json!({ "cronSpec": "1", "port": "http", "mail": "a@b.c", "note": null }), expect![[""]]);
     errors(
@@ -179,7 +179,7 @@ fn values_are_refused_in_upstreams_words() {
 
 /// Source: `TestCustomResourceValidatorsWithSchemaConversion`.
 #[test]
-fn a_list_that_is_none_any_more_has_rules_that_cannot_run() {
+fn item_rules_fail_on_non_array_schema() {
     let items = json!({ "type": "object", "properties": { "replicas": { "type": "integer" } },
         "x-kubernetes-validations": [{ "rule": "self.replicas <= 10" }] });
     let compiled = compiled(json!({ "type": "object", "maxItems": 100, "items": items }));
@@ -190,7 +190,7 @@ fn a_list_that_is_none_any_more_has_rules_that_cannot_run() {
 }
 
 #[test]
-fn what_did_not_change_may_stay_invalid() {
+fn ratchets_unchanged_values() {
     let compiled = cron_tab();
     let old = json!({ "spec": { "cronSpec": "abc", "replicas": 1 } });
     let new = json!({ "spec": { "cronSpec": "abc", "replicas": 2 } });
@@ -201,7 +201,7 @@ fn what_did_not_change_may_stay_invalid() {
 }
 
 #[test]
-fn alternatives_are_told_apart_by_what_did_not_change() {
+fn junctors_see_unchanged_fields() {
     let compiled = compiled(json!({
         "type": "object",
         "properties": { "kind": { "type": "string" }, "size": { "type": "integer" } },
@@ -213,8 +213,8 @@ fn alternatives_are_told_apart_by_what_did_not_change() {
 }
 
 #[test]
-fn schemas_that_are_not_structural_are_refused() {
-    refused(
+fn rejects_non_structural_schemas() {
+    assert_rejected(
         json!({ "properties": { "spec": { "properties": { "x": {} } }, "list": { "type": "array" } } }),
         expect![[r#"
             openAPIV3Schema.properties[list].items: Required value: must be specified
@@ -222,7 +222,7 @@ fn schemas_that_are_not_structural_are_refused() {
             openAPIV3Schema.properties[spec].type: Required value: must not be empty for specified object fields
             openAPIV3Schema.type: Required value: must not be empty at the root"#]],
     );
-    refused(
+    assert_rejected(
         json!({ "type": "object", "properties": {
             "metadata": { "type": "object", "properties": { "labels": { "type": "object" } } },
             "a": { "type": "string", "pattern": "(", "default": 1 },
@@ -233,7 +233,7 @@ fn schemas_that_are_not_structural_are_refused() {
             openAPIV3Schema.properties[b].anyOf[0].properties[c].type: Forbidden: must be empty to be structural
             openAPIV3Schema.properties[metadata]: Forbidden: must not specify anything other than name and generateName, but metadata is implicitly specified"#]],
     );
-    refused(
+    assert_rejected(
         json!({ "type": "object", "properties": {
             "a": { "type": "string", "default": 1 },
             "b": { "type": "array", "x-kubernetes-list-type": "map", "items": { "type": "object" } },
@@ -253,18 +253,18 @@ fn types_for_patching_carry_lists_and_metadata() {
     let schemas = &compiled.schemas;
     let spec = schemas.child(compiled.root, "spec").expect("spec");
     let ports = schemas.child(spec, "ports").expect("ports");
-    let Type::List(list) = schemas.get(ports) else { panic!("no list") };
+    let Type::List(list) = schemas.get(ports) else { panic!("not a list") };
     assert_eq!(list.kind, ListKind::Map { keys: vec!["name".to_owned()] });
     let metadata = schemas.child(compiled.root, "metadata").expect("metadata");
     let finalizers = schemas.child(metadata, "finalizers").expect("finalizers");
-    let Type::List(list) = schemas.get(finalizers) else { panic!("no list") };
+    let Type::List(list) = schemas.get(finalizers) else { panic!("not a list") };
     assert_eq!(list.kind, ListKind::Set);
     let raw = schemas.child(spec, "raw").and_then(|raw| schemas.as_struct(raw)).expect("raw");
     assert!(raw.preserve_unknown);
 }
 
 #[test]
-fn objects_inside_have_metadata_as_go_leaves_it() {
+fn normalizes_embedded_metadata() {
     let template = json!({ "type": "object", "x-kubernetes-embedded-resource": true, "x-kubernetes-preserve-unknown-fields": true });
     let compiled =
         compiled(json!({ "type": "object", "properties": { "all": { "type": "array", "items": template } } }));
@@ -276,12 +276,12 @@ fn objects_inside_have_metadata_as_go_leaves_it() {
     let mut stored = with(json!({ "name": "a", "odd": 1 }));
     compiled.prune(&mut stored);
     assert_eq!(stored, with(json!({ "name": "a" })));
-    let refused = compiled.admit(&mut with(json!({ "labels": 5 }))).expect_err("refuses");
-    expect![[r#"spec.all[0].metadata: Invalid value: {"labels":5}: json: cannot unmarshal number into Go struct field ObjectMeta.labels of type map[string]string"#]].assert_eq(&refused.to_string());
+    let error = compiled.admit(&mut with(json!({ "labels": 5 }))).expect_err("rejected");
+    expect![[r#"spec.all[0].metadata: Invalid value: {"labels":5}: json: cannot unmarshal number into Go struct field ObjectMeta.labels of type map[string]string"#]].assert_eq(&error.to_string());
 }
 
 #[test]
-fn objects_below_very_long_keys_are_not_looked_for() {
+fn ignores_embedded_resources_under_long_keys() {
     let template = json!({ "type": "object", "x-kubernetes-embedded-resource": true, "x-kubernetes-preserve-unknown-fields": true });
     let lists = json!({ "type": "array", "items": template });
     let compiled = compiled(json!({ "type": "object", "additionalProperties": lists }));
@@ -302,8 +302,8 @@ fn versions_without_schema_keep_everything() {
 }
 
 #[test]
-fn rules_that_do_not_compile_or_cost_too_much_are_refused() {
-    refused(
+fn rejects_invalid_or_expensive_rules() {
+    assert_rejected(
         json!({ "type": "object", "properties": { "spec": { "type": "object",
             "x-kubernetes-validations": [{ "rule": "self.z == 100" }, { "rule": "self = 42" }, { "rule": "1 + 1" }],
             "properties": { "x": { "type": "integer" } } } } }),
@@ -319,7 +319,7 @@ fn rules_that_do_not_compile_or_cost_too_much_are_refused() {
              | .......^
             openAPIV3Schema.properties[spec].x-kubernetes-validations[2].rule: Invalid value: {"Rule":"1 + 1","Message":"","MessageExpression":"","Reason":null,"FieldPath":"","OptionalOldSelf":null}: cel expression must evaluate to a bool"#]],
     );
-    refused(
+    assert_rejected(
         json!({ "type": "object", "properties": { "spec": { "type": "object", "properties": {
             "x": { "type": "array", "items": { "type": "array", "items": { "type": "string" },
                 "x-kubernetes-validations": [{ "rule": "self.all(s, s == 'string constant')" }] } } } } } }),
@@ -342,7 +342,7 @@ fn integers_have_64_bits() {
 }
 
 #[test]
-fn rules_hold() {
+fn evaluates_rules() {
     let compiled = compiled(json!({
         "type": "object",
         "x-kubernetes-validations": [
@@ -388,12 +388,12 @@ fn rules_hold() {
     new["spec"]["grow"] = 2.into();
     assert_eq!(validate(&compiled, &new, Some(&old)), []);
     new["spec"]["grow"] = 0.into();
-    let refused = validate(&compiled, &new, Some(&old));
-    expect!["spec.grow: Invalid value: 0: failed rule: self > oldSelf"].assert_eq(&refused[0].to_string());
+    let error = validate(&compiled, &new, Some(&old));
+    expect!["spec.grow: Invalid value: 0: failed rule: self > oldSelf"].assert_eq(&error[0].to_string());
 }
 
 #[test]
-fn rules_leave_alone_what_did_not_change() {
+fn ratchets_rules() {
     let compiled = compiled(json!({ "type": "object", "properties": {
         "size": { "type": "integer" },
         "all": { "type": "array", "maxItems": 9,
@@ -402,12 +402,12 @@ fn rules_leave_alone_what_did_not_change() {
     let with = |size: i64, all: Value| json!({ "spec": { "size": size, "all": all } });
     let old = with(1, json!([7, 3]));
     assert_eq!(validate(&compiled, &with(2, json!([7, 3])), Some(&old)), []);
-    let refused = validate(&compiled, &with(2, json!([8, 3])), Some(&old));
-    expect!["spec.all[1]: Invalid value: 3: failed rule: self > 5"].assert_eq(&refused[0].to_string());
+    let error = validate(&compiled, &with(2, json!([8, 3])), Some(&old));
+    expect!["spec.all[1]: Invalid value: 3: failed rule: self > 5"].assert_eq(&error[0].to_string());
 }
 
 #[test]
-fn items_are_found_by_their_keys() {
+fn correlates_list_items_by_key() {
     let compiled = compiled(json!({ "type": "array", "maxItems": 9,
         "x-kubernetes-list-type": "map", "x-kubernetes-list-map-keys": ["name", "port"],
         "items": { "type": "object", "required": ["name", "port"],
@@ -416,21 +416,21 @@ fn items_are_found_by_their_keys() {
                 "size": { "type": "integer", "maximum": 5 } } } }));
     let item = |name: &str, port: i64, size: i64| json!({ "name": name, "port": port, "size": size });
     let old = json!({ "spec": [item("a", 1, 9), item("a", 2, 2), item("b", 1, 3)] });
-    let told = |spec: Value| -> Vec<String> {
+    let messages = |spec: Value| -> Vec<String> {
         validate(&compiled, &json!({ "spec": spec }), Some(&old)).iter().map(ToString::to_string).collect()
     };
-    assert_eq!(told(json!([item("b", 1, 4), item("a", 1, 9)])), [""; 0]);
-    assert_eq!(told(json!([item("b", 1, 2), item("a", 2, 2)])), ["spec[0]: Invalid value: may not shrink"]);
+    assert_eq!(messages(json!([item("b", 1, 4), item("a", 1, 9)])), [""; 0]);
+    assert_eq!(messages(json!([item("b", 1, 2), item("a", 2, 2)])), ["spec[0]: Invalid value: may not shrink"]);
 }
 
 #[test]
-fn rules_inside_of_atomic_maps_know_what_was() {
+fn allows_transition_rules_in_atomic_maps() {
     compiled(json!({ "type": "object", "x-kubernetes-map-type": "atomic", "properties": {
         "name": { "type": "string", "x-kubernetes-validations": [{ "rule": "self == oldSelf" }] } } }));
 }
 
 #[test]
-fn rules_see_lists_and_nulls_as_the_schema_has_them() {
+fn rules_follow_list_types_and_nullable() {
     let set = json!({ "type": "array", "maxItems": 9, "x-kubernetes-list-type": "set",
         "items": { "type": "string", "maxLength": 9 } });
     let map = json!({ "type": "array", "maxItems": 9, "x-kubernetes-list-type": "map", "x-kubernetes-list-map-keys": ["name"],
@@ -444,17 +444,17 @@ fn rules_see_lists_and_nulls_as_the_schema_has_them() {
             { "rule": "!has(self.note) || self.note > 5" },
         ] }));
     let old = json!({ "spec": { "set": ["a", "b"], "map": [{ "name": "a", "size": 1 }, { "name": "b" }] } });
-    let told = |spec: Value| -> Vec<String> {
+    let messages = |spec: Value| -> Vec<String> {
         validate(&compiled, &json!({ "spec": spec }), Some(&old)).iter().map(ToString::to_string).collect()
     };
     let good = json!({ "set": ["b", "a"], "map": [{ "name": "b" }, { "name": "a", "size": 1 }], "note": null });
-    assert_eq!(told(good), [""; 0]);
+    assert_eq!(messages(good), [""; 0]);
     let bad = json!({ "set": ["b", "a"], "map": [{ "name": "b" }, { "name": "a", "size": 2 }] });
-    assert_eq!(told(bad), ["spec: Invalid value: may not change"]);
+    assert_eq!(messages(bad), ["spec: Invalid value: may not change"]);
 }
 
 #[test]
-fn int_or_strings_are_as_long_as_their_schema_says() {
+fn max_length_bounds_int_or_string_cost() {
     compiled(
         json!({ "type": "array", "maxItems": 1000, "items": { "x-kubernetes-int-or-string": true, "maxLength": 10,
         "x-kubernetes-validations": [{ "rule": "type(self) != string || self.matches('^[0-9]+%$')" }] } }),
@@ -462,7 +462,7 @@ fn int_or_strings_are_as_long_as_their_schema_says() {
 }
 
 #[test]
-fn rules_are_true_or_false_and_messages_are_texts() {
+fn checks_result_types_of_rules_and_messages() {
     let rule = json!([{ "rule": "self" }, { "rule": "self == 1", "messageExpression": "self" }]);
     let schema = json!({ "x-kubernetes-int-or-string": true, "x-kubernetes-validations": rule });
     let schema = json!({ "type": "object", "properties": { "spec": schema } });
@@ -472,7 +472,7 @@ fn rules_are_true_or_false_and_messages_are_texts() {
 }
 
 #[test]
-fn defaults_obey_the_rules() {
+fn validates_defaults_against_rules() {
     let with = |rule: &str| {
         json!({ "type": "object", "properties": { "spec": { "type": "object", "default": { "size": 3 },
             "x-kubernetes-validations": [{ "rule": rule }], "properties": { "size": { "type": "integer" } } } } })
@@ -487,7 +487,7 @@ fn defaults_obey_the_rules() {
 }
 
 #[test]
-fn messages_that_cost_too_much_end_it() {
+fn expensive_message_expression_stops_validation() {
     let message = "self.all(x, self.all(y, y == x)) ? 'a' : 'b'";
     let compiled = compiled(json!({ "type": "array", "maxItems": 725, "items": { "type": "integer" },
         "x-kubernetes-validations": [{ "rule": "size(self) < 3", "messageExpression": message }, { "rule": "false" }] }));

@@ -1,4 +1,4 @@
-//! Decoding of request bodies: canonical forms, strict problems and Go's errors.
+//! Decoding of request bodies: canonical forms, strict errors and Go's error messages.
 
 use coracle_api_meta::Gvk;
 use coracle_api_schema::{Limits, builtin, decode_json, decode_value, decode_yaml, drop_empty_lists, settle_changed};
@@ -25,7 +25,7 @@ fn check(api_version: &str, kind: &str, body: &str, expect: Expect) {
 }
 
 #[test]
-fn objects_take_the_form_that_go_writes() {
+fn normalizes_objects_like_go() {
     check(
         "v1",
         "Pod",
@@ -67,7 +67,7 @@ fn objects_take_the_form_that_go_writes() {
 }
 
 #[test]
-fn strict_problems_come_in_the_order_of_the_text() {
+fn reports_strict_errors_in_input_order() {
     check(
         "apps/v1",
         "Deployment",
@@ -80,7 +80,7 @@ fn strict_problems_come_in_the_order_of_the_text() {
 }
 
 #[test]
-fn empty_lists_are_as_good_as_none() {
+fn drops_empty_lists() {
     for (api_version, kind, object, expect) in [
         (
             "rbac.authorization.k8s.io/v1",
@@ -109,23 +109,23 @@ fn empty_lists_are_as_good_as_none() {
 }
 
 #[test]
-fn custom_objects_stay_as_they_are() {
+fn preserves_untyped_objects() {
     let body = br#"{"spec":{"a":null,"a":1.0,"b":1.5,"c":[{"d":1,"d":2}]},"kind":"X"}"#;
     let decoded = decode_json(body, Limits::default(), builtin(), None).expect("decodes");
     expect![[r#"{"spec":{"a":1,"b":1.5,"c":[{"d":2}]},"kind":"X"}"#]].assert_eq(&decoded.value.to_string());
     assert_eq!(decoded.strict, [r#"duplicate field "spec.a""#, r#"duplicate field "spec.c[0].d""#]);
 }
 
-/// Who writes an object chooses how long the names are below which something is there again and again.
+/// A client can repeat a duplicate field many times under a long key.
 #[test]
-fn problems_cost_something_each_time() {
+fn repeated_strict_errors_count_toward_limit() {
     let body = format!(r#"{{"{}":{{"a":1,"a":1,"a":1}},"b":1,"b":1}}"#, "x".repeat(600_000));
     let decoded = decode_json(body.as_bytes(), Limits::default(), builtin(), None).expect("decodes");
     assert!(decoded.strict.len() == 1 && decoded.strict[0].ends_with(r#"x.a""#));
 }
 
 #[test]
-fn type_errors_read_as_gos() {
+fn type_errors_match_go() {
     for (body, expect) in [
         (
             r#"{"spec":{"containers":{}}}"#,
@@ -194,7 +194,7 @@ fn type_errors_read_as_gos() {
 }
 
 #[test]
-fn schemas_inside_schemas_are_read_leniently() {
+fn decodes_schema_unions_leniently() {
     check(
         "apiextensions.k8s.io/v1",
         "CustomResourceDefinition",
@@ -207,7 +207,7 @@ fn schemas_inside_schemas_are_read_leniently() {
 }
 
 #[test]
-fn yaml_is_read_as_json_is() {
+fn decodes_yaml_like_json() {
     let text =
         b"apiVersion: v1\nkind: ConfigMap\ndata: &d\n  a: |\n    text\n  b: \"yes\"\nbinaryData:\n  8080: aGk=\n";
     let decoded = decode_yaml(text, Limits::default(), builtin(), ty("v1", "ConfigMap")).expect("decodes");
@@ -229,7 +229,7 @@ fn depth_is_bounded() {
 }
 
 #[test]
-fn bombs_are_refused() {
+fn rejects_memory_bombs() {
     let many = format!("{{\"spec\":{{\"containers\":[{}{{}}]}}}}", "{},".repeat(250_000));
     let error = decode_json(many.as_bytes(), Limits::default(), builtin(), ty("v1", "Pod")).expect_err("too many");
     assert!(error.to_string().contains("too many values"), "{error}");
@@ -266,9 +266,9 @@ fn bombs_are_refused() {
     assert!(error.to_string().starts_with("yaml: "), "{error}");
 }
 
-/// Reading only what a patch changed gives what reading all of it would.
+/// Decoding only what a patch changed gives the same result as decoding everything.
 #[test]
-fn changes_are_settled_as_the_whole_is() {
+fn incremental_decoding_matches_full_decoding() {
     let pod = Gvk::new("", "v1", "Pod");
     let ty = builtin().kind(&pod).expect("a pod");
     let base = r#"{"kind":"Pod","apiVersion":"v1","metadata":{"name":"p","finalizers":["a","b"]},"spec":{"containers":[
@@ -286,16 +286,16 @@ fn changes_are_settled_as_the_whole_is() {
         ("/spec/containers/0/ports/0", r#"{"containerPort":"x"}"#),
         ("/spec/containers/0/ports/0", r#"{"containerPort":1,"unknown":1}"#),
     ];
-    for (place, new) in changes {
+    for (pointer, new) in changes {
         let mut changed = base.clone();
-        *changed.pointer_mut(place).expect(place) = coracle_json::from_str(new).expect("JSON");
-        let whole = decode_value(&changed, Limits::default(), builtin(), Some(ty));
-        let settled = settle_changed(&mut changed, &base, Limits::default(), builtin(), ty);
-        match whole {
-            Ok(whole) if settled => assert_eq!(changed.to_string(), whole.value.to_string(), "{place} {new}"),
-            // Nulls in lists are left to the whole, and so is everything wrong.
-            Ok(whole) => assert!(!whole.strict.is_empty() || new.contains("null"), "{place} {new}"),
-            Err(_) => assert!(!settled, "{place} {new}"),
+        *changed.pointer_mut(pointer).expect(pointer) = coracle_json::from_str(new).expect("JSON");
+        let full = decode_value(&changed, Limits::default(), builtin(), Some(ty));
+        let normalized = settle_changed(&mut changed, &base, Limits::default(), builtin(), ty);
+        match full {
+            Ok(full) if normalized => assert_eq!(changed.to_string(), full.value.to_string(), "{pointer} {new}"),
+            // Nulls in lists and all errors fall back to full decoding.
+            Ok(full) => assert!(!full.strict.is_empty() || new.contains("null"), "{pointer} {new}"),
+            Err(_) => assert!(!normalized, "{pointer} {new}"),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! OpenAPI documents: what kubectl looks for is there, and every reference leads somewhere.
+//! OpenAPI documents contain what kubectl needs, and all references resolve.
 
 use coracle_api_meta::{GroupVersion, Value};
 use coracle_api_schema::{
@@ -20,7 +20,7 @@ fn versions() -> Vec<GroupVersion> {
     versions
 }
 
-/// Every `$ref` of a document that points nowhere.
+/// Returns every `$ref` in a document that does not resolve.
 fn dangling(document: &Value) -> Vec<String> {
     fn visit(value: &Value, found: &mut Vec<String>) {
         match value {
@@ -43,7 +43,7 @@ fn dangling(document: &Value) -> Vec<String> {
 }
 
 #[test]
-fn references_lead_somewhere() {
+fn all_references_resolve() {
     for gv in versions() {
         let document = v3_document(builtin(), &gv, &served(&gv));
         assert_eq!(dangling(&document), Vec::<String>::new(), "{gv:?}");
@@ -147,7 +147,7 @@ fn the_index_names_documents_by_path_and_hash() {
 }
 
 #[test]
-fn what_is_written_piece_by_piece_is_the_whole() {
+fn streamed_document_matches_rendered_document() {
     use coracle_api_schema::openapi::{Document, write};
     let custom = Served {
         plural: "tabs".into(),
@@ -167,7 +167,7 @@ fn what_is_written_piece_by_piece_is_the_whole() {
     let written = |document: Document<'_>, versions: &[(GroupVersion, Vec<Served>)]| {
         let mut out = Vec::new();
         let make = |row: &Served, schema: bool| {
-            let custom = row.custom.as_ref().map(|own| if schema { own.clone() } else { Value::Null });
+            let custom = row.custom.as_ref().map(|full| if schema { full.clone() } else { Value::Null });
             Served { custom, ..row.clone() }
         };
         write(document, builtin(), versions, &|row| row.custom.is_some(), &make, &mut out).expect("written");

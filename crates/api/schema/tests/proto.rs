@@ -1,4 +1,4 @@
-//! Protobuf: every kind survives, known bytes, and nothing makes the reader panic.
+//! Protobuf: round trips of all kinds, known encodings, and robustness against arbitrary input.
 
 use coracle_api_meta::{Gvk, Map, Value};
 use coracle_api_schema::{
@@ -7,25 +7,28 @@ use coracle_api_schema::{
 };
 use proptest::prelude::*;
 
-/// A value with every field set, as deep as `depth` allows.
-fn rich(schemas: &Schemas, ty: TypeId, depth: usize, salt: usize) -> Option<Value> {
+/// Builds a value with every field set, down to `depth`.
+fn populated(schemas: &Schemas, ty: TypeId, depth: usize, salt: usize) -> Option<Value> {
     let depth = depth.checked_sub(1)?;
     Some(match schemas.get(ty) {
         Type::Struct(ty) => {
             let fields = ty.fields.iter().enumerate().filter(|(_, field)| field.protobuf > 0);
             Value::Object(
-                fields.filter_map(|(i, f)| Some((f.name.clone(), rich(schemas, f.ty, depth, salt + i)?))).collect(),
+                fields
+                    .filter_map(|(i, f)| Some((f.name.clone(), populated(schemas, f.ty, depth, salt + i)?)))
+                    .collect(),
             )
         }
         Type::List(list) => {
-            let items = (0..2).filter_map(|i| rich(schemas, list.item, depth, salt + i));
+            let items = (0..2).filter_map(|i| populated(schemas, list.item, depth, salt + i));
             let items: Vec<Value> = items.collect();
             return (!items.is_empty()).then_some(Value::Array(items));
         }
         Type::Map(map) => {
             let entries = ["a", "b/c"].into_iter().enumerate();
-            let entries: Map =
-                entries.filter_map(|(i, k)| Some((k.to_owned(), rich(schemas, map.value, depth, salt + i)?))).collect();
+            let entries: Map = entries
+                .filter_map(|(i, k)| Some((k.to_owned(), populated(schemas, map.value, depth, salt + i)?)))
+                .collect();
             return (!entries.is_empty()).then_some(Value::Object(entries));
         }
         Type::Any => match schemas.special.get(&ty) {
@@ -57,14 +60,14 @@ fn kinds() -> impl Iterator<Item = (&'static Gvk, TypeId)> {
 }
 
 fn object(gvk: &Gvk, ty: TypeId, depth: usize) -> Value {
-    let mut value = rich(builtin(), ty, depth, 0).expect("depth");
+    let mut value = populated(builtin(), ty, depth, 0).expect("depth");
     value["apiVersion"] = gvk.api_version().into();
     value["kind"] = gvk.kind.clone().into();
     normalise(&value, builtin(), ty).expect("normal")
 }
 
-fn has_form(value: &Value) -> bool {
-    !matches!(proto::encode(value, builtin()), Err(ProtoError::NoForm { .. }))
+fn supports_protobuf(value: &Value) -> bool {
+    !matches!(proto::encode(value, builtin()), Err(ProtoError::Unsupported { .. }))
 }
 
 #[test]
@@ -74,7 +77,7 @@ fn every_kind_survives_the_round_trip() {
         for depth in [2, 4, 12] {
             let value = object(gvk, ty, depth);
             // Watch events have frames instead of envelopes.
-            if gvk.kind == "WatchEvent" || !has_form(&value) {
+            if gvk.kind == "WatchEvent" || !supports_protobuf(&value) {
                 continue;
             }
             let bytes = proto::encode(&value, builtin()).unwrap_or_else(|error| panic!("{gvk:?}: {error}"));
@@ -87,16 +90,16 @@ fn every_kind_survives_the_round_trip() {
 }
 
 #[test]
-fn kinds_without_a_form_are_the_known_ones() {
+fn only_table_lacks_protobuf() {
     let mut without: Vec<String> =
-        kinds().filter(|(gvk, ty)| !has_form(&object(gvk, *ty, 3))).map(|(gvk, _)| gvk.kind.clone()).collect();
+        kinds().filter(|(gvk, ty)| !supports_protobuf(&object(gvk, *ty, 3))).map(|(gvk, _)| gvk.kind.clone()).collect();
     without.sort();
     without.dedup();
     expect_test::expect![[r#"["Table"]"#]].assert_eq(&format!("{without:?}"));
 }
 
 #[test]
-fn a_config_map_as_go_writes_it() {
+fn config_map_bytes_match_go() {
     let value =
         coracle_json::json!({"kind": "ConfigMap", "apiVersion": "v1", "metadata": {"name": "n"}, "data": {"k": "v"}});
     let bytes = proto::encode(&value, builtin()).expect("encodes");
@@ -136,7 +139,7 @@ fn lists_are_spliced_from_messages() {
 }
 
 #[test]
-fn foreign_bodies_are_refused() {
+fn rejects_malformed_bodies() {
     let limits = Limits::default();
     assert_eq!(proto::decode(b"{}", limits, builtin()), Err(ProtoError::Magic));
     assert_eq!(proto::decode(b"k8s\0", limits, builtin()), Err(ProtoError::NoKind));
@@ -146,21 +149,21 @@ fn foreign_bodies_are_refused() {
         options,
         Value::Object(Map::from_iter([("kind".into(), "DeleteOptions".into()), ("apiVersion".into(), "v1".into())]))
     );
-    // Seconds that are text.
-    let refused = proto::decode_as(b"k8s\0\x12\x03\x0a\x01x", limits, builtin(), Some(&gvk)).expect_err("no number");
-    assert_eq!(refused.to_string(), "the body of the object is not protobuf: wrong wiretype for a field");
+    // A string where the grace period's integer is expected.
+    let error = proto::decode_as(b"k8s\0\x12\x03\x0a\x01x", limits, builtin(), Some(&gvk)).expect_err("no number");
+    assert_eq!(error.to_string(), "the body of the object is not protobuf: wrong wiretype for a field");
     let schema = (0..150).fold(coracle_json::json!({}), |inner, _| coracle_json::json!({"not": inner}));
     let version = coracle_json::json!({"name": "v1", "schema": {"openAPIV3Schema": schema}});
     let deep = coracle_json::json!({"apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
         "spec": {"versions": [version]}});
     let body = proto::encode(&deep, builtin()).expect("encodes");
-    let refused = proto::decode(&body, Limits { depth_max: 100, ..limits }, builtin()).expect_err("too deep");
-    assert_eq!(refused.to_string(), "the body of the object is not protobuf: messages are nested too deeply");
+    let error = proto::decode(&body, Limits { depth_max: 100, ..limits }, builtin()).expect_err("too deep");
+    assert_eq!(error.to_string(), "the body of the object is not protobuf: messages are nested too deeply");
 }
 
 proptest! {
     #[test]
-    fn no_bytes_make_the_reader_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200), at in 0_usize..400, kind in 0_usize..1000) {
+    fn decoder_never_panics(bytes in proptest::collection::vec(any::<u8>(), 0..200), at in 0_usize..400, kind in 0_usize..1000) {
         let schemas = builtin();
         let mut kinds: Vec<_> = kinds().collect();
         kinds.sort_by_key(|(gvk, _)| (*gvk).clone());
@@ -168,10 +171,10 @@ proptest! {
         let mut body = b"k8s\0".to_vec();
         body.extend_from_slice(&bytes);
         let _ = proto::decode_as(&body, Limits::default(), schemas, Some(gvk));
-        if let Ok(mut whole) = proto::encode(&object(gvk, ty, 5), schemas) {
-            let at = at % whole.len();
-            whole.splice(at.., bytes);
-            if let Ok(value) = proto::decode(&whole, Limits::default(), schemas) {
+        if let Ok(mut encoded) = proto::encode(&object(gvk, ty, 5), schemas) {
+            let at = at % encoded.len();
+            encoded.splice(at.., bytes);
+            if let Ok(value) = proto::decode(&encoded, Limits::default(), schemas) {
                 let _ = proto::encode(&value, schemas);
             }
         }

@@ -1,7 +1,7 @@
-//! Custom resources: a version's `openAPIV3Schema`, checked and compiled to what requests need.
+//! Custom resources: validates a CRD version's `openAPIV3Schema` and compiles it for handling requests.
 //!
-//! Source: `k8s.io/apiextensions-apiserver/pkg/apiserver/schema` (structural schemas) and `.../validation`. Rules in CEL
-//! (`x-kubernetes-validations`) are kept but not evaluated here.
+//! Source: `k8s.io/apiextensions-apiserver/pkg/apiserver/schema` (structural schemas) and `.../validation`. CEL rules
+//! (`x-kubernetes-validations`) are evaluated by [`CompiledSchema::validate_rules`].
 
 mod embedded;
 mod format;
@@ -24,22 +24,24 @@ use crate::{
 };
 use node::Node;
 
-/// A version of a custom resource, ready for requests.
+/// The compiled schema of one CRD version.
 #[derive(Debug, Clone)]
+// RENAME: CompiledSchema
 pub struct Compiled {
-    /// Types for patching and applying; `root` is the object.
+    /// Types for patch and server-side apply; `root` is the type of the object.
     pub schemas: Arc<Schemas>,
     pub root: TypeId,
     node: Node,
-    /// Objects may hold others.
-    holds_objects: bool,
+    /// Whether the schema declares embedded resources.
+    has_embedded: bool,
 }
 
-/// What the patterns of all versions of a definition take together.
+/// Maximum total size of the compiled patterns in all versions of a CRD.
 const PATTERNS_BYTES_MAX: usize = 512 << 20;
 
-/// What the versions of a definition share: room for their regular expressions, in patterns and in rules.
+/// State shared by the versions of a CRD: the size budgets for regular expressions in patterns and in rules.
 #[derive(Debug)]
+// RENAME: CompileContext
 pub struct Shared {
     patterns: Room,
     rules: Env,
@@ -51,17 +53,19 @@ impl Default for Shared {
     }
 }
 
-/// Compiles the schema of a version. Errors are those of creating the definition, at `path` (`...openAPIV3Schema`).
+/// Validates and compiles the schema of a version. Errors are those of CRD creation, under `path`
+/// (`...openAPIV3Schema`).
 pub fn compile(schema: &Value, path: &FieldPath) -> Result<Compiled, Vec<FieldError>> {
     compile_with(&Shared::default(), schema, path, false)
 }
 
-/// As [`compile`], for one of many versions. No rule of a schema that the definition has already costs too much by itself.
+/// Like [`compile`], for one of several versions. If the CRD already has this schema (`is_stored`), the cost limit for
+/// a single rule does not apply.
 pub fn compile_with(
     shared: &Shared,
     schema: &Value,
     path: &FieldPath,
-    is_known: bool,
+    is_stored: bool,
 ) -> Result<Compiled, Vec<FieldError>> {
     let mut node = Node::read(schema, &shared.patterns);
     let mut errors = structural::check(&node, path);
@@ -70,45 +74,46 @@ pub fn compile_with(
     }
     openapi::check(schema, path, &mut errors);
     if errors.is_empty() {
-        errors = rules::compile(&mut node, path, if is_known { u64::MAX } else { RULE_COST_MAX }, &shared.rules);
+        errors = rules::compile(&mut node, path, if is_stored { u64::MAX } else { RULE_COST_MAX }, &shared.rules);
     }
     if errors.is_empty() {
         errors = rules::check_defaults(&node, path);
     }
-    if errors.is_empty() { Ok(Compiled::of(node)) } else { Err(errors) }
+    if errors.is_empty() { Ok(Compiled::new(node)) } else { Err(errors) }
 }
 
-/// Formats in a schema that mean nothing, and are passed over.
+/// Returns the formats in a schema that are not recognized and therefore ignored.
 #[must_use]
 pub fn unknown_formats(schema: &Value) -> BTreeSet<String> {
     let mut found = BTreeSet::new();
-    format::unknown(schema, &mut found);
+    format::collect_unknown(schema, &mut found);
     found
 }
 
-/// Compiles without checks, for definitions that were stored before; what is not understood accepts everything.
+/// Compiles the schema of a stored CRD without validating it. Unsupported constructs accept any value.
 #[must_use]
 pub fn compile_stored(schema: &Value) -> Compiled {
     let shared = Shared::default();
     let mut node = Node::read(schema, &shared.patterns);
     rules::compile(&mut node, &FieldPath::default(), u64::MAX, &shared.rules);
-    Compiled::of(node)
+    Compiled::new(node)
 }
 
-/// A version without schema: every field is kept.
+/// Returns the schema for a version that has none, which preserves all fields.
 #[must_use]
 pub fn schemaless() -> Compiled {
-    Compiled::of(Node { preserve_unknown: true, ty: "object".to_owned(), ..Node::default() })
+    Compiled::new(Node { preserve_unknown: true, ty: "object".to_owned(), ..Node::default() })
 }
 
 impl Compiled {
-    fn of(node: Node) -> Self {
+    fn new(node: Node) -> Self {
         let (schemas, root) = model::build(&node);
-        Self { schemas: Arc::new(schemas), root, holds_objects: embedded::may_hold(&node), node }
+        Self { schemas: Arc::new(schemas), root, has_embedded: embedded::has_embedded(&node), node }
     }
 
-    /// Brings a decoded object into shape: metadata as Go leaves it, unknown fields dropped, nulls and defaults. Gives the
-    /// strict problems (`unknown field "spec.foo"`).
+    /// Normalizes the metadata of a decoded object, prunes unknown fields and nulls, and applies defaults. Returns the
+    /// strict decoding errors (`unknown field "spec.foo"`).
+    // RENAME: prune_and_default
     pub fn admit(&self, object: &mut Value) -> Result<Vec<String>, DecodeError> {
         let mut problems = Vec::new();
         if let Some(metadata) = object.get_mut("metadata") {
@@ -118,8 +123,8 @@ impl Compiled {
         }
         problems.extend(self.prune_schema(object));
         let mut inner = Vec::new();
-        for (path, pointer) in self.places(object) {
-            let found = object.pointer_mut(&pointer).map(|own| embedded::coerce(own, &path));
+        for (path, pointer) in self.locations(object) {
+            let found = object.pointer_mut(&pointer).map(|resource| embedded::coerce(resource, &path));
             inner.extend(found.transpose()?.unwrap_or_default());
         }
         inner.sort();
@@ -128,11 +133,11 @@ impl Compiled {
         Ok(problems)
     }
 
-    /// Drops the fields of a stored or converted object that the schema does not know.
+    /// Prunes unknown fields from a stored or converted object.
     pub fn prune(&self, object: &mut Value) {
         self.prune_schema(object);
-        for (path, pointer) in self.places(object) {
-            // What has the wrong shape was stored under another schema, and stays.
+        for (path, pointer) in self.locations(object) {
+            // Malformed values were stored under another schema and are kept.
             let _ = object.pointer_mut(&pointer).map(|inner| embedded::coerce(inner, &path));
         }
     }
@@ -144,30 +149,30 @@ impl Compiled {
         paths.iter().map(|path| strict_problem("unknown", path)).collect()
     }
 
-    fn places(&self, object: &Value) -> Vec<embedded::Place> {
-        if self.holds_objects { embedded::places(&self.node, object) } else { Vec::new() }
+    fn locations(&self, object: &Value) -> Vec<embedded::EmbeddedLocation> {
+        if self.has_embedded { embedded::locations(&self.node, object) } else { Vec::new() }
     }
 
-    /// Drops nulls that no schema allows and fills in defaults.
+    /// Drops nulls that the schema does not allow, and applies defaults.
     pub fn default(&self, object: &mut Value) {
         shape::drop_nulls(object, Some(&self.node));
         shape::default(object, &self.node);
     }
 
-    /// Gives a new object the status that it has by default.
+    /// Applies defaults to a new object if its status has a default.
     pub fn default_status(&self, object: &mut Value) {
         if self.node.properties.get("status").is_some_and(|status| status.default.is_some()) {
             self.default(object);
         }
     }
 
-    /// Holds an object against the schema, its rules apart. What is as in `old` may stay invalid.
+    /// Validates an object against the schema, except for CEL rules. Values unchanged from `old` are ratcheted.
     #[must_use]
     pub fn validate(&self, object: &Value, old: Option<&Value>) -> Vec<FieldError> {
         validate::value(&self.node, object, old, &FieldPath::default())
     }
 
-    /// As [`Compiled::validate`], for a write of the status, which alone is held against the schema.
+    /// Like [`CompiledSchema::validate`], but only for `status`, for writes to that subresource.
     #[must_use]
     pub fn validate_status(&self, object: &Value, old: &Value) -> Vec<FieldError> {
         let status = self.node.properties.get("status").zip(object.get("status"));
@@ -175,14 +180,17 @@ impl Compiled {
         status.map(|(node, status)| validate::value(node, status, old.get("status"), &path)).unwrap_or_default()
     }
 
-    /// The objects inside an object, with their paths.
+    /// Returns the embedded resources of an object with their paths.
     #[must_use]
     pub fn embedded<'v>(&self, object: &'v Value) -> Vec<(FieldPath, &'v Value)> {
-        self.places(object).into_iter().filter_map(|(path, pointer)| Some((path, object.pointer(&pointer)?))).collect()
+        self.locations(object)
+            .into_iter()
+            .filter_map(|(path, pointer)| Some((path, object.pointer(&pointer)?)))
+            .collect()
     }
 
-    /// Uniqueness in lists, and rules in CEL; some of what was `found` before makes these pointless. Rules that `old` broke in the
-    /// same way give `warnings`.
+    /// Validates list uniqueness and CEL rules. Some kinds of earlier errors in `found` cause the rules to be skipped.
+    /// Ratcheted rule failures are added to `warnings`.
     #[must_use]
     pub fn validate_rules(
         &self,
@@ -195,7 +203,7 @@ impl Compiled {
         if old.is_none_or(|old| shape::duplicates(&self.node, old).is_empty()) {
             errors = shape::duplicates(&self.node, object);
         }
-        errors.extend(rules::hold(&self.node, object, old, found, warnings));
+        errors.extend(rules::evaluate(&self.node, object, old, found, warnings));
         errors
     }
 }

@@ -1,4 +1,4 @@
-//! The types of a custom resource, for patching and applying.
+//! Builds the types of a custom resource for patch and server-side apply.
 
 use std::collections::HashMap;
 
@@ -10,7 +10,7 @@ use crate::{
 
 const OBJECT_META: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta";
 
-/// The arena of a version and the type of its object.
+/// Returns the type arena of a version and the type of its root object.
 pub(super) fn build(node: &Node) -> (Schemas, TypeId) {
     let mut builder = Builder { schemas: Schemas::default(), copied: HashMap::new() };
     let root = builder.structure(node, true);
@@ -19,7 +19,7 @@ pub(super) fn build(node: &Node) -> (Schemas, TypeId) {
 
 struct Builder {
     schemas: Schemas,
-    /// Built-in types that were taken over, by their ids there.
+    /// Maps the IDs of built-in types to their copies.
     copied: HashMap<TypeId, TypeId>,
 }
 
@@ -65,13 +65,13 @@ impl Builder {
         self.schemas.add(Type::Map(MapType { value, kind }))
     }
 
-    fn structure(&mut self, node: &Node, whole: bool) -> TypeId {
+    fn structure(&mut self, node: &Node, is_resource: bool) -> TypeId {
         let mut fields = Vec::new();
-        if whole {
+        if is_resource {
             fields = self.type_meta();
         }
         for (name, property) in &node.properties {
-            if whole && matches!(name.as_str(), "apiVersion" | "kind" | "metadata") {
+            if is_resource && matches!(name.as_str(), "apiVersion" | "kind" | "metadata") {
                 continue;
             }
             let required = node.checks.as_ref().is_some_and(|checks| checks.required.contains(name));
@@ -105,10 +105,10 @@ impl Builder {
         fields
     }
 
-    /// Takes a built-in type over, with all that it refers to. Types here do not recur.
+    /// Copies a built-in type and all types that it refers to. The type must not be recursive.
     fn copy(&mut self, id: TypeId) -> TypeId {
-        if let Some(&known) = self.copied.get(&id) {
-            return known;
+        if let Some(&copied_id) = self.copied.get(&id) {
+            return copied_id;
         }
         let mut ty = builtin().get(id).clone();
         match &mut ty {

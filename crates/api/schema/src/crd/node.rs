@@ -1,4 +1,4 @@
-//! A schema as a tree: the structure apart from the validation of values.
+//! A parsed schema, with structure separated from value validations.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -8,7 +8,7 @@ use regex::Regex;
 
 use super::format;
 
-/// A schema, or a part of one.
+/// A schema or subschema.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Node {
     pub ty: String,
@@ -26,9 +26,9 @@ pub(crate) struct Node {
     pub list_type: String,
     pub list_map_keys: Vec<String>,
     pub map_type: String,
-    /// `x-kubernetes-validations`, as written.
+    /// The raw `x-kubernetes-validations`.
     pub rules: Vec<Value>,
-    /// The same, compiled.
+    /// The compiled `rules`.
     pub compiled: Option<Arc<super::rules::Rules>>,
     pub checks: Option<Box<Checks>>,
 }
@@ -40,12 +40,12 @@ pub(crate) enum Additional {
     Schema(Box<Node>),
 }
 
-/// Validation of values.
+/// Value validations.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Checks {
     pub allowed: Vec<Value>,
     pub pattern: String,
-    /// Or what is wrong with the pattern.
+    /// The compiled pattern, or its compile error.
     pub regex: Option<Result<Regex, String>>,
     pub maximum: Option<f64>,
     pub exclusive_maximum: bool,
@@ -63,13 +63,13 @@ pub(crate) struct Checks {
     pub any_of: Vec<Node>,
     pub one_of: Vec<Node>,
     pub not: Option<Box<Node>>,
-    /// `anyOf` is exactly integer or string.
+    /// Whether `anyOf` is exactly integer or string.
     pub any_of_int_or_string: bool,
 }
 
 impl Node {
-    /// Reads JSON; what is not understood is left out.
-    pub fn read(schema: &Value, room: &Room) -> Self {
+    /// Parses a JSON schema, ignoring unsupported keywords.
+    pub fn read(schema: &Value, budget: &Room) -> Self {
         let text = |key: &str| schema[key].as_str().unwrap_or_default().to_owned();
         let set = |key: &str| schema[key] == true;
         let ty = text("type");
@@ -81,12 +81,12 @@ impl Node {
             nullable: set("nullable"),
             described: !text("title").is_empty() || !text("description").is_empty(),
             default: schema.get("default").filter(|default| !default.is_null()).cloned(),
-            properties: properties.map(|(name, schema)| (name.clone(), Self::read(schema, room))).collect(),
-            items: schema["items"].is_object().then(|| Box::new(Self::read(&schema["items"], room))),
+            properties: properties.map(|(name, schema)| (name.clone(), Self::read(schema, budget))).collect(),
+            items: schema["items"].is_object().then(|| Box::new(Self::read(&schema["items"], budget))),
             additional: match &schema["additionalProperties"] {
                 Value::Bool(allowed) => Some(Additional::Allowed(*allowed)),
                 Value::Object(_) => {
-                    Some(Additional::Schema(Box::new(Self::read(&schema["additionalProperties"], room))))
+                    Some(Additional::Schema(Box::new(Self::read(&schema["additionalProperties"], budget))))
                 }
                 _ => None,
             },
@@ -98,11 +98,11 @@ impl Node {
             map_type: text("x-kubernetes-map-type"),
             rules: schema["x-kubernetes-validations"].as_array().cloned().unwrap_or_default(),
             compiled: None,
-            checks: Checks::read(schema, room).map(Box::new),
+            checks: Checks::read(schema, budget).map(Box::new),
         }
     }
 
-    /// The types a value may have; none means any.
+    /// Returns the allowed JSON types; empty means any.
     pub fn types(&self) -> &[&str] {
         match self.ty.as_str() {
             _ if self.int_or_string => &["integer", "string"],
@@ -116,7 +116,7 @@ impl Node {
         }
     }
 
-    /// The schema of a field, by name or for all that have none of their own.
+    /// Returns the schema of a field, from `properties` or else `additionalProperties`.
     pub fn field(&self, name: &str) -> Option<&Self> {
         self.properties.get(name).or(match &self.additional {
             Some(Additional::Schema(schema)) => Some(schema),
@@ -126,7 +126,7 @@ impl Node {
 }
 
 impl Checks {
-    fn read(schema: &Value, room: &Room) -> Option<Self> {
+    fn read(schema: &Value, budget: &Room) -> Option<Self> {
         const KEYWORDS: [&str; 17] = [
             "enum",
             "pattern",
@@ -150,12 +150,12 @@ impl Checks {
             return None;
         }
         let size = |key: &str| schema[key].as_u64().and_then(|size| usize::try_from(size).ok());
-        let node = |schema: &Value| Node::read(schema, room);
+        let node = |schema: &Value| Node::read(schema, budget);
         let nodes = |key: &str| schema[key].as_array().into_iter().flatten().map(node).collect();
         let pattern = schema["pattern"].as_str().unwrap_or_default().to_owned();
         Some(Self {
             allowed: schema["enum"].as_array().cloned().unwrap_or_default(),
-            regex: (!pattern.is_empty()).then(|| room.compile_once(&pattern)),
+            regex: (!pattern.is_empty()).then(|| budget.compile_once(&pattern)),
             pattern,
             maximum: schema["maximum"].as_f64(),
             exclusive_maximum: schema["exclusiveMaximum"] == true,

@@ -1,10 +1,10 @@
-//! Keywords that a custom resource's schema may not use, or not together.
+//! Rejects keywords and keyword combinations that CRD schemas may not use.
 
 use std::collections::BTreeSet;
 
 use coracle_api_meta::{FieldError, FieldErrorKind, FieldPath, Value};
 
-/// Forbidden keywords and why.
+/// Forbidden keywords and their error messages.
 const UNSUPPORTED: [(&str, &str); 6] = [
     ("id", "id is not supported"),
     ("additionalItems", "additionalItems is not supported"),
@@ -16,9 +16,9 @@ const UNSUPPORTED: [(&str, &str); 6] = [
 const TYPES: [&str; 6] = ["array", "boolean", "integer", "number", "object", "string"];
 const REASONS: [&str; 4] = ["FieldValueDuplicate", "FieldValueForbidden", "FieldValueInvalid", "FieldValueRequired"];
 
-/// Where a schema stands, as far as defaults mind.
+/// The position of a subschema, which determines whether it may have defaults.
 #[derive(Clone, Copy)]
-struct Place {
+struct Context {
     root: bool,
     in_metadata: bool,
     no_defaults: &'static str,
@@ -28,17 +28,17 @@ pub(super) fn check(schema: &Value, path: &FieldPath, errors: &mut Vec<FieldErro
     if schema["nullable"] == true {
         errors.push(FieldError::forbidden(&path.child("nullable"), "nullable cannot be true at the root"));
     }
-    visit(schema, path, Place { root: true, in_metadata: false, no_defaults: "" }, errors);
+    visit(schema, path, Context { root: true, in_metadata: false, no_defaults: "" }, errors);
 }
 
-fn visit(schema: &Value, path: &FieldPath, place: Place, errors: &mut Vec<FieldError>) {
+fn visit(schema: &Value, path: &FieldPath, context: Context, errors: &mut Vec<FieldError>) {
     if !schema.is_object() {
         return;
     }
-    keywords(schema, path, place, errors);
-    lists(schema, path, errors);
-    rules(schema, path, errors);
-    let inner = Place { root: false, ..place };
+    check_keywords(schema, path, context, errors);
+    check_list_extensions(schema, path, errors);
+    check_rules(schema, path, errors);
+    let inner = Context { root: false, ..context };
     let additional = &schema["additionalProperties"];
     if additional.is_object() || additional.is_boolean() {
         let has_properties = schema["properties"].as_object().is_some_and(|properties| !properties.is_empty());
@@ -46,19 +46,19 @@ fn visit(schema: &Value, path: &FieldPath, place: Place, errors: &mut Vec<FieldE
             let detail = "additionalProperties and properties are mutual exclusive";
             errors.push(FieldError::forbidden(&path.child("additionalProperties"), detail));
         }
-        let no_defaults = if place.in_metadata {
+        let no_defaults = if context.in_metadata {
             "inside additionalProperties applying to object metadata"
         } else {
-            place.no_defaults
+            context.no_defaults
         };
-        visit(additional, &path.child("additionalProperties"), Place { no_defaults, ..inner }, errors);
+        visit(additional, &path.child("additionalProperties"), Context { no_defaults, ..inner }, errors);
     }
     for (name, property) in schema["properties"].as_object().into_iter().flatten() {
         let mut inner = inner;
         let embedded = schema["x-kubernetes-embedded-resource"] == true;
-        if (place.root || embedded) && matches!(name.as_str(), "apiVersion" | "kind" | "metadata") {
+        if (context.root || embedded) && matches!(name.as_str(), "apiVersion" | "kind" | "metadata") {
             inner.in_metadata = true;
-            if place.root {
+            if context.root {
                 inner.no_defaults = match name.as_str() {
                     "apiVersion" => "in top-level apiVersion",
                     "kind" => "in top-level kind",
@@ -77,13 +77,13 @@ fn visit(schema: &Value, path: &FieldPath, place: Place, errors: &mut Vec<FieldE
     visit(&schema["items"], &path.child("items"), inner, errors);
 }
 
-fn keywords(schema: &Value, path: &FieldPath, place: Place, errors: &mut Vec<FieldError>) {
+fn check_keywords(schema: &Value, path: &FieldPath, context: Context, errors: &mut Vec<FieldError>) {
     let ty = schema["type"].as_str().unwrap_or_default();
     if !ty.is_empty() && !TYPES.contains(&ty) {
         errors.push(not_supported(&path.child("type"), &schema["type"], &TYPES));
     }
-    if schema.get("default").is_some_and(|default| !default.is_null()) && !place.no_defaults.is_empty() {
-        let detail = format!("must not be set {}", place.no_defaults);
+    if schema.get("default").is_some_and(|default| !default.is_null()) && !context.no_defaults.is_empty() {
+        let detail = format!("must not be set {}", context.no_defaults);
         errors.push(FieldError::forbidden(&path.child("default"), detail));
     }
     for (keyword, detail) in UNSUPPORTED {
@@ -104,7 +104,7 @@ fn keywords(schema: &Value, path: &FieldPath, place: Place, errors: &mut Vec<Fie
     if schema["items"].as_array().is_some_and(|items| !items.is_empty()) {
         errors.push(FieldError::forbidden(&path.child("items"), "items must be a schema object and not an array"));
     }
-    if place.in_metadata && schema["x-kubernetes-embedded-resource"] == true {
+    if context.in_metadata && schema["x-kubernetes-embedded-resource"] == true {
         let path = path.child("x-kubernetes-embedded-resource");
         errors.push(FieldError::forbidden(&path, "must not be used inside of resource meta"));
     }
@@ -118,12 +118,13 @@ fn keywords(schema: &Value, path: &FieldPath, place: Place, errors: &mut Vec<Fie
     }
 }
 
-/// `x-kubernetes-list-type`, `-list-map-keys` and `-map-type`.
-fn lists(schema: &Value, path: &FieldPath, errors: &mut Vec<FieldError>) {
-    let word = |key: &str| schema[key].as_str().unwrap_or_default();
-    let (ty, map_type, list_type) = (word("type"), word("x-kubernetes-map-type"), word("x-kubernetes-list-type"));
-    let wrong_type = |wanted: &str, extension: &str| {
-        let detail = format!("must be {wanted} if {extension} is specified");
+/// Validates `x-kubernetes-list-type`, `-list-map-keys` and `-map-type`.
+fn check_list_extensions(schema: &Value, path: &FieldPath, errors: &mut Vec<FieldError>) {
+    let extension_value = |key: &str| schema[key].as_str().unwrap_or_default();
+    let (ty, map_type, list_type) =
+        (extension_value("type"), extension_value("x-kubernetes-map-type"), extension_value("x-kubernetes-list-type"));
+    let wrong_type = |expected: &str, extension: &str| {
+        let detail = format!("must be {expected} if {extension} is specified");
         let path = path.child("type");
         if ty.is_empty() { FieldError::required(&path, detail) } else { FieldError::invalid(&path, ty, detail) }
     };
@@ -141,7 +142,7 @@ fn lists(schema: &Value, path: &FieldPath, errors: &mut Vec<FieldError>) {
         if ty != "array" {
             errors.push(wrong_type("array", "x-kubernetes-list-type"));
         } else if list_type == "set" {
-            set_items(items, &path.child("items"), errors);
+            check_set_items(items, &path.child("items"), errors);
         }
         if !["atomic", "set", "map"].contains(&list_type) {
             let path = path.child("x-kubernetes-list-type");
@@ -160,7 +161,7 @@ fn lists(schema: &Value, path: &FieldPath, errors: &mut Vec<FieldError>) {
         });
     }
     if list_type == "map" {
-        map_items(schema, &keys, path, errors);
+        check_map_items(schema, &keys, path, errors);
     }
     if matches!(list_type, "map" | "set") && items["nullable"] == true {
         let detail = format!("cannot be nullable when x-kubernetes-list-type is {list_type}");
@@ -168,7 +169,7 @@ fn lists(schema: &Value, path: &FieldPath, errors: &mut Vec<FieldError>) {
     }
 }
 
-fn set_items(items: &Value, path: &FieldPath, errors: &mut Vec<FieldError>) {
+fn check_set_items(items: &Value, path: &FieldPath, errors: &mut Vec<FieldError>) {
     const DETAIL: &str = "must be atomic as item of a list with x-kubernetes-list-type=set";
     let (list_type, map_type) = (&items["x-kubernetes-list-type"], &items["x-kubernetes-map-type"]);
     if items["type"] == "array" && !list_type.is_null() && list_type != "atomic" {
@@ -179,7 +180,7 @@ fn set_items(items: &Value, path: &FieldPath, errors: &mut Vec<FieldError>) {
     }
 }
 
-fn map_items(schema: &Value, keys: &[&str], path: &FieldPath, errors: &mut Vec<FieldError>) {
+fn check_map_items(schema: &Value, keys: &[&str], path: &FieldPath, errors: &mut Vec<FieldError>) {
     let (items, keys_path) = (&schema["items"], path.child("x-kubernetes-list-map-keys"));
     if keys.is_empty() {
         errors.push(FieldError::required(&keys_path, "must not be empty if x-kubernetes-list-type is map"));
@@ -198,17 +199,21 @@ fn map_items(schema: &Value, keys: &[&str], path: &FieldPath, errors: &mut Vec<F
     let mut seen = BTreeSet::new();
     for key in keys {
         let property = &items["properties"][key];
-        let shown = schema["x-kubernetes-list-map-keys"].clone();
+        let all_keys = schema["x-kubernetes-list-map-keys"].clone();
         let property_path = path.child("items").child("properties").key(key);
         if property.is_null() {
-            errors.push(FieldError::invalid(&keys_path, shown.clone(), "entries must all be names of item properties"));
+            errors.push(FieldError::invalid(
+                &keys_path,
+                all_keys.clone(),
+                "entries must all be names of item properties",
+            ));
         } else if matches!(property["type"].as_str(), Some("array" | "object")) {
             let ty = property["type"].clone();
             let detail = "must be a scalar type if parent array's x-kubernetes-list-type is map";
             errors.push(FieldError::invalid(&property_path.child("type"), ty, detail));
         }
         if !seen.insert(key) {
-            errors.push(FieldError::invalid(&keys_path, shown, "must not contain duplicate entries"));
+            errors.push(FieldError::invalid(&keys_path, all_keys, "must not contain duplicate entries"));
         }
         if property.is_null() {
             continue;
@@ -226,8 +231,8 @@ fn map_items(schema: &Value, keys: &[&str], path: &FieldPath, errors: &mut Vec<F
     }
 }
 
-/// The form of `x-kubernetes-validations`.
-fn rules(schema: &Value, path: &FieldPath, errors: &mut Vec<FieldError>) {
+/// Validates the fields of `x-kubernetes-validations`, without compiling the rules.
+fn check_rules(schema: &Value, path: &FieldPath, errors: &mut Vec<FieldError>) {
     for (index, rule) in schema["x-kubernetes-validations"].as_array().into_iter().flatten().enumerate() {
         let path = path.child("x-kubernetes-validations").index(index);
         let text = |key: &str| rule[key].as_str().unwrap_or_default();
@@ -253,7 +258,7 @@ fn rules(schema: &Value, path: &FieldPath, errors: &mut Vec<FieldError>) {
     }
 }
 
-/// `NotSupported` with the values in the order given.
+/// Creates a `NotSupported` error that lists the values in the given order.
 fn not_supported(path: &FieldPath, value: &Value, supported: &[&str]) -> FieldError {
     let names: Vec<String> = supported.iter().map(|name| format!("{name:?}")).collect();
     FieldError {

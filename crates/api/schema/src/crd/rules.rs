@@ -1,4 +1,4 @@
-//! Validation rules in CEL (`x-kubernetes-validations`): compiled with the schema, held against objects.
+//! Compiles and evaluates CEL validation rules (`x-kubernetes-validations`).
 //!
 //! Source: `k8s.io/apiextensions-apiserver/pkg/apiserver/schema/cel`.
 
@@ -12,21 +12,21 @@ use coracle_api_meta::{FieldError, FieldErrorKind, FieldPath, Value};
 
 use super::{
     node::{Additional, Node},
-    validate::{FINDINGS_BYTES_MAX, OldItems, Place as At},
+    validate::{ERRORS_BYTES_MAX, Location, OldItems},
 };
 
-/// Longest message that an expression gives.
+/// Maximum length of a `messageExpression` result.
 const MESSAGE_BYTES_MAX: usize = 5 * 1024;
 const UNCHECKED: &str = "some validation rules were not checked because the object was invalid; correct the existing errors to \
                          complete validation";
 
-/// Rules for items of what is no list have nothing to be compiled for.
-const NO_LIST: &str = "rule compiler initialization error: failed to convert to declType for CEL validation rules";
+/// The error for rules on the `items` of a schema that is not an array.
+const NOT_A_LIST: &str = "rule compiler initialization error: failed to convert to declType for CEL validation rules";
 
-/// Most rules that are named when all together cost too much.
-const SHOWN_MAX: usize = 4;
+/// Maximum number of rules named when the total cost exceeds the limit.
+const REPORTED_RULES_MAX: usize = 4;
 
-/// The rules of one part of a schema.
+/// The compiled rules of one schema node.
 #[derive(Debug)]
 pub(crate) struct Rules {
     ty: Ty,
@@ -35,11 +35,11 @@ pub(crate) struct Rules {
 
 #[derive(Debug)]
 struct Rule {
-    /// Or what is said as the rule does not compile, of definitions that were stored all the same.
+    /// The compile error is kept for stored CRDs whose rule does not compile.
     program: Result<Program, String>,
     source: String,
     message: String,
-    /// With its source.
+    /// Source and program.
     message_expression: Option<(String, Program)>,
     reason: String,
     field_path: String,
@@ -48,11 +48,11 @@ struct Rule {
 }
 
 #[derive(Debug)]
-struct Shape {
+struct RuleObjectType {
     fields: BTreeMap<String, Ty>,
 }
 
-impl ObjectType for Shape {
+impl ObjectType for RuleObjectType {
     fn name(&self) -> &str {
         "object"
     }
@@ -62,22 +62,24 @@ impl ObjectType for Shape {
     }
 }
 
-/// Compiles the rules of a schema into it.
+/// Compiles the rules of a schema and stores them in its nodes.
 pub(super) fn compile(node: &mut Node, path: &FieldPath, rule_cost_max: u64, env: &Env) -> Vec<FieldError> {
     if !has_rules(node) {
         return Vec::new();
     }
     let env = env.clone();
     let mut compiler = Compiler { env, errors: Vec::new(), rule_cost_max, total: 0, costly: Vec::new() };
-    compiler.node(node, path, Place { root: true, times: Some(1), uncorrelatable: None });
+    compiler.node(node, path, Context { root: true, cardinality: Some(1), uncorrelatable_list: None });
     if compiler.total > DEFINITION_COST_MAX {
         compiler.costly.sort_by(|(one, _), (other, _)| other.cmp(one));
-        for (_, path) in compiler.costly.drain(..).take(SHOWN_MAX) {
-            let why = "contributed to estimated rule cost total exceeding cost limit for entire OpenAPIv3 schema";
-            compiler.errors.push(FieldError::forbidden(&path, why));
+        for (_, path) in compiler.costly.drain(..).take(REPORTED_RULES_MAX) {
+            let detail = "contributed to estimated rule cost total exceeding cost limit for entire OpenAPIv3 schema";
+            compiler.errors.push(FieldError::forbidden(&path, detail));
         }
         let name = "x-kubernetes-validations estimated rule cost total for entire OpenAPIv3 schema";
-        compiler.errors.push(FieldError::forbidden(path, too_costly(name, compiler.total, DEFINITION_COST_MAX)));
+        compiler
+            .errors
+            .push(FieldError::forbidden(path, cost_exceeded_message(name, compiler.total, DEFINITION_COST_MAX)));
     }
     compiler.errors
 }
@@ -90,8 +92,8 @@ fn has_rules(node: &Node) -> bool {
     !node.rules.is_empty() || node.properties.values().chain(node.items.as_deref()).chain(additional).any(has_rules)
 }
 
-/// A rule as upstream shows it: with the names of its Go struct.
-fn shown(rule: &Value) -> Value {
+/// Formats a rule as upstream's errors do, with the field names of its Go struct.
+fn rule_as_go_struct(rule: &Value) -> Value {
     let text = |key: &str| rule[key].as_str().unwrap_or_default();
     coracle_json::json!({
         "Rule": text("rule"), "Message": text("message"), "MessageExpression": text("messageExpression"),
@@ -99,7 +101,7 @@ fn shown(rule: &Value) -> Value {
     })
 }
 
-/// True for `.a.b` and `.a['b']` that the schema has; elements of lists have no such path.
+/// Returns whether `path` (`.a.b`, `.a['b']`) exists in the schema. List items cannot be addressed.
 fn is_field_path(node: &Node, path: &str) -> bool {
     let mut node = node;
     let mut rest = path;
@@ -122,32 +124,32 @@ fn is_field_path(node: &Node, path: &str) -> bool {
     true
 }
 
-/// Where a part of a schema stands.
+/// The position of a node within the schema.
 #[derive(Clone)]
-struct Place {
+struct Context {
     root: bool,
-    /// How often the part may occur in an object, where its schema bounds that.
-    times: Option<u64>,
-    /// The list within which old and new values cannot be matched.
-    uncorrelatable: Option<FieldPath>,
+    /// The maximum number of occurrences of the node in an object, if the schema bounds it.
+    cardinality: Option<u64>,
+    /// The enclosing list whose old and new items cannot be correlated.
+    uncorrelatable_list: Option<FieldPath>,
 }
 
 struct Compiler {
-    /// What all rules share.
+    /// The environment shared by all rules.
     env: Env,
     errors: Vec<FieldError>,
     rule_cost_max: u64,
     total: u64,
-    /// What costs a hundredth of the whole or more.
+    /// Rules that cost at least 1% of the total limit.
     costly: Vec<(u64, FieldPath)>,
 }
 
 impl Compiler {
-    fn node(&mut self, node: &mut Node, path: &FieldPath, place: Place) {
+    fn node(&mut self, node: &mut Node, path: &FieldPath, context: Context) {
         if !node.rules.is_empty()
-            && let Some(ty) = type_of(node, place.root || node.embedded)
+            && let Some(ty) = type_of(node, context.root || node.embedded)
         {
-            let times = place.times.unwrap_or_else(|| REQUEST_BYTES_MAX / (bytes_min(node) + 1));
+            let cardinality = context.cardinality.unwrap_or_else(|| REQUEST_BYTES_MAX / (bytes_min(node) + 1));
             let rules = node.rules.iter().enumerate();
             let rules = rules.map(|(index, rule)| {
                 let path = path.child("x-kubernetes-validations").index(index);
@@ -155,12 +157,12 @@ impl Compiler {
                 if !field.is_empty() && !is_field_path(node, field) {
                     self.errors.push(FieldError::invalid(&path.child("fieldPath"), field, "must be a valid path"));
                 }
-                self.rule(rule, &ty, &path, &place, times)
+                self.rule(rule, &ty, &path, &context, cardinality)
             });
             let rules = rules.collect();
             node.compiled = Some(Arc::new(Rules { ty, rules }));
         }
-        let mut inner = Place { root: false, ..place.clone() };
+        let mut inner = Context { root: false, ..context.clone() };
         for (name, property) in &mut node.properties {
             if has_rules(property) {
                 self.node(property, &path.child("properties").key(name), inner.clone());
@@ -170,8 +172,8 @@ impl Compiler {
         if let Some(Additional::Schema(schema)) = &mut node.additional
             && has_rules(schema)
         {
-            let times = product(place.times, fields_max);
-            self.node(schema, &path.child("additionalProperties"), Place { times, ..inner.clone() });
+            let cardinality = product(context.cardinality, fields_max);
+            self.node(schema, &path.child("additionalProperties"), Context { cardinality, ..inner.clone() });
         }
         let items_max = node.checks.as_deref().and_then(|checks| size_of(checks.max_items));
         let by_key = node.list_type == "map";
@@ -179,21 +181,21 @@ impl Compiler {
             && has_rules(items)
         {
             if !by_key {
-                inner.uncorrelatable.get_or_insert_with(|| path.clone());
+                inner.uncorrelatable_list.get_or_insert_with(|| path.clone());
             }
-            let times = product(place.times, items_max);
-            self.node(items, &path.child("items"), Place { times, ..inner });
-            // What was a list may still be stored as one.
+            let cardinality = product(context.cardinality, items_max);
+            self.node(items, &path.child("items"), Context { cardinality, ..inner });
+            // Stored objects may still hold a list here from an earlier schema.
             if node.ty != "array"
-                && let Some(own) = items.compiled.as_mut().and_then(Arc::get_mut)
+                && let Some(item_rules) = items.compiled.as_mut().and_then(Arc::get_mut)
             {
-                own.rules.truncate(1);
-                own.rules.iter_mut().for_each(|rule| rule.program = Err(NO_LIST.to_owned()));
+                item_rules.rules.truncate(1);
+                item_rules.rules.iter_mut().for_each(|rule| rule.program = Err(NOT_A_LIST.to_owned()));
             }
         }
     }
 
-    fn rule(&mut self, rule: &Value, ty: &Ty, path: &FieldPath, place: &Place, times: u64) -> Rule {
+    fn rule(&mut self, rule: &Value, ty: &Ty, path: &FieldPath, context: &Context, cardinality: u64) -> Rule {
         let text = |key: &str| rule[key].as_str().unwrap_or_default().to_owned();
         let optional_old_self = rule["optionalOldSelf"] == true;
         let old = if optional_old_self { Ty::Optional(Arc::new(ty.clone())) } else { ty.clone() };
@@ -208,12 +210,14 @@ impl Compiler {
         let uses_old_self = program.as_ref().is_ok_and(|program| program.used.iter().any(|name| name == "oldSelf"));
         match &program {
             Ok(program) => {
-                let cost = program.cost_max.saturating_mul(times);
+                let cost = program.cost_max.saturating_mul(cardinality);
                 self.observe("estimated rule cost", cost, &path.child("rule"));
             }
-            Err(detail) => self.errors.push(FieldError::invalid(&path.child("rule"), shown(rule), detail.clone())),
+            Err(detail) => {
+                self.errors.push(FieldError::invalid(&path.child("rule"), rule_as_go_struct(rule), detail.clone()))
+            }
         }
-        if let Some(within) = place.uncorrelatable.as_ref().filter(|_| uses_old_self) {
+        if let Some(within) = context.uncorrelatable_list.as_ref().filter(|_| uses_old_self) {
             let detail = format!("oldSelf cannot be used on the uncorrelatable portion of the schema within {within}");
             self.errors.push(FieldError::invalid(&path.child("rule"), source.clone(), detail));
         }
@@ -249,7 +253,7 @@ impl Compiler {
                 Some((source.to_owned(), program))
             }
             Err(detail) => {
-                self.errors.push(FieldError::invalid(path, shown(rule), detail));
+                self.errors.push(FieldError::invalid(path, rule_as_go_struct(rule), detail));
                 None
             }
         }
@@ -261,25 +265,25 @@ impl Compiler {
             self.costly.push((cost, path.clone()));
         }
         if cost > self.rule_cost_max {
-            self.errors.push(FieldError::forbidden(path, too_costly(name, cost, self.rule_cost_max)));
+            self.errors.push(FieldError::forbidden(path, cost_exceeded_message(name, cost, self.rule_cost_max)));
         }
     }
 }
 
-/// No number is no bound.
-fn product(times: Option<u64>, more: Option<u64>) -> Option<u64> {
-    times.zip(more).map(|(times, more)| times.saturating_mul(more))
+/// Multiplies two bounds. `None` means unbounded.
+fn product(cardinality: Option<u64>, factor: Option<u64>) -> Option<u64> {
+    cardinality.zip(factor).map(|(count, factor)| count.saturating_mul(factor))
 }
 
 #[allow(clippy::cast_precision_loss)]
-fn too_costly(name: &str, cost: u64, max: u64) -> String {
-    let times = cost as f64 / max as f64;
-    let factor = if times > 100.0 {
+fn cost_exceeded_message(name: &str, cost: u64, max: u64) -> String {
+    let ratio = cost as f64 / max as f64;
+    let factor = if ratio > 100.0 {
         "more than 100x".to_owned()
-    } else if times < 1.5 {
-        format!("{times:.6}x")
+    } else if ratio < 1.5 {
+        format!("{ratio:.6}x")
     } else {
-        format!("{times:.1}x")
+        format!("{ratio:.1}x")
     };
     format!(
         "{name} exceeds budget by factor of {factor} (try simplifying the rule, or adding maxItems, maxProperties, and maxLength \
@@ -287,8 +291,9 @@ fn too_costly(name: &str, cost: u64, max: u64) -> String {
     )
 }
 
-/// The CEL type of a part of a schema; `whole` objects have kind and name. `None` where the shape is unknown.
-fn type_of(node: &Node, whole: bool) -> Option<Ty> {
+/// Returns the CEL type of a node, or `None` if its type is unknown. Resources also get `apiVersion`, `kind` and name
+/// fields.
+fn type_of(node: &Node, is_resource: bool) -> Option<Ty> {
     if node.int_or_string {
         return Some(Ty::IntOrString(length_max(node).unwrap_or(REQUEST_BYTES_MAX - 2)));
     }
@@ -299,7 +304,7 @@ fn type_of(node: &Node, whole: bool) -> Option<Ty> {
         }
         ("object", _) => match &node.additional {
             Some(Additional::Schema(schema)) => Ty::map(Ty::text(), type_of(schema, schema.embedded)?, map_max(node)),
-            _ => object_type(node, whole),
+            _ => object_type(node, is_resource),
         },
         ("string", "byte") => Ty::Bytes(
             node.checks.as_deref().and_then(|checks| size_of(checks.max_length)).unwrap_or(REQUEST_BYTES_MAX - 2),
@@ -314,7 +319,7 @@ fn type_of(node: &Node, whole: bool) -> Option<Ty> {
     })
 }
 
-/// Lists of type set and map are the same in any order.
+/// Lists of type set and map compare equal in any order.
 fn order(node: &Node) -> Order {
     match node.list_type.as_str() {
         "set" => Some(Arc::default()),
@@ -323,26 +328,26 @@ fn order(node: &Node) -> Order {
     }
 }
 
-fn object_type(node: &Node, whole: bool) -> Ty {
-    let known = |(name, property): (&String, &Node)| Some((name.clone(), type_of(property, property.embedded)?));
-    let mut fields: BTreeMap<String, Ty> = node.properties.iter().filter_map(known).collect();
-    if whole {
+fn object_type(node: &Node, is_resource: bool) -> Ty {
+    let field_type = |(name, property): (&String, &Node)| Some((name.clone(), type_of(property, property.embedded)?));
+    let mut fields: BTreeMap<String, Ty> = node.properties.iter().filter_map(field_type).collect();
+    if is_resource {
         let names = ["name", "generateName"].map(|name| (name.to_owned(), Ty::text()));
-        fields.insert("metadata".to_owned(), Ty::Object(Arc::new(Shape { fields: names.into() })));
+        fields.insert("metadata".to_owned(), Ty::Object(Arc::new(RuleObjectType { fields: names.into() })));
         for name in ["apiVersion", "kind"] {
             fields.insert(name.to_owned(), Ty::text());
         }
     }
-    Ty::Object(Arc::new(Shape { fields }))
+    Ty::Object(Arc::new(RuleObjectType { fields }))
 }
 
 fn size_of(limit: Option<usize>) -> Option<Size> {
     limit.and_then(|limit| Size::try_from(limit).ok())
 }
 
-/// Bytes of the longest text, where the schema limits its characters.
+/// Returns the maximum string length in bytes, if the schema has `maxLength`.
 fn length_max(node: &Node) -> Option<Size> {
-    /// Bytes of the longest character.
+    /// The longest UTF-8 sequence.
     const CHARACTER_BYTES_MAX: Size = 4;
     size_of(node.checks.as_deref()?.max_length).map(|max| max.saturating_mul(CHARACTER_BYTES_MAX))
 }
@@ -368,7 +373,7 @@ fn map_max(node: &Node) -> Size {
     limit.unwrap_or((REQUEST_BYTES_MAX - 2) / (smallest + 6))
 }
 
-/// Bytes of the smallest JSON of a part.
+/// Returns the size of the smallest JSON value that is valid for a node.
 fn bytes_min(node: &Node) -> Size {
     if node.int_or_string {
         return 1;
@@ -389,8 +394,8 @@ fn bytes_min(node: &Node) -> Size {
     }
 }
 
-/// Holds an object against the rules of its schema, unless what was found before makes that pointless.
-pub(super) fn hold(
+/// Evaluates the rules against an object, unless earlier errors in `found` make that pointless.
+pub(super) fn evaluate(
     node: &Node,
     object: &Value,
     old: Option<&Value>,
@@ -404,63 +409,63 @@ pub(super) fn hold(
     if found.iter().any(|error| matches!(error.kind, NotSupported | Required | TooLong | TooMany | TypeInvalid)) {
         return vec![FieldError::invalid(&FieldPath::default(), Value::Null, UNCHECKED)];
     }
-    let mut holder = Holder::new();
-    // Running out of budget ends it; what was found stands.
-    let _ = holder.node(node, Pair { new: object, old, inherited: false }, &At::Root(""));
-    warnings.append(&mut holder.warnings);
-    holder.errors
+    let mut evaluator = Evaluator::new();
+    // Running out of budget stops the evaluation; the errors so far are kept.
+    let _ = evaluator.node(node, Pair { new: object, old, inherited: false }, &Location::Root(""));
+    warnings.append(&mut evaluator.warnings);
+    evaluator.errors
 }
 
-/// Whether the defaults of a schema obey its rules.
+/// Validates the defaults of a schema against its rules.
 pub(super) fn check_defaults(node: &Node, path: &FieldPath) -> Vec<FieldError> {
-    let mut holder = Holder::new();
-    let _ = holder.defaults(node, path);
-    holder.errors
+    let mut evaluator = Evaluator::new();
+    let _ = evaluator.defaults(node, path);
+    evaluator.errors
 }
 
-/// A part of an object and what it was.
+/// A value and its previous version.
 #[derive(Clone, Copy)]
 struct Pair<'v> {
     new: &'v Value,
     old: Option<&'v Value>,
-    /// It is not known what this part was, but what is around it did not change.
+    /// The old value is unknown, but an enclosing value is unchanged.
     inherited: bool,
 }
 
 impl Pair<'_> {
-    /// What did not change may stay as it is, whatever the rules have become.
+    /// Unchanged values are ratcheted: they may violate rules that were added later.
     fn is_unchanged(self) -> bool {
         self.old.map_or(self.inherited, |old| self.new == old)
     }
 }
 
-/// More than an answer shows.
+/// More than a response can carry.
 const WARNINGS_MAX: usize = 64;
 
-/// No further rules are run.
+/// Stops the evaluation of further rules.
 struct Stop;
 
-struct Holder {
+struct Evaluator {
     errors: Vec<FieldError>,
-    /// Of broken rules that are let pass, as nothing changed.
+    /// Ratcheted rule failures.
     warnings: Vec<String>,
-    left: u64,
-    /// Bytes that errors may still take.
-    room: usize,
+    cost_left: u64,
+    /// Remaining size budget for errors.
+    bytes_left: usize,
 }
 
-impl Holder {
+impl Evaluator {
     fn new() -> Self {
-        Self { errors: Vec::new(), warnings: Vec::new(), left: REQUEST_COST_MAX, room: FINDINGS_BYTES_MAX }
+        Self { errors: Vec::new(), warnings: Vec::new(), cost_left: REQUEST_COST_MAX, bytes_left: ERRORS_BYTES_MAX }
     }
 
     fn defaults(&mut self, node: &Node, path: &FieldPath) -> Result<(), Stop> {
         if let Some(default) = node.default.as_ref().filter(|_| has_rules(node)) {
-            let (path, known) = (path.child("default"), self.errors.len());
-            // It may stay, and it may come.
+            let (path, error_count) = (path.child("default"), self.errors.len());
+            // A default must be valid both when unchanged and when newly set.
             for old in [Some(default), None] {
-                if self.errors.len() == known {
-                    self.node(node, Pair { new: default, old, inherited: false }, &At::Root(path.as_str()))?;
+                if self.errors.len() == error_count {
+                    self.node(node, Pair { new: default, old, inherited: false }, &Location::Root(path.as_str()))?;
                 }
             }
         }
@@ -472,27 +477,27 @@ impl Holder {
             .try_for_each(|(name, property)| self.defaults(property, &path.child("properties").key(name)))
     }
 
-    fn node(&mut self, node: &Node, pair: Pair<'_>, path: &At<'_>) -> Result<(), Stop> {
+    fn node(&mut self, node: &Node, pair: Pair<'_>, path: &Location<'_>) -> Result<(), Stop> {
         if pair.new.is_null() {
             return Ok(());
         }
         if let Some(rules) = &node.compiled {
             for rule in &rules.rules {
-                let known = self.errors.len();
+                let error_count = self.errors.len();
                 self.rule(node, rules, rule, pair, path)?;
-                for error in self.errors.iter().skip(known) {
+                for error in self.errors.iter().skip(error_count) {
                     let bytes = error.path.as_str().len() + error.detail.len();
-                    self.room = self.room.checked_sub(bytes).ok_or(Stop)?;
+                    self.bytes_left = self.bytes_left.checked_sub(bytes).ok_or(Stop)?;
                 }
             }
         }
         match pair.new {
             Value::Array(items) => {
                 let Some(inner) = node.items.as_deref().filter(|inner| has_rules(inner)) else { return Ok(()) };
-                let (known, inherited) = (OldItems::of(node, pair.old), pair.is_unchanged());
+                let (old_items, inherited) = (OldItems::of(node, pair.old), pair.is_unchanged());
                 for (index, item) in items.iter().enumerate() {
-                    let pair = Pair { new: item, old: known.counterpart(node, item), inherited };
-                    self.node(inner, pair, &At::Item(path, index))?;
+                    let pair = Pair { new: item, old: old_items.counterpart(node, item), inherited };
+                    self.node(inner, pair, &Location::Item(path, index))?;
                 }
             }
             Value::Object(fields) => {
@@ -500,9 +505,9 @@ impl Holder {
                 for (name, field) in fields {
                     let pair = Pair { new: field, old: pair.old.and_then(|old| old.get(name)), inherited };
                     if let Some(property) = node.properties.get(name) {
-                        self.node(property, pair, &At::Property(path, name))?;
+                        self.node(property, pair, &Location::Property(path, name))?;
                     } else if let Some(inner) = node.field(name) {
-                        self.node(inner, pair, &At::Key(path, name))?;
+                        self.node(inner, pair, &Location::Key(path, name))?;
                     }
                 }
             }
@@ -511,14 +516,21 @@ impl Holder {
         Ok(())
     }
 
-    fn rule(&mut self, node: &Node, rules: &Rules, rule: &Rule, pair: Pair<'_>, path: &At<'_>) -> Result<(), Stop> {
+    fn rule(
+        &mut self,
+        node: &Node,
+        rules: &Rules,
+        rule: &Rule,
+        pair: Pair<'_>,
+        path: &Location<'_>,
+    ) -> Result<(), Stop> {
         let value = pair.new;
         let path = || FieldPath::new(&path.to_string());
-        let mut refuse = |detail: String| self.errors.push(FieldError::invalid(&path(), node.ty.clone(), detail));
+        let mut reject = |detail: String| self.errors.push(FieldError::invalid(&path(), node.ty.clone(), detail));
         let program = match &rule.program {
             Ok(program) => program,
             Err(error) => {
-                refuse(error.clone());
+                reject(error.clone());
                 return Ok(());
             }
         };
@@ -534,52 +546,52 @@ impl Holder {
         let variables = [("self", Val::of(value, &rules.ty)), ("oldSelf", old_self)];
         let mut meter = Meter::new(CALL_COST_MAX);
         let outcome = program.eval(&variables, &mut meter).and_then(|value| value.as_bool());
-        let named = if rule.message.is_empty() { &rule.source } else { &rule.message };
+        let label = if rule.message.is_empty() { &rule.source } else { &rule.message };
         if outcome == Err(EvalError::Cost) {
             let error = EvalError::Cost;
-            refuse(format!(
-                "'{error}': no further validation rules will be run due to call cost exceeds limit for rule: {named}"
+            reject(format!(
+                "'{error}': no further validation rules will be run due to call cost exceeds limit for rule: {label}"
             ));
             return Err(Stop);
         }
-        let Some(left) = self.left.checked_sub(meter.spent()) else {
-            refuse(
+        let Some(cost_left) = self.cost_left.checked_sub(meter.spent()) else {
+            reject(
                 "validation failed due to running out of cost budget, no further validation rules will be run"
                     .to_owned(),
             );
             return Err(Stop);
         };
-        self.left = left;
+        self.cost_left = cost_left;
         match outcome {
             Ok(true) => {}
             Ok(false) if !rule.uses_old_self && pair.is_unchanged() => {
                 if self.warnings.len() < WARNINGS_MAX
                     && let Ok(message) = self.message(rule, &variables)
                 {
-                    self.warnings.push(broken(node, rule, value, &path(), message).to_string());
+                    self.warnings.push(rule_error(node, rule, value, &path(), message).to_string());
                 }
             }
             Ok(false) => {
-                let message = self.message(rule, &variables).map_err(|why| {
-                    self.errors.push(FieldError::invalid(&path(), node.ty.clone(), why));
+                let message = self.message(rule, &variables).map_err(|reason| {
+                    self.errors.push(FieldError::invalid(&path(), node.ty.clone(), reason));
                     Stop
                 })?;
-                self.errors.push(broken(node, rule, value, &path(), message));
+                self.errors.push(rule_error(node, rule, value, &path(), message));
             }
-            Err(error @ EvalError::Overload) => refuse(format!(
-                "'{error}': call arguments did not match a supported operator, function or macro signature for rule: {named}"
+            Err(error @ EvalError::Overload) => reject(format!(
+                "'{error}': call arguments did not match a supported operator, function or macro signature for rule: {label}"
             )),
-            Err(error) => refuse(format!("{error} evaluating rule: {named}")),
+            Err(error) => reject(format!("{error} evaluating rule: {label}")),
         }
         Ok(())
     }
 
-    /// What is said of a broken rule, or why no more rules are run.
+    /// Returns the message for a failed rule, or an error that stops the evaluation.
     fn message(&mut self, rule: &Rule, variables: &[(&str, Val<'_>)]) -> Result<String, String> {
         if let Some((source, program)) = &rule.message_expression {
             let mut meter = Meter::new(CALL_COST_MAX);
             let evaluated = program.eval(variables, &mut meter);
-            self.left = self.left.checked_sub(meter.spent()).ok_or(
+            self.cost_left = self.cost_left.checked_sub(meter.spent()).ok_or(
                 "messageExpression evaluation failed due to running out of cost budget, no further validation rules will be run",
             )?;
             match evaluated {
@@ -600,16 +612,16 @@ fn is_message(text: &str) -> bool {
     !text.is_empty() && text.len() <= MESSAGE_BYTES_MAX && !text.contains('\n')
 }
 
-fn broken(node: &Node, rule: &Rule, value: &Value, path: &FieldPath, detail: String) -> FieldError {
+fn rule_error(node: &Node, rule: &Rule, value: &Value, path: &FieldPath, detail: String) -> FieldError {
     let field = rule.field_path.trim_start_matches('.');
     let path = if field.is_empty() { path.clone() } else { path.child(field) };
-    let whole = matches!(node.ty.as_str(), "object" | "array");
+    let is_resource = matches!(node.ty.as_str(), "object" | "array");
     let kind = match rule.reason.as_str() {
         "FieldValueForbidden" => FieldErrorKind::Forbidden,
         "FieldValueRequired" => FieldErrorKind::Required,
         "FieldValueDuplicate" => FieldErrorKind::Duplicate,
-        _ if whole => FieldErrorKind::InvalidUnshown,
+        _ if is_resource => FieldErrorKind::InvalidUnshown,
         _ => FieldErrorKind::Invalid,
     };
-    FieldError { path, kind, value: if whole { Value::Null } else { value.clone() }, detail }
+    FieldError { path, kind, value: if is_resource { Value::Null } else { value.clone() }, detail }
 }

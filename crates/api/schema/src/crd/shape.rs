@@ -1,4 +1,4 @@
-//! Unknown fields, nulls, defaults and uniqueness in lists.
+//! Pruning, null handling, defaulting and list uniqueness.
 
 use std::collections::BTreeMap;
 
@@ -9,66 +9,69 @@ use super::{
     validate,
 };
 
-/// What the paths of unknown fields take at most, beside the first: a long key of a map begins the paths of all below it.
+/// Size limit for the reported paths of unknown fields, after the first. A long map key is repeated in every path below
+/// it.
 const UNKNOWN_BYTES_MAX: usize = 4 << 20;
 const META: [&str; 3] = ["apiVersion", "kind", "metadata"];
 
-/// Drops what the schema of an object does not know; `unknown` gets the paths.
+/// Prunes unknown fields from an object and appends their paths to `unknown`.
 pub(super) fn prune_root(object: &mut Value, node: &Node, unknown: &mut Vec<String>) {
-    Pruner { path: String::new(), unknown, room: UNKNOWN_BYTES_MAX }.prune(object, Some(node), true, false);
+    Pruner { path: String::new(), unknown, bytes_left: UNKNOWN_BYTES_MAX }.prune(object, Some(node), true, false);
 }
 
 struct Pruner<'a> {
     path: String,
     unknown: &'a mut Vec<String>,
-    /// Bytes that may still be told.
-    room: usize,
+    /// Remaining size budget for reported paths.
+    bytes_left: usize,
 }
 
 impl Pruner<'_> {
-    /// `whole` objects have metadata of their own; `keep` leaves unknown fields.
-    fn prune(&mut self, value: &mut Value, node: Option<&Node>, whole: bool, keep: bool) {
+    /// `is_resource` exempts type and object metadata; `keep` preserves unknown fields.
+    fn prune(&mut self, value: &mut Value, node: Option<&Node>, is_resource: bool, keep: bool) {
         let keep = keep || node.is_some_and(|node| node.preserve_unknown);
         match value {
             Value::Object(object) => {
-                for key in self.fields(object, node, whole, keep) {
+                for key in self.fields(object, node, is_resource, keep) {
                     object.shift_remove(&key);
                     if !(self.path.is_empty() && META.contains(&key.as_str())) {
-                        self.tell(&key);
+                        self.report(&key);
                     }
                 }
             }
             Value::Array(items) => {
                 let inner = node.and_then(|node| node.items.as_deref());
                 for (index, item) in items.iter_mut().enumerate() {
-                    self.within(&format!("[{index}]"), |pruner| pruner.prune(item, inner, is_whole(inner), keep));
+                    self.with_segment(&format!("[{index}]"), |pruner| {
+                        pruner.prune(item, inner, is_resource_root(inner), keep)
+                    });
                 }
             }
             _ => {}
         }
     }
 
-    fn tell(&mut self, key: &str) {
-        let left = self.room.checked_sub(self.path.len() + key.len());
+    fn report(&mut self, key: &str) {
+        let left = self.bytes_left.checked_sub(self.path.len() + key.len());
         if left.is_some() || self.unknown.is_empty() {
             let dot = if self.path.is_empty() { "" } else { "." };
             self.unknown.push(format!("{}{dot}{key}", self.path));
         }
-        self.room = left.unwrap_or(self.room);
+        self.bytes_left = left.unwrap_or(self.bytes_left);
     }
 
-    /// Prunes the fields that are known and names the others.
-    fn fields(&mut self, object: &mut Map, node: Option<&Node>, whole: bool, keep: bool) -> Vec<String> {
+    /// Prunes inside the known fields and returns the names of the unknown ones.
+    fn fields(&mut self, object: &mut Map, node: Option<&Node>, is_resource: bool, keep: bool) -> Vec<String> {
         let mut dropped = Vec::new();
         for (key, value) in object {
-            if whole && META.contains(&key.as_str()) {
+            if is_resource && META.contains(&key.as_str()) {
                 continue;
             }
-            let known = node.and_then(|node| node.properties.get(key));
-            let inner = match (known, node.and_then(|node| node.additional.as_ref())) {
+            let property = node.and_then(|node| node.properties.get(key));
+            let inner = match (property, node.and_then(|node| node.additional.as_ref())) {
                 (Some(inner), _) => Some(inner),
                 (None, Some(Additional::Schema(inner))) => Some(inner.as_ref()),
-                // Objects below a bare `true` have no known fields.
+                // Objects under `additionalProperties: true` have no known fields.
                 (None, Some(Additional::Allowed(_))) => None,
                 (None, None) if keep => continue,
                 (None, None) => {
@@ -76,32 +79,32 @@ impl Pruner<'_> {
                     continue;
                 }
             };
-            let step = if self.path.is_empty() { key.clone() } else { format!(".{key}") };
-            self.within(&step, |pruner| pruner.prune(value, inner, is_whole(inner), false));
+            let segment = if self.path.is_empty() { key.clone() } else { format!(".{key}") };
+            self.with_segment(&segment, |pruner| pruner.prune(value, inner, is_resource_root(inner), false));
         }
         dropped
     }
 
-    fn within(&mut self, step: &str, act: impl FnOnce(&mut Self)) {
+    fn with_segment(&mut self, segment: &str, visit: impl FnOnce(&mut Self)) {
         let length = self.path.len();
-        self.path.push_str(step);
-        act(self);
+        self.path.push_str(segment);
+        visit(self);
         self.path.truncate(length);
     }
 }
 
-fn is_whole(node: Option<&Node>) -> bool {
+fn is_resource_root(node: Option<&Node>) -> bool {
     node.is_some_and(|node| node.embedded)
 }
 
-/// Drops nulls where null is not allowed and no default stands in.
+/// Drops nulls that are neither allowed nor replaced by a default.
 pub(super) fn drop_nulls(value: &mut Value, node: Option<&Node>) {
     match value {
         Value::Object(object) => {
-            let unwanted = |value: &Value, node: Option<&Node>| {
+            let is_dropped = |value: &Value, node: Option<&Node>| {
                 value.is_null() && node.is_some_and(|node| !node.nullable && node.default.is_none())
             };
-            object.retain(|key, value| !unwanted(value, node.and_then(|node| node.field(key))));
+            object.retain(|key, value| !is_dropped(value, node.and_then(|node| node.field(key))));
             for (key, value) in object {
                 drop_nulls(value, node.and_then(|node| node.field(key)));
             }
@@ -114,10 +117,11 @@ pub(super) fn drop_nulls(value: &mut Value, node: Option<&Node>) {
     }
 }
 
-/// Defaults of one object, as JSON. More than a custom resource may have, so that none is stored that lacks some.
+/// Size limit for the defaults of one object, as JSON. It exceeds the object size limit, so a partly defaulted object
+/// is never stored.
 const DEFAULTS_BYTES_MAX: usize = 4 << 20;
 
-/// Fills in defaults. Those of lists multiply, so there is an end to it.
+/// Applies defaults, up to a size limit, because defaults inside lists multiply.
 pub(super) fn default(value: &mut Value, node: &Node) {
     default_counted(value, node, &mut 0);
 }
@@ -127,19 +131,19 @@ fn default_counted(value: &mut Value, node: &Node, bytes: &mut usize) {
         *bytes += default.to_string().len();
         default.clone()
     };
-    let null_here = |value: &Value, node: &Node| value.is_null() && !node.nullable;
+    let is_invalid_null = |value: &Value, node: &Node| value.is_null() && !node.nullable;
     match value {
         Value::Object(object) => {
             for (name, property) in &node.properties {
                 let Some(default) = &property.default else { continue };
-                if object.get(name).is_none_or(|value| null_here(value, property)) {
+                if object.get(name).is_none_or(|value| is_invalid_null(value, property)) {
                     *bytes += name.len();
                     object.insert(name.clone(), copy(default, bytes));
                 }
             }
             for (key, value) in object {
                 let Some(inner) = node.field(key) else { continue };
-                if null_here(value, inner) {
+                if is_invalid_null(value, inner) {
                     *value = inner.default.as_ref().map(|default| copy(default, bytes)).unwrap_or_default();
                 }
                 default_counted(value, inner, bytes);
@@ -151,7 +155,7 @@ fn default_counted(value: &mut Value, node: &Node, bytes: &mut usize) {
         Value::Array(items) => {
             let Some(inner) = &node.items else { return };
             for item in items {
-                if null_here(item, inner) {
+                if is_invalid_null(item, inner) {
                     *item = inner.default.as_ref().map(|default| copy(default, bytes)).unwrap_or_default();
                 }
                 default_counted(item, inner, bytes);
@@ -164,12 +168,12 @@ fn default_counted(value: &mut Value, node: &Node, bytes: &mut usize) {
     }
 }
 
-/// Whether the defaults of a schema are themselves valid.
+/// Validates the defaults of a schema against the schema.
 pub(super) fn check_defaults(node: &Node, path: &FieldPath, errors: &mut Vec<FieldError>) {
     if let Some(default) = &node.default {
         let path = path.child("default");
         let mut pruned = default.clone();
-        let mut pruner = Pruner { path: String::new(), unknown: &mut Vec::new(), room: UNKNOWN_BYTES_MAX };
+        let mut pruner = Pruner { path: String::new(), unknown: &mut Vec::new(), bytes_left: UNKNOWN_BYTES_MAX };
         pruner.prune(&mut pruned, Some(node), node.embedded, false);
         if pruned != *default {
             errors.push(FieldError::invalid(&path, default.clone(), "must not have unknown fields"));
@@ -184,7 +188,7 @@ pub(super) fn check_defaults(node: &Node, path: &FieldPath, errors: &mut Vec<Fie
     }
 }
 
-/// Items that may stand once in lists of type set and map but stand there again.
+/// Returns errors for duplicate items in lists of type set and map.
 pub(super) fn duplicates(node: &Node, object: &Value) -> Vec<FieldError> {
     let mut errors = Vec::new();
     find_duplicates(node, object, &FieldPath::default(), &mut errors);
@@ -204,7 +208,7 @@ fn find_duplicates(node: &Node, value: &Value, path: &FieldPath, errors: &mut Ve
         }
         Value::Array(items) => {
             match node.list_type.as_str() {
-                "set" => again(items.iter().cloned(), path, errors),
+                "set" => report_duplicates(items.iter().cloned(), path, errors),
                 "map" => map_duplicates(node, items, path, errors),
                 _ => {}
             }
@@ -219,33 +223,33 @@ fn find_duplicates(node: &Node, value: &Value, path: &FieldPath, errors: &mut Ve
 }
 
 fn map_duplicates(node: &Node, items: &[Value], path: &FieldPath, errors: &mut Vec<FieldError>) {
-    let strange = items.iter().position(|item| !(item.is_object() || item.is_null()));
-    if let Some(index) = strange {
+    let non_object = items.iter().position(|item| !(item.is_object() || item.is_null()));
+    if let Some(index) = non_object {
         let detail = "must be an object for an array of list-type map";
         errors.push(FieldError::invalid(&path.index(index), items[index].clone(), detail));
         return;
     }
     let keys = |item: &Value| {
         let present = node.list_map_keys.iter().filter_map(|key| Some((key.clone(), item.get(key)?.clone())));
-        // As Go writes maps.
+        // Sorted, as Go prints maps.
         Value::Object(present.collect::<BTreeMap<_, _>>().into_iter().collect())
     };
-    again(items.iter().map(keys), path, errors);
+    report_duplicates(items.iter().map(keys), path, errors);
 }
 
-/// Reports the second of equal values, once per value.
-fn again(values: impl Iterator<Item = Value>, path: &FieldPath, errors: &mut Vec<FieldError>) {
+/// Reports the second occurrence of each value.
+fn report_duplicates(values: impl Iterator<Item = Value>, path: &FieldPath, errors: &mut Vec<FieldError>) {
     let mut seen: std::collections::HashMap<String, usize> = std::collections::HashMap::new();
     for (index, value) in values.enumerate() {
-        let times = seen.entry(canonical(&value)).or_default();
-        *times += 1;
-        if *times == 2 {
+        let count = seen.entry(canonical(&value)).or_default();
+        *count += 1;
+        if *count == 2 {
             errors.push(FieldError::duplicate(&path.index(index), value));
         }
     }
 }
 
-/// Text that is equal for equal values, whatever the order of fields.
+/// Serializes a value with sorted keys, so that equal values give equal text.
 fn canonical(value: &Value) -> String {
     match value {
         Value::Object(object) => {

@@ -1,4 +1,4 @@
-//! Whether a schema is structural: every value that is validated has a declared shape.
+//! Checks that a schema is structural: every validated value has a declared type.
 
 use coracle_api_meta::{FieldError, FieldPath};
 
@@ -11,46 +11,46 @@ enum Level {
     Field,
 }
 
-/// The errors of a schema, sorted.
+/// Returns the violations in a schema, sorted.
 pub(super) fn check(node: &Node, path: &FieldPath) -> Vec<FieldError> {
     let mut errors = Vec::new();
-    invariants(node, Level::Root, path, &mut errors);
+    check_invariants(node, Level::Root, path, &mut errors);
     if let Some(checks) = &node.checks {
-        completeness(checks, Some(node), path, path, &mut errors);
+        check_completeness(checks, Some(node), path, path, &mut errors);
     }
     errors.sort_by_key(ToString::to_string);
     errors
 }
 
-fn invariants(node: &Node, level: Level, path: &FieldPath, errors: &mut Vec<FieldError>) {
+fn check_invariants(node: &Node, level: Level, path: &FieldPath, errors: &mut Vec<FieldError>) {
     if node.ty == "array" && node.items.is_none() {
         errors.push(FieldError::required(&path.child("items"), "must be specified"));
     }
     if let Some(items) = &node.items {
-        invariants(items, Level::Item, &path.child("items"), errors);
+        check_invariants(items, Level::Item, &path.child("items"), errors);
     }
     for (name, property) in &node.properties {
-        invariants(property, Level::Field, &path.child("properties").key(name), errors);
+        check_invariants(property, Level::Field, &path.child("properties").key(name), errors);
     }
     let additional = path.child("additionalProperties");
     if node.additional.is_some() && level == Level::Root {
         errors.push(FieldError::forbidden(&additional, "must not be used at the root"));
     }
     if let Some(Additional::Schema(schema)) = &node.additional {
-        invariants(schema, Level::Field, &additional, errors);
+        check_invariants(schema, Level::Field, &additional, errors);
     }
-    extensions(node, path, errors);
+    check_extensions(node, path, errors);
     if let Some(checks) = &node.checks {
         let skip_any_of = checks.any_of_int_or_string;
         let skip_all_of_any_of = checks.all_of.first().and_then(|first| first.checks.as_ref());
         let skip_all_of_any_of = skip_all_of_any_of.is_some_and(|checks| checks.any_of_int_or_string);
-        values(checks, skip_any_of, skip_all_of_any_of, path, errors);
+        check_value_validations(checks, skip_any_of, skip_all_of_any_of, path, errors);
     }
-    types(node, level, path, errors);
-    metadata(node, level, path, errors);
+    check_types(node, level, path, errors);
+    check_metadata(node, level, path, errors);
 }
 
-fn extensions(node: &Node, path: &FieldPath, errors: &mut Vec<FieldError>) {
+fn check_extensions(node: &Node, path: &FieldPath, errors: &mut Vec<FieldError>) {
     const DETAIL: &str = "must be false if x-kubernetes-int-or-string is true";
     for (set, name) in [
         (node.preserve_unknown, "x-kubernetes-preserve-unknown-fields"),
@@ -62,7 +62,7 @@ fn extensions(node: &Node, path: &FieldPath, errors: &mut Vec<FieldError>) {
     }
 }
 
-fn types(node: &Node, level: Level, path: &FieldPath, errors: &mut Vec<FieldError>) {
+fn check_types(node: &Node, level: Level, path: &FieldPath, errors: &mut Vec<FieldError>) {
     const EMBEDDED: &str = "must be object if x-kubernetes-embedded-resource is true";
     let ty = path.child("type");
     if node.embedded && node.ty != "object" {
@@ -93,8 +93,8 @@ fn types(node: &Node, level: Level, path: &FieldPath, errors: &mut Vec<FieldErro
     }
 }
 
-/// What may be said about the metadata of an object: the name and nothing else.
-fn metadata(node: &Node, level: Level, path: &FieldPath, errors: &mut Vec<FieldError>) {
+/// The root's metadata schema may restrict only `name` and `generateName`.
+fn check_metadata(node: &Node, level: Level, path: &FieldPath, errors: &mut Vec<FieldError>) {
     let is_object = level == Level::Root || node.embedded;
     let properties = path.child("properties");
     for name in ["kind", "apiVersion"] {
@@ -108,20 +108,20 @@ fn metadata(node: &Node, level: Level, path: &FieldPath, errors: &mut Vec<FieldE
     if is_object && metadata.ty != "object" {
         errors.push(FieldError::invalid(&path.child("type"), metadata.ty.clone(), "must be object"));
     }
-    let named = metadata.properties.keys().all(|name| name == "name" || name == "generateName");
+    let only_names = metadata.properties.keys().all(|name| name == "name" || name == "generateName");
     let plain = metadata.checks.is_none()
         && metadata.items.is_none()
         && metadata.additional.is_none()
         && metadata.rules.is_empty()
         && metadata.map_type.is_empty()
         && !(metadata.nullable || metadata.described || metadata.preserve_unknown || metadata.embedded);
-    if level == Level::Root && !(named && plain) {
+    if level == Level::Root && !(only_names && plain) {
         let detail = "must not specify anything other than name and generateName, but metadata is implicitly specified";
         errors.push(FieldError::forbidden(&path, detail));
     }
 }
 
-fn values(
+fn check_value_validations(
     checks: &Checks,
     skip_any_of: bool,
     skip_all_of_any_of: bool,
@@ -130,17 +130,17 @@ fn values(
 ) {
     if !skip_any_of {
         for (index, node) in checks.any_of.iter().enumerate() {
-            nested(node, false, &path.child("anyOf").index(index), errors);
+            check_nested(node, false, &path.child("anyOf").index(index), errors);
         }
     }
     for (index, node) in checks.all_of.iter().enumerate() {
-        nested(node, skip_all_of_any_of && index == 0, &path.child("allOf").index(index), errors);
+        check_nested(node, skip_all_of_any_of && index == 0, &path.child("allOf").index(index), errors);
     }
     for (index, node) in checks.one_of.iter().enumerate() {
-        nested(node, false, &path.child("oneOf").index(index), errors);
+        check_nested(node, false, &path.child("oneOf").index(index), errors);
     }
     if let Some(node) = &checks.not {
-        nested(node, false, &path.child("not"), errors);
+        check_nested(node, false, &path.child("not"), errors);
     }
     if let Some(Err(error)) = &checks.regex {
         let detail = format!("must be a valid regular expression, but isn't: {error}");
@@ -148,16 +148,16 @@ fn values(
     }
 }
 
-/// Under a junctor values are only validated; nothing may be declared.
-fn nested(node: &Node, skip_any_of: bool, path: &FieldPath, errors: &mut Vec<FieldError>) {
+/// Schemas under `allOf`, `anyOf`, `oneOf` and `not` may validate values but not declare structure.
+fn check_nested(node: &Node, skip_any_of: bool, path: &FieldPath, errors: &mut Vec<FieldError>) {
     if let Some(checks) = &node.checks {
-        values(checks, skip_any_of, false, path, errors);
+        check_value_validations(checks, skip_any_of, false, path, errors);
     }
     if let Some(items) = &node.items {
-        nested(items, false, &path.child("items"), errors);
+        check_nested(items, false, &path.child("items"), errors);
     }
     for (name, property) in &node.properties {
-        nested(property, false, &path.child("properties").key(name), errors);
+        check_nested(property, false, &path.child("properties").key(name), errors);
     }
     for (declared, name, detail) in [
         (!node.ty.is_empty(), "type", "must be empty to be structural"),
@@ -183,38 +183,51 @@ fn nested(node: &Node, skip_any_of: bool, path: &FieldPath, errors: &mut Vec<Fie
     }
 }
 
-/// What is validated at `at` must be declared at `path`.
-fn completeness(checks: &Checks, node: Option<&Node>, path: &FieldPath, at: &FieldPath, errors: &mut Vec<FieldError>) {
+/// Checks that everything validated at `validation_path` is declared at `path`.
+fn check_completeness(
+    checks: &Checks,
+    node: Option<&Node>,
+    path: &FieldPath,
+    validation_path: &FieldPath,
+    errors: &mut Vec<FieldError>,
+) {
     let lists = [("allOf", &checks.all_of), ("anyOf", &checks.any_of), ("oneOf", &checks.one_of)];
     if let Some(not) = &checks.not {
-        nested_completeness(not, node, path, &at.child("not"), errors);
+        check_nested_completeness(not, node, path, &validation_path.child("not"), errors);
     }
     for (name, nodes) in lists {
         for (index, inner) in nodes.iter().enumerate() {
-            nested_completeness(inner, node, path, &at.child(name).index(index), errors);
+            check_nested_completeness(inner, node, path, &validation_path.child(name).index(index), errors);
         }
     }
 }
 
-fn nested_completeness(
+fn check_nested_completeness(
     inner: &Node,
     node: Option<&Node>,
     path: &FieldPath,
-    at: &FieldPath,
+    validation_path: &FieldPath,
     errors: &mut Vec<FieldError>,
 ) {
     let Some(node) = node else {
-        errors.push(FieldError::required(path, format!("because it is defined in {at}")));
+        errors.push(FieldError::required(path, format!("because it is defined in {validation_path}")));
         return;
     };
     if let Some(checks) = &inner.checks {
-        completeness(checks, Some(node), path, at, errors);
+        check_completeness(checks, Some(node), path, validation_path, errors);
     }
     if let Some(items) = &inner.items {
-        nested_completeness(items, node.items.as_deref(), &path.child("items"), &at.child("items"), errors);
+        check_nested_completeness(
+            items,
+            node.items.as_deref(),
+            &path.child("items"),
+            &validation_path.child("items"),
+            errors,
+        );
     }
     for (name, property) in &inner.properties {
-        let (path, at) = (path.child("properties").key(name), at.child("properties").key(name));
-        nested_completeness(property, node.properties.get(name), &path, &at, errors);
+        let (path, validation_path) =
+            (path.child("properties").key(name), validation_path.child("properties").key(name));
+        check_nested_completeness(property, node.properties.get(name), &path, &validation_path, errors);
     }
 }

@@ -1,4 +1,4 @@
-//! Values against a schema, in the words of kube-openapi's validation.
+//! Validates values against a schema, with kube-openapi's error messages.
 
 use std::{collections::HashMap, fmt};
 
@@ -9,82 +9,82 @@ use super::{
     node::{Additional, Checks, Node},
 };
 
-/// What findings take, before no more are told: a long key of a map begins the paths of all below it.
-pub(super) const FINDINGS_BYTES_MAX: usize = 4 << 20;
+/// Size limit for errors, after which no more are reported. A long map key is repeated in every path below it.
+pub(super) const ERRORS_BYTES_MAX: usize = 4 << 20;
 
-/// The errors of a value at a path. Parts equal to their counterpart in `old` are taken as valid.
+/// Validates the value at `path`. Parts equal to their counterpart in `old` are treated as valid (ratcheting).
 pub(super) fn value(node: &Node, value: &Value, old: Option<&Value>, path: &FieldPath) -> Vec<FieldError> {
     let mut found = Outcome::default();
-    check(node, value, old, &Place::Root(""), &mut found);
-    found.findings.into_iter().map(|finding| finding.at(path)).collect()
+    check(node, value, old, &Location::Root(""), &mut found);
+    found.violations.into_iter().map(|violation| violation.at(path)).collect()
 }
 
-/// Where a value is. Only what is wrong has its path written out.
-pub(super) enum Place<'a> {
+/// The location of a value. It is formatted as a path only for errors.
+pub(super) enum Location<'a> {
     Root(&'a str),
-    Property(&'a Place<'a>, &'a str),
-    /// An entry of a map, or what is missing.
-    Entry(&'a Place<'a>, &'a str),
-    Item(&'a Place<'a>, usize),
-    /// An entry as rules name it.
-    Key(&'a Place<'a>, &'a str),
+    Property(&'a Location<'a>, &'a str),
+    /// A map entry, or a missing required field.
+    Entry(&'a Location<'a>, &'a str),
+    Item(&'a Location<'a>, usize),
+    /// A map entry in the notation of CEL rule errors.
+    Key(&'a Location<'a>, &'a str),
 }
 
-impl Place<'_> {
-    /// As a JSON pointer.
+impl Location<'_> {
+    /// Returns the location as a JSON pointer.
     pub fn pointer(&self) -> String {
         match self {
             Self::Root(_) => String::new(),
-            Self::Property(place, name) | Self::Entry(place, name) | Self::Key(place, name) => {
-                format!("{}/{}", place.pointer(), name.replace('~', "~0").replace('/', "~1"))
+            Self::Property(parent, name) | Self::Entry(parent, name) | Self::Key(parent, name) => {
+                format!("{}/{}", parent.pointer(), name.replace('~', "~0").replace('/', "~1"))
             }
-            Self::Item(place, index) => format!("{}/{index}", place.pointer()),
+            Self::Item(parent, index) => format!("{}/{index}", parent.pointer()),
         }
     }
 }
 
-impl fmt::Display for Place<'_> {
+impl fmt::Display for Location<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Root(path) => f.write_str(path),
-            Self::Property(Place::Root(""), name) => f.write_str(name),
-            Self::Property(place, name) | Self::Entry(place, name) => write!(f, "{place}.{name}"),
-            Self::Item(place, index) => write!(f, "{place}[{index}]"),
-            Self::Key(place, key) => write!(f, "{place}[{key}]"),
+            Self::Property(Location::Root(""), name) => f.write_str(name),
+            Self::Property(parent, name) | Self::Entry(parent, name) => write!(f, "{parent}.{name}"),
+            Self::Item(parent, index) => write!(f, "{parent}[{index}]"),
+            Self::Key(parent, key) => write!(f, "{parent}[{key}]"),
         }
     }
 }
 
-impl fmt::Debug for Place<'_> {
+impl fmt::Debug for Location<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Debug::fmt(&self.to_string(), f)
     }
 }
 
-/// What was found, and how many checks were made: among alternatives the one with the most is reported.
+/// Violations, and the number of checks made. Of several failed alternatives, the one with the most checks is reported.
 #[derive(Default)]
 struct Outcome {
-    findings: Vec<Finding>,
+    violations: Vec<Violation>,
     checks: usize,
-    /// What the findings take.
+    /// Total size of the violations.
     bytes: usize,
 }
 
-enum Finding {
+enum Violation {
     Field {
         name: String,
         kind: FieldErrorKind,
         value: Value,
         detail: String,
     },
-    /// About alternatives; upstream gives it no path.
-    Loose(String),
+    /// An error that upstream reports without a path, such as a failed `anyOf`.
+    Pathless(String),
 }
 
-impl Finding {
+impl Violation {
     fn at(self, base: &FieldPath) -> FieldError {
         match self {
-            Self::Loose(detail) => FieldError::invalid(base, "", detail),
+            Self::Pathless(detail) => FieldError::invalid(base, "", detail),
             Self::Field { name, kind, value, detail } => {
                 let name = name.trim_start_matches('.');
                 let path = if name.is_empty() { base.clone() } else { base.child(name) };
@@ -95,118 +95,120 @@ impl Finding {
 }
 
 impl Outcome {
-    fn push(&mut self, path: &Place<'_>, kind: FieldErrorKind, value: impl Into<Value>, detail: impl fmt::Display) {
-        if self.bytes < FINDINGS_BYTES_MAX {
+    fn push(&mut self, path: &Location<'_>, kind: FieldErrorKind, value: impl Into<Value>, detail: impl fmt::Display) {
+        if self.bytes < ERRORS_BYTES_MAX {
             let (name, detail) = (path.to_string(), detail.to_string());
             self.bytes += name.len() + detail.len();
-            self.findings.push(Finding::Field { name, kind, value: value.into(), detail });
+            self.violations.push(Violation::Field { name, kind, value: value.into(), detail });
         }
     }
 
-    fn loose(&mut self, detail: fmt::Arguments<'_>) {
-        if self.bytes < FINDINGS_BYTES_MAX {
+    fn push_pathless(&mut self, detail: fmt::Arguments<'_>) {
+        if self.bytes < ERRORS_BYTES_MAX {
             let detail = detail.to_string();
             self.bytes += detail.len();
-            self.findings.push(Finding::Loose(detail));
+            self.violations.push(Violation::Pathless(detail));
         }
     }
 
-    /// `spec.x in body <what>`.
-    fn invalid(&mut self, path: &Place<'_>, value: impl Into<Value>, what: &str) {
-        self.push(path, FieldErrorKind::Invalid, value, format_args!("{path} in body {what}"));
+    /// Reports `spec.x in body <message>`.
+    fn invalid(&mut self, path: &Location<'_>, value: impl Into<Value>, message: &str) {
+        self.push(path, FieldErrorKind::Invalid, value, format_args!("{path} in body {message}"));
     }
 
-    fn wrong_type(&mut self, path: &Place<'_>, wanted: &str, found: &str) {
+    fn wrong_type(&mut self, path: &Location<'_>, expected: &str, found: &str) {
         let kind = FieldErrorKind::TypeInvalid;
-        self.push(path, kind, found, format_args!("{path} in body must be of type {wanted}: {found:?}"));
+        self.push(path, kind, found, format_args!("{path} in body must be of type {expected}: {found:?}"));
     }
 
     fn merge(&mut self, other: Self) {
-        if self.bytes < FINDINGS_BYTES_MAX {
+        if self.bytes < ERRORS_BYTES_MAX {
             self.bytes += other.bytes;
-            self.findings.extend(other.findings);
+            self.violations.extend(other.violations);
         }
         self.checks += other.checks;
     }
 }
 
-fn check(node: &Node, value: &Value, old: Option<&Value>, path: &Place<'_>, out: &mut Outcome) {
-    if out.bytes >= FINDINGS_BYTES_MAX || old.is_some_and(|old| old == value) {
+fn check(node: &Node, value: &Value, old: Option<&Value>, path: &Location<'_>, out: &mut Outcome) {
+    if out.bytes >= ERRORS_BYTES_MAX || old.is_some_and(|old| old == value) {
         return;
     }
-    types(node, value, path, out);
+    check_type(node, value, path, out);
     if value.is_null() {
         if let Some(checks) = &node.checks {
-            allowed(checks, value, path, out);
+            check_enum(checks, value, path, out);
         }
         return;
     }
-    let nothing = Checks::default();
-    let checks = node.checks.as_deref().unwrap_or(&nothing);
-    junctors(checks, value, path, out);
+    let no_checks = Checks::default();
+    let checks = node.checks.as_deref().unwrap_or(&no_checks);
+    check_junctors(checks, value, path, out);
     match value {
         Value::String(text) => {
-            string(checks, text, path, out);
+            check_string(checks, text, path, out);
             if !node.format.is_empty() && !format::matches(&node.format, text) {
                 let (format, kind) = (&node.format, FieldErrorKind::TypeInvalid);
                 out.push(path, kind, text.as_str(), format_args!("{path} in body must be of type {format}: {text:?}"));
             }
         }
-        Value::Number(number) => numbers(node, checks, number, path, out),
-        Value::Array(items) => list(node, checks, items, old, path, out),
+        Value::Number(number) => check_number(node, checks, number, path, out),
+        Value::Array(items) => check_list(node, checks, items, old, path, out),
         _ => {}
     }
-    allowed(checks, value, path, out);
+    check_enum(checks, value, path, out);
     if let Value::Object(object) = value {
-        fields(node, checks, object, old, path, out);
+        check_fields(node, checks, object, old, path, out);
     }
     out.checks += 1;
 }
 
-/// Above it fractions do not tell every integer. Source: JSON's `Number.MAX_SAFE_INTEGER`, `IsFloat64AJSONInteger`.
-const EXACT_MAX: f64 = 9_007_199_254_740_991.0;
+/// Above this, floats cannot represent every integer. Source: JSON's `Number.MAX_SAFE_INTEGER`,
+/// `IsFloat64AJSONInteger`.
+const SAFE_INTEGER_MAX: f64 = 9_007_199_254_740_991.0;
 
-fn types(node: &Node, value: &Value, path: &Place<'_>, out: &mut Outcome) {
-    let wanted = node.types();
+fn check_type(node: &Node, value: &Value, path: &Location<'_>, out: &mut Outcome) {
+    let expected = node.types();
     out.checks += 1;
     let found = match value {
         Value::Null => "null",
         Value::Bool(_) => "boolean",
-        // Go reads what is beyond 64 bits as a fraction.
+        // Go decodes integers beyond 64 bits as floats.
         Value::Number(number) if number.as_i64().is_none() => "number",
         Value::Number(_) => "integer",
         Value::String(_) => "string",
         Value::Array(_) => "array",
         Value::Object(_) => "object",
     };
-    let fits = wanted.is_empty()
-        || wanted.contains(&found)
-        || (found == "integer" && wanted.contains(&"number"))
+    let type_matches = expected.is_empty()
+        || expected.contains(&found)
+        || (found == "integer" && expected.contains(&"number"))
         || (found == "null" && node.nullable)
         || (found == "number"
-            && wanted.contains(&"integer")
-            && value.as_f64().is_some_and(|float| float.fract() == 0.0 && float.abs() <= EXACT_MAX));
-    if !fits {
-        out.wrong_type(path, &wanted.join(","), found);
+            && expected.contains(&"integer")
+            && value.as_f64().is_some_and(|float| float.fract() == 0.0 && float.abs() <= SAFE_INTEGER_MAX));
+    if !type_matches {
+        out.wrong_type(path, &expected.join(","), found);
     }
 }
 
-/// Alternatives are told apart by all of a value, so that what did not change counts as much as the rest.
-fn junctors(checks: &Checks, value: &Value, path: &Place<'_>, out: &mut Outcome) {
+/// Checks `anyOf`, `oneOf`, `allOf` and `not`. Ratcheting does not apply inside, because unchanged fields also select
+/// the alternative.
+fn check_junctors(checks: &Checks, value: &Value, path: &Location<'_>, out: &mut Outcome) {
     let outcome = |node: &Node| {
         let mut inner = Outcome::default();
         check(node, value, None, path, &mut inner);
         inner
     };
     if !checks.any_of.is_empty() {
-        let (mut valid, failed) = split(checks.any_of.iter().map(outcome));
+        let (mut valid, failed) = partition_valid(checks.any_of.iter().map(outcome));
         if valid.is_empty() {
-            out.loose(format_args!("{path:?} must validate at least one schema (anyOf)"));
+            out.push_pathless(format_args!("{path:?} must validate at least one schema (anyOf)"));
         }
-        out.merge(if valid.is_empty() { best(failed) } else { valid.swap_remove(0) });
+        out.merge(if valid.is_empty() { best_failure(failed) } else { valid.swap_remove(0) });
     }
     if !checks.one_of.is_empty() {
-        let (mut valid, failed) = split(checks.one_of.iter().map(outcome));
+        let (mut valid, failed) = partition_valid(checks.one_of.iter().map(outcome));
         if valid.len() == 1 {
             out.merge(valid.swap_remove(0));
         } else {
@@ -214,42 +216,42 @@ fn junctors(checks: &Checks, value: &Value, path: &Place<'_>, out: &mut Outcome)
                 0 => "Found none valid".to_owned(),
                 count => format!("Found {count} valid alternatives"),
             };
-            out.loose(format_args!("{path:?} must validate one and only one schema (oneOf). {found}"));
+            out.push_pathless(format_args!("{path:?} must validate one and only one schema (oneOf). {found}"));
             if valid.is_empty() {
-                out.merge(best(failed));
+                out.merge(best_failure(failed));
             }
         }
     }
     if !checks.all_of.is_empty() {
         let outcomes: Vec<Outcome> = checks.all_of.iter().map(outcome).collect();
-        let valid = outcomes.iter().filter(|outcome| outcome.findings.is_empty()).count();
+        let valid = outcomes.iter().filter(|outcome| outcome.violations.is_empty()).count();
         let all = outcomes.len();
         outcomes.into_iter().for_each(|outcome| out.merge(outcome));
         if valid < all {
             let none = if valid == 0 { ". None validated" } else { "" };
-            out.loose(format_args!("{path:?} must validate all the schemas (allOf){none}"));
+            out.push_pathless(format_args!("{path:?} must validate all the schemas (allOf){none}"));
         }
     }
     if let Some(not) = &checks.not
-        && outcome(not).findings.is_empty()
+        && outcome(not).violations.is_empty()
     {
-        out.loose(format_args!("{path:?} must not validate the schema (not)"));
+        out.push_pathless(format_args!("{path:?} must not validate the schema (not)"));
     }
     out.checks += 1;
 }
 
-/// Valid outcomes and failures.
-fn split(outcomes: impl Iterator<Item = Outcome>) -> (Vec<Outcome>, Vec<Outcome>) {
-    outcomes.partition(|outcome| outcome.findings.is_empty())
+/// Splits outcomes into valid and failed ones.
+fn partition_valid(outcomes: impl Iterator<Item = Outcome>) -> (Vec<Outcome>, Vec<Outcome>) {
+    outcomes.partition(|outcome| outcome.violations.is_empty())
 }
 
-/// The failure that got furthest, the first of equals.
-fn best(failed: Vec<Outcome>) -> Outcome {
+/// Returns the failure with the most checks, the first one on a tie.
+fn best_failure(failed: Vec<Outcome>) -> Outcome {
     failed.into_iter().reduce(|best, next| if next.checks > best.checks { next } else { best }).unwrap_or_default()
 }
 
-/// The first check that fails.
-fn string(checks: &Checks, text: &str, path: &Place<'_>, out: &mut Outcome) {
+/// Reports only the first failed check.
+fn check_string(checks: &Checks, text: &str, path: &Location<'_>, out: &mut Outcome) {
     out.checks += 1;
     let length = text.chars().count();
     if let Some(max) = checks.max_length.filter(|max| length > *max) {
@@ -262,13 +264,13 @@ fn string(checks: &Checks, text: &str, path: &Place<'_>, out: &mut Outcome) {
     }
 }
 
-fn numbers(node: &Node, checks: &Checks, number: &coracle_json::Number, path: &Place<'_>, out: &mut Outcome) {
+fn check_number(node: &Node, checks: &Checks, number: &coracle_json::Number, path: &Location<'_>, out: &mut Outcome) {
     out.checks += 1;
     let Some(float) = number.as_f64() else { return };
     let value = Value::Number(number.clone());
     let integer = number.as_i64();
     if node.ty == "integer" && node.format == "int32" && integer.is_none_or(|integer| i32::try_from(integer).is_err()) {
-        out.loose(format_args!("Checked value must be of type integer with format int32 in {path}"));
+        out.push_pathless(format_args!("Checked value must be of type integer with format int32 in {path}"));
     }
     if let Some(factor) = checks.multiple_of
         && !is_multiple(float, factor)
@@ -293,11 +295,18 @@ fn is_multiple(value: f64, factor: f64) -> bool {
     (times - times.round()).abs() < 1e-9
 }
 
-fn list(node: &Node, checks: &Checks, items: &[Value], old: Option<&Value>, path: &Place<'_>, out: &mut Outcome) {
+fn check_list(
+    node: &Node,
+    checks: &Checks,
+    items: &[Value],
+    old: Option<&Value>,
+    path: &Location<'_>,
+    out: &mut Outcome,
+) {
     if let Some(inner) = &node.items {
-        let known = OldItems::of(node, old);
+        let old_items = OldItems::of(node, old);
         for (index, item) in items.iter().enumerate() {
-            check(inner, item, known.counterpart(node, item), &Place::Item(path, index), out);
+            check(inner, item, old_items.counterpart(node, item), &Location::Item(path, index), out);
         }
     }
     let size = items.len();
@@ -314,28 +323,28 @@ fn too_many(max: usize) -> String {
     format!("must have at most {max} {}", if max == 1 { "item" } else { "items" })
 }
 
-/// The items that a list had, by their keys. Source: `k8s.io/apiserver/pkg/cel/common/maplist.go`.
+/// The old items of a list, by their keys. Source: `k8s.io/apiserver/pkg/cel/common/maplist.go`.
 pub(super) struct OldItems<'a>(HashMap<String, &'a Value>);
 
 impl<'a> OldItems<'a> {
-    /// None in lists whose items have no keys.
+    /// The result is empty unless the list is of type map.
     pub fn of(node: &Node, old: Option<&'a Value>) -> Self {
-        let mut known = HashMap::new();
+        let mut old_items = HashMap::new();
         for item in old.and_then(Value::as_array).into_iter().flatten() {
             if let Some(key) = key_of(node, item) {
-                known.entry(key).or_insert(item);
+                old_items.entry(key).or_insert(item);
             }
         }
-        Self(known)
+        Self(old_items)
     }
 
-    /// The old item with the keys of a new one.
+    /// Returns the old item with the same keys as `item`.
     pub fn counterpart(&self, node: &Node, item: &Value) -> Option<&'a Value> {
         if self.0.is_empty() { None } else { self.0.get(&key_of(node, item)?).copied() }
     }
 }
 
-/// `None` when an item lacks one of its keys.
+/// Returns `None` if the item lacks a key.
 fn key_of(node: &Node, item: &Value) -> Option<String> {
     if node.list_type != "map" || node.list_map_keys.is_empty() {
         return None;
@@ -347,7 +356,7 @@ fn key_of(node: &Node, item: &Value) -> Option<String> {
     keys.collect::<Option<Vec<String>>>().map(|keys| keys.join(","))
 }
 
-fn allowed(checks: &Checks, value: &Value, path: &Place<'_>, out: &mut Outcome) {
+fn check_enum(checks: &Checks, value: &Value, path: &Location<'_>, out: &mut Outcome) {
     out.checks += 1;
     if checks.allowed.is_empty() || checks.allowed.contains(value) {
         return;
@@ -361,7 +370,14 @@ fn allowed(checks: &Checks, value: &Value, path: &Place<'_>, out: &mut Outcome) 
     out.push(path, FieldErrorKind::NotSupported, value.clone(), detail);
 }
 
-fn fields(node: &Node, checks: &Checks, object: &Map, old: Option<&Value>, path: &Place<'_>, out: &mut Outcome) {
+fn check_fields(
+    node: &Node,
+    checks: &Checks,
+    object: &Map,
+    old: Option<&Value>,
+    path: &Location<'_>,
+    out: &mut Outcome,
+) {
     let size = object.len();
     if let Some(min) = checks.min_properties.filter(|min| size < *min) {
         out.invalid(path, size, &format!("should have at least {min} properties"));
@@ -372,7 +388,7 @@ fn fields(node: &Node, checks: &Checks, object: &Map, old: Option<&Value>, path:
     let old_field = |key: &str| old.and_then(|old| old.get(key));
     for (key, value) in object.iter().filter(|(key, _)| !node.properties.contains_key(*key)) {
         match &node.additional {
-            Some(Additional::Schema(inner)) => check(inner, value, old_field(key), &Place::Entry(path, key), out),
+            Some(Additional::Schema(inner)) => check(inner, value, old_field(key), &Location::Entry(path, key), out),
             Some(Additional::Allowed(false)) => {
                 let kind = FieldErrorKind::Invalid;
                 out.push(path, kind, "", format_args!("{path}.{key} in body is a forbidden property"));
@@ -382,11 +398,11 @@ fn fields(node: &Node, checks: &Checks, object: &Map, old: Option<&Value>, path:
     }
     for (name, property) in &node.properties {
         if let Some(value) = object.get(name) {
-            check(property, value, old_field(name), &Place::Property(path, name), out);
+            check(property, value, old_field(name), &Location::Property(path, name), out);
         }
     }
     for name in checks.required.iter().filter(|name| !object.contains_key(*name)) {
-        out.push(&Place::Entry(path, name), FieldErrorKind::Required, "", "");
+        out.push(&Location::Entry(path, name), FieldErrorKind::Required, "", "");
     }
     out.checks += 1;
 }

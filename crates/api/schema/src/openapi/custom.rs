@@ -1,4 +1,4 @@
-//! Custom resources in the documents.
+//! OpenAPI definitions for custom resources.
 
 use coracle_api_meta::{GroupVersion, Map, Value};
 use coracle_json::json;
@@ -12,7 +12,7 @@ const API_VERSION: &str =
 const KIND: &str = "Kind names the type of this object.";
 const METADATA: &str = "Standard object's metadata: its name, labels and annotations, and what the server notes of it.";
 const LIST_METADATA: &str = "Standard list metadata: the version of the list and how to go on with it.";
-/// Keywords that swagger 2.0 has no word for.
+/// Keywords that Swagger 2.0 does not support.
 const V3_ONLY: [&str; 9] = [
     "oneOf",
     "anyOf",
@@ -25,23 +25,24 @@ const V3_ONLY: [&str; 9] = [
     "example",
 ];
 
-/// `com.example.stable.v1.CronTab`: the group's labels from the last on, then version and kind.
+/// Returns the definition name: the reversed group, version and kind, as in `com.example.stable.v1.CronTab`.
 pub(super) fn name(gv: &GroupVersion, kind: &str) -> String {
     let mut labels: Vec<&str> = gv.group.split('.').collect();
     labels.reverse();
     format!("{}.{}.{kind}", labels.join("."), gv.version)
 }
 
-/// Adds the components of a kind and its list.
+/// Adds the definitions of a kind and its list.
 pub(super) fn add(dialect: Dialect, gv: &GroupVersion, resource: &Served, schema: &Value, out: &mut Map) {
-    let open = dialect == Dialect::V2 && schema.get("x-kubernetes-preserve-unknown-fields") == Some(&Value::Bool(true));
+    let preserves_unknown =
+        dialect == Dialect::V2 && schema.get("x-kubernetes-preserve-unknown-fields") == Some(&Value::Bool(true));
     let schema = match dialect {
-        // Clients take a listed property for the only ones, so that an open object lists none.
-        _ if open || !schema.is_object() => json!({ "type": "object", GVK: gvk_of(gv, &resource.kind) }),
-        Dialect::V2 => with_type_meta(dialect, swagger(schema), OBJECT_META, gv, &resource.kind),
+        // Clients treat listed properties as exhaustive, so an object that preserves unknown fields lists none.
+        _ if preserves_unknown || !schema.is_object() => json!({ "type": "object", GVK: gvk_of(gv, &resource.kind) }),
+        Dialect::V2 => with_type_meta(dialect, to_swagger(schema), OBJECT_META, gv, &resource.kind),
         Dialect::V3 => with_type_meta(dialect, schema.clone(), OBJECT_META, gv, &resource.kind),
     };
-    let own = name(gv, &resource.kind);
+    let component = name(gv, &resource.kind);
     let list = json!({
         "description": format!("{} is a list of {}", resource.list_kind, resource.kind),
         "type": "object",
@@ -49,11 +50,11 @@ pub(super) fn add(dialect: Dialect, gv: &GroupVersion, resource: &Served, schema
         "properties": { "items": {
             "description": format!("List of {}.", resource.plural),
             "type": "array",
-            "items": dialect.reference(&own),
+            "items": dialect.reference(&component),
         } },
     });
     let list = with_type_meta(dialect, list, LIST_META, gv, &resource.list_kind);
-    out.insert(own, schema);
+    out.insert(component, schema);
     out.insert(name(gv, &resource.list_kind), list);
 }
 
@@ -74,31 +75,33 @@ fn with_type_meta(dialect: Dialect, mut schema: Value, meta: &str, gv: &GroupVer
     schema
 }
 
-/// A schema without what swagger 2.0 cannot say; parts that stay unsaid accept everything.
-fn swagger(schema: &Value) -> Value {
+/// Removes what Swagger 2.0 cannot express. The affected parts accept any value.
+fn to_swagger(schema: &Value) -> Value {
     match schema {
         Value::Object(object) => {
-            let loose = object.get("nullable") == Some(&Value::Bool(true))
+            let is_untyped = object.get("nullable") == Some(&Value::Bool(true))
                 || object.get("x-kubernetes-preserve-unknown-fields") == Some(&Value::Bool(true))
                 || object.get("x-kubernetes-int-or-string") == Some(&Value::Bool(true));
             let dropped = |key: &str| {
                 V3_ONLY.contains(&key)
-                    || (loose && matches!(key, "type" | "items" | "properties" | "additionalProperties"))
+                    || (is_untyped && matches!(key, "type" | "items" | "properties" | "additionalProperties"))
             };
             let kept = object.iter().filter(|(key, _)| !dropped(key));
-            let named = |key: &str| matches!(key, "properties");
-            kept.map(|(key, value)| (key.clone(), if named(key) { properties(value) } else { swagger(value) }))
-                .collect()
+            let is_properties = |key: &str| matches!(key, "properties");
+            kept.map(|(key, value)| {
+                (key.clone(), if is_properties(key) { properties(value) } else { to_swagger(value) })
+            })
+            .collect()
         }
-        Value::Array(items) => Value::Array(items.iter().map(swagger).collect()),
+        Value::Array(items) => Value::Array(items.iter().map(to_swagger).collect()),
         other => other.clone(),
     }
 }
 
-/// Names of properties are no keywords.
+/// Converts a `properties` map, whose keys are names rather than keywords.
 fn properties(value: &Value) -> Value {
     match value {
-        Value::Object(object) => object.iter().map(|(name, schema)| (name.clone(), swagger(schema))).collect(),
+        Value::Object(object) => object.iter().map(|(name, schema)| (name.clone(), to_swagger(schema))).collect(),
         other => other.clone(),
     }
 }

@@ -6,8 +6,8 @@ use schemars::{Schema, SchemaGenerator};
 
 type Describe = fn(&mut SchemaGenerator) -> Schema;
 
-/// Descriptions by type name: `description` of the type and, under `properties`, of its fields. The types that a kind
-/// refers to come along.
+/// Returns descriptions by type name: the type's `description` and those of its `properties`. Includes all types that
+/// the kinds refer to.
 pub(super) fn of(kinds: &[&str]) -> Map {
     let mut generator = SchemaGenerator::default();
     for (name, describe) in KINDS {
@@ -18,7 +18,7 @@ pub(super) fn of(kinds: &[&str]) -> Map {
     generator.take_definitions(false).into_iter().map(|(name, schema)| (name, schema.into())).collect()
 }
 
-/// Puts the descriptions of a type into its rendered schema.
+/// Copies the descriptions of a type into its rendered schema.
 pub(super) fn apply(described: &Value, schema: &mut Map) {
     if let Some(text) = described.get("description") {
         schema.insert("description".to_owned(), text.clone());
@@ -32,12 +32,12 @@ pub(super) fn apply(described: &Value, schema: &mut Map) {
     }
 }
 
-/// Describes a list, of which k8s-openapi has no type, after its items.
+/// Describes a list in terms of its items, because k8s-openapi has no type for it.
 pub(super) fn list(name: &str, described: &Map, schema: &mut Map) {
     let Some(item) = name.strip_suffix("List") else { return };
     let kind = item.rsplit('.').next().unwrap_or_default();
     let items = format!("The objects of kind {kind}.");
-    let own = coracle_json::json!({
+    let descriptions = coracle_json::json!({
         "description": format!("{kind}List is a list of objects of kind {kind}."),
         "properties": {
             "apiVersion": described.get(item).and_then(|all| all.pointer("/properties/apiVersion")),
@@ -46,7 +46,7 @@ pub(super) fn list(name: &str, described: &Map, schema: &mut Map) {
             "items": { "description": items },
         },
     });
-    apply(&own, schema);
+    apply(&descriptions, schema);
 }
 
 #[rustfmt::skip]

@@ -1,8 +1,7 @@
-//! OpenAPI documents of what a server serves: v3 per group and version, v2 for all together.
+//! OpenAPI documents for the served resources: v3 per group and version, and one v2 document for all.
 //!
-//! Documents are made on demand from the schemas and a list of [`Served`] resources, built-in and custom alike, and are
-//! not kept: who serves them caches their compressed bytes under [`hash`]. With many custom resources they are large, so that
-//! [`write`](fn@write) makes them piece by piece.
+//! Documents are rendered on demand from the schemas and a list of [`Served`] resources, built-in or custom. The caller
+//! caches their compressed bytes under [`hash`]. They are large with many CRDs, so [`write`](fn@write) streams them.
 
 mod custom;
 mod describe;
@@ -20,7 +19,7 @@ use sha2::{Digest, Sha256};
 
 use crate::model::Schemas;
 
-/// A resource of one group and version as the documents show it.
+/// A served resource in one group and version.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Served {
     pub plural: String,
@@ -30,7 +29,7 @@ pub struct Served {
     pub namespaced: bool,
     pub verbs: Vec<String>,
     pub subresources: Vec<ServedSubresource>,
-    /// `openAPIV3Schema` of a custom resource; built-in kinds have theirs in the table.
+    /// The `openAPIV3Schema` of a custom resource. `None` for built-in kinds.
     pub custom: Option<Value>,
     /// Changes whenever the schema does.
     pub fingerprint: String,
@@ -44,7 +43,7 @@ pub struct ServedSubresource {
 }
 
 impl Served {
-    /// A row of the catalogue.
+    /// Describes a built-in resource from the catalogue.
     #[must_use]
     pub fn builtin(row: &catalogue::Resource) -> Self {
         let subresource = |sub: &catalogue::Subresource| {
@@ -72,7 +71,7 @@ impl Served {
     }
 }
 
-/// Which document the parts are for; references and parameters differ.
+/// The OpenAPI version being rendered. References and parameters differ between them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Dialect {
     V2,
@@ -81,18 +80,18 @@ enum Dialect {
 
 impl Dialect {
     fn reference(self, name: &str) -> Value {
-        let folder = if self == Self::V2 { "definitions" } else { "components/schemas" };
-        json!({ "$ref": format!("#/{folder}/{name}") })
+        let section = if self == Self::V2 { "definitions" } else { "components/schemas" };
+        json!({ "$ref": format!("#/{section}/{name}") })
     }
 }
 
-/// `api/v1`, `apis/apps/v1`: the document's key in the index and its path under `/openapi/v3/`.
+/// Returns the document's key in the index and its path under `/openapi/v3/`: `api/v1`, `apis/apps/v1`.
 #[must_use]
 pub fn path_of(gv: &GroupVersion) -> String {
     if gv.group.is_empty() { format!("api/{}", gv.version) } else { format!("apis/{}/{}", gv.group, gv.version) }
 }
 
-/// What changes whenever the document does: the `hash` of its URL and its `ETag`. Cheap; renders nothing.
+/// Returns the `hash` for the document's URL and `ETag`, without rendering it. It changes whenever the document does.
 #[must_use]
 pub fn hash(gv: &GroupVersion, resources: &[Served]) -> String {
     let mut digest = Sha256::new();
@@ -104,7 +103,7 @@ pub fn hash(gv: &GroupVersion, resources: &[Served]) -> String {
     digest.finalize().iter().map(|byte| format!("{byte:02X}")).collect()
 }
 
-/// The answer of `/openapi/v3`.
+/// Renders the response to `/openapi/v3`.
 #[must_use]
 pub fn v3_index<'a>(documents: impl Iterator<Item = (&'a GroupVersion, String)>) -> Value {
     let paths: Map = documents
@@ -117,54 +116,54 @@ pub fn v3_index<'a>(documents: impl Iterator<Item = (&'a GroupVersion, String)>)
     json!({ "paths": paths })
 }
 
-/// The document of one group and version.
+/// Renders the v3 document for one group and version.
 #[must_use]
 pub fn v3_document(schemas: &Schemas, gv: &GroupVersion, resources: &[Served]) -> Value {
-    let mut parts = Parts::new(schemas, Dialect::V3);
-    parts.add(gv, resources);
+    let mut builder = DocumentBuilder::new(schemas, Dialect::V3);
+    builder.add(gv, resources);
     json!({
         "openapi": "3.0.0",
         "info": { "title": "Kubernetes", "version": "unversioned" },
-        "paths": parts.paths,
+        "paths": builder.paths,
         "components": {
-            "schemas": parts.definitions,
+            "schemas": builder.definitions,
             "securitySchemes": { "BearerToken": { "type": "apiKey", "in": "header", "name": "authorization" } },
         },
     })
 }
 
-/// The swagger document of everything.
+/// Renders the Swagger 2.0 document for all groups.
 #[must_use]
 pub fn v2_document<'a>(
     schemas: &Schemas,
     version: &str,
     versions: impl Iterator<Item = (&'a GroupVersion, &'a [Served])>,
 ) -> Value {
-    let mut parts = Parts::new(schemas, Dialect::V2);
+    let mut builder = DocumentBuilder::new(schemas, Dialect::V2);
     for (gv, resources) in versions {
-        parts.add(gv, resources);
+        builder.add(gv, resources);
     }
     json!({
         "swagger": "2.0",
         "info": { "title": "Kubernetes", "version": version },
-        "paths": parts.paths,
-        "definitions": parts.definitions,
+        "paths": builder.paths,
+        "definitions": builder.definitions,
         "securityDefinitions": { "BearerToken": { "type": "apiKey", "in": "header", "name": "authorization" } },
         "security": [{ "BearerToken": [] }],
     })
 }
 
-/// Which document is written.
+/// The document to write.
 #[derive(Debug, Clone, Copy)]
 pub enum Document<'a> {
-    /// The swagger document of everything, with the version of the server.
+    /// The Swagger 2.0 document for all groups, with the server version.
     V2(&'a str),
-    /// The document of one group and version.
+    /// The v3 document for one group and version.
     V3,
 }
 
-/// Writes a document of custom and built-in resources; custom ones are made one by one and let go. `make` gives a resource
-/// with its schema, or without where only its paths are wanted.
+/// Streams a document of built-in and custom resources, rendering one custom resource at a time. `make` describes a
+/// resource; its second argument is false when only the paths are needed, not the schema.
 pub fn write<T>(
     document: Document<'_>,
     schemas: &Schemas,
@@ -174,11 +173,11 @@ pub fn write<T>(
     out: &mut dyn io::Write,
 ) -> io::Result<()> {
     let dialect = if matches!(document, Document::V3) { Dialect::V3 } else { Dialect::V2 };
-    let mut parts = Parts::new(schemas, dialect);
+    let mut builder = DocumentBuilder::new(schemas, dialect);
     let mut custom = Vec::new();
     for (gv, rows) in versions {
-        let own: Vec<Served> = rows.iter().filter(|row| !is_custom(row)).map(|row| make(row, true)).collect();
-        parts.add(gv, &own);
+        let entries: Vec<Served> = rows.iter().filter(|row| !is_custom(row)).map(|row| make(row, true)).collect();
+        builder.add(gv, &entries);
         custom.extend(rows.iter().filter(|row| is_custom(row)).map(|row| (gv, row)));
     }
     let start = match document {
@@ -188,44 +187,49 @@ pub fn write<T>(
     out.write_all(start.to_string().trim_end_matches('}').as_bytes())?;
     out.write_all(b"},\"paths\":{")?;
     let mut first = true;
-    let mut known: BTreeSet<String> = BTreeSet::new();
-    put_all(&parts.paths, &mut known, &mut first, out)?;
+    let mut written: BTreeSet<String> = BTreeSet::new();
+    write_entries(&builder.paths, &mut written, &mut first, out)?;
     let name_of = |gvk: &Gvk| component_of(schemas, gvk);
     for (gv, row) in &custom {
-        let (mut own, resource) = (Map::new(), make(row, false));
-        // `scale` is of a built-in kind.
+        let (mut entries, resource) = (Map::new(), make(row, false));
+        // The `scale` subresource has a built-in kind.
         let kinds = resource
             .subresources
             .iter()
             .filter_map(|sub| builtin_name(schemas, &sub.gvk.group_version(), &sub.gvk.kind));
-        let missing: Vec<String> = kinds.filter(|name| !parts.definitions.contains_key(name)).collect();
+        let missing: Vec<String> = kinds.filter(|name| !builder.definitions.contains_key(name)).collect();
         if !missing.is_empty() {
-            schema::add(schemas, dialect, gv, &missing, &mut parts.definitions);
+            schema::add(schemas, dialect, gv, &missing, &mut builder.definitions);
         }
-        paths::add(dialect, gv, &[resource], &name_of, &mut own);
-        put_all(&own, &mut known, &mut first, out)?;
+        paths::add(dialect, gv, &[resource], &name_of, &mut entries);
+        write_entries(&entries, &mut written, &mut first, out)?;
     }
     let (open, security) = match document {
         Document::V2(_) => ("},\"definitions\":{", "securityDefinitions"),
         Document::V3 => ("},\"components\":{\"schemas\":{", "securitySchemes"),
     };
     out.write_all(open.as_bytes())?;
-    (first, known) = (true, BTreeSet::new());
-    put_all(&parts.definitions, &mut known, &mut first, out)?;
+    (first, written) = (true, BTreeSet::new());
+    write_entries(&builder.definitions, &mut written, &mut first, out)?;
     for (gv, row) in &custom {
-        let (mut own, resource) = (Map::new(), make(row, true));
-        custom::add(dialect, gv, &resource, resource.custom.as_ref().unwrap_or(&Value::Null), &mut own);
-        put_all(&own, &mut known, &mut first, out)?;
+        let (mut entries, resource) = (Map::new(), make(row, true));
+        custom::add(dialect, gv, &resource, resource.custom.as_ref().unwrap_or(&Value::Null), &mut entries);
+        write_entries(&entries, &mut written, &mut first, out)?;
     }
     let token = json!({ "BearerToken": { "type": "apiKey", "in": "header", "name": "authorization" } });
     write!(out, "}},\"{security}\":{token}")?;
     out.write_all(if dialect == Dialect::V2 { b",\"security\":[{\"BearerToken\":[]}]}" } else { b"}}" })
 }
 
-/// Writes the entries of a map that were not written before.
-fn put_all(entries: &Map, known: &mut BTreeSet<String>, first: &mut bool, out: &mut dyn io::Write) -> io::Result<()> {
+/// Writes the entries of a map that have not been written yet.
+fn write_entries(
+    entries: &Map,
+    written: &mut BTreeSet<String>,
+    first: &mut bool,
+    out: &mut dyn io::Write,
+) -> io::Result<()> {
     for (name, value) in entries {
-        if known.insert(name.clone()) {
+        if written.insert(name.clone()) {
             let comma = if std::mem::replace(first, false) { "" } else { "," };
             write!(out, "{comma}{}:{value}", Value::from(name.as_str()))?;
         }
@@ -233,15 +237,15 @@ fn put_all(entries: &Map, known: &mut BTreeSet<String>, first: &mut bool, out: &
     Ok(())
 }
 
-/// A document in the making.
-struct Parts<'s> {
+/// A document being built.
+struct DocumentBuilder<'s> {
     schemas: &'s Schemas,
     dialect: Dialect,
     paths: Map,
     definitions: Map,
 }
 
-impl<'s> Parts<'s> {
+impl<'s> DocumentBuilder<'s> {
     fn new(schemas: &'s Schemas, dialect: Dialect) -> Self {
         Self { schemas, dialect, paths: Map::new(), definitions: Map::new() }
     }
@@ -268,13 +272,13 @@ impl<'s> Parts<'s> {
     }
 }
 
-/// Component of a built-in kind.
+/// Returns the definition name of a built-in kind.
 fn builtin_name(schemas: &Schemas, gv: &GroupVersion, kind: &str) -> Option<String> {
     let ty = schemas.kind(&Gvk::new(gv.group.clone(), gv.version.clone(), kind))?;
     schemas.as_struct(ty).map(|ty| ty.name.clone())
 }
 
-/// Component of a kind that an operation refers to.
+/// Returns the definition name of a built-in or custom kind.
 fn component_of(schemas: &Schemas, gvk: &Gvk) -> String {
     let gv = gvk.group_version();
     builtin_name(schemas, &gv, &gvk.kind).unwrap_or_else(|| custom::name(&gv, &gvk.kind))

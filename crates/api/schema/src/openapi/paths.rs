@@ -1,4 +1,4 @@
-//! Paths and operations of resources.
+//! OpenAPI paths and operations for resources.
 
 use coracle_api_meta::{GroupVersion, Gvk, Map, Value};
 use coracle_json::json;
@@ -82,7 +82,7 @@ const PATCH_TYPES: [&str; 4] = [
 const CONNECT: [(&str, &str); 5] =
     [("get", "get"), ("create", "post"), ("update", "put"), ("patch", "patch"), ("delete", "delete")];
 
-/// One operation, before it is written in a dialect.
+/// An operation, independent of the OpenAPI version.
 struct Operation<'a> {
     method: &'static str,
     action: &'static str,
@@ -92,8 +92,8 @@ struct Operation<'a> {
     gvk: &'a Gvk,
     parameters: &'static [(&'static str, &'static str)],
     body: Body<'a>,
-    /// Component of the answer; empty for text.
-    answer: &'a str,
+    /// The definition name of the response; empty for plain text.
+    response_type: &'a str,
     codes: &'static [(&'static str, &'static str)],
     watchable: bool,
     custom: bool,
@@ -110,7 +110,7 @@ const WRITTEN: &[(&str, &str)] = &[("200", "OK"), ("201", "Created")];
 const CREATED: &[(&str, &str)] = &[("200", "OK"), ("201", "Created"), ("202", "Accepted")];
 const DELETED: &[(&str, &str)] = &[("200", "OK"), ("202", "Accepted")];
 
-/// Adds the paths of a group and version. `name_of` gives the component of a kind.
+/// Adds the paths of a group and version. `name_of` returns the definition name of a kind.
 pub(super) fn add(
     dialect: Dialect,
     gv: &GroupVersion,
@@ -147,12 +147,12 @@ impl<N: Fn(&Gvk) -> String> Writer<'_, N> {
     fn resource(&self, resource: &Served, out: &mut Map) {
         let gvk = Gvk::new(self.gv.group.clone(), self.gv.version.clone(), resource.kind.clone());
         let list = Gvk { kind: resource.list_kind.clone(), ..gvk.clone() };
-        let (own, list) = ((self.name_of)(&gvk), (self.name_of)(&list));
+        let (definition, list) = ((self.name_of)(&gvk), (self.name_of)(&list));
         let scope = if resource.namespaced { "Namespaced" } else { "" };
         let group = self.group_id();
         let kind = &resource.kind;
         let custom = resource.custom.is_some();
-        let has = |verb: &str| resource.verbs.iter().any(|known| known == verb);
+        let has = |verb: &str| resource.verbs.iter().any(|served| served == verb);
         let collection = self.collection(resource);
 
         let read_list = |id: String, gvk| Operation {
@@ -163,7 +163,7 @@ impl<N: Fn(&Gvk) -> String> Writer<'_, N> {
             gvk,
             parameters: &LIST_PARAMETERS,
             body: Body::None,
-            answer: &list,
+            response_type: &list,
             codes: OK,
             watchable: has("watch"),
             custom,
@@ -179,7 +179,7 @@ impl<N: Fn(&Gvk) -> String> Writer<'_, N> {
         }
         if has("create") {
             let id = format!("create{group}{scope}{kind}");
-            operations.push(Operation { custom, ..create(id, &gvk, &own) });
+            operations.push(Operation { custom, ..create(id, &gvk, &definition) });
         }
         if has("deletecollection") {
             let id = format!("delete{group}Collection{scope}{kind}");
@@ -194,19 +194,19 @@ impl<N: Fn(&Gvk) -> String> Writer<'_, N> {
                 ..create(id, &gvk, STATUS)
             });
         }
-        let places: &[&str] = if resource.namespaced { &["namespace"] } else { &[] };
+        let path_parameters: &[&str] = if resource.namespaced { &["namespace"] } else { &[] };
         if !operations.is_empty() {
-            out.insert(collection.clone(), self.item(operations, places));
+            out.insert(collection.clone(), self.item(operations, path_parameters));
         }
         let item = format!("{collection}/{{name}}");
-        let places: &[&str] = if resource.namespaced { &["name", "namespace"] } else { &["name"] };
+        let path_parameters: &[&str] = if resource.namespaced { &["name", "namespace"] } else { &["name"] };
         let suffix = format!("{group}{scope}{kind}");
-        let operations = object_operations(&resource.verbs, &suffix, "", &gvk, &own, custom);
+        let operations = object_operations(&resource.verbs, &suffix, "", &gvk, &definition, custom);
         if !operations.is_empty() {
-            out.insert(item.clone(), self.item(operations, places));
+            out.insert(item.clone(), self.item(operations, path_parameters));
         }
         for sub in &resource.subresources {
-            self.subresource(sub, &item, &suffix, places, (&gvk, &own), custom, out);
+            self.subresource(sub, &item, &suffix, path_parameters, (&gvk, &definition), custom, out);
         }
     }
 
@@ -216,7 +216,7 @@ impl<N: Fn(&Gvk) -> String> Writer<'_, N> {
         sub: &ServedSubresource,
         item: &str,
         suffix: &str,
-        places: &[&str],
+        path_parameters: &[&str],
         owner: (&Gvk, &str),
         custom: bool,
         out: &mut Map,
@@ -224,7 +224,7 @@ impl<N: Fn(&Gvk) -> String> Writer<'_, N> {
         let name = title(&sub.name);
         let path = format!("{item}/{}", sub.name);
         if sub.gvk.kind.ends_with("Options") {
-            let operations = CONNECT.iter().filter(|(verb, _)| sub.verbs.iter().any(|known| known == verb));
+            let operations = CONNECT.iter().filter(|(verb, _)| sub.verbs.iter().any(|served| served == verb));
             let operations = operations.map(|(_, method)| Operation {
                 method,
                 action: "connect",
@@ -234,17 +234,17 @@ impl<N: Fn(&Gvk) -> String> Writer<'_, N> {
                 codes: OK,
                 ..create(connect_id(suffix, method, &name), &sub.gvk, "")
             });
-            out.insert(path, self.item(operations.collect(), places));
+            out.insert(path, self.item(operations.collect(), path_parameters));
             return;
         }
         let text = sub.name == "log";
         let component = if text { String::new() } else { (self.name_of)(&sub.gvk) };
-        let own = if sub.gvk == *owner.0 && !text { owner.1 } else { &component };
-        let mut operations = object_operations(&sub.verbs, suffix, &name, &sub.gvk, own, custom);
+        let definition = if sub.gvk == *owner.0 && !text { owner.1 } else { &component };
+        let mut operations = object_operations(&sub.verbs, suffix, &name, &sub.gvk, definition, custom);
         if text {
             operations.iter_mut().for_each(|operation| operation.parameters = options_of(&sub.name));
         }
-        out.insert(path, self.item(operations, places));
+        out.insert(path, self.item(operations, path_parameters));
     }
 
     fn collection(&self, resource: &Served) -> String {
@@ -252,11 +252,12 @@ impl<N: Fn(&Gvk) -> String> Writer<'_, N> {
         format!("{}{scope}/{}", self.base, resource.plural)
     }
 
-    /// The item of a path: operations by method, and what stands in the path itself.
-    fn item(&self, operations: Vec<Operation<'_>>, places: &[&str]) -> Value {
+    /// Renders a path item: its operations by method, and its path parameters.
+    fn item(&self, operations: Vec<Operation<'_>>, path_parameters: &[&str]) -> Value {
         let mut item: Map =
             operations.into_iter().map(|operation| (operation.method.to_owned(), self.operation(&operation))).collect();
-        let mut parameters: Vec<Value> = places.iter().map(|name| self.parameter(name, "path", "string")).collect();
+        let mut parameters: Vec<Value> =
+            path_parameters.iter().map(|name| self.parameter(name, "path", "string")).collect();
         parameters.push(self.parameter("pretty", "query", "string"));
         item.insert("parameters".to_owned(), Value::Array(parameters));
         Value::Object(item)
@@ -268,7 +269,7 @@ impl<N: Fn(&Gvk) -> String> Writer<'_, N> {
         if operation.watchable {
             media.extend(WATCH_TYPES.iter().filter(protobuf));
         }
-        if operation.answer.is_empty() {
+        if operation.response_type.is_empty() {
             media = vec!["*/*"];
         }
         let parameters = operation.parameters.iter().map(|(name, kind)| self.parameter(name, "query", kind));
@@ -277,7 +278,7 @@ impl<N: Fn(&Gvk) -> String> Writer<'_, N> {
             "operationId": operation.id,
             "tags": [self.tag()],
             "parameters": parameters.collect::<Vec<_>>(),
-            "responses": self.responses(operation.codes, operation.answer, &media),
+            "responses": self.responses(operation.codes, operation.response_type, &media),
             "x-kubernetes-action": operation.action,
             "x-kubernetes-group-version-kind":
                 { "group": operation.gvk.group, "version": operation.gvk.version, "kind": operation.gvk.kind },
@@ -317,8 +318,9 @@ impl<N: Fn(&Gvk) -> String> Writer<'_, N> {
         }
     }
 
-    fn responses(&self, codes: &[(&str, &str)], answer: &str, media: &[&str]) -> Value {
-        let schema = if answer.is_empty() { json!({ "type": "string" }) } else { self.dialect.reference(answer) };
+    fn responses(&self, codes: &[(&str, &str)], response_type: &str, media: &[&str]) -> Value {
+        let schema =
+            if response_type.is_empty() { json!({ "type": "string" }) } else { self.dialect.reference(response_type) };
         let response = |description: &str| {
             if self.dialect == Dialect::V2 {
                 return json!({ "description": description, "schema": schema });
@@ -332,7 +334,7 @@ impl<N: Fn(&Gvk) -> String> Writer<'_, N> {
         Value::Object(responses)
     }
 
-    /// What an operation takes and gives is said once per operation in v2.
+    /// In v2, media types are declared once per operation.
     fn media(&self, operation: &mut Value, media: &[&str]) {
         if self.dialect == Dialect::V2 {
             operation["consumes"] = json!(["*/*"]);
@@ -341,9 +343,9 @@ impl<N: Fn(&Gvk) -> String> Writer<'_, N> {
         }
     }
 
-    fn parameter(&self, name: &str, place: &str, kind: &str) -> Value {
-        let mut parameter = json!({ "name": name, "in": place });
-        if place == "path" {
+    fn parameter(&self, name: &str, location: &str, kind: &str) -> Value {
+        let mut parameter = json!({ "name": name, "in": location });
+        if location == "path" {
             parameter["required"] = true.into();
         }
         if self.dialect == Dialect::V2 {
@@ -373,7 +375,7 @@ impl<N: Fn(&Gvk) -> String> Writer<'_, N> {
     }
 }
 
-fn create<'a>(id: String, gvk: &'a Gvk, answer: &'a str) -> Operation<'a> {
+fn create<'a>(id: String, gvk: &'a Gvk, response_type: &'a str) -> Operation<'a> {
     Operation {
         method: "post",
         action: "post",
@@ -381,15 +383,15 @@ fn create<'a>(id: String, gvk: &'a Gvk, answer: &'a str) -> Operation<'a> {
         description: format!("create a {}", gvk.kind),
         gvk,
         parameters: &WRITE_PARAMETERS,
-        body: Body::Component(answer, true),
-        answer,
+        body: Body::Component(response_type, true),
+        response_type,
         codes: CREATED,
         watchable: false,
         custom: false,
     }
 }
 
-/// What may be asked of a subresource that answers with text or a stream.
+/// Returns the query parameters of a subresource that responds with text or a stream.
 fn options_of(subresource: &str) -> &'static [(&'static str, &'static str)] {
     match subresource {
         "attach" => &ATTACH_PARAMETERS,
@@ -401,25 +403,25 @@ fn options_of(subresource: &str) -> &'static [(&'static str, &'static str)] {
     }
 }
 
-/// Operations on one object, or on a subresource of it (`sub` is `Status`).
+/// Returns the operations on an object, or on its subresource `sub` (such as `Status`).
 fn object_operations<'a>(
     verbs: &[String],
     suffix: &str,
     sub: &str,
     gvk: &'a Gvk,
-    own: &'a str,
+    definition: &'a str,
     custom: bool,
 ) -> Vec<Operation<'a>> {
-    let has = |verb: &str| verbs.iter().any(|known| known == verb);
-    let what = if sub.is_empty() {
+    let has = |verb: &str| verbs.iter().any(|served| served == verb);
+    let target = if sub.is_empty() {
         format!("the specified {}", gvk.kind)
     } else {
         format!("{} of the specified {}", sub.to_lowercase(), gvk.kind)
     };
     let operation = |verb: &str, id: &str| Operation {
         custom,
-        description: format!("{verb} {what}"),
-        ..create(format!("{id}{suffix}{sub}"), gvk, own)
+        description: format!("{verb} {target}"),
+        ..create(format!("{id}{suffix}{sub}"), gvk, definition)
     };
     let mut operations = Vec::new();
     if has("get") {
@@ -451,7 +453,7 @@ fn object_operations<'a>(
             action: "delete",
             parameters: &DELETE_PARAMETERS,
             body: Body::Component(DELETE_OPTIONS, false),
-            answer: if returns_object(gvk) { own } else { STATUS },
+            response_type: if returns_object(gvk) { definition } else { STATUS },
             codes: DELETED,
             ..operation("delete", "delete")
         });
@@ -462,7 +464,7 @@ fn object_operations<'a>(
     operations
 }
 
-/// Deleting these answers with the object.
+/// Returns whether deleting this kind responds with the object instead of a Status.
 fn returns_object(gvk: &Gvk) -> bool {
     let core = [
         "Pod",
@@ -483,7 +485,7 @@ fn title(text: &str) -> String {
     chars.next().map(|c| c.to_ascii_uppercase()).into_iter().chain(chars).collect()
 }
 
-/// `connectCoreV1GetNamespacedPodExec`: the method stands between group and scope.
+/// Returns an ID such as `connectCoreV1GetNamespacedPodExec`, with the method between group and scope.
 fn connect_id(suffix: &str, method: &str, name: &str) -> String {
     let cut = suffix.find("Namespaced").or_else(|| suffix.find("Node")).unwrap_or(suffix.len());
     let (group, rest) = suffix.split_at(cut);

@@ -1,4 +1,4 @@
-//! Built-in types as JSON schemas, with the extensions that clients merge, apply and explain by.
+//! Renders built-in types as JSON schemas, with the extensions that clients use to merge, apply and explain.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -9,7 +9,7 @@ use super::{Dialect, describe};
 use crate::model::{Field, ListKind, MapKind, ScalarKind, Schemas, StructType, Type, TypeId};
 
 const META: &str = "io.k8s.apimachinery.pkg.apis.meta.v1";
-/// What operations of every group refer to.
+/// Types that the operations of every group refer to.
 pub(super) const SHARED: [&str; 5] = [
     "io.k8s.apimachinery.pkg.apis.meta.v1.APIResourceList",
     "io.k8s.apimachinery.pkg.apis.meta.v1.DeleteOptions",
@@ -18,18 +18,18 @@ pub(super) const SHARED: [&str; 5] = [
     "io.k8s.apimachinery.pkg.apis.meta.v1.WatchEvent",
 ];
 
-/// Adds types and all they refer to.
+/// Adds the `roots` and all types that they refer to.
 pub(super) fn add(schemas: &Schemas, dialect: Dialect, gv: &GroupVersion, roots: &[String], out: &mut Map) {
     let renderer = Renderer { schemas, dialect, gv };
     let mut queue: VecDeque<String> = roots.iter().cloned().collect();
-    let mut fresh = BTreeSet::new();
+    let mut added = BTreeSet::new();
     while let Some(name) = queue.pop_front() {
-        if !out.contains_key(&name) && fresh.insert(name.clone()) {
-            renderer.refers_to(&name, &mut queue);
+        if !out.contains_key(&name) && added.insert(name.clone()) {
+            renderer.queue_references(&name, &mut queue);
         }
     }
-    let described = describe::of(&fresh.iter().map(String::as_str).collect::<Vec<_>>());
-    for name in fresh {
+    let described = describe::of(&added.iter().map(String::as_str).collect::<Vec<_>>());
+    for name in added {
         let mut schema = renderer.named(&name);
         match described.get(&name) {
             Some(described) => describe::apply(described, &mut schema),
@@ -48,7 +48,7 @@ struct Renderer<'s> {
 }
 
 impl Renderer<'_> {
-    fn refers_to(&self, name: &str, queue: &mut VecDeque<String>) {
+    fn queue_references(&self, name: &str, queue: &mut VecDeque<String>) {
         let Some(ty) = self.schemas.named(name).and_then(|id| self.schemas.as_struct(id)) else { return };
         for field in &ty.fields {
             let mut id = field.ty;
@@ -63,7 +63,7 @@ impl Renderer<'_> {
         }
     }
 
-    /// Name of the component that stands for a type.
+    /// Returns the definition name of a type, if it has one.
     fn component(&self, id: TypeId) -> Option<String> {
         match self.schemas.get(id) {
             Type::Struct(ty) => Some(ty.name.clone()),
@@ -121,11 +121,11 @@ impl Renderer<'_> {
     }
 
     fn kinds(&self, ty: &StructType) -> Vec<Value> {
-        let own = ty.name.rsplit('.').next().unwrap_or_default();
-        if matches!(own, "DeleteOptions" | "WatchEvent") && ty.name.starts_with(META) {
-            let mut kinds = vec![json!({ "group": "", "version": "v1", "kind": own })];
+        let short_name = ty.name.rsplit('.').next().unwrap_or_default();
+        if matches!(short_name, "DeleteOptions" | "WatchEvent") && ty.name.starts_with(META) {
+            let mut kinds = vec![json!({ "group": "", "version": "v1", "kind": short_name })];
             if !self.gv.group.is_empty() {
-                kinds.push(json!({ "group": self.gv.group, "version": self.gv.version, "kind": own }));
+                kinds.push(json!({ "group": self.gv.group, "version": self.gv.version, "kind": short_name }));
             }
             return kinds;
         }
@@ -140,13 +140,13 @@ impl Renderer<'_> {
     fn property(&self, field: &Field) -> Value {
         let mut schema = self.typed(field.ty, true);
         if !field.values.is_empty() {
-            let one = match ["items", "additionalProperties"].into_iter().find(|inner| schema.contains_key(*inner)) {
+            let target = match ["items", "additionalProperties"].into_iter().find(|inner| schema.contains_key(*inner)) {
                 Some(inner) => schema.get_mut(inner).and_then(Value::as_object_mut),
                 None => Some(&mut schema),
             };
-            one.into_iter().for_each(|one| drop(one.insert("enum".to_owned(), json!(field.values))));
+            target.into_iter().for_each(|target| drop(target.insert("enum".to_owned(), json!(field.values))));
         }
-        // Clients of v2 were never shown defaults.
+        // Upstream's v2 document has no defaults.
         if self.dialect == Dialect::V3
             && let Some(default) = field.default.clone().or_else(|| self.zero_default(field))
         {
@@ -163,18 +163,18 @@ impl Renderer<'_> {
         if !field.patch.merge_key.is_empty() {
             schema.insert("x-kubernetes-patch-merge-key".to_owned(), field.patch.merge_key.clone().into());
         }
-        if self.schemas.as_struct(field.ty).is_some_and(|ty| !ty.atomic && self.is_loosened(ty)) {
+        if self.schemas.as_struct(field.ty).is_some_and(|ty| !ty.atomic && self.is_granular_copy(ty)) {
             schema.insert("x-kubernetes-map-type".to_owned(), "granular".into());
         }
         Value::Object(schema)
     }
 
-    /// Whether a struct is a copy of an atomic one for a field that is not.
-    fn is_loosened(&self, ty: &StructType) -> bool {
+    /// Returns whether a struct is the granular copy of an atomic type.
+    fn is_granular_copy(&self, ty: &StructType) -> bool {
         self.schemas.named(&ty.name).and_then(|id| self.schemas.as_struct(id)).is_some_and(|named| named.atomic)
     }
 
-    /// The default that stands for Go's zero value of a field that is always written.
+    /// Returns Go's zero value as the default of a field that is always serialized.
     fn zero_default(&self, field: &Field) -> Option<Value> {
         if field.pointer {
             return None;
@@ -191,7 +191,8 @@ impl Renderer<'_> {
         }
     }
 
-    /// A type where it is used. A property's reference is wrapped in v3, where siblings of `$ref` do not count.
+    /// Renders a use of a type. In v3, a property's reference is wrapped in `allOf`, because siblings of `$ref` are
+    /// ignored.
     fn typed(&self, id: TypeId, property: bool) -> Map {
         if let Some(name) = self.component(id) {
             let reference = self.dialect.reference(&name);

@@ -1,7 +1,7 @@
-//! Kubernetes' protobuf form of the built-in kinds, transcoded from and to the object tree by the table's field numbers.
+//! Kubernetes protobuf encoding of built-in kinds, transcoded to and from JSON trees using the table's field numbers.
 //!
-//! Source: `k8s.io/apimachinery/pkg/runtime/serializer/protobuf`: four magic bytes, then `runtime.Unknown` with the type in
-//! `typeMeta` and the object's message in `raw`. Custom resources have no such form.
+//! Source: `k8s.io/apimachinery/pkg/runtime/serializer/protobuf`: four magic bytes, then `runtime.Unknown` with the
+//! type in `typeMeta` and the object's message in `raw`. Custom resources have no protobuf encoding.
 
 mod read;
 pub(crate) mod wire;
@@ -16,7 +16,7 @@ use crate::{
 
 pub use wire::WireError;
 
-/// What every protobuf object starts with.
+/// The prefix of every protobuf object.
 pub const MAGIC: [u8; 4] = *b"k8s\0";
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -29,9 +29,9 @@ pub enum ProtoError {
     Wire(#[from] WireError),
     #[error("Object 'Kind' is missing")]
     NoKind,
-    /// Also what custom resources and tables get.
+    /// The kind has no protobuf encoding, as for custom resources and tables.
     #[error("no protobuf form of kind {kind:?} in version {api_version:?}")]
-    NoForm { api_version: String, kind: String },
+    Unsupported { api_version: String, kind: String },
     #[error("field {0} does not hold what its type says")]
     Mismatch(String),
     /// JSON or a quantity inside the message is malformed.
@@ -39,18 +39,19 @@ pub enum ProtoError {
     Inner(String),
 }
 
-/// Whether a body is in this form.
+/// Returns whether a body starts with the protobuf prefix.
 #[must_use]
+// RENAME: is_protobuf
 pub fn recognise(body: &[u8]) -> bool {
     body.starts_with(&MAGIC)
 }
 
-/// Reads an object of a built-in kind. It comes in the form that JSON decoding gives.
+/// Decodes a built-in object into the same form that JSON decoding produces.
 pub fn decode(body: &[u8], limits: Limits, schemas: &Schemas) -> Result<Value, ProtoError> {
     decode_as(body, limits, schemas, None)
 }
 
-/// [`decode`] with a kind for bodies that do not name theirs.
+/// Like [`decode`], with a fallback kind for bodies that name none.
 pub fn decode_as(body: &[u8], limits: Limits, schemas: &Schemas, fallback: Option<&Gvk>) -> Result<Value, ProtoError> {
     if body.len() > limits.body_bytes_max {
         return Err(ProtoError::TooLarge { size: body.len(), max: limits.body_bytes_max });
@@ -61,7 +62,7 @@ pub fn decode_as(body: &[u8], limits: Limits, schemas: &Schemas, fallback: Optio
         (None, Some(gvk)) => gvk.clone(),
         (None, None) => return Err(ProtoError::NoKind),
     };
-    let ty = form_of(schemas, &gvk)?;
+    let ty = message_type(schemas, &gvk)?;
     let mut value = read::Reader::new(schemas, limits).message(ty, unknown.raw)?;
     if let Value::Object(object) = &mut value {
         set_kind(object, &gvk);
@@ -69,7 +70,7 @@ pub fn decode_as(body: &[u8], limits: Limits, schemas: &Schemas, fallback: Optio
     Ok(value)
 }
 
-/// The object in its envelope.
+/// Encodes an object in its envelope.
 pub fn encode(object: &Value, schemas: &Schemas) -> Result<Vec<u8>, ProtoError> {
     let api_version = object.get("apiVersion").and_then(Value::as_str).unwrap_or_default();
     let kind = object.get("kind").and_then(Value::as_str).unwrap_or_default();
@@ -77,18 +78,18 @@ pub fn encode(object: &Value, schemas: &Schemas) -> Result<Vec<u8>, ProtoError> 
     Ok(envelope(api_version, kind, &body))
 }
 
-/// The message of an object of a kind, without envelope: what stands in a list.
+/// Encodes an object without the envelope, as needed for list items.
 pub fn encode_body(object: &Value, schemas: &Schemas, gvk: &Gvk) -> Result<Vec<u8>, ProtoError> {
     let mut out = Vec::with_capacity(512);
-    write::message(schemas, form_of(schemas, gvk)?, object, &mut out)?;
+    write::message(schemas, message_type(schemas, gvk)?, object, &mut out)?;
     Ok(out)
 }
 
-/// Field of the items in every list.
+/// The field number of `items` in every list.
 const ITEMS: u32 = 2;
 
-/// What comes before and after the items of a list that is written piece by piece. `items` is the sum of
-/// [`list_item_size`] over all of them.
+/// Returns the bytes before and after the items of a streamed list. `items` is the sum of [`list_item_size`] over all
+/// items.
 pub fn list_frame(
     api_version: &str,
     kind: &str,
@@ -96,28 +97,29 @@ pub fn list_frame(
     items: usize,
     schemas: &Schemas,
 ) -> Result<(Vec<u8>, Vec<u8>), ProtoError> {
-    let whole = encode_list(api_version, kind, metadata, std::iter::empty(), schemas)?;
+    let empty_list = encode_list(api_version, kind, metadata, std::iter::empty(), schemas)?;
     let mut meta = Vec::new();
     let ty = schemas.named("io.k8s.apimachinery.pkg.apis.meta.v1.ListMeta").ok_or(ProtoError::NoKind)?;
     let mut message = Vec::new();
     write::message(schemas, ty, metadata, &mut message)?;
     wire::bytes(1, &message, &mut meta);
-    // The envelope of the same list without items ends with its body and two empty fields of two bytes each.
-    let end = whole.get(whole.len().saturating_sub(4)..).unwrap_or_default().to_vec();
-    let mut short = Vec::new();
-    wire::bytes(2, &meta, &mut short);
-    let mut start = whole.get(..whole.len().saturating_sub(4 + short.len())).unwrap_or_default().to_vec();
+    // The envelope of the empty list ends with its body and two empty fields of two bytes each.
+    let end = empty_list.get(empty_list.len().saturating_sub(4)..).unwrap_or_default().to_vec();
+    let mut body_field = Vec::new();
+    wire::bytes(2, &meta, &mut body_field);
+    let mut start =
+        empty_list.get(..empty_list.len().saturating_sub(4 + body_field.len())).unwrap_or_default().to_vec();
     wire::length(2, meta.len() + items, &mut start);
     start.extend_from_slice(&meta);
     Ok((start, end))
 }
 
-/// One item of such a list, from its message ([`encode_body`]).
+/// Appends an item of a streamed list, given its message from [`encode_body`].
 pub fn put_list_item(out: &mut Vec<u8>, message: &[u8]) {
     wire::bytes(ITEMS, message, out);
 }
 
-/// Bytes that [`put_list_item`] writes for a message of so many.
+/// Returns the number of bytes that [`put_list_item`] writes for a message of the given size.
 #[must_use]
 pub fn list_item_size(message: usize) -> usize {
     let mut head = Vec::with_capacity(12);
@@ -125,7 +127,7 @@ pub fn list_item_size(message: usize) -> usize {
     head.len() + message
 }
 
-/// A list in its envelope, from its metadata and the messages of its items ([`encode_body`]).
+/// Encodes a list in its envelope, from its metadata and its items' messages ([`encode_body`]).
 pub fn encode_list<'a>(
     api_version: &str,
     kind: &str,
@@ -144,7 +146,7 @@ pub fn encode_list<'a>(
     Ok(envelope(api_version, kind, &body))
 }
 
-/// One frame of a watch stream: four bytes of length, then `WatchEvent`. `object` comes from [`encode`] or [`encode_list`].
+/// Encodes a watch frame: a four-byte length, then a `WatchEvent`. `object` comes from [`encode`] or [`encode_list`].
 #[must_use]
 pub fn watch_frame(event: &str, object: &[u8]) -> Vec<u8> {
     let mut raw = Vec::with_capacity(object.len() + 8);
@@ -158,7 +160,7 @@ pub fn watch_frame(event: &str, object: &[u8]) -> Vec<u8> {
     frame
 }
 
-/// [`watch_frame`] of an object.
+/// Encodes an object as a [`watch_frame`].
 pub fn encode_watch_event(event: &str, object: &Value, schemas: &Schemas) -> Result<Vec<u8>, ProtoError> {
     Ok(watch_frame(event, &encode(object, schemas)?))
 }
@@ -181,14 +183,14 @@ fn gvk(api_version: &str, kind: &str) -> Option<Gvk> {
     (!kind.is_empty()).then(|| Gvk::new(gv.group, gv.version, kind))
 }
 
-fn form_of(schemas: &Schemas, gvk: &Gvk) -> Result<TypeId, ProtoError> {
-    let no_form = || ProtoError::NoForm { api_version: gvk.api_version(), kind: gvk.kind.clone() };
-    let ty = schemas.kind(gvk).ok_or_else(no_form)?;
+fn message_type(schemas: &Schemas, gvk: &Gvk) -> Result<TypeId, ProtoError> {
+    let unsupported = || ProtoError::Unsupported { api_version: gvk.api_version(), kind: gvk.kind.clone() };
+    let ty = schemas.kind(gvk).ok_or_else(unsupported)?;
     let fields = schemas.as_struct(ty).map(|ty| ty.fields.as_slice()).unwrap_or_default();
-    if fields.iter().any(|field| field.protobuf > 0) || fields.len() <= 2 { Ok(ty) } else { Err(no_form()) }
+    if fields.iter().any(|field| field.protobuf > 0) || fields.len() <= 2 { Ok(ty) } else { Err(unsupported()) }
 }
 
-/// Puts the kind in front, as Go prints it.
+/// Inserts `kind` and `apiVersion` as the first fields, where Go writes them.
 fn set_kind(object: &mut Map, gvk: &Gvk) {
     let rest = std::mem::take(object);
     object.insert("kind".to_owned(), gvk.kind.clone().into());

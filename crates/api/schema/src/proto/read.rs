@@ -1,4 +1,4 @@
-//! Messages to object trees.
+//! Decodes protobuf messages into JSON trees.
 
 use coracle_api_meta::{Map, Quantity, Value};
 
@@ -21,8 +21,8 @@ pub(super) struct Reader<'s> {
     values_left: usize,
 }
 
-/// The inlined message that is being read: the numbers that lead to it.
-type Via = [u16; 2];
+/// The field numbers that lead to the inlined message being decoded.
+type InlinePath = [u16; 2];
 
 impl<'s> Reader<'s> {
     pub fn new(schemas: &'s Schemas, limits: Limits) -> Self {
@@ -37,23 +37,23 @@ impl<'s> Reader<'s> {
         Ok(Value::Object(zero::finish(schemas, ty, slots)))
     }
 
-    /// Reads the fields of a message, or of a message whose fields JSON has inline, into the slots of a struct.
+    /// Decodes the fields of a message, or of an inlined message, into the slots of a struct.
     fn fill(
         &mut self,
         ty: &'s StructType,
-        via: Via,
+        inline_path: InlinePath,
         bytes: &[u8],
         slots: &mut [Option<Value>],
     ) -> Result<(), ProtoError> {
         self.depth_left = self.depth_left.checked_sub(1).ok_or(WireError::Depth)?;
         for field in Fields::new(bytes) {
             let (number, payload) = field?;
-            let known = ty.fields.iter().position(|field| field.protobuf == number && field.inlined == via);
-            if let Some(index) = known {
+            let position = ty.fields.iter().position(|field| field.protobuf == number && field.inlined == inline_path);
+            if let Some(index) = position {
                 if let Some(slot) = slots.get_mut(index) {
                     self.field(ty.fields[index].ty, &payload, slot)?;
                 }
-            } else if let (Some(inner), Payload::Bytes(message)) = (inlined(ty, via, number), &payload) {
+            } else if let (Some(inner), Payload::Bytes(message)) = (inlined(ty, inline_path, number), &payload) {
                 self.fill(ty, inner, message, slots)?;
             }
         }
@@ -104,7 +104,7 @@ impl<'s> Reader<'s> {
         Ok((key, value))
     }
 
-    /// One value of a type. `Null` stands for unset.
+    /// Decodes one value of a type. `Null` means unset.
     fn single(&mut self, ty: TypeId, payload: &Payload<'_>) -> Result<Value, ProtoError> {
         let left = self.values_left.checked_sub(1);
         self.values_left = left.ok_or_else(|| ProtoError::Inner(TOO_MANY_VALUES.to_owned()))?;
@@ -117,11 +117,11 @@ impl<'s> Reader<'s> {
         }
     }
 
-    fn repeated(&mut self, item: TypeId, wanted: u32, bytes: &[u8]) -> Result<Vec<Value>, ProtoError> {
+    fn repeated(&mut self, item: TypeId, field_number: u32, bytes: &[u8]) -> Result<Vec<Value>, ProtoError> {
         let mut items = Vec::new();
         for field in Fields::new(bytes) {
             let (number, payload) = field?;
-            if number == wanted {
+            if number == field_number {
                 items.push(self.single(item, &payload)?);
             }
         }
@@ -146,14 +146,15 @@ impl<'s> Reader<'s> {
         value
     }
 
-    /// A choice of schema and something else, in which `other` is asked when there is no schema.
+    /// Decodes a union of a schema and another type, calling `other` if it holds no schema.
     fn schema_or(
         &mut self,
         bytes: &[u8],
         other: impl FnOnce(&mut Self, TypeId) -> Result<Value, ProtoError>,
     ) -> Result<Value, ProtoError> {
         let Some(schema) = self.schemas.named(SCHEMA) else { return Ok(Value::Null) };
-        // Schema is field 2 beside a boolean, field 1 otherwise; beside schemas field 2 is the list.
+        // The schema is field 2 in a union with a boolean, and field 1 otherwise. In a union with a list, field 2 is
+        // the list.
         for field in Fields::new(bytes) {
             match field? {
                 (1, Payload::Bytes(message)) => return self.message(schema, message),
@@ -174,14 +175,14 @@ impl<'s> Reader<'s> {
         if recognise(json) {
             let unknown = Unknown::read(json)?;
             let gvk = unknown.gvk().ok_or(ProtoError::NoKind)?;
-            let mut value = self.message(super::form_of(self.schemas, &gvk)?, unknown.raw)?;
+            let mut value = self.message(super::message_type(self.schemas, &gvk)?, unknown.raw)?;
             if let Value::Object(object) = &mut value {
                 set_kind(object, &gvk);
             }
             return Ok(value);
         }
         let limits = Limits { depth_max: self.depth_left, ..self.limits };
-        // A list is no object but may stand here.
+        // Wrapped because `decode_json` rejects a top-level array, which is valid here.
         let mut wrapped = b"{\"raw\":".to_vec();
         wrapped.extend_from_slice(json);
         wrapped.push(b'}');
@@ -192,10 +193,10 @@ impl<'s> Reader<'s> {
     }
 }
 
-/// The message inlined under `number`, when the struct has fields in it.
-fn inlined(ty: &StructType, via: Via, number: u32) -> Option<Via> {
+/// Returns the path of the inlined message `number`, if the struct has fields in it.
+fn inlined(ty: &StructType, inline_path: InlinePath, number: u32) -> Option<InlinePath> {
     let number = u16::try_from(number).ok()?;
-    let inner = match via {
+    let inner = match inline_path {
         [0, 0] => [number, 0],
         [outer, 0] => [outer, number],
         _ => return None,
@@ -205,10 +206,10 @@ fn inlined(ty: &StructType, via: Via, number: u32) -> Option<Via> {
     ty.fields.iter().any(within).then_some(inner)
 }
 
-fn first_bytes(message: &[u8], wanted: u32) -> Result<Option<&[u8]>, WireError> {
+fn first_bytes(message: &[u8], field_number: u32) -> Result<Option<&[u8]>, WireError> {
     for field in Fields::new(message) {
         if let (number, Payload::Bytes(bytes)) = field?
-            && number == wanted
+            && number == field_number
         {
             return Ok(Some(bytes));
         }
@@ -230,7 +231,7 @@ fn is_varint(kind: ScalarKind) -> bool {
     matches!(kind, ScalarKind::Boolean | ScalarKind::Int32 | ScalarKind::Int64 | ScalarKind::Integer)
 }
 
-/// Packed varints, as the wire has them when they are the values of field after field.
+/// Decodes packed repeated varints.
 fn unpack(bytes: &[u8]) -> impl Iterator<Item = Result<u64, WireError>> {
     let mut rest = bytes;
     std::iter::from_fn(move || {
@@ -279,8 +280,8 @@ fn quantity(message: &[u8]) -> Result<Value, ProtoError> {
     if text.is_empty() {
         return Ok("0".into());
     }
-    let (_, shown) = Quantity::parse_shown(&text).map_err(|error| ProtoError::Inner(error.to_string()))?;
-    Ok(shown.into_owned().into())
+    let (_, display) = Quantity::parse_shown(&text).map_err(|error| ProtoError::Inner(error.to_string()))?;
+    Ok(display.into_owned().into())
 }
 
 #[allow(clippy::cast_possible_truncation)]
@@ -297,7 +298,7 @@ fn int_or_string(message: &[u8]) -> Result<Value, ProtoError> {
     Ok(if is_text { text.into() } else { number.into() })
 }
 
-/// Times that RFC 3339 can write; others are taken as unset.
+/// Decodes a timestamp. Times that RFC 3339 cannot represent are treated as unset.
 #[allow(clippy::cast_possible_wrap)]
 fn instant(message: &[u8], micro: bool) -> Result<Value, ProtoError> {
     if message.is_empty() {

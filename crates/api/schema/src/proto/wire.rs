@@ -23,7 +23,7 @@ pub(crate) enum Payload<'a> {
     Bytes(&'a [u8]),
 }
 
-/// The fields of a message, in the order of the wire. Ends after the first error.
+/// Iterates over the fields of a message in wire order, stopping after the first error.
 pub(crate) struct Fields<'a> {
     rest: &'a [u8],
 }
@@ -90,7 +90,7 @@ impl<'a> Iterator for Fields<'a> {
     }
 }
 
-/// Go does not check that strings are UTF-8; JSON has to be.
+/// Decodes lossily: Go does not require strings to be UTF-8, but JSON does.
 pub(crate) fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
@@ -105,7 +105,7 @@ pub(crate) fn fixed64(number: u32, value: [u8; 8], out: &mut Vec<u8>) {
     out.extend_from_slice(&value);
 }
 
-/// The head of a field of so many bytes.
+/// Writes the tag and length of a length-delimited field.
 pub(crate) fn length(number: u32, bytes: usize, out: &mut Vec<u8>) {
     raw_varint(u64::from(number) << 3 | 2, out);
     raw_varint(bytes as u64, out);

@@ -1,4 +1,4 @@
-//! Object trees to messages.
+//! Encodes JSON trees as protobuf messages.
 
 use coracle_api_meta::{Map, Value};
 
@@ -9,7 +9,7 @@ use crate::{
 };
 
 const SCHEMA: &str = "io.k8s.apiextensions-apiserver.pkg.apis.apiextensions.v1.JSONSchemaProps";
-/// Objects inside each other that are written; what was decoded is never deeper.
+/// Maximum nesting depth. Decoded objects are never deeper.
 const DEPTH_MAX: usize = 400;
 
 pub(super) fn message(schemas: &Schemas, ty: TypeId, object: &Value, out: &mut Vec<u8>) -> Result<(), ProtoError> {
@@ -36,16 +36,23 @@ impl<'s> Writer<'s> {
         }
     }
 
-    /// Writes the fields that stand in one message, then the messages that JSON has inline there.
-    fn level(&mut self, ty: &'s StructType, via: [u16; 2], object: &Map, out: &mut Vec<u8>) -> Result<(), ProtoError> {
+    /// Writes the fields of one message, then the nested messages that are inline in JSON.
+    fn level(
+        &mut self,
+        ty: &'s StructType,
+        inline_path: [u16; 2],
+        object: &Map,
+        out: &mut Vec<u8>,
+    ) -> Result<(), ProtoError> {
         let mut inner = Vec::new();
         for field in &ty.fields {
-            if field.inlined == via {
+            if field.inlined == inline_path {
                 let value = object.get(&field.name).filter(|value| !value.is_null() && field.protobuf > 0);
                 if let Some(value) = value {
-                    self.field(field.ty, field.protobuf, value, out).map_err(|error| named(error, &field.name))?;
+                    self.field(field.ty, field.protobuf, value, out)
+                        .map_err(|error| prefix_path(error, &field.name))?;
                 }
-            } else if let Some(number) = below(via, field.inlined)
+            } else if let Some(number) = next_inlined(inline_path, field.inlined)
                 && !inner.contains(&number)
                 && object.contains_key(&field.name)
             {
@@ -54,8 +61,8 @@ impl<'s> Writer<'s> {
         }
         for number in inner {
             let mut message = Vec::new();
-            let via = if via[0] == 0 { [number, 0] } else { [via[0], number] };
-            self.level(ty, via, object, &mut message)?;
+            let inline_path = if inline_path[0] == 0 { [number, 0] } else { [inline_path[0], number] };
+            self.level(ty, inline_path, object, &mut message)?;
             wire::bytes(u32::from(number), &message, out);
         }
         Ok(())
@@ -85,7 +92,7 @@ impl<'s> Writer<'s> {
         let mut message = Vec::new();
         match (self.schemas.get(ty), value) {
             (Type::Scalar(kind), value) => {
-                return scalar_to(*kind, number, value, out).ok_or_else(|| ProtoError::Mismatch(String::new()));
+                return write_scalar(*kind, number, value, out).ok_or_else(|| ProtoError::Mismatch(String::new()));
             }
             (Type::Struct(_), value) => self.message(ty, value, &mut message)?,
             (Type::List(list), Value::Array(items)) => {
@@ -133,16 +140,16 @@ impl<'s> Writer<'s> {
     }
 }
 
-/// The number of the message directly under `via` that holds a field with these outer messages.
-fn below(via: [u16; 2], inlined: [u16; 2]) -> Option<u16> {
-    match (via, inlined) {
+/// Returns the number of the message directly under `inline_path` that contains a field with the given inline path.
+fn next_inlined(inline_path: [u16; 2], inlined: [u16; 2]) -> Option<u16> {
+    match (inline_path, inlined) {
         ([0, _], [number, _]) if number > 0 => Some(number),
         ([outer, 0], [same, number]) if outer > 0 && outer == same && number > 0 => Some(number),
         _ => None,
     }
 }
 
-fn named(error: ProtoError, name: &str) -> ProtoError {
+fn prefix_path(error: ProtoError, name: &str) -> ProtoError {
     match error {
         ProtoError::Mismatch(path) if path.is_empty() => ProtoError::Mismatch(name.to_owned()),
         ProtoError::Mismatch(path) => ProtoError::Mismatch(format!("{name}.{path}")),
@@ -150,9 +157,9 @@ fn named(error: ProtoError, name: &str) -> ProtoError {
     }
 }
 
-/// Writes a scalar; `None` when the value is of another type.
+/// Writes a scalar, or returns `None` if the value has the wrong type.
 #[allow(clippy::cast_sign_loss)]
-fn scalar_to(kind: ScalarKind, number: u32, value: &Value, out: &mut Vec<u8>) -> Option<()> {
+fn write_scalar(kind: ScalarKind, number: u32, value: &Value, out: &mut Vec<u8>) -> Option<()> {
     let mut message = Vec::new();
     match kind {
         ScalarKind::Boolean => {

@@ -1,6 +1,6 @@
-//! OpenAPI documents as messages of gnostic, the form that client-go can ask for.
+//! Encodes OpenAPI documents as gnostic protobuf messages, which client-go can request.
 //!
-//! Source: `github.com/google/gnostic-models`, whose `.proto` files number the fields.
+//! Source: `github.com/google/gnostic-models`, whose `.proto` files define the field numbers.
 
 pub mod v2;
 pub mod v3;
@@ -11,7 +11,7 @@ use crate::proto::wire;
 
 type Bytes = Vec<u8>;
 
-/// Writes a message when the value is an object.
+/// Writes a message if the value is an object.
 fn message(number: u32, value: &Value, out: &mut Bytes, write: impl FnOnce(&Value, &mut Bytes)) {
     if value.is_object() {
         let mut inner = Vec::new();
@@ -40,7 +40,7 @@ fn extensions(number: u32, value: &Value, out: &mut Bytes) {
     }
 }
 
-/// `Any` holds YAML, which JSON is.
+/// Writes an `Any`, which holds YAML; JSON is valid YAML.
 fn any(number: u32, value: Option<&Value>, out: &mut Bytes) {
     if let Some(value) = value {
         let mut inner = Vec::new();

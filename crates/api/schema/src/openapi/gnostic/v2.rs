@@ -154,7 +154,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_definition_as_gnostic_writes_it() {
+    fn encoding_matches_gnostic() {
         let document = json!({ "swagger": "2.0", "definitions": { "a": {
             "type": "object", "required": ["b"], "properties": { "b": { "$ref": "#/definitions/c" } }, "x-k": [1] } } });
         let bytes = encode(&document);

@@ -1,7 +1,7 @@
 //! `openapi.v3.Document`. Source: `openapiv3/OpenAPIv3.proto`.
 //!
-//! Where a message or a reference to one may stand, there is a message around both: the first field holds the one, the
-//! second the other.
+//! Where either a message or a reference is allowed, a wrapper holds the message in field 1 or the reference in field
+//! 2.
 
 use coracle_api_meta::Value;
 
@@ -149,7 +149,7 @@ fn schema(schema_value: &Value, out: &mut Bytes) {
     extensions(36, value, out);
 }
 
-/// Only scalars have a form here; others leave it empty.
+/// Encodes a default. Only scalars are representable; other values give an empty message.
 fn default_type(default: &Value) -> Bytes {
     let mut out = Vec::new();
     match default {
@@ -171,7 +171,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_definition_as_gnostic_writes_it() {
+    fn encoding_matches_gnostic() {
         let document = json!({ "openapi": "3.0.0", "components": { "schemas": { "a": {
             "type": "object", "default": {}, "properties": { "b": { "$ref": "#/c" }, "d": { "default": false } } } } } });
         let bytes = encode(&document);
