@@ -1,4 +1,4 @@
-//! CPU of patches and of keeping track of owners, on a pod as a cluster holds it.
+//! Measures the CPU time of patches and field management on a typical pod.
 //!
 //! `cargo run --profile fast -p coracle-api-merge --example measure`
 
@@ -59,7 +59,7 @@ fn main() {
     });
 }
 
-fn measure(what: &str, mut work: impl FnMut()) {
+fn measure(name: &str, mut work: impl FnMut()) {
     for _ in 0..RUNS / 10 {
         work();
     }
@@ -67,7 +67,7 @@ fn measure(what: &str, mut work: impl FnMut()) {
     for _ in 0..RUNS {
         work();
     }
-    println!("{what:30} {:8.1} us", start.elapsed().as_secs_f64() * 1e6 / f64::from(RUNS));
+    println!("{name:30} {:8.1} us", start.elapsed().as_secs_f64() * 1e6 / f64::from(RUNS));
 }
 
 fn pod() -> Value {

@@ -1,38 +1,39 @@
-//! What can go wrong with a patch, and the Status that each answers with.
+//! Patch errors and their Status responses.
 
 use coracle_api_meta::{Status, reason};
 
-/// A patch that could not be applied or made.
+/// A patch that could not be applied or created.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PatchError {
     /// The patch is malformed: 400.
     #[error("{0}")]
     BadRequest(String),
-    /// The patch is well formed and does not fit the object: 422. Clients see a fixed message; this one is for logs.
+    /// The patch is well formed but does not apply to the object: 422. Clients get a fixed message; this one is for
+    /// logs.
     #[error("{0}")]
     Unprocessable(String),
     /// The patch has too many operations: 413.
     #[error("Request entity is too large: {0}")]
     TooLarge(String),
-    /// A three-way patch would overwrite changes of others, and overwriting was not asked for.
+    /// A three-way patch would overwrite others' changes, and overwriting is not enabled.
     #[error("{0}")]
     Conflict(String),
-    /// A made patch would change what identifies the object.
+    /// A created patch would change the object's identity.
     #[error("{0}")]
     Precondition(String),
-    /// What upstream answers with 500 and no reason.
+    /// An error that upstream reports as 500 without a reason.
     #[error("{0}")]
     Failed(String),
 }
 
 impl PatchError {
-    /// Whether a `test` of a JSON patch did not hold.
+    /// Returns whether a `test` operation of a JSON patch failed.
     #[must_use]
     pub fn is_failed_test(&self) -> bool {
         matches!(self, Self::Unprocessable(text) if text.starts_with("testing value "))
     }
 
-    /// The answer to the request that carried the patch.
+    /// Returns the response for the patch request.
     #[must_use]
     pub fn status(&self) -> Status {
         match self {

@@ -1,10 +1,10 @@
-//! Values as Go's `fmt` prints them, because upstream's error texts contain them.
+//! Formats values like Go's `fmt`, for upstream's error messages.
 
 use std::fmt::Write as _;
 
 use coracle_api_meta::{Map, Value, go_quote};
 
-/// The Go type that a decoded value has: `%T`, and `%s` of `reflect.TypeOf`.
+/// Returns the Go type of a decoded value, as printed by `%T` or `reflect.TypeOf`.
 pub(crate) fn type_name(value: &Value) -> &'static str {
     match value {
         Value::Null => "%!s(<nil>)",
@@ -17,7 +17,7 @@ pub(crate) fn type_name(value: &Value) -> &'static str {
     }
 }
 
-/// What `encoding/json` calls the value in its errors.
+/// Returns the name of the value's type in `encoding/json` errors.
 pub(crate) fn json_kind(value: &Value) -> &'static str {
     match value {
         Value::Null => "null",
@@ -29,21 +29,21 @@ pub(crate) fn json_kind(value: &Value) -> &'static str {
     }
 }
 
-/// `%v`.
+/// Formats like `%v`.
 pub(crate) fn plain(value: &Value) -> String {
     let mut text = String::new();
     write_plain(&mut text, value);
     text
 }
 
-/// `%v` of a map: `map[a:1 b:[x y]]`, keys sorted.
+/// Formats a map like `%v`, with sorted keys: `map[a:1 b:[x y]]`.
 pub(crate) fn plain_map(map: &Map) -> String {
     let mut text = String::new();
     write_plain_map(&mut text, map);
     text
 }
 
-/// `%v` of a list: `[a b]`.
+/// Formats a list like `%v`: `[a b]`.
 pub(crate) fn plain_list(list: &[Value]) -> String {
     let mut text = String::new();
     write_plain_list(&mut text, list);
@@ -94,8 +94,8 @@ fn sorted(map: &Map) -> Vec<(&String, &Value)> {
 fn write_number(text: &mut String, number: &coracle_json::Number) {
     match number.as_f64().filter(|_| number.is_f64()) {
         Some(float) if float != 0.0 && !(1e-4..1e21).contains(&float.abs()) => {
-            let shown = format!("{float:e}");
-            let (mantissa, exponent) = shown.split_once('e').unwrap_or((&shown, "0"));
+            let formatted = format!("{float:e}");
+            let (mantissa, exponent) = formatted.split_once('e').unwrap_or((&formatted, "0"));
             let (sign, digits) = exponent.strip_prefix('-').map_or(('+', exponent), |digits| ('-', digits));
             let _ = write!(text, "{mantissa}e{sign}{digits:0>2}");
         }
@@ -108,7 +108,7 @@ fn write_number(text: &mut String, number: &coracle_json::Number) {
     }
 }
 
-/// `%#v`.
+/// Formats like `%#v`.
 pub(crate) fn source(value: &Value) -> String {
     match value {
         Value::Null => "interface {}(nil)".to_owned(),

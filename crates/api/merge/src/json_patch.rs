@@ -1,5 +1,5 @@
-//! JSON patch (RFC 6902) with the habits of the library that upstream uses (`gopkg.in/evanphx/json-patch.v4`): negative
-//! indices count from the end, `replace` of a missing key of an object adds it, `test` takes a missing value for null.
+//! JSON patch (RFC 6902), with the quirks of upstream's library (`gopkg.in/evanphx/json-patch.v4`): negative indices
+//! count from the end, `replace` adds a missing object key, and `test` treats a missing value as null.
 
 use coracle_api_meta::{Value, go_quote};
 
@@ -8,28 +8,28 @@ use crate::golang;
 
 /// `maxJSONPatchOperations` of upstream's `endpoints/handlers/patch.go`.
 pub const OPERATIONS_MAX: usize = 10_000;
-/// What all `copy` operations of a patch may add, as JSON: `JSONPatchMaxCopyBytes`.
+/// Maximum JSON bytes that the `copy` operations of a patch may add: `JSONPatchMaxCopyBytes`.
 pub const COPIED_BYTES_MAX: usize = 3 * 1024 * 1024;
-/// Objects and lists inside each other. Copies double them, and whoever walks through a document needs stack for each.
-const LEVELS_MAX: usize = 128;
-/// Levels that moves may add before they are counted, as that takes a look at everything.
-const UNSEEN_LEVELS_MAX: usize = 4 * LEVELS_MAX;
-/// Levels that all moves of a patch may add: so often is everything looked at, and no more.
-const MOVED_LEVELS_MAX: usize = 32 * UNSEEN_LEVELS_MAX;
-/// Items that may make room for others in their lists, or close gaps: each is moved in memory.
+/// Maximum nesting depth. A copy can double the depth, and traversing a document uses stack for each level.
+const DEPTH_MAX: usize = 128;
+/// Levels that moves may add before the depth is checked, which traverses the whole document.
+const UNCHECKED_LEVELS_MAX: usize = 4 * DEPTH_MAX;
+/// Levels that all moves of a patch may add. This bounds the number of depth checks.
+const MOVED_LEVELS_MAX: usize = 32 * UNCHECKED_LEVELS_MAX;
+/// Maximum number of array items shifted in memory by insertions and removals.
 const SHIFTED_ITEMS_MAX: usize = 100_000_000;
 
-/// What the operations of a patch have added, and moved.
+/// The resources that a patch has used so far.
 #[derive(Default)]
-struct Growth {
+struct Usage {
     copied_bytes: usize,
     moved_levels: usize,
-    /// Those since everything was looked at.
-    unseen_levels: usize,
+    /// Levels added since the last depth check.
+    unchecked_levels: usize,
     shifted_items: usize,
 }
 
-impl Growth {
+impl Usage {
     fn shift(&mut self, items: usize) -> Result<(), String> {
         self.shifted_items += items;
         if self.shifted_items <= SHIFTED_ITEMS_MAX {
@@ -43,8 +43,8 @@ impl Growth {
 /// Applies an RFC 6902 patch. `patch` is the decoded body.
 ///
 /// # Errors
-/// [`PatchError::BadRequest`] when the body is no list of objects, [`PatchError::TooLarge`] past [`OPERATIONS_MAX`],
-/// [`PatchError::Unprocessable`] when an operation does not fit, a test fails or the document gets too deep.
+/// [`PatchError::BadRequest`] if the body is not a list of objects, [`PatchError::TooLarge`] beyond [`OPERATIONS_MAX`],
+/// and [`PatchError::Unprocessable`] if an operation does not apply, a test fails or the document becomes too deep.
 pub fn json_patch(mut doc: Value, patch: &Value) -> Result<Value, PatchError> {
     let operations = operations(patch)?;
     if operations.len() > OPERATIONS_MAX {
@@ -53,17 +53,17 @@ pub fn json_patch(mut doc: Value, patch: &Value) -> Result<Value, PatchError> {
             operations.len()
         )));
     }
-    let mut growth = Growth::default();
+    let mut usage = Usage::default();
     for operation in operations {
-        run(&mut doc, operation, &mut growth).map_err(PatchError::Unprocessable)?;
+        apply_operation(&mut doc, operation, &mut usage).map_err(PatchError::Unprocessable)?;
     }
-    if growth.unseen_levels > 0 {
-        check_levels("", &doc).map_err(PatchError::Unprocessable)?;
+    if usage.unchecked_levels > 0 {
+        check_depth("", &doc).map_err(PatchError::Unprocessable)?;
     }
     Ok(doc)
 }
 
-/// What strict field validation says of a patch body, one text per unknown field of an operation.
+/// Returns the strict field validation errors of a patch body, one per unknown field in an operation.
 #[must_use]
 pub fn json_patch_unknown_fields(patch: &Value) -> Vec<String> {
     let known = ["op", "path", "from", "value"];
@@ -76,38 +76,42 @@ pub fn json_patch_unknown_fields(patch: &Value) -> Vec<String> {
 }
 
 fn operations(patch: &Value) -> Result<&Vec<Value>, PatchError> {
-    let wrong = |value: &Value, target: &str| {
+    let type_error = |value: &Value, target: &str| {
         PatchError::BadRequest(format!(
             "error decoding patch: json: cannot unmarshal {} into Go value of type {target}",
             golang::json_kind(value)
         ))
     };
-    let operations = patch.as_array().ok_or_else(|| wrong(patch, "[]handlers.jsonPatchOp"))?;
+    let operations = patch.as_array().ok_or_else(|| type_error(patch, "[]handlers.jsonPatchOp"))?;
     match operations.iter().find(|operation| !operation.is_object()) {
-        Some(operation) => Err(wrong(operation, "handlers.jsonPatchOp")),
+        Some(operation) => Err(type_error(operation, "handlers.jsonPatchOp")),
         None => Ok(operations),
     }
 }
 
-/// Refuses a value that would lie too deep at `path`.
-fn check_levels(path: &str, value: &Value) -> Result<(), String> {
-    let room = LEVELS_MAX.checked_sub(levels(path));
-    if room.is_some_and(|room| value.fits(room)) { Ok(()) } else { Err("exceeded max depth".to_owned()) }
+/// Rejects a value that would exceed the depth limit at `path`.
+fn check_depth(path: &str, value: &Value) -> Result<(), String> {
+    let depth_left = DEPTH_MAX.checked_sub(levels(path));
+    if depth_left.is_some_and(|depth_left| value.fits(depth_left)) {
+        Ok(())
+    } else {
+        Err("exceeded max depth".to_owned())
+    }
 }
 
 fn levels(path: &str) -> usize {
     path.matches('/').count()
 }
 
-fn run(doc: &mut Value, operation: &Value, growth: &mut Growth) -> Result<(), String> {
+fn apply_operation(doc: &mut Value, operation: &Value, usage: &mut Usage) -> Result<(), String> {
     let kind = operation.get("op").and_then(Value::as_str).unwrap_or("unknown");
     match kind {
-        "add" => add(doc, operation, growth),
-        "remove" => remove(doc, operation, growth),
+        "add" => add(doc, operation, usage),
+        "remove" => remove(doc, operation, usage),
         "replace" => replace(doc, operation),
-        "move" => move_value(doc, operation, growth),
+        "move" => move_value(doc, operation, usage),
         "test" => test(doc, operation),
-        "copy" => copy(doc, operation, growth),
+        "copy" => copy(doc, operation, usage),
         other => Err(format!("Unexpected kind: {other}")),
     }
 }
@@ -119,30 +123,30 @@ fn text<'o>(operation: &'o Value, field: &str) -> Result<&'o str, String> {
     })
 }
 
-fn given(operation: &Value) -> Value {
+fn operand(operation: &Value) -> Value {
     operation.get("value").cloned().unwrap_or(Value::Null)
 }
 
-fn add(doc: &mut Value, operation: &Value, growth: &mut Growth) -> Result<(), String> {
+fn add(doc: &mut Value, operation: &Value, usage: &mut Usage) -> Result<(), String> {
     let path = text(operation, "path")?;
     let (container, key) = locate(doc, path)
         .ok_or_else(|| format!("add operation does not apply: doc is missing path: \"{path}\": missing value"))?;
-    let value = given(operation);
-    check_levels(path, &value)?;
-    insert(container, &key, value, growth).map_err(|error| format!("error in add for path: '{path}': {error}"))
+    let value = operand(operation);
+    check_depth(path, &value)?;
+    insert(container, &key, value, usage).map_err(|error| format!("error in add for path: '{path}': {error}"))
 }
 
-fn remove(doc: &mut Value, operation: &Value, growth: &mut Growth) -> Result<(), String> {
+fn remove(doc: &mut Value, operation: &Value, usage: &mut Usage) -> Result<(), String> {
     let path = text(operation, "path")?;
     let (container, key) = locate(doc, path)
         .ok_or_else(|| format!("remove operation does not apply: doc is missing path: \"{path}\": missing value"))?;
-    take(container, &key, growth).map(drop).map_err(|error| format!("error in remove for path: '{path}': {error}"))
+    take(container, &key, usage).map(drop).map_err(|error| format!("error in remove for path: '{path}': {error}"))
 }
 
 fn replace(doc: &mut Value, operation: &Value) -> Result<(), String> {
     let path = text(operation, "path")?;
-    let value = given(operation);
-    check_levels(path, &value)?;
+    let value = operand(operation);
+    check_depth(path, &value)?;
     if path.is_empty() {
         if !value.is_object() && !value.is_array() {
             return Err("replace operation value must be object or array".to_owned());
@@ -157,9 +161,10 @@ fn replace(doc: &mut Value, operation: &Value) -> Result<(), String> {
             map.insert(key, value);
         }
         Value::Array(list) => {
-            let slot = existing(list.len(), &key).ok().and_then(|index| list.get_mut(index)).ok_or_else(|| {
-                format!("replace operation does not apply: doc is missing key: {path}: missing value")
-            })?;
+            let slot =
+                existing_index(list.len(), &key).ok().and_then(|index| list.get_mut(index)).ok_or_else(|| {
+                    format!("replace operation does not apply: doc is missing key: {path}: missing value")
+                })?;
             *slot = value;
         }
         _ => {}
@@ -167,68 +172,68 @@ fn replace(doc: &mut Value, operation: &Value) -> Result<(), String> {
     Ok(())
 }
 
-fn move_value(doc: &mut Value, operation: &Value, growth: &mut Growth) -> Result<(), String> {
+fn move_value(doc: &mut Value, operation: &Value, usage: &mut Usage) -> Result<(), String> {
     let from = text(operation, "from")?;
     let (container, key) = locate(doc, from)
         .ok_or_else(|| format!("move operation does not apply: doc is missing from path: {from}: missing value"))?;
-    let value = take(container, &key, growth).map_err(|error| format!("error in move for path: '{key}': {error}"))?;
+    let value = take(container, &key, usage).map_err(|error| format!("error in move for path: '{key}': {error}"))?;
     let path = text(operation, "path")?;
-    check_levels(path, &Value::Null)?;
+    check_depth(path, &Value::Null)?;
     let (container, key) = locate(doc, path).ok_or_else(|| {
         format!("move operation does not apply: doc is missing destination path: {path}: missing value")
     })?;
-    insert(container, &key, value, growth).map_err(|error| format!("error in move for path: '{path}': {error}"))?;
-    let deeper = levels(path).saturating_sub(levels(from));
-    growth.moved_levels += deeper;
-    growth.unseen_levels += deeper;
-    if growth.moved_levels > MOVED_LEVELS_MAX {
+    insert(container, &key, value, usage).map_err(|error| format!("error in move for path: '{path}': {error}"))?;
+    let added_levels = levels(path).saturating_sub(levels(from));
+    usage.moved_levels += added_levels;
+    usage.unchecked_levels += added_levels;
+    if usage.moved_levels > MOVED_LEVELS_MAX {
         return Err("too many values are moved deep into others".to_owned());
     }
-    if growth.unseen_levels > UNSEEN_LEVELS_MAX {
-        check_levels("", doc)?;
-        growth.unseen_levels = 0;
+    if usage.unchecked_levels > UNCHECKED_LEVELS_MAX {
+        check_depth("", doc)?;
+        usage.unchecked_levels = 0;
     }
     Ok(())
 }
 
 fn test(doc: &mut Value, operation: &Value) -> Result<(), String> {
     let path = text(operation, "path")?;
-    let wanted = given(operation);
-    let holds = if path.is_empty() {
-        *doc == wanted
+    let expected = operand(operation);
+    let passed = if path.is_empty() {
+        *doc == expected
     } else {
         let (container, key) = locate(doc, path)
             .ok_or_else(|| format!("test operation does not apply: is missing path: {path}: missing value"))?;
         let found = read(container, &key).map_err(|error| format!("error in test for path: '{path}': {error}"))?;
-        found.map_or(wanted.is_null(), |found| *found == wanted)
+        found.map_or(expected.is_null(), |found| *found == expected)
     };
-    if holds { Ok(()) } else { Err(format!("testing value {path} failed: test failed")) }
+    if passed { Ok(()) } else { Err(format!("testing value {path} failed: test failed")) }
 }
 
-fn copy(doc: &mut Value, operation: &Value, growth: &mut Growth) -> Result<(), String> {
+fn copy(doc: &mut Value, operation: &Value, usage: &mut Usage) -> Result<(), String> {
     let from = text(operation, "from")?;
     let (container, key) = locate(doc, from)
         .ok_or_else(|| format!("copy operation does not apply: doc is missing from path: {from}: missing value"))?;
     let value = read(container, &key).map_err(|error| format!("error in copy for from: '{from}': {error}"))?;
     let value = value.cloned().unwrap_or(Value::Null);
     if !value.is_null() {
-        growth.copied_bytes += value.to_string().len();
+        usage.copied_bytes += value.to_string().len();
     }
     let path = text(operation, "path")?;
-    check_levels(path, &value)?;
+    check_depth(path, &value)?;
     let (container, key) = locate(doc, path).ok_or_else(|| {
         format!("copy operation does not apply: doc is missing destination path: {path}: missing value")
     })?;
-    let copied_bytes = growth.copied_bytes;
+    let copied_bytes = usage.copied_bytes;
     if copied_bytes > COPIED_BYTES_MAX {
         return Err(format!(
             "Unable to complete the copy, the accumulated size increase of copy is {copied_bytes}, exceeding the limit {COPIED_BYTES_MAX}"
         ));
     }
-    insert(container, &key, value, growth).map_err(|error| format!("error while adding value during copy: {error}"))
+    insert(container, &key, value, usage).map_err(|error| format!("error while adding value during copy: {error}"))
 }
 
-/// The object or list that holds what `path` names, and the last part of the path.
+/// Returns the object or array that contains `path`, and the last token of the path.
 fn locate<'d>(doc: &'d mut Value, path: &str) -> Option<(&'d mut Value, String)> {
     let (parents, key) = path.rsplit_once('/')?;
     let mut container = doc;
@@ -237,7 +242,7 @@ fn locate<'d>(doc: &'d mut Value, path: &str) -> Option<(&'d mut Value, String)>
         container = match container {
             Value::Object(map) => map.get_mut(&key)?,
             Value::Array(list) => {
-                let index = existing(list.len(), &key).ok()?;
+                let index = existing_index(list.len(), &key).ok()?;
                 list.get_mut(index)?
             }
             _ => return None,
@@ -254,12 +259,12 @@ fn unescape(part: &str) -> String {
 fn read<'d>(container: &'d Value, key: &str) -> Result<Option<&'d Value>, String> {
     match container {
         Value::Object(map) => Ok(map.get(key)),
-        Value::Array(list) => Ok(list.get(existing(list.len(), key)?)),
+        Value::Array(list) => Ok(list.get(existing_index(list.len(), key)?)),
         _ => Ok(None),
     }
 }
 
-fn insert(container: &mut Value, key: &str, value: Value, growth: &mut Growth) -> Result<(), String> {
+fn insert(container: &mut Value, key: &str, value: Value, usage: &mut Usage) -> Result<(), String> {
     match container {
         Value::Object(map) => {
             map.insert(key.to_owned(), value);
@@ -268,7 +273,7 @@ fn insert(container: &mut Value, key: &str, value: Value, growth: &mut Growth) -
         Value::Array(list) => {
             let index = position(list.len() + 1, key)
                 .map_err(|error| format!("value was not a proper array index: '{key}': {error}"))?;
-            growth.shift(list.len() - index)?;
+            usage.shift(list.len() - index)?;
             list.insert(index, value);
         }
         _ => {}
@@ -276,25 +281,25 @@ fn insert(container: &mut Value, key: &str, value: Value, growth: &mut Growth) -
     Ok(())
 }
 
-fn take(container: &mut Value, key: &str, growth: &mut Growth) -> Result<Value, String> {
+fn take(container: &mut Value, key: &str, usage: &mut Usage) -> Result<Value, String> {
     match container {
         Value::Object(map) => {
             map.shift_remove(key).ok_or_else(|| format!("Unable to remove nonexistent key: {key}: missing value"))
         }
         Value::Array(list) => {
-            let index = existing(list.len(), key)?;
-            growth.shift(list.len() - index)?;
+            let index = existing_index(list.len(), key)?;
+            usage.shift(list.len() - index)?;
             Ok(list.remove(index))
         }
         _ => Ok(Value::Null),
     }
 }
 
-fn existing(length: usize, key: &str) -> Result<usize, String> {
+fn existing_index(length: usize, key: &str) -> Result<usize, String> {
     position(length, key)
 }
 
-/// An index below `length`; negative ones count from `length`.
+/// Parses an index below `length`. Negative indices count back from `length`.
 fn position(length: usize, key: &str) -> Result<usize, String> {
     let index: i64 = key.parse().map_err(|_| format!("strconv.Atoi: parsing {}: invalid syntax", go_quote(key)))?;
     let limit = i64::try_from(length).unwrap_or(i64::MAX);

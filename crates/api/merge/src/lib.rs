@@ -1,15 +1,15 @@
-//! Changes to objects: JSON patch, merge patch, strategic merge patch, and server-side apply with the ownership of fields.
+//! JSON patch, merge patch, strategic merge patch, and server-side apply with field management.
 //!
-//! Everything works on the dynamic tree and the type tables of `api-schema`, so built-in kinds and custom resources take the
-//! same way. Start at [`json_patch()`], [`merge_patch()`], [`strategic_merge_patch`] for requests with a patch, at
-//! [`create_three_way_merge_patch`] for clients that make one, and at [`FieldManager`] for `metadata.managedFields`: its
-//! `update` after every write, its `apply` for an apply.
+//! Everything operates on JSON trees and the type tables of `api-schema`, so built-in kinds and custom resources share
+//! one implementation. Use [`json_patch()`], [`merge_patch()`] and [`strategic_merge_patch`] to apply patches, and
+//! [`create_three_way_merge_patch`] to create one in a client. [`FieldManager`] maintains `metadata.managedFields`:
+//! call `apply` for server-side apply and `update` for every other write.
 //!
-//! Texts of errors are upstream's, because clients and conformance compare them. The price of faithfulness: sets of fields
-//! are compared on every write, in time that grows with the object and the number of its managers.
+//! Error messages are upstream's, because clients and conformance tests compare them. As in upstream, field sets are
+//! compared on every write, in time that grows with the object's size and its number of managers.
 //!
-//! This crate never knows storage, HTTP or the time of day: the caller passes in the time, the manager's name, what the
-//! kind's strategy resets, and how to see an object at another version.
+//! This crate uses no storage, HTTP or clock. The caller supplies the time, the manager name, the fields that the
+//! kind's strategy resets, and version conversion.
 
 mod error;
 mod fields;

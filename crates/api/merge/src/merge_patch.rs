@@ -1,5 +1,5 @@
-//! JSON merge patch (RFC 7386) with the habits of the library that upstream uses (`gopkg.in/evanphx/json-patch.v4`), and
-//! its making for client-side apply of kinds without a built-in schema.
+//! JSON merge patch (RFC 7386), with the quirks of upstream's library (`gopkg.in/evanphx/json-patch.v4`). Also creates
+//! patches for client-side apply of kinds without a built-in schema.
 
 use coracle_api_meta::{Map, Value};
 
@@ -9,7 +9,7 @@ use crate::golang;
 /// Applies an RFC 7386 patch. `patch` is the decoded body.
 ///
 /// # Errors
-/// [`PatchError::BadRequest`] when the patch is no object, [`PatchError::Failed`] when the document is none.
+/// [`PatchError::BadRequest`] if the patch is not an object, [`PatchError::Failed`] if the document is not.
 pub fn merge_patch(mut doc: Value, patch: &Value) -> Result<Value, PatchError> {
     let Value::Object(patch) = patch else {
         return Err(PatchError::BadRequest(format!(
@@ -38,7 +38,7 @@ fn merge(doc: &mut Map, patch: &Map) {
     }
 }
 
-/// Without the null fields of objects, at any depth.
+/// Removes null object fields at any depth.
 fn without_nulls(value: &Value) -> Value {
     match value {
         Value::Object(map) => {
@@ -50,7 +50,7 @@ fn without_nulls(value: &Value) -> Value {
     }
 }
 
-/// The merge patch that makes `modified` of `original`; an empty object when they are equal.
+/// Creates the merge patch from `original` to `modified`. It is empty if they are equal.
 #[must_use]
 pub fn create_merge_patch(original: &Value, modified: &Value) -> Value {
     match (original, modified) {
@@ -81,8 +81,8 @@ fn difference(original: &Map, modified: &Map) -> Map {
     patch
 }
 
-/// The merge patch of client-side apply: what `current` lacks of `modified`, and the deletion of what `original` had and
-/// `modified` no longer has. `original` is the last applied configuration, null when there is none.
+/// Creates the merge patch for client-side apply: the changes from `current` to `modified`, and the deletions from
+/// `original` to `modified`. `original` is the last applied configuration, or null if there is none.
 #[must_use]
 pub fn create_three_way_json_merge_patch(original: &Value, modified: &Value, current: &Value) -> Value {
     let empty = Map::new();
@@ -101,21 +101,21 @@ enum Keep {
 }
 
 /// `keepOrDeleteNullInObj` of upstream's `jsonmergepatch`.
-fn keep(patch: &Map, what: Keep) -> Map {
+fn keep(patch: &Map, mode: Keep) -> Map {
     let mut kept = Map::new();
     for (key, value) in patch {
         match value {
-            Value::Null if what == Keep::Nulls => {
+            Value::Null if mode == Keep::Nulls => {
                 kept.insert(key.clone(), Value::Null);
             }
             Value::Null => {}
             Value::Object(map) if !map.is_empty() => {
-                let nested = keep(map, what);
+                let nested = keep(map, mode);
                 if !nested.is_empty() {
                     kept.insert(key.clone(), Value::Object(nested));
                 }
             }
-            other if what == Keep::Values => {
+            other if mode == Keep::Values => {
                 kept.insert(key.clone(), other.clone());
             }
             _ => {}

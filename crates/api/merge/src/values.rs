@@ -1,4 +1,4 @@
-//! Equality and order of values as structured-merge-diff has them: numbers compare as numbers, whatever their form.
+//! Equality and ordering of values as in structured-merge-diff: integers and floats compare numerically.
 
 use std::cmp::Ordering;
 
@@ -18,7 +18,7 @@ pub(crate) fn equal(left: &Value, right: &Value) -> bool {
     }
 }
 
-/// Numbers, then strings, booleans, lists, maps, null.
+/// Orders numbers first, then strings, booleans, lists, maps and null.
 pub(crate) fn compare(left: &Value, right: &Value) -> Ordering {
     match (left, right) {
         (Value::Number(left), Value::Number(right)) => compare_numbers(left, right),

@@ -10,7 +10,7 @@ use coracle_api_schema::{Schemas, TypeId};
 use coracle_json::{Value, json};
 use expect_test::{Expect, expect};
 
-struct World {
+struct Fixture {
     schemas: Schemas,
     ty: Option<TypeId>,
     gvk: Gvk,
@@ -20,7 +20,7 @@ struct World {
     live: Option<Value>,
 }
 
-impl World {
+impl Fixture {
     fn new() -> Self {
         let (schemas, ty) = common::workload();
         Self::of(schemas, Some(ty))
@@ -55,7 +55,7 @@ impl World {
         self.live = Some(object);
     }
 
-    /// Whole configurations; type and name are added.
+    /// Applies a configuration, after adding its type and name.
     fn try_apply(&mut self, manager: &str, config: Value, force: bool) -> Result<(), ApplyError> {
         let config = self.full(config);
         let live = self.live.clone();
@@ -74,8 +74,8 @@ impl World {
         self
     }
 
-    fn refused(&mut self, manager: &str, config: Value, expected: Expect) {
-        expected.assert_eq(&self.try_apply(manager, config, false).expect_err("must be refused").to_string());
+    fn assert_rejected(&mut self, manager: &str, config: Value, expected: Expect) {
+        expected.assert_eq(&self.try_apply(manager, config, false).expect_err("must be rejected").to_string());
     }
 
     fn update(&mut self, manager: &str, change: impl FnOnce(&mut Value)) -> &mut Self {
@@ -102,8 +102,8 @@ impl World {
         expected.assert_eq(&self.object()["spec"].to_string());
     }
 
-    /// One line an entry: manager, operation, time, fields.
-    fn owners(&self, expected: Expect) {
+    /// Checks the entries, one per line: manager, operation, time and fields.
+    fn assert_owners(&self, expected: Expect) {
         let object = self.object();
         let entries = object["metadata"]["managedFields"].as_array().cloned().unwrap_or_default();
         let lines: Vec<String> = entries
@@ -121,75 +121,75 @@ impl World {
 
 #[test]
 fn the_first_apply_creates_and_owns() {
-    let mut world = World::new();
-    world.apply(
+    let mut fixture = Fixture::new();
+    fixture.apply(
         "a",
         json!({"metadata": {"labels": {"x": "1"}}, "spec": {"replicas": 1,
         "containers": [{"name": "c", "image": "i", "ports": [{"containerPort": 80}], "command": ["sh"]}]}}),
     );
-    world.spec(expect![[
+    fixture.spec(expect![[
         r#"{"replicas":1,"containers":[{"name":"c","image":"i","ports":[{"containerPort":80}],"command":["sh"]}]}"#
     ]]);
-    world.owners(expect![[r#"a Apply 00: .metadata.labels.x .spec.replicas .spec.containers[name="c"] .spec.containers[name="c"].command .spec.containers[name="c"].image .spec.containers[name="c"].name .spec.containers[name="c"].ports[containerPort=80,protocol="TCP"] .spec.containers[name="c"].ports[containerPort=80,protocol="TCP"].containerPort"#]]);
-    let entry = &world.object()["metadata"]["managedFields"][0];
+    fixture.assert_owners(expect![[r#"a Apply 00: .metadata.labels.x .spec.replicas .spec.containers[name="c"] .spec.containers[name="c"].command .spec.containers[name="c"].image .spec.containers[name="c"].name .spec.containers[name="c"].ports[containerPort=80,protocol="TCP"] .spec.containers[name="c"].ports[containerPort=80,protocol="TCP"].containerPort"#]]);
+    let entry = &fixture.object()["metadata"]["managedFields"][0];
     expect![[r#"{"manager":"a","operation":"Apply","apiVersion":"apps/v1","time":"2026-01-01T00:00:00Z","fieldsType":"FieldsV1","fieldsV1":{"f:metadata":{"f:labels":{"f:x":{}}},"f:spec":{"f:containers":{"k:{\"name\":\"c\"}":{".":{},"f:command":{},"f:image":{},"f:name":{},"f:ports":{"k:{\"containerPort\":80,\"protocol\":\"TCP\"}":{".":{},"f:containerPort":{}}}}},"f:replicas":{}}}}"#]]
         .assert_eq(&entry.to_string());
 }
 
 #[test]
 fn applying_again_changes_nothing() {
-    let mut world = World::new();
+    let mut fixture = Fixture::new();
     let config = json!({"spec": {"replicas": 1, "containers": [{"name": "c"}], "strategy": {}}});
-    let before = world.apply("a", config.clone()).object();
-    assert_eq!(world.at(5).apply("a", config).object(), before);
+    let before = fixture.apply("a", config.clone()).object();
+    assert_eq!(fixture.at(5).apply("a", config).object(), before);
 }
 
 #[test]
-fn fields_that_are_no_longer_applied_go() {
-    let mut world = World::new();
-    world.apply(
+fn prunes_fields_that_are_no_longer_applied() {
+    let mut fixture = Fixture::new();
+    fixture.apply(
         "a",
         json!({"spec": {"replicas": 1, "paused": true, "containers": [{"name": "c"}, {"name": "d", "image": "i"}]}}),
     );
-    world.update("u", |object| object["spec"]["nodeSelector"] = json!({"k": "v"}));
-    world.at(1).apply("a", json!({"spec": {"replicas": 1, "containers": [{"name": "c"}]}}));
-    world.spec(expect![[r#"{"replicas":1,"containers":[{"name":"c"}],"nodeSelector":{"k":"v"}}"#]]);
-    world.at(2).apply("a", json!({"spec": {"containers": []}}));
-    world.spec(expect![[r#"{"nodeSelector":{"k":"v"}}"#]]);
-    world.owners(expect!["u Update 00: .spec.nodeSelector"]);
+    fixture.update("u", |object| object["spec"]["nodeSelector"] = json!({"k": "v"}));
+    fixture.at(1).apply("a", json!({"spec": {"replicas": 1, "containers": [{"name": "c"}]}}));
+    fixture.spec(expect![[r#"{"replicas":1,"containers":[{"name":"c"}],"nodeSelector":{"k":"v"}}"#]]);
+    fixture.at(2).apply("a", json!({"spec": {"containers": []}}));
+    fixture.spec(expect![[r#"{"nodeSelector":{"k":"v"}}"#]]);
+    fixture.assert_owners(expect!["u Update 00: .spec.nodeSelector"]);
 }
 
 #[test]
-fn what_another_applier_shares_stays() {
-    let mut world = World::new();
+fn keeps_fields_shared_with_another_applier() {
+    let mut fixture = Fixture::new();
     let config = json!({"spec": {"replicas": 3, "containers": [{"name": "c", "image": "i"}]}});
-    world.apply("a", config.clone()).at(1).apply("b", config);
-    world.owners(expect![[r#"
+    fixture.apply("a", config.clone()).at(1).apply("b", config);
+    fixture.assert_owners(expect![[r#"
         b Apply --: .spec.replicas .spec.containers[name="c"] .spec.containers[name="c"].image .spec.containers[name="c"].name
         a Apply 00: .spec.replicas .spec.containers[name="c"] .spec.containers[name="c"].image .spec.containers[name="c"].name"#]]);
-    world.at(2).apply("a", json!({}));
-    world.spec(expect![[r#"{"replicas":3,"containers":[{"name":"c","image":"i"}]}"#]]);
-    world.owners(expect![[r#"b Apply --: .spec.replicas .spec.containers[name="c"] .spec.containers[name="c"].image .spec.containers[name="c"].name"#]]);
+    fixture.at(2).apply("a", json!({}));
+    fixture.spec(expect![[r#"{"replicas":3,"containers":[{"name":"c","image":"i"}]}"#]]);
+    fixture.assert_owners(expect![[r#"b Apply --: .spec.replicas .spec.containers[name="c"] .spec.containers[name="c"].image .spec.containers[name="c"].name"#]]);
 }
 
 #[test]
 fn conflicts() {
-    let mut world = World::new();
-    world.apply("a", json!({"spec": {"replicas": 1}}));
-    world.update("kubectl-client-side-apply", |object| object["spec"]["paused"] = json!(true));
-    world.refused(
+    let mut fixture = Fixture::new();
+    fixture.apply("a", json!({"spec": {"replicas": 1}}));
+    fixture.update("kubectl-client-side-apply", |object| object["spec"]["paused"] = json!(true));
+    fixture.assert_rejected(
         "b",
         json!({"spec": {"replicas": 2}}),
         expect![[r#"Apply failed with 1 conflict: conflict with "a": .spec.replicas"#]],
     );
-    world.refused(
+    fixture.assert_rejected(
         "b",
         json!({"spec": {"paused": false}}),
         expect![[
             r#"Apply failed with 1 conflict: conflict with "kubectl-client-side-apply" using apps/v1: .spec.paused"#
         ]],
     );
-    world.refused(
+    fixture.assert_rejected(
         "b",
         json!({"spec": {"paused": false, "replicas": 2}}),
         expect![[r#"
@@ -198,88 +198,88 @@ fn conflicts() {
         conflicts with "kubectl-client-side-apply" using apps/v1:
         - .spec.paused"#]],
     );
-    let status = world.try_apply("b", json!({"spec": {"replicas": 2}}), false).expect_err("a conflict").status();
+    let status = fixture.try_apply("b", json!({"spec": {"replicas": 2}}), false).expect_err("a conflict").status();
     expect![[r#"{"kind":"Status","apiVersion":"v1","metadata":{},"status":"Failure","message":"Apply failed with 1 conflict: conflict with \"a\": .spec.replicas","reason":"Conflict","details":{"causes":[{"reason":"FieldManagerConflict","message":"conflict with \"a\"","field":".spec.replicas"}]},"code":409}"#]]
         .assert_eq(&String::from_utf8(status.to_vec()).expect("utf-8"));
-    world.at(1).force("b", json!({"spec": {"replicas": 2}}));
-    world.owners(expect![[r#"
+    fixture.at(1).force("b", json!({"spec": {"replicas": 2}}));
+    fixture.assert_owners(expect![[r#"
         b Apply 01: .spec.replicas
         kubectl-client-side-apply Update 00: .spec.paused"#]]);
 }
 
 #[test]
 fn updates_take_fields_from_appliers() {
-    let mut world = World::new();
-    world.apply("a", json!({"spec": {"replicas": 1, "paused": true}}));
-    world.at(1).update("u", |object| object["spec"]["replicas"] = json!(5));
-    world.owners(expect![[r#"
+    let mut fixture = Fixture::new();
+    fixture.apply("a", json!({"spec": {"replicas": 1, "paused": true}}));
+    fixture.at(1).update("u", |object| object["spec"]["replicas"] = json!(5));
+    fixture.assert_owners(expect![[r#"
         a Apply 00: .spec.paused
         u Update 01: .spec.replicas"#]]);
-    // Go omits false: upstream sees the field go.
-    world.at(2).update("u", |object| object["spec"]["paused"] = json!(false));
-    world.owners(expect!["u Update 01: .spec.replicas"]);
-    world.at(2).update("u", |object| object["spec"]["paused"] = json!(true));
-    world.owners(expect!["u Update 02: .spec.paused .spec.replicas"]);
-    let before = world.object();
-    assert_eq!(world.at(3).update("other", |_| ()).object(), before);
-    world
+    // Go omits false, so upstream sees the field as removed.
+    fixture.at(2).update("u", |object| object["spec"]["paused"] = json!(false));
+    fixture.assert_owners(expect!["u Update 01: .spec.replicas"]);
+    fixture.at(2).update("u", |object| object["spec"]["paused"] = json!(true));
+    fixture.assert_owners(expect!["u Update 02: .spec.paused .spec.replicas"]);
+    let before = fixture.object();
+    assert_eq!(fixture.at(3).update("other", |_| ()).object(), before);
+    fixture
         .at(4)
         .update("gone", |object| drop(object["spec"].as_object_mut().expect("an object").shift_remove("replicas")));
-    world.owners(expect!["u Update 02: .spec.paused"]);
+    fixture.assert_owners(expect!["u Update 02: .spec.paused"]);
 }
 
 #[test]
-fn creating_owns_as_go_structs_do() {
-    let mut world = World::new();
-    world.update("kubelet", |object| {
+fn create_ownership_follows_go_zero_values() {
+    let mut fixture = Fixture::new();
+    fixture.update("kubelet", |object| {
         object["metadata"] = json!({"name": "web", "namespace": "n", "labels": {"x": "1"}, "uid": "u"});
         object["spec"] = json!({"replicas": 0, "containers": [{"name": "c", "resources": {}}], "strategy": {"rollingUpdate": {"maxSurge": 1}}});
         object["status"] = json!({});
     });
-    let entry = &world.object()["metadata"]["managedFields"][0]["fieldsV1"];
+    let entry = &fixture.object()["metadata"]["managedFields"][0]["fieldsV1"];
     expect![[r#"{"f:metadata":{"f:labels":{".":{},"f:x":{}}},"f:spec":{"f:containers":{"k:{\"name\":\"c\"}":{".":{},"f:name":{},"f:resources":{}}},"f:strategy":{"f:rollingUpdate":{".":{},"f:maxSurge":{}}}}}"#]]
         .assert_eq(&entry.to_string());
 }
 
 #[test]
-fn objects_that_nobody_tracked() {
-    let mut world = World::new();
-    world.store(json!({"apiVersion": "apps/v1", "kind": "Workload", "metadata": {"name": "web"}, "spec": {"replicas": 1, "paused": true}}));
-    world.update("u", |object| object["spec"]["replicas"] = json!(2));
-    world.owners(expect![""]);
-    world.refused(
+fn untracked_objects_are_tracked_from_first_apply() {
+    let mut fixture = Fixture::new();
+    fixture.store(json!({"apiVersion": "apps/v1", "kind": "Workload", "metadata": {"name": "web"}, "spec": {"replicas": 1, "paused": true}}));
+    fixture.update("u", |object| object["spec"]["replicas"] = json!(2));
+    fixture.assert_owners(expect![""]);
+    fixture.assert_rejected(
         "a",
         json!({"spec": {"replicas": 3}}),
         expect![[r#"Apply failed with 1 conflict: conflict with "before-first-apply" using apps/v1: .spec.replicas"#]],
     );
-    world.at(1).apply("a", json!({"spec": {"replicas": 2}}));
-    world.owners(expect![[r#"
+    fixture.at(1).apply("a", json!({"spec": {"replicas": 2}}));
+    fixture.assert_owners(expect![[r#"
         a Apply --: .spec.replicas
         before-first-apply Update 01: .spec.paused .spec.replicas"#]]);
 }
 
 #[test]
 fn clients_may_drop_all_entries() {
-    let mut world = World::new();
-    world.apply("a", json!({"spec": {"replicas": 1}}));
+    let mut fixture = Fixture::new();
+    fixture.apply("a", json!({"spec": {"replicas": 1}}));
     let with = |entries: Value| move |object: &mut Value| object["metadata"]["managedFields"] = entries;
-    world.update("u", with(json!([{"manager": "x"}])));
-    world.owners(expect!["a Apply 00: .spec.replicas"]);
-    world.update("u", with(Value::Null));
-    world.owners(expect!["a Apply 00: .spec.replicas"]);
-    world.update("u", with(json!([{}])));
-    world.owners(expect![""]);
-    assert!(world.object()["metadata"].get("managedFields").is_none());
+    fixture.update("u", with(json!([{"manager": "x"}])));
+    fixture.assert_owners(expect!["a Apply 00: .spec.replicas"]);
+    fixture.update("u", with(Value::Null));
+    fixture.assert_owners(expect!["a Apply 00: .spec.replicas"]);
+    fixture.update("u", with(json!([{}])));
+    fixture.assert_owners(expect![""]);
+    assert!(fixture.object()["metadata"].get("managedFields").is_none());
 }
 
 #[test]
-fn configurations_that_do_not_fit() {
-    let mut world = World::new();
-    world.refused("a", json!({"spec": {"replicas": "x"}}), expect!["failed to create typed patch object (/web; apps/v1, Kind=Workload): .spec.replicas: expected numeric (int or float), got string"]);
-    world.refused("a", json!({"spec": {"replica": 1}}), expect!["failed to create typed patch object (/web; apps/v1, Kind=Workload): .spec.replica: field not declared in schema"]);
-    world.refused("a", json!({"spec": {"containers": [{"name": "c"}, {"name": "c"}]}}), expect![[r#"failed to create typed patch object (/web; apps/v1, Kind=Workload): .spec.containers: duplicate entries for key [name="c"]"#]]);
-    world.refused("a", json!({"spec": {"containers": [{"image": "c"}]}}), expect![[r#"failed to create typed patch object (/web; apps/v1, Kind=Workload): .spec.containers: element 0: associative list with keys has an element that omits all key fields ["name"] (and doesn't have default values for any key fields)"#]]);
-    world.refused(
+fn rejects_invalid_configurations() {
+    let mut fixture = Fixture::new();
+    fixture.assert_rejected("a", json!({"spec": {"replicas": "x"}}), expect!["failed to create typed patch object (/web; apps/v1, Kind=Workload): .spec.replicas: expected numeric (int or float), got string"]);
+    fixture.assert_rejected("a", json!({"spec": {"replica": 1}}), expect!["failed to create typed patch object (/web; apps/v1, Kind=Workload): .spec.replica: field not declared in schema"]);
+    fixture.assert_rejected("a", json!({"spec": {"containers": [{"name": "c"}, {"name": "c"}]}}), expect![[r#"failed to create typed patch object (/web; apps/v1, Kind=Workload): .spec.containers: duplicate entries for key [name="c"]"#]]);
+    fixture.assert_rejected("a", json!({"spec": {"containers": [{"image": "c"}]}}), expect![[r#"failed to create typed patch object (/web; apps/v1, Kind=Workload): .spec.containers: element 0: associative list with keys has an element that omits all key fields ["name"] (and doesn't have default values for any key fields)"#]]);
+    fixture.assert_rejected(
         "a",
         json!({"metadata": {"labels": {"x": 1}}, "spec": []}),
         expect![[r#"
@@ -287,60 +287,64 @@ fn configurations_that_do_not_fit() {
           .metadata.labels.x: expected string, got &value.valueUnstructured{Value:1}
           .spec: expected map, got &{[]}"#]],
     );
-    world.refused("a", json!({"metadata": {"managedFields": []}}), expect!["metadata.managedFields must be nil"]);
-    world.gvk.version = "v2".to_owned();
+    fixture.assert_rejected(
+        "a",
+        json!({"metadata": {"managedFields": []}}),
+        expect!["metadata.managedFields must be nil"],
+    );
+    fixture.gvk.version = "v2".to_owned();
     let config = json!({"apiVersion": "apps/v1", "kind": "Workload", "metadata": {"name": "web"}});
-    let error = world.run(|fields| fields.apply(None, &config, "a", false)).expect_err("another version");
+    let error = fixture.run(|fields| fields.apply(None, &config, "a", false)).expect_err("another version");
     assert_eq!((error.status().code, error.to_string().as_str()), (400, "invalid object type: apps/v1, Kind=Workload"));
 }
 
 #[test]
 fn lists_are_ordered_by_the_applier() {
-    let mut world = World::new();
+    let mut fixture = Fixture::new();
     let names = |names: &[&str]| json!({"spec": {"containers": names.iter().map(|name| json!({"name": name})).collect::<Vec<_>>()}});
-    world.apply("a", names(&["a", "b", "c"])).apply("b", names(&["x", "b", "y"]));
-    world.spec(expect![[r#"{"containers":[{"name":"a"},{"name":"x"},{"name":"b"},{"name":"c"},{"name":"y"}]}"#]]);
-    world.apply("a", names(&["c", "a"]));
-    world.spec(expect![[r#"{"containers":[{"name":"x"},{"name":"b"},{"name":"c"},{"name":"y"},{"name":"a"}]}"#]]);
+    fixture.apply("a", names(&["a", "b", "c"])).apply("b", names(&["x", "b", "y"]));
+    fixture.spec(expect![[r#"{"containers":[{"name":"a"},{"name":"x"},{"name":"b"},{"name":"c"},{"name":"y"}]}"#]]);
+    fixture.apply("a", names(&["c", "a"]));
+    fixture.spec(expect![[r#"{"containers":[{"name":"x"},{"name":"b"},{"name":"c"},{"name":"y"},{"name":"a"}]}"#]]);
 }
 
 #[test]
 fn sets_and_atomics() {
-    let mut world = World::new();
-    world.apply("a", json!({"metadata": {"finalizers": ["x", "y"]}, "spec": {"selector": {"matchLabels": {"k": "1"}}, "data": {"deep": {"er": [1]}}}}));
-    world.owners(expect![[r#"a Apply 00: .metadata.finalizers[="x"] .metadata.finalizers[="y"] .spec.selector .spec.data.deep .spec.data.deep.er"#]]);
-    world.apply("b", json!({"metadata": {"finalizers": ["z"]}}));
-    world.refused(
+    let mut fixture = Fixture::new();
+    fixture.apply("a", json!({"metadata": {"finalizers": ["x", "y"]}, "spec": {"selector": {"matchLabels": {"k": "1"}}, "data": {"deep": {"er": [1]}}}}));
+    fixture.assert_owners(expect![[r#"a Apply 00: .metadata.finalizers[="x"] .metadata.finalizers[="y"] .spec.selector .spec.data.deep .spec.data.deep.er"#]]);
+    fixture.apply("b", json!({"metadata": {"finalizers": ["z"]}}));
+    fixture.assert_rejected(
         "b",
         json!({"metadata": {"finalizers": ["z"]}, "spec": {"selector": {"matchLabels": {"l": "2"}}}}),
         expect![[r#"Apply failed with 1 conflict: conflict with "a": .spec.selector"#]],
     );
-    world.apply("a", json!({"metadata": {"finalizers": ["y"]}}));
-    expect![[r#"["y","z"]"#]].assert_eq(&world.object()["metadata"]["finalizers"].to_string());
+    fixture.apply("a", json!({"metadata": {"finalizers": ["y"]}}));
+    expect![[r#"["y","z"]"#]].assert_eq(&fixture.object()["metadata"]["finalizers"].to_string());
 }
 
 #[test]
 fn null_is_owned() {
-    let mut world = World::new();
-    world.apply("a", json!({"spec": {"replicas": 1, "paused": null, "strategy": {}}}));
-    world.owners(expect!["a Apply 00: .spec.paused .spec.replicas .spec.strategy"]);
+    let mut fixture = Fixture::new();
+    fixture.apply("a", json!({"spec": {"replicas": 1, "paused": null, "strategy": {}}}));
+    fixture.assert_owners(expect!["a Apply 00: .spec.paused .spec.replicas .spec.strategy"]);
 }
 
 #[test]
 fn custom_resources_without_a_schema() {
-    let mut world = World::of(Schemas::default(), None);
-    world.apply("a", json!({"spec": {"m": {"x": 1, "y": {"z": true}}, "l": [{"name": "a"}], "e": {}}}));
-    world.owners(expect!["a Apply 00: .spec .spec.e .spec.l .spec.m .spec.m.x .spec.m.y .spec.m.y.z"]);
-    world.apply("b", json!({"spec": {"m": {"w": 1}}}));
-    world.apply("a", json!({"spec": {"m": {"x": 2}}}));
-    world.spec(expect![[r#"{"m":{"x":2,"w":1}}"#]]);
-    world.refused(
+    let mut fixture = Fixture::of(Schemas::default(), None);
+    fixture.apply("a", json!({"spec": {"m": {"x": 1, "y": {"z": true}}, "l": [{"name": "a"}], "e": {}}}));
+    fixture.assert_owners(expect!["a Apply 00: .spec .spec.e .spec.l .spec.m .spec.m.x .spec.m.y .spec.m.y.z"]);
+    fixture.apply("b", json!({"spec": {"m": {"w": 1}}}));
+    fixture.apply("a", json!({"spec": {"m": {"x": 2}}}));
+    fixture.spec(expect![[r#"{"m":{"x":2,"w":1}}"#]]);
+    fixture.assert_rejected(
         "b",
         json!({"spec": {"l": [], "m": {"x": 3}}}),
         expect![[r#"Apply failed with 1 conflict: conflict with "a": .spec.m.x"#]],
     );
-    world.update("u", |object| object["spec"]["m"]["v"] = json!(1));
-    world.owners(expect![[r#"
+    fixture.update("u", |object| object["spec"]["m"]["v"] = json!(1));
+    fixture.assert_owners(expect![[r#"
         a Apply 00: .spec .spec.m .spec.m.x
         b Apply 00: .spec .spec.m .spec.m.w
         u Update 00: .spec.m.v"#]]);
@@ -348,28 +352,28 @@ fn custom_resources_without_a_schema() {
 
 #[test]
 fn client_side_apply_is_taken_over() {
-    let mut world = World::new();
+    let mut fixture = Fixture::new();
     let last = r#"{"apiVersion":"apps/v1","kind":"Workload","metadata":{"annotations":{},"name":"web"},"spec":{"replicas":1,"paused":true}}"#;
-    world.update("kubectl-client-side-apply", |object| {
+    fixture.update("kubectl-client-side-apply", |object| {
         object["metadata"]["annotations"] = json!({"kubectl.kubernetes.io/last-applied-configuration": last});
         object["spec"] = json!({"replicas": 1, "paused": true});
     });
-    world.at(1).update("autoscaler", |object| object["spec"]["replicas"] = json!(7));
-    world.refused(
+    fixture.at(1).update("autoscaler", |object| object["spec"]["replicas"] = json!(7));
+    fixture.assert_rejected(
         "kubectl",
         json!({"spec": {"replicas": 3, "paused": false}}),
         expect![[r#"Apply failed with 1 conflict: conflict with "autoscaler" using apps/v1: .spec.replicas"#]],
     );
-    world.refused(
+    fixture.assert_rejected(
         "other",
         json!({"spec": {"paused": false}}),
         expect![[
             r#"Apply failed with 1 conflict: conflict with "kubectl-client-side-apply" using apps/v1: .spec.paused"#
         ]],
     );
-    world.at(2).apply("kubectl", json!({"spec": {"paused": false}}));
-    world.spec(expect![[r#"{"replicas":7,"paused":false}"#]]);
-    let object = world.object();
+    fixture.at(2).apply("kubectl", json!({"spec": {"paused": false}}));
+    fixture.spec(expect![[r#"{"replicas":7,"paused":false}"#]]);
+    let object = fixture.object();
     let annotation = object["metadata"]["annotations"]["kubectl.kubernetes.io/last-applied-configuration"].as_str();
     expect![[r#"
         {"apiVersion":"apps/v1","kind":"Workload","metadata":{"name":"web"},"spec":{"paused":false}}
@@ -378,40 +382,41 @@ fn client_side_apply_is_taken_over() {
 }
 
 #[test]
-fn subresources_and_what_the_strategy_resets() {
-    let mut world = World::new();
-    world.filter = FieldFilter::Except(FieldSet::of_fields(&[&["status"]]));
-    world.apply("a", json!({"spec": {"replicas": 1}, "status": {"ready": 1}}));
-    world.owners(expect!["a Apply 00: .spec.replicas"]);
-    world.filter = FieldFilter::Except(FieldSet::of_fields(&[&["spec"]]));
-    world.subresource = "status";
-    world.at(1).update("kubelet", |object| {
+fn filters_reset_fields_per_subresource() {
+    let mut fixture = Fixture::new();
+    fixture.filter = FieldFilter::Except(FieldSet::of_fields(&[&["status"]]));
+    fixture.apply("a", json!({"spec": {"replicas": 1}, "status": {"ready": 1}}));
+    fixture.assert_owners(expect!["a Apply 00: .spec.replicas"]);
+    fixture.filter = FieldFilter::Except(FieldSet::of_fields(&[&["spec"]]));
+    fixture.subresource = "status";
+    fixture.at(1).update("kubelet", |object| {
         object["spec"]["replicas"] = json!(9);
         object["status"]["conditions"] = json!([{"type": "Ready", "status": "True"}]);
     });
-    world.owners(expect![[r#"
+    fixture.assert_owners(expect![[r#"
         a Apply 00: .spec.replicas
         kubelet Update 01: .status.conditions .status.conditions[type="Ready"] .status.conditions[type="Ready"].status .status.conditions[type="Ready"].type"#]]);
-    world.refused("b", json!({"status": {"conditions": [{"type": "Ready", "status": "False"}]}}), expect![[r#"Apply failed with 1 conflict: conflict with "kubelet" with subresource "status" using apps/v1: .status.conditions[type="Ready"].status"#]]);
+    fixture.assert_rejected("b", json!({"status": {"conditions": [{"type": "Ready", "status": "False"}]}}), expect![[r#"Apply failed with 1 conflict: conflict with "kubelet" with subresource "status" using apps/v1: .status.conditions[type="Ready"].status"#]]);
     let any = PathElement::field;
-    world.filter = FieldFilter::Only(vec![vec![Some(any("spec")), Some(any("containers")), None, Some(any("image"))]]);
-    world.subresource = "image";
-    world.at(2).update("c", |object| {
+    fixture.filter =
+        FieldFilter::Only(vec![vec![Some(any("spec")), Some(any("containers")), None, Some(any("image"))]]);
+    fixture.subresource = "image";
+    fixture.at(2).update("c", |object| {
         object["spec"]["paused"] = json!(true);
         object["spec"]["containers"] = json!([{"name": "c", "image": "i"}]);
     });
-    let object = world.object();
+    let object = fixture.object();
     expect![[r#"{"f:spec":{"f:containers":{"k:{\"name\":\"c\"}":{".":{},"f:image":{}}}}}"#]]
         .assert_eq(&object["metadata"]["managedFields"][2]["fieldsV1"].to_string());
 }
 
 #[test]
 fn old_updates_are_merged() {
-    let mut world = World::new();
+    let mut fixture = Fixture::new();
     for n in 0..14u32 {
-        world.at(n).update(&format!("m{n}"), |object| object["metadata"]["labels"][format!("l{n}")] = json!("1"));
+        fixture.at(n).update(&format!("m{n}"), |object| object["metadata"]["labels"][format!("l{n}")] = json!("1"));
     }
-    let object = world.object();
+    let object = fixture.object();
     let entries = object["metadata"]["managedFields"].as_array().expect("entries");
     let names: Vec<&str> = entries.iter().filter_map(|entry| entry["manager"].as_str()).collect();
     assert_eq!(names, ["ancient-changes", "m5", "m6", "m7", "m8", "m9", "m10", "m11", "m12", "m13"]);
@@ -420,29 +425,29 @@ fn old_updates_are_merged() {
 
 #[test]
 fn versions_are_converted() {
-    let mut world = World::new();
-    world.apply("a", json!({"spec": {"replicas": 1, "paused": true}}));
-    world.gvk.version = "v1beta1".to_owned();
-    world.at(1).apply("a", json!({"spec": {"paused": true}}));
-    world.spec(expect![[r#"{"paused":true}"#]]);
-    world.owners(expect!["a Apply 01: .spec.paused"]);
-    world.at(2).update("u", |object| object["spec"]["replicas"] = json!(4));
-    world.owners(expect![[r#"
+    let mut fixture = Fixture::new();
+    fixture.apply("a", json!({"spec": {"replicas": 1, "paused": true}}));
+    fixture.gvk.version = "v1beta1".to_owned();
+    fixture.at(1).apply("a", json!({"spec": {"paused": true}}));
+    fixture.spec(expect![[r#"{"paused":true}"#]]);
+    fixture.assert_owners(expect!["a Apply 01: .spec.paused"]);
+    fixture.at(2).update("u", |object| object["spec"]["replicas"] = json!(4));
+    fixture.assert_owners(expect![[r#"
         a Apply 01: .spec.paused
         u Update 02: .spec.replicas"#]]);
-    world.update("u", |object| object["metadata"]["managedFields"][0]["apiVersion"] = json!("other/v1"));
-    world.owners(expect!["u Update 02: .spec.replicas"]);
+    fixture.update("u", |object| object["metadata"]["managedFields"][0]["apiVersion"] = json!("other/v1"));
+    fixture.assert_owners(expect!["u Update 02: .spec.replicas"]);
 }
 
 #[test]
-fn a_schema_that_became_atomic() {
-    let mut world = World::new();
-    world.apply("a", json!({"spec": {"selector": {"matchLabels": {"k": "1"}}}}));
-    let mut object = world.object();
+fn reconciles_fields_that_became_atomic() {
+    let mut fixture = Fixture::new();
+    fixture.apply("a", json!({"spec": {"selector": {"matchLabels": {"k": "1"}}}}));
+    let mut object = fixture.object();
     object["metadata"]["managedFields"][0]["fieldsV1"] =
         json!({"f:spec": {"f:selector": {"f:matchLabels": {"f:k": {}}}}});
-    world.live = Some(object);
-    world.refused(
+    fixture.live = Some(object);
+    fixture.assert_rejected(
         "b",
         json!({"spec": {"selector": {"matchLabels": {"k": "2"}}}}),
         expect![[r#"Apply failed with 1 conflict: conflict with "a": .spec.selector"#]],
@@ -450,9 +455,9 @@ fn a_schema_that_became_atomic() {
 }
 
 #[test]
-fn times_alone_are_no_change() {
-    let mut world = World::new();
-    let old = world.apply("a", json!({"spec": {"replicas": 1}})).object();
+fn reverts_timestamp_only_changes() {
+    let mut fixture = Fixture::new();
+    let old = fixture.apply("a", json!({"spec": {"replicas": 1}})).object();
     let mut new = old.clone();
     new["metadata"]["managedFields"][0]["time"] = json!("2027-01-01T00:00:00Z");
     let mut changed = new.clone();
@@ -470,15 +475,15 @@ fn managers_by_user_agent() {
 }
 
 #[test]
-fn entries_of_countless_versions_are_dropped() {
-    let mut world = World::new();
+fn drops_entries_beyond_version_limit() {
+    let mut fixture = Fixture::new();
     let entry = |n: usize| json!({"manager": format!("m{n}"), "operation": "Apply", "apiVersion": format!("apps/v{n}"), "fieldsType": "FieldsV1", "fieldsV1": {"f:spec": {"f:paused": {}}}});
-    world.update("u", |object| {
+    fixture.update("u", |object| {
         object["metadata"]["managedFields"] = (0..100).map(entry).collect();
         object["spec"]["replicas"] = json!(1);
     });
-    // Those of 16 other versions, of this one, and who wrote.
-    assert_eq!(world.object()["metadata"]["managedFields"].as_array().map(Vec::len), Some(18));
+    // The entries of 16 other versions, of this version, and of the writer.
+    assert_eq!(fixture.object()["metadata"]["managedFields"].as_array().map(Vec::len), Some(18));
 }
 
 #[test]
@@ -491,16 +496,16 @@ fn fields_are_read_in_any_order() {
 }
 
 #[test]
-fn what_is_wrong_below_a_long_name_is_told_in_short() {
-    let mut world = World::new();
+fn bounds_errors_under_long_names() {
+    let mut fixture = Fixture::new();
     let name = "x".repeat(20_000);
     let config = |variables: Value| json!({"spec": {"containers": [{"name": &name, "env": variables}]}});
     let named = |value: &str| (0..2000).map(|at| json!({"name": at.to_string(), "value": value})).collect::<Value>();
-    world.apply("a", config(named("1")));
-    let conflicts = world.try_apply("b", config(named("2")), false);
-    let repeated = world.try_apply("b", config(vec![json!({"name": "a"}); 2000].into()), false);
-    for refused in [conflicts, repeated] {
-        let told = refused.expect_err("must be refused").to_string().len();
-        assert!(told < 10_000_000, "{told} bytes");
+    fixture.apply("a", config(named("1")));
+    let conflicts = fixture.try_apply("b", config(named("2")), false);
+    let repeated = fixture.try_apply("b", config(vec![json!({"name": "a"}); 2000].into()), false);
+    for result in [conflicts, repeated] {
+        let message_len = result.expect_err("must be rejected").to_string().len();
+        assert!(message_len < 10_000_000, "{message_len} bytes");
     }
 }

@@ -1,4 +1,4 @@
-//! Against the tables of the built-in kinds: what upstream records when objects are created and changed.
+//! The managed fields of built-in kinds match what upstream records on create and update.
 
 use coracle_api_merge::{
     FieldFilter, FieldManager, FieldSet, OneShape, ScaleMapping, scale_to_parent, scale_to_subresource,
@@ -9,7 +9,12 @@ use coracle_api_schema::builtin;
 use coracle_json::{Value, json};
 use expect_test::{Expect, expect};
 
-fn with<T>(object: &Value, subresource: &str, filter: &FieldFilter, work: impl FnOnce(&FieldManager<'_>) -> T) -> T {
+fn with_manager<T>(
+    object: &Value,
+    subresource: &str,
+    filter: &FieldFilter,
+    work: impl FnOnce(&FieldManager<'_>) -> T,
+) -> T {
     let schemas = builtin();
     let gvk = object.gvk().expect("has a kind");
     let ty = schemas.kind(&gvk);
@@ -29,7 +34,7 @@ fn with<T>(object: &Value, subresource: &str, filter: &FieldFilter, work: impl F
 fn created(object: &Value, manager: &str) -> Value {
     let mut new = object.clone();
     let filter = FieldFilter::Except(FieldSet::of_fields(&[&["status"]]));
-    with(object, "", &filter, |fields| fields.update(None, &mut new, manager));
+    with_manager(object, "", &filter, |fields| fields.update(None, &mut new, manager));
     new["metadata"]["uid"] = json!("u");
     new
 }
@@ -66,7 +71,7 @@ fn deployment() -> Value {
 }
 
 #[test]
-fn a_created_deployment() {
+fn tracks_created_deployment() {
     check_created(
         deployment(),
         expect![[r#"
@@ -130,7 +135,7 @@ fn a_created_deployment() {
 }
 
 #[test]
-fn a_created_service() {
+fn tracks_created_service() {
     let service = json!({
         "apiVersion": "v1", "kind": "Service", "metadata": {"name": "web", "namespace": "default"},
         "spec": {
@@ -168,7 +173,7 @@ fn a_created_service() {
 }
 
 #[test]
-fn a_created_config_map_and_role() {
+fn tracks_created_config_map_and_role() {
     check_created(
         json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "c"}, "data": {"k": "v"}}),
         expect![[r#"
@@ -189,7 +194,7 @@ fn a_created_config_map_and_role() {
 }
 
 #[test]
-fn a_pod_whose_status_is_patched() {
+fn tracks_pod_status_patch() {
     let pod = json!({
         "apiVersion": "v1", "kind": "Pod", "metadata": {"name": "p", "namespace": "default"},
         "spec": {"containers": [{"name": "c", "image": "i", "resources": {}}], "securityContext": {}},
@@ -203,9 +208,9 @@ fn a_pod_whose_status_is_patched() {
         "podIPs": [{"ip": "10.0.0.2"}], "startTime": "2026-01-01T00:00:00Z",
     }});
     let ty = builtin().kind(&live.gvk().expect("a kind")).expect("a built-in kind");
-    let mut new = strategic_merge_patch(builtin(), ty, live.clone(), &patch).expect("fits");
+    let mut new = strategic_merge_patch(builtin(), ty, live.clone(), &patch).expect("applies");
     let filter = FieldFilter::Except(FieldSet::of_fields(&[&["spec"], &["metadata", "deletionTimestamp"]]));
-    with(&pod, "status", &filter, |fields| fields.update(Some(&live), &mut new, "kubelet"));
+    with_manager(&pod, "status", &filter, |fields| fields.update(Some(&live), &mut new, "kubelet"));
     expect![[r#"{"manager":"kubelet","operation":"Update","apiVersion":"v1","time":"2026-01-01T00:00:00Z","fieldsType":"FieldsV1","fieldsV1":{"f:status":{"f:conditions":{".":{},"k:{\"type\":\"Ready\"}":{".":{},"f:lastTransitionTime":{},"f:status":{},"f:type":{}}},"f:containerStatuses":{},"f:phase":{},"f:podIP":{},"f:podIPs":{".":{},"k:{\"ip\":\"10.0.0.2\"}":{".":{},"f:ip":{}}},"f:startTime":{}}},"subresource":"status"}"#]].assert_eq(&new["metadata"]["managedFields"][1].to_string());
 }
 
@@ -240,17 +245,17 @@ fn scaling_moves_the_replicas() {
     let mapping = [ScaleMapping { api_version: "apps/v1", path: &["spec", "replicas"] }];
     let created = created(&deployment(), "kubectl-create");
     let parent = created.at(&["metadata", "managedFields"]);
-    let shown = scale_to_subresource(parent, &mapping).expect("well formed").expect("an owner");
+    let scale_entries = scale_to_subresource(parent, &mapping).expect("well formed").expect("an owner");
     expect![[r#"[{"manager":"kubectl-create","operation":"Update","apiVersion":"autoscaling/v1","time":"2026-01-01T00:00:00Z","fieldsType":"FieldsV1","fieldsV1":{"f:spec":{"f:replicas":{}}}}]"#]]
-        .assert_eq(&shown.to_string());
-    let same = scale_to_parent(parent, Some(&shown), "apps/v1", &mapping).expect("well formed");
+        .assert_eq(&scale_entries.to_string());
+    let same = scale_to_parent(parent, Some(&scale_entries), "apps/v1", &mapping).expect("well formed");
     assert_eq!(same.as_ref(), parent);
     let scale = |replicas: u8, entries: &Value| {
         json!({"apiVersion": "autoscaling/v1", "kind": "Scale",
         "metadata": {"name": "web", "uid": "u", "managedFields": entries}, "spec": {"replicas": replicas}})
     };
-    let (before, mut after) = (scale(1, &shown), scale(3, &shown));
-    with(&before, "scale", &FieldFilter::All, |fields| fields.update(Some(&before), &mut after, "autoscaler"));
+    let (before, mut after) = (scale(1, &scale_entries), scale(3, &scale_entries));
+    with_manager(&before, "scale", &FieldFilter::All, |fields| fields.update(Some(&before), &mut after, "autoscaler"));
     let moved = scale_to_parent(parent, after.at(&["metadata", "managedFields"]), "apps/v1", &mapping);
     let moved = moved.expect("well formed").expect("entries");
     expect![[r#"{"manager":"autoscaler","operation":"Update","apiVersion":"apps/v1","fieldsType":"FieldsV1","fieldsV1":{"f:spec":{"f:replicas":{}}},"subresource":"scale"}"#]]

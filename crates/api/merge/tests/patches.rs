@@ -1,4 +1,4 @@
-//! JSON patch and merge patch: one line a case.
+//! JSON patch and merge patch.
 
 use coracle_api_merge::{
     OPERATIONS_MAX, create_merge_patch, create_three_way_json_merge_patch, json_patch, json_patch_unknown_fields,
@@ -7,7 +7,7 @@ use coracle_api_merge::{
 use coracle_json::{Value, json};
 use expect_test::{Expect, expect};
 
-fn shown(result: Result<Value, coracle_api_merge::PatchError>) -> String {
+fn format_result(result: Result<Value, coracle_api_merge::PatchError>) -> String {
     match result {
         Ok(value) => value.to_string(),
         Err(error) => format!("{} {error}", error.status().code),
@@ -15,7 +15,7 @@ fn shown(result: Result<Value, coracle_api_merge::PatchError>) -> String {
 }
 
 fn check_json(doc: Value, patch: Value, expected: Expect) {
-    expected.assert_eq(&shown(json_patch(doc, &patch)));
+    expected.assert_eq(&format_result(json_patch(doc, &patch)));
 }
 
 #[test]
@@ -119,7 +119,7 @@ fn json_patch_errors() {
 }
 
 #[test]
-fn json_patch_answers_with_a_fixed_message() {
+fn json_patch_status_has_fixed_message() {
     let error = json_patch(json!({}), &json!([{"op": "remove", "path": "/a"}])).expect_err("no such key");
     let status = error.status();
     assert_eq!(status.message, "the server rejected our request due to an error in our request");
@@ -127,7 +127,7 @@ fn json_patch_answers_with_a_fixed_message() {
 }
 
 #[test]
-fn json_patch_does_not_move_long_lists_for_ever() {
+fn json_patch_bounds_shifted_items() {
     let removals = |count| Value::from(vec![json!({"op": "remove", "path": "/0"}); count]);
     let (few, many) = (json!(vec![0; 5000]), json!(vec![0; 50_000]));
     check_json(few, removals(5000), expect!["[]"]);
@@ -138,7 +138,7 @@ fn json_patch_does_not_move_long_lists_for_ever() {
 fn json_patch_copies_are_bounded() {
     let doc = json!({"a": "x".repeat(1 << 20)});
     let copies: Vec<Value> = (0..4).map(|n| json!({"op": "copy", "from": "/a", "path": format!("/c{n}")})).collect();
-    let text = shown(json_patch(doc, &Value::Array(copies)));
+    let text = format_result(json_patch(doc, &Value::Array(copies)));
     expect![
         "422 Unable to complete the copy, the accumulated size increase of copy is 3145734, exceeding the limit 3145728"
     ]
@@ -146,37 +146,37 @@ fn json_patch_copies_are_bounded() {
 }
 
 #[test]
-fn json_patch_makes_no_document_too_deep_to_walk_through() {
+fn json_patch_bounds_depth() {
     let chain = |levels| (0..levels).fold(json!(0), |inner, _| json!([inner]));
-    let refused = "422 exceeded max depth";
-    // Each copy into the innermost list doubles the levels.
+    let too_deep = "422 exceeded max depth";
+    // Each copy into the innermost list doubles the depth.
     let copies = (0..16).scan(60, |levels, _| {
         let path = format!("/x{}", "/0".repeat(*levels));
         *levels *= 2;
         Some(json!({"op": "copy", "from": "/x", "path": path}))
     });
     let patch = std::iter::once(json!({"op": "add", "path": "/x", "value": chain(60)})).chain(copies).collect();
-    assert_eq!(shown(json_patch(json!({}), &Value::Array(patch))), refused);
+    assert_eq!(format_result(json_patch(json!({}), &Value::Array(patch))), too_deep);
     let inner = "/0".repeat(50);
     let wrap = json!([{"op": "add", "path": "/y", "value": chain(50)},
         {"op": "move", "from": "/x", "path": format!("/y{inner}")}, {"op": "move", "from": "/y", "path": "/x"}]);
     let wrapped = |times| {
         let wraps = std::iter::repeat_n(wrap.as_array().expect("a list").clone(), times).flatten();
-        shown(json_patch(json!({"x": 1}), &Value::Array(wraps.collect())))
+        format_result(json_patch(json!({"x": 1}), &Value::Array(wraps.collect())))
     };
     assert!(wrapped(2).starts_with(r#"{"x":[["#));
-    assert_eq!((wrapped(3), wrapped(3000)), (refused.to_owned(), refused.to_owned()));
+    assert_eq!((wrapped(3), wrapped(3000)), (too_deep.to_owned(), too_deep.to_owned()));
 }
 
 #[test]
-fn json_patch_moves_into_the_depth_are_bounded() {
+fn json_patch_bounds_deepening_moves() {
     let deep = format!("/y{}", "/0".repeat(100));
     let there_and_back =
         [json!({"op": "move", "from": "/x", "path": deep}), json!({"op": "move", "from": deep, "path": "/x"})];
     let moved = |times| {
         let doc = json!({"x": 1, "y": (0..100).fold(json!(0), |inner, _| json!([inner]))});
         let moves = std::iter::repeat_n(there_and_back.clone(), times).flatten();
-        shown(json_patch(doc, &Value::Array(moves.collect())))
+        format_result(json_patch(doc, &Value::Array(moves.collect())))
     };
     assert!(moved(100).contains(r#""x":1"#));
     assert_eq!(moved(200), "422 too many values are moved deep into others");
@@ -189,7 +189,7 @@ fn json_patch_names_unknown_fields() {
 }
 
 fn check_merge(doc: Value, patch: Value, expected: Expect) {
-    expected.assert_eq(&shown(merge_patch(doc, &patch)));
+    expected.assert_eq(&format_result(merge_patch(doc, &patch)));
 }
 
 #[test]
@@ -211,7 +211,7 @@ fn merge_patches() {
 }
 
 #[test]
-fn made_merge_patches() {
+fn creates_merge_patches() {
     let before = json!({"a": 1, "b": {"c": 1, "d": 2}, "l": [1], "same": {"x": 1}});
     let after = json!({"b": {"c": 1, "d": 3, "e": 4}, "l": [1, 2], "same": {"x": 1}, "new": {}});
     let patch = create_merge_patch(&before, &after);
@@ -220,7 +220,7 @@ fn made_merge_patches() {
 }
 
 #[test]
-fn three_way_merge_patches_leave_what_others_set() {
+fn three_way_merge_patch_keeps_foreign_fields() {
     let last = json!({"a": 1, "b": 2, "m": {"gone": 1, "kept": 1}});
     let modified = json!({"b": 3, "m": {"kept": 1}});
     let current = json!({"a": 1, "b": 2, "others": true, "m": {"gone": 1, "kept": 1, "others": 1}});

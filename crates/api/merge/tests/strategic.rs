@@ -1,4 +1,4 @@
-//! Strategic merge patch, both ways: applying and making.
+//! Applying and creating strategic merge patches.
 
 mod common;
 
@@ -17,17 +17,17 @@ fn apply(original: Value, patch: &Value) -> String {
     }
 }
 
-/// Under `spec`.
+/// Applies a patch under `spec`.
 fn check(original: Value, patch: Value, expected: Expect) {
     let text = apply(json!({"spec": original}), &json!({"spec": patch}));
     expected.assert_eq(text.strip_prefix(r#"{"spec":"#).and_then(|rest| rest.strip_suffix('}')).unwrap_or(&text));
 }
 
-/// The answers are those of kube-apiserver.
+/// The expected results are those of kube-apiserver.
 #[test]
-fn an_item_that_replaces_another_follows_those_of_others() {
+fn replacement_item_follows_unmanaged_items() {
     let items = |names: &str| names.chars().map(|name| json!({"name": name.to_string()})).collect::<Vec<_>>();
-    for (live, order, added, deleted, wanted) in [
+    for (live, order, added, deleted, expected) in [
         ("oh", "n", "n", "o", "hn"),
         ("ebc", "ed", "d", "b", "ecd"),
         ("ecdb", "fc", "f", "d", "ebfc"),
@@ -36,7 +36,7 @@ fn an_item_that_replaces_another_follows_those_of_others() {
         let changes = [items(added), vec![json!({"name": deleted, "$patch": "delete"})]].concat();
         let patch = json!({"spec": {"$setElementOrder/containers": items(order), "containers": changes}});
         let with = |names| json!({"spec": {"containers": items(names)}});
-        assert_eq!(apply(with(live), &patch), with(wanted).to_string());
+        assert_eq!(apply(with(live), &patch), with(expected).to_string());
     }
 }
 
@@ -195,9 +195,9 @@ fn map_directives() {
     );
 }
 
-/// Users choose how many keys their objects have.
+/// Users control the number of keys in their objects.
 #[test]
-fn many_keys_are_retained_at_once() {
+fn retain_keys_scales_to_many_keys() {
     let names: Vec<String> = (0..150_000).map(|name| format!("{name}")).collect();
     let labels: Value = names.iter().map(|name| (name.clone(), json!("x"))).collect();
     let mut patch = labels.clone();
@@ -207,7 +207,7 @@ fn many_keys_are_retained_at_once() {
 }
 
 #[test]
-fn errors_are_worded_as_upstream() {
+fn errors_match_upstream() {
     let original = || json!({"containers": [{"name": "a", "image": "1"}]});
     check(
         original(),
@@ -233,9 +233,9 @@ fn errors_are_worded_as_upstream() {
         .assert_eq(&apply(json!({}), &json!([])));
 }
 
-fn made(before: &Value, after: &Value) -> Value {
+fn create_patch(before: &Value, after: &Value) -> Value {
     let (schemas, ty) = common::workload();
-    create_two_way_merge_patch(&schemas, ty, before, after).expect("fits the schema")
+    create_two_way_merge_patch(&schemas, ty, before, after).expect("matches the schema")
 }
 
 #[test]
@@ -248,13 +248,13 @@ fn two_way_patches() {
         "containers": [{"name": "c"}, {"name": "a", "image": "2"}],
         "strategy": {"type": "Recreate"},
         "volumes": [{"name": "v", "hostPath": {"path": "/"}}]}});
-    let patch = made(&before, &after);
+    let patch = create_patch(&before, &after);
     let expected = expect![[
         r#"{"metadata":{"finalizers":["c"],"$deleteFromPrimitiveList/finalizers":["a"],"$setElementOrder/finalizers":["b","c"]},"spec":{"replicas":2,"containers":[{"name":"c"},{"image":"2","name":"a"},{"$patch":"delete","name":"b"}],"$setElementOrder/containers":[{"name":"c"},{"name":"a"}],"strategy":{"type":"Recreate","rollingUpdate":null,"$retainKeys":["type"]},"volumes":[{"hostPath":{"path":"/"},"emptyDir":null,"$retainKeys":["hostPath","name"],"name":"v"}],"$setElementOrder/volumes":[{"name":"v"}],"paused":null}}"#
     ]];
     expected.assert_eq(&patch.to_string());
     assert_eq!(apply(before, &patch), after.to_string());
-    assert_eq!(made(&after, &after), json!({}));
+    assert_eq!(create_patch(&after, &after), json!({}));
 }
 
 fn three_way(last: Value, modified: Value, current: Value, how: ThreeWay) -> String {
@@ -275,7 +275,7 @@ fn three_way_patches() {
     expect![[r#"{"spec":{"containers":[{"image":"2","name":"a"},{"$patch":"delete","name":"gone"}],"$setElementOrder/containers":[{"name":"a"}],"paused":null,"replicas":3}}"#]]
         .assert_eq(&three_way(last(), modified(), current(), ThreeWay::Overwrite));
     expect![[r#"{"spec":{"containers":[{"image":"2","name":"a"},{"$patch":"delete","name":"gone"}],"$setElementOrder/containers":[{"name":"a"}],"paused":null,"replicas":3}}"#]]
-        .assert_eq(&three_way(last(), modified(), current(), ThreeWay::Refuse));
+        .assert_eq(&three_way(last(), modified(), current(), ThreeWay::Reject));
     let scaled = json!({"replicas": 7, "paused": true, "containers": [{"name": "a", "image": "1"}, {"name": "gone"}]});
     expect![[r#"
         patch:
@@ -283,7 +283,7 @@ fn three_way_patches() {
         conflicts with changes made from original to current:
         {"spec":{"replicas":7}}
     "#]]
-    .assert_eq(&three_way(last(), modified(), scaled, ThreeWay::Refuse));
+    .assert_eq(&three_way(last(), modified(), scaled, ThreeWay::Reject));
     assert_eq!(three_way(modified(), modified(), modified(), ThreeWay::Overwrite), "{}");
 }
 
@@ -294,8 +294,8 @@ fn preconditions() {
     assert_eq!(error.to_string(), "precondition failed for: map[metadata:map[name:x]]");
 }
 
-/// JSON in the neighbourhood of the schema: its field names, directives, and anything.
-fn wild() -> impl Strategy<Value = Value> {
+/// Generates JSON from the schema's field names, directives and arbitrary values.
+fn arbitrary_json() -> impl Strategy<Value = Value> {
     let keys = prop::sample::select(vec![
         "spec",
         "metadata",
@@ -350,18 +350,18 @@ fn named_items() -> impl Strategy<Value = Vec<Value>> {
 
 proptest! {
     #[test]
-    fn never_panics(original in wild(), patch in wild()) {
+    fn never_panics(original in arbitrary_json(), patch in arbitrary_json()) {
         let (schemas, ty) = common::workload();
         let _ = strategic_merge_patch(&schemas, ty, original.clone(), &patch);
         let _ = create_two_way_merge_patch(&schemas, ty, &original, &patch);
-        let _ = create_three_way_merge_patch(&schemas, ty, &original, &patch, &original, ThreeWay::Refuse);
+        let _ = create_three_way_merge_patch(&schemas, ty, &original, &patch, &original, ThreeWay::Reject);
         let _ = coracle_api_merge::json_patch(original.clone(), &patch);
         let _ = coracle_api_merge::merge_patch(original, &patch);
     }
 
     #[test]
-    fn a_made_patch_makes_the_modified_object(
-        before in named_items(), after in named_items(), had in any::<Option<u8>>(), has in any::<Option<u8>>(),
+    fn created_patch_yields_modified_object(
+        before in named_items(), after in named_items(), old_replicas in any::<Option<u8>>(), new_replicas in any::<Option<u8>>(),
     ) {
         let object = |items: Vec<Value>, replicas: Option<u8>| {
             let mut object = json!({"spec": {"containers": items}});
@@ -370,9 +370,9 @@ proptest! {
             }
             object
         };
-        let (before, after) = (object(before, had), object(after, has));
-        let patch = made(&before, &after);
+        let (before, after) = (object(before, old_replicas), object(after, new_replicas));
+        let patch = create_patch(&before, &after);
         let (schemas, ty) = common::workload();
-        prop_assert_eq!(strategic_merge_patch(&schemas, ty, before, &patch).expect("fits"), after);
+        prop_assert_eq!(strategic_merge_patch(&schemas, ty, before, &patch).expect("applies"), after);
     }
 }

@@ -1,4 +1,4 @@
-//! One step of a path to a field.
+//! Elements of field paths.
 
 use std::cmp::Ordering;
 use std::fmt;
@@ -7,12 +7,12 @@ use coracle_api_meta::{Value, go_quote};
 
 use crate::{golang, values};
 
-/// How to select a child of an object or a list.
+/// Selects a child of an object or list.
 #[derive(Debug, Clone)]
 pub enum PathElement {
     /// A field of an object.
     Field(String),
-    /// The item of an associative list whose key fields have these values; sorted by name.
+    /// The item of an associative list with these key field values, sorted by name.
     Key(Vec<(String, Value)>),
     /// The item of a set.
     Value(Value),

@@ -1,4 +1,4 @@
-//! A set of fields as a tree. Membership of a field says nothing of its children, and the other way round.
+//! A set of fields, stored as a tree. A field's membership is independent of its children's.
 
 use std::cmp::Ordering;
 
@@ -6,10 +6,10 @@ use coracle_api_meta::FieldPath;
 
 use super::PathElement;
 
-/// Fields that are put in their places one by one.
+/// Up to this many fields are inserted without sorting them first.
 const UNSORTED_MAX: usize = 64;
 
-/// Fields of an object. Both lists are sorted and free of repetitions.
+/// A set of field paths. Both lists are sorted and have no duplicates.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct FieldSet {
     pub(super) members: Vec<PathElement>,
@@ -22,8 +22,9 @@ impl FieldSet {
         Self::default()
     }
 
-    /// Of paths of field names: `&[&["status"], &["metadata", "generation"]]`.
+    /// Builds a set from paths of field names: `&[&["status"], &["metadata", "generation"]]`.
     #[must_use]
+    // RENAME: from_field_paths
     pub fn of_fields(paths: &[&[&str]]) -> Self {
         let mut set = Self::new();
         for path in paths {
@@ -38,13 +39,13 @@ impl FieldSet {
         self.members.is_empty() && self.children.iter().all(|(_, set)| set.is_empty())
     }
 
-    /// How many fields are members.
+    /// Returns the number of members at all levels.
     #[must_use]
     pub fn len(&self) -> usize {
         self.members.len() + self.children.iter().map(|(_, set)| set.len()).sum::<usize>()
     }
 
-    /// Adds one field; its parents are not added. The empty path adds nothing.
+    /// Adds a field, but not its parents. An empty path adds nothing.
     pub fn insert(&mut self, path: &[PathElement]) {
         let Some((last, parents)) = path.split_last() else { return };
         let mut set = self;
@@ -70,13 +71,13 @@ impl FieldSet {
     }
 
     pub(crate) fn child(&self, element: &PathElement) -> Option<&Self> {
-        let place = self.children.binary_search_by(|(child, _)| child.cmp(element)).ok()?;
-        self.children.get(place).map(|(_, set)| set)
+        let index = self.children.binary_search_by(|(child, _)| child.cmp(element)).ok()?;
+        self.children.get(index).map(|(_, set)| set)
     }
 
     pub(crate) fn child_field(&self, name: &str) -> Option<&Self> {
-        let place = self.children.binary_search_by(|(child, _)| child.cmp_field(name)).ok()?;
-        self.children.get(place).map(|(_, set)| set)
+        let index = self.children.binary_search_by(|(child, _)| child.cmp_field(name)).ok()?;
+        self.children.get(index).map(|(_, set)| set)
     }
 
     pub(crate) fn members(&self) -> &[PathElement] {
@@ -90,12 +91,12 @@ impl FieldSet {
     pub(crate) fn insert_member(&mut self, element: PathElement) {
         if self.members.last().is_none_or(|last| *last < element) {
             self.members.push(element);
-        } else if let Err(place) = self.members.binary_search(&element) {
-            self.members.insert(place, element);
+        } else if let Err(index) = self.members.binary_search(&element) {
+            self.members.insert(index, element);
         }
     }
 
-    /// Adds a field with all of `below` below it.
+    /// Adds a field with the descendants `below`.
     pub(crate) fn insert_with(&mut self, element: PathElement, below: Self) {
         if !(below.members.is_empty() && below.children.is_empty()) {
             self.attach(element.clone(), below);
@@ -103,7 +104,7 @@ impl FieldSet {
         self.insert_member(element);
     }
 
-    /// Adds all of `below` below a field, and the field itself when it is a member.
+    /// Adds the descendants `below` under a field, and the field itself if `is_member`.
     pub(super) fn add(&mut self, element: PathElement, below: Self, is_member: bool) {
         if is_member {
             self.insert_with(element, below);
@@ -112,38 +113,38 @@ impl FieldSet {
         }
     }
 
-    /// Whether `element` comes behind all that is there.
+    /// Returns whether `element` sorts after all members and children.
     pub(super) fn ends_before(&self, element: &PathElement) -> bool {
         let (member, child) = (self.members.last(), self.children.last().map(|(child, _)| child));
         [member, child].into_iter().flatten().all(|last| last < element)
     }
 
-    /// The set below `element`, made when there is none.
+    /// Returns the child set for `element`, creating it if necessary.
     pub(crate) fn descend(&mut self, element: PathElement) -> &mut Self {
-        let place = match self.children.binary_search_by(|(child, _)| child.cmp(&element)) {
-            Ok(place) => place,
-            Err(place) => {
-                self.children.insert(place, (element, Self::default()));
-                place
+        let index = match self.children.binary_search_by(|(child, _)| child.cmp(&element)) {
+            Ok(index) => index,
+            Err(index) => {
+                self.children.insert(index, (element, Self::default()));
+                index
             }
         };
-        &mut self.children[place].1
+        &mut self.children[index].1
     }
 
-    /// Adds all of `set` below `element`.
+    /// Merges `set` into the child set for `element`.
     pub(crate) fn attach(&mut self, element: PathElement, set: Self) {
         if set.members.is_empty() && set.children.is_empty() {
             return;
         }
-        let place = self.descend(element);
-        if place.members.is_empty() && place.children.is_empty() {
-            *place = set;
+        let child = self.descend(element);
+        if child.members.is_empty() && child.children.is_empty() {
+            *child = set;
         } else {
-            *place = place.union(&set);
+            *child = child.union(&set);
         }
     }
 
-    /// Fields of either set.
+    /// Returns the fields that are in either set.
     #[must_use]
     pub fn union(&self, other: &Self) -> Self {
         let mut out = Self {
@@ -161,8 +162,8 @@ impl FieldSet {
         out
     }
 
-    /// Adds all fields of `other`. Costs nothing where one of the two is empty.
-    pub(crate) fn absorb(&mut self, other: Self) {
+    /// In-place [`FieldSet::union`]. Free if either set is empty.
+    pub(crate) fn union_with(&mut self, other: Self) {
         if self.members.is_empty() && self.children.is_empty() {
             *self = other;
         } else if !(other.members.is_empty() && other.children.is_empty()) {
@@ -170,7 +171,7 @@ impl FieldSet {
         }
     }
 
-    /// Becomes [`FieldSet::difference`] without copying what stays.
+    /// In-place [`FieldSet::difference`].
     pub(crate) fn subtract(&mut self, other: &Self) {
         if !other.members.is_empty() {
             self.members.retain(|member| !other.has_member(member));
@@ -185,21 +186,21 @@ impl FieldSet {
         });
     }
 
-    /// Becomes [`FieldSet::recursive_difference`] without copying what stays.
-    pub(crate) fn subtract_below(&mut self, other: &Self) {
+    /// In-place [`FieldSet::recursive_difference`].
+    pub(crate) fn subtract_recursive(&mut self, other: &Self) {
         self.members.retain(|member| !other.has_member(member));
         self.children.retain_mut(|(element, set)| {
             if other.has_member(element) {
                 return false;
             }
             if let Some(other) = other.child(element) {
-                set.subtract_below(other);
+                set.subtract_recursive(other);
             }
             !set.is_empty()
         });
     }
 
-    /// Fields of both sets.
+    /// Returns the fields that are in both sets.
     #[must_use]
     pub fn intersection(&self, other: &Self) -> Self {
         let mut out = Self::default();
@@ -215,7 +216,7 @@ impl FieldSet {
         out
     }
 
-    /// Fields of this set that are not in the other.
+    /// Returns the fields that are not in `other`.
     #[must_use]
     pub fn difference(&self, other: &Self) -> Self {
         let mut out = Self { members: without(&self.members, &other.members), children: Vec::new() };
@@ -232,7 +233,7 @@ impl FieldSet {
         out
     }
 
-    /// Fields of this set that are neither in the other nor below one of its fields.
+    /// Returns the fields that are neither in `other` nor descendants of its fields.
     #[must_use]
     pub fn recursive_difference(&self, other: &Self) -> Self {
         let mut out = Self { members: without(&self.members, &other.members), children: Vec::new() };
@@ -246,46 +247,46 @@ impl FieldSet {
         out
     }
 
-    /// Calls `each` with every path: the members of an object first, then what is below it.
-    pub(crate) fn each_path<'s>(&'s self, each: &mut impl FnMut(&[&'s PathElement])) {
-        self.each_path_below(&mut Vec::new(), each);
+    /// Calls `visit` for every path: at each level the members first, then their descendants.
+    pub(crate) fn for_each_path<'s>(&'s self, visit: &mut impl FnMut(&[&'s PathElement])) {
+        self.for_each_path_under(&mut Vec::new(), visit);
     }
 
-    fn each_path_below<'s>(&'s self, path: &mut Vec<&'s PathElement>, each: &mut impl FnMut(&[&'s PathElement])) {
+    fn for_each_path_under<'s>(&'s self, path: &mut Vec<&'s PathElement>, visit: &mut impl FnMut(&[&'s PathElement])) {
         for member in &self.members {
             path.push(member);
-            each(path);
+            visit(path);
             path.pop();
         }
         for (element, set) in &self.children {
             path.push(element);
-            set.each_path_below(path, each);
+            set.for_each_path_under(path, visit);
             path.pop();
         }
     }
 
-    /// The fields as texts such as `.spec.containers[name="a"].image`, in order.
+    /// Returns the paths in order, as strings such as `.spec.containers[name="a"].image`.
     #[must_use]
     pub fn paths(&self) -> Vec<String> {
         let mut paths = Vec::new();
-        self.each_text(&FieldPath::default(), &mut |path| paths.push(path.as_str().to_owned()));
+        self.for_each_path_string(&FieldPath::default(), &mut |path| paths.push(path.as_str().to_owned()));
         paths
     }
 
-    /// Calls `each` with the text of every field. That of a parent is made once, as its name may be long.
-    pub(crate) fn each_text(&self, above: &FieldPath, each: &mut impl FnMut(&FieldPath)) {
-        let below = |element: &PathElement| above.then("", &element.to_string(), "");
+    /// Calls `visit` with the string form of every path. Each parent is formatted once, because names can be long.
+    pub(crate) fn for_each_path_string(&self, parent: &FieldPath, visit: &mut impl FnMut(&FieldPath)) {
+        let below = |element: &PathElement| parent.then("", &element.to_string(), "");
         for member in &self.members {
-            each(&below(member));
+            visit(&below(member));
         }
         for (element, set) in &self.children {
-            set.each_text(&below(element), each);
+            set.for_each_path_string(&below(element), visit);
         }
     }
 }
 
-/// Fields as a set takes them soonest: what comes behind all others moves none. Few stay as they are.
-pub(crate) fn in_order<'m, T>(fields: impl Iterator<Item = (&'m String, T)>) -> Vec<(&'m String, T)> {
+/// Sorts many fields by name, so that inserting them into a set only appends. Few fields are left unsorted.
+pub(crate) fn sorted_if_large<'m, T>(fields: impl Iterator<Item = (&'m String, T)>) -> Vec<(&'m String, T)> {
     let mut fields: Vec<_> = fields.collect();
     if fields.len() > UNSORTED_MAX {
         fields.sort_unstable_by_key(|(name, _)| *name);
@@ -303,12 +304,12 @@ fn without(left: &[PathElement], right: &[PathElement]) -> Vec<PathElement> {
     out
 }
 
-/// Walks two sorted lists at once; equal items come together.
+/// Walks two sorted lists in step, pairing equal items.
 fn zip<'v, T>(
     left: &'v [T],
     right: &'v [T],
     compare: impl Fn(&T, &T) -> Ordering,
-    mut each: impl FnMut(Option<&'v T>, Option<&'v T>),
+    mut visit: impl FnMut(Option<&'v T>, Option<&'v T>),
 ) {
     let (mut left, mut right) = (left.iter().peekable(), right.iter().peekable());
     loop {
@@ -320,6 +321,6 @@ fn zip<'v, T>(
         };
         let one = if order.is_le() { left.next() } else { None };
         let other = if order.is_ge() { right.next() } else { None };
-        each(one, other);
+        visit(one, other);
     }
 }

@@ -8,12 +8,12 @@ use coracle_api_schema::{Scanner, Token};
 use super::{FieldSet, PathElement};
 
 impl FieldSet {
-    /// The wire form, in upstream's order.
+    /// Returns the wire form, in upstream's order.
     #[must_use]
     pub fn to_value(&self) -> Value {
         let mut text = Vec::with_capacity(256);
         self.write(false, &mut text);
-        Value::object_of_text(std::str::from_utf8(&text).expect("names are text"))
+        Value::object_of_text(std::str::from_utf8(&text).expect("field names are UTF-8"))
     }
 
     fn write(&self, is_member: bool, out: &mut Vec<u8>) {
@@ -44,25 +44,25 @@ impl FieldSet {
         }
     }
 
-    /// Reads the wire form. Elements of kinds that are not known are skipped, as upstream skips them.
+    /// Parses the wire form. Elements of unknown type are skipped, as upstream does.
     ///
     /// # Errors
-    /// A text in upstream's words when an element is malformed.
+    /// Returns upstream's message if an element is malformed.
     pub fn from_value(value: &Value) -> Result<Self, String> {
-        let opened = value.as_object().and_then(Map::text);
-        let text = opened.map_or_else(|| Cow::Owned(value.to_string()), Cow::Borrowed);
+        let lazy_text = value.as_object().and_then(Map::text);
+        let text = lazy_text.map_or_else(|| Cow::Owned(value.to_string()), Cow::Borrowed);
         Ok(read(&mut Scanner::new(text.as_bytes()))?.0)
     }
 }
 
-/// The set below, and whether the place itself is a member.
+/// Parses a node into its descendants and whether the node itself is a member.
 fn read(scanner: &mut Scanner<'_>) -> Result<(FieldSet, bool), String> {
     match scanner.token()? {
         Token::Object => {}
         Token::Null => return scanner.word("null").map(|()| (FieldSet::new(), true)),
         _ => return Err("expect { or n".to_owned()),
     }
-    let (mut set, mut late) = (FieldSet::new(), Vec::new());
+    let (mut set, mut out_of_order) = (FieldSet::new(), Vec::new());
     let mut is_member = false;
     scanner.each(b'}', |scanner| {
         let key = scanner.key()?;
@@ -72,15 +72,15 @@ fn read(scanner: &mut Scanner<'_>) -> Result<(FieldSet, bool), String> {
         if set.ends_before(&element) {
             set.add(element, below, child_is_member);
         } else {
-            late.push((element, below, child_is_member));
+            out_of_order.push((element, below, child_is_member));
         }
         Ok(())
     })?;
-    // Upstream writes them sorted, others may not.
-    late.sort_by(|(left, ..), (right, ..)| left.cmp(right));
+    // Upstream writes elements sorted, but other clients may not.
+    out_of_order.sort_by(|(left, ..), (right, ..)| left.cmp(right));
     let mut rest = FieldSet::new();
-    late.into_iter().for_each(|(element, below, is_member)| rest.add(element, below, is_member));
-    set.absorb(rest);
+    out_of_order.into_iter().for_each(|(element, below, is_member)| rest.add(element, below, is_member));
+    set.union_with(rest);
     let is_leaf = set.members.is_empty() && set.children.is_empty();
     Ok((set, is_member || is_leaf))
 }
@@ -124,10 +124,10 @@ pub(crate) fn write_element(element: &PathElement, out: &mut Vec<u8>) {
             out.extend_from_slice(b"\"k:{");
             for (index, (name, value)) in fields.iter().enumerate() {
                 out.extend((index > 0).then_some(b','));
-                write_inner(name, out);
+                write_nested_string(name, out);
                 out.push(b':');
                 match value.as_str() {
-                    Some(text) => write_inner(text, out),
+                    Some(text) => write_nested_string(text, out),
                     None => value.write(out),
                 }
             }
@@ -137,7 +137,7 @@ pub(crate) fn write_element(element: &PathElement, out: &mut Vec<u8>) {
     }
 }
 
-/// Whether a text stands as it is in JSON, also in Go's.
+/// Returns whether a string needs no escaping in JSON, including Go's HTML escaping.
 fn is_simple(text: &str) -> bool {
     text.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.' | b'/' | b':'))
 }
@@ -146,8 +146,8 @@ fn is_simple_value(value: &Value) -> bool {
     value.is_number() || value.as_str().is_some_and(is_simple)
 }
 
-/// A simple text as a string of JSON that is inside a string itself.
-fn write_inner(text: &str, out: &mut Vec<u8>) {
+/// Writes a simple string as JSON nested inside a JSON string.
+fn write_nested_string(text: &str, out: &mut Vec<u8>) {
     for part in ["\\\"", text, "\\\""] {
         out.extend_from_slice(part.as_bytes());
     }
@@ -174,7 +174,7 @@ fn element_text(element: &PathElement) -> String {
     }
 }
 
-/// JSON as Go writes it: `<`, `>` and `&` are escaped in strings.
+/// Serializes JSON as Go does, escaping `<`, `>` and `&` in strings.
 fn json_text(value: &Value) -> String {
     let text = value.to_string();
     if text.contains(['<', '>', '&', '\u{2028}', '\u{2029}']) {
@@ -189,7 +189,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_are_written_the_same_on_the_short_way() {
+    fn key_fast_path_matches_general_path() {
         let values: [Value; 7] =
             ["web".into(), "".into(), 80.into(), 0.5.into(), "a<b".into(), "\"".into(), true.into()];
         for (one, other) in values.iter().flat_map(|one| values.iter().map(move |other| (one, other))) {

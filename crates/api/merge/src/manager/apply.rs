@@ -3,7 +3,7 @@
 use coracle_api_meta::Value;
 use coracle_api_meta::object::ObjectExt;
 
-use super::conflict::{ApplyError, Contested};
+use super::conflict::{ApplyError, ConflictingFields};
 use super::entries::{self, Entry, Managed, ManagerId, Operation};
 use super::updater::without_meta;
 use super::{FieldManager, last_applied, without_managed, write_managed};
@@ -11,20 +11,21 @@ use crate::fields::FieldSet;
 use crate::typed::{Form, fields_of, merge, validate};
 use crate::values;
 
-/// Owns the fields that were there before anybody applied.
+/// The manager of fields that existed before the first apply.
 const BEFORE_FIRST_APPLY: &str = "before-first-apply";
 /// The manager that takes over from client-side apply.
 const KUBECTL: &str = "kubectl";
 
 impl FieldManager<'_> {
-    /// Applies a configuration: the live object with what `applied` says, without what `manager` applied before and nobody
-    /// owns now, and with its `metadata.managedFields`. `live` is `None` when the object is created. The caller defaults,
-    /// admits and validates the object after that.
+    /// Applies a configuration. Returns the live object merged with `applied`, without the fields that `manager` no
+    /// longer applies and no other manager owns, and with updated `metadata.managedFields`. `live` is `None` on create.
+    /// The caller then runs defaulting, admission and validation.
     ///
     /// # Errors
-    /// [`ApplyError::Conflicts`] when others own what would change and `force` is not set; [`ApplyError::BadRequest`] for
-    /// another kind or version, or with `managedFields` in the configuration; [`ApplyError::Failed`] when the configuration
-    /// does not fit the schema, has an item of an associative list twice, or the live entries cannot be read.
+    /// [`ApplyError::Conflicts`] if other managers own fields that would change and `force` is not set.
+    /// [`ApplyError::BadRequest`] if the configuration has another kind or version, or has `managedFields`.
+    /// [`ApplyError::Failed`] if it does not match the schema or has duplicate keys in an associative list, or if the
+    /// live entries cannot be decoded.
     pub fn apply(
         &self,
         live: Option<&Value>,
@@ -40,12 +41,12 @@ impl FieldManager<'_> {
         if managed.is_empty() {
             self.update_managed(None, &live, &mut managed, BEFORE_FIRST_APPLY);
         }
-        let config = self.read(applied)?;
+        let config = self.applied_fields(applied)?;
         let attempt = Attempt { live: &live, applied, config: &config, id: self.id(manager, Operation::Apply) };
         let mut object = match self.attempt(&attempt, &mut managed, force) {
             Ok(object) => object,
-            Err(contested) => {
-                let rest = self.not_client_side(&live, manager, contested);
+            Err(conflicting) => {
+                let rest = self.remove_client_side_conflicts(&live, manager, conflicting);
                 if !rest.is_empty() {
                     return Err(ApplyError::conflicts(rest));
                 }
@@ -62,8 +63,8 @@ impl FieldManager<'_> {
     fn check_applied(&self, applied: &Value) -> Result<(), ApplyError> {
         let gvk = applied.gvk();
         if gvk.as_ref() != Some(self.gvk) {
-            let shown = Self::shown(applied);
-            return Err(ApplyError::BadRequest(format!("invalid object type: {shown}")));
+            let text = Self::format_gvk(applied);
+            return Err(ApplyError::BadRequest(format!("invalid object type: {text}")));
         }
         if applied.at(&["metadata", "managedFields"]).is_some_and(Value::is_array) {
             return Err(ApplyError::BadRequest("metadata.managedFields must be nil".to_owned()));
@@ -71,16 +72,16 @@ impl FieldManager<'_> {
         Ok(())
     }
 
-    fn read(&self, applied: &Value) -> Result<FieldSet, ApplyError> {
+    fn applied_fields(&self, applied: &Value) -> Result<FieldSet, ApplyError> {
         let (types, shape) = (self.types(), self.shape());
         validate(types, shape, applied).map_err(|error| {
-            ApplyError::Failed(format!("failed to create typed patch object ({}): {error}", Self::name_of(applied)))
+            ApplyError::Failed(format!("failed to create typed patch object ({}): {error}", Self::describe(applied)))
         })?;
         Ok(self.filter.apply(fields_of(types, shape, applied)))
     }
 
-    /// `managed` changes only when there is no conflict.
-    fn attempt(&self, attempt: &Attempt<'_>, managed: &mut Managed, force: bool) -> Result<Value, Contested> {
+    /// Modifies `managed` only if there is no conflict.
+    fn attempt(&self, attempt: &Attempt<'_>, managed: &mut Managed, force: bool) -> Result<Value, ConflictingFields> {
         let updater = self.updater();
         let mut sets = managed.clone();
         updater.reconcile(&mut sets);
@@ -89,7 +90,7 @@ impl FieldManager<'_> {
         last.iter_mut().for_each(|last| updater.read(last));
         let time = last.as_ref().and_then(|last| last.time.clone());
         sets.insert(attempt.id.clone(), Entry { time, ..updater.entry(attempt.config.clone()) });
-        // The common case: nothing was dropped, so there is nothing to take away.
+        // In the common case no field was dropped, and pruning is skipped.
         let dropped =
             |last: &&Entry| last.api_version != updater.api_version || !last.set.difference(attempt.config).is_empty();
         let object = match last.as_ref().filter(dropped) {
@@ -114,18 +115,23 @@ impl FieldManager<'_> {
         Ok(object)
     }
 
-    /// The conflicts that remain when `kubectl` takes over fields that client-side apply set to what they still are.
-    fn not_client_side(&self, live: &Value, manager: &str, contested: Contested) -> Contested {
+    /// Removes the conflicts on fields that still have their client-side applied value, which `kubectl` may take over.
+    fn remove_client_side_conflicts(
+        &self,
+        live: &Value,
+        manager: &str,
+        conflicting: ConflictingFields,
+    ) -> ConflictingFields {
         if manager != KUBECTL {
-            return contested;
+            return conflicting;
         }
         let api_version = self.gvk.api_version();
-        match last_applied::still_true(self.types(), self.shape(), &api_version, live) {
+        match last_applied::unchanged_fields(self.types(), self.shape(), &api_version, live) {
             Some(allowed) => {
-                let rest = contested.into_iter().map(|(id, fields)| (id, fields.difference(&allowed)));
+                let rest = conflicting.into_iter().map(|(id, fields)| (id, fields.difference(&allowed)));
                 rest.filter(|(_, fields)| !fields.is_empty()).collect()
             }
-            None => contested,
+            None => conflicting,
         }
     }
 }

@@ -1,4 +1,4 @@
-//! A limit to the entries of updates: the oldest are merged into one entry per version.
+//! Caps the number of Update entries by merging the oldest into one entry per version.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +16,7 @@ pub(crate) fn cap_update_managers(managed: &mut Managed) {
     }
     let time = |id: &ManagerId| managed.get(id).and_then(|entry| entry.time.clone());
     updaters.sort_by_cached_key(|id| (time(id), id.clone()));
-    let mut firsts: BTreeMap<String, ManagerId> = BTreeMap::new();
+    let mut oldest_by_version: BTreeMap<String, ManagerId> = BTreeMap::new();
     for id in updaters {
         if count <= UPDATE_MANAGERS_MAX {
             return;
@@ -27,8 +27,8 @@ pub(crate) fn cap_update_managers(managed: &mut Managed) {
             api_version: id.api_version.clone(),
             subresource: String::new(),
         };
-        let Some(first) = firsts.get(&id.api_version).filter(|_| id != bucket) else {
-            firsts.insert(id.api_version.clone(), id);
+        let Some(first) = oldest_by_version.get(&id.api_version).filter(|_| id != bucket) else {
+            oldest_by_version.insert(id.api_version.clone(), id);
             continue;
         };
         if !managed.contains_key(&bucket)

@@ -1,33 +1,33 @@
-//! What stands against an apply.
+//! Conflicts and other errors of server-side apply.
 
 use coracle_api_meta::{Cause, FieldPath, Status, StatusDetails, go_quote, reason};
 
 use super::entries::{ManagerId, Operation};
 use crate::fields::FieldSet;
 
-/// Bytes of what is told of conflicts, beyond which no more are told of: there may be very many below a long name.
-const TOLD_BYTES_MAX: usize = 1024 * 1024;
+/// Size limit for reported conflicts. There can be very many, each repeating a long field name.
+const REPORTED_BYTES_MAX: usize = 1024 * 1024;
 
-/// Managers, in order, with the fields of theirs that an apply would change.
-pub(super) type Contested = Vec<(ManagerId, FieldSet)>;
+/// Managers, in order, with their fields that an apply would change.
+pub(super) type ConflictingFields = Vec<(ManagerId, FieldSet)>;
 
 /// A field that another manager owns and the apply would change.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Conflict {
-    /// As texts show it: `"kubectl-client-side-apply" using apps/v1`.
+    /// As formatted in messages: `"kubectl-client-side-apply" using apps/v1`.
     pub manager: String,
     /// `.spec.replicas`
     pub field: String,
 }
 
 impl ApplyError {
-    pub(super) fn conflicts(contested: Contested) -> Self {
-        let (mut conflicts, mut told_bytes) = (Vec::new(), 0);
-        for (id, fields) in contested {
-            let manager = shown(&id);
-            fields.each_text(&FieldPath::default(), &mut |field| {
-                if told_bytes < TOLD_BYTES_MAX {
-                    told_bytes += manager.len() + field.as_str().len();
+    pub(super) fn conflicts(conflicting: ConflictingFields) -> Self {
+        let (mut conflicts, mut reported_bytes) = (Vec::new(), 0);
+        for (id, fields) in conflicting {
+            let manager = format_manager(&id);
+            fields.for_each_path_string(&FieldPath::default(), &mut |field| {
+                if reported_bytes < REPORTED_BYTES_MAX {
+                    reported_bytes += manager.len() + field.as_str().len();
                     conflicts.push(Conflict { manager: manager.clone(), field: field.as_str().to_owned() });
                 }
             });
@@ -36,7 +36,7 @@ impl ApplyError {
     }
 }
 
-fn shown(id: &ManagerId) -> String {
+fn format_manager(id: &ManagerId) -> String {
     let mut text = go_quote(&id.manager);
     if !id.subresource.is_empty() {
         text.push_str(" with subresource ");
@@ -49,22 +49,22 @@ fn shown(id: &ManagerId) -> String {
     text
 }
 
-/// Why an apply was refused.
+/// The reason an apply was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ApplyError {
-    /// Others own what it would change: 409.
+    /// Other managers own fields that it would change: 409.
     #[error("{}", conflicts_text(.0))]
     Conflicts(Vec<Conflict>),
     /// 400.
     #[error("{0}")]
     BadRequest(String),
-    /// What upstream answers with 500 and no reason, such as a field that the schema does not know.
+    /// An error that upstream reports as 500 without a reason, such as an unknown field.
     #[error("{0}")]
     Failed(String),
 }
 
 impl ApplyError {
-    /// The answer to the request.
+    /// Returns the response for the apply request.
     #[must_use]
     pub fn status(&self) -> Status {
         match self {

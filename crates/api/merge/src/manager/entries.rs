@@ -1,14 +1,13 @@
-//! Entries of `managedFields`, decoded and encoded.
+//! Decoding and encoding of `managedFields` entries.
 
 use std::collections::BTreeMap;
 
 use coracle_api_meta::{Map, Value, go_quote};
 
-use crate::fields::{FieldSet, Owned};
+use crate::fields::{FieldSet, LazyFieldSet};
 use crate::golang;
 
-/// Who made changes, in what way. Entries of appliers have no version here, so that an applier has one entry whatever
-/// version it applies.
+/// Identifies an entry. `api_version` is empty for Apply, so an applier has one entry whichever version it applies.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct ManagerId {
     pub manager: String,
@@ -32,35 +31,35 @@ impl Operation {
     }
 }
 
-/// What a manager owns.
+/// The fields that a manager owns.
 #[derive(Debug, Clone)]
 pub(crate) struct Entry {
-    pub set: Owned,
+    pub set: LazyFieldSet,
     pub api_version: String,
     pub time: Option<String>,
 }
 
 pub(crate) type Managed = BTreeMap<ManagerId, Entry>;
 
-/// Whether `managedFields` is one that any write may carry.
+/// Validates the `managedFields` of a write request.
 ///
 /// # Errors
-/// A text in upstream's words.
+/// Returns upstream's message.
 pub fn validate_managed_fields(entries: &Value) -> Result<(), String> {
     decode(Some(entries)).map(drop)
 }
 
-/// Entries that anybody may have sent.
+/// Decodes and validates untrusted entries.
 pub(crate) fn decode(entries: Option<&Value>) -> Result<Managed, String> {
-    decode_with(entries, |fields| FieldSet::from_value(fields).map(Owned::from))
+    decode_with(entries, |fields| FieldSet::from_value(fields).map(LazyFieldSet::from))
 }
 
-/// Entries that [`encode`] made: their fields are read when somebody asks for them.
+/// Decodes entries written by [`encode`]. Their field sets are parsed lazily.
 pub(crate) fn decode_stored(entries: Option<&Value>) -> Result<Managed, String> {
-    decode_with(entries, |fields| Ok(Owned::stored(fields)))
+    decode_with(entries, |fields| Ok(LazyFieldSet::stored(fields)))
 }
 
-fn decode_with(entries: Option<&Value>, read: fn(&Value) -> Result<Owned, String>) -> Result<Managed, String> {
+fn decode_with(entries: Option<&Value>, read: fn(&Value) -> Result<LazyFieldSet, String>) -> Result<Managed, String> {
     let mut managed = Managed::new();
     let entries = entries.and_then(Value::as_array).map(Vec::as_slice).unwrap_or_default();
     for (index, entry) in entries.iter().enumerate() {
@@ -73,7 +72,7 @@ fn decode_with(entries: Option<&Value>, read: fn(&Value) -> Result<Owned, String
 fn decode_entry(
     index: usize,
     entry: &Value,
-    read: fn(&Value) -> Result<Owned, String>,
+    read: fn(&Value) -> Result<LazyFieldSet, String>,
 ) -> Result<(ManagerId, Entry), String> {
     let text = |field: &str| entry.get(field).and_then(Value::as_str).unwrap_or_default();
     let operation = match text("operation") {
@@ -104,17 +103,17 @@ fn decode_entry(
     Ok((id, Entry { set, api_version, time: time(text("time")) }))
 }
 
-/// In the one form that sorts as time does. `None` when it is no time.
+/// Normalizes a timestamp to a form that sorts chronologically. Returns `None` if it is invalid.
 fn time(text: &str) -> Option<String> {
-    let is_plain = text.len() == 20 && text.ends_with('Z') && text.is_ascii();
-    if is_plain {
+    let is_canonical = text.len() == 20 && text.ends_with('Z') && text.is_ascii();
+    if is_canonical {
         return Some(text.to_owned());
     }
     let time: jiff::Timestamp = text.parse().ok()?;
     Some(time.strftime("%Y-%m-%dT%H:%M:%SZ").to_string())
 }
 
-/// `None` when there are no entries.
+/// Encodes the entries, or returns `None` if there are none.
 pub(crate) fn encode(managed: &Managed) -> Option<Value> {
     if managed.is_empty() {
         return None;
@@ -130,7 +129,7 @@ pub(crate) fn encode(managed: &Managed) -> Option<Value> {
     Some(sorted.into_iter().map(|(id, entry)| encode_entry(id, entry)).collect())
 }
 
-/// Fields in the order that Go writes them.
+/// Writes the fields in Go's order.
 fn encode_entry(id: &ManagerId, entry: &Entry) -> Value {
     let mut map = Map::with_capacity(7);
     let mut put = |field: &str, value: Value| map.insert(field.to_owned(), value);
@@ -150,7 +149,7 @@ fn encode_entry(id: &ManagerId, entry: &Entry) -> Value {
     Value::Object(map)
 }
 
-/// Whether a client asks for the entries to be dropped: an empty list, or one empty entry.
+/// Returns whether a client is resetting `managedFields`, with an empty list or a single empty entry.
 pub(crate) fn is_reset(entries: Option<&Value>) -> bool {
     match entries.and_then(Value::as_array).map(Vec::as_slice) {
         Some([]) => true,
@@ -159,14 +158,14 @@ pub(crate) fn is_reset(entries: Option<&Value>) -> bool {
     }
 }
 
-/// Gives the entries of `new` the times of `old` when nothing but these times changed, so that a write that changes nothing
-/// is seen as one. True when it did.
+/// Restores the entry timestamps of `old` in `new` if nothing else changed, so that the write is a no-op. Returns
+/// whether it did.
 pub fn revert_times_if_unchanged(old: &Value, new: &mut Value) -> bool {
     let (Some(before), Some(after)) = (managed_of(old), managed_of(new)) else { return false };
     if before.len() != after.len()
-        || !before.iter().zip(after).all(|(before, after)| same_but_for_time(before, after))
+        || !before.iter().zip(after).all(|(before, after)| equal_ignoring_time(before, after))
         || before == after
-        || !same_but_for_managed(old, new)
+        || !equal_ignoring_managed_fields(old, new)
     {
         return false;
     }
@@ -181,14 +180,14 @@ fn managed_of(object: &Value) -> Option<&Vec<Value>> {
     object.get("metadata")?.get("managedFields")?.as_array()
 }
 
-fn same_but_for_time(before: &Value, after: &Value) -> bool {
+fn equal_ignoring_time(before: &Value, after: &Value) -> bool {
     let (Some(before), Some(after)) = (before.as_object(), after.as_object()) else { return before == after };
     let timed = |entry: &Map| usize::from(entry.contains_key("time"));
     before.len() - timed(before) == after.len() - timed(after)
         && before.iter().filter(|(key, _)| *key != "time").all(|(key, value)| after.get(key) == Some(value))
 }
 
-fn same_but_for_managed(old: &Value, new: &Value) -> bool {
+fn equal_ignoring_managed_fields(old: &Value, new: &Value) -> bool {
     let (Some(old), Some(new)) = (old.as_object(), new.as_object()) else { return false };
     old.len() == new.len()
         && old.iter().all(|(key, value)| match (value, new.get(key)) {

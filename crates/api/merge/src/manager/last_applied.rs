@@ -1,4 +1,4 @@
-//! The annotation of client-side apply, for objects that move from there to server-side apply.
+//! The last-applied annotation, for objects that migrate from client-side to server-side apply.
 
 use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{Map, Value};
@@ -10,13 +10,13 @@ const ANNOTATION: &str = "kubectl.kubernetes.io/last-applied-configuration";
 /// `TotalAnnotationSizeLimitB` upstream.
 const ANNOTATIONS_BYTES_MAX: usize = 256 * 1024;
 
-/// The annotation, when it is there and not empty.
+/// Returns the annotation, if it is present and not empty.
 pub(crate) fn of(object: &Value) -> Option<&str> {
     object.annotations()?.get(ANNOTATION)?.as_str().filter(|text| !text.is_empty())
 }
 
-/// The fields of the last applied configuration that the live object has unchanged.
-pub(crate) fn still_true(types: Types<'_>, shape: Shape, api_version: &str, live: &Value) -> Option<FieldSet> {
+/// Returns the fields of the last applied configuration that are unchanged in the live object.
+pub(crate) fn unchanged_fields(types: Types<'_>, shape: Shape, api_version: &str, live: &Value) -> Option<FieldSet> {
     let last: Value = coracle_json::from_str(of(live)?).ok()?;
     if last.api_version() != api_version {
         return None;
@@ -27,7 +27,7 @@ pub(crate) fn still_true(types: Types<'_>, shape: Shape, api_version: &str, live
     Some(set.difference(&delta.modified).difference(&delta.added).difference(&delta.removed))
 }
 
-/// Makes the annotation tell what was applied now, unless the annotations would become too large.
+/// Sets the annotation to `applied`, or removes it if the annotations would become too large.
 pub(crate) fn set(object: &mut Value, applied: &Value) {
     let mut applied = sorted(applied);
     if let Some(annotations) = applied.get_mut("metadata").and_then(|metadata| metadata.get_mut("annotations"))
@@ -46,7 +46,7 @@ pub(crate) fn set(object: &mut Value, applied: &Value) {
     }
 }
 
-/// With the keys of objects sorted, as Go writes maps.
+/// Sorts object keys recursively, as Go does when it writes maps.
 fn sorted(value: &Value) -> Value {
     match value {
         Value::Object(map) => {

@@ -1,4 +1,4 @@
-//! `metadata.managedFields`: who owns which fields, on writes of every kind, and server-side apply.
+//! Field management (`metadata.managedFields`) for all writes, and server-side apply.
 //!
 //! Source: upstream's `k8s.io/apimachinery/pkg/util/managedfields` and structured-merge-diff v6 `merge`.
 
@@ -29,17 +29,17 @@ pub use versions::{Converted, OneShape, Versions};
 use crate::fields::FieldFilter;
 use crate::typed::{Shape, Types};
 
-/// Keeps track of who owns the fields of the objects of one resource, at one version, for one request.
+/// Tracks field ownership for one request to one version of a resource.
 #[derive(Clone, Copy)]
 pub struct FieldManager<'a> {
     pub schemas: &'a Schemas,
     /// `None` for custom resources without a schema.
     pub ty: Option<TypeId>,
-    /// Of the request; for subresources with a kind of their own (`scale`), that kind.
+    /// The kind of the request. Subresources such as `scale` have their own kind.
     pub gvk: &'a Gvk,
     /// Empty for the main resource.
     pub subresource: &'a str,
-    /// Fields that the strategy resets in this kind of request.
+    /// The fields that the strategy resets for this request.
     pub filter: &'a FieldFilter,
     pub versions: &'a dyn Versions,
     /// RFC 3339 in UTC with seconds: `2026-01-31T12:00:00Z`.
@@ -74,20 +74,20 @@ impl<'a> FieldManager<'a> {
         }
     }
 
-    /// `default/web; apps/v1, Kind=Deployment`, for texts.
-    fn name_of(object: &Value) -> String {
-        format!("{}/{}; {}", object.namespace(), object.name(), Self::shown(object))
+    /// Formats `default/web; apps/v1, Kind=Deployment` for error messages.
+    fn describe(object: &Value) -> String {
+        format!("{}/{}; {}", object.namespace(), object.name(), Self::format_gvk(object))
     }
 
-    /// `apps/v1, Kind=Deployment`; the core group is empty: `/v1, Kind=Pod`.
-    fn shown(object: &Value) -> String {
+    /// Formats `apps/v1, Kind=Deployment`, or `/v1, Kind=Pod` for the core group.
+    fn format_gvk(object: &Value) -> String {
         let version = object.api_version();
         let slash = if version.contains('/') { "" } else { "/" };
         format!("{slash}{version}, Kind={}", object.kind())
     }
 }
 
-/// Puts the entries into the object, or takes the field away when there are none.
+/// Stores the entries in the object, or removes the field if there are none.
 fn write_managed(object: &mut Value, managed: &Managed) {
     match entries::encode(managed) {
         Some(entries) => object.set_meta("managedFields", entries),

@@ -1,4 +1,4 @@
-//! Taking away what a manager applied last time, applies no longer, and nobody else owns.
+//! Prunes fields that a manager stopped applying and that no other manager owns.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use crate::fields::FieldSet;
 use crate::typed::{Shape, Types, fields_of, remove_items, with_named_fields};
 
 impl Updater<'_> {
-    /// `managed` holds the new set of the applier already; `last` is its set of the last time.
+    /// `managed` already holds the applier's new set; `last` is its previous entry.
     pub(crate) fn prune(&self, merged: Value, managed: &Managed, last: &Entry) -> Value {
         if last.set.is_empty() {
             return merged;
@@ -33,23 +33,23 @@ impl Updater<'_> {
         managed: &Managed,
         last: &Entry,
     ) -> Value {
-        // Others own it all.
+        // Every previously applied field is still owned.
         let at_version = || managed.values().filter(|entry| entry.api_version == version);
         if at_version().any(|entry| last.set.difference(&entry.set).is_empty()) {
             return merged;
         }
         let same_version = at_version().fold(FieldSet::new(), |all, entry| all.union(&entry.set));
-        let place = Place { types, shape };
-        let merged_set = place.named(&place.fields(&merged));
-        let removed = remove_items(types, shape, &merged, &place.named(&last.set));
-        let pruned = place.add_back(&merged, &merged_set, &removed, &same_version);
-        let pruned = self.add_back_of_other_versions(version, &merged, pruned, managed);
-        let pruned_set = place.named(&place.fields(&pruned));
-        let gone = merged_set.difference(&pruned_set).intersection(&place.named(&last.set));
-        remove_items(types, shape, &merged, &gone)
+        let pruner = Pruner { types, shape };
+        let merged_set = pruner.named(&pruner.fields(&merged));
+        let removed = remove_items(types, shape, &merged, &pruner.named(&last.set));
+        let pruned = pruner.add_back(&merged, &merged_set, &removed, &same_version);
+        let pruned = self.add_back_from_other_versions(version, &merged, pruned, managed);
+        let pruned_set = pruner.named(&pruner.fields(&pruned));
+        let unowned = merged_set.difference(&pruned_set).intersection(&pruner.named(&last.set));
+        remove_items(types, shape, &merged, &unowned)
     }
 
-    fn add_back_of_other_versions(&self, version: &str, merged: &Value, pruned: Value, managed: &Managed) -> Value {
+    fn add_back_from_other_versions(&self, version: &str, merged: &Value, pruned: Value, managed: &Managed) -> Value {
         let mut sets: BTreeMap<&str, FieldSet> = BTreeMap::new();
         for entry in managed.values().filter(|entry| entry.api_version != version) {
             let set = sets.entry(&entry.api_version).or_default();
@@ -57,13 +57,15 @@ impl Updater<'_> {
         }
         let mut pruned = pruned;
         for (other, set) in sets {
-            let (Some(all), Some(some)) = (self.versions.convert(merged, other), self.versions.convert(&pruned, other))
+            let (Some(all), Some(pruned_other)) =
+                (self.versions.convert(merged, other), self.versions.convert(&pruned, other))
             else {
                 continue;
             };
-            let place =
-                Place { types: Types { schemas: all.schemas }, shape: all.ty.map_or(Shape::Custom, Shape::Typed) };
-            let kept = place.add_back(&all.object, &place.named(&place.fields(&all.object)), &some.object, &set);
+            let pruner =
+                Pruner { types: Types { schemas: all.schemas }, shape: all.ty.map_or(Shape::Custom, Shape::Typed) };
+            let kept =
+                pruner.add_back(&all.object, &pruner.named(&pruner.fields(&all.object)), &pruned_other.object, &set);
             if let Some(back) = self.versions.convert(&kept, version) {
                 pruned = back.object;
             }
@@ -72,12 +74,12 @@ impl Updater<'_> {
     }
 }
 
-struct Place<'s> {
+struct Pruner<'s> {
     types: Types<'s>,
     shape: Shape,
 }
 
-impl Place<'_> {
+impl Pruner<'_> {
     fn fields(&self, object: &Value) -> FieldSet {
         fields_of(self.types, self.shape, object)
     }
@@ -86,7 +88,8 @@ impl Place<'_> {
         with_named_fields(self.types, Some(self.shape), set)
     }
 
-    /// `merged` without what is neither in `pruned` nor owned. `merged_set` has the named fields of `merged`.
+    /// Returns `merged` without the fields that are neither in `pruned` nor owned. `merged_set` holds the named fields
+    /// of `merged`.
     fn add_back(&self, merged: &Value, merged_set: &FieldSet, pruned: &Value, owned: &FieldSet) -> Value {
         let kept = self.named(&self.fields(pruned)).union(&self.named(owned));
         remove_items(self.types, self.shape, merged, &merged_set.difference(&kept))

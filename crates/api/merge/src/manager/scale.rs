@@ -1,4 +1,4 @@
-//! Owners of `spec.replicas`, between a resource and its `scale` subresource.
+//! Maps ownership of `spec.replicas` between a resource and its `scale` subresource.
 
 use coracle_api_meta::Value;
 
@@ -7,7 +7,7 @@ use crate::fields::{FieldSet, PathElement};
 
 const SCALE_API_VERSION: &str = "autoscaling/v1";
 
-/// Where a version of the resource has its replicas.
+/// The path of the replicas field in one version of a resource.
 pub struct ScaleMapping<'a> {
     /// `apps/v1`
     pub api_version: &'a str,
@@ -19,16 +19,17 @@ fn path_of(names: &[&str]) -> Vec<PathElement> {
     names.iter().map(|name| PathElement::field(name)).collect()
 }
 
-fn only(path: &[PathElement]) -> FieldSet {
+fn singleton(path: &[PathElement]) -> FieldSet {
     let mut set = FieldSet::new();
     set.insert(path);
     set
 }
 
-/// The entries that `scale` shows: of the managers of the replicas, about the scale's own `spec.replicas`.
+/// Returns the entries for `scale`: the managers of the parent's replicas field, as owners of the Scale's
+/// `spec.replicas`.
 ///
 /// # Errors
-/// A text in upstream's words when the entries cannot be read.
+/// Returns upstream's message if the entries cannot be decoded.
 pub fn scale_to_subresource(parent: Option<&Value>, mappings: &[ScaleMapping<'_>]) -> Result<Option<Value>, String> {
     let replicas = path_of(&["spec", "replicas"]);
     let mut scale = Managed::new();
@@ -36,17 +37,17 @@ pub fn scale_to_subresource(parent: Option<&Value>, mappings: &[ScaleMapping<'_>
         let mapping = mappings.iter().find(|mapping| mapping.api_version == entry.api_version);
         if mapping.is_some_and(|mapping| !mapping.path.is_empty() && entry.set.has(&path_of(mapping.path))) {
             let api_version = SCALE_API_VERSION.to_owned();
-            scale.insert(id, Entry { set: only(&replicas).into(), api_version, time: entry.time });
+            scale.insert(id, Entry { set: singleton(&replicas).into(), api_version, time: entry.time });
         }
     }
     Ok(entries::encode(&scale))
 }
 
-/// The resource's entries after a write to `scale` that left the scale with `scale` entries. `api_version` is that of the
-/// resource in the request.
+/// Returns the parent's entries after a write that left the Scale with the entries `scale`. `api_version` is the
+/// parent's version in the request.
 ///
 /// # Errors
-/// A text in upstream's words when the entries cannot be read.
+/// Returns upstream's message if the entries cannot be decoded.
 pub fn scale_to_parent(
     parent: Option<&Value>,
     scale: Option<&Value>,
@@ -59,7 +60,7 @@ pub fn scale_to_parent(
         let Some(mapping) = mappings.iter().find(|mapping| mapping.api_version == entry.api_version) else { continue };
         let path = path_of(mapping.path);
         if entry.set.has(&path) {
-            // Entries of updates name the version of what was written, which differs between the two.
+            // Update entries carry the version of the written object, which differs between parent and Scale.
             let kept = scale.iter().position(|(other, _)| {
                 let same_version = id.operation == Operation::Apply || other.api_version == id.api_version;
                 other.manager == id.manager
@@ -68,8 +69,8 @@ pub fn scale_to_parent(
                     && (same_version || other.api_version == SCALE_API_VERSION)
             });
             match kept {
-                Some(place) => drop(scale.remove(place)),
-                None => entry.set = entry.set.difference(&only(&path)).into(),
+                Some(index) => drop(scale.remove(index)),
+                None => entry.set = entry.set.difference(&singleton(&path)).into(),
             }
         }
         if !entry.set.is_empty() {
@@ -83,7 +84,7 @@ pub fn scale_to_parent(
         if id.operation == Operation::Update {
             id.api_version = api_version.to_owned();
         }
-        out.insert(id, Entry { set: only(path).into(), api_version: api_version.to_owned(), time: entry.time });
+        out.insert(id, Entry { set: singleton(path).into(), api_version: api_version.to_owned(), time: entry.time });
     }
     Ok(entries::encode(&out))
 }

@@ -1,17 +1,18 @@
-//! Ownership after a change: fields that changed move to who changed them, fields that are gone are nobody's.
+//! Updates ownership after a change: changed fields move to the writer, and removed fields lose their owners.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
 use coracle_api_meta::Value;
 
-use super::conflict::Contested;
+use super::conflict::ConflictingFields;
 use super::entries::{Entry, Managed, ManagerId};
 use super::versions::Versions;
 use crate::fields::{FieldFilter, FieldSet, PathElement};
 use crate::typed::{Delta, Form, Shape, Types, compare, reconcile};
 
-/// Versions that an object is looked at in. Clients may name any number of them, and entries of more are dropped.
+/// Maximum number of versions to convert an object to. Clients can name any number; entries of further versions are
+/// dropped.
 const VERSIONS_MAX: usize = 16;
 
 pub(crate) struct Updater<'a> {
@@ -23,10 +24,10 @@ pub(crate) struct Updater<'a> {
 }
 
 impl Updater<'_> {
-    /// Takes the fields that changed from all managers but `workflow`.
+    /// Removes the changed fields from all managers except `workflow`.
     ///
     /// # Errors
-    /// The conflicts, when `force` is not set and others own changed fields. `managed` is left as it was then.
+    /// Returns the conflicts, leaving ownership unchanged, if other managers own changed fields and `force` is not set.
     pub(crate) fn take_changed(
         &self,
         live: &Value,
@@ -34,47 +35,47 @@ impl Updater<'_> {
         managed: &mut Managed,
         workflow: Option<&ManagerId>,
         force: bool,
-    ) -> Result<Delta, Contested> {
-        let unseen = self.filter.unseen();
-        let delta = self.filtered(compare(self.types, self.shape, (live, Form::Stored), (new, form), unseen));
+    ) -> Result<Delta, ConflictingFields> {
+        let ignored = self.filter.ignored();
+        let delta = self.filtered(compare(self.types, self.shape, (live, Form::Stored), (new, form), ignored));
         let changed = [&delta.removed, &delta.modified, &delta.added];
-        for entry in managed.values_mut().filter(|entry| !entry.set.is_read()) {
-            if entry.api_version != self.api_version || entry.set.may_have(&changed) {
+        for entry in managed.values_mut().filter(|entry| !entry.set.is_parsed()) {
+            if entry.api_version != self.api_version || entry.set.may_contain_any(&changed) {
                 self.read(entry);
             }
         }
         let mut other_versions: BTreeMap<String, Option<Delta>> = BTreeMap::new();
         let mut taken: Vec<(ManagerId, FieldSet)> = Vec::new();
-        let mut gone: Vec<ManagerId> = Vec::new();
-        let mut contested = Contested::new();
-        let concerned = managed.iter().filter(|(id, entry)| Some(*id) != workflow && entry.set.is_read());
-        for (id, entry) in concerned {
+        let mut obsolete: Vec<ManagerId> = Vec::new();
+        let mut conflicting = ConflictingFields::new();
+        let affected = managed.iter().filter(|(id, entry)| Some(*id) != workflow && entry.set.is_parsed());
+        for (id, entry) in affected {
             let changes = if entry.api_version == self.api_version {
                 Some(&delta)
             } else {
                 let (version, is_full) = (&entry.api_version, other_versions.len() >= VERSIONS_MAX);
-                let changes = || if is_full { None } else { self.at(version, live, (new, form)) };
+                let changes = || if is_full { None } else { self.delta_at(version, live, (new, form)) };
                 other_versions.entry(version.clone()).or_insert_with(changes).as_ref()
             };
             let Some(changes) = changes else {
-                gone.push(id.clone());
+                obsolete.push(id.clone());
                 continue;
             };
             let mut lost = entry.set.intersection(&changes.modified);
-            lost.absorb(entry.set.intersection(&changes.added));
+            lost.union_with(entry.set.intersection(&changes.added));
             if !force && !lost.is_empty() {
-                contested.push((id.clone(), lost.clone()));
+                conflicting.push((id.clone(), lost.clone()));
             }
             let removed = entry.set.intersection(&changes.removed);
             if !lost.is_empty() || !removed.is_empty() {
-                lost.absorb(removed);
+                lost.union_with(removed);
                 taken.push((id.clone(), lost));
             }
         }
-        if !contested.is_empty() {
-            return Err(contested);
+        if !conflicting.is_empty() {
+            return Err(conflicting);
         }
-        for id in gone {
+        for id in obsolete {
             managed.remove(&id);
         }
         for (id, set) in taken {
@@ -94,46 +95,46 @@ impl Updater<'_> {
         }
     }
 
-    fn at(&self, api_version: &str, live: &Value, (new, form): (&Value, Form)) -> Option<Delta> {
+    fn delta_at(&self, api_version: &str, live: &Value, (new, form): (&Value, Form)) -> Option<Delta> {
         let live = self.versions.convert(live, api_version)?;
         let new = self.versions.convert(new, api_version)?;
         let shape = live.ty.map_or(Shape::Custom, Shape::Typed);
         let types = Types { schemas: live.schemas };
-        let unseen = self.filter.unseen();
-        Some(self.filtered(compare(types, shape, (&live.object, Form::Stored), (&new.object, form), unseen)))
+        let ignored = self.filter.ignored();
+        Some(self.filtered(compare(types, shape, (&live.object, Form::Stored), (&new.object, form), ignored)))
     }
 
-    /// Reads what an entry owns; what was written under an older schema is seen under today's.
+    /// Parses an entry's field set and reconciles it with the current schema.
     pub(crate) fn read(&self, entry: &mut Entry) {
-        let (set, is_ours): (&FieldSet, _) = (&entry.set, entry.api_version == self.api_version);
-        if let Some(set) = is_ours.then(|| reconcile(self.types, self.shape, set)).flatten() {
+        let (set, is_request_version): (&FieldSet, _) = (&entry.set, entry.api_version == self.api_version);
+        if let Some(set) = is_request_version.then(|| reconcile(self.types, self.shape, set)).flatten() {
             entry.set = set.into();
         }
     }
 
-    /// Reads again what was read already.
+    /// Reconciles the entries that are already parsed.
     pub(crate) fn reconcile(&self, managed: &mut Managed) {
-        managed.values_mut().filter(|entry| entry.set.is_read()).for_each(|entry| self.read(entry));
+        managed.values_mut().filter(|entry| entry.set.is_parsed()).for_each(|entry| self.read(entry));
     }
 
-    /// The fields that a write other than apply changed; the caller owns them from now on.
+    /// Returns the fields changed by a write other than apply, which the writer takes over.
     pub(crate) fn update(&self, live: &Value, new: &Value, managed: &mut Managed) -> FieldSet {
         self.reconcile(managed);
-        // Without a workflow of its own the caller's earlier entry loses the fields too, and gets them back with the time.
+        // With no `workflow`, the writer's previous entry loses the fields too; it regains them with a new timestamp.
         let delta = self.take_changed(live, (new, Form::Stored), managed, None, true).unwrap_or_default();
         let mut changed = delta.modified;
-        changed.absorb(delta.added);
+        changed.union_with(delta.added);
         changed
     }
 
-    /// An entry without a time.
+    /// Creates an entry without a timestamp.
     pub(crate) fn entry(&self, set: FieldSet) -> Entry {
         Entry { set: set.into(), api_version: self.api_version.clone(), time: None }
     }
 }
 
 /// Fields that are never managed.
-pub(crate) static NEVER: LazyLock<FieldSet> = LazyLock::new(|| {
+pub(crate) static NEVER_MANAGED: LazyLock<FieldSet> = LazyLock::new(|| {
     let metadata = [
         "name",
         "namespace",
@@ -153,6 +154,6 @@ pub(crate) static NEVER: LazyLock<FieldSet> = LazyLock::new(|| {
 });
 
 pub(crate) fn without_meta(mut set: FieldSet) -> FieldSet {
-    set.subtract(&NEVER);
+    set.subtract(&NEVER_MANAGED);
     set
 }

@@ -1,10 +1,11 @@
-//! The manager of a request that names none.
+//! The default field manager name.
 
 /// `FieldManagerMaxLength` upstream.
 const MANAGER_BYTES_MAX: usize = 128;
 
-/// The `fieldManager` of the request, or the first part of its user agent.
+/// Returns the request's `fieldManager`, or else the first part of its user agent.
 #[must_use]
+// RENAME: manager_name
 pub fn manager_of(field_manager: &str, user_agent: &str) -> String {
     if !field_manager.is_empty() {
         return field_manager.to_owned();

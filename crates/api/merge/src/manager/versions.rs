@@ -1,22 +1,24 @@
-//! Other versions of an object, for managers that wrote through them.
+//! Version conversion, for managers that wrote through other API versions.
 
 use coracle_api_meta::{GroupVersion, Value};
 use coracle_api_schema::{Schemas, TypeId};
 
-/// Shows an object at the other versions of its group.
+/// Converts an object to other versions of its group.
+// RENAME: VersionConverter
 pub trait Versions {
-    /// `None` when the version is not served; its managers are forgotten then.
+    /// Returns `None` if the version is not served, which drops its managers.
     fn convert(&self, object: &Value, api_version: &str) -> Option<Converted<'_>>;
 }
 
-/// An object at another version, with the types of that version.
+/// A converted object, with the types of its version.
 pub struct Converted<'s> {
     pub object: Value,
     pub schemas: &'s Schemas,
     pub ty: Option<TypeId>,
 }
 
-/// Versions that differ in nothing but `apiVersion`.
+/// A converter for versions that differ only in `apiVersion`.
+// RENAME: SameSchemaVersions
 pub struct OneShape<'s> {
     pub schemas: &'s Schemas,
     pub ty: Option<TypeId>,
@@ -24,9 +26,9 @@ pub struct OneShape<'s> {
 
 impl Versions for OneShape<'_> {
     fn convert(&self, object: &Value, api_version: &str) -> Option<Converted<'_>> {
-        let wanted = GroupVersion::parse(api_version)?;
+        let expected = GroupVersion::parse(api_version)?;
         let current = object.get("apiVersion").and_then(Value::as_str).and_then(GroupVersion::parse);
-        if current.is_some_and(|current| current.group != wanted.group) {
+        if current.is_some_and(|current| current.group != expected.group) {
             return None;
         }
         let mut object = object.clone();

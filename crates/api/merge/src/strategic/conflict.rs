@@ -1,10 +1,10 @@
-//! Whether two patches of one object change the same fields differently: `MergingMapsHaveConflicts` upstream.
+//! Detects whether two patches change the same fields differently: `MergingMapsHaveConflicts` upstream.
 
 use std::collections::HashMap;
 
 use coracle_api_meta::{Map, Value};
 
-use super::list::{Items, identity, items_of};
+use super::list::{ItemKind, identity, item_kind};
 use super::lookup::{FieldLookup, Lookup};
 use super::{DIRECTIVE, RETAIN_KEYS};
 use crate::error::PatchError;
@@ -30,14 +30,14 @@ pub(crate) fn maps_conflict(left: &Map, right: &Map, lookup: Lookup<'_>) -> Resu
 }
 
 fn lists_conflict(left: &[Value], right: &[Value], field: &FieldLookup<'_>) -> Result<bool, PatchError> {
-    let items = items_of(&[left, right])?;
+    let items = item_kind(&[left, right])?;
     match (field.strategy.merge, items) {
-        // Merging lists of scalars have no conflicts by definition.
-        (true, Items::Scalars) => Ok(false),
-        (true, Items::Objects) => merging_lists_conflict(left, right, field),
+        // Merged lists of scalars never conflict.
+        (true, ItemKind::Scalars) => Ok(false),
+        (true, ItemKind::Objects) => merging_lists_conflict(left, right, field),
         (false, _) if left.len() != right.len() => Ok(true),
-        (false, Items::Scalars) => Ok(sorted(left) != sorted(right)),
-        (false, Items::Objects) => {
+        (false, ItemKind::Scalars) => Ok(sorted(left) != sorted(right)),
+        (false, ItemKind::Objects) => {
             for (left, right) in left.iter().zip(right) {
                 if let (Value::Object(left), Value::Object(right)) = (left, right)
                     && maps_conflict(left, right, field.lookup)?

@@ -1,29 +1,29 @@
-//! Making strategic merge patches, for client-side apply and edits.
+//! Creates strategic merge patches, for client-side apply and edits.
 
 use coracle_api_meta::{Map, Value};
 use coracle_api_schema::{Schemas, TypeId};
 
 use super::conflict;
-use super::list::{Items, identity, items_of};
+use super::list::{ItemKind, identity, item_kind};
 use super::lookup::{FieldLookup, Lookup};
 use super::{DELETE, DELETE_FROM_PRIMITIVE_LIST, DIRECTIVE, Mode, RETAIN_KEYS, SET_ELEMENT_ORDER, merge_map, order};
 use crate::error::PatchError;
 use crate::golang;
 
-/// What [`create_three_way_merge_patch`] does about changes that others made.
+/// How [`create_three_way_merge_patch`] handles changes made by others.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ThreeWay {
-    /// Takes them back where the modified configuration says otherwise: `kubectl apply --overwrite`.
+    /// Overwrites them where the modified configuration differs: `kubectl apply --overwrite`.
     Overwrite,
-    /// Gives [`PatchError::Conflict`].
-    Refuse,
+    /// Fails with [`PatchError::Conflict`].
+    Reject,
 }
 
-/// The patch that makes `modified` of `original`; an empty object when they are equal.
+/// Creates the patch from `original` to `modified`. It is empty if they are equal.
 ///
 /// # Errors
-/// [`PatchError::Failed`] when a list's items lack their merge key or are not of one type, or the schema does not know a
-/// changed field.
+/// [`PatchError::Failed`] if list items lack their merge key or have mixed types, or if a changed field is not in the
+/// schema.
 pub fn create_two_way_merge_patch(
     schemas: &Schemas,
     ty: TypeId,
@@ -34,25 +34,25 @@ pub fn create_two_way_merge_patch(
     diff_maps(&original, &modified, Lookup::of(schemas, ty), Options::ALL).map(Value::Object)
 }
 
-/// The patch of client-side apply: what `current` lacks of `modified`, and the deletion of what `original` (the last
-/// applied configuration; null when there is none) had and `modified` no longer has.
+/// Creates the patch for client-side apply: the changes from `current` to `modified`, and the deletions from `original`
+/// to `modified`. `original` is the last applied configuration, or null if there is none.
 ///
 /// # Errors
-/// As [`create_two_way_merge_patch`]; [`PatchError::Conflict`] with [`ThreeWay::Refuse`].
+/// See [`create_two_way_merge_patch`]. Also [`PatchError::Conflict`] with [`ThreeWay::Reject`].
 pub fn create_three_way_merge_patch(
     schemas: &Schemas,
     ty: TypeId,
     original: &Value,
     modified: &Value,
     current: &Value,
-    how: ThreeWay,
+    on_conflict: ThreeWay,
 ) -> Result<Value, PatchError> {
     let (original, modified, current) = (map_of(original)?, map_of(modified)?, map_of(current)?);
     let lookup = Lookup::of(schemas, ty);
     let changes = diff_maps(&current, &modified, lookup, Options { deletions: false, ..Options::ALL })?;
     let deletions = diff_maps(&original, &modified, lookup, Options { changes: false, ..Options::ALL })?;
     let patch = merge_map(deletions, changes, lookup, Mode::Combine)?;
-    if how == ThreeWay::Refuse {
+    if on_conflict == ThreeWay::Reject {
         let changed = diff_maps(&original, &current, lookup, Options { element_order: false, ..Options::ALL })?;
         if conflict::maps_conflict(&patch, &changed, lookup)? {
             return Err(PatchError::Conflict(format!(
@@ -65,7 +65,7 @@ pub fn create_three_way_merge_patch(
     Ok(Value::Object(patch))
 }
 
-/// What client-side apply demands of a patch: it leaves `apiVersion`, `kind` and the name alone.
+/// Checks that a patch changes none of `apiVersion`, `kind` and the name, as client-side apply requires.
 ///
 /// # Errors
 /// [`PatchError::Precondition`].
@@ -87,13 +87,13 @@ fn map_of(value: &Value) -> Result<std::borrow::Cow<'_, Map>, PatchError> {
 
 #[derive(Clone, Copy)]
 struct Options {
-    /// Makes `$setElementOrder`.
+    /// Emit `$setElementOrder`.
     element_order: bool,
-    /// Keeps changes and additions.
+    /// Include changes and additions.
     changes: bool,
-    /// Keeps deletions.
+    /// Include deletions.
     deletions: bool,
-    /// Makes `$retainKeys`.
+    /// Emit `$retainKeys`.
     retain_keys: bool,
 }
 
@@ -218,9 +218,9 @@ fn diff_lists(
         let patch = if options.changes { after.to_vec() } else { Vec::new() };
         return Ok(ListDiff { patch, ..ListDiff::default() });
     }
-    match items_of(&[before, after])? {
-        Items::Objects => diff_object_lists(before, after, field, options),
-        Items::Scalars => diff_scalar_lists(before, after, options),
+    match item_kind(&[before, after])? {
+        ItemKind::Objects => diff_object_lists(before, after, field, options),
+        ItemKind::Scalars => diff_scalar_lists(before, after, options),
     }
 }
 
@@ -235,23 +235,23 @@ fn diff_object_lists(
         return Err(PatchError::Failed(format!("cannot merge lists without merge key for {}", field.lookup.name())));
     }
     let (mut patch, deletions) = diff_objects(before, after, key, field.lookup, options)?;
-    patch = order::sort_like(patch, after, key, Items::Objects)?;
+    patch = order::sort_like(patch, after, key, ItemKind::Objects)?;
     let same_order =
         before.len() == after.len() && before.iter().zip(after).all(|(left, right)| left.get(key) == right.get(key));
     patch.extend(deletions);
     let ordered = options.element_order
         && ((options.changes && (!patch.is_empty() || !same_order)) || (options.deletions && !patch.is_empty()));
-    let mut places = Vec::new();
+    let mut positions = Vec::new();
     if ordered {
         for item in after {
-            let place = Map::from_iter([(key.to_owned(), identity(item, key)?.clone())]);
-            places.push(Value::Object(place));
+            let position = Map::from_iter([(key.to_owned(), identity(item, key)?.clone())]);
+            positions.push(Value::Object(position));
         }
     }
-    Ok(ListDiff { patch, deletions: Vec::new(), order: places })
+    Ok(ListDiff { patch, deletions: Vec::new(), order: positions })
 }
 
-/// Walks both lists sorted by merge key: what changed or is new, and the directives that delete the rest.
+/// Diffs two lists by merge key. Returns the changed and new items, and delete directives for the removed ones.
 fn diff_objects(
     before: &[Value],
     after: &[Value],
@@ -301,16 +301,16 @@ fn sorted_by_key<'v>(list: &'v [Value], key: &str) -> Result<Vec<(String, &'v Va
 
 fn diff_scalar_lists(before: &[Value], after: &[Value], options: Options) -> Result<ListDiff, PatchError> {
     let has = |list: &[Value]| list.iter().cloned().collect::<std::collections::HashSet<Value>>();
-    let (had, has) = (has(before), has(after));
+    let (old_items, has) = (has(before), has(after));
     let mut diff = ListDiff::default();
     if options.deletions {
-        let mut gone: Vec<Value> = had.iter().filter(|item| !has.contains(*item)).cloned().collect();
-        gone.sort_by_key(golang::plain);
-        diff.deletions = gone;
+        let mut deleted: Vec<Value> = old_items.iter().filter(|item| !has.contains(*item)).cloned().collect();
+        deleted.sort_by_key(golang::plain);
+        diff.deletions = deleted;
     }
     if options.changes {
-        let new = after.iter().filter(|item| !had.contains(*item)).cloned().collect();
-        diff.patch = order::sort_like(new, after, "", Items::Scalars)?;
+        let new = after.iter().filter(|item| !old_items.contains(*item)).cloned().collect();
+        diff.patch = order::sort_like(new, after, "", ItemKind::Scalars)?;
     }
     if options.element_order && ((options.deletions && !diff.deletions.is_empty()) || options.changes) {
         diff.order = after.to_vec();

@@ -1,4 +1,4 @@
-//! Merging two lists: of objects by their merge key, of scalars by value.
+//! Merges lists: objects by their merge key, scalars by value.
 
 use std::collections::{HashMap, HashSet};
 
@@ -9,14 +9,14 @@ use super::{DELETE, DIRECTIVE, MERGE, Mode, REPLACE, merge_map, no_merge_key, or
 use crate::error::PatchError;
 use crate::golang;
 
-/// What the items of lists are.
+/// The type of a list's items.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Items {
+pub(crate) enum ItemKind {
     Objects,
     Scalars,
 }
 
-/// Merges `patch` into `original`, or deletes its scalars from there.
+/// Merges `patch` into `original`, or removes its scalars from `original` if `deletes` is set.
 pub(crate) fn merge_lists(
     original: Vec<Value>,
     patch: Vec<Value>,
@@ -28,34 +28,34 @@ pub(crate) fn merge_lists(
         return Ok(original);
     }
     let key = field.strategy.merge_key.as_str();
-    match items_of(&[&original, &patch])? {
-        Items::Scalars if deletes && mode == Mode::Apply => {
-            let unwanted: HashSet<&Value> = patch.iter().collect();
-            Ok(original.into_iter().filter(|item| !unwanted.contains(item)).collect())
+    match item_kind(&[&original, &patch])? {
+        ItemKind::Scalars if deletes && mode == Mode::Apply => {
+            let deleted: HashSet<&Value> = patch.iter().collect();
+            Ok(original.into_iter().filter(|item| !deleted.contains(item)).collect())
         }
-        Items::Scalars => {
-            let merged = without_repeats(original.iter().chain(&patch));
-            arrange(merged, &patch, &original, key, Items::Scalars)
+        ItemKind::Scalars => {
+            let merged = deduplicate(original.iter().chain(&patch));
+            arrange(merged, &patch, &original, key, ItemKind::Scalars)
         }
-        Items::Objects if key.is_empty() => {
+        ItemKind::Objects if key.is_empty() => {
             Err(PatchError::Failed(format!("cannot merge lists without merge key for {}", field.lookup.name())))
         }
-        Items::Objects => {
-            let (original, patch) = act_on_directives(original, patch, key)?;
+        ItemKind::Objects => {
+            let (original, patch) = apply_directives(original, patch, key)?;
             let orders = (merge_keys(&patch, key)?, merge_keys(&original, key));
             let merged = merge_objects(original, patch, key, field.lookup, mode)?;
-            arrange_by(merged, &orders.0, &orders.1?, key, Items::Objects)
+            arrange_by(merged, &orders.0, &orders.1?, key, ItemKind::Objects)
         }
     }
 }
 
-/// Puts the items that the patch names into its order and the others into theirs.
+/// Orders the patch's items as in the patch, and the others as in the original.
 fn arrange(
     merged: Vec<Value>,
     patch: &[Value],
     original: &[Value],
     key: &str,
-    items: Items,
+    items: ItemKind,
 ) -> Result<Vec<Value>, PatchError> {
     arrange_by(merged, &identities(patch, key)?, &identities(original, key)?, key, items)
 }
@@ -65,16 +65,16 @@ fn arrange_by(
     patch: &[Value],
     original: &[Value],
     key: &str,
-    items: Items,
+    items: ItemKind,
 ) -> Result<Vec<Value>, PatchError> {
     let (named, others) = partition(merged, patch, key)?;
     order::interleave(named, others, patch, original, key, items)
 }
 
-/// What tells the items of a list apart: the value of the merge key, or the item itself when there is no key.
+/// Returns the identity of each item: its merge key value, or the item itself if there is no key.
 ///
 /// # Errors
-/// When an item is no object, or lacks the key.
+/// If an item is not an object or lacks the key.
 pub(crate) fn identities(list: &[Value], key: &str) -> Result<Vec<Value>, PatchError> {
     if key.is_empty() { Ok(list.to_vec()) } else { merge_keys(list, key) }
 }
@@ -91,7 +91,7 @@ pub(crate) fn identity<'v>(item: &'v Value, key: &str) -> Result<&'v Value, Patc
     map.get(key).ok_or_else(|| no_merge_key(map, key))
 }
 
-/// The items that `named` tells of, and the others.
+/// Splits a list into the items whose identity is in `named` and the rest.
 pub(crate) fn partition(list: Vec<Value>, named: &[Value], key: &str) -> Result<(Vec<Value>, Vec<Value>), PatchError> {
     let named: HashSet<&Value> = named.iter().collect();
     let (mut inside, mut outside) = (Vec::new(), Vec::new());
@@ -102,13 +102,13 @@ pub(crate) fn partition(list: Vec<Value>, named: &[Value], key: &str) -> Result<
     Ok((inside, outside))
 }
 
-fn without_repeats<'v>(items: impl Iterator<Item = &'v Value>) -> Vec<Value> {
+fn deduplicate<'v>(items: impl Iterator<Item = &'v Value>) -> Vec<Value> {
     let mut seen = HashSet::new();
     items.filter(|item| seen.insert(*item)).cloned().collect()
 }
 
-/// Acts on the items of a patch that carry `$patch`, and gives both lists without them.
-fn act_on_directives(
+/// Applies the patch items that have a `$patch` directive, and returns both lists without them.
+fn apply_directives(
     mut original: Vec<Value>,
     patch: Vec<Value>,
     key: &str,
@@ -147,22 +147,23 @@ fn merge_objects(
     lookup: Lookup<'_>,
     mode: Mode,
 ) -> Result<Vec<Value>, PatchError> {
-    let mut places: HashMap<Value, usize> = HashMap::new();
-    for (place, item) in original.iter().enumerate() {
-        let map = item.as_object().ok_or_else(|| PatchError::Failed(format!("value for key {place} is not a map")))?;
+    let mut positions: HashMap<Value, usize> = HashMap::new();
+    for (position, item) in original.iter().enumerate() {
+        let map =
+            item.as_object().ok_or_else(|| PatchError::Failed(format!("value for key {position} is not a map")))?;
         if let Some(value) = map.get(key) {
-            places.entry(value.clone()).or_insert(place);
+            positions.entry(value.clone()).or_insert(position);
         }
     }
     for item in patch {
         let value = identity(&item, key)?;
-        match places.get(value).and_then(|place| original.get_mut(*place)) {
+        match positions.get(value).and_then(|position| original.get_mut(*position)) {
             Some(Value::Object(current)) => {
                 let Value::Object(item) = item else { continue };
                 *current = merge_map(std::mem::take(current), item, lookup, mode)?;
             }
             _ => {
-                places.insert(value.clone(), original.len());
+                positions.insert(value.clone(), original.len());
                 original.push(item);
             }
         }
@@ -170,8 +171,8 @@ fn merge_objects(
     Ok(original)
 }
 
-/// All items of all lists must be of one type, and none a list.
-pub(crate) fn items_of(lists: &[&[Value]]) -> Result<Items, PatchError> {
+/// Returns the common type of all items. Fails for mixed types and nested lists.
+pub(crate) fn item_kind(lists: &[&[Value]]) -> Result<ItemKind, PatchError> {
     let mut items = lists.iter().copied().flatten();
     let Some(first) = items.next() else {
         return Err(PatchError::Failed("no elements in any of the given slices".to_owned()));
@@ -180,8 +181,8 @@ pub(crate) fn items_of(lists: &[&[Value]]) -> Result<Items, PatchError> {
         return Err(PatchError::Unprocessable("lists of lists are not supported".to_owned()));
     }
     if first.is_null() || items.any(|item| golang::type_name(item) != golang::type_name(first)) {
-        let shown: Vec<String> = lists.iter().map(|list| golang::plain_list(list)).collect();
-        return Err(PatchError::Failed(format!("list element types are not identical: [{}]", shown.join(" "))));
+        let text: Vec<String> = lists.iter().map(|list| golang::plain_list(list)).collect();
+        return Err(PatchError::Failed(format!("list element types are not identical: [{}]", text.join(" "))));
     }
-    Ok(if first.is_object() { Items::Objects } else { Items::Scalars })
+    Ok(if first.is_object() { ItemKind::Objects } else { ItemKind::Scalars })
 }

@@ -1,4 +1,4 @@
-//! What the schema says of the fields of an object: their types and patch strategies.
+//! Looks up the types and patch strategies of fields.
 
 use coracle_api_meta::go_quote;
 use coracle_api_schema::{PatchStrategy, Schemas, Type, TypeId};
@@ -8,11 +8,11 @@ use crate::error::PatchError;
 static REPLACED: PatchStrategy =
     PatchStrategy { merge: false, retain_keys: false, replace: false, merge_key: String::new() };
 
-/// The type of an object that is merged.
+/// The type of an object being merged.
 #[derive(Clone, Copy)]
 pub(crate) struct Lookup<'s> {
     schemas: &'s Schemas,
-    /// `None` where anything may stand: maps merge, lists are replaced.
+    /// `None` for untyped values, in which maps are merged and lists are replaced.
     ty: Option<TypeId>,
 }
 
@@ -27,16 +27,16 @@ impl<'s> Lookup<'s> {
         Self { schemas, ty: Some(ty) }
     }
 
-    /// For a field whose value is an object.
+    /// Looks up a field whose value is an object.
     pub(crate) fn field(self, key: &str) -> Result<FieldLookup<'s>, PatchError> {
-        let free = FieldLookup { lookup: Self { ty: None, ..self }, strategy: &REPLACED };
-        let Some(ty) = self.ty else { return Ok(free) };
+        let untyped = FieldLookup { lookup: Self { ty: None, ..self }, strategy: &REPLACED };
+        let Some(ty) = self.ty else { return Ok(untyped) };
         match self.schemas.get(ty) {
-            Type::Any => Ok(free),
-            Type::Map(map) => Ok(FieldLookup { lookup: Self { ty: Some(map.value), ..self }, ..free }),
+            Type::Any => Ok(untyped),
+            Type::Map(map) => Ok(FieldLookup { lookup: Self { ty: Some(map.value), ..self }, ..untyped }),
             Type::Struct(ty) => match ty.field(key) {
                 Some(field) => Ok(FieldLookup { lookup: Self { ty: Some(field.ty), ..self }, strategy: &field.patch }),
-                None if ty.preserve_unknown => Ok(free),
+                None if ty.preserve_unknown => Ok(untyped),
                 None => Err(PatchError::Failed(format!(
                     "unable to find api field in struct {} for the json field {}",
                     short_name(&ty.name),
@@ -50,7 +50,7 @@ impl<'s> Lookup<'s> {
         }
     }
 
-    /// For a field whose value is a list; leads to the items' type.
+    /// Looks up a field whose value is a list, and returns the item type.
     pub(crate) fn list(self, key: &str) -> Result<FieldLookup<'s>, PatchError> {
         let field = self.field(key)?;
         let Some(ty) = field.lookup.ty else { return Ok(field) };
@@ -64,7 +64,7 @@ impl<'s> Lookup<'s> {
         }
     }
 
-    /// The Go kind of the type, which upstream's texts name.
+    /// Returns the Go kind of the type, for upstream's error messages.
     pub(crate) fn name(self) -> &'static str {
         self.ty.map_or("struct", |ty| go_kind(self.schemas.get(ty)))
     }

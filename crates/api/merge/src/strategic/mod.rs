@@ -1,4 +1,4 @@
-//! Strategic merge patch: merging by what the schema says of each field, and the directives `$patch`, `$retainKeys`,
+//! Strategic merge patch: merging by each field's patch strategy, with the directives `$patch`, `$retainKeys`,
 //! `$setElementOrder/<field>` and `$deleteFromPrimitiveList/<field>`.
 //!
 //! Source: upstream's `k8s.io/apimachinery/pkg/util/strategicpatch` and
@@ -28,12 +28,12 @@ pub(crate) const DELETE: &str = "delete";
 pub(crate) const REPLACE: &str = "replace";
 pub(crate) const MERGE: &str = "merge";
 
-/// Applies a strategic merge patch to an object of type `ty`. `patch` is the decoded body. Fields that the schema does not
-/// name are kept, for strict decoding to find.
+/// Applies a strategic merge patch to an object of type `ty`. `patch` is the decoded body. Unknown fields are kept, so
+/// that strict decoding can report them.
 ///
 /// # Errors
-/// [`PatchError::BadRequest`] when the patch is no object or a directive is malformed, [`PatchError::Unprocessable`] for
-/// lists of lists, [`PatchError::Failed`] for all that upstream answers with 500, such as a missing merge key.
+/// [`PatchError::BadRequest`] if the patch is not an object or a directive is malformed, [`PatchError::Unprocessable`]
+/// for nested lists, and [`PatchError::Failed`] where upstream responds with 500, such as for a missing merge key.
 pub fn strategic_merge_patch(
     schemas: &Schemas,
     ty: TypeId,
@@ -53,12 +53,12 @@ pub fn strategic_merge_patch(
     merge_map(original, patch.clone(), Lookup::of(schemas, ty), Mode::Apply).map(Value::Object)
 }
 
-/// What a patch is merged into.
+/// The target of a merge.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Mode {
-    /// An object: directives act, nulls delete.
+    /// An object: directives are applied, and nulls delete fields.
     Apply,
-    /// Another patch: directives and nulls are kept for whoever applies the sum.
+    /// Another patch: directives and nulls are preserved in the combined patch.
     Combine,
 }
 
@@ -125,7 +125,7 @@ fn merge_field(
     Ok(())
 }
 
-/// Takes a patch's value as it is, without what only steers merging.
+/// Inserts a patch value without merging, stripped of directives.
 fn put(original: &mut Map, key: String, mut value: Value, mode: Mode) {
     if mode == Mode::Apply {
         discard_nulls(&mut value);
@@ -151,7 +151,7 @@ fn discard_nulls(value: &mut Value) {
     }
 }
 
-/// `None` when the value is a directive itself.
+/// Strips directives from a value. Returns `None` if the value itself is one.
 pub(crate) fn without_directives(value: Value) -> Option<Value> {
     match value {
         Value::Object(map) if map.contains_key(DIRECTIVE) => None,
@@ -164,7 +164,7 @@ pub(crate) fn without_directives(value: Value) -> Option<Value> {
     }
 }
 
-/// Clears the fields that `$retainKeys` does not name.
+/// Removes the fields that are not listed in `$retainKeys`.
 fn retain_keys(original: &mut Map, patch: &mut Map, mode: Mode) -> Result<(), PatchError> {
     let Some(keys) = patch.shift_remove(RETAIN_KEYS) else { return Ok(()) };
     if mode == Mode::Combine {
@@ -194,15 +194,15 @@ fn retain_keys(original: &mut Map, patch: &mut Map, mode: Mode) -> Result<(), Pa
     Ok(())
 }
 
-/// The field that `$setElementOrder/<field>` and the like are about.
+/// Returns the field name in a directive such as `$setElementOrder/<field>`.
 pub(crate) fn directive_field(key: &str, prefix: &str) -> Result<String, PatchError> {
     let field = key.strip_prefix(prefix).and_then(|rest| rest.strip_prefix('/'));
     field.map(str::to_owned).ok_or_else(|| malformed_directive(prefix))
 }
 
 pub(crate) fn malformed_directive(prefix: &str) -> PatchError {
-    let what = if prefix == SET_ELEMENT_ORDER { "setElementOrder list" } else { "primitive list" };
-    PatchError::BadRequest(format!("invalid patch format of {what}"))
+    let directive_name = if prefix == SET_ELEMENT_ORDER { "setElementOrder list" } else { "primitive list" };
+    PatchError::BadRequest(format!("invalid patch format of {directive_name}"))
 }
 
 pub(crate) fn unknown_directive(directive: &Value, map: &Map) -> PatchError {

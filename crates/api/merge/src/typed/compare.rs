@@ -1,4 +1,4 @@
-//! Which fields differ between two objects.
+//! Computes the fields that differ between two objects.
 
 use std::collections::BTreeMap;
 
@@ -6,10 +6,10 @@ use coracle_api_meta::{Map, Value};
 use coracle_api_schema::{Field, ScalarKind, Type};
 
 use super::shape::{Atom, ListAtom, MapAtom, Shape, Types};
-use crate::fields::{FieldSet, PathElement, in_order};
+use crate::fields::{FieldSet, PathElement, sorted_if_large};
 use crate::values;
 
-/// The fields that two objects differ in. No field is in two of the sets.
+/// The differences between two objects. The three sets are disjoint.
 #[derive(Debug, Default)]
 pub(crate) struct Delta {
     pub removed: FieldSet,
@@ -17,24 +17,24 @@ pub(crate) struct Delta {
     pub added: FieldSet,
 }
 
-/// Where an object of a built-in kind comes from, which tells what an empty field means.
+/// The origin of a built-in object, which determines the meaning of empty fields.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Form {
-    /// Upstream has it as a Go struct: empty fields that its type omits are absent.
+    /// Upstream holds it as a Go struct, so empty `omitempty` fields count as absent.
     Stored,
-    /// As it is written.
+    /// Fields count exactly as written.
     Plain,
 }
 
-/// Compares two objects, but for the fields at their top that are `unseen`.
+/// Compares two objects, except for the top-level fields in `ignored`.
 pub(crate) fn compare(
     types: Types<'_>,
     shape: Shape,
     (left, left_form): (&Value, Form),
     (right, right_form): (&Value, Form),
-    unseen: &[PathElement],
+    ignored: &[PathElement],
 ) -> Delta {
-    Comparer { types, left_form, right_form, unseen }.place(shape, Some(left), Some(right)).below
+    Comparer { types, left_form, right_form, ignored }.visit(shape, Some(left), Some(right)).below
 }
 
 #[derive(Clone, Copy)]
@@ -42,10 +42,10 @@ struct Comparer<'s> {
     types: Types<'s>,
     left_form: Form,
     right_form: Form,
-    unseen: &'s [PathElement],
+    ignored: &'s [PathElement],
 }
 
-/// The change of one place: whether the place itself changed, and what changed below it.
+/// The changes to a node itself and to its descendants.
 #[derive(Default)]
 struct Change {
     removed: bool,
@@ -55,7 +55,7 @@ struct Change {
 }
 
 impl Change {
-    /// Notes the change of the child that `element` leads to.
+    /// Records the change of the child at `element`.
     fn attach(&mut self, element: impl Fn() -> PathElement, child: Change) {
         let below = &mut self.below;
         let sides = [
@@ -75,17 +75,17 @@ impl Change {
 }
 
 impl Comparer<'_> {
-    fn place(&self, shape: Shape, left: Option<&Value>, right: Option<&Value>) -> Change {
+    fn visit(&self, shape: Shape, left: Option<&Value>, right: Option<&Value>) -> Change {
         let mut change = Change::default();
         match (left, right) {
             (None, Some(value)) => {
                 change.added = true;
-                change.below.added = self.all(shape, value, self.right_form);
+                change.below.added = self.all_fields(shape, value, self.right_form);
                 return change;
             }
             (Some(value), None) => {
                 change.removed = true;
-                change.below.removed = self.all(shape, value, self.left_form);
+                change.below.removed = self.all_fields(shape, value, self.left_form);
                 return change;
             }
             _ => {}
@@ -103,33 +103,34 @@ impl Comparer<'_> {
         change
     }
 
-    /// The fields below a place that is on one side alone.
-    fn all(&self, shape: Shape, value: &Value, form: Form) -> FieldSet {
+    /// Returns all descendants of a node that exists on only one side.
+    fn all_fields(&self, shape: Shape, value: &Value, form: Form) -> FieldSet {
         let mut set = FieldSet::new();
         match (self.types.atom(shape, Some(value)), value) {
             (Atom::List(list), Value::Array(items)) if !list.is_atomic() => {
-                let mut places: BTreeMap<PathElement, Vec<&Value>> = BTreeMap::new();
+                let mut by_element: BTreeMap<PathElement, Vec<&Value>> = BTreeMap::new();
                 for item in items {
                     if let Ok(element) = self.types.item_element(list, item) {
-                        places.entry(element).or_default().push(item);
+                        by_element.entry(element).or_default().push(item);
                     }
                 }
-                for (element, items) in places {
-                    // What is there twice is owned as a whole.
-                    let below = if let [item] = items[..] { self.all(list.item, item, form) } else { FieldSet::new() };
+                for (element, items) in by_element {
+                    // Items with duplicate keys are owned as a whole.
+                    let below =
+                        if let [item] = items[..] { self.all_fields(list.item, item, form) } else { FieldSet::new() };
                     set.insert_with(element, below);
                 }
             }
             (Atom::Map(map), Value::Object(fields)) if !map.atomic => {
                 let is_struct = map.ty.is_some_and(|ty| !ty.name.is_empty());
-                for (key, value) in in_order(fields.iter()) {
+                for (key, value) in sorted_if_large(fields.iter()) {
                     let (field, shape) = map.lenient_child(key);
                     let value = match field.filter(|_| is_struct) {
-                        Some(field) => as_go(self.types, field, Some(value), form, true),
+                        Some(field) => go_field_value(self.types, field, Some(value), form, true),
                         None => Some(value),
                     };
                     if let Some(value) = value {
-                        set.insert_with(PathElement::field(key), self.all(shape, value, form));
+                        set.insert_with(PathElement::field(key), self.all_fields(shape, value, form));
                     }
                 }
             }
@@ -138,7 +139,7 @@ impl Comparer<'_> {
         set
     }
 
-    /// Compares both sides as one atom; true when the place is a leaf.
+    /// Compares both sides as the given atom. Returns whether the node is a leaf.
     fn atom(&self, atom: Atom<'_>, left: Option<&Value>, right: Option<&Value>, change: &mut Change) -> bool {
         match atom {
             Atom::List(list) if !list.is_atomic() => {
@@ -179,18 +180,18 @@ impl Comparer<'_> {
         }
         for (element, (left, right)) in sides {
             let child = match (left.as_slice(), right.as_slice()) {
-                ([] | [_], [] | [_]) => self.place(list.item, left.first().copied(), right.first().copied()),
+                ([] | [_], [] | [_]) => self.visit(list.item, left.first().copied(), right.first().copied()),
                 ([_, _, ..], [_, _, ..]) => {
                     let same = left.len() == right.len() && left.iter().zip(&right).all(|(l, r)| values::equal(l, r));
                     Change { modified: !same, ..Change::default() }
                 }
-                // What was there twice was owned as a whole; now it is owned field by field, or gone.
+                // The duplicates were owned as a whole; a remaining item is owned field by field.
                 ([_, _, ..], rest) => {
-                    let one = rest.first().map(|value| self.place(list.item, None, Some(value)));
+                    let one = rest.first().map(|value| self.visit(list.item, None, Some(value)));
                     Change { removed: true, ..one.unwrap_or_default() }
                 }
                 (rest, _) => {
-                    let one = rest.first().map(|value| self.place(list.item, Some(value), None));
+                    let one = rest.first().map(|value| self.visit(list.item, Some(value), None));
                     Change { added: true, ..one.unwrap_or_default() }
                 }
             };
@@ -201,15 +202,15 @@ impl Comparer<'_> {
     fn fields(&self, map: MapAtom<'_>, left: Option<&Map>, right: Option<&Map>, change: &mut Change) {
         let only_right =
             right.into_iter().flat_map(Map::keys).filter(|key| left.is_none_or(|left| !left.contains_key(*key)));
-        let below = Self { unseen: &[], ..*self };
+        let below = Self { ignored: &[], ..*self };
         let keys = left.into_iter().flat_map(Map::keys).chain(only_right);
-        for (key, ()) in in_order(keys.map(|key| (key, ()))) {
-            if self.unseen.iter().any(|own| matches!(own, PathElement::Field(name) if name == key)) {
+        for (key, ()) in sorted_if_large(keys.map(|key| (key, ()))) {
+            if self.ignored.iter().any(|element| matches!(element, PathElement::Field(name) if name == key)) {
                 continue;
             }
             let (field, shape) = map.lenient_child(key);
             let (mut one, mut other) = (left.and_then(|left| left.get(key)), right.and_then(|right| right.get(key)));
-            // The same text is the same field, whatever its form; for lists this spares telling the items apart.
+            // Identical values are equal in either form. For lists, this avoids computing item keys.
             let is_same = match (one, other) {
                 (Some(Value::Object(one)), Some(Value::Object(other))) => one.is_same_text(other),
                 (Some(one), Some(other)) => one == other,
@@ -219,11 +220,11 @@ impl Comparer<'_> {
                 continue;
             }
             if let Some(field) = field.filter(|_| map.ty.is_some_and(|ty| !ty.name.is_empty())) {
-                one = as_go(self.types, field, one, self.left_form, left.is_some());
-                other = as_go(self.types, field, other, self.right_form, right.is_some());
+                one = go_field_value(self.types, field, one, self.left_form, left.is_some());
+                other = go_field_value(self.types, field, other, self.right_form, right.is_some());
             }
             if one.is_some() || other.is_some() {
-                change.attach(|| PathElement::field(key), below.place(shape, one, other));
+                change.attach(|| PathElement::field(key), below.visit(shape, one, other));
             }
         }
     }
@@ -235,13 +236,13 @@ fn as_list(value: Option<&Value>) -> &[Value] {
 
 static NULL: Value = Value::Null;
 static FALSE: Value = Value::Bool(false);
-/// An object, a number and a text that hold nothing.
-pub(super) static NOTHING: std::sync::LazyLock<(Value, Value, Value)> =
+/// An empty object, zero and an empty string.
+pub(super) static EMPTY_VALUES: std::sync::LazyLock<(Value, Value, Value)> =
     std::sync::LazyLock::new(|| (Value::Object(Map::new()), Value::from(0), Value::from("")));
 
-/// A field of a built-in type as upstream sees it, whose objects are Go structs: empty fields are absent when the type
-/// omits them, and absent ones are present as zero when it does not. `inside` tells whether the struct itself is there.
-pub(super) fn as_go<'v>(
+/// Returns a built-in field's value as upstream sees it in a Go struct: an empty field is absent if the type omits it,
+/// and an absent field is zero if the type does not. `inside` is whether the struct itself is present.
+pub(super) fn go_field_value<'v>(
     types: Types<'_>,
     field: &Field,
     value: Option<&'v Value>,
@@ -252,7 +253,7 @@ pub(super) fn as_go<'v>(
     let is_time = matches!(types.schemas.get(field.ty), Type::Scalar(ScalarKind::Time | ScalarKind::MicroTime));
     let kept = value.filter(|value| match value {
         _ if form == Form::Plain => true,
-        // A time is a struct, which `omitempty` does not leave out.
+        // A time is a struct, which `omitempty` does not omit.
         Value::Null if is_time && !field.pointer => !field.omit_zero,
         Value::Null => !field.omit_empty && (!is_struct || field.pointer),
         _ if field.pointer => true,
@@ -267,7 +268,7 @@ pub(super) fn as_go<'v>(
 }
 
 fn zero(types: Types<'_>, field: &Field) -> Option<&'static Value> {
-    let (empty, number, text) = &*NOTHING;
+    let (empty, number, text) = &*EMPTY_VALUES;
     match types.schemas.get(field.ty) {
         Type::Struct(_) => (!field.pointer && !field.omit_zero).then_some(empty),
         Type::Scalar(ScalarKind::Time | ScalarKind::MicroTime) => (!field.pointer && !field.omit_zero).then_some(&NULL),

@@ -1,19 +1,19 @@
-//! The fields that an object mentions.
+//! Computes the field set of an object.
 
 use std::collections::BTreeMap;
 
 use coracle_api_meta::{Map, Value};
 
 use super::shape::{Atom, ListAtom, MapAtom, Shape, Types};
-use crate::fields::{FieldSet, PathElement, in_order};
+use crate::fields::{FieldSet, PathElement, sorted_if_large};
 
-/// Every leaf and every item of an associative list.
+/// Returns every leaf and every item of an associative list.
 pub(crate) fn fields_of(types: Types<'_>, shape: Shape, value: &Value) -> FieldSet {
-    place(types, shape, value).1
+    visit(types, shape, value).1
 }
 
-/// Whether the place itself is a field of the set, and the fields below it.
-fn place(types: Types<'_>, shape: Shape, value: &Value) -> (bool, FieldSet) {
+/// Returns whether the node itself is a member, and its descendants.
+fn visit(types: Types<'_>, shape: Shape, value: &Value) -> (bool, FieldSet) {
     match (types.atom(shape, Some(value)), value) {
         (Atom::Scalar(_), _) => (true, FieldSet::new()),
         (Atom::List(list), _) if list.is_atomic() => (true, FieldSet::new()),
@@ -33,9 +33,9 @@ fn items(types: Types<'_>, list: ListAtom<'_>, values: &[Value]) -> FieldSet {
     }
     let mut set = FieldSet::new();
     for (element, (count, value)) in counts {
-        // What is there twice is owned as a whole.
+        // Items with duplicate keys are owned as a whole.
         if count == 1 {
-            let below = place(types, list.item, value).1;
+            let below = visit(types, list.item, value).1;
             set.insert_member(element.clone());
             set.attach(element, below);
         } else {
@@ -47,9 +47,9 @@ fn items(types: Types<'_>, list: ListAtom<'_>, values: &[Value]) -> FieldSet {
 
 fn fields(types: Types<'_>, map: MapAtom<'_>, values: &Map) -> FieldSet {
     let mut set = FieldSet::new();
-    for (key, value) in in_order(values.iter()) {
+    for (key, value) in sorted_if_large(values.iter()) {
         let (field, shape) = map.lenient_child(key);
-        let (is_leaf, below) = place(types, shape, value);
+        let (is_leaf, below) = visit(types, shape, value);
         let is_empty = value.is_null() || value.as_object().is_some_and(Map::is_empty);
         if is_leaf || is_empty || field.is_none() {
             set.insert_member(PathElement::field(key));

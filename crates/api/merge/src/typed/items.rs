@@ -1,4 +1,4 @@
-//! What tells the items of associative lists apart.
+//! Keys of the items in associative lists.
 
 use std::sync::LazyLock;
 
@@ -9,10 +9,10 @@ use super::shape::{ListAtom, Shape, Types};
 use crate::fields::PathElement;
 
 impl<'s> Types<'s> {
-    /// The path element of an item.
+    /// Returns the path element of an item.
     ///
     /// # Errors
-    /// A text in upstream's words when the item has none.
+    /// Returns upstream's message if the item has no valid key.
     pub(crate) fn item_element(self, list: ListAtom<'_>, item: &Value) -> Result<PathElement, String> {
         match list.kind {
             ListKind::Atomic => Err("invalid indexing of non-associative list".to_owned()),
@@ -57,7 +57,7 @@ impl<'s> Types<'s> {
 }
 
 impl<'s> Types<'s> {
-    /// Fields that Go always writes default to Go's zero.
+    /// Fields that Go always serializes default to their zero value.
     fn zero_of(self, field: &Field) -> Option<&'s Value> {
         static EMPTY: LazyLock<Value> = LazyLock::new(|| Value::from(""));
         static ZERO: LazyLock<Value> = LazyLock::new(|| Value::from(0));

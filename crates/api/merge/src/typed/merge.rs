@@ -1,4 +1,4 @@
-//! An applied configuration laid over a live object.
+//! Merges an applied configuration into a live object.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -7,22 +7,22 @@ use coracle_api_meta::{Map, Value};
 use super::shape::{Atom, ListAtom, MapAtom, Shape, Types};
 use crate::fields::PathElement;
 
-/// All fields of both; where both have a leaf, that of `applied`. Lists are ordered as `applied` orders them.
+/// Returns the union of both objects. `applied` wins for leaves and determines the order of lists.
 pub(crate) fn merge(types: Types<'_>, shape: Shape, live: &Value, applied: &Value) -> Value {
-    both(types, shape, live, applied).unwrap_or_else(|| Value::Object(Map::new()))
+    merge_values(types, shape, live, applied).unwrap_or_else(|| Value::Object(Map::new()))
 }
 
-fn place(types: Types<'_>, shape: Shape, live: Option<&Value>, applied: Option<&Value>) -> Option<Value> {
+fn visit(types: Types<'_>, shape: Shape, live: Option<&Value>, applied: Option<&Value>) -> Option<Value> {
     match (live, applied) {
-        (Some(live), Some(applied)) => both(types, shape, live, applied),
+        (Some(live), Some(applied)) => merge_values(types, shape, live, applied),
         (one, other) => one.or(other).cloned(),
     }
 }
 
-/// `None` when nothing is left.
-fn both(types: Types<'_>, shape: Shape, live: &Value, applied: &Value) -> Option<Value> {
+/// Returns `None` if the result is empty.
+fn merge_values(types: Types<'_>, shape: Shape, live: &Value, applied: &Value) -> Option<Value> {
     let atom = match types.atom(shape, Some(applied)) {
-        // Null is a wildcard that takes the form of the other.
+        // Null takes the form of the live value.
         Atom::Map(_) if applied.is_null() => types.atom(shape, Some(live)),
         atom => atom,
     };
@@ -50,7 +50,7 @@ fn fields(types: Types<'_>, map: MapAtom<'_>, live: Option<&Map>, applied: Optio
         let other = applied.and_then(|applied| applied.get(key));
         let merged = match other {
             None => Some(value.clone()),
-            Some(other) => both(types, map.lenient_child(key).1, value, other),
+            Some(other) => merge_values(types, map.lenient_child(key).1, value, other),
         };
         out.extend(merged.map(|merged| (key.clone(), merged)));
     }
@@ -59,10 +59,10 @@ fn fields(types: Types<'_>, map: MapAtom<'_>, live: Option<&Map>, applied: Optio
     (!out.is_empty()).then_some(Value::Object(out))
 }
 
-/// The items of a list by their path elements.
+/// The items of a list, indexed by path element.
 struct Indexed<'v> {
     elements: Vec<(PathElement, &'v Value)>,
-    /// What is there twice merges with nothing: null.
+    /// Duplicate keys map to null, so that nothing is merged from them.
     by_element: BTreeMap<PathElement, &'v Value>,
 }
 
@@ -84,7 +84,7 @@ fn items(types: Types<'_>, list: ListAtom<'_>, live: &[Value], applied: &[Value]
             Step::Live(value) => out.push(value.clone()),
             Step::Merged(element) => {
                 let (left, right) = (live.by_element.get(element), applied.by_element.get(element));
-                out.extend(place(types, list.item, left.copied(), right.copied()));
+                out.extend(visit(types, list.item, left.copied(), right.copied()));
             }
         }
     }
@@ -94,11 +94,11 @@ fn items(types: Types<'_>, list: ListAtom<'_>, live: &[Value], applied: &[Value]
 enum Step<'i> {
     /// An item that only the live object has.
     Live(&'i Value),
-    /// An item of the applied configuration, with that of the live object if there is one.
+    /// An applied item, merged with the live item if there is one.
     Merged(&'i PathElement),
 }
 
-/// Shared items stand in the applied order, items of the live object alone stay near their neighbours.
+/// Puts shared items in the applied order, and keeps live-only items near their neighbors.
 fn interleave<'i>(live: &'i Indexed<'_>, applied: &'i Indexed<'_>) -> Vec<Step<'i>> {
     let shared = applied.elements.iter().map(|(element, _)| element);
     let mut shared: VecDeque<&PathElement> = shared.filter(|element| live.by_element.contains_key(*element)).collect();
@@ -118,7 +118,7 @@ fn interleave<'i>(live: &'i Indexed<'_>, applied: &'i Indexed<'_>) -> Vec<Step<'
                 continue;
             }
             if applied.by_element.contains_key(one) && next_shared.is_some_and(|next| next != one) {
-                // Shared, but not the one wanted now.
+                // Shared, but not next in the applied order.
                 left += 1;
                 continue;
             }

@@ -1,4 +1,4 @@
-//! Objects seen through their schema: which fields they have, how two differ, what merging and pruning them gives.
+//! Schema-aware operations on objects: field sets, comparison, merging and pruning.
 //!
 //! Source: structured-merge-diff v6 `typed`.
 
@@ -23,10 +23,10 @@ pub(crate) use remove::remove_items;
 pub(crate) use shape::{Shape, Types};
 pub(crate) use validate::validate;
 
-/// Whether an object, or a part of one that somebody wants to apply, fits a type.
+/// Checks that an object or a partial apply configuration matches a type.
 ///
 /// # Errors
-/// In upstream's words: `.spec.replicas: expected numeric (int or float), got string`.
+/// Returns upstream's message: `.spec.replicas: expected numeric (int or float), got string`.
 pub fn check_type(
     schemas: &coracle_api_schema::Schemas,
     ty: coracle_api_schema::TypeId,

@@ -1,10 +1,10 @@
-//! Owning a field of a struct means owning the struct's field that leads to it, for pruning.
+//! For pruning, owning a field implies owning the struct fields that lead to it.
 
 use super::shape::{Atom, Shape, Types};
 use crate::fields::{FieldSet, PathElement};
 
-/// The set with every named field that leads to one of its fields: with `a.b.c` also `a` where `a` is a field of a struct,
-/// but not `a.b` where `b` is a key of a map.
+/// Adds every struct field that leads to a member of the set. For `a.b.c`, it adds `a` if that is a struct field, but
+/// not `a.b` if `b` is a map key.
 pub(crate) fn with_named_fields(types: Types<'_>, shape: Option<Shape>, set: &FieldSet) -> FieldSet {
     let atom = shape.map(|shape| types.atom(shape, None));
     let mut out = FieldSet::new();

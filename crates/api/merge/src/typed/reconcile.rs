@@ -1,9 +1,9 @@
-//! Sets that were written under an older schema, in which a list, map or struct was granular that is atomic now.
+//! Updates field sets written under an older schema, in which a list, map or struct was granular but is now atomic.
 
 use super::shape::{Atom, Shape, Types};
 use crate::fields::{FieldSet, PathElement};
 
-/// The set under today's schema; `None` when it is the same.
+/// Returns the set under the current schema, or `None` if it is unchanged.
 pub(crate) fn reconcile(types: Types<'_>, shape: Shape, set: &FieldSet) -> Option<FieldSet> {
     let atom = types.atom(shape, None);
     let changes: Vec<Change> =
@@ -27,7 +27,7 @@ pub(crate) fn reconcile(types: Types<'_>, shape: Shape, set: &FieldSet) -> Optio
 
 enum Change {
     None,
-    /// What is below belongs to the element now.
+    /// The descendants collapse into the element itself.
     Atomic,
     Below(FieldSet),
 }

@@ -1,20 +1,20 @@
-//! Objects without some of their fields.
+//! Removes fields from objects.
 
 use coracle_api_meta::{Map, Value};
 
 use super::shape::{Atom, ListAtom, MapAtom, Shape, Types};
 use crate::fields::FieldSet;
 
-/// The value without the fields of the set. Objects and lists that become empty stay, as empty.
+/// Returns the value without the fields in `set`. Objects and lists that become empty are kept.
 pub(crate) fn remove_items(types: Types<'_>, shape: Shape, value: &Value, set: &FieldSet) -> Value {
     if set.is_empty() {
         return value.clone();
     }
-    place(types, shape, value, set)
+    visit(types, shape, value, set)
 }
 
-/// `Null` when nothing is left to keep.
-fn place(types: Types<'_>, shape: Shape, value: &Value, set: &FieldSet) -> Value {
+/// Returns `Null` if nothing remains.
+fn visit(types: Types<'_>, shape: Shape, value: &Value, set: &FieldSet) -> Value {
     match (types.atom(shape, Some(value)), value) {
         (Atom::Scalar(_), value) => value.clone(),
         (Atom::List(list), Value::Array(values)) if !list.is_atomic() => items(types, list, values, set),
@@ -24,7 +24,7 @@ fn place(types: Types<'_>, shape: Shape, value: &Value, set: &FieldSet) -> Value
 }
 
 fn below(types: Types<'_>, shape: Shape, value: &Value, set: &FieldSet) -> Value {
-    match (place(types, shape, value, set), value) {
+    match (visit(types, shape, value, set), value) {
         (Value::Null, Value::Object(_)) => Value::Object(Map::new()),
         (Value::Null, Value::Array(_)) => Value::Array(Vec::new()),
         (kept, _) => kept,

@@ -1,4 +1,4 @@
-//! What the schema says of one place of an object.
+//! The schema of a node in an object.
 
 use coracle_api_meta::Value;
 use coracle_api_schema::model::StructType;
@@ -7,19 +7,19 @@ use coracle_api_schema::{Field, ListKind, MapKind, ScalarKind, Schemas, Special,
 static ATOMIC: ListKind = ListKind::Atomic;
 const OBJECT_META: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta";
 
-/// The type of a place.
+/// The type of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Shape {
     Typed(TypeId),
-    /// An object without a schema, of which only the metadata is known.
+    /// A schemaless custom resource, of which only the metadata is typed.
     Custom,
     /// No schema: maps are granular, lists atomic.
     Deduced,
-    /// No schema, and all of it is one value.
+    /// No schema, and atomic as a whole.
     Opaque,
 }
 
-/// What a place is once its value is known.
+/// The type of a node, resolved for its value.
 pub(crate) enum Atom<'s> {
     Scalar(Scalar),
     List(ListAtom<'s>),
@@ -42,11 +42,11 @@ pub(crate) struct ListAtom<'s> {
 
 #[derive(Clone, Copy)]
 pub(crate) struct MapAtom<'s> {
-    /// The named fields.
+    /// The declared fields.
     pub ty: Option<&'s StructType>,
-    /// All other fields; `None` where there may be none.
+    /// The shape of undeclared fields; `None` if they are not allowed.
     pub rest: Option<Shape>,
-    /// Of objects without a schema.
+    /// The metadata type of a schemaless object.
     pub metadata: Option<TypeId>,
     pub atomic: bool,
 }
@@ -61,10 +61,10 @@ impl<'s> Types<'s> {
         let id = match shape {
             Shape::Typed(id) => id,
             Shape::Custom => return self.custom_atom(value),
-            free => return free_atom(free, value),
+            untyped => return untyped_atom(untyped, value),
         };
         match self.schemas.get(id) {
-            Type::Any => free_atom(self.resolve(shape), value),
+            Type::Any => untyped_atom(self.resolve(shape), value),
             Type::Scalar(kind) => Atom::Scalar(scalar(*kind)),
             Type::List(list) => Atom::List(ListAtom { kind: &list.kind, item: Shape::Typed(list.item) }),
             Type::Map(map) => Atom::Map(MapAtom {
@@ -83,13 +83,13 @@ impl<'s> Types<'s> {
     }
 
     fn custom_atom(self, value: Option<&Value>) -> Atom<'s> {
-        match free_atom(Shape::Deduced, value) {
+        match untyped_atom(Shape::Deduced, value) {
             Atom::Map(map) => Atom::Map(MapAtom { metadata: self.schemas.named(OBJECT_META), ..map }),
             other => other,
         }
     }
 
-    /// Whether two values of one place are of different atoms; only places without a schema can hold such.
+    /// Returns whether two values of a node resolve to different atoms, which is possible only without a schema.
     pub(crate) fn atoms_differ(self, shape: Shape, left: &Value, right: &Value) -> bool {
         match self.resolve(shape) {
             Shape::Typed(_) => false,
@@ -97,7 +97,7 @@ impl<'s> Types<'s> {
         }
     }
 
-    /// Types that hold anything become [`Shape::Deduced`] or [`Shape::Opaque`].
+    /// Resolves [`Type::Any`] to [`Shape::Deduced`] or [`Shape::Opaque`].
     pub(crate) fn resolve(self, shape: Shape) -> Shape {
         match shape {
             Shape::Typed(id) if matches!(self.schemas.get(id), Type::Any) => match self.schemas.special.get(&id) {
@@ -110,7 +110,8 @@ impl<'s> Types<'s> {
 }
 
 impl<'s> MapAtom<'s> {
-    /// The named field, if it is one, and the shape of the value; `None` for fields that may not be.
+    /// Returns the declared field for `key`, if any, and the shape of its value, which is `None` if the field is not
+    /// allowed.
     pub(crate) fn child(&self, key: &str) -> (Option<&'s Field>, Option<Shape>) {
         match self.ty.and_then(|ty| ty.field(key)) {
             Some(field) => (Some(field), Some(Shape::Typed(field.ty))),
@@ -121,7 +122,7 @@ impl<'s> MapAtom<'s> {
         }
     }
 
-    /// As [`MapAtom::child`]; fields that may not be are taken as they come.
+    /// Like [`MapAtom::child`], but deduces the shape of fields that are not allowed.
     pub(crate) fn lenient_child(&self, key: &str) -> (Option<&'s Field>, Shape) {
         let (field, shape) = self.child(key);
         (field, shape.unwrap_or(Shape::Deduced))
@@ -134,7 +135,7 @@ impl ListAtom<'_> {
     }
 }
 
-fn free_atom(shape: Shape, value: Option<&Value>) -> Atom<'static> {
+fn untyped_atom(shape: Shape, value: Option<&Value>) -> Atom<'static> {
     let atomic = shape == Shape::Opaque;
     match value {
         Some(Value::Array(_)) => Atom::List(ListAtom { kind: &ATOMIC, item: Shape::Opaque }),

@@ -1,4 +1,4 @@
-//! Whether an object fits its schema, as far as owning its fields needs it.
+//! Validates an object against its schema, as far as field management requires.
 
 use std::collections::BTreeSet;
 
@@ -8,24 +8,24 @@ use super::shape::{Atom, ListAtom, MapAtom, Scalar, Shape, Types};
 use crate::fields::PathElement;
 use crate::golang;
 
-/// After so many findings no more are looked for.
-const FINDINGS_MAX: usize = 1000;
+/// Validation stops after this many errors.
+const ERRORS_MAX: usize = 1000;
 
-struct Finding {
+struct ValidationError {
     path: FieldPath,
     message: String,
 }
 
 /// # Errors
-/// All findings in upstream's words: `.spec.replicas: expected numeric (int or float), got string`.
+/// Returns all errors in upstream's format: `.spec.replicas: expected numeric (int or float), got string`.
 pub(crate) fn validate(types: Types<'_>, shape: Shape, value: &Value) -> Result<(), String> {
-    let mut findings = Vec::new();
-    Validator { types }.place(shape, value, &mut findings);
-    let texts: Vec<String> = findings
+    let mut errors = Vec::new();
+    Validator { types }.visit(shape, value, &mut errors);
+    let texts: Vec<String> = errors
         .into_iter()
-        .map(|finding| match finding.path.as_str() {
-            "" => finding.message,
-            path => format!("{path}: {}", finding.message),
+        .map(|validation_error| match validation_error.path.as_str() {
+            "" => validation_error.message,
+            path => format!("{path}: {}", validation_error.message),
         })
         .collect();
     match texts.as_slice() {
@@ -40,87 +40,87 @@ struct Validator<'s> {
 }
 
 impl<'s> Validator<'s> {
-    fn place(&self, shape: Shape, value: &Value, out: &mut Vec<Finding>) {
-        if out.len() >= FINDINGS_MAX {
+    fn visit(&self, shape: Shape, value: &Value, out: &mut Vec<ValidationError>) {
+        if out.len() >= ERRORS_MAX {
             return;
         }
         match self.types.atom(shape, Some(value)) {
-            Atom::Scalar(kind) => out.extend(check_scalar(kind, value).map(finding)),
+            Atom::Scalar(kind) => out.extend(check_scalar(kind, value).map(validation_error)),
             Atom::List(list) => match value {
                 Value::Null => {}
                 Value::Array(items) => self.items(list, items, out),
-                other => out.push(finding(format!("expected list, got &{{{}}}", golang::plain(other)))),
+                other => out.push(validation_error(format!("expected list, got &{{{}}}", golang::plain(other)))),
             },
             Atom::Map(map) => match value {
                 Value::Null => {}
                 Value::Object(fields) => self.fields(map, fields, out),
-                other => out.push(finding(format!("expected map, got &{{{}}}", golang::plain(other)))),
+                other => out.push(validation_error(format!("expected map, got &{{{}}}", golang::plain(other)))),
             },
         }
     }
 
-    /// Findings below are about `element`.
-    fn below(&self, shape: Shape, value: &Value, element: impl Fn() -> String, out: &mut Vec<Finding>) {
+    /// Validates a child, and prefixes the paths of its errors with `element`.
+    fn visit_child(&self, shape: Shape, value: &Value, element: impl Fn() -> String, out: &mut Vec<ValidationError>) {
         let first = out.len();
-        self.place(shape, value, out);
+        self.visit(shape, value, out);
         if out.len() > first {
-            // Made once, as names may be long.
+            // Formatted once, because names can be long.
             let element = FieldPath::default().then("", &element(), "");
-            for finding in out.iter_mut().skip(first) {
-                finding.path = element.then("", finding.path.as_str(), "");
+            for validation_error in out.iter_mut().skip(first) {
+                validation_error.path = element.then("", validation_error.path.as_str(), "");
             }
         }
     }
 
-    fn items(&self, list: ListAtom<'s>, items: &[Value], out: &mut Vec<Finding>) {
+    fn items(&self, list: ListAtom<'s>, items: &[Value], out: &mut Vec<ValidationError>) {
         let mut seen = BTreeSet::new();
         for (index, item) in items.iter().enumerate() {
             if list.is_atomic() {
-                self.below(list.item, item, || format!("[{index}]"), out);
+                self.visit_child(list.item, item, || format!("[{index}]"), out);
                 continue;
             }
             let element = match self.types.item_element(list, item) {
                 Ok(element) => element,
                 Err(error) => {
-                    out.push(finding(format!("element {index}: {error}")));
+                    out.push(validation_error(format!("element {index}: {error}")));
                     return;
                 }
             };
-            if seen.contains(&element) && out.len() < FINDINGS_MAX {
-                out.push(finding(format!("duplicate entries for key {element}")));
+            if seen.contains(&element) && out.len() < ERRORS_MAX {
+                out.push(validation_error(format!("duplicate entries for key {element}")));
             }
-            self.below(list.item, item, || element.to_string(), out);
+            self.visit_child(list.item, item, || element.to_string(), out);
             seen.insert(element);
         }
     }
 
-    fn fields(&self, map: MapAtom<'s>, fields: &coracle_api_meta::Map, out: &mut Vec<Finding>) {
+    fn fields(&self, map: MapAtom<'s>, fields: &coracle_api_meta::Map, out: &mut Vec<ValidationError>) {
         for (key, value) in fields {
             let Some(shape) = map.child(key).1 else {
-                out.push(Finding {
+                out.push(ValidationError {
                     path: FieldPath::new(&format!(".{key}")),
                     message: "field not declared in schema".to_owned(),
                 });
                 return;
             };
-            self.below(shape, value, || PathElement::field(key).to_string(), out);
+            self.visit_child(shape, value, || PathElement::field(key).to_string(), out);
         }
     }
 }
 
-fn finding(message: String) -> Finding {
-    Finding { path: FieldPath::default(), message }
+fn validation_error(message: String) -> ValidationError {
+    ValidationError { path: FieldPath::default(), message }
 }
 
 fn check_scalar(kind: Scalar, value: &Value) -> Option<String> {
-    let fits = match kind {
+    let type_matches = match kind {
         _ if value.is_null() => true,
         Scalar::Numeric => value.is_number(),
         Scalar::String => value.is_string(),
         Scalar::Boolean => value.is_boolean(),
         Scalar::Untyped => !value.is_array() && !value.is_object(),
     };
-    if fits {
+    if type_matches {
         return None;
     }
     Some(match kind {

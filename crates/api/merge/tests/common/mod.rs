@@ -1,12 +1,13 @@
-//! A small type table, written as JSON, with the shapes that merging cares about.
+//! A small type table, written as JSON, that covers the shapes relevant to merging.
 #![allow(dead_code, clippy::unwrap_used)]
 
 use coracle_api_schema::model::{ListType, MapType, StructType};
 use coracle_api_schema::{Field, ListKind, MapKind, PatchStrategy, ScalarKind, Schemas, Type, TypeId};
 use coracle_json::{Value, json};
 
-/// A scalar's name; `{"struct": {field: type}}`; `{"list": type, "keys": [..] | "set": true}`; `{"map": type}`. Beside them
-/// stand `atomic`, `unknown`, and for fields `default`, `required`, `merge` (the key, or "" for scalars), `retainKeys`.
+/// Builds a type from a scalar name, `{"struct": {field: type}}`, `{"list": type, "keys": [..] | "set": true}` or
+/// `{"map": type}`. Types may also have `atomic` and `unknown`; fields may have `default`, `required`, `merge` (the
+/// key, or "" for scalars) and `retainKeys`.
 pub fn build(schemas: &mut Schemas, spec: &Value) -> TypeId {
     let flag = |name: &str| spec.get(name).and_then(Value::as_bool).unwrap_or_default();
     let ty = match spec {
@@ -71,7 +72,7 @@ fn scalar(name: &str) -> Type {
     })
 }
 
-/// A workload: a bit of a pod, a bit of a deployment.
+/// A test kind that combines parts of a Pod and a Deployment.
 pub fn workload() -> (Schemas, TypeId) {
     let mut schemas = Schemas::default();
     let ty = build(&mut schemas, &workload_spec());

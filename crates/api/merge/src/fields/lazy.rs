@@ -1,4 +1,4 @@
-//! Fields of a manager that stay text until somebody asks for them: most writes touch what few managers own.
+//! A manager's field set, parsed on first use: most writes touch the fields of few managers.
 
 use std::cell::OnceCell;
 use std::ops::{Deref, DerefMut};
@@ -8,28 +8,28 @@ use coracle_api_meta::{Map, Value};
 use super::FieldSet;
 use super::wire::write_element;
 
-/// More changes than these are not looked for in a text.
-const SOUGHT_MAX: usize = 16;
+/// With more changed fields than this, the set is parsed instead of searched as text.
+const TEXT_SEARCH_MAX: usize = 16;
 
-/// A [`FieldSet`], or the wire form that it is read from.
+/// A [`FieldSet`] that is parsed lazily from its wire form.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Owned {
-    /// What is written, as long as nobody changes the set.
+pub(crate) struct LazyFieldSet {
+    /// The original wire form, reused until the set is modified.
     wire: Option<Value>,
     set: OnceCell<FieldSet>,
 }
 
-impl Owned {
-    /// Fields that [`FieldSet::to_value`] wrote.
+impl LazyFieldSet {
+    /// Wraps the output of [`FieldSet::to_value`].
     pub(crate) fn stored(wire: &Value) -> Self {
         Self { wire: Some(wire.clone()), set: OnceCell::new() }
     }
 
-    pub(crate) fn is_read(&self) -> bool {
+    pub(crate) fn is_parsed(&self) -> bool {
         self.set.get().is_some()
     }
 
-    /// What was stored has fields.
+    /// A stored set is never empty, so this does not parse it.
     pub(crate) fn is_empty(&self) -> bool {
         self.set.get().is_some_and(FieldSet::is_empty)
     }
@@ -43,16 +43,16 @@ impl Owned {
         self.wire.clone().unwrap_or_else(|| FieldSet::to_value(self))
     }
 
-    /// False when none of the fields in `changed` can be in this set, as their names are not in its text.
-    pub(crate) fn may_have(&self, changed: &[&FieldSet]) -> bool {
-        let text = self.wire.as_ref().and_then(Value::as_object).and_then(Map::text).filter(|_| !self.is_read());
+    /// Returns false if the set cannot contain any field in `changed`, because none of their names occur in its text.
+    pub(crate) fn may_contain_any(&self, changed: &[&FieldSet]) -> bool {
+        let text = self.wire.as_ref().and_then(Value::as_object).and_then(Map::text).filter(|_| !self.is_parsed());
         let Some(text) = text else { return true };
-        if changed.iter().map(|set| set.len()).sum::<usize>() > SOUGHT_MAX {
+        if changed.iter().map(|set| set.len()).sum::<usize>() > TEXT_SEARCH_MAX {
             return true;
         }
         let mut is_found = false;
         for set in changed {
-            set.each_path(&mut |path| {
+            set.for_each_path(&mut |path| {
                 let mut name = Vec::new();
                 path.last().into_iter().for_each(|element| write_element(element, &mut name));
                 is_found |= std::str::from_utf8(&name).is_ok_and(|name| text.contains(name));
@@ -62,13 +62,13 @@ impl Owned {
     }
 }
 
-impl From<FieldSet> for Owned {
+impl From<FieldSet> for LazyFieldSet {
     fn from(set: FieldSet) -> Self {
         Self { wire: None, set: set.into() }
     }
 }
 
-impl Deref for Owned {
+impl Deref for LazyFieldSet {
     type Target = FieldSet;
 
     fn deref(&self) -> &FieldSet {
@@ -76,10 +76,10 @@ impl Deref for Owned {
     }
 }
 
-impl DerefMut for Owned {
+impl DerefMut for LazyFieldSet {
     fn deref_mut(&mut self) -> &mut FieldSet {
         let set = std::mem::take(self).into_set();
         *self = set.into();
-        self.set.get_mut().expect("it was just set")
+        self.set.get_mut().expect("initialized above")
     }
 }

@@ -1,4 +1,4 @@
-//! What must hold of any objects: applying twice changes nothing, disjoint appliers do not meet, sets survive the wire.
+//! Property tests: apply is idempotent, disjoint appliers do not conflict, and field sets round-trip.
 
 mod common;
 
@@ -10,7 +10,7 @@ use coracle_api_schema::{ScalarKind, Schemas, Type, TypeId};
 use coracle_json::{Value, json};
 use proptest::prelude::*;
 
-fn with<T>(schemas: &Schemas, ty: Option<TypeId>, work: impl FnOnce(&FieldManager<'_>) -> T) -> T {
+fn with_manager<T>(schemas: &Schemas, ty: Option<TypeId>, work: impl FnOnce(&FieldManager<'_>) -> T) -> T {
     let gvk = Gvk::new("apps", "v1", "Workload");
     let versions = OneShape { schemas, ty };
     let filter = FieldFilter::All;
@@ -18,7 +18,7 @@ fn with<T>(schemas: &Schemas, ty: Option<TypeId>, work: impl FnOnce(&FieldManage
     work(&FieldManager { schemas, ty, gvk: &gvk, subresource: "", filter: &filter, versions: &versions, time })
 }
 
-/// A part of a workload's spec.
+/// Generates a partial workload configuration.
 fn spec() -> impl Strategy<Value = Value> {
     let port = (1..4i64, prop::option::of(prop::sample::select(vec!["TCP", "UDP"])));
     let container = (0..4u8, prop::option::of(0..3u8), prop::collection::vec(port, 0..3));
@@ -96,7 +96,7 @@ fn set() -> impl Strategy<Value = FieldSet> {
     })
 }
 
-fn wild() -> impl Strategy<Value = Value> {
+fn arbitrary_json() -> impl Strategy<Value = Value> {
     let keys = prop::sample::select(vec![
         "spec",
         "metadata",
@@ -140,7 +140,7 @@ fn typed(mut object: Value) -> Value {
     object
 }
 
-/// Whether all of `part` is in `whole`, items of lists of objects by their keys.
+/// Returns whether `whole` contains all of `part`, matching list items in any order.
 fn contains(whole: &Value, part: &Value) -> bool {
     match (whole, part) {
         (Value::Object(whole), Value::Object(part)) => {
@@ -153,43 +153,46 @@ fn contains(whole: &Value, part: &Value) -> bool {
     }
 }
 
-/// An object of a type, with whatever fields `dice` says.
-fn of_type(schemas: &Schemas, ty: TypeId, depth: usize, dice: &mut impl FnMut(usize) -> usize) -> Value {
+/// Generates a value of a type, with fields chosen by `random`.
+fn random_value(schemas: &Schemas, ty: TypeId, depth: usize, random: &mut impl FnMut(usize) -> usize) -> Value {
     match schemas.get(ty) {
-        _ if depth == 0 || dice(12) == 0 => {
-            vec![json!({}), json!([]), json!(""), json!(0), Value::Null].swap_remove(dice(5))
+        _ if depth == 0 || random(12) == 0 => {
+            vec![json!({}), json!([]), json!(""), json!(0), Value::Null].swap_remove(random(5))
         }
         Type::Struct(ty) => {
-            let fields = ty.fields.iter().filter(|_| dice(3) > 0).collect::<Vec<_>>();
-            fields.iter().map(|field| (field.name.clone(), of_type(schemas, field.ty, depth - 1, dice))).collect()
+            let fields = ty.fields.iter().filter(|_| random(3) > 0).collect::<Vec<_>>();
+            fields
+                .iter()
+                .map(|field| (field.name.clone(), random_value(schemas, field.ty, depth - 1, random)))
+                .collect()
         }
-        Type::List(list) => (0..dice(4)).map(|_| of_type(schemas, list.item, depth - 1, dice)).collect(),
-        Type::Map(map) => ["b", "a", "\"<"][dice(4).min(2)..]
+        Type::List(list) => (0..random(4)).map(|_| random_value(schemas, list.item, depth - 1, random)).collect(),
+        Type::Map(map) => ["b", "a", "\"<"][random(4).min(2)..]
             .iter()
-            .map(|name| ((*name).to_owned(), of_type(schemas, map.value, depth - 1, dice)))
+            .map(|name| ((*name).to_owned(), random_value(schemas, map.value, depth - 1, random)))
             .collect(),
-        Type::Scalar(ScalarKind::Boolean) => json!(dice(2) == 0),
-        Type::Scalar(ScalarKind::Int32 | ScalarKind::Int64 | ScalarKind::Integer) => json!(dice(3)),
-        Type::Scalar(_) => json!(["", "a", "b"][dice(3)]),
-        Type::Any => json!({"x": [dice(2)]}),
+        Type::Scalar(ScalarKind::Boolean) => json!(random(2) == 0),
+        Type::Scalar(ScalarKind::Int32 | ScalarKind::Int64 | ScalarKind::Integer) => json!(random(3)),
+        Type::Scalar(_) => json!(["", "a", "b"][random(3)]),
+        Type::Any => json!({"x": [random(2)]}),
     }
 }
 
 proptest! {
-    /// A new object's owner is written down by a way of its own; the usual one compares with what was there.
+    /// Creation has a fast path, which must agree with the general comparison against the previous object.
     #[test]
-    fn who_creates_owns_what_differs_from_nothing(kind in any::<prop::sample::Index>(), seed in any::<u64>(), custom in wild()) {
+    fn create_fast_path_matches_comparison(kind in any::<prop::sample::Index>(), seed in any::<u64>(), custom in arbitrary_json()) {
         let schemas = coracle_api_schema::builtin();
         let mut kinds: Vec<_> = schemas.by_gvk.keys().collect();
         kinds.sort();
         let gvk = *kind.get(&kinds);
         let mut state = seed;
-        let mut dice = |sides: usize| {
+        let mut random = |bound: usize| {
             state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-            usize::try_from(state >> 33).expect("31 bits") % sides
+            usize::try_from(state >> 33).expect("31 bits") % bound
         };
         let ty = schemas.kind(gvk);
-        let built_in = ty.map(|id| of_type(schemas, id, 9, &mut dice)).unwrap_or_default();
+        let built_in = ty.map(|id| random_value(schemas, id, 9, &mut random)).unwrap_or_default();
         for (ty, mut object) in [(ty, built_in), (None, custom)] {
             if !object["metadata"].is_object() {
                 continue;
@@ -208,12 +211,12 @@ proptest! {
     }
 
     #[test]
-    fn sets_survive_the_wire(set in set()) {
+    fn field_sets_round_trip(set in set()) {
         prop_assert_eq!(FieldSet::from_value(&set.to_value()).expect("well formed"), set);
     }
 
     #[test]
-    fn sets_are_sets(left in set(), right in set()) {
+    fn field_sets_obey_set_algebra(left in set(), right in set()) {
         let union = left.union(&right);
         prop_assert_eq!(&union, &right.union(&left));
         let both = left.intersection(&right);
@@ -227,23 +230,23 @@ proptest! {
     #[test]
     fn applying_twice_changes_nothing(first in spec(), config in spec()) {
         let (schemas, ty) = common::workload();
-        with(&schemas, Some(ty), |fields| {
+        with_manager(&schemas, Some(ty), |fields| {
             let live = fields.apply(None, &first, "a", false).expect("creates");
-            let once = fields.apply(Some(&live), &config, "a", false).expect("its own");
-            let twice = fields.apply(Some(&once), &config, "a", false).expect("its own");
+            let once = fields.apply(Some(&live), &config, "a", false).expect("no conflict");
+            let twice = fields.apply(Some(&once), &config, "a", false).expect("no conflict");
             prop_assert_eq!(&once, &twice);
             prop_assert!(contains(&once, &config));
             Ok(())
         })?;
     }
 
-    /// Objects from the store are read where somebody looks; whoever owns what does not depend on it.
+    /// Stored objects are parsed lazily, which must not affect ownership.
     #[test]
-    fn owners_are_the_same_however_the_object_was_read(writes in prop::collection::vec((spec(), 0..3_u8, any::<bool>()), 2..7)) {
+    fn lazy_parsing_does_not_affect_ownership(writes in prop::collection::vec((spec(), 0..3_u8, any::<bool>()), 2..7)) {
         let (schemas, ty) = common::workload();
         let read = |text: &str| Value::read(text.as_bytes()).expect("JSON");
         let open = |text: &str| Value::open(text.as_bytes(), "metadata").expect("JSON");
-        with(&schemas, Some(ty), |fields| {
+        with_manager(&schemas, Some(ty), |fields| {
             let mut text = None;
             for (object, manager, applies) in writes {
                 let manager = format!("m{manager}");
@@ -269,30 +272,30 @@ proptest! {
     }
 
     #[test]
-    fn one_applier_alone_gets_what_it_applies(first in spec(), config in spec()) {
+    fn sole_applier_gets_its_configuration(first in spec(), config in spec()) {
         let (schemas, ty) = common::workload();
-        with(&schemas, Some(ty), |fields| {
+        with_manager(&schemas, Some(ty), |fields| {
             let live = fields.apply(None, &first, "a", false).expect("creates");
-            let moved = fields.apply(Some(&live), &config, "a", false).expect("its own");
-            let made = fields.apply(None, &config, "a", false).expect("creates");
-            prop_assert!(contains(&made, &config));
+            let moved = fields.apply(Some(&live), &config, "a", false).expect("no conflict");
+            let created = fields.apply(None, &config, "a", false).expect("creates");
+            prop_assert!(contains(&created, &config));
             let bare = |object: &Value| { let mut object = object.clone(); object["metadata"]["managedFields"] = Value::Null; object };
-            prop_assert!(contains(&bare(&moved), &bare(&made)));
+            prop_assert!(contains(&bare(&moved), &bare(&created)));
             Ok(())
         })?;
     }
 
     #[test]
-    fn disjoint_appliers_do_not_meet(labels in prop::collection::btree_map("a[a-c]", "[x-z]", 1..4), others in prop::collection::btree_map("b[a-c]", "[x-z]", 1..4)) {
+    fn disjoint_appliers_do_not_conflict(labels in prop::collection::btree_map("a[a-c]", "[x-z]", 1..4), others in prop::collection::btree_map("b[a-c]", "[x-z]", 1..4)) {
         let (schemas, ty) = common::workload();
         let config = |labels: &std::collections::BTreeMap<String, String>| {
             typed(json!({"metadata": {"name": "web", "labels": labels}, "spec": {"containers": [{"name": labels.keys().next()}]}}))
         };
-        with(&schemas, Some(ty), |fields| {
+        with_manager(&schemas, Some(ty), |fields| {
             let live = fields.apply(None, &config(&labels), "a", false).expect("creates");
             let both = fields.apply(Some(&live), &config(&others), "b", false).expect("disjoint");
             prop_assert!(contains(&both, &config(&labels)) && contains(&both, &config(&others)));
-            let without = fields.apply(Some(&both), &typed(json!({"metadata": {"name": "web"}})), "a", false).expect("its own");
+            let without = fields.apply(Some(&both), &typed(json!({"metadata": {"name": "web"}})), "a", false).expect("no conflict");
             prop_assert_eq!(&without["metadata"]["labels"], &json!(others));
             prop_assert_eq!(without["spec"]["containers"].as_array().map(Vec::len), Some(1));
             Ok(())
@@ -300,10 +303,10 @@ proptest! {
     }
 
     #[test]
-    fn never_panics(live in wild(), config in wild(), force in any::<bool>()) {
+    fn never_panics(live in arbitrary_json(), config in arbitrary_json(), force in any::<bool>()) {
         let (schemas, ty) = common::workload();
         for ty in [Some(ty), None] {
-            with(&schemas, ty, |fields| {
+            with_manager(&schemas, ty, |fields| {
                 let mut new = typed(config.clone());
                 fields.update(Some(&typed(live.clone())), &mut new, "u");
                 let _ = fields.apply(Some(&typed(live.clone())), &typed(config.clone()), "kubectl", force);
