@@ -1,8 +1,8 @@
-//! The tree of an expression. Macros are nodes of their own, not expanded.
+//! The syntax tree. Macros have their own nodes instead of being expanded.
 
 use std::sync::Arc;
 
-/// An expression and where it stands (byte offset in the source).
+/// An expression and its byte offset in the source.
 #[derive(Debug, Clone)]
 pub(crate) struct Expr {
     pub at: usize,
@@ -35,7 +35,7 @@ pub(crate) enum Kind {
         index: Box<Expr>,
         optional: bool,
     },
-    /// Items, each with whether it is `?item`.
+    /// Items, each with a flag for `?item`.
     List(Vec<(Expr, bool)>),
     Map(Vec<(Expr, Expr, bool)>),
     /// `Object.spec{replicas: 1}`.
@@ -43,7 +43,7 @@ pub(crate) enum Kind {
         name: String,
         fields: Vec<(String, Expr, bool)>,
     },
-    Fold(Box<Fold>),
+    Comprehension(Box<Comprehension>),
     /// `target.optMap(name, body)`; `flat` for `optFlatMap`.
     OptMap {
         target: Box<Expr>,
@@ -65,7 +65,7 @@ pub(crate) enum Literal {
 }
 
 impl Expr {
-    /// Whether the value is known before anything is evaluated: a literal, or a list or map of such.
+    /// Returns whether this is a literal, or a list or map of constants.
     pub fn is_constant(&self) -> bool {
         match &self.kind {
             Kind::Literal(_) => true,
@@ -78,21 +78,21 @@ impl Expr {
     }
 }
 
-/// A macro that goes through a list or map.
+/// A macro that iterates over a list or map.
 #[derive(Debug, Clone)]
-pub(crate) struct Fold {
-    pub kind: FoldKind,
+pub(crate) struct Comprehension {
+    pub kind: ComprehensionKind,
     pub range: Expr,
     pub first: String,
-    /// The second variable: values of maps, items of lists.
+    /// The second variable: the value of a map entry, or the list item.
     pub second: Option<String>,
-    /// The condition; for maps that transform, the filter.
+    /// The predicate, or the filter of a transforming macro.
     pub condition: Option<Expr>,
     pub transform: Option<Expr>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum FoldKind {
+pub(crate) enum ComprehensionKind {
     All,
     Exists,
     ExistsOne,

@@ -1,77 +1,78 @@
-//! What evaluation costs while it runs. Sources: cel-go's `interpreter/runtimecost.go` and `ext`, Kubernetes'
-//! `cel/library/cost.go`.
+//! Runtime costs. Sources: cel-go's `interpreter/runtimecost.go` and `ext`, Kubernetes' `cel/library/cost.go`.
 
 use std::{cell::Cell, sync::Arc};
 
-use crate::{ast::FoldKind, text::Text, val::Val};
+use crate::{ast::ComprehensionKind, text::Text, val::Val};
 
-/// Cost of making a list, a map, and an object.
+/// Cost of creating a list, a map and an object.
 pub(crate) const LIST: u64 = 10;
 pub(crate) const MAP: u64 = 30;
 pub(crate) const OBJECT: u64 = 40;
-/// Most items of two lists that are joined for nothing. Upstream never copies them.
+/// Concatenating lists is free up to this many items. Upstream never copies them.
 const JOINED_MAX: u64 = 16;
-/// Asking whether somebody may do something: twice in an expression at most.
+/// Cost of an authorization check, which allows at most two per expression.
 pub(crate) const AUTHORIZATION: u64 = 350_000;
-/// Per character, of going through a text and of a regular expression.
+/// Cost per character of a string traversal and of a regular expression.
 pub(crate) const TEXT: f64 = 0.1;
 pub(crate) const REGEX: f64 = 0.25;
 
-/// Steps into values that a call makes for nothing, and those that one unit of cost pays for thereafter. Upstream counts none.
+/// Free traversal steps per call, and steps per cost unit after those. Upstream does not charge for them.
 const STEPS_FREE: u64 = 1000;
-const STEPS: u64 = 10;
-/// Most steps where no call pays for them.
+const STEPS_PER_UNIT: u64 = 10;
+/// Maximum traversal steps outside a metered call.
 pub(crate) const STEPS_MAX: u64 = 1_000_000;
-/// Bytes of a text that is made for nothing, and those that one unit of cost pays for thereafter. Upstream counts none.
-const MADE_FREE_BYTES: u64 = 1000;
-const MADE_BYTES: u64 = 100;
+/// Free bytes of a new string, and bytes per cost unit after those. Upstream does not charge for them.
+const ALLOCATED_BYTES_FREE: u64 = 1000;
+const ALLOCATED_BYTES_PER_UNIT: u64 = 100;
 /// Items of a new list that cost nothing. Each further item costs one unit; upstream counts none.
 const LIST_ITEMS_FREE: u64 = 1000;
-/// Bytes of a regular expression that one unit of cost pays for.
+/// Bytes of compiled regular expression per cost unit.
 const PATTERN_BYTES: u64 = 256;
 
-/// The steps that it takes to look into values. They may hold others many times over, which their size does not tell.
+/// Counts the steps of traversing values. A value can contain another many times over, which its size does not show.
 #[derive(Debug)]
-pub(crate) struct Work {
+pub(crate) struct WorkBudget {
     done: Cell<u64>,
     max: u64,
 }
 
-impl Work {
+impl WorkBudget {
     pub fn new(max: u64) -> Self {
         Self { done: Cell::new(0), max }
     }
 
-    /// As much as can be paid for, and a little more.
+    /// Creates a budget slightly above what the remaining cost can pay for.
     pub fn for_cost(left: u64) -> Self {
-        Self::new(left.saturating_mul(STEPS).saturating_add(STEPS_FREE + STEPS))
+        Self::new(left.saturating_mul(STEPS_PER_UNIT).saturating_add(STEPS_FREE + STEPS_PER_UNIT))
     }
 
-    /// Does some; `false` when that is too much.
-    pub fn takes(&self, steps: u64) -> bool {
+    /// Spends `steps`, and returns false if the budget is exceeded.
+    pub fn try_spend(&self, steps: u64) -> bool {
         self.done.set(self.done.get().saturating_add(steps));
         self.done.get() <= self.max
     }
 
     /// Whether the remaining budget covers a new list of `items` items.
     pub fn can_pay_for_items(&self, items: u64) -> bool {
-        items.saturating_sub(LIST_ITEMS_FREE) <= self.max.saturating_sub(self.done.get()) / STEPS
+        items.saturating_sub(LIST_ITEMS_FREE) <= self.max.saturating_sub(self.done.get()) / STEPS_PER_UNIT
     }
 
     pub fn cost(&self) -> u64 {
-        self.done.get().saturating_sub(STEPS_FREE) / STEPS
+        self.done.get().saturating_sub(STEPS_FREE) / STEPS_PER_UNIT
     }
 }
 
-/// Reading a regular expression that takes so many bytes. Upstream reads it for nothing.
+/// Cost of compiling a regular expression of the given size. Upstream does not charge for it.
 pub(crate) fn pattern(bytes: usize) -> u64 {
     bytes as u64 / PATTERN_BYTES
 }
 
-/// What is to be paid for a text that was made, or for bytes that were decoded: folds keep one for each item.
-pub(crate) fn made(value: &Val<'_>) -> u64 {
+/// Cost of a newly allocated string or of decoded bytes. A comprehension can retain one per item.
+pub(crate) fn allocated_bytes(value: &Val<'_>) -> u64 {
     match value {
-        Val::Str(Text::Made(_)) | Val::Bytes(_) => value.size().saturating_sub(MADE_FREE_BYTES) / MADE_BYTES,
+        Val::Str(Text::Made(_)) | Val::Bytes(_) => {
+            value.size().saturating_sub(ALLOCATED_BYTES_FREE) / ALLOCATED_BYTES_PER_UNIT
+        }
         _ => 0,
     }
 }
@@ -84,38 +85,38 @@ pub(crate) fn allocated_items(value: &Val<'_>, paid: u64) -> u64 {
     }
 }
 
-/// A size times a factor, rounded up.
+/// Multiplies a size by a factor, rounding up.
 #[allow(clippy::cast_precision_loss, clippy::cast_possible_truncation, clippy::cast_sign_loss)]
 pub(crate) fn scaled(size: u64, factor: f64) -> u64 {
     (size as f64 * factor).ceil() as u64
 }
 
-/// Reading a selector: a requirement has two characters at least, and is an object with a list.
+/// Cost of parsing a selector. Each requirement takes at least two characters and becomes an object with a list.
 pub(crate) fn selector(size: u64) -> u64 {
     let requirements = scaled(scaled(size, 0.5), 50.0);
     LIST.saturating_add(scaled(size, TEXT)).saturating_add(requirements)
 }
 
-/// What a round of a fold costs beside its condition and transformation, when the condition holds and when not.
-pub(crate) fn round(kind: FoldKind) -> (u64, u64) {
+/// Cost of one iteration besides its condition and transform, if the condition is true and if it is false.
+pub(crate) fn iteration(kind: ComprehensionKind) -> (u64, u64) {
     match kind {
-        FoldKind::All => (3, 3),
-        FoldKind::Exists => (4, 4),
-        FoldKind::ExistsOne => (2, 1),
-        // The result so far, a list of one, and the sum.
-        FoldKind::Map | FoldKind::TransformList | FoldKind::SortBy => (2 + LIST, 1),
-        FoldKind::Filter => (3 + LIST, 1),
-        FoldKind::TransformMap => (3, 1),
-        FoldKind::TransformMapEntry => (2, 1),
+        ComprehensionKind::All => (3, 3),
+        ComprehensionKind::Exists => (4, 4),
+        ComprehensionKind::ExistsOne => (2, 1),
+        // The accumulator, a one-item list, and their concatenation.
+        ComprehensionKind::Map | ComprehensionKind::TransformList | ComprehensionKind::SortBy => (2 + LIST, 1),
+        ComprehensionKind::Filter => (3 + LIST, 1),
+        ComprehensionKind::TransformMap => (3, 1),
+        ComprehensionKind::TransformMapEntry => (2, 1),
     }
 }
 
-/// What a fold gives is looked at once, and compared where there may be one only.
-pub(crate) fn result(kind: FoldKind) -> u64 {
-    if kind == FoldKind::ExistsOne { 2 } else { 1 }
+/// Cost of reading a comprehension's result, plus a comparison for `exists_one`.
+pub(crate) fn result(kind: ComprehensionKind) -> u64 {
+    if kind == ComprehensionKind::ExistsOne { 2 } else { 1 }
 }
 
-/// Cost of a call; of methods the target comes first.
+/// Cost of a call. For methods, the target is the first argument.
 pub(crate) fn call(name: &str, args: &[Val<'_>]) -> u64 {
     let size = |index: usize| args.get(index).map_or(1, Val::size);
     let text = matches!(args.first(), Some(Val::Str(_) | Val::Bytes(_)));
@@ -124,7 +125,7 @@ pub(crate) fn call(name: &str, args: &[Val<'_>]) -> u64 {
         scaled(size(index).saturating_mul(size(index)), if texts { 2.0 + TEXT } else { 2.0 }) + 1 + LIST
     };
     match name {
-        // The host pays for what it asks itself.
+        // The host charges for `check` itself.
         "_&&_" | "_||_" | "_?_:_" | "check" => 0,
         "isSorted" | "sum" | "max" | "min" | "indexOf" | "lastIndexOf" => args.first().map_or(1, traversed),
         "replace" | "split" | "ip.isCanonical" => scaled(size(0), 2.0 * TEXT),
@@ -171,29 +172,29 @@ pub(crate) fn call(name: &str, args: &[Val<'_>]) -> u64 {
 }
 
 fn matching(text: u64, regex: u64) -> u64 {
-    // One more, so that an expression costs something on an empty text.
+    // Add one, so that matching an empty string is not free.
     scaled(text.saturating_add(1), TEXT).saturating_mul(scaled(regex, REGEX))
 }
 
-/// Once through a value and all that is in it.
+/// Cost of traversing a value recursively.
 fn traversed(value: &Val<'_>) -> u64 {
-    let work = Work::new(STEPS_MAX);
+    let work = WorkBudget::new(STEPS_MAX);
     let cost = traversal(value, &work);
-    if work.takes(0) { cost.saturating_add(work.cost()) } else { u64::MAX }
+    if work.try_spend(0) { cost.saturating_add(work.cost()) } else { u64::MAX }
 }
 
-fn traversal(value: &Val<'_>, work: &Work) -> u64 {
+fn traversal(value: &Val<'_>, work: &WorkBudget) -> u64 {
     match value {
         Val::Str(_) | Val::Bytes(_) => value.size() / 10,
-        _ => match value.each_item() {
-            Some(_) if !work.takes(1 + value.size()) => 0,
+        _ => match value.iter_items() {
+            Some(_) if !work.try_spend(1 + value.size()) => 0,
             Some(items) => items.map(|item| traversal(&item, work)).fold(0, u64::saturating_add),
             None => 1,
         },
     }
 }
 
-/// How long a text is that a list of texts makes.
+/// Returns the length of the result of `join`.
 fn joined(args: &[Val<'_>]) -> u64 {
     let items = args.first().and_then(Val::items).unwrap_or_default();
     let gaps = (items.len() as u64).saturating_sub(1);

@@ -1,10 +1,10 @@
-//! Errors of compiling and of evaluating, in cel-go's words.
+//! Compile and evaluation errors, with cel-go's messages.
 
-/// Most issues that are told, and the longest line that is shown with one. Source: cel-go's `common`.
+/// Maximum number of reported issues, and of bytes in a quoted source line. Source: cel-go's `common`.
 const ISSUES_MAX: usize = 100;
 const LINE_BYTES_MAX: usize = 16_384;
 
-/// What is wrong with an expression, and where.
+/// An error at a position in an expression.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Issue {
     /// Byte offset in the source.
@@ -12,7 +12,7 @@ pub struct Issue {
     pub text: String,
 }
 
-/// Why an expression does not compile. `Display` gives `ERROR: <input>:1:5: ...` with the line and a mark.
+/// A compile error. `Display` gives `ERROR: <input>:1:5: ...` with the source line and a caret.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{}", self.render())]
 pub struct CompileError {
@@ -44,10 +44,10 @@ impl CompileError {
     }
 }
 
-/// Why evaluation gave no value.
+/// An evaluation error.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum EvalError {
-    /// The call cost more than allowed; nothing absorbs this.
+    /// The cost limit was exceeded. Unlike other errors, this is never absorbed by `&&`, `||` or macros.
     #[error("operation cancelled: actual cost limit exceeded")]
     Cost,
     #[error("no such overload")]

@@ -1,4 +1,4 @@
-//! Evaluation.
+//! The evaluator.
 
 use std::sync::Arc;
 
@@ -7,21 +7,21 @@ use regex::Regex;
 
 use crate::{
     CALL_COST_MAX, REQUEST_COST_MAX,
-    ast::{Expr, Fold, FoldKind, Kind, Literal},
+    ast::{Comprehension, ComprehensionKind, Expr, Kind, Literal},
     check::Patterns,
-    cost::{self, Work},
+    cost::{self, WorkBudget},
     error::EvalError,
     functions, names, parse, strings,
     text::Text,
-    val::{Each, Result, Val},
+    val::{Result, Val, ValueIter},
 };
 
-/// Expressions inside each other, with those of variables. A source alone has fewer.
+/// Maximum evaluation depth, including variables. A single expression cannot reach it.
 const DEPTH_MAX: usize = 500;
-/// What evaluating a variable takes of the stack beside its expression, in levels.
+/// The stack that evaluating a variable uses besides its expression, in levels.
 const VARIABLE_LEVELS: usize = 4;
 
-/// What an evaluation may still cost, and how deep it is.
+/// Tracks the cost budget and the recursion depth of an evaluation.
 #[derive(Debug, Clone, Copy)]
 pub struct Meter {
     left: u64,
@@ -41,22 +41,22 @@ impl Meter {
         self.spent
     }
 
-    /// Pays for something; an error when too little is left.
+    /// Charges `cost`, and fails if the budget is exceeded.
     pub fn charge(&mut self, cost: u64) -> std::result::Result<(), EvalError> {
-        // Who asks for too much has spent all there was.
+        // An excessive charge uses up the whole budget.
         let paid = cost.min(self.left);
         self.left -= paid;
         self.spent += paid;
         if paid == cost { Ok(()) } else { Err(EvalError::Cost) }
     }
 
-    fn inside<T>(
+    fn nested<T>(
         &mut self,
         levels: usize,
-        act: impl FnOnce(&mut Self) -> std::result::Result<T, EvalError>,
+        body: impl FnOnce(&mut Self) -> std::result::Result<T, EvalError>,
     ) -> std::result::Result<T, EvalError> {
         self.enter(levels)?;
-        let result = act(self);
+        let result = body(self);
         self.depth -= levels;
         result
     }
@@ -70,8 +70,8 @@ impl Meter {
         Ok(())
     }
 
-    /// Evaluates a variable, and tells how many levels it took. It may cost as much as any expression, beside the one that asks;
-    /// but when all together cost more than a request may, no more is spent on them.
+    /// Evaluates a variable, and returns its result and depth. Each variable has its own per-call cost limit, separate
+    /// from the referring expression's, until their total exceeds the request limit.
     pub fn variable<T>(
         &mut self,
         evaluate: impl FnOnce(&mut Self) -> std::result::Result<T, EvalError>,
@@ -79,16 +79,17 @@ impl Meter {
         let before = std::mem::replace(&mut self.deepest, self.depth);
         let rest = (REQUEST_COST_MAX + 1).saturating_sub(self.spent);
         let left = std::mem::replace(&mut self.left, rest.min(CALL_COST_MAX));
-        let result = self.inside(VARIABLE_LEVELS, evaluate);
+        let result = self.nested(VARIABLE_LEVELS, evaluate);
         self.left = left;
         let levels = self.deepest - self.depth;
         self.deepest = self.deepest.max(before);
         (result, levels)
     }
 
-    /// The value of a variable that took so many levels is used again. Values may be as deep as the expressions they are of.
-    pub fn again(&mut self, levels: usize) -> std::result::Result<(), EvalError> {
-        self.inside(levels, |_| Ok(()))
+    /// Accounts for the depth of a cached variable when it is reused. A value can be as deep as the expression that
+    /// built it.
+    pub fn reuse_variable(&mut self, levels: usize) -> std::result::Result<(), EvalError> {
+        self.nested(levels, |_| Ok(()))
     }
 }
 
@@ -98,15 +99,15 @@ pub(crate) fn eval<'a>(
     variables: &[(&str, Val<'a>)],
     meter: &mut Meter,
 ) -> Result<Val<'a>> {
-    Evaluator { patterns, read: None, variables, locals: Vec::new(), meter }.expr(expr)
+    Evaluator { patterns, last_pattern: None, variables, locals: Vec::new(), meter }.expr(expr)
 }
 
 struct Evaluator<'v, 'e, 'a> {
     patterns: &'v Patterns,
-    /// The last regular expression that came from a value: folds ask for the same again and again.
-    read: Option<(String, Regex)>,
+    /// The last dynamically compiled pattern. Comprehensions use the same one repeatedly.
+    last_pattern: Option<(String, Regex)>,
     variables: &'v [(&'v str, Val<'a>)],
-    /// Each with the levels that it took to evaluate: see [`Meter::again`].
+    /// Each with its evaluation depth; see [`Meter::reuse_variable`].
     locals: Vec<(&'e str, Val<'a>, usize)>,
     meter: &'v mut Meter,
 }
@@ -119,8 +120,8 @@ impl<'e, 'a> Evaluator<'_, 'e, 'a> {
         value
     }
 
-    /// The value, and how many levels it took.
-    fn measured(&mut self, expr: &'e Expr) -> Result<(Val<'a>, usize)> {
+    /// Evaluates an expression, and returns its value and depth.
+    fn eval_with_depth(&mut self, expr: &'e Expr) -> Result<(Val<'a>, usize)> {
         let before = std::mem::replace(&mut self.meter.deepest, self.meter.depth);
         let value = self.expr(expr);
         let levels = self.meter.deepest - self.meter.depth;
@@ -142,8 +143,8 @@ impl<'e, 'a> Evaluator<'_, 'e, 'a> {
             Kind::List(items) => self.list(items),
             Kind::Map(entries) => self.map(entries),
             Kind::Object { name, fields } => self.object(name, fields),
-            Kind::Fold(fold) => self.fold(fold),
-            Kind::OptMap { target, name, body, flat } => match self.measured(target)? {
+            Kind::Comprehension(fold) => self.comprehension(fold),
+            Kind::OptMap { target, name, body, flat } => match self.eval_with_depth(target)? {
                 (Val::Optional(None), _) => Ok(Val::Optional(None)),
                 (Val::Optional(Some(inner)), levels) => {
                     let value = self.with([(name.as_str(), *inner, levels)], |evaluator| evaluator.expr(body))?;
@@ -157,11 +158,11 @@ impl<'e, 'a> Evaluator<'_, 'e, 'a> {
     fn with<T>(
         &mut self,
         locals: impl IntoIterator<Item = (&'e str, Val<'a>, usize)>,
-        act: impl FnOnce(&mut Self) -> T,
+        body: impl FnOnce(&mut Self) -> T,
     ) -> T {
         let before = self.locals.len();
         self.locals.extend(locals);
-        let result = act(self);
+        let result = body(self);
         self.locals.truncate(before);
         result
     }
@@ -169,9 +170,9 @@ impl<'e, 'a> Evaluator<'_, 'e, 'a> {
     fn ident(&mut self, name: &str) -> Result<Val<'a>> {
         let local =
             self.locals.iter().rev().find(|(local, ..)| *local == name).map(|(_, value, levels)| (value, *levels));
-        let given = || self.variables.iter().find(|(known, _)| *known == name).map(|(_, value)| (value, 0));
-        if let Some((value, levels)) = local.or_else(given) {
-            self.meter.again(levels)?;
+        let global = || self.variables.iter().find(|(existing, _)| *existing == name).map(|(_, value)| (value, 0));
+        if let Some((value, levels)) = local.or_else(global) {
+            self.meter.reuse_variable(levels)?;
             self.meter.charge(1)?;
             return Ok(value.clone());
         }
@@ -199,13 +200,13 @@ impl<'e, 'a> Evaluator<'_, 'e, 'a> {
             Val::Host(host) => host.field(field, self.meter),
             value => {
                 let found = value.field(field).ok_or_else(|| EvalError::NoKey(field.to_owned()))?;
-                self.meter.charge(cost::made(&found))?;
+                self.meter.charge(cost::allocated_bytes(&found))?;
                 Ok(found)
             }
         }
     }
 
-    /// The field, or nothing where there is none.
+    /// Returns the field, or `None` if it is absent.
     fn optional_field(&mut self, value: &Val<'a>, field: &str) -> Result<Option<Val<'a>>> {
         match self.field(value, field) {
             Ok(value) => Ok(Some(value)),
@@ -236,7 +237,7 @@ impl<'e, 'a> Evaluator<'_, 'e, 'a> {
             other => (other, optional),
         };
         let found = element(&operand, &index);
-        self.meter.charge(found.as_ref().map_or(0, cost::made))?;
+        self.meter.charge(found.as_ref().map_or(0, cost::allocated_bytes))?;
         if !optional {
             return found;
         }
@@ -249,8 +250,8 @@ impl<'e, 'a> Evaluator<'_, 'e, 'a> {
 
     fn call(&mut self, name: &str, target: Option<&'e Expr>, args: &'e [Expr]) -> Result<Val<'a>> {
         match (name, args) {
-            ("_&&_", [left, right]) => return self.junction(left, right, false),
-            ("_||_", [left, right]) => return self.junction(left, right, true),
+            ("_&&_", [left, right]) => return self.logical(left, right, false),
+            ("_||_", [left, right]) => return self.logical(left, right, true),
             ("_?_:_", [condition, then, otherwise]) => {
                 let chosen = if self.expr(condition)?.as_bool()? { then } else { otherwise };
                 return self.expr(chosen);
@@ -271,7 +272,7 @@ impl<'e, 'a> Evaluator<'_, 'e, 'a> {
         for arg in target.into_iter().chain(args) {
             values.push(self.expr(arg)?);
         }
-        let paid = if is_settled(name, args) { 0 } else { cost::call(name, &values) };
+        let paid = if is_constant_folded(name, args) { 0 } else { cost::call(name, &values) };
         self.meter.charge(paid)?;
         if let Some(Val::Host(host)) = values.first() {
             let host = host.clone();
@@ -280,15 +281,16 @@ impl<'e, 'a> Evaluator<'_, 'e, 'a> {
         if let ("matches" | "find" | "findAll", [Val::Str(text), Val::Str(pattern), rest @ ..]) = (name, &*values) {
             let regex = match self.patterns.get(pattern.as_ref()) {
                 Some(regex) => regex,
-                None => self.read_pattern(pattern)?,
+                None => self.compile_pattern(pattern)?,
             };
             let found = strings::search(name, text, regex, rest)?;
             self.meter.charge(cost::allocated_items(&found, paid))?;
             return Ok(found);
         }
-        let work = Work::for_cost(self.meter.left);
+        let work = WorkBudget::for_cost(self.meter.left);
         let result = functions::call(name, target.is_some(), &values, &work);
-        let allocated = result.as_ref().map_or(0, |value| cost::made(value) + cost::allocated_items(value, paid));
+        let allocated =
+            result.as_ref().map_or(0, |value| cost::allocated_bytes(value) + cost::allocated_items(value, paid));
         self.meter.charge(work.cost() + allocated)?;
         if matches!(result, Err(EvalError::Cost)) {
             self.meter.charge(u64::MAX)?;
@@ -296,29 +298,29 @@ impl<'e, 'a> Evaluator<'_, 'e, 'a> {
         result
     }
 
-    /// A regular expression that does not stand in the source.
-    fn read_pattern(&mut self, pattern: &str) -> Result<&Regex> {
-        let (_, regex) = match self.read.take().filter(|(known, _)| known == pattern) {
-            Some(known) => self.read.insert(known),
+    /// Compiles a pattern that is not a literal.
+    fn compile_pattern(&mut self, pattern: &str) -> Result<&Regex> {
+        let (_, regex) = match self.last_pattern.take().filter(|(existing, _)| existing == pattern) {
+            Some(existing) => self.last_pattern.insert(existing),
             None => {
-                let room = Room::default();
-                let regex = strings::regex(pattern, &room);
-                self.meter.charge(cost::pattern(room.taken()))?;
-                self.read.insert((pattern.to_owned(), regex?))
+                let budget = Room::default();
+                let regex = strings::regex(pattern, &budget);
+                self.meter.charge(cost::pattern(budget.taken()))?;
+                self.last_pattern.insert((pattern.to_owned(), regex?))
             }
         };
         Ok(regex)
     }
 
-    /// `&&` and `||`: one deciding side is enough, even when the other fails.
-    fn junction(&mut self, left: &'e Expr, right: &'e Expr, decides: bool) -> Result<Val<'a>> {
+    /// Evaluates `&&` or `||`. Either operand can decide the result, even if the other fails.
+    fn logical(&mut self, left: &'e Expr, right: &'e Expr, short_circuit: bool) -> Result<Val<'a>> {
         let side = |evaluator: &mut Self, expr| evaluator.expr(expr).and_then(|value| value.as_bool());
         let left = side(self, left);
-        if left == Ok(decides) || left == Err(EvalError::Cost) {
+        if left == Ok(short_circuit) || left == Err(EvalError::Cost) {
             return left.map(Val::Bool);
         }
         let right = side(self, right);
-        if right == Ok(decides) || right == Err(EvalError::Cost) {
+        if right == Ok(short_circuit) || right == Err(EvalError::Cost) {
             return right.map(Val::Bool);
         }
         left.and(right).map(Val::Bool)
@@ -345,8 +347,8 @@ impl<'e, 'a> Evaluator<'_, 'e, 'a> {
         let mut out: Vec<(Val<'a>, Val<'a>)> = Vec::with_capacity(entries.len());
         for (key, value, optional) in entries {
             let key = self.expr(key)?;
-            if out.iter().any(|(known, _)| known.is_key(&key)) {
-                return Err(EvalError::other(format!("Failed with repeated key: {}", functions::shown(&key))));
+            if out.iter().any(|(existing, _)| existing.is_same_key(&key)) {
+                return Err(EvalError::other(format!("Failed with repeated key: {}", functions::display(&key))));
             }
             match (self.expr(value)?, optional) {
                 (Val::Optional(inner), true) => out.extend(inner.map(|inner| (key, *inner))),
@@ -369,85 +371,101 @@ impl<'e, 'a> Evaluator<'_, 'e, 'a> {
         Ok(Val::Object(Arc::new((name.to_owned(), out))))
     }
 
-    /// One round of a fold: the condition and the transformation.
-    fn round(&mut self, fold: &'e Fold, first: &Val<'a>, second: &Val<'a>, levels: usize) -> Result<Round<'a>> {
-        let (taken, left_out) = cost::round(fold.kind);
-        self.meter.charge(cost::made(first) + cost::made(second))?;
-        let second = fold.second.as_deref().map(|name| (name, second.clone(), levels));
-        let locals = std::iter::once((fold.first.as_str(), first.clone(), levels)).chain(second);
+    /// Evaluates the condition and the transform for one element.
+    fn iterate(
+        &mut self,
+        comprehension: &'e Comprehension,
+        first: &Val<'a>,
+        second: &Val<'a>,
+        levels: usize,
+    ) -> Result<Iteration<'a>> {
+        let (taken, skipped) = cost::iteration(comprehension.kind);
+        self.meter.charge(cost::allocated_bytes(first) + cost::allocated_bytes(second))?;
+        let second = comprehension.second.as_deref().map(|name| (name, second.clone(), levels));
+        let locals = std::iter::once((comprehension.first.as_str(), first.clone(), levels)).chain(second);
         self.with(locals, |evaluator| {
-            let holds = match &fold.condition {
+            let passed = match &comprehension.condition {
                 Some(condition) => evaluator.expr(condition)?.as_bool()?,
                 None => true,
             };
-            evaluator.meter.charge(if holds { taken } else { left_out })?;
-            let transformed = match &fold.transform {
-                Some(transform) if holds => Some(evaluator.expr(transform)?),
+            evaluator.meter.charge(if passed { taken } else { skipped })?;
+            let transformed = match &comprehension.transform {
+                Some(transform) if passed => Some(evaluator.expr(transform)?),
                 _ => None,
             };
-            Ok((holds, transformed))
+            Ok((passed, transformed))
         })
     }
 
-    fn fold(&mut self, fold: &'e Fold) -> Result<Val<'a>> {
-        let (range, levels) = self.measured(&fold.range)?;
-        let pairs = pairs(&range, fold.second.is_some()).ok_or(EvalError::Overload)?;
-        self.meter.charge(cost::result(fold.kind))?;
-        match fold.kind {
-            FoldKind::All => self.quantify(fold, pairs, levels, false),
-            FoldKind::Exists => self.quantify(fold, pairs, levels, true),
-            _ => self.collect(fold, pairs, levels),
+    fn comprehension(&mut self, comprehension: &'e Comprehension) -> Result<Val<'a>> {
+        let (range, levels) = self.eval_with_depth(&comprehension.range)?;
+        let pairs = pairs(&range, comprehension.second.is_some()).ok_or(EvalError::Overload)?;
+        self.meter.charge(cost::result(comprehension.kind))?;
+        match comprehension.kind {
+            ComprehensionKind::All => self.quantify(comprehension, pairs, levels, false),
+            ComprehensionKind::Exists => self.quantify(comprehension, pairs, levels, true),
+            _ => self.collect(comprehension, pairs, levels),
         }
     }
 
-    /// `all` and `exists`: one deciding element is enough, even when others fail.
-    fn quantify(&mut self, fold: &'e Fold, pairs: Pairs<'_, 'a>, levels: usize, decides: bool) -> Result<Val<'a>> {
+    /// Evaluates `all` or `exists`. Any element can decide the result, even if others fail.
+    fn quantify(
+        &mut self,
+        comprehension: &'e Comprehension,
+        pairs: Pairs<'_, 'a>,
+        levels: usize,
+        short_circuit: bool,
+    ) -> Result<Val<'a>> {
         let mut failed = None;
         for (first, second) in pairs {
-            match self.round(fold, &first, &second, levels) {
-                Ok((holds, _)) if holds == decides => return Ok(Val::Bool(decides)),
+            match self.iterate(comprehension, &first, &second, levels) {
+                Ok((passed, _)) if passed == short_circuit => return Ok(Val::Bool(short_circuit)),
                 Ok(_) => {}
                 Err(EvalError::Cost) => return Err(EvalError::Cost),
                 Err(error) => failed = Some(error),
             }
         }
-        failed.map_or(Ok(Val::Bool(!decides)), Err)
+        failed.map_or(Ok(Val::Bool(!short_circuit)), Err)
     }
 
-    fn collect(&mut self, fold: &'e Fold, pairs: Pairs<'_, 'a>, levels: usize) -> Result<Val<'a>> {
+    fn collect(&mut self, comprehension: &'e Comprehension, pairs: Pairs<'_, 'a>, levels: usize) -> Result<Val<'a>> {
         let mut count = 0;
         let mut items = Vec::new();
         let mut entries = Vec::new();
         for (first, second) in pairs {
-            let (holds, transformed) = self.round(fold, &first, &second, levels)?;
-            if !holds {
+            let (passed, transformed) = self.iterate(comprehension, &first, &second, levels)?;
+            if !passed {
                 continue;
             }
             count += 1;
-            match (fold.kind, transformed) {
-                (FoldKind::Filter, _) => items.push(first),
-                (FoldKind::TransformMap | FoldKind::SortBy, Some(value)) => entries.push((first, value)),
-                (FoldKind::TransformMapEntry, Some(value)) => entries.extend(value.entries().unwrap_or_default()),
+            match (comprehension.kind, transformed) {
+                (ComprehensionKind::Filter, _) => items.push(first),
+                (ComprehensionKind::TransformMap | ComprehensionKind::SortBy, Some(value)) => {
+                    entries.push((first, value))
+                }
+                (ComprehensionKind::TransformMapEntry, Some(value)) => {
+                    entries.extend(value.entries().unwrap_or_default())
+                }
                 (_, Some(value)) => items.push(value),
                 (_, None) => {}
             }
         }
-        Ok(match fold.kind {
-            FoldKind::ExistsOne => Val::Bool(count == 1),
-            FoldKind::SortBy => {
+        Ok(match comprehension.kind {
+            ComprehensionKind::ExistsOne => Val::Bool(count == 1),
+            ComprehensionKind::SortBy => {
                 let order = functions::order(&entries.iter().map(|(_, key)| key).collect::<Vec<_>>())?;
                 entries.sort_by(|(_, a), (_, b)| order(a, b));
                 Val::list(entries.into_iter().map(|(item, _)| item).collect())
             }
-            FoldKind::TransformMap | FoldKind::TransformMapEntry => Val::Map(Arc::new(entries)),
+            ComprehensionKind::TransformMap | ComprehensionKind::TransformMapEntry => Val::Map(Arc::new(entries)),
             _ => Val::list(items),
         })
     }
 }
 
-/// Calls that upstream carries out when it compiles, or prepares so that they cost nothing: conversions of constants, and
-/// whether something is in a constant list.
-fn is_settled(name: &str, args: &[Expr]) -> bool {
+/// Returns whether upstream optimizes the call at compile time, which makes it free: conversions of constants, and
+/// membership in a constant list.
+fn is_constant_folded(name: &str, args: &[Expr]) -> bool {
     match (name, args) {
         ("bool" | "bytes" | "double" | "duration" | "int" | "string" | "timestamp" | "uint", [arg]) => {
             arg.is_constant()
@@ -457,19 +475,19 @@ fn is_settled(name: &str, args: &[Expr]) -> bool {
     }
 }
 
-type Round<'a> = (bool, Option<Val<'a>>);
-type Pairs<'r, 'a> = Each<'r, (Val<'a>, Val<'a>)>;
+type Iteration<'a> = (bool, Option<Val<'a>>);
+type Pairs<'r, 'a> = ValueIter<'r, (Val<'a>, Val<'a>)>;
 
-/// What a fold goes through: items or keys, and with two variables indices and items, or keys and values. They are made round
-/// by round, as a fold may end with the first, and stand in another.
+/// Iterates over items or keys; with two variables, over indices and items or keys and values. The iterator is lazy,
+/// because a comprehension can be nested and can stop at its first element.
 fn pairs<'r, 'a>(range: &'r Val<'a>, two: bool) -> Option<Pairs<'r, 'a>> {
-    if let Some(items) = range.each_item() {
+    if let Some(items) = range.iter_items() {
         let pair = move |(index, item): (usize, Val<'a>)| {
             if two { (Val::Int(i64::try_from(index).unwrap_or(i64::MAX)), item) } else { (item, Val::Null) }
         };
         return Some(Box::new(items.enumerate().map(pair)));
     }
-    range.each_entry()
+    range.iter_entries()
 }
 
 fn element<'a>(operand: &Val<'a>, index: &Val<'a>) -> Result<Val<'a>> {
@@ -486,9 +504,9 @@ fn element<'a>(operand: &Val<'a>, index: &Val<'a>) -> Result<Val<'a>> {
     if let (Val::Json(..), Val::Str(key)) = (operand, index) {
         return operand.field(key).ok_or_else(|| EvalError::NoKey(key.to_string()));
     }
-    let mut entries = operand.each_entry().ok_or(EvalError::Overload)?;
-    let found = entries.find(|(key, _)| key.is_key(index));
-    found.map(|(_, value)| value).ok_or_else(|| EvalError::NoKey(functions::shown(index)))
+    let mut entries = operand.iter_entries().ok_or(EvalError::Overload)?;
+    let found = entries.find(|(key, _)| key.is_same_key(index));
+    found.map(|(_, value)| value).ok_or_else(|| EvalError::NoKey(functions::display(index)))
 }
 
 fn literal_value<'a>(literal: &Literal) -> Val<'a> {

@@ -1,4 +1,4 @@
-//! Operators, conversions and functions on values.
+//! Operators, conversions and library functions.
 
 use std::{cmp::Ordering, mem::discriminant, sync::Arc};
 
@@ -6,15 +6,16 @@ use coracle_api_meta::Quantity;
 use jiff::{Timestamp, Zoned, tz::TimeZone};
 
 use crate::{
-    cost::Work,
+    cost::WorkBudget,
     error::EvalError,
     net, semver,
     strings::{self, TEXT_BYTES_MAX},
     val::{Result, Val, format_duration, parse_duration, timestamp},
 };
 
-/// Calls a function; of methods the target comes first. What it gives counts only if the work can be paid for.
-pub(crate) fn call<'a>(name: &str, member: bool, args: &[Val<'a>], work: &Work) -> Result<Val<'a>> {
+/// Calls a function; for methods, the target is the first argument. The result is valid only if `work` was not
+/// exceeded.
+pub(crate) fn call<'a>(name: &str, member: bool, args: &[Val<'a>], work: &WorkBudget) -> Result<Val<'a>> {
     let result = match args {
         [a, b] => binary(name, a, b, work),
         [a] => unary(name, a),
@@ -24,16 +25,16 @@ pub(crate) fn call<'a>(name: &str, member: bool, args: &[Val<'a>], work: &Work) 
         .or_else(|| strings::call(name, args))
         .or_else(|| lists(name, args, work))
         .or_else(|| net::call(name, args))
-        .or_else(|| versions(name, args))
+        .or_else(|| quantities_and_versions(name, args))
         .or_else(|| optional(name, args))
         .or_else(|| dates(name, member, args))
         .unwrap_or(Err(EvalError::Overload))
 }
 
-type Maybe<'a> = Option<Result<Val<'a>>>;
+type CallResult<'a> = Option<Result<Val<'a>>>;
 
-fn binary<'a>(name: &str, a: &Val<'a>, b: &Val<'a>, work: &Work) -> Maybe<'a> {
-    let ordered = |wanted: fn(Ordering) -> bool| Some(a.compare(b).map(|order| Val::Bool(wanted(order))));
+fn binary<'a>(name: &str, a: &Val<'a>, b: &Val<'a>, work: &WorkBudget) -> CallResult<'a> {
+    let ordered = |expected: fn(Ordering) -> bool| Some(a.compare(b).map(|order| Val::Bool(expected(order))));
     match name {
         "_==_" => Some(Ok(Val::Bool(a.equals(b, work)))),
         "_!=_" => Some(Ok(Val::Bool(!a.equals(b, work)))),
@@ -47,18 +48,18 @@ fn binary<'a>(name: &str, a: &Val<'a>, b: &Val<'a>, work: &Work) -> Maybe<'a> {
     }
 }
 
-fn contains<'a>(item: &Val<'a>, container: &Val<'a>, work: &Work) -> Result<Val<'a>> {
-    if let Some(mut items) = container.each_item() {
-        return Ok(Val::Bool(items.any(|known| known.equals(item, work))));
+fn contains<'a>(item: &Val<'a>, container: &Val<'a>, work: &WorkBudget) -> Result<Val<'a>> {
+    if let Some(mut items) = container.iter_items() {
+        return Ok(Val::Bool(items.any(|existing| existing.equals(item, work))));
     }
     if let (Val::Json(..), Val::Str(key)) = (container, item) {
         return Ok(Val::Bool(container.field(key).is_some()));
     }
-    let mut entries = container.each_entry().ok_or(EvalError::Overload)?;
-    Ok(Val::Bool(entries.any(|(key, _)| key.is_key(item))))
+    let mut entries = container.iter_entries().ok_or(EvalError::Overload)?;
+    Ok(Val::Bool(entries.any(|(key, _)| key.is_same_key(item))))
 }
 
-fn arithmetic<'a>(name: &str, a: &Val<'a>, b: &Val<'a>, work: &Work) -> Result<Val<'a>> {
+fn arithmetic<'a>(name: &str, a: &Val<'a>, b: &Val<'a>, work: &WorkBudget) -> Result<Val<'a>> {
     match (a, b) {
         (Val::Int(a), Val::Int(b)) => integers(name, *a, *b).map(Val::Int),
         (Val::Uint(a), Val::Uint(b)) => unsigned(name, *a, *b).map(Val::Uint),
@@ -116,7 +117,7 @@ fn unsigned(name: &str, a: u64, b: u64) -> Result<u64> {
     result.ok_or(EvalError::other("unsigned integer overflow"))
 }
 
-fn unary<'a>(name: &str, a: &Val<'a>) -> Maybe<'a> {
+fn unary<'a>(name: &str, a: &Val<'a>) -> CallResult<'a> {
     Some(match name {
         "!_" => a.as_bool().map(|set| Val::Bool(!set)),
         "-_" => match a {
@@ -212,7 +213,7 @@ fn to_double(value: &Val<'_>) -> Result<f64> {
     }
 }
 
-/// Go's `%g`.
+/// Formats like Go's `%g`.
 fn go_float(value: f64) -> String {
     if value.is_infinite() {
         return if value > 0.0 { "+Inf" } else { "-Inf" }.to_owned();
@@ -245,14 +246,14 @@ fn to_text(value: &Val<'_>) -> Result<String> {
     })
 }
 
-/// A value in an error or a formatted text. It ends where no text may be longer.
-pub(crate) fn shown(value: &Val<'_>) -> String {
+/// Formats a value for an error or `format`. Output stops at the string size limit.
+pub(crate) fn display(value: &Val<'_>) -> String {
     let mut out = String::new();
-    show(value, &mut out);
+    write_value(value, &mut out);
     out
 }
 
-fn show(value: &Val<'_>, out: &mut String) {
+fn write_value(value: &Val<'_>, out: &mut String) {
     let text = match value {
         Val::Null => Ok("null".to_owned()),
         Val::Type(name) => Ok(name.clone()),
@@ -260,14 +261,14 @@ fn show(value: &Val<'_>, out: &mut String) {
     };
     if let Ok(text) = text {
         out.push_str(&text);
-    } else if let Some(items) = value.each_item() {
+    } else if let Some(items) = value.iter_items() {
         out.push('[');
         for (index, item) in items.enumerate() {
             if out.len() > TEXT_BYTES_MAX {
                 return;
             }
             out.push_str(if index > 0 { ", " } else { "" });
-            show(&item, out);
+            write_value(&item, out);
         }
         out.push(']');
     } else if let Some(mut entries) = value.entries() {
@@ -278,15 +279,15 @@ fn show(value: &Val<'_>, out: &mut String) {
                 return;
             }
             out.push_str(if index > 0 { ", " } else { "" });
-            show(key, out);
+            write_value(key, out);
             out.push_str(": ");
-            show(value, out);
+            write_value(value, out);
         }
         out.push('}');
     }
 }
 
-fn lists<'a>(name: &str, args: &[Val<'a>], work: &Work) -> Maybe<'a> {
+fn lists<'a>(name: &str, args: &[Val<'a>], work: &WorkBudget) -> CallResult<'a> {
     if name == "lists.range" {
         return Some(
             args.first()?.as_int().map(|count| Val::list((0..count.clamp(0, 1_000_000)).map(Val::Int).collect())),
@@ -310,12 +311,12 @@ fn lists<'a>(name: &str, args: &[Val<'a>], work: &Work) -> Maybe<'a> {
                 _ => Err(EvalError::Overload),
             })
         }
-        ("min" | "max", [_]) => extreme(&items, name == "max"),
+        ("min" | "max", [_]) => min_or_max(&items, name == "max"),
         ("reverse", [_]) => Ok(Val::list(items.into_iter().rev().collect())),
         ("distinct", [_]) => {
             let mut out: Vec<Val<'a>> = Vec::new();
             for item in items {
-                if !out.iter().any(|known| known.equals(&item, work)) {
+                if !out.iter().any(|existing| existing.equals(&item, work)) {
                     out.push(item);
                 }
             }
@@ -341,8 +342,10 @@ fn lists<'a>(name: &str, args: &[Val<'a>], work: &Work) -> Maybe<'a> {
                 .collect(),
         )),
         ("slice", [_, Val::Int(start), Val::Int(end)]) => slice(items, *start, *end),
-        ("indexOf", [_, wanted]) => Ok(place(items.iter().position(|item| item.equals(wanted, work)))),
-        ("lastIndexOf", [_, wanted]) => Ok(place(items.iter().rposition(|item| item.equals(wanted, work)))),
+        ("indexOf", [_, expected]) => Ok(index_or_minus_one(items.iter().position(|item| item.equals(expected, work)))),
+        ("lastIndexOf", [_, expected]) => {
+            Ok(index_or_minus_one(items.iter().rposition(|item| item.equals(expected, work))))
+        }
         ("sets.contains", [_, other]) => Ok(Val::Bool(equal(&other.items()?, &items))),
         ("sets.equivalent", [_, other]) => {
             let other = other.items()?;
@@ -358,36 +361,36 @@ fn lists<'a>(name: &str, args: &[Val<'a>], work: &Work) -> Maybe<'a> {
 
 type Order = for<'a> fn(&Val<'a>, &Val<'a>) -> Ordering;
 
-/// The order of values that can all be compared with each other. Sorting panics on others, so that there is none.
+/// Returns a total order for the values, or an error if they are not all comparable, because sorting would panic.
 pub(crate) fn order(values: &[&Val<'_>]) -> Result<Order> {
-    let [first, rest @ ..] = values else { return Ok(exactly) };
+    let [first, rest @ ..] = values else { return Ok(compare_exact) };
     let is_number = |value: &&Val<'_>| match value {
         Val::Int(_) | Val::Uint(_) => true,
         Val::Double(value) => !value.is_nan(),
         _ => false,
     };
     if rest.iter().all(|value| discriminant(*value) == discriminant(*first) && value.compare(first).is_ok()) {
-        Ok(exactly)
+        Ok(compare_exact)
     } else if values.iter().all(is_number) {
-        Ok(nearly)
+        Ok(compare_as_double)
     } else {
         Err(EvalError::Overload)
     }
 }
 
-fn exactly<'a>(a: &Val<'a>, b: &Val<'a>) -> Ordering {
+fn compare_exact<'a>(a: &Val<'a>, b: &Val<'a>) -> Ordering {
     a.compare(b).unwrap_or(Ordering::Equal)
 }
 
-/// Numbers of several types: large ones that differ by little may both equal a third.
-fn nearly<'a>(a: &Val<'a>, b: &Val<'a>) -> Ordering {
+/// Compares numbers of mixed types as doubles. Mixed comparison is not transitive for large values.
+fn compare_as_double<'a>(a: &Val<'a>, b: &Val<'a>) -> Ordering {
     let double = |value| to_double(value).unwrap_or_default();
     double(a).total_cmp(&double(b))
 }
 
-/// Lists in the list, and so on as deep as asked for, become their items.
-/// Counts the result before allocating it: nested lists may share their items, so it can be far larger than its input.
-fn flatten<'a>(list: &Val<'a>, depth: u32, work: &Work) -> Result<Val<'a>> {
+/// Flattens nested lists up to `depth` levels. Counts the result before allocating it: nested lists may share their
+/// items, so it can be far larger than its input.
+fn flatten<'a>(list: &Val<'a>, depth: u32, work: &WorkBudget) -> Result<Val<'a>> {
     let len = flattened_len(list, depth, work).filter(|len| work.can_pay_for_items(*len)).ok_or(EvalError::Cost)?;
     let mut items = Vec::with_capacity(usize::try_from(len).map_err(|_| EvalError::Cost)?);
     flatten_into(list, depth, &mut items);
@@ -395,16 +398,16 @@ fn flatten<'a>(list: &Val<'a>, depth: u32, work: &Work) -> Result<Val<'a>> {
 }
 
 /// Returns `None` when counting alone exceeds the work limit.
-fn flattened_len(list: &Val<'_>, depth: u32, work: &Work) -> Option<u64> {
+fn flattened_len(list: &Val<'_>, depth: u32, work: &WorkBudget) -> Option<u64> {
     let Some(depth) = depth.checked_sub(1) else { return Some(list.size()) };
-    let mut items = list.each_item().filter(|_| work.takes(list.size()))?;
+    let mut items = list.iter_items().filter(|_| work.try_spend(list.size()))?;
     items.try_fold(0_u64, |len, item| {
         Some(len.saturating_add(if item.is_list() { flattened_len(&item, depth, work)? } else { 1 }))
     })
 }
 
 fn flatten_into<'a>(list: &Val<'a>, depth: u32, out: &mut Vec<Val<'a>>) {
-    for item in list.each_item().into_iter().flatten() {
+    for item in list.iter_items().into_iter().flatten() {
         match depth.checked_sub(1).filter(|_| item.is_list()) {
             Some(depth) => flatten_into(&item, depth, out),
             None => out.push(item),
@@ -429,7 +432,7 @@ fn sorted<'a>(items: &[Val<'a>]) -> Result<Val<'a>> {
     Ok(Val::Bool(true))
 }
 
-fn extreme<'a>(items: &[Val<'a>], greatest: bool) -> Result<Val<'a>> {
+fn min_or_max<'a>(items: &[Val<'a>], greatest: bool) -> Result<Val<'a>> {
     let mut rest = items.iter();
     let name = if greatest { "max" } else { "min" };
     let mut best = rest.next().ok_or_else(|| EvalError::other(format!("{name} called on empty list")))?;
@@ -442,11 +445,11 @@ fn extreme<'a>(items: &[Val<'a>], greatest: bool) -> Result<Val<'a>> {
     Ok(best.clone())
 }
 
-pub(crate) fn place<'a>(at: Option<usize>) -> Val<'a> {
+pub(crate) fn index_or_minus_one<'a>(at: Option<usize>) -> Val<'a> {
     Val::Int(at.and_then(|at| i64::try_from(at).ok()).unwrap_or(-1))
 }
 
-fn versions<'a>(name: &str, args: &[Val<'a>]) -> Maybe<'a> {
+fn quantities_and_versions<'a>(name: &str, args: &[Val<'a>]) -> CallResult<'a> {
     let quantity = |text: &str| Quantity::parse(text).map_err(|error| EvalError::other(error.to_string()));
     let version = |text: &str, lenient: bool| {
         let parsed = semver::Semver::parse(text, lenient);
@@ -456,9 +459,9 @@ fn versions<'a>(name: &str, args: &[Val<'a>]) -> Maybe<'a> {
         ("quantity", [Val::Str(text)]) => quantity(text).map(Val::Quantity),
         ("isQuantity", [Val::Str(text)]) => Ok(Val::Bool(quantity(text).is_ok())),
         ("sign", [Val::Quantity(q)]) => Ok(Val::Int(q.cmp(&Quantity::ZERO) as i64)),
-        ("isInteger", [Val::Quantity(q)]) => Ok(Val::Bool(whole(q).is_some())),
+        ("isInteger", [Val::Quantity(q)]) => Ok(Val::Bool(as_integer(q).is_some())),
         ("asInteger", [Val::Quantity(q)]) => {
-            whole(q).map(Val::Int).ok_or_else(|| EvalError::other("cannot convert value to integer"))
+            as_integer(q).map(Val::Int).ok_or_else(|| EvalError::other("cannot convert value to integer"))
         }
         #[allow(clippy::cast_precision_loss)]
         ("asApproximateFloat", [Val::Quantity(q)]) => Ok(Val::Double(q.milli_value() as f64 / 1000.0)),
@@ -486,13 +489,13 @@ fn operand(value: &Val<'_>) -> Result<Quantity> {
     }
 }
 
-fn whole(quantity: &Quantity) -> Option<i64> {
+fn as_integer(quantity: &Quantity) -> Option<i64> {
     let units = quantity.value();
     let same = Quantity::from_units(units, quantity.format()) == *quantity;
     same.then_some(units)
 }
 
-fn optional<'a>(name: &str, args: &[Val<'a>]) -> Maybe<'a> {
+fn optional<'a>(name: &str, args: &[Val<'a>]) -> CallResult<'a> {
     Some(match (name, args) {
         ("optional.none", []) => Ok(Val::Optional(None)),
         ("optional.of", [value]) => Ok(Val::some(value.clone())),
@@ -517,8 +520,8 @@ fn optional<'a>(name: &str, args: &[Val<'a>]) -> Maybe<'a> {
     })
 }
 
-/// Parts of timestamps and durations.
-fn dates<'a>(name: &str, member: bool, args: &[Val<'a>]) -> Maybe<'a> {
+/// Accessors of timestamps and durations.
+fn dates<'a>(name: &str, member: bool, args: &[Val<'a>]) -> CallResult<'a> {
     if !member || !name.starts_with("get") {
         return None;
     }
@@ -556,13 +559,13 @@ fn dates<'a>(name: &str, member: bool, args: &[Val<'a>]) -> Maybe<'a> {
     })))
 }
 
-/// A zone by offset (`+02:00`) or by its name in the IANA database.
+/// Parses an offset (`+02:00`) or an IANA zone name.
 fn time_zone(name: &str) -> Option<TimeZone> {
     if matches!(name, "UTC" | "Z" | "") {
         return Some(TimeZone::UTC);
     }
     if !name.contains(':') {
-        // Go minds capital letters.
+        // Go's zone names are case-sensitive.
         return TimeZone::get(name).ok().filter(|zone| zone.iana_name() == Some(name));
     }
     let (negative, rest) = match name.strip_prefix('-') {
@@ -575,6 +578,6 @@ fn time_zone(name: &str) -> Option<TimeZone> {
     Some(TimeZone::fixed(offset))
 }
 
-pub(crate) fn texts<'a>(items: impl Iterator<Item = String>) -> Val<'a> {
+pub(crate) fn string_list<'a>(items: impl Iterator<Item = String>) -> Val<'a> {
     Val::list(items.map(Val::text).collect())
 }

@@ -1,4 +1,4 @@
-//! Tokens.
+//! The lexer.
 
 use crate::{ast::Literal, error::Issue};
 
@@ -18,23 +18,23 @@ const PUNCTUATION: [&str; 24] = [
 
 pub(crate) const INVALID_INT: &str = "invalid int literal";
 
-/// Tokens with their places, ended by [`Token::End`], and what was left out because no token starts with it.
+/// Returns the tokens with their offsets, ending in [`Token::End`], and the errors for skipped characters.
 pub(crate) fn tokens(source: &str) -> Result<(Vec<(usize, Token)>, Vec<Issue>), Issue> {
     let mut lexer = Lexer { source, at: 0 };
-    let mut strange = Vec::new();
+    let mut issues = Vec::new();
     let mut out = Vec::new();
     loop {
-        lexer.skip_blank();
-        while let Some(issue) = lexer.skip_strange() {
-            strange.push(issue);
-            lexer.skip_blank();
+        lexer.skip_whitespace();
+        while let Some(issue) = lexer.skip_unrecognized() {
+            issues.push(issue);
+            lexer.skip_whitespace();
         }
         let at = lexer.at;
         let token = lexer.token()?;
         let end = token == Token::End;
         out.push((at, token));
         if end {
-            return Ok((out, strange));
+            return Ok((out, issues));
         }
     }
 }
@@ -49,7 +49,7 @@ impl<'a> Lexer<'a> {
         self.source.get(self.at..).unwrap_or_default()
     }
 
-    fn skip_blank(&mut self) {
+    fn skip_whitespace(&mut self) {
         loop {
             let rest = self.rest();
             let blank = rest.len() - rest.trim_start().len();
@@ -65,8 +65,8 @@ impl<'a> Lexer<'a> {
         }
     }
 
-    /// Leaves out what may be the start of an operator and is not, with the character that shows it.
-    fn skip_strange(&mut self) -> Option<Issue> {
+    /// Skips a character that starts no token. A lone `=` is skipped together with the following character.
+    fn skip_unrecognized(&mut self) -> Option<Issue> {
         let rest = self.rest();
         let first = rest.chars().next()?;
         let length = match first {
@@ -170,7 +170,7 @@ impl<'a> Lexer<'a> {
     fn integer(&self, value: Option<u64>, unsigned: bool) -> Result<Token, Issue> {
         match value {
             Some(value) if unsigned => Ok(Token::Literal(Literal::Uint(value))),
-            // The least integer is written as minus and a number that is one too large.
+            // The magnitude of `i64::MIN` is allowed here; the parser requires a minus sign before it.
             Some(value) if value <= i64::MAX.unsigned_abs() + 1 => {
                 Ok(Token::Literal(Literal::Int(i64::try_from(value).unwrap_or(i64::MIN))))
             }
@@ -178,7 +178,7 @@ impl<'a> Lexer<'a> {
         }
     }
 
-    /// A string or bytes literal with its prefix, when one starts here.
+    /// Reads a string or bytes literal with its prefix, if one starts here.
     fn string_start(&mut self) -> Option<Result<Token, Issue>> {
         let rest = self.rest();
         let prefix = rest.bytes().take(3).position(|byte| matches!(byte, b'"' | b'\''))?;
@@ -231,7 +231,7 @@ impl<'a> Lexer<'a> {
     }
 }
 
-/// Reads one escape; gives its length.
+/// Decodes one escape sequence and returns its length.
 fn unescape(text: &str, bytes: bool, out: &mut Vec<u8>) -> Option<usize> {
     let code = text[1..].chars().next()?;
     let simple = match code {

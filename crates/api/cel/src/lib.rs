@@ -1,11 +1,11 @@
-//! The Common Expression Language as Kubernetes uses it: compile, estimate, evaluate.
+//! The Common Expression Language as Kubernetes uses it: compilation, cost estimation and evaluation.
 //!
-//! [`compile`] parses and checks an expression against an [`Env`] of typed variables and gives a [`Program`], which knows what
-//! it costs at most and evaluates against values ([`Val`]) under a [`Meter`]. Objects of JSON are looked at in place, by the
-//! types that their schema gives them. Texts of errors are cel-go's, which clients compare.
+//! [`compile`] parses and type-checks an expression against an [`Env`] of typed variables. The resulting [`Program`]
+//! has a static cost estimate, and is evaluated against values ([`Val`]) under a [`Meter`]. JSON objects are accessed
+//! in place, with the types from their schema. Error messages are cel-go's, because clients compare them.
 //!
-//! The decision: macros are nodes of the tree, not expanded, so one small evaluator does all; what their expansion costs upstream
-//! is reckoned for each. This crate never knows kinds, requests or time of day.
+//! Macros are nodes of the syntax tree instead of being expanded, which keeps the evaluator small; each is charged what
+//! its expansion costs upstream. This crate knows nothing of kinds or requests, and never reads the clock.
 
 mod ast;
 mod check;
@@ -36,26 +36,28 @@ pub use text::Text;
 pub use ty::{ObjectType, Order, REQUEST_BYTES_MAX, Size, Ty};
 pub use val::{Host, Val, read_duration};
 
-/// Greatest cost of one evaluation (`PerCallLimit`).
+/// Cost limit for one evaluation (`PerCallLimit`).
 pub const CALL_COST_MAX: u64 = 1_000_000;
-/// Greatest cost of all rules of one request (`RuntimeCELCostBudget`).
+/// Cost limit for all rules of one request (`RuntimeCELCostBudget`).
 pub const REQUEST_COST_MAX: u64 = 10_000_000;
-/// Greatest estimated cost of one rule (`StaticEstimatedCostLimit`).
+/// Estimated cost limit for one rule (`StaticEstimatedCostLimit`).
 pub const RULE_COST_MAX: u64 = 10_000_000;
-/// Greatest estimated cost of all rules of a definition (`StaticEstimatedCRDCostLimit`).
+/// Estimated cost limit for all rules of a CRD (`StaticEstimatedCRDCostLimit`).
+// RENAME: CRD_COST_MAX
 pub const DEFINITION_COST_MAX: u64 = 100_000_000;
 
-/// Finds the type that `Name{...}` constructs.
+/// Resolves the type that `Name{...}` constructs.
 pub type Objects = Arc<dyn Fn(&str) -> Option<Arc<dyn ObjectType>> + Send + Sync>;
 
-/// What an expression may name.
+/// The declarations available to an expression.
 #[derive(Clone, Default)]
 pub struct Env {
     pub variables: Vec<(String, Ty)>,
     pub objects: Option<Objects>,
-    /// `cel.bind(name, value, expression)` is known.
+    /// Enables `cel.bind(name, value, expression)`.
+    // RENAME: allow_bind
     pub binds: bool,
-    /// For the regular expressions of all that is compiled with this environment and its copies.
+    /// The size budget for regular expressions, shared by all clones of this environment.
     pub patterns: Arc<Room>,
 }
 
@@ -78,15 +80,16 @@ impl fmt::Debug for Env {
 pub struct Program {
     expr: ast::Expr,
     patterns: check::Patterns,
-    /// The type of its values.
+    /// The result type.
     pub ty: Ty,
-    /// What it costs at most, as far as sizes are known.
+    /// The estimated maximum cost.
     pub cost_max: u64,
-    /// Variables of the environment that it names.
+    /// The environment variables that the expression refers to.
+    // RENAME: used_variables
     pub used: Vec<String>,
 }
 
-/// Compiles an expression.
+/// Parses and type-checks an expression.
 pub fn compile(source: &str, env: &Env) -> Result<Program, CompileError> {
     let fail = |issues| CompileError { source_text: source.to_owned(), issues };
     let expr = parse::parse(source, env.binds).map_err(fail)?;
@@ -97,14 +100,14 @@ pub fn compile(source: &str, env: &Env) -> Result<Program, CompileError> {
     Ok(Program { expr, patterns: checked.patterns, ty: checked.ty, cost_max: checked.cost, used: checked.used })
 }
 
-/// Whether the source is an expression at all.
+/// Checks only the syntax of an expression.
 pub fn parses(source: &str) -> Result<(), CompileError> {
     let fail = |issues| CompileError { source_text: source.to_owned(), issues };
     parse::parse(source, false).map(drop).map_err(fail)
 }
 
 impl Program {
-    /// The value of the expression with these variables.
+    /// Evaluates the expression with the given variables.
     pub fn eval<'a>(&self, variables: &[(&str, Val<'a>)], meter: &mut Meter) -> Result<Val<'a>, EvalError> {
         eval::eval(&self.expr, &self.patterns, variables, meter)
     }

@@ -1,8 +1,8 @@
-//! Names: of types as values, and of properties that CEL cannot spell.
+//! Type names, and escapes for property names that are not valid CEL identifiers.
 
 use coracle_api_meta::names::CEL_RESERVED;
 
-/// Types that may stand as values.
+/// Type names that can be used as values.
 pub(crate) const TYPES: [&str; 16] = [
     "bool",
     "int",
@@ -23,7 +23,7 @@ pub(crate) const TYPES: [&str; 16] = [
 ];
 const ESCAPES: [(&str, &str); 4] = [("__underscores__", "__"), ("__dot__", "."), ("__dash__", "-"), ("__slash__", "/")];
 
-/// The property that a field of an expression names: `foo__dash__bar` is `foo-bar`.
+/// Returns the property name for an escaped field name: `foo__dash__bar` is `foo-bar`.
 #[must_use]
 pub fn unescape(field: &str) -> String {
     if !field.contains("__") {

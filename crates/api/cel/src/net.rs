@@ -1,4 +1,4 @@
-//! Addresses, ranges and URLs.
+//! The IP, CIDR and URL libraries.
 
 use std::{
     collections::HashMap,
@@ -7,7 +7,7 @@ use std::{
 
 use crate::{
     error::EvalError,
-    functions::texts,
+    functions::string_list,
     val::{Result, Val},
 };
 
@@ -52,7 +52,7 @@ pub(crate) fn call<'a>(name: &str, args: &[Val<'a>]) -> Option<Result<Val<'a>>> 
     })
 }
 
-/// No IPv4 in IPv6, no zone.
+/// Parses an IP address, rejecting IPv4-mapped addresses and zones.
 fn ip(text: &str) -> Result<IpAddr> {
     let parsed: Option<IpAddr> = text.parse().ok();
     let mapped = |ip: &IpAddr| matches!(ip, IpAddr::V6(ip) if ip.to_ipv4_mapped().is_some());
@@ -114,7 +114,7 @@ fn is_global_unicast(ip: &IpAddr) -> bool {
     !(broadcast || ip.is_unspecified() || ip.is_loopback() || ip.is_multicast() || is_link_local(ip))
 }
 
-/// Whether Go's `url.ParseRequestURI` takes it.
+/// Returns whether Go's `url.ParseRequestURI` accepts the string.
 fn is_url(text: &str) -> bool {
     if text.is_empty() || text.contains(|c: char| c.is_ascii_control()) {
         return false;
@@ -140,19 +140,19 @@ fn is_url(text: &str) -> bool {
 
 fn is_authority(text: &str) -> bool {
     let (user, host) = text.rsplit_once('@').unwrap_or(("", text));
-    let is_of_user = |c: char| c.is_ascii_alphanumeric() || "-._:~!$&'()*+,;=%@".contains(c);
+    let is_userinfo_char = |c: char| c.is_ascii_alphanumeric() || "-._:~!$&'()*+,;=%@".contains(c);
     let end =
         if host.starts_with('[') { host.rfind(']').map(|end| end + 1) } else { host.rfind(':').or(Some(host.len())) };
     let Some((name, port)) = end.map(|end| host.split_at(end)) else { return false };
     let is_port =
         port.is_empty() || port.strip_prefix(':').is_some_and(|port| port.bytes().all(|b| b.is_ascii_digit()));
-    let is_of_host = |c: char| !c.is_ascii() || c.is_ascii_alphanumeric() || "!$&'()*+,;=:[]<>\"-_.~%".contains(c);
-    // Of ASCII, a host may escape the sign before a zone alone.
-    let is_host = name.chars().all(is_of_host) && escapes(name).all(|code| matches!(code, Some(b'%' | 0x80..)));
-    is_port && is_host && user.chars().all(is_of_user) && escapes(user).all(|code| code.is_some())
+    let is_host_char = |c: char| !c.is_ascii() || c.is_ascii_alphanumeric() || "!$&'()*+,;=:[]<>\"-_.~%".contains(c);
+    // The only ASCII character that a host may escape is the `%` before a zone.
+    let is_host = name.chars().all(is_host_char) && escapes(name).all(|code| matches!(code, Some(b'%' | 0x80..)));
+    is_port && is_host && user.chars().all(is_userinfo_char) && escapes(user).all(|code| code.is_some())
 }
 
-/// The bytes that are escaped with `%`; `None` for what is no escape.
+/// Decodes each percent escape, yielding `None` for invalid ones.
 fn escapes(text: &str) -> impl Iterator<Item = Option<u8>> {
     text.split('%').skip(1).map(|rest| {
         let code = rest.get(..2).filter(|code| code.bytes().all(|digit| digit.is_ascii_hexdigit()));
@@ -193,17 +193,17 @@ impl<'u> Parts<'u> {
 
 fn query<'a>(query: &str) -> Val<'a> {
     let mut out: Vec<(String, Vec<String>)> = Vec::new();
-    let mut places: HashMap<String, usize> = HashMap::new();
+    let mut indices: HashMap<String, usize> = HashMap::new();
     for pair in query.split('&').filter(|pair| !pair.is_empty()) {
         let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
         let (key, value) = (decoded(key), decoded(value));
-        let place = *places.entry(key.clone()).or_insert(out.len());
-        match out.get_mut(place) {
+        let index = *indices.entry(key.clone()).or_insert(out.len());
+        match out.get_mut(index) {
             Some((_, values)) => values.push(value),
             None => out.push((key, vec![value])),
         }
     }
-    let entries = out.into_iter().map(|(key, values)| (Val::text(key), texts(values.into_iter())));
+    let entries = out.into_iter().map(|(key, values)| (Val::text(key), string_list(values.into_iter())));
     Val::Map(entries.collect::<Vec<_>>().into())
 }
 

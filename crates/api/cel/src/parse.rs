@@ -1,21 +1,21 @@
-//! Source to tree.
+//! The parser.
 
 use crate::{
-    ast::{Expr, Fold, FoldKind, Kind, Literal},
+    ast::{Comprehension, ComprehensionKind, Expr, Kind, Literal},
     error::Issue,
     lex::{INVALID_INT, Token, tokens},
     sig,
 };
 
-/// Longest source.
+/// Maximum length of the source.
 const SOURCE_BYTES_MAX: usize = 100_000;
-/// Expressions inside each other.
+/// Maximum nesting of expressions.
 const DEPTH_MAX: usize = 100;
-/// Levels of operators and members in one expression, as long chains of them have.
+/// Maximum height of the syntax tree, which long chains of operators or selections increase.
 const HEIGHT_MAX: usize = 250;
 const TOO_DEEP: &str = "expression recursion limit exceeded";
-/// Binary operators, loosest first. The first two choose by either side.
-const LEVELS: [&[(&str, &str)]; 5] = [
+/// Binary operators, lowest precedence first. The first two short-circuit on either operand.
+const PRECEDENCE: [&[(&str, &str)]; 5] = [
     &[("||", "_||_")],
     &[("&&", "_&&_")],
     &[("==", "_==_"), ("!=", "_!=_"), ("<=", "_<=_"), (">=", "_>=_"), ("<", "_<_"), (">", "_>_"), ("in", "@in")],
@@ -23,7 +23,7 @@ const LEVELS: [&[(&str, &str)]; 5] = [
     &[("*", "_*_"), ("/", "_/_"), ("%", "_%_")],
 ];
 
-/// With `binds`, `cel.bind` gives a value a name.
+/// Parses an expression. `binds` enables the `cel.bind` macro.
 pub(crate) fn parse(source: &str, binds: bool) -> Result<Expr, Vec<Issue>> {
     if source.len() > SOURCE_BYTES_MAX {
         let text = format!("expression code point size exceeds limit: {SOURCE_BYTES_MAX}");
@@ -31,7 +31,7 @@ pub(crate) fn parse(source: &str, binds: bool) -> Result<Expr, Vec<Issue>> {
     }
     let (tokens, mut issues) = tokens(source).map_err(|issue| vec![issue])?;
     let mut parser = Parser { source, tokens, next: 0, depth: 0, height: 0, binds };
-    match parser.whole() {
+    match parser.parse_all() {
         Ok(expr) if issues.is_empty() => Ok(expr),
         other => {
             issues.extend(other.err());
@@ -45,7 +45,7 @@ struct Parser<'s> {
     tokens: Vec<(usize, Token)>,
     next: usize,
     depth: usize,
-    /// Levels of the tallest tree that was read of the expression at hand.
+    /// The height of the tallest subtree parsed so far in the current expression.
     height: usize,
     binds: bool,
 }
@@ -56,18 +56,18 @@ fn call(at: usize, name: &str, args: Vec<Expr>) -> Expr {
     Expr { at, kind: Kind::Call { name: name.to_owned(), target: None, args } }
 }
 
-/// Terms with the places of the operators before them, as a tree that is no taller than need be.
-fn joined(name: &str, first: Expr, mut rest: Vec<(usize, Expr)>) -> Expr {
+/// Builds a balanced tree from terms, each with the offset of its preceding operator.
+fn balanced_tree(name: &str, first: Expr, mut rest: Vec<(usize, Expr)>) -> Expr {
     if rest.is_empty() {
         return first;
     }
     let mut right = rest.split_off(rest.len() / 2);
     let (at, middle) = right.remove(0);
-    call(at, name, vec![joined(name, first, rest), joined(name, middle, right)])
+    call(at, name, vec![balanced_tree(name, first, rest), balanced_tree(name, middle, right)])
 }
 
-/// What an expression may begin with, as the grammar lists it.
-const STARTS: &str =
+/// The tokens that can start an expression, as cel-go's errors list them.
+const EXPRESSION_STARTS: &str =
     "{'[', '{', '(', '.', '-', '!', 'true', 'false', 'null', NUM_FLOAT, NUM_INT, NUM_UINT, STRING, BYTES, IDENTIFIER}";
 
 fn starts_expression(token: &Token) -> bool {
@@ -79,11 +79,11 @@ fn starts_expression(token: &Token) -> bool {
 }
 
 impl Parser<'_> {
-    fn whole(&mut self) -> Parsed<Expr> {
+    fn parse_all(&mut self) -> Parsed<Expr> {
         let expr = self.expr()?;
-        match (self.peek(), self.after()) {
+        match (self.peek(), self.peek_second()) {
             (Token::End, _) => Ok(expr),
-            (_, Token::End) => self.wrong("extraneous", "<EOF>"),
+            (_, Token::End) => self.syntax_error("extraneous", "<EOF>"),
             _ => self.unexpected("<EOF>"),
         }
     }
@@ -92,13 +92,13 @@ impl Parser<'_> {
         self.tokens.get(self.next).map_or(&Token::End, |(_, token)| token)
     }
 
-    /// The token after the next one.
-    fn after(&self) -> &Token {
+    /// Returns the token after the next one.
+    fn peek_second(&self) -> &Token {
         self.tokens.get(self.next + 1).map_or(&Token::End, |(_, token)| token)
     }
 
-    /// The next token as it was written.
-    fn written(&self) -> &str {
+    /// Returns the source text of the next token.
+    fn token_text(&self) -> &str {
         let end = self.tokens.get(self.next + 1).map_or(self.source.len(), |(at, _)| *at);
         match self.peek() {
             Token::End => "<EOF>",
@@ -126,18 +126,18 @@ impl Parser<'_> {
         self.unexpected(&format!("'{punct}'"))
     }
 
-    fn unexpected<T>(&self, wanted: &str) -> Parsed<T> {
-        self.wrong("mismatched", wanted)
+    fn unexpected<T>(&self, expected: &str) -> Parsed<T> {
+        self.syntax_error("mismatched", expected)
     }
 
-    fn wrong<T>(&self, how: &str, wanted: &str) -> Parsed<T> {
-        let text = format!("Syntax error: {how} input '{}' expecting {wanted}", self.written());
+    fn syntax_error<T>(&self, problem: &str, expected: &str) -> Parsed<T> {
+        let text = format!("Syntax error: {problem} input '{}' expecting {expected}", self.token_text());
         Err(Issue { at: self.at(), text })
     }
 
-    /// What began at `from` cannot go on with the next token.
-    fn no_way_on<T>(&self, from: usize) -> Parsed<T> {
-        let input = format!("{}{}", self.source.get(from..self.at()).unwrap_or_default(), self.written());
+    /// The error for a construct starting at `from` that cannot continue with the next token.
+    fn no_viable_alternative<T>(&self, from: usize) -> Parsed<T> {
+        let input = format!("{}{}", self.source.get(from..self.at()).unwrap_or_default(), self.token_text());
         Err(Issue { at: self.at(), text: format!("Syntax error: no viable alternative at input '{input}'") })
     }
 
@@ -146,21 +146,21 @@ impl Parser<'_> {
         if self.depth > DEPTH_MAX {
             return Err(Issue { at: self.at(), text: TOO_DEEP.to_owned() });
         }
-        let expr = self.beside(Self::choice)?;
+        let expr = self.sibling(Self::conditional)?;
         self.depth -= 1;
         Ok(expr)
     }
 
-    /// Reads what stands beside the trees that were read before, not on top of them.
-    fn beside(&mut self, read: impl FnOnce(&mut Self) -> Parsed<Expr>) -> Parsed<Expr> {
+    /// Parses a sibling subtree, whose height does not add to that of the previous ones.
+    fn sibling(&mut self, read: impl FnOnce(&mut Self) -> Parsed<Expr>) -> Parsed<Expr> {
         let before = std::mem::take(&mut self.height);
         let expr = read(self)?;
         self.height = self.height.max(before);
         Ok(expr)
     }
 
-    /// One more level on top of what was read.
-    fn grow(&mut self) -> Parsed<()> {
+    /// Adds a level above the parsed subtrees.
+    fn add_level(&mut self) -> Parsed<()> {
         self.height += 1;
         if self.height > HEIGHT_MAX {
             return Err(Issue { at: self.at(), text: TOO_DEEP.to_owned() });
@@ -168,36 +168,36 @@ impl Parser<'_> {
         Ok(())
     }
 
-    fn choice(&mut self) -> Parsed<Expr> {
+    fn conditional(&mut self) -> Parsed<Expr> {
         let condition = self.binary(0)?;
         let at = self.at();
         if !self.accept("?") {
             return Ok(condition);
         }
-        let then = self.beside(|parser| parser.binary(0))?;
+        let then = self.sibling(|parser| parser.binary(0))?;
         self.expect(":")?;
         let otherwise = self.expr()?;
-        self.grow()?;
+        self.add_level()?;
         Ok(call(at, "_?_:_", vec![condition, then, otherwise]))
     }
 
     fn binary(&mut self, level: usize) -> Parsed<Expr> {
-        let Some(operators) = LEVELS.get(level) else { return self.unary() };
+        let Some(operators) = PRECEDENCE.get(level) else { return self.unary() };
         if let [(punct, name)] = operators {
-            return self.junction(level, punct, name);
+            return self.logical(level, punct, name);
         }
         let mut left = self.binary(level + 1)?;
         loop {
             let at = self.at();
             let Some((_, name)) = operators.iter().find(|(punct, _)| self.accept(punct)) else { return Ok(left) };
-            let right = self.beside(|parser| parser.binary(level + 1))?;
-            self.grow()?;
+            let right = self.sibling(|parser| parser.binary(level + 1))?;
+            self.add_level()?;
             left = call(at, name, vec![left, right]);
         }
     }
 
-    /// `||` and `&&`, whose chains may be as long as the source.
-    fn junction(&mut self, level: usize, punct: &str, name: &str) -> Parsed<Expr> {
+    /// Parses a chain of `||` or `&&`, which may be as long as the source.
+    fn logical(&mut self, level: usize, punct: &str, name: &str) -> Parsed<Expr> {
         let first = self.binary(level + 1)?;
         let mut rest = Vec::new();
         loop {
@@ -205,12 +205,12 @@ impl Parser<'_> {
             if !self.accept(punct) {
                 break;
             }
-            rest.push((at, self.beside(|parser| parser.binary(level + 1))?));
+            rest.push((at, self.sibling(|parser| parser.binary(level + 1))?));
         }
         for _ in 0..rest.len().checked_ilog2().map_or(0, |levels| levels + 1) {
-            self.grow()?;
+            self.add_level()?;
         }
-        Ok(joined(name, first, rest))
+        Ok(balanced_tree(name, first, rest))
     }
 
     fn unary(&mut self) -> Parsed<Expr> {
@@ -234,7 +234,7 @@ impl Parser<'_> {
         Ok(if count % 2 == 0 { operand } else { call(at, name, vec![operand]) })
     }
 
-    /// A number after a minus sign.
+    /// Parses a number after a minus sign.
     fn negative(&mut self, at: usize) -> Parsed<Expr> {
         let literal = match self.peek() {
             Token::Literal(Literal::Int(value)) => Literal::Int(value.wrapping_neg()),
@@ -254,12 +254,12 @@ impl Parser<'_> {
         loop {
             let at = self.at();
             if matches!(self.peek(), Token::Punct("." | "[")) {
-                self.grow()?;
+                self.add_level()?;
             }
             if self.accept(".") {
                 let optional = self.accept("?");
-                let Some(field) = self.ident() else { return self.no_way_on(at) };
-                // A call is where its arguments begin.
+                let Some(field) = self.ident() else { return self.no_viable_alternative(at) };
+                // A call's position is its opening parenthesis.
                 let call_at = self.at();
                 operand = if !optional && self.accept("(") {
                     let args = self.args()?;
@@ -308,7 +308,7 @@ impl Parser<'_> {
             }
             Token::Ident(name) => {
                 self.next += 1;
-                // A call is where its arguments begin.
+                // A call's position is its opening parenthesis.
                 let call_at = self.at();
                 if self.accept("(") {
                     let args = self.args()?;
@@ -316,10 +316,10 @@ impl Parser<'_> {
                 }
                 Ok(Expr { at, kind: Kind::Ident(name) })
             }
-            // One dot may stand before a name.
+            // A name may have one leading dot.
             Token::Punct(".") => {
                 self.next += 1;
-                if matches!(self.peek(), Token::Ident(_)) { self.primary() } else { self.no_way_on(at) }
+                if matches!(self.peek(), Token::Ident(_)) { self.primary() } else { self.no_viable_alternative(at) }
             }
             Token::Punct("(") => {
                 self.next += 1;
@@ -335,8 +335,8 @@ impl Parser<'_> {
                 self.next += 1;
                 Ok(Expr { at, kind: Kind::Map(self.entries()?) })
             }
-            _ if starts_expression(self.after()) => self.wrong("extraneous", STARTS),
-            _ => self.unexpected(STARTS),
+            _ if starts_expression(self.peek_second()) => self.syntax_error("extraneous", EXPRESSION_STARTS),
+            _ => self.unexpected(EXPRESSION_STARTS),
         }
     }
 
@@ -398,10 +398,10 @@ impl Parser<'_> {
     }
 }
 
-/// Whether the expression is this name, which may have dots. Most are not, and that is to be seen at their end.
+/// Returns whether the expression is the dotted name `name`. Compares from the end, where most mismatches are.
 pub(crate) fn is_named(expr: &Expr, name: &str) -> bool {
     match &expr.kind {
-        Kind::Ident(own) => own == name,
+        Kind::Ident(ident) => ident == name,
         Kind::Select { operand, field, optional: false } => name
             .strip_suffix(field.as_str())
             .and_then(|rest| rest.strip_suffix('.'))
@@ -410,7 +410,7 @@ pub(crate) fn is_named(expr: &Expr, name: &str) -> bool {
     }
 }
 
-/// `a.b.c` as a name, when the expression is one.
+/// Returns the expression as a dotted name such as `a.b.c`, if it is one.
 fn qualified(expr: &Expr) -> Option<String> {
     match &expr.kind {
         Kind::Ident(name) => Some(name.clone()),
@@ -430,38 +430,39 @@ fn global_call(at: usize, name: String, mut args: Vec<Expr>) -> Parsed<Expr> {
     Ok(Expr { at, kind: Kind::Call { name, target: None, args } })
 }
 
-/// `cel.bind(name, value, body)`, as `[value].map(name, body)[0]`.
+/// Expands `cel.bind(name, value, body)` to `[value].map(name, body)[0]`.
 fn bind(at: usize, mut args: Vec<Expr>) -> Parsed<Expr> {
     let value = args.remove(1);
     let range = Expr { at, kind: Kind::List(vec![(value, false)]) };
-    let fold = Expr { at, kind: Kind::Fold(Box::new(fold(FoldKind::Map, range, args)?)) };
+    let comprehension =
+        Expr { at, kind: Kind::Comprehension(Box::new(comprehension(ComprehensionKind::Map, range, args)?)) };
     let index = Expr { at, kind: Kind::Literal(Literal::Int(0)) };
-    Ok(Expr { at, kind: Kind::Index { operand: Box::new(fold), index: Box::new(index), optional: false } })
+    Ok(Expr { at, kind: Kind::Index { operand: Box::new(comprehension), index: Box::new(index), optional: false } })
 }
 
-/// A method, a macro, or a function of a namespace (`sets.contains`).
+/// Builds a method call, a macro, or a namespaced function call (`sets.contains`).
 fn member_call(at: usize, target: Expr, name: String, mut args: Vec<Expr>) -> Parsed<Expr> {
     if let Kind::Ident(namespace) = &target.kind {
         let function = format!("{namespace}.{name}");
-        // Variables may have the names of namespaces.
+        // A variable may have the same name as a namespace.
         if !sig::overloads(&function).is_empty() {
             return Ok(Expr { at, kind: Kind::Call { name: function, target: None, args } });
         }
     }
-    let fold = match (name.as_str(), args.len()) {
-        ("all", 2 | 3) => Some(FoldKind::All),
-        ("exists", 2 | 3) => Some(FoldKind::Exists),
-        ("exists_one", 2 | 3) | ("existsOne", 3) => Some(FoldKind::ExistsOne),
-        ("filter", 2) => Some(FoldKind::Filter),
-        ("map", 2 | 3) => Some(FoldKind::Map),
-        ("sortBy", 2) => Some(FoldKind::SortBy),
-        ("transformList", 3 | 4) => Some(FoldKind::TransformList),
-        ("transformMap", 3 | 4) => Some(FoldKind::TransformMap),
-        ("transformMapEntry", 3 | 4) => Some(FoldKind::TransformMapEntry),
+    let comprehension = match (name.as_str(), args.len()) {
+        ("all", 2 | 3) => Some(ComprehensionKind::All),
+        ("exists", 2 | 3) => Some(ComprehensionKind::Exists),
+        ("exists_one", 2 | 3) | ("existsOne", 3) => Some(ComprehensionKind::ExistsOne),
+        ("filter", 2) => Some(ComprehensionKind::Filter),
+        ("map", 2 | 3) => Some(ComprehensionKind::Map),
+        ("sortBy", 2) => Some(ComprehensionKind::SortBy),
+        ("transformList", 3 | 4) => Some(ComprehensionKind::TransformList),
+        ("transformMap", 3 | 4) => Some(ComprehensionKind::TransformMap),
+        ("transformMapEntry", 3 | 4) => Some(ComprehensionKind::TransformMapEntry),
         _ => None,
     };
-    if let Some(kind) = fold {
-        return Ok(Expr { at, kind: Kind::Fold(Box::new(self::fold(kind, target, args)?)) });
+    if let Some(kind) = comprehension {
+        return Ok(Expr { at, kind: Kind::Comprehension(Box::new(self::comprehension(kind, target, args)?)) });
     }
     if matches!(name.as_str(), "optMap" | "optFlatMap") && args.len() == 2 {
         let body = Box::new(args.remove(1));
@@ -472,20 +473,23 @@ fn member_call(at: usize, target: Expr, name: String, mut args: Vec<Expr>) -> Pa
     Ok(Expr { at, kind: Kind::Call { name, target: Some(Box::new(target)), args } })
 }
 
-fn fold(kind: FoldKind, range: Expr, mut args: Vec<Expr>) -> Parsed<Fold> {
-    let transforms = matches!(kind, FoldKind::TransformList | FoldKind::TransformMap | FoldKind::TransformMapEntry);
+fn comprehension(kind: ComprehensionKind, range: Expr, mut args: Vec<Expr>) -> Parsed<Comprehension> {
+    let transforms = matches!(
+        kind,
+        ComprehensionKind::TransformList | ComprehensionKind::TransformMap | ComprehensionKind::TransformMapEntry
+    );
     let first = variable(&args[0])?;
-    let two = transforms || (args.len() == 3 && kind != FoldKind::Map);
+    let two = transforms || (args.len() == 3 && kind != ComprehensionKind::Map);
     let second = if two { Some(variable(&args[1])?) } else { None };
     let mut rest = args.split_off(if two { 2 } else { 1 }).into_iter();
     let (condition, transform) = match (kind, rest.len()) {
-        (FoldKind::Map, 1) | (FoldKind::SortBy, _) => (None, rest.next()),
-        (FoldKind::Map, _) => (rest.next(), rest.next()),
+        (ComprehensionKind::Map, 1) | (ComprehensionKind::SortBy, _) => (None, rest.next()),
+        (ComprehensionKind::Map, _) => (rest.next(), rest.next()),
         _ if transforms && rest.len() == 1 => (None, rest.next()),
         _ if transforms => (rest.next(), rest.next()),
         _ => (rest.next(), None),
     };
-    Ok(Fold { kind, range, first, second, condition, transform })
+    Ok(Comprehension { kind, range, first, second, condition, transform })
 }
 
 fn variable(expr: &Expr) -> Parsed<String> {

@@ -11,7 +11,7 @@ pub struct Semver {
 }
 
 impl Semver {
-    /// Reads a version; `lenient` takes a `v` in front, missing parts and leading zeros.
+    /// Parses a version. `lenient` accepts a leading `v`, missing parts and leading zeros.
     pub(crate) fn parse(text: &str, lenient: bool) -> Option<Self> {
         let text = if lenient { text.trim_start_matches('v') } else { text };
         let (text, build) = text.split_once('+').map_or((text, None), |(text, build)| (text, Some(build)));
@@ -22,14 +22,14 @@ impl Semver {
         }
         let number = |part: &str| {
             let digits = !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_digit());
-            let fine = digits && (lenient || part == "0" || !part.starts_with('0'));
-            if fine { part.parse::<u64>().ok() } else { None }
+            let is_valid = digits && (lenient || part == "0" || !part.starts_with('0'));
+            if is_valid { part.parse::<u64>().ok() } else { None }
         };
         let [major, minor, patch] = parts.as_slice() else { return None };
         let word = |part: &str| !part.is_empty() && part.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-');
-        let fine = |list: Option<&str>| list.is_none_or(|list| list.split('.').all(word));
+        let is_valid = |list: Option<&str>| list.is_none_or(|list| list.split('.').all(word));
         let zeros = |part: &str| part.len() > 1 && part.starts_with('0') && part.bytes().all(|b| b.is_ascii_digit());
-        if !fine(pre) || !fine(build) || pre.is_some_and(|pre| pre.split('.').any(zeros)) {
+        if !is_valid(pre) || !is_valid(build) || pre.is_some_and(|pre| pre.split('.').any(zeros)) {
             return None;
         }
         let pre = pre.map(|pre| pre.split('.').map(str::to_owned).collect()).unwrap_or_default();

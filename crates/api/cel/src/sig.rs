@@ -80,7 +80,7 @@ const EXTREME: &str = ".[i]>i .[u]>u .[d]>d .[b]>b .[D]>D .[T]>T .[s]>s .[y]>y";
 const DATE: &str = ".T>i .T,s>i";
 const TIME: &str = ".T>i .T,s>i .D>i";
 
-/// All overloads of a name.
+/// Returns all overloads of a function.
 pub(crate) fn overloads(name: &str) -> &'static [Overload] {
     static TABLE: OnceLock<HashMap<&'static str, Vec<Overload>>> = OnceLock::new();
     let table = TABLE.get_or_init(|| {

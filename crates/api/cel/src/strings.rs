@@ -1,4 +1,4 @@
-//! Functions on strings, regular expressions and formats.
+//! The string, regular expression and named format libraries.
 
 use coracle_api_meta::regexp::Room;
 use std::sync::OnceLock;
@@ -7,11 +7,11 @@ use regex::Regex;
 
 use crate::{
     error::EvalError,
-    functions::{place, shown, texts},
+    functions::{display, index_or_minus_one, string_list},
     val::{Result, Val},
 };
 
-/// Longest text that a function makes.
+/// Maximum length of a string that a function creates.
 pub(crate) const TEXT_BYTES_MAX: usize = 10 << 20;
 
 pub(crate) fn call<'a>(name: &str, args: &[Val<'a>]) -> Option<Result<Val<'a>>> {
@@ -34,7 +34,7 @@ pub(crate) fn call<'a>(name: &str, args: &[Val<'a>]) -> Option<Result<Val<'a>>> 
         ("upperAscii", []) => Ok(Val::text(text.to_ascii_uppercase())),
         ("trim", []) => Ok(Val::text(text.trim())),
         ("replace", [Val::Str(from), Val::Str(to)]) => replace(text, from, to, usize::MAX),
-        // Less than none is all.
+        // A negative count replaces all occurrences.
         ("replace", [Val::Str(from), Val::Str(to), Val::Int(count)]) => {
             replace(text, from, to, usize::try_from(*count).unwrap_or(usize::MAX))
         }
@@ -61,11 +61,11 @@ fn replace<'a>(text: &str, from: &str, to: &str, count: usize) -> Result<Val<'a>
     bounded(text.replacen(from, to, count))
 }
 
-pub(crate) fn regex(pattern: &str, room: &Room) -> Result<Regex> {
-    room.compile(pattern).map_err(EvalError::other)
+pub(crate) fn regex(pattern: &str, budget: &Room) -> Result<Regex> {
+    budget.compile(pattern).map_err(EvalError::other)
 }
 
-/// `matches`, `find` and `findAll`.
+/// Implements `matches`, `find` and `findAll`.
 pub(crate) fn search<'a>(name: &str, text: &str, regex: &Regex, rest: &[Val<'a>]) -> Result<Val<'a>> {
     match name {
         "matches" => return Ok(Val::Bool(regex.is_match(text))),
@@ -77,7 +77,7 @@ pub(crate) fn search<'a>(name: &str, text: &str, regex: &Regex, rest: &[Val<'a>]
         Some(_) => return Err(EvalError::Overload),
         None => usize::MAX,
     };
-    Ok(texts(regex.find_iter(text).take(limit).map(|found| found.as_str().to_owned())))
+    Ok(string_list(regex.find_iter(text).take(limit).map(|found| found.as_str().to_owned())))
 }
 
 fn char_at<'a>(text: &str, at: i64) -> Result<Val<'a>> {
@@ -97,15 +97,15 @@ fn index_of<'a>(text: &str, part: &str, from: Option<&Val<'a>>, last: bool) -> R
         Some(Val::Int(from)) => match usize::try_from(*from) {
             _ if part.is_empty() => return Ok(Val::Int(*from)),
             Ok(from) if from < length => Some(from),
-            Ok(_) => return Ok(place(None)),
+            Ok(_) => return Ok(index_or_minus_one(None)),
             Err(_) => return Err(EvalError::other(format!("index out of range: {from}"))),
         },
         Some(_) => return Err(EvalError::Overload),
         None => None,
     };
-    let Some(end) = length.checked_sub(part.len()) else { return Ok(place(None)) };
+    let Some(end) = length.checked_sub(part.len()) else { return Ok(index_or_minus_one(None)) };
     let here = |at: &usize| text[*at..].starts_with(&part);
-    Ok(place(if last {
+    Ok(index_or_minus_one(if last {
         (0..=end.min(from.unwrap_or(end))).rev().find(here)
     } else {
         (from.unwrap_or(0)..=end).find(here)
@@ -122,7 +122,7 @@ fn split<'a>(text: &str, by: &str, limit: Option<&Val<'a>>) -> Result<Val<'a>> {
         },
         Some(_) => return Err(EvalError::Overload),
     };
-    Ok(texts(parts.into_iter()))
+    Ok(string_list(parts.into_iter()))
 }
 
 fn pieces(text: &str, by: &str, limit: usize) -> Vec<String> {
@@ -147,11 +147,11 @@ fn join<'a>(args: &[Val<'a>]) -> Result<Val<'a>> {
         None => "",
     };
     let items = args.first().and_then(Val::items).ok_or(EvalError::Overload)?;
-    let texts: Vec<&str> = items.iter().map(Val::as_str).collect::<Result<_>>()?;
-    bounded(texts.join(by))
+    let string_list: Vec<&str> = items.iter().map(Val::as_str).collect::<Result<_>>()?;
+    bounded(string_list.join(by))
 }
 
-/// `"%s is %d".format([name, count])`.
+/// Implements `"%s is %d".format([name, count])`.
 fn format_text<'a>(template: &str, args: &[Val<'a>]) -> Result<Val<'a>> {
     let mut out = String::new();
     let mut args = args.iter();
@@ -179,7 +179,7 @@ fn format_text<'a>(template: &str, args: &[Val<'a>]) -> Result<Val<'a>> {
 fn formatted(verb: char, precision: Option<usize>, arg: &Val<'_>) -> Result<String> {
     let precision = precision.unwrap_or(6);
     Ok(match (verb, arg) {
-        ('s', arg) => shown(arg),
+        ('s', arg) => display(arg),
         ('d', Val::Int(value)) => value.to_string(),
         ('d', Val::Uint(value)) => value.to_string(),
         ('d' | 'f', Val::Double(value)) => format!("{value:.precision$}"),
@@ -207,7 +207,7 @@ fn formatted(verb: char, precision: Option<usize>, arg: &Val<'_>) -> Result<Stri
 const DNS_LABEL: &str = r"^[a-z0-9]([-a-z0-9]*[a-z0-9])?$";
 const DNS_LABEL_ERROR: &str = "a lowercase RFC 1123 label must consist of lower case alphanumeric characters or '-', and must start and end with an alphanumeric character (e.g. 'my-name',  or '123-abc', regex used for validation is '[a-z0-9]([-a-z0-9]*[a-z0-9])?')";
 const DNS_SUBDOMAIN_ERROR: &str = "a lowercase RFC 1123 subdomain must consist of lower case alphanumeric characters, '-' or '.', and must start and end with an alphanumeric character (e.g. 'example.com', regex used for validation is '[a-z0-9]([-a-z0-9]*[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*')";
-/// Named formats: name, pattern, greatest length, what is said when it does not match.
+/// Named formats: name, pattern, maximum length and error message.
 const FORMATS: [(&str, &str, usize, &str); 13] = [
     ("dns1123Label", DNS_LABEL, 63, DNS_LABEL_ERROR),
     (
@@ -250,11 +250,11 @@ const FORMATS: [(&str, &str, usize, &str); 13] = [
 ];
 
 fn formats<'a>(name: &str, args: &[Val<'a>]) -> Option<Result<Val<'a>>> {
-    let known = |name: &str| FORMATS.iter().find(|format| format.0 == name).map(|format| Val::Format(format.0));
+    let named_format = |name: &str| FORMATS.iter().find(|format| format.0 == name).map(|format| Val::Format(format.0));
     match (name, args) {
-        ("format.named", [Val::Str(name)]) => Some(Ok(Val::Optional(known(name).map(Box::new)))),
+        ("format.named", [Val::Str(name)]) => Some(Ok(Val::Optional(named_format(name).map(Box::new)))),
         ("validate", [Val::Format(format), Val::Str(text)]) => Some(Ok(Val::Optional(violation(format, text)))),
-        (name, []) => Some(Ok(known(name.strip_prefix("format.")?)?)),
+        (name, []) => Some(Ok(named_format(name.strip_prefix("format.")?)?)),
         _ => None,
     }
 }
@@ -271,5 +271,5 @@ fn violation<'a>(name: &str, text: &str) -> Option<Box<Val<'a>>> {
     if regex.as_ref().is_some_and(|regex| !regex.is_match(text)) {
         errors.push(error.to_owned());
     }
-    (!errors.is_empty()).then(|| Box::new(texts(errors.into_iter())))
+    (!errors.is_empty()).then(|| Box::new(string_list(errors.into_iter())))
 }

@@ -1,10 +1,11 @@
-//! Texts of values: parts of what is looked at, or made by an expression. Folds copy values for each item; texts are shared then.
+//! CEL strings, borrowed from the input or reference-counted, because comprehensions clone values for each item.
 
 use std::{fmt, ops::Deref, sync::Arc};
 
 #[derive(Clone)]
 pub enum Text<'a> {
     Borrowed(&'a str),
+    // RENAME: Owned
     Made(Arc<str>),
 }
 

@@ -1,22 +1,22 @@
-//! Types, and how large their values may get.
+//! Types, with bounds on the size of their values.
 
 use std::{fmt, sync::Arc};
 
-/// Most items, fields or characters of a value.
+/// The maximum number of items, fields or characters in a value.
 pub type Size = u64;
 
-/// A type with named fields: an object of a schema.
+/// A type with named fields, such as an object in a schema.
 pub trait ObjectType: fmt::Debug + Send + Sync {
-    /// `Object.spec`, `object`; shown in errors and used to construct values.
+    /// The name used in errors and to construct values: `Object.spec`, `object`.
     fn name(&self) -> &str;
-    /// The type of a field by its name in JSON.
+    /// Returns the type of a field by its JSON name.
     fn field(&self, name: &str) -> Option<Ty>;
 }
 
 #[derive(Debug, Clone)]
 pub enum Ty {
     Dyn,
-    /// As `Dyn`, with texts that are no longer than this.
+    /// Like `Dyn`, with a maximum length for strings.
     IntOrString(Size),
     Null,
     Bool,
@@ -32,19 +32,19 @@ pub enum Ty {
     Object(Arc<dyn ObjectType>),
     Optional(Arc<Ty>),
     Type,
-    /// Types of libraries, by name: `kubernetes.Quantity`.
+    /// A library type, by name: `kubernetes.Quantity`.
     Opaque(&'static str),
-    /// Stands for any type in a signature.
+    /// A type parameter in a signature.
     Param(char),
 }
 
-/// `None` where the order of items counts. Else fields by which items are told apart, or none when each is a whole.
+/// `None` for an ordered list. Otherwise the key fields that identify items, which are empty for a set.
 pub type Order = Option<Arc<[String]>>;
 
-/// Most types in a type that is told apart from others. What is made of one value twice has twice as many.
-const PARTS_MAX: usize = 250;
+/// Larger types are treated as `dyn`. Using a value twice in a literal can double the size of its type.
+const TYPE_NODES_MAX: usize = 250;
 
-/// Size of values that nothing bounds but the request.
+/// The size bound for values that only the request size limits.
 pub const REQUEST_BYTES_MAX: Size = 3 << 20;
 
 impl Ty {
@@ -63,14 +63,14 @@ impl Ty {
         Self::Map(Arc::new(key), Arc::new(value), max)
     }
 
-    /// Whether so many types are in this one that comparing it would take long.
+    /// Returns whether the type is too large to compare quickly.
     pub(crate) fn is_large(&self) -> bool {
-        self.count(PARTS_MAX).is_none()
+        self.count(TYPE_NODES_MAX).is_none()
     }
 
-    /// What is left of `most` after all types in this one, `None` when they are more.
-    fn count(&self, most: usize) -> Option<usize> {
-        let left = most.checked_sub(1)?;
+    /// Subtracts the number of nodes in this type from `limit`. Returns `None` if there are more.
+    fn count(&self, limit: usize) -> Option<usize> {
+        let left = limit.checked_sub(1)?;
         match self {
             Self::List(inner, ..) | Self::Optional(inner) => inner.count(left),
             Self::Map(key, value, _) => value.count(key.count(left)?),
@@ -98,28 +98,28 @@ impl fmt::Display for Ty {
             Self::Optional(inner) => write!(f, "optional_type({inner})"),
             Self::Type => f.write_str("type"),
             Self::Opaque(name) => f.write_str(name),
-            // What an empty list holds.
+            // The element type of an empty list.
             Self::Param('?') => f.write_str("dyn"),
             Self::Param(name) => write!(f, "{name}"),
         }
     }
 }
 
-/// What stands for the parameters of a signature.
+/// Bindings of the type parameters in a signature.
 #[derive(Debug, Default, Clone)]
 pub(crate) struct Bindings(Vec<(char, Ty)>);
 
 impl Bindings {
     fn get(&self, name: char) -> Option<&Ty> {
-        self.0.iter().find(|(known, _)| *known == name).map(|(_, ty)| ty)
+        self.0.iter().find(|(existing, _)| *existing == name).map(|(_, ty)| ty)
     }
 
     fn set(&mut self, name: char, ty: Ty) {
-        self.0.retain(|(known, _)| *known != name);
+        self.0.retain(|(existing, _)| *existing != name);
         self.0.push((name, ty));
     }
 
-    /// The type with its parameters filled in.
+    /// Substitutes the bound parameters in a type.
     pub fn apply(&self, ty: &Ty) -> Ty {
         match ty {
             Ty::Param(name) => self.get(*name).cloned().unwrap_or(Ty::Dyn),
@@ -130,38 +130,38 @@ impl Bindings {
         }
     }
 
-    /// Whether a value of type `given` may stand where `wanted` is asked for.
-    pub fn fits(&mut self, wanted: &Ty, given: &Ty) -> bool {
-        match (wanted, given) {
-            // What an empty list or map holds may be anything, each time anew.
+    /// Returns whether `actual` is assignable to `expected`, binding type parameters as needed.
+    pub fn is_assignable(&mut self, expected: &Ty, actual: &Ty) -> bool {
+        match (expected, actual) {
+            // The element type of an empty list or map matches anything, without being bound.
             (Ty::Param('?'), _) => true,
-            (Ty::Param(name), given) => match self.get(*name).cloned() {
-                Some(Ty::Null) if !self.fits(&Ty::Null, given) => false,
+            (Ty::Param(name), actual) => match self.get(*name).cloned() {
+                Some(Ty::Null) if !self.is_assignable(&Ty::Null, actual) => false,
                 None | Some(Ty::Dyn | Ty::IntOrString(_) | Ty::Null) => {
-                    self.set(*name, given.clone());
+                    self.set(*name, actual.clone());
                     true
                 }
-                Some(known) => {
-                    let fits = self.fits(&known, given);
-                    if fits && matches!(given, Ty::Dyn | Ty::IntOrString(_)) {
+                Some(existing) => {
+                    let is_assignable = self.is_assignable(&existing, actual);
+                    if is_assignable && matches!(actual, Ty::Dyn | Ty::IntOrString(_)) {
                         self.set(*name, Ty::Dyn);
                     }
-                    fits
+                    is_assignable
                 }
             },
             (Ty::Dyn | Ty::IntOrString(_), _) | (_, Ty::Dyn | Ty::IntOrString(_) | Ty::Param(_)) => true,
             (Ty::Null, Ty::Null)
             | (Ty::Object(_) | Ty::Duration | Ty::Timestamp | Ty::Opaque(_) | Ty::Optional(_), Ty::Null) => true,
             (Ty::Null, Ty::Object(_) | Ty::Duration | Ty::Timestamp | Ty::Opaque(_) | Ty::Optional(_)) => true,
-            (Ty::List(wanted, ..), Ty::List(given, ..)) | (Ty::Optional(wanted), Ty::Optional(given)) => {
-                self.fits(wanted, given)
+            (Ty::List(expected, ..), Ty::List(actual, ..)) | (Ty::Optional(expected), Ty::Optional(actual)) => {
+                self.is_assignable(expected, actual)
             }
-            (Ty::Map(wanted_key, wanted, _), Ty::Map(given_key, given, _)) => {
-                self.fits(wanted_key, given_key) && self.fits(wanted, given)
+            (Ty::Map(expected_key, expected, _), Ty::Map(actual_key, actual, _)) => {
+                self.is_assignable(expected_key, actual_key) && self.is_assignable(expected, actual)
             }
-            (Ty::Object(wanted), Ty::Object(given)) => wanted.name() == given.name(),
-            (Ty::Opaque(wanted), Ty::Opaque(given)) => wanted == given,
-            (wanted, given) => std::mem::discriminant(wanted) == std::mem::discriminant(given),
+            (Ty::Object(expected), Ty::Object(actual)) => expected.name() == actual.name(),
+            (Ty::Opaque(expected), Ty::Opaque(actual)) => expected == actual,
+            (expected, actual) => std::mem::discriminant(expected) == std::mem::discriminant(actual),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Values. Objects and lists of JSON are looked at in place.
+//! Runtime values. JSON objects and arrays are accessed in place.
 
 use std::{
     cmp::Ordering,
@@ -14,7 +14,7 @@ use jiff::Timestamp;
 use regex::Regex;
 
 use crate::{
-    cost::{STEPS_MAX, Work},
+    cost::{STEPS_MAX, WorkBudget},
     error::EvalError,
     eval::Meter,
     names,
@@ -22,10 +22,10 @@ use crate::{
     ty::{ObjectType, Ty},
 };
 
-/// Bytes of a text that are looked at in one step.
+/// String bytes per traversal step.
 const TEXT_STEP_BYTES: u64 = 100;
 
-/// A value whose fields and methods the caller supplies, such as `variables` and `authorizer`.
+/// A value whose fields and methods the caller implements, such as `variables` and `authorizer`.
 pub trait Host<'a>: fmt::Debug + Send + Sync {
     fn field(&self, name: &str, meter: &mut Meter) -> std::result::Result<Val<'a>, EvalError>;
     fn call(&self, name: &str, args: &[Val<'a>], meter: &mut Meter) -> std::result::Result<Val<'a>, EvalError>;
@@ -45,7 +45,7 @@ pub enum Val<'a> {
     Timestamp(Timestamp),
     List(Arc<Vec<Val<'a>>>),
     Map(Arc<Vec<(Val<'a>, Val<'a>)>>),
-    /// An array or object, and what its schema says it is.
+    /// A JSON array or object, with its schema type.
     Json(&'a Value, Ty),
     /// `Object.spec{...}`: name and fields.
     Object(Arc<(String, Vec<(String, Val<'a>)>)>),
@@ -61,12 +61,13 @@ pub enum Val<'a> {
 }
 
 pub(crate) type Result<T> = std::result::Result<T, EvalError>;
-/// What a value holds, one after the other.
-pub(crate) type Each<'v, T> = Box<dyn Iterator<Item = T> + 'v>;
+/// An iterator over the contents of a value.
+pub(crate) type ValueIter<'v, T> = Box<dyn Iterator<Item = T> + 'v>;
 
 impl<'a> Val<'a> {
-    /// JSON as a value of a type.
+    /// Wraps JSON as a value of the given type.
     #[must_use]
+    // RENAME: from_json
     pub fn of(value: &'a Value, ty: &Ty) -> Self {
         match (value, ty) {
             (Value::Null, _) => Self::Null,
@@ -120,7 +121,7 @@ impl<'a> Val<'a> {
         }
     }
 
-    /// The truth of a value; only booleans have one.
+    /// Returns the boolean, or an overload error for any other type.
     pub fn as_bool(&self) -> Result<bool> {
         match self {
             Self::Bool(set) => Ok(*set),
@@ -128,7 +129,7 @@ impl<'a> Val<'a> {
         }
     }
 
-    /// How many elements or characters.
+    /// Returns the number of elements, or of bytes for a string.
     pub(crate) fn size(&self) -> u64 {
         let size = match self {
             Self::Str(text) => text.len(),
@@ -150,7 +151,7 @@ impl<'a> Val<'a> {
         matches!(self, Self::List(_) | Self::Json(Value::Array(_), _))
     }
 
-    /// One item of a list.
+    /// Returns one item of a list.
     pub(crate) fn item(&self, at: usize) -> Option<Self> {
         match self {
             Self::List(items) => items.get(at).cloned(),
@@ -159,13 +160,13 @@ impl<'a> Val<'a> {
         }
     }
 
-    /// The items of a list.
+    /// Returns the items of a list.
     pub(crate) fn items(&self) -> Option<Vec<Self>> {
-        self.each_item().map(Iterator::collect)
+        self.iter_items().map(Iterator::collect)
     }
 
-    /// The items of a list, made as they are asked for.
-    pub(crate) fn each_item(&self) -> Option<Each<'_, Self>> {
+    /// Iterates lazily over the items of a list.
+    pub(crate) fn iter_items(&self) -> Option<ValueIter<'_, Self>> {
         match self {
             Self::List(items) => Some(Box::new(items.iter().cloned())),
             Self::Json(Value::Array(items), ty) => {
@@ -176,13 +177,13 @@ impl<'a> Val<'a> {
         }
     }
 
-    /// The entries of a map.
+    /// Returns the entries of a map.
     pub(crate) fn entries(&self) -> Option<Vec<(Self, Self)>> {
-        self.each_entry().map(Iterator::collect)
+        self.iter_entries().map(Iterator::collect)
     }
 
-    /// The entries of a map, made as they are asked for.
-    pub(crate) fn each_entry(&self) -> Option<Each<'_, (Self, Self)>> {
+    /// Iterates lazily over the entries of a map.
+    pub(crate) fn iter_entries(&self) -> Option<ValueIter<'_, (Self, Self)>> {
         match self {
             Self::Map(entries) => Some(Box::new(entries.iter().cloned())),
             Self::Json(Value::Object(fields), ty) => {
@@ -198,12 +199,12 @@ impl<'a> Val<'a> {
         }
     }
 
-    /// The field of an object, or the entry of a map.
+    /// Returns a field of an object or an entry of a map.
     pub(crate) fn field(&self, name: &str) -> Option<Self> {
         match self {
             Self::Json(Value::Object(fields), ty) => {
                 let name = if matches!(ty, Ty::Map(..)) { name.to_owned() } else { names::unescape(name) };
-                // Null is nothing where the schema names the fields.
+                // A null field of a typed object counts as absent.
                 let found = fields.get(&name).filter(|value| !(value.is_null() && matches!(ty, Ty::Object(_))));
                 found.map(|value| Self::of(value, &field_type(ty, &name)))
             }
@@ -211,12 +212,14 @@ impl<'a> Val<'a> {
                 let found = entries.iter().find(|(key, _)| matches!(key, Self::Str(text) if **text == *name));
                 found.map(|(_, value)| value.clone())
             }
-            Self::Object(object) => object.1.iter().find(|(known, _)| known == name).map(|(_, value)| value.clone()),
+            Self::Object(object) => {
+                object.1.iter().find(|(existing, _)| existing == name).map(|(_, value)| value.clone())
+            }
             _ => None,
         }
     }
 
-    /// The name of its type in expressions, without parameters.
+    /// Returns the CEL name of the value's type, without parameters.
     #[must_use]
     pub fn type_name(&self) -> String {
         match self {
@@ -245,14 +248,14 @@ impl<'a> Val<'a> {
         .to_owned()
     }
 
-    /// The value as JSON, for patches and messages. `None` for what has no JSON, or would have very much.
+    /// Converts the value to JSON, for patches and messages. Returns `None` if it has no JSON form or is too large.
     #[must_use]
     pub fn to_json(&self) -> Option<Value> {
-        self.json(&Work::new(STEPS_MAX))
+        self.json(&WorkBudget::new(STEPS_MAX))
     }
 
-    fn json(&self, work: &Work) -> Option<Value> {
-        if !work.takes(1 + self.size() / TEXT_STEP_BYTES) {
+    fn json(&self, work: &WorkBudget) -> Option<Value> {
+        if !work.try_spend(1 + self.size() / TEXT_STEP_BYTES) {
             return None;
         }
         Some(match self {
@@ -265,7 +268,7 @@ impl<'a> Val<'a> {
             Self::Bytes(bytes) => BASE64_STANDARD.encode(bytes).into(),
             Self::Duration(nanos) => format_duration(*nanos).into(),
             Self::Timestamp(timestamp) => timestamp.to_string().into(),
-            Self::Json(value, _) => is_within(value, work).then(|| (*value).clone())?,
+            Self::Json(value, _) => charge_traversal(value, work).then(|| (*value).clone())?,
             Self::List(items) => Value::Array(items.iter().map(|item| item.json(work)).collect::<Option<_>>()?),
             Self::Map(_) | Self::Object(_) => {
                 let mut object = Map::new();
@@ -282,13 +285,13 @@ impl<'a> Val<'a> {
         })
     }
 
-    /// Once there is too much work, nothing equals anything: who asked has to see whether there was.
-    pub(crate) fn equals(&self, other: &Self, work: &Work) -> bool {
+    /// Compares for equality. The result is meaningless once `work` is exceeded, which the caller must check.
+    pub(crate) fn equals(&self, other: &Self, work: &WorkBudget) -> bool {
         match (self, other) {
             (Self::Null, Self::Null) => true,
             (Self::Bool(a), Self::Bool(b)) => a == b,
             (Self::Str(a), Self::Str(b)) => {
-                a.len() == b.len() && work.takes(a.len() as u64 / TEXT_STEP_BYTES) && **a == **b
+                a.len() == b.len() && work.try_spend(a.len() as u64 / TEXT_STEP_BYTES) && **a == **b
             }
             (Self::Bytes(a), Self::Bytes(b)) => a == b,
             (Self::Type(a), Self::Type(b)) => a == b,
@@ -302,40 +305,42 @@ impl<'a> Val<'a> {
             (Self::Json(a, _), Self::Json(b, _)) if std::ptr::eq(*a, *b) => true,
             _ => match self.compare(other) {
                 Ok(order) => order == Ordering::Equal,
-                Err(_) => self.equals_in_parts(other, work),
+                Err(_) => self.equals_elementwise(other, work),
             },
         }
     }
 
-    fn equals_in_parts(&self, other: &Self, work: &Work) -> bool {
+    fn equals_elementwise(&self, other: &Self, work: &WorkBudget) -> bool {
         let parts = |value: &Self| if let Self::Object(object) = value { object.1.len() as u64 } else { value.size() };
-        if parts(self) != parts(other) || !work.takes(1 + parts(self)) {
+        if parts(self) != parts(other) || !work.try_spend(1 + parts(self)) {
             return false;
         }
-        if let (Some(a), Some(mut b)) = (self.each_item(), other.each_item()) {
+        if let (Some(a), Some(mut b)) = (self.iter_items(), other.iter_items()) {
             let Some(keys) = self.keys() else {
                 return a.zip(b).all(|(a, b)| a.equals(&b, work));
             };
-            let known: HashMap<String, Self> = a.map(|item| (item.told_by(keys, work), item)).collect();
-            let is_known = |item: &Self| known.get(&item.told_by(keys, work)).is_some_and(|own| own.equals(item, work));
+            let existing: HashMap<String, Self> = a.map(|item| (item.item_key(keys, work), item)).collect();
+            let is_known = |item: &Self| {
+                existing.get(&item.item_key(keys, work)).is_some_and(|candidate| candidate.equals(item, work))
+            };
             return b.all(|item| is_known(&item));
         }
         let (Some(a), Some(b)) = (self.entries(), other.entries()) else { return false };
         let named: HashMap<&str, &Self> =
             b.iter().filter_map(|(key, value)| Some((key.as_str().ok()?, value))).collect();
-        let is_there = |(key, value): &(Self, Self)| match key {
+        let has_equal_entry = |(key, value): &(Self, Self)| match key {
             Self::Str(name) => named.get(name.as_ref()).is_some_and(|other| value.equals(other, work)),
-            key => work.takes(b.len() as u64) && b.iter().any(|(k, v)| key.is_key(k) && value.equals(v, work)),
+            key => work.try_spend(b.len() as u64) && b.iter().any(|(k, v)| key.is_same_key(k) && value.equals(v, work)),
         };
-        a.len() == b.len() && a.iter().all(is_there)
+        a.len() == b.len() && a.iter().all(has_equal_entry)
     }
 
-    /// Whether both name the same entry of a map.
-    pub(crate) fn is_key(&self, other: &Self) -> bool {
+    /// Returns whether both values are the same map key.
+    pub(crate) fn is_same_key(&self, other: &Self) -> bool {
         self.compare(other) == Ok(Ordering::Equal)
     }
 
-    /// What tells the items of a list apart whose order does not count.
+    /// Returns the key fields of an unordered list.
     fn keys(&self) -> Option<&[String]> {
         match self {
             Self::Json(_, Ty::List(_, _, keys)) => keys.as_deref(),
@@ -343,7 +348,7 @@ impl<'a> Val<'a> {
         }
     }
 
-    fn told_by(&self, keys: &[String], work: &Work) -> String {
+    fn item_key(&self, keys: &[String], work: &WorkBudget) -> String {
         let text = |value: Option<Self>| value.and_then(|value| value.json(work)).unwrap_or_default().to_string();
         if keys.is_empty() {
             return text(Some(self.clone()));
@@ -351,26 +356,26 @@ impl<'a> Val<'a> {
         keys.iter().map(|key| text(self.field(key))).collect::<Vec<_>>().join(",")
     }
 
-    /// Two lists as one. Where order does not count, items of the second take the place of their like.
-    pub(crate) fn concat(&self, other: &Self, work: &Work) -> Option<Vec<Self>> {
+    /// Concatenates two lists. In an unordered list, items of `other` replace those with the same key.
+    pub(crate) fn concat(&self, other: &Self, work: &WorkBudget) -> Option<Vec<Self>> {
         let (mut all, more) = (self.items()?, other.items()?);
         let Some(keys) = self.keys() else {
             all.extend(more);
             return Some(all);
         };
-        let mut known: HashMap<String, usize> =
-            all.iter().enumerate().map(|(at, item)| (item.told_by(keys, work), at)).collect();
+        let mut existing: HashMap<String, usize> =
+            all.iter().enumerate().map(|(at, item)| (item.item_key(keys, work), at)).collect();
         for item in more {
-            let at = *known.entry(item.told_by(keys, work)).or_insert(all.len());
+            let at = *existing.entry(item.item_key(keys, work)).or_insert(all.len());
             match all.get_mut(at) {
-                Some(own) => *own = item,
+                Some(candidate) => *candidate = item,
                 None => all.push(item),
             }
         }
         Some(all)
     }
 
-    /// The order of two values of comparable types.
+    /// Compares two values of comparable types.
     #[allow(clippy::cast_precision_loss)]
     pub(crate) fn compare(&self, other: &Self) -> Result<Ordering> {
         let doubles = |a: f64, b: f64| a.partial_cmp(&b).ok_or(EvalError::Overload);
@@ -396,13 +401,13 @@ impl<'a> Val<'a> {
     }
 }
 
-/// Goes through all of it, as long as that is not too much work.
-fn is_within(value: &Value, work: &Work) -> bool {
+/// Traverses a value, and returns false if that exceeds `work`.
+fn charge_traversal(value: &Value, work: &WorkBudget) -> bool {
     match value {
-        Value::Array(items) => work.takes(1) && items.iter().all(|item| is_within(item, work)),
-        Value::Object(fields) => work.takes(1) && fields.iter().all(|(_, value)| is_within(value, work)),
-        Value::String(text) => work.takes(1 + text.len() as u64 / TEXT_STEP_BYTES),
-        _ => work.takes(1),
+        Value::Array(items) => work.try_spend(1) && items.iter().all(|item| charge_traversal(item, work)),
+        Value::Object(fields) => work.try_spend(1) && fields.iter().all(|(_, value)| charge_traversal(value, work)),
+        Value::String(text) => work.try_spend(1 + text.len() as u64 / TEXT_STEP_BYTES),
+        _ => work.try_spend(1),
     }
 }
 
@@ -421,12 +426,12 @@ fn field_type(ty: &Ty, name: &str) -> Ty {
     }
 }
 
-/// RFC 3339, or a date alone.
+/// Parses an RFC 3339 timestamp or a date.
 pub(crate) fn timestamp(text: &str) -> Option<Timestamp> {
     text.parse().ok().or_else(|| format!("{text}T00:00:00Z").parse().ok())
 }
 
-/// What ends a part of a duration: short names, how long ones begin, and nanoseconds.
+/// Duration units: short names, the prefix of long names, and nanoseconds.
 const DURATION_UNITS: [(&[&str], &str, i64); 8] = [
     (&["ns"], "nano", 1),
     (&["us", "µs"], "micro", 1_000),
@@ -438,11 +443,12 @@ const DURATION_UNITS: [(&[&str], &str, i64); 8] = [
     (&["w", "wk"], "week", 604_800_000_000_000),
 ];
 
-/// Nanoseconds of a text of the format `duration`: `1h30m`, `1d`, `2 weeks`. Source: `strfmt.ParseDuration`.
+/// Parses a string of format `duration` into nanoseconds: `1h30m`, `1d`, `2 weeks`. Source: `strfmt.ParseDuration`.
 #[must_use]
+// RENAME: parse_duration_format
 pub fn read_duration(text: &str) -> Option<i64> {
     static PARTS: LazyLock<Regex> =
-        LazyLock::new(|| Regex::new(r"([0-9]+)[\t\n\r\x0C ]*([A-Za-zµ]+)").expect("a pattern"));
+        LazyLock::new(|| Regex::new(r"([0-9]+)[\t\n\r\x0C ]*([A-Za-zµ]+)").expect("valid pattern"));
     if let Some(nanos) = parse_duration(text) {
         return Some(nanos);
     }
@@ -450,23 +456,23 @@ pub fn read_duration(text: &str) -> Option<i64> {
     for part in PARTS.captures_iter(text) {
         let count: i64 = part[1].parse().ok()?;
         let name = part[2].to_lowercase();
-        let is_meant = |(short, long, _): &&(&[&str], &str, i64)| {
+        let matches_unit = |(short, long, _): &&(&[&str], &str, i64)| {
             short.iter().any(|short| *short == name) || name.starts_with(long)
         };
-        if let Some((_, _, nanos)) = DURATION_UNITS.iter().find(is_meant) {
-            // Go overflows without a word.
+        if let Some((_, _, nanos)) = DURATION_UNITS.iter().find(matches_unit) {
+            // Go overflows silently.
             total = Some(total.unwrap_or_default().wrapping_add(count.wrapping_mul(*nanos)));
         }
     }
     total
 }
 
-/// Go's `time.ParseDuration`.
+/// Parses like Go's `time.ParseDuration`.
 pub(crate) fn parse_duration(text: &str) -> Option<i64> {
     coracle_api_meta::duration::parse_nanos(text).ok()
 }
 
-/// Seconds, as CEL writes durations: `90s`, `1.5s`.
+/// Formats a duration in seconds, as CEL does: `90s`, `1.5s`.
 pub(crate) fn format_duration(nanos: i64) -> String {
     let (whole, rest) = (nanos / 1_000_000_000, (nanos % 1_000_000_000).abs());
     if rest == 0 {

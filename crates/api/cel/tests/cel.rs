@@ -32,7 +32,7 @@ fn value(source: &str, object: &Value) -> Result<Value, String> {
 }
 
 #[test]
-fn expressions_have_values() {
+fn evaluates_expressions() {
     let object = json!({ "a": 1, "list": [3, 1, 2], "map": { "k": "v", "x-y": true }, "s": "héllo", "n": null });
     for (source, expected) in [
         ("{} == {} && {} != {'a': 1} && [{}, {}].size() == 2 && (true ? {} : {}).size() == 0", json!(true)),
@@ -145,7 +145,7 @@ fn constructed(source: &str) -> Result<Value, String> {
 }
 
 #[test]
-fn failures_are_named_as_cel_go_names_them() {
+fn eval_errors_match_cel_go() {
     let object = json!({ "a": 1, "list": [1] });
     for (source, expected) in [
         ("self.b", "no such key: b"),
@@ -161,7 +161,7 @@ fn failures_are_named_as_cel_go_names_them() {
 }
 
 #[test]
-fn what_does_not_fit_is_refused_when_compiling() {
+fn reports_compile_errors() {
     let env = Env::default().with("self", shape(&[("x", Ty::Int), ("s", Ty::text()), ("l", Ty::list(Ty::Int, 10))]));
     for (source, expected) in [
         ("self.z == 100", "ERROR: <input>:1:5: undefined field 'z'\n | self.z == 100\n | ....^"),
@@ -212,23 +212,23 @@ fn cost_is_bounded_and_estimated() {
     assert_eq!(used, Vec::<String>::new());
 }
 
-/// Users choose how large the maps of their objects are, and in which order.
+/// Users control the size and key order of their maps.
 #[test]
-fn large_maps_are_compared_at_once() {
+fn compares_large_maps_in_linear_time() {
     let fields: Vec<(String, Value)> = (0..100_000).map(|name| (format!("{name}"), json!(1))).collect();
     let (one, other): (Value, Value) = (fields.iter().cloned().collect(), fields.into_iter().rev().collect());
     assert_eq!(value("self[0] == self[1]", &json!([one, other])), Ok(json!(true)));
 }
 
-/// Users choose how long the lists of their objects are.
+/// Users control the length of their lists.
 #[test]
-fn folds_make_no_more_items_than_they_look_at() {
+fn comprehensions_iterate_lazily() {
     let large = json!(vec![1; 50_000]);
     assert_eq!(value("self.all(x, self.exists(y, true))", &large), Ok(json!(true)));
 }
 
 #[test]
-fn what_doubles_has_a_limit() {
+fn bounds_exponential_growth() {
     let lists = format!("optional.of(self){}", ".optMap(x, x + x)".repeat(60));
     assert_eq!(value(&lists, &json!([1, 2, 3])), Err(EvalError::Cost.to_string()));
     let types = format!("optional.of(1){}", ".optMap(x, {x: x})".repeat(60));
@@ -236,7 +236,7 @@ fn what_doubles_has_a_limit() {
 }
 
 #[test]
-fn what_holds_others_many_times_is_not_gone_through() {
+fn bounds_traversal_of_shared_values() {
     let evaluated = |source: &str| {
         let program = compile(source, &Env::default()).unwrap_or_else(|error| panic!("{source}: {error}"));
         program.eval(&[], &mut Meter::new(20_000))
@@ -246,8 +246,8 @@ fn what_holds_others_many_times_is_not_gone_through() {
     for source in [format!("{twice} == {twice}"), format!("{twice} in [{twice}]"), format!("{twice}.flatten(60)")] {
         assert!(matches!(evaluated(&source), Err(EvalError::Cost)), "{source}");
     }
-    let shown = evaluated(&format!("'%s'.format([{twice}])"));
-    assert_eq!(shown.expect_err("too long").to_string(), "text too long");
+    let formatted = evaluated(&format!("'%s'.format([{twice}])"));
+    assert_eq!(formatted.expect_err("too long").to_string(), "text too long");
 }
 
 /// A list that holds one list many times is cheap to build, and huge once flattened.
@@ -266,9 +266,9 @@ fn lists_cost_what_they_allocate() {
     assert_eq!(value("[[1, [2]], 3, []].flatten(1)", &object), Ok(json!([1, [2], 3])));
 }
 
-/// Users choose what is in the lists of their objects.
+/// Users control the contents of their lists.
 #[test]
-fn what_has_no_order_is_not_sorted() {
+fn rejects_sorting_incomparable_values() {
     let mixed: Vec<Value> = (0..200).map(|n| if n % 3 == 0 { json!("x") } else { json!(n * 7919 % 200) }).collect();
     for source in ["self.sort()", "self.sortBy(x, x)"] {
         assert_eq!(value(source, &json!(mixed)), Err("no such overload".to_owned()), "{source}");
@@ -276,23 +276,23 @@ fn what_has_no_order_is_not_sorted() {
     }
 }
 
-/// Users choose how long the texts of their objects are, and how many items there are.
+/// Users control both string lengths and item counts.
 #[test]
-fn texts_are_not_copied_for_each_item() {
+fn shares_strings_between_items() {
     let object = json!({ "text": "a".repeat(1_000_000), "items": vec![1; 40_000] });
     assert_eq!(value("[self.text + 'b'].map(t, self.items.map(x, t))[0].size()", &object), Ok(json!(40_000)));
-    let made = value("self.items.map(x, '%s'.format([self.text])).size()", &object);
-    assert_eq!(made, Err(EvalError::Cost.to_string()));
+    let result = value("self.items.map(x, '%s'.format([self.text])).size()", &object);
+    assert_eq!(result, Err(EvalError::Cost.to_string()));
 }
 
 #[test]
-fn a_hundred_issues_are_told() {
-    let told = value(&"@".repeat(50_000), &Value::Null).expect_err("no expression");
-    assert!(told.len() < 20_000 && told.ends_with(" more errors were truncated"), "{told}");
+fn truncates_issues_after_100() {
+    let message = value(&"@".repeat(50_000), &Value::Null).expect_err("invalid syntax");
+    assert!(message.len() < 20_000 && message.ends_with(" more errors were truncated"), "{message}");
 }
 
 #[test]
-fn texts_that_are_made_have_a_limit() {
+fn bounds_string_length() {
     let text = json!("a".repeat(1_000_000));
     for source in ["self.replace('a', self)", "self.replace('', self, 900000)"] {
         assert_eq!(value(source, &text), Err("text too long".to_owned()), "{source}");
@@ -304,9 +304,9 @@ fn estimated(source: &str, ty: Ty) -> u64 {
     compile(source, &env).unwrap_or_else(|error| panic!("{source}: {error}")).cost_max
 }
 
-/// Numbers of upstream's own tests of costs.
+/// The expected values are from upstream's cost tests.
 #[test]
-fn costs_are_estimated_as_upstream_does() {
+fn estimated_costs_match_upstream() {
     let text = |max| Ty::String(max);
     let all = REQUEST_BYTES_MAX - 2;
     let texts = Ty::list(text(all), all / 3);
@@ -360,9 +360,9 @@ fn costs_are_estimated_as_upstream_does() {
     }
 }
 
-/// Numbers of upstream's own tests of costs.
+/// The expected values are from upstream's cost tests.
 #[test]
-fn costs_are_paid_as_upstream_does() {
+fn runtime_costs_match_upstream() {
     let object = json!({ "val1": "Rook takes 👑", "val2": "Rook takes 👑", "list": [1, 2, 3], "same": [1, 2, 3],
         "large": vec![1; 1000] });
     let numbers = || Ty::list(Ty::Int, 1000);
@@ -399,7 +399,7 @@ fn costs_are_paid_as_upstream_does() {
 }
 
 #[test]
-fn what_upstream_leaves_out_is_unknown() {
+fn rejects_extensions_that_upstream_omits() {
     for source in [
         "cel.bind(x, 1, x)",
         "math.greatest(1, 2)",
@@ -413,7 +413,7 @@ fn what_upstream_leaves_out_is_unknown() {
 }
 
 #[test]
-fn deep_sources_are_refused() {
+fn rejects_deep_nesting() {
     let source = format!("{}1{}", "(".repeat(5000), ")".repeat(5000));
     assert!(compile(&source, &Env::default()).is_err());
     let source = "!".repeat(5000) + "true";
@@ -437,7 +437,7 @@ fn deep_sources_are_refused() {
     assert!(compile(&format!("''{}", " + 'a'".repeat(100)), &Env::default()).is_ok());
 }
 
-/// Sources that can be parsed, so that they reach the checker and the evaluator. Values are those at the edges of their types.
+/// Generates syntactically valid sources, which reach the checker and the evaluator, from boundary values of each type.
 fn well_formed() -> impl Strategy<Value = String> {
     const VALUES: &str = "{} [] [[]] [1,2] ['a'] {'a':1} null true 0 1 -1 9223372036854775807 -9223372036854775808 0u \
         18446744073709551615u 0.0 1e308 0.0/0.0 '' 'aé' '%.9999f%s' '(' b'' self self.a self.b x optional.none() int \
@@ -464,14 +464,14 @@ fn well_formed() -> impl Strategy<Value = String> {
 
 proptest! {
     #[test]
-    fn no_expression_makes_checker_or_evaluator_panic(sources in prop::collection::vec(well_formed(), 50)) {
+    fn evaluation_never_panics(sources in prop::collection::vec(well_formed(), 50)) {
         for source in sources {
             let _ = value(&source, &json!({ "a": [1, "x", null], "b": { "c": 1.5 } }));
         }
     }
 
     #[test]
-    fn no_source_makes_the_compiler_panic(source in "[a-z0-9 .,()\\[\\]{}?:'\"\\\\+*/%<>=!&|_-]{0,40}") {
+    fn compilation_never_panics(source in "[a-z0-9 .,()\\[\\]{}?:'\"\\\\+*/%<>=!&|_-]{0,40}") {
         let env = Env::default().with("self", Ty::Dyn);
         if let Ok(program) = compile(&source, &env) {
             let object = json!({ "a": [1, "x", null], "b": { "c": 1.5 } });
@@ -480,9 +480,9 @@ proptest! {
     }
 }
 
-/// Each step of a chain may wrap what the one before has made, and even to drop a value takes stack for each level.
+/// Each step of a chain can wrap the previous result, and even dropping a value uses stack for each level.
 #[test]
-fn chains_make_no_values_of_any_depth() {
+fn bounds_value_depth_in_chains() {
     let wrapped = format!("{}x{}", "[".repeat(80), "]".repeat(80));
     for (start, step) in [("[1]", "map"), ("optional.of(1)", "optMap")] {
         let chain = |body: &str, count| {
