@@ -1,4 +1,4 @@
-//! `authorizer` in expressions.
+//! The `authorizer` variable.
 
 use std::{fmt, sync::Arc};
 
@@ -6,12 +6,13 @@ use coracle_api_cel::{EvalError, Host, Meter, Val};
 
 use crate::Request;
 
-/// What an expression asks: may the user, or a service account, do this?
+/// An authorization check made by an expression, for the user or a service account.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
+// RENAME: AuthorizerQuery
 pub struct Query {
-    /// Namespace and name of the service account to ask for, where it is not the user.
+    /// Namespace and name of the service account to check instead of the user.
     pub service_account: Option<(String, String)>,
-    /// For URLs that are no resources.
+    /// The path of a non-resource URL.
     pub path: String,
     pub group: String,
     pub resource: String,
@@ -23,22 +24,24 @@ pub struct Query {
     pub verb: String,
 }
 
-/// What authorizers say.
+/// The result of an authorization check.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
+// RENAME: AuthorizerDecision
 pub struct Answer {
     pub allowed: bool,
     pub reason: String,
-    /// What went wrong while they were asked.
+    /// An error from the authorizer.
     pub error: Option<String>,
 }
 
+// RENAME: AuthorizeFn
 pub type Ask<'a> = &'a (dyn Fn(&Query) -> Answer + Sync);
 
-/// Cost of asking.
+/// Cost of one authorization check.
 const CHECK_COST: u64 = 350_000;
 
-pub(crate) fn authorizer<'a>(ask: Ask<'a>, request: &Request<'_>) -> Val<'a> {
-    let own = Query {
+pub(crate) fn authorizer<'a>(authorize: Ask<'a>, request: &Request<'_>) -> Val<'a> {
+    let request_resource = Query {
         group: request.resource.group.clone(),
         resource: request.resource.resource.clone(),
         subresource: request.subresource.to_owned(),
@@ -46,33 +49,40 @@ pub(crate) fn authorizer<'a>(ask: Ask<'a>, request: &Request<'_>) -> Val<'a> {
         name: request.name.to_owned(),
         ..Query::default()
     };
-    Val::Host(Arc::new(Builder { ask: Asker(ask), query: Query::default(), own: Some(own), answer: None }))
+    Val::Host(Arc::new(CheckBuilder {
+        authorizer: Authorizer(authorize),
+        query: Query::default(),
+        request_resource: Some(request_resource),
+        decision: None,
+    }))
 }
 
 #[derive(Clone, Copy)]
-struct Asker<'a>(Ask<'a>);
+struct Authorizer<'a>(Ask<'a>);
 
-impl fmt::Debug for Asker<'_> {
+impl fmt::Debug for Authorizer<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("authorizer")
     }
 }
 
 #[derive(Debug, Clone)]
-struct Builder<'a> {
-    ask: Asker<'a>,
+struct CheckBuilder<'a> {
+    authorizer: Authorizer<'a>,
     query: Query,
     /// The resource of the request, for `authorizer.requestResource`.
-    own: Option<Query>,
-    answer: Option<Answer>,
+    request_resource: Option<Query>,
+    decision: Option<Answer>,
 }
 
-impl<'a> Host<'a> for Builder<'a> {
+impl<'a> Host<'a> for CheckBuilder<'a> {
     fn field(&self, name: &str, _: &mut Meter) -> Result<Val<'a>, EvalError> {
-        match (name, &self.own) {
-            ("requestResource", Some(own)) => {
-                Ok(Val::Host(Arc::new(Self { query: own.clone(), own: None, ..self.clone() })))
-            }
+        match (name, &self.request_resource) {
+            ("requestResource", Some(request_resource)) => Ok(Val::Host(Arc::new(Self {
+                query: request_resource.clone(),
+                request_resource: None,
+                ..self.clone()
+            }))),
             _ => Err(EvalError::NoKey(name.to_owned())),
         }
     }
@@ -82,7 +92,7 @@ impl<'a> Host<'a> for Builder<'a> {
             Some(Val::Str(text)) => Ok(text.to_string()),
             _ => Err(EvalError::Overload),
         };
-        if let Some(Answer { allowed, reason, error }) = &self.answer {
+        if let Some(Answer { allowed, reason, error }) = &self.decision {
             return match name {
                 "allowed" => Ok(Val::Bool(*allowed)),
                 "reason" => Ok(Val::Str(reason.clone().into())),
@@ -92,7 +102,7 @@ impl<'a> Host<'a> for Builder<'a> {
             };
         }
         let mut next = self.clone();
-        next.own = None;
+        next.request_resource = None;
         let query = &mut next.query;
         match name {
             "path" => query.path = text(0)?,
@@ -107,7 +117,7 @@ impl<'a> Host<'a> for Builder<'a> {
             "check" => {
                 query.verb = text(0)?;
                 meter.charge(CHECK_COST)?;
-                next.answer = Some((self.ask.0)(&next.query));
+                next.decision = Some((self.authorizer.0)(&next.query));
             }
             _ => return Err(EvalError::Overload),
         }

@@ -8,23 +8,24 @@ use crate::{
     input::{Expression, Input, environment, request_value},
 };
 
-/// Compiled conditions, all of which have to hold.
+/// Compiled match conditions, all of which must be true.
 #[derive(Debug, Clone, Default)]
 pub struct Conditions {
     conditions: Vec<Expression>,
 }
 
-/// What conditions say of a request.
+/// The result of evaluating match conditions.
 #[derive(Debug, Clone, PartialEq, Eq)]
+// RENAME: MatchResult
 pub enum Verdict {
     Match,
     Skip,
-    /// The failure policy decides.
+    /// Evaluation failed; the failure policy applies.
     Failed(String),
 }
 
 impl Conditions {
-    /// Compiles `matchConditions` of a webhook. The error is that of the condition with the index.
+    /// Compiles the `matchConditions` of a webhook. An error includes the index of its condition.
     pub fn compile(conditions: &Value) -> Result<Self, (usize, PolicyError)> {
         Self::with(conditions, &environment(false))
     }
@@ -42,21 +43,21 @@ impl Conditions {
         Ok(Self { conditions: compiled.collect::<Result<_, _>>()? })
     }
 
-    /// One that is false skips, whatever else fails.
+    /// Evaluates the conditions. A false condition skips the request even if others fail.
     #[must_use]
     pub fn evaluate(&self, request: &Request<'_>) -> Verdict {
         if self.conditions.is_empty() {
             return Verdict::Match;
         }
-        let described = request_value(request);
-        self.hold(&Input::new(request, &described, None, &[]))
+        let request_json = request_value(request);
+        self.evaluate_input(&Input::new(request, &request_json, None, &[]))
     }
 
-    pub(crate) fn hold(&self, input: &Input<'_>) -> Verdict {
-        let mut left = CONDITIONS_COST_MAX;
+    pub(crate) fn evaluate_input(&self, input: &Input<'_>) -> Verdict {
+        let mut cost_left = CONDITIONS_COST_MAX;
         let mut errors = Vec::new();
         for condition in &self.conditions {
-            match condition.eval(input, &mut left).map(|value| value.as_bool()) {
+            match condition.eval(input, &mut cost_left).map(|value| value.as_bool()) {
                 Ok(Ok(true)) => {}
                 Ok(Ok(false)) => return Verdict::Skip,
                 Ok(Err(error)) => errors.push(condition.failed(&error).to_string()),

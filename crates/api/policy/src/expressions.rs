@@ -1,4 +1,4 @@
-//! Whether the expressions of policies and webhook configurations compile, when they are stored.
+//! Validates that the CEL expressions of policies and webhook configurations compile, when they are written.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, RwLock, Weak};
@@ -8,17 +8,17 @@ use coracle_api_meta::{FieldError, FieldPath, Value};
 
 use crate::{input::environment, mutating};
 
-/// After so many errors no more are looked for.
+/// Validation stops after this many errors.
 const ERRORS_MAX: usize = 100;
-/// Nor after so much text about them: one expression may be shown a hundred times.
+/// Validation also stops after this many bytes of errors: one expression can be quoted 100 times.
 const ERRORS_BYTES_MAX: usize = 1 << 20;
-/// Longest expression that chooses devices; the rules of the kind refuse longer ones.
+/// Maximum length of a device selector. The kind's own validation rejects longer ones.
 const DEVICE_BYTES_MAX: usize = 10 * 1024;
 
-/// What an expression must give. Dynamic values may turn out to be anything; only a plain path that nothing is known
-/// of is refused, as upstream refuses it.
+/// The required result type of an expression. Dynamic results are accepted, except for a plain field path, as in
+/// upstream.
 #[derive(Clone, Copy, PartialEq)]
-enum Wanted {
+enum ResultType {
     Any,
     Bool,
     Text,
@@ -27,8 +27,8 @@ enum Wanted {
     Patches,
 }
 
-impl Wanted {
-    fn takes(self, ty: &Ty) -> bool {
+impl ResultType {
+    fn accepts(self, ty: &Ty) -> bool {
         match (self, ty) {
             (Self::Any, _)
             | (_, Ty::Dyn)
@@ -57,14 +57,14 @@ impl Wanted {
     }
 }
 
-/// An object whose fields are known while expressions are checked.
+/// An object type with declared fields, for type checking.
 #[derive(Debug, Default)]
-struct Known {
+struct DeclaredType {
     name: &'static str,
     fields: BTreeMap<String, Ty>,
 }
 
-impl ObjectType for Known {
+impl ObjectType for DeclaredType {
     fn name(&self) -> &str {
         self.name
     }
@@ -74,17 +74,17 @@ impl ObjectType for Known {
     }
 }
 
-/// What a policy computes; its match conditions come before that.
+/// The policy's variables, which are not available to its match conditions.
 const VARIABLES: &str = "variables";
 
-/// Names and types of the variables that were checked so far.
+/// Names and types of the variables checked so far.
 type Variables = RwLock<BTreeMap<String, Ty>>;
 
-/// `variables`. It may be the value of one of them, so it does not own them.
+/// The type of `variables`. It holds a weak reference, because a variable's value can be `variables` itself.
 #[derive(Debug)]
-struct Composed(Weak<Variables>);
+struct VariablesType(Weak<Variables>);
 
-impl ObjectType for Composed {
+impl ObjectType for VariablesType {
     fn name(&self) -> &'static str {
         "kubernetes.variables"
     }
@@ -94,19 +94,21 @@ impl ObjectType for Composed {
     }
 }
 
-fn known(name: &'static str, fields: &[(&str, Ty)]) -> Ty {
+fn object_type(name: &'static str, fields: &[(&str, Ty)]) -> Ty {
     let fields = fields.iter().map(|(field, ty)| ((*field).to_owned(), ty.clone())).collect();
-    Ty::Object(Arc::new(Known { name, fields }))
+    Ty::Object(Arc::new(DeclaredType { name, fields }))
 }
 
 /// Source: `BuildRequestType` of upstream's `plugin/cel`.
 fn request() -> Ty {
     let text = Ty::text;
-    let kind = || known("kubernetes.GroupVersionKind", &[("group", text()), ("version", text()), ("kind", text())]);
-    let resource =
-        || known("kubernetes.GroupVersionResource", &[("group", text()), ("version", text()), ("resource", text())]);
+    let kind =
+        || object_type("kubernetes.GroupVersionKind", &[("group", text()), ("version", text()), ("kind", text())]);
+    let resource = || {
+        object_type("kubernetes.GroupVersionResource", &[("group", text()), ("version", text()), ("resource", text())])
+    };
     let user = [("username", text()), ("uid", text()), ("groups", Ty::Dyn), ("extra", Ty::Dyn)];
-    known(
+    object_type(
         "kubernetes.AdmissionRequest",
         &[
             ("kind", kind()),
@@ -118,88 +120,88 @@ fn request() -> Ty {
             ("name", text()),
             ("namespace", text()),
             ("operation", text()),
-            ("userInfo", known("kubernetes.UserInfo", &user)),
+            ("userInfo", object_type("kubernetes.UserInfo", &user)),
             ("dryRun", Ty::Bool),
             ("options", Ty::Dyn),
         ],
     )
 }
 
-/// The names of expressions with what is known of them.
-fn checked(has_params: bool) -> Env {
+/// Returns the environment for validation, with typed `request` and `namespaceObject`.
+fn validation_env(has_params: bool) -> Env {
     let namespace = [("metadata", Ty::Dyn), ("spec", Ty::Dyn), ("status", Ty::Dyn)];
     let env = replace(environment(has_params), "request", request());
-    replace(env, "namespaceObject", known("kubernetes.Namespace", &namespace))
+    replace(env, "namespaceObject", object_type("kubernetes.Namespace", &namespace))
 }
 
 fn replace(env: Env, name: &str, ty: Ty) -> Env {
     without(env, name).with(name, ty)
 }
 
-/// Without the names that begin with `start`.
+/// Removes the variables whose names begin with `start`.
 fn without(mut env: Env, start: &str) -> Env {
     env.variables.retain(|(known, _)| !known.starts_with(start));
     env
 }
 
-/// The errors of the expressions of an object of `admissionregistration.k8s.io`, by its kind.
+/// Validates the expressions of an `admissionregistration.k8s.io` object of the given kind.
 #[must_use]
 pub fn expression_errors(kind: &str, object: &Value) -> Vec<FieldError> {
     let mut errors = Vec::new();
     match kind {
         "ValidatingWebhookConfiguration" | "MutatingWebhookConfiguration" => {
-            let env = without(checked(false), VARIABLES);
+            let env = without(validation_env(false), VARIABLES);
             for (index, webhook) in items(&object["webhooks"]) {
                 let path = FieldPath::new("webhooks").index(index);
-                each(
+                check_each(
                     &webhook["matchConditions"],
                     "expression",
                     &path.child("matchConditions"),
                     &env,
-                    Wanted::Bool,
+                    ResultType::Bool,
                     &mut errors,
                 );
             }
         }
-        "ValidatingAdmissionPolicy" | "MutatingAdmissionPolicy" => policy(object, &mut errors),
+        "ValidatingAdmissionPolicy" | "MutatingAdmissionPolicy" => check_policy(object, &mut errors),
         _ => {}
     }
     errors
 }
 
-/// The errors of the expressions that choose devices, anywhere in a class, a claim or a template of claims.
+/// Validates the CEL device selectors anywhere in a DeviceClass, ResourceClaim or ResourceClaimTemplate.
 /// Source: `validateCELSelector`, `k8s.io/dynamic-resource-allocation/cel`.
 #[must_use]
 pub fn device_errors(object: &Value) -> Vec<FieldError> {
     let env = Env { binds: true, ..Env::default() }.with("device", device());
     let mut errors = Vec::new();
-    devices_in(&object["spec"], &FieldPath::new("spec"), &env, &mut errors);
+    check_device_selectors(&object["spec"], &FieldPath::new("spec"), &env, &mut errors);
     errors
 }
 
-fn is_enough(errors: &[FieldError]) -> bool {
+fn error_limit_reached(errors: &[FieldError]) -> bool {
     errors.len() >= ERRORS_MAX || errors.iter().map(|error| error.detail.len()).sum::<usize>() >= ERRORS_BYTES_MAX
 }
 
-fn devices_in(value: &Value, path: &FieldPath, env: &Env, errors: &mut Vec<FieldError>) {
+fn check_device_selectors(value: &Value, path: &FieldPath, env: &Env, errors: &mut Vec<FieldError>) {
     for (index, item) in items(value) {
-        devices_in(item, &path.index(index), env, errors);
+        check_device_selectors(item, &path.index(index), env, errors);
     }
     for (name, value) in value.as_object().into_iter().flatten() {
         let path = path.child(name);
         let Some(source) = value["expression"].as_str().filter(|_| name == "cel") else {
-            devices_in(value, &path, env, errors);
+            check_device_selectors(value, &path, env, errors);
             continue;
         };
-        if source.len() > DEVICE_BYTES_MAX || is_enough(errors) {
+        if source.len() > DEVICE_BYTES_MAX || error_limit_reached(errors) {
             continue;
         }
-        let why = match compile(source, env) {
-            Ok(program) if Wanted::Bool.takes(&program.ty) => continue,
+        let detail = match compile(source, env) {
+            Ok(program) if ResultType::Bool.accepts(&program.ty) => continue,
             Ok(program) => format!("must evaluate to bool or the unknown type, not {}", program.ty),
             Err(error) => format!("compilation failed: {error}"),
         };
-        errors.push(FieldError::invalid(&path.child("expression"), source, why));
+        errors.push(FieldError::invalid(&path.child("expression"), source, detail));
     }
 }
 
@@ -209,7 +211,7 @@ fn device() -> Ty {
     const FIELDS_MAX: u64 = 32;
     let by_domain =
         |of: Ty| Ty::map(Ty::String(NAME_CHARS_MAX), Ty::map(Ty::String(ID_CHARS_MAX), of, FIELDS_MAX), FIELDS_MAX);
-    known(
+    object_type(
         "kubernetes.DRADevice",
         &[
             ("driver", Ty::String(NAME_CHARS_MAX)),
@@ -220,32 +222,46 @@ fn device() -> Ty {
     )
 }
 
-fn policy(object: &Value, errors: &mut Vec<FieldError>) {
+fn check_policy(object: &Value, errors: &mut Vec<FieldError>) {
     let spec = &object["spec"];
     let path = FieldPath::new("spec");
-    let env = Env { objects: Some(mutating::objects()), ..checked(spec["paramKind"].is_object()) };
-    let early = without(env.clone(), VARIABLES);
-    each(&spec["matchConditions"], "expression", &path.child("matchConditions"), &early, Wanted::Bool, errors);
+    let env = Env { objects: Some(mutating::objects()), ..validation_env(spec["paramKind"].is_object()) };
+    let conditions_env = without(env.clone(), VARIABLES);
+    check_each(
+        &spec["matchConditions"],
+        "expression",
+        &path.child("matchConditions"),
+        &conditions_env,
+        ResultType::Bool,
+        errors,
+    );
     let composed = Arc::new(Variables::default());
-    let env = &replace(env, VARIABLES, Ty::Object(Arc::new(Composed(Arc::downgrade(&composed)))));
+    let env = &replace(env, VARIABLES, Ty::Object(Arc::new(VariablesType(Arc::downgrade(&composed)))));
     variables(spec, env, &composed, &path.child("variables"), errors);
-    each(&spec["validations"], "expression", &path.child("validations"), env, Wanted::Bool, errors);
-    let telling = without(env.clone(), "authorizer");
-    each(&spec["validations"], "messageExpression", &path.child("validations"), &telling, Wanted::Text, errors);
+    check_each(&spec["validations"], "expression", &path.child("validations"), env, ResultType::Bool, errors);
+    let message_env = without(env.clone(), "authorizer");
+    check_each(
+        &spec["validations"],
+        "messageExpression",
+        &path.child("validations"),
+        &message_env,
+        ResultType::Text,
+        errors,
+    );
     let annotations = path.child("auditAnnotations");
-    each(&spec["auditAnnotations"], "valueExpression", &annotations, env, Wanted::TextOrNull, errors);
+    check_each(&spec["auditAnnotations"], "valueExpression", &annotations, env, ResultType::TextOrNull, errors);
     for (index, mutation) in items(&spec["mutations"]) {
-        for (key, wanted) in [("applyConfiguration", Wanted::Object), ("jsonPatch", Wanted::Patches)] {
+        for (key, expected) in [("applyConfiguration", ResultType::Object), ("jsonPatch", ResultType::Patches)] {
             let path = path.child("mutations").index(index).child(key);
-            one(&mutation[key], "expression", &path, env, wanted, errors);
+            check_one(&mutation[key], "expression", &path, env, expected, errors);
         }
     }
 }
 
-/// Checks the variables, each of which sees those before it.
+/// Checks the variables, each of which can refer to earlier ones.
 fn variables(spec: &Value, env: &Env, composed: &Variables, path: &FieldPath, errors: &mut Vec<FieldError>) {
     for (index, variable) in items(&spec["variables"]) {
-        let ty = one(variable, "expression", &path.index(index), env, Wanted::Any, errors);
+        let ty = check_one(variable, "expression", &path.index(index), env, ResultType::Any, errors);
         if let Ok(mut composed) = composed.write() {
             composed.insert(variable["name"].as_str().unwrap_or_default().to_owned(), ty.unwrap_or(Ty::Dyn));
         }
@@ -256,37 +272,45 @@ fn items(value: &Value) -> impl Iterator<Item = (usize, &Value)> {
     value.as_array().into_iter().flatten().enumerate()
 }
 
-fn each(list: &Value, key: &str, path: &FieldPath, env: &Env, wanted: Wanted, errors: &mut Vec<FieldError>) {
+fn check_each(
+    list: &Value,
+    key: &str,
+    path: &FieldPath,
+    env: &Env,
+    expected: ResultType,
+    errors: &mut Vec<FieldError>,
+) {
     for (index, item) in items(list) {
-        one(item, key, &path.index(index), env, wanted, errors);
+        check_one(item, key, &path.index(index), env, expected, errors);
     }
 }
 
-/// `a.b["c"]`: what is there is not known before it is looked at.
+/// Returns whether the source is a plain field path such as `a.b["c"]`.
 fn is_path(source: &str) -> bool {
-    source.starts_with(|letter: char| letter.is_ascii_alphabetic() || letter == '_')
+    source.starts_with(|c: char| c.is_ascii_alphabetic() || c == '_')
         && !matches!(source, "true" | "false" | "null")
-        && source.chars().all(|letter| letter.is_ascii_alphanumeric() || "_.[]\"'".contains(letter))
+        && source.chars().all(|c| c.is_ascii_alphanumeric() || "_.[]\"'".contains(c))
 }
 
-/// The type of an expression that compiles.
-fn one(
+/// Checks one expression, and returns its type if it compiles.
+fn check_one(
     item: &Value,
     key: &str,
     path: &FieldPath,
     env: &Env,
-    wanted: Wanted,
+    expected: ResultType,
     errors: &mut Vec<FieldError>,
 ) -> Option<Ty> {
-    let source = item[key].as_str().map(str::trim).filter(|source| !source.is_empty() && !is_enough(errors))?;
+    let source =
+        item[key].as_str().map(str::trim).filter(|source| !source.is_empty() && !error_limit_reached(errors))?;
     let path = path.child(key);
     match compile(source, env) {
         Ok(program) => {
-            let unknown = wanted != Wanted::Any && matches!(program.ty, Ty::Dyn) && is_path(source);
-            if unknown || !wanted.takes(&program.ty) {
+            let unknown = expected != ResultType::Any && matches!(program.ty, Ty::Dyn) && is_path(source);
+            if unknown || !expected.accepts(&program.ty) {
                 let found =
                     if matches!(program.ty, Ty::Null) { "null_type".to_owned() } else { program.ty.to_string() };
-                let text = format!("must evaluate to {} but got {found}", wanted.text());
+                let text = format!("must evaluate to {} but got {found}", expected.text());
                 errors.push(FieldError::invalid(&path, source, text));
             }
             Some(program.ty)

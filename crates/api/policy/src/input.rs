@@ -1,4 +1,4 @@
-//! What expressions see of a request.
+//! The variables that expressions see for a request.
 
 use std::{
     collections::HashMap,
@@ -14,28 +14,30 @@ use crate::{
     authorize::{Ask, authorizer},
 };
 
-/// A request as admission sees it.
+/// An admission request.
 #[derive(Clone, Copy)]
 pub struct Request<'a> {
     /// `CREATE`, `UPDATE`, `DELETE`, `CONNECT`.
     pub operation: &'a str,
     pub kind: &'a Gvk,
     pub resource: &'a Gvr,
-    /// What the client asked for, where a policy sees it as another kind and resource.
+    /// The kind and resource of the original request, if the policy sees it converted to an equivalent one.
+    // RENAME: original
     pub asked: Option<(&'a Gvk, &'a Gvr)>,
-    /// Empty for the object itself.
+    /// Empty for the main resource.
     pub subresource: &'a str,
     pub namespace: &'a str,
     pub name: &'a str,
     pub object: Option<&'a Value>,
     pub old_object: Option<&'a Value>,
-    /// The namespace of a namespaced object.
+    /// The Namespace object, for a namespaced resource.
     pub namespace_object: Option<&'a Value>,
     /// Options of the request (`CreateOptions` and so on).
     pub options: Option<&'a Value>,
     pub dry_run: bool,
     pub user: &'a UserInfo,
-    /// Answers what expressions ask of `authorizer`.
+    /// Performs the checks of `authorizer`.
+    // RENAME: authorize
     pub ask: Option<Ask<'a>>,
 }
 
@@ -46,7 +48,7 @@ pub(crate) struct Expression {
     program: Program,
 }
 
-/// Variables that expressions of policies may name; `params` only where there is a `paramKind`.
+/// Returns the variables available to policy expressions. `params` exists only with a `paramKind`.
 pub(crate) fn environment(has_params: bool) -> Env {
     let mut names = vec!["object", "oldObject", "request", "namespaceObject", "variables", "authorizer"];
     if has_params {
@@ -68,15 +70,15 @@ impl Expression {
         &self.program.ty
     }
 
-    /// The value, paid for from what is left of the budget. After [`PolicyError::Budget`] nothing more is evaluated.
-    pub fn eval<'a>(&self, input: &Input<'a>, left: &mut u64) -> Result<Val<'a>, PolicyError> {
-        if *left == 0 {
+    /// Evaluates the expression and charges `cost_left`. After [`PolicyError::Budget`], all further evaluations fail.
+    pub fn eval<'a>(&self, input: &Input<'a>, cost_left: &mut u64) -> Result<Val<'a>, PolicyError> {
+        if *cost_left == 0 {
             return Err(PolicyError::Budget);
         }
         let mut meter = Meter::new(CALL_COST_MAX);
         let result = self.program.eval(&input.variables, &mut meter);
-        let rest = left.checked_sub(meter.spent());
-        *left = rest.unwrap_or_default();
+        let rest = cost_left.checked_sub(meter.spent());
+        *cost_left = rest.unwrap_or_default();
         rest.ok_or(PolicyError::Budget)?;
         result.map_err(|error| self.failed(&error))
     }
@@ -91,18 +93,18 @@ pub(crate) struct Input<'a> {
     variables: Vec<(&'static str, Val<'a>)>,
 }
 
-/// The `request` variable.
+/// Builds the `request` variable.
 pub(crate) fn request_value(request: &Request<'_>) -> Value {
-    let kind = |own: &Gvk| json!({ "group": own.group, "version": own.version, "kind": own.kind });
-    let resource = |own: &Gvr| json!({ "group": own.group, "version": own.version, "resource": own.resource });
-    let (asked_kind, asked_resource) = request.asked.unwrap_or((request.kind, request.resource));
+    let kind = |gvk: &Gvk| json!({ "group": gvk.group, "version": gvk.version, "kind": gvk.kind });
+    let resource = |gvr: &Gvr| json!({ "group": gvr.group, "version": gvr.version, "resource": gvr.resource });
+    let (request_kind, request_resource) = request.asked.unwrap_or((request.kind, request.resource));
     let user = coracle_json::to_value(request.user).unwrap_or_default();
-    let mut described = json!({
-        "kind": kind(request.kind), "requestKind": kind(asked_kind),
-        "resource": resource(request.resource), "requestResource": resource(asked_resource),
+    let mut request_json = json!({
+        "kind": kind(request.kind), "requestKind": kind(request_kind),
+        "resource": resource(request.resource), "requestResource": resource(request_resource),
         "operation": request.operation, "userInfo": user, "dryRun": request.dry_run, "options": request.options,
     });
-    // What is empty is not there, and `has` says so.
+    // Empty fields are omitted, so that `has` returns false.
     let texts = [
         ("subResource", request.subresource),
         ("requestSubResource", request.subresource),
@@ -110,16 +112,16 @@ pub(crate) fn request_value(request: &Request<'_>) -> Value {
         ("namespace", request.namespace),
     ];
     for (field, text) in texts.into_iter().filter(|(_, text)| !text.is_empty()) {
-        described[field] = text.into();
+        request_json[field] = text.into();
     }
-    described
+    request_json
 }
 
 impl<'a> Input<'a> {
-    /// `described` is [`request_value`]'s.
+    /// `request_json` is the result of [`request_value`].
     pub fn new(
         request: &Request<'a>,
-        described: &'a Value,
+        request_json: &'a Value,
         params: Option<&'a Value>,
         composed: &'a [(String, Expression)],
     ) -> Self {
@@ -127,55 +129,55 @@ impl<'a> Input<'a> {
         let mut variables = vec![
             ("object", json(request.object)),
             ("oldObject", json(request.old_object)),
-            ("request", Val::of(described, &Ty::Dyn)),
+            ("request", Val::of(request_json, &Ty::Dyn)),
             ("namespaceObject", json(request.namespace_object)),
             ("params", json(params)),
         ];
-        if let Some(ask) = request.ask {
-            variables.push(("authorizer", authorizer(ask, request)));
+        if let Some(authorize) = request.ask {
+            variables.push(("authorizer", authorizer(authorize, request)));
         }
         let base = variables.clone();
-        let mut places = HashMap::new();
+        let mut indices = HashMap::new();
         for (index, (name, _)) in composed.iter().enumerate() {
-            places.entry(name.as_str()).or_insert(index);
+            indices.entry(name.as_str()).or_insert(index);
         }
-        let host = Arc::new_cyclic(|own: &Weak<Variables<'a>>| Variables {
+        let host = Arc::new_cyclic(|this: &Weak<Variables<'a>>| Variables {
             composed,
-            places,
+            indices,
             values: composed.iter().map(|_| OnceLock::new()).collect(),
             base,
-            own: own.clone(),
+            this: this.clone(),
         });
         variables.push(("variables", Val::Host(host)));
         Self { variables }
     }
 }
 
-/// The value of a variable, and the levels that evaluating it took.
+/// The value of a variable and its evaluation depth.
 type Evaluated<'a> = (Result<Val<'a>, EvalError>, usize);
 
-/// `variables`: each is evaluated when it is first asked for.
+/// The `variables` object. Each variable is evaluated on first use.
 #[derive(Debug)]
 struct Variables<'a> {
     composed: &'a [(String, Expression)],
-    places: HashMap<&'a str, usize>,
+    indices: HashMap<&'a str, usize>,
     values: Vec<OnceLock<Evaluated<'a>>>,
     base: Vec<(&'static str, Val<'a>)>,
-    own: Weak<Variables<'a>>,
+    this: Weak<Variables<'a>>,
 }
 
 impl<'a> Host<'a> for Variables<'a> {
     fn field(&self, name: &str, meter: &mut Meter) -> Result<Val<'a>, EvalError> {
         let missing = || EvalError::NoKey(name.to_owned());
-        let index = *self.places.get(name).ok_or_else(missing)?;
+        let index = *self.indices.get(name).ok_or_else(missing)?;
         let slot = self.values.get(index).ok_or_else(missing)?;
-        if let Some((known, levels)) = slot.get() {
-            meter.again(*levels)?;
-            return known.clone();
+        if let Some((cached, levels)) = slot.get() {
+            meter.reuse_variable(*levels)?;
+            return cached.clone();
         }
-        // A variable may name those before it.
+        // A variable can refer only to earlier ones.
         let mut variables = self.base.clone();
-        variables.push(("variables", Val::Host(Arc::new(Before { all: self.own.clone(), count: index }))));
+        variables.push(("variables", Val::Host(Arc::new(EarlierVariables { all: self.this.clone(), count: index }))));
         let (value, levels) = meter.variable(|meter| self.composed[index].1.program.eval(&variables, meter));
         let value =
             value.map_err(|error| EvalError::Other(format!("composited variable {name:?} fails to evaluate: {error}")));
@@ -188,16 +190,16 @@ impl<'a> Host<'a> for Variables<'a> {
     }
 }
 
-/// The first `count` variables. They may be the value of one of them, so they do not own them.
+/// The first `count` variables. It holds a weak reference, because it can itself be a variable's value.
 #[derive(Debug)]
-struct Before<'a> {
+struct EarlierVariables<'a> {
     all: Weak<Variables<'a>>,
     count: usize,
 }
 
-impl<'a> Host<'a> for Before<'a> {
+impl<'a> Host<'a> for EarlierVariables<'a> {
     fn field(&self, name: &str, meter: &mut Meter) -> Result<Val<'a>, EvalError> {
-        let all = self.all.upgrade().filter(|all| all.places.get(name).is_some_and(|index| *index < self.count));
+        let all = self.all.upgrade().filter(|all| all.indices.get(name).is_some_and(|index| *index < self.count));
         all.ok_or_else(|| EvalError::NoKey(name.to_owned()))?.field(name, meter)
     }
 

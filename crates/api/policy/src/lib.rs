@@ -1,11 +1,11 @@
-//! ValidatingAdmissionPolicy, MutatingAdmissionPolicy and match conditions as decisions: given a [`Request`], what a policy
-//! says. Rules and selectors ([`matching`]) serve webhooks too.
+//! Evaluates ValidatingAdmissionPolicy, MutatingAdmissionPolicy and match conditions for a [`Request`]. Webhooks also
+//! use the rule and selector [`matching`].
 //!
-//! Start at [`ValidatingPolicy::compile`] and [`MutatingPolicy::compile`] when a policy is stored, at their `evaluate` when a
-//! request comes, at [`Conditions`] for `matchConditions`. Objects are dynamic in expressions, as upstream evaluates them; what
-//! the types of a kind have against a policy is [`type_check`]'s.
+//! Call [`ValidatingPolicy::compile`] or [`MutatingPolicy::compile`] when a policy is stored, and `evaluate` for each
+//! request. [`Conditions`] handles `matchConditions`. As in upstream, objects are dynamically typed during evaluation;
+//! [`type_check`] separately checks a policy against the types of the kinds that it matches.
 //!
-//! This crate never knows storage, HTTP or time of day: the caller finds the bindings, parameters and namespaces.
+//! This crate uses no storage, HTTP or clock: the caller looks up bindings, parameters and namespaces.
 
 mod authorize;
 mod conditions;
@@ -23,17 +23,17 @@ pub use input::Request;
 pub use mutating::MutatingPolicy;
 pub use validating::{Action, Decision, Outcome, ValidatingPolicy, denial, type_check, warning_of};
 
-/// Greatest cost of all match conditions of one webhook or policy (`RuntimeCELCostBudgetMatchConditions`).
+/// Cost limit for all match conditions of one webhook or policy (`RuntimeCELCostBudgetMatchConditions`).
 pub const CONDITIONS_COST_MAX: u64 = 2_500_000;
 
-/// Why a policy gives no result.
+/// An error in compiling or evaluating a policy.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PolicyError {
     #[error("compilation failed: {0}")]
     Compile(String),
     #[error("expression '{expression}' resulted in error: {error}")]
     Evaluate { expression: String, error: String },
-    /// All expressions of a policy, or all match conditions, cost too much together.
+    /// The expressions of a policy, or its match conditions, exceeded their total cost budget.
     #[error("validation failed due to running out of cost budget, no further validation rules will be run")]
     Budget,
     #[error("{0}")]

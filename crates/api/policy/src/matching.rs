@@ -1,4 +1,4 @@
-//! Whether rules and selectors of policies and webhooks match a request.
+//! Matches the rules and selectors of policies and webhooks against a request.
 //!
 //! Source: `k8s.io/apiserver/pkg/admission/plugin/webhook/predicates` and `.../policy/matching`.
 
@@ -6,8 +6,9 @@ use coracle_api_meta::{Gvr, LabelSelector, Map, Value, object::ObjectExt};
 
 use crate::Request;
 
-/// The resource by which `matchConstraints` or `matchResources` match: that of the request, or one of `equivalents`, which
-/// serve the same objects, unless `matchPolicy` is `Exact`. Nothing said matches everything; `rules` may be missing in bindings.
+/// Returns the resource that `matchConstraints` or `matchResources` match: the request's own or, unless `matchPolicy`
+/// is `Exact`, one of `equivalents`, which serve the same objects. Absent constraints match everything, and bindings
+/// may omit the rules.
 #[must_use]
 pub fn resources<'a>(constraints: &Value, request: &Request<'a>, equivalents: &'a [Gvr]) -> Option<&'a Gvr> {
     if !constraints.is_object() {
@@ -25,16 +26,18 @@ pub fn resources<'a>(constraints: &Value, request: &Request<'a>, equivalents: &'
     matched.filter(|_| selected)
 }
 
-/// The request's own resource comes first, then the rules in their order.
+/// Prefers the request's own resource, then equivalents in rule order.
 fn by_rules<'a>(rules: &[Value], request: &Request<'a>, equivalents: &'a [Gvr]) -> Option<&'a Gvr> {
-    let matches = |own: &Value, resource: &'a Gvr| named(own, request) && rule(own, &Request { resource, ..*request });
-    if rules.iter().any(|own| matches(own, request.resource)) {
+    let matches = |candidate: &Value, resource: &'a Gvr| {
+        matches_name(candidate, request) && rule(candidate, &Request { resource, ..*request })
+    };
+    if rules.iter().any(|candidate| matches(candidate, request.resource)) {
         return Some(request.resource);
     }
-    rules.iter().find_map(|own| equivalents.iter().find(|resource| matches(own, resource)))
+    rules.iter().find_map(|candidate| equivalents.iter().find(|resource| matches(candidate, resource)))
 }
 
-/// Requests that no policy sees: policies and their bindings, and reviews of tokens and access.
+/// Returns whether a request is exempt from policies: policies and their bindings, and token and access reviews.
 /// Source: `policy/generic/plugin.go`, `pkg/kubeapiserver/admission/exclusion`.
 #[must_use]
 pub fn is_exempt(request: &Request<'_>) -> bool {
@@ -48,16 +51,16 @@ pub fn is_exempt(request: &Request<'_>) -> bool {
     }
 }
 
-fn named(rule: &Value, request: &Request<'_>) -> bool {
+fn matches_name(rule: &Value, request: &Request<'_>) -> bool {
     let names = rule["resourceNames"].as_array().map(Vec::as_slice).unwrap_or_default();
     names.is_empty() || names.iter().any(|name| name == request.name)
 }
 
-/// Whether a `RuleWithOperations` matches.
+/// Returns whether a `RuleWithOperations` matches.
 #[must_use]
 pub fn rule(rule: &Value, request: &Request<'_>) -> bool {
-    let has = |key: &str, wanted: &str| {
-        rule[key].as_array().into_iter().flatten().any(|value| value == wanted || value == "*")
+    let has = |key: &str, expected: &str| {
+        rule[key].as_array().into_iter().flatten().any(|value| value == expected || value == "*")
     };
     let scope = match rule["scope"].as_str() {
         Some("Namespaced") => !request.namespace.is_empty() && !is_namespace(request),
@@ -68,9 +71,9 @@ pub fn rule(rule: &Value, request: &Request<'_>) -> bool {
         && has("operations", request.operation)
         && has("apiGroups", &request.resource.group)
         && has("apiVersions", &request.resource.version)
-        && rule["resources"].as_array().into_iter().flatten().filter_map(Value::as_str).any(|wanted| {
-            let (resource, subresource) = wanted.split_once('/').unwrap_or((wanted, ""));
-            let any_subresource = subresource == "*" || (wanted == "*/*");
+        && rule["resources"].as_array().into_iter().flatten().filter_map(Value::as_str).any(|expected| {
+            let (resource, subresource) = expected.split_once('/').unwrap_or((expected, ""));
+            let any_subresource = subresource == "*" || (expected == "*/*");
             (resource == "*" || resource == request.resource.resource)
                 && (any_subresource || subresource == request.subresource)
         })
@@ -80,14 +83,15 @@ fn is_namespace(request: &Request<'_>) -> bool {
     request.resource.group.is_empty() && request.resource.resource == "namespaces"
 }
 
-/// Whether a `namespaceSelector` matches. Objects of the cluster match always, namespaces by their own labels.
+/// Returns whether a `namespaceSelector` matches. Namespaces match by their own labels; other cluster-scoped objects
+/// always match.
 #[must_use]
 pub fn namespace(selector: &Value, request: &Request<'_>) -> bool {
     if is_empty(selector) {
         return true;
     }
     let labels = if is_namespace(request) {
-        // A write of a subresource changes none of them.
+        // A write to a subresource does not change the labels.
         let (new, old) = (request.object.filter(|_| request.subresource.is_empty()), request.old_object);
         new.or(old).and_then(|object| object.labels())
     } else if request.namespace.is_empty() {
@@ -98,7 +102,8 @@ pub fn namespace(selector: &Value, request: &Request<'_>) -> bool {
     selects(selector, labels)
 }
 
-/// Whether an `objectSelector` matches the new or the old object. What has no metadata, as how to connect, is never selected.
+/// Returns whether an `objectSelector` matches the new or the old object. A non-empty selector never matches objects
+/// without metadata, such as connect options.
 #[must_use]
 pub fn object(selector: &Value, request: &Request<'_>) -> bool {
     if is_empty(selector) {

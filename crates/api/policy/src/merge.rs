@@ -1,11 +1,11 @@
-//! Merging what an apply configuration sets into an object.
+//! Merges an apply configuration into an object.
 //!
 //! Source: `k8s.io/apiserver/pkg/admission/plugin/policy/mutating/patch/smd.go`.
 
 use coracle_api_meta::Value;
 use coracle_api_schema::{ListKind, Schemas, Type, TypeId, model::MapKind};
 
-/// Merges a configuration into an object. The error names lists, maps or structs that may only change as a whole.
+/// Merges a configuration into an object. Fails if it sets atomic lists, maps or structs, and names them.
 pub(crate) fn merge(schemas: &Schemas, ty: TypeId, object: &mut Value, patch: &Value) -> Result<(), String> {
     let mut atomics = Vec::new();
     merge_into(schemas, Some(ty), object, patch, "", &mut atomics);
@@ -23,8 +23,8 @@ fn merge_into(
     path: &str,
     atomics: &mut Vec<String>,
 ) {
-    let known = ty.map(|ty| schemas.get(ty));
-    let atomic = match known {
+    let declared = ty.map(|ty| schemas.get(ty));
+    let atomic = match declared {
         Some(Type::Struct(ty)) => ty.atomic,
         Some(Type::Map(map)) => map.kind == MapKind::Atomic,
         Some(Type::List(list)) => list.kind == ListKind::Atomic,
@@ -34,7 +34,7 @@ fn merge_into(
         atomics.push(path.to_owned());
         return;
     }
-    match (known, patch) {
+    match (declared, patch) {
         (Some(Type::List(list)), Value::Array(items)) => {
             if !object.is_array() {
                 *object = Value::Array(Vec::new());

@@ -17,11 +17,12 @@ use crate::{
 /// A compiled policy.
 #[derive(Debug, Clone)]
 pub struct MutatingPolicy {
-    /// Whether errors deny.
+    /// Whether errors deny the request (`failurePolicy: Fail`).
+    // RENAME: fail_closed
     pub fail: bool,
-    /// Whether the policy wants to see what those after it changed (`reinvocationPolicy: IfNeeded`).
+    /// Whether to run again after later mutations (`reinvocationPolicy: IfNeeded`).
     pub reinvoke: bool,
-    broken: Option<PolicyError>,
+    compile_error: Option<PolicyError>,
     conditions: Conditions,
     variables: Vec<(String, Expression)>,
     mutations: Vec<Mutation>,
@@ -33,11 +34,11 @@ enum Mutation {
     JsonPatch(Expression),
 }
 
-/// `Object...{}` and `JSONPatch{}` with any fields: what they hold is checked when it is merged.
+/// `Object...{}` and `JSONPatch{}` with arbitrary fields, which are checked when the result is merged.
 #[derive(Debug)]
-struct Loose(String);
+struct DynamicObjectType(String);
 
-impl ObjectType for Loose {
+impl ObjectType for DynamicObjectType {
     fn name(&self) -> &str {
         &self.0
     }
@@ -49,21 +50,21 @@ impl ObjectType for Loose {
 
 pub(crate) fn objects() -> Objects {
     Arc::new(|name: &str| {
-        let known = name == "JSONPatch" || name == "Object" || name.starts_with("Object.");
-        known.then(|| Arc::new(Loose(name.to_owned())) as Arc<dyn ObjectType>)
+        let declared = name == "JSONPatch" || name == "Object" || name.starts_with("Object.");
+        declared.then(|| Arc::new(DynamicObjectType(name.to_owned())) as Arc<dyn ObjectType>)
     })
 }
 
 impl MutatingPolicy {
-    /// Compiles a policy. What does not compile is found when the policy is evaluated.
+    /// Compiles a policy. Compile errors are reported when it is evaluated.
     #[must_use]
     pub fn compile(policy: &Value) -> Self {
         let spec = &policy["spec"];
         let env = Env { objects: Some(objects()), ..environment(spec["paramKind"].is_object()) };
-        let mut broken = None;
-        let mut keep = |error: PolicyError| broken = broken.take().or(Some(error));
-        let conditions = Conditions::with(&spec["matchConditions"], &env).map_err(|(_, error)| keep(error));
-        let variables = composed(spec, &env).map_err(&mut keep);
+        let mut compile_error = None;
+        let mut record_error = |error: PolicyError| compile_error = compile_error.take().or(Some(error));
+        let conditions = Conditions::with(&spec["matchConditions"], &env).map_err(|(_, error)| record_error(error));
+        let variables = composed(spec, &env).map_err(&mut record_error);
         let mutations = spec["mutations"].as_array().into_iter().flatten().map(|mutation| {
             let source = |key: &str| mutation[key]["expression"].as_str().unwrap_or_default();
             if mutation["patchType"] == "JSONPatch" {
@@ -72,19 +73,19 @@ impl MutatingPolicy {
                 Expression::compile(source("applyConfiguration"), &env).map(Mutation::Apply)
             }
         });
-        let mutations = mutations.collect::<Result<_, _>>().map_err(&mut keep);
+        let mutations = mutations.collect::<Result<_, _>>().map_err(&mut record_error);
         Self {
             fail: spec["failurePolicy"] != "Ignore",
             reinvoke: spec["reinvocationPolicy"] == "IfNeeded",
             conditions: conditions.unwrap_or_default(),
             variables: variables.unwrap_or_default(),
             mutations: mutations.unwrap_or_default(),
-            broken,
+            compile_error,
         }
     }
 
-    /// The object of a request after the policy's mutations, `None` where the policy does not apply. An error denies, or is
-    /// ignored with the mutation that failed.
+    /// Returns the request's object after the policy's mutations, or `None` if the policy does not apply. With
+    /// `failurePolicy: Ignore`, a failed mutation is skipped.
     pub fn evaluate(
         &self,
         request: &Request<'_>,
@@ -92,12 +93,12 @@ impl MutatingPolicy {
         schemas: &Schemas,
         ty: TypeId,
     ) -> Result<Option<Value>, PolicyError> {
-        if let Some(error) = &self.broken {
+        if let Some(error) = &self.compile_error {
             return Err(error.clone());
         }
         let Some(object) = request.object else { return Ok(None) };
-        let described = request_value(request);
-        match self.conditions.hold(&Input::new(request, &described, params, &self.variables)) {
+        let request_json = request_value(request);
+        match self.conditions.evaluate_input(&Input::new(request, &request_json, params, &self.variables)) {
             Verdict::Match => {}
             Verdict::Skip => return Ok(None),
             Verdict::Failed(error) => return Err(PolicyError::Patch(error)),
@@ -105,9 +106,9 @@ impl MutatingPolicy {
         let mut current = object.clone();
         for mutation in &self.mutations {
             let changed = {
-                // Each mutation sees what those before it made.
+                // Each mutation sees the result of the previous ones.
                 let request = Request { object: Some(&current), ..*request };
-                let input = Input::new(&request, &described, params, &self.variables);
+                let input = Input::new(&request, &request_json, params, &self.variables);
                 apply(mutation, &input, &current, schemas, ty)
             };
             match changed {
@@ -120,7 +121,8 @@ impl MutatingPolicy {
     }
 }
 
-/// Of what one mutation says. Each may wrap what the one before has made, and the object is held to a depth only after all.
+/// Maximum depth of one mutation's result. Each can wrap the previous result, and the object's own depth is checked
+/// only at the end.
 const DEPTH_MAX: usize = 128;
 
 fn apply(
@@ -131,15 +133,15 @@ fn apply(
     ty: TypeId,
 ) -> Result<Value, PolicyError> {
     let (Mutation::Apply(expression) | Mutation::JsonPatch(expression)) = mutation;
-    let mut left = REQUEST_COST_MAX;
-    let value = expression.eval(input, &mut left)?;
-    // First, as it fails where a value is too large to go through.
+    let mut cost_left = REQUEST_COST_MAX;
+    let value = expression.eval(input, &mut cost_left)?;
+    // Convert first, because this rejects values that are too large to traverse.
     let json =
         value.to_json().ok_or_else(|| PolicyError::Patch("unsupported return type from expression".to_owned()))?;
     if matches!(mutation, Mutation::Apply(_))
-        && let Some(why) = misnamed(&value, "Object")
+        && let Some(detail) = type_name_mismatch(&value, "Object")
     {
-        return Err(PolicyError::Patch(format!("type mismatch: {why}")));
+        return Err(PolicyError::Patch(format!("type mismatch: {detail}")));
     }
     let value = json;
     if !value.fits(DEPTH_MAX) {
@@ -158,16 +160,16 @@ fn apply(
             Ok(merged)
         }
         Mutation::JsonPatch(_) => match coracle_api_merge::json_patch(object.clone(), &value) {
-            // This is how a patch says that it is not for every object.
+            // A failed `test` means that the patch does not apply to this object.
             Err(error) if error.is_failed_test() => Ok(object.clone()),
             patched => patched.map_err(|error| PolicyError::Patch(format!("JSON Patch: {error}"))),
         },
     }
 }
 
-/// What is wrong with the names of objects, which are those of the fields that lead to them.
+/// Returns an error if an object's type name differs from the field path that leads to it.
 /// Source: `CheckTypeNamesMatchFieldPathNames`.
-fn misnamed(value: &Val<'_>, path: &str) -> Option<String> {
+fn type_name_mismatch(value: &Val<'_>, path: &str) -> Option<String> {
     match value {
         Val::Object(object) => {
             let (name, fields) = &**object;
@@ -176,10 +178,10 @@ fn misnamed(value: &Val<'_>, path: &str) -> Option<String> {
                     "unexpected type name {name:?}, expected {path:?}, which matches field name path from root Object type"
                 ));
             }
-            fields.iter().find_map(|(field, value)| misnamed(value, &format!("{path}.{field}")))
+            fields.iter().find_map(|(field, value)| type_name_mismatch(value, &format!("{path}.{field}")))
         }
-        Val::List(items) => items.iter().find_map(|item| misnamed(item, path)),
-        Val::Map(entries) => entries.iter().find_map(|(_, value)| misnamed(value, path)),
+        Val::List(items) => items.iter().find_map(|item| type_name_mismatch(item, path)),
+        Val::Map(entries) => entries.iter().find_map(|(_, value)| type_name_mismatch(value, path)),
         _ => None,
     }
 }

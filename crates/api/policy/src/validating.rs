@@ -11,17 +11,17 @@ use crate::{
     input::{Expression, Input, composed, environment, request_value},
 };
 
-/// Longest message that an expression gives.
+/// Maximum length of a `messageExpression` result.
 const MESSAGE_BYTES_MAX: usize = 5 * 1024;
-/// Longest value of an audit annotation.
+/// Maximum length of an audit annotation value.
 const ANNOTATION_BYTES_MAX: usize = 10 * 1024;
 
 /// A compiled policy.
 #[derive(Debug, Clone)]
 pub struct ValidatingPolicy {
-    fail: bool,
-    /// What compiling found; evaluation then fails with it.
-    broken: Option<PolicyError>,
+    fail_closed: bool,
+    /// Reported by every evaluation.
+    compile_error: Option<PolicyError>,
     conditions: Conditions,
     variables: Vec<(String, Expression)>,
     validations: Vec<Validation>,
@@ -36,7 +36,7 @@ struct Validation {
     reason: String,
 }
 
-/// What a policy has against a request.
+/// A failed validation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Decision {
     /// Index of the validation.
@@ -46,7 +46,7 @@ pub struct Decision {
     pub reason: String,
 }
 
-/// What a binding does with decisions.
+/// A binding's action for failed validations.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Action {
     Deny,
@@ -54,19 +54,20 @@ pub enum Action {
     Audit,
 }
 
-/// What a policy says of a request.
+/// The result of evaluating a policy for a request.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Outcome {
     pub decisions: Vec<Decision>,
-    /// Errors of audit annotations: these deny whatever a binding does with decisions.
+    /// Errors in audit annotations, which deny the request regardless of the binding's actions.
     pub failures: Vec<Decision>,
     /// Audit annotations by key.
     pub annotations: Vec<(String, String)>,
 }
 
 impl Action {
-    /// `validationActions` of a binding.
+    /// Returns the `validationActions` of a binding.
     #[must_use]
+    // RENAME: from_binding
     pub fn of(binding: &Value) -> Vec<Self> {
         let actions = binding["spec"]["validationActions"].as_array().into_iter().flatten();
         let action = |action: &Value| match action.as_str() {
@@ -79,58 +80,59 @@ impl Action {
     }
 }
 
-/// Message of the Status of a denied request.
+/// Returns the Status message for a denied request.
 #[must_use]
+// RENAME: denial_message
 pub fn denial(policy: &str, binding: &str, decision: &Decision) -> String {
     format!("ValidatingAdmissionPolicy '{policy}' with binding '{binding}' denied request: {}", decision.message)
 }
 
-/// Text of the warning for a decision that a binding only warns about.
+/// Returns the warning for a failed validation with the `Warn` action.
 #[must_use]
+// RENAME: warning_message
 pub fn warning_of(policy: &str, binding: &str, decision: &Decision) -> String {
     format!("Validation failed for ValidatingAdmissionPolicy '{policy}' with binding '{binding}': {}", decision.message)
 }
 
 impl ValidatingPolicy {
-    /// Compiles a policy. What does not compile is found when the policy is evaluated; a message expression that does not is
-    /// left out.
+    /// Compiles a policy. Compile errors are reported when it is evaluated; an invalid `messageExpression` is ignored.
     #[must_use]
     pub fn compile(policy: &Value) -> Self {
         let spec = &policy["spec"];
         let env = environment(spec["paramKind"].is_object());
-        let mut broken = None;
-        let mut keep = |error: PolicyError| broken = broken.take().or(Some(error));
-        let conditions = Conditions::with(&spec["matchConditions"], &env).map_err(|(_, error)| keep(error));
-        let variables = composed(spec, &env).map_err(&mut keep);
+        let mut compile_error = None;
+        let mut record_error = |error: PolicyError| compile_error = compile_error.take().or(Some(error));
+        let conditions = Conditions::with(&spec["matchConditions"], &env).map_err(|(_, error)| record_error(error));
+        let variables = composed(spec, &env).map_err(&mut record_error);
         let items = |key: &str| spec[key].as_array().map(Vec::as_slice).unwrap_or_default();
-        let validations = items("validations").iter().map(|validation| compiled(validation, &env));
-        let validations = validations.collect::<Result<_, _>>().map_err(&mut keep);
+        let validations = items("validations").iter().map(|validation| compile_validation(validation, &env));
+        let validations = validations.collect::<Result<_, _>>().map_err(&mut record_error);
         let annotations = items("auditAnnotations").iter().map(|annotation| {
             let text = |key: &str| annotation[key].as_str().unwrap_or_default();
             Ok((text("key").to_owned(), Expression::compile(text("valueExpression"), &env)?))
         });
-        let annotations = annotations.collect::<Result<_, _>>().map_err(&mut keep);
+        let annotations = annotations.collect::<Result<_, _>>().map_err(&mut record_error);
         Self {
-            fail: spec["failurePolicy"] != "Ignore",
+            fail_closed: spec["failurePolicy"] != "Ignore",
             conditions: conditions.unwrap_or_default(),
             variables: variables.unwrap_or_default(),
             validations: validations.unwrap_or_default(),
             annotations: annotations.unwrap_or_default(),
-            broken,
+            compile_error,
         }
     }
 
-    /// What the policy says of a request that it matches, with one of the parameters of a binding.
+    /// Evaluates the policy for a matching request, with one of a binding's parameter objects.
     #[must_use]
     pub fn evaluate(&self, request: &Request<'_>, params: Option<&Value>) -> Outcome {
         let mut outcome = Outcome::default();
-        if let Some(error) = &self.broken {
+        if let Some(error) = &self.compile_error {
             self.failure(0, error.to_string(), &mut outcome);
             return outcome;
         }
-        let described = request_value(request);
-        let input = Input::new(request, &described, params, &self.variables);
-        match self.conditions.hold(&input) {
+        let request_json = request_value(request);
+        let input = Input::new(request, &request_json, params, &self.variables);
+        match self.conditions.evaluate_input(&input) {
             Verdict::Match => {}
             Verdict::Skip => return outcome,
             Verdict::Failed(error) => {
@@ -138,16 +140,16 @@ impl ValidatingPolicy {
                 return outcome;
             }
         }
-        let mut left = REQUEST_COST_MAX;
+        let mut cost_left = REQUEST_COST_MAX;
         for (index, validation) in self.validations.iter().enumerate() {
-            match validation.expression.eval(&input, &mut left) {
+            match validation.expression.eval(&input, &mut cost_left) {
                 Ok(Val::Bool(true)) => {}
                 Ok(_) => outcome.decisions.push(Decision {
                     index,
-                    message: validation.message(&input, &mut left),
+                    message: validation.message(&input, &mut cost_left),
                     reason: validation.reason.clone(),
                 }),
-                // Then this alone is said of the request.
+                // Exhausting the budget replaces all other decisions.
                 Err(error @ PolicyError::Budget) => {
                     outcome.decisions.clear();
                     self.failure(0, error.to_string(), &mut outcome);
@@ -160,18 +162,18 @@ impl ValidatingPolicy {
         outcome
     }
 
-    /// An error denies unless the policy says to ignore errors.
+    /// Records an error as a failed validation, unless `failurePolicy` is `Ignore`.
     fn failure(&self, index: usize, message: String, outcome: &mut Outcome) {
-        if self.fail {
+        if self.fail_closed {
             outcome.decisions.push(Decision { index, message, reason: String::new() });
         }
     }
 
     fn annotate(&self, input: &Input<'_>, outcome: &mut Outcome) {
-        let mut left = REQUEST_COST_MAX;
+        let mut cost_left = REQUEST_COST_MAX;
         let failure = |message| Decision { index: 0, message, reason: String::new() };
         for (key, expression) in &self.annotations {
-            match expression.eval(input, &mut left) {
+            match expression.eval(input, &mut cost_left) {
                 Ok(Val::Str(text)) if !text.trim().is_empty() => {
                     let mut end = text.trim().len().min(ANNOTATION_BYTES_MAX);
                     while !text.trim().is_char_boundary(end) {
@@ -181,14 +183,14 @@ impl ValidatingPolicy {
                 }
                 Ok(Val::Str(_) | Val::Null) => {}
                 Ok(other) => outcome.failures.push(failure(unsupported(&expression.source, &other))),
-                Err(error) if self.fail => outcome.failures.push(failure(error.to_string())),
+                Err(error) if self.fail_closed => outcome.failures.push(failure(error.to_string())),
                 Err(_) => {}
             }
         }
     }
 }
 
-/// What is said of an audit annotation that is no text.
+/// Returns the error for an audit annotation that is neither a string nor null.
 fn unsupported(source: &str, value: &Val<'_>) -> String {
     let name = value.type_name();
     let ty = match name.as_str() {
@@ -201,7 +203,7 @@ fn unsupported(source: &str, value: &Val<'_>) -> String {
     )
 }
 
-fn compiled(validation: &Value, env: &Env) -> Result<Validation, PolicyError> {
+fn compile_validation(validation: &Value, env: &Env) -> Result<Validation, PolicyError> {
     let text = |key: &str| validation[key].as_str().unwrap_or_default();
     let reason = if text("reason").is_empty() { "Invalid" } else { text("reason") };
     Ok(Validation {
@@ -213,8 +215,8 @@ fn compiled(validation: &Value, env: &Env) -> Result<Validation, PolicyError> {
 }
 
 impl Validation {
-    fn message(&self, input: &Input<'_>, left: &mut u64) -> String {
-        let evaluated = self.message_expression.as_ref().and_then(|expression| expression.eval(input, left).ok());
+    fn message(&self, input: &Input<'_>, cost_left: &mut u64) -> String {
+        let evaluated = self.message_expression.as_ref().and_then(|expression| expression.eval(input, cost_left).ok());
         if let Some(Val::Str(text)) = evaluated {
             let text = text.trim();
             if !text.is_empty() && text.len() <= MESSAGE_BYTES_MAX && !text.contains('\n') {
@@ -229,8 +231,8 @@ impl Validation {
     }
 }
 
-/// `status.typeChecking.expressionWarnings` of a policy: what the types of the kinds that it matches have against its
-/// expressions. `kinds` are their names and types, `params` the type of the parameters, where it is known.
+/// Returns `status.typeChecking.expressionWarnings`: the type errors in a policy's expressions for each kind that it
+/// matches. `kinds` holds their names and types, and `params` the parameter type if it is known.
 #[must_use]
 pub fn type_check(policy: &Value, kinds: &[(String, Ty)], params: Option<&Ty>) -> Vec<Value> {
     let spec = &policy["spec"];
@@ -241,7 +243,7 @@ pub fn type_check(policy: &Value, kinds: &[(String, Ty)], params: Option<&Ty>) -
             let found: Vec<String> = kinds
                 .iter()
                 .filter_map(|(name, ty)| {
-                    let error = compile_cel(source, &typed(spec, ty, params)).err()?;
+                    let error = compile_cel(source, &typed_env(spec, ty, params)).err()?;
                     Some(format!("{name}: compilation failed: {error}\n"))
                 })
                 .collect();
@@ -254,13 +256,13 @@ pub fn type_check(policy: &Value, kinds: &[(String, Ty)], params: Option<&Ty>) -
     warnings
 }
 
-/// The environment in which the object is of a kind.
-fn typed(spec: &Value, ty: &Ty, params: Option<&Ty>) -> Env {
+/// Returns the environment in which `object` and `oldObject` have type `ty`.
+fn typed_env(spec: &Value, ty: &Ty, params: Option<&Ty>) -> Env {
     let mut env = environment(spec["paramKind"].is_object());
-    for (name, known) in &mut env.variables {
+    for (name, declared) in &mut env.variables {
         match (name.as_ref(), params) {
-            ("object" | "oldObject", _) => *known = ty.clone(),
-            ("params", Some(params)) => *known = params.clone(),
+            ("object" | "oldObject", _) => *declared = ty.clone(),
+            ("params", Some(params)) => *declared = params.clone(),
             _ => {}
         }
     }

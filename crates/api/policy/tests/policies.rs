@@ -1,4 +1,4 @@
-//! Policies as upstream's tests use them.
+//! Admission policies, modeled on upstream's tests.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -12,7 +12,7 @@ use coracle_api_schema::{builtin, cel::builtin_ty};
 use coracle_json::json;
 use expect_test::expect;
 
-struct Made {
+struct Fixture {
     kind: Gvk,
     resource: Gvr,
     user: UserInfo,
@@ -20,7 +20,7 @@ struct Made {
     object: Value,
 }
 
-impl Made {
+impl Fixture {
     fn deployment(replicas: u32) -> Self {
         Self {
             kind: Gvk::new("apps", "v1", "Deployment"),
@@ -52,8 +52,8 @@ impl Made {
     }
 }
 
-fn messages(policy: &Value, made: &Made) -> Vec<String> {
-    let decisions = ValidatingPolicy::compile(policy).evaluate(&made.request(), None).decisions;
+fn messages(policy: &Value, fixture: &Fixture) -> Vec<String> {
+    let decisions = ValidatingPolicy::compile(policy).evaluate(&fixture.request(), None).decisions;
     decisions.iter().map(|decision| format!("{}: {}", decision.reason, decision.message)).collect()
 }
 
@@ -63,8 +63,8 @@ fn deployments_are_validated() {
         { "expression": "object.spec.replicas > 1", "messageExpression": "'wants replicas > 1, got ' + object.spec.replicas" },
         { "expression": "namespaceObject.metadata.name == 'ns'", "message": "wrong namespace" },
     ] } });
-    assert_eq!(messages(&policy, &Made::deployment(2)), Vec::<String>::new());
-    assert_eq!(messages(&policy, &Made::deployment(1)), ["Invalid: failed expression: object.spec.replicas > 1"]);
+    assert_eq!(messages(&policy, &Fixture::deployment(2)), Vec::<String>::new());
+    assert_eq!(messages(&policy, &Fixture::deployment(1)), ["Invalid: failed expression: object.spec.replicas > 1"]);
     let decision = Decision { index: 0, message: "m".into(), reason: "Invalid".into() };
     assert_eq!(denial("p", "b", &decision), "ValidatingAdmissionPolicy 'p' with binding 'b' denied request: m");
 }
@@ -82,13 +82,13 @@ fn variables_refer_to_variables() {
             { "expression": "variables.oddReplicas", "messageExpression": "'even: ' + string(variables.replicas)" },
         ],
     } });
-    assert_eq!(messages(&policy, &Made::deployment(3)), Vec::<String>::new());
-    assert_eq!(messages(&policy, &Made::deployment(2)), ["Invalid: even: 2"]);
+    assert_eq!(messages(&policy, &Fixture::deployment(3)), Vec::<String>::new());
+    assert_eq!(messages(&policy, &Fixture::deployment(2)), ["Invalid: even: 2"]);
 }
 
-/// However long a chain of variables is, and whatever was evaluated before, the stack holds it.
+/// A chain of variables cannot overflow the stack, whatever its length and whichever variables are already cached.
 #[test]
-fn variables_that_refer_to_variables_have_a_limit() {
+fn bounds_variable_chain_depth() {
     let variable = |index: usize| match index {
         0 => json!({ "name": "v0", "expression": "1" }),
         _ => json!({ "name": format!("v{index}"), "expression": format!("variables.v{}", index - 1) }),
@@ -99,9 +99,9 @@ fn variables_that_refer_to_variables_have_a_limit() {
         let validations: Vec<Value> = used.iter().copied().map(validation).collect();
         json!({ "spec": { "variables": variables, "validations": validations } })
     };
-    assert_eq!(messages(&policy(&[50]), &Made::deployment(1)), Vec::<String>::new());
+    assert_eq!(messages(&policy(&[50]), &Fixture::deployment(1)), Vec::<String>::new());
     for used in [&[19_999][..], &[50, 150][..]] {
-        let found = messages(&policy(used), &Made::deployment(1));
+        let found = messages(&policy(used), &Fixture::deployment(1));
         assert!(found.len() == 1 && found[0].ends_with("expression recursion limit exceeded"), "{found:?}");
     }
 }
@@ -110,42 +110,42 @@ fn variables_that_refer_to_variables_have_a_limit() {
 fn errors_follow_the_failure_policy() {
     let mut policy = json!({ "spec": { "validations": [{ "expression": "object.nope > 1", "reason": "Forbidden" }] } });
     assert_eq!(
-        messages(&policy, &Made::deployment(1)),
+        messages(&policy, &Fixture::deployment(1)),
         [": expression 'object.nope > 1' resulted in error: no such key: nope"]
     );
     policy["spec"]["failurePolicy"] = "Ignore".into();
-    assert_eq!(messages(&policy, &Made::deployment(1)), Vec::<String>::new());
+    assert_eq!(messages(&policy, &Fixture::deployment(1)), Vec::<String>::new());
     let broken = json!({ "spec": { "validations": [{ "expression": "[] bad" }] } });
     assert!(
-        messages(&broken, &Made::deployment(1))[0]
+        messages(&broken, &Fixture::deployment(1))[0]
             .starts_with(": compilation failed: ERROR: <input>:1:4: Syntax error")
     );
 }
 
 #[test]
-fn audit_annotations_are_texts() {
-    let said = |expression: &str| {
+fn audit_annotations_must_be_strings() {
+    let failures = |expression: &str| {
         let annotations = json!([{ "key": "k", "valueExpression": expression }]);
         let policy = json!({ "spec": { "failurePolicy": "Ignore", "auditAnnotations": annotations } });
-        let outcome = ValidatingPolicy::compile(&policy).evaluate(&Made::deployment(1).request(), None);
+        let outcome = ValidatingPolicy::compile(&policy).evaluate(&Fixture::deployment(1).request(), None);
         outcome.failures.into_iter().map(|failure| failure.message).collect::<Vec<_>>()
     };
-    assert_eq!(said("object.metadata.name"), Vec::<String>::new());
-    assert_eq!(said("null"), Vec::<String>::new());
-    let why = "valueExpression 'object.spec.replicas' resulted in unsupported return type: int. \
+    assert_eq!(failures("object.metadata.name"), Vec::<String>::new());
+    assert_eq!(failures("null"), Vec::<String>::new());
+    let message = "valueExpression 'object.spec.replicas' resulted in unsupported return type: int. \
         Return type must be either string or null.";
-    assert_eq!(said("object.spec.replicas"), [why]);
+    assert_eq!(failures("object.spec.replicas"), [message]);
 }
 
 #[test]
-fn users_and_permissions_are_seen() {
-    let made = Made::deployment(1);
-    let ask = |query: &Query| Answer {
+fn exposes_user_and_authorizer() {
+    let fixture = Fixture::deployment(1);
+    let authorize = |query: &Query| Answer {
         allowed: query.verb == "create" && query.resource == "deployments",
         reason: "because".to_owned(),
         error: (query.verb == "fail").then(|| query.field_selector.clone() + &query.label_selector),
     };
-    let request = Request { ask: Some(&ask), ..made.request() };
+    let request = Request { ask: Some(&authorize), ..fixture.request() };
     let policy = json!({ "spec": {
         "validations": [
             { "expression": "request.userInfo.username == 'alice' && 'dev' in request.userInfo.groups && request.operation == 'CREATE'" },
@@ -170,11 +170,11 @@ fn users_and_permissions_are_seen() {
 }
 
 #[test]
-fn an_expression_costs_no_more_than_one_may_nor_all_together() {
-    let made = Made::deployment(1);
-    let ask = |_: &Query| Answer { allowed: true, ..Answer::default() };
-    let request = Request { ask: Some(&ask), ..made.request() };
-    let told = |spec: Value| -> Vec<String> {
+fn enforces_per_call_and_total_cost_limits() {
+    let fixture = Fixture::deployment(1);
+    let authorize = |_: &Query| Answer { allowed: true, ..Answer::default() };
+    let request = Request { ask: Some(&authorize), ..fixture.request() };
+    let denials = |spec: Value| -> Vec<String> {
         let outcome = ValidatingPolicy::compile(&json!({ "spec": spec })).evaluate(&request, None);
         outcome.decisions.into_iter().map(|decision| decision.message).collect()
     };
@@ -182,37 +182,37 @@ fn an_expression_costs_no_more_than_one_may_nor_all_together() {
     let (two, three) = ([check; 2].join(" && "), [check; 3].join(" && "));
     let cancelled = "operation cancelled: actual cost limit exceeded";
     assert_eq!(
-        told(json!({ "validations": [{ "expression": three }] })),
+        denials(json!({ "validations": [{ "expression": three }] })),
         [format!("expression '{three}' resulted in error: {cancelled}")]
     );
-    // Variables are expressions of their own.
+    // Each variable has its own cost limit.
     let variables = |a: &str| json!([{ "name": "a", "expression": a }, { "name": "b", "expression": two }]);
     let both = json!([{ "expression": "variables.a && variables.b" }]);
-    assert_eq!(told(json!({ "variables": variables(&two), "validations": both })), Vec::<String>::new());
+    assert_eq!(denials(json!({ "variables": variables(&two), "validations": both })), Vec::<String>::new());
     assert_eq!(
-        told(json!({ "variables": variables(&three), "validations": both })),
+        denials(json!({ "variables": variables(&three), "validations": both })),
         [format!(
             "expression 'variables.a && variables.b' resulted in error: composited variable \"a\" fails to evaluate: {cancelled}"
         )]
     );
     let many = vec![json!({ "expression": check }); 29];
     assert_eq!(
-        told(json!({ "validations": many })),
+        denials(json!({ "validations": many })),
         ["validation failed due to running out of cost budget, no further validation rules will be run"]
     );
 }
 
 #[test]
-fn nothing_is_evaluated_once_all_cost_too_much() {
-    let made = Made::deployment(1);
+fn stops_evaluating_when_budget_is_exhausted() {
+    let fixture = Fixture::deployment(1);
     let check = "authorizer.group('').resource('pods').check('create').allowed()";
-    let asked = |spec: Value| {
+    let count_checks = |spec: Value| {
         let count = AtomicUsize::new(0);
-        let ask = |_: &Query| {
+        let authorize = |_: &Query| {
             count.fetch_add(1, Ordering::Relaxed);
             Answer { allowed: true, ..Answer::default() }
         };
-        let request = Request { ask: Some(&ask), ..made.request() };
+        let request = Request { ask: Some(&authorize), ..fixture.request() };
         let outcome = ValidatingPolicy::compile(&json!({ "spec": spec })).evaluate(&request, None);
         assert!(outcome.decisions[0].message.contains("running out of cost budget"), "{:?}", outcome.decisions);
         count.load(Ordering::Relaxed)
@@ -220,13 +220,16 @@ fn nothing_is_evaluated_once_all_cost_too_much() {
     let variables: Vec<Value> =
         (0..100).map(|number| json!({ "name": format!("v{number}"), "expression": check })).collect();
     let all: Vec<String> = (0..100).map(|number| format!("variables.v{number}")).collect();
-    assert_eq!(asked(json!({ "variables": variables, "validations": [{ "expression": all.join(" && ") }] })), 28);
-    let told = json!({ "expression": "false", "messageExpression": format!("{check} ? 'a' : 'b'") });
-    assert_eq!(asked(json!({ "validations": vec![told; 100] })), 29);
+    assert_eq!(
+        count_checks(json!({ "variables": variables, "validations": [{ "expression": all.join(" && ") }] })),
+        28
+    );
+    let validation = json!({ "expression": "false", "messageExpression": format!("{check} ? 'a' : 'b'") });
+    assert_eq!(count_checks(json!({ "validations": vec![validation; 100] })), 29);
 }
 
 #[test]
-fn types_are_checked_beside() {
+fn type_checks_against_matched_kinds() {
     let kind = Gvk::new("apps", "v1", "Deployment");
     let kinds = [("apps/v1, Kind=Deployment".to_owned(), builtin_ty(builtin().kind(&kind).expect("kind")))];
     let good = json!({ "spec": { "validations": [{ "expression": "object.spec.replicas > 1" }] } });
@@ -255,13 +258,13 @@ fn types_are_checked_beside() {
 }
 
 #[test]
-fn objects_are_changed() {
+fn applies_mutations() {
     let kind = Gvk::new("apps", "v1", "Deployment");
     let ty = builtin().kind(&kind).expect("kind");
-    let made = Made::deployment(1);
+    let fixture = Fixture::deployment(1);
     let changed = |mutations: Value| {
         let policy = json!({ "spec": { "reinvocationPolicy": "IfNeeded", "mutations": mutations } });
-        MutatingPolicy::compile(&policy).evaluate(&made.request(), None, builtin(), ty)
+        MutatingPolicy::compile(&policy).evaluate(&fixture.request(), None, builtin(), ty)
     };
     let object = changed(json!([
         { "patchType": "ApplyConfiguration", "applyConfiguration": { "expression": "Object{spec: Object.spec{replicas: 1337}}" } },
@@ -297,24 +300,24 @@ fn objects_are_changed() {
 }
 
 #[test]
-fn objects_are_called_by_their_fields() {
+fn type_names_must_match_field_paths() {
     let ty = builtin().kind(&Gvk::new("apps", "v1", "Deployment")).expect("kind");
     let apply = "Object{spec: Object.metadata{replicas: 3}}";
     let mutation = json!({ "patchType": "ApplyConfiguration", "applyConfiguration": { "expression": apply } });
     let policy = json!({ "spec": { "mutations": [mutation] } });
-    let changed = MutatingPolicy::compile(&policy).evaluate(&Made::deployment(1).request(), None, builtin(), ty);
+    let changed = MutatingPolicy::compile(&policy).evaluate(&Fixture::deployment(1).request(), None, builtin(), ty);
     expect![[r#"type mismatch: unexpected type name "Object.metadata", expected "Object.spec", which matches field name path from root Object type"#]]
         .assert_eq(&changed.expect_err("another name").to_string());
 }
 
 #[test]
-fn mutations_fail_one_by_one() {
+fn ignores_only_the_failed_mutation() {
     let ty = builtin().kind(&Gvk::new("apps", "v1", "Deployment")).expect("kind");
     let patch = |expression: &str| json!({ "patchType": "JSONPatch", "jsonPatch": { "expression": expression } });
     let changed = |mutations: Value| {
         let policy = json!({ "spec": { "failurePolicy": "Ignore", "mutations": mutations } });
-        let made = Made::deployment(1);
-        let changed = MutatingPolicy::compile(&policy).evaluate(&made.request(), None, builtin(), ty);
+        let fixture = Fixture::deployment(1);
+        let changed = MutatingPolicy::compile(&policy).evaluate(&fixture.request(), None, builtin(), ty);
         changed.expect("ignored").expect("applies")["spec"]["replicas"].clone()
     };
     let three = patch("[JSONPatch{op: 'replace', path: '/spec/replicas', value: 3}]");
@@ -324,25 +327,25 @@ fn mutations_fail_one_by_one() {
 }
 
 #[test]
-fn patches_with_a_test_change_only_what_passes() {
+fn failed_test_operation_skips_patch() {
     let ty = builtin().kind(&Gvk::new("apps", "v1", "Deployment")).expect("kind");
     let patch = "[JSONPatch{op: 'test', path: '/spec/replicas', value: 1},
         JSONPatch{op: 'replace', path: '/spec/replicas', value: 3}]";
     let policy =
         json!({ "spec": { "mutations": [{ "patchType": "JSONPatch", "jsonPatch": { "expression": patch } }] } });
     for (before, after) in [(1, 3), (2, 2)] {
-        let made = Made::deployment(before);
-        let changed = MutatingPolicy::compile(&policy).evaluate(&made.request(), None, builtin(), ty);
+        let fixture = Fixture::deployment(before);
+        let changed = MutatingPolicy::compile(&policy).evaluate(&fixture.request(), None, builtin(), ty);
         assert_eq!(changed.expect("no error").expect("applies")["spec"]["replicas"], after);
     }
 }
 
 #[test]
 fn conditions_skip_match_or_fail() {
-    let made = Made::deployment(1);
+    let fixture = Fixture::deployment(1);
     let verdict = |expressions: &[&str]| {
         let conditions: Vec<Value> = expressions.iter().map(|e| json!({ "name": "c", "expression": e })).collect();
-        Conditions::compile(&json!(conditions)).expect("compiles").evaluate(&made.request())
+        Conditions::compile(&json!(conditions)).expect("compiles").evaluate(&fixture.request())
     };
     assert_eq!(verdict(&["object.metadata.name != 'skip-me'"]), Verdict::Match);
     assert_eq!(verdict(&["object.nope == 1", "object.metadata.name == 'skip-me'"]), Verdict::Skip);
@@ -354,9 +357,9 @@ fn conditions_skip_match_or_fail() {
 
 #[test]
 fn rules_and_selectors_match() {
-    let made = Made::deployment(1);
+    let fixture = Fixture::deployment(1);
     let rule = |version: &str, resource: &str| json!({ "operations": ["CREATE", "UPDATE"], "apiGroups": ["apps"], "apiVersions": [version], "resources": [resource] });
-    let request = made.request();
+    let request = fixture.request();
     let others = [Gvr::new("apps", "v1beta1", "deployments"), Gvr::new("extensions", "v1", "deployments")];
     let matched = |constraints: Value| matching::resources(&constraints, &request, &others);
     let matches = |constraints: Value| matched(constraints).is_some();
@@ -365,7 +368,7 @@ fn rules_and_selectors_match() {
     assert!(!matches(json!({ "resourceRules": [rule("v1", "replicasets")] })));
     assert!(!matches(json!({ "resourceRules": [rule("v1", "deployments/status")] })));
     assert_eq!(matched(json!({ "resourceRules": [rule("v1beta1", "*")] })), Some(&others[0]));
-    assert!(!matches(json!({ "resourceRules": [rule("v1beta2", "*")] })), "nobody serves it");
+    assert!(!matches(json!({ "resourceRules": [rule("v1beta2", "*")] })), "version is not served");
     let mut old = rule("v1", "deployments");
     old["apiGroups"] = json!(["extensions"]);
     assert_eq!(matched(json!({ "resourceRules": [old] })), Some(&others[1]));
@@ -391,8 +394,8 @@ fn rules_and_selectors_match() {
 }
 
 #[test]
-fn policies_do_not_see_themselves_nor_reviews() {
-    let made = Made::deployment(1);
+fn exempts_policies_and_reviews() {
+    let fixture = Fixture::deployment(1);
     for (group, resource, exempt) in [
         ("admissionregistration.k8s.io", "validatingadmissionpolicies", true),
         ("admissionregistration.k8s.io", "mutatingadmissionpolicybindings", true),
@@ -401,12 +404,12 @@ fn policies_do_not_see_themselves_nor_reviews() {
         ("", "serviceaccounts", false),
     ] {
         let resource = Gvr::new(group, "v1", resource);
-        assert_eq!(matching::is_exempt(&Request { resource: &resource, ..made.request() }), exempt, "{resource:?}");
+        assert_eq!(matching::is_exempt(&Request { resource: &resource, ..fixture.request() }), exempt, "{resource:?}");
     }
 }
 
 #[test]
-fn not_all_is_said_of_very_many_bad_selectors() {
+fn bounds_device_selector_errors() {
     let source = format!("{}{}1", " ".repeat(9000), "x && ".repeat(100));
     let selectors = vec![json!({ "cel": { "expression": source } }); 50];
     let claim = json!({ "spec": { "devices": { "requests": [{ "exactly": { "selectors": selectors } }] } } });
@@ -415,7 +418,7 @@ fn not_all_is_said_of_very_many_bad_selectors() {
 }
 
 #[test]
-fn expressions_compile_when_they_are_stored() {
+fn validates_expressions_on_write() {
     let errors = |kind: &str, object: Value| {
         let errors = coracle_api_policy::expression_errors(kind, &object);
         errors.iter().map(ToString::to_string).collect::<Vec<_>>()
@@ -444,7 +447,7 @@ fn expressions_compile_when_they_are_stored() {
         "auditAnnotations": [{ "valueExpression": "1" }],
         "mutations": [{ "jsonPatch": { "expression": "'x'" } }, { "applyConfiguration": { "expression": "1" } },
             { "jsonPatch": { "expression": "[JSONPatch{op: 'remove', path: '/a'}]" } }] } });
-    let places: Vec<String> = errors("MutatingAdmissionPolicy", policy)
+    let paths: Vec<String> = errors("MutatingAdmissionPolicy", policy)
         .iter()
         .map(|text| text.lines().next().unwrap_or_default().to_owned())
         .collect();
@@ -456,13 +459,13 @@ fn expressions_compile_when_they_are_stored() {
         spec.auditAnnotations[0].valueExpression: Invalid value: "1": must evaluate to one of [string null_type] but got int
         spec.mutations[0].jsonPatch.expression: Invalid value: "'x'": must evaluate to list(JSONPatch) but got string
         spec.mutations[1].applyConfiguration.expression: Invalid value: "1": must evaluate to Object but got int"#]]
-    .assert_eq(&places.join("\n"));
+    .assert_eq(&paths.join("\n"));
     let policy = json!({ "spec": { "variables": [{ "name": "ok", "expression": "true" }],
         "matchConditions": [{ "name": "c", "expression": "variables.ok" }],
         "validations": [{ "expression": "variables.ok", "messageExpression": "string(authorizer.path('/').check('get').allowed())" }] } });
     let found = errors("ValidatingAdmissionPolicy", policy);
-    let places = ["spec.matchConditions[0].expression: ", "spec.validations[0].messageExpression: "];
-    assert!(found.len() == 2 && found.iter().zip(places).all(|(text, place)| text.starts_with(place)), "{found:?}");
+    let paths = ["spec.matchConditions[0].expression: ", "spec.validations[0].messageExpression: "];
+    assert!(found.len() == 2 && found.iter().zip(paths).all(|(text, path)| text.starts_with(path)), "{found:?}");
     let policy = json!({ "spec": { "mutations": [{ "applyConfiguration": { "expression": "Object{spec: Object.spec{replicas: 1}}" } }] } });
     assert_eq!(errors("MutatingAdmissionPolicy", policy), Vec::<String>::new());
 }
