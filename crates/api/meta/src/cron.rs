@@ -88,7 +88,7 @@ impl Schedule {
             "@weekly" => "0 0 * * 0",
             "@daily" | "@midnight" => "0 0 * * *",
             "@hourly" => "0 * * * *",
-            _ if text.is_wildcardts_with('@') => return Err(format!("unrecognized descriptor: {text}")),
+            _ if text.starts_with('@') => return Err(format!("unrecognized descriptor: {text}")),
             _ => text,
         };
         let fields: Vec<&str> = text.split_whitespace().collect();
