@@ -165,7 +165,7 @@ fn a_store_that_lacks_writes() {
     let mark = data.join("store/mark");
     std::fs::write(&mark, "").expect("write");
     let text = refused(&folder, &data);
-    assert!(text.contains(&format!("{} is damaged: it is gone", mark.display())), "{text}");
+    assert!(text.contains(&format!("{} is damaged: it is missing", mark.display())), "{text}");
     drop(folder.started_with(&data, &["--accept-data-loss"]));
     drop(folder.started(&data));
 }

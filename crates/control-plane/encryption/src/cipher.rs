@@ -14,7 +14,7 @@ use crypto_secretbox::XSalsa20Poly1305;
 use crypto_secretbox::aead::{Aead as _, KeyInit as _};
 
 use crate::kms::Kms;
-use crate::{ConfigError, Names};
+use crate::{ConfigError, KeyIds};
 
 const GCM_NONCE_BYTES: usize = 12;
 const CBC_IV_BYTES: usize = 16;
@@ -23,46 +23,47 @@ const CLUSTER_KEY_BYTES: usize = 32;
 
 const TOO_SHORT: &str = "the stored data was shorter than the required size";
 
-/// The key that a cluster makes for itself: 32 bytes, kept in base64.
+/// The key that a cluster generates for itself: 32 bytes, stored as base64.
 #[derive(Clone)]
 pub struct ClusterKey([u8; CLUSTER_KEY_BYTES]);
 
 impl ClusterKey {
-    /// From 32 random bytes.
+    /// Creates a key from 32 random bytes.
     #[must_use]
     pub fn from_random(random: [u8; CLUSTER_KEY_BYTES]) -> Self {
         Self(random)
     }
 
-    /// From the text that [`ClusterKey::text`] gave.
+    /// Parses the output of [`ClusterKey::text`].
     pub fn parse(text: &str) -> Result<Self, ConfigError> {
         let bytes = STANDARD.decode(text.trim()).ok();
         let bytes = bytes.and_then(|bytes| bytes.try_into().ok());
         bytes.map(Self).ok_or_else(|| ConfigError::new("the cluster's encryption key must be 32 bytes in base64"))
     }
 
+    /// Encodes the key as a line of base64.
     #[must_use]
     pub fn text(&self) -> String {
         STANDARD.encode(self.0) + "\n"
     }
 
-    pub(crate) fn provider(&self, names: &Names) -> Provider {
+    pub(crate) fn provider(&self, key_ids: &KeyIds) -> Provider {
         let prefix = "k8s:enc:aesgcm:v1:cluster:".to_owned();
-        let id = names.id(&prefix, &self.0);
+        let id = key_ids.id(&prefix, &self.0);
         let key = UnboundKey::new(&aead::AES_256_GCM, &self.0).expect("32 bytes are a key of AES-256");
         Provider::Key { prefix, cipher: Cipher::Gcm(LessSafeKey::new(key)), id }
     }
 }
 
-/// One key of a provider of the configuration, or `identity`.
-#[expect(clippy::large_enum_variant, reason = "there are a few of them in a server")]
+/// One key of a configured provider, a KMS plugin, or `identity`.
+#[expect(clippy::large_enum_variant, reason = "a server has only a few")]
 pub(crate) enum Provider {
     Identity,
     Kms(Arc<Kms>),
     Key { prefix: String, cipher: Cipher, id: SealId },
 }
 
-#[expect(clippy::large_enum_variant, reason = "there are a few of them in a server")]
+#[expect(clippy::large_enum_variant, reason = "a server has only a few")]
 pub(crate) enum Cipher {
     Gcm(LessSafeKey),
     Cbc { encrypt: PaddedBlockEncryptingKey, decrypt: PaddedBlockDecryptingKey },
@@ -76,7 +77,7 @@ fn random<const N: usize>() -> Result<[u8; N], String> {
 }
 
 impl Cipher {
-    /// `None` when a key is not as long as the cipher takes it.
+    /// Returns `None` if the key length is invalid for the cipher.
     pub(crate) fn gcm(secret: &[u8]) -> Option<Self> {
         let algorithm = match secret.len() {
             16 => &aead::AES_128_GCM,
@@ -104,9 +105,9 @@ impl Cipher {
         XSalsa20Poly1305::new_from_slice(secret).ok().map(|cipher| Self::Secretbox(Box::new(cipher)))
     }
 
-    /// `prefix`, and after it what is needed to read the value again.
+    /// Encrypts `value` and returns `prefix`, the nonce or IV, and the ciphertext.
     pub(crate) fn seal(&self, prefix: &[u8], value: &[u8], path: &[u8]) -> Result<Vec<u8>, String> {
-        let failed = || "the value could not be encrypted".to_owned();
+        let failed = || "failed to encrypt the value".to_owned();
         let mut out = Vec::with_capacity(prefix.len() + value.len() + 64);
         out.extend_from_slice(prefix);
         match self {
@@ -136,9 +137,9 @@ impl Cipher {
         Ok(out)
     }
 
-    /// The value of what stands after the prefix.
+    /// Decrypts `stored`, which excludes the prefix.
     pub(crate) fn open(&self, stored: &[u8], path: &[u8]) -> Result<Vec<u8>, String> {
-        let failed = || "the value could not be decrypted: it was written with another key, or is damaged".to_owned();
+        let failed = || "failed to decrypt the value: it was written with another key or is corrupt".to_owned();
         let short = || TOO_SHORT.to_owned();
         match self {
             Self::Gcm(key) => {
@@ -170,7 +171,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_cipher_reads_what_it_wrote() {
+    fn ciphers_round_trip() {
         let ciphers = [
             Cipher::gcm(&[1; 16]),
             Cipher::gcm(&[1; 24]),
@@ -193,15 +194,15 @@ mod tests {
     }
 
     #[test]
-    fn a_value_stays_where_it_was_written() {
+    fn ciphertext_is_bound_to_its_path() {
         let cipher = Cipher::gcm(&[1; 32]).expect("a key");
         let sealed = cipher.seal(b"", b"value", b"/registry/secrets/a/b").expect("sealed");
         assert!(cipher.open(&sealed, b"/registry/secrets/a/c").is_err());
     }
 
-    /// The vector of `golang.org/x/crypto/nacl/secretbox`.
+    /// The test vector of `golang.org/x/crypto/nacl/secretbox`.
     #[test]
-    fn secretbox_is_nacls() {
+    fn secretbox_matches_nacl() {
         let cipher = XSalsa20Poly1305::new_from_slice(&[1; 32]).expect("a key");
         let sealed = cipher.encrypt(&[2; 24].into(), &[3; 64][..]).expect("sealed");
         let hex: String = sealed.iter().map(|byte| format!("{byte:02x}")).collect();

@@ -16,7 +16,7 @@ const AES_KEY_BYTES: &[usize] = &[16, 24, 32];
 const KMS_TIMEOUT: Duration = Duration::from_secs(3);
 const SECRETBOX_KEY_BYTES: &[usize] = &[32];
 
-/// What is wrong with a configuration, and where.
+/// An invalid encryption configuration.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct ConfigError(String);
@@ -51,7 +51,7 @@ pub(crate) struct ProviderConfiguration {
     pub aesgcm: Option<Keys>,
     pub aescbc: Option<Keys>,
     pub secretbox: Option<Keys>,
-    pub identity: Option<Nothing>,
+    pub identity: Option<Identity>,
     pub kms: Option<Kms>,
 }
 
@@ -71,7 +71,7 @@ pub(crate) struct NamedKey {
     pub secret: String,
 }
 
-/// Shows the name only.
+/// Prints only the name, never the secret.
 impl std::fmt::Debug for NamedKey {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{}", self.name)
@@ -80,7 +80,7 @@ impl std::fmt::Debug for NamedKey {
 
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Nothing {}
+pub(crate) struct Identity {}
 
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
@@ -99,11 +99,11 @@ pub(crate) struct Kms {
 
 impl Kms {
     pub(crate) fn timeout(&self) -> Duration {
-        let given = self.timeout.as_deref().and_then(parse_setting);
-        given.unwrap_or(KMS_TIMEOUT)
+        let configured = self.timeout.as_deref().and_then(parse_setting);
+        configured.unwrap_or(KMS_TIMEOUT)
     }
 
-    /// The socket's file; with `@` before it, a name without a file. Source: `kms/pkg/util.ParseEndpoint`.
+    /// Returns the socket path, which starts with `@` for an abstract socket. Source: `kms/pkg/util.ParseEndpoint`.
     pub(crate) fn socket(&self) -> String {
         let path = self.endpoint.strip_prefix("unix://").or(self.endpoint.strip_prefix("unix:"));
         let path = path.unwrap_or(&self.endpoint);
@@ -117,68 +117,68 @@ impl NamedKey {
     }
 }
 
-/// Reads and checks a configuration.
+/// Parses and validates a configuration.
 pub(crate) fn parse(text: &str) -> Result<EncryptionConfiguration, ConfigError> {
     if text.trim().is_empty() {
         return Err(ConfigError::new("the encryption configuration is empty"));
     }
-    let config: EncryptionConfiguration = serde_saphyr::from_str(text).map_err(|error| unreadable(&error))?;
+    let config: EncryptionConfiguration = serde_saphyr::from_str(text).map_err(|error| parse_error(&error))?;
     if config.api_version != API_VERSION || config.kind != KIND {
         return Err(ConfigError::new(format!(
             "the encryption configuration must have apiVersion {API_VERSION:?} and kind {KIND:?}, not {:?} and {:?}",
             config.api_version, config.kind
         )));
     }
-    if let Some(error) = check(&config) {
+    if let Some(error) = validate(&config) {
         return Err(ConfigError::new(format!("encryption configuration: {error}")));
     }
-    check_all_kms(&config)?;
+    validate_all_kms(&config)?;
     Ok(config)
 }
 
-/// Without the lines around the place, which may hold keys.
-fn unreadable(error: &serde_saphyr::Error) -> ConfigError {
+/// Converts a parse error, dropping the source excerpt because it may contain keys.
+fn parse_error(error: &serde_saphyr::Error) -> ConfigError {
     let text = error.to_string();
     let first = text.lines().next().unwrap_or_default();
-    ConfigError::new(format!("read the encryption configuration: {}", first.trim_start_matches("error: ")))
+    ConfigError::new(format!("failed to parse the encryption configuration: {}", first.trim_start_matches("error: ")))
 }
 
-/// The first thing that is wrong.
-fn check(config: &EncryptionConfiguration) -> Option<FieldError> {
+/// Returns the first validation error.
+fn validate(config: &EncryptionConfiguration) -> Option<FieldError> {
     let root = FieldPath::new("resources");
     if config.resources.is_empty() {
         return Some(FieldError::required(&root, "at least one resources is required"));
     }
     let mut masks = Masks::default();
-    config.resources.iter().enumerate().find_map(|(at, entry)| {
-        let (resources, providers) = (root.index(at).child("resources"), root.index(at).child("providers"));
+    config.resources.iter().enumerate().find_map(|(index, entry)| {
+        let (resources, providers) = (root.index(index).child("resources"), root.index(index).child("providers"));
         if entry.resources.is_empty() {
             return Some(FieldError::required(&resources, format!("at least one {resources} is required")));
         }
-        check_overlap(&entry.resources, &resources)
+        validate_overlap(&entry.resources, &resources)
             .or_else(|| {
                 let names = entry.resources.iter().enumerate();
-                names.into_iter().find_map(|(at, name)| check_name(name, &resources.index(at)))
+                names.into_iter().find_map(|(index, name)| validate_name(name, &resources.index(index)))
             })
-            .or_else(|| masks.check(&entry.resources, &resources))
+            .or_else(|| masks.validate(&entry.resources, &resources))
             .or_else(|| {
                 let empty = entry.providers.is_empty();
                 empty.then(|| FieldError::required(&providers, format!("at least one {providers} is required")))
             })
             .or_else(|| {
                 let all = entry.providers.iter().enumerate();
-                all.into_iter().find_map(|(at, provider)| check_provider(provider, &providers.index(at)))
+                all.into_iter().find_map(|(index, provider)| validate_provider(provider, &providers.index(index)))
             })
     })
 }
 
-/// A resource as it stands in the configuration: group and resource.
+/// Splits `resource.group` into group and resource.
 pub(crate) fn group_resource(text: &str) -> (&str, &str) {
     let (resource, group) = text.split_once('.').unwrap_or((text, ""));
     (group, resource)
 }
 
-fn check_overlap(resources: &[String], path: &FieldPath) -> Option<FieldError> {
+fn validate_overlap(resources: &[String], path: &FieldPath) -> Option<FieldError> {
     let parsed: Vec<_> = resources.iter().map(|text| group_resource(text)).collect();
     let mut seen = HashSet::new();
     if !parsed.iter().all(|one| seen.insert(*one)) {
@@ -189,14 +189,14 @@ fn check_overlap(resources: &[String], path: &FieldPath) -> Option<FieldError> {
     };
     let overlap = parsed.iter().any(|one| parsed.iter().any(|other| masks(one, other)));
     overlap.then(|| {
-        let why = "using overlapping resources such as 'secrets' and '*.' in the same resource list is not allowed as they will be masked";
-        FieldError::invalid(path, resources, why)
+        let reason = "using overlapping resources such as 'secrets' and '*.' in the same resource list is not allowed as they will be masked";
+        FieldError::invalid(path, resources, reason)
     })
 }
 
-fn check_name(name: &str, path: &FieldPath) -> Option<FieldError> {
+fn validate_name(name: &str, path: &FieldPath) -> Option<FieldError> {
     let (group, resource) = group_resource(name);
-    let why = if name.to_lowercase() != name {
+    let reason = if name.to_lowercase() != name {
         "resource name should not contain capital letters"
     } else if name == "*" {
         "use '*.' to encrypt all the resources from core API group or *.* to encrypt all resources"
@@ -211,47 +211,48 @@ fn check_name(name: &str, path: &FieldPath) -> Option<FieldError> {
     } else {
         return None;
     };
-    Some(FieldError::invalid(path, name, why))
+    Some(FieldError::invalid(path, name, reason))
 }
 
-/// Wildcards of earlier entries, which leave later ones without an effect.
+/// The wildcards of earlier entries, which mask later entries.
 #[derive(Default)]
 struct Masks<'a>(Vec<(&'a str, &'a str, &'a str)>);
 
 impl<'a> Masks<'a> {
-    fn check(&mut self, resources: &'a [String], path: &FieldPath) -> Option<FieldError> {
-        for (at, text) in resources.iter().enumerate() {
+    fn validate(&mut self, resources: &'a [String], path: &FieldPath) -> Option<FieldError> {
+        for (index, text) in resources.iter().enumerate() {
             let (group, _) = group_resource(text);
-            let mask = self.0.iter().find(|(own, _, _)| *own == "*" || *own == group);
+            let mask = self.0.iter().find(|(mask_group, _, _)| *mask_group == "*" || *mask_group == group);
             if let Some((_, _, by)) = mask {
-                let why = format!("resource {text:?} is masked by earlier rule {by:?}");
-                return Some(FieldError::invalid(&path.index(at), text.as_str(), why));
+                let reason = format!("resource {text:?} is masked by earlier rule {by:?}");
+                return Some(FieldError::invalid(&path.index(index), text.as_str(), reason));
             }
         }
-        let wild = resources.iter().map(|text| (group_resource(text), text.as_str()));
-        self.0.extend(wild.filter(|((_, name), _)| *name == "*").map(|((group, name), text)| (group, name, text)));
+        let wildcards = resources.iter().map(|text| (group_resource(text), text.as_str()));
+        self.0.extend(wildcards.filter(|((_, name), _)| *name == "*").map(|((group, name), text)| (group, name, text)));
         None
     }
 }
 
-fn check_provider(provider: &ProviderConfiguration, path: &FieldPath) -> Option<FieldError> {
-    let found = [
+fn validate_provider(provider: &ProviderConfiguration, path: &FieldPath) -> Option<FieldError> {
+    let present = [
         provider.kms.is_some(),
         provider.aesgcm.is_some(),
         provider.aescbc.is_some(),
         provider.secretbox.is_some(),
         provider.identity.is_some(),
     ];
-    match found.iter().filter(|found| **found).count() {
+    match present.iter().filter(|present| **present).count() {
         0 => {
-            let why =
+            let reason =
                 "provider does not contain any of the expected providers: KMS, AESGCM, AESCBC, Secretbox, Identity";
-            return Some(FieldError::invalid_unshown(path, why));
+            return Some(FieldError::invalid_unshown(path, reason));
         }
         1 => {}
         _ => {
-            let why = "more than one provider specified in a single element, should split into different list elements";
-            return Some(FieldError::invalid_unshown(path, why));
+            let reason =
+                "more than one provider specified in a single element, should split into different list elements";
+            return Some(FieldError::invalid_unshown(path, reason));
         }
     }
     let keys = [
@@ -260,16 +261,16 @@ fn check_provider(provider: &ProviderConfiguration, path: &FieldPath) -> Option<
         (&provider.secretbox, "secretbox", SECRETBOX_KEY_BYTES),
     ];
     keys.into_iter()
-        .find_map(|(keys, name, lengths)| check_keys(keys.as_ref()?, &path.child(name).child("keys"), lengths))
-        .or_else(|| provider.kms.as_ref().and_then(|kms| check_kms(kms, &path.child("kms"))))
+        .find_map(|(keys, name, lengths)| validate_keys(keys.as_ref()?, &path.child(name).child("keys"), lengths))
+        .or_else(|| provider.kms.as_ref().and_then(|kms| validate_kms(kms, &path.child("kms"))))
 }
 
-fn check_keys(keys: &Keys, path: &FieldPath, lengths: &[usize]) -> Option<FieldError> {
+fn validate_keys(keys: &Keys, path: &FieldPath, lengths: &[usize]) -> Option<FieldError> {
     if keys.keys.is_empty() {
         return Some(FieldError::required(path, "at least one keys is required"));
     }
-    keys.keys.iter().enumerate().find_map(|(at, key)| {
-        let path = path.index(at);
+    keys.keys.iter().enumerate().find_map(|(index, key)| {
+        let path = path.index(index);
         if key.name.is_empty() {
             return Some(FieldError::required(&path.child("name"), "name is a mandatory field for a key"));
         }
@@ -283,23 +284,26 @@ fn check_keys(keys: &Keys, path: &FieldPath, lengths: &[usize]) -> Option<FieldE
         if lengths.contains(&secret.len()) {
             return None;
         }
-        let wanted = lengths.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ");
-        let why = format!("secret is not of the expected length, got {}, expected one of [{wanted}]", secret.len());
-        Some(FieldError::invalid(&path, "REDACTED", why))
+        let expected = lengths.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ");
+        let reason =
+            format!("secret is not of the expected length, got {}, expected one of [{expected}]", secret.len());
+        Some(FieldError::invalid(&path, "REDACTED", reason))
     })
 }
 
-fn check_kms(kms: &Kms, path: &FieldPath) -> Option<FieldError> {
+fn validate_kms(kms: &Kms, path: &FieldPath) -> Option<FieldError> {
     let mandatory = |field: &str, of: &str| format!("{field} is a mandatory field for a {of}");
     let v1 = matches!(kms.api_version.as_str(), "" | "v1");
     if kms.name.is_empty() {
         return Some(FieldError::required(&path.child("name"), mandatory("name", "provider")));
     }
     if !v1 && kms.name.contains(':') {
-        let why = format!("invalid KMS provider name {}, must not contain ':'", kms.name);
-        return Some(FieldError::invalid(&path.child("name"), kms.name.as_str(), why));
+        let reason = format!("invalid KMS provider name {}, must not contain ':'", kms.name);
+        return Some(FieldError::invalid(&path.child("name"), kms.name.as_str(), reason));
     }
-    if let Some(text) = kms.timeout.as_deref().filter(|text| parse_setting(text).is_none_or(|own| own.is_zero())) {
+    if let Some(text) =
+        kms.timeout.as_deref().filter(|text| parse_setting(text).is_none_or(|timeout| timeout.is_zero()))
+    {
         return Some(FieldError::invalid(&path.child("timeout"), text, "timeout should be a positive value"));
     }
     let endpoint = path.child("endpoint");
@@ -308,29 +312,30 @@ fn check_kms(kms: &Kms, path: &FieldPath) -> Option<FieldError> {
     }
     let scheme = kms.endpoint.split_once(':').map_or("", |(scheme, _)| scheme);
     if scheme != "unix" {
-        let why = format!("unsupported scheme {scheme:?} for KMS provider, only unix is supported");
-        return Some(FieldError::invalid(&endpoint, kms.endpoint.as_str(), why));
+        let reason = format!("unsupported scheme {scheme:?} for KMS provider, only unix is supported");
+        return Some(FieldError::invalid(&endpoint, kms.endpoint.as_str(), reason));
     }
     if let Some(size) = kms.cachesize.filter(|_| !v1) {
         return Some(FieldError::invalid(&path.child("cachesize"), size, "cachesize is not supported in v2"));
     }
     if !v1 && kms.api_version != "v2" {
-        let why = "unsupported apiVersion apiVersion for KMS provider, only v1 and v2 are supported";
-        return Some(FieldError::invalid(&path.child("apiVersion"), kms.api_version.as_str(), why));
+        let reason = "unsupported apiVersion apiVersion for KMS provider, only v1 and v2 are supported";
+        return Some(FieldError::invalid(&path.child("apiVersion"), kms.api_version.as_str(), reason));
     }
     None
 }
 
-/// Providers of kind `kms` as a whole: names are unique, and version 1 is off.
-fn check_all_kms(config: &EncryptionConfiguration) -> Result<(), ConfigError> {
+/// Validates the `kms` providers together: names must be unique, and KMSv1 is rejected.
+fn validate_all_kms(config: &EncryptionConfiguration) -> Result<(), ConfigError> {
     let mut names = HashSet::new();
-    for (at, entry) in config.resources.iter().enumerate() {
-        for (provider, kms) in entry.providers.iter().enumerate().filter_map(|(at, one)| Some((at, one.kms.as_ref()?)))
+    for (index, entry) in config.resources.iter().enumerate() {
+        for (provider, kms) in
+            entry.providers.iter().enumerate().filter_map(|(index, one)| Some((index, one.kms.as_ref()?)))
         {
             if !names.insert(kms.name.as_str()) {
-                let path = FieldPath::new("resources").index(at).child("providers").index(provider).child("kms");
-                let why = format!("duplicate KMS provider name {}, names must be unique", kms.name);
-                let error = FieldError::invalid(&path.child("name"), kms.name.as_str(), why);
+                let path = FieldPath::new("resources").index(index).child("providers").index(provider).child("kms");
+                let reason = format!("duplicate KMS provider name {}, names must be unique", kms.name);
+                let error = FieldError::invalid(&path.child("name"), kms.name.as_str(), reason);
                 return Err(ConfigError::new(format!("encryption configuration: {error}")));
             }
             if kms.api_version != "v2" {
@@ -348,19 +353,19 @@ mod tests {
     use super::*;
     use expect_test::{Expect, expect};
 
-    fn check(body: &str, wanted: Expect) {
+    fn check(body: &str, expected: Expect) {
         let text = format!("apiVersion: {API_VERSION}\nkind: {KIND}\n{body}");
-        wanted.assert_eq(&parse(&text).map_or_else(|error| error.to_string(), |_| "good".to_owned()));
+        expected.assert_eq(&parse(&text).map_or_else(|error| error.to_string(), |_| "valid".to_owned()));
     }
 
     #[test]
-    fn one_error_names_the_field() {
+    fn errors_name_the_field() {
         let key = "{name: a, secret: AAAAAAAAAAAAAAAAAAAAAA==}";
         check(
             &format!(
                 "resources: [{{resources: [secrets, '*.apps'], providers: [{{aesgcm: {{keys: [{key}]}}}}, {{identity: {{}}}}]}}]"
             ),
-            expect!["good"],
+            expect!["valid"],
         );
         check(
             "resources: []",
@@ -399,18 +404,18 @@ mod tests {
         check(
             "resources: [{resources: [secrets], providers: [{rot13: {}}]}]",
             expect![
-                "read the encryption configuration: line 3 column 49: unknown field `rot13`, expected one of aesgcm, aescbc, secretbox, identity, kms"
+                "failed to parse the encryption configuration: line 3 column 49: unknown field `rot13`, expected one of aesgcm, aescbc, secretbox, identity, kms"
             ],
         );
     }
 
-    fn check_kms(kms: &str, wanted: Expect) {
-        check(&format!("resources: [{{resources: [secrets], providers: [{{kms: {{{kms}}}}}]}}]"), wanted);
+    fn check_kms(kms: &str, expected: Expect) {
+        check(&format!("resources: [{{resources: [secrets], providers: [{{kms: {{{kms}}}}}]}}]"), expected);
     }
 
     #[test]
-    fn providers_with_a_plugin_are_checked() {
-        check_kms("apiVersion: v2, name: a, endpoint: 'unix:///a.sock', timeout: 3s", expect!["good"]);
+    fn validates_kms_providers() {
+        check_kms("apiVersion: v2, name: a, endpoint: 'unix:///a.sock', timeout: 3s", expect!["valid"]);
         check_kms(
             "name: a, endpoint: 'unix:///a.sock'",
             expect![

@@ -1,15 +1,15 @@
-//! Which stored objects are encrypted on disk, and with which keys.
+//! Encryption at rest.
 //!
-//! [`Encryption`] is the store's [`Seal`]: it follows upstream's `EncryptionConfiguration`, in upstream's format on disk
-//! (`k8s:enc:aesgcm:v1:<key>:`...), so that keys rotate the same way: the first provider of a resource writes, all of them
-//! read. Without a configuration, secrets are encrypted with the cluster's own key ([`ClusterKey`]), which stays readable
-//! under every configuration. A configuration can be replaced while the store is open.
+//! [`Encryption`] implements the store's [`Seal`]. It follows upstream's `EncryptionConfiguration` and on-disk format
+//! (`k8s:enc:aesgcm:v1:<key>:`...), so keys rotate the same way: a resource's first provider encrypts, and all of them
+//! decrypt. Without a configuration, Secrets are encrypted with the [`ClusterKey`], which can decrypt under every
+//! configuration. The configuration can be reloaded while the store is open.
 //!
-//! Providers of kind `kms` keep their keys elsewhere: a plug-in behind a unix socket encrypts a seed, from which every value
-//! has a key of its own, so that writes do not wait for the plug-in.
+//! A `kms` provider uses a plugin behind a Unix socket to encrypt a seed. Each value's key is derived from the seed, so
+//! writes do not wait for the plugin.
 //!
-//! The name of the object is authenticated with its value, so that no value can be put in another's place. This crate reads
-//! no files and never sees what is in memory.
+//! The object's path is authenticated with its value, so values cannot be swapped. This crate reads no files and does
+//! not see the store's in-memory state.
 
 mod cipher;
 mod config;
@@ -28,70 +28,70 @@ use coracle_store::{Key, Opened, Seal, SealId, Sealed};
 pub use cipher::ClusterKey;
 use cipher::Provider;
 pub use config::ConfigError;
-use reloads::Reloads;
-use rules::{Makers, Rules};
+use reloads::ReloadMetrics;
+use rules::{ProviderFactory, Rules};
 
-/// How every encrypted value begins.
+/// The prefix of every encrypted value.
 const ENCRYPTED: &[u8] = b"k8s:enc:";
 
-/// The encryption of one store.
+/// Encrypts and decrypts the values of one store.
 pub struct Encryption {
     rules: ArcSwap<Rules>,
-    own: Provider,
-    makers: Makers,
-    reloads: Reloads,
-    /// Configurations that were taken over.
+    cluster_provider: Provider,
+    factory: ProviderFactory,
+    reloads: ReloadMetrics,
+    /// Number of successful reloads.
     edition: AtomicU64,
 }
 
 impl Encryption {
-    /// With the cluster's own key, and by `configuration` (YAML or JSON) where there is one.
+    /// Creates the encryption from the cluster key and an optional `configuration` (YAML or JSON).
     pub fn new(key: &ClusterKey, configuration: Option<&str>) -> Result<Self, ConfigError> {
-        let makers = Makers::default();
-        let rules = Rules::read(configuration, key, &makers)?;
-        let own = key.provider(&makers.names);
+        let factory = ProviderFactory::default();
+        let rules = Rules::read(configuration, key, &factory)?;
+        let cluster_provider = key.provider(&factory.key_ids);
         Ok(Self {
             rules: ArcSwap::from_pointee(rules),
-            own,
-            reloads: Reloads::new(configuration),
-            makers,
+            cluster_provider,
+            reloads: ReloadMetrics::new(configuration),
+            factory,
             edition: AtomicU64::default(),
         })
     }
 
-    /// Takes another configuration, unless it cannot be used. The store writes all that it holds anew soon after, so that keys
-    /// which are no longer named may go. Waits for plug-ins.
+    /// Switches to a new configuration if it is valid and its plugins are healthy; blocks on them. The store
+    /// re-encrypts all data soon afterwards, so that old keys can be removed.
     pub fn reload(&self, configuration: &str) -> Result<(), ConfigError> {
-        let result = Rules::parse(configuration, &self.makers).and_then(|rules| {
-            check(&rules).map_err(|why| ConfigError::new(format!("encryption configuration: {why}")))?;
+        let result = Rules::parse(configuration, &self.factory).and_then(|rules| {
+            check(&rules).map_err(|reason| ConfigError::new(format!("encryption configuration: {reason}")))?;
             self.rules.store(rules.into());
             self.edition.fetch_add(1, Ordering::SeqCst);
             Ok(())
         });
-        self.reloads.note(configuration, result.is_ok());
+        self.reloads.record(configuration, result.is_ok());
         result
     }
 
-    /// Whether the configuration has plug-ins, whose health matters.
+    /// Returns whether the configuration uses KMS plugins.
     #[must_use]
     pub fn has_plugins(&self) -> bool {
         !self.rules.load().plugins.is_empty()
     }
 
-    /// Whether all plug-ins are well. May wait for them.
+    /// Checks the health of all plugins. May block.
     pub fn check(&self) -> Result<(), String> {
         check(&self.rules.load_full())
     }
 
-    /// Asks all plug-ins for their state now, however lately they were asked.
+    /// Probes all plugins immediately, ignoring cached results.
     pub fn probe(&self) {
         self.rules.load_full().plugins.iter().for_each(|plugin| plugin.probe());
     }
 
-    /// Counts, as `/metrics` shows them.
+    /// Renders the metrics in the Prometheus text format.
     #[must_use]
     pub fn metrics(&self) -> String {
-        let mut families = kms::Families::default();
+        let mut families = kms::MetricFamilies::default();
         self.rules.load().plugins.iter().for_each(|plugin| plugin.render(&mut families));
         families.envelope() + &self.reloads.text()
     }
@@ -128,12 +128,13 @@ impl Seal for Encryption {
         let rules = self.rules.load();
         let providers = rules.of(&key.collection);
         let encrypted = stored.starts_with(ENCRYPTED);
-        let plain = providers.is_none_or(|providers| providers.iter().any(|one| matches!(one, Provider::Identity)));
+        let plain =
+            providers.is_none_or(|providers| providers.iter().any(|provider| matches!(provider, Provider::Identity)));
         if !encrypted && plain {
             return Ok(Opened::default());
         }
-        let mut why = None;
-        for provider in providers.into_iter().flatten().chain([&self.own]) {
+        let mut last_error = None;
+        for provider in providers.into_iter().flatten().chain([&self.cluster_provider]) {
             let prefix = match provider {
                 Provider::Identity => continue,
                 Provider::Key { prefix, .. } => prefix,
@@ -147,10 +148,10 @@ impl Seal for Encryption {
             };
             match opened {
                 Ok((value, id)) => return Ok(Opened { value: Some(value), id }),
-                Err(error) => why = Some(format!("{error} ({})", prefix.trim_end_matches(':'))),
+                Err(error) => last_error = Some(format!("{error} ({})", prefix.trim_end_matches(':'))),
             }
         }
-        Err(why.unwrap_or_else(|| unreadable(stored, encrypted)))
+        Err(last_error.unwrap_or_else(|| no_provider_error(stored, encrypted)))
     }
 
     fn current(&self, collection: &str) -> SealId {
@@ -167,31 +168,31 @@ impl Seal for Encryption {
     }
 }
 
-fn unreadable(stored: &[u8], encrypted: bool) -> String {
+fn no_provider_error(stored: &[u8], encrypted: bool) -> String {
     if !encrypted {
-        return "it is stored as it is, and no provider `identity: {}` of the encryption configuration reads that"
+        return "it is stored unencrypted, and the encryption configuration has no `identity: {}` provider for it"
             .to_owned();
     }
-    // `k8s:enc:<provider>:v1:<key>:`, which is text.
-    let shown = stored.split(|&byte| byte == b':').take(5).map(String::from_utf8_lossy).collect::<Vec<_>>().join(":");
-    format!("no provider of the encryption configuration reads {shown:?}; add the one that wrote it")
+    // The prefix `k8s:enc:<provider>:v1:<key>:` is plain text.
+    let prefix = stored.split(|&byte| byte == b':').take(5).map(String::from_utf8_lossy).collect::<Vec<_>>().join(":");
+    format!("no provider in the encryption configuration can decrypt {prefix:?}; add the one that wrote it")
 }
 
-/// What is authenticated with a value: where upstream keeps it.
+/// Returns the authenticated data for a value: its etcd path in upstream.
 fn path(key: &Key) -> String {
     format!("/registry/{}/{}", key.collection, key.name)
 }
 
-/// Gives the same number to the same key in every configuration of a process.
+/// Assigns each key an ID that is stable across reloads within a process.
 #[derive(Default)]
-struct Names(Mutex<HashMap<Vec<u8>, u32>>);
+struct KeyIds(Mutex<HashMap<Vec<u8>, u32>>);
 
-impl Names {
+impl KeyIds {
     fn id(&self, prefix: &str, secret: &[u8]) -> SealId {
-        let mut named = prefix.as_bytes().to_vec();
-        named.extend_from_slice(digest(&SHA256, secret).as_ref());
-        let mut names = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let next = u32::try_from(names.len() + 1).unwrap_or(u32::MAX);
-        SealId(*names.entry(named).or_insert(next))
+        let mut fingerprint = prefix.as_bytes().to_vec();
+        fingerprint.extend_from_slice(digest(&SHA256, secret).as_ref());
+        let mut key_ids = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let next = u32::try_from(key_ids.len() + 1).unwrap_or(u32::MAX);
+        SealId(*key_ids.entry(fingerprint).or_insert(next))
     }
 }

@@ -1,39 +1,39 @@
-//! How often the configuration was taken over. Source: `encryptionconfig/metrics/metrics.go`.
+//! Metrics of configuration reloads. Source: `encryptionconfig/metrics/metrics.go`.
 
 use std::sync::{Mutex, PoisonError};
 
-use crate::kms::{Families, hash, now_seconds};
+use crate::kms::{MetricFamilies, hash, now_seconds};
 
 const SUBSYSTEM: &str = "apiserver_encryption_config_controller";
 
 #[derive(Default)]
 struct Inner {
-    /// Count and time of the last one.
+    /// The count and the time of the latest one.
     success: (u64, f64),
     failure: (u64, f64),
-    /// Of the configuration that holds.
+    /// Hash of the active configuration.
     hash: Option<String>,
 }
 
-pub(crate) struct Reloads(Mutex<Inner>);
+pub(crate) struct ReloadMetrics(Mutex<Inner>);
 
-impl Reloads {
+impl ReloadMetrics {
     pub(crate) fn new(configuration: Option<&str>) -> Self {
         Self(Mutex::new(Inner { hash: configuration.map(hash), ..Inner::default() }))
     }
 
-    pub(crate) fn note(&self, configuration: &str, success: bool) {
+    pub(crate) fn record(&self, configuration: &str, success: bool) {
         let mut inner = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if success {
             inner.hash = Some(hash(configuration));
         }
-        let own = if success { &mut inner.success } else { &mut inner.failure };
-        *own = (own.0 + 1, now_seconds());
+        let entry = if success { &mut inner.success } else { &mut inner.failure };
+        *entry = (entry.0 + 1, now_seconds());
     }
 
     pub(crate) fn text(&self) -> String {
         let inner = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut families = Families::default();
+        let mut families = MetricFamilies::default();
         for (status, (count, at)) in [("success", inner.success), ("failure", inner.failure)] {
             if count > 0 {
                 let labels = format!("{{status=\"{status}\"}}");

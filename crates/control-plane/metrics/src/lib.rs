@@ -1,8 +1,8 @@
-//! What nodes and pods use: the objects of `metrics.k8s.io`, made from the summaries of the kubelets.
+//! Serves the `metrics.k8s.io` objects from the kubelets' summary API.
 //!
-//! [`Metrics::run`] asks each kubelet for its summary from time to time; [`Metrics::list`] answers from the last two
-//! ([`usage`]). Nothing is stored: usage is a rate between two moments, and there is none until two were seen. The price
-//! is that the first answer comes only after [`SAMPLE_EVERY`]. This crate never decides anything about what it measures.
+//! [`Metrics::run`] scrapes each kubelet periodically, and [`Metrics::list`] computes usage from the last two summaries
+//! ([`usage`]). Nothing is persisted, and CPU usage is a rate, so there are no metrics until a node has been scraped
+//! twice.
 
 mod sample;
 mod usage;
@@ -19,16 +19,16 @@ use tokio_util::sync::CancellationToken;
 pub use sample::Summary;
 pub use usage::{Window, node_metrics, pod_metrics};
 
-/// How often kubelets are asked. Source: `--metric-resolution` of metrics-server.
-pub const SAMPLE_EVERY: Duration = Duration::from_secs(15);
-/// The second look comes sooner, so that there is something to show soon after a start.
-const FIRST_AFTER: Duration = Duration::from_secs(2);
-/// A kubelet that does not answer for so long is left out this time.
-const ANSWER_TIME_MAX: Duration = Duration::from_secs(10);
-/// Samples older than this say nothing about now.
+/// The scrape interval. Source: `--metric-resolution` of metrics-server.
+pub const SCRAPE_INTERVAL: Duration = Duration::from_secs(15);
+/// The second scrape comes early, so that metrics are available soon after startup.
+const FIRST_SCRAPE_INTERVAL: Duration = Duration::from_secs(2);
+/// A kubelet that does not respond within this time is skipped for the round.
+const SCRAPE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Older samples are considered stale and are not served.
 const AGE_MAX: Duration = Duration::from_secs(90);
 
-/// Follows the usage of all nodes.
+/// Collects the resource usage of all nodes.
 pub struct Metrics {
     client: Client,
     windows: Mutex<BTreeMap<String, Window>>,
@@ -44,32 +44,32 @@ impl Metrics {
         self.windows.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Samples until `stop`.
+    /// Scrapes the kubelets until `stop` is cancelled.
     pub async fn run(self: Arc<Self>, stop: CancellationToken) {
-        let follow = async {
-            let mut wait = FIRST_AFTER;
+        let scrape_loop = async {
+            let mut wait = FIRST_SCRAPE_INTERVAL;
             loop {
                 self.sample().await;
                 tokio::time::sleep(wait).await;
-                wait = SAMPLE_EVERY;
+                wait = SCRAPE_INTERVAL;
             }
         };
-        stop.run_until_cancelled(follow).await;
+        stop.run_until_cancelled(scrape_loop).await;
     }
 
     async fn sample(&self) {
         let nodes = match self.objects("/api/v1/nodes").await {
             Ok(nodes) => nodes,
-            Err(error) => return tracing::debug!(%error, "list nodes"),
+            Err(error) => return tracing::debug!(%error, "failed to list nodes"),
         };
         let names: Vec<&str> = nodes.iter().filter_map(|node| node.pointer("/metadata/name")?.as_str()).collect();
         self.windows().retain(|name, _| names.contains(&name.as_str()));
         for name in names {
             let path = format!("/api/v1/nodes/{name}/proxy/stats/summary");
-            let summary = match tokio::time::timeout(ANSWER_TIME_MAX, self.client.get(&path)).await {
+            let summary = match tokio::time::timeout(SCRAPE_TIMEOUT, self.client.get(&path)).await {
                 Ok(Ok(bytes)) => coracle_json::from_slice::<Summary>(&bytes).ok(),
                 Ok(Err(error)) => {
-                    tracing::debug!(%error, node = name, "ask for the summary");
+                    tracing::debug!(%error, node = name, "failed to scrape the kubelet summary");
                     None
                 }
                 Err(_) => None,
@@ -85,7 +85,7 @@ impl Metrics {
         Ok(list.get("items").and_then(Value::as_array).cloned().unwrap_or_default())
     }
 
-    /// The objects of `nodes` or `pods` of `metrics.k8s.io/v1beta1`, with the labels of what they measure.
+    /// Lists the `nodes` or `pods` of `metrics.k8s.io/v1beta1`, with the labels of the measured objects.
     pub async fn list(&self, plural: &str, namespace: &str) -> Result<Vec<Value>> {
         let gvr = coracle_api_meta::Gvr::new("", "v1", plural);
         let api = DynamicApi::namespaced(&self.client, &gvr, namespace);

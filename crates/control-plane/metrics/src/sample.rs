@@ -1,8 +1,8 @@
-//! What a kubelet says about usage. Source: `k8s.io/kubelet/pkg/apis/stats/v1alpha1`.
+//! The kubelet's summary API. Source: `k8s.io/kubelet/pkg/apis/stats/v1alpha1`.
 
 use serde::Deserialize;
 
-/// The parts of a summary that are looked at.
+/// The subset of a summary that is used.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Summary {
@@ -23,12 +23,12 @@ pub struct PodRef {
     pub uid: String,
 }
 
-/// Of a node or a container.
+/// The usage of a node or a container.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Usage {
     pub name: String,
-    /// Counters begin anew with a container.
+    /// Changes when a container restarts, which resets its counters.
     pub start_time: String,
     pub cpu: Cpu,
     pub memory: Memory,

@@ -1,4 +1,4 @@
-//! Two summaries to rates. Source: `pkg/storage` of `sigs.k8s.io/metrics-server`.
+//! Computes usage rates from two summaries. Source: `pkg/storage` of `sigs.k8s.io/metrics-server`.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use jiff::Timestamp;
 
 use crate::sample::{Summary, Usage};
 
-/// Two samples that are nearer to each other than this give no rate.
+/// Minimum time between two samples for computing a rate.
 const SPAN_MIN: Duration = Duration::from_secs(1);
 
 /// The last two summaries of a node.
@@ -23,7 +23,7 @@ impl Window {
         self.before = self.last.replace(summary);
     }
 
-    /// Since the last sample.
+    /// Returns the age of the last sample.
     #[must_use]
     pub fn age(&self, now: Timestamp) -> Option<Duration> {
         let time: Timestamp = self.last.as_ref()?.node.cpu.time.parse().ok()?;
@@ -75,7 +75,7 @@ fn metadata(measured: &Value) -> Value {
     Value::Object(fields)
 }
 
-fn object(kind: &str, measured: &Value, rate: &Rate, more: (&str, Value)) -> Value {
+fn object(kind: &str, measured: &Value, rate: &Rate, extra: (&str, Value)) -> Value {
     let mut metadata = metadata(measured);
     let time = Timestamp::from_second(rate.time.as_second()).unwrap_or(rate.time).to_string();
     metadata["creationTimestamp"] = time.clone().into();
@@ -83,11 +83,11 @@ fn object(kind: &str, measured: &Value, rate: &Rate, more: (&str, Value)) -> Val
         "kind": kind, "apiVersion": "metrics.k8s.io/v1beta1", "metadata": metadata, "timestamp": time,
         "window": window(rate.span),
     });
-    object[more.0] = more.1;
+    object[extra.0] = extra.1;
     object
 }
 
-/// As Go writes durations: `15s`, `1m0.5s`.
+/// Formats a duration as Go does: `15s`, `1m0.5s`.
 fn window(span: Duration) -> String {
     let (minutes, seconds) = (span.as_secs() / 60, span.as_secs() % 60);
     let fraction = format!("{:03}", span.subsec_millis());
@@ -96,35 +96,35 @@ fn window(span: Duration) -> String {
     if minutes == 0 { seconds } else { format!("{minutes}m{seconds}") }
 }
 
-/// `None` while there is no rate.
+/// Builds a NodeMetrics object, or returns `None` if there is no rate yet.
 #[must_use]
 pub fn node_metrics(node: &Value, window: &Window) -> Option<Value> {
     let rate = rate(&window.before.as_ref()?.node, &window.last.as_ref()?.node)?;
     Some(object("NodeMetrics", node, &rate, ("usage", usage(&rate))))
 }
 
-/// `None` while a container that runs has no rate, and for pods that do not run.
+/// Builds a PodMetrics object. Returns `None` if the pod is not running or a running container has no rate yet.
 #[must_use]
 pub fn pod_metrics(pod: &Value, window: &Window) -> Option<Value> {
     if pod.pointer("/status/phase")?.as_str()? != "Running" {
         return None;
     }
     let uid = pod.pointer("/metadata/uid")?.as_str()?;
-    let of = |summary: &'_ Summary| summary.pods.iter().find(|pod| pod.pod_ref.uid == uid).cloned();
-    let (before, last) = (of(window.before.as_ref()?)?, of(window.last.as_ref()?)?);
+    let find_pod = |summary: &'_ Summary| summary.pods.iter().find(|pod| pod.pod_ref.uid == uid).cloned();
+    let (before, last) = (find_pod(window.before.as_ref()?)?, find_pod(window.last.as_ref()?)?);
     let mut containers = Vec::new();
     let mut oldest: Option<Rate> = None;
-    for usage_now in last.containers.iter().filter(|container| runs(pod, &container.name)) {
-        let then = before.containers.iter().find(|container| container.name == usage_now.name)?;
-        let rate = rate(then, usage_now)?;
-        containers.push(json!({"name": usage_now.name, "usage": usage(&rate)}));
+    for current in last.containers.iter().filter(|container| is_running(pod, &container.name)) {
+        let previous = before.containers.iter().find(|container| container.name == current.name)?;
+        let rate = rate(previous, current)?;
+        containers.push(json!({"name": current.name, "usage": usage(&rate)}));
         oldest = Some(oldest.filter(|oldest| oldest.time <= rate.time).unwrap_or(rate));
     }
     Some(object("PodMetrics", pod, &oldest?, ("containers", containers.into())))
 }
 
-/// Containers that have ended may still be in a summary.
-fn runs(pod: &Value, name: &str) -> bool {
+/// Returns whether a container is running. Terminated containers may still appear in a summary.
+fn is_running(pod: &Value, name: &str) -> bool {
     ["containerStatuses", "initContainerStatuses", "ephemeralContainerStatuses"].iter().any(|list| {
         let statuses = pod.pointer("/status").and_then(|status| status.get(list)).and_then(Value::as_array);
         statuses.into_iter().flatten().any(|status| {
@@ -159,7 +159,7 @@ mod tests {
         let pod = json!({"metadata": {"name": "p", "namespace": "d", "uid": "u", "labels": {"a": "b"}},
             "status": {"phase": "Running", "containerStatuses": [{"name": "a", "state": {"running": {}}}, {"name": "ended", "state": {"terminated": {}}}]}});
         let first = summary(0, 1_000_000_000, "x");
-        assert_eq!(pod_metrics(&pod, &window_of(std::slice::from_ref(&first))), None, "one sample is no rate");
+        assert_eq!(pod_metrics(&pod, &window_of(std::slice::from_ref(&first))), None, "one sample gives no rate");
         let window = window_of(&[summary(0, 0, "w"), first, summary(20, 6_000_000_000, "x")]);
         let metrics = pod_metrics(&pod, &window).expect("two samples");
         let expected = json!({"kind": "PodMetrics", "apiVersion": "metrics.k8s.io/v1beta1",
@@ -170,12 +170,12 @@ mod tests {
         let node = node_metrics(&json!({"metadata": {"name": "n"}}), &window).expect("two samples");
         assert_eq!(node["usage"], json!({"cpu": "250000000n", "memory": "5120Ki"}));
         let restarted = window_of(&[summary(0, 9, "x"), summary(20, 1, "y")]);
-        assert_eq!(pod_metrics(&pod, &restarted), None, "a container that began anew");
+        assert_eq!(pod_metrics(&pod, &restarted), None, "a restarted container");
         assert_eq!(node_metrics(&json!({}), &window_of(&[summary(0, 9, ""), summary(0, 10, "")])), None, "no span");
     }
 
     #[test]
-    fn windows_as_go_writes_them() {
+    fn formats_windows_like_go() {
         let text = |millis: u64| window(Duration::from_millis(millis));
         assert_eq!([text(15_000), text(60_500), text(950)], ["15s", "1m0.5s", "0.95s"]);
     }

@@ -1,4 +1,4 @@
-//! Which schema and which flow a request belongs to.
+//! Classifies a request into a FlowSchema and a flow.
 
 use std::sync::Arc;
 
@@ -6,7 +6,7 @@ use coracle_api_meta::UserInfo;
 
 use crate::config::{CATCH_ALL, Config, Distinguisher, PathRule, ResourceRule, Rule, Schema, Subject};
 
-/// What schemas look at.
+/// The request attributes that FlowSchemas match on.
 #[derive(Debug, Clone, Copy)]
 pub struct Request<'a> {
     pub user: &'a UserInfo,
@@ -20,18 +20,19 @@ pub struct Request<'a> {
     pub namespace: &'a str,
 }
 
-/// Where a request belongs.
+/// The classification of a request.
 #[derive(Debug, Clone)]
 pub struct Classified {
     pub schema: Arc<Schema>,
-    /// Of the schema and the flow in it.
+    /// Hash of the schema name and the flow distinguisher.
     pub hash: u64,
 }
 
 impl Config {
+    /// Returns the first matching schema, falling back to `catch-all`, and the request's flow hash.
     #[must_use]
     pub fn classify(&self, request: &Request<'_>) -> Option<Classified> {
-        let matching = self.schemas.iter().find(|schema| schema.rules.iter().any(|rule| rule_holds(rule, request)));
+        let matching = self.schemas.iter().find(|schema| schema.rules.iter().any(|rule| rule_matches(rule, request)));
         let schema = matching.or_else(|| self.schemas.iter().find(|schema| &*schema.name == CATCH_ALL))?;
         let flow = match schema.distinguisher {
             Distinguisher::None => "",
@@ -42,45 +43,46 @@ impl Config {
     }
 }
 
-fn rule_holds(rule: &Rule, request: &Request<'_>) -> bool {
-    rule.subjects.iter().any(|subject| subject_holds(subject, request.user))
+fn rule_matches(rule: &Rule, request: &Request<'_>) -> bool {
+    rule.subjects.iter().any(|subject| subject_matches(subject, request.user))
         && if request.is_resource {
-            rule.resources.iter().any(|rule| resource_holds(rule, request))
+            rule.resources.iter().any(|rule| resource_matches(rule, request))
         } else {
-            rule.paths.iter().any(|rule| path_holds(rule, request))
+            rule.paths.iter().any(|rule| path_matches(rule, request))
         }
 }
 
-fn subject_holds(subject: &Subject, user: &UserInfo) -> bool {
+fn subject_matches(subject: &Subject, user: &UserInfo) -> bool {
     match subject {
         Subject::User(name) => name == "*" || *name == user.username,
         Subject::Group(name) => name == "*" || user.in_group(name),
         Subject::Account(namespace, name) => {
             let rest = user.username.strip_prefix("system:serviceaccount:");
-            let own = rest.and_then(|rest| rest.strip_prefix(namespace.as_str())?.strip_prefix(':'));
-            own.is_some_and(|own| name == "*" || own == name)
+            let account = rest.and_then(|rest| rest.strip_prefix(namespace.as_str())?.strip_prefix(':'));
+            account.is_some_and(|account| name == "*" || account == name)
         }
     }
 }
 
-fn resource_holds(rule: &ResourceRule, request: &Request<'_>) -> bool {
-    let scope = if request.namespace.is_empty() { rule.cluster_scope } else { rule.namespaces.hold(request.namespace) };
+fn resource_matches(rule: &ResourceRule, request: &Request<'_>) -> bool {
+    let scope =
+        if request.namespace.is_empty() { rule.cluster_scope } else { rule.namespaces.contains(request.namespace) };
     scope
-        && rule.verbs.hold(request.verb)
-        && rule.groups.hold(request.group)
-        && rule.resources.hold_resource(request.resource, request.subresource)
+        && rule.verbs.contains(request.verb)
+        && rule.groups.contains(request.group)
+        && rule.resources.contains_resource(request.resource, request.subresource)
 }
 
-fn path_holds(rule: &PathRule, request: &Request<'_>) -> bool {
-    let below = |path: &str| {
+fn path_matches(rule: &PathRule, request: &Request<'_>) -> bool {
+    let has_prefix = |path: &str| {
         let start = path.strip_suffix('*').unwrap_or(path);
         let start = start.strip_suffix('/').unwrap_or(start);
         request.path == path || request.path.strip_prefix(start).is_some_and(|rest| rest.starts_with('/'))
     };
-    rule.verbs.hold(request.verb) && (rule.paths.hold(request.path) || rule.paths.iter().any(below))
+    rule.verbs.contains(request.verb) && (rule.paths.contains(request.path) || rule.paths.iter().any(has_prefix))
 }
 
-/// FNV-1a with a finish that spreads it over all bits: hands are dealt from the whole of it.
+/// FNV-1a with a final mixing step, because shuffle sharding uses all bits of the hash.
 fn hash(schema: &str, flow: &str) -> u64 {
     let mut hash = 0xcbf2_9ce4_8422_2325_u64;
     for byte in schema.bytes().chain([0]).chain(flow.bytes()) {
@@ -111,7 +113,7 @@ mod tests {
         Config::read(&[schema("system", 900, account, any), schema("narrow", 100, user, scale)], &levels)
     }
 
-    fn check(user: &str, request: &str, wanted: &str) {
+    fn check(user: &str, request: &str, expected: &str) {
         let user = UserInfo::authenticated(user, &[]);
         let parts: Vec<&str> = request.split(' ').collect();
         let (is_resource, path) = (parts[1] != "path", if parts[1] == "path" { parts[2] } else { "" });
@@ -126,12 +128,12 @@ mod tests {
             subresource: part(3),
             namespace: part(4),
         };
-        let found = config().classify(&request).expect("a schema");
-        assert_eq!(&*found.schema.name, wanted, "{request:?}");
+        let classified = config().classify(&request).expect("a schema");
+        assert_eq!(&*classified.schema.name, expected, "{request:?}");
     }
 
     #[test]
-    fn the_first_schema_that_matches_is_taken() {
+    fn picks_first_matching_schema() {
         check("system:serviceaccount:kube-system:x", "list apps deployments  a", "system");
         check("system:serviceaccount:kube-system:x", "list  nodes  ", "catch-all");
         check("system:serviceaccount:kube-system-2:x", "list apps deployments  a", "catch-all");
@@ -145,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn flows_of_one_schema_differ() {
+    fn flows_have_distinct_hashes() {
         assert_ne!(hash("a", "alice"), hash("a", "bob"));
         assert_ne!(hash("a", "b"), hash("ab", ""));
     }

@@ -1,4 +1,4 @@
-//! The objects that configure priority and fairness, as requests are compared with them.
+//! FlowSchema and PriorityLevelConfiguration objects, parsed for matching.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,7 +7,7 @@ use coracle_api_meta::Value;
 use coracle_api_meta::object::ObjectExt;
 use coracle_json::json;
 
-/// What tells the flows of a schema apart.
+/// How a schema's requests are divided into flows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Distinguisher {
     None,
@@ -19,11 +19,11 @@ pub enum Distinguisher {
 pub(crate) enum Subject {
     User(String),
     Group(String),
-    /// Namespace and name.
+    /// A ServiceAccount's namespace and name.
     Account(String, String),
 }
 
-/// A list where `*` stands for everything.
+/// A list of names in which `*` matches everything.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Names {
     all: bool,
@@ -32,25 +32,26 @@ pub(crate) struct Names {
 
 impl Names {
     fn read(value: Option<&Value>) -> Self {
-        let names: Vec<String> = texts(value);
+        let names: Vec<String> = strings(value);
         Self { all: names.iter().any(|name| name == "*"), names }
     }
 
-    pub(crate) fn hold(&self, name: &str) -> bool {
-        self.all || self.names.iter().any(|own| own == name)
+    pub(crate) fn contains(&self, name: &str) -> bool {
+        self.all || self.names.iter().any(|item| item == name)
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = &str> {
         self.names.iter().map(String::as_str)
     }
 
-    /// Holds `resource` or `resource/subresource`, without putting the two together.
-    pub(crate) fn hold_resource(&self, resource: &str, subresource: &str) -> bool {
+    /// Matches `resource` or `resource/subresource` without allocating.
+    pub(crate) fn contains_resource(&self, resource: &str, subresource: &str) -> bool {
         if self.all || subresource.is_empty() {
-            return self.hold(resource);
+            return self.contains(resource);
         }
-        let is = |own: &str| own.strip_prefix(resource).and_then(|rest| rest.strip_prefix('/')) == Some(subresource);
-        self.iter().any(is)
+        let is_match =
+            |item: &str| item.strip_prefix(resource).and_then(|rest| rest.strip_prefix('/')) == Some(subresource);
+        self.iter().any(is_match)
     }
 }
 
@@ -88,10 +89,10 @@ pub struct Schema {
     pub(crate) rules: Vec<Rule>,
 }
 
-/// What happens to requests that find no seat.
+/// How a level handles requests when no seat is free.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Response {
-    /// Every request finds one.
+    /// Requests are never limited.
     Exempt,
     Reject,
     Queue {
@@ -101,31 +102,32 @@ pub enum Response {
     },
 }
 
+/// A parsed PriorityLevelConfiguration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LevelSpec {
     pub name: Arc<str>,
     pub uid: String,
     pub shares: u32,
     pub lendable_percent: u32,
-    /// `None`: as much as there is.
+    /// `None` means no limit.
     pub borrowing_percent: Option<u32>,
     pub response: Response,
 }
 
-/// All objects together, mandatory ones included whether they exist or not.
+/// The complete configuration, including the mandatory objects even if they are not stored.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Config {
-    /// In the order they are tried.
+    /// In matching order.
     pub schemas: Vec<Arc<Schema>>,
     pub levels: BTreeMap<Arc<str>, LevelSpec>,
 }
 
 pub(crate) const CATCH_ALL: &str = "catch-all";
 const EXEMPT: &str = "exempt";
-/// Cards that are dealt to a flow: more cannot be told apart by a hash of 64 bits.
+/// Maximum hand size: a 64-bit hash has no entropy for more.
 const HAND_MAX: u32 = 32;
 
-fn texts(value: Option<&Value>) -> Vec<String> {
+fn strings(value: Option<&Value>) -> Vec<String> {
     let items = value.and_then(Value::as_array).into_iter().flatten();
     items.filter_map(Value::as_str).map(str::to_owned).collect()
 }
@@ -192,8 +194,8 @@ fn level(object: &Value) -> Option<LevelSpec> {
     if exempt != (object.name() == EXEMPT) {
         return None;
     }
-    let own = object.at(&["spec", if exempt { "exempt" } else { "limited" }]).unwrap_or(&Value::Null);
-    let queuing = own.at(&["limitResponse", "queuing"]);
+    let spec = object.at(&["spec", if exempt { "exempt" } else { "limited" }]).unwrap_or(&Value::Null);
+    let queuing = spec.at(&["limitResponse", "queuing"]);
     let response = match (exempt, queuing) {
         (true, _) => Response::Exempt,
         (false, Some(queuing)) => {
@@ -209,19 +211,19 @@ fn level(object: &Value) -> Option<LevelSpec> {
     Some(LevelSpec {
         name: object.name().into(),
         uid: object.uid().to_owned(),
-        shares: number(own.get("nominalConcurrencyShares")).unwrap_or(if exempt { 0 } else { 30 }),
-        lendable_percent: number(own.get("lendablePercent")).unwrap_or(0).min(100),
-        borrowing_percent: number(own.get("borrowingLimitPercent")),
+        shares: number(spec.get("nominalConcurrencyShares")).unwrap_or(if exempt { 0 } else { 30 }),
+        lendable_percent: number(spec.get("lendablePercent")).unwrap_or(0).min(100),
+        borrowing_percent: number(spec.get("borrowingLimitPercent")),
         response,
     })
 }
 
-/// A level that must be there, for when its object is not.
+/// Returns the default for a mandatory level whose object is missing.
 fn mandatory(name: &str, shares: u32, response: Response) -> LevelSpec {
     LevelSpec { name: name.into(), uid: String::new(), shares, lendable_percent: 0, borrowing_percent: None, response }
 }
 
-fn everybody(name: &str, precedence: i64, groups: &[&str], level: &LevelSpec) -> Schema {
+fn mandatory_schema(name: &str, precedence: i64, groups: &[&str], level: &LevelSpec) -> Schema {
     let star = || Names { all: true, names: Vec::new() };
     Schema {
         name: name.into(),
@@ -245,7 +247,8 @@ fn everybody(name: &str, precedence: i64, groups: &[&str], level: &LevelSpec) ->
 }
 
 impl Config {
-    /// From all FlowSchema and all PriorityLevelConfiguration objects. Schemas of levels that do not exist are left out.
+    /// Builds the configuration from all FlowSchema and PriorityLevelConfiguration objects. Schemas that reference a
+    /// missing level are ignored.
     #[must_use]
     pub fn read(schemas: &[Value], levels: &[Value]) -> Self {
         let levels = levels.iter().filter_map(level).map(|level| (Arc::clone(&level.name), level));
@@ -255,19 +258,20 @@ impl Config {
         let mut schemas: Vec<Schema> = schemas.iter().filter_map(|object| schema(object, &levels)).collect();
         let missing = |schemas: &[Schema], name: &str| !schemas.iter().any(|schema| &*schema.name == name);
         if missing(&schemas, EXEMPT) {
-            schemas.push(everybody(EXEMPT, 1, &["system:masters"], &levels[EXEMPT]));
+            schemas.push(mandatory_schema(EXEMPT, 1, &["system:masters"], &levels[EXEMPT]));
         }
         if missing(&schemas, CATCH_ALL) {
             let all = ["system:unauthenticated", "system:authenticated"];
-            schemas.push(everybody(CATCH_ALL, 10_000, &all, &levels[CATCH_ALL]));
+            schemas.push(mandatory_schema(CATCH_ALL, 10_000, &all, &levels[CATCH_ALL]));
         }
         schemas.sort_by(|a, b| (a.precedence, &a.name).cmp(&(b.precedence, &b.name)));
         Self { schemas: schemas.into_iter().map(Arc::new).collect(), levels }
     }
 }
 
-/// The `Dangling` condition that a FlowSchema should show, when it shows another. `time` is RFC 3339.
+/// Returns the `Dangling` condition to set on a FlowSchema, or `None` if it is up to date. `time` is RFC 3339.
 #[must_use]
+// RENAME: dangling_condition
 pub fn condition(schema: &Value, level_exists: bool, time: &str) -> Option<Value> {
     let level = schema.str_at(&["spec", "priorityLevelConfiguration", "name"]);
     let start = format!("This FlowSchema references the PriorityLevelConfiguration object named {level:?}");
@@ -276,14 +280,14 @@ pub fn condition(schema: &Value, level_exists: bool, time: &str) -> Option<Value
     } else {
         ("True", "NotFound", format!("{start} but there is no such object"))
     };
-    let mut shown = list(schema.at(&["status", "conditions"]));
-    let is_shown = shown.any(|own| {
-        own.str_at(&["type"]) == "Dangling"
-            && own.str_at(&["status"]) == status
-            && own.str_at(&["reason"]) == reason
-            && own.str_at(&["message"]) == message
+    let mut conditions = list(schema.at(&["status", "conditions"]));
+    let is_current = conditions.any(|existing| {
+        existing.str_at(&["type"]) == "Dangling"
+            && existing.str_at(&["status"]) == status
+            && existing.str_at(&["reason"]) == reason
+            && existing.str_at(&["message"]) == message
     });
-    (!is_shown).then(|| {
+    (!is_current).then(|| {
         json!({"type": "Dangling", "status": status, "lastTransitionTime": time, "reason": reason, "message": message})
     })
 }
@@ -294,7 +298,7 @@ mod tests {
     use expect_test::expect;
 
     #[test]
-    fn mandatory_objects_are_imagined() {
+    fn defaults_mandatory_objects() {
         let config = Config::read(&[], &[]);
         let names: Vec<_> =
             config.schemas.iter().map(|schema| format!("{} {}", schema.precedence, schema.name)).collect();
@@ -303,14 +307,14 @@ mod tests {
     }
 
     #[test]
-    fn schemas_without_a_level_are_left_out_and_told_so() {
-        let lost = json!({"metadata": {"name": "lost"}, "spec": {"priorityLevelConfiguration": {"name": "gone"}}});
-        assert_eq!(Config::read(std::slice::from_ref(&lost), &[]).schemas.len(), 2);
-        let wanted = condition(&lost, false, "2026-01-01T00:00:00Z").expect("a condition");
+    fn dangling_schemas_are_ignored_and_get_a_condition() {
+        let dangling = json!({"metadata": {"name": "lost"}, "spec": {"priorityLevelConfiguration": {"name": "gone"}}});
+        assert_eq!(Config::read(std::slice::from_ref(&dangling), &[]).schemas.len(), 2);
+        let expected = condition(&dangling, false, "2026-01-01T00:00:00Z").expect("a condition");
         expect![[r#"{"type":"Dangling","status":"True","lastTransitionTime":"2026-01-01T00:00:00Z","reason":"NotFound","message":"This FlowSchema references the PriorityLevelConfiguration object named \"gone\" but there is no such object"}"#]]
-            .assert_eq(&wanted.to_string());
-        let told = json!({"spec": lost["spec"], "status": {"conditions": [wanted]}});
-        assert_eq!(condition(&told, false, "2027-01-01T00:00:00Z"), None);
-        assert!(condition(&told, true, "2027-01-01T00:00:00Z").is_some());
+            .assert_eq(&expected.to_string());
+        let updated = json!({"spec": dangling["spec"], "status": {"conditions": [expected]}});
+        assert_eq!(condition(&updated, false, "2027-01-01T00:00:00Z"), None);
+        assert!(condition(&updated, true, "2027-01-01T00:00:00Z").is_some());
     }
 }

@@ -1,11 +1,11 @@
-//! How many seats a level could use, over time: what borrowing goes by.
+//! Tracks a level's seat demand over time, which drives borrowing.
 
 use std::time::Duration;
 
 /// Decay of the smoothed demand in one period; its half-life is five minutes. Source: `seatDemandSmoothingCoefficient`.
 const SMOOTHING: f64 = 0.977;
 
-/// Integrals of a value and its square since the last look.
+/// Time integrals of the demand and its square over the current period.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Demand {
     value: f64,
@@ -14,7 +14,7 @@ pub(crate) struct Demand {
     seconds: f64,
     sum: f64,
     squares: f64,
-    /// Upper envelope of the demand, coming down slowly.
+    /// A slowly decaying upper envelope of the demand.
     pub(crate) smoothed: f64,
     /// Highest demand of the last period.
     pub(crate) high: u32,
@@ -43,7 +43,7 @@ impl Demand {
         self.value
     }
 
-    /// Ends a stretch of time that held `periods` periods.
+    /// Ends the current measurement, which spanned `periods` adjustment periods.
     pub(crate) fn close(&mut self, periods: i32, now: Duration) {
         self.advance(now);
         #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss)]
@@ -53,8 +53,8 @@ impl Demand {
             let average = self.sum / self.seconds;
             let deviation = (self.squares / self.seconds - average * average).max(0.0).sqrt();
             let envelope = average + deviation;
-            let kept = SMOOTHING.powi(periods.max(1));
-            self.smoothed = envelope.max(kept * self.smoothed + (1.0 - kept) * envelope);
+            let decay = SMOOTHING.powi(periods.max(1));
+            self.smoothed = envelope.max(decay * self.smoothed + (1.0 - decay) * envelope);
         }
         (self.seconds, self.sum, self.squares, self.max) = (0.0, 0.0, 0.0, self.value);
     }

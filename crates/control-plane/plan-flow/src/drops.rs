@@ -1,14 +1,14 @@
-//! When those who were turned away should come back: later the more there are.
+//! Computes `Retry-After` for rejected requests. It grows with the rejection rate.
 
 use std::collections::VecDeque;
 
-/// Seconds. Source: `maxRetryAfter`.
+/// Source: `maxRetryAfter`.
 const RETRY_SECONDS_MAX: u64 = 32;
 
-/// Requests of one level that were turned away lately.
+/// Tracks the recent rejections of one priority level.
 #[derive(Debug, Clone)]
 pub struct Drops {
-    /// Second and count, oldest first.
+    /// Rejection counts by second, oldest first.
     seconds: VecDeque<(u64, u64)>,
     retry: u64,
     raised: u64,
@@ -21,7 +21,7 @@ impl Default for Drops {
 }
 
 impl Drops {
-    /// Counts one more in this second, and says after how many seconds to try again.
+    /// Records a rejection in `second` and returns the `Retry-After` value in seconds.
     pub fn add(&mut self, second: u64) -> u64 {
         match self.seconds.back_mut() {
             Some((last, count)) if *last == second => *count += 1,
@@ -34,12 +34,12 @@ impl Drops {
     }
 
     fn adjust(&mut self, second: u64) {
-        let kept = RETRY_SECONDS_MAX;
-        while self.seconds.front().is_some_and(|(at, _)| second.saturating_sub(*at) > kept) {
+        let window = RETRY_SECONDS_MAX;
+        while self.seconds.front().is_some_and(|(at, _)| second.saturating_sub(*at) > window) {
             self.seconds.pop_front();
         }
-        let lately = self.seconds.iter().filter(|(at, _)| second.saturating_sub(*at) <= self.retry);
-        let dropped: u64 = lately.map(|(_, count)| count).sum();
+        let recent = self.seconds.iter().filter(|(at, _)| second.saturating_sub(*at) <= self.retry);
+        let dropped: u64 = recent.map(|(_, count)| count).sum();
         if dropped >= 3 * self.retry && second.saturating_sub(self.raised) >= self.retry {
             self.retry = (self.retry * 2).min(RETRY_SECONDS_MAX);
             self.raised = second;

@@ -1,4 +1,4 @@
-//! All levels together: seats divided among them, and moved to where they are wanted.
+//! The set of priority levels: divides the server's seats among them and lets them borrow from each other.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -8,15 +8,15 @@ use std::time::Duration;
 use crate::classify::Classified;
 use crate::config::{Config, Response};
 use crate::level::{Level, Ticket};
-use crate::share::{Claim, divide};
+use crate::share::{Allocation, divide};
 use crate::work::Work;
 
-/// How often seats move between levels. Source: `borrowingAdjustmentPeriod`.
+/// How often seats are redistributed. Source: `borrowingAdjustmentPeriod`.
 const ADJUST_PERIOD: Duration = Duration::from_secs(10);
-/// Part of a level's seats that one request may take. Source: `priorityLevelMaxSeatsPercent`.
+/// Maximum fraction of a level's seats for one request. Source: `priorityLevelMaxSeatsPercent`.
 const REQUEST_SHARE_MAX: f64 = 0.15;
 
-/// Why a request is turned away, in the words of the metrics.
+/// Why a request was rejected. Displays as the `reason` label of the metrics.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Rejected {
     ConcurrencyLimit,
@@ -34,7 +34,7 @@ impl fmt::Display for Rejected {
     }
 }
 
-/// The state of priority and fairness. Methods take the time since some start, never going back.
+/// The state of API Priority and Fairness. `now` arguments are monotonic times since an arbitrary start.
 pub struct Flow {
     levels: BTreeMap<Arc<str>, Level>,
     seats: u32,
@@ -43,7 +43,7 @@ pub struct Flow {
     pub fair_fraction: f64,
 }
 
-/// What a level has and did.
+/// The limits and statistics of a level.
 #[derive(Debug, Clone, PartialEq)]
 pub struct LevelReport {
     pub name: Arc<str>,
@@ -59,6 +59,7 @@ pub struct LevelReport {
     pub active_queues: usize,
 }
 
+/// Request and seat counters of a level.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Counts {
     pub executing: u32,
@@ -71,7 +72,7 @@ pub struct Counts {
     pub cancelled: u64,
 }
 
-/// A queue that holds something.
+/// The state of a non-empty queue.
 #[derive(Debug, Clone, PartialEq)]
 pub struct QueueReport {
     pub level: Arc<str>,
@@ -83,15 +84,15 @@ pub struct QueueReport {
     pub work: f64,
 }
 
-/// A request that waits.
+/// A queued request.
 #[derive(Debug, Clone)]
 pub struct WaitingReport {
     pub position: usize,
     pub ticket: Ticket,
 }
 
-fn percent(of: u32, percent: u32) -> u32 {
-    let part = (u64::from(of) * u64::from(percent) + 50) / 100;
+fn percent(total: u32, percent: u32) -> u32 {
+    let part = (u64::from(total) * u64::from(percent) + 50) / 100;
     u32::try_from(part).unwrap_or(u32::MAX)
 }
 
@@ -101,7 +102,8 @@ fn rounded(number: f64) -> u32 {
 }
 
 impl Flow {
-    /// `seats` is what the whole server gives out. Source: `--max-requests-inflight` and the mutating one together.
+    /// `seats` is the server's concurrency limit. Source: the sum of `--max-requests-inflight` and
+    /// `--max-mutating-requests-inflight`.
     #[must_use]
     pub fn new(config: &Config, seats: u32, now: Duration) -> Self {
         let mut flow = Self { levels: BTreeMap::new(), seats, next_id: 0, adjusted: now, fair_fraction: 0.0 };
@@ -109,7 +111,7 @@ impl Flow {
         flow
     }
 
-    /// Takes other objects into account. Requests that got their seats by it go to `out`.
+    /// Applies a new configuration. Requests dispatched as a result are appended to `out`.
     pub fn configure(&mut self, config: &Config, now: Duration, out: &mut Vec<Ticket>) {
         self.levels.retain(|name, level| config.levels.contains_key(name) || !level.is_idle());
         for (name, level) in &mut self.levels {
@@ -131,7 +133,8 @@ impl Flow {
             let part = (u64::from(seats) * u64::from(level.spec.shares)).div_ceil(shares.max(1));
             level.nominal = u32::try_from(part).unwrap_or(seats);
             level.min = level.nominal - percent(level.nominal, level.spec.lendable_percent);
-            let borrows = level.spec.borrowing_percent.map_or(seats, |most| percent(level.nominal, most));
+            let borrows =
+                level.spec.borrowing_percent.map_or(seats, |limit_percent| percent(level.nominal, limit_percent));
             level.max = level.nominal.saturating_add(borrows);
             if level.limit == u32::MAX {
                 level.limit = level.nominal - (level.nominal - level.min) / 2;
@@ -140,35 +143,36 @@ impl Flow {
         self.adjust(now, out);
     }
 
-    /// Moves seats to where they were wanted lately.
+    /// Redistributes seats according to recent demand.
     fn adjust(&mut self, now: Duration, out: &mut Vec<Ticket>) {
         let periods = now.saturating_sub(self.adjusted).as_secs() / ADJUST_PERIOD.as_secs();
         self.adjusted = now;
         let total: u32 = self.levels.values().map(|level| level.nominal).sum();
-        let mut left = i64::from(total);
-        let (mut claims, mut lows, mut floors) = (Vec::new(), 0_i64, 0_i64);
+        let mut remaining = i64::from(total);
+        let (mut allocations, mut lows, mut floors) = (Vec::new(), 0_i64, 0_i64);
         for level in self.levels.values_mut() {
             level.demand.close(i32::try_from(periods).unwrap_or(i32::MAX), now);
             if level.spec.response == Response::Exempt {
-                left -= i64::from(level.min.max(level.demand.high));
+                remaining -= i64::from(level.min.max(level.demand.high));
                 continue;
             }
             let low = level.min.max(level.nominal.min(level.demand.high));
             let (low_seats, high) = (f64::from(low), f64::from(level.max));
-            claims.push(Claim { target: low_seats.max(level.demand.smoothed), low: low_seats, high });
+            allocations.push(Allocation { target: low_seats.max(level.demand.smoothed), low: low_seats, high });
             lows += i64::from(low);
             floors += i64::from(level.min);
         }
-        let (shares, fraction) = if left > lows { divide(f64::from(total), &claims) } else { (Vec::new(), 0.0) };
+        let (shares, fraction) =
+            if remaining > lows { divide(f64::from(total), &allocations) } else { (Vec::new(), 0.0) };
         self.fair_fraction = fraction;
         #[allow(clippy::cast_precision_loss)]
-        let scarce =
-            if lows > floors { ((left - floors).max(0) as f64 / (lows - floors) as f64).min(1.0) } else { 0.0 };
+        let fill_ratio =
+            if lows > floors { ((remaining - floors).max(0) as f64 / (lows - floors) as f64).min(1.0) } else { 0.0 };
         let mut shares = shares.into_iter();
-        for (claim, level) in claims.iter().zip(self.levels.values_mut().filter(|level| !level.is_exempt())) {
+        for (allocation, level) in allocations.iter().zip(self.levels.values_mut().filter(|level| !level.is_exempt())) {
             level.limit = match shares.next() {
                 Some(share) => rounded(share),
-                None => level.min + rounded((claim.low - f64::from(level.min)) * scarce),
+                None => level.min + rounded((allocation.low - f64::from(level.min)) * fill_ratio),
             };
             level.sync(now);
             level.dispatch(now, out);
@@ -178,13 +182,13 @@ impl Flow {
         }
     }
 
-    fn look_after(&mut self, now: Duration, out: &mut Vec<Ticket>) {
+    fn adjust_if_due(&mut self, now: Duration, out: &mut Vec<Ticket>) {
         if now.saturating_sub(self.adjusted) >= ADJUST_PERIOD {
             self.adjust(now, out);
         }
     }
 
-    /// Seats that one request of the level may take; 0 for no limit of its own.
+    /// Returns the maximum seats for one request of the level, or 0 if the level sets no limit.
     #[must_use]
     pub fn seats_max(&self, level: &str) -> u32 {
         let Some(level) = self.levels.get(level) else { return 0 };
@@ -193,8 +197,8 @@ impl Flow {
         part.min(level.nominal / hand.max(1)).max(1)
     }
 
-    /// A new request: its number, unless it is turned away at once. It has its seats when its ticket is in `out`; other
-    /// requests that got theirs are in `out` too.
+    /// Admits a request and returns its ID, unless it is rejected immediately. The request may run once its ticket
+    /// appears in `out`, which also receives any other requests dispatched.
     pub fn arrive(
         &mut self,
         class: &Classified,
@@ -202,7 +206,7 @@ impl Flow {
         now: Duration,
         out: &mut Vec<Ticket>,
     ) -> Result<u64, Rejected> {
-        self.look_after(now, out);
+        self.adjust_if_due(now, out);
         let id = self.next_id;
         self.next_id += 1;
         let name = &class.schema.level;
@@ -213,22 +217,22 @@ impl Flow {
         }
     }
 
-    /// A request is done.
+    /// Releases the seats of a finished request.
     pub fn finish(&mut self, ticket: &Ticket, now: Duration, out: &mut Vec<Ticket>) {
         let Some(level) = self.levels.get_mut(&ticket.level) else { return };
         level.finish(ticket, now, out);
         if level.quiescing && level.is_idle() {
             self.levels.remove(&ticket.level);
         }
-        self.look_after(now, out);
+        self.adjust_if_due(now, out);
     }
 
-    /// A request waited too long, or nobody waits for its answer any more. False when it does not wait.
+    /// Removes a queued request that timed out or was cancelled. Returns false if it is not queued.
     pub fn cancel(&mut self, level: &str, id: u64, timed_out: bool, now: Duration) -> bool {
         self.levels.get_mut(level).is_some_and(|level| level.cancel(id, timed_out, now))
     }
 
-    /// Gives out seats that came free by time alone.
+    /// Dispatches requests to seats whose additional latency has elapsed.
     pub fn advance(&mut self, now: Duration, out: &mut Vec<Ticket>) {
         for level in self.levels.values_mut() {
             level.sync(now);
@@ -236,7 +240,7 @@ impl Flow {
         }
     }
 
-    /// When [`Flow::advance`] has something to do for requests that wait.
+    /// Returns when [`Flow::advance`] should next be called for queued requests.
     #[must_use]
     pub fn due(&self) -> Option<Duration> {
         self.levels.values().filter(|level| level.waiting > 0).filter_map(Level::due).min()
@@ -289,11 +293,11 @@ impl Flow {
     #[must_use]
     pub fn waiting(&self) -> Vec<WaitingReport> {
         let queues = self.levels.values().flat_map(|level| level.queues.values());
-        let each = |queue: &crate::level::Queue| -> Vec<WaitingReport> {
+        let reports = |queue: &crate::level::Queue| -> Vec<WaitingReport> {
             let tickets = queue.waiting.iter().enumerate();
             tickets.map(|(position, ticket)| WaitingReport { position, ticket: ticket.clone() }).collect()
         };
-        queues.flat_map(each).collect()
+        queues.flat_map(reports).collect()
     }
 }
 

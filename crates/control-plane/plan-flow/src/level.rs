@@ -1,4 +1,4 @@
-//! Seats and queues of one priority level: fair queuing over the queues that hold something.
+//! The seats and queues of one priority level, with fair queuing over the non-empty queues.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use crate::demand::Demand;
 use crate::flow::Rejected;
 use crate::work::{SERVICE_TIME, Work};
 
-/// A request that has its seats. Given back to [`crate::Flow::finish`].
+/// A dispatched request. Pass it to [`crate::Flow::finish`] when it is done.
 #[derive(Debug, Clone)]
 pub struct Ticket {
     pub id: u64,
@@ -19,26 +19,26 @@ pub struct Ticket {
     pub arrived: Duration,
     pub started: Duration,
     queue: Option<u32>,
-    /// The level's progress when it came.
+    /// The level's virtual time at arrival.
     arrived_at: f64,
 }
 
-/// Requests of flows that were dealt the same queue.
+/// The requests of the flows that are sharded to one queue.
 #[derive(Debug, Default)]
 pub(crate) struct Queue {
     pub(crate) waiting: VecDeque<Ticket>,
-    /// Seat-seconds of those that wait.
+    /// Total work of the queued requests, in seat-seconds.
     pub(crate) work: f64,
     seats_waiting: u32,
     pub(crate) executing: u32,
     pub(crate) seats: u32,
-    /// The progress at which the next one would start, were all queues served at once.
+    /// The virtual start time of the next request.
     pub(crate) next: f64,
 }
 
 impl Queue {
-    /// Nobody gets served before they came: time that a queue did not use is lost.
-    fn bound(&mut self) {
+    /// Clamps the virtual start time to the oldest request's arrival, so that an idle queue earns no credit.
+    fn clamp_start(&mut self) {
         if let Some(oldest) = self.waiting.front() {
             self.next = self.next.max(oldest.arrived_at);
         }
@@ -55,14 +55,14 @@ impl Queue {
 
 pub(crate) struct Level {
     pub(crate) spec: LevelSpec,
-    /// Seats by shares, and between which bounds borrowing moves them.
+    /// The nominal seats, and the bounds within which borrowing moves the limit.
     pub(crate) nominal: u32,
     pub(crate) min: u32,
     pub(crate) max: u32,
-    /// Seats now.
+    /// The current concurrency limit.
     pub(crate) limit: u32,
     pub(crate) demand: Demand,
-    /// Its object is gone: it only works off what it has.
+    /// The level was deleted and is draining its remaining requests.
     pub(crate) quiescing: bool,
     pub(crate) queues: BTreeMap<u32, Queue>,
     pub(crate) executing: u32,
@@ -73,23 +73,23 @@ pub(crate) struct Level {
     pub(crate) rejected: u64,
     pub(crate) timed_out: u64,
     pub(crate) cancelled: u64,
-    /// Queue that was served last, where the next round starts behind.
-    robin: u32,
+    /// The queue served last; round-robin resumes after it.
+    last_served: u32,
     enqueued: u64,
     /// Virtual time in seat-seconds, as of `synced`.
-    progress: f64,
+    virtual_time: f64,
     synced: Duration,
-    /// Seats that stay taken for a while after their request: until when, and whose.
+    /// Seats still occupied after their request finished, by release time and request ID.
     lingering: BTreeMap<(Duration, u64), (Option<u32>, u32)>,
 }
 
-/// `hand` different numbers below `deck`, all decided by `hash`.
+/// Shuffle sharding: deals `hand` distinct numbers below `deck`, determined by `hash`.
 fn deal(mut hash: u64, deck: u32, hand: u32) -> Vec<u32> {
     let mut dealt: Vec<u32> = Vec::with_capacity(hand as usize);
-    for left in (deck - hand + 1..=deck).rev() {
+    for remaining in (deck - hand + 1..=deck).rev() {
         #[allow(clippy::cast_possible_truncation)]
-        let mut card = (hash % u64::from(left)) as u32;
-        hash /= u64::from(left);
+        let mut card = (hash % u64::from(remaining)) as u32;
+        hash /= u64::from(remaining);
         let mut sorted = dealt.clone();
         sorted.sort_unstable();
         for other in sorted {
@@ -121,9 +121,9 @@ impl Level {
             rejected: 0,
             timed_out: 0,
             cancelled: 0,
-            robin: 0,
+            last_served: 0,
             enqueued: 0,
-            progress: 0.0,
+            virtual_time: 0.0,
             synced: now,
             lingering: BTreeMap::new(),
         }
@@ -133,43 +133,43 @@ impl Level {
         self.executing == 0 && self.waiting == 0 && self.lingering.is_empty()
     }
 
-    /// Brings virtual time to `now`: it advances as fast as each busy queue could be served.
+    /// Advances virtual time to `now`, at the rate at which each active queue could be served.
     pub(crate) fn sync(&mut self, now: Duration) {
         while let Some((&(until, id), _)) = self.lingering.first_key_value() {
             if until > now {
                 break;
             }
-            self.progress_to(until);
+            self.advance_virtual_time(until);
             if let Some((queue, seats)) = self.lingering.remove(&(until, id)) {
                 self.release(queue, seats, until);
             }
         }
-        self.progress_to(now);
+        self.advance_virtual_time(now);
     }
 
-    fn progress_to(&mut self, now: Duration) {
+    fn advance_virtual_time(&mut self, now: Duration) {
         let elapsed = now.saturating_sub(self.synced).as_secs_f64();
         self.synced = self.synced.max(now);
         if elapsed == 0.0 || self.queues.is_empty() {
             return;
         }
-        let (mut active, mut wanted) = (0_u32, 0_u32);
+        let (mut active, mut expected) = (0_u32, 0_u32);
         for queue in self.queues.values() {
-            wanted = wanted.saturating_add(queue.seats + queue.seats_waiting);
+            expected = expected.saturating_add(queue.seats + queue.seats_waiting);
             active += u32::from(queue.is_active());
         }
         if active > 0 {
-            self.progress += elapsed * f64::from(wanted.min(self.limit)) / f64::from(active);
+            self.virtual_time += elapsed * f64::from(expected.min(self.limit)) / f64::from(active);
         }
     }
 
-    fn note_demand(&mut self, now: Duration) {
+    fn record_demand(&mut self, now: Duration) {
         self.demand.set(self.seats + self.seats_waiting, now);
     }
 
     fn release(&mut self, queue: Option<u32>, seats: u32, now: Duration) {
         self.seats -= seats;
-        self.note_demand(now);
+        self.record_demand(now);
         let Some(index) = queue else { return };
         if let Some(queue) = self.queues.get_mut(&index) {
             queue.seats -= seats;
@@ -179,14 +179,14 @@ impl Level {
         }
     }
 
-    fn has_room(&self, seats: u32) -> bool {
+    fn has_capacity(&self, seats: u32) -> bool {
         if self.spec.response == Response::Exempt {
             return true;
         }
         if seats > self.limit { self.executing == 0 && self.limit > 0 } else { self.seats + seats <= self.limit }
     }
 
-    /// A new request. Those that got their seats by it, itself perhaps among them, go to `out`.
+    /// Admits a request. Dispatched requests, possibly including this one, are appended to `out`.
     pub(crate) fn arrive(
         &mut self,
         ticket: Ticket,
@@ -196,102 +196,102 @@ impl Level {
     ) -> Result<(), Rejected> {
         self.sync(now);
         let Response::Queue { queues, hand, length_max } = self.spec.response else {
-            if !self.has_room(ticket.work.seats()) {
+            if !self.has_capacity(ticket.work.seats()) {
                 self.rejected += 1;
                 return Err(Rejected::ConcurrencyLimit);
             }
             self.start(ticket, now, out);
             return Ok(());
         };
-        let index = self.choose(hash, queues, hand);
-        let progress = self.progress;
+        let index = self.choose_queue(hash, queues, hand);
+        let virtual_time = self.virtual_time;
         let full = self.seats >= self.limit;
         let queue = self.queues.entry(index).or_default();
         if full && queue.waiting.len() >= length_max as usize {
-            queue.bound();
+            queue.clamp_start();
             self.rejected += 1;
             return Err(Rejected::QueueFull);
         }
         if !queue.is_active() {
-            queue.next = progress;
+            queue.next = virtual_time;
         }
         let seats = ticket.work.seats();
         queue.work += ticket.work.total();
         queue.seats_waiting += seats;
-        queue.waiting.push_back(Ticket { queue: Some(index), arrived_at: progress, ..ticket });
-        queue.bound();
+        queue.waiting.push_back(Ticket { queue: Some(index), arrived_at: virtual_time, ..ticket });
+        queue.clamp_start();
         self.waiting += 1;
         self.seats_waiting += seats;
-        self.note_demand(now);
+        self.record_demand(now);
         self.dispatch(now, out);
         Ok(())
     }
 
-    /// The least laden of the queues that the flow was dealt.
-    fn choose(&mut self, hash: u64, queues: u32, hand: u32) -> u32 {
+    /// Returns the least loaded queue in the flow's hand.
+    fn choose_queue(&mut self, hash: u64, queues: u32, hand: u32) -> u32 {
         let hand = deal(hash, queues, hand.min(queues));
         #[allow(clippy::cast_possible_truncation)]
         let offset = (self.enqueued % hand.len() as u64) as usize;
         self.enqueued = self.enqueued.wrapping_add(1);
         let work = |index: &u32| self.queues.get(index).map_or(0.0, |queue| queue.work);
-        let round = hand[offset..].iter().chain(&hand[..offset]);
-        round.min_by(|a, b| work(a).total_cmp(&work(b))).copied().unwrap_or_default()
+        let rotation = hand[offset..].iter().chain(&hand[..offset]);
+        rotation.min_by(|a, b| work(a).total_cmp(&work(b))).copied().unwrap_or_default()
     }
 
-    /// Gives out seats until there are none or nobody waits.
+    /// Dispatches requests until no seat is free or no request is queued.
     pub(crate) fn dispatch(&mut self, now: Duration, out: &mut Vec<Ticket>) {
         while self.waiting > 0 && self.seats < self.limit {
             let Some(index) = self.next_queue() else { return };
-            let room = self.queues.get(&index).and_then(|queue| queue.waiting.front());
-            if !room.is_some_and(|oldest| self.has_room(oldest.work.seats())) {
+            let head = self.queues.get(&index).and_then(|queue| queue.waiting.front());
+            if !head.is_some_and(|oldest| self.has_capacity(oldest.work.seats())) {
                 return;
             }
-            self.robin = index;
+            self.last_served = index;
             let Some(queue) = self.queues.get_mut(&index) else { return };
             let Some(mut ticket) = queue.waiting.pop_front() else { return };
             let seats = ticket.work.seats();
             queue.work = if queue.waiting.is_empty() { 0.0 } else { queue.work - ticket.work.total() };
             queue.seats_waiting -= seats;
-            ticket.work.narrow(self.limit);
+            ticket.work.cap_final_seats(self.limit);
             queue.next += ticket.work.total();
             queue.executing += 1;
             queue.seats += ticket.work.seats();
-            queue.bound();
+            queue.clamp_start();
             self.waiting -= 1;
             self.seats_waiting -= seats;
             self.start(ticket, now, out);
         }
     }
 
-    /// The queue whose oldest request would end first, ties going round.
+    /// Returns the queue whose oldest request has the earliest virtual finish time, breaking ties round-robin.
     fn next_queue(&self) -> Option<u32> {
-        let behind = self.queues.range(self.robin.saturating_add(1)..);
-        let round = behind.chain(self.queues.range(..=self.robin));
-        let ends = round.filter_map(|(index, queue)| {
+        let after = self.queues.range(self.last_served.saturating_add(1)..);
+        let rotation = after.chain(self.queues.range(..=self.last_served));
+        let finish_times = rotation.filter_map(|(index, queue)| {
             let oldest = queue.waiting.front()?;
             Some((*index, queue.next + oldest.work.total()))
         });
-        ends.min_by(|a, b| a.1.total_cmp(&b.1)).map(|(index, _)| index)
+        finish_times.min_by(|a, b| a.1.total_cmp(&b.1)).map(|(index, _)| index)
     }
 
     fn start(&mut self, ticket: Ticket, now: Duration, out: &mut Vec<Ticket>) {
         self.executing += 1;
         self.seats += ticket.work.seats();
         self.dispatched += 1;
-        self.note_demand(now);
+        self.record_demand(now);
         out.push(Ticket { started: now, ..ticket });
     }
 
-    /// A request is done; its seats go to others, now or after they lingered.
+    /// Finishes a request. Its seats are released now or after its additional latency.
     pub(crate) fn finish(&mut self, ticket: &Ticket, now: Duration, out: &mut Vec<Ticket>) {
         self.sync(now);
         self.executing -= 1;
         if let Some(queue) = ticket.queue.and_then(|index| self.queues.get_mut(&index)) {
             queue.executing -= 1;
-            let took = now.saturating_sub(ticket.started).as_secs_f64();
-            // What was charged in advance for a usual request is put right.
-            queue.next -= f64::from(ticket.work.initial_seats) * (SERVICE_TIME.as_secs_f64() - took);
-            queue.bound();
+            let elapsed = now.saturating_sub(ticket.started).as_secs_f64();
+            // Correct the estimated service time that was charged at dispatch.
+            queue.next -= f64::from(ticket.work.initial_seats) * (SERVICE_TIME.as_secs_f64() - elapsed);
+            queue.clamp_start();
         }
         let seats = ticket.work.seats();
         if ticket.work.linger.is_zero() {
@@ -302,7 +302,7 @@ impl Level {
         self.dispatch(now, out);
     }
 
-    /// A request gives up waiting. False when it does not wait (any more).
+    /// Removes a queued request. Returns false if it is not queued.
     pub(crate) fn cancel(&mut self, id: u64, timed_out: bool, now: Duration) -> bool {
         self.sync(now);
         let found = self
@@ -315,7 +315,7 @@ impl Level {
         let seats = ticket.work.seats();
         queue.work = if queue.waiting.is_empty() { 0.0 } else { queue.work - ticket.work.total() };
         queue.seats_waiting -= seats;
-        queue.bound();
+        queue.clamp_start();
         if queue.is_empty() {
             self.queues.remove(&index);
         }
@@ -324,11 +324,11 @@ impl Level {
         self.rejected += u64::from(timed_out);
         self.timed_out += u64::from(timed_out);
         self.cancelled += 1;
-        self.note_demand(now);
+        self.record_demand(now);
         true
     }
 
-    /// When lingering seats come free next.
+    /// Returns when the next lingering seats are released.
     pub(crate) fn due(&self) -> Option<Duration> {
         self.lingering.first_key_value().map(|((until, _), _)| *until)
     }
@@ -350,7 +350,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hands_hold_different_queues_within_the_deck() {
+    fn deals_distinct_queues() {
         for hash in 0..1000_u64 {
             let mut hand = deal(hash.wrapping_mul(0x9e37_79b9_7f4a_7c15), 16, 4);
             hand.sort_unstable();

@@ -1,10 +1,12 @@
-//! Priority and fairness: which request is worked on now, which waits, which is turned away.
+//! API Priority and Fairness: decides whether a request runs, is queued or is rejected.
 //!
-//! [`Config::read`] makes FlowSchema and PriorityLevelConfiguration objects comparable with requests; [`Config::classify`]
-//! names the schema and the flow of one; [`Work::estimate`] says what it costs; [`Flow`] keeps the seats of every priority
-//! level, queues by flow where they are taken, and lets levels borrow what others do not use. Time is an argument, so that
-//! simulations decide about fairness in tests. Only queues that hold something exist: a level with ten million queues costs
-//! nothing. It never waits, and it knows nothing of HTTP. Source: KEP-1040, `k8s.io/apiserver/pkg/util/flowcontrol`.
+//! [`Config::read`] parses FlowSchema and PriorityLevelConfiguration objects, [`Config::classify`] assigns a request to
+//! a schema and a flow, and [`Work::estimate`] estimates its cost. [`Flow`] tracks the seats of each priority level,
+//! queues requests by flow and lets levels borrow unused seats.
+//!
+//! Time is passed in, so fairness is tested by simulation. Only non-empty queues are allocated, so a level with ten
+//! million queues costs nothing. The crate never blocks and is independent of HTTP. Source: KEP-1040,
+//! `k8s.io/apiserver/pkg/util/flowcontrol`.
 
 mod classify;
 mod config;

@@ -1,27 +1,27 @@
-//! Seats of the server divided among levels: by shares at first, then by what they ask for.
+//! Divides the server's seats among priority levels in proportion to their demand.
 
-/// One level's claim.
+/// The target and bounds of one level.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub(crate) struct Claim {
-    /// What it would like.
+pub(crate) struct Allocation {
+    /// The number of seats that the level asks for.
     pub target: f64,
     pub low: f64,
     pub high: f64,
 }
 
-/// Targets below this count as this.
+/// Smaller targets are raised to this.
 const TARGET_MIN: f64 = 0.001;
-/// Halvings of the interval that holds the answer.
+/// Iterations of the binary search.
 const STEPS: usize = 64;
 
-fn at(claim: &Claim, proportion: f64) -> f64 {
-    (claim.target.max(TARGET_MIN) * proportion).clamp(claim.low, claim.high)
+fn seats_at(allocation: &Allocation, proportion: f64) -> f64 {
+    (allocation.target.max(TARGET_MIN) * proportion).clamp(allocation.low, allocation.high)
 }
 
-/// Seats for each claim that sum up to `total`: each gets the same proportion of its target, within its bounds. Claims
-/// whose bounds cannot be held get the bound that is nearest.
-pub(crate) fn divide(total: f64, claims: &[Claim]) -> (Vec<f64>, f64) {
-    let sum = |proportion: f64| claims.iter().map(|claim| at(claim, proportion)).sum::<f64>();
+/// Divides `total` seats so that each level gets the same proportion of its target, within its bounds. If the bounds
+/// are infeasible, each gets its nearest bound. Returns the seats and the proportion.
+pub(crate) fn divide(total: f64, allocations: &[Allocation]) -> (Vec<f64>, f64) {
+    let sum = |proportion: f64| allocations.iter().map(|allocation| seats_at(allocation, proportion)).sum::<f64>();
     let (mut low, mut high) = (0.0, 1.0);
     while sum(high) < total && high < 1e12 {
         high *= 2.0;
@@ -30,23 +30,24 @@ pub(crate) fn divide(total: f64, claims: &[Claim]) -> (Vec<f64>, f64) {
         let middle = f64::midpoint(low, high);
         if sum(middle) < total { low = middle } else { high = middle }
     }
-    (claims.iter().map(|claim| at(claim, high)).collect(), high)
+    (allocations.iter().map(|allocation| seats_at(allocation, high)).collect(), high)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn check(total: f64, claims: &[(f64, f64, f64)], wanted: &[u32]) {
-        let claims: Vec<Claim> = claims.iter().map(|&(target, low, high)| Claim { target, low, high }).collect();
-        let (seats, _) = divide(total, &claims);
+    fn check(total: f64, allocations: &[(f64, f64, f64)], expected: &[u32]) {
+        let allocations: Vec<Allocation> =
+            allocations.iter().map(|&(target, low, high)| Allocation { target, low, high }).collect();
+        let (seats, _) = divide(total, &allocations);
         #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss)]
         let seats: Vec<u32> = seats.iter().map(|seats| seats.round() as u32).collect();
-        assert_eq!(seats, wanted);
+        assert_eq!(seats, expected);
     }
 
     #[test]
-    fn claims_get_the_same_proportion_within_their_bounds() {
+    fn divides_proportionally_within_bounds() {
         check(100.0, &[(10.0, 0.0, 1000.0), (40.0, 0.0, 1000.0)], &[20, 80]);
         check(100.0, &[(10.0, 0.0, 15.0), (40.0, 0.0, 1000.0)], &[15, 85]);
         check(100.0, &[(0.0, 30.0, 100.0), (500.0, 0.0, 1000.0)], &[30, 70]);

@@ -1,49 +1,51 @@
-//! What a request costs: seats while it runs, and seats for the events that it causes.
+//! Work estimation: the seats that a request occupies while it runs, and afterwards for the watch events it causes.
 //! Source: `k8s.io/apiserver/pkg/util/flowcontrol/request`.
 
 use std::time::Duration;
 
 use crate::classify::Request;
 
-/// Bytes of a list that one seat stands for.
+/// Bytes of a list response per seat.
 const BYTES_PER_SEAT: usize = 100_000;
-/// Memory that a list takes at most, since it is sent in pieces.
+/// Maximum memory that a list uses, because the response is streamed.
 const LIST_BYTES_MAX: usize = 1_000_000;
 const LIST_SEATS_MAX: u32 = 100;
 const MUTATING_SEATS_MAX: u32 = 10;
 const WATCHES_PER_SEAT: usize = 10;
-/// Time that one seat spends on the events of a write.
+/// Time that one seat spends on the watch events of a write.
 const EVENT_TIME: Duration = Duration::from_millis(5);
-/// Time that a request is expected to take. Source: `estimatedServiceDuration`.
+/// The estimated duration of a request. Source: `estimatedServiceDuration`.
 pub(crate) const SERVICE_TIME: Duration = Duration::from_millis(3);
 
-/// What is known of the collection that a request is about.
+/// Statistics of the collection that a request targets, and the request's list options.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Load {
     pub objects: usize,
     pub bytes: usize,
-    /// Watches that a change of one object may wake.
+    /// Number of watches that a change to one object may notify.
     pub watches: usize,
-    /// The page that a list asks for; 0 for everything.
+    /// The page size of a list; 0 means no limit.
     pub limit: usize,
-    /// The list is of one object.
+    /// The list selects a single object.
     pub single: bool,
-    /// A watch that begins with the present objects.
+    /// The watch starts by sending the existing objects.
+    // RENAME: sends_initial_events
     pub shows_present: bool,
 }
 
+/// The estimated cost of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Work {
     pub initial_seats: u32,
     pub final_seats: u32,
-    /// How long the final seats stay taken.
+    /// How long the final seats stay occupied (upstream's additional latency).
     pub linger: Duration,
 }
 
 impl Work {
     pub const ONE: Self = Self { initial_seats: 1, final_seats: 0, linger: Duration::ZERO };
 
-    /// `seats_max` is the level's own limit, 0 for none.
+    /// Estimates the cost of a request. `seats_max` is the level's limit per request, or 0 for none.
     #[must_use]
     pub fn estimate(request: &Request<'_>, load: impl FnOnce() -> Load, seats_max: u32) -> Self {
         if !request.is_resource {
@@ -61,14 +63,14 @@ impl Work {
         self.initial_seats.max(self.final_seats)
     }
 
-    /// In seat-seconds.
+    /// Returns the total work in seat-seconds.
     pub(crate) fn total(&self) -> f64 {
         f64::from(self.initial_seats) * SERVICE_TIME.as_secs_f64()
             + f64::from(self.final_seats) * self.linger.as_secs_f64()
     }
 
-    /// Fewer final seats for longer, so that the work stays the same.
-    pub(crate) fn narrow(&mut self, seats: u32) {
+    /// Caps the final seats at `seats` and extends their duration, keeping the total work the same.
+    pub(crate) fn cap_final_seats(&mut self, seats: u32) {
         if self.final_seats > seats && seats > 0 {
             self.linger = self.linger.mul_f64(f64::from(self.final_seats) / f64::from(seats));
             self.final_seats = seats;
@@ -76,21 +78,21 @@ impl Work {
     }
 }
 
-fn bound(level: u32, own: u32) -> u32 {
-    if level == 0 { own } else { level.min(own) }
+fn bound(level: u32, default_max: u32) -> u32 {
+    if level == 0 { default_max } else { level.min(default_max) }
 }
 
 fn list(verb: &str, load: Load, seats_max: u32) -> Work {
     if verb == "watch" && !load.shows_present {
         return Work::ONE;
     }
-    let each = load.bytes.checked_div(load.objects).unwrap_or(0);
+    let object_bytes = load.bytes.checked_div(load.objects).unwrap_or(0);
     let count = match (load.single, load.limit) {
         (true, _) => 1,
         (false, 0) => load.objects,
         (false, limit) => limit.min(load.objects),
     };
-    let bytes = count.saturating_mul(each).min(LIST_BYTES_MAX);
+    let bytes = count.saturating_mul(object_bytes).min(LIST_BYTES_MAX);
     let seats = u32::try_from(bytes.div_ceil(BYTES_PER_SEAT)).unwrap_or(seats_max);
     Work { initial_seats: seats.clamp(1, seats_max.max(1)), ..Work::ONE }
 }
@@ -101,7 +103,7 @@ fn write(watches: usize, seats_max: u32) -> Work {
     }
     let seats = u32::try_from(watches.div_ceil(WATCHES_PER_SEAT)).unwrap_or(u32::MAX);
     let mut work = Work { initial_seats: 1, final_seats: seats, linger: EVENT_TIME };
-    work.narrow(seats_max);
+    work.cap_final_seats(seats_max);
     work
 }
 
@@ -110,7 +112,7 @@ mod tests {
     use super::*;
     use coracle_api_meta::UserInfo;
 
-    fn check(verb: &str, load: Load, seats_max: u32, wanted: (u32, u32, u64)) {
+    fn check(verb: &str, load: Load, seats_max: u32, expected: (u32, u32, u64)) {
         let user = UserInfo::anonymous();
         let request = Request {
             user: &user,
@@ -124,11 +126,11 @@ mod tests {
         };
         let work = Work::estimate(&request, || load, seats_max);
         let linger = u64::try_from(work.linger.as_millis()).expect("small");
-        assert_eq!((work.initial_seats, work.final_seats, linger), wanted, "{verb} {load:?}");
+        assert_eq!((work.initial_seats, work.final_seats, linger), expected, "{verb} {load:?}");
     }
 
     #[test]
-    fn lists_and_writes_cost_what_they_touch() {
+    fn estimates_lists_and_writes() {
         let pods = Load { objects: 2000, bytes: 2000 * 4500, ..Load::default() };
         check("get", pods, 0, (1, 0, 0));
         check("list", pods, 0, (10, 0, 0));

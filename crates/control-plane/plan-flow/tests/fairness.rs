@@ -1,4 +1,4 @@
-//! Simulated load: who gets how much of the server, and how long the others wait.
+//! Simulates load and checks each client's throughput and waiting time.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
@@ -11,7 +11,7 @@ use coracle_plan_flow::{Classified, Config, Flow, Rejected, Request, Ticket, Wor
 
 const SEATS: u32 = 20;
 
-/// A user with so many requests under way at once, each taking so long.
+/// A user with `parallel` concurrent requests that each take `service`.
 struct Client {
     user: &'static str,
     parallel: usize,
@@ -26,7 +26,7 @@ impl Client {
 }
 
 #[derive(Debug, Default, Clone, Copy)]
-struct Seen {
+struct Stats {
     served: u32,
     rejected: u32,
     wait_max: Duration,
@@ -77,7 +77,7 @@ struct Sim<'a> {
     events: BinaryHeap<Reverse<(Duration, u64, Event)>>,
     running: BTreeMap<u64, (usize, Ticket)>,
     waiting: BTreeMap<u64, usize>,
-    seen: Vec<Seen>,
+    stats: Vec<Stats>,
     order: u64,
 }
 
@@ -90,7 +90,7 @@ impl<'a> Sim<'a> {
             events: BinaryHeap::new(),
             running: BTreeMap::new(),
             waiting: BTreeMap::new(),
-            seen: vec![Seen::default(); clients.len()],
+            stats: vec![Stats::default(); clients.len()],
             order: 0,
         };
         for (index, client) in clients.iter().enumerate() {
@@ -112,15 +112,15 @@ impl<'a> Sim<'a> {
                 Event::Finish(id) => {
                     let (client, ticket) = self.running.remove(&id).expect("it runs");
                     self.flow.finish(&ticket, now, &mut out);
-                    self.seen[client].served += 1;
+                    self.stats[client].served += 1;
                     self.at(now, Event::Arrive(client));
                 }
                 Event::Advance => self.flow.advance(now, &mut out),
             }
             for ticket in out {
                 let client = self.waiting.remove(&ticket.id).expect("it waited");
-                let seen = &mut self.seen[client];
-                seen.wait_max = seen.wait_max.max(ticket.started - ticket.arrived);
+                let stats = &mut self.stats[client];
+                stats.wait_max = stats.wait_max.max(ticket.started - ticket.arrived);
                 self.at(now + self.clients[client].service, Event::Finish(ticket.id));
                 self.running.insert(ticket.id, (client, ticket));
             }
@@ -136,13 +136,13 @@ impl<'a> Sim<'a> {
         match self.flow.arrive(&class, self.clients[client].work, now, out) {
             Ok(id) => drop(self.waiting.insert(id, client)),
             Err(_) => {
-                self.seen[client].rejected += 1;
+                self.stats[client].rejected += 1;
                 self.at(now + Duration::from_millis(100), Event::Arrive(client));
             }
         }
     }
 
-    /// What must hold at every moment.
+    /// Asserts the invariants that must always hold.
     fn check(&self) {
         for level in self.flow.levels() {
             let counts = level.counts;
@@ -153,36 +153,36 @@ impl<'a> Sim<'a> {
     }
 }
 
-fn simulate(levels: &[Value], schemas: &[Value], clients: &[Client], seconds: u64) -> Vec<Seen> {
+fn simulate(levels: &[Value], schemas: &[Value], clients: &[Client], seconds: u64) -> Vec<Stats> {
     let config = Config::read(schemas, levels);
     let mut sim = Sim::new(&config, clients);
     sim.run(Duration::from_secs(seconds));
-    sim.seen
+    sim.stats
 }
 
 #[test]
-fn many_requests_of_one_do_not_slow_the_others() {
+fn heavy_flow_does_not_slow_light_flows() {
     let levels = [level("work", 100, 0, queues(64, 6, 50))];
     let schemas = ["elephant", "mouse", "other"].map(|user| schema(user, "work", user));
     let clients = [Client::new("elephant", 200, 50), Client::new("mouse", 1, 50), Client::new("other", 2, 50)];
-    let seen = simulate(&levels, &schemas, &clients, 60);
-    // Alone, the mouse would be served 1,200 times.
-    assert!(seen[1].served > 500, "{seen:?}");
-    assert!(seen[1].wait_max < Duration::from_millis(200), "{seen:?}");
-    assert!(seen[2].served > 1000, "{seen:?}");
-    // The elephant gets what is left: the server does 400 of these a second.
-    let total: u32 = seen.iter().map(|seen| seen.served).sum();
-    assert!(total > 20_000, "{seen:?}");
+    let stats = simulate(&levels, &schemas, &clients, 60);
+    // On its own, the mouse would be served 1,200 times.
+    assert!(stats[1].served > 500, "{stats:?}");
+    assert!(stats[1].wait_max < Duration::from_millis(200), "{stats:?}");
+    assert!(stats[2].served > 1000, "{stats:?}");
+    // The elephant gets the remainder: the server handles 400 such requests per second.
+    let total: u32 = stats.iter().map(|stats| stats.served).sum();
+    assert!(total > 20_000, "{stats:?}");
 }
 
 #[test]
-fn equal_flows_get_equal_parts() {
+fn equal_flows_get_equal_shares() {
     let levels = [level("work", 100, 0, queues(128, 6, 100))];
     let users = ["a", "b", "c", "d"];
     let schemas = users.map(|user| schema(user, "work", user));
     let clients: Vec<Client> = users.into_iter().map(|user| Client::new(user, 60, 20)).collect();
-    let seen = simulate(&levels, &schemas, &clients, 30);
-    let served: Vec<u32> = seen.iter().map(|seen| seen.served).collect();
+    let stats = simulate(&levels, &schemas, &clients, 30);
+    let served: Vec<u32> = stats.iter().map(|stats| stats.served).collect();
     let (least, most) = (served.iter().min().expect("one"), served.iter().max().expect("one"));
     assert!(f64::from(*most) / f64::from(*least) < 1.25, "{served:?}");
 }
@@ -192,14 +192,14 @@ fn levels_do_not_starve_each_other() {
     let levels = [level("high", 50, 50, queues(64, 6, 50)), level("low", 50, 90, queues(64, 6, 50))];
     let schemas = [schema("flood", "low", "flood"), schema("node", "high", "node")];
     let clients = [Client::new("flood", 500, 100), Client::new("node", 3, 10)];
-    let seen = simulate(&levels, &schemas, &clients, 60);
-    assert_eq!(seen[1].wait_max, Duration::ZERO, "{seen:?}");
-    assert_eq!(seen[1].rejected, 0);
-    assert!(seen[0].rejected > 0);
+    let stats = simulate(&levels, &schemas, &clients, 60);
+    assert_eq!(stats[1].wait_max, Duration::ZERO, "{stats:?}");
+    assert_eq!(stats[1].rejected, 0);
+    assert!(stats[0].rejected > 0);
 }
 
 #[test]
-fn seats_that_nobody_uses_are_lent() {
+fn idle_seats_are_lent() {
     let levels = [level("idle", 80, 90, queues(64, 6, 50)), level("busy", 15, 0, queues(64, 6, 50))];
     let schemas = [schema("busy", "busy", "busy")];
     let config = Config::read(&schemas, &levels);
@@ -212,28 +212,28 @@ fn seats_that_nobody_uses_are_lent() {
 }
 
 #[test]
-fn wide_requests_get_their_turn() {
+fn wide_requests_are_not_starved() {
     let levels = [level("work", 100, 0, queues(64, 6, 50))];
     let schemas = ["lister", "getter"].map(|user| schema(user, "work", user));
     let list = Work { initial_seats: 10, ..Work::ONE };
     let clients = [Client { work: list, ..Client::new("lister", 2, 100) }, Client::new("getter", 100, 10)];
-    let seen = simulate(&levels, &schemas, &clients, 30);
-    assert!(seen[0].served > 100 && seen[1].served > 5000, "{seen:?}");
+    let stats = simulate(&levels, &schemas, &clients, 30);
+    assert!(stats[0].served > 100 && stats[1].served > 5000, "{stats:?}");
 }
 
 #[test]
-fn final_seats_hold_others_up_and_come_free_by_time() {
+fn final_seats_block_until_released() {
     let levels = [level("work", 100, 0, queues(8, 4, 50))];
     let schemas = [schema("writer", "work", "writer")];
     let write = Work { initial_seats: 1, final_seats: 10, linger: Duration::from_millis(100) };
     let clients = [Client { work: write, ..Client::new("writer", 20, 1) }];
-    let seen = simulate(&levels, &schemas, &clients, 10);
-    // One at a time on 20 seats less those of catch-all, 101 ms each.
-    assert!((90..=210).contains(&seen[0].served), "{seen:?}");
+    let stats = simulate(&levels, &schemas, &clients, 10);
+    // Requests run one at a time on the 20 seats less those of catch-all, for 101 ms each.
+    assert!((90..=210).contains(&stats[0].served), "{stats:?}");
 }
 
 #[test]
-fn full_queues_and_levels_without_queues_turn_away() {
+fn rejects_when_queue_or_level_is_full() {
     let levels = [level("work", 100, 0, queues(1, 1, 2)), level("strict", 10, 0, json!({"type": "Reject"}))];
     let schemas = [schema("a", "work", "a"), schema("b", "strict", "b")];
     let config = Config::read(&schemas, &levels);
@@ -242,21 +242,21 @@ fn full_queues_and_levels_without_queues_turn_away() {
     let mut fill = |user: &str, out: &mut Vec<Ticket>| {
         let class = classify(&config, user);
         for count in 0.. {
-            if let Err(why) = flow.arrive(&class, Work::ONE, Duration::ZERO, out) {
-                return (count, why);
+            if let Err(reason) = flow.arrive(&class, Work::ONE, Duration::ZERO, out) {
+                return (count, reason);
             }
         }
         unreachable!("there is a limit")
     };
-    let (count, why) = fill("a", &mut out);
-    assert_eq!((why, count), (Rejected::QueueFull, out.len() + 2));
+    let (count, reason) = fill("a", &mut out);
+    assert_eq!((reason, count), (Rejected::QueueFull, out.len() + 2));
     let before = out.len();
-    let (count, why) = fill("b", &mut out);
-    assert_eq!((why, count), (Rejected::ConcurrencyLimit, out.len() - before));
+    let (count, reason) = fill("b", &mut out);
+    assert_eq!((reason, count), (Rejected::ConcurrencyLimit, out.len() - before));
 }
 
 #[test]
-fn those_who_gave_up_are_forgotten() {
+fn cancelled_requests_leave_the_queue() {
     let levels = [level("work", 100, 0, queues(4, 2, 50))];
     let schemas = [schema("a", "work", "a")];
     let config = Config::read(&schemas, &levels);
@@ -264,7 +264,7 @@ fn those_who_gave_up_are_forgotten() {
     let class = classify(&config, "a");
     let mut out = Vec::new();
     let ids: Vec<u64> =
-        (0..3).map(|_| flow.arrive(&class, Work::ONE, Duration::ZERO, &mut out).expect("place")).collect();
+        (0..3).map(|_| flow.arrive(&class, Work::ONE, Duration::ZERO, &mut out).expect("admitted")).collect();
     let first = out.pop().expect("one runs");
     let second = ids.iter().copied().find(|id| *id != first.id).expect("one waits");
     assert!(flow.cancel("work", second, true, Duration::from_secs(1)));

@@ -1,4 +1,4 @@
-//! What the scheduler knows of the cluster.
+//! The scheduler's cache of the cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -13,21 +13,21 @@ use coracle_plan_core::pod::{is_finished, node_name};
 
 use crate::info::{NamespaceLabels, NodeInfo, PodInfo};
 
-/// Nodes with the pods that are on them or about to be, and the other objects that plugins read.
+/// The nodes with their assigned and assumed pods, and the other objects that plugins read.
 #[derive(Debug, Clone, Default)]
 pub struct Cluster {
     nodes: BTreeMap<String, NodeInfo>,
-    /// Where nodes themselves answer over TCP, by their names.
+    /// The TCP addresses that each node itself listens on, by node name.
     host_sockets: BTreeMap<String, Vec<SocketAddr>>,
-    /// Uid of each counted pod to its node.
-    placed: BTreeMap<String, String>,
-    /// Counted on a node although the API does not say so yet.
+    /// The node of each cached pod, by UID.
+    assigned: BTreeMap<String, String>,
+    /// UIDs of pods that are counted on a node before their binding is observed.
     assumed: BTreeSet<String>,
-    /// Pods of nodes that are not known yet.
-    homeless: BTreeMap<String, Arc<PodInfo>>,
-    /// How many pods of each controller, by its uid, are on which node.
+    /// Pods assigned to nodes that are not in the cache yet.
+    awaiting_node: BTreeMap<String, Arc<PodInfo>>,
+    /// Pod counts by controller UID and node.
     siblings: BTreeMap<String, BTreeMap<String, i64>>,
-    /// Pods that wait for room on a node, by uid.
+    /// Nominated pods and their nodes, by UID.
     pub nominated: BTreeMap<String, (String, Arc<PodInfo>)>,
     pub namespaces: NamespaceLabels,
     pub claims: BTreeMap<ObjectKey, Arc<PersistentVolumeClaim>>,
@@ -37,7 +37,7 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Without any object. `host_sockets`: where nodes themselves answer over TCP, by their names.
+    /// Creates an empty cache. `host_sockets` holds the TCP addresses that each node itself listens on.
     #[must_use]
     pub fn new(host_sockets: BTreeMap<String, Vec<SocketAddr>>) -> Self {
         Self { host_sockets, ..Self::default() }
@@ -48,7 +48,7 @@ impl Cluster {
         self.nodes.get(name)
     }
 
-    /// In order of name.
+    /// Returns the nodes, ordered by name.
     pub fn nodes(&self) -> impl ExactSizeIterator<Item = &NodeInfo> {
         self.nodes.values()
     }
@@ -59,11 +59,15 @@ impl Cluster {
             return info.set_node(node);
         }
         let mut info = NodeInfo::new(node, self.host_sockets.get(&name).cloned().unwrap_or_default());
-        let arriving: Vec<String> =
-            self.homeless.iter().filter(|(_, pod)| node_name(&pod.pod) == name).map(|(uid, _)| uid.clone()).collect();
-        for uid in arriving {
-            if let Some(pod) = self.homeless.remove(&uid) {
-                self.placed.insert(uid, name.clone());
+        let adopted: Vec<String> = self
+            .awaiting_node
+            .iter()
+            .filter(|(_, pod)| node_name(&pod.pod) == name)
+            .map(|(uid, _)| uid.clone())
+            .collect();
+        for uid in adopted {
+            if let Some(pod) = self.awaiting_node.remove(&uid) {
+                self.assigned.insert(uid, name.clone());
                 self.count_sibling(&pod, &name, 1);
                 info.add_pod(pod);
             }
@@ -75,15 +79,15 @@ impl Cluster {
         let Some(info) = self.nodes.remove(name) else { return };
         for pod in info.pods {
             let uid = pod.pod.uid().to_owned();
-            self.placed.remove(&uid);
+            self.assigned.remove(&uid);
             self.count_sibling(&pod, name, -1);
             if !self.assumed.remove(&uid) {
-                self.homeless.insert(uid, pod);
+                self.awaiting_node.insert(uid, pod);
             }
         }
     }
 
-    /// Takes a pod in as the API shows it. Unassigned pods leave an assumption about them as it is.
+    /// Adds or updates a pod from the API. An unassigned pod is ignored, so it stays assumed if it was.
     pub fn set_pod(&mut self, pod: &Arc<Pod>) {
         let node = node_name(pod);
         if node.is_empty() {
@@ -99,19 +103,19 @@ impl Cluster {
 
     pub fn remove_pod(&mut self, uid: &str) {
         self.assumed.remove(uid);
-        self.homeless.remove(uid);
-        if let Some(node) = self.placed.remove(uid)
+        self.awaiting_node.remove(uid);
+        if let Some(node) = self.assigned.remove(uid)
             && let Some(pod) = self.nodes.get_mut(&node).and_then(|info| info.remove_pod(uid))
         {
             self.count_sibling(&pod, &node, -1);
         }
     }
 
-    fn count_sibling(&mut self, pod: &PodInfo, node: &str, by: i64) {
+    fn count_sibling(&mut self, pod: &PodInfo, node: &str, delta: i64) {
         let Some(owner) = pod.spread_owner() else { return };
         let on_nodes = self.siblings.entry(owner.to_owned()).or_default();
         let count = on_nodes.entry(node.to_owned()).or_default();
-        *count += by;
+        *count += delta;
         if *count == 0 {
             on_nodes.remove(node);
         }
@@ -120,7 +124,7 @@ impl Cluster {
         }
     }
 
-    /// Nodes with pods of the pod's controller, and how many.
+    /// Returns the nodes that run pods of the same controller, with their counts.
     pub fn siblings(&self, pod: &PodInfo) -> impl Iterator<Item = (&NodeInfo, i64)> {
         let on_nodes = pod.spread_owner().and_then(|owner| self.siblings.get(owner));
         on_nodes.into_iter().flatten().filter_map(move |(node, count)| Some((self.nodes.get(node)?, *count)))
@@ -130,15 +134,15 @@ impl Cluster {
         let uid = pod.pod.uid().to_owned();
         match self.nodes.get_mut(node) {
             Some(info) => {
-                self.placed.insert(uid, node.to_owned());
+                self.assigned.insert(uid, node.to_owned());
                 info.add_pod(pod.clone());
                 self.count_sibling(&pod, node, 1);
             }
-            None => drop(self.homeless.insert(uid, pod)),
+            None => drop(self.awaiting_node.insert(uid, pod)),
         }
     }
 
-    /// Counts the pod on the node before the API shows it there.
+    /// Counts the pod on the node before its binding is observed.
     pub fn assume(&mut self, pod: Arc<PodInfo>, node: &str) {
         let uid = pod.pod.uid().to_owned();
         self.nominated.remove(&uid);
@@ -147,7 +151,7 @@ impl Cluster {
         self.assumed.insert(uid);
     }
 
-    /// The binding failed.
+    /// Removes an assumed pod after its binding failed.
     pub fn forget(&mut self, uid: &str) {
         if self.assumed.contains(uid) {
             self.remove_pod(uid);

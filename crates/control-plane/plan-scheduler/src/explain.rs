@@ -1,11 +1,11 @@
-//! Refusals in upstream's words. Source: `pkg/scheduler/framework/types.go FitError`.
+//! Formats scheduling failures as upstream does. Source: `pkg/scheduler/framework/types.go FitError`.
 
 use std::collections::BTreeMap;
 
 use crate::framework::Diagnosis;
 use crate::status::Rejection;
 
-/// `note` is what preemption says about it.
+/// Formats the `FailedScheduling` message. `note` is the preemption message.
 #[must_use]
 pub fn fit_error(nodes: usize, diagnosis: &Diagnosis, note: &str) -> String {
     let mut message = format!("0/{nodes} nodes are available:");
@@ -20,7 +20,7 @@ pub fn fit_error(nodes: usize, diagnosis: &Diagnosis, note: &str) -> String {
     message
 }
 
-/// ` 1 Insufficient cpu, 2 node(s) were unschedulable.`, sorted as text.
+/// Counts rejections by reason, sorted as text: ` 1 Insufficient cpu, 2 node(s) were unschedulable.`
 pub fn histogram<'a>(rejections: impl Iterator<Item = &'a Rejection>) -> String {
     let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
     for reason in rejections.flat_map(|rejection| &rejection.reasons) {

@@ -1,4 +1,4 @@
-//! One scheduling cycle: which node, or why none.
+//! The scheduling cycle: filters and scores the nodes for one pod.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use crate::plugins::{self, State};
 use crate::preemption::{self, Nomination};
 use crate::status::{Code, Rejection};
 
-/// Nodes that are looked at in any case. Source: `minFeasibleNodesToFind`.
+/// Filtering continues until at least this many feasible nodes are found. Source: `minFeasibleNodesToFind`.
 const FEASIBLE_NODES_MIN: usize = 100;
 
 /// Outcome of a cycle.
@@ -21,35 +21,35 @@ const FEASIBLE_NODES_MIN: usize = 100;
 pub enum Decision {
     Bind {
         node: String,
-        /// Claims whose volumes are chosen now: claim name and what to do.
-        volumes: Vec<plugins::volume_binding::Choice>,
+        /// How to bind or provision the pod's unbound PVCs.
+        volumes: Vec<plugins::volume_binding::VolumeAction>,
     },
-    Reject(Box<Refusal>),
+    Reject(Box<SchedulingFailure>),
 }
 
-/// Why no node was found, and what was decided about it.
+/// Why no node fits, and the result of preemption.
 #[derive(Debug, Clone)]
-pub struct Refusal {
-    /// In upstream's words, for event and condition.
+pub struct SchedulingFailure {
+    /// The message for the event and the condition, in upstream's wording.
     pub message: String,
-    /// Names of the plugins whose events could change the answer.
+    /// The plugins that rejected the pod, which determine the events that requeue it.
     pub plugins: BTreeSet<&'static str>,
     pub nomination: Nomination,
 }
 
-/// Per-node refusals of one cycle.
+/// The rejections of one cycle.
 #[derive(Debug, Clone, Default)]
 pub struct Diagnosis {
     pub by_node: BTreeMap<String, Rejection>,
-    /// A refusal before any node was looked at.
+    /// A rejection in the PreFilter phase.
     pub pre_filter: Option<Rejection>,
 }
 
-/// Decides where the pod goes.
+/// Selects a node for the pod.
 #[must_use]
 pub fn schedule(cluster: &Cluster, pod: &Arc<PodInfo>, rng: &mut Rng) -> Decision {
     if cluster.nodes().len() == 0 {
-        return Decision::Reject(Box::new(Refusal {
+        return Decision::Reject(Box::new(SchedulingFailure {
             message: "no nodes available to schedule pods".to_owned(),
             plugins: BTreeSet::from([plugins::NODE_UNSCHEDULABLE]),
             nomination: Nomination::Clear,
@@ -60,14 +60,14 @@ pub fn schedule(cluster: &Cluster, pod: &Arc<PodInfo>, rng: &mut Rng) -> Decisio
         Ok(state) => state,
         Err(rejection) => {
             diagnosis.pre_filter = Some(rejection);
-            return refuse(cluster, pod, None, diagnosis);
+            return unschedulable(cluster, pod, None, diagnosis);
         }
     };
     let feasible = find_feasible(cluster, &state, pod, &mut diagnosis, rng);
     match feasible.as_slice() {
-        [] => refuse(cluster, pod, Some(&state), diagnosis),
+        [] => unschedulable(cluster, pod, Some(&state), diagnosis),
         [only] => bind(cluster, pod, only),
-        _ => bind(cluster, pod, best(&state, pod, &feasible, rng)),
+        _ => bind(cluster, pod, select_best(&state, pod, &feasible, rng)),
     }
 }
 
@@ -76,7 +76,7 @@ fn bind(cluster: &Cluster, pod: &PodInfo, node: &NodeInfo) -> Decision {
 }
 
 /// Source: `numFeasibleNodesToFind`.
-fn enough(nodes: usize) -> usize {
+fn feasible_nodes_to_find(nodes: usize) -> usize {
     if nodes < FEASIBLE_NODES_MIN {
         return nodes;
     }
@@ -91,7 +91,7 @@ fn find_feasible<'a>(
     diagnosis: &mut Diagnosis,
     rng: &mut Rng,
 ) -> Vec<&'a NodeInfo> {
-    // A node that was made free for the pod is taken if it fits.
+    // Prefer the nominated node if the pod fits there.
     if let Some((nominated, _)) = cluster.nominated.get(pod.pod.uid())
         && let Some(node) = cluster.node(nominated)
         && fits(cluster, state, pod, node).is_ok()
@@ -99,37 +99,37 @@ fn find_feasible<'a>(
         return vec![node];
     }
     let count = cluster.nodes().len();
-    let wanted = enough(count);
-    let start = if wanted < count { rng.below(count) } else { 0 };
+    let target = feasible_nodes_to_find(count);
+    let start = if target < count { rng.below(count) } else { 0 };
     let mut feasible = Vec::new();
     for node in cluster.nodes().skip(start).chain(cluster.nodes().take(start)) {
         match fits(cluster, state, pod, node) {
             Ok(()) => feasible.push(node),
             Err(rejection) => drop(diagnosis.by_node.insert(node.name().to_owned(), rejection)),
         }
-        if feasible.len() == wanted {
+        if feasible.len() == target {
             break;
         }
     }
     feasible
 }
 
-/// Filters with and without the more important pods that wait for room on the node.
+/// Runs the filters with and without the node's nominated pods of equal or higher priority.
 fn fits(cluster: &Cluster, state: &State<'_>, pod: &Arc<PodInfo>, node: &NodeInfo) -> Result<(), Rejection> {
-    let waiting = cluster.nominated.iter().filter(|(uid, (name, other))| {
+    let nominated = cluster.nominated.iter().filter(|(uid, (name, other))| {
         name == node.name() && uid.as_str() != pod.pod.uid() && other.priority() >= pod.priority()
     });
-    let mut crowded = None;
-    for (_, (_, other)) in waiting {
-        crowded.get_or_insert_with(|| node.clone()).add_pod(other.clone());
+    let mut with_nominated = None;
+    for (_, (_, other)) in nominated {
+        with_nominated.get_or_insert_with(|| node.clone()).add_pod(other.clone());
     }
-    if let Some(crowded) = &crowded {
-        plugins::filter(state, pod, crowded)?;
+    if let Some(with_nominated) = &with_nominated {
+        plugins::filter(state, pod, with_nominated)?;
     }
     plugins::filter(state, pod, node)
 }
 
-fn best<'a>(state: &State<'_>, pod: &PodInfo, feasible: &[&'a NodeInfo], rng: &mut Rng) -> &'a NodeInfo {
+fn select_best<'a>(state: &State<'_>, pod: &PodInfo, feasible: &[&'a NodeInfo], rng: &mut Rng) -> &'a NodeInfo {
     let scores = plugins::score(state, pod, feasible);
     let highest = scores.iter().max().copied().unwrap_or_default();
     let ties: Vec<&NodeInfo> =
@@ -137,17 +137,17 @@ fn best<'a>(state: &State<'_>, pod: &PodInfo, feasible: &[&'a NodeInfo], rng: &m
     ties.get(rng.below(ties.len())).copied().unwrap_or(feasible[0])
 }
 
-fn refuse(cluster: &Cluster, pod: &Arc<PodInfo>, state: Option<&State<'_>>, diagnosis: Diagnosis) -> Decision {
+fn unschedulable(cluster: &Cluster, pod: &Arc<PodInfo>, state: Option<&State<'_>>, diagnosis: Diagnosis) -> Decision {
     let (nomination, note) = match state {
         Some(state) => preemption::try_preempt(cluster, state, pod, &diagnosis),
         None => preemption::not_helpful(cluster, pod),
     };
     let plugins = diagnosis.by_node.values().chain(&diagnosis.pre_filter).map(|rejection| rejection.plugin).collect();
     let message = explain::fit_error(cluster.nodes().len(), &diagnosis, &note);
-    Decision::Reject(Box::new(Refusal { message, plugins, nomination }))
+    Decision::Reject(Box::new(SchedulingFailure { message, plugins, nomination }))
 }
 
-/// Whether removing pods from the node could help.
+/// Returns whether preemption could resolve the rejection.
 #[must_use]
 pub fn is_resolvable(rejection: &Rejection) -> bool {
     rejection.code == Code::Unschedulable

@@ -1,4 +1,4 @@
-//! Pods and nodes as the plugins read them: parsed once when they change.
+//! Pods and nodes in the form that plugins use, parsed once per change.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -11,7 +11,7 @@ use coracle_plan_core::select::{LabelSelector, compile_opt};
 
 use crate::resources::{Resources, pod_nonzero_requests, pod_requests};
 
-/// A host port that a pod wants.
+/// A host port that a pod requests.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HostPort {
     /// `0.0.0.0` for all addresses.
@@ -35,28 +35,28 @@ impl HostPort {
 pub struct AffinityTerm {
     pub selector: LabelSelector,
     pub namespaces: Vec<String>,
-    /// `None`: only `namespaces` count.
+    /// If `None`, only `namespaces` applies.
     pub namespace_selector: Option<LabelSelector>,
     pub topology_key: String,
     /// 1 to 100; 0 for required terms.
     pub weight: i32,
 }
 
-/// Labels of the namespaces.
+/// Labels by namespace name.
 pub type NamespaceLabels = BTreeMap<String, BTreeMap<String, String>>;
 
 impl AffinityTerm {
     fn of(term: &PodAffinityTerm, pod: &Pod, weight: i32) -> Self {
         let mut selector = compile_opt(term.label_selector.as_ref());
         let labels = pod.metadata.labels.as_ref();
-        let own = |key: &String| labels.and_then(|labels| labels.get(key)).cloned();
+        let label_value = |key: &String| labels.and_then(|labels| labels.get(key)).cloned();
         for key in term.match_label_keys.iter().flatten() {
-            if let Some(value) = own(key) {
+            if let Some(value) = label_value(key) {
                 selector.requirements.push(coracle_api_meta::selector::Requirement::Equals(key.clone(), value));
             }
         }
         for key in term.mismatch_label_keys.iter().flatten() {
-            if let Some(value) = own(key) {
+            if let Some(value) = label_value(key) {
                 selector.requirements.push(coracle_api_meta::selector::Requirement::NotIn(key.clone(), [value].into()));
             }
         }
@@ -68,11 +68,11 @@ impl AffinityTerm {
         Self { selector, namespaces, namespace_selector, topology_key: term.topology_key.clone(), weight }
     }
 
-    /// Whether `pod` is one that the term speaks of.
+    /// Returns whether the term selects `pod`.
     #[must_use]
     pub fn matches(&self, pod: &Pod, namespaces: &NamespaceLabels) -> bool {
         let namespace = pod.namespace();
-        let in_namespace = self.namespaces.iter().any(|own| own == namespace)
+        let in_namespace = self.namespaces.iter().any(|name| name == namespace)
             || self
                 .namespace_selector
                 .as_ref()
@@ -81,7 +81,7 @@ impl AffinityTerm {
     }
 }
 
-/// A pod and what is worked out of it once.
+/// A pod with its precomputed requests, ports and affinity terms.
 #[derive(Debug, Clone)]
 pub struct PodInfo {
     pub pod: Arc<Pod>,
@@ -101,16 +101,18 @@ impl PodInfo {
         let required = |terms: Option<&Vec<PodAffinityTerm>>| {
             terms.into_iter().flatten().map(|term| AffinityTerm::of(term, &pod, 0)).collect::<Vec<_>>()
         };
-        let towards = affinity.and_then(|affinity| affinity.pod_affinity.as_ref());
-        let away = affinity.and_then(|affinity| affinity.pod_anti_affinity.as_ref());
-        let preferred_affinity = towards
-            .and_then(|towards| towards.preferred_during_scheduling_ignored_during_execution.as_ref())
+        let pod_affinity = affinity.and_then(|affinity| affinity.pod_affinity.as_ref());
+        let pod_anti_affinity = affinity.and_then(|affinity| affinity.pod_anti_affinity.as_ref());
+        let preferred_affinity = pod_affinity
+            .and_then(|pod_affinity| pod_affinity.preferred_during_scheduling_ignored_during_execution.as_ref())
             .into_iter()
             .flatten()
             .map(|term| AffinityTerm::of(&term.pod_affinity_term, &pod, term.weight))
             .collect();
-        let preferred_anti_affinity = away
-            .and_then(|away| away.preferred_during_scheduling_ignored_during_execution.as_ref())
+        let preferred_anti_affinity = pod_anti_affinity
+            .and_then(|pod_anti_affinity| {
+                pod_anti_affinity.preferred_during_scheduling_ignored_during_execution.as_ref()
+            })
             .into_iter()
             .flatten()
             .map(|term| AffinityTerm::of(&term.pod_affinity_term, &pod, term.weight))
@@ -120,10 +122,10 @@ impl PodInfo {
             nonzero: pod_nonzero_requests(&pod),
             ports: pod.spec.as_ref().map(host_ports).unwrap_or_default(),
             affinity: required(
-                towards.and_then(|own| own.required_during_scheduling_ignored_during_execution.as_ref()),
+                pod_affinity.and_then(|terms| terms.required_during_scheduling_ignored_during_execution.as_ref()),
             ),
             anti_affinity: required(
-                away.and_then(|own| own.required_during_scheduling_ignored_during_execution.as_ref()),
+                pod_anti_affinity.and_then(|terms| terms.required_during_scheduling_ignored_during_execution.as_ref()),
             ),
             preferred_affinity,
             preferred_anti_affinity,
@@ -141,7 +143,7 @@ impl PodInfo {
         self.pod.spec.as_ref()
     }
 
-    /// Uid of the controller whose pods are spread when nobody says how, as long as this pod is one of them.
+    /// Returns the UID of the controller whose pods are spread by default, unless this pod is being deleted.
     #[must_use]
     pub fn spread_owner(&self) -> Option<&str> {
         let owner = controller_of(&self.pod.metadata).filter(|_| !self.pod.is_deleting())?;
@@ -178,9 +180,9 @@ pub struct NodeInfo {
     pub allocatable: Resources,
     pub requested: Resources,
     pub nonzero: Resources,
-    /// In the order in which they came.
+    /// In insertion order.
     pub pods: Vec<Arc<PodInfo>>,
-    /// Where the node itself answers over TCP.
+    /// The TCP addresses that the node itself listens on.
     pub host_sockets: Vec<SocketAddr>,
 }
 

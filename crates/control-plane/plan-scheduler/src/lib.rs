@@ -1,9 +1,9 @@
-//! The scheduler's decisions.
+//! Scheduling logic, without clients, tasks or clocks.
 //!
-//! [`Cluster`] is what is known; [`schedule`] says where a pod goes, or in upstream's words why nowhere, and which pods
-//! could make room; [`Queue`] says which pod is next. Plugins carry upstream's names and run in upstream's order as plain
-//! functions: the set is closed, which costs out-of-tree plugins and gives decisions that are microseconds long.
-//! Given the same cluster, pod and seed, the decision is the same. This crate never knows clients, tasks or clocks.
+//! [`Cluster`] caches the cluster state. [`schedule`] selects a node for a pod, or explains in upstream's wording why
+//! none fits and which pods to preempt. [`Queue`] orders the pending pods. Plugins are plain functions with upstream's
+//! names and order; this rules out out-of-tree plugins, but a decision takes only microseconds. The same cluster, pod
+//! and seed always give the same decision.
 
 pub mod cluster;
 pub mod explain;
@@ -16,7 +16,7 @@ pub mod resources;
 pub mod status;
 
 pub use cluster::Cluster;
-pub use framework::{Decision, Refusal, schedule};
+pub use framework::{Decision, SchedulingFailure, schedule};
 pub use info::PodInfo;
 pub use preemption::{Nomination, Preemption};
-pub use queue::{Happening, Queue};
+pub use queue::{ClusterEvent, Queue};

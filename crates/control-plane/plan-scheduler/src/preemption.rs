@@ -1,4 +1,4 @@
-//! DefaultPreemption: making room by ending less important pods.
+//! DefaultPreemption: evicts lower-priority pods to make room for a pod.
 //! Source: `pkg/scheduler/framework/plugins/defaultpreemption`.
 
 use std::collections::BTreeMap;
@@ -17,26 +17,26 @@ use crate::plugins::{self, State};
 use crate::status::{Code, Rejection};
 
 const PLUGIN: &str = "DefaultPreemption";
-/// Candidate nodes looked at: a share of all, but at least this many.
+/// The search stops at a percentage of the nodes, but not before this many candidates.
 const CANDIDATES_MIN: usize = 100;
 const CANDIDATES_PERCENTAGE: usize = 10;
 
-/// What becomes of the node that waits for the pod.
+/// The change to the pod's nominated node.
 #[derive(Debug, Clone, Default)]
 pub enum Nomination {
-    /// As before.
+    /// Leave it unchanged.
     #[default]
     Keep,
     Clear,
-    Free(Preemption),
+    Preempt(Preemption),
 }
 
-/// The node to free and the pods to end, most important first.
+/// The selected node and its victims, most important first.
 #[derive(Debug, Clone)]
 pub struct Preemption {
     pub node: String,
     pub victims: Vec<Arc<PodInfo>>,
-    /// Less important pods that waited for the node, and will hardly fit there any more.
+    /// Lower-priority pods that lose their nomination for the node.
     pub displaced: Vec<Arc<PodInfo>>,
 }
 
@@ -50,7 +50,7 @@ fn with_claims_note(note: &str) -> String {
     format!("no new claims to deallocate, preemption: {note}")
 }
 
-fn no_help(nodes: usize, rejections: &BTreeMap<String, Rejection>) -> String {
+fn no_candidates_message(nodes: usize, rejections: &BTreeMap<String, Rejection>) -> String {
     let absent = nodes.saturating_sub(rejections.len());
     let filler = Rejection::unresolvable(PLUGIN, "Preemption is not helpful for scheduling");
     let all = rejections.values().chain(std::iter::repeat_n(&filler, absent));
@@ -63,29 +63,29 @@ fn may_preempt(cluster: &Cluster, pod: &PodInfo) -> Result<(), String> {
     }
     let nominated = pod.pod.status.as_ref().and_then(|status| status.nominated_node_name.as_deref());
     let node = nominated.filter(|name| !name.is_empty()).and_then(|name| cluster.node(name));
-    let ending = |victim: &Arc<PodInfo>| {
+    let is_terminating = |victim: &Arc<PodInfo>| {
         victim.priority() < pod.priority()
             && victim.pod.is_deleting()
             && condition(&victim.pod, "DisruptionTarget").is_some_and(|target| {
                 target.status == "True" && target.reason.as_deref() == Some("PreemptionByScheduler")
             })
     };
-    if node.is_some_and(|node| node.pods.iter().any(ending)) {
+    if node.is_some_and(|node| node.pods.iter().any(is_terminating)) {
         return Err("not eligible due to a terminating pod on the nominated node.".to_owned());
     }
     Ok(())
 }
 
-/// What is said when the pod was refused before any node was looked at.
+/// Returns the preemption result for a pod that was rejected in PreFilter.
 #[must_use]
 pub fn not_helpful(cluster: &Cluster, pod: &PodInfo) -> (Nomination, String) {
     match may_preempt(cluster, pod) {
-        Ok(()) => (Nomination::Clear, no_help(cluster.nodes().len(), &BTreeMap::new())),
-        Err(why) => (Nomination::Keep, with_claims_note(&why)),
+        Ok(()) => (Nomination::Clear, no_candidates_message(cluster.nodes().len(), &BTreeMap::new())),
+        Err(reason) => (Nomination::Keep, with_claims_note(&reason)),
     }
 }
 
-/// The preemption to carry out, or a note on why none helps.
+/// Returns the preemption to perform, or a message that explains why none helps.
 #[must_use]
 pub fn try_preempt(
     cluster: &Cluster,
@@ -93,8 +93,8 @@ pub fn try_preempt(
     pod: &Arc<PodInfo>,
     diagnosis: &Diagnosis,
 ) -> (Nomination, String) {
-    if let Err(why) = may_preempt(cluster, pod) {
-        return (Nomination::Keep, with_claims_note(&why));
+    if let Err(reason) = may_preempt(cluster, pod) {
+        return (Nomination::Keep, with_claims_note(&reason));
     }
     let potential: Vec<&NodeInfo> = diagnosis
         .by_node
@@ -102,7 +102,7 @@ pub fn try_preempt(
         .filter(|(_, rejection)| is_resolvable(rejection))
         .filter_map(|(name, _)| cluster.node(name))
         .collect();
-    let wanted = (potential.len() * CANDIDATES_PERCENTAGE / 100).max(CANDIDATES_MIN);
+    let target = (potential.len() * CANDIDATES_PERCENTAGE / 100).max(CANDIDATES_MIN);
     let mut candidates = Vec::new();
     let mut rejections = BTreeMap::new();
     for node in potential {
@@ -110,23 +110,23 @@ pub fn try_preempt(
             Ok(candidate) => candidates.push(candidate),
             Err(rejection) => drop(rejections.insert(node.name().to_owned(), rejection)),
         }
-        if candidates.len() == wanted {
+        if candidates.len() == target {
             break;
         }
     }
-    match pick(candidates) {
+    match pick_candidate(candidates) {
         Some(best) => {
-            let waiting = cluster.nominated.values();
-            let displaced = waiting.filter(|(node, other)| node == best.node && other.priority() < pod.priority());
+            let nominated = cluster.nominated.values();
+            let displaced = nominated.filter(|(node, other)| node == best.node && other.priority() < pod.priority());
             let displaced = displaced.map(|(_, other)| other.clone()).collect();
             let preemption = Preemption { node: best.node.to_owned(), victims: best.victims, displaced };
-            (Nomination::Free(preemption), String::new())
+            (Nomination::Preempt(preemption), String::new())
         }
-        None => (Nomination::Clear, no_help(cluster.nodes().len(), &rejections)),
+        None => (Nomination::Clear, no_candidates_message(cluster.nodes().len(), &rejections)),
     }
 }
 
-/// More important pods come first: higher priority, then earlier start.
+/// The sort key for victims: higher priority first, then earlier start.
 fn importance(pod: &PodInfo) -> (std::cmp::Reverse<i32>, i64) {
     let start = pod.pod.status.as_ref().and_then(|status| status.start_time.as_ref());
     (std::cmp::Reverse(pod.priority()), start.map_or(i64::MAX, |time| time.0.as_second()))
@@ -144,20 +144,22 @@ fn select_victims<'a>(
         let reason = "No preemption victims found for incoming pod";
         return Err(Rejection::new(Code::UnschedulableAndUnresolvable, PLUGIN, reason));
     }
-    let mut trial = Trial { state: state.clone(), node: node.clone() };
-    potential.iter().for_each(|victim| trial.remove(victim));
-    plugins::filter(&trial.state, pod, &trial.node)?;
+    let mut dry_run = DryRun { state: state.clone(), node: node.clone() };
+    potential.iter().for_each(|victim| dry_run.remove(victim));
+    plugins::filter(&dry_run.state, pod, &dry_run.node)?;
     potential.sort_by_key(|victim| importance(victim));
-    let (violating, harmless) = split_by_budget(cluster, potential);
+    let (violating, non_violating) = split_by_budget(cluster, potential);
     let mut victims = Vec::new();
     let mut violations = 0;
-    for (guarded, victim) in
-        violating.into_iter().map(|victim| (true, victim)).chain(harmless.into_iter().map(|victim| (false, victim)))
+    for (violates_budget, victim) in violating
+        .into_iter()
+        .map(|victim| (true, victim))
+        .chain(non_violating.into_iter().map(|victim| (false, victim)))
     {
-        trial.add(&victim);
-        if plugins::filter(&trial.state, pod, &trial.node).is_err() {
-            trial.remove(&victim);
-            violations += usize::from(guarded);
+        dry_run.add(&victim);
+        if plugins::filter(&dry_run.state, pod, &dry_run.node).is_err() {
+            dry_run.remove(&victim);
+            violations += usize::from(violates_budget);
             victims.push(victim);
         }
     }
@@ -165,13 +167,13 @@ fn select_victims<'a>(
     Ok(Candidate { node: node.name(), victims, violations })
 }
 
-/// A node on which pods are taken away and put back.
-struct Trial<'a> {
+/// A copy of a node for a preemption dry run.
+struct DryRun<'a> {
     state: State<'a>,
     node: NodeInfo,
 }
 
-impl Trial<'_> {
+impl DryRun<'_> {
     fn remove(&mut self, pod: &Arc<PodInfo>) {
         self.node.remove_pod(pod.pod.uid());
         self.state.count_pod(pod, &self.node, -1);
@@ -183,10 +185,10 @@ impl Trial<'_> {
     }
 }
 
-/// Pods whose end would break a budget, and the others. Keeps the order.
+/// Splits pods into those whose eviction would violate a PodDisruptionBudget and the rest, preserving order.
 fn split_by_budget(cluster: &Cluster, pods: Vec<Arc<PodInfo>>) -> (Vec<Arc<PodInfo>>, Vec<Arc<PodInfo>>) {
     let mut allowed: BTreeMap<&str, i32> = BTreeMap::new();
-    let guards = |budget: &PodDisruptionBudget, pod: &PodInfo| {
+    let covers = |budget: &PodDisruptionBudget, pod: &PodInfo| {
         let Some(spec) = &budget.spec else { return false };
         let selector = select::compile_opt(spec.selector.as_ref());
         let disrupted = budget.status.as_ref().and_then(|status| status.disrupted_pods.as_ref());
@@ -196,22 +198,22 @@ fn split_by_budget(cluster: &Cluster, pods: Vec<Arc<PodInfo>>) -> (Vec<Arc<PodIn
             && disrupted.is_none_or(|disrupted| !disrupted.contains_key(pod.pod.name()))
     };
     let mut violating = Vec::new();
-    let mut harmless = Vec::new();
+    let mut non_violating = Vec::new();
     for pod in pods {
         let mut violates = false;
-        for budget in cluster.budgets.values().filter(|budget| guards(budget, &pod)) {
+        for budget in cluster.budgets.values().filter(|budget| covers(budget, &pod)) {
             let start = budget.status.as_ref().and_then(|status| status.disruptions_allowed).unwrap_or_default();
-            let left = allowed.entry(budget.uid()).or_insert(start);
-            *left -= 1;
-            violates |= *left < 0;
+            let remaining = allowed.entry(budget.uid()).or_insert(start);
+            *remaining -= 1;
+            violates |= *remaining < 0;
         }
-        if violates { violating.push(pod) } else { harmless.push(pod) }
+        if violates { violating.push(pod) } else { non_violating.push(pod) }
     }
-    (violating, harmless)
+    (violating, non_violating)
 }
 
 /// Source: `pickOneNodeForPreemption`.
-fn pick(candidates: Vec<Candidate<'_>>) -> Option<Candidate<'_>> {
+fn pick_candidate(candidates: Vec<Candidate<'_>>) -> Option<Candidate<'_>> {
     let rank = |candidate: &Candidate<'_>| {
         let highest = candidate.victims.first().map_or(i32::MIN, |victim| victim.priority());
         let sum: i64 =

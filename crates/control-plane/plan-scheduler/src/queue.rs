@@ -1,4 +1,4 @@
-//! Which pod is next: active, backing off, or waiting for something to change.
+//! The scheduling queue: pods are active, backing off or unschedulable.
 //! Source: `pkg/scheduler/backend/queue`.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,52 +12,52 @@ use crate::info::PodInfo;
 
 const BACKOFF_FIRST: Duration = Duration::from_secs(1);
 const BACKOFF_MAX: Duration = Duration::from_secs(10);
-/// After so long a pod is tried again even if nothing seems to have changed for it.
+/// An unschedulable pod is retried after this long even without a relevant event.
 const UNSCHEDULABLE_MAX: Duration = Duration::from_secs(5 * 60);
 
-/// Something that may make a pod schedulable.
+/// An event that may make a pod schedulable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Happening {
-    /// A node came, or changed what it offers.
+pub enum ClusterEvent {
+    /// A node was added, or changed in a way that affects scheduling.
     Node,
-    /// A pod that was on a node is gone or is smaller.
-    PodGone,
-    /// A pod was placed on a node or changed its labels.
-    PodPlaced,
-    /// Volumes, claims or classes changed.
+    /// An assigned pod was removed or scaled down.
+    PodRemoved,
+    /// A pod was assigned to a node or its labels changed.
+    PodAssigned,
+    /// A PersistentVolume, PVC or StorageClass changed.
     Storage,
 }
 
-impl Happening {
-    /// Whether it could change the mind of a plugin.
+impl ClusterEvent {
+    /// Returns whether the event could change the result of `plugin`.
     #[must_use]
-    pub fn concerns(self, plugin: &str) -> bool {
+    pub fn affects(self, plugin: &str) -> bool {
         match self {
             Self::Node => true,
-            Self::PodGone => {
+            Self::PodRemoved => {
                 matches!(
                     plugin,
                     "NodeResourcesFit" | "NodePorts" | "VolumeRestrictions" | "InterPodAffinity" | "PodTopologySpread"
                 )
             }
-            Self::PodPlaced => matches!(plugin, "InterPodAffinity" | "PodTopologySpread"),
+            Self::PodAssigned => matches!(plugin, "InterPodAffinity" | "PodTopologySpread"),
             Self::Storage => matches!(plugin, "VolumeBinding" | "VolumeZone"),
         }
     }
 }
 
-/// Higher priority first, then longer waiting, then name.
+/// Orders by higher priority, then longer wait, then UID.
 type Rank = (std::cmp::Reverse<i32>, Timestamp, String);
 
 #[derive(Debug, Clone)]
-struct Waiting {
+struct QueuedPod {
     pod: Arc<PodInfo>,
     attempts: u32,
-    place: Place,
+    state: PodState,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Place {
+enum PodState {
     Active(Rank),
     Backoff(Timestamp),
     Unschedulable {
@@ -65,53 +65,53 @@ enum Place {
         since: Timestamp,
     },
     Gated,
-    /// Handed out by [`Queue::pop`].
+    /// Returned by [`Queue::pop`] and being scheduled.
     InFlight,
 }
 
-/// Pods that want a node.
+/// The pods waiting to be scheduled.
 #[derive(Debug, Clone, Default)]
 pub struct Queue {
-    pods: BTreeMap<String, Waiting>,
+    pods: BTreeMap<String, QueuedPod>,
     active: BTreeMap<Rank, String>,
-    /// Happenings while a pod is in flight, which its verdict may have missed.
-    missed: BTreeSet<Happening>,
+    /// Events since the last pop, which the in-flight pod's cycle may have missed.
+    missed: BTreeSet<ClusterEvent>,
 }
 
 fn is_gated(pod: &PodInfo) -> bool {
     pod.spec().and_then(|spec| spec.scheduling_gates.as_ref()).is_some_and(|gates| !gates.is_empty())
 }
 
-/// What of a pod can matter for scheduling: its status alone does not.
-fn matters(before: &PodInfo, after: &PodInfo) -> bool {
+/// Returns whether an update can affect scheduling. Status changes do not.
+fn affects_scheduling(before: &PodInfo, after: &PodInfo) -> bool {
     before.pod.spec != after.pod.spec || before.pod.metadata.labels != after.pod.metadata.labels
 }
 
 impl Queue {
-    /// A pod is new or has changed.
+    /// Adds or updates a pod.
     pub fn set(&mut self, pod: Arc<PodInfo>, now: Timestamp) {
         let uid = pod.pod.uid().to_owned();
-        let Some(waiting) = self.pods.get_mut(&uid) else {
-            let place = if is_gated(&pod) { Place::Gated } else { Place::InFlight };
-            let gated = place == Place::Gated;
-            self.pods.insert(uid.clone(), Waiting { pod, attempts: 0, place });
+        let Some(queued) = self.pods.get_mut(&uid) else {
+            let state = if is_gated(&pod) { PodState::Gated } else { PodState::InFlight };
+            let gated = state == PodState::Gated;
+            self.pods.insert(uid.clone(), QueuedPod { pod, attempts: 0, state });
             if !gated {
                 self.activate(&uid, now);
             }
             return;
         };
-        let changed = matters(&waiting.pod, &pod);
-        let open = !is_gated(&pod);
-        waiting.pod = pod;
-        match waiting.place {
-            Place::Gated if open => self.activate(&uid, now),
-            Place::Unschedulable { .. } if changed && open => self.activate(&uid, now),
+        let changed = affects_scheduling(&queued.pod, &pod);
+        let ungated = !is_gated(&pod);
+        queued.pod = pod;
+        match queued.state {
+            PodState::Gated if ungated => self.activate(&uid, now),
+            PodState::Unschedulable { .. } if changed && ungated => self.activate(&uid, now),
             _ => {}
         }
     }
 
     pub fn remove(&mut self, uid: &str) {
-        if let Some(Waiting { place: Place::Active(rank), .. }) = self.pods.remove(uid) {
+        if let Some(QueuedPod { state: PodState::Active(rank), .. }) = self.pods.remove(uid) {
             self.active.remove(&rank);
         }
     }
@@ -122,81 +122,82 @@ impl Queue {
     }
 
     fn activate(&mut self, uid: &str, now: Timestamp) {
-        let Some(waiting) = self.pods.get_mut(uid) else { return };
-        let rank = (std::cmp::Reverse(waiting.pod.priority()), now, uid.to_owned());
-        if let Place::Active(before) = &waiting.place {
+        let Some(queued) = self.pods.get_mut(uid) else { return };
+        let rank = (std::cmp::Reverse(queued.pod.priority()), now, uid.to_owned());
+        if let PodState::Active(before) = &queued.state {
             self.active.remove(before);
         }
-        waiting.place = Place::Active(rank.clone());
+        queued.state = PodState::Active(rank.clone());
         self.active.insert(rank, uid.to_owned());
     }
 
-    /// The next pod to schedule. [`Self::failed`] or [`Self::remove`] must follow.
+    /// Returns the next pod to schedule. The caller must then call [`Self::failed`] or [`Self::remove`].
     pub fn pop(&mut self, now: Timestamp) -> Option<Arc<PodInfo>> {
         self.promote(now);
         let (_, uid) = self.active.pop_first()?;
-        let waiting = self.pods.get_mut(&uid)?;
-        waiting.place = Place::InFlight;
-        waiting.attempts += 1;
+        let queued = self.pods.get_mut(&uid)?;
+        queued.state = PodState::InFlight;
+        queued.attempts += 1;
         self.missed.clear();
-        Some(waiting.pod.clone())
+        Some(queued.pod.clone())
     }
 
     fn promote(&mut self, now: Timestamp) {
-        let due = |waiting: &Waiting| match &waiting.place {
-            Place::Backoff(until) => *until <= now,
-            Place::Unschedulable { since, .. } => *since + UNSCHEDULABLE_MAX <= now,
+        let due = |queued: &QueuedPod| match &queued.state {
+            PodState::Backoff(until) => *until <= now,
+            PodState::Unschedulable { since, .. } => *since + UNSCHEDULABLE_MAX <= now,
             _ => false,
         };
-        let ready: Vec<String> = self.pods.iter().filter(|(_, own)| due(own)).map(|(uid, _)| uid.clone()).collect();
+        let ready: Vec<String> =
+            self.pods.iter().filter(|(_, queued)| due(queued)).map(|(uid, _)| uid.clone()).collect();
         ready.iter().for_each(|uid| self.activate(uid, now));
     }
 
-    /// When [`Self::pop`] will have something although nothing happens.
+    /// Returns when the next pod becomes active if no event occurs.
     #[must_use]
     pub fn next_due(&self) -> Option<Timestamp> {
-        let due = |waiting: &Waiting| match &waiting.place {
-            Place::Backoff(until) => Some(*until),
-            Place::Unschedulable { since, .. } => Some(*since + UNSCHEDULABLE_MAX),
+        let due = |queued: &QueuedPod| match &queued.state {
+            PodState::Backoff(until) => Some(*until),
+            PodState::Unschedulable { since, .. } => Some(*since + UNSCHEDULABLE_MAX),
             _ => None,
         };
         self.pods.values().filter_map(due).min()
     }
 
-    /// The pod found no node. Without plugins it was an error: it is tried again after its backoff.
+    /// Requeues a pod that was not scheduled. Empty `plugins` means an error, so the pod is retried after its backoff.
     pub fn failed(&mut self, uid: &str, plugins: BTreeSet<&'static str>, now: Timestamp) {
-        let missed = self.missed.iter().any(|happening| plugins.iter().any(|plugin| happening.concerns(plugin)));
-        let Some(waiting) = self.pods.get_mut(uid) else { return };
-        waiting.place = if plugins.is_empty() || missed {
-            Place::Backoff(now + backoff(waiting.attempts))
+        let missed = self.missed.iter().any(|event| plugins.iter().any(|plugin| event.affects(plugin)));
+        let Some(queued) = self.pods.get_mut(uid) else { return };
+        queued.state = if plugins.is_empty() || missed {
+            PodState::Backoff(now + backoff(queued.attempts))
         } else {
-            Place::Unschedulable { plugins, since: now }
+            PodState::Unschedulable { plugins, since: now }
         };
     }
 
-    /// The node that the pod waited for went to another one.
+    /// Requeues a pod whose nominated node went to another pod.
     pub fn displaced(&mut self, uid: &str, now: Timestamp) {
-        if let Some(waiting) = self.pods.get_mut(uid)
-            && matches!(waiting.place, Place::Unschedulable { .. })
+        if let Some(queued) = self.pods.get_mut(uid)
+            && matches!(queued.state, PodState::Unschedulable { .. })
         {
-            waiting.place = Place::Backoff(now + backoff(waiting.attempts));
+            queued.state = PodState::Backoff(now + backoff(queued.attempts));
         }
     }
 
-    /// Wakes the pods whose plugins it concerns; those still in their backoff wait for its end.
-    pub fn happened(&mut self, happening: Happening, now: Timestamp) {
-        self.missed.insert(happening);
+    /// Requeues the pods rejected by a plugin that the event affects. Pods still in backoff wait for it to end.
+    pub fn notify(&mut self, event: ClusterEvent, now: Timestamp) {
+        self.missed.insert(event);
         let mut ready = Vec::new();
-        for (uid, waiting) in &mut self.pods {
-            let Place::Unschedulable { plugins, since } = &waiting.place else { continue };
-            if !plugins.iter().any(|plugin| happening.concerns(plugin)) {
+        for (uid, queued) in &mut self.pods {
+            let PodState::Unschedulable { plugins, since } = &queued.state else { continue };
+            if !plugins.iter().any(|plugin| event.affects(plugin)) {
                 continue;
             }
-            let until = *since + backoff(waiting.attempts);
+            let until = *since + backoff(queued.attempts);
             if until <= now {
                 ready.push(uid.clone());
             } else {
-                waiting.place = Place::Backoff(until);
+                queued.state = PodState::Backoff(until);
             }
         }
         ready.iter().for_each(|uid| self.activate(uid, now));

@@ -1,4 +1,4 @@
-//! What pods ask for and nodes have.
+//! Pod resource requests and node capacity.
 
 use std::collections::BTreeMap;
 
@@ -7,11 +7,11 @@ use coracle_api_types::k8s_openapi::api::core::v1::{Container, Pod, ResourceRequ
 use coracle_api_types::k8s_openapi::apimachinery::pkg::api::resource::Quantity as TypedQuantity;
 use coracle_plan_core::pod::condition;
 
-/// What a container that names no request counts as in scores. Source: `pkg/scheduler/util/pod_resources.go`.
+/// The requests assumed for scoring when a container has none. Source: `pkg/scheduler/util/pod_resources.go`.
 const DEFAULT_MILLI_CPU: i64 = 100;
 const DEFAULT_MEMORY_BYTES: i64 = 200 << 20;
 
-/// Amounts: CPU in thousandths, the rest in whole units.
+/// Resource amounts: CPU in millicores, the rest in whole units.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Resources {
     pub milli_cpu: i64,
@@ -53,102 +53,105 @@ impl Resources {
         self.combine(other, i64::max);
     }
 
-    fn combine(&mut self, other: &Self, with: impl Fn(i64, i64) -> i64) {
-        self.milli_cpu = with(self.milli_cpu, other.milli_cpu);
-        self.memory = with(self.memory, other.memory);
-        self.ephemeral_storage = with(self.ephemeral_storage, other.ephemeral_storage);
-        self.pods = with(self.pods, other.pods);
+    fn combine(&mut self, other: &Self, op: impl Fn(i64, i64) -> i64) {
+        self.milli_cpu = op(self.milli_cpu, other.milli_cpu);
+        self.memory = op(self.memory, other.memory);
+        self.ephemeral_storage = op(self.ephemeral_storage, other.ephemeral_storage);
+        self.pods = op(self.pods, other.pods);
         for (name, &amount) in &other.scalars {
-            let own = self.scalars.entry(name.clone()).or_default();
-            *own = with(*own, amount);
+            let total = self.scalars.entry(name.clone()).or_default();
+            *total = op(*total, amount);
         }
     }
 }
 
-fn named(container: &Container) -> Option<&Amounts> {
+fn requests(container: &Container) -> Option<&Amounts> {
     container.resources.as_ref().and_then(|resources| resources.requests.as_ref())
 }
 
-/// The lists of which the largest amounts count: a resize takes room until it is done, one that cannot be takes none.
+/// Returns the resource lists whose maximum applies. A resize counts until it completes, unless it is infeasible.
 /// Source: KEP-1287.
 fn effective<'a>(
     pod: &Pod,
-    wanted: Option<&'a Amounts>,
+    desired: Option<&'a Amounts>,
     actual: Option<&'a ResourceRequirements>,
     allocated: Option<&'a Amounts>,
 ) -> Vec<&'a Amounts> {
-    let Some(actual) = actual else { return wanted.into_iter().collect() };
-    let infeasible = condition(pod, "PodResizePending").is_some_and(|own| own.reason.as_deref() == Some("Infeasible"));
-    [wanted.filter(|_| !infeasible), actual.requests.as_ref(), allocated].into_iter().flatten().collect()
+    let Some(actual) = actual else { return desired.into_iter().collect() };
+    let infeasible =
+        condition(pod, "PodResizePending").is_some_and(|pending| pending.reason.as_deref() == Some("Infeasible"));
+    [desired.filter(|_| !infeasible), actual.requests.as_ref(), allocated].into_iter().flatten().collect()
 }
 
 fn largest(lists: &[&Amounts]) -> Resources {
-    let mut found = Resources::default();
+    let mut max = Resources::default();
     for &list in lists {
-        found.raise_to(&Resources::of(Some(list)));
+        max.raise_to(&Resources::of(Some(list)));
     }
-    found
+    max
 }
 
-/// Requests with defaults for what no list names.
+/// Like [`largest`], with defaults for resources that no list contains.
 fn largest_nonzero(lists: &[&Amounts]) -> Resources {
-    let mut found = largest(lists);
+    let mut max = largest(lists);
     if !lists.iter().any(|list| list.contains_key("cpu")) {
-        found.milli_cpu = DEFAULT_MILLI_CPU;
+        max.milli_cpu = DEFAULT_MILLI_CPU;
     }
     if !lists.iter().any(|list| list.contains_key("memory")) {
-        found.memory = DEFAULT_MEMORY_BYTES;
+        max.memory = DEFAULT_MEMORY_BYTES;
     }
-    found
+    max
 }
 
-fn aggregate(pod: &Pod, of: impl Fn(&[&Amounts]) -> Resources) -> Resources {
+fn aggregate(pod: &Pod, measure: impl Fn(&[&Amounts]) -> Resources) -> Resources {
     let Some(spec) = &pod.spec else { return Resources::default() };
     let status = pod.status.as_ref();
     let running = |container: &Container| {
         let lists = status.map(|status| [&status.container_statuses, &status.init_container_statuses]);
-        let mut all = lists.into_iter().flatten().flatten().flatten();
-        let own = all.find(|own| own.name == container.name);
-        let (actual, allocated) =
-            (own.and_then(|own| own.resources.as_ref()), own.and_then(|own| own.allocated_resources.as_ref()));
-        of(&effective(pod, named(container), actual, allocated))
+        let mut statuses = lists.into_iter().flatten().flatten().flatten();
+        let container_status = statuses.find(|container_status| container_status.name == container.name);
+        let (actual, allocated) = (
+            container_status.and_then(|container_status| container_status.resources.as_ref()),
+            container_status.and_then(|container_status| container_status.allocated_resources.as_ref()),
+        );
+        measure(&effective(pod, requests(container), actual, allocated))
     };
     let mut total = Resources::default();
     spec.containers.iter().for_each(|container| total.add(&running(container)));
     let mut sidecars = Resources::default();
-    let mut start = Resources::default();
+    let mut init_peak = Resources::default();
     for container in spec.init_containers.iter().flatten() {
         if container.restart_policy.as_deref() == Some("Always") {
             sidecars.add(&running(container));
-            start.raise_to(&sidecars);
+            init_peak.raise_to(&sidecars);
         } else {
-            let mut needed = of(named(container).as_slice());
+            let mut needed = measure(requests(container).as_slice());
             needed.add(&sidecars);
-            start.raise_to(&needed);
+            init_peak.raise_to(&needed);
         }
     }
     total.add(&sidecars);
-    total.raise_to(&start);
+    total.raise_to(&init_peak);
     total
 }
 
-/// Fields of `spec.resources` win over the sum of the containers.
+/// Applies pod-level `spec.resources`, which override the sum of the containers, and adds the overhead.
 fn with_pod_level(pod: &Pod, mut total: Resources) -> Resources {
     let Some(spec) = &pod.spec else { return total };
-    if let Some(named) = spec.resources.as_ref().and_then(|resources| resources.requests.as_ref()) {
+    if let Some(requests) = spec.resources.as_ref().and_then(|resources| resources.requests.as_ref()) {
         let status = pod.status.as_ref();
         let (actual, allocated) = (
             status.and_then(|status| status.resources.as_ref()),
             status.and_then(|status| status.allocated_resources.as_ref()),
         );
-        let level = largest(&effective(pod, Some(named), actual, allocated));
-        if named.contains_key("cpu") {
+        let level = largest(&effective(pod, Some(requests), actual, allocated));
+        if requests.contains_key("cpu") {
             total.milli_cpu = level.milli_cpu;
         }
-        if named.contains_key("memory") {
+        if requests.contains_key("memory") {
             total.memory = level.memory;
         }
-        for (name, amount) in level.scalars.into_iter().filter(|(name, _)| named.contains_key(name)) {
+        for (name, amount) in level.scalars.into_iter().filter(|(name, _)| requests.contains_key(name)) {
             total.scalars.insert(name, amount);
         }
     }
@@ -158,13 +161,13 @@ fn with_pod_level(pod: &Pod, mut total: Resources) -> Resources {
     total
 }
 
-/// What the pod asks for. Source: KEP-753 (sidecars), KEP-2837 (pod level).
+/// Returns the pod's effective requests. Source: KEP-753 (sidecars), KEP-2837 (pod level).
 #[must_use]
 pub fn pod_requests(pod: &Pod) -> Resources {
     with_pod_level(pod, aggregate(pod, largest))
 }
 
-/// What the pod counts as in scores.
+/// Returns the pod's requests for scoring, with defaults for missing CPU and memory.
 #[must_use]
 pub fn pod_nonzero_requests(pod: &Pod) -> Resources {
     with_pod_level(pod, aggregate(pod, largest_nonzero))

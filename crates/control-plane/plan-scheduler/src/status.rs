@@ -1,13 +1,13 @@
-//! What a plugin says about a pod and a node.
+//! The result of a filter plugin.
 
-/// Whether removing other pods could help.
+/// Whether preemption could resolve a rejection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Code {
     Unschedulable,
     UnschedulableAndUnresolvable,
 }
 
-/// A refusal.
+/// A plugin's rejection of a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rejection {
     pub code: Code,
@@ -32,5 +32,5 @@ impl Rejection {
     }
 }
 
-/// `Ok` when the plugin has nothing against it.
-pub type Verdict = Result<(), Rejection>;
+/// `Ok` if the pod passes the filter.
+pub type FilterResult = Result<(), Rejection>;

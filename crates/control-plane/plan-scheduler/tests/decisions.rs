@@ -1,11 +1,11 @@
-//! Where pods go, and why not, as data.
+//! Table-style tests of scheduling decisions and failure messages.
 
 use std::sync::Arc;
 
 use coracle_api_types::Object;
 use coracle_json::{Value, json};
 use coracle_plan_core::rng::Rng;
-use coracle_plan_scheduler::{Cluster, Decision, Happening, Nomination, PodInfo, Queue, schedule};
+use coracle_plan_scheduler::{Cluster, ClusterEvent, Decision, Nomination, PodInfo, Queue, schedule};
 use expect_test::{Expect, expect};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, Pod};
@@ -63,15 +63,15 @@ fn cluster(nodes: &[Arc<Node>], pods: &[Arc<Pod>]) -> Cluster {
 fn decide(cluster: &Cluster, pod: &Arc<Pod>) -> String {
     match schedule(cluster, &Arc::new(PodInfo::new(pod.clone())), &mut Rng::new(1)) {
         Decision::Bind { node, .. } => format!("bind to {node}"),
-        Decision::Reject(refusal) => {
-            let victims = match &refusal.nomination {
-                Nomination::Free(preemption) => {
+        Decision::Reject(failure) => {
+            let victims = match &failure.nomination {
+                Nomination::Preempt(preemption) => {
                     let names: Vec<&str> = preemption.victims.iter().map(|victim| victim.pod.name()).collect();
-                    format!(" [end {} on {}]", names.join(", "), preemption.node)
+                    format!(" [evict {} on {}]", names.join(", "), preemption.node)
                 }
                 _ => String::new(),
             };
-            format!("{}{victims}", refusal.message)
+            format!("{}{victims}", failure.message)
         }
     }
 }
@@ -81,7 +81,7 @@ fn check(cluster: &Cluster, pod: &Arc<Pod>, expected: &Expect) {
 }
 
 #[test]
-fn refusals_are_worded_as_upstream_words_them() {
+fn failure_messages_match_upstream() {
     let three = cluster(&[node("a", &json!({})), node("b", &json!({})), node("c", &json!({}))], &[]);
     check(&cluster(&[], &[]), &pod("p", &json!({})), &expect!["no nodes available to schedule pods"]);
     check(
@@ -143,10 +143,10 @@ fn refusals_are_worded_as_upstream_words_them() {
 }
 
 #[test]
-fn a_resize_takes_room_until_it_is_done_and_none_when_it_cannot_be() {
-    let resized = |wanted: &str, runs_with: &str, reason: &str| {
+fn resize_counts_until_done_unless_infeasible() {
+    let resized = |desired: &str, runs_with: &str, reason: &str| {
         let requests = json!({"cpu": runs_with});
-        let mut extra = on("a", &cpu(wanted));
+        let mut extra = on("a", &cpu(desired));
         extra["status"] = json!({
             "conditions": [{"type": "PodResizePending", "status": "True", "reason": reason}],
             "containerStatuses": [{"name": "c", "image": "i", "imageID": "i", "ready": true, "restartCount": 0,
@@ -161,21 +161,21 @@ fn a_resize_takes_room_until_it_is_done_and_none_when_it_cannot_be() {
 }
 
 #[test]
-fn a_port_that_the_node_uses_is_taken() {
+fn rejects_host_port_used_by_node() {
     let sockets = vec![std::net::SocketAddr::from(([127, 0, 0, 1], 6443))];
     let mut cluster = Cluster::new([("a".to_owned(), sockets)].into());
     cluster.set_node(node("a", &json!({})));
-    let wants = |port: i32| {
+    let requesting = |port: i32| {
         pod("p", &json!({"spec": {"containers": [{"name": "c", "ports": [{"containerPort": 1, "hostPort": port}]}]}}))
     };
-    assert_eq!(decide(&cluster, &wants(6444)), "bind to a");
-    let refused = decide(&cluster, &wants(6443));
-    let why = "0/1 nodes are available: 1 node(s) didn't have free ports for the requested pod ports.";
-    assert!(refused.starts_with(why), "{refused}");
+    assert_eq!(decide(&cluster, &requesting(6444)), "bind to a");
+    let message = decide(&cluster, &requesting(6443));
+    let reason = "0/1 nodes are available: 1 node(s) didn't have free ports for the requested pod ports.";
+    assert!(message.starts_with(reason), "{message}");
 }
 
 #[test]
-fn ports_taints_and_affinity_of_nodes() {
+fn filters_by_ports_taints_and_node_affinity() {
     let port = json!({"spec": {"containers": [{"name": "c", "ports": [{"containerPort": 80, "hostPort": 80}]}]}});
     let taken = cluster(&[node("a", &json!({})), node("b", &json!({}))], &[pod("x", &on("a", &port))]);
     check(&taken, &pod("p", &port), &expect!["bind to b"]);
@@ -184,9 +184,9 @@ fn ports_taints_and_affinity_of_nodes() {
     let tolerant = json!({"spec": {"tolerations": [{"key": "k", "operator": "Equal", "value": "v"}]}});
     check(&tainted, &pod("p", &tolerant), &expect!["bind to a"]);
     let labelled = cluster(&[node("a", &json!({"metadata": {"labels": {"disk": "ssd"}}})), node("b", &json!({}))], &[]);
-    let wants = json!({"spec": {"affinity": {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": [
+    let requesting = json!({"spec": {"affinity": {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": [
         {"matchExpressions": [{"key": "disk", "operator": "In", "values": ["ssd"]}]}]}}}}});
-    check(&labelled, &pod("p", &wants), &expect!["bind to a"]);
+    check(&labelled, &pod("p", &requesting), &expect!["bind to a"]);
     let named = json!({"spec": {"affinity": {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": [
         {"matchFields": [{"key": "metadata.name", "operator": "In", "values": ["z"]}]}]}}}}});
     check(
@@ -199,7 +199,7 @@ fn ports_taints_and_affinity_of_nodes() {
 }
 
 #[test]
-fn pods_near_and_away_from_pods() {
+fn filters_by_pod_affinity_and_spread() {
     let nodes = [node("a", &json!({})), node("b", &json!({}))];
     let away = json!({"spec": {"affinity": {"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [
         {"labelSelector": {"matchLabels": {"app": "web"}}, "topologyKey": "kubernetes.io/hostname"}]}}}});
@@ -223,7 +223,7 @@ fn pods_near_and_away_from_pods() {
 }
 
 #[test]
-fn the_least_important_pods_make_room() {
+fn preempts_lowest_priority_pods() {
     let priority = |value: i32, extra: &Value| {
         let mut priority = json!({"spec": {"priority": value}});
         merge(&mut priority, extra);
@@ -237,7 +237,7 @@ fn the_least_important_pods_make_room() {
     ];
     let mut cluster = cluster(&[node("a", &json!({})), node("b", &json!({}))], &pods);
     let high = pod("high", &priority(10, &cpu("1")));
-    check(&cluster, &high, &expect!["0/2 nodes are available: 2 Insufficient cpu. [end low-1 on a]"]);
+    check(&cluster, &high, &expect!["0/2 nodes are available: 2 Insufficient cpu. [evict low-1 on a]"]);
     let never = pod(
         "high",
         &priority(
@@ -257,27 +257,27 @@ fn the_least_important_pods_make_room() {
         "spec": {"selector": {"matchLabels": {"app": "low"}}}, "status": {"disruptionsAllowed": 0}});
     let budget = Arc::new(PodDisruptionBudget::from_value(&budget).expect("budget"));
     cluster.budgets.insert(coracle_api_meta::ObjectKey::new("default", "b"), budget);
-    check(&cluster, &high, &expect!["0/2 nodes are available: 2 Insufficient cpu. [end mid-1 on a]"]);
+    check(&cluster, &high, &expect!["0/2 nodes are available: 2 Insufficient cpu. [evict mid-1 on a]"]);
     for (name, value, node) in [("less", 2, "a"), ("more", 20, "a"), ("elsewhere", 2, "b")] {
         let waiting = Arc::new(PodInfo::new(pod(name, &priority(value, &cpu("1m")))));
         cluster.nominated.insert(name.to_owned(), (node.to_owned(), waiting));
     }
     let decision = schedule(&cluster, &Arc::new(PodInfo::new(high)), &mut Rng::new(1));
-    let Decision::Reject(refusal) = decision else { panic!("there is no room") };
-    let Nomination::Free(preemption) = &refusal.nomination else { panic!("{refusal:?}") };
+    let Decision::Reject(failure) = decision else { panic!("expected no feasible node") };
+    let Nomination::Preempt(preemption) = &failure.nomination else { panic!("{failure:?}") };
     let displaced: Vec<&str> = preemption.displaced.iter().map(|pod| pod.pod.name()).collect();
     assert_eq!((preemption.node.as_str(), displaced), ("a", vec!["less"]));
 }
 
 #[test]
-fn a_pod_does_not_run_without_the_devices_that_it_claims() {
+fn rejects_pod_with_resource_claims() {
     let claims = json!({"spec": {"resourceClaims": [{"name": "gpu", "resourceClaimName": "g"}]}});
     let text = decide(&cluster(&[node("a", &json!({}))], &[]), &pod("p", &claims));
     assert!(text.starts_with("0/1 nodes are available: 1 cannot allocate all claims."), "{text}");
 }
 
 #[test]
-fn an_exclusive_claim_is_for_one_pod() {
+fn read_write_once_pod_claim_is_exclusive() {
     let key = |name: &str| coracle_api_meta::ObjectKey::new("default", name);
     let with_claim = json!({"spec": {"volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": "c"}}]}});
     let decide_for = |mode: &str| {
@@ -295,7 +295,7 @@ fn an_exclusive_claim_is_for_one_pod() {
 }
 
 #[test]
-fn a_disk_is_for_one_pod_of_a_node_unless_all_only_read() {
+fn disk_is_shared_only_if_read_only() {
     let disk = |name: &str, read_only: bool| {
         let rbd = json!({"monitors": ["m", "n"], "image": name, "readOnly": read_only});
         json!({"spec": {"volumes": [{"name": "v", "rbd": rbd}]}})
@@ -308,7 +308,7 @@ fn a_disk_is_for_one_pod_of_a_node_unless_all_only_read() {
 }
 
 #[test]
-fn volumes_are_used_where_they_are_and_as_what_they_are() {
+fn filters_by_volume_zone_and_mode() {
     let zone = |name: &str| json!({"metadata": {"labels": {"topology.kubernetes.io/zone": name}}});
     let mut cluster = cluster(&[node("a", &zone("east"))], &[]);
     let mut decide_for = |claim: Value, volume: Value| {
@@ -341,25 +341,25 @@ fn volumes_are_used_where_they_are_and_as_what_they_are() {
 }
 
 #[test]
-fn the_emptier_node_is_preferred_and_ties_follow_the_seed() {
+fn prefers_emptier_node_and_breaks_ties_by_seed() {
     let nodes = [node("a", &json!({})), node("b", &json!({}))];
     check(&cluster(&nodes, &[pod("x", &on("a", &cpu("1")))]), &pod("p", &json!({})), &expect!["bind to b"]);
     let empty = cluster(&nodes, &[]);
     let place = |seed| match schedule(&empty, &Arc::new(PodInfo::new(pod("p", &json!({})))), &mut Rng::new(seed)) {
         Decision::Bind { node, .. } => node,
-        Decision::Reject(refusal) => refusal.message,
+        Decision::Reject(failure) => failure.message,
     };
     assert_eq!((0..50).map(place).collect::<Vec<_>>(), (0..50).map(place).collect::<Vec<_>>());
     assert!((0..50).map(place).any(|name| name == "a") && (0..50).map(place).any(|name| name == "b"));
 }
 
 #[test]
-fn pods_of_a_set_are_spread_and_nodes_without_a_zone_are_not_preferred() {
+fn spreads_replicas_and_avoids_nodes_without_zone() {
     let of_set = |extra: &Value| {
         let owner = json!({"apiVersion": "apps/v1", "kind": "ReplicaSet", "name": "s", "uid": "s", "controller": true});
-        let mut own = json!({"metadata": {"ownerReferences": [owner]}});
-        merge(&mut own, extra);
-        own
+        let mut patch = json!({"metadata": {"ownerReferences": [owner]}});
+        merge(&mut patch, extra);
+        patch
     };
     let nodes = [node("a", &json!({})), node("b", &json!({}))];
     let mut both = cluster(&nodes, &[pod("s-1", &on("a", &of_set(&cpu("100m")))), pod("x", &on("b", &cpu("150m")))]);
@@ -382,7 +382,7 @@ fn at(second: i64) -> Timestamp {
 }
 
 #[test]
-fn the_queue_orders_by_priority_and_wakes_those_concerned() {
+fn queue_orders_by_priority_and_requeues_on_relevant_events() {
     let info = |name: &str, priority: i32| Arc::new(PodInfo::new(pod(name, &json!({"spec": {"priority": priority}}))));
     let mut queue = Queue::default();
     queue.set(info("low", 0), at(0));
@@ -393,13 +393,13 @@ fn the_queue_orders_by_priority_and_wakes_those_concerned() {
     queue.failed("high", ["NodeResourcesFit"].into(), at(2));
     assert_eq!(pop(&mut queue, at(2)).as_deref(), Some("low"));
     queue.failed("low", ["NodeAffinity"].into(), at(2));
-    queue.happened(Happening::PodGone, at(10));
+    queue.notify(ClusterEvent::PodRemoved, at(10));
     assert_eq!(pop(&mut queue, at(10)).as_deref(), Some("high"));
     assert_eq!(pop(&mut queue, at(10)), None);
     queue.set(info("gated", 0), at(11));
     assert_eq!(pop(&mut queue, at(11)).as_deref(), Some("gated"));
     queue.failed("high", ["NodeResourcesFit"].into(), at(11));
-    queue.happened(Happening::Node, at(11));
+    queue.notify(ClusterEvent::Node, at(11));
     assert_eq!(pop(&mut queue, at(11)).as_deref(), Some("low"));
     assert_eq!(pop(&mut queue, at(12)), None, "in its backoff");
     assert_eq!(queue.next_due(), Some(at(13)));

@@ -1,10 +1,11 @@
-//! Drives the scheduler: follows the cluster, asks `plan-scheduler` for one pod after the other, binds.
+//! The scheduler loop: watches the cluster, runs `plan-scheduler` for one pod at a time and binds the pods.
 //!
-//! One task owns all state ([`Scheduler`]); it sleeps until something happens or a backoff ends. Bindings and other calls
-//! run beside it: a chosen node is assumed at once and forgotten when the binding fails. This crate never decides.
+//! One task owns all state ([`Scheduler`]) and sleeps until an event arrives or a backoff ends. Bindings and other API
+//! calls run in background tasks; a pod is assumed on its node immediately and forgotten if the binding fails. All
+//! decisions are made in `plan-scheduler`.
 
-mod act;
-mod feed;
+mod changes;
+mod executor;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -21,21 +22,21 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use act::{Act, Outcome};
+use changes::Subscriptions;
 use coracle_api_types::Object;
-use feed::Feeds;
+use executor::{Executor, Outcome};
 
-/// Outcomes of calls that wait to be looked at.
+/// Capacity of the channel for binding results.
 const OUTCOMES_MAX: usize = 1024;
 
-/// How the scheduler is run.
+/// Scheduler configuration.
 #[derive(Debug, Clone)]
 pub struct Config {
-    /// Pods with this `spec.schedulerName` are ours.
+    /// Only pods with this `spec.schedulerName` are scheduled.
     pub scheduler_name: String,
-    /// Equal seeds and equal events give equal placements.
+    /// Seeds tie-breaking: the same seed and events give the same placements.
     pub seed: u64,
-    /// Where nodes themselves answer over TCP, by their names: no pod gets such a port.
+    /// The TCP addresses that each node itself listens on, by node name. Pods cannot use them as host ports.
     pub host_sockets: BTreeMap<String, Vec<SocketAddr>>,
 }
 
@@ -45,7 +46,7 @@ impl Default for Config {
     }
 }
 
-/// Schedules until `stop`. The handle ends when everything under way is done.
+/// Runs the scheduler until `stop` is cancelled. The task finishes once all in-flight calls have.
 pub fn start(config: Config, client: Client, stop: CancellationToken) -> tokio::task::JoinHandle<()> {
     tokio::spawn(run(config, client, stop))
 }
@@ -55,18 +56,18 @@ async fn run(config: Config, client: Client, stop: CancellationToken) {
     let recorder = EventRecorder::new(&client, &config.scheduler_name, "");
     let (sender, outcomes) = mpsc::channel(OUTCOMES_MAX);
     let tasks = TaskTracker::new();
-    let act = Act::new(client, recorder, &config.scheduler_name, sender, tasks.clone(), stop.clone());
+    let executor = Executor::new(client, recorder, &config.scheduler_name, sender, tasks.clone(), stop.clone());
     if stop.run_until_cancelled(informers.wait_synced()).await.is_some() {
-        let feeds = Feeds::new(&informers);
+        let subscriptions = Subscriptions::new(&informers);
         let cluster = Cluster::new(config.host_sockets.clone());
-        let scheduler = Scheduler { cluster, queue: Queue::default(), rng: Rng::new(config.seed), config, act };
-        stop.run_until_cancelled(scheduler.run(feeds, outcomes)).await;
+        let scheduler = Scheduler { cluster, queue: Queue::default(), rng: Rng::new(config.seed), config, executor };
+        stop.run_until_cancelled(scheduler.run(subscriptions, outcomes)).await;
     }
     tasks.close();
     tasks.wait().await;
 }
 
-/// What the scheduler follows.
+/// The informers that the scheduler uses.
 struct Informers {
     pods: Informer<Pod>,
     nodes: Informer<Node>,
@@ -111,11 +112,11 @@ struct Scheduler {
     cluster: Cluster,
     queue: Queue,
     rng: Rng,
-    act: Act,
+    executor: Executor,
 }
 
 impl Scheduler {
-    async fn run(mut self, mut feeds: Feeds, mut outcomes: mpsc::Receiver<Outcome>) {
+    async fn run(mut self, mut subscriptions: Subscriptions, mut outcomes: mpsc::Receiver<Outcome>) {
         loop {
             let now = Timestamp::now();
             while let Some(pod) = self.queue.pop(now) {
@@ -129,8 +130,8 @@ impl Scheduler {
                 }
             };
             tokio::select! {
-                batch = feeds.next() => self.take(batch, Timestamp::now()),
-                Some(outcome) = outcomes.recv() => self.settle(outcome, Timestamp::now()),
+                batch = subscriptions.next() => self.handle(batch, Timestamp::now()),
+                Some(outcome) = outcomes.recv() => self.handle_outcome(outcome, Timestamp::now()),
                 () = timer => {}
             }
         }
@@ -141,11 +142,11 @@ impl Scheduler {
         match schedule(&self.cluster, pod, &mut self.rng) {
             Decision::Bind { node, volumes } => {
                 self.cluster.assume(pod.clone(), &node);
-                self.act.bind(pod.pod.clone(), node, volumes);
+                self.executor.bind(pod.pod.clone(), node, volumes);
             }
-            Decision::Reject(refusal) => {
-                match &refusal.nomination {
-                    Nomination::Free(preemption) => {
+            Decision::Reject(failure) => {
+                match &failure.nomination {
+                    Nomination::Preempt(preemption) => {
                         for other in &preemption.displaced {
                             self.cluster.nominated.remove(other.pod.uid());
                             self.queue.displaced(other.pod.uid(), now);
@@ -156,21 +157,21 @@ impl Scheduler {
                     Nomination::Clear => drop(self.cluster.nominated.remove(&uid)),
                     Nomination::Keep => {}
                 }
-                self.queue.failed(&uid, refusal.plugins.clone(), now);
-                self.act.refuse(pod.pod.clone(), *refusal);
+                self.queue.failed(&uid, failure.plugins.clone(), now);
+                self.executor.report_unschedulable(pod.pod.clone(), *failure);
             }
         }
     }
 
-    /// What became of a call.
-    fn settle(&mut self, outcome: Outcome, now: Timestamp) {
+    /// Handles the result of a binding.
+    fn handle_outcome(&mut self, outcome: Outcome, now: Timestamp) {
         match outcome {
             Outcome::Bound { uid } => self.queue.remove(&uid),
             Outcome::BindFailed { uid, pod, message } => {
                 self.cluster.forget(&uid);
                 self.queue.failed(&uid, std::collections::BTreeSet::new(), now);
-                self.queue.happened(coracle_plan_scheduler::Happening::PodGone, now);
-                self.act.report_error(&pod, &message);
+                self.queue.notify(coracle_plan_scheduler::ClusterEvent::PodRemoved, now);
+                self.executor.report_error(&pod, &message);
             }
         }
     }

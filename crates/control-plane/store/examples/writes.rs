@@ -1,5 +1,6 @@
-//! Durable writes a second: `writes [FOLDER] [CLIENTS] [WRITES]` puts 512-byte values under new keys and then over them, each
-//! client waiting for the fsync of its last write. Prints rate, CPU time and what the fsync alone of one page costs here.
+//! Benchmarks durable writes: `writes [DIR] [CLIENTS] [WRITES]` creates keys with 512-byte values and then overwrites
+//! them. Each client waits for the fsync of its previous write. Prints the write rate, the CPU time and the cost of a
+//! bare one-page fsync.
 
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
@@ -11,16 +12,16 @@ use coracle_store::{Content, Embedded, Key, Options, Store, Transaction, Write};
 const VALUE_BYTES: usize = 512;
 const SYNCS: u32 = 200;
 
-/// User and system seconds of this process.
-fn cpu() -> f64 {
+/// Returns the user and system CPU time of this process, in seconds.
+fn cpu_seconds() -> f64 {
     let stat = std::fs::read_to_string("/proc/self/stat").expect("proc");
     let fields: Vec<&str> = stat.rsplit_once(')').expect("name").1.split_whitespace().collect();
     fields[11..13].iter().map(|field| field.parse::<f64>().expect("number")).sum::<f64>() / 100.0
 }
 
-/// What one append and fdatasync takes.
-fn sync_time(folder: &Path) -> Duration {
-    let mut file = std::fs::File::create(folder.join("probe")).expect("file");
+/// Measures the mean duration of one append and fdatasync.
+fn sync_time(dir: &Path) -> Duration {
+    let mut file = std::fs::File::create(dir.join("probe")).expect("file");
     let started = Instant::now();
     for _ in 0..SYNCS {
         file.write_all(&[7; 4096]).expect("written");
@@ -55,20 +56,20 @@ async fn round(store: &Arc<Embedded>, clients: usize, writes: usize) {
 async fn main() {
     let mut arguments = std::env::args().skip(1);
     let parent = arguments.next().map_or_else(std::env::temp_dir, PathBuf::from);
-    let mut number = |usual: usize| arguments.next().map_or(usual, |text| text.parse().expect("a number"));
+    let mut number = |default: usize| arguments.next().map_or(default, |text| text.parse().expect("a number"));
     let (clients, writes) = (number(64), number(50_000));
-    let folder = tempfile::tempdir_in(parent).expect("folder");
-    println!("append and fdatasync of 4 KiB: {:?}", sync_time(folder.path()));
-    let store = Arc::new(Embedded::open(&folder.path().join("store"), Options::default()).expect("store"));
+    let dir = tempfile::tempdir_in(parent).expect("directory");
+    println!("append and fdatasync of 4 KiB: {:?}", sync_time(dir.path()));
+    let store = Arc::new(Embedded::open(&dir.path().join("store"), Options::default()).expect("store"));
     for name in ["new keys", "the same keys again"] {
-        let (before, started) = (cpu(), Instant::now());
+        let (before, started) = (cpu_seconds(), Instant::now());
         round(&store, clients, writes).await;
         #[allow(clippy::cast_precision_loss)]
         let (seconds, count) = (started.elapsed().as_secs_f64(), writes as f64);
         println!(
             "{name}: {:.0} writes/s by {clients} clients, {:.4} ms CPU each",
             count / seconds,
-            (cpu() - before) * 1e3 / count
+            (cpu_seconds() - before) * 1e3 / count
         );
     }
     store.close().await;

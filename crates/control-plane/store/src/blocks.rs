@@ -1,7 +1,8 @@
-//! A file that grows at its end, each write on the disk when it returns.
+//! An append-only file whose writes are durable when they return.
 //!
-//! Whole blocks are written, past the kernel's cache where the file system can do that: it takes a quarter less CPU than a write
-//! and a sync, an error belongs to the write that it is told for, and what nobody reads again takes no memory.
+//! Writes are whole blocks, with `O_DIRECT` where the file system supports it. That takes a quarter less CPU than a
+//! write plus a sync, attributes each error to the write that caused it, and keeps data that is never read again out of
+//! the page cache.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -10,18 +11,18 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::OFlags;
 
-/// What every disk and file system takes.
+/// An alignment that all disks and file systems accept.
 const BLOCK_BYTES: usize = 4096;
-/// A buffer that was needed for one large write is not kept.
+/// The buffer shrinks back to this size after a large write.
 const BUFFER_BYTES_MAX: usize = 64 << 10;
 
-pub(crate) struct Blocks {
+pub(crate) struct BlockWriter {
     file: File,
     path: PathBuf,
     is_direct: bool,
-    /// Where the block begins that the file ends in.
-    at: u64,
-    /// What that block holds.
+    /// Offset of the last, partial block.
+    offset: u64,
+    /// Contents of that block.
     tail: Vec<u8>,
     buffer: Vec<u8>,
 }
@@ -30,48 +31,48 @@ fn open(path: &Path, flags: OFlags) -> io::Result<File> {
     OpenOptions::new().write(true).custom_flags(flags.bits().cast_signed()).open(path)
 }
 
-impl Blocks {
-    /// Goes on behind the first `end` bytes of the file.
+impl BlockWriter {
+    /// Opens the file for appending at offset `end`.
     pub(crate) fn open(path: &Path, end: u64) -> io::Result<Self> {
-        let at = end - end % BLOCK_BYTES as u64;
-        let mut tail = vec![0; usize::try_from(end - at).unwrap_or_default()];
-        File::open(path)?.read_exact_at(&mut tail, at)?;
+        let offset = end - end % BLOCK_BYTES as u64;
+        let mut tail = vec![0; usize::try_from(end - offset).unwrap_or_default()];
+        File::open(path)?.read_exact_at(&mut tail, offset)?;
         let direct = open(path, OFlags::DSYNC | OFlags::DIRECT);
         let is_direct = direct.is_ok();
         let file = direct.or_else(|_| open(path, OFlags::DSYNC))?;
-        Ok(Self { file, path: path.to_owned(), is_direct, at, tail, buffer: Vec::new() })
+        Ok(Self { file, path: path.to_owned(), is_direct, offset, tail, buffer: Vec::new() })
     }
 
-    /// Puts `bytes` behind the end, and zeros behind that, `room` at least. Returns the length of the file when all of it is on the
-    /// disk. The end stays where it is.
-    pub(crate) fn write(&mut self, bytes: &[u8], room: usize) -> io::Result<u64> {
-        let whole = (self.tail.len() + bytes.len() + room).next_multiple_of(BLOCK_BYTES);
+    /// Writes `bytes` at the end, followed by at least `padding` zeros, and returns the file length once they are
+    /// durable. Does not move the end; see [`Self::advance`].
+    pub(crate) fn write(&mut self, bytes: &[u8], padding: usize) -> io::Result<u64> {
+        let total_bytes = (self.tail.len() + bytes.len() + padding).next_multiple_of(BLOCK_BYTES);
         let buffer = &mut self.buffer;
         buffer.clear();
         buffer.shrink_to(BUFFER_BYTES_MAX);
-        buffer.reserve(whole + BLOCK_BYTES);
+        buffer.reserve(total_bytes + BLOCK_BYTES);
         let start = buffer.as_ptr().align_offset(BLOCK_BYTES);
         buffer.resize(start, 0);
         buffer.extend_from_slice(&self.tail);
         buffer.extend_from_slice(bytes);
-        buffer.resize(start + whole, 0);
+        buffer.resize(start + total_bytes, 0);
         let blocks = buffer.get(start..).unwrap_or_default();
-        let mut written = self.file.write_all_at(blocks, self.at);
-        if self.is_direct && written.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::InvalidInput) {
-            // It can be opened so, but not written.
+        let mut result = self.file.write_all_at(blocks, self.offset);
+        if self.is_direct && result.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::InvalidInput) {
+            // The file system accepted `O_DIRECT` on open but rejects it on write.
             self.file = open(&self.path, OFlags::DSYNC)?;
             self.is_direct = false;
-            written = self.file.write_all_at(blocks, self.at);
+            result = self.file.write_all_at(blocks, self.offset);
         }
-        written.map(|()| self.at + whole as u64)
+        result.map(|()| self.offset + total_bytes as u64)
     }
 
-    /// The end is now behind `bytes`, which were written last.
-    pub(crate) fn keep(&mut self, bytes: &[u8]) {
+    /// Moves the end past `bytes`, which must be the last data written.
+    pub(crate) fn advance(&mut self, bytes: &[u8]) {
         let length = self.tail.len() + bytes.len();
         if length >= BLOCK_BYTES {
             self.tail.clear();
-            self.at += (length - length % BLOCK_BYTES) as u64;
+            self.offset += (length - length % BLOCK_BYTES) as u64;
         }
         let rest = length % BLOCK_BYTES - self.tail.len();
         self.tail.extend_from_slice(bytes.get(bytes.len() - rest..).unwrap_or_default());
@@ -82,15 +83,15 @@ impl Blocks {
 mod tests {
     use super::*;
 
-    /// Also for a file system that knows only ordinary writes.
+    /// Also covers file systems without `O_DIRECT`.
     #[test]
-    fn everything_stands_behind_each_other() {
-        let folder = tempfile::tempdir().expect("folder");
+    fn appends_are_contiguous() {
+        let dir = tempfile::tempdir().expect("directory");
         for is_direct in [true, false] {
-            let path = folder.path().join(is_direct.to_string());
-            let mut wanted = b"head".to_vec();
-            std::fs::write(&path, &wanted).expect("written");
-            let mut blocks = Blocks::open(&path, 4).expect("opened");
+            let path = dir.path().join(is_direct.to_string());
+            let mut expected = b"head".to_vec();
+            std::fs::write(&path, &expected).expect("written");
+            let mut blocks = BlockWriter::open(&path, 4).expect("opened");
             if !is_direct {
                 blocks.file = open(&path, OFlags::DSYNC).expect("opened");
             }
@@ -99,13 +100,13 @@ mod tests {
                 let bytes = vec![b'a' + u8::try_from(index).expect("small"); size];
                 blocks.write(b"never kept", 0).expect("written");
                 let length = blocks.write(&bytes, index * 1000).expect("written");
-                blocks.keep(&bytes);
-                wanted.extend(&bytes);
-                let found = std::fs::read(&path).expect("read");
-                assert!(length >= (wanted.len() + index * 1000) as u64 && length <= found.len() as u64);
-                assert_eq!(found.get(..wanted.len()), Some(&*wanted), "after {size} bytes");
+                blocks.advance(&bytes);
+                expected.extend(&bytes);
+                let actual = std::fs::read(&path).expect("read");
+                assert!(length >= (expected.len() + index * 1000) as u64 && length <= actual.len() as u64);
+                assert_eq!(actual.get(..expected.len()), Some(&*expected), "after {size} bytes");
                 if index == 5 {
-                    blocks = Blocks::open(&path, wanted.len() as u64).expect("opened again");
+                    blocks = BlockWriter::open(&path, expected.len() as u64).expect("opened again");
                 }
             }
         }

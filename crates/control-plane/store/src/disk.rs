@@ -1,4 +1,4 @@
-//! What the writer does with the disk: appends to a log, and puts a snapshot in the place of logs that have grown long.
+//! The writer's view of the disk: appends to the log and replaces long logs with a snapshot.
 
 use std::collections::{HashMap, VecDeque};
 use std::path::{Path, PathBuf};
@@ -10,51 +10,51 @@ use crate::frame::{End, Frame};
 use crate::log::Log;
 use crate::mark::Mark;
 use crate::opening::{self, Opened};
-use crate::record::{self, Facts, Row};
-use crate::replay::Past;
+use crate::record::{self, Checkpoint, Row};
+use crate::replay::History;
 use crate::reserve::Reserve;
-use crate::snapshot::{self, Job, Running, State};
+use crate::snapshot::{self, SnapshotJob, SnapshotTask, State};
 use crate::{Entry, Key, Limits, Options, Revision, Seal, StoreError};
 
-/// Revisions that may be given out between two commits; skipped after a crash, so that none is given out twice.
-const RESERVE: u64 = 100_000;
-/// A snapshot that failed is tried again after this.
+/// Number of revisions that may be issued between two commits. They are skipped after a crash, so none is issued twice.
+const RESERVED_REVISIONS: u64 = 100_000;
+/// Delay before a failed snapshot is retried.
 const SNAPSHOT_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
 pub(crate) struct Disk {
-    folder: PathBuf,
+    dir: PathBuf,
     log: Log,
     generation: u64,
     frame: Frame,
-    facts: Facts,
+    checkpoint: Checkpoint,
     mark: Mark,
-    /// The last attempt went well.
-    notes_mark: bool,
+    /// Whether the last update of the mark succeeded.
+    mark_ok: bool,
     reserve: Reserve,
     seal: Option<Arc<dyn Seal>>,
-    /// [`Seal::edition`] of the newest snapshot, and of the one that is being written. None: the keys changed while the
-    /// store was closed.
+    /// [`Seal::edition`] of the newest snapshot (`None` if the keys changed while the store was closed), and of the
+    /// snapshot in progress.
     edition: Option<u64>,
-    begun_edition: u64,
-    /// Collections whose writes may be lost by a crash, with where their history starts.
+    pending_edition: u64,
+    /// Collections whose writes may be lost in a crash, each with the revision at which its history starts.
     relaxed: HashMap<Arc<str>, Revision>,
-    /// The newest generation that begins with a snapshot.
+    /// The newest generation that has a snapshot.
     snapshot: u64,
-    /// The newest that reading began with, or whose snapshot this process wrote: a later snapshot may be spoilt, and what is older
-    /// the only way to all there is.
-    proven: u64,
-    running: Option<Running>,
-    /// The last attempt at a snapshot did not succeed yet: when to try again.
+    /// The newest generation whose snapshot this process has read or written. A later snapshot may be corrupt, in which
+    /// case the older files are the only complete record.
+    verified: u64,
+    running: Option<SnapshotTask>,
+    /// Earliest time of the next snapshot attempt, until one succeeds.
     not_before: Option<Instant>,
-    /// It failed, and not for want of room.
-    refused: bool,
-    older: VecDeque<Older>,
-    /// Generations that a snapshot stands for are kept for a while. Given up while the disk is full.
+    /// The last snapshot failed for a reason other than a full disk.
+    snapshot_failed: bool,
+    older: VecDeque<OldGeneration>,
+    /// Whether generations superseded by a snapshot are retained for a while. False while the disk is full.
     keeps_history: bool,
 }
 
-/// A generation that no more is written to.
-struct Older {
+/// A generation that is no longer written to.
+struct OldGeneration {
     generation: u64,
     log_bytes: u64,
     since: Instant,
@@ -64,103 +64,106 @@ pub(crate) struct Loaded {
     pub(crate) disk: Disk,
     pub(crate) revision: Revision,
     pub(crate) entries: Vec<(Key, Arc<Entry>)>,
-    pub(crate) past: Past,
+    pub(crate) history: History,
 }
 
 impl Disk {
-    pub(crate) fn open(folder: &Path, options: &Options) -> Result<Loaded, StoreError> {
-        let Opened { replay, generations, last, raised } = opening::open(folder, options)?;
-        let found = replay.facts();
-        let clean = found.last || found == Facts::default();
-        let reached = if clean { found.revision } else { found.revision.max(found.reserved) };
+    pub(crate) fn open(dir: &Path, options: &Options) -> Result<Loaded, StoreError> {
+        let Opened { replay, generations, last, raised } = opening::open(dir, options)?;
+        let recovered = replay.checkpoint();
+        let clean = recovered.last || recovered == Checkpoint::default();
+        let reached = if clean { recovered.revision } else { recovered.revision.max(recovered.reserved) };
         let revision = raised.unwrap_or(reached);
-        let (entries, mut past) = replay.finish()?;
+        let (entries, mut history) = replay.finish()?;
         if raised.is_some() {
-            past.events.clear();
-            past.floor = Revision(revision);
+            history.events.clear();
+            history.floor = Revision(revision);
         }
         if !clean {
-            // A crash may have lost relaxed writes that were seen: what came before it says nothing about them any more.
-            past.floors.values_mut().for_each(|floor| *floor = Revision(revision));
+            // The crash may have lost relaxed writes that clients saw, so the earlier history of those collections is
+            // invalid.
+            history.floors.values_mut().for_each(|floor| *floor = Revision(revision));
         }
-        let io = |error: std::io::Error| failure(folder, &error);
-        files::remove_unfinished(folder);
+        let io = |error: std::io::Error| failure(dir, &error);
+        files::remove_unfinished(dir);
         let newest = generations.keys().next_back().copied().unwrap_or(0);
-        // A log that follows a snapshot is not the first.
-        let begins_anew = last.is_none() && raised.is_some();
-        let generation = last.map_or(newest.max(begins_anew.into()) + 1, |last| last.generation);
-        let facts = Facts { revision, reserved: revision, ..Facts::default() };
-        if begins_anew {
-            // Before anything else changes: without a log of its own it makes every start refuse, and what is left is in it.
-            let relaxed = past.floors.iter().map(|(collection, floor)| (Arc::clone(collection), *floor)).collect();
-            let (folder, state, seal) = (folder.to_owned(), state_of(&entries), options.seal.clone());
-            Job { folder, generation, facts, relaxed, state, seal }.run(&false.into())?;
+        // A log that follows a snapshot is never generation 1.
+        let rebuild = last.is_none() && raised.is_some();
+        let generation = last.map_or(newest.max(rebuild.into()) + 1, |last| last.generation);
+        let checkpoint = Checkpoint { revision, reserved: revision, ..Checkpoint::default() };
+        if rebuild {
+            // Write the snapshot before changing anything else. It holds all surviving data, and until it has a log a
+            // normal start refuses to open the store.
+            let relaxed = history.floors.iter().map(|(collection, floor)| (Arc::clone(collection), *floor)).collect();
+            let (dir, state, seal) = (dir.to_owned(), group_by_collection(&entries), options.seal.clone());
+            SnapshotJob { dir, generation, checkpoint, relaxed, state, seal }.run(&false.into())?;
         }
-        // It must be there before the store can hold anything.
-        let mark = Mark::open(folder, found.revision).map_err(io)?;
+        // The mark must exist before the store accepts any write.
+        let mark = Mark::open(dir, recovered.revision).map_err(io)?;
         let log = match last {
-            Some(last) => Log::reopen(folder, generation, last.salt, last.end),
-            None => Log::create(folder, generation, revision, End::default()),
+            Some(last) => Log::reopen(dir, generation, last.salt, last.end),
+            None => Log::create(dir, generation, revision, End::default()),
         };
-        let snapshot = generations.iter().rev().find(|(_, own)| own.snapshot).map_or(1, |(generation, _)| *generation);
-        let older = generations.keys().filter(|own| **own < generation);
+        let snapshot =
+            generations.iter().rev().find(|(_, files)| files.snapshot).map_or(1, |(generation, _)| *generation);
+        let older = generations.keys().filter(|files| **files < generation);
         let edition = options.seal.as_ref().map_or(0, |seal| seal.edition());
         let is_stale = |seal: &dyn Seal| entries.iter().any(|(key, entry)| seal.current(&key.collection) != entry.seal);
         let mut disk = Self {
             log: log.map_err(io)?,
             generation,
             frame: Frame::default(),
-            facts,
+            checkpoint,
             mark,
-            notes_mark: true,
-            reserve: Reserve::new(folder, options.limits.reserve_bytes),
+            mark_ok: true,
+            reserve: Reserve::new(dir, options.limits.reserve_bytes),
             seal: options.seal.clone(),
             edition: (!options.seal.as_deref().is_some_and(is_stale)).then_some(edition),
-            begun_edition: edition,
-            relaxed: past.floors.clone(),
-            snapshot: if begins_anew { generation } else { snapshot },
-            proven: last.map_or(generation, |last| last.start),
+            pending_edition: edition,
+            relaxed: history.floors.clone(),
+            snapshot: if rebuild { generation } else { snapshot },
+            verified: last.map_or(generation, |last| last.start),
             running: None,
             not_before: None,
-            refused: false,
-            older: older.map(|generation| Older::found(folder, *generation)).collect(),
+            snapshot_failed: false,
+            older: older.map(|generation| OldGeneration::from_disk(dir, *generation)).collect(),
             keeps_history: true,
-            folder: folder.to_owned(),
+            dir: dir.to_owned(),
         };
-        if begins_anew {
-            disk.older.drain(..).for_each(|older| files::remove(folder, older.generation));
+        if rebuild {
+            disk.older.drain(..).for_each(|older| files::remove(dir, older.generation));
         }
         let floors: Vec<_> = if clean { Vec::new() } else { disk.relaxed.clone().into_iter().collect() };
-        disk.insist(|disk| {
+        disk.retry_with_reserve(|disk| {
             disk.write(Revision(revision), |out| {
                 floors.iter().for_each(|(collection, floor)| record::relaxed(out, collection, *floor));
             })
         })?;
-        Ok(Loaded { disk, revision: Revision(revision), entries, past })
+        Ok(Loaded { disk, revision: Revision(revision), entries, history })
     }
 
-    /// Notes how far writes may be acknowledged now.
-    fn note_mark(&mut self) {
-        let noted = self.mark.set(self.facts.revision);
-        match &noted {
-            // Once, and not with every write that follows. An older mark is still true.
-            Err(error) if self.notes_mark => tracing::warn!(%error, "note how far writes were acknowledged"),
+    /// Records the latest revision that may be acknowledged.
+    fn update_mark(&mut self) {
+        let result = self.mark.set(self.checkpoint.revision);
+        match &result {
+            // Warn once, not on every write. An older mark is still valid.
+            Err(error) if self.mark_ok => tracing::warn!(%error, "failed to record the last acknowledged revision"),
             _ => {}
         }
-        self.notes_mark = noted.is_ok();
+        self.mark_ok = result.is_ok();
     }
 
-    /// Whether the collection is noted as one whose writes may be lost by a crash.
-    pub(crate) fn knows_relaxed(&self, collection: &str) -> bool {
+    /// Returns whether the collection is recorded as one whose writes may be lost in a crash.
+    pub(crate) fn is_relaxed(&self, collection: &str) -> bool {
         self.relaxed.contains_key(collection)
     }
 
-    /// The last revision that may be acknowledged before the next commit.
+    /// Returns the highest revision that may be acknowledged before the next commit.
     pub(crate) fn reserved(&self) -> Revision {
-        Revision(self.facts.reserved)
+        Revision(self.checkpoint.reserved)
     }
 
-    /// Writes all rows at once and waits until they are on the disk.
+    /// Writes all rows in one frame and waits until it is durable.
     pub(crate) fn commit<'a>(
         &mut self,
         rows: impl Iterator<Item = Row<'a>>,
@@ -177,59 +180,64 @@ impl Disk {
         Ok(())
     }
 
-    /// On a full disk the reserve is given up for this, as far as is needed.
-    fn insist(&mut self, write: impl Fn(&mut Self) -> Result<(), StoreError>) -> Result<(), StoreError> {
-        let mut written = write(self);
-        while matches!(written, Err(StoreError::DiskFull { .. })) && self.reserve.release() {
-            written = write(self);
+    /// Runs `write`, releasing the reserve piece by piece while it fails on a full disk.
+    fn retry_with_reserve(&mut self, write: impl Fn(&mut Self) -> Result<(), StoreError>) -> Result<(), StoreError> {
+        let mut result = write(self);
+        while matches!(result, Err(StoreError::DiskFull { .. })) && self.reserve.release() {
+            result = write(self);
         }
-        written
+        result
     }
 
     fn write(&mut self, revision: Revision, rows: impl FnOnce(&mut Vec<u8>)) -> Result<(), StoreError> {
-        let own = self.facts.reserved;
-        let reserved = if revision.0 + RESERVE / 2 > own { revision.0 + RESERVE } else { own };
-        self.write_facts(Facts { revision: revision.0, reserved, time: unix_now(), ..Facts::default() }, rows)
+        let current = self.checkpoint.reserved;
+        let reserved =
+            if revision.0 + RESERVED_REVISIONS / 2 > current { revision.0 + RESERVED_REVISIONS } else { current };
+        self.write_frame(Checkpoint { revision: revision.0, reserved, time: unix_now(), ..Checkpoint::default() }, rows)
     }
 
-    fn write_facts(&mut self, facts: Facts, rows: impl FnOnce(&mut Vec<u8>)) -> Result<(), StoreError> {
-        if self.log.is_spoilt() {
-            self.begin_log()?;
+    fn write_frame(&mut self, checkpoint: Checkpoint, rows: impl FnOnce(&mut Vec<u8>)) -> Result<(), StoreError> {
+        if self.log.is_poisoned() {
+            self.rotate_log()?;
         }
         let payload = self.frame.begin();
-        facts.encode(payload);
+        checkpoint.encode(payload);
         rows(payload);
         self.log.append(&mut self.frame).map_err(|error| failure(self.log.path(), &error))?;
-        self.facts = facts;
-        self.note_mark();
+        self.checkpoint = checkpoint;
+        self.update_mark();
         Ok(())
     }
 
-    /// Later writes go to a new log.
-    fn begin_log(&mut self) -> Result<(), StoreError> {
+    /// Starts a new log for subsequent writes.
+    fn rotate_log(&mut self) -> Result<(), StoreError> {
         let (end, generation) = (self.log.end(), self.generation + 1);
-        match Log::create(&self.folder, generation, self.facts.revision, end) {
+        match Log::create(&self.dir, generation, self.checkpoint.revision, end) {
             Ok(log) => self.log = log,
             Err(error) => {
-                let path = files::log(&self.folder, generation);
-                // Once it has its name, it tells every reader that this log ends here.
+                let path = files::log(&self.dir, generation);
+                // If the new log exists, its header tells readers that the current log ends here.
                 if !matches!(path.try_exists(), Ok(false)) {
-                    self.log.spoil();
+                    self.log.poison();
                 }
                 return Err(failure(&path, &error));
             }
         }
-        self.older.push_back(Older { generation: self.generation, log_bytes: end.bytes, since: Instant::now() });
+        self.older.push_back(OldGeneration {
+            generation: self.generation,
+            log_bytes: end.bytes,
+            since: Instant::now(),
+        });
         self.generation = generation;
         Ok(())
     }
 
-    /// Whether the logs have grown so long that a snapshot of `state_bytes` is worth its while.
+    /// Returns whether a snapshot is due: the keys changed, or the logs have outgrown `state_bytes`.
     pub(crate) fn wants_snapshot(&self, state_bytes: impl FnOnce() -> u64, limits: &Limits) -> bool {
         let older = self.older.iter().filter(|older| older.generation >= self.snapshot).map(|older| older.log_bytes);
         let logged = self.log.end().bytes + older.sum::<u64>();
-        let may_begin = self.running.is_none() && !self.must_wait();
-        may_begin
+        let can_start = self.running.is_none() && !self.is_backing_off();
+        can_start
             && (self.edition != Some(self.current_edition()) || logged > limits.log_bytes_min && logged > state_bytes())
     }
 
@@ -237,26 +245,27 @@ impl Disk {
         self.seal.as_ref().map_or(0, |seal| seal.edition())
     }
 
-    fn must_wait(&self) -> bool {
+    fn is_backing_off(&self) -> bool {
         self.not_before.is_some_and(|at| at > Instant::now())
     }
 
-    /// Whether a full disk would be less full with a snapshot, and has the room for one.
-    pub(crate) fn can_shrink(&self, state_bytes: u64) -> bool {
+    /// Returns whether a snapshot would free space on a full disk, and fits on it.
+    pub(crate) fn can_reclaim_space(&self, state_bytes: u64) -> bool {
         let logged = self.log.end().bytes + self.older.iter().map(|older| older.log_bytes).sum::<u64>();
-        let may_begin = self.running.is_none() && !(self.refused && self.must_wait());
-        logged > 2 * state_bytes && may_begin && snapshot::fits(&self.folder, state_bytes, self.reserve_for_snapshot())
+        let can_start = self.running.is_none() && !(self.snapshot_failed && self.is_backing_off());
+        logged > 2 * state_bytes && can_start && snapshot::fits(&self.dir, state_bytes, self.reserve_for_snapshot())
     }
 
-    /// What of the reserve is not for deletions alone. More than updates get, or they could leave too little for a snapshot.
+    /// Returns the part of the reserve that is not kept for deletions. It exceeds what updates may use, so that they
+    /// cannot leave too little for a snapshot.
     fn reserve_for_snapshot(&self) -> u64 {
         self.reserve.held().saturating_sub(self.reserve.bytes() / 8)
     }
 
-    /// Gives up some of the reserve where a snapshot needs it. Returns whether it did.
-    pub(crate) fn make_room(&self, state_bytes: u64) -> bool {
+    /// Releases as much of the reserve as a snapshot needs. Returns whether any was released.
+    pub(crate) fn release_reserve_for_snapshot(&self, state_bytes: u64) -> bool {
         let held = self.reserve.held();
-        while self.reserve_for_snapshot() > 0 && !snapshot::fits(&self.folder, state_bytes, 0) {
+        while self.reserve_for_snapshot() > 0 && !snapshot::fits(&self.dir, state_bytes, 0) {
             if !self.reserve.release() {
                 break;
             }
@@ -264,22 +273,22 @@ impl Disk {
         self.reserve.held() < held
     }
 
-    /// Begins a snapshot of `state`, which is what the log holds now.
+    /// Starts a snapshot of `state`, which must match the current end of the log.
     pub(crate) fn begin_snapshot(&mut self, state: State) -> Result<(), StoreError> {
         self.not_before = Some(Instant::now() + SNAPSHOT_RETRY_INTERVAL);
-        self.refused = false;
-        self.begun_edition = self.current_edition();
-        self.begin_log()?;
-        let running = Running::start(self.job(state)).map_err(|error| failure(&self.folder, &error))?;
+        self.snapshot_failed = false;
+        self.pending_edition = self.current_edition();
+        self.rotate_log()?;
+        let running = SnapshotTask::start(self.job(state)).map_err(|error| failure(&self.dir, &error))?;
         self.running = Some(running);
         Ok(())
     }
 
-    fn job(&self, state: State) -> Job {
-        Job {
-            folder: self.folder.clone(),
+    fn job(&self, state: State) -> SnapshotJob {
+        SnapshotJob {
+            dir: self.dir.clone(),
             generation: self.generation,
-            facts: self.facts,
+            checkpoint: self.checkpoint,
             relaxed: self.relaxed.iter().map(|(collection, floor)| (Arc::clone(collection), *floor)).collect(),
             state,
             seal: self.seal.clone(),
@@ -290,104 +299,105 @@ impl Disk {
         self.running.is_some()
     }
 
-    /// Takes up a snapshot that is finished, and removes what is too old or too much.
-    pub(crate) fn tidy(&mut self, limits: &Limits) {
+    /// Collects the result of a finished snapshot and removes generations that exceed the age or size limit.
+    pub(crate) fn prune(&mut self, limits: &Limits) {
         if let Some(running) = self.running.take_if(|running| running.is_finished()) {
             let generation = running.generation;
             match running.finish() {
                 Ok(()) => {
                     self.not_before = None;
-                    (self.snapshot, self.proven) = (generation, generation);
-                    if self.edition != Some(self.begun_edition) {
-                        self.edition = Some(self.begun_edition);
-                        self.forget_history();
-                        tracing::info!("all that is stored is sealed with the keys that come first now");
+                    (self.snapshot, self.verified) = (generation, generation);
+                    if self.edition != Some(self.pending_edition) {
+                        self.edition = Some(self.pending_edition);
+                        self.remove_superseded();
+                        tracing::info!("re-encrypted the store with the current keys");
                     }
                     let now = Instant::now();
                     self.older.iter_mut().for_each(|older| older.since = now);
                 }
                 Err(error) => {
-                    self.refused = !matches!(error, StoreError::DiskFull { .. });
-                    tracing::warn!(%error, "write a snapshot; the log goes on");
+                    self.snapshot_failed = !matches!(error, StoreError::DiskFull { .. });
+                    tracing::warn!(%error, "failed to write a snapshot, keeping the log");
                 }
             }
         }
-        // A full disk cannot wait for a snapshot of which more is known.
-        let start = if self.keeps_history { self.proven } else { self.snapshot };
+        // On a full disk, rely on the newest snapshot even if it is unverified.
+        let start = if self.keeps_history { self.verified } else { self.snapshot };
         while let Some(oldest) = self.older.front().filter(|older| older.generation < start) {
             let bytes: u64 = self.older.iter().map(|older| older.log_bytes).sum();
-            let young = oldest.since.elapsed() <= limits.history_disk_age_min && bytes <= limits.history_disk_bytes_max;
-            if young && self.keeps_history {
+            let within_limits =
+                oldest.since.elapsed() <= limits.history_disk_age_min && bytes <= limits.history_disk_bytes_max;
+            if within_limits && self.keeps_history {
                 return;
             }
-            files::remove(&self.folder, oldest.generation);
+            files::remove(&self.dir, oldest.generation);
             self.older.pop_front();
         }
     }
 
-    /// What was sealed otherwise, or not at all, is not to be read from the disk any more.
-    fn forget_history(&mut self) {
+    /// Removes the generations before the newest snapshot, which may hold plaintext or data encrypted with old keys.
+    fn remove_superseded(&mut self) {
         while let Some(oldest) = self.older.pop_front_if(|older| older.generation < self.snapshot) {
-            files::remove(&self.folder, oldest.generation);
+            files::remove(&self.dir, oldest.generation);
         }
     }
 
-    /// A full disk needs the room.
+    /// Turns the retention of old generations on or off. It is off while the disk is full.
     pub(crate) fn keep_history(&mut self, keep: bool, limits: &Limits) {
         self.keeps_history = keep;
-        self.tidy(limits);
+        self.prune(limits);
     }
 
-    /// Keeps room for deletions. Fails where there is none.
-    pub(crate) fn hold_reserve(&self) -> Result<(), StoreError> {
-        self.reserve.hold().map_err(|error| failure(&self.folder, &error))
+    /// Allocates the space reserved for deletions. Fails if the disk is full.
+    pub(crate) fn allocate_reserve(&self) -> Result<(), StoreError> {
+        self.reserve.hold().map_err(|error| failure(&self.dir, &error))
     }
 
-    /// Keeps that room on a disk that was full. Fails while there is little beside it.
-    pub(crate) fn find_room(&self) -> Result<(), StoreError> {
-        self.hold_reserve()?;
-        if self.has_less_than_half(0) {
-            return Err(StoreError::DiskFull { path: self.folder.clone() });
+    /// Restores the reserve after the disk was full. Fails while little space is left besides it.
+    pub(crate) fn restore_reserve(&self) -> Result<(), StoreError> {
+        self.allocate_reserve()?;
+        if self.is_below_half_reserve(0) {
+            return Err(StoreError::DiskFull { path: self.dir.clone() });
         }
         Ok(())
     }
 
-    /// Whether half of that room is left, on the disk or kept.
-    pub(crate) fn has_half_the_reserve(&self) -> bool {
-        !self.has_less_than_half(self.reserve.held())
+    /// Returns whether free space plus the remaining reserve is at least half of the configured reserve.
+    pub(crate) fn has_half_reserve(&self) -> bool {
+        !self.is_below_half_reserve(self.reserve.held())
     }
 
-    fn has_less_than_half(&self, held: u64) -> bool {
-        snapshot::free_bytes(&self.folder).is_some_and(|free| free + held < self.reserve.bytes() / 2)
+    fn is_below_half_reserve(&self, held: u64) -> bool {
+        snapshot::free_bytes(&self.dir).is_some_and(|free| free + held < self.reserve.bytes() / 2)
     }
 
-    /// Gives up some of that room. False when nothing of it is left.
+    /// Releases a piece of the reserve. Returns false if none is left.
     pub(crate) fn release_reserve(&self) -> bool {
         self.reserve.release()
     }
 
-    /// Returns whether one was being written.
+    /// Cancels the snapshot in progress. Returns whether there was one.
     pub(crate) fn cancel_snapshot(&mut self) -> bool {
-        self.running.take().map(Running::cancel).is_some()
+        self.running.take().map(SnapshotTask::cancel).is_some()
     }
 
-    /// Marks a shutdown after which no revision was given out that is not on disk.
+    /// Records a clean shutdown: every issued revision is on disk.
     pub(crate) fn close(&mut self, revision: Revision) -> Result<(), StoreError> {
-        let facts = Facts { revision: revision.0, time: unix_now(), last: true, ..self.facts };
-        self.insist(|disk| disk.write_facts(facts, |_| {}))?;
-        self.mark.sync().map_err(|error| failure(&self.folder, &error))
+        let checkpoint = Checkpoint { revision: revision.0, time: unix_now(), last: true, ..self.checkpoint };
+        self.retry_with_reserve(|disk| disk.write_frame(checkpoint, |_| {}))?;
+        self.mark.sync().map_err(|error| failure(&self.dir, &error))
     }
 }
 
-impl Older {
-    fn found(folder: &Path, generation: u64) -> Self {
-        let log_bytes = std::fs::metadata(files::log(folder, generation)).map_or(0, |file| file.len());
+impl OldGeneration {
+    fn from_disk(dir: &Path, generation: u64) -> Self {
+        let log_bytes = std::fs::metadata(files::log(dir, generation)).map_or(0, |file| file.len());
         Self { generation, log_bytes, since: Instant::now() }
     }
 }
 
-/// Entries in the order of their keys, by collection.
-fn state_of(entries: &[(Key, Arc<Entry>)]) -> State {
+/// Groups entries, which must be sorted by key, by collection.
+fn group_by_collection(entries: &[(Key, Arc<Entry>)]) -> State {
     let mut state = State::new();
     for (key, entry) in entries {
         match state.last_mut().filter(|(collection, _)| *collection == key.collection) {
@@ -405,18 +415,18 @@ pub(crate) fn unix_now() -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Opened as Found, SealId, Sealed};
+    use crate::{Opened as OpenedValue, SealId, Sealed};
 
-    /// One whose keys are out of reach.
-    struct Shut;
+    /// A seal whose keys are unavailable.
+    struct UnavailableKeys;
 
-    impl Seal for Shut {
+    impl Seal for UnavailableKeys {
         fn seal(&self, _: &Key, _: &[u8]) -> Result<Sealed, String> {
-            Err("nobody answers".to_owned())
+            Err("keys unavailable".to_owned())
         }
 
-        fn open(&self, _: &Key, _: &[u8]) -> Result<Found, String> {
-            Err("nobody answers".to_owned())
+        fn open(&self, _: &Key, _: &[u8]) -> Result<OpenedValue, String> {
+            Err("keys unavailable".to_owned())
         }
 
         fn current(&self, _: &str) -> SealId {
@@ -425,34 +435,34 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_that_is_refused_is_not_tried_at_once_again() {
-        let folder = tempfile::tempdir().expect("folder");
-        let options = Options { seal: Some(Arc::new(Shut)), ..Options::default() };
-        let mut disk = Disk::open(folder.path(), &options).expect("new").disk;
-        assert!(disk.can_shrink(0));
+    fn failed_snapshot_backs_off() {
+        let dir = tempfile::tempdir().expect("directory");
+        let options = Options { seal: Some(Arc::new(UnavailableKeys)), ..Options::default() };
+        let mut disk = Disk::open(dir.path(), &options).expect("new").disk;
+        assert!(disk.can_reclaim_space(0));
         let entry = Arc::new(Entry { name: Some("a".into()), ..Entry::default() });
-        disk.begin_snapshot(vec![("pods".into(), vec![entry])]).expect("begun");
+        disk.begin_snapshot(vec![("pods".into(), vec![entry])]).expect("started");
         while disk.is_writing_snapshot() {
-            disk.tidy(&options.limits);
+            disk.prune(&options.limits);
             std::thread::yield_now();
         }
-        assert!(!disk.can_shrink(0));
+        assert!(!disk.can_reclaim_space(0));
     }
 
     #[test]
-    fn what_a_spoilt_snapshot_should_tell_stays() {
-        let folder = tempfile::tempdir().expect("folder");
+    fn keeps_log_superseded_by_corrupt_snapshot() {
+        let dir = tempfile::tempdir().expect("directory");
         let options = Options::default();
-        let mut disk = Disk::open(folder.path(), &options).expect("new").disk;
-        disk.begin_snapshot(State::new()).expect("begun");
+        let mut disk = Disk::open(dir.path(), &options).expect("new").disk;
+        disk.begin_snapshot(State::new()).expect("started");
         while disk.is_writing_snapshot() {
-            disk.tidy(&options.limits);
+            disk.prune(&options.limits);
             std::thread::yield_now();
         }
         drop(disk);
-        std::fs::write(files::snapshot(folder.path(), 2), "spoilt").expect("written");
-        let mut disk = Disk::open(folder.path(), &options).expect("the first log tells all").disk;
-        disk.tidy(&Limits { history_disk_bytes_max: 0, ..options.limits });
-        assert!(files::log(folder.path(), 1).exists());
+        std::fs::write(files::snapshot(dir.path(), 2), "corrupt").expect("written");
+        let mut disk = Disk::open(dir.path(), &options).expect("the first log is complete").disk;
+        disk.prune(&Limits { history_disk_bytes_max: 0, ..options.limits });
+        assert!(files::log(dir.path(), 1).exists());
     }
 }

@@ -1,4 +1,4 @@
-//! The engine for one machine.
+//! The embedded, single-machine storage engine.
 
 use std::path::Path;
 use std::sync::{Arc, Mutex};
@@ -7,23 +7,24 @@ use async_trait::async_trait;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::disk::{Disk, Loaded};
-use crate::lock::FolderLock;
+use crate::lock::DirLock;
 use crate::memory::{Limits, Memory};
 use crate::writer::{self, Reply, Request, Writer};
 use crate::{Entry, Key, Outcome, Page, Range, Revision, Seal, Store, StoreError, Transaction, Watch};
 
+/// Options for [`Embedded::open`].
 #[derive(Clone, Default)]
 pub struct Options {
     pub limits: Limits,
-    /// How values look on disk; `None`: as they are.
+    /// Encrypts values on disk. `None` stores them in plaintext.
     pub seal: Option<Arc<dyn Seal>>,
-    /// The folder is known to hold data: one without is damaged, and not new.
+    /// The directory is expected to contain data, so an empty one is an error and not a new store.
     pub must_exist: bool,
-    /// Goes on with what can be read where writes are lost, once told so.
+    /// Opens the store with the data that is still readable, even if acknowledged writes were lost.
     pub accept_data_loss: bool,
 }
 
-/// A store in a folder of its own.
+/// A store that owns a directory.
 pub struct Embedded {
     memory: Arc<Memory>,
     writer: Arc<Mutex<Writer>>,
@@ -32,36 +33,36 @@ pub struct Embedded {
 }
 
 impl Embedded {
-    /// Whether `folder` holds a store, or something of one.
+    /// Returns whether `dir` contains a store or the remains of one.
     #[must_use]
-    pub fn exists(folder: &Path) -> bool {
-        crate::opening::exists(folder)
+    pub fn exists(dir: &Path) -> bool {
+        crate::opening::exists(dir)
     }
 
-    /// Copies the store in `folder`, which may be in use by another process, to the folder `target`. Blocks.
-    pub fn copy(folder: &Path, target: &Path) -> Result<(), StoreError> {
-        crate::backup::copy(folder, target)
+    /// Copies the store in `dir`, which another process may be using, to the directory `target`. Blocks.
+    pub fn copy(dir: &Path, target: &Path) -> Result<(), StoreError> {
+        crate::backup::copy(dir, target)
     }
 
-    /// Opens or creates the store in `folder`. Blocks while reading what is there. Fails with [`StoreError::Damaged`], and
-    /// changes nothing, where that is not every write that was acknowledged.
-    pub fn open(folder: &Path, options: Options) -> Result<Self, StoreError> {
-        let io = |error: std::io::Error| StoreError::Io { path: folder.to_owned(), detail: error.to_string() };
-        std::fs::create_dir_all(folder).map_err(io)?;
-        let lock = FolderLock::take(folder)?;
-        let Loaded { disk, revision, entries, past } = Disk::open(folder, &options)?;
+    /// Opens or creates the store in `dir`, blocking while it loads. Fails with [`StoreError::Damaged`], without
+    /// modifying anything, if an acknowledged write is missing.
+    pub fn open(dir: &Path, options: Options) -> Result<Self, StoreError> {
+        let io = |error: std::io::Error| StoreError::Io { path: dir.to_owned(), detail: error.to_string() };
+        std::fs::create_dir_all(dir).map_err(io)?;
+        let lock = DirLock::take(dir)?;
+        let Loaded { disk, revision, entries, history } = Disk::open(dir, &options)?;
         let expiries: Vec<(u64, Key)> =
             entries.iter().filter_map(|(key, entry)| Some((entry.expires_at?, key.clone()))).collect();
-        let memory = Arc::new(Memory::new(options.limits, revision, entries, past));
+        let memory = Arc::new(Memory::new(options.limits, revision, entries, history));
         let (requests, receiver) = mpsc::channel(options.limits.queue_max);
         let writer = Writer::new(disk, Arc::clone(&memory), expiries, options.seal.clone());
         let writer = Arc::new(Mutex::new(writer));
-        let own = Arc::clone(&writer);
+        let thread_writer = Arc::clone(&writer);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().map_err(io)?;
         std::thread::Builder::new()
             .name("store-writer".to_owned())
             .spawn(move || {
-                let closed = writer::run(&own, receiver, &runtime);
+                let closed = writer::run(&thread_writer, receiver, &runtime);
                 drop(lock);
                 if let Some(closed) = closed {
                     let _ = closed.send(());
@@ -71,13 +72,13 @@ impl Embedded {
         Ok(Self { memory, writer, requests, seal: options.seal })
     }
 
-    /// Commits in this thread if nobody else writes; else gives the transaction back.
-    fn commit_here(&self, transaction: Transaction) -> Result<Result<Outcome, StoreError>, Transaction> {
+    /// Commits on the calling thread if the writer is idle; otherwise returns the transaction.
+    fn try_commit_inline(&self, transaction: Transaction) -> Result<Result<Outcome, StoreError>, Transaction> {
         let Ok(mut writer) = self.writer.try_lock() else { return Err(transaction) };
         let outcome = writer.commit(transaction)?;
-        if writer.is_due() {
-            // Where the queue is full, the thread is about to look.
-            let _ = self.requests.try_send(Request::Look);
+        if writer.needs_maintenance() {
+            // If the queue is full, the writer thread is about to wake anyway.
+            let _ = self.requests.try_send(Request::Wake);
         }
         Ok(outcome)
     }
@@ -87,17 +88,17 @@ impl Embedded {
 impl Store for Embedded {
     async fn commit(&self, mut transaction: Transaction) -> Result<Outcome, StoreError> {
         if transaction.may_block {
-            match self.commit_here(transaction) {
+            match self.try_commit_inline(transaction) {
                 Ok(outcome) => return outcome,
-                Err(back) => transaction = back,
+                Err(returned) => transaction = returned,
             }
         }
-        let (reply, answer) = Reply::new(&mut transaction);
+        let (reply, response) = Reply::new(&mut transaction);
         self.requests.try_send(Request::Commit(transaction, reply)).map_err(|error| match error {
             mpsc::error::TrySendError::Full(_) => StoreError::Busy,
             mpsc::error::TrySendError::Closed(_) => StoreError::Closed,
         })?;
-        answer.await.unwrap_or(Err(StoreError::Closed))
+        response.await.unwrap_or(Err(StoreError::Closed))
     }
 
     async fn get(&self, key: &Key) -> Result<Option<Arc<Entry>>, StoreError> {
@@ -134,7 +135,7 @@ impl Store for Embedded {
     }
 
     fn trouble(&self) -> Option<StoreError> {
-        self.memory.trouble()
+        self.memory.write_error()
     }
 
     fn local_revision(&self) -> Revision {

@@ -1,40 +1,39 @@
-//! What can go wrong.
+//! Store errors.
 
 use std::path::{Path, PathBuf};
 
 use crate::{Key, Revision};
 
+/// An error from a store operation.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum StoreError {
-    /// A range or watch asks for what history no longer holds.
+    /// A range or watch requested a revision that is no longer in the history.
     #[error("revision {requested} has been compacted, the oldest is {oldest}")]
     Compacted { requested: Revision, oldest: Revision },
-    /// A range asks for what did not happen yet.
+    /// A range requested a revision that does not exist yet.
     #[error("revision {requested} is in the future, the latest is {latest}")]
     Future { requested: Revision, latest: Revision },
     #[error("no space left on the disk of {path}; free some and try again")]
     DiskFull { path: PathBuf },
-    #[error("access the data in {path}: {detail}")]
+    #[error("failed to access {path}: {detail}")]
     Io { path: PathBuf, detail: String },
-    /// Less can be read than was acknowledged, or something else. Nothing was changed.
-    #[error("{} is damaged: {why}. {}", path.display(), remedy(path))]
-    Damaged { path: PathBuf, why: String },
-    #[error(
-        "{path} was written by a version from before the first release, which this one cannot read; remove the cluster with `coracle reset`"
-    )]
+    /// The files are corrupt or lack acknowledged writes. Nothing was modified.
+    #[error("{} is damaged: {reason}. {}", path.display(), remedy(path))]
+    Damaged { path: PathBuf, reason: String },
+    #[error("{path} was written by a pre-release version and cannot be read; remove the cluster with `coracle reset`")]
     OldFormat { path: PathBuf },
     #[error(
-        "data folder {path} has format {found}, this program reads up to {supported}; run the newer version that wrote it"
+        "data directory {path} has format {found}, but this version supports up to {supported}; run the newer version that wrote it"
     )]
     NewerFormat { path: PathBuf, found: u64, supported: u64 },
     #[error(
-        "data folder {path} is in use by process {pid}; stop that process first, or name another folder with --data-dir"
+        "data directory {path} is in use by process {pid}; stop that process first, or choose another directory with --data-dir"
     )]
     Locked { path: PathBuf, pid: String },
-    /// A value could not be turned into what is kept on disk, or back.
-    #[error("seal or open {}/{}: {detail}", key.collection, key.name)]
+    /// A value could not be encrypted or decrypted.
+    #[error("failed to encrypt or decrypt {}/{}: {detail}", key.collection, key.name)]
     Seal { key: Key, detail: String },
-    /// Too many writes wait; nothing was written.
+    /// The write queue is full; nothing was written.
     #[error("too many writes are waiting")]
     Busy,
     #[error("the store is closed")]
@@ -42,8 +41,8 @@ pub enum StoreError {
 }
 
 fn remedy(path: &Path) -> String {
-    let folder = path.parent().unwrap_or(path).display();
+    let dir = path.parent().unwrap_or(path).display();
     format!(
-        "Put the folder {folder} back from a copy, start once with --accept-data-loss to go on with what can be read, or remove the cluster with `coracle reset`"
+        "Restore the directory {dir} from a backup, start once with --accept-data-loss to continue with the readable data, or remove the cluster with `coracle reset`"
     )
 }

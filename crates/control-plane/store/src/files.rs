@@ -1,4 +1,5 @@
-//! Which files there are. A generation is a log of writes and, but for the first, a snapshot of what was before them.
+//! The store's files. Each generation has a log of writes and, except for the first, a snapshot of the state before
+//! them.
 
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
@@ -10,9 +11,9 @@ use crate::StoreError;
 
 const LOG: &str = "log-";
 const SNAPSHOT: &str = "snapshot-";
-/// Of files that are not whole yet.
+/// Suffix of files that are still being written.
 const UNFINISHED: &str = ".new";
-/// What the store was before the first release.
+/// The database file of pre-release versions.
 const OLD_FORMAT: &str = "state.db";
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -23,19 +24,19 @@ pub(crate) struct Generation {
 
 pub(crate) type Generations = BTreeMap<u64, Generation>;
 
-pub(crate) fn log(folder: &Path, generation: u64) -> PathBuf {
-    folder.join(format!("{LOG}{generation}"))
+pub(crate) fn log(dir: &Path, generation: u64) -> PathBuf {
+    dir.join(format!("{LOG}{generation}"))
 }
 
-pub(crate) fn snapshot(folder: &Path, generation: u64) -> PathBuf {
-    folder.join(format!("{SNAPSHOT}{generation}"))
+pub(crate) fn snapshot(dir: &Path, generation: u64) -> PathBuf {
+    dir.join(format!("{SNAPSHOT}{generation}"))
 }
 
-pub(crate) fn list(folder: &Path) -> io::Result<Generations> {
-    let mut found = Generations::new();
-    let entries = match std::fs::read_dir(folder) {
+pub(crate) fn list(dir: &Path) -> io::Result<Generations> {
+    let mut generations = Generations::new();
+    let entries = match std::fs::read_dir(dir) {
         Ok(entries) => entries,
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(found),
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(generations),
         Err(error) => return Err(error),
     };
     for entry in entries {
@@ -43,21 +44,21 @@ pub(crate) fn list(folder: &Path) -> io::Result<Generations> {
         let name = name.to_string_lossy();
         let number = |prefix: &str| name.strip_prefix(prefix)?.parse::<u64>().ok();
         if let Some(generation) = number(LOG) {
-            found.entry(generation).or_default().log = true;
+            generations.entry(generation).or_default().log = true;
         } else if let Some(generation) = number(SNAPSHOT) {
-            found.entry(generation).or_default().snapshot = true;
+            generations.entry(generation).or_default().snapshot = true;
         }
     }
-    Ok(found)
+    Ok(generations)
 }
 
-/// The file of a store that this program cannot read, if there is one.
-pub(crate) fn old_format(folder: &Path) -> Option<PathBuf> {
-    let path = folder.join(OLD_FORMAT);
+/// Returns the path of a pre-release database, if there is one.
+pub(crate) fn old_format(dir: &Path) -> Option<PathBuf> {
+    let path = dir.join(OLD_FORMAT);
     std::fs::metadata(&path).is_ok_and(|file| file.len() > 0).then_some(path)
 }
 
-/// Makes a file that is there whole, and on the disk, or not at all.
+/// Creates a file atomically and durably.
 pub(crate) fn create(path: &Path, write: impl FnOnce(&File) -> io::Result<()>) -> io::Result<File> {
     let mut unfinished = path.as_os_str().to_owned();
     unfinished.push(UNFINISHED);
@@ -67,34 +68,34 @@ pub(crate) fn create(path: &Path, write: impl FnOnce(&File) -> io::Result<()>) -
             OpenOptions::new().read(true).write(true).create(true).truncate(true).mode(0o600).open(&unfinished)?;
         write(&file)?;
         file.sync_all()?;
-        // Opened before the file has its name, as that may fail.
-        let folder = File::open(path.parent().unwrap_or(path))?;
+        // Open the directory before the rename, because opening may fail.
+        let dir = File::open(path.parent().unwrap_or(path))?;
         std::fs::rename(&unfinished, path)?;
-        folder.sync_all()?;
+        dir.sync_all()?;
         Ok(file)
     };
-    let made = make();
-    if made.is_err() {
+    let result = make();
+    if result.is_err() {
         let _ = std::fs::remove_file(&unfinished);
     }
-    made
+    result
 }
 
-/// What is left of it costs room and nothing else.
-pub(crate) fn remove(folder: &Path, generation: u64) {
-    for path in [snapshot(folder, generation), log(folder, generation)] {
+/// Removes the files of a generation. A failure only wastes space, so it is logged and ignored.
+pub(crate) fn remove(dir: &Path, generation: u64) {
+    for path in [snapshot(dir, generation), log(dir, generation)] {
         match std::fs::remove_file(&path) {
             Err(error) if error.kind() != ErrorKind::NotFound => {
-                tracing::warn!(%error, path = %path.display(), "remove an old file of the store");
+                tracing::warn!(%error, path = %path.display(), "failed to remove an old store file");
             }
             _ => {}
         }
     }
 }
 
-/// What a kill left unfinished.
-pub(crate) fn remove_unfinished(folder: &Path) {
-    for entry in std::fs::read_dir(folder).into_iter().flatten().flatten() {
+/// Removes temporary files left by a crash.
+pub(crate) fn remove_unfinished(dir: &Path) {
+    for entry in std::fs::read_dir(dir).into_iter().flatten().flatten() {
         let name = entry.file_name();
         let name = name.to_string_lossy();
         if name.ends_with(UNFINISHED) && (name.starts_with(LOG) || name.starts_with(SNAPSHOT)) {

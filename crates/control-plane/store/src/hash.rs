@@ -1,6 +1,6 @@
-//! The hash that vouches for what is on the disk. It guards against damage, not against forgers.
+//! The checksum of on-disk data. It detects corruption and is not cryptographic.
 
-/// A hash whose values are on disks: it stays as it is.
+/// A running checksum. Its values are stored on disk, so the algorithm must not change.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Hash(u64);
 
@@ -11,7 +11,7 @@ impl Default for Hash {
 }
 
 impl Hash {
-    /// Each step is a bijection of the state, so one word that differs always shows.
+    /// Adds a word. Each step is a bijection of the state, so a change to a single word is always detected.
     pub(crate) fn number(self, word: u64) -> Self {
         Self((self.0 ^ word).wrapping_mul(0xff51_afd7_ed55_8ccd).rotate_left(31))
     }
@@ -19,9 +19,9 @@ impl Hash {
     pub(crate) fn bytes(self, bytes: &[u8]) -> Self {
         let (words, rest) = bytes.as_chunks::<8>();
         let mut last = [0; 8];
-        last.iter_mut().zip(rest).for_each(|(place, byte)| *place = *byte);
-        let begun = self.number(bytes.len() as u64);
-        let hashed = words.iter().fold(begun, |hash, word| hash.number(u64::from_le_bytes(*word)));
+        last.iter_mut().zip(rest).for_each(|(slot, byte)| *slot = *byte);
+        let initial = self.number(bytes.len() as u64);
+        let hashed = words.iter().fold(initial, |hash, word| hash.number(u64::from_le_bytes(*word)));
         hashed.number(u64::from_le_bytes(last))
     }
 
@@ -36,7 +36,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_on_disks_stays_as_it_is() {
+    fn checksums_are_stable() {
         let hashes = [
             Hash::default().finish(),
             Hash::default().bytes(b"").finish(),

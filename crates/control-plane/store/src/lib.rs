@@ -1,17 +1,17 @@
-//! Revisioned keyspace with watch, durable by group commit.
+//! A revisioned key-value store with watches, made durable by group commit.
 //!
-//! [`Store`] is what the API server needs: compare-and-swap transactions that each take one [`Revision`], ranges at the
-//! present or a recent revision, watches that start from a revision, expiry, compaction. [`Embedded`] keeps the present state
-//! and a bounded history in memory and makes writes durable in a log: one writer thread appends everything that waits as one
-//! frame, syncs, and acknowledges. A log that has grown long gives way to a snapshot of what there is. The cost of that
-//! decision: all keys fit in memory. Logs are kept for some minutes after that, so that watches go on over a restart.
+//! [`Store`] is the interface that the API server needs: compare-and-swap transactions that each take one [`Revision`],
+//! ranges at the current or a recent revision, watches from a revision, expiry and compaction. [`Embedded`] keeps the
+//! current state and a bounded history in memory, so all keys must fit there. One writer thread appends all queued
+//! transactions to a log as one frame, syncs it and acknowledges them. A long log is replaced by a snapshot, and is
+//! retained for a few more minutes so that watches can resume after a restart.
 //!
-//! What is read at a start is checked to be what was acknowledged before: each frame vouches for those before it, and a mark
-//! beside the log tells of one that ends too early. A store with less refuses to open.
+//! On startup the store verifies that it has every acknowledged write, and refuses to open otherwise: frame checksums
+//! are chained, and a separate mark file detects a truncated log.
 //!
-//! Values may be sealed on their way to the disk ([`Seal`]); memory holds them as they are.
+//! Values can be encrypted on disk ([`Seal`]); in memory they are plaintext.
 //!
-//! Only this crate knows bytes on disk. It never knows what the values mean, apart from where a value shows its revision.
+//! The on-disk format is private to this crate. Values are opaque to it, except for the offset of their revision.
 
 mod backup;
 mod blocks;

@@ -1,4 +1,4 @@
-//! One process per data folder.
+//! Ensures that only one process uses a data directory.
 
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io::Read;
@@ -9,15 +9,15 @@ use crate::StoreError;
 
 const FILE_NAME: &str = "lock";
 
-/// Held until dropped; the kernel lets go of it when the process dies.
+/// An exclusive lock, released on drop or when the process exits.
 #[derive(Debug)]
-pub(crate) struct FolderLock {
+pub(crate) struct DirLock {
     file: File,
 }
 
-impl FolderLock {
-    pub(crate) fn take(folder: &Path) -> Result<Self, StoreError> {
-        let path = folder.join(FILE_NAME);
+impl DirLock {
+    pub(crate) fn take(dir: &Path) -> Result<Self, StoreError> {
+        let path = dir.join(FILE_NAME);
         let io = |error: std::io::Error| StoreError::Io { path: path.clone(), detail: error.to_string() };
         let mut file =
             OpenOptions::new().read(true).write(true).create(true).truncate(false).open(&path).map_err(io)?;
@@ -26,20 +26,21 @@ impl FolderLock {
             Err(TryLockError::WouldBlock) => {
                 let mut pid = String::new();
                 file.read_to_string(&mut pid).map_err(io)?;
-                return Err(StoreError::Locked { path: folder.to_owned(), pid: pid.trim().to_owned() });
+                return Err(StoreError::Locked { path: dir.to_owned(), pid: pid.trim().to_owned() });
             }
             Err(TryLockError::Error(error)) => return Err(io(error)),
         }
         let line = format!("{}\n", std::process::id());
-        // Over what is there: a full disk may have no room for more.
+        // Overwrite in place: a full disk may have no space for a new block.
         file.write_all_at(line.as_bytes(), 0).map_err(io)?;
         file.set_len(line.len() as u64).map_err(io)?;
         Ok(Self { file })
     }
 }
 
-impl Drop for FolderLock {
-    /// To close the file is not enough: a child that another thread is starting has it open until its `exec`.
+impl Drop for DirLock {
+    /// Unlocks explicitly, because a child process being spawned by another thread shares the descriptor until its
+    /// `exec`.
     fn drop(&mut self) {
         let _ = self.file.unlock();
     }
@@ -50,12 +51,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_copy_of_the_descriptor_does_not_keep_the_lock() {
-        let folder = tempfile::tempdir().expect("folder");
-        let lock = FolderLock::take(folder.path()).expect("free");
+    fn duplicated_descriptor_does_not_keep_the_lock() {
+        let dir = tempfile::tempdir().expect("directory");
+        let lock = DirLock::take(dir.path()).expect("free");
         let _inherited = lock.file.try_clone().expect("a copy");
-        assert!(FolderLock::take(folder.path()).is_err());
+        assert!(DirLock::take(dir.path()).is_err());
         drop(lock);
-        assert!(FolderLock::take(folder.path()).is_ok());
+        assert!(DirLock::take(dir.path()).is_ok());
     }
 }

@@ -1,45 +1,45 @@
-//! The log that writes go to: each commit is one frame behind the last one, on the disk before it is acknowledged.
+//! The write-ahead log. Each commit appends one frame, which is durable before the commit is acknowledged.
 
 use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
-use crate::blocks::Blocks;
+use crate::blocks::BlockWriter;
 use crate::files;
 use crate::frame::{End, Frame, Header, Kind};
 
-/// The file grows by this in zeros, as a write that need not make it longer is cheaper.
-const ROOM_BYTES: usize = 256 << 10;
+/// The file is preallocated with this many zeros at a time, because a write that does not extend it is cheaper.
+const PREALLOCATE_BYTES: usize = 256 << 10;
 
 pub(crate) struct Log {
-    blocks: Blocks,
+    blocks: BlockWriter,
     path: PathBuf,
     salt: u64,
     end: End,
     /// Length of the file.
     bytes: u64,
-    /// A write failed, and nobody knows what of it is on the disk: the next frame must go to another log.
-    spoilt: bool,
+    /// A write failed and left the file in an unknown state, so the next frame must go to a new log.
+    corrupt: bool,
 }
 
 impl Log {
-    pub(crate) fn create(folder: &Path, generation: u64, revision: u64, previous: End) -> io::Result<Self> {
-        let path = files::log(folder, generation);
+    pub(crate) fn create(dir: &Path, generation: u64, revision: u64, previous: End) -> io::Result<Self> {
+        let path = files::log(dir, generation);
         let header = Header { kind: Kind::Log, generation, salt: salt(), revision, previous };
         let (bytes, end) = header.encode();
         files::create(&path, |file| file.write_all_at(&bytes, 0))?;
         Self::open(path, header.salt, end)
     }
 
-    /// Goes on behind `end`. What lies there was never acknowledged.
-    pub(crate) fn reopen(folder: &Path, generation: u64, salt: u64, end: End) -> io::Result<Self> {
-        let path = files::log(folder, generation);
+    /// Reopens a log for appending at `end`, discarding the unacknowledged data after it.
+    pub(crate) fn reopen(dir: &Path, generation: u64, salt: u64, end: End) -> io::Result<Self> {
+        let path = files::log(dir, generation);
         std::fs::File::options().write(true).open(&path)?.set_len(end.bytes)?;
         Self::open(path, salt, end)
     }
 
     fn open(path: PathBuf, salt: u64, end: End) -> io::Result<Self> {
-        Ok(Self { blocks: Blocks::open(&path, end.bytes)?, path, salt, end, bytes: end.bytes, spoilt: false })
+        Ok(Self { blocks: BlockWriter::open(&path, end.bytes)?, path, salt, end, bytes: end.bytes, corrupt: false })
     }
 
     pub(crate) fn path(&self) -> &Path {
@@ -50,41 +50,42 @@ impl Log {
         self.end
     }
 
-    pub(crate) fn is_spoilt(&self) -> bool {
-        self.spoilt
+    pub(crate) fn is_poisoned(&self) -> bool {
+        self.corrupt
     }
 
-    /// Nothing more may go here.
-    pub(crate) fn spoil(&mut self) {
-        self.spoilt = true;
+    /// Marks the log as unusable for further writes.
+    pub(crate) fn poison(&mut self) {
+        self.corrupt = true;
     }
 
-    /// Returns when the frame is on the disk. After an error it is as if nothing had been written.
+    /// Appends a frame and returns once it is durable. A failed append has no effect.
     pub(crate) fn append(&mut self, frame: &mut Frame) -> io::Result<()> {
         let (bytes, end) = frame.end(self.salt, self.end);
-        let room = if end.bytes > self.bytes { ROOM_BYTES } else { 0 };
-        let mut written = self.blocks.write(bytes, room);
-        if room > 0 && written.as_ref().is_err_and(files::is_full) {
-            written = self.blocks.write(bytes, 0);
+        let padding = if end.bytes > self.bytes { PREALLOCATE_BYTES } else { 0 };
+        let mut result = self.blocks.write(bytes, padding);
+        if padding > 0 && result.as_ref().is_err_and(files::is_full) {
+            result = self.blocks.write(bytes, 0);
         }
-        match written {
+        match result {
             Ok(length) => {
-                self.blocks.keep(bytes);
+                self.blocks.advance(bytes);
                 self.bytes = self.bytes.max(length);
                 self.end = end;
                 Ok(())
             }
             Err(error) => {
-                // Without its first word it is no frame. Where a full disk has no place for that, there is none of the frame.
+                // Zeroing the first word invalidates the frame. If a full disk has no space even for that, none of the
+                // frame was written.
                 let undone = self.blocks.write(&[0; 8], 0);
-                self.spoilt = !files::is_full(&error) || undone.is_err_and(|error| !files::is_full(&error));
+                self.corrupt = !files::is_full(&error) || undone.is_err_and(|error| !files::is_full(&error));
                 Err(error)
             }
         }
     }
 }
 
-/// Differs from file to file.
+/// Returns a random salt for a new file.
 pub(crate) fn salt() -> u64 {
     use std::hash::{BuildHasher as _, RandomState};
     RandomState::new().hash_one(std::process::id()) | 1

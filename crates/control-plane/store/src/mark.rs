@@ -1,7 +1,8 @@
-//! How far writes were acknowledged, kept beside the log that must hold them: a log that holds less has lost some.
+//! The mark file records the last acknowledged revision, so that a log that has lost writes is detected.
 //!
-//! Written after every commit and before its acknowledgment, and not synced, so it costs next to nothing. What is written
-//! outlives the process; after a power failure the mark may be older than the log, never newer, as the log is synced first.
+//! It is written between each commit and its acknowledgment and is not synced, so it costs almost nothing. It survives
+//! a process crash. After a power failure it may be older than the log but never newer, because the log is synced
+//! first.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, ErrorKind};
@@ -12,13 +13,13 @@ use crate::hash::Hash;
 
 const FILE_NAME: &str = "mark";
 const MAGIC: u64 = u64::from_le_bytes(*b"coracle1");
-/// What disks write whole or not at all. Two of them are used in turn.
+/// The size that disks write atomically. Two slots are used alternately.
 const SLOT_BYTES: usize = 512;
 const SLOTS: u64 = 2;
 
-/// What is known about the mark before it is opened.
+/// The result of reading the mark file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Found {
+pub(crate) enum MarkState {
     Missing,
     Damaged,
     Revision(u64),
@@ -30,33 +31,33 @@ pub(crate) struct Mark {
 }
 
 impl Mark {
-    pub(crate) fn path(folder: &Path) -> PathBuf {
-        folder.join(FILE_NAME)
+    pub(crate) fn path(dir: &Path) -> PathBuf {
+        dir.join(FILE_NAME)
     }
 
-    pub(crate) fn read(folder: &Path) -> io::Result<Found> {
-        let bytes = match std::fs::read(Self::path(folder)) {
+    pub(crate) fn read(dir: &Path) -> io::Result<MarkState> {
+        let bytes = match std::fs::read(Self::path(dir)) {
             Ok(bytes) => bytes,
-            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Found::Missing),
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(MarkState::Missing),
             Err(error) => return Err(error),
         };
-        let latest = bytes.chunks(SLOT_BYTES).filter_map(slot).max();
-        // One whose first writing was cut off is none.
-        let none = if bytes.iter().all(|byte| *byte == 0) { Found::Missing } else { Found::Damaged };
-        Ok(latest.map_or(none, |(_, revision)| Found::Revision(revision)))
+        let latest = bytes.chunks(SLOT_BYTES).filter_map(decode_slot).max();
+        // An all-zero file is an interrupted first write and counts as missing.
+        let fallback = if bytes.iter().all(|byte| *byte == 0) { MarkState::Missing } else { MarkState::Damaged };
+        Ok(latest.map_or(fallback, |(_, revision)| MarkState::Revision(revision)))
     }
 
-    /// Makes the file or begins it anew, on the disk when this returns.
-    pub(crate) fn open(folder: &Path, revision: u64) -> io::Result<Self> {
+    /// Creates or resets the mark file, durably.
+    pub(crate) fn open(dir: &Path, revision: u64) -> io::Result<Self> {
         let mut options = OpenOptions::new();
-        let file = options.write(true).create(true).truncate(false).mode(0o600).open(Self::path(folder))?;
+        let file = options.write(true).create(true).truncate(false).mode(0o600).open(Self::path(dir))?;
         let mut mark = Self { file, sequence: 0 };
         for _ in 0..SLOTS {
             mark.set(revision)?;
         }
         mark.file.set_len(SLOTS * SLOT_BYTES as u64)?;
         mark.file.sync_all()?;
-        File::open(folder)?.sync_all()?;
+        File::open(dir)?.sync_all()?;
         Ok(mark)
     }
 
@@ -64,8 +65,8 @@ impl Mark {
         self.sequence += 1;
         let words = [MAGIC, self.sequence, revision];
         let mut bytes = [0; SLOT_BYTES];
-        for (place, word) in bytes.as_chunks_mut::<8>().0.iter_mut().zip(words.into_iter().chain([hash(&words)])) {
-            *place = word.to_le_bytes();
+        for (chunk, word) in bytes.as_chunks_mut::<8>().0.iter_mut().zip(words.into_iter().chain([hash(&words)])) {
+            *chunk = word.to_le_bytes();
         }
         self.file.write_all_at(&bytes, (self.sequence % SLOTS) * SLOT_BYTES as u64)
     }
@@ -75,12 +76,12 @@ impl Mark {
     }
 }
 
-/// Sequence and revision.
-fn slot(bytes: &[u8]) -> Option<(u64, u64)> {
+/// Decodes a slot into its sequence number and revision.
+fn decode_slot(bytes: &[u8]) -> Option<(u64, u64)> {
     let mut words = bytes.as_chunks::<8>().0.iter().map(|word| u64::from_le_bytes(*word));
-    let known = [words.next()?, words.next()?, words.next()?];
-    let [magic, sequence, revision] = known;
-    (magic == MAGIC && words.next()? == hash(&known)).then_some((sequence, revision))
+    let fields = [words.next()?, words.next()?, words.next()?];
+    let [magic, sequence, revision] = fields;
+    (magic == MAGIC && words.next()? == hash(&fields)).then_some((sequence, revision))
 }
 
 fn hash(words: &[u64]) -> u64 {
@@ -92,29 +93,29 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_latest_slot_that_is_whole_counts() {
-        let folder = tempfile::tempdir().expect("folder");
-        assert_eq!(Mark::read(folder.path()).expect("read"), Found::Missing);
-        let mut mark = Mark::open(folder.path(), 7).expect("made");
+    fn reads_latest_valid_slot() {
+        let dir = tempfile::tempdir().expect("directory");
+        assert_eq!(Mark::read(dir.path()).expect("read"), MarkState::Missing);
+        let mut mark = Mark::open(dir.path(), 7).expect("made");
         for revision in 8..12 {
             mark.set(revision).expect("set");
-            assert_eq!(Mark::read(folder.path()).expect("read"), Found::Revision(revision));
+            assert_eq!(Mark::read(dir.path()).expect("read"), MarkState::Revision(revision));
         }
-        let path = Mark::path(folder.path());
+        let path = Mark::path(dir.path());
         let good = std::fs::read(&path).expect("read");
-        let check = |bytes: Vec<u8>, want| {
+        let check = |bytes: Vec<u8>, expected| {
             std::fs::write(&path, bytes).expect("write");
-            assert_eq!(Mark::read(folder.path()).expect("read"), want);
+            assert_eq!(Mark::read(dir.path()).expect("read"), expected);
         };
-        let spoilt = |places: &[usize]| {
+        let corrupt = |offsets: &[usize]| {
             let mut bytes = good.clone();
-            places.iter().for_each(|at| bytes[*at] ^= 1);
+            offsets.iter().for_each(|at| bytes[*at] ^= 1);
             bytes
         };
-        check(spoilt(&[17]), Found::Revision(10));
-        check(spoilt(&[SLOT_BYTES + 17]), Found::Revision(11));
-        check(spoilt(&[17, SLOT_BYTES + 17]), Found::Damaged);
-        check(good[..20].to_vec(), Found::Damaged);
-        check(Vec::new(), Found::Missing);
+        check(corrupt(&[17]), MarkState::Revision(10));
+        check(corrupt(&[SLOT_BYTES + 17]), MarkState::Revision(11));
+        check(corrupt(&[17, SLOT_BYTES + 17]), MarkState::Damaged);
+        check(good[..20].to_vec(), MarkState::Damaged);
+        check(Vec::new(), MarkState::Missing);
     }
 }

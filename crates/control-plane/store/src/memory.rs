@@ -1,4 +1,4 @@
-//! Present state and recent history in memory: what reads and watches are served from, whatever engine keeps the data.
+//! The current state and recent history in memory, from which reads and watches are served.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
@@ -8,36 +8,36 @@ use std::time::{Duration, Instant};
 use foldhash::HashMap;
 use tokio::sync::watch;
 
-use crate::replay::Past;
+use crate::replay::History;
 use crate::snapshot::State as Captured;
 use crate::{Entry, Event, Key, Page, Range, Revision, StoreError};
 
-/// Bounds of what is kept and for how long.
+/// Size and retention limits of a store.
 #[derive(Debug, Clone, Copy)]
 pub struct Limits {
-    /// Events younger than this are kept, unless there are too many.
+    /// Events younger than this are kept, subject to the count and size limits.
     pub history_age_min: Duration,
-    /// Events of one collection.
+    /// Maximum number of events per collection.
     pub history_events_max: usize,
-    /// Bytes of the events of one collection. Beyond this only fresh ones are kept.
+    /// Size of a collection's events above which only fresh ones are kept.
     pub history_bytes_max: usize,
-    /// Events younger than this are fresh: watchers that lag find them.
+    /// Events younger than this count as fresh and remain available to lagging watchers.
     pub history_fresh_age: Duration,
-    /// Bytes of the events of one collection, however fresh.
+    /// Maximum size of a collection's events, including fresh ones.
     pub history_burst_bytes_max: usize,
-    /// Logs that a snapshot took the place of are kept so long, for those who come back after a restart.
+    /// How long logs superseded by a snapshot are retained, so that watches can resume after a restart.
     pub history_disk_age_min: Duration,
-    /// Bytes of that.
+    /// Maximum size of those logs.
     pub history_disk_bytes_max: u64,
-    /// The log grows by so much, or by as much as there is, before a snapshot takes its place.
+    /// A snapshot is taken once the log exceeds both this and the size of the state.
     pub log_bytes_min: u64,
-    /// Ranges at revisions older than this are refused.
+    /// Ranges at revisions older than this are rejected.
     pub range_age_max: Duration,
-    /// Relaxed writes reach the disk within this.
+    /// Maximum delay before relaxed writes reach the disk.
     pub relaxed_age_max: Duration,
-    /// Room kept on the disk, so that objects can be deleted when it is full.
+    /// Disk space reserved so that objects can still be deleted when the disk is full.
     pub reserve_bytes: u64,
-    /// Transactions that wait for the writer.
+    /// Maximum number of transactions queued for the writer.
     pub queue_max: usize,
 }
 
@@ -62,12 +62,12 @@ impl Default for Limits {
 
 pub(crate) struct Collection {
     pub(crate) entries: BTreeMap<Arc<str>, Arc<Entry>>,
-    /// Of the values of all entries.
+    /// Total size of the entries' values.
     bytes: usize,
     pub(crate) events: VecDeque<Arc<Event>>,
-    /// What the events hold on to.
+    /// Memory retained by the events.
     events_bytes: usize,
-    /// Watches may start from here on.
+    /// The oldest revision that a watch can start from.
     floor: Revision,
     changed: watch::Sender<Revision>,
 }
@@ -75,24 +75,24 @@ pub(crate) struct Collection {
 pub(crate) struct State {
     pub(crate) collections: HashMap<Arc<str>, Collection>,
     pub(crate) revision: Revision,
-    /// Ranges may be asked from here on.
+    /// The oldest revision that a range can be read at.
     pub(crate) compacted: Revision,
-    /// Where history starts, for collections that nothing else is known of.
+    /// The start of the history for collections without a floor of their own.
     floor: Revision,
-    /// The revision when the process started.
+    /// The revision at process start.
     start: Revision,
-    /// When which revision was the latest, oldest first.
-    marks: VecDeque<(Instant, Revision)>,
+    /// Periodic samples of the current revision, oldest first.
+    samples: VecDeque<(Instant, Revision)>,
 }
 
 pub(crate) struct Memory {
     state: RwLock<State>,
     limits: Limits,
-    /// Why the last write failed.
-    trouble: RwLock<Option<StoreError>>,
+    /// The error of the last write, if it failed.
+    write_error: RwLock<Option<StoreError>>,
 }
 
-/// One change to apply, made by the writer.
+/// A change committed by the writer.
 pub(crate) struct Change {
     pub(crate) key: Key,
     pub(crate) entry: Option<Arc<Entry>>,
@@ -100,7 +100,7 @@ pub(crate) struct Change {
 }
 
 impl Collection {
-    /// `changed` is when it changed last, as far as is known.
+    /// `changed` is the revision of the last known change.
     fn new(floor: Revision, changed: Revision) -> Self {
         Self {
             entries: BTreeMap::new(),
@@ -112,7 +112,7 @@ impl Collection {
         }
     }
 
-    /// Replaces or, without an entry, removes what a name stands for.
+    /// Sets the entry for `name`, or removes it if `entry` is `None`. Returns the previous entry.
     fn put(&mut self, name: &Arc<str>, entry: Option<&Arc<Entry>>) -> Option<Arc<Entry>> {
         let prev = match entry {
             Some(entry) => self.entries.insert(Arc::clone(name), Arc::clone(entry)),
@@ -128,8 +128,8 @@ impl Collection {
             Some(after) if after >= prefix => Bound::Excluded(after),
             _ => Bound::Included(prefix),
         };
-        let behind = behind(prefix);
-        let end = match (behind.as_deref(), after) {
+        let prefix_end = prefix_end(prefix);
+        let end = match (prefix_end.as_deref(), after) {
             (Some(end), Some(after)) if after >= end => Bound::Included(after),
             (Some(end), _) => Bound::Excluded(end),
             (None, _) => Bound::Unbounded,
@@ -145,11 +145,11 @@ impl Collection {
     fn trim(&mut self, limits: &Limits, now: Instant) {
         while let Some(oldest) = self.events.front() {
             let age = now.duration_since(oldest.at);
-            let wanted = age <= limits.history_fresh_age
+            let retain = age <= limits.history_fresh_age
                 || (age <= limits.history_age_min && self.events_bytes <= limits.history_bytes_max);
-            let room =
+            let within_limits =
                 self.events.len() <= limits.history_events_max && self.events_bytes <= limits.history_burst_bytes_max;
-            if wanted && room {
+            if retain && within_limits {
                 break;
             }
             self.floor = oldest.revision;
@@ -159,8 +159,8 @@ impl Collection {
     }
 }
 
-/// The first text behind all that start with `prefix`; `None`: there is none.
-fn behind(prefix: &str) -> Option<String> {
+/// Returns the smallest string greater than all strings that start with `prefix`, if there is one.
+fn prefix_end(prefix: &str) -> Option<String> {
     let mut text = prefix.to_owned();
     while let Some(last) = text.pop() {
         if let Some(next) = (u32::from(last) + 1..=u32::from(char::MAX)).find_map(char::from_u32) {
@@ -172,14 +172,14 @@ fn behind(prefix: &str) -> Option<String> {
 }
 
 impl State {
-    /// Takes over the history of the time before the start.
-    fn remember(&mut self, past: Past) {
+    /// Loads the history replayed from disk.
+    fn load_history(&mut self, history: History) {
         let (floor, start, at) = (self.floor, self.start, Instant::now());
-        for (name, own) in past.floors {
+        for (name, collection_floor) in history.floors {
             let collection = self.collections.entry(name).or_insert_with(|| Collection::new(floor, start));
-            collection.floor = collection.floor.max(own);
+            collection.floor = collection.floor.max(collection_floor);
         }
-        for old in past.events {
+        for old in history.events {
             let collection =
                 self.collections.entry(old.key.collection).or_insert_with(|| Collection::new(floor, start));
             if old.revision <= collection.floor {
@@ -199,24 +199,24 @@ impl Memory {
         limits: Limits,
         revision: Revision,
         entries: impl IntoIterator<Item = (Key, Arc<Entry>)>,
-        past: Past,
+        history: History,
     ) -> Self {
-        let floor = past.floor;
+        let floor = history.floor;
         let mut state = State {
             collections: HashMap::default(),
             revision,
             compacted: floor,
             floor,
             start: revision,
-            marks: VecDeque::from([(Instant::now(), revision)]),
+            samples: VecDeque::from([(Instant::now(), revision)]),
         };
         for (key, entry) in entries {
             let collection =
                 state.collections.entry(key.collection).or_insert_with(|| Collection::new(floor, revision));
             collection.put(&key.name, Some(&entry));
         }
-        state.remember(past);
-        Self { state: RwLock::new(state), limits, trouble: RwLock::default() }
+        state.load_history(history);
+        Self { state: RwLock::new(state), limits, write_error: RwLock::default() }
     }
 
     pub(crate) fn read(&self) -> RwLockReadGuard<'_, State> {
@@ -227,12 +227,12 @@ impl Memory {
         self.state.write().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) fn trouble(&self) -> Option<StoreError> {
-        self.trouble.read().unwrap_or_else(PoisonError::into_inner).clone()
+    pub(crate) fn write_error(&self) -> Option<StoreError> {
+        self.write_error.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    pub(crate) fn set_trouble(&self, trouble: Option<StoreError>) {
-        *self.trouble.write().unwrap_or_else(PoisonError::into_inner) = trouble;
+    pub(crate) fn set_write_error(&self, write_error: Option<StoreError>) {
+        *self.write_error.write().unwrap_or_else(PoisonError::into_inner) = write_error;
     }
 
     pub(crate) fn limits(&self) -> &Limits {
@@ -243,7 +243,7 @@ impl Memory {
         self.read().collections.get(&key.collection)?.entries.get(&key.name).cloned()
     }
 
-    /// Makes changes visible, all at once.
+    /// Makes the changes visible atomically.
     pub(crate) fn apply(&self, changes: Vec<Change>) {
         let now = Instant::now();
         let mut guard = self.write();
@@ -284,21 +284,21 @@ impl Memory {
         }
     }
 
-    /// Drops history that is old enough. Called now and then, off the path of writes.
-    pub(crate) fn tidy(&self, now: Instant) {
+    /// Drops expired history. Called periodically, outside the write path.
+    pub(crate) fn prune(&self, now: Instant) {
         let mut guard = self.write();
         let state = &mut *guard;
         for collection in state.collections.values_mut() {
             collection.trim(&self.limits, now);
         }
         let revision = state.revision;
-        state.marks.push_back((now, revision));
-        while let Some(&(at, mark)) = state.marks.front() {
+        state.samples.push_back((now, revision));
+        while let Some(&(at, sampled)) = state.samples.front() {
             if now.duration_since(at) <= self.limits.range_age_max {
                 break;
             }
-            state.compacted = state.compacted.max(mark);
-            state.marks.pop_front();
+            state.compacted = state.compacted.max(sampled);
+            state.samples.pop_front();
         }
     }
 
@@ -307,21 +307,21 @@ impl Memory {
         state.compacted = state.compacted.max(revision.min(state.revision));
     }
 
-    /// Bytes of all values.
+    /// Returns the total size of all values.
     pub(crate) fn bytes(&self) -> u64 {
-        self.read().collections.values().map(|own| own.bytes as u64).sum()
+        self.read().collections.values().map(|collection| collection.bytes as u64).sum()
     }
 
-    /// All there is.
+    /// Returns all entries, for a snapshot.
     pub(crate) fn capture(&self) -> Captured {
         let state = self.read();
-        let entries = |own: &Collection| own.entries.values().cloned().collect();
-        state.collections.iter().map(|(name, own)| (Arc::clone(name), entries(own))).collect()
+        let entries = |collection: &Collection| collection.entries.values().cloned().collect();
+        state.collections.iter().map(|(name, collection)| (Arc::clone(name), entries(collection))).collect()
     }
 
     pub(crate) fn size(&self, collection: &str) -> (usize, usize) {
         let state = self.read();
-        state.collections.get(collection).map_or((0, 0), |own| (own.entries.len(), own.bytes))
+        state.collections.get(collection).map_or((0, 0), |collection| (collection.entries.len(), collection.bytes))
     }
 
     pub(crate) fn local_range(&self, collection: &str, prefix: &str) -> Vec<Arc<Entry>> {
@@ -347,17 +347,17 @@ impl Memory {
             if at < collection.floor {
                 return Err(StoreError::Compacted { requested: at, oldest: collection.floor });
             }
-            return Ok(past(collection, range, at));
+            return Ok(range_at(collection, range, at));
         }
         let limit = if range.limit == 0 { usize::MAX } else { range.limit };
-        let found = collection.range(&range.prefix, range.after.as_deref());
-        let mut found = found.filter(|(_, entry)| entry.may_have(range.tags));
-        let entries: Vec<_> = found.by_ref().take(limit).map(|(_, entry)| Arc::clone(entry)).collect();
-        let remaining = if entries.len() == limit { found.count() } else { 0 };
+        let matching = collection.range(&range.prefix, range.after.as_deref());
+        let mut matching = matching.filter(|(_, entry)| entry.may_have_tags(range.tags));
+        let entries: Vec<_> = matching.by_ref().take(limit).map(|(_, entry)| Arc::clone(entry)).collect();
+        let remaining = if entries.len() == limit { matching.count() } else { 0 };
         Ok(Page { entries, revision: at, remaining })
     }
 
-    /// Checks that a watch can start, and gives it the signal to wait on.
+    /// Checks that a watch can start after `after` and returns a receiver for change notifications.
     pub(crate) fn subscribe(&self, name: &str, after: Revision) -> Result<watch::Receiver<Revision>, StoreError> {
         let receiver = self.changes(name);
         let state = self.read();
@@ -383,8 +383,8 @@ impl Memory {
         state.collections.get(name).map_or(state.start, |collection| *collection.changed.borrow())
     }
 
-    /// Events after `after`, until there are so many or so many bytes of them, and the revision up to which the caller has
-    /// now seen everything. What happened at one revision stays together.
+    /// Returns the events after `after`, up to the count and size limits, and the revision that the caller has then
+    /// caught up to. The events of one revision are never split.
     pub(crate) fn events(
         &self,
         name: &str,
@@ -411,8 +411,8 @@ impl Memory {
     }
 }
 
-/// The collection as it was: the present, with everything that happened since undone.
-fn past(collection: &Collection, range: &Range, at: Revision) -> Page {
+/// Reads a range at an earlier revision by undoing the events since then.
+fn range_at(collection: &Collection, range: &Range, at: Revision) -> Page {
     let mut undone: BTreeMap<&str, Option<&Arc<Entry>>> = BTreeMap::new();
     for event in collection.events_after(at).filter(|event| event.name.starts_with(&range.prefix)) {
         undone.entry(&event.name).or_insert(event.prev.as_ref());
@@ -429,7 +429,7 @@ fn past(collection: &Collection, range: &Range, at: Revision) -> Page {
             None => view.remove(name),
         };
     }
-    view.retain(|_, entry| entry.may_have(range.tags));
+    view.retain(|_, entry| entry.may_have_tags(range.tags));
     let limit = if range.limit == 0 { usize::MAX } else { range.limit };
     let total = view.len();
     let entries: Vec<_> = view.into_values().take(limit).cloned().collect();

@@ -1,4 +1,4 @@
-//! The words of the store and the trait that every engine implements.
+//! The store's data model and the [`Store`] trait.
 
 use std::any::Any;
 use std::fmt;
@@ -10,7 +10,7 @@ use bytes::Bytes;
 
 use crate::{SealId, StoreError, Watch};
 
-/// Position in the one history of all keys. Every committed transaction takes the next one.
+/// A position in the global history. Each committed transaction takes the next one.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Revision(pub u64);
 
@@ -20,7 +20,7 @@ impl fmt::Display for Revision {
     }
 }
 
-/// A collection is what is listed and watched together; names order within it.
+/// Identifies an entry. A collection is the unit of listing and watching, and is ordered by name.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Key {
     pub collection: Arc<str>,
@@ -34,8 +34,7 @@ impl Key {
     }
 }
 
-/// A value to write. The store puts the decimal revision of the write at `revision_at`, so that what it hands out later
-/// shows it.
+/// A value to write. The store inserts the write's revision, in decimal, at offset `revision_at`.
 #[derive(Debug, Clone, Default)]
 pub struct Content {
     pub bytes: Bytes,
@@ -65,7 +64,8 @@ fn splice(bytes: &[u8], at: usize, old_len: usize, revision: Revision) -> Bytes 
     out.into()
 }
 
-/// A slot for what a reader works out about shared bytes, so that it is worked out once.
+/// A cache slot for data that readers derive from a shared value, so that it is computed once.
+// RENAME: CacheSlot
 pub type Note = OnceLock<Arc<dyn Any + Send + Sync>>;
 
 /// One version of one key, shared by the index, the history and all readers.
@@ -74,16 +74,17 @@ pub struct Entry {
     pub value: Bytes,
     pub created: Revision,
     pub modified: Revision,
-    /// How often the key was written since it was created; 1 at first.
+    /// Number of writes to the key since its creation, starting at 1.
     pub version: u64,
-    /// Seconds of the Unix epoch.
+    /// Seconds since the Unix epoch.
     pub expires_at: Option<u64>,
     pub revision_at: Option<usize>,
     pub note: Note,
-    /// A summary of the value, made by a reader, by which ranges pass over entries without a look at them: see [`Range::tags`].
+    /// A bitset that a reader derives from the value, so that ranges can skip entries without parsing them. See
+    /// [`Range::tags`].
     pub tags: OnceLock<u64>,
     pub(crate) name: Option<Arc<str>>,
-    /// How the entry was put on disk.
+    /// The key that the entry is encrypted with on disk.
     pub(crate) seal: SealId,
 }
 
@@ -93,11 +94,11 @@ impl Entry {
         self.name.as_deref().unwrap_or_default()
     }
 
-    pub(crate) fn may_have(&self, tags: u64) -> bool {
-        tags == 0 || self.tags.get().is_none_or(|own| own & tags == tags)
+    pub(crate) fn may_have_tags(&self, tags: u64) -> bool {
+        tags == 0 || self.tags.get().is_none_or(|actual| actual & tags == tags)
     }
 
-    /// The value as it would show another revision: what a deletion shows.
+    /// Returns the value with another revision embedded in it, as needed for a deletion event.
     #[must_use]
     pub fn value_at(&self, revision: Revision) -> Bytes {
         let old_len = self.modified.to_string().len();
@@ -114,7 +115,7 @@ impl fmt::Debug for Entry {
     }
 }
 
-/// One change of one key.
+/// A change to one key.
 pub struct Event {
     pub revision: Revision,
     pub name: Arc<str>,
@@ -122,12 +123,13 @@ pub struct Event {
     pub entry: Option<Arc<Entry>>,
     pub prev: Option<Arc<Entry>>,
     pub at: Instant,
-    /// For forms of the event that all watchers share.
+    /// Caches encodings of the event that all watchers share.
     pub note: Note,
 }
 
 impl Event {
-    /// Roughly what is kept because of the event: an old version belongs to the event that made it, unless it was the last.
+    /// Estimates the memory that the event retains. A version is charged to the event that wrote it, and the last one
+    /// also to the deletion.
     pub(crate) fn bytes(&self) -> usize {
         const OVERHEAD_BYTES: usize = 256;
         let last = self.entry.as_ref().or(self.prev.as_ref());
@@ -137,16 +139,16 @@ impl Event {
 
 impl fmt::Debug for Event {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let what = match (&self.prev, &self.entry) {
+        let action = match (&self.prev, &self.entry) {
             (None, _) => "create",
             (Some(_), Some(_)) => "update",
             (Some(_), None) => "delete",
         };
-        write!(f, "{} {what} {}", self.revision, self.name)
+        write!(f, "{} {action} {}", self.revision, self.name)
     }
 }
 
-/// What must hold for a transaction to be committed.
+/// A precondition of a transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Condition {
     Absent,
@@ -155,12 +157,14 @@ pub enum Condition {
     Modified(Revision),
 }
 
+/// A condition on one key.
 #[derive(Debug, Clone)]
 pub struct Expectation {
     pub key: Key,
     pub condition: Condition,
 }
 
+/// A write in a transaction.
 #[derive(Debug, Clone)]
 pub enum Write {
     Put { key: Key, content: Content, ttl: Option<Duration> },
@@ -179,33 +183,36 @@ impl Write {
 /// When a transaction is acknowledged.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Durability {
-    /// After it is on disk.
+    /// Once it is on disk.
     #[default]
     Synced,
-    /// As soon as readers see it. Lost by a crash within [`crate::Limits::relaxed_age_max`].
+    /// As soon as it is visible to readers. A crash within [`crate::Limits::relaxed_age_max`] may lose it.
     Relaxed,
 }
 
-/// Something that must not be dropped yet.
+/// A guard that is kept alive until a transaction completes.
+// RENAME: Guard
 pub type Held = Arc<dyn Any + Send + Sync>;
 
-/// Writes that happen together, at one revision, when all expectations hold.
+/// Writes that are applied atomically, at one revision, if all expectations hold.
 #[derive(Debug, Clone, Default)]
 pub struct Transaction {
     pub expect: Vec<Expectation>,
     pub writes: Vec<Write>,
     pub durability: Durability,
-    /// Nobody else needs the caller's thread, so it may wait for the disk itself: that takes less than to have another do it.
+    /// The caller's thread may block on the disk, which is cheaper than handing the write to the writer thread.
     pub may_block: bool,
-    /// Dropped when it is decided what becomes of the transaction, which may be long after its caller went away.
+    /// Dropped when the transaction is committed or fails, which may be long after the caller was cancelled.
+    // RENAME: guard
     pub held: Option<Held>,
 }
 
+/// The result of a transaction.
 #[derive(Debug, Clone)]
 pub enum Outcome {
     /// `entries` has one item for each write, `None` for deletions.
     Committed { revision: Revision, entries: Vec<Option<Arc<Entry>>> },
-    /// `index` says which expectation failed, `current` what its key holds.
+    /// `index` is the expectation that failed and `current` the entry of its key.
     Refused { index: usize, current: Option<Arc<Entry>> },
 }
 
@@ -217,56 +224,58 @@ pub struct Range {
     pub prefix: String,
     /// Only names after this one.
     pub after: Option<String>,
-    /// Leaves out entries whose [`Entry::tags`] lack one of these bits. Those that have no tags yet are there.
+    /// Skips entries whose [`Entry::tags`] lack any of these bits. Entries without tags yet are included.
     pub tags: u64,
-    /// 0 for all.
+    /// Maximum number of entries; 0 means no limit.
     pub limit: usize,
-    /// `None` for now.
+    /// The revision to read at; `None` means the latest.
     pub at: Option<Revision>,
 }
 
+/// The result of a range.
 #[derive(Debug, Clone)]
 pub struct Page {
     pub entries: Vec<Arc<Entry>>,
-    /// What the page shows: the revision asked for, or now.
+    /// The revision that the page was read at.
     pub revision: Revision,
-    /// Entries of the range that did not fit.
+    /// Number of entries in the range beyond the limit.
     pub remaining: usize,
 }
 
-/// A revisioned keyspace.
+/// A revisioned key-value store.
 ///
-/// Methods named `local_*` answer at once from memory and may lag behind other writers of a shared engine, never behind what
-/// this handle acknowledged; the others are consistent.
+/// The `local_*` methods return immediately from memory. They may lag behind other writers of a shared engine, but
+/// never behind writes acknowledged by this handle. The other methods are consistent.
 #[async_trait]
 pub trait Store: Send + Sync + 'static {
     async fn commit(&self, transaction: Transaction) -> Result<Outcome, StoreError>;
     async fn get(&self, key: &Key) -> Result<Option<Arc<Entry>>, StoreError>;
     async fn range(&self, range: Range) -> Result<Page, StoreError>;
-    /// The latest revision.
+    /// Returns the latest revision.
     async fn revision(&self) -> Result<Revision, StoreError>;
-    /// Changes of the names that start with `prefix` after the revision `after`.
+    /// Watches the names that start with `prefix` for changes after revision `after`.
     fn watch(&self, collection: &str, prefix: &str, after: Revision) -> Result<Watch, StoreError>;
-    /// Forgets what ranges at older revisions need.
+    /// Compacts the history, so that ranges at older revisions fail.
     async fn compact(&self, revision: Revision) -> Result<(), StoreError>;
     fn local_get(&self, key: &Key) -> Option<Arc<Entry>>;
     fn local_range(&self, collection: &str, prefix: &str) -> Vec<Arc<Entry>>;
     fn local_count(&self, collection: &str) -> usize {
         self.local_size(collection).0
     }
-    /// How many entries a collection has, and the bytes of their values.
+    /// Returns the number of entries in a collection and the total size of their values.
     fn local_size(&self, collection: &str) -> (usize, usize);
     fn local_revision(&self) -> Revision;
-    /// Why writes fail now, until one works again.
+    /// Returns the error that writes currently fail with, until one succeeds again.
+    // RENAME: write_error
     fn trouble(&self) -> Option<StoreError>;
-    /// When the collection changed last.
+    /// Returns the revision of the collection's last change.
     fn local_collection_revision(&self, collection: &str) -> Revision;
-    /// The entry was put on disk another way than it would be now, so that writing it again without a change has a use.
+    /// Returns whether the entry is stored under an outdated key, so that rewriting it unchanged would re-encrypt it.
     fn is_stale(&self, _collection: &str, _entry: &Entry) -> bool {
         false
     }
-    /// Becomes the new revision of a collection whenever that changes.
+    /// Returns a receiver that is updated with the collection's revision on every change.
     fn changes(&self, collection: &str) -> tokio::sync::watch::Receiver<Revision>;
-    /// Writes out what is pending; later writes are refused.
+    /// Flushes pending writes and rejects later ones.
     async fn close(&self);
 }

@@ -1,5 +1,4 @@
-//! What stands in frames: first what is true after it, then rows. Numbers are LEB128, texts and values have their length in
-//! front.
+//! The frame payload: a checkpoint followed by rows. Numbers are LEB128; strings and values are length-prefixed.
 
 use std::sync::Arc;
 
@@ -9,35 +8,35 @@ const PUT: u8 = 1;
 const DELETE: u8 = 2;
 const RELAXED: u8 = 3;
 
-/// True once the frame is on the disk.
+/// The state of the store once a frame is durable.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct Facts {
-    /// The last that was committed.
+pub(crate) struct Checkpoint {
+    /// The last committed revision.
     pub(crate) revision: u64,
-    /// The last that may be given out before the next commit.
+    /// The highest revision that may be issued before the next commit.
     pub(crate) reserved: u64,
-    /// Seconds of the Unix epoch.
+    /// Seconds since the Unix epoch.
     pub(crate) time: u64,
-    /// Nothing follows: the end of a snapshot, or of a process that shut down.
+    /// The final frame of a snapshot or of a clean shutdown.
     pub(crate) last: bool,
-    /// The last of a copy. Others may know later revisions than it, so what follows begins far above them.
+    /// The final frame of a backup. Clients may have seen later revisions, so the store continues far above this one.
     pub(crate) copied: bool,
 }
 
-impl Facts {
+impl Checkpoint {
     pub(crate) fn encode(self, out: &mut Vec<u8>) {
         let end = u64::from(self.last) + u64::from(self.copied);
         [self.revision, self.reserved, self.time, end].into_iter().for_each(|word| number(out, word));
     }
 }
 
-/// One row to write or, without an entry, to remove.
+/// A put, or a deletion if there is no entry.
 pub(crate) struct Row<'a> {
     pub(crate) key: &'a Key,
     pub(crate) entry: Option<&'a Entry>,
-    /// What is written in place of the entry's value.
+    /// The ciphertext to write instead of the entry's value.
     pub(crate) sealed: Option<&'a [u8]>,
-    /// Of the change.
+    /// The revision of the change.
     pub(crate) revision: Revision,
 }
 
@@ -56,7 +55,8 @@ impl Row<'_> {
     }
 }
 
-/// Notes that a crash may lose writes of a collection: its changes are known after `floor`.
+/// Encodes a row that marks a collection as one whose writes may be lost in a crash. Its history is complete after
+/// `floor`.
 pub(crate) fn relaxed(out: &mut Vec<u8>, collection: &str, floor: Revision) {
     out.push(RELAXED);
     bytes(out, collection.as_bytes());
@@ -76,17 +76,17 @@ fn bytes(out: &mut Vec<u8>, value: &[u8]) {
     out.extend_from_slice(value);
 }
 
-/// What a row says when it is read.
+/// A decoded row.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Record<'a> {
-    Put { collection: &'a str, name: &'a str, facts: Written, value: &'a [u8] },
+    Put { collection: &'a str, name: &'a str, meta: EntryMeta, value: &'a [u8] },
     Delete { collection: &'a str, name: &'a str, revision: Revision },
     Relaxed { collection: &'a str, floor: Revision },
 }
 
-/// All of an entry but its value.
+/// An entry without its value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Written {
+pub(crate) struct EntryMeta {
     modified: Revision,
     created: Revision,
     version: u64,
@@ -94,21 +94,21 @@ pub(crate) struct Written {
     revision_at: Option<usize>,
 }
 
-impl Written {
+impl EntryMeta {
     pub(crate) fn entry(self, name: Arc<str>) -> Entry {
         let Self { modified, created, version, expires_at, revision_at } = self;
         Entry { modified, created, version, expires_at, revision_at, name: Some(name), ..Entry::default() }
     }
 }
 
-/// Reads a payload. Each method gives `None` where what stands there is not what was expected.
+/// A payload decoder. Its methods return `None` on malformed input.
 pub(crate) struct Payload<'a>(&'a [u8]);
 
 impl<'a> Payload<'a> {
-    pub(crate) fn open(bytes: &'a [u8]) -> Option<(Facts, Self)> {
+    pub(crate) fn open(bytes: &'a [u8]) -> Option<(Checkpoint, Self)> {
         let mut rest = Self(bytes);
         let [revision, reserved, time, end] = [rest.number()?, rest.number()?, rest.number()?, rest.number()?];
-        Some((Facts { revision, reserved, time, last: end > 0, copied: end > 1 }, rest))
+        Some((Checkpoint { revision, reserved, time, last: end > 0, copied: end > 1 }, rest))
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -124,14 +124,14 @@ impl<'a> Payload<'a> {
         let name = self.text()?;
         match kind {
             PUT => {
-                let facts = Written {
+                let meta = EntryMeta {
                     modified: self.revision()?,
                     created: self.revision()?,
                     version: self.number()?,
                     expires_at: self.number()?.checked_sub(1),
                     revision_at: self.number()?.checked_sub(1).and_then(|at| usize::try_from(at).ok()),
                 };
-                Some(Record::Put { collection, name, facts, value: self.bytes()? })
+                Some(Record::Put { collection, name, meta, value: self.bytes()? })
             }
             DELETE => Some(Record::Delete { collection, name, revision: self.revision()? }),
             _ => None,
@@ -177,8 +177,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rows_come_back_as_they_were() {
-        let facts = Facts { revision: u64::MAX, reserved: 300, time: 0, last: true, copied: true };
+    fn rows_round_trip() {
+        let checkpoint = Checkpoint { revision: u64::MAX, reserved: 300, time: 0, last: true, copied: true };
         let key = Key::new("pods", "a/b");
         let entry = Entry {
             value: "value".into(),
@@ -190,18 +190,18 @@ mod tests {
             ..Entry::default()
         };
         let mut out = Vec::new();
-        facts.encode(&mut out);
+        checkpoint.encode(&mut out);
         Row { key: &key, entry: Some(&entry), sealed: Some(b"sealed"), revision: Revision(9) }.encode(&mut out);
         Row { key: &key, entry: None, sealed: None, revision: Revision(9) }.encode(&mut out);
         relaxed(&mut out, "leases", Revision(4));
-        let (found, mut payload) = Payload::open(&out).expect("facts");
-        assert_eq!(found, facts);
-        let Some(Record::Put { collection: "pods", name: "a/b", facts, value: b"sealed" }) = payload.record() else {
+        let (decoded, mut payload) = Payload::open(&out).expect("facts");
+        assert_eq!(decoded, meta);
+        let Some(Record::Put { collection: "pods", name: "a/b", meta, value: b"sealed" }) = payload.record() else {
             panic!("no put");
         };
-        let again = facts.entry("a/b".into());
-        assert_eq!((again.created, again.modified, again.version), (Revision(1), Revision(128), 3));
-        assert_eq!((again.expires_at, again.revision_at, again.name()), (Some(0), None, "a/b"));
+        let restored = meta.entry("a/b".into());
+        assert_eq!((restored.created, restored.modified, restored.version), (Revision(1), Revision(128), 3));
+        assert_eq!((restored.expires_at, restored.revision_at, restored.name()), (Some(0), None, "a/b"));
         assert_eq!(payload.record(), Some(Record::Delete { collection: "pods", name: "a/b", revision: Revision(9) }));
         assert_eq!(payload.record(), Some(Record::Relaxed { collection: "leases", floor: Revision(4) }));
         assert!(payload.is_empty() && payload.record().is_none());

@@ -1,47 +1,46 @@
-//! From what lies on the disk to what there is, and to what happened lately: with that, watches and ranges go on where they
-//! were after a restart.
+//! Rebuilds the state and the recent history from disk, so that watches and ranges can resume after a restart.
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::record::{Facts, Payload, Record, Written};
+use crate::record::{Checkpoint, EntryMeta, Payload, Record};
 use crate::{Entry, Key, Limits, Revision, Seal, StoreError};
 
-/// One change of the time before the start.
-pub(crate) struct Replayed {
+/// A change replayed from disk.
+pub(crate) struct ReplayedEvent {
     pub(crate) revision: Revision,
     pub(crate) key: Key,
     pub(crate) entry: Option<Arc<Entry>>,
     pub(crate) prev: Option<Arc<Entry>>,
 }
 
-/// What is known of the time before the start.
+/// The history recovered from disk.
 #[derive(Default)]
-pub(crate) struct Past {
-    /// In order.
-    pub(crate) events: Vec<Replayed>,
-    /// All changes after this revision are known.
+pub(crate) struct History {
+    /// In revision order.
+    pub(crate) events: Vec<ReplayedEvent>,
+    /// The history is complete after this revision.
     pub(crate) floor: Revision,
-    /// Where that is later, as a crash may have lost changes that were seen.
+    /// Later floors of collections for which a crash may have lost changes that clients saw.
     pub(crate) floors: HashMap<Arc<str>, Revision>,
 }
 
-/// A state that grows by what is read.
+/// The state accumulated while frames are read.
 pub(crate) struct Replay<'a> {
     seal: Option<&'a dyn Seal>,
     age_max: Duration,
     bytes_max: u64,
     collections: HashSet<Arc<str>>,
     entries: BTreeMap<Key, Arc<Entry>>,
-    /// Entries whose values cannot be opened, and why. They may have been replaced since.
-    shut: HashMap<Key, String>,
+    /// Entries that could not be decrypted, with the error. A later frame may still replace them.
+    undecryptable: HashMap<Key, String>,
     relaxed: HashMap<Arc<str>, Revision>,
-    /// With the time when they reached the disk, in seconds.
-    events: VecDeque<(u64, Replayed)>,
+    /// Each with the Unix time at which it reached the disk.
+    events: VecDeque<(u64, ReplayedEvent)>,
     events_bytes: u64,
     floor: Revision,
-    facts: Facts,
+    checkpoint: Checkpoint,
 }
 
 impl<'a> Replay<'a> {
@@ -52,37 +51,37 @@ impl<'a> Replay<'a> {
             bytes_max: limits.history_disk_bytes_max,
             collections: HashSet::new(),
             entries: BTreeMap::new(),
-            shut: HashMap::new(),
+            undecryptable: HashMap::new(),
             relaxed: HashMap::new(),
             events: VecDeque::new(),
             events_bytes: 0,
             floor: Revision(0),
-            facts: Facts::default(),
+            checkpoint: Checkpoint::default(),
         }
     }
 
-    /// What the last frame said.
-    pub(crate) fn facts(&self) -> Facts {
-        self.facts
+    /// Returns the checkpoint of the last frame.
+    pub(crate) fn checkpoint(&self) -> Checkpoint {
+        self.checkpoint
     }
 
-    /// A frame of a snapshot: nothing is known of how things came to be. Returns whether it is the last one.
+    /// Applies a snapshot frame, which carries no history. Returns whether it is the last one.
     pub(crate) fn restore(&mut self, payload: &[u8]) -> Option<bool> {
         self.read(payload)?;
-        self.forget(Revision(self.facts.revision));
-        // That says nothing about how the process ended.
-        Some(std::mem::take(&mut self.facts.last))
+        self.clear_history(Revision(self.checkpoint.revision));
+        // In a snapshot, `last` does not mean a clean shutdown.
+        Some(std::mem::take(&mut self.checkpoint.last))
     }
 
-    /// A frame of a log.
+    /// Applies a log frame.
     pub(crate) fn read(&mut self, payload: &[u8]) -> Option<()> {
-        let (facts, mut rows) = Payload::open(payload)?;
-        if std::mem::replace(&mut self.facts, facts).copied {
-            self.forget(Revision(facts.revision));
+        let (checkpoint, mut rows) = Payload::open(payload)?;
+        if std::mem::replace(&mut self.checkpoint, checkpoint).copied {
+            self.clear_history(Revision(checkpoint.revision));
         }
         while !rows.is_empty() {
             match rows.record()? {
-                Record::Put { collection, name, facts, value } => self.put(self.key(collection, name), facts, value),
+                Record::Put { collection, name, meta, value } => self.put(self.key(collection, name), meta, value),
                 Record::Delete { collection, name, revision } => self.delete(self.key(collection, name), revision),
                 Record::Relaxed { collection, floor } => drop(self.relaxed.insert(self.collection(collection), floor)),
             }
@@ -99,64 +98,64 @@ impl<'a> Replay<'a> {
         Key { collection: self.collection(collection), name: name.into() }
     }
 
-    fn put(&mut self, key: Key, facts: Written, stored: &[u8]) {
+    fn put(&mut self, key: Key, meta: EntryMeta, stored: &[u8]) {
         self.collections.insert(Arc::clone(&key.collection));
         let opened = match self.seal.map(|seal| seal.open(&key, stored)).transpose() {
             Ok(opened) => opened.unwrap_or_default(),
-            Err(why) => {
+            Err(error) => {
                 self.entries.remove(&key);
-                self.shut.insert(key, why);
+                self.undecryptable.insert(key, error);
                 return;
             }
         };
-        let mut entry = facts.entry(Arc::clone(&key.name));
+        let mut entry = meta.entry(Arc::clone(&key.name));
         entry.value = opened.value.map_or_else(|| stored.to_vec().into(), Into::into);
         entry.seal = opened.id;
         let (revision, entry) = (entry.modified, Arc::new(entry));
         let prev = self.entries.insert(key.clone(), Arc::clone(&entry));
         let before = prev.as_ref().map(|prev| (prev.created, prev.version + 1));
         if before.unwrap_or((revision, 1)) != (entry.created, entry.version) {
-            self.skip(&key.collection, revision);
+            self.raise_floor(&key.collection, revision);
         }
-        self.note(Replayed { revision, key, entry: Some(entry), prev });
+        self.push_event(ReplayedEvent { revision, key, entry: Some(entry), prev });
     }
 
     fn delete(&mut self, key: Key, revision: Revision) {
         let prev = self.entries.remove(&key);
-        if prev.is_some() || self.shut.contains_key(&key) {
-            self.note(Replayed { revision, key, entry: None, prev });
+        if prev.is_some() || self.undecryptable.contains_key(&key) {
+            self.push_event(ReplayedEvent { revision, key, entry: None, prev });
         } else {
-            self.skip(&key.collection, revision);
+            self.raise_floor(&key.collection, revision);
         }
     }
 
-    /// Of relaxed writes between two commits only the last one of a name is on the disk. Somebody may have seen the others,
-    /// and has to start over.
-    fn skip(&mut self, collection: &str, revision: Revision) {
+    /// Moves a collection's floor past a gap. Only the last relaxed write to a key between two commits reaches the
+    /// disk, so a watcher that saw the others has to relist.
+    fn raise_floor(&mut self, collection: &str, revision: Revision) {
         if let Some(floor) = self.relaxed.get_mut(collection) {
             *floor = revision.max(*floor);
         }
     }
 
-    fn note(&mut self, event: Replayed) {
-        if self.shut.remove(&event.key).is_some() {
-            // What was before cannot be shown.
-            self.forget(event.revision);
+    fn push_event(&mut self, event: ReplayedEvent) {
+        if self.undecryptable.remove(&event.key).is_some() {
+            // The previous value is unreadable, so the history restarts here.
+            self.clear_history(event.revision);
             return;
         }
         self.events_bytes += event.bytes();
-        self.events.push_back((self.facts.time, event));
+        self.events.push_back((self.checkpoint.time, event));
     }
 
-    fn forget(&mut self, revision: Revision) {
+    fn clear_history(&mut self, revision: Revision) {
         self.events.clear();
         self.events_bytes = 0;
         self.floor = self.floor.max(revision);
     }
 
-    /// Keeps what is young, as seen from the last commit, and not too much.
+    /// Drops events that exceed the age limit, relative to the last commit, or the size limit.
     fn trim(&mut self) {
-        let oldest = self.facts.time.saturating_sub(self.age_max.as_secs());
+        let oldest = self.checkpoint.time.saturating_sub(self.age_max.as_secs());
         while let Some((time, event)) = self.events.front()
             && (*time < oldest || self.events_bytes > self.bytes_max)
         {
@@ -166,39 +165,40 @@ impl<'a> Replay<'a> {
         }
     }
 
-    /// Whether there are values that cannot be opened.
-    pub(crate) fn is_shut(&self) -> bool {
-        !self.shut.is_empty()
+    /// Returns whether any value could not be decrypted.
+    pub(crate) fn has_undecryptable(&self) -> bool {
+        !self.undecryptable.is_empty()
     }
 
-    /// Goes on without what cannot be opened. Returns whether there was such.
-    pub(crate) fn leave_out(&mut self) -> bool {
-        let shut = std::mem::take(&mut self.shut);
-        for (key, why) in &shut {
-            tracing::warn!(collection = %key.collection, name = %key.name, %why, "going on without an object that cannot be opened");
+    /// Discards the entries that could not be decrypted. Returns whether there were any.
+    pub(crate) fn drop_undecryptable(&mut self) -> bool {
+        let undecryptable = std::mem::take(&mut self.undecryptable);
+        for (key, error) in &undecryptable {
+            tracing::warn!(collection = %key.collection, name = %key.name, %error, "dropping an object that cannot be decrypted");
         }
-        if !shut.is_empty() {
-            self.forget(Revision(self.facts.revision));
+        if !undecryptable.is_empty() {
+            self.clear_history(Revision(self.checkpoint.revision));
         }
-        !shut.is_empty()
+        !undecryptable.is_empty()
     }
 
-    /// What there is, and what is known of the past.
-    pub(crate) fn finish(self) -> Result<(Vec<(Key, Arc<Entry>)>, Past), StoreError> {
-        if let Some((key, detail)) = self.shut.into_iter().next() {
-            let detail = format!("{detail}; to go on without what it wrote, start once with --accept-data-loss");
+    /// Returns the entries and the history.
+    pub(crate) fn finish(self) -> Result<(Vec<(Key, Arc<Entry>)>, History), StoreError> {
+        if let Some((key, detail)) = self.undecryptable.into_iter().next() {
+            let detail =
+                format!("{detail}; to continue without the objects it encrypted, start once with --accept-data-loss");
             return Err(StoreError::Seal { key, detail });
         }
-        let mut events: Vec<Replayed> = self.events.into_iter().map(|(_, event)| event).collect();
-        // Writes that were acknowledged early reached the disk late.
+        let mut events: Vec<ReplayedEvent> = self.events.into_iter().map(|(_, event)| event).collect();
+        // Relaxed writes may reach the disk out of revision order.
         events.sort_by_key(|event| event.revision);
-        let past = Past { events, floor: self.floor, floors: self.relaxed };
-        Ok((self.entries.into_iter().collect(), past))
+        let history = History { events, floor: self.floor, floors: self.relaxed };
+        Ok((self.entries.into_iter().collect(), history))
     }
 }
 
-impl Replayed {
-    /// What is kept because of it.
+impl ReplayedEvent {
+    /// Returns the memory that the event retains.
     fn bytes(&self) -> u64 {
         self.prev.as_ref().map_or(0, |entry| entry.value.len() as u64)
     }

@@ -1,4 +1,4 @@
-//! A file that is there to be made smaller: when the disk is full, what it held lets objects be deleted.
+//! A ballast file that is truncated when the disk is full, to make space for deletions.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 const FILE_NAME: &str = "reserve";
 const CHUNK_BYTES: u64 = 64 * 1024;
-/// What is given up at once. Others write to the same disk, and may take it first.
+/// The amount released at a time. It is small because other processes may take the freed space first.
 const PIECE_BYTES: u64 = 512 * 1024;
 
 #[derive(Debug)]
@@ -16,39 +16,39 @@ pub(crate) struct Reserve {
 }
 
 impl Reserve {
-    pub(crate) fn new(folder: &Path, bytes: u64) -> Self {
-        Self { path: folder.join(FILE_NAME), bytes }
+    pub(crate) fn new(dir: &Path, bytes: u64) -> Self {
+        Self { path: dir.join(FILE_NAME), bytes }
     }
 
-    /// What it should hold.
+    /// Returns the configured size.
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// What was not given up yet.
+    /// Returns the current size.
     pub(crate) fn held(&self) -> u64 {
         std::fs::metadata(&self.path).map_or(0, |file| file.len())
     }
 
-    /// Makes the file where it is missing or too small. A file with holes would hold nothing, so it is written.
+    /// Grows the file to its configured size. It is filled with zeros, because a sparse file would reserve nothing.
     pub(crate) fn hold(&self) -> io::Result<()> {
         let held = self.held();
         if held >= self.bytes {
             return Ok(());
         }
         let file = OpenOptions::new().append(true).create(true).open(&self.path)?;
-        let written = fill(&file, self.bytes - held);
-        if written.is_err() {
+        let result = fill(&file, self.bytes - held);
+        if result.is_err() {
             let _ = file.set_len(held);
         }
-        written
+        result
     }
 
-    /// Gives up a piece. False: nothing is left.
+    /// Releases one piece. Returns false if nothing is left.
     pub(crate) fn release(&self) -> bool {
         let held = self.held();
-        let cut = |file: File| file.set_len(held.saturating_sub(PIECE_BYTES));
-        held > 0 && OpenOptions::new().write(true).open(&self.path).and_then(cut).is_ok()
+        let truncate = |file: File| file.set_len(held.saturating_sub(PIECE_BYTES));
+        held > 0 && OpenOptions::new().write(true).open(&self.path).and_then(truncate).is_ok()
     }
 }
 
@@ -65,9 +65,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_goes_piece_by_piece() {
-        let folder = tempfile::tempdir().expect("folder");
-        let reserve = Reserve::new(folder.path(), 2 * PIECE_BYTES);
+    fn releases_in_pieces() {
+        let dir = tempfile::tempdir().expect("directory");
+        let reserve = Reserve::new(dir.path(), 2 * PIECE_BYTES);
         assert!(!reserve.release());
         for _ in 0..2 {
             reserve.hold().expect("room");

@@ -1,37 +1,40 @@
-//! How values look on disk, where that differs from how they are.
+//! The interface for encryption at rest.
 
 use crate::Key;
 
-/// Says which key, of whatever kind, a value was sealed with. Zero: none.
+/// Identifies the key that a value was encrypted with. Zero means unencrypted.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct SealId(pub u32);
 
-/// A value on its way to the disk.
+/// The result of encrypting a value.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Sealed {
-    /// `None`: the value is written as it is.
+    /// The ciphertext, or `None` to store the value unchanged.
     pub value: Option<Vec<u8>>,
     pub id: SealId,
 }
 
-/// A value that came from the disk.
+/// The result of decrypting a value.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Opened {
-    /// `None`: what was read is the value.
+    /// The plaintext, or `None` if the stored value was not encrypted.
     pub value: Option<Vec<u8>>,
     pub id: SealId,
 }
 
-/// Turns values into what is kept on disk, and back. Called by the thread that writes: it may wait, but not for long.
+/// Encrypts and decrypts stored values. Called on the writer thread, so it may block only briefly.
 pub trait Seal: Send + Sync + 'static {
+    /// Encrypts a value for storage under `key`.
     fn seal(&self, key: &Key, value: &[u8]) -> Result<Sealed, String>;
 
+    /// Decrypts a value stored under `key`.
     fn open(&self, key: &Key, stored: &[u8]) -> Result<Opened, String>;
 
-    /// What [`Seal::seal`] would use for this collection now.
+    /// Returns the ID of the key that [`Seal::seal`] currently uses for this collection.
     fn current(&self, collection: &str) -> SealId;
 
-    /// Another number whenever other keys may be in use: then everything is written anew, as the old ones may go.
+    /// Returns a number that changes whenever the keys may have changed. The store then rewrites all data, so that old
+    /// keys can be removed.
     fn edition(&self) -> u64 {
         0
     }

@@ -1,5 +1,5 @@
-//! Writing down everything that there is, so that the log before it can go. Done by a thread of its own, from entries that are
-//! shared with memory.
+//! Writes a snapshot of the whole state so that older logs can be removed. Runs on its own thread, sharing the entries
+//! with the in-memory state.
 
 use std::fs::File;
 use std::io::{self, Write as _};
@@ -9,37 +9,37 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 
 use crate::frame::{End, Frame, Header, Kind};
-use crate::record::{self, Facts, Row};
+use crate::record::{self, Checkpoint, Row};
 use crate::{Entry, Key, Revision, Seal, StoreError, files};
 
-/// A frame ends after so much.
+/// A frame is finished once its payload reaches this size.
 const FRAME_BYTES: usize = 256 << 10;
 
 /// Every collection with its entries, at one revision.
 pub(crate) type State = Vec<(Arc<str>, Vec<Arc<Entry>>)>;
 
-pub(crate) struct Job {
-    pub(crate) folder: PathBuf,
+pub(crate) struct SnapshotJob {
+    pub(crate) dir: PathBuf,
     pub(crate) generation: u64,
-    pub(crate) facts: Facts,
-    /// Collections whose writes may be lost by a crash.
+    pub(crate) checkpoint: Checkpoint,
+    /// Collections whose writes may be lost in a crash.
     pub(crate) relaxed: Vec<(Arc<str>, Revision)>,
     pub(crate) state: State,
     pub(crate) seal: Option<Arc<dyn Seal>>,
 }
 
-/// A job that is being done.
-pub(crate) struct Running {
+/// A snapshot being written in the background.
+pub(crate) struct SnapshotTask {
     pub(crate) generation: u64,
     cancelled: Arc<AtomicBool>,
     thread: JoinHandle<Result<(), StoreError>>,
 }
 
-impl Running {
-    pub(crate) fn start(job: Job) -> io::Result<Self> {
+impl SnapshotTask {
+    pub(crate) fn start(job: SnapshotJob) -> io::Result<Self> {
         let (generation, cancelled) = (job.generation, Arc::new(AtomicBool::new(false)));
-        let told = Arc::clone(&cancelled);
-        let thread = std::thread::Builder::new().name("store-snapshot".to_owned()).spawn(move || job.run(&told))?;
+        let flag = Arc::clone(&cancelled);
+        let thread = std::thread::Builder::new().name("store-snapshot".to_owned()).spawn(move || job.run(&flag))?;
         Ok(Self { generation, cancelled, thread })
     }
 
@@ -47,50 +47,50 @@ impl Running {
         self.thread.is_finished()
     }
 
-    /// Waits for the end.
+    /// Waits for the snapshot to finish.
     pub(crate) fn finish(self) -> Result<(), StoreError> {
         self.thread.join().unwrap_or(Err(StoreError::Closed))
     }
 
-    /// Gives up; nothing is left of it.
+    /// Aborts the snapshot and removes its partial file.
     pub(crate) fn cancel(self) {
         self.cancelled.store(true, Ordering::Relaxed);
         let _ = self.thread.join();
     }
 }
 
-impl Job {
+impl SnapshotJob {
     pub(crate) fn run(self, cancelled: &AtomicBool) -> Result<(), StoreError> {
-        let path = files::snapshot(&self.folder, self.generation);
-        let mut refused = None;
-        let made = files::create(&path, |file| {
+        let path = files::snapshot(&self.dir, self.generation);
+        let mut seal_error = None;
+        let result = files::create(&path, |file| {
             self.write(file, cancelled).map_err(|error| match error {
-                Trouble::Io(error) => error,
-                Trouble::Seal(error) => {
-                    refused = Some(error);
+                WriteError::Io(error) => error,
+                WriteError::Seal(error) => {
+                    seal_error = Some(error);
                     io::Error::other("sealed")
                 }
             })
         });
-        match (made, refused) {
+        match (result, seal_error) {
             (Ok(_), _) => Ok(()),
             (Err(_), Some(error)) => Err(error),
             (Err(error), None) => Err(files::failure(&path, &error)),
         }
     }
 
-    fn write(&self, file: &File, cancelled: &AtomicBool) -> Result<(), Trouble> {
+    fn write(&self, file: &File, cancelled: &AtomicBool) -> Result<(), WriteError> {
         let header = Header {
             kind: Kind::Snapshot,
             generation: self.generation,
             salt: crate::log::salt(),
-            revision: self.facts.revision,
+            revision: self.checkpoint.revision,
             previous: End::default(),
         };
         let (bytes, end) = header.encode();
-        let mut out = Out { file, frame: Frame::default(), salt: header.salt, end };
+        let mut out = FrameWriter { file, frame: Frame::default(), salt: header.salt, end };
         out.file.write_all(&bytes)?;
-        let mut payload = out.begin(self.facts);
+        let mut payload = out.begin(self.checkpoint);
         for (collection, floor) in &self.relaxed {
             record::relaxed(payload, collection, *floor);
         }
@@ -102,21 +102,21 @@ impl Job {
                     if cancelled.load(Ordering::Relaxed) {
                         return Err(io::Error::from(io::ErrorKind::Interrupted).into());
                     }
-                    payload = out.begin(self.facts);
+                    payload = out.begin(self.checkpoint);
                 }
             }
         }
         out.end()?;
-        out.begin(Facts { last: true, ..self.facts });
+        out.begin(Checkpoint { last: true, ..self.checkpoint });
         Ok(out.end()?)
     }
 
-    fn write_entry(&self, collection: &Arc<str>, entry: &Entry, out: &mut Vec<u8>) -> Result<(), Trouble> {
+    fn write_entry(&self, collection: &Arc<str>, entry: &Entry, out: &mut Vec<u8>) -> Result<(), WriteError> {
         let key = Key::new(Arc::clone(collection), entry.name.clone().unwrap_or_default());
         let sealed = match &self.seal {
             Some(seal) => {
                 seal.seal(&key, &entry.value)
-                    .map_err(|detail| Trouble::Seal(StoreError::Seal { key: key.clone(), detail }))?
+                    .map_err(|detail| WriteError::Seal(StoreError::Seal { key: key.clone(), detail }))?
                     .value
             }
             None => None,
@@ -126,28 +126,28 @@ impl Job {
     }
 }
 
-enum Trouble {
+enum WriteError {
     Io(io::Error),
     Seal(StoreError),
 }
 
-impl From<io::Error> for Trouble {
+impl From<io::Error> for WriteError {
     fn from(error: io::Error) -> Self {
         Self::Io(error)
     }
 }
 
-struct Out<'a> {
+struct FrameWriter<'a> {
     file: &'a File,
     frame: Frame,
     salt: u64,
     end: End,
 }
 
-impl Out<'_> {
-    fn begin(&mut self, facts: Facts) -> &mut Vec<u8> {
+impl FrameWriter<'_> {
+    fn begin(&mut self, checkpoint: Checkpoint) -> &mut Vec<u8> {
         let payload = self.frame.begin();
-        facts.encode(payload);
+        checkpoint.encode(payload);
         payload
     }
 
@@ -158,13 +158,14 @@ impl Out<'_> {
     }
 }
 
-/// Whether a snapshot of so many bytes fits on the disk of `folder` with something to spare, once `more` bytes are given up.
-pub(crate) fn fits(folder: &Path, bytes: u64, more: u64) -> bool {
+/// Returns whether a snapshot of `bytes` fits, with some margin, on the disk of `dir` once `releasable` more bytes are
+/// freed.
+pub(crate) fn fits(dir: &Path, bytes: u64, releasable: u64) -> bool {
     const SPARE_BYTES: u64 = 512 << 10;
-    free_bytes(folder).is_some_and(|free| free + more > bytes + bytes / 4 + SPARE_BYTES)
+    free_bytes(dir).is_some_and(|free| free + releasable > bytes + bytes / 4 + SPARE_BYTES)
 }
 
-/// Room that is left on the disk of `folder`, also what is for root alone; `None` where nobody says.
-pub(crate) fn free_bytes(folder: &Path) -> Option<u64> {
-    rustix::fs::statvfs(folder).ok().map(|disk| disk.f_bfree * disk.f_frsize)
+/// Returns the free space on the disk of `dir`, including blocks reserved for root, or `None` if it is unknown.
+pub(crate) fn free_bytes(dir: &Path) -> Option<u64> {
+    rustix::fs::statvfs(dir).ok().map(|disk| disk.f_bfree * disk.f_frsize)
 }

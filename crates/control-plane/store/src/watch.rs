@@ -1,4 +1,5 @@
-//! Watches: cursors into the shared history. A slow watcher costs nothing but its position; one that falls behind history is told so.
+//! Watches are cursors into the shared history. A slow watcher costs only its position, and gets an error if it falls
+//! behind the history.
 
 use std::sync::Arc;
 
@@ -8,10 +9,10 @@ use crate::memory::Memory;
 use crate::{Event, Revision, StoreError};
 
 const BATCH_EVENTS_MAX: usize = 512;
-/// Values in a batch, beyond which no further revision is added: every watcher that is slow to read holds a copy of one.
+/// Size above which no further revision is added to a batch, because every slow watcher holds a copy of one.
 const BATCH_BYTES_MAX: usize = 1024 * 1024;
 
-/// Changes of one collection, in order, none left out.
+/// An ordered, gapless stream of a collection's changes.
 pub struct Watch {
     memory: Arc<Memory>,
     changed: watch::Receiver<Revision>,
@@ -20,11 +21,12 @@ pub struct Watch {
     position: Revision,
 }
 
+/// The events returned by one poll of a [`Watch`].
 #[derive(Debug)]
 pub struct Batch {
     /// May be empty when only other names changed.
     pub events: Vec<Arc<Event>>,
-    /// Everything up to here has been handed out.
+    /// The watch has delivered all events up to this revision.
     pub revision: Revision,
 }
 
@@ -39,7 +41,7 @@ impl Watch {
         Ok(Self { memory, changed, collection: collection.to_owned(), prefix: prefix.to_owned(), position: after })
     }
 
-    /// What happened since the last call; waits when that is nothing. Safe to cancel.
+    /// Returns the events since the last call, waiting until there are some. Cancel safe.
     pub async fn next(&mut self) -> Result<Batch, StoreError> {
         loop {
             self.changed.borrow_and_update();
@@ -51,7 +53,8 @@ impl Watch {
         }
     }
 
-    /// Like [`Watch::next`] without waiting: an empty batch tells how far the watch has seen.
+    /// Like [`Watch::next`] but does not wait. An empty batch still reports the watch's progress.
+    // RENAME: try_next
     pub fn now(&mut self) -> Result<Batch, StoreError> {
         let max = (BATCH_EVENTS_MAX, BATCH_BYTES_MAX);
         let (events, revision) = self.memory.events(&self.collection, &self.prefix, self.position, max)?;

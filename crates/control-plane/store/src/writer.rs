@@ -1,6 +1,6 @@
-//! What writes: takes all transactions that wait, checks them in order, commits them together, makes them visible, acknowledges
-//! them. A thread of its own does that, and a caller who is alone does it for himself, which saves waking the thread and being
-//! woken by it.
+//! Group commit: takes all queued transactions, checks them in order, commits them together, makes them visible and
+//! acknowledges them. This runs on a dedicated thread, except that an uncontended caller commits inline, which saves
+//! two thread wakeups.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
@@ -16,40 +16,40 @@ use crate::seal::Sealed;
 use crate::{Condition, Durability, Entry, Held, Key, Outcome, Revision, Seal, StoreError, Transaction, Write};
 
 const BATCH_TRANSACTIONS_MAX: usize = 1024;
-const TIDY_INTERVAL: Duration = Duration::from_secs(30);
-/// How often a full disk is looked at again.
+const PRUNE_INTERVAL: Duration = Duration::from_secs(30);
+/// How often a full disk is rechecked.
 const FULL_INTERVAL: Duration = Duration::from_secs(1);
-/// How often a snapshot that is being written is asked whether it is finished.
+/// How often a running snapshot is polled for completion.
 const SNAPSHOT_INTERVAL: Duration = Duration::from_millis(500);
-/// Growth of an object that is still written to a full disk: marks of deletions, finalizers that go.
+/// How much an update may grow an object on a full disk: enough to mark it as deleted or to remove finalizers.
 const FULL_GROWTH_BYTES_MAX: usize = 512;
-/// A disk that took longer last time is left to the thread that writes.
+/// If the last commit took longer than this, callers do not commit inline.
 const BLOCKING_TIME_MAX: Duration = Duration::from_millis(5);
-const EXPIRED_PER_ROUND_MAX: usize = 512;
+const EXPIRED_PER_BATCH_MAX: usize = 512;
 
-/// To whoever waits for a transaction, if he still does.
+/// The reply channel of a transaction. The caller may have gone away.
 pub(crate) struct Reply {
-    to: oneshot::Sender<Result<Outcome, StoreError>>,
+    sender: oneshot::Sender<Result<Outcome, StoreError>>,
     held: Option<Held>,
 }
 
 impl Reply {
     pub(crate) fn new(transaction: &mut Transaction) -> (Self, oneshot::Receiver<Result<Outcome, StoreError>>) {
-        let (to, answer) = oneshot::channel();
-        (Self { to, held: transaction.held.take() }, answer)
+        let (sender, response) = oneshot::channel();
+        (Self { sender, held: transaction.held.take() }, response)
     }
 
-    fn send(self, answer: Result<Outcome, StoreError>) {
-        // First: who hears that nothing was written may try again at once.
+    fn send(self, response: Result<Outcome, StoreError>) {
+        // Drop the guard first: a caller that sees a failure may retry immediately.
         drop(self.held);
-        let _ = self.to.send(answer);
+        let _ = self.sender.send(response);
     }
 }
 
 pub(crate) enum Request {
     Commit(Transaction, Reply),
-    /// There may be something to look after.
-    Look,
+    /// Wakes the writer thread to do maintenance.
+    Wake,
     Close(oneshot::Sender<()>),
 }
 
@@ -57,48 +57,48 @@ pub(crate) struct Writer {
     disk: Disk,
     memory: Arc<Memory>,
     revision: Revision,
-    /// Acknowledged but not on disk yet; the latest version of each key.
+    /// The latest version of each key that is acknowledged but not yet on disk.
     pending: BTreeMap<Key, Pending>,
     pending_since: Option<Instant>,
     expiries: BinaryHeap<Reverse<(u64, Key)>>,
-    tidied: Instant,
+    pruned: Instant,
     seal: Option<Arc<dyn Seal>>,
-    /// The disk is full: since when it was last looked at. Only what frees room is written.
+    /// Set while the disk is full, to the time of the last check. Only writes that free space are accepted.
     full_since: Option<Instant>,
-    /// The last commit took long.
+    /// The last commit exceeded [`BLOCKING_TIME_MAX`].
     is_slow: bool,
     is_closed: bool,
 }
 
-/// A write that is not on disk yet.
+/// A write that is not yet on disk.
 struct Pending {
     entry: Option<Arc<Entry>>,
     sealed: Option<Vec<u8>>,
     revision: Revision,
 }
 
-/// Transactions of one round, checked but not committed.
+/// A batch of transactions that are checked but not yet committed.
 #[derive(Default)]
-struct Round {
+struct CommitBatch {
     changes: Vec<Change>,
-    /// What is written on disk in place of the value of the change at the same place.
+    /// The ciphertext of the change at the same index.
     sealed: Vec<Option<Vec<u8>>>,
-    /// What the changes so far make of the keys they touch.
+    /// The entries of the keys changed so far in this batch.
     overlay: foldhash::HashMap<Key, Option<Arc<Entry>>>,
     replies: Vec<(Reply, Outcome)>,
-    /// Transactions whose values could not be sealed.
-    refused: Vec<(Reply, StoreError)>,
+    /// Transactions whose values could not be encrypted.
+    failed: Vec<(Reply, StoreError)>,
     synced: bool,
-    /// Collections with relaxed writes that the disk does not know as such.
+    /// Collections with relaxed writes that are not yet recorded as relaxed on disk.
     relaxed: Vec<Arc<str>>,
-    /// Everything in the round may be written to a full disk.
-    frees: bool,
+    /// Every write in the batch is allowed on a full disk.
+    frees_space: bool,
 }
 
-/// A write whose bytes are made, but not its place in history.
+/// A write that is encoded but not yet added to a batch.
 struct Staged {
     key: Key,
-    /// `None` for a deletion; with what is written on disk in place of the value.
+    /// The entry and its ciphertext, or `None` for a deletion.
     put: Option<(Entry, Option<Vec<u8>>)>,
 }
 
@@ -110,9 +110,10 @@ impl Writer {
         seal: Option<Arc<dyn Seal>>,
     ) -> Self {
         let revision = memory.read().revision;
-        let room = disk.hold_reserve().inspect_err(|error| tracing::warn!(%error, "keep some room on the disk"));
-        // Writes are refused after another look: until then a server can begin.
-        let is_full = matches!(room, Err(StoreError::DiskFull { .. }));
+        let reserve =
+            disk.allocate_reserve().inspect_err(|error| tracing::warn!(%error, "failed to reserve disk space"));
+        // Writes are only rejected after the next check, which lets the server start.
+        let is_full = matches!(reserve, Err(StoreError::DiskFull { .. }));
         Self {
             disk,
             memory,
@@ -120,7 +121,7 @@ impl Writer {
             pending: BTreeMap::new(),
             pending_since: None,
             expiries: expiries.into_iter().map(Reverse).collect(),
-            tidied: Instant::now(),
+            pruned: Instant::now(),
             seal,
             full_since: is_full.then(Instant::now),
             is_slow: false,
@@ -128,22 +129,22 @@ impl Writer {
         }
     }
 
-    /// Commits one transaction at once, in the caller's thread; gives it back where the thread that writes has to know of it.
+    /// Commits one transaction on the caller's thread, or returns it if it must go through the writer thread.
     pub(crate) fn commit(&mut self, mut transaction: Transaction) -> Result<Result<Outcome, StoreError>, Transaction> {
         let expires = |write: &Write| matches!(write, Write::Put { ttl: Some(_), .. });
         let is_plain = transaction.durability == Durability::Synced && !transaction.writes.iter().any(expires);
         if !is_plain || self.is_slow || self.is_closed || self.full_since.is_some() {
             return Err(transaction);
         }
-        let (reply, mut answer) = Reply::new(&mut transaction);
-        let mut round = Round { frees: true, ..Round::default() };
-        self.check(transaction, reply, &mut round);
-        self.finish(round);
-        Ok(answer.try_recv().unwrap_or(Err(StoreError::Closed)))
+        let (reply, mut response) = Reply::new(&mut transaction);
+        let mut batch = CommitBatch { frees_space: true, ..CommitBatch::default() };
+        self.check(transaction, reply, &mut batch);
+        self.finish(batch);
+        Ok(response.try_recv().unwrap_or(Err(StoreError::Closed)))
     }
 
-    /// Something is to be looked after before the thread that writes would do so by itself.
-    pub(crate) fn is_due(&self) -> bool {
+    /// Returns whether the writer thread should wake before its next timer.
+    pub(crate) fn needs_maintenance(&self) -> bool {
         self.full_since.is_some() || self.wants_snapshot()
     }
 
@@ -151,98 +152,98 @@ impl Writer {
         self.disk.wants_snapshot(|| self.memory.bytes(), self.memory.limits())
     }
 
-    fn wait(&self) -> Duration {
+    fn next_wakeup(&self) -> Duration {
         let now = Instant::now();
         let flush = self.pending_since.map(|since| (since + self.memory.limits().relaxed_age_max).duration_since(now));
         let expiry =
             self.expiries.peek().map(|Reverse((at, _))| Duration::from_secs(at.saturating_sub(unix_now()).max(1)));
         let full = self.full_since.map(|since| (since + FULL_INTERVAL).duration_since(now));
         let snapshot = self.disk.is_writing_snapshot().then_some(SNAPSHOT_INTERVAL);
-        [flush, expiry, full, snapshot].into_iter().flatten().min().unwrap_or(TIDY_INTERVAL).min(TIDY_INTERVAL)
+        [flush, expiry, full, snapshot].into_iter().flatten().min().unwrap_or(PRUNE_INTERVAL).min(PRUNE_INTERVAL)
     }
 
-    fn take(&mut self, request: Request, round: &mut Round) -> Option<oneshot::Sender<()>> {
+    fn take(&mut self, request: Request, batch: &mut CommitBatch) -> Option<oneshot::Sender<()>> {
         match request {
             Request::Commit(transaction, reply) => {
-                self.check(transaction, reply, round);
+                self.check(transaction, reply, batch);
                 None
             }
-            Request::Look => None,
+            Request::Wake => None,
             Request::Close(done) => Some(done),
         }
     }
 
-    fn current(&self, round: &Round, key: &Key) -> Option<Arc<Entry>> {
-        round.overlay.get(key).cloned().unwrap_or_else(|| self.memory.get(key))
+    fn current(&self, batch: &CommitBatch, key: &Key) -> Option<Arc<Entry>> {
+        batch.overlay.get(key).cloned().unwrap_or_else(|| self.memory.get(key))
     }
 
-    fn check(&mut self, transaction: Transaction, reply: Reply, round: &mut Round) {
+    fn check(&mut self, transaction: Transaction, reply: Reply, batch: &mut CommitBatch) {
         for (index, expectation) in transaction.expect.iter().enumerate() {
-            let current = self.current(round, &expectation.key);
-            let holds = match (expectation.condition, &current) {
+            let current = self.current(batch, &expectation.key);
+            let satisfied = match (expectation.condition, &current) {
                 (Condition::Absent, None) | (Condition::Present, Some(_)) => true,
                 (Condition::Modified(revision), Some(entry)) => entry.modified == revision,
                 _ => false,
             };
-            if !holds {
+            if !satisfied {
                 let refused = Outcome::Refused { index, current };
-                if round.overlay.contains_key(&expectation.key) {
-                    // Only true if the round is written.
-                    round.replies.push((reply, refused));
+                if batch.overlay.contains_key(&expectation.key) {
+                    // The conflict is only real if the batch commits.
+                    batch.replies.push((reply, refused));
                 } else {
                     reply.send(Ok(refused));
                 }
                 return;
             }
         }
-        let frees = transaction.writes.iter().all(|write| self.frees_room(write, round));
-        if let Some(error) = self.memory.trouble().filter(|_| self.full_since.is_some() && !frees) {
+        let frees_space = transaction.writes.iter().all(|write| self.allowed_when_full(write, batch));
+        if let Some(error) = self.memory.write_error().filter(|_| self.full_since.is_some() && !frees_space) {
             reply.send(Err(error));
             return;
         }
-        round.frees &= frees;
+        batch.frees_space &= frees_space;
         let revision = Revision(self.revision.0 + 1);
         let staged = match transaction.writes.into_iter().map(|write| self.prepare(write, revision)).collect() {
             Ok::<Vec<Staged>, _>(staged) => staged,
             Err(error) => {
-                tracing::error!(%error, "seal a value");
-                round.refused.push((reply, error));
+                tracing::error!(%error, "failed to encrypt a value");
+                batch.failed.push((reply, error));
                 return;
             }
         };
         self.revision = revision;
         match transaction.durability {
-            Durability::Synced => round.synced = true,
-            Durability::Relaxed => self.note_relaxed(&staged, round),
+            Durability::Synced => batch.synced = true,
+            Durability::Relaxed => self.record_relaxed(&staged, batch),
         }
-        let entries = staged.into_iter().map(|write| self.stage(write, revision, round)).collect();
-        round.replies.push((reply, Outcome::Committed { revision, entries }));
+        let entries = staged.into_iter().map(|write| self.stage(write, revision, batch)).collect();
+        batch.replies.push((reply, Outcome::Committed { revision, entries }));
     }
 
-    /// The disk must know which collections a crash may set back before one of their writes is acknowledged.
-    fn note_relaxed(&self, staged: &[Staged], round: &mut Round) {
+    /// Records new relaxed collections, which must be on disk before any of their writes is acknowledged.
+    fn record_relaxed(&self, staged: &[Staged], batch: &mut CommitBatch) {
         for write in staged {
             let collection = &write.key.collection;
-            if !self.disk.knows_relaxed(collection) && !round.relaxed.contains(collection) {
-                round.relaxed.push(Arc::clone(collection));
-                round.synced = true;
+            if !self.disk.is_relaxed(collection) && !batch.relaxed.contains(collection) {
+                batch.relaxed.push(Arc::clone(collection));
+                batch.synced = true;
             }
         }
     }
 
-    fn frees_room(&self, write: &Write, round: &Round) -> bool {
+    fn allowed_when_full(&self, write: &Write, batch: &CommitBatch) -> bool {
         match write {
             Write::Delete { .. } => true,
             Write::Put { key, content, .. } => {
-                let hardly_grows = |entry: Arc<Entry>| content.bytes.len() <= entry.value.len() + FULL_GROWTH_BYTES_MAX;
-                // Each update makes the log longer. The rest is for deletions.
-                (self.full_since.is_none() || self.disk.has_half_the_reserve())
-                    && self.current(round, key).is_some_and(hardly_grows)
+                let grows_little = |entry: Arc<Entry>| content.bytes.len() <= entry.value.len() + FULL_GROWTH_BYTES_MAX;
+                // Every update grows the log, so keep the rest of the reserve for deletions.
+                (self.full_since.is_none() || self.disk.has_half_reserve())
+                    && self.current(batch, key).is_some_and(grows_little)
             }
         }
     }
 
-    /// Makes the bytes that go to memory and to disk. Nothing has happened yet when that fails.
+    /// Builds the entry and its ciphertext. A failure has no side effects.
     fn prepare(&self, write: Write, revision: Revision) -> Result<Staged, StoreError> {
         let (key, content, ttl) = match write {
             Write::Put { key, content, ttl } => (key, content, ttl),
@@ -266,9 +267,9 @@ impl Writer {
         Ok(Staged { key, put: Some((entry, sealed.value)) })
     }
 
-    fn stage(&mut self, write: Staged, revision: Revision, round: &mut Round) -> Option<Arc<Entry>> {
+    fn stage(&mut self, write: Staged, revision: Revision, batch: &mut CommitBatch) -> Option<Arc<Entry>> {
         let Staged { key, put } = write;
-        let current = self.current(round, &key);
+        let current = self.current(batch, &key);
         let (entry, sealed) = match put {
             Some((entry, sealed)) => {
                 if let Some(at) = entry.expires_at {
@@ -287,30 +288,30 @@ impl Writer {
         if entry.is_none() && current.is_none() {
             return None;
         }
-        round.overlay.insert(key.clone(), entry.clone());
-        round.changes.push(Change { key, entry: entry.clone(), revision });
-        round.sealed.push(sealed);
+        batch.overlay.insert(key.clone(), entry.clone());
+        batch.changes.push(Change { key, entry: entry.clone(), revision });
+        batch.sealed.push(sealed);
         entry
     }
 
-    fn expire(&mut self, round: &mut Round) {
+    fn expire(&mut self, batch: &mut CommitBatch) {
         let now = unix_now();
-        for _ in 0..EXPIRED_PER_ROUND_MAX {
+        for _ in 0..EXPIRED_PER_BATCH_MAX {
             let Some(Reverse((at, _))) = self.expiries.peek() else { return };
             if *at > now {
                 return;
             }
             let Some(Reverse((_, key))) = self.expiries.pop() else { return };
-            let due = self.current(round, &key).and_then(|entry| entry.expires_at).is_some_and(|at| at <= now);
+            let due = self.current(batch, &key).and_then(|entry| entry.expires_at).is_some_and(|at| at <= now);
             if due {
                 self.revision.0 += 1;
-                self.stage(Staged { key, put: None }, self.revision, round);
+                self.stage(Staged { key, put: None }, self.revision, batch);
             }
         }
     }
 
-    /// What is still there although its deletion was under way expires in another round.
-    fn expire_later(&mut self, failed: Vec<Change>) {
+    /// Requeues the expiry of entries whose deletion failed to commit.
+    fn requeue_expiries(&mut self, failed: Vec<Change>) {
         for key in failed.into_iter().filter(|change| change.entry.is_none()).map(|change| change.key) {
             if let Some(at) = self.memory.get(&key).and_then(|entry| entry.expires_at) {
                 self.expiries.push(Reverse((at, key)));
@@ -318,79 +319,81 @@ impl Writer {
         }
     }
 
-    fn finish(&mut self, mut round: Round) {
-        for (reply, error) in round.refused.drain(..) {
+    fn finish(&mut self, mut batch: CommitBatch) {
+        for (reply, error) in batch.failed.drain(..) {
             reply.send(Err(error));
         }
-        let must_sync = round.synced || self.revision >= self.disk.reserved();
-        if must_sync && let Err(error) = self.flush_or_make_room(&round) {
-            tracing::error!(%error, "commit to disk");
+        let must_sync = batch.synced || self.revision >= self.disk.reserved();
+        if must_sync && let Err(error) = self.flush_with_reserve(&batch) {
+            tracing::error!(%error, "failed to commit to disk");
             self.revision = self.memory.read().revision;
-            self.expire_later(round.changes);
-            for (reply, _) in round.replies {
+            self.requeue_expiries(batch.changes);
+            for (reply, _) in batch.replies {
                 reply.send(Err(error.clone()));
             }
             return;
         }
-        if !must_sync && !round.changes.is_empty() {
+        if !must_sync && !batch.changes.is_empty() {
             self.pending_since.get_or_insert_with(Instant::now);
-            let sealed = std::mem::take(&mut round.sealed);
-            let changes = round.changes.iter().zip(sealed).map(|(change, sealed)| {
+            let sealed = std::mem::take(&mut batch.sealed);
+            let changes = batch.changes.iter().zip(sealed).map(|(change, sealed)| {
                 let pending = Pending { entry: change.entry.clone(), sealed, revision: change.revision };
                 (change.key.clone(), pending)
             });
             self.pending.extend(changes);
         }
-        if !round.changes.is_empty() {
-            self.memory.apply(round.changes);
+        if !batch.changes.is_empty() {
+            self.memory.apply(batch.changes);
         }
-        for (reply, outcome) in round.replies {
+        for (reply, outcome) in batch.replies {
             reply.send(Ok(outcome));
         }
     }
 
-    /// A full disk takes what frees room, for which the reserve is given up.
-    fn flush_or_make_room(&mut self, round: &Round) -> Result<(), StoreError> {
-        let mut result = self.flush(round);
+    /// Flushes a batch. On a full disk, releases the reserve for batches that free space.
+    fn flush_with_reserve(&mut self, batch: &CommitBatch) -> Result<(), StoreError> {
+        let mut result = self.flush(batch);
         if let Err(error @ StoreError::DiskFull { .. }) = &result {
             self.full_since = Some(Instant::now());
-            // Also where this round still finds room: what it leaves is not for others.
-            self.memory.set_trouble(Some(error.clone()));
+            // Set even if this batch then succeeds, so that other writes do not use the released space.
+            self.memory.set_write_error(Some(error.clone()));
             self.disk.keep_history(false, self.memory.limits());
-            while round.frees
+            while batch.frees_space
                 && matches!(result, Err(StoreError::DiskFull { .. }))
                 && (self.disk.release_reserve() || self.disk.cancel_snapshot())
             {
-                result = self.flush(round);
+                result = self.flush(batch);
             }
         }
         match &result {
-            Err(error) => self.memory.set_trouble(Some(error.clone())),
-            Ok(()) if self.full_since.is_none() && self.memory.trouble().is_some() => self.memory.set_trouble(None),
+            Err(error) => self.memory.set_write_error(Some(error.clone())),
+            Ok(()) if self.full_since.is_none() && self.memory.write_error().is_some() => {
+                self.memory.set_write_error(None)
+            }
             Ok(()) => {}
         }
         result
     }
 
-    /// Puts what is pending and then the changes of the round on disk. Pending writes stay pending when that fails.
-    fn flush(&mut self, round: &Round) -> Result<(), StoreError> {
-        if self.pending.is_empty() && round.changes.is_empty() {
+    /// Writes the pending writes and then the batch to disk. On failure, pending writes stay pending.
+    fn flush(&mut self, batch: &CommitBatch) -> Result<(), StoreError> {
+        if self.pending.is_empty() && batch.changes.is_empty() {
             return Ok(());
         }
-        let pending = self.pending.iter().map(|(key, own)| Row {
+        let pending = self.pending.iter().map(|(key, write)| Row {
             key,
-            entry: own.entry.as_deref(),
-            sealed: own.sealed.as_deref(),
-            revision: own.revision,
+            entry: write.entry.as_deref(),
+            sealed: write.sealed.as_deref(),
+            revision: write.revision,
         });
-        let changes = round.changes.iter().zip(&round.sealed).map(|(change, sealed)| Row {
+        let changes = batch.changes.iter().zip(&batch.sealed).map(|(change, sealed)| Row {
             key: &change.key,
             entry: change.entry.as_deref(),
             sealed: sealed.as_deref(),
             revision: change.revision,
         });
         let started = Instant::now();
-        let committed = self.disk.commit(pending.chain(changes), self.revision, &round.relaxed);
+        let committed = self.disk.commit(pending.chain(changes), self.revision, &batch.relaxed);
         self.is_slow = started.elapsed() > BLOCKING_TIME_MAX;
         committed?;
         self.pending.clear();
@@ -398,75 +401,75 @@ impl Writer {
         Ok(())
     }
 
-    fn look_after(&mut self) {
+    fn maintain(&mut self) {
         let now = Instant::now();
         let due =
             self.pending_since.is_some_and(|since| now.duration_since(since) >= self.memory.limits().relaxed_age_max);
-        if due && let Err(error) = self.flush(&Round::default()) {
-            tracing::error!(%error, "write out relaxed writes");
+        if due && let Err(error) = self.flush(&CommitBatch::default()) {
+            tracing::error!(%error, "failed to flush relaxed writes");
             self.pending_since = Some(now);
         }
         if self.full_since.is_some_and(|since| now.duration_since(since) >= FULL_INTERVAL) {
-            self.find_room();
+            self.recheck_full_disk();
         }
-        // On a full disk that is for `find_room` to say.
+        // On a full disk, `recheck_full_disk` decides when to snapshot.
         if self.full_since.is_none() && self.wants_snapshot() {
             let bytes = self.memory.bytes();
-            if self.disk.can_shrink(bytes) && self.disk.make_room(bytes) {
-                // No write has failed yet, but the disk is full. `find_room` makes the reserve whole again.
+            if self.disk.can_reclaim_space(bytes) && self.disk.release_reserve_for_snapshot(bytes) {
+                // The disk is full although no write has failed yet. `recheck_full_disk` restores the reserve.
                 self.full_since = Some(now);
                 self.disk.keep_history(false, self.memory.limits());
             }
             self.begin_snapshot();
         }
-        if now.duration_since(self.tidied) >= TIDY_INTERVAL {
-            self.tidied = now;
-            self.memory.tidy(now);
-            self.disk.tidy(self.memory.limits());
+        if now.duration_since(self.pruned) >= PRUNE_INTERVAL {
+            self.pruned = now;
+            self.memory.prune(now);
+            self.disk.prune(self.memory.limits());
         } else if self.disk.is_writing_snapshot() {
-            self.disk.tidy(self.memory.limits());
+            self.disk.prune(self.memory.limits());
         }
     }
 
-    /// Looks whether the disk is still full, and makes it less so where that can be done.
-    fn find_room(&mut self) {
+    /// Checks whether the disk is still full and reclaims space if possible.
+    fn recheck_full_disk(&mut self) {
         if self.disk.is_writing_snapshot() {
-            // It needs the room that there is.
+            // The snapshot needs the free space.
             self.full_since = Some(Instant::now());
             return;
         }
-        let room = self.disk.find_room();
-        self.full_since = room.is_err().then(Instant::now);
-        self.disk.keep_history(room.is_ok(), self.memory.limits());
+        let reserve = self.disk.restore_reserve();
+        self.full_since = reserve.is_err().then(Instant::now);
+        self.disk.keep_history(reserve.is_ok(), self.memory.limits());
         let bytes = self.memory.bytes();
-        if room.is_err() && self.disk.can_shrink(bytes) {
-            self.disk.make_room(bytes);
+        if reserve.is_err() && self.disk.can_reclaim_space(bytes) {
+            self.disk.release_reserve_for_snapshot(bytes);
             self.begin_snapshot();
         }
-        self.memory.set_trouble(room.err());
+        self.memory.set_write_error(reserve.err());
     }
 
-    /// The log holds everything that memory does before a snapshot takes its place.
+    /// Flushes pending writes, so that the log matches memory, and starts a snapshot.
     fn begin_snapshot(&mut self) {
-        let begun = self.flush(&Round::default()).and_then(|()| self.disk.begin_snapshot(self.memory.capture()));
-        if let Err(error) = begun {
-            tracing::warn!(%error, "begin a snapshot; the log goes on");
+        let result = self.flush(&CommitBatch::default()).and_then(|()| self.disk.begin_snapshot(self.memory.capture()));
+        if let Err(error) = result {
+            tracing::warn!(%error, "failed to start a snapshot, keeping the log");
         }
     }
 
     fn shut_down(&mut self) {
         self.is_closed = true;
         self.disk.cancel_snapshot();
-        // What was acknowledged is worth the reserve.
-        let written = self.flush_or_make_room(&Round { frees: true, ..Round::default() });
-        if let Err(error) = written.and_then(|()| self.disk.close(self.revision)) {
-            tracing::error!(%error, "write out the store");
+        // Acknowledged writes may use the reserve.
+        let result = self.flush_with_reserve(&CommitBatch { frees_space: true, ..CommitBatch::default() });
+        if let Err(error) = result.and_then(|()| self.disk.close(self.revision)) {
+            tracing::error!(%error, "failed to flush the store on shutdown");
         }
     }
 }
 
-/// Does what is asked until told to close, until all handles are gone or until a panic left the writer nobody knows how. Who told
-/// so is to be answered when the folder is free.
+/// Serves requests until the store is closed, all handles are dropped or a panic poisons the writer. Returns the sender
+/// of the close request, to be notified once the directory lock is released.
 pub(crate) fn run(
     writer: &Mutex<Writer>,
     mut requests: mpsc::Receiver<Request>,
@@ -474,33 +477,33 @@ pub(crate) fn run(
 ) -> Option<oneshot::Sender<()>> {
     let mut closing = None;
     while closing.is_none() {
-        let wait = writer.lock().ok()?.wait();
+        let next_wakeup = writer.lock().ok()?.next_wakeup();
         let first = runtime.block_on(async { tokio::time::timeout(wait, requests.recv()).await });
         let mut writer = writer.lock().ok()?;
-        let mut round = Round { frees: true, ..Round::default() };
+        let mut batch = CommitBatch { frees_space: true, ..CommitBatch::default() };
         match first {
             Ok(None) => break,
             Ok(Some(request)) => {
-                closing = writer.take(request, &mut round);
+                closing = writer.take(request, &mut batch);
                 for _ in 1..BATCH_TRANSACTIONS_MAX {
                     if closing.is_some() {
                         break;
                     }
                     let Ok(request) = requests.try_recv() else { break };
-                    closing = writer.take(request, &mut round);
+                    closing = writer.take(request, &mut batch);
                 }
             }
             Err(_) => {}
         }
-        writer.expire(&mut round);
-        writer.finish(round);
-        writer.look_after();
+        writer.expire(&mut batch);
+        writer.finish(batch);
+        writer.maintain();
     }
     requests.close();
     while let Ok(request) = requests.try_recv() {
         match request {
             Request::Commit(_, reply) => reply.send(Err(StoreError::Closed)),
-            Request::Look => {}
+            Request::Wake => {}
             Request::Close(done) => drop(done.send(())),
         }
     }

@@ -1,4 +1,4 @@
-//! One gRPC call after the other over a unix socket. Source: `grpc/doc/PROTOCOL-HTTP2.md`.
+//! A minimal client for sequential unary gRPC calls over a Unix socket. Source: `grpc/doc/PROTOCOL-HTTP2.md`.
 
 use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::net::{SocketAddr, UnixStream as StdStream};
@@ -13,8 +13,8 @@ use tokio::net::UnixStream;
 use tokio::runtime::Runtime;
 
 const SERVICE: &str = "/v2.KeyManagementService/";
-const ANSWER_BYTES_MAX: usize = 4 << 20;
-/// Before each message: whether it is compressed, and its length.
+const RESPONSE_BYTES_MAX: usize = 4 << 20;
+/// Size of the message prefix: the compression flag and the length.
 const HEAD_BYTES: usize = 5;
 
 const CODES: [&str; 17] = [
@@ -37,27 +37,27 @@ const CODES: [&str; 17] = [
     "Unauthenticated",
 ];
 
-/// A call without an answer.
+/// A failed call.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("rpc error: code = {code} desc = {why}")]
+#[error("rpc error: code = {code} desc = {reason}")]
 pub(super) struct CallError {
     pub code: &'static str,
-    pub why: String,
+    pub reason: String,
 }
 
 impl CallError {
-    fn unavailable(why: impl ToString) -> Self {
-        Self { code: "Unavailable", why: why.to_string() }
+    fn unavailable(reason: impl ToString) -> Self {
+        Self { code: "Unavailable", reason: reason.to_string() }
     }
 
-    pub(super) fn unreadable() -> Self {
-        Self { code: "Internal", why: "the answer is no message of the service".to_owned() }
+    pub(super) fn malformed() -> Self {
+        Self { code: "Internal", reason: "malformed response message".to_owned() }
     }
 }
 
-/// A plug-in and the connection to it. Used by one thread.
+/// The connection to a KMS plugin, used by one thread.
 pub(super) struct Plugin {
-    /// Begins with `@` for a socket without a file.
+    /// Starts with `@` for an abstract socket.
     path: String,
     timeout: Duration,
     runtime: Runtime,
@@ -71,20 +71,20 @@ impl Plugin {
     }
 
     pub(super) fn call(&mut self, method: &str, message: &[u8]) -> Result<Bytes, CallError> {
-        let (path, known, limit) = (&self.path, self.sender.take(), self.timeout);
+        let (path, existing, limit) = (&self.path, self.sender.take(), self.timeout);
         let exchange = async {
-            let mut sender = match known.filter(|sender| !sender.is_closed()) {
+            let mut sender = match existing.filter(|sender| !sender.is_closed()) {
                 Some(sender) => sender,
                 None => connect(path).await?,
             };
-            let answer = exchange(&mut sender, method, message).await;
-            Ok((sender, answer))
+            let response = exchange(&mut sender, method, message).await;
+            Ok((sender, response))
         };
-        let answer = self.runtime.block_on(async { tokio::time::timeout(limit, exchange).await });
-        let late = |_| CallError { code: "DeadlineExceeded", why: "context deadline exceeded".to_owned() };
-        let (sender, answer) = answer.map_err(late)??;
+        let response = self.runtime.block_on(async { tokio::time::timeout(limit, exchange).await });
+        let timed_out = |_| CallError { code: "DeadlineExceeded", reason: "context deadline exceeded".to_owned() };
+        let (sender, response) = response.map_err(timed_out)??;
         self.sender = Some(sender);
-        answer
+        response
     }
 }
 
@@ -119,12 +119,12 @@ async fn exchange(sender: &mut SendRequest<Full<Bytes>>, method: &str, message: 
         .body(Full::new(Bytes::from(body)))
         .map_err(CallError::unavailable)?;
     sender.ready().await.map_err(CallError::unavailable)?;
-    let answer = sender.send_request(request).await.map_err(CallError::unavailable)?;
-    let (head, body) = answer.into_parts();
+    let response = sender.send_request(request).await.map_err(CallError::unavailable)?;
+    let (head, body) = response.into_parts();
     if !head.status.is_success() {
         return Err(CallError::unavailable(format!("unexpected HTTP status code {}", head.status.as_u16())));
     }
-    let body = Limited::new(body, ANSWER_BYTES_MAX).collect().await;
+    let body = Limited::new(body, RESPONSE_BYTES_MAX).collect().await;
     let body = body.map_err(CallError::unavailable)?;
     let trailers = body.trailers().cloned().unwrap_or_default();
     check_status(if trailers.contains_key("grpc-status") { &trailers } else { &head.headers })?;
@@ -133,7 +133,7 @@ async fn exchange(sender: &mut SendRequest<Full<Bytes>>, method: &str, message: 
     let end = len.and_then(|len| usize::try_from(len).ok()).and_then(|len| len.checked_add(HEAD_BYTES));
     match (body.first(), end) {
         (Some(0), Some(end)) if end == body.len() => Ok(body.slice(HEAD_BYTES..)),
-        _ => Err(CallError::unreadable()),
+        _ => Err(CallError::malformed()),
     }
 }
 
@@ -143,10 +143,10 @@ fn check_status(headers: &HeaderMap) -> Result<(), CallError> {
     if code == 0 {
         return Ok(());
     }
-    Err(CallError { code: CODES.get(code).copied().unwrap_or("Unknown"), why: unescape(text("grpc-message")) })
+    Err(CallError { code: CODES.get(code).copied().unwrap_or("Unknown"), reason: unescape(text("grpc-message")) })
 }
 
-/// Percent-decoding.
+/// Decodes percent-encoding.
 fn unescape(text: &str) -> String {
     let mut out = Vec::with_capacity(text.len());
     let mut rest = text.as_bytes();
@@ -164,7 +164,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn failures_are_worded_as_grpc_words_them() {
+    fn formats_errors_like_grpc() {
         let mut headers = HeaderMap::new();
         headers.insert("grpc-status", "9".parse().expect("value"));
         headers.insert("grpc-message", "no%20key%3A 100%".parse().expect("value"));

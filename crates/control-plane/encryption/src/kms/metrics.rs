@@ -1,4 +1,4 @@
-//! What is counted of plug-ins, under upstream's names. Source: `.../encrypt/envelope/metrics/metrics.go`.
+//! KMS plugin metrics, under upstream's names. Source: `.../encrypt/envelope/metrics/metrics.go`.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -8,12 +8,12 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use aws_lc_rs::digest::{SHA256, digest};
 
 const SUBSYSTEM: &str = "apiserver_envelope_encryption";
-/// Key names that are counted apart.
+/// Maximum number of key IDs with their own series.
 const KEYS_MAX: usize = 100;
 const FIRST_BOUND_SECONDS: f64 = 0.0001;
 const BOUNDS: usize = 20;
 
-/// `sha256:` and the digest, as names of keys are shown.
+/// Returns `sha256:<digest>`, the form in which key IDs are exposed.
 pub(crate) fn hash(text: &str) -> String {
     let hex: String = digest(&SHA256, text.as_bytes()).as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
     format!("sha256:{hex}")
@@ -34,16 +34,16 @@ impl Direction {
     }
 }
 
-/// Samples by family, so that all providers' stand together.
+/// Samples grouped by metric family, so that those of all providers are rendered together.
 #[derive(Default)]
-pub(crate) struct Families(BTreeMap<(&'static str, &'static str), Vec<String>>);
+pub(crate) struct MetricFamilies(BTreeMap<(&'static str, &'static str), Vec<String>>);
 
-impl Families {
+impl MetricFamilies {
     pub(crate) fn add(&mut self, kind: &'static str, name: &'static str, line: String) {
         self.0.entry((name, kind)).or_default().push(line);
     }
 
-    /// `subsystem` stands before every name.
+    /// Renders the text exposition format, prefixing each name with `subsystem`.
     pub(crate) fn text(&self, subsystem: &str) -> String {
         let mut out = String::new();
         for ((name, kind), lines) in &self.0 {
@@ -69,57 +69,57 @@ struct Calls {
 #[derive(Default)]
 struct Inner {
     used: BTreeMap<(Direction, String), (u64, f64)>,
-    told: BTreeMap<String, f64>,
+    reported: BTreeMap<String, f64>,
     calls: BTreeMap<(&'static str, &'static str), Calls>,
     invalid: BTreeMap<&'static str, u64>,
 }
 
 #[derive(Default)]
-pub(super) struct Counts(Mutex<Inner>);
+pub(super) struct Metrics(Mutex<Inner>);
 
 pub(crate) fn now_seconds() -> f64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map(|since| since.as_secs_f64()).unwrap_or_default()
 }
 
-impl Counts {
+impl Metrics {
     fn inner(&self) -> std::sync::MutexGuard<'_, Inner> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A value was read or written with a key of this name.
+    /// Records that a value was read or written with this key.
     pub(super) fn used(&self, direction: Direction, key_id: &str) {
         let mut inner = self.inner();
         let key = (direction, hash(key_id));
         if inner.used.len() >= KEYS_MAX && !inner.used.contains_key(&key) {
             return;
         }
-        let own = inner.used.entry(key).or_default();
-        *own = (own.0 + 1, now_seconds());
+        let entry = inner.used.entry(key).or_default();
+        *entry = (entry.0 + 1, now_seconds());
     }
 
-    /// The plug-in named this key in its status.
-    pub(super) fn told(&self, key_id: &str) {
+    /// Records that the plugin reported this key in its status.
+    pub(super) fn reported(&self, key_id: &str) {
         let mut inner = self.inner();
-        if inner.told.len() < KEYS_MAX {
-            inner.told.insert(hash(key_id), now_seconds());
+        if inner.reported.len() < KEYS_MAX {
+            inner.reported.insert(hash(key_id), now_seconds());
         }
     }
 
-    pub(super) fn called(&self, method: &'static str, code: &'static str, took: Duration) {
+    pub(super) fn called(&self, method: &'static str, code: &'static str, elapsed: Duration) {
         let mut inner = self.inner();
-        let own = inner.calls.entry((method, code)).or_default();
-        let bound = (0..BOUNDS).find(|at| took.as_secs_f64() <= bound(*at)).unwrap_or(BOUNDS);
-        if let Some(count) = own.buckets.get_mut(bound) {
+        let entry = inner.calls.entry((method, code)).or_default();
+        let bound = (0..BOUNDS).find(|at| elapsed.as_secs_f64() <= bound(*at)).unwrap_or(BOUNDS);
+        if let Some(count) = entry.buckets.get_mut(bound) {
             *count += 1;
         }
-        own.seconds += took.as_secs_f64();
+        entry.seconds += elapsed.as_secs_f64();
     }
 
     pub(super) fn invalid(&self, code: &'static str) {
         *self.inner().invalid.entry(code).or_default() += 1;
     }
 
-    pub(super) fn render(&self, out: &mut Families, provider: &str, deks: usize) {
+    pub(super) fn render(&self, out: &mut MetricFamilies, provider: &str, deks: usize) {
         let inner = self.inner();
         let provider = format!("provider_name=\"{}\"", provider.replace('\\', "\\\\").replace('"', "\\\""));
         for ((direction, key), (count, at)) in &inner.used {
@@ -127,7 +127,7 @@ impl Counts {
             out.add("counter", "key_id_hash_total", format!("{labels} {count}"));
             out.add("gauge", "key_id_hash_last_timestamp_seconds", format!("{labels} {at}"));
         }
-        for (key, at) in &inner.told {
+        for (key, at) in &inner.reported {
             let line = format!("{{{provider},key_id_hash=\"{key}\"}} {at}");
             out.add("gauge", "key_id_hash_status_last_timestamp_seconds", line);
         }
@@ -138,15 +138,15 @@ impl Counts {
         for ((method, code), calls) in &inner.calls {
             let labels =
                 format!("{provider},method_name=\"/v2.KeyManagementService/{method}\",grpc_status_code=\"{code}\"");
-            let mut below = 0;
+            let mut cumulative = 0;
             let name = "kms_operations_latency_seconds";
             for (at, count) in calls.buckets.iter().enumerate() {
-                below += count;
+                cumulative += count;
                 let bound = if at == BOUNDS { "+Inf".to_owned() } else { bound(at).to_string() };
-                out.add("histogram", name, format!("_bucket{{{labels},le=\"{bound}\"}} {below}"));
+                out.add("histogram", name, format!("_bucket{{{labels},le=\"{bound}\"}} {cumulative}"));
             }
             out.add("histogram", name, format!("_sum{{{labels}}} {}", calls.seconds));
-            out.add("histogram", name, format!("_count{{{labels}}} {below}"));
+            out.add("histogram", name, format!("_count{{{labels}}} {cumulative}"));
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Keys of single values, from what a plug-in keeps. Source: `k8s.io/apiserver/pkg/storage/value/encrypt/aes`.
+//! Derives per-value keys from a plugin-encrypted seed. Source: `k8s.io/apiserver/pkg/storage/value/encrypt/aes`.
 
 use aws_lc_rs::hkdf::{HKDF_SHA256, KeyType, Prk};
 
@@ -8,11 +8,11 @@ pub(super) const SEED_BYTES: usize = 32;
 const INFO_BYTES: usize = 32;
 const KEY_BYTES: usize = 32;
 
-/// What values are read and written with.
+/// A data encryption key, or the seed for deriving them.
 pub(super) enum Dek {
-    /// One key for all values: read only.
+    /// One key for all values. Supported for reading only.
     Key(Box<Cipher>),
-    /// A key of its own for each value.
+    /// A seed from which each value's key is derived.
     Seed(Vec<u8>),
 }
 
@@ -25,7 +25,7 @@ impl KeyType for KeyLen {
 }
 
 impl Dek {
-    /// From the plaintext of a source of this type.
+    /// Creates a DEK from a decrypted DEK source of the given type.
     pub(super) fn new(source_type: u64, plaintext: Vec<u8>) -> Result<Self, String> {
         match source_type {
             0 => {
@@ -53,7 +53,7 @@ impl Dek {
 
     pub(super) fn seal(&self, value: &[u8], path: &[u8]) -> Result<Vec<u8>, String> {
         match self {
-            Self::Key(_) => Err("keys of this kind are for reading only".to_owned()),
+            Self::Key(_) => Err("this DEK source type is read-only".to_owned()),
             Self::Seed(seed) => {
                 let mut info = [0; INFO_BYTES];
                 aws_lc_rs::rand::fill(&mut info).map_err(|_| "failed to generate info for KDF".to_owned())?;
@@ -79,18 +79,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_value_has_a_key_of_its_own() {
+    fn derives_a_key_per_value() {
         let dek = Dek::new(1, vec![7; SEED_BYTES]).expect("a seed");
         let (one, other) = (dek.seal(b"value", b"/a").expect("sealed"), dek.seal(b"value", b"/a").expect("sealed"));
         assert_ne!(one[..INFO_BYTES], other[..INFO_BYTES]);
         assert_eq!(dek.open(&one, b"/a").expect("opened"), b"value");
-        assert!(dek.open(&one, b"/b").is_err(), "a value stays where it was written");
+        assert!(dek.open(&one, b"/b").is_err(), "the ciphertext is bound to its path");
         assert!(dek.open(&one[..20], b"/a").is_err());
         assert!(Dek::new(1, vec![7; 31]).is_err() && Dek::new(2, vec![7; 32]).is_err());
     }
 
     #[test]
-    fn values_of_one_key_are_read() {
+    fn decrypts_with_single_key_dek() {
         let sealed = Cipher::gcm(&[3; 32]).expect("a key").seal(b"", b"value", b"/a").expect("sealed");
         let dek = Dek::new(0, vec![3; 32]).expect("a key");
         assert_eq!(dek.open(&sealed, b"/a").expect("opened"), b"value");

@@ -1,9 +1,9 @@
-//! The messages of the key management service and of stored objects, in protobuf.
+//! Protobuf messages of the KMS service and of stored objects.
 //! Source: `k8s.io/kms/apis/v2/api.proto`, `k8s.io/apiserver/.../kmsv2/v2/api.proto`.
 
 use std::collections::BTreeMap;
 
-/// Additional words of a plug-in, stored beside what it encrypted.
+/// Plugin metadata, stored with the encrypted DEK source.
 pub(crate) type Annotations = BTreeMap<String, Vec<u8>>;
 
 const VARINT: u64 = 0;
@@ -12,7 +12,7 @@ const BYTES: u64 = 2;
 const FIXED32: u64 = 5;
 const VARINT_BYTES_MAX: usize = 10;
 
-/// Answer to `Status`.
+/// The `Status` response.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Status {
     pub version: String,
@@ -20,7 +20,7 @@ pub(crate) struct Status {
     pub key_id: String,
 }
 
-/// Answer to `Encrypt`.
+/// The `Encrypt` response.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Encrypted {
     pub ciphertext: Vec<u8>,
@@ -28,14 +28,14 @@ pub(crate) struct Encrypted {
     pub annotations: Annotations,
 }
 
-/// What is stored.
+/// The stored `EncryptedObject`.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub(crate) struct Object {
     pub data: Vec<u8>,
     pub key_id: String,
     pub source: Vec<u8>,
     pub annotations: Annotations,
-    /// 0: the source is the key of AES-GCM; 1: keys are derived from it.
+    /// 0: the source is an AES-GCM key. 1: it is a seed that keys are derived from.
     pub source_type: u64,
 }
 
@@ -89,15 +89,15 @@ fn take<'a>(bytes: &mut &'a [u8], len: u64) -> Option<&'a [u8]> {
     Some(taken)
 }
 
-/// Shows every field; `None` when the bytes are no message.
-fn read<'a>(mut bytes: &'a [u8], mut each: impl FnMut(u64, Field<'a>) -> Option<()>) -> Option<()> {
+/// Calls `visit` for each field. Returns `None` if the message is malformed.
+fn read<'a>(mut bytes: &'a [u8], mut visit: impl FnMut(u64, Field<'a>) -> Option<()>) -> Option<()> {
     while !bytes.is_empty() {
         let key = varint(&mut bytes)?;
         match key & 7 {
-            VARINT => each(key >> 3, Field::Number(varint(&mut bytes)?))?,
+            VARINT => visit(key >> 3, Field::Number(varint(&mut bytes)?))?,
             BYTES => {
                 let len = varint(&mut bytes)?;
-                each(key >> 3, Field::Bytes(take(&mut bytes, len)?))?;
+                visit(key >> 3, Field::Bytes(take(&mut bytes, len)?))?;
             }
             FIXED64 => drop(take(&mut bytes, 8)?),
             FIXED32 => drop(take(&mut bytes, 4)?),
@@ -143,17 +143,17 @@ impl Status {
 
 impl Encrypted {
     pub(crate) fn read(bytes: &[u8]) -> Option<Self> {
-        let mut answer = Self::default();
+        let mut response = Self::default();
         read(bytes, |number, field| {
             match (number, field) {
-                (1, Field::Bytes(bytes)) => answer.ciphertext = bytes.to_vec(),
-                (2, Field::Bytes(bytes)) => answer.key_id = text(bytes)?,
-                (3, Field::Bytes(bytes)) => read_annotation(bytes, &mut answer.annotations)?,
+                (1, Field::Bytes(bytes)) => response.ciphertext = bytes.to_vec(),
+                (2, Field::Bytes(bytes)) => response.key_id = text(bytes)?,
+                (3, Field::Bytes(bytes)) => read_annotation(bytes, &mut response.annotations)?,
                 _ => {}
             }
             Some(())
         })?;
-        Some(answer)
+        Some(response)
     }
 }
 
@@ -188,7 +188,7 @@ impl Object {
     }
 }
 
-/// Of `Encrypt`.
+/// Encodes an `Encrypt` request.
 pub(crate) fn encrypt_request(plaintext: &[u8], uid: &str) -> Vec<u8> {
     let mut out = Vec::new();
     put(&mut out, 1, plaintext);
@@ -196,7 +196,7 @@ pub(crate) fn encrypt_request(plaintext: &[u8], uid: &str) -> Vec<u8> {
     out
 }
 
-/// Of `Decrypt`.
+/// Encodes a `Decrypt` request.
 pub(crate) fn decrypt_request(object: &Object, uid: &str) -> Vec<u8> {
     let mut out = Vec::new();
     put(&mut out, 1, &object.source);
@@ -206,7 +206,7 @@ pub(crate) fn decrypt_request(object: &Object, uid: &str) -> Vec<u8> {
     out
 }
 
-/// The plaintext of the answer to `Decrypt`.
+/// Returns the plaintext in a `Decrypt` response.
 pub(crate) fn decrypted(bytes: &[u8]) -> Option<Vec<u8>> {
     let mut plaintext = Vec::new();
     read(bytes, |number, field| {
@@ -223,7 +223,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn objects_come_back_as_they_were() {
+    fn objects_round_trip() {
         let object = Object {
             data: vec![7; 300],
             key_id: "one".to_owned(),
@@ -234,7 +234,7 @@ mod tests {
         let bytes = object.encode();
         assert_eq!(Object::read(&bytes), Some(object));
         for end in 1..bytes.len() {
-            // Whatever is missing, reading ends.
+            // Truncated input must not panic or hang.
             let _ = Object::read(&bytes[..end]);
         }
         assert_eq!(Object::read(&[0xff; 20]), None);

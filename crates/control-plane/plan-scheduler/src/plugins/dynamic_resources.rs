@@ -1,10 +1,10 @@
-//! DynamicResources: nobody offers devices yet, so that a pod which claims some waits for them.
+//! DynamicResources: device allocation is not implemented, so a pod with resource claims stays pending.
 
 use super::DYNAMIC_RESOURCES;
 use crate::info::PodInfo;
-use crate::status::{Rejection, Verdict};
+use crate::status::{FilterResult, Rejection};
 
-pub fn filter(pod: &PodInfo) -> Verdict {
+pub fn filter(pod: &PodInfo) -> FilterResult {
     let claims = pod.spec().and_then(|spec| spec.resource_claims.as_deref()).unwrap_or_default();
     if claims.is_empty() {
         return Ok(());

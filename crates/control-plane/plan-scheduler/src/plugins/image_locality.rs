@@ -1,4 +1,4 @@
-//! ImageLocality: rather where the images are already.
+//! ImageLocality: prefers nodes that already have the pod's images.
 
 use super::{SCORE_MAX, State};
 use crate::info::{NodeInfo, PodInfo};
@@ -17,7 +17,7 @@ fn size_on(node: &NodeInfo, image: &str) -> Option<i64> {
     images.iter().find(|candidate| has(&candidate.names))?.size_bytes
 }
 
-/// Bytes that need not be pulled, weighted by how many nodes have them.
+/// Scores a node by the size of the images that it has, weighted by how many nodes have them.
 #[must_use]
 pub fn score(state: &State<'_>, pod: &PodInfo, node: &NodeInfo) -> i64 {
     let Some(spec) = pod.spec() else { return 0 };
@@ -29,9 +29,13 @@ pub fn score(state: &State<'_>, pod: &PodInfo, node: &NodeInfo) -> i64 {
         count += 1;
         let image = full_name(image);
         let Some(size) = size_on(node, &image) else { continue };
-        let having = state.cluster.nodes().filter(|other| size_on(other, &image).is_some()).count();
-        bytes += size / nodes * i64::try_from(having).unwrap_or(1);
+        let nodes_with_image = state.cluster.nodes().filter(|other| size_on(other, &image).is_some()).count();
+        bytes += size / nodes * i64::try_from(nodes_with_image).unwrap_or(1);
     }
-    let most = MAX_BYTES_PER_CONTAINER * count;
-    if most <= MIN_BYTES { 0 } else { SCORE_MAX * (bytes.clamp(MIN_BYTES, most) - MIN_BYTES) / (most - MIN_BYTES) }
+    let max_bytes = MAX_BYTES_PER_CONTAINER * count;
+    if max_bytes <= MIN_BYTES {
+        0
+    } else {
+        SCORE_MAX * (bytes.clamp(MIN_BYTES, max_bytes) - MIN_BYTES) / (max_bytes - MIN_BYTES)
+    }
 }

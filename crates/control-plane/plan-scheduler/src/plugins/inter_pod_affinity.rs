@@ -1,4 +1,4 @@
-//! InterPodAffinity: near some pods, away from others.
+//! InterPodAffinity: pod affinity and anti-affinity.
 //! Source: `pkg/scheduler/framework/plugins/interpodaffinity`.
 
 use std::collections::BTreeMap;
@@ -7,28 +7,28 @@ use std::sync::Arc;
 use super::{INTER_POD_AFFINITY, SCORE_MAX, State};
 use crate::cluster::Cluster;
 use crate::info::{AffinityTerm, NamespaceLabels, NodeInfo, PodInfo};
-use crate::status::{Rejection, Verdict};
+use crate::status::{FilterResult, Rejection};
 
-/// Topology key and value.
-type Place = (String, String);
+/// A topology key and value.
+type Domain = (String, String);
 
-/// Which of the counts.
-type Map = fn(&mut Counts) -> &mut BTreeMap<Place, i64>;
+/// Selects one of the maps in [`Counts`].
+type CountsField = fn(&mut Counts) -> &mut BTreeMap<Domain, i64>;
 
-/// How many pods matter in each place.
+/// Counts of matching pods per topology domain.
 #[derive(Debug, Clone)]
 pub struct Counts {
     pod: Arc<PodInfo>,
     namespaces: Arc<NamespaceLabels>,
-    /// Existing pods whose anti-affinity speaks of the pod.
-    against_pod: BTreeMap<Place, i64>,
-    /// Existing pods that all affinity terms of the pod speak of.
-    wanted: BTreeMap<Place, i64>,
-    /// Existing pods that an anti-affinity term of the pod speaks of.
-    unwanted: BTreeMap<Place, i64>,
+    /// Existing pods whose anti-affinity terms match the incoming pod.
+    existing_anti_affinity: BTreeMap<Domain, i64>,
+    /// Existing pods that match all affinity terms of the incoming pod.
+    affinity: BTreeMap<Domain, i64>,
+    /// Existing pods that match an anti-affinity term of the incoming pod.
+    anti_affinity: BTreeMap<Domain, i64>,
 }
 
-fn place(term: &AffinityTerm, node: &NodeInfo) -> Option<Place> {
+fn domain(term: &AffinityTerm, node: &NodeInfo) -> Option<Domain> {
     Some((term.topology_key.clone(), node.label(&term.topology_key)?.to_owned()))
 }
 
@@ -42,14 +42,14 @@ impl Counts {
             } else {
                 BTreeMap::new()
             }),
-            against_pod: BTreeMap::new(),
-            wanted: BTreeMap::new(),
-            unwanted: BTreeMap::new(),
+            existing_anti_affinity: BTreeMap::new(),
+            affinity: BTreeMap::new(),
+            anti_affinity: BTreeMap::new(),
         };
-        let cares = !pod.affinity.is_empty() || !pod.anti_affinity.is_empty();
+        let has_terms = !pod.affinity.is_empty() || !pod.anti_affinity.is_empty();
         for node in cluster.nodes() {
             for other in &node.pods {
-                if cares || !other.anti_affinity.is_empty() {
+                if has_terms || !other.anti_affinity.is_empty() {
                     counts.count(other, node, 1);
                 }
             }
@@ -57,22 +57,22 @@ impl Counts {
         counts
     }
 
-    pub fn count(&mut self, other: &PodInfo, node: &NodeInfo, by: i64) {
+    pub fn count(&mut self, other: &PodInfo, node: &NodeInfo, delta: i64) {
         let namespaces = self.namespaces.clone();
         let pod = self.pod.clone();
-        let mut bumps: Vec<(Map, &AffinityTerm)> = Vec::new();
+        let mut updates: Vec<(CountsField, &AffinityTerm)> = Vec::new();
         for term in other.anti_affinity.iter().filter(|term| term.matches(&pod.pod, &namespaces)) {
-            bumps.push((|counts| &mut counts.against_pod, term));
+            updates.push((|counts| &mut counts.existing_anti_affinity, term));
         }
         if !pod.affinity.is_empty() && pod.affinity.iter().all(|term| term.matches(&other.pod, &namespaces)) {
-            pod.affinity.iter().for_each(|term| bumps.push((|counts| &mut counts.wanted, term)));
+            pod.affinity.iter().for_each(|term| updates.push((|counts| &mut counts.affinity, term)));
         }
         for term in pod.anti_affinity.iter().filter(|term| term.matches(&other.pod, &namespaces)) {
-            bumps.push((|counts| &mut counts.unwanted, term));
+            updates.push((|counts| &mut counts.anti_affinity, term));
         }
-        for (map, term) in bumps {
-            if let Some(place) = place(term, node) {
-                *map(self).entry(place).or_default() += by;
+        for (map, term) in updates {
+            if let Some(domain) = domain(term, node) {
+                *map(self).entry(domain).or_default() += delta;
             }
         }
     }
@@ -85,22 +85,25 @@ fn needs_namespaces(cluster: &Cluster, pod: &PodInfo) -> bool {
         || cluster.nodes().any(|node| node.pods.iter().any(|other| by_label(&other.anti_affinity)))
 }
 
-fn some_in(map: &BTreeMap<Place, i64>, place: &Place) -> bool {
-    map.get(place).is_some_and(|count| *count > 0)
+fn has_pods(map: &BTreeMap<Domain, i64>, domain: &Domain) -> bool {
+    map.get(domain).is_some_and(|count| *count > 0)
 }
 
-pub fn filter(state: &State<'_>, pod: &PodInfo, node: &NodeInfo) -> Verdict {
+pub fn filter(state: &State<'_>, pod: &PodInfo, node: &NodeInfo) -> FilterResult {
     let counts = &state.affinity;
     if !satisfies_affinity(counts, pod, node) {
         return Err(Rejection::unresolvable(INTER_POD_AFFINITY, "node(s) didn't match pod affinity rules"));
     }
-    let unwanted = |term: &AffinityTerm| place(term, node).is_some_and(|place| some_in(&counts.unwanted, &place));
-    if pod.anti_affinity.iter().any(unwanted) {
+    let anti_affinity =
+        |term: &AffinityTerm| domain(term, node).is_some_and(|domain| has_pods(&counts.anti_affinity, &domain));
+    if pod.anti_affinity.iter().any(anti_affinity) {
         return Err(Rejection::unschedulable(INTER_POD_AFFINITY, "node(s) didn't match pod anti-affinity rules"));
     }
-    let against =
-        counts.against_pod.iter().any(|((key, value), count)| *count > 0 && node.label(key) == Some(value.as_str()));
-    if against {
+    let repelled = counts
+        .existing_anti_affinity
+        .iter()
+        .any(|((key, value), count)| *count > 0 && node.label(key) == Some(value.as_str()));
+    if repelled {
         let reason = "node(s) didn't satisfy existing pods anti-affinity rules";
         return Err(Rejection::unschedulable(INTER_POD_AFFINITY, reason));
     }
@@ -108,35 +111,35 @@ pub fn filter(state: &State<'_>, pod: &PodInfo, node: &NodeInfo) -> Verdict {
 }
 
 fn satisfies_affinity(counts: &Counts, pod: &PodInfo, node: &NodeInfo) -> bool {
-    let mut near = true;
+    let mut satisfied = true;
     for term in &pod.affinity {
-        let Some(place) = place(term, node) else { return false };
-        near &= some_in(&counts.wanted, &place);
+        let Some(domain) = domain(term, node) else { return false };
+        satisfied &= has_pods(&counts.affinity, &domain);
     }
-    // The first pod of a group that wants to be near itself may go anywhere.
-    let first = || {
-        counts.wanted.values().all(|count| *count <= 0)
+    // The first pod of a group with affinity to itself may go anywhere.
+    let is_first = || {
+        counts.affinity.values().all(|count| *count <= 0)
             && pod.affinity.iter().all(|term| term.matches(&pod.pod, &counts.namespaces))
     };
-    near || first()
+    satisfied || is_first()
 }
 
-/// Preferred terms of the pod and of the pods that are there, 0 to 100.
+/// Scores nodes from 0 to 100 by the preferred terms of the pod and of existing pods.
 #[must_use]
 pub fn scores(state: &State<'_>, pod: &PodInfo, nodes: &[&NodeInfo]) -> Vec<i64> {
-    let mut by_place: BTreeMap<Place, i64> = BTreeMap::new();
+    let mut by_domain: BTreeMap<Domain, i64> = BTreeMap::new();
     let namespaces = &state.cluster.namespaces;
-    let cares = !pod.preferred_affinity.is_empty() || !pod.preferred_anti_affinity.is_empty();
+    let has_terms = !pod.preferred_affinity.is_empty() || !pod.preferred_anti_affinity.is_empty();
     for node in state.cluster.nodes() {
         for other in &node.pods {
-            let mut weigh = |terms: &[AffinityTerm], about: &PodInfo, sign: i64| {
-                for term in terms.iter().filter(|term| term.matches(&about.pod, namespaces)) {
-                    if let Some(place) = place(term, node) {
-                        *by_place.entry(place).or_default() += sign * i64::from(term.weight.max(1));
+            let mut weigh = |terms: &[AffinityTerm], target: &PodInfo, sign: i64| {
+                for term in terms.iter().filter(|term| term.matches(&target.pod, namespaces)) {
+                    if let Some(domain) = domain(term, node) {
+                        *by_domain.entry(domain).or_default() += sign * i64::from(term.weight.max(1));
                     }
                 }
             };
-            if cares {
+            if has_terms {
                 weigh(&pod.preferred_affinity, other, 1);
                 weigh(&pod.preferred_anti_affinity, other, -1);
             }
@@ -145,10 +148,10 @@ pub fn scores(state: &State<'_>, pod: &PodInfo, nodes: &[&NodeInfo]) -> Vec<i64>
             weigh(&other.preferred_anti_affinity, pod, -1);
         }
     }
-    let of = |node: &&NodeInfo| {
-        by_place.iter().filter(|((key, value), _)| node.label(key) == Some(value.as_str())).map(|(_, sum)| *sum).sum()
+    let node_score = |node: &&NodeInfo| {
+        by_domain.iter().filter(|((key, value), _)| node.label(key) == Some(value.as_str())).map(|(_, sum)| *sum).sum()
     };
-    let raw: Vec<i64> = nodes.iter().map(of).collect();
+    let raw: Vec<i64> = nodes.iter().map(node_score).collect();
     let (low, high) = (raw.iter().copied().min().unwrap_or(0), raw.iter().copied().max().unwrap_or(0));
     raw.into_iter().map(|score| if high == low { 0 } else { SCORE_MAX * (score - low) / (high - low) }).collect()
 }

@@ -1,4 +1,4 @@
-//! The plugins, under upstream's names and in upstream's order, and what they share within one cycle.
+//! The scheduler plugins, with upstream's names and order, and their per-cycle state.
 
 pub mod balanced_allocation;
 pub mod dynamic_resources;
@@ -20,7 +20,7 @@ use std::sync::Arc;
 
 use crate::cluster::Cluster;
 use crate::info::{NodeInfo, PodInfo};
-use crate::status::{Rejection, Verdict};
+use crate::status::{FilterResult, Rejection};
 
 pub const NODE_UNSCHEDULABLE: &str = "NodeUnschedulable";
 pub const NODE_NAME: &str = "NodeName";
@@ -40,40 +40,40 @@ pub const SCHEDULING_GATES: &str = "SchedulingGates";
 /// Highest score of one plugin.
 pub const SCORE_MAX: i64 = 100;
 
-/// What is worked out once per cycle, before nodes are looked at.
+/// State computed once per cycle, in the PreFilter phase.
 #[derive(Debug, Clone)]
 pub struct State<'a> {
     pub cluster: &'a Cluster,
     pub affinity: inter_pod_affinity::Counts,
     pub spread: topology_spread::Counts,
     pub restrictions: volume_restrictions::Counts,
-    pub volumes: volume_binding::Needs,
+    pub volumes: volume_binding::PodVolumes,
     pub node_names: Option<Vec<String>>,
 }
 
 impl<'a> State<'a> {
-    /// Fails when no node can do.
+    /// Fails if the pod cannot run on any node.
     pub fn new(cluster: &'a Cluster, pod: &Arc<PodInfo>) -> Result<Self, Rejection> {
         Ok(Self {
             cluster,
             affinity: inter_pod_affinity::Counts::new(cluster, pod),
             spread: topology_spread::Counts::new(cluster, pod),
             restrictions: volume_restrictions::Counts::new(cluster, pod),
-            volumes: volume_binding::Needs::new(cluster, pod)?,
+            volumes: volume_binding::PodVolumes::new(cluster, pod)?,
             node_names: node_affinity::named_nodes(pod),
         })
     }
 
-    /// A pod came to a node (`by` is 1) or left it (-1) in a trial.
-    pub fn count_pod(&mut self, pod: &PodInfo, node: &NodeInfo, by: i64) {
-        self.affinity.count(pod, node, by);
-        self.spread.count(pod, node, by);
-        self.restrictions.count(pod, by);
+    /// Updates the counts when a preemption dry run adds (`delta` is 1) or removes (-1) a pod.
+    pub fn count_pod(&mut self, pod: &PodInfo, node: &NodeInfo, delta: i64) {
+        self.affinity.count(pod, node, delta);
+        self.spread.count(pod, node, delta);
+        self.restrictions.count(pod, delta);
     }
 }
 
-/// The first refusal in upstream's order.
-pub fn filter(state: &State<'_>, pod: &PodInfo, node: &NodeInfo) -> Verdict {
+/// Runs the filters in upstream's order and returns the first rejection.
+pub fn filter(state: &State<'_>, pod: &PodInfo, node: &NodeInfo) -> FilterResult {
     if let Some(names) = &state.node_names
         && !names.iter().any(|name| name == node.name())
     {
@@ -94,18 +94,18 @@ pub fn filter(state: &State<'_>, pod: &PodInfo, node: &NodeInfo) -> Verdict {
     node_declared_features::filter(pod, node)
 }
 
-/// The weighted sum for each node, in the nodes' order.
+/// Returns the weighted sum of the plugin scores for each node, in the order of `nodes`.
 #[must_use]
 pub fn score(state: &State<'_>, pod: &PodInfo, nodes: &[&NodeInfo]) -> Vec<i64> {
-    let each = |score: &dyn Fn(&NodeInfo) -> i64| nodes.iter().map(|node| score(node)).collect::<Vec<_>>();
+    let score_nodes = |score: &dyn Fn(&NodeInfo) -> i64| nodes.iter().map(|node| score(node)).collect::<Vec<_>>();
     let parts: [(i64, Vec<i64>); 7] = [
-        (3, normalize(each(&|node| taint_toleration::score(pod, node)), true)),
-        (2, normalize(each(&|node| node_affinity::score(pod, node)), false)),
-        (1, each(&|node| fit::score(pod, node))),
+        (3, normalize(score_nodes(&|node| taint_toleration::score(pod, node)), true)),
+        (2, normalize(score_nodes(&|node| node_affinity::score(pod, node)), false)),
+        (1, score_nodes(&|node| fit::score(pod, node))),
         (2, topology_spread::scores(state, pod, nodes)),
         (2, inter_pod_affinity::scores(state, pod, nodes)),
-        (1, each(&|node| balanced_allocation::score(pod, node))),
-        (1, each(&|node| image_locality::score(state, pod, node))),
+        (1, score_nodes(&|node| balanced_allocation::score(pod, node))),
+        (1, score_nodes(&|node| image_locality::score(state, pod, node))),
     ];
     let mut totals = vec![0; nodes.len()];
     for (weight, scores) in parts {
@@ -114,7 +114,7 @@ pub fn score(state: &State<'_>, pod: &PodInfo, nodes: &[&NodeInfo]) -> Vec<i64> 
     totals
 }
 
-/// Stretches scores to 0..=100. Source: `helper.DefaultNormalizeScore`.
+/// Scales scores to 0..=100. Source: `helper.DefaultNormalizeScore`.
 pub(crate) fn normalize(mut scores: Vec<i64>, reverse: bool) -> Vec<i64> {
     let highest = scores.iter().copied().max().unwrap_or_default();
     for score in &mut scores {

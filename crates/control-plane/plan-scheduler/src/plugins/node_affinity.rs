@@ -7,9 +7,9 @@ use coracle_plan_core::node;
 
 use super::NODE_AFFINITY;
 use crate::info::{NodeInfo, PodInfo};
-use crate::status::{Rejection, Verdict};
+use crate::status::{FilterResult, Rejection};
 
-/// One of the terms must match.
+/// Returns whether any term of the selector matches the node.
 #[must_use]
 pub fn selector_matches(selector: &NodeSelector, node: &NodeInfo) -> bool {
     node::selector_matches(selector, &node.node)
@@ -25,27 +25,28 @@ pub fn matches(pod: &PodInfo, node: &NodeInfo) -> bool {
     pod.spec().is_none_or(|spec| node::affinity_allows(spec, &node.node))
 }
 
-pub fn filter(pod: &PodInfo, node: &NodeInfo) -> Verdict {
+pub fn filter(pod: &PodInfo, node: &NodeInfo) -> FilterResult {
     if matches(pod, node) {
         return Ok(());
     }
     Err(Rejection::unresolvable(NODE_AFFINITY, "node(s) didn't match Pod's node affinity/selector"))
 }
 
-/// The nodes that required affinity names by `metadata.name`, when every term does.
+/// Returns the nodes that required affinity selects by `metadata.name`, if every term does so.
 #[must_use]
 pub fn named_nodes(pod: &PodInfo) -> Option<Vec<String>> {
     let required = affinity(pod)?.required_during_scheduling_ignored_during_execution.as_ref()?;
     let mut names = BTreeSet::new();
     for term in &required.node_selector_terms {
-        let mut own: Option<BTreeSet<String>> = None;
+        let mut term_names: Option<BTreeSet<String>> = None;
         for field in term.match_fields.iter().flatten() {
             if field.key == "metadata.name" && field.operator == "In" {
                 let listed: BTreeSet<String> = field.values.iter().flatten().cloned().collect();
-                own = Some(own.map_or(listed.clone(), |before| before.intersection(&listed).cloned().collect()));
+                term_names =
+                    Some(term_names.map_or(listed.clone(), |before| before.intersection(&listed).cloned().collect()));
             }
         }
-        names.extend(own?);
+        names.extend(term_names?);
     }
     Some(names.into_iter().collect())
 }
@@ -53,7 +54,8 @@ pub fn named_nodes(pod: &PodInfo) -> Option<Vec<String>> {
 /// Sum of the weights of preferred terms that match.
 #[must_use]
 pub fn score(pod: &PodInfo, node: &NodeInfo) -> i64 {
-    let preferred = affinity(pod).and_then(|own| own.preferred_during_scheduling_ignored_during_execution.as_ref());
+    let preferred =
+        affinity(pod).and_then(|affinity| affinity.preferred_during_scheduling_ignored_during_execution.as_ref());
     preferred
         .into_iter()
         .flatten()

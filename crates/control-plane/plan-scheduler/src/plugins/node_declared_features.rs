@@ -1,13 +1,13 @@
-//! NodeDeclaredFeatures: pods that need a feature go where the kubelet says that it has it.
+//! NodeDeclaredFeatures: a pod that needs a feature only fits nodes that declare it.
 //! Source: `k8s.io/component-helpers/nodedeclaredfeatures`.
 
 use super::NODE_DECLARED_FEATURES;
 use crate::info::{NodeInfo, PodInfo};
-use crate::status::{Rejection, Verdict};
+use crate::status::{FilterResult, Rejection};
 
 const RESTART_ALL: &str = "RestartAllContainersOnContainerExits";
 
-pub fn filter(pod: &PodInfo, node: &NodeInfo) -> Verdict {
+pub fn filter(pod: &PodInfo, node: &NodeInfo) -> FilterResult {
     if !restarts_all(pod) {
         return Ok(());
     }
@@ -18,7 +18,7 @@ pub fn filter(pod: &PodInfo, node: &NodeInfo) -> Verdict {
     Err(Rejection::unresolvable(NODE_DECLARED_FEATURES, "node(s) didn't match Pod's required features"))
 }
 
-/// Whether some container may, by how it ends, have all of them restarted.
+/// Returns whether any container has a `RestartAllContainers` restart rule.
 fn restarts_all(pod: &PodInfo) -> bool {
     let containers =
         pod.spec().into_iter().flat_map(|spec| spec.containers.iter().chain(spec.init_containers.iter().flatten()));

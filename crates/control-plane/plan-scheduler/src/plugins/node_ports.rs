@@ -1,15 +1,15 @@
-//! NodePorts: two pods of a node cannot have the same host port, nor one that the node itself uses.
+//! NodePorts: a pod's host ports must not be in use by another pod or by the node itself.
 
 use coracle_plan_core::node::is_of_host;
 
 use super::NODE_PORTS;
 use crate::info::{HostPort, NodeInfo, PodInfo};
-use crate::status::{Rejection, Verdict};
+use crate::status::{FilterResult, Rejection};
 
-pub fn filter(pod: &PodInfo, node: &NodeInfo) -> Verdict {
-    let is_taken = |wanted: &HostPort| {
-        is_of_host(&node.host_sockets, &wanted.address, &wanted.protocol, wanted.port)
-            || node.pods.iter().flat_map(|other| &other.ports).any(|taken| wanted.conflicts(taken))
+pub fn filter(pod: &PodInfo, node: &NodeInfo) -> FilterResult {
+    let is_taken = |requested: &HostPort| {
+        is_of_host(&node.host_sockets, &requested.address, &requested.protocol, requested.port)
+            || node.pods.iter().flat_map(|other| &other.ports).any(|taken| requested.conflicts(taken))
     };
     if !pod.ports.iter().any(is_taken) {
         return Ok(());

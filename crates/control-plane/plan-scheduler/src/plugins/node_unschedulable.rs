@@ -3,10 +3,10 @@
 use super::NODE_UNSCHEDULABLE;
 use super::taint_toleration::tolerates;
 use crate::info::{NodeInfo, PodInfo};
-use crate::status::{Rejection, Verdict};
+use crate::status::{FilterResult, Rejection};
 use coracle_api_types::k8s_openapi::api::core::v1::Taint;
 
-pub fn filter(pod: &PodInfo, node: &NodeInfo) -> Verdict {
+pub fn filter(pod: &PodInfo, node: &NodeInfo) -> FilterResult {
     let cordoned = node.node.spec.as_ref().and_then(|spec| spec.unschedulable) == Some(true);
     if !cordoned {
         return Ok(());

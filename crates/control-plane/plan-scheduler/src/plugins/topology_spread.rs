@@ -1,4 +1,4 @@
-//! PodTopologySpread: evenly over zones, hosts and the like.
+//! PodTopologySpread: spreads pods evenly across topology domains.
 //! Source: `pkg/scheduler/framework/plugins/podtopologyspread`.
 
 use std::borrow::Cow;
@@ -13,7 +13,7 @@ use super::taint_toleration::tolerates;
 use super::{POD_TOPOLOGY_SPREAD, SCORE_MAX, State, node_affinity};
 use crate::cluster::Cluster;
 use crate::info::{NodeInfo, PodInfo};
-use crate::status::{Rejection, Verdict};
+use crate::status::{FilterResult, Rejection};
 
 const HOST_NAME: &str = "kubernetes.io/hostname";
 
@@ -23,20 +23,20 @@ struct Constraint {
     max_skew: i64,
     min_domains: usize,
     selector: LabelSelector,
-    /// The pod itself is one of those that are spread.
+    /// The selector matches the incoming pod itself.
     self_match: bool,
     hard: bool,
     honor_affinity: bool,
     honor_taints: bool,
 }
 
-/// Matching pods in each place of each constraint.
+/// Counts of matching pods per constraint and topology domain.
 #[derive(Debug, Clone, Default)]
 pub struct Counts {
     namespace: String,
     constraints: Vec<Constraint>,
-    /// Per constraint: value of the key to count.
-    places: Vec<BTreeMap<String, i64>>,
+    /// For each constraint, the pod count by topology value.
+    domains: Vec<BTreeMap<String, i64>>,
 }
 
 fn compile(constraint: &TopologySpreadConstraint, pod: &PodInfo) -> Constraint {
@@ -59,7 +59,7 @@ fn compile(constraint: &TopologySpreadConstraint, pod: &PodInfo) -> Constraint {
     }
 }
 
-fn counts_node(constraint: &Constraint, pod: &PodInfo, node: &NodeInfo) -> bool {
+fn includes_node(constraint: &Constraint, pod: &PodInfo, node: &NodeInfo) -> bool {
     let taints = node.node.spec.as_ref().and_then(|spec| spec.taints.as_deref()).unwrap_or_default();
     let tolerated = || {
         taints
@@ -73,41 +73,42 @@ fn counts_node(constraint: &Constraint, pod: &PodInfo, node: &NodeInfo) -> bool 
 impl Counts {
     #[must_use]
     pub fn new(cluster: &Cluster, pod: &PodInfo) -> Self {
-        let wanted = pod.spec().and_then(|spec| spec.topology_spread_constraints.as_deref()).unwrap_or_default();
+        let specified = pod.spec().and_then(|spec| spec.topology_spread_constraints.as_deref()).unwrap_or_default();
         let mut counts = Self {
             namespace: pod.pod.namespace().to_owned(),
-            constraints: wanted.iter().map(|constraint| compile(constraint, pod)).collect(),
-            places: vec![BTreeMap::new(); wanted.len()],
+            constraints: specified.iter().map(|constraint| compile(constraint, pod)).collect(),
+            domains: vec![BTreeMap::new(); specified.len()],
         };
-        if wanted.is_empty() {
+        if specified.is_empty() {
             return counts;
         }
         for node in cluster.nodes() {
-            // A node counts only when it has the keys of all constraints of its kind.
+            // A node is only counted if it has the topology keys of all hard (or all soft) constraints.
             let has_keys = |hard: bool| {
-                let mut own = counts.constraints.iter().filter(|constraint| constraint.hard == hard);
-                own.all(|constraint| node.label(&constraint.key).is_some())
+                let mut same_kind = counts.constraints.iter().filter(|constraint| constraint.hard == hard);
+                same_kind.all(|constraint| node.label(&constraint.key).is_some())
             };
             let (hard, soft) = (has_keys(true), has_keys(false));
-            for (constraint, places) in counts.constraints.iter().zip(&mut counts.places) {
+            for (constraint, domains) in counts.constraints.iter().zip(&mut counts.domains) {
                 let has_keys = if constraint.hard { hard } else { soft };
                 let Some(value) = node.label(&constraint.key) else { continue };
-                if has_keys && counts_node(constraint, pod, node) {
-                    let own = node.pods.iter().filter(|other| is_counted(constraint, &counts.namespace, other)).count();
-                    *places.entry(value.to_owned()).or_default() += i64::try_from(own).unwrap_or(i64::MAX);
+                if has_keys && includes_node(constraint, pod, node) {
+                    let matching =
+                        node.pods.iter().filter(|other| is_counted(constraint, &counts.namespace, other)).count();
+                    *domains.entry(value.to_owned()).or_default() += i64::try_from(matching).unwrap_or(i64::MAX);
                 }
             }
         }
         counts
     }
 
-    pub fn count(&mut self, other: &PodInfo, node: &NodeInfo, by: i64) {
-        for (constraint, places) in self.constraints.iter().zip(&mut self.places) {
-            let place = node.label(&constraint.key).and_then(|value| places.get_mut(value));
-            if let Some(count) = place
+    pub fn count(&mut self, other: &PodInfo, node: &NodeInfo, delta: i64) {
+        for (constraint, domains) in self.constraints.iter().zip(&mut self.domains) {
+            let domain = node.label(&constraint.key).and_then(|value| domains.get_mut(value));
+            if let Some(count) = domain
                 && is_counted(constraint, &self.namespace, other)
             {
-                *count += by;
+                *count += delta;
             }
         }
     }
@@ -119,17 +120,22 @@ fn is_counted(constraint: &Constraint, namespace: &str, other: &PodInfo) -> bool
         && matches(&constraint.selector, other.pod.metadata.labels.as_ref())
 }
 
-pub fn filter(state: &State<'_>, node: &NodeInfo) -> Verdict {
+pub fn filter(state: &State<'_>, node: &NodeInfo) -> FilterResult {
     let counts = &state.spread;
-    for (constraint, places) in counts.constraints.iter().zip(&counts.places).filter(|(own, _)| own.hard) {
+    for (constraint, domains) in
+        counts.constraints.iter().zip(&counts.domains).filter(|(constraint, _)| constraint.hard)
+    {
         let Some(value) = node.label(&constraint.key) else {
             let reason = "node(s) didn't match pod topology spread constraints (missing required label)";
             return Err(Rejection::unresolvable(POD_TOPOLOGY_SPREAD, reason));
         };
-        let fewest =
-            if places.len() < constraint.min_domains { 0 } else { places.values().copied().min().unwrap_or_default() };
-        let here = places.get(value).copied().unwrap_or_default();
-        if here + i64::from(constraint.self_match) - fewest > constraint.max_skew {
+        let min_count = if domains.len() < constraint.min_domains {
+            0
+        } else {
+            domains.values().copied().min().unwrap_or_default()
+        };
+        let domain_count = domains.get(value).copied().unwrap_or_default();
+        if domain_count + i64::from(constraint.self_match) - min_count > constraint.max_skew {
             let reason = "node(s) didn't match pod topology spread constraints";
             return Err(Rejection::unschedulable(POD_TOPOLOGY_SPREAD, reason));
         }
@@ -137,65 +143,72 @@ pub fn filter(state: &State<'_>, node: &NodeInfo) -> Verdict {
     Ok(())
 }
 
-/// One way in which pods are to be spread, if possible.
-struct Wish<'a> {
+/// A `ScheduleAnyway` constraint with its pod counts.
+struct SoftConstraint<'a> {
     key: &'a str,
     max_skew: i64,
-    places: Cow<'a, BTreeMap<String, i64>>,
+    domains: Cow<'a, BTreeMap<String, i64>>,
 }
 
-/// For pods that do not say how they are spread: away from others of their controller.
+/// Returns the constraints for a pod that has none: spread the pods of its controller.
 /// Source: `systemDefaultConstraints`.
-fn default_wishes(cluster: &Cluster, pod: &PodInfo) -> Vec<Wish<'static>> {
+fn default_constraints(cluster: &Cluster, pod: &PodInfo) -> Vec<SoftConstraint<'static>> {
     if pod.spread_owner().is_none() {
         return Vec::new();
     }
-    let wish = |(key, max_skew): (&'static str, i64)| {
-        let mut places: BTreeMap<String, i64> = BTreeMap::new();
+    let build = |(key, max_skew): (&'static str, i64)| {
+        let mut domains: BTreeMap<String, i64> = BTreeMap::new();
         for (node, count) in cluster.siblings(pod) {
             if let Some(value) = node.label(key) {
-                *places.entry(value.to_owned()).or_default() += count;
+                *domains.entry(value.to_owned()).or_default() += count;
             }
         }
-        Wish { key, max_skew, places: Cow::Owned(places) }
+        SoftConstraint { key, max_skew, domains: Cow::Owned(domains) }
     };
-    [(HOST_NAME, 3), ("topology.kubernetes.io/zone", 5)].into_iter().map(wish).collect()
+    [(HOST_NAME, 3), ("topology.kubernetes.io/zone", 5)].into_iter().map(build).collect()
 }
 
-/// Fewer matching pods in the node's places score higher, 0 to 100.
+/// Scores nodes from 0 to 100; fewer matching pods in a node's domains score higher.
 #[must_use]
 #[allow(clippy::cast_precision_loss, clippy::cast_possible_truncation)]
 pub fn scores(state: &State<'_>, pod: &PodInfo, nodes: &[&NodeInfo]) -> Vec<i64> {
     let counts = &state.spread;
-    let soft = counts.constraints.iter().zip(&counts.places).filter(|(own, _)| !own.hard);
-    let named = soft.map(|(own, places)| Wish { key: &own.key, max_skew: own.max_skew, places: Cow::Borrowed(places) });
+    let soft = counts.constraints.iter().zip(&counts.domains).filter(|(constraint, _)| !constraint.hard);
+    let explicit = soft.map(|(constraint, domains)| SoftConstraint {
+        key: &constraint.key,
+        max_skew: constraint.max_skew,
+        domains: Cow::Borrowed(domains),
+    });
     let is_default = counts.constraints.is_empty();
-    let wishes: Vec<Wish<'_>> = if is_default { default_wishes(state.cluster, pod) } else { named.collect() };
-    if wishes.is_empty() {
+    let constraints: Vec<SoftConstraint<'_>> =
+        if is_default { default_constraints(state.cluster, pod) } else { explicit.collect() };
+    if constraints.is_empty() {
         return vec![0; nodes.len()];
     }
-    // A node without all keys is not what the pod asks for.
-    let counts_at = |node: &NodeInfo| is_default || wishes.iter().all(|wish| node.label(wish.key).is_some());
-    let weigh = |wish: &Wish<'_>| {
-        let candidates = nodes.iter().filter(|node| counts_at(node));
-        let size = if wish.key == HOST_NAME {
+    // A node that lacks any of the topology keys scores 0.
+    let is_scored =
+        |node: &NodeInfo| is_default || constraints.iter().all(|constraint| node.label(constraint.key).is_some());
+    let weigh = |constraint: &SoftConstraint<'_>| {
+        let candidates = nodes.iter().filter(|node| is_scored(node));
+        let size = if constraint.key == HOST_NAME {
             candidates.count()
         } else {
-            candidates.filter_map(|node| node.label(wish.key)).collect::<BTreeSet<&str>>().len()
+            candidates.filter_map(|node| node.label(constraint.key)).collect::<BTreeSet<&str>>().len()
         };
         ((size + 2) as f64).ln()
     };
-    let weights: Vec<f64> = wishes.iter().map(weigh).collect();
-    let of = |node: &&NodeInfo| {
-        let of_wish = |(wish, weight): (&Wish<'_>, &f64)| {
-            let here = node.label(wish.key).map(|value| wish.places.get(value).copied().unwrap_or_default());
-            here.map_or(0.0, |here| here as f64 * weight + (wish.max_skew - 1) as f64)
+    let weights: Vec<f64> = constraints.iter().map(weigh).collect();
+    let node_score = |node: &&NodeInfo| {
+        let constraint_score = |(constraint, weight): (&SoftConstraint<'_>, &f64)| {
+            let domain_count =
+                node.label(constraint.key).map(|value| constraint.domains.get(value).copied().unwrap_or_default());
+            domain_count.map_or(0.0, |domain_count| domain_count as f64 * weight + (constraint.max_skew - 1) as f64)
         };
-        counts_at(node).then(|| wishes.iter().zip(&weights).map(of_wish).sum::<f64>().round() as i64)
+        is_scored(node).then(|| constraints.iter().zip(&weights).map(constraint_score).sum::<f64>().round() as i64)
     };
-    let raw: Vec<Option<i64>> = nodes.iter().map(of).collect();
-    let known = || raw.iter().copied().flatten();
-    let (low, high) = (known().min().unwrap_or(0), known().max().unwrap_or(0));
+    let raw: Vec<Option<i64>> = nodes.iter().map(node_score).collect();
+    let scored = || raw.iter().copied().flatten();
+    let (low, high) = (scored().min().unwrap_or(0), scored().max().unwrap_or(0));
     let scaled = |score: i64| if high == 0 { SCORE_MAX } else { SCORE_MAX * (high + low - score) / high };
     raw.iter().map(|score| score.map_or(0, scaled)).collect()
 }

@@ -1,4 +1,4 @@
-//! VolumeBinding: claims must be bound, or be such that they can be bound for the node.
+//! VolumeBinding: a pod's PVCs must be bound, or be bindable on the node.
 //! Source: `pkg/scheduler/framework/plugins/volumebinding`.
 
 use std::sync::Arc;
@@ -12,29 +12,29 @@ use coracle_plan_core::volume::{class_of_claim, class_of_volume};
 use super::{State, VOLUME_BINDING, node_affinity};
 use crate::cluster::Cluster;
 use crate::info::{NodeInfo, PodInfo};
-use crate::status::{Rejection, Verdict};
+use crate::status::{FilterResult, Rejection};
 
-/// A class that provisions nothing: volumes are made by hand.
+/// The provisioner of a class whose volumes are created manually.
 const NO_PROVISIONER: &str = "kubernetes.io/no-provisioner";
 
-/// What the pod's claims need of a node.
+/// The bound volumes and unbound PVCs of a pod.
 #[derive(Debug, Clone, Default)]
-pub struct Needs {
+pub struct PodVolumes {
     pub bound: Vec<Arc<PersistentVolume>>,
-    /// Claims of a class with `WaitForFirstConsumer`.
-    waiting: Vec<Arc<PersistentVolumeClaim>>,
+    /// Unbound PVCs of a class with `WaitForFirstConsumer`.
+    unbound: Vec<Arc<PersistentVolumeClaim>>,
 }
 
-/// What to do about a claim when the node is chosen.
+/// How to satisfy an unbound PVC once the node is selected.
 #[derive(Debug, Clone)]
-pub enum Choice {
-    /// Bind the claim to this volume, as it is now: another claim may be quicker.
+pub enum VolumeAction {
+    /// Bind the PVC to this version of the volume; another PVC may claim it first.
     Bind { claim: Arc<PersistentVolumeClaim>, volume: Arc<PersistentVolume> },
-    /// Let the provisioner make a volume for the node.
+    /// Have the provisioner create a volume for the node.
     Provision { claim: Arc<PersistentVolumeClaim> },
 }
 
-fn refuse(reason: String) -> Rejection {
+fn reject(reason: String) -> Rejection {
     Rejection::unresolvable(VOLUME_BINDING, reason)
 }
 
@@ -49,39 +49,39 @@ fn claim_names(pod: &PodInfo) -> Vec<(String, bool)> {
     volumes.iter().filter_map(name).collect()
 }
 
-impl Needs {
+impl PodVolumes {
     pub fn new(cluster: &Cluster, pod: &PodInfo) -> Result<Self, Rejection> {
-        let mut needs = Self::default();
+        let mut pod_volumes = Self::default();
         let mut immediate = false;
         for (name, ephemeral) in claim_names(pod) {
             let claim = cluster.claims.get(&ObjectKey::new(pod.pod.namespace(), &name));
             let Some(claim) = claim else {
-                return Err(refuse(if ephemeral {
+                return Err(reject(if ephemeral {
                     format!("waiting for ephemeral volume controller to create the persistentvolumeclaim {name:?}")
                 } else {
                     format!("persistentvolumeclaim {name:?} not found")
                 }));
             };
             if claim.is_deleting() {
-                return Err(refuse(format!("persistentvolumeclaim {name:?} is being deleted")));
+                return Err(reject(format!("persistentvolumeclaim {name:?} is being deleted")));
             }
             match bound_volume(claim) {
                 Some(volume) => match cluster.volumes.get(volume) {
-                    Some(volume) => needs.bound.push(volume.clone()),
+                    Some(volume) => pod_volumes.bound.push(volume.clone()),
                     None => {
-                        return Err(refuse(format!(
+                        return Err(reject(format!(
                             "persistentvolumeclaim {name:?} bound to non-existent persistentvolume {volume:?}"
                         )));
                     }
                 },
-                None if waits(cluster, claim) => needs.waiting.push(claim.clone()),
+                None if waits_for_consumer(cluster, claim) => pod_volumes.unbound.push(claim.clone()),
                 None => immediate = true,
             }
         }
         if immediate {
-            return Err(refuse("pod has unbound immediate PersistentVolumeClaims".to_owned()));
+            return Err(reject("pod has unbound immediate PersistentVolumeClaims".to_owned()));
         }
-        Ok(needs)
+        Ok(pod_volumes)
     }
 }
 
@@ -94,57 +94,61 @@ fn class_name(claim: &PersistentVolumeClaim) -> &str {
     class_of_claim(claim).unwrap_or_default()
 }
 
-fn waits(cluster: &Cluster, claim: &PersistentVolumeClaim) -> bool {
+fn waits_for_consumer(cluster: &Cluster, claim: &PersistentVolumeClaim) -> bool {
     let class = cluster.classes.get(class_name(claim));
     class.is_some_and(|class| class.volume_binding_mode.as_deref() == Some("WaitForFirstConsumer"))
 }
 
-fn reaches(volume: &PersistentVolume, node: &NodeInfo) -> bool {
+fn is_accessible(volume: &PersistentVolume, node: &NodeInfo) -> bool {
     let affinity = volume.spec.as_ref().and_then(|spec| spec.node_affinity.as_ref());
     affinity
         .and_then(|affinity| affinity.required.as_ref())
         .is_none_or(|selector| node_affinity::selector_matches(selector, node))
 }
 
-pub fn filter(state: &State<'_>, node: &NodeInfo) -> Verdict {
-    let needs = &state.volumes;
-    if !needs.bound.iter().all(|volume| reaches(volume, node)) {
-        return Err(refuse("node(s) didn't match PersistentVolume's node affinity".to_owned()));
+pub fn filter(state: &State<'_>, node: &NodeInfo) -> FilterResult {
+    let pod_volumes = &state.volumes;
+    if !pod_volumes.bound.iter().all(|volume| is_accessible(volume, node)) {
+        return Err(reject("node(s) didn't match PersistentVolume's node affinity".to_owned()));
     }
-    if choices(state.cluster, &needs.waiting, node).is_none() {
-        return Err(refuse("node(s) didn't find available persistent volumes to bind".to_owned()));
+    if plan_actions(state.cluster, &pod_volumes.unbound, node).is_none() {
+        return Err(reject("node(s) didn't find available persistent volumes to bind".to_owned()));
     }
     Ok(())
 }
 
-/// What to do about the pod's claims on that node.
+/// Returns the actions for the pod's unbound PVCs on the node.
 #[must_use]
-pub fn choose(cluster: &Cluster, pod: &PodInfo, node: &NodeInfo) -> Vec<Choice> {
-    let needs = Needs::new(cluster, pod).unwrap_or_default();
-    choices(cluster, &needs.waiting, node).unwrap_or_default()
+pub fn choose(cluster: &Cluster, pod: &PodInfo, node: &NodeInfo) -> Vec<VolumeAction> {
+    let pod_volumes = PodVolumes::new(cluster, pod).unwrap_or_default();
+    plan_actions(cluster, &pod_volumes.unbound, node).unwrap_or_default()
 }
 
-fn choices(cluster: &Cluster, waiting: &[Arc<PersistentVolumeClaim>], node: &NodeInfo) -> Option<Vec<Choice>> {
+fn plan_actions(
+    cluster: &Cluster,
+    unbound: &[Arc<PersistentVolumeClaim>],
+    node: &NodeInfo,
+) -> Option<Vec<VolumeAction>> {
     let mut taken: Vec<String> = Vec::new();
-    let mut made = Vec::new();
-    for claim in waiting {
+    let mut actions = Vec::new();
+    for claim in unbound {
         let fits = |volume: &&Arc<PersistentVolume>| {
-            !taken.iter().any(|name| name == volume.name()) && suits(volume, claim) && reaches(volume, node)
+            !taken.iter().any(|name| name == volume.name()) && satisfies(volume, claim) && is_accessible(volume, node)
         };
         let volume =
             cluster.volumes.values().filter(fits).min_by_key(|volume| (capacity(volume), volume.name().to_owned()));
         if let Some(volume) = volume {
             taken.push(volume.name().to_owned());
-            made.push(Choice::Bind { claim: claim.clone(), volume: volume.clone() });
+            actions.push(VolumeAction::Bind { claim: claim.clone(), volume: volume.clone() });
             continue;
         }
         let class = cluster.classes.get(class_name(claim))?;
         if class.provisioner == NO_PROVISIONER {
             return None;
         }
-        made.push(Choice::Provision { claim: claim.clone() });
+        actions.push(VolumeAction::Provision { claim: claim.clone() });
     }
-    Some(made)
+    Some(actions)
 }
 
 fn capacity(volume: &PersistentVolume) -> i64 {
@@ -155,21 +159,21 @@ fn capacity(volume: &PersistentVolume) -> i64 {
         .map_or(0, |quantity| quantity.value())
 }
 
-/// Whether the volume could serve the claim, apart from where it is.
-fn suits(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> bool {
-    let (Some(have), Some(want)) = (&volume.spec, &claim.spec) else { return false };
-    let reserved = have.claim_ref.as_ref().is_none_or(|owner| {
+/// Returns whether the volume satisfies the PVC, ignoring node affinity.
+fn satisfies(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> bool {
+    let (Some(volume_spec), Some(claim_spec)) = (&volume.spec, &claim.spec) else { return false };
+    let reserved = volume_spec.claim_ref.as_ref().is_none_or(|owner| {
         owner.namespace.as_deref() == Some(claim.namespace())
             && owner.name.as_deref() == Some(claim.name())
             && owner.uid.as_deref().is_none_or(|uid| uid.is_empty() || uid == claim.uid())
     });
-    let modes = have.access_modes.as_deref().unwrap_or_default();
-    let wanted = want.resources.as_ref().and_then(|resources| resources.requests.as_ref());
-    let bytes = wanted
-        .and_then(|wanted| wanted.get("storage"))
+    let modes = volume_spec.access_modes.as_deref().unwrap_or_default();
+    let requests = claim_spec.resources.as_ref().and_then(|resources| resources.requests.as_ref());
+    let bytes = requests
+        .and_then(|requests| requests.get("storage"))
         .and_then(|quantity| Quantity::parse(&quantity.0).ok())
         .map_or(0, |quantity| quantity.value());
-    let selected = want
+    let selected = claim_spec
         .selector
         .as_ref()
         .is_none_or(|selector| select::matches(&select::compile(selector), volume.metadata.labels.as_ref()));
@@ -177,9 +181,10 @@ fn suits(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> bool {
         && selected
         && !volume.is_deleting()
         && class_of_volume(volume) == class_name(claim)
-        && have.volume_mode.as_deref().unwrap_or("Filesystem") == want.volume_mode.as_deref().unwrap_or("Filesystem")
-        && have.volume_attributes_class_name.as_deref().unwrap_or_default()
-            == want.volume_attributes_class_name.as_deref().unwrap_or_default()
-        && want.access_modes.iter().flatten().all(|mode| modes.contains(mode))
+        && volume_spec.volume_mode.as_deref().unwrap_or("Filesystem")
+            == claim_spec.volume_mode.as_deref().unwrap_or("Filesystem")
+        && volume_spec.volume_attributes_class_name.as_deref().unwrap_or_default()
+            == claim_spec.volume_attributes_class_name.as_deref().unwrap_or_default()
+        && claim_spec.access_modes.iter().flatten().all(|mode| modes.contains(mode))
         && capacity(volume) >= bytes
 }

@@ -1,5 +1,5 @@
-//! VolumeRestrictions: a claim with the mode `ReadWriteOncePod` is for one pod at a time, and some disks are for one pod
-//! of a node unless all only read.
+//! VolumeRestrictions: a `ReadWriteOncePod` PVC can be used by one pod at a time, and some disk types by one pod per
+//! node unless all mounts are read-only.
 //! Source: `pkg/scheduler/framework/plugins/volumerestrictions`.
 
 use coracle_api_meta::ObjectKey;
@@ -9,9 +9,9 @@ use coracle_api_types::k8s_openapi::api::core::v1::Volume;
 use super::VOLUME_RESTRICTIONS;
 use crate::cluster::Cluster;
 use crate::info::{NodeInfo, PodInfo};
-use crate::status::{Rejection, Verdict};
+use crate::status::{FilterResult, Rejection};
 
-/// Uses of the pod's exclusive claims by pods of nodes.
+/// Counts the uses of the pod's `ReadWriteOncePod` PVCs by assigned pods.
 #[derive(Debug, Clone, Default)]
 pub struct Counts {
     namespace: String,
@@ -40,15 +40,15 @@ impl Counts {
         counts
     }
 
-    pub fn count(&mut self, other: &PodInfo, by: i64) {
+    pub fn count(&mut self, other: &PodInfo, delta: i64) {
         if other.pod.namespace() == self.namespace {
-            let uses = claims_of(other).filter(|name| self.claims.iter().any(|own| own == name)).count();
-            self.uses += by * i64::try_from(uses).unwrap_or(i64::MAX);
+            let uses = claims_of(other).filter(|name| self.claims.iter().any(|claim| claim == name)).count();
+            self.uses += delta * i64::try_from(uses).unwrap_or(i64::MAX);
         }
     }
 }
 
-/// Whether both are the same disk, which one pod alone may use.
+/// Returns whether both volumes are the same disk and cannot be shared.
 fn conflicts(a: &Volume, b: &Volume) -> bool {
     let writes = |a: Option<bool>, b: Option<bool>| a != Some(true) || b != Some(true);
     if let (Some(a), Some(b)) = (&a.gce_persistent_disk, &b.gce_persistent_disk) {
@@ -61,7 +61,8 @@ fn conflicts(a: &Volume, b: &Volume) -> bool {
         return a.iqn == b.iqn && writes(a.read_only, b.read_only);
     }
     let (Some(a), Some(b)) = (&a.rbd, &b.rbd) else { return false };
-    let is_same = a.pool == b.pool && a.image == b.image && a.monitors.iter().any(|own| b.monitors.contains(own));
+    let is_same =
+        a.pool == b.pool && a.image == b.image && a.monitors.iter().any(|monitor| b.monitors.contains(monitor));
     is_same && writes(a.read_only, b.read_only)
 }
 
@@ -76,7 +77,7 @@ fn is_disk(volume: &&Volume) -> bool {
         || volume.rbd.is_some()
 }
 
-pub fn filter(counts: &Counts, pod: &PodInfo, node: &NodeInfo) -> Verdict {
+pub fn filter(counts: &Counts, pod: &PodInfo, node: &NodeInfo) -> FilterResult {
     let is_taken = |volume: &Volume| {
         let mut others = node.pods.iter().flat_map(|other| volumes(other));
         others.any(|other| conflicts(volume, other))

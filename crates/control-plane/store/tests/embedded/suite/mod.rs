@@ -1,4 +1,4 @@
-//! What every store must do.
+//! Tests that every `Store` implementation must pass.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use coracle_store::{
     Condition, Content, Durability, Expectation, Key, Outcome, Range, Revision, Store, StoreError, Transaction, Write,
 };
 
-/// `value` is stored as `value@<revision>`. Written here or by the store's thread, as it comes.
+/// Stores `value@<revision>`. The commit may run inline or on the writer thread.
 pub async fn put(store: &dyn Store, collection: &str, name: &str, value: &str, durability: Durability) -> Revision {
     let write = write(collection, name, value);
     let transaction = Transaction { writes: vec![write], durability, may_block: true, ..Transaction::default() };
@@ -51,7 +51,7 @@ async fn transactions(store: &dyn Store) {
     let entry = entries[0].clone().expect("entry");
     assert_eq!((entry.created, entry.modified, entry.version), (revision, revision, 1));
     assert_eq!(&entry.value[..], format!("1@{revision}").as_bytes());
-    let again = store.commit(create).await.expect("answer");
+    let again = store.commit(create).await.expect("commit");
     assert!(matches!(again, Outcome::Refused { index: 0, current: Some(_) }), "{again:?}");
     let update = |at| Transaction {
         expect: expect(Condition::Modified(at)),
@@ -126,7 +126,7 @@ async fn watches(store: &dyn Store) {
     let mut other = store.watch("none-yet", "", start).expect("watch");
     put(store, "none-yet", "x", "y", Durability::Synced).await;
     assert_eq!(other.next().await.expect("batch").events.len(), 1);
-    // Who is slow to read holds little of what is large.
+    // Batches are limited in size, so a slow watcher holds little memory.
     let (before, large) = (store.local_revision(), "x".repeat(700_000));
     for name in ["1", "2", "3"] {
         put(store, "large", name, &large, Durability::Relaxed).await;

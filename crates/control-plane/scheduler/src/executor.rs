@@ -1,4 +1,4 @@
-//! Calls that carry decisions out, beside the scheduler's own task.
+//! API calls that carry out scheduling decisions, in background tasks.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,8 +10,8 @@ use coracle_client::{
 use coracle_json::{Value, json};
 use coracle_plan_core::pod::condition;
 use coracle_plan_core::time::seconds;
-use coracle_plan_scheduler::plugins::volume_binding::Choice;
-use coracle_plan_scheduler::{Nomination, PodInfo, Refusal};
+use coracle_plan_scheduler::plugins::volume_binding::VolumeAction;
+use coracle_plan_scheduler::{Nomination, PodInfo, SchedulingFailure};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
 use tokio::sync::mpsc;
@@ -23,13 +23,14 @@ const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
 /// Source: `VolumeBindingArgs.bindTimeoutSeconds`.
 const BIND_WAIT_MAX: Duration = Duration::from_secs(600);
 
-/// What became of a call that the scheduler's state depends on.
+/// The result of a binding, reported back to the scheduler loop.
 pub enum Outcome {
     Bound { uid: String },
     BindFailed { uid: String, pod: Arc<Pod>, message: String },
 }
 
-pub struct Act {
+/// Spawns the API calls for scheduling decisions.
+pub struct Executor {
     client: Client,
     recorder: EventRecorder,
     name: String,
@@ -38,7 +39,7 @@ pub struct Act {
     stop: CancellationToken,
 }
 
-impl Act {
+impl Executor {
     pub fn new(
         client: Client,
         recorder: EventRecorder,
@@ -50,7 +51,7 @@ impl Act {
         Self { client, recorder, name: name.to_owned(), outcomes, tasks, stop }
     }
 
-    pub fn bind(&self, pod: Arc<Pod>, node: String, volumes: Vec<Choice>) {
+    pub fn bind(&self, pod: Arc<Pod>, node: String, volumes: Vec<VolumeAction>) {
         let client = self.client.clone();
         let recorder = self.recorder.clone();
         let outcomes = self.outcomes.clone();
@@ -63,42 +64,42 @@ impl Act {
                     recorder.normal(&reference_to(&*pod), "Scheduled", &message);
                     Outcome::Bound { uid }
                 }
-                Err(Failed::Gone) => Outcome::Bound { uid },
-                Err(Failed::Stopped) => return,
-                Err(Failed::Because(message)) => Outcome::BindFailed { uid, pod, message },
+                Err(BindError::PodDeleted) => Outcome::Bound { uid },
+                Err(BindError::Stopped) => return,
+                Err(BindError::Other(message)) => Outcome::BindFailed { uid, pod, message },
             };
-            // An error means that the scheduler has stopped.
+            // The send only fails if the scheduler has stopped.
             let _ = outcomes.send(outcome).await;
         });
     }
 
-    /// Tells the world why the pod waits and, when that was decided, ends its victims.
-    pub fn refuse(&self, pod: Arc<Pod>, refusal: Refusal) {
+    /// Records why the pod is unschedulable and evicts its preemption victims, if any.
+    pub fn report_unschedulable(&self, pod: Arc<Pod>, failure: SchedulingFailure) {
         let client = self.client.clone();
         let recorder = self.recorder.clone();
         let name = self.name.clone();
         self.tasks.spawn(async move {
-            recorder.warning(&reference_to(&*pod), "FailedScheduling", &refusal.message);
+            recorder.warning(&reference_to(&*pod), "FailedScheduling", &failure.message);
             if let Err(error) =
-                set_unscheduled(&client, &pod, "Unschedulable", &refusal.message, &refusal.nomination).await
+                set_unscheduled(&client, &pod, "Unschedulable", &failure.message, &failure.nomination).await
             {
-                tracing::debug!(%error, pod = pod.name(), "say why the pod waits");
+                tracing::debug!(%error, pod = pod.name(), "failed to update the PodScheduled condition");
             }
-            let Nomination::Free(preemption) = refusal.nomination else { return };
+            let Nomination::Preempt(preemption) = failure.nomination else { return };
             for victim in &preemption.victims {
                 if let Err(error) = evict(&client, &recorder, &name, &pod, &preemption.node, victim).await {
-                    tracing::debug!(%error, pod = victim.pod.name(), "preempt");
+                    tracing::debug!(%error, pod = victim.pod.name(), "failed to preempt pod");
                 }
             }
             for other in &preemption.displaced {
                 if let Err(error) = patch_status(&client, &other.pod, json!({"nominatedNodeName": null})).await {
-                    tracing::debug!(%error, pod = other.pod.name(), "take the node back");
+                    tracing::debug!(%error, pod = other.pod.name(), "failed to clear the nominated node");
                 }
             }
         });
     }
 
-    /// The pod could not be bound although a node was found.
+    /// Records that binding the pod failed.
     pub fn report_error(&self, pod: &Arc<Pod>, message: &str) {
         let client = self.client.clone();
         let recorder = self.recorder.clone();
@@ -106,37 +107,37 @@ impl Act {
         self.tasks.spawn(async move {
             recorder.warning(&reference_to(&*pod), "FailedScheduling", &message);
             if let Err(error) = set_unscheduled(&client, &pod, "SchedulerError", &message, &Nomination::Clear).await {
-                tracing::debug!(%error, pod = pod.name(), "say why the pod waits");
+                tracing::debug!(%error, pod = pod.name(), "failed to update the PodScheduled condition");
             }
         });
     }
 }
 
 /// Why a pod could not be bound.
-enum Failed {
-    /// It is not there any more.
-    Gone,
-    /// The scheduler ends while a volume is being made; the next one finds the pod as it is.
+enum BindError {
+    /// The pod was deleted.
+    PodDeleted,
+    /// The scheduler stopped while waiting for a volume. The next one retries the pod.
     Stopped,
-    Because(String),
+    Other(String),
 }
 
 async fn bind(
     client: &Client,
     pod: &Pod,
     node: &str,
-    volumes: &[Choice],
+    volumes: &[VolumeAction],
     stop: &CancellationToken,
-) -> std::result::Result<(), Failed> {
-    for choice in volumes {
-        let begun = bind_volume(client, choice, node).await;
-        begun.map_err(|error| Failed::Because(format!("binding volumes: {error}")))?;
+) -> std::result::Result<(), BindError> {
+    for action in volumes {
+        let result = bind_volume(client, action, node).await;
+        result.map_err(|error| BindError::Other(format!("binding volumes: {error}")))?;
     }
-    for Choice::Bind { claim, .. } | Choice::Provision { claim } in volumes {
+    for VolumeAction::Bind { claim, .. } | VolumeAction::Provision { claim } in volumes {
         let wait = tokio::time::timeout(BIND_WAIT_MAX, wait_bound(client, claim));
-        let bound = stop.run_until_cancelled(wait).await.ok_or(Failed::Stopped)?;
+        let bound = stop.run_until_cancelled(wait).await.ok_or(BindError::Stopped)?;
         let bound = bound.unwrap_or_else(|_| Err("context deadline exceeded".to_owned()));
-        bound.map_err(|why| Failed::Because(format!("binding volumes: {why}")))?;
+        bound.map_err(|reason| BindError::Other(format!("binding volumes: {reason}")))?;
     }
     let binding = json!({
         "apiVersion": "v1",
@@ -149,14 +150,14 @@ async fn bind(
     created.map(drop).map_err(|error| rejected(&error))
 }
 
-fn rejected(error: &coracle_client::Error) -> Failed {
-    if error.is_not_found() { Failed::Gone } else { Failed::Because(format!("binding rejected: {error}")) }
+fn rejected(error: &coracle_client::Error) -> BindError {
+    if error.is_not_found() { BindError::PodDeleted } else { BindError::Other(format!("binding rejected: {error}")) }
 }
 
-/// Waits until the claim has its volume: the kubelet must not be asked for what is not there.
+/// Waits until the PVC is bound, so that the kubelet is not given a pod whose volume does not exist.
 async fn wait_bound(client: &Client, claim: &PersistentVolumeClaim) -> std::result::Result<(), String> {
     let stop = CancellationToken::new();
-    let _stopped_at_the_end = stop.clone().drop_guard();
+    let _stop_guard = stop.clone().drop_guard();
     let api = Api::<PersistentVolumeClaim>::namespaced(client, claim.namespace());
     let params = ListParams::default().fields(&format!("metadata.name={}", claim.name()));
     let informer = Informer::start(api, params, stop);
@@ -164,12 +165,12 @@ async fn wait_bound(client: &Client, claim: &PersistentVolumeClaim) -> std::resu
     informer.wait_synced().await;
     let mut was_selected = false;
     loop {
-        let now = informer.get(claim.namespace(), claim.name()).filter(|now| now.uid() == claim.uid());
-        let Some(now) = now else { return Err(format!("persistentvolumeclaim {:?} not found", claim.name())) };
-        if now.annotation(BIND_COMPLETED).is_some() {
+        let current = informer.get(claim.namespace(), claim.name()).filter(|current| current.uid() == claim.uid());
+        let Some(current) = current else { return Err(format!("persistentvolumeclaim {:?} not found", claim.name())) };
+        if current.annotation(BIND_COMPLETED).is_some() {
             return Ok(());
         }
-        let is_selected = now.annotation(SELECTED_NODE).is_some();
+        let is_selected = current.annotation(SELECTED_NODE).is_some();
         if was_selected && !is_selected {
             return Err(format!("provisioning failed for PVC {:?}", claim.name()));
         }
@@ -178,10 +179,10 @@ async fn wait_bound(client: &Client, claim: &PersistentVolumeClaim) -> std::resu
     }
 }
 
-/// The volume controller completes what is begun here.
-async fn bind_volume(client: &Client, choice: &Choice, node: &str) -> Result<()> {
-    match choice {
-        Choice::Bind { claim, volume } => {
+/// Starts binding or provisioning a volume. The PersistentVolume controller completes it.
+async fn bind_volume(client: &Client, action: &VolumeAction, node: &str) -> Result<()> {
+    match action {
+        VolumeAction::Bind { claim, volume } => {
             let reference = json!({
                 "apiVersion": "v1",
                 "kind": "PersistentVolumeClaim",
@@ -195,7 +196,7 @@ async fn bind_volume(client: &Client, choice: &Choice, node: &str) -> Result<()>
             let api = Api::<PersistentVolume>::all(client);
             api.patch(volume.name(), &Patch::Merge(patch), &PatchParams::default()).await.map(drop)
         }
-        Choice::Provision { claim } => {
+        VolumeAction::Provision { claim } => {
             let patch = json!({"metadata": {"annotations": {SELECTED_NODE: node}}});
             let api = Api::<PersistentVolumeClaim>::namespaced(client, claim.namespace());
             api.patch(claim.name(), &Patch::Merge(patch), &PatchParams::default()).await.map(drop)
@@ -203,7 +204,7 @@ async fn bind_volume(client: &Client, choice: &Choice, node: &str) -> Result<()>
     }
 }
 
-/// Sets `PodScheduled=False` unless it says the same already.
+/// Sets the `PodScheduled=False` condition and the nominated node, unless they are up to date.
 async fn set_unscheduled(
     client: &Client,
     pod: &Pod,
@@ -212,18 +213,18 @@ async fn set_unscheduled(
     nomination: &Nomination,
 ) -> Result<()> {
     let before = condition(pod, "PodScheduled");
-    let told = before.is_some_and(|before| {
+    let unchanged = before.is_some_and(|before| {
         before.status == "False"
             && before.reason.as_deref() == Some(reason)
             && before.message.as_deref() == Some(message)
     });
     let nominated = pod.status.as_ref().and_then(|status| status.nominated_node_name.as_deref()).unwrap_or_default();
-    let renamed = match nomination {
-        Nomination::Free(preemption) => Some(preemption.node.as_str()),
+    let new_nomination = match nomination {
+        Nomination::Preempt(preemption) => Some(preemption.node.as_str()),
         Nomination::Clear if !nominated.is_empty() => Some(""),
         _ => None,
     };
-    if told && renamed.is_none() {
+    if unchanged && new_nomination.is_none() {
         return Ok(());
     }
     let now = seconds(Timestamp::now());
@@ -237,7 +238,7 @@ async fn set_unscheduled(
         "lastProbeTime": null,
         "lastTransitionTime": since.unwrap_or(now),
     }]});
-    if let Some(node) = renamed {
+    if let Some(node) = new_nomination {
         status["nominatedNodeName"] = if node.is_empty() { Value::Null } else { Value::from(node) };
     }
     patch_status(client, pod, status).await
@@ -292,7 +293,7 @@ mod tests {
 
     use super::*;
 
-    /// Takes patches, and never tells of a volume.
+    /// A transport that accepts patches and never responds to anything else.
     struct NoVolumes;
 
     #[async_trait::async_trait]
@@ -306,15 +307,15 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_claim_without_a_volume_does_not_keep_the_scheduler() {
+    async fn shutdown_does_not_wait_for_volume_binding() {
         let client = Client::new(Arc::new(NoVolumes), "test");
         let mut claim = PersistentVolumeClaim::default();
         claim.metadata.name = Some("data".to_owned());
         claim.metadata.namespace = Some("x".to_owned());
-        let volumes = [Choice::Provision { claim: Arc::new(claim) }];
+        let volumes = [VolumeAction::Provision { claim: Arc::new(claim) }];
         let stop = CancellationToken::new();
         stop.cancel();
         let bound = bind(&client, &Pod::default(), "node-1", &volumes, &stop).await;
-        assert!(matches!(bound, Err(Failed::Stopped)));
+        assert!(matches!(bound, Err(BindError::Stopped)));
     }
 }

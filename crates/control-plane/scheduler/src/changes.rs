@@ -1,4 +1,4 @@
-//! What happens in the cluster, brought into the scheduler's state.
+//! Applies informer changes to the scheduler's state.
 
 use std::sync::Arc;
 
@@ -6,7 +6,7 @@ use coracle_api_types::Object;
 use coracle_client::{Change, Changes};
 use coracle_plan_core::pod::{is_finished, node_name};
 use coracle_plan_scheduler::resources::pod_requests;
-use coracle_plan_scheduler::{Happening, PodInfo};
+use coracle_plan_scheduler::{ClusterEvent, PodInfo};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Namespace, Node, PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
@@ -14,8 +14,8 @@ use k8s_openapi::api::storage::v1::StorageClass;
 
 use crate::{Informers, Scheduler};
 
-/// Subscriptions to everything that matters.
-pub struct Feeds {
+/// Subscriptions to all resources that affect scheduling.
+pub struct Subscriptions {
     pods: Changes<Pod>,
     nodes: Changes<Node>,
     namespaces: Changes<Namespace>,
@@ -35,7 +35,7 @@ pub enum Batch {
     Budgets(Vec<Change<PodDisruptionBudget>>),
 }
 
-impl Feeds {
+impl Subscriptions {
     pub fn new(informers: &Informers) -> Self {
         Self {
             pods: informers.pods.subscribe(),
@@ -48,7 +48,7 @@ impl Feeds {
         }
     }
 
-    /// What came next; what pods need comes before pods. Safe to cancel.
+    /// Returns the next batch of changes, with the objects that pods depend on before pods. Cancel safe.
     pub async fn next(&mut self) -> Batch {
         tokio::select! {
             biased;
@@ -64,10 +64,10 @@ impl Feeds {
 }
 
 impl Scheduler {
-    pub fn take(&mut self, batch: Batch, now: Timestamp) {
+    pub fn handle(&mut self, batch: Batch, now: Timestamp) {
         match batch {
-            Batch::Pods(changes) => changes.into_iter().for_each(|change| self.take_pod(change, now)),
-            Batch::Nodes(changes) => changes.into_iter().for_each(|change| self.take_node(change, now)),
+            Batch::Pods(changes) => changes.into_iter().for_each(|change| self.handle_pod(change, now)),
+            Batch::Nodes(changes) => changes.into_iter().for_each(|change| self.handle_node(change, now)),
             Batch::Namespaces(changes) => {
                 for change in changes {
                     let name = change.key.name;
@@ -94,7 +94,7 @@ impl Scheduler {
                         None => drop(self.cluster.claims.remove(&change.key)),
                     }
                 }
-                self.queue.happened(Happening::Storage, now);
+                self.queue.notify(ClusterEvent::Storage, now);
             }
             Batch::Volumes(changes) => {
                 for change in changes {
@@ -103,7 +103,7 @@ impl Scheduler {
                         None => drop(self.cluster.volumes.remove(&change.key.name)),
                     }
                 }
-                self.queue.happened(Happening::Storage, now);
+                self.queue.notify(ClusterEvent::Storage, now);
             }
             Batch::Classes(changes) => {
                 for change in changes {
@@ -112,25 +112,25 @@ impl Scheduler {
                         None => drop(self.cluster.classes.remove(&change.key.name)),
                     }
                 }
-                self.queue.happened(Happening::Storage, now);
+                self.queue.notify(ClusterEvent::Storage, now);
             }
         }
     }
 
-    fn take_node(&mut self, change: Change<Node>, now: Timestamp) {
+    fn handle_node(&mut self, change: Change<Node>, now: Timestamp) {
         match change.new {
             Some(node) => {
-                let matters = change.old.as_deref().is_none_or(|old| node_matters(old, &node));
+                let is_relevant = change.old.as_deref().is_none_or(|old| affects_scheduling(old, &node));
                 self.cluster.set_node(node);
-                if matters {
-                    self.queue.happened(Happening::Node, now);
+                if is_relevant {
+                    self.queue.notify(ClusterEvent::Node, now);
                 }
             }
             None => self.cluster.remove_node(&change.key.name),
         }
     }
 
-    fn take_pod(&mut self, change: Change<Pod>, now: Timestamp) {
+    fn handle_pod(&mut self, change: Change<Pod>, now: Timestamp) {
         if let Some(old) = &change.old
             && change.new.as_ref().is_none_or(|new| new.uid() != old.uid())
         {
@@ -138,17 +138,17 @@ impl Scheduler {
         }
         let Some(pod) = change.new else { return };
         if !node_name(&pod).is_empty() {
-            self.take_assigned(change.old.as_deref(), &pod, now);
+            self.handle_assigned_pod(change.old.as_deref(), &pod, now);
         } else if pod.is_deleting() || is_finished(&pod) {
             self.queue.remove(pod.uid());
             self.cluster.nominated.remove(pod.uid());
-        } else if self.is_ours(&pod) && !self.cluster.is_assumed(pod.uid()) {
+        } else if self.is_responsible_for(&pod) && !self.cluster.is_assumed(pod.uid()) {
             self.queue.set(Arc::new(PodInfo::new(pod)), now);
         }
     }
 
-    fn take_assigned(&mut self, old: Option<&Pod>, pod: &Arc<Pod>, now: Timestamp) {
-        let placed = old.is_none_or(|old| node_name(old).is_empty());
+    fn handle_assigned_pod(&mut self, old: Option<&Pod>, pod: &Arc<Pod>, now: Timestamp) {
+        let newly_assigned = old.is_none_or(|old| node_name(old).is_empty());
         let changed = old.is_none_or(|old| {
             old.spec != pod.spec
                 || pod_requests(old) != pod_requests(pod)
@@ -158,14 +158,14 @@ impl Scheduler {
                 || coracle_plan_core::pod::condition(old, "DisruptionTarget")
                     != coracle_plan_core::pod::condition(pod, "DisruptionTarget")
         });
-        if placed {
+        if newly_assigned {
             self.queue.remove(pod.uid());
         }
         if changed {
             self.cluster.set_pod(pod);
-            self.queue.happened(Happening::PodPlaced, now);
-            if !placed {
-                self.queue.happened(Happening::PodGone, now);
+            self.queue.notify(ClusterEvent::PodAssigned, now);
+            if !newly_assigned {
+                self.queue.notify(ClusterEvent::PodRemoved, now);
             }
         }
     }
@@ -175,19 +175,19 @@ impl Scheduler {
         self.cluster.nominated.remove(pod.uid());
         self.cluster.remove_pod(pod.uid());
         if !node_name(pod).is_empty() {
-            self.queue.happened(Happening::PodGone, now);
+            self.queue.notify(ClusterEvent::PodRemoved, now);
         }
     }
 
-    fn is_ours(&self, pod: &Pod) -> bool {
+    fn is_responsible_for(&self, pod: &Pod) -> bool {
         let name = pod.spec.as_ref().and_then(|spec| spec.scheduler_name.as_deref());
         name.unwrap_or("default-scheduler") == self.config.scheduler_name
     }
 }
 
-/// Heartbeats and the like wake nobody.
-fn node_matters(old: &Node, new: &Node) -> bool {
-    let offer =
+/// Returns whether a node update can affect scheduling. Heartbeats do not.
+fn affects_scheduling(old: &Node, new: &Node) -> bool {
+    let capabilities =
         |node: &Node| node.status.as_ref().map(|status| (status.allocatable.clone(), status.declared_features.clone()));
-    old.spec != new.spec || old.metadata.labels != new.metadata.labels || offer(old) != offer(new)
+    old.spec != new.spec || old.metadata.labels != new.metadata.labels || capabilities(old) != capabilities(new)
 }
