@@ -1,4 +1,4 @@
-//! Cluster roles that gather the rules of others.
+//! The ClusterRole aggregation controller.
 
 use coracle_api_meta::ObjectKey;
 use coracle_api_types::Object;
@@ -14,8 +14,8 @@ pub fn start(context: &Context) {
     feed_with(&context.tasks, &context.stop, &roles, &queue, {
         let roles = roles.clone();
         move |_| {
-            let gathering = roles.list().into_iter().filter(|role| aggregation::aggregates(role));
-            gathering.map(|role| ObjectKey::new("", role.name())).collect()
+            let aggregated = roles.list().into_iter().filter(|role| aggregation::aggregates(role));
+            aggregated.map(|role| ObjectKey::new("", role.name())).collect()
         }
     });
     let plan = move |request: &Request<ObjectKey>| match roles.get_key(&request.key) {
@@ -23,5 +23,5 @@ pub fn start(context: &Context) {
         None => Plan::nothing(),
     };
     let name = "clusterrole-aggregation-controller";
-    context.spawn(Planned::new(name, context.hands(name), plan), &queue, 1);
+    context.spawn(Planned::new(name, context.executor(name), plan), &queue, 1);
 }

@@ -1,4 +1,4 @@
-//! Horizontal pod autoscalers: reads the scale and the metrics that a decision is made from.
+//! The HorizontalPodAutoscaler controller: fetches the scale and metrics for each decision.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -9,7 +9,7 @@ use coracle_api_meta::{GroupVersion, Gvr, LabelSelector, ObjectKey, Quantity, Va
 use coracle_api_types::Object;
 use coracle_client::{Client, DynamicApi, Error, ListParams};
 use coracle_driver::{Failure, Hands, Queue, Reconcile, Request, feed_with};
-use coracle_plan_controllers::autoscaling::{self, Memory, PodUsage, Sample, Scale, View};
+use coracle_plan_controllers::autoscaling::{self, PodUsage, Sample, Scale, ScaleHistory, View};
 use coracle_plan_core::{Target, select};
 use jiff::Timestamp;
 use k8s_openapi::api::autoscaling::v2::{CrossVersionObjectReference, HorizontalPodAutoscaler, MetricIdentifier};
@@ -21,14 +21,15 @@ use crate::{Context, discovery};
 const NAME: &str = "horizontal-pod-autoscaler";
 const WORKERS: usize = 5;
 const CUSTOM_METRICS: &str = "custom.metrics.k8s.io";
-/// Of custom metrics that do not say it. Source: `metricServerDefaultMetricWindow`.
+/// The window of custom metrics that do not specify one. Source: `metricServerDefaultMetricWindow`.
 const WINDOW: Duration = Duration::from_secs(60);
 
 pub fn start(context: &Context) {
     let queue = Queue::new();
-    // What its own status becomes is no reason to look again: it is looked at from time to time.
+    // Ignore status updates: autoscalers are resynced periodically.
     feed_with(&context.tasks, &context.stop, &context.informers.autoscalers, &queue, |change| {
-        let spec = |object: &Option<Arc<HorizontalPodAutoscaler>>| object.as_ref().map(|own| own.spec.clone());
+        let spec =
+            |object: &Option<Arc<HorizontalPodAutoscaler>>| object.as_ref().map(|autoscaler| autoscaler.spec.clone());
         if change.new.is_some() && spec(&change.old) == spec(&change.new) {
             Vec::new()
         } else {
@@ -36,19 +37,19 @@ pub fn start(context: &Context) {
         }
     });
     let scaler = Scaler {
-        hands: context.hands(NAME),
-        client: context.hands(NAME).client().clone(),
+        executor: context.executor(NAME),
+        client: context.executor(NAME).client().clone(),
         informers: context.informers.clone(),
-        memories: Mutex::default(),
+        histories: Mutex::default(),
     };
     context.spawn(scaler, &queue, WORKERS);
 }
 
 struct Scaler {
-    hands: Hands,
+    executor: Hands,
     client: Client,
     informers: Informers,
-    memories: Mutex<HashMap<ObjectKey, Memory>>,
+    histories: Mutex<HashMap<ObjectKey, ScaleHistory>>,
 }
 
 #[async_trait]
@@ -61,10 +62,10 @@ impl Reconcile for Scaler {
 
     async fn reconcile(&self, request: Request<ObjectKey>) -> Result<Option<Duration>, Failure> {
         let Some(scaler) = self.informers.autoscalers.get_key(&request.key) else {
-            self.memories.lock().unwrap_or_else(PoisonError::into_inner).remove(&request.key);
+            self.histories.lock().unwrap_or_else(PoisonError::into_inner).remove(&request.key);
             return Ok(None);
         };
-        let memory = self.memories.lock().unwrap_or_else(PoisonError::into_inner).get(&request.key).cloned();
+        let history = self.histories.lock().unwrap_or_else(PoisonError::into_inner).get(&request.key).cloned();
         let namespace = scaler.namespace();
         let scale = self.scale(namespace, &scaler.spec.scale_target_ref).await;
         let selector = scale.as_ref().map(|scale| scale.selector.clone()).unwrap_or_default();
@@ -77,12 +78,12 @@ impl Reconcile for Scaler {
             pods: &pods,
             usage,
             samples,
-            rivals: self.rivals(&scaler),
-            memory: memory.unwrap_or_default(),
+            overlapping: self.overlapping(&scaler),
+            history: history.unwrap_or_default(),
         };
-        let (plan, memory) = autoscaling::plan(&view, request.now);
-        self.hands.carry_out(&plan).await?;
-        self.memories.lock().unwrap_or_else(PoisonError::into_inner).insert(request.key, memory);
+        let (plan, history) = autoscaling::plan(&view, request.now);
+        self.executor.carry_out(&plan).await?;
+        self.histories.lock().unwrap_or_else(PoisonError::into_inner).insert(request.key, history);
         Ok(plan.requeue_after)
     }
 }
@@ -91,18 +92,19 @@ impl Scaler {
     async fn scale(&self, namespace: &str, target: &CrossVersionObjectReference) -> Result<Scale, String> {
         let gvr = self.resource(target).await?;
         let api = DynamicApi::namespaced(&self.client, &gvr, namespace);
-        let bytes = api.get_subresource(&target.name, "scale").await.map_err(|error| words(&error))?;
+        let bytes = api.get_subresource(&target.name, "scale").await.map_err(|error| error_message(&error))?;
         let scale: Value = coracle_json::from_slice(&bytes).map_err(|error| error.to_string())?;
-        let number = |path: &str| scale.pointer(path).and_then(Value::as_i64).and_then(|own| i32::try_from(own).ok());
+        let number =
+            |path: &str| scale.pointer(path).and_then(Value::as_i64).and_then(|count| i32::try_from(count).ok());
         Ok(Scale {
             target: Target::new(gvr, ObjectKey::new(namespace, &target.name)),
-            wanted: number("/spec/replicas").unwrap_or_default(),
+            desired: number("/spec/replicas").unwrap_or_default(),
             actual: number("/status/replicas").unwrap_or_default(),
             selector: scale.pointer("/status/selector").and_then(Value::as_str).unwrap_or_default().to_owned(),
         })
     }
 
-    /// The resource of a kind; the kinds that everybody scales are known without asking.
+    /// Resolves a kind to its resource, skipping discovery for the common kinds.
     async fn resource(&self, target: &CrossVersionObjectReference) -> Result<Gvr, String> {
         let version = target.api_version.as_deref().unwrap_or_default();
         let group =
@@ -113,9 +115,11 @@ impl Scaler {
         {
             return Ok(Gvr::new("apps", "v1", *plural));
         }
-        let (all, _) = discovery::preferred(&self.client).await.map_err(|error| words(&error))?;
-        let found = all.into_iter().find(|own| own.gvr.group == group && own.kind == target.kind);
-        found.map(|own| own.gvr).ok_or_else(|| format!("no matches for kind {:?} in group {group:?}", target.kind))
+        let (all, _) = discovery::preferred(&self.client).await.map_err(|error| error_message(&error))?;
+        let found = all.into_iter().find(|resource| resource.gvr.group == group && resource.kind == target.kind);
+        found
+            .map(|resource| resource.gvr)
+            .ok_or_else(|| format!("no matches for kind {:?} in group {group:?}", target.kind))
     }
 
     fn pods(&self, namespace: &str, selector: &str) -> Vec<Arc<Pod>> {
@@ -127,32 +131,32 @@ impl Scaler {
         pods
     }
 
-    fn rivals(&self, scaler: &HorizontalPodAutoscaler) -> Vec<String> {
+    fn overlapping(&self, scaler: &HorizontalPodAutoscaler) -> Vec<String> {
         let all = self.informers.autoscalers.list_namespace(scaler.namespace());
-        let target = |own: &HorizontalPodAutoscaler| {
-            (own.spec.scale_target_ref.kind.clone(), own.spec.scale_target_ref.name.clone())
+        let target = |autoscaler: &HorizontalPodAutoscaler| {
+            (autoscaler.spec.scale_target_ref.kind.clone(), autoscaler.spec.scale_target_ref.name.clone())
         };
-        let mut rivals: Vec<String> = all
+        let mut overlapping: Vec<String> = all
             .iter()
             .filter(|other| target(other) == target(scaler))
             .map(|other| ObjectKey::new(other.namespace(), other.name()).to_string())
             .collect();
-        rivals.sort();
-        rivals
+        overlapping.sort();
+        overlapping
     }
 
     async fn usage(&self, namespace: &str, selector: &str) -> Result<Vec<PodUsage>, String> {
         let api = DynamicApi::namespaced(&self.client, &Gvr::new("metrics.k8s.io", "v1beta1", "pods"), namespace);
         let items = api.list(&ListParams::default().labels(selector)).await;
-        let items =
-            items.map_err(|error| format!("unable to fetch metrics from resource metrics API: {}", words(&error)))?;
+        let items = items
+            .map_err(|error| format!("unable to fetch metrics from resource metrics API: {}", error_message(&error)))?;
         if items.is_empty() {
             return Err("no metrics returned from resource metrics API".to_owned());
         }
         Ok(items.iter().filter_map(read_usage).collect())
     }
 
-    /// Metrics that are not of resources, by position.
+    /// Fetches the non-resource metrics, by index in the spec.
     async fn samples(
         &self,
         scaler: &HorizontalPodAutoscaler,
@@ -161,13 +165,13 @@ impl Scaler {
         let namespace = scaler.namespace();
         let mut samples = BTreeMap::new();
         for (position, spec) in scaler.spec.metrics.iter().flatten().enumerate() {
-            let sample = if let Some(own) = &spec.pods {
-                let items = self.custom(namespace, "pods/*", selector, &own.metric).await;
+            let sample = if let Some(source) = &spec.pods {
+                let items = self.custom(namespace, "pods/*", selector, &source.metric).await;
                 items.map(|items| Sample::Pods(items.iter().filter_map(read_pod).collect()))
-            } else if let Some(own) = &spec.object {
-                self.of_object(namespace, &own.described_object, &own.metric).await
-            } else if let Some(own) = &spec.external {
-                self.external(namespace, &own.metric).await
+            } else if let Some(source) = &spec.object {
+                self.of_object(namespace, &source.described_object, &source.metric).await
+            } else if let Some(source) = &spec.external {
+                self.external(namespace, &source.metric).await
             } else {
                 continue;
             };
@@ -194,7 +198,7 @@ impl Scaler {
             ..ListParams::default()
         };
         let items = DynamicApi::namespaced(&self.client, &gvr, namespace).list(&params).await;
-        let items = items.map_err(|error| format!("{prefix}: {}", words(&error)))?;
+        let items = items.map_err(|error| format!("{prefix}: {}", error_message(&error)))?;
         if items.is_empty() { Err("no metrics returned from custom metrics API".to_owned()) } else { Ok(items) }
     }
 
@@ -217,8 +221,8 @@ impl Scaler {
         let gvr = Gvr::new("external.metrics.k8s.io", "v1beta1", metric.name.as_str());
         let params = ListParams::default().labels(&labels_of(metric));
         let items = DynamicApi::namespaced(&self.client, &gvr, namespace).list(&params).await;
-        let items =
-            items.map_err(|error| format!("unable to fetch metrics from external metrics API: {}", words(&error)))?;
+        let items = items
+            .map_err(|error| format!("unable to fetch metrics from external metrics API: {}", error_message(&error)))?;
         if items.is_empty() {
             return Err("no metrics returned from external metrics API".to_owned());
         }
@@ -230,12 +234,12 @@ fn labels_of(metric: &MetricIdentifier) -> String {
     metric.selector.as_ref().map(|selector| select::compile(selector).to_string()).unwrap_or_default()
 }
 
-/// Thousandths.
+/// Returns a metric's value in milli-units.
 fn value_of(item: &Value) -> Option<i64> {
     Some(Quantity::parse(item.get("value")?.as_str()?).ok()?.milli_value())
 }
 
-/// What a custom metric says of a pod.
+/// Parses a pod's custom metric.
 fn read_pod(item: &Value) -> Option<PodUsage> {
     let seconds = item.get("windowSeconds").and_then(Value::as_u64);
     let value = BTreeMap::from([(String::new(), value_of(item)?)]);
@@ -247,7 +251,7 @@ fn read_pod(item: &Value) -> Option<PodUsage> {
     })
 }
 
-fn words(error: &Error) -> String {
+fn error_message(error: &Error) -> String {
     match error {
         Error::Api(status) => status.message.clone(),
         other => other.to_string(),
@@ -271,7 +275,7 @@ fn read_usage(item: &Value) -> Option<PodUsage> {
     })
 }
 
-/// As Go writes durations: `1m15.5s`. What cannot be read counts as none.
+/// Parses a Go duration such as `1m15.5s`. A malformed one counts as zero.
 fn duration(text: &str) -> Duration {
     coracle_api_meta::duration::parse_clamped(text).unwrap_or_default()
 }
@@ -281,7 +285,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn windows_of_go() {
+    fn parses_go_durations() {
         let millis = |text: &str| duration(text).as_millis();
         assert_eq!([millis("15s"), millis("1m15.5s"), millis("0s"), millis("?")], [15_000, 75_500, 0, 0]);
     }

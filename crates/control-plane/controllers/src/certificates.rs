@@ -1,4 +1,4 @@
-//! Certificate signing requests and tokens of service accounts that are kept in secrets.
+//! Controllers for CertificateSigningRequests, ServiceAccount token Secrets and bootstrap tokens.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use coracle_driver::{Failure, Hands, Planned, Queue, Reconcile, Request, feed, f
 use coracle_json::json;
 use coracle_pki::{Authority, BootstrapToken, ObjectRef, TokenKey, Wanted};
 use coracle_plan_controllers::bootstrap_tokens;
-use coracle_plan_controllers::certificates::{self, Asked};
+use coracle_plan_controllers::certificates::{self, CsrInfo};
 use coracle_plan_core::{Action, Plan};
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::ByteString;
@@ -21,14 +21,14 @@ use k8s_openapi::api::core::v1::{ConfigMap, Secret, ServiceAccount};
 use crate::Context;
 use crate::informers::Informers;
 
-const TOKEN_KEEPER: &str = "serviceaccount-token-controller";
+const TOKEN_CONTROLLER: &str = "serviceaccount-token-controller";
 const TOKEN_TYPE: &str = "kubernetes.io/service-account-token";
 const ACCOUNT_NAME: &str = "kubernetes.io/service-account.name";
 const ACCOUNT_UID: &str = "kubernetes.io/service-account.uid";
 
 pub fn start(context: &Context) {
     start_requests(context);
-    start_cleaning(context);
+    start_cleaner(context);
     start_tokens(context);
     start_bootstrap_tokens(context);
     start_bootstrap_signer(context);
@@ -36,25 +36,28 @@ pub fn start(context: &Context) {
 
 fn start_requests(context: &Context) {
     let Ok(authority) = Authority::load(&context.config.root_ca_pem, &context.config.ca_key_pem) else {
-        // Without the key of the CA another program signs.
+        // Without the CA key, signing is left to an external signer.
         return;
     };
     let queue = Queue::new();
     feed(&context.tasks, &context.stop, &context.informers.requests, &queue);
-    let signer =
-        Signer { informers: context.informers.clone(), hands: context.hands("certificate-controller"), authority };
+    let signer = Signer {
+        informers: context.informers.clone(),
+        executor: context.executor("certificate-controller"),
+        authority,
+    };
     context.spawn(signer, &queue, 1);
 }
 
 struct Signer {
     informers: Informers,
-    hands: Hands,
+    executor: Hands,
     authority: Authority,
 }
 
-fn asked(pem: &str) -> Option<Asked> {
+fn csr_info(pem: &str) -> Option<CsrInfo> {
     let info = coracle_pki::request_info(pem).ok()?;
-    Some(Asked {
+    Some(CsrInfo {
         common_name: info.common_name,
         organizations: info.organizations,
         dns_names: !info.dns_names.is_empty(),
@@ -73,23 +76,23 @@ impl Reconcile for Signer {
     }
 
     async fn reconcile(&self, request: Request<ObjectKey>) -> Result<Option<Duration>, Failure> {
-        let Some(wanted) = self.informers.requests.get_key(&request.key) else { return Ok(None) };
-        let pem = String::from_utf8_lossy(&wanted.spec.request.0).into_owned();
-        let Some(asked) = asked(&pem) else { return Ok(None) };
-        for approval in certificates::approvals(&wanted, &asked) {
-            if self.may(&wanted, approval.subresource).await? {
-                let approved = with_condition(&wanted, ("Approved", "AutoApproved", approval.message), request.now);
+        let Some(csr) = self.informers.requests.get_key(&request.key) else { return Ok(None) };
+        let pem = String::from_utf8_lossy(&csr.spec.request.0).into_owned();
+        let Some(csr_info) = csr_info(&pem) else { return Ok(None) };
+        for approval in certificates::approvals(&csr, &csr_info) {
+            if self.is_authorized(&csr, approval.subresource).await? {
+                let approved = with_condition(&csr, ("Approved", "AutoApproved", approval.message), request.now);
                 return self.update(&approved, "approval").await;
             }
         }
-        match certificates::to_sign(&wanted, &asked) {
+        match certificates::to_sign(&csr, &csr_info) {
             None => Ok(None),
-            Some(Err(why)) => {
-                let failed = with_condition(&wanted, ("Failed", "SignerValidationFailure", &why), request.now);
+            Some(Err(reason)) => {
+                let failed = with_condition(&csr, ("Failed", "SignerValidationFailure", &reason), request.now);
                 self.update(&failed, "status").await
             }
             Some(Ok(seconds)) => {
-                let usages = wanted.spec.usages.as_deref().unwrap_or_default();
+                let usages = csr.spec.usages.as_deref().unwrap_or_default();
                 let valid_for = SignedDuration::from_secs(seconds);
                 let signed = self.authority.sign_request(&pem, &Wanted { usages, now: request.now, valid_for });
                 let certificate = signed.map_err(|error| Failure {
@@ -98,7 +101,7 @@ impl Reconcile for Signer {
                     message: error.to_string(),
                     reason: String::new(),
                 })?;
-                let mut signed = CertificateSigningRequest::clone(&wanted);
+                let mut signed = CertificateSigningRequest::clone(&csr);
                 signed.status.get_or_insert_default().certificate = Some(ByteString(certificate.into_bytes()));
                 self.update(&signed, "status").await
             }
@@ -128,19 +131,19 @@ fn with_condition(
 }
 
 impl Signer {
-    /// Whether who made a request may create this subresource of requests: that is what approves it.
-    async fn may(&self, request: &CertificateSigningRequest, subresource: &str) -> Result<bool, Failure> {
+    /// Returns whether the requester may create this CSR subresource, which auto-approves the request.
+    async fn is_authorized(&self, request: &CertificateSigningRequest, subresource: &str) -> Result<bool, Failure> {
         let spec = &request.spec;
         let review = json!({"apiVersion": "authorization.k8s.io/v1", "kind": "SubjectAccessReview", "spec": {
             "user": spec.username, "uid": spec.uid, "groups": spec.groups, "extra": spec.extra,
             "resourceAttributes": {"group": "certificates.k8s.io", "version": "*", "verb": "create",
                 "resource": "certificatesigningrequests", "subresource": subresource}}});
         let gvr = Gvr::new("authorization.k8s.io", "v1", "subjectaccessreviews");
-        let api = DynamicApi::all(self.hands.client(), &gvr);
-        let answer = api.create(review.to_string().into_bytes(), &WriteParams::default()).await;
-        let answer = answer.map_err(|error| Failure::new("create", "subjectaccessreviews", &error))?;
-        let answer: coracle_json::Value = coracle_json::from_slice(&answer).unwrap_or_default();
-        Ok(answer["status"]["allowed"] == true)
+        let api = DynamicApi::all(self.executor.client(), &gvr);
+        let response = api.create(review.to_string().into_bytes(), &WriteParams::default()).await;
+        let response = response.map_err(|error| Failure::new("create", "subjectaccessreviews", &error))?;
+        let response: coracle_json::Value = coracle_json::from_slice(&response).unwrap_or_default();
+        Ok(response["status"]["allowed"] == true)
     }
 
     async fn update(
@@ -148,23 +151,23 @@ impl Signer {
         request: &CertificateSigningRequest,
         subresource: &str,
     ) -> Result<Option<Duration>, Failure> {
-        let api = Api::<CertificateSigningRequest>::all(self.hands.client());
+        let api = Api::<CertificateSigningRequest>::all(self.executor.client());
         let object = request.to_value().to_string().into_bytes();
-        let answer = api.dynamic().update(request.name(), subresource, object, &WriteParams::default()).await;
-        answer.map(|_| None).map_err(|error| Failure::new("update", "certificatesigningrequests", &error))
+        let response = api.dynamic().update(request.name(), subresource, object, &WriteParams::default()).await;
+        response.map(|_| None).map_err(|error| Failure::new("update", "certificatesigningrequests", &error))
     }
 }
 
-fn start_cleaning(context: &Context) {
+fn start_cleaner(context: &Context) {
     let queue = Queue::new();
     let requests = context.informers.requests.clone();
     feed(&context.tasks, &context.stop, &requests, &queue);
     let plan = move |request: &Request<ObjectKey>| match requests.get_key(&request.key) {
-        Some(own) => certificates::plan_cleaning(&own, expires(&own), request.now),
+        Some(csr) => certificates::plan_cleanup(&csr, expires(&csr), request.now),
         None => Plan::nothing(),
     };
     let name = "csrcleaner";
-    context.spawn(Planned::new(name, context.hands(name), plan), &queue, 1);
+    context.spawn(Planned::new(name, context.executor(name), plan), &queue, 1);
 }
 
 /// When the certificate of a request expires, if it has one.
@@ -187,24 +190,24 @@ fn start_tokens(context: &Context) {
         }
     });
     let ca_pem = context.config.root_ca_pem.clone();
-    let hands = context.hands(TOKEN_KEEPER);
-    context.spawn(TokenKeeper { informers, hands, key, ca_pem }, &queue, 1);
+    let executor = context.executor(TOKEN_CONTROLLER);
+    context.spawn(TokenController { informers, executor, key, ca_pem }, &queue, 1);
 }
 
-/// Keeps tokens of service accounts in secrets.
-struct TokenKeeper {
+/// Populates ServiceAccount token Secrets.
+struct TokenController {
     informers: Informers,
-    hands: Hands,
+    executor: Hands,
     key: TokenKey,
     ca_pem: String,
 }
 
 #[async_trait]
-impl Reconcile for TokenKeeper {
+impl Reconcile for TokenController {
     type Key = ObjectKey;
 
     fn name(&self) -> &str {
-        TOKEN_KEEPER
+        TOKEN_CONTROLLER
     }
 
     async fn reconcile(&self, request: Request<ObjectKey>) -> Result<Option<Duration>, Failure> {
@@ -213,12 +216,12 @@ impl Reconcile for TokenKeeper {
         let account = self.informers.service_accounts.get(secret.namespace(), name);
         let mut plan = plan_token(account.as_deref(), &secret, &self.key, &self.ca_pem);
         if matches!(plan.actions.first(), Some(Action::Delete { .. })) {
-            // An account that was made just before its secret may not be in the cache yet.
-            let accounts = Api::<ServiceAccount>::namespaced(self.hands.client(), secret.namespace());
+            // A ServiceAccount created just before its Secret may not be in the cache yet.
+            let accounts = Api::<ServiceAccount>::namespaced(self.executor.client(), secret.namespace());
             let account = accounts.get_opt(name).await.map_err(|error| Failure::read("serviceaccounts", &error))?;
             plan = plan_token(account.as_ref(), &secret, &self.key, &self.ca_pem);
         }
-        self.hands.carry_out(&plan).await?;
+        self.executor.carry_out(&plan).await?;
         Ok(plan.requeue_after)
     }
 }
@@ -232,16 +235,16 @@ fn start_bootstrap_tokens(context: &Context) {
         None => Plan::nothing(),
     };
     let name = "token-cleaner";
-    context.spawn(Planned::new(name, context.hands(name), plan), &queue, 1);
+    context.spawn(Planned::new(name, context.executor(name), plan), &queue, 1);
 }
 
-/// Signs what joining nodes read, with every token that they may have.
+/// Signs `cluster-info` with every bootstrap token.
 fn start_bootstrap_signer(context: &Context) {
     let queue = Queue::new();
-    let hands = context.hands("bootstrap-signer");
+    let executor = context.executor("bootstrap-signer");
     let (namespace, name) = bootstrap_tokens::CLUSTER_INFO;
     let only = ListParams::default().fields(&format!("metadata.name={name}"));
-    let infos = Informer::start(Api::<ConfigMap>::namespaced(hands.client(), namespace), only, context.stop.clone());
+    let infos = Informer::start(Api::<ConfigMap>::namespaced(executor.client(), namespace), only, context.stop.clone());
     feed(&context.tasks, &context.stop, &infos, &queue);
     let tokens = context.informers.token_secrets.clone();
     feed_with(&context.tasks, &context.stop, &tokens, &queue, move |_| vec![ObjectKey::new(namespace, name)]);
@@ -255,7 +258,7 @@ fn start_bootstrap_signer(context: &Context) {
             &|id, secret, text| BootstrapToken { id: id.to_owned(), secret: secret.to_owned() }.sign_detached(text),
         )
     };
-    context.spawn(Planned::new("bootstrap-signer", hands, plan), &queue, 1);
+    context.spawn(Planned::new("bootstrap-signer", executor, plan), &queue, 1);
 }
 
 /// Fills a token secret, or deletes it when its account is gone.
@@ -267,10 +270,10 @@ fn plan_token(account: Option<&ServiceAccount>, secret: &Secret, key: &TokenKey,
     let Some(account) = account.filter(|account| uid.is_none_or(|uid| uid == account.uid())) else {
         return Plan::from(vec![Action::delete(secret)]);
     };
-    let known = |field: &str| secret.data.as_ref().and_then(|data| data.get(field));
-    let has = |field: &str| known(field).is_some_and(|own| !own.0.is_empty());
-    // The authority may be another than it was.
-    let has_ca = known("ca.crt").is_some_and(|own| own.0 == ca_pem.as_bytes());
+    let field_of = |field: &str| secret.data.as_ref().and_then(|data| data.get(field));
+    let has = |field: &str| field_of(field).is_some_and(|value| !value.0.is_empty());
+    // The CA may have changed.
+    let has_ca = field_of("ca.crt").is_some_and(|value| value.0 == ca_pem.as_bytes());
     if has("token") && has_ca && has("namespace") && uid.is_some() {
         return Plan::nothing();
     }
@@ -293,7 +296,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn secrets_get_tokens_that_end_with_them_and_keep_those_they_have() {
+    fn populates_token_secrets_and_keeps_existing_tokens() {
         let key = TokenKey::load(&TokenKey::generate_pem().expect("key")).expect("key");
         let mut account = ServiceAccount::default();
         account.metadata.name = Some("robot".to_owned());
@@ -317,10 +320,10 @@ mod tests {
         assert_eq!((changes("PEM"), changes("another")), (0, 1));
         let token = token_of(&filled(""));
         let claims = coracle_pki::Jwt::parse(&token).expect("a token").claims().clone();
-        let wanted = json!({"iss": "kubernetes/serviceaccount", "sub": "system:serviceaccount:d:robot",
+        let expected = json!({"iss": "kubernetes/serviceaccount", "sub": "system:serviceaccount:d:robot",
             "kubernetes.io/serviceaccount/namespace": "d", "kubernetes.io/serviceaccount/secret.name": "s",
             "kubernetes.io/serviceaccount/service-account.name": "robot",
             "kubernetes.io/serviceaccount/service-account.uid": "u1"});
-        assert_eq!(claims, wanted);
+        assert_eq!(claims, expected);
     }
 }

@@ -1,4 +1,4 @@
-//! Which resources the server has.
+//! API discovery.
 
 use coracle_api_meta::{GroupVersion, Gvr, Value};
 use coracle_client::{Client, Result};
@@ -13,12 +13,12 @@ pub struct Resource {
 }
 
 impl Resource {
-    pub fn has_verbs(&self, wanted: &[&str]) -> bool {
-        wanted.iter().all(|wanted| self.verbs.iter().any(|verb| verb == wanted))
+    pub fn has_verbs(&self, required: &[&str]) -> bool {
+        required.iter().all(|required| self.verbs.iter().any(|verb| verb == required))
     }
 }
 
-/// Every resource in its preferred version, and the groups that did not answer.
+/// Returns every resource in its preferred version, and the group versions that failed discovery.
 pub async fn preferred(client: &Client) -> Result<(Vec<Resource>, Vec<String>)> {
     let mut resources = read(client, "/api/v1", &GroupVersion::new("", "v1")).await?;
     let groups = client.get_json("/apis").await?;
@@ -30,12 +30,12 @@ pub async fn preferred(client: &Client) -> Result<(Vec<Resource>, Vec<String>)> 
         for text in std::iter::once(preferred).chain(others.filter(|text| *text != preferred)) {
             let Some(version) = GroupVersion::parse(text) else { continue };
             match read(client, &format!("/apis/{text}"), &version).await {
-                Ok(more) => {
-                    for resource in more {
-                        let known = |own: &Resource| {
-                            own.gvr.group == resource.gvr.group && own.gvr.resource == resource.gvr.resource
+                Ok(discovered) => {
+                    for resource in discovered {
+                        let is_same = |other: &Resource| {
+                            other.gvr.group == resource.gvr.group && other.gvr.resource == resource.gvr.resource
                         };
-                        if !resources.iter().any(known) {
+                        if !resources.iter().any(is_same) {
                             resources.push(resource);
                         }
                     }

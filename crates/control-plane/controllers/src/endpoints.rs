@@ -23,22 +23,25 @@ pub fn start(context: &Context) {
     start_mirroring(context);
 }
 
-/// Services that select the pod as it was or is, when something changed that endpoints show.
+/// Returns the Services that select the old or new pod, if the change affects endpoints.
 fn services_of(informers: &Informers, change: &Change<Pod>) -> Vec<ObjectKey> {
     let (old, new) = (change.old.as_deref(), change.new.as_deref());
     if let (Some(old), Some(new)) = (old, new)
-        && !matters(old, new)
+        && !affects_endpoints(old, new)
     {
         return Vec::new();
     }
-    let selects = |own: &k8s_openapi::api::core::v1::Service| {
-        old.is_some_and(|pod| service::selects(own, pod)) || new.is_some_and(|pod| service::selects(own, pod))
+    let selects = |service: &k8s_openapi::api::core::v1::Service| {
+        old.is_some_and(|pod| service::selects(service, pod)) || new.is_some_and(|pod| service::selects(service, pod))
     };
     let services = informers.services.list_namespace(&change.key.namespace).into_iter();
-    services.filter(|own| selects(own)).map(|own| ObjectKey::new(own.namespace(), own.name())).collect()
+    services
+        .filter(|service| selects(service))
+        .map(|service| ObjectKey::new(service.namespace(), service.name()))
+        .collect()
 }
 
-fn matters(old: &Pod, new: &Pod) -> bool {
+fn affects_endpoints(old: &Pod, new: &Pod) -> bool {
     old.metadata.labels != new.metadata.labels
         || old.is_deleting() != new.is_deleting()
         || pod::is_ready(old) != pod::is_ready(new)
@@ -48,9 +51,10 @@ fn matters(old: &Pod, new: &Pod) -> bool {
         || old.uid() != new.uid()
 }
 
-/// Services stay known until their endpoints are gone: a deletion that fails is tried again.
-fn had_service(known: &mut HashSet<ObjectKey>, key: &ObjectKey, is_there: bool, has_endpoints: bool) -> bool {
-    if is_there {
+/// Returns whether the Service existed before. It is remembered until its Endpoints are gone, so that a failed deletion
+/// is retried.
+fn had_service(known: &mut HashSet<ObjectKey>, key: &ObjectKey, exists: bool, has_endpoints: bool) -> bool {
+    if exists {
         return !known.insert(key.clone());
     }
     if has_endpoints { known.contains(key) } else { known.remove(key) }
@@ -72,13 +76,13 @@ fn start_endpoints(context: &Context) {
         let mut known = known.lock().unwrap_or_else(PoisonError::into_inner);
         let had_service = had_service(&mut known, &request.key, service.is_some(), current.is_some());
         drop(known);
-        let wanted = service.as_deref().is_some_and(service::has_endpoints);
-        let pods = if wanted { informers.pods.list_namespace(&request.key.namespace) } else { Vec::new() };
+        let has_selector = service.as_deref().is_some_and(service::has_endpoints);
+        let pods = if has_selector { informers.pods.list_namespace(&request.key.namespace) } else { Vec::new() };
         let (service, endpoints) = (service.as_deref(), current.as_deref());
         endpoints::plan(&endpoints::View { service, had_service, endpoints, pods: &pods })
     };
     let name = "endpoint-controller";
-    context.spawn(Planned::new(name, context.hands(name), plan), &queue, WORKERS);
+    context.spawn(Planned::new(name, context.executor(name), plan), &queue, WORKERS);
 }
 
 fn slices_of(informers: &Informers, key: &ObjectKey) -> Vec<Arc<EndpointSlice>> {
@@ -96,7 +100,8 @@ fn service_of_slice(change: &Change<EndpointSlice>) -> Vec<ObjectKey> {
     names.collect()
 }
 
-/// Nodes come and go, and change their zone. Services that are spread by zones follow what nodes can do too.
+/// Returns the Services affected by a node change: all for a zone change, and topology-aware ones for a readiness
+/// change.
 fn services_of_node(informers: &Informers, change: &Change<Node>) -> Vec<ObjectKey> {
     let zone = |node: &Option<Arc<Node>>| {
         node.as_ref().map(|node| node.label("topology.kubernetes.io/zone").map(str::to_owned))
@@ -106,8 +111,8 @@ fn services_of_node(informers: &Informers, change: &Change<Node>) -> Vec<ObjectK
     if !all && counts(&change.old) == counts(&change.new) {
         return Vec::new();
     }
-    let services = informers.services.list().into_iter().filter(|own| all || topology::is_wanted(own));
-    services.map(|own| ObjectKey::new(own.namespace(), own.name())).collect()
+    let services = informers.services.list().into_iter().filter(|service| all || topology::is_enabled(service));
+    services.map(|service| ObjectKey::new(service.namespace(), service.name())).collect()
 }
 
 fn start_slices(context: &Context) {
@@ -131,12 +136,12 @@ fn start_slices(context: &Context) {
             slices: &slices_of(&informers, &request.key),
             pods: &pods,
             node: &|name| informers.nodes.get("", name),
-            shares: if topology::is_wanted(&service) { topology::shares(&informers.nodes.list()) } else { None },
+            shares: if topology::is_enabled(&service) { topology::shares(&informers.nodes.list()) } else { None },
         };
         endpointslice::plan(&view)
     };
     let name = "endpoint-slice-controller";
-    context.spawn(Planned::new(name, context.hands(name), plan), &queue, WORKERS);
+    context.spawn(Planned::new(name, context.executor(name), plan), &queue, WORKERS);
 }
 
 fn start_mirroring(context: &Context) {
@@ -152,7 +157,7 @@ fn start_mirroring(context: &Context) {
         endpointslice::plan_mirror(current.as_deref(), service.as_deref(), &slices)
     };
     let name = "endpoint-slice-mirroring-controller";
-    context.spawn(Planned::new(name, context.hands(name), plan), &queue, WORKERS);
+    context.spawn(Planned::new(name, context.executor(name), plan), &queue, WORKERS);
 }
 
 #[cfg(test)]
@@ -160,9 +165,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_service_is_known_until_its_endpoints_are_gone() {
+    fn service_is_remembered_until_endpoints_are_deleted() {
         let (mut known, key) = (HashSet::new(), ObjectKey::new("d", "s"));
-        let mut had = |is_there, has_endpoints| had_service(&mut known, &key, is_there, has_endpoints);
+        let mut had = |exists, has_endpoints| had_service(&mut known, &key, exists, has_endpoints);
         assert_eq!([had(true, true), had(false, true), had(false, true)], [false, true, true]);
         assert_eq!([had(false, false), had(false, true)], [true, false]);
     }

@@ -27,14 +27,14 @@ macro_rules! informers {
 
         impl Informers {
             pub fn new(client: &Client, stop: &CancellationToken) -> Self {
-                Self { $($name: follow(client, stop, [$($fields)?].first().copied().unwrap_or("")),)* }
+                Self { $($name: start_informer(client, stop, [$($fields)?].first().copied().unwrap_or("")),)* }
             }
 
             pub async fn wait_synced(&self) {
                 $(self.$name.wait_synced().await;)*
             }
 
-            /// Those that follow all objects of their kind.
+            /// Returns the caches of the informers that have no field selector.
             pub fn caches(&self) -> Caches {
                 let mut caches = Caches::default();
                 $(if [$($fields)?].first().copied().unwrap_or("").is_empty() {
@@ -46,7 +46,7 @@ macro_rules! informers {
     };
 }
 
-fn follow<K: Object>(client: &Client, stop: &CancellationToken, fields: &str) -> Informer<K> {
+fn start_informer<K: Object>(client: &Client, stop: &CancellationToken, fields: &str) -> Informer<K> {
     Informer::start(Api::all(client), ListParams::default().fields(fields), stop.clone())
 }
 

@@ -1,4 +1,4 @@
-//! Jobs, cron jobs, and the end of finished jobs.
+//! The Job, CronJob and TTL-after-finished controllers.
 
 use std::sync::Arc;
 
@@ -47,7 +47,7 @@ fn start_jobs(context: &Context) {
         }
     };
     let name = "job-controller";
-    context.spawn(Planned::new(name, context.hands(name), plan), &queue, WORKERS);
+    context.spawn(Planned::new(name, context.executor(name), plan), &queue, WORKERS);
 }
 
 fn start_cron_jobs(context: &Context) {
@@ -56,7 +56,7 @@ fn start_cron_jobs(context: &Context) {
     feed_with(&context.tasks, &context.stop, &informers.cron_jobs, &queue, {
         let queue = queue.clone();
         move |change: &Change<CronJob>| {
-            let times = |own: &Arc<CronJob>| (own.spec.schedule.clone(), own.spec.time_zone.clone());
+            let times = |cron_job: &Arc<CronJob>| (cron_job.spec.schedule.clone(), cron_job.spec.time_zone.clone());
             if let (Some(old), Some(new)) = (&change.old, &change.new)
                 && times(old) != times(new)
                 && let Some(wait) = cronjob::next_after_change(new, Timestamp::now())
@@ -80,7 +80,7 @@ fn start_cron_jobs(context: &Context) {
         cronjob::plan(&cronjob::View { cron_job: &current, jobs: &jobs }, request.now)
     };
     let name = "cronjob-controller";
-    context.spawn(Planned::new(name, context.hands(name), plan), &queue, WORKERS);
+    context.spawn(Planned::new(name, context.executor(name), plan), &queue, WORKERS);
 }
 
 fn start_ttl(context: &Context) {
@@ -92,5 +92,5 @@ fn start_ttl(context: &Context) {
         None => Plan::nothing(),
     };
     let name = "ttl-after-finished-controller";
-    context.spawn(Planned::new(name, context.hands(name), plan), &queue, 1);
+    context.spawn(Planned::new(name, context.executor(name), plan), &queue, 1);
 }

@@ -1,9 +1,9 @@
-//! Drives the controllers, all in one process.
+//! Runs all built-in controllers in one process.
 //!
-//! [`start`] begins to follow every kind that a controller reads, once for all of them ([`Informers`]), and runs each
-//! controller over its own queue. Controllers meet in objects only. What they decide is in `plan-controllers`; this crate
-//! builds their views, carries their plans out, and keeps what cannot be decided from one view (discovery, the graph of
-//! owners). Nothing polls. It never reads flags, files or the environment.
+//! [`start`] starts one shared informer per kind ([`Informers`]) and runs each controller on its own queue. Controllers
+//! interact only through API objects, and nothing polls. The logic is in `plan-controllers`; this crate builds the
+//! views, executes the plans and holds the state that spans objects (discovery, the ownership graph). It reads no
+//! flags, files or environment variables.
 
 mod access;
 mod autoscaling;
@@ -30,27 +30,27 @@ use tokio_util::task::TaskTracker;
 
 use informers::Informers;
 
-/// How the controllers are run.
+/// Controller configuration.
 #[derive(Clone, Default)]
 pub struct Config {
-    /// PEM of the CA that clients in pods trust the API server by.
+    /// PEM of the CA that clients in pods use to verify the API server.
     pub root_ca_pem: String,
-    /// PEM of that CA's key. Empty: certificate requests are signed by another program.
+    /// PEM of that CA's key. If empty, CSRs are left to an external signer.
     pub ca_key_pem: String,
-    /// PEM of the key that signs service-account tokens. Empty: secrets of that type stay without a token.
+    /// PEM of the key that signs ServiceAccount tokens. If empty, token Secrets are not populated.
     pub service_account_key_pem: String,
 }
 
-/// Who the controllers are to the API server.
+/// The identities that the controllers use with the API server.
 #[derive(Clone)]
 pub struct Clients {
-    /// `system:kube-controller-manager`, which reads what the caches hold.
+    /// `system:kube-controller-manager`, used by the informers.
     pub manager: Client,
-    /// The client of a service account of `kube-system`: each controller writes with the rights of its own.
+    /// Returns the client for a ServiceAccount in `kube-system`. Each controller writes as its own account.
     pub account: Arc<dyn Fn(&str) -> Client + Send + Sync>,
 }
 
-/// Runs every controller until `stop`. The handle ends when everything under way is done.
+/// Runs all controllers until `stop` is cancelled. The task finishes once all in-flight work has.
 pub fn start(config: Config, clients: Clients, stop: CancellationToken) -> JoinHandle<()> {
     tokio::spawn(async move {
         let context = Context::new(config, clients, stop);
@@ -65,15 +65,15 @@ pub fn start(config: Config, clients: Clients, stop: CancellationToken) -> JoinH
             jobs::start(&context);
             storage::start(&context);
             certificates::start(&context);
-            let census = gc::start(&context);
-            policy::start(&context, &census);
+            let index = gc::start(&context);
+            policy::start(&context, &index);
         }
         context.tasks.close();
         context.tasks.wait().await;
     })
 }
 
-/// What controllers share.
+/// State shared by all controllers.
 pub(crate) struct Context {
     config: Config,
     clients: Clients,
@@ -90,8 +90,8 @@ impl Context {
         Self { config, clients, stop, tasks: TaskTracker::new(), informers, caches }
     }
 
-    /// Hands of a controller; `component` is the source of its events.
-    fn hands(&self, component: &str) -> Hands {
+    /// Returns the plan executor for a controller. `component` is the source of its events.
+    fn executor(&self, component: &str) -> Hands {
         let client = match account(component) {
             Some(account) => (self.clients.account)(account),
             None => self.clients.manager.clone(),
@@ -105,8 +105,8 @@ impl Context {
     }
 }
 
-/// The service account of a controller, whose role `system:controller:NAME` is among the bootstrap roles; `None` for what
-/// the controller manager does itself. Source: `kube-controller-manager --use-service-account-credentials`.
+/// Returns a controller's ServiceAccount, which has the bootstrap role `system:controller:NAME`, or `None` if it runs
+/// as the controller manager. Source: `kube-controller-manager --use-service-account-credentials`.
 fn account(component: &str) -> Option<&str> {
     Some(match component {
         "serviceaccount-token-controller" => return None,
@@ -121,6 +121,6 @@ fn account(component: &str) -> Option<&str> {
         "root-ca-certificate-publisher" => "root-ca-cert-publisher",
         "serviceaccount-controller" => "service-account-controller",
         "taint-eviction-controller" => "node-controller",
-        own => own,
+        other => other,
     })
 }

@@ -1,4 +1,4 @@
-//! What every namespace has, and its end.
+//! Namespace controllers: the default ServiceAccount, the root CA ConfigMap and deletion.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -41,7 +41,7 @@ fn start_service_accounts(context: &Context) {
         serviceaccount::plan(&namespace, |name| informers.service_accounts.get(&request.key.name, name).is_some())
     };
     let name = "serviceaccount-controller";
-    context.spawn(Planned::new(name, context.hands(name), plan), &queue, WORKERS);
+    context.spawn(Planned::new(name, context.executor(name), plan), &queue, WORKERS);
 }
 
 fn start_root_ca(context: &Context) {
@@ -59,7 +59,7 @@ fn start_root_ca(context: &Context) {
         root_ca::plan(&namespace, existing.as_deref(), &ca_pem)
     };
     let name = "root-ca-certificate-publisher";
-    context.spawn(Planned::new(name, context.hands(name), plan), &queue, WORKERS);
+    context.spawn(Planned::new(name, context.executor(name), plan), &queue, WORKERS);
 }
 
 fn start_deletion(context: &Context) {
@@ -69,17 +69,18 @@ fn start_deletion(context: &Context) {
     feed_with(&context.tasks, &context.stop, &informers.pods, &queue, {
         let informers = informers.clone();
         move |change: &Change<Pod>| {
-            let ending = informers.namespaces.get("", &change.key.namespace).is_some_and(|own| own.is_deleting());
-            if ending && change.new.is_none() { namespace_key(change) } else { Vec::new() }
+            let terminating =
+                informers.namespaces.get("", &change.key.namespace).is_some_and(|namespace| namespace.is_deleting());
+            if terminating && change.new.is_none() { namespace_key(change) } else { Vec::new() }
         }
     });
-    let hands = context.hands("namespace-controller");
-    context.spawn(Deletion { client: hands.client().clone(), hands, informers }, &queue, WORKERS);
+    let executor = context.executor("namespace-controller");
+    context.spawn(Deletion { client: executor.client().clone(), executor, informers }, &queue, WORKERS);
 }
 
 /// Empties namespaces that are being deleted.
 struct Deletion {
-    hands: Hands,
+    executor: Hands,
     informers: Informers,
     client: Client,
 }
@@ -94,12 +95,12 @@ impl Reconcile for Deletion {
 
     async fn reconcile(&self, request: Request<ObjectKey>) -> Result<Option<Duration>, Failure> {
         let cached = self.informers.namespaces.get_key(&request.key);
-        if !cached.is_some_and(|namespace| namespace::is_ending(&namespace)) {
+        if !cached.is_some_and(|namespace| namespace::is_terminating(&namespace)) {
             return Ok(None);
         }
         let Some(mut latest) = self.latest(&request.key).await? else { return Ok(None) };
         if let Some(plan) = namespace::mark(&latest) {
-            self.hands.carry_out(&plan).await?;
+            self.executor.carry_out(&plan).await?;
             match self.latest(&request.key).await? {
                 Some(marked) => latest = marked,
                 None => return Ok(None),
@@ -107,20 +108,20 @@ impl Reconcile for Deletion {
         }
         let content = self.empty(&request.key.name).await;
         let plan = namespace::plan(&latest, &content, request.now);
-        self.hands.carry_out(&plan).await?;
+        self.executor.carry_out(&plan).await?;
         Ok(plan.requeue_after)
     }
 }
 
 impl Deletion {
-    /// `None` unless it still is to be emptied: the cache may show one that is gone, in whose place there is a new one.
+    /// Fetches the namespace if it is still terminating. The cache may hold a deleted one whose name has been reused.
     async fn latest(&self, key: &ObjectKey) -> Result<Option<Namespace>, Failure> {
         let found = Api::<Namespace>::all(&self.client).get_opt(&key.name).await;
         let found = found.map_err(|error| Failure::read("namespaces", &error))?;
-        Ok(found.filter(namespace::is_ending))
+        Ok(found.filter(namespace::is_terminating))
     }
 
-    /// Asks the content to go and answers what is left: pods first, and only when they are gone the rest.
+    /// Deletes the content, pods first and the rest once they are gone, and returns what remains.
     async fn empty(&self, namespace: &str) -> Content {
         let mut content = Content::default();
         let resources = match discovery::preferred(&self.client).await {
@@ -137,13 +138,13 @@ impl Deletion {
                 Vec::new()
             }
         };
-        let wanted = |own: &&Resource| own.namespaced && own.has_verbs(&["delete", "list"]);
+        let is_deletable = |resource: &&Resource| resource.namespaced && resource.has_verbs(&["delete", "list"]);
         let (pods, rest): (Vec<&Resource>, Vec<&Resource>) =
-            resources.iter().filter(wanted).partition(|own| own.gvr == Gvr::new("", "v1", "pods"));
+            resources.iter().filter(is_deletable).partition(|resource| resource.gvr == Gvr::new("", "v1", "pods"));
         for resource in pods {
             self.empty_resource(namespace, resource, &mut content).await;
         }
-        content.pods_only = content.remaining.iter().any(|left| left.count > 0) || !content.errors.is_empty();
+        content.pods_only = content.remaining.iter().any(|leftover| leftover.count > 0) || !content.errors.is_empty();
         if !content.pods_only {
             for resource in rest {
                 self.empty_resource(namespace, resource, &mut content).await;
@@ -155,17 +156,17 @@ impl Deletion {
     async fn empty_resource(&self, namespace: &str, resource: &Resource, content: &mut Content) {
         match self.try_empty(namespace, resource).await {
             Ok(None) => {}
-            Ok(Some(left)) => {
-                if left.finalizers.is_empty() && left.gvr.resource != "pods" {
-                    let gvr = &left.gvr;
+            Ok(Some(leftover)) => {
+                if leftover.finalizers.is_empty() && leftover.gvr.resource != "pods" {
+                    let gvr = &leftover.gvr;
                     content.errors.push(format!(
                         "unexpected items still remain in namespace: {namespace} for gvr: {}/{}, Resource={}",
                         gvr.group, gvr.version, gvr.resource
                     ));
                 }
-                content.remaining.push(left);
+                content.remaining.push(leftover);
             }
-            // A resource may be withdrawn meanwhile.
+            // The resource may have been removed in the meantime.
             Err(error) if error.is_not_found() => {}
             Err(error) => content.errors.push(error.to_string()),
         }

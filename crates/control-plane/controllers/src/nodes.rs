@@ -9,7 +9,7 @@ use coracle_api_meta::ObjectKey;
 use coracle_api_types::Object;
 use coracle_client::{Api, Change};
 use coracle_driver::{Failure, Hands, Planned, Queue, Reconcile, Request, feed, feed_with};
-use coracle_plan_controllers::node_lifecycle::{self, Evictions};
+use coracle_plan_controllers::node_lifecycle::{self, EvictionMode};
 use coracle_plan_controllers::pod_gc;
 use coracle_plan_core::pod::{self, node_name};
 use coracle_plan_core::time::left;
@@ -22,9 +22,9 @@ use crate::informers::Informers;
 
 const WORKERS: usize = 5;
 const LEASES: &str = "kube-node-lease";
-const SWEEPER: &str = "pod-garbage-collector";
+const POD_GC: &str = "pod-garbage-collector";
 /// Source: `gcCheckPeriod`.
-const SWEEP_EVERY: Duration = Duration::from_secs(20);
+const GC_PERIOD: Duration = Duration::from_secs(20);
 
 pub fn start(context: &Context) {
     start_lifecycle(context);
@@ -32,12 +32,12 @@ pub fn start(context: &Context) {
     start_pod_gc(context);
 }
 
-/// Moments at which something was first seen, by key.
+/// Records when a value was first observed, by key.
 #[derive(Default)]
-struct Seen(Mutex<HashMap<String, (String, Timestamp)>>);
+struct FirstSeen(Mutex<HashMap<String, (String, Timestamp)>>);
 
-impl Seen {
-    /// When `mark` was first seen for the key.
+impl FirstSeen {
+    /// Returns when `mark` was first observed for the key.
     fn since(&self, key: &str, mark: &str, now: Timestamp) -> Timestamp {
         let mut seen = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         match seen.get_mut(key) {
@@ -53,24 +53,24 @@ impl Seen {
         }
     }
 
-    /// Says whether it was known.
+    /// Removes the key. Returns whether it was present.
     fn forget(&self, key: &str) -> bool {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).remove(key).is_some()
     }
 }
 
-/// The node of each zone whose pods had to leave last, and since when.
+/// Rate-limits evictions: the last evicted node of each zone, and when.
 #[derive(Default)]
-struct Evicted(Mutex<HashMap<String, (String, Timestamp)>>);
+struct EvictionLimiter(Mutex<HashMap<String, (String, Timestamp)>>);
 
-impl Evicted {
-    /// How long the node has to wait for its turn; `None` when it is its turn, which is noted.
+impl EvictionLimiter {
+    /// Returns how long the node must wait, or `None` after recording that its eviction starts.
     fn wait(&self, zone: String, node: &str, pause: Duration, now: Timestamp) -> Option<Duration> {
         let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some((own, at)) = last.get(&zone)
+        if let Some((last_node, at)) = last.get(&zone)
             && let Some(left) = left(*at, pause, now)
         {
-            return (own != node).then_some(left);
+            return (last_node != node).then_some(left);
         }
         last.insert(zone, (node.to_owned(), now));
         None
@@ -91,7 +91,7 @@ fn start_lifecycle(context: &Context) {
         let of_node = change.key.namespace == LEASES;
         if of_node { vec![ObjectKey::new("", &change.key.name)] } else { Vec::new() }
     });
-    // Whether pods leave a node depends on how many others fail.
+    // A node's eviction mode depends on how many others are unhealthy.
     feed_with(&context.tasks, &context.stop, &informers.nodes, &queue, {
         let nodes = informers.nodes.clone();
         move |change: &Change<Node>| {
@@ -102,28 +102,29 @@ fn start_lifecycle(context: &Context) {
             failed.map(|node| ObjectKey::new("", node.name())).collect()
         }
     });
-    let heard = Seen::default();
-    let registered = Seen::default();
-    let evicted = Evicted::default();
+    let last_heartbeat = FirstSeen::default();
+    let registered = FirstSeen::default();
+    let limiter = EvictionLimiter::default();
     let plan = move |request: &Request<ObjectKey>| {
         let name = &request.key.name;
         let Some(node) = informers.nodes.get_key(&request.key) else {
-            heard.forget(name);
-            return if registered.forget(name) { Plan::from(vec![removing(name)]) } else { Plan::nothing() };
+            last_heartbeat.forget(name);
+            return if registered.forget(name) { Plan::from(vec![removal_event(name)]) } else { Plan::nothing() };
         };
-        let since = heard.since(name, &heartbeat(&informers, &node), request.now);
+        let since = last_heartbeat.since(name, &heartbeat(&informers, &node), request.now);
         let (pods, mut evictions) = if is_ready(&node) {
-            (Vec::new(), Evictions::Go)
+            (Vec::new(), EvictionMode::Normal)
         } else {
             (pods_on(&informers, name), node_lifecycle::evictions(&node, &informers.nodes.list()))
         };
-        let begins = matches!(evictions, Evictions::Go | Evictions::Slow) && node_lifecycle::begins_to_evict(&node);
+        let begins =
+            matches!(evictions, EvictionMode::Normal | EvictionMode::Slow) && node_lifecycle::begins_to_evict(&node);
         let zone = node_lifecycle::zone(&node);
-        let wait = if begins { evicted.wait(zone, name, evictions.pause(), request.now) } else { None };
+        let wait = if begins { limiter.wait(zone, name, evictions.pause(), request.now) } else { None };
         if wait.is_some() {
-            evictions = Evictions::Rest;
+            evictions = EvictionMode::Paused;
         }
-        let view = node_lifecycle::View { node: &node, heard: since, pods: &pods, evictions };
+        let view = node_lifecycle::View { node: &node, last_heartbeat: since, pods: &pods, evictions };
         let mut plan = node_lifecycle::plan(&view, request.now);
         if let Some(wait) = wait {
             plan.requeue(wait);
@@ -135,15 +136,15 @@ fn start_lifecycle(context: &Context) {
         plan
     };
     let name = "node-controller";
-    context.spawn(Planned::new(name, context.hands(name), plan), &queue, WORKERS);
+    context.spawn(Planned::new(name, context.executor(name), plan), &queue, WORKERS);
 }
 
 fn is_ready(node: &Node) -> bool {
     let conditions = node.status.as_ref().and_then(|status| status.conditions.as_ref());
-    conditions.into_iter().flatten().any(|own| own.type_ == "Ready" && own.status == "True")
+    conditions.into_iter().flatten().any(|condition| condition.type_ == "Ready" && condition.status == "True")
 }
 
-fn removing(name: &str) -> Action {
+fn removal_event(name: &str) -> Action {
     let node = Node {
         metadata: k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta {
             name: Some(name.to_owned()),
@@ -155,7 +156,7 @@ fn removing(name: &str) -> Action {
     Action::event(&node, EventKind::Normal, "RemovingNode", message)
 }
 
-/// Changes whenever the node gives a sign of life.
+/// Returns a value that changes with every heartbeat of the node.
 fn heartbeat(informers: &Informers, node: &Node) -> String {
     let lease = informers.leases.get(LEASES, node.name());
     let renewed = lease.and_then(|lease| lease.spec.as_ref()?.renew_time.as_ref().map(|time| time.0));
@@ -171,8 +172,8 @@ fn key_of(pod: &Pod) -> ObjectKey {
 
 fn no_execute(node: &Node) -> Vec<String> {
     let taints = node.spec.as_ref().and_then(|spec| spec.taints.as_ref());
-    let wanted = taints.into_iter().flatten().filter(|taint| taint.effect == "NoExecute");
-    wanted.map(|taint| format!("{}={}", taint.key, taint.value.as_deref().unwrap_or_default())).collect()
+    let relevant = taints.into_iter().flatten().filter(|taint| taint.effect == "NoExecute");
+    relevant.map(|taint| format!("{}={}", taint.key, taint.value.as_deref().unwrap_or_default())).collect()
 }
 
 fn start_eviction(context: &Context) {
@@ -198,7 +199,7 @@ fn start_eviction(context: &Context) {
             pods_on(&informers, &change.key.name).iter().map(|pod| key_of(pod)).collect()
         }
     });
-    let tainted = Seen::default();
+    let tainted = FirstSeen::default();
     let plan = move |request: &Request<ObjectKey>| {
         let key = request.key.to_string();
         let Some(pod) = informers.pods.get_key(&request.key) else {
@@ -206,7 +207,9 @@ fn start_eviction(context: &Context) {
             return Plan::nothing();
         };
         let node = informers.nodes.get("", node_name(&pod)).filter(|node| !no_execute(node).is_empty());
-        let Some(node) = node.filter(|node| node_lifecycle::stay(&pod, node) != node_lifecycle::Stay::Forever) else {
+        let Some(node) =
+            node.filter(|node| node_lifecycle::tolerated_for(&pod, node) != node_lifecycle::Tolerated::Forever)
+        else {
             if tainted.forget(&key) && !pod.is_deleting() {
                 let message = format!("Cancelling deletion of Pod {key}");
                 return Plan::from(vec![Action::event(&*pod, EventKind::Normal, "TaintManagerEviction", message)]);
@@ -217,7 +220,7 @@ fn start_eviction(context: &Context) {
         node_lifecycle::plan_eviction(&pod, &node, since, request.now)
     };
     let name = "taint-eviction-controller";
-    context.spawn(Planned::new(name, context.hands(name), plan), &queue, WORKERS);
+    context.spawn(Planned::new(name, context.executor(name), plan), &queue, WORKERS);
 }
 
 fn start_pod_gc(context: &Context) {
@@ -226,12 +229,12 @@ fn start_pod_gc(context: &Context) {
     feed_with(&context.tasks, &context.stop, &informers.pods, &queue, {
         let informers = informers.clone();
         move |change: &Change<Pod>| {
-            let stray = |pod: &Pod| match informers.nodes.get("", node_name(pod)) {
+            let is_orphaned = |pod: &Pod| match informers.nodes.get("", node_name(pod)) {
                 Some(node) => pod.is_deleting() && pod_gc::is_out_of_service(&node),
                 None => !node_name(pod).is_empty() || pod.is_deleting(),
             };
-            let wanted = change.new.as_ref().is_none_or(|pod| stray(pod));
-            if wanted { vec![change.key.clone()] } else { Vec::new() }
+            let relevant = change.new.as_ref().is_none_or(|pod| is_orphaned(pod));
+            if relevant { vec![change.key.clone()] } else { Vec::new() }
         }
     });
     feed_with(&context.tasks, &context.stop, &informers.nodes, &queue, {
@@ -243,25 +246,25 @@ fn start_pod_gc(context: &Context) {
             pods_on(&informers, &change.key.name).iter().map(|pod| key_of(pod)).collect()
         }
     });
-    let sweeper = Sweeper { informers, hands: context.hands(SWEEPER), missing: Seen::default() };
-    context.spawn(sweeper, &queue, WORKERS);
+    let collector = PodCollector { informers, executor: context.executor(POD_GC), missing: FirstSeen::default() };
+    context.spawn(collector, &queue, WORKERS);
     start_finished_gc(context);
 }
 
-/// Ends pods that no kubelet will.
-struct Sweeper {
+/// Deletes pods that no kubelet will finish.
+struct PodCollector {
     informers: Informers,
-    hands: Hands,
-    /// Nodes of pods that are not there.
-    missing: Seen,
+    executor: Hands,
+    /// When each pod's node was first seen to be missing.
+    missing: FirstSeen,
 }
 
 #[async_trait]
-impl Reconcile for Sweeper {
+impl Reconcile for PodCollector {
     type Key = ObjectKey;
 
     fn name(&self) -> &str {
-        SWEEPER
+        POD_GC
     }
 
     async fn reconcile(&self, request: Request<ObjectKey>) -> Result<Option<Duration>, Failure> {
@@ -279,19 +282,19 @@ impl Reconcile for Sweeper {
         let since = is_lost.then(|| self.missing.since(&key, name, request.now));
         let plan = pod_gc::plan(&pod, node.as_deref(), since, request.now);
         if is_lost && !plan.is_nothing() {
-            // The cache may be behind, and the pod would be lost.
-            let found = Api::<Node>::all(self.hands.client()).get_opt(name).await;
+            // Confirm with the server: acting on a stale cache would delete a live pod.
+            let found = Api::<Node>::all(self.executor.client()).get_opt(name).await;
             if found.map_err(|error| Failure::read("nodes", &error))?.is_some() {
                 self.missing.forget(&key);
-                return Ok(Some(SWEEP_EVERY));
+                return Ok(Some(GC_PERIOD));
             }
         }
-        self.hands.carry_out(&plan).await?;
+        self.executor.carry_out(&plan).await?;
         Ok(plan.requeue_after)
     }
 }
 
-/// Looks at all finished pods from time to time when there are new ones.
+/// Checks the finished pods periodically while new ones appear.
 fn start_finished_gc(context: &Context) {
     let queue: Queue<String> = Queue::new();
     let pods = context.informers.pods.clone();
@@ -300,13 +303,13 @@ fn start_finished_gc(context: &Context) {
         move |change: &Change<Pod>| {
             let is_finished = |pod: &Option<Arc<Pod>>| pod.as_deref().is_some_and(pod::is_finished);
             if is_finished(&change.new) && !is_finished(&change.old) {
-                queue.add_after("finished".to_owned(), SWEEP_EVERY);
+                queue.add_after("finished".to_owned(), GC_PERIOD);
             }
             Vec::new()
         }
     });
     let plan = move |_: &Request<String>| pod_gc::plan_finished(&pods.list());
-    context.spawn(Planned::new(SWEEPER, context.hands(SWEEPER), plan), &queue, 1);
+    context.spawn(Planned::new(POD_GC, context.executor(POD_GC), plan), &queue, 1);
 }
 
 #[cfg(test)]
@@ -314,8 +317,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_moment_is_kept_until_the_mark_changes() {
-        let seen = Seen::default();
+    fn first_seen_resets_when_mark_changes() {
+        let seen = FirstSeen::default();
         let moment = |second| Timestamp::from_second(second).expect("in range");
         assert_eq!(seen.since("a", "x", moment(1)), moment(1));
         assert_eq!(seen.since("a", "x", moment(2)), moment(1));
@@ -324,11 +327,11 @@ mod tests {
     }
 
     #[test]
-    fn nodes_of_a_zone_lose_their_pods_one_after_the_other() {
-        let evicted = Evicted::default();
+    fn evictions_are_rate_limited_per_zone() {
+        let limiter = EvictionLimiter::default();
         let wait = |zone: &str, node: &str, second| {
             let now = Timestamp::from_second(second).expect("in range");
-            evicted.wait(zone.to_owned(), node, Duration::from_secs(10), now).map(|wait| wait.as_secs())
+            limiter.wait(zone.to_owned(), node, Duration::from_secs(10), now).map(|wait| wait.as_secs())
         };
         assert_eq!(
             [wait("z", "a", 1), wait("z", "a", 2), wait("z", "b", 4), wait("y", "c", 4)],

@@ -18,42 +18,42 @@ use k8s_openapi::api::core::v1::{ContainerStatus, Pod, ResourceQuota};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 
 use crate::Context;
-use crate::gc::Census;
+use crate::gc::ResourceIndex;
 use crate::informers::Informers;
 
 const WORKERS: usize = 2;
 
-pub fn start(context: &Context, census: &Census) {
-    start_disruption(context, census);
+pub fn start(context: &Context, index: &ResourceIndex) {
+    start_disruption(context, index);
     start_stale_disruption(context);
-    start_quota(context, census);
+    start_quota(context, index);
 }
 
-/// Uid and wanted replicas of what an owner leads to.
+/// Returns the UID and desired replicas of an owner's top-level controller.
 fn scale_of(informers: &Informers, namespace: &str, owner: &OwnerReference) -> Option<(String, i32)> {
-    let wanted = |replicas: Option<i32>| replicas.unwrap_or(1);
+    let desired = |replicas: Option<i32>| replicas.unwrap_or(1);
     match owner.kind.as_str() {
         "ReplicaSet" => {
             let set = informers.replica_sets.get(namespace, &owner.name).filter(|set| set.uid() == owner.uid)?;
-            if let Some(above) = controller_of(&set.metadata).filter(|above| above.kind == "Deployment") {
-                let deployment = informers.deployments.get(namespace, &above.name)?;
-                return Some((deployment.uid().to_owned(), wanted(deployment.spec.as_ref()?.replicas)));
+            if let Some(parent) = controller_of(&set.metadata).filter(|parent| parent.kind == "Deployment") {
+                let deployment = informers.deployments.get(namespace, &parent.name)?;
+                return Some((deployment.uid().to_owned(), desired(deployment.spec.as_ref()?.replicas)));
             }
-            Some((set.uid().to_owned(), wanted(set.spec.as_ref()?.replicas)))
+            Some((set.uid().to_owned(), desired(set.spec.as_ref()?.replicas)))
         }
         "ReplicationController" => {
             let controller = informers.replication_controllers.get(namespace, &owner.name)?;
-            Some((controller.uid().to_owned(), wanted(controller.spec.as_ref()?.replicas)))
+            Some((controller.uid().to_owned(), desired(controller.spec.as_ref()?.replicas)))
         }
         "StatefulSet" => {
             let set = informers.stateful_sets.get(namespace, &owner.name).filter(|set| set.uid() == owner.uid)?;
-            Some((set.uid().to_owned(), wanted(set.spec.as_ref()?.replicas)))
+            Some((set.uid().to_owned(), desired(set.spec.as_ref()?.replicas)))
         }
         _ => None,
     }
 }
 
-/// Budgets that select the pod as it was or is.
+/// Returns the budgets that select the old or new pod.
 fn budgets_of(informers: &Informers, change: &Change<Pod>) -> Vec<ObjectKey> {
     let selects = |selector: &coracle_plan_core::select::LabelSelector| {
         let mut pods = change.old.iter().chain(&change.new);
@@ -66,7 +66,7 @@ fn budgets_of(informers: &Informers, change: &Change<Pod>) -> Vec<ObjectKey> {
         .collect()
 }
 
-fn start_disruption(context: &Context, census: &Census) {
+fn start_disruption(context: &Context, index: &ResourceIndex) {
     let queue = Queue::new();
     let informers = context.informers.clone();
     feed(&context.tasks, &context.stop, &informers.budgets, &queue);
@@ -74,22 +74,23 @@ fn start_disruption(context: &Context, census: &Census) {
         let informers = informers.clone();
         move |change| budgets_of(&informers, change)
     });
-    let guard = BudgetKeeper { informers, census: census.clone(), hands: context.hands("controllermanager") };
-    context.spawn(guard, &queue, WORKERS);
+    let controller =
+        DisruptionController { informers, index: index.clone(), executor: context.executor("controllermanager") };
+    context.spawn(controller, &queue, WORKERS);
 }
 
-/// Keeps what budgets allow.
-struct BudgetKeeper {
+/// Maintains the status of PodDisruptionBudgets.
+struct DisruptionController {
     informers: Informers,
-    census: Census,
-    hands: Hands,
+    index: ResourceIndex,
+    executor: Hands,
 }
 
-impl BudgetKeeper {
+impl DisruptionController {
     /// The scale of a controller that is not cached, such as a custom resource.
     async fn scale(&self, namespace: &str, owner: &OwnerReference) -> Result<Option<(String, i32)>, Failure> {
-        let Some(gvr) = self.census.gvr_of_kind(&owner.api_version, &owner.kind) else { return Ok(None) };
-        let api = DynamicApi::namespaced(self.hands.client(), &gvr, namespace);
+        let Some(gvr) = self.index.gvr_of_kind(&owner.api_version, &owner.kind) else { return Ok(None) };
+        let api = DynamicApi::namespaced(self.executor.client(), &gvr, namespace);
         let scale: Value = match api.get_subresource(&owner.name, "scale").await {
             Ok(bytes) => coracle_json::from_slice(&bytes).unwrap_or_default(),
             Err(error) if error.is_not_found() => return Ok(None),
@@ -102,7 +103,7 @@ impl BudgetKeeper {
 }
 
 #[async_trait]
-impl Reconcile for BudgetKeeper {
+impl Reconcile for DisruptionController {
     type Key = ObjectKey;
 
     fn name(&self) -> &str {
@@ -118,8 +119,8 @@ impl Reconcile for BudgetKeeper {
         for owner in disruption::controllers(&budget, &pods) {
             let scale = match scale_of(&self.informers, namespace, &owner) {
                 Some(scale) => Some(scale),
-                None => self.scale(namespace, &owner).await.unwrap_or_else(|why| {
-                    failure = Some(why);
+                None => self.scale(namespace, &owner).await.unwrap_or_else(|reason| {
+                    failure = Some(reason);
                     None
                 }),
             };
@@ -127,8 +128,8 @@ impl Reconcile for BudgetKeeper {
         }
         let scale = |owner: &OwnerReference| scales.get(&owner.uid).cloned().flatten();
         let plan = disruption::plan(&disruption::View { budget: &budget, pods: &pods, scale: &scale }, request.now);
-        // What cannot be read allows nothing, until it can.
-        self.hands.carry_out(&plan).await?;
+        // If a scale cannot be read, the plan allows no disruptions until a retry succeeds.
+        self.executor.carry_out(&plan).await?;
         failure.map_or(Ok(plan.requeue_after), Err)
     }
 }
@@ -144,13 +145,13 @@ fn start_stale_disruption(context: &Context) {
         Some(pod) => disruption::plan_stale(&pod, request.now),
         None => Plan::nothing(),
     };
-    let hands = context.hands("controllermanager");
-    context.spawn(Planned::new("disruption-controller", hands, plan), &queue, 1);
+    let executor = context.executor("controllermanager");
+    context.spawn(Planned::new("disruption-controller", executor, plan), &queue, 1);
 }
 
 fn quotas_in(quotas: &Informer<ResourceQuota>, namespace: &str) -> Vec<ObjectKey> {
-    let own = quotas.list_namespace(namespace).into_iter();
-    own.map(|quota| ObjectKey::new(quota.namespace(), quota.name())).collect()
+    let matching = quotas.list_namespace(namespace).into_iter();
+    matching.map(|quota| ObjectKey::new(quota.namespace(), quota.name())).collect()
 }
 
 fn container_statuses(pod: &Pod) -> Vec<&ContainerStatus> {
@@ -158,9 +159,9 @@ fn container_statuses(pod: &Pod) -> Vec<&ContainerStatus> {
     lists.flatten().flatten().collect()
 }
 
-/// Whether a pod uses as much of quotas as before, as far as it tells.
-fn uses_the_same(old: &Pod, new: &Pod) -> bool {
-    let is_given_the_same = || {
+/// Returns whether a pod update leaves its quota usage unchanged.
+fn has_same_usage(old: &Pod, new: &Pod) -> bool {
+    let has_same_allocation = || {
         let (old, new) = (container_statuses(old), container_statuses(new));
         old.len() == new.len()
             && old
@@ -171,10 +172,10 @@ fn uses_the_same(old: &Pod, new: &Pod) -> bool {
     old.spec == new.spec
         && old.metadata.deletion_timestamp == new.metadata.deletion_timestamp
         && is_finished(old) == is_finished(new)
-        && is_given_the_same()
+        && has_same_allocation()
 }
 
-fn start_quota(context: &Context, census: &Census) {
+fn start_quota(context: &Context, index: &ResourceIndex) {
     let queue = Queue::new();
     let informers = context.informers.clone();
     feed(&context.tasks, &context.stop, &informers.quotas, &queue);
@@ -182,7 +183,7 @@ fn start_quota(context: &Context, census: &Census) {
         let quotas = informers.quotas.clone();
         move |change: &Change<Pod>| {
             let same = match (&change.old, &change.new) {
-                (Some(old), Some(new)) => uses_the_same(old, new),
+                (Some(old), Some(new)) => has_same_usage(old, new),
                 _ => false,
             };
             if same { Vec::new() } else { quotas_in(&quotas, &change.key.namespace) }
@@ -196,33 +197,33 @@ fn start_quota(context: &Context, census: &Census) {
         let quotas = informers.quotas.clone();
         move |change| quotas_in(&quotas, &change.key.namespace)
     });
-    census.on_change({
+    index.on_change({
         let (quotas, queue) = (informers.quotas.clone(), queue.clone());
         move |namespace| quotas_in(&quotas, namespace).into_iter().for_each(|key| queue.add(key))
     });
     let name = "resourcequota-controller";
-    let keeper = QuotaKeeper { informers, census: census.clone(), hands: context.hands(name) };
-    context.spawn(keeper, &queue, WORKERS);
+    let controller = QuotaController { informers, index: index.clone(), executor: context.executor(name) };
+    context.spawn(controller, &queue, WORKERS);
 }
 
-/// Keeps what a quota says is used. The server charges a quota in the transaction that creates the object, and caches hear
-/// of the two in any order: what the caches find wrong is counted again on the server before it is written, and the write
-/// fails when the quota was charged meanwhile. So a quota never shows less than there is.
-struct QuotaKeeper {
+/// Maintains ResourceQuota usage. The server charges a quota in the transaction that creates the object, but the caches
+/// may see the two changes in either order. A discrepancy is therefore recounted on the server before it is written,
+/// and the write conflicts if the quota was charged in the meantime. A quota never shows less than the real usage.
+struct QuotaController {
     informers: Informers,
-    census: Census,
-    hands: Hands,
+    index: ResourceIndex,
+    executor: Hands,
 }
 
-impl QuotaKeeper {
-    /// What the caches would do about a quota; `None` when they do not know all that it is about.
+impl QuotaController {
+    /// Plans a quota from the caches, or returns `None` if they lack a resource that it needs.
     fn cached(&self, quota: &ResourceQuota, now: Timestamp) -> Option<Plan> {
         fn values<K: Object>(informer: &Informer<K>, namespace: &str) -> Vec<Value> {
             let all = informer.list_namespace(namespace).into_iter();
             all.map(|object| object.to_value()).collect()
         }
         let (informers, namespace) = (&self.informers, quota.namespace());
-        let count = |resource: &str| self.census.count(resource, namespace);
+        let count = |resource: &str| self.index.count(resource, namespace);
         let has_device_claims = count("resourceclaims.resource.k8s.io").is_none_or(|count| count > 0);
         let is_cached = |(group, resource): &(&str, &str)| {
             let is_known = group.is_empty() && matches!(*resource, "pods" | "services" | "persistentvolumeclaims");
@@ -239,14 +240,14 @@ impl QuotaKeeper {
     }
 
     async fn list(&self, gvr: &Gvr, namespace: &str) -> Result<Vec<Value>, Failure> {
-        let api = DynamicApi::namespaced(self.hands.client(), gvr, namespace);
+        let api = DynamicApi::namespaced(self.executor.client(), gvr, namespace);
         api.list(&ListParams::default()).await.map_err(|error| Failure::read(&gvr.resource, &error))
     }
 
-    async fn counted(&self, key: &ObjectKey, now: Timestamp) -> Result<Plan, Failure> {
+    async fn recount(&self, key: &ObjectKey, now: Timestamp) -> Result<Plan, Failure> {
         let namespace = key.namespace.as_str();
-        let quotas = Api::<ResourceQuota>::namespaced(self.hands.client(), namespace);
-        // It may list them, not get one.
+        let quotas = Api::<ResourceQuota>::namespaced(self.executor.client(), namespace);
+        // The controller's role allows listing quotas but not getting one.
         let quotas =
             quotas.list(&ListParams::default()).await.map_err(|error| Failure::read("resourcequotas", &error))?;
         let Some(quota) = quotas.items.into_iter().find(|quota| quota.name() == key.name) else {
@@ -260,7 +261,7 @@ impl QuotaKeeper {
         let mut counts = BTreeMap::new();
         let hard = quota.spec.as_ref().and_then(|spec| spec.hard.clone()).unwrap_or_default();
         for resource in hard.keys().filter_map(|name| quota::counted_resource(name)) {
-            let Some(gvr) = self.census.gvr(&resource) else { continue };
+            let Some(gvr) = self.index.gvr(&resource) else { continue };
             counts.insert(resource, self.list(&gvr, namespace).await?.len());
         }
         let view = quota::View {
@@ -273,7 +274,7 @@ impl QuotaKeeper {
 }
 
 #[async_trait]
-impl Reconcile for QuotaKeeper {
+impl Reconcile for QuotaController {
     type Key = ObjectKey;
 
     fn name(&self) -> &str {
@@ -285,8 +286,8 @@ impl Reconcile for QuotaKeeper {
         if let Some(plan) = self.cached(&quota, request.now).filter(|plan| plan.actions.is_empty()) {
             return Ok(plan.requeue_after);
         }
-        let plan = self.counted(&request.key, request.now).await?;
-        self.hands.carry_out(&plan).await?;
+        let plan = self.recount(&request.key, request.now).await?;
+        self.executor.carry_out(&plan).await?;
         Ok(plan.requeue_after)
     }
 }

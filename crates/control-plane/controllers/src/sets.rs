@@ -19,7 +19,7 @@ use crate::Context;
 use crate::workloads::{adopters, owners_of};
 
 const WORKERS: usize = 2;
-/// A node may refuse every pod of a daemon set. Source: `failedPodsBackoff`.
+/// Backoff for failed daemon pods, because a node may reject every one. Source: `failedPodsBackoff`.
 const FAILED_WAIT_FIRST: Duration = Duration::from_secs(1);
 const FAILED_WAIT_MAX: Duration = Duration::from_secs(15 * 60);
 
@@ -43,12 +43,12 @@ fn node_matters(change: &Change<Node>) -> bool {
     old.metadata.labels != new.metadata.labels || taints(old) != taints(new)
 }
 
-/// Failed pods that were replaced, by what they were for: the last one, how many in a row, and when.
+/// Backoff state by DaemonSet and node: the last failed pod, the consecutive failures and the time.
 #[derive(Default)]
 struct Failures(Mutex<HashMap<String, (String, u32, Timestamp)>>);
 
 impl Failures {
-    /// How long the failed pod must wait; `None` when it is replaced now, which is noted.
+    /// Returns the remaining backoff, or `None` after recording that the pod is replaced now.
     fn wait(&self, key: &str, pod: &str, now: Timestamp) -> Option<Duration> {
         let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         known.retain(|_, (_, _, at)| left(*at, FAILED_WAIT_MAX * 2, now).is_some());
@@ -112,7 +112,7 @@ fn start_daemon_sets(context: &Context) {
         daemonset::plan(&view, request.now)
     };
     let name = "daemonset-controller";
-    context.spawn(Planned::new(name, context.hands(name), plan), &queue, WORKERS);
+    context.spawn(Planned::new(name, context.executor(name), plan), &queue, WORKERS);
 }
 
 fn start_stateful_sets(context: &Context) {
@@ -138,7 +138,7 @@ fn start_stateful_sets(context: &Context) {
     feed_with(&context.tasks, &context.stop, &informers.claims, &queue, {
         let sets = informers.stateful_sets.clone();
         move |change: &Change<PersistentVolumeClaim>| {
-            // Pods wait for a claim that goes; another one may have its name at once.
+            // Pods wait for a PVC's deletion, and a new PVC may take its name immediately.
             let uid = |claim: &Option<Arc<PersistentVolumeClaim>>| claim.as_ref().map(|claim| claim.uid().to_owned());
             if change.new.is_some() && (change.old.is_none() || uid(&change.old) == uid(&change.new)) {
                 return Vec::new();
@@ -159,7 +159,7 @@ fn start_stateful_sets(context: &Context) {
         statefulset::plan(&view, request.now)
     };
     let name = "statefulset-controller";
-    context.spawn(Planned::new(name, context.hands(name), plan), &queue, WORKERS);
+    context.spawn(Planned::new(name, context.executor(name), plan), &queue, WORKERS);
 }
 
 #[cfg(test)]
@@ -167,7 +167,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pods_that_fail_again_are_replaced_ever_later() {
+    fn failed_pod_backoff_doubles() {
         let failures = Failures::default();
         let wait = |pod: &str, second: i64| {
             failures.wait("a", pod, Timestamp::from_second(second).expect("in range")).map(|wait| wait.as_secs())

@@ -43,11 +43,11 @@ fn claims_for(informers: &Informers, change: &Change<PersistentVolume>) -> Vec<O
     named.chain(waiting.map(|claim| key_of(&claim))).collect()
 }
 
-/// Claims of a pod that ceases to use them; `going` are those of the namespace that are deleted.
-fn claims_of(change: &Change<Pod>, going: impl Fn(&str) -> Vec<ObjectKey>) -> Vec<ObjectKey> {
+/// Returns the PVCs that a pod stops using. `terminating` lists a namespace's PVCs that are being deleted.
+fn claims_of(change: &Change<Pod>, terminating: impl Fn(&str) -> Vec<ObjectKey>) -> Vec<ObjectKey> {
     let Some(old) = &change.old else {
-        // Of a pod that has come and gone nobody knows what it used.
-        return if change.new.is_none() { going(&change.key.namespace) } else { Vec::new() };
+        // The pod was created and deleted unobserved, so its PVCs are unknown.
+        return if change.new.is_none() { terminating(&change.key.namespace) } else { Vec::new() };
     };
     let grace = |pod: &Pod| pod.metadata.deletion_grace_period_seconds;
     if change.new.as_ref().is_some_and(|new| new.uid() == old.uid() && grace(new) == grace(old)) {
@@ -78,14 +78,14 @@ fn start_claims(context: &Context) {
         }
     });
     // One worker: two claims must not choose the same volume.
-    let hands = context.hands(BINDER);
-    context.spawn(Binder { informers, hands }, &queue, 1);
+    let executor = context.executor(BINDER);
+    context.spawn(Binder { informers, executor }, &queue, 1);
 }
 
-/// Binds claims, and lets those go that are deleted and unused.
+/// Binds PVCs, and releases deleted ones that are no longer in use.
 struct Binder {
     informers: Informers,
-    hands: Hands,
+    executor: Hands,
 }
 
 impl Binder {
@@ -112,12 +112,12 @@ impl Reconcile for Binder {
         let pods = if claim.is_deleting() { self.informers.pods.list_namespace(namespace) } else { Vec::new() };
         let mut plan = self.plan(&claim, &pods);
         if claim.is_deleting() && !plan.is_nothing() {
-            // The cache may not know of a pod yet that has just got a node, and its data would be lost.
-            let pods = Api::<Pod>::namespaced(self.hands.client(), namespace).list(&ListParams::default()).await;
+            // Confirm with the server: the cache may lack a just scheduled pod, whose data would be lost.
+            let pods = Api::<Pod>::namespaced(self.executor.client(), namespace).list(&ListParams::default()).await;
             let pods = pods.map_err(|error| Failure::read("pods", &error))?.items.into_iter().map(Arc::new);
             plan = self.plan(&claim, &pods.collect::<Vec<_>>());
         }
-        self.hands.carry_out(&plan).await?;
+        self.executor.carry_out(&plan).await?;
         Ok(plan.requeue_after)
     }
 }
@@ -130,18 +130,18 @@ fn start_volumes(context: &Context) {
         let named = change.old.iter().chain(&change.new).filter_map(|claim| claim.spec.as_ref()?.volume_name.clone());
         named.filter(|name| !name.is_empty()).map(|name| ObjectKey::new("", name)).collect()
     });
-    let hands = context.hands(BINDER);
-    context.spawn(Releaser { informers, hands }, &queue, 1);
+    let executor = context.executor(BINDER);
+    context.spawn(VolumeController { informers, executor }, &queue, 1);
 }
 
-/// Tells what volumes are used for.
-struct Releaser {
+/// Maintains the phase of PersistentVolumes.
+struct VolumeController {
     informers: Informers,
-    hands: Hands,
+    executor: Hands,
 }
 
 #[async_trait]
-impl Reconcile for Releaser {
+impl Reconcile for VolumeController {
     type Key = ObjectKey;
 
     fn name(&self) -> &str {
@@ -156,13 +156,14 @@ impl Reconcile for Releaser {
         let mut claim = self.informers.claims.get(&namespace, &name).filter(|claim| claim.uid() == uid);
         let mut plan = volumes::plan_volume(&volume, claim.as_deref());
         if claim.is_none() && !uid.is_empty() && !plan.is_nothing() {
-            // The cache may not know the claim yet, and what is released may be deleted with all data.
-            let found = Api::<PersistentVolumeClaim>::namespaced(self.hands.client(), &namespace).get_opt(&name).await;
+            // Confirm with the server: the cache may lack the PVC, and a released volume may be deleted with its data.
+            let found =
+                Api::<PersistentVolumeClaim>::namespaced(self.executor.client(), &namespace).get_opt(&name).await;
             let found = found.map_err(|error| Failure::read("persistentvolumeclaims", &error))?;
             claim = found.filter(|claim| claim.uid() == uid).map(Arc::new);
             plan = volumes::plan_volume(&volume, claim.as_deref());
         }
-        self.hands.carry_out(&plan).await?;
+        self.executor.carry_out(&plan).await?;
         Ok(plan.requeue_after)
     }
 }
@@ -171,18 +172,18 @@ fn start_ephemeral(context: &Context) {
     let queue = Queue::new();
     let informers = context.informers.clone();
     feed_with(&context.tasks, &context.stop, &informers.pods, &queue, |change: &Change<Pod>| {
-        let wanted = change.new.as_ref().is_some_and(|pod| {
+        let has_ephemeral = change.new.as_ref().is_some_and(|pod| {
             let volumes = pod.spec.as_ref().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default();
             volumes.iter().any(|volume| volume.ephemeral.is_some())
         });
-        if wanted && change.old.is_none() { vec![change.key.clone()] } else { Vec::new() }
+        if has_ephemeral && change.old.is_none() { vec![change.key.clone()] } else { Vec::new() }
     });
     let plan = move |request: &Request<ObjectKey>| match informers.pods.get_key(&request.key) {
         Some(pod) => volumes::plan_ephemeral(&pod, |name| informers.claims.get(&request.key.namespace, name)),
         None => Plan::nothing(),
     };
     let name = "ephemeral_volume";
-    context.spawn(Planned::new(name, context.hands(name), plan), &queue, 1);
+    context.spawn(Planned::new(name, context.executor(name), plan), &queue, 1);
 }
 
 fn start_attributes(context: &Context) {
@@ -206,7 +207,7 @@ fn start_attributes(context: &Context) {
         None => Plan::nothing(),
     };
     let name = "volumeattributesclass-protection-controller";
-    context.spawn(Planned::new(name, context.hands(name), plan), &queue, 1);
+    context.spawn(Planned::new(name, context.executor(name), plan), &queue, 1);
 }
 
 #[cfg(test)]
@@ -214,7 +215,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pod_that_came_and_went_unseen_frees_claims() {
+    fn unobserved_pod_requeues_terminating_claims() {
         let pod = Some(Arc::new(Pod::default()));
         let freed = |old: &Option<Arc<Pod>>, new: &Option<Arc<Pod>>| {
             let change = Change { key: ObjectKey::new("d", "p"), old: old.clone(), new: new.clone() };

@@ -25,8 +25,8 @@ pub fn start(context: &Context) {
     start_deployments(context);
 }
 
-/// Keys of the owners of kind `kind` that a changed object has or had, and, when it has none, of those that might
-/// adopt it.
+/// Returns the keys of the changed object's old and new owners of `kind`, or of potential adopters if it has no
+/// controller.
 pub fn owners_of<K: Object>(change: &Change<K>, kind: &str, adopters: impl Fn(&K) -> Vec<ObjectKey>) -> Vec<ObjectKey> {
     let mut keys: Vec<ObjectKey> = Vec::new();
     for object in change.old.iter().chain(&change.new) {
@@ -60,15 +60,15 @@ pub fn adopters<K: Object, D: Object>(
         .collect()
 }
 
-/// What went wrong with pods, in the server's words.
+/// Returns the server's message if the last failure concerned pods.
 fn pod_failure(failure: Option<&Failure>) -> Option<String> {
     failure.filter(|failure| failure.resource == "pods").map(|failure| failure.message.clone())
 }
 
-/// Sets of the same controller, when some pods of the set have to go.
+/// Returns the ReplicaSets of the same controller, if this one is scaling down.
 fn siblings_of(informers: &Informers, set: &ReplicaSet) -> Vec<Arc<ReplicaSet>> {
-    let wanted = set.spec.as_ref().and_then(|spec| spec.replicas);
-    let shrinks = set.status.as_ref().map(|status| status.replicas) > wanted;
+    let desired = set.spec.as_ref().and_then(|spec| spec.replicas);
+    let shrinks = set.status.as_ref().map(|status| status.replicas) > desired;
     let Some(owner) = controller_of(&set.metadata).filter(|_| shrinks) else { return Vec::new() };
     let mut sets = informers.replica_sets.list_namespace(set.namespace());
     sets.retain(|other| owner::is_controlled_by(&other.metadata, &owner.uid));
@@ -93,7 +93,7 @@ fn start_replica_sets(context: &Context) {
         replicaset::plan(&view, request.now)
     };
     let name = "replicaset-controller";
-    context.spawn(Planned::new(name, context.hands(name), plan), &queue, WORKERS);
+    context.spawn(Planned::new(name, context.executor(name), plan), &queue, WORKERS);
 }
 
 fn start_replication_controllers(context: &Context) {
@@ -126,7 +126,7 @@ fn start_replication_controllers(context: &Context) {
         replicaset::plan_controller(&controller, &view, request.now)
     };
     let name = "replication-controller";
-    context.spawn(Planned::new(name, context.hands(name), plan), &queue, WORKERS);
+    context.spawn(Planned::new(name, context.executor(name), plan), &queue, WORKERS);
 }
 
 fn start_deployments(context: &Context) {
@@ -158,7 +158,7 @@ fn start_deployments(context: &Context) {
         deployment::plan(&view, request.now)
     };
     let name = "deployment-controller";
-    context.spawn(Planned::new(name, context.hands(name), plan), &queue, WORKERS);
+    context.spawn(Planned::new(name, context.executor(name), plan), &queue, WORKERS);
 }
 
 fn is_recreate(deployment: &Deployment) -> bool {
@@ -170,7 +170,7 @@ fn pods_if_recreate(informers: &Informers, deployment: &Deployment) -> Vec<Arc<P
     if is_recreate(deployment) { informers.pods.list_namespace(deployment.namespace()) } else { Vec::new() }
 }
 
-/// A deployment that recreates goes on when an old pod is gone.
+/// Requeues a `Recreate` Deployment when one of its pods is deleted.
 fn recreate_waiting(informers: &Informers, change: &Change<Pod>) -> Vec<ObjectKey> {
     if change.new.is_some() {
         return Vec::new();

@@ -1,4 +1,4 @@
-//! Bootstrap tokens go when they expire, and vouch for what joining nodes read of the cluster.
+//! Deletes expired bootstrap tokens and signs the `cluster-info` ConfigMap with the others.
 //! Source: `pkg/controller/bootstrap`.
 
 use std::collections::BTreeMap;
@@ -8,12 +8,12 @@ use coracle_plan_core::{Action, Plan};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 
-/// Type of the secrets that hold them.
+/// The type of bootstrap token Secrets.
 pub const TYPE: &str = "bootstrap.kubernetes.io/token";
-/// Where they are.
+/// The namespace of bootstrap token Secrets.
 pub const NAMESPACE: &str = "kube-system";
 const NAME_PREFIX: &str = "bootstrap-token-";
-/// Namespace and name of the map that nodes read before they trust anybody.
+/// Namespace and name of the ConfigMap that joining nodes use to establish trust.
 pub const CLUSTER_INFO: (&str, &str) = ("kube-public", "cluster-info");
 const KUBECONFIG: &str = "kubeconfig";
 const SIGNATURE_PREFIX: &str = "jws-kubeconfig-";
@@ -22,7 +22,8 @@ fn data<'a>(secret: &'a Secret, key: &str) -> Option<&'a str> {
     std::str::from_utf8(&secret.data.as_ref()?.get(key)?.0).ok()
 }
 
-/// When a token is over; `None` for one that stays. A time that cannot be read counts as over: such a token is refused anyway.
+/// Returns the expiry, or `None` if the token has none. An unparsable time is `Some(None)` and counts as expired,
+/// because such a token is rejected anyway.
 fn expiration(secret: &Secret) -> Option<Option<Timestamp>> {
     secret.data.as_ref()?.get("expiration")?;
     Some(data(secret, "expiration").and_then(|text| text.trim().parse().ok()))
@@ -46,16 +47,16 @@ pub fn plan(secret: &Secret, now: Timestamp) -> Plan {
     plan
 }
 
-/// Id and secret of a token that signs.
+/// Returns the ID and secret of a token that is valid for signing.
 fn signing(secret: &Secret, now: Timestamp) -> Option<(&str, &str)> {
-    let (id, own) = (data(secret, "token-id")?, data(secret, "token-secret")?);
+    let (id, token_secret) = (data(secret, "token-id")?, data(secret, "token-secret")?);
     let named = secret.metadata.name.as_deref()?.strip_prefix(NAME_PREFIX) == Some(id);
-    let over = expiration(secret).is_some_and(|expires| expires.is_none_or(|expires| expires <= now));
+    let expired = expiration(secret).is_some_and(|expires| expires.is_none_or(|expires| expires <= now));
     let signs = secret.type_.as_deref() == Some(TYPE) && data(secret, "usage-bootstrap-signing") == Some("true");
-    (named && signs && !over && !id.is_empty() && !own.is_empty()).then_some((id, own))
+    (named && signs && !expired && !id.is_empty() && !token_secret.is_empty()).then_some((id, token_secret))
 }
 
-/// Makes the signatures in the map those of the tokens that there are. `sign` gets id, secret and text.
+/// Updates the ConfigMap to hold one signature per valid token. `sign` takes the token ID, the secret and the content.
 pub fn plan_signatures<'a>(
     info: &ConfigMap,
     secrets: impl Iterator<Item = &'a Secret>,
@@ -65,14 +66,15 @@ pub fn plan_signatures<'a>(
     let data = info.data.clone().unwrap_or_default();
     let Some(text) = data.get(KUBECONFIG) else { return Plan::nothing() };
     let tokens: BTreeMap<&str, &str> = secrets.filter_map(|secret| signing(secret, now)).collect();
-    let signatures = tokens.iter().map(|(id, own)| (format!("{SIGNATURE_PREFIX}{id}"), sign(id, own, text)));
-    let mut wanted = data.clone();
-    wanted.retain(|key, _| !key.starts_with(SIGNATURE_PREFIX));
-    wanted.extend(signatures);
-    if wanted == data {
+    let signatures =
+        tokens.iter().map(|(id, token_secret)| (format!("{SIGNATURE_PREFIX}{id}"), sign(id, token_secret, text)));
+    let mut desired = data.clone();
+    desired.retain(|key, _| !key.starts_with(SIGNATURE_PREFIX));
+    desired.extend(signatures);
+    if desired == data {
         return Plan::nothing();
     }
-    Plan::from(vec![Action::update(&ConfigMap { data: Some(wanted), ..info.clone() })])
+    Plan::from(vec![Action::update(&ConfigMap { data: Some(desired), ..info.clone() })])
 }
 
 #[cfg(test)]
@@ -99,23 +101,25 @@ mod tests {
         let signed = |data: coracle_json::Value, secrets: &[Secret]| {
             let info =
                 coracle_json::from_value(json!({"metadata": {"name": "cluster-info"}, "data": data})).expect("a map");
-            let plan = plan_signatures(&info, secrets.iter(), now, &|id, own, text| format!("{id}{own}{text}"));
+            let plan = plan_signatures(&info, secrets.iter(), now, &|id, token_secret, text| {
+                format!("{id}{token_secret}{text}")
+            });
             plan.actions.into_iter().next().map(|action| match action {
                 Action::Update { object, .. } => object["data"].clone(),
                 other => panic!("{other:?}"),
             })
         };
-        let good = token("a", json!({}));
-        let whole = json!({"jws-kubeconfig-a": "asx", "kubeconfig": "x"});
-        assert_eq!(signed(json!({"kubeconfig": "x"}), std::slice::from_ref(&good)), Some(whole.clone()));
-        assert_eq!(signed(whole.clone(), std::slice::from_ref(&good)), None);
-        assert_eq!(signed(json!({}), std::slice::from_ref(&good)), None);
+        let valid = token("a", json!({}));
+        let with_signature = json!({"jws-kubeconfig-a": "asx", "kubeconfig": "x"});
+        assert_eq!(signed(json!({"kubeconfig": "x"}), std::slice::from_ref(&valid)), Some(with_signature.clone()));
+        assert_eq!(signed(with_signature.clone(), std::slice::from_ref(&valid)), None);
+        assert_eq!(signed(json!({}), std::slice::from_ref(&valid)), None);
         for other in [
             json!({"usage-bootstrap-signing": "false"}),
             json!({"expiration": "2025-01-01T00:00:00Z"}),
             json!({"token-id": "b"}),
         ] {
-            assert_eq!(signed(whole.clone(), &[token("a", other)]), Some(json!({"kubeconfig": "x"})));
+            assert_eq!(signed(with_signature.clone(), &[token("a", other)]), Some(json!({"kubeconfig": "x"})));
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Who may have which certificate, and when requests go. Source: `pkg/controller/certificates`, `pkg/apis/certificates`.
+//! Approval, signing and cleanup of CertificateSigningRequests. Source: `pkg/controller/certificates`,
+//! `pkg/apis/certificates`.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -8,9 +9,9 @@ use coracle_plan_core::{Action, Plan};
 use jiff::Timestamp;
 use k8s_openapi::api::certificates::v1::{CertificateSigningRequest, CertificateSigningRequestCondition};
 
-/// Validity when the request names none, in seconds: a year.
+/// The default and maximum validity: one year.
 const VALID_SECONDS: i64 = 365 * 24 * 3600;
-/// Shortest validity that may be asked for. Source: `spec.expirationSeconds`.
+/// The minimum validity. Source: `spec.expirationSeconds`.
 const VALID_SECONDS_MIN: i64 = 600;
 const HOUR: Duration = Duration::from_secs(3600);
 const DAY: Duration = Duration::from_secs(24 * 3600);
@@ -20,9 +21,9 @@ const KUBELET_CLIENT: &str = "kubernetes.io/kube-apiserver-client-kubelet";
 const KUBELET_SERVING: &str = "kubernetes.io/kubelet-serving";
 const LEGACY: &str = "kubernetes.io/legacy-unknown";
 
-/// What a request asks for, read from its PEM.
+/// The subject and SAN types of a parsed CSR.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Asked {
+pub struct CsrInfo {
     pub common_name: String,
     pub organizations: Vec<String>,
     pub dns_names: bool,
@@ -31,19 +32,19 @@ pub struct Asked {
     pub uris: bool,
 }
 
-/// A permission by which a request may be approved without anybody's word.
+/// A permission that allows a request to be approved automatically.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Approval {
-    /// Of `certificatesigningrequests`, to be created by who made the request.
+    /// The `certificatesigningrequests` subresource that the requester must be allowed to create.
     pub subresource: &'static str,
     pub message: &'static str,
 }
 
-const OWN: Approval = Approval {
+const SELF_NODE_CLIENT: Approval = Approval {
     subresource: "selfnodeclient",
     message: "Auto approving self kubelet client certificate after SubjectAccessReview.",
 };
-const ANY: Approval = Approval {
+const NODE_CLIENT: Approval = Approval {
     subresource: "nodeclient",
     message: "Auto approving kubelet client certificate after SubjectAccessReview.",
 };
@@ -53,68 +54,63 @@ fn conditions(request: &CertificateSigningRequest) -> &[CertificateSigningReques
 }
 
 fn has(request: &CertificateSigningRequest, kind: &str) -> bool {
-    conditions(request).iter().any(|own| own.type_ == kind)
+    conditions(request).iter().any(|condition| condition.type_ == kind)
 }
 
 #[must_use]
 pub fn is_signed(request: &CertificateSigningRequest) -> bool {
-    request.status.as_ref().and_then(|status| status.certificate.as_ref()).is_some_and(|own| !own.0.is_empty())
+    request.status.as_ref().and_then(|status| status.certificate.as_ref()).is_some_and(|pem| !pem.0.is_empty())
 }
 
-/// Whether the usages are these, of which key encipherment may be missing.
-fn check_usages(request: &CertificateSigningRequest, wanted: [&str; 3]) -> Result<(), String> {
-    let own: BTreeSet<&str> = request.spec.usages.iter().flatten().map(String::as_str).collect();
-    let all = BTreeSet::from(wanted);
-    let without: BTreeSet<&str> = wanted.into_iter().filter(|name| *name != "key encipherment").collect();
-    if own == all || own == without {
+/// Checks that the usages are exactly `expected`, with key encipherment optional.
+fn check_usages(request: &CertificateSigningRequest, expected: [&str; 3]) -> Result<(), String> {
+    let usages: BTreeSet<&str> = request.spec.usages.iter().flatten().map(String::as_str).collect();
+    let all = BTreeSet::from(expected);
+    let without: BTreeSet<&str> = expected.into_iter().filter(|name| *name != "key encipherment").collect();
+    if usages == all || usages == without {
         return Ok(());
     }
     Err(format!("usages did not match [{}]", all.into_iter().collect::<Vec<_>>().join(" ")))
 }
 
 fn forbid(names: [(bool, &str); 4]) -> Result<(), String> {
-    match names.into_iter().find(|(there, _)| *there) {
+    match names.into_iter().find(|(present, _)| *present) {
         Some((_, kind)) => Err(format!("{kind} subjectAltNames are not allowed")),
         None => Ok(()),
     }
 }
 
-fn check_node(asked: &Asked) -> Result<(), String> {
-    if asked.common_name.starts_with("system:node:") {
+fn check_node(csr: &CsrInfo) -> Result<(), String> {
+    if csr.common_name.starts_with("system:node:") {
         return Ok(());
     }
     Err("subject common name does not begin with system:node:".to_owned())
 }
 
-fn check_nodes(asked: &Asked) -> Result<(), String> {
-    if asked.organizations == ["system:nodes"] {
+fn check_nodes(csr: &CsrInfo) -> Result<(), String> {
+    if csr.organizations == ["system:nodes"] {
         return Ok(());
     }
     Err("subject organization is not system:nodes".to_owned())
 }
 
 /// Source: `ValidateKubeletClientCSR`.
-fn check_kubelet_client(request: &CertificateSigningRequest, asked: &Asked) -> Result<(), String> {
-    check_nodes(asked)?;
-    forbid([
-        (asked.dns_names, "DNS"),
-        (asked.email_addresses, "Email"),
-        (asked.ip_addresses, "IP"),
-        (asked.uris, "URI"),
-    ])?;
-    check_node(asked)?;
+fn check_kubelet_client(request: &CertificateSigningRequest, csr: &CsrInfo) -> Result<(), String> {
+    check_nodes(csr)?;
+    forbid([(csr.dns_names, "DNS"), (csr.email_addresses, "Email"), (csr.ip_addresses, "IP"), (csr.uris, "URI")])?;
+    check_node(csr)?;
     check_usages(request, ["client auth", "digital signature", "key encipherment"])
 }
 
 /// Source: `ValidateKubeletServingCSR`.
-fn check_kubelet_serving(request: &CertificateSigningRequest, asked: &Asked) -> Result<(), String> {
-    check_nodes(asked)?;
-    if !asked.dns_names && !asked.ip_addresses {
+fn check_kubelet_serving(request: &CertificateSigningRequest, csr: &CsrInfo) -> Result<(), String> {
+    check_nodes(csr)?;
+    if !csr.dns_names && !csr.ip_addresses {
         return Err("DNS or IP subjectAltName is required".to_owned());
     }
-    forbid([(asked.email_addresses, "Email"), (asked.uris, "URI"), (false, ""), (false, "")])?;
+    forbid([(csr.email_addresses, "Email"), (csr.uris, "URI"), (false, ""), (false, "")])?;
     check_usages(request, ["digital signature", "key encipherment", "server auth"])?;
-    check_node(asked)
+    check_node(csr)
 }
 
 /// Source: `validAPIServerClientUsages`.
@@ -130,41 +126,42 @@ fn check_client(request: &CertificateSigningRequest) -> Result<(), String> {
     Err("missing required usage for client certificate: client auth".to_owned())
 }
 
-/// The permissions of which one is enough to approve a request of a kubelet; none when somebody has to look at it.
+/// Returns the permissions, any one of which auto-approves a kubelet's request. Empty if it cannot be auto-approved.
 #[must_use]
-pub fn approvals(request: &CertificateSigningRequest, asked: &Asked) -> Vec<Approval> {
-    let open = !has(request, "Approved") && !has(request, "Denied") && !is_signed(request);
-    if !open || request.spec.signer_name != KUBELET_CLIENT || check_kubelet_client(request, asked).is_err() {
+pub fn approvals(request: &CertificateSigningRequest, csr: &CsrInfo) -> Vec<Approval> {
+    let is_pending = !has(request, "Approved") && !has(request, "Denied") && !is_signed(request);
+    if !is_pending || request.spec.signer_name != KUBELET_CLIENT || check_kubelet_client(request, csr).is_err() {
         return Vec::new();
     }
-    let own = request.spec.username.as_deref() == Some(asked.common_name.as_str());
-    if own { vec![OWN, ANY] } else { vec![ANY] }
+    let is_self = request.spec.username.as_deref() == Some(csr.common_name.as_str());
+    if is_self { vec![SELF_NODE_CLIENT, NODE_CLIENT] } else { vec![NODE_CLIENT] }
 }
 
-/// For how many seconds to sign, or why an approved request cannot be signed. `None` when there is nothing to do for us.
+/// Returns the validity in seconds to sign with, or why an approved request is invalid. `None` if there is nothing to
+/// sign.
 #[must_use]
-pub fn to_sign(request: &CertificateSigningRequest, asked: &Asked) -> Option<Result<i64, String>> {
+pub fn to_sign(request: &CertificateSigningRequest, csr: &CsrInfo) -> Option<Result<i64, String>> {
     let ready = has(request, "Approved") && !has(request, "Denied") && !has(request, "Failed") && !is_signed(request);
     if !ready {
         return None;
     }
     let checked = match request.spec.signer_name.as_str() {
         CLIENT => check_client(request),
-        KUBELET_CLIENT => check_kubelet_client(request, asked),
-        KUBELET_SERVING => check_kubelet_serving(request, asked),
+        KUBELET_CLIENT => check_kubelet_client(request, csr),
+        KUBELET_SERVING => check_kubelet_serving(request, csr),
         LEGACY => Ok(()),
         _ => return None,
     };
-    let wanted = request.spec.expiration_seconds.map_or(VALID_SECONDS, i64::from);
-    Some(checked.map(|()| wanted.clamp(VALID_SECONDS_MIN, VALID_SECONDS)))
+    let desired = request.spec.expiration_seconds.map_or(VALID_SECONDS, i64::from);
+    Some(checked.map(|()| desired.clamp(VALID_SECONDS_MIN, VALID_SECONDS)))
 }
 
-/// Requests do not stay for ever. `expires` is when the certificate does.
+/// Plans the deletion of an old request. `expires` is the expiry of its certificate.
 #[must_use]
-pub fn plan_cleaning(request: &CertificateSigningRequest, expires: Option<Timestamp>, now: Timestamp) -> Plan {
+pub fn plan_cleanup(request: &CertificateSigningRequest, expires: Option<Timestamp>, now: Timestamp) -> Plan {
     let mut plan = Plan::nothing();
-    let made = request.metadata.creation_timestamp.as_ref().map(|made| made.0);
-    let ends = conditions(request).iter().filter_map(|condition| {
+    let created = request.metadata.creation_timestamp.as_ref().map(|created| created.0);
+    let deadlines = conditions(request).iter().filter_map(|condition| {
         let max = match condition.type_.as_str() {
             "Denied" | "Failed" => HOUR,
             "Approved" if is_signed(request) => HOUR,
@@ -173,11 +170,12 @@ pub fn plan_cleaning(request: &CertificateSigningRequest, expires: Option<Timest
         };
         Some(left(condition.last_update_time.as_ref()?.0, max + from_seconds(1), now))
     });
-    let pending = made.filter(|_| conditions(request).is_empty()).map(|made| left(made, DAY + from_seconds(1), now));
+    let pending =
+        created.filter(|_| conditions(request).is_empty()).map(|created| left(created, DAY + from_seconds(1), now));
     let expired = expires.filter(|_| has(request, "Approved"));
     let expired = expired.map(|end| (end > now).then(|| since(now, end) + from_seconds(1)));
-    // `None` is over.
-    match ends.chain(pending).chain(expired).min() {
+    // `None` means that a deadline has passed.
+    match deadlines.chain(pending).chain(expired).min() {
         Some(None) => plan.push(Action::delete(request)),
         Some(Some(left)) => plan.requeue(left),
         None => {}
@@ -204,22 +202,22 @@ mod tests {
         coracle_json::from_value(object).expect("a request")
     }
 
-    fn node() -> Asked {
-        Asked {
+    fn node() -> CsrInfo {
+        CsrInfo {
             common_name: "system:node:a".to_owned(),
             organizations: vec!["system:nodes".to_owned()],
-            ..Asked::default()
+            ..CsrInfo::default()
         }
     }
 
     /// Cases of upstream's `TestCertCreation`, `TestValidateKubeletServingCSR` and `TestValidateKubeletClientCSR`.
     #[test]
-    fn signers_look_at_subject_names_and_usages() {
+    fn signers_validate_subject_names_and_usages() {
         const CLIENT_USAGES: &str = "digital signature,key encipherment,client auth";
         const SERVER_USAGES: &str = "digital signature,server auth";
-        let serving = Asked { dns_names: true, ..node() };
-        let ann = Asked { common_name: "ann".to_owned(), ..Asked::default() };
-        for (signer, usages, asked, wanted) in [
+        let serving = CsrInfo { dns_names: true, ..node() };
+        let ann = CsrInfo { common_name: "ann".to_owned(), ..CsrInfo::default() };
+        for (signer, usages, csr, expected) in [
             (KUBELET_CLIENT, CLIENT_USAGES, node(), None),
             (KUBELET_CLIENT, "digital signature,client auth", node(), None),
             (
@@ -235,13 +233,13 @@ mod tests {
             (
                 KUBELET_SERVING,
                 SERVER_USAGES,
-                Asked { uris: true, ..serving.clone() },
+                CsrInfo { uris: true, ..serving.clone() },
                 Some("URI subjectAltNames are not allowed"),
             ),
             (
                 KUBELET_SERVING,
                 SERVER_USAGES,
-                Asked { common_name: "a".to_owned(), ..serving },
+                CsrInfo { common_name: "a".to_owned(), ..serving },
                 Some("subject common name does not begin with system:node:"),
             ),
             (CLIENT, CLIENT_USAGES, ann.clone(), None),
@@ -254,15 +252,15 @@ mod tests {
             ),
             (LEGACY, "server auth,code signing", ann, None),
         ] {
-            let found = to_sign(&request(signer, usages, &["Approved"]), &asked).expect("for us");
-            assert_eq!(found.err().as_deref(), wanted, "{signer} {usages}");
+            let result = to_sign(&request(signer, usages, &["Approved"]), &csr).expect("a known signer");
+            assert_eq!(result.err().as_deref(), expected, "{signer} {usages}");
         }
         assert_eq!(to_sign(&request("example.com/own", CLIENT_USAGES, &["Approved"]), &node()), None);
         assert_eq!(to_sign(&request(LEGACY, CLIENT_USAGES, &["Approved", "Denied"]), &node()), None);
         let valid = |seconds| {
             let mut request = request(LEGACY, CLIENT_USAGES, &["Approved"]);
             request.spec.expiration_seconds = seconds;
-            to_sign(&request, &node()).expect("for us").expect("signed")
+            to_sign(&request, &node()).expect("a known signer").expect("signed")
         };
         assert_eq!(
             [valid(None), valid(Some(60)), valid(Some(7200)), valid(Some(i32::MAX))],
@@ -273,11 +271,11 @@ mod tests {
     #[test]
     fn kubelets_need_a_permission_to_be_approved() {
         let usages = "digital signature,client auth";
-        let subresources = |request: &CertificateSigningRequest, asked: &Asked| {
-            approvals(request, asked).into_iter().map(|own| own.subresource).collect::<Vec<_>>()
+        let subresources = |request: &CertificateSigningRequest, csr: &CsrInfo| {
+            approvals(request, csr).into_iter().map(|approval| approval.subresource).collect::<Vec<_>>()
         };
         assert_eq!(subresources(&request(KUBELET_CLIENT, usages, &[]), &node()), ["selfnodeclient", "nodeclient"]);
-        let other = Asked { common_name: "system:node:b".to_owned(), ..node() };
+        let other = CsrInfo { common_name: "system:node:b".to_owned(), ..node() };
         assert_eq!(subresources(&request(KUBELET_CLIENT, usages, &[]), &other), ["nodeclient"]);
         assert_eq!(subresources(&request(KUBELET_CLIENT, usages, &["Denied"]), &node()), [""; 0]);
         assert_eq!(subresources(&request(CLIENT, usages, &[]), &node()), [""; 0]);
@@ -285,19 +283,22 @@ mod tests {
 
     /// Cases of upstream's `TestCleanerWithApprovedExpiredCSR`.
     #[test]
-    fn requests_go_after_their_time() {
+    fn deletes_old_requests() {
         let at = |hour: u32| format!("2026-01-{:02}T{:02}:30:00Z", 1 + hour / 24, hour % 24).parse().expect("time");
-        let goes = |conditions: &[&str], signed: bool, expires: Option<u32>, hour: u32| {
+        let is_deleted = |conditions: &[&str], signed: bool, expires: Option<u32>, hour: u32| {
             let mut request = request(CLIENT, "client auth", conditions);
             if signed {
                 request.status.get_or_insert_default().certificate = Some(ByteString(b"x".to_vec()));
             }
-            !plan_cleaning(&request, expires.map(at), at(hour)).actions.is_empty()
+            !plan_cleanup(&request, expires.map(at), at(hour)).actions.is_empty()
         };
-        assert_eq!([goes(&[], false, None, 23), goes(&[], false, None, 24)], [false, true]);
-        assert_eq!([goes(&["Denied"], false, None, 1), goes(&["Denied"], false, None, 2)], [false, true]);
-        assert_eq!([goes(&["Approved"], true, None, 1), goes(&["Approved"], true, None, 2)], [false, true]);
-        assert_eq!([goes(&["Approved"], false, None, 24), goes(&["Approved"], false, None, 25)], [false, true]);
-        assert!(goes(&["Approved"], true, Some(0), 1), "its certificate has expired");
+        assert_eq!([is_deleted(&[], false, None, 23), is_deleted(&[], false, None, 24)], [false, true]);
+        assert_eq!([is_deleted(&["Denied"], false, None, 1), is_deleted(&["Denied"], false, None, 2)], [false, true]);
+        assert_eq!([is_deleted(&["Approved"], true, None, 1), is_deleted(&["Approved"], true, None, 2)], [false, true]);
+        assert_eq!(
+            [is_deleted(&["Approved"], false, None, 24), is_deleted(&["Approved"], false, None, 25)],
+            [false, true]
+        );
+        assert!(is_deleted(&["Approved"], true, Some(0), 1), "its certificate has expired");
     }
 }

@@ -1,4 +1,4 @@
-//! Cron jobs: a job at each scheduled time. Source: `pkg/controller/cronjob`.
+//! CronJobs. Source: `pkg/controller/cronjob`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,12 +17,12 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use crate::job::{finished_condition, is_finished};
 
 const SCHEDULED: &str = "batch.kubernetes.io/cronjob-scheduled-timestamp";
-/// Clocks differ: a job is started so much later. Source: `nextScheduleDelta`.
-const LATER: Duration = Duration::from_millis(100);
-/// Times that may pass without a job before somebody is told.
+/// Delay added to each wakeup to allow for clock skew. Source: `nextScheduleDelta`.
+const SCHEDULE_DELTA: Duration = Duration::from_millis(100);
+/// Number of missed start times above which a warning is emitted.
 const MISSED_MAX: i64 = 100;
 
-/// What is known about one cron job.
+/// The state relevant to one CronJob.
 #[derive(Debug, Clone)]
 pub struct View<'a> {
     pub cron_job: &'a CronJob,
@@ -35,12 +35,12 @@ pub fn plan(view: &View<'_>, now: Timestamp) -> Plan {
     let mut plan = Plan::nothing();
     let spec = &view.cron_job.spec;
     let mut updated = view.cron_job.clone();
-    let own: Vec<&Arc<Job>> =
+    let jobs: Vec<&Arc<Job>> =
         view.jobs.iter().filter(|job| is_controlled_by(&job.metadata, view.cron_job.uid())).collect();
-    note_active(&mut updated, &own, &mut plan);
-    delete_finished(view.cron_job, spec, &own, &mut plan);
+    update_active(&mut updated, &jobs, &mut plan);
+    delete_finished(view.cron_job, spec, &jobs, &mut plan);
     if !view.cron_job.is_deleting() && spec.suspend != Some(true) {
-        schedule(view.cron_job, spec, &own, now, &mut updated, &mut plan);
+        schedule(view.cron_job, spec, &jobs, now, &mut updated, &mut plan);
     }
     if updated.status != view.cron_job.status {
         plan.push(Action::update_status(&updated));
@@ -48,27 +48,28 @@ pub fn plan(view: &View<'_>, now: Timestamp) -> Plan {
     plan
 }
 
-/// Until the next time of a schedule that was just changed: what it would have started before is not made up for.
+/// Returns the time until the next run after a schedule change. Earlier times of the new schedule are not caught up.
 #[must_use]
 pub fn next_after_change(cron_job: &CronJob, now: Timestamp) -> Option<Duration> {
     let schedule = Schedule::parse(&cron_job.spec.schedule).ok()?;
     let next = next_start(cron_job, &schedule, &zone_of(&cron_job.spec).ok()?, now)?;
-    Some(since(now, next) + LATER)
+    Some(since(now, next) + SCHEDULE_DELTA)
 }
 
-/// The last time of a job, else when all began.
+/// Returns the last scheduled time, or else the creation time.
 fn last_start(cron_job: &CronJob, now: Timestamp) -> Timestamp {
     let last = cron_job.status.as_ref().and_then(|status| status.last_schedule_time.as_ref());
     last.or(cron_job.metadata.creation_timestamp.as_ref()).map_or(now, |time| time.0)
 }
 
-/// The next time to come.
+/// Returns the next scheduled time.
 fn next_start(cron_job: &CronJob, schedule: &Schedule, zone: &TimeZone, now: Timestamp) -> Option<Timestamp> {
     let last = last_start(cron_job, now);
     schedule.next(schedule.last(last, now, zone).unwrap_or(last), zone)
 }
 
-/// How many times came after `earliest`, as far apart as the first two. Source: `mostRecentScheduleTime`.
+/// Estimates the number of start times since `earliest` from the interval between the first two. Source:
+/// `mostRecentScheduleTime`.
 fn missed(schedule: &Schedule, earliest: Timestamp, now: Timestamp, zone: &TimeZone) -> i64 {
     let first = schedule.next(earliest, zone).filter(|first| *first <= now);
     let Some((first, second)) = first.and_then(|first| Some((first, schedule.next(first, zone)?))) else { return 0 };
@@ -87,56 +88,58 @@ fn reference(job: &Job) -> ObjectReference {
     }
 }
 
-/// The list of active jobs, and the last success.
-fn note_active(updated: &mut CronJob, own: &[&Arc<Job>], plan: &mut Plan) {
-    let about = updated.clone();
+/// Updates `status.active` and `status.lastSuccessfulTime`.
+fn update_active(updated: &mut CronJob, jobs: &[&Arc<Job>], plan: &mut Plan) {
+    let cron_job = updated.clone();
     let status = updated.status.get_or_insert_default();
     let before = status.active.take().unwrap_or_default();
     let mut active = Vec::new();
-    for known in before {
-        let job = own.iter().find(|job| Some(job.uid()) == known.uid.as_deref());
+    for existing in before {
+        let job = jobs.iter().find(|job| Some(job.uid()) == existing.uid.as_deref());
         match job {
-            Some(job) if !is_finished(job) => active.push(known),
+            Some(job) if !is_finished(job) => active.push(existing),
             Some(job) => {
-                let condition = finished_condition(job).map(|own| own.type_.clone()).unwrap_or_default();
+                let condition = finished_condition(job).map(|condition| condition.type_.clone()).unwrap_or_default();
                 let message = format!("Saw completed job: {}, condition: {condition}", job.name());
-                plan.push(Action::event(&about, EventKind::Normal, "SawCompletedJob", message));
+                plan.push(Action::event(&cron_job, EventKind::Normal, "SawCompletedJob", message));
             }
             None => {
-                let name = known.name.unwrap_or_default();
+                let name = existing.name.unwrap_or_default();
                 let message = format!("Active job went missing: {name}");
-                plan.push(Action::event(&about, EventKind::Normal, "MissingJob", message));
+                plan.push(Action::event(&cron_job, EventKind::Normal, "MissingJob", message));
             }
         }
     }
-    for job in own.iter().filter(|job| !is_finished(job)) {
-        if active.iter().any(|known| known.uid.as_deref() == Some(job.uid())) {
+    for job in jobs.iter().filter(|job| !is_finished(job)) {
+        if active.iter().any(|existing| existing.uid.as_deref() == Some(job.uid())) {
             continue;
         }
         if job.annotation(SCHEDULED).is_some() {
             active.push(reference(job));
         } else {
-            // Made by hand: it neither holds others up nor is replaced by them.
+            // A manually created Job neither blocks scheduled ones nor is replaced by them.
             let message = format!("Saw a job that the controller did not create or forgot: {}", job.name());
-            plan.push(Action::event(&about, EventKind::Warning, "UnexpectedJob", message));
+            plan.push(Action::event(&cron_job, EventKind::Warning, "UnexpectedJob", message));
         }
     }
     status.active = Some(active).filter(|active| !active.is_empty());
-    let done = own.iter().filter(|job| finished_condition(job).is_some_and(|own| own.type_ == "Complete"));
+    let done = jobs.iter().filter(|job| finished_condition(job).is_some_and(|condition| condition.type_ == "Complete"));
     let last = done.filter_map(|job| job.status.as_ref()?.completion_time.clone()).max();
     if last > status.last_successful_time {
         status.last_successful_time = last;
     }
 }
 
-/// Keeps only as many finished jobs as are wanted, the newest.
-fn delete_finished(cron_job: &CronJob, spec: &CronJobSpec, own: &[&Arc<Job>], plan: &mut Plan) {
+/// Deletes the oldest finished Jobs beyond the history limits.
+fn delete_finished(cron_job: &CronJob, spec: &CronJobSpec, jobs: &[&Arc<Job>], plan: &mut Plan) {
     for (kind, limit) in [("Complete", spec.successful_jobs_history_limit), ("Failed", spec.failed_jobs_history_limit)]
     {
         let Some(limit) = limit.and_then(|limit| usize::try_from(limit).ok()) else { continue };
-        let mut finished: Vec<&&Arc<Job>> = own
+        let mut finished: Vec<&&Arc<Job>> = jobs
             .iter()
-            .filter(|job| finished_condition(job).is_some_and(|own| own.type_ == kind) && !job.is_deleting())
+            .filter(|job| {
+                finished_condition(job).is_some_and(|condition| condition.type_ == kind) && !job.is_deleting()
+            })
             .collect();
         finished.sort_by_key(|job| {
             (job.status.as_ref().and_then(|status| status.start_time.clone()), job.name().to_owned())
@@ -167,7 +170,7 @@ fn warn(cron_job: &CronJob, reason: &str, message: String) -> Action {
 fn schedule(
     cron_job: &CronJob,
     spec: &CronJobSpec,
-    own: &[&Arc<Job>],
+    jobs: &[&Arc<Job>],
     now: Timestamp,
     updated: &mut CronJob,
     plan: &mut Plan,
@@ -185,7 +188,7 @@ fn schedule(
     };
     let last = last_start(cron_job, now);
     if let Some(next) = next_start(cron_job, &schedule, &zone, now) {
-        plan.requeue(since(now, next) + LATER);
+        plan.requeue(since(now, next) + SCHEDULE_DELTA);
     }
     let deadline = spec.starting_deadline_seconds.map(from_seconds);
     let earliest = deadline.and_then(|deadline| now.checked_sub(deadline).ok()).map_or(last, |start| start.max(last));
@@ -203,13 +206,13 @@ fn schedule(
         plan.push(warn(cron_job, "TooManyMissedTimes", message.to_owned()));
     }
     let name = format!("{}-{}", cron_job.name(), time.as_second() / 60);
-    if own.iter().any(|job| job.name() == name) {
+    if jobs.iter().any(|job| job.name() == name) {
         updated.status.get_or_insert_default().last_schedule_time = Some(Time(time));
         return;
     }
     let listed = updated.status.clone().unwrap_or_default().active.unwrap_or_default();
-    let is_listed = |job: &Job| listed.iter().any(|known| known.uid.as_deref() == Some(job.uid()));
-    let active: Vec<&&Arc<Job>> = own.iter().filter(|job| is_listed(job)).collect();
+    let is_listed = |job: &Job| listed.iter().any(|existing| existing.uid.as_deref() == Some(job.uid()));
+    let active: Vec<&&Arc<Job>> = jobs.iter().filter(|job| is_listed(job)).collect();
     match spec.concurrency_policy.as_deref() {
         Some("Forbid") if !active.is_empty() => {
             let message = "Not starting job because prior execution is running and concurrency policy is Forbid";
@@ -261,7 +264,7 @@ mod tests {
     use coracle_json::json;
 
     #[test]
-    fn many_missed_times_are_told() {
+    fn warns_about_many_missed_times() {
         let plan_at = |now: &str| {
             let cron_job = json!({"metadata": {"name": "c", "namespace": "d", "creationTimestamp": "2026-01-01T00:00:00Z"},
                 "spec": {"schedule": "* * * * *", "jobTemplate": {"spec": {"template": {}}}}});
@@ -282,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn a_job_made_by_hand_neither_holds_others_up_nor_is_replaced() {
+    fn manual_job_is_exempt_from_concurrency_policy() {
         for policy in ["Forbid", "Replace"] {
             let cron_job = json!({"metadata": {"name": "c", "namespace": "d", "uid": "1", "creationTimestamp": "2026-01-01T00:00:00Z"},
                 "spec": {"schedule": "* * * * *", "concurrencyPolicy": policy, "jobTemplate": {"spec": {"template": {}}}}});

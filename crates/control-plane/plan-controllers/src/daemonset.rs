@@ -1,4 +1,4 @@
-//! Daemon sets: one pod on every node that takes it. Source: `pkg/controller/daemon`.
+//! DaemonSets. Source: `pkg/controller/daemon`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,12 +20,12 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use crate::history::{self, REVISION_HASH};
 use crate::template::{self, scaled};
 
-/// Label that old clients look for.
+/// A legacy label that old clients rely on.
 const TEMPLATE_GENERATION: &str = "pod-template-generation";
 const TEMPLATE_GENERATION_ANNOTATION: &str = "deprecated.daemonset.template.generation";
 const BURST_PODS: usize = 250;
 
-/// What is known about one daemon set.
+/// The state relevant to one DaemonSet.
 pub struct View<'a> {
     pub set: &'a DaemonSet,
     pub nodes: &'a [Arc<Node>],
@@ -33,19 +33,19 @@ pub struct View<'a> {
     pub pods: &'a [Arc<Pod>],
     /// Revisions of the namespace.
     pub revisions: &'a [Arc<ControllerRevision>],
-    /// The name of a new revision was taken when the last turn tried to make it.
+    /// The last attempt to create a ControllerRevision failed because its name exists.
     pub name_taken: bool,
-    /// How long a failed pod has to wait, by node and uid, before it is replaced; `None` when it need not.
+    /// Returns the remaining backoff before a failed pod is replaced, given its node and UID.
     pub failed_wait: &'a dyn Fn(&str, &str) -> Option<Duration>,
 }
 
-struct Turn<'a> {
+struct Reconciler<'a> {
     set: &'a DaemonSet,
     spec: &'a DaemonSetSpec,
     owner: OwnerReference,
     now: Timestamp,
     nodes: &'a [Arc<Node>],
-    /// Pods of the set by the node they are for.
+    /// The DaemonSet's pods by target node.
     by_node: BTreeMap<String, Vec<&'a Arc<Pod>>>,
     failed_wait: &'a dyn Fn(&str, &str) -> Option<Duration>,
 }
@@ -68,7 +68,7 @@ pub fn plan(view: &View<'_>, now: Timestamp) -> Plan {
     for pod in view.pods {
         let matches = select::matches(&selector, pod.metadata.labels.as_ref());
         match claim(&**pod, &view.set.metadata, matches) {
-            // What has ended and only waits to be removed is in nobody's way.
+            // Ignore finished pods that are only waiting to be removed.
             Claim::Owned if pod.is_deleting() && pod::is_finished(pod) => {}
             Claim::Owned => by_node.entry(intended_node(pod)).or_default().push(pod),
             Claim::Adopt => plan.push(owner::adopt(&**pod, &owner)),
@@ -76,13 +76,14 @@ pub fn plan(view: &View<'_>, now: Timestamp) -> Plan {
             Claim::Ignore => {}
         }
     }
-    let turn = Turn { set: view.set, spec, owner, now, nodes: view.nodes, by_node, failed_wait: view.failed_wait };
+    let reconciler =
+        Reconciler { set: view.set, spec, owner, now, nodes: view.nodes, by_node, failed_wait: view.failed_wait };
     let mut revisions: Vec<&ControllerRevision> = Vec::new();
     for revision in view.revisions {
         let matches = select::matches(&selector, revision.metadata.labels.as_ref());
         match claim(&**revision, &view.set.metadata, matches) {
             Claim::Owned => revisions.push(revision),
-            Claim::Adopt => plan.push(owner::adopt(&**revision, &turn.owner)),
+            Claim::Adopt => plan.push(owner::adopt(&**revision, &reconciler.owner)),
             _ => {}
         }
     }
@@ -90,15 +91,15 @@ pub fn plan(view: &View<'_>, now: Timestamp) -> Plan {
         return plan;
     }
     revisions.sort_by_key(|revision| (revision.revision, revision.name().to_owned()));
-    let Some(hash) = turn.sync_revision(&revisions, view.name_taken, &mut plan) else { return plan };
-    turn.manage(&hash, &mut plan);
+    let Some(hash) = reconciler.sync_revision(&revisions, view.name_taken, &mut plan) else { return plan };
+    reconciler.manage(&hash, &mut plan);
     if plan.is_nothing() && !is_on_delete(spec) {
-        turn.roll(&hash, &mut plan);
+        reconciler.roll(&hash, &mut plan);
     }
     if plan.is_nothing() {
-        turn.clean_up(&revisions, &hash, &mut plan);
+        reconciler.clean_up(&revisions, &hash, &mut plan);
     }
-    turn.sync_status(&hash, &mut plan);
+    reconciler.sync_status(&hash, &mut plan);
     plan
 }
 
@@ -106,7 +107,7 @@ fn is_on_delete(spec: &DaemonSetSpec) -> bool {
     spec.update_strategy.as_ref().and_then(|strategy| strategy.type_.as_deref()) == Some("OnDelete")
 }
 
-/// Where the pod is, or which node its affinity names.
+/// Returns the pod's node, or else the node named in its affinity.
 fn intended_node(pod: &Pod) -> String {
     let name = pod::node_name(pod);
     if !name.is_empty() {
@@ -117,19 +118,21 @@ fn intended_node(pod: &Pod) -> String {
         .as_ref()
         .and_then(|spec| spec.affinity.as_ref()?.node_affinity.as_ref())
         .and_then(|affinity| affinity.required_during_scheduling_ignored_during_execution.as_ref());
-    let fields =
-        required.into_iter().flat_map(|own| &own.node_selector_terms).flat_map(|term| term.match_fields.iter());
+    let fields = required
+        .into_iter()
+        .flat_map(|selector| &selector.node_selector_terms)
+        .flat_map(|term| term.match_fields.iter());
     let named = fields.flatten().find(|field| field.key == "metadata.name");
     named.and_then(|field| field.values.as_ref()?.first().cloned()).unwrap_or_default()
 }
 
-/// Pods that have a node come first, then the oldest.
+/// The sort key for pods: scheduled ones first, then the oldest.
 fn age(pod: &Pod) -> (bool, Option<Timestamp>, String) {
-    let made = pod.metadata.creation_timestamp.as_ref().map(|time| time.0);
-    (pod::node_name(pod).is_empty(), made, pod.name().to_owned())
+    let created = pod.metadata.creation_timestamp.as_ref().map(|time| time.0);
+    (pod::node_name(pod).is_empty(), created, pod.name().to_owned())
 }
 
-/// The template as it runs: with the tolerations of daemons and its revision.
+/// Returns the template with the daemon tolerations and the revision labels added.
 fn daemon_template(set: &DaemonSet, spec: &DaemonSetSpec, hash: &str) -> PodTemplateSpec {
     let mut template = template::with_label(&spec.template, REVISION_HASH, hash);
     if let Some(generation) = set.annotation(TEMPLATE_GENERATION_ANNOTATION) {
@@ -140,7 +143,7 @@ fn daemon_template(set: &DaemonSet, spec: &DaemonSetSpec, hash: &str) -> PodTemp
 }
 
 fn add_tolerations(spec: &mut PodSpec) {
-    let mut wanted = vec![
+    let mut desired = vec![
         ("node.kubernetes.io/not-ready", "NoExecute"),
         ("node.kubernetes.io/unreachable", "NoExecute"),
         ("node.kubernetes.io/disk-pressure", "NoSchedule"),
@@ -149,10 +152,10 @@ fn add_tolerations(spec: &mut PodSpec) {
         ("node.kubernetes.io/unschedulable", "NoSchedule"),
     ];
     if spec.host_network == Some(true) {
-        wanted.push(("node.kubernetes.io/network-unavailable", "NoSchedule"));
+        desired.push(("node.kubernetes.io/network-unavailable", "NoSchedule"));
     }
     let tolerations = spec.tolerations.get_or_insert_default();
-    for (key, effect) in wanted {
+    for (key, effect) in desired {
         let toleration = Toleration {
             key: Some(key.to_owned()),
             operator: Some("Exists".to_owned()),
@@ -165,8 +168,8 @@ fn add_tolerations(spec: &mut PodSpec) {
     }
 }
 
-/// Names the node in the pod's affinity, beside what else is required there.
-fn for_node(spec: &mut PodSpec, node: &str) {
+/// Pins the pod to a node by replacing its required node affinity.
+fn pin_to_node(spec: &mut PodSpec, node: &str) {
     let field = NodeSelectorRequirement {
         key: "metadata.name".to_owned(),
         operator: "In".to_owned(),
@@ -178,8 +181,8 @@ fn for_node(spec: &mut PodSpec, node: &str) {
         Some(NodeSelector { node_selector_terms: vec![term] });
 }
 
-impl<'a> Turn<'a> {
-    /// Hash of the current revision. `None` when the plan must be carried out first.
+impl<'a> Reconciler<'a> {
+    /// Returns the hash of the current revision, or `None` if the plan must be executed first.
     fn sync_revision(&self, revisions: &[&ControllerRevision], name_taken: bool, plan: &mut Plan) -> Option<String> {
         let data = history::data(&self.spec.template);
         let highest = revisions.last().map(|revision| revision.revision).unwrap_or_default();
@@ -203,12 +206,12 @@ impl<'a> Turn<'a> {
         let hash = template::hash(&self.spec.template, collisions);
         let labels = template::labels(&self.spec.template);
         let revision = history::revision(self.set, labels, data, highest + 1, (REVISION_HASH, &hash));
-        plan.because(format!("make revision {}", revision.name()), "the template is not in the history");
+        plan.because(format!("create revision {}", revision.name()), "the template is not in the history");
         plan.push(Action::create(&revision));
         None
     }
 
-    /// Whether a pod should be on the node, and whether one that is there may stay.
+    /// Returns whether a pod should be scheduled on the node, and whether an existing one may keep running.
     fn should_run(&self, node: &Node) -> (bool, bool) {
         let mut spec = self.spec.template.spec.clone().unwrap_or_default();
         add_tolerations(&mut spec);
@@ -217,17 +220,17 @@ impl<'a> Turn<'a> {
             return (false, false);
         }
         let tolerations = spec.tolerations.as_deref().unwrap_or_default();
-        let repels = |effect: &str| {
+        let is_untolerated = |effect: &str| {
             node::taints(node).iter().any(|taint| taint.effect == effect && !node::tolerates(tolerations, taint))
         };
-        if repels("NoExecute") { (false, false) } else { (!repels("NoSchedule"), true) }
+        if is_untolerated("NoExecute") { (false, false) } else { (!is_untolerated("NoSchedule"), true) }
     }
 
     fn count_of(&self, value: Option<&IntOrString>, total: i32) -> usize {
         value.and_then(|value| scaled(value, total, true)).and_then(|count| count.try_into().ok()).unwrap_or_default()
     }
 
-    /// Surge and unavailability that are allowed.
+    /// Returns `maxSurge` and `maxUnavailable` as counts.
     fn bounds(&self, desired: usize) -> (usize, usize) {
         let rolling = self.spec.update_strategy.as_ref().and_then(|strategy| strategy.rolling_update.as_ref());
         let total = i32::try_from(desired).unwrap_or(i32::MAX);
@@ -251,19 +254,19 @@ impl<'a> Turn<'a> {
         self.by_node.get(node).map(Vec::as_slice).unwrap_or_default()
     }
 
-    /// Creates what is missing and deletes what should not be.
+    /// Creates missing pods and deletes surplus ones.
     fn manage(&self, hash: &str, plan: &mut Plan) {
         let surges = self.bounds(1).0 > 0;
         let mut create = Vec::new();
         let mut delete = Vec::new();
         for node in self.nodes {
-            let (run, stay) = self.should_run(node);
+            let (run, keep_running) = self.should_run(node);
             let pods = self.pods_on(node.name());
             if run && pods.is_empty() {
                 create.push(node.name().to_owned());
-            } else if stay {
-                let is_left = self.prune(node, pods, (surges, hash), &mut delete, plan);
-                if surges && run && !is_left {
+            } else if keep_running {
+                let has_pod = self.prune(node, pods, (surges, hash), &mut delete, plan);
+                if surges && run && !has_pod {
                     create.push(node.name().to_owned());
                 }
             } else {
@@ -271,7 +274,7 @@ impl<'a> Turn<'a> {
             }
         }
         for (name, pods) in &self.by_node {
-            // The scheduler can do nothing for a pod of a node that is gone.
+            // A pending pod for a deleted node can never be scheduled.
             if !self.nodes.iter().any(|node| node.name() == name) {
                 delete.extend(pods.iter().copied().filter(|pod| pod::node_name(pod).is_empty() && !pod.is_deleting()));
             }
@@ -279,7 +282,8 @@ impl<'a> Turn<'a> {
         self.change(delete, create, hash, plan);
     }
 
-    /// Says whether a pod runs there, or one that failed must wait until it is replaced.
+    /// Deletes the node's finished and duplicate pods. Returns whether a running pod, or a failed one in backoff,
+    /// remains.
     fn prune(
         &self,
         node: &Node,
@@ -289,14 +293,14 @@ impl<'a> Turn<'a> {
         plan: &mut Plan,
     ) -> bool {
         let mut running = Vec::new();
-        let mut waits = false;
+        let mut in_backoff = false;
         for pod in pods.iter().copied().filter(|pod| !pod.is_deleting()) {
             let about = format!("{}/{} on node {}", self.set.namespace(), pod.name(), node.name());
             match pod::phase(pod) {
                 "Failed" => {
                     if let Some(wait) = (self.failed_wait)(node.name(), pod.uid()) {
                         plan.requeue(wait);
-                        waits = true;
+                        in_backoff = true;
                         continue;
                     }
                     let message = format!("Found failed daemon pod {about}, will try to kill it");
@@ -312,20 +316,20 @@ impl<'a> Turn<'a> {
             }
         }
         running.sort_by_key(|pod| age(pod));
-        let is_left = waits || !running.is_empty();
+        let has_pod = in_backoff || !running.is_empty();
         if !surges {
-            // The oldest stays.
+            // Keep the oldest.
             delete.extend(running.into_iter().skip(1));
-            return is_left;
+            return has_pod;
         }
         let (new, old): (Vec<_>, Vec<_>) = running.into_iter().partition(|pod| pod.label(REVISION_HASH) == Some(hash));
-        // The old one stays as long as it serves and the new one does not.
+        // Keep the old pod while it is ready and the new one is unavailable.
         let is_needed =
             old.first().is_some_and(|old| pod::is_ready(old)) && new.first().is_none_or(|new| !self.is_available(new));
         let kept = usize::from(new.is_empty() || is_needed);
         delete.extend(new.into_iter().skip(1));
         delete.extend(old.into_iter().skip(kept));
-        is_left
+        has_pod
     }
 
     fn change(&self, delete: Vec<&Arc<Pod>>, create: Vec<String>, hash: &str, plan: &mut Plan) {
@@ -333,7 +337,7 @@ impl<'a> Turn<'a> {
         let template = daemon_template(self.set, self.spec, hash);
         for node in create.into_iter().take(BURST_PODS) {
             let mut pod = template::pod(&template, self.set.namespace(), &self.owner);
-            for_node(pod.spec.get_or_insert_default(), &node);
+            pin_to_node(pod.spec.get_or_insert_default(), &node);
             plan.push(Action::create(&pod).reported(Report::pod_create(about.clone())));
         }
         for pod in delete.into_iter().take(BURST_PODS) {
@@ -345,13 +349,13 @@ impl<'a> Turn<'a> {
         self.nodes.iter().filter(|node| self.should_run(node).0).count()
     }
 
-    /// Replaces pods of older revisions within the bounds.
+    /// Replaces pods of older revisions, within `maxSurge` or `maxUnavailable`.
     fn roll(&self, hash: &str, plan: &mut Plan) {
         let (surge, unavailable) = self.bounds(self.desired());
         if surge == 0 { self.roll_in_place(hash, unavailable, plan) } else { self.roll_with_surge(hash, surge, plan) }
     }
 
-    /// The newest and the older pod of a node that are not being deleted.
+    /// Returns a node's current and outdated pod, ignoring terminating ones.
     fn pair(&self, pods: &[&'a Arc<Pod>], hash: &str) -> (Option<&'a Arc<Pod>>, Option<&'a Arc<Pod>>) {
         let mut live = pods.iter().copied().filter(|pod| !pod.is_deleting());
         let new = live.clone().find(|pod| pod.label(REVISION_HASH) == Some(hash));
@@ -359,21 +363,21 @@ impl<'a> Turn<'a> {
     }
 
     fn roll_in_place(&self, hash: &str, max: usize, plan: &mut Plan) {
-        let mut down = 0;
+        let mut unavailable_count = 0;
         let mut broken = Vec::new();
         let mut candidates = Vec::new();
         for pods in self.by_node.values() {
             match self.pair(pods, hash) {
-                (None, None) | (Some(_), Some(_)) => down += 1,
-                (Some(new), None) => down += usize::from(!self.is_available(new)),
+                (None, None) | (Some(_), Some(_)) => unavailable_count += 1,
+                (Some(new), None) => unavailable_count += usize::from(!self.is_available(new)),
                 (None, Some(old)) if !self.is_available(old) => {
                     broken.push(old);
-                    down += 1;
+                    unavailable_count += 1;
                 }
                 (None, Some(old)) => candidates.push(old),
             }
         }
-        broken.extend(candidates.into_iter().take(max.saturating_sub(down)));
+        broken.extend(candidates.into_iter().take(max.saturating_sub(unavailable_count)));
         self.change(broken, Vec::new(), hash, plan);
     }
 
@@ -388,8 +392,11 @@ impl<'a> Turn<'a> {
                 (Some(new), Some(old)) if self.is_available(new) => delete.push(old),
                 (Some(_), Some(_)) => surging += 1,
                 (None, Some(old)) => {
-                    let runs =
-                        self.nodes.iter().find(|own| own.name() == node).is_some_and(|own| self.should_run(own).0);
+                    let runs = self
+                        .nodes
+                        .iter()
+                        .find(|candidate| candidate.name() == node)
+                        .is_some_and(|candidate| self.should_run(candidate).0);
                     match (self.is_available(old), runs) {
                         (false, false) => delete.push(old),
                         (false, true) => create.push(node.clone()),
@@ -400,19 +407,19 @@ impl<'a> Turn<'a> {
                 _ => {}
             }
         }
-        // Pods of nodes that take no new ones go when there are enough without them.
+        // Delete pods on nodes that accept no new ones, once enough others are available.
         delete.extend(unwanted.into_iter().take(available.saturating_sub(self.desired())));
         create.extend(candidates.into_iter().take(max.saturating_sub(surging)));
         self.change(delete, create, hash, plan);
     }
 
-    /// Deletes revisions that no pod has, beyond the history limit.
+    /// Deletes unused revisions beyond the history limit.
     fn clean_up(&self, revisions: &[&ControllerRevision], hash: &str, plan: &mut Plan) {
         let limit = self.spec.revision_history_limit.and_then(|limit| limit.try_into().ok()).unwrap_or(10_usize);
         let live: Vec<&str> = self.by_node.values().flatten().filter_map(|pod| pod.label(REVISION_HASH)).collect();
         let unused = revisions.iter().filter(|revision| {
-            let own = revision.label(REVISION_HASH).unwrap_or_default();
-            own != hash && !live.contains(&own)
+            let revision_hash = revision.label(REVISION_HASH).unwrap_or_default();
+            revision_hash != hash && !live.contains(&revision_hash)
         });
         let unused: Vec<_> = unused.collect();
         let excess = unused.len().saturating_sub(limit);
@@ -450,7 +457,7 @@ impl<'a> Turn<'a> {
         if self.set.status.as_ref() != Some(&status) {
             let mut set = self.set.clone();
             set.status = Some(status);
-            // First, so that it is told even when pods cannot be made.
+            // Update the status first, so that it is written even if creating pods fails.
             plan.actions.insert(0, Action::update_status(&set));
         }
     }

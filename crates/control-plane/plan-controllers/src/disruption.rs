@@ -1,4 +1,4 @@
-//! How many pods a disruption budget allows to go. Source: `pkg/controller/disruption`.
+//! PodDisruptionBudget status. Source: `pkg/controller/disruption`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,15 +18,15 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
 use crate::template::scaled;
 
-/// An evicted pod that is still there after so long is counted again.
+/// An evicted pod that still exists after this long counts as healthy again.
 const DISRUPTED_MAX: Duration = Duration::from_secs(120);
 
-/// What is known about one budget.
+/// The state relevant to one PodDisruptionBudget.
 pub struct View<'a> {
     pub budget: &'a PodDisruptionBudget,
     /// Pods of the namespace.
     pub pods: &'a [Arc<Pod>],
-    /// Uid and wanted replicas of the controller that a pod's owner leads to. `None` when it has no scale.
+    /// Returns the UID and desired replicas of an owner's top-level controller, or `None` if it has no scale.
     pub scale: &'a dyn Fn(&OwnerReference) -> Option<(String, i32)>,
 }
 
@@ -49,12 +49,12 @@ pub fn plan(view: &View<'_>, now: Timestamp) -> Plan {
     let mut disrupted: BTreeMap<_, _> =
         budget.status.as_ref().and_then(|status| status.disrupted_pods.clone()).unwrap_or_default();
     disrupted.retain(|name, since| {
-        let there = pods.iter().any(|pod| pod.name() == name && !pod.is_deleting());
+        let exists = pods.iter().any(|pod| pod.name() == name && !pod.is_deleting());
         let left = left(since.0, DISRUPTED_MAX, now);
-        if let Some(left) = left.filter(|_| there) {
+        if let Some(left) = left.filter(|_| exists) {
             plan.requeue(left + Duration::from_millis(10));
         }
-        there && left.is_some()
+        exists && left.is_some()
     });
     let healthy = pods
         .iter()
@@ -77,7 +77,7 @@ pub fn plan(view: &View<'_>, now: Timestamp) -> Plan {
     plan
 }
 
-/// Controllers whose scale the budget needs. Without a share of them, the pods that are there are enough.
+/// Returns the controllers whose scale the budget needs: none if `minAvailable` is an absolute number.
 #[must_use]
 pub fn controllers(budget: &PodDisruptionBudget, pods: &[Arc<Pod>]) -> Vec<OwnerReference> {
     let Some(spec) = &budget.spec else { return Vec::new() };
@@ -92,12 +92,14 @@ pub fn controllers(budget: &PodDisruptionBudget, pods: &[Arc<Pod>]) -> Vec<Owner
     owners
 }
 
-/// A pod that was to go and is still there is no target any more: what ends it later is something else.
+/// Clears a stale `DisruptionTarget` condition from a pod that was never deleted.
 #[must_use]
 pub fn plan_stale(pod: &Pod, now: Timestamp) -> Plan {
     let mut plan = Plan::nothing();
-    let target = pod::condition(pod, "DisruptionTarget").filter(|own| own.status == "True");
-    let Some(target) = target.filter(|own| own.reason.as_deref() != Some("TerminationByKubelet")) else { return plan };
+    let target = pod::condition(pod, "DisruptionTarget").filter(|existing| existing.status == "True");
+    let Some(target) = target.filter(|existing| existing.reason.as_deref() != Some("TerminationByKubelet")) else {
+        return plan;
+    };
     if pod.is_deleting() || pod::is_finished(pod) {
         return plan;
     }
@@ -135,8 +137,11 @@ fn set_condition(
     now: Timestamp,
 ) {
     let conditions = status.conditions.get_or_insert_default();
-    let before = conditions.iter_mut().find(|own| own.type_ == "DisruptionAllowed");
-    let since = before.as_ref().filter(|own| own.status == value).map(|own| own.last_transition_time.clone());
+    let before = conditions.iter_mut().find(|existing| existing.type_ == "DisruptionAllowed");
+    let since = before
+        .as_ref()
+        .filter(|existing| existing.status == value)
+        .map(|existing| existing.last_transition_time.clone());
     let condition = Condition {
         type_: "DisruptionAllowed".to_owned(),
         status: value.to_owned(),
@@ -151,17 +156,17 @@ fn set_condition(
     }
 }
 
-/// How many pods there should be, and how many of them healthy.
+/// Returns the expected pod count and the desired healthy count.
 fn counts(view: &View<'_>, pods: &[&Arc<Pod>]) -> Result<(i32, i32), String> {
-    let own = i32::try_from(pods.len()).unwrap_or(i32::MAX);
-    let Some(spec) = &view.budget.spec else { return Ok((own, 0)) };
+    let pod_count = i32::try_from(pods.len()).unwrap_or(i32::MAX);
+    let Some(spec) = &view.budget.spec else { return Ok((pod_count, 0)) };
     if let Some(max) = &spec.max_unavailable {
         let expected = expected_by_scale(view, pods)?;
         let max = scaled(max, expected, true).ok_or("maxUnavailable cannot be read")?;
         return Ok((expected, (expected - max).max(0)));
     }
     match &spec.min_available {
-        Some(IntOrString::Int(min)) => Ok((own, *min)),
+        Some(IntOrString::Int(min)) => Ok((pod_count, *min)),
         Some(share) => {
             let expected = expected_by_scale(view, pods)?;
             Ok((expected, scaled(share, expected, true).ok_or("minAvailable cannot be read")?))
@@ -187,7 +192,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_budget_that_names_no_number_allows_nothing() {
+    fn budget_without_limits_allows_no_disruption() {
         let pod = |name: &str| -> Arc<Pod> {
             let status = json!({"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]});
             Arc::new(coracle_json::from_value(json!({"metadata": {"name": name}, "status": status})).expect("pod"))
@@ -205,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_that_stayed_is_no_target() {
+    fn clears_stale_disruption_target() {
         let pod = json!({"metadata": {"name": "a"}, "status": {"phase": "Running", "conditions": [
             {"type": "DisruptionTarget", "status": "True", "lastTransitionTime": "2026-01-01T00:00:00Z"}]}});
         let pod: Pod = coracle_json::from_value(pod).expect("pod");

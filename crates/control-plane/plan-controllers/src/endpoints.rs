@@ -1,4 +1,4 @@
-//! The old `Endpoints` objects of services. Source: `pkg/controller/endpoint`.
+//! The legacy `Endpoints` objects of Services. Source: `pkg/controller/endpoint`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,14 +15,14 @@ use crate::service::{self, HEADLESS};
 const MANAGED_BY: &str = "endpoints.kubernetes.io/managed-by";
 const MANAGER: &str = "endpoint-controller";
 const OVER_CAPACITY: &str = "endpoints.kubernetes.io/over-capacity";
-/// Addresses of one object.
+/// Maximum number of addresses in one object.
 const ADDRESSES_MAX: usize = 1000;
 
-/// What is known about one service.
+/// The state relevant to one Service.
 #[derive(Debug, Clone)]
 pub struct View<'a> {
     pub service: Option<&'a Service>,
-    /// There was one when the last turn looked.
+    /// The Service existed at the previous reconcile.
     pub had_service: bool,
     pub endpoints: Option<&'a Endpoints>,
     /// Pods of the namespace.
@@ -32,9 +32,9 @@ pub struct View<'a> {
 #[must_use]
 pub fn plan(view: &View<'_>) -> Plan {
     let Some(service) = view.service else {
-        // They go with their service, whoever made them; what never had one stays.
-        let ours = view.endpoints.filter(|endpoints| view.had_service || is_managed(endpoints));
-        return Plan::from(ours.map(Action::delete).into_iter().collect::<Vec<_>>());
+        // Endpoints are deleted with their Service, even if unmanaged. Those that never had a Service are kept.
+        let owned = view.endpoints.filter(|endpoints| view.had_service || is_managed(endpoints));
+        return Plan::from(owned.map(Action::delete).into_iter().collect::<Vec<_>>());
     };
     if !service::has_endpoints(service) {
         return Plan::nothing();
@@ -59,23 +59,23 @@ pub fn plan(view: &View<'_>) -> Plan {
             },
             subsets,
         };
-        mark(&mut endpoints, truncated);
+        mark_truncated(&mut endpoints, truncated);
         return Plan::from(vec![Action::ensure(&endpoints)]);
     };
     let mut endpoints = current.clone();
     endpoints.subsets = subsets;
     endpoints.metadata.labels = Some(labels);
-    mark(&mut endpoints, truncated);
+    mark_truncated(&mut endpoints, truncated);
     if endpoints == *current { Plan::nothing() } else { Plan::from(vec![Action::update(&endpoints)]) }
 }
 
-/// Whether the object is kept by this controller.
+/// Returns whether this controller manages the object.
 #[must_use]
 pub fn is_managed(endpoints: &Endpoints) -> bool {
     endpoints.label(MANAGED_BY) == Some(MANAGER)
 }
 
-fn mark(endpoints: &mut Endpoints, truncated: bool) {
+fn mark_truncated(endpoints: &mut Endpoints, truncated: bool) {
     if truncated {
         let annotations = endpoints.metadata.annotations.get_or_insert_default();
         annotations.insert(OVER_CAPACITY.to_owned(), "truncated".to_owned());
@@ -93,7 +93,7 @@ struct Addresses {
     not_ready: BTreeMap<String, EndpointAddress>,
 }
 
-/// Pods with the same ports share a subset.
+/// Builds the subsets, grouping pods that have the same ports.
 fn subsets(service: &Service, pods: &[Arc<Pod>]) -> Vec<EndpointSubset> {
     let publish = service::publishes_not_ready(service);
     let mut by_ports: BTreeMap<Vec<Port>, Addresses> = BTreeMap::new();
@@ -153,20 +153,20 @@ fn address(service: &Service, pod: &Pod) -> Option<EndpointAddress> {
     })
 }
 
-/// Says whether addresses were left out; ready ones stay before others.
+/// Truncates to [`ADDRESSES_MAX`], preferring ready addresses. Returns whether any were dropped.
 fn truncate(subsets: &mut [EndpointSubset]) -> bool {
-    let mut room = ADDRESSES_MAX;
-    let mut cut = false;
+    let mut remaining = ADDRESSES_MAX;
+    let mut truncated = false;
     let mut keep = |list: &mut Option<Vec<EndpointAddress>>| {
         let Some(addresses) = list else { return };
-        cut |= addresses.len() > room;
-        addresses.truncate(room);
-        room -= addresses.len();
+        truncated |= addresses.len() > remaining;
+        addresses.truncate(remaining);
+        remaining -= addresses.len();
         *list = list.take().filter(|addresses| !addresses.is_empty());
     };
     subsets.iter_mut().for_each(|subset| keep(&mut subset.addresses));
     subsets.iter_mut().for_each(|subset| keep(&mut subset.not_ready_addresses));
-    cut
+    truncated
 }
 
 #[cfg(test)]
@@ -174,11 +174,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn endpoints_go_with_their_service() {
-        let own = coracle_json::json!({"metadata": {"name": "s", "namespace": "d"}});
-        let own: Endpoints = coracle_json::from_value(own).expect("endpoints");
-        let goes =
-            |had_service| !plan(&View { service: None, had_service, endpoints: Some(&own), pods: &[] }).is_nothing();
-        assert!(goes(true) && !goes(false));
+    fn endpoints_are_deleted_with_their_service() {
+        let endpoints = coracle_json::json!({"metadata": {"name": "s", "namespace": "d"}});
+        let endpoints: Endpoints = coracle_json::from_value(endpoints).expect("endpoints");
+        let is_deleted = |had_service| {
+            !plan(&View { service: None, had_service, endpoints: Some(&endpoints), pods: &[] }).is_nothing()
+        };
+        assert!(is_deleted(true) && !is_deleted(false));
     }
 }

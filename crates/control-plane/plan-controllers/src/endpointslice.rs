@@ -1,4 +1,4 @@
-//! Endpoint slices of services, and of `Endpoints` that others made.
+//! EndpointSlices for Services, and mirrors of user-managed `Endpoints`.
 //! Source: `k8s.io/endpointslice`, `pkg/controller/endpointslicemirroring`.
 
 use std::collections::BTreeMap;
@@ -22,12 +22,12 @@ pub const CONTROLLER: &str = "endpointslice-controller.k8s.io";
 pub const MIRRORING: &str = "endpointslicemirroring-controller.k8s.io";
 const SKIP_MIRROR: &str = "endpointslice.kubernetes.io/skip-mirror";
 const LEADER: &str = "control-plane.alpha.kubernetes.io/leader";
-/// Endpoints of one slice.
+/// Maximum number of endpoints per slice.
 const ENDPOINTS_MAX: usize = 100;
-/// Addresses of one subset that are mirrored.
+/// Maximum number of mirrored addresses per subset.
 const MIRRORED_MAX: usize = 1000;
 
-/// What is known about one service.
+/// The state relevant to one Service.
 pub struct View<'a> {
     pub service: &'a Service,
     /// Slices of the service, of any manager.
@@ -35,24 +35,24 @@ pub struct View<'a> {
     /// Pods of the namespace.
     pub pods: &'a [Arc<Pod>],
     pub node: &'a dyn Fn(&str) -> Option<Arc<Node>>,
-    /// Of the zones, for services that are spread by them.
+    /// The zones' CPU shares, if the Service uses topology-aware routing.
     pub shares: Option<Shares>,
 }
 
 /// Name, protocol, number and application protocol.
 type Port = (String, String, i32, Option<String>);
 /// Address type and ports.
-type Shape = (&'static str, Vec<Port>);
-type Wanted = BTreeMap<Shape, Vec<Endpoint>>;
+type SliceKey = (&'static str, Vec<Port>);
+type DesiredEndpoints = BTreeMap<SliceKey, Vec<Endpoint>>;
 
-/// The plan for a service that selects pods.
+/// Plans the slices of a Service with a selector.
 #[must_use]
 pub fn plan(view: &View<'_>) -> Plan {
     let service = view.service;
     if service.is_deleting() || !service::has_endpoints(service) {
         return Plan::nothing();
     }
-    let mut wanted = Wanted::new();
+    let mut desired = DesiredEndpoints::new();
     let types = address_types(service);
     let eligible = |pod: &&Arc<Pod>| service::selects(service, pod) && service::is_eligible(pod, true);
     for pod in view.pods.iter().filter(eligible) {
@@ -64,11 +64,11 @@ pub fn plan(view: &View<'_>) -> Plan {
             let ip = service::addresses(pod).into_iter().find(|ip| service::is_ipv6(ip) == (*address_type == "IPv6"));
             let Some(ip) = ip else { continue };
             let endpoint = endpoint_of(service, pod, node.as_deref(), ip);
-            wanted.entry((address_type, ports_of(service, pod))).or_default().push(endpoint);
+            desired.entry((address_type, ports_of(service, pod))).or_default().push(endpoint);
         }
     }
     if let Some(shares) = &view.shares {
-        types.iter().for_each(|address_type| spread(&mut wanted, address_type, shares));
+        types.iter().for_each(|address_type| spread(&mut desired, address_type, shares));
     }
     let labels = labels_of(service.metadata.labels.as_ref(), service.name(), CONTROLLER, Some(service));
     let template = Template {
@@ -81,32 +81,32 @@ pub fn plan(view: &View<'_>) -> Plan {
     let is_owned = |slice: &&EndpointSlice| {
         slice.metadata.owner_references.iter().flatten().any(|owner| owner.uid == service.uid())
     };
-    let (ours, stale): (Vec<_>, Vec<_>) = managed(view.slices, CONTROLLER).into_iter().partition(is_owned);
-    // They go with an earlier service of that name.
+    let (owned, stale): (Vec<_>, Vec<_>) = managed(view.slices, CONTROLLER).into_iter().partition(is_owned);
+    // These belong to an earlier Service with the same name.
     let mut plan = Plan::from(stale.into_iter().map(Action::delete).collect::<Vec<_>>());
     for address_type in types {
-        if !wanted.keys().any(|(own, _)| *own == address_type) {
-            wanted.insert((address_type, Vec::new()), Vec::new());
+        if !desired.keys().any(|(existing, _)| *existing == address_type) {
+            desired.insert((address_type, Vec::new()), Vec::new());
         }
     }
-    reconcile(&template, wanted, &ours, &mut plan);
+    reconcile(&template, desired, &owned, &mut plan);
     plan
 }
 
-/// The plan for `Endpoints` that no service selects pods for.
+/// Plans the mirror slices for the `Endpoints` of a Service without a selector.
 #[must_use]
 pub fn plan_mirror(endpoints: Option<&Endpoints>, service: Option<&Service>, slices: &[Arc<EndpointSlice>]) -> Plan {
-    let ours: Vec<&EndpointSlice> = managed(slices, MIRRORING);
+    let owned: Vec<&EndpointSlice> = managed(slices, MIRRORING);
     let mut plan = Plan::nothing();
     let mirrored = endpoints.filter(|endpoints| should_mirror(endpoints)).filter(|_| {
         let selector = service.and_then(|service| service.spec.as_ref()).map(|spec| spec.selector.as_ref());
         selector.is_some_and(|selector| selector.is_none_or(BTreeMap::is_empty))
     });
     let Some(endpoints) = mirrored else {
-        ours.into_iter().for_each(|slice| plan.push(Action::delete(slice)));
+        owned.into_iter().for_each(|slice| plan.push(Action::delete(slice)));
         return plan;
     };
-    let mut wanted = Wanted::new();
+    let mut desired = DesiredEndpoints::new();
     for subset in endpoints.subsets.iter().flatten() {
         let ports: Vec<Port> = subset
             .ports
@@ -121,7 +121,7 @@ pub fn plan_mirror(endpoints: Option<&Endpoints>, service: Option<&Service>, sli
         let not_ready = subset.not_ready_addresses.iter().flatten().map(|address| (address, false));
         for (address, ready) in ready.chain(not_ready).take(MIRRORED_MAX) {
             let address_type = if service::is_ipv6(&address.ip) { "IPv6" } else { "IPv4" };
-            wanted.entry((address_type, ports.clone())).or_default().push(mirrored_endpoint(address, ready));
+            desired.entry((address_type, ports.clone())).or_default().push(mirrored_endpoint(address, ready));
         }
     }
     let mut annotations = endpoints.metadata.annotations.clone().unwrap_or_default();
@@ -134,7 +134,7 @@ pub fn plan_mirror(endpoints: Option<&Endpoints>, service: Option<&Service>, sli
         annotations,
         owner: controller_ref(endpoints),
     };
-    reconcile(&template, wanted, &ours, &mut plan);
+    reconcile(&template, desired, &owned, &mut plan);
     plan
 }
 
@@ -146,8 +146,8 @@ fn should_mirror(endpoints: &Endpoints) -> bool {
 }
 
 fn managed<'a>(slices: &'a [Arc<EndpointSlice>], manager: &str) -> Vec<&'a EndpointSlice> {
-    let ours = |slice: &&Arc<EndpointSlice>| slice.label(MANAGED_BY) == Some(manager) && !slice.is_deleting();
-    slices.iter().filter(ours).map(|slice| &**slice).collect()
+    let owned = |slice: &&Arc<EndpointSlice>| slice.label(MANAGED_BY) == Some(manager) && !slice.is_deleting();
+    slices.iter().filter(owned).map(|slice| &**slice).collect()
 }
 
 fn address_types(service: &Service) -> Vec<&'static str> {
@@ -201,13 +201,13 @@ fn endpoint_of(service: &Service, pod: &Pod, node: Option<&Node>, ip: &str) -> E
     }
 }
 
-/// For whom the endpoint is, when clients are to use what is near. Source: `k8s.io/endpointslice/trafficdist`.
+/// Returns the hints for `trafficDistribution`. Source: `k8s.io/endpointslice/trafficdist`.
 fn hints_of(service: &Service, zone: Option<&str>, node: Option<&str>) -> Option<EndpointHints> {
-    let wanted = service.spec.as_ref()?.traffic_distribution.as_deref()?;
-    if !matches!(wanted, "PreferClose" | "PreferSameZone" | "PreferSameNode") || topology::is_wanted(service) {
+    let desired = service.spec.as_ref()?.traffic_distribution.as_deref()?;
+    if !matches!(desired, "PreferClose" | "PreferSameZone" | "PreferSameNode") || topology::is_enabled(service) {
         return None;
     }
-    let node = node.filter(|_| wanted == "PreferSameNode");
+    let node = node.filter(|_| desired == "PreferSameNode");
     let hints = EndpointHints {
         for_nodes: node.map(|name| vec![ForNode { name: name.to_owned() }]),
         for_zones: zone.map(|name| vec![ForZone { name: name.to_owned() }]),
@@ -215,11 +215,14 @@ fn hints_of(service: &Service, zone: Option<&str>, node: Option<&str>) -> Option
     (hints != EndpointHints::default()).then_some(hints)
 }
 
-/// Gives each zone as many of the ready endpoints as it should have.
-fn spread(wanted: &mut Wanted, address_type: &str, shares: &Shares) {
-    let own = wanted.iter_mut().filter(|(shape, _)| shape.0 == address_type).flat_map(|(_, endpoints)| endpoints);
-    let is_ready = |endpoint: &&mut Endpoint| endpoint.conditions.as_ref().is_some_and(|own| own.ready == Some(true));
-    let ready: Vec<&mut Endpoint> = own.filter(is_ready).collect();
+/// Sets zone hints that give each zone its share of the ready endpoints.
+fn spread(desired: &mut DesiredEndpoints, address_type: &str, shares: &Shares) {
+    let current =
+        desired.iter_mut().filter(|(slice_key, _)| slice_key.0 == address_type).flat_map(|(_, endpoints)| endpoints);
+    let is_ready = |endpoint: &&mut Endpoint| {
+        endpoint.conditions.as_ref().is_some_and(|conditions| conditions.ready == Some(true))
+    };
+    let ready: Vec<&mut Endpoint> = current.filter(is_ready).collect();
     let zones: Option<Vec<String>> = ready.iter().map(|endpoint| endpoint.zone.clone()).collect();
     let assigned = zones.and_then(|zones| topology::assign(shares, &zones));
     for (endpoint, name) in ready.into_iter().zip(assigned.into_iter().flatten()) {
@@ -239,16 +242,16 @@ fn mirrored_endpoint(address: &EndpointAddress, ready: bool) -> Endpoint {
 }
 
 fn labels_of(
-    own: Option<&BTreeMap<String, String>>,
+    source_labels: Option<&BTreeMap<String, String>>,
     name: &str,
     manager: &str,
     service: Option<&Service>,
 ) -> BTreeMap<String, String> {
     let reserved = ["endpointslice.kubernetes.io/managed-by", SERVICE_NAME, HEADLESS];
-    let mut labels = own.cloned().unwrap_or_default();
+    let mut labels = source_labels.cloned().unwrap_or_default();
     labels.retain(|key, _| !reserved.contains(&key.as_str()));
     if service.is_some_and(service::is_headless)
-        || own.is_some_and(|own| service.is_none() && own.contains_key(HEADLESS))
+        || source_labels.is_some_and(|source_labels| service.is_none() && source_labels.contains_key(HEADLESS))
     {
         labels.insert(HEADLESS.to_owned(), String::new());
     }
@@ -257,7 +260,7 @@ fn labels_of(
     labels
 }
 
-/// What all slices of one service have in common.
+/// The metadata shared by all slices of a Service.
 struct Template<'a> {
     name: &'a str,
     namespace: &'a str,
@@ -266,7 +269,7 @@ struct Template<'a> {
     owner: OwnerReference,
 }
 
-fn shape(slice: &EndpointSlice) -> Shape {
+fn slice_key(slice: &EndpointSlice) -> SliceKey {
     let address_type = if slice.address_type == "IPv6" { "IPv6" } else { "IPv4" };
     let mut ports: Vec<Port> = slice
         .ports
@@ -282,79 +285,81 @@ fn shape(slice: &EndpointSlice) -> Shape {
     (address_type, ports)
 }
 
-/// What tells endpoints of one slice apart.
+/// Returns the key that identifies an endpoint within a slice.
 fn identity(endpoint: &Endpoint) -> (String, String) {
     let uid = endpoint.target_ref.as_ref().and_then(|target| target.uid.clone()).unwrap_or_default();
     (uid, endpoint.addresses.first().cloned().unwrap_or_default())
 }
 
-/// Keeps endpoints in the slices where they are, fills gaps, and makes and deletes slices as needed.
-fn reconcile(template: &Template<'_>, mut wanted: Wanted, slices: &[&EndpointSlice], plan: &mut Plan) {
-    let mut by_shape: BTreeMap<Shape, Vec<&EndpointSlice>> = BTreeMap::new();
+/// Keeps endpoints in their current slices, fills free space, and creates and deletes slices as needed.
+fn reconcile(template: &Template<'_>, mut desired: DesiredEndpoints, slices: &[&EndpointSlice], plan: &mut Plan) {
+    let mut by_key: BTreeMap<SliceKey, Vec<&EndpointSlice>> = BTreeMap::new();
     for slice in slices {
-        by_shape.entry(shape(slice)).or_default().push(slice);
+        by_key.entry(slice_key(slice)).or_default().push(slice);
     }
     let mut spare: Vec<&EndpointSlice> = Vec::new();
-    let unwanted: Vec<Shape> = by_shape.keys().filter(|shape| !wanted.contains_key(*shape)).cloned().collect();
-    for shape in unwanted {
-        spare.extend(by_shape.remove(&shape).unwrap_or_default());
+    let unwanted: Vec<SliceKey> =
+        by_key.keys().filter(|slice_key| !desired.contains_key(*slice_key)).cloned().collect();
+    for slice_key in unwanted {
+        spare.extend(by_key.remove(&slice_key).unwrap_or_default());
     }
-    // Slices without endpoints are kept only as the one placeholder of a service that has none.
-    for (shape, endpoints) in &mut wanted {
-        let own = by_shape.remove(shape).unwrap_or_default();
-        fill(template, shape, std::mem::take(endpoints), own, &mut spare, plan);
+    // An empty slice is only kept as the placeholder of a Service without endpoints.
+    for (slice_key, endpoints) in &mut desired {
+        let current = by_key.remove(slice_key).unwrap_or_default();
+        fill(template, slice_key, std::mem::take(endpoints), current, &mut spare, plan);
     }
     spare.into_iter().for_each(|slice| plan.push(Action::delete(slice)));
 }
 
 fn fill<'a>(
     template: &Template<'_>,
-    shape: &Shape,
+    slice_key: &SliceKey,
     endpoints: Vec<Endpoint>,
-    own: Vec<&'a EndpointSlice>,
+    current: Vec<&'a EndpointSlice>,
     spare: &mut Vec<&'a EndpointSlice>,
     plan: &mut Plan,
 ) {
     let placeholder = endpoints.is_empty();
-    let mut open: BTreeMap<(String, String), Endpoint> =
+    let mut unassigned: BTreeMap<(String, String), Endpoint> =
         endpoints.into_iter().map(|endpoint| (identity(&endpoint), endpoint)).collect();
     let mut kept: Vec<(&EndpointSlice, Vec<Endpoint>)> = Vec::new();
-    for slice in own {
-        let stays = slice.endpoints.iter().flatten().filter_map(|endpoint| open.remove(&identity(endpoint))).collect();
-        kept.push((slice, stays));
+    for slice in current {
+        let retained =
+            slice.endpoints.iter().flatten().filter_map(|endpoint| unassigned.remove(&identity(endpoint))).collect();
+        kept.push((slice, retained));
     }
-    let mut fresh: std::collections::VecDeque<Endpoint> = open.into_values().collect();
-    kept.sort_by_key(|(_, stays)| std::cmp::Reverse(stays.len()));
+    let mut fresh: std::collections::VecDeque<Endpoint> = unassigned.into_values().collect();
+    kept.sort_by_key(|(_, retained)| std::cmp::Reverse(retained.len()));
     let mut placed = false;
-    for (slice, mut stays) in kept {
-        while stays.len() < ENDPOINTS_MAX
+    for (slice, mut retained) in kept {
+        while retained.len() < ENDPOINTS_MAX
             && let Some(endpoint) = fresh.pop_front()
         {
-            stays.push(endpoint);
+            retained.push(endpoint);
         }
-        if stays.is_empty() && (!placeholder || placed) {
+        if retained.is_empty() && (!placeholder || placed) {
             spare.push(slice);
             continue;
         }
         placed = true;
-        let updated = slice_of(template, shape, stays, Some(slice));
+        let updated = slice_of(template, slice_key, retained, Some(slice));
         if updated != *slice {
             plan.push(Action::update(&updated));
         }
     }
     if placeholder && !placed {
-        plan.push(Action::create(&slice_of(template, shape, Vec::new(), None)));
+        plan.push(Action::create(&slice_of(template, slice_key, Vec::new(), None)));
     }
     while !fresh.is_empty() {
         let count = fresh.len().min(ENDPOINTS_MAX);
-        let some = fresh.drain(..count).collect();
-        plan.push(Action::create(&slice_of(template, shape, some, None)));
+        let chunk = fresh.drain(..count).collect();
+        plan.push(Action::create(&slice_of(template, slice_key, chunk, None)));
     }
 }
 
 fn slice_of(
     template: &Template<'_>,
-    (address_type, ports): &Shape,
+    (address_type, ports): &SliceKey,
     endpoints: Vec<Endpoint>,
     before: Option<&EndpointSlice>,
 ) -> EndpointSlice {
@@ -377,12 +382,12 @@ fn slice_of(
         ..EndpointSlice::default()
     });
     slice.metadata.labels = Some(template.labels.clone());
-    // The order in which ports are listed does not matter.
-    let unchanged = before.is_some_and(|before| shape(before).1.len() == ports.len());
+    // Port order is insignificant.
+    let unchanged = before.is_some_and(|before| slice_key(before).1.len() == ports.len());
     if !unchanged {
         slice.ports = Some(ports);
     }
-    // A list that is empty and one that is absent are the same.
+    // An empty list is equivalent to an absent one.
     if !endpoints.is_empty() || slice.endpoints.as_ref().is_none_or(|before| !before.is_empty()) {
         slice.endpoints = Some(endpoints);
     }
@@ -398,11 +403,11 @@ mod tests {
     use coracle_json::{Value, json};
 
     fn service(spec: &Value) -> Service {
-        let mut whole = json!({"selector": {"app": "x"}, "ports": [{"port": 80}]});
+        let mut merged = json!({"selector": {"app": "x"}, "ports": [{"port": 80}]});
         for (name, value) in spec.as_object().expect("object") {
-            whole[name.as_str()] = value.clone();
+            merged[name.as_str()] = value.clone();
         }
-        coracle_json::from_value(json!({"metadata": {"name": "s", "namespace": "d", "uid": "new"}, "spec": whole}))
+        coracle_json::from_value(json!({"metadata": {"name": "s", "namespace": "d", "uid": "new"}, "spec": merged}))
             .expect("service")
     }
 
@@ -413,14 +418,14 @@ mod tests {
         let pods: [Arc<Pod>; 1] = [Arc::new(coracle_json::from_value(pod).expect("pod"))];
         let node = json!({"metadata": {"name": "n", "labels": {"topology.kubernetes.io/zone": "z"}}});
         let node: Arc<Node> = Arc::new(coracle_json::from_value(node).expect("node"));
-        let shares = topology::is_wanted(service).then(|| Shares::from([("z".to_owned(), 1.0)]));
+        let shares = topology::is_enabled(service).then(|| Shares::from([("z".to_owned(), 1.0)]));
         plan(&View { service, slices, pods: &pods, node: &|_| Some(node.clone()), shares })
     }
 
     #[test]
-    fn endpoints_say_for_whom_they_are() {
-        let hints = |wanted: &str| {
-            let plan = planned(&service(&json!({"trafficDistribution": wanted})), &[]);
+    fn sets_traffic_distribution_hints() {
+        let hints = |desired: &str| {
+            let plan = planned(&service(&json!({"trafficDistribution": desired})), &[]);
             let Some(Action::Create { object, .. }) = plan.actions.first() else { panic!("{plan}") };
             object.pointer("/endpoints/0/hints").cloned().unwrap_or_default()
         };

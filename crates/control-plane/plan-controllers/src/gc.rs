@@ -1,7 +1,7 @@
-//! Garbage collection by owner. Source: `pkg/controller/garbagecollector`.
+//! Garbage collection by owner reference. Source: `pkg/controller/garbagecollector`.
 //!
-//! [`Graph`] keeps who owns whom by uid, over all resources. Changes of objects say which objects are to be looked at
-//! again ([`Work`]); what to do about one is decided from its latest state and that of its owners.
+//! [`Graph`] tracks ownership by UID across all resources. Each change yields the objects to process ([`Work`]), and
+//! the action for each is decided from its latest state and that of its owners.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,7 +13,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 pub const FOREGROUND: &str = "foregroundDeletion";
 pub const ORPHAN: &str = "orphan";
 
-/// What counts of an object.
+/// The metadata of an object that garbage collection needs.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Item {
     pub gvr: Gvr,
@@ -28,10 +28,10 @@ pub struct Item {
 
 impl Item {
     fn has_finalizer(&self, name: &str) -> bool {
-        self.finalizers.iter().any(|own| own == name)
+        self.finalizers.iter().any(|finalizer| finalizer == name)
     }
 
-    /// Waits until its dependents are gone.
+    /// Returns whether the object is being deleted in the foreground.
     #[must_use]
     pub fn waits_for_dependents(&self) -> bool {
         self.deleting && self.has_finalizer(FOREGROUND)
@@ -49,51 +49,48 @@ impl Item {
         self.owners.iter().find(|owner| owner.uid == uid)
     }
 
-    /// Whether objects of a namespace can belong to this one.
-    fn is_within_reach(&self, namespace: &str) -> bool {
+    /// Returns whether this object can own objects in `namespace`.
+    fn can_own_in(&self, namespace: &str) -> bool {
         self.key.namespace.is_empty() || self.key.namespace == namespace
     }
 
-    /// Whether a reference with its uid, in an object of a namespace, fits in all else too. Versions of a group show the
-    /// same objects.
+    /// Returns whether a reference with this UID, from an object in `namespace`, also matches in name, kind and group.
+    /// The version is ignored.
     #[must_use]
-    pub fn is_meant(&self, owner: &OwnerReference, namespace: &str) -> bool {
+    pub fn matches_reference(&self, owner: &OwnerReference, namespace: &str) -> bool {
         let group = owner.api_version.split_once('/').map_or("", |(group, _)| group);
-        self.is_within_reach(namespace)
-            && self.key.name == owner.name
-            && self.kind == owner.kind
-            && self.gvr.group == group
+        self.can_own_in(namespace) && self.key.name == owner.name && self.kind == owner.kind && self.gvr.group == group
     }
 }
 
-/// An object to look at, by uid.
+/// A work item for an object, by UID.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Work {
-    /// Does it still have a reason to be? Does anything still hold it?
-    Examine(String),
-    /// Its dependents are to lose their reference to it.
+    /// Delete the object if it has no owner left, or finish its foreground deletion.
+    AttemptDelete(String),
+    /// Remove the references to the object from its dependents.
     Orphan(String),
 }
 
 impl std::fmt::Display for Work {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Self::Examine(uid) => write!(f, "examine {uid}"),
+            Self::AttemptDelete(uid) => write!(f, "attempt delete {uid}"),
             Self::Orphan(uid) => write!(f, "orphan {uid}"),
         }
     }
 }
 
-/// What is known of an owner.
+/// The state of an owner.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OwnerState {
-    Solid,
+    Present,
     Absent,
     /// It is being deleted in the foreground.
     Waiting,
 }
 
-/// Who owns whom.
+/// The ownership graph.
 #[derive(Debug, Clone, Default)]
 pub struct Graph {
     items: BTreeMap<String, Item>,
@@ -116,13 +113,13 @@ impl Graph {
         self.items.is_empty()
     }
 
-    /// Uids of all objects of a resource.
+    /// Returns the UIDs of all objects of a resource.
     #[must_use]
     pub fn of_resource(&self, gvr: &Gvr) -> Vec<String> {
         self.items.values().filter(|item| item.gvr == *gvr).map(|item| item.uid.clone()).collect()
     }
 
-    /// Objects of a resource in a namespace.
+    /// Counts the objects of a resource in a namespace.
     #[must_use]
     pub fn count(&self, gvr: &Gvr, namespace: &str) -> usize {
         self.items.values().filter(|item| item.gvr == *gvr && item.key.namespace == namespace).count()
@@ -132,29 +129,29 @@ impl Graph {
         self.dependents.get(uid).into_iter().flatten().filter_map(|uid| self.items.get(uid))
     }
 
-    /// Warnings of references to owners in other namespaces, each when both objects are first known. To be asked before
-    /// the change is [`set`](Self::set).
+    /// Returns warnings for cross-namespace owner references, once per pair of objects. Call it before
+    /// [`set`](Self::set).
     #[must_use]
-    pub fn misplaced(&self, item: &Item) -> Vec<EventPlan> {
+    pub fn cross_namespace_warnings(&self, item: &Item) -> Vec<EventPlan> {
         let before = self.items.get(&item.uid);
         let is_new = |owner: &&OwnerReference| before.is_none_or(|before| before.owner(&owner.uid).is_none());
-        let own = item.owners.iter().filter(is_new);
+        let other = item.owners.iter().filter(is_new);
         let mut events: Vec<EventPlan> =
-            own.filter_map(|owner| out_of_reach(item, owner, self.items.get(&owner.uid)?)).collect();
+            other.filter_map(|owner| cross_namespace_warning(item, owner, self.items.get(&owner.uid)?)).collect();
         if before.is_none() {
-            let warning = |own: &Item| out_of_reach(own, own.owner(&item.uid)?, item);
+            let warning = |other: &Item| cross_namespace_warning(other, other.owner(&item.uid)?, item);
             events.extend(self.dependents(&item.uid).filter_map(warning));
         }
         events
     }
 
-    /// Whether an owner may be gone or going, or another object than the reference means.
-    fn is_doubtful(&self, owner: &OwnerReference, namespace: &str) -> bool {
-        let known = self.items.get(&owner.uid);
-        known.is_none_or(|known| known.waits_for_dependents() || !known.is_meant(owner, namespace))
+    /// Returns whether an owner may be missing, terminating, or not the object that the reference names.
+    fn needs_check(&self, owner: &OwnerReference, namespace: &str) -> bool {
+        let existing = self.items.get(&owner.uid);
+        existing.is_none_or(|existing| existing.waits_for_dependents() || !existing.matches_reference(owner, namespace))
     }
 
-    /// An object came or changed.
+    /// Adds or updates an object and returns the resulting work.
     pub fn set(&mut self, item: Item) -> Vec<Work> {
         let mut work = Vec::new();
         let uid = item.uid.clone();
@@ -169,14 +166,14 @@ impl Graph {
             let unblocked = owner.block_owner_deletion == Some(true)
                 && now.is_none_or(|now| now.block_owner_deletion != Some(true));
             if unblocked && self.items.get(&owner.uid).is_some_and(Item::waits_for_dependents) {
-                work.push(Work::Examine(owner.uid.clone()));
+                work.push(Work::AttemptDelete(owner.uid.clone()));
             }
         }
-        let mut doubtful = false;
+        let mut suspect = false;
         for owner in &item.owners {
             self.dependents.entry(owner.uid.clone()).or_default().insert(uid.clone());
-            let known = before.as_ref().is_some_and(|before| before.owner(&owner.uid).is_some());
-            doubtful |= !known && self.is_doubtful(owner, &item.key.namespace);
+            let existing = before.as_ref().is_some_and(|before| before.owner(&owner.uid).is_some());
+            suspect |= !existing && self.needs_check(owner, &item.key.namespace);
         }
         let waits = item.waits_for_dependents();
         let began_waiting = waits && before.as_ref().is_none_or(|before| !before.waits_for_dependents());
@@ -187,18 +184,19 @@ impl Graph {
             work.push(Work::Orphan(uid.clone()));
         }
         if began_waiting {
-            work.extend(self.dependents(&uid).map(|dependent| Work::Examine(dependent.uid.clone())));
+            work.extend(self.dependents(&uid).map(|dependent| Work::AttemptDelete(dependent.uid.clone())));
         }
-        if began_waiting || doubtful {
-            work.push(Work::Examine(uid));
+        if began_waiting || suspect {
+            work.push(Work::AttemptDelete(uid));
         }
         work
     }
 
-    /// An object is gone.
+    /// Removes an object and returns the resulting work.
     pub fn remove(&mut self, uid: &str) -> Vec<Work> {
         let Some(item) = self.items.remove(uid) else { return Vec::new() };
-        let mut work: Vec<Work> = self.dependents(uid).map(|dependent| Work::Examine(dependent.uid.clone())).collect();
+        let mut work: Vec<Work> =
+            self.dependents(uid).map(|dependent| Work::AttemptDelete(dependent.uid.clone())).collect();
         for owner in &item.owners {
             if let Some(dependents) = self.dependents.get_mut(&owner.uid) {
                 dependents.remove(uid);
@@ -207,13 +205,13 @@ impl Graph {
                 }
             }
             if self.items.get(&owner.uid).is_some_and(Item::waits_for_dependents) {
-                work.push(Work::Examine(owner.uid.clone()));
+                work.push(Work::AttemptDelete(owner.uid.clone()));
             }
         }
         work
     }
 
-    /// Every object that may have lost its owners or waits for something, for the beginning.
+    /// Returns the initial work: every object that may have lost its owners or is waiting on a finalizer.
     #[must_use]
     pub fn all_work(&self) -> Vec<Work> {
         let mut work = Vec::new();
@@ -221,49 +219,50 @@ impl Graph {
             if item.waits_for_orphaning() {
                 work.push(Work::Orphan(item.uid.clone()));
             }
-            let doubtful = item.owners.iter().any(|owner| self.is_doubtful(owner, &item.key.namespace));
-            if item.waits_for_dependents() || doubtful {
-                work.push(Work::Examine(item.uid.clone()));
+            let suspect = item.owners.iter().any(|owner| self.needs_check(owner, &item.key.namespace));
+            if item.waits_for_dependents() || suspect {
+                work.push(Work::AttemptDelete(item.uid.clone()));
             }
         }
         work
     }
 
-    /// State of an owner as far as the graph knows it.
+    /// Returns the state of an owner, if it is in the graph.
     #[must_use]
     pub fn owner_state(&self, uid: &str) -> Option<OwnerState> {
         let item = self.items.get(uid)?;
-        Some(if item.waits_for_dependents() { OwnerState::Waiting } else { OwnerState::Solid })
+        Some(if item.waits_for_dependents() { OwnerState::Waiting } else { OwnerState::Present })
     }
 
-    /// What to do about an object, given its latest state and that of its owners. The second answer is work on others.
+    /// Plans the collection of an object from its latest state and that of its owners. Also returns work for other
+    /// objects.
     #[must_use]
-    pub fn examine(&self, latest: &Item, owners: impl Fn(&OwnerReference) -> OwnerState) -> (Plan, Vec<Work>) {
+    pub fn attempt_delete(&self, latest: &Item, owners: impl Fn(&OwnerReference) -> OwnerState) -> (Plan, Vec<Work>) {
         if latest.deleting && !latest.waits_for_dependents() {
             return (Plan::nothing(), Vec::new());
         }
         if latest.waits_for_dependents() {
-            return self.examine_waiting(latest);
+            return self.finish_foreground_deletion(latest);
         }
         if latest.owners.is_empty() {
             return (Plan::nothing(), Vec::new());
         }
         let states: Vec<(&OwnerReference, OwnerState)> =
             latest.owners.iter().map(|owner| (owner, owners(owner))).collect();
-        let solid = states.iter().any(|(_, state)| *state == OwnerState::Solid);
+        let has_owner = states.iter().any(|(_, state)| *state == OwnerState::Present);
         let waiting = states.iter().any(|(_, state)| *state == OwnerState::Waiting);
         let mut plan = Plan::nothing();
-        if solid {
-            if states.iter().any(|(_, state)| *state != OwnerState::Solid) {
+        if has_owner {
+            if states.iter().any(|(_, state)| *state != OwnerState::Present) {
                 let kept =
-                    states.iter().filter(|(_, state)| *state == OwnerState::Solid).map(|(own, _)| (*own).clone());
-                plan.because("drop references", "some owners are gone or going, others are not");
+                    states.iter().filter(|(_, state)| *state == OwnerState::Present).map(|(owner, _)| (*owner).clone());
+                plan.because("drop references", "only some owners are deleted or terminating");
                 plan.push(set_owners(latest, kept.collect()));
             }
             return (plan, Vec::new());
         }
         if waiting && self.dependents(&latest.uid).next().is_some() {
-            // A circle of objects that wait for each other is broken by no longer blocking.
+            // Break a cycle of foreground deletions by unblocking the owners.
             if self.dependents(&latest.uid).any(Item::waits_for_dependents) {
                 let unblocked = latest.owners.iter().cloned().map(|mut owner| {
                     owner.block_owner_deletion = owner.block_owner_deletion.map(|_| false);
@@ -287,22 +286,22 @@ impl Graph {
         (plan, Vec::new())
     }
 
-    fn examine_waiting(&self, latest: &Item) -> (Plan, Vec<Work>) {
+    fn finish_foreground_deletion(&self, latest: &Item) -> (Plan, Vec<Work>) {
         let blocks = |dependent: &&Item| {
             dependent.owner(&latest.uid).is_some_and(|owner| owner.block_owner_deletion == Some(true))
         };
         let blocking: Vec<&Item> = self.dependents(&latest.uid).filter(blocks).collect();
         if blocking.is_empty() {
             let mut plan = Plan::nothing();
-            plan.because("let it go", "nothing that blocks its deletion is left");
+            plan.because("remove the finalizer", "no blocking dependents remain");
             plan.push(drop_finalizer(latest, FOREGROUND));
             return (plan, Vec::new());
         }
         let work = blocking.into_iter().filter(|item| !item.waits_for_dependents());
-        (Plan::nothing(), work.map(|item| Work::Examine(item.uid.clone())).collect())
+        (Plan::nothing(), work.map(|item| Work::AttemptDelete(item.uid.clone())).collect())
     }
 
-    /// Takes the references to the object from its dependents, then lets it go.
+    /// Removes the references to the object from its dependents, then its `orphan` finalizer.
     #[must_use]
     pub fn orphan(&self, latest: &Item) -> Plan {
         let mut plan = Plan::nothing();
@@ -318,10 +317,10 @@ impl Graph {
     }
 }
 
-/// The warning that an object's owner is in another namespace, if it is.
-fn out_of_reach(item: &Item, reference: &OwnerReference, owner: &Item) -> Option<EventPlan> {
+/// Returns a warning if the object's owner is in another namespace.
+fn cross_namespace_warning(item: &Item, reference: &OwnerReference, owner: &Item) -> Option<EventPlan> {
     let namespace = &item.key.namespace;
-    if owner.is_within_reach(namespace) {
+    if owner.can_own_in(namespace) {
         return None;
     }
     let OwnerReference { api_version, kind, name, uid, .. } = reference;
@@ -346,7 +345,7 @@ fn delete(item: &Item, policy: Propagation) -> Action {
     Action::Delete {
         target: item.target(),
         uid: item.uid.clone(),
-        // Somebody may have given it another owner meanwhile.
+        // The object may have gained another owner in the meantime.
         version: Some(item.resource_version.clone()).filter(|version| !version.is_empty()),
         grace_seconds: None,
         propagation: Some(policy),
@@ -354,7 +353,7 @@ fn delete(item: &Item, policy: Propagation) -> Action {
     }
 }
 
-/// Guarded by the version, as the list is replaced.
+/// Replaces the owner references, with a resourceVersion precondition.
 fn set_owners(item: &Item, owners: Vec<OwnerReference>) -> Action {
     let owners = if owners.is_empty() { coracle_json::Value::Null } else { json!(owners) };
     let patch = json!({"metadata": {
@@ -366,7 +365,7 @@ fn set_owners(item: &Item, owners: Vec<OwnerReference>) -> Action {
 }
 
 fn drop_finalizer(item: &Item, name: &str) -> Action {
-    let kept: Vec<&String> = item.finalizers.iter().filter(|own| *own != name).collect();
+    let kept: Vec<&String> = item.finalizers.iter().filter(|finalizer| *finalizer != name).collect();
     let patch = json!({"metadata": {"resourceVersion": item.resource_version, "finalizers": kept}});
     Action::Patch { target: item.target(), subresource: "", patch: PlannedPatch::Merge(patch), owner: None }
 }
@@ -396,28 +395,29 @@ mod tests {
         }
     }
 
-    fn examine(graph: &Graph, uid: &str) -> String {
+    fn attempt_delete(graph: &Graph, uid: &str) -> String {
         let item = graph.get(uid).expect("item").clone();
-        let (plan, work) = graph.examine(&item, |owner| graph.owner_state(&owner.uid).unwrap_or(OwnerState::Absent));
+        let (plan, work) =
+            graph.attempt_delete(&item, |owner| graph.owner_state(&owner.uid).unwrap_or(OwnerState::Absent));
         let work: Vec<String> = work.iter().map(ToString::to_string).collect();
         format!("{plan}{}", work.join("\n"))
     }
 
     #[test]
-    fn dependents_follow_their_owner() {
+    fn deletes_dependents_of_deleted_owner() {
         let mut graph = Graph::default();
         assert!(graph.set(item("a", &[], &[])).is_empty());
         assert!(graph.set(item("b", &["a"], &[])).is_empty());
-        assert_eq!(graph.remove("a"), [Work::Examine("b".to_owned())]);
+        assert_eq!(graph.remove("a"), [Work::AttemptDelete("b".to_owned())]);
         expect_test::expect![[r"
             delete configmaps ns/b Background
             because delete: no owner is left
         "]]
-        .assert_eq(&examine(&graph, "b"));
+        .assert_eq(&attempt_delete(&graph, "b"));
     }
 
     #[test]
-    fn a_uid_alone_makes_no_owner() {
+    fn owner_must_match_beyond_uid() {
         let changes: [fn(&mut Item); 4] = [
             |item| item.key.namespace = "other".to_owned(),
             |item| item.owners.iter_mut().for_each(|owner| owner.name = "x".to_owned()),
@@ -429,67 +429,69 @@ mod tests {
             graph.set(item("a", &[], &[]));
             let mut dependent = item("b", &["a"], &[]);
             change(&mut dependent);
-            assert_eq!(graph.set(dependent.clone()), [Work::Examine("b".to_owned())], "{dependent:?}");
-            assert_eq!(graph.all_work(), [Work::Examine("b".to_owned())], "{dependent:?}");
+            assert_eq!(graph.set(dependent.clone()), [Work::AttemptDelete("b".to_owned())], "{dependent:?}");
+            assert_eq!(graph.all_work(), [Work::AttemptDelete("b".to_owned())], "{dependent:?}");
         }
     }
 
     #[test]
-    fn owners_of_the_cluster_are_within_reach() {
+    fn cluster_scoped_owner_is_valid() {
         let mut graph = Graph::default();
         let mut owner = item("a", &[], &[]);
         owner.key.namespace.clear();
         graph.set(owner);
         let mut dependent = item("b", &["a"], &[]);
-        assert!(graph.misplaced(&dependent).is_empty());
+        assert!(graph.cross_namespace_warnings(&dependent).is_empty());
         assert!(graph.set(dependent.clone()).is_empty());
         dependent.uid = "c".to_owned();
         dependent.owners.iter_mut().for_each(|owner| owner.name = "x".to_owned());
-        assert_eq!(graph.set(dependent), [Work::Examine("c".to_owned())]);
+        assert_eq!(graph.set(dependent), [Work::AttemptDelete("c".to_owned())]);
     }
 
     #[test]
-    fn an_owner_in_another_namespace_is_told_of_once() {
+    fn warns_once_about_cross_namespace_owner() {
         let (owner, mut dependent) = (item("a", &[], &[]), item("b", &["a"], &[]));
         dependent.key.namespace = "other".to_owned();
         for order in [[&owner, &dependent], [&dependent, &owner]] {
             let mut graph = Graph::default();
-            let mut told = Vec::new();
+            let mut reported = Vec::new();
             for item in order.into_iter().chain(order) {
-                told.extend(graph.misplaced(item).into_iter().map(|event| Action::Event(event).to_string()));
+                reported.extend(
+                    graph.cross_namespace_warnings(item).into_iter().map(|event| Action::Event(event).to_string()),
+                );
                 graph.set(item.clone());
             }
             let reference = "[v1/ConfigMap, namespace: other, name: a, uid: a]";
             let message = format!("ownerRef {reference} does not exist in namespace \"other\"");
-            assert_eq!(told, [format!("event b Warning OwnerRefInvalidNamespace: {message}")]);
+            assert_eq!(reported, [format!("event b Warning OwnerRefInvalidNamespace: {message}")]);
         }
     }
 
     #[test]
-    fn only_what_was_looked_at_is_deleted() {
-        let (plan, _) = Graph::default().examine(&item("b", &["a"], &[]), |_| OwnerState::Absent);
+    fn delete_has_version_precondition() {
+        let (plan, _) = Graph::default().attempt_delete(&item("b", &["a"], &[]), |_| OwnerState::Absent);
         assert!(matches!(plan.actions.as_slice(), [Action::Delete { version: Some(version), .. }] if version == "1"));
     }
 
     #[test]
-    fn foreground_waits_for_those_that_block() {
+    fn foreground_waits_for_blocking_dependents() {
         let mut graph = Graph::default();
         graph.set(item("a", &[], &[]));
         graph.set(item("b", &["a"], &[]));
         let work = graph.set(item("a", &[], &[FOREGROUND]));
-        assert_eq!(work, [Work::Examine("b".to_owned()), Work::Examine("a".to_owned())]);
-        expect_test::expect!["examine b"].assert_eq(&examine(&graph, "a"));
+        assert_eq!(work, [Work::AttemptDelete("b".to_owned()), Work::AttemptDelete("a".to_owned())]);
+        expect_test::expect!["attempt delete b"].assert_eq(&attempt_delete(&graph, "a"));
         expect_test::expect![[r"
             delete configmaps ns/b Background
             because delete: no owner is left
         "]]
-        .assert_eq(&examine(&graph, "b"));
-        assert_eq!(graph.remove("b"), [Work::Examine("a".to_owned())]);
+        .assert_eq(&attempt_delete(&graph, "b"));
+        assert_eq!(graph.remove("b"), [Work::AttemptDelete("a".to_owned())]);
         expect_test::expect![[r#"
             patch configmaps ns/a  {"metadata":{"resourceVersion":"1","finalizers":[]}}
-            because let it go: nothing that blocks its deletion is left
+            because remove the finalizer: no blocking dependents remain
         "#]]
-        .assert_eq(&examine(&graph, "a"));
+        .assert_eq(&attempt_delete(&graph, "a"));
     }
 
     #[test]
@@ -498,20 +500,20 @@ mod tests {
         graph.set(item("a", &[], &[FOREGROUND]));
         graph.set(item("b", &[], &[]));
         graph.set(item("c", &["a", "b"], &[]));
-        let text = examine(&graph, "c");
+        let text = attempt_delete(&graph, "c");
         assert!(text.contains(r#""uid":"b""#) && !text.contains(r#""uid":"a""#), "{text}");
         assert!(!text.contains("delete configmaps"), "{text}");
     }
 
     #[test]
-    fn a_circle_is_broken() {
+    fn breaks_ownership_cycle() {
         let mut graph = Graph::default();
         graph.set(item("a", &["c"], &[]));
         graph.set(item("b", &["a"], &[]));
         graph.set(item("c", &["b"], &[]));
         graph.set(item("a", &["c"], &[FOREGROUND]));
         graph.set(item("b", &["a"], &[FOREGROUND]));
-        let text = examine(&graph, "c");
+        let text = attempt_delete(&graph, "c");
         assert!(text.contains(r#""blockOwnerDeletion":false"#) && text.contains("Foreground"), "{text}");
     }
 

@@ -13,12 +13,12 @@ use k8s_openapi::apimachinery::pkg::runtime::RawExtension;
 
 use crate::template::without_empty_lists;
 
-/// Label of pods that names their revision.
+/// The pod label that names its revision.
 pub const REVISION_HASH: &str = "controller-revision-hash";
-/// Label of stateful sets' revisions.
+/// The hash label of a StatefulSet's revisions.
 pub const HISTORY_HASH: &str = "controller.kubernetes.io/hash";
 
-/// With keys in order, as Go writes maps.
+/// Sorts object keys recursively, as Go does when it encodes maps.
 fn sorted(value: &Value) -> Value {
     match value {
         Value::Object(fields) => {
@@ -49,16 +49,16 @@ pub fn template(revision: &ControllerRevision) -> Option<PodTemplateSpec> {
     coracle_json::from_value(template).ok()
 }
 
-/// Whether the revision restores this. Those of earlier versions may have empty lists, which mean nothing.
+/// Returns whether the revision holds `data`. Empty lists, which earlier versions stored, are ignored.
 #[must_use]
 pub fn restores(revision: &ControllerRevision, data: &Value) -> bool {
-    revision.data.as_ref().is_some_and(|own| {
-        let own = Value::from(own.0.clone());
-        own == *data || without_empty_lists(&own) == without_empty_lists(data)
+    revision.data.as_ref().is_some_and(|stored| {
+        let stored = Value::from(stored.0.clone());
+        stored == *data || without_empty_lists(&stored) == without_empty_lists(data)
     })
 }
 
-/// Hash of what a revision restores.
+/// Hashes the data of a revision.
 #[must_use]
 pub fn hash(data: &Value, collisions: Option<i32>) -> String {
     let mut hash = Fnv32a::default();
@@ -100,10 +100,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn empty_lists_are_no_other_template() {
+    fn empty_lists_are_ignored() {
         let data = |pod: Value| json!({"spec": {"template": {"metadata": {}, "spec": pod}}});
-        let own = data(json!({"hostNetwork": true, "volumes": [], "containers": [{"name": "c", "args": []}]}));
-        let revision = revision(&DaemonSet::default(), None, own, 1, (REVISION_HASH, "x"));
+        let stored = data(json!({"hostNetwork": true, "volumes": [], "containers": [{"name": "c", "args": []}]}));
+        let revision = revision(&DaemonSet::default(), None, stored, 1, (REVISION_HASH, "x"));
         let restored = |pod: Value| restores(&revision, &data(pod));
         assert!(restored(json!({"hostNetwork": true, "containers": [{"name": "c"}]})));
         assert!(!restored(json!({"containers": [{"name": "c"}]})));

@@ -1,8 +1,8 @@
-//! One decider per controller.
+//! Controller logic, without clients or tasks.
 //!
-//! Each module has a `View` (what is known about one key) and `plan(view, now)`, which answers with the calls that bring
-//! the world nearer to what is wanted. Deciders may answer with only the next step: whatever is written changes the view
-//! and makes them run again. Reasons, messages and names are upstream's. This crate never knows clients or tasks.
+//! Each module has a `View` of the state relevant to one object, and `plan(view, now)`, which returns the API calls
+//! that move it toward the desired state. A plan may contain only the next step, because each write triggers another
+//! reconcile. Reasons, messages and names match upstream.
 
 pub mod aggregation;
 pub mod autoscaling;

@@ -1,4 +1,4 @@
-//! The end of a namespace: pods first, then everything else, then its finalizer.
+//! Namespace deletion: pods first, then all other content, then the finalizer.
 //! Source: `pkg/controller/namespace/deletion`.
 
 use std::collections::BTreeMap;
@@ -11,14 +11,14 @@ use coracle_plan_core::{Action, Plan};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Namespace, NamespaceCondition};
 
-/// The finalizer that this controller takes away.
+/// The finalizer that this controller removes.
 pub const FINALIZER: &str = "kubernetes";
-/// Content that only finalizers hold is looked at again this often at first, and later more rarely.
+/// Content held by finalizers is rechecked at this interval at first, and less often later.
 const RETRY_SOON: Duration = Duration::from_secs(1);
 const RETRY_LATER: Duration = Duration::from_secs(8);
 const SOON: Duration = Duration::from_secs(30);
 
-/// Objects of one resource that are still there.
+/// The remaining objects of one resource.
 #[derive(Debug, Clone)]
 pub struct Remaining {
     pub gvr: Gvr,
@@ -26,25 +26,25 @@ pub struct Remaining {
     pub finalizers: BTreeMap<String, usize>,
 }
 
-/// What is left of a namespace after its content was asked to go.
+/// What remains of a namespace after its content was deleted.
 #[derive(Debug, Clone, Default)]
 pub struct Content {
     pub remaining: Vec<Remaining>,
     pub discovery_error: Option<String>,
-    /// Calls that failed, and content that stays without a finalizer.
+    /// Failed calls, and content that remains without a finalizer.
     pub errors: Vec<String>,
-    /// Only pods were asked to go so far.
+    /// Only pods have been deleted so far.
     pub pods_only: bool,
 }
 
-/// Whether the content of the namespace is to go. A new one may have the name of one that is gone.
+/// Returns whether the namespace's content must be deleted. A new namespace may reuse the name of a deleted one.
 #[must_use]
-pub fn is_ending(namespace: &Namespace) -> bool {
+pub fn is_terminating(namespace: &Namespace) -> bool {
     let finalizers = namespace.spec.as_ref().and_then(|spec| spec.finalizers.as_deref()).unwrap_or_default();
     namespace.is_deleting() && !finalizers.is_empty()
 }
 
-/// Marks a namespace that is being deleted. `None` when it is marked already.
+/// Sets the phase to `Terminating`, or returns `None` if it is already set.
 #[must_use]
 pub fn mark(namespace: &Namespace) -> Option<Plan> {
     let phase = namespace.status.as_ref().and_then(|status| status.phase.as_deref());
@@ -56,7 +56,7 @@ pub fn mark(namespace: &Namespace) -> Option<Plan> {
     Some(Plan::from(vec![Action::update_status(&namespace)]))
 }
 
-/// Tells what is left, or lets the namespace go.
+/// Reports the remaining content in the conditions, or finalizes an empty namespace.
 #[must_use]
 pub fn plan(namespace: &Namespace, content: &Content, now: Timestamp) -> Plan {
     let mut plan = Plan::nothing();
@@ -68,13 +68,13 @@ pub fn plan(namespace: &Namespace, content: &Content, now: Timestamp) -> Plan {
     if updated != *namespace {
         plan.push(Action::update_status(&updated));
     }
-    let empty = content.remaining.iter().all(|left| left.count == 0);
+    let empty = content.remaining.iter().all(|leftover| leftover.count == 0);
     if empty && content.errors.is_empty() && content.discovery_error.is_none() && !content.pods_only {
-        let mut last = namespace.clone();
-        // The call that finalizes is not guarded by a version: the status may have changed just before.
-        last.metadata.resource_version = None;
-        last.status = None;
-        if let Some(finalizers) = last.spec.as_mut().and_then(|spec| spec.finalizers.as_mut()) {
+        let mut finalized = namespace.clone();
+        // Finalize without a resourceVersion, because the status may have just changed.
+        finalized.metadata.resource_version = None;
+        finalized.status = None;
+        if let Some(finalizers) = finalized.spec.as_mut().and_then(|spec| spec.finalizers.as_mut()) {
             finalizers.retain(|finalizer| finalizer != FINALIZER);
         }
         plan.actions.clear();
@@ -82,7 +82,7 @@ pub fn plan(namespace: &Namespace, content: &Content, now: Timestamp) -> Plan {
         plan.push(Action::Update {
             gvr: Gvr::new("", "v1", "namespaces"),
             subresource: "finalize",
-            object: last.to_value(),
+            object: finalized.to_value(),
         });
         return plan;
     }
@@ -114,9 +114,12 @@ fn failures(content: &Content) -> Vec<(&'static str, Failure)> {
 fn totals(content: &Content) -> (Failure, Failure) {
     let mut resources: Vec<String> = Vec::new();
     let mut finalizers: BTreeMap<&str, usize> = BTreeMap::new();
-    for left in content.remaining.iter().filter(|left| left.count > 0) {
-        resources.push(format!("{}.{} has {} resource instances", left.gvr.resource, left.gvr.group, left.count));
-        for (name, count) in &left.finalizers {
+    for leftover in content.remaining.iter().filter(|leftover| leftover.count > 0) {
+        resources.push(format!(
+            "{}.{} has {} resource instances",
+            leftover.gvr.resource, leftover.gvr.group, leftover.count
+        ));
+        for (name, count) in &leftover.finalizers {
             *finalizers.entry(name).or_default() += count;
         }
     }
@@ -154,8 +157,11 @@ fn set(conditions: &mut Vec<NamespaceCondition>, kind: &str, failure: Failure, n
     });
     let before = conditions.iter_mut().find(|condition| condition.type_ == kind);
     let changed = before.as_ref().is_none_or(|before| before.status != status);
-    let since =
-        if changed { Some(seconds(now)) } else { before.as_ref().and_then(|own| own.last_transition_time.clone()) };
+    let since = if changed {
+        Some(seconds(now))
+    } else {
+        before.as_ref().and_then(|existing| existing.last_transition_time.clone())
+    };
     let condition = NamespaceCondition {
         type_: kind.to_owned(),
         status: status.to_owned(),
@@ -175,13 +181,13 @@ mod tests {
     use coracle_json::json;
 
     #[test]
-    fn only_a_namespace_that_is_deleted_is_emptied() {
-        let is_ending = |deleted: Option<&str>, finalizers: &[&str]| {
+    fn only_deleted_namespaces_are_emptied() {
+        let is_terminating = |deleted: Option<&str>, finalizers: &[&str]| {
             let namespace =
                 json!({"metadata": {"name": "n", "deletionTimestamp": deleted}, "spec": {"finalizers": finalizers}});
-            is_ending(&coracle_json::from_value(namespace).expect("namespace"))
+            is_terminating(&coracle_json::from_value(namespace).expect("namespace"))
         };
-        assert!(is_ending(Some("2026-01-01T00:00:00Z"), &[FINALIZER]));
-        assert!(!is_ending(None, &[FINALIZER]) && !is_ending(Some("2026-01-01T00:00:00Z"), &[]));
+        assert!(is_terminating(Some("2026-01-01T00:00:00Z"), &[FINALIZER]));
+        assert!(!is_terminating(None, &[FINALIZER]) && !is_terminating(Some("2026-01-01T00:00:00Z"), &[]));
     }
 }

@@ -1,4 +1,4 @@
-//! Nodes that fall silent, taints that follow from conditions, and pods that must leave tainted nodes.
+//! Unresponsive nodes, condition-based taints and taint-based eviction.
 //! Source: `pkg/controller/{nodelifecycle,tainteviction}`.
 
 use std::sync::Arc;
@@ -12,14 +12,14 @@ use coracle_plan_core::{Action, EventKind, Plan, pod};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, NodeCondition, Pod, Taint};
 
-/// A node that says nothing for so long is not known to be ready.
-const SILENCE_MAX: Duration = Duration::from_secs(40);
-/// The same for a node that has not said anything yet.
-const START_MAX: Duration = Duration::from_secs(60);
+/// A node without a heartbeat for this long is marked `Unknown`.
+const GRACE_PERIOD: Duration = Duration::from_secs(40);
+/// The grace period for a node that has never posted its status.
+const STARTUP_GRACE_PERIOD: Duration = Duration::from_secs(60);
 
 const NOT_READY: &str = "node.kubernetes.io/not-ready";
 const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
-/// Conditions of the kubelet, the status that is bad, and its taint.
+/// Node conditions, each with its unhealthy status and the resulting taint.
 const CONDITIONS: [(&str, &str, &str); 4] = [
     ("MemoryPressure", "True", "node.kubernetes.io/memory-pressure"),
     ("DiskPressure", "True", "node.kubernetes.io/disk-pressure"),
@@ -27,38 +27,38 @@ const CONDITIONS: [(&str, &str, &str); 4] = [
     ("PIDPressure", "True", "node.kubernetes.io/pid-pressure"),
 ];
 const UNSCHEDULABLE: &str = "node.kubernetes.io/unschedulable";
-/// Conditions that a silent node's kubelet would have posted.
-const POSTED: [&str; 4] = ["Ready", "MemoryPressure", "DiskPressure", "PIDPressure"];
+/// The conditions that become `Unknown` when the kubelet stops responding.
+const KUBELET_CONDITIONS: [&str; 4] = ["Ready", "MemoryPressure", "DiskPressure", "PIDPressure"];
 
 /// Region and zone.
 const ZONE_LABELS: [&str; 2] = ["topology.kubernetes.io/region", "topology.kubernetes.io/zone"];
-const NOT_COUNTED: &str = "node.kubernetes.io/exclude-disruption";
-/// In zones up to this size pods stay when most nodes fail. Source: `--large-cluster-size-threshold`.
+const EXCLUDE_DISRUPTION: &str = "node.kubernetes.io/exclude-disruption";
+/// In zones up to this size, evictions stop when most nodes are unhealthy. Source: `--large-cluster-size-threshold`.
 const SMALL_ZONE_NODES: usize = 50;
 /// Source: `--unhealthy-zone-threshold`.
-const MOST_PERCENT: usize = 55;
-/// Between two nodes of a zone whose pods have to leave. Source: `--node-eviction-rate`.
-const EVICT_EVERY: Duration = Duration::from_secs(10);
-/// The same when most nodes of a large zone fail. Source: `--secondary-node-eviction-rate`.
-const EVICT_RARELY: Duration = Duration::from_secs(100);
+const UNHEALTHY_ZONE_PERCENT: usize = 55;
+/// Minimum interval between evicting two nodes of a zone. Source: `--node-eviction-rate`.
+const EVICTION_INTERVAL: Duration = Duration::from_secs(10);
+/// The interval when most nodes of a large zone are unhealthy. Source: `--secondary-node-eviction-rate`.
+const SECONDARY_EVICTION_INTERVAL: Duration = Duration::from_secs(100);
 
-/// Whether pods have to leave a node because it is not ready. Source: `handleDisruption`.
+/// How pods are evicted from a node that is not ready. Source: `handleDisruption`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Evictions {
-    Go,
+pub enum EvictionMode {
+    Normal,
     /// Most nodes of a large zone are not ready.
     Slow,
-    /// Most nodes of a small zone are not ready: what was not told to pods before is not told now.
-    Rest,
-    /// No node at all is ready. Rather the control plane is cut off than all nodes are lost.
-    Stop,
+    /// Most nodes of a small zone are not ready: existing `NoExecute` taints stay, but none is added.
+    Paused,
+    /// No node is ready, which more likely means that the control plane is partitioned.
+    Disabled,
 }
 
-impl Evictions {
-    /// How long after another node of the zone this one may follow.
+impl EvictionMode {
+    /// Returns the minimum interval between evicting two nodes of a zone.
     #[must_use]
     pub fn pause(self) -> Duration {
-        if self == Self::Slow { EVICT_RARELY } else { EVICT_EVERY }
+        if self == Self::Slow { SECONDARY_EVICTION_INTERVAL } else { EVICTION_INTERVAL }
     }
 }
 
@@ -68,48 +68,48 @@ pub fn zone(node: &Node) -> String {
     ZONE_LABELS.map(|label| node.label(label).unwrap_or_default()).join("/")
 }
 
-/// Whether pods would have to leave the node from now on.
+/// Returns whether the node is about to get its first `NoExecute` taint.
 #[must_use]
 pub fn begins_to_evict(node: &Node) -> bool {
     let taints = node::taints(node);
-    wanted_taints(node).iter().any(|(_, effect)| *effect == "NoExecute") && !taints.iter().any(evicts)
+    desired_taints(node).iter().any(|(_, effect)| *effect == "NoExecute") && !taints.iter().any(evicts)
 }
 
 fn evicts(taint: &Taint) -> bool {
-    taint.effect == "NoExecute" && is_ours(taint)
+    taint.effect == "NoExecute" && is_managed_by_us(taint)
 }
 
-/// What goes for a node that is not ready.
+/// Returns the eviction mode for a node that is not ready.
 #[must_use]
-pub fn evictions(node: &Node, nodes: &[Arc<Node>]) -> Evictions {
-    let own = zone(node);
+pub fn evictions(node: &Node, nodes: &[Arc<Node>]) -> EvictionMode {
+    let node_zone = zone(node);
     let (mut any_ready, mut ready, mut failed) = (false, 0, 0);
-    for other in nodes.iter().filter(|other| other.label(NOT_COUNTED).is_none()) {
+    for other in nodes.iter().filter(|other| other.label(EXCLUDE_DISRUPTION).is_none()) {
         let is_ready = status(other, "Ready") == "True";
         any_ready |= is_ready;
-        if zone(other) == own {
+        if zone(other) == node_zone {
             *(if is_ready { &mut ready } else { &mut failed }) += 1;
         }
     }
     let all = ready + failed;
     if !any_ready {
-        Evictions::Stop
-    } else if ready > 0 && failed > 2 && failed * 100 >= all * MOST_PERCENT {
-        if all <= SMALL_ZONE_NODES { Evictions::Rest } else { Evictions::Slow }
+        EvictionMode::Disabled
+    } else if ready > 0 && failed > 2 && failed * 100 >= all * UNHEALTHY_ZONE_PERCENT {
+        if all <= SMALL_ZONE_NODES { EvictionMode::Paused } else { EvictionMode::Slow }
     } else {
-        Evictions::Go
+        EvictionMode::Normal
     }
 }
 
-/// What is known about one node.
+/// The state relevant to one node.
 #[derive(Debug, Clone)]
 pub struct View<'a> {
     pub node: &'a Node,
     /// When its lease or its heartbeat was last seen to change.
-    pub heard: Timestamp,
+    pub last_heartbeat: Timestamp,
     /// Pods on the node.
     pub pods: &'a [Arc<Pod>],
-    pub evictions: Evictions,
+    pub evictions: EvictionMode,
 }
 
 fn condition<'a>(node: &'a Node, kind: &str) -> Option<&'a NodeCondition> {
@@ -126,11 +126,11 @@ pub fn plan(view: &View<'_>, now: Timestamp) -> Plan {
     if view.node.is_deleting() {
         return plan;
     }
-    let max = if condition(view.node, "Ready").is_some() { SILENCE_MAX } else { START_MAX };
-    match left(view.heard, max, now) {
+    let max = if condition(view.node, "Ready").is_some() { GRACE_PERIOD } else { STARTUP_GRACE_PERIOD };
+    match left(view.last_heartbeat, max, now) {
         Some(left) => plan.requeue(left + Duration::from_millis(10)),
         None if status(view.node, "Ready") != "Unknown" => {
-            mark_silent(view, now, &mut plan);
+            mark_unknown(view, now, &mut plan);
             return plan;
         }
         None => {}
@@ -142,17 +142,17 @@ pub fn plan(view: &View<'_>, now: Timestamp) -> Plan {
     plan
 }
 
-fn mark_silent(view: &View<'_>, now: Timestamp, plan: &mut Plan) {
+fn mark_unknown(view: &View<'_>, now: Timestamp, plan: &mut Plan) {
     let mut node = view.node.clone();
     let conditions = node.status.get_or_insert_default().conditions.get_or_insert_default();
-    for kind in POSTED {
+    for kind in KUBELET_CONDITIONS {
         match conditions.iter_mut().find(|condition| condition.type_ == kind) {
-            Some(known) if known.status == "Unknown" => {}
-            Some(known) => {
-                known.status = "Unknown".to_owned();
-                known.reason = Some("NodeStatusUnknown".to_owned());
-                known.message = Some("Kubelet stopped posting node status.".to_owned());
-                known.last_transition_time = Some(seconds(now));
+            Some(existing) if existing.status == "Unknown" => {}
+            Some(existing) => {
+                existing.status = "Unknown".to_owned();
+                existing.reason = Some("NodeStatusUnknown".to_owned());
+                existing.message = Some("Kubelet stopped posting node status.".to_owned());
+                existing.last_transition_time = Some(seconds(now));
             }
             None => conditions.push(NodeCondition {
                 type_: kind.to_owned(),
@@ -164,7 +164,7 @@ fn mark_silent(view: &View<'_>, now: Timestamp, plan: &mut Plan) {
             }),
         }
     }
-    plan.because("mark the node unknown", format!("nothing was heard of it since {}", view.heard));
+    plan.because("mark the node unknown", format!("no heartbeat since {}", view.last_heartbeat));
     plan.push(Action::update_status(&node));
     if status(view.node, "Ready") == "True" {
         plan.push(not_ready_event(view.node));
@@ -176,27 +176,27 @@ fn not_ready_event(node: &Node) -> Action {
     Action::event(node, EventKind::Normal, "NodeNotReady", message)
 }
 
-/// The taints that the node's conditions ask for.
-fn wanted_taints(node: &Node) -> Vec<(&'static str, &'static str)> {
-    let mut wanted = Vec::new();
+/// Returns the taints that the node's conditions require.
+fn desired_taints(node: &Node) -> Vec<(&'static str, &'static str)> {
+    let mut desired = Vec::new();
     match status(node, "Ready") {
-        "False" => wanted.extend([(NOT_READY, "NoSchedule"), (NOT_READY, "NoExecute")]),
-        "Unknown" => wanted.extend([(UNREACHABLE, "NoSchedule"), (UNREACHABLE, "NoExecute")]),
-        "" => wanted.push((NOT_READY, "NoSchedule")),
+        "False" => desired.extend([(NOT_READY, "NoSchedule"), (NOT_READY, "NoExecute")]),
+        "Unknown" => desired.extend([(UNREACHABLE, "NoSchedule"), (UNREACHABLE, "NoExecute")]),
+        "" => desired.push((NOT_READY, "NoSchedule")),
         _ => {}
     }
-    for (kind, bad, key) in CONDITIONS {
-        if status(node, kind) == bad {
-            wanted.push((key, "NoSchedule"));
+    for (kind, unhealthy, key) in CONDITIONS {
+        if status(node, kind) == unhealthy {
+            desired.push((key, "NoSchedule"));
         }
     }
     if node.spec.as_ref().and_then(|spec| spec.unschedulable) == Some(true) {
-        wanted.push((UNSCHEDULABLE, "NoSchedule"));
+        desired.push((UNSCHEDULABLE, "NoSchedule"));
     }
-    wanted
+    desired
 }
 
-fn is_ours(taint: &Taint) -> bool {
+fn is_managed_by_us(taint: &Taint) -> bool {
     let by_condition = CONDITIONS.iter().any(|(_, _, key)| *key == taint.key) || taint.key == UNSCHEDULABLE;
     let by_readiness = taint.key == NOT_READY || taint.key == UNREACHABLE;
     match taint.effect.as_str() {
@@ -206,21 +206,21 @@ fn is_ours(taint: &Taint) -> bool {
     }
 }
 
-fn sync_taints(node: &Node, evictions: Evictions, now: Timestamp, plan: &mut Plan) {
+fn sync_taints(node: &Node, evictions: EvictionMode, now: Timestamp, plan: &mut Plan) {
     let before = node.spec.as_ref().and_then(|spec| spec.taints.clone()).unwrap_or_default();
     let evicts = match evictions {
-        Evictions::Go | Evictions::Slow => true,
-        Evictions::Rest => before.iter().any(evicts),
-        Evictions::Stop => false,
+        EvictionMode::Normal | EvictionMode::Slow => true,
+        EvictionMode::Paused => before.iter().any(evicts),
+        EvictionMode::Disabled => false,
     };
-    let mut wanted = wanted_taints(node);
-    wanted.retain(|(_, effect)| evicts || *effect != "NoExecute");
+    let mut desired = desired_taints(node);
+    desired.retain(|(_, effect)| evicts || *effect != "NoExecute");
     let mut taints: Vec<Taint> = before
         .iter()
-        .filter(|taint| !is_ours(taint) || wanted.contains(&(taint.key.as_str(), taint.effect.as_str())))
+        .filter(|taint| !is_managed_by_us(taint) || desired.contains(&(taint.key.as_str(), taint.effect.as_str())))
         .cloned()
         .collect();
-    for (key, effect) in wanted {
+    for (key, effect) in desired {
         if !taints.iter().any(|taint| taint.key == key && taint.effect == effect) {
             taints.push(Taint {
                 key: key.to_owned(),
@@ -239,10 +239,12 @@ fn sync_taints(node: &Node, evictions: Evictions, now: Timestamp, plan: &mut Pla
     plan.push(Action::merge(node, "", patch));
 }
 
-/// Pods that became ready before their node ceased to be are not ready either. What a kubelet says later stands.
+/// Marks pods as not ready if they became ready before their node stopped being ready. Later kubelet reports take
+/// precedence.
 fn mark_pods(view: &View<'_>, now: Timestamp, plan: &mut Plan) {
-    let ceased = condition(view.node, "Ready").and_then(|own| own.last_transition_time.as_ref().map(|time| time.0));
-    let earlier = |pod: &Pod| pod::ready_since(pod) <= ceased;
+    let not_ready_since =
+        condition(view.node, "Ready").and_then(|ready| ready.last_transition_time.as_ref().map(|time| time.0));
+    let earlier = |pod: &Pod| pod::ready_since(pod) <= not_ready_since;
     let ready = view.pods.iter().filter(|pod| pod::is_ready(pod) && !pod::is_finished(pod));
     for pod in ready.filter(|pod| earlier(pod)) {
         let patch = json!({"metadata": {"uid": pod.uid()}, "status": {"conditions": [{
@@ -256,34 +258,34 @@ fn mark_pods(view: &View<'_>, now: Timestamp, plan: &mut Plan) {
     }
 }
 
-/// What `NoExecute` taints mean for a pod.
+/// How long a pod tolerates a node's `NoExecute` taints.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Stay {
+pub enum Tolerated {
     Forever,
-    /// From the moment at which the taints were seen.
+    /// Measured from when the taints were first observed.
     For(Duration),
 }
 
 /// How long the pod may stay on the node.
 #[must_use]
-pub fn stay(pod: &Pod, node: &Node) -> Stay {
+pub fn tolerated_for(pod: &Pod, node: &Node) -> Tolerated {
     let taints = node.spec.as_ref().and_then(|spec| spec.taints.as_deref()).unwrap_or_default();
     let tolerations = pod.spec.as_ref().and_then(|spec| spec.tolerations.as_deref()).unwrap_or_default();
-    let mut stay = Stay::Forever;
+    let mut limit = Tolerated::Forever;
     for taint in taints.iter().filter(|taint| taint.effect == "NoExecute") {
-        // Of several tolerations the first counts.
-        let Some(used) = tolerations.iter().find(|own| tolerates_one(own, taint)) else {
-            return Stay::For(Duration::ZERO);
+        // The first matching toleration applies.
+        let Some(used) = tolerations.iter().find(|toleration| tolerates_one(toleration, taint)) else {
+            return Tolerated::For(Duration::ZERO);
         };
         if let Some(seconds) = used.toleration_seconds {
             let span = from_seconds(seconds);
-            stay = match stay {
-                Stay::For(before) => Stay::For(before.min(span)),
-                Stay::Forever => Stay::For(span),
+            limit = match limit {
+                Tolerated::For(before) => Tolerated::For(before.min(span)),
+                Tolerated::Forever => Tolerated::For(span),
             };
         }
     }
-    stay
+    limit
 }
 
 /// The plan for a pod on a node with `NoExecute` taints that were first seen at `since`.
@@ -293,7 +295,7 @@ pub fn plan_eviction(pod: &Pod, node: &Node, since: Timestamp, now: Timestamp) -
     if pod.is_deleting() {
         return plan;
     }
-    let Stay::For(span) = stay(pod, node) else { return plan };
+    let Tolerated::For(span) = tolerated_for(pod, node) else { return plan };
     if let Some(left) = left(since, span, now) {
         plan.requeue(left);
         return plan;
@@ -336,33 +338,33 @@ mod tests {
         start + from_seconds(second)
     }
 
-    fn view(node: &Node, heard: Timestamp) -> View<'_> {
-        View { node, heard, pods: &[], evictions: Evictions::Go }
+    fn view(node: &Node, last_heartbeat: Timestamp) -> View<'_> {
+        View { node, last_heartbeat, pods: &[], evictions: EvictionMode::Normal }
     }
 
     #[test]
-    fn pods_stay_when_all_nodes_or_most_of_a_zone_fail() {
+    fn evictions_stop_when_most_nodes_fail() {
         let large = format!("{}True{}", "False ".repeat(40), " True".repeat(19));
         for (ready, expected) in [
-            (large.as_str(), Evictions::Slow),
-            ("Unknown", Evictions::Stop),
-            ("Unknown False", Evictions::Stop),
-            ("Unknown True", Evictions::Go),
-            ("Unknown Unknown False True", Evictions::Rest),
-            ("Unknown Unknown False True True True", Evictions::Go),
+            (large.as_str(), EvictionMode::Slow),
+            ("Unknown", EvictionMode::Disabled),
+            ("Unknown False", EvictionMode::Disabled),
+            ("Unknown True", EvictionMode::Normal),
+            ("Unknown Unknown False True", EvictionMode::Paused),
+            ("Unknown Unknown False True True True", EvictionMode::Normal),
         ] {
             let nodes: Vec<Arc<Node>> = ready.split(' ').map(|status| Arc::new(node(status, &json!([])))).collect();
             assert_eq!(evictions(&nodes[0], &nodes), expected, "{ready}");
         }
-        let text = |taints: Value, evictions: Evictions| {
+        let text = |taints: Value, evictions: EvictionMode| {
             let node = node("Unknown", &taints);
             plan(&View { evictions, ..view(&node, at(0)) }, at(1)).to_string()
         };
         let taint = json!([{"key": UNREACHABLE, "effect": "NoExecute"}]);
-        assert!(text(json!([]), Evictions::Go).contains("NoExecute"));
-        assert!(!text(json!([]), Evictions::Rest).contains("NoExecute"));
-        assert!(text(taint.clone(), Evictions::Rest).contains("NoExecute"));
-        assert!(!text(taint, Evictions::Stop).contains("NoExecute"));
+        assert!(text(json!([]), EvictionMode::Normal).contains("NoExecute"));
+        assert!(!text(json!([]), EvictionMode::Paused).contains("NoExecute"));
+        assert!(text(taint.clone(), EvictionMode::Paused).contains("NoExecute"));
+        assert!(!text(taint, EvictionMode::Disabled).contains("NoExecute"));
     }
 
     #[test]
@@ -372,12 +374,12 @@ mod tests {
         assert!(!begins("Unknown", json!([{"key": NOT_READY, "effect": "NoExecute"}])));
     }
 
-    fn check(node: &Node, heard: i64, now: i64, expected: &expect_test::Expect) {
-        expected.assert_eq(&plan(&view(node, at(heard)), at(now)).to_string());
+    fn check(node: &Node, last_heartbeat: i64, now: i64, expected: &expect_test::Expect) {
+        expected.assert_eq(&plan(&view(node, at(last_heartbeat)), at(now)).to_string());
     }
 
     #[test]
-    fn silence_makes_a_node_unknown_and_conditions_make_taints() {
+    fn marks_unresponsive_node_unknown_and_syncs_taints() {
         check(
             &node("True", &json!([])),
             0,
@@ -412,7 +414,7 @@ mod tests {
     }
 
     #[test]
-    fn tolerations_say_how_long_a_pod_may_stay() {
+    fn tolerations_delay_eviction() {
         let node = node("True", &json!([{"key": "k", "effect": "NoExecute"}, {"key": "l", "effect": "NoExecute"}]));
         let pod = |tolerations: Value| {
             let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "p", "namespace": "d"},
@@ -420,12 +422,12 @@ mod tests {
             Pod::from_value(&pod).expect("pod")
         };
         let all = json!({"operator": "Exists"});
-        assert_eq!(stay(&pod(json!([])), &node), Stay::For(Duration::ZERO));
-        assert_eq!(stay(&pod(json!([all])), &node), Stay::Forever);
+        assert_eq!(tolerated_for(&pod(json!([])), &node), Tolerated::For(Duration::ZERO));
+        assert_eq!(tolerated_for(&pod(json!([all])), &node), Tolerated::Forever);
         let first = json!([all, {"key": "k", "operator": "Exists", "tolerationSeconds": 9}]);
-        assert_eq!(stay(&pod(first), &node), Stay::Forever);
+        assert_eq!(tolerated_for(&pod(first), &node), Tolerated::Forever);
         let limited = json!([{"key": "k", "operator": "Exists", "tolerationSeconds": 9}, all]);
-        assert_eq!(stay(&pod(limited.clone()), &node), Stay::For(Duration::from_secs(9)));
+        assert_eq!(tolerated_for(&pod(limited.clone()), &node), Tolerated::For(Duration::from_secs(9)));
         let pod = pod(limited);
         assert_eq!(plan_eviction(&pod, &node, at(0), at(4)).requeue_after, Some(Duration::from_secs(5)));
         let plan = plan_eviction(&pod, &node, at(0), at(9)).to_string();

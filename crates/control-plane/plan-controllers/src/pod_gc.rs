@@ -1,4 +1,4 @@
-//! Pods that nobody else will remove. Source: `pkg/controller/podgc`.
+//! Garbage collection of orphaned and finished pods. Source: `pkg/controller/podgc`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,33 +10,33 @@ use coracle_plan_core::{Action, Plan, node, pod};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, Pod};
 
-/// A pod's node may be missing for so long before the pod is removed.
+/// How long a pod's node may be missing before the pod is deleted.
 const QUARANTINE: Duration = Duration::from_secs(40);
 
-/// Finished pods that may be there. Source: `--terminated-pod-gc-threshold`.
+/// Maximum number of finished pods. Source: `--terminated-pod-gc-threshold`.
 const FINISHED_MAX: usize = 12_500;
 const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
 
-/// Whether somebody said that the node is off and will not end its pods.
+/// Returns whether the node is not ready and has the out-of-service taint.
 #[must_use]
 pub fn is_out_of_service(node: &Node) -> bool {
     let conditions = node.status.as_ref().and_then(|status| status.conditions.as_deref()).unwrap_or_default();
-    let is_ready = conditions.iter().any(|own| own.type_ == "Ready" && own.status == "True");
+    let is_ready = conditions.iter().any(|condition| condition.type_ == "Ready" && condition.status == "True");
     !is_ready && node::taints(node).iter().any(|taint| taint.key == OUT_OF_SERVICE)
 }
 
-/// The plan for a pod whose node is missing since `missing`, or is there, as far as it has one.
+/// Plans the collection of a pod. `missing` is when its node was first seen to be missing.
 #[must_use]
 pub fn plan(pod: &Pod, node: Option<&Node>, missing: Option<Timestamp>, now: Timestamp) -> Plan {
     let mut plan = Plan::nothing();
     if pod.is_deleting() && pod::node_name(pod).is_empty() {
-        plan.because("delete the pod", "it was never on a node, so nobody else will");
-        end(pod, None, &mut plan);
+        plan.because("delete the pod", "it is terminating and was never scheduled");
+        force_delete(pod, None, &mut plan);
         return plan;
     }
     if pod.is_deleting() && node.is_some_and(is_out_of_service) {
         plan.because("delete the pod", "its node is out of service");
-        end(pod, None, &mut plan);
+        force_delete(pod, None, &mut plan);
         return plan;
     }
     let Some(missing) = missing else { return plan };
@@ -53,12 +53,12 @@ pub fn plan(pod: &Pod, node: Option<&Node>, missing: Option<Timestamp>, now: Tim
         "observedGeneration": pod.metadata.generation,
         "lastTransitionTime": seconds(now),
     });
-    end(pod, Some(condition), &mut plan);
+    force_delete(pod, Some(condition), &mut plan);
     plan
 }
 
-/// Nobody else will say that the pod has failed, and its job waits for that.
-fn end(pod: &Pod, condition: Option<Value>, plan: &mut Plan) {
+/// Force-deletes a pod, first marking it as failed because no kubelet will and its Job waits for that.
+fn force_delete(pod: &Pod, condition: Option<Value>, plan: &mut Plan) {
     if !pod::is_finished(pod) {
         let mut status = json!({"phase": "Failed"});
         if let Some(condition) = condition {
@@ -69,7 +69,7 @@ fn end(pod: &Pod, condition: Option<Value>, plan: &mut Plan) {
     plan.push(Action::delete(pod).with_grace(0));
 }
 
-/// Deletes finished pods that are too many: evicted ones first, then the oldest.
+/// Deletes finished pods above the threshold: evicted ones first, then the oldest.
 #[must_use]
 pub fn plan_finished(pods: &[Arc<Pod>]) -> Plan {
     let mut finished: Vec<&Arc<Pod>> = pods.iter().filter(|pod| pod::is_finished(pod)).collect();
@@ -77,10 +77,10 @@ pub fn plan_finished(pods: &[Arc<Pod>]) -> Plan {
     if excess == 0 {
         return Plan::nothing();
     }
-    let is_evicted = |pod: &Pod| pod.status.as_ref().and_then(|own| own.reason.as_deref()) == Some("Evicted");
+    let is_evicted = |pod: &Pod| pod.status.as_ref().and_then(|status| status.reason.as_deref()) == Some("Evicted");
     finished.sort_by_key(|pod| {
-        let made = pod.metadata.creation_timestamp.as_ref().map(|time| time.0);
-        (!is_evicted(pod), made, pod.name().to_owned())
+        let created = pod.metadata.creation_timestamp.as_ref().map(|time| time.0);
+        (!is_evicted(pod), created, pod.name().to_owned())
     });
     Plan::from(finished.into_iter().take(excess).map(|pod| Action::delete(&**pod).with_grace(0)).collect::<Vec<_>>())
 }
@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_that_nobody_ends_has_failed() {
+    fn force_deleted_pod_is_marked_failed() {
         let now = "2026-01-01T00:00:00Z".parse().expect("time");
         let waiting = pod(json!({"metadata": {"name": "p", "deletionTimestamp": "2026-01-01T00:00:00Z"}}));
         let text = plan(&waiting, None, None, now).to_string();
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn finished_pods_do_not_fill_the_server() {
+    fn deletes_finished_pods_above_threshold() {
         let done = |number: usize| {
             let status = json!({"phase": "Failed", "reason": if number == 7 { "Evicted" } else { "" }});
             Arc::new(pod(json!({"metadata": {"name": format!("p{number}")}, "status": status})))

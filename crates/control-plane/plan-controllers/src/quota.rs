@@ -1,4 +1,4 @@
-//! What a resource quota sees used, by the rules that its charges follow. Source: `pkg/controller/resourcequota`.
+//! Computes ResourceQuota usage with the same rules as admission. Source: `pkg/controller/resourcequota`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,15 +16,15 @@ use k8s_openapi::api::core::v1::{ResourceQuota, ResourceQuotaStatus};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as TypedQuantity;
 
 const CLAIMS: (&str, &str) = ("resource.k8s.io", "resourceclaims");
-/// Of the cluster; all else that is looked at is in the namespace of the quota.
+/// The only cluster-scoped resource that quotas need.
 pub const CLASSES: (&str, &str) = ("resource.k8s.io", "deviceclasses");
 
-/// What is known about one quota.
+/// The state relevant to one ResourceQuota.
 pub struct View<'a> {
     pub quota: &'a ResourceQuota,
-    /// The objects of a resource (group and plural) that [`needed`] names.
+    /// Lists the objects of a resource (group and plural) that [`needed`] returns.
     pub objects: &'a dyn Fn(&str, &str) -> Vec<Value>,
-    /// How many there are of any other resource, by `resource.group`.
+    /// Counts the objects of any other resource, given as `resource.group`.
     pub count: &'a dyn Fn(&str) -> Option<usize>,
 }
 
@@ -44,20 +44,20 @@ pub fn plan(view: &View<'_>, now: Timestamp) -> Plan {
     for (group, resource) in measured {
         let mut objects = (view.objects)(group, resource);
         if resource == "pods" {
-            end_overdue(&mut objects, now, &mut plan);
+            fail_overdue(&mut objects, now, &mut plan);
         }
         let used = used(&quota, group, resource, &objects, &devices);
         for (name, amount) in used.iter() {
-            // Pods and claims on devices use the same extended resources.
-            let sum = amounts.get(name).map_or(*amount, |own| own.plus(amount));
+            // Pods and ResourceClaims can use the same extended resources.
+            let sum = amounts.get(name).map_or(*amount, |total| total.plus(amount));
             amounts.insert(name.to_owned(), sum);
         }
     }
     let text = |name: &String| TypedQuantity(amounts.get(name).copied().unwrap_or(Quantity::ZERO).to_string());
     let used: BTreeMap<String, TypedQuantity> = hard.keys().map(|name| (name.clone(), text(name))).collect();
     let status = ResourceQuotaStatus { hard: Some(hard), used: Some(used) };
-    let is_settled = view.quota.status.as_ref().is_some_and(|before| same(before, &status));
-    if !is_settled {
+    let is_up_to_date = view.quota.status.as_ref().is_some_and(|before| same(before, &status));
+    if !is_up_to_date {
         let mut quota = view.quota.clone();
         quota.status = Some(status);
         plan.push(Action::update_status(&quota));
@@ -65,9 +65,9 @@ pub fn plan(view: &View<'_>, now: Timestamp) -> Plan {
     plan
 }
 
-/// Pods that are still there when their deletion is over count as ended: their node may be lost, and others have to take
-/// their place. Source: `QuotaV1Pod`.
-fn end_overdue(pods: &mut [Value], now: Timestamp, plan: &mut Plan) {
+/// Treats pods past their deletion grace period as finished, so that a lost node does not block their replacements.
+/// Source: `QuotaV1Pod`.
+fn fail_overdue(pods: &mut [Value], now: Timestamp, plan: &mut Plan) {
     for pod in pods {
         let grace = pod.at(&["metadata", "deletionGracePeriodSeconds"]).and_then(Value::as_i64);
         let deleted = pod.meta_str("deletionTimestamp").parse::<Timestamp>();
@@ -94,7 +94,7 @@ fn same(a: &ResourceQuotaStatus, b: &ResourceQuotaStatus) -> bool {
     parsed(&a.hard) == parsed(&b.hard) && parsed(&a.used) == parsed(&b.used)
 }
 
-/// The resources (group and plural) whose objects have to be looked at for a quota.
+/// Returns the resources (group and plural) whose objects must be listed for a quota.
 #[must_use]
 pub fn needed(quota: &ResourceQuota) -> Vec<(&'static str, &'static str)> {
     let mut needed = measured(quota);
@@ -107,13 +107,13 @@ pub fn needed(quota: &ResourceQuota) -> Vec<(&'static str, &'static str)> {
     needed
 }
 
-/// The resources whose objects use more or less of a quota.
+/// Returns the resources whose quota usage depends on the contents of each object.
 fn measured(quota: &ResourceQuota) -> Vec<(&'static str, &'static str)> {
     let quota = quota.to_value();
     MEASURED.into_iter().filter(|(group, resource)| !limits(&quota, group, resource).is_empty()).collect()
 }
 
-/// The resource that a name of a quota counts, when its objects are all alike.
+/// Returns the resource that a quota key counts, if it is a plain object count.
 #[must_use]
 pub fn counted_resource(name: &str) -> Option<String> {
     let counted = ["configmaps", "secrets", "replicationcontrollers", "resourcequotas"];
@@ -139,9 +139,9 @@ mod tests {
         }
     }
 
-    /// What admission would charge for the same objects.
+    /// Usage matches what admission charges for the same objects.
     #[test]
-    fn objects_use_what_they_were_charged_for() {
+    fn usage_matches_admission() {
         let objects = |group: &str, resource: &str| match (group, resource) {
             ("", "pods") => vec![
                 json!({"spec": {"resources": {"requests": {"cpu": "2"}},
@@ -152,10 +152,11 @@ mod tests {
                 vec![json!({"metadata": {"name": "gpu"}, "spec": {"extendedResourceName": "example.com/gpu"}})]
             }
             ("resource.k8s.io", _) => {
-                let asked = json!({"exactly": {"deviceClassName": "gpu", "allocationMode": "ExactCount", "count": 3}});
-                vec![json!({"spec": {"devices": {"requests": [asked]}}})]
+                let request =
+                    json!({"exactly": {"deviceClassName": "gpu", "allocationMode": "ExactCount", "count": 3}});
+                vec![json!({"spec": {"devices": {"requests": [request]}}})]
             }
-            other => panic!("nobody asked for {other:?}"),
+            other => panic!("unexpected list of {other:?}"),
         };
         let hard = json!({"requests.cpu": "9", "pods": "9", "count/pods": "9", "count/jobs.batch": "9", "secrets": "9",
             "requests.example.com/gpu": "9",
@@ -165,13 +166,13 @@ mod tests {
             "gpu.deviceclass.resource.k8s.io/devices": "3", "count/resourceclaims.resource.k8s.io": "1"});
         let quota = json!({"metadata": {"name": "q"}, "spec": {"hard": hard}});
         assert_eq!(used_of(&quota, &objects), used);
-        let settled =
+        let up_to_date =
             json!({"metadata": {"name": "q"}, "spec": {"hard": hard}, "status": {"hard": hard, "used": used}});
-        assert_eq!(used_of(&settled, &objects), Value::Null);
+        assert_eq!(used_of(&up_to_date, &objects), Value::Null);
     }
 
     #[test]
-    fn pods_that_nobody_ends_are_not_counted_for_ever() {
+    fn overdue_terminating_pods_are_not_counted() {
         let pods = |_: &str, _: &str| {
             let deleted = |at: &str| json!({"metadata": {"deletionTimestamp": at, "deletionGracePeriodSeconds": 30}, "spec": {"containers": []}});
             vec![deleted("2026-01-01T00:00:29Z"), deleted("2026-01-01T00:00:45Z")]

@@ -1,4 +1,4 @@
-//! Replica sets, and replication controllers in their form. Source: `pkg/controller/replicaset`.
+//! ReplicaSets, and ReplicationControllers converted to them. Source: `pkg/controller/replicaset`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,22 +16,22 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, OwnerReferen
 
 use crate::template;
 
-/// Pods made or ended in one turn. Source: `BurstReplicas`.
+/// Maximum pods created or deleted per reconcile. Source: `BurstReplicas`.
 const BURST_PODS: usize = 500;
 const DELETION_COST: &str = "controller.kubernetes.io/pod-deletion-cost";
 
-/// What is known about one set.
+/// The state relevant to one ReplicaSet.
 #[derive(Debug, Clone)]
 pub struct View<'a> {
     pub set: &'a ReplicaSet,
-    /// The set itself, or the replication controller whose form it is.
+    /// The subject of events: the ReplicaSet, or the ReplicationController that it was converted from.
     pub about: ObjectRef,
     pub owner: OwnerReference,
     /// Pods of the namespace.
     pub pods: &'a [Arc<Pod>],
-    /// Sets of the same controller, this one among them. Pods go first from nodes where these have most.
+    /// All ReplicaSets of the same controller. Pods are deleted first from the nodes with most of their pods.
     pub siblings: Vec<Arc<ReplicaSet>>,
-    /// Why the last turn could not make or end pods.
+    /// The error if the last reconcile failed to create or delete pods.
     pub failure: Option<String>,
 }
 
@@ -47,12 +47,12 @@ impl<'a> View<'a> {
         let selectors: Vec<_> =
             self.siblings.iter().filter_map(|set| Some(compile(&set.spec.as_ref()?.selector))).collect();
         let is_related =
-            |pod: &&Arc<Pod>| selectors.iter().any(|own| select::matches(own, pod.metadata.labels.as_ref()));
+            |pod: &&Arc<Pod>| selectors.iter().any(|selector| select::matches(selector, pod.metadata.labels.as_ref()));
         self.pods.iter().filter(is_related).collect()
     }
 }
 
-/// The set that a replication controller amounts to.
+/// Converts a ReplicationController to a ReplicaSet.
 #[must_use]
 pub fn from_controller(controller: &ReplicationController) -> ReplicaSet {
     let spec = controller.spec.clone().unwrap_or_default();
@@ -84,7 +84,7 @@ pub fn from_controller(controller: &ReplicationController) -> ReplicaSet {
     }
 }
 
-/// The status in a replication controller's form.
+/// Converts a ReplicaSet's status to a ReplicationController's.
 #[must_use]
 pub fn controller_status(status: ReplicaSetStatus) -> ReplicationControllerStatus {
     let conditions = status.conditions.into_iter().flatten().map(|condition| {
@@ -118,7 +118,7 @@ pub fn plan(view: &View<'_>, now: Timestamp) -> Plan {
     plan
 }
 
-/// The plan for a replication controller; `view` is made of [`from_controller`].
+/// Plans a ReplicationController. `view` must be built with [`from_controller`].
 #[must_use]
 pub fn plan_controller(controller: &ReplicationController, view: &View<'_>, now: Timestamp) -> Plan {
     let mut plan = Plan::nothing();
@@ -134,13 +134,13 @@ pub fn plan_controller(controller: &ReplicationController, view: &View<'_>, now:
     plan
 }
 
-/// After a failure the status comes first, so that it is told even if the next attempt fails too.
+/// After a failure the status goes first, so that it is written even if the retry fails too.
 fn insert_status(plan: &mut Plan, action: Action, first: bool) {
     let position = if first { 0 } else { plan.actions.len() };
     plan.actions.insert(position, action);
 }
 
-/// Adds what to do about pods to the plan, and answers the status if it changes.
+/// Adds pod actions to the plan, and returns the status if it changed.
 fn decide(view: &View<'_>, now: Timestamp, plan: &mut Plan) -> Option<ReplicaSetStatus> {
     let spec = view.set.spec.as_ref()?;
     let mut owned = Vec::new();
@@ -174,24 +174,24 @@ fn decide(view: &View<'_>, now: Timestamp, plan: &mut Plan) -> Option<ReplicaSet
 }
 
 fn manage(view: &View<'_>, spec: &ReplicaSetSpec, active: &[&Arc<Pod>], now: Timestamp, plan: &mut Plan) {
-    let wanted = usize::try_from(spec.replicas.unwrap_or(1)).unwrap_or_default();
-    if active.len() < wanted {
+    let desired = usize::try_from(spec.replicas.unwrap_or(1)).unwrap_or_default();
+    if active.len() < desired {
         let Some(template) = &spec.template else { return };
-        let missing = (wanted - active.len()).min(BURST_PODS);
-        plan.because(format!("create {missing} pods"), format!("{wanted} are wanted and {} are active", active.len()));
+        let missing = (desired - active.len()).min(BURST_PODS);
+        plan.because(format!("create {missing} pods"), format!("{desired} desired, {} active", active.len()));
         let pod = template::pod(template, view.set.namespace(), &view.owner);
         let create = Action::create(&pod).reported(Report::pod_create(view.about.clone()));
         plan.actions.extend(std::iter::repeat_n(create, missing));
-    } else if active.len() > wanted {
-        let excess = (active.len() - wanted).min(BURST_PODS);
-        plan.because(format!("delete {excess} pods"), format!("{wanted} are wanted and {} are active", active.len()));
+    } else if active.len() > desired {
+        let excess = (active.len() - desired).min(BURST_PODS);
+        plan.because(format!("delete {excess} pods"), format!("{desired} desired, {} active", active.len()));
         for pod in ranked_for_deletion(active, &view.related_pods(), now).into_iter().take(excess) {
             plan.push(Action::delete(&**pod).reported(Report::pod_delete(view.about.clone())));
         }
     }
 }
 
-/// The pods in the order in which they are ended, those on nodes with many related pods earlier.
+/// Sorts pods in deletion order, preferring those on nodes with many related pods.
 /// Source: `ActivePodsWithRanks`.
 #[must_use]
 pub fn ranked_for_deletion<'a>(pods: &[&'a Arc<Pod>], related: &[&Arc<Pod>], now: Timestamp) -> Vec<&'a Arc<Pod>> {
@@ -204,7 +204,7 @@ pub fn ranked_for_deletion<'a>(pods: &[&'a Arc<Pod>], related: &[&Arc<Pod>], now
         "Unknown" => 1,
         _ => 0,
     };
-    // Times count by the power of two of their age only, so that the uid spreads the choice.
+    // Compare ages on a log2 scale, so that the UID randomizes the choice among similar pods.
     let age_class = |since: Option<Timestamp>| {
         since.map_or(u32::MAX, |since| u64::BITS - coracle_plan_core::time::since(since, now).as_secs().leading_zeros())
     };
@@ -261,19 +261,19 @@ fn status_of(
     let labelled = active.iter().filter(|pod| select::matches(&template_labels, pod.metadata.labels.as_ref())).count();
     let ready = active.iter().filter(|pod| pod::is_ready(pod)).count();
     let available = active.iter().filter(|pod| pod::is_available(pod, min_ready_seconds, now)).count();
-    let wanted = usize::try_from(spec.replicas.unwrap_or(1)).unwrap_or_default();
+    let desired = usize::try_from(spec.replicas.unwrap_or(1)).unwrap_or_default();
     let mut conditions = before.conditions.unwrap_or_default();
-    let known = conditions.iter().any(|condition| condition.type_ == "ReplicaFailure");
+    let existing = conditions.iter().any(|condition| condition.type_ == "ReplicaFailure");
     match &view.failure {
-        Some(message) if !known => conditions.push(ReplicaSetCondition {
+        Some(message) if !existing => conditions.push(ReplicaSetCondition {
             last_transition_time: Some(seconds(now)),
             message: Some(message.clone()),
-            reason: Some(if active.len() < wanted { "FailedCreate" } else { "FailedDelete" }.to_owned()),
+            reason: Some(if active.len() < desired { "FailedCreate" } else { "FailedDelete" }.to_owned()),
             status: "True".to_owned(),
             type_: "ReplicaFailure".to_owned(),
         }),
-        // The failure is over when nothing is left to be done.
-        None if known && active.len() == wanted => {
+        // Clear the condition once the replica count is right.
+        None if existing && active.len() == desired => {
             conditions.retain(|condition| condition.type_ != "ReplicaFailure");
         }
         _ => {}
@@ -289,13 +289,13 @@ fn status_of(
     }
 }
 
-/// The set that a pod belongs to by reference.
+/// Returns the name of the pod's controller, if it is of this kind.
 #[must_use]
 pub fn owner_name<'a>(pod: &'a Pod, kind: &str) -> Option<&'a str> {
     controller_of(&pod.metadata).filter(|owner| owner.kind == kind).map(|owner| owner.name.as_str())
 }
 
-/// Where a replica set is found.
+/// Returns the API target for a ReplicaSet.
 #[must_use]
 pub fn target(namespace: &str, name: &str) -> Target {
     Target::named::<ReplicaSet>(namespace, name)

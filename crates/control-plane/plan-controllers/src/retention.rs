@@ -1,11 +1,11 @@
-//! Whom the claims of a stateful set's pods go with. Source: `isClaimOwnerUpToDate` of `pkg/controller/statefulset`.
+//! The PVC retention policy of StatefulSets. Source: `isClaimOwnerUpToDate` of `pkg/controller/statefulset`.
 
 use coracle_plan_core::owner::controller_ref;
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 
-/// What of the policy is `Delete`.
+/// Which fields of the policy are `Delete`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Policy {
     pub when_deleted: bool,
@@ -16,7 +16,7 @@ impl Policy {
     #[must_use]
     pub fn of(set: &StatefulSet) -> Self {
         let policy = set.spec.as_ref().and_then(|spec| spec.persistent_volume_claim_retention_policy.as_ref());
-        let deletes = |word: Option<&String>| word.is_some_and(|word| word == "Delete");
+        let deletes = |action: Option<&String>| action.is_some_and(|action| action == "Delete");
         Self {
             when_deleted: deletes(policy.and_then(|policy| policy.when_deleted.as_ref())),
             when_scaled: deletes(policy.and_then(|policy| policy.when_scaled.as_ref())),
@@ -32,18 +32,22 @@ fn owners_of(claim: &PersistentVolumeClaim) -> &[OwnerReference] {
     claim.metadata.owner_references.as_deref().unwrap_or_default()
 }
 
-/// Whether an earlier object of the owner's name has the claim, which goes with that one.
+/// Returns whether the PVC is owned by an earlier object with the owner's name, and will be deleted with it.
 #[must_use]
 pub fn is_stale(claim: &PersistentVolumeClaim, owner: &OwnerReference) -> bool {
-    owners_of(claim).iter().find(|own| has_same_name(own, owner)).is_some_and(|own| own.uid != owner.uid)
+    owners_of(claim)
+        .iter()
+        .find(|reference| has_same_name(reference, owner))
+        .is_some_and(|reference| reference.uid != owner.uid)
 }
 
-/// The owners that the claim is to have, `None` when it has them. `is_wanted`: the pod's number is one of the set's.
+/// Returns the owners that the PVC should have, or `None` if they are up to date. `is_desired`: the pod's ordinal is in
+/// range.
 #[must_use]
 pub fn owners(
     set: &StatefulSet,
     pod: &Pod,
-    is_wanted: bool,
+    is_desired: bool,
     claim: &PersistentVolumeClaim,
 ) -> Option<Vec<OwnerReference>> {
     let (by_set, by_pod) = (controller_ref(set), controller_ref(pod));
@@ -51,19 +55,20 @@ pub fn owners(
         return None;
     }
     let policy = Policy::of(set);
-    let is_ours = |own: &OwnerReference| has_same_name(own, &by_set) || has_same_name(own, &by_pod);
-    let (ours, others): (Vec<_>, Vec<_>) = owners_of(claim).iter().cloned().partition(is_ours);
-    let wanted = if others.iter().any(|own| own.controller == Some(true)) {
+    let is_managed_by_us =
+        |reference: &OwnerReference| has_same_name(reference, &by_set) || has_same_name(reference, &by_pod);
+    let (owned, others): (Vec<_>, Vec<_>) = owners_of(claim).iter().cloned().partition(is_managed_by_us);
+    let desired = if others.iter().any(|reference| reference.controller == Some(true)) {
         None
-    } else if policy.when_scaled && !is_wanted {
+    } else if policy.when_scaled && !is_desired {
         Some(by_pod)
     } else {
         policy.when_deleted.then_some(by_set)
     };
-    let is_settled = match (&wanted, ours.as_slice()) {
+    let is_up_to_date = match (&desired, owned.as_slice()) {
         (None, []) => true,
-        (Some(wanted), [own]) => own.uid == wanted.uid && own.controller == Some(true),
+        (Some(desired), [reference]) => reference.uid == desired.uid && reference.controller == Some(true),
         _ => false,
     };
-    (!is_settled).then(|| others.into_iter().chain(wanted).collect())
+    (!is_up_to_date).then(|| others.into_iter().chain(desired).collect())
 }

@@ -1,4 +1,5 @@
-//! Every namespace has the cluster's CA in a config map. Source: `pkg/controller/certificates/rootcacertpublisher`.
+//! Publishes the cluster's CA in a ConfigMap in every namespace. Source:
+//! `pkg/controller/certificates/rootcacertpublisher`.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Facts about services and the pods behind them, for endpoints and endpoint slices.
+//! Helpers for Services and their pods, shared by Endpoints and EndpointSlices.
 //! Source: `k8s.io/endpointslice/util`.
 
 use coracle_api_types::Object;
@@ -7,14 +7,14 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
 pub const HEADLESS: &str = "service.kubernetes.io/headless";
 
-/// Whether a controller keeps endpoints for the service: it selects pods and is not a mere name.
+/// Returns whether the Service has managed endpoints: it has a selector and is not `ExternalName`.
 #[must_use]
 pub fn has_endpoints(service: &Service) -> bool {
     let Some(spec) = &service.spec else { return false };
     spec.type_.as_deref() != Some("ExternalName") && spec.selector.as_ref().is_some_and(|labels| !labels.is_empty())
 }
 
-/// Whether the service has no address of its own.
+/// Returns whether the Service has no cluster IP.
 #[must_use]
 pub fn is_headless(service: &Service) -> bool {
     let address = service.spec.as_ref().and_then(|spec| spec.cluster_ip.as_deref()).unwrap_or_default();
@@ -42,8 +42,8 @@ pub fn selects(service: &Service, pod: &Pod) -> bool {
 /// Whether the pod can be an endpoint at all.
 #[must_use]
 pub fn is_eligible(pod: &Pod, include_terminating: bool) -> bool {
-    let over = coracle_plan_core::pod::is_finished(pod);
-    !over && (include_terminating || !pod.is_deleting()) && !addresses(pod).is_empty()
+    let finished = coracle_plan_core::pod::is_finished(pod);
+    !finished && (include_terminating || !pod.is_deleting()) && !addresses(pod).is_empty()
 }
 
 /// Addresses of the pod, of all families.
@@ -59,7 +59,7 @@ pub fn is_ipv6(address: &str) -> bool {
     address.contains(':')
 }
 
-/// The pod's port behind a service port. `None` when the pod has no port of that name.
+/// Resolves a Service port to the pod's port, or `None` if the pod lacks the named port.
 #[must_use]
 pub fn find_port(pod: &Pod, port: &ServicePort) -> Option<i32> {
     match &port.target_port {
@@ -69,18 +69,18 @@ pub fn find_port(pod: &Pod, port: &ServicePort) -> Option<i32> {
         Some(IntOrString::String(name)) => {
             let spec = pod.spec.as_ref()?;
             let sidecars =
-                spec.init_containers.iter().flatten().filter(|own| own.restart_policy.as_deref() == Some("Always"));
+                spec.init_containers.iter().flatten().filter(|item| item.restart_policy.as_deref() == Some("Always"));
             let protocol = port.protocol.as_deref().unwrap_or("TCP");
             let named = spec.containers.iter().chain(sidecars).flat_map(|container| container.ports.iter().flatten());
             named
-                .filter(|own| own.name.as_deref() == Some(name))
-                .find(|own| own.protocol.as_deref().unwrap_or("TCP") == protocol)
-                .map(|own| own.container_port)
+                .filter(|item| item.name.as_deref() == Some(name))
+                .find(|item| item.protocol.as_deref().unwrap_or("TCP") == protocol)
+                .map(|item| item.container_port)
         }
     }
 }
 
-/// The name the endpoint has under the service: its hostname, when its subdomain is the service.
+/// Returns the pod's hostname if its subdomain is the Service.
 #[must_use]
 pub fn hostname(service: &Service, pod: &Pod) -> Option<String> {
     let spec = pod.spec.as_ref()?;

@@ -1,4 +1,4 @@
-//! Stateful sets: pods with a name, an order and claims of their own. Source: `pkg/controller/statefulset`.
+//! StatefulSets. Source: `pkg/controller/statefulset`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,12 +23,12 @@ use crate::template::{self, scaled};
 
 const POD_NAME: &str = "statefulset.kubernetes.io/pod-name";
 const POD_INDEX: &str = "apps.kubernetes.io/pod-index";
-/// A pod that waits for an old claim to go is looked at again after so long, should nobody tell that it went.
+/// Recheck interval for a pod that waits for an old PVC to be deleted, in case the event is missed.
 const CLAIM_WAIT: Duration = Duration::from_secs(30);
-/// Pods made in one turn.
+/// Maximum pods created per reconcile.
 const BURST_PODS: usize = 500;
 
-/// What is known about one stateful set.
+/// The state relevant to one StatefulSet.
 #[derive(Debug, Clone)]
 pub struct View<'a> {
     pub set: &'a StatefulSet,
@@ -38,11 +38,11 @@ pub struct View<'a> {
     pub revisions: &'a [Arc<ControllerRevision>],
     /// Claims of the namespace.
     pub claims: &'a [Arc<PersistentVolumeClaim>],
-    /// The name of a new revision was taken when the last turn tried to make it.
+    /// The last attempt to create a ControllerRevision failed because its name exists.
     pub name_taken: bool,
 }
 
-/// The pod's number; `None` when its name is not one of the set's.
+/// Returns the pod's ordinal, or `None` if its name does not match the StatefulSet.
 fn ordinal(set: &StatefulSet, pod: &Pod) -> Option<i32> {
     pod.name().strip_prefix(set.name())?.strip_prefix('-')?.parse().ok()
 }
@@ -79,15 +79,15 @@ pub fn plan(view: &View<'_>, now: Timestamp) -> Plan {
     let Some(update) = sync_revision(view, spec, &revisions, &mut plan) else { return plan };
     let named = view.set.status.as_ref().and_then(|status| status.current_revision.as_deref());
     let current = revisions.iter().find(|revision| Some(revision.name()) == named).copied().unwrap_or(update);
-    let turn = Turn::new(view, spec, owner, (current, update), pods, now);
-    // The status comes first: it is told even when pods cannot be made.
-    turn.sync_status(&mut plan);
-    turn.run(&mut plan);
-    turn.clean_up(&revisions, &mut plan);
+    let reconciler = Reconciler::new(view, spec, owner, (current, update), pods, now);
+    // Update the status first, so that it is written even if creating pods fails.
+    reconciler.sync_status(&mut plan);
+    reconciler.run(&mut plan);
+    reconciler.clean_up(&revisions, &mut plan);
     plan
 }
 
-/// The revision of the template. `None` when the plan must be carried out first.
+/// Returns the revision of the current template, or `None` if the plan must be executed first.
 fn sync_revision<'a>(
     view: &View<'_>,
     spec: &StatefulSetSpec,
@@ -116,12 +116,12 @@ fn sync_revision<'a>(
     let hash = history::hash(&data, Some(collisions));
     let labels = template::labels(&spec.template);
     let revision = history::revision(view.set, labels, data, highest + 1, (HISTORY_HASH, &hash));
-    plan.because(format!("make revision {}", revision.name()), "the template is not in the history");
+    plan.because(format!("create revision {}", revision.name()), "the template is not in the history");
     plan.push(Action::create(&revision));
     None
 }
 
-struct Turn<'a> {
+struct Reconciler<'a> {
     set: &'a StatefulSet,
     spec: &'a StatefulSetSpec,
     owner: OwnerReference,
@@ -130,9 +130,9 @@ struct Turn<'a> {
     now: Timestamp,
     claims: &'a [Arc<PersistentVolumeClaim>],
     pods: Vec<&'a Arc<Pod>>,
-    /// One place per wanted number, as far as pods can be made in this turn.
+    /// One slot per desired ordinal, up to the burst limit of missing pods.
     replicas: Vec<(i32, Option<&'a Arc<Pod>>)>,
-    /// Pods beyond the wanted numbers, highest first.
+    /// Pods outside the desired ordinals, highest first.
     condemned: Vec<&'a Arc<Pod>>,
 }
 
@@ -140,7 +140,7 @@ fn is_running_and_ready(pod: &Pod) -> bool {
     pod::phase(pod) == "Running" && pod::is_ready(pod)
 }
 
-impl<'a> Turn<'a> {
+impl<'a> Reconciler<'a> {
     fn new(
         view: &View<'a>,
         spec: &'a StatefulSetSpec,
@@ -150,16 +150,16 @@ impl<'a> Turn<'a> {
         now: Timestamp,
     ) -> Self {
         let start = spec.ordinals.as_ref().and_then(|ordinals| ordinals.start).unwrap_or_default();
-        let wanted = start..start.saturating_add(spec.replicas.unwrap_or(1));
+        let desired = start..start.saturating_add(spec.replicas.unwrap_or(1));
         let numbered: BTreeMap<i32, &'a Arc<Pod>> =
             pods.iter().rev().filter_map(|pod| Some((ordinal(view.set, pod)?, *pod))).collect();
         let mut missing = 0;
-        let replicas = wanted.clone().map(|number| (number, numbered.get(&number).copied())).take_while(|(_, pod)| {
+        let replicas = desired.clone().map(|number| (number, numbered.get(&number).copied())).take_while(|(_, pod)| {
             missing += usize::from(pod.is_none());
             missing <= BURST_PODS
         });
         let replicas = replicas.collect();
-        let beyond = |pod: &&&'a Arc<Pod>| ordinal(view.set, pod).is_some_and(|number| !wanted.contains(&number));
+        let beyond = |pod: &&&'a Arc<Pod>| ordinal(view.set, pod).is_some_and(|number| !desired.contains(&number));
         let mut condemned: Vec<&Arc<Pod>> = pods.iter().filter(beyond).copied().collect();
         condemned.sort_by_key(|pod| std::cmp::Reverse(ordinal(view.set, pod)));
         Self { set: view.set, spec, owner, current, update, now, claims: view.claims, pods, replicas, condemned }
@@ -189,11 +189,12 @@ impl<'a> Turn<'a> {
                 return;
             }
         }
-        let is_cut = i32::try_from(self.replicas.len()).is_ok_and(|count| count < self.spec.replicas.unwrap_or(1));
-        if !done || is_cut {
+        let is_truncated =
+            i32::try_from(self.replicas.len()).is_ok_and(|count| count < self.spec.replicas.unwrap_or(1));
+        if !done || is_truncated {
             return;
         }
-        if !self.end_condemned(plan) {
+        if !self.delete_condemned(plan) {
             return;
         }
         if self.spec.update_strategy.as_ref().and_then(|strategy| strategy.type_.as_deref()) != Some("OnDelete") {
@@ -201,7 +202,7 @@ impl<'a> Turn<'a> {
         }
     }
 
-    /// Says whether the next number may be looked at.
+    /// Syncs one ordinal. Returns whether the next one may be processed.
     fn sync_replica(&self, number: i32, pod: Option<&Arc<Pod>>, plan: &mut Plan) -> bool {
         let Some(pod) = pod else {
             self.create(number, plan);
@@ -209,7 +210,7 @@ impl<'a> Turn<'a> {
         };
         if pod::is_finished(pod) {
             if !pod.is_deleting() {
-                plan.because(format!("delete pod {}", pod.name()), "it is finished and will be made anew");
+                plan.because(format!("delete pod {}", pod.name()), "it is finished and will be recreated");
                 plan.push(self.delete(pod));
             }
             return !self.is_ordered();
@@ -235,19 +236,19 @@ impl<'a> Turn<'a> {
         plan.push(Action::merge(pod, "", json!({"metadata": {"labels": labels}})));
     }
 
-    /// The template and the name of the revision that the number gets.
+    /// Returns the template and revision name for an ordinal.
     fn version_of(&self, number: i32) -> (PodTemplateSpec, &str) {
         let rolling = self.spec.update_strategy.as_ref().and_then(|strategy| strategy.rolling_update.as_ref());
         let on_delete =
             self.spec.update_strategy.as_ref().and_then(|strategy| strategy.type_.as_deref()) == Some("OnDelete");
         let partition = rolling.and_then(|rolling| rolling.partition).unwrap_or_default();
         let start = self.spec.ordinals.as_ref().and_then(|ordinals| ordinals.start).unwrap_or_default();
-        let settled = self.set.status.as_ref().and_then(|status| status.current_replicas).unwrap_or_default();
+        let current_replicas = self.set.status.as_ref().and_then(|status| status.current_replicas).unwrap_or_default();
         let keeps = !on_delete
             && if rolling.and_then(|rolling| rolling.partition).is_some() {
                 number < start.saturating_add(partition)
             } else {
-                number < start.saturating_add(settled)
+                number < start.saturating_add(current_replicas)
             };
         if keeps && let Some(template) = history::template(self.current) {
             return (template, self.current.name());
@@ -257,7 +258,7 @@ impl<'a> Turn<'a> {
 
     fn create(&self, number: i32, plan: &mut Plan) {
         let name = format!("{}-{number}", self.set.name());
-        if let Some(claim) = self.claims_of(&name).into_iter().find(|claim| self.is_going(claim, &name)) {
+        if let Some(claim) = self.claims_of(&name).into_iter().find(|claim| self.is_claim_doomed(claim, &name)) {
             let set = self.set.name();
             let message =
                 format!("Create Pod {name} in StatefulSet {set} failed error: pvc {} is being deleted", claim.name());
@@ -306,14 +307,15 @@ impl<'a> Turn<'a> {
         self.claims.iter().filter(|claim| names.iter().any(|name| name == claim.name())).collect()
     }
 
-    /// Whether the claim is deleted, or will be with an earlier pod of that name: a new pod must not write to it.
-    fn is_going(&self, claim: &PersistentVolumeClaim, pod: &str) -> bool {
+    /// Returns whether the PVC is being deleted, or will be with an earlier pod of this name. A new pod must not use
+    /// it.
+    fn is_claim_doomed(&self, claim: &PersistentVolumeClaim, pod: &str) -> bool {
         let pod =
             Pod { metadata: ObjectMeta { name: Some(pod.to_owned()), ..ObjectMeta::default() }, ..Pod::default() };
         claim.is_deleting() || (Policy::of(self.set).when_scaled && retention::is_stale(claim, &controller_ref(&pod)))
     }
 
-    /// Claims that are missing for the number.
+    /// Creates the pod's missing PVCs.
     fn create_claims(&self, pod: &str, plan: &mut Plan) {
         for template in self.spec.volume_claim_templates.iter().flatten() {
             let name = format!("{}-{pod}", template.name());
@@ -336,18 +338,18 @@ impl<'a> Turn<'a> {
                     &format!("Create Claim {name} for Pod {pod} in StatefulSet {set} failed error: {{error}}"),
                 ),
             );
-            let why = format!("failed to create PVC {name}: {{error}}");
+            let reason = format!("failed to create PVC {name}: {{error}}");
             let report = report
-                .and_failure("FailedCreate", &format!("Create Pod {pod} in StatefulSet {set} failed error: {why}"));
+                .and_failure("FailedCreate", &format!("Create Pod {pod} in StatefulSet {set} failed error: {reason}"));
             let Action::Create { gvr, object, .. } = Action::create(&claim) else { continue };
             plan.push(Action::Create { gvr, object, report: Some(report), exists_is_fine: true });
         }
     }
 
-    /// Claims stay, or go with the set or the pod, as the policy says now.
-    fn retain_claims(&self, pod: &Pod, is_wanted: bool, plan: &mut Plan) {
+    /// Updates the owners of the pod's PVCs to match the retention policy.
+    fn retain_claims(&self, pod: &Pod, is_desired: bool, plan: &mut Plan) {
         for claim in self.claims_of(pod.name()) {
-            let Some(owners) = retention::owners(self.set, pod, is_wanted, claim) else { continue };
+            let Some(owners) = retention::owners(self.set, pod, is_desired, claim) else { continue };
             let mut claim = PersistentVolumeClaim::clone(claim);
             claim.metadata.owner_references = Some(owners).filter(|owners| !owners.is_empty());
             plan.push(Action::update(&claim));
@@ -364,15 +366,15 @@ impl<'a> Turn<'a> {
     }
 
     fn first_unavailable(&self) -> Option<&str> {
-        let wanted = self.replicas.iter().find(|(_, pod)| self.is_unavailable(*pod));
-        if let Some((_, pod)) = wanted {
+        let desired = self.replicas.iter().find(|(_, pod)| self.is_unavailable(*pod));
+        if let Some((_, pod)) = desired {
             return pod.map(|pod| pod.name());
         }
         self.condemned.iter().rev().find(|pod| self.is_unavailable(Some(pod))).map(|pod| pod.name())
     }
 
-    /// Ends pods beyond the wanted numbers. Says whether all are gone or going.
-    fn end_condemned(&self, plan: &mut Plan) -> bool {
+    /// Deletes the condemned pods. Returns whether all are deleted or terminating.
+    fn delete_condemned(&self, plan: &mut Plan) -> bool {
         let first = self.first_unavailable();
         self.condemned.iter().for_each(|pod| self.retain_claims(pod, false, plan));
         for pod in &self.condemned {
@@ -385,7 +387,7 @@ impl<'a> Turn<'a> {
             if self.is_ordered() && !self.is_available(pod) && first != Some(pod.name()) {
                 return false;
             }
-            plan.because(format!("delete pod {}", pod.name()), "fewer replicas are wanted");
+            plan.because(format!("delete pod {}", pod.name()), "the set is scaling down");
             plan.push(self.delete(pod));
             if self.is_ordered() {
                 return false;
@@ -394,7 +396,7 @@ impl<'a> Turn<'a> {
         true
     }
 
-    /// Replaces pods of older revisions, highest number first.
+    /// Replaces pods of older revisions, highest ordinal first.
     fn roll(&self, plan: &mut Plan) {
         let rolling = self.spec.update_strategy.as_ref().and_then(|strategy| strategy.rolling_update.as_ref());
         let partition = rolling.and_then(|rolling| rolling.partition).unwrap_or_default();
@@ -402,18 +404,18 @@ impl<'a> Turn<'a> {
         let max = rolling.and_then(|rolling| rolling.max_unavailable.as_ref());
         let max = max.and_then(|max| scaled(max, total, false)).unwrap_or(1).max(1);
         let start = self.spec.ordinals.as_ref().and_then(|ordinals| ordinals.start).unwrap_or_default();
-        let mut down = 0;
+        let mut unavailable = 0;
         for (number, pod) in self.replicas.iter().rev() {
-            if *number < start.saturating_add(partition) || down >= max {
+            if *number < start.saturating_add(partition) || unavailable >= max {
                 return;
             }
             let outdated = pod.filter(|pod| pod.label(REVISION_HASH) != Some(self.update.name()) && !pod.is_deleting());
             if let Some(pod) = outdated {
-                plan.because(format!("delete pod {}", pod.name()), "its revision is not the wanted one");
+                plan.because(format!("delete pod {}", pod.name()), "its revision is outdated");
                 plan.push(self.delete(pod));
-                down += 1;
+                unavailable += 1;
             } else if self.is_unavailable(*pod) {
-                down += 1;
+                unavailable += 1;
             }
         }
     }
@@ -427,7 +429,7 @@ impl<'a> Turn<'a> {
         }
     }
 
-    /// Deletes revisions that nothing has, beyond the history limit.
+    /// Deletes unused revisions beyond the history limit.
     fn clean_up(&self, revisions: &[&ControllerRevision], plan: &mut Plan) {
         let limit = self.spec.revision_history_limit.and_then(|limit| limit.try_into().ok()).unwrap_or(10_usize);
         let live = |revision: &ControllerRevision| {
@@ -452,10 +454,10 @@ impl<'a> Turn<'a> {
         let updated = of(self.update.name());
         let mut current = of(self.current.name());
         let mut current_revision = self.current.name();
-        let wanted = self.spec.replicas.unwrap_or(1);
+        let desired = self.spec.replicas.unwrap_or(1);
         let on_delete =
             self.spec.update_strategy.as_ref().and_then(|strategy| strategy.type_.as_deref()) == Some("OnDelete");
-        if !on_delete && updated == wanted && ready == wanted && replicas == wanted {
+        if !on_delete && updated == desired && ready == desired && replicas == desired {
             current = updated;
             current_revision = self.update.name();
         }

@@ -39,7 +39,7 @@ pub fn labels(template: &PodTemplateSpec) -> Option<&BTreeMap<String, String>> {
     template.metadata.as_ref()?.labels.as_ref()
 }
 
-/// The hash that tells templates apart.
+/// Hashes a template for `pod-template-hash`.
 #[must_use]
 pub fn hash(template: &PodTemplateSpec, collisions: Option<i32>) -> String {
     let json = coracle_json::to_vec(template).unwrap_or_default();
@@ -72,8 +72,8 @@ pub fn selector_with_label(selector: &LabelSelector, key: &str, value: &str) -> 
     selector
 }
 
-/// What of a template tells it from others.
-fn bare(template: &PodTemplateSpec) -> PodTemplateSpec {
+/// Normalizes a template for comparison.
+fn normalized(template: &PodTemplateSpec) -> PodTemplateSpec {
     let mut template = template.clone();
     if let Some(meta) = &mut template.metadata {
         if let Some(labels) = &mut meta.labels {
@@ -90,15 +90,16 @@ fn bare(template: &PodTemplateSpec) -> PodTemplateSpec {
 /// Whether the templates are equal but for the hash label.
 #[must_use]
 pub fn equal_but_hash(a: &PodTemplateSpec, b: &PodTemplateSpec) -> bool {
-    bare(a) == bare(b)
+    normalized(a) == normalized(b)
 }
 
-/// As [`equal_but_hash`], where an empty list is as good as none. Earlier versions stored such lists: what they left must not be rolled
-/// out again for that.
+/// Like [`equal_but_hash`], but treats an empty list as absent. Earlier versions stored such lists, and that must not
+/// trigger a rollout.
 #[must_use]
 pub fn equal_but_empty_lists(a: &PodTemplateSpec, b: &PodTemplateSpec) -> bool {
-    let plain =
-        |template: &PodTemplateSpec| without_empty_lists(&coracle_json::to_value(bare(template)).unwrap_or_default());
+    let plain = |template: &PodTemplateSpec| {
+        without_empty_lists(&coracle_json::to_value(normalized(template)).unwrap_or_default())
+    };
     plain(a) == plain(b)
 }
 
@@ -116,7 +117,7 @@ pub fn without_empty_lists(value: &Value) -> Value {
     }
 }
 
-/// A number, or a share of `total`. `None` for what cannot be read.
+/// Resolves a number or a percentage of `total`. Returns `None` if it is malformed.
 #[must_use]
 pub fn scaled(value: &IntOrString, total: i32, round_up: bool) -> Option<i32> {
     match value {

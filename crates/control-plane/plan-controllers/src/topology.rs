@@ -1,4 +1,4 @@
-//! The annotation `topology-mode: Auto`: each zone gets as many endpoints as its share of the CPU.
+//! Topology-aware routing (`topology-mode: Auto`): allocates endpoints to zones in proportion to their CPU.
 //! Source: `k8s.io/endpointslice/topologycache`.
 
 use std::collections::BTreeMap;
@@ -8,29 +8,29 @@ use coracle_api_meta::Quantity;
 use coracle_api_types::Object;
 use k8s_openapi::api::core::v1::{Node, Service};
 
-/// How much more than its share an endpoint may have to do.
+/// Maximum expected overload of an endpoint.
 const OVERLOAD_MAX: f64 = 0.2;
 const MODE: [&str; 2] = ["service.kubernetes.io/topology-aware-hints", "service.kubernetes.io/topology-mode"];
 const NOT_COUNTED: [&str; 2] = ["node-role.kubernetes.io/control-plane", "node-role.kubernetes.io/master"];
 
-/// Of the CPU of all nodes, by zone; they add up to 1.
+/// Each zone's fraction of the total CPU.
 pub type Shares = BTreeMap<String, f64>;
 
 #[must_use]
-pub fn is_wanted(service: &Service) -> bool {
+pub fn is_enabled(service: &Service) -> bool {
     let mode = MODE.iter().find_map(|annotation| service.annotation(annotation));
     matches!(mode, Some("Auto" | "auto"))
 }
 
-/// Whether the node's CPU counts.
+/// Returns whether the node's CPU counts toward its zone's share.
 #[must_use]
 pub fn counts(node: &Node) -> bool {
     let conditions = node.status.as_ref().and_then(|status| status.conditions.as_deref()).unwrap_or_default();
-    let is_ready = conditions.iter().any(|own| own.type_ == "Ready" && own.status == "True");
+    let is_ready = conditions.iter().any(|condition| condition.type_ == "Ready" && condition.status == "True");
     is_ready && NOT_COUNTED.iter().all(|label| node.label(label).is_none())
 }
 
-/// `None` when there is one zone only, or a node does not tell its own.
+/// Returns `None` if there is only one zone, or a node lacks a zone label or CPU.
 #[must_use]
 #[allow(clippy::cast_precision_loss)]
 pub fn shares(nodes: &[Arc<Node>]) -> Option<Shares> {
@@ -45,32 +45,32 @@ pub fn shares(nodes: &[Arc<Node>]) -> Option<Shares> {
     (by_zone.len() > 1).then(|| by_zone.into_iter().map(|(zone, cpu)| (zone, cpu as f64 / total as f64)).collect())
 }
 
-/// For which zone each endpoint is, given where they are. `None` when some would have too much to do.
+/// Returns the hinted zone of each endpoint, given their actual zones, or `None` if some would be overloaded.
 #[must_use]
 #[allow(clippy::cast_precision_loss)]
 pub fn assign(shares: &Shares, zones: &[String]) -> Option<Vec<String>> {
     let count = zones.len() as f64;
-    let least = |share: f64| (share * count * (1.0 / (1.0 + OVERLOAD_MAX))).ceil();
-    if shares.len() > zones.len() || shares.values().map(|&share| least(share)).sum::<f64>() > count {
+    let minimum = |share: f64| (share * count * (1.0 / (1.0 + OVERLOAD_MAX))).ceil();
+    if shares.len() > zones.len() || shares.values().map(|&share| minimum(share)).sum::<f64>() > count {
         return None;
     }
     let (mut giving, mut receiving) = (BTreeMap::new(), BTreeMap::new());
     for (zone, &share) in shares {
-        let have = zones.iter().filter(|own| *own == zone).count() as f64;
-        let wanted = (share * count).max(least(share));
-        if have > wanted {
-            giving.insert(zone.as_str(), have - wanted);
+        let actual = zones.iter().filter(|other| *other == zone).count() as f64;
+        let desired = (share * count).max(minimum(share));
+        if actual > desired {
+            giving.insert(zone.as_str(), actual - desired);
         } else {
-            receiving.insert(zone.as_str(), wanted - have);
+            receiving.insert(zone.as_str(), desired - actual);
         }
     }
     let mut moves: Vec<(&str, &str)> = Vec::new();
-    while let (Some((from, surplus)), Some((to, lack))) = (most(&giving), most(&receiving)) {
-        if surplus.min(lack) < 0.5 || surplus.max(lack) < 1.0 {
+    while let (Some((from, surplus)), Some((to, deficit))) = (largest(&giving), largest(&receiving)) {
+        if surplus.min(deficit) < 0.5 || surplus.max(deficit) < 1.0 {
             break;
         }
         giving.insert(from, surplus - 1.0);
-        receiving.insert(to, lack - 1.0);
+        receiving.insert(to, deficit - 1.0);
         moves.push((from, to));
     }
     let assigned = zones.iter().map(|zone| match moves.iter().position(|(from, _)| from == zone) {
@@ -80,7 +80,7 @@ pub fn assign(shares: &Shares, zones: &[String]) -> Option<Vec<String>> {
     Some(assigned.collect())
 }
 
-fn most<'a>(zones: &BTreeMap<&'a str, f64>) -> Option<(&'a str, f64)> {
+fn largest<'a>(zones: &BTreeMap<&'a str, f64>) -> Option<(&'a str, f64)> {
     zones.iter().map(|(zone, number)| (*zone, *number)).max_by(|a, b| a.1.total_cmp(&b.1))
 }
 
@@ -100,11 +100,7 @@ mod tests {
         assert_eq!(assigned(&half, "a b a b").as_deref(), Some("a b a b"));
         assert_eq!(assigned(&half, "a a a b").as_deref(), Some("b a a b"));
         assert_eq!(assigned(&half, "a"), None);
-        assert_eq!(
-            assigned(&[("a", 0.34), ("b", 0.33), ("c", 0.33)], "a b c a"),
-            None,
-            "one would have too much to do"
-        );
+        assert_eq!(assigned(&[("a", 0.34), ("b", 0.33), ("c", 0.33)], "a b c a"), None, "one would be overloaded");
     }
 
     #[test]

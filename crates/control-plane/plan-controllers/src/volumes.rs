@@ -22,13 +22,13 @@ const PROVISIONER_BETA: &str = "volume.beta.kubernetes.io/storage-provisioner";
 const CLAIM_PROTECTION: &str = "kubernetes.io/pvc-protection";
 const VOLUME_PROTECTION: &str = "kubernetes.io/pv-protection";
 const ATTRIBUTES_PROTECTION: &str = "kubernetes.io/vac-protection";
-/// On volumes that were made for a claim.
+/// Marks dynamically provisioned volumes.
 const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
 const DEFAULT_CLASS: [&str; 2] =
     ["storageclass.kubernetes.io/is-default-class", "storageclass.beta.kubernetes.io/is-default-class"];
 const NO_PROVISIONER: &str = "kubernetes.io/no-provisioner";
 
-/// What is known about one claim.
+/// The state relevant to one PVC.
 pub struct ClaimView<'a> {
     pub claim: &'a PersistentVolumeClaim,
     pub volumes: &'a [Arc<PersistentVolume>],
@@ -49,7 +49,7 @@ fn storage(
     Quantity::parse(&amounts?.get("storage")?.0).ok()
 }
 
-/// Whether the volume is kept for this claim: `Some(true)` by uid, `Some(false)` by name only.
+/// Returns whether the volume is reserved for the PVC: `Some(true)` by UID, `Some(false)` by name only.
 fn reserved_for(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> Option<bool> {
     let owner = volume.spec.as_ref()?.claim_ref.as_ref()?;
     let named = owner.name.as_deref() == Some(claim.name()) && owner.namespace.as_deref() == Some(claim.namespace());
@@ -57,24 +57,26 @@ fn reserved_for(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> Opt
     (named && (uid.is_empty() || uid == claim.uid())).then_some(uid == claim.uid())
 }
 
-/// Why the volume cannot serve the claim. Source: `checkVolumeSatisfyClaim`.
+/// Returns why the volume does not satisfy the PVC. Source: `checkVolumeSatisfyClaim`.
 fn mismatch(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> Option<String> {
-    let (Some(have), Some(want)) = (&volume.spec, &claim.spec) else { return Some("no spec".to_owned()) };
-    let modes = have.access_modes.as_deref().unwrap_or_default();
-    let wanted = storage(want.resources.as_ref().and_then(|resources| resources.requests.as_ref()));
+    let (Some(volume_spec), Some(claim_spec)) = (&volume.spec, &claim.spec) else { return Some("no spec".to_owned()) };
+    let modes = volume_spec.access_modes.as_deref().unwrap_or_default();
+    let desired = storage(claim_spec.resources.as_ref().and_then(|resources| resources.requests.as_ref()));
     let mode = |mode: &Option<String>| mode.clone().unwrap_or("Filesystem".to_owned());
     let attributes = |name: &Option<String>| name.clone().unwrap_or_default();
     let text = if volume.is_deleting() {
         return Some(format!("the volume is marked for deletion {:?}", volume.name()));
-    } else if storage(have.capacity.as_ref()) < wanted {
+    } else if storage(volume_spec.capacity.as_ref()) < desired {
         "requested PV is too small"
     } else if class_of_volume(volume) != class_name(claim) {
         "storageClassName does not match"
-    } else if attributes(&have.volume_attributes_class_name) != attributes(&want.volume_attributes_class_name) {
+    } else if attributes(&volume_spec.volume_attributes_class_name)
+        != attributes(&claim_spec.volume_attributes_class_name)
+    {
         "volumeAttributesClassName does not match"
-    } else if mode(&have.volume_mode) != mode(&want.volume_mode) {
+    } else if mode(&volume_spec.volume_mode) != mode(&claim_spec.volume_mode) {
         "incompatible volumeMode"
-    } else if !want.access_modes.iter().flatten().all(|mode| modes.contains(mode)) {
+    } else if !claim_spec.access_modes.iter().flatten().all(|mode| modes.contains(mode)) {
         "incompatible accessMode"
     } else {
         return None;
@@ -83,21 +85,22 @@ fn mismatch(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> Option<
 }
 
 /// Whether a free volume could serve the claim.
-fn suits(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> bool {
+fn satisfies(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> bool {
     let selector = claim.spec.as_ref().and_then(|spec| spec.selector.as_ref());
     let labels = volume.metadata.labels.as_ref();
     selector.is_none_or(|selector| select::matches(&select::compile(selector), labels))
         && mismatch(volume, claim).is_none()
 }
 
-/// The class for claims that name none: of several the newest. Source: `GetDefaultClass`.
+/// Returns the default StorageClass, the newest if there are several. Source: `GetDefaultClass`.
 #[must_use]
 pub fn default_class(classes: &[Arc<StorageClass>]) -> Option<&str> {
     let is_default = |class: &&Arc<StorageClass>| {
         DEFAULT_CLASS.iter().any(|annotation| class.annotation(annotation) == Some("true"))
     };
-    let made = |class: &StorageClass| class.metadata.creation_timestamp.as_ref().map(|time| time.0);
-    let newest = classes.iter().filter(is_default).min_by_key(|class| (Reverse(made(class)), class.name().to_owned()));
+    let created = |class: &StorageClass| class.metadata.creation_timestamp.as_ref().map(|time| time.0);
+    let newest =
+        classes.iter().filter(is_default).min_by_key(|class| (Reverse(created(class)), class.name().to_owned()));
     newest.map(|class| class.name())
 }
 
@@ -108,7 +111,7 @@ pub fn plan_claim(view: &ClaimView<'_>) -> Plan {
         return unprotect_claim(view);
     }
     if !has_finalizer(&claim.metadata, CLAIM_PROTECTION) {
-        return Plan::from(vec![Action::merge(claim, "", with(&claim.metadata, CLAIM_PROTECTION))]);
+        return Plan::from(vec![Action::merge(claim, "", add_finalizer(&claim.metadata, CLAIM_PROTECTION))]);
     }
     let Some(spec) = &claim.spec else { return Plan::nothing() };
     let named = spec.volume_name.as_deref().filter(|name| !name.is_empty());
@@ -127,9 +130,9 @@ pub fn plan_claim(view: &ClaimView<'_>) -> Plan {
     if let Some(name) = named {
         return match find(name) {
             Some(volume) if volume.spec.as_ref().is_some_and(|spec| spec.claim_ref.is_none()) => {
-                let Some(why) = mismatch(volume, claim) else { return bind(claim, volume) };
+                let Some(reason) = mismatch(volume, claim) else { return bind(claim, volume) };
                 let mut plan = pending(claim);
-                let message = format!("Cannot bind to requested volume {name:?}: {why}");
+                let message = format!("Cannot bind to requested volume {name:?}: {reason}");
                 plan.push(Action::event(claim, EventKind::Warning, "VolumeMismatch", message));
                 plan
             }
@@ -142,8 +145,10 @@ pub fn plan_claim(view: &ClaimView<'_>) -> Plan {
 
 fn choose(view: &ClaimView<'_>) -> Plan {
     let claim = view.claim;
-    let kept = view.volumes.iter().filter(|volume| suits(volume, claim) || reserved_for(volume, claim) == Some(true));
-    if let Some(volume) = kept.filter_map(|volume| Some((reserved_for(volume, claim)?, volume))).max_by_key(|own| own.0)
+    let kept =
+        view.volumes.iter().filter(|volume| satisfies(volume, claim) || reserved_for(volume, claim) == Some(true));
+    if let Some(volume) =
+        kept.filter_map(|volume| Some((reserved_for(volume, claim)?, volume))).max_by_key(|candidate| candidate.0)
     {
         return bind(claim, volume.1);
     }
@@ -156,7 +161,7 @@ fn choose(view: &ClaimView<'_>) -> Plan {
         return plan;
     }
     let free = |volume: &&Arc<PersistentVolume>| {
-        volume.spec.as_ref().is_some_and(|spec| spec.claim_ref.is_none()) && suits(volume, claim)
+        volume.spec.as_ref().is_some_and(|spec| spec.claim_ref.is_none()) && satisfies(volume, claim)
     };
     let size = |volume: &&Arc<PersistentVolume>| {
         let capacity = volume.spec.as_ref().and_then(|spec| storage(spec.capacity.as_ref()));
@@ -187,7 +192,7 @@ fn choose(view: &ClaimView<'_>) -> Plan {
     plan
 }
 
-/// The provisioner is a program of its own; it is told by annotation.
+/// Requests a volume from an external provisioner by annotating the PVC.
 fn provision(claim: &PersistentVolumeClaim, provisioner: &str, plan: &mut Plan) {
     if claim.annotation(PROVISIONER) != Some(provisioner) {
         let annotations = json!({PROVISIONER: provisioner, PROVISIONER_BETA: provisioner});
@@ -218,12 +223,12 @@ fn lost(claim: &PersistentVolumeClaim, reason: &str, message: &str) -> Plan {
     Plan::from(vec![Action::merge(claim, "status", status), Action::event(claim, EventKind::Warning, reason, message)])
 }
 
-/// Both sides name each other, then both are told so. Each step may have been done before.
+/// Binds the PVC and the volume to each other, then sets both phases. Each step is idempotent.
 fn bind(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> Plan {
     let mut plan = Plan::nothing();
     if reserved_for(volume, claim) != Some(true) {
-        let by_us = volume.spec.as_ref().is_some_and(|spec| spec.claim_ref.is_none());
-        let annotations = if by_us { json!({BOUND_BY_CONTROLLER: "yes"}) } else { Value::Null };
+        let by_controller = volume.spec.as_ref().is_some_and(|spec| spec.claim_ref.is_none());
+        let annotations = if by_controller { json!({BOUND_BY_CONTROLLER: "yes"}) } else { Value::Null };
         let reference = json!({
             "apiVersion": "v1",
             "kind": "PersistentVolumeClaim",
@@ -236,7 +241,7 @@ fn bind(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> Plan {
             "metadata": {"resourceVersion": volume.resource_version()},
             "spec": {"claimRef": reference},
         });
-        if by_us {
+        if by_controller {
             patch["metadata"]["annotations"] = annotations;
         }
         plan.because(format!("bind to volume {}", volume.name()), "it is the smallest that serves the claim, or named");
@@ -269,19 +274,19 @@ fn bind(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> Plan {
     plan
 }
 
-fn without(meta: &ObjectMeta, name: &str) -> Value {
-    let kept: Vec<&String> = meta.finalizers.iter().flatten().filter(|own| *own != name).collect();
+fn remove_finalizer(meta: &ObjectMeta, name: &str) -> Value {
+    let kept: Vec<&String> = meta.finalizers.iter().flatten().filter(|finalizer| *finalizer != name).collect();
     json!({"metadata": {"resourceVersion": meta.resource_version, "finalizers": kept}})
 }
 
-/// Somebody took the finalizer away. Source: `pkg/controller/volume/pvcprotection`, `pvprotection`.
-fn with(meta: &ObjectMeta, name: &str) -> Value {
+/// Builds a patch that restores a removed finalizer. Source: `pkg/controller/volume/pvcprotection`, `pvprotection`.
+fn add_finalizer(meta: &ObjectMeta, name: &str) -> Value {
     let all: Vec<&str> = meta.finalizers.iter().flatten().map(String::as_str).chain([name]).collect();
     json!({"metadata": {"resourceVersion": meta.resource_version, "finalizers": all}})
 }
 
 fn has_finalizer(meta: &ObjectMeta, name: &str) -> bool {
-    meta.finalizers.iter().flatten().any(|own| own == name)
+    meta.finalizers.iter().flatten().any(|finalizer| finalizer == name)
 }
 
 /// Names of the claims that a pod uses.
@@ -295,13 +300,13 @@ pub fn claims_of(pod: &Pod) -> Vec<String> {
     volumes.iter().filter_map(name).collect()
 }
 
-/// Whether the claim is held by a pod of a node, be it that it has ended. Source: `podUsesPVCForDeletion`.
+/// Returns whether a scheduled pod, even a finished one, uses the PVC. Source: `podUsesPVCForDeletion`.
 fn uses(pod: &Pod, claim: &PersistentVolumeClaim) -> bool {
     let is_shut_down = pod.is_deleting() && pod.metadata.deletion_grace_period_seconds == Some(0);
     let is_made_for_pod = || !is_shut_down && is_controlled_by(&claim.metadata, pod.uid());
     let volumes = pod.spec.as_ref().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default();
     let is_claim = |volume: &Volume| match &volume.persistent_volume_claim {
-        Some(own) => own.claim_name == claim.name(),
+        Some(source) => source.claim_name == claim.name(),
         None => {
             let name = volume.ephemeral.as_ref().map(|_| format!("{}-{}", pod.name(), volume.name));
             name.is_some_and(|name| name == claim.name()) && is_made_for_pod()
@@ -310,16 +315,16 @@ fn uses(pod: &Pod, claim: &PersistentVolumeClaim) -> bool {
     !pod::node_name(pod).is_empty() && volumes.iter().any(is_claim)
 }
 
-/// A claim goes when no pod uses it any more.
+/// Removes the protection finalizer once no pod uses the PVC.
 fn unprotect_claim(view: &ClaimView<'_>) -> Plan {
     if !has_finalizer(&view.claim.metadata, CLAIM_PROTECTION) || view.pods.iter().any(|pod| uses(pod, view.claim)) {
         return Plan::nothing();
     }
-    let patch = without(&view.claim.metadata, CLAIM_PROTECTION);
+    let patch = remove_finalizer(&view.claim.metadata, CLAIM_PROTECTION);
     Plan::from(vec![Action::merge(view.claim, "", patch)])
 }
 
-/// The claim has another volume: this one is free again, or kept for the claim when somebody made it so.
+/// Unbinds a volume whose PVC is bound elsewhere. A volume that a user pre-bound stays reserved by name.
 fn unbind(volume: &PersistentVolume) -> Plan {
     let version = volume.resource_version();
     let patch = if volume.annotation(BOUND_BY_CONTROLLER).is_some() {
@@ -336,11 +341,11 @@ fn unbind(volume: &PersistentVolume) -> Plan {
 pub fn plan_volume(volume: &PersistentVolume, claim: Option<&PersistentVolumeClaim>) -> Plan {
     let mut plan = Plan::nothing();
     let Some(spec) = &volume.spec else { return plan };
-    let now = volume.status.as_ref().and_then(|status| status.phase.as_deref()).unwrap_or_default();
+    let current = volume.status.as_ref().and_then(|status| status.phase.as_deref()).unwrap_or_default();
     let owner = spec.claim_ref.as_ref();
     let uid = owner.and_then(|owner| owner.uid.as_deref()).unwrap_or_default();
     let claim = claim.filter(|claim| claim.uid() == uid);
-    let wanted = match (uid.is_empty(), claim) {
+    let desired = match (uid.is_empty(), claim) {
         (true, _) => "Available",
         (false, None) => "Released",
         (false, Some(claim)) => {
@@ -348,33 +353,33 @@ pub fn plan_volume(volume: &PersistentVolume, claim: Option<&PersistentVolumeCla
             let is_made_for_claim = volume.annotation(PROVISIONED_BY).is_some()
                 && spec.persistent_volume_reclaim_policy.as_deref() == Some("Delete");
             match named {
-                // While the claim does not name a volume yet, its own turn does the rest.
-                "" => now,
+                // The PVC's own reconcile completes the binding.
+                "" => current,
                 named if named == volume.name() => "Bound",
                 _ if is_made_for_claim => "Released",
-                _ if volume.is_deleting() => now,
+                _ if volume.is_deleting() => current,
                 _ => return unbind(volume),
             }
         }
     };
     if volume.is_deleting() {
-        if wanted != "Bound" && has_finalizer(&volume.metadata, VOLUME_PROTECTION) {
-            plan.push(Action::merge(volume, "", without(&volume.metadata, VOLUME_PROTECTION)));
+        if desired != "Bound" && has_finalizer(&volume.metadata, VOLUME_PROTECTION) {
+            plan.push(Action::merge(volume, "", remove_finalizer(&volume.metadata, VOLUME_PROTECTION)));
         }
         return plan;
     }
     if !has_finalizer(&volume.metadata, VOLUME_PROTECTION) {
-        plan.push(Action::merge(volume, "", with(&volume.metadata, VOLUME_PROTECTION)));
+        plan.push(Action::merge(volume, "", add_finalizer(&volume.metadata, VOLUME_PROTECTION)));
         return plan;
     }
-    if now != wanted && now != "Failed" {
+    if current != desired && current != "Failed" {
         let metadata = json!({"resourceVersion": volume.resource_version()});
-        plan.push(Action::merge(volume, "status", json!({"metadata": metadata, "status": {"phase": wanted}})));
+        plan.push(Action::merge(volume, "status", json!({"metadata": metadata, "status": {"phase": desired}})));
     }
     plan
 }
 
-/// A deleted class of attributes goes when no claim and no volume has or wants it.
+/// Removes the finalizer of a deleted VolumeAttributesClass once no PVC or volume refers to it.
 /// Source: `pkg/controller/volume/vacprotection`.
 #[must_use]
 pub fn plan_attributes(
@@ -385,11 +390,11 @@ pub fn plan_attributes(
     let name = Some(class.name());
     let by_claim = |claim: &Arc<PersistentVolumeClaim>| {
         let status = claim.status.as_ref();
-        let wanted = claim.spec.as_ref().and_then(|spec| spec.volume_attributes_class_name.as_deref());
+        let desired = claim.spec.as_ref().and_then(|spec| spec.volume_attributes_class_name.as_deref());
         let current = status.and_then(|status| status.current_volume_attributes_class_name.as_deref());
         let modified = status.and_then(|status| status.modify_volume_status.as_ref());
         let target = modified.and_then(|modify| modify.target_volume_attributes_class_name.as_deref());
-        [wanted, current, target].contains(&name)
+        [desired, current, target].contains(&name)
     };
     let by_volume = |volume: &Arc<PersistentVolume>| {
         volume.spec.as_ref().and_then(|spec| spec.volume_attributes_class_name.as_deref()) == name
@@ -402,11 +407,11 @@ pub fn plan_attributes(
         return Plan::nothing();
     }
     let mut freed = class.clone();
-    freed.metadata.finalizers.iter_mut().for_each(|all| all.retain(|own| own != ATTRIBUTES_PROTECTION));
+    freed.metadata.finalizers.iter_mut().for_each(|all| all.retain(|finalizer| finalizer != ATTRIBUTES_PROTECTION));
     Plan::from(vec![Action::update(&freed)])
 }
 
-/// Claims for the ephemeral volumes of a pod.
+/// Creates the PVCs for a pod's ephemeral volumes.
 #[must_use]
 pub fn plan_ephemeral(pod: &Pod, find: impl Fn(&str) -> Option<Arc<PersistentVolumeClaim>>) -> Plan {
     let mut plan = Plan::nothing();
@@ -415,7 +420,7 @@ pub fn plan_ephemeral(pod: &Pod, find: impl Fn(&str) -> Option<Arc<PersistentVol
     }
     let volumes = pod.spec.as_ref().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default();
     for volume in volumes {
-        let Some(template) = volume.ephemeral.as_ref().and_then(|own| own.volume_claim_template.as_ref()) else {
+        let Some(template) = volume.ephemeral.as_ref().and_then(|source| source.volume_claim_template.as_ref()) else {
             continue;
         };
         let name = format!("{}-{}", pod.name(), volume.name);
@@ -458,7 +463,7 @@ mod tests {
     }
 
     #[test]
-    fn finalizers_that_somebody_took_away_come_back() {
+    fn restores_removed_finalizers() {
         let volume = |finalizers: Value| {
             let metadata = json!({"name": "v", "finalizers": finalizers});
             plan_volume(
@@ -470,12 +475,12 @@ mod tests {
         assert_eq!(volume(json!(["a.b/c"])).actions.len(), 1);
         let claim = read::<PersistentVolumeClaim>(json!({"metadata": {"name": "c"}, "spec": {}}));
         let view = ClaimView { claim: &claim, volumes: &[], class: None, default_class: None, pods: &[] };
-        let wanted = json!({"metadata": {"resourceVersion": null, "finalizers": [CLAIM_PROTECTION]}});
-        assert!(format!("{:?}", plan_claim(&view).actions).contains(&format!("{wanted:?}")));
+        let desired = json!({"metadata": {"resourceVersion": null, "finalizers": [CLAIM_PROTECTION]}});
+        assert!(format!("{:?}", plan_claim(&view).actions).contains(&format!("{desired:?}")));
     }
 
     #[test]
-    fn a_claim_stays_while_a_pod_of_a_node_has_it() {
+    fn claim_is_protected_while_a_scheduled_pod_uses_it() {
         let claim = read::<PersistentVolumeClaim>(json!({"metadata": {"name": "c", "finalizers": [CLAIM_PROTECTION],
             "deletionTimestamp": "2026-01-01T00:00:00Z"}, "spec": {}}));
         let stays = |node: &str, phase: &str| {
@@ -489,7 +494,7 @@ mod tests {
     }
 
     #[test]
-    fn a_volume_that_is_asked_for_must_fit_and_a_class_may_come_later() {
+    fn validates_named_volume_and_assigns_default_class() {
         let plan = |spec: Value| {
             let metadata = json!({"name": "c", "namespace": "d", "uid": "c", "finalizers": [CLAIM_PROTECTION]});
             let claim = read::<PersistentVolumeClaim>(json!({"metadata": metadata, "spec": spec}));
@@ -508,7 +513,7 @@ mod tests {
     }
 
     #[test]
-    fn the_old_annotation_names_the_class_too() {
+    fn beta_annotation_sets_the_class() {
         let metadata = json!({"name": "c", "namespace": "d", "uid": "c", "finalizers": [CLAIM_PROTECTION],
             "annotations": {"volume.beta.kubernetes.io/storage-class": "slow"}});
         let claim = read::<PersistentVolumeClaim>(json!({"metadata": metadata, "spec": {}}));
@@ -522,7 +527,7 @@ mod tests {
     }
 
     #[test]
-    fn a_volume_of_a_claim_that_has_another_is_free_again() {
+    fn unbinds_volume_of_claim_bound_elsewhere() {
         let claim =
             read::<PersistentVolumeClaim>(json!({"metadata": {"name": "c", "uid": "c"}, "spec": {"volumeName": "w"}}));
         let volume = |annotation: &str| {
@@ -537,7 +542,7 @@ mod tests {
     }
 
     #[test]
-    fn a_class_of_attributes_in_use_stays() {
+    fn attributes_class_in_use_is_protected() {
         let class = read::<VolumeAttributesClass>(json!({
             "metadata": {"name": "gold", "deletionTimestamp": "2026-01-01T00:00:00Z", "finalizers": [ATTRIBUTES_PROTECTION]},
             "driverName": "d",
@@ -545,12 +550,12 @@ mod tests {
         let claim = |spec: Value, status: Value| {
             read::<PersistentVolumeClaim>(json!({"metadata": {"name": "c"}, "spec": spec, "status": status}))
         };
-        let gone = |claims: &[_], volumes: &[_]| !plan_attributes(&class, claims, volumes).actions.is_empty();
-        assert!(gone(&[], &[]));
-        assert!(gone(&[claim(json!({"volumeAttributesClassName": "silver"}), json!({}))], &[]));
-        assert!(!gone(&[claim(json!({"volumeAttributesClassName": "gold"}), json!({}))], &[]));
-        assert!(!gone(&[claim(json!({}), json!({"currentVolumeAttributesClassName": "gold"}))], &[]));
+        let is_released = |claims: &[_], volumes: &[_]| !plan_attributes(&class, claims, volumes).actions.is_empty();
+        assert!(is_released(&[], &[]));
+        assert!(is_released(&[claim(json!({"volumeAttributesClassName": "silver"}), json!({}))], &[]));
+        assert!(!is_released(&[claim(json!({"volumeAttributesClassName": "gold"}), json!({}))], &[]));
+        assert!(!is_released(&[claim(json!({}), json!({"currentVolumeAttributesClassName": "gold"}))], &[]));
         let volume = read(json!({"metadata": {"name": "v"}, "spec": {"volumeAttributesClassName": "gold"}}));
-        assert!(!gone(&[], &[volume]));
+        assert!(!is_released(&[], &[volume]));
     }
 }

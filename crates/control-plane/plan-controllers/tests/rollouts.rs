@@ -1,7 +1,8 @@
-//! Deployments and replica sets played through until nothing is left to do.
+//! Runs the Deployment and ReplicaSet controllers against a fake cluster until they converge.
 
-mod world;
+mod cluster;
 
+use cluster::FakeCluster;
 use coracle_api_meta::ObjectKey;
 use coracle_api_types::Object;
 use coracle_json::json;
@@ -10,7 +11,6 @@ use expect_test::expect;
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
 use k8s_openapi::api::core::v1::Pod;
-use world::World;
 
 const STEPS_MAX: usize = 200;
 
@@ -22,42 +22,42 @@ fn key() -> ObjectKey {
     ObjectKey::new("default", "web")
 }
 
-/// Readies pods whose image is good, all at once, when `deciders` have nothing to do.
-fn settle(world: &mut World) {
+/// Reconciles until nothing changes, making one pod with a good image ready whenever the controllers are idle.
+fn run_until_stable(cluster: &mut FakeCluster) {
     for _ in 0..STEPS_MAX {
         let mut busy = false;
-        if let Some(deployment) = world.get::<Deployment>(&key()) {
-            let (sets, pods) = (world.list::<ReplicaSet>(), world.list::<Pod>());
+        if let Some(deployment) = cluster.get::<Deployment>(&key()) {
+            let (sets, pods) = (cluster.list::<ReplicaSet>(), cluster.list::<Pod>());
             let view = deployment::View { deployment: &deployment, sets: &sets, pods: &pods, failure: None };
-            busy |= world.carry_out(&deployment::plan(&view, now()));
+            busy |= cluster.execute(&deployment::plan(&view, now()));
         }
-        for set in world.list::<ReplicaSet>() {
-            let pods = world.list::<Pod>();
-            busy |= world.carry_out(&replicaset::plan(&replicaset::View::of(&set, &pods, None), now()));
+        for set in cluster.list::<ReplicaSet>() {
+            let pods = cluster.list::<Pod>();
+            busy |= cluster.execute(&replicaset::plan(&replicaset::View::of(&set, &pods, None), now()));
         }
-        if !busy && !ready_one(world) {
+        if !busy && !ready_one(cluster) {
             return;
         }
     }
-    panic!("no end after {STEPS_MAX} steps:\n{}", world.log);
+    panic!("did not converge after {STEPS_MAX} steps:\n{}", cluster.log);
 }
 
-fn ready_one(world: &mut World) -> bool {
-    let waiting = world.list::<Pod>().into_iter().find(|pod| {
+fn ready_one(cluster: &mut FakeCluster) -> bool {
+    let waiting = cluster.list::<Pod>().into_iter().find(|pod| {
         let image = pod.spec.as_ref().and_then(|spec| spec.containers[0].image.clone());
         image.as_deref() != Some("bad") && !coracle_plan_core::pod::is_ready(pod)
     });
     let Some(pod) = waiting else { return false };
-    world.edit::<Pod>(&ObjectKey::new("default", pod.name()), |pod| {
+    cluster.edit::<Pod>(&ObjectKey::new("default", pod.name()), |pod| {
         pod["status"] = json!({"phase": "Running", "conditions": [
             {"type": "Ready", "status": "True", "lastTransitionTime": "2026-01-01T00:00:30Z"}]});
     });
     true
 }
 
-fn deployment(replicas: i32, strategy: &coracle_json::Value) -> World {
-    let mut world = World::default();
-    world.put::<Deployment>(json!({
+fn deployment(replicas: i32, strategy: &coracle_json::Value) -> FakeCluster {
+    let mut cluster = FakeCluster::default();
+    cluster.put::<Deployment>(json!({
         "metadata": {"name": "web", "namespace": "default"},
         "spec": {
             "replicas": replicas,
@@ -71,17 +71,17 @@ fn deployment(replicas: i32, strategy: &coracle_json::Value) -> World {
             },
         },
     }));
-    world
+    cluster
 }
 
-fn set_image(world: &mut World, image: &str) {
-    world.edit_spec::<Deployment>(&key(), |spec| spec["template"]["spec"]["containers"][0]["image"] = json!(image));
+fn set_image(cluster: &mut FakeCluster, image: &str) {
+    cluster.edit_spec::<Deployment>(&key(), |spec| spec["template"]["spec"]["containers"][0]["image"] = json!(image));
 }
 
 /// Replica sets with sizes and revisions, and the deployment's conditions.
-fn summary(world: &World) -> String {
+fn summary(cluster: &FakeCluster) -> String {
     let mut text = String::new();
-    let mut sets = world.list::<ReplicaSet>();
+    let mut sets = cluster.list::<ReplicaSet>();
     sets.sort_by_key(|set| set.annotation(deployment::REVISION).map(str::to_owned));
     for set in sets {
         let image =
@@ -94,7 +94,7 @@ fn summary(world: &World) -> String {
             size.unwrap_or(-1)
         ));
     }
-    let deployment = world.get::<Deployment>(&key()).expect("deployment");
+    let deployment = cluster.get::<Deployment>(&key()).expect("deployment");
     let status = deployment.status.clone().unwrap_or_default();
     text.push_str(&format!(
         "replicas {:?} updated {:?} ready {:?} available {:?} unavailable {:?}\n",
@@ -111,8 +111,8 @@ fn summary(world: &World) -> String {
     text
 }
 
-fn sizes(world: &World) -> String {
-    let lines = world.log.lines().filter(|line| line.contains("ScalingReplicaSet"));
+fn sizes(cluster: &FakeCluster) -> String {
+    let lines = cluster.log.lines().filter(|line| line.contains("ScalingReplicaSet"));
     lines.map(|line| line.trim().replace(|c: char| c.is_ascii_whitespace(), " ") + "\n").collect()
 }
 
@@ -122,20 +122,20 @@ fn without_hashes(text: &str) -> String {
 }
 
 #[test]
-fn a_rolling_update_keeps_within_its_bounds_and_can_be_undone() {
-    let mut world =
+fn rolling_update_stays_within_bounds_and_rolls_back() {
+    let mut cluster =
         deployment(4, &json!({"type": "RollingUpdate", "rollingUpdate": {"maxSurge": 1, "maxUnavailable": 1}}));
-    settle(&mut world);
+    run_until_stable(&mut cluster);
     expect![[r#"
         set of v1 size 4 revision 1
         replicas Some(4) updated Some(4) ready Some(4) available Some(4) unavailable None
         Available=True MinimumReplicasAvailable
         Progressing=True NewReplicaSetAvailable
     "#]]
-    .assert_eq(&summary(&world));
-    world.log.clear();
-    set_image(&mut world, "v2");
-    settle(&mut world);
+    .assert_eq(&summary(&cluster));
+    cluster.log.clear();
+    set_image(&mut cluster, "v2");
+    run_until_stable(&mut cluster);
     expect![[r"
         set of v1 size 0 revision 1
         set of v2 size 4 revision 2
@@ -143,7 +143,7 @@ fn a_rolling_update_keeps_within_its_bounds_and_can_be_undone() {
         Available=True MinimumReplicasAvailable
         Progressing=True NewReplicaSetAvailable
     "]]
-    .assert_eq(&summary(&world));
+    .assert_eq(&summary(&cluster));
     expect![[r"
         ScalingReplicaSet: Scaled up replica set web-* from 0 to 1
         ScalingReplicaSet: Scaled down replica set web-* from 4 to 3
@@ -154,11 +154,11 @@ fn a_rolling_update_keeps_within_its_bounds_and_can_be_undone() {
         ScalingReplicaSet: Scaled up replica set web-* from 3 to 4
         ScalingReplicaSet: Scaled down replica set web-* from 1 to 0
     "]]
-    .assert_eq(&without_hashes(&sizes(&world)));
-    set_image(&mut world, "v1");
-    settle(&mut world);
-    set_image(&mut world, "v3");
-    settle(&mut world);
+    .assert_eq(&without_hashes(&sizes(&cluster)));
+    set_image(&mut cluster, "v1");
+    run_until_stable(&mut cluster);
+    set_image(&mut cluster, "v3");
+    run_until_stable(&mut cluster);
     expect![[r"
         set of v1 size 0 revision 3
         set of v3 size 4 revision 4
@@ -166,50 +166,58 @@ fn a_rolling_update_keeps_within_its_bounds_and_can_be_undone() {
         Available=True MinimumReplicasAvailable
         Progressing=True NewReplicaSetAvailable
     "]]
-    .assert_eq(&summary(&world));
+    .assert_eq(&summary(&cluster));
 }
 
 #[test]
-fn empty_lists_that_go_from_a_template_are_no_change() {
-    let mut world = deployment(1, &json!({"type": "RollingUpdate"}));
-    world.edit_spec::<Deployment>(&key(), |spec| spec["template"]["spec"]["volumes"] = json!([]));
-    settle(&mut world);
-    world.edit_spec::<Deployment>(&key(), |spec| {
+fn removing_empty_list_is_no_template_change() {
+    let mut cluster = deployment(1, &json!({"type": "RollingUpdate"}));
+    cluster.edit_spec::<Deployment>(&key(), |spec| spec["template"]["spec"]["volumes"] = json!([]));
+    run_until_stable(&mut cluster);
+    cluster.edit_spec::<Deployment>(&key(), |spec| {
         spec["template"]["spec"].as_object_mut().and_then(|pod| pod.shift_remove("volumes"));
     });
-    settle(&mut world);
-    assert_eq!(world.list::<ReplicaSet>().len(), 1);
+    run_until_stable(&mut cluster);
+    assert_eq!(cluster.list::<ReplicaSet>().len(), 1);
 }
 
 #[test]
-fn the_old_annotation_brings_a_revision_back() {
-    let mut world = deployment(2, &json!({"type": "RollingUpdate"}));
-    settle(&mut world);
-    set_image(&mut world, "v2");
-    settle(&mut world);
-    let ask = |world: &mut World, revision: &str| {
-        world.log.clear();
-        world.edit::<Deployment>(&key(), |own| {
-            own["metadata"]["annotations"]["deprecated.deployment.rollback.to"] = json!(revision);
+fn rollback_annotation_restores_revision() {
+    let mut cluster = deployment(2, &json!({"type": "RollingUpdate"}));
+    run_until_stable(&mut cluster);
+    set_image(&mut cluster, "v2");
+    run_until_stable(&mut cluster);
+    let roll_back = |cluster: &mut FakeCluster, revision: &str| {
+        cluster.log.clear();
+        cluster.edit::<Deployment>(&key(), |item| {
+            item["metadata"]["annotations"]["deprecated.deployment.rollback.to"] = json!(revision);
         });
-        settle(world);
-        let deployment = world.get::<Deployment>(&key()).expect("deployment");
+        run_until_stable(cluster);
+        let deployment = cluster.get::<Deployment>(&key()).expect("deployment");
         assert_eq!(deployment.annotation("deprecated.deployment.rollback.to"), None);
     };
-    ask(&mut world, "0");
-    assert!(summary(&world).starts_with("set of v2 size 0 revision 2\nset of v1 size 2 revision 3\n"), "{}", world.log);
-    assert!(world.log.contains("DeploymentRollback: Rolled back deployment \"web\" to revision 1"), "{}", world.log);
-    ask(&mut world, "9");
-    assert!(world.log.contains("Unable to find the revision to rollback to."), "{}", world.log);
+    roll_back(&mut cluster, "0");
+    assert!(
+        summary(&cluster).starts_with("set of v2 size 0 revision 2\nset of v1 size 2 revision 3\n"),
+        "{}",
+        cluster.log
+    );
+    assert!(
+        cluster.log.contains("DeploymentRollback: Rolled back deployment \"web\" to revision 1"),
+        "{}",
+        cluster.log
+    );
+    roll_back(&mut cluster, "9");
+    assert!(cluster.log.contains("Unable to find the revision to rollback to."), "{}", cluster.log);
 }
 
 #[test]
 fn a_bad_image_stops_the_rollout_and_scaling_is_in_proportion() {
-    let mut world =
+    let mut cluster =
         deployment(10, &json!({"type": "RollingUpdate", "rollingUpdate": {"maxSurge": 3, "maxUnavailable": 2}}));
-    settle(&mut world);
-    set_image(&mut world, "bad");
-    settle(&mut world);
+    run_until_stable(&mut cluster);
+    set_image(&mut cluster, "bad");
+    run_until_stable(&mut cluster);
     expect![[r"
         set of v1 size 8 revision 1
         set of bad size 5 revision 2
@@ -217,109 +225,109 @@ fn a_bad_image_stops_the_rollout_and_scaling_is_in_proportion() {
         Available=True MinimumReplicasAvailable
         Progressing=True ReplicaSetUpdated
     "]]
-    .assert_eq(&summary(&world));
-    world.edit_spec::<Deployment>(&key(), |spec| spec["replicas"] = json!(30));
-    settle(&mut world);
+    .assert_eq(&summary(&cluster));
+    cluster.edit_spec::<Deployment>(&key(), |spec| spec["replicas"] = json!(30));
+    run_until_stable(&mut cluster);
     assert!(
-        summary(&world).starts_with("set of v1 size 20 revision 1\nset of bad size 13 revision 2\n"),
+        summary(&cluster).starts_with("set of v1 size 20 revision 1\nset of bad size 13 revision 2\n"),
         "{}",
-        summary(&world)
+        summary(&cluster)
     );
 }
 
 #[test]
-fn recreate_ends_all_old_pods_first() {
-    let mut world = deployment(2, &json!({"type": "Recreate"}));
-    settle(&mut world);
-    world.log.clear();
-    set_image(&mut world, "v2");
-    settle(&mut world);
+fn recreate_deletes_old_pods_first() {
+    let mut cluster = deployment(2, &json!({"type": "Recreate"}));
+    run_until_stable(&mut cluster);
+    cluster.log.clear();
+    set_image(&mut cluster, "v2");
+    run_until_stable(&mut cluster);
     expect![[r"
         ScalingReplicaSet: Scaled down replica set web-* from 2 to 0
         ScalingReplicaSet: Scaled up replica set web-* from 0 to 2
     "]]
-    .assert_eq(&without_hashes(&sizes(&world)));
+    .assert_eq(&without_hashes(&sizes(&cluster)));
 }
 
 #[test]
 fn a_paused_deployment_scales_but_does_not_roll() {
-    let mut world = deployment(2, &json!({"type": "RollingUpdate"}));
-    settle(&mut world);
-    world.edit_spec::<Deployment>(&key(), |spec| spec["paused"] = json!(true));
-    set_image(&mut world, "v2");
-    world.edit_spec::<Deployment>(&key(), |spec| spec["replicas"] = json!(3));
-    settle(&mut world);
+    let mut cluster = deployment(2, &json!({"type": "RollingUpdate"}));
+    run_until_stable(&mut cluster);
+    cluster.edit_spec::<Deployment>(&key(), |spec| spec["paused"] = json!(true));
+    set_image(&mut cluster, "v2");
+    cluster.edit_spec::<Deployment>(&key(), |spec| spec["replicas"] = json!(3));
+    run_until_stable(&mut cluster);
     expect![[r#"
         set of v1 size 3 revision 1
         replicas Some(3) updated None ready Some(3) available Some(3) unavailable None
         Progressing=Unknown DeploymentPaused
         Available=True MinimumReplicasAvailable
     "#]]
-    .assert_eq(&summary(&world));
+    .assert_eq(&summary(&cluster));
 }
 
 #[test]
 fn a_replica_set_adopts_and_releases() {
-    let mut world = World::default();
+    let mut cluster = FakeCluster::default();
     let pod = |name: &str, app: &str, owner: Option<&str>| {
         let owners = owner.map(|uid| json!([{"apiVersion": "apps/v1", "kind": "ReplicaSet", "name": "web", "uid": uid, "controller": true}]));
         json!({"metadata": {"name": name, "namespace": "default", "uid": name, "labels": {"app": app}, "ownerReferences": owners}, "spec": {"containers": []}})
     };
-    world.put::<ReplicaSet>(json!({
+    cluster.put::<ReplicaSet>(json!({
         "metadata": {"name": "web", "namespace": "default", "uid": "own"},
         "spec": {"replicas": 2, "selector": {"matchLabels": {"app": "web"}}, "template": {"metadata": {"labels": {"app": "web"}}}},
     }));
-    world.put::<Pod>(pod("orphan", "web", None));
-    world.put::<Pod>(pod("renamed", "other", Some("own")));
-    world.put::<Pod>(pod("foreign", "web", Some("else")));
-    let set = world.get::<ReplicaSet>(&key()).expect("set");
-    let plan = replicaset::plan(&replicaset::View::of(&set, &world.list::<Pod>(), None), now());
-    world.carry_out(&plan);
+    cluster.put::<Pod>(pod("orphan", "web", None));
+    cluster.put::<Pod>(pod("renamed", "other", Some("own")));
+    cluster.put::<Pod>(pod("foreign", "web", Some("else")));
+    let set = cluster.get::<ReplicaSet>(&key()).expect("set");
+    let plan = replicaset::plan(&replicaset::View::of(&set, &cluster.list::<Pod>(), None), now());
+    cluster.execute(&plan);
     expect![[r#"
         patch pods default/orphan  {"metadata":{"uid":"orphan","ownerReferences":[{"apiVersion":"apps/v1","blockOwnerDeletion":true,"controller":true,"kind":"ReplicaSet","name":"web","uid":"own"}]}}
         patch pods default/renamed  {"metadata":{"uid":"renamed","ownerReferences":[{"$patch":"delete","uid":"own"}]}}
         create pods default/web-*
         status of web
     "#]]
-    .assert_eq(&world.log);
+    .assert_eq(&cluster.log);
 }
 
 #[test]
-fn pods_go_first_where_the_deployment_has_most() {
+fn scale_down_prefers_nodes_with_most_related_pods() {
     let set = |name: &str, replicas: i32| {
         json!({"metadata": {"name": name, "namespace": "default"}, "spec": {"replicas": replicas,
             "selector": {"matchLabels": {"set": name}}, "template": {"metadata": {"labels": {"set": name}}}}})
     };
-    let mut world = World::default();
-    world.put::<ReplicaSet>(set("web", 1));
-    world.put::<ReplicaSet>(set("web-old", 1));
-    let uid = world.get::<ReplicaSet>(&key()).expect("set").uid().to_owned();
+    let mut cluster = FakeCluster::default();
+    cluster.put::<ReplicaSet>(set("web", 1));
+    cluster.put::<ReplicaSet>(set("web-old", 1));
+    let uid = cluster.get::<ReplicaSet>(&key()).expect("set").uid().to_owned();
     for (name, of, node) in [("1", "web", "a"), ("2", "web", "b"), ("3", "web-old", "b")] {
         let owner = json!({"apiVersion": "apps/v1", "kind": "ReplicaSet", "name": of, "controller": true,
             "uid": if of == "web" { uid.as_str() } else { "old" }});
-        world.put::<Pod>(json!({
+        cluster.put::<Pod>(json!({
             "metadata": {"name": name, "namespace": "default", "uid": name, "labels": {"set": of}, "ownerReferences": [owner]},
             "spec": {"nodeName": node, "containers": []}, "status": {"phase": "Running"}}));
     }
-    let (set, pods) = (world.get::<ReplicaSet>(&key()).expect("set"), world.list::<Pod>());
-    let view = replicaset::View { siblings: world.list::<ReplicaSet>(), ..replicaset::View::of(&set, &pods, None) };
+    let (set, pods) = (cluster.get::<ReplicaSet>(&key()).expect("set"), cluster.list::<Pod>());
+    let view = replicaset::View { siblings: cluster.list::<ReplicaSet>(), ..replicaset::View::of(&set, &pods, None) };
     let text = replicaset::plan(&view, now()).to_string();
     assert!(text.contains("delete pods default/2") && !text.contains("delete pods default/1"), "{text}");
 }
 
 #[test]
-fn a_failed_create_is_told_and_taken_back() {
-    let mut world = World::default();
-    world.put::<ReplicaSet>(json!({
+fn failed_create_sets_replica_failure() {
+    let mut cluster = FakeCluster::default();
+    cluster.put::<ReplicaSet>(json!({
         "metadata": {"name": "web", "namespace": "default"},
         "spec": {"replicas": 1, "selector": {"matchLabels": {"app": "web"}}, "template": {"metadata": {"labels": {"app": "web"}}}},
     }));
-    let set = world.get::<ReplicaSet>(&key()).expect("set");
+    let set = cluster.get::<ReplicaSet>(&key()).expect("set");
     let view = replicaset::View::of(&set, &[], Some("pods is forbidden: exceeded quota".to_owned()));
     expect![[r#"
         update replicasets.apps default/web status {"conditions":[{"lastTransitionTime":"2026-01-01T00:01:00Z","message":"pods is forbidden: exceeded quota","reason":"FailedCreate","status":"True","type":"ReplicaFailure"}],"observedGeneration":1,"replicas":0,"terminatingReplicas":0}
         create pods default/web-*
-        because create 1 pods: 1 are wanted and 0 are active
+        because create 1 pods: 1 desired, 0 active
     "#]]
     .assert_eq(&replicaset::plan(&view, now()).to_string());
 }

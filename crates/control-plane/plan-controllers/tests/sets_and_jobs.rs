@@ -1,7 +1,8 @@
-//! Stateful sets, daemon sets and jobs played through until nothing is left to do.
+//! Runs the StatefulSet, DaemonSet and Job controllers against a fake cluster until they converge.
 
-mod world;
+mod cluster;
 
+use cluster::FakeCluster;
 use coracle_api_meta::ObjectKey;
 use coracle_api_types::Object;
 use coracle_json::{Value, json};
@@ -12,7 +13,6 @@ use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{ControllerRevision, DaemonSet, StatefulSet};
 use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim, Pod};
-use world::World;
 
 const STEPS_MAX: usize = 200;
 
@@ -24,19 +24,19 @@ fn key(name: &str) -> ObjectKey {
     ObjectKey::new("default", name)
 }
 
-/// One turn of every controller. Says whether anything was done.
-fn turn(world: &mut World) -> bool {
+/// Reconciles every object once. Returns whether anything was done.
+fn reconcile_all(cluster: &mut FakeCluster) -> bool {
     let mut busy = false;
     let (nodes, revisions, claims) =
-        (world.list::<Node>(), world.list::<ControllerRevision>(), world.list::<PersistentVolumeClaim>());
-    for set in world.list::<StatefulSet>() {
-        let pods = world.list::<Pod>();
+        (cluster.list::<Node>(), cluster.list::<ControllerRevision>(), cluster.list::<PersistentVolumeClaim>());
+    for set in cluster.list::<StatefulSet>() {
+        let pods = cluster.list::<Pod>();
         let view =
             statefulset::View { set: &set, pods: &pods, revisions: &revisions, claims: &claims, name_taken: false };
-        busy |= world.carry_out(&statefulset::plan(&view, now()));
+        busy |= cluster.execute(&statefulset::plan(&view, now()));
     }
-    for set in world.list::<DaemonSet>() {
-        let pods = world.list::<Pod>();
+    for set in cluster.list::<DaemonSet>() {
+        let pods = cluster.list::<Pod>();
         let view = daemonset::View {
             set: &set,
             nodes: &nodes,
@@ -45,42 +45,43 @@ fn turn(world: &mut World) -> bool {
             name_taken: false,
             failed_wait: &|_, _| None,
         };
-        busy |= world.carry_out(&daemonset::plan(&view, now()));
+        busy |= cluster.execute(&daemonset::plan(&view, now()));
     }
-    for own in world.list::<Job>() {
-        let pods = world.list::<Pod>();
-        let mut plan = job::plan(&job::View { job: &own, pods: &pods }, now());
-        // The world knows merge patches only.
+    for item in cluster.list::<Job>() {
+        let pods = cluster.list::<Pod>();
+        let mut plan = job::plan(&job::View { job: &item, pods: &pods }, now());
+        // The fake cluster only supports merge patches.
         for action in &mut plan.actions {
             if let Action::Patch { patch, .. } = action {
                 *patch = coracle_plan_core::PlannedPatch::Merge(json!({"metadata": {"finalizers": null}}));
             }
         }
-        busy |= world.carry_out(&plan);
+        busy |= cluster.execute(&plan);
     }
     busy
 }
 
-/// Readies one pod at a time when nothing else is to do, or ends it when `end` says how.
-fn settle(world: &mut World, end: impl Fn(&Pod) -> Option<&'static str>) {
+/// Reconciles until nothing changes. Whenever the controllers are idle, one pod becomes ready or gets the phase from
+/// `final_phase`.
+fn run_until_stable(cluster: &mut FakeCluster, final_phase: impl Fn(&Pod) -> Option<&'static str>) {
     for _ in 0..STEPS_MAX {
-        if turn(world) {
+        if reconcile_all(cluster) {
             continue;
         }
-        let pods = world.list::<Pod>();
+        let pods = cluster.list::<Pod>();
         let open = |pod: &&std::sync::Arc<Pod>| coracle_plan_core::pod::phase(pod).is_empty();
         let Some(pod) = pods.iter().find(open) else { return };
-        let (phase, ready) = end(pod).map_or(("Running", "True"), |phase| (phase, "False"));
-        world.edit::<Pod>(&key(pod.name()), |pod| {
+        let (phase, ready) = final_phase(pod).map_or(("Running", "True"), |phase| (phase, "False"));
+        cluster.edit::<Pod>(&key(pod.name()), |pod| {
             pod["status"] = json!({"phase": phase, "conditions": [
                 {"type": "Ready", "status": ready, "lastTransitionTime": "2026-01-01T00:00:30Z"}]});
         });
     }
-    panic!("no end after {STEPS_MAX} steps:\n{}", world.log);
+    panic!("did not converge after {STEPS_MAX} steps:\n{}", cluster.log);
 }
 
-fn calls(world: &World) -> String {
-    let lines = world.log.lines().filter(|line| line.starts_with("create") || line.starts_with("delete"));
+fn calls(cluster: &FakeCluster) -> String {
+    let lines = cluster.log.lines().filter(|line| line.starts_with("create") || line.starts_with("delete"));
     lines.map(|line| format!("{line}\n")).collect()
 }
 
@@ -88,22 +89,22 @@ fn template(image: &str) -> Value {
     json!({"metadata": {"labels": {"app": "x"}}, "spec": {"containers": [{"name": "c", "image": image}]}})
 }
 
-fn stateful(policy: &str) -> World {
-    let mut world = World::default();
-    world.put::<StatefulSet>(json!({
+fn stateful(policy: &str) -> FakeCluster {
+    let mut cluster = FakeCluster::default();
+    cluster.put::<StatefulSet>(json!({
         "metadata": {"name": "ss", "namespace": "default"},
         "spec": {"serviceName": "ss", "replicas": 2, "podManagementPolicy": policy,
             "selector": {"matchLabels": {"app": "x"}}, "template": template("v1"),
             "volumeClaimTemplates": [{"metadata": {"name": "data"}, "spec": {}}],
             "updateStrategy": {"type": "RollingUpdate", "rollingUpdate": {"partition": 0}}},
     }));
-    world
+    cluster
 }
 
 #[test]
 fn a_stateful_set_goes_up_and_down_in_order() {
-    let mut world = stateful("OrderedReady");
-    settle(&mut world, |_| None);
+    let mut cluster = stateful("OrderedReady");
+    run_until_stable(&mut cluster, |_| None);
     expect![[r"
         create controllerrevisions.apps default/ss-5c67c49c94
         create persistentvolumeclaims default/data-ss-0
@@ -111,15 +112,15 @@ fn a_stateful_set_goes_up_and_down_in_order() {
         create persistentvolumeclaims default/data-ss-1
         create pods default/ss-1
     "]]
-    .assert_eq(&calls(&world));
-    let status = world.get::<StatefulSet>(&key("ss")).and_then(|set| set.status.clone()).expect("status");
+    .assert_eq(&calls(&cluster));
+    let status = cluster.get::<StatefulSet>(&key("ss")).and_then(|set| set.status.clone()).expect("status");
     assert_eq!((status.ready_replicas, status.updated_replicas), (Some(2), Some(2)));
     assert_eq!(status.current_revision, status.update_revision);
-    world.log.clear();
+    cluster.log.clear();
     let first = status.current_revision;
-    world.edit_spec::<StatefulSet>(&key("ss"), |spec| spec["template"] = template("v2"));
-    settle(&mut world, |_| None);
-    let order = calls(&world).replace("controllerrevisions.apps", "revision");
+    cluster.edit_spec::<StatefulSet>(&key("ss"), |spec| spec["template"] = template("v2"));
+    run_until_stable(&mut cluster, |_| None);
+    let order = calls(&cluster).replace("controllerrevisions.apps", "revision");
     let pods: Vec<&str> = order.lines().filter(|line| line.contains(" pods ")).collect();
     assert_eq!(
         pods,
@@ -130,121 +131,121 @@ fn a_stateful_set_goes_up_and_down_in_order() {
             "create pods default/ss-0"
         ]
     );
-    world.edit_spec::<StatefulSet>(&key("ss"), |spec| spec["template"] = template("v1"));
-    settle(&mut world, |_| None);
-    let status = world.get::<StatefulSet>(&key("ss")).and_then(|set| set.status.clone()).expect("status");
+    cluster.edit_spec::<StatefulSet>(&key("ss"), |spec| spec["template"] = template("v1"));
+    run_until_stable(&mut cluster, |_| None);
+    let status = cluster.get::<StatefulSet>(&key("ss")).and_then(|set| set.status.clone()).expect("status");
     assert_eq!(status.current_revision, first, "an earlier template takes up its revision again");
-    world.log.clear();
-    world.edit_spec::<StatefulSet>(&key("ss"), |spec| spec["replicas"] = json!(0));
-    settle(&mut world, |_| None);
-    assert_eq!(calls(&world), "delete pods default/ss-1\ndelete pods default/ss-0\n");
+    cluster.log.clear();
+    cluster.edit_spec::<StatefulSet>(&key("ss"), |spec| spec["replicas"] = json!(0));
+    run_until_stable(&mut cluster, |_| None);
+    assert_eq!(calls(&cluster), "delete pods default/ss-1\ndelete pods default/ss-0\n");
 }
 
 #[test]
 fn an_ordered_set_waits_for_each_pod_and_a_parallel_one_does_not() {
     let count = |policy: &str| {
-        let mut world = stateful(policy);
-        while turn(&mut world) {}
-        world.list::<Pod>().len()
+        let mut cluster = stateful(policy);
+        while reconcile_all(&mut cluster) {}
+        cluster.list::<Pod>().len()
     };
     assert_eq!((count("OrderedReady"), count("Parallel")), (1, 2));
 }
 
 #[test]
-fn a_set_of_any_size_is_made_in_steps_and_tells_its_status_first() {
-    let mut world = stateful("Parallel");
-    world.edit_spec::<StatefulSet>(&key("ss"), |spec| spec["replicas"] = json!(i32::MAX));
-    turn(&mut world);
-    turn(&mut world);
-    assert_eq!(world.list::<Pod>().len(), 500);
-    assert!(world.log.find("status of ss") < world.log.find("create pods"), "{}", world.log);
+fn large_set_is_created_in_bursts_with_status_first() {
+    let mut cluster = stateful("Parallel");
+    cluster.edit_spec::<StatefulSet>(&key("ss"), |spec| spec["replicas"] = json!(i32::MAX));
+    reconcile_all(&mut cluster);
+    reconcile_all(&mut cluster);
+    assert_eq!(cluster.list::<Pod>().len(), 500);
+    assert!(cluster.log.find("status of ss") < cluster.log.find("create pods"), "{}", cluster.log);
 }
 
 #[test]
 fn the_largest_partition_holds_every_pod() {
-    let mut world = stateful("OrderedReady");
-    world.edit_spec::<StatefulSet>(&key("ss"), |spec| {
+    let mut cluster = stateful("OrderedReady");
+    cluster.edit_spec::<StatefulSet>(&key("ss"), |spec| {
         spec["ordinals"] = json!({"start": 1});
         spec["updateStrategy"]["rollingUpdate"]["partition"] = json!(i32::MAX);
     });
-    settle(&mut world, |_| None);
-    world.log.clear();
-    world.edit_spec::<StatefulSet>(&key("ss"), |spec| spec["template"] = template("v2"));
-    settle(&mut world, |_| None);
-    assert!(!world.log.contains("delete pods"), "{}", world.log);
+    run_until_stable(&mut cluster, |_| None);
+    cluster.log.clear();
+    cluster.edit_spec::<StatefulSet>(&key("ss"), |spec| spec["template"] = template("v2"));
+    run_until_stable(&mut cluster, |_| None);
+    assert!(!cluster.log.contains("delete pods"), "{}", cluster.log);
 }
 
 /// Kinds of the owners of each claim.
-fn claim_owners(world: &World) -> Vec<String> {
-    let claims = world.list::<PersistentVolumeClaim>();
+fn claim_owners(cluster: &FakeCluster) -> Vec<String> {
+    let claims = cluster.list::<PersistentVolumeClaim>();
     let owners = claims.iter().map(|claim| claim.metadata.owner_references.iter().flatten());
     owners.map(|owners| owners.map(|owner| owner.kind.as_str()).collect()).collect()
 }
 
 #[test]
-fn claims_go_with_whom_the_policy_names_now() {
-    let mut world = stateful("OrderedReady");
+fn claim_owners_follow_retention_policy() {
+    let mut cluster = stateful("OrderedReady");
     for (when_deleted, when_scaled, replicas, expected) in [
         ("Delete", "Retain", 2, ["StatefulSet", "StatefulSet"]),
         ("Retain", "Retain", 2, ["", ""]),
         ("Delete", "Delete", 1, ["StatefulSet", "Pod"]),
     ] {
-        world.edit_spec::<StatefulSet>(&key("ss"), |spec| {
+        cluster.edit_spec::<StatefulSet>(&key("ss"), |spec| {
             spec["replicas"] = json!(replicas);
             spec["persistentVolumeClaimRetentionPolicy"] =
                 json!({"whenDeleted": when_deleted, "whenScaled": when_scaled});
         });
-        settle(&mut world, |_| None);
-        assert_eq!(claim_owners(&world), expected);
+        run_until_stable(&mut cluster, |_| None);
+        assert_eq!(claim_owners(&cluster), expected);
     }
-    world.edit_spec::<StatefulSet>(&key("ss"), |spec| spec["replicas"] = json!(2));
+    cluster.edit_spec::<StatefulSet>(&key("ss"), |spec| spec["replicas"] = json!(2));
     for _ in 0..3 {
-        turn(&mut world);
+        reconcile_all(&mut cluster);
     }
-    assert_eq!(world.list::<Pod>().len(), 1, "a new pod does not write to a claim that goes with the old one");
-    let claim = world.get::<PersistentVolumeClaim>(&key("data-ss-1")).expect("claim");
-    world.carry_out(&coracle_plan_core::Plan::from(vec![Action::delete(&*claim)]));
-    settle(&mut world, |_| None);
-    assert_eq!(claim_owners(&world), ["StatefulSet", "StatefulSet"]);
+    assert_eq!(cluster.list::<Pod>().len(), 1, "a new pod does not write to a claim that goes with the old one");
+    let claim = cluster.get::<PersistentVolumeClaim>(&key("data-ss-1")).expect("claim");
+    cluster.execute(&coracle_plan_core::Plan::from(vec![Action::delete(&*claim)]));
+    run_until_stable(&mut cluster, |_| None);
+    assert_eq!(claim_owners(&cluster), ["StatefulSet", "StatefulSet"]);
 }
 
 #[test]
 fn a_daemon_set_follows_nodes_and_templates() {
-    let mut world = World::default();
+    let mut cluster = FakeCluster::default();
     for name in ["a", "b"] {
-        world.put::<Node>(json!({"metadata": {"name": name}}));
+        cluster.put::<Node>(json!({"metadata": {"name": name}}));
     }
-    world.put::<Node>(json!({"metadata": {"name": "c"}, "spec": {"taints": [{"key": "k", "effect": "NoSchedule"}]}}));
-    world.put::<DaemonSet>(json!({
+    cluster.put::<Node>(json!({"metadata": {"name": "c"}, "spec": {"taints": [{"key": "k", "effect": "NoSchedule"}]}}));
+    cluster.put::<DaemonSet>(json!({
         "metadata": {"name": "ds", "namespace": "default"},
         "spec": {"selector": {"matchLabels": {"app": "x"}}, "template": template("v1"), "revisionHistoryLimit": 1},
     }));
-    settle(&mut world, |_| None);
-    let status = world.get::<DaemonSet>(&key("ds")).and_then(|set| set.status.clone()).expect("status");
+    run_until_stable(&mut cluster, |_| None);
+    let status = cluster.get::<DaemonSet>(&key("ds")).and_then(|set| set.status.clone()).expect("status");
     assert_eq!((status.desired_number_scheduled, status.number_ready), (2, 2));
-    world.log.clear();
-    world.edit_spec::<DaemonSet>(&key("ds"), |spec| spec["template"] = template("v2"));
-    settle(&mut world, |_| None);
-    let kinds: Vec<&str> = world
+    cluster.log.clear();
+    cluster.edit_spec::<DaemonSet>(&key("ds"), |spec| spec["template"] = template("v2"));
+    run_until_stable(&mut cluster, |_| None);
+    let kinds: Vec<&str> = cluster
         .log
         .lines()
         .filter_map(|line| line.split(' ').next())
         .filter(|word| *word == "create" || *word == "delete")
         .collect();
-    assert_eq!(kinds, ["create", "delete", "create", "delete", "create"], "{}", world.log);
-    let status = world.get::<DaemonSet>(&key("ds")).and_then(|set| set.status.clone()).expect("status");
+    assert_eq!(kinds, ["create", "delete", "create", "delete", "create"], "{}", cluster.log);
+    let status = cluster.get::<DaemonSet>(&key("ds")).and_then(|set| set.status.clone()).expect("status");
     assert_eq!((status.updated_number_scheduled, status.number_available), (Some(2), Some(2)));
 }
 
 #[test]
-fn a_refused_claim_is_told_of_the_pod_too() {
-    let mut world = stateful("OrderedReady");
-    turn(&mut world);
-    let set = world.get::<StatefulSet>(&key("ss")).expect("set");
+fn failed_claim_also_reports_failed_pod() {
+    let mut cluster = stateful("OrderedReady");
+    reconcile_all(&mut cluster);
+    let set = cluster.get::<StatefulSet>(&key("ss")).expect("set");
     let view = statefulset::View {
         set: &set,
         pods: &[],
-        revisions: &world.list::<ControllerRevision>(),
+        revisions: &cluster.list::<ControllerRevision>(),
         claims: &[],
         name_taken: false,
     };
@@ -254,9 +255,9 @@ fn a_refused_claim_is_told_of_the_pod_too() {
         _ => None,
     });
     let events = report.expect("a claim").failed("data-ss-0", "exceeded quota");
-    let told: Vec<String> = events.map(|event| format!("{}: {}", event.reason, event.message)).collect();
+    let messages: Vec<String> = events.map(|event| format!("{}: {}", event.reason, event.message)).collect();
     assert_eq!(
-        told,
+        messages,
         [
             "FailedCreate: Create Claim data-ss-0 for Pod ss-0 in StatefulSet ss failed error: exceeded quota",
             "FailedCreate: Create Pod ss-0 in StatefulSet ss failed error: failed to create PVC data-ss-0: exceeded quota",
@@ -265,53 +266,53 @@ fn a_refused_claim_is_told_of_the_pod_too() {
 }
 
 #[test]
-fn a_new_pod_waits_for_an_old_claim_to_go() {
-    let mut world = stateful("OrderedReady");
-    world.put::<PersistentVolumeClaim>(json!({"spec": {},
+fn new_pod_waits_for_old_claim_deletion() {
+    let mut cluster = stateful("OrderedReady");
+    cluster.put::<PersistentVolumeClaim>(json!({"spec": {},
         "metadata": {"name": "data-ss-0", "namespace": "default", "deletionTimestamp": "2026-01-01T00:00:00Z"}}));
     for _ in 0..3 {
-        turn(&mut world);
+        reconcile_all(&mut cluster);
     }
-    let set = world.get::<StatefulSet>(&key("ss")).expect("set");
+    let set = cluster.get::<StatefulSet>(&key("ss")).expect("set");
     let view = statefulset::View {
         set: &set,
-        pods: &world.list::<Pod>(),
-        revisions: &world.list::<ControllerRevision>(),
-        claims: &world.list::<PersistentVolumeClaim>(),
+        pods: &cluster.list::<Pod>(),
+        revisions: &cluster.list::<ControllerRevision>(),
+        claims: &cluster.list::<PersistentVolumeClaim>(),
         name_taken: false,
     };
     let text = statefulset::plan(&view, now()).to_string();
     assert!(text.contains("pvc data-ss-0 is being deleted") && text.contains("again after 30s"), "{text}");
-    assert!(world.list::<Pod>().is_empty());
+    assert!(cluster.list::<Pod>().is_empty());
 }
 
 #[test]
 fn a_surging_daemon_set_is_updated_when_the_old_pods_are_gone() {
-    let mut world = World::default();
-    world.put::<Node>(json!({"metadata": {"name": "a"}}));
-    world.put::<DaemonSet>(json!({
+    let mut cluster = FakeCluster::default();
+    cluster.put::<Node>(json!({"metadata": {"name": "a"}}));
+    cluster.put::<DaemonSet>(json!({
         "metadata": {"name": "ds", "namespace": "default"},
         "spec": {"selector": {"matchLabels": {"app": "x"}}, "template": template("v1"),
             "updateStrategy": {"type": "RollingUpdate", "rollingUpdate": {"maxSurge": 1, "maxUnavailable": 0}}},
     }));
-    settle(&mut world, |_| None);
-    world.edit_spec::<DaemonSet>(&key("ds"), |spec| spec["template"] = template("v2"));
-    while turn(&mut world) {}
-    let updated = |world: &World| {
-        let status = world.get::<DaemonSet>(&key("ds")).and_then(|set| set.status.clone()).expect("status");
-        (world.list::<Pod>().len(), status.updated_number_scheduled, status.number_available)
+    run_until_stable(&mut cluster, |_| None);
+    cluster.edit_spec::<DaemonSet>(&key("ds"), |spec| spec["template"] = template("v2"));
+    while reconcile_all(&mut cluster) {}
+    let updated = |cluster: &FakeCluster| {
+        let status = cluster.get::<DaemonSet>(&key("ds")).and_then(|set| set.status.clone()).expect("status");
+        (cluster.list::<Pod>().len(), status.updated_number_scheduled, status.number_available)
     };
-    assert_eq!(updated(&world), (2, None, Some(1)), "the new pod does not serve yet");
-    settle(&mut world, |_| None);
-    assert_eq!(updated(&world), (1, Some(1), Some(1)));
-    let name = world.list::<Pod>()[0].name().to_owned();
-    world.edit::<Pod>(&key(&name), |pod| pod["status"] = json!({"phase": "Failed"}));
-    let set = world.get::<DaemonSet>(&key("ds")).expect("set");
+    assert_eq!(updated(&cluster), (2, None, Some(1)), "the new pod does not serve yet");
+    run_until_stable(&mut cluster, |_| None);
+    assert_eq!(updated(&cluster), (1, Some(1), Some(1)));
+    let name = cluster.list::<Pod>()[0].name().to_owned();
+    cluster.edit::<Pod>(&key(&name), |pod| pod["status"] = json!({"phase": "Failed"}));
+    let set = cluster.get::<DaemonSet>(&key("ds")).expect("set");
     let view = daemonset::View {
         set: &set,
-        nodes: &world.list::<Node>(),
-        pods: &world.list::<Pod>(),
-        revisions: &world.list::<ControllerRevision>(),
+        nodes: &cluster.list::<Node>(),
+        pods: &cluster.list::<Pod>(),
+        revisions: &cluster.list::<ControllerRevision>(),
         name_taken: false,
         failed_wait: &|_, _| Some(std::time::Duration::from_secs(1)),
     };
@@ -319,29 +320,29 @@ fn a_surging_daemon_set_is_updated_when_the_old_pods_are_gone() {
     assert!(!text.contains("create pods") && text.contains("again after 1s"), "{text}");
 }
 
-fn job_world(spec: &Value) -> World {
-    let mut world = World::default();
+fn job_cluster(spec: &Value) -> FakeCluster {
+    let mut cluster = FakeCluster::default();
     let mut full = json!({
         "selector": {"matchLabels": {"app": "x"}},
         "template": {"metadata": {"labels": {"app": "x"}}, "spec": {"restartPolicy": "Never", "containers": [{"name": "c"}]}},
     });
-    world::merge(&mut full, spec);
-    world.put::<Job>(json!({"metadata": {"name": "j", "namespace": "default"}, "spec": full}));
-    world
+    cluster::merge(&mut full, spec);
+    cluster.put::<Job>(json!({"metadata": {"name": "j", "namespace": "default"}, "spec": full}));
+    cluster
 }
 
-fn job_summary(world: &World) -> String {
-    let status = world.get::<Job>(&key("j")).and_then(|job| job.status.clone()).expect("status");
+fn job_summary(cluster: &FakeCluster) -> String {
+    let status = cluster.get::<Job>(&key("j")).and_then(|job| job.status.clone()).expect("status");
     let conditions: Vec<String> = status
         .conditions
         .iter()
         .flatten()
-        .map(|own| {
+        .map(|item| {
             format!(
                 "{} {}: {}",
-                own.type_,
-                own.reason.clone().unwrap_or_default(),
-                own.message.clone().unwrap_or_default()
+                item.type_,
+                item.reason.clone().unwrap_or_default(),
+                item.message.clone().unwrap_or_default()
             )
         })
         .collect();
@@ -358,86 +359,86 @@ fn job_summary(world: &World) -> String {
 
 #[test]
 fn a_job_counts_each_success_once() {
-    let mut world = job_world(&json!({"completions": 3, "parallelism": 2}));
-    settle(&mut world, |_| Some("Succeeded"));
+    let mut cluster = job_cluster(&json!({"completions": 3, "parallelism": 2}));
+    run_until_stable(&mut cluster, |_| Some("Succeeded"));
     expect![[r"
         succeeded Some(3) failed None active None completed None failed indexes None
         SuccessCriteriaMet CompletionsReached: Reached expected number of succeeded pods
         Complete CompletionsReached: Reached expected number of succeeded pods
     "]]
-    .assert_eq(&job_summary(&world));
+    .assert_eq(&job_summary(&cluster));
 }
 
 #[test]
 fn a_job_gives_up_at_its_limit() {
-    let mut world = job_world(&json!({"completions": 1, "parallelism": 1, "backoffLimit": 0}));
-    settle(&mut world, |_| Some("Failed"));
+    let mut cluster = job_cluster(&json!({"completions": 1, "parallelism": 1, "backoffLimit": 0}));
+    run_until_stable(&mut cluster, |_| Some("Failed"));
     expect![[r"
         succeeded None failed Some(1) active None completed None failed indexes None
         FailureTarget BackoffLimitExceeded: Job has reached the specified backoff limit
         Failed BackoffLimitExceeded: Job has reached the specified backoff limit
     "]]
-    .assert_eq(&job_summary(&world));
+    .assert_eq(&job_summary(&cluster));
 }
 
 #[test]
 fn an_indexed_job_knows_its_indexes() {
     let index = |pod: &Pod| pod.annotation("batch.kubernetes.io/job-completion-index").map(str::to_owned);
-    let mut world = job_world(&json!({"completions": 4, "parallelism": 4, "completionMode": "Indexed",
+    let mut cluster = job_cluster(&json!({"completions": 4, "parallelism": 4, "completionMode": "Indexed",
         "backoffLimitPerIndex": 0}));
-    settle(&mut world, |pod| Some(if index(pod).as_deref() == Some("1") { "Failed" } else { "Succeeded" }));
+    run_until_stable(&mut cluster, |pod| Some(if index(pod).as_deref() == Some("1") { "Failed" } else { "Succeeded" }));
     expect![[r#"
         succeeded Some(3) failed Some(1) active None completed Some("0,2,3") failed indexes Some("1")
         FailureTarget FailedIndexes: Job has failed indexes
         Failed FailedIndexes: Job has failed indexes
     "#]]
-    .assert_eq(&job_summary(&world));
-    let mut world = job_world(&json!({"completions": 4, "parallelism": 4, "completionMode": "Indexed",
+    .assert_eq(&job_summary(&cluster));
+    let mut cluster = job_cluster(&json!({"completions": 4, "parallelism": 4, "completionMode": "Indexed",
         "successPolicy": {"rules": [{"succeededIndexes": "0"}]}}));
-    settle(&mut world, |pod| (index(pod).as_deref() == Some("0")).then_some("Succeeded"));
+    run_until_stable(&mut cluster, |pod| (index(pod).as_deref() == Some("0")).then_some("Succeeded"));
     expect![[r#"
         succeeded Some(1) failed None active None completed Some("0") failed indexes None
         SuccessCriteriaMet SuccessPolicy: Matched rules at index 0
         Complete SuccessPolicy: Matched rules at index 0
     "#]]
-    .assert_eq(&job_summary(&world));
+    .assert_eq(&job_summary(&cluster));
 }
 
-fn job_plan(world: &World) -> String {
-    let (own, pods) = (world.get::<Job>(&key("j")).expect("job"), world.list::<Pod>());
-    job::plan(&job::View { job: &own, pods: &pods }, now()).to_string()
+fn job_plan(cluster: &FakeCluster) -> String {
+    let (item, pods) = (cluster.get::<Job>(&key("j")).expect("job"), cluster.list::<Pod>());
+    job::plan(&job::View { job: &item, pods: &pods }, now()).to_string()
 }
 
 #[test]
 fn pods_of_a_suspended_job_do_not_count_as_failed() {
-    let mut world = job_world(&json!({"completions": 1, "parallelism": 1}));
-    turn(&mut world);
-    world.edit_spec::<Job>(&key("j"), |spec| spec["suspend"] = json!(true));
-    let plan = job_plan(&world);
+    let mut cluster = job_cluster(&json!({"completions": 1, "parallelism": 1}));
+    reconcile_all(&mut cluster);
+    cluster.edit_spec::<Job>(&key("j"), |spec| spec["suspend"] = json!(true));
+    let plan = job_plan(&cluster);
     let (patch, delete) = (plan.find("deleteFromPrimitiveList"), plan.find("delete pods"));
     assert!(patch.is_some() && patch < delete, "{plan}");
-    world.edit_spec::<Job>(&key("j"), |spec| spec["managedBy"] = json!("example.com/other"));
-    assert_eq!(job_plan(&world), "", "it is somebody else's");
+    cluster.edit_spec::<Job>(&key("j"), |spec| spec["managedBy"] = json!("example.com/other"));
+    assert_eq!(job_plan(&cluster), "", "it is managed by another controller");
 }
 
 #[test]
-fn successes_among_many_running_pods_are_not_made_up_for() {
-    let mut world = job_world(&json!({"completions": 600, "parallelism": 600}));
-    turn(&mut world);
-    turn(&mut world);
-    let pods = world.list::<Pod>();
+fn succeeded_pods_are_not_replaced() {
+    let mut cluster = job_cluster(&json!({"completions": 600, "parallelism": 600}));
+    reconcile_all(&mut cluster);
+    reconcile_all(&mut cluster);
+    let pods = cluster.list::<Pod>();
     assert_eq!(pods.len(), 600);
     for pod in &pods[500..] {
-        world.edit::<Pod>(&key(pod.name()), |pod| pod["status"] = json!({"phase": "Succeeded"}));
+        cluster.edit::<Pod>(&key(pod.name()), |pod| pod["status"] = json!({"phase": "Succeeded"}));
     }
-    let plan = job_plan(&world);
+    let plan = job_plan(&cluster);
     assert!(!plan.contains("create pods"), "{plan}");
 }
 
 #[test]
 fn a_success_policy_about_indexes_that_are_gone_is_not_met() {
-    let mut world = job_world(&json!({"completions": 1, "parallelism": 1, "completionMode": "Indexed",
+    let mut cluster = job_cluster(&json!({"completions": 1, "parallelism": 1, "completionMode": "Indexed",
         "successPolicy": {"rules": [{"succeededIndexes": "3"}]}}));
-    turn(&mut world);
-    assert_eq!(world.list::<Pod>().len(), 1);
+    reconcile_all(&mut cluster);
+    assert_eq!(cluster.list::<Pod>().len(), 1);
 }

@@ -478,7 +478,7 @@ pub(crate) fn run(
     let mut closing = None;
     while closing.is_none() {
         let next_wakeup = writer.lock().ok()?.next_wakeup();
-        let first = runtime.block_on(async { tokio::time::timeout(wait, requests.recv()).await });
+        let first = runtime.block_on(async { tokio::time::timeout(next_wakeup, requests.recv()).await });
         let mut writer = writer.lock().ok()?;
         let mut batch = CommitBatch { frees_space: true, ..CommitBatch::default() };
         match first {

@@ -1,4 +1,4 @@
-//! Garbage collection by owner, over every resource that the server has.
+//! The garbage collector, over every resource that the server has.
 
 mod monitor;
 
@@ -18,58 +18,61 @@ use crate::discovery::Resource;
 use monitor::Monitors;
 
 const WORKERS: usize = 20;
-/// Owners that are remembered to be gone.
+/// Size of the cache of owners known to be absent.
 const ABSENT_MAX: usize = 500;
 
-/// How many objects there are, for quotas.
+/// Object counts and resource lookups from the collector's state, for quotas and budgets.
 #[derive(Clone)]
-pub struct Census {
+pub struct ResourceIndex {
     shared: Shared,
 }
 
-impl Census {
-    /// Objects of a resource, written `resource` or `resource.group`, in a namespace. `None` for unknown resources.
+impl ResourceIndex {
+    /// Counts the objects of `resource` or `resource.group` in a namespace. Returns `None` for an unknown resource.
     pub fn count(&self, resource: &str, namespace: &str) -> Option<usize> {
         Some(locked(&self.shared.graph).count(&self.gvr(resource)?, namespace))
     }
 
-    /// Where a resource, written as for [`Census::count`], is served.
+    /// Resolves a resource name, written as for [`ResourceIndex::count`].
     pub fn gvr(&self, resource: &str) -> Option<Gvr> {
         let (name, group) = resource.split_once('.').unwrap_or((resource, ""));
-        let known = locked(&self.shared.resources);
-        known.values().find(|own| own.gvr.resource == name && own.gvr.group == group).map(|own| own.gvr.clone())
+        let cached = locked(&self.shared.resources);
+        cached
+            .values()
+            .find(|entry| entry.gvr.resource == name && entry.gvr.group == group)
+            .map(|entry| entry.gvr.clone())
     }
 
-    /// Where objects of a kind are served.
+    /// Resolves a kind to its resource.
     pub fn gvr_of_kind(&self, api_version: &str, kind: &str) -> Option<Gvr> {
         let group = GroupVersion::parse(api_version)?.group;
-        locked(&self.shared.resources).get(&(group, kind.to_owned())).map(|own| own.gvr.clone())
+        locked(&self.shared.resources).get(&(group, kind.to_owned())).map(|entry| entry.gvr.clone())
     }
 
-    /// `listener` gets the namespace of every object that comes or goes.
+    /// Calls `listener` with the namespace of every object that is added or removed.
     pub fn on_change(&self, listener: impl Fn(&str) + Send + Sync + 'static) {
         *locked(&self.shared.listener) = Some(Arc::new(listener));
     }
 }
 
-pub fn start(context: &Context) -> Census {
+pub fn start(context: &Context) -> ResourceIndex {
     let queue = Queue::new();
-    let hands = context.hands("garbage-collector-controller");
-    let client = hands.client().clone();
+    let executor = context.executor("garbage-collector-controller");
+    let client = executor.client().clone();
     let shared = Shared {
         graph: Arc::default(),
         resources: Arc::default(),
         listener: Arc::default(),
         queue: queue.clone(),
-        hands,
+        executor,
     };
-    let census = Census { shared: shared.clone() };
+    let index = ResourceIndex { shared: shared.clone() };
     let monitors = Monitors::new(context, shared.clone());
     let collector = Collector { shared, absent: Mutex::default(), client };
     let stop = context.stop.clone();
     let run = coracle_driver::run(collector, queue, WORKERS, context.stop.clone());
     context.tasks.spawn(async move {
-        // Before everything is known, a missing owner says nothing.
+        // Until all monitors have synced, a missing owner proves nothing.
         let mut monitors = monitors;
         if stop.run_until_cancelled(monitors.sync()).await.is_some() {
             tokio::join!(run, async {
@@ -77,17 +80,17 @@ pub fn start(context: &Context) -> Census {
             });
         }
     });
-    census
+    index
 }
 
-/// Whether a failure is about one object.
+/// Returns whether an error status names a specific object.
 fn names_object(status: &Status) -> bool {
     status.details.as_ref().is_some_and(|details| !details.name.is_empty())
 }
 
 type Listener = Arc<dyn Fn(&str) + Send + Sync>;
 
-/// What the monitors fill and the collector reads.
+/// State written by the monitors and read by the collector.
 #[derive(Clone)]
 struct Shared {
     graph: Arc<Mutex<Graph>>,
@@ -95,7 +98,7 @@ struct Shared {
     resources: Arc<Mutex<BTreeMap<(String, String), Resource>>>,
     listener: Arc<Mutex<Option<Listener>>>,
     queue: Queue<Work>,
-    hands: Hands,
+    executor: Hands,
 }
 
 fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -111,13 +114,13 @@ impl Shared {
         let namespace = item.key.namespace.clone();
         let mut graph = locked(&self.graph);
         let new = graph.get(&item.uid).is_none();
-        let misplaced = graph.misplaced(&item);
+        let cross_namespace_warnings = graph.cross_namespace_warnings(&item);
         let work = graph.set(item);
         drop(graph);
-        misplaced.iter().for_each(|event| self.hands.record(event));
+        cross_namespace_warnings.iter().for_each(|event| self.executor.record(event));
         self.add(work);
         if new {
-            self.tell(&namespace);
+            self.notify(&namespace);
         }
     }
 
@@ -128,11 +131,11 @@ impl Shared {
         drop(graph);
         self.add(work);
         if let Some(namespace) = namespace {
-            self.tell(&namespace);
+            self.notify(&namespace);
         }
     }
 
-    fn tell(&self, namespace: &str) {
+    fn notify(&self, namespace: &str) {
         let listener = locked(&self.listener).clone();
         if let Some(listener) = listener.filter(|_| !namespace.is_empty()) {
             listener(namespace);
@@ -155,18 +158,18 @@ impl Reconcile for Collector {
     }
 
     async fn reconcile(&self, request: Request<Work>) -> Result<Option<Duration>, Failure> {
-        let (Work::Examine(uid) | Work::Orphan(uid)) = &request.key;
-        let Some(known) = locked(&self.shared.graph).get(uid).cloned() else { return Ok(None) };
-        let Some(latest) = self.latest(&known).await? else {
+        let (Work::AttemptDelete(uid) | Work::Orphan(uid)) = &request.key;
+        let Some(cached) = locked(&self.shared.graph).get(uid).cloned() else { return Ok(None) };
+        let Some(latest) = self.latest(&cached).await? else {
             self.shared.remove(uid);
             return Ok(None);
         };
         if let Work::Orphan(_) = request.key {
             let plan = locked(&self.shared.graph).orphan(&latest);
-            self.shared.hands.carry_out(&plan).await?;
+            self.shared.executor.carry_out(&plan).await?;
             return Ok(None);
         }
-        // By the whole reference: two may have the same uid, and one of them be wrong.
+        // Key by the whole reference: two may share a UID while one of them is wrong.
         let mut states = Vec::new();
         if !latest.deleting {
             for owner in &latest.owners {
@@ -174,30 +177,32 @@ impl Reconcile for Collector {
             }
         }
         let state = |owner: &OwnerReference| {
-            states.iter().find(|(known, _)| *known == owner).map_or(OwnerState::Solid, |(_, state)| *state)
+            states.iter().find(|(cached, _)| *cached == owner).map_or(OwnerState::Present, |(_, state)| *state)
         };
-        let (plan, work) = locked(&self.shared.graph).examine(&latest, state);
-        self.shared.hands.carry_out(&plan).await?;
+        let (plan, work) = locked(&self.shared.graph).attempt_delete(&latest, state);
+        self.shared.executor.carry_out(&plan).await?;
         self.shared.add(work);
         Ok(None)
     }
 }
 
 impl Collector {
-    /// `None` when the object is gone.
-    async fn latest(&self, known: &Item) -> Result<Option<Item>, Failure> {
-        let api = DynamicApi::namespaced(&self.client, &known.gvr, &known.key.namespace);
-        match api.get(&known.key.name).await {
-            Ok(bytes) => Ok(monitor::read_item(&known.gvr, &known.kind, &bytes).filter(|item| item.uid == known.uid)),
+    /// Fetches the object, or returns `None` if it is deleted.
+    async fn latest(&self, cached: &Item) -> Result<Option<Item>, Failure> {
+        let api = DynamicApi::namespaced(&self.client, &cached.gvr, &cached.key.namespace);
+        match api.get(&cached.key.name).await {
+            Ok(bytes) => {
+                Ok(monitor::read_item(&cached.gvr, &cached.kind, &bytes).filter(|item| item.uid == cached.uid))
+            }
             Err(error) if error.is_not_found() => Ok(None),
-            Err(error) => Err(Failure::read(&known.gvr.resource, &error)),
+            Err(error) => Err(Failure::read(&cached.gvr.resource, &error)),
         }
     }
 
     async fn owner_state(&self, owner: &OwnerReference, namespace: &str) -> Result<OwnerState, Failure> {
         let GroupVersion { group, version } = GroupVersion::parse(&owner.api_version).unwrap_or_default();
         let resource = locked(&self.shared.resources).get(&(group, owner.kind.clone())).cloned();
-        // The owner's kind may come back with its definition: until then its objects are not known to be gone.
+        // The kind may return with its CRD, so its objects cannot be assumed deleted.
         let Some(resource) = resource else {
             return Err(Failure {
                 verb: "read",
@@ -206,15 +211,15 @@ impl Collector {
                 reason: String::new(),
             });
         };
-        // Objects of the cluster cannot belong to what is in a namespace, and so stay.
+        // A cluster-scoped object cannot have a namespaced owner, so it is never collected for one.
         if resource.namespaced && namespace.is_empty() {
-            return Ok(OwnerState::Solid);
+            return Ok(OwnerState::Present);
         }
         let namespace = if resource.namespaced { namespace } else { "" };
         let key = ObjectKey::new(namespace, &owner.name);
         {
             let graph = locked(&self.shared.graph);
-            if graph.get(&owner.uid).is_some_and(|item| item.is_meant(owner, namespace))
+            if graph.get(&owner.uid).is_some_and(|item| item.matches_reference(owner, namespace))
                 && let Some(state) = graph.owner_state(&owner.uid)
             {
                 return Ok(state);
@@ -231,20 +236,20 @@ impl Collector {
                 let found = monitor::read_item(&resource.gvr, &resource.kind, &bytes);
                 match found.filter(|item| item.uid == owner.uid) {
                     Some(item) if item.waits_for_dependents() => Ok(OwnerState::Waiting),
-                    Some(_) => Ok(OwnerState::Solid),
-                    None => Ok(self.note_absent(reference)),
+                    Some(_) => Ok(OwnerState::Present),
+                    None => Ok(self.record_absent(reference)),
                 }
             }
-            // A version that is not served is not found either, and says nothing of the owner.
+            // A 404 for an unserved version says nothing about the owner.
             Err(error) if error.is_not_found() && error.status().is_some_and(names_object) => {
-                Ok(self.note_absent(reference))
+                Ok(self.record_absent(reference))
             }
-            Err(Error::Api(status)) if status.code == 405 => Ok(OwnerState::Solid),
+            Err(Error::Api(status)) if status.code == 405 => Ok(OwnerState::Present),
             Err(error) => Err(Failure::read(&resource.gvr.resource, &error)),
         }
     }
 
-    fn note_absent(&self, reference: String) -> OwnerState {
+    fn record_absent(&self, reference: String) -> OwnerState {
         let mut absent = locked(&self.absent);
         if absent.len() == ABSENT_MAX {
             absent.pop_front();

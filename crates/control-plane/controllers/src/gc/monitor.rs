@@ -1,4 +1,4 @@
-//! Follows the metadata of every resource, and the definitions that add resources.
+//! Watches the metadata of every resource, and the CRDs and APIServices that add resources.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -19,9 +19,9 @@ use crate::discovery::{self, Resource};
 
 const BACKOFF_FIRST: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(10);
-/// Resources are looked up again so long after a definition changed, which gathers changes.
-const SETTLE: Duration = Duration::from_millis(500);
-/// How long the first look waits for one resource.
+/// Delay before rediscovery after a definition changes, to batch changes.
+const DEBOUNCE: Duration = Duration::from_millis(500);
+/// How long the initial sync waits for one resource.
 const SYNC_MAX: Duration = Duration::from_secs(30);
 const CHUNK_OBJECTS: u32 = 500;
 
@@ -72,7 +72,7 @@ fn item_of(gvr: &Gvr, kind: &str, meta: Meta) -> Item {
     }
 }
 
-/// `None` for what has no uid.
+/// Parses an object's metadata. Returns `None` if it has no UID.
 pub fn read_item(gvr: &Gvr, kind: &str, bytes: &[u8]) -> Option<Item> {
     let object: Object = coracle_json::from_slice(bytes).ok()?;
     let item = item_of(gvr, kind, object.metadata);
@@ -95,12 +95,12 @@ struct Running {
     synced: watch::Receiver<bool>,
 }
 
-/// Resources whose objects own nothing and are owned by nothing that matters, and change often.
+/// Events are skipped: they change often and their ownership does not matter.
 fn is_ignored(gvr: &Gvr) -> bool {
     gvr.resource == "events" && (gvr.group.is_empty() || gvr.group == "events.k8s.io")
 }
 
-/// Objects of these add resources to the server.
+/// Returns whether objects of this resource add resources to the server.
 fn defines_resources(gvr: &Gvr) -> bool {
     matches!(
         (gvr.group.as_str(), gvr.resource.as_str()),
@@ -140,39 +140,44 @@ impl Monitors {
         self.shared.add(work);
     }
 
-    /// Adds and drops monitors as definitions come and go.
+    /// Starts and stops monitors as resources are added and removed.
     pub async fn run(&mut self) {
         while self.changes.recv().await.is_some() {
-            tokio::time::sleep(SETTLE).await;
+            tokio::time::sleep(DEBOUNCE).await;
             while self.changes.try_recv().is_ok() {}
             if !self.refresh().await {
-                // Tried again: what was not discovered now must not be forgotten.
+                // Retry, so that a failed discovery does not lose the change.
                 let _ = self.changed.try_send(());
             }
         }
     }
 
-    /// Says whether the server could be asked.
+    /// Reruns discovery and updates the monitors. Returns whether discovery succeeded.
     async fn refresh(&mut self) -> bool {
         let (resources, failed) = match discovery::preferred(&self.client).await {
             Ok(found) => found,
             Err(error) => {
-                tracing::debug!(%error, "discover resources");
+                tracing::debug!(%error, "failed to discover resources");
                 return false;
             }
         };
-        let wanted: Vec<&Resource> = resources
+        let monitored: Vec<&Resource> = resources
             .iter()
-            .filter(|own| own.has_verbs(&["delete", "list", "watch"]) && !is_ignored(&own.gvr))
+            .filter(|resource| resource.has_verbs(&["delete", "list", "watch"]) && !is_ignored(&resource.gvr))
             .collect();
         if failed.is_empty() {
-            let gone: Vec<Gvr> =
-                self.running.keys().filter(|gvr| !wanted.iter().any(|own| own.gvr == **gvr)).cloned().collect();
+            let gone: Vec<Gvr> = self
+                .running
+                .keys()
+                .filter(|gvr| !monitored.iter().any(|resource| resource.gvr == **gvr))
+                .cloned()
+                .collect();
             gone.iter().for_each(|gvr| self.drop_monitor(gvr));
         }
-        let by_kind = resources.iter().map(|own| ((own.gvr.group.clone(), own.kind.clone()), own.clone()));
+        let by_kind =
+            resources.iter().map(|resource| ((resource.gvr.group.clone(), resource.kind.clone()), resource.clone()));
         *locked(&self.shared.resources) = by_kind.collect();
-        for resource in wanted {
+        for resource in monitored {
             if !self.running.contains_key(&resource.gvr) {
                 let running = self.start(resource);
                 self.running.insert(resource.gvr.clone(), running);
@@ -221,7 +226,7 @@ impl Monitor {
         let mut backoff = BACKOFF_FIRST;
         loop {
             if let Err(error) = self.list_and_watch(&mut backoff).await {
-                tracing::debug!(resource = self.gvr.group_resource(), %error, "follow");
+                tracing::debug!(resource = self.gvr.group_resource(), %error, "failed to list or watch");
             }
             tokio::time::sleep(backoff).await;
             backoff = (backoff * 2).min(BACKOFF_MAX);
@@ -243,7 +248,7 @@ impl Monitor {
                         *backoff = BACKOFF_FIRST;
                     }
                     Ok(None) | Err(Error::Transport(_)) => break,
-                    // Before the first event this leaves the pause as long as it was.
+                    // An error before the first event does not reset the backoff.
                     Err(error) => return Err(error),
                 }
             }
@@ -254,7 +259,7 @@ impl Monitor {
         }
     }
 
-    /// Answers the list's version.
+    /// Lists all objects into the graph and returns the list's resourceVersion.
     async fn list(&self) -> Result<String> {
         let mut params = ListParams { limit: CHUNK_OBJECTS, ..ListParams::default() };
         let mut version = String::new();
@@ -296,7 +301,7 @@ impl Monitor {
             WatchEvent::Bookmark(_) => return,
         }
         if let Some(definitions) = &self.definitions {
-            // Full: a change is announced already.
+            // A full channel means that a refresh is already pending.
             let _ = definitions.try_send(());
         }
     }

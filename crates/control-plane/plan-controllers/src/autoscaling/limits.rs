@@ -1,4 +1,4 @@
-//! How fast and how far an autoscaler may go. Source: `pkg/controller/podautoscaler/horizontal.go`.
+//! Stabilization and rate limits of an autoscaler. Source: `pkg/controller/podautoscaler/horizontal.go`.
 
 use std::time::Duration;
 
@@ -8,58 +8,60 @@ use k8s_openapi::api::autoscaling::v2::{HPAScalingRules, HorizontalPodAutoscaler
 
 /// Source: `--horizontal-pod-autoscaler-downscale-stabilization`.
 const DOWNSCALE_STABILIZATION: i32 = 300;
-/// Nothing asks for what is older: the longest window and the longest period that validation lets pass.
-const MEMORY_MAX: Duration = Duration::from_secs(3600);
-/// Recommendations and changes that are kept.
+/// How long records are kept: the longest window or period that validation allows.
+const HISTORY_AGE_MAX: Duration = Duration::from_secs(3600);
+/// Maximum number of records of each kind.
 const RECORDS_MAX: usize = 512;
-/// Without a behavior: at most twice as many at once, or this many. Source: `scaleUpLimitFactor`, `scaleUpLimitMinimum`.
+/// Without `behavior`, one step scales up to at most double, or to the minimum below. Source: `scaleUpLimitFactor`,
+/// `scaleUpLimitMinimum`.
 const SCALE_UP_FACTOR: i32 = 2;
 const SCALE_UP_MIN: i32 = 4;
 
-/// What an autoscaler recommended and did of late.
+/// An autoscaler's recent recommendations and scale events.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Memory {
+pub struct ScaleHistory {
     recommendations: Vec<(Timestamp, i32)>,
     ups: Vec<(Timestamp, i32)>,
     downs: Vec<(Timestamp, i32)>,
 }
 
-/// Between which numbers to stay.
+/// The current replica count and its bounds.
 pub(super) struct Range {
     pub current: i32,
     pub min: i32,
     pub max: i32,
 }
 
-type Told = (&'static str, &'static str);
+type ReasonMessage = (&'static str, &'static str);
 
-const WITHIN: Told = ("DesiredWithinRange", "the desired count is within the acceptable range");
-const TOO_FEW: Told = ("TooFewReplicas", "the desired replica count is less than the minimum replica count");
-const TOO_MANY: Told = ("TooManyReplicas", "the desired replica count is more than the maximum replica count");
-const UP_LIMIT: Told = ("ScaleUpLimit", "the desired replica count is increasing faster than the maximum scale rate");
-const DOWN_LIMIT: Told =
+const WITHIN: ReasonMessage = ("DesiredWithinRange", "the desired count is within the acceptable range");
+const TOO_FEW: ReasonMessage = ("TooFewReplicas", "the desired replica count is less than the minimum replica count");
+const TOO_MANY: ReasonMessage = ("TooManyReplicas", "the desired replica count is more than the maximum replica count");
+const UP_LIMIT: ReasonMessage =
+    ("ScaleUpLimit", "the desired replica count is increasing faster than the maximum scale rate");
+const DOWN_LIMIT: ReasonMessage =
     ("ScaleDownLimit", "the desired replica count is decreasing faster than the maximum scale rate");
-const UP_STABILIZED: Told = (
+const UP_STABILIZED: ReasonMessage = (
     "ScaleUpStabilized",
     "recent recommendations were lower than current one, applying the lowest recent recommendation",
 );
-const DOWN_STABILIZED: Told = (
+const DOWN_STABILIZED: ReasonMessage = (
     "ScaleDownStabilized",
     "recent recommendations were higher than current one, applying the highest recent recommendation",
 );
 
-impl Memory {
+impl ScaleHistory {
     #[cfg(test)]
     pub(super) fn with_recommendation(mut self, at: Timestamp, replicas: i32) -> Self {
         self.recommendations.push((at, replicas));
         self
     }
 
-    /// The first thing that is remembered is what there was.
+    /// Trims the history, and seeds an empty one with the current replica count.
     pub(super) fn begin(&mut self, current: i32, now: Timestamp) {
         for records in [&mut self.recommendations, &mut self.ups, &mut self.downs] {
-            let over = records.len().saturating_sub(RECORDS_MAX);
-            records.drain(..over);
+            let excess = records.len().saturating_sub(RECORDS_MAX);
+            records.drain(..excess);
         }
         if self.recommendations.is_empty() {
             self.recommendations.push((now, current));
@@ -78,29 +80,29 @@ impl Memory {
         }
         let (records, change) =
             if after > before { (&mut self.ups, after - before) } else { (&mut self.downs, before - after) };
-        records.retain(|(at, _)| since(*at, now) <= MEMORY_MAX);
+        records.retain(|(at, _)| since(*at, now) <= HISTORY_AGE_MAX);
         records.push((now, change));
     }
 
-    /// The number that recent recommendations agree on, and what to tell when it is another than the proposed one.
+    /// Returns the stabilized recommendation, and the reason and message if it differs from `proposed`.
     pub(super) fn stabilize(
         &mut self,
         behavior: Option<&HorizontalPodAutoscalerBehavior>,
         current: i32,
         proposed: i32,
         now: Timestamp,
-    ) -> (i32, Option<Told>) {
+    ) -> (i32, Option<ReasonMessage>) {
         let window = |rules: Option<&HPAScalingRules>, fallback: i32| {
-            let own = rules.and_then(|rules| rules.stabilization_window_seconds);
-            from_seconds(own.unwrap_or(fallback).into())
+            let config = rules.and_then(|rules| rules.stabilization_window_seconds);
+            from_seconds(config.unwrap_or(fallback).into())
         };
         let within = |span: Duration| {
-            let near = self.recommendations.iter().filter(move |(at, _)| since(*at, now) < span);
-            near.map(|(_, replicas)| *replicas)
+            let recent = self.recommendations.iter().filter(move |(at, _)| since(*at, now) < span);
+            recent.map(|(_, replicas)| *replicas)
         };
-        let down = window(behavior.and_then(|own| own.scale_down.as_ref()), DOWNSCALE_STABILIZATION);
+        let down = window(behavior.and_then(|config| config.scale_down.as_ref()), DOWNSCALE_STABILIZATION);
         let highest = within(down).max().map_or(proposed, |highest| highest.max(proposed));
-        let steady = match behavior {
+        let stabilized = match behavior {
             None => highest,
             Some(behavior) => {
                 let up = window(behavior.scale_up.as_ref(), 0);
@@ -108,39 +110,39 @@ impl Memory {
                 current.max(lowest).min(highest)
             }
         };
-        self.recommendations.retain(|(at, _)| since(*at, now) <= MEMORY_MAX);
+        self.recommendations.retain(|(at, _)| since(*at, now) <= HISTORY_AGE_MAX);
         self.recommendations.push((now, proposed));
-        let told = if behavior.is_some() && proposed >= current { UP_STABILIZED } else { DOWN_STABILIZED };
-        (steady, (steady != proposed).then_some(told))
+        let reported = if behavior.is_some() && proposed >= current { UP_STABILIZED } else { DOWN_STABILIZED };
+        (stabilized, (stabilized != proposed).then_some(reported))
     }
 
-    /// The number within bounds and rates, and what to tell of it.
+    /// Applies the bounds and scaling policies. Returns the replica count with a reason and message.
     pub(super) fn limit(
         &self,
         behavior: Option<&HorizontalPodAutoscalerBehavior>,
         range: &Range,
-        wanted: i32,
+        desired: i32,
         now: Timestamp,
     ) -> (i32, &'static str, &'static str) {
         let Range { current, min, max } = *range;
-        let (replicas, told) = match behavior {
-            None => without_rules(range, wanted),
-            Some(behavior) if wanted > current => {
+        let (replicas, reported) = match behavior {
+            None => without_rules(range, desired),
+            Some(behavior) if desired > current => {
                 let rate = self.up_limit(behavior.scale_up.as_ref(), current, now).max(current);
-                let (most, told) = if max > rate { (rate, UP_LIMIT) } else { (max, TOO_MANY) };
-                if wanted > most { (most, told) } else { (wanted, WITHIN) }
+                let (upper, reported) = if max > rate { (rate, UP_LIMIT) } else { (max, TOO_MANY) };
+                if desired > upper { (upper, reported) } else { (desired, WITHIN) }
             }
-            Some(behavior) if wanted < current => {
+            Some(behavior) if desired < current => {
                 let rate = self.down_limit(behavior.scale_down.as_ref(), current, now).min(current);
-                let (least, told) = if min < rate { (rate, DOWN_LIMIT) } else { (min, TOO_FEW) };
-                if wanted < least { (least, told) } else { (wanted, WITHIN) }
+                let (lower, reported) = if min < rate { (rate, DOWN_LIMIT) } else { (min, TOO_FEW) };
+                if desired < lower { (lower, reported) } else { (desired, WITHIN) }
             }
-            Some(_) => (wanted, WITHIN),
+            Some(_) => (desired, WITHIN),
         };
-        (replicas, told.0, told.1)
+        (replicas, reported.0, reported.1)
     }
 
-    /// How many there were when the period began.
+    /// Returns the replica count at the start of the period.
     fn at_start(&self, current: i32, period_seconds: i32, now: Timestamp) -> i32 {
         let period = from_seconds(period_seconds.into());
         let sum = |records: &[(Timestamp, i32)]| -> i32 {
@@ -182,14 +184,14 @@ impl Memory {
     }
 }
 
-fn without_rules(range: &Range, wanted: i32) -> (i32, Told) {
+fn without_rules(range: &Range, desired: i32) -> (i32, ReasonMessage) {
     let rate = range.current.saturating_mul(SCALE_UP_FACTOR).max(SCALE_UP_MIN);
-    let (most, told) = if range.max > rate { (rate, UP_LIMIT) } else { (range.max, TOO_MANY) };
-    if wanted < range.min {
+    let (upper, reported) = if range.max > rate { (rate, UP_LIMIT) } else { (range.max, TOO_MANY) };
+    if desired < range.min {
         (range.min, TOO_FEW)
-    } else if wanted > most {
-        (most, told)
+    } else if desired > upper {
+        (upper, reported)
     } else {
-        (wanted, WITHIN)
+        (desired, WITHIN)
     }
 }

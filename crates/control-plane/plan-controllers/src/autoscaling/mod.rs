@@ -1,8 +1,8 @@
-//! Horizontal pod autoscalers. Source: `pkg/controller/podautoscaler`.
+//! HorizontalPodAutoscalers. Source: `pkg/controller/podautoscaler`.
 //!
-//! [`plan`] is given the scale of the target and what its pods use; what it must remember from turn to turn
-//! ([`Memory`]: recent recommendations and changes of scale) goes in and comes out as a value. Metrics of `Object`,
-//! `Pods` and `External` sources come from other servers ([`Sample`]).
+//! [`plan`] takes the target's scale and its pods' usage. The state kept between reconciles ([`ScaleHistory`]) is
+//! passed in and returned by value. `Object`, `Pods` and `External` metrics come from the custom and external metrics
+//! APIs ([`Sample`]).
 
 mod limits;
 mod replicas;
@@ -22,82 +22,82 @@ use k8s_openapi::api::autoscaling::v2::{
 };
 use k8s_openapi::api::core::v1::Pod;
 
-pub use limits::Memory;
+pub use limits::ScaleHistory;
 use replicas::Computed;
 
-/// How often an autoscaler is looked at. Source: `--horizontal-pod-autoscaler-sync-period`.
-pub const SYNC_EVERY: Duration = Duration::from_secs(15);
+/// The resync interval. Source: `--horizontal-pod-autoscaler-sync-period`.
+pub const SYNC_PERIOD: Duration = Duration::from_secs(15);
 
-/// The thing that is scaled.
+/// The scale subresource of the target.
 #[derive(Debug, Clone)]
 pub struct Scale {
     pub target: Target,
-    pub wanted: i32,
+    pub desired: i32,
     pub actual: i32,
-    /// Text of the selector of its pods.
+    /// The label selector of the target's pods.
     pub selector: String,
 }
 
-/// What a pod uses.
+/// The resource usage of a pod.
 #[derive(Debug, Clone, PartialEq)]
 pub struct PodUsage {
     pub name: String,
     pub timestamp: Timestamp,
     pub window: Duration,
-    /// Thousandths of each resource, by container.
+    /// Usage in milli-units, by container and resource.
     pub containers: BTreeMap<String, BTreeMap<String, i64>>,
 }
 
-/// What another server says of a metric.
+/// A value from the custom or external metrics API.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Sample {
-    /// Of each pod; container and resource have no name.
+    /// Per-pod values, under an empty container and resource name.
     Pods(Vec<PodUsage>),
-    /// Thousandths, of the object or of all that was found together.
+    /// The value of an object, or the sum of an external metric, in milli-units.
     Value(i64),
 }
 
-/// What is known about one autoscaler.
+/// The state relevant to one autoscaler.
 pub struct View<'a> {
     pub scaler: &'a HorizontalPodAutoscaler,
-    /// Or why it cannot be read.
+    /// The target's scale, or the error from reading it.
     pub scale: Result<Scale, String>,
-    /// Pods that the scale selects.
+    /// The pods that the scale selects.
     pub pods: &'a [Arc<Pod>],
-    /// What they use, or why that is not known.
+    /// Their resource usage, or the error from fetching it.
     pub usage: Result<Vec<PodUsage>, String>,
-    /// Of metrics that are not of resources, by position, or why they are not known.
+    /// The results for non-resource metrics, by index in the spec.
     pub samples: BTreeMap<usize, Result<Sample, String>>,
-    /// `namespace/name` of all autoscalers of these pods, this one among them.
-    pub rivals: Vec<String>,
-    pub memory: Memory,
+    /// `namespace/name` of all autoscalers for these pods, including this one.
+    pub overlapping: Vec<String>,
+    pub history: ScaleHistory,
 }
 
-/// The plan and what to remember.
+/// Returns the plan and the updated history.
 #[must_use]
-pub fn plan(view: &View<'_>, now: Timestamp) -> (Plan, Memory) {
-    let mut turn = Turn::new(view, now);
+pub fn plan(view: &View<'_>, now: Timestamp) -> (Plan, ScaleHistory) {
+    let mut reconciler = Reconciler::new(view, now);
     if !view.scaler.is_deleting() {
-        turn.run();
+        reconciler.run();
     }
-    turn.plan.requeue(SYNC_EVERY);
-    (turn.plan, turn.memory)
+    reconciler.plan.requeue(SYNC_PERIOD);
+    (reconciler.plan, reconciler.history)
 }
 
-struct Turn<'a> {
+struct Reconciler<'a> {
     view: &'a View<'a>,
     now: Timestamp,
     plan: Plan,
-    memory: Memory,
+    history: ScaleHistory,
     status: HorizontalPodAutoscalerStatus,
     conditions: Vec<HorizontalPodAutoscalerCondition>,
 }
 
-impl<'a> Turn<'a> {
+impl<'a> Reconciler<'a> {
     fn new(view: &'a View<'a>, now: Timestamp) -> Self {
         let mut status = view.scaler.status.clone().unwrap_or_default();
         let conditions = status.conditions.take().unwrap_or_default();
-        Self { view, now, plan: Plan::nothing(), memory: view.memory.clone(), status, conditions }
+        Self { view, now, plan: Plan::nothing(), history: view.history.clone(), status, conditions }
     }
 
     fn run(&mut self) {
@@ -114,50 +114,52 @@ impl<'a> Turn<'a> {
         self.set("AbleToScale", "True", "SucceededGetScale", message);
         let spec = &self.view.scaler.spec;
         let min = spec.min_replicas.unwrap_or(1);
-        self.memory.begin(scale.wanted, self.now);
-        let (wanted, why, metrics) = if scale.wanted == 0 {
+        self.history.begin(scale.desired, self.now);
+        let (desired, reason, metrics) = if scale.desired == 0 {
             let message = "scaling is disabled since the replica count of the target is zero";
             self.set("ScalingActive", "False", "ScalingDisabled", message);
             (0, String::new(), None)
-        } else if scale.wanted > spec.max_replicas {
+        } else if scale.desired > spec.max_replicas {
             (spec.max_replicas, "Current number of replicas above Spec.MaxReplicas".to_owned(), None)
-        } else if scale.wanted < min {
+        } else if scale.desired < min {
             (min, "Current number of replicas below Spec.MinReplicas".to_owned(), None)
         } else {
             match self.by_metrics(scale) {
-                Ok((wanted, why, statuses)) => (self.normalized(scale.wanted, wanted, min), why, Some(statuses)),
+                Ok((desired, reason, statuses)) => {
+                    (self.normalized(scale.desired, desired, min), reason, Some(statuses))
+                }
                 Err(statuses) => {
-                    self.status.current_replicas = Some(scale.wanted);
-                    self.status.current_metrics = some(statuses);
+                    self.status.current_replicas = Some(scale.desired);
+                    self.status.current_metrics = non_empty(statuses);
                     return self.finish();
                 }
             }
         };
-        if wanted != scale.wanted {
-            self.rescale(scale, wanted, &why);
+        if desired != scale.desired {
+            self.rescale(scale, desired, &reason);
         }
-        self.status.current_replicas = Some(scale.wanted);
-        self.status.desired_replicas = wanted;
-        self.status.current_metrics = some(metrics.unwrap_or_default());
+        self.status.current_replicas = Some(scale.desired);
+        self.status.desired_replicas = desired;
+        self.status.current_metrics = non_empty(metrics.unwrap_or_default());
         self.finish();
     }
 
-    fn rescale(&mut self, scale: &Scale, wanted: i32, why: &str) {
+    fn rescale(&mut self, scale: &Scale, desired: i32, reason: &str) {
         let Target { gvr, key } = scale.target.clone();
-        self.plan.because(format!("scale to {wanted}"), why);
-        // Without a version: what counts is the number, whoever wrote the object in between.
+        self.plan.because(format!("scale to {desired}"), reason);
+        // No resourceVersion: the replica count applies regardless of concurrent writes.
         let object = json!({"kind": "Scale", "apiVersion": "autoscaling/v1",
-            "metadata": {"name": key.name, "namespace": key.namespace}, "spec": {"replicas": wanted}});
+            "metadata": {"name": key.name, "namespace": key.namespace}, "spec": {"replicas": desired}});
         self.plan.push(Action::Update { gvr, subresource: "scale", object });
-        let message = format!("New size: {wanted}; reason: {why}");
+        let message = format!("New size: {desired}; reason: {reason}");
         self.plan.push(Action::event(self.view.scaler, EventKind::Normal, "SuccessfulRescale", message));
-        let message = format!("the HPA controller was able to update the target scale to {wanted}");
+        let message = format!("the HPA controller was able to update the target scale to {desired}");
         self.set("AbleToScale", "True", "SucceededRescale", &message);
         self.status.last_scale_time = Some(seconds(self.now));
-        self.memory.scaled(self.view.scaler.spec.behavior.as_ref(), scale.wanted, wanted, self.now);
+        self.history.scaled(self.view.scaler.spec.behavior.as_ref(), scale.desired, desired, self.now);
     }
 
-    /// The highest of what the metrics propose, why, and their values. Without a proposal, the values alone.
+    /// Returns the highest proposed replica count, the reason and the metric statuses; on failure, only the statuses.
     fn by_metrics(&mut self, scale: &Scale) -> Result<(i32, String, Vec<MetricStatus>), Vec<MetricStatus>> {
         if let Err((reason, event, message)) = self.check_selector(scale) {
             self.set("ScalingActive", "False", reason, &message);
@@ -170,39 +172,39 @@ impl<'a> Turn<'a> {
         let mut best: Option<Computed> = None;
         let mut failures: Vec<(&'static str, String, String)> = Vec::new();
         for (position, spec) in specs.iter().enumerate() {
-            match replicas::compute(self.view, spec, self.view.samples.get(&position), scale.wanted, self.now) {
+            match replicas::compute(self.view, spec, self.view.samples.get(&position), scale.desired, self.now) {
                 Ok(computed) => {
                     statuses.push(computed.status.clone());
                     if best.as_ref().is_none_or(|best| computed.replicas > best.replicas) {
                         best = Some(computed);
                     }
                 }
-                Err(why) => {
+                Err(cause) => {
                     let (reason, prefix) = failed_reason(spec);
-                    self.warn(reason, &why);
+                    self.warn(reason, &cause);
                     statuses.push(MetricStatus::default());
-                    failures.push((reason, format!("{prefix}: {why}"), why));
+                    failures.push((reason, format!("{prefix}: {cause}"), cause));
                 }
             }
         }
-        let falls = |best: &Computed| !failures.is_empty() && best.replicas < scale.wanted;
-        match best.filter(|best| !falls(best)) {
+        let is_unsafe_scale_down = |best: &Computed| !failures.is_empty() && best.replicas < scale.desired;
+        match best.filter(|best| !is_unsafe_scale_down(best)) {
             Some(best) => {
                 let message = format!(
                     "the HPA was able to successfully calculate a replica count from {metric}",
                     metric = best.metric
                 );
                 self.set("ScalingActive", "True", "ValidMetricFound", &message);
-                let why = if best.replicas > scale.wanted {
+                let cause = if best.replicas > scale.desired {
                     format!("{} above target", best.metric)
                 } else {
                     "All metrics below target".to_owned()
                 };
-                Ok((best.replicas, why, statuses))
+                Ok((best.replicas, cause, statuses))
             }
             None => {
-                if let Some((reason, first, why)) = failures.first() {
-                    let message = format!("the HPA was unable to compute the replica count: {why}");
+                if let Some((reason, first, cause)) = failures.first() {
+                    let message = format!("the HPA was unable to compute the replica count: {cause}");
                     self.set("ScalingActive", "False", reason, &message);
                     let counts = format!("{} invalid out of {}", failures.len(), specs.len());
                     let message = format!("invalid metrics ({counts}), first error is: {first}");
@@ -213,33 +215,34 @@ impl<'a> Turn<'a> {
         }
     }
 
-    /// Reason of the condition, reason of the event, message.
+    /// Fails with the condition reason, the event reason and the message.
     fn check_selector(&self, scale: &Scale) -> Result<(), (&'static str, &'static str, String)> {
         if scale.selector.is_empty() {
             let message = "the HPA target's scale is missing a selector".to_owned();
             return Err(("InvalidSelector", "SelectorRequired", message));
         }
-        if self.view.rivals.len() > 1 {
-            let rivals = self.view.rivals.join(" ");
-            let message = format!("pods by selector {} are controlled by multiple HPAs: [{rivals}]", scale.selector);
+        if self.view.overlapping.len() > 1 {
+            let overlapping = self.view.overlapping.join(" ");
+            let message =
+                format!("pods by selector {} are controlled by multiple HPAs: [{overlapping}]", scale.selector);
             return Err(("AmbiguousSelector", "AmbiguousSelector", message));
         }
         Ok(())
     }
 
-    /// Steadied and kept within the bounds and rates.
+    /// Applies stabilization, bounds and scaling policies to `proposed`.
     fn normalized(&mut self, current: i32, proposed: i32, min: i32) -> i32 {
         let spec = &self.view.scaler.spec;
         let range = limits::Range { current, min, max: spec.max_replicas };
-        let (steady, stabilized) = self.memory.stabilize(spec.behavior.as_ref(), current, proposed, self.now);
+        let (stable, stabilized) = self.history.stabilize(spec.behavior.as_ref(), current, proposed, self.now);
         match stabilized {
             Some((reason, message)) => self.set("AbleToScale", "True", reason, message),
             None => self.set("AbleToScale", "True", "ReadyForNewScale", "recommended size matches current size"),
         }
-        let (wanted, reason, message) = self.memory.limit(spec.behavior.as_ref(), &range, steady, self.now);
-        let limited = if wanted == steady { "False" } else { "True" };
+        let (desired, reason, message) = self.history.limit(spec.behavior.as_ref(), &range, stable, self.now);
+        let limited = if desired == stable { "False" } else { "True" };
         self.set("ScalingLimited", limited, reason, message);
-        wanted
+        desired
     }
 
     fn warn(&mut self, reason: &str, message: &str) {
@@ -247,8 +250,11 @@ impl<'a> Turn<'a> {
     }
 
     fn set(&mut self, kind: &str, status: &str, reason: &str, message: &str) {
-        let before = self.conditions.iter_mut().find(|own| own.type_ == kind);
-        let since = before.as_ref().filter(|own| own.status == status).and_then(|own| own.last_transition_time.clone());
+        let before = self.conditions.iter_mut().find(|existing| existing.type_ == kind);
+        let since = before
+            .as_ref()
+            .filter(|existing| existing.status == status)
+            .and_then(|existing| existing.last_transition_time.clone());
         let condition = HorizontalPodAutoscalerCondition {
             type_: kind.to_owned(),
             status: status.to_owned(),
@@ -273,25 +279,25 @@ impl<'a> Turn<'a> {
     }
 }
 
-fn some(statuses: Vec<MetricStatus>) -> Option<Vec<MetricStatus>> {
+fn non_empty(statuses: Vec<MetricStatus>) -> Option<Vec<MetricStatus>> {
     Some(statuses).filter(|statuses| !statuses.is_empty())
 }
 
-/// The condition's reason, and how the failure is told of all metrics together.
+/// Returns the condition reason and the error prefix for a failed metric.
 fn failed_reason(spec: &MetricSpec) -> (&'static str, String) {
     match spec.type_.as_str() {
         "Resource" => {
-            let name = spec.resource.as_ref().map(|own| own.name.as_str()).unwrap_or_default();
+            let name = spec.resource.as_ref().map(|source| source.name.as_str()).unwrap_or_default();
             ("FailedGetResourceMetric", format!("failed to get {name} resource metric value"))
         }
         "ContainerResource" => {
-            let name = spec.container_resource.as_ref().map(|own| own.container.as_str()).unwrap_or_default();
+            let name = spec.container_resource.as_ref().map(|source| source.container.as_str()).unwrap_or_default();
             ("FailedGetContainerResourceMetric", format!("failed to get {name} container metric value"))
         }
         "Object" => ("FailedGetObjectMetric", "failed to get object metric value".to_owned()),
         "Pods" => ("FailedGetPodsMetric", "failed to get pods metric value".to_owned()),
         _ => {
-            let name = spec.external.as_ref().map(|own| own.metric.name.as_str()).unwrap_or_default();
+            let name = spec.external.as_ref().map(|source| source.metric.name.as_str()).unwrap_or_default();
             ("FailedGetExternalMetric", format!("failed to get {name} external metric value"))
         }
     }
@@ -338,34 +344,45 @@ mod tests {
         millis.iter().enumerate().map(one).collect()
     }
 
-    fn view<'a>(scaler: &'a HorizontalPodAutoscaler, pods: &'a [Arc<Pod>], used: &[i64], memory: Memory) -> View<'a> {
+    fn view<'a>(
+        scaler: &'a HorizontalPodAutoscaler,
+        pods: &'a [Arc<Pod>],
+        used: &[i64],
+        history: ScaleHistory,
+    ) -> View<'a> {
         let target = Target::named::<Deployment>("d", "web");
-        let wanted = i32::try_from(pods.len()).expect("few");
+        let desired = i32::try_from(pods.len()).expect("few");
         View {
             scaler,
-            scale: Ok(Scale { target, wanted, actual: wanted, selector: "app=web".to_owned() }),
+            scale: Ok(Scale { target, desired, actual: desired, selector: "app=web".to_owned() }),
             pods,
             usage: Ok(usage(used)),
             samples: BTreeMap::new(),
-            rivals: vec!["d/h".to_owned()],
-            memory,
+            overlapping: vec!["d/h".to_owned()],
+            history,
         }
     }
 
-    fn turn(scaler: &HorizontalPodAutoscaler, wanted: i32, used: &[i64], memory: Memory) -> (String, Memory) {
-        let pods = pods(usize::try_from(wanted).expect("few"));
-        let (plan, memory) = plan(&view(scaler, &pods, used, memory), now());
-        (plan.to_string(), memory)
+    fn reconcile(
+        scaler: &HorizontalPodAutoscaler,
+        desired: i32,
+        used: &[i64],
+        history: ScaleHistory,
+    ) -> (String, ScaleHistory) {
+        let pods = pods(usize::try_from(desired).expect("few"));
+        let (plan, history) = plan(&view(scaler, &pods, used, history), now());
+        (plan.to_string(), history)
     }
 
     #[test]
-    fn metrics_of_other_servers_scale_too() {
+    fn scales_on_custom_and_external_metrics() {
         let with = |metric: coracle_json::Value, sample: Result<Sample, String>| {
             let mut value = scaler(json!(null)).to_value();
             value["spec"]["metrics"] = json!([metric]);
             let scaler = HorizontalPodAutoscaler::from_value(&value).expect("autoscaler");
             let pods = pods(2);
-            let view = View { samples: BTreeMap::from([(0, sample)]), ..view(&scaler, &pods, &[], Memory::default()) };
+            let view =
+                View { samples: BTreeMap::from([(0, sample)]), ..view(&scaler, &pods, &[], ScaleHistory::default()) };
             plan(&view, now()).0.to_string()
         };
         let external = |target: coracle_json::Value| json!({"type": "External", "external": {"metric": {"name": "queue"}, "target": target}});
@@ -392,9 +409,9 @@ mod tests {
     }
 
     #[test]
-    fn the_bounds_hold_without_metrics() {
+    fn enforces_bounds_without_metrics() {
         let scaler = scaler(json!(null));
-        let with = |wanted| turn(&scaler, wanted, &[], Memory::default()).0;
+        let with = |desired| reconcile(&scaler, desired, &[], ScaleHistory::default()).0;
         assert!(with(11).contains("New size: 10; reason: Current number of replicas above Spec.MaxReplicas"));
         assert!(with(1).contains("New size: 2; reason: Current number of replicas below Spec.MinReplicas"));
         assert!(with(0).contains("ScalingDisabled"));
@@ -404,32 +421,32 @@ mod tests {
     }
 
     #[test]
-    fn load_scales_up_and_calm_scales_down_later() {
+    fn scales_up_at_once_and_down_after_stabilization() {
         let scaler = scaler(json!(null));
-        let (text, memory) = turn(&scaler, 2, &[160, 160], Memory::default());
+        let (text, history) = reconcile(&scaler, 2, &[160, 160], ScaleHistory::default());
         assert_eq!(replicas(&text), Some("4"), "{text}");
         assert!(
             text.contains("New size: 4; reason: cpu resource utilization (percentage of request) above target"),
             "{text}"
         );
         assert!(text.contains(r#""averageUtilization":160"#) && text.contains(r#""averageValue":"160m""#), "{text}");
-        let (text, memory) = turn(&scaler, 4, &[81, 81, 81, 81], memory);
+        let (text, history) = reconcile(&scaler, 4, &[81, 81, 81, 81], history);
         assert!(replicas(&text).is_none(), "within the tolerance: {text}");
-        let (text, _) = turn(&scaler, 4, &[1, 1, 1, 1], memory);
+        let (text, _) = reconcile(&scaler, 4, &[1, 1, 1, 1], history);
         assert!(replicas(&text).is_none() && text.contains("ScaleDownStabilized"), "{text}");
-        let old = Memory::default().with_recommendation(now() - jiff::SignedDuration::from_secs(301), 4);
-        let (text, _) = turn(&scaler, 4, &[1, 1, 1, 1], old);
+        let old = ScaleHistory::default().with_recommendation(now() - jiff::SignedDuration::from_secs(301), 4);
+        let (text, _) = reconcile(&scaler, 4, &[1, 1, 1, 1], old);
         assert_eq!(replicas(&text), Some("2"), "{text}");
         assert!(text.contains("TooFewReplicas") && text.contains("All metrics below target"), "{text}");
     }
 
     #[test]
-    fn not_more_than_doubled_and_never_beyond_the_maximum() {
+    fn scale_up_is_capped_at_double_and_maximum() {
         let scaler = scaler(json!(null));
-        let (text, _) = turn(&scaler, 3, &[900, 900, 900], Memory::default());
+        let (text, _) = reconcile(&scaler, 3, &[900, 900, 900], ScaleHistory::default());
         assert_eq!(replicas(&text), Some("6"), "{text}");
         assert!(text.contains("ScaleUpLimit"), "{text}");
-        let (text, _) = turn(&scaler, 8, &[900; 8], Memory::default());
+        let (text, _) = reconcile(&scaler, 8, &[900; 8], ScaleHistory::default());
         assert_eq!(replicas(&text), Some("10"), "{text}");
         assert!(text.contains("TooManyReplicas"), "{text}");
     }
@@ -440,21 +457,21 @@ mod tests {
         let up = json!({"stabilizationWindowSeconds": 0, "selectPolicy": "Max", "policies": policy(1)});
         let down = json!({"stabilizationWindowSeconds": 0, "selectPolicy": "Max", "policies": policy(2)});
         let scaler = scaler(json!({"scaleUp": up, "scaleDown": down}));
-        let (text, memory) = turn(&scaler, 3, &[900, 900, 900], Memory::default());
+        let (text, history) = reconcile(&scaler, 3, &[900, 900, 900], ScaleHistory::default());
         assert_eq!(replicas(&text), Some("4"), "{text}");
-        let (text, _) = turn(&scaler, 4, &[900; 4], memory);
-        assert!(replicas(&text).is_none(), "one was added this minute: {text}");
-        let (text, _) = turn(&scaler, 8, &[1; 8], Memory::default());
+        let (text, _) = reconcile(&scaler, 4, &[900; 4], history);
+        assert!(replicas(&text).is_none(), "one was already added in this period: {text}");
+        let (text, _) = reconcile(&scaler, 8, &[1; 8], ScaleHistory::default());
         assert_eq!(replicas(&text), Some("6"), "{text}");
         assert!(text.contains("ScaleDownLimit"), "{text}");
     }
 
     #[test]
-    fn missing_pods_make_it_careful() {
+    fn missing_metrics_damp_scaling() {
         let scaler = scaler(json!(null));
-        let (text, _) = turn(&scaler, 4, &[120, 120], Memory::default());
-        assert!(replicas(&text).is_none(), "the others count as idle: {text}");
-        let (text, _) = turn(&scaler, 4, &[400, 400], Memory::default());
-        assert_eq!(replicas(&text), Some("8"), "more than these four would be 20: {text}");
+        let (text, _) = reconcile(&scaler, 4, &[120, 120], ScaleHistory::default());
+        assert!(replicas(&text).is_none(), "missing pods count as idle: {text}");
+        let (text, _) = reconcile(&scaler, 4, &[400, 400], ScaleHistory::default());
+        assert_eq!(replicas(&text), Some("8"), "missing pods damp the scale-up: {text}");
     }
 }

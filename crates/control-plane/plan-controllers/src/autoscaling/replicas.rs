@@ -1,4 +1,4 @@
-//! From usage to a number of replicas. Source: `pkg/controller/podautoscaler/replica_calculator.go`.
+//! Computes replica counts from usage. Source: `pkg/controller/podautoscaler/replica_calculator.go`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -24,7 +24,7 @@ const INITIAL_READINESS: Duration = Duration::from_secs(30);
 /// Source: `--horizontal-pod-autoscaler-tolerance`.
 const TOLERANCE: f64 = 0.1;
 
-/// What a metric proposes.
+/// The replica count that one metric proposes.
 #[derive(Debug, Clone)]
 pub(super) struct Computed {
     pub replicas: i32,
@@ -32,7 +32,7 @@ pub(super) struct Computed {
     pub status: MetricStatus,
 }
 
-/// The source of usage: a resource of whole pods or of one container.
+/// The resource to measure, for whole pods or for one container.
 pub(super) struct Source<'a> {
     pub resource: &'a str,
     pub container: &'a str,
@@ -47,20 +47,21 @@ pub(super) fn compute(
     now: Timestamp,
 ) -> Result<Computed, String> {
     match (spec.type_.as_str(), &spec.resource, &spec.container_resource) {
-        ("Resource", Some(own), _) => {
-            let source = Source { resource: &own.name, container: "", usage: &view.usage };
-            let (replicas, value, metric) = by_resource(view, &source, &own.target, current, now)?;
-            let resource = ResourceMetricStatus { name: own.name.clone(), current: value };
+        ("Resource", Some(metric_source), _) => {
+            let source = Source { resource: &metric_source.name, container: "", usage: &view.usage };
+            let (replicas, value, metric) = by_resource(view, &source, &metric_source.target, current, now)?;
+            let resource = ResourceMetricStatus { name: metric_source.name.clone(), current: value };
             let status =
                 MetricStatus { type_: spec.type_.clone(), resource: Some(resource), ..MetricStatus::default() };
             Ok(Computed { replicas, metric, status })
         }
-        ("ContainerResource", _, Some(own)) => {
-            let source = Source { resource: &own.name, container: &own.container, usage: &view.usage };
-            let (replicas, value, metric) = by_resource(view, &source, &own.target, current, now)?;
+        ("ContainerResource", _, Some(metric_source)) => {
+            let source =
+                Source { resource: &metric_source.name, container: &metric_source.container, usage: &view.usage };
+            let (replicas, value, metric) = by_resource(view, &source, &metric_source.target, current, now)?;
             let container = ContainerResourceMetricStatus {
-                name: own.name.clone(),
-                container: own.container.clone(),
+                name: metric_source.name.clone(),
+                container: metric_source.container.clone(),
                 current: value,
             };
             let status = MetricStatus {
@@ -83,26 +84,26 @@ fn by_resource(
 ) -> Result<(i32, MetricValueStatus, String), String> {
     let name = source.resource;
     let quantity = |millis: i64| Some(TypedQuantity(amount(name, millis).to_string()));
-    if let Some(wanted) = &target.average_value {
-        let wanted = Quantity::parse(&wanted.0).map_err(|error| error.to_string())?.milli_value();
-        let goal = Goal::Value(wanted);
-        let found =
-            calculate(view, source, &goal, current, now).map_err(|why| format!("failed to get {name} usage: {why}"))?;
-        let value = MetricValueStatus { average_value: quantity(found.average), ..MetricValueStatus::default() };
-        return Ok((found.replicas, value, format!("{name} resource")));
+    if let Some(desired) = &target.average_value {
+        let desired = Quantity::parse(&desired.0).map_err(|error| error.to_string())?.milli_value();
+        let goal = Goal::Value(desired);
+        let calculation = calculate(view, source, &goal, current, now)
+            .map_err(|reason| format!("failed to get {name} usage: {reason}"))?;
+        let value = MetricValueStatus { average_value: quantity(calculation.average), ..MetricValueStatus::default() };
+        return Ok((calculation.replicas, value, format!("{name} resource")));
     }
     let Some(percent) = target.average_utilization else {
         return Err("invalid resource metric source: neither an average utilization target nor an average value (usage) target was set".to_owned());
     };
-    let found = calculate(view, source, &Goal::Percent(percent), current, now)
-        .map_err(|why| format!("failed to get {name} utilization: {why}"))?;
+    let calculation = calculate(view, source, &Goal::Percent(percent), current, now)
+        .map_err(|reason| format!("failed to get {name} utilization: {reason}"))?;
     let value = MetricValueStatus {
-        average_utilization: Some(found.percent),
-        average_value: quantity(found.average),
+        average_utilization: Some(calculation.percent),
+        average_value: quantity(calculation.average),
         ..MetricValueStatus::default()
     };
     let container = if source.container.is_empty() { "" } else { "container " };
-    Ok((found.replicas, value, format!("{name} {container}resource utilization (percentage of request)")))
+    Ok((calculation.replicas, value, format!("{name} {container}resource utilization (percentage of request)")))
 }
 
 fn amount(resource: &str, millis: i64) -> Quantity {
@@ -113,13 +114,13 @@ fn amount(resource: &str, millis: i64) -> Quantity {
 }
 
 pub(super) enum Goal {
-    /// Thousandths per pod.
+    /// Milli-units per pod.
     Value(i64),
-    /// Of the requests.
+    /// A percentage of the requests.
     Percent(i32),
 }
 
-pub(super) struct Found {
+pub(super) struct Calculation {
     pub replicas: i32,
     pub average: i64,
     percent: i32,
@@ -139,9 +140,9 @@ pub(super) fn calculate(
     goal: &Goal,
     current: i32,
     now: Timestamp,
-) -> Result<Found, String> {
+) -> Result<Calculation, String> {
     let usage = source.usage.as_ref();
-    let usage = usage.map_err(|why| format!("unable to get metrics for resource {}: {why}", source.resource))?;
+    let usage = usage.map_err(|reason| format!("unable to get metrics for resource {}: {reason}", source.resource))?;
     if view.pods.is_empty() {
         return Err("no pods returned by selector while calculating replica count".to_owned());
     }
@@ -157,17 +158,17 @@ pub(super) fn calculate(
     };
     let first = ratio(&used, &requests, goal)?;
     let tolerance = Tolerance::of(view.scaler);
-    let found = |replicas: i32| Found { replicas, average: first.average, percent: first.percent };
+    let calculation = |replicas: i32| Calculation { replicas, average: first.average, percent: first.percent };
     let unready_count = !groups.unready.is_empty() && first.ratio > 1.0;
     if !unready_count && groups.missing.is_empty() {
-        if tolerance.holds(first.ratio) {
-            return Ok(found(current));
+        if tolerance.contains(first.ratio) {
+            return Ok(calculation(current));
         }
-        return Ok(found((first.ratio * groups.ready as f64).ceil() as i32));
+        return Ok(calculation((first.ratio * groups.ready as f64).ceil() as i32));
     }
     for name in &groups.missing {
         if first.ratio < 1.0 {
-            // On the way down, pods that say nothing count as busy.
+            // When scaling down, assume that pods without metrics are busy.
             let busy = match goal {
                 Goal::Value(value) => *value,
                 Goal::Percent(percent) => {
@@ -182,19 +183,19 @@ pub(super) fn calculate(
     if unready_count {
         used.extend(groups.unready.iter().map(|name| (name.clone(), 0)));
     }
-    let again = ratio(&used, &requests, goal)?.ratio;
-    let turns = (first.ratio < 1.0 && again > 1.0) || (first.ratio > 1.0 && again < 1.0);
-    if tolerance.holds(again) || turns {
-        return Ok(found(current));
+    let adjusted = ratio(&used, &requests, goal)?.ratio;
+    let changes_direction = (first.ratio < 1.0 && adjusted > 1.0) || (first.ratio > 1.0 && adjusted < 1.0);
+    if tolerance.contains(adjusted) || changes_direction {
+        return Ok(calculation(current));
     }
-    let replicas = (again * used.len() as f64).ceil() as i32;
-    if (again < 1.0 && replicas > current) || (again > 1.0 && replicas < current) {
-        return Ok(found(current));
+    let replicas = (adjusted * used.len() as f64).ceil() as i32;
+    if (adjusted < 1.0 && replicas > current) || (adjusted > 1.0 && replicas < current) {
+        return Ok(calculation(current));
     }
-    Ok(found(replicas))
+    Ok(calculation(replicas))
 }
 
-/// How far from 1 a ratio may be before anything is done.
+/// How far the usage ratio may deviate from 1 without causing scaling.
 pub(super) struct Tolerance {
     down: f64,
     up: f64,
@@ -209,17 +210,17 @@ impl Tolerance {
             quantity.map_or(TOLERANCE, |quantity| quantity.milli_value() as f64 / 1000.0)
         };
         Self {
-            down: read(behavior.and_then(|own| own.scale_down.as_ref()?.tolerance.as_ref())),
-            up: read(behavior.and_then(|own| own.scale_up.as_ref()?.tolerance.as_ref())),
+            down: read(behavior.and_then(|behavior| behavior.scale_down.as_ref()?.tolerance.as_ref())),
+            up: read(behavior.and_then(|behavior| behavior.scale_up.as_ref()?.tolerance.as_ref())),
         }
     }
 
-    pub fn holds(&self, ratio: f64) -> bool {
+    pub fn contains(&self, ratio: f64) -> bool {
         (1.0 - self.down) <= ratio && ratio <= (1.0 + self.up)
     }
 }
 
-/// By pod; without those that lack the resource.
+/// Returns the usage by pod, omitting pods that lack the resource.
 fn used(usage: &[PodUsage], source: &Source<'_>) -> BTreeMap<String, i64> {
     let of = |pod: &PodUsage| {
         if !source.container.is_empty() {
@@ -250,7 +251,7 @@ fn group(view: &View<'_>, resource: &str, used: &BTreeMap<String, i64>, usage: &
         } else if !used.contains_key(&name) {
             &mut groups.missing
         } else if resource == "cpu"
-            && usage.iter().find(|own| own.name == name).is_some_and(|own| is_unready(pod, own, now))
+            && usage.iter().find(|sample| sample.name == name).is_some_and(|sample| is_unready(pod, sample, now))
         {
             &mut groups.unready
         } else {
@@ -262,7 +263,7 @@ fn group(view: &View<'_>, resource: &str, used: &BTreeMap<String, i64>, usage: &
     groups
 }
 
-/// Whether the sample says nothing about how the pod works.
+/// Returns whether the pod was unready when sampled, so that its CPU usage is not representative.
 fn is_unready(pod: &Pod, usage: &PodUsage, now: Timestamp) -> bool {
     let started = pod.status.as_ref().and_then(|status| status.start_time.as_ref());
     let (Some(ready), Some(started)) = (pod::condition(pod, "Ready"), started) else { return true };
@@ -282,13 +283,13 @@ fn ratio(used: &BTreeMap<String, i64>, requests: &BTreeMap<String, i64>, goal: &
             Ok(Ratio { ratio: average as f64 / (*value).max(1) as f64, average, percent: 0 })
         }
         Goal::Percent(percent) => {
-            let known = || used.iter().filter_map(|(name, used)| Some((*used, *requests.get(name)?)));
-            let (total, requested) = known().fold((0_i64, 0_i64), |sum, one| (sum.0 + one.0, sum.1 + one.1));
+            let with_requests = || used.iter().filter_map(|(name, used)| Some((*used, *requests.get(name)?)));
+            let (total, requested) = with_requests().fold((0_i64, 0_i64), |sum, one| (sum.0 + one.0, sum.1 + one.1));
             if requested == 0 {
                 return Err("no metrics returned matched known pods".to_owned());
             }
             let now = i32::try_from(total.saturating_mul(100) / requested).unwrap_or(i32::MAX);
-            let average = total / i64::try_from(known().count()).unwrap_or(1).max(1);
+            let average = total / i64::try_from(with_requests().count()).unwrap_or(1).max(1);
             Ok(Ratio { ratio: f64::from(now) / f64::from((*percent).max(1)), average, percent: now })
         }
     }
@@ -305,24 +306,24 @@ pub(super) fn milli(text: &TypedQuantity) -> i64 {
 fn request(pod: &Pod, source: &Source<'_>) -> Result<i64, String> {
     let (resource, name) = (source.resource, pod.name());
     let Some(spec) = &pod.spec else { return Ok(0) };
-    let whole = spec.resources.as_ref().and_then(|own| own.requests.as_ref()).filter(|own| !own.is_empty());
-    if let Some(whole) = whole.filter(|_| source.container.is_empty()) {
-        let amount = whole.get(resource);
+    let pod_level = spec.resources.as_ref().and_then(|entry| entry.requests.as_ref()).filter(|entry| !entry.is_empty());
+    if let Some(pod_level) = pod_level.filter(|_| source.container.is_empty()) {
+        let amount = pod_level.get(resource);
         return amount.map(milli).ok_or_else(|| format!("missing pod-level request for {resource} in Pod {name}"));
     }
-    let sidecar = |own: &&Container| own.restart_policy.as_deref() == Some("Always");
+    let sidecar = |entry: &&Container| entry.restart_policy.as_deref() == Some("Always");
     let sidecars = spec.init_containers.iter().flatten().filter(sidecar);
     let mut sum = 0;
     for container in spec.containers.iter().chain(sidecars) {
         if !source.container.is_empty() && source.container != container.name {
             continue;
         }
-        let requests = container.resources.as_ref().and_then(|own| own.requests.as_ref());
-        let amount = requests.and_then(|own| own.get(resource));
-        let own = &container.name;
+        let requests = container.resources.as_ref().and_then(|entry| entry.requests.as_ref());
+        let amount = requests.and_then(|entry| entry.get(resource));
+        let container_name = &container.name;
         sum += amount
             .map(milli)
-            .ok_or_else(|| format!("missing request for {resource} in container {own} of Pod {name}"))?;
+            .ok_or_else(|| format!("missing request for {resource} in container {container_name} of Pod {name}"))?;
         if source.container == container.name {
             return Ok(sum);
         }

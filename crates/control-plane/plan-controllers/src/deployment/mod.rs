@@ -19,25 +19,26 @@ use crate::template::scaled;
 
 pub const REVISION: &str = "deployment.kubernetes.io/revision";
 
-/// What is known about one deployment.
+/// The state relevant to one Deployment.
 #[derive(Debug, Clone)]
 pub struct View<'a> {
     pub deployment: &'a Deployment,
     /// Replica sets of the namespace.
     pub sets: &'a [Arc<ReplicaSet>],
-    /// Pods of the namespace; looked at by `Recreate` only.
+    /// Pods of the namespace; only used by `Recreate`.
     pub pods: &'a [Arc<Pod>],
-    /// The server's words when the last turn could not create a replica set, and whether its name was taken.
+    /// Set if the last attempt to create a ReplicaSet failed.
     pub failure: Option<CreateFailure>,
 }
 
+/// A failed attempt to create a ReplicaSet.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CreateFailure {
     pub message: String,
     pub name_taken: bool,
 }
 
-/// A deployment with its sets sorted out.
+/// A Deployment with its ReplicaSets split into new and old.
 struct Rollout<'a> {
     deployment: &'a Deployment,
     spec: &'a DeploymentSpec,
@@ -80,11 +81,11 @@ pub fn plan(view: &View<'_>, now: Timestamp) -> Plan {
         return plan;
     }
     let is_paused = spec.paused == Some(true);
-    if let Some(wanted) = rollout.rollback_to().filter(|_| !is_paused) {
+    if let Some(desired) = rollout.rollback_to().filter(|_| !is_paused) {
         if rollout.new.is_none() {
             rollout.sync_new_set(&mut plan, true, view.failure.as_ref());
         } else {
-            rollout.roll_back(wanted, &mut plan);
+            rollout.roll_back(desired, &mut plan);
         }
         return plan;
     }
@@ -99,7 +100,7 @@ pub fn plan(view: &View<'_>, now: Timestamp) -> Plan {
     plan
 }
 
-/// The sets that are the deployment's; adoptions and releases go into the plan.
+/// Returns the Deployment's ReplicaSets, adding adoptions and releases to the plan.
 fn claim_sets(view: &View<'_>, selector: &select::LabelSelector, plan: &mut Plan) -> Vec<Arc<ReplicaSet>> {
     let reference = owner::controller_ref(view.deployment);
     let mut owned = Vec::new();
@@ -121,8 +122,8 @@ impl<'a> Rollout<'a> {
         let replicas = spec.replicas.unwrap_or(1);
         let (max_surge, max_unavailable) = fenceposts(spec, replicas);
         let is_new = |set: &&Arc<ReplicaSet>| sets::has_template(set, &spec.template);
-        let had_it = |set: &&Arc<ReplicaSet>| sets::had_template(set, &spec.template);
-        let new = owned.iter().find(is_new).or_else(|| owned.iter().find(had_it)).cloned();
+        let is_legacy_match = |set: &&Arc<ReplicaSet>| sets::had_template(set, &spec.template);
+        let new = owned.iter().find(is_new).or_else(|| owned.iter().find(is_legacy_match)).cloned();
         let uid = new.as_ref().map(|set| set.uid().to_owned());
         let old = owned.into_iter().filter(|set| Some(set.uid()) != uid.as_deref()).collect();
         Self { deployment, spec, replicas, max_surge, max_unavailable, now, new, old }
@@ -141,7 +142,8 @@ impl<'a> Rollout<'a> {
     }
 }
 
-/// `maxSurge` and `maxUnavailable` as counts. Both being zero would never end, so that one may then be unavailable.
+/// Resolves `maxSurge` and `maxUnavailable` to counts. If both are zero the rollout could not progress, so one pod may
+/// be unavailable.
 fn fenceposts(spec: &DeploymentSpec, replicas: i32) -> (i32, i32) {
     let strategy = spec.strategy.as_ref();
     if strategy.and_then(|strategy| strategy.type_.as_deref()) == Some("Recreate") {

@@ -1,4 +1,4 @@
-//! An earlier template comes back when the old annotation asks for its revision.
+//! Rollback to an earlier revision through the deprecated annotation.
 //! Source: `pkg/controller/deployment/rollback.go`.
 
 use std::sync::Arc;
@@ -14,15 +14,15 @@ use crate::template;
 pub const ROLLBACK_TO: &str = "deprecated.deployment.rollback.to";
 
 impl Rollout<'_> {
-    /// The revision that is asked for; 0 is the one before the newest.
+    /// Returns the requested revision; 0 means the previous one.
     pub(super) fn rollback_to(&self) -> Option<i64> {
         self.deployment.annotation(ROLLBACK_TO)?.parse().ok()
     }
 
-    pub(super) fn roll_back(&self, wanted: i64, plan: &mut Plan) {
+    pub(super) fn roll_back(&self, desired: i64, plan: &mut Plan) {
         let mut updated = self.deployment.clone();
         updated.metadata.annotations.get_or_insert_default().remove(ROLLBACK_TO);
-        let (kind, reason, message) = self.restore(wanted, &mut updated);
+        let (kind, reason, message) = self.restore(desired, &mut updated);
         plan.push(Action::update(&updated));
         plan.push(Action::event(self.deployment, kind, reason, message));
     }
@@ -33,15 +33,15 @@ impl Rollout<'_> {
         revisions.iter().rev().nth(1).copied().unwrap_or_default()
     }
 
-    /// Gives the deployment the revision's template and annotations, and says what came of it.
-    fn restore(&self, wanted: i64, updated: &mut Deployment) -> (EventKind, &'static str, String) {
+    /// Copies the revision's template and annotations to the Deployment. Returns the event to emit.
+    fn restore(&self, desired: i64, updated: &mut Deployment) -> (EventKind, &'static str, String) {
         let not_found = |message: &str| (EventKind::Warning, "DeploymentRollbackRevisionNotFound", message.to_owned());
-        let wanted = if wanted == 0 { self.last_revision() } else { wanted };
-        if wanted == 0 {
+        let desired = if desired == 0 { self.last_revision() } else { desired };
+        if desired == 0 {
             return not_found("Unable to find last revision.");
         }
-        let is_wanted = |set: &&Arc<ReplicaSet>| revision(set) == wanted;
-        let Some(set) = self.all().find(is_wanted) else {
+        let is_desired = |set: &&Arc<ReplicaSet>| revision(set) == desired;
+        let Some(set) = self.all().find(is_desired) else {
             return not_found("Unable to find the revision to rollback to.");
         };
         let name = self.deployment.name();
@@ -53,8 +53,8 @@ impl Rollout<'_> {
         updated.spec.get_or_insert_default().template = template::without_hash(earlier);
         let annotations = updated.metadata.annotations.get_or_insert_default();
         annotations.retain(|key, _| !is_copied(key));
-        let own = set.metadata.annotations.iter().flatten().filter(|(key, _)| is_copied(key));
-        annotations.extend(own.map(|(key, value)| (key.clone(), value.clone())));
-        (EventKind::Normal, "DeploymentRollback", format!("Rolled back deployment {name:?} to revision {wanted}"))
+        let copied = set.metadata.annotations.iter().flatten().filter(|(key, _)| is_copied(key));
+        annotations.extend(copied.map(|(key, value)| (key.clone(), value.clone())));
+        (EventKind::Normal, "DeploymentRollback", format!("Rolled back deployment {name:?} to revision {desired}"))
     }
 }

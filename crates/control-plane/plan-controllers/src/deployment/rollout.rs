@@ -1,4 +1,4 @@
-//! How a deployment gets from old sets to the new one.
+//! The rollout strategies and proportional scaling.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ impl Rollout<'_> {
         self.old.iter().filter(|set| replicas(set) > 0).collect()
     }
 
-    /// Paused, or just scaled: sizes only, no progress.
+    /// Syncs a paused or just scaled Deployment: adjusts sizes without advancing the rollout.
     pub(super) fn sync(&self, plan: &mut Plan) {
         self.scale(plan);
         if self.spec.paused == Some(true) {
@@ -23,7 +23,7 @@ impl Rollout<'_> {
         self.sync_status(plan);
     }
 
-    /// RollingUpdate.
+    /// Performs one step of a `RollingUpdate`.
     pub(super) fn roll(&self, view: &View<'_>, plan: &mut Plan) {
         if self.sync_new_set(plan, true, view.failure.as_ref()) {
             return;
@@ -40,8 +40,8 @@ impl Rollout<'_> {
         if size == self.replicas {
             return false;
         }
-        let wanted = if size > self.replicas { self.replicas } else { self.new_size(size) };
-        size != wanted && self.scale_set(new, wanted, plan)
+        let desired = if size > self.replicas { self.replicas } else { self.new_size(size) };
+        size != desired && self.scale_set(new, desired, plan)
     }
 
     /// Source: `reconcileOldReplicaSets`.
@@ -50,20 +50,20 @@ impl Rollout<'_> {
         let total: i32 = self.all().map(|set| replicas(set)).sum();
         let new_unavailable = replicas(new) - available(new);
         let min_available = self.replicas - self.max_unavailable;
-        let most = total - min_available - new_unavailable;
-        if active.is_empty() || most <= 0 {
+        let max_scale_down = total - min_available - new_unavailable;
+        if active.is_empty() || max_scale_down <= 0 {
             return false;
         }
         let mut sizes: Vec<i32> = active.iter().map(|set| replicas(set)).collect();
-        // First what is not available anyway, then as many as may be unavailable.
-        let mut left = most;
+        // Scale down unavailable replicas first, then as many as `maxUnavailable` allows.
+        let mut remaining = max_scale_down;
         for (set, size) in active.iter().zip(&mut sizes) {
-            let unhealthy = (*size - available(set)).clamp(0, left);
+            let unhealthy = (*size - available(set)).clamp(0, remaining);
             *size -= unhealthy;
-            left -= unhealthy;
+            remaining -= unhealthy;
         }
-        let up: i32 = self.all().map(|set| available(set)).sum();
-        let mut spare = (up - min_available).max(0);
+        let total_available: i32 = self.all().map(|set| available(set)).sum();
+        let mut spare = (total_available - min_available).max(0);
         for size in &mut sizes {
             let down = spare.min(*size);
             *size -= down;
@@ -78,7 +78,7 @@ impl Rollout<'_> {
         scaled
     }
 
-    /// Recreate: the old pods must be gone before new ones come.
+    /// Performs one step of `Recreate`: all old pods must be gone before new ones are created.
     pub(super) fn recreate(&self, view: &View<'_>, plan: &mut Plan) {
         let active = self.active_old();
         if !active.is_empty() {
@@ -109,7 +109,7 @@ impl Rollout<'_> {
         self.old.iter().any(|set| running(set))
     }
 
-    /// Brings the sets to the size of the deployment, in proportion when several are active.
+    /// Scales the ReplicaSets to the Deployment's size, proportionally if several are active.
     fn scale(&self, plan: &mut Plan) {
         let mut active: Vec<&Arc<ReplicaSet>> = self.all().filter(|set| replicas(set) > 0).collect();
         if active.len() <= 1 {
@@ -134,7 +134,7 @@ impl Rollout<'_> {
         }
         let allowed = if self.replicas > 0 { self.replicas + self.max_surge } else { 0 };
         let add = allowed - active.iter().map(|set| replicas(set)).sum::<i32>();
-        // Larger sets come first; of equal ones the newer when growing, the older when shrinking.
+        // Larger ReplicaSets first. Ties go to the newer when scaling up and the older when scaling down.
         active.sort_by(|a, b| {
             let by_age = if add > 0 { sets::age(b).cmp(&sets::age(a)) } else { sets::age(a).cmp(&sets::age(b)) };
             replicas(b).cmp(&replicas(a)).then(by_age)
@@ -170,17 +170,17 @@ impl Rollout<'_> {
         let share = if self.replicas == 0 {
             -size
         } else {
-            let noted =
+            let annotated =
                 set.annotation("deployment.kubernetes.io/max-replicas").and_then(|text| text.parse::<i32>().ok());
             let actual = self.deployment.status.as_ref().and_then(|status| status.replicas).unwrap_or_default();
-            let before = noted.filter(|&max| max > 0).unwrap_or(actual);
+            let before = annotated.filter(|&max| max > 0).unwrap_or(actual);
             if before == 0 {
                 return 0;
             }
             let product = i64::from(size) * i64::from(self.replicas + self.max_surge);
-            // Rounded to the nearest.
-            let wanted = (2 * product + i64::from(before)).div_euclid(2 * i64::from(before));
-            i32::try_from(wanted).unwrap_or(i32::MAX) - size
+            // Round to nearest.
+            let desired = (2 * product + i64::from(before)).div_euclid(2 * i64::from(before));
+            i32::try_from(desired).unwrap_or(i32::MAX) - size
         };
         if add > 0 { share.min(add - added) } else { share.max(add - added) }
     }

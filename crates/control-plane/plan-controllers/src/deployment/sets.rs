@@ -1,4 +1,4 @@
-//! A deployment's replica sets: revisions, annotations, sizes.
+//! A Deployment's ReplicaSets: revisions, annotations and sizes.
 
 use coracle_api_types::Object;
 use coracle_plan_core::{Action, EventKind, Plan, owner};
@@ -28,7 +28,7 @@ const REVISION_HISTORY_BYTES_MAX: usize = 2000;
 /// Source: `DNS1123SubdomainMaxLength`.
 const NAME_BYTES_MAX: usize = 253;
 
-/// Whether sets have the deployment's annotation.
+/// Returns whether a Deployment's annotation is copied to its ReplicaSets.
 pub fn is_copied(annotation: &str) -> bool {
     !NOT_COPIED.contains(&annotation)
 }
@@ -47,14 +47,14 @@ pub fn age(set: &ReplicaSet) -> (Option<Timestamp>, String) {
 }
 
 pub fn has_template(set: &ReplicaSet, template: &PodTemplateSpec) -> bool {
-    let own = set.spec.as_ref().and_then(|spec| spec.template.as_ref());
-    own.is_some_and(|own| template::equal_but_hash(own, template))
+    let actual = set.spec.as_ref().and_then(|spec| spec.template.as_ref());
+    actual.is_some_and(|actual| template::equal_but_hash(actual, template))
 }
 
-/// As [`has_template`], for a set that an earlier version stored.
+/// Like [`has_template`], for a ReplicaSet stored by an earlier version.
 pub fn had_template(set: &ReplicaSet, template: &PodTemplateSpec) -> bool {
-    let own = set.spec.as_ref().and_then(|spec| spec.template.as_ref());
-    own.is_some_and(|own| template::equal_but_empty_lists(own, template))
+    let actual = set.spec.as_ref().and_then(|spec| spec.template.as_ref());
+    actual.is_some_and(|actual| template::equal_but_empty_lists(actual, template))
 }
 
 pub fn revision(set: &ReplicaSet) -> i64 {
@@ -71,7 +71,7 @@ impl Rollout<'_> {
         self.old.iter().map(|set| revision(set)).max().unwrap_or_default().saturating_add(1)
     }
 
-    /// Brings annotations of the set in line with the deployment. Says whether anything changed.
+    /// Syncs the new ReplicaSet's annotations with the Deployment. Returns whether any changed.
     fn annotate_new(&self, set: &mut ReplicaSet, exists: bool) -> bool {
         let mut changed = false;
         for (key, value) in self.deployment.metadata.annotations.iter().flatten() {
@@ -85,7 +85,7 @@ impl Rollout<'_> {
         if old.is_some_and(|old| old < new) {
             annotate(&mut set.metadata, REVISION, new.to_string());
             if let Some(before) = before {
-                note_history(&mut set.metadata, &before);
+                append_revision_history(&mut set.metadata, &before);
             }
             changed = true;
         }
@@ -101,7 +101,7 @@ impl Rollout<'_> {
         desired || max
     }
 
-    /// Whether the deployment was scaled since its sets were last sized.
+    /// Returns whether the Deployment was scaled since its ReplicaSets were last sized.
     pub(super) fn is_scaling(&self) -> bool {
         self.all().filter(|set| replicas(set) > 0).any(|set| {
             let desired = set.annotation(DESIRED_REPLICAS).and_then(|text| text.parse::<i32>().ok());
@@ -109,7 +109,8 @@ impl Rollout<'_> {
         })
     }
 
-    /// Finds, updates or makes the set of the current template. Says whether the plan has a step that must come first.
+    /// Finds, updates or creates the ReplicaSet for the current template. Returns whether the plan must be executed
+    /// before continuing.
     pub(super) fn sync_new_set(&self, plan: &mut Plan, create: bool, failure: Option<&CreateFailure>) -> bool {
         let Some(set) = &self.new else {
             if create {
@@ -127,7 +128,7 @@ impl Rollout<'_> {
             return true;
         }
         let mut deployment = self.deployment.clone();
-        let mut changed = note_revision(&mut deployment, updated.annotation(REVISION).unwrap_or_default());
+        let mut changed = set_revision(&mut deployment, updated.annotation(REVISION).unwrap_or_default());
         if self.has_deadline() && condition_of(self.deployment, "Progressing").is_none() {
             let message = format!("Found new replica set {:?}", set.name());
             set_condition(&mut deployment, "Progressing", "True", "FoundNewReplicaSet", &message, self.now);
@@ -144,16 +145,16 @@ impl Rollout<'_> {
         if let Some(failure) = failure {
             if failure.name_taken {
                 *deployment.status.get_or_insert_default().collision_count.get_or_insert_default() += 1;
-                plan.because("count a collision", "the name of the new replica set is taken by another");
+                plan.because("count a collision", "the name of the new replica set already exists");
                 plan.push(Action::update_status(&deployment));
                 return;
             }
-            self.tell_failure(&mut deployment, failure, plan);
+            self.report_failure(&mut deployment, failure, plan);
         }
         let set = self.new_set(&deployment);
         let size = replicas(&set);
-        let mut noted = deployment.clone();
-        let mut changed = note_revision(&mut noted, &self.new_revision().to_string());
+        let mut revised = deployment.clone();
+        let mut changed = set_revision(&mut revised, &self.new_revision().to_string());
         plan.because(format!("create replica set {}", set.name()), "no replica set has the current template");
         plan.push(Action::create(&set));
         if size > 0 {
@@ -162,15 +163,15 @@ impl Rollout<'_> {
         }
         if self.has_deadline() {
             let message = format!("Created new replica set {:?}", set.name());
-            set_condition(&mut noted, "Progressing", "True", "NewReplicaSetCreated", &message, self.now);
+            set_condition(&mut revised, "Progressing", "True", "NewReplicaSetCreated", &message, self.now);
             changed = true;
         }
         if changed && failure.is_none() {
-            plan.push(Action::update_status(&noted));
+            plan.push(Action::update_status(&revised));
         }
     }
 
-    fn tell_failure(&self, deployment: &mut Deployment, failure: &CreateFailure, plan: &mut Plan) {
+    fn report_failure(&self, deployment: &mut Deployment, failure: &CreateFailure, plan: &mut Plan) {
         let name = self.new_set(deployment).name().to_owned();
         let message = format!("Failed to create new replica set {name:?}: {}", failure.message);
         if self.has_deadline() {
@@ -209,17 +210,17 @@ impl Rollout<'_> {
         set
     }
 
-    /// What the new set may grow to from its current size. Source: `NewRSNewReplicas`.
+    /// Returns the size that the new ReplicaSet may grow to. Source: `NewRSNewReplicas`.
     pub(super) fn new_size(&self, current: i32) -> i32 {
         if !self.is_rolling() {
             return self.replicas;
         }
         let total: i32 = self.all().map(|set| replicas(set)).sum();
-        let room = self.replicas + self.max_surge - total;
-        if room <= 0 { current } else { current + room.min(self.replicas - current) }
+        let headroom = self.replicas + self.max_surge - total;
+        if headroom <= 0 { current } else { current + headroom.min(self.replicas - current) }
     }
 
-    /// Sizes a set. Says whether its size changed.
+    /// Scales a ReplicaSet. Returns whether its size changed.
     pub(super) fn scale_set(&self, set: &ReplicaSet, size: i32, plan: &mut Plan) -> bool {
         let before = replicas(set);
         let mut updated = set.clone();
@@ -232,8 +233,8 @@ impl Rollout<'_> {
         if before == size {
             return false;
         }
-        let way = if before < size { "up" } else { "down" };
-        let message = format!("Scaled {way} replica set {} from {before} to {size}", set.name());
+        let direction = if before < size { "up" } else { "down" };
+        let message = format!("Scaled {direction} replica set {} from {before} to {size}", set.name());
         plan.push(Action::event(self.deployment, EventKind::Normal, "ScalingReplicaSet", message));
         true
     }
@@ -247,8 +248,8 @@ impl Rollout<'_> {
         cleanable.sort_by_key(|set| (revision(set), age(set)));
         for set in cleanable.into_iter().take(excess) {
             let status = set.status.clone().unwrap_or_default();
-            let settled = set.metadata.generation <= status.observed_generation;
-            if status.replicas == 0 && replicas(set) == 0 && settled {
+            let up_to_date = set.metadata.generation <= status.observed_generation;
+            if status.replicas == 0 && replicas(set) == 0 && up_to_date {
                 plan.because(format!("delete replica set {}", set.name()), format!("{limit} old revisions are kept"));
                 plan.push(Action::delete(&**set));
             }
@@ -256,11 +257,11 @@ impl Rollout<'_> {
     }
 }
 
-fn note_revision(deployment: &mut Deployment, revision: &str) -> bool {
+fn set_revision(deployment: &mut Deployment, revision: &str) -> bool {
     annotate(&mut deployment.metadata, REVISION, revision.to_owned())
 }
 
-fn note_history(meta: &mut ObjectMeta, revision: &str) {
+fn append_revision_history(meta: &mut ObjectMeta, revision: &str) {
     let annotations = meta.annotations.get_or_insert_default();
     let history = annotations.get(REVISION_HISTORY).cloned().unwrap_or_default();
     let mut revisions: Vec<&str> = history.split(',').filter(|text| !text.is_empty()).collect();

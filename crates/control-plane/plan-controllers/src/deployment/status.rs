@@ -1,4 +1,4 @@
-//! What a deployment reports of itself. Source: `pkg/controller/deployment/{sync,progress}.go`.
+//! Deployment status and conditions. Source: `pkg/controller/deployment/{sync,progress}.go`.
 
 use std::time::Duration;
 
@@ -57,7 +57,7 @@ fn nonzero(count: i32) -> Option<i32> {
 }
 
 impl Rollout<'_> {
-    /// Tells when a deployment was paused or resumed. Says whether the plan has a step that must come first.
+    /// Records a pause or resume in the conditions. Returns whether the plan must be executed before continuing.
     pub(super) fn sync_paused(&self, plan: &mut Plan) -> bool {
         if !self.has_deadline() {
             return false;
@@ -66,8 +66,8 @@ impl Rollout<'_> {
         if reason == Some("ProgressDeadlineExceeded") {
             return false;
         }
-        let told = reason == Some("DeploymentPaused");
-        let (reason, message) = match (self.spec.paused == Some(true), told) {
+        let was_paused = reason == Some("DeploymentPaused");
+        let (reason, message) = match (self.spec.paused == Some(true), was_paused) {
             (true, false) => ("DeploymentPaused", "Deployment is paused"),
             (false, true) => ("DeploymentResumed", "Deployment is resumed"),
             _ => return false,
@@ -82,12 +82,12 @@ impl Rollout<'_> {
         let status_sum = |of: &dyn Fn(&ReplicaSet) -> i32| self.all().map(|set| of(set)).sum::<i32>();
         let actual = |set: &ReplicaSet| set.status.as_ref().map(|status| status.replicas).unwrap_or_default();
         let ready = |set: &ReplicaSet| set.status.as_ref().and_then(|status| status.ready_replicas).unwrap_or_default();
-        let ending =
+        let terminating =
             |set: &ReplicaSet| set.status.as_ref().and_then(|status| status.terminating_replicas).unwrap_or_default();
-        let up = status_sum(&available);
+        let total_available = status_sum(&available);
         let before = self.deployment.status.clone().unwrap_or_default();
         let mut conditions = before.conditions.unwrap_or_default();
-        let (status, reason, message) = if up >= self.replicas - self.max_unavailable {
+        let (status, reason, message) = if total_available >= self.replicas - self.max_unavailable {
             ("True", "MinimumReplicasAvailable", "Deployment has minimum availability.")
         } else {
             ("False", "MinimumReplicasUnavailable", "Deployment does not have minimum availability.")
@@ -98,9 +98,9 @@ impl Rollout<'_> {
             replicas: nonzero(status_sum(&actual)),
             updated_replicas: nonzero(self.new.as_deref().map(actual).unwrap_or_default()),
             ready_replicas: nonzero(status_sum(&ready)),
-            available_replicas: nonzero(up),
-            unavailable_replicas: nonzero((status_sum(&replicas) - up).max(0)),
-            terminating_replicas: Some(status_sum(&ending)),
+            available_replicas: nonzero(total_available),
+            unavailable_replicas: nonzero((status_sum(&replicas) - total_available).max(0)),
+            terminating_replicas: Some(status_sum(&terminating)),
             collision_count: before.collision_count,
             conditions: Some(conditions),
         }
@@ -110,7 +110,7 @@ impl Rollout<'_> {
         self.update(self.calculate(), plan);
     }
 
-    /// Says whether the status changes.
+    /// Plans a status update if needed. Returns whether the status changed.
     fn update(&self, status: DeploymentStatus, plan: &mut Plan) -> bool {
         if self.deployment.status.as_ref() == Some(&status) {
             return false;
@@ -126,15 +126,15 @@ impl Rollout<'_> {
     }
 
     fn completes(&self, status: &DeploymentStatus) -> bool {
-        let wanted = Some(self.replicas);
+        let desired = Some(self.replicas);
         let of = |count: Option<i32>| Some(count.unwrap_or_default());
-        of(status.updated_replicas) == wanted
-            && of(status.replicas) == wanted
-            && of(status.available_replicas) == wanted
+        of(status.updated_replicas) == desired
+            && of(status.replicas) == desired
+            && of(status.available_replicas) == desired
             && status.observed_generation >= self.deployment.metadata.generation
     }
 
-    /// Whether anything moved since the last status.
+    /// Returns whether the rollout progressed since the last status.
     fn progresses(&self, new: &DeploymentStatus) -> bool {
         let old = self.deployment.status.clone().unwrap_or_default();
         let of = |count: Option<i32>| count.unwrap_or_default();
@@ -171,9 +171,9 @@ impl Rollout<'_> {
             && before.is_some_and(|before| before.reason.as_deref() == Some("NewReplicaSetAvailable"));
         status.conditions = Some(conditions);
         if self.has_deadline() && !rolled_out {
-            self.estimate(&mut status, before);
+            self.estimate_progress(&mut status, before);
         }
-        self.move_failures(&mut status);
+        self.copy_failures(&mut status);
         status.conditions = status.conditions.filter(|conditions| !conditions.is_empty());
         let requeue = self.stuck_after(&status);
         if !self.update(status, plan)
@@ -183,7 +183,7 @@ impl Rollout<'_> {
         }
     }
 
-    fn estimate(&self, status: &mut DeploymentStatus, before: Option<&DeploymentCondition>) {
+    fn estimate_progress(&self, status: &mut DeploymentStatus, before: Option<&DeploymentCondition>) {
         let subject = match &self.new {
             Some(new) => format!("ReplicaSet {:?}", new.name()),
             None => format!("Deployment {:?}", self.deployment.name()),
@@ -211,8 +211,8 @@ impl Rollout<'_> {
         }
     }
 
-    /// Failures of the sets become the deployment's, those of the new set first.
-    fn move_failures(&self, status: &mut DeploymentStatus) {
+    /// Copies the `ReplicaFailure` condition from the ReplicaSets, preferring the new one.
+    fn copy_failures(&self, status: &mut DeploymentStatus) {
         let failure = self.new.iter().chain(&self.old).find_map(|set| {
             let conditions = set.status.as_ref()?.conditions.as_ref()?;
             conditions.iter().find(|condition| condition.type_ == "ReplicaFailure").cloned()
@@ -234,7 +234,7 @@ impl Rollout<'_> {
         }
     }
 
-    /// When to look whether the deadline has passed.
+    /// Returns when to recheck the progress deadline.
     fn stuck_after(&self, status: &DeploymentStatus) -> Option<Duration> {
         let condition = condition_of(self.deployment, "Progressing").filter(|_| self.has_deadline())?;
         if self.completes(status) || condition.reason.as_deref() == Some("ProgressDeadlineExceeded") {

@@ -7,16 +7,16 @@ use coracle_api_types::Object;
 use coracle_plan_core::pod;
 use k8s_openapi::api::core::v1::Pod;
 
-use super::{INDEX, INDEX_FAILURES, Turn, is_tracked};
+use super::{INDEX, INDEX_FAILURES, Reconciler, is_tracked};
 
-/// Indexes that are read at most.
+/// Maximum number of indexes that are parsed.
 const INDEXES_MAX: i32 = 1_000_000;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Indexes(pub BTreeSet<i32>);
 
 impl Indexes {
-    /// Those below `end`; what cannot be read is left out.
+    /// Parses the indexes below `end`, skipping malformed parts.
     pub fn parse(text: &str, end: i32) -> Self {
         let end = end.min(INDEXES_MAX);
         let mut indexes = BTreeSet::new();
@@ -36,7 +36,7 @@ impl Indexes {
         self.0.contains(&index)
     }
 
-    /// Runs of three or more are written as ranges, like two.
+    /// Formats the set, writing runs of three or more as ranges.
     pub fn text(&self) -> String {
         let mut text = String::new();
         let mut rest = self.0.iter().copied().peekable();
@@ -66,7 +66,7 @@ pub fn failures_of(pod: &Pod) -> i32 {
     pod.annotation(INDEX_FAILURES).and_then(|text| text.parse().ok()).unwrap_or_default()
 }
 
-impl Turn<'_> {
+impl Reconciler<'_> {
     pub(super) fn completions(&self) -> i32 {
         self.spec.completions.unwrap_or_default()
     }
@@ -84,8 +84,8 @@ impl Turn<'_> {
         let Some(limit) = self.spec.backoff_limit_per_index else { return Indexes::default() };
         let mut indexes = Indexes::parse(self.status.failed_indexes.as_deref().unwrap_or_default(), self.completions());
         for pod in self.pods.iter().filter(|pod| self.is_failed(pod) && is_tracked(pod)) {
-            let over = self.fails_index(pod) || (!self.is_ignored(pod) && failures_of(pod) >= limit);
-            indexes.0.extend(index_of(pod).filter(|&index| over && !self.succeeded_indexes.has(index)));
+            let exhausted = self.fails_index(pod) || (!self.is_ignored(pod) && failures_of(pod) >= limit);
+            indexes.0.extend(index_of(pod).filter(|&index| exhausted && !self.succeeded_indexes.has(index)));
         }
         indexes
     }
@@ -96,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn indexes_are_written_as_upstream_writes_them() {
+    fn formats_indexes_like_upstream() {
         for text in ["", "0", "0,2", "1,3-5,7", "0-2", "3,4"] {
             assert_eq!(Indexes::parse(text, 10).text(), text);
         }

@@ -1,4 +1,4 @@
-//! Making and ending the pods of a job that goes on.
+//! Creates and deletes the pods of a running Job.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,11 +10,11 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{EnvVar, EnvVarSource, ObjectFieldSelector, Pod};
 
 use super::indexes::{failures_of, index_of};
-use super::{INDEX, INDEX_FAILURES, TRACKING, Turn, is_tracked, untrack};
+use super::{INDEX, INDEX_FAILURES, Reconciler, TRACKING, is_tracked, untrack};
 use crate::replicaset::ranked_for_deletion;
 use crate::template;
 
-/// Pods made or ended in one turn. Source: `MaxPodCreateDeletePerSync`.
+/// Maximum pods created or deleted per reconcile. Source: `MaxPodCreateDeletePerSync`.
 const BURST_PODS: usize = 500;
 /// Source: `DefaultJobPodFailureBackOff`, `MaxJobPodFailureBackOff`.
 const BACKOFF_FIRST: Duration = Duration::from_secs(10);
@@ -27,31 +27,31 @@ fn finished_at(pod: &Pod) -> Option<Timestamp> {
         .container_statuses
         .iter()
         .flatten()
-        .filter_map(|own| Some(own.state.as_ref()?.terminated.as_ref()?.finished_at.as_ref()?.0));
+        .filter_map(|item| Some(item.state.as_ref()?.terminated.as_ref()?.finished_at.as_ref()?.0));
     let ended = ends.max();
-    let ready = || pod::condition(pod, "Ready").and_then(|own| own.last_transition_time.as_ref().map(|time| time.0));
+    let ready = || pod::condition(pod, "Ready").and_then(|item| item.last_transition_time.as_ref().map(|time| time.0));
     ended.or_else(|| pod.metadata.deletion_timestamp.as_ref().map(|time| time.0)).or_else(ready)
 }
 
-impl<'a> Turn<'a> {
+impl<'a> Reconciler<'a> {
     pub(super) fn delete_pod(&self, pod: &Pod) -> Action {
         Action::delete(pod).reported(Report::pod_delete(ObjectRef::of(self.job)))
     }
 
-    /// Ends pods that are not wanted any more: how they end does not count.
+    /// Deletes surplus pods, removing their finalizers first so that they do not count as failed.
     pub(super) fn drop_pods(&self, pods: &[&Arc<Pod>], plan: &mut Plan) {
         plan.actions.extend(pods.iter().filter(|pod| is_tracked(pod)).map(|pod| untrack(pod)));
         plan.actions.extend(pods.iter().map(|pod| self.delete_pod(pod)));
     }
 
-    fn wanted_active(&self) -> usize {
+    fn desired_active(&self) -> usize {
         let parallelism = self.spec.parallelism.unwrap_or(1).max(0);
-        let wanted = match self.spec.completions {
+        let desired = match self.spec.completions {
             None if self.succeeded() > 0 => i32::try_from(self.active.len()).unwrap_or(i32::MAX),
             None => parallelism,
             Some(completions) => (completions - self.succeeded() - self.failed_indexes.total()).clamp(0, parallelism),
         };
-        usize::try_from(wanted).unwrap_or_default()
+        usize::try_from(desired).unwrap_or_default()
     }
 
     pub(super) fn manage(&mut self, plan: &mut Plan) {
@@ -59,16 +59,16 @@ impl<'a> Turn<'a> {
             self.drop_pods(&self.active, plan);
             return;
         }
-        let wanted = self.wanted_active();
-        let surplus = self.surplus(wanted);
+        let desired = self.desired_active();
+        let surplus = self.surplus(desired);
         if !surplus.is_empty() {
-            plan.because(format!("delete {} pods", surplus.len()), format!("{wanted} may be active"));
+            plan.because(format!("delete {} pods", surplus.len()), format!("{desired} may be active"));
             self.drop_pods(&surplus[..surplus.len().min(BURST_PODS)], plan);
             return;
         }
-        let ending = self.pods.iter().filter(|pod| pod.is_deleting() && !pod::is_finished(pod)).count();
-        let taken = self.active.len() + if self.replaces_failed_only() { ending } else { 0 };
-        let missing = wanted.saturating_sub(taken).min(BURST_PODS);
+        let terminating = self.pods.iter().filter(|pod| pod.is_deleting() && !pod::is_finished(pod)).count();
+        let taken = self.active.len() + if self.replaces_failed_only() { terminating } else { 0 };
+        let missing = desired.saturating_sub(taken).min(BURST_PODS);
         if missing == 0 {
             return;
         }
@@ -76,10 +76,7 @@ impl<'a> Turn<'a> {
             plan.requeue(wait);
             return;
         }
-        plan.because(
-            format!("create {missing} pods"),
-            format!("{wanted} are to be active and {} are", self.active.len()),
-        );
+        plan.because(format!("create {missing} pods"), format!("{desired} desired, {} active", self.active.len()));
         let indexes: Vec<Option<i32>> =
             if self.is_indexed() { self.free_indexes(missing, plan) } else { vec![None; missing] };
         for index in indexes {
@@ -88,8 +85,8 @@ impl<'a> Turn<'a> {
         }
     }
 
-    /// Pods beyond the number, and of indexes that are not wanted or taken twice.
-    fn surplus(&self, wanted: usize) -> Vec<&'a Arc<Pod>> {
+    /// Returns the pods beyond the desired count, and those with an invalid, finished or duplicate index.
+    fn surplus(&self, desired: usize) -> Vec<&'a Arc<Pod>> {
         let mut surplus: Vec<&Arc<Pod>> = Vec::new();
         let mut kept: Vec<&Arc<Pod>> = Vec::new();
         if self.is_indexed() {
@@ -97,18 +94,18 @@ impl<'a> Turn<'a> {
             for pod in &self.active {
                 let index =
                     index_of(pod).filter(|&index| index < self.completions() && !self.succeeded_indexes.has(index));
-                let good = index.is_some_and(|index| !self.failed_indexes.has(index) && seen.insert(index));
-                if good { kept.push(pod) } else { surplus.push(pod) }
+                let is_valid = index.is_some_and(|index| !self.failed_indexes.has(index) && seen.insert(index));
+                if is_valid { kept.push(pod) } else { surplus.push(pod) }
             }
         } else {
             kept.clone_from(&self.active);
         }
-        let excess = kept.len().saturating_sub(wanted);
+        let excess = kept.len().saturating_sub(desired);
         surplus.extend(ranked_for_deletion(&kept, &[], self.now).into_iter().take(excess));
         surplus
     }
 
-    /// The lowest indexes without a pod, and of those with failures only such whose own delay is over.
+    /// Returns the lowest indexes that have no pod and are not in backoff.
     fn free_indexes(&self, count: usize, plan: &mut Plan) -> Vec<Option<i32>> {
         let busy: std::collections::BTreeSet<i32> = self
             .pods
@@ -143,15 +140,15 @@ impl<'a> Turn<'a> {
         self.spec.backoff_limit_per_index?;
         let last = self.last_failed(index)?;
         let failures = u32::try_from(failures_of(last)).unwrap_or_default();
-        self.left_of(failures + 1, finished_at(last)?)
+        self.remaining_backoff(failures + 1, finished_at(last)?)
     }
 
-    fn left_of(&self, failures: u32, last: Timestamp) -> Option<Duration> {
+    fn remaining_backoff(&self, failures: u32, last: Timestamp) -> Option<Duration> {
         let doublings = failures.saturating_sub(1).min(16);
         left(last, (BACKOFF_FIRST * 2_u32.pow(doublings)).min(BACKOFF_MAX), self.now)
     }
 
-    /// Time until new pods may be made after failures in a row.
+    /// Returns the remaining backoff after consecutive failures.
     fn backoff(&self) -> Option<Duration> {
         if self.spec.backoff_limit_per_index.is_some() {
             return None;
@@ -166,7 +163,7 @@ impl<'a> Turn<'a> {
             .filter(|at| last_success.is_none_or(|success| *at > success))
             .collect();
         let last = failures.iter().max()?;
-        self.left_of(u32::try_from(failures.len()).unwrap_or(u32::MAX), *last)
+        self.remaining_backoff(u32::try_from(failures.len()).unwrap_or(u32::MAX), *last)
     }
 
     fn pod(&self, index: Option<i32>) -> Pod {
@@ -188,7 +185,7 @@ impl<'a> Turn<'a> {
             let inits = spec.init_containers.iter_mut().flatten();
             for container in spec.containers.iter_mut().chain(inits) {
                 let env = container.env.get_or_insert_default();
-                if !env.iter().any(|own| own.name == "JOB_COMPLETION_INDEX") {
+                if !env.iter().any(|item| item.name == "JOB_COMPLETION_INDEX") {
                     env.push(index_variable());
                 }
             }

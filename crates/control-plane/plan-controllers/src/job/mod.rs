@@ -1,7 +1,7 @@
-//! Jobs: pods that run to their end. Source: `pkg/controller/job`.
+//! Jobs. Source: `pkg/controller/job`.
 //!
-//! Each finished pod is counted once: its uid goes into the status, then its finalizer is taken away, then it is added
-//! to the totals. The steps are spread over turns, and each can be repeated.
+//! Each finished pod is counted exactly once: its UID is added to the status, then its finalizer is removed, then it is
+//! added to the totals. The steps span several reconciles and each is idempotent.
 
 mod indexes;
 mod manage;
@@ -27,10 +27,10 @@ use indexes::Indexes;
 pub const TRACKING: &str = "batch.kubernetes.io/job-tracking";
 const INDEX: &str = "batch.kubernetes.io/job-completion-index";
 const INDEX_FAILURES: &str = "batch.kubernetes.io/job-index-failure-count";
-/// `managedBy` of the jobs that are ours, beside those that name nobody.
+/// The `managedBy` value of this controller, which also handles Jobs without one.
 const MANAGER: &str = "kubernetes.io/job-controller";
 
-/// What is known about one job.
+/// The state relevant to one Job.
 #[derive(Debug, Clone)]
 pub struct View<'a> {
     pub job: &'a Job,
@@ -38,15 +38,15 @@ pub struct View<'a> {
     pub pods: &'a [Arc<Pod>],
 }
 
-/// The end that was decided on.
+/// The decided outcome of a Job.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct End {
+struct Outcome {
     success: bool,
     reason: String,
     message: String,
 }
 
-struct Turn<'a> {
+struct Reconciler<'a> {
     job: &'a Job,
     spec: &'a JobSpec,
     owner: OwnerReference,
@@ -56,8 +56,8 @@ struct Turn<'a> {
     succeeded_indexes: Indexes,
     failed_indexes: Indexes,
     status: JobStatus,
-    /// Successes and failures that are too many to be noted in this turn.
-    later: (i32, i32),
+    /// Successes and failures beyond what this reconcile can record.
+    deferred: (i32, i32),
 }
 
 #[must_use]
@@ -65,11 +65,13 @@ pub fn is_finished(job: &Job) -> bool {
     finished_condition(job).is_some()
 }
 
-/// The condition that says how the job ended.
+/// Returns the `Complete` or `Failed` condition, if it is true.
 #[must_use]
 pub fn finished_condition(job: &Job) -> Option<&JobCondition> {
     let conditions = job.status.as_ref()?.conditions.as_ref()?;
-    conditions.iter().find(|own| matches!(own.type_.as_str(), "Complete" | "Failed") && own.status == "True")
+    conditions
+        .iter()
+        .find(|existing| matches!(existing.type_.as_str(), "Complete" | "Failed") && existing.status == "True")
 }
 
 fn condition<'a>(status: &'a JobStatus, kind: &str) -> Option<&'a JobCondition> {
@@ -89,7 +91,7 @@ fn untrack(pod: &Pod) -> Action {
     Action::strategic(pod, "", patch)
 }
 
-/// Pods that keep the finalizer of a job that is gone.
+/// Removes the tracking finalizer from the pods of a deleted Job.
 #[must_use]
 pub fn plan_orphans(pods: &[Arc<Pod>], job_name: &str, job_exists: impl Fn(&str) -> bool) -> Plan {
     let orphaned = |pod: &&Arc<Pod>| {
@@ -135,15 +137,15 @@ pub fn plan(view: &View<'_>, now: Timestamp) -> Plan {
         plan.actions.extend(pods.iter().filter(|pod| is_tracked(pod)).map(|pod| untrack(pod)));
         return plan;
     }
-    Turn::new(view.job, spec, owner, pods, now).run(&mut plan);
+    Reconciler::new(view.job, spec, owner, pods, now).run(&mut plan);
     plan
 }
 
-impl<'a> Turn<'a> {
+impl<'a> Reconciler<'a> {
     fn new(job: &'a Job, spec: &'a JobSpec, owner: OwnerReference, pods: Vec<&'a Arc<Pod>>, now: Timestamp) -> Self {
         let status = job.status.clone().unwrap_or_default();
         let active = pods.iter().copied().filter(|pod| pod::is_active(pod)).collect();
-        let mut turn = Self {
+        let mut reconciler = Self {
             job,
             spec,
             owner,
@@ -153,13 +155,13 @@ impl<'a> Turn<'a> {
             succeeded_indexes: Indexes::default(),
             failed_indexes: Indexes::default(),
             status,
-            later: (0, 0),
+            deferred: (0, 0),
         };
-        if turn.is_indexed() {
-            turn.succeeded_indexes = turn.count_succeeded_indexes();
-            turn.failed_indexes = turn.count_failed_indexes();
+        if reconciler.is_indexed() {
+            reconciler.succeeded_indexes = reconciler.count_succeeded_indexes();
+            reconciler.failed_indexes = reconciler.count_failed_indexes();
         }
-        turn
+        reconciler
     }
 
     fn is_indexed(&self) -> bool {
@@ -170,7 +172,7 @@ impl<'a> Turn<'a> {
         self.spec.suspend == Some(true)
     }
 
-    /// Only pods that have ended are replaced, not those that are ending.
+    /// Returns whether pods are replaced only once they have failed, and not while terminating.
     fn replaces_failed_only(&self) -> bool {
         self.spec.pod_replacement_policy.as_deref() == Some("Failed") || self.spec.pod_failure_policy.is_some()
     }
@@ -185,10 +187,10 @@ impl<'a> Turn<'a> {
         if self.status.start_time.is_none() && !self.is_suspended() {
             self.status.start_time = Some(seconds(self.now));
         }
-        let end = self.decide_end(plan);
+        let outcome = self.decide_outcome(plan);
         let mut deleted = 0;
-        match &end {
-            Some(end) => deleted = self.end_pods(end, plan),
+        match &outcome {
+            Some(outcome) => deleted = self.terminate(outcome, plan),
             None if self.is_complete() => {
                 self.drop_pods(&self.active, plan);
                 let message = "Reached expected number of succeeded pods";
@@ -201,14 +203,14 @@ impl<'a> Turn<'a> {
             }
         }
         self.count_pods(deleted);
-        let over = self.finish(plan);
+        let finished = self.finish(plan);
         if self.job.status.as_ref() != Some(&self.status) {
             let mut job = self.job.clone();
             job.status = Some(self.status.clone());
-            // The status comes first: what it counts must not be lost when the rest fails.
+            // Update the status first, so that its counts survive a failure of the other actions.
             plan.actions.insert(0, Action::update_status(&job));
         }
-        let last = if over {
+        let last = if finished {
             self.pods.iter().filter(|pod| is_tracked(pod)).map(|pod| untrack(pod)).collect()
         } else {
             finalizers
@@ -226,10 +228,10 @@ impl<'a> Turn<'a> {
             last_probe_time: Some(seconds(self.now)),
             last_transition_time: Some(seconds(self.now)),
         };
-        match conditions.iter_mut().find(|own| own.type_ == kind) {
-            Some(own) if own.status == status && own.reason.as_deref() == Some(reason) => false,
-            Some(own) => {
-                *own = condition;
+        match conditions.iter_mut().find(|existing| existing.type_ == kind) {
+            Some(existing) if existing.status == status && existing.reason.as_deref() == Some(reason) => false,
+            Some(existing) => {
+                *existing = condition;
                 true
             }
             None => {
@@ -257,31 +259,31 @@ impl<'a> Turn<'a> {
             return self.succeeded_indexes.total();
         }
         let uncounted = self.status.uncounted_terminated_pods.as_ref();
-        let waiting = uncounted.and_then(|own| own.succeeded.as_ref()).map_or(0, Vec::len);
-        self.status.succeeded.unwrap_or_default() + i32::try_from(waiting).unwrap_or(i32::MAX) + self.later.0
+        let waiting = uncounted.and_then(|pods| pods.succeeded.as_ref()).map_or(0, Vec::len);
+        self.status.succeeded.unwrap_or_default() + i32::try_from(waiting).unwrap_or(i32::MAX) + self.deferred.0
     }
 
     fn failed(&self) -> i32 {
         let uncounted = self.status.uncounted_terminated_pods.as_ref();
-        let waiting = uncounted.and_then(|own| own.failed.as_ref()).map_or(0, Vec::len);
-        self.status.failed.unwrap_or_default() + i32::try_from(waiting).unwrap_or(i32::MAX) + self.later.1
+        let waiting = uncounted.and_then(|pods| pods.failed.as_ref()).map_or(0, Vec::len);
+        self.status.failed.unwrap_or_default() + i32::try_from(waiting).unwrap_or(i32::MAX) + self.deferred.1
     }
 
     fn is_complete(&self) -> bool {
         match self.spec.completions {
-            // Without a count, one success and the end of all others is the end.
+            // Without `completions`, the Job is complete once one pod has succeeded and none is active.
             None => self.succeeded() > 0 && self.active.is_empty(),
-            Some(wanted) => self.succeeded() >= wanted,
+            Some(desired) => self.succeeded() >= desired,
         }
     }
 
-    /// Why the job ends, if it does for another reason than being complete.
-    fn decide_end(&self, plan: &mut Plan) -> Option<End> {
-        if let Some(met) = condition(&self.status, "SuccessCriteriaMet").filter(|own| own.status == "True") {
-            return Some(end_of(met, true));
+    /// Returns the outcome if the Job ends for a reason other than reaching its completions.
+    fn decide_outcome(&self, plan: &mut Plan) -> Option<Outcome> {
+        if let Some(met) = condition(&self.status, "SuccessCriteriaMet").filter(|existing| existing.status == "True") {
+            return Some(outcome_of(met, true));
         }
-        if let Some(target) = condition(&self.status, "FailureTarget").filter(|own| own.status == "True") {
-            return Some(end_of(target, false));
+        if let Some(target) = condition(&self.status, "FailureTarget").filter(|existing| existing.status == "True") {
+            return Some(outcome_of(target, false));
         }
         if let Some(message) = self.fail_job_message() {
             return Some(failure("PodFailurePolicy", &message));
@@ -304,7 +306,7 @@ impl<'a> Turn<'a> {
             }
         }
         let message = self.success_policy_message()?;
-        Some(End { success: true, reason: "SuccessPolicy".to_owned(), message })
+        Some(Outcome { success: true, reason: "SuccessPolicy".to_owned(), message })
     }
 
     fn backoff_limit(&self) -> i32 {
@@ -320,7 +322,7 @@ impl<'a> Turn<'a> {
         let restarts = |pod: &Pod| -> i32 {
             let Some(status) = &pod.status else { return 0 };
             let all = status.container_statuses.iter().chain(&status.init_container_statuses).flatten();
-            all.map(|own| own.restart_count).sum()
+            all.map(|container| container.restart_count).sum()
         };
         let running = self.pods.iter().filter(|pod| matches!(pod::phase(pod), "Running" | "Pending"));
         let total: i32 = running.map(|pod| restarts(pod)).sum();
@@ -340,17 +342,17 @@ impl<'a> Turn<'a> {
         }
     }
 
-    /// Notes the end that was decided on and ends what still runs. Answers how many pods that are.
-    fn end_pods(&mut self, end: &End, plan: &mut Plan) -> usize {
-        let kind = if end.success { "SuccessCriteriaMet" } else { "FailureTarget" };
-        self.set_condition(kind, "True", &end.reason, &end.message);
+    /// Records the outcome and deletes the active pods. Returns their number.
+    fn terminate(&mut self, outcome: &Outcome, plan: &mut Plan) -> usize {
+        let kind = if outcome.success { "SuccessCriteriaMet" } else { "FailureTarget" };
+        self.set_condition(kind, "True", &outcome.reason, &outcome.message);
         for pod in &self.active {
             plan.push(self.delete_pod(pod));
         }
         self.active.len()
     }
 
-    /// Numbers of pods as they are after this turn's deletions.
+    /// Sets the pod counts in the status, allowing for this reconcile's deletions.
     fn count_pods(&mut self, deleted: usize) {
         let count = |pods: usize| i32::try_from(pods).unwrap_or(i32::MAX);
         let ready = self.active.iter().filter(|pod| pod::is_ready(pod)).count();
@@ -361,41 +363,41 @@ impl<'a> Turn<'a> {
         self.status.terminating = Some(count(terminating + deleted));
     }
 
-    /// The last step, when nothing runs any more and everything is counted. Says whether the job is over.
+    /// Sets the terminal condition once no pod is running and all are counted. Returns whether the Job finished.
     fn finish(&mut self, plan: &mut Plan) -> bool {
         let uncounted = self.status.uncounted_terminated_pods.as_ref();
-        let settled = uncounted.is_none_or(|own| {
-            own.succeeded.as_ref().is_none_or(Vec::is_empty) && own.failed.as_ref().is_none_or(Vec::is_empty)
+        let all_counted = uncounted.is_none_or(|pods| {
+            pods.succeeded.as_ref().is_none_or(Vec::is_empty) && pods.failed.as_ref().is_none_or(Vec::is_empty)
         });
         let idle = self.active.is_empty() && self.status.terminating == Some(0);
-        if !settled || !idle || self.later != (0, 0) {
+        if !all_counted || !idle || self.deferred != (0, 0) {
             return false;
         }
-        if let Some(met) = condition(&self.status, "SuccessCriteriaMet").filter(|own| own.status == "True").cloned() {
-            let end = end_of(&met, true);
-            self.set_condition("Complete", "True", &end.reason, &end.message);
+        if let Some(met) = condition(&self.status, "SuccessCriteriaMet").filter(|pods| pods.status == "True").cloned() {
+            let outcome = outcome_of(&met, true);
+            self.set_condition("Complete", "True", &outcome.reason, &outcome.message);
             self.status.completion_time = Some(seconds(self.now));
             plan.push(Action::event(self.job, EventKind::Normal, "Completed", "Job completed"));
             return true;
         }
-        if let Some(target) = condition(&self.status, "FailureTarget").filter(|own| own.status == "True").cloned() {
-            let end = end_of(&target, false);
-            self.set_condition("Failed", "True", &end.reason, &end.message);
-            plan.push(Action::event(self.job, EventKind::Warning, &end.reason, end.message.clone()));
+        if let Some(target) = condition(&self.status, "FailureTarget").filter(|pods| pods.status == "True").cloned() {
+            let outcome = outcome_of(&target, false);
+            self.set_condition("Failed", "True", &outcome.reason, &outcome.message);
+            plan.push(Action::event(self.job, EventKind::Warning, &outcome.reason, outcome.message.clone()));
             return true;
         }
         false
     }
 }
 
-fn end_of(condition: &JobCondition, success: bool) -> End {
-    End {
+fn outcome_of(condition: &JobCondition, success: bool) -> Outcome {
+    Outcome {
         success,
         reason: condition.reason.clone().unwrap_or_default(),
         message: condition.message.clone().unwrap_or_default(),
     }
 }
 
-fn failure(reason: &str, message: &str) -> End {
-    End { success: false, reason: reason.to_owned(), message: message.to_owned() }
+fn failure(reason: &str, message: &str) -> Outcome {
+    Outcome { success: false, reason: reason.to_owned(), message: message.to_owned() }
 }

@@ -5,30 +5,30 @@ use coracle_plan_core::{Action, pod};
 use k8s_openapi::api::core::v1::Pod;
 
 use super::indexes::{failures_of, index_of};
-use super::{Turn, is_tracked, is_true, untrack};
+use super::{Reconciler, is_tracked, is_true, untrack};
 
-/// Pods counted in one turn. Source: `MaxUncountedPods`.
+/// Maximum pods recorded per reconcile. Source: `MaxUncountedPods`.
 const UNCOUNTED_MAX: usize = 500;
 
-impl Turn<'_> {
-    /// Brings the status forward, and answers the finalizers to take away once it is written.
+impl Reconciler<'_> {
+    /// Updates the status, and returns the finalizer removals to run after it is written.
     pub(super) fn track(&mut self) -> Vec<Action> {
-        self.settle_counted();
+        self.flush_counted();
         let mut finalizers = Vec::new();
         let mut uncounted = self.status.uncounted_terminated_pods.take().unwrap_or_default();
-        let waiting = |list: &Option<Vec<String>>, uid: &str| list.iter().flatten().any(|own| own == uid);
-        let mut later = (0, 0);
+        let contains = |list: &Option<Vec<String>>, uid: &str| list.iter().flatten().any(|item| item == uid);
+        let mut deferred = (0, 0);
         for pod in self.pods.iter().filter(|pod| is_tracked(pod)) {
-            let is_noted = waiting(&uncounted.succeeded, pod.uid()) || waiting(&uncounted.failed, pod.uid());
+            let is_recorded = contains(&uncounted.succeeded, pod.uid()) || contains(&uncounted.failed, pod.uid());
             let has_succeeded = pod::phase(pod) == "Succeeded";
-            let has_failed = (self.is_failed(pod) && !self.is_kept(pod)) || self.is_given_up(pod);
-            if !is_noted && !has_succeeded && !has_failed {
+            let has_failed = (self.is_failed(pod) && !self.is_kept(pod)) || self.is_abandoned(pod);
+            if !is_recorded && !has_succeeded && !has_failed {
                 continue;
             }
-            // Completed indexes are a set, in which nothing is counted twice.
-            let counts = if has_succeeded { !self.is_indexed() } else { self.counts_as_failed(pod) } && !is_noted;
+            // Completed indexes are a set, so they cannot be counted twice.
+            let counts = if has_succeeded { !self.is_indexed() } else { self.counts_as_failed(pod) } && !is_recorded;
             if finalizers.len() == UNCOUNTED_MAX {
-                let total = if has_succeeded { &mut later.0 } else { &mut later.1 };
+                let total = if has_succeeded { &mut deferred.0 } else { &mut deferred.1 };
                 *total += i32::from(counts);
                 continue;
             }
@@ -38,7 +38,7 @@ impl Turn<'_> {
                 list.get_or_insert_default().push(pod.uid().to_owned());
             }
         }
-        self.later = later;
+        self.deferred = deferred;
         self.status.uncounted_terminated_pods = Some(uncounted);
         if self.is_indexed() {
             let text = |text: String| Some(text).filter(|text| !text.is_empty());
@@ -51,8 +51,8 @@ impl Turn<'_> {
         finalizers
     }
 
-    /// The job ends, and does not wait for the pod to say how it did.
-    fn is_given_up(&self, pod: &Pod) -> bool {
+    /// Returns whether the pod is terminating after the Job's outcome was decided, so that its result is not awaited.
+    fn is_abandoned(&self, pod: &Pod) -> bool {
         pod.is_deleting() && (is_true(&self.status, "FailureTarget") || is_true(&self.status, "SuccessCriteriaMet"))
     }
 
@@ -60,23 +60,23 @@ impl Turn<'_> {
         !self.is_ignored(pod) && (self.is_failed(pod) || is_true(&self.status, "FailureTarget"))
     }
 
-    /// Pods whose finalizer is gone are added to the totals.
-    fn settle_counted(&mut self) {
+    /// Moves pods whose finalizer is gone into the totals.
+    fn flush_counted(&mut self) {
         let Some(uncounted) = &mut self.status.uncounted_terminated_pods else { return };
         let pods = &self.pods;
         let tracked = |uid: &String| pods.iter().any(|pod| pod.uid() == uid && is_tracked(pod));
-        let settle = |list: &mut Option<Vec<String>>| {
+        let drain = |list: &mut Option<Vec<String>>| {
             let Some(uids) = list else { return 0 };
             let before = uids.len();
             uids.retain(|uid| tracked(uid));
-            let settled = before - uids.len();
+            let drained = before - uids.len();
             if uids.is_empty() {
                 *list = None;
             }
-            i32::try_from(settled).unwrap_or(i32::MAX)
+            i32::try_from(drained).unwrap_or(i32::MAX)
         };
-        let succeeded = settle(&mut uncounted.succeeded);
-        let failed = settle(&mut uncounted.failed);
+        let succeeded = drain(&mut uncounted.succeeded);
+        let failed = drain(&mut uncounted.failed);
         let add = |total: &mut Option<i32>, more: i32| {
             if more > 0 {
                 *total = Some(total.unwrap_or_default() + more);
@@ -86,20 +86,21 @@ impl Turn<'_> {
         add(&mut self.status.failed, failed);
     }
 
-    /// With a limit per index, the latest failed pod of an index is kept until it is replaced: it carries the count.
+    /// With `backoffLimitPerIndex`, the latest failed pod of an index holds its failure count and is kept until it is
+    /// replaced.
     fn is_kept(&self, pod: &Pod) -> bool {
         if self.spec.backoff_limit_per_index.is_none() {
             return false;
         }
         let Some(index) = index_of(pod) else { return false };
         let decided = self.failed_indexes.has(index) || self.succeeded_indexes.has(index);
-        let later = |other: &&&std::sync::Arc<Pod>| {
+        let is_newer = |other: &&&std::sync::Arc<Pod>| {
             index_of(other) == Some(index)
                 && other.uid() != pod.uid()
                 && (failures_of(other) > failures_of(pod)
                     || other.metadata.creation_timestamp > pod.metadata.creation_timestamp)
         };
-        let ending = super::condition(&self.status, "FailureTarget").is_some();
-        !decided && !ending && !self.pods.iter().any(|other| later(&other))
+        let terminating = super::condition(&self.status, "FailureTarget").is_some();
+        !decided && !terminating && !self.pods.iter().any(|other| is_newer(&other))
     }
 }

@@ -1,4 +1,4 @@
-//! A world of objects on which plans are carried out at once, and which notes what was done.
+//! An in-memory fake cluster that executes plans immediately and logs their actions.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -10,9 +10,9 @@ use coracle_json::json;
 use coracle_plan_core::{Action, Plan, PlannedPatch, Target};
 
 #[derive(Default)]
-pub struct World {
+pub struct FakeCluster {
     objects: BTreeMap<Target, Value>,
-    made: u64,
+    created: u64,
     pub log: String,
 }
 
@@ -20,17 +20,17 @@ fn gvr<K: Object>() -> Gvr {
     Gvr::new(K::GROUP, K::VERSION, K::PLURAL)
 }
 
-impl World {
+impl FakeCluster {
     pub fn add(&mut self, gvr: &Gvr, mut object: Value) {
-        self.made += 1;
+        self.created += 1;
         if object.name().is_empty() {
-            let name = format!("{}{}", object.meta_str("generateName"), self.made);
+            let name = format!("{}{}", object.meta_str("generateName"), self.created);
             object.set_meta("name", name);
         }
         if object.uid().is_empty() {
-            object.set_meta("uid", format!("uid-{}", self.made));
+            object.set_meta("uid", format!("uid-{}", self.created));
         }
-        object.set_meta("creationTimestamp", format!("2026-01-01T00:00:{:02}Z", self.made % 60));
+        object.set_meta("creationTimestamp", format!("2026-01-01T00:00:{:02}Z", self.created % 60));
         object.set_meta("resourceVersion", "1");
         object.set_meta("generation", 1);
         let key = object.object_key();
@@ -43,8 +43,8 @@ impl World {
     }
 
     pub fn list<K: Object>(&self) -> Vec<Arc<K>> {
-        let own = self.objects.iter().filter(|(target, _)| target.gvr == gvr::<K>());
-        own.map(|(_, object)| Arc::new(K::from_value(object).expect("object of its type"))).collect()
+        let item = self.objects.iter().filter(|(target, _)| target.gvr == gvr::<K>());
+        item.map(|(_, object)| Arc::new(K::from_value(object).expect("object of its type"))).collect()
     }
 
     pub fn get<K: Object>(&self, key: &ObjectKey) -> Option<Arc<K>> {
@@ -66,17 +66,17 @@ impl World {
         });
     }
 
-    /// Notes and does everything; says whether there was anything.
-    pub fn carry_out(&mut self, plan: &Plan) -> bool {
+    /// Logs and applies all actions. Returns whether there were any.
+    pub fn execute(&mut self, plan: &Plan) -> bool {
         for action in &plan.actions {
-            self.note(action);
+            self.record(action);
             self.apply(action);
         }
         !plan.is_nothing()
     }
 
-    fn note(&mut self, action: &Action) {
-        // Statuses and events about sizes are told by the test where they matter.
+    fn record(&mut self, action: &Action) {
+        // Status and replica updates are logged in brief; tests check the details where they matter.
         match action {
             Action::Update { subresource: "status", object, .. } => {
                 writeln!(self.log, "status of {}", object.name()).expect("string");
@@ -121,7 +121,7 @@ fn with_type<K: Object>(mut object: Value) -> Value {
     object
 }
 
-/// Merges as a merge patch does.
+/// Applies a JSON merge patch.
 pub fn merge(into: &mut Value, patch: &Value) {
     let Some(fields) = patch.as_object() else {
         *into = patch.clone();
