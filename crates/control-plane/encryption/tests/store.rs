@@ -231,7 +231,7 @@ async fn reports_unhealthy_plugin() {
     });
     seal.probe();
     let reason = seal.check().expect_err("unhealthy");
-    assert!(reason.ends_with("got invalid KMSv2 KeyID hash \"\": keyID is empty"), "{why}");
+    assert!(reason.ends_with("got invalid KMSv2 KeyID hash \"\": keyID is empty"), "{reason}");
     let store = open(dir.path(), Some(&seal)).expect("store");
     put(&store, "secrets", "ns/a").await;
     assert!(seal.metrics().contains("invalid_key_id_from_status_total{provider_name=\"vault\",error=\"empty\"} 1"));

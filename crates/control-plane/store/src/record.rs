@@ -195,7 +195,7 @@ mod tests {
         Row { key: &key, entry: None, sealed: None, revision: Revision(9) }.encode(&mut out);
         relaxed(&mut out, "leases", Revision(4));
         let (decoded, mut payload) = Payload::open(&out).expect("facts");
-        assert_eq!(decoded, meta);
+        assert_eq!(decoded, checkpoint);
         let Some(Record::Put { collection: "pods", name: "a/b", meta, value: b"sealed" }) = payload.record() else {
             panic!("no put");
         };

@@ -395,7 +395,7 @@ fn random_damage_is_never_silent() {
                 Damage::Zero(count) => bytes.iter_mut().skip(at).take(count).for_each(|byte| *byte = 0),
             }
         });
-        if let Ok(contents) = open(&broken, options()) {
+        if let Ok(actual) = open(&broken, options()) {
             prop_assert_eq!(&actual, expected);
         }
         Ok(())
