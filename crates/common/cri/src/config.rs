@@ -1,4 +1,4 @@
-//! What is asked of the runtime.
+//! Request types: the configuration of sandboxes and containers.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ pub struct PodSandboxMetadata {
     pub name: String,
     pub uid: String,
     pub namespace: String,
-    /// Counts the sandboxes made for the same pod, from 0.
+    /// Number of earlier sandboxes of the same pod.
     pub attempt: u32,
 }
 
@@ -18,11 +18,11 @@ pub struct PodSandboxMetadata {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct PodSandboxConfig {
     pub metadata: PodSandboxMetadata,
-    /// Empty for pods of the host's network.
+    /// Empty for `hostNetwork` pods.
     pub hostname: String,
-    /// Folder of the logs of the pod's containers, absolute.
+    /// Absolute path of the directory for the pod's container logs.
     pub log_directory: String,
-    /// `None`: the host's own `/etc/resolv.conf`.
+    /// `None` uses the host's `/etc/resolv.conf`.
     pub dns_config: Option<DnsConfig>,
     pub port_mappings: Vec<PortMapping>,
     pub labels: BTreeMap<String, String>,
@@ -58,11 +58,11 @@ pub enum NamespaceMode {
     /// Shared by the pod's containers.
     #[default]
     Pod,
-    /// One of each container's own.
+    /// Private to each container.
     Container,
-    /// The host's.
+    /// Shared with the host.
     Node,
-    /// That of the container `NamespaceOptions::target_id`; for the pid namespace of ephemeral containers.
+    /// Shared with the container `NamespaceOptions::target_id`. Used for the PID namespace of ephemeral containers.
     Target,
 }
 
@@ -139,7 +139,7 @@ pub struct PortMapping {
     pub protocol: Protocol,
     pub container_port: u16,
     pub host_port: u16,
-    /// Empty: all addresses of the node.
+    /// Empty means all addresses of the node.
     pub host_ip: String,
 }
 
@@ -147,7 +147,7 @@ pub struct PortMapping {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ContainerMetadata {
     pub name: String,
-    /// Counts the restarts within one pod, from 0.
+    /// Restart count within the pod.
     pub attempt: u32,
 }
 
@@ -155,17 +155,17 @@ pub struct ContainerMetadata {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct ContainerConfig {
     pub metadata: ContainerMetadata,
-    /// What `pull_image` or `image_status` returned as id.
+    /// The image ID returned by `pull_image` or `image_status`.
     pub image: String,
-    /// As the user wrote it, for status.
+    /// The image reference from the pod spec, reported in the status.
     pub user_specified_image: String,
     /// Overrides the image's entrypoint when not empty.
     pub command: Vec<String>,
     /// Overrides the image's cmd when not empty.
     pub args: Vec<String>,
-    /// Empty: the image's. Made when missing.
+    /// Defaults to the image's working directory. Created if missing.
     pub working_dir: String,
-    /// On top of the image's.
+    /// Added to the image's environment, overriding it.
     pub envs: Vec<(String, String)>,
     pub mounts: Vec<Mount>,
     pub devices: Vec<Device>,
@@ -196,12 +196,12 @@ pub struct Mount {
     pub container_path: String,
     pub host_path: String,
     pub readonly: bool,
-    /// Read-only down the tree (KEP-3857).
+    /// Also makes submounts read-only (KEP-3857).
     pub recursive_read_only: bool,
     pub propagation: MountPropagation,
     /// Id of an image whose root file system is mounted instead of `host_path` (KEP-4639).
     pub image: Option<String>,
-    /// Folder inside the image.
+    /// The directory of the image to mount.
     pub image_sub_path: String,
 }
 
@@ -210,7 +210,7 @@ pub struct Mount {
 pub struct Device {
     pub container_path: String,
     pub host_path: String,
-    /// Of `rwm`.
+    /// A subset of `rwm`.
     pub permissions: String,
 }
 
@@ -245,7 +245,7 @@ pub struct ContainerSecurityContext {
     pub namespaces: NamespaceOptions,
 }
 
-/// Zero or `None` where nothing is asked. Source: CRI `LinuxContainerResources`.
+/// Resource limits. Zero or empty fields are unset. Source: CRI `LinuxContainerResources`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct LinuxContainerResources {
     /// Microseconds.
@@ -262,7 +262,7 @@ pub struct LinuxContainerResources {
     pub pids_limit: i64,
     /// Page size (`2MB`) and limit in bytes.
     pub hugepage_limits: Vec<(String, u64)>,
-    /// Further cgroup v2 files.
+    /// Additional cgroup v2 files and their values.
     pub unified: BTreeMap<String, String>,
 }
 
@@ -273,7 +273,7 @@ pub struct AuthConfig {
     pub password: String,
     /// Exchanged for a bearer token at the registry's token service.
     pub identity_token: String,
-    /// Bearer token sent as it is.
+    /// A bearer token that is sent to the registry unchanged.
     pub registry_token: String,
 }
 
@@ -299,22 +299,22 @@ pub struct AttachRequest {
     pub stderr: bool,
 }
 
-/// One sandbox, as the network sees it. Source: CNI runtime configuration with `portMappings`.
+/// Describes a sandbox to the pod network. Source: CNI runtime configuration with `portMappings`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PodNetworkRequest {
     pub sandbox_id: String,
     pub pod_name: String,
     pub pod_namespace: String,
     pub pod_uid: String,
-    /// Path that holds the namespace open: `/run/netns/<name>`.
+    /// The bind mount of the network namespace: `/run/netns/<name>`.
     pub netns_path: String,
     pub port_mappings: Vec<PortMapping>,
-    /// Addresses the sandbox has, empty before the first setup.
+    /// The sandbox's addresses; empty before the first setup.
     pub ips: Vec<String>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PodNetworkStatus {
-    /// First the primary one, without prefix length.
+    /// Addresses without prefix length, the primary one first.
     pub ips: Vec<String>,
 }

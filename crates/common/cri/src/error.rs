@@ -1,9 +1,9 @@
-//! What a runtime call can fail with.
+//! Errors of runtime calls.
 
 /// Result of a runtime call.
 pub type Result<T> = std::result::Result<T, Error>;
 
-/// The gRPC codes the CRI uses, with the message the user reads in events and container states.
+/// The gRPC status codes of the CRI, each with the message shown in events and container states.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
     #[error("{0}")]
@@ -12,14 +12,14 @@ pub enum Error {
     AlreadyExists(String),
     #[error("{0}")]
     InvalidArgument(String),
-    /// Not in the right state for this call.
+    /// The sandbox or container is in the wrong state for this call.
     #[error("{0}")]
     FailedPrecondition(String),
     #[error("{0}")]
     DeadlineExceeded(String),
     #[error("{0}")]
     ResourceExhausted(String),
-    /// A registry refused the credentials.
+    /// A registry rejected the credentials.
     #[error("{0}")]
     PermissionDenied(String),
     #[error("{0}")]

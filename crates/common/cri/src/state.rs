@@ -1,4 +1,4 @@
-//! What the runtime reports.
+//! Response types: status, statistics, streams and events.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -16,10 +16,10 @@ pub struct RuntimeVersion {
 /// Source: CRI `RuntimeStatus` conditions `RuntimeReady` and `NetworkReady`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RuntimeStatus {
-    /// `Err` says why not.
+    /// `Err` holds the reason why the runtime is not ready.
     pub runtime_ready: std::result::Result<(), String>,
     pub network_ready: std::result::Result<(), String>,
-    /// Names that `RuntimeClass.handler` may carry; empty string is the default one.
+    /// Valid values of `RuntimeClass.handler`. The empty string is the default handler.
     pub handlers: Vec<String>,
     pub features: RuntimeFeatures,
 }
@@ -44,7 +44,7 @@ pub struct PodSandboxStatus {
     pub state: SandboxState,
     /// Nanoseconds since the epoch.
     pub created_at: i64,
-    /// Empty for pods of the host's network.
+    /// Empty for `hostNetwork` pods.
     pub ips: Vec<String>,
     pub labels: BTreeMap<String, String>,
     pub annotations: BTreeMap<String, String>,
@@ -60,7 +60,8 @@ pub enum ContainerState {
     Unknown,
 }
 
-/// Times are nanoseconds since the epoch, 0 when not yet. Source: CRI `ContainerStatus`.
+/// Status of a container. Times are nanoseconds since the epoch, or 0 if not reached yet. Source: CRI
+/// `ContainerStatus`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ContainerStatus {
     pub id: String,
@@ -72,7 +73,7 @@ pub struct ContainerStatus {
     pub finished_at: i64,
     /// 128 + signal for a killed process.
     pub exit_code: i32,
-    /// The signal that ended it, or 0.
+    /// The signal that terminated the container, or 0.
     pub signal: i32,
     /// `OOMKilled`, `Completed`, `Error`, `StartError`, `ContainerCannotRun`.
     pub reason: String,
@@ -84,14 +85,14 @@ pub struct ContainerStatus {
     pub labels: BTreeMap<String, String>,
     pub annotations: BTreeMap<String, String>,
     pub mounts: Vec<Mount>,
-    /// Absolute.
+    /// An absolute path.
     pub log_path: String,
-    /// Limits in force, as the cgroup has them.
+    /// The limits as read from the cgroup.
     pub resources: LinuxContainerResources,
     /// User of the first process (KEP-3619).
     pub user: Option<LinuxContainerUser>,
     pub stop_signal: String,
-    /// Process id on the host while it runs.
+    /// The PID on the host while the container runs.
     pub pid: Option<i32>,
 }
 
@@ -125,7 +126,7 @@ pub struct ExecSync {
     pub exit_code: i32,
 }
 
-/// A byte stream in both directions.
+/// A bidirectional byte stream.
 pub trait Stream: tokio::io::AsyncRead + tokio::io::AsyncWrite + Send + 'static {}
 impl<T: tokio::io::AsyncRead + tokio::io::AsyncWrite + Send + 'static> Stream for T {}
 pub type BoxStream = Pin<Box<dyn Stream>>;
@@ -145,9 +146,9 @@ pub struct ExecStreams {
     pub stdin: Option<BoxWrite>,
     pub stdout: Option<BoxRead>,
     pub stderr: Option<BoxRead>,
-    /// New terminal sizes go in here.
+    /// Accepts terminal resizes.
     pub resize: tokio::sync::mpsc::Sender<TerminalSize>,
-    /// The exit code, once; for attach, the container's. Killed by a signal: 128 + signal.
+    /// Yields the exit code (for attach, the container's), or 128 + signal if the process was killed.
     pub exit: tokio::sync::oneshot::Receiver<crate::Result<i32>>,
 }
 
@@ -161,7 +162,7 @@ pub struct ContainerStats {
     pub timestamp: i64,
     /// Nanoseconds of CPU used since the start.
     pub cpu_usage_core_nanos: u64,
-    /// Bytes, less inactive file pages.
+    /// Bytes in use, excluding inactive file pages.
     pub memory_working_set: u64,
     pub memory_usage: u64,
     pub memory_rss: u64,
@@ -188,7 +189,8 @@ pub struct FsUsage {
     pub inodes_used: u64,
 }
 
-/// Something happened to a container or sandbox; the receiver asks for its status. Source: CRI `ContainerEventResponse`.
+/// A lifecycle event of a container or sandbox. The receiver fetches the status itself. Source: CRI
+/// `ContainerEventResponse`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RuntimeEvent {
     ContainerStarted {
@@ -210,7 +212,7 @@ pub enum RuntimeEvent {
         sandbox_id: String,
         pod_uid: String,
     },
-    /// Events were lost; list again.
+    /// Events were dropped; the receiver must relist.
     Lagged,
 }
 
@@ -222,7 +224,7 @@ impl EventReceiver {
         Self(inner)
     }
 
-    /// The next event; `None` when the runtime has stopped.
+    /// Returns the next event, or `None` once the runtime has stopped.
     pub async fn recv(&mut self) -> Option<RuntimeEvent> {
         use tokio::sync::broadcast::error::RecvError;
         match self.0.recv().await {

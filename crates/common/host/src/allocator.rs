@@ -1,26 +1,24 @@
-//! Memory for everything on the heap, from mimalloc.
+//! The global allocator, backed by mimalloc.
 
 use std::alloc::{GlobalAlloc, Layout};
 
 use libmimalloc_sys as mi;
 
-/// What `mi_malloc` gives without being asked, whatever the size.
-const ALIGNED_ANYWAY: usize = 8;
+/// The alignment that `mi_malloc` guarantees for every size.
+const MIN_ALIGNMENT: usize = 8;
 
-/// The allocator of a program.
+/// A global allocator like `mimalloc::MiMalloc`.
 ///
-/// As `mimalloc::MiMalloc`, but for nearly everything it takes the plain functions: those that are told an alignment reserve
-/// more than was asked for and take longer.
+/// It calls the unaligned functions whenever possible, because the aligned ones are slower and reserve more memory.
 #[derive(Debug, Default, Clone, Copy)]
 pub struct Allocator;
 
-// SAFETY: mimalloc keeps the contract of `GlobalAlloc`: blocks have the size and the alignment that were asked for, stay where
-// they are until freed, and no function unwinds. Every block comes from mimalloc, whose `mi_free` takes back what any of its
-// functions gave.
+// SAFETY: mimalloc upholds the contract of `GlobalAlloc`: blocks have the requested size and alignment, do not move
+// until freed, and no function unwinds. `mi_free` accepts blocks from any of mimalloc's allocation functions.
 unsafe impl GlobalAlloc for Allocator {
     #[inline]
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        if layout.align() <= ALIGNED_ANYWAY {
+        if layout.align() <= MIN_ALIGNMENT {
             return unsafe { mi::mi_malloc(layout.size()) }.cast();
         }
         unsafe { mi::mi_malloc_aligned(layout.size(), layout.align()) }.cast()
@@ -28,7 +26,7 @@ unsafe impl GlobalAlloc for Allocator {
 
     #[inline]
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
-        if layout.align() <= ALIGNED_ANYWAY {
+        if layout.align() <= MIN_ALIGNMENT {
             return unsafe { mi::mi_zalloc(layout.size()) }.cast();
         }
         unsafe { mi::mi_zalloc_aligned(layout.size(), layout.align()) }.cast()
@@ -41,7 +39,7 @@ unsafe impl GlobalAlloc for Allocator {
 
     #[inline]
     unsafe fn realloc(&self, block: *mut u8, layout: Layout, bytes: usize) -> *mut u8 {
-        if layout.align() <= ALIGNED_ANYWAY {
+        if layout.align() <= MIN_ALIGNMENT {
             return unsafe { mi::mi_realloc(block.cast(), bytes) }.cast();
         }
         unsafe { mi::mi_realloc_aligned(block.cast(), bytes, layout.align()) }.cast()
@@ -53,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn blocks_are_aligned_and_keep_what_they_hold() {
+    fn blocks_are_aligned_and_survive_realloc() {
         let sizes = (1..600).chain([1000, 1024, 1025, 4097, 70_001, 5_000_001]);
         for (bytes, shift) in sizes.flat_map(|bytes| (0..13).map(move |shift| (bytes, shift))) {
             let layout = Layout::from_size_align(bytes, 1 << shift).expect("layout");

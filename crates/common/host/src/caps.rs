@@ -1,4 +1,4 @@
-//! Capabilities: names, sets, and putting them in force.
+//! Linux capabilities.
 
 use rustix::thread::CapabilitySet;
 use rustix::thread::{CapabilitySets, capabilities, set_capabilities};
@@ -55,15 +55,16 @@ pub const NAMES: [&str; 41] = [
 pub struct Caps(pub u64);
 
 impl Caps {
-    /// Every capability that this code has a name for.
+    /// All capabilities in [`NAMES`].
     pub const ALL: Self = Self((1 << NAMES.len()) - 1);
 
-    /// The capability of a name, written with or without `CAP_`, in any case.
+    /// Parses a capability name, in any case and with or without the `CAP_` prefix.
     #[must_use]
+    // RENAME: from_name
     pub fn of_name(name: &str) -> Option<Self> {
         let upper = name.to_ascii_uppercase();
         let name = upper.strip_prefix("CAP_").unwrap_or(&upper);
-        NAMES.iter().position(|known| *known == name).map(|bit| Self(1 << bit))
+        NAMES.iter().position(|candidate| *candidate == name).map(|bit| Self(1 << bit))
     }
 
     #[must_use]
@@ -87,12 +88,12 @@ impl Caps {
     }
 }
 
-/// What this thread may use now.
+/// Returns the effective capabilities of the calling thread.
 pub fn effective() -> Result<Caps> {
     Ok(Caps(capabilities(None).context(|| "read the capabilities".to_owned())?.effective.bits()))
 }
 
-/// Takes everything that is not in `keep` out of the bounding set, so that no program can gain it.
+/// Drops every capability not in `keep` from the bounding set, so that no executed program can gain it.
 pub fn limit_bounding(keep: Caps) -> Result<()> {
     for bit in 0..64 {
         let one = CapabilitySet::from_bits_retain(1 << bit);
@@ -109,12 +110,12 @@ pub fn limit_bounding(keep: Caps) -> Result<()> {
     Ok(())
 }
 
-/// Lets capabilities stay through the change to a user other than root.
-pub fn keep_through_identity_change(keep: bool) -> Result<()> {
+/// Sets whether permitted capabilities survive a change to a non-root user (`PR_SET_KEEPCAPS`).
+pub fn set_keep_caps(keep: bool) -> Result<()> {
     rustix::thread::set_keep_capabilities(keep).context(|| "keep capabilities".to_owned())
 }
 
-/// Puts `caps` in force: permitted and effective, nothing inheritable or ambient.
+/// Sets the permitted and effective sets to `caps`, and clears the inheritable and ambient sets.
 pub fn apply(caps: Caps) -> Result<()> {
     rustix::thread::clear_ambient_capability_set().context(|| "clear the ambient capabilities".to_owned())?;
     let set = CapabilitySet::from_bits_retain(caps.0);

@@ -1,9 +1,9 @@
-//! Control groups: one interface over v1, v2 and the hybrid of both.
+//! One interface to cgroup v1, v2 and hybrid hosts.
 //!
-//! A group is named by its path from the root of the hierarchy (`/coracle/pod1/c2`) and exists under that path in every
-//! hierarchy of the machine: each v1 controller and, if mounted, the unified one. On a hybrid machine the unified
-//! hierarchy has no controllers, but still kills, freezes and reports emptiness. Nothing outside the given path is
-//! written, except the controllers that v2 parents must hand down and the cpusets that v1 parents must have.
+//! A cgroup is named by its path from the root (`/coracle/pod1/c2`) and exists under that path in every hierarchy: each
+//! v1 controller and, if mounted, the unified one. On a hybrid host the unified hierarchy usually has no controllers,
+//! but can still kill, freeze and report emptiness. Nothing outside the given path is written, except
+//! `cgroup.subtree_control` of v2 ancestors and the cpusets of v1 ancestors.
 
 #[cfg(test)]
 mod enforced;
@@ -18,14 +18,14 @@ use crate::{Context, Error, Result};
 pub use limits::{DeviceRule, Limits};
 pub use usage::Usage;
 
-/// v1 controllers that are used where they are mounted.
+/// The v1 controllers that are used if mounted.
 const CONTROLLERS: [&str; 9] = ["cpu", "cpuacct", "cpuset", "memory", "devices", "freezer", "blkio", "pids", "hugetlb"];
-/// v2 controllers that are handed down to our groups where they exist.
+/// The v2 controllers that are enabled if available.
 const CONTROLLERS_V2: [&str; 6] = ["cpuset", "cpu", "io", "memory", "hugetlb", "pids"];
-/// How long to wait for killed processes to leave a group.
+/// How long to wait for killed processes to leave a cgroup.
 const EMPTY_WAIT_MAX: Duration = Duration::from_secs(10);
 
-/// The hierarchies of the machine.
+/// The cgroup hierarchies of the host.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Cgroups {
     /// Controllers and mount points, one entry for each mount.
@@ -34,15 +34,15 @@ pub struct Cgroups {
 }
 
 impl Cgroups {
-    /// Finds what is mounted.
+    /// Reads the hierarchies from the mount table.
     pub fn discover() -> Result<Self> {
         let mut found = Self::default();
         for info in crate::mount::mounts()?.into_iter().filter(|info| info.root == Path::new("/")) {
             match info.fs_type.as_str() {
                 "cgroup2" if found.unified.is_none() => found.unified = Some(info.target),
                 "cgroup" => {
-                    let known = |option: &&str| CONTROLLERS.contains(option);
-                    let names = info.fs_options.split(',').filter(known).map(str::to_owned).collect::<Vec<_>>();
+                    let is_supported = |option: &&str| CONTROLLERS.contains(option);
+                    let names = info.fs_options.split(',').filter(is_supported).map(str::to_owned).collect::<Vec<_>>();
                     if !names.is_empty() && !found.v1.iter().any(|(other, _)| *other == names) {
                         found.v1.push((names, info.target));
                     }
@@ -51,13 +51,13 @@ impl Cgroups {
             }
         }
         if found.v1.is_empty() && found.unified.is_none() {
-            let what = "find a mounted cgroup hierarchy (`ip netns exec NAME` hides them, `nsenter --net=/run/netns/NAME` does not)";
-            return Err(Error::new(what, libc::ENOENT));
+            let operation = "find a mounted cgroup hierarchy (`ip netns exec NAME` hides them, `nsenter --net=/run/netns/NAME` does not)";
+            return Err(Error::new(operation, libc::ENOENT));
         }
         Ok(found)
     }
 
-    /// Whether v2 alone is in charge.
+    /// Returns whether the host uses cgroup v2 only.
     #[must_use]
     pub fn is_v2(&self) -> bool {
         self.v1.is_empty()
@@ -73,24 +73,25 @@ impl Cgroups {
         self.v1_mount(controller).is_some() || self.unified.as_ref().is_some_and(is_listed)
     }
 
-    /// Mounts that a container sees: controllers (joined by commas; empty for v2) and the folder name they go by.
+    /// Returns the v1 hierarchies as comma-separated controllers and directory name. Empty on cgroup v2.
     #[must_use]
     pub fn hierarchies(&self) -> Vec<(String, String)> {
         let name = |path: &Path| path.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
         self.v1.iter().map(|(names, path)| (names.join(","), name(path))).collect()
     }
 
-    /// Names of the groups at the top of any hierarchy.
+    /// Returns the names of the top-level cgroups of all hierarchies.
     #[must_use]
+    // RENAME: top_level_names
     pub fn top(&self) -> Vec<String> {
         let mounts = self.v1.iter().map(|(_, path)| path).chain(&self.unified);
         let entries = mounts.filter_map(|mount| std::fs::read_dir(mount).ok()).flatten().flatten();
-        let folders = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
-        let names = folders.map(|entry| entry.file_name().to_string_lossy().into_owned());
+        let dirs = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
+        let names = dirs.map(|entry| entry.file_name().to_string_lossy().into_owned());
         names.collect::<std::collections::BTreeSet<_>>().into_iter().collect()
     }
 
-    /// The group of a path, whether or not it exists. Refuses paths that could leave it.
+    /// Returns a handle to the cgroup at `path`, which need not exist. Rejects the root and paths with `.` or `..`.
     pub fn group(&self, path: &str) -> Result<Cgroup<'_>> {
         let path = path.trim_matches('/');
         if path.is_empty() || path.split('/').any(|name| name.is_empty() || name == "." || name == "..") {
@@ -104,7 +105,7 @@ impl Cgroups {
     }
 }
 
-/// One group in all hierarchies.
+/// One cgroup, in all hierarchies.
 #[derive(Debug, Clone)]
 pub struct Cgroup<'a> {
     all: &'a Cgroups,
@@ -112,25 +113,25 @@ pub struct Cgroup<'a> {
 }
 
 impl Cgroup<'_> {
-    /// Makes the group and its parents.
+    /// Creates the cgroup and its ancestors.
     pub fn create(&self) -> Result<()> {
         for (names, mount) in &self.all.v1 {
             let cpuset = names.iter().any(|name| name == "cpuset");
-            for folder in steps(mount, &self.path) {
-                make_dir(&folder)?;
+            for dir in path_prefixes(mount, &self.path) {
+                make_dir(&dir)?;
                 if cpuset {
-                    inherit_cpuset(&folder)?;
+                    inherit_cpuset(&dir)?;
                 }
             }
         }
         if let Some(mount) = &self.all.unified {
             let mut parent = mount.clone();
-            for folder in steps(mount, &self.path) {
+            for dir in path_prefixes(mount, &self.path) {
                 if self.all.is_v2() {
-                    hand_down(&parent);
+                    enable_controllers(&parent);
                 }
-                make_dir(&folder)?;
-                parent = folder;
+                make_dir(&dir)?;
+                parent = dir;
             }
         }
         Ok(())
@@ -139,16 +140,16 @@ impl Cgroup<'_> {
     /// Enables the controllers of the unified hierarchy in every ancestor of the group.
     fn enable_unified_controllers(&self) {
         let Some(mount) = &self.all.unified else { return };
-        steps(mount, &self.path).iter().filter_map(|dir| dir.parent()).for_each(hand_down);
+        path_prefixes(mount, &self.path).iter().filter_map(|dir| dir.parent()).for_each(enable_controllers);
     }
 
-    /// The files that take process ids, one for each hierarchy.
+    /// Returns the `cgroup.procs` file of each hierarchy.
     #[must_use]
     pub fn procs_files(&self) -> Vec<PathBuf> {
-        self.folders().into_iter().map(|folder| folder.join("cgroup.procs")).collect()
+        self.dirs().into_iter().map(|dir| dir.join("cgroup.procs")).collect()
     }
 
-    /// Moves a process into the group; 0 is the caller.
+    /// Moves a process into the cgroup. PID 0 is the caller.
     pub fn add(&self, pid: i32) -> Result<()> {
         for file in self.procs_files() {
             write(&file, &pid.to_string())?;
@@ -158,15 +159,15 @@ impl Cgroup<'_> {
 
     #[must_use]
     pub fn exists(&self) -> bool {
-        self.folders().iter().any(|folder| folder.exists())
+        self.dirs().iter().any(|dir| dir.exists())
     }
 
-    /// Processes of the group and those below it.
+    /// Returns the processes of the cgroup and its descendants.
     #[must_use]
     pub fn pids(&self) -> Vec<i32> {
         let mut pids = std::collections::BTreeSet::new();
-        for folder in self.folders() {
-            for below in tree(&folder) {
+        for dir in self.dirs() {
+            for below in subtree(&dir) {
                 let text = std::fs::read_to_string(below.join("cgroup.procs")).unwrap_or_default();
                 pids.extend(text.lines().filter_map(|line| line.parse::<i32>().ok()).filter(|pid| *pid > 0));
             }
@@ -174,12 +175,12 @@ impl Cgroup<'_> {
         pids.into_iter().collect()
     }
 
-    /// Kills every process of the group and those below it; does not wait for them to be gone.
+    /// Kills every process of the cgroup and its descendants, without waiting for them to exit.
     pub fn kill(&self) -> Result<()> {
         if let Some(mount) = &self.all.unified {
             let file = mount.join(&self.path).join("cgroup.kill");
             if file.exists() {
-                // The kernel does not wait for this write; a group that vanished meanwhile has nobody left.
+                // The write is asynchronous. It fails if the cgroup was removed, in which case it had no processes.
                 std::fs::write(&file, "1").ok();
             }
         }
@@ -190,7 +191,7 @@ impl Cgroup<'_> {
         Ok(())
     }
 
-    /// Stops (or lets go on) every process of the group.
+    /// Freezes or thaws every process of the cgroup.
     pub fn freeze(&self, frozen: bool) -> Result<()> {
         if let Some(mount) = self.all.v1_mount("freezer") {
             return write(&mount.join(&self.path).join("freezer.state"), if frozen { "FROZEN" } else { "THAWED" });
@@ -201,65 +202,64 @@ impl Cgroup<'_> {
         }
     }
 
-    /// A frozen process does not die on v1.
+    /// On cgroup v1 a frozen process cannot be killed.
     fn thaw(&self) {
         if let Some(mount) = self.all.v1_mount("freezer") {
             std::fs::write(mount.join(&self.path).join("freezer.state"), "THAWED").ok();
         }
     }
 
-    /// Kills what runs in the group and removes it with everything below, in every hierarchy. Idempotent.
+    /// Kills all processes and removes the cgroup and its descendants from every hierarchy. Idempotent.
     pub fn remove(&self) -> Result<()> {
-        let end = Instant::now() + EMPTY_WAIT_MAX;
+        let deadline = Instant::now() + EMPTY_WAIT_MAX;
         loop {
-            let left = self.remove_empty();
-            match left {
+            let last_error = self.remove_empty();
+            match last_error {
                 None => return Ok(()),
-                Some(error) if Instant::now() > end => return Err(error),
+                Some(error) if Instant::now() > deadline => return Err(error),
                 Some(_) => {}
             }
             self.kill()?;
-            // Killed processes leave at their own pace, and v1 has no file that tells when.
+            // Polls, because cgroup v1 has no notification that a cgroup became empty.
             std::thread::sleep(Duration::from_millis(2));
         }
     }
 
-    /// Removes the group unless something is in it. Parents stay.
+    /// Removes the cgroup and its descendants if they have no processes. Returns the last error.
     #[must_use]
     pub fn remove_empty(&self) -> Option<Error> {
-        let mut left = None;
-        for folder in self.folders() {
-            for below in tree(&folder).into_iter().rev() {
+        let mut last_error = None;
+        for dir in self.dirs() {
+            for below in subtree(&dir).into_iter().rev() {
                 match std::fs::remove_dir(&below) {
                     Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                        left = Err::<(), _>(error).context(|| format!("remove cgroup {}", below.display())).err();
+                        last_error = Err::<(), _>(error).context(|| format!("remove cgroup {}", below.display())).err();
                     }
                     _ => {}
                 }
             }
         }
-        left
+        last_error
     }
 
-    /// Names of the groups directly below.
+    /// Returns the names of the child cgroups.
     #[must_use]
     pub fn children(&self) -> Vec<String> {
-        let entries =
-            self.folders().into_iter().filter_map(|folder| std::fs::read_dir(folder).ok()).flatten().flatten();
-        let folders = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
-        let names = folders.map(|entry| entry.file_name().to_string_lossy().into_owned());
+        let entries = self.dirs().into_iter().filter_map(|dir| std::fs::read_dir(dir).ok()).flatten().flatten();
+        let dirs = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
+        let names = dirs.map(|entry| entry.file_name().to_string_lossy().into_owned());
         names.collect::<std::collections::BTreeSet<_>>().into_iter().collect()
     }
 
-    /// Removes the group if it has neither processes nor groups below it; otherwise it stays.
+    /// Removes the cgroup if it has neither processes nor children.
     pub fn remove_if_unused(&self) {
-        for folder in self.folders() {
-            std::fs::remove_dir(folder).ok();
+        for dir in self.dirs() {
+            std::fs::remove_dir(dir).ok();
         }
     }
 
-    /// The folder of a controller's files: on v1 of `controller`, on v2 the one folder.
-    fn folder_of(&self, controller: &str) -> Option<PathBuf> {
+    /// Returns the directory that holds the files of `controller`.
+    fn dir_of(&self, controller: &str) -> Option<PathBuf> {
         let mount = self.all.v1_mount(controller).or_else(|| {
             let unified = self.all.unified.as_deref();
             unified.filter(|_| self.all.is_v2())
@@ -267,14 +267,14 @@ impl Cgroup<'_> {
         Some(mount.join(&self.path))
     }
 
-    fn folders(&self) -> Vec<PathBuf> {
+    fn dirs(&self) -> Vec<PathBuf> {
         let mounts = self.all.v1.iter().map(|(_, path)| path).chain(&self.all.unified);
         mounts.map(|mount| mount.join(&self.path)).collect()
     }
 }
 
-/// The folders from below `mount` down to `mount/path`.
-fn steps(mount: &Path, path: &Path) -> Vec<PathBuf> {
+/// Returns the directories on the way from `mount` (exclusive) to `mount/path`.
+fn path_prefixes(mount: &Path, path: &Path) -> Vec<PathBuf> {
     let mut current = mount.to_owned();
     path.components()
         .map(|component| {
@@ -284,9 +284,9 @@ fn steps(mount: &Path, path: &Path) -> Vec<PathBuf> {
         .collect()
 }
 
-/// The folder and those below it, parents first.
-fn tree(folder: &Path) -> Vec<PathBuf> {
-    let mut all = vec![folder.to_owned()];
+/// Returns the directory and its descendants, parents first.
+fn subtree(dir: &Path) -> Vec<PathBuf> {
+    let mut all = vec![dir.to_owned()];
     let mut next = 0;
     while let Some(current) = all.get(next).cloned() {
         next += 1;
@@ -296,34 +296,34 @@ fn tree(folder: &Path) -> Vec<PathBuf> {
     all
 }
 
-fn make_dir(folder: &Path) -> Result<()> {
-    match std::fs::create_dir(folder) {
+fn make_dir(dir: &Path) -> Result<()> {
+    match std::fs::create_dir(dir) {
         Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => Ok(()),
-        other => other.context(|| format!("create cgroup {}", folder.display())),
+        other => other.context(|| format!("create cgroup {}", dir.display())),
     }
 }
 
-/// A v1 cpuset takes no process before it has CPUs and memory nodes: those of its parent.
-fn inherit_cpuset(folder: &Path) -> Result<()> {
+/// Copies the parent's CPUs and memory nodes, without which a v1 cpuset accepts no processes.
+fn inherit_cpuset(dir: &Path) -> Result<()> {
     for file in ["cpuset.cpus", "cpuset.mems"] {
-        let own = read(&folder.join(file))?;
+        let own = read(&dir.join(file))?;
         if own.trim().is_empty()
-            && let Some(parent) = folder.parent()
+            && let Some(parent) = dir.parent()
         {
-            write(&folder.join(file), read(&parent.join(file))?.trim())?;
+            write(&dir.join(file), read(&parent.join(file))?.trim())?;
         }
     }
     Ok(())
 }
 
-/// Hands the controllers of a v2 group down to its children; one that cannot be is left out.
-fn hand_down(folder: &Path) {
-    let text = |name: &str| std::fs::read_to_string(folder.join(name)).unwrap_or_default();
+/// Enables the available controllers for the children of a v2 cgroup, skipping those that fail.
+fn enable_controllers(dir: &Path) {
+    let text = |name: &str| std::fs::read_to_string(dir.join(name)).unwrap_or_default();
     let (available, enabled) = (text("cgroup.controllers"), text("cgroup.subtree_control"));
     let has = |list: &str, name: &str| list.split_whitespace().any(|item| item == name);
     for name in CONTROLLERS_V2.iter().filter(|name| has(&available, name) && !has(&enabled, name)) {
-        if let Err(error) = std::fs::write(folder.join("cgroup.subtree_control"), format!("+{name}")) {
-            tracing::debug!(folder = %folder.display(), %error, "cannot hand down controller {name}");
+        if let Err(error) = std::fs::write(dir.join("cgroup.subtree_control"), format!("+{name}")) {
+            tracing::debug!(dir = %dir.display(), %error, "failed to enable cgroup controller {name}");
         }
     }
 }
@@ -341,7 +341,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn paths_that_leave_the_group_are_refused() {
+    fn rejects_invalid_cgroup_paths() {
         let all = Cgroups::default();
         for path in ["", "/", "/a/../b", "/a//b", "."] {
             assert!(all.group(path).is_err(), "{path}");
@@ -349,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn limits_are_written_as_v2_wants_them() {
+    fn writes_limits_in_v2_format() {
         let dir = tempfile::tempdir().unwrap();
         let all = Cgroups { v1: Vec::new(), unified: Some(dir.path().into()) };
         std::fs::write(dir.path().join("cgroup.controllers"), "cpu memory pids").unwrap();
@@ -384,7 +384,7 @@ mod tests {
     }
 
     #[test]
-    fn groups_hold_limit_and_kill_processes() {
+    fn cgroups_track_limit_and_kill_processes() {
         let all = Cgroups::discover().unwrap();
         let name = format!("/coracle-test-{}", std::process::id());
         let (parent, group) = (all.group(&name).unwrap(), all.group(&format!("{name}/inner")).unwrap());

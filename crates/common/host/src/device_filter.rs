@@ -1,4 +1,4 @@
-//! Device access on cgroup v2: a small BPF program, as there are no device files there.
+//! Device access control on cgroup v2, which uses a BPF program instead of `devices.allow`.
 
 use std::fs::File;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
@@ -47,13 +47,13 @@ struct AttachAttributes {
     attach_flags: u32,
 }
 
-/// Lets the processes of the cgroup at `path` use the devices of `rules` only.
+/// Restricts the cgroup at `path` to the devices that `rules` allow.
 pub(crate) fn attach(path: &Path, rules: &[DeviceRule]) -> Result<()> {
     let program = program(rules);
     let fd = load(&program).context(|| "load the device filter".to_owned())?;
-    let folder = File::open(path).context(|| format!("open {}", path.display()))?;
+    let dir = File::open(path).context(|| format!("open {}", path.display()))?;
     let attributes = AttachAttributes {
-        target_fd: folder.as_raw_fd().cast_unsigned(),
+        target_fd: dir.as_raw_fd().cast_unsigned(),
         attach_bpf_fd: fd.as_raw_fd().cast_unsigned(),
         attach_type: BPF_CGROUP_DEVICE,
         attach_flags: BPF_F_ALLOW_MULTI,
@@ -87,13 +87,13 @@ fn load(program: &[Instruction]) -> std::io::Result<OwnedFd> {
         libc::syscall(libc::SYS_bpf, BPF_PROG_LOAD, std::ptr::from_ref(&attributes), size_of::<LoadAttributes>())
     };
     match i32::try_from(result) {
-        // SAFETY: a non-negative result is a new descriptor that nobody else has.
+        // SAFETY: a non-negative result is a new descriptor without another owner.
         Ok(fd) if fd >= 0 => Ok(unsafe { OwnedFd::from_raw_fd(fd) }),
         _ => Err(std::io::Error::last_os_error()),
     }
 }
 
-/// The rules one after the other: the first that matches allows, the end refuses.
+/// Compiles the rules in order: the first match allows access, and no match denies it.
 /// Registers: 2 type, 3 access, 4 major, 5 minor. Source: linux/bpf.h `struct bpf_cgroup_dev_ctx`.
 fn program(rules: &[DeviceRule]) -> Vec<Instruction> {
     let instruction = |code, registers, offset, immediate| Instruction { code, registers, offset, immediate };
@@ -114,7 +114,7 @@ fn program(rules: &[DeviceRule]) -> Vec<Instruction> {
         }
         let access = access_bits(&rule.access);
         if access != 7 {
-            // Skip the rule when bits are asked that it does not give.
+            // Skip the rule if the request has access bits that the rule does not grant.
             checks.push(vec![
                 instruction(0xbc, 0x31, 0, 0),
                 instruction(0x54, 0x01, 0, 7 & !access),
@@ -131,8 +131,8 @@ fn program(rules: &[DeviceRule]) -> Vec<Instruction> {
         body.push(instruction(0xb7, 0x00, 0, 1));
         body.push(instruction(0x95, 0, 0, 0));
         let length = body.len();
-        for (at, step) in body.iter_mut().enumerate().filter(|(_, step)| step.code == 0x55) {
-            step.offset = i16::try_from(length - at - 1).unwrap_or(i16::MAX);
+        for (index, step) in body.iter_mut().enumerate().filter(|(_, step)| step.code == 0x55) {
+            step.offset = i16::try_from(length - index - 1).unwrap_or(i16::MAX);
         }
         out.append(&mut body);
     }

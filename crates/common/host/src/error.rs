@@ -1,27 +1,27 @@
-//! What a system call failed with, and at what.
+//! System call errors with context.
 
 use std::io;
 
 use rustix::io::Errno;
 
-/// Result of a call on the host.
+/// Result of a system call.
 pub type Result<T> = std::result::Result<T, Error>;
 
 /// A failed call: `<verb object>: <errno text>`.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{what}: {}", describe(*.errno))]
+#[error("{operation}: {}", describe(*.errno))]
 pub struct Error {
-    what: String,
+    operation: String,
     errno: i32,
 }
 
 impl Error {
     #[must_use]
-    pub fn new(what: impl Into<String>, errno: i32) -> Self {
-        Self { what: what.into(), errno }
+    pub fn new(operation: impl Into<String>, errno: i32) -> Self {
+        Self { operation: operation.into(), errno }
     }
 
-    /// The kernel's error number.
+    /// Returns the errno.
     #[must_use]
     pub fn errno(&self) -> i32 {
         self.errno
@@ -33,7 +33,7 @@ impl Error {
     }
 }
 
-/// Anything that carries an error number.
+/// An error that has an errno.
 pub trait ErrorNumber {
     fn number(&self) -> i32;
 }
@@ -61,18 +61,18 @@ impl ErrorNumber for io::Error {
     }
 }
 
-/// Names what was being done when a call failed.
+/// Adds a description of the failed operation to an error.
 pub trait Context<T> {
-    fn context(self, what: impl FnOnce() -> String) -> Result<T>;
+    fn context(self, operation: impl FnOnce() -> String) -> Result<T>;
 }
 
 impl<T, E: ErrorNumber> Context<T> for std::result::Result<T, E> {
-    fn context(self, what: impl FnOnce() -> String) -> Result<T> {
-        self.map_err(|error| Error { what: what(), errno: error.number() })
+    fn context(self, operation: impl FnOnce() -> String) -> Result<T> {
+        self.map_err(|error| Error { operation: operation(), errno: error.number() })
     }
 }
 
-/// The text of an error number as container tools write it: `no such file or directory`.
+/// Describes an errno the way Go programs such as runc do: `no such file or directory`.
 #[must_use]
 pub fn describe(errno: i32) -> String {
     if errno == libc::EOPNOTSUPP {

@@ -1,4 +1,4 @@
-//! Files: paths inside a root that cannot be escaped, replacement in one step, disk usage.
+//! File system helpers: path resolution confined to a root, atomic replacement, removal and disk usage.
 
 mod copy;
 
@@ -20,21 +20,21 @@ use rustix::io::Errno;
 
 use crate::{Context, Error, Result};
 
-/// How deep folders are entered to remove them. Programs can nest them deeper than a stack or the open files of a process
-/// reach; what lies below is moved up first.
-const REMOVED_LEVELS: usize = 64;
-/// Links followed on the way to what is made. Source: linux/namei.h `MAXSYMLINKS`.
+/// Maximum recursion depth of a removal. Containers can nest directories deeper than the stack or the limit of open
+/// files allows, so deeper ones are moved to the top first.
+const REMOVE_DEPTH_MAX: usize = 64;
+/// Maximum number of symlinks followed while creating a path. Source: linux/namei.h `MAXSYMLINKS`.
 const LINKS_MAX: usize = 40;
 /// `openat2` fails with `EAGAIN` when any mount or rename on the host races with the resolution of a `..`.
 const RESOLVE_ATTEMPTS_MAX: usize = 128;
 
-/// Opens a folder to resolve paths in.
+/// Opens a directory with `O_PATH`, to resolve paths in.
 pub fn open_dir(path: &Path) -> Result<OwnedFd> {
     openat(CWD, path, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())
         .context(|| format!("open {}", path.display()))
 }
 
-/// Opens `path` as if `root` were `/`: links and `..` stay inside.
+/// Opens `path` as if `root` were `/`, so that symlinks and `..` cannot escape it.
 pub fn open_in_root(root: impl AsFd, path: &Path, flags: OFlags, mode: u32) -> Result<OwnedFd> {
     let mode = if flags.contains(OFlags::CREATE) { Mode::from_raw_mode(mode) } else { Mode::empty() };
     let open = || openat2(&root, relative(path), flags | OFlags::CLOEXEC, mode, ResolveFlags::IN_ROOT);
@@ -43,8 +43,8 @@ pub fn open_in_root(root: impl AsFd, path: &Path, flags: OFlags, mode: u32) -> R
     result.context(|| format!("open {}", path.display()))
 }
 
-/// Makes `path` and what leads to it inside `root`, and opens it. Links on the way are followed inside the root, also to
-/// what is not there yet.
+/// Creates the directory `path` and its parents inside `root`, and opens it. Symlinks, including dangling ones, are
+/// followed inside the root.
 pub fn mkdir_all_in_root(root: impl AsFd, path: &Path, mode: u32) -> Result<OwnedFd> {
     let flags = OFlags::PATH | OFlags::DIRECTORY;
     match open_in_root(&root, path, flags, 0) {
@@ -52,41 +52,42 @@ pub fn mkdir_all_in_root(root: impl AsFd, path: &Path, mode: u32) -> Result<Owne
         other => return other,
     }
     let mut current = open_in_root(&root, Path::new("/"), flags, 0)?;
-    let mut done = PathBuf::from("/");
+    let mut resolved = PathBuf::from("/");
     let mut rest = names(path).rev().map(OsStr::to_owned).collect::<Vec<_>>();
     let mut links = 0;
     while let Some(name) = rest.pop() {
         if name == ".." {
-            done.pop();
+            resolved.pop();
         } else if let Some(target) = link_target(&current, &name) {
             links += 1;
             if links > LINKS_MAX {
                 return Err(Error::new(format!("mkdir {}", path.display()), libc::ELOOP));
             }
             if target.is_absolute() {
-                done = PathBuf::from("/");
+                resolved = PathBuf::from("/");
             }
             rest.extend(names(&target).rev().map(OsStr::to_owned));
         } else {
-            done.push(&name);
+            resolved.push(&name);
             match mkdir_with_mode(&current, &name, Mode::from_raw_mode(mode)) {
                 Ok(()) | Err(Errno::EXIST) => {}
-                other => other.context(|| format!("mkdir {}", done.display()))?,
+                other => other.context(|| format!("mkdir {}", resolved.display()))?,
             }
         }
-        // Each step is resolved from the root again: whatever has changed meanwhile, it stays inside.
-        current = open_in_root(&root, &done, flags, 0)?;
+        // Resolve each step from the root again, so that concurrent changes cannot lead outside it.
+        current = open_in_root(&root, &resolved, flags, 0)?;
     }
     Ok(current)
 }
 
-/// Opens `path` below `root`. A link on the way is an error, also one that somebody has just put there.
+/// Opens `path` below `root`. Fails on any symlink, even one that is created concurrently.
 pub fn open_without_links(root: impl AsFd, path: &Path) -> Result<OwnedFd> {
     let (flags, resolve) = (OFlags::PATH | OFlags::CLOEXEC, ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS);
     openat2(root, relative(path), flags, Mode::empty(), resolve).context(|| format!("open {}", path.display()))
 }
 
-/// Makes the folders of `path` below `root` and opens the last. Links are errors as in [`open_without_links`].
+/// Creates the directory `path` and its parents below `root`, and opens it. Fails on symlinks like
+/// [`open_without_links`].
 pub fn mkdir_all_without_links(root: impl AsFd, path: &Path, mode: u32) -> Result<OwnedFd> {
     let mut current = open_without_links(root, Path::new("."))?;
     for name in names(path) {
@@ -99,43 +100,43 @@ pub fn mkdir_all_without_links(root: impl AsFd, path: &Path, mode: u32) -> Resul
     Ok(current)
 }
 
-/// With all of `mode`, whatever the process's mask.
+/// Creates a directory with all bits of `mode`, regardless of the umask.
 fn mkdir_with_mode(parent: &OwnedFd, name: &OsStr, mode: Mode) -> rustix::io::Result<()> {
     mkdirat(parent, name, mode)?;
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-    let made = openat(parent, name, flags, Mode::empty())?;
-    fchmod(&made, Mode::from_raw_mode(fstat(&made)?.st_mode) | mode)
+    let created = openat(parent, name, flags, Mode::empty())?;
+    fchmod(&created, Mode::from_raw_mode(fstat(&created)?.st_mode) | mode)
 }
 
-/// Where a link leads; `None`: it is none.
-fn link_target(folder: &OwnedFd, name: &OsStr) -> Option<PathBuf> {
-    let target = readlinkat(folder, name, Vec::new()).ok()?;
+/// Returns the target of a symlink, or `None` if `name` is not one.
+fn link_target(dir: &OwnedFd, name: &OsStr) -> Option<PathBuf> {
+    let target = readlinkat(dir, name, Vec::new()).ok()?;
     Some(OsString::from_vec(target.into_bytes()).into())
 }
 
-/// Makes an empty file at `path` inside `root` unless something is there, and opens it to mount on.
+/// Opens `path` inside `root` as a mount point, creating an empty file if it is missing.
 pub fn touch_in_root(root: impl AsFd, path: &Path) -> Result<OwnedFd> {
     match open_in_root(&root, path, OFlags::PATH, 0) {
         Err(error) if error.is_not_found() => {}
         other => return other,
     }
-    let mut place = path.to_owned();
+    let mut current = path.to_owned();
     for _ in 0..LINKS_MAX {
-        let name = place.file_name().ok_or_else(|| Error::new("file without a name", libc::EINVAL))?;
-        let parent = place.parent().unwrap_or(Path::new("/"));
-        let folder = mkdir_all_in_root(&root, parent, 0o755)?;
-        if let Some(target) = link_target(&folder, name) {
-            place = parent.join(target);
+        let name = current.file_name().ok_or_else(|| Error::new("file without a name", libc::EINVAL))?;
+        let parent = current.parent().unwrap_or(Path::new("/"));
+        let dir = mkdir_all_in_root(&root, parent, 0o755)?;
+        if let Some(target) = link_target(&dir, name) {
+            current = parent.join(target);
             continue;
         }
         let flags = OFlags::CREATE | OFlags::WRONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        openat(&folder, name, flags, Mode::from_raw_mode(0o644)).context(|| format!("create {}", path.display()))?;
+        openat(&dir, name, flags, Mode::from_raw_mode(0o644)).context(|| format!("create {}", path.display()))?;
         return open_in_root(&root, path, OFlags::PATH, 0);
     }
     Err(Error::new(format!("create {}", path.display()), libc::ELOOP))
 }
 
-/// Reads a small file inside `root`; `None` when it is not there or is no file.
+/// Reads up to `bytes_max` bytes of a file inside `root`. Returns `None` if it is missing or not a regular file.
 pub fn read_in_root(root: impl AsFd, path: &Path, bytes_max: u64) -> Result<Option<Vec<u8>>> {
     use std::io::Read;
     let file = match open_in_root(root, path, OFlags::RDONLY | OFlags::NONBLOCK, 0) {
@@ -153,7 +154,7 @@ pub fn read_in_root(root: impl AsFd, path: &Path, bytes_max: u64) -> Result<Opti
     Ok(Some(content))
 }
 
-/// Makes a device node in the folder `dir`.
+/// Creates a device node in `dir`. Succeeds if the name exists.
 pub fn mknod(dir: impl AsFd, name: &Path, character: bool, device: (u32, u32), mode: u32) -> Result<()> {
     let kind = if character { FileType::CharacterDevice } else { FileType::BlockDevice };
     let number = rustix::fs::makedev(device.0, device.1);
@@ -163,7 +164,7 @@ pub fn mknod(dir: impl AsFd, name: &Path, character: bool, device: (u32, u32), m
     }
 }
 
-/// A device node: whether it is a character device, its major and minor number, and its mode with owner and group.
+/// Type, numbers, mode and owner of a device node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DeviceNode {
     pub character: bool,
@@ -174,7 +175,7 @@ pub struct DeviceNode {
     pub gid: u32,
 }
 
-/// `None` when there is something else or nothing at `path`.
+/// Returns `None` if `path` is missing or not a device node.
 pub fn device_node(path: &Path) -> Option<DeviceNode> {
     let stat = statat(CWD, path, AtFlags::empty()).ok()?;
     let character = match FileType::from_raw_mode(stat.st_mode) {
@@ -192,7 +193,7 @@ pub fn device_node(path: &Path) -> Option<DeviceNode> {
     })
 }
 
-/// Gives a file new content in one step: who reads it sees the old or the new, whole. `durable`: also after a power cut.
+/// Atomically replaces the content of a file. With `durable`, the change also survives a power failure.
 pub fn replace(path: &Path, content: &[u8], durable: bool) -> Result<()> {
     let mut temporary = path.as_os_str().to_owned();
     temporary.push(".tmp");
@@ -211,22 +212,23 @@ pub fn replace(path: &Path, content: &[u8], durable: bool) -> Result<()> {
     write().inspect_err(|_| drop(std::fs::remove_file(&temporary))).context(|| format!("write {}", path.display()))
 }
 
-/// Writes everything of the file system that holds `path` to disk.
+/// Flushes the whole file system that holds `path` to disk.
+// RENAME: sync_file_system
 pub fn sync_of(path: &Path) -> Result<()> {
     let file = File::open(path).context(|| format!("open {}", path.display()))?;
     rustix::fs::syncfs(&file).context(|| format!("sync {}", path.display()))
 }
 
-/// Writes the names in a folder to disk.
+/// Flushes the entries of a directory to disk.
 pub fn sync_dir(path: &Path) -> Result<()> {
-    let what = || format!("sync {}", path.display());
-    File::open(path).context(what)?.sync_all().context(what)
+    let operation = || format!("sync {}", path.display());
+    File::open(path).context(operation)?.sync_all().context(operation)
 }
 
-/// Removes a file or a folder with its content; succeeds when there is none.
+/// Removes a file or a directory tree. Succeeds if `path` does not exist.
 pub fn remove_all(path: &Path) -> Result<()> {
     let result = match std::fs::symlink_metadata(path) {
-        Ok(metadata) if metadata.is_dir() => remove_folder(path).map_err(std::io::Error::from),
+        Ok(metadata) if metadata.is_dir() => remove_dir_tree(path).map_err(std::io::Error::from),
         Ok(_) => std::fs::remove_file(path),
         Err(error) => Err(error),
     };
@@ -236,22 +238,22 @@ pub fn remove_all(path: &Path) -> Result<()> {
     }
 }
 
-fn remove_folder(path: &Path) -> rustix::io::Result<()> {
-    let top = openat(CWD, path, inner_folder_flags(), Mode::empty())?;
+fn remove_dir_tree(path: &Path) -> rustix::io::Result<()> {
+    let top = openat(CWD, path, subdir_flags(), Mode::empty())?;
     let mut moved = 0;
     loop {
         let before = moved;
-        clear(&top, &top, REMOVED_LEVELS, &mut moved)?;
+        clear(&top, &top, REMOVE_DEPTH_MAX, &mut moved)?;
         if moved == before {
             return unlinkat(CWD, path, AtFlags::REMOVEDIR);
         }
     }
 }
 
-/// Removes what is in `folder`, and moves to `top` what lies more than `levels` deeper. `moved` counts the names given.
-fn clear(folder: &OwnedFd, top: &OwnedFd, levels: usize, moved: &mut u64) -> rustix::io::Result<()> {
-    let entries = match Dir::read_from(folder) {
-        // Somebody else removes it too.
+/// Empties `dir`, moving directories more than `levels` deep to `top`. `moved` counts the names used there.
+fn clear(dir: &OwnedFd, top: &OwnedFd, levels: usize, moved: &mut u64) -> rustix::io::Result<()> {
+    let entries = match Dir::read_from(dir) {
+        // It was removed concurrently.
         Err(Errno::NOENT) => return Ok(()),
         other => other?,
     };
@@ -261,39 +263,39 @@ fn clear(folder: &OwnedFd, top: &OwnedFd, levels: usize, moved: &mut u64) -> rus
         if name == c"." || name == c".." {
             continue;
         }
-        let is_folder = entry.file_type() == FileType::Directory;
-        if (!is_folder && unlink(folder, name, AtFlags::empty())?) || unlink(folder, name, AtFlags::REMOVEDIR)? {
+        let is_dir = entry.file_type() == FileType::Directory;
+        if (!is_dir && unlink(dir, name, AtFlags::empty())?) || unlink(dir, name, AtFlags::REMOVEDIR)? {
             continue;
         }
         if levels == 0 {
-            move_up(folder, name, top, moved)?;
+            move_up(dir, name, top, moved)?;
             continue;
         }
-        let inner = match openat(folder, name, inner_folder_flags(), Mode::empty()) {
+        let inner = match openat(dir, name, subdir_flags(), Mode::empty()) {
             Err(Errno::NOENT) => continue,
             other => other?,
         };
         clear(&inner, top, levels - 1, moved)?;
-        if !unlink(folder, name, AtFlags::REMOVEDIR)? {
+        if !unlink(dir, name, AtFlags::REMOVEDIR)? {
             return Err(Errno::NOTEMPTY);
         }
     }
     Ok(())
 }
 
-/// Whether it is gone; `false`: it is a folder, and not an empty one if that was asked for.
-fn unlink(folder: &OwnedFd, name: &CStr, flags: AtFlags) -> rustix::io::Result<bool> {
-    match unlinkat(folder, name, flags) {
+/// Returns `false` if the entry remains because it is a directory, or with `REMOVEDIR` a non-empty one.
+fn unlink(dir: &OwnedFd, name: &CStr, flags: AtFlags) -> rustix::io::Result<bool> {
+    match unlinkat(dir, name, flags) {
         Ok(()) | Err(Errno::NOENT) => Ok(true),
         Err(Errno::ISDIR | Errno::NOTEMPTY | Errno::EXIST) => Ok(false),
         Err(error) => Err(error),
     }
 }
 
-fn move_up(folder: &OwnedFd, name: &CStr, top: &OwnedFd, moved: &mut u64) -> rustix::io::Result<()> {
+fn move_up(dir: &OwnedFd, name: &CStr, top: &OwnedFd, moved: &mut u64) -> rustix::io::Result<()> {
     loop {
         *moved += 1;
-        match renameat(folder, name, top, format!(".{moved}")) {
+        match renameat(dir, name, top, format!(".{moved}")) {
             // The name is taken.
             Err(Errno::NOTEMPTY | Errno::EXIST | Errno::NOTDIR) => {}
             Err(Errno::NOENT) => return Ok(()),
@@ -302,20 +304,21 @@ fn move_up(folder: &OwnedFd, name: &CStr, top: &OwnedFd, moved: &mut u64) -> rus
     }
 }
 
-/// For a folder that is no link.
-fn inner_folder_flags() -> OFlags {
+/// Flags that open a directory without following a symlink.
+fn subdir_flags() -> OFlags {
     OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC
 }
 
-/// Bytes and inodes below `path`, each hard link counted once; what vanishes meanwhile is left out.
+/// Returns the bytes and inodes used below `path`. Hard links count once; entries that vanish during the walk are
+/// skipped.
 #[must_use]
 pub fn disk_usage(path: &Path) -> (u64, u64) {
     let (mut bytes, mut inodes) = (0, 0);
     let mut linked = std::collections::BTreeSet::new();
-    // One for each level: a list of what is still to come would fill the memory with the names that a program makes.
+    // One iterator per level, because a queue of pending names could be made arbitrarily large by a container.
     let mut open = std::fs::read_dir(path).into_iter().collect::<Vec<_>>();
-    while let Some(folder) = open.last_mut() {
-        let Some(entry) = folder.next() else {
+    while let Some(dir) = open.last_mut() {
+        let Some(entry) = dir.next() else {
             open.pop();
             continue;
         };
@@ -333,13 +336,13 @@ pub fn disk_usage(path: &Path) -> (u64, u64) {
     (bytes, inodes)
 }
 
-/// Whether `path` lies in a `proc` file system.
+/// Returns whether `path` is on a procfs.
 #[must_use]
 pub fn is_proc(path: &Path) -> bool {
     rustix::fs::statfs(path).is_ok_and(|stat| stat.f_type == rustix::fs::PROC_SUPER_MAGIC)
 }
 
-/// Whether both paths are on one file system; what is not there is on none.
+/// Returns whether both paths exist and are on the same file system.
 #[must_use]
 pub fn same_file_system(a: &Path, b: &Path) -> bool {
     let device = |path: &Path| std::fs::metadata(path).map(|metadata| metadata.dev()).ok();
@@ -386,7 +389,7 @@ mod tests {
     }
 
     #[test]
-    fn links_are_refused_where_none_may_be() {
+    fn without_links_rejects_symlinks() {
         let dir = tempfile::tempdir().unwrap();
         let (inner, outer) = (dir.path().join("inner"), dir.path().join("outer"));
         std::fs::create_dir_all(inner.join("a")).unwrap();
@@ -404,9 +407,9 @@ mod tests {
         assert!(!outer.join("x").exists() && !inner.join("a/x").exists());
     }
 
-    /// As images have them: `/etc/resolv.conf` of systemd, `/var/run`.
+    /// Common in images: systemd's `/etc/resolv.conf` and `/var/run`.
     #[test]
-    fn links_to_what_is_missing_are_followed() {
+    fn follows_dangling_symlinks() {
         let dir = tempfile::tempdir().unwrap();
         let link = |target: &str, name: &str| std::os::unix::fs::symlink(target, dir.path().join(name)).unwrap();
         std::fs::create_dir(dir.path().join("etc")).unwrap();
@@ -423,7 +426,7 @@ mod tests {
     }
 
     #[test]
-    fn folders_of_any_depth_are_removed() {
+    fn removes_directories_of_any_depth() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("top");
         std::fs::create_dir_all(path.join(".1/taken")).unwrap();
@@ -433,7 +436,7 @@ mod tests {
         let mut current = open_dir(&path).unwrap();
         for _ in 0..20_000 {
             mkdirat(&current, "a", Mode::from_raw_mode(0o755)).unwrap();
-            current = openat(&current, "a", inner_folder_flags(), Mode::empty()).unwrap();
+            current = openat(&current, "a", subdir_flags(), Mode::empty()).unwrap();
         }
         drop(current);
         remove_all(&path).unwrap();

@@ -1,10 +1,10 @@
-//! Facts of the machine.
+//! Information about the host.
 
 use std::path::Path;
 
 use crate::{Context, Result};
 
-/// What a node reports about its machine.
+/// The machine information that a node reports.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Machine {
     pub hostname: String,
@@ -16,25 +16,25 @@ pub struct Machine {
     pub kernel_version: String,
     /// `Debian GNU/Linux 12 (bookworm)`.
     pub os_image: String,
-    /// Go's word for it: `amd64`.
+    /// The `GOARCH` name: `amd64`.
     pub architecture: String,
     pub machine_id: String,
     pub system_uuid: String,
     pub boot_id: String,
 }
 
-/// Size and use of a file system, in bytes and inodes.
+/// Capacity and usage of a file system, in bytes and inodes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct FsStat {
     pub capacity: u64,
-    /// Free for anyone but root's reserve.
+    /// Free bytes, excluding those reserved for root.
     pub available: u64,
     pub used: u64,
     pub inodes: u64,
     pub inodes_free: u64,
 }
 
-/// Reads the facts; what cannot be read is empty.
+/// Reads the machine information. Fields that cannot be read are empty.
 #[must_use]
 pub fn machine() -> Machine {
     let uname = rustix::system::uname();
@@ -61,28 +61,28 @@ pub fn kernel_version() -> (u32, u32) {
     (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0))
 }
 
-/// Changes with every boot of the machine.
+/// Returns an ID that changes with every boot.
 #[must_use]
 pub fn boot_id() -> String {
     first_of(&["/proc/sys/kernel/random/boot_id"])
 }
 
-/// Bytes that can be used without swapping.
+/// Returns the bytes of memory that are available without swapping.
 #[must_use]
 pub fn memory_available() -> u64 {
     meminfo_bytes(&read("/proc/meminfo"), "MemAvailable")
 }
 
-/// CPU time of all processes since the machine started, in nanoseconds.
+/// Returns the CPU time of all processes since boot, in nanoseconds.
 #[must_use]
 pub fn cpu_usage_nanos() -> u64 {
     /// `USER_HZ`, which is the same on all machines.
     const NANOS_PER_TICK: u64 = 1_000_000_000 / 100;
     let text = read("/proc/stat");
     let ticks =
-        |line: &str| -> Vec<u64> { line.split_whitespace().skip(1).filter_map(|word| word.parse().ok()).collect() };
+        |line: &str| -> Vec<u64> { line.split_whitespace().skip(1).filter_map(|field| field.parse().ok()).collect() };
     match text.lines().next().map(ticks).as_deref() {
-        // Everything but what nobody used. Source: proc(5).
+        // All time except idle and iowait. Source: proc(5).
         Some([user, nice, system, _idle, _iowait, irq, softirq, ..]) => {
             (user + nice + system + irq + softirq) * NANOS_PER_TICK
         }
@@ -90,8 +90,9 @@ pub fn cpu_usage_nanos() -> u64 {
     }
 }
 
-/// Process ids in use, and how many there can be. Each thread needs one.
+/// Returns the number of PIDs in use and the maximum. Each thread uses one.
 #[must_use]
+// RENAME: pid_usage
 pub fn process_ids() -> Option<(u64, u64)> {
     let limits = ["pid_max", "threads-max"].map(|file| read(&format!("/proc/sys/kernel/{file}")));
     let max = limits.iter().filter_map(|limit| limit.trim().parse().ok()).min()?;
@@ -101,7 +102,7 @@ pub fn process_ids() -> Option<(u64, u64)> {
     Some((used, max))
 }
 
-/// Go's word for the architecture.
+/// Returns the `GOARCH` name of the architecture.
 #[must_use]
 pub fn architecture() -> &'static str {
     match std::env::consts::ARCH {
@@ -111,7 +112,7 @@ pub fn architecture() -> &'static str {
     }
 }
 
-/// The file system that holds `path`.
+/// Returns the statistics of the file system that holds `path`.
 pub fn statfs(path: &Path) -> Result<FsStat> {
     let stat = rustix::fs::statvfs(path).context(|| format!("stat the file system of {}", path.display()))?;
     Ok(FsStat {
@@ -123,7 +124,7 @@ pub fn statfs(path: &Path) -> Result<FsStat> {
     })
 }
 
-/// Nanoseconds since the epoch.
+/// Returns the time in nanoseconds since the epoch.
 #[must_use]
 pub fn now_nanos() -> i64 {
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
@@ -155,7 +156,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_machine_has_cpus_and_memory() {
+    fn reads_machine_information() {
         assert!(process_ids().is_some_and(|(used, max)| 0 < used && used < max));
         let machine = machine();
         assert!(machine.cpus > 0 && machine.memory > 0 && !machine.kernel_version.is_empty());

@@ -1,19 +1,19 @@
-//! System calls: namespaces, cgroups, mounts, processes.
+//! Safe wrappers for the system calls that containers need.
 //!
-//! The only crate of the workspace with `unsafe` code; everything it hands out is safe to call. It knows the kernel and
-//! nothing of Kubernetes. Calls block: callers on an async runtime use a blocking thread.
+//! This is the only crate of the workspace with `unsafe` code. It knows nothing about Kubernetes. All calls block, so
+//! async callers use a blocking thread.
 //!
-//! - [`mount`]: mounts by path and by descriptor, overlay file systems, propagation, the mount table
-//! - [`fs`]: paths inside a root that cannot be escaped, atomic file replacement, disk usage
-//! - [`cgroup`]: one interface over cgroup v1, v2 and the hybrid of both
-//! - [`process`]: cloning single-threaded processes, waiting, signals, start times
-//! - [`caps`], [`seccomp`], [`lsm`]: what a process may do
-//! - [`netns`]: named network namespaces
-//! - [`pty`], [`unix`]: terminals, and sockets that carry descriptors
-//! - [`info`]: facts of the machine
-//! - [`Allocator`]: memory on the heap
+//! - [`mount`]: mounts by path and by descriptor, overlays, propagation, the mount table
+//! - [`fs`]: path resolution confined to a root, atomic file replacement, disk usage
+//! - [`cgroup`]: one interface to cgroup v1, v2 and hybrid hosts
+//! - [`process`]: forking single-threaded processes, waiting, signals, start times
+//! - [`caps`], [`seccomp`], [`lsm`]: capabilities, system call filters, AppArmor and SELinux
+//! - [`netns`], [`userns`]: named network namespaces, user namespaces
+//! - [`pty`], [`unix`]: pseudo-terminals, and sockets that pass descriptors
+//! - [`info`]: information about the host
+//! - [`Allocator`]: the global allocator
 //!
-//! Mount operations use the descriptor-based mount interface, so Linux 5.12 is the oldest kernel that works.
+//! The oldest supported kernel is Linux 5.15.
 
 mod allocator;
 pub mod caps;

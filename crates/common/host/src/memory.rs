@@ -1,14 +1,16 @@
-//! Memory of this process: what it can give back.
+//! Reduces the resident memory of this process.
 
 use std::ops::Range;
 
 use crate::{Context, Result};
 
-/// Unmaps the program's own code and constants, so that only what is used from now on is resident: starting touches far
-/// more than idling does. What is needed again comes back from the page cache. Returns the bytes of the mappings.
+/// Drops the resident pages of the executable's code and constants, because startup touches far more of them than an
+/// idle process needs. They are faulted in again from the page cache on demand. Returns the size of the mappings in
+/// bytes.
+// RENAME: drop_executable_pages
 pub fn give_back_program() -> Result<usize> {
     let smaps = std::fs::read_to_string("/proc/self/smaps").context(|| "read /proc/self/smaps".to_owned())?;
-    let program = std::fs::read_link("/proc/self/exe").context(|| "find this program".to_owned())?;
+    let program = std::fs::read_link("/proc/self/exe").context(|| "resolve /proc/self/exe".to_owned())?;
     let mut bytes = 0;
     for Range { start, end } in clean_ranges(&smaps, &program.to_string_lossy()) {
         // SAFETY: the range is a mapping of this program's file that cannot be written, and no page of it differs from
@@ -17,14 +19,14 @@ pub fn give_back_program() -> Result<usize> {
         let result =
             unsafe { libc::madvise(std::ptr::without_provenance_mut(start), end - start, libc::MADV_DONTNEED) };
         if result != 0 {
-            return Err(std::io::Error::last_os_error()).context(|| "give back memory".to_owned());
+            return Err(std::io::Error::last_os_error()).context(|| "drop executable pages".to_owned());
         }
         bytes += end - start;
     }
     Ok(bytes)
 }
 
-/// Mappings of `program` that are read-only and the same as the file.
+/// Returns the read-only mappings of `program` that have no private pages.
 fn clean_ranges(smaps: &str, program: &str) -> Vec<Range<usize>> {
     let mut found = Vec::new();
     let mut current: Option<Range<usize>> = None;
@@ -35,24 +37,25 @@ fn clean_ranges(smaps: &str, program: &str) -> Vec<Range<usize>> {
             && let Some(range) = current.take()
             && rest.split_whitespace().next() == Some("0")
         {
-            // Pages that were written while that was possible, such as relocated pointers, are not the file's any more.
+            // Pages written before the mapping became read-only, such as relocations, differ from the file.
             found.push(range);
         }
     }
     found
 }
 
-/// Addresses, permissions and path of an entry's first line. Source: proc(5) `/proc/pid/maps`.
+/// Parses the address range, permissions and path from the first line of an entry. Source: proc(5) `/proc/pid/maps`.
 fn mapping(line: &str) -> Option<(Range<usize>, &str, &str)> {
-    let mut words = line.splitn(6, ' ');
-    let (start, end) = words.next()?.split_once('-')?;
+    let mut columns = line.splitn(6, ' ');
+    let (start, end) = columns.next()?.split_once('-')?;
     let address = |text| usize::from_str_radix(text, 16).ok();
     let range = address(start)?..address(end)?;
-    Some((range, words.next()?, words.nth(3).unwrap_or_default().trim_start()))
+    Some((range, columns.next()?, columns.nth(3).unwrap_or_default().trim_start()))
 }
 
-/// Processor time of this process so far, in clock ticks.
+/// Returns the CPU time of this process in clock ticks.
 #[must_use]
+// RENAME: cpu_ticks
 pub fn processor_ticks() -> u64 {
     let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
     // The second field is the name in parentheses and may hold anything; `utime` and `stime` are the 14th and 15th.
@@ -65,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_clean_mappings_of_the_program_are_named() {
+    fn selects_only_clean_mappings_of_the_executable() {
         let smaps = "\
 55d0-55e0 r--p 00000000 fe:00 123                        /bin/program
 Size:  4 kB
@@ -85,7 +88,7 @@ Anonymous:             4 kB
     }
 
     #[test]
-    fn a_program_goes_on_without_its_pages() {
+    fn keeps_running_after_dropping_executable_pages() {
         assert!(give_back_program().unwrap() > 0);
         assert_eq!(std::hint::black_box("constants").len(), 9);
         assert!(processor_ticks() < u64::MAX);

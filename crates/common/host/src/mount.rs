@@ -1,4 +1,4 @@
-//! Mounts: by path, by descriptor, overlays, propagation, and the table of what is mounted.
+//! Mounts by path and by descriptor, overlays, propagation, and the mount table.
 
 mod overlay;
 
@@ -16,25 +16,25 @@ use rustix::mount::{
 use crate::{Context, Error, Result};
 
 pub use overlay::{OverlayUpper, distinct_layers, overlay, overlay_at};
-/// Flags of a mount, as `mount(2)` takes them.
+/// Flags of `mount(2)`.
 pub use rustix::mount::MountFlags as Flags;
 
-/// Who sees mounts made below a mount.
+/// The propagation type of a mount. See mount_namespaces(7).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Propagation {
     Private,
-    /// Receives, does not send.
+    /// Receives mount events but does not send them.
     Slave,
     Shared,
 }
 
-/// How a directory or file is bound to a second place.
+/// Options of a bind mount.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct BindOptions {
     pub readonly: bool,
-    /// Read-only for everything mounted below too.
+    /// Also makes submounts read-only.
     pub recursive_readonly: bool,
-    /// Takes along what is mounted below.
+    /// Includes submounts.
     pub recursive: bool,
 }
 
@@ -49,9 +49,9 @@ pub struct Attributes {
 /// One line of the mount table.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MountInfo {
-    /// Number of the file system's device: `98:0`.
+    /// Major and minor number of the device: `98:0`.
     pub device: String,
-    /// Folder inside the file system that is mounted.
+    /// The directory of the file system that is the root of this mount.
     pub root: PathBuf,
     pub target: PathBuf,
     pub fs_type: String,
@@ -76,7 +76,7 @@ pub fn tmpfs(target: &Path, size: u64, mode: u32) -> Result<()> {
     mount("tmpfs", target, "tmpfs", MountFlags::NOSUID | MountFlags::NODEV, &format!("{size}mode={mode:o}"))
 }
 
-/// Binds `source` to `target`, which must exist.
+/// Bind-mounts `source` at `target`, which must exist.
 pub fn bind(source: &Path, target: &Path, options: BindOptions) -> Result<()> {
     let tree = clone_tree(source, options.recursive)?;
     if options.readonly || options.recursive_readonly {
@@ -86,28 +86,28 @@ pub fn bind(source: &Path, target: &Path, options: BindOptions) -> Result<()> {
     attach_at(&tree, target)
 }
 
-/// Takes a mount away; succeeds when there is none.
+/// Unmounts `target`. Succeeds if nothing is mounted there.
 pub fn umount(target: &Path) -> Result<()> {
-    tolerate(unmount(target, UnmountFlags::NOFOLLOW), target)
+    ignore_not_mounted(unmount(target, UnmountFlags::NOFOLLOW), target)
 }
 
-/// Takes a mount away even while it is in use; succeeds when there is none.
+/// Lazily unmounts `target`, even if it is busy. Succeeds if nothing is mounted there.
 pub fn umount_detach(target: &Path) -> Result<()> {
-    tolerate(unmount(target, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW), target)
+    ignore_not_mounted(unmount(target, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW), target)
 }
 
-fn tolerate(result: rustix::io::Result<()>, target: &Path) -> Result<()> {
+fn ignore_not_mounted(result: rustix::io::Result<()>, target: &Path) -> Result<()> {
     match result {
         Err(Errno::INVAL | Errno::NOENT) => Ok(()),
         other => other.context(|| format!("unmount {}", target.display())),
     }
 }
 
-/// Takes away every mount below `folder`, the last made first. Returns those that stayed. The folder itself may be a disk of
-/// the user's, and links may lead to it.
-pub fn umount_below(folder: &Path) -> Result<Vec<(PathBuf, Error)>> {
-    let folder = folder.canonicalize().unwrap_or_else(|_| folder.to_owned());
-    let is_below = |info: &MountInfo| info.target != folder && info.target.starts_with(&folder);
+/// Lazily unmounts everything below `dir`, newest first, and returns the failures. `dir` may be reached through
+/// symlinks, and stays mounted if it is a mount point itself.
+pub fn umount_below(dir: &Path) -> Result<Vec<(PathBuf, Error)>> {
+    let dir = dir.canonicalize().unwrap_or_else(|_| dir.to_owned());
+    let is_below = |info: &MountInfo| info.target != dir && info.target.starts_with(&dir);
     let mut failed = Vec::new();
     for info in mounts()?.into_iter().rev().filter(is_below) {
         if let Err(error) = umount_detach(&info.target) {
@@ -117,7 +117,7 @@ pub fn umount_below(folder: &Path) -> Result<Vec<(PathBuf, Error)>> {
     Ok(failed)
 }
 
-/// Changes who sees mounts below `target`.
+/// Changes the propagation type of the mount at `target`.
 pub fn set_propagation(target: &Path, propagation: Propagation, recursive: bool) -> Result<()> {
     let mut flags = match propagation {
         Propagation::Private => MountPropagationFlags::PRIVATE,
@@ -130,7 +130,7 @@ pub fn set_propagation(target: &Path, propagation: Propagation, recursive: bool)
     mount_change(target, flags).context(|| format!("change the propagation of {}", target.display()))
 }
 
-/// Makes `path` a shared mount point of its own, so that mounts travel into containers and back.
+/// Makes `path` a shared mount, bind-mounting it onto itself if necessary.
 pub fn make_shared(path: &Path) -> Result<()> {
     if !is_mountpoint(path)? {
         bind(path, path, BindOptions { recursive: true, ..BindOptions::default() })?;
@@ -138,7 +138,7 @@ pub fn make_shared(path: &Path) -> Result<()> {
     set_propagation(path, Propagation::Shared, false)
 }
 
-/// A detached copy of the mount at `path`, to be changed and then attached.
+/// Returns a detached clone of the mount at `path`, which can be changed before it is attached.
 pub fn clone_tree(path: &Path, recursive: bool) -> Result<OwnedFd> {
     let mut flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC;
     if recursive {
@@ -147,7 +147,7 @@ pub fn clone_tree(path: &Path, recursive: bool) -> Result<OwnedFd> {
     open_tree(CWD, path, flags).context(|| format!("clone the mount of {}", path.display()))
 }
 
-/// A detached copy of what `file` refers to.
+/// Returns a detached bind mount of `file`.
 pub fn clone_tree_of(file: impl AsFd, recursive: bool) -> Result<OwnedFd> {
     let mut flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::AT_EMPTY_PATH;
     if recursive {
@@ -156,19 +156,19 @@ pub fn clone_tree_of(file: impl AsFd, recursive: bool) -> Result<OwnedFd> {
     open_tree(file, "", flags).context(|| "clone a mount".to_owned())
 }
 
-/// Puts a detached mount onto the file or folder that `target` refers to.
+/// Attaches a detached mount at the file or directory `target`.
 pub fn attach(tree: impl AsFd, target: impl AsFd) -> Result<()> {
     let flags = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_T_EMPTY_PATH;
     move_mount(tree, "", target, "", flags).context(|| "attach a mount".to_owned())
 }
 
-/// Puts a detached mount at a path.
+/// Attaches a detached mount at a path.
 pub fn attach_at(tree: impl AsFd, target: &Path) -> Result<()> {
     move_mount(tree, "", CWD, target, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)
         .context(|| format!("attach a mount at {}", target.display()))
 }
 
-/// Changes a mount that is named by a descriptor.
+/// Changes the attributes of the mount that `tree` refers to.
 pub fn set_attributes(tree: impl AsFd, attributes: Attributes) -> Result<()> {
     let mut attr = libc::mount_attr { attr_set: 0, attr_clr: 0, propagation: 0, userns_fd: 0 };
     if attributes.readonly {
@@ -183,11 +183,11 @@ pub fn set_attributes(tree: impl AsFd, attributes: Attributes) -> Result<()> {
     mount_setattr(tree, &attr, attributes.recursive).context(|| "change the attributes of a mount".to_owned())
 }
 
-/// Shows the files of a detached mount with owners shifted as the user namespace `userns` maps them.
+/// Idmaps a detached mount with the mappings of the user namespace `userns`.
 pub fn set_id_map(tree: impl AsFd, userns: impl AsFd) -> Result<()> {
     let userns_fd = u64::try_from(userns.as_fd().as_raw_fd()).unwrap_or(0);
     let attr = libc::mount_attr { attr_set: libc::MOUNT_ATTR_IDMAP, attr_clr: 0, propagation: 0, userns_fd };
-    mount_setattr(tree, &attr, false).context(|| "map the owners of a mount".to_owned())
+    mount_setattr(tree, &attr, false).context(|| "idmap a mount".to_owned())
 }
 
 fn mount_setattr(tree: impl AsFd, attr: &libc::mount_attr, recursive: bool) -> std::io::Result<()> {
@@ -207,11 +207,11 @@ fn mount_setattr(tree: impl AsFd, attr: &libc::mount_attr, recursive: bool) -> s
     if result == 0 { Ok(()) } else { Err(std::io::Error::last_os_error()) }
 }
 
-/// A detached mount of a new file system of type `fs_type`. An option without a value is a flag.
+/// Returns a detached mount of a new file system of type `fs_type`. An option with an empty value is a flag.
 pub fn filesystem(fs_type: &str, options: &[(&str, &str)], attributes: NewAttributes) -> Result<OwnedFd> {
-    let what = || format!("mount {fs_type}");
-    let context = fsopen(fs_type, FsOpenFlags::FSOPEN_CLOEXEC).context(what)?;
-    fsconfig_set_string(&context, "source", fs_type).context(what)?;
+    let operation = || format!("mount {fs_type}");
+    let context = fsopen(fs_type, FsOpenFlags::FSOPEN_CLOEXEC).context(operation)?;
+    fsconfig_set_string(&context, "source", fs_type).context(operation)?;
     for (name, value) in options {
         let result = match *value {
             "" => rustix::mount::fsconfig_set_flag(&context, *name),
@@ -219,13 +219,13 @@ pub fn filesystem(fs_type: &str, options: &[(&str, &str)], attributes: NewAttrib
         };
         result.context(|| format!("mount {fs_type} with {name}={value}"))?;
     }
-    fsconfig_create(&context).context(what)?;
+    fsconfig_create(&context).context(operation)?;
     let mut flags = MountAttrFlags::empty();
     flags.set(MountAttrFlags::MOUNT_ATTR_RDONLY, attributes.readonly);
     flags.set(MountAttrFlags::MOUNT_ATTR_NOSUID, attributes.nosuid);
     flags.set(MountAttrFlags::MOUNT_ATTR_NODEV, attributes.nodev);
     flags.set(MountAttrFlags::MOUNT_ATTR_NOEXEC, attributes.noexec);
-    fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, flags).context(what)
+    fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, flags).context(operation)
 }
 
 /// Attributes of a new mount.
@@ -237,20 +237,20 @@ pub struct NewAttributes {
     pub noexec: bool,
 }
 
-/// A detached copy of the folder at `path` whose owners are shifted as `userns` maps them.
+/// Returns a detached bind mount of `path`, idmapped with the mappings of `userns`.
 pub fn clone_mapped(path: &Path, userns: impl AsFd) -> Result<OwnedFd> {
     let tree = clone_tree(path, false)?;
     set_id_map(&tree, userns)?;
     Ok(tree)
 }
 
-/// The mount table of this process, in the order of mounting.
+/// Reads the mount table of this process, oldest mount first.
 pub fn mounts() -> Result<Vec<MountInfo>> {
     let table = std::fs::read("/proc/self/mountinfo").context(|| "read /proc/self/mountinfo".to_owned())?;
     Ok(String::from_utf8_lossy(&table).lines().filter_map(parse_mountinfo).collect())
 }
 
-/// Whether something is mounted at `path`; nothing is where there is no such path.
+/// Returns whether `path` exists and is a mount point.
 pub fn is_mountpoint(path: &Path) -> Result<bool> {
     let path = match path.canonicalize() {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(false),
@@ -259,22 +259,22 @@ pub fn is_mountpoint(path: &Path) -> Result<bool> {
     Ok(mounts()?.iter().any(|info| info.target == path))
 }
 
-/// Whether a container of one of these processes shows something in `folder`, under whatever path.
-pub fn is_in_containers(folder: &Path, pids: &[i32]) -> Result<bool> {
-    let Ok(folder) = folder.canonicalize() else { return Ok(false) };
+/// Returns whether any of these processes has `dir`, or something below it, mounted at any path in a container.
+pub fn is_in_containers(dir: &Path, pids: &[i32]) -> Result<bool> {
+    let Ok(dir) = dir.canonicalize() else { return Ok(false) };
     let own = mounts()?;
     Ok(pids.iter().any(|pid| {
-        // One that has ended shows nothing.
+        // A process that has exited has no mounts.
         let table = std::fs::read(format!("/proc/{pid}/mountinfo")).unwrap_or_default();
-        shows(&String::from_utf8_lossy(&table), &own, &folder)
+        has_foreign_mount(&String::from_utf8_lossy(&table), &own, &dir)
     }))
 }
 
-/// Whether `table` has a mount of what is in `folder`, other than those of the host, `own`.
-fn shows(table: &str, own: &[MountInfo], folder: &Path) -> bool {
-    let around = own.iter().filter(|info| folder.starts_with(&info.target));
-    let Some(disk) = around.max_by_key(|info| info.target.components().count()) else { return false };
-    let inside = disk.root.join(folder.strip_prefix(&disk.target).unwrap_or(folder));
+/// Returns whether `table` mounts anything from `dir` that the host's table `own` does not.
+fn has_foreign_mount(table: &str, own: &[MountInfo], dir: &Path) -> bool {
+    let ancestors = own.iter().filter(|info| dir.starts_with(&info.target));
+    let Some(disk) = ancestors.max_by_key(|info| info.target.components().count()) else { return false };
+    let inside = disk.root.join(dir.strip_prefix(&disk.target).unwrap_or(dir));
     let is_of_host = |info: &MountInfo| own.iter().any(|own| own.target == info.target && own.root == info.root);
     let mut mounts = table.lines().filter_map(parse_mountinfo);
     mounts.any(|info| info.device == disk.device && info.root.starts_with(&inside) && !is_of_host(&info))
@@ -302,7 +302,7 @@ fn parse_mountinfo(line: &str) -> Option<MountInfo> {
     })
 }
 
-/// Undoes the octal escapes of blanks in the mount table.
+/// Decodes the octal escapes that the mount table uses for whitespace.
 fn unescape(text: &str) -> String {
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text.as_bytes();
@@ -339,19 +339,19 @@ mod tests {
     }
 
     #[test]
-    fn containers_show_folders_of_the_host() {
+    fn detects_host_directories_mounted_in_containers() {
         let host = "1 0 8:1 / / rw - ext4 /dev/a rw\n2 1 8:2 /sub /data rw - ext4 /dev/b rw";
         let own: Vec<_> = host.lines().filter_map(parse_mountinfo).collect();
-        let is_shown = |line: &str, folder: &str| shows(line, &own, Path::new(folder));
+        let is_mounted = |line: &str, dir: &str| has_foreign_mount(line, &own, Path::new(dir));
         let volume = "9 8 8:2 /sub/volumes/x /mnt rw - ext4 /dev/b rw";
-        assert!(is_shown(volume, "/data/volumes"));
-        assert!(!is_shown(volume, "/data/volumes2") && !is_shown(volume, "/sub/volumes"));
-        // A process beside the containers sees the disk itself, as everybody does.
-        assert!(!is_shown(host, "/data"));
+        assert!(is_mounted(volume, "/data/volumes"));
+        assert!(!is_mounted(volume, "/data/volumes2") && !is_mounted(volume, "/sub/volumes"));
+        // A process outside any container has only the host's mounts.
+        assert!(!is_mounted(host, "/data"));
     }
 
     #[test]
-    fn binds_and_tmpfs_come_and_go() {
+    fn mounts_and_unmounts_binds_and_tmpfs() {
         let dir = tempfile::tempdir().unwrap();
         let (source, target) = (dir.path().join("source"), dir.path().join("target"));
         std::fs::create_dir(&source).unwrap();
@@ -369,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_on_a_disk_of_its_own_stays_mounted() {
+    fn umount_below_keeps_the_directory_itself_mounted() {
         let dir = tempfile::tempdir().unwrap();
         let (disk, link) = (dir.path().join("disk"), dir.path().join("link"));
         let inner = disk.join("inner");
@@ -387,16 +387,16 @@ mod tests {
     #[test]
     fn overlays_show_the_highest_layer() {
         let dir = tempfile::tempdir().unwrap();
-        let folder = |name: &str| {
+        let subdir = |name: &str| {
             let path = dir.path().join(r"odd\na:me, this").join(name);
             std::fs::create_dir_all(&path).unwrap();
             path
         };
-        let (low, high, target) = (folder("low"), folder("high"), folder("target"));
+        let (low, high, target) = (subdir("low"), subdir("high"), subdir("target"));
         std::fs::write(low.join("a"), "low").unwrap();
         std::fs::write(low.join("b"), "low").unwrap();
         std::fs::write(high.join("a"), "high").unwrap();
-        let upper = OverlayUpper { upper: &folder("upper"), work: &folder("work") };
+        let upper = OverlayUpper { upper: &subdir("upper"), work: &subdir("work") };
         let tree = overlay(&[low.clone(), high], Some(upper)).unwrap();
         attach_at(&tree, &target).unwrap();
         drop(tree);

@@ -1,4 +1,4 @@
-//! Network namespaces that have a name in the file system.
+//! Named network namespaces.
 
 use std::fs::File;
 use std::os::fd::{AsFd, OwnedFd};
@@ -9,7 +9,7 @@ use rustix::thread::{LinkNameSpaceType, UnshareFlags, move_into_link_name_space}
 use crate::mount::{BindOptions, bind, umount_detach};
 use crate::{Context, Error, Result};
 
-/// Where names of network namespaces live, as iproute2 has them.
+/// The directory of named network namespaces, shared with iproute2.
 pub const NETNS_DIR: &str = "/run/netns";
 
 #[must_use]
@@ -17,14 +17,14 @@ pub fn path_of(name: &str) -> PathBuf {
     Path::new(NETNS_DIR).join(name)
 }
 
-/// Makes a network namespace with a name under [`NETNS_DIR`]; its loopback interface is down.
+/// Creates a named network namespace in [`NETNS_DIR`]. Its loopback interface is down.
 pub fn create(name: &str) -> Result<PathBuf> {
     let path = path_of(name);
     create_at(&path)?;
     Ok(path)
 }
 
-/// Makes a network namespace that `path` holds open.
+/// Creates a network namespace and bind-mounts it at `path`.
 pub fn create_at(path: &Path) -> Result<()> {
     if let Some(parent) = path.parent() {
         std::fs::create_dir_all(parent).context(|| format!("create {}", parent.display()))?;
@@ -40,7 +40,7 @@ pub fn create_at(path: &Path) -> Result<()> {
     result
 }
 
-/// Takes the name away; the namespace ends with its last process. Succeeds when there is none.
+/// Removes the name of a namespace, which is destroyed with its last process. Succeeds if `path` does not exist.
 pub fn remove_at(path: &Path) -> Result<()> {
     if !path.exists() {
         return Ok(());
@@ -58,7 +58,7 @@ pub fn remove(name: &str) -> Result<()> {
     remove_at(&path_of(name))
 }
 
-/// The descriptor of a named namespace.
+/// Opens a named network namespace.
 pub fn open(path: &Path) -> Result<OwnedFd> {
     Ok(File::open(path).context(|| format!("open network namespace {}", path.display()))?.into())
 }
@@ -72,13 +72,13 @@ pub fn run_in<T: Send>(path: &Path, work: impl FnOnce() -> T + Send) -> Result<T
     })
 }
 
-/// Moves the calling thread into a network namespace, for good.
+/// Permanently moves the calling thread into a network namespace.
 pub fn enter(namespace: impl AsFd) -> Result<()> {
     move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))
         .context(|| "enter a network namespace".to_owned())
 }
 
-/// Gives the calling thread new namespaces.
+/// Moves the calling thread into new namespaces.
 pub(crate) fn unshare(flags: UnshareFlags) -> rustix::io::Result<()> {
     // SAFETY: none of the flags that callers in this crate pass is FILES, so no descriptor that another thread relies
     // on changes its meaning.
@@ -100,7 +100,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn namespaces_have_a_name_until_it_is_removed() {
+    fn creates_and_removes_named_namespaces() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("ns");
         create_at(&path).unwrap();

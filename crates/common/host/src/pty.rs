@@ -1,4 +1,4 @@
-//! Pseudo terminals.
+//! Pseudo-terminals.
 
 use std::os::fd::{AsFd, AsRawFd, FromRawFd, OwnedFd};
 
@@ -6,15 +6,15 @@ use rustix::fs::{CWD, Mode, OFlags};
 
 use crate::{Context, Result};
 
-/// Both ends of a terminal.
+/// Both ends of a pseudo-terminal.
 #[derive(Debug)]
 pub struct Pty {
     pub controller: OwnedFd,
-    /// The end for the program.
+    /// The end that the program uses.
     pub terminal: OwnedFd,
 }
 
-/// Opens a terminal of the `/dev/ptmx` that this process sees.
+/// Opens a pseudo-terminal from the `/dev/ptmx` of this mount namespace.
 pub fn open() -> Result<Pty> {
     let flags = OFlags::RDWR | OFlags::NOCTTY | OFlags::CLOEXEC;
     let controller =
@@ -28,7 +28,7 @@ pub fn open() -> Result<Pty> {
         libc::ioctl(controller.as_raw_fd(), libc::TIOCGPTPEER, libc::O_RDWR | libc::O_NOCTTY | libc::O_CLOEXEC)
     };
     let terminal = check(result).context(|| "open a terminal".to_owned())?;
-    // SAFETY: the descriptor was made by the call above and nobody else has it.
+    // SAFETY: the call above created the descriptor, so it has no other owner.
     let terminal = unsafe { OwnedFd::from_raw_fd(terminal) };
     Ok(Pty { controller, terminal })
 }

@@ -1,4 +1,4 @@
-//! Puts seccomp filters in force.
+//! Installs seccomp filters.
 
 use serde::{Deserialize, Serialize};
 
@@ -14,22 +14,22 @@ pub struct Instruction {
     pub k: u32,
 }
 
-/// Most instructions a filter may have. Source: linux/bpf_common.h `BPF_MAXINSNS`.
+/// Maximum length of a filter. Source: linux/bpf_common.h `BPF_MAXINSNS`.
 pub const INSTRUCTIONS_MAX: usize = 4096;
 
-/// Filters the system calls of this thread from now on. Needs `no_new_privs` or CAP_SYS_ADMIN.
+/// Installs a filter on the calling thread. Needs `no_new_privs` or CAP_SYS_ADMIN.
 pub fn install(program: &[Instruction]) -> Result<()> {
-    let what = || "install the seccomp filter".to_owned();
+    let operation = || "install the seccomp filter".to_owned();
     let length = u16::try_from(program.len()).ok().filter(|_| program.len() <= INSTRUCTIONS_MAX);
-    let length = length.ok_or_else(|| Error::new(what(), libc::E2BIG))?;
+    let length = length.ok_or_else(|| Error::new(operation(), libc::E2BIG))?;
     let program = libc::sock_fprog { len: length, filter: program.as_ptr().cast::<libc::sock_filter>().cast_mut() };
     // SAFETY: `Instruction` has the layout of `sock_filter`; the slice lives through the call, and the kernel copies it.
     let result =
         unsafe { libc::syscall(libc::SYS_seccomp, libc::SECCOMP_SET_MODE_FILTER, 0, std::ptr::from_ref(&program)) };
-    if result == 0 { Ok(()) } else { Err(std::io::Error::last_os_error()).context(what) }
+    if result == 0 { Ok(()) } else { Err(std::io::Error::last_os_error()).context(operation) }
 }
 
-/// Programs started from now on gain nothing by set-user-id bits or file capabilities.
+/// Prevents executed programs from gaining privileges through set-user-ID bits or file capabilities.
 pub fn set_no_new_privs() -> Result<()> {
     rustix::thread::set_no_new_privs(true).context(|| "set no_new_privs".to_owned())
 }

@@ -1,4 +1,4 @@
-//! Unix sockets that keep message boundaries and carry descriptors.
+//! `SOCK_SEQPACKET` Unix sockets that pass descriptors.
 
 use std::io::{IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
@@ -12,14 +12,14 @@ use rustix::net::{
 
 use crate::{Context, Error, Result};
 
-/// Most bytes of one message: what the default send buffer of a socket takes.
+/// Maximum size of a message. It fits the default send buffer of a socket.
 pub const MESSAGE_BYTES_MAX: usize = 128 << 10;
-/// Most descriptors of one message.
+/// Maximum number of descriptors in a message.
 pub const DESCRIPTORS_MAX: usize = 4;
-/// Connections that wait to be accepted.
+/// Length of the listen queue.
 const BACKLOG: i32 = 64;
 
-/// One message as it arrived.
+/// A received message.
 #[derive(Debug, Default)]
 pub struct Message {
     pub bytes: Vec<u8>,
@@ -32,38 +32,39 @@ fn socket(flags: SocketFlags) -> Result<OwnedFd> {
         .context(|| "create a socket".to_owned())
 }
 
-/// The address of `path` by way of its folder, as addresses hold 108 bytes only. The folder stays open meanwhile.
+/// Returns an address for `path` that goes through a descriptor of its directory, because addresses hold only 108
+/// bytes. The descriptor must stay open while the address is used.
 fn address(path: &Path) -> Result<(OwnedFd, SocketAddrUnix)> {
-    let what = || format!("socket {}", path.display());
+    let operation = || format!("socket {}", path.display());
     let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else {
-        return Err(Error::new(what(), libc::EINVAL));
+        return Err(Error::new(operation(), libc::EINVAL));
     };
-    let folder = crate::fs::open_dir(parent)?;
-    let short = Path::new("/proc/self/fd").join(folder.as_raw_fd().to_string()).join(name);
-    let address = SocketAddrUnix::new(short).context(what)?;
-    Ok((folder, address))
+    let dir = crate::fs::open_dir(parent)?;
+    let short = Path::new("/proc/self/fd").join(dir.as_raw_fd().to_string()).join(name);
+    let address = SocketAddrUnix::new(short).context(operation)?;
+    Ok((dir, address))
 }
 
-/// A listening socket at `path`, non-blocking. A socket that was left there is replaced.
+/// Creates a non-blocking listening socket at `path`, replacing a stale one.
 pub fn listen(path: &Path) -> Result<OwnedFd> {
-    let what = || format!("listen on {}", path.display());
+    let operation = || format!("listen on {}", path.display());
     crate::fs::remove_all(path)?;
     let socket = socket(SocketFlags::NONBLOCK)?;
-    let (_folder, address) = address(path)?;
-    rustix::net::bind(&socket, &address).context(what)?;
-    rustix::net::listen(&socket, BACKLOG).context(what)?;
+    let (_dir, address) = address(path)?;
+    rustix::net::bind(&socket, &address).context(operation)?;
+    rustix::net::listen(&socket, BACKLOG).context(operation)?;
     Ok(socket)
 }
 
 /// Connects to a listening socket; the connection is non-blocking.
 pub fn connect(path: &Path) -> Result<OwnedFd> {
     let socket = socket(SocketFlags::NONBLOCK)?;
-    let (_folder, address) = address(path)?;
+    let (_dir, address) = address(path)?;
     rustix::net::connect(&socket, &address).context(|| format!("connect to {}", path.display()))?;
     Ok(socket)
 }
 
-/// The next waiting connection, non-blocking; `None` when there is none.
+/// Accepts a connection as a non-blocking socket. Returns `None` if none is pending.
 pub fn accept(listener: impl AsFd) -> Result<Option<OwnedFd>> {
     match rustix::net::accept_with(listener, SocketFlags::CLOEXEC | SocketFlags::NONBLOCK) {
         Ok(connection) => Ok(Some(connection)),
@@ -72,13 +73,13 @@ pub fn accept(listener: impl AsFd) -> Result<Option<OwnedFd>> {
     }
 }
 
-/// Two connected sockets, blocking.
+/// Creates a connected pair of blocking sockets.
 pub fn pair() -> Result<(OwnedFd, OwnedFd)> {
     rustix::net::socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)
         .context(|| "create a pair of sockets".to_owned())
 }
 
-/// Sends one message whole. On a non-blocking socket that is full: EAGAIN.
+/// Sends one message. Fails with `EAGAIN` if a non-blocking socket is full.
 pub fn send(socket: impl AsFd, bytes: &[u8], descriptors: &[BorrowedFd<'_>]) -> Result<()> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(DESCRIPTORS_MAX))];
     let mut control = SendAncillaryBuffer::new(&mut space);
@@ -93,9 +94,10 @@ pub fn send(socket: impl AsFd, bytes: &[u8], descriptors: &[BorrowedFd<'_>]) -> 
     }
 }
 
-/// Receives one message; `None` when the other side has closed. On a non-blocking socket that is empty: EAGAIN.
+/// Receives one message, or `None` if the peer has closed the connection. Fails with `EAGAIN` if a non-blocking socket
+/// is empty.
 pub fn receive(socket: impl AsFd) -> Result<Option<Message>> {
-    // Exactly as much memory as the message needs: a shim receives few, and its memory counts once for each pod.
+    // Allocate exactly the size of the message: a shim receives few, and there is one shim per pod.
     let mut bytes = vec![0; next_length(&socket)?.clamp(1, MESSAGE_BYTES_MAX)];
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(DESCRIPTORS_MAX))];
     let mut control = RecvAncillaryBuffer::new(&mut space);
@@ -119,7 +121,7 @@ pub fn receive(socket: impl AsFd) -> Result<Option<Message>> {
     Ok((received.bytes > 0).then_some(Message { bytes, descriptors }))
 }
 
-/// Bytes of the message that comes next; 0 at the end of all.
+/// Returns the length of the next message, or 0 at end of file.
 fn next_length(socket: impl AsFd) -> Result<usize> {
     loop {
         let mut nothing = [0; 1];

@@ -1,4 +1,4 @@
-//! After a restart: what runs is adopted, what was left half made is cleared away. And the reverse: reset.
+//! Recovery after a restart, which adopts running pods and removes partially created ones, and reset.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -12,13 +12,13 @@ use crate::client::ShimClient;
 use crate::records::{Phase, SOCKET_FILE, SandboxRecord};
 use crate::runtime::{Container, Runtime, Sandbox, internal};
 use crate::sandbox::{is_netns_name, network_request};
-use crate::spec::{Answer, Call};
+use crate::spec::{Call, Response};
 use crate::{apparmor, propagation};
 
-/// Ends the names of folders of sandboxes that are given up.
+/// Suffix of the run directory of an abandoned sandbox.
 const ABANDONED: &str = ".gone";
 
-/// The network namespaces whose names begin with a prefix of [`crate::Config`].
+/// Lists the network namespaces that have the `netns_prefix` of a [`crate::Config`].
 fn netns_of(prefix: &str) -> impl Iterator<Item = PathBuf> + use<> {
     let prefix = prefix.to_owned();
     let entries = std::fs::read_dir(netns::NETNS_DIR).into_iter().flatten().flatten();
@@ -26,38 +26,40 @@ fn netns_of(prefix: &str) -> impl Iterator<Item = PathBuf> + use<> {
     entries.filter(ours).map(|entry| entry.path())
 }
 
-/// Removes what a runtime left on the machine whose data folder is gone: processes, control groups, network
-/// namespaces, mounts and the folder of the moment. `cgroup_root` holds everything of its pods and shims. Returns what
-/// could not be removed.
+/// Removes the processes, cgroups, network namespaces and mounts of a runtime whose data directory is gone.
+/// `cgroup_root` contains all of its pods and shims. Returns what could not be removed.
 #[must_use]
-pub fn remove_traces(cgroup_root: &str, netns_prefix: &str, folders: &[PathBuf]) -> Vec<String> {
-    let mut left = Vec::new();
+// RENAME: remove_leftovers
+pub fn remove_traces(cgroup_root: &str, netns_prefix: &str, dirs: &[PathBuf]) -> Vec<String> {
+    let mut leftovers = Vec::new();
     let group = Cgroups::discover().and_then(|groups| groups.group(cgroup_root)?.remove());
-    left.extend(group.err().map(|error| error.to_string()));
+    leftovers.extend(group.err().map(|error| error.to_string()));
     for path in netns_of(netns_prefix) {
-        left.extend(netns::remove_at(&path).err().map(|error| error.to_string()));
+        leftovers.extend(netns::remove_at(&path).err().map(|error| error.to_string()));
     }
-    left.extend(apparmor::remove_default_profile(netns_prefix).err().map(|error| error.to_string()));
-    for folder in folders {
-        left.extend(propagation::restore(&folder.join("runtime")));
-        match mount::umount_below(folder) {
-            Ok(failed) => left.extend(failed.into_iter().map(|(path, error)| format!("{}: {error}", path.display()))),
-            Err(error) => left.push(error.to_string()),
+    leftovers.extend(apparmor::remove_default_profile(netns_prefix).err().map(|error| error.to_string()));
+    for dir in dirs {
+        leftovers.extend(propagation::restore(&dir.join("runtime")));
+        match mount::umount_below(dir) {
+            Ok(failed) => {
+                leftovers.extend(failed.into_iter().map(|(path, error)| format!("{}: {error}", path.display())))
+            }
+            Err(error) => leftovers.push(error.to_string()),
         }
     }
-    left
+    leftovers
 }
 
 impl Runtime {
-    /// Reads the records and finds the shims. Nothing that runs is disturbed.
+    /// Loads the records and reconnects to the shims, without disturbing running containers.
     pub(crate) async fn adopt(self: &Arc<Self>) -> Result<()> {
-        let (containers, sandboxes) = (self.folders.load_containers(), self.folders.load_sandboxes());
+        let (containers, sandboxes) = (self.dirs.load_containers(), self.dirs.load_sandboxes());
         let live = sandboxes.iter().filter(|record| record.phase == Phase::Ready).filter_map(network_request);
         self.network.reconcile(&live.collect::<Vec<_>>()).await?;
         for record in containers {
-            let mut run = self.folders.run_state(&record.id);
+            let mut run = self.dirs.run_state(&record.id);
             if run.started_at != 0 && run.finished_at == 0 && run.boot_id != self.boot_id {
-                // It ended with the machine.
+                // The host has rebooted since.
                 run.pid = 0;
             }
             self.state().containers.insert(record.id.clone(), Container::new(record, run));
@@ -65,8 +67,8 @@ impl Runtime {
         for record in sandboxes {
             self.adopt_sandbox(record).await;
         }
-        self.clear_run_folders().await;
-        self.clear_netns();
+        self.remove_stale_run_dirs().await;
+        self.remove_stale_netns();
         self.drop_orphans().await;
         let runtime = self.clone();
         crate::runtime::blocking(move || runtime.images.collect(|| runtime.layers_in_use()).map_err(internal).map(drop))
@@ -77,77 +79,78 @@ impl Runtime {
         let id = record.id.clone();
         if record.phase == Phase::Creating {
             self.abandon(&id).await;
-            return self.clear_sandbox(&record, None).await;
+            return self.clean_up_sandbox(&record, None).await;
         }
         let shim = self.connect_shim(&id).ok();
         let was_ready = record.phase == Phase::Ready;
-        let sandbox = Sandbox { record, shim: shim.clone(), turn: Arc::default() };
+        let sandbox = Sandbox { record, shim: shim.clone(), lifecycle_lock: Arc::default() };
         self.state().sandboxes.insert(id.clone(), sandbox);
         match shim {
-            Some(shim) if was_ready => self.learn_states(&id, &shim).await,
+            Some(shim) if was_ready => self.sync_states(&id, &shim).await,
             _ => {
                 if let Err(error) = self.stop_sandbox(&id).await {
-                    tracing::warn!(sandbox = id, %error, "a sandbox without a shim cannot be stopped");
+                    tracing::warn!(sandbox = id, %error, "failed to stop sandbox without a shim");
                 }
-                self.lose_containers(&id).await;
+                self.mark_containers_lost(&id).await;
             }
         }
     }
 
-    /// Ends the shim of a sandbox that nobody will use. It may be starting just now: it looks for its socket at the
-    /// usual place when it listens, so that it ends by itself when the folder has moved before, and is found else.
+    /// Shuts down the shim of a sandbox that will never be used. The shim may still be starting. It checks its socket
+    /// path after it starts listening, so it either exits because the directory was renamed or is reachable at the new
+    /// path.
     async fn abandon(&self, id: &str) {
-        let moved = self.folders.run.join(format!("{id}{ABANDONED}"));
-        if std::fs::rename(self.folders.sandbox_run(id), &moved).is_err() {
+        let moved = self.dirs.run.join(format!("{id}{ABANDONED}"));
+        if std::fs::rename(self.dirs.sandbox_run(id), &moved).is_err() {
             return;
         }
-        let (sender, _news) = mpsc::unbounded_channel();
+        let (sender, _events) = mpsc::unbounded_channel();
         if let Ok(shim) = ShimClient::connect(&moved.join(SOCKET_FILE), sender)
-            && let Err(error) = shim.order(Call::Shutdown).await
+            && let Err(error) = shim.call_unit(Call::Shutdown).await
         {
-            tracing::debug!(sandbox = id, %error, "a shim did not answer to its end");
+            tracing::debug!(sandbox = id, %error, "shim did not respond to shutdown");
         }
         let cleared =
             mount::umount_below(&moved).map(drop).and_then(|()| host_fs::remove_all(&moved)).map_err(internal);
         if let Err(error) = cleared {
-            tracing::warn!(sandbox = id, %error, "what is left of a sandbox cannot be removed");
+            tracing::warn!(sandbox = id, %error, "failed to remove sandbox files");
         }
     }
 
-    /// What a crash left in the folders of the moment of sandboxes that have no record.
-    async fn clear_run_folders(&self) {
-        for entry in std::fs::read_dir(&self.folders.run).into_iter().flatten().flatten() {
+    /// Removes run directories that have no sandbox record, as left by a crash.
+    async fn remove_stale_run_dirs(&self) {
+        for entry in std::fs::read_dir(&self.dirs.run).into_iter().flatten().flatten() {
             let name = entry.file_name().to_string_lossy().into_owned();
             let id = name.trim_end_matches(ABANDONED);
             if !self.state().sandboxes.contains_key(id) && crate::sandbox::is_id(id) {
                 if id != name {
-                    // Given up by one that was killed while it did so.
-                    drop(std::fs::rename(entry.path(), self.folders.sandbox_run(id)));
+                    // An earlier process was killed while abandoning it.
+                    drop(std::fs::rename(entry.path(), self.dirs.sandbox_run(id)));
                 }
                 self.abandon(id).await;
             }
         }
     }
 
-    /// Network namespaces of sandboxes that have no record.
-    fn clear_netns(&self) {
+    /// Removes network namespaces that have no sandbox record.
+    fn remove_stale_netns(&self) {
         let known: Vec<_> = self.state().sandboxes.values().filter_map(|each| each.record.netns.clone()).collect();
         for path in netns_of(&self.config.netns_prefix).filter(|path| !known.contains(path)) {
             if let Err(error) = netns::remove_at(&path) {
-                tracing::warn!(path = %path.display(), %error, "a network namespace without a sandbox stays");
+                tracing::warn!(path = %path.display(), %error, "failed to remove stale network namespace");
             }
         }
     }
 
-    /// Hears from a shim how its containers are.
-    pub(crate) async fn learn_states(&self, sandbox: &str, shim: &ShimClient) {
+    /// Fetches the container states from a shim.
+    pub(crate) async fn sync_states(&self, sandbox: &str, shim: &ShimClient) {
         match shim.call(Call::List).await {
-            Ok(Answer::States(states)) => {
+            Ok(Response::States(states)) => {
                 for (container, state) in states {
                     self.adopt_state(&container, state);
                 }
             }
-            other => tracing::warn!(sandbox, answer = ?other, "a shim does not list its containers"),
+            other => tracing::warn!(sandbox, response = ?other, "failed to list containers of shim"),
         }
     }
 
@@ -159,7 +162,7 @@ impl Runtime {
         }
     }
 
-    /// Containers whose sandbox is gone.
+    /// Removes containers whose sandbox is gone.
     async fn drop_orphans(self: &Arc<Self>) {
         let orphans = {
             let state = self.state();
@@ -172,9 +175,9 @@ impl Runtime {
         }
     }
 
-    /// Stops every pod and removes all that this runtime made on the machine. Returns what could not be removed.
+    /// Stops every pod and removes everything this runtime created on the host. Returns what could not be removed.
     pub async fn reset(self: &Arc<Self>) -> Vec<String> {
-        let mut left = Vec::new();
+        let mut leftovers = Vec::new();
         let mut parents = std::collections::BTreeSet::new();
         let ids = self.state().sandboxes.keys().cloned().collect::<Vec<_>>();
         for id in ids {
@@ -182,37 +185,38 @@ impl Runtime {
                 parents.insert(sandbox.record.config.linux.cgroup_parent.clone());
             }
             if let Err(error) = self.remove_sandbox(&id).await {
-                left.push(format!("sandbox {id}: {error}"));
+                leftovers.push(format!("sandbox {id}: {error}"));
             }
         }
         let runtime = self.clone();
-        let rest = tokio::task::spawn_blocking(move || runtime.remove_rest(parents)).await;
-        left.extend(rest.unwrap_or_else(|error| vec![error.to_string()]));
-        left
+        let rest = tokio::task::spawn_blocking(move || runtime.remove_cgroups_and_dirs(parents)).await;
+        leftovers.extend(rest.unwrap_or_else(|error| vec![error.to_string()]));
+        leftovers
     }
 
-    fn remove_rest(&self, parents: std::collections::BTreeSet<String>) -> Vec<String> {
-        let mut left = Vec::new();
+    fn remove_cgroups_and_dirs(&self, parents: std::collections::BTreeSet<String>) -> Vec<String> {
+        let mut leftovers = Vec::new();
         let mut cgroups = parents;
         cgroups.insert(self.config.shim_cgroup.clone());
         for path in cgroups {
-            left.extend(self.remove_cgroup(&path));
+            leftovers.extend(self.remove_cgroup(&path));
         }
-        left.extend(propagation::restore(&self.folders.run));
-        left.extend(apparmor::remove_default_profile(&self.config.netns_prefix).err().map(|error| error.to_string()));
-        for folder in [&self.folders.run, &self.folders.data, &self.config.data_dir] {
-            match mount::umount_below(folder) {
+        leftovers.extend(propagation::restore(&self.dirs.run));
+        leftovers
+            .extend(apparmor::remove_default_profile(&self.config.netns_prefix).err().map(|error| error.to_string()));
+        for dir in [&self.dirs.run, &self.dirs.data, &self.config.data_dir] {
+            match mount::umount_below(dir) {
                 Ok(failed) => {
-                    left.extend(failed.into_iter().map(|(path, error)| format!("{}: {error}", path.display())))
+                    leftovers.extend(failed.into_iter().map(|(path, error)| format!("{}: {error}", path.display())))
                 }
-                Err(error) => left.push(error.to_string()),
+                Err(error) => leftovers.push(error.to_string()),
             }
-            left.extend(host_fs::remove_all(folder).err().map(|error| error.to_string()));
+            leftovers.extend(host_fs::remove_all(dir).err().map(|error| error.to_string()));
         }
-        left
+        leftovers
     }
 
-    /// Removes a cgroup, and its parents as long as nothing else is in them.
+    /// Removes a cgroup and those of its ancestors that are then empty.
     fn remove_cgroup(&self, path: &str) -> Option<String> {
         let group = match self.cgroups.group(path) {
             Ok(group) => group,

@@ -13,25 +13,25 @@ use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::spec::{Answer, Call, Request, RunState, Said};
+use crate::spec::{Call, Request, Response, RunState, ShimMessage};
 
-/// How long a shim may take to answer. Starting a container can wait for slow storage.
-const ANSWER_WAIT_MAX: Duration = Duration::from_secs(120);
+/// Timeout of a request. Starting a container can block on slow storage.
+const RESPONSE_WAIT_MAX: Duration = Duration::from_secs(120);
 
-/// What a shim reports of its own accord.
+/// An unsolicited notification from a shim.
 #[derive(Debug)]
-pub(crate) enum News {
+pub(crate) enum ShimEvent {
     Exited {
         container: String,
         state: RunState,
     },
-    /// The connection broke: the shim has ended.
+    /// The connection was closed, usually because the shim exited.
     Lost,
 }
 
-type Reply = (Answer, Vec<OwnedFd>);
+type Reply = (Response, Vec<OwnedFd>);
 
-/// A connection to a shim. Dropping it leaves the shim alone.
+/// A connection to a shim. Dropping it leaves the shim running.
 pub(crate) struct ShimClient {
     socket: Arc<AsyncFd<OwnedFd>>,
     shared: Arc<Shared>,
@@ -46,34 +46,34 @@ struct Shared {
 }
 
 impl ShimClient {
-    /// Connects; news goes to `news` until it is dropped.
-    pub fn connect(socket: &Path, news: mpsc::UnboundedSender<News>) -> Result<Self> {
+    /// Connects to a shim and forwards its notifications to `events`.
+    pub fn connect(socket: &Path, events: mpsc::UnboundedSender<ShimEvent>) -> Result<Self> {
         let internal = |error: &dyn std::fmt::Display| Error::Internal(error.to_string());
         let socket = unix::connect(socket).map_err(|error| internal(&error))?;
         let interest = Interest::READABLE | Interest::WRITABLE;
-        #[expect(deprecated, reason = "sound with an OwnedFd, which nobody else closes")]
+        #[expect(deprecated, reason = "sound with an OwnedFd, which has no other owner")]
         let socket = AsyncFd::with_interest(socket, interest).map_err(|error| internal(&error))?;
         let socket = Arc::new(socket);
         let shared = Arc::new(Shared::default());
         *lock(&shared.waiting) = Some(HashMap::new());
-        let reader = tokio::spawn(read(socket.clone(), shared.clone(), news));
+        let reader = tokio::spawn(read(socket.clone(), shared.clone(), events));
         Ok(Self { socket, shared, next: AtomicU64::new(1), reader })
     }
 
-    /// Asks, and waits for the answer.
-    pub async fn call(&self, call: Call) -> Result<Answer> {
+    /// Sends a request and waits for the response.
+    pub async fn call(&self, call: Call) -> Result<Response> {
         Ok(self.call_with(call, &[]).await?.0)
     }
 
-    /// Asks for something that succeeds or fails.
-    pub async fn order(&self, call: Call) -> Result<()> {
-        done(self.call(call).await?)
+    /// Sends a request whose response is only success or failure.
+    pub async fn call_unit(&self, call: Call) -> Result<()> {
+        into_result(self.call(call).await?)
     }
 
-    /// Asks with descriptors; the answer may carry some too.
+    /// Sends a request with descriptors. The response may carry descriptors too.
     pub async fn call_with(&self, call: Call, files: &[OwnedFd]) -> Result<Reply> {
         let id = self.next_number();
-        let lost = || Error::Unavailable("the shim of the sandbox has ended".into());
+        let lost = || Error::Unavailable("the sandbox shim has exited".into());
         let (sender, receiver) = oneshot::channel();
         lock(&self.shared.waiting).as_mut().ok_or_else(lost)?.insert(id, sender);
         let bytes = coracle_json::to_vec(&Request { id, call }).map_err(|error| Error::Internal(error.to_string()))?;
@@ -86,10 +86,10 @@ impl ShimClient {
             }
             return Err(error);
         }
-        match tokio::time::timeout(ANSWER_WAIT_MAX, receiver).await {
+        match tokio::time::timeout(RESPONSE_WAIT_MAX, receiver).await {
             Ok(Ok(reply)) => Ok(reply),
             Ok(Err(_)) => Err(lost()),
-            Err(_) => Err(Error::DeadlineExceeded("the shim of the sandbox does not answer".into())),
+            Err(_) => Err(Error::DeadlineExceeded("timed out waiting for the sandbox shim".into())),
         }
     }
 
@@ -98,10 +98,10 @@ impl ShimClient {
             let files = files.iter().map(AsFd::as_fd).collect::<Vec<_>>();
             unix::send(socket, bytes, &files).map_err(|error| std::io::Error::from_raw_os_error(error.errno()))
         });
-        sent.await.map_err(|error| Error::Unavailable(format!("send to the shim of the sandbox: {error}")))
+        sent.await.map_err(|error| Error::Unavailable(format!("failed to send request to the sandbox shim: {error}")))
     }
 
-    /// A number for a command, and where its exit code will arrive. Ask before starting it.
+    /// Allocates an exec ID and a receiver for its exit code. Call this before starting the command.
     pub fn expect_exec(&self) -> (u64, oneshot::Receiver<i32>) {
         let id = self.next_number();
         let (sender, receiver) = oneshot::channel();
@@ -113,7 +113,7 @@ impl ShimClient {
         lock(&self.shared.execs).remove(&id);
     }
 
-    /// Numbers of commands must not repeat those of an earlier process on the same shim.
+    /// Includes the PID, so that IDs differ from those an earlier runtime process used with the same shim.
     fn next_number(&self) -> u64 {
         let number = self.next.fetch_add(1, Ordering::Relaxed);
         (u64::from(std::process::id()) << 32) | (number & 0xffff_ffff)
@@ -126,11 +126,11 @@ impl Drop for ShimClient {
     }
 }
 
-/// What an answer without content means.
-pub(crate) fn done(answer: Answer) -> Result<()> {
-    match answer {
-        Answer::Failed(why) => Err(Error::Internal(why)),
-        Answer::NotRunning(id) => Err(Error::FailedPrecondition(format!("container {id:?} is not running"))),
+/// Converts a response without payload to a result.
+pub(crate) fn into_result(response: Response) -> Result<()> {
+    match response {
+        Response::Failed(reason) => Err(Error::Internal(reason)),
+        Response::NotRunning(id) => Err(Error::FailedPrecondition(format!("container {id:?} is not running"))),
         _ => Ok(()),
     }
 }
@@ -139,32 +139,32 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-async fn read(socket: Arc<AsyncFd<OwnedFd>>, shared: Arc<Shared>, news: mpsc::UnboundedSender<News>) {
+async fn read(socket: Arc<AsyncFd<OwnedFd>>, shared: Arc<Shared>, events: mpsc::UnboundedSender<ShimEvent>) {
     loop {
         let received = socket.async_io(Interest::READABLE, |socket| {
             unix::receive(socket).map_err(|error| std::io::Error::from_raw_os_error(error.errno()))
         });
         let Ok(Some(message)) = received.await else { break };
         match coracle_json::from_slice(&message.bytes) {
-            Ok(Said::Answer { id, answer }) => {
+            Ok(ShimMessage::Response { id, response }) => {
                 let waiting = lock(&shared.waiting).as_mut().and_then(|waiting| waiting.remove(&id));
                 if let Some(sender) = waiting {
-                    sender.send((answer, message.descriptors)).ok();
+                    sender.send((response, message.descriptors)).ok();
                 }
             }
-            Ok(Said::Exited { container, state }) => {
-                news.send(News::Exited { container, state }).ok();
+            Ok(ShimMessage::Exited { container, state }) => {
+                events.send(ShimEvent::Exited { container, state }).ok();
             }
-            Ok(Said::ExecExited { exec, code }) => {
+            Ok(ShimMessage::ExecExited { exec, code }) => {
                 if let Some(sender) = lock(&shared.execs).remove(&exec) {
                     sender.send(code).ok();
                 }
             }
-            Err(error) => tracing::warn!(%error, "a shim said something that cannot be understood"),
+            Err(error) => tracing::warn!(%error, "failed to decode message from shim"),
         }
     }
-    // Everyone who waits hears that nothing will come.
+    // Dropping the senders fails all pending requests.
     lock(&shared.waiting).take();
     lock(&shared.execs).clear();
-    news.send(News::Lost).ok();
+    events.send(ShimEvent::Lost).ok();
 }

@@ -1,4 +1,4 @@
-//! Containers: made, started, stopped, removed.
+//! The container lifecycle: create, start, stop and remove.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -11,22 +11,22 @@ use coracle_cri::{
 use coracle_host::{Context, fs as host_fs, info};
 use coracle_image::{Claim, ImageRecord};
 
-use crate::client::done;
+use crate::client::into_result;
 use crate::image_volumes;
 use crate::prepare;
 use crate::records::{ContainerRecord, Phase, create_public_dir, save};
 use crate::runtime::{Container, Runtime, blocking, internal, new_id};
 use crate::shim::START_ERROR_CODE;
 use crate::signals;
-use crate::spec::{Answer, Call, ContainerSpec, RunState, SPEC_FILE};
+use crate::spec::{Call, ContainerSpec, Response, RunState, SPEC_FILE};
 
-/// Exit code of a container whose end nobody saw. Source: containerd `unknownExitCode`.
+/// Exit code of a container whose exit was not observed. Source: containerd `unknownExitCode`.
 const UNKNOWN_EXIT_CODE: i32 = 255;
-/// How long a killed process may take to be gone.
+/// How long to wait for a killed process to exit.
 const KILL_WAIT_MAX: Duration = Duration::from_secs(120);
 
 impl Runtime {
-    pub(crate) async fn make_container(
+    pub(crate) async fn add_container(
         self: &Arc<Self>,
         sandbox_id: &str,
         config: &ContainerConfig,
@@ -38,11 +38,11 @@ impl Runtime {
         }
         let id = new_id()?;
         let (runtime, config, sandbox_config) = (self.clone(), config.clone(), sandbox_config.clone());
-        let (new, of) = (id.clone(), sandbox_id.to_owned());
-        // The claim ends when the container is known.
+        let (new, owner_id) = (id.clone(), sandbox_id.to_owned());
+        // The claim protects the layers until the container is registered.
         let (record, _claim) = blocking(move || {
-            let made = runtime.make_container_files(&new, &of, config, &sandbox_config);
-            made.inspect_err(|_| {
+            let created = runtime.create_container_files(&new, &owner_id, config, &sandbox_config);
+            created.inspect_err(|_| {
                 runtime.remove_container_files(&new, &format!("{}/{new}", sandbox_config.linux.cgroup_parent))
             })
         })
@@ -51,7 +51,7 @@ impl Runtime {
         Ok(id)
     }
 
-    fn make_container_files(
+    fn create_container_files(
         &self,
         id: &str,
         sandbox_id: &str,
@@ -66,25 +66,25 @@ impl Runtime {
             config: &config,
             sandbox,
             image: &image_config,
-            layers: prepare::layer_dirs(&image, &self.images, &self.folders),
-            folders: &self.folders,
+            layers: prepare::layer_dirs(&image, &self.images, &self.dirs),
+            dirs: &self.dirs,
             images: &self.images,
             own_caps: self.own_caps,
             instance: &self.config.netns_prefix,
         })?;
-        let folder = self.folders.container(id);
-        let anonymous = image_volumes::make(&image_config, &config, &prepared.spec.layers, &folder);
+        let dir = self.dirs.container(id);
+        let anonymous = image_volumes::create(&image_config, &config, &prepared.spec.layers, &dir);
         prepared.spec.mounts.extend(anonymous.map_err(internal)?);
         prepared.spec.mounts.sort_by_key(|mount| mount.target.components().count());
         for name in ["", "upper", "work", "rootfs"] {
-            create_public_dir(&folder.join(name)).map_err(internal)?;
+            create_public_dir(&dir.join(name)).map_err(internal)?;
         }
-        make_mapped_folders(&prepared.spec).map_err(internal)?;
+        prepare_user_namespace_dirs(&prepared.spec).map_err(internal)?;
         let cgroup = format!("{}/{id}", sandbox.linux.cgroup_parent.trim_end_matches('/'));
         let group = self.cgroups.group(&cgroup).map_err(internal)?;
         group.create().map_err(|error| match error.errno() {
             libc::ENOMEM => Error::ResourceExhausted(format!(
-                "the memory limit of {} bytes leaves no room for a container",
+                "the memory limit of {} bytes is too low to create a container",
                 config.linux.resources.memory_limit
             )),
             _ => internal(error),
@@ -94,14 +94,14 @@ impl Runtime {
         group.set_devices(&prepared.device_rules).map_err(internal)?;
         let log_path = (!config.log_path.is_empty() && !sandbox.log_directory.is_empty())
             .then(|| Path::new(&sandbox.log_directory).join(&config.log_path));
-        if let Some(folder) = log_path.as_deref().and_then(Path::parent) {
-            std::fs::create_dir_all(folder).context(|| format!("create {}", folder.display())).map_err(internal)?;
+        if let Some(dir) = log_path.as_deref().and_then(Path::parent) {
+            std::fs::create_dir_all(dir).context(|| format!("create {}", dir.display())).map_err(internal)?;
         }
         prepared.spec.cgroup = cgroup.clone();
         prepared.spec.cgroup_procs = group.procs_files();
         prepared.spec.hierarchies = self.cgroups.hierarchies();
         prepared.spec.log_path.clone_from(&log_path);
-        save(&folder.join(SPEC_FILE), &prepared.spec).map_err(internal)?;
+        save(&dir.join(SPEC_FILE), &prepared.spec).map_err(internal)?;
         let record = ContainerRecord {
             id: id.to_owned(),
             sandbox_id: sandbox_id.to_owned(),
@@ -117,47 +117,49 @@ impl Runtime {
             stop_signal: config.stop_signal.clone().unwrap_or(image_config.config.stop_signal),
             config,
         };
-        self.folders.save_container(&record).map_err(internal)?;
+        self.dirs.save_container(&record).map_err(internal)?;
         Ok((record, claim))
     }
 
-    /// The image of a container. Its layers stay while the container is made, although the image may be removed.
+    /// Finds the container's image and claims its layers, so that they survive a concurrent removal of the image.
     fn claim_image(&self, config: &ContainerConfig) -> Result<(ImageRecord, Claim)> {
         let find = || {
             let found = self.images.find(&config.image);
             found.ok_or_else(|| Error::NotFound(format!("failed to resolve image {:?}: not found", config.image)))
         };
         let claim = self.images.claim(&self.layers_of(&find()?, config));
-        // It may have been removed just before.
+        // The image may have been removed before the claim was taken.
         Ok((find()?, claim))
     }
 
-    /// Layers of the image, and of the images it mounts.
+    /// Returns the layers of the image and of the container's image volumes.
     fn layers_of(&self, image: &ImageRecord, config: &ContainerConfig) -> Vec<coracle_image::Digest> {
         let mounted = config.mounts.iter().filter_map(|mount| self.images.find(mount.image.as_deref()?));
         image.layers.iter().cloned().chain(mounted.flat_map(|image| image.layers)).collect()
     }
 
-    pub(crate) async fn run_container(self: &Arc<Self>, id: &str) -> Result<()> {
+    pub(crate) async fn launch_container(self: &Arc<Self>, id: &str) -> Result<()> {
         let container = self.container(id)?;
-        let _turn = container.turn.lock().await;
+        let _guard = container.lifecycle_lock.lock().await;
         let container = self.container(id)?;
         if container.run.started_at != 0 || container.run.finished_at != 0 {
             return Err(Error::FailedPrecondition(format!("container {id:?} is not in created state")));
         }
         let shim = self.shim_of(&container)?;
         match shim.call(Call::Start { container: id.to_owned() }).await {
-            Ok(Answer::Started(run)) => {
+            Ok(Response::Started(run)) => {
                 self.container_started(id, run);
                 Ok(())
             }
-            Ok(answer) => {
-                let why = done(answer).err().map_or_else(|| "no answer".to_owned(), |error| error.to_string());
-                self.container_not_started(id, &why);
-                Err(Error::Internal(why))
+            Ok(response) => {
+                let reason = into_result(response)
+                    .err()
+                    .map_or_else(|| "unexpected response from the shim".to_owned(), |error| error.to_string());
+                self.container_failed_to_start(id, &reason);
+                Err(Error::Internal(reason))
             }
             Err(error) => {
-                self.container_not_started(id, &error.to_string());
+                self.container_failed_to_start(id, &error.to_string());
                 Err(error)
             }
         }
@@ -166,7 +168,7 @@ impl Runtime {
     fn container_started(&self, id: &str, run: RunState) {
         let mut state = self.state();
         let Some(container) = state.containers.get_mut(id) else { return };
-        // Its exit may have been heard of already.
+        // The exit may have been reported first.
         if container.run.finished_at == 0 {
             container.run = run;
         }
@@ -176,17 +178,17 @@ impl Runtime {
         self.emit(RuntimeEvent::ContainerStarted { container_id: id.to_owned(), sandbox_id, pod_uid });
     }
 
-    fn container_not_started(&self, id: &str, why: &str) {
+    fn container_failed_to_start(&self, id: &str, reason: &str) {
         let now = info::now_nanos();
         let run = RunState {
             started_at: 0,
             finished_at: now,
             exit_code: START_ERROR_CODE,
-            error: Some(why.to_owned()),
+            error: Some(reason.to_owned()),
             ..RunState::default()
         };
-        if let Err(error) = self.folders.save_run_state(id, &run) {
-            tracing::warn!(container = id, %error, "the state of a container cannot be kept");
+        if let Err(error) = self.dirs.save_run_state(id, &run) {
+            tracing::warn!(container = id, %error, "failed to save container state");
         }
         self.container_exited(id, run);
     }
@@ -205,23 +207,23 @@ impl Runtime {
         self.emit(RuntimeEvent::ContainerExited { container_id: id.to_owned(), sandbox_id, pod_uid });
     }
 
-    /// What still counts as running in a sandbox without a shim has ended, and how is on disk or not known.
-    pub(crate) async fn lose_containers(self: &Arc<Self>, sandbox_id: &str) {
+    /// Marks the containers of a sandbox without a shim as exited, with the status on disk if there is one.
+    pub(crate) async fn mark_containers_lost(self: &Arc<Self>, sandbox_id: &str) {
         let running = {
             let state = self.state();
-            let of_it = state.containers.values().filter(|container| container.record.sandbox_id == sandbox_id);
-            of_it.filter(|container| container.run.finished_at == 0).cloned().collect::<Vec<_>>()
+            let in_sandbox = state.containers.values().filter(|container| container.record.sandbox_id == sandbox_id);
+            in_sandbox.filter(|container| container.run.finished_at == 0).cloned().collect::<Vec<_>>()
         };
         for container in running {
             let id = container.record.id.clone();
-            let on_disk = self.folders.run_state(&id);
+            let on_disk = self.dirs.run_state(&id);
             if on_disk.finished_at != 0 {
                 self.container_exited(&id, on_disk);
             } else if on_disk.pid != 0 || container.is_running() {
                 self.kill_leftovers(&container.record.cgroup).await;
                 let run = RunState { finished_at: info::now_nanos(), exit_code: UNKNOWN_EXIT_CODE, ..on_disk };
-                if let Err(error) = self.folders.save_run_state(&id, &run) {
-                    tracing::warn!(container = id, %error, "the state of a container cannot be kept");
+                if let Err(error) = self.dirs.save_run_state(&id, &run) {
+                    tracing::warn!(container = id, %error, "failed to save container state");
                 }
                 self.container_exited(&id, run);
             }
@@ -235,11 +237,11 @@ impl Runtime {
             group.kill().map_err(internal)
         });
         if let Err(error) = killed.await {
-            tracing::warn!(%error, "processes without a shim cannot be killed");
+            tracing::warn!(%error, "failed to kill orphaned container processes");
         }
     }
 
-    pub(crate) async fn end_container(self: &Arc<Self>, id: &str, timeout: Duration) -> Result<()> {
+    pub(crate) async fn terminate_container(self: &Arc<Self>, id: &str, timeout: Duration) -> Result<()> {
         let Ok(container) = self.container(id) else { return Ok(()) };
         if !container.is_running() {
             return Ok(());
@@ -248,12 +250,12 @@ impl Runtime {
         let mut exited = container.exited.subscribe();
         if !timeout.is_zero() {
             let signal = signals::number(&container.record.stop_signal).unwrap_or(libc::SIGTERM);
-            shim.order(Call::Kill { container: id.to_owned(), signal, all: false }).await?;
+            shim.call_unit(Call::Kill { container: id.to_owned(), signal, all: false }).await?;
             if tokio::time::timeout(timeout, exited.wait_for(|exited| *exited)).await.is_ok() {
                 return Ok(());
             }
         }
-        shim.order(Call::Kill { container: id.to_owned(), signal: libc::SIGKILL, all: true }).await?;
+        shim.call_unit(Call::Kill { container: id.to_owned(), signal: libc::SIGKILL, all: true }).await?;
         match tokio::time::timeout(KILL_WAIT_MAX, exited.wait_for(|exited| *exited)).await {
             Ok(_) => Ok(()),
             Err(_) => Err(Error::DeadlineExceeded(format!(
@@ -264,17 +266,17 @@ impl Runtime {
 
     pub(crate) async fn delete_container(self: &Arc<Self>, id: &str) -> Result<()> {
         let Ok(container) = self.container(id) else { return Ok(()) };
-        self.end_container(id, Duration::ZERO).await?;
-        let _turn = container.turn.lock().await;
+        self.terminate_container(id, Duration::ZERO).await?;
+        let _guard = container.lifecycle_lock.lock().await;
         if self.container(id).is_err() {
             return Ok(());
         }
         if let Ok(shim) = self.shim_of(&container) {
-            shim.order(Call::Forget { container: id.to_owned() }).await?;
+            shim.call_unit(Call::Forget { container: id.to_owned() }).await?;
         }
-        let (runtime, cgroup, gone) = (self.clone(), container.record.cgroup.clone(), id.to_owned());
+        let (runtime, cgroup, container_id) = (self.clone(), container.record.cgroup.clone(), id.to_owned());
         blocking(move || {
-            runtime.remove_container_files(&gone, &cgroup);
+            runtime.remove_container_files(&container_id, &cgroup);
             Ok(())
         })
         .await?;
@@ -287,24 +289,28 @@ impl Runtime {
 
     pub(crate) fn remove_container_files(&self, id: &str, cgroup: &str) {
         let group = self.cgroups.group(cgroup).and_then(|group| group.remove());
-        for result in [group, host_fs::remove_all(&self.folders.container(id))] {
+        for result in [group, host_fs::remove_all(&self.dirs.container(id))] {
             if let Err(error) = result {
-                tracing::warn!(container = id, %error, "something of a container cannot be removed");
+                tracing::warn!(container = id, %error, "failed to clean up container");
             }
         }
     }
 
-    pub(crate) async fn change_limits(self: &Arc<Self>, id: &str, resources: &LinuxContainerResources) -> Result<()> {
+    pub(crate) async fn update_resources(
+        self: &Arc<Self>,
+        id: &str,
+        resources: &LinuxContainerResources,
+    ) -> Result<()> {
         let container = self.container(id)?;
         let mut record = (*container.record).clone();
-        let known = &mut record.config.linux.resources;
-        merge(known, resources);
+        let current = &mut record.config.linux.resources;
+        merge(current, resources);
         let (runtime, limits, cgroup) = (self.clone(), prepare::limits(resources), record.cgroup.clone());
         let saved = record.clone();
         blocking(move || {
             let group = runtime.cgroups.group(&cgroup).map_err(internal)?;
             group.set(&limits).map_err(internal)?;
-            runtime.folders.save_container(&saved).map_err(internal)
+            runtime.dirs.save_container(&saved).map_err(internal)
         })
         .await?;
         if let Some(container) = self.state().containers.get_mut(id) {
@@ -351,59 +357,59 @@ impl Runtime {
         }
     }
 
-    /// The limits as the kernel has them while the container is there to have any.
+    /// Returns the limits from the cgroup, or the configured ones if the container has exited.
     fn resources_of(&self, record: &ContainerRecord, state: ContainerState) -> LinuxContainerResources {
-        let asked = record.config.linux.resources.clone();
-        let Ok(group) = self.cgroups.group(&record.cgroup) else { return asked };
+        let configured = record.config.linux.resources.clone();
+        let Ok(group) = self.cgroups.group(&record.cgroup) else { return configured };
         if state == ContainerState::Exited {
-            return asked;
+            return configured;
         }
-        let limits = group.limits_as_asked(asked.cpu_shares);
+        let limits = group.limits_with_shares(configured.cpu_shares);
         LinuxContainerResources {
             cpu_period: limits.cpu_period,
             cpu_quota: limits.cpu_quota,
             cpu_shares: limits.cpu_shares,
             memory_limit: limits.memory,
-            ..asked
+            ..configured
         }
     }
 }
 
 /// Gives the root directory to the root user of the pod's user namespace, and creates one mount point per layer, which shims
 /// of an earlier release expect.
-fn make_mapped_folders(spec: &ContainerSpec) -> coracle_host::Result<()> {
+fn prepare_user_namespace_dirs(spec: &ContainerSpec) -> coracle_host::Result<()> {
     let Some(map) = &spec.users else { return Ok(()) };
     let upper = std::fs::File::open(&spec.upper).context(|| format!("open {}", spec.upper.display()))?;
     host_fs::chown(&upper, map.uid(0), map.gid(0))?;
     for number in 0..spec.layers.len() {
-        let place = spec.lower.join(number.to_string());
-        std::fs::create_dir_all(&place).context(|| format!("create {}", place.display()))?;
+        let mount_point = spec.lower.join(number.to_string());
+        std::fs::create_dir_all(&mount_point).context(|| format!("create {}", mount_point.display()))?;
     }
     Ok(())
 }
 
-/// What is said takes the place of what was known.
-fn merge(known: &mut LinuxContainerResources, said: &LinuxContainerResources) {
-    if said.cpu_period != 0 {
-        known.cpu_period = said.cpu_period;
+/// Overwrites the fields that `update` sets.
+fn merge(current: &mut LinuxContainerResources, update: &LinuxContainerResources) {
+    if update.cpu_period != 0 {
+        current.cpu_period = update.cpu_period;
     }
-    if said.cpu_quota != 0 {
-        known.cpu_quota = said.cpu_quota;
+    if update.cpu_quota != 0 {
+        current.cpu_quota = update.cpu_quota;
     }
-    if said.cpu_shares != 0 {
-        known.cpu_shares = said.cpu_shares;
+    if update.cpu_shares != 0 {
+        current.cpu_shares = update.cpu_shares;
     }
-    if said.memory_limit != 0 {
-        known.memory_limit = said.memory_limit;
+    if update.memory_limit != 0 {
+        current.memory_limit = update.memory_limit;
     }
-    if said.pids_limit != 0 {
-        known.pids_limit = said.pids_limit;
+    if update.pids_limit != 0 {
+        current.pids_limit = update.pids_limit;
     }
-    if !said.cpuset_cpus.is_empty() {
-        known.cpuset_cpus.clone_from(&said.cpuset_cpus);
+    if !update.cpuset_cpus.is_empty() {
+        current.cpuset_cpus.clone_from(&update.cpuset_cpus);
     }
-    if !said.cpuset_mems.is_empty() {
-        known.cpuset_mems.clone_from(&said.cpuset_mems);
+    if !update.cpuset_mems.is_empty() {
+        current.cpuset_mems.clone_from(&update.cpuset_mems);
     }
 }
 

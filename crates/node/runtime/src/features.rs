@@ -24,7 +24,7 @@ impl Runtime {
             if let Err(reason) = &user_namespaces {
                 tracing::info!(reason, "this node does not support user namespaces (hostUsers: false)");
             }
-            let recursive_read_only_mounts = probe_recursive_read_only(&self.folders.empty_layer()).is_ok();
+            let recursive_read_only_mounts = probe_recursive_read_only(&self.dirs.empty_layer()).is_ok();
             RuntimeFeatures { recursive_read_only_mounts, user_namespaces: user_namespaces.is_ok() }
         };
         *self.features.get_or_init(probe).await
@@ -32,7 +32,7 @@ impl Runtime {
 
     async fn run_probe(&self) -> std::result::Result<(), String> {
         let mut command = self.shim_command();
-        command.arg(PROBE_COMMAND).arg(self.images.dir()).args([self.folders.empty_layer(), self.folders.containers()]);
+        command.arg(PROBE_COMMAND).arg(self.images.dir()).args([self.dirs.empty_layer(), self.dirs.containers()]);
         let output = tokio::time::timeout(PROBE_WAIT_MAX, command.kill_on_drop(true).output()).await;
         let output = output.map_err(|_| "the probe timed out")?.map_err(|error| error.to_string())?;
         if output.status.success() { Ok(()) } else { Err(String::from_utf8_lossy(&output.stderr).trim().to_owned()) }

@@ -1,4 +1,4 @@
-//! The `VOLUME`s of an image: a folder of its own for each container, with what the image has there.
+//! Anonymous volumes for the `VOLUME`s of an image: one directory per container, populated from the image.
 //!
 //! Source: OCI image specification, `config.Volumes`; containerd `internal/cri/server` `volumeMounts`.
 
@@ -14,18 +14,18 @@ use crate::prepare::clean_path;
 use crate::records::create_public_dir;
 use crate::spec::{MountSource, MountSpec, Propagation};
 
-/// Folder of the container's that holds them.
-const FOLDER: &str = "volumes";
+/// The subdirectory of a container's directory that holds its volumes.
+const VOLUMES_DIR: &str = "volumes";
 
-/// Makes the folders below `container` and says where they go. What the pod mounts there itself is left out.
-pub(crate) fn make(
+/// Creates the volumes below the directory `container` and returns their mounts.
+pub(crate) fn create(
     image: &ImageConfig,
     config: &ContainerConfig,
     layers: &[PathBuf],
     container: &Path,
 ) -> Result<Vec<MountSpec>> {
-    let asked = targets(image, config);
-    if asked.is_empty() {
+    let paths = targets(image, config);
+    if paths.is_empty() {
         return Ok(Vec::new());
     }
     let root = match layers {
@@ -33,12 +33,12 @@ pub(crate) fn make(
         layers => mount::overlay(layers, None)?,
     };
     let mut mounts = Vec::new();
-    for (number, target) in asked.into_iter().enumerate() {
-        let folder = container.join(FOLDER).join(number.to_string());
-        create_public_dir(&folder)?;
-        fill(&root, &target, &folder)?;
+    for (number, target) in paths.into_iter().enumerate() {
+        let dir = container.join(VOLUMES_DIR).join(number.to_string());
+        create_public_dir(&dir)?;
+        populate(&root, &target, &dir)?;
         mounts.push(MountSpec {
-            source: MountSource::Path(folder),
+            source: MountSource::Path(dir),
             target,
             readonly: false,
             recursive_readonly: false,
@@ -57,10 +57,10 @@ fn targets(image: &ImageConfig, config: &ContainerConfig) -> BTreeSet<PathBuf> {
     targets
 }
 
-fn fill(root: &OwnedFd, target: &Path, folder: &Path) -> Result<()> {
+fn populate(root: &OwnedFd, target: &Path, dir: &Path) -> Result<()> {
     let flags = rustix::fs::OFlags::RDONLY | rustix::fs::OFlags::DIRECTORY;
     match host_fs::open_in_root(root, target, flags, 0) {
-        Ok(source) => host_fs::copy_tree(source.as_fd(), folder),
+        Ok(source) => host_fs::copy_tree(source.as_fd(), dir),
         Err(error) if [libc::ENOENT, libc::ENOTDIR].contains(&error.errno()) => Ok(()),
         Err(error) => Err(error),
     }

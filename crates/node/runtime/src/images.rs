@@ -1,4 +1,4 @@
-//! The image side of the CRI.
+//! Implements the CRI image service.
 
 use async_trait::async_trait;
 use coracle_cri::{AuthConfig, Error, FsUsage, Image, ImageService, Result};
@@ -55,7 +55,7 @@ impl ImageService for Runtime {
     }
 
     async fn remove_image(&self, name: &str) -> Result<()> {
-        let (runtime, name) = (self.me(), name.to_owned());
+        let (runtime, name) = (self.to_arc(), name.to_owned());
         blocking(move || {
             runtime.images.remove(&name).map_err(image_error)?;
             runtime.images.collect(|| runtime.layers_in_use()).map_err(image_error).map(drop)

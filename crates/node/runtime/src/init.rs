@@ -1,7 +1,7 @@
-//! The way from a cloned process to the program of a container.
+//! Container init: sets up a forked process and executes the container's program.
 //!
-//! Runs in the child of a shim, which has one thread, so that any code may run here. Every failure is said to the
-//! shim through the socket; when the program starts, the socket closes by itself.
+//! This runs in a child of the single-threaded shim, so any code is safe here. Failures are reported to the shim
+//! through a socket, which closes on a successful exec.
 
 mod cgroups;
 mod dev;
@@ -21,59 +21,59 @@ use coracle_host::{fs as host_fs, lsm, pty, unix};
 use self::cgroups::CgroupFiles;
 pub(crate) use self::rootfs::mount_idmapped_layers;
 use crate::shim::Streams;
-use crate::spec::{ContainerSpec, Prelude, ProcessSpec};
+use crate::spec::{ContainerSpec, InitMessage, ProcessSpec};
 
-/// User and group of the image `pause`.
+/// UID and GID of the `pause` image.
 const NOBODY: u32 = 65535;
-/// What it takes to become a user, to go to a folder and to own a terminal.
-const BEGINNING: [&str; 5] = ["CHOWN", "DAC_OVERRIDE", "SETGID", "SETPCAP", "SETUID"];
+/// The capabilities needed to switch user, enter the working directory and take a terminal.
+const INIT_CAPABILITIES: [&str; 5] = ["CHOWN", "DAC_OVERRIDE", "SETGID", "SETPCAP", "SETUID"];
 
-/// Why a process did not become the program, as the user reads it.
+/// The user-facing reason why a process could not be started.
 type Failure = String;
 
-/// Processes that a container will be among.
-pub(crate) struct Others {
-    /// Their pid namespace.
+/// An existing PID namespace that a container joins.
+pub(crate) struct SharedPidNamespace {
+    /// The namespace.
     pub pids: OwnedFd,
-    /// Where they are shown.
+    /// Where its procfs is mounted.
     pub proc: PathBuf,
-    /// In which mount namespace that is; `None`: the host's.
+    /// The mount namespace of `proc`; `None` for the host's.
     pub mounts: Option<OwnedFd>,
 }
 
-/// Becomes the first process of a container.
+/// Turns this process into the first process of a container.
 pub(crate) fn container(
     spec: &ContainerSpec,
     users: Option<&OwnedFd>,
-    others: Option<Others>,
+    shared_pids: Option<SharedPidNamespace>,
     streams: Streams,
     socket: OwnedFd,
 ) -> ! {
     process::reset_signals();
-    // The shim does without, and the setting is inherited.
+    // The shim disables them, and the setting is inherited.
     process::allow_huge_pages();
-    let result = start_container(spec, users, others, streams, &socket);
+    let result = start_container(spec, users, shared_pids, streams, &socket);
     fail(&socket, result)
 }
 
-/// Becomes a command in a running container.
+/// Turns this process into an exec in a running container.
 pub(crate) fn command(
     spec: &ContainerSpec,
     process: &ProcessSpec,
-    joined: Joined<'_>,
+    joined: ExecTarget<'_>,
     streams: Streams,
     socket: OwnedFd,
 ) -> ! {
     process::reset_signals();
-    // The shim does without, and the setting is inherited.
+    // The shim disables them, and the setting is inherited.
     process::allow_huge_pages();
     let result = start_command(spec, process, joined, streams, &socket);
     fail(&socket, result)
 }
 
 fn fail(socket: &OwnedFd, result: Result<std::convert::Infallible, Failure>) -> ! {
-    let Err(why) = result;
-    if let Ok(bytes) = coracle_json::to_vec(&Prelude::Failed(why)) {
+    let Err(reason) = result;
+    if let Ok(bytes) = coracle_json::to_vec(&InitMessage::Failed(reason)) {
         unix::send(socket, &bytes, &[]).ok();
     }
     process::exit_now(1)
@@ -82,54 +82,55 @@ fn fail(socket: &OwnedFd, result: Result<std::convert::Infallible, Failure>) -> 
 fn start_container(
     spec: &ContainerSpec,
     users: Option<&OwnedFd>,
-    others: Option<Others>,
+    shared_pids: Option<SharedPidNamespace>,
     streams: Streams,
     socket: &OwnedFd,
 ) -> Result<std::convert::Infallible, Failure> {
-    let during = |error: coracle_host::Error| format!("error during container init: {error}");
-    process::new_session().map_err(during)?;
+    let init_failed = |error: coracle_host::Error| format!("error during container init: {error}");
+    process::new_session().map_err(init_failed)?;
     CgroupFiles::open(spec)?.add(0)?;
-    set_process_attributes(&spec.process).map_err(during)?;
+    set_process_attributes(&spec.process).map_err(init_failed)?;
     if spec.has_cgroup_namespace() {
-        process::unshare(&[Namespace::Cgroup]).map_err(during)?;
+        process::unshare(&[Namespace::Cgroup]).map_err(init_failed)?;
     }
     set_streams(&streams, spec, &spec.process)?;
     drop(streams);
-    rootfs::enter(spec, users, others.as_ref()).map_err(|why| format!("error during container init: {why}"))?;
+    rootfs::enter(spec, users, shared_pids.as_ref())
+        .map_err(|reason| format!("error during container init: {reason}"))?;
     let terminal = if spec.process.tty { Some(open_terminal(spec, &spec.process, socket)?) } else { None };
     if let Some(terminal) = &terminal {
-        dev::bind_console(terminal).map_err(during)?;
+        dev::bind_console(terminal).map_err(init_failed)?;
     }
     if let Some(users) = users {
-        identity::enter_users(users).map_err(during)?;
-        // So that what is mounted belongs to the pod's own root.
-        process::unshare(&[Namespace::Mount]).map_err(during)?;
+        identity::enter_user_namespace(users).map_err(init_failed)?;
+        // A new mount namespace is owned by the pod's user namespace.
+        process::unshare(&[Namespace::Mount]).map_err(init_failed)?;
     }
-    identity::make_working_dir(&spec.process).map_err(during)?;
+    identity::create_working_dir(&spec.process).map_err(init_failed)?;
     if spec.readonly_rootfs {
-        rootfs::make_readonly().map_err(during)?;
+        rootfs::make_readonly().map_err(init_failed)?;
     }
-    if let Some(others) = others {
-        process::enter(&others.pids, Namespace::Pid).map_err(during)?;
-        drop(others);
-        // It is in its groups already.
-        go_inside(&spec.process, users, terminal.as_ref(), CgroupFiles::default(), socket)?;
+    if let Some(shared_pids) = shared_pids {
+        process::enter(&shared_pids.pids, Namespace::Pid).map_err(init_failed)?;
+        drop(shared_pids);
+        // The process is already in its cgroups.
+        fork_into_pid_namespace(&spec.process, users, terminal.as_ref(), CgroupFiles::default(), socket)?;
     }
     if let Some(terminal) = &terminal {
         take_terminal(terminal)?;
     }
-    identity::become_program(&spec.process)
+    identity::exec_program(&spec.process)
 }
 
-/// Namespaces of a running container that a command joins.
+/// The namespaces of a running container that an exec joins.
 pub(crate) struct Namespaces {
     mount: OwnedFd,
     cgroup: OwnedFd,
     pid: OwnedFd,
 }
 
-/// What a command joins.
-pub(crate) struct Joined<'a> {
+/// The container that an exec runs in.
+pub(crate) struct ExecTarget<'a> {
     pub namespaces: Namespaces,
     pub users: Option<&'a OwnedFd>,
     /// The container's first process.
@@ -146,72 +147,72 @@ impl Namespaces {
 fn start_command(
     spec: &ContainerSpec,
     process: &ProcessSpec,
-    Joined { namespaces, users, init_pid }: Joined<'_>,
+    ExecTarget { namespaces, users, init_pid }: ExecTarget<'_>,
     streams: Streams,
     socket: &OwnedFd,
 ) -> Result<std::convert::Infallible, Failure> {
-    let during = |error: coracle_host::Error| error.to_string();
+    let init_failed = |error: coracle_host::Error| error.to_string();
     let cgroups = CgroupFiles::open_for_exec(spec, init_pid)?;
-    set_process_attributes(process).map_err(during)?;
+    set_process_attributes(process).map_err(init_failed)?;
     set_streams(&streams, spec, process)?;
     drop(streams);
-    process::enter(&namespaces.cgroup, Namespace::Cgroup).map_err(during)?;
-    process::enter(&namespaces.mount, Namespace::Mount).map_err(during)?;
-    process::enter(&namespaces.pid, Namespace::Pid).map_err(during)?;
+    process::enter(&namespaces.cgroup, Namespace::Cgroup).map_err(init_failed)?;
+    process::enter(&namespaces.mount, Namespace::Mount).map_err(init_failed)?;
+    process::enter(&namespaces.pid, Namespace::Pid).map_err(init_failed)?;
     drop(namespaces);
-    go_inside(process, users, None, cgroups, socket)?;
+    fork_into_pid_namespace(process, users, None, cgroups, socket)?;
     if process.tty {
         take_terminal(&open_terminal(spec, process, socket)?)?;
     }
     if let Some(users) = users {
-        identity::enter_users(users).map_err(during)?;
+        identity::enter_user_namespace(users).map_err(init_failed)?;
     }
-    identity::become_program(process)
+    identity::exec_program(process)
 }
 
-/// Goes on as another process, in the pid namespace that was entered last and in `cgroups`. Who may trace processes there sees only
-/// that one, which has no files of the host's any more, and few rights.
-fn go_inside(
+/// Forks into the PID namespace that was entered last, moves the child into `cgroups`, and returns in the child only.
+/// Containers that may trace processes there see only the child, which has no host descriptors and few capabilities.
+fn fork_into_pid_namespace(
     process: &ProcessSpec,
     users: Option<&OwnedFd>,
     terminal: Option<&OwnedFd>,
     cgroups: CgroupFiles,
     socket: &OwnedFd,
 ) -> Result<(), Failure> {
-    let during = |error: coracle_host::Error| error.to_string();
-    let (mut moved, moves) = std::io::pipe().map_err(|error| format!("create a pipe: {error}"))?;
-    let mut kept = vec![socket.as_fd(), moved.as_fd(), moves.as_fd()];
+    let init_failed = |error: coracle_host::Error| error.to_string();
+    let (mut moved_reader, moved_writer) = std::io::pipe().map_err(|error| format!("create a pipe: {error}"))?;
+    let mut kept = vec![socket.as_fd(), moved_reader.as_fd(), moved_writer.as_fd()];
     kept.extend([users, terminal].into_iter().flatten().map(AsFd::as_fd));
     kept.extend(cgroups.descriptors());
-    process::keep_only(&kept).map_err(during)?;
+    process::close_all_except(&kept).map_err(init_failed)?;
     if users.is_none() {
-        // Nobody in users of the pod's own may trace a process that is not in them yet.
-        give_up_rights(process).map_err(during)?;
+        // With a user namespace this is unnecessary: its processes cannot trace one that has not joined it yet.
+        drop_capabilities_early(process).map_err(init_failed)?;
     }
-    if let Cloned::Parent(pid) = process::clone_sibling().map_err(during)? {
-        // From outside, as a group that is full takes in whom it would not let fork.
-        let said = cgroups.add(pid).and_then(|()| {
-            let bytes = coracle_json::to_vec(&Prelude::Process(pid)).map_err(|error| error.to_string())?;
-            unix::send(socket, &bytes, &[]).map_err(during)?;
-            (&moves).write_all(&[1]).map_err(|error| format!("tell of the cgroup: {error}"))
+    if let Cloned::Parent(pid) = process::clone_sibling().map_err(init_failed)? {
+        // Moved after the fork, because a cgroup at its PID limit rejects forks but accepts migrations.
+        let result = cgroups.add(pid).and_then(|()| {
+            let bytes = coracle_json::to_vec(&InitMessage::Process(pid)).map_err(|error| error.to_string())?;
+            unix::send(socket, &bytes, &[]).map_err(init_failed)?;
+            (&moved_writer).write_all(&[1]).map_err(|error| format!("signal the child process: {error}"))
         });
-        if said.is_err() {
+        if result.is_err() {
             process::kill(pid, libc::SIGKILL).ok();
         }
-        said?;
+        result?;
         process::exit_now(0)
     }
-    drop((cgroups, moves));
-    // The end alone would also come when the first process is killed.
-    moved.read_exact(&mut [0]).map_err(|error| format!("wait for the cgroup: {error}"))?;
-    drop(moved);
-    process::new_session().map_err(during)
+    drop((cgroups, moved_writer));
+    // Wait for a byte, because end of file would also occur if the parent were killed.
+    moved_reader.read_exact(&mut [0]).map_err(|error| format!("wait for the cgroup: {error}"))?;
+    drop(moved_reader);
+    process::new_session().map_err(init_failed)
 }
 
-/// Keeps the rights of the program, and those that it takes to become it.
-fn give_up_rights(process: &ProcessSpec) -> coracle_host::Result<()> {
+/// Drops all capabilities except the program's and those needed to start it.
+fn drop_capabilities_early(process: &ProcessSpec) -> coracle_host::Result<()> {
     let filters = process.seccomp.is_some() && !process.no_new_privs;
-    let names = BEGINNING.into_iter().chain(filters.then_some("SYS_ADMIN"));
+    let names = INIT_CAPABILITIES.into_iter().chain(filters.then_some("SYS_ADMIN"));
     let kept = names.filter_map(Caps::of_name).fold(process.caps, Caps::with);
     caps::apply(caps::effective()?.and(kept))
 }
@@ -223,19 +224,19 @@ fn set_process_attributes(spec: &ProcessSpec) -> coracle_host::Result<()> {
     if let Some(profile) = &spec.apparmor_profile {
         lsm::set_apparmor_profile_on_exec(profile)?;
     }
-    process::hide()
+    process::set_non_dumpable()
 }
 
-/// Shows the processes of this one's pid namespace at `place`, also to others, and leaves the mounts that they see.
-pub(crate) fn show_processes(place: &Path) -> coracle_host::Result<()> {
-    mount::attach_at(rootfs::own_proc()?, place)?;
+/// Mounts the procfs of this PID namespace at `mount_point` in the current mount namespace, then leaves that namespace.
+pub(crate) fn mount_shared_proc(mount_point: &Path) -> coracle_host::Result<()> {
+    mount::attach_at(rootfs::own_proc()?, mount_point)?;
     process::unshare(&[Namespace::Mount])
 }
 
-/// Makes this process as harmless as the image `pause` does, to whom every container of the pod that may trace could become it:
-/// an empty folder is all that it sees, and it may do nothing.
+/// Confines the pause process like the `pause` image, because containers with `SYS_PTRACE` could take it over: its root
+/// is an empty directory, and it has no capabilities.
 pub(crate) fn confine() -> coracle_host::Result<()> {
-    // Any folder that is always there.
+    // Any directory that always exists will do.
     let empty = Path::new("/proc");
     mount::set_propagation(Path::new("/"), Propagation::Private, true)?;
     mount::tmpfs(empty, 4096, 0o555)?;
@@ -246,15 +247,15 @@ pub(crate) fn confine() -> coracle_host::Result<()> {
     caps::apply(Caps::default())
 }
 
-/// The nearest score that the kernel permits: going below one's own needs CAP_SYS_RESOURCE.
-fn set_oom_score(wanted: i32) {
+/// Sets the nearest permitted score. Lowering it needs CAP_SYS_RESOURCE.
+fn set_oom_score(target: i32) {
     let write = |score: i32| std::fs::write("/proc/self/oom_score_adj", score.to_string()).is_ok();
-    if !write(wanted) && wanted < 0 {
+    if !write(target) && target < 0 {
         write(0);
     }
 }
 
-/// User and group of a process as the host knows them.
+/// Returns the host UID and GID of a process.
 fn owner(spec: &ContainerSpec, process: &ProcessSpec) -> (u32, u32) {
     match &spec.users {
         Some(map) => (map.uid(process.uid), map.gid(process.gid)),
@@ -262,7 +263,7 @@ fn owner(spec: &ContainerSpec, process: &ProcessSpec) -> (u32, u32) {
     }
 }
 
-/// Standard streams other than a terminal. What is not asked for is `/dev/null`.
+/// Sets the standard streams of a process without a terminal. Unused streams become `/dev/null`.
 fn set_streams(streams: &Streams, spec: &ContainerSpec, process: &ProcessSpec) -> Result<(), Failure> {
     let failed = |error: coracle_host::Error| format!("error during container init: {error}");
     let null =
@@ -270,7 +271,7 @@ fn set_streams(streams: &Streams, spec: &ContainerSpec, process: &ProcessSpec) -
     for (number, stream) in [(0, &streams.stdin), (1, &streams.stdout), (2, &streams.stderr)] {
         match stream {
             Some(stream) => {
-                // So that a program without rights can open /dev/stdout again.
+                // Lets an unprivileged program reopen /dev/stdout.
                 let (uid, gid) = owner(spec, process);
                 host_fs::chown(stream, uid, gid).ok();
                 process::set_standard_stream(stream, number).map_err(failed)?;
@@ -281,18 +282,18 @@ fn set_streams(streams: &Streams, spec: &ContainerSpec, process: &ProcessSpec) -
     Ok(())
 }
 
-/// Opens a terminal of the container's own, and gives its other end to the shim.
+/// Opens a pseudo-terminal in the container and sends its controlling end to the shim.
 fn open_terminal(spec: &ContainerSpec, process: &ProcessSpec, socket: &OwnedFd) -> Result<OwnedFd, Failure> {
     let failed = |error: coracle_host::Error| format!("error during container init: {error}");
     let pty::Pty { controller, terminal } = pty::open().map_err(failed)?;
     let (uid, gid) = owner(spec, process);
     host_fs::chown(&terminal, uid, gid).ok();
-    let bytes = coracle_json::to_vec(&Prelude::Terminal).map_err(|error| error.to_string())?;
+    let bytes = coracle_json::to_vec(&InitMessage::Terminal).map_err(|error| error.to_string())?;
     unix::send(socket, &bytes, &[controller.as_fd()]).map_err(failed)?;
     Ok(terminal)
 }
 
-/// Makes a terminal that of the session, and the standard streams.
+/// Makes `terminal` the controlling terminal and the standard streams.
 fn take_terminal(terminal: &OwnedFd) -> Result<(), Failure> {
     let failed = |error: coracle_host::Error| format!("error during container init: {error}");
     pty::make_controlling(terminal).map_err(failed)?;

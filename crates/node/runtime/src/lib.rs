@@ -1,13 +1,14 @@
 //! The container runtime behind the CRI traits.
 //!
-//! [`Runtime`] answers for sandboxes and containers ([`coracle_cri::RuntimeService`]) and images
-//! ([`coracle_cri::ImageService`]). Each pod has one small process of ours, the shim, that is parent of its containers
-//! and survives the runtime: after a restart the runtime reads its records, connects to the shims and goes on. The cost
-//! is one process for each pod; in return nothing is lost when the runtime ends, and no pause container is needed.
+//! [`Runtime`] implements [`coracle_cri::RuntimeService`] and [`coracle_cri::ImageService`]. Each pod has one small
+//! process, the shim, which is the parent of its containers and outlives the runtime. After a restart the runtime loads
+//! its records and reconnects to the shims. This costs one process per pod; in return no state is lost when the runtime
+//! exits, and no pause container is needed.
 //!
-//! The binary that uses this crate must call [`personality`] first thing in `main`: the shim is the same program.
+//! The shim is the same executable, so the binary must call [`run_internal_command`] first thing in `main`.
 //!
-//! It never talks to the Kubernetes API, and never touches a cgroup, mount or process that it did not make.
+//! The runtime never talks to the Kubernetes API, and never touches a cgroup or process that it did not create. The
+//! only foreign mounts it changes are those it makes shared for mount propagation.
 
 mod adopt;
 mod apparmor;
@@ -38,14 +39,15 @@ pub use host_shutdown::terminate_shims;
 pub use runtime::{Config, Runtime};
 pub use sandbox::is_netns_name;
 
-/// Runs as a hidden personality of the binary when the arguments (the program's name first) ask for one. Returns the
-/// exit code to end with; `None`: this is an ordinary start. No thread may have been started before.
+/// Runs the internal subcommand that `arguments` (starting with the program name) select, and returns its exit code.
+/// Returns `None` for any other command line. Must be called before any thread is started.
 #[must_use]
+// RENAME: run_internal_command
 pub fn personality(arguments: &[String]) -> Option<i32> {
     let rest = arguments.get(2..).unwrap_or_default();
     match arguments.get(1).map(String::as_str) {
         Some("shim") => Some(shim::main(rest)),
-        Some("shims") => Some(shim::nursery::main()),
+        Some("shims") => Some(shim::fork_server::main()),
         Some("host-shutdown") => Some(host_shutdown::main()),
         Some(features::PROBE_COMMAND) => Some(features::probe_main(rest)),
         _ => None,

@@ -1,4 +1,4 @@
-//! From what the kubelet asks for to what a shim runs.
+//! Translates a CRI container configuration into the spec that a shim runs.
 
 use std::path::{Component, Path, PathBuf};
 
@@ -10,7 +10,7 @@ use coracle_host::userns::{IdMap, IdRange};
 use coracle_host::{Context, fs as host_fs};
 use coracle_image::{ImageConfig, ImageRecord, ImageStore};
 
-use crate::records::Folders;
+use crate::records::Directories;
 use crate::spec::{ContainerSpec, DeviceSpec, MountSource, MountSpec, PidMode, ProcessSpec, Propagation, StopSpec};
 use crate::users::{Tables, User};
 use crate::{apparmor, privileges, propagation, seccomp, signals};
@@ -19,11 +19,11 @@ use crate::{apparmor, privileges, propagation, seccomp, signals};
 const DEFAULT_PATH: &str = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 /// Source: kubelet `podTerminationGracePeriodLabel`.
 const GRACE_PERIOD_ANNOTATION: &str = "io.kubernetes.pod.terminationGracePeriod";
-/// Files of a sandbox that its containers see unless the pod mounts something else there.
+/// Sandbox files that are mounted into each container, unless it has its own mount at that path.
 const SANDBOX_FILES: [(&str, &str); 3] =
     [("resolv.conf", "/etc/resolv.conf"), ("hostname", "/etc/hostname"), ("hosts", "/etc/hosts")];
 
-/// All that goes into one container.
+/// The inputs for one container spec.
 pub(crate) struct Request<'a> {
     pub id: &'a str,
     pub sandbox_id: &'a str,
@@ -31,7 +31,7 @@ pub(crate) struct Request<'a> {
     pub sandbox: &'a PodSandboxConfig,
     pub image: &'a ImageConfig,
     pub layers: Vec<PathBuf>,
-    pub folders: &'a Folders,
+    pub dirs: &'a Directories,
     pub images: &'a ImageStore,
     /// Capabilities of this process.
     pub own_caps: Caps,
@@ -39,7 +39,7 @@ pub(crate) struct Request<'a> {
     pub instance: &'a str,
 }
 
-/// The parts of a spec that the caller completes with cgroups and the log.
+/// A spec without cgroups and log path, which the caller adds.
 pub(crate) struct Prepared {
     pub spec: ContainerSpec,
     pub user: User,
@@ -47,9 +47,9 @@ pub(crate) struct Prepared {
 }
 
 /// Returns the distinct layer directories of an image, the lowest first. An image without layers gets the empty one.
-pub(crate) fn layer_dirs(image: &ImageRecord, images: &ImageStore, folders: &Folders) -> Vec<PathBuf> {
+pub(crate) fn layer_dirs(image: &ImageRecord, images: &ImageStore, dirs: &Directories) -> Vec<PathBuf> {
     let layers = coracle_host::mount::distinct_layers(&images.layer_dirs(&image.layers));
-    if layers.is_empty() { vec![folders.empty_layer()] } else { layers }
+    if layers.is_empty() { vec![dirs.empty_layer()] } else { layers }
 }
 
 pub(crate) fn container(request: Request<'_>) -> Result<Prepared> {
@@ -58,16 +58,16 @@ pub(crate) fn container(request: Request<'_>) -> Result<Prepared> {
     let tables = Tables::read(&request.layers).map_err(internal)?;
     let user = tables.resolve(context, &request.image.config.user).map_err(invalid)?;
     let (devices, device_rules) = devices(request.config)?;
-    let folder = request.folders.container(request.id);
+    let dir = request.dirs.container(request.id);
     let process = process(&request, &user)?;
     let spec = ContainerSpec {
         id: request.id.to_owned(),
-        upper: folder.join("upper"),
-        work: folder.join("work"),
-        rootfs: folder.join("rootfs"),
+        upper: dir.join("upper"),
+        work: dir.join("work"),
+        rootfs: dir.join("rootfs"),
         readonly_rootfs: context.readonly_rootfs,
         users: users(request.sandbox),
-        lower: folder.join("lower"),
+        lower: dir.join("lower"),
         mounts: mounts(&request)?,
         devices,
         privileged: context.privileged,
@@ -81,7 +81,7 @@ pub(crate) fn container(request: Request<'_>) -> Result<Prepared> {
         readonly_paths: if context.privileged { Vec::new() } else { context.readonly_paths.clone() },
         shm: Some(match context.namespaces.ipc {
             NamespaceMode::Node => PathBuf::from("/dev/shm"),
-            _ => request.folders.shm(request.sandbox_id),
+            _ => request.dirs.shm(request.sandbox_id),
         }),
         process,
         stdin: request.config.stdin,
@@ -104,9 +104,9 @@ fn stop_spec(config: &ContainerConfig, image: &ImageConfig) -> StopSpec {
     StopSpec { signal: signal.unwrap_or(default.signal), grace_seconds: grace_seconds.unwrap_or(default.grace_seconds) }
 }
 
-/// How the pod's users are numbered outside, if they are others there.
+/// Returns the ID mappings of the pod's user namespace, if it has one.
 pub(crate) fn users(sandbox: &PodSandboxConfig) -> Option<IdMap> {
-    let asked = sandbox.linux.security_context.namespaces.user.as_ref()?;
+    let namespace = sandbox.linux.security_context.namespaces.user.as_ref()?;
     let ranges = |list: &[cri::IdMapping]| {
         let each = list.iter().map(|mapping| IdRange {
             inside: mapping.container_id,
@@ -115,7 +115,7 @@ pub(crate) fn users(sandbox: &PodSandboxConfig) -> Option<IdMap> {
         });
         each.collect()
     };
-    Some(IdMap { uids: ranges(&asked.uids), gids: ranges(&asked.gids) })
+    Some(IdMap { uids: ranges(&namespace.uids), gids: ranges(&namespace.gids) })
 }
 
 fn internal(error: impl std::fmt::Display) -> Error {
@@ -194,7 +194,7 @@ fn mounts(request: &Request<'_>) -> Result<Vec<MountSpec>> {
     let mut mounts = Vec::new();
     let context = &request.config.linux.security_context;
     for (file, target) in SANDBOX_FILES {
-        let source = request.folders.sandbox(request.sandbox_id).join(file);
+        let source = request.dirs.sandbox(request.sandbox_id).join(file);
         let taken = request.config.mounts.iter().any(|mount| Path::new(&mount.container_path) == Path::new(target));
         if !taken && source.exists() {
             mounts.push(MountSpec {
@@ -209,21 +209,21 @@ fn mounts(request: &Request<'_>) -> Result<Vec<MountSpec>> {
     for mount in &request.config.mounts {
         mounts.push(mount_spec(mount, request)?);
     }
-    // A mount must come after the one it lies in.
+    // Parents must be mounted before the mounts inside them.
     mounts.sort_by_key(|mount| mount.target.components().count());
     Ok(mounts)
 }
 
 fn mount_spec(mount: &cri::Mount, request: &Request<'_>) -> Result<MountSpec> {
-    let Request { images, folders, .. } = request;
+    let Request { images, dirs, .. } = request;
     let is_image = mount.image.is_some();
     let source = match &mount.image {
         Some(image) => {
             let record = images.find(image).ok_or_else(|| Error::NotFound(format!("image {image:?}: not found")))?;
-            let mut layers = layer_dirs(&record, images, folders);
+            let mut layers = layer_dirs(&record, images, dirs);
             if layers.len() == 1 {
                 // A single layer would be bind-mounted, which shows its whiteouts as device nodes.
-                layers.insert(0, folders.empty_layer());
+                layers.insert(0, dirs.empty_layer());
             }
             MountSource::Image { layers, sub_path: mount.image_sub_path.clone() }
         }
@@ -232,7 +232,7 @@ fn mount_spec(mount: &cri::Mount, request: &Request<'_>) -> Result<MountSpec> {
     let target = Path::new("/").join(&mount.container_path);
     check_target(&target, &source)?;
     if let (MountSource::Path(path), false) = (&source, mount.propagation == cri::MountPropagation::Private) {
-        propagation::share(path, &folders.run).map_err(internal)?;
+        propagation::share(path, &dirs.run).map_err(internal)?;
     }
     Ok(MountSpec {
         source,
@@ -247,10 +247,9 @@ fn mount_spec(mount: &cri::Mount, request: &Request<'_>) -> Result<MountSpec> {
     })
 }
 
-/// What a container reads in its `/proc` must be of the kernel, but for files that tell of limits.
-/// Source: runc `checkProcMount`.
+/// Rejects mounts inside `/proc`, except on the files that tools like LXCFS override. Source: runc `checkProcMount`.
 fn check_target(target: &Path, source: &MountSource) -> Result<()> {
-    const TOLD: [&str; 10] = [
+    const OVERRIDABLE: [&str; 10] = [
         "cpuinfo",
         "diskstats",
         "meminfo",
@@ -268,7 +267,7 @@ fn check_target(target: &Path, source: &MountSource) -> Result<()> {
         MountSource::Path(path) => host_fs::is_proc(path),
         MountSource::Image { .. } => false,
     };
-    if TOLD.iter().any(|told| inside == Path::new(told)) || (inside.as_os_str().is_empty() && is_proc) {
+    if OVERRIDABLE.iter().any(|name| inside == Path::new(name)) || (inside.as_os_str().is_empty() && is_proc) {
         return Ok(());
     }
     Err(Error::InvalidArgument(format!(
@@ -290,7 +289,7 @@ pub(crate) fn clean_path(path: &Path) -> PathBuf {
     clean
 }
 
-/// The place on the host, made as a folder when it is missing.
+/// Resolves a host path, creating it as a directory if it is missing.
 fn host_source(path: &str) -> Result<PathBuf> {
     if path.is_empty() {
         return Err(Error::InvalidArgument("mount without a host path".into()));
@@ -318,7 +317,7 @@ fn devices(config: &ContainerConfig) -> Result<(Vec<DeviceSpec>, Vec<DeviceRule>
         specs.push(spec);
     }
     if config.linux.security_context.privileged {
-        // After those asked for: where two have one name, the first is made.
+        // Appended after the requested devices, which win if names collide.
         find_devices(Path::new("/dev"), &mut specs);
         rules = DeviceRule::all();
     }
@@ -338,10 +337,11 @@ fn device_spec(host_path: &Path, container_path: &Path) -> Option<DeviceSpec> {
     })
 }
 
-/// Every device of the host, but for what a container has of its own. Source: containerd `HostDevices`.
-fn find_devices(folder: &Path, found: &mut Vec<DeviceSpec>) {
+/// Collects all host devices, except those that each container has its own instance of. Source: containerd
+/// `HostDevices`.
+fn find_devices(dir: &Path, found: &mut Vec<DeviceSpec>) {
     const OWN: [&str; 8] = ["pts", "shm", "fd", "mqueue", ".lxc", ".lxd-mounts", ".udev", "console"];
-    for entry in std::fs::read_dir(folder).into_iter().flatten().flatten() {
+    for entry in std::fs::read_dir(dir).into_iter().flatten().flatten() {
         let (path, name) = (entry.path(), entry.file_name());
         if OWN.iter().any(|own| *own == name) || entry.file_type().is_ok_and(|kind| kind.is_symlink()) {
             continue;
@@ -354,7 +354,7 @@ fn find_devices(folder: &Path, found: &mut Vec<DeviceSpec>) {
     }
 }
 
-/// Limits in the words of the host.
+/// Converts CRI resources to cgroup limits.
 pub(crate) fn limits(resources: &cri::LinuxContainerResources) -> Limits {
     Limits {
         cpu_shares: resources.cpu_shares,
@@ -374,7 +374,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_takes_the_place_of_proc() {
+    fn rejects_mounts_inside_proc() {
         let check = |target: &str, source: &str| {
             check_target(Path::new(target), &MountSource::Path(source.into())).err().map(|error| error.to_string())
         };
@@ -389,7 +389,7 @@ mod tests {
     }
 
     #[test]
-    fn commands_replace_those_of_the_image() {
+    fn command_and_args_override_the_image() {
         let strings = |list: &[&str]| list.iter().map(|text| (*text).to_owned()).collect::<Vec<_>>();
         let mut image = ImageConfig::default();
         image.config.entrypoint = strings(&["entry"]);

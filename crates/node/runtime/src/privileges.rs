@@ -1,9 +1,9 @@
-//! What a container may do: capabilities, masked and read-only paths, devices.
+//! Computes the capabilities of a container.
 
 use coracle_cri::ContainerSecurityContext;
 use coracle_host::caps::Caps;
 
-/// Capabilities of a container that asks for nothing. Source: containerd `defaultUnixCaps`.
+/// The default capabilities of a container. Source: containerd `defaultUnixCaps`.
 const DEFAULT: [&str; 14] = [
     "CHOWN",
     "DAC_OVERRIDE",
@@ -21,7 +21,7 @@ const DEFAULT: [&str; 14] = [
     "AUDIT_WRITE",
 ];
 
-/// The capabilities of a container, never more than `own`, which are those of this process.
+/// Returns the capabilities of a container, limited to `own`, those of this process.
 ///
 /// Unknown names are skipped, as in runc; the kubelet reports them in an event.
 pub(crate) fn capabilities(context: &ContainerSecurityContext, own: Caps) -> Caps {
@@ -31,7 +31,8 @@ pub(crate) fn capabilities(context: &ContainerSecurityContext, own: Caps) -> Cap
     let mut caps = DEFAULT.iter().filter_map(|name| Caps::of_name(name)).fold(Caps::default(), Caps::with);
     let is_all = |name: &String| name.eq_ignore_ascii_case("ALL");
     let named = |name: &String| Caps::of_name(name).unwrap_or_default();
-    // ALL first, whatever the order: what is then named is an exception from it. Source: containerd `WithCapabilities`.
+    // `ALL` is applied first regardless of order, and named capabilities are exceptions to it. Source: containerd
+    // `WithCapabilities`.
     if context.add_capabilities.iter().any(is_all) {
         caps = Caps::ALL;
     }
@@ -64,7 +65,7 @@ mod tests {
     }
 
     #[test]
-    fn sets_follow_the_pod() {
+    fn applies_added_and_dropped_capabilities() {
         check(&[], &[], false, 0xa804_25fb);
         check(&["NET_ADMIN"], &["ALL"], false, 1 << 12);
         check(&["ALL"], &["CAP_CHOWN"], false, 0x1ff_feff_fffe);

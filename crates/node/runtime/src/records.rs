@@ -1,4 +1,4 @@
-//! What the runtime keeps on disk of sandboxes and containers, each in a folder of its own.
+//! On-disk records of sandboxes and containers, one directory each.
 
 use std::path::{Path, PathBuf};
 
@@ -9,21 +9,21 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use crate::spec::{RunState, STATE_FILE};
 
-/// In a sandbox's folder of the moment.
+/// The shim's socket, in a sandbox's run directory.
 pub(crate) const SOCKET_FILE: &str = "shim.sock";
-/// There too: what the kernel shows of the processes of a pod whose containers share them.
-pub(crate) const PROC_FOLDER: &str = "proc";
+/// The mount point of the procfs of a shared PID namespace, in a sandbox's run directory.
+pub(crate) const PROC_DIR: &str = "proc";
 const RECORD_FILE: &str = "record.json";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Phase {
-    /// A crash now leaves something to clear away.
+    /// A sandbox found in this phase after a crash must be cleaned up.
     Creating,
     Ready,
     NotReady,
 }
 
-/// A sandbox as it was asked for, and what was made for it.
+/// The configuration of a sandbox and the resources allocated for it.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct SandboxRecord {
     pub id: String,
@@ -31,12 +31,12 @@ pub(crate) struct SandboxRecord {
     pub runtime_handler: String,
     pub created_at: i64,
     pub phase: Phase,
-    /// `None`: the host's network.
+    /// `None` for `hostNetwork` pods.
     pub netns: Option<PathBuf>,
     pub ips: Vec<String>,
 }
 
-/// A container as it was asked for, and what was found out about it.
+/// The configuration of a container and the values resolved from its image.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct ContainerRecord {
     pub id: String,
@@ -45,7 +45,7 @@ pub(crate) struct ContainerRecord {
     pub created_at: i64,
     pub image_id: String,
     pub image_ref: String,
-    /// Layers that must stay while the container is there.
+    /// Layers that must not be garbage-collected while the container exists.
     pub layers: Vec<Digest>,
     pub cgroup: String,
     pub log_path: Option<PathBuf>,
@@ -55,16 +55,16 @@ pub(crate) struct ContainerRecord {
     pub stop_signal: String,
 }
 
-/// The folders of the runtime.
+/// The directory layout of the runtime.
 #[derive(Debug, Clone)]
-pub(crate) struct Folders {
-    /// What survives a reboot.
+pub(crate) struct Directories {
+    /// Persistent state.
     pub data: PathBuf,
-    /// What need not.
+    /// State that may be lost at a reboot.
     pub run: PathBuf,
 }
 
-impl Folders {
+impl Directories {
     pub fn sandboxes(&self) -> PathBuf {
         self.data.join("sandboxes")
     }
@@ -86,7 +86,8 @@ impl Folders {
         self.containers().join(id)
     }
 
-    /// What of a sandbox lasts until it is stopped: the socket of its shim, `/dev/shm`, and `/proc` where it is shared.
+    /// Returns the directory that exists until a sandbox stops. It holds the shim's socket, `/dev/shm` and a shared
+    /// `/proc`.
     pub fn sandbox_run(&self, id: &str) -> PathBuf {
         self.run.join(id)
     }
@@ -100,15 +101,15 @@ impl Folders {
     }
 
     pub fn proc(&self, id: &str) -> PathBuf {
-        self.sandbox_run(id).join(PROC_FOLDER)
+        self.sandbox_run(id).join(PROC_DIR)
     }
 
     pub fn prepare(&self) -> coracle_host::Result<()> {
-        for folder in [self.sandboxes(), self.containers(), self.run.clone()] {
-            std::fs::create_dir_all(&folder).context(|| format!("create {}", folder.display()))?;
-            // Specs hold environments, and those hold secrets.
+        for dir in [self.sandboxes(), self.containers(), self.run.clone()] {
+            std::fs::create_dir_all(&dir).context(|| format!("create {}", dir.display()))?;
+            // Specs contain environment variables, which may be secrets.
             let mode = std::os::unix::fs::PermissionsExt::from_mode(0o700);
-            std::fs::set_permissions(&folder, mode).context(|| format!("chmod {}", folder.display()))?;
+            std::fs::set_permissions(&dir, mode).context(|| format!("chmod {}", dir.display()))?;
         }
         create_public_dir(&self.empty_layer())
     }
@@ -121,7 +122,7 @@ impl Folders {
         save(&self.container(&record.id).join(RECORD_FILE), record)
     }
 
-    /// Every sandbox whose record can be read; folders without one are what a crash left of their making.
+    /// Loads all sandbox records, and removes directories that a crash left without a readable one.
     pub fn load_sandboxes(&self) -> Vec<SandboxRecord> {
         load_all(&self.sandboxes())
     }
@@ -130,7 +131,7 @@ impl Folders {
         load_all(&self.containers())
     }
 
-    /// How a container fared, as its shim wrote it.
+    /// Loads the state of a container as its shim last saved it.
     pub fn run_state(&self, id: &str) -> RunState {
         load(&self.container(id).join(STATE_FILE)).unwrap_or_default()
     }
@@ -156,18 +157,18 @@ pub(crate) fn save(path: &Path, value: &impl Serialize) -> coracle_host::Result<
 fn load<T: DeserializeOwned>(path: &Path) -> Option<T> {
     let text = std::fs::read(path).ok()?;
     coracle_json::from_slice(&text)
-        .inspect_err(|error| tracing::warn!(path = %path.display(), %error, "a record cannot be read"))
+        .inspect_err(|error| tracing::warn!(path = %path.display(), %error, "failed to parse record"))
         .ok()
 }
 
-fn load_all<T: DeserializeOwned>(folder: &Path) -> Vec<T> {
+fn load_all<T: DeserializeOwned>(dir: &Path) -> Vec<T> {
     let mut records = Vec::new();
-    for entry in std::fs::read_dir(folder).into_iter().flatten().flatten() {
+    for entry in std::fs::read_dir(dir).into_iter().flatten().flatten() {
         match load(&entry.path().join(RECORD_FILE)) {
             Some(record) => records.push(record),
             None => {
                 host_fs::remove_all(&entry.path())
-                    .unwrap_or_else(|error| tracing::warn!(%error, "rubbish cannot be removed"));
+                    .unwrap_or_else(|error| tracing::warn!(%error, "failed to remove stale files"));
             }
         }
     }

@@ -1,4 +1,4 @@
-//! The runtime: what it holds in memory, and how it starts and resets.
+//! The runtime's configuration, in-memory state and startup.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::fd::OwnedFd;
@@ -14,29 +14,29 @@ use coracle_image::{Digest, ImageStore};
 use tokio::sync::{broadcast, watch};
 
 use crate::client::ShimClient;
-use crate::records::{ContainerRecord, Folders, SandboxRecord};
+use crate::records::{ContainerRecord, Directories, SandboxRecord};
 use crate::spec::RunState;
 
-/// Events kept for a receiver that is slow; one that falls further behind must list again.
+/// Capacity of the event channel. A receiver that falls further behind must relist.
 const EVENTS_MAX: usize = 4096;
 
-/// Where the runtime keeps its things.
+/// Configuration of the runtime.
 #[derive(Debug, Clone)]
 pub struct Config {
-    /// Survives reboots: `<data-dir>/runtime`.
+    /// Directory for persistent state: `<data-dir>/runtime`.
     pub data_dir: PathBuf,
-    /// Sockets and other things of the moment: `/run/coracle/...`.
+    /// Directory for sockets and other transient state: `/run/coracle/...`.
     pub run_dir: PathBuf,
-    /// The program that is run with the argument `shim`: this binary.
+    /// The executable that implements the `shim` subcommand, normally this binary.
     pub shim_exe: PathBuf,
-    /// Cgroup of all shims, from the root of the hierarchy, outside that of the agent and those of the pods.
+    /// Absolute path of the cgroup for all shims, outside the cgroups of the server and of the pods.
     pub shim_cgroup: String,
-    /// Names of network namespaces begin with it, so that it can be told whose they are.
+    /// Prefix for the names of network namespaces and of the default AppArmor profile, which identifies their cluster.
     pub netns_prefix: String,
 }
 
 impl Config {
-    /// The usual places below a data folder, for a cluster whose runtime files are in `run_dir`.
+    /// Returns the default configuration for the given directories.
     #[must_use]
     pub fn new(data_dir: impl Into<PathBuf>, run_dir: impl Into<PathBuf>) -> Self {
         Self {
@@ -49,23 +49,23 @@ impl Config {
     }
 }
 
-/// Sandboxes and containers of this machine. Dropping it leaves them running.
+/// Manages the sandboxes and containers of this host. Dropping it leaves them running.
 pub struct Runtime {
     pub(crate) config: Config,
-    pub(crate) folders: Folders,
+    pub(crate) dirs: Directories,
     pub(crate) images: ImageStore,
     pub(crate) network: Arc<dyn PodNetwork>,
     pub(crate) cgroups: Cgroups,
     pub(crate) own_caps: Caps,
     pub(crate) boot_id: String,
-    /// The shim's program on a read-only mount of its own: what runs in a container can reach it through
-    /// `/proc/self/exe`, and must not be able to write to it. It also stays the same when the file is replaced.
+    /// A read-only bind mount of the shim executable, which containers can reach through `/proc/self/exe` and must not
+    /// overwrite. It also pins the version when the file is replaced.
     pub(crate) shim_program: Option<OwnedFd>,
-    /// The socket to the process that shims are forked from, once there was a pod.
-    pub(crate) nursery: tokio::sync::OnceCell<Arc<OwnedFd>>,
+    /// The socket to the fork server, which is started for the first pod.
+    pub(crate) fork_server: tokio::sync::OnceCell<Arc<OwnedFd>>,
     pub(crate) features: tokio::sync::OnceCell<coracle_cri::RuntimeFeatures>,
     state: Mutex<State>,
-    me: std::sync::Weak<Self>,
+    weak_self: std::sync::Weak<Self>,
     pub(crate) events: broadcast::Sender<RuntimeEvent>,
 }
 
@@ -79,8 +79,8 @@ pub(crate) struct State {
 pub(crate) struct Sandbox {
     pub record: SandboxRecord,
     pub shim: Option<Arc<ShimClient>>,
-    /// One changes the sandbox at a time.
-    pub turn: Arc<tokio::sync::Mutex<()>>,
+    /// Serializes changes to the sandbox.
+    pub lifecycle_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
 #[derive(Clone)]
@@ -89,14 +89,14 @@ pub(crate) struct Container {
     pub run: RunState,
     /// Becomes true when the container has exited.
     pub exited: watch::Sender<bool>,
-    /// One changes the container at a time.
-    pub turn: Arc<tokio::sync::Mutex<()>>,
+    /// Serializes changes to the container.
+    pub lifecycle_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl Container {
     pub fn new(record: ContainerRecord, run: RunState) -> Self {
         let exited = watch::Sender::new(run.finished_at != 0);
-        Self { record: Arc::new(record), run, exited, turn: Arc::default() }
+        Self { record: Arc::new(record), run, exited, lifecycle_lock: Arc::default() }
     }
 
     pub fn is_running(&self) -> bool {
@@ -105,23 +105,23 @@ impl Container {
 }
 
 impl Runtime {
-    /// Adopts what an earlier runtime left running, clears away what it left half made, and is ready.
+    /// Starts the runtime: adopts running pods and removes partially created ones.
     pub async fn start(config: Config, images: ImageStore, network: Arc<dyn PodNetwork>) -> Result<Arc<Self>> {
-        let folders = Folders { data: config.data_dir.clone(), run: config.run_dir.clone() };
-        folders.prepare().map_err(internal)?;
+        let dirs = Directories { data: config.data_dir.clone(), run: config.run_dir.clone() };
+        dirs.prepare().map_err(internal)?;
         let (cgroups, own_caps) =
             (Cgroups::discover().map_err(internal)?, coracle_host::caps::effective().map_err(internal)?);
         for controller in ["cpu", "memory", "pids"].into_iter().filter(|name| !cgroups.has_controller(name)) {
             tracing::warn!("this node has no {controller} cgroup controller and cannot enforce such limits");
         }
         let shim_program = read_only(&config.shim_exe)
-            .inspect_err(|error| tracing::warn!(%error, "the binary cannot be mounted read-only for containers"));
-        let runtime = Arc::new_cyclic(|me| Self {
+            .inspect_err(|error| tracing::warn!(%error, "failed to mount the shim executable read-only"));
+        let runtime = Arc::new_cyclic(|weak_self| Self {
             shim_program: shim_program.ok(),
-            nursery: tokio::sync::OnceCell::new(),
+            fork_server: tokio::sync::OnceCell::new(),
             features: tokio::sync::OnceCell::new(),
-            me: me.clone(),
-            folders,
+            weak_self: weak_self.clone(),
+            dirs,
             images,
             network,
             cgroups,
@@ -135,15 +135,15 @@ impl Runtime {
         Ok(runtime)
     }
 
-    /// The images the runtime runs containers of.
+    /// Returns the image store.
     #[must_use]
     pub fn images(&self) -> &ImageStore {
         &self.images
     }
 
-    /// Another handle to this runtime, for tasks that outlive a call.
-    pub(crate) fn me(&self) -> Arc<Self> {
-        self.me.upgrade().expect("a runtime lives in an Arc, and whoever calls holds it")
+    /// Returns an owned handle, for tasks that outlive a call.
+    pub(crate) fn to_arc(&self) -> Arc<Self> {
+        self.weak_self.upgrade().expect("the caller holds an Arc of the runtime")
     }
 
     pub(crate) fn state(&self) -> MutexGuard<'_, State> {
@@ -160,7 +160,7 @@ impl Runtime {
         found.ok_or_else(|| Error::NotFound(format!("an error occurred when try to find container {id:?}: not found")))
     }
 
-    /// The shim of a container's sandbox.
+    /// Returns the shim of a container's sandbox.
     pub(crate) fn shim_of(&self, container: &Container) -> Result<Arc<ShimClient>> {
         let sandbox = self.sandbox(&container.record.sandbox_id)?;
         sandbox.shim.ok_or_else(|| {
@@ -168,14 +168,15 @@ impl Runtime {
         })
     }
 
-    /// Layers that containers need.
+    /// Returns the layers that existing containers use.
     pub(crate) fn layers_in_use(&self) -> BTreeSet<Digest> {
         let state = self.state();
         state.containers.values().flat_map(|container| container.record.layers.iter().cloned()).collect()
     }
 
-    /// Pods, as `namespace/name`, that have a container which runs from an image or mounts it.
+    /// Returns the pods, as `namespace/name`, with a live container that runs or mounts the image.
     #[must_use]
+    // RENAME: pods_using_image
     pub fn pods_of(&self, image_id: &str) -> BTreeSet<String> {
         let state = self.state();
         let uses = |record: &ContainerRecord| {
@@ -190,7 +191,7 @@ impl Runtime {
     }
 
     pub(crate) fn emit(&self, event: RuntimeEvent) {
-        // Nobody listening is fine.
+        // Fails only if there are no subscribers.
         self.events.send(event).ok();
     }
 
@@ -212,12 +213,12 @@ pub(crate) fn internal(error: impl std::fmt::Display) -> Error {
     Error::Internal(error.to_string())
 }
 
-/// Runs blocking work beside the async tasks.
+/// Runs `work` on a blocking thread.
 pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
     tokio::task::spawn_blocking(work).await.map_err(internal)?
 }
 
-/// A new id: 64 hex digits.
+/// Generates a random ID of 64 hex digits.
 pub(crate) fn new_id() -> Result<String> {
     use std::fmt::Write;
     use std::io::Read;

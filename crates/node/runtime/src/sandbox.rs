@@ -1,4 +1,4 @@
-//! Sandboxes: made, stopped, removed.
+//! The sandbox lifecycle: create, stop and remove.
 
 use std::os::fd::{AsFd, AsRawFd};
 use std::path::{Path, PathBuf};
@@ -10,25 +10,25 @@ use coracle_cri::{
 use coracle_host::{Context, fs as host_fs, info, mount, netns, unix};
 use tokio::sync::mpsc;
 
-use crate::client::{News, ShimClient};
+use crate::client::{ShimClient, ShimEvent};
 use crate::prepare;
 use crate::records::{Phase, SandboxRecord, save};
 use crate::runtime::{Runtime, Sandbox, blocking, internal, new_id};
-use crate::shim::nursery::READY;
+use crate::shim::fork_server::READY;
 use crate::spec::{Call, SHIM_FILE, ShimSpec};
 
-/// Names that `RuntimeClass.handler` may carry for this runtime.
+/// Valid values of `RuntimeClass.handler`.
 pub(crate) const HANDLERS: [&str; 3] = ["", "coracle", "runc"];
-/// Keeps the allocator of the binary from holding megabytes for a process that needs a few pages.
+/// Stops mimalloc from holding megabytes in a process that needs a few pages.
 const SHIM_ENVIRONMENT: [(&str, &str); 2] = [("MIMALLOC_ALLOW_THP", "0"), ("MIMALLOC_PURGE_DELAY", "0")];
-/// Digits of a sandbox's id that the name of its network namespace holds.
+/// Number of digits of the sandbox ID in the name of its network namespace.
 const NETNS_ID_LENGTH: usize = 24;
-/// How long a shim may take to be ready.
+/// How long to wait for a shim to become ready.
 const SHIM_START_WAIT_MAX: std::time::Duration = std::time::Duration::from_secs(60);
 /// Size of a pod's `/dev/shm` in bytes. Source: containerd `defaultShmSize`.
 const SHM_BYTES: u64 = 64 << 20;
-/// Sysctls of a pod with a network of its own, so that programs without rights may listen on low ports and ping.
-/// Source: containerd `enable_unprivileged_ports` and `enable_unprivileged_icmp`, on by default since 2.0.
+/// Default sysctls of a pod's network namespace, which let unprivileged programs bind low ports and ping. Source:
+/// containerd `enable_unprivileged_ports` and `enable_unprivileged_icmp`, on by default since 2.0.
 const NETWORK_SYSCTLS: [(&str, &str); 2] =
     [("net.ipv4.ip_unprivileged_port_start", "0"), ("net.ipv4.ping_group_range", "0 2147483647")];
 
@@ -50,60 +50,60 @@ impl Runtime {
             netns: (!host_network).then(|| netns::path_of(&netns_name(&self.config.netns_prefix, &id))),
             ips: Vec::new(),
         };
-        match self.make_sandbox(record.clone()).await {
+        match self.create_sandbox(record.clone()).await {
             Ok(sandbox) => {
                 self.state().sandboxes.insert(id.clone(), sandbox);
                 Ok(id)
             }
             Err(error) => {
-                self.clear_sandbox(&record, None).await;
+                self.clean_up_sandbox(&record, None).await;
                 Err(error)
             }
         }
     }
 
-    async fn make_sandbox(self: &Arc<Self>, mut record: SandboxRecord) -> Result<Sandbox> {
+    async fn create_sandbox(self: &Arc<Self>, mut record: SandboxRecord) -> Result<Sandbox> {
         let runtime = self.clone();
         let for_files = record.clone();
-        blocking(move || runtime.make_sandbox_files(&for_files)).await?;
+        blocking(move || runtime.create_sandbox_files(&for_files)).await?;
         let (shim, network) = if prepare::users(&record.config).is_some() {
-            // The shim makes the network namespace, so that it belongs to the pod's users.
+            // The shim must create the network namespace first, so that the pod's user namespace owns it.
             let shim = self.start_shim(&record).await?;
             (Ok(shim), self.set_up_network(&record).await)
         } else {
-            // The network knows only the path, the shim only what it holds: neither waits for the other.
+            // The namespace already exists, so the shim and the network can be set up concurrently.
             tokio::join!(self.start_shim(&record), self.set_up_network(&record))
         };
         record.ips = match network {
             Ok(ips) => ips,
             Err(error) => {
                 if let Ok(shim) = shim {
-                    shim.order(Call::Shutdown).await.ok();
+                    shim.call_unit(Call::Shutdown).await.ok();
                 }
                 return Err(internal(format!("failed to setup network for sandbox {:?}: {error}", record.id)));
             }
         };
         let shim = shim?;
         record.phase = Phase::Ready;
-        self.folders.save_sandbox(&record).map_err(internal)?;
-        Ok(Sandbox { record, shim: Some(shim), turn: Arc::default() })
+        self.dirs.save_sandbox(&record).map_err(internal)?;
+        Ok(Sandbox { record, shim: Some(shim), lifecycle_lock: Arc::default() })
     }
 
-    fn make_sandbox_files(&self, record: &SandboxRecord) -> Result<()> {
-        let (folder, run) = (self.folders.sandbox(&record.id), self.folders.sandbox_run(&record.id));
-        for folder in [&folder, &run] {
-            std::fs::create_dir_all(folder).context(|| format!("create {}", folder.display())).map_err(internal)?;
+    fn create_sandbox_files(&self, record: &SandboxRecord) -> Result<()> {
+        let (dir, run) = (self.dirs.sandbox(&record.id), self.dirs.sandbox_run(&record.id));
+        for dir in [&dir, &run] {
+            std::fs::create_dir_all(dir).context(|| format!("create {}", dir.display())).map_err(internal)?;
         }
-        self.folders.save_sandbox(record).map_err(internal)?;
+        self.dirs.save_sandbox(record).map_err(internal)?;
         let config = &record.config;
         if !config.log_directory.is_empty() {
             let path = &config.log_directory;
             std::fs::create_dir_all(path).context(|| format!("create {path}")).map_err(internal)?;
         }
         let namespaces = &config.linux.security_context.namespaces;
-        write_etc(&folder, config).map_err(internal)?;
+        write_etc(&dir, config).map_err(internal)?;
         if namespaces.ipc != NamespaceMode::Node {
-            let shm = self.folders.shm(&record.id);
+            let shm = self.dirs.shm(&record.id);
             std::fs::create_dir_all(&shm).context(|| format!("create {}", shm.display())).map_err(internal)?;
             mount::tmpfs(&shm, SHM_BYTES, 0o1777).map_err(internal)?;
             if let Some(map) = prepare::users(config) {
@@ -135,17 +135,17 @@ impl Runtime {
             shared_pid: namespaces.pid == NamespaceMode::Pod,
             sysctls,
             users,
-            socket: self.folders.socket(&record.id),
+            socket: self.dirs.socket(&record.id),
             cgroup_procs: shims.procs_files(),
-            containers: self.folders.containers(),
+            containers: self.dirs.containers(),
         };
-        save(&folder.join(SHIM_FILE), &spec).map_err(internal)
+        save(&dir.join(SHIM_FILE), &spec).map_err(internal)
     }
 
     async fn start_shim(self: &Arc<Self>, record: &SandboxRecord) -> Result<Arc<ShimClient>> {
-        let folder = self.folders.sandbox(&record.id);
-        if !self.ask_nursery(&folder).await? {
-            self.run_shim(&folder).await?;
+        let dir = self.dirs.sandbox(&record.id);
+        if !self.request_from_fork_server(&dir).await? {
+            self.run_shim(&dir).await?;
         }
         self.connect_shim(&record.id)
     }
@@ -160,46 +160,46 @@ impl Runtime {
         command
     }
 
-    /// Has the nursery fork a shim; `false` when there is no nursery.
-    async fn ask_nursery(&self, folder: &Path) -> Result<bool> {
-        let nursery = self.nursery.get_or_try_init(|| async {
+    /// Requests a shim from the fork server. Returns `false` if the fork server is unavailable.
+    async fn request_from_fork_server(&self, dir: &Path) -> Result<bool> {
+        let fork_server = self.fork_server.get_or_try_init(|| async {
             let (ours, theirs) = unix::pair().map_err(internal)?;
             let mut command = self.shim_command();
             command.arg("shims").stdin(std::process::Stdio::from(theirs));
             command.stdout(std::process::Stdio::null()).stderr(std::process::Stdio::null());
-            // It ends when its socket does, with this process; who waits for it is tokio.
-            command.spawn().map(|_| Arc::new(ours)).context(|| "start the nursery".to_owned()).map_err(internal)
+            // It exits when this process closes the socket; tokio reaps it.
+            command.spawn().map(|_| Arc::new(ours)).context(|| "start the fork server".to_owned()).map_err(internal)
         });
-        let nursery = match nursery.await {
-            Ok(nursery) => nursery.clone(),
+        let fork_server = match fork_server.await {
+            Ok(fork_server) => fork_server.clone(),
             Err(error) => {
-                tracing::warn!(%error, "shims are started one by one");
+                tracing::warn!(%error, "fork server unavailable, starting the shim directly");
                 return Ok(false);
             }
         };
-        let folder = folder.to_string_lossy().into_owned();
-        let asked = blocking(move || {
+        let dir = dir.to_string_lossy().into_owned();
+        let request = blocking(move || {
             let (ours, theirs) = unix::pair().map_err(internal)?;
-            if unix::send(nursery.as_ref(), folder.as_bytes(), &[theirs.as_fd()]).is_err() {
+            if unix::send(fork_server.as_ref(), dir.as_bytes(), &[theirs.as_fd()]).is_err() {
                 return Ok(None);
             }
             drop(theirs);
             Ok(unix::receive(&ours).ok().flatten().map(|message| message.bytes))
         });
-        let answer = tokio::time::timeout(SHIM_START_WAIT_MAX, asked).await;
-        match answer.map_err(|_| Error::DeadlineExceeded("the shim does not start".into()))?? {
+        let response = tokio::time::timeout(SHIM_START_WAIT_MAX, request).await;
+        match response.map_err(|_| Error::DeadlineExceeded("timed out waiting for the shim to start".into()))?? {
             None => Ok(false),
-            Some(said) if said == READY => Ok(true),
-            Some(said) => Err(internal(String::from_utf8_lossy(&said).trim())),
+            Some(reply) if reply == READY => Ok(true),
+            Some(reply) => Err(internal(String::from_utf8_lossy(&reply).trim())),
         }
     }
 
-    async fn run_shim(&self, folder: &Path) -> Result<()> {
+    async fn run_shim(&self, dir: &Path) -> Result<()> {
         let mut command = self.shim_command();
-        command.arg("shim").arg(folder);
+        command.arg("shim").arg(dir);
         command.stdin(std::process::Stdio::null()).kill_on_drop(true);
         let output = tokio::time::timeout(SHIM_START_WAIT_MAX, command.output()).await;
-        let output = output.map_err(|_| Error::DeadlineExceeded("the shim does not start".into()))?;
+        let output = output.map_err(|_| Error::DeadlineExceeded("timed out waiting for the shim to start".into()))?;
         let output = output.context(|| "start the shim".to_owned()).map_err(internal)?;
         if !output.status.success() {
             return Err(internal(String::from_utf8_lossy(&output.stderr).trim()));
@@ -207,17 +207,17 @@ impl Runtime {
         Ok(())
     }
 
-    /// Connects to a shim, and follows what it reports.
+    /// Connects to a shim and spawns a task that handles its events.
     pub(crate) fn connect_shim(self: &Arc<Self>, sandbox_id: &str) -> Result<Arc<ShimClient>> {
-        let (sender, mut news) = mpsc::unbounded_channel();
-        let shim = Arc::new(ShimClient::connect(&self.folders.socket(sandbox_id), sender)?);
+        let (sender, mut events) = mpsc::unbounded_channel();
+        let shim = Arc::new(ShimClient::connect(&self.dirs.socket(sandbox_id), sender)?);
         let (runtime, id) = (Arc::downgrade(self), sandbox_id.to_owned());
         tokio::spawn(async move {
-            while let Some(news) = news.recv().await {
+            while let Some(events) = events.recv().await {
                 let Some(runtime) = runtime.upgrade() else { return };
-                match news {
-                    News::Exited { container, state } => runtime.container_exited(&container, state),
-                    News::Lost => return runtime.shim_lost(&id).await,
+                match events {
+                    ShimEvent::Exited { container, state } => runtime.container_exited(&container, state),
+                    ShimEvent::Lost => return runtime.shim_lost(&id).await,
                 }
             }
         });
@@ -231,43 +231,43 @@ impl Runtime {
         }
     }
 
-    /// The shim has ended, told to or not: nothing of its pod runs on.
+    /// Handles a lost connection: reconnects, or stops the sandbox if the shim has exited.
     async fn shim_lost(self: &Arc<Self>, sandbox_id: &str) {
         let Ok(sandbox) = self.sandbox(sandbox_id) else { return };
         if sandbox.record.phase != Phase::Ready || sandbox.shim.is_none() {
             return;
         }
-        // A connection ends too when this process was too slow for what the shim had to say.
+        // The shim also closes the connection if this process reads too slowly.
         if let Ok(shim) = self.connect_shim(sandbox_id) {
             if let Some(sandbox) = self.state().sandboxes.get_mut(sandbox_id) {
                 sandbox.shim = Some(shim.clone());
             }
-            return self.learn_states(sandbox_id, &shim).await;
+            return self.sync_states(sandbox_id, &shim).await;
         }
-        tracing::warn!(sandbox = sandbox_id, "the shim of a sandbox has ended unexpectedly");
+        tracing::warn!(sandbox = sandbox_id, "shim exited unexpectedly");
         if let Some(sandbox) = self.state().sandboxes.get_mut(sandbox_id) {
             sandbox.shim = None;
         }
         if let Err(error) = self.stop_sandbox(sandbox_id).await {
-            tracing::warn!(sandbox = sandbox_id, %error, "a sandbox without a shim cannot be stopped");
+            tracing::warn!(sandbox = sandbox_id, %error, "failed to stop sandbox without a shim");
         }
     }
 
     pub(crate) async fn stop_sandbox(self: &Arc<Self>, id: &str) -> Result<()> {
         let Ok(sandbox) = self.sandbox(id) else { return Ok(()) };
-        let _turn = sandbox.turn.lock().await;
+        let _guard = sandbox.lifecycle_lock.lock().await;
         let Ok(sandbox) = self.sandbox(id) else { return Ok(()) };
         if sandbox.record.phase == Phase::NotReady {
             return Ok(());
         }
-        // From here on the end of its shim is no surprise.
+        // From here on the shim's exit is expected.
         if let Some(sandbox) = self.state().sandboxes.get_mut(id) {
             sandbox.shim = None;
         }
-        self.end_sandbox(&sandbox.record, sandbox.shim.as_deref()).await?;
+        self.tear_down_sandbox(&sandbox.record, sandbox.shim.as_deref()).await?;
         let mut record = sandbox.record.clone();
         record.phase = Phase::NotReady;
-        self.folders.save_sandbox(&record).map_err(internal)?;
+        self.dirs.save_sandbox(&record).map_err(internal)?;
         if let Some(sandbox) = self.state().sandboxes.get_mut(id) {
             sandbox.shim = None;
             sandbox.record = record;
@@ -277,14 +277,14 @@ impl Runtime {
         Ok(())
     }
 
-    /// Ends the processes of a sandbox and gives back what it holds of the machine.
-    async fn end_sandbox(self: &Arc<Self>, record: &SandboxRecord, shim: Option<&ShimClient>) -> Result<()> {
+    /// Kills the processes of a sandbox and releases its network and mounts.
+    async fn tear_down_sandbox(self: &Arc<Self>, record: &SandboxRecord, shim: Option<&ShimClient>) -> Result<()> {
         if let Some(shim) = shim
-            && let Err(error) = shim.order(Call::Shutdown).await
+            && let Err(error) = shim.call_unit(Call::Shutdown).await
         {
-            tracing::debug!(sandbox = record.id, %error, "a shim did not answer to its end");
+            tracing::debug!(sandbox = record.id, %error, "shim did not respond to shutdown");
         }
-        self.lose_containers(&record.id).await;
+        self.mark_containers_lost(&record.id).await;
         if let Some(request) = network_request(record) {
             self.network.teardown(&request).await?;
         }
@@ -294,10 +294,10 @@ impl Runtime {
             if let Some(path) = &record.netns {
                 netns::remove_at(path).map_err(internal)?;
             }
-            for mounted in [runtime.folders.shm(&record.id), runtime.folders.proc(&record.id)] {
+            for mounted in [runtime.dirs.shm(&record.id), runtime.dirs.proc(&record.id)] {
                 mount::umount_detach(&mounted).map_err(internal)?;
             }
-            host_fs::remove_all(&runtime.folders.sandbox_run(&record.id)).map_err(internal)
+            host_fs::remove_all(&runtime.dirs.sandbox_run(&record.id)).map_err(internal)
         })
         .await
     }
@@ -307,8 +307,8 @@ impl Runtime {
         self.stop_sandbox(id).await?;
         let containers = {
             let state = self.state();
-            let of_it = state.containers.values().filter(|container| container.record.sandbox_id == id);
-            of_it.map(|container| container.record.id.clone()).collect::<Vec<_>>()
+            let in_sandbox = state.containers.values().filter(|container| container.record.sandbox_id == id);
+            in_sandbox.map(|container| container.record.id.clone()).collect::<Vec<_>>()
         };
         for container in containers {
             self.delete_container(&container).await?;
@@ -323,7 +323,7 @@ impl Runtime {
     fn remove_sandbox_files(&self, record: &SandboxRecord) -> Result<()> {
         let parent = record.config.linux.cgroup_parent.trim_end_matches('/');
         if let Ok(group) = self.cgroups.group(parent) {
-            // What a crash left of containers that nobody knows.
+            // Remove cgroups of unknown containers, as left by a crash.
             for name in group.children().iter().filter(|name| is_id(name)) {
                 if !self.state().containers.contains_key(name)
                     && let Ok(child) = self.cgroups.group(&format!("{parent}/{name}"))
@@ -331,26 +331,26 @@ impl Runtime {
                     drop(child.remove_empty());
                 }
             }
-            // Another sandbox of the same pod may still live in it, and then it stays.
+            // It stays if another sandbox of the same pod still uses it.
             group.remove_if_unused();
         }
-        host_fs::remove_all(&self.folders.sandbox(&record.id)).map_err(internal)
+        host_fs::remove_all(&self.dirs.sandbox(&record.id)).map_err(internal)
     }
 
-    /// Takes back everything of a sandbox whose making failed or was cut short.
-    pub(crate) async fn clear_sandbox(self: &Arc<Self>, record: &SandboxRecord, shim: Option<&ShimClient>) {
-        if let Err(error) = self.end_sandbox(record, shim).await {
-            tracing::warn!(sandbox = record.id, %error, "what is left of a sandbox cannot be given back");
+    /// Cleans up a sandbox whose creation failed or was interrupted.
+    pub(crate) async fn clean_up_sandbox(self: &Arc<Self>, record: &SandboxRecord, shim: Option<&ShimClient>) {
+        if let Err(error) = self.tear_down_sandbox(record, shim).await {
+            tracing::warn!(sandbox = record.id, %error, "failed to tear down sandbox");
             return;
         }
         if let Err(error) = self.remove_sandbox_files(record) {
-            tracing::warn!(sandbox = record.id, %error, "what is left of a sandbox cannot be removed");
+            tracing::warn!(sandbox = record.id, %error, "failed to remove sandbox files");
         }
     }
 
     pub(crate) fn sandbox_status(sandbox: &Sandbox) -> PodSandboxStatus {
         let record = &sandbox.record;
-        // Without a shim it takes no container any more, though it may still be on its way down.
+        // A sandbox without a shim cannot start containers, even while it is still being stopped.
         let ready = record.phase == Phase::Ready && sandbox.shim.is_some();
         PodSandboxStatus {
             id: record.id.clone(),
@@ -366,24 +366,24 @@ impl Runtime {
     }
 }
 
-/// Whether a name is one that [`new_id`] gives.
+/// Returns whether `name` has the format of [`new_id`].
 pub(crate) fn is_id(name: &str) -> bool {
     name.len() == 64 && name.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
-/// Namespace names are seen by tools such as `ip netns`; the prefix says whose they are.
+/// The prefix identifies the owner in the output of tools such as `ip netns`.
 fn netns_name(prefix: &str, id: &str) -> String {
     format!("{prefix}-{}", id.get(..NETNS_ID_LENGTH).unwrap_or(id))
 }
 
-/// Whether a network namespace of this name is one of a runtime with that prefix of [`crate::Config`].
+/// Returns whether `name` is a network namespace of a runtime with this `netns_prefix`.
 #[must_use]
 pub fn is_netns_name(prefix: &str, name: &str) -> bool {
     let id = name.strip_prefix(prefix).and_then(|rest| rest.strip_prefix('-'));
     id.is_some_and(|id| id.len() == NETNS_ID_LENGTH && id.bytes().all(|byte| byte.is_ascii_hexdigit()))
 }
 
-/// What the network is told of a sandbox; `None` on the host's network.
+/// Builds the pod network request for a sandbox. Returns `None` for `hostNetwork` pods.
 pub(crate) fn network_request(record: &SandboxRecord) -> Option<PodNetworkRequest> {
     let path = record.netns.as_ref()?;
     let metadata = &record.config.metadata;
@@ -398,9 +398,9 @@ pub(crate) fn network_request(record: &SandboxRecord) -> Option<PodNetworkReques
     })
 }
 
-/// The files of `/etc` that all containers of the pod see.
-fn write_etc(folder: &Path, config: &PodSandboxConfig) -> coracle_host::Result<()> {
-    let write = |name: &str, text: &str| host_fs::replace(&folder.join(name), text.as_bytes(), false);
+/// Writes the files in `/etc` that the pod's containers share.
+fn write_etc(dir: &Path, config: &PodSandboxConfig) -> coracle_host::Result<()> {
+    let write = |name: &str, text: &str| host_fs::replace(&dir.join(name), text.as_bytes(), false);
     let host_file = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
     match &config.dns_config {
         Some(dns) => {

@@ -1,7 +1,7 @@
-//! Seccomp: which system calls the programs of a container may make.
+//! Compiles seccomp profiles to BPF, without libseccomp.
 //!
-//! A profile is a default action and rules; it becomes a BPF program without the help of a C library. `RuntimeDefault`
-//! is a table of ours with the behaviour of containerd's; `Localhost` reads a profile in the OCI format.
+//! `RuntimeDefault` is a built-in profile that behaves like containerd's. `Localhost` loads a profile in the OCI
+//! format.
 
 mod compile;
 mod default;
@@ -14,16 +14,16 @@ use coracle_host::seccomp::Instruction;
 
 use self::numbers::Abi;
 
-/// Largest profile that is read.
+/// Maximum size of a profile file.
 const PROFILE_BYTES_MAX: u64 = 4 << 20;
 
-/// The filter of a profile for a container with `caps`; `None`: no filter.
+/// Compiles the filter for a container with `caps`. Returns `None` for `Unconfined`.
 pub(crate) fn filter(profile: &SecurityProfile, caps: Caps) -> Result<Option<Vec<Instruction>>, String> {
     let profiles = match profile {
         SecurityProfile::Unconfined => return Ok(None),
         SecurityProfile::RuntimeDefault => Abi::HOST.iter().map(|abi| default::profile(caps, *abi)).collect(),
         SecurityProfile::Localhost(path) => {
-            let failed = |why: String| format!("cannot load seccomp profile {path:?}: {why}");
+            let failed = |reason: String| format!("cannot load seccomp profile {path:?}: {reason}");
             let text = read(path).map_err(|error| failed(error.to_string()))?;
             profile::parse(&text, Abi::HOST).map_err(failed)?
         }
@@ -35,14 +35,14 @@ fn read(path: &str) -> coracle_host::Result<Vec<u8>> {
     use std::io::Read;
 
     use coracle_host::Context;
-    let what = || format!("open {path}");
+    let operation = || format!("open {path}");
     let mut text = Vec::new();
-    let file = std::fs::File::open(path).context(what)?;
-    file.take(PROFILE_BYTES_MAX).read_to_end(&mut text).context(what)?;
+    let file = std::fs::File::open(path).context(operation)?;
+    file.take(PROFILE_BYTES_MAX).read_to_end(&mut text).context(operation)?;
     Ok(text)
 }
 
-/// What happens to a system call.
+/// The result of a filter for a system call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Action {
     Allow,
@@ -82,7 +82,7 @@ struct Rule {
     action: Action,
 }
 
-/// The first rule that fits counts.
+/// The rules of one ABI. The first matching rule applies.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Profile {
     abi: Abi,

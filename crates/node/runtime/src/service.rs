@@ -1,4 +1,4 @@
-//! The runtime side of the CRI.
+//! Implements the CRI runtime service.
 
 use std::time::Duration;
 
@@ -29,15 +29,15 @@ impl RuntimeService for Runtime {
     }
 
     async fn run_pod_sandbox(&self, config: &PodSandboxConfig, runtime_handler: &str) -> Result<String> {
-        self.me().run_sandbox(config, runtime_handler).await
+        self.to_arc().run_sandbox(config, runtime_handler).await
     }
 
     async fn stop_pod_sandbox(&self, sandbox_id: &str) -> Result<()> {
-        self.me().stop_sandbox(sandbox_id).await
+        self.to_arc().stop_sandbox(sandbox_id).await
     }
 
     async fn remove_pod_sandbox(&self, sandbox_id: &str) -> Result<()> {
-        self.me().remove_sandbox(sandbox_id).await
+        self.to_arc().remove_sandbox(sandbox_id).await
     }
 
     async fn pod_sandbox_status(&self, sandbox_id: &str) -> Result<PodSandboxStatus> {
@@ -54,19 +54,19 @@ impl RuntimeService for Runtime {
         config: &ContainerConfig,
         sandbox: &PodSandboxConfig,
     ) -> Result<String> {
-        self.me().make_container(sandbox_id, config, sandbox).await
+        self.to_arc().add_container(sandbox_id, config, sandbox).await
     }
 
     async fn start_container(&self, container_id: &str) -> Result<()> {
-        self.me().run_container(container_id).await
+        self.to_arc().launch_container(container_id).await
     }
 
     async fn stop_container(&self, container_id: &str, timeout: Duration) -> Result<()> {
-        self.me().end_container(container_id, timeout).await
+        self.to_arc().terminate_container(container_id, timeout).await
     }
 
     async fn remove_container(&self, container_id: &str) -> Result<()> {
-        self.me().delete_container(container_id).await
+        self.to_arc().delete_container(container_id).await
     }
 
     async fn container_status(&self, container_id: &str) -> Result<ContainerStatus> {
@@ -79,12 +79,12 @@ impl RuntimeService for Runtime {
     }
 
     async fn update_container_resources(&self, container_id: &str, resources: &LinuxContainerResources) -> Result<()> {
-        self.me().change_limits(container_id, resources).await
+        self.to_arc().update_resources(container_id, resources).await
     }
 
     async fn reopen_container_log(&self, container_id: &str) -> Result<()> {
         let container = self.container(container_id)?;
-        self.shim_of(&container)?.order(Call::ReopenLog { container: container_id.to_owned() }).await
+        self.shim_of(&container)?.call_unit(Call::ReopenLog { container: container_id.to_owned() }).await
     }
 
     async fn exec_sync(&self, container_id: &str, command: &[String], timeout: Option<Duration>) -> Result<ExecSync> {
@@ -96,7 +96,7 @@ impl RuntimeService for Runtime {
     }
 
     async fn attach(&self, container_id: &str, request: &AttachRequest) -> Result<ExecStreams> {
-        self.me().start_attach(container_id, request).await
+        self.to_arc().start_attach(container_id, request).await
     }
 
     async fn port_forward(&self, sandbox_id: &str, port: u16) -> Result<BoxStream> {
@@ -105,12 +105,12 @@ impl RuntimeService for Runtime {
 
     async fn container_stats(&self, container_id: &str) -> Result<ContainerStats> {
         let container = self.container(container_id)?;
-        let runtime = self.me();
+        let runtime = self.to_arc();
         blocking(move || Ok(runtime.stats_of(&container))).await
     }
 
     async fn list_container_stats(&self) -> Result<Vec<ContainerStats>> {
-        let runtime = self.me();
+        let runtime = self.to_arc();
         blocking(move || {
             let containers = runtime.state().containers.values().cloned().collect::<Vec<_>>();
             let running = containers.iter().filter(|container| container.is_running());
@@ -120,7 +120,7 @@ impl RuntimeService for Runtime {
     }
 
     async fn list_pod_sandbox_stats(&self) -> Result<Vec<PodSandboxStats>> {
-        let runtime = self.me();
+        let runtime = self.to_arc();
         blocking(move || {
             let sandboxes = runtime.state().sandboxes.values().cloned().collect::<Vec<_>>();
             Ok(sandboxes.iter().filter_map(|sandbox| runtime.sandbox_stats(sandbox)).collect())

@@ -1,14 +1,15 @@
-//! The shim: one small process for each pod, parent of its containers.
+//! The shim: one small process per pod, the parent of its containers.
 //!
-//! It holds the pod's namespaces by living in them, writes the logs, keeps terminals, and remembers how containers
-//! ended until the runtime has heard of it. It has one thread and no async runtime, so it may fork at any time and is
-//! small. It leaves the session and the cgroup of whoever started it, and goes on when the runtime is killed.
+//! It keeps the pod's namespaces alive by running in them, writes container logs, holds terminals, and keeps exit
+//! statuses until the runtime has collected them. It is single-threaded and has no async runtime, so it can fork at any
+//! time and uses little memory. It leaves the session and cgroup of its parent, and survives when the runtime is
+//! killed.
 
 mod children;
 mod events;
+pub(crate) mod fork_server;
 mod io;
 mod log;
-pub(crate) mod nursery;
 mod requests;
 mod termination;
 
@@ -24,7 +25,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketFlags, SocketType};
 
-use crate::records::PROC_FOLDER;
+use crate::records::PROC_DIR;
 use crate::spec::{SHIM_FILE, ShimSpec};
 
 pub(crate) use children::{START_ERROR_CODE, Streams};
@@ -32,20 +33,20 @@ use events::Shim;
 
 /// The name of a shim in the process list.
 pub(crate) const PROCESS_NAME: &str = "coracle-shim";
-/// How long everything in the pod waits for a port.
+/// How long a port-forward connect may block the shim's event loop.
 const CONNECT_WAIT: Timespec = Timespec { tv_sec: 0, tv_nsec: 50_000_000 };
 
 type Failure = Box<dyn std::error::Error>;
 
-/// Runs as the shim of the sandbox whose folder is the argument. The caller's process returns when the shim is ready
-/// (0) or has failed (1, the reason on stderr).
+/// Starts the shim for the sandbox directory in `arguments`. The calling process exits with 0 once the shim is ready,
+/// or with 1 and the reason on stderr.
 pub(crate) fn main(arguments: &[String]) -> i32 {
-    let [folder] = arguments else {
-        eprintln!("usage: shim FOLDER");
+    let [dir] = arguments else {
+        eprintln!("usage: shim DIR");
         return 2;
     };
     let started = process::close_inherited().map_err(Failure::from);
-    match started.and_then(|()| start(Path::new(folder), None)) {
+    match started.and_then(|()| start(Path::new(dir), None)) {
         Ok(()) => 0,
         Err(error) => {
             eprintln!("{error}");
@@ -54,27 +55,26 @@ pub(crate) fn main(arguments: &[String]) -> i32 {
     }
 }
 
-/// Leaves the shim behind in the background, and waits until it is ready. `not_its` is a descriptor that the shim does
-/// not keep.
-fn start(folder: &Path, not_its: Option<&OwnedFd>) -> Result<(), Failure> {
-    let file = folder.join(SHIM_FILE);
+/// Forks the shim into the background and waits until it is ready. The shim releases the descriptor `parent_only`.
+fn start(dir: &Path, parent_only: Option<&OwnedFd>) -> Result<(), Failure> {
+    let file = dir.join(SHIM_FILE);
     let text = std::fs::read(&file).context(|| format!("read {}", file.display()))?;
     let spec: ShimSpec = coracle_json::from_slice(&text)?;
     drop(text);
-    let (mut ready, says) = std::io::pipe()?;
+    let (mut ready, status_pipe) = std::io::pipe()?;
     match process::clone_process(&[])? {
         Cloned::Parent(_) => {
-            drop(says);
+            drop(status_pipe);
             let mut text = String::new();
             ready.read_to_string(&mut text)?;
             if text == "ready" { Ok(()) } else { Err(format!("start the shim: {text}").into()) }
         }
         Cloned::Child => {
             drop(ready);
-            if let Some(file) = not_its {
-                process::let_go(file)?;
+            if let Some(file) = parent_only {
+                process::redirect_to_null(file)?;
             }
-            let code = match background(spec, says.into()) {
+            let code = match background(spec, status_pipe.into()) {
                 Ok(()) => 0,
                 Err(error) => i32::from(!error.to_string().is_empty()),
             };
@@ -83,16 +83,16 @@ fn start(folder: &Path, not_its: Option<&OwnedFd>) -> Result<(), Failure> {
     }
 }
 
-fn background(spec: ShimSpec, says: OwnedFd) -> Result<(), Failure> {
-    let mut says = std::fs::File::from(says);
+fn background(spec: ShimSpec, status_pipe: OwnedFd) -> Result<(), Failure> {
+    let mut status_pipe = std::fs::File::from(status_pipe);
     match prepare(spec) {
         Ok(shim) => {
-            says.write_all(b"ready")?;
-            drop(says);
+            status_pipe.write_all(b"ready")?;
+            drop(status_pipe);
             Ok(shim.run()?)
         }
         Err(error) => {
-            says.write_all(error.to_string().as_bytes())?;
+            status_pipe.write_all(error.to_string().as_bytes())?;
             Err(error)
         }
     }
@@ -100,7 +100,7 @@ fn background(spec: ShimSpec, says: OwnedFd) -> Result<(), Failure> {
 
 fn prepare(spec: ShimSpec) -> Result<Shim, Failure> {
     process::new_session()?;
-    process::ignore_session_signals();
+    process::ignore_termination_signals();
     process::become_subreaper()?;
     process::set_name(PROCESS_NAME);
     process::change_dir(Path::new("/"))?;
@@ -112,26 +112,25 @@ fn prepare(spec: ShimSpec) -> Result<Shim, Failure> {
     for file in &spec.cgroup_procs {
         std::fs::write(file, "0").context(|| format!("join {}", file.display()))?;
     }
-    // The kernel may refuse; then the shim is as good a victim as the runtime.
+    // Without CAP_SYS_RESOURCE the score cannot be lowered, and the shim is as likely to be killed as the runtime.
     for score in ["-998", "0"] {
         if std::fs::write("/proc/self/oom_score_adj", score).is_ok() {
             break;
         }
     }
     let users = enter_pod(&spec)?;
-    let signals = process::child_signals()?;
-    let pod_pid = if spec.shared_pid { Some(hold_pid_namespace(&proc_of(&spec))?) } else { None };
+    let signals = process::signal_fd()?;
+    let pod_pid = if spec.shared_pid { Some(start_pause_process(&proc_of(&spec))?) } else { None };
     let listener = coracle_host::unix::listen(&spec.socket)?;
-    // Who asked for this shim may have been killed, and who came after has taken the folder of the socket away before
-    // looking for the shim in it: then nobody will ever ask for it again.
+    // The runtime may have been killed, and its successor may have renamed the socket's directory before this shim was
+    // listening. No client would ever connect then.
     if !spec.socket.exists() {
-        return Err("the sandbox has been given up".into());
+        return Err("the sandbox was abandoned".into());
     }
     Ok(Shim::new(spec, listener, signals, pod_pid, users)?)
 }
 
-/// Moves into the pod's namespaces; those of IPC and host name are made here.
-/// Returns the pod's user namespace, if it has one.
+/// Enters the pod's namespaces, creating the IPC and UTS namespaces. Returns the pod's user namespace, if it has one.
 fn enter_pod(spec: &ShimSpec) -> Result<Option<OwnedFd>, Failure> {
     let mut own = Vec::new();
     if spec.own_ipc {
@@ -141,7 +140,7 @@ fn enter_pod(spec: &ShimSpec) -> Result<Option<OwnedFd>, Failure> {
         own.push(Namespace::Uts);
     }
     let users = match (&spec.users, &spec.netns) {
-        (Some(map), netns) => Some(enter_users(map, netns.as_deref(), &own)?),
+        (Some(map), netns) => Some(enter_user_namespace(map, netns.as_deref(), &own)?),
         (None, netns) => {
             if let Some(path) = netns {
                 coracle_host::netns::enter(coracle_host::netns::open(path)?)?;
@@ -162,22 +161,22 @@ fn enter_pod(spec: &ShimSpec) -> Result<Option<OwnedFd>, Failure> {
     Ok(users)
 }
 
-/// Makes the pod's user namespace with the namespaces that belong to it, and moves into those; the shim itself stays
-/// the user it is. The network gets its name here, because a process with threads could not make it.
-fn enter_users(map: &IdMap, netns: Option<&Path>, own: &[Namespace]) -> Result<OwnedFd, Failure> {
+/// Creates the pod's user namespace and enters the namespaces that it owns, but not the user namespace itself. The
+/// network namespace is created here because the multi-threaded runtime cannot do so.
+fn enter_user_namespace(map: &IdMap, netns: Option<&Path>, own: &[Namespace]) -> Result<OwnedFd, Failure> {
     let mut kinds = own.to_vec();
     kinds.extend(netns.map(|_| Namespace::Network));
     let owned = coracle_host::userns::create(map, &kinds)?;
     for (kind, namespace) in &owned.others {
         if let (Namespace::Network, Some(path)) = (kind, netns) {
-            coracle_host::userns::hold_at(namespace, path)?;
+            coracle_host::userns::bind_at(namespace, path)?;
         }
         process::enter(namespace, *kind)?;
     }
     Ok(owned.user)
 }
 
-/// Dots separate, and slashes stand for dots inside a name.
+/// Returns the path of a sysctl. Dots separate components, and slashes stand for dots within one.
 fn sysctl_path(name: &str) -> PathBuf {
     let swapped = name.chars().map(|character| match character {
         '.' => '/',
@@ -188,27 +187,27 @@ fn sysctl_path(name: &str) -> PathBuf {
     Path::new("/proc/sys").join(relative.trim_start_matches('/'))
 }
 
-/// Where the processes are shown that all containers of the pod share.
+/// Returns the mount point of the procfs of the pod's shared PID namespace.
 fn proc_of(spec: &ShimSpec) -> PathBuf {
-    spec.socket.with_file_name(PROC_FOLDER)
+    spec.socket.with_file_name(PROC_DIR)
 }
 
-/// Starts the first process of a pid namespace that all containers of the pod share, which is shown at `proc`. Returns its id.
-fn hold_pid_namespace(proc: &Path) -> Result<i32, Failure> {
+/// Starts the pause process of the pod's shared PID namespace, mounts its procfs at `proc`, and returns its PID.
+fn start_pause_process(proc: &Path) -> Result<i32, Failure> {
     std::fs::create_dir(proc).context(|| format!("create {}", proc.display()))?;
-    let (mut ready, says) = std::io::pipe()?;
+    let (mut ready, status_pipe) = std::io::pipe()?;
     match process::clone_process(&[Namespace::Pid])? {
         Cloned::Parent(pid) => {
-            drop(says);
-            let mut why = String::new();
-            ready.read_to_string(&mut why)?;
-            if why.is_empty() { Ok(pid) } else { Err(format!("hold the pid namespace of the pod: {why}").into()) }
+            drop(status_pipe);
+            let mut reason = String::new();
+            ready.read_to_string(&mut reason)?;
+            if reason.is_empty() { Ok(pid) } else { Err(format!("start the pause process: {reason}").into()) }
         }
         Cloned::Child => {
             process::reset_signals();
             process::set_name("pause");
-            if let Err(error) = crate::init::show_processes(proc).and_then(|()| crate::init::confine()) {
-                std::fs::File::from(OwnedFd::from(says)).write_all(error.to_string().as_bytes()).ok();
+            if let Err(error) = crate::init::mount_shared_proc(proc).and_then(|()| crate::init::confine()) {
+                std::fs::File::from(OwnedFd::from(status_pipe)).write_all(error.to_string().as_bytes()).ok();
                 process::exit_now(1)
             }
             process::pause_and_reap()
@@ -216,8 +215,8 @@ fn hold_pid_namespace(proc: &Path) -> Result<i32, Failure> {
     }
 }
 
-/// Connects to `port` of this machine's own address, in the network the shim lives in. The pod does not wait for a port
-/// that is slow to answer: then the connection is still being made, and fails later if it must.
+/// Connects to `port` on localhost in the shim's network namespace. A slow connect is returned while still in progress,
+/// and any failure surfaces on first use.
 fn connect(port: u16) -> Result<OwnedFd, String> {
     let addresses = [SocketAddr::from((Ipv4Addr::LOCALHOST, port)), SocketAddr::from((Ipv6Addr::LOCALHOST, port))];
     let mut last = String::new();
@@ -225,8 +224,8 @@ fn connect(port: u16) -> Result<OwnedFd, String> {
         match dial(address) {
             Ok(stream) => return Ok(stream),
             Err(error) if last.is_empty() => {
-                let why = coracle_host::describe(error.raw_os_error());
-                last = format!("dial tcp4 {address}: connect: {why}");
+                let reason = coracle_host::describe(error.raw_os_error());
+                last = format!("dial tcp4 {address}: connect: {reason}");
             }
             Err(_) => {}
         }
@@ -251,10 +250,10 @@ fn dial(address: SocketAddr) -> rustix::io::Result<OwnedFd> {
     Ok(socket)
 }
 
-/// A pipe whose end for this process does not block.
+/// Creates a pipe whose `own_end` is non-blocking.
 fn pipe(own_end: End) -> coracle_host::Result<(OwnedFd, OwnedFd)> {
-    let what = || "create a pipe".to_owned();
-    let (read, write) = rustix::pipe::pipe_with(rustix::pipe::PipeFlags::CLOEXEC).context(what)?;
+    let operation = || "create a pipe".to_owned();
+    let (read, write) = rustix::pipe::pipe_with(rustix::pipe::PipeFlags::CLOEXEC).context(operation)?;
     let own = if own_end == End::Read { &read } else { &write };
     set_nonblocking(own)?;
     Ok((read, write))
@@ -277,17 +276,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_port_that_does_not_answer_is_not_waited_for() {
+    fn connect_does_not_block_on_an_unresponsive_port() {
         let any = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
         let socket = rustix::net::socket_with(AddressFamily::INET, SocketType::STREAM, SocketFlags::CLOEXEC, None);
         let socket = socket.unwrap();
         rustix::net::bind(&socket, &any).unwrap();
         rustix::net::listen(&socket, 0).unwrap();
         let port = std::net::TcpListener::from(socket.try_clone().unwrap()).local_addr().unwrap().port();
-        let begun = std::time::Instant::now();
-        // One fills the queue; the kernel drops what the others send.
+        let start_time = std::time::Instant::now();
+        // The first connection fills the accept queue, and the kernel drops the others' SYNs.
         let made = [(); 4].map(|()| connect(port).unwrap());
-        assert!(begun.elapsed() < std::time::Duration::from_secs(2));
+        assert!(start_time.elapsed() < std::time::Duration::from_secs(2));
         drop((made, socket));
         assert_eq!(connect(port).unwrap_err(), format!("dial tcp4 127.0.0.1:{port}: connect: connection refused"));
     }

@@ -1,4 +1,4 @@
-//! Signals by name, as images and pods write them.
+//! Parses and formats the signal names used in images and pods.
 
 /// Names without `SIG`, by number from 1. Source: signal(7), x86 and ARM.
 const NAMES: [&str; 31] = [
@@ -6,10 +6,10 @@ const NAMES: [&str; 31] = [
     "STKFLT", "CHLD", "CONT", "STOP", "TSTP", "TTIN", "TTOU", "URG", "XCPU", "XFSZ", "VTALRM", "PROF", "WINCH", "IO",
     "PWR", "SYS",
 ];
-/// The first and the last real-time signal, as C libraries count.
+/// The first and last real-time signal, as numbered by glibc.
 const REAL_TIME: (i32, i32) = (34, 64);
 
-/// The number of `SIGTERM`, `term`, `15`, `SIGRTMIN+3`.
+/// Parses a signal such as `SIGTERM`, `term`, `15` or `SIGRTMIN+3`.
 pub(crate) fn number(text: &str) -> Option<i32> {
     let upper = text.trim().to_ascii_uppercase();
     let name = upper.strip_prefix("SIG").unwrap_or(&upper);
@@ -22,8 +22,8 @@ pub(crate) fn number(text: &str) -> Option<i32> {
         "POLL" => "IO",
         name => name,
     };
-    if let Some(at) = NAMES.iter().position(|known| *known == name) {
-        return i32::try_from(at + 1).ok();
+    if let Some(index) = NAMES.iter().position(|candidate| *candidate == name) {
+        return i32::try_from(index + 1).ok();
     }
     let offset = |rest: &str| if rest.is_empty() { Some(0) } else { rest.parse::<i32>().ok() };
     let number = match (name.strip_prefix("RTMIN"), name.strip_prefix("RTMAX")) {
@@ -34,10 +34,10 @@ pub(crate) fn number(text: &str) -> Option<i32> {
     (REAL_TIME.0..=REAL_TIME.1).contains(&number).then_some(number)
 }
 
-/// The full name for status: `SIGTERM` when nothing is asked for.
+/// Returns the canonical name for the container status, `SIGTERM` by default.
 pub(crate) fn name(text: &str) -> String {
     let Some(number) = number(text) else { return "SIGTERM".to_owned() };
-    let listed = usize::try_from(number - 1).ok().and_then(|at| NAMES.get(at));
+    let listed = usize::try_from(number - 1).ok().and_then(|index| NAMES.get(index));
     match listed {
         Some(name) => format!("SIG{name}"),
         None if number == REAL_TIME.0 => "SIGRTMIN".to_owned(),

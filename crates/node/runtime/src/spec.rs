@@ -1,6 +1,6 @@
-//! What the runtime and its shims say to each other, and the files they share.
+//! The protocol between the runtime and its shims, and the files they share.
 //!
-//! A shim outlives the runtime that started it, so these shapes may only grow: new fields have defaults.
+//! A shim outlives the runtime that started it, so these types may only gain fields, and those need defaults.
 
 use std::path::PathBuf;
 
@@ -9,32 +9,32 @@ use coracle_host::seccomp::Instruction;
 use coracle_host::userns::IdMap;
 use serde::{Deserialize, Serialize};
 
-/// File of a sandbox's folder that its shim reads once.
+/// The [`ShimSpec`], in a sandbox's directory. The shim reads it once.
 pub(crate) const SHIM_FILE: &str = "shim.json";
-/// File of a container's folder that says what to run.
+/// The [`ContainerSpec`], in a container's directory.
 pub(crate) const SPEC_FILE: &str = "spec.json";
-/// File of a container's folder where the shim keeps what became of it.
+/// The [`RunState`] that the shim saves in a container's directory.
 pub(crate) const STATE_FILE: &str = "state.json";
 
-/// What a shim holds for its pod.
+/// The configuration of a shim.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct ShimSpec {
     pub sandbox_id: String,
-    /// `None`: the host's network.
+    /// `None` for `hostNetwork` pods.
     pub netns: Option<PathBuf>,
     pub own_ipc: bool,
-    /// Empty: the host's name.
+    /// Empty to keep the host's name.
     pub hostname: String,
     /// Whether the containers share one pid namespace.
     pub shared_pid: bool,
     pub sysctls: Vec<(String, String)>,
-    /// `Some`: the pod has users of its own, and the shim makes its network namespace at `netns`.
+    /// Set if the pod has a user namespace. The shim then creates the network namespace at `netns`.
     #[serde(default)]
     pub users: Option<IdMap>,
     pub socket: PathBuf,
-    /// Files that take the shim into its own cgroup.
+    /// The `cgroup.procs` files of the shims' cgroup.
     pub cgroup_procs: Vec<PathBuf>,
-    /// Folder with one folder for each container.
+    /// The parent of all container directories.
     pub containers: PathBuf,
 }
 
@@ -44,11 +44,11 @@ pub(crate) enum PidMode {
     Own,
     Pod,
     Host,
-    /// That of another container of the pod.
+    /// The PID namespace of another container of the pod.
     Container(String),
 }
 
-/// One container to run.
+/// Everything a shim needs to run a container.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct ContainerSpec {
     pub id: String,
@@ -56,13 +56,13 @@ pub(crate) struct ContainerSpec {
     pub layers: Vec<PathBuf>,
     pub upper: PathBuf,
     pub work: PathBuf,
-    /// Where the root is mounted, in the container's own mount namespace.
+    /// The mount point of the root file system, in the container's mount namespace.
     pub rootfs: PathBuf,
     pub readonly_rootfs: bool,
-    /// `Some`: the users of the container are other users outside.
+    /// The ID mappings, if the pod has a user namespace.
     #[serde(default)]
     pub users: Option<IdMap>,
-    /// Where layers with shifted owners are mounted, one folder for each.
+    /// The mount point for idmapped layers.
     #[serde(default)]
     pub lower: PathBuf,
     pub mounts: Vec<MountSpec>,
@@ -71,14 +71,14 @@ pub(crate) struct ContainerSpec {
     pub pid: PidMode,
     pub masked_paths: Vec<String>,
     pub readonly_paths: Vec<String>,
-    /// What is bound to `/dev/shm`; `None`: a tmpfs of its own.
+    /// The directory to mount at `/dev/shm`; `None` for a private tmpfs.
     pub shm: Option<PathBuf>,
     pub process: ProcessSpec,
     pub cgroup: String,
     pub cgroup_procs: Vec<PathBuf>,
-    /// Hierarchies shown in `/sys/fs/cgroup`: controllers and folder. Empty: v2.
+    /// The v1 hierarchies to mount in `/sys/fs/cgroup`, as controllers and directory name. Empty on cgroup v2.
     pub hierarchies: Vec<(String, String)>,
-    /// `None`: output is dropped.
+    /// `None` discards the output.
     pub log_path: Option<PathBuf>,
     pub stdin: bool,
     pub stdin_once: bool,
@@ -106,7 +106,7 @@ impl Default for StopSpec {
     }
 }
 
-/// A process, the first or a later one.
+/// The first process of a container, or an exec.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct ProcessSpec {
     pub arguments: Vec<String>,
@@ -128,7 +128,7 @@ pub(crate) struct ProcessSpec {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) enum MountSource {
     Path(PathBuf),
-    /// Layers of an image, and a folder in it.
+    /// The layers of an image and the directory in it to mount.
     Image {
         layers: Vec<PathBuf>,
         sub_path: String,
@@ -163,11 +163,11 @@ pub(crate) struct DeviceSpec {
     pub gid: u32,
 }
 
-/// What became of a container. Times are nanoseconds since the epoch, 0 when not yet.
+/// The state of a container. Times are nanoseconds since the epoch, or 0 if not reached yet.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RunState {
     pub pid: i32,
-    /// With `pid` and `boot_id` it names the process for good.
+    /// Together with `pid` and `boot_id`, identifies the process despite PID reuse.
     pub process_start: u64,
     pub boot_id: String,
     pub started_at: i64,
@@ -175,11 +175,11 @@ pub(crate) struct RunState {
     pub exit_code: i32,
     pub signal: i32,
     pub oom_killed: bool,
-    /// Why it could not be started.
+    /// The reason why the container failed to start.
     pub error: Option<String>,
 }
 
-/// One call of the runtime. Descriptors travel beside it.
+/// A request from the runtime. Descriptors are passed as ancillary data.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Request {
     pub id: u64,
@@ -188,19 +188,19 @@ pub(crate) struct Request {
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) enum Call {
-    /// Answers [`Answer::States`].
+    /// Responds with [`Response::States`].
     List,
     Start {
         container: String,
     },
-    /// `all`: every process of the container, else the first.
+    /// Signals the first process or, with `all`, every process of the container.
     Kill {
         container: String,
         signal: i32,
         all: bool,
     },
-    /// Without a terminal, descriptors for the streams wanted come along in the order stdin, stdout, stderr; with one,
-    /// its controlling end comes back with the answer.
+    /// Without a terminal, the request carries descriptors for the selected streams, in the order stdin, stdout,
+    /// stderr. With one, the response carries its controlling end.
     Exec {
         container: String,
         exec: u64,
@@ -214,7 +214,7 @@ pub(crate) enum Call {
         exec: u64,
         signal: i32,
     },
-    /// Descriptors of the streams wanted come back in the order stdin, stdout, stderr.
+    /// The response carries descriptors for the selected streams, in the order stdin, stdout, stderr.
     Attach {
         container: String,
         stdin: bool,
@@ -229,42 +229,53 @@ pub(crate) enum Call {
     ReopenLog {
         container: String,
     },
-    /// A TCP connection to this machine's own address inside the pod comes back.
+    /// The response carries a TCP connection to localhost in the pod.
     Connect {
         port: u16,
     },
-    /// The container is being removed.
+    /// Drops the shim's state of a container that is being removed.
     Forget {
         container: String,
     },
-    /// Kills everything, answers, ends.
+    /// Kills all containers, responds and exits.
     Shutdown,
 }
 
-/// What a shim says: the answer to a request, or news.
+/// A message from a shim: a response or a notification.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) enum Said {
-    Answer { id: u64, answer: Answer },
-    Exited { container: String, state: RunState },
-    ExecExited { exec: u64, code: i32 },
+pub(crate) enum ShimMessage {
+    #[serde(rename = "Answer")]
+    Response {
+        id: u64,
+        #[serde(rename = "answer")]
+        response: Response,
+    },
+    Exited {
+        container: String,
+        state: RunState,
+    },
+    ExecExited {
+        exec: u64,
+        code: i32,
+    },
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) enum Answer {
+pub(crate) enum Response {
     Done,
     Started(RunState),
     States(Vec<(String, RunState)>),
     Failed(String),
-    /// There is no such container or it does not run.
+    /// The container does not exist or is not running.
     NotRunning(String),
 }
 
-/// What the process being started says before it becomes the program.
+/// A message from a launching process to its shim, sent before it executes the program.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) enum Prelude {
-    /// The controlling end of the terminal comes along.
+pub(crate) enum InitMessage {
+    /// Carries the controlling end of the terminal.
     Terminal,
-    /// Another process goes on than was cloned first.
+    /// The process forked again and continues with this PID.
     Process(i32),
     Failed(String),
 }

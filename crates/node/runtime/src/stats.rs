@@ -1,4 +1,4 @@
-//! What containers and pods use.
+//! Resource usage of containers and pods.
 
 use coracle_cri::{ContainerStats, FsUsage, PodSandboxStats};
 use coracle_host::{fs as host_fs, info, netns};
@@ -7,11 +7,11 @@ use crate::records::Phase;
 use crate::runtime::{Container, Runtime, Sandbox};
 
 impl Runtime {
-    /// Reads the kernel's counters; blocks.
+    /// Reads a container's usage from the kernel. Blocks.
     pub(crate) fn stats_of(&self, container: &Container) -> ContainerStats {
         let record = &container.record;
         let usage = self.cgroups.group(&record.cgroup).map(|group| group.usage()).unwrap_or_default();
-        let upper = self.folders.container(&record.id).join("upper");
+        let upper = self.dirs.container(&record.id).join("upper");
         let (used_bytes, inodes_used) = host_fs::disk_usage(&upper);
         ContainerStats {
             id: record.id.clone(),
@@ -27,7 +27,7 @@ impl Runtime {
         }
     }
 
-    /// Of sandboxes that run; blocks.
+    /// Reads a sandbox's usage, or returns `None` if it is not ready. Blocks.
     pub(crate) fn sandbox_stats(&self, sandbox: &Sandbox) -> Option<PodSandboxStats> {
         let record = &sandbox.record;
         if record.phase != Phase::Ready {
@@ -52,7 +52,7 @@ impl Runtime {
     }
 }
 
-/// Bytes received and sent. Source: proc(5) `/proc/net/dev`.
+/// Returns the bytes that an interface received and sent. Source: proc(5) `/proc/net/dev`.
 fn interface_bytes(text: &str, name: &str) -> (u64, u64) {
     let lines = text.lines().filter_map(|line| line.split_once(':'));
     let found = lines.into_iter().find(|(interface, _)| interface.trim() == name);
@@ -67,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bytes_of_an_interface_are_found() {
+    fn parses_interface_bytes() {
         let text = "Inter-| Receive\n face |bytes\n    lo: 1 0 0 0 0 0 0 0 1 0\n  eth0: 10 1 0 0 0 0 0 0 20 2 0 0\n";
         assert_eq!(interface_bytes(text, "eth0"), (10, 20));
         assert_eq!(interface_bytes(text, "eth1"), (0, 0));

@@ -1,4 +1,4 @@
-//! Streams to processes: exec, attach, port-forward.
+//! Streaming calls: exec, attach and port-forward.
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -16,24 +16,24 @@ use tokio::io::unix::AsyncFd;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 use tokio::sync::{mpsc, oneshot};
 
-use crate::client::{ShimClient, done};
+use crate::client::{ShimClient, into_result};
 use crate::runtime::{Container, Runtime, internal};
-use crate::spec::{Answer, Call};
+use crate::spec::{Call, Response};
 
-/// How long a command whose caller has left may take to heed SIGHUP.
+/// How long an exec may take to exit on SIGHUP after its client disconnected.
 pub(crate) const HANGUP_WAIT: Duration = Duration::from_secs(2);
-/// How long to read on after a command has ended while something else holds its output open.
+/// How long to keep reading after a command has exited while another process holds its output open.
 const DRAIN_WAIT: Duration = Duration::from_secs(1);
 const RESIZES_MAX: usize = 8;
 
-/// A pipe or terminal as an async stream. A terminal whose program has gone reads as ended.
+/// A pipe or terminal as an async stream. `EIO` from a terminal without a program is end of file.
 struct FdStream(Option<AsyncFd<OwnedFd>>);
 
 impl FdStream {
     fn new(file: OwnedFd) -> Result<Self> {
         let flags = rustix::fs::fcntl_getfl(&file).map_err(internal)?;
         rustix::fs::fcntl_setfl(&file, flags | rustix::fs::OFlags::NONBLOCK).map_err(internal)?;
-        #[expect(deprecated, reason = "sound with an OwnedFd, which nobody else closes")]
+        #[expect(deprecated, reason = "sound with an OwnedFd, which has no other owner")]
         let file = AsyncFd::new(file).map_err(internal)?;
         Ok(Self(Some(file)))
     }
@@ -76,7 +76,7 @@ impl AsyncWrite for FdStream {
         Poll::Ready(Ok(()))
     }
 
-    /// Closes: whoever reads sees the end.
+    /// Closes the descriptor, so that the reader sees end of file.
     fn poll_shutdown(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.0 = None;
         Poll::Ready(Ok(()))
@@ -91,8 +91,8 @@ fn writer(file: Option<OwnedFd>) -> Result<Option<BoxWrite>> {
     file.map(|file| Ok(Box::pin(FdStream::new(file)?) as BoxWrite)).transpose()
 }
 
-fn pipe(wanted: bool) -> Result<(Option<OwnedFd>, Option<OwnedFd>)> {
-    if !wanted {
+fn pipe(selected: bool) -> Result<(Option<OwnedFd>, Option<OwnedFd>)> {
+    if !selected {
         return Ok((None, None));
     }
     let (read, write) = rustix::pipe::pipe_with(rustix::pipe::PipeFlags::CLOEXEC).map_err(internal)?;
@@ -115,27 +115,27 @@ impl Runtime {
         }
         let shim = self.shim_of(&container)?;
         let pipes = !request.tty;
-        let (stdin_for_it, stdin) = pipe(pipes && request.stdin)?;
-        let (stdout, stdout_for_it) = pipe(pipes && request.stdout)?;
-        let (stderr, stderr_for_it) = pipe(pipes && request.stderr)?;
+        let (child_stdin, stdin) = pipe(pipes && request.stdin)?;
+        let (stdout, child_stdout) = pipe(pipes && request.stdout)?;
+        let (stderr, child_stderr) = pipe(pipes && request.stderr)?;
         let (exec, code) = shim.expect_exec();
         let call = Call::Exec {
             container: id.to_owned(),
             exec,
             arguments: request.command.clone(),
             tty: request.tty,
-            stdin: stdin_for_it.is_some(),
-            stdout: stdout_for_it.is_some(),
-            stderr: stderr_for_it.is_some(),
+            stdin: child_stdin.is_some(),
+            stdout: child_stdout.is_some(),
+            stderr: child_stderr.is_some(),
         };
-        let files = [stdin_for_it, stdout_for_it, stderr_for_it].into_iter().flatten().collect::<Vec<_>>();
+        let files = [child_stdin, child_stdout, child_stderr].into_iter().flatten().collect::<Vec<_>>();
         let reply = shim.call_with(call, &files).await;
         drop(files);
-        let started = reply.and_then(|(answer, files)| match answer {
-            Answer::Failed(why) => Err(Error::Internal(format!(
-                "failed to exec in container: failed to start exec: unable to start container process: {why}"
+        let started = reply.and_then(|(response, files)| match response {
+            Response::Failed(reason) => Err(Error::Internal(format!(
+                "failed to exec in container: failed to start exec: unable to start container process: {reason}"
             ))),
-            answer => done(answer).map(|()| files),
+            response => into_result(response).map(|()| files),
         });
         let files = started.inspect_err(|_| shim.forget_exec(exec))?;
         let (resize, sizes) = mpsc::channel(RESIZES_MAX);
@@ -160,7 +160,8 @@ impl Runtime {
         let run = async {
             let (mut out, mut err) = (Vec::new(), Vec::new());
             let code = read_to_exit((stdout, &mut out), (stderr, &mut err), exit).await;
-            let exit_code = code.map_err(|_| Error::Unavailable("the sandbox ended during the command".into()))??;
+            let exit_code =
+                code.map_err(|_| Error::Unavailable("the sandbox stopped while the command was running".into()))??;
             Ok((exit_code, out, err))
         };
         let result = match timeout {
@@ -177,13 +178,13 @@ impl Runtime {
         running(&container)?;
         let shim = self.shim_of(&container)?;
         let config = &container.record.config;
-        let wanted = [request.stdin && config.stdin, request.stdout, request.stderr && !config.tty];
-        let [stdin, stdout, stderr] = wanted;
+        let selected = [request.stdin && config.stdin, request.stdout, request.stderr && !config.tty];
+        let [stdin, stdout, stderr] = selected;
         let call = Call::Attach { container: id.to_owned(), stdin, stdout, stderr };
-        let (answer, files) = shim.call_with(call, &[]).await?;
-        done(answer)?;
+        let (response, files) = shim.call_with(call, &[]).await?;
+        into_result(response)?;
         let mut files = files.into_iter();
-        let [stdin, stdout, stderr] = wanted.map(|wanted| if wanted { files.next() } else { None });
+        let [stdin, stdout, stderr] = selected.map(|selected| if selected { files.next() } else { None });
         let (resize, mut sizes) = mpsc::channel::<TerminalSize>(RESIZES_MAX);
         let (exit_sender, exit) = oneshot::channel();
         let (runtime, id) = (self.clone(), id.to_owned());
@@ -195,7 +196,7 @@ impl Runtime {
                 tokio::select! {
                     Some(size) = sizes.recv() => {
                         let call = Call::Resize { container: id.clone(), width: size.width, height: size.height };
-                        shim.order(call).await.ok();
+                        shim.call_unit(call).await.ok();
                     }
                     _ = exited.changed() => {}
                     () = exit_sender.closed() => return,
@@ -212,19 +213,19 @@ impl Runtime {
         let shim = sandbox
             .shim
             .ok_or_else(|| Error::FailedPrecondition(format!("sandbox container {sandbox_id:?} is not running")))?;
-        let (answer, files) = shim.call_with(Call::Connect { port }, &[]).await?;
-        if let Answer::Failed(why) = answer {
-            return Err(Error::Internal(format!("failed to connect to localhost:{port} inside sandbox: {why}")));
+        let (response, files) = shim.call_with(Call::Connect { port }, &[]).await?;
+        if let Response::Failed(reason) = response {
+            return Err(Error::Internal(format!("failed to connect to localhost:{port} inside sandbox: {reason}")));
         }
-        done(answer)?;
-        let file = files.into_iter().next().ok_or_else(|| internal("no connection came from the shim"))?;
+        into_result(response)?;
+        let file = files.into_iter().next().ok_or_else(|| internal("the shim returned no connection"))?;
         let stream = std::net::TcpStream::from(file);
         stream.set_nonblocking(true).map_err(internal)?;
         Ok(Box::pin(tokio::net::TcpStream::from_std(stream).map_err(internal)?))
     }
 }
 
-/// Reads both streams until the command has ended, and on for a while if they are still open.
+/// Reads both streams until the command exits, and for up to [`DRAIN_WAIT`] afterwards.
 async fn read_to_exit(
     out: (Option<BoxRead>, &mut Vec<u8>),
     err: (Option<BoxRead>, &mut Vec<u8>),
@@ -236,7 +237,7 @@ async fn read_to_exit(
         code = &mut exit => code,
         _ = &mut read => return exit.await,
     };
-    // Something that the command left behind may hold its output open for ever.
+    // A background process of the command may hold its output open forever.
     tokio::time::timeout(DRAIN_WAIT, &mut read).await.ok();
     code
 }
@@ -244,32 +245,32 @@ async fn read_to_exit(
 async fn read_all(from: Option<BoxRead>, to: &mut Vec<u8>) {
     let Some(mut from) = from else { return };
     let mut buffer = vec![0; 32 << 10];
-    // What goes beyond the limit is read and dropped, so that the command does not stall.
+    // Output beyond the limit is read and discarded, so that the command does not block.
     while let Ok(count @ 1..) = from.read(&mut buffer).await {
         let room = EXEC_SYNC_OUTPUT_BYTES_MAX.saturating_sub(to.len());
         to.extend_from_slice(buffer.get(..count.min(room)).unwrap_or_default());
     }
 }
 
-/// Hands the exit code on; ends the command when nobody wants it any more.
+/// Forwards the exit code, and terminates the command if the receiver is dropped.
 async fn watch_exec(
     shim: Arc<ShimClient>,
     exec: u64,
     code: oneshot::Receiver<i32>,
-    mut wanted_by: oneshot::Sender<Result<i32>>,
+    mut exit_sender: oneshot::Sender<Result<i32>>,
 ) {
-    let lost = || Error::Unavailable("the sandbox ended during the command".into());
+    let lost = || Error::Unavailable("the sandbox stopped while the command was running".into());
     tokio::pin!(code);
     tokio::select! {
         code = &mut code => {
-            wanted_by.send(code.map_err(|_| lost())).ok();
+            exit_sender.send(code.map_err(|_| lost())).ok();
             return;
         }
-        () = wanted_by.closed() => {}
+        () = exit_sender.closed() => {}
     }
-    shim.order(Call::KillExec { exec, signal: libc::SIGHUP }).await.ok();
+    shim.call_unit(Call::KillExec { exec, signal: libc::SIGHUP }).await.ok();
     if tokio::time::timeout(HANGUP_WAIT, &mut code).await.is_err() {
-        shim.order(Call::KillExec { exec, signal: libc::SIGKILL }).await.ok();
+        shim.call_unit(Call::KillExec { exec, signal: libc::SIGKILL }).await.ok();
     }
 }
 

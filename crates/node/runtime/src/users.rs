@@ -1,4 +1,4 @@
-//! Users and groups of an image, as its own `/etc/passwd` and `/etc/group` have them.
+//! Resolves users and groups with an image's `/etc/passwd` and `/etc/group`.
 
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
@@ -6,15 +6,15 @@ use std::path::{Path, PathBuf};
 use coracle_cri::ContainerSecurityContext;
 use coracle_host::{fs as host_fs, mount};
 
-/// Largest `/etc/passwd` or `/etc/group` that is read.
+/// Maximum bytes read from `/etc/passwd` or `/etc/group`.
 const FILE_BYTES_MAX: u64 = 4 << 20;
-/// Most supplementary groups of a process. Source: linux/limits.h `NGROUPS_MAX`.
+/// Maximum number of supplementary groups. Source: linux/limits.h `NGROUPS_MAX`.
 const GROUPS_MAX: usize = 65_536;
-/// Largest id of a user or group; the kernel takes the very last number for "as it is", which is root. Source: containerd
-/// `pkg/oci` `maxUserID`.
+/// The highest valid UID or GID. The kernel treats `u32::MAX` as "leave unchanged", which would mean root. Source:
+/// containerd `pkg/oci` `maxUserID`.
 const ID_MAX: u32 = i32::MAX.cast_unsigned();
 
-/// Who a container runs as.
+/// The resolved user of a container.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct User {
     pub uid: u32,
@@ -23,7 +23,7 @@ pub(crate) struct User {
     pub home: String,
 }
 
-/// The text of both files; empty where there is none.
+/// The content of `/etc/passwd` and `/etc/group`; empty if missing.
 #[derive(Debug, Default)]
 pub(crate) struct Tables {
     passwd: String,
@@ -31,7 +31,7 @@ pub(crate) struct Tables {
 }
 
 impl Tables {
-    /// Reads them from the layers of an image, the highest first.
+    /// Reads both files from the merged layers of an image.
     pub fn read(layers: &[PathBuf]) -> coracle_host::Result<Self> {
         let root = open_root(layers)?;
         let text = |path: &str| -> coracle_host::Result<String> {
@@ -41,7 +41,8 @@ impl Tables {
         Ok(Self { passwd: text("/etc/passwd")?, group: text("/etc/group")? })
     }
 
-    /// Resolves what the pod and the image ask for. Source: CRI `LinuxContainerSecurityContext`, KEP-3619.
+    /// Resolves the user and groups from the security context and the image's `User`. Source: CRI
+    /// `LinuxContainerSecurityContext`, KEP-3619.
     pub fn resolve(&self, context: &ContainerSecurityContext, image_user: &str) -> Result<User, String> {
         let (image_name, image_group) = match image_user.split_once(':') {
             Some((user, group)) => (user, Some(group).filter(|group| !group.is_empty())),
@@ -64,7 +65,7 @@ impl Tables {
         for group in &context.supplemental_groups {
             user.groups.push(id(*group)?);
         }
-        // The kernel's view of a process holds its own group as well.
+        // The primary group is also a supplementary group.
         user.groups.push(user.gid);
         user.groups.sort_unstable();
         user.groups.dedup();
@@ -72,22 +73,22 @@ impl Tables {
         Ok(user)
     }
 
-    /// A name, or a number that need not be listed.
+    /// Looks up a user name, or a UID that need not be listed.
     fn user(&self, name: &str) -> Result<User, String> {
         let name = if name.is_empty() { "0" } else { name };
         let number = parse_id(name);
         if number.is_none() && name.parse::<i64>().is_ok() {
-            // Not even where a user is called so: whoever made sure that it is not root took it for a number.
+            // Rejected even if a user has this name, because the `runAsNonRoot` check treated it as a number.
             return Err(format!("unable to find user {name}: no matching entries in passwd file"));
         }
-        let fits = |fields: &&Vec<&str>| match number {
+        let matches = |fields: &&Vec<&str>| match number {
             Some(number) => fields.get(2).and_then(|uid| parse_id(uid)) == Some(number),
             None => fields.first() == Some(&name),
         };
         let lines = fields(&self.passwd);
-        match (lines.iter().find(fits), number) {
+        match (lines.iter().find(matches), number) {
             (Some(found), _) => {
-                let number = |at: usize| found.get(at).and_then(|text| parse_id(text));
+                let number = |index: usize| found.get(index).and_then(|text| parse_id(text));
                 let gid = if found.get(3).is_none_or(|gid| gid.is_empty()) { Some(0) } else { number(3) };
                 let (Some(uid), Some(gid)) = (number(2), gid) else {
                     return Err(format!("unable to find user {name}: no matching entries in passwd file"));
@@ -111,7 +112,7 @@ impl Tables {
             .ok_or_else(|| format!("unable to find group {name}: no matching entries in group file"))
     }
 
-    /// Groups that list the user by name.
+    /// Returns the groups that list the user as a member.
     fn groups_of(&self, name: &str, uid: u32) -> Vec<u32> {
         let users = fields(&self.passwd);
         let by_id = users.iter().find(|fields| fields.get(2).and_then(|text| parse_id(text)) == Some(uid));
@@ -126,7 +127,7 @@ impl Tables {
     }
 }
 
-/// The root of an image, read-only, attached nowhere.
+/// Opens the root of an image as a detached, read-only mount.
 fn open_root(layers: &[PathBuf]) -> coracle_host::Result<OwnedFd> {
     match layers {
         [only] => host_fs::open_dir(only),
@@ -164,38 +165,38 @@ mod tests {
         let user = tables.resolve(context, image_user);
         expected.assert_eq(&match user {
             Ok(User { uid, gid, groups, home }) => format!("{uid}:{gid} {groups:?} {home}"),
-            Err(why) => why,
+            Err(reason) => reason,
         });
     }
 
     #[test]
     fn users_come_from_pod_and_image() {
-        let asked = |user: Option<i64>, group: Option<i64>| ContainerSecurityContext {
+        let run_as = |user: Option<i64>, group: Option<i64>| ContainerSecurityContext {
             run_as_user: user,
             run_as_group: group,
             supplemental_groups: vec![2000],
             ..ContainerSecurityContext::default()
         };
-        let nothing = ContainerSecurityContext::default();
-        check(&nothing, "", expect!["0:0 [0] /root"]);
-        check(&nothing, "web", expect!["33:33 [33, 44] /var/www"]);
-        check(&nothing, "web:extra", expect!["33:44 [44] /var/www"]);
-        check(&nothing, "web:", expect!["33:33 [33, 44] /var/www"]);
-        check(&nothing, ":extra", expect!["0:44 [44] /root"]);
-        check(&nothing, "other", expect!["33:33 [33, 44, 45] /other"]);
-        check(&nothing, "short", expect!["7:0 [0] /"]);
-        check(&nothing, "1234:5678", expect!["1234:5678 [5678] /"]);
-        check(&nothing, "nobody", expect!["unable to find user nobody: no matching entries in passwd file"]);
+        let unset = ContainerSecurityContext::default();
+        check(&unset, "", expect!["0:0 [0] /root"]);
+        check(&unset, "web", expect!["33:33 [33, 44] /var/www"]);
+        check(&unset, "web:extra", expect!["33:44 [44] /var/www"]);
+        check(&unset, "web:", expect!["33:33 [33, 44] /var/www"]);
+        check(&unset, ":extra", expect!["0:44 [44] /root"]);
+        check(&unset, "other", expect!["33:33 [33, 44, 45] /other"]);
+        check(&unset, "short", expect!["7:0 [0] /"]);
+        check(&unset, "1234:5678", expect!["1234:5678 [5678] /"]);
+        check(&unset, "nobody", expect!["unable to find user nobody: no matching entries in passwd file"]);
         let unknown = expect!["unable to find user 4294967295: no matching entries in passwd file"];
-        check(&nothing, "4294967295", unknown);
+        check(&unset, "4294967295", unknown);
         let unknown = expect!["unable to find user 4294967296: no matching entries in passwd file"];
-        check(&nothing, "4294967296", unknown);
-        check(&asked(Some(4_294_967_296), None), "", expect!["user or group id 4294967296 is out of range"]);
-        check(&nothing, "1:4294967295", expect!["unable to find group 4294967295: no matching entries in group file"]);
-        check(&nothing, "last", expect!["unable to find user last: no matching entries in passwd file"]);
-        check(&asked(Some(1000), None), "web", expect!["1000:0 [0, 2000] /"]);
-        check(&asked(Some(33), Some(7)), "", expect!["33:7 [7, 44, 2000] /var/www"]);
-        let strict = ContainerSecurityContext { supplemental_groups_strict: true, ..asked(Some(33), None) };
+        check(&unset, "4294967296", unknown);
+        check(&run_as(Some(4_294_967_296), None), "", expect!["user or group id 4294967296 is out of range"]);
+        check(&unset, "1:4294967295", expect!["unable to find group 4294967295: no matching entries in group file"]);
+        check(&unset, "last", expect!["unable to find user last: no matching entries in passwd file"]);
+        check(&run_as(Some(1000), None), "web", expect!["1000:0 [0, 2000] /"]);
+        check(&run_as(Some(33), Some(7)), "", expect!["33:7 [7, 44, 2000] /var/www"]);
+        let strict = ContainerSecurityContext { supplemental_groups_strict: true, ..run_as(Some(33), None) };
         check(&strict, "", expect!["33:33 [33, 2000] /var/www"]);
     }
 }

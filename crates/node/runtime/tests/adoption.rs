@@ -1,140 +1,140 @@
-//! The runtime ends and comes back; its containers do not notice.
+//! Containers are unaffected by a restart of the runtime.
 
 mod support;
 
 use std::time::Duration;
 
 use coracle_cri::{ContainerState, ExecRequest, NamespaceMode, RuntimeEvent, RuntimeService, SandboxState};
-use support::Bench;
+use support::Fixture;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_runs_is_adopted_and_no_exit_is_lost() {
-    let mut bench = Bench::new().await;
-    let pod = bench.pod("adopt").await;
-    let stays = bench.start(&pod, "stays", "exec sleep 1000").await;
-    let ends = bench.start(&pod, "ends", "until [ -e /tmp/go ]; do sleep 0.01; done; exit 9").await;
-    let before = bench.status(&stays).await;
-    let go = format!("/proc/{}/root/tmp/go", bench.status(&ends).await.pid.unwrap());
-    bench.restart().await;
-    assert_eq!(bench.status(&stays).await, before);
+async fn adopts_containers_and_keeps_exit_codes() {
+    let mut fixture = Fixture::new().await;
+    let pod = fixture.pod("adopt").await;
+    let long_running = fixture.start(&pod, "stays", "exec sleep 1000").await;
+    let short_lived = fixture.start(&pod, "ends", "until [ -e /tmp/go ]; do sleep 0.01; done; exit 9").await;
+    let before = fixture.status(&long_running).await;
+    let go = format!("/proc/{}/root/tmp/go", fixture.status(&short_lived).await.pid.unwrap());
+    fixture.restart().await;
+    assert_eq!(fixture.status(&long_running).await, before);
     std::fs::write(go, "").unwrap();
-    assert_eq!(bench.wait_exited(&ends).await.exit_code, 9);
-    bench.restart().await;
-    assert_eq!(bench.status(&ends).await.exit_code, 9);
-    let result = bench.runtime.exec_sync(&stays, &["hostname".to_owned()], None).await.unwrap();
+    assert_eq!(fixture.wait_exited(&short_lived).await.exit_code, 9);
+    fixture.restart().await;
+    assert_eq!(fixture.status(&short_lived).await.exit_code, 9);
+    let result = fixture.runtime.exec_sync(&long_running, &["hostname".to_owned()], None).await.unwrap();
     assert_eq!(result.stdout, b"adopt\n");
-    bench.runtime.stop_container(&stays, Duration::ZERO).await.unwrap();
-    bench.restart().await;
-    assert_eq!(bench.status(&stays).await.exit_code, 137);
-    bench.end().await;
+    fixture.runtime.stop_container(&long_running, Duration::ZERO).await.unwrap();
+    fixture.restart().await;
+    assert_eq!(fixture.status(&long_running).await.exit_code, 137);
+    fixture.end().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lost_shim_ends_its_pod() {
-    let mut bench = Bench::new().await;
-    let pod = bench.pod("lost").await;
-    let id = bench.start(&pod, "main", "exec sleep 1000").await;
+async fn killed_shim_stops_its_pod() {
+    let mut fixture = Fixture::new().await;
+    let pod = fixture.pod("lost").await;
+    let id = fixture.start(&pod, "main", "exec sleep 1000").await;
     let cgroups = coracle_host::cgroup::Cgroups::discover().unwrap();
-    let shims = cgroups.group(&format!("{}/shims", bench.cgroup)).unwrap();
+    let shims = cgroups.group(&format!("{}/shims", fixture.cgroup)).unwrap();
     shims.kill().unwrap();
-    let status = bench.wait_exited(&id).await;
+    let status = fixture.wait_exited(&id).await;
     assert_eq!((status.state, status.exit_code), (ContainerState::Exited, 255));
     let pid = status.pid;
     assert_eq!(pid, None);
-    bench.wait_for("the pod to end", || cgroups.group(&bench.cgroup).unwrap().pids().is_empty()).await;
-    bench.restart().await;
-    let status = bench.runtime.pod_sandbox_status(&pod.id).await.unwrap();
+    fixture.wait_for("the pod to end", || cgroups.group(&fixture.cgroup).unwrap().pids().is_empty()).await;
+    fixture.restart().await;
+    let status = fixture.runtime.pod_sandbox_status(&pod.id).await.unwrap();
     assert_eq!(status.state, SandboxState::NotReady);
-    assert_eq!(bench.status(&id).await.exit_code, 255);
-    bench.end().await;
+    assert_eq!(fixture.status(&id).await.exit_code, 255);
+    fixture.end().await;
 }
 
-/// The first process of its pid namespace has nobody else who would end it.
+/// Nothing else would kill the pause process.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lost_shim_leaves_no_process_behind() {
-    let bench = Bench::new().await;
-    let mut config = bench.pod_config("shared");
+async fn killed_shim_leaves_no_pause_process() {
+    let fixture = Fixture::new().await;
+    let mut config = fixture.pod_config("shared");
     config.linux.security_context.namespaces.pid = NamespaceMode::Pod;
-    bench.pod_of(config).await;
-    assert_eq!(named(&bench, "pause").len(), 1);
-    coracle_host::process::kill(named(&bench, "coracle-shim")[0], libc::SIGKILL).unwrap();
-    bench.wait_for("the last process to end", || named(&bench, "pause").is_empty()).await;
-    bench.end().await;
+    fixture.pod_of(config).await;
+    assert_eq!(pids_named(&fixture, "pause").len(), 1);
+    coracle_host::process::kill(pids_named(&fixture, "coracle-shim")[0], libc::SIGKILL).unwrap();
+    fixture.wait_for("the last process to end", || pids_named(&fixture, "pause").is_empty()).await;
+    fixture.end().await;
 }
 
-/// As the kernel lets nothing start in its pid namespace any more.
+/// The kernel starts no process in a PID namespace whose init has exited.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_pod_whose_shared_processes_lost_their_first_ends() {
-    let bench = Bench::new().await;
-    let mut config = bench.pod_config("shared");
+async fn killed_pause_process_stops_its_pod() {
+    let fixture = Fixture::new().await;
+    let mut config = fixture.pod_config("shared");
     config.linux.security_context.namespaces.pid = NamespaceMode::Pod;
-    let pod = bench.pod_of(config).await;
-    let mut config = bench.config("main", "exec sleep 1000");
+    let pod = fixture.pod_of(config).await;
+    let mut config = fixture.config("main", "exec sleep 1000");
     config.linux.security_context.namespaces.pid = NamespaceMode::Pod;
-    let id = bench.start_of(&pod, &config).await;
-    let mut events = bench.runtime.events();
-    coracle_host::process::kill(named(&bench, "pause")[0], libc::SIGKILL).unwrap();
-    assert_eq!(bench.wait_exited(&id).await.exit_code, 137);
+    let id = fixture.start_of(&pod, &config).await;
+    let mut events = fixture.runtime.events();
+    coracle_host::process::kill(pids_named(&fixture, "pause")[0], libc::SIGKILL).unwrap();
+    assert_eq!(fixture.wait_exited(&id).await.exit_code, 137);
     let stopped = async { while !matches!(events.recv().await.unwrap(), RuntimeEvent::SandboxStopped { .. }) {} };
     tokio::time::timeout(support::WAIT_MAX, stopped).await.expect("the sandbox stops");
-    assert_eq!(bench.runtime.pod_sandbox_status(&pod.id).await.unwrap().state, SandboxState::NotReady);
-    bench.end().await;
+    assert_eq!(fixture.runtime.pod_sandbox_status(&pod.id).await.unwrap().state, SandboxState::NotReady);
+    fixture.end().await;
 }
 
-/// Processes of that name beside the containers.
-fn named(bench: &Bench, wanted: &str) -> Vec<i32> {
+/// Returns the processes with this name in the shims' cgroup.
+fn pids_named(fixture: &Fixture, process_name: &str) -> Vec<i32> {
     let cgroups = coracle_host::cgroup::Cgroups::discover().unwrap();
-    let pids = cgroups.group(&format!("{}/shims", bench.cgroup)).unwrap().pids();
+    let pids = cgroups.group(&format!("{}/shims", fixture.cgroup)).unwrap().pids();
     let name = |pid: &i32| std::fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
-    pids.into_iter().filter(|pid| name(pid).trim() == wanted).collect()
+    pids.into_iter().filter(|pid| name(pid).trim() == process_name).collect()
 }
 
-/// Killed before the pod was ready, or before its record was written: whoever comes next ends its shim and removes the rest.
+/// Simulates a crash before a sandbox was ready, and one before its record was written.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_was_half_made_is_cleared_away() {
-    let mut bench = Bench::new().await;
-    let (half, unknown) = (bench.pod("half").await, bench.pod("unknown").await);
-    let folder = |id: &str| bench.dir.path().join("runtime/sandboxes").join(id);
-    let record = folder(&half.id).join("record.json");
+async fn removes_partially_created_sandboxes() {
+    let mut fixture = Fixture::new().await;
+    let (half, unknown) = (fixture.pod("half").await, fixture.pod("unknown").await);
+    let dir = |id: &str| fixture.dir.path().join("runtime/sandboxes").join(id);
+    let record = dir(&half.id).join("record.json");
     let text = std::fs::read_to_string(&record).unwrap();
     std::fs::write(&record, text.replace("\"Ready\"", "\"Creating\"")).unwrap();
-    std::fs::remove_dir_all(folder(&unknown.id)).unwrap();
-    let prefix = bench.cgroup.trim_start_matches('/').to_owned();
+    std::fs::remove_dir_all(dir(&unknown.id)).unwrap();
+    let prefix = fixture.cgroup.trim_start_matches('/').to_owned();
     let netns = || {
         let names = std::fs::read_dir("/run/netns").into_iter().flatten().flatten();
         names.filter(|entry| entry.file_name().to_string_lossy().starts_with(&format!("{prefix}-"))).count()
     };
     assert_eq!(netns(), 2);
-    bench.restart().await;
+    fixture.restart().await;
     assert_eq!(netns(), 0);
-    assert_eq!(std::fs::read_dir(bench.dir.path().join("run")).unwrap().count(), 0);
+    assert_eq!(std::fs::read_dir(fixture.dir.path().join("run")).unwrap().count(), 0);
     let cgroups = coracle_host::cgroup::Cgroups::discover().unwrap();
-    bench.wait_for("the shims to end", || cgroups.group(&bench.cgroup).unwrap().pids().is_empty()).await;
-    bench.end().await;
+    fixture.wait_for("the shims to end", || cgroups.group(&fixture.cgroup).unwrap().pids().is_empty()).await;
+    fixture.end().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_broken_connection_is_made_again() {
-    let bench = Bench::new().await;
-    let pod = bench.pod("broken").await;
-    let id = bench.start(&pod, "main", "until [ -e /tmp/go ]; do sleep 0.01; done; exit 5").await;
-    let go = format!("/proc/{}/root/tmp/go", bench.status(&id).await.pid.unwrap());
-    assert!(break_connections(&bench.cgroup) > 0);
+async fn reconnects_to_the_shim() {
+    let fixture = Fixture::new().await;
+    let pod = fixture.pod("broken").await;
+    let id = fixture.start(&pod, "main", "until [ -e /tmp/go ]; do sleep 0.01; done; exit 5").await;
+    let go = format!("/proc/{}/root/tmp/go", fixture.status(&id).await.pid.unwrap());
+    assert!(break_connections(&fixture.cgroup) > 0);
     std::fs::write(go, "").unwrap();
-    assert_eq!(bench.wait_exited(&id).await.exit_code, 5);
-    assert_eq!(bench.runtime.pod_sandbox_status(&pod.id).await.unwrap().state, SandboxState::Ready);
-    bench.end().await;
+    assert_eq!(fixture.wait_exited(&id).await.exit_code, 5);
+    assert_eq!(fixture.runtime.pod_sandbox_status(&pod.id).await.unwrap().state, SandboxState::Ready);
+    fixture.end().await;
 }
 
-/// Whoever wanted their output has gone with the runtime; one that ignores the hangup is killed.
+/// Their clients are gone with the runtime. An exec that ignores SIGHUP is killed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn commands_end_with_the_runtime_that_ran_them() {
-    let bench = Bench::new().await;
-    let pod = bench.pod("commands").await;
-    let id = bench.start(&pod, "main", "exec sleep 1000").await;
+async fn execs_end_when_the_runtime_disconnects() {
+    let fixture = Fixture::new().await;
+    let pod = fixture.pod("commands").await;
+    let id = fixture.start(&pod, "main", "exec sleep 1000").await;
     let cgroups = coracle_host::cgroup::Cgroups::discover().unwrap();
-    let asleep = || {
-        let pids = cgroups.group(&bench.cgroup).unwrap().pids();
+    let sleep_arguments = || {
+        let pids = cgroups.group(&fixture.cgroup).unwrap().pids();
         let lines = pids.iter().filter_map(|pid| std::fs::read_to_string(format!("/proc/{pid}/cmdline")).ok());
         lines.filter_map(|line| Some(line.strip_prefix("sleep\0")?.trim_matches('\0').to_owned())).collect::<Vec<_>>()
     };
@@ -143,14 +143,14 @@ async fn commands_end_with_the_runtime_that_ran_them() {
     {
         let command = ["sh", "-c", script].map(str::to_owned).to_vec();
         let request = ExecRequest { command, tty, stdin: true, stdout: true, stderr: false };
-        sessions.push(bench.runtime.exec(&id, &request).await.unwrap());
+        sessions.push(fixture.runtime.exec(&id, &request).await.unwrap());
     }
-    bench.wait_for("the commands to run", || asleep().len() == 4).await;
-    assert!(break_connections(&bench.cgroup) > 0);
-    bench.wait_for("the commands to end", || asleep() == ["1000"]).await;
+    fixture.wait_for("the commands to run", || sleep_arguments().len() == 4).await;
+    assert!(break_connections(&fixture.cgroup) > 0);
+    fixture.wait_for("the commands to end", || sleep_arguments() == ["1000"]).await;
     drop(sessions);
-    assert_eq!(bench.status(&id).await.state, ContainerState::Running);
-    bench.end().await;
+    assert_eq!(fixture.status(&id).await.state, ContainerState::Running);
+    fixture.end().await;
 }
 
 /// Shuts down every connection of this process to a shim below `cgroup`; returns how many.
@@ -171,7 +171,7 @@ fn break_connections(cgroup: &str) -> usize {
     found.len()
 }
 
-/// Whether the process at the other end lives below `cgroup`.
+/// Returns whether the peer process is in a cgroup below `cgroup`.
 fn belongs_to(file: &std::os::fd::OwnedFd, cgroup: &str) -> bool {
     let Ok(peer) = rustix::net::sockopt::socket_peercred(file) else { return false };
     let groups = std::fs::read_to_string(format!("/proc/{}/cgroup", peer.pid.as_raw_nonzero())).unwrap_or_default();

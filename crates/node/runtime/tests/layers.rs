@@ -8,7 +8,7 @@ use std::process::Command;
 use coracle_cri::{IdMapping, Mount, UserNamespace};
 use coracle_image::Digest;
 use coracle_json::json;
-use support::{Bench, Pod};
+use support::{Fixture, Pod};
 
 /// Writes the layer `<name>.tar` with the given files.
 fn write_layer(dir: &Path, name: &str, files: &[(&str, &[u8])]) -> String {
@@ -27,7 +27,7 @@ fn write_layer(dir: &Path, name: &str, files: &[(&str, &[u8])]) -> String {
 }
 
 /// Loads an image of the layers in `dir` from a `docker save` archive.
-fn load_image(bench: &Bench, dir: &Path, name: &str, layers: &[String]) {
+fn load_image(fixture: &Fixture, dir: &Path, name: &str, layers: &[String]) {
     let diff_id = |layer: &String| Digest::of(&std::fs::read(dir.join(layer)).unwrap()).to_string();
     let diff_ids = layers.iter().map(diff_id).collect::<Vec<_>>();
     let config = json!({"architecture": coracle_host::info::architecture(), "os": "linux",
@@ -39,21 +39,21 @@ fn load_image(bench: &Bench, dir: &Path, name: &str, layers: &[String]) {
     let mut tar = Command::new("tar");
     tar.arg("-C").arg(dir).arg("-cf").arg(archive.path()).args(["config.json", "manifest.json"]);
     assert!(tar.args(layers.iter().collect::<std::collections::BTreeSet<_>>()).status().unwrap().success());
-    bench.runtime.images().load(archive.path(), None).unwrap();
+    fixture.runtime.images().load(archive.path(), None).unwrap();
 }
 
-async fn pod_with_user_namespace(bench: &Bench) -> Pod {
-    let mut config = bench.pod_config("userns");
+async fn pod_with_user_namespace(fixture: &Fixture) -> Pod {
+    let mut config = fixture.pod_config("userns");
     let mapping = vec![IdMapping { host_id: 200_000, container_id: 0, length: 65536 }];
     config.linux.security_context.namespaces.user = Some(UserNamespace { uids: mapping.clone(), gids: mapping });
-    bench.pod_of(config).await
+    fixture.pod_of(config).await
 }
 
 fn image_mount(image: &str, path: &str) -> Mount {
     Mount { container_path: path.into(), image: Some(image.into()), ..Mount::default() }
 }
 
-async fn run_deep_image(bench: Bench) {
+async fn run_deep_image(fixture: Fixture) {
     let dir = tempfile::tempdir().unwrap();
     let busybox = std::fs::read("/bin/busybox").unwrap();
     let base: [(&str, &[u8]); 3] =
@@ -64,44 +64,44 @@ async fn run_deep_image(bench: Bench) {
         layers.push(write_layer(dir.path(), &index.to_string(), &[("top", text.as_bytes()), (&own, b"")]));
     }
     layers.push(layers[5].clone());
-    load_image(&bench, dir.path(), "deep:1", &layers);
+    load_image(&fixture, dir.path(), "deep:1", &layers);
     let script = "cat /top /image/top /data/seed; set -- /all/* /image/all/* /sub/*; echo $#; \
                   stat -c %u /top /image/top; id -u";
-    let mut config = bench.config("main", script);
+    let mut config = fixture.config("main", script);
     config.image = "deep:1".into();
     config.linux.security_context.run_as_username = Some("web".into());
     config.mounts =
         vec![image_mount("deep:1", "/image"), Mount { image_sub_path: "all".into(), ..image_mount("deep:1", "/sub") }];
-    for pod in [bench.pod("plain").await, pod_with_user_namespace(&bench).await] {
-        assert_eq!(bench.run_of(&pod, &config).await, (0, "5\n5\nseed\n378\n0\n0\n33".to_owned()));
+    for pod in [fixture.pod("plain").await, pod_with_user_namespace(&fixture).await] {
+        assert_eq!(fixture.run_of(&pod, &config).await, (0, "5\n5\nseed\n378\n0\n0\n33".to_owned()));
     }
-    bench.end().await;
+    fixture.end().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn runs_127_layers_with_one_repeated() {
-    run_deep_image(Bench::new().await).await;
+    run_deep_image(Fixture::new().await).await;
 }
 
 /// Paths of more than 255 bytes take the `mount(2)` path that kernels before 6.8 always take.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn runs_127_layers_from_a_long_data_directory_with_separators() {
-    run_deep_image(Bench::with_dir_prefix(&r"a,b:c\ d".repeat(28)).await).await;
+    run_deep_image(Fixture::with_dir_prefix(&r"a,b:c\ d".repeat(28)).await).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn runs_images_of_one_or_no_layers() {
-    let bench = Bench::new().await;
+    let fixture = Fixture::new().await;
     let dir = tempfile::tempdir().unwrap();
-    load_image(&bench, dir.path(), "none:1", &[]);
+    load_image(&fixture, dir.path(), "none:1", &[]);
     let layer = write_layer(dir.path(), "one", &[("file", b""), (".wh.removed", b"")]);
-    load_image(&bench, dir.path(), "one:1", &[layer.clone(), layer]);
-    let mut config = bench.config("main", "echo /one/* /none/*");
+    load_image(&fixture, dir.path(), "one:1", &[layer.clone(), layer]);
+    let mut config = fixture.config("main", "echo /one/* /none/*");
     config.image = "none:1".into();
     let tools = Mount { image_sub_path: "bin".into(), ..image_mount(support::IMAGE, "/bin") };
     config.mounts = vec![tools, image_mount("one:1", "/one"), image_mount("none:1", "/none")];
-    for pod in [bench.pod("plain").await, pod_with_user_namespace(&bench).await] {
-        assert_eq!(bench.run_of(&pod, &config).await, (0, "/one/file /none/*".to_owned()));
+    for pod in [fixture.pod("plain").await, pod_with_user_namespace(&fixture).await] {
+        assert_eq!(fixture.run_of(&pod, &config).await, (0, "/one/file /none/*".to_owned()));
     }
-    bench.end().await;
+    fixture.end().await;
 }

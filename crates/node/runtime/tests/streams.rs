@@ -1,18 +1,18 @@
-//! Exec, attach, terminals and port-forward, for real.
+//! Exec, attach, terminals and port-forward.
 
 mod support;
 
 use std::time::Duration;
 
 use coracle_cri::{AttachRequest, Error, ExecRequest, RuntimeService, TerminalSize};
-use support::{Bench, WAIT_MAX};
+use support::{Fixture, WAIT_MAX};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-fn words(list: &[&str]) -> Vec<String> {
-    list.iter().map(|word| (*word).to_owned()).collect()
+fn strings(list: &[&str]) -> Vec<String> {
+    list.iter().map(|item| (*item).to_owned()).collect()
 }
 
-/// Reads until `end` has come.
+/// Reads until the output contains `end`.
 async fn read_until(from: &mut coracle_cri::BoxRead, end: &str) -> String {
     let mut text = String::new();
     let read = async {
@@ -30,12 +30,12 @@ async fn read_until(from: &mut coracle_cri::BoxRead, end: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn commands_run_in_containers() {
-    let bench = Bench::new().await;
-    let pod = bench.pod("exec").await;
-    let id = bench.start(&pod, "main", "echo $$ > /tmp/pid; exec sleep 1000").await;
+async fn exec_sync_returns_output_and_exit_code() {
+    let fixture = Fixture::new().await;
+    let pod = fixture.pod("exec").await;
+    let id = fixture.start(&pod, "main", "echo $$ > /tmp/pid; exec sleep 1000").await;
     let run = |command: &[&str], timeout| {
-        let (runtime, id, command) = (bench.runtime.clone(), id.clone(), words(command));
+        let (runtime, id, command) = (fixture.runtime.clone(), id.clone(), strings(command));
         async move { runtime.exec_sync(&id, &command, timeout).await }
     };
     let result = run(&["sh", "-c", "echo out; echo err >&2; echo $FROM_IMAGE-$HOSTNAME; exit 5"], None).await.unwrap();
@@ -45,25 +45,25 @@ async fn commands_run_in_containers() {
     assert!(error.ends_with(r#"exec: "nope": executable file not found in $PATH"#), "{error}");
     let error = run(&["sleep", "1000"], Some(Duration::from_millis(200))).await.unwrap_err();
     assert_eq!(error, Error::DeadlineExceeded("command \"sleep 1000\" timed out".into()));
-    // What a command leaves in the background does not hold the answer up for ever.
+    // A background process does not delay the result forever.
     let result = run(&["sh", "-c", "sleep 1000 & echo done"], None).await.unwrap();
     assert_eq!(result.stdout, b"done\n");
     let big = run(&["sh", "-c", "head -c 1000000 /dev/zero"], None).await.unwrap();
     assert_eq!(big.stdout.len(), 1_000_000);
     let result = run(&["sh", "-c", "kill -9 $$"], None).await.unwrap();
     assert_eq!(result.exit_code, 137);
-    bench.runtime.stop_container(&id, Duration::ZERO).await.unwrap();
+    fixture.runtime.stop_container(&id, Duration::ZERO).await.unwrap();
     assert!(matches!(run(&["true"], None).await, Err(Error::FailedPrecondition(_))));
-    bench.end().await;
+    fixture.end().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn commands_have_streams_and_terminals() {
-    let bench = Bench::new().await;
-    let pod = bench.pod("tty").await;
-    let id = bench.start(&pod, "main", "exec sleep 1000").await;
-    let request = ExecRequest { command: words(&["cat"]), stdin: true, stdout: true, ..ExecRequest::default() };
-    let mut streams = bench.runtime.exec(&id, &request).await.unwrap();
+async fn exec_supports_streams_and_terminals() {
+    let fixture = Fixture::new().await;
+    let pod = fixture.pod("tty").await;
+    let id = fixture.start(&pod, "main", "exec sleep 1000").await;
+    let request = ExecRequest { command: strings(&["cat"]), stdin: true, stdout: true, ..ExecRequest::default() };
+    let mut streams = fixture.runtime.exec(&id, &request).await.unwrap();
     let mut stdin = streams.stdin.take().unwrap();
     stdin.write_all(b"through\n").await.unwrap();
     stdin.shutdown().await.unwrap();
@@ -71,8 +71,8 @@ async fn commands_have_streams_and_terminals() {
     streams.stdout.take().unwrap().read_to_string(&mut text).await.unwrap();
     assert_eq!((text.as_str(), streams.exit.await.unwrap().unwrap()), ("through\n", 0));
 
-    let request = ExecRequest { command: words(&["sh"]), tty: true, stdin: true, stdout: true, stderr: true };
-    let streams = bench.runtime.exec(&id, &request).await.unwrap();
+    let request = ExecRequest { command: strings(&["sh"]), tty: true, stdin: true, stdout: true, stderr: true };
+    let streams = fixture.runtime.exec(&id, &request).await.unwrap();
     assert!(streams.stderr.is_none());
     let (mut stdin, mut stdout) = (streams.stdin.unwrap(), streams.stdout.unwrap());
     streams.resize.send(TerminalSize { width: 123, height: 45 }).await.unwrap();
@@ -81,18 +81,18 @@ async fn commands_have_streams_and_terminals() {
     assert!(text.contains("/dev/pts/0"), "{text}");
     stdin.write_all(b"exit 4\n").await.unwrap();
     assert_eq!(streams.exit.await.unwrap().unwrap(), 4);
-    // Whoever leaves takes the command along.
-    let request = ExecRequest { command: words(&["sleep", "4321"]), stdout: true, ..ExecRequest::default() };
-    drop(bench.runtime.exec(&id, &request).await.unwrap());
-    let pid = bench.status(&id).await.pid.unwrap();
+    // Dropping the streams terminates the command.
+    let request = ExecRequest { command: strings(&["sleep", "4321"]), stdout: true, ..ExecRequest::default() };
+    drop(fixture.runtime.exec(&id, &request).await.unwrap());
+    let pid = fixture.status(&id).await.pid.unwrap();
     let children = || std::fs::read_to_string(format!("/proc/{pid}/root/proc/1/stat")).is_ok();
     assert!(children());
-    let gone = || !coracle_host_pids(&bench.cgroup).iter().any(|pid| command_of(*pid).contains("4321"));
-    bench.wait_for("the command to end", gone).await;
-    bench.end().await;
+    let gone = || !cgroup_pids(&fixture.cgroup).iter().any(|pid| command_of(*pid).contains("4321"));
+    fixture.wait_for("the command to end", gone).await;
+    fixture.end().await;
 }
 
-fn coracle_host_pids(cgroup: &str) -> Vec<i32> {
+fn cgroup_pids(cgroup: &str) -> Vec<i32> {
     coracle_host::cgroup::Cgroups::discover().unwrap().group(cgroup).unwrap().pids()
 }
 
@@ -101,16 +101,16 @@ fn command_of(pid: i32) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn several_attach_to_one_container() {
-    let bench = Bench::new().await;
-    let pod = bench.pod("attach").await;
-    let mut config = bench.config("main", "while read line; do echo got $line; echo err >&2; done; echo end");
+async fn several_clients_attach_to_one_container() {
+    let fixture = Fixture::new().await;
+    let pod = fixture.pod("attach").await;
+    let mut config = fixture.config("main", "while read line; do echo got $line; echo err >&2; done; echo end");
     (config.stdin, config.stdin_once) = (true, true);
-    let id = bench.start_of(&pod, &config).await;
+    let id = fixture.start_of(&pod, &config).await;
     let all = AttachRequest { stdin: true, stdout: true, stderr: true };
-    let mut first = bench.runtime.attach(&id, &all).await.unwrap();
+    let mut first = fixture.runtime.attach(&id, &all).await.unwrap();
     let watcher = AttachRequest { stdin: false, stdout: true, stderr: false };
-    let mut second = bench.runtime.attach(&id, &watcher).await.unwrap();
+    let mut second = fixture.runtime.attach(&id, &watcher).await.unwrap();
     let mut stdin = first.stdin.take().unwrap();
     stdin.write_all(b"one\n").await.unwrap();
     for streams in [&mut first, &mut second] {
@@ -121,28 +121,28 @@ async fn several_attach_to_one_container() {
     assert_eq!(read_until(second.stdout.as_mut().unwrap(), "end\n").await, "end\n");
     let code = tokio::time::timeout(WAIT_MAX, first.exit).await.unwrap();
     assert_eq!(code.unwrap().unwrap(), 0);
-    assert_eq!(bench.log(&pod, "main"), "stdout F got one\nstderr F err\nstdout F end\n");
-    bench.end().await;
+    assert_eq!(fixture.log(&pod, "main"), "stdout F got one\nstderr F err\nstdout F end\n");
+    fixture.end().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn containers_have_terminals() {
-    let bench = Bench::new().await;
-    let pod = bench.pod("terminal").await;
+    let fixture = Fixture::new().await;
+    let pod = fixture.pod("terminal").await;
     let script = "tty; read line; echo first $line; read line; echo got $line; stty size; test -c /dev/console";
-    let mut config = bench.config("main", script);
+    let mut config = fixture.config("main", script);
     (config.stdin, config.stdin_once, config.tty) = (true, true, true);
-    let id = bench.start_of(&pod, &config).await;
+    let id = fixture.start_of(&pod, &config).await;
     let all = AttachRequest { stdin: true, stdout: true, stderr: true };
-    // Whoever leaves may come back.
-    let mut streams = bench.runtime.attach(&id, &all).await.unwrap();
+    // A client can detach and reattach.
+    let mut streams = fixture.runtime.attach(&id, &all).await.unwrap();
     streams.stdin.as_mut().unwrap().write_all(b"one\n").await.unwrap();
     read_until(streams.stdout.as_mut().unwrap(), "first one").await;
     drop(streams);
-    let mut streams = bench.runtime.attach(&id, &all).await.unwrap();
+    let mut streams = fixture.runtime.attach(&id, &all).await.unwrap();
     streams.resize.send(TerminalSize { width: 80, height: 25 }).await.unwrap();
-    let terminal = format!("/proc/{}/fd/0", bench.status(&id).await.pid.unwrap());
-    bench
+    let terminal = format!("/proc/{}/fd/0", fixture.status(&id).await.pid.unwrap());
+    fixture
         .wait_for("the size", || {
             let size = std::process::Command::new("stty").args(["-F", &terminal, "size"]).output().unwrap();
             size.stdout == b"25 80\n"
@@ -151,53 +151,53 @@ async fn containers_have_terminals() {
     streams.stdin.as_mut().unwrap().write_all(b"word\n").await.unwrap();
     let text = read_until(streams.stdout.as_mut().unwrap(), "25 80").await;
     assert!(text.contains("got word\r\n"), "{text:?}");
-    assert_eq!(bench.wait_exited(&id).await.exit_code, 0);
-    let log = std::fs::read_to_string(bench.status(&id).await.log_path).unwrap();
+    assert_eq!(fixture.wait_exited(&id).await.exit_code, 0);
+    let log = std::fs::read_to_string(fixture.status(&id).await.log_path).unwrap();
     assert!(log.contains(" stdout F got word\r\n"), "{log:?}");
-    bench.end().await;
+    fixture.end().await;
 }
 
-/// As systemd does with its console.
+/// systemd does this with its console.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_terminal_can_be_closed_and_opened_again() {
-    let bench = Bench::new().await;
-    let pod = bench.pod("reopened").await;
-    let mut config = bench.config("main", "echo one; exec <&- >&- 2>&-; sleep 0.3; echo two > /dev/console");
+async fn terminal_can_be_reopened() {
+    let fixture = Fixture::new().await;
+    let pod = fixture.pod("reopened").await;
+    let mut config = fixture.config("main", "echo one; exec <&- >&- 2>&-; sleep 0.3; echo two > /dev/console");
     config.tty = true;
-    assert_eq!(bench.run_of(&pod, &config).await, (0, "one\ntwo".to_owned()));
-    bench.end().await;
+    assert_eq!(fixture.run_of(&pod, &config).await, (0, "one\ntwo".to_owned()));
+    fixture.end().await;
 }
 
-/// The shim is outside of the pod's limits.
+/// The shim is outside the pod's limits, so a container must not be able to make it spin.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_input_that_was_closed_costs_no_time() {
-    let bench = Bench::new().await;
-    let pod = bench.pod("closed").await;
+async fn closed_stdin_does_not_make_the_shim_spin() {
+    let fixture = Fixture::new().await;
+    let pod = fixture.pod("closed").await;
     let cgroups = coracle_host::cgroup::Cgroups::discover().unwrap();
-    let shims = cgroups.group(&format!("{}/shims", bench.cgroup)).unwrap();
+    let shims = cgroups.group(&format!("{}/shims", fixture.cgroup)).unwrap();
     for (name, tty) in [("pipe", false), ("terminal", true)] {
-        let mut config = bench.config(name, "exec sleep 1000 <&- >&- 2>&-");
+        let mut config = fixture.config(name, "exec sleep 1000 <&- >&- 2>&-");
         (config.stdin, config.tty) = (true, tty);
-        let id = bench.start_of(&pod, &config).await;
+        let id = fixture.start_of(&pod, &config).await;
         let before = shims.usage().cpu;
-        bench.runtime.exec_sync(&id, &words(&["sleep", "1"]), None).await.unwrap();
+        fixture.runtime.exec_sync(&id, &strings(&["sleep", "1"]), None).await.unwrap();
         let used = Duration::from_nanos(shims.usage().cpu - before);
         assert!(used < Duration::from_millis(400), "{name}: {used:?}");
     }
-    bench.end().await;
+    fixture.end().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn ports_of_pods_are_reached() {
-    let bench = Bench::new().await;
-    let pod = bench.pod("ports").await;
-    let id = bench.start(&pod, "main", "echo ready; while true; do echo served | nc -l -p 80 127.0.0.1; done").await;
-    bench.wait_for("the server", || !bench.log(&pod, "main").is_empty()).await;
-    let error = bench.runtime.port_forward(&pod.id, 81).await.err().unwrap().to_string();
+async fn forwards_ports() {
+    let fixture = Fixture::new().await;
+    let pod = fixture.pod("ports").await;
+    let id = fixture.start(&pod, "main", "echo ready; while true; do echo served | nc -l -p 80 127.0.0.1; done").await;
+    fixture.wait_for("the server", || !fixture.log(&pod, "main").is_empty()).await;
+    let error = fixture.runtime.port_forward(&pod.id, 81).await.err().unwrap().to_string();
     assert!(error.contains("localhost:81 inside sandbox") && error.contains("connection refused"), "{error}");
     let connect = async {
         loop {
-            if let Ok(stream) = bench.runtime.port_forward(&pod.id, 80).await {
+            if let Ok(stream) = fixture.runtime.port_forward(&pod.id, 80).await {
                 return stream;
             }
             tokio::time::sleep(Duration::from_millis(5)).await;
@@ -207,6 +207,6 @@ async fn ports_of_pods_are_reached() {
     let mut text = [0; 7];
     stream.read_exact(&mut text).await.unwrap();
     assert_eq!(&text, b"served\n");
-    assert!(bench.status(&id).await.pid.is_some());
-    bench.end().await;
+    assert!(fixture.status(&id).await.pid.is_some());
+    fixture.end().await;
 }

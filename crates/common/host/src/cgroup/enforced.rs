@@ -1,15 +1,15 @@
-//! Tests: the kernel keeps the limits that groups are given. They run on the hierarchies of this machine and, through
-//! `the_suite_passes_on_cgroup_v2`, on those of a machine that has v2 alone.
+//! Tests that the kernel enforces cgroup limits. They run on this host and, through `the_suite_passes_on_cgroup_v2`, in
+//! a guest with cgroup v2 only.
 
 use std::io::Write as _;
 use std::process::{Child, Command, Output, Stdio};
 
 use super::{Cgroup, Cgroups, DeviceRule, Limits};
 
-/// A shell that runs its script in a group, from the first line on.
-struct Inside(Child);
+/// A shell that is moved into a cgroup before its script starts.
+struct Shell(Child);
 
-impl Inside {
+impl Shell {
     fn start(group: &Cgroup<'_>, script: &str) -> Self {
         let mut command = Command::new("sh");
         command.args(["-c", &format!("read go; {script}")]);
@@ -25,16 +25,16 @@ impl Inside {
     }
 }
 
-/// A group that is gone at the end, whatever happens.
+/// Runs `test` with a cgroup that is removed afterwards, even on panic.
 fn with_group(name: &str, test: impl FnOnce(&Cgroups, &Cgroup<'_>)) {
-    struct Removed<'a>(Cgroup<'a>);
-    impl Drop for Removed<'_> {
+    struct RemoveOnDrop<'a>(Cgroup<'a>);
+    impl Drop for RemoveOnDrop<'_> {
         fn drop(&mut self) {
             self.0.remove().unwrap();
         }
     }
     let all = Cgroups::discover().unwrap();
-    let parent = Removed(all.group(&format!("/coracle-{name}-{}", std::process::id())).unwrap());
+    let parent = RemoveOnDrop(all.group(&format!("/coracle-{name}-{}", std::process::id())).unwrap());
     let group = all.group(&format!("/coracle-{name}-{}/inner", std::process::id())).unwrap();
     group.create().unwrap();
     test(&all, &group);
@@ -42,25 +42,25 @@ fn with_group(name: &str, test: impl FnOnce(&Cgroups, &Cgroup<'_>)) {
 }
 
 #[test]
-fn no_more_processes_than_permitted() {
+fn enforces_the_pid_limit() {
     with_group("pids", |_, group| {
         group.set(&Limits { pids: 2, ..Limits::default() }).unwrap();
-        let output = Inside::start(group, "sleep 5 & sleep 5 & sleep 5 & wait").output();
+        let output = Shell::start(group, "sleep 5 & sleep 5 & sleep 5 & wait").output();
         assert!(!output.status.success(), "{output:?}");
     });
 }
 
 #[test]
-fn who_takes_too_much_memory_is_killed() {
+fn enforces_the_memory_limit() {
     with_group("memory", |all, group| {
         group.set_container_defaults().unwrap();
         group.set(&Limits { memory: 16 << 20, ..Limits::default() }).unwrap();
-        let output = Inside::start(group, "tail /dev/zero; echo tail ended with $?").output();
+        let output = Shell::start(group, "tail /dev/zero; echo tail ended with $?").output();
         assert!(group.oom_kills() > 0, "{output:?}");
-        // v2 kills the group as a whole, v1 one process.
+        // v2 kills the whole cgroup, v1 a single process.
         let text = String::from_utf8_lossy(&output.stdout);
         assert_eq!(text.contains("tail ended with 137"), !all.is_v2(), "{output:?}");
-        // More is permitted from now on, then less.
+        // Raise the limit, then lower it.
         for bytes in [64 << 20, 32 << 20] {
             group.set(&Limits { memory: bytes, ..Limits::default() }).unwrap();
             assert_eq!(group.limits().memory, bytes);
@@ -69,11 +69,11 @@ fn who_takes_too_much_memory_is_killed() {
 }
 
 #[test]
-fn only_named_devices_open() {
+fn allows_only_listed_devices() {
     with_group("devices", |_, group| {
         group.set_devices(&DeviceRule::defaults()).unwrap();
         let script = "for device in null kmsg; do if true </dev/$device; then echo $device; fi; done";
-        let output = Inside::start(group, script).output();
+        let output = Shell::start(group, script).output();
         assert_eq!(String::from_utf8_lossy(&output.stdout), "null\n", "{output:?}");
     });
 }
@@ -81,34 +81,34 @@ fn only_named_devices_open() {
 #[test]
 fn frozen_processes_wait_and_can_be_killed() {
     with_group("freezer", |_, group| {
-        let inside = Inside::start(group, "exec sleep 1000");
+        let shell = Shell::start(group, "exec sleep 1000");
         group.freeze(true).unwrap();
         group.kill().unwrap();
-        assert!(!inside.output().status.success());
+        assert!(!shell.output().status.success());
     });
 }
 
-/// What v1 has no files for: protection and throttling by memory, as `MemoryQoS` sets them.
+/// Memory protection and throttling, as set by `MemoryQoS`, exist only on v2.
 #[test]
-fn files_of_v2_are_written_as_they_are() {
+fn unified_files_are_written_verbatim() {
     with_group("unified", |all, group| {
-        let wanted = [("memory.min", "4194304"), ("memory.low", "8388608"), ("memory.high", "12582912")];
-        let unified = wanted.map(|(file, value)| (file.to_owned(), value.to_owned())).to_vec();
+        let values = [("memory.min", "4194304"), ("memory.low", "8388608"), ("memory.high", "12582912")];
+        let unified = values.map(|(file, value)| (file.to_owned(), value.to_owned())).to_vec();
         group.set(&Limits { unified, ..Limits::default() }).unwrap();
         if !all.is_v2() {
             return;
         }
-        let folder = group.folder_of("memory").unwrap();
-        for (file, value) in wanted {
-            assert_eq!(std::fs::read_to_string(folder.join(file)).unwrap().trim(), value, "{file}");
+        let dir = group.dir_of("memory").unwrap();
+        for (file, value) in values {
+            assert_eq!(std::fs::read_to_string(dir.join(file)).unwrap().trim(), value, "{file}");
         }
         let escape = Limits { unified: vec![("../memory.max".into(), "1".into())], ..Limits::default() };
         group.set(&escape).unwrap();
-        assert_eq!(std::fs::read_to_string(folder.join("../memory.max")).unwrap().trim(), "max");
+        assert_eq!(std::fs::read_to_string(dir.join("../memory.max")).unwrap().trim(), "max");
     });
 }
 
-/// All tests of this crate once more, where v2 is alone and nothing is forbidden.
+/// Reruns this crate's tests in a guest with cgroup v2 only and full capabilities.
 #[test]
 fn the_suite_passes_on_cgroup_v2() {
     use coracle_guest::{File, Guest, Options};

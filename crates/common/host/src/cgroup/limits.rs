@@ -1,4 +1,4 @@
-//! Limits: what a group may use, written to and read from the kernel's files.
+//! Writes and reads the resource limits of a cgroup.
 
 use std::path::{Path, PathBuf};
 
@@ -7,15 +7,15 @@ use serde::{Deserialize, Serialize};
 use super::{Cgroup, read, write};
 use crate::{Error, Result};
 
-/// What a group may use; zero or empty where nothing is said.
+/// Resource limits of a cgroup. Zero or empty fields are unset.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Limits {
-    /// 2 to 262144, as v1 has it.
+    /// 2 to 262144, on the cgroup v1 scale.
     pub cpu_shares: u64,
     /// Microseconds in each period; -1: no limit.
     pub cpu_quota: i64,
     pub cpu_period: u64,
-    /// Bytes; -1: no limit. No swap on top.
+    /// Bytes, including swap; -1: no limit.
     pub memory: i64,
     /// -1: no limit.
     pub pids: i64,
@@ -27,14 +27,14 @@ pub struct Limits {
     pub unified: Vec<(String, String)>,
 }
 
-/// Devices a group may use. `None`: any number.
+/// Allows access to devices. A major or minor number of `None` matches any.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeviceRule {
     /// `a`ll, `b`lock or `c`haracter.
     pub kind: char,
     pub major: Option<u32>,
     pub minor: Option<u32>,
-    /// Of `rwm`.
+    /// A subset of `rwm`.
     pub access: String,
 }
 
@@ -43,14 +43,14 @@ impl DeviceRule {
         Self { kind, major, minor, access: access.into() }
     }
 
-    /// Everything.
+    /// Returns rules that allow every device.
     #[must_use]
     pub fn all() -> Vec<Self> {
         vec![Self::new('a', None, None, "rwm")]
     }
 
-    /// What every container may use: null, zero, full, random, urandom, tty, console, ptmx and terminals, and making
-    /// any node. Source: OCI runtime specification, config-linux "Default Devices".
+    /// Returns the rules of every container: null, zero, full, random, urandom, tty, console, ptmx, terminals, and
+    /// `mknod` of any device. Source: OCI runtime specification, config-linux "Default Devices".
     #[must_use]
     pub fn defaults() -> Vec<Self> {
         let mut rules = vec![Self::new('c', None, None, "m"), Self::new('b', None, None, "m")];
@@ -70,15 +70,15 @@ impl DeviceRule {
 }
 
 impl Cgroup<'_> {
-    /// Puts limits in force; what is zero or empty stays as it is.
+    /// Applies the limits. Unset fields keep their current value.
     pub fn set(&self, limits: &Limits) -> Result<()> {
         self.require_controllers(limits)?;
         self.set_cpu(limits)?;
         self.set_memory(limits.memory)?;
         self.set_number("pids", "pids.max", limits.pids)?;
         for (file, value) in [("cpuset.cpus", &limits.cpuset_cpus), ("cpuset.mems", &limits.cpuset_mems)] {
-            if let (false, Some(folder)) = (value.is_empty(), self.folder_of("cpuset")) {
-                write(&folder.join(file), value)?;
+            if let (false, Some(dir)) = (value.is_empty(), self.dir_of("cpuset")) {
+                write(&dir.join(file), value)?;
             }
         }
         self.set_hugepages(&limits.hugepages)?;
@@ -95,7 +95,7 @@ impl Cgroup<'_> {
     ///
     /// Source: kubelet `generateLinuxContainerResources`, `GetHugepageLimitsFromResources`.
     pub fn set_container_defaults(&self) -> Result<()> {
-        if let Some(dir) = self.folder_of("memory") {
+        if let Some(dir) = self.dir_of("memory") {
             write_if_present(&dir.join("memory.oom.group"), "1")?;
             write_if_present(&dir.join("memory.swap.max"), "0")?;
         }
@@ -120,8 +120,8 @@ impl Cgroup<'_> {
         let missing = required.iter().find(|(name, is_required)| *is_required && !self.all.has_controller(name));
         let Some((name, _)) = missing else { return Ok(()) };
         let hint = if *name == "memory" { " (boot with cgroup_enable=memory)" } else { "" };
-        let what = format!("cannot enforce the {name} limit: this node has no {name} cgroup controller{hint}");
-        Err(Error::new(what, libc::EOPNOTSUPP))
+        let operation = format!("cannot enforce the {name} limit: this node has no {name} cgroup controller{hint}");
+        Err(Error::new(operation, libc::EOPNOTSUPP))
     }
 
     /// Returns the directory of the hugetlb files and the suffix of those that hold limits.
@@ -153,53 +153,53 @@ impl Cgroup<'_> {
 
     /// Returns the directory of a controller's files, or `None` if the host lacks the controller.
     fn controller_dir(&self, controller: &str) -> Option<PathBuf> {
-        self.folder_of(controller).filter(|_| self.all.has_controller(controller))
+        self.dir_of(controller).filter(|_| self.all.has_controller(controller))
     }
 
     fn set_cpu(&self, limits: &Limits) -> Result<()> {
-        let Some(folder) = self.controller_dir("cpu") else { return Ok(()) };
+        let Some(dir) = self.controller_dir("cpu") else { return Ok(()) };
         if self.all.is_v2() {
             if limits.cpu_shares > 0 {
-                write(&folder.join("cpu.weight"), &weight_of_shares(limits.cpu_shares).to_string())?;
+                write(&dir.join("cpu.weight"), &weight_of_shares(limits.cpu_shares).to_string())?;
             }
             if limits.cpu_quota != 0 || limits.cpu_period > 0 {
                 let quota = if limits.cpu_quota > 0 { limits.cpu_quota.to_string() } else { "max".to_owned() };
                 let period = if limits.cpu_period > 0 { limits.cpu_period } else { 100_000 };
-                write(&folder.join("cpu.max"), &format!("{quota} {period}"))?;
+                write(&dir.join("cpu.max"), &format!("{quota} {period}"))?;
             }
             return Ok(());
         }
         if limits.cpu_shares > 0 {
-            write(&folder.join("cpu.shares"), &limits.cpu_shares.to_string())?;
+            write(&dir.join("cpu.shares"), &limits.cpu_shares.to_string())?;
         }
         if limits.cpu_quota == 0 {
-            return self.set_period(&folder, limits.cpu_period);
+            return self.set_period(&dir, limits.cpu_period);
         }
-        // The kernel checks quota and period together against the parent, so either order may be the one that fits.
+        // The kernel validates quota and period together against the parent, so either may have to be written first.
         let quota = limits.cpu_quota.max(-1).to_string();
-        self.set_period(&folder, limits.cpu_period).ok();
-        write(&folder.join("cpu.cfs_quota_us"), &quota)?;
-        self.set_period(&folder, limits.cpu_period)
+        self.set_period(&dir, limits.cpu_period).ok();
+        write(&dir.join("cpu.cfs_quota_us"), &quota)?;
+        self.set_period(&dir, limits.cpu_period)
     }
 
-    fn set_period(&self, folder: &Path, period: u64) -> Result<()> {
-        if period == 0 { Ok(()) } else { write(&folder.join("cpu.cfs_period_us"), &period.to_string()) }
+    fn set_period(&self, dir: &Path, period: u64) -> Result<()> {
+        if period == 0 { Ok(()) } else { write(&dir.join("cpu.cfs_period_us"), &period.to_string()) }
     }
 
     fn set_memory(&self, bytes: i64) -> Result<()> {
-        let Some(folder) = self.controller_dir("memory").filter(|_| bytes != 0) else { return Ok(()) };
+        let Some(dir) = self.controller_dir("memory").filter(|_| bytes != 0) else { return Ok(()) };
         let number = if bytes < 0 { "-1".to_owned() } else { bytes.to_string() };
         if self.all.is_v2() {
             if bytes > 0 {
-                write_if_present(&folder.join("memory.swap.max"), "0")?;
+                write_if_present(&dir.join("memory.swap.max"), "0")?;
             }
-            return write(&folder.join("memory.max"), if bytes < 0 { "max" } else { &number });
+            return write(&dir.join("memory.max"), if bytes < 0 { "max" } else { &number });
         }
-        let (memory, both) = (folder.join("memory.limit_in_bytes"), folder.join("memory.memsw.limit_in_bytes"));
+        let (memory, both) = (dir.join("memory.limit_in_bytes"), dir.join("memory.memsw.limit_in_bytes"));
         if !both.exists() {
             return write(&memory, &number);
         }
-        // Memory with swap is never below memory: the order depends on whether the limit grows.
+        // The limit with swap must never be below the memory limit, so the order depends on whether the limit grows.
         if write(&memory, &number).is_ok() {
             return write(&both, &number);
         }
@@ -209,23 +209,23 @@ impl Cgroup<'_> {
 
     fn set_number(&self, controller: &str, file: &str, value: i64) -> Result<()> {
         match self.controller_dir(controller) {
-            Some(folder) if value != 0 => {
-                write(&folder.join(file), &if value < 0 { "max".to_owned() } else { value.to_string() })
+            Some(dir) if value != 0 => {
+                write(&dir.join(file), &if value < 0 { "max".to_owned() } else { value.to_string() })
             }
             _ => Ok(()),
         }
     }
 
-    /// Restricts the devices of the group to those of `rules`.
+    /// Restricts the cgroup to the devices that `rules` allow.
     pub fn set_devices(&self, rules: &[DeviceRule]) -> Result<()> {
         if rules.iter().any(|rule| rule.kind == 'a') {
             return Ok(());
         }
         if let Some(mount) = self.all.v1_mount("devices") {
-            let folder = mount.join(&self.path);
-            write(&folder.join("devices.deny"), "a")?;
+            let dir = mount.join(&self.path);
+            write(&dir.join("devices.deny"), "a")?;
             for rule in rules {
-                write(&folder.join("devices.allow"), &rule.line())?;
+                write(&dir.join("devices.allow"), &rule.line())?;
             }
             return Ok(());
         }
@@ -235,9 +235,9 @@ impl Cgroup<'_> {
         }
     }
 
-    /// As [`Group::limits`]; where the kernel rounds shares to weights, those asked for are named if they are in force.
+    /// Like [`Self::limits`], but reports `shares` if they convert to the current v2 weight. The conversion is lossy.
     #[must_use]
-    pub fn limits_as_asked(&self, shares: u64) -> Limits {
+    pub fn limits_with_shares(&self, shares: u64) -> Limits {
         let mut limits = self.limits();
         if self.all.is_v2() && limits.cpu_shares != 0 && weight_of_shares(limits.cpu_shares) == weight_of_shares(shares)
         {
@@ -246,12 +246,12 @@ impl Cgroup<'_> {
         limits
     }
 
-    /// The limits in force, as the kernel has them; zero or empty where there is none.
+    /// Reads the current limits. Fields without a limit are zero or empty.
     #[must_use]
     pub fn limits(&self) -> Limits {
         let text = |controller: &str, file: &str| {
-            let folder = self.folder_of(controller);
-            folder.and_then(|folder| read(&folder.join(file)).ok()).unwrap_or_default().trim().to_owned()
+            let dir = self.dir_of(controller);
+            dir.and_then(|dir| read(&dir.join(file)).ok()).unwrap_or_default().trim().to_owned()
         };
         let number = |controller: &str, file: &str| text(controller, file).parse::<i64>().unwrap_or(0);
         let mut limits = Limits {
@@ -282,8 +282,8 @@ fn write_if_present(file: &Path, value: &str) -> Result<()> {
     if file.exists() { write(file, value) } else { Ok(()) }
 }
 
-/// The v2 weight (1 to 10000) of v1 shares (2 to 262144); 1024 shares are 100. Source: KEP-2254, as runtimes convert
-/// since 2025: 10^((log2(s)^2 + 125 log2(s)) / 612 - 7/34).
+/// Converts v1 shares (2 to 262144) to a v2 weight (1 to 10000), so that 1024 shares are 100. Source: KEP-2254, as
+/// runtimes convert since 2025: 10^((log2(s)^2 + 125 log2(s)) / 612 - 7/34).
 fn weight_of_shares(shares: u64) -> u64 {
     match shares {
         0..=2 => 1,
@@ -299,7 +299,7 @@ fn weight_of_shares(shares: u64) -> u64 {
     }
 }
 
-/// The lowest shares that give the weight; 0 for 0.
+/// Returns the lowest shares that convert to `weight`, or 0 for 0.
 fn shares_of_weight(weight: u64) -> u64 {
     if weight == 0 {
         return 0;
@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn device_lines_are_those_of_the_kernel() {
+    fn formats_v1_device_rules() {
         let lines = DeviceRule::defaults().iter().map(DeviceRule::line).collect::<Vec<_>>();
         assert_eq!(lines.first().unwrap(), "c *:* m");
         assert_eq!(lines.last().unwrap(), "c 136:* rwm");

@@ -1,15 +1,15 @@
-//! What a group has used, and how often it ran out of memory.
+//! Resource usage and OOM kills of a cgroup.
 
 use super::{Cgroup, read};
 
-/// Use of a group since it was made.
+/// Resource usage of a cgroup.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Usage {
-    /// Nanoseconds.
+    /// Cumulative CPU time in nanoseconds.
     pub cpu: u64,
-    /// Bytes now.
+    /// Current memory usage in bytes.
     pub memory: u64,
-    /// Bytes less those of inactive file pages, which the kernel takes back first.
+    /// Memory usage excluding inactive file pages, which the kernel reclaims first.
     pub memory_working_set: u64,
     /// Bytes of anonymous memory.
     pub memory_rss: u64,
@@ -17,12 +17,12 @@ pub struct Usage {
 }
 
 impl Cgroup<'_> {
-    /// What the group uses; zero where the kernel does not say.
+    /// Reads the usage. Counters that the kernel does not provide are zero.
     #[must_use]
     pub fn usage(&self) -> Usage {
         let v2 = self.all.is_v2();
         let text = |controller: &str, file: &str| {
-            self.folder_of(controller).and_then(|folder| read(&folder.join(file)).ok()).unwrap_or_default()
+            self.dir_of(controller).and_then(|dir| read(&dir.join(file)).ok()).unwrap_or_default()
         };
         let number = |controller: &str, file: &str| text(controller, file).trim().parse::<u64>().unwrap_or(0);
         let stat = text("memory", "memory.stat");
@@ -40,16 +40,16 @@ impl Cgroup<'_> {
         }
     }
 
-    /// Processes of the group that the kernel killed for want of memory.
+    /// Returns how many processes of the cgroup were OOM-killed.
     #[must_use]
     pub fn oom_kills(&self) -> u64 {
         let file = if self.all.is_v2() { "memory.events" } else { "memory.oom_control" };
-        let folder = self.folder_of("memory");
-        folder.and_then(|folder| read(&folder.join(file)).ok()).map_or(0, |text| field(&text, "oom_kill"))
+        let dir = self.dir_of("memory");
+        dir.and_then(|dir| read(&dir.join(file)).ok()).map_or(0, |text| field(&text, "oom_kill"))
     }
 }
 
-/// The number behind `key` in lines of `key number`.
+/// Returns the value of `key` from lines of the form `key number`.
 fn field(text: &str, key: &str) -> u64 {
     let mut lines = text.lines().filter_map(|line| line.split_once(' '));
     lines.find(|(name, _)| *name == key).and_then(|(_, number)| number.trim().parse().ok()).unwrap_or(0)

@@ -78,20 +78,20 @@ fn create_detached(layers: &[PathBuf], upper: Option<OverlayUpper<'_>>) -> Resul
 }
 
 fn create_with_fsconfig(layers: &[PathBuf], upper: Option<OverlayUpper<'_>>) -> Result<OwnedFd> {
-    let what = || "mount overlay".to_owned();
-    let context = fsopen("overlay", FsOpenFlags::FSOPEN_CLOEXEC).context(what)?;
-    fsconfig_set_string(&context, "source", "overlay").context(what)?;
+    let operation = || "mount overlay".to_owned();
+    let context = fsopen("overlay", FsOpenFlags::FSOPEN_CLOEXEC).context(operation)?;
+    fsconfig_set_string(&context, "source", "overlay").context(operation)?;
     for layer in layers.iter().rev() {
         fsconfig_set_string(&context, "lowerdir+", layer.as_path())
             .context(|| format!("add layer {} to an overlay", layer.display()))?;
     }
     if let Some(OverlayUpper { upper, work }) = upper {
-        fsconfig_set_string(&context, "upperdir", escaped(upper).as_str()).context(what)?;
-        fsconfig_set_string(&context, "workdir", escaped(work).as_str()).context(what)?;
-        fsconfig_set_string(&context, "index", "off").context(what)?;
+        fsconfig_set_string(&context, "upperdir", escaped(upper).as_str()).context(operation)?;
+        fsconfig_set_string(&context, "workdir", escaped(work).as_str()).context(operation)?;
+        fsconfig_set_string(&context, "index", "off").context(operation)?;
     }
-    fsconfig_create(&context).context(what)?;
-    fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::empty()).context(what)
+    fsconfig_create(&context).context(operation)?;
+    fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::empty()).context(operation)
 }
 
 /// The kernel unescapes backslashes in these paths. Source: `ovl_unescape` of Linux' `fs/overlayfs/params.c`.

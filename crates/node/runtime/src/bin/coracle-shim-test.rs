@@ -1,4 +1,4 @@
-//! The shim alone, for tests: a test program has a `main` of its own.
+//! A standalone shim for tests, whose own `main` cannot dispatch to it.
 
 fn main() {
     let arguments = std::env::args().collect::<Vec<_>>();

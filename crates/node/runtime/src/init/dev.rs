@@ -1,4 +1,4 @@
-//! `/dev` of a container.
+//! Populates `/dev` of a container.
 
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
@@ -19,10 +19,10 @@ const LINKS: [(&str, &str); 5] = [
     ("ptmx", "pts/ptmx"),
 ];
 
-/// Fills `/dev` below `root`. `shm` is what goes to `/dev/shm`.
+/// Mounts and populates `/dev` below `root`. `shm` is mounted at `/dev/shm`.
 pub(super) fn set_up(root: impl AsFd, spec: &ContainerSpec, shm: Option<OwnedFd>) -> Result<()> {
     let nosuid = NewAttributes { nosuid: true, ..NewAttributes::default() };
-    let quiet = NewAttributes { nosuid: true, noexec: true, ..NewAttributes::default() };
+    let noexec = NewAttributes { nosuid: true, noexec: true, ..NewAttributes::default() };
     let (uid, gid, tty) = match &spec.users {
         Some(map) => (map.uid(0), map.gid(0), map.gid(5)),
         None => (0, 0, 5),
@@ -31,16 +31,16 @@ pub(super) fn set_up(root: impl AsFd, spec: &ContainerSpec, shm: Option<OwnedFd>
     let options = [("mode", "755"), ("size", "65536k"), ("uid", &uid), ("gid", &gid)];
     attach_dir(&root, "/dev", &mount::filesystem("tmpfs", &options, nosuid)?)?;
     let options = [("newinstance", ""), ("ptmxmode", "0666"), ("mode", "0620"), ("gid", &tty)];
-    attach_dir(&root, "/dev/pts", &mount::filesystem("devpts", &options, quiet)?)?;
-    let still = NewAttributes { nosuid: true, noexec: true, nodev: true, ..NewAttributes::default() };
+    attach_dir(&root, "/dev/pts", &mount::filesystem("devpts", &options, noexec)?)?;
+    let restricted = NewAttributes { nosuid: true, noexec: true, nodev: true, ..NewAttributes::default() };
     let shm = match shm {
         Some(shm) => shm,
-        None => mount::filesystem("tmpfs", &[("mode", "1777"), ("size", "65536k")], still)?,
+        None => mount::filesystem("tmpfs", &[("mode", "1777"), ("size", "65536k")], restricted)?,
     };
     attach_dir(&root, "/dev/shm", &shm)?;
-    attach_dir(&root, "/dev/mqueue", &mount::filesystem("mqueue", &[], still)?)?;
+    attach_dir(&root, "/dev/mqueue", &mount::filesystem("mqueue", &[], restricted)?)?;
     let dev = host_fs::open_in_root(&root, Path::new("/dev"), rustix::fs::OFlags::PATH, 0)?;
-    // A creation mask would take rights from the nodes, and to give them back could follow a link of the image.
+    // The umask would clear mode bits of the nodes, and a later chmod could follow a symlink from the image.
     process::set_umask(0);
     for (name, major, minor) in NODES {
         host_fs::mknod(&dev, Path::new(name), true, (major, minor), 0o666)?;
@@ -58,15 +58,15 @@ fn attach_dir(root: impl AsFd, path: &str, tree: &OwnedFd) -> Result<()> {
 
 fn add(root: impl AsFd, device: &DeviceSpec) -> Result<()> {
     let (Some(parent), Some(name)) = (device.path.parent(), device.path.file_name()) else { return Ok(()) };
-    let folder = host_fs::mkdir_all_in_root(root, parent, 0o755)?;
+    let dir = host_fs::mkdir_all_in_root(root, parent, 0o755)?;
     let name = Path::new(name);
-    host_fs::mknod(&folder, name, device.character, (device.major, device.minor), device.mode)?;
+    host_fs::mknod(&dir, name, device.character, (device.major, device.minor), device.mode)?;
     let (uid, gid) = (rustix::fs::Uid::from_raw(device.uid), rustix::fs::Gid::from_raw(device.gid));
-    rustix::fs::chownat(&folder, name, Some(uid), Some(gid), rustix::fs::AtFlags::SYMLINK_NOFOLLOW)
+    rustix::fs::chownat(&dir, name, Some(uid), Some(gid), rustix::fs::AtFlags::SYMLINK_NOFOLLOW)
         .context(|| format!("chown {}", device.path.display()))
 }
 
-/// Shows the terminal as `/dev/console` too.
+/// Bind-mounts the terminal at `/dev/console`.
 pub(super) fn bind_console(terminal: &OwnedFd) -> Result<()> {
     let root = host_fs::open_dir(Path::new("/"))?;
     let target = host_fs::touch_in_root(&root, Path::new("/dev/console"))?;

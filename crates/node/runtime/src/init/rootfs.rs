@@ -1,4 +1,4 @@
-//! The root file system of a container: overlay, system mounts, volumes, masks.
+//! The root file system of a container: overlay, system mounts, volumes, masked and read-only paths.
 
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
@@ -8,17 +8,17 @@ use coracle_host::{Context, Error, Result, fs as host_fs, process};
 use rustix::fs::{AtFlags, Mode, OFlags};
 use rustix::io::Errno;
 
-use super::{Failure, Others, dev};
+use super::{Failure, SharedPidNamespace, dev};
 use crate::spec::{ContainerSpec, MountSource, MountSpec, Propagation};
 
-const STILL: NewAttributes = NewAttributes { readonly: false, nosuid: true, nodev: true, noexec: true };
+const RESTRICTED: NewAttributes = NewAttributes { readonly: false, nosuid: true, nodev: true, noexec: true };
 
-/// Builds the root in this process's own mount namespace and moves into it. `others` are the processes that the container will be
-/// among; `None`: it is among them already.
+/// Builds the root file system in this process's mount namespace and pivots into it. `shared_pids` is the PID namespace
+/// that the container will join, or `None` if the process is in its final one.
 pub(super) fn enter(
     spec: &ContainerSpec,
     users: Option<&OwnedFd>,
-    others: Option<&Others>,
+    shared_pids: Option<&SharedPidNamespace>,
 ) -> std::result::Result<(), Failure> {
     // Host paths are cloned first, while the mounts of this namespace are still peers of the host's.
     let host_trees = spec.mounts.iter().map(|volume| match &volume.source {
@@ -26,9 +26,9 @@ pub(super) fn enter(
         MountSource::Image { .. } => Ok(None),
     });
     let host_trees = host_trees.collect::<std::result::Result<Vec<_>, _>>()?;
-    let shm = spec.shm.as_deref().map(|path| mount::clone_tree(path, false)).transpose().map_err(text)?;
-    let proc = others.map_or_else(own_proc, proc_of).map_err(text)?;
-    mount::set_propagation(Path::new("/"), mount::Propagation::Slave, true).map_err(text)?;
+    let shm = spec.shm.as_deref().map(|path| mount::clone_tree(path, false)).transpose().map_err(to_failure)?;
+    let proc = shared_pids.map_or_else(own_proc, proc_of).map_err(to_failure)?;
+    mount::set_propagation(Path::new("/"), mount::Propagation::Slave, true).map_err(to_failure)?;
     let mut volumes = Vec::new();
     for (volume, host_tree) in spec.mounts.iter().zip(host_trees) {
         volumes.extend(host_tree);
@@ -39,8 +39,8 @@ pub(super) fn enter(
     }
     let upper = OverlayUpper { upper: &spec.upper, work: &spec.work };
     mount_layers(&spec.layers, Some(upper), spec, users).map_err(|error| format!("mount the root: {error}"))?;
-    let root = host_fs::open_dir(&spec.rootfs).map_err(text)?;
-    system(&root, spec, shm, &proc).map_err(text)?;
+    let root = host_fs::open_dir(&spec.rootfs).map_err(to_failure)?;
+    mount_system_file_systems(&root, spec, shm, &proc).map_err(to_failure)?;
     for (volume, tree) in spec.mounts.iter().zip(volumes) {
         attach_volume(&root, volume, &tree).map_err(|error| {
             let source = match &volume.source {
@@ -51,17 +51,17 @@ pub(super) fn enter(
         })?;
     }
     for path in &spec.readonly_paths {
-        protect(&root, Path::new(path)).map_err(text)?;
+        make_path_readonly(&root, Path::new(path)).map_err(to_failure)?;
     }
-    let mut nothing = None;
+    let mut empty_dir = None;
     for path in &spec.masked_paths {
-        mask(&root, Path::new(path), &mut nothing).map_err(text)?;
+        mask(&root, Path::new(path), &mut empty_dir).map_err(to_failure)?;
     }
     drop(root);
-    process::pivot_root(&spec.rootfs).map_err(text)
+    process::pivot_root(&spec.rootfs).map_err(to_failure)
 }
 
-fn text(error: Error) -> Failure {
+fn to_failure(error: Error) -> Failure {
     error.to_string()
 }
 
@@ -87,9 +87,9 @@ pub(crate) fn mount_idmapped_layers(
 ) -> Result<()> {
     let unsupported = |error: Error| match error.errno() {
         libc::EINVAL => {
-            let what =
+            let operation =
                 "idmap the image layers (user namespaces need Linux 5.19 and a data directory with idmapped mounts)";
-            Error::new(what, libc::EINVAL)
+            Error::new(operation, libc::EINVAL)
         }
         _ => error,
     };
@@ -104,54 +104,54 @@ pub(crate) fn mount_idmapped_layers(
     mount::umount_detach(scratch)
 }
 
-/// Makes the root mount read-only; what is mounted below keeps its own mode.
+/// Makes the root mount read-only, but not its submounts.
 pub(super) fn make_readonly() -> Result<()> {
     let root = host_fs::open_dir(Path::new("/"))?;
     mount::set_attributes(root, Attributes { readonly: true, ..Attributes::default() })
 }
 
-/// The processes of this one's pid namespace.
+/// Returns a new procfs of this process's PID namespace.
 pub(super) fn own_proc() -> Result<OwnedFd> {
-    mount::filesystem("proc", &[], STILL)
+    mount::filesystem("proc", &[], RESTRICTED)
 }
 
-fn proc_of(others: &Others) -> Result<OwnedFd> {
-    let clone = || mount::clone_tree(&others.proc, false);
-    let tree = match &others.mounts {
-        Some(mounts) => process::within(mounts, clone)?,
+fn proc_of(shared_pids: &SharedPidNamespace) -> Result<OwnedFd> {
+    let clone = || mount::clone_tree(&shared_pids.proc, false);
+    let tree = match &shared_pids.mounts {
+        Some(mounts) => process::run_in_mount_namespace(mounts, clone)?,
         None => clone()?,
     };
-    // A container may have mounted something else there: the host's processes, or a part of all this.
-    let what = || format!("find the processes to join at {}", others.proc.display());
-    let shown = rustix::fs::statat(&tree, "1/ns/pid", AtFlags::empty()).context(what)?;
-    let wanted = rustix::fs::fstat(&others.pids).context(what)?;
-    if (shown.st_dev, shown.st_ino) != (wanted.st_dev, wanted.st_ino) {
-        return Err(Error::new(what(), libc::ESRCH));
+    // The target container may have mounted the host's procfs or a subdirectory there.
+    let operation = || format!("find the procfs of the target PID namespace at {}", shared_pids.proc.display());
+    let actual = rustix::fs::statat(&tree, "1/ns/pid", AtFlags::empty()).context(operation)?;
+    let expected = rustix::fs::fstat(&shared_pids.pids).context(operation)?;
+    if (actual.st_dev, actual.st_ino) != (expected.st_dev, expected.st_ino) {
+        return Err(Error::new(operation(), libc::ESRCH));
     }
-    // What is masked in one container is not masked in the others.
+    // Masks of one container must not propagate to the others.
     let propagation = Some(mount::Propagation::Private);
     mount::set_attributes(&tree, Attributes { propagation, ..Attributes::default() })?;
     Ok(tree)
 }
 
-fn system(root: &OwnedFd, spec: &ContainerSpec, shm: Option<OwnedFd>, proc: &OwnedFd) -> Result<()> {
+fn mount_system_file_systems(root: &OwnedFd, spec: &ContainerSpec, shm: Option<OwnedFd>, proc: &OwnedFd) -> Result<()> {
     attach_below(root, "proc", proc)?;
     dev::set_up(root, spec, shm)?;
-    let sys = NewAttributes { readonly: !spec.privileged, ..STILL };
+    let sys = NewAttributes { readonly: !spec.privileged, ..RESTRICTED };
     attach_below(root, "sys", &mount::filesystem("sysfs", &[], sys)?)?;
     cgroups(root, spec)
 }
 
-/// Mounts on a folder of the root. A link of the image in its place could lead elsewhere once there are volumes: what is
-/// masked and made read-only would not be what is mounted here. Source: runc `mountToRootfs`.
+/// Mounts on a top-level directory, rejecting symlinks. A symlink from the image could resolve differently once volumes
+/// are mounted, so that masked and read-only paths would miss this mount. Source: runc `mountToRootfs`.
 fn attach_below(root: &OwnedFd, name: &str, tree: &OwnedFd) -> Result<()> {
-    let what = || format!("filesystem {name:?} must be mounted on ordinary directory");
+    let operation = || format!("filesystem {name:?} must be mounted on ordinary directory");
     match rustix::fs::mkdirat(root, name, Mode::from_raw_mode(0o755)) {
         Ok(()) | Err(Errno::EXIST) => {}
-        other => other.context(what)?,
+        other => other.context(operation)?,
     }
     let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-    mount::attach(tree, rustix::fs::openat(root, name, flags, Mode::empty()).context(what)?)
+    mount::attach(tree, rustix::fs::openat(root, name, flags, Mode::empty()).context(operation)?)
 }
 
 fn attach_dir(root: &OwnedFd, path: &str, tree: &OwnedFd) -> Result<()> {
@@ -162,7 +162,7 @@ fn attach_dir(root: &OwnedFd, path: &str, tree: &OwnedFd) -> Result<()> {
 ///
 /// Without a cgroup namespace the host's mounts are cloned: a new mount would reset their options, such as `nsdelegate`.
 fn cgroups(root: &OwnedFd, spec: &ContainerSpec) -> Result<()> {
-    let attributes = NewAttributes { readonly: !spec.privileged, ..STILL };
+    let attributes = NewAttributes { readonly: !spec.privileged, ..RESTRICTED };
     // `cgroup_procs` has one file per entry of `hierarchies`, followed by that of the unified hierarchy.
     let clone_host = |index: usize, levels_up: usize| {
         let dir = spec.cgroup_procs.get(index).and_then(|procs| procs.ancestors().nth(1 + levels_up));
@@ -180,8 +180,8 @@ fn cgroups(root: &OwnedFd, spec: &ContainerSpec) -> Result<()> {
         };
         return attach_dir(root, "/sys/fs/cgroup", &tree);
     }
-    let folder = mount::filesystem("tmpfs", &[("mode", "755")], STILL)?;
-    attach_dir(root, "/sys/fs/cgroup", &folder)?;
+    let dir = mount::filesystem("tmpfs", &[("mode", "755")], RESTRICTED)?;
+    attach_dir(root, "/sys/fs/cgroup", &dir)?;
     for (index, (controllers, name)) in spec.hierarchies.iter().enumerate() {
         let options = controllers.split(',').map(|controller| (controller, "")).collect::<Vec<_>>();
         let tree = if spec.has_cgroup_namespace() {
@@ -191,11 +191,11 @@ fn cgroups(root: &OwnedFd, spec: &ContainerSpec) -> Result<()> {
         };
         attach_dir(root, &format!("/sys/fs/cgroup/{name}"), &tree)?;
         for link in controllers.split(',').filter(|controller| controller != name) {
-            rustix::fs::symlinkat(name.as_str(), &folder, link).ok();
+            rustix::fs::symlinkat(name.as_str(), &dir, link).ok();
         }
     }
     let readonly = Attributes { readonly: true, ..Attributes::default() };
-    if spec.privileged { Ok(()) } else { mount::set_attributes(&folder, readonly) }
+    if spec.privileged { Ok(()) } else { mount::set_attributes(&dir, readonly) }
 }
 
 fn open_host_path(volume: &MountSpec, path: &Path, users: Option<&OwnedFd>) -> std::result::Result<OwnedFd, Failure> {
@@ -213,10 +213,10 @@ fn open_host_path(volume: &MountSpec, path: &Path, users: Option<&OwnedFd>) -> s
         Propagation::Bidirectional => None,
     };
     let attributes = Attributes { readonly: false, recursive: true, propagation };
-    mount::set_attributes(&tree, attributes).map_err(text)?;
+    mount::set_attributes(&tree, attributes).map_err(to_failure)?;
     if volume.readonly {
         let attributes = Attributes { readonly: true, recursive: volume.recursive_readonly, propagation: None };
-        mount::set_attributes(&tree, attributes).map_err(text)?;
+        mount::set_attributes(&tree, attributes).map_err(to_failure)?;
     }
     Ok(tree)
 }
@@ -246,28 +246,27 @@ fn is_dir(file: impl AsFd) -> bool {
     stat.is_ok_and(|stat| rustix::fs::FileType::from_raw_mode(stat.st_mode) == rustix::fs::FileType::Directory)
 }
 
-/// Makes what is at `path` read-only; nothing there is fine.
-fn protect(root: &OwnedFd, path: &Path) -> Result<()> {
+/// Makes `path` read-only if it exists.
+fn make_path_readonly(root: &OwnedFd, path: &Path) -> Result<()> {
     let Some(found) = find(root, path)? else { return Ok(()) };
     let tree = mount::clone_tree_of(&found, true)?;
     mount::set_attributes(&tree, Attributes { readonly: true, ..Attributes::default() })?;
     mount::attach(tree, found)
 }
 
-/// Hides what is at `path`; nothing there is fine. All folders are hidden by one that is empty: a machine with many
-/// processors has many to hide.
-fn mask(root: &OwnedFd, path: &Path, nothing: &mut Option<OwnedFd>) -> Result<()> {
+/// Masks `path` if it exists. All directories share one empty tmpfs, because a host with many CPUs has many to mask.
+fn mask(root: &OwnedFd, path: &Path, empty_dir: &mut Option<OwnedFd>) -> Result<()> {
     let Some(found) = find(root, path)? else { return Ok(()) };
     if !is_dir(&found) {
         return mount::attach(mount::clone_tree(Path::new("/dev/null"), false)?, found);
     }
-    if let Some(nothing) = nothing {
-        return mount::attach(mount::clone_tree_of(nothing, false)?, found);
+    if let Some(empty_dir) = empty_dir {
+        return mount::attach(mount::clone_tree_of(empty_dir, false)?, found);
     }
-    let tree = mount::filesystem("tmpfs", &[], NewAttributes { readonly: true, ..STILL })?;
+    let tree = mount::filesystem("tmpfs", &[], NewAttributes { readonly: true, ..RESTRICTED })?;
     mount::attach(&tree, found)?;
-    // Only what is mounted can be copied.
-    *nothing = Some(tree);
+    // Only an attached mount can be cloned.
+    *empty_dir = Some(tree);
     Ok(())
 }
 

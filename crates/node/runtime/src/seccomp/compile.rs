@@ -1,4 +1,4 @@
-//! From rules to BPF. Source: seccomp(2), linux/filter.h, linux/seccomp.h, linux/audit.h.
+//! Compiles seccomp rules to classic BPF. Source: seccomp(2), linux/filter.h, linux/seccomp.h, linux/audit.h.
 
 use std::collections::BTreeMap;
 
@@ -21,10 +21,10 @@ const NUMBER: u32 = 0;
 const ARCHITECTURE: u32 = 4;
 const ARGUMENTS: u32 = 16;
 
-/// For calls that nobody knows.
-const MISSING: Action = Action::Errno(38);
+/// `ENOSYS`, for calls that the filter does not know.
+const NOT_IMPLEMENTED: Action = Action::Errno(38);
 
-/// A jump to the end of the rule, until its distance is known.
+/// Placeholder for a jump to the end of the rule, patched once the distance is known.
 const FAIL: u8 = u8::MAX;
 
 /// Compiles one profile per ABI into a filter. Calls of any other ABI fail with `ENOSYS`.
@@ -43,7 +43,7 @@ pub(super) fn compile(profiles: &[Profile]) -> Result<Vec<Instruction>, String> 
         ]);
         program.append(&mut body);
     }
-    program.push(ret(MISSING));
+    program.push(ret(NOT_IMPLEMENTED));
     if program.len() > INSTRUCTIONS_MAX {
         return Err("seccomp profile is too large".to_owned());
     }
@@ -72,7 +72,7 @@ fn body(profile: &Profile) -> Result<Vec<Instruction>, String> {
     // `libcontainer/seccomp/patchbpf`.
     let allows = matches!(profile.default, Action::Allow | Action::Log | Action::Trace(_));
     if let (Some(last), false) = (by_number.keys().rfind(|number| !profile.abi.is_private(**number)), allows) {
-        program.extend([jump(JUMP_GREATER, *last, 0, 1), ret(MISSING)]);
+        program.extend([jump(JUMP_GREATER, *last, 0, 1), ret(NOT_IMPLEMENTED)]);
     }
     for (low, high) in ranges(&allowed) {
         program.extend([
@@ -86,7 +86,7 @@ fn body(profile: &Profile) -> Result<Vec<Instruction>, String> {
     Ok(program)
 }
 
-/// Numbers in a row as one.
+/// Merges consecutive numbers into inclusive ranges.
 fn ranges(numbers: &[u32]) -> Vec<(u32, u32)> {
     let mut ranges: Vec<(u32, u32)> = Vec::new();
     for number in numbers {
@@ -98,15 +98,15 @@ fn ranges(numbers: &[u32]) -> Vec<(u32, u32)> {
     ranges
 }
 
-/// The rules of a system call that is not simply allowed.
+/// Compiles the rules of a system call that is not part of an allowed range.
 fn special(program: &mut Vec<Instruction>, number: u32, rules: &[&Rule], profile: &Profile) -> Result<(), String> {
     let mut body = Vec::new();
     for rule in rules {
         let mut part = rule.conditions.iter().flat_map(|each| condition(each, profile.abi)).collect::<Vec<_>>();
         part.push(ret(rule.action));
         let length = part.len();
-        for (at, step) in part.iter_mut().enumerate() {
-            let distance = u8::try_from(length - at - 1).map_err(|_| "seccomp rule has too many conditions")?;
+        for (index, step) in part.iter_mut().enumerate() {
+            let distance = u8::try_from(length - index - 1).map_err(|_| "seccomp rule has too many conditions")?;
             for target in [&mut step.jump_true, &mut step.jump_false] {
                 if *target == FAIL {
                     *target = distance;
@@ -123,11 +123,11 @@ fn special(program: &mut Vec<Instruction>, number: u32, rules: &[&Rule], profile
     Ok(())
 }
 
-/// Goes on behind its last instruction when the condition holds, else jumps to [`FAIL`].
+/// Compiles a condition, which falls through if it holds and otherwise jumps to [`FAIL`].
 fn condition(condition: &Condition, abi: Abi) -> Vec<Instruction> {
-    let at = ARGUMENTS + 8 * u32::from(condition.argument);
-    let load_low = plain(LOAD, at);
-    let load_high = if abi.has_32_bit_arguments() { plain(LOAD_CONSTANT, 0) } else { plain(LOAD, at + 4) };
+    let index = ARGUMENTS + 8 * u32::from(condition.argument);
+    let load_low = plain(LOAD, index);
+    let load_high = if abi.has_32_bit_arguments() { plain(LOAD_CONSTANT, 0) } else { plain(LOAD, index + 4) };
     match condition.compare {
         Compare::Equal(value) => {
             vec![load_high, jump(JUMP_EQUAL, high(value), 0, FAIL), load_low, jump(JUMP_EQUAL, low(value), 0, FAIL)]
@@ -170,7 +170,7 @@ fn below(load_high: Instruction, load_low: Instruction, value: u64, last: u16) -
     ]
 }
 
-#[expect(clippy::cast_possible_truncation, reason = "the lower half is what is wanted")]
+#[expect(clippy::cast_possible_truncation, reason = "truncation is intended")]
 fn low(value: u64) -> u32 {
     value as u32
 }
@@ -204,7 +204,7 @@ fn ret(action: Action) -> Instruction {
 mod tests {
     use super::*;
 
-    /// Runs a program as the kernel does.
+    /// Interprets a filter like the kernel.
     fn run(program: &[Instruction], number: u32, arguments: [u64; 6]) -> u32 {
         run_on(Abi::X86_64.audit_arch(), program, number, arguments)
     }
@@ -212,10 +212,10 @@ mod tests {
     fn run_on(architecture: u32, program: &[Instruction], number: u32, arguments: [u64; 6]) -> u32 {
         let mut data = vec![number, architecture, 0, 0];
         data.extend(arguments.iter().flat_map(|argument| [low(*argument), high(*argument)]));
-        let (mut at, mut accumulator) = (0, 0);
+        let (mut index, mut accumulator) = (0, 0);
         loop {
-            let Instruction { code, jump_true, jump_false, k } = program[at];
-            at += 1;
+            let Instruction { code, jump_true, jump_false, k } = program[index];
+            index += 1;
             let condition = match code {
                 LOAD => {
                     accumulator = data[k as usize / 4];
@@ -230,7 +230,7 @@ mod tests {
                     continue;
                 }
                 JUMP => {
-                    at += k as usize;
+                    index += k as usize;
                     continue;
                 }
                 RETURN => return k,
@@ -239,7 +239,7 @@ mod tests {
                 JUMP_GREATER_OR_EQUAL => accumulator >= k,
                 other => panic!("unknown instruction {other:#x}"),
             };
-            at += usize::from(if condition { jump_true } else { jump_false });
+            index += usize::from(if condition { jump_true } else { jump_false });
         }
     }
 
@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn every_comparison_decides_as_it_says() {
+    fn compiles_every_comparison() {
         let big = 0x1_0000_0005_u64;
         let around = [0, big - 1, big, big + 1, 5, u64::MAX];
         let cases: [(Compare, fn(u64, u64) -> bool); 6] = [
@@ -282,10 +282,10 @@ mod tests {
             assert_eq!(results, expected.map(|action| ret(action).k), "{architecture:#x}");
         };
         let deny = Action::Errno(1);
-        check(2, Abi::X86_64.audit_arch(), [deny, Action::Allow, MISSING]);
+        check(2, Abi::X86_64.audit_arch(), [deny, Action::Allow, NOT_IMPLEMENTED]);
         check(2, Abi::X86.audit_arch(), [deny, deny, Action::Allow]);
-        check(2, 7, [MISSING; 3]);
-        check(1, Abi::X86.audit_arch(), [MISSING; 3]);
+        check(2, 7, [NOT_IMPLEMENTED; 3]);
+        check(1, Abi::X86.audit_arch(), [NOT_IMPLEMENTED; 3]);
     }
 
     #[test]
@@ -310,7 +310,7 @@ mod tests {
                 check("mount", 0, Action::Errno(1));
                 check("socket", 2, Action::Allow);
                 check("socket", 40 | 1 << 32, Action::Errno(1));
-                check("file_setattr", 0, MISSING);
+                check("file_setattr", 0, NOT_IMPLEMENTED);
             }
         }
     }

@@ -1,5 +1,5 @@
-//! The profile `RuntimeDefault`: what ordinary programs need, and what the container's capabilities open up. Behaves as
-//! containerd's default profile; what is not listed fails with EPERM.
+//! The `RuntimeDefault` profile, which behaves like containerd's. It allows what ordinary programs need and what the
+//! container's capabilities permit. Other calls fail with `EPERM`.
 
 use coracle_host::caps::Caps;
 
@@ -10,13 +10,13 @@ const EPERM: u16 = 1;
 const ENOSYS: u16 = 38;
 /// `CLONE_NEW*` of mount, UTS, IPC, user, pid, network and cgroup namespaces. Source: linux/sched.h.
 const CLONE_NAMESPACES: u64 = 0x7e02_0000;
-/// Address families that no container may use: the kernel's ciphers, and sockets to the hypervisor. Source:
-/// linux/socket.h `AF_ALG`, `AF_VSOCK`.
+/// Address families that are always denied: the kernel crypto API and sockets to the hypervisor. Source: linux/socket.h
+/// `AF_ALG`, `AF_VSOCK`.
 const FORBIDDEN_FAMILIES: [u64; 2] = [38, 40];
 /// Source: linux/personality.h: `PER_LINUX`, `PER_LINUX32`, `UNAME26`, both, and the question what it is.
 const PERSONALITIES: [u64; 5] = [0, 0x8, 0x2_0000, 0x2_0008, 0xffff_ffff];
 
-/// Allowed to everybody.
+/// Always allowed.
 #[rustfmt::skip]
 const ALWAYS: &[&str] = &[
     "accept", "accept4", "access", "adjtimex", "alarm", "arch_prctl", "bind", "brk", "cachestat", "capget", "capset",
@@ -58,7 +58,7 @@ const ALWAYS: &[&str] = &[
     "utimensat", "utimes", "vfork", "vmsplice", "wait4", "waitid", "write", "writev",
 ];
 
-/// Calls of 32-bit programs, allowed to everybody.
+/// Always allowed; these exist only in 32-bit ABIs.
 #[rustfmt::skip]
 const ALWAYS_32: &[&str] = &[
     "_llseek", "_newselect", "chown32", "clock_adjtime64", "clock_getres_time64", "clock_gettime64",
@@ -115,7 +115,7 @@ pub(super) fn profile(caps: Caps, abi: Abi) -> Profile {
     for value in PERSONALITIES {
         add("personality", &[Condition { argument: 0, compare: Compare::Equal(value) }], Action::Allow);
     }
-    // The kernel looks at the lower half of the family alone: with something above it any number would be another one.
+    // The kernel reads only the low 32 bits of the family, so high bits could be used to evade the comparison.
     let mut family = vec![Compare::Masked(!u64::from(u32::MAX), 0)];
     family.extend(FORBIDDEN_FAMILIES.map(Compare::NotEqual));
     let family = family.into_iter().map(|compare| Condition { argument: 0, compare }).collect::<Vec<_>>();
@@ -123,7 +123,7 @@ pub(super) fn profile(caps: Caps, abi: Abi) -> Profile {
     if !has("SYS_ADMIN") {
         let compare = Compare::Masked(CLONE_NAMESPACES, 0);
         add("clone", &[Condition { argument: 0, compare }], Action::Allow);
-        // Its flags are in memory, where no filter can look: programs fall back to clone.
+        // A filter cannot inspect its flags, which are in memory. `ENOSYS` makes programs fall back to clone.
         add("clone3", &[], Action::Errno(ENOSYS));
     }
     Profile { abi, default: Action::Errno(EPERM), rules }

@@ -1,4 +1,4 @@
-//! Profiles in files. Source: OCI runtime specification, config-linux "Seccomp".
+//! Parses `Localhost` profiles. Source: OCI runtime specification, config-linux "Seccomp".
 
 use serde::Deserialize;
 
@@ -61,13 +61,13 @@ fn resolve(file: &File, abi: Abi) -> Result<Profile, String> {
             rules.extend(alternatives(&conditions).into_iter().map(|conditions| Rule { number, conditions, action }));
         }
     }
-    // Rules without conditions come last for their call, or they would hide the others.
+    // Unconditional rules go last, or they would shadow the conditional ones.
     rules.sort_by_key(|rule| rule.conditions.is_empty());
     Ok(Profile { abi, default, rules })
 }
 
-/// Several conditions on one argument are alternatives, on several arguments they hold together. Source: runc
-/// `libcontainer/seccomp` `matchCall`.
+/// Conditions are ORed if an argument is repeated, and ANDed otherwise. Source: runc `libcontainer/seccomp`
+/// `matchCall`.
 fn alternatives(conditions: &[Condition]) -> Vec<Vec<Condition>> {
     let mut seen = std::collections::BTreeSet::new();
     let repeated = conditions.iter().any(|condition| !seen.insert(condition.argument));
@@ -119,10 +119,10 @@ mod tests {
         assert_eq!(profiles.iter().map(|profile| profile.abi).collect::<Vec<_>>(), [Abi::X86_64, Abi::X86]);
         let profile = &profiles[0];
         assert_eq!(profile.default, Action::Errno(38));
-        let shown = profile.rules.iter().map(|rule| (rule.number, rule.conditions.len(), rule.action));
+        let actual = profile.rules.iter().map(|rule| (rule.number, rule.conditions.len(), rule.action));
         let (read, write) = (Abi::X86_64.number("read").unwrap(), Abi::X86_64.number("write").unwrap());
         let expected = [(write, 1, Action::Log), (write, 1, Action::Log), (read, 0, Action::Allow)];
-        assert_eq!(shown.collect::<Vec<_>>(), expected);
+        assert_eq!(actual.collect::<Vec<_>>(), expected);
         assert!(parse(b"{}", Abi::HOST).is_err());
         assert!(parse(br#"{"defaultAction": "SCMP_ACT_DANCE"}"#, Abi::HOST).is_err());
     }

@@ -1,4 +1,4 @@
-//! Containers and commands as the shim's children: starting them, and what happens when they end.
+//! Starts containers and execs as children of the shim, and handles their exits.
 
 use std::os::fd::{AsFd, OwnedFd};
 use std::time::{Duration, Instant};
@@ -13,15 +13,14 @@ use super::log::{Lines, Log};
 use super::{End, pipe, proc_of, set_nonblocking};
 use crate::init;
 use crate::spec::{
-    Answer, ContainerSpec, PidMode, Prelude, ProcessSpec, RunState, SPEC_FILE, STATE_FILE, Said, StopSpec,
+    ContainerSpec, InitMessage, PidMode, ProcessSpec, Response, RunState, SPEC_FILE, STATE_FILE, ShimMessage, StopSpec,
 };
 use crate::streams::HANGUP_WAIT;
 
-/// How the containers of Kubernetes report what could not be started. Source: containerd `internal/cri/server`
-/// `errorStartExitCode`.
+/// Exit code of a container that failed to start. Source: containerd `internal/cri/server` `errorStartExitCode`.
 pub(crate) const START_ERROR_CODE: i32 = 128;
 
-/// Output of a container, on its way to the log.
+/// An output stream of a container.
 pub(super) struct Output {
     pub file: OwnedFd,
     pub token: u64,
@@ -29,7 +28,7 @@ pub(super) struct Output {
     pub is_terminal: bool,
 }
 
-/// One that is attached to a container.
+/// A client that is attached to a container.
 pub(super) struct Attached {
     pub outputs: [Option<Sink>; 2],
     pub input: Option<OwnedFd>,
@@ -48,31 +47,31 @@ pub(super) struct Container {
     pub stdin_once: bool,
     pub input_ended: bool,
     pub attached: Vec<Attached>,
-    /// Another handle to the terminal, to change its size.
+    /// A second handle to the terminal, for resizing.
     pub terminal: Option<OwnedFd>,
 }
 
-/// A command in a container.
+/// A running exec.
 pub(super) struct Exec {
     pid: i32,
-    /// The connection that its session came by.
-    asked_by: u64,
-    /// When it is killed: its session has gone.
-    ends_by: Option<Instant>,
+    /// The connection that requested it.
+    requester: u64,
+    /// When to kill it, once its connection has closed.
+    kill_at: Option<Instant>,
 }
 
 impl Exec {
-    /// The command leads a process group of its own.
+    /// Signals the exec and its process group.
     pub fn signal(&self, signal: i32) -> Result<()> {
         process::kill(-self.pid, signal).and_then(|()| process::kill(self.pid, signal))
     }
 }
 
-/// A process that has been cloned and is not the program yet.
+/// A process that has been forked but has not executed its program yet.
 pub(super) struct Launch {
     socket: OwnedFd,
-    /// Connection and request to answer.
-    asked_by: (u64, u64),
+    /// The connection and request ID to respond to.
+    requester: (u64, u64),
     kind: LaunchKind,
     terminal: Option<OwnedFd>,
     failed: Option<String>,
@@ -84,7 +83,7 @@ enum LaunchKind {
 }
 
 impl Container {
-    /// Gives output to the log and to those attached.
+    /// Writes output to the log and to attached clients.
     pub fn emit(&mut self, stream: usize, bytes: &[u8], now: i64) {
         if let Some(Some(output)) = self.outputs.get_mut(stream) {
             output.lines.push(bytes, now, &mut self.log);
@@ -104,29 +103,29 @@ impl Container {
         let sinks = self.attached.iter_mut().flat_map(|attached| attached.outputs.iter_mut().flatten());
         for sink in sinks.filter(|sink| sink.token == token) {
             sink.flush();
-            // Woken without room to write: the other end is gone.
+            // An event with nothing to write means that the peer may have closed its end.
             if sink.is_empty() && !sink.closed {
                 sink.closed = is_hung_up(&sink.file);
             }
         }
     }
 
-    /// Lets go of those attached who left, and of outputs that have ended.
-    pub fn drop_departed(&mut self, shim: &mut Shim) {
+    /// Removes disconnected clients, and client streams whose source has ended.
+    pub fn remove_closed_clients(&mut self, shim: &mut Shim) {
         let ended = [self.outputs[0].is_none(), self.outputs[1].is_none()];
         for attached in &mut self.attached {
             for (output, ended) in attached.outputs.iter_mut().zip(ended) {
                 if output.as_ref().is_some_and(|sink| sink.closed || (ended && sink.is_empty()))
                     && let Some(sink) = output.take()
                 {
-                    shim.forget_source(&sink.file, sink.token);
+                    shim.deregister(&sink.file, sink.token);
                 }
             }
         }
-        let over = self.state.finished_at != 0;
+        let has_exited = self.state.finished_at != 0;
         for attached in &mut self.attached {
-            if over && let Some(input) = attached.input.take() {
-                shim.forget_source(&input, attached.input_token.take().unwrap_or(0));
+            if has_exited && let Some(input) = attached.input.take() {
+                shim.deregister(&input, attached.input_token.take().unwrap_or(0));
             }
         }
         self.attached.retain(|attached| attached.input.is_some() || attached.outputs.iter().any(Option::is_some));
@@ -140,7 +139,7 @@ pub(super) fn is_hung_up(file: &OwnedFd) -> bool {
         && polled[0].revents().intersects(rustix::event::PollFlags::ERR | rustix::event::PollFlags::HUP)
 }
 
-/// Streams for a new process.
+/// The standard streams for a new process.
 pub(crate) struct Streams {
     pub stdin: Option<OwnedFd>,
     pub stdout: Option<OwnedFd>,
@@ -157,8 +156,8 @@ impl Shim {
         coracle_json::from_slice(&text).map_err(|_| Error::new(format!("parse {}", path.display()), libc::EBADMSG))
     }
 
-    /// Clones the first process of a container. The answer goes out when it has become the program.
-    pub(super) fn start(&mut self, id: &str, asked_by: (u64, u64)) -> Result<()> {
+    /// Forks the first process of a container. The response is sent once it has executed its program.
+    pub(super) fn start(&mut self, id: &str, requester: (u64, u64)) -> Result<()> {
         if self.containers.contains_key(id) {
             return Err(Error::new(format!("start container {id} again"), libc::EALREADY));
         }
@@ -180,45 +179,47 @@ impl Shim {
             terminal: None,
         };
         let streams = self.streams(&spec, &mut container)?;
-        let (socket, childs) = unix::pair()?;
+        let (socket, child_socket) = unix::pair()?;
         let namespaces: &[Namespace] =
             if spec.pid == PidMode::Own { &[Namespace::Pid, Namespace::Mount] } else { &[Namespace::Mount] };
         let joined = match &spec.pid {
             PidMode::Own | PidMode::Host => None,
-            PidMode::Pod => Some(self.pod_pid.ok_or_else(|| Error::new("join the processes of the pod", libc::ESRCH))?),
+            PidMode::Pod => Some(self.pod_pid.ok_or_else(|| Error::new("join the pod's PID namespace", libc::ESRCH))?),
             PidMode::Container(target) => Some(self.running_pid(target)?),
         };
-        let (joined, others) = match joined {
-            // Nobody in users of the pod's own may trace a process that is not in them yet.
+        let (joined, shared_pids) = match joined {
+            // With a user namespace the process can join directly: the pod cannot trace it before it has joined that
+            // namespace.
             Some(pid) if self.users.is_none() => {
                 let pids = process::namespace_of(pid, Namespace::Pid)?;
                 let (proc, mounts) = match &spec.pid {
                     PidMode::Container(_) => ("/proc".into(), Some(process::namespace_of(pid, Namespace::Mount)?)),
                     _ => (proc_of(&self.spec), None),
                 };
-                (None, Some(init::Others { pids, proc, mounts }))
+                (None, Some(init::SharedPidNamespace { pids, proc, mounts }))
             }
             joined => (joined, None),
         };
         let Cloned::Parent(pid) = self.clone_into(joined, namespaces)? else {
-            init::container(&spec, self.users.as_ref(), others, streams, childs)
+            init::container(&spec, self.users.as_ref(), shared_pids, streams, child_socket)
         };
-        drop((streams, childs));
+        drop((streams, child_socket));
         container.state.pid = pid;
         container.state.process_start = process::start_time(pid).unwrap_or(0);
-        // Known on disk before the program runs: who comes after a crash of this process finds what to kill.
+        // Save the PID before the program runs, so that it can be killed if the shim crashes.
         self.save(&container).ok();
         self.containers.insert(id.to_owned(), container);
-        let followed = self.await_launch(socket, asked_by, LaunchKind::Container(id.to_owned()));
-        followed.inspect_err(|_| drop(process::kill(pid, libc::SIGKILL)))
+        let registered = self.await_launch(socket, requester, LaunchKind::Container(id.to_owned()));
+        registered.inspect_err(|_| drop(process::kill(pid, libc::SIGKILL)))
     }
 
-    /// Of a container whose program has begun: before that, and when it could not, its process may still be one of the host's.
+    /// Returns the PID of a container whose program is running. Before that, the process may still be in the host's
+    /// namespaces.
     fn running_pid(&self, id: &str) -> Result<i32> {
         let runs = |state: &RunState| state.started_at != 0 && state.finished_at == 0 && state.error.is_none();
         let found = self.containers.get(id).filter(|container| runs(&container.state));
-        let what = || Error::new(format!("join container {id}, which does not run"), libc::ESRCH);
-        found.map(|container| container.state.pid).ok_or_else(what)
+        let operation = || Error::new(format!("join container {id}, which is not running"), libc::ESRCH);
+        found.map(|container| container.state.pid).ok_or_else(operation)
     }
 
     fn streams(&mut self, spec: &ContainerSpec, container: &mut Container) -> Result<Streams> {
@@ -226,14 +227,14 @@ impl Shim {
         if spec.process.tty {
             return Ok(streams);
         }
-        for (at, name) in ["stdout", "stderr"].into_iter().enumerate() {
+        for (index, name) in ["stdout", "stderr"].into_iter().enumerate() {
             let (read, write) = pipe(End::Read)?;
-            let token = self.token(Source::Output(spec.id.clone(), at));
+            let token = self.token(Source::Output(spec.id.clone(), index));
             self.add(&read, token, EventFlags::IN)?;
-            if let Some(output) = container.outputs.get_mut(at) {
+            if let Some(output) = container.outputs.get_mut(index) {
                 *output = Some(Output { file: read, token, lines: Lines::new(name), is_terminal: false });
             }
-            *(if at == 0 { &mut streams.stdout } else { &mut streams.stderr }) = Some(write);
+            *(if index == 0 { &mut streams.stdout } else { &mut streams.stderr }) = Some(write);
         }
         if spec.stdin {
             let (read, write) = pipe(End::Write)?;
@@ -245,7 +246,7 @@ impl Shim {
         Ok(streams)
     }
 
-    /// Clones a process whose pid namespace is that of `joined`, if given.
+    /// Forks a process, into the PID namespace of `joined` if given.
     fn clone_into(&self, joined: Option<i32>, namespaces: &[Namespace]) -> Result<Cloned> {
         let Some(pid) = joined else { return process::clone_process(namespaces) };
         process::enter(process::namespace_of(pid, Namespace::Pid)?, Namespace::Pid)?;
@@ -256,22 +257,22 @@ impl Shim {
         cloned
     }
 
-    fn await_launch(&mut self, socket: OwnedFd, asked_by: (u64, u64), kind: LaunchKind) -> Result<()> {
+    fn await_launch(&mut self, socket: OwnedFd, requester: (u64, u64), kind: LaunchKind) -> Result<()> {
         set_nonblocking(&socket)?;
         let token = self.token(Source::Launch);
         self.add(&socket, token, EventFlags::IN)?;
-        self.launches.insert(token, Launch { socket, asked_by, kind, terminal: None, failed: None });
+        self.launches.insert(token, Launch { socket, requester, kind, terminal: None, failed: None });
         Ok(())
     }
 
-    /// Clones a command into a running container.
+    /// Starts an exec in a running container.
     pub(super) fn exec(
         &mut self,
         id: &str,
         exec: u64,
         process: (Vec<String>, bool),
         streams: Streams,
-        asked_by: (u64, u64),
+        requester: (u64, u64),
     ) -> Result<()> {
         let target = self.running_pid(id)?;
         let spec = self.read_spec(id)?;
@@ -280,68 +281,68 @@ impl Shim {
         if tty && !process.environment.iter().any(|entry| entry.starts_with("TERM=")) {
             process.environment.push("TERM=xterm".to_owned());
         }
-        let (socket, childs) = unix::pair()?;
+        let (socket, child_socket) = unix::pair()?;
         let namespaces = init::Namespaces::of(target)?;
         let Cloned::Parent(_) = process::clone_process(&[])? else {
-            let joined = init::Joined { namespaces, users: self.users.as_ref(), init_pid: target };
-            init::command(&spec, &process, joined, streams, childs)
+            let joined = init::ExecTarget { namespaces, users: self.users.as_ref(), init_pid: target };
+            init::command(&spec, &process, joined, streams, child_socket)
         };
-        drop((streams, childs, namespaces));
-        // Waited for, as its end must find it known. It takes a few calls of the kernel.
-        let said = unix::receive(&socket)?.and_then(|message| coracle_json::from_slice(&message.bytes).ok());
-        match said {
-            Some(Prelude::Process(pid)) => {
-                self.execs.insert(exec, Exec { pid, asked_by: asked_by.0, ends_by: None });
-                let followed = self.await_launch(socket, asked_by, LaunchKind::Exec);
-                followed.inspect_err(|_| drop(process::kill(pid, libc::SIGKILL)))
+        drop((streams, child_socket, namespaces));
+        // Block for the PID, which must be known before the exit is reaped. This takes only a few system calls.
+        let message = unix::receive(&socket)?.and_then(|message| coracle_json::from_slice(&message.bytes).ok());
+        match message {
+            Some(InitMessage::Process(pid)) => {
+                self.execs.insert(exec, Exec { pid, requester: requester.0, kill_at: None });
+                let registered = self.await_launch(socket, requester, LaunchKind::Exec);
+                registered.inspect_err(|_| drop(process::kill(pid, libc::SIGKILL)))
             }
-            Some(Prelude::Failed(why)) => {
-                let (connection, id) = asked_by;
-                self.say(connection, &Said::Answer { id, answer: Answer::Failed(why) }, &[]);
+            Some(InitMessage::Failed(reason)) => {
+                let (connection, id) = requester;
+                self.send(connection, &ShimMessage::Response { id, response: Response::Failed(reason) }, &[]);
                 Ok(())
             }
             _ => Err(Error::new("start a command in the container", libc::ESRCH)),
         }
     }
 
-    /// Commands end with their sessions, and those with the process at the other end of the connection.
+    /// Sends SIGHUP to the execs of a closed connection and schedules their kill.
     pub(super) fn hang_up(&mut self, connection: u64) {
-        for exec in self.execs.values_mut().filter(|exec| exec.asked_by == connection) {
+        for exec in self.execs.values_mut().filter(|exec| exec.requester == connection) {
             exec.signal(libc::SIGHUP).ok();
-            exec.ends_by = Some(Instant::now() + HANGUP_WAIT);
+            exec.kill_at = Some(Instant::now() + HANGUP_WAIT);
         }
     }
 
-    /// How long until a command must be killed that did not heed.
+    /// Returns the time until the next exec that ignored SIGHUP must be killed.
     pub(super) fn next_kill(&self) -> Option<Duration> {
-        let ends = self.execs.values().filter_map(|exec| exec.ends_by);
+        let ends = self.execs.values().filter_map(|exec| exec.kill_at);
         ends.min().map(|end| end.saturating_duration_since(Instant::now()))
     }
 
     pub(super) fn kill_overdue(&mut self) {
         let now = Instant::now();
-        for exec in self.execs.values_mut().filter(|exec| exec.ends_by.is_some_and(|end| end <= now)) {
+        for exec in self.execs.values_mut().filter(|exec| exec.kill_at.is_some_and(|end| end <= now)) {
             exec.signal(libc::SIGKILL).ok();
-            exec.ends_by = None;
+            exec.kill_at = None;
         }
     }
 
     pub(super) fn command_exited(&mut self, exit: Exit) {
         let Some(exec) = self.execs.iter().find(|(_, exec)| exec.pid == exit.pid).map(|(id, _)| *id) else { return };
         self.execs.remove(&exec);
-        self.say_to_all(&Said::ExecExited { exec, code: exit.code });
+        self.broadcast(&ShimMessage::ExecExited { exec, code: exit.code });
     }
 
-    /// Hears a process that is being started; its socket closes when it has become the program. `ended`: whose end was taken from
-    /// the kernel just now, and is told of next.
+    /// Handles messages from a launching process, whose socket closes on exec. `ended` is a PID that was just reaped
+    /// and whose exit is handled next.
     pub(super) fn launched(&mut self, token: u64, ended: Option<i32>) {
         let Some(launch) = self.launches.get_mut(&token) else { return };
         loop {
             match unix::receive(&launch.socket) {
                 Ok(Some(message)) => match coracle_json::from_slice(&message.bytes) {
-                    Ok(Prelude::Terminal) => launch.terminal = message.descriptors.into_iter().next(),
-                    Ok(Prelude::Failed(why)) => launch.failed = Some(why),
-                    Ok(Prelude::Process(pid)) => {
+                    Ok(InitMessage::Terminal) => launch.terminal = message.descriptors.into_iter().next(),
+                    Ok(InitMessage::Failed(reason)) => launch.failed = Some(reason),
+                    Ok(InitMessage::Process(pid)) => {
                         if let LaunchKind::Container(id) = &launch.kind
                             && let Some(container) = self.containers.get_mut(id)
                         {
@@ -350,7 +351,8 @@ impl Shim {
                                     container.state.pid = pid;
                                     container.state.process_start = start;
                                 }
-                                // Nobody would tell of its end again; that of the first process is still to come.
+                                // It was already reaped. The exit of the first process is still to come and will end
+                                // the container.
                                 None => launch.failed = Some("the process was killed".to_owned()),
                             }
                         }
@@ -358,10 +360,10 @@ impl Shim {
                     Err(_) => {}
                 },
                 Err(error) if error.errno() == libc::EAGAIN => {
-                    // The one that was cloned first may hold the socket for longer than the program runs.
-                    let is_over = matches!(&launch.kind, LaunchKind::Container(id)
+                    // The intermediate process may hold the socket open for longer than the program runs.
+                    let has_exited = matches!(&launch.kind, LaunchKind::Container(id)
                         if self.containers.get(id).is_some_and(|container| ended == Some(container.state.pid)));
-                    if is_over {
+                    if has_exited {
                         break;
                     }
                     return;
@@ -370,14 +372,14 @@ impl Shim {
             }
         }
         let Some(launch) = self.launches.remove(&token) else { return };
-        self.forget_source(&launch.socket, token);
+        self.deregister(&launch.socket, token);
         match &launch.kind {
             LaunchKind::Container(id) => self.container_launched(&id.clone(), launch),
             LaunchKind::Exec => {
-                let (connection, id) = launch.asked_by;
-                let answer = launch.failed.map_or(Answer::Done, Answer::Failed);
+                let (connection, id) = launch.requester;
+                let response = launch.failed.map_or(Response::Done, Response::Failed);
                 let files = launch.terminal.iter().map(AsFd::as_fd).collect::<Vec<_>>();
-                self.say(connection, &Said::Answer { id, answer }, &files);
+                self.send(connection, &ShimMessage::Response { id, response }, &files);
             }
         }
     }
@@ -387,21 +389,21 @@ impl Shim {
         let Some(container) = self.containers.get_mut(id) else { return };
         container.state.started_at = info::now_nanos();
         container.terminal = terminal;
-        let (connection, request) = launch.asked_by;
-        let answer = match launch.failed {
-            None => Answer::Started(container.state.clone()),
-            Some(why) => {
-                let why = format!("failed to start container {id:?}: unable to start container process: {why}");
-                container.state.error = Some(why.clone());
-                Answer::Failed(why)
+        let (connection, request) = launch.requester;
+        let response = match launch.failed {
+            None => Response::Started(container.state.clone()),
+            Some(reason) => {
+                let reason = format!("failed to start container {id:?}: unable to start container process: {reason}");
+                container.state.error = Some(reason.clone());
+                Response::Failed(reason)
             }
         };
         self.save_by_id(id);
-        self.say(connection, &Said::Answer { id: request, answer }, &[]);
+        self.send(connection, &ShimMessage::Response { id: request, response }, &[]);
     }
 
-    /// The terminal is output and input in one. Without a program at its other end the kernel would say so without end:
-    /// only changes are told.
+    /// Registers a terminal as both output and input. It is edge-triggered, because the kernel reports a hangup
+    /// continuously while no program has it open.
     fn adopt_terminal(&mut self, id: &str, terminal: OwnedFd) -> Result<OwnedFd> {
         set_nonblocking(&terminal)?;
         let clone = |file: &OwnedFd| file.try_clone().context(|| "copy a descriptor".to_owned());
@@ -419,7 +421,7 @@ impl Shim {
     }
 
     pub(super) fn container_exited(&mut self, id: &str, exit: Exit) {
-        // Processes that are not in a pid namespace of the container's own live on.
+        // Without its own PID namespace, the container's other processes would survive.
         if let Some(container) = self.containers.get(id)
             && let Ok(group) = self.cgroups.group(&container.cgroup)
         {
@@ -435,11 +437,11 @@ impl Shim {
         container.terminal = None;
         let state = container.state.clone();
         if let Some(input) = container.input.take() {
-            self.forget_source(&input.file, input.token);
+            self.deregister(&input.file, input.token);
         }
-        self.settle(id);
+        self.update_output_interest(id);
         self.save_by_id(id);
-        self.say_to_all(&Said::Exited { container: id.to_owned(), state });
+        self.broadcast(&ShimMessage::Exited { container: id.to_owned(), state });
     }
 
     fn oom_killed(&self, id: &str) -> bool {
@@ -450,7 +452,7 @@ impl Shim {
 
     fn save_by_id(&self, id: &str) {
         if let Some(container) = self.containers.get(id) {
-            // A full disk must not stop the pod; whoever asks while this process lives hears the truth.
+            // A full disk must not stop the pod. The shim still reports the state from memory.
             self.save(container).ok();
         }
     }
@@ -468,12 +470,13 @@ mod tests {
     use super::*;
     use crate::spec::ShimSpec;
 
-    /// A shim whose container `c` began as process 7 and said that another one goes on; and the other end of its socket.
-    fn shim_told_of(pid: i32) -> (Shim, OwnedFd) {
+    /// Returns a shim whose container `c` was forked as PID 7 and reported that it continues as `pid`, and the
+    /// container's end of the launch socket.
+    fn shim_with_launch(pid: i32) -> (Shim, OwnedFd) {
         let dir = tempfile::tempdir().unwrap();
         let listener = unix::listen(&dir.path().join("socket")).unwrap();
         let spec = ShimSpec { containers: dir.path().into(), ..ShimSpec::default() };
-        let mut shim = Shim::new(spec, listener, process::child_signals().unwrap(), None, None).unwrap();
+        let mut shim = Shim::new(spec, listener, process::signal_fd().unwrap(), None, None).unwrap();
         let container = Container {
             id: "c".into(),
             cgroup: String::new(),
@@ -490,26 +493,27 @@ mod tests {
         shim.containers.insert("c".into(), container);
         let (ours, theirs) = unix::pair().unwrap();
         shim.await_launch(ours, (0, 0), LaunchKind::Container("c".into())).unwrap();
-        unix::send(&theirs, &coracle_json::to_vec(&Prelude::Process(pid)).unwrap(), &[]).unwrap();
+        unix::send(&theirs, &coracle_json::to_vec(&InitMessage::Process(pid)).unwrap(), &[]).unwrap();
         (shim, theirs)
     }
 
-    /// Others in the pod may kill it as soon as it is among them.
+    /// Other containers can kill the process as soon as it is in their PID namespace.
     #[test]
-    fn a_process_that_is_gone_before_it_is_known_has_not_started() {
-        let (mut shim, theirs) = shim_told_of(i32::MAX);
+    fn process_killed_during_launch_fails_to_start() {
+        let (mut shim, theirs) = shim_with_launch(i32::MAX);
         drop(theirs);
         let token = *shim.launches.keys().next().unwrap();
         shim.launched(token, None);
         let state = &shim.containers["c"].state;
-        // The end of the first process will be that of the container.
+        // The container ends when the first process exits.
         assert_eq!((state.pid, state.error.is_some()), (7, true));
     }
 
-    /// Its end may come before the shim has read its id, and before the first process has let go of the socket.
+    /// The program may exit before the shim has read its PID, and before the intermediate process has closed the
+    /// socket.
     #[test]
-    fn a_program_that_ends_at_once_has_run() {
-        let (mut shim, _theirs) = shim_told_of(i32::MAX);
+    fn program_that_exits_immediately_counts_as_started() {
+        let (mut shim, _theirs) = shim_with_launch(i32::MAX);
         shim.exited(Exit { pid: i32::MAX, code: 3, signal: 0 });
         let state = &shim.containers["c"].state;
         assert_eq!((state.exit_code, &state.error), (3, &None));

@@ -1,4 +1,4 @@
-//! The shim's loop: one place that waits, and who is served when.
+//! The shim's event loop.
 
 use std::collections::BTreeMap;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -8,20 +8,21 @@ use coracle_host::{Context, Result, info, process, unix};
 use rustix::event::epoll;
 
 use super::children::{Container, Exec, Launch, is_hung_up};
-use super::io::{Moved, READ_BYTES, read};
+use super::io::{IoOutcome, READ_BYTES, read};
 use super::termination::Termination;
-use crate::spec::{Said, ShimSpec};
+use crate::spec::{ShimMessage, ShimSpec};
 
-/// Connections at once: the runtime's, and that of one who takes over.
+/// Maximum number of connections. There is normally one, or two while a new runtime takes over.
 const CONNECTIONS_MAX: usize = 16;
 /// Longer timeouts do not fit `epoll_pwait`.
 const POLL_WAIT_MAX: std::time::Duration = std::time::Duration::from_secs(3600);
-/// Events taken from the kernel at once.
+/// Maximum number of events per `epoll_wait`.
 const EVENTS_MAX: usize = 64;
-/// Bytes read of a stream after the end of its container: more than a pipe holds (1 MiB). Others may write on without end.
+/// Maximum bytes read from a stream after its container exited. It exceeds the capacity of a pipe (1 MiB), and is
+/// needed because other processes may keep writing.
 const DRAINED_BYTES_MAX: usize = 4 << 20;
 
-/// What a descriptor of the loop belongs to.
+/// The owner of a descriptor that is registered with epoll.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Source {
     Listener,
@@ -31,15 +32,15 @@ pub(super) enum Source {
     Launch,
     /// Output 0 (stdout or terminal) or 1 (stderr) of a container.
     Output(String, usize),
-    /// The container takes input again.
+    /// The container's stdin is writable.
     Input(String),
-    /// One attached takes output again, or has left.
+    /// An attached client is writable or has disconnected.
     Attached(String),
-    /// Input from one attached.
+    /// An attached client has sent input.
     AttachedInput(String),
 }
 
-/// The shim's whole state.
+/// The state of the shim.
 pub(crate) struct Shim {
     pub(super) spec: ShimSpec,
     epoll: OwnedFd,
@@ -51,18 +52,18 @@ pub(crate) struct Shim {
     pub(super) launches: BTreeMap<u64, Launch>,
     pub(super) containers: BTreeMap<String, Container>,
     pub(super) execs: BTreeMap<u64, Exec>,
-    /// The first process of the pid namespace that the containers share.
+    /// The pause process of the pod's shared PID namespace.
     pub(super) pod_pid: Option<i32>,
     pub(super) own_pid_namespace: OwnedFd,
     /// The pod's user namespace, if it has one.
     pub(super) users: Option<OwnedFd>,
     pub(super) cgroups: coracle_host::cgroup::Cgroups,
     pub(super) boot_id: String,
-    /// Who waits for everything to end: connection and request.
+    /// The connection and request ID of a pending shutdown.
     pub(super) shutdown: Option<(u64, u64)>,
     /// Set once the shim has received SIGTERM.
     pub(super) termination: Option<Termination>,
-    pub(super) over: bool,
+    pub(super) exiting: bool,
 }
 
 impl Shim {
@@ -73,10 +74,10 @@ impl Shim {
         pod_pid: Option<i32>,
         users: Option<OwnedFd>,
     ) -> Result<Self> {
-        let what = || "create an epoll descriptor".to_owned();
+        let operation = || "create an epoll descriptor".to_owned();
         let mut shim = Self {
             spec,
-            epoll: epoll::create(epoll::CreateFlags::CLOEXEC).context(what)?,
+            epoll: epoll::create(epoll::CreateFlags::CLOEXEC).context(operation)?,
             listener,
             signals,
             sources: BTreeMap::new(),
@@ -92,7 +93,7 @@ impl Shim {
             boot_id: info::boot_id(),
             shutdown: None,
             termination: None,
-            over: false,
+            exiting: false,
         };
         let (listener, signals) = (shim.token(Source::Listener), shim.token(Source::Signals));
         shim.add(&shim.listener, listener, epoll::EventFlags::IN)?;
@@ -100,10 +101,10 @@ impl Shim {
         Ok(shim)
     }
 
-    /// Serves until told to shut down.
+    /// Runs the event loop until shutdown.
     pub(super) fn run(mut self) -> Result<()> {
         let mut buffer = Vec::with_capacity(EVENTS_MAX);
-        while !self.over {
+        while !self.exiting {
             buffer.clear();
             let deadline = self.next_kill().into_iter().chain(self.next_termination_deadline()).min();
             let limit = deadline.and_then(|wait| wait.min(POLL_WAIT_MAX).try_into().ok());
@@ -113,7 +114,7 @@ impl Shim {
             };
             for event in &buffer {
                 let token = event.data.u64();
-                // An event of this batch may be of something that an earlier one ended.
+                // An earlier event of this batch may have removed the source.
                 if let Some(source) = self.sources.get(&token).cloned() {
                     self.serve(token, source);
                 }
@@ -153,8 +154,8 @@ impl Shim {
         epoll::modify(&self.epoll, file, epoll::EventData::new_u64(token), flags).ok();
     }
 
-    /// Must come before the descriptor is closed: a copy of it in a child would keep the events coming.
-    pub(super) fn forget_source(&mut self, file: impl AsFd, token: u64) {
+    /// Deregisters a descriptor. Must be called before closing it, or a copy in a child would keep producing events.
+    pub(super) fn deregister(&mut self, file: impl AsFd, token: u64) {
         epoll::delete(&self.epoll, file).ok();
         self.sources.remove(&token);
     }
@@ -173,23 +174,23 @@ impl Shim {
 
     pub(super) fn close_connection(&mut self, token: u64) {
         if let Some(connection) = self.connections.remove(&token) {
-            self.forget_source(&connection, token);
+            self.deregister(&connection, token);
             self.hang_up(token);
         }
     }
 
-    /// Says something to one connection. One that does not listen is closed: it lists again when it is back.
-    pub(super) fn say(&mut self, connection: u64, said: &Said, files: &[BorrowedFd<'_>]) {
+    /// Sends a message to one connection. Closes the connection if that fails; the runtime then reconnects and relists.
+    pub(super) fn send(&mut self, connection: u64, message: &ShimMessage, files: &[BorrowedFd<'_>]) {
         let Some(socket) = self.connections.get(&connection) else { return };
-        let Ok(bytes) = coracle_json::to_vec(said) else { return };
+        let Ok(bytes) = coracle_json::to_vec(message) else { return };
         if unix::send(socket, &bytes, files).is_err() {
             self.close_connection(connection);
         }
     }
 
-    pub(super) fn say_to_all(&mut self, said: &Said) {
+    pub(super) fn broadcast(&mut self, message: &ShimMessage) {
         for connection in self.connections.keys().copied().collect::<Vec<_>>() {
-            self.say(connection, said, &[]);
+            self.send(connection, message, &[]);
         }
     }
 
@@ -206,11 +207,11 @@ impl Shim {
     }
 
     pub(super) fn exited(&mut self, exit: Exit) {
-        // What was said last is still in the sockets, and may be that another process goes on for this one.
+        // Drain the launch sockets first: a pending message may say that another process replaces this one.
         for token in self.launches.keys().copied().collect::<Vec<_>>() {
             self.launched(token, Some(exit.pid));
         }
-        // Ids of processes are used again, and ended containers stay until they are removed.
+        // PIDs are reused, and exited containers stay in the map until they are removed.
         let mut running = self.containers.values().filter(|container| container.state.finished_at == 0);
         let container = running.find(|container| container.state.pid == exit.pid);
         if let Some(id) = container.map(|container| container.id.clone()) {
@@ -218,9 +219,9 @@ impl Shim {
         }
         self.command_exited(exit);
         if self.pod_pid == Some(exit.pid) {
-            // Nothing can start in the pod any more. Who runs it finds the shim gone, and makes another sandbox.
+            // Nothing can start in the PID namespace any more. The kubelet sees the sandbox stop and creates a new one.
             self.pod_pid = None;
-            self.over = true;
+            self.exiting = true;
         }
     }
 
@@ -229,14 +230,14 @@ impl Shim {
         let Some(container) = self.containers.get_mut(id) else { return };
         let Some(Some(output)) = container.outputs.get(stream) else { return };
         match read(&output.file, &mut buffer) {
-            Moved::Bytes(count) => {
+            IoOutcome::Bytes(count) => {
                 container.emit(stream, buffer.get(..count).unwrap_or_default(), info::now_nanos());
-                self.settle(id);
+                self.update_output_interest(id);
             }
-            Moved::WouldBlock => {}
-            // Programs may open a terminal again that they have closed, as systemd does.
-            Moved::Closed if output.is_terminal => {}
-            Moved::Closed => self.close_output(id, stream),
+            IoOutcome::WouldBlock => {}
+            // Programs such as systemd close and reopen their terminal.
+            IoOutcome::Closed if output.is_terminal => {}
+            IoOutcome::Closed => self.close_output(id, stream),
         }
     }
 
@@ -244,11 +245,11 @@ impl Shim {
         let Some(container) = self.containers.get_mut(id) else { return };
         let Some(mut output) = container.outputs.get_mut(stream).and_then(Option::take) else { return };
         output.lines.finish(info::now_nanos(), &mut container.log);
-        self.forget_source(&output.file, output.token);
-        self.settle(id);
+        self.deregister(&output.file, output.token);
+        self.update_output_interest(id);
     }
 
-    /// Reads what is left of the output of a container that has ended.
+    /// Reads the remaining output of an exited container.
     pub(super) fn drain(&mut self, id: &str) {
         let mut buffer = [0; READ_BYTES];
         for stream in 0..2 {
@@ -256,7 +257,7 @@ impl Shim {
             while drained < DRAINED_BYTES_MAX
                 && let Some(container) = self.containers.get_mut(id)
                 && let Some(Some(output)) = container.outputs.get(stream)
-                && let Moved::Bytes(count) = read(&output.file, &mut buffer)
+                && let IoOutcome::Bytes(count) = read(&output.file, &mut buffer)
             {
                 container.emit(stream, buffer.get(..count).unwrap_or_default(), info::now_nanos());
                 drained += count;
@@ -265,8 +266,8 @@ impl Shim {
         }
     }
 
-    /// Brings what the loop waits for in line with what those attached can take.
-    pub(super) fn settle(&mut self, id: &str) {
+    /// Updates the epoll interest of a container's outputs, pausing them while an attached client is full.
+    pub(super) fn update_output_interest(&mut self, id: &str) {
         let Some(mut container) = self.containers.remove(id) else { return };
         for attached in &mut container.attached {
             for sink in attached.outputs.iter_mut().flatten() {
@@ -274,7 +275,7 @@ impl Shim {
                 self.rearm(&sink.file, sink.token, flags);
             }
         }
-        container.drop_departed(self);
+        container.remove_closed_clients(self);
         let full = container.is_full();
         for output in container.outputs.iter().flatten() {
             let mut flags = if full { epoll::EventFlags::empty() } else { epoll::EventFlags::IN };
@@ -288,7 +289,7 @@ impl Shim {
         if let Some(container) = self.containers.get_mut(id) {
             container.flush_attached(token);
         }
-        self.settle(id);
+        self.update_output_interest(id);
     }
 
     fn input_ready(&mut self, id: &str) {
@@ -298,43 +299,43 @@ impl Shim {
                 return;
             }
             input.flush();
-            // Woken with nothing to write: the programs have closed it, and the kernel would say so without end.
+            // An event with nothing to write means that the container closed stdin, which epoll would report forever.
             input.closed |= input.is_empty() && !input.is_terminal && is_hung_up(&input.file);
         }
-        self.settle_input(id);
+        self.update_input_interest(id);
     }
 
     fn attached_input(&mut self, id: &str, token: u64) {
         let mut buffer = [0; READ_BYTES];
         let Some(container) = self.containers.get_mut(id) else { return };
         let from = container.attached.iter().position(|attached| attached.input_token == Some(token));
-        let Some(attached) = from.and_then(|at| container.attached.get_mut(at)) else { return };
+        let Some(attached) = from.and_then(|index| container.attached.get_mut(index)) else { return };
         let Some(file) = &attached.input else { return };
         match read(file, &mut buffer) {
-            Moved::Bytes(count) => {
+            IoOutcome::Bytes(count) => {
                 if let Some(input) = &mut container.input {
                     input.push(buffer.get(..count).unwrap_or_default());
                 }
-                self.settle_input(id);
+                self.update_input_interest(id);
             }
-            Moved::WouldBlock => {}
-            Moved::Closed => {
+            IoOutcome::WouldBlock => {}
+            IoOutcome::Closed => {
                 let file = attached.input.take();
                 attached.input_token = None;
-                // A terminal has no end: who comes back to it goes on. Source: containerd `ContainerIO.Attach`.
+                // A terminal stays open, so that a client can reattach. Source: containerd `ContainerIO.Attach`.
                 container.input_ended |= container.stdin_once && container.terminal.is_none();
                 if let Some(file) = file {
-                    self.forget_source(&file, token);
+                    self.deregister(&file, token);
                 }
-                self.settle_input(id);
+                self.update_input_interest(id);
             }
         }
     }
 
-    /// Watches for room in the container's input, and stops reading from those attached while there is none.
-    pub(super) fn settle_input(&mut self, id: &str) {
+    /// Updates the epoll interest of a container's stdin, pausing attached clients while it is full.
+    pub(super) fn update_input_interest(&mut self, id: &str) {
         let Some(mut container) = self.containers.remove(id) else { return };
-        let waits = container.input.as_ref().is_some_and(|input| !input.is_empty());
+        let has_pending = container.input.as_ref().is_some_and(|input| !input.is_empty());
         let full = container.input.as_ref().is_some_and(super::io::Sink::is_full);
         for attached in &container.attached {
             if let (Some(file), Some(token)) = (&attached.input, attached.input_token) {
@@ -343,14 +344,14 @@ impl Shim {
             }
         }
         if let Some(input) = &container.input {
-            let mut flags = if waits { epoll::EventFlags::OUT } else { epoll::EventFlags::empty() };
+            let mut flags = if has_pending { epoll::EventFlags::OUT } else { epoll::EventFlags::empty() };
             flags.set(epoll::EventFlags::ET, input.is_terminal);
             if input.token != 0 {
                 self.rearm(&input.file, input.token, flags);
             }
-            let closed = input.closed || (container.input_ended && !waits);
+            let closed = input.closed || (container.input_ended && !has_pending);
             if closed && let Some(input) = container.input.take() {
-                self.forget_source(&input.file, input.token);
+                self.deregister(&input.file, input.token);
             }
         }
         self.containers.insert(id.to_owned(), container);

@@ -1,53 +1,53 @@
-//! Streams of a container: output to the log and to those attached, input from them.
+//! Non-blocking reads and buffered writes for container streams.
 
 use std::collections::VecDeque;
 use std::os::fd::OwnedFd;
 
 use rustix::io::Errno;
 
-/// Bytes that wait for one who is attached before output is no longer read.
+/// Bytes buffered for a slow reader before its source is paused.
 const PENDING_BYTES_MAX: usize = 256 << 10;
 pub(super) const READ_BYTES: usize = 32 << 10;
 
-/// What a read or write on a descriptor that does not block led to.
+/// The result of a non-blocking read or write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Moved {
+pub(super) enum IoOutcome {
     Bytes(usize),
     WouldBlock,
     Closed,
 }
 
-pub(super) fn read(from: &OwnedFd, buffer: &mut [u8]) -> Moved {
+pub(super) fn read(from: &OwnedFd, buffer: &mut [u8]) -> IoOutcome {
     loop {
         match rustix::io::read(from, &mut *buffer) {
-            Ok(0) => return Moved::Closed,
-            Ok(count) => return Moved::Bytes(count),
+            Ok(0) => return IoOutcome::Closed,
+            Ok(count) => return IoOutcome::Bytes(count),
             Err(Errno::INTR) => {}
-            Err(Errno::AGAIN) => return Moved::WouldBlock,
+            Err(Errno::AGAIN) => return IoOutcome::WouldBlock,
             // A terminal whose other end was closed gives EIO.
-            Err(_) => return Moved::Closed,
+            Err(_) => return IoOutcome::Closed,
         }
     }
 }
 
-fn write(to: &OwnedFd, bytes: &[u8]) -> Moved {
+fn write(to: &OwnedFd, bytes: &[u8]) -> IoOutcome {
     loop {
         match rustix::io::write(to, bytes) {
-            Ok(count) => return Moved::Bytes(count),
+            Ok(count) => return IoOutcome::Bytes(count),
             Err(Errno::INTR) => {}
-            Err(Errno::AGAIN) => return Moved::WouldBlock,
-            Err(_) => return Moved::Closed,
+            Err(Errno::AGAIN) => return IoOutcome::WouldBlock,
+            Err(_) => return IoOutcome::Closed,
         }
     }
 }
 
-/// A descriptor to write to, with what it did not take yet.
+/// A non-blocking descriptor with a buffer for the bytes it has not accepted yet.
 pub(super) struct Sink {
     pub file: OwnedFd,
     pub token: u64,
     pending: VecDeque<u8>,
     pub closed: bool,
-    /// Programs may close a terminal and open it again: what is typed meanwhile is lost, and nothing else.
+    /// A program may close and reopen its terminal. Input in between is dropped, but the sink stays open.
     pub is_terminal: bool,
 }
 
@@ -67,10 +67,10 @@ impl Sink {
         let mut rest = bytes;
         if self.pending.is_empty() {
             match write(&self.file, bytes) {
-                Moved::Bytes(count) => rest = bytes.get(count..).unwrap_or_default(),
-                Moved::WouldBlock => {}
-                Moved::Closed if self.is_terminal => return,
-                Moved::Closed => self.closed = true,
+                IoOutcome::Bytes(count) => rest = bytes.get(count..).unwrap_or_default(),
+                IoOutcome::WouldBlock => {}
+                IoOutcome::Closed if self.is_terminal => return,
+                IoOutcome::Closed => self.closed = true,
             }
         }
         if !self.closed {
@@ -81,10 +81,10 @@ impl Sink {
     pub fn flush(&mut self) {
         while !self.closed && !self.pending.is_empty() {
             match write(&self.file, self.pending.as_slices().0) {
-                Moved::Bytes(count) => drop(self.pending.drain(..count)),
-                Moved::WouldBlock => return,
-                Moved::Closed if self.is_terminal => self.pending.clear(),
-                Moved::Closed => self.closed = true,
+                IoOutcome::Bytes(count) => drop(self.pending.drain(..count)),
+                IoOutcome::WouldBlock => return,
+                IoOutcome::Closed if self.is_terminal => self.pending.clear(),
+                IoOutcome::Closed => self.closed = true,
             }
         }
         if self.pending.is_empty() {

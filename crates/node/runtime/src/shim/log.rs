@@ -6,10 +6,10 @@ use std::path::{Path, PathBuf};
 
 use coracle_host::{Context, Result};
 
-/// Longest text of one record; longer lines are cut into parts.
+/// Maximum text length of a record. Longer lines are split into partial records.
 const LINE_BYTES_MAX: usize = 16 << 10;
 
-/// The log file of a container. A record that cannot be written (full disk) is dropped, never waited for.
+/// The log file of a container. Records that cannot be written, as on a full disk, are dropped.
 pub(super) struct Log {
     path: Option<PathBuf>,
     file: Option<File>,
@@ -21,7 +21,7 @@ impl Log {
         Ok(Self { path, file })
     }
 
-    /// Goes on in a new file of the same name, after a rotation renamed the old one.
+    /// Reopens the file after it was rotated.
     pub fn reopen(&mut self) -> Result<()> {
         self.file = self.path.as_deref().map(append_to).transpose()?;
         Ok(())
@@ -41,10 +41,10 @@ fn append_to(path: &Path) -> Result<File> {
     options.open(path).context(|| format!("open log {}", path.display()))
 }
 
-/// Cuts one stream into records.
+/// Splits one stream into log records.
 pub(super) struct Lines {
     stream: &'static str,
-    /// The beginning of a line whose end has not come.
+    /// The incomplete last line.
     rest: Vec<u8>,
 }
 
@@ -53,7 +53,7 @@ impl Lines {
         Self { stream, rest: Vec::new() }
     }
 
-    /// Writes what `bytes` completes.
+    /// Appends `bytes` and writes the records that are complete.
     pub fn push(&mut self, bytes: &[u8], now: i64, log: &mut Log) {
         let mut records = Vec::new();
         for part in bytes.split_inclusive(|byte| *byte == b'\n') {
@@ -75,7 +75,7 @@ impl Lines {
         log.write(&records);
     }
 
-    /// Writes a last line that has no end.
+    /// Writes the incomplete last line, if any.
     pub fn finish(&mut self, now: i64, log: &mut Log) {
         let rest = std::mem::take(&mut self.rest);
         if !rest.is_empty() {
@@ -93,7 +93,7 @@ impl Lines {
     }
 }
 
-/// RFC 3339 with nanoseconds, in UTC.
+/// Formats a time as RFC 3339 with nanoseconds, in UTC.
 fn timestamp(nanos: i64) -> String {
     let (seconds, fraction) = (nanos.div_euclid(1_000_000_000), nanos.rem_euclid(1_000_000_000));
     let (days, second) = (seconds.div_euclid(86_400), seconds.rem_euclid(86_400));
@@ -102,7 +102,7 @@ fn timestamp(nanos: i64) -> String {
     format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{fraction:09}Z")
 }
 
-/// The Gregorian date of a day since 1970: eras of 400 years that begin in March.
+/// Converts days since 1970 to a Gregorian date, using eras of 400 years that begin in March.
 fn civil(days: i64) -> (i64, i64, i64) {
     let shifted = days + 719_468;
     let (era, day_of_era) = (shifted.div_euclid(146_097), shifted.rem_euclid(146_097));
@@ -119,7 +119,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_are_written_in_full() {
+    fn formats_timestamps() {
         let check = |nanos, expected| assert_eq!(timestamp(nanos), expected);
         check(0, "1970-01-01T00:00:00.000000000Z");
         check(1_709_164_800_000_000_001, "2024-02-29T00:00:00.000000001Z");
@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_are_cut_and_completed() {
+    fn splits_long_lines_and_joins_partial_ones() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("0.log");
         let mut log = Log::open(Some(path.clone())).unwrap();
@@ -137,7 +137,7 @@ mod tests {
         lines.push(&[b'x'; LINE_BYTES_MAX + 1], 0, &mut log);
         lines.finish(0, &mut log);
         let text = std::fs::read_to_string(path).unwrap();
-        let shown = text.replace("1970-01-01T00:00:00.000000000Z ", "").replace(&"x".repeat(LINE_BYTES_MAX), "xxx");
-        assert_eq!(shown, "stdout F one\nstdout F two\nstdout F \nstdout P xxx\nstdout P x\n");
+        let actual = text.replace("1970-01-01T00:00:00.000000000Z ", "").replace(&"x".repeat(LINE_BYTES_MAX), "xxx");
+        assert_eq!(actual, "stdout F one\nstdout F two\nstdout F \nstdout P xxx\nstdout P x\n");
     }
 }

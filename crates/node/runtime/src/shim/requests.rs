@@ -1,4 +1,4 @@
-//! What the runtime asks of the shim.
+//! Handles the runtime's requests in the shim.
 
 use std::os::fd::{AsFd, OwnedFd};
 
@@ -9,11 +9,11 @@ use super::children::{Attached, Streams};
 use super::events::{Shim, Source};
 use super::io::Sink;
 use super::{End, connect, pipe};
-use crate::spec::{Answer, Call, Request, RunState, Said};
+use crate::spec::{Call, Request, Response, RunState, ShimMessage};
 
-/// Those attached to one container at once.
+/// Maximum number of clients attached to one container.
 const ATTACHED_MAX: usize = 64;
-/// Commands running at once in the pod.
+/// Maximum number of concurrent execs in a pod.
 const EXECS_MAX: usize = 512;
 
 impl Shim {
@@ -31,42 +31,42 @@ impl Shim {
         let Ok(Request { id, call }) = coracle_json::from_slice(bytes) else {
             return self.close_connection(connection);
         };
-        let asked_by = (connection, id);
-        let answer = match call {
-            Call::List => Answer::States(self.states()),
-            Call::Start { container } => match self.start(&container, asked_by) {
+        let requester = (connection, id);
+        let response = match call {
+            Call::List => Response::States(self.states()),
+            Call::Start { container } => match self.start(&container, requester) {
                 Ok(()) => return,
-                Err(error) => Answer::Failed(error.to_string()),
+                Err(error) => Response::Failed(error.to_string()),
             },
             Call::Exec { container, exec, arguments, tty, stdin, stdout, stderr } => {
                 if !self.is_running(&container) {
-                    Answer::NotRunning(container)
+                    Response::NotRunning(container)
                 } else if self.execs.len() >= EXECS_MAX {
-                    Answer::Failed(format!("more than {EXECS_MAX} commands run in the pod"))
+                    Response::Failed(format!("more than {EXECS_MAX} concurrent execs in the pod"))
                 } else {
                     let streams = take_streams(files, [stdin, stdout, stderr]);
-                    match self.exec(&container, exec, (arguments, tty), streams, asked_by) {
+                    match self.exec(&container, exec, (arguments, tty), streams, requester) {
                         Ok(()) => return,
-                        Err(error) => Answer::Failed(error.to_string()),
+                        Err(error) => Response::Failed(error.to_string()),
                     }
                 }
             }
             Call::Attach { container, stdin, stdout, stderr } => {
-                return self.attach(&container, [stdin, stdout, stderr], asked_by);
+                return self.attach(&container, [stdin, stdout, stderr], requester);
             }
-            Call::Connect { port } => return self.connect(port, asked_by),
+            Call::Connect { port } => return self.connect(port, requester),
             Call::Shutdown => {
-                self.shutdown = Some(asked_by);
+                self.shutdown = Some(requester);
                 self.kill_all();
                 return self.finish_shutdown();
             }
             other => self.simple(other),
         };
-        self.say(connection, &Said::Answer { id, answer }, &[]);
+        self.send(connection, &ShimMessage::Response { id, response }, &[]);
     }
 
-    /// Calls whose answer carries nothing.
-    fn simple(&mut self, call: Call) -> Answer {
+    /// Handles calls whose response has no payload.
+    fn simple(&mut self, call: Call) -> Response {
         let result = match call {
             Call::Kill { container, signal, all } => self.kill(&container, signal, all),
             Call::KillExec { exec, signal } => match self.execs.get(&exec) {
@@ -80,7 +80,7 @@ impl Shim {
             }
             Call::ReopenLog { container } => match self.containers.get_mut(&container) {
                 Some(found) => found.log.reopen(),
-                None => return Answer::NotRunning(container),
+                None => return Response::NotRunning(container),
             },
             Call::Forget { container } => {
                 if !self.is_running(&container) {
@@ -91,7 +91,7 @@ impl Shim {
             }
             _ => Ok(()),
         };
-        result.map_or_else(|error| Answer::Failed(error.to_string()), |()| Answer::Done)
+        result.map_or_else(|error| Response::Failed(error.to_string()), |()| Response::Done)
     }
 
     fn states(&self) -> Vec<(String, RunState)> {
@@ -128,37 +128,41 @@ impl Shim {
         if let Some(pid) = self.pod_pid.take() {
             process::kill(pid, libc::SIGKILL).ok();
         }
-        self.say(connection, &Said::Answer { id, answer: Answer::Done }, &[]);
-        self.over = true;
+        self.send(connection, &ShimMessage::Response { id, response: Response::Done }, &[]);
+        self.exiting = true;
     }
 
     fn connect(&mut self, port: u16, (connection, id): (u64, u64)) {
         match connect(port) {
-            Ok(stream) => self.say(connection, &Said::Answer { id, answer: Answer::Done }, &[stream.as_fd()]),
-            Err(why) => self.say(connection, &Said::Answer { id, answer: Answer::Failed(why) }, &[]),
+            Ok(stream) => {
+                self.send(connection, &ShimMessage::Response { id, response: Response::Done }, &[stream.as_fd()])
+            }
+            Err(reason) => {
+                self.send(connection, &ShimMessage::Response { id, response: Response::Failed(reason) }, &[])
+            }
         }
     }
 
-    fn attach(&mut self, container: &str, wanted: [bool; 3], (connection, id): (u64, u64)) {
+    fn attach(&mut self, container: &str, selected: [bool; 3], (connection, id): (u64, u64)) {
         if !self.is_running(container) {
-            let answer = Answer::NotRunning(container.to_owned());
-            return self.say(connection, &Said::Answer { id, answer }, &[]);
+            let response = Response::NotRunning(container.to_owned());
+            return self.send(connection, &ShimMessage::Response { id, response }, &[]);
         }
-        match self.add_attached(container, wanted) {
+        match self.add_attached(container, selected) {
             Ok(files) => {
                 let files = files.iter().map(AsFd::as_fd).collect::<Vec<_>>();
-                self.say(connection, &Said::Answer { id, answer: Answer::Done }, &files);
+                self.send(connection, &ShimMessage::Response { id, response: Response::Done }, &files);
             }
             Err(error) => {
-                let answer = Answer::Failed(error.to_string());
-                self.say(connection, &Said::Answer { id, answer }, &[]);
+                let response = Response::Failed(error.to_string());
+                self.send(connection, &ShimMessage::Response { id, response }, &[]);
             }
         }
     }
 
-    /// Makes pipes for one more attached; returns the ends to give away.
+    /// Creates the pipes for a new attached client and returns the client's ends.
     fn add_attached(&mut self, id: &str, [stdin, stdout, stderr]: [bool; 3]) -> Result<Vec<OwnedFd>> {
-        let (mut given, mut attached) =
+        let (mut client_ends, mut attached) =
             (Vec::new(), Attached { outputs: [None, None], input: None, input_token: None });
         if stdin {
             let (read, write) = pipe(End::Read)?;
@@ -166,15 +170,15 @@ impl Shim {
             self.add(&read, token, EventFlags::IN)?;
             attached.input = Some(read);
             attached.input_token = Some(token);
-            given.push(write);
+            client_ends.push(write);
         }
-        for (output, wanted) in attached.outputs.iter_mut().zip([stdout, stderr]) {
-            if wanted {
+        for (output, selected) in attached.outputs.iter_mut().zip([stdout, stderr]) {
+            if selected {
                 let (read, write) = pipe(End::Write)?;
                 let token = self.token(Source::Attached(id.to_owned()));
                 self.add(&write, token, EventFlags::empty())?;
                 *output = Some(Sink::new(write, token));
-                given.push(read);
+                client_ends.push(read);
             }
         }
         let Some(container) = self.containers.get_mut(id) else {
@@ -184,12 +188,12 @@ impl Shim {
             return Err(coracle_host::Error::new(format!("attach to {id}"), libc::EUSERS));
         }
         container.attached.push(attached);
-        Ok(given)
+        Ok(client_ends)
     }
 }
 
-fn take_streams(files: Vec<OwnedFd>, wanted: [bool; 3]) -> Streams {
+fn take_streams(files: Vec<OwnedFd>, selected: [bool; 3]) -> Streams {
     let mut files = files.into_iter();
-    let [stdin, stdout, stderr] = wanted.map(|wanted| if wanted { files.next() } else { None });
+    let [stdin, stdout, stderr] = selected.map(|selected| if selected { files.next() } else { None });
     Streams { stdin, stdout, stderr }
 }

@@ -41,7 +41,7 @@ impl Shim {
             self.kill(&id, libc::SIGKILL, true).ok();
         }
         if !self.containers.keys().any(|id| self.is_running(id)) {
-            self.over = true;
+            self.exiting = true;
         }
     }
 }

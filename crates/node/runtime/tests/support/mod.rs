@@ -1,4 +1,4 @@
-//! A runtime of its own for each test, with folders, cgroups and names that nobody else has.
+//! Gives each test its own runtime, with unique directories, cgroups and names.
 
 #![allow(dead_code, reason = "each test program uses a part")]
 
@@ -15,13 +15,13 @@ use coracle_cri::{
 use coracle_image::{ImageStore, NewContent, NewFile, ProcessConfig};
 use coracle_runtime::{Config, Runtime};
 
-/// How long to wait for what must happen.
+/// Timeout for conditions that must become true.
 pub const WAIT_MAX: Duration = Duration::from_secs(60);
 pub const IMAGE: &str = "busybox:test";
 
 static NUMBER: AtomicU32 = AtomicU32::new(0);
 
-/// A network that gives every pod the same address and nothing else.
+/// A pod network that only brings up loopback and reports a fixed address.
 pub struct NoNetwork;
 
 #[async_trait]
@@ -57,7 +57,7 @@ pub struct Pod {
     pub config: PodSandboxConfig,
 }
 
-pub struct Bench {
+pub struct Fixture {
     pub runtime: Arc<Runtime>,
     pub dir: tempfile::TempDir,
     pub cgroup: String,
@@ -67,7 +67,7 @@ pub fn file(path: &str, content: NewContent, mode: u32) -> NewFile {
     NewFile { path: path.into(), mode, content }
 }
 
-/// Busybox, the commands as links, users and groups.
+/// Returns the files of the test image: busybox with its applets, users and groups.
 pub fn rootfs() -> Vec<NewFile> {
     let text = |text: &str| NewContent::Bytes(text.into());
     let mut files = vec![
@@ -94,7 +94,7 @@ pub fn options(dir: &Path, cgroup: &str) -> Config {
     }
 }
 
-impl Bench {
+impl Fixture {
     pub async fn new() -> Self {
         Self::with_dir_prefix(".tmp").await
     }
@@ -113,7 +113,7 @@ impl Bench {
         Self { runtime, dir, cgroup }
     }
 
-    /// The runtime again, as after a crash: the old one is dropped without a word to anybody.
+    /// Replaces the runtime without shutting the old one down, as after a crash.
     pub async fn restart(&mut self) {
         let images = images(self.dir.path());
         let options = options(self.dir.path(), &self.cgroup);
@@ -168,7 +168,7 @@ impl Bench {
         id
     }
 
-    /// Runs a container to its end; its exit code and what it wrote to stdout.
+    /// Runs a container to completion and returns its exit code and output.
     pub async fn run_of(&self, pod: &Pod, config: &ContainerConfig) -> (i32, String) {
         let id = self.start_of(pod, config).await;
         let status = self.wait_exited(&id).await;
@@ -183,7 +183,7 @@ impl Bench {
         self.runtime.container_status(id).await.unwrap()
     }
 
-    /// Waits by events; what happened before is seen in the status.
+    /// Waits until the container has exited.
     pub async fn wait_exited(&self, id: &str) -> ContainerStatus {
         let mut events = self.runtime.events();
         let wait = async {
@@ -198,14 +198,14 @@ impl Bench {
         tokio::time::timeout(WAIT_MAX, wait).await.expect("the container exits")
     }
 
-    /// The log without its times.
+    /// Returns the container's log without timestamps.
     pub fn log(&self, pod: &Pod, name: &str) -> String {
         let path = Path::new(&pod.config.log_directory).join(format!("{name}.log"));
         let text = std::fs::read_to_string(path).unwrap();
         text.lines().map(|line| format!("{}\n", line.split_once(' ').unwrap().1)).collect()
     }
 
-    /// Waits until the shell of a container has set its trap: until it handles or ignores SIGTERM.
+    /// Waits until the container's shell handles or ignores SIGTERM, which shows that its trap is set.
     pub async fn wait_until_traps(&self, id: &str) {
         let pid = self.status(id).await.pid.unwrap();
         self.wait_for("a trap", || {
@@ -216,18 +216,18 @@ impl Bench {
         .await;
     }
 
-    pub async fn wait_for(&self, what: &str, mut condition: impl FnMut() -> bool) {
+    pub async fn wait_for(&self, operation: &str, mut condition: impl FnMut() -> bool) {
         let wait = async {
             while !condition() {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };
-        tokio::time::timeout(WAIT_MAX, wait).await.unwrap_or_else(|_| panic!("waited in vain for {what}"));
+        tokio::time::timeout(WAIT_MAX, wait).await.unwrap_or_else(|_| panic!("timed out waiting for {operation}"));
     }
 
     pub async fn end(self) {
-        let left = self.runtime.reset().await;
-        assert_eq!(left, Vec::<String>::new());
+        let leftovers = self.runtime.reset().await;
+        assert_eq!(leftovers, Vec::<String>::new());
         self.clean();
         assert!(!Path::new("/sys/fs/cgroup/memory").join(self.cgroup.trim_start_matches('/')).exists());
     }
@@ -239,9 +239,9 @@ impl Bench {
     }
 }
 
-impl Drop for Bench {
+impl Drop for Fixture {
     fn drop(&mut self) {
-        // Also when a test has failed: kills what is in the test's own cgroups, shims too.
+        // Kills everything in the test's cgroups, including shims, even if the test failed.
         self.clean();
     }
 }
