@@ -1,4 +1,4 @@
-//! What containers and pods use.
+//! Resource usage of containers and pods.
 
 use coracle_cri::{ContainerStats, FsUsage, InterfaceStats, PodSandboxStats};
 use coracle_host::{fs as host_fs, info, netns};
@@ -7,11 +7,11 @@ use crate::records::Phase;
 use crate::runtime::{Container, Runtime, Sandbox};
 
 impl Runtime {
-    /// Reads the kernel's counters; blocks.
+    /// Reads a container's usage from the kernel. Blocks.
     pub(crate) fn stats_of(&self, container: &Container) -> ContainerStats {
         let record = &container.record;
         let usage = self.cgroups.group(&record.cgroup).map(|group| group.usage()).unwrap_or_default();
-        let upper = self.folders.container(&record.id).join("upper");
+        let upper = self.dirs.container(&record.id).join("upper");
         let (used_bytes, inodes_used) = host_fs::disk_usage(&upper);
         ContainerStats {
             id: record.id.clone(),
@@ -28,7 +28,7 @@ impl Runtime {
         }
     }
 
-    /// Of sandboxes that run; blocks.
+    /// Reads a sandbox's usage, or returns `None` if it is not ready. Blocks.
     pub(crate) fn sandbox_stats(&self, sandbox: &Sandbox) -> Option<PodSandboxStats> {
         let record = &sandbox.record;
         if record.phase != Phase::Ready {
