@@ -1,4 +1,4 @@
-//! Answers of the upstream servers, for a while.
+//! The cache of upstream responses.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -8,12 +8,12 @@ use hickory_proto::rr::{Name, RData, Record, RecordType};
 
 use crate::message::Sections;
 
-/// Answers remembered.
+/// Maximum number of cached responses.
 const ENTRIES_MAX: usize = 10_000;
 /// Source: CoreDNS' `cache 30` in every kubeadm cluster.
-const SECONDS_MAX: u32 = 30;
+const TTL_SECONDS_MAX: u32 = 30;
 
-/// A question, as far as answers differ by it.
+/// The cache key: the parts of a query that affect the response.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) struct Question {
     /// In lower case.
@@ -39,7 +39,7 @@ impl Cache {
         self.entries.len()
     }
 
-    /// The answer, its times to live less by its age.
+    /// Returns the cached response, with its TTLs reduced by its age.
     pub(crate) fn get(&self, question: &Question, now: Instant) -> Option<Sections> {
         let entry = self.entries.get(question).filter(|entry| entry.expires > now)?;
         let age = u32::try_from(now.duration_since(entry.stored).as_secs()).unwrap_or(u32::MAX);
@@ -51,16 +51,16 @@ impl Cache {
     }
 
     pub(crate) fn put(&mut self, question: Question, sections: &Sections, now: Instant) {
-        let Some(seconds) = seconds(sections) else { return };
+        let Some(ttl) = ttl(sections) else { return };
         if self.entries.len() >= ENTRIES_MAX {
-            self.make_room(now);
+            self.evict(now);
         }
-        let expires = now + Duration::from_secs(seconds.into());
+        let expires = now + Duration::from_secs(ttl.into());
         self.entries.insert(question, Entry { sections: sections.clone(), stored: now, expires });
     }
 
-    /// Drops what has expired; when that is little, a half of the rest too.
-    fn make_room(&mut self, now: Instant) {
+    /// Evicts expired entries, and half of the rest if the cache is still more than half full.
+    fn evict(&mut self, now: Instant) {
         self.entries.retain(|_, entry| entry.expires > now);
         if self.entries.len() > ENTRIES_MAX / 2 {
             let mut keep = false;
@@ -72,22 +72,22 @@ impl Cache {
     }
 }
 
-/// For how long the answer may be remembered; `None` for not at all.
-fn seconds(sections: &Sections) -> Option<u32> {
+/// Returns how long the response may be cached; `None` if it must not be.
+fn ttl(sections: &Sections) -> Option<u32> {
     let positive = sections.code.0 == ResponseCode::NoError && !sections.answers.is_empty();
     let negative = matches!(sections.code.0, ResponseCode::NXDomain | ResponseCode::NoError) && !positive;
     let shortest = if positive {
         sections.answers.iter().map(|record| record.ttl).min()
     } else if negative {
-        // RFC 2308 section 5: the smaller of the SOA's own time and its minimum field.
-        sections.authorities.iter().find_map(soa_seconds)
+        // RFC 2308 section 5: the smaller of the SOA's TTL and its minimum field.
+        sections.authorities.iter().find_map(negative_ttl)
     } else {
         None
     };
-    shortest.map(|seconds| seconds.min(SECONDS_MAX)).filter(|seconds| *seconds > 0)
+    shortest.map(|ttl| ttl.min(TTL_SECONDS_MAX)).filter(|ttl| *ttl > 0)
 }
 
-fn soa_seconds(record: &Record) -> Option<u32> {
+fn negative_ttl(record: &Record) -> Option<u32> {
     match &record.data {
         RData::SOA(soa) => Some(record.ttl.min(soa.minimum)),
         _ => None,

@@ -1,4 +1,4 @@
-//! Where to serve what.
+//! Configuration of the DNS server.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -12,14 +12,14 @@ pub struct Config {
     /// `cluster.local`
     pub cluster_domain: String,
     pub upstreams: Upstreams,
-    /// Seconds for which records of the cluster may be remembered, and that they do not exist.
+    /// TTL of cluster records and of negative responses.
     pub ttl_seconds: u32,
 }
 
-/// Who is asked for names outside of the cluster.
+/// The servers that resolve names outside the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Upstreams {
-    /// The `nameserver` lines of a file, read again when it changes. Our own addresses among them are left out.
+    /// The `nameserver` lines of a file, reloaded when it changes. The server's own addresses are skipped.
     ResolvConf(PathBuf),
     Fixed(Vec<SocketAddr>),
 }

@@ -1,4 +1,4 @@
-//! What there is in the cluster, by name and by address.
+//! The cluster's objects, indexed by name and by address.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
@@ -8,7 +8,7 @@ use coracle_api_types::k8s_openapi::api::core::v1::{Pod, Service};
 use coracle_api_types::k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
 use serde::{Deserialize, Serialize};
 
-use crate::searches::Searches;
+use crate::searches::SearchPath;
 
 /// Source: `LabelServiceName` of discovery/v1.
 const LABEL_SERVICE_NAME: &str = "kubernetes.io/service-name";
@@ -16,7 +16,7 @@ const LABEL_SERVICE_NAME: &str = "kubernetes.io/service-name";
 /// Namespace and name of a Service.
 pub(crate) type Key = (String, String);
 
-/// The Services, endpoints and namespaces that have names.
+/// The Services, endpoints and namespaces that have DNS names.
 #[derive(Debug, Default)]
 pub struct Index {
     pub(crate) services: BTreeMap<Key, ServiceEntry>,
@@ -24,10 +24,10 @@ pub struct Index {
     endpoints: BTreeMap<Key, BTreeMap<String, Vec<EndpointEntry>>>,
     pub(crate) namespaces: BTreeSet<String>,
     pub(crate) by_cluster_ip: HashMap<IpAddr, Key>,
-    /// The names that an endpoint's address has: Service and host name, with the number of slices that say so.
+    /// For each endpoint address, its Service and hostname, with the number of slices that contain them.
     by_endpoint: HashMap<IpAddr, BTreeMap<(Key, String), usize>>,
-    /// What resolvers add to names, by the pod's address.
-    pub(crate) searches: HashMap<IpAddr, Searches>,
+    /// The search path of each pod, by its address.
+    pub(crate) searches: HashMap<IpAddr, SearchPath>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -40,7 +40,7 @@ pub(crate) struct ServiceEntry {
 pub(crate) enum ServiceKind {
     ClusterIps(Vec<IpAddr>),
     Headless,
-    /// Another name.
+    /// The target of an ExternalName Service.
     External(String),
 }
 
@@ -55,9 +55,9 @@ pub(crate) struct Port {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct EndpointEntry {
     pub(crate) address: IpAddr,
-    /// Its own, or its address with dashes.
+    /// The endpoint's hostname, or its address with dashes.
     pub(crate) hostname: String,
-    /// Those of the slice: there may be thousands, and as many endpoints.
+    /// Shared by the slice's endpoints: there may be thousands of both.
     pub(crate) ports: Arc<[Port]>,
 }
 
@@ -78,8 +78,8 @@ pub(crate) enum Update {
         new: Option<Slice>,
     },
     Pod {
-        old: Option<PodSearches>,
-        new: Option<PodSearches>,
+        old: Option<PodSearchPath>,
+        new: Option<PodSearchPath>,
     },
 }
 
@@ -92,7 +92,7 @@ pub(crate) struct Slice {
     endpoints: Vec<(IpAddr, String)>,
 }
 
-type PodSearches = (Vec<IpAddr>, Searches);
+type PodSearchPath = (Vec<IpAddr>, SearchPath);
 
 impl Update {
     pub(crate) fn service(namespace: &str, name: &str, service: Option<&Service>) -> Update {
@@ -105,7 +105,7 @@ impl Update {
 
     /// Returns `None` when neither the addresses nor the search path have changed.
     pub(crate) fn pod(old: Option<&Pod>, new: Option<&Pod>) -> Option<Update> {
-        let reduce = |pod: &Pod| Some((addresses(pod), Searches::of(pod)?)).filter(|(ips, _)| !ips.is_empty());
+        let reduce = |pod: &Pod| Some((addresses(pod), SearchPath::of(pod)?)).filter(|(ips, _)| !ips.is_empty());
         let (old, new) = (old.and_then(reduce), new.and_then(reduce));
         (old != new).then_some(Update::Pod { old, new })
     }
@@ -202,7 +202,7 @@ impl Index {
         }
     }
 
-    fn replace_pod(&mut self, old: Option<PodSearches>, new: Option<PodSearches>) {
+    fn replace_pod(&mut self, old: Option<PodSearchPath>, new: Option<PodSearchPath>) {
         if let Some((ips, searches)) = old {
             for ip in ips {
                 if self.searches.get(&ip) == Some(&searches) {
@@ -226,7 +226,7 @@ impl Index {
         slices.filter_map(|entries| entries.first()).flat_map(|entry| entry.ports.iter())
     }
 
-    /// Service and host name of an endpoint's address.
+    /// The Services and hostnames of an endpoint address.
     pub(crate) fn endpoint_names(&self, address: &IpAddr) -> impl Iterator<Item = &(Key, String)> {
         self.by_endpoint.get(address).into_iter().flat_map(BTreeMap::keys)
     }
@@ -237,7 +237,7 @@ fn addresses(pod: &Pod) -> Vec<IpAddr> {
     if matches!(status.phase.as_deref(), Some("Succeeded" | "Failed")) {
         return Vec::new();
     }
-    status.pod_ips.iter().flatten().filter_map(|one| one.ip.parse().ok()).collect()
+    status.pod_ips.iter().flatten().filter_map(|pod_ip| pod_ip.ip.parse().ok()).collect()
 }
 
 fn service_entry(service: &Service) -> Option<ServiceEntry> {
@@ -250,9 +250,9 @@ fn service_entry(service: &Service) -> Option<ServiceEntry> {
     let kind = if spec.type_.as_deref() == Some("ExternalName") {
         ServiceKind::External(spec.external_name.clone()?)
     } else {
-        let several = spec.cluster_ips.as_deref().unwrap_or_default();
-        let first = spec.cluster_ip.iter().filter(|_| several.is_empty());
-        let texts: Vec<&String> = several.iter().chain(first).collect();
+        let cluster_ips_field = spec.cluster_ips.as_deref().unwrap_or_default();
+        let first = spec.cluster_ip.iter().filter(|_| cluster_ips_field.is_empty());
+        let texts: Vec<&String> = cluster_ips_field.iter().chain(first).collect();
         let ips: Vec<IpAddr> = texts.iter().filter_map(|text| text.parse().ok()).collect();
         match texts.first().map(|text| text.as_str()) {
             Some("None") => ServiceKind::Headless,
@@ -262,7 +262,7 @@ fn service_entry(service: &Service) -> Option<ServiceEntry> {
     Some(ServiceEntry { kind, ports: ports.collect() })
 }
 
-/// The Service of a slice, and the slice's name.
+/// Returns the slice's Service and the slice's name.
 fn owner(slice: &EndpointSlice) -> Option<(Key, String)> {
     let service = slice.metadata.labels.as_ref()?.get(LABEL_SERVICE_NAME)?;
     let namespace = slice.metadata.namespace.clone().unwrap_or_default();
@@ -280,7 +280,7 @@ fn reduce_slice(slice: &EndpointSlice) -> Option<Slice> {
     Some(Slice { service, name, ports: ports.collect(), endpoints: ready.flat_map(hostnames).collect() })
 }
 
-/// The slices of a Service that publishes addresses which are not ready say that they are.
+/// With `publishNotReadyAddresses`, the slices mark every endpoint as ready.
 fn is_ready(endpoint: &Endpoint) -> bool {
     endpoint.conditions.as_ref().and_then(|conditions| conditions.ready).unwrap_or(true)
 }

@@ -1,85 +1,85 @@
-//! Queries read, responses written.
+//! Parses queries and encodes responses.
 
 use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query, ResponseCode};
 use hickory_proto::rr::{DNSClass, Record, RecordType};
 
-/// What a UDP response may be at most without EDNS (RFC 1035).
+/// Maximum size of a UDP response without EDNS (RFC 1035).
 const UDP_BYTES_PLAIN: u16 = 512;
-/// What we announce and send at most by UDP: no fragments on any path (DNS flag day 2020).
+/// Maximum size of a UDP response with EDNS, which avoids fragmentation on any path (DNS flag day 2020).
 const UDP_BYTES_MAX: u16 = 1232;
-/// A TCP message is counted by 16 bits.
+/// The length prefix of a TCP message has 16 bits.
 const TCP_BYTES_MAX: usize = u16::MAX as usize;
-/// A record of the shortest name, without data.
+/// The size of a record with the shortest name and no data.
 const RECORD_BYTES_MIN: usize = 11;
 
-/// How the query came, which says how long its response may be.
+/// The transport of a query, which limits the size of its response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Via {
+pub(crate) enum Transport {
     Udp,
     Tcp,
 }
 
-/// A query that can be answered.
+/// A valid query.
 #[derive(Debug, Clone)]
 pub(crate) struct Request {
     pub(crate) message: Message,
     pub(crate) query: Query,
-    pub(crate) via: Via,
+    pub(crate) transport: Transport,
 }
 
-/// What to do with bytes that came in.
+/// The result of parsing a received message.
 #[derive(Debug)]
-pub(crate) enum Read {
+pub(crate) enum Parsed {
     Request(Box<Request>),
-    /// This is the response already.
-    Refuse(Vec<u8>),
-    /// Nothing is answered: it is no query, or nobody could make sense of an answer.
+    /// An encoded error response.
+    Reject(Vec<u8>),
+    /// No response is sent: the message is not a query, or too short to respond to.
     Ignore,
 }
 
-/// Reads a query; what we do not speak is refused here.
-pub(crate) fn read(bytes: &[u8], via: Via) -> Read {
+/// Parses a query, and rejects what the server does not support.
+pub(crate) fn parse(bytes: &[u8], transport: Transport) -> Parsed {
     let message = match Message::from_vec(bytes) {
         Ok(message) => message,
         Err(_) => return malformed(bytes),
     };
     if message.metadata.message_type != MessageType::Query {
-        return Read::Ignore;
+        return Parsed::Ignore;
     }
     if message.metadata.op_code != OpCode::Query {
-        return refuse(&message, ResponseCode::NotImp, via);
+        return reject(&message, ResponseCode::NotImp, transport);
     }
     if message.edns.as_ref().is_some_and(|edns| edns.version() != 0) {
-        return refuse(&message, ResponseCode::BADVERS, via);
+        return reject(&message, ResponseCode::BADVERS, transport);
     }
-    let [query] = message.queries.as_slice() else { return refuse(&message, ResponseCode::FormErr, via) };
+    let [query] = message.queries.as_slice() else { return reject(&message, ResponseCode::FormErr, transport) };
     let transfer = matches!(query.query_type, RecordType::AXFR | RecordType::IXFR);
     if query.query_class != DNSClass::IN || transfer {
-        return refuse(&message, ResponseCode::Refused, via);
+        return reject(&message, ResponseCode::Refused, transport);
     }
     let query = query.clone();
-    Read::Request(Box::new(Request { message, query, via }))
+    Parsed::Request(Box::new(Request { message, query, transport }))
 }
 
-/// With an id and the bit of a query, FORMERR helps whoever sent it.
-fn malformed(bytes: &[u8]) -> Read {
-    let (Some([a, b]), Some(flags)) = (bytes.first_chunk::<2>(), bytes.get(2)) else { return Read::Ignore };
+/// Responds with FORMERR if the message has a whole header and is a query.
+fn malformed(bytes: &[u8]) -> Parsed {
+    let (Some([a, b]), Some(flags)) = (bytes.first_chunk::<2>(), bytes.get(2)) else { return Parsed::Ignore };
     const RESPONSE: u8 = 0x80;
     if bytes.len() < 12 || flags & RESPONSE != 0 {
-        return Read::Ignore;
+        return Parsed::Ignore;
     }
     let message = Message::error_msg(u16::from_be_bytes([*a, *b]), OpCode::Query, ResponseCode::FormErr);
-    message.to_vec().map_or(Read::Ignore, Read::Refuse)
+    message.to_vec().map_or(Parsed::Ignore, Parsed::Reject)
 }
 
-fn refuse(message: &Message, code: ResponseCode, via: Via) -> Read {
-    let mut response = skeleton(message);
+fn reject(message: &Message, code: ResponseCode, transport: Transport) -> Parsed {
+    let mut response = empty_response(message);
     response.metadata.response_code = code;
-    encode(response, message, via).map_or(Read::Ignore, Read::Refuse)
+    encode(response, message, transport).map_or(Parsed::Ignore, Parsed::Reject)
 }
 
 /// A response without records.
-fn skeleton(request: &Message) -> Message {
+fn empty_response(request: &Message) -> Message {
     let mut response = Message::response(request.metadata.id, request.metadata.op_code);
     response.metadata.recursion_desired = request.metadata.recursion_desired;
     response.metadata.checking_disabled = request.metadata.checking_disabled;
@@ -104,7 +104,7 @@ pub(crate) struct Sections {
     pub(crate) additionals: Vec<Record>,
 }
 
-/// A response code with a default, which is that all is well.
+/// A response code that defaults to NOERROR.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Code(pub(crate) ResponseCode);
 
@@ -115,15 +115,15 @@ impl Default for Code {
 }
 
 impl Request {
-    /// The response, cut to what the client takes. `None` only when it cannot be encoded at all.
+    /// Encodes the response, truncated to the size that the client accepts. Returns `None` if encoding fails.
     pub(crate) fn respond(&self, sections: Sections) -> Option<Vec<u8>> {
-        let mut response = skeleton(&self.message);
+        let mut response = empty_response(&self.message);
         response.metadata.response_code = sections.code.0;
         response.metadata.authoritative = sections.authoritative;
         response.answers = sections.answers;
         response.authorities = sections.authorities;
         response.additionals = sections.additionals;
-        encode(response, &self.message, self.via)
+        encode(response, &self.message, self.transport)
     }
 
     pub(crate) fn fail(&self) -> Option<Vec<u8>> {
@@ -135,21 +135,21 @@ impl Request {
     }
 }
 
-fn bytes_max(request: &Message, via: Via) -> usize {
-    match (via, &request.edns) {
-        (Via::Tcp, _) => TCP_BYTES_MAX,
-        (Via::Udp, None) => UDP_BYTES_PLAIN.into(),
-        (Via::Udp, Some(edns)) => edns.max_payload().clamp(UDP_BYTES_PLAIN, UDP_BYTES_MAX).into(),
+fn bytes_max(request: &Message, transport: Transport) -> usize {
+    match (transport, &request.edns) {
+        (Transport::Tcp, _) => TCP_BYTES_MAX,
+        (Transport::Udp, None) => UDP_BYTES_PLAIN.into(),
+        (Transport::Udp, Some(edns)) => edns.max_payload().clamp(UDP_BYTES_PLAIN, UDP_BYTES_MAX).into(),
     }
 }
 
-/// Too long a response loses its additional records first, which nobody misses; then, marked as truncated, as many
-/// answers as it must.
-fn encode(mut response: Message, request: &Message, via: Via) -> Option<Vec<u8>> {
-    let bytes_max = bytes_max(request, via);
-    let whole = response.to_vec().ok()?;
-    if whole.len() <= bytes_max {
-        return Some(whole);
+/// A response that is too long first loses its additional records, which are optional. If that is not enough, it is
+/// marked as truncated and keeps as many answers as fit.
+fn encode(mut response: Message, request: &Message, transport: Transport) -> Option<Vec<u8>> {
+    let bytes_max = bytes_max(request, transport);
+    let encoded = response.to_vec().ok()?;
+    if encoded.len() <= bytes_max {
+        return Some(encoded);
     }
     response.additionals.clear();
     let answers = std::mem::take(&mut response.answers);

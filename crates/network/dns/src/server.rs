@@ -1,4 +1,4 @@
-//! Queries in, responses out, by UDP and TCP.
+//! Serves queries over UDP and TCP.
 
 use std::collections::VecDeque;
 use std::net::{IpAddr, SocketAddr};
@@ -17,33 +17,33 @@ use tokio_util::task::TaskTracker;
 use crate::cache::Question;
 use crate::forward::Forwarder;
 use crate::index::Index;
-use crate::lookup::{Found, Zone};
-use crate::message::{self, Code, Read, Request, Sections, Via};
+use crate::lookup::{Lookup, Zone};
+use crate::message::{self, Code, Parsed, Request, Sections, Transport};
 use crate::metrics::Metrics;
-use crate::places::Places;
 use crate::resolv::UpstreamConfig;
+use crate::semaphore::FairSemaphore;
 use crate::{Config, Error};
 
-/// UDP queries that may wait for an upstream server at a time; whose share is used up is told to try later.
+/// UDP queries that may wait for an upstream server at a time. A client over its share gets SERVFAIL.
 const FORWARDED_MAX: usize = 4096;
-/// TCP connections at a time; whose share is used up is hung up on.
+/// Concurrent TCP connections. A client over its share is disconnected.
 const CONNECTIONS_MAX: usize = 1024;
-/// How long a TCP connection may say nothing (RFC 7766 recommends a few seconds).
+/// Idle timeout of a TCP connection (RFC 7766 recommends a few seconds).
 const CONNECTION_IDLE_MAX: Duration = Duration::from_secs(10);
-/// CNAMEs followed within the cluster for one question.
-const ALIASES_MAX: usize = 8;
-/// What a query may be at most.
+/// CNAMEs followed within the cluster for one query.
+const CNAMES_MAX: usize = 8;
+/// Maximum size of a query.
 const QUERY_BYTES_MAX: usize = 4096;
 
 /// Answers queries from an index, and from upstream servers.
 pub struct Server {
     zone: Zone,
     index: RwLock<Index>,
-    /// The index holds what there is; before that nothing is said about the cluster.
+    /// Whether the initial state is loaded. Until then, cluster names get SERVFAIL.
     complete: AtomicBool,
     forwarder: Arc<Forwarder>,
-    forwarded: Places,
-    connections: Places,
+    forwarded: FairSemaphore,
+    connections: FairSemaphore,
     rotation: AtomicUsize,
     metrics: Metrics,
     stopping: CancellationToken,
@@ -51,12 +51,12 @@ pub struct Server {
     tasks: TaskTracker,
 }
 
-/// What is to be sent, or who must be asked first.
+/// The next step in answering a query.
 enum Step {
     Respond(Option<Vec<u8>>),
-    /// The answer of the upstream servers to this comes after these records.
-    Ask(Vec<Record>, Question),
-    /// The first of these names that exists is what a pod meant; its server may know the foremost.
+    /// Forward the question, and append the upstream response to these CNAME records.
+    Forward(Vec<Record>, Question),
+    /// Answer with the first of these names that exists. The first one must be forwarded.
     Search(VecDeque<Name>),
 }
 
@@ -68,8 +68,8 @@ impl Server {
             index: RwLock::default(),
             complete: AtomicBool::new(false),
             forwarder: Arc::new(Forwarder::new(upstream)),
-            forwarded: Places::new(FORWARDED_MAX),
-            connections: Places::new(CONNECTIONS_MAX),
+            forwarded: FairSemaphore::new(FORWARDED_MAX),
+            connections: FairSemaphore::new(CONNECTIONS_MAX),
             rotation: AtomicUsize::new(0),
             metrics: Metrics::default(),
             stopping: CancellationToken::new(),
@@ -77,12 +77,12 @@ impl Server {
         }))
     }
 
-    /// Changes what there is in the cluster.
+    /// Modifies the index.
     pub fn update(&self, change: impl FnOnce(&mut Index)) {
         change(&mut self.index.write().unwrap_or_else(PoisonError::into_inner));
     }
 
-    /// From now on, what is not in the index does not exist.
+    /// Marks the index as complete: names that are not in it get NXDOMAIN.
     pub fn set_complete(&self) {
         self.complete.store(true, Ordering::Release);
     }
@@ -92,7 +92,7 @@ impl Server {
         self.complete.load(Ordering::Acquire)
     }
 
-    /// What monitors read.
+    /// Renders the metrics in Prometheus text format.
     pub fn metrics(&self) -> String {
         self.metrics.render(self.forwarder.cache_entries())
     }
@@ -108,39 +108,43 @@ impl Server {
         self.tasks.wait().await;
     }
 
-    fn lookup(&self, request: &Request, name: &Name) -> Found {
+    fn lookup(&self, request: &Request, name: &Name) -> Lookup {
         let index = self.index.read().unwrap_or_else(PoisonError::into_inner);
         self.zone.lookup(&index, name, request.query.query_type)
     }
 
-    fn step(&self, request: &Request, by: IpAddr) -> Step {
-        self.metrics.asked(request.via, by, request.query.query_type);
+    fn step(&self, request: &Request, client: IpAddr) -> Step {
+        self.metrics.record_request(request.transport, client, request.query.query_type);
         let name = &request.query.name;
-        match self.meant(name, by) {
+        match self.search_candidates(name, client) {
             Some(names) if self.is_complete() => self.search(request, names),
             _ => self.follow(request, name.clone(), Vec::new()),
         }
     }
 
-    /// What a pod may have meant by a name that its resolver has completed.
-    fn meant(&self, name: &Name, by: IpAddr) -> Option<VecDeque<Name>> {
+    /// Returns the remaining candidates, if the client is a pod and the name ends in its first search domain.
+    fn search_candidates(&self, name: &Name, client: IpAddr) -> Option<VecDeque<Name>> {
         if !self.zone.origin().zone_of(name) {
             return None;
         }
         let index = self.index.read().unwrap_or_else(PoisonError::into_inner);
-        index.searches.get(&by.to_canonical())?.after(name, self.zone.origin(), &self.forwarder.conf().searches)
+        index.searches.get(&client.to_canonical())?.remaining_candidates(
+            name,
+            self.zone.origin(),
+            &self.forwarder.conf().searches,
+        )
     }
 
     fn search(&self, request: &Request, mut names: VecDeque<Name>) -> Step {
         while let Some(name) = names.pop_front() {
             match self.lookup(request, &name) {
-                Found::NoName => {}
-                Found::Elsewhere => {
+                Lookup::NxDomain => {}
+                Lookup::External => {
                     names.push_front(name);
                     return Step::Search(names);
                 }
                 _ => {
-                    self.metrics.searched();
+                    self.metrics.record_autopath();
                     let alias = self.zone.alias(&request.query.name, &name);
                     return self.follow(request, name, vec![alias]);
                 }
@@ -149,25 +153,25 @@ impl Server {
         Step::Respond(self.negative(request, ResponseCode::NXDomain, Vec::new()))
     }
 
-    /// `aliases` have led to `name`.
+    /// Resolves `name`, following CNAMEs. `aliases` are the CNAME records that led to it.
     fn follow(&self, request: &Request, mut name: Name, mut aliases: Vec<Record>) -> Step {
         let kind = request.query.query_type;
-        for _ in 0..=ALIASES_MAX {
+        for _ in 0..=CNAMES_MAX {
             match self.lookup(request, &name) {
-                Found::Elsewhere => return Step::Ask(aliases, question(request, &name)),
+                Lookup::External => return Step::Forward(aliases, question(request, &name)),
                 _ if !self.is_complete() => return Step::Respond(request.fail()),
-                Found::Alias(record, target) => {
+                Lookup::Alias(record, target) => {
                     aliases.push(*record);
                     if kind == RecordType::CNAME {
                         return Step::Respond(self.respond(request, aliases, Vec::new()));
                     }
                     name = target;
                 }
-                Found::NoName => return Step::Respond(self.negative(request, ResponseCode::NXDomain, aliases)),
-                Found::Records { answers, .. } if answers.is_empty() => {
+                Lookup::NxDomain => return Step::Respond(self.negative(request, ResponseCode::NXDomain, aliases)),
+                Lookup::Records { answers, .. } if answers.is_empty() => {
                     return Step::Respond(self.negative(request, ResponseCode::NoError, aliases));
                 }
-                Found::Records { mut answers, additionals } => {
+                Lookup::Records { mut answers, additionals } => {
                     self.rotate(&mut answers);
                     aliases.extend(answers);
                     return Step::Respond(self.respond(request, aliases, additionals));
@@ -177,7 +181,7 @@ impl Server {
         Step::Respond(request.fail())
     }
 
-    /// Clients take the first address: each is first in its turn.
+    /// Round robin, because clients use the first address.
     fn rotate(&self, answers: &mut [Record]) {
         if answers.len() > 1 {
             let turn = self.rotation.fetch_add(1, Ordering::Relaxed);
@@ -199,70 +203,71 @@ impl Server {
         })
     }
 
-    /// The response, or whom it has to wait for.
-    fn at_once(&self, request: &Request, step: Step) -> ControlFlow<Vec<u8>, Step> {
+    /// Returns the response if no upstream query is needed, otherwise the pending step.
+    fn try_without_upstream(&self, request: &Request, step: Step) -> ControlFlow<Vec<u8>, Step> {
         match step {
             Step::Respond(response) => ControlFlow::Break(response.unwrap_or_default()),
-            Step::Ask(aliases, question) => match self.forwarder.cached(&question) {
+            Step::Forward(aliases, question) => match self.forwarder.cached(&question) {
                 Some(sections) => {
                     self.metrics.cache(true);
-                    ControlFlow::Break(request.respond(after_aliases(aliases, sections)).unwrap_or_default())
+                    ControlFlow::Break(request.respond(prepend_aliases(aliases, sections)).unwrap_or_default())
                 }
-                None => ControlFlow::Continue(Step::Ask(aliases, question)),
+                None => ControlFlow::Continue(Step::Forward(aliases, question)),
             },
             Step::Search(names) => {
-                let known = names.front().and_then(|name| {
+                let cached = names.front().and_then(|name| {
                     let sections = self.forwarder.cached(&question(request, name))?;
-                    self.found(request, name, sections, names.len() == 1)
+                    self.candidate_response(request, name, sections, names.len() == 1)
                 });
-                known.map_or(ControlFlow::Continue(Step::Search(names)), ControlFlow::Break)
+                cached.map_or(ControlFlow::Continue(Step::Search(names)), ControlFlow::Break)
             }
         }
     }
 
-    /// Asks the upstream servers as long as it takes.
+    /// Completes the response, with as many upstream queries as it takes.
     async fn finish(&self, request: &Request, mut step: Step) -> Option<Vec<u8>> {
         loop {
             let mut names = match step {
                 Step::Respond(response) => return response,
-                Step::Ask(aliases, question) => {
+                Step::Forward(aliases, question) => {
                     self.metrics.cache(false);
                     return match self.forwarder.resolve(question).await {
-                        Some(sections) => request.respond(after_aliases(aliases, sections)),
+                        Some(sections) => request.respond(prepend_aliases(aliases, sections)),
                         None => request.fail(),
                     };
                 }
                 Step::Search(names) => names,
             };
             let name = names.pop_front()?;
-            // Without an answer the pod's resolver goes on by itself.
+            // After NXDOMAIN the pod's resolver walks the rest of the search path itself.
             let Some(sections) = self.forwarder.resolve(question(request, &name)).await else {
                 return self.negative(request, ResponseCode::NXDomain, Vec::new());
             };
-            if let Some(response) = self.found(request, &name, sections, names.is_empty()) {
+            if let Some(response) = self.candidate_response(request, &name, sections, names.is_empty()) {
                 return Some(response);
             }
             step = self.search(request, names);
         }
     }
 
-    /// The response, if a name that a pod may have meant exists. Resolvers go on where it has no record, up to the last.
-    fn found(&self, request: &Request, name: &Name, sections: Sections, last: bool) -> Option<Vec<u8>> {
+    /// Returns the response if the candidate exists. Like a resolver, skips a candidate without records unless it is
+    /// the last.
+    fn candidate_response(&self, request: &Request, name: &Name, sections: Sections, last: bool) -> Option<Vec<u8>> {
         if sections.code.0 != ResponseCode::NoError || (sections.answers.is_empty() && !last) {
             return None;
         }
-        self.metrics.searched();
-        request.respond(after_aliases(vec![self.zone.alias(&request.query.name, name)], sections))
+        self.metrics.record_autopath();
+        request.respond(prepend_aliases(vec![self.zone.alias(&request.query.name, name)], sections))
     }
 
-    /// Answers on a UDP socket until it is dropped.
+    /// Serves a UDP socket until the server stops.
     pub async fn serve_udp(self: Arc<Self>, socket: UdpSocket) {
         let socket = Arc::new(socket);
         let mut buffer = [0; QUERY_BYTES_MAX];
         while let Some(received) = self.stopping.run_until_cancelled(socket.recv_from(&mut buffer)).await {
             let (size, peer) = match received {
                 Ok(received) => received,
-                // An ICMP error to an earlier answer; nothing is wrong with the socket.
+                // An ICMP error for an earlier response; the socket is fine.
                 Err(_) => continue,
             };
             let Some(bytes) = buffer.get(..size) else { continue };
@@ -271,62 +276,62 @@ impl Server {
     }
 
     async fn handle_datagram(self: &Arc<Self>, socket: &Arc<UdpSocket>, bytes: &[u8], peer: SocketAddr) {
-        let began = Instant::now();
-        let request = match message::read(bytes, Via::Udp) {
-            Read::Request(request) => request,
-            Read::Refuse(response) => return send(socket, &response, peer).await,
-            Read::Ignore => return,
+        let start = Instant::now();
+        let request = match message::parse(bytes, Transport::Udp) {
+            Parsed::Request(request) => request,
+            Parsed::Reject(response) => return send(socket, &response, peer).await,
+            Parsed::Ignore => return,
         };
-        let step = match self.at_once(&request, self.step(&request, peer.ip())) {
+        let step = match self.try_without_upstream(&request, self.step(&request, peer.ip())) {
             ControlFlow::Continue(step) => step,
             ControlFlow::Break(response) => {
-                self.metrics.answered(&response, began);
+                self.metrics.record_response(&response, start);
                 return send(socket, &response, peer).await;
             }
         };
-        let Some(place) = self.forwarded.take(peer.ip()) else {
+        let Some(permit) = self.forwarded.take(peer.ip()) else {
             return send(socket, &request.fail().unwrap_or_default(), peer).await;
         };
         let (server, socket) = (self.clone(), socket.clone());
         self.tasks.spawn(async move {
             let response = server.finish(&request, step).await.unwrap_or_default();
-            server.metrics.answered(&response, began);
+            server.metrics.record_response(&response, start);
             send(&socket, &response, peer).await;
-            drop(place);
+            drop(permit);
         });
     }
 
-    /// Answers on connections of a TCP listener until it is dropped.
+    /// Serves the connections of a TCP listener until the server stops.
     pub async fn serve_tcp(self: Arc<Self>, listener: TcpListener) {
         while let Some(accepted) = self.stopping.run_until_cancelled(listener.accept()).await {
             let Ok((stream, peer)) = accepted else {
                 tokio::time::sleep(Duration::from_millis(10)).await;
                 continue;
             };
-            let Some(place) = self.connections.take(peer.ip()) else { continue };
+            let Some(permit) = self.connections.take(peer.ip()) else { continue };
             let server = self.clone();
             self.tasks.spawn(async move {
-                // A client that goes away is no error of ours.
+                // A client may disconnect at any time.
                 let _ = server.serve_connection(stream, peer.ip()).await;
-                drop(place);
+                drop(permit);
             });
         }
     }
 
-    async fn serve_connection(&self, mut stream: TcpStream, by: IpAddr) -> std::io::Result<()> {
+    async fn serve_connection(&self, mut stream: TcpStream, client: IpAddr) -> std::io::Result<()> {
         loop {
             let Ok(bytes) = tokio::time::timeout(CONNECTION_IDLE_MAX, read_frame(&mut stream)).await else {
                 return Ok(());
             };
             let bytes = bytes?;
-            let began = Instant::now();
-            let response = match message::read(&bytes, Via::Tcp) {
-                Read::Request(request) => self.finish(&request, self.step(&request, by)).await,
-                Read::Refuse(response) => Some(response),
-                Read::Ignore => None,
+            let start = Instant::now();
+            let response = match message::parse(&bytes, Transport::Tcp) {
+                Parsed::Request(request) => self.finish(&request, self.step(&request, client)).await,
+                Parsed::Reject(response) => Some(response),
+                Parsed::Ignore => None,
             };
             let Some(response) = response else { return Ok(()) };
-            self.metrics.answered(&response, began);
+            self.metrics.record_response(&response, start);
             let length = u16::try_from(response.len()).map_err(std::io::Error::other)?;
             let mut frame = length.to_be_bytes().to_vec();
             frame.extend(response);
@@ -354,7 +359,7 @@ async fn read_frame(stream: &mut TcpStream) -> std::io::Result<Vec<u8>> {
 
 async fn send(socket: &UdpSocket, response: &[u8], peer: SocketAddr) {
     if !response.is_empty() {
-        // Whoever does not get it asks again.
+        // The client retries if the response is lost.
         let _ = socket.send_to(response, peer).await;
     }
 }
@@ -368,7 +373,7 @@ fn question(request: &Request, name: &Name) -> Question {
     }
 }
 
-fn after_aliases(mut aliases: Vec<Record>, mut sections: Sections) -> Sections {
+fn prepend_aliases(mut aliases: Vec<Record>, mut sections: Sections) -> Sections {
     if !aliases.is_empty() {
         aliases.append(&mut sections.answers);
         sections.answers = aliases;

@@ -1,4 +1,4 @@
-//! The Service through which cluster DNS is found.
+//! The `kube-dns` Service and its EndpointSlice.
 
 use std::net::IpAddr;
 
@@ -11,32 +11,32 @@ use coracle_json::{Value, json};
 use crate::Error;
 
 const NAMESPACE: &str = "kube-system";
-/// Source: the name that every installer gives it and that tools look for.
+/// Source: the name that every installer uses and that tools look for.
 const NAME: &str = "kube-dns";
 
-/// Where cluster DNS is.
+/// The desired state of the `kube-dns` Service.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DnsService {
-    /// What pods have in their resolv.conf: usually the tenth of the Service CIDR.
+    /// The name server in pods' resolv.conf: usually the tenth address of the service CIDR.
     pub cluster_ip: IpAddr,
-    /// Where the server listens. All of the family of `cluster_ip`.
+    /// The server's addresses, all in the family of `cluster_ip`.
     pub endpoints: Vec<IpAddr>,
     pub endpoint_port: u16,
     pub monitor_port: u16,
-    /// The node whose server that is.
+    /// The node that the server runs on.
     pub node_name: String,
 }
 
-/// Makes the Service and its slice, or brings them to what is wanted.
-pub async fn ensure_service(client: &Client, wanted: &DnsService) -> Result<(), Error> {
+/// Creates the Service and its EndpointSlice, or updates them if they differ.
+pub async fn ensure_service(client: &Client, desired: &DnsService) -> Result<(), Error> {
     let failed = |source| Error::Service { name: format!("{NAMESPACE}/{NAME}"), source };
-    ensure(&Api::<Service>::namespaced(client, NAMESPACE), &service(wanted), keep_assigned).await.map_err(failed)?;
+    ensure(&Api::<Service>::namespaced(client, NAMESPACE), &service(desired), keep_assigned).await.map_err(failed)?;
     let slices = Api::<EndpointSlice>::namespaced(client, NAMESPACE);
-    ensure(&slices, &slice(wanted), |_, _| {}).await.map_err(failed)
+    ensure(&slices, &slice(desired), |_, _| {}).await.map_err(failed)
 }
 
-fn service(wanted: &DnsService) -> Value {
-    let ip = wanted.cluster_ip.to_string();
+fn service(desired: &DnsService) -> Value {
+    let ip = desired.cluster_ip.to_string();
     json!({
         "apiVersion": "v1",
         "kind": "Service",
@@ -54,22 +54,22 @@ fn service(wanted: &DnsService) -> Value {
             "clusterIP": ip,
             "clusterIPs": [ip],
             "ports": [
-                {"name": "dns", "protocol": "UDP", "port": 53, "targetPort": wanted.endpoint_port},
-                {"name": "dns-tcp", "protocol": "TCP", "port": 53, "targetPort": wanted.endpoint_port},
-                {"name": "metrics", "protocol": "TCP", "port": wanted.monitor_port, "targetPort": wanted.monitor_port},
+                {"name": "dns", "protocol": "UDP", "port": 53, "targetPort": desired.endpoint_port},
+                {"name": "dns-tcp", "protocol": "TCP", "port": 53, "targetPort": desired.endpoint_port},
+                {"name": "metrics", "protocol": "TCP", "port": desired.monitor_port, "targetPort": desired.monitor_port},
             ],
         },
     })
 }
 
-fn slice(wanted: &DnsService) -> Value {
-    let endpoints: Vec<Value> = wanted
+fn slice(desired: &DnsService) -> Value {
+    let endpoints: Vec<Value> = desired
         .endpoints
         .iter()
         .map(|address| {
             json!({
                 "addresses": [address.to_string()],
-                "nodeName": wanted.node_name,
+                "nodeName": desired.node_name,
                 "conditions": {"ready": true, "serving": true, "terminating": false},
             })
         })
@@ -78,43 +78,43 @@ fn slice(wanted: &DnsService) -> Value {
         "apiVersion": "discovery.k8s.io/v1",
         "kind": "EndpointSlice",
         "metadata": {
-            "name": format!("{NAME}-{}", wanted.node_name),
+            "name": format!("{NAME}-{}", desired.node_name),
             "namespace": NAMESPACE,
             "labels": {
                 "kubernetes.io/service-name": NAME,
                 "endpointslice.kubernetes.io/managed-by": "dns.coracle",
             },
         },
-        "addressType": if wanted.cluster_ip.is_ipv4() { "IPv4" } else { "IPv6" },
+        "addressType": if desired.cluster_ip.is_ipv4() { "IPv4" } else { "IPv6" },
         "endpoints": endpoints,
         "ports": [
-            {"name": "dns", "protocol": "UDP", "port": wanted.endpoint_port},
-            {"name": "dns-tcp", "protocol": "TCP", "port": wanted.endpoint_port},
-            {"name": "metrics", "protocol": "TCP", "port": wanted.monitor_port},
+            {"name": "dns", "protocol": "UDP", "port": desired.endpoint_port},
+            {"name": "dns-tcp", "protocol": "TCP", "port": desired.endpoint_port},
+            {"name": "metrics", "protocol": "TCP", "port": desired.monitor_port},
         ],
     })
 }
 
-/// What the server has put in stays, unless it is ours to say.
-fn keep_assigned(current: &Value, wanted: &mut Value) {
+/// Keeps the fields of the spec that the API server has set and that we do not specify.
+fn keep_assigned(current: &Value, desired: &mut Value) {
     let Some(spec) = current.get("spec").and_then(Value::as_object) else { return };
     for (field, value) in spec {
-        if wanted["spec"].get(field).is_none() {
-            wanted["spec"][field] = value.clone();
+        if desired["spec"].get(field).is_none() {
+            desired["spec"][field] = value.clone();
         }
     }
 }
 
 async fn ensure<K: Object>(
     api: &Api<K>,
-    wanted: &Value,
+    desired: &Value,
     merge: impl Fn(&Value, &mut Value),
 ) -> coracle_client::Result<()> {
-    let name = wanted["metadata"]["name"].as_str().unwrap_or_default();
+    let name = desired["metadata"]["name"].as_str().unwrap_or_default();
     let current = match api.dynamic().get(name).await {
         Ok(bytes) => coracle_json::from_slice::<Value>(&bytes).unwrap_or_default(),
         Err(error) if error.is_not_found() => {
-            let body = wanted.to_string().into_bytes();
+            let body = desired.to_string().into_bytes();
             let created = api.dynamic().create(body, &coracle_client::WriteParams::default()).await;
             return match created {
                 Err(error) if !error.is_already_exists() => Err(error),
@@ -123,7 +123,7 @@ async fn ensure<K: Object>(
         }
         Err(error) => return Err(error),
     };
-    let mut next = wanted.clone();
+    let mut next = desired.clone();
     merge(&current, &mut next);
     if contains(&current, &next) {
         return Ok(());
@@ -133,15 +133,15 @@ async fn ensure<K: Object>(
     api.dynamic().update(name, "", body, &coracle_client::WriteParams::default()).await.map(|_| ())
 }
 
-/// Whether all that is wanted is there; what else is there does not matter.
-fn contains(current: &Value, wanted: &Value) -> bool {
-    match (current, wanted) {
-        (Value::Object(current), Value::Object(wanted)) => {
-            wanted.iter().all(|(key, value)| current.get(key).is_some_and(|there| contains(there, value)))
+/// Whether `desired` is a subset of `current`.
+fn contains(current: &Value, desired: &Value) -> bool {
+    match (current, desired) {
+        (Value::Object(current), Value::Object(desired)) => {
+            desired.iter().all(|(key, value)| current.get(key).is_some_and(|actual| contains(actual, value)))
         }
-        (Value::Array(current), Value::Array(wanted)) => {
-            current.len() == wanted.len() && current.iter().zip(wanted).all(|(a, b)| contains(a, b))
+        (Value::Array(current), Value::Array(desired)) => {
+            current.len() == desired.len() && current.iter().zip(desired).all(|(a, b)| contains(a, b))
         }
-        (current, wanted) => current == wanted,
+        (current, desired) => current == desired,
     }
 }

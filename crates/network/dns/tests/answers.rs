@@ -1,4 +1,4 @@
-//! Questions over real sockets, answers as text.
+//! Queries over real sockets, with the responses compared as text.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 
-const LIMIT: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 fn service(name: &str, spec: coracle_json::Value) -> (String, Service) {
     let object = json!({"metadata": {"name": name, "namespace": "default"}, "spec": spec});
@@ -61,36 +61,36 @@ fn fill(server: &Server) {
     server.set_complete();
 }
 
-/// A server on a port of its own, with an upstream that counts what it is asked.
-struct World {
+/// A server on its own port, with an upstream server that counts queries.
+struct Fixture {
     address: SocketAddr,
-    asked: Arc<AtomicUsize>,
+    upstream_queries: Arc<AtomicUsize>,
     server: Arc<Server>,
 }
 
-impl World {
-    async fn new() -> World {
-        let asked = Arc::new(AtomicUsize::new(0));
-        let upstream = upstream(asked.clone()).await;
-        World::with(Upstreams::Fixed(vec![upstream]), asked).await
+impl Fixture {
+    async fn new() -> Fixture {
+        let upstream_queries = Arc::new(AtomicUsize::new(0));
+        let upstream = upstream(upstream_queries.clone()).await;
+        Fixture::with(Upstreams::Fixed(vec![upstream]), upstream_queries).await
     }
 
-    async fn with(upstreams: Upstreams, asked: Arc<AtomicUsize>) -> World {
+    async fn with(upstreams: Upstreams, upstream_queries: Arc<AtomicUsize>) -> Fixture {
         let (udp, tcp, address) = pair().await;
         let config = Config { listen: vec![address], upstreams, ..Config::default() };
         let server = Server::new(&config).expect("a server");
         tokio::spawn(server.clone().serve_udp(udp));
         tokio::spawn(server.clone().serve_tcp(tcp));
-        World { address, asked, server }
+        Fixture { address, upstream_queries, server }
     }
 
-    async fn ask(&self, name: &str, kind: RecordType) -> Message {
+    async fn resolve(&self, name: &str, kind: RecordType) -> Message {
         let query = query(name, kind);
-        Message::from_vec(&by_udp(self.address, &query.to_vec().expect("a query")).await).expect("a response")
+        Message::from_vec(&udp_exchange(self.address, &query.to_vec().expect("a query")).await).expect("a response")
     }
 }
 
-/// UDP and TCP at the same free port.
+/// Binds UDP and TCP to the same free port.
 async fn pair() -> (UdpSocket, TcpListener, SocketAddr) {
     loop {
         let tcp = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.expect("a port");
@@ -108,34 +108,34 @@ fn query(name: &str, kind: RecordType) -> Message {
     message
 }
 
-async fn by_udp(server: SocketAddr, query: &[u8]) -> Vec<u8> {
+async fn udp_exchange(server: SocketAddr, query: &[u8]) -> Vec<u8> {
     let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.expect("a port");
     socket.send_to(query, server).await.expect("sent");
     let mut buffer = vec![0; 65_535];
-    let received = tokio::time::timeout(LIMIT, socket.recv(&mut buffer)).await.expect("in time");
+    let received = tokio::time::timeout(TIMEOUT, socket.recv(&mut buffer)).await.expect("in time");
     buffer.truncate(received.expect("received"));
     buffer
 }
 
-async fn by_tcp(stream: &mut TcpStream, query: &[u8]) -> Vec<u8> {
+async fn tcp_exchange(stream: &mut TcpStream, query: &[u8]) -> Vec<u8> {
     stream.write_u16(query.len() as u16).await.expect("sent");
     stream.write_all(query).await.expect("sent");
-    let length = tokio::time::timeout(LIMIT, stream.read_u16()).await.expect("in time").expect("received");
+    let length = tokio::time::timeout(TIMEOUT, stream.read_u16()).await.expect("in time").expect("received");
     let mut bytes = vec![0; length.into()];
     stream.read_exact(&mut bytes).await.expect("received");
     bytes
 }
 
-/// `www.example.com` has an address, `many.example.com` a hundred, `slow.example.com` is never answered, nothing else
-/// exists.
-async fn upstream(asked: Arc<AtomicUsize>) -> SocketAddr {
+/// A mock upstream: `www.example.com` has one address, `many.example.com` a hundred, `slow.example.com` never gets a
+/// response, and no other name exists.
+async fn upstream(upstream_queries: Arc<AtomicUsize>) -> SocketAddr {
     let (udp, tcp, address) = pair().await;
-    let counter = asked.clone();
+    let counter = upstream_queries.clone();
     tokio::spawn(async move {
         let mut buffer = [0; 4096];
         while let Ok((size, peer)) = udp.recv_from(&mut buffer).await {
             counter.fetch_add(1, Ordering::SeqCst);
-            if let Some(response) = upstream_answer(&buffer[..size], true) {
+            if let Some(response) = upstream_response(&buffer[..size], true) {
                 udp.send_to(&response, peer).await.expect("sent");
             }
         }
@@ -145,7 +145,7 @@ async fn upstream(asked: Arc<AtomicUsize>) -> SocketAddr {
             let length = stream.read_u16().await.expect("a query");
             let mut bytes = vec![0; length.into()];
             stream.read_exact(&mut bytes).await.expect("a query");
-            let response = upstream_answer(&bytes, false).expect("an answer");
+            let response = upstream_response(&bytes, false).expect("a response");
             stream.write_u16(response.len() as u16).await.expect("sent");
             stream.write_all(&response).await.expect("sent");
         }
@@ -153,7 +153,7 @@ async fn upstream(asked: Arc<AtomicUsize>) -> SocketAddr {
     address
 }
 
-fn upstream_answer(bytes: &[u8], udp: bool) -> Option<Vec<u8>> {
+fn upstream_response(bytes: &[u8], udp: bool) -> Option<Vec<u8>> {
     let query = Message::from_vec(bytes).expect("a query");
     let name = query.queries[0].name.clone();
     let mut response = Message::response(query.metadata.id, OpCode::Query);
@@ -185,18 +185,18 @@ fn text(message: &Message) -> String {
     let sections =
         [("", &message.answers), ("authority ", &message.authorities), ("additional ", &message.additionals)];
     for (section, records) in sections {
-        let mut of_section: Vec<String> = records
+        let mut section_lines: Vec<String> = records
             .iter()
             .map(|record| format!("{section}{} {} {} {}", record.name, record.ttl, record.record_type(), record.data))
             .collect();
-        of_section.sort();
-        lines.extend(of_section);
+        section_lines.sort();
+        lines.extend(section_lines);
     }
     lines.join("\n")
 }
 
-async fn check(world: &World, name: &str, kind: RecordType, expect: Expect) {
-    let response = world.ask(name, kind).await;
+async fn check(fixture: &Fixture, name: &str, kind: RecordType, expect: Expect) {
+    let response = fixture.resolve(name, kind).await;
     assert_eq!(response.metadata.id, 4711);
     assert!(response.metadata.recursion_available && response.metadata.recursion_desired);
     expect.assert_eq(&text(&response));
@@ -204,10 +204,10 @@ async fn check(world: &World, name: &str, kind: RecordType, expect: Expect) {
 
 #[tokio::test]
 async fn services_have_addresses() {
-    let world = World::new().await;
-    fill(&world.server);
+    let fixture = Fixture::new().await;
+    fill(&fixture.server);
     check(
-        &world,
+        &fixture,
         "web.default.svc.cluster.local.",
         RecordType::A,
         expect![[r#"
@@ -216,7 +216,7 @@ async fn services_have_addresses() {
     )
     .await;
     check(
-        &world,
+        &fixture,
         "web.default.svc.cluster.local.",
         RecordType::AAAA,
         expect![[r#"
@@ -225,7 +225,7 @@ async fn services_have_addresses() {
     )
     .await;
     check(
-        &world,
+        &fixture,
         "WEB.Default.svc.Cluster.local.",
         RecordType::A,
         expect![[r#"
@@ -234,7 +234,7 @@ async fn services_have_addresses() {
     )
     .await;
     check(
-        &world,
+        &fixture,
         "web.default.svc.cluster.local.",
         RecordType::TXT,
         expect![[r#"
@@ -243,7 +243,7 @@ async fn services_have_addresses() {
     )
     .await;
     check(
-        &world,
+        &fixture,
         "db.default.svc.cluster.local.",
         RecordType::A,
         expect![[r#"
@@ -253,7 +253,7 @@ async fn services_have_addresses() {
     )
     .await;
     check(
-        &world,
+        &fixture,
         "empty.default.svc.cluster.local.",
         RecordType::A,
         expect![[r#"
@@ -265,10 +265,10 @@ async fn services_have_addresses() {
 
 #[tokio::test]
 async fn endpoints_and_pods_have_names() {
-    let world = World::new().await;
-    fill(&world.server);
+    let fixture = Fixture::new().await;
+    fill(&fixture.server);
     check(
-        &world,
+        &fixture,
         "db-0.db.default.svc.cluster.local.",
         RecordType::A,
         expect![[r#"
@@ -277,7 +277,7 @@ async fn endpoints_and_pods_have_names() {
     )
     .await;
     check(
-        &world,
+        &fixture,
         "10-244-0-6.db.default.svc.cluster.local.",
         RecordType::A,
         expect![[r#"
@@ -286,7 +286,7 @@ async fn endpoints_and_pods_have_names() {
     )
     .await;
     check(
-        &world,
+        &fixture,
         "10-244-0-9.db.default.svc.cluster.local.",
         RecordType::A,
         expect![[r#"
@@ -295,7 +295,7 @@ async fn endpoints_and_pods_have_names() {
     )
     .await;
     check(
-        &world,
+        &fixture,
         "10-244-0-5.default.pod.cluster.local.",
         RecordType::A,
         expect![[r#"
@@ -304,7 +304,7 @@ async fn endpoints_and_pods_have_names() {
     )
     .await;
     check(
-        &world,
+        &fixture,
         "fd00--5.default.pod.cluster.local.",
         RecordType::AAAA,
         expect![[r#"
@@ -313,7 +313,7 @@ async fn endpoints_and_pods_have_names() {
     )
     .await;
     check(
-        &world,
+        &fixture,
         "10-244-0-5.missing.pod.cluster.local.",
         RecordType::A,
         expect![[r#"
@@ -325,10 +325,10 @@ async fn endpoints_and_pods_have_names() {
 
 #[tokio::test]
 async fn named_ports_have_srv_records() {
-    let world = World::new().await;
-    fill(&world.server);
+    let fixture = Fixture::new().await;
+    fill(&fixture.server);
     check(
-        &world,
+        &fixture,
         "_http._tcp.web.default.svc.cluster.local.",
         RecordType::SRV,
         expect![[r#"
@@ -339,7 +339,7 @@ async fn named_ports_have_srv_records() {
     )
     .await;
     check(
-        &world,
+        &fixture,
         "_http._tcp.db.default.svc.cluster.local.",
         RecordType::SRV,
         expect![[r#"
@@ -351,7 +351,7 @@ async fn named_ports_have_srv_records() {
     )
     .await;
     check(
-        &world,
+        &fixture,
         "web.default.svc.cluster.local.",
         RecordType::SRV,
         expect![[r#"
@@ -363,7 +363,7 @@ async fn named_ports_have_srv_records() {
     )
     .await;
     check(
-        &world,
+        &fixture,
         "_http._udp.web.default.svc.cluster.local.",
         RecordType::SRV,
         expect![[r#"
@@ -372,7 +372,7 @@ async fn named_ports_have_srv_records() {
     )
     .await;
     check(
-        &world,
+        &fixture,
         "_tcp.web.default.svc.cluster.local.",
         RecordType::SRV,
         expect![[r#"
@@ -383,11 +383,11 @@ async fn named_ports_have_srv_records() {
 }
 
 #[tokio::test]
-async fn addresses_have_names() {
-    let world = World::new().await;
-    fill(&world.server);
+async fn serves_ptr_records() {
+    let fixture = Fixture::new().await;
+    fill(&fixture.server);
     check(
-        &world,
+        &fixture,
         "7.0.96.10.in-addr.arpa.",
         RecordType::PTR,
         expect![[r#"
@@ -396,7 +396,7 @@ async fn addresses_have_names() {
     )
     .await;
     check(
-        &world,
+        &fixture,
         "5.0.244.10.in-addr.arpa.",
         RecordType::PTR,
         expect![[r#"
@@ -406,11 +406,11 @@ async fn addresses_have_names() {
     )
     .await;
     let v6 = "7.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.d.f.ip6.arpa.";
-    check(&world, v6, RecordType::PTR, expect![[r#"
+    check(&fixture, v6, RecordType::PTR, expect![[r#"
         NoError authoritative
         7.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.d.f.ip6.arpa. 5 PTR web.default.svc.cluster.local."#]]).await;
     check(
-        &world,
+        &fixture,
         "1.2.0.192.in-addr.arpa.",
         RecordType::PTR,
         expect![[r#"
@@ -422,10 +422,10 @@ async fn addresses_have_names() {
 
 #[tokio::test]
 async fn external_names_are_aliases() {
-    let world = World::new().await;
-    fill(&world.server);
+    let fixture = Fixture::new().await;
+    fill(&fixture.server);
     check(
-        &world,
+        &fixture,
         "alias.default.svc.cluster.local.",
         RecordType::A,
         expect![[r#"
@@ -435,7 +435,7 @@ async fn external_names_are_aliases() {
     )
     .await;
     check(
-        &world,
+        &fixture,
         "outside.default.svc.cluster.local.",
         RecordType::A,
         expect![[r#"
@@ -445,7 +445,7 @@ async fn external_names_are_aliases() {
     )
     .await;
     check(
-        &world,
+        &fixture,
         "outside.default.svc.cluster.local.",
         RecordType::CNAME,
         expect![[r#"
@@ -454,7 +454,7 @@ async fn external_names_are_aliases() {
     )
     .await;
     check(
-        &world,
+        &fixture,
         "address.default.svc.cluster.local.",
         RecordType::A,
         expect![[r#"
@@ -465,11 +465,11 @@ async fn external_names_are_aliases() {
 }
 
 #[tokio::test]
-async fn the_zone_itself() {
-    let world = World::new().await;
-    fill(&world.server);
+async fn serves_zone_metadata() {
+    let fixture = Fixture::new().await;
+    fill(&fixture.server);
     check(
-        &world,
+        &fixture,
         "cluster.local.",
         RecordType::SOA,
         expect![[r#"
@@ -478,7 +478,7 @@ async fn the_zone_itself() {
     )
     .await;
     check(
-        &world,
+        &fixture,
         "cluster.local.",
         RecordType::NS,
         expect![[r#"
@@ -487,7 +487,7 @@ async fn the_zone_itself() {
     )
     .await;
     check(
-        &world,
+        &fixture,
         "dns-version.cluster.local.",
         RecordType::TXT,
         expect![[r#"
@@ -496,7 +496,7 @@ async fn the_zone_itself() {
     )
     .await;
     check(
-        &world,
+        &fixture,
         "svc.cluster.local.",
         RecordType::A,
         expect![[r#"
@@ -505,7 +505,7 @@ async fn the_zone_itself() {
     )
     .await;
     check(
-        &world,
+        &fixture,
         "default.svc.cluster.local.",
         RecordType::A,
         expect![[r#"
@@ -516,39 +516,39 @@ async fn the_zone_itself() {
     for missing in
         ["x.cluster.local.", "x.svc.cluster.local.", "x.default.svc.cluster.local.", "a.b.c.d.e.svc.cluster.local."]
     {
-        let response = world.ask(missing, RecordType::A).await;
+        let response = fixture.resolve(missing, RecordType::A).await;
         assert_eq!(response.metadata.response_code, ResponseCode::NXDomain, "{missing}");
     }
 }
 
 #[tokio::test]
-async fn what_changes_is_answered_at_once() {
-    let world = World::new().await;
-    let address = |world: World| async move {
-        let response = world.ask("web.default.svc.cluster.local.", RecordType::A).await;
-        (text(&response).replace('\n', " "), world)
+async fn index_changes_are_visible_immediately() {
+    let fixture = Fixture::new().await;
+    let address = |fixture: Fixture| async move {
+        let response = fixture.resolve("web.default.svc.cluster.local.", RecordType::A).await;
+        (text(&response).replace('\n', " "), fixture)
     };
-    let (before, world) = address(world).await;
-    assert_eq!(before, "ServFail", "nothing is said before all is known");
-    fill(&world.server);
-    world.server.update(|index| {
+    let (before, fixture) = address(fixture).await;
+    assert_eq!(before, "ServFail", "SERVFAIL until the index is complete");
+    fill(&fixture.server);
+    fixture.server.update(|index| {
         index.set_service("default", "web", Some(&service("web", json!({"clusterIP": "10.96.0.8"})).1));
     });
-    let (after, world) = address(world).await;
+    let (after, fixture) = address(fixture).await;
     assert_eq!(after, "NoError authoritative web.default.svc.cluster.local. 5 A 10.96.0.8");
-    world.server.update(|index| index.set_service("default", "web", None));
-    let (gone, world) = address(world).await;
-    assert!(gone.starts_with("NXDomain authoritative authority cluster.local. 5 SOA"), "{gone}");
-    let old = world.ask("7.0.96.10.in-addr.arpa.", RecordType::PTR).await;
+    fixture.server.update(|index| index.set_service("default", "web", None));
+    let (deleted, fixture) = address(fixture).await;
+    assert!(deleted.starts_with("NXDomain authoritative authority cluster.local. 5 SOA"), "{deleted}");
+    let old = fixture.resolve("7.0.96.10.in-addr.arpa.", RecordType::PTR).await;
     assert_eq!(old.metadata.response_code, ResponseCode::NXDomain);
 }
 
 #[tokio::test]
-async fn other_names_are_asked_for_once() {
-    let world = World::new().await;
-    fill(&world.server);
+async fn caches_and_coalesces_forwarded_queries() {
+    let fixture = Fixture::new().await;
+    fill(&fixture.server);
     check(
-        &world,
+        &fixture,
         "www.example.com.",
         RecordType::A,
         expect![[r#"
@@ -556,11 +556,11 @@ async fn other_names_are_asked_for_once() {
         www.example.com. 300 A 192.0.2.1"#]],
     )
     .await;
-    world.ask("WWW.example.com.", RecordType::A).await;
-    assert_eq!(world.asked.load(Ordering::SeqCst), 1, "the second time it is remembered");
-    world.ask("missing.example.com.", RecordType::A).await;
+    fixture.resolve("WWW.example.com.", RecordType::A).await;
+    assert_eq!(fixture.upstream_queries.load(Ordering::SeqCst), 1, "the second query is served from the cache");
+    fixture.resolve("missing.example.com.", RecordType::A).await;
     check(
-        &world,
+        &fixture,
         "missing.example.com.",
         RecordType::A,
         expect![[r#"
@@ -568,22 +568,22 @@ async fn other_names_are_asked_for_once() {
         authority . 900 SOA . . 1 1 1 1 900"#]],
     )
     .await;
-    assert_eq!(world.asked.load(Ordering::SeqCst), 2, "and that it does not exist too");
+    assert_eq!(fixture.upstream_queries.load(Ordering::SeqCst), 2, "NXDOMAIN is cached too");
     let (a, b, c) = tokio::join!(
-        world.ask("slow.example.com.", RecordType::A),
-        world.ask("slow.example.com.", RecordType::A),
-        world.ask("slow.example.com.", RecordType::A),
+        fixture.resolve("slow.example.com.", RecordType::A),
+        fixture.resolve("slow.example.com.", RecordType::A),
+        fixture.resolve("slow.example.com.", RecordType::A),
     );
     for response in [a, b, c] {
         assert_eq!(response.metadata.response_code, ResponseCode::ServFail);
     }
-    assert_eq!(world.asked.load(Ordering::SeqCst), 4, "two attempts for all three");
+    assert_eq!(fixture.upstream_queries.load(Ordering::SeqCst), 4, "two attempts for all three");
 }
 
-/// The test asks from the address of this pod.
+/// A pod with the address that the test's queries come from.
 fn pod(searches: &[&str]) -> Pod {
     coracle_json::from_value(json!({
-        "metadata": {"name": "asks", "namespace": "default"},
+        "metadata": {"name": "client", "namespace": "default"},
         "spec": {"containers": [], "dnsConfig": {"searches": searches}},
         "status": {"phase": "Running", "podIPs": [{"ip": "127.0.0.1"}]},
     }))
@@ -591,16 +591,16 @@ fn pod(searches: &[&str]) -> Pod {
 }
 
 #[tokio::test]
-async fn pods_get_other_names_by_their_first_question() {
-    let world = World::new().await;
-    fill(&world.server);
+async fn autopath_resolves_outside_names_in_one_query() {
+    let fixture = Fixture::new().await;
+    fill(&fixture.server);
     let completed = "www.example.com.default.svc.cluster.local.";
-    assert_eq!(world.ask(completed, RecordType::A).await.metadata.response_code, ResponseCode::NXDomain);
-    assert_eq!(world.asked.load(Ordering::SeqCst), 0, "nobody's search path is known");
-    let asks = pod(&["own.test"]);
-    world.server.update(|index| index.set_pod(None, Some(&asks)));
+    assert_eq!(fixture.resolve(completed, RecordType::A).await.metadata.response_code, ResponseCode::NXDomain);
+    assert_eq!(fixture.upstream_queries.load(Ordering::SeqCst), 0, "no search path is known");
+    let client_pod = pod(&["own.test"]);
+    fixture.server.update(|index| index.set_pod(None, Some(&client_pod)));
     check(
-        &world,
+        &fixture,
         completed,
         RecordType::A,
         expect![[r#"
@@ -609,12 +609,12 @@ async fn pods_get_other_names_by_their_first_question() {
         www.example.com.default.svc.cluster.local. 5 CNAME www.example.com."#]],
     )
     .await;
-    assert_eq!(world.asked.load(Ordering::SeqCst), 2, "with the pod's own domain, and without");
-    // What it could have meant within the cluster comes first.
+    assert_eq!(fixture.upstream_queries.load(Ordering::SeqCst), 2, "with the pod's own domain, and without");
+    // Candidates within the cluster come first.
     let other = json!([{"addresses": ["10.244.0.5"], "hostname": "db-0"}]);
-    world.server.update(|index| index.set_slice(None, Some(&slice("db", other))));
+    fixture.server.update(|index| index.set_slice(None, Some(&slice("db", other))));
     check(
-        &world,
+        &fixture,
         "db-0.db.default.default.svc.cluster.local.",
         RecordType::A,
         expect![[r#"
@@ -623,12 +623,12 @@ async fn pods_get_other_names_by_their_first_question() {
         db-0.db.default.svc.cluster.local. 5 A 10.244.0.5"#]],
     )
     .await;
-    // This may be a host of a Service, and is nobody else's.
-    let short = world.ask("www.example.default.svc.cluster.local.", RecordType::A).await;
+    // This may be a host of a Service, so it is not forwarded.
+    let short = fixture.resolve("www.example.default.svc.cluster.local.", RecordType::A).await;
     assert_eq!(short.metadata.response_code, ResponseCode::NXDomain);
-    let missing = world.ask("not.there.test.default.svc.cluster.local.", RecordType::A).await;
+    let missing = fixture.resolve("not.there.test.default.svc.cluster.local.", RecordType::A).await;
     assert_eq!(missing.metadata.response_code, ResponseCode::NXDomain);
-    let metrics = world.server.metrics();
+    let metrics = fixture.server.metrics();
     for line in [
         r#"coredns_dns_requests_total{server="dns://:53",zone=".",view="",proto="udp",family="1",type="A"} 5"#,
         r#"coredns_dns_responses_total{server="dns://:53",zone=".",view="",rcode="NXDOMAIN"} 3"#,
@@ -637,39 +637,39 @@ async fn pods_get_other_names_by_their_first_question() {
     ] {
         assert!(metrics.lines().any(|found| found == line), "{line}\n{metrics}");
     }
-    world.server.update(|index| index.set_pod(Some(&asks), None));
-    assert_eq!(world.ask(completed, RecordType::A).await.metadata.response_code, ResponseCode::NXDomain);
+    fixture.server.update(|index| index.set_pod(Some(&client_pod), None));
+    assert_eq!(fixture.resolve(completed, RecordType::A).await.metadata.response_code, ResponseCode::NXDomain);
 }
 
 #[tokio::test]
-async fn without_upstreams_other_names_fail_at_once() {
+async fn outside_names_fail_without_upstreams() {
     let (_, _, own) = pair().await;
-    let world = World::with(Upstreams::Fixed(Vec::new()), Arc::default()).await;
-    fill(&world.server);
-    assert_eq!(world.ask("www.example.com.", RecordType::A).await.metadata.response_code, ResponseCode::ServFail);
-    // Whoever names us as our own upstream gets the same.
+    let fixture = Fixture::with(Upstreams::Fixed(Vec::new()), Arc::default()).await;
+    fill(&fixture.server);
+    assert_eq!(fixture.resolve("www.example.com.", RecordType::A).await.metadata.response_code, ResponseCode::ServFail);
+    // The same when the only upstream is the server itself.
     let looped = Config { listen: vec![own], upstreams: Upstreams::Fixed(vec![own]), ..Config::default() };
     let server = Server::new(&looped).expect("a server");
     let udp = UdpSocket::bind(own).await.expect("the port");
     tokio::spawn(server.serve_udp(udp));
-    let response = by_udp(own, &query("www.example.com.", RecordType::A).to_vec().expect("a query")).await;
+    let response = udp_exchange(own, &query("www.example.com.", RecordType::A).to_vec().expect("a query")).await;
     assert_eq!(Message::from_vec(&response).expect("a response").metadata.response_code, ResponseCode::ServFail);
 }
 
 #[tokio::test]
-async fn long_answers_are_truncated_by_udp_and_whole_by_tcp() {
-    let world = World::new().await;
-    fill(&world.server);
+async fn long_responses_are_truncated_only_over_udp() {
+    let fixture = Fixture::new().await;
+    fill(&fixture.server);
     let endpoints: Vec<coracle_json::Value> =
         (1..=200).map(|i| json!({"addresses": [format!("10.244.3.{i}")]})).collect();
     let many = service("many", json!({"clusterIP": "None"})).1;
-    world.server.update(|index| {
+    fixture.server.update(|index| {
         index.set_service("default", "many", Some(&many));
         index.set_slice(None, Some(&slice("many", json!(endpoints))));
     });
     let name = "many.default.svc.cluster.local.";
     let plain = query(name, RecordType::A).to_vec().expect("a query");
-    let bytes = by_udp(world.address, &plain).await;
+    let bytes = udp_exchange(fixture.address, &plain).await;
     let response = Message::from_vec(&bytes).expect("a response");
     assert!(bytes.len() <= 512 && response.metadata.truncation && !response.answers.is_empty());
     let mut with_edns = query(name, RecordType::A);
@@ -677,25 +677,25 @@ async fn long_answers_are_truncated_by_udp_and_whole_by_tcp() {
     edns.set_max_payload(4096);
     with_edns.set_edns(edns);
     let with_edns = with_edns.to_vec().expect("a query");
-    let bytes = by_udp(world.address, &with_edns).await;
+    let bytes = udp_exchange(fixture.address, &with_edns).await;
     let response = Message::from_vec(&bytes).expect("a response");
     assert!(bytes.len() <= 1232 && bytes.len() > 1100 && response.metadata.truncation);
     assert_eq!(response.edns.map(|edns| edns.max_payload()), Some(1232));
-    let mut stream = TcpStream::connect(world.address).await.expect("a connection");
+    let mut stream = TcpStream::connect(fixture.address).await.expect("a connection");
     for _ in 0..2 {
-        let response = Message::from_vec(&by_tcp(&mut stream, &plain).await).expect("a response");
+        let response = Message::from_vec(&tcp_exchange(&mut stream, &plain).await).expect("a response");
         assert_eq!((response.answers.len(), response.metadata.truncation), (200, false));
     }
     let forwarded = query("many.example.com.", RecordType::A).to_vec().expect("a query");
-    let response = Message::from_vec(&by_tcp(&mut stream, &forwarded).await).expect("a response");
-    assert_eq!(response.answers.len(), 100, "the upstream was asked again by TCP");
+    let response = Message::from_vec(&tcp_exchange(&mut stream, &forwarded).await).expect("a response");
+    assert_eq!(response.answers.len(), 100, "the upstream query was retried over TCP");
 }
 
-/// Whoever may make Services must not keep the server busy for all others.
+/// A user who can create Services must not be able to stall the server.
 #[tokio::test]
-async fn thousands_of_ports_are_answered_in_no_time() {
-    let world = World::new().await;
-    fill(&world.server);
+async fn serves_services_with_thousands_of_ports() {
+    let fixture = Fixture::new().await;
+    fill(&fixture.server);
     let port = |number: u32| json!({"name": format!("p{number}"), "port": number, "protocol": "TCP"});
     let ports: Vec<coracle_json::Value> = (1..=20_000).map(port).collect();
     let endpoints: Vec<coracle_json::Value> =
@@ -706,38 +706,38 @@ async fn thousands_of_ports_are_answered_in_no_time() {
         service("many", json!({"clusterIP": "10.96.0.9", "ports": ports})),
         service("headless", json!({"clusterIP": "None", "ports": ports})),
     ];
-    world.server.update(|index| {
+    fixture.server.update(|index| {
         services.iter().for_each(|(name, service)| index.set_service("default", name, Some(service)));
         index.set_slice(None, Some(&endpoints));
     });
     for name in ["many", "headless"] {
-        let response = world.ask(&format!("{name}.default.svc.cluster.local."), RecordType::SRV).await;
+        let response = fixture.resolve(&format!("{name}.default.svc.cluster.local."), RecordType::SRV).await;
         assert!(response.metadata.truncation && !response.answers.is_empty(), "{name}");
     }
-    let one = world.ask("_p20000._tcp.many.default.svc.cluster.local.", RecordType::SRV).await;
+    let one = fixture.resolve("_p20000._tcp.many.default.svc.cluster.local.", RecordType::SRV).await;
     assert_eq!(one.answers.len(), 1);
 }
 
 #[tokio::test]
-async fn addresses_take_turns() {
-    let world = World::new().await;
-    fill(&world.server);
+async fn rotates_addresses() {
+    let fixture = Fixture::new().await;
+    fill(&fixture.server);
     let mut first = std::collections::BTreeSet::new();
     for _ in 0..4 {
-        let response = world.ask("db.default.svc.cluster.local.", RecordType::A).await;
+        let response = fixture.resolve("db.default.svc.cluster.local.", RecordType::A).await;
         first.insert(response.answers[0].data.to_string());
     }
     assert_eq!(first.len(), 2);
 }
 
 #[tokio::test]
-async fn what_is_no_question_is_refused_or_ignored() {
-    let world = World::new().await;
-    fill(&world.server);
+async fn rejects_unsupported_queries() {
+    let fixture = Fixture::new().await;
+    fill(&fixture.server);
     let code = |message: Message| {
-        let address = world.address;
+        let address = fixture.address;
         async move {
-            let response = by_udp(address, &message.to_vec().expect("a message")).await;
+            let response = udp_exchange(address, &message.to_vec().expect("a message")).await;
             Message::from_vec(&response).expect("a response").metadata.response_code
         }
     };
@@ -758,11 +758,11 @@ async fn what_is_no_question_is_refused_or_ignored() {
     assert_eq!(u16::from(code(newer).await), 16, "BADVERS");
 }
 
-/// Every prefix of a query, every byte of it changed, and noise: the server answers the next good query.
+/// After every prefix of a query, every single-byte mutation and random noise, the server still answers.
 #[tokio::test]
-async fn broken_packets_break_nothing() {
-    let world = World::new().await;
-    fill(&world.server);
+async fn survives_malformed_packets() {
+    let fixture = Fixture::new().await;
+    fill(&fixture.server);
     let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.expect("a port");
     let good = query("web.default.svc.cluster.local.", RecordType::A).to_vec().expect("a query");
     let mut packets: Vec<Vec<u8>> = (0..good.len()).map(|end| good[..end].to_vec()).collect();
@@ -788,12 +788,12 @@ async fn broken_packets_break_nothing() {
     looping.extend([0xc0, 12, 0, 1, 0, 1]);
     packets.push(looping);
     for packet in packets {
-        socket.send_to(&packet, world.address).await.expect("sent");
-        let mut stream = TcpStream::connect(world.address).await.expect("a connection");
-        // A server that closes early is right to.
+        socket.send_to(&packet, fixture.address).await.expect("sent");
+        let mut stream = TcpStream::connect(fixture.address).await.expect("a connection");
+        // The server may close the connection early.
         let _ = stream.write_u16(packet.len() as u16).await;
         let _ = stream.write_all(&packet).await;
     }
-    let response = world.ask("web.default.svc.cluster.local.", RecordType::A).await;
+    let response = fixture.resolve("web.default.svc.cluster.local.", RecordType::A).await;
     assert_eq!(response.answers.len(), 1);
 }

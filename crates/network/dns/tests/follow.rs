@@ -1,4 +1,4 @@
-//! The DNS server follows the API, and makes the Service that leads to it.
+//! The DNS server follows the API, and its Service is created.
 
 #[path = "../../proxy/tests/fake/mod.rs"]
 mod fake;
@@ -16,14 +16,14 @@ use tokio_util::sync::CancellationToken;
 
 const SERVICES: &str = "/api/v1/services";
 const SLICES: &str = "/apis/discovery.k8s.io/v1/endpointslices";
-const LIMIT: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Asks until the answer is `wanted`: an address or a response code.
-async fn until(server: SocketAddr, name: &str, wanted: &str) {
+/// Queries until the result is `expected`: an address or a response code.
+async fn wait_for_result(server: SocketAddr, name: &str, expected: &str) {
     let mut query = Message::new(1, MessageType::Query, OpCode::Query);
     query.add_query(Query::query(Name::from_ascii(name).expect("a name"), RecordType::A));
     let query = query.to_vec().expect("a query");
-    let look = async {
+    let poll = async {
         loop {
             let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.expect("a port");
             socket.connect(server).await.expect("connected");
@@ -35,16 +35,16 @@ async fn until(server: SocketAddr, name: &str, wanted: &str) {
             let response = Message::from_vec(&buffer[..size]).expect("a response");
             let code = response.metadata.response_code;
             let answer = response.answers.first().map_or(format!("{code:?}"), |record| record.data.to_string());
-            if answer == wanted {
+            if answer == expected {
                 return;
             }
         }
     };
-    tokio::time::timeout(LIMIT, look).await.expect("the answer");
+    tokio::time::timeout(TIMEOUT, poll).await.expect("expected response");
 }
 
 #[tokio::test]
-async fn names_come_and_go_with_their_objects() {
+async fn names_follow_their_objects() {
     let (api, stop) = (FakeApi::default(), CancellationToken::new());
     let any_port = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
     let sockets = Sockets::bind(any_port).expect("bind");
@@ -61,13 +61,13 @@ async fn names_come_and_go_with_their_objects() {
         async move { tokio::try_join!(reader.follow(&server), sockets.serve(&server, &stop)) }
     });
     let name = "web.default.svc.cluster.local.";
-    until(address, name, &format!("{:?}", ResponseCode::NXDomain)).await;
+    wait_for_result(address, name, &format!("{:?}", ResponseCode::NXDomain)).await;
     let service = |ip: &str| {
         json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "web", "namespace": "default"},
             "spec": {"clusterIP": ip, "clusterIPs": [ip]}})
     };
     api.put(SERVICES, service("10.96.0.1"));
-    until(address, name, "10.96.0.1").await;
+    wait_for_result(address, name, "10.96.0.1").await;
     api.put(SERVICES, service("None"));
     api.put(
         SLICES,
@@ -75,37 +75,37 @@ async fn names_come_and_go_with_their_objects() {
             "metadata": {"name": "web-1", "namespace": "default", "labels": {"kubernetes.io/service-name": "web"}},
             "addressType": "IPv4", "endpoints": [{"addresses": ["10.244.0.5"]}]}),
     );
-    until(address, name, "10.244.0.5").await;
+    wait_for_result(address, name, "10.244.0.5").await;
     api.delete(SERVICES, "default", "web");
-    until(address, name, &format!("{:?}", ResponseCode::NXDomain)).await;
+    wait_for_result(address, name, &format!("{:?}", ResponseCode::NXDomain)).await;
     api.put(SERVICES, service("10.96.0.2"));
-    until(address, name, "10.96.0.2").await;
+    wait_for_result(address, name, "10.96.0.2").await;
     feeding.abort();
     assert!(feeding.await.is_err());
-    until(address, name, "10.96.0.2").await;
+    wait_for_result(address, name, "10.96.0.2").await;
     stop.cancel();
     running.await.expect("no panic").expect("no error");
 }
 
 #[tokio::test]
-async fn the_service_is_made_once_and_kept_right() {
+async fn ensure_service_creates_and_updates() {
     let api = FakeApi::default();
-    let mut wanted = DnsService {
+    let mut expected = DnsService {
         cluster_ip: Ipv4Addr::new(10, 96, 0, 10).into(),
         endpoints: vec![Ipv4Addr::new(10, 244, 0, 1).into()],
         endpoint_port: 53,
         monitor_port: 9153,
         node_name: "node-1".to_owned(),
     };
-    ensure_service(&api.client(), &wanted).await.expect("made");
+    ensure_service(&api.client(), &expected).await.expect("created");
     let service = api.get(SERVICES, "kube-system", "kube-dns").expect("the Service");
     assert_eq!(service["spec"]["clusterIP"], "10.96.0.10");
     let slice = api.get(SLICES, "kube-system", "kube-dns-node-1").expect("the slice");
     assert_eq!(slice["endpoints"][0]["addresses"], json!(["10.244.0.1"]));
-    ensure_service(&api.client(), &wanted).await.expect("nothing to do");
-    assert_eq!(api.get(SERVICES, "kube-system", "kube-dns"), Some(service), "it is not written again");
-    wanted.endpoints = vec![Ipv4Addr::new(10, 244, 7, 1).into()];
-    ensure_service(&api.client(), &wanted).await.expect("changed");
+    ensure_service(&api.client(), &expected).await.expect("no-op");
+    assert_eq!(api.get(SERVICES, "kube-system", "kube-dns"), Some(service), "the Service is not rewritten");
+    expected.endpoints = vec![Ipv4Addr::new(10, 244, 7, 1).into()];
+    ensure_service(&api.client(), &expected).await.expect("changed");
     let slice = api.get(SLICES, "kube-system", "kube-dns-node-1").expect("the slice");
     assert_eq!(slice["endpoints"][0]["addresses"], json!(["10.244.7.1"]));
 }

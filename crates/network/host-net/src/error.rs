@@ -1,4 +1,4 @@
-//! What can fail on the host's network.
+//! Errors of operations on the host's network.
 
 use std::io;
 
@@ -6,7 +6,7 @@ pub type Result<T> = std::result::Result<T, Error>;
 
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The kernel, or the netlink library, refused.
+    /// The kernel or the netlink library rejected a request.
     #[error("{what}")]
     Netlink { what: String, source: nlink::Error },
     #[error("{what}")]
@@ -16,7 +16,7 @@ pub enum Error {
 }
 
 impl Error {
-    /// The error and its causes in one line.
+    /// Formats the error and its causes on one line.
     pub fn chain(&self) -> String {
         let mut text = self.to_string();
         let mut source = std::error::Error::source(self);
@@ -30,7 +30,7 @@ impl Error {
 }
 
 pub(crate) trait Context<T> {
-    /// Says what was being done.
+    /// Adds a description of the operation that failed.
     fn context(self, what: impl FnOnce() -> String) -> Result<T>;
 }
 

@@ -1,4 +1,4 @@
-//! What the network components ask of a host.
+//! The operations that the network components need from a host.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -7,27 +7,27 @@ use async_trait::async_trait;
 use coracle_nft::{Change, Family};
 use ipnet::IpNet;
 
-use crate::{Meddling, Result};
+use crate::{Result, RulesetEvents};
 
-/// A host's network. Everything is idempotent: making what is there and removing what is gone succeed.
+/// A host's network. Every operation is idempotent: creating what exists and deleting what is absent succeed.
 #[async_trait]
 pub trait HostNet: Send + Sync + 'static {
-    /// Makes a bridge with these addresses (and no others) and brings it up.
+    /// Creates or updates a bridge with exactly these addresses, and brings it up.
     async fn ensure_bridge(&self, spec: &BridgeSpec) -> Result<()>;
-    /// Removes a link; `false` when there was none.
+    /// Deletes a link. Returns `false` if it did not exist.
     async fn delete_link(&self, name: &str) -> Result<bool>;
-    /// Makes a veth pair: one end a port of the bridge, the other in a namespace. An old link of the name is replaced.
+    /// Creates a veth pair with one end on the bridge and the other in a namespace. Replaces a link of the same name.
     async fn add_veth(&self, spec: &VethSpec) -> Result<()>;
-    /// Makes the host's end of a veth a port of the bridge again; `false` when there is no such link.
+    /// Reattaches the host end of a veth to the bridge. Returns `false` if the link does not exist.
     async fn attach(&self, name: &str, bridge: &str) -> Result<bool>;
-    /// Says where a pod is, so that no other pod can take what is sent to it by saying that it is there.
-    async fn bind(&self, place: &PodPlace) -> Result<()>;
-    /// Forgets where on the bridge the addresses are.
+    /// Adds static FDB and neighbor entries for a pod, so that other pods cannot spoof its addresses.
+    async fn bind(&self, attachment: &PodAttachment) -> Result<()>;
+    /// Deletes the neighbor entries of the addresses on the bridge.
     async fn unbind(&self, bridge: &str, addresses: &[IpAddr]) -> Result<()>;
     /// Brings `lo` and the interface up inside the namespace, with its addresses and routes.
     async fn configure_pod(&self, netns: &Path, interface: &PodInterface) -> Result<()>;
-    /// Tells a pod where its gateways are, so that it listens to no other pod that says it is the way.
-    async fn tell_gateways(&self, netns: &Path, interface: &PodInterface) -> Result<()>;
+    /// Adds static neighbor entries for a pod's gateways, against ARP and NDP spoofing.
+    async fn pin_gateways(&self, netns: &Path, interface: &PodInterface) -> Result<()>;
     /// The addresses of an interface inside the namespace; `None` when it has no such interface.
     async fn pod_addresses(&self, netns: &Path, interface: &str) -> Result<Option<Vec<IpAddr>>>;
     /// The ports of a bridge; empty when there is no such bridge.
@@ -36,32 +36,32 @@ pub trait HostNet: Send + Sync + 'static {
     async fn default_mtu(&self) -> Result<Option<u32>>;
     /// The addresses of all interfaces that are up.
     async fn addresses(&self) -> Result<Vec<IpAddr>>;
-    /// The routes of the main table that lead to a device, but the default ones.
-    async fn routes(&self) -> Result<Vec<RouteTo>>;
-    /// Routes `net` to the device, with `source` for what the host itself sends.
+    /// The routes of the main table that have an output device, except default routes.
+    async fn routes(&self) -> Result<Vec<DeviceRoute>>;
+    /// Routes `net` to the device, with `source` as the source address of the host's own packets.
     async fn replace_route(&self, net: IpNet, device: &str, source: IpAddr) -> Result<()>;
     async fn delete_route(&self, net: IpNet, device: &str) -> Result<()>;
-    /// The value of a sysctl (`net/ipv4/ip_forward`); `None` when the kernel has none of the name.
+    /// Reads a sysctl such as `net/ipv4/ip_forward`; `None` if the kernel does not have it.
     async fn sysctl(&self, key: &str) -> Result<Option<String>>;
-    /// Sets a sysctl; the kernel not having it is an error.
+    /// Sets a sysctl. Fails if the kernel does not have it.
     async fn set_sysctl(&self, key: &str, value: &str) -> Result<()>;
-    /// Carries out the changes to a table as one transaction: all or nothing.
+    /// Applies the changes to a table in one atomic transaction.
     async fn apply(&self, family: Family, table: &str, changes: &[Change]) -> Result<()>;
-    /// The names of all tables of the family, whosever they are.
+    /// The names of all tables of the family, including those of other programs.
     async fn tables(&self, family: Family) -> Result<Vec<String>>;
-    /// Whether the table is there.
+    /// Whether the table exists.
     async fn has_table(&self, family: Family, table: &str) -> Result<bool> {
-        Ok(self.tables(family).await?.iter().any(|there| there == table))
+        Ok(self.tables(family).await?.iter().any(|existing| existing == table))
     }
-    /// Tells of the changes that others make to tables, from now on.
-    fn meddling(&self) -> Meddling;
+    /// Subscribes to the ruleset changes of other programs.
+    fn ruleset_events(&self) -> RulesetEvents;
     /// Allows traffic from and to the interface in the firewalls of other programs that drop by default.
     async fn admit(&self, interface: &str) -> Result<Admitted>;
-    /// Takes back what `admit` did. Returns how many rules there were.
+    /// Undoes `admit`. Returns the number of rules removed.
     async fn withdraw(&self, interface: &str) -> Result<usize>;
-    /// The UDP flows that connection tracking knows.
+    /// The UDP flows in conntrack.
     async fn udp_flows(&self, family: Family) -> Result<Vec<UdpFlow>>;
-    /// Forgets UDP flows, so that their next packet is translated anew. Returns how many were there.
+    /// Deletes UDP flows from conntrack, so that their next packet is translated again. Returns how many existed.
     async fn delete_udp_flows(&self, flows: &[UdpFlow]) -> Result<usize>;
 }
 
@@ -103,14 +103,15 @@ pub struct VethSpec {
     pub name: String,
     pub bridge: String,
     pub mtu: u32,
-    /// Where the other end goes, and how it is called there.
+    /// The namespace of the other end, and its name there.
     pub netns: PathBuf,
     pub peer_name: String,
     pub peer_mac: [u8; 6],
 }
 
+/// The location and addresses of a pod on the bridge.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct PodPlace {
+pub struct PodAttachment {
     pub bridge: String,
     /// The host's end of the pod's veth.
     pub port: String,
@@ -118,6 +119,7 @@ pub struct PodPlace {
     pub addresses: Vec<IpAddr>,
 }
 
+/// The interface inside a pod's namespace.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PodInterface {
     pub name: String,
@@ -129,7 +131,7 @@ pub struct PodInterface {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct RouteTo {
+pub struct DeviceRoute {
     pub net: IpNet,
     pub device: String,
 }
@@ -143,8 +145,8 @@ pub struct Port {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct UdpFlow {
     pub source: SocketAddr,
-    /// Where the client sent its packets.
+    /// The original destination.
     pub destination: SocketAddr,
-    /// Where they went: the same, unless they were translated.
+    /// The destination after DNAT; the original one if there was none.
     pub translated: SocketAddr,
 }

@@ -1,7 +1,7 @@
-//! Network namespaces for tests: each is held by one thread and gone with it.
+//! Network namespaces for tests. Each is held by one thread and is destroyed with it.
 //!
-//! A socket stays in the namespace of the thread that made it, so a test makes its sockets with [`Namespace::run`] and
-//! uses them from anywhere.
+//! A socket stays in the namespace of the thread that created it, so a test creates its sockets with [`Namespace::run`]
+//! and uses them from any thread.
 
 use std::io::{Read, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
@@ -15,10 +15,10 @@ use nix::sched::{CloneFlags, unshare};
 
 type Job = Box<dyn FnOnce() + Send>;
 
-/// How long a connection of a test may take.
+/// Timeout of a test's connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A network namespace with nothing in it but `lo`, which is down.
+/// A network namespace that contains only `lo`, which is down.
 pub struct Namespace {
     path: PathBuf,
     jobs: Option<mpsc::Sender<Job>>,
@@ -32,21 +32,21 @@ impl Default for Namespace {
 }
 
 impl Namespace {
-    /// Panics without the right to make one: such tests run as root.
+    /// Creates a namespace. Panics without root.
     pub fn new() -> Namespace {
         let (jobs, queue) = mpsc::channel::<Job>();
         let (started, path) = mpsc::channel();
         let thread = std::thread::spawn(move || {
-            unshare(CloneFlags::CLONE_NEWNET).expect("a network namespace of one's own needs root");
+            unshare(CloneFlags::CLONE_NEWNET).expect("creating a network namespace needs root");
             let path = format!("/proc/{}/task/{}/ns/net", nix::unistd::getpid(), nix::unistd::gettid());
-            started.send(PathBuf::from(path)).expect("the maker waits");
+            started.send(PathBuf::from(path)).expect("the creator is waiting");
             queue.into_iter().for_each(|job| job());
         });
-        let path = path.recv().expect("the namespace was made");
+        let path = path.recv().expect("the namespace was created");
         Namespace { path, jobs: Some(jobs), thread: Some(thread) }
     }
 
-    /// A path that names the namespace as long as this value lives.
+    /// A path to the namespace, valid as long as this value lives.
     pub fn path(&self) -> &Path {
         &self.path
     }
@@ -63,7 +63,7 @@ impl Namespace {
     /// Runs a closure inside the namespace.
     pub fn run<T: Send + 'static>(&self, job: impl FnOnce() -> T + Send + 'static) -> T {
         let (done, result) = mpsc::channel();
-        let jobs = self.jobs.as_ref().expect("only dropping takes it");
+        let jobs = self.jobs.as_ref().expect("only taken on drop");
         let job = move || {
             let _ = done.send(job());
         };
@@ -71,7 +71,7 @@ impl Namespace {
         result.recv().expect("the closure did not panic")
     }
 
-    /// Runs a future to its end on a runtime whose threads are all inside the namespace.
+    /// Runs a future to completion on a runtime whose threads are all inside the namespace.
     pub fn block_on<T: Send + 'static>(&self, job: impl AsyncFnOnce() -> T + Send + 'static) -> T {
         self.run(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
@@ -79,32 +79,33 @@ impl Namespace {
         })
     }
 
-    /// A server of both families that answers every connection with `answer`, until the process ends.
-    pub fn serve_tcp(&self, port: u16, answer: &str) {
+    /// Starts a dual-stack TCP server that sends `reply` and the client's address on every connection, until the
+    /// process exits.
+    pub fn serve_tcp(&self, port: u16, reply: &str) {
         let listener = self.run(move || TcpListener::bind((Ipv6Addr::UNSPECIFIED, port)).expect("the port is free"));
-        let answer = answer.to_owned();
+        let reply = reply.to_owned();
         std::thread::spawn(move || {
             for connection in listener.incoming().flatten() {
                 let mut connection = connection;
                 let peer = connection.peer_addr().map(|peer| peer.ip().to_canonical().to_string()).unwrap_or_default();
-                let _ = connection.write_all(format!("{answer} {peer}").as_bytes());
+                let _ = connection.write_all(format!("{reply} {peer}").as_bytes());
             }
         });
     }
 
-    /// A server that answers every datagram with `answer`, until the process ends.
-    pub fn serve_udp(&self, port: u16, answer: &str) {
+    /// Starts a UDP server that replies to every datagram in the same way.
+    pub fn serve_udp(&self, port: u16, reply: &str) {
         let socket = self.run(move || UdpSocket::bind((Ipv6Addr::UNSPECIFIED, port)).expect("the port is free"));
-        let answer = answer.to_owned();
+        let reply = reply.to_owned();
         std::thread::spawn(move || {
             let mut buffer = [0; 1500];
             while let Ok((_, peer)) = socket.recv_from(&mut buffer) {
-                let _ = socket.send_to(format!("{answer} {}", peer.ip().to_canonical()).as_bytes(), peer);
+                let _ = socket.send_to(format!("{reply} {}", peer.ip().to_canonical()).as_bytes(), peer);
             }
         });
     }
 
-    /// What the server says: the answer and the client's address as the server sees it; or why not.
+    /// Returns the server's reply, which includes the client address that it saw, or the kind of error.
     pub fn call_tcp(&self, to: &str) -> String {
         let to: SocketAddr = to.parse().expect("an address and a port");
         self.run(move || {
@@ -119,7 +120,7 @@ impl Namespace {
         })
     }
 
-    /// The same by UDP, from a fixed source port when one is given.
+    /// The same over UDP. A `source_port` of 0 picks any port.
     pub fn call_udp(&self, to: &str, source_port: u16) -> String {
         let to: SocketAddr = to.parse().expect("an address and a port");
         self.run(move || {

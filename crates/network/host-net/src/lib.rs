@@ -1,26 +1,27 @@
-//! The network of the host: links, addresses, routes, sysctls, nftables and connection tracking, over netlink alone.
+//! The host's network over netlink: links, addresses, routes, sysctls, nftables and conntrack.
 //!
-//! Entry types: [`HostNet`] is what the network components ask of a host, [`Kernel`] carries it out in the network
-//! namespace of the thread that made it, [`Recorder`] is the fake that writes down what it was asked.
+//! [`HostNet`] is the interface that the network components use. [`Kernel`] implements it in the network namespace of
+//! the thread that created it. [`Recorder`] is a fake that records the calls.
 //!
-//! The key decision: no program is executed and no rule is read back. What Coracle wants in its tables is kept by the
-//! deciders as `coracle_nft` values; a transaction changes the tables from one of them to the next, atomically. The
-//! netlink library (`nlink`, which still breaks its interface often) is not seen outside this crate.
+//! Coracle's own rules are never read back. The planners keep the desired tables as `coracle_nft` values, and a
+//! transaction moves a table atomically from one value to the next. Programs are run only for the firewalls that
+//! netlink cannot change: firewalld and legacy iptables. The netlink library, `nlink`, often breaks its interface and
+//! is not exposed.
 //!
-//! This crate never decides what the network should look like and knows no Kubernetes.
+//! This crate never decides what the network should look like and knows nothing of Kubernetes.
 
 mod error;
 mod host;
 mod kernel;
 #[cfg(feature = "lab")]
 pub mod lab;
-mod meddling;
 mod recorder;
+mod ruleset_events;
 
 pub use error::{Error, Result};
 pub use host::{
-    Admitted, BridgeSpec, FirewallFinding, HostNet, PodInterface, PodPlace, Port, RouteTo, UdpFlow, VethSpec,
+    Admitted, BridgeSpec, DeviceRoute, FirewallFinding, HostNet, PodAttachment, PodInterface, Port, UdpFlow, VethSpec,
 };
 pub use kernel::Kernel;
-pub use meddling::{Meddling, Touched};
 pub use recorder::Recorder;
+pub use ruleset_events::{RulesetEvent, RulesetEvents};

@@ -1,4 +1,4 @@
-//! A host that writes down what it was asked, for the tests of those who ask.
+//! A fake host for tests, which records the calls that it gets.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -10,10 +10,10 @@ use coracle_nft::{Change, Family};
 use ipnet::IpNet;
 use tokio::sync::mpsc;
 
-use crate::host::{Admitted, BridgeSpec, HostNet, PodInterface, PodPlace, Port, RouteTo, UdpFlow, VethSpec};
-use crate::{Meddling, Result, Touched};
+use crate::host::{Admitted, BridgeSpec, DeviceRoute, HostNet, PodAttachment, PodInterface, Port, UdpFlow, VethSpec};
+use crate::{Result, RulesetEvent, RulesetEvents};
 
-/// Succeeds at everything and keeps a line for each call that changes something.
+/// Succeeds at everything and logs a line for each call that changes something.
 #[derive(Default)]
 pub struct Recorder {
     state: Mutex<State>,
@@ -27,8 +27,8 @@ struct State {
     tables: BTreeSet<String>,
     changes: Vec<(String, Vec<Change>)>,
     flows: Vec<UdpFlow>,
-    routes: Vec<RouteTo>,
-    listeners: Vec<mpsc::Sender<Touched>>,
+    routes: Vec<DeviceRoute>,
+    listeners: Vec<mpsc::Sender<RulesetEvent>>,
 }
 
 impl Recorder {
@@ -40,32 +40,32 @@ impl Recorder {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn note(&self, line: String) {
+    fn record(&self, line: String) {
         self.state().lines.push(line);
     }
 
-    /// What was asked since the last call.
+    /// Takes the lines logged since the last call.
     pub fn take(&self) -> Vec<String> {
         std::mem::take(&mut self.state().lines)
     }
 
-    /// The transactions since the last call: table and changes.
+    /// Takes the transactions since the last call, as table and changes.
     pub fn take_changes(&self) -> Vec<(String, Vec<Change>)> {
         std::mem::take(&mut self.state().changes)
     }
 
-    /// The routes that others have made.
-    pub fn set_routes(&self, routes: Vec<RouteTo>) {
+    /// Sets the routes of other programs.
+    pub fn set_routes(&self, routes: Vec<DeviceRoute>) {
         self.state().routes = routes;
     }
 
-    /// Somebody else removes rules of the table.
-    pub fn meddle(&self, family: Family, table: &str) {
-        let report = Touched::Tables(BTreeSet::from([(family, table.to_owned())]));
-        self.state().listeners.retain(|listener| listener.try_send(report.clone()).is_ok());
+    /// Simulates another program changing the table.
+    pub fn simulate_external_change(&self, family: Family, table: &str) {
+        let event = RulesetEvent::Tables(BTreeSet::from([(family, table.to_owned())]));
+        self.state().listeners.retain(|listener| listener.try_send(event.clone()).is_ok());
     }
 
-    /// The flows that connection tracking has from now on.
+    /// Sets the UDP flows in conntrack.
     pub fn set_udp_flows(&self, flows: Vec<UdpFlow>) {
         self.state().flows = flows;
     }
@@ -76,7 +76,7 @@ impl HostNet for Recorder {
     async fn ensure_bridge(&self, spec: &BridgeSpec) -> Result<()> {
         let addresses: Vec<String> = spec.addresses.iter().map(IpNet::to_string).collect();
         self.state().ports.entry(spec.name.clone()).or_default();
-        self.note(format!("bridge {} mtu {} {}", spec.name, spec.mtu, addresses.join(" ")));
+        self.record(format!("bridge {} mtu {} {}", spec.name, spec.mtu, addresses.join(" ")));
         Ok(())
     }
 
@@ -90,17 +90,17 @@ impl HostNet for Recorder {
 
     async fn add_veth(&self, spec: &VethSpec) -> Result<()> {
         self.state().ports.entry(spec.bridge.clone()).or_default().insert(spec.name.clone());
-        self.note(format!("veth {} on {} to {} of {}", spec.name, spec.bridge, spec.peer_name, spec.netns.display()));
+        self.record(format!("veth {} on {} to {} of {}", spec.name, spec.bridge, spec.peer_name, spec.netns.display()));
         Ok(())
     }
 
     async fn attach(&self, name: &str, bridge: &str) -> Result<bool> {
         self.state().ports.entry(bridge.to_owned()).or_default().insert(name.to_owned());
-        self.note(format!("port {name} of {bridge}"));
+        self.record(format!("port {name} of {bridge}"));
         Ok(true)
     }
 
-    async fn bind(&self, _place: &PodPlace) -> Result<()> {
+    async fn bind(&self, _place: &PodAttachment) -> Result<()> {
         Ok(())
     }
 
@@ -110,11 +110,11 @@ impl HostNet for Recorder {
 
     async fn configure_pod(&self, netns: &Path, interface: &PodInterface) -> Result<()> {
         let PodInterface { name, addresses, gateways, .. } = interface;
-        self.note(format!("pod {}: {name} {addresses:?} by {gateways:?}", netns.display()));
+        self.record(format!("pod {}: {name} {addresses:?} by {gateways:?}", netns.display()));
         Ok(())
     }
 
-    async fn tell_gateways(&self, _netns: &Path, _interface: &PodInterface) -> Result<()> {
+    async fn pin_gateways(&self, _netns: &Path, _interface: &PodInterface) -> Result<()> {
         Ok(())
     }
 
@@ -136,17 +136,17 @@ impl HostNet for Recorder {
         Ok(vec![IpAddr::from([127, 0, 0, 1]), IpAddr::from([192, 0, 2, 1])])
     }
 
-    async fn routes(&self) -> Result<Vec<RouteTo>> {
+    async fn routes(&self) -> Result<Vec<DeviceRoute>> {
         Ok(self.state().routes.clone())
     }
 
     async fn replace_route(&self, net: IpNet, device: &str, source: IpAddr) -> Result<()> {
-        self.note(format!("route {net} dev {device} src {source}"));
+        self.record(format!("route {net} dev {device} src {source}"));
         Ok(())
     }
 
     async fn delete_route(&self, net: IpNet, device: &str) -> Result<()> {
-        self.note(format!("delete route {net} dev {device}"));
+        self.record(format!("delete route {net} dev {device}"));
         Ok(())
     }
 
@@ -156,7 +156,7 @@ impl HostNet for Recorder {
 
     async fn set_sysctl(&self, key: &str, value: &str) -> Result<()> {
         self.state().sysctls.insert(key.to_owned(), value.to_owned());
-        self.note(format!("sysctl {key} = {value}"));
+        self.record(format!("sysctl {key} = {value}"));
         Ok(())
     }
 
@@ -181,19 +181,19 @@ impl HostNet for Recorder {
         Ok(state.tables.iter().filter_map(|name| Some(name.strip_prefix(&prefix)?.to_owned())).collect())
     }
 
-    fn meddling(&self) -> Meddling {
-        let (tell, meddling) = Meddling::channel();
-        self.state().listeners.push(tell);
-        meddling
+    fn ruleset_events(&self) -> RulesetEvents {
+        let (sender, ruleset_events) = RulesetEvents::channel();
+        self.state().listeners.push(sender);
+        ruleset_events
     }
 
     async fn admit(&self, interface: &str) -> Result<Admitted> {
-        self.note(format!("admit {interface}"));
+        self.record(format!("admit {interface}"));
         Ok(Admitted::default())
     }
 
     async fn withdraw(&self, interface: &str) -> Result<usize> {
-        self.note(format!("withdraw {interface}"));
+        self.record(format!("withdraw {interface}"));
         Ok(0)
     }
 
@@ -206,7 +206,7 @@ impl HostNet for Recorder {
         let before = state.flows.len();
         state.flows.retain(|flow| !flows.contains(flow));
         let deleted = before - state.flows.len();
-        state.lines.push(format!("forgot {deleted} UDP flows"));
+        state.lines.push(format!("deleted {deleted} UDP flows"));
         Ok(deleted)
     }
 }

@@ -1,4 +1,4 @@
-//! Tables given to the kernel, and what `nft` reads back.
+//! Tables are applied to the kernel and read back with `nft`.
 
 use std::net::{IpAddr, SocketAddr};
 use std::process::Command;
@@ -57,7 +57,7 @@ fn everything(family: Family) -> Parts {
     parts.element("targets", key(2, 80), Some(target));
     parts.set("pairs", Set::plain(vec![Type::Address, Type::Address]));
     parts.element("pairs", vec![Value::Address(address(family, 1)), Value::Address(address(family, 2))], None);
-    parts.set("clients", Set::updated_by_packets(vec![Type::Address], 60));
+    parts.set("clients", Set::dynamic(vec![Type::Address], 60));
     let one = |expr: Expr| Rule::new(vec![expr, Expr::Counter]);
     let matches = vec![
         one(Expr::InInterface { name: "eth0".into(), not: false }),
@@ -99,27 +99,27 @@ fn everything(family: Family) -> Parts {
     parts
 }
 
-/// What we make is what `nft` makes of the same table's text.
+/// Our netlink messages must give the same table as `nft` gives for its text.
 fn check(family: Family) {
     let namespace = Namespace::new();
-    let wanted = everything(family);
+    let desired = everything(family);
     let mut changes = vec![Change::ReplaceTable];
-    changes.extend(wanted.changes_from_empty());
+    changes.extend(desired.changes_from_empty());
     apply(&namespace, family, changes.clone()).expect("applied");
     let ours = list(&namespace);
     assert!(ours.contains("numgen random mod 3 vmap { 0 : goto a, 1 : goto b, 2 : goto a }"), "{ours}");
     apply(&namespace, family, changes).expect("replaced");
-    apply(&namespace, family, wanted.changes_to(&Parts::default())).expect("taken apart");
+    apply(&namespace, family, desired.changes_to(&Parts::default())).expect("emptied");
     assert_eq!(list(&namespace), format!("table {family} {NAME} {{\n}}\n"));
     apply(&namespace, family, vec![Change::DeleteTable]).expect("deleted");
     apply(&namespace, family, vec![Change::DeleteTable]).expect("deleted again");
     assert_eq!(list(&namespace), "");
-    let text = Table { family, name: NAME.to_owned(), parts: wanted }.to_string();
+    let text = Table { family, name: NAME.to_owned(), parts: desired }.to_string();
     namespace.run(move || {
         let output = Command::new("nft").arg(text).output().expect("nft");
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     });
-    // It only writes one way out as a choice of one.
+    // The only difference: `nft` keeps a random choice of one target.
     assert_eq!(list(&namespace).replace("numgen random mod 1 vmap { 0 : goto b }", "goto b"), ours);
 }
 
@@ -133,9 +133,9 @@ fn every_expression_of_ipv6() {
     check(Family::Ip6);
 }
 
-/// More than one netlink attribute can hold.
+/// More elements than one netlink attribute can hold.
 #[test]
-fn a_service_may_have_thousands_of_endpoints() {
+fn applies_thousands_of_endpoints() {
     let namespace = Namespace::new();
     let name = |i: usize| format!("endpoint-{i:0>100}");
     let with = |count: usize| {
@@ -144,7 +144,7 @@ fn a_service_may_have_thousands_of_endpoints() {
         parts.chain("service", vec![Rule::new(vec![Expr::GotoRandom((0..count).map(name).collect())])]);
         parts.set("ports", Set::verdicts(vec![Type::Port]));
         for i in 0..count {
-            let port = Value::Port(u16::try_from(i).expect("few"));
+            let port = Value::Port(u16::try_from(i).expect("fits a port"));
             parts.element("ports", vec![port], Some(Data::Verdict(Verdict::Goto(name(i)))));
         }
         parts
@@ -153,28 +153,28 @@ fn a_service_may_have_thousands_of_endpoints() {
     let mut changes = vec![Change::ReplaceTable];
     changes.extend(many.changes_from_empty());
     apply(&namespace, Family::Ip, changes).expect("applied");
-    apply(&namespace, Family::Ip, many.changes_to(&more)).expect("one more");
-    apply(&namespace, Family::Ip, more.changes_to(&many)).expect("one less");
+    apply(&namespace, Family::Ip, many.changes_to(&more)).expect("endpoint added");
+    apply(&namespace, Family::Ip, more.changes_to(&many)).expect("endpoint removed");
     let text = list(&namespace);
     assert_eq!(text.matches("numgen random mod 3000").count(), 1);
     assert!(text.contains("2999 : goto endpoint-") && !text.contains("3000 : goto"));
 }
 
 #[test]
-fn a_transaction_that_fails_changes_nothing() {
+fn failed_transaction_changes_nothing() {
     let namespace = Namespace::new();
     apply(&namespace, Family::Ip, vec![Change::ReplaceTable]).expect("applied");
     let before = list(&namespace);
     let chain = Change::AddChain { name: "a".to_owned(), hook: None };
     let rule = Change::AddRule { chain: "a".to_owned(), rule: Rule::new(vec![Expr::jump("missing")]) };
-    let error = apply(&namespace, Family::Ip, vec![chain, rule]).expect_err("there is no chain of the name");
+    let error = apply(&namespace, Family::Ip, vec![chain, rule]).expect_err("the chain does not exist");
     assert!(error.starts_with("change nftables table ip coracle-test: "), "{error}");
     assert_eq!(list(&namespace), before);
 }
 
-/// The sockets of one host serve many callers.
+/// One `Kernel` is shared by many tasks.
 #[test]
-fn transactions_at_the_same_time_do_not_mix() {
+fn concurrent_transactions_do_not_interleave() {
     let namespace = Namespace::new();
     namespace.block_on(async || {
         let kernel = Arc::new(Kernel::new().expect("netlink"));

@@ -1,6 +1,6 @@
-//! How long it takes to give a pod its network, and to take it back.
+//! Measures the setup and teardown of pod networks.
 //!
-//! `cargo run --release -p coracle-network --example pods -- 100` (as root; in a network namespace of its own)
+//! `cargo run --release -p coracle-network --example pods -- 100` (needs root; creates its own network namespace)
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -18,19 +18,19 @@ fn main() {
     host.block_on(async move || {
         let kernel = Arc::new(Kernel::new().expect("netlink"));
         let config = Config { pod_cidrs: vec!["10.244.0.0/16".parse().expect("a CIDR")], ..Config::default() };
-        let begun = Instant::now();
+        let start = Instant::now();
         let network = Network::start(config, kernel).await.expect("a network");
-        println!("start: {:?}", begun.elapsed());
+        println!("start: {:?}", start.elapsed());
         let (mut setups, mut teardowns) = (Vec::new(), Vec::new());
         for request in &requests {
-            let begun = Instant::now();
+            let start = Instant::now();
             network.setup(request).await.expect("set up");
-            setups.push(begun.elapsed());
+            setups.push(start.elapsed());
         }
         for request in &requests {
-            let begun = Instant::now();
+            let start = Instant::now();
             network.teardown(request).await.expect("tear down");
-            teardowns.push(begun.elapsed());
+            teardowns.push(start.elapsed());
         }
         report("setup", setups);
         report("teardown", teardowns);

@@ -1,4 +1,4 @@
-//! What the network may use of the host.
+//! Configuration of the pod network.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -12,19 +12,19 @@ pub struct Config {
     pub bridge: String,
     /// Name of the nftables table.
     pub table: String,
-    /// The node's share of the pod network, at most one of each family. Empty until the node has been given one.
+    /// The node's pod CIDRs, at most one per family. Empty until the node has been assigned one.
     pub pod_cidrs: Vec<IpNet>,
-    /// The Services' addresses, at most one of each family. The host reaches them by a route to the bridge, so that it
-    /// needs no default route for it. Empty for no such route.
+    /// The service CIDRs, at most one per family. Each is routed to the bridge, so that the host reaches Services
+    /// without a default route.
     pub service_cidrs: Vec<IpNet>,
-    /// Traffic from pods to these keeps the pods' addresses; the pod CIDRs always do.
+    /// Traffic from pods to these networks is not masqueraded, nor is traffic to the pod CIDRs.
     pub non_masquerade_cidrs: Vec<IpNet>,
-    /// Where the host itself answers: no host port of a pod takes what is sent there.
+    /// The host's own sockets, which no host port may redirect.
     pub host_sockets: Vec<(Proto, SocketAddr)>,
-    /// `None` for that of the interface of the default route, or 1500.
+    /// `None` uses the MTU of the default route's interface, or 1500.
     pub mtu: Option<u32>,
-    /// Folder for the journal of changed sysctls, which all clusters on the host share; they live as long as the host
-    /// runs, so it is best below `/run`. `None` keeps none, so that `reset` cannot restore them.
+    /// Directory of the journal of changed sysctls, shared by all clusters on the host. Sysctls last until a reboot, so
+    /// it belongs below `/run`. With `None` there is no journal, and `reset` cannot restore them.
     pub state_dir: Option<PathBuf>,
 }
 

@@ -1,4 +1,4 @@
-//! What the pod network can fail with.
+//! Errors of the pod network.
 
 use std::path::PathBuf;
 
@@ -8,15 +8,15 @@ pub enum Error {
     Host(coracle_host_net::Error),
     #[error("no pod CIDR has been assigned to this node")]
     NoPodCidr,
-    #[error("invalid pod CIDR {cidr:?}: {why}")]
-    InvalidPodCidr { cidr: String, why: String },
+    #[error("invalid pod CIDR {cidr:?}: {reason}")]
+    InvalidPodCidr { cidr: String, reason: String },
     #[error("the pod CIDR cannot change from {old} to {new} while {pods} pods use it")]
     PodCidrInUse { old: String, new: String, pods: usize },
     #[error(
-        "the {what} {cidr} cannot be used: {taken} is routed to {device} on this host: choose another network with --{} for a new cluster; one that is stopped frees its networks with `coracle reset --keep-data --data-dir FOLDER`",
+        "the {what} {cidr} cannot be used: {conflict} is routed to {device} on this host: choose another network with --{} for a new cluster; one that is stopped frees its networks with `coracle reset --keep-data --data-dir FOLDER`",
         what.to_lowercase().replace(' ', "-")
     )]
-    Taken { what: &'static str, cidr: ipnet::IpNet, taken: ipnet::IpNet, device: String },
+    CidrInUse { what: &'static str, cidr: ipnet::IpNet, conflict: ipnet::IpNet, device: String },
     #[error("no address is left in pod CIDR {0}")]
     Exhausted(ipnet::IpNet),
     #[error("host port {host_port}/{protocol} of pod {pod}: only {max} ports of one sandbox are mapped")]
@@ -37,7 +37,7 @@ impl From<Error> for coracle_cri::Error {
         match error {
             Error::NoPodCidr => coracle_cri::Error::Unavailable(text),
             Error::InvalidPodCidr { .. } | Error::TooManyHostPorts { .. } => coracle_cri::Error::InvalidArgument(text),
-            Error::PodCidrInUse { .. } | Error::Taken { .. } => coracle_cri::Error::FailedPrecondition(text),
+            Error::PodCidrInUse { .. } | Error::CidrInUse { .. } => coracle_cri::Error::FailedPrecondition(text),
             Error::Exhausted(_) => coracle_cri::Error::ResourceExhausted(text),
             Error::Host(_) | Error::Journal { .. } => coracle_cri::Error::Internal(text),
         }

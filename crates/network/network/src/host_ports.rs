@@ -1,4 +1,4 @@
-//! What a pod asks of the host's ports, and the flows that come to them.
+//! A pod's host ports, and the UDP flows that belong to them.
 
 use std::net::IpAddr;
 
@@ -9,7 +9,7 @@ use coracle_nft::Proto;
 use crate::Error;
 use crate::rules::HostPort;
 
-/// Host ports of one sandbox.
+/// Maximum number of host ports of one sandbox.
 const HOST_PORTS_PER_SANDBOX_MAX: usize = 4096;
 
 pub(crate) fn host_ports(request: &PodNetworkRequest, ips: &[IpAddr]) -> Result<Vec<HostPort>, Error> {
@@ -40,13 +40,13 @@ fn protocol(protocol: coracle_cri::Protocol) -> Proto {
     }
 }
 
-/// Whether a packet of the flow comes to the host port.
-pub(crate) fn leads(port: &HostPort, flow: &UdpFlow, own: &[IpAddr]) -> bool {
+/// Whether the flow is addressed to the host port. `own` are the host's addresses.
+pub(crate) fn is_addressed_to(port: &HostPort, flow: &UdpFlow, own: &[IpAddr]) -> bool {
     let address = flow.destination.ip();
     let to_host = port.host_ip.map_or_else(|| own.contains(&address), |host_ip| host_ip == address);
     port.protocol == Proto::Udp && flow.destination.port() == port.host_port && to_host
 }
 
-pub(crate) fn goes_to(port: &HostPort, flow: &UdpFlow) -> bool {
+pub(crate) fn is_translated_to(port: &HostPort, flow: &UdpFlow) -> bool {
     flow.translated.ip() == port.pod_ip && flow.translated.port() == port.pod_port
 }

@@ -1,4 +1,4 @@
-//! Which sysctls of the host were changed, and what they were before.
+//! Records the original values of the sysctls that were changed.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -12,7 +12,7 @@ use crate::Error;
 
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Journal {
-    /// Sysctl to the value it had.
+    /// The original value of each sysctl.
     pub(crate) sysctls: BTreeMap<String, String>,
 }
 
@@ -23,12 +23,12 @@ fn path(dir: &Path) -> PathBuf {
 }
 
 impl Journal {
-    /// An unreadable journal counts as none: what it said can only be lost once.
+    /// An unreadable journal is treated as empty, so that it is replaced instead of failing every start.
     pub(crate) fn load(dir: Option<&Path>) -> Journal {
         let Some(dir) = dir else { return Journal::default() };
         match std::fs::read(path(dir)) {
             Ok(bytes) => coracle_json::from_slice(&bytes).unwrap_or_else(|error| {
-                tracing::warn!(%error, path = %path(dir).display(), "the network journal is not readable");
+                tracing::warn!(%error, path = %path(dir).display(), "failed to parse the network journal");
                 Journal::default()
             }),
             Err(_) => Journal::default(),
@@ -52,7 +52,7 @@ impl Journal {
         match std::fs::remove_file(path(dir)) {
             Err(source) if source.kind() != ErrorKind::NotFound => Err(Error::Journal { path: path(dir), source }),
             _ => {
-                // Other network namespaces may have theirs in it.
+                // Fails while it holds the journals of other network namespaces.
                 let _ = std::fs::remove_dir(dir);
                 Ok(())
             }
@@ -66,7 +66,7 @@ impl Journal {
         self.save(dir)
     }
 
-    /// Sets a sysctl of the whole host, noting first what it was.
+    /// Sets a host-wide sysctl, recording its original value first.
     pub(crate) async fn set(
         &mut self,
         host: &dyn HostNet,

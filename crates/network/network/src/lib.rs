@@ -1,7 +1,7 @@
 //! The pod network of one node.
 //!
-//! Entry types: [`Network`] implements `coracle_cri::PodNetwork`, which the runtime calls; [`Config`] says what it may
-//! use of the host; [`reset`] takes everything back.
+//! [`Network`] implements `coracle_cri::PodNetwork`, which the runtime calls. [`Config`] names what it may use on the
+//! host, and [`reset`] undoes its changes.
 //!
 //! ```no_run
 //! # async fn example() -> Result<(), coracle_network::Error> {
@@ -17,18 +17,17 @@
 //! # Ok(()) }
 //! ```
 //!
-//! Each pod has a veth whose host end is a port of one bridge. The pod's address is a single one (/32) and everything
-//! else is reached through the bridge's own address, the first of the pod CIDR. That is the key decision: traffic
-//! between two pods of the node is routed, never bridged, so Service translation and its way back work whether or not
-//! the kernel shows bridged packets to nftables. Its cost is one routing step per packet.
+//! Each pod has a veth whose host end is attached to one bridge. The pod has a /32 address and reaches everything through
+//! the bridge's address, the first of the pod CIDR. Traffic between pods is therefore routed, never bridged, so Service
+//! DNAT and its return path work with or without br_netfilter. The cost is one routing step per packet.
 //!
-//! Addresses are not kept in files: those in use are those of the sandboxes that live, as the runtime reports them
-//! (`reconcile`), and those given since. So none can leak. An address is given again only after all others were.
+//! Allocations are not stored in files, so no address can leak: `reconcile` recovers them from the sandboxes that the
+//! runtime reports. An address is reused only after all others have been used.
 //!
-//! Host ports are elements of one map in the nftables table of this component; the Service rules have their own table
-//! (crate `proxy`). Sysctls of the host that were changed are journalled in `state_dir`, for [`reset`].
+//! Host ports are elements of one map in this crate's nftables table; the `proxy` crate has its own table for Services.
+//! The original values of changed sysctls are journaled in `state_dir`, for [`reset`].
 //!
-//! This component never looks at the API and knows no Services.
+//! This crate never uses the API and knows nothing of Services.
 
 mod config;
 mod error;

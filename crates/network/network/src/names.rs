@@ -1,11 +1,11 @@
-//! Names and addresses of a pod's link.
+//! Interface names and MAC addresses of pods.
 
 use std::net::IpAddr;
 
-/// Every host end of a pod's veth is called this and a hash of the sandbox.
+/// The host end of a pod's veth is named with this prefix and a hash of the sandbox ID.
 pub(crate) const VETH_PREFIX: &str = "cor";
 
-/// The same for the same sandbox, so that it can be removed without having been remembered. FNV-1a, cut to what fits.
+/// Derived from the sandbox ID, so that the link can be deleted without any record. FNV-1a, truncated to fit.
 pub(crate) fn veth_name(sandbox_id: &str) -> String {
     let hash = sandbox_id
         .bytes()
@@ -13,7 +13,7 @@ pub(crate) fn veth_name(sandbox_id: &str) -> String {
     format!("{VETH_PREFIX}{:012x}", hash >> 16)
 }
 
-/// The same for the same address, so that no neighbour table of the node is ever wrong about it.
+/// Derived from the IP address, so that no neighbor entry goes stale when the address is reused.
 pub(crate) fn pod_mac(ips: &[IpAddr]) -> [u8; 6] {
     let [a, b, c, d] = match ips.first() {
         Some(IpAddr::V4(v4)) => v4.octets(),

@@ -9,12 +9,13 @@ use std::time::Duration;
 use async_trait::async_trait;
 use coracle_cri::{PodNetwork, PodNetworkRequest, PodNetworkStatus};
 use coracle_host_net::{
-    Admitted, BridgeSpec, FirewallFinding, HostNet, Meddling, PodInterface, PodPlace, Touched, UdpFlow, VethSpec,
+    Admitted, BridgeSpec, FirewallFinding, HostNet, PodAttachment, PodInterface, RulesetEvent, RulesetEvents, UdpFlow,
+    VethSpec,
 };
 use coracle_nft::{Change, Family, Parts, Proto};
 use ipnet::IpNet;
 
-use crate::host_ports::{goes_to, host_ports, leads};
+use crate::host_ports::{host_ports, is_addressed_to, is_translated_to};
 use crate::journal::Journal;
 use crate::names::{VETH_PREFIX, pod_mac, veth_name};
 use crate::pool::Pool;
@@ -23,22 +24,24 @@ use crate::{Config, Error};
 
 /// The name of a pod's interface.
 const POD_INTERFACE: &str = "eth0";
-/// MTU when nothing says otherwise: Ethernet's.
+/// Ethernet's MTU.
 const MTU_DEFAULT: u32 = 1500;
-/// How often the rules are looked for, besides when the kernel tells that somebody touched them.
-const REPAIR_EVERY: Duration = Duration::from_secs(30);
-/// How often the bridge's routes are looked for.
-const BRIDGE_LOOK_EVERY: Duration = Duration::from_secs(3);
+/// Interval of the periodic check of the rules, in addition to the kernel's notifications.
+const REPAIR_INTERVAL: Duration = Duration::from_secs(30);
+/// Interval of the check of the bridge's routes.
+const BRIDGE_CHECK_INTERVAL: Duration = Duration::from_secs(3);
 
+/// The pod network of a node. It repairs the host's state in the background until it is dropped.
 pub struct Network {
     config: Config,
     mtu: u32,
     host: Arc<dyn HostNet>,
     state: Mutex<State>,
-    /// What the kernel's tables hold. One transaction at a time, so that each starts from what the last one left.
+    /// The current contents of the kernel's tables. The lock serializes transactions, so that each diff has the right
+    /// base.
     tables: tokio::sync::Mutex<BTreeMap<Family, Parts>>,
-    /// Whether nobody looks after the host any more. Held while somebody does.
-    left: tokio::sync::Mutex<bool>,
+    /// Whether background repair has been stopped. Held during a repair.
+    stopped: tokio::sync::Mutex<bool>,
 }
 
 #[derive(Default)]
@@ -46,8 +49,8 @@ struct State {
     pools: Vec<Pool>,
     /// By sandbox.
     sandboxes: BTreeMap<String, Sandbox>,
-    /// Networks of Services that were added to those of the configuration.
-    more_service_cidrs: Vec<IpNet>,
+    /// Service CIDRs added to the configured ones by ServiceCIDR objects.
+    extra_service_cidrs: Vec<IpNet>,
     /// Already logged.
     unhandled_firewalls: Vec<FirewallFinding>,
 }
@@ -56,7 +59,7 @@ struct State {
 struct Sandbox {
     ips: Vec<IpAddr>,
     host_ports: Vec<HostPort>,
-    /// Greater than that of any sandbox that was there before.
+    /// Creation order: greater than that of every older sandbox.
     number: u64,
 }
 
@@ -68,8 +71,8 @@ impl State {
 }
 
 impl Network {
-    /// Prepares the host: forwarding, the bridge, the routes to the Services. The table is left as it is if there is
-    /// one, so that the host ports of running pods work on until `reconcile` says which they are.
+    /// Prepares the host: forwarding, the bridge, the firewall and the routes to Services. An existing table is kept,
+    /// so that the host ports of running pods keep working until `reconcile` lists them.
     pub async fn start(config: Config, host: Arc<dyn HostNet>) -> Result<Arc<Network>, Error> {
         let pools = pools(&config.pod_cidrs)?;
         let mtu = match config.mtu {
@@ -83,7 +86,7 @@ impl Network {
             host,
             state,
             tables: tokio::sync::Mutex::default(),
-            left: tokio::sync::Mutex::default(),
+            stopped: tokio::sync::Mutex::default(),
         };
         network.prepare_host().await?;
         if !network.families().is_empty() {
@@ -95,13 +98,14 @@ impl Network {
             }
         }
         let network = Arc::new(network);
-        tokio::spawn(keep(Arc::downgrade(&network), network.host.meddling()));
+        tokio::spawn(repair_loop(Arc::downgrade(&network), network.host.ruleset_events()));
         Ok(network)
     }
 
-    /// Puts nothing back on the host from now on: what is there is about to be removed.
+    /// Stops repairing the host's state, which is about to be removed.
+    // RENAME: stop_repairing
     pub async fn leave(&self) {
-        *self.left.lock().await = true;
+        *self.stopped.lock().await = true;
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -112,7 +116,7 @@ impl Network {
         self.state().pools.iter().map(|pool| Family::of(pool.gateway())).collect()
     }
 
-    /// The bridge's own addresses: what pods use as gateway, and where the host can offer them something.
+    /// The bridge's addresses: the pods' gateways, on which the host can also serve them.
     pub fn gateways(&self) -> Vec<IpAddr> {
         self.state().pools.iter().map(Pool::gateway).collect()
     }
@@ -122,15 +126,15 @@ impl Network {
         if pools.is_empty() {
             return Ok(());
         }
-        self.check_free(&pools).await?;
+        self.check_route_conflicts(&pools).await?;
         let addresses =
             pools.iter().filter_map(|pool| IpNet::new(pool.gateway(), pool.cidr().prefix_len()).ok()).collect();
         let bridge = &self.config.bridge;
         self.host.ensure_bridge(&BridgeSpec { name: bridge.clone(), addresses, mtu: self.mtu }).await?;
         self.set_sysctls(&pools).await?;
         self.route_services(&self.config.service_cidrs).await?;
-        let more = self.state().more_service_cidrs.clone();
-        self.route_services(&more).await
+        let extra = self.state().extra_service_cidrs.clone();
+        self.route_services(&extra).await
     }
 
     async fn route_services(&self, cidrs: &[IpNet]) -> Result<(), Error> {
@@ -142,31 +146,32 @@ impl Network {
         Ok(())
     }
 
-    /// Services have addresses of these networks too, from now on. What the host reaches in another way stays so.
+    /// Sets the additional service CIDRs and routes them to the bridge. One that overlaps another route of the host is
+    /// skipped.
     pub async fn set_service_cidrs(&self, cidrs: &[IpNet]) -> Result<(), Error> {
         let routes = self.host.routes().await?;
-        let mut more = Vec::new();
+        let mut extra = Vec::new();
         for cidr in cidrs.iter().map(IpNet::trunc) {
             if self.config.service_cidrs.iter().any(|known| known.trunc() == cidr) {
                 continue;
             }
             match routes.iter().find(|route| route.device != self.config.bridge && cidr.contains(&route.net)) {
-                Some(taken) => {
-                    tracing::warn!(%cidr, taken = %taken.net, device = taken.device, "Services there are for pods alone");
+                Some(conflict) => {
+                    tracing::warn!(%cidr, conflict = %conflict.net, device = conflict.device, "service CIDR overlaps a route of the host; only pods can reach its Services");
                 }
-                None => more.push(cidr),
+                None => extra.push(cidr),
             }
         }
-        let before = std::mem::replace(&mut self.state().more_service_cidrs, more.clone());
-        for gone in before.iter().filter(|cidr| !more.contains(cidr)) {
-            self.host.delete_route(*gone, &self.config.bridge).await?;
+        let before = std::mem::replace(&mut self.state().extra_service_cidrs, extra.clone());
+        for removed in before.iter().filter(|cidr| !extra.contains(cidr)) {
+            self.host.delete_route(*removed, &self.config.bridge).await?;
         }
-        more.retain(|cidr| !before.contains(cidr));
-        self.route_services(&more).await
+        extra.retain(|cidr| !before.contains(cidr));
+        self.route_services(&extra).await
     }
 
-    /// What is ours alone is not where somebody else's packets go. A wider network around ours does no harm.
-    async fn check_free(&self, pools: &[Pool]) -> Result<(), Error> {
+    /// Fails if another device has a route into our CIDRs. A wider route that contains them is harmless.
+    async fn check_route_conflicts(&self, pools: &[Pool]) -> Result<(), Error> {
         let pods = pools.iter().map(|pool| ("pod CIDR", pool.cidr()));
         let services = self.config.service_cidrs.iter().map(|net| ("service CIDR", net.trunc()));
         let ours: Vec<(&str, IpNet)> = pods.chain(services).collect();
@@ -175,37 +180,37 @@ impl Network {
                 continue;
             }
             if let Some((what, cidr)) = ours.iter().find(|(_, cidr)| cidr.contains(&route.net)) {
-                return Err(Error::Taken { what, cidr: *cidr, taken: route.net, device: route.device });
+                return Err(Error::CidrInUse { what, cidr: *cidr, conflict: route.net, device: route.device });
             }
         }
         Ok(())
     }
 
-    /// A bridge that was set down loses its routes, one that was removed its ports too, and they do not come back by
-    /// themselves.
+    /// A bridge loses its routes when it is set down, and its ports too when it is deleted. Neither comes back by
+    /// itself.
     async fn repair_bridge(&self) -> Result<(), Error> {
         self.repair_forwarding().await?;
         let pools: Vec<IpNet> = self.state().pools.iter().map(Pool::cidr).collect();
-        // Of a bridge without ports, IPv6 shows no routes. Both families are made anew together.
-        let mut wanted = pools.iter().chain(&self.config.service_cidrs).filter(|net| net.addr().is_ipv4());
+        // A bridge without ports shows no IPv6 routes, so only IPv4 is checked. Both families are restored together.
+        let mut desired = pools.iter().chain(&self.config.service_cidrs).filter(|net| net.addr().is_ipv4());
         if !pools.iter().any(|net| net.addr().is_ipv4()) {
-            // So it is seen to without asking whether something is missing.
+            // An IPv6-only network is therefore restored unconditionally.
             if !pools.is_empty() {
                 self.prepare_host().await?;
-                self.put_ports_back().await?;
+                self.reattach_ports().await?;
             }
             return Ok(());
         }
         let routes = self.host.routes().await?;
-        let is_there =
+        let is_routed =
             |net: &IpNet| routes.iter().any(|route| route.device == self.config.bridge && route.net == net.trunc());
-        if wanted.all(is_there) {
+        if desired.all(is_routed) {
             return Ok(());
         }
-        tracing::warn!(bridge = self.config.bridge, "somebody took the bridge's routes away; they are made anew");
+        tracing::warn!(bridge = self.config.bridge, "the bridge's routes were removed; restoring them");
         self.prepare_host().await?;
-        self.put_ports_back().await?;
-        // A bridge that was set down has forgotten where its pods are.
+        self.reattach_ports().await?;
+        // Setting a bridge down flushes its neighbor entries.
         for (sandbox, ips) in self.addresses() {
             self.bind(&sandbox, &ips).await;
         }
@@ -218,38 +223,39 @@ impl Network {
         for pool in &pools {
             let key = forwarding(pool);
             if self.host.sysctl(key).await?.is_some_and(|value| value != "1") {
-                tracing::warn!(key, "somebody turned off the forwarding of packets; it is turned on again");
+                tracing::warn!(key, "IP forwarding was disabled; enabling it again");
                 return self.set_sysctls(&pools).await;
             }
         }
         Ok(())
     }
 
-    async fn put_ports_back(&self) -> Result<(), Error> {
+    async fn reattach_ports(&self) -> Result<(), Error> {
         let bridge = &self.config.bridge;
-        let there: BTreeSet<String> = self.host.bridge_ports(bridge).await?.into_iter().map(|port| port.name).collect();
+        let existing: BTreeSet<String> =
+            self.host.bridge_ports(bridge).await?.into_iter().map(|port| port.name).collect();
         for (sandbox, ips) in self.addresses() {
             let port = veth_name(&sandbox);
-            // A sandbox that is just being set up has no link yet.
-            if !there.contains(&port) && self.host.attach(&port, bridge).await? {
+            // A sandbox that is being set up has no link yet.
+            if !existing.contains(&port) && self.host.attach(&port, bridge).await? {
                 self.bind(&sandbox, &ips).await;
-                tracing::warn!(port, bridge, "a pod that was cut off is connected again");
+                tracing::warn!(port, bridge, "reattached a pod to the bridge");
             }
         }
         Ok(())
     }
 
-    /// By sandbox.
+    /// The addresses of each sandbox.
     fn addresses(&self) -> Vec<(String, Vec<IpAddr>)> {
         self.state().sandboxes.iter().map(|(id, sandbox)| (id.clone(), sandbox.ips.clone())).collect()
     }
 
-    /// Without it everything works, as long as pods do not pretend to be others.
+    /// A failure is only logged: the entries protect against spoofing, and traffic works without them.
     async fn bind(&self, sandbox_id: &str, ips: &[IpAddr]) {
         let (bridge, port) = (self.config.bridge.clone(), veth_name(sandbox_id));
-        let place = PodPlace { bridge, port, mac: pod_mac(ips), addresses: ips.to_vec() };
-        if let Err(error) = self.host.bind(&place).await {
-            tracing::warn!(error = error.chain(), "other pods could take what is sent to a pod");
+        let attachment = PodAttachment { bridge, port, mac: pod_mac(ips), addresses: ips.to_vec() };
+        if let Err(error) = self.host.bind(&attachment).await {
+            tracing::warn!(error = error.chain(), "failed to add static neighbor entries for a pod");
         }
     }
 
@@ -265,19 +271,19 @@ impl Network {
         Ok(())
     }
 
-    /// Puts back what other programs removed: firewalls flush all tables when they restart.
-    async fn repair(&self, touched: &Touched) -> Result<(), Error> {
+    /// Restores what other programs removed: firewalls flush all tables when they restart.
+    async fn repair(&self, ruleset_event: &RulesetEvent) -> Result<(), Error> {
         if self.state().pools.is_empty() {
             return Ok(());
         }
-        if matches!(touched, Touched::Unknown) {
-            self.put_ports_back().await?;
+        if matches!(ruleset_event, RulesetEvent::Unknown) {
+            self.reattach_ports().await?;
         }
         for family in self.families() {
             let ours = self.tables.lock().await.contains_key(&family);
             let table = &self.config.table;
-            if ours && (touched.names(family, table) || !self.host.has_table(family, table).await?) {
-                tracing::warn!(table, "somebody removed the pods' rules; they are built anew");
+            if ours && (ruleset_event.affects(family, table) || !self.host.has_table(family, table).await?) {
+                tracing::warn!(table, "the pod network's rules were changed by another program; rebuilding them");
                 self.replace_table(family).await?;
             }
         }
@@ -294,15 +300,17 @@ impl Network {
             }
             journal.set(&*self.host, dir, forwarding(pool), "1").await?;
         }
-        // Pods are not to be told that they could reach each other without us; and whoever was just told so gets no
-        // "port unreachable" for a while. Either of the two alone would turn it on; other interfaces keep their own.
+        // ICMP redirects would tell pods to bypass the gateway, and they use up the ICMP rate limit that "port
+        // unreachable" needs. They are sent if either `all` or the interface enables them; other interfaces keep their
+        // own setting.
         journal.set(&*self.host, dir, "net/ipv4/conf/all/send_redirects", "0").await?;
-        // Of the bridge alone, and gone with it; what is sent to 127.0.0.1 may be translated to a pod.
+        // These belong to the bridge and vanish with it. `route_localnet` allows DNAT from 127.0.0.1 to a pod.
         for (name, value) in [("send_redirects", "0"), ("route_localnet", "1")] {
             let key = format!("net/ipv4/conf/{}/{name}", self.config.bridge);
             self.host.set_sysctl(&key, value).await?;
         }
-        // A pod that says it is a router must not become the host's. Without IPv6 there is no such setting.
+        // A pod's router advertisements must not reach the host's routing table. Without IPv6 the setting does not
+        // exist.
         let key = format!("net/ipv6/conf/{}/accept_ra", self.config.bridge);
         if self.host.sysctl(&key).await?.is_some_and(|value| value != "0") {
             self.host.set_sysctl(&key, "0").await?;
@@ -327,7 +335,7 @@ impl Network {
         Ok(())
     }
 
-    fn wanted_table(&self, family: Family) -> Parts {
+    fn desired_table(&self, family: Family) -> Parts {
         let state = self.state();
         let Some(pool) = state.pools.iter().find(|pool| Family::of(pool.gateway()) == family) else {
             return Parts::default();
@@ -346,15 +354,15 @@ impl Network {
 
     async fn replace_table(&self, family: Family) -> Result<(), Error> {
         let mut tables = self.tables.lock().await;
-        let wanted = self.wanted_table(family);
+        let desired = self.desired_table(family);
         let mut changes = vec![Change::ReplaceTable];
-        changes.extend(wanted.changes_from_empty());
+        changes.extend(desired.changes_from_empty());
         self.host.apply(family, &self.config.table, &changes).await?;
-        tables.insert(family, wanted);
+        tables.insert(family, desired);
         Ok(())
     }
 
-    /// Brings the tables to what the sandboxes want, by the difference alone.
+    /// Applies the difference between the current and the desired tables.
     async fn update_tables(&self) -> Result<(), Error> {
         for family in self.families() {
             let mut tables = self.tables.lock().await;
@@ -363,17 +371,17 @@ impl Network {
                 self.replace_table(family).await?;
                 continue;
             };
-            let wanted = self.wanted_table(family);
-            let changes = current.changes_to(&wanted);
+            let desired = self.desired_table(family);
+            let changes = current.changes_to(&desired);
             if !changes.is_empty() {
                 self.host.apply(family, &self.config.table, &changes).await?;
-                tables.insert(family, wanted);
+                tables.insert(family, desired);
             }
         }
         Ok(())
     }
 
-    /// The addresses the sandbox has or is given now, and whether it had them already.
+    /// Returns the sandbox's addresses, allocating them if it has none.
     fn allocate(&self, request: &PodNetworkRequest) -> Result<Vec<IpAddr>, Error> {
         let mut state = self.state();
         let id = &request.sandbox_id;
@@ -407,7 +415,7 @@ impl Network {
         Ok(ips)
     }
 
-    /// Its host ports.
+    /// Frees the sandbox's addresses and returns its host ports.
     fn release(&self, sandbox_id: &str) -> Vec<HostPort> {
         let mut state = self.state();
         state.pools.iter_mut().for_each(|pool| pool.release(sandbox_id));
@@ -422,8 +430,9 @@ impl Network {
         self.state().sandboxes.get(sandbox_id).map(|sandbox| sandbox.host_ports.clone()).unwrap_or_default()
     }
 
-    /// UDP flows keep their translation as long as they go on, also to a pod that is gone, and also none at all.
-    async fn forget_flows(&self, changed: &[HostPort]) -> Result<(), Error> {
+    /// Deletes stale conntrack entries: an active UDP flow keeps its translation, even to a deleted pod, or its lack of
+    /// one.
+    async fn delete_stale_flows(&self, changed: &[HostPort]) -> Result<(), Error> {
         let udp: Vec<&HostPort> = changed.iter().filter(|port| port.protocol == Proto::Udp).collect();
         if udp.is_empty() {
             return Ok(());
@@ -433,8 +442,9 @@ impl Network {
             self.state().sandboxes.values().flat_map(|sandbox| sandbox.host_ports.clone()).collect();
         for family in self.families() {
             let is_stale = |flow: &UdpFlow| {
-                let concerned = udp.iter().any(|port| leads(port, flow, &own));
-                concerned && !current.iter().any(|port| leads(port, flow, &own) && goes_to(port, flow))
+                let affected = udp.iter().any(|port| is_addressed_to(port, flow, &own));
+                affected
+                    && !current.iter().any(|port| is_addressed_to(port, flow, &own) && is_translated_to(port, flow))
             };
             let stale: Vec<UdpFlow> = self.host.udp_flows(family).await?.into_iter().filter(is_stale).collect();
             if !stale.is_empty() {
@@ -446,8 +456,8 @@ impl Network {
 
     async fn connect(&self, request: &PodNetworkRequest, ips: &[IpAddr]) -> Result<(), Error> {
         let netns = Path::new(&request.netns_path);
-        let there = self.host.pod_addresses(netns, POD_INTERFACE).await?;
-        let connected = there.is_some_and(|there| ips.iter().all(|ip| there.contains(ip)));
+        let existing = self.host.pod_addresses(netns, POD_INTERFACE).await?;
+        let connected = existing.is_some_and(|existing| ips.iter().all(|ip| existing.contains(ip)));
         if !connected {
             let veth = VethSpec {
                 name: veth_name(&request.sandbox_id),
@@ -464,7 +474,7 @@ impl Network {
         let host_ports = self.host_ports_of(&request.sandbox_id);
         if !host_ports.is_empty() {
             self.update_tables().await?;
-            self.forget_flows(&host_ports).await?;
+            self.delete_stale_flows(&host_ports).await?;
         }
         Ok(())
     }
@@ -481,29 +491,29 @@ impl Network {
     async fn disconnect(&self, sandbox_id: &str) -> Result<(), Error> {
         self.host.delete_link(&veth_name(sandbox_id)).await?;
         self.host.unbind(&self.config.bridge, &self.ips_of(sandbox_id)).await?;
-        // The address is free only when nothing answers at it any more.
+        // The address may be reused only after its link is gone.
         let host_ports = self.release(sandbox_id);
         if !host_ports.is_empty() {
             self.update_tables().await?;
-            self.forget_flows(&host_ports).await?;
+            self.delete_stale_flows(&host_ports).await?;
         }
         Ok(())
     }
 
     async fn adopt(&self, live: &[PodNetworkRequest]) -> Result<(), Error> {
-        self.note_live(live)?;
+        self.restore_allocations(live)?;
         let names: BTreeSet<String> = live.iter().map(|request| veth_name(&request.sandbox_id)).collect();
-        let there = self.host.bridge_ports(&self.config.bridge).await?;
-        for port in there.iter().filter(|port| port.name.starts_with(VETH_PREFIX) && !names.contains(&port.name)) {
+        let existing = self.host.bridge_ports(&self.config.bridge).await?;
+        for port in existing.iter().filter(|port| port.name.starts_with(VETH_PREFIX) && !names.contains(&port.name)) {
             self.host.delete_link(&port.name).await?;
         }
-        let there: BTreeSet<&str> = there.iter().map(|port| port.name.as_str()).collect();
-        // The others have gone with the machine.
-        for request in live.iter().filter(|request| there.contains(veth_name(&request.sandbox_id).as_str())) {
+        let existing: BTreeSet<&str> = existing.iter().map(|port| port.name.as_str()).collect();
+        // Sandboxes without a link did not survive a reboot.
+        for request in live.iter().filter(|request| existing.contains(veth_name(&request.sandbox_id).as_str())) {
             let ips = self.ips_of(&request.sandbox_id);
             if !ips.is_empty() {
                 self.bind(&request.sandbox_id, &ips).await;
-                self.tell_gateways(request, &ips).await;
+                self.pin_gateways(request, &ips).await;
             }
         }
         for family in self.families() {
@@ -512,16 +522,21 @@ impl Network {
         Ok(())
     }
 
-    /// A pod that an older version set up does not know them yet, nor does any when the bridge has another address.
-    async fn tell_gateways(&self, request: &PodNetworkRequest, ips: &[IpAddr]) {
-        let told = self.host.tell_gateways(Path::new(&request.netns_path), &self.interface(ips)).await;
-        if let Err(error) = told {
+    /// Needed for pods that an older release set up, and after a change of the bridge's address.
+    async fn pin_gateways(&self, request: &PodNetworkRequest, ips: &[IpAddr]) {
+        let result = self.host.pin_gateways(Path::new(&request.netns_path), &self.interface(ips)).await;
+        if let Err(error) = result {
             let (pod, namespace) = (&request.pod_name, &request.pod_namespace);
-            tracing::warn!(pod, namespace, error = error.chain(), "other pods could take what the pod sends");
+            tracing::warn!(
+                pod,
+                namespace,
+                error = error.chain(),
+                "failed to add static neighbor entries for the pod's gateways"
+            );
         }
     }
 
-    fn note_live(&self, live: &[PodNetworkRequest]) -> Result<(), Error> {
+    fn restore_allocations(&self, live: &[PodNetworkRequest]) -> Result<(), Error> {
         let mut state = self.state();
         let fresh: Vec<Option<Pool>> = state.pools.iter().map(|pool| Pool::new(pool.cidr())).collect();
         state.pools = fresh.into_iter().flatten().collect();
@@ -530,7 +545,7 @@ impl Network {
             let mut ips: Vec<IpAddr> = request.ips.iter().filter_map(|ip| ip.parse().ok()).collect();
             ips.retain(|ip| state.pools.iter_mut().any(|pool| pool.reserve(*ip, &request.sandbox_id)));
             if ips.is_empty() {
-                // Never set up, or of another pod CIDR: it is not ours to keep an address for.
+                // The sandbox was never set up, or belongs to another pod CIDR.
                 continue;
             }
             let host_ports = host_ports(request, &ips)?;
@@ -568,36 +583,36 @@ impl Network {
     }
 }
 
-/// Looks after the network as long as somebody has it.
-async fn keep(network: Weak<Network>, mut meddling: Meddling) {
-    let mut ticks = tokio::time::interval(REPAIR_EVERY);
+/// Repairs the host's state until the network is dropped.
+async fn repair_loop(network: Weak<Network>, mut ruleset_events: RulesetEvents) {
+    let mut ticks = tokio::time::interval(REPAIR_INTERVAL);
     ticks.tick().await;
-    let mut links = tokio::time::interval(BRIDGE_LOOK_EVERY);
+    let mut links = tokio::time::interval(BRIDGE_CHECK_INTERVAL);
     links.tick().await;
     loop {
-        let touched = tokio::select! {
-            _ = ticks.tick() => Some(Touched::Unknown),
-            touched = meddling.next() => Some(touched),
+        let ruleset_event = tokio::select! {
+            _ = ticks.tick() => Some(RulesetEvent::Unknown),
+            ruleset_event = ruleset_events.next() => Some(ruleset_event),
             _ = links.tick() => None,
         };
         let Some(network) = network.upgrade() else { return };
-        let left = network.left.lock().await;
-        if *left {
+        let stopped = network.stopped.lock().await;
+        if *stopped {
             return;
         }
-        let Some(touched) = touched else {
+        let Some(ruleset_event) = ruleset_event else {
             if let Err(error) = network.repair_bridge().await {
-                tracing::error!(%error, "the pods' bridge could not be looked after");
+                tracing::error!(%error, "failed to repair the bridge");
             }
             continue;
         };
-        if let Err(error) = network.repair(&touched).await {
-            tracing::error!(%error, "the pods' rules could not be looked after");
+        if let Err(error) = network.repair(&ruleset_event).await {
+            tracing::error!(%error, "failed to repair the pod network's rules");
         }
     }
 }
 
-/// The sysctl by which the host lets packets of the pool pass.
+/// The sysctl that enables forwarding for the pool's family.
 fn forwarding(pool: &Pool) -> &'static str {
     match Family::of(pool.gateway()) {
         Family::Ip => "net/ipv4/ip_forward",
@@ -605,16 +620,17 @@ fn forwarding(pool: &Pool) -> &'static str {
     }
 }
 
-fn invalid_cidr(cidr: &str, why: impl ToString) -> Error {
-    Error::InvalidPodCidr { cidr: cidr.to_owned(), why: why.to_string() }
+fn invalid_cidr(cidr: &str, reason: impl ToString) -> Error {
+    Error::InvalidPodCidr { cidr: cidr.to_owned(), reason: reason.to_string() }
 }
 
 fn pools(cidrs: &[IpNet]) -> Result<Vec<Pool>, Error> {
     let mut pools: Vec<Pool> = Vec::new();
     for cidr in cidrs {
-        let pool = Pool::new(*cidr).ok_or_else(|| invalid_cidr(&cidr.to_string(), "it has no room for a pod"))?;
+        let pool =
+            Pool::new(*cidr).ok_or_else(|| invalid_cidr(&cidr.to_string(), "too small for a gateway and a pod"))?;
         if pools.iter().any(|other| other.gateway().is_ipv4() == pool.gateway().is_ipv4()) {
-            return Err(invalid_cidr(&cidr.to_string(), "there is another one of the family"));
+            return Err(invalid_cidr(&cidr.to_string(), "only one CIDR per address family is allowed"));
         }
         pools.push(pool);
     }
@@ -631,7 +647,7 @@ impl PodNetwork for Network {
         let ips = self.allocate(request)?;
         if let Err(error) = self.connect(request, &ips).await {
             if let Err(undo) = self.disconnect(&request.sandbox_id).await {
-                tracing::warn!(sandbox = request.sandbox_id, error = %undo, "a half-made pod network was not undone");
+                tracing::warn!(sandbox = request.sandbox_id, error = %undo, "failed to clean up after a failed pod network setup");
             }
             return Err(error.into());
         }

@@ -1,17 +1,17 @@
-//! The addresses of one pod CIDR: which sandbox has which.
+//! Allocates the addresses of one pod CIDR to sandboxes.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::IpNet;
 
-/// Addresses of an IPv6 CIDR that are given out; no node runs more pods.
+/// Maximum number of addresses used from an IPv6 CIDR; no node runs more pods.
 const ADDRESSES_MAX: u128 = 65_536;
 
 #[derive(Debug, Clone)]
 pub(crate) struct Pool {
     cidr: IpNet,
-    /// Offset that is tried next: behind the last one given, so that an address rests as long as possible.
+    /// The offset to try next. It follows the last allocation, so that addresses are reused as late as possible.
     next: u128,
     used: BTreeMap<IpAddr, String>,
 }
@@ -32,7 +32,7 @@ impl Pool {
         self.at(1)
     }
 
-    /// The first offset that is not given: the broadcast address of IPv4, or the limit.
+    /// The first offset that is not allocated: the IPv4 broadcast address, or the limit.
     fn end(&self) -> u128 {
         let bits = u32::from(self.cidr.max_prefix_len() - self.cidr.prefix_len());
         let size = 1u128.checked_shl(bits).unwrap_or(u128::MAX);
@@ -47,7 +47,7 @@ impl Pool {
         }
     }
 
-    /// Of an address of the CIDR.
+    /// The offset of an address within the CIDR.
     fn offset(&self, address: IpAddr) -> u128 {
         match (address, self.cidr.network()) {
             (IpAddr::V4(v4), IpAddr::V4(first)) => u128::from(u32::from(v4).wrapping_sub(u32::from(first))),
@@ -56,7 +56,7 @@ impl Pool {
         }
     }
 
-    /// Gives the sandbox an address that nobody has.
+    /// Allocates a free address to the sandbox.
     pub(crate) fn allocate(&mut self, sandbox: &str) -> Option<IpAddr> {
         let (first, end) = (FIRST, self.end());
         let start = if self.next < end { self.next } else { first };
@@ -67,8 +67,8 @@ impl Pool {
         Some(address)
     }
 
-    /// Notes that the sandbox has this address. `false` when another has it or it is not of the pool. What is given
-    /// next comes after it: those before may have been given back a moment ago, by a process that is gone.
+    /// Records that the sandbox has this address. Returns `false` if it is taken or outside the pool. Allocation
+    /// continues after it, because the previous process may have just released the lower addresses.
     pub(crate) fn reserve(&mut self, address: IpAddr, sandbox: &str) -> bool {
         if !self.cidr.contains(&address) || address == self.gateway() {
             return false;
@@ -86,7 +86,7 @@ impl Pool {
     }
 }
 
-/// The network's own address and the gateway come before.
+/// Offsets 0 and 1 are the network address and the gateway.
 const FIRST: u128 = 2;
 
 #[cfg(test)]
@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_rotate_before_they_come_again() {
+    fn addresses_are_reused_last() {
         let mut pool = pool("10.1.2.0/29");
         assert_eq!(pool.gateway().to_string(), "10.1.2.1");
         assert_eq!(text(pool.allocate("a")), "10.1.2.2");
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reserved_address_is_not_given() {
+    fn reserved_addresses_are_not_allocated() {
         let mut pool = pool("10.1.2.0/24");
         assert!(pool.reserve("10.1.2.2".parse().unwrap(), "a"));
         assert!(pool.reserve("10.1.2.2".parse().unwrap(), "a"));
@@ -121,9 +121,9 @@ mod tests {
         assert!(!pool.reserve("10.9.9.9".parse().unwrap(), "b"));
         assert_eq!(text(pool.allocate("b")), "10.1.2.3");
         assert!(pool.reserve("10.1.2.9".parse().unwrap(), "c"));
-        assert_eq!(text(pool.allocate("d")), "10.1.2.10", "not what was given back before the start");
+        assert_eq!(text(pool.allocate("d")), "10.1.2.10", "allocation continues after the reserved address");
         assert!(pool.reserve("10.1.2.254".parse().unwrap(), "e"));
-        assert_eq!(text(pool.allocate("f")), "10.1.2.4", "and round");
+        assert_eq!(text(pool.allocate("f")), "10.1.2.4", "allocation wraps around");
     }
 
     #[test]

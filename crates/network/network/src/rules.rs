@@ -5,12 +5,12 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use coracle_nft::{ChainHook, Data, Expr, Family, Field, Hook, Parts, Proto, Rule, Set, Type, Value};
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 
-/// Before the Service rules, which are at -100: who asked for a port of the host gets it.
+/// Before the Service rules at -100, so that host ports take precedence.
 const PRIORITY_HOST_PORTS: i32 = -105;
 const PRIORITY_SOURCE_NAT: i32 = 100;
 const PRIORITY_FILTER: i32 = 0;
 
-/// A port of the host that leads to a pod.
+/// A host port and the pod port that it maps to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct HostPort {
     /// `None` for every address of the host.
@@ -25,9 +25,9 @@ pub(crate) struct Inputs<'a> {
     pub(crate) bridge: &'a str,
     pub(crate) pod_cidr: IpNet,
     pub(crate) non_masquerade_cidrs: &'a [IpNet],
-    /// Where the host itself answers, whatever pods ask for.
+    /// The host's own sockets, which no host port may redirect.
     pub(crate) host_sockets: &'a [(Proto, SocketAddr)],
-    /// Those of the latest sandbox first.
+    /// Newest sandbox first.
     pub(crate) host_ports: &'a [HostPort],
 }
 
@@ -57,7 +57,7 @@ fn host_ports(inputs: &Inputs<'_>, family: Family, parts: &mut Parts) {
     let any_ip = vec![Field::L4Proto, Field::DestinationPort];
     let own = inputs.host_sockets.iter();
     let mut rules: Vec<Rule> =
-        own.filter_map(|(protocol, socket)| Rule::leave_to_host(family, *protocol, *socket)).collect();
+        own.filter_map(|(protocol, socket)| Rule::exempt_host_socket(family, *protocol, *socket)).collect();
     rules.push(Rule::new(vec![Expr::DnatMap { fields: by_ip, map: "host-ports-by-ip".to_owned() }]));
     rules.push(Rule::new(vec![Expr::DnatMap { fields: any_ip, map: "host-ports-any-ip".to_owned() }]));
     parts.chain("host-ports", rules);
@@ -69,7 +69,7 @@ fn host_ports(inputs: &Inputs<'_>, family: Family, parts: &mut Parts) {
 fn host_port(port: &HostPort, parts: &mut Parts) {
     let target = Some(Data::Values(vec![Value::Address(port.pod_ip), Value::Port(port.pod_port)]));
     let (proto, number) = (Value::Proto(port.protocol), Value::Port(port.host_port));
-    // Two pods have one host port when one of them was removed by force and still stops: the latest gets it.
+    // Two pods share a host port while a force-deleted one is still terminating. The newest wins.
     let (set, key) = match port.host_ip {
         Some(address) if Family::of(address) != Family::of(port.pod_ip) => return,
         Some(address) => ("host-ports-by-ip", vec![Value::Address(address), proto, number]),
@@ -101,8 +101,7 @@ fn masquerade(inputs: &Inputs<'_>, family: Family) -> Vec<Rule> {
     rules
 }
 
-/// With `route_localnet` a pod could reach what listens on the host's loopback only: nothing but translated
-/// connections may (CVE-2020-8558).
+/// `route_localnet` would let pods reach services on the host's loopback. Only DNATed connections may (CVE-2020-8558).
 fn guard_loopback(inputs: &Inputs<'_>, family: Family) -> Vec<Rule> {
     let from_pods = Expr::InInterface { name: inputs.bridge.to_owned(), not: false };
     let to_loopback = Expr::Destination { net: loopback(family), not: false };
@@ -130,7 +129,7 @@ mod tests {
     use expect_test::expect;
 
     #[test]
-    fn the_table_of_a_node_with_two_host_ports() {
+    fn table_with_two_host_ports() {
         let pod_ip = IpAddr::from([10, 244, 0, 5]);
         let port = |host_ip, host_port| HostPort { host_ip, protocol: Proto::Tcp, host_port, pod_ip, pod_port: 80 };
         let stopping = HostPort { pod_ip: [10, 244, 0, 4].into(), ..port(None, 8080) };

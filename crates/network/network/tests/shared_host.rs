@@ -1,8 +1,8 @@
-//! Two clusters on one host, which only writes down what it was asked.
+//! Two clusters on one fake host.
 
 use std::sync::Arc;
 
-use coracle_host_net::{HostNet, Recorder, RouteTo};
+use coracle_host_net::{DeviceRoute, HostNet, Recorder};
 use coracle_network::{Config, Network, reset};
 use expect_test::expect;
 use tempfile::TempDir;
@@ -19,8 +19,8 @@ fn config(dir: &TempDir, name: &str, pod_cidr: &str) -> Config {
 }
 
 #[tokio::test]
-async fn the_last_cluster_restores_what_the_first_one_found() {
-    let (host, dir) = (Arc::new(Recorder::new()), TempDir::new().expect("a folder"));
+async fn last_cluster_restores_the_original_sysctls() {
+    let (host, dir) = (Arc::new(Recorder::new()), TempDir::new().expect("temp dir"));
     let (a, b) = (config(&dir, "a", "10.1.0.0/24"), config(&dir, "b", "10.2.0.0/24"));
     let _a = Network::start(a.clone(), host.clone()).await.expect("a network");
     expect![[r#"
@@ -41,38 +41,38 @@ async fn the_last_cluster_restores_what_the_first_one_found() {
 }
 
 #[tokio::test]
-async fn the_host_reaches_services_of_networks_that_are_added() {
-    let (host, dir) = (Arc::new(Recorder::new()), TempDir::new().expect("a folder"));
+async fn added_service_cidrs_are_routed() {
+    let (host, dir) = (Arc::new(Recorder::new()), TempDir::new().expect("temp dir"));
     let network = Network::start(config(&dir, "a", "10.1.0.0/24"), host.clone()).await.expect("a network");
-    host.set_routes(vec![RouteTo { net: "192.168.1.0/24".parse().expect("a CIDR"), device: "eth0".to_owned() }]);
+    host.set_routes(vec![DeviceRoute { net: "192.168.1.0/24".parse().expect("a CIDR"), device: "eth0".to_owned() }]);
     host.take();
     let set = async |cidrs: &[&str]| {
         let cidrs: Vec<ipnet::IpNet> = cidrs.iter().map(|cidr| cidr.parse().expect("a CIDR")).collect();
         network.set_service_cidrs(&cidrs).await.expect("routes");
         host.take()
     };
-    assert_eq!(set(&["10.96.0.0/12"]).await, [""; 0], "the cluster's own");
+    assert_eq!(set(&["10.96.0.0/12"]).await, [""; 0], "already routed");
     assert_eq!(set(&["10.96.0.0/12", "10.50.0.0/24"]).await, ["route 10.50.0.0/24 dev a src 10.1.0.1"]);
-    assert_eq!(set(&["10.50.0.0/24", "192.168.0.0/16"]).await, [""; 0], "the host's own network stays where it is");
+    assert_eq!(set(&["10.50.0.0/24", "192.168.0.0/16"]).await, [""; 0], "the host's own route is kept");
     assert_eq!(set(&[]).await, ["delete route 10.50.0.0/24 dev a"]);
 }
 
 #[tokio::test]
-async fn networks_that_are_taken_are_refused() {
-    let (host, dir) = (Arc::new(Recorder::new()), TempDir::new().expect("a folder"));
+async fn rejects_cidrs_routed_elsewhere() {
+    let (host, dir) = (Arc::new(Recorder::new()), TempDir::new().expect("temp dir"));
     let start = async |net: &str| {
         let net = net.parse().expect("a CIDR");
-        host.set_routes(vec![RouteTo { net, device: "docker0".to_owned() }]);
+        host.set_routes(vec![DeviceRoute { net, device: "docker0".to_owned() }]);
         let started = Network::start(config(&dir, "a", "10.1.0.0/24"), host.clone()).await;
         started.map_or_else(|error| error.to_string(), |_| "started".to_owned())
     };
-    let taken = |what, net, flag| {
+    let conflict = |what, net, flag| {
         format!(
             "the {what} cannot be used: {net} is routed to docker0 on this host: choose another network with {flag} for a new cluster; one that is stopped frees its networks with `coracle reset --keep-data --data-dir FOLDER`"
         )
     };
-    assert_eq!(start("10.1.0.0/24").await, taken("pod CIDR 10.1.0.0/24", "10.1.0.0/24", "--pod-cidr"));
-    assert_eq!(start("10.1.0.7/32").await, taken("pod CIDR 10.1.0.0/24", "10.1.0.7/32", "--pod-cidr"));
-    assert_eq!(start("10.100.0.0/16").await, taken("service CIDR 10.96.0.0/12", "10.100.0.0/16", "--service-cidr"));
-    assert_eq!(start("10.0.0.0/8").await, "started", "the way of a wider network is another");
+    assert_eq!(start("10.1.0.0/24").await, conflict("pod CIDR 10.1.0.0/24", "10.1.0.0/24", "--pod-cidr"));
+    assert_eq!(start("10.1.0.7/32").await, conflict("pod CIDR 10.1.0.0/24", "10.1.0.7/32", "--pod-cidr"));
+    assert_eq!(start("10.100.0.0/16").await, conflict("service CIDR 10.96.0.0/12", "10.100.0.0/16", "--service-cidr"));
+    assert_eq!(start("10.0.0.0/8").await, "started", "a wider route is no conflict");
 }

@@ -9,8 +9,8 @@ use coracle_host_net::{HostNet, Kernel};
 use coracle_network::{Config, Network, Proto, reset};
 use tempfile::TempDir;
 
-/// A host with an uplink to an outside world, in two namespaces.
-struct World {
+/// A host and an outside peer, in two namespaces joined by an uplink.
+struct Fixture {
     host: Arc<Namespace>,
     outside: Namespace,
     dir: TempDir,
@@ -19,18 +19,18 @@ struct World {
 const HOST: &str = "192.0.2.1";
 const OUTSIDE: &str = "192.0.2.2";
 
-impl World {
-    fn new() -> World {
+impl Fixture {
+    fn new() -> Fixture {
         let (host, outside) = (Arc::new(Namespace::new()), Namespace::new());
         let path = outside.path().to_owned();
-        // A new namespace begins with what the machine has.
+        // A new namespace inherits the machine's values.
         host.run(|| {
             for (key, value) in [("ip_forward", "0"), ("conf/all/send_redirects", "1")] {
                 std::fs::write(format!("/proc/sys/net/ipv4/{key}"), value).expect("a sysctl");
             }
         });
         host.block_on(async move || uplink(&path).await);
-        World { host, outside, dir: TempDir::new().expect("a folder") }
+        Fixture { host, outside, dir: TempDir::new().expect("temp dir") }
     }
 
     fn config(&self) -> Config {
@@ -43,7 +43,7 @@ impl World {
         }
     }
 
-    /// Starts a network as a new process would, and asks it something.
+    /// Starts a network as a new process would, and runs `job` with it.
     fn network<T: Send + 'static>(&self, job: impl AsyncFnOnce(Arc<Network>) -> T + Send + 'static) -> T {
         let config = self.config();
         self.host.block_on(async move || {
@@ -53,13 +53,13 @@ impl World {
     }
 }
 
-/// A bridge stands for the host's Ethernet interface.
+/// A veth stands in for the host's Ethernet interface.
 async fn uplink(outside: &std::path::Path) {
     use nlink::netlink::{Connection, Route};
     let host = Connection::<Route>::new().expect("netlink");
     let veth = nlink::netlink::link::VethLink::new("uplink", "uplink").mtu(1400);
-    let there = std::fs::File::open(outside).expect("a namespace");
-    host.add_link(veth.peer_netns_fd(&there)).await.expect("a veth");
+    let peer_netns = std::fs::File::open(outside).expect("a namespace");
+    host.add_link(veth.peer_netns_fd(&peer_netns)).await.expect("a veth");
     let far = Connection::<Route>::new_in(outside).expect("netlink");
     for (side, address) in [(&host, HOST), (&far, OUTSIDE)] {
         let address: Ipv4Addr = address.parse().expect("an address");
@@ -89,10 +89,10 @@ fn mapping(protocol: Protocol, host_ip: &str, host_port: u16, container_port: u1
 
 #[test]
 fn pods_reach_each_other_the_host_and_the_outside() {
-    let world = World::new();
+    let fixture = Fixture::new();
     let (a, b) = (Namespace::new(), Namespace::new());
     let requests = [request("a", &a, Vec::new()), request("b", &b, Vec::new())];
-    let ips = world.network(async move |network| {
+    let ips = fixture.network(async move |network| {
         let mut ips = Vec::new();
         for request in &requests {
             ips.push(network.setup(request).await.expect("set up").ips);
@@ -103,19 +103,19 @@ fn pods_reach_each_other_the_host_and_the_outside() {
     });
     assert_eq!(ips, [["10.244.0.2"], ["10.244.0.3"]]);
     b.serve_tcp(80, "b");
-    world.host.serve_tcp(81, "host");
-    world.outside.serve_tcp(82, "outside");
+    fixture.host.serve_tcp(81, "host");
+    fixture.outside.serve_tcp(82, "outside");
     assert_eq!(a.call_tcp("10.244.0.3:80"), "b 10.244.0.2");
     assert_eq!(a.call_tcp("127.0.0.1:80"), "ConnectionRefused");
-    assert_eq!(world.host.call_tcp("10.244.0.3:80"), "b 10.244.0.1");
+    assert_eq!(fixture.host.call_tcp("10.244.0.3:80"), "b 10.244.0.1");
     assert_eq!(a.call_tcp("10.244.0.1:81"), "host 10.244.0.2");
     assert_eq!(a.call_tcp(&format!("{HOST}:81")), "host 10.244.0.2");
     assert_eq!(a.call_tcp(&format!("{OUTSIDE}:82")), format!("outside {HOST}"));
 }
 
 #[test]
-fn host_ports_lead_to_the_pod_from_everywhere() {
-    let world = World::new();
+fn host_ports_are_reachable_from_every_source() {
+    let fixture = Fixture::new();
     let (a, b) = (Namespace::new(), Namespace::new());
     let ports = vec![
         mapping(Protocol::Tcp, "", 8080, 80),
@@ -126,7 +126,7 @@ fn host_ports_lead_to_the_pod_from_everywhere() {
     ];
     let with_ports = request("a", &a, ports);
     let (setup, plain) = (with_ports.clone(), request("b", &b, Vec::new()));
-    world.network(async move |network| {
+    fixture.network(async move |network| {
         network.reconcile(&[]).await.expect("reconcile");
         network.setup(&setup).await.expect("set up");
         network.setup(&plain).await.expect("set up");
@@ -134,73 +134,73 @@ fn host_ports_lead_to_the_pod_from_everywhere() {
     a.serve_tcp(80, "a");
     a.serve_udp(80, "a");
     let host = |port: u16| format!("{HOST}:{port}");
-    assert_eq!(world.outside.call_tcp(&host(8080)), format!("a {OUTSIDE}"));
-    assert_eq!(world.outside.call_udp(&host(8080), 0), format!("a {OUTSIDE}"));
-    assert_eq!(world.host.call_tcp("127.0.0.1:8080"), "a 10.244.0.1");
-    assert_eq!(world.host.call_tcp(&host(8080)), format!("a {HOST}"));
+    assert_eq!(fixture.outside.call_tcp(&host(8080)), format!("a {OUTSIDE}"));
+    assert_eq!(fixture.outside.call_udp(&host(8080), 0), format!("a {OUTSIDE}"));
+    assert_eq!(fixture.host.call_tcp("127.0.0.1:8080"), "a 10.244.0.1");
+    assert_eq!(fixture.host.call_tcp(&host(8080)), format!("a {HOST}"));
     assert_eq!(b.call_tcp(&host(8080)), "a 10.244.0.3");
     assert_eq!(a.call_tcp(&host(8080)), "a 10.244.0.1", "a pod calls its own host port");
-    assert_eq!(world.outside.call_tcp(&host(8081)), format!("a {OUTSIDE}"));
-    assert_eq!(world.host.call_tcp("127.0.0.1:8081"), "ConnectionRefused");
-    assert_eq!(world.host.call_tcp("127.0.0.1:8082"), "a 10.244.0.1");
-    assert_eq!(world.outside.call_tcp(&host(8082)), "ConnectionRefused");
-    world.host.serve_tcp(8083, "host");
-    assert_eq!(world.host.call_tcp("127.0.0.1:8083"), "host 127.0.0.1", "the host keeps its own socket");
-    assert_eq!(world.outside.call_tcp(&host(8083)), format!("a {OUTSIDE}"));
+    assert_eq!(fixture.outside.call_tcp(&host(8081)), format!("a {OUTSIDE}"));
+    assert_eq!(fixture.host.call_tcp("127.0.0.1:8081"), "ConnectionRefused");
+    assert_eq!(fixture.host.call_tcp("127.0.0.1:8082"), "a 10.244.0.1");
+    assert_eq!(fixture.outside.call_tcp(&host(8082)), "ConnectionRefused");
+    fixture.host.serve_tcp(8083, "host");
+    assert_eq!(fixture.host.call_tcp("127.0.0.1:8083"), "host 127.0.0.1", "the host keeps its own socket");
+    assert_eq!(fixture.outside.call_tcp(&host(8083)), format!("a {OUTSIDE}"));
 
-    // A new process finds the pod alive, and takes it down.
+    // A new process adopts the pod, then tears it down.
     let live = PodNetworkRequest { ips: vec!["10.244.0.2".to_owned()], ..with_ports };
     let adopted = live.clone();
-    world.network(async move |network| network.reconcile(&[adopted]).await.expect("reconcile"));
-    assert_eq!(world.outside.call_tcp(&host(8080)), format!("a {OUTSIDE}"));
-    assert_ne!(b.call_tcp("10.244.0.2:80"), "a 10.244.0.3", "a sandbox nobody knows is cut off");
-    world.network(async move |network| {
+    fixture.network(async move |network| network.reconcile(&[adopted]).await.expect("reconcile"));
+    assert_eq!(fixture.outside.call_tcp(&host(8080)), format!("a {OUTSIDE}"));
+    assert_ne!(b.call_tcp("10.244.0.2:80"), "a 10.244.0.3", "an unknown sandbox is disconnected");
+    fixture.network(async move |network| {
         network.reconcile(std::slice::from_ref(&live)).await.expect("reconcile");
         network.teardown(&live).await.expect("tear down");
         network.teardown(&live).await.expect("tear down again");
     });
-    assert_eq!(world.outside.call_tcp(&host(8080)), "ConnectionRefused");
+    assert_eq!(fixture.outside.call_tcp(&host(8080)), "ConnectionRefused");
 }
 
 #[test]
 fn a_udp_host_port_moves_with_its_pod() {
-    let world = World::new();
+    let fixture = Fixture::new();
     let (a, b) = (Namespace::new(), Namespace::new());
     let ports = || vec![mapping(Protocol::Udp, "", 8080, 80)];
     let (first, second) = (request("a", &a, ports()), request("b", &b, ports()));
     let to = format!("{HOST}:8080");
     let gone = first.clone();
-    world.network(async move |network| {
+    fixture.network(async move |network| {
         network.reconcile(&[]).await.expect("reconcile");
         network.setup(&first).await.expect("set up");
     });
     a.serve_udp(80, "a");
     b.serve_udp(80, "b");
-    assert_eq!(world.outside.call_udp(&to, 5353), format!("a {OUTSIDE}"));
+    assert_eq!(fixture.outside.call_udp(&to, 5353), format!("a {OUTSIDE}"));
     let live = PodNetworkRequest { ips: vec!["10.244.0.2".to_owned()], ..gone };
-    world.network(async move |network| {
+    fixture.network(async move |network| {
         network.reconcile(std::slice::from_ref(&live)).await.expect("reconcile");
         network.teardown(&live).await.expect("tear down");
         network.setup(&second).await.expect("set up");
     });
-    assert_eq!(world.outside.call_udp(&to, 5353), format!("b {OUTSIDE}"), "from the same port");
+    assert_eq!(fixture.outside.call_udp(&to, 5353), format!("b {OUTSIDE}"), "from the same port");
 }
 
 #[test]
 fn pods_do_not_reach_the_loopback_of_the_host() {
-    let world = World::new();
+    let fixture = Fixture::new();
     let a = Namespace::new();
     let request = request("a", &a, Vec::new());
-    world.network(async move |network| {
+    fixture.network(async move |network| {
         network.setup(&request).await.expect("set up");
     });
-    world.host.run(|| {
+    fixture.host.run(|| {
         let listener = std::net::TcpListener::bind("127.0.0.1:99").expect("the port is free");
         std::thread::spawn(move || listener.incoming().for_each(drop));
     });
     let path = a.path().to_owned();
     a.block_on(async move || {
-        // As a pod that may administer its network would: without an address of its own for 127.0.0.0/8.
+        // As a pod with CAP_NET_ADMIN could: route 127.0.0.1 to the gateway.
         use nlink::netlink::{Connection, Route};
         let route = Connection::<Route>::new_in(path.as_path()).expect("netlink");
         route.del_address_v4("lo", Ipv4Addr::LOCALHOST, 8).await.expect("no address on lo");
@@ -212,19 +212,19 @@ fn pods_do_not_reach_the_loopback_of_the_host() {
 }
 
 #[test]
-fn a_pod_cannot_take_what_is_sent_to_another() {
-    let world = World::new();
+fn pods_cannot_spoof_other_pods() {
+    let fixture = Fixture::new();
     let (a, b) = (Namespace::new(), Namespace::new());
     let requests = [request("a", &a, Vec::new()), request("b", &b, Vec::new())];
-    world.network(async move |network| {
+    fixture.network(async move |network| {
         for request in &requests {
             network.setup(request).await.expect("set up");
         }
     });
     b.serve_tcp(80, "b");
-    world.host.serve_tcp(81, "host");
-    assert_eq!(world.host.call_tcp("10.244.0.3:80"), "b 10.244.0.1");
-    // As a pod that may administer its network would: with the other's addresses, of both layers.
+    fixture.host.serve_tcp(81, "host");
+    assert_eq!(fixture.host.call_tcp("10.244.0.3:80"), "b 10.244.0.1");
+    // As a pod with CAP_NET_ADMIN could: take the other pod's MAC and IP addresses.
     a.run(|| {
         for arguments in
             ["link set eth0 address 0a:58:0a:f4:00:03", "addr flush dev eth0", "addr add 10.244.0.3/32 dev eth0"]
@@ -237,44 +237,44 @@ fn a_pod_cannot_take_what_is_sent_to_another() {
             assert!(status.expect("ip").success(), "{route}");
         }
     });
-    assert_eq!(a.call_tcp("10.244.0.1:81"), "TimedOut", "the answer is sent to the true one");
-    assert_eq!(world.host.call_tcp("10.244.0.3:80"), "b 10.244.0.1");
+    assert_eq!(a.call_tcp("10.244.0.1:81"), "TimedOut", "the reply goes to the real owner of the address");
+    assert_eq!(fixture.host.call_tcp("10.244.0.3:80"), "b 10.244.0.1");
 }
 
-/// By ICMP every pod reaches all others on the bridge, and the host.
+/// ICMP from a pod reaches the host and every other pod on the bridge.
 #[test]
-fn nobody_is_a_router_because_he_says_so() {
+fn router_advertisements_and_redirects_are_ignored() {
     const KEYS: [&str; 2] = ["ipv4/conf/eth0/accept_redirects", "ipv6/conf/eth0/accept_ra"];
     let path = |key: &str| format!("/proc/sys/net/{key}");
-    let world = World::new();
+    let fixture = Fixture::new();
     let a = Namespace::new();
     let first = request("a", &a, Vec::new());
     let live = PodNetworkRequest { ips: vec!["10.244.0.2".to_owned()], ..first.clone() };
-    world.network(async move |network| {
+    fixture.network(async move |network| {
         network.setup(&first).await.expect("set up");
     });
-    let listens = move |pod: &Namespace| {
+    let accepts_routers = move |pod: &Namespace| {
         pod.run(move || KEYS.map(|key| std::fs::read_to_string(path(key)).expect("a sysctl").trim() != "0"))
     };
-    assert_eq!(listens(&a), [false, false]);
+    assert_eq!(accepts_routers(&a), [false, false]);
     let bridge = || std::fs::read_to_string("/proc/sys/net/ipv6/conf/coracle0/accept_ra").expect("a sysctl");
-    assert_eq!(world.host.run(bridge).trim(), "0");
-    // As an older version left it.
+    assert_eq!(fixture.host.run(bridge).trim(), "0");
+    // As an older release left it.
     a.run(move || KEYS.map(|key| std::fs::write(path(key), "1").expect("a sysctl")));
-    world.network(async move |network| network.reconcile(&[live]).await.expect("reconcile"));
-    assert_eq!(listens(&a), [false, false]);
+    fixture.network(async move |network| network.reconcile(&[live]).await.expect("reconcile"));
+    assert_eq!(accepts_routers(&a), [false, false]);
 }
 
 #[test]
-fn pods_have_both_families_when_the_node_has() {
-    let world = World::new();
+fn dual_stack_pods() {
+    let fixture = Fixture::new();
     let (a, b) = (Namespace::new(), Namespace::new());
     let ports = vec![mapping(Protocol::Tcp, "", 8080, 80)];
     let requests = [request("a", &a, ports), request("b", &b, Vec::new())];
-    let mut config = world.config();
+    let mut config = fixture.config();
     config.pod_cidrs.push("fd00:10:244::/64".parse().expect("a CIDR"));
     config.service_cidrs.push("fd00:10:96::/112".parse().expect("a CIDR"));
-    let ips = world.host.block_on(async move || {
+    let ips = fixture.host.block_on(async move || {
         let network = Network::start(config, Arc::new(Kernel::new().expect("netlink"))).await.expect("a network");
         let mut ips = Vec::new();
         for request in &requests {
@@ -288,11 +288,11 @@ fn pods_have_both_families_when_the_node_has() {
     assert_eq!(b.call_tcp("10.244.0.2:80"), "a 10.244.0.3");
     assert_eq!(b.call_tcp("[fd00:10:244::2]:80"), "a fd00:10:244::3");
     assert_eq!(b.call_tcp("[fd00:10:244::1]:8080"), "a fd00:10:244::3", "a host port");
-    assert_eq!(a.call_tcp("[fd00:10:244::1]:8080"), "a fd00:10:244::1", "its own");
-    assert_eq!(world.host.call_tcp("[fd00:10:244::2]:80"), "a fd00:10:244::1");
+    assert_eq!(a.call_tcp("[fd00:10:244::1]:8080"), "a fd00:10:244::1", "its own host port");
+    assert_eq!(fixture.host.call_tcp("[fd00:10:244::2]:80"), "a fd00:10:244::1");
 }
 
-/// As Docker and ufw leave a host.
+/// The chains that Docker and ufw create.
 const FIREWALL: &str = "
     table ip filter {
         chain INPUT { type filter hook input priority 0; policy drop; ct state established accept; }
@@ -308,40 +308,40 @@ fn nft(host: &Namespace, arguments: &'static [&'static str]) -> String {
 }
 
 #[test]
-fn a_firewall_that_drops_by_default_lets_pods_pass() {
-    let world = World::new();
-    nft(&world.host, &[FIREWALL]);
-    let before = nft(&world.host, &["list", "table", "ip", "filter"]);
+fn pods_pass_a_drop_policy() {
+    let fixture = Fixture::new();
+    nft(&fixture.host, &[FIREWALL]);
+    let before = nft(&fixture.host, &["list", "table", "ip", "filter"]);
     let (a, b) = (Namespace::new(), Namespace::new());
     let ports = vec![mapping(Protocol::Tcp, "", 8080, 80)];
     let requests = [request("a", &a, ports), request("b", &b, Vec::new())];
-    world.network(async move |network| {
+    fixture.network(async move |network| {
         for request in &requests {
             network.setup(request).await.expect("set up");
         }
     });
     a.serve_tcp(80, "a");
-    world.host.serve_tcp(81, "host");
-    world.outside.serve_tcp(82, "outside");
+    fixture.host.serve_tcp(81, "host");
+    fixture.outside.serve_tcp(82, "outside");
     assert_eq!(b.call_tcp("10.244.0.2:80"), "a 10.244.0.3");
     assert_eq!(b.call_tcp("10.244.0.1:81"), "host 10.244.0.3");
     assert_eq!(b.call_tcp(&format!("{OUTSIDE}:82")), format!("outside {HOST}"));
-    assert_eq!(world.outside.call_tcp(&format!("{HOST}:8080")), format!("a {OUTSIDE}"));
-    let config = world.config();
-    world.host.block_on(async move || {
+    assert_eq!(fixture.outside.call_tcp(&format!("{HOST}:8080")), format!("a {OUTSIDE}"));
+    let config = fixture.config();
+    fixture.host.block_on(async move || {
         let host = Kernel::new().expect("netlink");
-        assert_eq!(host.admit(&config.bridge).await.expect("rules").changes, 0, "none is missing");
+        assert_eq!(host.admit(&config.bridge).await.expect("rules").changes, 0, "no rule is missing");
         assert_eq!(reset(&config, &host).await, []);
     });
-    assert_eq!(nft(&world.host, &["list", "table", "ip", "filter"]), before);
+    assert_eq!(nft(&fixture.host, &["list", "table", "ip", "filter"]), before);
 }
 
 #[test]
-fn rules_that_others_remove_come_back() {
-    let world = World::new();
+fn flushed_rules_are_restored() {
+    let fixture = Fixture::new();
     let a = Namespace::new();
     let request = request("a", &a, vec![mapping(Protocol::Tcp, "", 8080, 80)]);
-    world.network(async move |network| {
+    fixture.network(async move |network| {
         network.setup(&request).await.expect("set up");
         let list = async || {
             let list = tokio::process::Command::new("nft").args(["list", "ruleset"]).output().await.expect("nft");
@@ -351,7 +351,7 @@ fn rules_that_others_remove_come_back() {
             assert!(list().await.contains("map @host-ports-any-ip"));
             let status = tokio::process::Command::new("nft").args(damage).status().await.expect("nft");
             assert!(status.success(), "{damage:?}");
-            // Much sooner than by looking from time to time.
+            // Well before the periodic check.
             let back = async {
                 while !list().await.contains("map @host-ports-any-ip") {
                     tokio::task::yield_now().await;
@@ -362,12 +362,18 @@ fn rules_that_others_remove_come_back() {
     });
 }
 
-/// `pod` is the address of the first pod with its port, `answer` what the second one hears from it.
-fn survives_meddling(config: Config, world: &World, pod: &'static str, answer: &'static str, forwarding: &'static str) {
+/// `pod` is the address and port of the first pod, and `reply` is what the second pod receives from it.
+fn survives_bridge_deletion(
+    config: Config,
+    fixture: &Fixture,
+    pod: &'static str,
+    reply: &'static str,
+    forwarding: &'static str,
+) {
     let (a, b) = (Namespace::new(), Arc::new(Namespace::new()));
     let requests = [request("a", &a, Vec::new()), request("b", &b, Vec::new())];
     a.serve_tcp(80, "a");
-    world.host.block_on(async move || {
+    fixture.host.block_on(async move || {
         let network = Network::start(config, Arc::new(Kernel::new().expect("netlink"))).await.expect("a network");
         for request in &requests {
             network.setup(request).await.expect("set up");
@@ -376,12 +382,12 @@ fn survives_meddling(config: Config, world: &World, pod: &'static str, answer: &
             let from = Arc::clone(&b);
             tokio::task::spawn_blocking(move || from.call_tcp(pod)).await.expect("a call")
         };
-        assert_eq!(call().await, answer);
+        assert_eq!(call().await, reply);
         std::fs::write(forwarding, "0").expect("a sysctl");
         let removed = tokio::process::Command::new("ip").args(["link", "delete", "coracle0"]).status().await;
         assert!(removed.expect("ip").success());
         let back = async {
-            while call().await != answer || std::fs::read_to_string(forwarding).expect("a sysctl").trim() != "1" {
+            while call().await != reply || std::fs::read_to_string(forwarding).expect("a sysctl").trim() != "1" {
                 tokio::time::sleep(std::time::Duration::from_millis(50)).await;
             }
         };
@@ -390,45 +396,51 @@ fn survives_meddling(config: Config, world: &World, pod: &'static str, answer: &
 }
 
 #[test]
-fn a_bridge_that_others_remove_comes_back_with_its_pods() {
-    let world = World::new();
-    survives_meddling(world.config(), &world, "10.244.0.2:80", "a 10.244.0.3", "/proc/sys/net/ipv4/ip_forward");
+fn deleted_bridge_is_restored() {
+    let fixture = Fixture::new();
+    survives_bridge_deletion(
+        fixture.config(),
+        &fixture,
+        "10.244.0.2:80",
+        "a 10.244.0.3",
+        "/proc/sys/net/ipv4/ip_forward",
+    );
 }
 
 #[test]
-fn so_does_the_bridge_of_a_cluster_of_ipv6_alone() {
-    let world = World::new();
+fn deleted_ipv6_only_bridge_is_restored() {
+    let fixture = Fixture::new();
     let config = Config {
         pod_cidrs: vec!["fd00:10:244::/64".parse().expect("a CIDR")],
         service_cidrs: vec!["fd00:10:96::/112".parse().expect("a CIDR")],
-        ..world.config()
+        ..fixture.config()
     };
     let forwarding = "/proc/sys/net/ipv6/conf/all/forwarding";
-    survives_meddling(config, &world, "[fd00:10:244::2]:80", "a fd00:10:244::3", forwarding);
+    survives_bridge_deletion(config, &fixture, "[fd00:10:244::2]:80", "a fd00:10:244::3", forwarding);
 }
 
 #[test]
 fn reset_leaves_nothing() {
-    let world = World::new();
+    let fixture = Fixture::new();
     let a = Namespace::new();
     let request = request("a", &a, vec![mapping(Protocol::Tcp, "", 8080, 80)]);
-    world.network(async move |network| {
+    fixture.network(async move |network| {
         network.setup(&request).await.expect("set up");
     });
-    let config = world.config();
-    let journals = || std::fs::read_dir(world.dir.path()).into_iter().flatten().count();
+    let config = fixture.config();
+    let journals = || std::fs::read_dir(fixture.dir.path()).into_iter().flatten().count();
     assert_eq!(journals(), 1);
-    let before_and_after = world.host.block_on(async move || {
+    let before_and_after = fixture.host.block_on(async move || {
         let host = Kernel::new().expect("netlink");
         let forwards = host.sysctl("net/ipv4/ip_forward").await.expect("a sysctl");
         assert_eq!(reset(&config, &host).await, []);
-        assert_eq!(reset(&config, &host).await, [], "and again");
+        assert_eq!(reset(&config, &host).await, [], "reset is idempotent");
         assert!(!host.has_table(coracle_nft::Family::Ip, &config.table).await.expect("tables"));
         assert_eq!(host.bridge_ports(&config.bridge).await.expect("ports"), []);
         (forwards, host.sysctl("net/ipv4/ip_forward").await.expect("a sysctl"))
     });
     assert_eq!(before_and_after, (Some("1".to_owned()), Some("0".to_owned())));
     assert_eq!(journals(), 0);
-    let links = world.host.run(|| std::fs::read_to_string("/proc/thread-self/net/dev").expect("links"));
+    let links = fixture.host.run(|| std::fs::read_to_string("/proc/thread-self/net/dev").expect("links"));
     assert!(!links.contains("cor"), "{links}");
 }

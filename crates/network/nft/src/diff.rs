@@ -1,13 +1,13 @@
-//! What has to be done to get from one state of a table to another.
+//! Computes the changes between two states of a table.
 
 use crate::model::{Chain, ChainHook, Data, Elements, Key, Parts, Rule, Set};
 
 /// One step of a transaction.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Change {
-    /// Empties the table, making it if it is not there.
+    /// Empties the table, creating it if it is missing.
     ReplaceTable,
-    /// Removes the table if it is there.
+    /// Deletes the table if it exists.
     DeleteTable,
     AddSet {
         name: String,
@@ -35,13 +35,13 @@ pub enum Change {
 }
 
 impl Parts {
-    /// The steps that make these parts from an empty table.
+    /// The changes that create these parts in an empty table.
     pub fn changes_from_empty(&self) -> Vec<Change> {
         Parts::default().changes_to(self)
     }
 
-    /// The steps from this state to `new`, in an order that one transaction accepts: what is referred to comes before
-    /// what refers to it, and goes after it.
+    /// The changes from this state to `new`, ordered for a single transaction: an object is created before its
+    /// referrers and deleted after them.
     pub fn changes_to(&self, new: &Parts) -> Vec<Change> {
         let mut changes = Vec::new();
         add_sets(self, new, &mut changes);
@@ -54,7 +54,7 @@ impl Parts {
     }
 }
 
-/// A chain at another hook is another chain: the kernel does not move one.
+/// The kernel cannot change a chain's hook, so a chain with another hook is recreated.
 fn same_chain(old: Option<&Chain>, new: &Chain) -> bool {
     old.is_some_and(|old| old.hook == new.hook)
 }
@@ -96,27 +96,27 @@ fn refill_chains(old: &Parts, new: &Parts, changes: &mut Vec<Change>) {
 }
 
 fn change_elements(old: &Elements, new: &Elements, changes: &mut Vec<Change>) {
-    let mut gone: Vec<(&String, Key)> = Vec::new();
+    let mut removed: Vec<(&String, Key)> = Vec::new();
     for ((set, key), data) in old {
         if new.get(&(set.clone(), key.clone())) != Some(data) {
-            gone.push((set, key.clone()));
+            removed.push((set, key.clone()));
         }
     }
-    for (set, keys) in by_set(gone) {
+    for (set, keys) in by_set(removed) {
         changes.push(Change::DeleteElements { set, keys });
     }
-    let mut come: Vec<(&String, (Key, Option<Data>))> = Vec::new();
+    let mut added: Vec<(&String, (Key, Option<Data>))> = Vec::new();
     for ((set, key), data) in new {
         if old.get(&(set.clone(), key.clone())) != Some(data) {
-            come.push((set, (key.clone(), data.clone())));
+            added.push((set, (key.clone(), data.clone())));
         }
     }
-    for (set, elements) in by_set(come) {
+    for (set, elements) in by_set(added) {
         changes.push(Change::AddElements { set, elements });
     }
 }
 
-/// Groups neighbours of the same set; the input is ordered by set.
+/// Groups consecutive items of the same set. The input is sorted by set.
 fn by_set<T>(items: Vec<(&String, T)>) -> Vec<(String, Vec<T>)> {
     let mut groups: Vec<(String, Vec<T>)> = Vec::new();
     for (set, item) in items {
@@ -128,13 +128,13 @@ fn by_set<T>(items: Vec<(&String, T)>) -> Vec<(String, Vec<T>)> {
     groups
 }
 
-/// All are emptied before the first is removed, because they may refer to each other.
+/// Flushes all chains before deleting any, because they may refer to each other.
 fn delete_chains(old: &Parts, new: &Parts, changes: &mut Vec<Change>) {
-    let gone: Vec<&String> = old.chains.keys().filter(|name| !new.chains.contains_key(*name)).collect();
-    for name in &gone {
+    let removed: Vec<&String> = old.chains.keys().filter(|name| !new.chains.contains_key(*name)).collect();
+    for name in &removed {
         changes.push(Change::FlushChain((*name).clone()));
     }
-    for name in gone {
+    for name in removed {
         changes.push(Change::DeleteChain(name.clone()));
     }
 }
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn one_endpoint_more_touches_two_chains() {
+    fn adding_an_endpoint_changes_two_chains() {
         check(
             &service(&["a"]),
             &service(&["a", "b"]),
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn everything_goes_in_the_order_of_references() {
+    fn deletes_referrers_first() {
         check(
             &service(&["a"]),
             &Parts::default(),
@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_changes_nothing() {
+    fn equal_states_have_no_changes() {
         check(&service(&["a"]), &service(&["a"]), expect![""]);
     }
 }

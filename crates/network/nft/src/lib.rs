@@ -1,14 +1,12 @@
-//! nftables tables as values: chains, rules, sets, what differs between two of them, and their text.
+//! nftables tables as values: chains, rules and sets, the difference between two states, and their text form.
 //!
-//! Entry types: [`Table`] (a family, a name and its [`Parts`]), [`Parts`] (chains, sets and elements, whole or of one
-//! service alone), [`Change`] (one step of a transaction). [`Parts::changes_to`] gives the steps from one state to
-//! another, in the order the kernel accepts them within one atomic transaction; `Display` of a [`Table`] is what
-//! `nft -f` reads.
+//! A [`Table`] is a family, a name and [`Parts`]: the chains, sets and elements of the whole table or of one Service.
+//! [`Parts::changes_to`] returns the [`Change`]s from one state to another, in an order that the kernel accepts in one
+//! atomic transaction. The `Display` output of a [`Table`] is valid input for `nft -f`.
 //!
-//! The key decision: the rule language has only what Coracle uses. A rule that cannot be said here cannot be compared,
-//! printed or undone either.
+//! The rule language covers only what Coracle uses, so that every rule can be compared, printed and undone.
 //!
-//! This crate never talks to the kernel and knows no Kubernetes: deciders build these values, `host-net` carries them out.
+//! This crate does no IO and knows nothing of Kubernetes. Planners build these values and `host-net` applies them.
 
 mod diff;
 mod model;

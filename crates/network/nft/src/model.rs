@@ -1,4 +1,4 @@
-//! The words: tables, chains, rules, sets.
+//! The types: tables, chains, rules and sets.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -22,6 +22,7 @@ impl Family {
     }
 }
 
+/// A named table of one address family.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Table {
     pub family: Family,
@@ -29,7 +30,7 @@ pub struct Table {
     pub parts: Parts,
 }
 
-/// Chains, sets and elements: a whole table, or the share of one owner in it.
+/// Chains, sets and elements: a whole table, or one owner's part of it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Parts {
     pub chains: BTreeMap<String, Chain>,
@@ -44,13 +45,15 @@ pub type Elements = BTreeMap<(String, Key), Option<Data>>;
 /// The fields of one element's key, in the order of the set's types.
 pub type Key = Vec<Value>;
 
+/// A chain and its rules, in order.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Chain {
-    /// `None` for a chain that only `jump` and `goto` enter.
+    /// `None` for a regular chain, which only `jump` and `goto` enter.
     pub hook: Option<ChainHook>,
     pub rules: Vec<Rule>,
 }
 
+/// Where a base chain is attached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ChainHook {
     pub chain_type: ChainType,
@@ -150,7 +153,7 @@ pub enum Expr {
         fields: Vec<Field>,
         map: String,
     },
-    /// `numgen random mod N vmap { 0 : goto ..., }`: one of the chains, each as likely.
+    /// `numgen random mod N vmap { 0 : goto ..., }`: goes to one of the chains, with equal probability.
     GotoRandom(Vec<String>),
     Verdict(Verdict),
     /// `reject`: an ICMP port unreachable.
@@ -160,7 +163,7 @@ pub enum Expr {
         address: IpAddr,
         port: u16,
     },
-    /// `dnat addr . port to numgen random mod N map { 0 : ..., }`: one of the addresses and ports, each as likely.
+    /// `dnat addr . port to numgen random mod N map { 0 : ..., }`: picks one of the targets, with equal probability.
     DnatRandom(Vec<SocketAddr>),
     /// `dnat addr . port to a . b map @map`; the map's data is an address and a port.
     DnatMap {
@@ -188,7 +191,7 @@ pub enum Proto {
 }
 
 impl Proto {
-    /// The protocol number of IP.
+    /// The IP protocol number.
     pub fn number(self) -> u8 {
         match self {
             Proto::Tcp => 6,
@@ -206,7 +209,7 @@ impl Proto {
         }
     }
 
-    /// Kubernetes' name (`TCP`) to the protocol.
+    /// Parses Kubernetes' name of a protocol, such as `TCP`.
     pub fn parse(name: &str) -> Option<Proto> {
         match name {
             "TCP" => Some(Proto::Tcp),
@@ -226,11 +229,12 @@ pub enum Verdict {
     Goto(String),
 }
 
+/// The declaration of a set or map.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Set {
     pub key: Vec<Type>,
     pub data: SetData,
-    /// Elements are put in by packets and leave after so many seconds.
+    /// For a dynamic set: the time after which an element expires.
     pub timeout_seconds: Option<u32>,
 }
 
@@ -272,12 +276,12 @@ impl Table {
 }
 
 impl Parts {
-    /// Adds a chain that only `jump` and `goto` enter.
+    /// Adds a regular chain.
     pub fn chain(&mut self, name: impl Into<String>, rules: Vec<Rule>) {
         self.chains.insert(name.into(), Chain { hook: None, rules });
     }
 
-    /// Adds a chain at a hook.
+    /// Adds a base chain.
     pub fn base_chain(&mut self, name: impl Into<String>, hook: ChainHook, rules: Vec<Rule>) {
         self.chains.insert(name.into(), Chain { hook: Some(hook), rules });
     }
@@ -290,7 +294,7 @@ impl Parts {
         self.elements.insert((set.to_owned(), key), data);
     }
 
-    /// Takes the other's chains, sets and elements too; the other wins where both have one of a name.
+    /// Merges in the other's chains, sets and elements. The other wins where names collide.
     pub fn extend(&mut self, other: Parts) {
         self.chains.extend(other.chains);
         self.sets.extend(other.sets);
@@ -313,9 +317,9 @@ impl Rule {
         Rule { exprs, comment: None }
     }
 
-    /// Leaves the chain with what is sent to a socket of the host itself; `None` for one of the other family. An
-    /// unspecified address stands for all that the host has.
-    pub fn leave_to_host(family: Family, protocol: Proto, socket: SocketAddr) -> Option<Rule> {
+    /// A rule that returns from the chain for packets to one of the host's own sockets; `None` for a socket of the
+    /// other family. An unspecified address matches every local address.
+    pub fn exempt_host_socket(family: Family, protocol: Proto, socket: SocketAddr) -> Option<Rule> {
         let to_socket = match socket.ip() {
             address if address.is_unspecified() => Expr::DestinationLocal { not: false },
             address if Family::of(address) == family => Expr::Destination { net: address.into(), not: false },
@@ -325,7 +329,7 @@ impl Rule {
         Some(Rule::new(vec![to_socket, Expr::L4Proto(protocol), to_port, Expr::r#return()]))
     }
 
-    /// Shown by `nft list`; at most 127 bytes, the rest is cut.
+    /// Sets the comment that `nft list` shows, truncated to 127 bytes.
     pub fn comment(mut self, comment: &str) -> Rule {
         let end = (0..=COMMENT_BYTES_MAX.min(comment.len())).rev().find(|end| comment.is_char_boundary(*end));
         self.comment = end.map(|end| comment[..end].to_owned());
@@ -333,7 +337,7 @@ impl Rule {
     }
 }
 
-/// Source: `NFTNL_UDATA_COMMENT_MAXLEN` less its end.
+/// Source: `NFTNL_UDATA_COMMENT_MAXLEN` without the terminating NUL.
 const COMMENT_BYTES_MAX: usize = 127;
 
 impl Set {
@@ -349,8 +353,8 @@ impl Set {
         Set { key, data: SetData::Values(data), timeout_seconds: None }
     }
 
-    /// A set that packets fill with [`Expr::Update`].
-    pub fn updated_by_packets(key: Vec<Type>, timeout_seconds: u32) -> Set {
+    /// A dynamic set, which [`Expr::Update`] fills from packets.
+    pub fn dynamic(key: Vec<Type>, timeout_seconds: u32) -> Set {
         Set { key, data: SetData::None, timeout_seconds: Some(timeout_seconds) }
     }
 }

@@ -1,4 +1,4 @@
-//! A table as `nft -f` reads it.
+//! Formats a table in the syntax of `nft -f`.
 
 use std::fmt::{self, Display, Formatter};
 
@@ -26,14 +26,14 @@ impl Display for Table {
 
 impl Table {
     fn write_set(&self, f: &mut Formatter<'_>, name: &str, set: &Set) -> fmt::Result {
-        let word = if set.data == SetData::None { "set" } else { "map" };
+        let keyword = if set.data == SetData::None { "set" } else { "map" };
         let types = |types: &[Type]| join(types.iter().map(|t| type_name(self.family, *t)), " . ");
         let data = match &set.data {
             SetData::None => String::new(),
             SetData::Verdict => " : verdict".to_owned(),
             SetData::Values(values) => format!(" : {}", types(values)),
         };
-        writeln!(f, "\t{word} {name} {{")?;
+        writeln!(f, "\t{keyword} {name} {{")?;
         writeln!(f, "\t\ttype {}{data};", types(&set.key))?;
         if let Some(seconds) = set.timeout_seconds {
             writeln!(f, "\t\tsize 65535;\n\t\tflags dynamic,timeout;\n\t\ttimeout {seconds}s;")?;
@@ -205,7 +205,7 @@ mod tests {
     use expect_test::expect;
 
     #[test]
-    fn a_table_reads_like_nft() {
+    fn formats_in_nft_syntax() {
         let mut table = Table::new(Family::Ip, "demo");
         table.parts.set("services", Set::verdicts(vec![Type::Address, Type::Proto, Type::Port]));
         let key = vec![Value::Address([10, 96, 0, 1].into()), Value::Proto(Proto::Tcp), Value::Port(443)];

@@ -1,10 +1,10 @@
-//! The part of the table that is there without any Service.
+//! The part of the table that does not depend on any Service.
 
 use coracle_nft::{ChainHook, Expr, Family, Field, Hook, Parts, Rule, Set, Type};
 
 use crate::Settings;
 
-/// The bit of the packet mark that asks for masquerading. Source: upstream's default of `--iptables-masquerade-bit`.
+/// The bit of the packet mark that requests masquerading. Source: upstream's default of `--iptables-masquerade-bit`.
 pub(crate) const MARK_MASQUERADE: u32 = 0x4000;
 const PRIORITY_DESTINATION_NAT: i32 = -100;
 const PRIORITY_BEFORE_DESTINATION_NAT: i32 = -110;
@@ -19,7 +19,7 @@ pub(crate) const FIREWALL_IPS: &str = "firewall-ips";
 pub(crate) const NO_ENDPOINT_SERVICES: &str = "no-endpoint-services";
 pub(crate) const NO_ENDPOINT_NODEPORTS: &str = "no-endpoint-nodeports";
 pub(crate) const CLUSTER_IPS: &str = "cluster-ips";
-/// The address of each endpoint, twice.
+/// Pairs of an endpoint's address with itself, to detect hairpin traffic.
 pub(crate) const HAIRPINS: &str = "hairpins";
 pub(crate) const MARK_FOR_MASQUERADE: &str = "mark-for-masquerade";
 pub(crate) const REJECT: &str = "reject-chain";
@@ -54,10 +54,10 @@ fn by_port(map: &str) -> Expr {
     Expr::VerdictMap { fields: vec![Field::L4Proto, Field::DestinationPort], map: map.to_owned() }
 }
 
-/// The rules of a chain that looks Services up, behind those that leave the host what is its own.
-fn look_up(settings: &Settings, rules: Vec<Rule>) -> Vec<Rule> {
+/// Prepends the rules that exempt the host's own sockets from a Service lookup.
+fn exempt_host_sockets(settings: &Settings, rules: Vec<Rule>) -> Vec<Rule> {
     let own = settings.host_sockets.iter();
-    let own = own.filter_map(|(protocol, socket)| Rule::leave_to_host(settings.family, *protocol, *socket));
+    let own = own.filter_map(|(protocol, socket)| Rule::exempt_host_socket(settings.family, *protocol, *socket));
     own.chain(rules).collect()
 }
 
@@ -68,7 +68,7 @@ fn nat_chains(settings: &Settings, parts: &mut Parts) {
     let on_this_host = Expr::DestinationLocal { not: false };
     let services =
         vec![Rule::new(vec![by_address(SERVICE_IPS)]), Rule::new(vec![on_this_host, by_port(SERVICE_NODEPORTS)])];
-    parts.chain("services", look_up(settings, services));
+    parts.chain("services", exempt_host_sockets(settings, services));
     parts.chain(MARK_FOR_MASQUERADE, vec![Rule::new(vec![Expr::MarkOr(MARK_MASQUERADE)])]);
     let unmarked = Expr::Mark { value: 0, mask: MARK_MASQUERADE, not: false };
     let to_itself =
@@ -98,17 +98,17 @@ fn filter_chains(settings: &Settings, parts: &mut Parts) {
     parts.base_chain("filter-output", after(Hook::Output), new_to(&passing));
 
     let firewall = vec![Rule::new(vec![by_address(FIREWALL_IPS)])];
-    parts.chain("firewall-check", look_up(settings, firewall));
+    parts.chain("firewall-check", exempt_host_sockets(settings, firewall));
     let services = vec![Rule::new(vec![by_address(NO_ENDPOINT_SERVICES)])];
-    parts.chain("service-endpoints-check", look_up(settings, services));
+    parts.chain("service-endpoints-check", exempt_host_sockets(settings, services));
     let on_this_host = Expr::DestinationLocal { not: false };
     let nodeports = vec![Rule::new(vec![on_this_host, by_port(NO_ENDPOINT_NODEPORTS)])];
-    parts.chain("nodeport-endpoints-check", look_up(settings, nodeports));
+    parts.chain("nodeport-endpoints-check", exempt_host_sockets(settings, nodeports));
     parts.chain("cluster-ips-check", cluster_ips_check(settings));
     parts.chain(REJECT, vec![Rule::new(vec![Expr::Reject])]);
 }
 
-/// What has not been translated until here is of no Service.
+/// A packet to a ClusterIP that reaches this chain untranslated matches no Service port.
 fn cluster_ips_check(settings: &Settings) -> Vec<Rule> {
     let known = Expr::InSet { fields: vec![Field::Destination], set: CLUSTER_IPS.to_owned(), not: false };
     let mut rules = vec![Rule::new(vec![known, Expr::Reject]).comment("Reject traffic to invalid ports of ClusterIPs")];

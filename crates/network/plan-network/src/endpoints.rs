@@ -1,4 +1,4 @@
-//! Which endpoints serve a Service port. Source: `CategorizeEndpoints` of kube-proxy, KEP-1669, KEP-2433, KEP-3015.
+//! Selects the endpoints of a Service port. Source: `CategorizeEndpoints` of kube-proxy, KEP-1669, KEP-2433, KEP-3015.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -19,22 +19,28 @@ struct Candidate {
     nodes: Vec<String>,
 }
 
-/// The endpoints of one Service port, in the order of their addresses.
+/// The endpoints of one Service port, sorted by address.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Serving {
-    /// For the policy Cluster.
+pub(crate) struct PortEndpoints {
+    /// For traffic policy Cluster.
     pub(crate) cluster: Vec<SocketAddr>,
-    /// For the policy Local.
+    /// For traffic policy Local.
     pub(crate) local: Vec<SocketAddr>,
-    /// Ready ones on this node, for health checks of load balancers.
+    /// The number of ready endpoints on this node, for load balancer health checks.
     pub(crate) local_ready: usize,
-    /// All that still answer: flows to them go on, whatever the policy says of new ones.
-    pub(crate) answering: Vec<SocketAddr>,
+    /// Every ready or serving endpoint. Existing flows to them continue, whatever the policy selects for new ones.
+    pub(crate) usable: Vec<SocketAddr>,
 }
 
-impl Serving {
-    /// Of the slices of one Service, those endpoints that serve the port.
-    pub(crate) fn of(slices: &[&EndpointSlice], family: Family, node: &Node, port: &str, protocol: Proto) -> Serving {
+impl PortEndpoints {
+    /// Selects the endpoints of the port from the slices of one Service.
+    pub(crate) fn of(
+        slices: &[&EndpointSlice],
+        family: Family,
+        node: &Node,
+        port: &str,
+        protocol: Proto,
+    ) -> PortEndpoints {
         let mut candidates: BTreeMap<SocketAddr, Candidate> = BTreeMap::new();
         for slice in slices.iter().filter(|slice| slice.address_type == address_type(family)) {
             for number in port_numbers(slice, port, protocol) {
@@ -64,7 +70,7 @@ fn port_numbers(slice: &EndpointSlice, name: &str, protocol: Proto) -> Vec<u16> 
 }
 
 fn add(candidates: &mut BTreeMap<SocketAddr, Candidate>, endpoint: &Endpoint, port: u16, family: Family, node: &Node) {
-    // All addresses of an endpoint are the same one (KEP-4974); the first counts.
+    // The addresses of an endpoint are interchangeable (KEP-4974); the first is used.
     let Some(address) = endpoint.addresses.first().and_then(|text| text.parse::<IpAddr>().ok()) else { return };
     if Family::of(address) != family {
         return;
@@ -84,36 +90,36 @@ fn add(candidates: &mut BTreeMap<SocketAddr, Candidate>, endpoint: &Endpoint, po
         zones: zones.iter().map(|zone| zone.name.clone()).collect(),
         nodes: nodes.iter().map(|node| node.name.clone()).collect(),
     };
-    // The same endpoint may be in two slices while it moves between them; and a pod that ends may have had the address
-    // of one that begins.
+    // An endpoint may be in two slices while it moves between them, and a terminating pod may share its address with a
+    // new one.
     let known = candidates.entry(SocketAddr::new(address, port)).or_insert_with(|| candidate.clone());
     if (!candidate.terminating, candidate.ready) > (!known.terminating, known.ready) {
         *known = candidate;
     }
 }
 
-fn choose(candidates: &BTreeMap<SocketAddr, Candidate>, node: &Node) -> Serving {
+fn choose(candidates: &BTreeMap<SocketAddr, Candidate>, node: &Node) -> PortEndpoints {
     let by = |keep: &dyn Fn(&Candidate) -> bool| -> Vec<SocketAddr> {
         candidates.iter().filter(|(_, candidate)| keep(candidate)).map(|(address, _)| *address).collect()
     };
     let or = |first: Vec<SocketAddr>, second: Vec<SocketAddr>| if first.is_empty() { second } else { first };
     let ready = by(&|candidate| candidate.ready);
-    let ending = |candidate: &Candidate| candidate.serving && candidate.terminating;
+    let is_draining = |candidate: &Candidate| candidate.serving && candidate.terminating;
     let cluster = match hinted(candidates, node) {
         Some(hinted) => hinted,
-        None => or(ready, by(&ending)),
+        None => or(ready, by(&is_draining)),
     };
     let local_ready = by(&|candidate| candidate.local && candidate.ready);
-    Serving {
+    PortEndpoints {
         cluster,
         local_ready: local_ready.len(),
-        local: or(local_ready, by(&|candidate| candidate.local && ending(candidate))),
-        answering: by(&|candidate| candidate.ready || candidate.serving),
+        local: or(local_ready, by(&|candidate| candidate.local && is_draining(candidate))),
+        usable: by(&|candidate| candidate.ready || candidate.serving),
     }
 }
 
-/// The ready endpoints meant for this node, or else for its zone; `None` when hints are missing anywhere or lead
-/// nowhere, so that all endpoints serve.
+/// Returns the ready endpoints hinted for this node, or else for its zone. Returns `None`, so that all endpoints are
+/// used, when any endpoint lacks hints or none matches.
 fn hinted(candidates: &BTreeMap<SocketAddr, Candidate>, node: &Node) -> Option<Vec<SocketAddr>> {
     let ready = || candidates.iter().filter(|(_, candidate)| candidate.ready);
     let all = |has: &dyn Fn(&Candidate) -> bool| ready().next().is_some() && ready().all(|(_, one)| has(one));

@@ -1,9 +1,10 @@
-//! Names: of Services, and of the chains and sets made for them.
+//! Names of Services, and of their chains and sets.
 
 use std::fmt;
 
 use coracle_nft::Proto;
 
+/// The namespace and name of a Service.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ServiceName {
     pub namespace: String,
@@ -22,9 +23,10 @@ impl fmt::Display for ServiceName {
     }
 }
 
-/// Bytes of a chain's name. The kernel takes 255; less keeps 250 elements with names below one attribute's 64 KiB.
+/// Maximum length of a chain name. The kernel allows 255, but 250 elements with names must fit into one 64 KiB
+/// attribute.
 const NAME_BYTES_MAX: usize = 127;
-/// Enough for the names of a million chains to differ: about one in 10^9 that two do not.
+/// Enough to tell a million chains apart: the chance of a collision is about one in 10^9.
 const HASH_DIGITS: usize = 13;
 
 /// The part of the names that all chains and sets of one Service port share.
@@ -32,14 +34,15 @@ pub(crate) fn port_name(service: &ServiceName, port: &str, protocol: Proto) -> S
     format!("{service}/{}/{port}", protocol.name())
 }
 
-/// `service-0D4T3Q8K2M9XA-default/web/tcp/http`: unique by the hash, readable by the rest, which is cut where too long.
+/// Returns a name like `service-0D4T3Q8K2M9XA-default/web/tcp/http`. The hash makes it unique; the readable rest may be
+/// truncated.
 pub(crate) fn chain_name(prefix: &str, what: &str) -> String {
     let mut name = format!("{prefix}-{}-{what}", hash(what));
     name.truncate(NAME_BYTES_MAX);
     name
 }
 
-/// FNV-1a of 64 bits in base 32. Kubernetes' names are ASCII, so cutting at any byte is safe.
+/// 64-bit FNV-1a in base 32. Kubernetes names are ASCII, so truncating at any byte is safe.
 fn hash(text: &str) -> String {
     const DIGITS: &[u8; 32] = b"0123456789ABCDEFGHJKMNPQRSTVWXYZ";
     let hash = text

@@ -1,4 +1,4 @@
-//! The table as the sum of the Services' shares.
+//! Combines the rules of all Services into one table.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -10,10 +10,10 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 
 use crate::base::{CLUSTER_IPS, FIREWALL_IPS, NO_ENDPOINT_SERVICES, SERVICE_IPS, base};
 use crate::service::ServiceView;
-use crate::share::Share;
+use crate::service_rules::ServiceRules;
 use crate::{ServiceName, Settings};
 
-/// What a load balancer is told on a Service's health check port.
+/// The response on a Service's health check node port.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HealthCheck {
     pub service: ServiceName,
@@ -24,34 +24,34 @@ pub struct HealthCheck {
 /// Set and key of an element.
 type ElementKey = (String, Key);
 
-/// What is in the table, by Service.
+/// The contents of the table, by Service.
 #[derive(Debug, Clone)]
 pub struct Planner {
     settings: Settings,
-    shares: BTreeMap<ServiceName, Share>,
-    /// Who wants which element; the first by name gets it, but for ClusterIPs.
+    by_service: BTreeMap<ServiceName, ServiceRules>,
+    /// The Services that claim each element. The first by name wins, except at ClusterIPs.
     claims: BTreeMap<ElementKey, BTreeMap<ServiceName, Option<Data>>>,
-    /// Where UDP may go, by who says so.
+    /// The valid targets of each UDP destination, by Service.
     udp: BTreeMap<(Option<IpAddr>, u16), BTreeMap<ServiceName, Arc<BTreeSet<SocketAddr>>>>,
     udp_generation: u64,
 }
 
 impl Planner {
     pub fn new(settings: Settings) -> Planner {
-        let (shares, claims, udp) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
-        Planner { settings, shares, claims, udp, udp_generation: 0 }
+        let (by_service, claims, udp) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
+        Planner { settings, by_service, claims, udp, udp_generation: 0 }
     }
 
     pub fn settings(&self) -> &Settings {
         &self.settings
     }
 
-    /// Takes the Service as it is now, with the slices that name it (and no others); `None` when it is gone. Returns
-    /// what has to be done to the table; nothing when nothing that matters has changed.
+    /// Updates one Service, given exactly its slices; `None` when it was deleted. Returns the changes to the table,
+    /// which may be none.
     pub fn set(&mut self, name: &ServiceName, service: Option<&Service>, slices: &[&EndpointSlice]) -> Vec<Change> {
         let view = service.and_then(|service| ServiceView::new(service, self.settings.family));
-        let new = view.map(|view| Share::new(&self.settings, &view, slices)).unwrap_or_default();
-        let old = self.shares.remove(name).unwrap_or_default();
+        let new = view.map(|view| ServiceRules::new(&self.settings, &view, slices)).unwrap_or_default();
+        let old = self.by_service.remove(name).unwrap_or_default();
         let mut others = self.at_cluster_ips(&old.parts.elements);
         others.extend(self.at_cluster_ips(&new.parts.elements));
         let own = old.parts.elements.keys().chain(new.parts.elements.keys());
@@ -80,8 +80,8 @@ impl Planner {
         let old_parts = Parts { elements: before, ..old.parts };
         let new_parts = Parts { elements: after, ..new.parts.clone() };
         let changes = old_parts.changes_to(&new_parts);
-        if new != Share::default() {
-            self.shares.insert(name.clone(), new);
+        if new != ServiceRules::default() {
+            self.by_service.insert(name.clone(), new);
         }
         changes
     }
@@ -90,17 +90,17 @@ impl Planner {
         keys.iter().filter_map(|key| Some(((*key).clone(), self.winner(key)?.clone()))).collect()
     }
 
-    /// What is in the table. A ClusterIP is its Service's alone: else who may name external addresses in one namespace
-    /// could take the traffic of all others.
+    /// Returns the claim that goes into the table. Only its own Service may claim a ClusterIP: otherwise a user who can
+    /// set `externalIPs` in one namespace could intercept the traffic of all others.
     fn winner(&self, key: &ElementKey) -> Option<&Option<Data>> {
         let claims = self.claims.get(key)?;
         let (_, fields) = key;
         let owners = fields.first().and_then(|address| self.claims.get(&(CLUSTER_IPS.to_owned(), vec![*address])));
-        let may_have = |name: &ServiceName| owners.is_none_or(|owners| owners.contains_key(name));
-        claims.iter().find(|(name, _)| may_have(name)).map(|(_, data)| data)
+        let may_claim = |name: &ServiceName| owners.is_none_or(|owners| owners.contains_key(name));
+        claims.iter().find(|(name, _)| may_claim(name)).map(|(_, data)| data)
     }
 
-    /// What anybody wants of the ClusterIPs among the elements.
+    /// Returns the keys of all claims on the ClusterIPs among the elements.
     fn at_cluster_ips(&self, elements: &Elements) -> Vec<ElementKey> {
         let mut found = Vec::new();
         for (_, address) in elements.keys().filter(|(set, _)| set == CLUSTER_IPS) {
@@ -122,34 +122,34 @@ impl Planner {
     }
 
     /// The whole table.
-    pub fn whole(&self) -> Parts {
-        let mut whole = base(&self.settings);
-        for share in self.shares.values() {
-            whole.chains.extend(share.parts.chains.clone());
-            whole.sets.extend(share.parts.sets.clone());
+    pub fn full_table(&self) -> Parts {
+        let mut table = base(&self.settings);
+        for service_rules in self.by_service.values() {
+            table.chains.extend(service_rules.parts.chains.clone());
+            table.sets.extend(service_rules.parts.sets.clone());
         }
         let winners = self.claims.keys().filter_map(|key| Some((key.clone(), self.winner(key)?.clone())));
-        whole.elements.extend(winners);
-        whole
+        table.elements.extend(winners);
+        table
     }
 
     /// The Services that are in the table.
     pub fn services(&self) -> impl Iterator<Item = &ServiceName> {
-        self.shares.keys()
+        self.by_service.keys()
     }
 
-    /// How many ports of the Service are not served, because it has too many.
-    pub fn ports_left_out(&self, name: &ServiceName) -> usize {
-        self.shares.get(name).map_or(0, |share| share.ports_left_out)
+    /// The number of the Service's ports that are not served because it exceeds the size limit.
+    pub fn skipped_ports(&self, name: &ServiceName) -> usize {
+        self.by_service.get(name).map_or(0, |service_rules| service_rules.skipped_ports)
     }
 
-    /// Grows whenever flows may have become stale.
+    /// A counter that increases whenever UDP flows may have become stale.
     pub fn udp_generation(&self) -> u64 {
         self.udp_generation
     }
 
-    /// Whether a UDP flow goes where it should not any more: to an endpoint that is gone, nowhere though there are
-    /// endpoints now, or to a Service that is gone. `on_this_host` says whether the destination is the host's own.
+    /// Whether a UDP flow is stale: it goes to a removed endpoint or a deleted Service, or is untranslated although the
+    /// Service has endpoints. `on_this_host` is whether the destination is a local address.
     pub fn is_stale_udp(&self, destination: SocketAddr, translated: SocketAddr, on_this_host: bool) -> bool {
         let by_address = (Some(destination.ip()), destination.port());
         let by_port = (None, destination.port());
@@ -162,8 +162,8 @@ impl Planner {
         }
     }
 
-    /// By port.
+    /// The health checks, by node port.
     pub fn health_checks(&self) -> BTreeMap<u16, HealthCheck> {
-        self.shares.values().filter_map(|share| share.health_check.clone()).collect()
+        self.by_service.values().filter_map(|service_rules| service_rules.health_check.clone()).collect()
     }
 }

@@ -1,4 +1,4 @@
-//! What the rules need of a Service.
+//! The fields of a Service that the rules depend on.
 
 use std::net::IpAddr;
 
@@ -8,7 +8,7 @@ use k8s_openapi::api::core::v1::{Service, ServicePort, ServiceSpec};
 
 use crate::ServiceName;
 
-/// Source: `LabelServiceProxyName`: another proxy serves it.
+/// Source: `LabelServiceProxyName`: marks Services that another proxy handles.
 const LABEL_PROXY_NAME: &str = "service.kubernetes.io/service-proxy-name";
 /// Source: `DefaultClientIPServiceAffinitySeconds`.
 const AFFINITY_SECONDS_DEFAULT: u32 = 10_800;
@@ -20,7 +20,7 @@ pub(crate) struct ServiceView {
     pub(crate) cluster_ip: IpAddr,
     pub(crate) external_ips: Vec<IpAddr>,
     pub(crate) load_balancer_ips: Vec<IpAddr>,
-    /// Who may use the load balancer's addresses; empty for everybody.
+    /// The clients that may use the load balancer's addresses; empty allows all.
     pub(crate) source_ranges: Vec<IpNet>,
     pub(crate) affinity_seconds: Option<u32>,
     pub(crate) internal_local: bool,
@@ -38,7 +38,8 @@ pub(crate) struct PortView {
 }
 
 impl ServiceView {
-    /// `None` when there is nothing to serve: headless, by name only, of the other family, or another proxy's.
+    /// Returns `None` for a Service without rules: headless, ExternalName, of the other family, or handled by another
+    /// proxy.
     pub(crate) fn new(service: &Service, family: Family) -> Option<ServiceView> {
         let spec = service.spec.as_ref()?;
         let labels = service.metadata.labels.as_ref();
@@ -67,11 +68,11 @@ impl ServiceView {
 }
 
 fn cluster_ips(spec: &ServiceSpec) -> impl Iterator<Item = &String> {
-    let several = spec.cluster_ips.as_deref().unwrap_or_default();
-    several.iter().chain(spec.cluster_ip.iter())
+    let all = spec.cluster_ips.as_deref().unwrap_or_default();
+    all.iter().chain(spec.cluster_ip.iter())
 }
 
-/// Those that are of the family; `None` and other words that are no addresses are not.
+/// Parses the addresses of the family, skipping other values such as `None`.
 fn addresses<'a>(texts: impl Iterator<Item = &'a String>, family: Family) -> Vec<IpAddr> {
     let parsed = texts.filter_map(|text| text.parse::<IpAddr>().ok());
     parsed.filter(|address| Family::of(*address) == family).collect()

@@ -1,4 +1,4 @@
-//! Services and slices in, tables out.
+//! Golden tests of the tables for Services and their slices.
 
 use coracle_json::{Value, json};
 use coracle_nft::{Change, Expr, Family, Parts, Proto, Rule, Table};
@@ -25,7 +25,7 @@ fn service(spec: Value) -> Service {
     coracle_json::from_value(object).expect("a Service")
 }
 
-/// One endpoint: address, node, whether it is ready.
+/// Each endpoint is an address, a node and its readiness.
 fn slice(endpoints: &[(&str, &str, bool)]) -> EndpointSlice {
     let endpoints: Vec<Value> = endpoints
         .iter()
@@ -46,10 +46,10 @@ fn name() -> ServiceName {
     ServiceName::new("default", "web")
 }
 
-/// The table without what is always there.
-fn shares(planner: &Planner) -> String {
-    let base = Planner::new(planner.settings().clone()).whole();
-    let mut parts = planner.whole();
+/// The table without its base chains and sets.
+fn service_rules_text(planner: &Planner) -> String {
+    let base = Planner::new(planner.settings().clone()).full_table();
+    let mut parts = planner.full_table();
     parts.chains.retain(|name, _| !base.chains.contains_key(name));
     parts.sets.retain(|name, _| !base.sets.contains_key(name) || parts.elements.keys().any(|(set, _)| set == name));
     Table { family: Family::Ip, name: "t".to_owned(), parts }.to_string()
@@ -59,15 +59,15 @@ fn check(spec: Value, slices: &[EndpointSlice], expect: Expect) {
     let mut planner = planner();
     let slices: Vec<&EndpointSlice> = slices.iter().collect();
     let changes = planner.set(&name(), Some(&service(spec.clone())), &slices);
-    expect.assert_eq(&shares(&planner));
+    expect.assert_eq(&service_rules_text(&planner));
     assert!(!changes.is_empty() || planner.services().count() == 0);
-    assert_eq!(planner.set(&name(), Some(&service(spec)), &slices), [], "nothing new changes nothing");
+    assert_eq!(planner.set(&name(), Some(&service(spec)), &slices), [], "an unchanged Service causes no changes");
     planner.set(&name(), None, &[]);
-    assert_eq!(planner.whole(), planner_base(), "a Service that is gone leaves nothing");
+    assert_eq!(planner.full_table(), planner_base(), "a deleted Service leaves no rules");
 }
 
 fn planner_base() -> Parts {
-    planner().whole()
+    planner().full_table()
 }
 
 fn ports() -> Value {
@@ -206,7 +206,7 @@ fn a_cluster_ip_with_two_endpoints() {
 }
 
 #[test]
-fn session_affinity_remembers_clients() {
+fn session_affinity_has_a_chain_per_endpoint() {
     let spec = json!({"clusterIP": "10.96.0.10", "ports": ports(), "sessionAffinity": "ClientIP",
         "sessionAffinityConfig": {"clientIP": {"timeoutSeconds": 60}}});
     check(
@@ -377,7 +377,7 @@ fn a_local_load_balancer_with_source_ranges() {
         		meta l4proto tcp dnat ip addr . port to numgen random mod 2 map { 0 : 10.244.0.5 . 8080, 1 : 10.244.1.5 . 8080 }
         	}
         }
-    "#]].assert_eq(&shares(&planner));
+    "#]].assert_eq(&service_rules_text(&planner));
     expect![[r#"
         {
             31000: HealthCheck {
@@ -477,7 +477,7 @@ fn no_endpoints_reject() {
 }
 
 #[test]
-fn services_that_others_serve_are_left_alone() {
+fn skips_services_without_rules() {
     let mut planner = planner();
     let own = |spec| service(spec);
     let headless = own(json!({"clusterIP": "None", "ports": ports()}));
@@ -491,11 +491,11 @@ fn services_that_others_serve_are_left_alone() {
     }
 }
 
-/// Which endpoints the chain of the Service leads to.
+/// The endpoints that the Service's chain translates to.
 fn served(slices: &[EndpointSlice], spec: Value) -> Vec<String> {
     let mut planner = planner();
     planner.set(&name(), Some(&service(spec)), &slices.iter().collect::<Vec<_>>());
-    let parts = planner.whole();
+    let parts = planner.full_table();
     let exprs = parts.chains.values().flat_map(|chain| &chain.rules).flat_map(|rule| &rule.exprs);
     let targets = exprs.flat_map(|expr| match expr {
         Expr::Dnat { address, port } => vec![format!("{address}:{port}")],
@@ -512,34 +512,34 @@ fn slice_of(endpoints: Value) -> EndpointSlice {
 }
 
 #[test]
-fn which_endpoints_serve() {
+fn selects_endpoints_like_kube_proxy() {
     let spec = || json!({"clusterIP": "10.96.0.10", "ports": ports()});
     let terminating = json!({"addresses": ["10.244.0.7"],
         "conditions": {"ready": false, "serving": true, "terminating": true}});
     let unready = json!({"addresses": ["10.244.0.8"], "conditions": {"ready": false}});
     let unknown = json!({"addresses": ["10.244.0.9"]});
     let slices = [slice_of(json!([terminating, unready, unknown]))];
-    assert_eq!(served(&slices, spec()), ["10.244.0.9:8080"], "ready ones, and those that do not say");
+    assert_eq!(served(&slices, spec()), ["10.244.0.9:8080"], "ready endpoints, and those without conditions");
     let slices = [slice_of(json!([terminating, unready]))];
-    assert_eq!(served(&slices, spec()), ["10.244.0.7:8080"], "serving ones that end, when nothing else is left");
+    assert_eq!(served(&slices, spec()), ["10.244.0.7:8080"], "terminating endpoints as a fallback");
     let hint = |address: &str, zone: &str| json!({"addresses": [address], "hints": {"forZones": [{"name": zone}]}});
     let slices = [slice_of(json!([hint("10.244.0.1", "zone-a"), hint("10.244.0.2", "zone-b")]))];
-    assert_eq!(served(&slices, spec()), ["10.244.0.1:8080"], "those meant for the node's zone");
+    assert_eq!(served(&slices, spec()), ["10.244.0.1:8080"], "endpoints hinted for the node's zone");
     let slices = [slice_of(json!([hint("10.244.0.2", "zone-b"), unknown]))];
-    assert_eq!(served(&slices, spec()).len(), 2, "hints that not all have count for nothing");
+    assert_eq!(served(&slices, spec()).len(), 2, "hints are ignored unless every endpoint has them");
     let bad = json!([{"addresses": ["not an address"]}, {"addresses": []}, {"addresses": ["fd00::1"]}]);
-    assert_eq!(served(&[slice_of(bad)], spec()), [""; 0], "what is no address is not served");
-    let silent = json!({"addresses": ["10.244.0.6"], "conditions": {"ready": false, "terminating": true}});
-    assert_eq!(served(&[slice_of(json!([silent]))], spec()), ["10.244.0.6:8080"], "who does not say serves");
-    let begins = json!({"addresses": ["10.244.0.7"], "conditions": {"ready": false, "serving": false}});
-    let reused = [slice_of(json!([terminating])), slice_of(json!([begins]))];
-    assert_eq!(served(&reused, spec()), [""; 0], "the address is another pod's now");
+    assert_eq!(served(&[slice_of(bad)], spec()), [""; 0], "invalid addresses are skipped");
+    let unspecified = json!({"addresses": ["10.244.0.6"], "conditions": {"ready": false, "terminating": true}});
+    assert_eq!(served(&[slice_of(json!([unspecified]))], spec()), ["10.244.0.6:8080"], "serving defaults to true");
+    let starting = json!({"addresses": ["10.244.0.7"], "conditions": {"ready": false, "serving": false}});
+    let reused = [slice_of(json!([terminating])), slice_of(json!([starting]))];
+    assert_eq!(served(&reused, spec()), [""; 0], "the address was reused by another pod");
     let twice = [slice_of(json!([unready, unknown])), slice_of(json!([unknown]))];
-    assert_eq!(served(&twice, spec()), ["10.244.0.9:8080"], "an endpoint in two slices is one");
+    assert_eq!(served(&twice, spec()), ["10.244.0.9:8080"], "an endpoint in two slices is deduplicated");
 }
 
 #[test]
-fn the_first_service_has_an_address_that_two_want() {
+fn first_service_by_name_wins_a_shared_address() {
     let mut planner = planner();
     let named = |name: &str, cluster_ip: &str| {
         let mut service = service(json!({"clusterIP": cluster_ip, "externalIPs": ["192.0.2.7"], "ports": ports()}));
@@ -554,43 +554,43 @@ fn the_first_service_has_an_address_that_two_want() {
     assert!(taken.iter().any(
         |change| matches!(change, Change::DeleteElements { set, keys } if set == "service-ips" && keys.len() == 1)
     ));
-    let given_back = planner.set(&a.0, None, &[]);
+    let released = planner.set(&a.0, None, &[]);
     let back = |change: &Change| match change {
         Change::AddElements { set, elements } => set == "service-ips" && elements.len() == 1,
         _ => false,
     };
-    assert!(given_back.iter().any(back), "{given_back:?}");
+    assert!(released.iter().any(back), "{released:?}");
 }
 
 #[test]
-fn a_cluster_ip_is_its_service_s_alone() {
+fn external_ips_cannot_hijack_a_cluster_ip() {
     let mut planner = planner();
     let slices = two();
     let slices: Vec<&EndpointSlice> = slices.iter().collect();
-    let mut thief = service(json!({"clusterIP": "10.96.0.1", "externalIPs": ["10.96.0.2"],
+    let mut hijacker = service(json!({"clusterIP": "10.96.0.1", "externalIPs": ["10.96.0.2"],
         "ports": [{"name": "http", "port": 80, "protocol": "TCP"}, {"name": "more", "port": 81, "protocol": "TCP"}]}));
-    thief.metadata.name = Some("a".to_owned());
-    let thief_name = ServiceName::new("default", "a");
+    hijacker.metadata.name = Some("a".to_owned());
+    let hijacker_name = ServiceName::new("default", "a");
     let owner = service(json!({"clusterIP": "10.96.0.2", "ports": ports()}));
     let at_owner = |planner: &Planner| -> Vec<String> {
-        let text = shares(planner);
+        let text = service_rules_text(planner);
         text.lines().map(str::trim).filter(|line| line.starts_with("10.96.0.2 .")).map(str::to_owned).collect()
     };
-    planner.set(&thief_name, Some(&thief), &slices);
-    assert_eq!(at_owner(&planner).len(), 2, "as long as it is no ClusterIP");
+    planner.set(&hijacker_name, Some(&hijacker), &slices);
+    assert_eq!(at_owner(&planner).len(), 2, "allowed while the address is not a ClusterIP");
     planner.set(&name(), Some(&owner), &slices);
-    let there = at_owner(&planner);
-    assert!(there.len() == 1 && there[0].contains("default/web/tcp/http"), "{there:?}");
+    let elements = at_owner(&planner);
+    assert!(elements.len() == 1 && elements[0].contains("default/web/tcp/http"), "{elements:?}");
     planner.set(&name(), Some(&owner), &[]);
     assert_eq!(at_owner(&planner), ["10.96.0.2 . tcp . 80 : goto reject-chain"], "without endpoints too");
-    planner.set(&thief_name, Some(&thief), &slices);
-    assert_eq!(at_owner(&planner).len(), 1, "whoever comes first");
+    planner.set(&hijacker_name, Some(&hijacker), &slices);
+    assert_eq!(at_owner(&planner).len(), 1, "regardless of the order of updates");
     planner.set(&name(), None, &[]);
     assert_eq!(at_owner(&planner).len(), 2);
 }
 
 #[test]
-fn one_endpoint_more_is_a_small_transaction() {
+fn adding_an_endpoint_is_a_small_transaction() {
     let mut planner = planner();
     let many: Vec<(String, bool)> = (1..=100).map(|i| (format!("10.244.0.{i}"), true)).collect();
     let slice_with = |count: usize| {
@@ -614,7 +614,7 @@ fn one_endpoint_more_is_a_small_transaction() {
 }
 
 #[test]
-fn thousands_of_ports_with_hundreds_of_endpoints_do_not_fill_the_memory() {
+fn service_size_is_bounded() {
     let ports: Vec<Value> =
         (1..=20_000).map(|port| json!({"name": format!("p{port}"), "port": port, "protocol": "TCP"})).collect();
     let endpoints: Vec<Value> = (1..=110).map(|i| json!({"addresses": [format!("10.244.0.{i}")]})).collect();
@@ -624,14 +624,14 @@ fn thousands_of_ports_with_hundreds_of_endpoints_do_not_fill_the_memory() {
         let spec = json!({"clusterIP": "10.96.0.10", "ports": ports, "sessionAffinity": affinity});
         let mut planner = planner();
         planner.set(&name(), Some(&service(spec)), &[&slice]);
-        let served = 20_000 - planner.ports_left_out(&name());
+        let served = 20_000 - planner.skipped_ports(&name());
         assert!((50..2000).contains(&served), "{served}");
-        assert!(planner.whole().chains.len() < 10_000);
+        assert!(planner.full_table().chains.len() < 10_000);
     }
 }
 
 #[test]
-fn udp_flows_that_lead_nowhere_are_stale() {
+fn detects_stale_udp_flows() {
     let mut planner = planner();
     let spec = json!({"type": "NodePort", "clusterIP": "10.96.0.10",
         "ports": [{"name": "http", "port": 53, "protocol": "UDP", "nodePort": 30053}]});
@@ -648,17 +648,17 @@ fn udp_flows_that_lead_nowhere_are_stale() {
     assert!(stale("10.96.0.10:53", "10.96.0.10:53", false));
     assert!(stale("192.0.2.1:30053", "10.244.0.6:8080", true));
     assert!(!stale("192.0.2.9:30053", "192.0.2.9:30053", false));
-    assert!(stale("10.96.0.99:53", "10.244.0.5:8080", false), "a Service that is gone");
+    assert!(stale("10.96.0.99:53", "10.244.0.5:8080", false), "a deleted Service");
     assert!(!stale("8.8.8.8:53", "8.8.8.8:53", false));
 }
 
 #[test]
-fn udp_flows_to_a_pod_that_ends_go_on() {
+fn udp_flows_to_terminating_pods_are_kept() {
     let mut planner = planner();
     let spec = json!({"clusterIP": "10.96.0.10", "ports": [{"name": "http", "port": 53, "protocol": "UDP"}]});
-    let ends =
+    let draining =
         json!({"addresses": ["10.244.0.7"], "conditions": {"ready": false, "serving": true, "terminating": true}});
-    let mut endpoints = slice_of(json!([{"addresses": ["10.244.0.5"]}, ends]));
+    let mut endpoints = slice_of(json!([{"addresses": ["10.244.0.5"]}, draining]));
     for port in endpoints.ports.iter_mut().flatten() {
         port.protocol = Some("UDP".to_owned());
     }
@@ -671,12 +671,12 @@ fn udp_flows_to_a_pod_that_ends_go_on() {
 }
 
 #[test]
-fn no_service_takes_what_the_host_answers() {
+fn host_sockets_are_exempt() {
     let socket = std::net::SocketAddr::from(([127, 0, 0, 1], 6443));
     let settings = Settings { host_sockets: vec![(Proto::Tcp, socket)], ..planner().settings().clone() };
-    let table = Planner::new(settings).whole();
-    let left = Rule::leave_to_host(Family::Ip, Proto::Tcp, socket);
+    let table = Planner::new(settings).full_table();
+    let exemption = Rule::exempt_host_socket(Family::Ip, Proto::Tcp, socket);
     for chain in ["services", "firewall-check", "service-endpoints-check", "nodeport-endpoints-check"] {
-        assert_eq!(table.chains[chain].rules.first(), left.as_ref(), "{chain}");
+        assert_eq!(table.chains[chain].rules.first(), exemption.as_ref(), "{chain}");
     }
 }

@@ -1,6 +1,6 @@
-//! What many Services cost: the first table, and one endpoint more.
+//! Measures the first sync of many Services, and the addition of one endpoint.
 //!
-//! `cargo run --release -p coracle-proxy --example services -- 5000 2` (as root; in a network namespace of its own)
+//! `cargo run --release -p coracle-proxy --example services -- 5000 2` (needs root; creates its own network namespace)
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -33,25 +33,25 @@ async fn measure(services: usize, endpoints: usize) {
         rules.set_slice(None, Some(&slice));
         slices.push(slice);
     }
-    let begun = Instant::now();
+    let start = Instant::now();
     rules.sync().await.expect("sync");
-    println!("first table of {services} Services with {endpoints} endpoints each: {:?}", begun.elapsed());
+    println!("first table of {services} Services with {endpoints} endpoints each: {:?}", start.elapsed());
     let mut times = Vec::new();
     for (i, old) in slices.iter().enumerate().take(200) {
         let new = Arc::new(slice(i, endpoints + 1));
         rules.set_slice(Some(old), Some(&new));
-        let begun = Instant::now();
+        let start = Instant::now();
         rules.sync().await.expect("sync");
-        times.push(begun.elapsed());
+        times.push(start.elapsed());
     }
     times.sort();
-    println!("one endpoint more: p50 {:?}, max {:?}", times[times.len() / 2], times[times.len() - 1]);
-    let begun = Instant::now();
+    println!("add one endpoint: p50 {:?}, max {:?}", times[times.len() / 2], times[times.len() - 1]);
+    let start = Instant::now();
     for i in 0..services {
         rules.set_service("default", &format!("service-{i}"), None);
     }
     rules.sync().await.expect("sync");
-    println!("all Services gone: {:?}", begun.elapsed());
+    println!("delete all Services: {:?}", start.elapsed());
     let memory = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     println!("{}", memory.lines().find(|line| line.starts_with("VmHWM")).unwrap_or_default());
 }

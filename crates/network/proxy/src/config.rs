@@ -1,4 +1,4 @@
-//! For which node the rules are.
+//! Configuration of the service proxy.
 
 use std::net::SocketAddr;
 
@@ -10,15 +10,15 @@ pub struct Config {
     pub node_name: String,
     /// Name of the nftables table.
     pub table: String,
-    /// Where the node's pods are. What comes from elsewhere to a ClusterIP is masqueraded; nothing is when empty.
+    /// Traffic to a ClusterIP from outside these networks is masqueraded. If empty, none is.
     pub pod_cidrs: Vec<IpNet>,
-    /// The Services' addresses, one of each family served.
+    /// The service CIDRs, one per family served.
     pub service_cidrs: Vec<IpNet>,
-    /// Where the host itself answers: no Service takes what is sent there.
+    /// The host's own sockets, which no Service may redirect.
     pub host_sockets: Vec<(Proto, SocketAddr)>,
-    /// Where `/healthz` and `/livez` are served; nowhere when `None`. Source: `--healthz-bind-address`.
+    /// The address of `/healthz` and `/livez`; `None` disables them. Source: `--healthz-bind-address`.
     pub healthz: Option<SocketAddr>,
-    /// Where `/metrics` and `/proxyMode` are. Source: `--metrics-bind-address`.
+    /// The address of `/metrics` and `/proxyMode`. Source: `--metrics-bind-address`.
     pub metrics: Option<SocketAddr>,
 }
 

@@ -1,4 +1,4 @@
-//! What the proxy can fail with.
+//! Errors of the service proxy.
 
 #[derive(Debug, thiserror::Error)]
 pub enum Error {

@@ -9,25 +9,25 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-/// A server per port, for as long as this value lives.
+/// One server per port. They stop when this value is dropped.
 #[derive(Default)]
 pub(crate) struct Servers {
     by_port: BTreeMap<u16, Server>,
 }
 
 struct Server {
-    answer: watch::Sender<HealthCheck>,
+    sender: watch::Sender<HealthCheck>,
     _stop: DropGuard,
 }
 
 impl Servers {
     /// Serves these ports and no others.
-    pub(crate) async fn set(&mut self, wanted: BTreeMap<u16, HealthCheck>) {
-        self.by_port.retain(|port, _| wanted.contains_key(port));
-        for (port, check) in wanted {
+    pub(crate) async fn set(&mut self, desired: BTreeMap<u16, HealthCheck>) {
+        self.by_port.retain(|port, _| desired.contains_key(port));
+        for (port, check) in desired {
             match self.by_port.get(&port) {
                 Some(server) => {
-                    server.answer.send_replace(check);
+                    server.sender.send_replace(check);
                 }
                 None => self.start(port, check).await,
             }
@@ -38,15 +38,15 @@ impl Servers {
         let listener = match TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).await {
             Ok(listener) => listener,
             Err(error) => {
-                tracing::warn!(%error, port, service = %check.service, "the health check port is not served");
+                tracing::warn!(%error, port, service = %check.service, "failed to listen on the health check node port");
                 return;
             }
         };
-        let (answer, answers) = watch::channel(check);
+        let (sender, receiver) = watch::channel(check);
         let stop = CancellationToken::new();
-        let serve = serve(listener, move |_| response(&answers.borrow()));
+        let serve = serve(listener, move |_| response(&receiver.borrow()));
         tokio::spawn(stop.clone().run_until_cancelled_owned(serve));
-        self.by_port.insert(port, Server { answer, _stop: stop.drop_guard() });
+        self.by_port.insert(port, Server { sender, _stop: stop.drop_guard() });
     }
 }
 
@@ -59,7 +59,7 @@ fn response(check: &HealthCheck) -> Answer {
          \"localEndpoints\": {local_endpoints},\n\t\"serviceProxyHealthy\": true\n}}"
     );
     let status = if *local_endpoints == 0 { "503 Service Unavailable" } else { "200 OK" };
-    let mut answer = Answer::json(status, &body);
-    answer.head.push_str(&format!("X-Load-Balancing-Endpoint-Weight: {local_endpoints}\r\n"));
-    answer
+    let mut response = Answer::json(status, &body);
+    response.head.push_str(&format!("X-Load-Balancing-Endpoint-Weight: {local_endpoints}\r\n"));
+    response
 }

@@ -1,18 +1,17 @@
-//! The Service rules of one node: ClusterIPs, node ports, external and load balancer addresses.
+//! The service proxy of one node: ClusterIPs, node ports, external and load balancer addresses.
 //!
-//! Entry types: [`run`] follows Services, EndpointSlices, ServiceCIDRs and the node's own Node object, and keeps the
-//! nftables table of the node equal to what they say; [`Config`] says for which node. [`Rules`] is the same without the
-//! API, for who has the objects already.
+//! [`run`] watches Services, EndpointSlices, ServiceCIDRs and the node's own Node object, and keeps the node's nftables
+//! table in sync with them. [`Config`] names the node. [`Rules`] does the same without the API, for callers that
+//! already have the objects.
 //!
-//! What the rules are is decided in `plan-network`; how they reach the kernel is `host-net`'s. This component joins the
-//! slices of each Service, sends the differences as one transaction per batch of changes, forgets UDP flows that lead
-//! to endpoints which are gone, and answers on health check ports.
+//! `plan-network` decides the rules and `host-net` applies them. This crate joins Services with their slices, sends one
+//! transaction per batch of changes, deletes stale UDP flows from conntrack, and serves the health check node ports.
 //!
-//! The key decision: until the first lists are there the table of an earlier run is left as it is, then it is replaced
-//! in one transaction; so a restart is not felt. When a transaction fails, the whole table is built anew.
+//! The table of an earlier run stays until the informers have synced, and is then replaced in one transaction, so a
+//! restart does not disrupt traffic. When a transaction fails, the whole table is rebuilt.
 //!
-//! Node ports answer on every address of the node, `127.0.0.1` included (there the crate `network` does its part).
-//! This component never gives addresses to Services and never runs on objects labelled for another proxy.
+//! Node ports are served on every address of the node, including `127.0.0.1`, with help from the `network` crate. The
+//! proxy never allocates addresses, and ignores objects labelled for another proxy.
 
 mod config;
 mod error;

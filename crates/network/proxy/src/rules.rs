@@ -1,4 +1,4 @@
-//! Services and slices joined, and the table that they make.
+//! Joins Services with their slices and syncs the resulting table.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::net::IpAddr;
@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use coracle_api_types::k8s_openapi::api::core::v1::Service;
 use coracle_api_types::k8s_openapi::api::discovery::v1::EndpointSlice;
-use coracle_host_net::{HostNet, Touched, UdpFlow};
+use coracle_host_net::{HostNet, RulesetEvent, UdpFlow};
 use coracle_nft::{Change, Family};
 use coracle_plan_network::{HealthCheck, Node, Planner, ServiceName, Settings};
 use ipnet::IpNet;
@@ -18,32 +18,32 @@ const LABEL_SERVICE_NAME: &str = "kubernetes.io/service-name";
 /// Source: `IsHeadlessService` of core/v1: slices that no proxy needs.
 const LABEL_HEADLESS: &str = "service.kubernetes.io/headless";
 
-/// What the node's table should hold, and how to bring it there.
+/// The desired state of the node's table.
 pub struct Rules {
     host: Arc<dyn HostNet>,
     table: String,
     families: Vec<FamilyRules>,
-    /// Those that the cluster began with.
+    /// The configured service CIDRs.
     service_cidrs: Vec<IpNet>,
     services: BTreeMap<ServiceName, Arc<Service>>,
     /// The slices of each Service, by their names.
     slices: BTreeMap<ServiceName, BTreeMap<String, Arc<EndpointSlice>>>,
-    /// Services to look at in the next `sync`.
+    /// Services to replan in the next `sync`.
     dirty: BTreeSet<ServiceName>,
-    /// See [`Rules::take_left_out`].
-    left_out: Vec<(Arc<Service>, usize)>,
+    /// See [`Rules::take_skipped_ports`].
+    skipped_ports: Vec<(Arc<Service>, usize)>,
 }
 
 struct FamilyRules {
     planner: Planner,
-    /// The table is what the planner thinks it is.
+    /// Whether the kernel's table matches the planner's state.
     installed: bool,
-    /// `udp_generation` at which stale flows were last looked for.
+    /// The `udp_generation` of the last check for stale flows.
     flows_checked: u64,
 }
 
 impl Rules {
-    /// Nothing is done to the host before the first [`Rules::sync`].
+    /// Does not touch the host before the first [`Rules::sync`].
     pub fn new(config: &Config, host: Arc<dyn HostNet>) -> Rules {
         let mut families: Vec<Family> = config.service_cidrs.iter().map(|net| Family::of(net.addr())).collect();
         families.dedup();
@@ -65,11 +65,11 @@ impl Rules {
             services: BTreeMap::new(),
             slices: BTreeMap::new(),
             dirty: BTreeSet::new(),
-            left_out: Vec::new(),
+            skipped_ports: Vec::new(),
         }
     }
 
-    /// A Service is now so; `None` when it is gone.
+    /// Records a Service; `None` when it was deleted.
     pub fn set_service(&mut self, namespace: &str, name: &str, service: Option<Arc<Service>>) {
         let name = ServiceName::new(namespace, name);
         self.dirty.insert(name.clone());
@@ -79,7 +79,7 @@ impl Rules {
         };
     }
 
-    /// A slice is now so; `old` is as it was given before, for the Service it belonged to.
+    /// Records a change of an EndpointSlice. `old` names the Service that it belonged to.
     pub fn set_slice(&mut self, old: Option<&EndpointSlice>, new: Option<&Arc<EndpointSlice>>) {
         if let Some((service, slice)) = old.and_then(owner) {
             if let Some(slices) = self.slices.get_mut(&service) {
@@ -98,12 +98,12 @@ impl Rules {
         }
     }
 
-    /// The node is in this zone now.
+    /// Sets the node's zone.
     pub fn set_zone(&mut self, zone: Option<String>) {
         self.set(|settings| settings.node.zone.clone_from(&zone));
     }
 
-    /// Services have addresses of these networks too.
+    /// Sets the service CIDRs that exist in addition to the configured ones.
     pub fn set_service_cidrs(&mut self, more: &[IpNet]) {
         let mut cidrs = self.service_cidrs.clone();
         for cidr in more.iter().map(IpNet::trunc) {
@@ -114,7 +114,7 @@ impl Rules {
         self.set(|settings| settings.service_cidrs = of_family(&cidrs, settings.family));
     }
 
-    /// Everything is chosen anew when other settings hold.
+    /// Changes the settings, and replans every Service if they differ.
     fn set(&mut self, change: impl Fn(&mut Settings)) {
         for family in &mut self.families {
             let mut settings = family.planner.settings().clone();
@@ -129,7 +129,7 @@ impl Rules {
         }
     }
 
-    /// Brings the table to what the objects say, then forgets UDP flows that lead elsewhere.
+    /// Applies the pending changes to the table, then deletes stale UDP flows.
     pub async fn sync(&mut self) -> Result<(), Error> {
         let dirty = std::mem::take(&mut self.dirty);
         let mut changes: Vec<Vec<Change>> = Vec::new();
@@ -143,22 +143,22 @@ impl Rules {
             }
             changes.push(of_family);
         }
-        self.left_out = dirty.iter().filter_map(|name| self.with_ports_left_out(name)).collect();
+        self.skipped_ports = dirty.iter().filter_map(|name| self.with_skipped_ports(name)).collect();
         for (index, changes) in changes.into_iter().enumerate() {
             self.install(index, &changes).await?;
-            self.forget_flows(index).await?;
+            self.delete_stale_flows(index).await?;
         }
         Ok(())
     }
 
-    fn with_ports_left_out(&self, name: &ServiceName) -> Option<(Arc<Service>, usize)> {
-        let ports = self.families.iter().map(|family| family.planner.ports_left_out(name)).max()?;
+    fn with_skipped_ports(&self, name: &ServiceName) -> Option<(Arc<Service>, usize)> {
+        let ports = self.families.iter().map(|family| family.planner.skipped_ports(name)).max()?;
         (ports > 0).then_some((self.services.get(name)?.clone(), ports))
     }
 
-    /// The Services of the last `sync` that have more ports than can be served, and how many are not.
-    pub fn take_left_out(&mut self) -> Vec<(Arc<Service>, usize)> {
-        std::mem::take(&mut self.left_out)
+    /// Takes the Services of the last `sync` that exceed the size limit, each with its number of unserved ports.
+    pub fn take_skipped_ports(&mut self) -> Vec<(Arc<Service>, usize)> {
+        std::mem::take(&mut self.skipped_ports)
     }
 
     async fn install(&mut self, index: usize, changes: &[Change]) -> Result<(), Error> {
@@ -167,31 +167,36 @@ impl Rules {
         if family.installed {
             match self.host.apply(of, &self.table, changes).await {
                 Ok(()) => return Ok(()),
-                Err(error) => tracing::warn!(error = error.chain(), "the Service rules are built anew"),
+                Err(error) => {
+                    tracing::warn!(error = error.chain(), "failed to update the Service rules; rebuilding them")
+                }
             }
             family.installed = false;
         }
         let mut all = vec![Change::ReplaceTable];
-        all.extend(family.planner.whole().changes_from_empty());
+        all.extend(family.planner.full_table().changes_from_empty());
         self.host.apply(of, &self.table, &all).await?;
         family.installed = true;
         Ok(())
     }
 
-    /// Builds the table anew if somebody removed it or a part of it.
-    pub async fn repair(&mut self, touched: &Touched) -> Result<(), Error> {
+    /// Rebuilds the table if another program changed or deleted it.
+    pub async fn repair(&mut self, ruleset_event: &RulesetEvent) -> Result<(), Error> {
         for family in &mut self.families {
             let of = family.planner.settings().family;
-            let meddled = touched.names(of, &self.table);
-            if family.installed && (meddled || !self.host.has_table(of, &self.table).await?) {
-                tracing::warn!(table = self.table, "somebody removed the Service rules; they are built anew");
+            let changed_externally = ruleset_event.affects(of, &self.table);
+            if family.installed && (changed_externally || !self.host.has_table(of, &self.table).await?) {
+                tracing::warn!(
+                    table = self.table,
+                    "the Service rules were changed by another program; rebuilding them"
+                );
                 family.installed = false;
             }
         }
         self.sync().await
     }
 
-    async fn forget_flows(&mut self, index: usize) -> Result<(), Error> {
+    async fn delete_stale_flows(&mut self, index: usize) -> Result<(), Error> {
         let Some(family) = self.families.get_mut(index) else { return Ok(()) };
         let generation = family.planner.udp_generation();
         if generation == family.flows_checked {
@@ -207,14 +212,14 @@ impl Rules {
             let stale: Vec<UdpFlow> = flows.into_iter().filter(is_stale).collect();
             if !stale.is_empty() {
                 let count = self.host.delete_udp_flows(&stale).await?;
-                tracing::debug!(count, "forgot UDP flows to endpoints that are gone");
+                tracing::debug!(count, "deleted stale UDP flows");
             }
         }
         family.flows_checked = generation;
         Ok(())
     }
 
-    /// What to answer on which health check port.
+    /// The health checks, by node port.
     pub fn health_checks(&self) -> BTreeMap<u16, HealthCheck> {
         self.families.iter().flat_map(|family| family.planner.health_checks()).collect()
     }
@@ -224,7 +229,7 @@ fn of_family(cidrs: &[IpNet], family: Family) -> Vec<IpNet> {
     cidrs.iter().filter(|net| Family::of(net.addr()) == family).copied().collect()
 }
 
-/// The Service of a slice, and the slice's name.
+/// Returns the slice's Service and the slice's name.
 fn owner(slice: &EndpointSlice) -> Option<(ServiceName, String)> {
     let labels = slice.metadata.labels.as_ref()?;
     if labels.contains_key(LABEL_HEADLESS) {

@@ -1,4 +1,4 @@
-//! Follows the API and keeps the rules.
+//! The sync loop: watches the API and updates the rules.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -7,7 +7,7 @@ use coracle_api_types::k8s_openapi::api::core::v1::{Node, Service};
 use coracle_api_types::k8s_openapi::api::discovery::v1::EndpointSlice;
 use coracle_api_types::k8s_openapi::api::networking::v1::ServiceCIDR;
 use coracle_client::{Api, Change, Changes, Client, EventRecorder, Informer, ListParams, reference_to};
-use coracle_host_net::{HostNet, Kernel, Meddling, Touched};
+use coracle_host_net::{HostNet, Kernel, RulesetEvent, RulesetEvents};
 use coracle_nft::{Change as TableChange, Family};
 use ipnet::IpNet;
 use tokio_util::sync::CancellationToken;
@@ -17,35 +17,35 @@ use crate::rules::Rules;
 use crate::status::{self, Status};
 use crate::{Config, Error};
 
-/// How soon a failed transaction is tried again.
-const RETRY_AFTER: Duration = Duration::from_secs(1);
-/// How often the table is looked for, besides when the kernel tells that somebody touched it: other programs flush the
+/// Delay before a failed transaction is retried.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Interval of the periodic check of the table, in addition to the kernel's notifications. Other programs flush the
 /// whole ruleset when they restart.
-const REPAIR_EVERY: Duration = Duration::from_secs(30);
+const REPAIR_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Source: `ToBeDeletedTaint` of kube-proxy's health check.
-const TAINT_LEAVING: &str = "ToBeDeletedByClusterAutoscaler";
+const TAINT_TO_BE_DELETED: &str = "ToBeDeletedByClusterAutoscaler";
 /// Source: `LabelTopologyZone`.
 const LABEL_ZONE: &str = "topology.kubernetes.io/zone";
 
-/// Keeps the rules of the namespace that it is called in, until `stop`. They stay when it ends.
+/// Syncs the rules of the current network namespace until `stop`. The rules stay in place afterwards.
 pub async fn run(config: Config, client: Client, stop: CancellationToken) -> Result<(), Error> {
     run_on(config, client, Arc::new(Kernel::new()?), stop).await
 }
 
-/// The same on a host of the caller's.
+/// Like [`run`], on the given host.
 pub async fn run_on(
     config: Config,
     client: Client,
     host: Arc<dyn HostNet>,
     stop: CancellationToken,
 ) -> Result<(), Error> {
-    let follow = Follow::start(&config, &client, &stop);
-    let meddling = host.meddling();
+    let informers = Informers::start(&config, &client, &stop);
+    let ruleset_events = host.ruleset_events();
     let rules = Rules::new(&config, host);
     let status = Status::default();
     status::start(&status, config.healthz, config.metrics, &stop);
-    stop.run_until_cancelled(follow.keep(rules, meddling, status)).await;
+    stop.run_until_cancelled(informers.sync_loop(rules, ruleset_events, status)).await;
     Ok(())
 }
 
@@ -57,13 +57,13 @@ pub async fn reset(config: &Config, host: &dyn HostNet) -> Result<(), Error> {
     Ok(())
 }
 
-/// The networks that Services have addresses of, as far as there are objects that say so.
+/// The CIDRs of all ServiceCIDR objects.
 pub fn service_cidrs(networks: &Informer<ServiceCIDR>) -> Vec<IpNet> {
     let cidrs = |network: &ServiceCIDR| network.spec.as_ref().and_then(|spec| spec.cidrs.clone()).unwrap_or_default();
     networks.list().iter().flat_map(|network| cidrs(network)).filter_map(|cidr| cidr.parse().ok()).collect()
 }
 
-struct Follow {
+struct Informers {
     node_name: String,
     events: EventRecorder,
     services: Informer<Service>,
@@ -77,17 +77,17 @@ enum Event {
     Slices(Vec<Change<EndpointSlice>>),
     Nodes,
     Networks,
-    /// Nothing new: what is known is brought to the host (again).
+    /// Sync again without new input.
     Retry,
-    Repair(Touched),
+    Repair(RulesetEvent),
 }
 
-impl Follow {
-    fn start(config: &Config, client: &Client, stop: &CancellationToken) -> Follow {
+impl Informers {
+    fn start(config: &Config, client: &Client, stop: &CancellationToken) -> Informers {
         let no_other_proxy = ListParams::default().labels("!service.kubernetes.io/service-proxy-name");
         let not_headless = ListParams::default().labels("!service.kubernetes.io/headless");
         let own_node = ListParams::default().fields(&format!("metadata.name={}", config.node_name));
-        Follow {
+        Informers {
             node_name: config.node_name.clone(),
             events: EventRecorder::new(client, "kube-proxy", &config.node_name),
             services: Informer::start(Api::all(client), no_other_proxy, stop.clone()),
@@ -97,7 +97,7 @@ impl Follow {
         }
     }
 
-    async fn keep(self, mut rules: Rules, mut meddling: Meddling, status: Status) {
+    async fn sync_loop(self, mut rules: Rules, mut ruleset_events: RulesetEvents, status: Status) {
         self.services.wait_synced().await;
         self.slices.wait_synced().await;
         let mut services = self.services.subscribe();
@@ -105,18 +105,18 @@ impl Follow {
         let mut nodes = self.nodes.subscribe();
         let mut networks = self.networks.subscribe();
         let mut servers = Servers::default();
-        let mut repair = tokio::time::interval(REPAIR_EVERY);
-        // What is there already comes first and all together, so that the first table is whole.
+        let mut repair = tokio::time::interval(REPAIR_INTERVAL);
+        // Loads the initial state at once, so that the first table is complete.
         set_services(&mut rules, services.take());
         set_slices(&mut rules, &slices.take());
         rules.set_zone(self.zone());
         rules.set_service_cidrs(&service_cidrs(&self.networks));
-        status.set_leaving(self.is_leaving());
+        status.set_draining(self.is_draining());
         let mut event = Event::Retry;
         loop {
-            let begin = Instant::now();
+            let start = Instant::now();
             let synced = match event {
-                Event::Repair(touched) => rules.repair(&touched).await,
+                Event::Repair(ruleset_event) => rules.repair(&ruleset_event).await,
                 Event::Services(changes) => {
                     status.changed(changes.len(), 0);
                     set_services(&mut rules, changes);
@@ -128,7 +128,7 @@ impl Follow {
                     rules.sync().await
                 }
                 Event::Nodes => {
-                    status.set_leaving(self.is_leaving());
+                    status.set_draining(self.is_draining());
                     rules.set_zone(self.zone());
                     rules.sync().await
                 }
@@ -138,30 +138,30 @@ impl Follow {
                 }
                 Event::Retry => rules.sync().await,
             };
-            status.synced(synced.is_ok(), begin.elapsed());
+            status.synced(synced.is_ok(), start.elapsed());
             if let Err(error) = &synced {
-                tracing::error!(%error, "the Service rules are not up to date");
+                tracing::error!(%error, "failed to sync the Service rules");
             }
-            for (service, ports) in rules.take_left_out() {
-                let why =
+            for (service, ports) in rules.take_skipped_ports() {
+                let message =
                     format!("{ports} ports are not served: all ports together have too many endpoints and addresses");
-                self.events.warning(&reference_to(&*service), "TooManyPorts", &why);
+                self.events.warning(&reference_to(&*service), "TooManyPorts", &message);
             }
             servers.set(rules.health_checks()).await;
             event = tokio::select! {
-                touched = meddling.next() => Event::Repair(touched),
-                _ = repair.tick() => Event::Repair(Touched::Unknown),
+                ruleset_event = ruleset_events.next() => Event::Repair(ruleset_event),
+                _ = repair.tick() => Event::Repair(RulesetEvent::Unknown),
                 _ = networks.next() => Event::Networks,
                 event = next(&mut services, &mut slices, &mut nodes, synced.is_err()) => event,
             };
         }
     }
 
-    /// Whether load balancers are to leave the node out.
-    fn is_leaving(&self) -> bool {
+    /// Whether load balancers should stop using the node.
+    fn is_draining(&self) -> bool {
         let Some(node) = self.nodes.get("", &self.node_name) else { return false };
         let taints = node.spec.as_ref().and_then(|spec| spec.taints.as_deref()).unwrap_or_default();
-        node.metadata.deletion_timestamp.is_some() || taints.iter().any(|taint| taint.key == TAINT_LEAVING)
+        node.metadata.deletion_timestamp.is_some() || taints.iter().any(|taint| taint.key == TAINT_TO_BE_DELETED)
     }
 
     fn zone(&self) -> Option<String> {
@@ -180,7 +180,7 @@ async fn next(
         changes = services.next() => Event::Services(changes),
         changes = slices.next() => Event::Slices(changes),
         _ = nodes.next() => Event::Nodes,
-        () = tokio::time::sleep(RETRY_AFTER), if failed => Event::Retry,
+        () = tokio::time::sleep(RETRY_DELAY), if failed => Event::Retry,
     }
 }
 

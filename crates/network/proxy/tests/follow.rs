@@ -1,4 +1,4 @@
-//! The proxy follows the API: what it does to the host, and what it answers on health check ports.
+//! The proxy follows the API: its transactions on the host, and its health check responses.
 
 mod fake;
 
@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 
 const SERVICES: &str = "/api/v1/services";
 const SLICES: &str = "/apis/discovery.k8s.io/v1/endpointslices";
-const LIMIT: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 fn config() -> Config {
     Config {
@@ -27,11 +27,11 @@ fn config() -> Config {
 }
 
 fn service(spec: Value) -> Value {
-    let mut whole = json!({"clusterIP": "10.96.0.1", "ports": [{"name": "dns", "port": 53, "protocol": "UDP"}]});
+    let mut merged = json!({"clusterIP": "10.96.0.1", "ports": [{"name": "dns", "port": 53, "protocol": "UDP"}]});
     for (key, value) in spec.as_object().expect("an object") {
-        whole[key] = value.clone();
+        merged[key] = value.clone();
     }
-    json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "dns", "namespace": "default"}, "spec": whole})
+    json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "dns", "namespace": "default"}, "spec": merged})
 }
 
 fn slice(addresses: &[&str]) -> Value {
@@ -42,19 +42,19 @@ fn slice(addresses: &[&str]) -> Value {
         "addressType": "IPv4", "ports": [{"name": "dns", "port": 53, "protocol": "UDP"}], "endpoints": endpoints})
 }
 
-/// Waits for a transaction that `wanted` knows.
-async fn transaction(host: &Recorder, wanted: impl Fn(&[Change]) -> bool) -> Vec<Change> {
-    let look = async {
+/// Waits for a transaction that matches `predicate`.
+async fn transaction(host: &Recorder, predicate: impl Fn(&[Change]) -> bool) -> Vec<Change> {
+    let poll = async {
         loop {
             for (_, changes) in host.take_changes() {
-                if wanted(&changes) {
+                if predicate(&changes) {
                     return changes;
                 }
             }
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(LIMIT, look).await.expect("the transaction")
+    tokio::time::timeout(TIMEOUT, poll).await.expect("the transaction")
 }
 
 fn adds_rule_to(changes: &[Change], address: &str) -> bool {
@@ -75,29 +75,29 @@ async fn changes_become_transactions() {
     let running = tokio::spawn(run_on(config(), api.client(), host.clone(), stop.clone()));
     let first = transaction(&host, |_| true).await;
     assert_eq!(first.first(), Some(&Change::ReplaceTable));
-    assert!(adds_rule_to(&first, "10.244.0.5"), "the first table is whole: {first:#?}");
+    assert!(adds_rule_to(&first, "10.244.0.5"), "the first table is complete: {first:#?}");
 
-    host.meddle(Family::Ip, &config().table);
+    host.simulate_external_change(Family::Ip, &config().table);
     let again = transaction(&host, |changes| !changes.is_empty()).await;
-    assert_eq!(again.first(), Some(&Change::ReplaceTable), "somebody removed rules");
+    assert_eq!(again.first(), Some(&Change::ReplaceTable), "rebuilt after an external change");
 
     api.put(SLICES, slice(&["10.244.0.5", "10.244.0.6"]));
     let more = transaction(&host, |changes| !changes.is_empty()).await;
     assert!(more.len() < 10 && adds_rule_to(&more, "10.244.0.6"), "{more:#?}");
 
     api.delete(SLICES, "default", "dns-1");
-    let gone = transaction(&host, |changes| !changes.is_empty()).await;
-    assert!(gone.iter().any(|change| matches!(change, Change::DeleteChain(name) if name.contains("default/dns"))));
+    let deleted = transaction(&host, |changes| !changes.is_empty()).await;
+    assert!(deleted.iter().any(|change| matches!(change, Change::DeleteChain(name) if name.contains("default/dns"))));
     api.delete(SERVICES, "default", "dns");
     transaction(&host, |changes| changes.iter().any(|c| matches!(c, Change::DeleteElements { .. }))).await;
     let lines = host.take();
-    assert!(lines.contains(&"forgot 1 UDP flows".to_owned()), "{lines:?}");
+    assert!(lines.contains(&"deleted 1 UDP flows".to_owned()), "{lines:?}");
     stop.cancel();
     running.await.expect("no panic").expect("no error");
 }
 
 #[tokio::test]
-async fn services_may_have_addresses_of_networks_that_are_added() {
+async fn follows_added_service_cidrs() {
     let (api, host, stop) = (FakeApi::default(), Arc::new(Recorder::new()), CancellationToken::new());
     let running = tokio::spawn(run_on(config(), api.client(), host.clone(), stop.clone()));
     transaction(&host, |_| true).await;
@@ -114,7 +114,7 @@ async fn services_may_have_addresses_of_networks_that_are_added() {
 }
 
 #[tokio::test]
-async fn load_balancers_are_told_about_local_endpoints() {
+async fn health_check_reports_local_endpoints() {
     let (api, host, stop) = (FakeApi::default(), Arc::new(Recorder::new()), CancellationToken::new());
     let free = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
     let port = free.local_addr().expect("an address").port();
@@ -123,31 +123,31 @@ async fn load_balancers_are_told_about_local_endpoints() {
     api.put(SERVICES, service(spec));
     api.put(SLICES, slice(&["10.244.0.5", "10.244.0.6"]));
     let running = tokio::spawn(run_on(config(), api.client(), host.clone(), stop.clone()));
-    let healthy = answer(port, "200 OK").await;
+    let healthy = wait_for_status(port, "200 OK").await;
     assert!(healthy.contains("X-Load-Balancing-Endpoint-Weight: 2\r\n"), "{healthy}");
     assert!(healthy.contains("\"localEndpoints\": 2"), "{healthy}");
     api.put(SLICES, slice(&[]));
-    answer(port, "503 Service Unavailable").await;
+    wait_for_status(port, "503 Service Unavailable").await;
     stop.cancel();
     running.await.expect("no panic").expect("no error");
 }
 
-/// Asks until the answer has the status.
-async fn answer(port: u16, status: &str) -> String {
-    let ask = move || -> std::io::Result<String> {
+/// Polls until the response has the status.
+async fn wait_for_status(port: u16, status: &str) -> String {
+    let request = move || -> std::io::Result<String> {
         let mut stream = TcpStream::connect(("127.0.0.1", port))?;
         stream.write_all(b"GET /healthz HTTP/1.1\r\nHost: x\r\n\r\n")?;
         let mut text = String::new();
         stream.read_to_string(&mut text)?;
         Ok(text)
     };
-    let look = async {
+    let poll = async {
         loop {
-            let text = tokio::task::spawn_blocking(ask).await.expect("no panic").unwrap_or_default();
+            let text = tokio::task::spawn_blocking(request).await.expect("no panic").unwrap_or_default();
             if text.starts_with(&format!("HTTP/1.1 {status}\r\n")) {
                 return text;
             }
         }
     };
-    tokio::time::timeout(LIMIT, look).await.expect("the answer")
+    tokio::time::timeout(TIMEOUT, poll).await.expect("expected response")
 }

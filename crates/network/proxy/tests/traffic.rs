@@ -17,15 +17,15 @@ use coracle_proxy::{Config, Rules};
 const HOST: &str = "192.0.2.1";
 const OUTSIDE: &str = "192.0.2.2";
 
-/// A host with three pods, and somebody outside.
-struct World {
+/// A host with three pods, and an outside client.
+struct Fixture {
     host: Namespace,
     outside: Namespace,
     pods: Vec<Namespace>,
 }
 
-impl World {
-    fn new() -> World {
+impl Fixture {
+    fn new() -> Fixture {
         let (host, outside) = (Namespace::new(), Namespace::new());
         let pods: Vec<Namespace> = (0..3).map(|_| Namespace::new()).collect();
         let requests: Vec<PodNetworkRequest> = pods.iter().enumerate().map(|(i, pod)| request(i, pod)).collect();
@@ -47,15 +47,15 @@ impl World {
             pod.serve_tcp(80, &format!("pod{i}"));
             pod.serve_udp(53, &format!("pod{i}"));
         }
-        World { host, outside, pods }
+        Fixture { host, outside, pods }
     }
 
-    /// What the proxy does when it starts with these objects.
+    /// Syncs as a proxy that starts with these objects.
     fn proxy(&self, objects: Vec<(Value, Vec<Value>)>) {
         self.proxy_then(objects, Vec::new());
     }
 
-    /// And when some of them change.
+    /// The same, followed by a sync of the `later` objects.
     fn proxy_then(&self, objects: Vec<(Value, Vec<Value>)>, later: Vec<(Value, Vec<Value>)>) {
         self.host.block_on(async move || {
             let mut rules = Rules::new(&config(), Arc::new(Kernel::new().expect("netlink")));
@@ -68,7 +68,7 @@ impl World {
         });
     }
 
-    fn answers(&self, from: &Namespace, to: &str, calls: usize) -> BTreeSet<String> {
+    fn replies(&self, from: &Namespace, to: &str, calls: usize) -> BTreeSet<String> {
         (0..calls).map(|_| from.call_tcp(to)).collect()
     }
 }
@@ -105,11 +105,11 @@ fn set(rules: &mut Rules, objects: Vec<(Value, Vec<Value>)>, old: &[EndpointSlic
 }
 
 fn service(name: &str, cluster_ip: &str, spec: Value) -> Value {
-    let mut whole = json!({"clusterIP": cluster_ip, "ports": [{"name": "http", "port": 8000, "nodePort": 30080}]});
+    let mut merged = json!({"clusterIP": cluster_ip, "ports": [{"name": "http", "port": 8000, "nodePort": 30080}]});
     for (key, value) in spec.as_object().expect("an object") {
-        whole[key] = value.clone();
+        merged[key] = value.clone();
     }
-    json!({"metadata": {"name": name, "namespace": "default"}, "spec": whole})
+    json!({"metadata": {"name": name, "namespace": "default"}, "spec": merged})
 }
 
 fn slice(service: &str, port: Value, pods: &[usize]) -> Value {
@@ -139,8 +139,8 @@ fn request(i: usize, pod: &Namespace) -> PodNetworkRequest {
 async fn uplink(outside: &Path) {
     use nlink::netlink::{Connection, Route};
     let host = Connection::<Route>::new().expect("netlink");
-    let there = std::fs::File::open(outside).expect("a namespace");
-    let veth = nlink::netlink::link::VethLink::new("uplink", "uplink").peer_netns_fd(&there);
+    let peer_netns = std::fs::File::open(outside).expect("a namespace");
+    let veth = nlink::netlink::link::VethLink::new("uplink", "uplink").peer_netns_fd(&peer_netns);
     host.add_link(veth).await.expect("a veth");
     let far = Connection::<Route>::new_in(outside).expect("netlink");
     for (side, address) in [(&host, HOST), (&far, OUTSIDE)] {
@@ -158,113 +158,117 @@ fn strings(items: &[&str]) -> BTreeSet<String> {
 }
 
 #[test]
-fn a_cluster_ip_spreads_over_its_endpoints_from_everywhere() {
-    let world = World::new();
-    world.proxy(vec![(service("web", "10.96.0.1", json!({})), vec![slice("web", http(), &[0, 1])])]);
+fn cluster_ip_balances_traffic_from_every_source() {
+    let fixture = Fixture::new();
+    fixture.proxy(vec![(service("web", "10.96.0.1", json!({})), vec![slice("web", http(), &[0, 1])])]);
     let to = "10.96.0.1:8000";
-    assert_eq!(world.answers(&world.pods[2], to, 40), strings(&["pod0 10.244.0.4", "pod1 10.244.0.4"]));
-    assert_eq!(world.answers(&world.host, to, 40), strings(&["pod0 10.244.0.1", "pod1 10.244.0.1"]));
-    let hairpin = world.answers(&world.pods[0], to, 40);
+    assert_eq!(fixture.replies(&fixture.pods[2], to, 40), strings(&["pod0 10.244.0.4", "pod1 10.244.0.4"]));
+    assert_eq!(fixture.replies(&fixture.host, to, 40), strings(&["pod0 10.244.0.1", "pod1 10.244.0.1"]));
+    let hairpin = fixture.replies(&fixture.pods[0], to, 40);
     assert_eq!(hairpin, strings(&["pod0 10.244.0.1", "pod1 10.244.0.2"]), "a pod reaches itself too");
-    assert_eq!(world.pods[2].call_tcp("10.96.0.1:8001"), "ConnectionRefused", "a port the Service has not");
-    assert_eq!(world.host.call_tcp("10.96.0.1:8001"), "ConnectionRefused");
+    assert_eq!(
+        fixture.pods[2].call_tcp("10.96.0.1:8001"),
+        "ConnectionRefused",
+        "a port that the Service does not have"
+    );
+    assert_eq!(fixture.host.call_tcp("10.96.0.1:8001"), "ConnectionRefused");
 }
 
 #[test]
-fn node_ports_answer_on_every_address_of_the_host() {
-    let world = World::new();
+fn node_ports_are_served_on_every_address() {
+    let fixture = Fixture::new();
     let spec = json!({"type": "NodePort"});
-    world.proxy(vec![(service("web", "10.96.0.1", spec), vec![slice("web", http(), &[0])])]);
-    assert_eq!(world.outside.call_tcp(&format!("{HOST}:30080")), "pod0 10.244.0.1");
-    assert_eq!(world.host.call_tcp(&format!("{HOST}:30080")), "pod0 10.244.0.1");
-    assert_eq!(world.host.call_tcp("127.0.0.1:30080"), "pod0 10.244.0.1");
-    assert_eq!(world.pods[1].call_tcp(&format!("{HOST}:30080")), "pod0 10.244.0.1");
-    assert_eq!(world.pods[1].call_tcp("10.244.0.1:30080"), "pod0 10.244.0.1");
-    assert_eq!(world.pods[0].call_tcp(&format!("{HOST}:30080")), "pod0 10.244.0.1");
+    fixture.proxy(vec![(service("web", "10.96.0.1", spec), vec![slice("web", http(), &[0])])]);
+    assert_eq!(fixture.outside.call_tcp(&format!("{HOST}:30080")), "pod0 10.244.0.1");
+    assert_eq!(fixture.host.call_tcp(&format!("{HOST}:30080")), "pod0 10.244.0.1");
+    assert_eq!(fixture.host.call_tcp("127.0.0.1:30080"), "pod0 10.244.0.1");
+    assert_eq!(fixture.pods[1].call_tcp(&format!("{HOST}:30080")), "pod0 10.244.0.1");
+    assert_eq!(fixture.pods[1].call_tcp("10.244.0.1:30080"), "pod0 10.244.0.1");
+    assert_eq!(fixture.pods[0].call_tcp(&format!("{HOST}:30080")), "pod0 10.244.0.1");
 }
 
 #[test]
 fn the_local_policy_keeps_the_client_address() {
-    let world = World::new();
+    let fixture = Fixture::new();
     let spec = json!({"type": "NodePort", "externalTrafficPolicy": "Local", "externalIPs": ["203.0.113.9"]});
-    world.proxy(vec![(service("web", "10.96.0.1", spec), vec![slice("web", http(), &[0])])]);
-    assert_eq!(world.outside.call_tcp(&format!("{HOST}:30080")), format!("pod0 {OUTSIDE}"));
-    assert_eq!(world.outside.call_tcp("203.0.113.9:8000"), format!("pod0 {OUTSIDE}"));
-    assert_eq!(world.pods[1].call_tcp("203.0.113.9:8000"), "pod0 10.244.0.3");
+    fixture.proxy(vec![(service("web", "10.96.0.1", spec), vec![slice("web", http(), &[0])])]);
+    assert_eq!(fixture.outside.call_tcp(&format!("{HOST}:30080")), format!("pod0 {OUTSIDE}"));
+    assert_eq!(fixture.outside.call_tcp("203.0.113.9:8000"), format!("pod0 {OUTSIDE}"));
+    assert_eq!(fixture.pods[1].call_tcp("203.0.113.9:8000"), "pod0 10.244.0.3");
 }
 
 #[test]
-fn load_balancer_addresses_are_for_their_source_ranges() {
-    let world = World::new();
+fn load_balancer_source_ranges_are_enforced() {
+    let fixture = Fixture::new();
     let with_ranges = |ranges: Value| {
         let spec = json!({"type": "LoadBalancer", "loadBalancerSourceRanges": ranges});
         let mut service = service("web", "10.96.0.1", spec);
         service["status"] = json!({"loadBalancer": {"ingress": [{"ip": "203.0.113.9"}]}});
         vec![(service, vec![slice("web", http(), &[0])])]
     };
-    world.proxy(with_ranges(json!(["198.51.100.0/24"])));
-    assert_eq!(world.outside.call_tcp("203.0.113.9:8000"), "TimedOut");
-    world.proxy(with_ranges(json!([format!("{OUTSIDE}/32")])));
-    assert_eq!(world.outside.call_tcp("203.0.113.9:8000"), "pod0 10.244.0.1");
+    fixture.proxy(with_ranges(json!(["198.51.100.0/24"])));
+    assert_eq!(fixture.outside.call_tcp("203.0.113.9:8000"), "TimedOut");
+    fixture.proxy(with_ranges(json!([format!("{OUTSIDE}/32")])));
+    assert_eq!(fixture.outside.call_tcp("203.0.113.9:8000"), "pod0 10.244.0.1");
 }
 
 #[test]
 fn session_affinity_keeps_a_client_at_one_endpoint() {
-    let world = World::new();
+    let fixture = Fixture::new();
     let spec = json!({"sessionAffinity": "ClientIP"});
     let slices = vec![slice("web", http(), &[0, 1, 2])];
-    world.proxy_then(
+    fixture.proxy_then(
         vec![(service("web", "10.96.0.1", json!({})), slices.clone())],
         vec![(service("web", "10.96.0.1", spec), slices.clone())],
     );
-    let sticky = world.answers(&world.host, "10.96.0.1:8000", 20);
+    let sticky = fixture.replies(&fixture.host, "10.96.0.1:8000", 20);
     assert_eq!(sticky.len(), 1, "{sticky:?}");
-    world.proxy(vec![(service("web", "10.96.0.1", json!({})), slices)]);
-    assert_eq!(world.answers(&world.host, "10.96.0.1:8000", 60).len(), 3);
+    fixture.proxy(vec![(service("web", "10.96.0.1", json!({})), slices)]);
+    assert_eq!(fixture.replies(&fixture.host, "10.96.0.1:8000", 60).len(), 3);
 }
 
 #[test]
 fn without_endpoints_connections_are_refused() {
-    let world = World::new();
+    let fixture = Fixture::new();
     let spec = json!({"type": "NodePort"});
-    world.proxy_then(
+    fixture.proxy_then(
         vec![(service("web", "10.96.0.1", spec.clone()), vec![slice("web", http(), &[0])])],
         vec![(service("web", "10.96.0.1", spec), Vec::new())],
     );
-    assert_eq!(world.pods[1].call_tcp("10.96.0.1:8000"), "ConnectionRefused");
-    assert_eq!(world.host.call_tcp("10.96.0.1:8000"), "ConnectionRefused");
-    assert_eq!(world.outside.call_tcp(&format!("{HOST}:30080")), "ConnectionRefused");
-    assert_eq!(world.pods[1].call_udp("10.96.0.1:8000", 0), "ConnectionRefused");
+    assert_eq!(fixture.pods[1].call_tcp("10.96.0.1:8000"), "ConnectionRefused");
+    assert_eq!(fixture.host.call_tcp("10.96.0.1:8000"), "ConnectionRefused");
+    assert_eq!(fixture.outside.call_tcp(&format!("{HOST}:30080")), "ConnectionRefused");
+    assert_eq!(fixture.pods[1].call_udp("10.96.0.1:8000", 0), "ConnectionRefused");
 }
 
 #[test]
-fn udp_moves_when_its_endpoint_is_gone() {
-    let world = World::new();
+fn udp_flows_move_off_a_removed_endpoint() {
+    let fixture = Fixture::new();
     let udp = json!([{"name": "dns", "port": 53, "protocol": "UDP"}]);
     let dns = || service("dns", "10.96.0.10", json!({"ports": udp}));
     let port = json!({"name": "dns", "port": 53, "protocol": "UDP"});
-    world.proxy(vec![(dns(), vec![slice("dns", port.clone(), &[0])])]);
-    assert_eq!(world.pods[2].call_udp("10.96.0.10:53", 5353), "pod0 10.244.0.4");
-    world.proxy_then(
+    fixture.proxy(vec![(dns(), vec![slice("dns", port.clone(), &[0])])]);
+    assert_eq!(fixture.pods[2].call_udp("10.96.0.10:53", 5353), "pod0 10.244.0.4");
+    fixture.proxy_then(
         vec![(dns(), vec![slice("dns", port.clone(), &[0])])],
         vec![(dns(), vec![slice("dns", port, &[1])])],
     );
-    assert_eq!(world.pods[2].call_udp("10.96.0.10:53", 5353), "pod1 10.244.0.4", "from the same port");
+    assert_eq!(fixture.pods[2].call_udp("10.96.0.10:53", 5353), "pod1 10.244.0.4", "from the same port");
 }
 
 #[test]
-fn services_of_both_families() {
-    let world = World::new();
+fn dual_stack_services() {
+    let fixture = Fixture::new();
     let spec = json!({"type": "NodePort", "clusterIPs": ["10.96.0.1", "fd00:10:96::1"]});
     let mut v6 = slice("web", http(), &[]);
     v6["metadata"]["name"] = json!("web-v6");
     v6["addressType"] = json!("IPv6");
     v6["endpoints"] = json!([{"addresses": ["fd00:10:244::2"]}]);
-    world.proxy(vec![(service("web", "10.96.0.1", spec), vec![slice("web", http(), &[0]), v6])]);
-    assert_eq!(world.pods[1].call_tcp("10.96.0.1:8000"), "pod0 10.244.0.3");
-    assert_eq!(world.pods[1].call_tcp("[fd00:10:96::1]:8000"), "pod0 fd00:10:244::3");
-    assert_eq!(world.host.call_tcp("[fd00:10:96::1]:8000"), "pod0 fd00:10:244::1");
-    assert_eq!(world.pods[0].call_tcp("[fd00:10:96::1]:8000"), "pod0 fd00:10:244::1", "itself");
-    assert_eq!(world.pods[1].call_tcp("[fd00:10:244::1]:30080"), "pod0 fd00:10:244::1", "the node port");
-    assert_eq!(world.pods[1].call_tcp("[fd00:10:96::1]:8001"), "ConnectionRefused");
+    fixture.proxy(vec![(service("web", "10.96.0.1", spec), vec![slice("web", http(), &[0]), v6])]);
+    assert_eq!(fixture.pods[1].call_tcp("10.96.0.1:8000"), "pod0 10.244.0.3");
+    assert_eq!(fixture.pods[1].call_tcp("[fd00:10:96::1]:8000"), "pod0 fd00:10:244::3");
+    assert_eq!(fixture.host.call_tcp("[fd00:10:96::1]:8000"), "pod0 fd00:10:244::1");
+    assert_eq!(fixture.pods[0].call_tcp("[fd00:10:96::1]:8000"), "pod0 fd00:10:244::1", "hairpin");
+    assert_eq!(fixture.pods[1].call_tcp("[fd00:10:244::1]:30080"), "pod0 fd00:10:244::1", "the node port");
+    assert_eq!(fixture.pods[1].call_tcp("[fd00:10:96::1]:8001"), "ConnectionRefused");
 }

@@ -1,4 +1,4 @@
-//! Connection tracking: UDP flows that must be translated anew.
+//! Lists and deletes UDP flows in conntrack.
 
 use std::net::SocketAddr;
 
@@ -49,7 +49,7 @@ pub(super) async fn delete_udp_flows(connection: &Connection<Netfilter>, flows: 
         match connection.del_conntrack(builder.orig(tuple)).await {
             Ok(()) => deleted += 1,
             Err(error) if error.is_not_found() => {}
-            Err(error) => return Err(error).context(|| format!("forget the UDP flow from {}", flow.source)),
+            Err(error) => return Err(error).context(|| format!("delete the UDP flow from {}", flow.source)),
         }
     }
     Ok(deleted)

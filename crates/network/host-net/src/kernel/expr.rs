@@ -1,4 +1,4 @@
-//! Rules of `coracle_nft` to the kernel's expressions.
+//! Lowers `coracle_nft` rules to the kernel's expressions.
 
 use std::net::IpAddr;
 
@@ -43,11 +43,11 @@ const CT_STATE_NEW: u32 = 8;
 const CT_STATUS_DNAT: u32 = 1 << 5;
 /// `NF_NAT_RANGE_PROTO_RANDOM_FULLY`.
 const NAT_FULLY_RANDOM: u32 = 1 << 4;
-/// What the kernel knows an anonymous map by until it has numbered it.
+/// The name template of anonymous maps; the kernel fills in the number.
 pub(super) const ANONYMOUS_MAP: &str = "__map%d";
 
-/// The expressions of one rule. `anonymous_map` is the id, within the transaction, of the map that [`Expr::GotoRandom`]
-/// and [`Expr::DnatRandom`] look their number up in.
+/// Lowers the expressions of one rule. `anonymous_map` is the ID, within the transaction, of the map in which
+/// [`Expr::GotoRandom`] and [`Expr::DnatRandom`] look up their random number.
 pub(super) fn lower(family: Family, exprs: &[Expr], anonymous_map: u32) -> nlink::Result<Vec<nl::Expr>> {
     let mut out = Vec::new();
     for expr in exprs {
@@ -140,7 +140,7 @@ fn local(flags: FibFlags, not: bool, out: &mut Vec<nl::Expr>) {
     out.push(equal(ROUTE_LOCAL.to_ne_bytes().to_vec(), not));
 }
 
-/// One of the bits is set; or, with `not`, none.
+/// Matches if any of the bits is set; with `not`, if none is.
 fn ct_bits(key: CtKey, bits: u32, not: bool, out: &mut Vec<nl::Expr>) {
     out.push(nl::Expr::Ct { dreg: R1, key });
     out.push(bitwise(bits, 0));
@@ -173,7 +173,7 @@ fn address_words(family: Family) -> usize {
     }
 }
 
-/// Loads the fields one after the other, each padded to whole words, as a concatenated key is laid out.
+/// Loads the fields into consecutive registers, each padded to 32 bits, as in a concatenated key.
 fn load_all(family: Family, fields: &[Field], out: &mut Vec<nl::Expr>) {
     let mut word = 0;
     for field in fields {
@@ -208,7 +208,7 @@ fn goto_random(chains: &[String], anonymous_map: u32, out: &mut Vec<nl::Expr>) -
     Ok(())
 }
 
-/// Loads what the map has for a random number below `count`.
+/// Loads the map's value for a random number below `count`.
 fn choose(count: usize, dreg: Register, anonymous_map: u32, out: &mut Vec<nl::Expr>) {
     let modulus = count as u32;
     out.push(nl::Expr::Numgen { dreg: R1, kind: NumgenKind::Random, modulus, offset: 0 });
@@ -246,7 +246,7 @@ fn dnat(address: IpAddr, port: u16, out: &mut Vec<nl::Expr>) {
     out.push(dnat_expr(family, 0, port_word));
 }
 
-/// `dnat` to the address and the port in these words.
+/// `dnat` to the address and port in these registers.
 fn dnat_expr(family: Family, address_word: usize, port_word: usize) -> nl::Expr {
     const NAT_TYPE_DNAT: u32 = 1;
     let protocol: u32 = match family {

@@ -12,13 +12,13 @@ use nlink::netlink::{Connection, Route};
 use nlink::{Ipv4Address, Ipv4Route, Ipv6Address, Ipv6Route};
 
 use crate::error::Context;
-use crate::host::{BridgeSpec, PodPlace, Port, RouteTo, VethSpec};
+use crate::host::{BridgeSpec, DeviceRoute, PodAttachment, Port, VethSpec};
 use crate::{Error, Result};
 
 pub(super) async fn ensure_bridge(route: &Connection<Route>, spec: &BridgeSpec) -> Result<()> {
     let index = match link(route, &spec.name).await? {
         Some(link) if link.kind() == Some("bridge") => {
-            // Pods know it by heart.
+            // Pods have static neighbor entries for this address.
             if link.address() != Some(&bridge_mac(spec)[..]) {
                 let set = route.set_link_address_by_index(link.ifindex(), bridge_mac(spec)).await;
                 set.context(|| format!("set the link-layer address of {}", spec.name))?;
@@ -27,9 +27,9 @@ pub(super) async fn ensure_bridge(route: &Connection<Route>, spec: &BridgeSpec) 
         }
         Some(_) => return Err(Error::Invalid(format!("link {} exists and is not a bridge", spec.name))),
         None => {
-            // A fixed address: by default a bridge takes the lowest of its ports', and changes with them.
+            // By default a bridge takes the lowest MAC address of its ports, and changes with them.
             let bridge = BridgeLink::new(spec.name.as_str()).mtu(spec.mtu).address(bridge_mac(spec)).stp(false);
-            route.add_link(bridge).await.context(|| format!("make bridge {}", spec.name))?;
+            route.add_link(bridge).await.context(|| format!("create bridge {}", spec.name))?;
             skip_duplicate_detection(&spec.name);
             index(route, &spec.name).await?
         }
@@ -41,25 +41,25 @@ pub(super) async fn ensure_bridge(route: &Connection<Route>, spec: &BridgeSpec) 
     route.set_link_up_by_index(index).await.context(|| format!("bring {} up", spec.name))
 }
 
-/// The bridge's link-local address, by which it asks for pods, is otherwise unusable for the first second. Without
-/// IPv6 there is no such setting, and no need.
+/// Otherwise the bridge's link-local address, which neighbor discovery uses, is unusable for the first second. Without
+/// IPv6 the setting neither exists nor matters.
 fn skip_duplicate_detection(bridge: &str) {
     if let Err(error) = std::fs::write(format!("/proc/sys/net/ipv6/conf/{bridge}/accept_dad"), "0") {
-        tracing::debug!(%error, bridge, "duplicate address detection stays on");
+        tracing::debug!(%error, bridge, "failed to disable duplicate address detection");
     }
 }
 
 async fn add_address(route: &Connection<Route>, index: u32, net: IpNet) -> nlink::Result<()> {
     match net {
         IpNet::V4(net) => route.replace_address(Ipv4Address::with_index(index, net.addr(), net.prefix_len())).await,
-        // Pods need it at once, and nobody else on the bridge can have it: duplicates are not waited for.
+        // Skips duplicate address detection: pods need the address at once, and no other host is on the bridge.
         IpNet::V6(net) => {
             route.replace_address(Ipv6Address::with_index(index, net.addr(), net.prefix_len()).nodad()).await
         }
     }
 }
 
-/// Locally administered, the same for the same addresses.
+/// A locally administered MAC address, derived from the bridge's first address.
 fn bridge_mac(spec: &BridgeSpec) -> [u8; 6] {
     match spec.addresses.first().map(IpNet::addr) {
         Some(IpAddr::V4(v4)) => {
@@ -71,13 +71,13 @@ fn bridge_mac(spec: &BridgeSpec) -> [u8; 6] {
 }
 
 async fn remove_other_addresses(route: &Connection<Route>, index: u32, spec: &BridgeSpec) -> Result<()> {
-    let there = route.get_addresses_by_index(index).await.context(|| format!("list addresses of {}", spec.name))?;
-    for message in there {
+    let existing = route.get_addresses_by_index(index).await.context(|| format!("list addresses of {}", spec.name))?;
+    for message in existing {
         let Some(address) = message.primary_address().copied() else { continue };
         let link_local = matches!(address, IpAddr::V6(v6) if v6.is_unicast_link_local());
         let prefix = message.prefix_len();
-        let wanted = spec.addresses.iter().any(|net| net.addr() == address && net.prefix_len() == prefix);
-        if !wanted && !link_local {
+        let desired = spec.addresses.iter().any(|net| net.addr() == address && net.prefix_len() == prefix);
+        if !desired && !link_local {
             route
                 .del_address_by_index(index, address, prefix)
                 .await
@@ -94,33 +94,33 @@ pub(super) async fn add_veth(route: &Connection<Route>, spec: &VethSpec) -> Resu
         .mtu(spec.mtu)
         .peer_address(spec.peer_mac)
         .peer_netns_fd(&netns);
-    route.add_link(veth).await.context(|| format!("make veth {} into {}", spec.name, spec.netns.display()))?;
-    let made = attach(route, &spec.name, &spec.bridge).await;
-    if made.is_err() {
-        // Half a port helps nobody; the error that matters is the first.
+    route.add_link(veth).await.context(|| format!("create veth {} into {}", spec.name, spec.netns.display()))?;
+    let result = attach(route, &spec.name, &spec.bridge).await;
+    if result.is_err() {
+        // Best-effort cleanup; the first error is the one to report.
         let _ = route.del_link_if_exists(spec.name.as_str()).await;
     }
-    made
+    result
 }
 
 pub(super) async fn attach(route: &Connection<Route>, name: &str, bridge: &str) -> Result<()> {
     let (port, bridge_index) = (index(route, name).await?, index(route, bridge).await?);
-    let what = || format!("make {name} a port of {bridge}");
+    let what = || format!("attach {name} to {bridge}");
     route.set_link_master_by_index(port, bridge_index).await.context(what)?;
-    // Where bridged packets pass through nftables, a pod that calls itself by a Service leaves by the port it came in.
+    // With br_netfilter, a pod that calls itself through a Service leaves by the port that it came in on.
     route.set_bridge_port_by_index(port, BridgePortConfig::new().hairpin(true)).await.context(what)?;
     route.set_link_up_by_index(port).await.context(|| format!("bring {name} up"))
 }
 
-pub(super) async fn bind(route: &Connection<Route>, place: &PodPlace) -> Result<()> {
-    let (port, bridge) = (index(route, &place.port).await?, index(route, &place.bridge).await?);
-    let what = || format!("bind the pod at {} to its addresses", place.port);
-    route.replace_fdb(FdbEntryBuilder::new(place.mac).ifindex(port).static_()).await.context(what)?;
-    // From now on the bridge does not believe what senders write into their frames.
+pub(super) async fn bind(route: &Connection<Route>, attachment: &PodAttachment) -> Result<()> {
+    let (port, bridge) = (index(route, &attachment.port).await?, index(route, &attachment.bridge).await?);
+    let what = || format!("add static entries for the pod at {}", attachment.port);
+    route.replace_fdb(FdbEntryBuilder::new(attachment.mac).ifindex(port).static_()).await.context(what)?;
+    // Stops the bridge from learning source addresses, which a pod could spoof.
     route.set_bridge_port_by_index(port, BridgePortConfig::new().learning(false)).await.context(what)?;
-    for address in &place.addresses {
-        let known = Neighbor::with_index(bridge, *address).lladdr(place.mac).permanent();
-        route.replace_neighbor(known).await.context(what)?;
+    for address in &attachment.addresses {
+        let neighbor = Neighbor::with_index(bridge, *address).lladdr(attachment.mac).permanent();
+        route.replace_neighbor(neighbor).await.context(what)?;
     }
     Ok(())
 }
@@ -128,8 +128,8 @@ pub(super) async fn bind(route: &Connection<Route>, place: &PodPlace) -> Result<
 pub(super) async fn unbind(route: &Connection<Route>, bridge: &str, addresses: &[IpAddr]) -> Result<()> {
     let Some(link) = link(route, bridge).await? else { return Ok(()) };
     for address in addresses {
-        let gone = route.del_neighbor_if_exists(Neighbor::with_index(link.ifindex(), *address)).await;
-        gone.context(|| format!("forget where {address} is"))?;
+        let result = route.del_neighbor_if_exists(Neighbor::with_index(link.ifindex(), *address)).await;
+        result.context(|| format!("delete the neighbor entry of {address}"))?;
     }
     Ok(())
 }
@@ -173,7 +173,7 @@ pub(super) async fn addresses(route: &Connection<Route>) -> Result<Vec<IpAddr>> 
     Ok(messages.iter().filter_map(|message| message.primary_address().copied()).collect())
 }
 
-pub(super) async fn routes(route: &Connection<Route>) -> Result<Vec<RouteTo>> {
+pub(super) async fn routes(route: &Connection<Route>) -> Result<Vec<DeviceRoute>> {
     const MAIN_TABLE: u32 = 254;
     let names = route.get_interface_names().await.context(|| "list links".to_owned())?;
     let routes = route.get_routes().await.context(|| "list routes".to_owned())?;
@@ -182,7 +182,7 @@ pub(super) async fn routes(route: &Connection<Route>) -> Result<Vec<RouteTo>> {
         let net = IpNet::new(*route.destination()?, route.dst_len()).ok()?;
         let link_local = matches!(net, IpNet::V6(net) if net.addr().is_unicast_link_local());
         let device = names.get(&route.oif()?)?.clone();
-        (!link_local).then_some(RouteTo { net, device })
+        (!link_local).then_some(DeviceRoute { net, device })
     });
     Ok(to.collect())
 }
@@ -192,20 +192,20 @@ pub(super) async fn replace_route(route: &Connection<Route>, net: IpNet, device:
     let what = || format!("route {net} to {device}");
     match (net, source) {
         (IpNet::V4(net), IpAddr::V4(source)) => {
-            let wanted = Ipv4Route::new(net.network(), net.prefix_len()).dev_index(index).prefsrc(source);
-            route.replace_route(wanted).await.context(what)
+            let desired = Ipv4Route::new(net.network(), net.prefix_len()).dev_index(index).prefsrc(source);
+            route.replace_route(desired).await.context(what)
         }
         (IpNet::V6(net), IpAddr::V6(source)) => {
-            let wanted = Ipv6Route::new(net.network(), net.prefix_len()).dev_index(index).prefsrc(source);
-            route.replace_route(wanted).await.context(what)
+            let desired = Ipv6Route::new(net.network(), net.prefix_len()).dev_index(index).prefsrc(source);
+            route.replace_route(desired).await.context(what)
         }
-        _ => Err(Error::Invalid(format!("route {net}: source {source} is of the other family"))),
+        _ => Err(Error::Invalid(format!("route {net}: source {source} has a different address family"))),
     }
 }
 
 pub(super) async fn delete_route(route: &Connection<Route>, net: IpNet, device: &str) -> Result<()> {
     let Some(link) = link(route, device).await? else { return Ok(()) };
-    let gone = match net {
+    let result = match net {
         IpNet::V4(net) => {
             let old = Ipv4Route::new(net.network(), net.prefix_len()).dev_index(link.ifindex());
             route.del_route_if_exists(old).await
@@ -215,5 +215,5 @@ pub(super) async fn delete_route(route: &Connection<Route>, net: IpNet, device: 
             route.del_route_if_exists(old).await
         }
     };
-    gone.map(|_| ()).context(|| format!("remove route {net} from {device}"))
+    result.map(|_| ()).context(|| format!("remove route {net} from {device}"))
 }

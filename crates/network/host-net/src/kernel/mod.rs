@@ -1,4 +1,4 @@
-//! The host's network by netlink, in the namespace of the thread that made the value.
+//! [`HostNet`] over netlink, in the network namespace of the thread that created it.
 
 mod conntrack;
 mod expr;
@@ -22,11 +22,11 @@ use nlink::netlink::{Connection, Netfilter, Nftables, Route};
 
 use crate::error::Context;
 use crate::host::{
-    Admitted, BridgeSpec, FirewallFinding, HostNet, PodInterface, PodPlace, Port, RouteTo, UdpFlow, VethSpec,
+    Admitted, BridgeSpec, DeviceRoute, FirewallFinding, HostNet, PodAttachment, PodInterface, Port, UdpFlow, VethSpec,
 };
-use crate::{Error, Meddling, Result};
+use crate::{Error, Result, RulesetEvents};
 
-/// A transaction is one message to the kernel: the send buffer must hold all of it.
+/// A transaction is sent as one datagram, so the send buffer must hold all of it.
 const TRANSACTION_BYTES_MAX: usize = 256 << 20;
 
 /// The network namespace of the thread that called [`Kernel::new`].
@@ -34,10 +34,10 @@ pub struct Kernel {
     route: Connection<Route>,
     nftables: Connection<Nftables>,
     conntrack: Connection<Netfilter>,
-    /// The number of `nftables`, by which notices tell our transactions from others'.
-    number: u32,
-    /// Taken by who follows the notices.
-    notices: Mutex<Option<OwnedFd>>,
+    /// The port ID of `nftables`, which identifies our own transactions in notifications.
+    port_id: u32,
+    /// Taken by the first subscriber.
+    notifications: Mutex<Option<OwnedFd>>,
 }
 
 impl Kernel {
@@ -50,9 +50,9 @@ impl Kernel {
             what: "enlarge the nftables send buffer, which takes CAP_NET_ADMIN on the host: run as its root".to_owned(),
             source: errno.into(),
         })?;
-        let number = monitor::number_of(nftables.socket())?;
-        let notices = Mutex::new(Some(monitor::open()?));
-        Ok(Kernel { route, nftables, conntrack, number, notices })
+        let port_id = monitor::port_id_of(nftables.socket())?;
+        let notifications = Mutex::new(Some(monitor::open()?));
+        Ok(Kernel { route, nftables, conntrack, port_id, notifications })
     }
 
     /// Reports the firewalls that would block pods, and whether Coracle handles each. Changes nothing.
@@ -82,8 +82,8 @@ impl HostNet for Kernel {
         links::attach(&self.route, name, bridge).await.map(|()| true)
     }
 
-    async fn bind(&self, place: &PodPlace) -> Result<()> {
-        links::bind(&self.route, place).await
+    async fn bind(&self, attachment: &PodAttachment) -> Result<()> {
+        links::bind(&self.route, attachment).await
     }
 
     async fn unbind(&self, bridge: &str, addresses: &[IpAddr]) -> Result<()> {
@@ -94,8 +94,8 @@ impl HostNet for Kernel {
         pod::configure(netns, interface, links::mac(&self.route, &interface.bridge).await?).await
     }
 
-    async fn tell_gateways(&self, netns: &Path, interface: &PodInterface) -> Result<()> {
-        pod::tell_gateways(netns, interface, links::mac(&self.route, &interface.bridge).await?).await
+    async fn pin_gateways(&self, netns: &Path, interface: &PodInterface) -> Result<()> {
+        pod::pin_gateways(netns, interface, links::mac(&self.route, &interface.bridge).await?).await
     }
 
     async fn pod_addresses(&self, netns: &Path, interface: &str) -> Result<Option<Vec<IpAddr>>> {
@@ -114,7 +114,7 @@ impl HostNet for Kernel {
         links::addresses(&self.route).await
     }
 
-    async fn routes(&self) -> Result<Vec<RouteTo>> {
+    async fn routes(&self) -> Result<Vec<DeviceRoute>> {
         links::routes(&self.route).await
     }
 
@@ -146,18 +146,18 @@ impl HostNet for Kernel {
         tables::names(&self.nftables, family).await
     }
 
-    fn meddling(&self) -> Meddling {
-        let Some(notices) = self.notices.lock().unwrap_or_else(PoisonError::into_inner).take() else {
-            return Meddling::never();
+    fn ruleset_events(&self) -> RulesetEvents {
+        let Some(notifications) = self.notifications.lock().unwrap_or_else(PoisonError::into_inner).take() else {
+            return RulesetEvents::never();
         };
-        let (tell, meddling) = Meddling::channel();
-        let own = self.number;
+        let (sender, ruleset_events) = RulesetEvents::channel();
+        let own = self.port_id;
         tokio::spawn(async move {
-            if let Err(error) = monitor::follow(notices, own, tell).await {
-                tracing::warn!(error = error.chain(), "changes of nftables by others are not seen at once any more");
+            if let Err(error) = monitor::watch(notifications, own, sender).await {
+                tracing::warn!(error = error.chain(), "stopped watching nftables for changes");
             }
         });
-        meddling
+        ruleset_events
     }
 
     async fn admit(&self, interface: &str) -> Result<Admitted> {

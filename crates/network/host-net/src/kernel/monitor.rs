@@ -1,4 +1,4 @@
-//! Follows the kernel's notices about transactions on nftables. Source: `net/netfilter/nf_tables_api.c`.
+//! Watches the kernel's notifications of nftables transactions. Source: `net/netfilter/nf_tables_api.c`.
 
 use std::collections::BTreeSet;
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -10,20 +10,20 @@ use tokio::net::UnixDatagram;
 use tokio::sync::mpsc;
 
 use crate::error::Context;
-use crate::meddling::Touched;
+use crate::ruleset_events::RulesetEvent;
 use crate::{Error, Result};
 
 /// `NFNLGRP_NFTABLES`, as a bit.
 const GROUP_NFTABLES: u32 = 1 << 6;
 const SUBSYSTEM_NFTABLES: u8 = 10;
-/// `NFT_MSG_NEWGEN`: the last notice of a transaction.
+/// `NFT_MSG_NEWGEN`: the last notification of a transaction.
 const MESSAGE_NEW_GENERATION: u8 = 15;
 /// The name of the table is the first attribute of every object in it.
 const ATTRIBUTE_TABLE: u16 = 1;
 const HEADER_BYTES: usize = 16;
 const GENERIC_BYTES: usize = 4;
-/// More than the kernel puts into one notice.
-const NOTICE_BYTES_MAX: usize = 128 << 10;
+/// Larger than any notification of the kernel.
+const NOTIFICATION_BYTES_MAX: usize = 128 << 10;
 
 /// Opens the socket, in the network namespace of this thread.
 pub(super) fn open() -> Result<OwnedFd> {
@@ -33,60 +33,60 @@ pub(super) fn open() -> Result<OwnedFd> {
         bind(socket.as_raw_fd(), &NetlinkAddr::new(0, GROUP_NFTABLES))?;
         Ok(socket)
     })();
-    opened.map_err(|errno: Errno| io(errno, "follow the changes of nftables"))
+    opened.map_err(|errno: Errno| io(errno, "watch nftables for changes"))
 }
 
-/// By which number the kernel's notices know a netlink socket.
-pub(super) fn number_of(socket: &impl AsRawFd) -> Result<u32> {
+/// Returns the port ID of a netlink socket, which notifications name as their sender.
+pub(super) fn port_id_of(socket: &impl AsRawFd) -> Result<u32> {
     let address = getsockname::<NetlinkAddr>(socket.as_raw_fd());
-    address.map(|address| address.pid()).map_err(|errno| io(errno, "read the number of a netlink socket"))
+    address.map(|address| address.pid()).map_err(|errno| io(errno, "read the port ID of a netlink socket"))
 }
 
 fn io(errno: Errno, what: &str) -> Error {
     Error::Io { what: what.to_owned(), source: errno.into() }
 }
 
-/// Tells of what others than the socket `own` do, as long as somebody listens.
-pub(super) async fn follow(socket: OwnedFd, own: u32, tell: mpsc::Sender<Touched>) -> Result<()> {
-    // A datagram socket is one to receive from, whatever its family: this is the safe way to wait for it.
-    let socket = UnixDatagram::from_std(socket.into()).context(|| "follow the changes of nftables".to_owned())?;
-    let mut buffer = vec![0; NOTICE_BYTES_MAX];
+/// Reports the transactions of sockets other than `own`, until the receiver is dropped.
+pub(super) async fn watch(socket: OwnedFd, own: u32, sender: mpsc::Sender<RulesetEvent>) -> Result<()> {
+    // `UnixDatagram` can receive from a datagram socket of any family, which avoids `unsafe`.
+    let socket = UnixDatagram::from_std(socket.into()).context(|| "watch nftables for changes".to_owned())?;
+    let mut buffer = vec![0; NOTIFICATION_BYTES_MAX];
     let mut tables = BTreeSet::new();
     loop {
         let received = tokio::select! {
             received = socket.recv(&mut buffer) => received,
-            () = tell.closed() => return Ok(()),
+            () = sender.closed() => return Ok(()),
         };
-        let report = match received {
+        let event = match received {
             Ok(length) => read(buffer.get(..length).unwrap_or_default(), own, &mut tables),
-            // The kernel had to leave notices out.
-            Err(error) if error.raw_os_error() == Some(Errno::ENOBUFS as i32) => Some(Touched::Unknown),
-            Err(error) => return Err(error).context(|| "read the changes of nftables".to_owned()),
+            // The kernel dropped notifications.
+            Err(error) if error.raw_os_error() == Some(Errno::ENOBUFS as i32) => Some(RulesetEvent::Unknown),
+            Err(error) => return Err(error).context(|| "read nftables notifications".to_owned()),
         };
-        if let Some(report) = report {
-            // Full: what waits there makes the listener look again.
-            let _ = tell.try_send(report);
+        if let Some(event) = event {
+            // If the queue is full, the queued events already trigger a check.
+            let _ = sender.try_send(event);
         }
     }
 }
 
-/// Reads a datagram of notices. Answers at the end of somebody else's transaction.
-fn read(mut notices: &[u8], own: u32, tables: &mut BTreeSet<(Family, String)>) -> Option<Touched> {
-    let mut report = None;
-    while let Some((message, rest)) = next_message(notices) {
-        notices = rest;
+/// Parses a datagram of notifications. Returns an event at the end of another program's transaction.
+fn read(mut notifications: &[u8], own: u32, tables: &mut BTreeSet<(Family, String)>) -> Option<RulesetEvent> {
+    let mut event = None;
+    while let Some((message, rest)) = next_message(notifications) {
+        notifications = rest;
         if message.sender == own || message.subsystem != SUBSYSTEM_NFTABLES {
             continue;
         }
         if message.kind == MESSAGE_NEW_GENERATION {
-            report = Some(Touched::Tables(std::mem::take(tables)));
+            event = Some(RulesetEvent::Tables(std::mem::take(tables)));
         } else if let Some(family) = family(message.family)
             && let Some(table) = text_attribute(message.attributes, ATTRIBUTE_TABLE)
         {
             tables.insert((family, table));
         }
     }
-    report
+    event
 }
 
 struct Message<'a> {
@@ -99,14 +99,14 @@ struct Message<'a> {
 
 fn next_message(bytes: &[u8]) -> Option<(Message<'_>, &[u8])> {
     let length = usize::try_from(u32_at(bytes, 0)?).ok()?;
-    let whole = bytes.get(..length)?;
-    let [kind, subsystem] = whole.get(4..6)?.try_into().map(u16::from_ne_bytes).ok()?.to_le_bytes();
+    let raw = bytes.get(..length)?;
+    let [kind, subsystem] = raw.get(4..6)?.try_into().map(u16::from_ne_bytes).ok()?.to_le_bytes();
     let message = Message {
         subsystem,
         kind,
-        sender: u32_at(whole, 12)?,
-        family: *whole.get(HEADER_BYTES)?,
-        attributes: whole.get(HEADER_BYTES + GENERIC_BYTES..)?,
+        sender: u32_at(raw, 12)?,
+        family: *raw.get(HEADER_BYTES)?,
+        attributes: raw.get(HEADER_BYTES + GENERIC_BYTES..)?,
     };
     Some((message, bytes.get(aligned(length)..).unwrap_or_default()))
 }
@@ -157,13 +157,13 @@ mod tests {
     }
 
     #[test]
-    fn only_what_others_do_is_told() {
+    fn reports_only_foreign_transactions() {
         let mut tables = BTreeSet::new();
         let ours = [message(2, 7, "a"), message(MESSAGE_NEW_GENERATION, 7, "")].concat();
         assert_eq!(read(&ours, 7, &mut tables), None);
         let theirs = [message(2, 8, "a"), message(8, 8, "b"), message(MESSAGE_NEW_GENERATION, 8, "")].concat();
-        let told = read(&theirs, 7, &mut tables).expect("a report");
-        assert!(told.names(Family::Ip, "a") && told.names(Family::Ip, "b") && !told.names(Family::Ip6, "a"));
+        let event = read(&theirs, 7, &mut tables).expect("a report");
+        assert!(event.affects(Family::Ip, "a") && event.affects(Family::Ip, "b") && !event.affects(Family::Ip6, "a"));
         assert!(tables.is_empty());
         for end in 0..theirs.len() {
             let _ = read(&theirs[..end], 7, &mut BTreeSet::new());

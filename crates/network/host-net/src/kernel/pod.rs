@@ -1,4 +1,4 @@
-//! The inside of a pod's network namespace.
+//! Configures a pod's network namespace.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::Path;
@@ -17,7 +17,7 @@ fn open(netns: &Path) -> Result<Connection<Route>> {
     Connection::<Route>::new_in(netns).context(|| format!("open namespace {}", netns.display()))
 }
 
-/// `gateway_mac` is that of all gateways.
+/// All gateways have the MAC address `gateway_mac`.
 pub(super) async fn configure(netns: &Path, interface: &PodInterface, gateway_mac: Option<[u8; 6]>) -> Result<()> {
     let route = open(netns)?;
     let what = |step: &str| format!("{step} {} in {}", interface.name, netns.display());
@@ -29,20 +29,20 @@ pub(super) async fn configure(netns: &Path, interface: &PodInterface, gateway_ma
     }
     route.set_link_up_by_index(index).await.context(|| what("bring up"))?;
     for gateway in &interface.gateways {
-        add_routes(&route, index, *gateway).await.context(|| what(&format!("route by {gateway} on")))?;
+        add_routes(&route, index, *gateway).await.context(|| what(&format!("add routes via {gateway} on")))?;
     }
-    know_gateways(&route, index, interface, gateway_mac).await
+    add_gateway_neighbors(&route, index, interface, gateway_mac).await
 }
 
-pub(super) async fn tell_gateways(netns: &Path, interface: &PodInterface, gateway_mac: Option<[u8; 6]>) -> Result<()> {
+pub(super) async fn pin_gateways(netns: &Path, interface: &PodInterface, gateway_mac: Option<[u8; 6]>) -> Result<()> {
     let route = open(netns)?;
     let index = links::index(&route, &interface.name).await?;
     ignore_routers(netns, &interface.name)?;
-    know_gateways(&route, index, interface, gateway_mac).await
+    add_gateway_neighbors(&route, index, interface, gateway_mac).await
 }
 
-/// The pod does not ask where the gateways are: any other pod could answer.
-async fn know_gateways(
+/// Static entries, because any other pod could answer ARP and NDP requests.
+async fn add_gateway_neighbors(
     route: &Connection<Route>,
     index: u32,
     interface: &PodInterface,
@@ -50,14 +50,16 @@ async fn know_gateways(
 ) -> Result<()> {
     let Some(mac) = gateway_mac else { return Ok(()) };
     for gateway in &interface.gateways {
-        let known = Neighbor::with_index(index, *gateway).lladdr(mac).permanent();
-        route.replace_neighbor(known).await.context(|| format!("tell {} of {gateway}", interface.name))?;
+        let neighbor = Neighbor::with_index(index, *gateway).lladdr(mac).permanent();
+        route
+            .replace_neighbor(neighbor)
+            .await
+            .context(|| format!("add the neighbor entry of {gateway} on {}", interface.name))?;
     }
     Ok(())
 }
 
-/// Any pod can say by ICMP that it is a router, or a better way to somewhere, and would get what others send
-/// (CVE-2020-10749).
+/// Otherwise any pod could intercept traffic with router advertisements or ICMP redirects (CVE-2020-10749).
 fn ignore_routers(netns: &Path, interface: &str) -> Result<()> {
     let keys = [
         "net/ipv4/conf/all/accept_redirects".to_owned(),
@@ -67,14 +69,15 @@ fn ignore_routers(netns: &Path, interface: &str) -> Result<()> {
     match namespace::set_sysctls_path(netns, &keys.each_ref().map(|key| (key.as_str(), "0"))) {
         // Without IPv6 there is no such setting.
         Err(error) if error.is_not_found() => Ok(()),
-        done => done.context(|| format!("ignore routers on {interface} in {}", netns.display())),
+        done => done
+            .context(|| format!("disable router advertisements and redirects on {interface} in {}", netns.display())),
     }
 }
 
 async fn add_address(route: &Connection<Route>, index: u32, address: IpAddr) -> nlink::Result<()> {
     match address {
         IpAddr::V4(v4) => route.replace_address(Ipv4Address::with_index(index, v4, 32)).await,
-        // Nobody else can have the address: waiting for duplicates would only delay the pod.
+        // Skips duplicate address detection: the address is unique, and waiting would delay the pod.
         IpAddr::V6(v6) => route.replace_address(Ipv6Address::with_index(index, v6, 128).nodad()).await,
     }
 }

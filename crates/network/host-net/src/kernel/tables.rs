@@ -14,11 +14,12 @@ use super::wire::{self, Attrs};
 use crate::Result;
 use crate::error::Context;
 
-/// Elements in one message: their nest must stay below 64 KiB, and an element with the name of a chain takes up to 200.
+/// Elements per message: their nested attribute must stay below 64 KiB, and an element with a chain name takes up to
+/// 200 bytes.
 const ELEMENTS_PER_MESSAGE_MAX: usize = 250;
-/// Elements a set that packets fill may have.
+/// Maximum size of a dynamic set.
 const DYNAMIC_SET_SIZE_MAX: u32 = 65_535;
-/// The transaction's ids for our maps start above those the library gives to sets.
+/// The IDs of our anonymous maps start above those that the library assigns to sets.
 const ANONYMOUS_MAP_ID_MIN: u32 = 1 << 24;
 const NLM_F_CREATE: u16 = 0x400;
 
@@ -67,7 +68,7 @@ impl Builder<'_> {
 
     fn add_or_delete_object(self, change: &Change) -> nlink::Result<Self> {
         let (table, family) = (self.table, nl_family(self.family));
-        let done = match change {
+        let transaction = match change {
             Change::ReplaceTable => {
                 ensure_table(self.transaction, table, family).del_table(table, family).add_table(table, family)
             }
@@ -79,7 +80,7 @@ impl Builder<'_> {
             Change::DeleteSet(name) => self.transaction.del_set(table, name, family),
             Change::AddRule { .. } | Change::AddElements { .. } | Change::DeleteElements { .. } => self.transaction,
         };
-        Ok(Builder { transaction: done, ..self })
+        Ok(Builder { transaction, ..self })
     }
 
     fn add_rule(mut self, chain: &str, rule: &Rule) -> nlink::Result<Self> {
@@ -112,15 +113,15 @@ impl Builder<'_> {
     fn delete_elements(self, set: &str, keys: &[Key]) -> Self {
         let Some(first) = keys.first() else { return self };
         let declaration = reference(nl_family(self.family), self.table, set, first, None);
-        let done = keys.chunks(ELEMENTS_PER_MESSAGE_MAX).fold(self.transaction, |transaction, chunk| {
+        let transaction = keys.chunks(ELEMENTS_PER_MESSAGE_MAX).fold(self.transaction, |transaction, chunk| {
             let lowered: Vec<SetElement> = chunk.iter().map(|key| concat(key)).collect();
             transaction.del_set_elements(&declaration, &lowered)
         });
-        Builder { transaction: done, ..self }
+        Builder { transaction, ..self }
     }
 }
 
-/// Makes the table unless it is there, so that removing it succeeds in any case.
+/// Creates the table if it is missing, so that deleting it always succeeds.
 fn ensure_table(transaction: Transaction, table: &str, family: nl::Family) -> Transaction {
     let attrs = Attrs::new().text(1, table).finish();
     transaction.raw(RawMessage::new(NFT_MSG_NEWTABLE, family).flags(NLM_F_CREATE).attrs(attrs))
@@ -168,7 +169,7 @@ fn declare(family: nl::Family, table: &str, name: &str, set: &Set) -> nl::Set {
     }
 }
 
-/// Enough of a set's declaration to name elements of it: the library checks elements against it.
+/// A partial declaration of a set, enough for the library to validate elements against it.
 fn reference(family: nl::Family, table: &str, name: &str, key: &Key, data: Option<&Data>) -> nl::Set {
     let named = nl::Set::new(table, name).family(family).key_type(concat_type(key.iter().map(value_type).collect()));
     match data {
@@ -225,7 +226,7 @@ fn value(value: &Value) -> SetElement {
     }
 }
 
-/// What a rule chooses from at random.
+/// The targets from which a rule picks at random.
 struct Choices {
     data_type: u32,
     data_bytes: u32,
@@ -251,13 +252,13 @@ impl Choices {
     }
 }
 
-/// The map from 0, 1, ... to the choices, in which the next rule looks its random number up. The library has no
-/// anonymous maps; it lives and dies with the rule.
+/// Adds the map from 0, 1, ... to the targets, in which the next rule looks up its random number. The library does not
+/// support anonymous maps. The map is deleted with the rule.
 fn add_anonymous_map(transaction: Transaction, family: Family, table: &str, id: u32, choices: Choices) -> Transaction {
     const ANONYMOUS_CONSTANT_MAP: u32 = 0x1 | 0x2 | 0x8;
     const TYPE_INTEGER: u32 = 4;
     let host_order: [u8; 6] = {
-        // libnftnl's KEYBYTEORDER: the numbers are in the order of this machine, for `nft list` to print them right.
+        // libnftnl's KEYBYTEORDER: marks the keys as host byte order, so that `nft list` prints them correctly.
         let [a, b, c, d] = 1u32.to_ne_bytes();
         [0, 4, a, b, c, d]
     };

@@ -1,4 +1,5 @@
-//! Netlink attributes by hand, for the few messages the library has no words for. Source: `linux/nf_tables.h`.
+//! Encodes and decodes netlink attributes for the few messages that the library does not support. Source:
+//! `linux/nf_tables.h`.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -17,7 +18,7 @@ impl Attrs {
     }
 
     pub(super) fn bytes(mut self, kind: u16, payload: &[u8]) -> Attrs {
-        // An attribute's length is 16 bits; whoever nests many elements splits them before (see `tables`).
+        // The length has 16 bits. Callers split long lists of elements first (see `tables`).
         let length = u16::try_from(payload.len() + 4).unwrap_or(u16::MAX);
         self.0.extend_from_slice(&length.to_ne_bytes());
         self.0.extend_from_slice(&kind.to_ne_bytes());
@@ -61,7 +62,7 @@ pub(super) fn attribute(bytes: &[u8], kind: u16) -> Option<&[u8]> {
     attributes(bytes).find(|(other, _)| *other == kind).map(|(_, payload)| payload)
 }
 
-/// `NFTA_DATA_VALUE` of an address and a port, each in whole words.
+/// `NFTA_DATA_VALUE` of an address and a port, each padded to 32 bits.
 pub(super) fn socket(socket: SocketAddr) -> Attrs {
     let mut bytes = match socket.ip() {
         IpAddr::V4(v4) => v4.octets().to_vec(),

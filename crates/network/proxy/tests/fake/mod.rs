@@ -1,4 +1,4 @@
-//! An API server of a few lines: objects by path, lists and watches.
+//! A minimal fake API server: objects by path, lists and watches.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -21,7 +21,7 @@ struct State {
     watchers: Vec<(String, mpsc::UnboundedSender<Frame>)>,
 }
 
-/// Knows no selectors and no conflicts.
+/// Supports neither selectors nor conflicts.
 #[derive(Clone, Default)]
 pub struct FakeApi {
     state: Arc<Mutex<State>>,
@@ -32,14 +32,14 @@ impl FakeApi {
         Client::new(Arc::new(self.clone()), "test")
     }
 
-    /// Creates or changes an object of a collection such as `/api/v1/services`.
+    /// Creates or updates an object of a collection such as `/api/v1/services`.
     pub fn put(&self, collection: &str, mut object: Value) {
         let mut state = self.state.lock().expect("no panic");
         state.version += 1;
         object["metadata"]["resourceVersion"] = json!(state.version.to_string());
         let objects = state.objects.entry(collection.to_owned()).or_default();
         let before = objects.insert(key(&object), object.clone());
-        state.tell(collection, if before.is_some() { "MODIFIED" } else { "ADDED" }, &object);
+        state.notify(collection, if before.is_some() { "MODIFIED" } else { "ADDED" }, &object);
     }
 
     #[allow(dead_code, reason = "not every test that includes this file deletes")]
@@ -48,11 +48,11 @@ impl FakeApi {
         state.version += 1;
         let removed = state.objects.get_mut(collection).and_then(|of| of.remove(&format!("{namespace}/{name}")));
         if let Some(object) = removed {
-            state.tell(collection, "DELETED", &object);
+            state.notify(collection, "DELETED", &object);
         }
     }
 
-    #[allow(dead_code, reason = "not every test that includes this file looks")]
+    #[allow(dead_code, reason = "not every test that includes this file reads")]
     pub fn get(&self, collection: &str, namespace: &str, name: &str) -> Option<Value> {
         let state = self.state.lock().expect("no panic");
         state.objects.get(collection)?.get(&format!("{namespace}/{name}")).cloned()
@@ -73,7 +73,7 @@ impl FakeApi {
 }
 
 impl State {
-    fn tell(&mut self, collection: &str, kind: &str, object: &Value) {
+    fn notify(&mut self, collection: &str, kind: &str, object: &Value) {
         let line = format!("{}\n", json!({"type": kind, "object": object}));
         self.watchers.retain(|(of, watcher)| {
             of != collection || watcher.send(Ok(http_body::Frame::data(Bytes::from(line.clone())))).is_ok()
@@ -86,7 +86,7 @@ fn key(object: &Value) -> String {
     format!("{}/{}", part("namespace"), part("name"))
 }
 
-/// `/api/v1/namespaces/x/services/y` to the collection of all namespaces, and the object.
+/// Splits `/api/v1/namespaces/x/services/y` into the collection across namespaces and the object's key.
 fn split(path: &str) -> (String, Option<(String, String)>) {
     let Some((root, rest)) = path.split_once("/namespaces/") else { return (path.to_owned(), None) };
     let parts: Vec<&str> = rest.split('/').collect();

@@ -1,4 +1,4 @@
-//! What one Service has in the table.
+//! The rules of one Service.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -13,146 +13,159 @@ use crate::base::{
     CLUSTER_IPS, FIREWALL_IPS, HAIRPINS, MARK_FOR_MASQUERADE, NO_ENDPOINT_NODEPORTS, NO_ENDPOINT_SERVICES, REJECT,
     SERVICE_IPS, SERVICE_NODEPORTS,
 };
-use crate::endpoints::Serving;
+use crate::endpoints::PortEndpoints;
 use crate::name::{chain_name, port_name};
 use crate::planner::HealthCheck;
 use crate::service::{PortView, ServiceView};
 
-/// What the ports of one Service lead to and are reached by, all together: thousands of ports, each with hundreds of
-/// endpoints, would fill the memory of every node.
+/// Maximum number of addresses and endpoints over all ports of one Service. Thousands of ports with hundreds of
+/// endpoints each would exhaust the memory of every node.
 const ENTRIES_MAX: usize = 1 << 17;
-/// What an endpoint counts that has a chain and a set of its own.
-const ENTRIES_OF_CHAIN: usize = 16;
+/// The weight of an endpoint that has its own chain and set.
+const ENTRIES_PER_CHAIN: usize = 16;
 
-/// The rules of one Service, and what else is to be known about it.
+/// The rules of one Service, with its UDP targets and health check.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Share {
+pub(crate) struct ServiceRules {
     pub(crate) parts: Parts,
-    /// Where UDP to an address (`None`: any of the host's) and port may go.
+    /// The valid UDP targets by destination address and port. An address of `None` is any local address.
     pub(crate) udp: BTreeMap<(Option<IpAddr>, u16), Arc<BTreeSet<SocketAddr>>>,
     pub(crate) health_check: Option<(u16, HealthCheck)>,
-    /// Ports that are not served, because there are too many.
-    pub(crate) ports_left_out: usize,
+    /// The number of ports that are not served because of [`ENTRIES_MAX`].
+    pub(crate) skipped_ports: usize,
 }
 
-impl Share {
-    pub(crate) fn new(settings: &Settings, service: &ServiceView, slices: &[&EndpointSlice]) -> Share {
-        let mut share = Share::default();
+impl ServiceRules {
+    pub(crate) fn new(settings: &Settings, service: &ServiceView, slices: &[&EndpointSlice]) -> ServiceRules {
+        let mut service_rules = ServiceRules::default();
         let (mut local_ready, mut entries) = (0, 0);
-        share.parts.element(CLUSTER_IPS, vec![Value::Address(service.cluster_ip)], None);
+        service_rules.parts.element(CLUSTER_IPS, vec![Value::Address(service.cluster_ip)], None);
         for (index, port) in service.ports.iter().enumerate() {
-            let serving = Serving::of(slices, settings.family, &settings.node, &port.name, port.protocol);
-            entries += entries_of(service, &serving);
+            let selected = PortEndpoints::of(slices, settings.family, &settings.node, &port.name, port.protocol);
+            entries += entries_of(service, &selected);
             if index > 0 && entries > ENTRIES_MAX {
-                share.ports_left_out = service.ports.len() - index;
+                service_rules.skipped_ports = service.ports.len() - index;
                 break;
             }
-            local_ready = local_ready.max(serving.local_ready);
-            let builder = Builder { settings, service, port, serving: &serving, id: String::new() };
-            Builder { id: port_name(&service.name, &port.name, port.protocol), ..builder }.build(&mut share);
+            local_ready = local_ready.max(selected.local_ready);
+            let builder = Builder { settings, service, port, selected: &selected, id: String::new() };
+            Builder { id: port_name(&service.name, &port.name, port.protocol), ..builder }.build(&mut service_rules);
         }
-        share.health_check = service.health_check_node_port.filter(|_| service.external_local).map(|port| {
+        service_rules.health_check = service.health_check_node_port.filter(|_| service.external_local).map(|port| {
             let service = service.name.clone();
             (port, HealthCheck { service, local_endpoints: local_ready })
         });
-        share
+        service_rules
     }
 }
 
-/// Those of one port.
-fn entries_of(service: &ServiceView, serving: &Serving) -> usize {
-    let of_endpoint = if service.affinity_seconds.is_some() { ENTRIES_OF_CHAIN } else { 1 };
+/// The number of entries that one port counts for.
+fn entries_of(service: &ServiceView, selected: &PortEndpoints) -> usize {
+    let per_endpoint = if service.affinity_seconds.is_some() { ENTRIES_PER_CHAIN } else { 1 };
     let addresses = 1 + service.external_ips.len() + service.load_balancer_ips.len() + service.source_ranges.len();
-    addresses + serving.answering.len() * of_endpoint
+    addresses + selected.usable.len() * per_endpoint
 }
 
 struct Builder<'a> {
     settings: &'a Settings,
     service: &'a ServiceView,
     port: &'a PortView,
-    serving: &'a Serving,
+    selected: &'a PortEndpoints,
     /// `namespace/name/tcp/port`.
     id: String,
 }
 
-/// What becomes of a packet to one of the Service's addresses.
-enum Fate {
+/// What happens to a packet to one of the Service's addresses.
+enum Target {
     /// It goes to this chain.
     Chain(String),
-    /// There are endpoints, but none that the policy allows: it waits for another node.
+    /// There are endpoints, but the traffic policy allows none on this node.
     Drop,
     /// There is no endpoint at all.
     Reject,
 }
 
 impl Builder<'_> {
-    fn build(&self, share: &mut Share) {
-        let internal = self.internal(&mut share.parts);
-        self.place(SERVICE_IPS, NO_ENDPOINT_SERVICES, self.key(self.service.cluster_ip), &internal, &mut share.parts);
+    fn build(&self, service_rules: &mut ServiceRules) {
+        let internal = self.internal(&mut service_rules.parts);
+        self.add_verdict(
+            SERVICE_IPS,
+            NO_ENDPOINT_SERVICES,
+            self.key(self.service.cluster_ip),
+            &internal,
+            &mut service_rules.parts,
+        );
         let open = self.service.external_ips.iter().chain(&self.service.load_balancer_ips);
         let addresses: BTreeSet<IpAddr> = open.copied().collect();
         if !addresses.is_empty() || self.port.node_port.is_some() {
-            let external = self.external(&mut share.parts);
+            let external = self.external(&mut service_rules.parts);
             for address in &addresses {
-                self.place(SERVICE_IPS, NO_ENDPOINT_SERVICES, self.key(*address), &external, &mut share.parts);
+                self.add_verdict(
+                    SERVICE_IPS,
+                    NO_ENDPOINT_SERVICES,
+                    self.key(*address),
+                    &external,
+                    &mut service_rules.parts,
+                );
             }
             if let Some(node_port) = self.port.node_port {
                 let key = vec![Value::Proto(self.port.protocol), Value::Port(node_port)];
-                self.place(SERVICE_NODEPORTS, NO_ENDPOINT_NODEPORTS, key, &external, &mut share.parts);
+                self.add_verdict(SERVICE_NODEPORTS, NO_ENDPOINT_NODEPORTS, key, &external, &mut service_rules.parts);
             }
         }
-        self.firewall(&mut share.parts);
-        self.endpoints(&mut share.parts);
-        self.note_udp(&addresses, share);
+        self.firewall(&mut service_rules.parts);
+        self.endpoints(&mut service_rules.parts);
+        self.add_udp_targets(&addresses, service_rules);
     }
 
     fn key(&self, address: IpAddr) -> Vec<Value> {
         vec![Value::Address(address), Value::Proto(self.port.protocol), Value::Port(self.port.port)]
     }
 
-    fn place(&self, served: &str, unserved: &str, key: Vec<Value>, fate: &Fate, parts: &mut Parts) {
-        let (map, verdict) = match fate {
-            Fate::Chain(chain) => (served, Verdict::Goto(chain.clone())),
-            Fate::Drop => (unserved, Verdict::Drop),
-            Fate::Reject => (unserved, Verdict::Goto(REJECT.to_owned())),
+    fn add_verdict(&self, served: &str, unserved: &str, key: Vec<Value>, target: &Target, parts: &mut Parts) {
+        let (map, verdict) = match target {
+            Target::Chain(chain) => (served, Verdict::Goto(chain.clone())),
+            Target::Drop => (unserved, Verdict::Drop),
+            Target::Reject => (unserved, Verdict::Goto(REJECT.to_owned())),
         };
         parts.element(map, key, Some(Data::Verdict(verdict)));
     }
 
-    /// The way from a ClusterIP.
-    fn internal(&self, parts: &mut Parts) -> Fate {
+    /// The target of traffic to the ClusterIP.
+    fn internal(&self, parts: &mut Parts) -> Target {
         self.policy(self.service.internal_local, parts)
     }
 
-    /// The way that keeps the policy.
-    fn policy(&self, local: bool, parts: &mut Parts) -> Fate {
-        if self.serving.cluster.is_empty() && self.serving.local.is_empty() {
-            return Fate::Reject;
+    /// The target under a traffic policy.
+    fn policy(&self, local: bool, parts: &mut Parts) -> Target {
+        if self.selected.cluster.is_empty() && self.selected.local.is_empty() {
+            return Target::Reject;
         }
         let (prefix, endpoints) = match local {
-            true => ("local", &self.serving.local),
-            false => ("service", &self.serving.cluster),
+            true => ("local", &self.selected.local),
+            false => ("service", &self.selected.cluster),
         };
         if endpoints.is_empty() {
-            return if local { Fate::Drop } else { Fate::Reject };
+            return if local { Target::Drop } else { Target::Reject };
         }
         let chain = chain_name(prefix, &self.id);
         parts.chain(chain.clone(), self.balance(endpoints));
-        Fate::Chain(chain)
+        Target::Chain(chain)
     }
 
-    /// Known clients to their endpoint, others to any. Only who is to be known takes a chain for each endpoint.
+    /// Picks a random endpoint. With session affinity, known clients go to their previous endpoint, which needs a chain
+    /// per endpoint.
     fn balance(&self, endpoints: &[SocketAddr]) -> Vec<Rule> {
         let mut rules = Vec::new();
         for net in self.settings.node.pod_cidrs.iter().filter(|net| Family::of(net.addr()) == self.settings.family) {
             let to_cluster_ip = Expr::Destination { net: IpNet::from(self.service.cluster_ip), not: false };
-            let from_elsewhere = Expr::Source { net: *net, not: true };
-            rules.push(Rule::new(vec![to_cluster_ip, from_elsewhere, Expr::jump(MARK_FOR_MASQUERADE)]));
+            let from_outside_pods = Expr::Source { net: *net, not: true };
+            rules.push(Rule::new(vec![to_cluster_ip, from_outside_pods, Expr::jump(MARK_FOR_MASQUERADE)]));
         }
         let Some(seconds) = self.service.affinity_seconds else {
             let to = match endpoints {
                 [only] => Expr::Dnat { address: only.ip(), port: only.port() },
-                several => Expr::DnatRandom(several.to_vec()),
+                all => Expr::DnatRandom(all.to_vec()),
             };
             rules.push(Rule::new(vec![Expr::L4Proto(self.port.protocol), to]));
             return rules;
@@ -167,7 +180,7 @@ impl Builder<'_> {
         rules
     }
 
-    /// The kernel cannot change the timeout of a set: another one is another set.
+    /// The kernel cannot change the timeout of a set, so the timeout is part of the name.
     fn affinity_set(&self, endpoint: SocketAddr, seconds: u32) -> String {
         let (ip, port) = (endpoint.ip(), endpoint.port());
         chain_name("affinity", &format!("{}__{ip}/{port}/{seconds}s", self.id))
@@ -177,10 +190,10 @@ impl Builder<'_> {
         chain_name("endpoint", &format!("{}__{}/{}", self.id, endpoint.ip(), endpoint.port()))
     }
 
-    /// The way from external addresses and node ports.
-    fn external(&self, parts: &mut Parts) -> Fate {
-        if self.serving.cluster.is_empty() && self.serving.local.is_empty() {
-            return Fate::Reject;
+    /// The target of traffic to external addresses and node ports.
+    fn external(&self, parts: &mut Parts) -> Target {
+        if self.selected.cluster.is_empty() && self.selected.local.is_empty() {
+            return Target::Reject;
         }
         let chain = chain_name("external", &self.id);
         let rules = match self.service.external_local {
@@ -188,16 +201,16 @@ impl Builder<'_> {
             false => self.external_cluster(parts),
         };
         parts.chain(chain.clone(), rules);
-        if self.service.external_local && self.serving.local.is_empty() {
-            // Pods and the host itself are served before; who comes from outside is not.
+        if self.service.external_local && self.selected.local.is_empty() {
+            // Pods and the host were short-circuited above; external clients are dropped.
             self.drop_unserved(parts);
         }
-        Fate::Chain(chain)
+        Target::Chain(chain)
     }
 
     fn external_cluster(&self, parts: &mut Parts) -> Vec<Rule> {
         let mut rules = vec![Rule::new(vec![Expr::jump(MARK_FOR_MASQUERADE)])];
-        if let Fate::Chain(chain) = self.policy(false, parts) {
+        if let Target::Chain(chain) = self.policy(false, parts) {
             rules.push(Rule::new(vec![Expr::goto(chain)]));
         }
         rules
@@ -205,26 +218,26 @@ impl Builder<'_> {
 
     fn external_local(&self, parts: &mut Parts) -> Vec<Rule> {
         let mut rules = Vec::new();
-        if let Fate::Chain(cluster) = self.policy(false, parts) {
+        if let Target::Chain(cluster) = self.policy(false, parts) {
             let nets = self.settings.node.pod_cidrs.iter();
             for net in nets.filter(|net| Family::of(net.addr()) == self.settings.family) {
                 let from_pods = Expr::Source { net: *net, not: false };
-                let why = "short-circuit pod traffic";
-                rules.push(Rule::new(vec![from_pods, Expr::goto(cluster.clone())]).comment(why));
+                let comment = "short-circuit pod traffic";
+                rules.push(Rule::new(vec![from_pods, Expr::goto(cluster.clone())]).comment(comment));
             }
             let from_host = || Expr::SourceLocal { not: false };
-            let why = "masquerade local traffic";
-            rules.push(Rule::new(vec![from_host(), Expr::jump(MARK_FOR_MASQUERADE)]).comment(why));
-            let why = "short-circuit local traffic";
-            rules.push(Rule::new(vec![from_host(), Expr::goto(cluster)]).comment(why));
+            let comment = "masquerade local traffic";
+            rules.push(Rule::new(vec![from_host(), Expr::jump(MARK_FOR_MASQUERADE)]).comment(comment));
+            let comment = "short-circuit local traffic";
+            rules.push(Rule::new(vec![from_host(), Expr::goto(cluster)]).comment(comment));
         }
-        if let Fate::Chain(local) = self.policy(true, parts) {
+        if let Target::Chain(local) = self.policy(true, parts) {
             rules.push(Rule::new(vec![Expr::goto(local)]));
         }
         rules
     }
 
-    /// A load balancer must see that this node does not answer, so it is dropped and not refused.
+    /// Drops rather than rejects, so that a load balancer sees that this node does not respond.
     fn drop_unserved(&self, parts: &mut Parts) {
         let drop = || Some(Data::Verdict(Verdict::Drop));
         for address in self.service.external_ips.iter().chain(&self.service.load_balancer_ips) {
@@ -236,17 +249,17 @@ impl Builder<'_> {
         }
     }
 
-    /// Who may use the addresses of the load balancer.
+    /// Restricts the load balancer's addresses to `loadBalancerSourceRanges`.
     fn firewall(&self, parts: &mut Parts) {
         let ranges = &self.service.source_ranges;
-        let everybody = ranges.iter().any(|net| net.prefix_len() == 0);
-        if self.service.load_balancer_ips.is_empty() || ranges.is_empty() || everybody {
+        let allows_all = ranges.iter().any(|net| net.prefix_len() == 0);
+        if self.service.load_balancer_ips.is_empty() || ranges.is_empty() || allows_all {
             return;
         }
         let chain = chain_name("firewall", &self.id);
         let allow = |net: IpNet| Rule::new(vec![Expr::Source { net, not: false }, Expr::r#return()]);
         let mut rules: Vec<Rule> = ranges.iter().map(|net| allow(*net)).collect();
-        // A node that is in a range may reach the address from itself, where the source is the address (upstream).
+        // As upstream does: when a node in a range connects to the address locally, the source is that address.
         for address in &self.service.load_balancer_ips {
             rules.push(allow(IpNet::from(*address)));
             let verdict = Some(Data::Verdict(Verdict::Goto(chain.clone())));
@@ -256,14 +269,14 @@ impl Builder<'_> {
         parts.chain(chain, rules);
     }
 
-    /// What there is for each endpoint that packets may go to.
+    /// Adds the hairpin element of each endpoint in use, and its chain and set under session affinity.
     fn endpoints(&self, parts: &mut Parts) {
         for endpoint in self.endpoints_used(parts) {
             let address = endpoint.ip();
             parts.element(HAIRPINS, vec![Value::Address(address), Value::Address(address)], None);
             let Some(seconds) = self.service.affinity_seconds else { continue };
             let set = self.affinity_set(endpoint, seconds);
-            parts.set(set.clone(), Set::updated_by_packets(vec![Type::Address], seconds));
+            parts.set(set.clone(), Set::dynamic(vec![Type::Address], seconds));
             let dnat = Expr::Dnat { address, port: endpoint.port() };
             let rules = vec![
                 Rule::new(vec![Expr::Update { fields: vec![Field::Source], set }]),
@@ -273,24 +286,24 @@ impl Builder<'_> {
         }
     }
 
-    /// Of a policy that nothing uses there is no chain.
+    /// The endpoints of the policies that have a chain; an unused policy has none.
     fn endpoints_used(&self, parts: &Parts) -> BTreeSet<SocketAddr> {
-        let policies = [("service", &self.serving.cluster), ("local", &self.serving.local)];
+        let policies = [("service", &self.selected.cluster), ("local", &self.selected.local)];
         let used = policies.into_iter().filter(|(prefix, _)| parts.chains.contains_key(&chain_name(prefix, &self.id)));
         used.flat_map(|(_, endpoints)| endpoints).copied().collect()
     }
 
-    fn note_udp(&self, addresses: &BTreeSet<IpAddr>, share: &mut Share) {
+    fn add_udp_targets(&self, addresses: &BTreeSet<IpAddr>, service_rules: &mut ServiceRules) {
         if self.port.protocol != coracle_nft::Proto::Udp {
             return;
         }
-        let targets: Arc<BTreeSet<SocketAddr>> = Arc::new(self.serving.answering.iter().copied().collect());
+        let targets: Arc<BTreeSet<SocketAddr>> = Arc::new(self.selected.usable.iter().copied().collect());
         let own = std::iter::once(&self.service.cluster_ip).chain(addresses);
         for address in own {
-            share.udp.insert((Some(*address), self.port.port), targets.clone());
+            service_rules.udp.insert((Some(*address), self.port.port), targets.clone());
         }
         if let Some(node_port) = self.port.node_port {
-            share.udp.insert((None, node_port), targets);
+            service_rules.udp.insert((None, node_port), targets);
         }
     }
 }
