@@ -1,4 +1,4 @@
-//! Carries out one plan: sandboxes and containers are made as the plan says.
+//! Executes a pod's plan against the runtime.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -17,17 +17,17 @@ use crate::volumes::Place;
 use crate::worker::Worker;
 use crate::{hooks, kill, pull_secrets, resize, sandbox};
 
-/// The pod has to end; what was begun is left to the way of its end.
+/// The operation was abandoned because the pod must terminate.
 pub(crate) struct Interrupted;
 
-/// An image that is there.
+/// An image that is present on the node.
 struct Ready {
     id: String,
     image: Image,
 }
 
 impl Worker {
-    /// Returns whether everything went well; if not, the next plan waits a little.
+    /// Executes a plan. Returns `false` if a step failed, which delays the next attempt.
     pub(crate) async fn act(&mut self, plan: &Plan) -> Result<bool, Interrupted> {
         if plan.sandbox_changed && plan.create_sandbox.is_some() {
             let message = "Pod sandbox changed, it will be killed and re-created.";
@@ -42,13 +42,13 @@ impl Worker {
             let (ctx, pod) = (self.ctx.clone(), self.pod.clone());
             let call = kill::kill_one(&ctx, &pod, &victim.id, &victim.name, &victim.message, victim.reason, &pod_ip);
             if !self.unless_ending(call).await? {
-                // It may still run: the next one has to wait.
+                // It may still be running, so its replacement must wait.
                 return Ok(false);
             }
         }
         for id in &plan.remove {
             if let Err(error) = self.ctx.runtime.remove_container(id).await {
-                tracing::warn!(%error, id, "remove a container");
+                tracing::warn!(%error, id, "failed to remove container");
             }
         }
         if let Some(attempt) = plan.create_sandbox
@@ -80,7 +80,7 @@ impl Worker {
         Ok(())
     }
 
-    /// Refuses limits that the memory in use would not fit into: the kernel would kill for them.
+    /// Rejects memory limits below current usage, which would trigger the OOM killer.
     async fn may_shrink(&self, updates: &[Update]) -> Result<(), String> {
         let mut errors = Vec::new();
         let limit = pod_resources(&self.pod).memory_limit;

@@ -1,7 +1,7 @@
-//! Who may use what of this node: pods that were taken, with the resources they were granted.
+//! Tracks the admitted pods and their allocated resources.
 //!
-//! What is decided, `plan-pods` decides; here it is remembered. Grants of pods that run are learned again from their
-//! status after a restart, so nothing is kept on disk.
+//! `plan-pods` makes the decisions. After a restart, allocations are recovered from pod statuses, so nothing is stored
+//! on disk.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -22,33 +22,33 @@ use crate::source::Workers;
 
 pub(crate) struct Admission {
     node: Informer<Node>,
-    /// What is known of the node before the API has its object.
+    /// Used until the Node object is available from the API server.
     stand_in: Node,
     workers: Workers,
     state: Mutex<State>,
-    /// Conditions of the node that are true, by name.
+    /// The pressure conditions that are true.
     pressure: watch::Sender<Vec<&'static str>>,
-    /// Counts pods that have left.
+    /// Incremented whenever a pod is released.
     left: watch::Sender<u64>,
 }
 
 #[derive(Default)]
 struct State {
-    /// By uid, with the resources granted.
+    /// The admitted pods by UID, with their allocated resources.
     pods: BTreeMap<String, Arc<Pod>>,
-    /// Uids of pods whose resize waits for room.
+    /// The UIDs of pods whose resize is deferred.
     deferred: BTreeSet<String>,
-    /// Where the node itself answers over TCP.
+    /// TCP addresses on which the node's own components listen.
     host_sockets: Vec<SocketAddr>,
 }
 
-/// What became of a pod's wish for other resources.
+/// The outcome of allocating a pod's desired resources.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Resized {
-    /// It asks for what it has.
+    /// The resources are unchanged.
     Same,
     Granted,
-    /// There is no room, and why.
+    /// The resize does not fit on the node, for this reason.
     Deferred(String),
 }
 
@@ -63,18 +63,18 @@ impl Admission {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The node as the API has it.
+    /// Returns the Node object from the informer's cache.
     pub(crate) fn node(&self) -> Arc<Node> {
         self.node.get("", self.stand_in.name()).unwrap_or_else(|| Arc::new(self.stand_in.clone()))
     }
 
-    /// Takes a pod that runs already, whatever the node looks like by now.
+    /// Admits a pod that is already running, without any checks.
     pub(crate) fn adopt(&self, pod: &Pod) {
         let granted = Arc::new(with_reported_resources(pod));
         self.locked().pods.insert(pod.uid().to_owned(), granted);
     }
 
-    /// Takes a new pod, if there is room for it.
+    /// Admits a new pod if it fits, preempting others if it is critical.
     pub(crate) fn admit(&self, pod: &Arc<Pod>) -> Result<(), Rejection> {
         let node = self.node();
         let pressure = self.pressure();
@@ -94,7 +94,7 @@ impl Admission {
         Ok(())
     }
 
-    /// Grants the resources of the newest spec, if there is room. Returns the pod with what it may use.
+    /// Allocates the pod's desired resources if they fit. Returns the pod with its allocated resources.
     pub(crate) fn resize(&self, pod: &Arc<Pod>) -> (Arc<Pod>, Resized) {
         let (node, pressure) = (self.node(), self.pressure());
         let mut state = self.locked();
@@ -118,7 +118,7 @@ impl Admission {
         (pod.clone(), Resized::Granted)
     }
 
-    /// The pod uses nothing any more.
+    /// Frees a pod's resources and retries deferred resizes.
     pub(crate) fn release(&self, uid: &str) {
         let mut state = self.locked();
         state.deferred.remove(uid);
@@ -131,18 +131,18 @@ impl Admission {
         self.retry(&waiting);
     }
 
-    /// Whether the pod holds resources.
+    /// Returns whether the pod holds resources.
     pub(crate) fn holds(&self, uid: &str) -> bool {
         self.locked().pods.contains_key(uid)
     }
 
-    /// Waits until the pod uses nothing any more.
+    /// Waits until the pod's resources are freed.
     pub(crate) async fn wait_released(&self, uid: &str) {
         let mut left = self.left.subscribe();
         while self.holds(uid) && left.changed().await.is_ok() {}
     }
 
-    /// Conditions of the node that are true, by name.
+    /// Sets the pressure conditions that are true.
     pub(crate) fn set_pressure(&self, pressure: Vec<&'static str>) {
         self.pressure.send_if_modified(|known| std::mem::replace(known, pressure.clone()) != pressure);
     }
@@ -152,7 +152,7 @@ impl Admission {
     }
 
     pub(crate) async fn pressure_changed(&self) {
-        // The sender lives as long as this does.
+        // This cannot fail, because `self` owns the sender.
         let _ = self.pressure.subscribe().changed().await;
     }
 
@@ -163,7 +163,7 @@ impl Admission {
     }
 }
 
-/// How a pod ends whose room another needs more.
+/// Returns the termination reason of a preempted pod.
 fn preempted() -> Ended {
     Ended {
         reason: "Preempting".to_owned(),

@@ -1,4 +1,4 @@
-//! The kubelet's own API, for the API server and whom it lets: over TLS, or over a pipe inside one process.
+//! The kubelet's HTTP API, served over TLS or over an in-process pipe.
 
 mod access;
 mod exec;
@@ -29,28 +29,28 @@ use crate::context::Ctx;
 use crate::error::IoContext;
 use crate::{Error, Result, ServingTls};
 
-/// Bytes on their way inside a pipe.
+/// The buffer size of an in-process connection.
 pub(crate) const PIPE_BYTES: usize = 256 << 10;
-/// Name of the API server's client certificate, and the group of administrators.
+/// The common name of the API server's client certificate.
 const API_SERVER_USER: &str = "kube-apiserver-kubelet-client";
 const ADMIN_GROUP: &str = "system:masters";
-/// How long a client may take for its TLS handshake.
+/// The timeout of the TLS handshake.
 const HANDSHAKE_WAIT_MAX: std::time::Duration = std::time::Duration::from_secs(10);
-/// How long a client may take for the head of a request, counted from the last answer on. Source: `ListenAndServeKubeletServer`.
+/// The timeout for a request's headers, measured from the previous response. Source: `ListenAndServeKubeletServer`.
 const IDLE_TIME_MAX: std::time::Duration = std::time::Duration::from_secs(90);
-/// Connections over TCP that are open at once. Every pod reaches the port.
+/// The limit of concurrent TCP connections. Any pod can reach the port.
 const CONNECTIONS_MAX: usize = 2000;
 
-/// A connection in both directions.
+/// A bidirectional byte stream.
 pub trait BoxIo: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> BoxIo for T {}
 
-/// Who is at the other end of a connection.
+/// The client of a connection.
 #[derive(Debug, Clone)]
 pub(crate) enum Peer {
-    /// An API server that showed its certificate, or is in this process.
+    /// An API server, identified by its certificate or by being in this process.
     ApiServer,
-    /// The user of a certificate, if there was one.
+    /// Any other client, with the user of its certificate if it sent one.
     Other(Option<Arc<coracle_json::Value>>),
 }
 
@@ -73,14 +73,14 @@ pub(crate) fn server_config(tls: &ServingTls) -> Result<rustls::ServerConfig> {
     let key = PrivateKeyDer::from_pem_slice(&tls.key_pem).map_err(|error| bad("read the serving key", &error))?;
     let mut roots = rustls::RootCertStore::empty();
     for certificate in CertificateDer::pem_slice_iter(&tls.client_ca_pem) {
-        let certificate = certificate.map_err(|error| bad("read the client authority", &error))?;
-        roots.add(certificate).map_err(|error| bad("read the client authority", &error))?;
+        let certificate = certificate.map_err(|error| bad("read the client CA", &error))?;
+        roots.add(certificate).map_err(|error| bad("read the client CA", &error))?;
     }
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider.clone())
         .allow_unauthenticated()
         .build()
-        .map_err(|error| bad("use the client authority", &error))?;
+        .map_err(|error| bad("use the client CA", &error))?;
     let mut config = rustls::ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .map_err(|error| bad("set up TLS", &error))?
@@ -114,7 +114,7 @@ impl Listener {
     }
 }
 
-/// Works on `connections_max` connections at once. Others wait.
+/// Serves up to `connections_max` connections at once. Further ones wait in the backlog.
 async fn accept<F>(listener: &TcpListener, connections_max: usize, work: impl Fn(TcpStream) -> F)
 where
     F: Future<Output = ()> + Send + 'static,
@@ -143,7 +143,7 @@ fn peer_of(certificate: Option<&CertificateDer<'_>>) -> Peer {
     Peer::Other(Some(Arc::new(access::user_of(&info))))
 }
 
-/// Serves one connection to its end.
+/// Serves one connection until it closes.
 pub(crate) async fn serve(ctx: Ctx, io: impl BoxIo, peer: Peer) {
     let service = service_fn(move |request: Request<Incoming>| {
         let (ctx, peer) = (ctx.clone(), peer.clone());
@@ -154,11 +154,11 @@ pub(crate) async fn serve(ctx: Ctx, io: impl BoxIo, peer: Peer) {
         .header_read_timeout(IDLE_TIME_MAX)
         .serve_connection(TokioIo::new(io), service);
     if let Err(error) = connection.with_upgrades().await {
-        tracing::debug!(%error, "a connection of the kubelet's API");
+        tracing::debug!(%error, "kubelet API connection failed");
     }
 }
 
-/// An answer with a message, for things that went wrong.
+/// Returns a plain-text response.
 pub(crate) fn text(status: StatusCode, message: impl Into<String>) -> Response<Body> {
     let mut response = Response::new(full_body(Bytes::from(message.into())));
     *response.status_mut() = status;
@@ -244,7 +244,7 @@ fn configz(ctx: &Ctx) -> Response<Body> {
     }}))
 }
 
-/// Values of a query's parameter, decoded.
+/// Returns the decoded values of a query parameter.
 pub(crate) fn query_all(query: &str, name: &str) -> Vec<String> {
     let pairs = query.split('&').filter_map(|pair| {
         let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
@@ -257,7 +257,7 @@ pub(crate) fn query_first(query: &str, name: &str) -> Option<String> {
     query_all(query, name).into_iter().next().filter(|value| !value.is_empty())
 }
 
-/// `true` as Go reads booleans of queries.
+/// Parses a boolean query parameter as upstream does.
 pub(crate) fn query_flag(query: &str, name: &str) -> bool {
     query_first(query, name).is_some_and(|value| !matches!(value.as_str(), "0" | "false" | "False" | "f"))
 }
@@ -296,7 +296,7 @@ mod tests {
         let work = move |mut tcp: TcpStream| {
             let begun = begun.clone();
             async move {
-                begun.send(()).await.expect("somebody looks");
+                begun.send(()).await.expect("the receiver is open");
                 let _ = tcp.read_u8().await;
             }
         };
@@ -305,12 +305,12 @@ mod tests {
         for _ in 0..3 {
             clients.push(TcpStream::connect(address).await.expect("connected"));
         }
-        seen.recv().await.expect("the first");
-        seen.recv().await.expect("the second");
+        seen.recv().await.expect("first connection");
+        seen.recv().await.expect("second connection");
         let third = tokio::time::timeout(std::time::Duration::from_millis(50), seen.recv()).await;
-        assert!(third.is_err(), "two at once");
+        assert!(third.is_err(), "only two connections are served at once");
         clients.clear();
-        seen.recv().await.expect("the third");
+        seen.recv().await.expect("third connection");
     }
 
     #[test]

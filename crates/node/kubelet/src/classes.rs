@@ -1,6 +1,6 @@
-//! The groups of the Burstable and BestEffort pods: what each class gets of the processors when all want them.
+//! Sets the CPU shares of the Burstable and BestEffort QoS cgroups.
 //!
-//! Pods without requests get next to nothing, burstable ones together what they asked for. Source: kubelet
+//! BestEffort gets the minimum, and Burstable gets the sum of its pods' requests. Source: kubelet
 //! `qosContainerManagerImpl`.
 
 use std::time::{Duration, Instant};
@@ -15,10 +15,10 @@ use crate::metrics::CGROUP_MANAGER_DURATION;
 use crate::node::resources::Capacity;
 use crate::source::Snapshot;
 
-/// Changes that come together make one.
+/// Pod changes within this time lead to one update.
 const SETTLE: Duration = Duration::from_secs(1);
 
-/// Keeps the weights as the node's pods want them.
+/// Keeps the shares up to date as pods change.
 pub(crate) async fn keep(ctx: Ctx) {
     if let Err(error) = enforce_allocatable(&ctx) {
         tracing::warn!(%error, "failed to limit the cgroup of pods to the node's allocatable resources");
@@ -34,8 +34,8 @@ pub(crate) async fn keep(ctx: Ctx) {
             ctx.metrics.observe(CGROUP_MANAGER_DURATION, &[("operation_type", "update")], started.elapsed());
             match result {
                 Ok(Ok(())) => in_force = Some(wanted),
-                Ok(Err(error)) => tracing::warn!(%error, "weights of the classes of pods"),
-                Err(error) => tracing::warn!(%error, "weights of the classes of pods"),
+                Ok(Err(error)) => tracing::warn!(%error, "failed to set CPU shares of QoS cgroups"),
+                Err(error) => tracing::warn!(%error, "failed to set CPU shares of QoS cgroups"),
             }
         }
         ctx.workers.changed().await;
@@ -61,7 +61,7 @@ fn set(root: &str, burstable: u64) -> coracle_host::Result<()> {
     Ok(())
 }
 
-/// Shares of all burstable pods that have not ended.
+/// Returns the CPU shares for all Burstable pods that have not terminated.
 fn burstable_shares<'a>(snapshots: impl Iterator<Item = &'a Snapshot>) -> u64 {
     let milli = snapshots.filter_map(|snapshot| {
         let phase = snapshot.status.as_ref().and_then(|status| status.phase.as_deref()).unwrap_or_default();

@@ -1,4 +1,4 @@
-//! What a kubelet is told at its start.
+//! Configuration and dependencies of a kubelet.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr, TcpListener};
@@ -12,60 +12,61 @@ use k8s_openapi::api::core::v1::Taint;
 
 use crate::LogDirs;
 
-/// Settings of one node.
+/// The configuration of a kubelet.
 #[derive(Debug, Clone)]
 pub struct Config {
     pub node_name: String,
     /// Initial addresses of the node, the primary one first. See [`crate::Updater::set_node_ips`].
     pub node_ips: Vec<IpAddr>,
-    /// Volumes and files of pods are kept below it.
+    /// Holds the volumes and other files of pods.
     pub root_dir: PathBuf,
     pub logs: LogDirs,
-    /// Manifests of static pods.
+    /// The directory of static pod manifests.
     pub static_pod_dir: Option<PathBuf>,
     /// Socket of the kubelet API. `None`: the API is served in-process only.
     pub listener: Option<Arc<TcpListener>>,
-    /// Where else this machine answers over TCP, at ports that pods cannot have.
+    /// Other TCP addresses that the node's components listen on, which pods cannot use as host ports.
     pub host_sockets: Vec<SocketAddr>,
-    /// `None`: the API is served in-process only.
+    /// If `None`, the API is served only in-process.
     pub tls: Option<ServingTls>,
-    /// First part of every pod's cgroup.
+    /// The parent of all pod cgroups.
     pub cgroup_root: String,
     pub cluster_dns: Vec<IpAddr>,
-    /// `cluster.local`
+    /// For example, `cluster.local`.
     pub cluster_domain: String,
-    /// Resolver configuration of the host.
+    /// The host's resolver configuration.
     pub resolv_conf: PathBuf,
-    /// `v1.36.2`
+    /// For example, `v1.36.2`.
     pub version: String,
     pub labels: BTreeMap<String, String>,
-    /// Of the node when it is registered.
+    /// Taints to register the node with.
     pub taints: Vec<Taint>,
     pub pods_max: u32,
     /// Sum of `--kube-reserved` and `--system-reserved`.
     pub reserved: Reserved,
-    /// Processes and threads of one pod; `None`: nine tenths of what the machine can have, so that one that multiplies
-    /// without end leaves room for the others. Source: `podPidsLimit`.
+    /// The limit of processes and threads per pod. If `None`, it is 90% of the host's limit, so that a fork bomb leaves
+    /// PIDs for other pods. Source: `podPidsLimit`.
     pub pod_pids_max: Option<u64>,
     pub image_pulls_parallel_max: usize,
     pub container_log_bytes_max: u64,
     pub container_log_files_max: usize,
     pub image_gc_high_percent: u64,
     pub image_gc_low_percent: u64,
-    /// Bytes; with more than this available no image is removed, whatever the percentage: disks are large today.
+    /// No image is garbage collected while this many bytes are available, whatever the percentage. This suits large
+    /// disks.
     pub image_gc_disk_available: u64,
-    /// Bytes that must stay available before pods are evicted.
+    /// Pods are evicted when fewer bytes of memory are available.
     pub eviction_memory_available: u64,
     pub eviction_disk_available_percent: u64,
-    /// Bytes; with more than this available there is no disk pressure, whatever the percentage.
+    /// There is no disk pressure while this many bytes are available, whatever the percentage.
     pub eviction_disk_available: u64,
-    /// How long the node says that it is short after it no longer is.
+    /// How long a pressure condition stays set after the pressure ends.
     pub eviction_pressure_transition: Duration,
     pub lease_duration: Duration,
 }
 
 impl Default for Config {
-    /// Upstream's defaults; names, addresses and folders are the caller's to set.
+    /// Upstream's defaults. The caller sets names, addresses and directories.
     fn default() -> Self {
         Self {
             node_name: String::new(),
@@ -112,12 +113,12 @@ pub struct Reserved {
     pub pids: u64,
 }
 
-/// The kubelet's serving certificate, and whose clients it believes.
+/// The kubelet's serving certificate and client CA.
 #[derive(Clone)]
 pub struct ServingTls {
     pub cert_chain_pem: Vec<u8>,
     pub key_pem: Vec<u8>,
-    /// CA of the API server's client certificate.
+    /// The CA that signs client certificates, including the API server's.
     pub client_ca_pem: Vec<u8>,
 }
 
@@ -127,10 +128,10 @@ impl std::fmt::Debug for ServingTls {
     }
 }
 
-/// What a kubelet works with.
+/// The services that a kubelet uses.
 #[derive(Clone)]
 pub struct Deps {
-    /// As the node's user.
+    /// Authenticates as the node.
     pub client: Client,
     pub runtime: Arc<dyn RuntimeService>,
     pub images: Arc<dyn ImageService>,

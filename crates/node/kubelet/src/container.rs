@@ -1,4 +1,4 @@
-//! One container, as the runtime is asked for it.
+//! Builds the CRI configuration of a container.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt;
@@ -27,21 +27,21 @@ pub(crate) const ANNOTATION_MESSAGE_POLICY: &str = "io.kubernetes.container.term
 pub(crate) const ANNOTATION_GRACE: &str = "io.kubernetes.pod.terminationGracePeriod";
 const MESSAGE_PATH_DEFAULT: &str = "/dev/termination-log";
 
-/// What a container is made from.
+/// The inputs of a container's configuration.
 pub(crate) struct Recipe<'a> {
     pub(crate) pod: &'a Pod,
     pub(crate) container: &'a Container,
     pub(crate) attempt: u32,
-    /// As the runtime knows the image.
+    /// The runtime's ID of the image.
     pub(crate) image_id: String,
     pub(crate) image: Image,
     pub(crate) volumes: &'a Volumes,
-    /// Ids of the images of image volumes, by volume.
+    /// The image IDs of image volumes, by volume name.
     pub(crate) image_volumes: &'a BTreeMap<String, String>,
     pub(crate) facts: &'a PodFacts,
 }
 
-/// Errors of this become `CreateContainerConfigError`.
+/// Builds the configuration. Errors are reported as `CreateContainerConfigError`.
 pub(crate) async fn config_for(ctx: &Context, recipe: &Recipe<'_>) -> Result<ContainerConfig> {
     let (pod, container) = (recipe.pod, recipe.container);
     let environment = env::environment(ctx, pod, container, recipe.facts, recipe.volumes).await?;
@@ -103,12 +103,12 @@ fn message_path(container: &Container) -> &str {
     container.termination_message_path.as_deref().filter(|path| !path.is_empty()).unwrap_or(MESSAGE_PATH_DEFAULT)
 }
 
-/// Folder of the kubelet's own files of a container.
+/// Returns the directory of the kubelet's files for a container.
 fn container_dir(ctx: &Context, recipe: &Recipe<'_>) -> PathBuf {
     ctx.pod_dir(recipe.pod.uid()).join("containers").join(&recipe.container.name)
 }
 
-/// The file that the container leaves its last words in, writable for every user.
+/// Creates the termination message file, writable by any user.
 fn termination_mount(ctx: &Context, recipe: &Recipe<'_>) -> Result<Mount> {
     let dir = container_dir(ctx, recipe);
     std::fs::create_dir_all(&dir).context(|| format!("create {}", dir.display()))?;
@@ -123,7 +123,7 @@ fn termination_mount(ctx: &Context, recipe: &Recipe<'_>) -> Result<Mount> {
     })
 }
 
-/// `/etc/hosts`, unless the container mounts something there itself.
+/// Writes `/etc/hosts` and returns its mount, unless the container mounts a volume there.
 fn hosts_mount(ctx: &Context, recipe: &Recipe<'_>, mounts: &[Mount]) -> Result<Option<Mount>> {
     let pod = recipe.pod;
     let spec = pod.spec.clone().unwrap_or_default();
@@ -143,7 +143,7 @@ fn hosts_mount(ctx: &Context, recipe: &Recipe<'_>, mounts: &[Mount]) -> Result<O
     let dir = ctx.pod_dir(pod.uid());
     std::fs::create_dir_all(&dir).context(|| format!("create {}", dir.display()))?;
     let path = dir.join("etc-hosts");
-    // Written in place: running containers have the file mounted.
+    // Write in place, because running containers have the file mounted.
     std::fs::write(&path, content).context(|| format!("write {}", path.display()))?;
     std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o644))
         .context(|| format!("set the mode of {}", path.display()))?;
@@ -202,9 +202,9 @@ fn volume_mount(
                 let target = ctx.pod_dir(recipe.pod.uid()).join("volume-subpaths").join(&mount.name);
                 let target = target.join(name).join(index.to_string());
                 prepare_sub_path(path, &sub_path, &target).map_err(|error| {
-                    // Why, only the log says: it tells of the node's files.
+                    // The cause goes only to the log, because it reveals paths of the node.
                     let volume = &mount.name;
-                    tracing::warn!(%error, pod = recipe.pod.name(), container = name, volume, "prepare a subPath");
+                    tracing::warn!(%error, pod = recipe.pod.name(), container = name, volume, "failed to prepare subPath");
                     Error::message(format!(
                         "failed to prepare subPath for volumeMount {volume:?} of container {name:?}"
                     ))
@@ -216,7 +216,7 @@ fn volume_mount(
     Ok(made)
 }
 
-/// Volumes without a file system. Source: kubelet `makeBlockVolumes`.
+/// Returns the container's raw block devices. Source: kubelet `makeBlockVolumes`.
 fn devices(container: &Container, volumes: &Volumes) -> Result<Vec<Device>> {
     let each = container.volume_devices.iter().flatten().map(|device| {
         let Some(Place::Device { path, readonly }) = volumes.places.get(&device.name) else {
@@ -247,7 +247,7 @@ fn sub_path_of(mount: &VolumeMount, environment: &Environment) -> Result<String>
     }
 }
 
-/// The container whose processes an ephemeral container is to see. Source: `targetContainerName`.
+/// Returns the ID of the container whose PID namespace an ephemeral container joins. Source: `targetContainerName`.
 async fn target_of(ctx: &Context, recipe: &Recipe<'_>) -> Result<Option<String>> {
     let all = recipe.pod.spec.iter().flat_map(|spec| spec.ephemeral_containers.iter().flatten());
     let own = all.into_iter().find(|container| container.name == recipe.container.name);
@@ -264,7 +264,7 @@ async fn target_of(ctx: &Context, recipe: &Recipe<'_>) -> Result<Option<String>>
     }
 }
 
-/// An ephemeral container as a container: the same fields but those that it must not have.
+/// Converts an ephemeral container to a `Container`, leaving out the fields that it may not set.
 pub(crate) fn from_ephemeral(source: &EphemeralContainer) -> Container {
     Container {
         args: source.args.clone(),

@@ -1,4 +1,4 @@
-//! What all parts of one kubelet share.
+//! State shared by all tasks of a kubelet.
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -45,7 +45,7 @@ pub(crate) struct Context {
 pub(crate) type Ctx = Arc<Context>;
 
 impl Context {
-    /// Folder of everything that belongs to a pod but its logs.
+    /// Returns the directory of a pod's files, other than its logs.
     pub(crate) fn pod_dir(&self, uid: &str) -> PathBuf {
         self.pods_dir().join(uid)
     }

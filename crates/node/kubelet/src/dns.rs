@@ -1,4 +1,4 @@
-//! The resolver configuration of a pod.
+//! Builds the DNS configuration of a pod.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
@@ -8,7 +8,7 @@ use coracle_cri::DnsConfig;
 use coracle_resolve::{Nameserver, ResolvConf};
 use k8s_openapi::api::core::v1::{Pod, PodDNSConfig};
 
-/// Limits of resolvers. Source: kubelet `dns` (`MaxDNSNameservers`, `MaxDNSSearchPaths`, `MaxDNSSearchListChars`).
+/// Resolver limits. Source: kubelet `dns` (`MaxDNSNameservers`, `MaxDNSSearchPaths`, `MaxDNSSearchListChars`).
 const SERVERS_MAX: usize = 3;
 const SEARCHES_MAX: usize = 32;
 const SEARCH_CHARACTERS_MAX: usize = 2048;

@@ -1,4 +1,4 @@
-//! The environment of a container.
+//! Builds the environment of a container.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -12,13 +12,13 @@ use crate::fieldpath::{self, PodFacts};
 use crate::volumes::{Place, Volumes};
 use crate::{Error, Result, env_file};
 
-/// Of a file with variables.
+/// The size limit of an env file.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
-/// Names and values; a later name wins over an earlier one.
+/// Environment variables by name.
 pub(crate) type Environment = BTreeMap<String, String>;
 
-/// Everything that is set for a container but what its image sets.
+/// Returns a container's environment, excluding the variables of its image.
 pub(crate) async fn environment(
     ctx: &Context,
     pod: &Pod,
@@ -62,7 +62,7 @@ pub(crate) async fn environment(
     Ok(own)
 }
 
-/// Of a file that another container has written, which must not lead out of its volume.
+/// Reads a `fileKeyRef`. Another container wrote the file, so its path is resolved inside the volume.
 fn of_file(volumes: &Volumes, selector: &FileKeySelector) -> Result<Option<String>> {
     let FileKeySelector { key, optional, path, volume_name } = selector;
     let Some(Place::Folder { path: folder, .. }) = volumes.places.get(volume_name) else {
@@ -82,7 +82,7 @@ fn of_file(volumes: &Volumes, selector: &FileKeySelector) -> Result<Option<Strin
     Err(Error::message(format!("environment variable key {key:?} not found in file {path:?}")))
 }
 
-/// `None` for an optional thing that is not there.
+/// Resolves `valueFrom`. Returns `None` if an optional source is missing.
 async fn referenced(
     ctx: &Context,
     pod: &Pod,
@@ -150,13 +150,13 @@ async fn secret(
     Ok(found)
 }
 
-/// Replaces `$(NAME)` where a scope knows the name; `$$` stands for one dollar.
-/// Source: `third_party/forked/golang/expansion` as documented for `EnvVar.value`.
+/// Expands `$(NAME)` from the first scope that defines it; `$$` escapes a dollar sign. Source:
+/// `third_party/forked/golang/expansion` as documented for `EnvVar.value`.
 pub(crate) fn expand(text: &str, scopes: &[&Environment]) -> String {
     expand_with(text, |name| scopes.iter().find_map(|scope| scope.get(name)).cloned()).0
 }
 
-/// Also tells the names that nothing knows.
+/// Like [`expand`], but also returns the names that are undefined.
 pub(crate) fn expand_with(text: &str, lookup: impl Fn(&str) -> Option<String>) -> (String, Vec<String>) {
     let mut out = String::with_capacity(text.len());
     let mut unknown = Vec::new();
@@ -184,7 +184,7 @@ pub(crate) fn expand_with(text: &str, lookup: impl Fn(&str) -> Option<String>) -
     (out, unknown)
 }
 
-/// Variables of services: the API server's always, those of the pod's namespace with `links`.
+/// Returns the variables of the `kubernetes` Service and, if `links` is set, of the Services in the pod's namespace.
 fn service_environment(services: &[std::sync::Arc<Service>], namespace: &str, links: bool) -> Environment {
     let mut chosen: BTreeMap<&str, &Service> = BTreeMap::new();
     for service in services {

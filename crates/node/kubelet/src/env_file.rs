@@ -1,7 +1,7 @@
-//! Files that containers write variables into for others of their pod: `NAME='value'`, the value over several lines if need
-//! be. Source: KEP-3721, kubelet `util/env`.
+//! Parses the env files of `fileKeyRef`: lines of `NAME='value'`, where a value may span lines. Source: KEP-3721,
+//! kubelet `util/env`.
 
-/// The value of a name, empty when the file has none; `None` when the file is malformed.
+/// Returns the value of `key`, which is empty if it is not set, or `None` if the file is malformed.
 pub(crate) fn value_of(file: &str, key: &str) -> Option<String> {
     let mut lines = file.lines();
     while let Some(line) = lines.next() {
@@ -14,7 +14,7 @@ pub(crate) fn value_of(file: &str, key: &str) -> Option<String> {
             return None;
         }
         if value.starts_with([' ', '\t']) {
-            // As for a shell, nothing is assigned here.
+            // As in a shell, whitespace after `=` assigns the empty string.
             if name == key {
                 return Some(String::new());
             }

@@ -1,8 +1,9 @@
-//! What a kubelet can fail with.
+//! The kubelet's error type.
 
-/// Result of a kubelet's operation.
+/// The result of a kubelet operation.
 pub type Result<T> = std::result::Result<T, Error>;
 
+/// An error of the kubelet.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error("{context}")]
@@ -17,18 +18,19 @@ pub enum Error {
     Runtime(#[from] coracle_cri::Error),
     #[error("{0}")]
     Client(#[from] coracle_client::Error),
-    /// The message is shown to users as it is.
+    /// A message that is shown to users verbatim.
     #[error("{0}")]
     Message(String),
 }
 
 impl Error {
+    /// Creates an [`Error::Message`].
     pub fn message(text: impl Into<String>) -> Self {
         Self::Message(text.into())
     }
 }
 
-/// Adds what was being done to an IO error.
+/// Adds a description of the operation to an IO error.
 pub(crate) trait IoContext<T> {
     fn context(self, text: impl FnOnce() -> String) -> Result<T>;
 }

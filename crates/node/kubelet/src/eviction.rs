@@ -1,7 +1,7 @@
-//! Looks whether the node runs short, and makes room: images first, then one pod at a time.
+//! Monitors node pressure and reclaims resources: unused images first, then one pod at a time.
 //!
-//! What is decided, `plan-pods` decides. Usage of pods is only measured when it matters: when something is short, and for
-//! pods with limits of local storage.
+//! `plan-pods` makes the decisions. Pod usage is measured only under pressure, and for pods with ephemeral storage
+//! limits.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -24,15 +24,15 @@ use crate::{Config, gc};
 
 /// Source: kubelet `evictionMonitoringPeriod`.
 const LOOK_INTERVAL: Duration = Duration::from_secs(10);
-/// Process ids that must stay free, in percent of all.
+/// The percentage of PIDs that must stay free.
 const PIDS_FREE_PERCENT_MIN: u64 = 5;
 const INODES_FREE_PERCENT_MIN: u64 = 5;
-/// How long the next one is spared after a pod was told to leave. Source: kubelet `podCleanupTimeout`.
+/// How long to wait for an evicted pod before evicting another. Source: kubelet `podCleanupTimeout`.
 const LEAVE_WAIT_MAX: Duration = Duration::from_secs(30);
 
 pub(crate) async fn run(ctx: Ctx) {
     let mut pressure = Pressure::default();
-    // Pods that have to leave and have not yet.
+    // Pods that have been evicted and are still terminating.
     let mut told: BTreeSet<String> = BTreeSet::new();
     let thresholds = thresholds(&ctx.config);
     let mut ticks = tokio::time::interval(LOOK_INTERVAL);
@@ -87,7 +87,7 @@ async fn observe(ctx: &Context) -> Observations {
     found
 }
 
-/// File systems that do not count inodes say that they have none.
+/// File systems without an inode limit report zero inodes.
 fn add_disk(found: &mut Observations, stat: info::FsStat, [bytes, inodes]: [Signal; 2]) {
     if stat.capacity > 0 {
         found.insert(bytes, Observation { available: stat.available, capacity: stat.capacity });
@@ -97,14 +97,14 @@ fn add_disk(found: &mut Observations, stat: info::FsStat, [bytes, inodes]: [Sign
     }
 }
 
-/// Pods that run, by uid.
+/// Returns the pods that hold resources, by UID.
 fn active(ctx: &Context) -> BTreeMap<String, Snapshot> {
     let mut all = ctx.workers.snapshots();
     all.retain(|uid, snapshot| snapshot.pod.is_some() && ctx.admission.holds(uid));
     all
 }
 
-/// Ends pods that use more local storage than they may. Returns whether there was one.
+/// Evicts pods that exceed their ephemeral storage limits. Returns whether any pod does.
 async fn enforce_limits(ctx: &Ctx, told: &mut BTreeSet<String>) -> bool {
     let mut any = false;
     for (uid, snapshot) in active(ctx) {
@@ -141,7 +141,7 @@ async fn relieve(ctx: &Ctx, shortage: &Shortage, thresholds: &[Threshold]) {
     }
     let candidates: Vec<Candidate<'_>> = measured.iter().map(|(_, pod, usage)| Candidate { pod, usage }).collect();
     let Some((uid, ended)) = choose(shortage, &candidates) else {
-        tracing::warn!(resource = shortage.signal.resource(), "the node is short, and no pod may leave");
+        tracing::warn!(resource = shortage.signal.resource(), "node is under pressure but no pod can be evicted");
         return;
     };
     if let Some((_, pod, _)) = measured.iter().find(|(other, ..)| *other == uid) {
@@ -149,7 +149,7 @@ async fn relieve(ctx: &Ctx, shortage: &Shortage, thresholds: &[Threshold]) {
         ctx.metrics.increment(EVICTIONS, &[("eviction_signal", signal_name(shortage.signal))]);
         let left = ctx.admission.wait_released(&uid);
         if tokio::time::timeout(LEAVE_WAIT_MAX, left).await.is_err() {
-            tracing::warn!(pod = pod.name(), "an evicted pod takes long to leave");
+            tracing::warn!(pod = pod.name(), "timed out waiting for evicted pod to terminate");
         }
     }
 }
@@ -168,11 +168,11 @@ fn signal_name(signal: Signal) -> &'static str {
 
 fn evict(ctx: &Ctx, uid: &str, pod: &Pod, ended: Ended) {
     let Some(inbox) = ctx.workers.get(uid) else { return };
-    tracing::info!(pod = pod.name(), namespace = pod.namespace(), message = ended.message, "evict a pod");
+    tracing::info!(pod = pod.name(), namespace = pod.namespace(), message = ended.message, "evicting pod");
     inbox.post(|news| news.evict = Some(ended));
 }
 
-/// What a pod uses of memory, processes and disk.
+/// Measures a pod's usage of memory, processes and disk.
 async fn measure(ctx: &Ctx, pod: &Pod, snapshot: &Snapshot) -> PodUsage {
     let mut usage = PodUsage::default();
     let logs = ctx.pod_log_dir(pod);
@@ -184,7 +184,7 @@ async fn measure(ctx: &Ctx, pod: &Pod, snapshot: &Snapshot) -> PodUsage {
         usage.inodes += stats.writable_layer.inodes_used;
         let log = disk_usage(&logs.join(&stats.name)).await;
         match usage.containers.iter_mut().find(|known| known.name == stats.name) {
-            // An earlier run of the same container: only its layer is new.
+            // An earlier run of the same container: its logs are already counted.
             Some(known) => known.disk += stats.writable_layer.used_bytes,
             None => {
                 usage.disk += log.0;

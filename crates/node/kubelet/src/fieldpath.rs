@@ -1,4 +1,4 @@
-//! The downward API: fields and resources of a pod as text.
+//! The downward API: formats the fields and resources of a pod.
 
 use coracle_api_meta::{Quantity, go_quote};
 use coracle_api_types::Object;
@@ -7,16 +7,16 @@ use k8s_openapi::api::core::v1::{Container, ObjectFieldSelector, Pod, ResourceFi
 
 use crate::{Error, Result};
 
-/// Facts that a pod's object may not carry yet.
+/// Values that may not be in the pod object yet.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct PodFacts {
     pub(crate) pod_ips: Vec<String>,
     pub(crate) host_ips: Vec<String>,
-    /// What a container may use that has no limit: all that the node gives to pods.
+    /// The node's allocatable resources, which are the default for a container without limits.
     pub(crate) allocatable: ResourceList,
 }
 
-/// Value of a field, as environment and volumes show it.
+/// Resolves a `fieldRef`.
 pub(crate) fn field(pod: &Pod, selector: &ObjectFieldSelector, facts: &PodFacts) -> Result<String> {
     let path = selector.field_path.as_str();
     let spec = pod.spec.as_ref();
@@ -48,13 +48,13 @@ fn subscript<'a>(path: &'a str, field: &str) -> Option<&'a str> {
     path.strip_prefix(field)?.strip_prefix("['")?.strip_suffix("']")
 }
 
-/// `key="value"` lines in order, values quoted as Go quotes them.
+/// Formats sorted `key="value"` lines with Go's quoting.
 fn map_lines(map: Option<&std::collections::BTreeMap<String, String>>) -> String {
     let lines = map.into_iter().flatten().map(|(key, value)| format!("{key}={}", go_quote(value)));
     lines.collect::<Vec<_>>().join("\n")
 }
 
-/// Value of a request or limit in units of the divisor, rounded up.
+/// Resolves a `resourceFieldRef` in units of its divisor, rounded up.
 pub(crate) fn resource(
     pod: &Pod,
     container: &Container,

@@ -1,4 +1,4 @@
-//! Housekeeping: log rotation, images that nobody uses, folders of pods that are gone.
+//! Periodic log rotation, and garbage collection of images and orphaned pod directories.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -11,7 +11,7 @@ use crate::{logs, volumes};
 
 /// Source: kubelet `containerLogMonitorInterval`.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
-/// Rounds of the log interval between two looks at images. Source: kubelet `ImageGCPeriod`, 5 minutes.
+/// The number of log intervals per image garbage collection. Source: kubelet `ImageGCPeriod`, 5 minutes.
 const ROUNDS_PER_IMAGE_GC: u64 = 30;
 pub(crate) async fn run(ctx: Ctx) {
     let mut ticks = tokio::time::interval(LOG_INTERVAL);
@@ -28,7 +28,7 @@ pub(crate) async fn run(ctx: Ctx) {
     }
 }
 
-/// When the disk is fuller than the high mark, removes unused images until the low mark should be met.
+/// If disk usage is above the high threshold, removes unused images until it is expected to reach the low threshold.
 async fn collect_images(ctx: &Context) {
     let Ok(usage) = ctx.images.service().image_fs_info().await else { return };
     let Ok(stat) = coracle_host::info::statfs(Path::new(&usage.mountpoint)) else { return };
@@ -44,16 +44,16 @@ async fn collect_images(ctx: &Context) {
         }
         match ctx.images.service().remove_image(&image.id).await {
             Ok(()) => to_free = to_free.saturating_sub(image.size),
-            Err(error) => tracing::warn!(%error, image = image.id, "remove an unused image"),
+            Err(error) => tracing::warn!(%error, image = image.id, "failed to remove unused image"),
         }
     }
 }
 
-/// Whatever the marks: the disk is short.
+/// Removes all unused images regardless of thresholds, to relieve disk pressure.
 pub(crate) async fn remove_unused_images(ctx: &Context) {
     for image in unused_images(ctx).await {
         if let Err(error) = ctx.images.service().remove_image(&image.id).await {
-            tracing::warn!(%error, image = image.id, "remove an unused image");
+            tracing::warn!(%error, image = image.id, "failed to remove unused image");
         }
     }
 }
@@ -75,7 +75,7 @@ async fn unused_images(ctx: &Context) -> Vec<Image> {
     images.into_iter().filter(|image| !is_used(image)).collect()
 }
 
-/// Folders that a crash left behind.
+/// Removes pod directories that a crash left behind.
 async fn collect_folders(ctx: &Context) {
     for error in ctx.config.logs.remove_where(|uid| ctx.workers.is_gone(uid)) {
         tracing::warn!(%error, "failed to remove the logs of a deleted pod");
@@ -86,7 +86,7 @@ async fn collect_folders(ctx: &Context) {
         if ctx.workers.is_gone(&uid)
             && let Err(error) = volumes::tear_down(entry.path()).await
         {
-            tracing::warn!(%error, uid, "remove the folder of a pod that is gone");
+            tracing::warn!(%error, uid, "failed to remove orphaned pod directory");
         }
     }
 }

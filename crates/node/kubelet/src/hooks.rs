@@ -1,4 +1,4 @@
-//! Lifecycle hooks of containers.
+//! Runs container lifecycle hooks.
 
 use std::time::Duration;
 
@@ -7,10 +7,10 @@ use k8s_openapi::api::core::v1::{Container, LifecycleHandler, Pod};
 use crate::context::Context;
 use crate::probes::http::{self, Target};
 
-/// How long one HTTP hook may take. Source: kubelet's hook client.
+/// The timeout of an HTTP hook. Source: kubelet's hook client.
 const HTTP_WAIT_MAX: Duration = Duration::from_secs(30);
 
-/// Runs a hook to its end; the error goes to the pod's status.
+/// Runs a hook to completion. The error is a message for the pod's status.
 pub(crate) async fn run(
     ctx: &Context,
     pod: &Pod,

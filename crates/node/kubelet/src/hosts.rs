@@ -1,14 +1,14 @@
-//! `/etc/hosts` and the name of a pod.
+//! The hostname and `/etc/hosts` of a pod.
 
 use coracle_api_types::Object;
 use k8s_openapi::api::core::v1::{HostAlias, Pod};
 
 const HEADER: &str = "# Kubernetes-managed hosts file.\n";
 const HEADER_HOST_NETWORK: &str = "# Kubernetes-managed hosts file (host network).\n";
-/// Characters of a host name that the kernel takes.
+/// The maximum length of a hostname.
 const HOSTNAME_MAX: usize = 63;
 
-/// Host name of a pod, and its domain when it has a subdomain.
+/// Returns a pod's hostname and its domain, which is empty without a subdomain.
 pub(crate) fn name_and_domain(pod: &Pod, cluster_domain: &str) -> (String, String) {
     let Some(spec) = &pod.spec else { return (pod.name().to_owned(), String::new()) };
     if let Some(name) = &spec.hostname_override {
@@ -28,7 +28,7 @@ fn truncated(name: &str) -> String {
     if name.len() <= HOSTNAME_MAX { name.to_owned() } else { name[..end].trim_end_matches(['-', '.']).to_owned() }
 }
 
-/// What the kernel's host name of the sandbox is. Source: `setHostnameAsFQDN` (KEP-1797).
+/// Returns the hostname to set in the sandbox. Source: `setHostnameAsFQDN` (KEP-1797).
 pub(crate) fn kernel_hostname(pod: &Pod, name: &str, domain: &str) -> Result<String, String> {
     let as_fqdn = pod.spec.as_ref().and_then(|spec| spec.set_hostname_as_fqdn) == Some(true);
     if !as_fqdn || domain.is_empty() {
@@ -44,7 +44,7 @@ pub(crate) fn kernel_hostname(pod: &Pod, name: &str, domain: &str) -> Result<Str
     Ok(full)
 }
 
-/// The managed file of a pod with a network of its own.
+/// Returns `/etc/hosts` for a pod with its own network namespace.
 pub(crate) fn managed(ips: &[String], name: &str, domain: &str, aliases: &[HostAlias]) -> String {
     let mut text = String::from(HEADER);
     text.push_str("127.0.0.1\tlocalhost\n");
@@ -64,7 +64,7 @@ pub(crate) fn managed(ips: &[String], name: &str, domain: &str, aliases: &[HostA
     text
 }
 
-/// The managed file of a pod of the host's network.
+/// Returns `/etc/hosts` for a `hostNetwork` pod.
 pub(crate) fn of_host(host_file: &str, aliases: &[HostAlias]) -> String {
     format!("{HEADER_HOST_NETWORK}{host_file}{}", alias_lines(aliases))
 }

@@ -1,4 +1,4 @@
-//! Stopping containers: hook, signal, patience, SIGKILL; sidecars after the others.
+//! Stops containers: preStop hook, stop signal, grace period, SIGKILL. Sidecars are stopped last.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,7 +25,7 @@ struct Victim {
     message: String,
 }
 
-/// Stops one container of a pod that goes on living. Returns when it has exited; `false`: it cannot be stopped.
+/// Stops one container of a pod that keeps running, and waits for it to exit. Returns `false` on failure.
 pub(crate) async fn kill_one(
     ctx: &Ctx,
     pod: &Arc<Pod>,
@@ -45,15 +45,15 @@ pub(crate) async fn kill_one(
     stop(ctx.clone(), pod.clone(), victim, pod_ip.to_owned(), deadline, None).await
 }
 
-/// Seconds that a pod as a whole has to end. `evicted`: how many the node leaves it, which counts for pods that are being
-/// deleted as well. Source: kubelet `calculateEffectiveGracePeriod`.
+/// Returns a pod's grace period in seconds. `evicted` is the eviction's grace period, which also shortens that of a pod
+/// being deleted. Source: kubelet `calculateEffectiveGracePeriod`.
 pub(crate) fn grace_of(pod: &Pod, evicted: Option<i64>) -> i64 {
     let spec = pod.spec.as_ref().and_then(|spec| spec.termination_grace_period_seconds);
     let given = pod.metadata.deletion_grace_period_seconds.into_iter().chain(evicted).min();
     given.or(spec).unwrap_or(30)
 }
 
-/// A pod may ask for more seconds than a clock can count; a hundred years will do.
+/// Returns the deadline for a grace period, capped at about a century so that the clock cannot overflow.
 pub(crate) fn deadline_in(seconds: i64) -> Instant {
     let seconds = u32::try_from(seconds.max(0)).unwrap_or(u32::MAX);
     Instant::now() + Duration::from_secs(seconds.into())
@@ -66,7 +66,7 @@ pub(crate) fn container_of(pod: &Pod, name: &str) -> Container {
     find_container(pod, name).cloned().or(ephemeral).unwrap_or_else(unknown)
 }
 
-/// Stops every running container of a pod, in order, then its sandboxes. The deadline may be moved meanwhile.
+/// Stops a pod's running containers in order, then its sandboxes. The deadline may change in the meantime.
 pub(crate) async fn kill_pod(
     ctx: &Ctx,
     pod: &Arc<Pod>,
@@ -103,7 +103,7 @@ pub(crate) async fn kill_pod(
     Ok(())
 }
 
-/// Returns whether it was stopped. `turn`: what has to be over before the signal is sent.
+/// Stops a container and returns whether that succeeded. The signal is not sent until `turn` is cancelled.
 async fn stop(
     ctx: Ctx,
     pod: Arc<Pod>,
@@ -118,7 +118,7 @@ async fn stop(
         let run = hooks::run(&ctx, &pod, &victim.container, &victim.id, &pod_ip, hook);
         tokio::select! {
             result = run => if let Err(error) = result {
-                tracing::debug!(error, container = victim.name, "preStop hook");
+                tracing::debug!(error, container = victim.name, "preStop hook failed");
                 ctx.warning(&pod, Some(&victim.container), "FailedPreStopHook", "PreStopHook failed");
             },
             () = passed(deadline.clone()) => {}
@@ -133,12 +133,12 @@ async fn stop(
     loop {
         let patience = patience(*deadline.borrow_and_update());
         let (runtime, id) = (ctx.runtime.clone(), victim.id.clone());
-        // A task of its own: the call must come to its end even when the deadline moves.
+        // Spawned, so that the call completes even if the deadline changes.
         let call = tokio::spawn(async move { runtime.stop_container(&id, patience).await });
         tokio::select! {
             result = call => {
                 let Ok(Err(error)) = result else { return true };
-                tracing::warn!(%error, container = victim.name, id = victim.id, "stop a container");
+                tracing::warn!(%error, container = victim.name, id = victim.id, "failed to stop container");
                 return false;
             }
             () = moved_earlier(&mut deadline, patience) => {}
@@ -151,7 +151,7 @@ fn patience(deadline: Instant) -> Duration {
     deadline.saturating_duration_since(Instant::now()).max(least)
 }
 
-/// Waits until a deadline, wherever it moves.
+/// Waits for a deadline, following changes to it.
 async fn passed(mut deadline: watch::Receiver<Instant>) {
     loop {
         let at = *deadline.borrow_and_update();

@@ -1,10 +1,10 @@
-//! The node agent: registers the node, runs the pods that are bound to it, reports what becomes of them, and serves
-//! logs, exec, attach and port-forward.
+//! The node agent. It registers the node, runs the pods bound to it, reports their status, and serves logs, exec,
+//! attach, port-forward and metrics.
 //!
-//! [`Kubelet::start`] takes a plain [`Config`] and its [`Deps`]. What to do for a pod is decided by `plan-pods`; this
-//! crate carries it out: one task per pod, woken by changes of the pod, events of the runtime, verdicts of probes and
-//! timers, never by polling. Status goes out by another task of the pod, so that a slow API server delays no
-//! container. It never knows which runtime it talks to.
+//! [`Kubelet::start`] takes a [`Config`] and its [`Deps`]. `plan-pods` decides what to do for a pod, and this crate
+//! executes it. Each pod has a worker task that is woken by pod updates, runtime events, probe results and timers, and
+//! never polls. A second task sends the pod's status, so that a slow API server delays no container. The runtime is
+//! used only through the CRI traits.
 
 mod act;
 mod admission;

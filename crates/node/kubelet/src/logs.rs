@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 pub(crate) use follow::{LogQuery, stream};
 pub(crate) use rotate::rotate_all;
 
-/// The end of a log as plain text, both streams together.
+/// Returns the end of a log as plain text, with stdout and stderr interleaved.
 pub(crate) fn tail_text(path: &Path, lines_max: usize, bytes_max: usize) -> String {
     let Ok(content) = read_end(path, 256 << 10) else { return String::new() };
     let entries: Vec<line::Entry<'_>> = content.split_inclusive(|&b| b == b'\n').filter_map(line::parse).collect();
@@ -39,7 +39,7 @@ fn read_end(path: &Path, bytes_max: u64) -> std::io::Result<Vec<u8>> {
     Ok(content)
 }
 
-/// Removes a log and what rotation made of it.
+/// Removes a log file and its rotated files.
 pub(crate) fn remove(path: &Path) {
     for file in rotated(path) {
         let _ = std::fs::remove_file(file);
@@ -47,7 +47,7 @@ pub(crate) fn remove(path: &Path) {
     let _ = std::fs::remove_file(path);
 }
 
-/// Rotated parts of a log, the oldest first: `0.log.20261120-130000`.
+/// Returns the rotated files of a log, such as `0.log.20261120-130000`, oldest first.
 pub(crate) fn rotated(path: &Path) -> Vec<PathBuf> {
     let (Some(folder), Some(name)) = (path.parent(), path.file_name().and_then(|name| name.to_str())) else {
         return Vec::new();

@@ -1,4 +1,4 @@
-//! The node itself: its object, its lease, its pods' workers.
+//! Node-level tasks: registration, status, the Lease and dispatching pods to workers.
 
 mod lease;
 mod pods;

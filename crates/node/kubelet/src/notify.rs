@@ -1,4 +1,4 @@
-//! Waits for changes of files and folders, by inotify.
+//! Waits for changes to files and directories with inotify.
 
 use std::path::Path;
 
@@ -11,18 +11,18 @@ pub(crate) use rustix::fs::inotify::WatchFlags;
 pub(crate) struct Watcher(AsyncFd<std::os::fd::OwnedFd>);
 
 impl Watcher {
-    /// `None` when the kernel gives no more of them, or a path is not there.
+    /// Returns `None` if the inotify limits are reached or a path does not exist.
     pub(crate) fn new(paths: &[(&Path, WatchFlags)]) -> Option<Self> {
         let fd = inotify::init(inotify::CreateFlags::CLOEXEC | inotify::CreateFlags::NONBLOCK).ok()?;
         for (path, what) in paths {
             inotify::add_watch(&fd, *path, *what).ok()?;
         }
-        // The replacement is unsafe; an owned descriptor stays open for as long as this does.
+        // The suggested replacement is unsafe. This is sound because the watcher owns the descriptor.
         #[allow(deprecated)]
         AsyncFd::new(fd).ok().map(Self)
     }
 
-    /// Returns after the next change, or at once when there was one since the last call.
+    /// Waits for the next change, or returns immediately if there was one since the last call.
     pub(crate) async fn changed(&self) {
         let Ok(mut guard) = self.0.readable().await else { return std::future::pending().await };
         let mut buffer = [0; 4096];

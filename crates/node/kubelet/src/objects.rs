@@ -1,6 +1,7 @@
-//! Config maps and secrets that pods of this node use, each followed by a watch of its own.
+//! Caches the ConfigMaps and Secrets that this node's pods use.
 //!
-//! One watch per object keeps the node from seeing what its pods do not use. Source: kubelet's watch-based manager.
+//! Each object has its own watch, so the node needs no access to objects that its pods do not use. Source: kubelet's
+//! watch-based manager.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -14,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 use crate::source::Workers;
 use crate::{Error, Result};
 
-/// How long a first read may take.
+/// The timeout of an informer's initial sync.
 const SYNC_WAIT_MAX: Duration = Duration::from_secs(10);
 
 pub(crate) struct ObjectCache<K> {
@@ -26,7 +27,7 @@ pub(crate) struct ObjectCache<K> {
 
 struct Entry<K> {
     informer: Informer<K>,
-    /// Uids of pods.
+    /// The UIDs of the pods that use the object.
     users: Arc<Mutex<BTreeSet<String>>>,
     stop: CancellationToken,
 }
@@ -41,7 +42,7 @@ impl<K: Object> ObjectCache<K> {
         Self { client: client.clone(), workers: workers.clone(), stop: stop.clone(), entries }
     }
 
-    /// Follows these objects, and no others, for a pod; it is woken when one changes.
+    /// Sets the objects that a pod uses. Its worker is woken when one of them changes.
     pub(crate) fn follow(&self, pod_uid: &str, namespace: &str, names: &BTreeSet<String>) {
         let mut entries = locked(&self.entries);
         for name in names {
@@ -53,7 +54,7 @@ impl<K: Object> ObjectCache<K> {
         entries.retain(|key, entry| wanted(key) || !entry.leave(pod_uid));
     }
 
-    /// The pod is gone.
+    /// Drops a pod's references.
     pub(crate) fn release(&self, pod_uid: &str) {
         locked(&self.entries).retain(|_, entry| !entry.leave(pod_uid));
     }
@@ -76,7 +77,7 @@ impl<K: Object> ObjectCache<K> {
         Entry { informer, users, stop }
     }
 
-    /// `None` when there is no such object.
+    /// Returns an object, or `None` if it does not exist.
     pub(crate) async fn get(&self, namespace: &str, name: &str) -> Result<Option<Arc<K>>> {
         let informer = {
             let entries = locked(&self.entries);
@@ -94,7 +95,7 @@ impl<K: Object> ObjectCache<K> {
 }
 
 impl<K> Entry<K> {
-    /// Returns whether nobody is left.
+    /// Removes a pod's reference. If it was the last, stops the watch and returns true.
     fn leave(&self, pod_uid: &str) -> bool {
         let mut users = locked(&self.users);
         users.remove(pod_uid);

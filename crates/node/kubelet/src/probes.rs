@@ -1,4 +1,4 @@
-//! Probes of one pod's containers: a task for each, which lives as long as its container runs.
+//! Runs the probes of a pod's containers, each in a task that lasts as long as its container runs.
 
 pub(crate) mod grpc;
 pub(crate) mod http;
@@ -19,12 +19,12 @@ use crate::env::{Environment, expand};
 use crate::source::Inbox;
 use http::Target;
 
-/// Attempts before a failed probe counts. Source: kubelet prober.
+/// Attempts at a probe that cannot be run before the error is reported. Source: kubelet prober.
 const ATTEMPTS_ON_ERROR: u32 = 3;
-/// Bytes of a probe's output that are shown.
+/// The limit on probe output in an event.
 const OUTPUT_BYTES_MAX: usize = 10 * 1024;
 
-/// Running probes by container id and kind. Dropping stops them.
+/// The running probes by container ID and type. Dropping the set stops them.
 #[derive(Default)]
 pub(crate) struct ProbeSet {
     tasks: BTreeMap<(String, ProbeKind), DropGuard>,
@@ -52,12 +52,12 @@ enum Outcome {
     Success,
     Warning(String),
     Failure(String),
-    /// The probe itself could not be made; it does not count.
+    /// The probe could not be run, so it does not count toward a threshold.
     Error(String),
 }
 
 impl ProbeSet {
-    /// Starts probes of containers that run, and stops all others. `ending`: only readiness still matters.
+    /// Starts the probes of `subjects` and stops all others. A terminating pod keeps only its readiness probes.
     pub(crate) fn adjust(
         &mut self,
         ctx: &Ctx,
@@ -139,7 +139,7 @@ impl Prober {
         }
     }
 
-    /// `None` when the result does not count.
+    /// Probes once and emits an event on failure. Returns `None` if the probe could not be run.
     async fn attempt(&self) -> Option<bool> {
         let mut outcome = self.once().await;
         for _ in 1..ATTEMPTS_ON_ERROR {
@@ -239,7 +239,7 @@ async fn http_outcome(target: &Target, limit: Duration) -> Outcome {
     }
 }
 
-/// A port as a number, or by its name among the container's ports.
+/// Resolves a port number, or the name of one of the container's ports.
 pub(crate) fn port_number(port: &IntOrString, container: &Container) -> Result<u16, String> {
     let number = match port {
         IntOrString::Int(number) => Some(*number),

@@ -1,4 +1,4 @@
-//! Sends the status of one pod to the API, and removes the pod at its end.
+//! Sends a pod's status to the API server, and deletes the pod once it has terminated.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -15,24 +15,24 @@ use crate::failures::Failures;
 const RETRY_FIRST: Duration = Duration::from_millis(100);
 const RETRY_MAX: Duration = Duration::from_secs(10);
 
-/// What the API should know.
+/// The state to write to the API server.
 #[derive(Debug, Clone, Default)]
 struct Wanted {
     status: Option<Arc<PodStatus>>,
-    /// The object as a watch brought it.
+    /// The resource version and status of the pod, as last seen by the informer.
     seen: Option<(u64, Arc<Value>)>,
-    /// All resources are freed; the object may go.
+    /// All of the pod's resources are freed, so the object can be deleted.
     delete: bool,
 }
 
 impl Wanted {
-    /// Whether nobody misses it after so many attempts. An object that has to go would stay for ever.
+    /// Returns whether to give up at this retry delay. A deletion is never abandoned, or the pod would stay forever.
     fn may_be_left(&self, retry: Duration) -> bool {
         !self.delete && retry == RETRY_MAX
     }
 }
 
-/// Hands statuses to a task of the pod. Only the latest counts.
+/// Passes statuses to a per-pod task. Only the latest one is sent.
 pub(crate) struct Reporter {
     wanted: watch::Sender<Wanted>,
     task: tokio::task::JoinHandle<()>,
@@ -52,7 +52,7 @@ impl Reporter {
         Self { wanted, task: tokio::spawn(sender.run(receiver)) }
     }
 
-    /// For a static pod: its mirror has a uid of its own, and comes and goes.
+    /// Creates a reporter for a static pod. Its mirror pod has a different UID and may be recreated.
     pub(crate) fn for_mirror(client: &Client, pod: &Pod) -> Self {
         let (wanted, receiver) = watch::channel(Wanted::default());
         let sender = Sender {
@@ -70,19 +70,19 @@ impl Reporter {
         self.wanted.send_modify(|wanted| wanted.status = Some(Arc::new(status.clone())));
     }
 
-    /// The API's view, so that what others changed in the kubelet's part is put right.
+    /// Records the pod as the API server has it, so that changes by others to the kubelet's fields are reverted.
     pub(crate) fn seen(&self, pod: &Pod) {
         let Ok(version) = pod.resource_version().parse::<u64>() else { return };
         let status = coracle_json::to_value(pod.status.clone().unwrap_or_default()).unwrap_or_default();
         self.wanted.send_modify(|wanted| wanted.seen = Some((version, Arc::new(status))));
     }
 
-    /// Removes the object once its last status is written.
+    /// Deletes the pod once its final status is written.
     pub(crate) fn delete(&self) {
         self.wanted.send_modify(|wanted| wanted.delete = true);
     }
 
-    /// Waits until everything is written and the object, if so asked, is removed; no longer than the kubelet runs.
+    /// Waits until the status is written and any requested deletion is done, or until the kubelet stops.
     pub(crate) async fn finish(self, stop: &CancellationToken) {
         let Self { wanted, mut task } = self;
         drop(wanted);
@@ -97,7 +97,7 @@ struct Sender {
     namespace: String,
     name: String,
     uid: Option<String>,
-    /// As the API has it, and the resource version of the last write.
+    /// The status in the API server, as of resource version `version`.
     known: Value,
     version: u64,
 }
@@ -118,8 +118,8 @@ impl Sender {
                     }
                 }
                 Err(error) if error.is_not_found() || error.is_conflict() => {
-                    // Gone, or another pod of this name: nothing to tell any more.
-                    tracing::debug!(pod = self.name, %error, "report a pod's status");
+                    // The pod is gone or has been replaced by one of the same name, so there is nothing to report.
+                    tracing::debug!(pod = self.name, %error, "failed to update pod status");
                     if now.delete || wanted.changed().await.is_err() {
                         return;
                     }
@@ -175,7 +175,7 @@ impl Sender {
     }
 }
 
-/// The strategic merge patch between two statuses; `None` when they are equal.
+/// Returns the strategic merge patch between two statuses, or `None` if they are equal.
 fn status_patch(old: &Value, new: &Value) -> Option<Value> {
     let (Some(old), Some(new)) = (old.as_object(), new.as_object()) else { return Some(new.clone()) };
     let mut patch = Map::new();
@@ -210,7 +210,8 @@ pub(crate) fn replacing_list(list: &Value) -> Value {
     Value::Array(std::iter::once(coracle_json::json!({"$patch": "replace"})).chain(items).collect())
 }
 
-/// Items that differ, and deletions of those that are gone. Conditions of others stay untouched.
+/// Returns the changed items of a list and directives to delete removed ones. Conditions of other owners are left
+/// alone.
 fn merged_list(old: Option<&Value>, new: &Value, key: &str) -> Value {
     let ours = |item: &&Value| match item.get("type").and_then(Value::as_str) {
         Some(kind) => coracle_plan_pods::is_kubelet_condition(kind),

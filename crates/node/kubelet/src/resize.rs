@@ -1,14 +1,14 @@
-//! Limits of a running pod as a whole. Source: KEP-1287.
+//! Resizes the cgroup of a running pod. Source: KEP-1287.
 
 use coracle_cri::LinuxContainerResources;
 use coracle_host::cgroup::{Cgroups, Limits};
 
-/// Resizing a pod takes two steps, with its containers in between.
+/// A pod's cgroup is resized in two steps, before and after its containers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Step {
-    /// Nothing gets less yet.
+    /// Raise limits without lowering any.
     Grow,
-    /// What is wanted, exactly.
+    /// Set exactly the desired limits.
     Settle,
 }
 

@@ -1,4 +1,4 @@
-//! The sandbox of a pod, as the runtime is asked for it.
+//! Builds the CRI configuration of a pod's sandbox.
 
 use std::collections::BTreeMap;
 
@@ -18,13 +18,13 @@ pub(crate) const LABEL_POD_NAMESPACE: &str = "io.kubernetes.pod.namespace";
 pub(crate) const LABEL_POD_UID: &str = "io.kubernetes.pod.uid";
 pub(crate) const LABEL_CONTAINER_NAME: &str = "io.kubernetes.container.name";
 
-/// Labels by which a restarted kubelet knows its own.
+/// Returns the labels by which a restarted kubelet finds a pod's sandboxes and containers.
 pub(crate) fn labels(pod: &Pod) -> BTreeMap<String, String> {
     let own = [(LABEL_POD_NAME, pod.name()), (LABEL_POD_NAMESPACE, pod.namespace()), (LABEL_POD_UID, pod.uid())];
     own.into_iter().map(|(key, value)| (key.to_owned(), value.to_owned())).collect()
 }
 
-/// Folder of seccomp profiles of type `Localhost`.
+/// Returns the directory of `Localhost` seccomp profiles.
 pub(crate) fn seccomp_dir(ctx: &Context) -> std::path::PathBuf {
     ctx.config.root_dir.join("seccomp")
 }
@@ -64,13 +64,13 @@ pub(crate) fn config_for(ctx: &Context, pod: &Pod, attempt: u32) -> Result<PodSa
     })
 }
 
-/// 0, which sets no limit, only where the machine does not say what it can have.
+/// Returns the pod's PID limit. It is 0, meaning unlimited, only if the host's limit is unknown.
 fn pids_max(ctx: &Context) -> i64 {
     let of_machine = || coracle_host::info::process_ids().map(|(_, max)| max / 10 * 9);
     ctx.config.pod_pids_max.or_else(of_machine).and_then(|max| i64::try_from(max).ok()).unwrap_or_default()
 }
 
-/// The pod's own users, when it asks for them. Source: `PodSpec.hostUsers`.
+/// Allocates a user namespace if the pod requests one. Source: `PodSpec.hostUsers`.
 fn users_of(ctx: &Context, pod: &Pod) -> Result<Option<UserNamespace>> {
     if pod.spec.as_ref().and_then(|spec| spec.host_users) != Some(false) {
         return Ok(None);
@@ -87,7 +87,7 @@ pub(crate) fn cgroup_parent(ctx: &Context, pod: &Pod) -> String {
     }
 }
 
-/// The kernel knows sysctls by names with dots.
+/// Returns the pod's sysctls with their names normalized to dots.
 fn sysctls(spec: &PodSpec) -> BTreeMap<String, String> {
     let listed = spec.security_context.iter().flat_map(|context| context.sysctls.iter().flatten());
     listed.map(|sysctl| (coracle_plan_pods::admission::sysctl_name(&sysctl.name), sysctl.value.clone())).collect()

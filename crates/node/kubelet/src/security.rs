@@ -1,4 +1,4 @@
-//! Security contexts of pods and containers, as the runtime takes them.
+//! Converts pod and container security contexts to their CRI form.
 
 use std::path::Path;
 use std::sync::LazyLock;
@@ -26,11 +26,11 @@ const MASKED_PATHS: [&str; 10] = [
     "/proc/scsi",
 ];
 const MASKED_MORE: [&str; 2] = ["/sys/firmware", "/sys/devices/virtual/powercap"];
-/// What it says of each processor's heat tells of the work of other pods.
+/// CPU thermal counters are a side channel on the activity of other pods.
 static THERMAL_PATHS: LazyLock<Vec<String>> = LazyLock::new(|| thermal_paths(Path::new("/sys/devices/system/cpu")));
 const READONLY_PATHS: [&str; 5] = ["/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger"];
 
-/// Namespaces that a pod shares.
+/// Returns the namespace modes of a pod.
 pub(crate) fn namespaces(spec: &PodSpec, users: Option<UserNamespace>) -> NamespaceOptions {
     let of_host = |host: Option<bool>| if host == Some(true) { NamespaceMode::Node } else { NamespaceMode::Pod };
     NamespaceOptions {
@@ -88,7 +88,8 @@ fn seccomp(profile: Option<&SeccompProfile>, profiles: &Path) -> Result<Security
     }
 }
 
-/// Context of one container: its own fields before the pod's, the image's user where neither sets one.
+/// Returns a container's effective security context. Its own fields override the pod's, and the image's user is the
+/// default.
 pub(crate) fn container_context(
     pod: &Pod,
     container: &Container,

@@ -1,4 +1,4 @@
-//! Which pods this node runs: those bound to it in the API, and those of manifest files.
+//! The registry of pod workers, and the inbox through which each receives updates.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,56 +9,56 @@ use coracle_plan_pods::RuntimePod;
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use tokio::sync::{Notify, watch};
 
-/// The pods that have a worker, by uid. Clones share it.
+/// The inboxes of all pod workers by pod UID. Clones share the same state.
 #[derive(Clone, Default)]
 pub(crate) struct Workers {
     inboxes: Arc<Mutex<HashMap<String, Arc<Inbox>>>>,
-    /// Told of every pod that comes, goes or changes.
+    /// Notified when a pod is added, removed or changed.
     changed: Arc<Notify>,
-    /// Told of every pod that goes.
+    /// Notified when a pod is removed.
     closed: Arc<Notify>,
-    /// Every pod of the API has its worker.
+    /// Set once every pod of the initial list has a worker.
     complete: Arc<AtomicBool>,
 }
 
-/// What a worker is to look at when it wakes. Several changes become one.
+/// Holds the pending updates for a worker, which are coalesced, and the state that it last published.
 #[derive(Default)]
 pub(crate) struct Inbox {
     state: Mutex<InboxState>,
     wake: Notify,
     changed: Arc<Notify>,
-    /// Counts what the worker made known.
+    /// Incremented whenever the worker publishes.
     published: watch::Sender<u64>,
 }
 
 #[derive(Default)]
 struct InboxState {
     news: News,
-    /// Latest pod and status, for readers.
+    /// The state that the worker last published.
     pod: Option<Arc<Pod>>,
     status: Option<Arc<PodStatus>>,
     runtime: Arc<RuntimePod>,
 }
 
-/// Of a probe: container id, kind, success.
+/// A probe result: container ID, probe type and success.
 pub(crate) type Verdict = (String, coracle_plan_pods::ProbeKind, bool);
 
-/// Since the worker last looked.
+/// The updates since the worker last checked.
 #[derive(Debug, Default)]
 pub(crate) struct News {
     pub(crate) pod: Option<Arc<Pod>>,
-    /// What the API shows of a static pod.
+    /// The mirror pod of a static pod.
     pub(crate) mirror: Option<Arc<Pod>>,
-    /// The object is gone from its source.
+    /// The pod was removed from its source.
     pub(crate) gone: bool,
-    /// Ids of the runtime's to ask about, found by others.
+    /// IDs of sandboxes and containers whose status to fetch.
     pub(crate) sandboxes: Vec<String>,
     pub(crate) containers: Vec<String>,
     pub(crate) verdicts: Vec<Verdict>,
-    /// Another pod has left room for a resize that waits.
+    /// Resources were freed, so a deferred resize may fit.
     pub(crate) room: bool,
     pub(crate) evict: Option<coracle_plan_pods::Ended>,
-    /// Something that the pod's volumes show has changed.
+    /// A ConfigMap or Secret that the pod uses has changed.
     pub(crate) objects: bool,
 }
 
@@ -76,12 +76,12 @@ impl Inbox {
         std::mem::take(&mut self.locked().news)
     }
 
-    /// Leaves everything else for later.
+    /// Takes only the probe results, leaving other updates pending.
     pub(crate) fn take_verdicts(&self) -> Vec<Verdict> {
         std::mem::take(&mut self.locked().news.verdicts)
     }
 
-    /// Whether the pod has to end, as far as the worker has not seen yet.
+    /// Returns whether a pending update requires the pod to terminate.
     pub(crate) fn has_end(&self) -> bool {
         let state = self.locked();
         let deleting = state.news.pod.as_ref().is_some_and(|pod| pod.is_deleting());
@@ -102,7 +102,7 @@ impl Inbox {
         self.published.send_modify(|count| *count += 1);
     }
 
-    /// Tells when the pod, its status or its containers have changed.
+    /// Subscribes to changes of the pod, its status or its containers.
     pub(crate) fn changes(&self) -> watch::Receiver<u64> {
         self.published.subscribe()
     }
@@ -113,7 +113,7 @@ impl Inbox {
     }
 }
 
-/// A pod as its worker last saw it.
+/// The state of a pod as its worker last published it.
 #[derive(Clone)]
 pub(crate) struct Snapshot {
     pub(crate) pod: Option<Arc<Pod>>,
@@ -130,7 +130,7 @@ impl Workers {
         self.locked().get(uid).cloned()
     }
 
-    /// A new inbox, unless there is one.
+    /// Creates an inbox, or returns `None` if the pod already has one.
     pub(crate) fn open(&self, uid: &str) -> Option<Arc<Inbox>> {
         let mut inboxes = self.locked();
         if inboxes.contains_key(uid) {
@@ -141,12 +141,12 @@ impl Workers {
         Some(inbox)
     }
 
-    /// The API has told of all its pods.
+    /// Records that every pod of the initial list has a worker.
     pub(crate) fn set_complete(&self) {
         self.complete.store(true, Ordering::Release);
     }
 
-    /// Whether the pod is gone for sure. Before the API has been heard, pods run that have no worker.
+    /// Returns whether the pod is certainly gone. Before the initial list, running pods may have no worker yet.
     pub(crate) fn is_gone(&self, uid: &str) -> bool {
         self.complete.load(Ordering::Acquire) && self.get(uid).is_none()
     }
@@ -157,12 +157,12 @@ impl Workers {
         self.closed.notify_one();
     }
 
-    /// Waits until some pod has gone. For one waiter.
+    /// Waits until a pod is removed. Supports only one waiter.
     pub(crate) async fn closed(&self) {
         self.closed.notified().await;
     }
 
-    /// Waits until some pod has come, gone or changed. For one waiter.
+    /// Waits until a pod is added, removed or changed. Supports only one waiter.
     pub(crate) async fn changed(&self) {
         self.changed.notified().await;
     }
@@ -180,18 +180,18 @@ impl Workers {
         }
     }
 
-    /// All pods by uid, as their workers last saw them.
+    /// Returns the snapshots of all pods by UID.
     pub(crate) fn snapshots(&self) -> BTreeMap<String, Snapshot> {
         self.locked().iter().map(|(uid, inbox)| (uid.clone(), inbox.snapshot())).collect()
     }
 
-    /// The pod of a name; with a uid only that one.
+    /// Finds a pod by name and, unless `uid` is empty, by UID.
     pub(crate) fn find(&self, namespace: &str, name: &str, uid: &str) -> Option<Snapshot> {
         let is_it = |snapshot: &Snapshot| {
             let Some(pod) = &snapshot.pod else { return false };
             pod.namespace() == namespace && pod.name() == name && (uid.is_empty() || pod.uid() == uid)
         };
-        // The one before it of the same name may not have been put away yet.
+        // An earlier pod of the same name may not have been cleaned up yet.
         let age = |snapshot: &Snapshot| {
             let meta = snapshot.pod.as_ref().map(|pod| &pod.metadata)?;
             Some((meta.deletion_timestamp.is_none(), meta.creation_timestamp.as_ref().map(|time| time.0)))

@@ -1,17 +1,18 @@
-//! What a container left to say when it ended. Source: `Container.terminationMessagePath` and `terminationMessagePolicy`.
+//! Reads termination messages. Source: `Container.terminationMessagePath` and `terminationMessagePolicy`.
 
 use coracle_cri::ContainerStatus;
 
 use crate::container::{ANNOTATION_MESSAGE_PATH, ANNOTATION_MESSAGE_POLICY};
 use crate::logs;
 
-/// Bytes of a message. Source: `MaxContainerTerminationMessageLength`.
+/// The size limit of a message. Source: `MaxContainerTerminationMessageLength`.
 const MESSAGE_BYTES_MAX: usize = 4096;
-/// Of a message that comes from the log.
+/// The limits of a message that is taken from the log.
 const LOG_LINES_MAX: usize = 80;
 const LOG_BYTES_MAX: usize = 2048;
 
-/// The content of its file; for a failed container that so wishes, the end of its log instead of an empty file.
+/// Returns the content of the termination message file. With `FallbackToLogsOnError`, a failed container with an empty
+/// file gets the end of its log.
 pub(crate) async fn last_words(status: &ContainerStatus) -> String {
     let annotation = |name: &str| status.annotations.get(name).map(String::as_str).unwrap_or_default();
     let path = annotation(ANNOTATION_MESSAGE_PATH);
@@ -33,7 +34,7 @@ pub(crate) async fn last_words(status: &ContainerStatus) -> String {
 async fn read_end(path: String) -> String {
     let read = move || -> std::io::Result<String> {
         use std::io::{Read, Seek, SeekFrom};
-        // The container may have put a pipe there, which never ends, or a device of the host.
+        // The container may have replaced the file with a FIFO, which would block, or with a device node.
         let metadata = std::fs::metadata(&path)?;
         if !metadata.is_file() {
             return Ok(String::new());
@@ -55,7 +56,7 @@ mod tests {
     #[tokio::test]
     async fn only_files_are_read() {
         assert_eq!(read_end("/dev/zero".to_owned()).await, "");
-        let folder = tempfile::tempdir().expect("folder");
+        let folder = tempfile::tempdir().expect("create directory");
         let path = folder.path().join("message");
         std::fs::write(&path, "a".repeat(MESSAGE_BYTES_MAX) + "b").expect("write");
         let read = read_end(path.to_string_lossy().into_owned()).await;

@@ -1,4 +1,4 @@
-//! Service account tokens for pods.
+//! Requests and caches service account tokens for pods.
 
 use std::collections::HashMap;
 use std::sync::Mutex;
@@ -12,9 +12,9 @@ use k8s_openapi::api::core::v1::Pod;
 
 use crate::{Error, Result};
 
-/// Seconds after which a token is renewed at the latest. Source: kubelet token manager.
+/// The maximum age of a token before it is refreshed. Source: kubelet token manager.
 const AGE_SECONDS_MAX: i64 = 24 * 3600;
-/// Seconds before a failed renewal is tried again, while the old token still works.
+/// The delay before retrying a failed refresh while the old token is still valid.
 const RETRY_SECONDS: i64 = 60;
 
 pub(crate) struct TokenCache {
@@ -42,7 +42,7 @@ impl TokenCache {
         Self { client: client.clone(), tokens: Mutex::default() }
     }
 
-    /// A token that is good for a while, and when it should be asked for again.
+    /// Returns a valid token and the time to refresh it.
     pub(crate) async fn get(&self, pod: &Pod, audience: &str, seconds: i64) -> Result<(String, Timestamp)> {
         let account = pod.spec.as_ref().and_then(|spec| spec.service_account_name.as_deref()).unwrap_or("default");
         let key =
@@ -58,7 +58,7 @@ impl TokenCache {
                 Ok((token.text, token.renew))
             }
             (Err(error), Some(old)) if now < old.expires => {
-                tracing::warn!(%error, account, "renew a service account token");
+                tracing::warn!(%error, account, "failed to refresh service account token");
                 Ok((old.text, later(now, RETRY_SECONDS)))
             }
             (Err(error), _) => Err(error),
@@ -91,7 +91,7 @@ impl TokenCache {
         let text = |path: &str| answer.pointer(path).and_then(coracle_json::Value::as_str).unwrap_or_default();
         let token = text("/status/token").to_owned();
         if token.is_empty() {
-            return Err(Error::message("failed to fetch token: the server's answer has none"));
+            return Err(Error::message("failed to fetch token: the response has no token"));
         }
         let asked = later(now, key.seconds);
         let expires = text("/status/expirationTimestamp").parse::<Timestamp>().unwrap_or(asked);

@@ -1,17 +1,17 @@
-//! Ranges of user ids for pods with `hostUsers: false`. Source: KEP-127, kubelet `userns_manager.go`.
+//! Allocates ID ranges for pods with `hostUsers: false`. Source: KEP-127, kubelet `userns_manager.go`.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 
 use coracle_cri::{IdMapping, UserNamespace};
 
-/// Ids of one pod. Source: kubelet `userNsUnitLength`.
+/// The number of IDs per pod. Source: kubelet `userNsUnitLength`.
 const LENGTH: u32 = 65536;
-/// The first range is the host's own.
+/// The first range belongs to the host.
 const SLOT_FIRST: u32 = 1;
 const SLOT_LAST: u32 = u32::MAX / LENGTH - 1;
 
-/// Which pod has which range. What pods have that were there before a restart, the runtime tells.
+/// The allocated ranges by pod UID. After a restart they are recovered from the runtime.
 #[derive(Default)]
 pub(crate) struct UserRanges {
     by_pod: Mutex<BTreeMap<String, u32>>,
@@ -22,7 +22,7 @@ impl UserRanges {
         self.by_pod.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The range of a pod, a free one when it has none yet; `None` when there is no more.
+    /// Returns a pod's range, allocating one if necessary, or `None` if all are taken.
     pub(crate) fn of(&self, uid: &str) -> Option<UserNamespace> {
         let mut by_pod = self.locked();
         let slot = match by_pod.get(uid) {
@@ -34,7 +34,7 @@ impl UserRanges {
         Some(UserNamespace { uids: mapping.clone(), gids: mapping })
     }
 
-    /// A pod that runs already has this.
+    /// Records the range of a pod that is already running.
     pub(crate) fn remember(&self, uid: &str, users: &UserNamespace) {
         if let Some(mapping) = users.uids.first() {
             self.locked().insert(uid.to_owned(), mapping.host_id / LENGTH);

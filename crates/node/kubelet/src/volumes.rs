@@ -1,4 +1,4 @@
-//! The volumes of pods: made before the first container, kept up to date, taken away after the last.
+//! Pod volumes: set up before the first container starts, kept up to date, and torn down after the last one exits.
 
 mod atomic;
 mod claims;
@@ -30,14 +30,14 @@ pub(crate) use sub_path::{check as check_sub_path, prepare as prepare_sub_path};
 
 const HOST_PATH_PLUGIN: &str = "kubernetes.io/host-path";
 
-/// Where a volume is.
+/// Where a volume's content is on the node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Place {
     Folder {
         path: PathBuf,
         readonly: bool,
     },
-    /// A block device, for containers that do without a file system.
+    /// A raw block device.
     Device {
         path: PathBuf,
         readonly: bool,
@@ -49,16 +49,16 @@ pub(crate) enum Place {
     },
 }
 
-/// The volumes of a pod by name.
+/// The volumes of a pod, by name.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Volumes {
     pub(crate) places: BTreeMap<String, Place>,
-    /// When contents age by themselves: tokens.
+    /// When a projected token must next be refreshed.
     pub(crate) refresh: Option<Timestamp>,
 }
 
 impl Volumes {
-    /// Some could be renewed; the others are tried again at `retry`, and not before.
+    /// Merges the volumes that were refreshed. Those that failed are retried at `retry`, and no earlier.
     pub(crate) fn renew_partly(&mut self, renewed: Self, retry: Timestamp) {
         self.places.extend(renewed.places);
         self.refresh = Some(retry);
@@ -83,21 +83,21 @@ pub(crate) struct MountedClaim {
     pub(crate) path: PathBuf,
 }
 
-/// A volume that could not be set up, and why.
+/// A volume that failed to be set up.
 #[derive(Debug)]
 pub(crate) struct Failure {
     pub(crate) volume: String,
     pub(crate) error: Error,
 }
 
-/// Names of config maps and secrets that a pod uses.
+/// The names of the ConfigMaps and Secrets that a pod uses.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct References {
     pub(crate) config_maps: BTreeSet<String>,
     pub(crate) secrets: BTreeSet<String>,
 }
 
-/// Makes or renews every volume that some container mounts or has as a device.
+/// Sets up or refreshes every volume that a container mounts or uses as a device.
 pub(crate) async fn set_up(ctx: &Context, pod: &Pod, facts: &PodFacts) -> (Volumes, Vec<Failure>) {
     let mut volumes = Volumes::default();
     let (mut failures, mut infos) = (Vec::new(), Vec::new());
@@ -151,7 +151,7 @@ fn unsupported(spec: &impl serde::Serialize, other_fields: &[&str]) -> Error {
     Error::message(format!("no volume plugin matched: volume type {name:?} is not supported"))
 }
 
-/// Names of the volumes that containers mount, and of those that they have as devices.
+/// Returns the names in all `volumeMounts`, and those in all `volumeDevices`.
 fn used_names(pod: &Pod) -> (BTreeSet<&str>, BTreeSet<&str>) {
     let (mut mounted, mut devices) = (BTreeSet::new(), BTreeSet::new());
     let Some(spec) = &pod.spec else { return (mounted, devices) };
@@ -216,7 +216,7 @@ async fn set_up_one(
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
     match tokio::task::spawn_blocking(work).await {
         Ok(result) => result,
-        Err(error) => Err(Error::message(format!("volume work was interrupted: {error}"))),
+        Err(error) => Err(Error::message(format!("volume operation was interrupted: {error}"))),
     }
 }
 
@@ -229,14 +229,15 @@ fn folder_of(ctx: &Context, pod: &Pod, plugin: &str, name: &str) -> PathBuf {
     ctx.pod_dir(pod.uid()).join("volumes").join(plugin).join(name)
 }
 
-/// Open to all, as upstream's: containers have it read-only. Rights that the pod's group has got stay.
+/// Creates a directory with mode 0777, as upstream does; containers mount it read-only. Keeps the bits set for
+/// `fsGroup`.
 fn make_folder(path: &Path) -> Result<()> {
     std::fs::create_dir_all(path).context(|| format!("create {}", path.display()))?;
-    let metadata = std::fs::metadata(path).context(|| format!("look at {}", path.display()))?;
+    let metadata = std::fs::metadata(path).context(|| format!("stat {}", path.display()))?;
     if metadata.mode() & 0o777 == 0o777 { Ok(()) } else { set_mode(path, 0o777) }
 }
 
-/// Puts an empty folder into memory. What has files already stays where it is: containers may see it.
+/// Mounts a tmpfs on an empty directory. One that has files is left on disk, because containers may be using it.
 fn keep_in_memory(path: &Path) -> Result<()> {
     let mut entries = std::fs::read_dir(path).context(|| format!("read {}", path.display()))?;
     if entries.next().is_none() && !coracle_host::mount::is_mountpoint(path)? {
@@ -250,7 +251,7 @@ fn set_mode(path: &Path, mode: u32) -> Result<()> {
         .context(|| format!("set the mode of {}", path.display()))
 }
 
-/// Takes away the volumes of a pod that has ended. What its containers said at last is read again after a restart.
+/// Tears down the volumes of a terminated pod. Termination messages are kept, because a restarted kubelet rereads them.
 pub(crate) async fn tear_down_volumes(pod_dir: &Path) -> Result<()> {
     for folder in ["volume-subpaths", "volumes"] {
         tear_down(pod_dir.join(folder)).await?;
@@ -258,7 +259,7 @@ pub(crate) async fn tear_down_volumes(pod_dir: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Takes away everything of a pod: mounts first, then files. Nothing is removed below a mount that stays.
+/// Unmounts everything below a pod's directory, then removes it. Nothing is removed if an unmount fails.
 pub(crate) async fn tear_down(pod_dir: PathBuf) -> Result<()> {
     blocking(move || {
         if !pod_dir.exists() {
@@ -273,7 +274,7 @@ pub(crate) async fn tear_down(pod_dir: PathBuf) -> Result<()> {
     .await
 }
 
-/// What a pod's volumes and environment read from the API.
+/// Returns the ConfigMaps and Secrets that a pod's volumes, environment and image pulls refer to.
 pub(crate) fn references(pod: &Pod) -> References {
     let mut found = References::default();
     let Some(spec) = &pod.spec else { return found };
@@ -313,22 +314,22 @@ mod tests {
 
     #[tokio::test]
     async fn last_words_outlive_volumes() {
-        let folder = tempfile::tempdir().expect("folder");
+        let folder = tempfile::tempdir().expect("create directory");
         for name in ["volumes/a", "volume-subpaths/a", "containers/c"] {
-            std::fs::create_dir_all(folder.path().join(name)).expect("folder");
+            std::fs::create_dir_all(folder.path().join(name)).expect("create directory");
         }
-        tear_down_volumes(folder.path()).await.expect("taken down");
+        tear_down_volumes(folder.path()).await.expect("tear down");
         let left = std::fs::read_dir(folder.path()).expect("list").flatten().map(|entry| entry.file_name());
         assert_eq!(left.collect::<Vec<_>>(), ["containers"]);
     }
 
     #[test]
     fn folders_are_open_and_keep_the_rights_of_the_group() {
-        let folder = tempfile::tempdir().expect("folder");
+        let folder = tempfile::tempdir().expect("create directory");
         let path = folder.path().join("a");
         let made = || {
-            make_folder(&path).expect("made");
-            path.metadata().expect("there").mode() & 0o7777
+            make_folder(&path).expect("create");
+            path.metadata().expect("stat").mode() & 0o7777
         };
         assert_eq!(made(), 0o777);
         set_mode(&path, 0o2777).expect("mode");
@@ -354,7 +355,7 @@ mod tests {
         assert_eq!(used_names(&pod), (BTreeSet::from(["m"]), BTreeSet::from(["d"])));
     }
 
-    /// A token that is due would have its pod looked at without a pause while another volume fails.
+    /// Otherwise an overdue token would make the worker spin while another volume keeps failing.
     #[test]
     fn what_failed_is_not_due_at_once() {
         let at = |second| Timestamp::from_second(second).expect("time");

@@ -1,4 +1,4 @@
-//! The task of one pod: from its first sight to the removal of its last file.
+//! The pod worker: one task that manages a pod from its first update to the removal of its files.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -29,21 +29,21 @@ use crate::source::{Inbox, News, Verdict};
 use crate::volumes::{self, Volumes};
 use crate::{kill, termination};
 
-/// First and longest delay between attempts to set up volumes. Source: upstream's `goroutinemap` backoff.
+/// The initial and maximum delay between attempts to set up volumes. Source: upstream's `goroutinemap` backoff.
 const VOLUME_BACKOFF: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(122));
-/// Delay after a failed sandbox or container. Source: kubelet `backOffPeriod`.
+/// The delay after a sandbox or container fails to start. Source: kubelet `backOffPeriod`.
 const RETRY_SECONDS: i64 = 10;
-/// Plans carried out in a row before the pod yields to others.
+/// The limit of plans executed in one sync.
 const PLANS_IN_A_ROW_MAX: usize = 32;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stage {
     Living,
-    /// Nothing runs any more; files may still be there.
+    /// All containers have stopped; files may remain.
     Ended,
 }
 
-/// What to wait for.
+/// The outcome of a sync: when to sync again at the latest, or that the pod is gone.
 enum Next {
     At(Option<Timestamp>),
     Done,
@@ -52,9 +52,9 @@ enum Next {
 pub(crate) struct Worker {
     pub(crate) ctx: Ctx,
     pub(crate) inbox: Arc<Inbox>,
-    /// With the resources that the node granted.
+    /// The pod with its allocated resources.
     pub(crate) pod: Arc<Pod>,
-    /// As the API has it, with the resources that it asks for.
+    /// The pod as it is in the API, with its desired resources.
     asked: Arc<Pod>,
     pub(crate) resize: Resize,
     pub(crate) runtime: RuntimePod,
@@ -74,22 +74,22 @@ pub(crate) struct Worker {
     reporter: Option<Reporter>,
     stage: Stage,
     ended: Option<Ended>,
-    /// The node did not take the pod.
+    /// The pod failed admission.
     rejected: bool,
     gone: bool,
     volumes_stale: bool,
     volume_backoff: Backoff,
     last_words: BTreeMap<String, ContainerStatus>,
-    /// After a failure: nothing is tried before, unless something changes.
+    /// After a failure, nothing is retried before this time unless something changes.
     retry_at: Option<Timestamp>,
     /// When the worker got the pod, until the pod leaves the Pending phase.
     pending_since: Option<Instant>,
-    /// Ends of delays that have been told of, by container.
+    /// The end of the last back-off that an event was emitted for, by container name.
     pub(crate) told_holds: BTreeMap<String, Timestamp>,
 }
 
 impl Worker {
-    /// `reporter`: `None` for pods that the API does not know.
+    /// `reporter` is `None` for a pod that is not in the API.
     pub(crate) fn new(ctx: Ctx, inbox: Arc<Inbox>, pod: Arc<Pod>, reporter: Option<Reporter>) -> Self {
         let status = pod.status.clone().unwrap_or_default();
         let pending_since = matches!(status.phase.as_deref(), None | Some("Pending")).then(Instant::now);
@@ -127,7 +127,7 @@ impl Worker {
         }
     }
 
-    /// Instead of running: the pod fails at once.
+    /// Fails the pod without running it.
     pub(crate) fn reject(&mut self, rejection: Rejection) {
         let Rejection { reason, message } = rejection;
         self.ctx.warning(&self.pod, None, &reason, &message);
@@ -137,7 +137,7 @@ impl Worker {
         self.publish();
     }
 
-    /// After a restart: a pod that failed without having had a container was turned down.
+    /// Restores a rejection after a kubelet restart. A failed pod without container statuses was rejected at admission.
     pub(crate) fn stay_rejected(&mut self) {
         let PodStatus { reason, message, container_statuses, init_container_statuses, .. } = &self.status;
         if let (Some(reason), None, None) = (reason, container_statuses, init_container_statuses) {
@@ -153,7 +153,7 @@ impl Worker {
         let uid = self.pod.uid().to_owned();
         let stop = self.ctx.stop.clone();
         self.ctx.metrics.add_pod(&uid);
-        // Containers outlive the kubelet: stopping means to let go.
+        // Containers keep running when the kubelet stops.
         let _ = stop.run_until_cancelled(self.live_and_die()).await;
         if stop.is_cancelled() {
             return;
@@ -164,7 +164,7 @@ impl Worker {
         self.ctx.admission.release(&uid);
         self.ctx.users.release(&uid);
         self.ctx.metrics.remove_pod(&uid);
-        // Last: a static pod whose file is back begins again with this uid.
+        // This comes last, because a static pod whose manifest reappears is restarted with the same UID.
         self.ctx.workers.close(&uid);
         if let Some(reporter) = self.reporter.take() {
             if self.pod.is_deleting() && !self.gone {
@@ -188,7 +188,7 @@ impl Worker {
             let wake = match next {
                 Ok(Next::Done) => return,
                 Ok(Next::At(wake)) => wake,
-                // The end is in the inbox.
+                // The inbox holds the reason to terminate.
                 Err(Interrupted) => continue,
             };
             tokio::select! {
@@ -226,7 +226,7 @@ impl Worker {
         self.take_verdicts(verdicts);
         if let Some(ended) = evict {
             match &mut self.ended {
-                // It ends already, and has to hurry now.
+                // It is already terminating, so only shorten the grace period.
                 Some(known) => known.grace_seconds = known.grace_seconds.into_iter().chain(ended.grace_seconds).min(),
                 None => {
                     self.ctx.warning(&self.pod, None, &ended.reason, &ended.message);
@@ -239,12 +239,12 @@ impl Worker {
         }
     }
 
-    /// Returns whether they say anything new.
+    /// Records probe results and returns whether any changed.
     fn take_verdicts(&mut self, verdicts: Vec<Verdict>) -> bool {
         verdicts.into_iter().fold(false, |new, (id, kind, success)| self.probes.set(&id, kind, success) | new)
     }
 
-    /// Takes what the node grants of the resources that the pod asks for.
+    /// Requests an allocation for the pod's desired resources, and updates the resize state.
     fn take_resources(&mut self) {
         if self.stage == Stage::Ended || self.asked.is_deleting() {
             self.pod = self.asked.clone();
@@ -272,7 +272,7 @@ impl Worker {
         }
     }
 
-    /// What was granted is in force.
+    /// Completes the resize once the allocated resources are actuated.
     fn check_resize(&mut self) {
         let done = self.resize.in_progress.is_some() && !self.with_view(is_in_progress);
         if let Some(progress) = self.resize.in_progress.take_if(|_| done) {
@@ -281,7 +281,7 @@ impl Worker {
         }
     }
 
-    /// It could not be brought about, and why. Told once for each reason.
+    /// Records a resize error, and emits an event unless it is the same as the last one.
     pub(crate) fn resize_failed(&mut self, error: String) {
         let (generation, since) = (self.pod.metadata.generation, Timestamp::now());
         let progress = self.resize.in_progress.get_or_insert(InProgress { generation, since, error: None });
@@ -316,7 +316,8 @@ impl Worker {
         Ok(Next::At(None))
     }
 
-    /// Source: `PodSpec.activeDeadlineSeconds`.
+    /// Terminates the pod if its deadline has passed, and otherwise returns the deadline. Source:
+    /// `PodSpec.activeDeadlineSeconds`.
     fn check_deadline(&mut self) -> Option<Timestamp> {
         let seconds = self.pod.spec.as_ref()?.active_deadline_seconds?;
         let start = self.status.start_time.as_ref()?.0;
@@ -333,7 +334,7 @@ impl Worker {
         None
     }
 
-    /// One round for a pod that is to run. Returns when it has to be looked at again by itself.
+    /// Syncs a pod that should be running. Returns when to sync again if no event arrives.
     async fn live(&mut self) -> Result<Option<Timestamp>, Interrupted> {
         if let Err(wake) = self.ensure_volumes().await? {
             return Ok(Some(wake));
@@ -364,14 +365,14 @@ impl Worker {
                 break;
             }
             if self.must_end() || matches!(self.status.phase.as_deref(), Some("Succeeded" | "Failed")) {
-                // The next step sees to it.
+                // The next sync terminates the pod.
                 return Ok(Some(Timestamp::now()));
             }
         }
         Ok(earliest(retry, self.volumes.refresh))
     }
 
-    /// Makes volumes, and renews them when something they show has changed. `Err`: when to try again.
+    /// Sets up volumes, and refreshes them when their sources change. The inner error is the time to retry.
     async fn ensure_volumes(&mut self) -> Result<Result<(), Timestamp>, Interrupted> {
         let now = Timestamp::now();
         let due = self.volumes.refresh.is_some_and(|refresh| refresh <= now);
@@ -400,12 +401,12 @@ impl Worker {
             self.volumes_stale = true;
             return Ok(Err(wake));
         }
-        // Containers that run already do not stop for it.
+        // A failed refresh does not stop running containers.
         self.volumes.renew_partly(made, wake);
         Ok(Ok(()))
     }
 
-    /// Runs something that a pod which has to end does not wait for, nor those who ask whether its containers are ready.
+    /// Awaits `work` unless the pod must terminate first. Probe results are still published in the meantime.
     pub(crate) async fn unless_ending<T>(&mut self, work: impl Future<Output = T>) -> Result<T, Interrupted> {
         tokio::pin!(work);
         let mut woken = false;
@@ -424,14 +425,14 @@ impl Worker {
                 }
             }
         };
-        // What woke us is still in the inbox, for the main loop to see.
+        // The wakeup was consumed here, so repeat it for the main loop.
         if woken {
             self.inbox.post(|_| {});
         }
         result
     }
 
-    /// Stops everything in order; status is told meanwhile, and a shorter grace is heeded.
+    /// Stops all containers in order. In the meantime it reports status and honors a shortened grace period.
     async fn end(&mut self) {
         let seconds = self.grace();
         let (sender, deadline) = watch::channel(kill::deadline_in(seconds));
@@ -467,51 +468,52 @@ impl Worker {
         self.publish();
         self.ctx.metrics.set_volumes(self.pod.uid(), Vec::new());
         if let Err(error) = volumes::tear_down_volumes(&self.ctx.pod_dir(self.pod.uid())).await {
-            tracing::warn!(%error, pod = self.pod.name(), "take down volumes");
+            tracing::warn!(%error, pod = self.pod.name(), "failed to tear down volumes");
         }
     }
 
     fn grace(&self) -> i64 {
         let asked = kill::grace_of(&self.pod, self.ended.as_ref().and_then(|ended| ended.grace_seconds));
-        // An object that is gone before its containers was removed by force, whatever grace it had until then.
+        // A pod that left the API before its containers stopped was force-deleted, so its grace period does not apply.
         let is_static = self.pod.annotation("kubernetes.io/config.source").is_some_and(|source| source != "api");
         let forced = self.gone && !is_static;
         if forced { MINIMUM_GRACE_SECONDS } else { asked }
     }
 
-    /// The pod's object goes: so does everything of it on this node.
+    /// Removes the containers, sandboxes, volumes and logs of a deleted pod.
     async fn clean_up(&mut self) {
         for container in &self.runtime.containers {
             if let Err(error) = self.ctx.runtime.remove_container(&container.id).await {
-                tracing::warn!(%error, id = container.id, "remove a container");
+                tracing::warn!(%error, id = container.id, "failed to remove container");
             }
         }
         for sandbox in &self.runtime.sandboxes {
             if let Err(error) = self.ctx.runtime.remove_pod_sandbox(&sandbox.id).await {
-                tracing::warn!(%error, id = sandbox.id, "remove a sandbox");
+                tracing::warn!(%error, id = sandbox.id, "failed to remove sandbox");
             }
         }
         if let Err(error) = volumes::tear_down(self.ctx.pod_dir(self.pod.uid())).await {
-            tracing::warn!(%error, pod = self.pod.name(), "take down volumes");
+            tracing::warn!(%error, pod = self.pod.name(), "failed to tear down volumes");
         }
         if let Err(error) = self.ctx.config.logs.remove_pod(&self.pod) {
-            tracing::warn!(%error, pod = self.pod.name(), "remove logs");
+            tracing::warn!(%error, pod = self.pod.name(), "failed to remove pod logs");
         }
     }
 
-    /// Stops everything while the pod may live on, for a new sandbox or because nothing is left to run.
+    /// Stops all containers and sandboxes without terminating the worker: before a new sandbox, or when nothing is left
+    /// to run.
     pub(crate) fn kill_everything(&self) -> impl Future<Output = ()> + use<> {
         let (ctx, pod, runtime, pod_ip) = (self.ctx.clone(), self.pod.clone(), self.runtime.clone(), self.pod_ip());
         async move {
             let seconds = coracle_plan_pods::grace_seconds(&pod, None, coracle_plan_pods::KillReason::Other);
             let (_sender, deadline) = watch::channel(kill::deadline_in(seconds));
             if let Err(error) = kill::kill_pod(&ctx, &pod, &runtime, &pod_ip, deadline).await {
-                tracing::warn!(%error, pod = pod.name(), "stop a pod");
+                tracing::warn!(%error, pod = pod.name(), "failed to stop pod");
             }
         }
     }
 
-    /// Asks the runtime for everything known of the pod.
+    /// Refreshes the statuses of the pod's sandboxes and containers from the runtime.
     pub(crate) async fn gather(&mut self) {
         let mut found = RuntimePod::default();
         let mut sandboxes = Vec::new();
@@ -520,7 +522,7 @@ impl Worker {
                 Ok(status) => found.sandboxes.push(status),
                 Err(coracle_cri::Error::NotFound(_)) => continue,
                 Err(error) => {
-                    tracing::warn!(%error, id, "ask for a sandbox");
+                    tracing::warn!(%error, id, "failed to get sandbox status");
                     found.sandboxes.extend(self.runtime.sandboxes.iter().find(|sandbox| sandbox.id == id).cloned());
                 }
             }
@@ -533,7 +535,7 @@ impl Worker {
                 Ok(status) => found.containers.push(status),
                 Err(coracle_cri::Error::NotFound(_)) => continue,
                 Err(error) => {
-                    tracing::warn!(%error, id, "ask for a container");
+                    tracing::warn!(%error, id, "failed to get container status");
                     found.containers.extend(self.runtime.containers.iter().find(|other| other.id == id).cloned());
                 }
             }
@@ -547,7 +549,8 @@ impl Worker {
         self.log_links.sync(&self.ctx.config.logs, &self.pod, &self.runtime.containers);
     }
 
-    /// An exited container does not change any more, so its last words are read once.
+    /// Returns a container's status. That of an exited container is cached, so its termination message is read only
+    /// once.
     async fn container_status(&mut self, id: &str) -> coracle_cri::Result<ContainerStatus> {
         let mut status = self.ctx.runtime.container_status(id).await?;
         if status.state != ContainerState::Exited {
@@ -569,7 +572,7 @@ impl Worker {
         self.probes.retain(|id| known.iter().any(|other| other == id));
     }
 
-    /// Of each container's dead, only the last is kept beside the present one.
+    /// Removes exited containers, keeping the two newest of each name.
     async fn collect_dead(&mut self) {
         let mut seen: BTreeMap<String, usize> = BTreeMap::new();
         let mut surplus = Vec::new();
@@ -582,7 +585,7 @@ impl Worker {
         }
         for (id, log_path) in surplus {
             if let Err(error) = self.ctx.runtime.remove_container(&id).await {
-                tracing::warn!(%error, id, "remove a dead container");
+                tracing::warn!(%error, id, "failed to remove dead container");
                 continue;
             }
             crate::logs::remove(std::path::Path::new(&log_path));
@@ -604,7 +607,7 @@ impl Worker {
         })
     }
 
-    /// Computes the status, hands it to the reporter, and lets probes follow it.
+    /// Computes the pod's status, passes it to the reporter, and starts or stops probes to match.
     pub(crate) fn publish(&mut self) {
         let terminal = self.stage == Stage::Ended;
         self.check_resize();
@@ -613,7 +616,7 @@ impl Worker {
             ended => self.with_view(|view| pod_status(view, &self.status, terminal, ended.as_ref())),
         };
         if matches!(status.phase.as_deref(), Some("Succeeded" | "Failed")) {
-            // Before anybody can hear of it and send another pod.
+            // Release before reporting, because the scheduler may then bind another pod.
             self.ctx.admission.release(self.asked.uid());
         }
         if let Some(since) = self.pending_since.take_if(|_| status.phase.as_deref() == Some("Running")) {
@@ -686,7 +689,7 @@ impl Worker {
         Ok(class.handler)
     }
 
-    /// A stand-in for a pod that only the runtime knows: enough to end it.
+    /// Builds a placeholder for a pod that exists only in the runtime, sufficient to terminate it.
     pub(crate) fn orphan(namespace: &str, name: &str, uid: &str, containers: Vec<Container>) -> Arc<Pod> {
         let mut pod = Pod::default();
         pod.metadata.name = Some(name.to_owned());

@@ -1,8 +1,8 @@
-//! Whether the node takes a pod that is bound to it.
+//! Kubelet admission: decides whether the node accepts a pod that is bound to it.
 //!
-//! The scheduler asks the same before it binds; pods that were bound by hand, by another scheduler or by a file are only
-//! asked here. Reasons and messages are upstream's. Source: kubelet `lifecycle/predicate.go`, `sysctl/allowlist.go`,
-//! `eviction_manager.go` (`Admit`).
+//! The scheduler makes the same checks before binding. Pods bound manually or by another scheduler, and static pods,
+//! are checked only here. Reasons and messages match upstream's. Source: kubelet `lifecycle/predicate.go`,
+//! `sysctl/allowlist.go`, `eviction_manager.go` (`Admit`).
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -16,11 +16,11 @@ use crate::is_sidecar;
 use crate::qos::{QosClass, qos_class};
 use crate::resources::{ResourceList, pod_requests};
 
-/// Pods of at least this priority run whatever the node is short of. Source: `SystemCriticalPriority`.
+/// Pods with at least this priority are admitted despite node pressure. Source: `SystemCriticalPriority`.
 const SYSTEM_CRITICAL_PRIORITY: i32 = 2_000_000_000;
 const MEMORY_PRESSURE_TAINT: &str = "node.kubernetes.io/memory-pressure";
 
-/// Sysctls that belong to a pod alone, and the namespace they live in. Source: kubelet `safe_sysctls.go`.
+/// Sysctls that affect only one pod, with the namespace that isolates each. Source: kubelet `safe_sysctls.go`.
 const SAFE_SYSCTLS: [(&str, SysctlNamespace); 12] = [
     ("kernel.shm_rmid_forced", SysctlNamespace::Ipc),
     ("net.ipv4.ip_local_port_range", SysctlNamespace::Net),
@@ -42,31 +42,31 @@ enum SysctlNamespace {
     Net,
 }
 
-/// Why a pod is not taken.
+/// Why a pod was not admitted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rejection {
     pub reason: String,
     pub message: String,
 }
 
-/// What the node has and who is on it already.
+/// The node and the pods that it has already admitted.
 #[derive(Debug, Clone, Copy)]
 pub struct Room<'a> {
     pub node: &'a Node,
-    /// The other pods that hold resources, with what they were granted.
+    /// The other pods that hold resources, with their allocations.
     pub others: &'a [&'a Pod],
-    /// Conditions that are true: `MemoryPressure`, `DiskPressure`, `PIDPressure`.
+    /// The pressure conditions that are true: `MemoryPressure`, `DiskPressure`, `PIDPressure`.
     pub pressure: &'a [&'a str],
-    /// Where the node itself answers over TCP.
+    /// TCP addresses on which the node's own components listen.
     pub host_sockets: &'a [SocketAddr],
     /// Whether the node's kernel enforces AppArmor.
     pub apparmor: bool,
 }
 
-/// Decides in upstream's order; the first reason counts.
+/// Runs the admission checks in upstream's order.
 ///
 /// # Errors
-/// The pod's way to fail.
+/// The reason and message of the first check that fails.
 pub fn admit(pod: &Pod, room: &Room<'_>) -> Result<(), Rejection> {
     let default = PodSpec::default();
     let spec = pod.spec.as_ref().unwrap_or(&default);
@@ -101,13 +101,13 @@ fn predicate(name: &str, description: &str) -> Rejection {
     rejection(name, format!("Predicate {name} failed: {description}"))
 }
 
-/// Whether the pod comes from a file rather than from the API.
+/// Returns whether the pod comes from a static manifest rather than the API.
 #[must_use]
 pub fn is_static(pod: &Pod) -> bool {
     pod.annotation("kubernetes.io/config.source").is_some_and(|source| source != "api")
 }
 
-/// Whether the node needs the pod more than its own comfort. Source: kubelet `IsCriticalPod`.
+/// Returns whether the pod is critical, which exempts it from node pressure. Source: kubelet `IsCriticalPod`.
 #[must_use]
 pub fn is_critical(pod: &Pod) -> bool {
     let priority = pod.spec.as_ref().and_then(|spec| spec.priority);
@@ -116,9 +116,8 @@ pub fn is_critical(pod: &Pod) -> bool {
         || priority.is_some_and(|priority| priority >= SYSTEM_CRITICAL_PRIORITY)
 }
 
-/// The pods that leave so that one that the node needs has room: those of the least class first, and of those the ones
-/// that free the most. `None`: it lacks something else, or all of them would not be enough.
-/// Source: kubelet `preemption/preemption.go`.
+/// Returns the UIDs of the pods to preempt so that a critical pod fits: lowest QoS class first, then those that free
+/// the most. Returns `None` if preemption would not get the pod admitted. Source: kubelet `preemption/preemption.go`.
 #[must_use]
 pub fn make_room(pod: &Pod, room: &Room<'_>) -> Option<Vec<String>> {
     if !is_critical(pod) {
@@ -189,7 +188,7 @@ fn check_sysctls(spec: &PodSpec) -> Result<(), Rejection> {
     Ok(())
 }
 
-/// A name whose first separator is a slash is written with slashes throughout; dots then belong to its parts.
+/// Normalizes a sysctl name to dots. If its first separator is a slash, slashes and dots are swapped.
 #[must_use]
 pub fn sysctl_name(name: &str) -> String {
     if name.find(['.', '/']).is_none_or(|at| name[at..].starts_with('.')) {
@@ -240,7 +239,7 @@ pub fn apparmor_profile(pod: &Pod, container: &Container) -> Option<AppArmorProf
     own.or_else(of_annotation).or_else(of_pod)
 }
 
-/// Thousandths of a CPU, whole units of everything else.
+/// Millicores for CPU, and whole units for other resources.
 type Amounts = BTreeMap<String, i64>;
 
 fn amounts(list: &ResourceList) -> Amounts {
@@ -268,7 +267,7 @@ fn check_resources(pod: &Pod, room: &Room<'_>) -> Result<(), Rejection> {
     let rest = wanted.keys().map(String::as_str).filter(|name| !first.contains(name));
     for name in first.into_iter().chain(rest) {
         let amount = wanted.get(name).copied().unwrap_or(0);
-        // Resources that the node does not know are counted by others, for the whole cluster.
+        // Extended resources that the node does not advertise are managed at cluster level.
         let foreign = name.contains('/') && !capacity.contains_key(name);
         let used = used.get(name).copied().unwrap_or(0);
         if amount > 0 && !foreign && amount > has(name) - used {
@@ -355,7 +354,7 @@ mod tests {
         let host_sockets = [([127, 0, 0, 1], 6443), ([0, 0, 0, 0], 10256)].map(SocketAddr::from);
         let room = Room { node: &node, others: &others, pressure, host_sockets: &host_sockets, apparmor: false };
         let text = match admit(&pod("p", &tolerant(spec.clone())), &room) {
-            Ok(()) => "taken".to_owned(),
+            Ok(()) => "admitted".to_owned(),
             Err(Rejection { reason, message }) => format!("{reason}: {message}"),
         };
         want.assert_eq(&text);
@@ -363,7 +362,7 @@ mod tests {
 
     #[test]
     fn resources_and_pods_are_counted() {
-        check(&requests("500m", "924Mi"), &[], expect!["taken"]);
+        check(&requests("500m", "924Mi"), &[], expect!["admitted"]);
         check(
             &requests("501m", "1Mi"),
             &[],
@@ -384,7 +383,7 @@ mod tests {
                 "OutOfexample.com/a: Node didn't have enough resource: example.com/a, requested: 2, used: 0, capacity: 1"
             ],
         );
-        check(&extended("example.com/b", "2"), &[], expect!["taken"]);
+        check(&extended("example.com/b", "2"), &[], expect!["admitted"]);
         let node = Node::from_value(&json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "n1"},
             "status": {"allocatable": {"pods": "0"}}}))
         .expect("node");
@@ -404,7 +403,7 @@ mod tests {
             &[],
             expect!["NodeAffinity: Predicate NodeAffinity failed: node(s) didn't match Pod's node affinity/selector"],
         );
-        check(&with("nodeSelector", json!({"disk": "ssd"})), &[], expect!["taken"]);
+        check(&with("nodeSelector", json!({"disk": "ssd"})), &[], expect!["admitted"]);
         check(
             &with("nodeName", json!("n2")),
             &[],
@@ -433,8 +432,8 @@ mod tests {
                 "NodePorts: Predicate NodePorts failed: node(s) didn't have free ports for the requested pod ports"
             ],
         );
-        check(&port(json!({"containerPort": 1, "hostPort": 80, "protocol": "UDP"})), &[], expect!["taken"]);
-        check(&port(json!({"containerPort": 1, "hostPort": 81, "hostIP": "10.0.0.2"})), &[], expect!["taken"]);
+        check(&port(json!({"containerPort": 1, "hostPort": 80, "protocol": "UDP"})), &[], expect!["admitted"]);
+        check(&port(json!({"containerPort": 1, "hostPort": 81, "hostIP": "10.0.0.2"})), &[], expect!["admitted"]);
         for of_host in [
             json!({"containerPort": 1, "hostPort": 6443}),
             json!({"containerPort": 1, "hostPort": 6443, "hostIP": "127.0.0.1"}),
@@ -448,8 +447,8 @@ mod tests {
                 ],
             );
         }
-        check(&port(json!({"containerPort": 1, "hostPort": 6443, "hostIP": "10.0.0.2"})), &[], expect!["taken"]);
-        check(&port(json!({"containerPort": 1, "hostPort": 6443, "protocol": "UDP"})), &[], expect!["taken"]);
+        check(&port(json!({"containerPort": 1, "hostPort": 6443, "hostIP": "10.0.0.2"})), &[], expect!["admitted"]);
+        check(&port(json!({"containerPort": 1, "hostPort": 6443, "protocol": "UDP"})), &[], expect!["admitted"]);
     }
 
     #[test]
@@ -458,8 +457,8 @@ mod tests {
             json!({"containers": [{"name": "c"}], "hostNetwork": host, "hostIPC": host,
                 "securityContext": {"sysctls": [{"name": name, "value": "1"}]}})
         };
-        check(&with("kernel.shm_rmid_forced", false), &[], expect!["taken"]);
-        check(&with("net/ipv4/tcp_syncookies", false), &[], expect!["taken"]);
+        check(&with("kernel.shm_rmid_forced", false), &[], expect!["admitted"]);
+        check(&with("net/ipv4/tcp_syncookies", false), &[], expect!["admitted"]);
         check(
             &with("kernel.msgmax", false),
             &[],
@@ -504,10 +503,10 @@ mod tests {
     fn a_node_under_pressure_takes_little() {
         let best_effort = json!({"containers": [{"name": "c"}]});
         check(&best_effort, &["MemoryPressure"], expect!["Evicted: The node had condition: [MemoryPressure]. "]);
-        check(&requests("1m", "1Mi"), &["MemoryPressure"], expect!["taken"]);
+        check(&requests("1m", "1Mi"), &["MemoryPressure"], expect!["admitted"]);
         check(&requests("1m", "1Mi"), &["DiskPressure"], expect!["Evicted: The node had condition: [DiskPressure]. "]);
         let critical = json!({"containers": [{"name": "c"}], "priority": 2_000_001_000});
-        check(&critical, &["DiskPressure"], expect!["taken"]);
+        check(&critical, &["DiskPressure"], expect!["admitted"]);
     }
 
     #[test]

@@ -1,16 +1,16 @@
-//! Delays that double.
+//! Exponential back-off.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use jiff::Timestamp;
 
-/// Delay after the first failure. Source: kubelet.
+/// The delay after the first failure. Source: kubelet.
 pub const CONTAINER_BACKOFF_FIRST: Duration = Duration::from_secs(10);
-/// The longest delay. Source: kubelet.
+/// The maximum delay. Source: kubelet.
 pub const CONTAINER_BACKOFF_MAX: Duration = Duration::from_secs(300);
 
-/// Delays by key. An entry that was not raised for twice the longest delay begins anew.
+/// Exponential back-off by key. An entry is reset if it has not been increased for twice the maximum delay.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Backoff {
     first: Duration,
@@ -31,13 +31,14 @@ impl Default for Backoff {
 }
 
 impl Backoff {
+    /// Creates a back-off whose delay starts at `first` and doubles up to `max`.
     #[must_use]
     pub fn new(first: Duration, max: Duration) -> Self {
         Self { first, max, entries: BTreeMap::new() }
     }
 
-    /// Until when to wait, and how long the whole delay is, when `event` (the end of a container, the failure of a
-    /// pull) was so recent that a delay is due.
+    /// Returns the end and the length of the back-off that began at `event`, such as a container exit, if it is still
+    /// in effect.
     #[must_use]
     pub fn hold(&self, key: &str, event: Timestamp, now: Timestamp) -> Option<(Timestamp, Duration)> {
         let entry = self.entries.get(key)?;
@@ -48,7 +49,7 @@ impl Backoff {
         (now < until).then_some((until, entry.delay))
     }
 
-    /// Like [`Self::hold`], counted from when the delay was last raised.
+    /// Like [`Self::hold`], but measured from the last increase.
     #[must_use]
     pub fn hold_since_raised(&self, key: &str, now: Timestamp) -> Option<(Timestamp, Duration)> {
         let entry = self.entries.get(key)?;
@@ -59,7 +60,7 @@ impl Backoff {
         (now < until).then_some((until, entry.delay))
     }
 
-    /// Doubles the delay, or begins with the first one.
+    /// Doubles the delay, or starts at the initial one.
     pub fn raise(&mut self, key: &str, event: Timestamp, now: Timestamp) {
         let delay = match self.entries.get(key) {
             Some(entry) if !self.is_expired(entry, event) => (entry.delay * 2).min(self.max),
@@ -68,11 +69,12 @@ impl Backoff {
         self.entries.insert(key.to_owned(), Entry { delay, raised: now });
     }
 
+    /// Resets the back-off of a key.
     pub fn forget(&mut self, key: &str) {
         self.entries.remove(key);
     }
 
-    /// Forgets what has expired.
+    /// Drops expired entries.
     pub fn collect(&mut self, now: Timestamp) {
         let max = self.max;
         self.entries.retain(|_, entry| now < after(entry.raised, max * 2));
@@ -103,7 +105,7 @@ mod tests {
         let mut now = 0;
         for _ in 0..7 {
             backoff.raise("a", at(now), at(now));
-            let (until, delay) = backoff.hold("a", at(now + 1), at(now + 1)).expect("held");
+            let (until, delay) = backoff.hold("a", at(now + 1), at(now + 1)).expect("in back-off");
             seen.push(delay.as_secs());
             assert_eq!(until, at(now + 1 + i64::try_from(delay.as_secs()).expect("small")));
             now = until.as_second();

@@ -1,4 +1,4 @@
-//! The conditions of a pod that the kubelet owns.
+//! Computes the pod conditions that the kubelet owns.
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{ContainerStatus, PodCondition, PodSpec, PodStatus};
@@ -15,7 +15,7 @@ const RESIZE_PENDING: &str = "PodResizePending";
 const RESIZE_IN_PROGRESS: &str = "PodResizeInProgress";
 const ALL_RESTARTING: &str = "AllContainersRestarting";
 
-/// Whether the kubelet reports this condition.
+/// Returns whether the kubelet reports this condition type.
 #[must_use]
 pub fn is_kubelet_condition(kind: &str) -> bool {
     is_owned(kind) || kind == "DisruptionTarget"
@@ -51,7 +51,7 @@ impl Verdict {
     }
 }
 
-/// All conditions for a status whose container statuses and phase are set. Those that others own are kept.
+/// Returns all conditions for a status whose container statuses and phase are set. Conditions of other owners are kept.
 pub(crate) fn conditions(view: &View<'_>, old: &PodStatus, new: &PodStatus) -> Vec<PodCondition> {
     let others = view.pod.status.as_ref().and_then(|status| status.conditions.as_ref());
     let foreign = others.into_iter().flatten().filter(|condition| !is_owned(&condition.type_)).cloned();
@@ -88,7 +88,7 @@ pub(crate) fn conditions(view: &View<'_>, old: &PodStatus, new: &PodStatus) -> V
     all
 }
 
-/// Whether some container's rules may restart the whole pod (KEP-5532).
+/// Returns whether any container has a `RestartAllContainers` rule (KEP-5532).
 fn could_restart_all(spec: &PodSpec) -> bool {
     let init = spec.init_containers.as_deref().unwrap_or_default();
     let rules =
@@ -130,7 +130,7 @@ fn condition(kind: &str, verdict: Verdict, generation: Option<i64>) -> PodCondit
     }
 }
 
-/// Keeps the time of the last change where the status is the same.
+/// Sets `lastTransitionTime`, keeping the old one for conditions whose status is unchanged.
 fn stamp(conditions: &mut [PodCondition], old: Option<&[PodCondition]>, now: Timestamp) {
     for condition in conditions.iter_mut() {
         let before = find(old, &condition.type_);
@@ -141,7 +141,7 @@ fn stamp(conditions: &mut [PodCondition], old: Option<&[PodCondition]>, now: Tim
     }
 }
 
-/// Go's way to write a list of names.
+/// Formats names like a Go slice.
 fn names(list: &[&str]) -> String {
     format!("[{}]", list.join(" "))
 }
@@ -224,7 +224,7 @@ fn initialized(spec: &PodSpec, statuses: &[&ContainerStatus], phase: &str, old: 
     }
 }
 
-/// The node makes the pod leave.
+/// Adds the `DisruptionTarget` condition to a pod that the kubelet terminates.
 pub(crate) fn disrupt(view: &View<'_>, status: &mut PodStatus, message: &str) {
     if find(status.conditions.as_deref(), "DisruptionTarget").is_some() {
         return;

@@ -1,4 +1,4 @@
-//! The statuses of a pod's containers.
+//! Computes the API statuses of a pod's containers.
 
 use coracle_cri::{ContainerState as State, ContainerStatus as RuntimeStatus};
 use jiff::Timestamp;
@@ -111,7 +111,7 @@ fn removed_for_restart(old: &ContainerStatus) -> Option<ContainerStatus> {
     })
 }
 
-/// The end of the container before, when the runtime no longer has it.
+/// Carries over the previous termination from the old status, for when the runtime no longer has that container.
 fn inherited_end(status: &ContainerStatus, old: Option<&ContainerStatus>) -> Option<ContainerState> {
     let old = old?;
     let end = |state: &Option<ContainerState>| state.as_ref().and_then(|state| state.terminated.clone());
@@ -137,7 +137,7 @@ fn waiting(reason: &str, message: &str) -> ContainerState {
     ContainerState { waiting: Some(waiting), ..ContainerState::default() }
 }
 
-/// The runtime has no such container (yet, or any more).
+/// Returns the status of a container that is not in the runtime: not yet created, or already removed.
 fn without_runtime(
     view: &View<'_>,
     container: &Container,
@@ -160,7 +160,7 @@ fn without_runtime(
     status.restart_count = old.restart_count;
     status.last_state.clone_from(&old.last_state);
     if old_state.running.is_some() {
-        // It ran, and nothing says how it ended.
+        // It was running, and there is no record of how it terminated.
         let end = ContainerStateTerminated {
             reason: Some("ContainerStatusUnknown".to_owned()),
             message: Some(
@@ -179,7 +179,7 @@ fn without_runtime(
     finished_unseen(view, container, kind, status)
 }
 
-/// An init container that is gone while the pod's containers are there must have ended well.
+/// Marks a missing init container as completed if regular containers exist, because it must have succeeded.
 fn finished_unseen(
     view: &View<'_>,
     container: &Container,
@@ -289,7 +289,7 @@ fn volume_mounts(container: &Container) -> Option<Vec<VolumeMountStatus>> {
     Some(each.collect())
 }
 
-/// What was asked, with the limits in force in place of those asked. Source: KEP-1287.
+/// Returns the spec's resources, with the values that the cgroup enforces wherever they differ. Source: KEP-1287.
 fn reported_resources(container: &Container, found: &RuntimeStatus) -> Option<ResourceRequirements> {
     let mut resources = container.resources.clone().unwrap_or_default();
     resources.claims = None;
@@ -335,7 +335,7 @@ fn byte_quantity(bytes: i64) -> ApiQuantity {
     ApiQuantity(Quantity::from_units(bytes, Format::BinarySi).to_string())
 }
 
-/// Sets `started` and `ready`, which probes decide.
+/// Sets `started` and `ready` from probe results.
 fn judge(
     view: &View<'_>,
     container: &Container,

@@ -1,6 +1,6 @@
-//! Which pod has to leave when the node runs short of something.
+//! Decides which pod to evict under node pressure.
 //!
-//! Source: kubelet `eviction/eviction_manager.go`, `eviction/helpers.go`; reasons and messages are upstream's.
+//! Reasons and messages match upstream's. Source: kubelet `eviction/eviction_manager.go`, `eviction/helpers.go`.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -18,10 +18,10 @@ use crate::{Ended, is_sidecar};
 
 const EVICTED: &str = "Evicted";
 const EPHEMERAL_STORAGE: &str = "ephemeral-storage";
-/// What a pod gets to stop when it has to leave at once. Source: kubelet `immediateEvictionGracePeriodSeconds`.
+/// The grace period of a hard eviction. Source: kubelet `immediateEvictionGracePeriodSeconds`.
 const GRACE_SECONDS: i64 = 1;
 
-/// What is looked at, the most urgent first.
+/// An eviction signal, ordered from most to least urgent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Signal {
     MemoryAvailable,
@@ -33,6 +33,7 @@ pub enum Signal {
 }
 
 impl Signal {
+    /// Returns the name of the resource to reclaim.
     #[must_use]
     pub fn resource(self) -> &'static str {
         match self {
@@ -43,6 +44,7 @@ impl Signal {
         }
     }
 
+    /// Returns the node condition that the signal sets.
     #[must_use]
     pub fn condition(self) -> &'static str {
         match self {
@@ -52,7 +54,7 @@ impl Signal {
         }
     }
 
-    /// Whether removing images can help.
+    /// Returns whether removing images can relieve the signal.
     #[must_use]
     pub fn is_of_disk(self) -> bool {
         self.condition() == "DiskPressure"
@@ -67,7 +69,7 @@ impl Signal {
     }
 }
 
-/// How much must stay available: a share of all there is, but no more than `max`.
+/// The amount that must stay available: a percentage of capacity, capped at `max`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Threshold {
     pub signal: Signal,
@@ -75,16 +77,17 @@ pub struct Threshold {
     pub max: u64,
 }
 
-/// Bytes, inodes or process ids.
+/// The measured value of a signal, in bytes, inodes or PIDs.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Observation {
     pub available: u64,
     pub capacity: u64,
 }
 
+/// The measured values of all signals.
 pub type Observations = BTreeMap<Signal, Observation>;
 
-/// A threshold that is met.
+/// An eviction threshold that has been crossed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Shortage {
     pub signal: Signal,
@@ -92,7 +95,7 @@ pub struct Shortage {
     pub available: u64,
 }
 
-/// What one pod uses.
+/// The resource usage of one pod.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PodUsage {
     pub memory: u64,
@@ -105,6 +108,7 @@ pub struct PodUsage {
     pub volumes: BTreeMap<String, u64>,
 }
 
+/// The resource usage of one container.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ContainerUsage {
     pub name: String,
@@ -113,21 +117,21 @@ pub struct ContainerUsage {
     pub disk: u64,
 }
 
-/// A pod that runs, and what it uses.
+/// An active pod with its usage.
 #[derive(Debug, Clone, Copy)]
 pub struct Candidate<'a> {
     pub pod: &'a Pod,
     pub usage: &'a PodUsage,
 }
 
-/// Remembers pressure for a while, so that a node does not swing between two states.
+/// Keeps pressure conditions set for a transition period, so that they do not flap.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Pressure {
     seen: BTreeMap<&'static str, Timestamp>,
 }
 
 impl Pressure {
-    /// The node's conditions that are true, by name: those met now, and within `transition` before.
+    /// Returns the node conditions that are true: those whose threshold is crossed now or was within `transition`.
     pub fn conditions(&mut self, shortages: &[Shortage], transition: Duration, now: Timestamp) -> Vec<&'static str> {
         self.seen.extend(shortages.iter().map(|shortage| (shortage.signal.condition(), now)));
         self.seen.retain(|_, seen| seen.checked_add(transition).is_ok_and(|end| now < end));
@@ -135,7 +139,7 @@ impl Pressure {
     }
 }
 
-/// The thresholds that are met, the most urgent first.
+/// Returns the crossed thresholds, most urgent first.
 #[must_use]
 pub fn shortages(thresholds: &[Threshold], observations: &Observations) -> Vec<Shortage> {
     let met = thresholds.iter().filter_map(|threshold| {
@@ -148,7 +152,7 @@ pub fn shortages(thresholds: &[Threshold], observations: &Observations) -> Vec<S
     met
 }
 
-/// The pod that has to leave, and how it ends. Pods that the node needs never leave.
+/// Returns the UID of the pod to evict, and its termination reason. Critical pods are never evicted.
 #[must_use]
 pub fn choose(shortage: &Shortage, candidates: &[Candidate<'_>]) -> Option<(String, Ended)> {
     let may_leave = candidates.iter().filter(|candidate| !is_critical(candidate.pod));
@@ -162,7 +166,8 @@ pub fn choose(shortage: &Shortage, candidates: &[Candidate<'_>]) -> Option<(Stri
     Some((chosen.pod.uid().to_owned(), ended))
 }
 
-/// The lower leaves first: those above their requests, those of low priority, those furthest above.
+/// The lowest rank is evicted first. Pods are ordered by whether they exceed their requests, then by priority, then by
+/// how far they exceed them.
 fn rank(signal: Signal, candidate: &Candidate<'_>) -> (bool, i32, Reverse<i128>, String) {
     let Candidate { pod, usage } = *candidate;
     let priority = pod.spec.as_ref().and_then(|spec| spec.priority).unwrap_or_default();
@@ -218,7 +223,7 @@ fn storage_limit(container: &Container) -> Option<&ResourceList> {
     limits.contains_key(EPHEMERAL_STORAGE).then_some(limits)
 }
 
-/// Whether a pod has limits of local storage, so that its usage has to be measured.
+/// Returns whether a pod has ephemeral storage limits, which require measuring its usage.
 #[must_use]
 pub fn has_storage_limits(pod: &Pod) -> bool {
     let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
@@ -226,7 +231,7 @@ pub fn has_storage_limits(pod: &Pod) -> bool {
     sized.next().is_some() || containers(pod).any(|container| storage_limit(container).is_some())
 }
 
-/// How a pod ends that uses more local storage than its own limits allow.
+/// Returns the termination reason for a pod that exceeds its own ephemeral storage limits.
 #[must_use]
 pub fn over_limit(candidate: &Candidate<'_>) -> Option<Ended> {
     if is_critical(candidate.pod) {
@@ -318,7 +323,7 @@ mod tests {
         let candidates: Vec<Candidate<'_>> = pods.iter().map(|(pod, usage)| Candidate { pod, usage }).collect();
         let text = match found.first().map(|shortage| choose(shortage, &candidates)) {
             None => "enough".to_owned(),
-            Some(None) => "nobody".to_owned(),
+            Some(None) => "no candidate".to_owned(),
             Some(Some((uid, ended))) => format!("{uid}: {}", ended.message),
         };
         want.assert_eq(&text);

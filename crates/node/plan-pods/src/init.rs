@@ -1,4 +1,4 @@
-//! The order of init containers and sidecars.
+//! Plans init containers and sidecars in order.
 
 use coracle_cri::{ContainerState, ContainerStatus};
 use k8s_openapi::api::core::v1::Container;
@@ -6,20 +6,20 @@ use k8s_openapi::api::core::v1::Container;
 use crate::plan::{ContainerKind, Kill, Plan, has_changed, may_run_again, plan_update, start_of};
 use crate::{KillReason, ProbeKind, View, is_sidecar};
 
-/// What one init container means for those after it.
+/// How the state of one init container affects those after it.
 enum Progress {
     /// The next one may start.
     Done,
-    /// Wait for it.
+    /// The next one must wait.
     Busy,
     /// The pod has failed.
     Failed,
 }
 
-/// Plans init containers; returns whether the pod is initialized, so that its containers may start.
+/// Plans the init containers. Returns whether the pod is initialized, so that its regular containers may start.
 ///
-/// Goes backwards: the last one that the runtime knows tells how far the pod is, since those before it may have been
-/// collected. Source: kubelet `computeInitContainerActions`.
+/// Iterates backwards: the last init container in the runtime shows the pod's progress, since earlier ones may have
+/// been garbage collected. Source: kubelet `computeInitContainerActions`.
 pub(crate) fn plan_init(view: &View<'_>, plan: &mut Plan) -> bool {
     let all = view.init_containers();
     if all.is_empty() {
@@ -27,7 +27,7 @@ pub(crate) fn plan_init(view: &View<'_>, plan: &mut Plan) -> bool {
     }
     let mut initialized = has_initialized(view);
     let mut past = initialized;
-    // Sidecars and the next container to start, collected backwards.
+    // Indexes of the sidecars and the next init container to start.
     let mut starts = Vec::new();
     for (index, container) in all.iter().enumerate().rev() {
         let Some(status) = view.runtime.latest(&container.name) else {
@@ -61,7 +61,7 @@ pub(crate) fn plan_init(view: &View<'_>, plan: &mut Plan) -> bool {
     initialized
 }
 
-/// A container of the pod has been made in the present sandbox, so initialization lies behind.
+/// Returns whether a regular container was created in the current sandbox, which means that initialization is complete.
 fn has_initialized(view: &View<'_>) -> bool {
     let Some(sandbox) = view.runtime.sandboxes.first() else { return false };
     let regular = |name: &str| view.containers().iter().any(|container| container.name == name);

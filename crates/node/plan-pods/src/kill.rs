@@ -1,13 +1,13 @@
-//! How long containers get to stop, and in which order.
+//! Grace periods and the order in which containers are stopped.
 
 use k8s_openapi::api::core::v1::{Container, Pod, Probe};
 
 use crate::is_sidecar;
 
-/// The least that a container gets between its signal and SIGKILL. Source: kubelet.
+/// The minimum time between the stop signal and SIGKILL. Source: kubelet.
 pub const MINIMUM_GRACE_SECONDS: i64 = 2;
 
-/// Why a container is killed while its pod lives on, as far as it changes the grace.
+/// Why a single container is killed. A failed probe may have its own grace period.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum KillReason {
     #[default]
@@ -18,7 +18,7 @@ pub enum KillReason {
     RestartAll,
 }
 
-/// Seconds of grace for hook and signal together.
+/// Returns the grace period in seconds, which covers both the preStop hook and the stop signal.
 #[must_use]
 pub fn grace_seconds(pod: &Pod, container: Option<&Container>, reason: KillReason) -> i64 {
     if let Some(seconds) = pod.metadata.deletion_grace_period_seconds {
@@ -37,11 +37,11 @@ pub fn grace_seconds(pod: &Pod, container: Option<&Container>, reason: KillReaso
     of_probe.unwrap_or(seconds)
 }
 
-/// Containers that are stopped at the same time; `hooks` of all groups run at once.
+/// Containers that are signaled together. The preStop hooks of all groups run concurrently.
 pub type StopGroup = Vec<String>;
 
-/// The order in which the running containers of a pod end: first all but sidecars, then the sidecars one by one, the
-/// last declared first. Source: KEP-753.
+/// Returns the order in which running containers are stopped: all but sidecars first, then the sidecars one at a time,
+/// in reverse order. Source: KEP-753.
 #[must_use]
 pub fn stop_order(pod: &Pod, running: &[String]) -> Vec<StopGroup> {
     let init = pod.spec.as_ref().and_then(|spec| spec.init_containers.as_deref()).unwrap_or_default();

@@ -1,9 +1,9 @@
-//! What a kubelet does next for a pod, and what it reports about it.
+//! Decides what the kubelet does next for a pod, and computes the pod's status.
 //!
-//! [`plan`] looks at a [`View`] (the pod's spec, what the runtime has, what probes found, past failures, the time) and
-//! returns a [`Plan`]: containers to kill, a sandbox to make, containers to start or to wait with. [`pod_status`]
-//! renders the same view as the status that goes to the API. Both are pure, so that a pod's whole life can be written
-//! down as a transcript. This crate never talks to a runtime and never reads the clock.
+//! [`plan`] takes a [`View`] (the pod's spec, its runtime state, probe results, back-offs and the time) and returns a
+//! [`Plan`]: containers to kill, a sandbox to create, and containers to start or to back off. [`pod_status`] computes
+//! the API status from the same view. Both are pure, so a pod's whole lifecycle can be tested as a transcript. This
+//! crate never calls a runtime and never reads the clock.
 
 pub mod admission;
 mod backoff;

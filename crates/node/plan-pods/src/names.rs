@@ -1,15 +1,15 @@
-//! How pods and containers are named in messages and events.
+//! Identifies pods and containers in messages and events.
 
 use coracle_api_types::Object;
 use k8s_openapi::api::core::v1::{Container, ObjectReference, Pod};
 
-/// `name_namespace(uid)`, as messages of the kubelet write it.
+/// Formats a pod as `name_namespace(uid)`, like upstream's kubelet.
 #[must_use]
 pub fn pod_text(pod: &Pod) -> String {
     format!("{}_{}({})", pod.name(), pod.namespace(), pod.uid())
 }
 
-/// What events about a pod, or about one of its containers, refer to.
+/// Returns the involved object for events about a pod or one of its containers.
 #[must_use]
 pub fn pod_reference(pod: &Pod, container: Option<&Container>) -> ObjectReference {
     let text = |value: &str| Some(value.to_owned()).filter(|value| !value.is_empty());

@@ -1,12 +1,12 @@
-//! The phase of a pod, from its container statuses.
+//! Computes a pod's phase from its container statuses.
 
 use k8s_openapi::api::core::v1::{Container, ContainerState, ContainerStateTerminated, ContainerStatus, PodSpec};
 
 use crate::container_status::RESTARTING_ALL;
 use crate::{is_sidecar, should_restart};
 
-/// `terminal`: nothing of the pod will be started again. `initialized`: a container of the pod is there.
-/// Source: kubelet `getPhase`.
+/// `terminal` means that no container will start again, and `initialized` that a regular container exists. Source:
+/// kubelet `getPhase`.
 pub(crate) fn phase(
     spec: &PodSpec,
     statuses: &[&ContainerStatus],

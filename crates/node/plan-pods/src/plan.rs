@@ -1,4 +1,4 @@
-//! The next steps for a pod that lives.
+//! Plans the next actions for a pod that is not terminating.
 
 use std::time::Duration;
 
@@ -8,6 +8,7 @@ use k8s_openapi::api::core::v1::Container;
 
 use crate::{KillReason, ProbeKind, View, names::pod_text, resources, restart::should_restart};
 
+/// Which list of the pod's spec a container is in.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ContainerKind {
     Ephemeral,
@@ -15,48 +16,50 @@ pub enum ContainerKind {
     Regular,
 }
 
-/// What to do now, in the order of the fields.
+/// The actions to take, in the order of the fields.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Plan {
     /// Stop all containers and sandboxes.
     pub kill_pod: bool,
     pub kill: Vec<Kill>,
-    /// Ids of containers to remove, the first one first; their logs stay.
+    /// IDs of containers to remove, in order. Their logs are kept.
     pub remove: Vec<String>,
-    /// Attempt number of the sandbox to make.
+    /// The attempt number of the sandbox to create.
     pub create_sandbox: Option<u32>,
-    /// The pod had a sandbox before, which is gone or broken.
+    /// The pod's previous sandbox is gone or broken.
     pub sandbox_changed: bool,
     /// Apply the allocated resources to the pod's cgroup: increases before `update`, decreases after it.
     pub resize_pod: bool,
     pub update: Vec<Update>,
-    /// One after the other; the failure of an init container that is no sidecar ends the row.
+    /// Started in order. If an init container that is not a sidecar fails to start, the rest are skipped.
     pub start: Vec<Start>,
 }
 
+/// A container to stop.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Kill {
     pub id: String,
     pub name: String,
-    /// For the event.
+    /// The message of the `Killing` event.
     pub message: String,
     pub reason: KillReason,
 }
 
+/// A container to start.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Start {
     pub kind: ContainerKind,
     pub name: String,
-    /// Counts the restarts.
+    /// The restart count.
     pub attempt: u32,
-    /// Key and time of the last end, to raise the delay by.
+    /// The back-off key. Together with the last termination time, it determines the next back-off.
     pub backoff_key: String,
     pub ended: Option<Timestamp>,
-    /// Not yet: until when, and the message for people.
+    /// Set during a back-off: when it ends, and the message for the container's status.
     pub hold: Option<(Timestamp, String)>,
 }
 
-/// New limits for a running container.
+/// New resources for a running container.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Update {
     pub id: String,
@@ -65,7 +68,7 @@ pub struct Update {
 }
 
 impl Plan {
-    /// Nothing to do before something happens.
+    /// Returns whether there is nothing to do until an event arrives or a back-off ends.
     #[must_use]
     pub fn is_idle(&self) -> bool {
         !self.kill_pod
@@ -77,14 +80,14 @@ impl Plan {
             && self.start.iter().all(|start| start.hold.is_some())
     }
 
-    /// When a delay ends, so that the plan changes by itself.
+    /// Returns when the earliest back-off ends.
     #[must_use]
     pub fn wake_at(&self) -> Option<Timestamp> {
         self.start.iter().filter_map(|start| start.hold.as_ref().map(|(until, _)| *until)).min()
     }
 }
 
-/// Identifies what of a container's spec needs a restart when it changes: its name and image.
+/// Hashes the fields of a container's spec whose change requires a restart: its name and image.
 #[must_use]
 pub fn spec_hash(container: &Container) -> String {
     // FNV-1a, 32 bits.
@@ -96,10 +99,10 @@ pub fn spec_hash(container: &Container) -> String {
     format!("{hash:x}")
 }
 
-/// Annotation of containers that carries [`spec_hash`].
+/// The container annotation that holds [`spec_hash`].
 pub(crate) const HASH_ANNOTATION: &str = "io.kubernetes.container.hash";
 
-/// Decides. Source: kubelet `computePodActions`.
+/// Computes the next actions for a pod. Source: kubelet `computePodActions`.
 #[must_use]
 pub fn plan(view: &View<'_>) -> Plan {
     let sandbox = SandboxNeed::of(view);
@@ -143,14 +146,14 @@ impl SandboxNeed {
     }
 }
 
-/// Whether a sandbox is there in which containers can be started.
+/// Returns whether the pod has a sandbox in which containers can start.
 pub(crate) fn sandbox_is_ready(view: &View<'_>) -> bool {
     SandboxNeed::of(view) == SandboxNeed::Fine
 }
 
-/// A pod without a usable sandbox begins anew, unless nothing is left to run in one.
+/// Plans a new sandbox, unless the pod has nothing left to run.
 fn plan_sandbox(view: &View<'_>, plan: &mut Plan, attempt: u32, had: bool) {
-    // What is left of the broken sandbox has to go first.
+    // The remains of the broken sandbox must be stopped first.
     plan.kill_pod = had && (view.runtime.has_running() || view.runtime.ready_sandbox().is_some());
     plan.sandbox_changed = had;
     if !view.restarts_on_failure() && attempt != 0 && !view.runtime.containers.is_empty() {
@@ -168,7 +171,7 @@ fn plan_sandbox(view: &View<'_>, plan: &mut Plan, attempt: u32, had: bool) {
     plan.create_sandbox = Some(attempt);
     plan.remove = view.init_containers().iter().flat_map(|init| ids_of(view, &init.name)).collect();
     if plan.kill_pod {
-        // Containers are started by the next plan, when the old sandbox is gone and statuses are known.
+        // The next plan starts the containers, once the old sandbox is stopped and their statuses are final.
         return;
     }
     match view.init_containers().first() {
@@ -176,7 +179,7 @@ fn plan_sandbox(view: &View<'_>, plan: &mut Plan, attempt: u32, had: bool) {
         None => plan.start.extend(runnable.iter().map(|container| start_of(view, ContainerKind::Regular, container))),
     }
     if had {
-        // Containers that ended with their sandbox have not failed.
+        // Containers that exited with their sandbox did not fail, so they do not back off.
         plan.start.iter_mut().for_each(|start| start.hold = None);
     }
 }
@@ -192,7 +195,7 @@ fn has_succeeded(view: &View<'_>, container: &Container) -> bool {
     policy == Some("OnFailure") && status.state == ContainerState::Exited && status.exit_code == 0
 }
 
-/// All containers are taken away, so that the pod begins anew in its sandbox.
+/// Plans `RestartAllContainers`: removes every container, so that the pod starts over in the same sandbox.
 fn plan_reset(view: &View<'_>) -> Plan {
     let mut plan = Plan::default();
     let is_source = |container: &Container, status: &ContainerStatus| {
@@ -240,7 +243,7 @@ fn plan_regular(view: &View<'_>, plan: &mut Plan) {
         };
         if restart {
             message.push_str(", will be restarted");
-            // Now, as the code that it ends with need not call for it.
+            // Plan the start now, because the exit code alone might not lead to a restart.
             plan.start.push(start_of(view, ContainerKind::Regular, container));
             started += 1;
         }
@@ -262,7 +265,7 @@ fn kill_unknown(plan: &mut Plan, status: Option<&ContainerStatus>, container: &C
     });
 }
 
-/// Message, reason, and whether it is started again.
+/// Returns the event message, the reason and whether to restart, if a running container must be killed.
 fn why_kill(view: &View<'_>, container: &Container, status: &ContainerStatus) -> Option<(String, KillReason, bool)> {
     let name = &container.name;
     if has_changed(container, status) {
@@ -317,11 +320,11 @@ fn fresh(kind: ContainerKind, name: &str) -> Start {
     Start { kind, name: name.to_owned(), attempt: 0, backoff_key: String::new(), ended: None, hold: None }
 }
 
-/// A start, now or after the delay that the last end calls for.
+/// Plans the start of a container, either now or after its crash back-off.
 pub(crate) fn start_of(view: &View<'_>, kind: ContainerKind, container: &Container) -> Start {
     let mut start = fresh(kind, &container.name);
     if let Some(latest) = view.runtime.latest(&container.name) {
-        // One that was made and never started, as whoever made it was killed before, is no restart.
+        // A container that was created but never started, because the kubelet was killed, does not count as a restart.
         start.attempt = latest.metadata.attempt + u32::from(latest.state != ContainerState::Created);
     }
     let Some(exited) = view.runtime.latest_exited(&container.name) else { return start };
@@ -340,13 +343,13 @@ pub(crate) fn start_of(view: &View<'_>, kind: ContainerKind, container: &Contain
     start
 }
 
-/// Go's way to write whole seconds: `10s`, `1m20s`, `5m0s`.
+/// Formats whole seconds like a Go duration: `10s`, `1m20s`, `5m0s`.
 fn duration_text(delay: Duration) -> String {
     let seconds = delay.as_secs();
     if seconds < 60 { format!("{seconds}s") } else { format!("{}m{}s", seconds / 60, seconds % 60) }
 }
 
-/// Whether an exited init container failed for good.
+/// Returns whether a failed init container is restarted.
 pub(crate) fn may_run_again(view: &View<'_>, container: &Container, exit_code: i32) -> bool {
     !view.is_deleting() && should_restart(container, view.spec().restart_policy.as_deref(), exit_code)
 }

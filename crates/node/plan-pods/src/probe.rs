@@ -1,7 +1,8 @@
-//! When a row of probe results becomes a verdict.
+//! Applies success and failure thresholds to probe results.
 
 use k8s_openapi::api::core::v1::Probe;
 
+/// The type of a probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum ProbeKind {
     Startup,
@@ -12,7 +13,7 @@ pub enum ProbeKind {
 impl ProbeKind {
     pub const ALL: [Self; 3] = [Self::Startup, Self::Liveness, Self::Readiness];
 
-    /// As events name it: `Liveness probe failed: ...`.
+    /// Returns the name used in events, as in `Liveness probe failed: ...`.
     #[must_use]
     pub fn title(self) -> &'static str {
         match self {
@@ -22,7 +23,7 @@ impl ProbeKind {
         }
     }
 
-    /// The verdict before the first probe of a container.
+    /// Returns the result that is assumed until a container's first probe.
     #[must_use]
     pub fn initially(self) -> Option<bool> {
         match self {
@@ -33,16 +34,16 @@ impl ProbeKind {
     }
 }
 
-/// What to do after one result.
+/// The effect of one probe result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ProbeVerdict {
-    /// Below its threshold: nothing changes.
+    /// The threshold has not been reached.
     Unchanged,
-    /// The verdict is `success`; `hold`: no more probes of this container.
+    /// The result becomes `success`. If `hold` is set, this probe stops for the container.
     Set { success: bool, hold: bool },
 }
 
-/// Counts equal results in a row.
+/// Counts consecutive equal results.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ProbeRun {
     last: Option<bool>,
@@ -50,8 +51,8 @@ pub struct ProbeRun {
 }
 
 impl ProbeRun {
-    /// Source: `Probe.failureThreshold` and `successThreshold`; a startup probe ends with its verdict, a liveness
-    /// probe with its failure.
+    /// Records one result. A startup probe stops at its first threshold, and a liveness probe when it fails. Source:
+    /// `Probe.failureThreshold` and `successThreshold`.
     pub fn record(&mut self, kind: ProbeKind, probe: &Probe, success: bool) -> ProbeVerdict {
         if self.last == Some(success) {
             self.run = self.run.saturating_add(1);

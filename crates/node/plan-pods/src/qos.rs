@@ -1,4 +1,4 @@
-//! Quality of service: class, cgroup and OOM score.
+//! QoS classes, their cgroups and OOM scores.
 
 use coracle_api_meta::Quantity;
 use k8s_openapi::api::core::v1::{Container, Pod, ResourceRequirements};
@@ -7,6 +7,7 @@ use crate::is_sidecar;
 
 type List = std::collections::BTreeMap<String, k8s_openapi::apimachinery::pkg::api::resource::Quantity>;
 
+/// The quality of service class of a pod.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum QosClass {
     Guaranteed,
@@ -15,6 +16,7 @@ pub enum QosClass {
 }
 
 impl QosClass {
+    /// Returns the name used in `status.qosClass`.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -24,7 +26,7 @@ impl QosClass {
         }
     }
 
-    /// Name of its cgroup below the root one; none for `Guaranteed`.
+    /// Returns the name of the class's cgroup. `Guaranteed` pods are directly below the root.
     #[must_use]
     pub fn cgroup(self) -> Option<&'static str> {
         match self {
@@ -35,7 +37,7 @@ impl QosClass {
     }
 }
 
-/// The class that the API server wrote, else computed anew.
+/// Returns the class in the pod's status, or computes it if the status has none.
 #[must_use]
 pub fn qos_class(pod: &Pod) -> QosClass {
     match pod.status.as_ref().and_then(|status| status.qos_class.as_deref()) {
@@ -82,9 +84,10 @@ fn compute(pod: &Pod) -> QosClass {
     if guaranteed { QosClass::Guaranteed } else { QosClass::Burstable }
 }
 
-/// Priority from which a pod counts as critical for its node. Source: `scheduling.SystemCriticalPriority`.
+/// The minimum priority of a critical pod. Source: `scheduling.SystemCriticalPriority`.
 const SYSTEM_CRITICAL_PRIORITY: i32 = 2_000_000_000;
 
+/// Returns whether the pod is static, a mirror pod or has a system-critical priority.
 #[must_use]
 pub fn is_critical(pod: &Pod) -> bool {
     use coracle_api_types::Object;
@@ -97,7 +100,7 @@ pub fn is_critical(pod: &Pod) -> bool {
 const GUARANTEED_SCORE: i64 = -997;
 const BEST_EFFORT_SCORE: i64 = 1000;
 
-/// How eagerly the kernel kills the container's processes when memory runs out. Source: kubelet `qos` policy.
+/// Returns the container's `oom_score_adj`. Source: kubelet `qos` policy.
 #[must_use]
 pub fn oom_score_adj(pod: &Pod, container: &Container, memory_capacity: i64) -> i32 {
     let score = match qos_class(pod) {
@@ -132,7 +135,7 @@ fn burstable_score(pod: &Pod, container: &Container, capacity: i64) -> i64 {
     score.clamp(1000 + GUARANTEED_SCORE, BEST_EFFORT_SCORE - 1)
 }
 
-/// What a pod asks for as a whole beyond its containers, in equal parts. Source: KEP-2837.
+/// Returns each container's equal share of the pod-level memory request that no container requests. Source: KEP-2837.
 fn unassigned_share(pod: &Pod) -> i64 {
     let Some(spec) = &pod.spec else { return 0 };
     let requests = spec.resources.as_ref().and_then(|resources| resources.requests.as_ref());

@@ -1,6 +1,7 @@
-//! Changing what a running pod may use. Source: KEP-1287, kubelet `allocation_manager.go`, `status_manager.go`.
+//! In-place resize of running pods. Source: KEP-1287, kubelet `allocation_manager.go`, `status_manager.go`.
 //!
-//! What the API asks for and what the node has granted may differ for a while: the pod is planned with what was granted.
+//! The desired resources in the spec may differ from those that the node has allocated. Planning uses the allocated
+//! ones.
 
 use coracle_cri::ContainerState;
 use coracle_json::{Map, Value};
@@ -16,7 +17,7 @@ const IN_PROGRESS: &str = "PodResizeInProgress";
 const DEFERRED: &str = "Deferred";
 const ERROR: &str = "Error";
 
-/// Where the resize of a pod stands.
+/// The resize state of a pod.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Resize {
     pub pending: Option<Pending>,
@@ -26,7 +27,7 @@ pub struct Resize {
     pub pod_cgroup_stale: bool,
 }
 
-/// The node has no room for what is asked.
+/// A resize that is deferred because it does not fit on the node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Pending {
     pub message: String,
@@ -34,7 +35,7 @@ pub struct Pending {
     pub since: Timestamp,
 }
 
-/// What is granted is not in force yet.
+/// A resize that is allocated but not yet actuated.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InProgress {
     pub generation: Option<i64>,
@@ -66,13 +67,13 @@ impl Resize {
     }
 }
 
-/// Containers whose resources may change.
+/// Returns the containers that can be resized.
 fn resizable(pod: &Pod) -> impl Iterator<Item = &Container> {
     let spec = pod.spec.as_ref();
     spec.into_iter().flat_map(|spec| spec.containers.iter().chain(spec.init_containers.iter().flatten()))
 }
 
-/// Whether both ask for the same, container by container and for the pod as a whole.
+/// Returns whether two pods have the same resources, both for each container and at pod level.
 #[must_use]
 pub fn same_resources(a: &Pod, b: &Pod) -> bool {
     let level = |pod: &Pod| pod.spec.as_ref().and_then(|spec| spec.resources.clone());
@@ -82,7 +83,7 @@ pub fn same_resources(a: &Pod, b: &Pod) -> bool {
     level(a) == level(b) && resizable(a).all(|container| of(b, &container.name) == container.resources)
 }
 
-/// The pod with the resources of `granted`.
+/// Returns `pod` with the resources of `granted`.
 #[must_use]
 pub fn with_resources_of(pod: &Pod, granted: &Pod) -> Pod {
     let mut pod = pod.clone();
@@ -96,7 +97,7 @@ pub fn with_resources_of(pod: &Pod, granted: &Pod) -> Pod {
     pod
 }
 
-/// The pod with the resources that its status says it was granted: what a restarted kubelet goes on with.
+/// Returns the pod with the allocated resources from its status. This is how a restarted kubelet recovers allocations.
 #[must_use]
 pub fn with_reported_resources(pod: &Pod) -> Pod {
     let Some(status) = &pod.status else { return pod.clone() };
@@ -134,7 +135,7 @@ pub fn is_in_progress(view: &View<'_>) -> bool {
     })
 }
 
-/// What an event about a resize shows: all resources as they are asked for.
+/// Formats the resources of all containers as JSON for a resize event.
 #[must_use]
 pub fn summary(pod: &Pod, generation: Option<i64>, error: &str) -> String {
     let list = |containers: Option<&Vec<Container>>| -> Vec<Value> {

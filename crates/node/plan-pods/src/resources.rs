@@ -1,4 +1,4 @@
-//! Requests and limits as the kernel takes them.
+//! Converts requests and limits to cgroup values.
 
 use std::collections::BTreeMap;
 
@@ -9,30 +9,32 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity as ApiQuantity;
 
 use crate::{is_sidecar, qos};
 
+/// Quantities by resource name.
 pub type ResourceList = BTreeMap<String, ApiQuantity>;
 
-/// Microseconds.
+/// The CFS period in microseconds.
 pub const CPU_PERIOD: u64 = 100_000;
 const SHARES_MIN: u64 = 2;
 const SHARES_MAX: u64 = 262_144;
-/// Microseconds; the kernel takes no less.
+/// The kernel's minimum CFS quota in microseconds.
 const QUOTA_MIN: i64 = 1_000;
-/// Below these the kernel's values stay the same, so that status repeats what was asked.
+/// All CPU limits up to this one yield the minimum quota, so the status reports the limit from the spec.
 pub(crate) const MILLI_CPU_LIMIT_MIN: i64 = 10;
 
-/// Source: kubelet `MilliCPUToShares`.
+/// Converts millicores to CPU shares. Source: kubelet `MilliCPUToShares`.
 #[must_use]
 pub fn cpu_shares(milli: i64) -> u64 {
     let milli = u64::try_from(milli).unwrap_or(0);
     (milli.saturating_mul(1024) / 1000).clamp(SHARES_MIN, SHARES_MAX)
 }
 
-/// Source: kubelet `MilliCPUToQuota`; 0 for no limit.
+/// Converts millicores to a CFS quota, where 0 means no limit. Source: kubelet `MilliCPUToQuota`.
 #[must_use]
 pub fn cpu_quota(milli: i64) -> i64 {
     if milli == 0 { 0 } else { (milli * 100).max(QUOTA_MIN) }
 }
 
+/// Returns the quantity of a resource, or `None` if it is absent or invalid.
 #[must_use]
 pub fn quantity(list: Option<&ResourceList>, name: &str) -> Option<Quantity> {
     Quantity::parse(&list?.get(name)?.0).ok()
@@ -54,7 +56,7 @@ fn value(list: Option<&ResourceList>, name: &str) -> i64 {
     quantity(list, name).map_or(0, |quantity| quantity.value())
 }
 
-/// What the runtime is told about a container.
+/// Returns the CRI resources of a container.
 #[must_use]
 pub fn container_resources(pod: &Pod, container: &Container, memory_capacity: i64) -> LinuxContainerResources {
     let own = container.resources.as_ref();
@@ -93,7 +95,7 @@ fn hugepages(limits: Option<&ResourceList>) -> Vec<(String, u64)> {
     found
 }
 
-/// What is set on the cgroup of the pod as a whole. Source: kubelet `ResourceConfigForPod`.
+/// Returns the values for the pod's cgroup. Source: kubelet `ResourceConfigForPod`.
 #[must_use]
 pub fn pod_resources(pod: &Pod) -> LinuxContainerResources {
     let asked = pod_requests(pod);
@@ -114,10 +116,10 @@ pub fn pod_resources(pod: &Pod) -> LinuxContainerResources {
     resources
 }
 
-/// Limits of a pod; `None` where some container has none.
+/// The limits of a pod. A limit is `None` if some container is unlimited.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 struct PodLimits {
-    /// Thousandths.
+    /// Millicores.
     cpu: Option<i64>,
     /// Bytes.
     memory: Option<i64>,
@@ -150,8 +152,8 @@ fn pod_limits(pod: &Pod) -> PodLimits {
     PodLimits { cpu: whole("cpu").map(|q| q.milli_value()), memory: whole("memory").map(|q| q.value()) }
 }
 
-/// What a pod asks for as a whole: the larger of what runs together and what an init container needs, plus overhead.
-/// Source: KEP-753, `component-helpers/resource`.
+/// Returns a pod's effective requests: the larger of its long-running containers' sum and any init container's needs,
+/// plus overhead. Source: KEP-753, `component-helpers/resource`.
 #[must_use]
 pub fn pod_requests(pod: &Pod) -> ResourceList {
     let Some(spec) = &pod.spec else { return ResourceList::new() };
@@ -203,10 +205,10 @@ impl Sums {
     }
 }
 
-/// Whether the limits in force differ from those wanted, as far as a resize can change them.
+/// Returns whether the actual resources differ from the desired ones in a way that a resize can change.
 #[must_use]
 pub fn differs(actual: &LinuxContainerResources, wanted: &LinuxContainerResources) -> bool {
-    // A runtime that reports nothing cannot be compared with.
+    // There is nothing to compare if the runtime reports no resources.
     if actual.cpu_shares == 0 && actual.cpu_quota == 0 && actual.memory_limit == 0 {
         return false;
     }
@@ -217,13 +219,13 @@ pub fn differs(actual: &LinuxContainerResources, wanted: &LinuxContainerResource
         || !is_same_memory(memory(actual), memory(wanted))
 }
 
-/// The kernel keeps whole pages, of 64 KiB at most.
+/// Compares memory limits, allowing for the kernel's rounding to pages of up to 64 KiB.
 pub(crate) fn is_same_memory(actual: i64, wanted: i64) -> bool {
     const PAGE_BYTES_MAX: u64 = 64 << 10;
     actual == wanted || (actual > 0 && wanted > 0 && actual.abs_diff(wanted) < PAGE_BYTES_MAX)
 }
 
-/// Limits that are in force and no longer wanted are lifted by saying so: the kernel's word for none is -1.
+/// Sets limits that are being removed to -1, because 0 leaves a limit unchanged.
 pub(crate) fn lifting(
     mut wanted: LinuxContainerResources,
     actual: &LinuxContainerResources,

@@ -1,12 +1,12 @@
-//! Whether a container that ended is started again.
+//! Decides whether an exited container is restarted.
 
 use coracle_cri::ContainerState;
 use k8s_openapi::api::core::v1::{Container, ContainerRestartRule};
 
 use crate::View;
 
-/// By the container's own rules and policy, else by the pod's.
-/// Source: KEP-5307 container restart rules; `PodSpec.restartPolicy`.
+/// Applies the container's restart rules and policy, falling back to the pod's policy. Source: KEP-5307 container
+/// restart rules; `PodSpec.restartPolicy`.
 #[must_use]
 pub fn should_restart(container: &Container, pod_policy: Option<&str>, exit_code: i32) -> bool {
     if let Some(policy) = container.restart_policy.as_deref() {
@@ -27,7 +27,7 @@ pub fn should_restart(container: &Container, pod_policy: Option<&str>, exit_code
     }
 }
 
-/// The first rule that an exit code meets.
+/// Returns the first restart rule that matches an exit code.
 pub(crate) fn matching_rule(container: &Container, exit_code: i32) -> Option<&ContainerRestartRule> {
     container.restart_policy_rules.as_deref().unwrap_or_default().iter().find(|rule| {
         let Some(codes) = &rule.exit_codes else { return false };
@@ -41,7 +41,7 @@ pub(crate) fn matching_rule(container: &Container, exit_code: i32) -> Option<&Co
 }
 
 impl View<'_> {
-    /// Whether a container that is not running has to be started.
+    /// Returns whether a container is not running and must be started.
     pub(crate) fn wants_start(&self, container: &Container) -> bool {
         if self.is_deleting() {
             return false;
@@ -58,12 +58,12 @@ impl View<'_> {
         }
     }
 
-    /// Whether the pod's policy lets anything start again.
+    /// Returns whether the pod's restart policy is other than `Never`.
     pub(crate) fn restarts_on_failure(&self) -> bool {
         self.spec().restart_policy.as_deref() != Some("Never")
     }
 
-    /// Some container ended with a code that restarts them all (KEP-5532).
+    /// Returns whether a container has exited with a code that triggers `RestartAllContainers` (KEP-5532).
     pub(crate) fn restarts_all(&self) -> bool {
         self.init_containers().iter().chain(self.containers()).any(|container| {
             let Some(status) = self.runtime.latest(&container.name) else { return false };

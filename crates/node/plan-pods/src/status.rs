@@ -1,4 +1,4 @@
-//! The status of a pod.
+//! Computes the API status of a pod.
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container, EphemeralContainer, HostIP, Pod, PodIP, PodStatus};
@@ -7,19 +7,19 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use crate::container_status::{Lifecycle, statuses};
 use crate::{ContainerKind, View, conditions::conditions, phase::phase, qos::qos_class};
 
-/// Why a pod ended other than by its containers: an eviction, a deadline, a refusal.
+/// Why the kubelet terminated a pod: eviction, an exceeded deadline or rejection at admission.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Ended {
     pub reason: String,
     pub message: String,
-    /// Instead of what the pod asks for.
+    /// Overrides the pod's termination grace period.
     pub grace_seconds: Option<i64>,
-    /// It is the node's wish: the pod shows it by the condition `DisruptionTarget` (KEP-3329).
+    /// The node initiated the termination, so the pod gets the `DisruptionTarget` condition (KEP-3329).
     pub disrupted: bool,
 }
 
-/// The whole status. `old` is what was reported last; `terminal`: nothing of the pod will be started again; `ended`
-/// makes the pod `Failed` whatever its containers did.
+/// Computes a pod's status from the one last reported, `old`. `terminal` means that no container will start again.
+/// `ended` makes the pod `Failed` regardless of its containers' exit codes.
 #[must_use]
 pub fn pod_status(view: &View<'_>, old: &PodStatus, terminal: bool, ended: Option<&Ended>) -> PodStatus {
     let api = view.pod.status.clone().unwrap_or_default();
@@ -55,7 +55,7 @@ pub fn pod_status(view: &View<'_>, old: &PodStatus, terminal: bool, ended: Optio
     new
 }
 
-/// The status of a pod that the node did not take. Nothing of it ever ran. `old` is what the API has.
+/// Returns the status of a pod that failed admission and never ran. `old` is its status in the API.
 #[must_use]
 pub fn rejected_status(pod: &Pod, old: &PodStatus, ended: &Ended, now: Timestamp) -> PodStatus {
     PodStatus {
@@ -81,7 +81,7 @@ fn set_addresses(view: &View<'_>, old: &PodStatus, new: &mut PodStatus) {
         view.runtime.sandboxes.first().map(|sandbox| sandbox.ips.clone()).unwrap_or_default()
     };
     if ips.is_empty() {
-        // An ended pod keeps the address it had.
+        // A terminated pod keeps its last IP addresses.
         new.pod_ip.clone_from(&old.pod_ip);
         new.pod_ips.clone_from(&old.pod_ips);
         return;
@@ -108,7 +108,7 @@ fn set_containers(view: &View<'_>, old: &PodStatus, terminal: bool, new: &mut Po
     new.ephemeral_container_statuses = list(&ephemeral, &old.ephemeral_container_statuses, ContainerKind::Ephemeral);
 }
 
-/// An ephemeral container is a container with a target.
+/// Converts an ephemeral container to a `Container`, with only the fields that its status needs.
 fn as_container(container: &EphemeralContainer) -> Container {
     Container { name: container.name.clone(), image: container.image.clone(), ..Container::default() }
 }
@@ -130,10 +130,10 @@ fn set_phase(view: &View<'_>, old: &PodStatus, terminal: bool, new: &mut PodStat
         .is_some_and(|source| source != "api");
     let computed = phase(view.spec(), &all, terminal, initialized, is_static);
     let api = view.pod.status.as_ref().and_then(|status| status.phase.as_deref());
-    // A phase never goes back from its end.
+    // A terminal phase is final.
     let phase = [api, old.phase.as_deref()].into_iter().flatten().find(|phase| is_terminal(Some(phase)));
     let phase = phase.unwrap_or(computed);
-    // Nor is the end told while something still runs.
+    // A terminal phase is not reported while a container is still running.
     let told = if is_terminal(Some(phase)) && view.runtime.has_running() && !is_terminal(old.phase.as_deref()) {
         old.phase.as_deref().unwrap_or("Running")
     } else {

@@ -1,4 +1,4 @@
-//! The inputs of every decision about a pod.
+//! The inputs of planning and status computation.
 
 use std::collections::BTreeMap;
 
@@ -8,14 +8,14 @@ use k8s_openapi::api::core::v1::{Container, EphemeralContainer, Pod, PodSpec};
 
 use crate::{Backoff, ProbeKind, Resize};
 
-/// All that is known about one pod at one moment.
+/// A snapshot of everything known about one pod.
 #[derive(Debug, Clone, Copy)]
 pub struct View<'a> {
-    /// As the API has it (or the static file), with the resources that the node granted.
+    /// The pod from the API or a static manifest, with the resources that the node has allocated.
     pub pod: &'a Pod,
     pub runtime: &'a RuntimePod,
     pub probes: &'a Probes,
-    /// Why a container could not be started the last time, by container name.
+    /// Why the last attempt to start a container failed, by container name.
     pub waiting: &'a BTreeMap<String, Waiting>,
     pub backoff: &'a Backoff,
     pub resize: &'a Resize,
@@ -23,19 +23,19 @@ pub struct View<'a> {
     pub now: Timestamp,
 }
 
-/// What the runtime has of a pod; both lists newest first.
+/// A pod's sandboxes and containers in the runtime, both sorted newest first.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct RuntimePod {
     pub sandboxes: Vec<PodSandboxStatus>,
     pub containers: Vec<ContainerStatus>,
 }
 
-/// Facts of the node that show in pods.
+/// Properties of the node that affect its pods.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NodeFacts {
-    /// Addresses of the node, the first one leading.
+    /// The node's IP addresses, primary first.
     pub ips: Vec<String>,
-    /// Name of the runtime, as it prefixes container ids.
+    /// The runtime's name, which prefixes container IDs.
     pub runtime_name: String,
     /// Bytes.
     pub memory_capacity: i64,
@@ -48,31 +48,32 @@ pub struct Waiting {
     pub message: String,
 }
 
-/// Verdicts of probes by container id.
+/// Probe results by container ID, after thresholds have been applied.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Probes {
     verdicts: BTreeMap<(String, ProbeKind), bool>,
 }
 
 impl Probes {
-    /// Returns whether the verdict is news.
+    /// Records a result and returns whether it changed.
     pub fn set(&mut self, container_id: &str, kind: ProbeKind, success: bool) -> bool {
         self.verdicts.insert((container_id.to_owned(), kind), success) != Some(success)
     }
 
+    /// Returns the result of a container's probe, if there is one yet.
     #[must_use]
     pub fn get(&self, container_id: &str, kind: ProbeKind) -> Option<bool> {
         self.verdicts.get(&(container_id.to_owned(), kind)).copied()
     }
 
-    /// Forgets containers that are gone.
+    /// Drops the results of containers for which `keep` returns false.
     pub fn retain(&mut self, keep: impl Fn(&str) -> bool) {
         self.verdicts.retain(|(container_id, _), _| keep(container_id));
     }
 }
 
 impl RuntimePod {
-    /// Puts the newest first.
+    /// Sorts sandboxes and containers newest first.
     pub fn sort(&mut self) {
         self.sandboxes.sort_by_key(|sandbox| {
             (std::cmp::Reverse(sandbox.metadata.attempt), std::cmp::Reverse(sandbox.created_at))
@@ -82,7 +83,7 @@ impl RuntimePod {
         });
     }
 
-    /// The newest container of a name.
+    /// Returns the newest container with this name.
     #[must_use]
     pub fn latest(&self, name: &str) -> Option<&ContainerStatus> {
         self.containers.iter().find(|container| container.metadata.name == name)
@@ -94,11 +95,13 @@ impl RuntimePod {
         self.containers.iter().find(exited)
     }
 
+    /// Returns the newest sandbox that is ready.
     #[must_use]
     pub fn ready_sandbox(&self) -> Option<&PodSandboxStatus> {
         self.sandboxes.iter().find(|sandbox| sandbox.state == SandboxState::Ready)
     }
 
+    /// Returns whether any container is running.
     #[must_use]
     pub fn has_running(&self) -> bool {
         self.containers.iter().any(|container| container.state == ContainerState::Running)
@@ -109,7 +112,7 @@ impl RuntimePod {
     }
 }
 
-/// An init container that keeps running beside the pod's containers (KEP-753).
+/// Returns whether an init container is a sidecar, which keeps running alongside the regular containers (KEP-753).
 #[must_use]
 pub fn is_sidecar(container: &Container) -> bool {
     container.restart_policy.as_deref() == Some("Always")
@@ -138,7 +141,7 @@ impl<'a> View<'a> {
         self.pod.metadata.deletion_timestamp.is_some()
     }
 
-    /// Whether a regular container was ever made.
+    /// Returns whether any regular container exists in the runtime.
     pub(crate) fn any_regular_created(&self) -> bool {
         self.containers().iter().any(|container| self.runtime.latest(&container.name).is_some())
     }

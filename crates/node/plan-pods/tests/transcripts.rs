@@ -1,4 +1,4 @@
-//! The life of pods, written down: what is planned and reported at each moment.
+//! Pod lifecycles as transcripts of what is planned and reported at each step.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -13,7 +13,7 @@ use expect_test::{Expect, expect};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 
-/// A runtime that does what plans say, at once.
+/// A fake runtime that executes plans immediately.
 struct World {
     pod: Pod,
     runtime: RuntimePod,
@@ -63,7 +63,7 @@ impl World {
         }
     }
 
-    /// Plans, carries out, and writes down, until nothing is left to do.
+    /// Plans, executes and records until there is nothing left to do.
     fn settle(&mut self) {
         for _ in 0..10 {
             let next = plan(&self.view());
@@ -214,7 +214,7 @@ fn a_crashing_container_waits_longer_each_time() {
 fn a_container_that_was_never_started_is_no_restart() {
     let mut world = World::new(r#"{"containers":[{"name":"a"}]}"#);
     world.settle();
-    let made = world.runtime.containers.first_mut().expect("made");
+    let made = world.runtime.containers.first_mut().expect("create");
     (made.state, made.started_at) = (ContainerState::Created, 0);
     world.second = 1;
     world.settle();
@@ -321,7 +321,7 @@ fn a_container_that_has_to_restart_does_whatever_it_ends_with() {
 fn a_lost_sandbox_is_made_anew() {
     let mut world = World::new(r#"{"containers":[{"name":"a"}]}"#);
     world.settle();
-    // Each time at once: what ended with its sandbox has not failed.
+    // There is no back-off, because containers that exit with their sandbox did not fail.
     for second in [5, 7] {
         world.second = second;
         world.exit("a", 137);

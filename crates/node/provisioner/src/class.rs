@@ -1,4 +1,4 @@
-//! The class that claims ask for, or get when they ask for none.
+//! The default StorageClass.
 
 use coracle_client::{Api, Client, Result, WriteParams};
 use coracle_json::json;
@@ -8,7 +8,7 @@ use crate::PROVISIONER;
 
 const NAME: &str = "local-path";
 
-/// Makes the class unless it is there. Where another class is the default already, this one does not become it.
+/// Creates the `local-path` StorageClass if it is missing. It becomes the default unless another class already is.
 pub async fn ensure_class(admin: &Client) -> Result<()> {
     let api = Api::<StorageClass>::all(admin);
     let classes = api.list(&coracle_client::ListParams::default()).await?.items;

@@ -1,28 +1,28 @@
-//! The folders of volumes.
+//! Creates and removes volume directories.
 
 use std::io::{Error, ErrorKind, Result};
 use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
 use std::path::Path;
 
-/// Whoever runs in the pod may use its volume.
+/// Containers may run as any user.
 const MODE: u32 = 0o777;
-/// Only root looks into the folder of all volumes.
+/// Only root may list the volumes.
 const PARENT_MODE: u32 = 0o711;
 
-/// Makes an empty folder, or takes the one that was made before.
+/// Creates a volume directory, or reuses an existing one.
 pub(crate) fn make(path: &Path) -> Result<()> {
     if let Some(parent) = path.parent() {
         std::fs::DirBuilder::new().recursive(true).mode(PARENT_MODE).create(parent)?;
     }
     match std::fs::create_dir(path) {
-        // The mode of a new folder is subject to the process's mask.
+        // The umask applies to the mode of a new directory.
         Ok(()) => std::fs::set_permissions(path, std::fs::Permissions::from_mode(MODE)),
         Err(error) if error.kind() == ErrorKind::AlreadyExists && is_folder(path) => Ok(()),
         Err(error) => Err(error),
     }
 }
 
-/// Removes a folder with all that is in it. A link in its place is not followed.
+/// Removes a directory and its contents. A symlink in its place is not followed.
 pub(crate) fn remove(path: &Path) -> Result<()> {
     match std::fs::symlink_metadata(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
@@ -30,7 +30,7 @@ pub(crate) fn remove(path: &Path) -> Result<()> {
         Ok(_) if is_folder(path) => {
             coracle_host::fs::remove_all(path).map_err(|error| Error::from_raw_os_error(error.errno()))
         }
-        Ok(_) => Err(Error::new(ErrorKind::NotADirectory, format!("{} is no folder", path.display()))),
+        Ok(_) => Err(Error::new(ErrorKind::NotADirectory, format!("{} is not a directory", path.display()))),
     }
 }
 
@@ -44,18 +44,18 @@ mod tests {
 
     #[test]
     fn folders_come_and_go() {
-        let temporary = tempfile::tempdir().expect("folder");
+        let temporary = tempfile::tempdir().expect("create directory");
         let path = temporary.path().join("volumes/a");
-        make(&path).expect("made");
+        make(&path).expect("create");
         std::fs::write(path.join("file"), "kept").expect("write");
-        make(&path).expect("made again");
+        make(&path).expect("create again");
         assert_eq!(std::fs::read_to_string(path.join("file")).expect("read"), "kept");
-        assert_eq!(path.metadata().expect("folder").permissions().mode() & 0o777, MODE);
+        assert_eq!(path.metadata().expect("create directory").permissions().mode() & 0o777, MODE);
         let link = temporary.path().join("volumes/b");
         std::os::unix::fs::symlink(&path, &link).expect("link");
         assert!(make(&link).is_err() && remove(&link).is_err());
         remove(&path).expect("removed");
-        remove(&path).expect("removed again");
+        remove(&path).expect("remove again");
         assert!(!path.exists());
     }
 }

@@ -1,11 +1,11 @@
-//! Volumes on the node's own disk: claims of the class `local-path` get a folder each, made when their first pod has been
-//! given a node, and removed with the claim.
+//! The `local-path` provisioner. Each PVC of that class gets a directory on the node, created when its first pod is
+//! scheduled and deleted with the PVC.
 //!
-//! [`ensure_class`] makes the class, the default one; [`run`] serves the claims whose node is ours and gives back the
-//! volumes that it made. What a claim gets is decided in [`volume`]; folders are made and removed in [`folders`]. A volume
-//! is a `local` one, so that the scheduler keeps its pods where the data is and the kubelet gives it the group that a pod
-//! asks for. How much a claim may hold is written down and not enforced. Nothing outside the one folder is ever touched,
-//! whatever an object says.
+//! [`ensure_class`] creates the default StorageClass. [`run`] provisions PVCs for this node and reclaims the PVs that
+//! it created. Decisions are made in [`volume`], and [`folders`] does the file system work. The PVs are of type
+//! `local`, so the scheduler keeps pods with their data and the kubelet applies `fsGroup`. The requested size is
+//! recorded but not enforced. A provisioned PV never causes a deletion outside the volumes directory, whatever path it
+//! names.
 
 mod class;
 mod folders;
@@ -17,13 +17,14 @@ use std::path::PathBuf;
 pub use class::ensure_class;
 pub use run::run;
 
-/// What classes call us by.
+/// The value of `provisioner` in StorageClasses.
 pub const PROVISIONER: &str = "coracle.local/local-path";
 
-/// Whose disk is given out.
+/// Configuration of the provisioner.
 #[derive(Debug, Clone)]
 pub struct Config {
     pub node_name: String,
-    /// Holds one folder for each volume.
+    /// Holds one directory per volume.
+    // RENAME: volumes_dir
     pub folder: PathBuf,
 }

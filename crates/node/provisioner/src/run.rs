@@ -1,4 +1,4 @@
-//! Follows claims and volumes, and serves those that are ours.
+//! The controllers that provision PVCs and reclaim PVs.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -19,12 +19,12 @@ use tokio_util::task::TaskTracker;
 use crate::volume::{Answer, End, FINALIZER, answer, end};
 use crate::{Config, PROVISIONER, folders};
 
-/// Claims or volumes that are worked on at once.
+/// The number of PVCs, and of PVs, that are reconciled concurrently.
 const WORKERS: usize = 4;
-/// Older than the field of the claim, and stronger.
+/// The deprecated annotation, which takes precedence over `spec.storageClassName`.
 const OLD_CLASS: &str = "volume.beta.kubernetes.io/storage-class";
 
-/// Serves until `stop`.
+/// Runs the provisioner until `stop` is cancelled.
 pub async fn run(config: Config, client: Client, stop: CancellationToken) -> Result<(), std::convert::Infallible> {
     let all = ListParams::default();
     let claims = Informer::<PersistentVolumeClaim>::start(Api::all(&client), all.clone(), stop.clone());
@@ -69,10 +69,10 @@ struct Shared {
     recorder: EventRecorder,
 }
 
-/// Gives claims their volumes.
+/// Provisions a PV for each PVC.
 struct Claims(Shared);
 
-/// Takes volumes back.
+/// Reclaims released PVs.
 struct Volumes(Shared);
 
 fn failed(verb: &'static str, resource: &str, message: impl ToString) -> Failure {
@@ -149,7 +149,7 @@ impl Reconcile for Volumes {
 }
 
 impl Volumes {
-    /// Asks the server, as data is at stake.
+    /// Queries the API server rather than the cache, because a stale result could delete data.
     async fn has_claim(&self, volume: &PersistentVolume) -> Result<bool, Failure> {
         let Some(owner) = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref()) else { return Ok(false) };
         let (namespace, name) = (owner.namespace.as_deref().unwrap_or(""), owner.name.as_deref().unwrap_or(""));
@@ -184,14 +184,14 @@ impl Volumes {
         self.unguard(volume).await
     }
 
-    /// Takes our finalizer away.
+    /// Removes the provisioner's finalizer.
     async fn unguard(&self, volume: &PersistentVolume) -> Result<Option<Duration>, Failure> {
         let kept: Vec<&String> = volume.metadata.finalizers.iter().flatten().filter(|own| *own != FINALIZER).collect();
         if kept.len() == volume.metadata.finalizers.as_ref().map_or(0, Vec::len) {
             return Ok(None);
         }
         let api = Api::<PersistentVolume>::all(&self.0.client);
-        // Another finalizer may have gone meanwhile: only the one is named.
+        // Name only this finalizer, because others may have changed concurrently.
         let patch = json!({"metadata": {"$deleteFromPrimitiveList/finalizers": [FINALIZER]}});
         match api.patch(volume.name(), &Patch::Strategic(patch), &PatchParams::default()).await {
             Err(error) if !error.is_not_found() => Err(Failure::new("patch", "persistentvolumes", &error)),
@@ -203,13 +203,13 @@ impl Volumes {
 async fn make(path: PathBuf) -> Result<(), Failure> {
     let shown = path.display().to_string();
     let made = tokio::task::spawn_blocking(move || folders::make(&path)).await;
-    let failed = |error: &dyn std::fmt::Display| failed("create", "folder", format!("create {shown}: {error}"));
+    let failed = |error: &dyn std::fmt::Display| failed("create", "directory", format!("create {shown}: {error}"));
     made.map_err(|error| failed(&error))?.map_err(|error| failed(&error))
 }
 
 async fn remove(path: PathBuf) -> Result<(), Failure> {
     let shown = path.display().to_string();
     let removed = tokio::task::spawn_blocking(move || folders::remove(&path)).await;
-    let failed = |error: &dyn std::fmt::Display| failed("delete", "folder", format!("remove {shown}: {error}"));
+    let failed = |error: &dyn std::fmt::Display| failed("delete", "directory", format!("remove {shown}: {error}"));
     removed.map_err(|error| failed(&error))?.map_err(|error| failed(&error))
 }

@@ -1,5 +1,5 @@
-//! Which claims get a volume, what the volume is, and when it is given back. Facts from the library that external
-//! provisioners share (`sig-storage-lib-external-provisioner`).
+//! Decides which PVCs get a PV, builds the PV, and decides when it is reclaimed. Source:
+//! `sig-storage-lib-external-provisioner`.
 
 use std::path::{Path, PathBuf};
 
@@ -13,21 +13,21 @@ use crate::{Config, PROVISIONER};
 const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
 const ASKED_PROVISIONER: &str = "volume.kubernetes.io/storage-provisioner";
 const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
-/// Keeps a volume's object until its folder is gone, also when the object is deleted first.
+/// Keeps a PV until its directory is removed, even if the PV is deleted first.
 pub(crate) const FINALIZER: &str = "external-provisioner.volume.kubernetes.io/finalizer";
 const HOST_NAME: &str = "kubernetes.io/hostname";
 
-/// What a claim gets.
+/// What to do for a PVC.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum Answer {
-    /// It is not ours, or not its turn.
+    /// The PVC is for another provisioner or node, or is not ready to be provisioned.
     Nothing,
     Volume {
         name: String,
         path: PathBuf,
         object: Value,
     },
-    /// Why it cannot be served.
+    /// The PVC cannot be provisioned, for this reason.
     Refused(String),
 }
 
@@ -102,19 +102,19 @@ fn object(name: &str, path: &Path, claim: &PersistentVolumeClaim, class: &Storag
     volume
 }
 
-/// What becomes of a volume that we made.
+/// How to reclaim a PV.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum End {
-    /// It stays as it is.
+    /// Leave it unchanged.
     Stays,
-    /// Its object may go; the data stays.
+    /// Let the PV be deleted, and keep its data.
     Unguarded,
-    /// The folder goes, then the object.
+    /// Remove the directory, then the PV.
     Removed(PathBuf),
     Refused(String),
 }
 
-/// `has_claim`: whether the claim that the volume names is there.
+/// `has_claim` is whether the PVC in the PV's `claimRef` still exists.
 pub(crate) fn end(volume: &PersistentVolume, has_claim: bool, config: &Config) -> End {
     let Some(spec) = &volume.spec else { return End::Stays };
     if volume.annotation(PROVISIONED_BY).is_none() {
@@ -137,7 +137,7 @@ pub(crate) fn end(volume: &PersistentVolume, has_claim: bool, config: &Config) -
     }
 }
 
-/// Volumes that people made of a path of the host. Source: `hostPathDeleter`, and the controller around it.
+/// Reclaims a manually created `hostPath` PV. Source: `hostPathDeleter` and the PV controller.
 fn end_of_host_path(volume: &PersistentVolume, has_claim: bool) -> End {
     let Some(spec) = &volume.spec else { return End::Stays };
     let is_released = volume.status.as_ref().and_then(|status| status.phase.as_deref()) == Some("Released");
@@ -173,7 +173,7 @@ fn is_of_node(volume: &PersistentVolume, node_name: &str) -> bool {
     expressions.into_iter().any(|expression| expression.key == HOST_NAME && names(&expression.values))
 }
 
-/// The folder, if it lies directly in ours under the name that we gave it.
+/// Returns the PV's path if it is directly inside the volumes directory and named after the PV.
 fn own_folder(volume: &PersistentVolume, config: &Config) -> Option<PathBuf> {
     let path = PathBuf::from(&volume.spec.as_ref()?.local.as_ref()?.path);
     let name = path.file_name()?.to_str()?;
@@ -228,7 +228,7 @@ mod tests {
         .assert_eq(&sorted(&object["spec"]));
     }
 
-    /// The order of fields depends on what else is built.
+    /// Sorts keys, because their order depends on which crates are built.
     fn sorted(value: &Value) -> String {
         fn sort(value: &Value) -> Value {
             match value {

@@ -1,5 +1,5 @@
-//! Who may use the kubelet's port besides API servers: whoever the cluster knows and lets at this node, as those who
-//! collect metrics. Source: kubelet `server/auth.go`.
+//! Authenticates and authorizes clients other than the API server, such as metrics scrapers, through TokenReview and
+//! SubjectAccessReview. Source: kubelet `server/auth.go`.
 
 use coracle_api_meta::Gvr;
 use coracle_client::{DynamicApi, WriteParams};
@@ -9,16 +9,16 @@ use http::{HeaderMap, Method, StatusCode};
 
 use crate::context::Context;
 
-/// Why somebody is sent away.
+/// The status and message of a rejected request.
 type Refusal = (StatusCode, String);
 
-/// Whose certificate it is, as reviews name users.
+/// Returns the user of a client certificate, in the form that reviews use.
 pub(super) fn user_of(certificate: &CertificateInfo) -> Value {
     let groups = certificate.organizations.iter().map(String::as_str).chain(["system:authenticated"]);
     json!({"username": certificate.common_name, "groups": groups.collect::<Vec<_>>()})
 }
 
-/// `user`: who showed a certificate. Others need a token.
+/// Authorizes a request. `user` comes from the client certificate; without one, a bearer token is required.
 pub(super) async fn check(
     ctx: &Context,
     user: Option<&Value>,
@@ -68,14 +68,14 @@ async fn owner_of(ctx: &Context, token: &str) -> Result<Value, Refusal> {
     status.and_then(|status| status.get("user").cloned()).ok_or_else(unauthorized)
 }
 
-/// Status of a review; `None` when the API server cannot be asked.
+/// Creates a review and returns its status, or `None` if the request fails.
 async fn review(ctx: &Context, group: &str, kind: &str, spec: &Value) -> Option<Value> {
     let review = json!({"apiVersion": format!("{group}/v1"), "kind": kind, "spec": spec});
     let api = DynamicApi::all(&ctx.client, &Gvr::new(group, "v1", format!("{}s", kind.to_lowercase())));
     match api.create(review.to_string().into_bytes(), &WriteParams::default()).await {
         Ok(answer) => coracle_json::from_slice::<Value>(&answer).ok()?.get("status").cloned(),
         Err(error) => {
-            tracing::warn!(%error, kind, "ask who may use the kubelet");
+            tracing::warn!(%error, kind, "failed to create an access review");
             None
         }
     }
@@ -92,7 +92,7 @@ fn verb(method: &Method) -> &'static str {
     }
 }
 
-/// Parts of the node that a path belongs to; the right to one of them is enough.
+/// Returns the Node subresources that grant access to a path. Any one of them is sufficient.
 fn subresources(path: &str) -> &'static [&'static str] {
     match path.trim_start_matches('/').split('/').next().unwrap_or_default() {
         "stats" => &["stats"],

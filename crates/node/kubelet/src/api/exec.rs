@@ -1,4 +1,4 @@
-//! `/exec`, `/attach` and `/portForward`: the runtime's streams, connected with the client's.
+//! `/exec`, `/attach` and `/portForward`: connects the client's streams to the runtime's.
 
 use std::sync::Arc;
 
@@ -18,15 +18,15 @@ use crate::context::Ctx;
 use crate::kill::container_of;
 
 const CHUNK_BYTES: usize = 32 << 10;
-/// How long output may follow the end of a command.
+/// How long to wait for remaining output after a command exits.
 const OUTPUT_WAIT_MAX: std::time::Duration = std::time::Duration::from_secs(10);
-/// What a command may write when its client has gone. It may still work on what it was sent, and tell of it.
+/// How much output is discarded after the client disconnects. The command may still be processing its input.
 const UNHEARD_BYTES_MAX: usize = 1 << 20;
 
-/// A container that was started longer ago is attached to for what it says from now on.
+/// Attaching to a container that started longer ago than this is expected to show only new output.
 const YOUNG: std::time::Duration = std::time::Duration::from_secs(5);
 
-/// An empty body, for the answer that switches protocols.
+/// The empty body of a `101 Switching Protocols` response.
 #[derive(Default)]
 pub(super) struct Nothing;
 
@@ -39,7 +39,7 @@ fn refused(error: &Error) -> Response<Body> {
     text(status, error.to_string())
 }
 
-/// What is wanted with a container.
+/// The kind of remote command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Verb {
     Exec,
@@ -47,7 +47,7 @@ pub(super) enum Verb {
 }
 
 impl Verb {
-    /// What a client is told that this did not work. Source: `ServeExec`, `ServeAttach`.
+    /// Formats the error for the client. Source: `ServeExec`, `ServeAttach`.
     fn failure(self, why: impl std::fmt::Display) -> String {
         match self {
             Self::Exec => format!("error executing command in container: {why}"),
@@ -88,7 +88,7 @@ pub(super) fn remote_command(
         let streams = match upgrade.streams().await {
             Ok(streams) => streams,
             Err(error) => {
-                tracing::debug!(%error, "open a remote command's streams");
+                tracing::debug!(%error, "failed to open remote command streams");
                 return;
             }
         };
@@ -148,16 +148,17 @@ fn running_container(
     Some((latest.clone(), container_of(snapshot.pod.as_ref()?, container)))
 }
 
-/// Whether who attaches leaves when his input ends, while the container runs on. Source: containerd `ContainerIO.Attach`.
+/// Returns whether an attach session ends when its stdin closes, while the container keeps running. Source: containerd
+/// `ContainerIO.Attach`.
 fn leaves_with_input(container: &Container, options: RemoteOptions) -> bool {
     let ends_input = container.stdin_once == Some(true) && !options.tty;
     options.stdin && container.stdin == Some(true) && !ends_input
 }
 
-/// A container that somebody attached to.
+/// The target of an attach session.
 struct Attached {
     log_path: String,
-    /// Whether it was started so shortly before that its output may have come before anybody could attach.
+    /// The container started so recently that it may have written its output before the client could attach.
     is_young: bool,
     leaves_with_input: bool,
 }
@@ -169,14 +170,15 @@ impl Attached {
         Self { log_path: container.log_path.clone(), is_young, leaves_with_input }
     }
 
-    /// Whether a container that wrote and ended was never heard. Clients that are told so read its log instead.
+    /// Returns whether the container wrote output and exited before any of it was relayed. Clients fall back to the log
+    /// when they get that error.
     async fn missed_all(&self, heard_bytes: u64) -> bool {
         let wrote = || async { tokio::fs::metadata(&self.log_path).await.is_ok_and(|log| log.len() > 0) };
         heard_bytes == 0 && self.is_young && wrote().await
     }
 }
 
-/// Copies until the command has ended and its output is through, or the client has gone.
+/// Relays the streams until the command has exited and its output is delivered, or the client disconnects.
 async fn join(client: RemoteStreams, command: ExecStreams, attached: Option<Attached>, tty: bool) {
     let RemoteStreams { stdin, stdout, stderr, resize, gone, outcome } = client;
     let ExecStreams { stdin: command_stdin, stdout: command_stdout, stderr: command_stderr, resize: sizes, mut exit } =
@@ -198,8 +200,8 @@ async fn join(client: RemoteStreams, command: ExecStreams, attached: Option<Atta
             return outcome.exited(0).await;
         }
         () = gone.cancelled() => {
-            // Clients of protocols before v5 end the input by ending the connection: all of it arrives, and the command goes
-            // on to its own end. Whoever hears that the connection has ended may count on the former.
+            // Before protocol v5, clients close stdin by closing the connection. Deliver all input and let the command
+            // finish. The connection stays open until the input is delivered, because clients rely on that.
             if takes_files {
                 let has_ended = tokio::select! {
                     _ = &mut input => false,
@@ -210,7 +212,7 @@ async fn join(client: RemoteStreams, command: ExecStreams, attached: Option<Atta
                     let _ = exit.await;
                 }
             }
-            // Dropping the command's streams ends it.
+            // Dropping the command's streams terminates it.
             output.abort();
             input.abort();
             resizing.abort();
@@ -231,7 +233,7 @@ async fn join(client: RemoteStreams, command: ExecStreams, attached: Option<Atta
         (Ok(Ok(_)), Some(attached)) if attached.missed_all(heard_bytes).await => {
             outcome.failed(&verb.failure("it ended before its output could be attached")).await;
         }
-        // The exit code is the pod's affair.
+        // The exit code is reported in the pod's status.
         (Ok(Ok(_)), Some(_)) => outcome.exited(0).await,
         (Ok(Ok(code)), None) => outcome.exited(code).await,
         (Ok(Err(error)), _) => outcome.failed(&verb.failure(error)).await,
@@ -245,7 +247,7 @@ async fn feed(from: Option<coracle_streams::remote::BoxRead>, to: Option<BoxWrit
     let _ = to.shutdown().await;
 }
 
-/// Returns how many bytes there were. Who writes without end and is not heard finds its output closed.
+/// Copies output and returns the number of bytes read. Closes the stream once too much has been discarded.
 async fn drain(from: Option<BoxRead>, to: Option<coracle_streams::remote::BoxWrite>) -> u64 {
     let Some(mut from) = from else { return 0 };
     let mut to = to;
@@ -255,7 +257,7 @@ async fn drain(from: Option<BoxRead>, to: Option<coracle_streams::remote::BoxWri
     while let Ok(count) = from.read(&mut buffer).await {
         let Some(bytes) = buffer.get(..count).filter(|bytes| !bytes.is_empty()) else { break };
         total += bytes.len() as u64;
-        // Output that nobody wants is read all the same, so that the command does not block.
+        // Keep reading output that has no destination, so that the command does not block.
         if let Some(sink) = &mut to
             && sink.write_all(bytes).await.is_err()
         {
@@ -313,7 +315,7 @@ pub(super) fn forward_ports(
     });
     tokio::spawn(async move {
         if let Err(error) = upgrade.serve(dial).await {
-            tracing::debug!(%error, "forward ports");
+            tracing::debug!(%error, "port forwarding failed");
         }
     });
     switched(response)

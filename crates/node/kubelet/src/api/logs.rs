@@ -19,10 +19,10 @@ use crate::context::Ctx;
 use crate::fieldpath::find_container;
 use crate::logs::{LogQuery, stream};
 
-/// Pieces of a log that wait for a slow reader.
+/// The number of chunks buffered for a slow client.
 const PIECES_MAX: usize = 16;
 
-/// Why there is no log.
+/// The status and message of a failed request.
 type Refusal = (StatusCode, String);
 
 pub(super) async fn serve(
@@ -51,13 +51,13 @@ pub(super) async fn serve(
         !snapshot.is_some_and(|snapshot| snapshot.runtime.containers.iter().any(alive))
     };
     let changes = ctx.workers.get(&uid).map(|inbox| inbox.changes());
-    // A pod without a worker changes no more.
+    // A pod without a worker cannot change.
     let changes = changes.unwrap_or_else(|| tokio::sync::watch::channel(0).1);
     let work = stream(path, parsed, ended, changes, sender);
     let stop = ctx.stop.clone();
     tokio::spawn(async move {
         if let Some(Err(error)) = stop.run_until_cancelled(work).await {
-            tracing::debug!(%error, "read a log");
+            tracing::debug!(%error, "failed to stream container log");
         }
     });
     Ok(streamed(receiver))

@@ -11,12 +11,12 @@ use jiff::Timestamp;
 use crate::context::Ctx;
 use crate::volumes::VolumeInfo;
 
-/// To the nanosecond, as rates are made from it.
+/// Formats a timestamp with nanoseconds, because clients derive rates from it.
 fn time(nanos: i64) -> String {
     Timestamp::from_nanosecond(i128::from(nanos)).unwrap_or_default().to_string()
 }
 
-/// When each container was started, by id.
+/// Returns the start time of each container by ID.
 async fn start_times(ctx: &Ctx) -> BTreeMap<String, i64> {
     let containers = ctx.runtime.list_containers().await.unwrap_or_default();
     containers.into_iter().map(|container| (container.id, container.started_at)).collect()

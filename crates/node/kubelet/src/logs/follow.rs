@@ -13,11 +13,11 @@ use tokio::sync::{mpsc, watch};
 use super::line;
 use crate::notify::{WatchFlags, Watcher};
 
-/// Bytes read at once.
+/// The size of the read buffer.
 const CHUNK_BYTES: usize = 64 << 10;
-/// A longer line is cut.
+/// Longer lines are dropped.
 const LINE_BYTES_MAX: usize = 1 << 20;
-/// How soon new lines are seen when the kernel does not tell of them: it watches a limited number of files.
+/// The polling interval when inotify is unavailable, because the kernel limits the number of watches.
 const LOOK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Source: `PodLogOptions`.
@@ -28,12 +28,12 @@ pub(crate) struct LogQuery {
     pub(crate) since: Option<Timestamp>,
     pub(crate) tail_lines: Option<u64>,
     pub(crate) limit_bytes: Option<u64>,
-    /// `Some(true)`: only stderr; `Some(false)`: only stdout.
+    /// `Some(true)` selects only stderr, and `Some(false)` only stdout.
     pub(crate) stderr: Option<bool>,
 }
 
-/// Sends the log in pieces until its end; with `follow`, until `ended` says that the container writes no more.
-/// `changes` tells that it may have ended.
+/// Sends a log in chunks up to its end or, with `follow`, until `ended` returns true. `changes` signals when to call
+/// `ended` again.
 pub(crate) async fn stream(
     path: PathBuf,
     query: LogQuery,
@@ -52,7 +52,7 @@ pub(crate) async fn stream(
     let mut watcher = if reader.query.follow { watcher(&path) } else { None };
     loop {
         changes.mark_unchanged();
-        // Both asked before reading: an ended container, or one that has the next file, writes no more into this one.
+        // Check both before reading: after an exit or a rotation, nothing more is written to this file.
         let over = !reader.query.follow || ended();
         let next = if reader.query.follow { next_file(&path, &file).await } else { None };
         loop {
@@ -74,14 +74,14 @@ pub(crate) async fn stream(
         }
         tokio::select! {
             () = grown(watcher.as_ref()) => {}
-            // Without its pod nothing more can be told.
+            // The pod's worker is gone, so fall back to polling.
             known = changes.changed() => if known.is_err() { tokio::time::sleep(LOOK_INTERVAL).await },
             () = reader.sender.closed() => return Ok(()),
         }
     }
 }
 
-/// Sees writes to the log, and that it gets another name.
+/// Watches for writes to the log and for its rotation.
 fn watcher(path: &Path) -> Option<Watcher> {
     Watcher::new(&[(path, WatchFlags::MODIFY), (path.parent()?, WatchFlags::CREATE | WatchFlags::MOVED_TO)])
 }
@@ -93,15 +93,14 @@ async fn grown(watcher: Option<&Watcher>) {
     }
 }
 
-/// The file that was begun after `file`, which rotation has renamed since or removed. A slow reader may be several
-/// files behind.
+/// Returns the file that follows `file` if it has been rotated or removed. A slow reader may be several files behind.
 async fn next_file(path: &Path, file: &File) -> Option<File> {
     let own = identity(file).await?;
     let newest = File::open(path).await.ok()?;
     if identity(&newest).await? == own {
         return None;
     }
-    // Listed after the newest was opened, so that none between is missed.
+    // List after opening the newest file, so that none in between is missed.
     let mut after = None;
     for older in super::rotated(path) {
         let Ok(older) = File::open(older).await else { continue };
@@ -120,7 +119,7 @@ async fn identity(file: &File) -> Option<(u64, u64)> {
     Some((metadata.dev(), metadata.ino()))
 }
 
-/// Where the last `lines` lines begin.
+/// Returns the offset of the last `lines` lines.
 async fn start_of_tail(file: &mut File, lines: u64) -> std::io::Result<u64> {
     let size = file.metadata().await?.len();
     if lines == 0 {
@@ -156,12 +155,12 @@ struct Reader {
     sender: mpsc::Sender<Bytes>,
     rest: Vec<u8>,
     sent: u64,
-    /// The line before was partial, so this one has no time of its own.
+    /// The previous entry was partial, so this one gets no timestamp.
     continues: bool,
 }
 
 impl Reader {
-    /// Returns whether to go on.
+    /// Renders and sends the complete lines read so far. Returns whether to continue.
     async fn take(&mut self, bytes: &[u8]) -> bool {
         self.rest.extend_from_slice(bytes);
         let mut out = Vec::new();
@@ -219,7 +218,7 @@ mod tests {
         2026-11-20T13:00:01.2Z stderr F o\n2026-11-20T13:00:02.1Z stdout F three\n";
 
     async fn check(query: LogQuery, want: Expect) {
-        let folder = tempfile::tempdir().expect("folder");
+        let folder = tempfile::tempdir().expect("create directory");
         let path = folder.path().join("0.log");
         std::fs::write(&path, LOG).expect("write");
         let (sender, mut receiver) = mpsc::channel(16);
@@ -271,10 +270,10 @@ mod tests {
         .await;
     }
 
-    /// Lines come as they are written, also into the file that takes the place of the first; the end is heard of.
+    /// Lines arrive as they are written, across rotations, and the stream ends with the container.
     #[tokio::test]
     async fn a_log_is_followed_through_its_rotation() {
-        let folder = tempfile::tempdir().expect("folder");
+        let folder = tempfile::tempdir().expect("create directory");
         let path = folder.path().join("0.log");
         std::fs::write(&path, LOG).expect("write");
         let (sender, mut receiver) = mpsc::channel(16);
@@ -286,7 +285,7 @@ mod tests {
         };
         let query = LogQuery { follow: true, tail_lines: Some(1), ..LogQuery::default() };
         let following = tokio::spawn(stream(path.clone(), query, ended, changed, sender));
-        let mut next = async || String::from_utf8(receiver.recv().await.expect("a piece").to_vec()).expect("text");
+        let mut next = async || String::from_utf8(receiver.recv().await.expect("a chunk").to_vec()).expect("text");
         assert_eq!(next().await, "three\n");
         let line = |text: &str| format!("2026-11-20T13:00:03.1Z stdout F {text}\n");
         std::fs::write(&path, format!("{LOG}{}", line("four"))).expect("write");
@@ -303,7 +302,7 @@ mod tests {
         while !rest.ends_with("eight\n") {
             rest.push_str(&next().await);
         }
-        assert_eq!(rest, "six\nseven\neight\n", "the end of the old file, and a file that came and went meanwhile");
+        assert_eq!(rest, "six\nseven\neight\n", "expected the rest of the old file and every rotated file");
         over.store(true, std::sync::atomic::Ordering::SeqCst);
         changes.send_modify(|count| *count += 1);
         following.await.expect("join").expect("followed");

@@ -1,17 +1,18 @@
-//! One line of a log file.
+//! Parses lines of the CRI log format.
 
-/// Parts of a log line, borrowed from the file's bytes.
+/// One log entry, borrowed from the file's bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Entry<'a> {
     /// RFC 3339 with nanoseconds.
     pub(crate) time: &'a str,
     pub(crate) stderr: bool,
-    /// With its newline, which partial lines lack.
+    /// Includes the newline, unless the entry is partial.
     pub(crate) text: &'a [u8],
     pub(crate) ends_line: bool,
 }
 
-/// Reads `<time> <stream> <tag> <text>\n`; `None` for anything else. Source: CRI log format.
+/// Parses `<time> <stream> <tag> <text>
+/// `, or returns `None` if the line is malformed. Source: CRI log format.
 pub(crate) fn parse(line: &[u8]) -> Option<Entry<'_>> {
     let mut parts = line.splitn(4, |&byte| byte == b' ');
     let time = std::str::from_utf8(parts.next()?).ok()?;

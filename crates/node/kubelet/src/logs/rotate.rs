@@ -1,4 +1,4 @@
-//! Keeps logs small: a log that has grown too large is renamed and begun anew.
+//! Rotates container logs.
 
 use std::path::{Path, PathBuf};
 
@@ -8,7 +8,7 @@ use jiff::Timestamp;
 use super::rotated;
 use crate::context::Context;
 
-/// Rotates every running container's log that is too large.
+/// Rotates the log of every running container that has reached the size limit.
 pub(crate) async fn rotate_all(ctx: &Context) {
     for snapshot in ctx.workers.snapshots().into_values() {
         for container in snapshot.runtime.containers.iter().filter(|one| one.state == ContainerState::Running) {
@@ -18,7 +18,7 @@ pub(crate) async fn rotate_all(ctx: &Context) {
                 continue;
             }
             if let Err(error) = rotate(ctx, &container.id, &path).await {
-                tracing::warn!(%error, path = %path.display(), "rotate a log");
+                tracing::warn!(%error, path = %path.display(), "failed to rotate container log");
             }
         }
     }
@@ -36,7 +36,7 @@ async fn rotate(ctx: &Context, id: &str, path: &Path) -> crate::Result<()> {
     target.push(format!(".{stamp}"));
     std::fs::rename(path, &target).map_err(|error| crate::Error::message(format!("rename the log: {error}")))?;
     if let Err(error) = ctx.runtime.reopen_container_log(id).await {
-        // The container goes on writing into the renamed file: give it its name back.
+        // The container is still writing to the renamed file, so undo the rename.
         let _ = std::fs::rename(&target, path);
         return Err(error.into());
     }

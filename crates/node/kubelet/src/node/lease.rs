@@ -1,4 +1,4 @@
-//! The lease that tells that the node is alive. Source: KEP-589.
+//! Renews the node's heartbeat Lease. Source: KEP-589.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use crate::context::Ctx;
 const NAMESPACE: &str = "kube-node-lease";
 const RETRY: Duration = Duration::from_millis(200);
 
-/// Renews at a quarter of the lease's duration.
+/// Renews the Lease every quarter of its duration.
 pub(super) async fn keep(ctx: Ctx) {
     let mut known = None;
     loop {
@@ -23,7 +23,7 @@ pub(super) async fn keep(ctx: Ctx) {
                 ctx.config.lease_duration / 4
             }
             Err(error) => {
-                tracing::debug!(%error, "renew the node's lease");
+                tracing::debug!(%error, "failed to renew node Lease");
                 RETRY
             }
         };

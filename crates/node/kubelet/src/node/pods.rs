@@ -1,4 +1,4 @@
-//! Hands pods to their workers: from the API, from what the runtime already has, and events of the runtime.
+//! Dispatches pods from the API, static manifests and the runtime, and runtime events, to pod workers.
 
 use std::collections::BTreeMap;
 use std::panic::AssertUnwindSafe;
@@ -22,10 +22,10 @@ use crate::worker::Worker;
 
 use super::static_pods::{self, Mirrors, is_mirror};
 
-/// How long a pod is left alone whose worker has panicked.
+/// The delay before a worker that panicked is replaced.
 const REPLACE_WAIT: Duration = Duration::from_secs(10);
 
-/// What the runtime has of one pod.
+/// The sandboxes and containers that the runtime has for one pod.
 #[derive(Debug, Default)]
 struct Found {
     namespace: String,
@@ -35,7 +35,7 @@ struct Found {
     container_names: Vec<String>,
 }
 
-/// Runs until the kubelet stops; then lets go of all pods.
+/// Runs until the kubelet stops, then waits for the workers. Containers keep running.
 pub(super) async fn run(ctx: Ctx) {
     let stop = ctx.stop.clone();
     let mut events = ctx.runtime.events();
@@ -54,7 +54,7 @@ pub(super) async fn run(ctx: Ctx) {
     let known = ctx.workers.clone();
     let (files, ending) = (BTreeMap::new(), Vec::new());
     let mut source = Source { found, workers: JoinSet::new(), files, ending, mirrors, ctx };
-    // Static pods run without the API.
+    // Static pods run without the API server.
     if watching.is_some() {
         match stop.run_until_cancelled(static_pods.recv()).await {
             Some(Some(list)) => source.set_files(list),
@@ -100,17 +100,17 @@ pub(super) async fn run(ctx: Ctx) {
 struct Source {
     ctx: Ctx,
     found: BTreeMap<String, Found>,
-    /// Each returns the uid of its pod if it has panicked.
+    /// A task returns its pod's UID if it panicked.
     workers: JoinSet<Option<String>>,
-    /// Static pods by uid.
+    /// Static pods by UID.
     files: BTreeMap<String, Arc<Pod>>,
-    /// Those whose files are gone and that had not ended when somebody last looked.
+    /// Static pods whose manifest is gone and that may still be terminating.
     ending: Vec<Arc<Pod>>,
     mirrors: Mirrors,
 }
 
 impl Source {
-    /// The manifests that are there now.
+    /// Replaces the set of static pods.
     fn set_files(&mut self, list: Vec<Pod>) {
         let fresh = list.into_iter().map(|pod| (pod.uid().to_owned(), Arc::new(pod))).collect();
         for (uid, pod) in std::mem::replace(&mut self.files, fresh) {
@@ -118,7 +118,7 @@ impl Source {
                 continue;
             }
             if let Some(inbox) = self.ctx.workers.get(&uid) {
-                // Its room is for others from now on, first of all for what takes its place.
+                // Release its resources now, so that its replacement can be admitted.
                 self.ctx.admission.release(&uid);
                 inbox.post(|news| news.gone = true);
                 self.ending.push(pod);
@@ -128,8 +128,8 @@ impl Source {
         self.open_files();
     }
 
-    /// Begins the pods of files that have not begun. One waits while another of its name ends, which may be itself: its file
-    /// was away for a moment. Source: kubelet `allowStaticPodStart`.
+    /// Starts the static pods that have no worker. One waits while a pod of the same name terminates, which may be the
+    /// same pod if its manifest was briefly missing. Source: kubelet `allowStaticPodStart`.
     fn open_files(&mut self) {
         self.ending.retain(|pod| self.ctx.workers.get(pod.uid()).is_some());
         for (uid, pod) in self.files.clone() {
@@ -144,10 +144,10 @@ impl Source {
         }
     }
 
-    /// Adopts the pods of the API, and ends those that only the runtime knows.
+    /// Starts workers for the pods in the API, and terminates pods that exist only in the runtime.
     fn first(&mut self, pods: &Informer<Pod>) {
         let mut all: Vec<Arc<Pod>> = pods.list().into_iter().filter(|pod| !is_mirror(pod)).map(of_api).collect();
-        // Those that run keep their place; then the oldest comes first.
+        // Admit running pods first, then the rest from oldest to newest.
         let runs = |pod: &Arc<Pod>| self.found.contains_key(pod.uid());
         all.sort_by_key(|pod| (!runs(pod), pod.metadata.creation_timestamp.as_ref().map(|time| time.0)));
         for pod in all {
@@ -157,13 +157,13 @@ impl Source {
         self.ctx.workers.set_complete();
     }
 
-    /// Ends what the runtime has of pods that nobody knows.
+    /// Terminates pods that exist only in the runtime.
     fn end_unknown(&mut self) {
         for (uid, found) in std::mem::take(&mut self.found) {
             let containers = found.container_names.iter();
             let containers = containers.map(|name| Container { name: name.clone(), ..Container::default() });
             let pod = Worker::orphan(&found.namespace, &found.name, &uid, containers.collect());
-            tracing::info!(pod = found.name, namespace = found.namespace, uid, "end a pod that is not known any more");
+            tracing::info!(pod = found.name, namespace = found.namespace, uid, "terminating orphaned pod");
             let Some(inbox) = self.ctx.workers.open(&uid) else { continue };
             post_found(&inbox, found);
             inbox.post(|news| news.gone = true);
@@ -179,11 +179,11 @@ impl Source {
         self.workers.spawn(watched(uid, worker.run(), pause));
     }
 
-    /// Takes over a pod whose worker has panicked, as after a restart of the kubelet.
+    /// Replaces a worker that panicked, recovering the pod as after a kubelet restart.
     async fn replace_worker(&mut self, uid: &str, pods: &Informer<Pod>) {
         self.found = survey(&self.ctx).await;
         self.found.retain(|other, _| other == uid);
-        // Without a pause from here on: what has no worker is cleared away.
+        // No await may follow: the directory of a pod without a worker is garbage collected.
         self.ctx.workers.close(uid);
         self.ctx.admission.release(uid);
         if let Some(pod) = self.files.get(uid).cloned() {
@@ -211,7 +211,7 @@ impl Source {
         let old_uid = change.old.as_ref().map(|pod| pod.uid().to_owned());
         let new_uid = change.new.as_ref().map(|pod| pod.uid().to_owned());
         if let Some(uid) = old_uid.filter(|uid| Some(uid) != new_uid.as_ref()) {
-            // The scheduler gives its room to others from now on, whatever still ends here.
+            // The scheduler already considers its resources free, even while it terminates.
             self.ctx.admission.release(&uid);
             if let Some(inbox) = self.ctx.workers.get(&uid) {
                 inbox.post(|news| news.gone = true);
@@ -230,7 +230,7 @@ impl Source {
         self.begin(&inbox, pod, reporter);
     }
 
-    /// Takes the pod or turns it down; either way a worker sees to it.
+    /// Runs admission and starts a worker. A rejected pod also gets one, to report its status.
     fn begin(&mut self, inbox: &Arc<Inbox>, pod: Arc<Pod>, reporter: Reporter) {
         let ctx = self.ctx.clone();
         let found = self.found.remove(pod.uid());
@@ -275,17 +275,18 @@ impl Source {
     }
 }
 
-/// Runs a worker to its end. If it panics, returns the uid of its pod after a pause.
+/// Runs a worker to completion. If it panics, waits for `pause` and returns the pod's UID.
 async fn watched(uid: String, work: impl Future<Output = ()>, pause: impl Future<Output = ()>) -> Option<String> {
     if AssertUnwindSafe(work).catch_unwind().await.is_ok() {
         return None;
     }
-    tracing::error!(uid, "the worker of a pod has panicked");
+    tracing::error!(uid, "pod worker panicked");
     pause.await;
     Some(uid)
 }
 
-/// Where a pod comes from, the kubelet says and nobody else: static pods push others aside and stay when the node is short.
+/// Overwrites a forged source annotation on a pod from the API. Static pods preempt others and are exempt from
+/// eviction.
 fn of_api(mut pod: Arc<Pod>) -> Arc<Pod> {
     if is_static(&pod) {
         let annotations = Arc::make_mut(&mut pod).metadata.annotations.get_or_insert_default();
@@ -301,12 +302,12 @@ fn post_found(inbox: &Inbox, found: Found) {
     });
 }
 
-/// Everything that the runtime has, by pod. Tries until it answers.
+/// Lists the runtime's sandboxes and containers by pod UID, retrying until it succeeds.
 async fn survey(ctx: &Ctx) -> BTreeMap<String, Found> {
     loop {
         match try_survey(ctx).await {
             Ok(found) => return found,
-            Err(error) => tracing::warn!(%error, "list what the runtime has"),
+            Err(error) => tracing::warn!(%error, "failed to list sandboxes and containers"),
         }
         tokio::time::sleep(std::time::Duration::from_secs(1)).await;
     }

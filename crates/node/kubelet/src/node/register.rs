@@ -1,4 +1,4 @@
-//! Makes the Node object, or takes over the one that is there.
+//! Creates the Node object, or adopts an existing one.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -18,7 +18,7 @@ use crate::failures::Failures;
 const RETRY_FIRST: Duration = Duration::from_millis(20);
 const RETRY_MAX: Duration = Duration::from_secs(7);
 
-/// Tries until it succeeds.
+/// Registers the node, retrying until it succeeds.
 pub(super) async fn register(ctx: &Context, port: u16) -> Node {
     let mut retry = RETRY_FIRST;
     let mut failures = Failures::default();
@@ -28,7 +28,7 @@ pub(super) async fn register(ctx: &Context, port: u16) -> Node {
             Err(error) if failures.record(Instant::now()) => {
                 tracing::warn!(%error, "failed to register the node; retrying")
             }
-            Err(error) => tracing::debug!(%error, "register the node"),
+            Err(error) => tracing::debug!(%error, "failed to register node"),
         }
         tokio::time::sleep(retry).await;
         retry = (retry * 2).min(RETRY_MAX);
@@ -66,7 +66,7 @@ fn warn_about_missing_taints(config: &Config, node: &Node) {
     }
 }
 
-/// What is known of the node without the API: enough to judge pods by.
+/// Builds a Node from local information, for admitting pods before the API server is reachable.
 pub(super) fn stand_in(config: &Config, machine: &Machine) -> Node {
     Node {
         metadata: ObjectMeta {

@@ -1,4 +1,4 @@
-//! Brings a kubelet up.
+//! Starts a kubelet.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -23,7 +23,7 @@ use crate::source::Workers;
 use crate::tokens::TokenCache;
 use crate::{BoxIo, Config, Deps, Result, ServingTls, api, classes, eviction, gc};
 
-/// A running kubelet. Its tasks end with the token that it was started with; containers go on.
+/// A running kubelet. Its tasks stop when its cancellation token is cancelled; containers keep running.
 pub struct Kubelet {
     ctx: Ctx,
     address: Option<SocketAddr>,
@@ -33,7 +33,7 @@ pub struct Kubelet {
 }
 
 impl Kubelet {
-    /// Registers the node and begins to run its pods. Returns as soon as the kubelet's own API listens.
+    /// Starts registering the node and running its pods. Returns as soon as the kubelet's API is listening.
     pub async fn start(mut config: Config, deps: Deps, stop: CancellationToken) -> Result<Self> {
         for dir in ["pods", "plugins", "plugins_registry"].map(|name| config.root_dir.join(name)) {
             std::fs::create_dir_all(&dir).context(|| format!("create {}", dir.display()))?;
@@ -66,29 +66,30 @@ impl Kubelet {
         self.updater.clone()
     }
 
-    /// Where the kubelet's API listens; `None` when it is served in-process only.
+    /// Returns the listen address of the API, or `None` if it is served only in-process.
     #[must_use]
     pub fn address(&self) -> Option<SocketAddr> {
         self.address
     }
 
-    /// Waits until the node has reported itself ready; `false` when the kubelet stops before.
+    /// Waits until the node has reported Ready. Returns `false` if the kubelet stops first.
     pub async fn wait_ready(&self) -> bool {
         self.ready.clone().wait_for(|ready| *ready).await.is_ok()
     }
 
-    /// Serves one HTTP/1.1 connection of the API server in the same process, which has authenticated its client.
+    /// Serves one HTTP/1.1 connection from the in-process API server, which has already authenticated its client.
     pub async fn serve_connection(&self, io: impl BoxIo) {
         api::serve(self.ctx.clone(), io, api::Peer::ApiServer).await;
     }
 
-    /// Something that serves connections and can be kept apart from the kubelet.
+    /// Returns a cloneable handle that opens in-process connections.
     #[must_use]
+    // RENAME: connector
     pub fn door(&self) -> Door {
         Door { ctx: self.ctx.clone() }
     }
 
-    /// Waits for all tasks to end, after the token was cancelled.
+    /// Waits for all tasks to finish after cancellation.
     pub async fn join(mut self) {
         while self.tasks.join_next().await.is_some() {}
     }
@@ -118,14 +119,15 @@ impl Updater {
     }
 }
 
-/// The way into a kubelet of the same process.
+/// Opens connections to a kubelet in the same process.
 #[derive(Clone)]
+// RENAME: InProcessConnector
 pub struct Door {
     ctx: Ctx,
 }
 
 impl Door {
-    /// Opens a connection that carries HTTP/1.1 and is trusted like the API server's.
+    /// Opens an HTTP/1.1 connection with the privileges of the API server.
     #[must_use]
     pub fn connect(&self) -> tokio::io::DuplexStream {
         let (ours, theirs) = tokio::io::duplex(api::PIPE_BYTES);
@@ -134,7 +136,7 @@ impl Door {
     }
 }
 
-/// Drops what a task returns.
+/// Discards the output of a future.
 trait Discard: Future + Sized {
     async fn discard(self) {
         let _ = self.await;
@@ -184,7 +186,7 @@ async fn context(config: Config, deps: &Deps, stop: CancellationToken) -> Result
     }))
 }
 
-/// Registers, then reports for as long as the kubelet runs.
+/// Registers the node, then reports its status until the kubelet stops.
 async fn node_loop(ctx: Ctx, port: u16, ready: watch::Sender<bool>) {
     let node = register::register(&ctx, port).await;
     tracing::debug!(node = node.name(), "node registered");

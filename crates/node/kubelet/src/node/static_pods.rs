@@ -1,7 +1,7 @@
-//! Pods of manifest files, and their mirrors in the API.
+//! Static pods and their mirror pods.
 //!
-//! A static pod runs whether or not there is an API server; its mirror only shows it. Source: kubelet `config/file.go`,
-//! `pod/mirror_client.go`.
+//! A static pod runs with or without an API server; its mirror pod only makes it visible. Source: kubelet
+//! `config/file.go`, `pod/mirror_client.go`.
 
 use std::collections::{BTreeMap, HashSet};
 use std::path::{Path, PathBuf};
@@ -26,20 +26,20 @@ use crate::notify::{WatchFlags, Watcher};
 pub(super) const SOURCE: &str = "kubernetes.io/config.source";
 const HASH: &str = "kubernetes.io/config.hash";
 const SEEN: &str = "kubernetes.io/config.seen";
-/// How long a deleted mirror stays away. `kubectl delete` looks for the absence of the name before it watches, and would
-/// wait for ever when another object of that name were there by then.
+/// The delay before a deleted mirror pod is recreated. `kubectl delete` checks that the name is gone before it watches,
+/// and would wait forever if a new pod already had that name.
 const REPLACE_AFTER: Duration = Duration::from_secs(1);
 const MIRROR: &str = "kubernetes.io/config.mirror";
-/// Bytes of one manifest. Source: kubelet `maxConfigLength`.
+/// The size limit of a manifest. Source: kubelet `maxConfigLength`.
 const FILE_BYTES_MAX: u64 = 10 << 20;
 const FILES_MAX: usize = 256;
-/// Changes that come together are read together.
+/// File changes within this time lead to one read.
 const SETTLE: Duration = Duration::from_millis(100);
-/// A folder that cannot be watched is read this often. Source: kubelet `fileCheckFrequency`.
+/// The polling interval if the directory cannot be watched. Source: kubelet `fileCheckFrequency`.
 const READ_INTERVAL: Duration = Duration::from_secs(20);
 const RETRY: Duration = Duration::from_secs(1);
 
-/// Whether a mirror shows this static pod.
+/// Returns whether `mirror` is the mirror pod of this static pod.
 pub(super) fn mirrors(mirror: &Pod, pod: &Pod) -> bool {
     mirror.annotation(MIRROR) == pod.annotation(HASH)
 }
@@ -48,7 +48,7 @@ pub(super) fn is_mirror(pod: &Pod) -> bool {
     pod.annotation(MIRROR).is_some()
 }
 
-/// Sends the pods of a folder, now and whenever it changes.
+/// Sends the pods of a manifest directory, initially and whenever it changes.
 pub(super) async fn watch(dir: PathBuf, node_name: String, sender: mpsc::Sender<Vec<Pod>>) {
     let watcher = watcher(&dir);
     let mut told: BTreeMap<PathBuf, String> = BTreeMap::new();
@@ -56,9 +56,9 @@ pub(super) async fn watch(dir: PathBuf, node_name: String, sender: mpsc::Sender<
         let (folder, node) = (dir.clone(), node_name.clone());
         let read = tokio::task::spawn_blocking(move || read_folder(&folder, &node)).await;
         let (list, refused) = read.unwrap_or_default();
-        // Once for each reason, however often the folder is read.
+        // Log each error once, however often the directory is read.
         for (path, error) in refused.iter().filter(|(path, error)| told.get(*path) != Some(*error)) {
-            tracing::warn!(error, path = %path.display(), "read a static pod");
+            tracing::warn!(error, path = %path.display(), "failed to read static pod manifest");
         }
         told = refused;
         if sender.send(list).await.is_err() {
@@ -78,7 +78,8 @@ fn watcher(dir: &Path) -> Option<Watcher> {
     Watcher::new(&[(dir, what)])
 }
 
-/// The pods of a folder, and why files are left out. Of several files with one pod the last counts, as upstream has it.
+/// Returns the pods of a directory, and the errors of skipped files. As upstream, the last file that defines a pod
+/// wins.
 fn read_folder(dir: &Path, node_name: &str) -> (Vec<Pod>, BTreeMap<PathBuf, String>) {
     let mut files: Vec<PathBuf> =
         std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path()).collect();
@@ -111,13 +112,13 @@ fn read_file(path: &Path, node_name: &str) -> Result<Pod, String> {
     let value = yaml::first(&text)?.value;
     let pod = Pod::from_value(&value).map_err(|error| error.to_string())?;
     if pod.name().is_empty() || pod.spec.is_none() {
-        return Err("it is no pod: metadata.name and spec are required".to_owned());
+        return Err("not a pod: metadata.name and spec are required".to_owned());
     }
     check(&pod)?;
     Ok(complete(pod, &text, path, node_name))
 }
 
-/// What no pod can run without. The rest the API server checks when it gets the mirror.
+/// Validates what a pod needs in order to run. The API server validates the rest when the mirror pod is created.
 fn check(pod: &Pod) -> Result<(), String> {
     if let Some(why) = is_dns1123_subdomain(pod.name()).first() {
         return Err(format!("metadata.name: Invalid value: {:?}: {why}", pod.name()));
@@ -138,7 +139,7 @@ fn check(pod: &Pod) -> Result<(), String> {
             }
         }
     }
-    // The older name of the field counts as well.
+    // Also check the deprecated `serviceAccount` field.
     let account = spec.service_account.filter(|name| !name.is_empty()).map(|_| "serviceaccounts");
     match account.or_else(|| api_reference(&pod.to_value())) {
         Some(resource) => Err(format!("static pods may not reference {resource}")),
@@ -146,7 +147,7 @@ fn check(pod: &Pod) -> Result<(), String> {
     }
 }
 
-/// What the API server would have filled in, and the marks of a static pod.
+/// Applies API defaults and the annotations of a static pod.
 fn complete(mut pod: Pod, text: &str, path: &Path, node_name: &str) -> Pod {
     let mut hash = Sha256::new();
     hash.update(node_name);
@@ -158,7 +159,7 @@ fn complete(mut pod: Pod, text: &str, path: &Path, node_name: &str) -> Pod {
     meta.name = meta.name.take().map(|name| format!("{name}-{node_name}"));
     meta.namespace.get_or_insert_with(|| "default".to_owned());
     meta.uid = Some(uid);
-    // It ends when its file goes.
+    // A static pod terminates only when its manifest is removed.
     meta.deletion_timestamp = None;
     let annotations = meta.annotations.get_or_insert_default();
     annotations.insert(SOURCE.to_owned(), "file".to_owned());
@@ -179,7 +180,7 @@ fn complete(mut pod: Pod, text: &str, path: &Path, node_name: &str) -> Pod {
     pod
 }
 
-/// Keeps the mirrors of static pods in the API.
+/// Keeps the mirror pods in the API up to date.
 pub(super) struct Mirrors {
     /// `None` until the manifests have been read.
     wanted: watch::Sender<Option<Vec<Arc<Pod>>>>,
@@ -200,7 +201,7 @@ impl Mirrors {
         self.wake.notify_one();
     }
 
-    /// A mirror has changed.
+    /// Requests a sync, because a mirror pod has changed.
     pub(super) fn look(&self) {
         self.wake.notify_one();
     }
@@ -210,7 +211,7 @@ struct Keeper {
     ctx: Ctx,
     wanted: watch::Receiver<Option<Vec<Arc<Pod>>>>,
     wake: Arc<Notify>,
-    /// Uids of pods whose mirrors the API server does not take.
+    /// The UIDs of static pods whose mirror pod the API server rejects.
     refused: HashSet<String>,
 }
 
@@ -220,7 +221,7 @@ impl Keeper {
             match self.bring_about().await {
                 Ok(()) => self.wake.notified().await,
                 Err(error) => {
-                    tracing::debug!(%error, "keep the mirrors of static pods");
+                    tracing::debug!(%error, "failed to sync mirror pods");
                     tokio::time::sleep(RETRY).await;
                 }
             }
@@ -233,9 +234,9 @@ impl Keeper {
         for pod in &wanted {
             match self.ensure(pod).await {
                 Err(error) if error.status().is_some_and(|status| status.is("Invalid")) => {
-                    // It runs all the same.
+                    // The static pod runs regardless.
                     if self.refused.insert(pod.uid().to_owned()) {
-                        tracing::warn!(%error, pod = pod.name(), "a static pod cannot be shown in the API");
+                        tracing::warn!(%error, pod = pod.name(), "API server rejected mirror pod");
                     }
                 }
                 Err(error) => failed = Some(error),
@@ -246,7 +247,7 @@ impl Keeper {
         failed.map_or(Ok(()), Err)
     }
 
-    /// Mirrors whose manifests are gone, be it that they went while nobody looked.
+    /// Deletes mirror pods whose manifest is gone, including those removed while the kubelet was stopped.
     async fn remove_orphans(&self, wanted: &[Arc<Pod>]) -> coracle_client::Result<()> {
         let own = ListParams::default().fields(&format!("spec.nodeName={}", self.ctx.config.node_name));
         let shown = Api::<Pod>::all(&self.ctx.client).list(&own).await?;
@@ -263,7 +264,7 @@ impl Keeper {
     async fn ensure(&self, pod: &Arc<Pod>) -> coracle_client::Result<()> {
         let api = Api::<Pod>::namespaced(&self.ctx.client, pod.namespace());
         let found = match api.get_opt(pod.name()).await {
-            // A pod that is not there leads to no node, so nodes may not ask for it.
+            // The Node authorizer forbids reading a pod that does not exist, because it is bound to no node.
             Err(error) if error.status().is_some_and(|status| status.is("Forbidden")) => None,
             found => found?,
         };
@@ -310,9 +311,9 @@ mod tests {
 
     #[test]
     fn a_manifest_becomes_a_pod_of_this_node() {
-        let folder = tempfile::tempdir().expect("folder");
+        let folder = tempfile::tempdir().expect("create directory");
         let text = "apiVersion: v1\nkind: Pod\nmetadata: {name: a}\nspec: {containers: [{name: c, image: i}]}\n";
-        // As Windows writes it.
+        // UTF-16 with a byte order mark, as Windows tools write it.
         let bytes: Vec<u8> = format!("\u{feff}{text}").encode_utf16().flat_map(u16::to_le_bytes).collect();
         std::fs::write(folder.path().join("a.yaml"), bytes).expect("write");
         std::fs::write(folder.path().join("b.yaml"), "no: pod").expect("write");
@@ -326,7 +327,7 @@ mod tests {
 
     #[test]
     fn what_cannot_run_is_told_with_its_field() {
-        let folder = tempfile::tempdir().expect("folder");
+        let folder = tempfile::tempdir().expect("create directory");
         let path = folder.path().join("a.yaml");
         for (name, container, why) in [
             ("Bad_", "{name: c, image: i}", r#"metadata.name: Invalid value: "Bad_": "#),
@@ -340,10 +341,10 @@ mod tests {
         }
     }
 
-    /// Such as the copy that an editor leaves.
+    /// For example, an editor's backup file.
     #[test]
     fn one_name_is_one_pod() {
-        let folder = tempfile::tempdir().expect("folder");
+        let folder = tempfile::tempdir().expect("create directory");
         let write = |file: &str, name: &str, image: &str| {
             let text = format!("metadata: {{name: {name}}}\nspec: {{containers: [{{name: c, image: {image}}}]}}\n");
             std::fs::write(folder.path().join(file), text).expect("write");
@@ -358,10 +359,10 @@ mod tests {
         assert_eq!(refused.into_keys().collect::<Vec<_>>(), [folder.path().join("a.yaml")]);
     }
 
-    /// Without the API they could not run, and the API would not show them.
+    /// Such pods could not run without the API server, which would also reject their mirror pods.
     #[test]
     fn what_needs_the_api_is_refused() {
-        let folder = tempfile::tempdir().expect("folder");
+        let folder = tempfile::tempdir().expect("create directory");
         let path = folder.path().join("a.yaml");
         let read = |container: &str, spec: &str| {
             let text =

@@ -1,4 +1,4 @@
-//! What the node says about itself.
+//! Computes and reports the node's status.
 
 use std::time::{Duration, Instant};
 
@@ -18,15 +18,15 @@ use crate::context::Context;
 use crate::failures::Failures;
 use crate::reporter::replacing_list;
 
-/// How often the machine is looked at. Source: kubelet `nodeStatusUpdateFrequency`.
+/// How often the status is recomputed. Source: kubelet `nodeStatusUpdateFrequency`.
 const LOOK_INTERVAL: Duration = Duration::from_secs(10);
-/// While not ready.
+/// The interval while the node is not Ready.
 const LOOK_INTERVAL_UNREADY: Duration = Duration::from_millis(100);
-/// Seconds after which an unchanged status is sent again. Source: kubelet `nodeStatusReportFrequency`.
+/// How often an unchanged status is reported. Source: kubelet `nodeStatusReportFrequency`.
 const REPORT_SECONDS: i64 = 300;
 /// Source: kubelet `nodeStatusMaxImages`.
 const IMAGES_MAX: usize = 50;
-/// What pods may ask of this kubelet and not of every other, in order. Source: `k8s.io/component-helpers/nodedeclaredfeatures`.
+/// The features that this kubelet declares, sorted. Source: `k8s.io/component-helpers/nodedeclaredfeatures`.
 const DECLARED_FEATURES: [&str; 4] = [
     "ExtendWebSocketsToKubelet",
     "InPlacePodLevelResourcesVerticalScaling",
@@ -34,7 +34,7 @@ const DECLARED_FEATURES: [&str; 4] = [
     "RestartAllContainersOnContainerExits",
 ];
 
-/// The whole status; conditions keep the time of their last change from `old`.
+/// Computes the node's status. Unchanged conditions keep their transition time from `old`.
 pub(super) async fn current(ctx: &Context, port: u16, old: Option<&NodeStatus>) -> NodeStatus {
     let capacity = Capacity::read(&ctx.config, &ctx.machine);
     NodeStatus {
@@ -54,7 +54,7 @@ pub(super) async fn current(ctx: &Context, port: u16, old: Option<&NodeStatus>) 
     }
 }
 
-/// What the runtime can do for pods of any runtime class.
+/// Returns the features of the default runtime handler.
 async fn handler(ctx: &Context) -> NodeRuntimeHandler {
     let probed = ctx.runtime.status().await.ok().map(|status| status.features);
     let features = NodeRuntimeHandlerFeatures {
@@ -64,7 +64,7 @@ async fn handler(ctx: &Context) -> NodeRuntimeHandler {
     NodeRuntimeHandler { name: None, features: Some(features) }
 }
 
-/// Sends the status when something changed, and now and then when nothing did.
+/// Reports the status whenever it changes, and periodically otherwise.
 pub(super) async fn report(ctx: &Context, node: Node, port: u16, ready: watch::Sender<bool>) {
     let reference = reference(ctx);
     ctx.events.normal(&reference, "Starting", "Starting kubelet.");
@@ -95,7 +95,7 @@ pub(super) async fn report(ctx: &Context, node: Node, port: u16, ready: watch::S
         if let Some(patch) = extended_resources(&ctx.admission.node())
             && let Err(error) = patch_status(ctx, patch).await
         {
-            tracing::debug!(%error, "offer the resources that somebody gave the node");
+            tracing::debug!(%error, "failed to update allocatable extended resources");
         }
         let is_ready = condition(&known, "Ready").is_some_and(|condition| condition.status == "True");
         ready.send_if_modified(|ready| std::mem::replace(ready, is_ready) != is_ready);
@@ -116,7 +116,7 @@ async fn send(ctx: &Context, known: &NodeStatus, fresh: &NodeStatus) -> coracle_
             continue;
         }
         let value = match field.as_str() {
-            // Addresses merge by type, but stale ones have to go.
+            // Addresses are merged by type, so replace the list to drop stale ones.
             "addresses" => replacing_list(value),
             "capacity" | "allocatable" => without_stale_resources(old.get(field), value),
             _ => value.clone(),
@@ -143,7 +143,7 @@ async fn patch_status(ctx: &Context, status: Value) -> coracle_client::Result<()
     api.patch_status(&ctx.config.node_name, &body, &PatchParams::default()).await.map(drop)
 }
 
-/// Extended resources that stand in the node's capacity, which anybody may write, are there for pods. Source:
+/// Returns a patch that copies extended resources, which other clients write, from capacity to allocatable. Source:
 /// `pkg/kubelet/nodestatus MachineInfo`.
 fn extended_resources(node: &Node) -> Option<Value> {
     let status = node.status.as_ref()?;
@@ -164,7 +164,7 @@ fn without_heartbeats(status: &NodeStatus) -> NodeStatus {
     for condition in status.conditions.iter_mut().flatten() {
         condition.last_heartbeat_time = None;
     }
-    // Others add resources of their own.
+    // Other clients own the extended resources.
     status.capacity = status.capacity.map(own_resources);
     status.allocatable = status.allocatable.map(own_resources);
     NodeStatus {
@@ -196,7 +196,7 @@ fn reference(ctx: &Context) -> ObjectReference {
     ObjectReference { kind: Some("Node".to_owned()), name: name.clone(), uid: name, ..ObjectReference::default() }
 }
 
-/// Events for conditions that turned.
+/// Emits an event for each condition whose status changed.
 fn tell_changes(ctx: &Context, reference: &ObjectReference, old: &NodeStatus, new: &NodeStatus) {
     for condition in new.conditions.iter().flatten() {
         let before = self::condition(old, &condition.type_).map(|before| before.status.as_str());
@@ -244,7 +244,7 @@ fn node_info(ctx: &Context) -> NodeSystemInfo {
     }
 }
 
-/// The largest first, as the scheduler cares for these most.
+/// Lists the largest images first, because they matter most to the scheduler.
 async fn images(ctx: &Context) -> Vec<ContainerImage> {
     let mut images = ctx.images.service().list_images().await.unwrap_or_default();
     images.sort_by(|a, b| b.size.cmp(&a.size).then_with(|| a.id.cmp(&b.id)));

@@ -1,4 +1,4 @@
-//! gRPC probes: `grpc.health.v1.Health/Check`, spoken by hand.
+//! gRPC probes: a minimal client for `grpc.health.v1.Health/Check`.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use super::tcp;
 
 const SERVING: u64 = 1;
 
-/// Asks once. The error is worded as upstream's prober words it.
+/// Sends one health check. Error messages match upstream's prober.
 pub(crate) async fn probe(host: &str, port: u16, service: &str, limit: Duration) -> Result<(), String> {
     let shown = if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
     let slow =
@@ -59,7 +59,7 @@ fn grpc_status(headers: &http::HeaderMap) -> Option<u32> {
     headers.get("grpc-status")?.to_str().ok()?.parse().ok()
 }
 
-/// A length-prefixed `HealthCheckRequest { service: 1 }`.
+/// Encodes a length-prefixed `HealthCheckRequest`, whose field 1 is the service.
 fn message(service: &str) -> Vec<u8> {
     let mut body = Vec::new();
     if !service.is_empty() {
@@ -78,7 +78,7 @@ fn message(service: &str) -> Vec<u8> {
     framed
 }
 
-/// Field 1 of a `HealthCheckResponse`, 0 when it is missing.
+/// Decodes field 1 of a `HealthCheckResponse`, which defaults to 0.
 fn serving_status(framed: &[u8]) -> u64 {
     match framed.get(5..) {
         Some([0x08, status, ..]) => u64::from(*status),
@@ -105,7 +105,7 @@ mod tests {
 
     use super::*;
 
-    /// A server that says of the service `good` that it serves, of `bad` that it does not, and nothing of others.
+    /// Reports the service `good` as serving, `bad` as not serving, and others as not found.
     async fn health(request: http::Request<Incoming>) -> Result<http::Response<Answer>, Infallible> {
         assert_eq!(request.uri().path(), "/grpc.health.v1.Health/Check");
         let asked = request.into_body().collect().await.expect("body").to_bytes();
@@ -141,7 +141,7 @@ mod tests {
         assert_eq!(ask("other").await, Err("error: health rpc probe failed: rpc error: code = 5".to_owned()));
         server.abort();
         let _ = server.await;
-        let gone = probe("127.0.0.1", port, "", Duration::from_secs(1)).await.expect_err("nobody there");
+        let gone = probe("127.0.0.1", port, "", Duration::from_secs(1)).await.expect_err("the server is stopped");
         assert!(gone.starts_with("timeout: failed to connect service \"127.0.0.1:"), "{gone}");
     }
 }

@@ -1,4 +1,5 @@
-//! HTTP requests of probes and hooks: HTTP/1.1, TLS without verification, redirects within one host.
+//! The HTTP/1.1 client of probes and hooks. It does not verify certificates, and follows redirects only to the same
+//! host.
 
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
@@ -12,11 +13,11 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 
 use super::{port_number, tcp};
 
-/// Bytes of an answer that are read. Source: kubelet `maxRespBodyLength`.
+/// The limit on how much of a response body is read. Source: kubelet `maxRespBodyLength`.
 const BODY_BYTES_MAX: usize = 10 * 1024;
 const REDIRECTS_MAX: usize = 10;
 
-/// Where a request goes.
+/// The destination and headers of a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Target {
     pub(crate) secure: bool,
@@ -56,7 +57,7 @@ impl Target {
         format!("{}://{}{}", if self.secure { "https" } else { "http" }, self.authority(), self.path)
     }
 
-    /// Where a redirect leads; `None` when it leaves the host.
+    /// Returns the target of a redirect, or `None` if it is on another host.
     fn redirected(&self, location: &str) -> Option<Self> {
         let mut next = self.clone();
         if location.starts_with('/') && !location.starts_with("//") {
@@ -72,7 +73,7 @@ impl Target {
     }
 }
 
-/// Sends a GET; the error is worded as Go's client words it.
+/// Sends a GET request. Error messages match those of Go's HTTP client.
 pub(crate) async fn get(target: &Target, limit: Duration) -> Result<Answer, String> {
     let deadline = tokio::time::Instant::now() + limit;
     let mut target = target.clone();
@@ -163,7 +164,7 @@ static TLS: LazyLock<Arc<rustls::ClientConfig>> = LazyLock::new(|| {
     Arc::new(config)
 });
 
-/// Probes ask whether a server answers, not who it is.
+/// Accepts any certificate: a probe checks a server's health, not its identity.
 #[derive(Debug)]
 struct AnyCertificate(Arc<rustls::crypto::CryptoProvider>);
 
@@ -212,7 +213,7 @@ mod tests {
 
     fn acceptor() -> tokio_rustls::TlsAcceptor {
         let (_, issued) =
-            coracle_pki::Authority::create("nobody knows", jiff::Timestamp::now(), jiff::SignedDuration::from_hours(1))
+            coracle_pki::Authority::create("untrusted", jiff::Timestamp::now(), jiff::SignedDuration::from_hours(1))
                 .expect("authority");
         let chain =
             CertificateDer::pem_slice_iter(issued.cert_pem.as_bytes()).collect::<Result<_, _>>().expect("chain");
@@ -238,7 +239,7 @@ mod tests {
         }
     }
 
-    /// The certificate is not looked at, redirects are followed within the host.
+    /// The certificate is not verified, and only redirects to the same host are followed.
     #[tokio::test]
     async fn https_is_asked_without_trust() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("listen");
@@ -258,7 +259,7 @@ mod tests {
         let ask = async |path: &str| {
             let target =
                 Target { secure: true, host: "127.0.0.1".to_owned(), port, path: path.to_owned(), headers: Vec::new() };
-            let answer = get(&target, Duration::from_secs(10)).await.expect("answer");
+            let answer = get(&target, Duration::from_secs(10)).await.expect("response");
             (answer.status, answer.body)
         };
         assert_eq!(ask("/good").await, (200, "hello kube-probe/1.36".to_owned()));

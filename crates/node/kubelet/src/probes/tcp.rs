@@ -1,4 +1,4 @@
-//! TCP probes: a connection can be opened.
+//! TCP probes, which succeed if a connection can be opened.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -6,12 +6,12 @@ use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout_at};
 
-/// The error is worded as Go's dialer words it.
+/// Error messages match those of Go's dialer.
 pub(super) async fn probe(host: &str, port: u16, limit: Duration) -> Result<(), String> {
     dial(host, port, limit).await.map(drop)
 }
 
-/// Opens a connection. Host names are those that the node knows, not the pod.
+/// Opens a connection. Host names are resolved by the node's resolver, not the pod's.
 pub(crate) async fn dial(host: &str, port: u16, limit: Duration) -> Result<TcpStream, String> {
     let end = Instant::now() + limit;
     let found = timeout_at(end, coracle_resolve::lookup(host)).await;

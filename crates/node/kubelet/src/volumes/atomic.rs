@@ -1,7 +1,8 @@
-//! Folders whose files change all at once: readers see the old set or the new one, never a mixture.
+//! Updates a directory atomically: readers see either the old set of files or the new one.
 //!
-//! The files lie in a folder with a name of its own; `..data` is a link to it, and every visible name is a link through
-//! `..data`. An update writes a new folder and then moves one link. Source: upstream's atomic writer.
+//! The files are in a timestamped directory that the symlink `..data` points to, and every visible name is a symlink
+//! through `..data`. An update writes a new directory and then replaces that one symlink. Source: upstream's atomic
+//! writer.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::PermissionsExt;
@@ -16,7 +17,7 @@ use crate::{Error, Result};
 pub(crate) struct File {
     pub(crate) bytes: Vec<u8>,
     pub(crate) mode: u32,
-    /// Owner, where it is not root.
+    /// The owner, if it is not root.
     pub(crate) user: Option<u32>,
 }
 
@@ -25,15 +26,15 @@ pub(crate) type Files = BTreeMap<String, File>;
 
 const DATA: &str = "..data";
 
-/// Makes `folder` show exactly `files`; returns whether anything changed. `own` gives the new files their owners before
-/// anybody sees them.
+/// Makes `folder` contain exactly `files`, and returns whether anything changed. `own` is called before the new files
+/// become visible.
 pub(crate) fn write(folder: &Path, files: Files, own: impl FnOnce() -> Result<()>) -> Result<bool> {
     let clean = |(path, file): (String, File)| clean_path(&path).map(|path| (path, file));
     let files = files.into_iter().map(clean).collect::<Result<Files>>()?;
     let link = folder.join(DATA);
     let current = std::fs::read_link(&link).ok().map(|name| folder.join(name));
     if current.as_ref().is_some_and(|current| holds(current, &files)) {
-        // Whoever wrote them may not have come further.
+        // An earlier write may have been interrupted before it created the symlinks.
         show(folder, &files)?;
         return Ok(false);
     }
@@ -55,7 +56,7 @@ pub(crate) fn write(folder: &Path, files: Files, own: impl FnOnce() -> Result<()
     Ok(true)
 }
 
-/// `./a//b` is `a/b`.
+/// Validates and normalizes a relative path: `./a//b` becomes `a/b`.
 fn clean_path(path: &str) -> Result<String> {
     let parts: Vec<&str> = path.split('/').filter(|part| !matches!(*part, "" | ".")).collect();
     let bad = parts.first().is_none_or(|first| first.starts_with(".."))
@@ -65,8 +66,7 @@ fn clean_path(path: &str) -> Result<String> {
     if bad { Err(Error::message(format!("invalid path: {path:?}"))) } else { Ok(parts.join("/")) }
 }
 
-/// Whether a folder holds these files and no others, with the same content. Modes are not compared: ownership changes
-/// them afterwards.
+/// Returns whether a directory has exactly these files and contents. Modes are ignored, because `fsGroup` changes them.
 fn holds(folder: &Path, files: &Files) -> bool {
     let mut seen = 0;
     let mut folders = vec![folder.to_owned()];
@@ -114,12 +114,12 @@ fn write_file(folder: &Path, path: &str, file: &File) -> Result<()> {
     std::fs::set_permissions(&target, std::fs::Permissions::from_mode(file.mode))
         .context(|| format!("set the mode of {}", target.display()))?;
     if let Some(user) = file.user {
-        std::os::unix::fs::chown(&target, Some(user), None).context(|| format!("own {}", target.display()))?;
+        std::os::unix::fs::chown(&target, Some(user), None).context(|| format!("chown {}", target.display()))?;
     }
     Ok(())
 }
 
-/// Links the first part of every path, and removes links to what is gone.
+/// Creates a symlink for the first component of every path, and removes stale ones.
 fn show(folder: &Path, files: &Files) -> Result<()> {
     let wanted: BTreeSet<&str> = files.keys().filter_map(|path| path.split('/').next()).collect();
     for name in &wanted {
@@ -165,7 +165,7 @@ mod tests {
 
     #[test]
     fn files_change_together_and_vanish() {
-        let folder = tempfile::tempdir().expect("folder");
+        let folder = tempfile::tempdir().expect("create directory");
         let path = folder.path();
         check(
             path,
@@ -215,7 +215,7 @@ mod tests {
 
     #[test]
     fn files_without_their_owner_are_not_shown() {
-        let folder = tempfile::tempdir().expect("folder");
+        let folder = tempfile::tempdir().expect("create directory");
         let path = folder.path();
         let failed = write(path, files(&[("a", "1")]), || Err(Error::message("no owner")));
         assert!(failed.is_err() && std::fs::read_dir(path).expect("list").next().is_none());

@@ -1,4 +1,4 @@
-//! Claims that are bound to volumes of this node. Source: kubelet `desired_state_of_world_populator.go`, `pkg/volume/local`.
+//! Resolves PVCs to the PVs on this node. Source: kubelet `desired_state_of_world_populator.go`, `pkg/volume/local`.
 
 use std::path::{Path, PathBuf};
 
@@ -14,7 +14,8 @@ use crate::{Error, Result};
 const PROTECTION: &str = "kubernetes.io/pvc-protection";
 const BIND_COMPLETED: &str = "pv.kubernetes.io/bind-completed";
 
-/// `None` for volumes of other sorts. `is_device`: containers have it as a block device.
+/// Sets up a PVC or generic ephemeral volume, and returns `None` for other types. `is_device` means that containers use
+/// it as a raw block device.
 pub(super) async fn set_up(
     ctx: &Context,
     pod: &Pod,
@@ -77,7 +78,7 @@ fn check_mode(volume: &str, mode: Option<&str>, is_device: bool) -> std::result:
     Err(format!("volume {volume} has volumeMode {mode}, but is specified in {field}"))
 }
 
-/// Name of the volume that the claim has.
+/// Returns the name of the PV that a PVC is bound to.
 fn volume_of(claim: &PersistentVolumeClaim) -> std::result::Result<String, String> {
     let is_protected = claim.metadata.finalizers.iter().flatten().any(|own| own == PROTECTION);
     if claim.is_deleting() && !is_protected {
@@ -86,7 +87,7 @@ fn volume_of(claim: &PersistentVolumeClaim) -> std::result::Result<String, Strin
     let is_bound = match claim.status.as_ref().and_then(|status| status.phase.as_deref()) {
         Some("Bound") => true,
         Some("Lost") => false,
-        // The scheduler lets the pod go at this annotation, which is written just before the phase.
+        // The scheduler binds the pod once it sees this annotation, which is written just before the phase.
         _ => claim.annotation(BIND_COMPLETED).is_some(),
     };
     if !is_bound {
@@ -96,13 +97,13 @@ fn volume_of(claim: &PersistentVolumeClaim) -> std::result::Result<String, Strin
     name.ok_or_else(|| "PVC has empty pvc.Spec.VolumeName".to_owned())
 }
 
-/// Whether the claim was made for an ephemeral volume of the pod.
+/// Returns whether the PVC was created for an ephemeral volume of the pod.
 fn is_for(claim: &PersistentVolumeClaim, pod: &Pod) -> bool {
     let mut owners = claim.metadata.owner_references.iter().flatten();
     owners.any(|owner| owner.controller == Some(true) && owner.uid == pod.uid())
 }
 
-/// A claim says which volume it has; that counts only when the volume says so, too.
+/// Checks that the PV's `claimRef` points back to the PVC.
 fn check_owner(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> std::result::Result<(), String> {
     let name = volume.name();
     let Some(owner) = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref()) else {

@@ -1,4 +1,4 @@
-//! Checks of host paths. Source: `HostPathVolumeSource.type`.
+//! Checks the type of `hostPath` volumes. Source: `HostPathVolumeSource.type`.
 
 use std::os::unix::fs::{FileTypeExt, PermissionsExt};
 use std::path::Path;
@@ -6,7 +6,7 @@ use std::path::Path;
 use crate::error::IoContext;
 use crate::{Error, Result};
 
-/// Makes what may be made, and refuses what is of another type.
+/// Creates the path for the `OrCreate` types, and fails if it exists with another type.
 pub(crate) fn check(path: &Path, kind: &str) -> Result<()> {
     let shown = path.display();
     let found = std::fs::metadata(path).ok().map(|metadata| metadata.file_type());

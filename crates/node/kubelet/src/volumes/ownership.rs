@@ -1,4 +1,4 @@
-//! The pod's file system group owns what its containers share. Source: upstream `SetVolumeOwnership`.
+//! Applies a pod's `fsGroup` to its volumes. Source: upstream `SetVolumeOwnership`.
 
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
@@ -26,23 +26,22 @@ impl Access {
     }
 }
 
-/// Whether the folder has the group and its rights already, and so what is in it.
-/// Source: `fsGroupChangePolicy: OnRootMismatch`.
+/// Returns whether the volume's root already has the group and permissions. Source: `fsGroupChangePolicy:
+/// OnRootMismatch`.
 pub(crate) fn belongs_to(root: &Path, group: Option<u32>) -> bool {
     let Some(group) = group else { return true };
     let bits = Access::ReadWrite.bits(true);
     std::fs::metadata(root).is_ok_and(|metadata| metadata.gid() == group && metadata.mode() & bits == bits)
 }
 
-/// Gives everything below `root` to the group, and `root` at last, which tells that it is done. Nothing happens without
-/// one.
+/// Recursively sets the group and permissions, if there is a group. `root` is changed last, which marks completion.
 ///
-/// A container may change the volume meanwhile: each file is held by a descriptor while it is changed, so that no link
-/// that takes its place leads to a file of the host.
+/// A container may modify the volume concurrently. Each file is changed through a descriptor, so replacing it with a
+/// symlink cannot redirect the change to a host file.
 pub(crate) fn apply(root: &Path, group: Option<u32>, access: Access) -> Result<()> {
     let Some(group) = group else { return Ok(()) };
     let held = open_dir(root)?;
-    // One for each level: a volume may have more files than there is memory for their names.
+    // Keep one open directory per level, because the names of all files may not fit in memory.
     let mut open = vec![(PathBuf::new(), entries(&held, root)?)];
     while let Some((folder, inside)) = open.last_mut() {
         match inside.next() {
@@ -73,10 +72,10 @@ fn entries(folder: &OwnedFd, path: &Path) -> Result<std::fs::ReadDir> {
 }
 
 fn give(file: &OwnedFd, path: &Path, group: u32, access: Access) -> Result<FileType> {
-    let stat = fstat(file).map_err(std::io::Error::from).context(|| format!("look at {}", path.display()))?;
+    let stat = fstat(file).map_err(std::io::Error::from).context(|| format!("stat {}", path.display()))?;
     let kind = FileType::from_raw_mode(stat.st_mode);
     let owned = chownat(file, "", None, Some(Gid::from_raw(group)), AtFlags::EMPTY_PATH);
-    owned.map_err(std::io::Error::from).context(|| format!("own {}", path.display()))?;
+    owned.map_err(std::io::Error::from).context(|| format!("chown {}", path.display()))?;
     if kind != FileType::Symlink {
         let mode = stat.st_mode & 0o7777 | access.bits(kind == FileType::Directory);
         std::fs::set_permissions(place(file), std::fs::Permissions::from_mode(mode))
@@ -91,21 +90,22 @@ mod tests {
 
     #[test]
     fn all_but_what_links_lead_to_gets_the_rights() {
-        let (folder, outside) = (tempfile::tempdir().expect("folder"), tempfile::NamedTempFile::new().expect("file"));
+        let (folder, outside) =
+            (tempfile::tempdir().expect("create directory"), tempfile::NamedTempFile::new().expect("file"));
         let root = folder.path();
-        let mode = |path: &Path| path.metadata().expect("there").mode() & 0o7777;
+        let mode = |path: &Path| path.metadata().expect("stat").mode() & 0o7777;
         let set = |path: &Path, mode: u32| {
             std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode)).expect("mode");
         };
-        std::fs::create_dir(root.join("a")).expect("folder");
+        std::fs::create_dir(root.join("a")).expect("create directory");
         std::fs::write(root.join("a/b"), "").expect("file");
         std::os::unix::fs::symlink(outside.path(), root.join("a/c")).expect("link");
         set(&root.join("a/b"), 0o600);
         set(outside.path(), 0o600);
         set(root, 0o700);
-        let group = Some(root.metadata().expect("folder").gid());
+        let group = Some(root.metadata().expect("create directory").gid());
         assert!(!belongs_to(root, group));
-        apply(root, group, Access::ReadWrite).expect("given");
+        apply(root, group, Access::ReadWrite).expect("apply ownership");
         assert!(belongs_to(root, group));
         assert_eq!([mode(&root.join("a/b")), mode(outside.path())], [0o660, 0o600]);
     }

@@ -1,4 +1,4 @@
-//! The files of config map, secret, downward API and projected volumes.
+//! Computes the files of `configMap`, `secret`, `downwardAPI` and `projected` volumes.
 
 use coracle_api_types::Object;
 use jiff::Timestamp;
@@ -18,14 +18,14 @@ const MODE_DEFAULT: i32 = 0o644;
 const TOKEN_SECONDS_DEFAULT: i64 = 3600;
 
 pub(crate) struct Payload {
-    /// Folder name of the volume's sort.
+    /// The directory name of the volume plugin.
     pub(crate) plugin: &'static str,
     pub(crate) files: Files,
-    /// Must not get on a disk.
+    /// The files must not be written to disk.
     pub(crate) in_memory: bool,
 }
 
-/// What one volume holds now; `None` when it is of another sort.
+/// Returns the current content of a volume, or `None` if it is of another type.
 pub(crate) async fn of(
     ctx: &Context,
     pod: &Pod,
@@ -123,7 +123,7 @@ async fn token(
     Ok([(source.path.clone(), file)].into())
 }
 
-/// The user of all containers, when they agree: tokens are theirs alone then.
+/// Returns the UID that all containers run as, if there is one. Tokens are then readable only by that user.
 fn common_user(pod: &Pod) -> Option<u32> {
     let spec = pod.spec.as_ref()?;
     let of_pod = spec.security_context.as_ref().and_then(|context| context.run_as_user);

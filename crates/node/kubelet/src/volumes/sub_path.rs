@@ -1,4 +1,4 @@
-//! Parts of volumes. A part lies in its volume, wherever links lead, and is held by a mount.
+//! `subPath` mounts. The path must resolve inside its volume, and is pinned with a bind mount.
 
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
@@ -8,11 +8,11 @@ use coracle_host::fs::{mkdir_all_without_links, open_dir, open_without_links};
 use crate::error::IoContext;
 use crate::{Error, Result};
 
-/// Makes `sub_path` of `volume` (as a folder when it is missing) and mounts it at `target`; returns `target`.
+/// Bind-mounts `sub_path` of `volume` at `target`, creating it as a directory if it is missing. Returns `target`.
 pub(crate) fn prepare(volume: &Path, sub_path: &str, target: &Path) -> Result<PathBuf> {
     let found = open(volume, sub_path)?;
     let path = format!("/proc/self/fd/{}", std::os::fd::AsRawFd::as_raw_fd(&found));
-    let is_folder = std::fs::metadata(&path).context(|| format!("look at {sub_path}"))?.is_dir();
+    let is_folder = std::fs::metadata(&path).context(|| format!("stat {sub_path}"))?.is_dir();
     if coracle_host::mount::is_mountpoint(target).unwrap_or(false) {
         coracle_host::mount::umount_detach(target)?;
     }
@@ -29,8 +29,8 @@ pub(crate) fn prepare(volume: &Path, sub_path: &str, target: &Path) -> Result<Pa
     Ok(target.to_owned())
 }
 
-/// Follows links as they are on the node; one that leads out of the volume is an error, and nothing is made for it.
-/// Source: `pkg/volume/util/subpath`.
+/// Opens or creates the subPath, resolving symlinks on the host. If one leads outside the volume, this fails and
+/// creates nothing. Source: `pkg/volume/util/subpath`.
 fn open(volume: &Path, sub_path: &str) -> Result<OwnedFd> {
     let volume = volume.canonicalize().context(|| format!("resolve {}", volume.display()))?;
     let wanted = volume.join(sub_path);
@@ -40,7 +40,7 @@ fn open(volume: &Path, sub_path: &str) -> Result<OwnedFd> {
         let (path, volume) = (real.display(), volume.display());
         return Err(Error::message(format!("subpath \"{path}\" not within volume path \"{volume}\"")));
     };
-    // No link is left in these names: whoever puts one there now gets an error.
+    // The path has no symlinks left, so this fails if one is swapped in concurrently.
     let found = open_without_links(open_dir(&volume)?, inner)?;
     match wanted.strip_prefix(known) {
         Ok(missing) if missing != Path::new("") => Ok(mkdir_all_without_links(&found, missing, mode_of(&volume))?),
@@ -53,7 +53,7 @@ fn mode_of(path: &Path) -> u32 {
     std::fs::metadata(path).map_or(0o755, |metadata| metadata.mode() & 0o7777)
 }
 
-/// Refuses what could lead out of the volume.
+/// Rejects a subPath that is absolute or contains `..`.
 pub(crate) fn check(sub_path: &str) -> Result<()> {
     if sub_path.starts_with('/') {
         return Err(Error::message(format!("error SubPath `{sub_path}` must not be an absolute path")));
@@ -70,7 +70,7 @@ mod tests {
 
     #[test]
     fn links_lead_to_parts_of_the_volume_only() {
-        let folder = tempfile::tempdir().expect("folder");
+        let folder = tempfile::tempdir().expect("create directory");
         let (volume, outside) = (folder.path().join("volume"), folder.path().join("outside"));
         std::fs::create_dir_all(volume.join("inner")).expect("volume");
         std::fs::create_dir(&outside).expect("outside");
@@ -84,7 +84,7 @@ mod tests {
             assert!(open(&volume, sub_path).is_err(), "{sub_path}");
         }
         let count = |path: &Path| std::fs::read_dir(path).expect("list").count();
-        assert_eq!([count(&outside), count(&volume)], [0, 6], "something was made");
+        assert_eq!([count(&outside), count(&volume)], [0, 6], "nothing may be created");
         for sub_path in ["inner", "absolute/a", "relative/b/c", "new/"] {
             open(&volume, sub_path).expect(sub_path);
         }
