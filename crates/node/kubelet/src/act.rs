@@ -195,7 +195,7 @@ impl Worker {
         false
     }
 
-    /// Pulls the images of image volumes; those that fail leave their containers waiting.
+    /// Pulls the images of image volumes. A failed pull leaves the containers that mount it waiting.
     async fn image_volumes(&mut self) -> Result<BTreeMap<String, String>, Interrupted> {
         let mut ids = BTreeMap::new();
         for (name, place) in self.volumes.places.clone() {
@@ -238,13 +238,14 @@ impl Worker {
         let well = hook.is_ok();
         match hook {
             Ok(()) => self.waiting.remove(&container.name),
-            // For the status alone: events are read by more people, and what a hook prints may be secret.
+            // Hook output goes only to the status, because it may be secret and events have a wider audience.
             Err(waiting) => self.waiting.insert(container.name.clone(), waiting),
         };
         Ok(well)
     }
 
-    /// After a reboot the runtime has forgotten: the log files still tell how often the container ran.
+    /// Returns the restart count for a new container. If the runtime has no earlier run, as after a reboot, the log
+    /// files give it.
     fn attempt_of(&self, start: &Start, container: &Container) -> u32 {
         if self.runtime.latest(&container.name).is_some() {
             return start.attempt;
@@ -255,7 +256,7 @@ impl Worker {
         names.filter_map(number).max().map_or(start.attempt, |last| last.saturating_add(1))
     }
 
-    /// Told once for each delay.
+    /// Marks a container as in CrashLoopBackOff, with one event per back-off.
     fn hold(&mut self, container: &Container, until: Timestamp, message: &str) {
         let waiting = Waiting { reason: "CrashLoopBackOff".to_owned(), message: message.to_owned() };
         self.waiting.insert(container.name.clone(), waiting);
@@ -270,7 +271,7 @@ impl Worker {
         self.ctx.warning(&self.pod, Some(container), "BackOff", &event);
     }
 
-    /// Always `false`, for the caller to hand on.
+    /// Records why a container is waiting and emits an event. Always returns `false`, for the caller to pass on.
     fn set_waiting(&mut self, container: &Container, waiting: Waiting, of_image: bool) -> bool {
         let shown = if of_image { &waiting.reason } else { &waiting.message };
         self.ctx.warning(&self.pod, Some(container), "Failed", &format!("Error: {shown}"));
@@ -292,7 +293,7 @@ impl Worker {
         Ok(())
     }
 
-    /// Returns the id of the container.
+    /// Creates and starts a container, and returns its ID.
     async fn create_and_start(
         &mut self,
         container: &Container,
@@ -349,7 +350,8 @@ impl Worker {
         Ok(Err(Waiting { reason: "PostStartHookError".to_owned(), message }))
     }
 
-    /// `of`: the container whose events these are; `None` for volumes.
+    /// Pulls an image if its pull policy requires it. Events refer to the container `of`, or to the pod for an image
+    /// volume.
     async fn ensure_image(
         &mut self,
         wanted: &Container,
@@ -438,7 +440,7 @@ impl Worker {
             Ok(found) => found.unwrap_or_default(),
             Err(error) => return failed("ImageInspectError", error.to_string()),
         };
-        // Another pod may have begun the pull.
+        // Another pod may have started the pull.
         let waited = begun.elapsed();
         let message = format!(
             "Successfully pulled image {asked:?} in {} ({} including waiting). Image size: {} bytes.",
@@ -451,7 +453,7 @@ impl Worker {
     }
 }
 
-/// Go's way to write a duration of whole milliseconds: `85ms`, `1.2s`, `1m3.5s`.
+/// Formats whole milliseconds like a Go duration: `85ms`, `1.2s`, `1m3.5s`.
 fn duration_text(duration: Duration) -> String {
     let millis = duration.as_millis();
     if millis < 1000 {
@@ -466,7 +468,7 @@ fn duration_text(duration: Duration) -> String {
     }
 }
 
-/// The uid of the pod that an event is about, and what to ask the runtime for.
+/// Returns the pod UID, sandbox ID and container ID of a runtime event.
 pub(crate) fn event_target(event: &RuntimeEvent) -> Option<(&str, &str, Option<&str>)> {
     match event {
         RuntimeEvent::ContainerStarted { container_id, sandbox_id, pod_uid }
