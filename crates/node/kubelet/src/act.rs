@@ -1,4 +1,4 @@
-//! Carries out one plan: sandboxes and containers are made as the plan says.
+//! Executes a pod's plan against the runtime.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -17,17 +17,17 @@ use crate::volumes::Place;
 use crate::worker::Worker;
 use crate::{hooks, kill, pull_secrets, resize, sandbox};
 
-/// The pod has to end; what was begun is left to the way of its end.
+/// The operation was abandoned because the pod must terminate.
 pub(crate) struct Interrupted;
 
-/// An image that is there.
+/// An image that is present on the node.
 struct Ready {
     id: String,
     image: Image,
 }
 
 impl Worker {
-    /// Returns whether everything went well; if not, the next plan waits a little.
+    /// Executes a plan. Returns `false` if a step failed, which delays the next attempt.
     pub(crate) async fn act(&mut self, plan: &Plan) -> Result<bool, Interrupted> {
         if plan.sandbox_changed && plan.create_sandbox.is_some() {
             let message = "Pod sandbox changed, it will be killed and re-created.";
@@ -42,13 +42,13 @@ impl Worker {
             let (ctx, pod) = (self.ctx.clone(), self.pod.clone());
             let call = kill::kill_one(&ctx, &pod, &victim.id, &victim.name, &victim.message, victim.reason, &pod_ip);
             if !self.unless_ending(call).await? {
-                // It may still run: the next one has to wait.
+                // It may still be running, so its replacement must wait.
                 return Ok(false);
             }
         }
         for id in &plan.remove {
             if let Err(error) = self.ctx.runtime.remove_container(id).await {
-                tracing::warn!(%error, id, "remove a container");
+                tracing::warn!(%error, id, "failed to remove container");
             }
         }
         if let Some(attempt) = plan.create_sandbox
@@ -80,7 +80,7 @@ impl Worker {
         Ok(())
     }
 
-    /// Refuses limits that the memory in use would not fit into: the kernel would kill for them.
+    /// Rejects memory limits below current usage, which would trigger the OOM killer.
     async fn may_shrink(&self, updates: &[Update]) -> Result<(), String> {
         let mut errors = Vec::new();
         let limit = pod_resources(&self.pod).memory_limit;
@@ -195,7 +195,7 @@ impl Worker {
         false
     }
 
-    /// Pulls the images of image volumes; those that fail leave their containers waiting.
+    /// Pulls the images of image volumes. A failed pull leaves the containers that mount it waiting.
     async fn image_volumes(&mut self) -> Result<BTreeMap<String, String>, Interrupted> {
         let mut ids = BTreeMap::new();
         for (name, place) in self.volumes.places.clone() {
@@ -238,13 +238,14 @@ impl Worker {
         let well = hook.is_ok();
         match hook {
             Ok(()) => self.waiting.remove(&container.name),
-            // For the status alone: events are read by more people, and what a hook prints may be secret.
+            // Hook output goes only to the status, because it may be secret and events have a wider audience.
             Err(waiting) => self.waiting.insert(container.name.clone(), waiting),
         };
         Ok(well)
     }
 
-    /// After a reboot the runtime has forgotten: the log files still tell how often the container ran.
+    /// Returns the restart count for a new container. If the runtime has no earlier run, as after a reboot, the log
+    /// files give it.
     fn attempt_of(&self, start: &Start, container: &Container) -> u32 {
         if self.runtime.latest(&container.name).is_some() {
             return start.attempt;
@@ -255,7 +256,7 @@ impl Worker {
         names.filter_map(number).max().map_or(start.attempt, |last| last.saturating_add(1))
     }
 
-    /// Told once for each delay.
+    /// Marks a container as in CrashLoopBackOff, with one event per back-off.
     fn hold(&mut self, container: &Container, until: Timestamp, message: &str) {
         let waiting = Waiting { reason: "CrashLoopBackOff".to_owned(), message: message.to_owned() };
         self.waiting.insert(container.name.clone(), waiting);
@@ -270,7 +271,7 @@ impl Worker {
         self.ctx.warning(&self.pod, Some(container), "BackOff", &event);
     }
 
-    /// Always `false`, for the caller to hand on.
+    /// Records why a container is waiting and emits an event. Always returns `false`, for the caller to pass on.
     fn set_waiting(&mut self, container: &Container, waiting: Waiting, of_image: bool) -> bool {
         let shown = if of_image { &waiting.reason } else { &waiting.message };
         self.ctx.warning(&self.pod, Some(container), "Failed", &format!("Error: {shown}"));
@@ -292,7 +293,7 @@ impl Worker {
         Ok(())
     }
 
-    /// Returns the id of the container.
+    /// Creates and starts a container, and returns its ID.
     async fn create_and_start(
         &mut self,
         container: &Container,
@@ -349,7 +350,8 @@ impl Worker {
         Ok(Err(Waiting { reason: "PostStartHookError".to_owned(), message }))
     }
 
-    /// `of`: the container whose events these are; `None` for volumes.
+    /// Pulls an image if its pull policy requires it. Events refer to the container `of`, or to the pod for an image
+    /// volume.
     async fn ensure_image(
         &mut self,
         wanted: &Container,
@@ -438,7 +440,7 @@ impl Worker {
             Ok(found) => found.unwrap_or_default(),
             Err(error) => return failed("ImageInspectError", error.to_string()),
         };
-        // Another pod may have begun the pull.
+        // Another pod may have started the pull.
         let waited = begun.elapsed();
         let message = format!(
             "Successfully pulled image {asked:?} in {} ({} including waiting). Image size: {} bytes.",
@@ -451,7 +453,7 @@ impl Worker {
     }
 }
 
-/// The uid of the pod that an event is about, and what to ask the runtime for.
+/// Returns the pod UID, sandbox ID and container ID of a runtime event.
 pub(crate) fn event_target(event: &RuntimeEvent) -> Option<(&str, &str, Option<&str>)> {
     match event {
         RuntimeEvent::ContainerStarted { container_id, sandbox_id, pod_uid }
