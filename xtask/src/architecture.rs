@@ -1,87 +1,102 @@
-//! The arrows between crates: `architecture.toml` against the manifests.
+//! Checks the dependencies between crates against `architecture.toml`.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
+use serde::Deserialize;
 
-/// Floors from the ground up. A crate uses its own floor or those below.
-const FLOORS: [&str; 6] = ["words", "decisions", "hands", "components", "roof", "test"];
-/// Crates that may not know a clock, a socket, a task or a random source.
+/// External crates for IO, tasks and randomness, which pure crates must not use.
 const IMPURE: [&str; 5] = ["tokio", "hyper", "rand", "nlink", "rustix"];
 
-#[derive(Debug, Default, PartialEq)]
-struct Crate {
-    floor: String,
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Architecture {
+    /// The other groups that each group may use.
+    groups: BTreeMap<String, BTreeSet<String>>,
+    crates: BTreeMap<String, Declared>,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Declared {
+    layer: Layer,
     uses: BTreeSet<String>,
 }
 
-/// Compares the declared arrows with the real ones.
+/// A crate may use its own layer and the ones before it. Components do not use each other.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum Layer {
+    Types,
+    Planners,
+    Io,
+    Components,
+    Binary,
+    Testing,
+}
+
+/// A crate as found on disk.
+#[derive(Debug)]
+struct Found {
+    group: String,
+    dependencies: BTreeSet<String>,
+}
+
+/// Fails if the manifests under `root` differ from `architecture.toml` or break one of its rules.
 pub fn check(root: &Path) -> Result<()> {
-    let declared = declared(&std::fs::read_to_string(root.join("architecture.toml"))?)?;
-    let mut seen = BTreeSet::new();
-    for entry in std::fs::read_dir(root.join("crates"))? {
-        let folder = entry?.path();
-        let name = folder.file_name().unwrap_or_default().to_string_lossy().into_owned();
-        let manifest = std::fs::read_to_string(folder.join("Cargo.toml")).with_context(|| name.clone())?;
-        let known = declared.get(&name).with_context(|| format!("crate {name} is not in architecture.toml"))?;
-        compare(&name, known, &dependencies(&manifest), &declared)?;
-        seen.insert(name);
-    }
-    for name in declared.keys() {
-        ensure!(seen.contains(name), "architecture.toml names {name}, which is not there");
-    }
-    Ok(())
+    let architecture = toml::from_str(&std::fs::read_to_string(root.join("architecture.toml"))?)?;
+    compare(&architecture, &find_crates(root)?)
 }
 
-fn compare(name: &str, known: &Crate, real: &BTreeSet<String>, all: &BTreeMap<String, Crate>) -> Result<()> {
-    let ours: BTreeSet<String> =
-        real.iter().filter_map(|dependency| dependency.strip_prefix("coracle-")).map(str::to_owned).collect();
-    ensure!(ours == known.uses, "{name} uses {ours:?}, architecture.toml says {:?}", known.uses);
-    let floor_of = |floor: &str| FLOORS.iter().position(|known| *known == floor);
-    let own = floor_of(&known.floor).with_context(|| format!("{name}: floor {:?} does not exist", known.floor))?;
-    for used in &ours {
-        let used_floor = all.get(used).with_context(|| format!("{name} uses {used}, which is not declared"))?;
-        ensure!(floor_of(&used_floor.floor) <= Some(own), "{name} points up, at {used}");
-    }
-    if own <= 1 && name != "cri" {
-        for impure in IMPURE {
-            ensure!(!real.contains(impure), "{name} is pure and must not use {impure}");
+fn compare(architecture: &Architecture, found: &BTreeMap<String, Found>) -> Result<()> {
+    let declared = |name: &str| architecture.crates.get(name).with_context(|| format!("{name} is not declared"));
+    let on_disk = |name: &str| found.get(name).with_context(|| format!("{name} is declared but does not exist"));
+    architecture.crates.keys().try_for_each(|name| on_disk(name).map(drop))?;
+    for (name, Found { group, dependencies }) in found {
+        let Declared { layer, uses } = declared(name)?;
+        let allowed = architecture.groups.get(group).with_context(|| format!("group {group} is not declared"))?;
+        // Every crate may use the JSON tree without declaring it.
+        let ours = dependencies.iter().filter_map(|name| name.strip_prefix("coracle-")).filter(|name| *name != "json");
+        let ours: BTreeSet<String> = ours.map(str::to_owned).collect();
+        ensure!(ours == *uses, "{name} uses {ours:?}, but architecture.toml declares {uses:?}");
+        for used in uses {
+            let (used_layer, used_group) = (declared(used)?.layer, &on_disk(used)?.group);
+            ensure!(used_group == group || allowed.contains(used_group), "{name}: {group} must not use {used_group}");
+            ensure!(used_layer <= *layer, "{name} uses {used} of a higher layer");
+            ensure!((*layer, used_layer) != (Layer::Components, Layer::Components), "{name} uses the component {used}");
+        }
+        // `cri` names tokio's stream traits, but performs no IO.
+        if *layer <= Layer::Planners && name != "cri" {
+            for impure in IMPURE {
+                ensure!(!dependencies.contains(impure), "{name} is pure and must not use {impure}");
+            }
         }
     }
     Ok(())
 }
 
-/// Names under `[dependencies]`.
-fn dependencies(manifest: &str) -> BTreeSet<String> {
-    let section = manifest.split("[dependencies]").nth(1).unwrap_or_default();
-    let lines = section.lines().take_while(|line| !line.starts_with('['));
-    lines
-        .filter_map(|line| line.split(['.', '=', ' ']).next())
-        .filter(|name| !name.is_empty() && !name.starts_with('#'))
-        .map(str::to_owned)
-        .collect()
-}
-
-/// Reads the small part of TOML that the file uses.
-fn declared(text: &str) -> Result<BTreeMap<String, Crate>> {
-    let mut crates: BTreeMap<String, Crate> = BTreeMap::new();
-    let mut current = String::new();
-    for line in text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#')) {
-        if let Some(name) = line.strip_prefix('[').and_then(|line| line.strip_suffix(']')) {
-            name.clone_into(&mut current);
-            continue;
-        }
-        let (key, value) = line.split_once('=').with_context(|| format!("line {line:?}"))?;
-        let entry = crates.entry(current.clone()).or_default();
-        let words = value.split('"').skip(1).step_by(2).map(str::to_owned);
-        match key.trim() {
-            "floor" => entry.floor = words.collect(),
-            "uses" => entry.uses = words.collect(),
-            other => anyhow::bail!("unknown key {other:?}"),
+/// Finds `crates/<group>/<crate>`, and `crates/coracle` as a group of its own.
+fn find_crates(root: &Path) -> Result<BTreeMap<String, Found>> {
+    let mut found = BTreeMap::new();
+    for group_dir in list(&root.join("crates"))? {
+        let group = group_dir.file_name().unwrap_or_default().to_string_lossy().into_owned();
+        let dirs = if group_dir.join("Cargo.toml").exists() { vec![group_dir] } else { list(&group_dir)? };
+        for path in dirs.iter().map(|dir| dir.join("Cargo.toml")) {
+            let text = std::fs::read_to_string(&path).with_context(|| format!("read {}", path.display()))?;
+            let manifest: toml::Table = toml::from_str(&text)?;
+            let package = manifest["package"]["name"].as_str().context("the package has no name")?;
+            let table = manifest.get("dependencies").and_then(toml::Value::as_table);
+            let dependencies = table.into_iter().flat_map(toml::Table::keys).cloned().collect();
+            let name = package.strip_prefix("coracle-").unwrap_or(package);
+            found.insert(name.to_owned(), Found { group: group.clone(), dependencies });
         }
     }
-    Ok(crates)
+    Ok(found)
+}
+
+fn list(dir: &Path) -> Result<Vec<PathBuf>> {
+    std::fs::read_dir(dir)?.map(|entry| Ok(entry?.path())).collect()
 }
 
 #[cfg(test)]
@@ -90,18 +105,37 @@ mod tests {
 
     #[test]
     fn crates_depend_as_declared() {
-        let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the workspace");
+        let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("workspace root");
         check(root).expect("architecture");
     }
 
+    /// Checks a crate `a` that declares the use of `b`. Each crate is given as its group and layer.
+    fn violation(a: (&str, &str), b: (&str, &str), dependencies: &[&str]) -> Option<String> {
+        let text = format!(
+            "groups = {{ api = [], node = ['api'] }}\n\
+             crates.a = {{ layer = '{}', uses = ['b'] }}\ncrates.b = {{ layer = '{}', uses = [] }}",
+            a.1, b.1
+        );
+        let found = |group: &str, dependencies: &[&str]| Found {
+            group: group.to_owned(),
+            dependencies: dependencies.iter().map(ToString::to_string).collect(),
+        };
+        let crates = BTreeMap::from([("a".to_owned(), found(a.0, dependencies)), ("b".to_owned(), found(b.0, &[]))]);
+        compare(&toml::from_str(&text).expect("TOML"), &crates).err().map(|error| error.to_string())
+    }
+
     #[test]
-    fn arrows_that_point_up_are_found() {
-        let all = declared("[low]\nfloor = \"words\"\nuses = [\"high\"]\n[high]\nfloor = \"roof\"\nuses = []\n")
-            .expect("toml");
-        let real = BTreeSet::from(["coracle-high".to_owned()]);
-        assert!(compare("low", &all["low"], &real, &all).is_err());
-        assert!(compare("low", &all["low"], &BTreeSet::new(), &all).is_err());
-        let all = declared("[low]\nfloor = \"words\"\nuses = []\n").expect("toml");
-        assert!(compare("low", &all["low"], &BTreeSet::from(["tokio".to_owned()]), &all).is_err());
+    fn reports_violations() {
+        let (types, io, component) = (("api", "types"), ("node", "io"), ("node", "components"));
+        assert_eq!(violation(io, types, &["coracle-b", "tokio"]), None);
+        for (a, b, dependencies, expected) in [
+            (io, types, &[][..], r#"a uses {}, but architecture.toml declares {"b"}"#),
+            (("api", "io"), io, &["coracle-b"], "a: api must not use node"),
+            (io, component, &["coracle-b"], "a uses b of a higher layer"),
+            (component, component, &["coracle-b"], "a uses the component b"),
+            (types, types, &["coracle-b", "tokio"], "a is pure and must not use tokio"),
+        ] {
+            assert_eq!(violation(a, b, dependencies).as_deref(), Some(expected));
+        }
     }
 }

@@ -20,6 +20,8 @@ mod doctor;
 mod feature_gates;
 mod kubeconfigs;
 mod node_flags;
+#[cfg(test)]
+mod reference;
 mod registries;
 mod reset;
 mod service;
