@@ -1,4 +1,4 @@
-//! `coracle backup`: a copy of a cluster, running or not, that `coracle up --data-dir` starts from.
+//! `coracle backup`: copies a running or stopped cluster to a directory that `coracle up --data-dir` can start from.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -9,20 +9,20 @@ use clap::Args;
 #[derive(Debug, Args)]
 pub struct Options {
     #[command(flatten)]
-    place: coracle_cli::Place,
-    /// New folder for the copy. It holds the cluster's keys.
-    #[arg(value_name = "FOLDER")]
+    location: coracle_cli::Place,
+    /// New directory for the copy. It will hold the cluster's private keys.
+    #[arg(value_name = "DIR")]
     target: PathBuf,
 }
 
 pub async fn run(options: Options) -> Result<ExitCode> {
-    let folder = options.place.folder(coracle_supervisor::is_root())?;
+    let data_dir = options.location.folder(coracle_supervisor::is_root())?;
     let target = crate::up::absolute(&options.target)?;
     tokio::task::spawn_blocking(move || {
-        let copy = coracle_bootstrap::copy_settings(&folder, &target)?;
-        coracle_supervisor::copy_store(&folder, &copy).context("copy the store")?;
-        println!("Copied the cluster in {} to {}.", folder.root().display(), target.display());
-        println!("`coracle up --data-dir` starts from such a folder. Images, logs and volumes are not in it.");
+        let copy = coracle_bootstrap::copy_settings(&data_dir, &target)?;
+        coracle_supervisor::copy_store(&data_dir, &copy).context("copy the store")?;
+        println!("Copied the cluster in {} to {}.", data_dir.root().display(), target.display());
+        println!("`coracle up --data-dir` can start from this directory. It contains no images, logs or volumes.");
         println!("On this host, stop the original first and free its networks with `coracle reset --keep-data`.");
         Ok(ExitCode::SUCCESS)
     })

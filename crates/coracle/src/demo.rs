@@ -1,4 +1,4 @@
-//! `up --demo`: a small web application made from this binary, called through its Service by DNS name.
+//! `up --demo`: a small web application built from this binary and called through its Service's DNS name.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
@@ -17,10 +17,10 @@ pub struct WebOptions {
     port: u16,
 }
 
-/// The application itself.
+/// Runs the web application.
 pub async fn serve(options: WebOptions) -> Result<()> {
     let port = options.port;
-    // Every family that the pod has.
+    // Dual-stack where the pod has IPv6.
     let listener = match TcpListener::bind((Ipv6Addr::UNSPECIFIED, port)).await {
         Ok(listener) => Ok(listener),
         Err(_) => TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).await,
@@ -32,23 +32,23 @@ pub async fn serve(options: WebOptions) -> Result<()> {
         let pod = pod.clone();
         tokio::spawn(async move {
             let service = hyper::service::service_fn(move |_: Request<Incoming>| {
-                let answer = format!("Hello from {pod}\n");
-                async move { Ok::<_, std::convert::Infallible>(Response::new(Full::new(Bytes::from(answer)))) }
+                let response = format!("Hello from {pod}\n");
+                async move { Ok::<_, std::convert::Infallible>(Response::new(Full::new(Bytes::from(response)))) }
             });
-            // A client that goes away is no error of ours.
+            // A client that disconnects is not an error.
             let _ = hyper::server::conn::http1::Builder::new().serve_connection(TokioIo::new(stream), service).await;
         });
     }
 }
 
-/// Deploys the application and shows its answer and the timings.
+/// Deploys the application and prints its response and the timings.
 pub async fn run(cluster: &Cluster) -> Result<()> {
-    let shown = coracle_supervisor::demo::deploy(cluster).await.context("demo")?;
+    let result = coracle_supervisor::demo::deploy(cluster).await.context("demo")?;
     say!();
     say!("Demo: Deployment and Service `demo` in namespace `default`");
-    for (what, millis) in &shown.timings {
-        say!("  {what:<34}{millis:>6} ms");
+    for (step, millis) in &result.timings {
+        say!("  {step:<34}{millis:>6} ms");
     }
-    say!("  http://{}/ answers: {}", shown.name, shown.answer.trim());
+    say!("  http://{}/ answers: {}", result.name, result.response.trim());
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! `coracle up`: a whole cluster in the foreground.
+//! `coracle up`: runs a cluster in the foreground.
 
 use std::io::IsTerminal as _;
 use std::net::SocketAddr;
@@ -12,9 +12,9 @@ use coracle_bootstrap::{Asked, ClusterFolder, ClusterSettings, FORMAT_VERSION};
 use coracle_supervisor::{ApiOptions, Cluster, Config, Defaults, Parts, ProxyAddresses, ServingOptions};
 use tokio::signal::unix::{SignalKind, signal};
 
-/// Pods are killed for want of memory before what runs them. Source: kubelet `--oom-score-adj`.
+/// Makes the OOM killer prefer pods to this process. Source: kubelet `--oom-score-adj`.
 const OOM_SCORE: i32 = -999;
-/// Longest value of a label.
+/// Maximum length of a label value.
 const LABEL_BYTES_MAX: usize = 63;
 
 #[derive(Debug, Args)]
@@ -22,55 +22,55 @@ const LABEL_BYTES_MAX: usize = 63;
 pub struct Options {
     #[command(flatten)]
     pub kubeconfigs: crate::kubeconfigs::Options,
-    /// Folder that holds the cluster [default: /var/lib/coracle, or ~/.local/share/coracle for users other than root].
+    /// Data directory of the cluster [default: /var/lib/coracle, or ~/.local/share/coracle for users other than root].
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
-    /// Where to serve the API [default: 127.0.0.1:6443, or the next free port].
+    /// Address of the API server [default: 127.0.0.1:6443, or the next free port].
     #[arg(long, value_name = "ADDRESS:PORT")]
     listen: Option<String>,
-    /// Name of this node [default: the host's name].
+    /// Name of this node [default: the hostname].
     #[arg(long, value_name = "NAME")]
     node_name: Option<String>,
-    /// Addresses of pods [default: 10.244.0.0/24, or the next free /24].
+    /// IP range of pods [default: 10.244.0.0/24, or the next free /24].
     #[arg(long, value_name = "CIDR")]
     pod_cidr: Option<String>,
-    /// Addresses of services [default: 10.96.0.0/16, or the next free /16].
+    /// IP range of Services [default: 10.96.0.0/16, or the next free /16].
     #[arg(long, value_name = "CIDR", visible_alias = "service-cluster-ip-range")]
     service_cidr: Option<String>,
     /// Resolver configuration for pods and for the upstream servers of cluster DNS; "" for none.
     #[arg(long, value_name = "FILE", default_value = crate::dns::HOST_RESOLV_CONF)]
     resolv_conf: String,
-    /// Only the control plane: no pods run here, and root is not needed.
+    /// Runs only the control plane, which does not need root.
     #[arg(long)]
     no_node: bool,
-    /// Runs no scheduler here: another program binds pods to nodes.
+    /// Disables the scheduler, for use with an external one.
     #[arg(long)]
     no_scheduler: bool,
-    /// Runs no controllers here: another program does their work, such as upstream's kube-controller-manager.
+    /// Disables the controllers, for use with an external kube-controller-manager.
     #[arg(long)]
     no_controllers: bool,
-    /// Also deploys a small web application, calls it through its Service and shows the answer.
+    /// Also deploys a small web application, calls it through its Service and prints the response.
     #[arg(long, conflicts_with_all = ["no_node", "no_scheduler", "no_controllers"])]
     demo: bool,
     #[command(flatten)]
     registries: crate::registries::Options,
-    /// Where load balancers ask whether Services work on this node, as kube-proxy's flag says.
+    /// Address of the service proxy's health check, as in kube-proxy.
     #[arg(long, value_name = "ADDRESS:PORT", default_value_t = ProxyAddresses::default().healthz)]
     healthz_bind_address: SocketAddr,
-    /// Where the metrics of the service proxy are, as kube-proxy's flag says.
+    /// Address of the service proxy's metrics, as in kube-proxy.
     #[arg(long, value_name = "ADDRESS:PORT", default_value_t = ProxyAddresses::default().metrics)]
     metrics_bind_address: SocketAddr,
-    /// Most processes and threads of one pod; -1 for nine tenths of what this machine can have.
+    /// Maximum number of processes and threads per pod; -1 for 90% of the host's limit.
     #[arg(long, value_name = "NUMBER", default_value_t = -1, allow_negative_numbers = true)]
     pod_max_pids: i64,
-    /// Goes on with what can be read of a store that is damaged, lacks writes or holds what no key opens. Without it such a
-    /// store is refused.
+    /// Starts with the readable part of a store that is damaged, lacks writes or cannot be decrypted. Without this flag
+    /// such a store is rejected.
     #[arg(long)]
     pub accept_data_loss: bool,
     /// Starts despite the errors of these checks of `coracle doctor`, such as `cgroups,kernel`.
     #[arg(long, value_name = "CHECKS", value_delimiter = ',')]
     ignore_preflight_errors: Vec<coracle_doctor::Check>,
-    /// What to log to standard error: `warn`, `info`, `debug`, or a filter such as `coracle_kubelet=debug`.
+    /// Log level on standard error: `warn`, `info`, `debug`, or a filter such as `coracle_kubelet=debug`.
     #[arg(long, value_name = "FILTER", default_value = "warn,nlink=error")]
     log: String,
     #[command(flatten)]
@@ -110,7 +110,7 @@ impl Options {
 }
 
 pub async fn run(options: Options) -> Result<ExitCode> {
-    let begin = Instant::now();
+    let started_at = Instant::now();
     tracing_subscriber::fmt()
         .with_env_filter(tracing_subscriber::EnvFilter::try_new(&options.log).context("--log")?)
         .with_writer(std::io::stderr)
@@ -120,26 +120,26 @@ pub async fn run(options: Options) -> Result<ExitCode> {
         bail!("running pods needs root: run this as root, or with --no-node for the control plane alone");
     }
     coracle_host::process::avoid_huge_pages();
-    // Before anything is started, as pods inherit it.
+    // Pods inherit the limit, so raise it first.
     let open_files = coracle_host::process::raise_open_files();
     if !options.no_node {
-        // Who runs in a pod must reach its root folder, also when a shell with a strict mask started this. What is secret
-        // says so itself.
+        // Container users must be able to enter their root directory even if the shell had a strict umask. Secret files
+        // set their own mode.
         coracle_host::process::set_umask(0o022);
     }
     tracing::debug!(open_files, "limit of open files");
     if !options.no_node
         && let Err(error) = coracle_host::process::set_oom_score(OOM_SCORE)
     {
-        tracing::debug!(%error, "pods may outlive this process when memory runs out");
+        tracing::debug!(%error, "failed to set the OOM score adjustment");
     }
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
 
     let kubeconfigs = options.kubeconfigs.targets()?;
-    let folder = options.data_dir()?;
-    options.preflight(&folder)?;
-    let lock = folder.lock()?;
+    let data_dir = options.data_dir()?;
+    options.preflight(&data_dir)?;
+    let lock = data_dir.lock()?;
     let mut code = ExitCode::SUCCESS;
     let interrupted = async {
         tokio::select! {
@@ -147,31 +147,31 @@ pub async fn run(options: Options) -> Result<ExitCode> {
             _ = terminate.recv() => code = ExitCode::from(143),
         }
     };
-    let started = match start(&options, &folder, interrupted).await {
+    let started = match start(&options, &data_dir, interrupted).await {
         Ok(Some(started)) => started,
         failed => {
             if let Err(error) = lock.undo_first_start() {
-                eprintln!("coracle: this start leaves something behind: {error}");
+                eprintln!("coracle: failed to clean up after the failed start: {error}");
             }
             return failed.map(|_| code);
         }
     };
 
     for step in started.steps() {
-        say!("  {:<12}{:>6} ms  {}", step.name, step.at.saturating_duration_since(begin).as_millis(), step.detail);
+        say!("  {:<12}{:>6} ms  {}", step.name, step.at.saturating_duration_since(started_at).as_millis(), step.detail);
     }
-    let shown = crate::kubeconfigs::write(&started, &kubeconfigs, &folder);
+    let kubeconfig_path = crate::kubeconfigs::write(&started, &kubeconfigs, &data_dir);
     crate::service::notify_ready();
-    say!("Ready after {} ms. The context `coracle` is in {}.", begin.elapsed().as_millis(), shown.display());
+    say!("Ready after {} ms. The context `coracle` is in {}.", started_at.elapsed().as_millis(), kubeconfig_path.display());
     say!();
-    if !options.kubeconfigs.is_found_by_kubectl(&shown) {
-        say!("  export KUBECONFIG={}", shell_word(&shown.to_string_lossy()));
+    if !options.kubeconfigs.is_found_by_kubectl(&kubeconfig_path) {
+        say!("  export KUBECONFIG={}", shell_word(&kubeconfig_path.to_string_lossy()));
     }
     say!("  kubectl get nodes                    (or: coracle kubectl get nodes)");
     say!("  kubectl get pods --all-namespaces");
     say!();
     say!(
-        "Ctrl-C stops Coracle and leaves the pods running; `coracle up` takes them up again; `coracle reset` removes it all."
+        "Ctrl-C stops Coracle and leaves the pods running; `coracle up` adopts them again; `coracle reset` removes everything."
     );
     let demo = async {
         match if options.demo { crate::demo::run(&started).await } else { Ok(()) } {
@@ -186,8 +186,8 @@ pub async fn run(options: Options) -> Result<ExitCode> {
         }
         _ = interrupt.recv() => ExitCode::SUCCESS,
         _ = terminate.recv() => ExitCode::SUCCESS,
-        why = started.failed() => {
-            eprintln!("coracle: {why}");
+        reason = started.failed() => {
+            eprintln!("coracle: {reason}");
             ExitCode::FAILURE
         }
     };
@@ -202,28 +202,28 @@ fn shell_word(text: &str) -> String {
     if is_plain { text.to_owned() } else { format!("'{}'", text.replace('\'', r"'\''")) }
 }
 
-/// `None` when it was interrupted.
+/// Starts the cluster. Returns `None` if it was interrupted.
 async fn start(
     options: &Options,
-    folder: &ClusterFolder,
+    data_dir: &ClusterFolder,
     interrupted: impl Future<Output = ()>,
 ) -> Result<Option<Cluster>> {
     let lacks_cidr = !options.no_node && (options.pod_cidr.is_none() || options.service_cidr.is_none());
     // Held until the cluster has taken its port and networks.
-    let defaults = match !folder.store().exists() && (options.listen.is_none() || lacks_cidr) {
-        true => Defaults::find(folder, !options.no_node).await?,
+    let defaults = match !data_dir.store().exists() && (options.listen.is_none() || lacks_cidr) {
+        true => Defaults::find(data_dir, !options.no_node).await?,
         false => Defaults::default(),
     };
-    let settings = settle(options, folder, &defaults)?;
+    let settings = resolve_settings(options, data_dir, &defaults)?;
     say!(
         "Coracle {} (Kubernetes {}), data in {}",
         env!("CARGO_PKG_VERSION"),
         coracle_supervisor::KUBERNETES_VERSION,
-        folder.root().display()
+        data_dir.root().display()
     );
     let config = Config {
         listen: address(&settings.listen)?,
-        folder: folder.clone(),
+        data_dir: data_dir.clone(),
         node_options: options.node.options(&settings.pod_cidr)?,
         settings,
         node: !options.no_node,
@@ -234,18 +234,18 @@ async fn start(
         proxy: ProxyAddresses { healthz: options.healthz_bind_address, metrics: options.metrics_bind_address },
         pod_pids_max: pids_max(options.pod_max_pids)?,
         accept_data_loss: options.accept_data_loss,
-        registries: options.registries.settle(folder.root(), |name| std::env::var(name).ok())?,
+        registries: options.registries.settle(data_dir.root(), |name| std::env::var(name).ok())?,
     };
     Cluster::start(config, interrupted).await
 }
 
 /// Source: `--pod-max-pids` of the kubelet.
-fn pids_max(asked: i64) -> Result<Option<u64>> {
-    match u64::try_from(asked) {
-        Ok(0) => bail!("--pod-max-pids 0: a pod needs a process"),
+fn pids_max(requested: i64) -> Result<Option<u64>> {
+    match u64::try_from(requested) {
+        Ok(0) => bail!("--pod-max-pids 0: must be positive, or -1"),
         Ok(max) => Ok(Some(max)),
-        Err(_) if asked == -1 => Ok(None),
-        Err(_) => bail!("--pod-max-pids {asked}: is a number of processes, or -1"),
+        Err(_) if requested == -1 => Ok(None),
+        Err(_) => bail!("--pod-max-pids {requested}: must be positive, or -1"),
     }
 }
 
@@ -263,11 +263,11 @@ fn api(options: &Options) -> Result<ApiOptions> {
 }
 
 fn flags() -> Vec<(String, String)> {
-    let arguments: Vec<String> = std::env::args_os().skip(2).map(|word| word.to_string_lossy().into_owned()).collect();
+    let arguments: Vec<String> = std::env::args_os().skip(2).map(|argument| argument.to_string_lossy().into_owned()).collect();
     crate::upstream_flags::given(&arguments)
 }
 
-/// Relative paths must not change their meaning when a component changes its folder.
+/// Makes a path absolute, so that it does not depend on a component's working directory.
 pub fn absolute(path: &Path) -> Result<PathBuf> {
     std::path::absolute(path).with_context(|| format!("path {}", path.display()))
 }
@@ -284,13 +284,13 @@ fn check_settings(options: &Options) -> Result<()> {
         }
     }
     if let Some(name) = &options.node_name
-        && let Some(why) = coracle_api_meta::names::is_dns1123_subdomain(name).first()
+        && let Some(reason) = coracle_api_meta::names::is_dns1123_subdomain(name).first()
     {
-        bail!("--node-name {name:?}: {why}");
+        bail!("--node-name {name:?}: {reason}");
     }
     if let Some(name) = options.node_name.as_ref().filter(|name| name.len() > LABEL_BYTES_MAX) {
         bail!(
-            "--node-name {name:?}: must be no more than {LABEL_BYTES_MAX} characters, as it is a label of the node too"
+            "--node-name {name:?}: must be no more than {LABEL_BYTES_MAX} characters, because it is also a label value"
         );
     }
     if let Some(listen) = &options.listen {
@@ -299,7 +299,7 @@ fn check_settings(options: &Options) -> Result<()> {
     Ok(())
 }
 
-fn settle(options: &Options, folder: &ClusterFolder, defaults: &Defaults) -> Result<ClusterSettings> {
+fn resolve_settings(options: &Options, data_dir: &ClusterFolder, defaults: &Defaults) -> Result<ClusterSettings> {
     check_settings(options)?;
     let text = |value: &Option<String>, fallback: &str| value.clone().unwrap_or_else(|| fallback.to_owned());
     let fresh = ClusterSettings {
@@ -309,23 +309,23 @@ fn settle(options: &Options, folder: &ClusterFolder, defaults: &Defaults) -> Res
         service_cidr: text(&options.service_cidr, &defaults.service_cidr.to_string()),
         cluster_domain: "cluster.local".to_owned(),
         listen: text(&options.listen, &defaults.listen.to_string()),
-        instance: coracle_supervisor::instance_name(folder.root()),
+        instance: coracle_supervisor::instance_name(data_dir.root()),
         root: Default::default(),
         begun: false,
     };
-    let asked = Asked {
+    let requested = Asked {
         node_name: options.node_name.as_deref(),
         pod_cidr: options.pod_cidr.as_deref(),
         service_cidr: options.service_cidr.as_deref(),
         listen: options.listen.as_deref(),
     };
-    let settings = coracle_bootstrap::settle(folder, &asked, fresh)?;
-    check_apart(&settings.pod_cidr, &settings.service_cidr)?;
+    let settings = coracle_bootstrap::settle(data_dir, &requested, fresh)?;
+    check_disjoint(&settings.pod_cidr, &settings.service_cidr)?;
     Ok(settings)
 }
 
-/// Pods and services must be told apart by their addresses.
-fn check_apart(pods: &str, services: &str) -> Result<()> {
+/// Checks that the pod and service CIDRs are of one family and do not overlap.
+fn check_disjoint(pods: &str, services: &str) -> Result<()> {
     let (Ok(pod_net), Ok(service_net)) = (pods.parse::<ipnet::IpNet>(), services.parse::<ipnet::IpNet>()) else {
         return Ok(());
     };

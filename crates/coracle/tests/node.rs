@@ -197,7 +197,7 @@ fn follows_the_host_address() {
     wait_for("a warning", WAIT_MAX, || cluster.log().contains("lost the address 192.0.2.40 of --listen").then_some(()));
     cluster.stop();
     for (arguments, message) in [
-        ("", "192.0.2.40 is no address of this machine"),
+        ("", "192.0.2.40 is not an address of this host"),
         ("--node-ip 192.0.2.40", "not found in the host's network interfaces"),
     ] {
         let mut up = cluster.coracle(&format!("up {arguments}"));

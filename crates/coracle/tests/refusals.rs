@@ -20,7 +20,7 @@ fn what_is_no_folder_and_no_kubeconfig() {
     let file = folder.path("file");
     std::fs::write(&file, "precious").expect("write");
     let text = refused(&folder, &file);
-    assert_eq!(text, format!("coracle: data folder {} is a file: name a folder with --data-dir\n", file.display()));
+    assert_eq!(text, format!("coracle: data directory {} is a file: pass a directory with --data-dir\n", file.display()));
     std::fs::write(folder.path("kubeconfig"), "}garbage{").expect("write");
     let data = folder.path("data");
     let text = refused(&folder, &data);
@@ -65,7 +65,7 @@ fn an_address_that_is_not_here() {
     up.args(["up", "--no-node", "--listen", "192.0.2.1:7000", "--kubeconfig"]).arg(folder.path("kubeconfig"));
     let output = up.arg("--data-dir").arg(folder.path("data")).output().expect("run");
     let text = String::from_utf8_lossy(&output.stderr);
-    assert_eq!(text, "coracle: 192.0.2.1 is no address of this machine: choose another with --listen\n");
+    assert_eq!(text, "coracle: 192.0.2.1 is not an address of this host: choose another with --listen\n");
     assert!(!folder.path("data").exists(), "nothing is left behind");
 }
 
@@ -210,7 +210,7 @@ fn a_copied_folder_is_another_cluster() {
     };
     let told = |data: &Path| {
         let data = data.display();
-        format!("Removed the cluster in {data}.\nThe folder stays, as it holds something that is not Coracle's.\n")
+        format!("Removed the cluster in {data}.\nThe directory was kept, as it holds something that is not Coracle's.\n")
     };
     assert_eq!(reset(&copy), told(&copy));
     let context = std::fs::read_to_string(folder.path("kubeconfig")).expect("read");
@@ -239,7 +239,7 @@ fn a_backup_is_a_cluster_to_start_from() {
     let text = backup();
     assert!(text.starts_with(&format!("Copied the cluster in {} to {target}.\n", data.display())), "{text}");
     let text = backup();
-    assert!(text.contains("is not empty: name a new folder"), "{text}");
+    assert!(text.contains("is not empty: choose a new directory"), "{text}");
     drop(running);
     let _restored = folder.started(&copy);
     let text = coracle(&["kubectl", "get", "secret", "kept", "-o", "jsonpath={.data.a}"]);

@@ -1,4 +1,4 @@
-//! A copy of a cluster's folder that `coracle up --data-dir` starts from.
+//! Copies a data directory so that `coracle up --data-dir` can start from it.
 
 use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
 use std::path::Path;
@@ -6,31 +6,31 @@ use std::path::Path;
 use crate::files::{failed, write};
 use crate::{ClusterFolder, ClusterSettings, Error, Result, kept_settings};
 
-/// Makes `target` a folder with everything of the cluster but its data, which is `store`'s to copy, and what the node
-/// keeps: images, logs and volumes. What names the cluster on this host is left out, so that both can run beside each other.
-pub fn copy_settings(folder: &ClusterFolder, target: &Path) -> Result<ClusterFolder> {
-    let settings = kept_settings(folder)?;
+/// Copies a cluster's settings, PKI and static pod manifests to `target`. The store is copied by the `store` crate;
+/// images, logs and volumes are not copied. The instance name is cleared, so that both clusters can run side by side.
+pub fn copy_settings(data_dir: &ClusterFolder, target: &Path) -> Result<ClusterFolder> {
+    let settings = kept_settings(data_dir)?;
     let copy = ClusterFolder::new(target);
     if std::fs::read_dir(target).is_ok_and(|mut entries| entries.next().is_some()) {
         return Err(Error::NotEmpty(target.to_owned()));
     }
-    make_folder(target)?;
-    // First, and as of a cluster that had data: a copy that is given up before it has any must not start.
+    create_dir(target)?;
+    // Written first and marked as having data, so that an interrupted backup cannot be started.
     let settings = ClusterSettings { instance: String::new(), begun: true, ..settings };
     let text = coracle_json::to_string_pretty(&settings).expect("settings are plain data");
     write(&copy.settings(), text.as_bytes(), 0o600)?;
-    for (from, to) in [(folder.pki(""), copy.pki("")), (folder.manifests(), copy.manifests())] {
+    for (from, to) in [(data_dir.pki(""), copy.pki("")), (data_dir.manifests(), copy.manifests())] {
         copy_files(&from, &to)?;
     }
     Ok(copy)
 }
 
-fn make_folder(path: &Path) -> Result<()> {
-    std::fs::DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(failed("create folder", path))
+fn create_dir(path: &Path) -> Result<()> {
+    std::fs::DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(failed("create directory", path))
 }
 
 fn copy_files(from: &Path, to: &Path) -> Result<()> {
-    make_folder(to)?;
+    create_dir(to)?;
     let entries = match std::fs::read_dir(from) {
         Ok(entries) => entries,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(()),
@@ -38,10 +38,10 @@ fn copy_files(from: &Path, to: &Path) -> Result<()> {
     };
     for entry in entries.flatten() {
         let path = entry.path();
-        let Ok(about) = path.metadata() else { continue };
-        if about.is_file() {
+        let Ok(metadata) = path.metadata() else { continue };
+        if metadata.is_file() {
             let contents = std::fs::read(&path).map_err(failed("read", &path))?;
-            write(&to.join(entry.file_name()), &contents, about.permissions().mode() & 0o777)?;
+            write(&to.join(entry.file_name()), &contents, metadata.permissions().mode() & 0o777)?;
         }
     }
     Ok(())

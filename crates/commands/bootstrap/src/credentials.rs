@@ -4,18 +4,18 @@ use base64::Engine as _;
 use coracle_pki::{Authority, Issued, LeafParams, TokenKey, certificate_info, key_fits};
 use jiff::{SignedDuration, Timestamp};
 
-use crate::files::{failed, make_folder, read, write};
+use crate::files::{failed, create_dir, read, write};
 use crate::{ClusterFolder, Error, Result};
 
-const CA_VALID: SignedDuration = SignedDuration::from_hours(24 * 3650);
+const CA_VALIDITY: SignedDuration = SignedDuration::from_hours(24 * 3650);
 /// Common name of the front proxy's certificate. Source: kubeadm.
 const FRONT_PROXY_NAME: &str = "front-proxy-client";
 const ENCRYPTION_KEY_BYTES: usize = 32;
-const LEAF_VALID: SignedDuration = SignedDuration::from_hours(24 * 365);
+const LEAF_VALIDITY: SignedDuration = SignedDuration::from_hours(24 * 365);
 /// Leaf certificates are renewed when they have less than this left.
 const RENEW_BEFORE: SignedDuration = SignedDuration::from_hours(24 * 120);
 
-/// What components authenticate with, in PEM.
+/// The cluster's keys and certificates, in PEM.
 #[derive(Debug, Clone)]
 pub struct Credentials {
     pub ca_cert_pem: String,
@@ -27,57 +27,57 @@ pub struct Credentials {
     pub apiserver: Issued,
     /// The kubelet's serving certificate.
     pub kubelet: Issued,
-    /// With which the API server calls kubelets.
+    /// The API server's client certificate for kubelets.
     pub kubelet_client: Issued,
-    /// Authority of its own: whoever it signs speaks for any user at aggregated API servers.
+    /// A separate CA, because its certificates can impersonate any user at aggregated API servers.
     pub front_proxy_ca_cert_pem: String,
-    /// With which the API server calls aggregated API servers.
+    /// The API server's client certificate for aggregated API servers.
     pub front_proxy_client: Issued,
 }
 
-/// Reads the credentials of a folder; makes those that are missing, nearly over or lack one of `server_names`. A lost key of
-/// the store's secrets is made anew only where the loss of these is accepted.
+/// Loads the credentials of a data directory, and issues those that are missing, near expiry or lack one of the given
+/// names. A lost encryption key is replaced only with `accept_data_loss`.
 pub fn prepare(
-    folder: &ClusterFolder,
+    data_dir: &ClusterFolder,
     node_name: &str,
     server_names: &[String],
     node_names: &[String],
     now: Timestamp,
     accept_data_loss: bool,
 ) -> Result<Credentials> {
-    make_folder(&folder.pki(""))?;
-    let (authority, ca) = authority(folder, now)?;
-    let (proxy_authority, proxy_ca) = front_proxy_authority(folder, now)?;
-    let maker = Maker { folder, authority: &authority, issue: Authority::issue, now };
-    let proxy_maker = Maker { authority: &proxy_authority, ..maker };
+    create_dir(&data_dir.pki(""))?;
+    let (authority, ca) = authority(data_dir, now)?;
+    let (proxy_authority, proxy_ca) = front_proxy_authority(data_dir, now)?;
+    let issuer = LeafIssuer { data_dir, authority: &authority, issue: Authority::issue, now };
+    let proxy_issuer = LeafIssuer { authority: &proxy_authority, ..issuer };
     let server = |common_name, alt_names| LeafParams {
         common_name,
         organizations: &[],
         alt_names,
         client: false,
         server: true,
-        valid_for: LEAF_VALID,
+        valid_for: LEAF_VALIDITY,
     };
     let node_user = format!("system:node:{node_name}");
     Ok(Credentials {
-        service_account_key_pem: service_account_key(folder)?,
-        encryption_key: encryption_key(folder, accept_data_loss)?,
-        apiserver: maker.leaf("apiserver", &server("kube-apiserver", server_names))?,
-        kubelet: maker.leaf("kubelet", &server(&node_user, node_names))?,
-        kubelet_client: maker.leaf("apiserver-kubelet-client", &client("kube-apiserver-kubelet-client"))?,
-        front_proxy_client: proxy_maker.leaf("front-proxy-client", &client(FRONT_PROXY_NAME))?,
+        service_account_key_pem: service_account_key(data_dir)?,
+        encryption_key: encryption_key(data_dir, accept_data_loss)?,
+        apiserver: issuer.leaf("apiserver", &server("kube-apiserver", server_names))?,
+        kubelet: issuer.leaf("kubelet", &server(&node_user, node_names))?,
+        kubelet_client: issuer.leaf("apiserver-kubelet-client", &client("kube-apiserver-kubelet-client"))?,
+        front_proxy_client: proxy_issuer.leaf("front-proxy-client", &client(FRONT_PROXY_NAME))?,
         front_proxy_ca_cert_pem: proxy_ca.cert_pem,
         ca_cert_pem: ca.cert_pem,
         ca_key_pem: ca.key_pem,
     })
 }
 
-/// Reads or makes what users' kubeconfigs hold, `kubernetes-admin` in `system:masters`, in a folder that was prepared. The
-/// key is RSA, as kubeadm's, since Java clients read no other without further libraries; it takes a while to find.
-pub fn prepare_admin(folder: &ClusterFolder, now: Timestamp) -> Result<Issued> {
-    let (authority, _) = authority(folder, now)?;
+/// Loads or issues the certificate for kubeconfigs, `kubernetes-admin` in `system:masters`. Call [`prepare`] first. The
+/// key is RSA, like kubeadm's, because Java clients need extra libraries for other types; generating it is slow.
+pub fn prepare_admin(data_dir: &ClusterFolder, now: Timestamp) -> Result<Issued> {
+    let (authority, _) = authority(data_dir, now)?;
     let leaf = LeafParams { organizations: &["system:masters"], ..client("kubernetes-admin") };
-    Maker { folder, authority: &authority, issue: Authority::issue_rsa, now }.leaf("admin", &leaf)
+    LeafIssuer { data_dir, authority: &authority, issue: Authority::issue_rsa, now }.leaf("admin", &leaf)
 }
 
 /// Returns whether a leaf certificate is near expiry, not yet valid, or unreadable.
@@ -88,45 +88,45 @@ pub fn is_renewal_due(leaf: &Issued, now: Timestamp) -> bool {
 }
 
 fn client(common_name: &str) -> LeafParams<'_> {
-    LeafParams { common_name, organizations: &[], alt_names: &[], client: true, server: false, valid_for: LEAF_VALID }
+    LeafParams { common_name, organizations: &[], alt_names: &[], client: true, server: false, valid_for: LEAF_VALIDITY }
 }
 
-fn authority(folder: &ClusterFolder, now: Timestamp) -> Result<(Authority, Issued)> {
-    if let Some(issued) = pair(folder, "ca")? {
-        return Ok((load_authority(folder, &issued)?, issued));
+fn authority(data_dir: &ClusterFolder, now: Timestamp) -> Result<(Authority, Issued)> {
+    if let Some(issued) = read_pair(data_dir, "ca")? {
+        return Ok((load_authority(data_dir, &issued)?, issued));
     }
-    if folder.store().exists() {
-        let path = folder.pki("ca.key");
-        let why = "the cluster has data, but its certificate authority is gone: put pki/ca.key and pki/ca.crt back, or remove the cluster with `coracle reset`";
-        return Err(Error::Damaged { path, why: why.to_owned() });
+    if data_dir.store().exists() {
+        let path = data_dir.pki("ca.key");
+        let reason = "the cluster has data, but its certificate authority is gone: put pki/ca.key and pki/ca.crt back, or remove the cluster with `coracle reset`";
+        return Err(Error::Damaged { path, reason: reason.to_owned() });
     }
-    let (authority, issued) = Authority::create("kubernetes", now, CA_VALID)?;
-    keep(folder, "ca", &issued)?;
+    let (authority, issued) = Authority::create("kubernetes", now, CA_VALIDITY)?;
+    write_pair(data_dir, "ca", &issued)?;
     Ok((authority, issued))
 }
 
-/// Nothing that is stored depends on it, so a lost one is made anew.
-fn front_proxy_authority(folder: &ClusterFolder, now: Timestamp) -> Result<(Authority, Issued)> {
-    if let Some(issued) = pair(folder, "front-proxy-ca")? {
+/// No stored data depends on this CA, so a lost one is recreated.
+fn front_proxy_authority(data_dir: &ClusterFolder, now: Timestamp) -> Result<(Authority, Issued)> {
+    if let Some(issued) = read_pair(data_dir, "front-proxy-ca")? {
         return Ok((Authority::load(&issued.cert_pem, &issued.key_pem)?, issued));
     }
-    // What the lost one signed is good for nothing.
-    let leaf = folder.pki("front-proxy-client.crt");
+    // The certificate signed by the lost CA is useless.
+    let leaf = data_dir.pki("front-proxy-client.crt");
     match std::fs::remove_file(&leaf) {
         Err(source) if source.kind() != std::io::ErrorKind::NotFound => return Err(failed("remove", &leaf)(source)),
         _ => {}
     }
-    let (authority, issued) = Authority::create("front-proxy-ca", now, CA_VALID)?;
-    keep(folder, "front-proxy-ca", &issued)?;
+    let (authority, issued) = Authority::create("front-proxy-ca", now, CA_VALIDITY)?;
+    write_pair(data_dir, "front-proxy-ca", &issued)?;
     Ok((authority, issued))
 }
 
-pub(crate) const PUT_BACK: &str = "put it back from a copy, or remove the cluster with `coracle reset`";
+pub(crate) const RESTORE_HINT: &str = "put it back from a copy, or remove the cluster with `coracle reset`";
 
-/// Errors name the file that is at fault.
-fn load_authority(folder: &ClusterFolder, issued: &Issued) -> Result<Authority> {
+/// Loads the cluster CA. Errors name the damaged file.
+fn load_authority(data_dir: &ClusterFolder, issued: &Issued) -> Result<Authority> {
     let damaged =
-        |file: &str, why: String| Error::Damaged { path: folder.pki(file), why: format!("{why}: {PUT_BACK}") };
+        |file: &str, reason: String| Error::Damaged { path: data_dir.pki(file), reason: format!("{reason}: {RESTORE_HINT}") };
     if let Err(error) = certificate_info(&issued.cert_pem) {
         return Err(damaged("ca.crt", error.to_string()));
     }
@@ -135,86 +135,86 @@ fn load_authority(folder: &ClusterFolder, issued: &Issued) -> Result<Authority> 
         Ok(false) => return Err(damaged("ca.key", "it is not the key of ca.crt".to_owned())),
         Ok(true) => {}
     }
-    Authority::load(&issued.cert_pem, &issued.key_pem).map_err(|_| damaged("ca.crt", "it is no authority".to_owned()))
+    Authority::load(&issued.cert_pem, &issued.key_pem).map_err(|_| damaged("ca.crt", "it is not a CA certificate".to_owned()))
 }
 
-fn service_account_key(folder: &ClusterFolder) -> Result<String> {
-    let path = folder.pki("sa.key");
+fn service_account_key(data_dir: &ClusterFolder) -> Result<String> {
+    let path = data_dir.pki("sa.key");
     if let Some(pem) = read(&path)? {
         if TokenKey::load(&pem).is_err() {
-            return Err(Error::Damaged { path, why: format!("it holds no private key in PEM: {PUT_BACK}") });
+            return Err(Error::Damaged { path, reason: format!("it holds no private key in PEM: {RESTORE_HINT}") });
         }
         return Ok(pem);
     }
-    if folder.store().exists() {
-        let why =
-            format!("the cluster has data, but the key that signs its service accounts' tokens is gone: {PUT_BACK}");
-        return Err(Error::Damaged { path, why });
+    if data_dir.store().exists() {
+        let reason =
+            format!("the cluster has data, but the key that signs its service accounts' tokens is gone: {RESTORE_HINT}");
+        return Err(Error::Damaged { path, reason });
     }
     let pem = TokenKey::generate_pem()?;
     write(&path, pem.as_bytes(), 0o600)?;
     Ok(pem)
 }
 
-fn encryption_key(folder: &ClusterFolder, accept_data_loss: bool) -> Result<String> {
-    let path = folder.pki("encryption.key");
+fn encryption_key(data_dir: &ClusterFolder, accept_data_loss: bool) -> Result<String> {
+    let path = data_dir.pki("encryption.key");
     if let Some(text) = read(&path)? {
         let key = base64::engine::general_purpose::STANDARD.decode(text.trim());
         if key.is_ok_and(|key| key.len() == ENCRYPTION_KEY_BYTES) {
             return Ok(text);
         }
-        let why = format!("it does not hold {ENCRYPTION_KEY_BYTES} bytes in base64: {PUT_BACK}");
-        return Err(Error::Damaged { path, why });
+        let reason = format!("it does not hold {ENCRYPTION_KEY_BYTES} bytes in base64: {RESTORE_HINT}");
+        return Err(Error::Damaged { path, reason });
     }
-    if folder.store().exists() {
+    if data_dir.store().exists() {
         if !accept_data_loss {
-            let why = format!(
-                "the cluster has data, but the key that its secrets are encrypted with is gone: {PUT_BACK}, or start once with --accept-data-loss to go on without what it encrypted"
+            let reason = format!(
+                "the cluster has data, but the key that its secrets are encrypted with is gone: {RESTORE_HINT}, or start once with --accept-data-loss to continue without the data it encrypted"
             );
-            return Err(Error::Damaged { path, why });
+            return Err(Error::Damaged { path, reason });
         }
-        tracing::warn!(path = %path.display(), "the key is gone: going on with a new one, without what it encrypted");
+        tracing::warn!(path = %path.display(), "the encryption key is missing: continuing with a new key, without the data it encrypted");
     }
     let mut key = [0; ENCRYPTION_KEY_BYTES];
-    let damaged = |_| Error::Damaged { path: path.clone(), why: "no random bytes to make it from".to_owned() };
+    let damaged = |_| Error::Damaged { path: path.clone(), reason: "failed to generate random bytes".to_owned() };
     aws_lc_rs::rand::fill(&mut key).map_err(damaged)?;
     let text = base64::engine::general_purpose::STANDARD.encode(key) + "\n";
     write(&path, text.as_bytes(), 0o600)?;
     Ok(text)
 }
 
-fn pair(folder: &ClusterFolder, name: &str) -> Result<Option<Issued>> {
-    let key = read(&folder.pki(&format!("{name}.key")))?;
-    let cert = read(&folder.pki(&format!("{name}.crt")))?;
+fn read_pair(data_dir: &ClusterFolder, name: &str) -> Result<Option<Issued>> {
+    let key = read(&data_dir.pki(&format!("{name}.key")))?;
+    let cert = read(&data_dir.pki(&format!("{name}.crt")))?;
     Ok(key.zip(cert).map(|(key_pem, cert_pem)| Issued { cert_pem, key_pem }))
 }
 
-/// The certificate is written last: a pair that was cut off is made again.
-fn keep(folder: &ClusterFolder, name: &str, issued: &Issued) -> Result<()> {
-    write(&folder.pki(&format!("{name}.key")), issued.key_pem.as_bytes(), 0o600)?;
-    write(&folder.pki(&format!("{name}.crt")), issued.cert_pem.as_bytes(), 0o644)
+/// The certificate is written last, so an interrupted write leads to a new pair.
+fn write_pair(data_dir: &ClusterFolder, name: &str, issued: &Issued) -> Result<()> {
+    write(&data_dir.pki(&format!("{name}.key")), issued.key_pem.as_bytes(), 0o600)?;
+    write(&data_dir.pki(&format!("{name}.crt")), issued.cert_pem.as_bytes(), 0o644)
 }
 
-struct Maker<'a> {
-    folder: &'a ClusterFolder,
+struct LeafIssuer<'a> {
+    data_dir: &'a ClusterFolder,
     authority: &'a Authority,
     issue: fn(&Authority, &LeafParams<'_>, Timestamp) -> coracle_pki::Result<Issued>,
     now: Timestamp,
 }
 
-impl Maker<'_> {
+impl LeafIssuer<'_> {
     fn leaf(&self, name: &str, leaf: &LeafParams<'_>) -> Result<Issued> {
-        if let Some(issued) = pair(self.folder, name)?
-            && self.still_good(&issued, leaf)
+        if let Some(issued) = read_pair(self.data_dir, name)?
+            && self.is_reusable(&issued, leaf)
         {
             return Ok(issued);
         }
         let issued = (self.issue)(self.authority, leaf, self.now)?;
-        keep(self.folder, name, &issued)?;
+        write_pair(self.data_dir, name, &issued)?;
         Ok(issued)
     }
 
-    fn still_good(&self, issued: &Issued, leaf: &LeafParams<'_>) -> bool {
+    fn is_reusable(&self, issued: &Issued, leaf: &LeafParams<'_>) -> bool {
         let Ok(info) = certificate_info(&issued.cert_pem) else { return false };
         if !key_fits(&issued.cert_pem, &issued.key_pem).unwrap_or(false) {
             return false;
@@ -235,35 +235,35 @@ mod tests {
     use super::*;
 
     #[test]
-    fn credentials_stay_until_they_must_change() {
-        let temporary = tempfile::tempdir().expect("folder");
-        let folder = ClusterFolder::new(temporary.path());
+    fn reuses_credentials_until_they_must_change() {
+        let temporary = tempfile::tempdir().expect("directory");
+        let data_dir = ClusterFolder::new(temporary.path());
         let now: Timestamp = "2026-01-02T03:04:05Z".parse().expect("time");
         let names = ["localhost".to_owned()];
         let more = ["localhost".to_owned(), "10.0.0.1".to_owned()];
-        let first = prepare(&folder, "n1", &names, &[], now, false).expect("credentials");
-        let second = prepare(&folder, "n1", &names, &[], now, false).expect("credentials");
+        let first = prepare(&data_dir, "n1", &names, &[], now, false).expect("credentials");
+        let second = prepare(&data_dir, "n1", &names, &[], now, false).expect("credentials");
         assert_eq!(first.apiserver, second.apiserver);
-        let third = prepare(&folder, "n1", &more, &[], now, false).expect("credentials");
+        let third = prepare(&data_dir, "n1", &more, &[], now, false).expect("credentials");
         assert_ne!(first.apiserver, third.apiserver);
         assert_eq!((&first.ca_cert_pem, &first.kubelet), (&third.ca_cert_pem, &third.kubelet));
         let years_later = now + SignedDuration::from_hours(24 * 365 * 3);
-        let fourth = prepare(&folder, "n1", &more, &[], years_later, false).expect("credentials");
+        let fourth = prepare(&data_dir, "n1", &more, &[], years_later, false).expect("credentials");
         assert_ne!(third.kubelet, fourth.kubelet);
         assert_eq!(first.service_account_key_pem, fourth.service_account_key_pem);
         assert_eq!(first.encryption_key, fourth.encryption_key);
-        let mode = std::os::unix::fs::MetadataExt::mode(&folder.pki("encryption.key").metadata().expect("a key"));
+        let mode = std::os::unix::fs::MetadataExt::mode(&data_dir.pki("encryption.key").metadata().expect("a key"));
         assert_eq!(mode & 0o777, 0o600);
     }
 
     #[test]
-    fn the_key_of_users_is_rsa() {
-        let temporary = tempfile::tempdir().expect("folder");
-        let folder = ClusterFolder::new(temporary.path());
+    fn admin_key_is_rsa() {
+        let temporary = tempfile::tempdir().expect("directory");
+        let data_dir = ClusterFolder::new(temporary.path());
         let now: Timestamp = "2026-01-02T03:04:05Z".parse().expect("time");
-        prepare(&folder, "n1", &[], &[], now, false).expect("credentials");
-        let admin = prepare_admin(&folder, now).expect("credentials");
-        assert_eq!(prepare_admin(&folder, now).expect("credentials"), admin, "it stays");
+        prepare(&data_dir, "n1", &[], &[], now, false).expect("credentials");
+        let admin = prepare_admin(&data_dir, now).expect("credentials");
+        assert_eq!(prepare_admin(&data_dir, now).expect("credentials"), admin, "it is reused");
         assert_eq!(certificate_info(&admin.cert_pem).expect("certificate").organizations, ["system:masters"]);
         let base64: String = admin.key_pem.lines().filter(|line| !line.starts_with('-')).collect();
         let key = base64::engine::general_purpose::STANDARD.decode(base64).expect("base64");
@@ -271,46 +271,46 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_front_proxy_authority_is_made_anew_with_its_leaf() {
-        let temporary = tempfile::tempdir().expect("folder");
-        let folder = ClusterFolder::new(temporary.path());
+    fn recreates_a_lost_front_proxy_ca_and_its_leaf() {
+        let temporary = tempfile::tempdir().expect("directory");
+        let data_dir = ClusterFolder::new(temporary.path());
         let now: Timestamp = "2026-01-02T03:04:05Z".parse().expect("time");
-        let prepared = || prepare(&folder, "n1", &[], &[], now, false).expect("credentials");
+        let prepared = || prepare(&data_dir, "n1", &[], &[], now, false).expect("credentials");
         let (first, second) = (prepared(), prepared());
         assert_eq!(first.front_proxy_client, second.front_proxy_client);
         assert_ne!(first.front_proxy_ca_cert_pem, first.ca_cert_pem);
-        std::fs::remove_file(folder.pki("front-proxy-ca.key")).expect("remove");
+        std::fs::remove_file(data_dir.pki("front-proxy-ca.key")).expect("remove");
         let third = prepared();
         assert_ne!(first.front_proxy_ca_cert_pem, third.front_proxy_ca_cert_pem);
         assert_ne!(first.front_proxy_client, third.front_proxy_client);
     }
 
     #[test]
-    fn a_lost_authority_is_not_replaced() {
-        let temporary = tempfile::tempdir().expect("folder");
-        let folder = ClusterFolder::new(temporary.path());
+    fn does_not_replace_a_lost_ca() {
+        let temporary = tempfile::tempdir().expect("directory");
+        let data_dir = ClusterFolder::new(temporary.path());
         let now: Timestamp = "2026-01-02T03:04:05Z".parse().expect("time");
-        prepare(&folder, "n1", &[], &[], now, false).expect("credentials");
-        std::fs::create_dir(folder.store()).expect("store");
-        prepare(&folder, "n1", &[], &[], now, false).expect("credentials");
+        prepare(&data_dir, "n1", &[], &[], now, false).expect("credentials");
+        std::fs::create_dir(data_dir.store()).expect("store");
+        prepare(&data_dir, "n1", &[], &[], now, false).expect("credentials");
         for file in ["sa.key", "ca.key"] {
-            std::fs::remove_file(folder.pki(file)).expect("remove");
+            std::fs::remove_file(data_dir.pki(file)).expect("remove");
             assert!(
-                matches!(prepare(&folder, "n1", &[], &[], now, false), Err(Error::Damaged { path, .. }) if path == folder.pki(file))
+                matches!(prepare(&data_dir, "n1", &[], &[], now, false), Err(Error::Damaged { path, .. }) if path == data_dir.pki(file))
             );
         }
     }
 
     #[test]
-    fn a_lost_encryption_key_is_replaced_where_losses_are_accepted() {
-        let temporary = tempfile::tempdir().expect("folder");
-        let folder = ClusterFolder::new(temporary.path());
+    fn replaces_a_lost_encryption_key_only_if_data_loss_is_accepted() {
+        let temporary = tempfile::tempdir().expect("directory");
+        let data_dir = ClusterFolder::new(temporary.path());
         let now: Timestamp = "2026-01-02T03:04:05Z".parse().expect("time");
-        let prepared = |accept_data_loss| prepare(&folder, "n1", &[], &[], now, accept_data_loss);
+        let prepared = |accept_data_loss| prepare(&data_dir, "n1", &[], &[], now, accept_data_loss);
         let first = prepared(false).expect("credentials").encryption_key;
-        std::fs::create_dir(folder.store()).expect("store");
-        assert_eq!(prepared(true).expect("credentials").encryption_key, first, "one that is there stays");
-        std::fs::remove_file(folder.pki("encryption.key")).expect("remove");
+        std::fs::create_dir(data_dir.store()).expect("store");
+        assert_eq!(prepared(true).expect("credentials").encryption_key, first, "an existing key is kept");
+        std::fs::remove_file(data_dir.pki("encryption.key")).expect("remove");
         let error = prepared(false).expect_err("gone").to_string();
         assert!(error.contains("put it back") && error.contains("--accept-data-loss"), "{error}");
         let second = prepared(true).expect("credentials").encryption_key;
@@ -319,27 +319,27 @@ mod tests {
     }
 
     #[test]
-    fn damaged_keys_are_named_and_damaged_leaves_made_anew() {
-        let temporary = tempfile::tempdir().expect("folder");
-        let folder = ClusterFolder::new(temporary.path());
+    fn reports_damaged_keys_and_reissues_damaged_leaves() {
+        let temporary = tempfile::tempdir().expect("directory");
+        let data_dir = ClusterFolder::new(temporary.path());
         let now: Timestamp = "2026-01-02T03:04:05Z".parse().expect("time");
-        let first = prepare(&folder, "n1", &[], &[], now, false).expect("credentials");
+        let first = prepare(&data_dir, "n1", &[], &[], now, false).expect("credentials");
         for leaf in ["kubelet.key", "kubelet.crt"] {
-            std::fs::write(folder.pki(leaf), "-----BEGIN NONSENSE-----").expect("write");
-            let again = prepare(&folder, "n1", &[], &[], now, false).expect("credentials");
+            std::fs::write(data_dir.pki(leaf), "-----BEGIN NONSENSE-----").expect("write");
+            let again = prepare(&data_dir, "n1", &[], &[], now, false).expect("credentials");
             assert_ne!(again.kubelet, first.kubelet);
         }
         for file in ["sa.key", "ca.key", "ca.crt"] {
-            let good = std::fs::read(folder.pki(file)).expect("read");
-            std::fs::write(folder.pki(file), "-----BEGIN NONSENSE-----").expect("write");
-            let error = prepare(&folder, "n1", &[], &[], now, false).expect_err(file).to_string();
-            let path = folder.pki(file).display().to_string();
+            let good = std::fs::read(data_dir.pki(file)).expect("read");
+            std::fs::write(data_dir.pki(file), "-----BEGIN NONSENSE-----").expect("write");
+            let error = prepare(&data_dir, "n1", &[], &[], now, false).expect_err(file).to_string();
+            let path = data_dir.pki(file).display().to_string();
             assert!(error.starts_with(&format!("{path} is damaged: ")) && error.contains("put it back"), "{error}");
-            std::fs::write(folder.pki(file), good).expect("write");
+            std::fs::write(data_dir.pki(file), good).expect("write");
         }
-        let other = Authority::create("other", now, CA_VALID).expect("authority").1;
-        std::fs::write(folder.pki("ca.key"), other.key_pem).expect("write");
-        let error = prepare(&folder, "n1", &[], &[], now, false).expect_err("another key").to_string();
+        let other = Authority::create("other", now, CA_VALIDITY).expect("authority").1;
+        std::fs::write(data_dir.pki("ca.key"), other.key_pem).expect("write");
+        let error = prepare(&data_dir, "n1", &[], &[], now, false).expect_err("another key").to_string();
         assert!(error.contains("it is not the key of ca.crt"), "{error}");
     }
 }

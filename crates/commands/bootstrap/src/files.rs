@@ -1,4 +1,4 @@
-//! Files that are there whole or not at all.
+//! Atomic file writes and IO error context.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{ErrorKind, Write as _};
@@ -14,7 +14,7 @@ pub(crate) fn failed<'a>(verb: &'static str, path: &'a Path) -> impl FnOnce(std:
     }
 }
 
-/// Who may do what we may not: the owner of the file or, when that cannot be seen, of the folder that hides it.
+/// Describes the owner of `path`, or of its nearest accessible ancestor.
 fn owner(path: &Path) -> String {
     let uid = path.ancestors().find_map(|path| fs::metadata(path).ok()).map(|metadata| metadata.uid());
     match uid {
@@ -23,39 +23,39 @@ fn owner(path: &Path) -> String {
     }
 }
 
-/// Makes a folder and its parents, for the owner only.
-pub(crate) fn make_folder(path: &Path) -> Result<()> {
-    fs::DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(failed("create folder", path))
+/// Creates a directory and its parents with mode 0700.
+pub(crate) fn create_dir(path: &Path) -> Result<()> {
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(failed("create directory", path))
 }
 
-/// The file that a file of [`write`] was to become, when it is one that was cut off.
-pub(crate) fn written_as(path: &Path) -> Option<&str> {
+/// If `path` is a temporary file left by an interrupted [`write`], returns the name of its target.
+pub(crate) fn temporary_file_target(path: &Path) -> Option<&str> {
     let name = path.file_name()?.to_str()?.strip_prefix('.')?.strip_suffix(".new")?;
     let (name, process) = name.rsplit_once('.')?;
     process.bytes().all(|byte| byte.is_ascii_digit()).then_some(name)
 }
 
-/// Replaces a file by writing beside it and renaming.
+/// Replaces a file atomically and durably.
 pub(crate) fn write(path: &Path, contents: &[u8], mode: u32) -> Result<()> {
-    let folder = path.parent().unwrap_or(Path::new("."));
+    let dir = path.parent().unwrap_or(Path::new("."));
     let name = path.file_name().unwrap_or_default().to_string_lossy();
-    let beside = folder.join(format!(".{name}.{}.new", std::process::id()));
+    let temporary = dir.join(format!(".{name}.{}.new", std::process::id()));
     let written = (|| {
-        // What a cut-off write of a process with the same number left behind.
-        let _ = fs::remove_file(&beside);
-        let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&beside)?;
+        // Left by an interrupted write of an earlier process with the same PID.
+        let _ = fs::remove_file(&temporary);
+        let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&temporary)?;
         file.write_all(contents)?;
         file.sync_all()?;
-        fs::rename(&beside, path)?;
-        File::open(folder)?.sync_all()
+        fs::rename(&temporary, path)?;
+        File::open(dir)?.sync_all()
     })();
     written.map_err(|error| {
-        let _ = fs::remove_file(&beside);
+        let _ = fs::remove_file(&temporary);
         failed("write", path)(error)
     })
 }
 
-/// `None` when there is no such file.
+/// Reads a text file. Returns `None` if it does not exist.
 pub(crate) fn read(path: &Path) -> Result<Option<String>> {
     match fs::read_to_string(path) {
         Ok(text) => Ok(Some(text)),

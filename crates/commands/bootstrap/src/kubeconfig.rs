@@ -1,4 +1,4 @@
-//! The user's kubeconfig: adding a context for a cluster and taking it away again.
+//! Adds a cluster's context to a kubeconfig and removes it again.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -11,19 +11,20 @@ use serde::{Deserialize, Serialize};
 use crate::files::{failed, read, write};
 use crate::{ClusterFolder, Error, Owner, Result};
 
-/// What a context needs.
+/// The content of a kubeconfig context.
 #[derive(Debug, Clone)]
+// RENAME: KubeconfigContext
 pub struct Access<'a> {
-    /// Of cluster, context and user: `coracle`.
+    /// Name of the cluster, context and user entries, such as `coracle`.
     pub name: &'a str,
     /// `https://127.0.0.1:6443`
     pub server: &'a str,
     pub ca_cert_pem: &'a str,
-    /// By which name the server is called in the handshake, when not by its address.
+    /// TLS server name, if it differs from the address.
     pub server_name: Option<&'a str>,
     pub client_cert_pem: &'a str,
     pub client_key_pem: &'a str,
-    /// Where the cluster is, for commands that need more than its API.
+    /// The data directory, for commands that need more than the API.
     pub data_dir: &'a Path,
 }
 
@@ -37,29 +38,30 @@ pub struct KubeconfigTarget {
     pub keep_current_context: bool,
 }
 
-/// Name of the extension of a cluster's entry that says where the cluster is.
+/// Name of the cluster entry's extension that holds the data directory.
 const EXTENSION: &str = "coracle";
 
-/// A kubeconfig that holds a cluster's context.
+/// Record of a kubeconfig that a cluster's context was merged into.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(from = "Known")]
+#[serde(from = "StoredRecord")]
+// RENAME: KubeconfigRecord
 pub struct Remembered {
     pub path: PathBuf,
-    /// The current context before ours was; empty for none.
+    /// The previous current context; empty if there was none.
     pub former_context: String,
-    /// What the entries are called now that had our name; empty for none.
+    /// New name of the entries that had our name; empty if there were none.
     pub set_aside: String,
-    /// The file was made for the context.
+    /// Whether the file was created for this context.
     pub made: bool,
     /// See [`KubeconfigTarget::owner`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub owner: Option<Owner>,
 }
 
-/// What earlier versions noted was the path alone.
+/// Stored form of a record. Earlier releases stored only the path.
 #[derive(Deserialize)]
 #[serde(untagged)]
-enum Known {
+enum StoredRecord {
     Path(PathBuf),
     Whole {
         path: PathBuf,
@@ -73,24 +75,24 @@ enum Known {
     },
 }
 
-impl From<Known> for Remembered {
-    fn from(known: Known) -> Self {
-        match known {
-            Known::Path(path) => Self { path, ..Self::default() },
-            Known::Whole { path, former_context, set_aside, made, owner } => {
+impl From<StoredRecord> for Remembered {
+    fn from(record: StoredRecord) -> Self {
+        match record {
+            StoredRecord::Path(path) => Self { path, ..Self::default() },
+            StoredRecord::Whole { path, former_context, set_aside, made, owner } => {
                 Self { path, former_context, set_aside, made, owner }
             }
         }
     }
 }
 
-/// Fails where [`merge_kubeconfig`] would because of what is in the file.
+/// Fails if the file's content would make [`merge_kubeconfig`] fail.
 pub fn check_kubeconfig(path: &Path) -> Result<()> {
     load(path).map(drop)
 }
 
-/// Adds or replaces the context, makes it the current one, and leaves all else as it was. The file is made when missing.
-/// What bears the name and is another cluster's gets another one. Returns what it takes to undo this.
+/// Adds or replaces the context and makes it current, creating the file if needed. Entries of another cluster with the
+/// same name are renamed; everything else is kept. Returns the record needed to undo this.
 pub fn merge_kubeconfig(path: &Path, access: &Access<'_>) -> Result<Remembered> {
     merge_kubeconfig_into(&KubeconfigTarget { path: path.to_owned(), ..KubeconfigTarget::default() }, access)
 }
@@ -104,7 +106,7 @@ pub fn merge_kubeconfig_into(target: &KubeconfigTarget, access: &Access<'_>) -> 
     let keep_current = target.keep_current_context
         && !config.current_context.is_empty()
         && own_names(&config, access.data_dir) == [access.name];
-    // Of an earlier time, when another cluster took the name.
+    // Our own entries, renamed when another cluster took the name.
     for old in own_names(&config, access.data_dir).iter().filter(|old| *old != access.name) {
         remove_entries(&mut config, old);
     }
@@ -155,7 +157,7 @@ fn as_owner<T: Send>(owner: Option<Owner>, path: &Path, work: impl FnOnce(&Path)
     }
 }
 
-/// Contexts of the cluster in `data_dir` that Coracle made, whatever they are called by now.
+/// Returns the current names of the contexts that Coracle created for the cluster in `data_dir`.
 fn own_names(config: &Kubeconfig, data_dir: &Path) -> Vec<String> {
     let names = config.contexts.iter().map(|context| &context.name);
     let has_cluster = |name: &&String| config.clusters.iter().any(|cluster| cluster.name == **name);
@@ -169,7 +171,8 @@ fn remove_entries(config: &mut Kubeconfig, name: &str) {
     }
 }
 
-/// The folder of the cluster that a context, or the current one, is for; `None` when the context is not ours.
+/// Returns the data directory of a context, or of the current one. Returns `None` if Coracle did not create the
+/// context.
 #[must_use]
 pub fn data_dir_of(config: &Kubeconfig, context: Option<&str>) -> Option<PathBuf> {
     let find = |list: &[coracle_client::Named], name: &str| {
@@ -182,7 +185,7 @@ pub fn data_dir_of(config: &Kubeconfig, context: Option<&str>) -> Option<PathBuf
     ours.pointer("/extension/dataDir")?.as_str().map(PathBuf::from)
 }
 
-/// Gives clusters, users and contexts of this name one that is free. Returns it, or nothing when there are none.
+/// Renames the clusters, users and contexts called `name`. Returns the new name, or an empty string if there were none.
 fn set_aside(config: &mut Kubeconfig, name: &str) -> String {
     let is_taken = |config: &Kubeconfig, name: &str| {
         [&config.clusters, &config.users, &config.contexts].into_iter().flatten().any(|entry| entry.name == name)
@@ -191,7 +194,7 @@ fn set_aside(config: &mut Kubeconfig, name: &str) -> String {
         return String::new();
     }
     let free = (1..).map(|number| format!("{name}-{number}")).find(|free| !is_taken(config, free)).unwrap_or_default();
-    tracing::warn!("the entries {name} of the kubeconfig are another cluster's: they are called {free} now");
+    tracing::warn!("renamed another cluster's kubeconfig entries from {name} to {free}");
     rename(config, name, &free);
     free
 }
@@ -202,8 +205,8 @@ fn rename(config: &mut Kubeconfig, name: &str, new: &str) {
             new.clone_into(&mut entry.name);
         }
         let Some(Value::Object(context)) = entry.body.get_mut("context") else { continue };
-        for what in ["cluster", "user"] {
-            if let Some(reference) = context.get_mut(what).filter(|own| *own == name) {
+        for field in ["cluster", "user"] {
+            if let Some(reference) = context.get_mut(field).filter(|own| *own == name) {
                 *reference = new.into();
             }
         }
@@ -213,73 +216,75 @@ fn rename(config: &mut Kubeconfig, name: &str, new: &str) {
     }
 }
 
-/// Takes away the contexts of the cluster in `data_dir`, with their clusters and users. Where one is the current context, the
-/// former one is again, if there still is one of the name; what was set aside gets its name back; a file that was made for
-/// the context and holds nothing else goes. Returns whether there was anything to take.
-pub fn remove_from_kubeconfig(known: &Remembered, name: &str, data_dir: &Path) -> Result<bool> {
-    let Some(mut config) = as_owner(known.owner, &known.path, load)? else { return Ok(false) };
+/// Removes the contexts of the cluster in `data_dir` with their clusters and users. Restores the previous current
+/// context if it still exists and the names of renamed entries, and deletes a file that was created for the context and
+/// is now empty. Returns whether anything was removed.
+pub fn remove_from_kubeconfig(record: &Remembered, name: &str, data_dir: &Path) -> Result<bool> {
+    let Some(mut config) = as_owner(record.owner, &record.path, load)? else { return Ok(false) };
     let own = own_names(&config, data_dir);
     if own.is_empty() {
         return Ok(false);
     }
     own.iter().for_each(|own| remove_entries(&mut config, own));
     for other in data_dirs(&config) {
-        if let Err(error) = hand_over(&ClusterFolder::new(&other), known, &own) {
-            tracing::warn!(%error, "the kubeconfig will not be quite as it was once");
+        if let Err(error) = transfer_record(&ClusterFolder::new(&other), record, &own) {
+            tracing::warn!(%error, "failed to update another cluster's kubeconfig record");
         }
     }
     if own.contains(&config.current_context) {
-        let former = config.contexts.iter().find(|context| context.name == known.former_context);
+        let former = config.contexts.iter().find(|context| context.name == record.former_context);
         config.current_context = former.map(|context| context.name.clone()).unwrap_or_default();
     }
     let lists = [&config.clusters, &config.contexts, &config.users];
-    let is_there = |name: &str| lists.iter().any(|list| list.iter().any(|entry| entry.name == name));
-    if !known.set_aside.is_empty() && is_there(&known.set_aside) && !is_there(name) {
-        rename(&mut config, &known.set_aside, name);
-    } else if known.made && lists.iter().all(|list| list.is_empty()) {
-        as_owner(known.owner, &known.path, |path| std::fs::remove_file(path).map_err(failed("remove", path)))?;
+    let exists = |name: &str| lists.iter().any(|list| list.iter().any(|entry| entry.name == name));
+    if !record.set_aside.is_empty() && exists(&record.set_aside) && !exists(name) {
+        rename(&mut config, &record.set_aside, name);
+    } else if record.made && lists.iter().all(|list| list.is_empty()) {
+        as_owner(record.owner, &record.path, |path| std::fs::remove_file(path).map_err(failed("remove", path)))?;
         return Ok(true);
     }
-    as_owner(known.owner, &known.path, |path| save(path, &config))?;
+    as_owner(record.owner, &record.path, |path| save(path, &config))?;
     Ok(true)
 }
 
-/// Folders of the clusters of this host that a kubeconfig knows.
+/// Returns the data directories of the local clusters in a kubeconfig.
 fn data_dirs(config: &Kubeconfig) -> BTreeSet<PathBuf> {
     config.contexts.iter().filter_map(|context| data_dir_of(config, Some(&context.name))).collect()
 }
 
-/// What a cluster found when it came, others may have built on: who found its context finds what it had found.
-fn hand_over(heir: &ClusterFolder, gone: &Remembered, own_names: &[String]) -> Result<()> {
-    let mut known = remembered_kubeconfigs(heir)?;
-    let before = known.clone();
-    for file in known.iter_mut().filter(|file| file.path == gone.path) {
-        let found_it = own_names.contains(&file.former_context) || own_names.contains(&file.set_aside);
+/// Passes a removed cluster's record on to a cluster that displaced its context, so that the last removal restores the
+/// original file.
+fn transfer_record(successor: &ClusterFolder, removed: &Remembered, own_names: &[String]) -> Result<()> {
+    let mut record = remembered_kubeconfigs(successor)?;
+    let before = record.clone();
+    for file in record.iter_mut().filter(|file| file.path == removed.path) {
+        let displaced = own_names.contains(&file.former_context) || own_names.contains(&file.set_aside);
         if own_names.contains(&file.former_context) {
-            file.former_context.clone_from(&gone.former_context);
+            file.former_context.clone_from(&removed.former_context);
         }
         if own_names.contains(&file.set_aside) {
-            file.set_aside.clone_from(&gone.set_aside);
+            file.set_aside.clone_from(&removed.set_aside);
         }
-        file.made |= gone.made && found_it;
+        file.made |= removed.made && displaced;
     }
-    if known == before { Ok(()) } else { write_remembered(heir, &known) }
+    if record == before { Ok(()) } else { write_records(successor, &record) }
 }
 
-fn write_remembered(folder: &ClusterFolder, known: &[Remembered]) -> Result<()> {
-    let text = coracle_json::to_vec(known).expect("paths are plain data");
-    write(&folder.root().join("kubeconfigs.json"), &text, 0o600)
+fn write_records(dir: &ClusterFolder, record: &[Remembered]) -> Result<()> {
+    let text = coracle_json::to_vec(record).expect("paths are plain data");
+    write(&dir.root().join("kubeconfigs.json"), &text, 0o600)
 }
 
-/// Notes in the cluster's folder what [`merge_kubeconfig`] did to a file, so that a reset can undo it. The former context
-/// counts unless it is the cluster's own.
-pub fn remember_kubeconfig(folder: &ClusterFolder, mut new: Remembered, name: &str) -> Result<()> {
-    let mut known = remembered_kubeconfigs(folder)?;
-    let before = known.clone();
+/// Records in the data directory what [`merge_kubeconfig`] changed, so that a reset can undo it. The previous context
+/// is ignored if it is the cluster's own.
+// RENAME: record_kubeconfig
+pub fn remember_kubeconfig(dir: &ClusterFolder, mut new: Remembered, name: &str) -> Result<()> {
+    let mut record = remembered_kubeconfigs(dir)?;
+    let before = record.clone();
     if new.former_context == name {
         new.former_context.clear();
     }
-    match known.iter_mut().find(|other| other.path == new.path) {
+    match record.iter_mut().find(|other| other.path == new.path) {
         Some(other) => {
             for (text, new) in [(&mut other.former_context, new.former_context), (&mut other.set_aside, new.set_aside)]
             {
@@ -290,17 +295,18 @@ pub fn remember_kubeconfig(folder: &ClusterFolder, mut new: Remembered, name: &s
             other.made |= new.made;
             other.owner = new.owner;
         }
-        None => known.push(new),
+        None => record.push(new),
     }
-    if known == before {
+    if record == before {
         return Ok(());
     }
-    write_remembered(folder, &known)
+    write_records(dir, &record)
 }
 
-/// What [`remember_kubeconfig`] noted.
-pub fn remembered_kubeconfigs(folder: &ClusterFolder) -> Result<Vec<Remembered>> {
-    let text = read(&folder.root().join("kubeconfigs.json"))?.unwrap_or_default();
+/// Returns the records of the kubeconfigs that hold this cluster's context.
+// RENAME: recorded_kubeconfigs
+pub fn remembered_kubeconfigs(dir: &ClusterFolder) -> Result<Vec<Remembered>> {
+    let text = read(&dir.root().join("kubeconfigs.json"))?.unwrap_or_default();
     Ok(coracle_json::from_str(&text).unwrap_or_default())
 }
 
@@ -315,30 +321,30 @@ fn load(path: &Path) -> Result<Option<Kubeconfig>> {
 
 fn save(path: &Path, config: &Kubeconfig) -> Result<()> {
     let text = config.to_yaml().map_err(|error| Error::Kubeconfig(error.to_string()))?;
-    if let Some(folder) = path.parent() {
-        crate::files::make_folder(folder)?;
+    if let Some(dir) = path.parent() {
+        crate::files::create_dir(dir)?;
     }
-    // A full disk must not keep a cluster from starting again.
+    // Skip an unchanged file, so that a full disk does not prevent a restart.
     if read(path)?.as_deref() == Some(&text) {
         return Ok(());
     }
-    // A link stays a link.
+    // Write through a symlink instead of replacing it.
     let target = std::fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
     write(&target, text.as_bytes(), 0o600)
 }
 
-/// A context keeps settings of its own, such as a namespace.
-fn put(list: &mut Vec<coracle_client::Named>, name: &str, what: &str, fields: Value) {
+/// Adds or updates an entry. Other fields of an existing one, such as a namespace, are kept.
+fn put(list: &mut Vec<coracle_client::Named>, name: &str, field: &str, fields: Value) {
     let Value::Object(fields) = fields else { return };
     if let Some(entry) = list.iter_mut().find(|entry| entry.name == name) {
-        let body = entry.body.entry(what).or_insert_with(|| Value::Object(Map::new()));
+        let body = entry.body.entry(field).or_insert_with(|| Value::Object(Map::new()));
         match body {
             Value::Object(body) => body.extend(fields),
             other => *other = Value::Object(fields),
         }
         return;
     }
-    let body = Map::from_iter([(what.to_owned(), Value::Object(fields))]);
+    let body = Map::from_iter([(field.to_owned(), Value::Object(fields))]);
     list.push(coracle_client::Named { name: name.to_owned(), body });
 }
 
@@ -359,8 +365,8 @@ mod tests {
     }
 
     #[test]
-    fn other_contexts_are_left_alone() {
-        let temporary = tempfile::tempdir().expect("folder");
+    fn preserves_other_contexts() {
+        let temporary = tempfile::tempdir().expect("directory");
         let path = temporary.path().join("deep/config");
         merge_kubeconfig(&path, &access("other", Path::new("/others"))).expect("merge");
         let before = std::fs::read_to_string(&path).expect("file");
@@ -371,19 +377,19 @@ mod tests {
         assert_eq!(data_dir_of(&config, None).as_deref(), Some(Path::new("/data")));
         let client = config.client_config(None, Path::new("/")).expect("context");
         assert_eq!(client.ca_pem.as_deref(), Some(&b"ca"[..]));
-        let known = |former: &str| Remembered {
+        let record = |former: &str| Remembered {
             path: path.clone(),
             former_context: former.to_owned(),
             ..Remembered::default()
         };
         let own = Path::new("/data");
-        assert!(remove_from_kubeconfig(&known("other"), "coracle", own).expect("remove"));
-        assert!(!remove_from_kubeconfig(&known("other"), "coracle", own).expect("remove"));
+        assert!(remove_from_kubeconfig(&record("other"), "coracle", own).expect("remove"));
+        assert!(!remove_from_kubeconfig(&record("other"), "coracle", own).expect("remove"));
         assert_eq!(std::fs::read_to_string(&path).expect("file"), before);
-        assert!(remove_from_kubeconfig(&known("gone"), "coracle", Path::new("/others")).expect("remove"));
+        assert!(remove_from_kubeconfig(&record("gone"), "coracle", Path::new("/others")).expect("remove"));
         let after = std::fs::read_to_string(&path).expect("file");
         assert!(!after.contains("current-context"), "{after}");
-        // A file that was made for the context goes with it.
+        // A file that was created for the context is deleted with it.
         let made =
             merge_kubeconfig(&temporary.path().join("new"), &access("coracle", Path::new("/data"))).expect("merge");
         assert!(made.made && made.path.exists());
@@ -391,8 +397,8 @@ mod tests {
     }
 
     #[test]
-    fn what_is_of_others_stays() {
-        let temporary = tempfile::tempdir().expect("folder");
+    fn renames_and_restores_foreign_entries() {
+        let temporary = tempfile::tempdir().expect("directory");
         let path = temporary.path().join("config");
         let foreign = "apiVersion: v1
 kind: Config
@@ -410,7 +416,7 @@ contexts: [{name: coracle, context: {cluster: coracle, user: coracle}}, {name: b
         assert_eq!(names(&config.users), ["coracle-1", "coracle"]);
         assert_eq!(config.users[0].body["user"], json!({"token": "mine"}));
         assert_eq!(config.contexts[1].body["context"], json!({"cluster": "coracle-1", "user": "me"}));
-        // The cluster in `own` is gone, and so its name is free; who resets it all the same leaves the other alone.
+        // The first cluster is deleted, so its name is free. Resetting it anyway leaves the other's context alone.
         merge_kubeconfig(&path, &access("coracle", other)).expect("merged");
         assert!(!remove_from_kubeconfig(&merged, "coracle", own).expect("read"));
         assert!(remove_from_kubeconfig(&merged, "coracle", other).expect("removed"));
@@ -420,57 +426,56 @@ contexts: [{name: coracle, context: {cluster: coracle, user: coracle}}, {name: b
     }
 
     #[test]
-    fn clusters_side_by_side_keep_a_context_each() {
-        let temporary = tempfile::tempdir().expect("folder");
+    fn each_cluster_keeps_a_context() {
+        let temporary = tempfile::tempdir().expect("directory");
         let path = temporary.path().join("config");
         let [first, second] = ["first", "second"].map(|name| {
-            let folder = temporary.path().join(name);
-            std::fs::create_dir(&folder).expect("folder");
-            std::fs::write(ClusterFolder::new(&folder).settings(), "{}").expect("written");
-            folder
+            let dir = temporary.path().join(name);
+            std::fs::create_dir(&dir).expect("directory");
+            std::fs::write(ClusterFolder::new(&dir).settings(), "{}").expect("written");
+            dir
         });
         let merge = |data_dir: &Path| merge_kubeconfig(&path, &access("coracle", data_dir)).expect("merged");
         let owner = |context: &str| data_dir_of(&Kubeconfig::load(&path).expect("kubeconfig"), Some(context));
-        let of_first = merge(&first);
-        let of_second = merge(&second);
+        let first_record = merge(&first);
+        let second_record = merge(&second);
         assert_eq!((owner("coracle").as_ref(), owner("coracle-1").as_ref()), (Some(&second), Some(&first)));
-        assert!(remove_from_kubeconfig(&of_second, "coracle", &second).expect("removed"));
+        assert!(remove_from_kubeconfig(&second_record, "coracle", &second).expect("removed"));
         assert_eq!((owner("coracle").as_ref(), owner("coracle-1")), (Some(&first), None));
         merge(&second);
         merge(&first);
         assert_eq!((owner("coracle").as_ref(), owner("coracle-1").as_ref()), (Some(&first), Some(&second)));
-        assert!(remove_from_kubeconfig(&of_first, "coracle", &first).expect("removed"));
+        assert!(remove_from_kubeconfig(&first_record, "coracle", &first).expect("removed"));
         assert_eq!(owner("coracle-1").as_ref(), Some(&second));
     }
 
-    /// Whichever goes first, in the end all is as it was.
     #[test]
-    fn clusters_that_go_in_any_order_leave_the_file_as_it_was() {
+    fn restores_the_file_in_any_removal_order() {
         let mine = "apiVersion: v1\nkind: Config\ncurrent-context: mine\nclusters: [{name: coracle, cluster: {server: a}}]\n\
             users: [{name: coracle, user: {}}]\ncontexts: [{name: coracle, context: {cluster: coracle, user: coracle}}, {name: mine, context: {}}]\n";
         for order in [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]] {
             for before in [Some(mine), None] {
-                let temporary = tempfile::tempdir().expect("folder");
+                let temporary = tempfile::tempdir().expect("directory");
                 let path = temporary.path().join("config");
                 if let Some(before) = before {
                     std::fs::write(&path, before).expect("written");
                 }
-                let wanted = load(&path).expect("read");
-                let folders = ["a", "b", "c"].map(|name| {
-                    let folder = ClusterFolder::new(&temporary.path().join(name));
-                    std::fs::create_dir(folder.root()).expect("folder");
-                    std::fs::write(folder.settings(), "{}").expect("written");
-                    let merged = merge_kubeconfig(&path, &access("coracle", folder.root())).expect("merged");
-                    remember_kubeconfig(&folder, merged, "coracle").expect("remembered");
-                    folder
+                let expected = load(&path).expect("read");
+                let dirs = ["a", "b", "c"].map(|name| {
+                    let dir = ClusterFolder::new(&temporary.path().join(name));
+                    std::fs::create_dir(dir.root()).expect("directory");
+                    std::fs::write(dir.settings(), "{}").expect("written");
+                    let merged = merge_kubeconfig(&path, &access("coracle", dir.root())).expect("merged");
+                    remember_kubeconfig(&dir, merged, "coracle").expect("remembered");
+                    dir
                 });
-                for folder in order.map(|at| &folders[at]) {
-                    for known in remembered_kubeconfigs(folder).expect("known") {
-                        assert!(remove_from_kubeconfig(&known, "coracle", folder.root()).expect("removed"));
+                for dir in order.map(|at| &dirs[at]) {
+                    for record in remembered_kubeconfigs(dir).expect("known") {
+                        assert!(remove_from_kubeconfig(&record, "coracle", dir.root()).expect("removed"));
                     }
-                    std::fs::remove_dir_all(folder.root()).expect("reset");
+                    std::fs::remove_dir_all(dir.root()).expect("reset");
                 }
-                assert_eq!(load(&path).expect("read"), wanted, "{order:?}");
+                assert_eq!(load(&path).expect("read"), expected, "{order:?}");
                 assert_eq!(path.exists(), before.is_some(), "{order:?}");
             }
         }
@@ -492,23 +497,23 @@ contexts: [{name: coracle, context: {cluster: coracle, user: coracle}}, {name: b
     }
 
     #[test]
-    fn the_former_context_is_remembered() {
-        let temporary = tempfile::tempdir().expect("folder");
-        let folder = ClusterFolder::new(temporary.path());
+    fn records_the_previous_context() {
+        let temporary = tempfile::tempdir().expect("directory");
+        let dir = ClusterFolder::new(temporary.path());
         std::fs::write(temporary.path().join("kubeconfigs.json"), r#"["/a"]"#).expect("write");
         for former in ["work", "coracle", "", "home", "coracle"] {
             let new = Remembered { path: "/b".into(), former_context: former.to_owned(), ..Remembered::default() };
-            remember_kubeconfig(&folder, new, "coracle").expect("remembered");
+            remember_kubeconfig(&dir, new, "coracle").expect("remembered");
         }
-        let known = remembered_kubeconfigs(&folder).expect("known");
-        let known: Vec<_> =
-            known.iter().map(|own| (own.path.to_string_lossy().into_owned(), own.former_context.as_str())).collect();
-        assert_eq!(known, [("/a".to_owned(), ""), ("/b".to_owned(), "home")]);
+        let record = remembered_kubeconfigs(&dir).expect("known");
+        let record: Vec<_> =
+            record.iter().map(|own| (own.path.to_string_lossy().into_owned(), own.former_context.as_str())).collect();
+        assert_eq!(record, [("/a".to_owned(), ""), ("/b".to_owned(), "home")]);
     }
 
     #[test]
-    fn a_damaged_file_is_not_overwritten() {
-        let temporary = tempfile::tempdir().expect("folder");
+    fn does_not_overwrite_a_damaged_file() {
+        let temporary = tempfile::tempdir().expect("directory");
         let path = temporary.path().join("config");
         std::fs::write(&path, "clusters: {").expect("write");
         assert!(merge_kubeconfig(&path, &access("a", Path::new("/data"))).is_err());

@@ -1,16 +1,16 @@
-//! What a cluster needs before its first component starts, and what is left to undo after its last one stopped.
+//! Prepares a cluster's data directory before its components start.
 //!
-//! A cluster lives in one folder ([`ClusterFolder`]): its settings, its keys and certificates, its data. Preparing it is
-//! a list of idempotent steps, each written by rename, so that a start that was cut off is simply done again.
-//! This crate starts nothing.
+//! A cluster lives in one directory ([`DataDir`]) that holds its settings, keys, certificates and data. Each
+//! preparation step is idempotent and writes by atomic rename, so an interrupted start can be rerun. This crate starts
+//! no component.
 
 mod backup;
-mod before;
+mod snapshot;
 pub mod control;
 mod credentials;
 mod error;
 mod files;
-mod folder;
+mod data_dir;
 mod kubeconfig;
 mod renewal;
 mod settings;
@@ -19,7 +19,7 @@ mod user;
 pub use backup::copy_settings;
 pub use credentials::{Credentials, is_renewal_due, prepare, prepare_admin};
 pub use error::{Error, Result};
-pub use folder::{ClusterFolder, FolderLock};
+pub use data_dir::{ClusterFolder, FolderLock};
 pub use kubeconfig::{
     Access, KubeconfigTarget, Remembered, check_kubeconfig, data_dir_of, merge_kubeconfig, merge_kubeconfig_into,
     remember_kubeconfig, remembered_kubeconfigs, remove_from_kubeconfig,

@@ -12,11 +12,11 @@ use crate::{ClusterFolder, Result, prepare_admin, remembered_kubeconfigs};
 const KUBECONFIG_BYTES_MAX: u64 = 16 << 20;
 
 /// Renews the admin certificate if it is due, and replaces `current` in the cluster's kubeconfigs.
-pub fn renew_admin(folder: &ClusterFolder, current: &Issued, now: Timestamp) -> Result<Issued> {
-    let users = remembered_kubeconfigs(folder)?.into_iter().map(|kubeconfig| kubeconfig.path);
-    let renewed = prepare_admin(folder, now)?;
+pub fn renew_admin(data_dir: &ClusterFolder, current: &Issued, now: Timestamp) -> Result<Issued> {
+    let users = remembered_kubeconfigs(data_dir)?.into_iter().map(|kubeconfig| kubeconfig.path);
+    let renewed = prepare_admin(data_dir, now)?;
     if renewed != *current {
-        for path in users.chain([folder.admin_kubeconfig()]) {
+        for path in users.chain([data_dir.admin_kubeconfig()]) {
             match replace_credentials(&path, current, &renewed) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => {
                     tracing::warn!(%error, path = %path.display(), "failed to renew the certificate in a kubeconfig");

@@ -1,67 +1,68 @@
-//! What a cluster was made with and keeps.
+//! Settings that are chosen when a cluster is created, stored in `cluster.json`.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use crate::credentials::PUT_BACK;
+use crate::credentials::RESTORE_HINT;
 use crate::files::{read, write};
 use crate::{ClusterFolder, Error, Result};
 
-/// Version of the folder's layout. A folder with a higher one is left alone.
+/// Version of the data directory's format. A directory with a higher version is rejected.
 pub const FORMAT_VERSION: u32 = 1;
 
-/// Settled when the cluster is made.
+/// Content of `cluster.json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ClusterSettings {
     pub format_version: u32,
     pub node_name: String,
-    /// Addresses of pods: `10.244.0.0/24`.
+    /// Such as `10.244.0.0/24`.
     pub pod_cidr: String,
-    /// Addresses of services: `10.96.0.0/16`.
+    /// Such as `10.96.0.0/16`.
     pub service_cidr: String,
     pub cluster_domain: String,
-    /// Where the API is served: `127.0.0.1:6443`. May change from start to start.
+    /// Address of the API server, such as `127.0.0.1:6443`. May change between starts.
     pub listen: String,
-    /// Short and unique on the host: names the bridge, the packet rules and the cgroup of this cluster.
+    /// Short name, unique on the host, of this cluster's bridge, nftables tables and cgroup.
     pub instance: String,
-    /// The cluster's folder, to tell a folder that was moved from one that was copied. Empty where nobody noted it.
+    /// Path of the data directory, to distinguish a move from a copy. Empty if it was never recorded.
     #[serde(default)]
     pub root: PathBuf,
-    /// Whether the cluster has kept data: from then on a missing store is a loss, and not a beginning.
+    /// Whether the cluster has stored data. From then on a missing store means data loss, not a new cluster.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub begun: bool,
 }
 
-/// The settings of a folder: those it has, after checking that none of `asked` wants otherwise, or `fresh` ones for a new
-/// cluster. `None` in `asked` means that the user said nothing.
-pub fn settle(folder: &ClusterFolder, asked: &Asked<'_>, fresh: ClusterSettings) -> Result<ClusterSettings> {
-    let path = folder.settings();
+/// Returns the stored settings after checking that `requested` agrees with them, or stores and returns `fresh` for a
+/// new cluster.
+// RENAME: load_or_create_settings
+pub fn settle(data_dir: &ClusterFolder, requested: &Asked<'_>, fresh: ClusterSettings) -> Result<ClusterSettings> {
+    let path = data_dir.settings();
     let mut settings = match read_settings(&path)? {
-        None if folder.store().exists() => {
-            let why = format!("the cluster has data, but its settings are gone: {PUT_BACK}");
-            return Err(Error::Damaged { path, why });
+        None if data_dir.store().exists() => {
+            let reason = format!("the cluster has data, but its settings are gone: {RESTORE_HINT}");
+            return Err(Error::Damaged { path, reason });
         }
         None => fresh,
         Some(text) => {
-            let kept = parse(&path, &text)?;
-            if kept.begun || folder.store().exists() {
-                asked.agree(folder.root(), &kept)?;
-                // A copy is another cluster on this host.
-                let instance = if is_copy(folder, &kept) { fresh.instance } else { kept.instance };
-                ClusterSettings { instance, ..kept }
+            let stored = parse(&path, &text)?;
+            if stored.begun || data_dir.store().exists() {
+                requested.check_against(data_dir.root(), &stored)?;
+                // A copy needs its own instance name.
+                let instance = if is_copy(data_dir, &stored) { fresh.instance } else { stored.instance };
+                ClusterSettings { instance, ..stored }
             } else {
-                // A first start that failed must not keep what it may have failed for.
+                // The stored settings may be why the first start failed, so they are replaced.
                 fresh
             }
         }
     };
-    if let Some(listen) = asked.listen {
+    if let Some(listen) = requested.listen {
         listen.clone_into(&mut settings.listen);
     }
-    folder.root().clone_into(&mut settings.root);
+    data_dir.root().clone_into(&mut settings.root);
     let text = coracle_json::to_string_pretty(&settings).expect("settings are plain data");
     if read(&path)?.as_deref() != Some(&text) {
         write(&path, text.as_bytes(), 0o600)?;
@@ -69,52 +70,54 @@ pub fn settle(folder: &ClusterFolder, asked: &Asked<'_>, fresh: ClusterSettings)
     Ok(settings)
 }
 
-/// Whether nothing on this host is named after the folder's settings: those of a backup that has not started have no name
-/// for its things, and what bears the name in those of another folder that is still there belongs to that one.
+/// Returns whether the settings' instance name does not belong to this data directory. A backup that was never started
+/// has no name, and a copy has that of its original, which still exists.
 #[must_use]
-pub fn is_copy(folder: &ClusterFolder, settings: &ClusterSettings) -> bool {
+pub fn is_copy(data_dir: &ClusterFolder, settings: &ClusterSettings) -> bool {
     let origin = ClusterFolder::new(&settings.root);
-    let file = |folder: &ClusterFolder| std::fs::metadata(folder.settings()).map(|file| (file.dev(), file.ino())).ok();
-    let is_of_origin = || {
+    let file = |data_dir: &ClusterFolder| std::fs::metadata(data_dir.settings()).map(|file| (file.dev(), file.ino())).ok();
+    let belongs_to_origin = || {
         !settings.root.as_os_str().is_empty()
-            && file(&origin) != file(folder)
+            && file(&origin) != file(data_dir)
             && kept_settings(&origin).is_ok_and(|own| own.instance == settings.instance)
     };
-    settings.instance.is_empty() || is_of_origin()
+    settings.instance.is_empty() || belongs_to_origin()
 }
 
-/// Notes that the cluster keeps data now.
-pub fn note_begun(folder: &ClusterFolder) -> Result<()> {
-    let mut settings = kept_settings(folder)?;
+/// Records that the cluster has stored data.
+// RENAME: mark_has_data
+pub fn note_begun(data_dir: &ClusterFolder) -> Result<()> {
+    let mut settings = kept_settings(data_dir)?;
     if settings.begun {
         return Ok(());
     }
     settings.begun = true;
     let text = coracle_json::to_string_pretty(&settings).expect("settings are plain data");
-    write(&folder.settings(), text.as_bytes(), 0o600)
+    write(&data_dir.settings(), text.as_bytes(), 0o600)
 }
 
-/// Refuses to begin anew where a cluster has lost its data. What the API server and the node keep beside the store tells
-/// that there was one even where no note says so.
-pub fn check_not_lost(folder: &ClusterFolder, settings: &ClusterSettings, store_exists: bool) -> Result<()> {
-    let traces = [folder.audit_log(), folder.node(), folder.admin_kubeconfig()];
+/// Fails if the cluster has lost its store. Other files of the API server and the node prove that there was one even if
+/// the settings do not say so.
+pub fn check_not_lost(data_dir: &ClusterFolder, settings: &ClusterSettings, store_exists: bool) -> Result<()> {
+    let traces = [data_dir.audit_log(), data_dir.node(), data_dir.admin_kubeconfig()];
     if !store_exists && (settings.begun || traces.iter().any(|path| path.exists())) {
-        return Err(Error::Lost { root: folder.root().to_owned(), store: folder.store() });
+        return Err(Error::Lost { root: data_dir.root().to_owned(), store: data_dir.store() });
     }
     Ok(())
 }
 
-/// The settings of a cluster that exists.
-pub fn kept_settings(folder: &ClusterFolder) -> Result<ClusterSettings> {
-    let path = folder.settings();
-    let text = read_settings(&path)?.ok_or_else(|| Error::NoCluster(folder.root().to_owned()))?;
+/// Reads the settings of an existing cluster.
+// RENAME: load_settings
+pub fn kept_settings(data_dir: &ClusterFolder) -> Result<ClusterSettings> {
+    let path = data_dir.settings();
+    let text = read_settings(&path)?.ok_or_else(|| Error::NoCluster(data_dir.root().to_owned()))?;
     parse(&path, &text)
 }
 
 fn read_settings(path: &Path) -> Result<Option<String>> {
     read(path).map_err(|error| match error {
         Error::File { source, .. } if source.kind() == std::io::ErrorKind::InvalidData => {
-            Error::Damaged { path: path.to_owned(), why: format!("it is no text: {PUT_BACK}") }
+            Error::Damaged { path: path.to_owned(), reason: format!("it is not UTF-8 text: {RESTORE_HINT}") }
         }
         other => other,
     })
@@ -127,7 +130,7 @@ fn parse(path: &Path, text: &str) -> Result<ClusterSettings> {
         format_version: u32,
     }
     let damaged =
-        |error: coracle_json::Error| Error::Damaged { path: path.to_owned(), why: format!("{error}: {PUT_BACK}") };
+        |error: coracle_json::Error| Error::Damaged { path: path.to_owned(), reason: format!("{error}: {RESTORE_HINT}") };
     let Version { format_version: found } = coracle_json::from_str(text).map_err(damaged)?;
     if found > FORMAT_VERSION {
         let path = path.parent().unwrap_or(path).to_owned();
@@ -135,20 +138,22 @@ fn parse(path: &Path, text: &str) -> Result<ClusterSettings> {
     }
     let settings: ClusterSettings = coracle_json::from_str(text).map_err(damaged)?;
     if !is_instance(&settings.instance) {
-        let why = format!("{:?} is no name of a cluster's things on the host: {PUT_BACK}", settings.instance);
-        return Err(Error::Damaged { path: path.to_owned(), why });
+        let reason = format!("{:?} is not a valid instance name: {RESTORE_HINT}", settings.instance);
+        return Err(Error::Damaged { path: path.to_owned(), reason });
     }
     Ok(settings)
 }
 
-/// `coracle reset` removes folders of that name: any other could be somebody else's. A backup that has not started has none.
+/// `coracle reset` removes directories of this name, so only Coracle's own names are valid. A backup that was never
+/// started has an empty one.
 fn is_instance(name: &str) -> bool {
     let is_hash = |text: &str| text.len() == 8 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
     matches!(name, "" | "coracle") || name.strip_prefix("coracle-").is_some_and(is_hash)
 }
 
-/// What the user said on the command line.
+/// Settings given on the command line; `None` for an absent flag.
 #[derive(Debug, Clone, Default)]
+// RENAME: RequestedSettings
 pub struct Asked<'a> {
     pub node_name: Option<&'a str>,
     pub pod_cidr: Option<&'a str>,
@@ -157,15 +162,15 @@ pub struct Asked<'a> {
 }
 
 impl Asked<'_> {
-    fn agree(&self, root: &Path, kept: &ClusterSettings) -> Result<()> {
-        for (what, asked, kept) in [
-            ("node name", self.node_name, &kept.node_name),
-            ("pod CIDR", self.pod_cidr, &kept.pod_cidr),
-            ("service CIDR", self.service_cidr, &kept.service_cidr),
+    fn check_against(&self, root: &Path, stored: &ClusterSettings) -> Result<()> {
+        for (setting, requested, stored) in [
+            ("node name", self.node_name, &stored.node_name),
+            ("pod CIDR", self.pod_cidr, &stored.pod_cidr),
+            ("service CIDR", self.service_cidr, &stored.service_cidr),
         ] {
-            if let Some(asked) = asked.filter(|asked| asked != kept) {
-                let (kept, asked) = (kept.clone(), asked.to_owned());
-                return Err(Error::Changed { path: root.to_owned(), what, kept, asked });
+            if let Some(requested) = requested.filter(|requested| requested != stored) {
+                let (stored, requested) = (stored.clone(), requested.to_owned());
+                return Err(Error::Changed { path: root.to_owned(), setting, stored, requested });
             }
         }
         Ok(())
@@ -191,48 +196,48 @@ mod tests {
     }
 
     #[test]
-    fn lost_data_is_no_beginning() {
-        let temporary = tempfile::tempdir().expect("folder");
-        let folder = ClusterFolder::new(temporary.path());
-        let settings = settle(&folder, &Asked::default(), fresh()).expect("settings");
-        check_not_lost(&folder, &settings, false).expect("a start that was cut off");
-        note_begun(&folder).expect("noted");
-        let settings = settle(&folder, &Asked::default(), fresh()).expect("settings");
-        check_not_lost(&folder, &settings, true).expect("the data is there");
-        let error = check_not_lost(&folder, &settings, false).expect_err("lost").to_string();
+    fn detects_a_lost_store() {
+        let temporary = tempfile::tempdir().expect("directory");
+        let data_dir = ClusterFolder::new(temporary.path());
+        let settings = settle(&data_dir, &Asked::default(), fresh()).expect("settings");
+        check_not_lost(&data_dir, &settings, false).expect("an interrupted first start");
+        note_begun(&data_dir).expect("noted");
+        let settings = settle(&data_dir, &Asked::default(), fresh()).expect("settings");
+        check_not_lost(&data_dir, &settings, true).expect("the data is there");
+        let error = check_not_lost(&data_dir, &settings, false).expect_err("lost").to_string();
         assert!(error.contains("has lost its data") && error.contains("coracle reset"), "{error}");
-        std::fs::create_dir(folder.node()).expect("folder");
-        assert!(check_not_lost(&folder, &fresh(), false).is_err(), "a cluster without the note");
+        std::fs::create_dir(data_dir.node()).expect("directory");
+        assert!(check_not_lost(&data_dir, &fresh(), false).is_err(), "a cluster whose settings do not record its data");
     }
 
     #[test]
-    fn settings_stay_as_they_were_made() {
-        let temporary = tempfile::tempdir().expect("folder");
-        let folder = ClusterFolder::new(temporary.path());
-        let _lock = folder.lock().expect("lock");
+    fn keeps_the_initial_settings() {
+        let temporary = tempfile::tempdir().expect("directory");
+        let data_dir = ClusterFolder::new(temporary.path());
+        let _lock = data_dir.lock().expect("lock");
         let other = ClusterSettings { node_name: "n2".to_owned(), ..fresh() };
-        settle(&folder, &Asked::default(), other.clone()).expect("a first start that fails");
-        settle(&folder, &Asked::default(), fresh()).expect("settings");
-        note_begun(&folder).expect("data");
+        settle(&data_dir, &Asked::default(), other.clone()).expect("a first start that fails");
+        settle(&data_dir, &Asked::default(), fresh()).expect("settings");
+        note_begun(&data_dir).expect("data");
         let listen = Asked { listen: Some("127.0.0.1:7443"), ..Asked::default() };
-        let again = settle(&folder, &listen, other.clone()).expect("settings");
+        let again = settle(&data_dir, &listen, other.clone()).expect("settings");
         assert_eq!((again.node_name.as_str(), again.listen.as_str()), ("n1", "127.0.0.1:7443"));
         let wrong = Asked { pod_cidr: Some("10.0.0.0/24"), ..Asked::default() };
-        assert!(matches!(settle(&folder, &wrong, other), Err(Error::Changed { what: "pod CIDR", .. })));
+        assert!(matches!(settle(&data_dir, &wrong, other), Err(Error::Changed { setting: "pod CIDR", .. })));
     }
 
     #[test]
-    fn a_newer_folder_is_left_alone() {
-        let temporary = tempfile::tempdir().expect("folder");
-        let folder = ClusterFolder::new(temporary.path());
-        std::fs::write(folder.settings(), r#"{"formatVersion": 99, "unknown": true}"#).expect("write");
-        assert!(matches!(settle(&folder, &Asked::default(), fresh()), Err(Error::Newer { found: 99, .. })));
-        std::fs::write(folder.settings(), "{").expect("write");
-        assert!(matches!(settle(&folder, &Asked::default(), fresh()), Err(Error::Damaged { .. })));
+    fn rejects_a_newer_format() {
+        let temporary = tempfile::tempdir().expect("directory");
+        let data_dir = ClusterFolder::new(temporary.path());
+        std::fs::write(data_dir.settings(), r#"{"formatVersion": 99, "unknown": true}"#).expect("write");
+        assert!(matches!(settle(&data_dir, &Asked::default(), fresh()), Err(Error::Newer { found: 99, .. })));
+        std::fs::write(data_dir.settings(), "{").expect("write");
+        assert!(matches!(settle(&data_dir, &Asked::default(), fresh()), Err(Error::Damaged { .. })));
     }
 
     #[test]
-    fn names_of_what_is_not_the_clusters_are_damage() {
+    fn rejects_foreign_instance_names() {
         let read = |instance: &str| {
             let settings = ClusterSettings { instance: instance.to_owned(), ..fresh() };
             parse(Path::new("cluster.json"), &coracle_json::to_string(&settings).expect("json"))
@@ -246,60 +251,60 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_is_locked_once() {
-        let temporary = tempfile::tempdir().expect("folder");
-        let folder = ClusterFolder::new(temporary.path());
-        let lock = folder.lock().expect("lock");
-        match folder.lock() {
+    fn lock_is_exclusive() {
+        let temporary = tempfile::tempdir().expect("directory");
+        let data_dir = ClusterFolder::new(temporary.path());
+        let lock = data_dir.lock().expect("lock");
+        match data_dir.lock() {
             Err(Error::InUse { pid, .. }) => assert_eq!(pid, std::process::id().to_string()),
             other => panic!("{other:?}"),
         }
         drop(lock);
-        folder.lock().expect("free again");
+        data_dir.lock().expect("free again");
     }
 
     #[test]
-    fn a_file_is_no_data_folder() {
-        let temporary = tempfile::tempdir().expect("folder");
+    fn rejects_a_file_as_data_directory() {
+        let temporary = tempfile::tempdir().expect("directory");
         let file = temporary.path().join("file");
         std::fs::write(&file, "").expect("write");
         for path in [file.clone(), file.join("below/it")] {
             let error = ClusterFolder::new(&path).lock().expect_err("a file").to_string();
-            assert_eq!(error, format!("data folder {} is a file: name a folder with --data-dir", file.display()));
+            assert_eq!(error, format!("data directory {} is a file: pass a directory with --data-dir", file.display()));
         }
     }
 
-    /// Without a name, `/run` itself would be its folder there.
+    /// With its empty instance name, its run directory would be `/run` itself.
     #[test]
-    fn a_backup_that_has_not_started_has_nothing_on_the_host() {
-        let scratch = tempfile::tempdir().expect("folder");
+    fn unstarted_backup_owns_no_host_resources() {
+        let scratch = tempfile::tempdir().expect("directory");
         let first = ClusterFolder::new(&scratch.path().join("first"));
-        std::fs::create_dir(first.root()).expect("folder");
+        std::fs::create_dir(first.root()).expect("directory");
         settle(&first, &Asked::default(), fresh()).expect("settings");
         let copy = crate::copy_settings(&first, &scratch.path().join("copy")).expect("copied");
         assert!(is_copy(&copy, &kept_settings(&copy).expect("settings")));
     }
 
     #[test]
-    fn a_copy_gets_a_name_of_its_own() {
-        let scratch = tempfile::tempdir().expect("folder");
-        let folder = |name: &str| {
+    fn copy_gets_its_own_instance_name() {
+        let scratch = tempfile::tempdir().expect("directory");
+        let data_dir = |name: &str| {
             let root = scratch.path().join(name);
-            std::fs::create_dir_all(root.join("store")).expect("folder");
+            std::fs::create_dir_all(root.join("store")).expect("directory");
             ClusterFolder::new(&root)
         };
         let [one, two, other] = ["coracle-00000001", "coracle-00000002", "coracle-00000003"];
         let named = |name: &str| ClusterSettings { instance: name.to_owned(), begun: true, ..fresh() };
-        let instance = |folder: &ClusterFolder, name: &str| {
-            settle(folder, &Asked::default(), named(name)).expect("settled").instance
+        let instance = |data_dir: &ClusterFolder, name: &str| {
+            settle(data_dir, &Asked::default(), named(name)).expect("settings").instance
         };
-        let (first, copy) = (folder("first"), folder("copy"));
+        let (first, copy) = (data_dir("first"), data_dir("copy"));
         let text = coracle_json::to_string(&named(one)).expect("json");
         std::fs::write(first.settings(), text).expect("written");
         assert_eq!(instance(&first, other), one);
         std::fs::copy(first.settings(), copy.settings()).expect("copied");
         assert_eq!(instance(&copy, two), two);
-        // One that was moved is the same cluster, with the same pods.
+        // A moved directory is the same cluster, with the same pods.
         std::fs::rename(first.root(), scratch.path().join("moved")).expect("moved");
         assert_eq!(instance(&ClusterFolder::new(&scratch.path().join("moved")), other), one);
     }

@@ -1,4 +1,4 @@
-//! What the user says about tokens of service accounts. Source: `pkg/kubeapiserver/options/authentication.go`.
+//! Options of service account tokens. Source: `pkg/kubeapiserver/options/authentication.go`.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -18,8 +18,9 @@ const ISSUER: &str = "https://kubernetes.default.svc.cluster.local";
 const EXPIRATION_MIN: Duration = Duration::from_secs(3600);
 const EXPIRATION_MAX: Duration = Duration::from_secs(1 << 32);
 
-/// Tokens of service accounts; what is not given is the cluster's own.
+/// Service account token options. Unset fields use the cluster's key and defaults.
 #[derive(Debug, Clone, Default)]
+// RENAME: ServiceAccountOptions
 pub struct AccountOptions {
     pub key_files: Vec<PathBuf>,
     pub signing_key_file: Option<PathBuf>,
@@ -30,12 +31,12 @@ pub struct AccountOptions {
 }
 
 impl AccountOptions {
-    /// The issuers, the one that issues first.
+    /// Returns the accepted issuers. The first is used for new tokens.
     pub(crate) fn issuers(&self) -> Vec<String> {
         if self.issuers.is_empty() { vec![ISSUER.to_owned()] } else { self.issuers.clone() }
     }
 
-    /// The private key that signs, in PEM.
+    /// Returns the signing key in PEM.
     pub(crate) fn signing_key(&self, credentials: &Credentials) -> Result<String> {
         match &self.signing_key_file {
             Some(path) => files::read(SIGNING, path),
@@ -43,32 +44,32 @@ impl AccountOptions {
         }
     }
 
-    /// What signs, and whose signatures are believed. The signing key's own always are.
+    /// Returns the signing key and the verification keys, which always include the signing key.
     pub(crate) fn keys(&self, credentials: &Credentials) -> Result<TokenKeys> {
         let signing = TokenKey::load(&self.signing_key(credentials)?);
         let signing = signing.with_context(|| match &self.signing_key_file {
             Some(path) => format!("{SIGNING} {}", path.display()),
             None => "pki/sa.key".to_owned(),
         })?;
-        let mut more = Vec::new();
+        let mut extra_keys = Vec::new();
         for path in &self.key_files {
             let pem = files::read(KEYS, path)?;
             TokenKeys::check(&pem).with_context(|| format!("{KEYS} {}", path.display()))?;
-            more.push(pem);
+            extra_keys.push(pem);
         }
-        Ok(TokenKeys::new(signing, &more)?)
+        Ok(TokenKeys::new(signing, &extra_keys)?)
     }
 
     pub(crate) fn config(&self) -> Result<TokenConfig> {
         let issuers = self.issuers();
-        for (at, issuer) in issuers.iter().enumerate() {
+        for (index, issuer) in issuers.iter().enumerate() {
             if issuer.is_empty() {
                 bail!("{ISSUER_FLAG} must not be an empty string");
             }
-            if issuers.iter().take(at).any(|other| other == issuer) {
+            if issuers.iter().take(index).any(|other| other == issuer) {
                 bail!("{ISSUER_FLAG} {issuer:?} is already specified");
             }
-            if issuer.contains(':') && (issuer.contains(char::is_whitespace) || !has_good_port(issuer)) {
+            if issuer.contains(':') && (issuer.contains(char::is_whitespace) || !has_valid_port(issuer)) {
                 bail!("{ISSUER_FLAG} {issuer:?} contained a ':' but was not a valid URL");
             }
         }
@@ -91,12 +92,12 @@ impl AccountOptions {
     }
 }
 
-/// Whether the port of a URL, if there is one, is a number.
-fn has_good_port(url: &str) -> bool {
+/// Returns whether the URL's port, if any, is numeric.
+fn has_valid_port(url: &str) -> bool {
     let Some((_, rest)) = url.split_once("://") else { return true };
     let authority = rest.split(['/', '?', '#']).next().unwrap_or_default();
     let host = authority.rsplit_once('@').map_or(authority, |(_, host)| host);
-    // An IPv6 address has colons of its own.
+    // Skip the colons of an IPv6 address.
     let after = host.rsplit_once(']').map_or(host, |(_, after)| after);
     after.split_once(':').is_none_or(|(_, port)| port.bytes().all(|byte| byte.is_ascii_digit()))
 }
@@ -105,36 +106,36 @@ fn has_good_port(url: &str) -> bool {
 mod tests {
     use super::*;
 
-    fn refusal(change: impl FnOnce(&mut AccountOptions)) -> String {
+    fn rejection(change: impl FnOnce(&mut AccountOptions)) -> String {
         let mut options = AccountOptions::default();
         change(&mut options);
-        options.config().expect_err("refused").to_string()
+        options.config().expect_err("rejected").to_string()
     }
 
     #[test]
-    fn flags_are_checked_as_upstream_checks_them() {
+    fn validates_flags_like_upstream() {
         let config = AccountOptions::default().config().expect("a configuration");
         assert_eq!((config.issuers.as_slice(), config.extend_expiration), ([ISSUER.to_owned()].as_slice(), true));
         assert_eq!(
-            refusal(|own| own.issuers = vec![String::new()]),
+            rejection(|options| options.issuers = vec![String::new()]),
             "--service-account-issuer must not be an empty string"
         );
         assert_eq!(
-            refusal(|own| own.issuers = vec!["a".to_owned(), "a".to_owned()]),
+            rejection(|options| options.issuers = vec!["a".to_owned(), "a".to_owned()]),
             "--service-account-issuer \"a\" is already specified"
         );
         assert_eq!(
-            refusal(|own| own.issuers = vec!["http://x:y:z".to_owned()]),
+            rejection(|options| options.issuers = vec!["http://x:y:z".to_owned()]),
             "--service-account-issuer \"http://x:y:z\" contained a ':' but was not a valid URL"
         );
-        let good = ["https://a:1/b:c", "https://u:p@[::1]:2", "https://[::1]", "urn:a"].map(str::to_owned).to_vec();
-        AccountOptions { issuers: good, ..AccountOptions::default() }.config().expect("good issuers");
+        let valid = ["https://a:1/b:c", "https://u:p@[::1]:2", "https://[::1]", "urn:a"].map(str::to_owned).to_vec();
+        AccountOptions { issuers: valid, ..AccountOptions::default() }.config().expect("good issuers");
         assert_eq!(
-            refusal(|own| own.max_token_expiration = Some(Duration::from_secs(60))),
+            rejection(|options| options.max_token_expiration = Some(Duration::from_secs(60))),
             "the service-account-max-token-expiration must be between 1 hour and 2^32 seconds"
         );
         assert_eq!(
-            refusal(|own| own.jwks_uri = Some("http://a".to_owned())),
+            rejection(|options| options.jwks_uri = Some("http://a".to_owned())),
             "--service-account-jwks-uri requires https scheme, parsed as: http://a"
         );
     }

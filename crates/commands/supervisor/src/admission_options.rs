@@ -1,4 +1,4 @@
-//! What the user says about admission, and the files behind it.
+//! Admission options and their configuration file.
 
 use std::path::{Path, PathBuf};
 
@@ -10,12 +10,12 @@ use crate::files;
 
 const CONFIG: &str = "--admission-control-config-file";
 
-/// Options of admission under upstream's names.
+/// Admission options, under upstream's names.
 #[derive(Debug, Clone, Default)]
 pub struct AdmissionOptions {
     pub enable: Vec<String>,
     pub disable: Vec<String>,
-    /// The old flag: these and no others.
+    /// The deprecated `--admission-control`: exactly these plugins.
     pub only: Vec<String>,
     pub config_file: Option<PathBuf>,
     pub not_ready_seconds: Option<i64>,
@@ -49,7 +49,7 @@ impl AdmissionOptions {
             return Ok(Admission::new(&flags, None, Path::new("/"), &files)?);
         };
         let text = files::read(CONFIG, path)?;
-        let folder = path.parent().unwrap_or(Path::new("/"));
-        Admission::new(&flags, Some(&text), folder, &files).with_context(|| format!("{CONFIG} {}", path.display()))
+        let dir = path.parent().unwrap_or(Path::new("/"));
+        Admission::new(&flags, Some(&text), dir, &files).with_context(|| format!("{CONFIG} {}", path.display()))
     }
 }

@@ -1,4 +1,4 @@
-//! What the user says about the API server, and the files behind it.
+//! API server options and their configuration files.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::RangeInclusive;
@@ -34,11 +34,11 @@ const TOKEN_WEBHOOK_TTL: Duration = Duration::from_secs(120);
 const DAY: Duration = Duration::from_secs(24 * 3600);
 const STATIC_TOKENS_MAX: usize = 10_000;
 
-/// Options of the API server under upstream's names; what is not given is as without the flag.
+/// API server options, under upstream's names. Unset fields use the flag's default.
 #[derive(Debug, Clone, Default)]
 pub struct ApiOptions {
     pub encryption_provider_config: Option<PathBuf>,
-    /// Changes are taken over unless this is `false`.
+    /// The file is reloaded on change unless this is `false`.
     pub encryption_provider_config_automatic_reload: Option<bool>,
     pub authentication_config: Option<PathBuf>,
     pub authentication_token_webhook_config_file: Option<PathBuf>,
@@ -67,14 +67,14 @@ pub struct ApiOptions {
     pub kubelet_certificate_authority: Option<PathBuf>,
     pub event_ttl: Option<Duration>,
     pub node_ports: Option<RangeInclusive<u16>>,
-    /// How the API is served.
+    /// Timeouts, limits and other serving options.
     pub serving: ServingOptions,
     pub audit_webhook: AuditWebhookOptions,
     pub admission: AdmissionOptions,
     pub certificates: CertificateOptions,
 }
 
-/// The server that is told of audit events.
+/// Options of the audit webhook backend.
 #[derive(Debug, Clone, Default)]
 pub struct AuditWebhookOptions {
     pub config_file: Option<PathBuf>,
@@ -128,10 +128,10 @@ impl AuditWebhookOptions {
     }
 }
 
-/// The store's encryption, as the server shows it.
-pub(crate) struct ShownEncryption(pub Arc<Encryption>);
+/// Exposes the store's encryption to the API server's health checks and metrics.
+pub(crate) struct EncryptionStatus(pub Arc<Encryption>);
 
-impl StorageEncryption for ShownEncryption {
+impl StorageEncryption for EncryptionStatus {
     fn has_check(&self) -> bool {
         self.0.has_plugins()
     }
@@ -145,7 +145,7 @@ impl StorageEncryption for ShownEncryption {
     }
 }
 
-/// The flags of one issuer of tokens.
+/// The `--oidc-*` flags.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct OidcOptions {
     pub issuer_url: Option<String>,
@@ -160,22 +160,22 @@ pub struct OidcOptions {
     pub required_claims: Vec<String>,
 }
 
-/// The server that a kubeconfig file leads to.
+/// Loads the client configuration of a kubeconfig's current context.
 fn kubeconfig(path: &Path) -> Result<ClientConfig> {
-    let folder = path.parent().unwrap_or(Path::new("/"));
-    Ok(Kubeconfig::load(path)?.client_config(None, folder)?)
+    let dir = path.parent().unwrap_or(Path::new("/"));
+    Ok(Kubeconfig::load(path)?.client_config(None, dir)?)
 }
 
 impl ApiOptions {
-    /// The authorities that kubelets of other machines are trusted by, in PEM.
-    pub fn kubelet_authority(&self) -> Result<Option<Vec<u8>>> {
+    /// Returns the CA bundle for verifying remote kubelets, in PEM.
+    pub fn kubelet_ca_bundle(&self) -> Result<Option<Vec<u8>>> {
         let read = |path: &PathBuf| {
             std::fs::read(path).with_context(|| format!("--kubelet-certificate-authority {}", path.display()))
         };
         self.kubelet_certificate_authority.as_ref().map(read).transpose()
     }
 
-    /// How the store is encrypted. A file with a configuration is followed.
+    /// Sets up encryption at rest, and watches its configuration file if there is one.
     pub(crate) fn encryption(&self, cluster_key: &str, scope: &Scope) -> Result<Arc<Encryption>> {
         let key = ClusterKey::parse(cluster_key).context("pki/encryption.key")?;
         let Some(path) = &self.encryption_provider_config else {
@@ -188,14 +188,14 @@ impl ApiOptions {
         if self.encryption_provider_config_automatic_reload == Some(false) {
             return Ok(encryption);
         }
-        let followed = Arc::clone(&encryption);
+        let reloadable = Arc::clone(&encryption);
         files::watch(ENCRYPTION, path.clone(), text, scope, move |text| {
-            followed.reload(text).map_err(|error| error.to_string())
+            reloadable.reload(text).map_err(|error| error.to_string())
         })?;
         Ok(encryption)
     }
 
-    /// Who is who and who may do what.
+    /// Returns the authentication, authorization and admission configuration.
     pub(crate) fn access(&self, credentials: &Credentials) -> Result<AccessConfig> {
         Ok(AccessConfig {
             authentication: self.authentication()?,
@@ -226,8 +226,8 @@ impl ApiOptions {
         }
     }
 
-    /// Whether requests that name nobody are let in. Where everybody may do everything they are not, whatever the flag says.
-    /// Source: `BuiltInAuthenticationOptions.ApplyAuthorization`.
+    /// Returns whether anonymous requests are allowed. `AlwaysAllow` disables them regardless of the flag. Source:
+    /// `BuiltInAuthenticationOptions.ApplyAuthorization`.
     pub(crate) fn anonymous(&self) -> bool {
         self.anonymous_auth.unwrap_or(true) && !self.authorization_mode.iter().any(|mode| mode == "AlwaysAllow")
     }
@@ -264,18 +264,18 @@ impl ApiOptions {
         }))
     }
 
-    /// The front proxy that is believed: the cluster's own, or the user's.
+    /// Returns the trusted front proxy: the user's, or else the cluster's.
     fn request_header(&self, credentials: &Credentials) -> Result<RequestHeader> {
         match &self.requestheader_client_ca_file {
             Some(path) => {
                 let pem = files::read(PROXIES, path)?;
-                let clients = self.certificates.client_authorities(&credentials.ca_cert_pem)?;
-                // Any client could otherwise say that it is somebody else.
+                let clients = self.certificates.client_ca_bundle(&credentials.ca_cert_pem)?;
+                // Otherwise any client certificate could impersonate any user.
                 if self.requestheader_allowed_names.iter().all(String::is_empty)
                     && have_common_certificate(&pem, &clients)
                 {
                     bail!(
-                        "{PROXIES} {}: holds an authority of client certificates, the cluster's own or one of --client-ca-file: --requestheader-allowed-names must say whose certificates are the proxy's",
+                        "{PROXIES} {}: contains a client CA (the cluster's or one from --client-ca-file): set --requestheader-allowed-names to the front proxy's names",
                         path.display()
                     );
                 }
@@ -288,7 +288,7 @@ impl ApiOptions {
         }
     }
 
-    /// Users by token.
+    /// Loads `--token-auth-file`.
     pub(crate) fn static_tokens(&self) -> Result<HashMap<String, UserInfo>> {
         let Some(path) = &self.token_auth_file else { return Ok(HashMap::new()) };
         let text = files::read(TOKENS, path)?;
@@ -296,14 +296,14 @@ impl ApiOptions {
     }
 
     pub(crate) fn audit(&self, config: &Config) -> Result<AuditConfig> {
-        let path = self.audit_log_path.clone().unwrap_or_else(|| config.folder.audit_log());
+        let path = self.audit_log_path.clone().unwrap_or_else(|| config.data_dir.audit_log());
         let mut audit = AuditConfig::new(path);
         if let Some(path) = &self.audit_policy_file {
             let text = files::read("--audit-policy-file", path)?;
             let policy = AuditPolicy::parse(&text);
             audit.policy = Some(policy.with_context(|| format!("--audit-policy-file {}", path.display()))?);
         }
-        // To upstream 0 means no limit.
+        // As upstream, 0 means no limit.
         if let Some(megabytes) = self.audit_log_maxsize {
             audit.file_bytes_max = if megabytes == 0 { u64::MAX } else { megabytes.saturating_mul(1 << 20) };
         }
@@ -315,13 +315,13 @@ impl ApiOptions {
         Ok(audit)
     }
 
-    /// Takes changed files over for as long as the cluster runs.
-    pub(crate) fn follow(&self, server: &Arc<Server>, scope: &Scope) -> Result<()> {
-        self.certificates.follow(server, scope)?;
+    /// Reloads configuration files on change until the cluster stops.
+    pub(crate) fn watch_files(&self, server: &Arc<Server>, scope: &Scope) -> Result<()> {
+        self.certificates.watch_files(server, scope)?;
         if let Some(path) = &self.authentication_config {
             let (server, issuers, anonymous) = (Arc::clone(server), self.accounts.issuers(), self.anonymous_auth);
-            let seen = files::read(AUTHENTICATION, path)?;
-            files::watch(AUTHENTICATION, path.clone(), seen, scope, move |text| {
+            let current = files::read(AUTHENTICATION, path)?;
+            files::watch(AUTHENTICATION, path.clone(), current, scope, move |text| {
                 let authentication =
                     parse_authentication(text, &issuers, anonymous).map_err(|error| error.to_string())?;
                 server.configure_authentication(&authentication);
@@ -330,8 +330,8 @@ impl ApiOptions {
         }
         if let Some(path) = &self.authorization_config {
             let server = Arc::clone(server);
-            let seen = files::read(AUTHORIZATION, path)?;
-            files::watch(AUTHORIZATION, path.clone(), seen, scope, move |text| {
+            let current = files::read(AUTHORIZATION, path)?;
+            files::watch(AUTHORIZATION, path.clone(), current, scope, move |text| {
                 let authorization = parse_authorization(text).map_err(|error| format!("{error:#}"))?;
                 server.configure_authorization(&authorization).map_err(|error| error.to_string())
             })?;
@@ -340,7 +340,7 @@ impl ApiOptions {
     }
 }
 
-/// `anonymous` is the flag, which has no say where the file has one.
+/// `anonymous` is `--anonymous-auth`, which conflicts with the file's `anonymous` field.
 fn parse_authentication(text: &str, issuers: &[String], anonymous: Option<bool>) -> Result<Authentication> {
     let authentication = Authentication::parse(text, issuers)?;
     if anonymous.is_some() && authentication.is_about_anonymous() {
@@ -349,7 +349,7 @@ fn parse_authentication(text: &str, issuers: &[String], anonymous: Option<bool>)
     Ok(authentication)
 }
 
-/// Whether a certificate stands in both PEM texts. What the server cannot read is its to refuse.
+/// Returns whether two PEM bundles share a certificate. Invalid PEM is left for the server to reject.
 fn have_common_certificate(one: &str, other: &str) -> bool {
     let read = |pem: &str| -> Vec<CertificateDer<'static>> {
         CertificateDer::pem_slice_iter(pem.as_bytes()).map_while(Result::ok).collect()
@@ -387,8 +387,8 @@ impl OidcOptions {
     }
 }
 
-/// Lines of `token,user,uid` and, in quotes where there are some, groups with commas between them.
-/// Source: `k8s.io/apiserver/pkg/authentication/token/tokenfile`.
+/// Parses lines of `token,user,uid`, optionally followed by a quoted, comma-separated list of groups. Source:
+/// `k8s.io/apiserver/pkg/authentication/token/tokenfile`.
 fn parse_tokens(text: &str) -> Result<HashMap<String, UserInfo>> {
     let mut tokens = HashMap::new();
     for (number, line) in text.lines().enumerate() {
@@ -418,7 +418,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn token_files_name_users() {
+    fn parses_token_files() {
         let tokens = parse_tokens("# comment\nabc,jane,u1,\"ops,dev\"\n\ndef,joe,u2\n").expect("tokens");
         let jane = &tokens["abc"];
         assert_eq!((jane.username.as_str(), jane.uid.as_str()), ("jane", "u1"));
@@ -431,20 +431,20 @@ mod tests {
     }
 
     #[test]
-    fn clients_cannot_vouch_for_others() {
-        let folder = tempfile::tempdir().expect("folder");
-        let data = coracle_bootstrap::ClusterFolder::new(folder.path());
+    fn client_ca_as_front_proxy_ca_needs_allowed_names() {
+        let dir = tempfile::tempdir().expect("directory");
+        let data = coracle_bootstrap::ClusterFolder::new(dir.path());
         let credentials =
             coracle_bootstrap::prepare(&data, "n", &[], &[], jiff::Timestamp::now(), false).expect("credentials");
         let file = |name: &str, text: &str| {
-            let path = folder.path().join(name);
+            let path = dir.path().join(name);
             std::fs::write(&path, text).expect("write");
             path
         };
         let own = file("own.crt", &format!("a copy\n{}", credentials.ca_cert_pem));
-        // An authority that is neither the cluster's nor, yet, one of clients.
+        // A CA that is neither the cluster CA nor, by default, a client CA.
         let other = file("other.crt", &credentials.front_proxy_ca_cert_pem);
-        let is_taken = |clients: Option<&PathBuf>, proxies: &PathBuf, names: &[&str]| {
+        let is_accepted = |clients: Option<&PathBuf>, proxies: &PathBuf, names: &[&str]| {
             let mut options = ApiOptions {
                 requestheader_client_ca_file: Some(proxies.clone()),
                 requestheader_allowed_names: names.iter().map(|name| (*name).to_owned()).collect(),
@@ -453,24 +453,24 @@ mod tests {
             options.certificates.client_ca_file = clients.cloned();
             options.request_header(&credentials).is_ok()
         };
-        assert!(!is_taken(None, &own, &[]) && !is_taken(None, &own, &[""]));
-        assert!(!is_taken(Some(&other), &other, &[]));
+        assert!(!is_accepted(None, &own, &[]) && !is_accepted(None, &own, &[""]));
+        assert!(!is_accepted(Some(&other), &other, &[]));
         assert!(
-            is_taken(None, &other, &[])
-                && is_taken(None, &own, &["proxy"])
-                && is_taken(Some(&other), &other, &["proxy"])
+            is_accepted(None, &other, &[])
+                && is_accepted(None, &own, &["proxy"])
+                && is_accepted(Some(&other), &other, &["proxy"])
         );
     }
 
     #[test]
-    fn flags_that_contradict_each_other_or_a_file_are_refused() {
-        let folder = tempfile::tempdir().expect("folder");
-        let path = folder.path().join("authentication");
+    fn rejects_conflicting_authentication_flags() {
+        let dir = tempfile::tempdir().expect("directory");
+        let path = dir.path().join("authentication");
         let text =
             "{apiVersion: apiserver.config.k8s.io/v1, kind: AuthenticationConfiguration, anonymous: {enabled: true}}";
         std::fs::write(&path, text).expect("write");
-        let refusal = |options: ApiOptions| options.authentication().expect_err("refused").to_string();
-        let oidc = |oidc: OidcOptions| refusal(ApiOptions { oidc, ..ApiOptions::default() });
+        let rejection = |options: ApiOptions| options.authentication().expect_err("rejected").to_string();
+        let oidc = |oidc: OidcOptions| rejection(ApiOptions { oidc, ..ApiOptions::default() });
         let together =
             "--oidc-issuer-url and --oidc-client-id must be specified together when any --oidc-* flags are set";
         assert_eq!(oidc(OidcOptions { client_id: Some("a".to_owned()), ..OidcOptions::default() }), together);
@@ -479,15 +479,15 @@ mod tests {
         from_file.authentication().expect("the file alone");
         let both = OidcOptions { groups_claim: Some("g".to_owned()), ..OidcOptions::default() };
         assert_eq!(
-            refusal(ApiOptions { oidc: both, ..from_file.clone() }),
+            rejection(ApiOptions { oidc: both, ..from_file.clone() }),
             "--authentication-config and --oidc-* flags are mutually exclusive"
         );
-        let error = ApiOptions { anonymous_auth: Some(false), ..from_file }.authentication().expect_err("refused");
+        let error = ApiOptions { anonymous_auth: Some(false), ..from_file }.authentication().expect_err("rejected");
         assert!(format!("{error:#}").contains("--anonymous-auth flag cannot be set"), "{error:#}");
     }
 
     #[test]
-    fn nobody_may_not_do_everything() {
+    fn always_allow_disables_anonymous_requests() {
         let modes = |modes: &[&str]| ApiOptions {
             authorization_mode: modes.iter().map(|mode| (*mode).to_owned()).collect(),
             ..ApiOptions::default()
@@ -497,9 +497,9 @@ mod tests {
     }
 
     #[test]
-    fn batches_of_audit_events_hold_some() {
-        let folder = tempfile::tempdir().expect("folder");
-        let path = folder.path().join("kubeconfig");
+    fn rejects_an_audit_batch_size_of_zero() {
+        let dir = tempfile::tempdir().expect("directory");
+        let path = dir.path().join("kubeconfig");
         let text =
             "{apiVersion: v1, kind: Config, current-context: a, contexts: [{name: a, context: {cluster: a, user: a}}],
             clusters: [{name: a, cluster: {server: 'http://127.0.0.1:1'}}], users: [{name: a, user: {}}]}";
@@ -507,7 +507,7 @@ mod tests {
         let own = AuditWebhookOptions { config_file: Some(path), batch_max_size: Some(0), ..Default::default() };
         let blocking = AuditWebhookOptions { mode: Some("blocking".to_owned()), ..own.clone() };
         assert!(blocking.webhook().is_ok(), "there are no batches");
-        let why = own.webhook().err().map(|error| error.to_string());
-        assert_eq!(why.as_deref(), Some("--audit-webhook-batch-max-size must be a positive number"));
+        let message = own.webhook().err().map(|error| error.to_string());
+        assert_eq!(message.as_deref(), Some("--audit-webhook-batch-max-size must be a positive number"));
     }
 }

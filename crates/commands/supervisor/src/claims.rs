@@ -45,8 +45,8 @@ struct Record {
 }
 
 impl Record {
-    fn read(folder: &ClusterFolder) -> Option<Self> {
-        coracle_json::from_slice(&std::fs::read(folder.claims()).ok()?).ok()
+    fn read(data_dir: &ClusterFolder) -> Option<Self> {
+        coracle_json::from_slice(&std::fs::read(data_dir.claims()).ok()?).ok()
     }
 }
 
@@ -60,20 +60,20 @@ pub(crate) struct Claims {
 
 impl Claims {
     pub async fn acquire(config: &Config, ipv6: bool) -> Result<Self> {
-        let (folder, instance) = (&config.folder, &config.settings.instance);
+        let (data_dir, instance) = (&config.data_dir, &config.settings.instance);
         let host = HostPaths::standard();
         let _lock = host.lock().await;
-        let recorded = Record::read(folder).filter(|record| record.instance == *instance);
-        let standard_root = recorded.as_ref().is_none_or(|record| record.standard_root) && host.claim_root(folder);
+        let recorded = Record::read(data_dir).filter(|record| record.instance == *instance);
+        let standard_root = recorded.as_ref().is_none_or(|record| record.standard_root) && host.claim_root(data_dir);
         let standard_logs =
-            recorded.as_ref().is_none_or(|record| record.standard_logs) && host.claim_logs(folder, instance);
+            recorded.as_ref().is_none_or(|record| record.standard_logs) && host.claim_logs(data_dir, instance);
 
         let preferred = match &recorded {
             Some(record) => Some(record.kubelet_port),
             // Another kubelet needs its port even if it is stopped at the moment.
             None => (standard_root || !host.has_foreign_root()).then_some(KUBELET_PORT),
         };
-        let peers = peers(folder);
+        let peers = peers(data_dir);
         let reserved = |port: &u16| peers.iter().any(|peer| peer.kubelet_port == Some(*port));
         let own = preferred.filter(|port| recorded.is_some() || !reserved(port));
         let listener = bind_first(ipv6, own.into_iter().chain(OTHER_KUBELET_PORTS.filter(|port| !reserved(port))))?;
@@ -87,33 +87,33 @@ impl Claims {
             tracing::warn!("the kubelet's usual port or directories are taken; using others until the next start");
         }
         if recorded.as_ref() != Some(&record) {
-            coracle_host::fs::replace(&folder.claims(), &coracle_json::to_vec(&record)?, true)?;
+            coracle_host::fs::replace(&data_dir.claims(), &coracle_json::to_vec(&record)?, true)?;
         }
         Ok(Self {
             kubelet_listener: Arc::new(listener),
-            kubelet_root: if standard_root { host.kubelet_root.clone() } else { kubelet_dir(folder) },
-            logs: if standard_logs { host.shared_logs(folder, instance) } else { private_logs(folder, instance) },
+            kubelet_root: if standard_root { host.kubelet_root.clone() } else { kubelet_dir(data_dir) },
+            logs: if standard_logs { host.shared_logs(data_dir, instance) } else { private_logs(data_dir, instance) },
         })
     }
 
     /// Completes the claim on the kubelet's root once that directory exists in the data directory.
-    pub async fn expose_root(&self, folder: &ClusterFolder) -> Result<()> {
+    pub async fn expose_root(&self, data_dir: &ClusterFolder) -> Result<()> {
         let host = HostPaths::standard();
         if self.kubelet_root != host.kubelet_root || host.kubelet_root.is_symlink() {
             return Ok(());
         }
         let _lock = host.lock().await;
-        host.mount_root(folder).with_context(|| format!("mount the kubelet's root at {}", host.kubelet_root.display()))
+        host.mount_root(data_dir).with_context(|| format!("mount the kubelet's root at {}", host.kubelet_root.display()))
     }
 }
 
 /// Returns the real location of the kubelet's root directory.
-pub(crate) fn kubelet_dir(folder: &ClusterFolder) -> PathBuf {
-    folder.node().join("kubelet")
+pub(crate) fn kubelet_dir(data_dir: &ClusterFolder) -> PathBuf {
+    data_dir.node().join("kubelet")
 }
 
-fn private_logs(folder: &ClusterFolder, instance: &str) -> LogDirs {
-    let (pods, containers) = (folder.node().join("logs"), folder.node().join("container-logs"));
+fn private_logs(data_dir: &ClusterFolder, instance: &str) -> LogDirs {
+    let (pods, containers) = (data_dir.node().join("logs"), data_dir.node().join("container-logs"));
     LogDirs { pods, containers, former_pods: None, owner: instance.to_owned() }
 }
 
@@ -125,16 +125,16 @@ pub(crate) enum Logs {
 }
 
 /// Gives up the paths of a stopped cluster. Returns what could not be removed.
-pub(crate) async fn release(folder: Option<&ClusterFolder>, instance: &str, logs: Logs) -> Vec<String> {
+pub(crate) async fn release(data_dir: Option<&ClusterFolder>, instance: &str, logs: Logs) -> Vec<String> {
     let host = HostPaths::standard();
     let _lock = host.lock().await;
-    host.release(folder, instance, logs)
+    host.release(data_dir, instance, logs)
 }
 
 /// Returns the instances and data directories of deleted clusters that still hold a path.
 pub(crate) fn abandoned() -> Vec<(String, PathBuf)> {
     let mut owners = HostPaths::standard().owners();
-    owners.retain(|(_, data_dir)| !ClusterFolder::new(data_dir).exists());
+    owners.retain(|(_, path)| !ClusterFolder::new(path).exists());
     owners
 }
 
@@ -157,18 +157,18 @@ struct Peer {
 }
 
 fn peers(own: &ClusterFolder) -> Vec<Peer> {
-    let owners = HostPaths::standard().owners().into_iter().map(|(_, data_dir)| data_dir);
-    let data_dirs = crate::traces::noted_data_dirs().into_iter().chain(owners);
-    let folders = data_dirs.map(|data_dir| ClusterFolder::new(&data_dir)).filter(|folder| folder != own);
-    let peer = |folder: ClusterFolder| {
-        let record = Record::read(&folder);
+    let owners = HostPaths::standard().owners().into_iter().map(|(_, path)| path);
+    let paths = crate::traces::recorded_data_dirs().into_iter().chain(owners);
+    let data_dirs = paths.map(|path| ClusterFolder::new(&path)).filter(|data_dir| data_dir != own);
+    let peer = |data_dir: ClusterFolder| {
+        let record = Record::read(&data_dir);
         if record.as_ref().is_some_and(|record| record.network_namespace != network_namespace()) {
             return None;
         }
-        let settings = coracle_bootstrap::kept_settings(&folder).ok()?;
+        let settings = coracle_bootstrap::kept_settings(&data_dir).ok()?;
         Some(Peer { settings, kubelet_port: record.map(|record| record.kubelet_port) })
     };
-    folders.filter_map(peer).collect()
+    data_dirs.filter_map(peer).collect()
 }
 
 fn network_namespace() -> u64 {

@@ -1,4 +1,4 @@
-//! One machine's cluster, from start to stop.
+//! Lifecycle of a single-node cluster.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -18,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::api_options::ApiOptions;
-use crate::beginning::Beginning;
+use crate::rollback::NetworkRollback;
 use crate::claims::{Claims, Logs};
 use crate::control_plane::{ControlPlane, listen};
 use crate::host_address::HostAddresses;
@@ -26,43 +26,44 @@ use crate::node::{Node, NodeHost};
 use crate::refresh::{Refresher, prepare_credentials};
 use crate::{Names, NodeOptions, control};
 
-/// Components that take longer to stop are left to the end of the process.
-const STOP_TIME_MAX: std::time::Duration = std::time::Duration::from_secs(5);
+/// Components that take longer to stop are abandoned until the process exits.
+const STOP_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(5);
 
-/// Components that take longer than this are named in the log.
-const STOP_TIME_USUAL: std::time::Duration = std::time::Duration::from_secs(2);
+/// Components that take longer than this to stop are logged.
+const SLOW_STOP_THRESHOLD: std::time::Duration = std::time::Duration::from_secs(2);
 
-/// What to run.
+/// Configuration of a cluster.
 #[derive(Debug, Clone)]
 pub struct Config {
-    pub folder: ClusterFolder,
+    pub data_dir: ClusterFolder,
     pub settings: ClusterSettings,
     pub listen: SocketAddr,
-    /// Whether pods run here.
+    /// Whether to run a node.
     pub node: bool,
     pub node_options: NodeOptions,
     pub parts: Parts,
-    /// The binary that containers are started through.
+    /// The binary that runs as the container shim.
     pub shim: PathBuf,
     /// The resolver configuration of pods and of cluster DNS.
     pub resolv_conf: PathBuf,
     pub api: ApiOptions,
     pub registries: Registries,
     pub proxy: ProxyAddresses,
-    /// Processes of one pod; `None` for the kubelet's default.
+    /// PID limit per pod; `None` for the kubelet's default.
     pub pod_pids_max: Option<u64>,
-    /// Goes on with what can be read of a damaged store, or without what a lost key encrypted.
+    /// Start with the readable part of a damaged store, or without the objects that a lost key encrypted.
     pub accept_data_loss: bool,
 }
 
-/// Which parts of the control plane run here. Those that do not, another program must be.
+/// The control plane components that run in this process. The user must run the others separately.
 #[derive(Debug, Clone, Copy)]
+// RENAME: Components
 pub struct Parts {
     pub scheduler: bool,
     pub controllers: bool,
 }
 
-/// Where the service proxy tells of itself.
+/// Health and metrics addresses of the service proxy.
 #[derive(Debug, Clone, Copy)]
 pub struct ProxyAddresses {
     /// `/healthz` and `/livez`.
@@ -72,18 +73,18 @@ pub struct ProxyAddresses {
 }
 
 impl Default for ProxyAddresses {
-    /// kube-proxy's own.
+    /// kube-proxy's defaults.
     fn default() -> Self {
         Self { healthz: ([0, 0, 0, 0], 10256).into(), metrics: ([127, 0, 0, 1], 10249).into() }
     }
 }
 
-/// How images are fetched.
+/// Registry settings for image pulls.
 #[derive(Debug, Clone, Default)]
 pub struct Registries {
-    /// Registry to the URLs that are asked before it; `*` for every registry.
+    /// Mirror URLs by registry, tried before the registry itself; `*` matches every registry.
     pub mirrors: BTreeMap<String, Vec<String>>,
-    /// `host:port` of those that are spoken to without TLS.
+    /// `host:port` of registries that are accessed over plain HTTP.
     pub insecure: Vec<String>,
     pub proxies: coracle_image::Proxies,
     /// A PEM file of root certificates that are trusted in addition to the system's.
@@ -95,7 +96,7 @@ pub struct Registries {
     pub credential_providers: Vec<coracle_keyring::ProviderConfig>,
 }
 
-/// Something that is ready, and since when.
+/// A completed step of the start-up.
 #[derive(Debug, Clone)]
 pub struct Step {
     pub name: &'static str,
@@ -108,7 +109,7 @@ pub struct Cluster {
     config: Config,
     names: Names,
     credentials: Credentials,
-    /// Of the kubeconfigs.
+    /// The admin certificate that goes into kubeconfigs.
     admin: Issued,
     steps: Vec<Step>,
     control_plane: ControlPlane,
@@ -119,41 +120,41 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Brings everything up and returns when the node is Ready and the cluster's DNS answers; `None` when `interrupted`
-    /// came first. A start that does not succeed leaves nothing on the host that was not there before.
+    /// Starts all components and returns once the node is Ready and cluster DNS responds. Returns `None` if
+    /// `interrupted` completes first. A failed or interrupted start is rolled back.
     pub async fn start(config: Config, interrupted: impl Future<Output = ()>) -> Result<Option<Self>> {
         let names = Names::of(&config.settings)?;
         if config.node {
-            // Before any data is kept, with which the settings would be, too.
+            // Fail before any data is stored, because that would fix the settings too.
             coracle_host::cgroup::Cgroups::discover()?;
             crate::host_address::validate_node_ips(&config.node_options.ips)?;
         }
-        let store_exists = coracle_store::Embedded::exists(&config.folder.store());
-        coracle_bootstrap::check_not_lost(&config.folder, &config.settings, store_exists)?;
-        let beginning = Beginning::of(&config, &names).await?;
+        let store_exists = coracle_store::Embedded::exists(&config.data_dir.store());
+        coracle_bootstrap::check_not_lost(&config.data_dir, &config.settings, store_exists)?;
+        let rollback = NetworkRollback::of(&config, &names).await?;
         if config.node {
-            crate::traces::note_data_dir(&names.host.run_dir, config.folder.root())?;
+            crate::traces::record_data_dir(&names.host.run_dir, config.data_dir.root())?;
         }
         let stop = CancellationToken::new();
         let tasks = TaskTracker::new();
-        let opened = Arc::new(Opened::default());
-        let (folder, instance, node) = (config.folder.clone(), config.settings.instance.clone(), config.node);
-        let begun = Begun { config, names, stop: stop.clone(), tasks: tasks.clone(), opened: opened.clone() };
+        let opened = Arc::new(OpenedResources::default());
+        let (data_dir, instance, node) = (config.data_dir.clone(), config.settings.instance.clone(), config.node);
+        let startup = Startup { config, names, stop: stop.clone(), tasks: tasks.clone(), opened: opened.clone() };
         let started = tokio::select! {
-            started = Self::bring_up(begun) => started.map(Some),
+            started = Self::start_components(startup) => started.map(Some),
             () = interrupted => Ok(None),
         };
         if !matches!(started, Ok(Some(_))) {
-            end(&stop, &tasks).await;
+            stop_tasks(&stop, &tasks).await;
             if let Some(store) = opened.store.get() {
                 close(&**store).await;
             }
             if let Some(network) = opened.network.get() {
                 network.leave().await;
             }
-            beginning.undo().await;
-            if node && !coracle_bootstrap::kept_settings(&folder).is_ok_and(|settings| settings.begun) {
-                for left in crate::claims::release(Some(&folder), &instance, Logs::Remove).await {
+            rollback.undo().await;
+            if node && !coracle_bootstrap::kept_settings(&data_dir).is_ok_and(|settings| settings.begun) {
+                for left in crate::claims::release(Some(&data_dir), &instance, Logs::Remove).await {
                     tracing::warn!("failed to clean up after the failed start: {left}");
                 }
             }
@@ -161,17 +162,17 @@ impl Cluster {
         started
     }
 
-    async fn bring_up(begun: Begun) -> Result<Self> {
-        let Begun { config, mut names, stop, tasks, opened } = begun;
+    async fn start_components(startup: Startup) -> Result<Self> {
+        let Startup { config, mut names, stop, tasks, opened } = startup;
         let addresses = HostAddresses::detect(&config, &names, None).await;
         let credentials = prepare_credentials(&config, &names, &addresses, jiff::Timestamp::now())?;
-        // Takes a while the first time, and is needed last.
-        let folder = config.folder.clone();
-        let admin = tasks.spawn_blocking(move || coracle_bootstrap::prepare_admin(&folder, jiff::Timestamp::now()));
+        // Generating the RSA key is slow, and it is only needed at the end.
+        let data_dir = config.data_dir.clone();
+        let admin = tasks.spawn_blocking(move || coracle_bootstrap::prepare_admin(&data_dir, jiff::Timestamp::now()));
         let (failed, failure) = watch::channel(None);
         let scope = Scope { stop: stop.clone(), tasks: tasks.clone(), failed, opened };
         let mut steps = Vec::new();
-        // Before anything is done to the host, so that a port in use leaves nothing behind.
+        // Bind before changing the host, so that a port conflict leaves nothing behind.
         let listener = listen(config.listen).await?;
         let mut host = None;
         if config.node {
@@ -199,7 +200,7 @@ impl Cluster {
         if let Some(node) = &node {
             control::serve(&config.settings.instance, node, &scope)?;
         }
-        tasks.spawn(stop.clone().run_until_cancelled_owned(crate::memory::keep_small()));
+        tasks.spawn(stop.clone().run_until_cancelled_owned(crate::memory::release_when_idle()));
         let admin = admin.await?.context("prepare credentials")?;
         let refresher = Refresher {
             config: config.clone(),
@@ -230,13 +231,13 @@ impl Cluster {
         self.node.as_ref()
     }
 
-    /// A client with the rights of an administrator.
+    /// Returns a client with administrator permissions.
     #[must_use]
     pub fn admin(&self) -> Client {
         self.control_plane.client(UserInfo::authenticated("kubernetes-admin", &["system:masters"]), "coracle")
     }
 
-    /// Writes the folder's own kubeconfig and merges the context into the user's.
+    /// Writes the data directory's kubeconfig and merges the context into the user's.
     pub fn write_kubeconfigs(&self, user: &coracle_bootstrap::KubeconfigTarget) -> Result<()> {
         let server = format!("https://{}", reachable(self.control_plane.listen));
         let access = Access {
@@ -245,55 +246,55 @@ impl Cluster {
             ca_cert_pem: &self.credentials.ca_cert_pem,
             client_cert_pem: &self.admin.cert_pem,
             client_key_pem: &self.admin.key_pem,
-            // By this name the cluster's own certificate is shown, whatever others see.
-            server_name: self.config.api.certificates.is_foreign().then_some("kubernetes"),
-            data_dir: self.config.folder.root(),
+            // This SNI name selects the cluster's certificate even when a custom one is the default.
+            server_name: self.config.api.certificates.has_custom_certificate().then_some("kubernetes"),
+            data_dir: self.config.data_dir.root(),
         };
-        coracle_bootstrap::merge_kubeconfig(&self.config.folder.admin_kubeconfig(), &access)?;
+        coracle_bootstrap::merge_kubeconfig(&self.config.data_dir.admin_kubeconfig(), &access)?;
         let merged = coracle_bootstrap::merge_kubeconfig_into(user, &access)?;
-        coracle_bootstrap::remember_kubeconfig(&self.config.folder, merged, access.name)?;
+        coracle_bootstrap::remember_kubeconfig(&self.config.data_dir, merged, access.name)?;
         Ok(())
     }
 
-    /// Waits until a component cannot go on, and says why.
+    /// Waits until a component fails, and returns its error message.
     pub async fn failed(&self) -> String {
         let mut failure = self.failure.clone();
         match failure.wait_for(Option::is_some).await {
-            Ok(why) => why.clone().unwrap_or_default(),
+            Ok(message) => message.clone().unwrap_or_default(),
             Err(_) => std::future::pending().await,
         }
     }
 
-    /// Ends every component. Pods keep running.
+    /// Stops all components. Pods keep running.
     pub async fn stop(self) {
         self.control_plane.shut_down().await;
-        end(&self.stop, &self.tasks).await;
+        stop_tasks(&self.stop, &self.tasks).await;
         close(&*self.control_plane.store).await;
-        if tokio::time::timeout(STOP_TIME_MAX, self.control_plane.server.close_audit()).await.is_err() {
-            tracing::warn!("the last events of the audit log were not handed on in time");
+        if tokio::time::timeout(STOP_TIMEOUT, self.control_plane.server.close_audit()).await.is_err() {
+            tracing::warn!("timed out flushing audit events");
         }
     }
 }
 
 async fn close(store: &dyn Store) {
-    if tokio::time::timeout(STOP_TIME_MAX, store.close()).await.is_err() {
-        tracing::warn!("the store was not closed in time; the next start takes it up from its log");
+    if tokio::time::timeout(STOP_TIMEOUT, store.close()).await.is_err() {
+        tracing::warn!("timed out closing the store; the next start recovers it from the WAL");
     }
 }
 
-/// What a start begins with.
-struct Begun {
+/// Inputs of [`Cluster::start_components`].
+struct Startup {
     config: Config,
     names: Names,
     stop: CancellationToken,
     tasks: TaskTracker,
-    opened: Arc<Opened>,
+    opened: Arc<OpenedResources>,
 }
 
-async fn end(stop: &CancellationToken, tasks: &TaskTracker) {
+async fn stop_tasks(stop: &CancellationToken, tasks: &TaskTracker) {
     stop.cancel();
     tasks.close();
-    if tokio::time::timeout(STOP_TIME_MAX, tasks.wait()).await.is_err() {
+    if tokio::time::timeout(STOP_TIMEOUT, tasks.wait()).await.is_err() {
         tracing::warn!("some components did not stop in time");
     }
 }
@@ -312,29 +313,29 @@ fn node_steps(config: &Config, host: &NodeHost) -> Result<[Step; 3]> {
     ])
 }
 
-/// An address that clients of this machine can use.
+/// Returns an address at which local clients reach `listen`.
 fn reachable(listen: SocketAddr) -> SocketAddr {
     if listen.ip().is_unspecified() { SocketAddr::new([127, 0, 0, 1].into(), listen.port()) } else { listen }
 }
 
-/// Where tasks of components live, and where they report that they cannot go on.
+/// Tracks the tasks of components and collects their fatal errors.
 #[derive(Clone)]
 pub(crate) struct Scope {
     pub stop: CancellationToken,
     pub tasks: TaskTracker,
     pub failed: watch::Sender<Option<String>>,
-    pub opened: Arc<Opened>,
+    pub opened: Arc<OpenedResources>,
 }
 
-/// What a start that is given up has to end, as soon as it is there.
+/// Resources that an aborted start must close, set as soon as they are opened.
 #[derive(Default)]
-pub(crate) struct Opened {
+pub(crate) struct OpenedResources {
     pub store: OnceLock<Arc<Embedded>>,
     pub network: OnceLock<Arc<Network>>,
 }
 
 impl Scope {
-    /// Runs a component for as long as the cluster does; an error of it is the cluster's.
+    /// Runs a component until the cluster stops. An error from it fails the cluster.
     pub fn run<E: std::fmt::Display>(
         &self,
         name: &'static str,
@@ -349,13 +350,13 @@ impl Scope {
         let stop = self.stop.clone();
         self.tasks.spawn(async move {
             let mut component = std::pin::pin!(component);
-            let late = async {
+            let slow_stop = async {
                 stop.cancelled().await;
-                tokio::time::sleep(STOP_TIME_USUAL).await;
+                tokio::time::sleep(SLOW_STOP_THRESHOLD).await;
             };
             tokio::select! {
                 () = &mut component => return,
-                () = late => tracing::warn!("{name}: takes long to stop"),
+                () = slow_stop => tracing::warn!("{name} is slow to stop"),
             }
             component.await;
         });

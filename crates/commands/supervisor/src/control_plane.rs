@@ -16,7 +16,7 @@ use tokio::net::TcpListener;
 
 use crate::Names;
 use crate::account_options::AccountOptions;
-use crate::api_options::ShownEncryption;
+use crate::api_options::EncryptionStatus;
 use crate::cluster::{Config, Scope};
 use crate::host_address::HostAddresses;
 use crate::kubelets::Kubelets;
@@ -32,7 +32,7 @@ pub(crate) struct ControlPlane {
     pub listen: SocketAddr,
     pub kubelets: Arc<Kubelets>,
     pub store: Arc<dyn Store>,
-    /// What the components of this process have cached.
+    /// Informer caches shared by the components of this process.
     pool: Pool,
 }
 
@@ -48,13 +48,13 @@ impl ControlPlane {
         let encryption = config.api.encryption(&credentials.encryption_key, scope)?;
         let store = open_store(config, Arc::clone(&encryption), scope).await?;
         let listen_address = listener.local_addr()?;
-        let kubelets = Arc::new(Kubelets::new(credentials, config.api.kubelet_authority()?)?);
+        let kubelets = Arc::new(Kubelets::new(credentials, config.api.kubelet_ca_bundle()?)?);
         let metrics = Arc::new(LocalMetrics::default());
         let (advertise, outside) = addresses.api_endpoints(config, names, listen_address.port());
         let server = Server::new(
             coracle_apiserver::Config {
                 serving: serving_certificate(&credentials.apiserver),
-                client_ca_pem: config.api.certificates.client_authorities(&credentials.ca_cert_pem)?,
+                client_ca_pem: config.api.certificates.client_ca_bundle(&credentials.ca_cert_pem)?,
                 cluster_ca_pem: credentials.ca_cert_pem.clone(),
                 front_proxy: Some(FrontProxy {
                     ca_pem: credentials.front_proxy_ca_cert_pem.clone(),
@@ -78,15 +78,15 @@ impl ControlPlane {
                     tls: config.api.certificates.tls(config.node.then_some(names.gateway).into_iter().collect())?,
                     ..config.api.serving.clone()
                 },
-                encryption: Some(Arc::new(ShownEncryption(encryption))),
+                encryption: Some(Arc::new(EncryptionStatus(encryption))),
             },
             store.clone(),
         )
         .await?;
-        config.api.follow(&server, scope)?;
+        config.api.watch_files(&server, scope)?;
         let plane = Self { server, listen: listen_address, kubelets, store, pool: Pool::default() };
-        // From here on somebody may write.
-        coracle_bootstrap::note_begun(&config.folder)?;
+        // Clients can write from here on.
+        coracle_bootstrap::note_begun(&config.data_dir)?;
         plane.serve(listener, scope);
         if config.node && !covers(listen_address, advertise) {
             plane.serve(listen(advertise).await?, scope);
@@ -104,26 +104,26 @@ impl ControlPlane {
     fn serve(&self, listener: TcpListener, scope: &Scope) {
         let (server, stop) = (self.server.clone(), scope.stop.clone());
         scope.run("API server", async move {
-            // It has been told already, unless the start was given up.
-            let told = async {
+            // The server is already stopped by then, unless the start was aborted.
+            let stopped = async {
                 stop.cancelled().await;
                 server.stop();
                 std::future::pending::<()>().await;
             };
             tokio::select! {
                 () = server.serve(listener) => {}
-                () = told => {}
+                () = stopped => {}
             }
             Ok::<_, std::convert::Infallible>(())
         });
     }
 
-    fn start_metrics(&self, door: &LocalMetrics, scope: &Scope) {
+    fn start_metrics(&self, local_metrics: &LocalMetrics, scope: &Scope) {
         let metrics = Metrics::new(self.client(system_account("metrics-server"), "coracle-metrics"));
-        door.set(metrics.clone());
-        let work = metrics.run(scope.stop.clone());
+        local_metrics.set(metrics.clone());
+        let run = metrics.run(scope.stop.clone());
         scope.run("metrics", async move {
-            work.await;
+            run.await;
             Ok::<_, std::convert::Infallible>(())
         });
     }
@@ -159,24 +159,24 @@ impl ControlPlane {
         scope.run("scheduler", scheduler);
     }
 
-    /// A client that comes in as `user`.
+    /// Returns an in-process client that is authenticated as `user`.
     pub fn client(&self, user: UserInfo, user_agent: &str) -> Client {
         Client::new(Arc::new(self.server.in_process(user)), user_agent).with_pool(&self.pool)
     }
 
-    /// Returns when the time has passed in which others see that the server is about to stop.
+    /// Stops the API server after `--shutdown-delay-duration`.
     pub async fn shut_down(&self) {
         self.server.shut_down().await;
     }
 }
 
-/// A service account of `kube-system`.
+/// Returns the user of a service account in `kube-system`.
 pub(crate) fn system_account(name: &str) -> UserInfo {
     let groups = ["system:serviceaccounts", "system:serviceaccounts:kube-system"];
     UserInfo::authenticated(&format!("system:serviceaccount:kube-system:{name}"), &groups)
 }
 
-/// Opens the store, with secrets encrypted on the disk.
+/// Opens the store with encryption at rest.
 async fn open_store(config: &Config, encryption: Arc<Encryption>, scope: &Scope) -> Result<Arc<Embedded>> {
     let options = coracle_store::Options {
         seal: Some(encryption),
@@ -184,22 +184,22 @@ async fn open_store(config: &Config, encryption: Arc<Encryption>, scope: &Scope)
         accept_data_loss: config.accept_data_loss,
         ..coracle_store::Options::default()
     };
-    let (folder, opened) = (config.folder.store(), scope.opened.clone());
-    // Tracked, as a start that is given up must wait for it before it can clear the folder.
+    let (data_dir, opened) = (config.data_dir.store(), scope.opened.clone());
+    // Tracked, because an aborted start must wait for it before cleaning the data directory.
     let opening = scope.tasks.spawn_blocking(move || {
-        let store = Arc::new(Embedded::open(&folder, options)?);
+        let store = Arc::new(Embedded::open(&data_dir, options)?);
         let _ = opened.store.set(store.clone());
         Ok::<_, coracle_store::StoreError>(store)
     });
     opening.await?.context("open the store")
 }
 
-/// Copies the data of a cluster, whether it runs or not.
+/// Copies a cluster's store. The cluster may be running.
 pub fn copy_store(from: &ClusterFolder, to: &ClusterFolder) -> Result<()> {
     Ok(Embedded::copy(&from.store(), &to.store())?)
 }
 
-/// Opens the socket of the API, or says who is in the way.
+/// Binds the API server's socket. Errors include a remedy.
 pub(crate) async fn listen(address: SocketAddr) -> Result<TcpListener> {
     match TcpListener::bind(address).await {
         Ok(listener) => Ok(listener),
@@ -207,7 +207,7 @@ pub(crate) async fn listen(address: SocketAddr) -> Result<TcpListener> {
             bail!("{address} is in use by another program: stop it, or choose another address with --listen")
         }
         Err(error) if error.kind() == std::io::ErrorKind::AddrNotAvailable => {
-            bail!("{} is no address of this machine: choose another with --listen", address.ip())
+            bail!("{} is not an address of this host: choose another with --listen", address.ip())
         }
         Err(error) if error.kind() == std::io::ErrorKind::PermissionDenied => {
             bail!("only root may listen on {address}: choose another port with --listen")

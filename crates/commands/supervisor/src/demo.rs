@@ -1,4 +1,4 @@
-//! The demonstration of `up --demo`: an image from this binary, a Deployment, a Service, and a call by DNS name.
+//! `up --demo`: builds an image from this binary, deploys it behind a Service, and calls it by DNS name.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
@@ -14,22 +14,22 @@ use crate::Cluster;
 
 const IMAGE: &str = "coracle.local/demo:1";
 const NAME: &str = "demo.default.svc.cluster.local";
-const STEP_TIME_MAX: Duration = Duration::from_secs(60);
-/// Bytes of the demo's answer.
-const ANSWER_BYTES_MAX: u64 = 64 << 10;
+const STEP_TIMEOUT: Duration = Duration::from_secs(60);
+/// Size limit of the demo's response.
+const RESPONSE_BYTES_MAX: u64 = 64 << 10;
 
-/// What the demo saw.
+/// Result of the demo.
 #[derive(Debug, Clone)]
-pub struct Shown {
+pub struct DemoResult {
     pub name: &'static str,
-    pub answer: String,
-    /// What was done, and the milliseconds it took.
+    pub response: String,
+    /// Each step and its duration in milliseconds.
     pub timings: Vec<(&'static str, u128)>,
 }
 
 /// Deploys the demo and calls it.
-pub async fn deploy(cluster: &Cluster) -> Result<Shown> {
-    let node = cluster.node().context("no pods run here")?;
+pub async fn deploy(cluster: &Cluster) -> Result<DemoResult> {
+    let node = cluster.node().context("the cluster has no node")?;
     let mut timings = Vec::new();
     let mut lap = Lap(Instant::now());
     let images = node.runtime.images().clone();
@@ -41,18 +41,18 @@ pub async fn deploy(cluster: &Cluster) -> Result<Shown> {
     wait_available(&client).await?;
     timings.push(("two replicas available", lap.millis()));
     let server = SocketAddr::new(cluster.names().dns, 53);
-    let answer = tokio::time::timeout(STEP_TIME_MAX, call(server)).await.context("call the demo")??;
+    let response = tokio::time::timeout(STEP_TIMEOUT, call(server)).await.context("call the demo")??;
     timings.push(("called through DNS and Service", lap.millis()));
-    Ok(Shown { name: NAME, answer, timings })
+    Ok(DemoResult { name: NAME, response, timings })
 }
 
 struct Lap(Instant);
 
 impl Lap {
     fn millis(&mut self) -> u128 {
-        let passed = self.0.elapsed().as_millis();
+        let elapsed = self.0.elapsed().as_millis();
         self.0 = Instant::now();
-        passed
+        elapsed
     }
 }
 
@@ -101,73 +101,72 @@ async fn wait_available(client: &Client) -> Result<()> {
         }
         bail!("the watch ended")
     };
-    tokio::time::timeout(STEP_TIME_MAX, wait).await.context("wait for the replicas")?
+    tokio::time::timeout(STEP_TIMEOUT, wait).await.context("wait for the replicas")?
 }
 
 async fn call(dns: SocketAddr) -> Result<String> {
-    let mut last = None;
-    // The rules of a new Service are there a moment after the Service.
+    let mut last_error = None;
+    // The proxy rules of a new Service appear shortly after the Service.
     for _ in 0..50 {
-        match once(dns).await {
-            Ok(answer) => return Ok(answer),
-            Err(error) => last = Some(error),
+        match call_once(dns).await {
+            Ok(response) => return Ok(response),
+            Err(error) => last_error = Some(error),
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    Err(last.unwrap_or_else(|| anyhow::anyhow!("no answer")))
+    Err(last_error.unwrap_or_else(|| anyhow::anyhow!("no response")))
 }
 
-async fn once(dns: SocketAddr) -> Result<String> {
+async fn call_once(dns: SocketAddr) -> Result<String> {
     let address = resolve(dns, NAME).await?;
     let mut stream = TcpStream::connect((address, 80)).await.with_context(|| format!("connect to {address}"))?;
     stream.write_all(format!("GET / HTTP/1.0\r\nHost: {NAME}\r\n\r\n").as_bytes()).await?;
-    let mut answer = String::new();
-    stream.take(ANSWER_BYTES_MAX).read_to_string(&mut answer).await?;
-    let (_, body) = answer.split_once("\r\n\r\n").context("not an HTTP answer")?;
+    let mut response = String::new();
+    stream.take(RESPONSE_BYTES_MAX).read_to_string(&mut response).await?;
+    let (_, body) = response.split_once("\r\n\r\n").context("not an HTTP response")?;
     Ok(body.to_owned())
 }
 
-/// Asks a DNS server for the first address of a name, of the server's own family (RFC 1035, RFC 3596), again until it
-/// answers.
+/// Resolves `name` to its first address of the DNS server's own family (RFC 1035, RFC 3596), with retries.
 pub(crate) async fn resolve(server: SocketAddr, name: &str) -> Result<IpAddr> {
     const TRIES: usize = 100;
-    let (own, kind) = if server.is_ipv6() { ("[::]:0", AAAA) } else { ("0.0.0.0:0", A) };
-    let socket = UdpSocket::bind(own).await?;
-    let query = query(name, kind);
+    let (local, record_type) = if server.is_ipv6() { ("[::]:0", AAAA) } else { ("0.0.0.0:0", A) };
+    let socket = UdpSocket::bind(local).await?;
+    let query = query(name, record_type);
     let mut buffer = [0; 512];
     for _ in 0..TRIES {
         if socket.send_to(&query, server).await.is_ok() {
             let received = tokio::time::timeout(Duration::from_millis(100), socket.recv_from(&mut buffer)).await;
             if let Ok(Ok((len, _))) = received
-                && let Some(address) = buffer.get(..len).and_then(|answer| first_address(answer, query.len()))
+                && let Some(address) = buffer.get(..len).and_then(|response| first_address(response, query.len()))
             {
                 return Ok(address);
             }
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    bail!("{server} does not know {name}")
+    bail!("{server} did not resolve {name}")
 }
 
 const A: u8 = 1;
 const AAAA: u8 = 28;
 
-fn query(name: &str, kind: u8) -> Vec<u8> {
+fn query(name: &str, record_type: u8) -> Vec<u8> {
     let mut bytes = vec![0x0c, 0x0a, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
     for label in name.split('.') {
         bytes.push(u8::try_from(label.len()).unwrap_or(63));
         bytes.extend_from_slice(label.as_bytes());
     }
-    bytes.extend_from_slice(&[0, 0, kind, 0, 1]);
+    bytes.extend_from_slice(&[0, 0, record_type, 0, 1]);
     bytes
 }
 
-/// The address that follows the question; the name before it is a pointer or as long as the question's.
-fn first_address(answer: &[u8], question_end: usize) -> Option<IpAddr> {
-    if answer.get(..2)? != [0x0c, 0x0a] || answer.get(6..8)? == [0, 0] {
+/// Parses the first answer record. Its name is a compression pointer or as long as the question's.
+fn first_address(response: &[u8], question_end: usize) -> Option<IpAddr> {
+    if response.get(..2)? != [0x0c, 0x0a] || response.get(6..8)? == [0, 0] {
         return None;
     }
-    let record = answer.get(question_end..)?;
+    let record = response.get(question_end..)?;
     let name_len = if record.first()? & 0xc0 == 0xc0 { 2 } else { question_end - 12 - 4 };
     let record = record.get(name_len..)?;
     match record.get(..4)? {
@@ -182,15 +181,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn answers_are_read() {
+    fn parses_dns_responses() {
         let question = query("a.b", A);
-        let mut answer = question.clone();
-        answer.get_mut(6..8).expect("header").copy_from_slice(&[0, 1]);
-        answer.extend_from_slice(&[0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 5, 0, 4, 10, 96, 0, 1]);
-        assert_eq!(first_address(&answer, question.len()), Some(IpAddr::from([10, 96, 0, 1])));
+        let mut response = question.clone();
+        response.get_mut(6..8).expect("header").copy_from_slice(&[0, 1]);
+        response.extend_from_slice(&[0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 5, 0, 4, 10, 96, 0, 1]);
+        assert_eq!(first_address(&response, question.len()), Some(IpAddr::from([10, 96, 0, 1])));
         assert_eq!(first_address(&question, question.len()), None);
-        for cut in 0..answer.len() {
-            assert_eq!(first_address(&answer[..cut], question.len()), None);
+        for cut in 0..response.len() {
+            assert_eq!(first_address(&response[..cut], question.len()), None);
         }
     }
 }

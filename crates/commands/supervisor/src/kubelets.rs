@@ -1,4 +1,4 @@
-//! The API server's way to kubelets: a pipe to the one of this process, TLS to those of other machines.
+//! Connects the API server to kubelets: an in-memory pipe to the local one, TLS to remote ones.
 
 use std::io::{Error, Result};
 use std::sync::Arc;
@@ -14,13 +14,13 @@ use tokio::net::TcpStream;
 use tokio::sync::{OnceCell, watch};
 use tokio_rustls::TlsConnector;
 
-use crate::node::KubeletDoor;
+use crate::node::KubeletConnector;
 
-/// Connect and handshake. Source: kube-apiserver `--kubelet-timeout`.
-const CONNECT_TIME_MAX: Duration = Duration::from_secs(5);
+/// Timeout for connecting and the TLS handshake. Source: kube-apiserver `--kubelet-timeout`.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) struct Kubelets {
-    own: OnceCell<(String, KubeletDoor)>,
+    local: OnceCell<(String, KubeletConnector)>,
     authority: Option<Vec<u8>>,
     connectors: watch::Sender<Connectors>,
 }
@@ -33,11 +33,11 @@ struct Connectors {
 }
 
 impl Kubelets {
-    /// Calls with the certificate `kube-apiserver-kubelet-client`. Kubelets must show a certificate of `authority` (PEM);
-    /// with `None` any will do, as kubelets that sign their own are common.
+    /// Authenticates as `kube-apiserver-kubelet-client`. Kubelet certificates are verified against the CA bundle
+    /// `authority` (PEM). With `None` they are not verified, because self-signed kubelets are common.
     pub fn new(credentials: &Credentials, authority: Option<Vec<u8>>) -> anyhow::Result<Self> {
         let connectors = watch::Sender::new(Self::connectors(credentials, authority.clone())?);
-        Ok(Self { own: OnceCell::new(), authority, connectors })
+        Ok(Self { local: OnceCell::new(), authority, connectors })
     }
 
     /// Uses a renewed client certificate for new connections.
@@ -61,13 +61,13 @@ impl Kubelets {
         Ok(Connectors { verifying: connector(authority)?, insecure: connector(None)? })
     }
 
-    pub fn set_own(&self, node_name: &str, door: KubeletDoor) {
+    pub fn set_local(&self, node_name: &str, connector: KubeletConnector) {
         // Set once, when the node starts.
-        let _ = self.own.set((node_name.to_owned(), door));
+        let _ = self.local.set((node_name.to_owned(), connector));
     }
 
     async fn dial(&self, node: &NodeTarget) -> Result<Box<dyn ByteStream>> {
-        let mut last = Error::other(format!("no preferred addresses found; known addresses: {:?}", node.addresses));
+        let mut last_error = Error::other(format!("no preferred addresses found; known addresses: {:?}", node.addresses));
         for address in &node.addresses {
             match TcpStream::connect((*address, node.kubelet_port)).await {
                 Ok(stream) => {
@@ -77,19 +77,19 @@ impl Kubelets {
                     let tls = if node.insecure_skip_tls_verify { insecure } else { verifying };
                     return Ok(Box::new(tls.connect(name, stream).await?));
                 }
-                Err(error) => last = error,
+                Err(error) => last_error = error,
             }
         }
-        Err(last)
+        Err(last_error)
     }
 }
 
 #[async_trait]
 impl NodeConnector for Kubelets {
     async fn connect(&self, node: &NodeTarget) -> Result<Box<dyn ByteStream>> {
-        match self.own.get() {
-            Some((name, door)) if *name == node.name => Ok(Box::new(door.connect())),
-            _ => match tokio::time::timeout(CONNECT_TIME_MAX, self.dial(node)).await {
+        match self.local.get() {
+            Some((name, connector)) if *name == node.name => Ok(Box::new(connector.connect())),
+            _ => match tokio::time::timeout(CONNECT_TIMEOUT, self.dial(node)).await {
                 Ok(stream) => stream,
                 Err(_) => Err(Error::new(std::io::ErrorKind::TimedOut, "i/o timeout")),
             },
@@ -110,7 +110,7 @@ mod tests {
 
     use super::*;
 
-    /// A kubelet on another machine: it wants a certificate of `client_ca`, and says whose it got.
+    /// Starts a remote kubelet that requires a client certificate from `client_ca` and responds with its common name.
     async fn kubelet(authority: &Authority, client_ca: &str) -> NodeTarget {
         let leaf = LeafParams {
             common_name: "system:node:far",
@@ -120,7 +120,7 @@ mod tests {
             server: true,
             valid_for: SignedDuration::from_hours(1),
         };
-        let own = authority.issue(&leaf, Timestamp::now()).expect("certificate");
+        let local = authority.issue(&leaf, Timestamp::now()).expect("certificate");
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
         let mut roots = rustls::RootCertStore::empty();
         roots.add(CertificateDer::from_pem_slice(client_ca.as_bytes()).expect("pem")).expect("root");
@@ -130,8 +130,8 @@ mod tests {
             .expect("versions")
             .with_client_cert_verifier(clients.build().expect("verifier"))
             .with_single_cert(
-                vec![CertificateDer::from_pem_slice(own.cert_pem.as_bytes()).expect("pem")],
-                PrivateKeyDer::from_pem_slice(own.key_pem.as_bytes()).expect("key"),
+                vec![CertificateDer::from_pem_slice(local.cert_pem.as_bytes()).expect("pem")],
+                PrivateKeyDer::from_pem_slice(local.key_pem.as_bytes()).expect("key"),
             )
             .expect("certificate");
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("listen");
@@ -140,37 +140,37 @@ mod tests {
             let acceptor = tokio_rustls::TlsAcceptor::from(Arc::new(tls));
             while let Ok((stream, _)) = listener.accept().await {
                 let Ok(mut stream) = acceptor.accept(stream).await else { continue };
-                let shown = stream.get_ref().1.peer_certificates().and_then(<[_]>::first).cloned().expect("shown");
-                let name = CertificateInfo::from_der(&shown).expect("certificate").common_name;
+                let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first).cloned().expect("shown");
+                let name = CertificateInfo::from_der(&certificate).expect("certificate").common_name;
                 stream.write_all(name.as_bytes()).await.expect("write");
                 stream.shutdown().await.expect("end");
             }
         });
-        // The first address answers nobody.
+        // Nothing listens on the first address.
         let addresses = vec!["127.0.0.2".parse().expect("address"), address.ip()];
         let name = "far".to_owned();
         NodeTarget { name, addresses, kubelet_port: address.port(), insecure_skip_tls_verify: false }
     }
 
     #[tokio::test]
-    async fn kubelets_of_other_machines_are_called_as_the_api_server() {
-        let folder = tempfile::tempdir().expect("folder");
-        let own = ClusterFolder::new(folder.path());
+    async fn authenticates_to_remote_kubelets_as_the_api_server() {
+        let dir = tempfile::tempdir().expect("directory");
+        let local = ClusterFolder::new(dir.path());
         let now = Timestamp::now();
-        let credentials = coracle_bootstrap::prepare(&own, "near", &[], &[], now, false).expect("credentials");
+        let credentials = coracle_bootstrap::prepare(&local, "near", &[], &[], now, false).expect("credentials");
         let (authority, ca) = Authority::create("kubelets", now, SignedDuration::from_hours(1)).expect("authority");
-        let far = kubelet(&authority, &credentials.ca_cert_pem).await;
+        let remote = kubelet(&authority, &credentials.ca_cert_pem).await;
         let trusting = |pem: Option<&str>| Kubelets::new(&credentials, pem.map(|pem| pem.as_bytes().to_vec()));
-        for known in [None, Some(ca.cert_pem.as_str())] {
-            let mut stream = trusting(known).expect("kubelets").connect(&far).await.expect("connected");
-            let mut said = String::new();
-            stream.read_to_string(&mut said).await.expect("read");
-            assert_eq!(said, "kube-apiserver-kubelet-client");
+        for ca_pem in [None, Some(ca.cert_pem.as_str())] {
+            let mut stream = trusting(ca_pem).expect("kubelets").connect(&remote).await.expect("connected");
+            let mut common_name = String::new();
+            stream.read_to_string(&mut common_name).await.expect("read");
+            assert_eq!(common_name, "kube-apiserver-kubelet-client");
         }
         let strict = trusting(Some(&credentials.ca_cert_pem)).expect("kubelets");
-        let Err(error) = strict.connect(&far).await else { panic!("its certificate is of another authority") };
+        let Err(error) = strict.connect(&remote).await else { panic!("the certificate is from another CA") };
         assert!(error.to_string().contains("UnknownIssuer"), "{error}");
-        assert!(strict.connect(&NodeTarget { insecure_skip_tls_verify: true, ..far }).await.is_ok());
+        assert!(strict.connect(&NodeTarget { insecure_skip_tls_verify: true, ..remote }).await.is_ok());
         assert!(trusting(Some("-----BEGIN CERTIFICATE-----\nbad\n")).is_err(), "no PEM");
     }
 }

@@ -1,13 +1,14 @@
-//! Which components run, in what order and with which configuration: the only crate that sees them all.
+//! Starts the components of a cluster in order and configures them. This is the only crate that depends on all of them.
 //!
-//! [`Cluster::start`] brings one machine's cluster up; [`Cluster::stop`] ends its components and leaves the pods running.
-//! [`reset`] undoes everything. Components get plain structs and clients; none reads flags, environment or files for its
-//! configuration. All of them enter the API server by its own door, each under the identity it has in any Kubernetes.
+//! [`Cluster::start`] starts a single-node cluster; [`Cluster::stop`] stops its components and leaves the pods running.
+//! [`reset`] removes it from the host. Components receive plain structs and clients; none reads flags, environment
+//! variables or files for its configuration. Each calls the API server in-process, as the user it has in upstream
+//! Kubernetes.
 
 mod account_options;
 mod admission_options;
 mod api_options;
-mod beginning;
+mod rollback;
 mod claims;
 mod cluster;
 mod control;
@@ -51,5 +52,5 @@ pub use reset::{release, reset, reset_unsettled};
 pub use tls_options::{CertificateOptions, NamedFiles};
 pub use traces::{Trace, find_traces, remove_traces};
 
-/// The version of the API that is served.
+/// The Kubernetes version that is served.
 pub const KUBERNETES_VERSION: &str = "v1.36.2";

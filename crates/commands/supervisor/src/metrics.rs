@@ -1,4 +1,4 @@
-//! The way from the API server to who knows what nodes and pods use.
+//! Connects the API server's `metrics.k8s.io` API to the metrics component.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use coracle_client::Error;
 use coracle_metrics::Metrics;
 use tokio::sync::OnceCell;
 
-/// Set as soon as there is a client for it: the server must be there first.
+/// Set after the API server has started, because the metrics component needs a client.
 #[derive(Default)]
 pub(crate) struct LocalMetrics(OnceCell<Arc<Metrics>>);
 

@@ -1,4 +1,4 @@
-//! Names of what one cluster makes on the host, so that several clusters can live side by side.
+//! Names of a cluster's host resources, unique so that several clusters can share a host.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
@@ -7,17 +7,17 @@ use anyhow::{Context as _, Result};
 use coracle_bootstrap::ClusterSettings;
 use ipnet::IpNet;
 
-/// Everything on the host that is named after the instance.
+/// The host resources that are named after the instance.
 #[derive(Debug, Clone)]
 pub struct HostNames {
     pub bridge: String,
     pub network_table: String,
     pub proxy_table: String,
-    /// `/coracle`: under it are the cgroups of all pods.
+    /// Parent of all pod cgroups, such as `/coracle`.
     pub cgroup_root: String,
-    /// Sockets and other things that do not outlive a boot.
+    /// Directory of sockets and other state that does not survive a reboot.
     pub run_dir: std::path::PathBuf,
-    /// Names of the pods' network namespaces begin with it.
+    /// Prefix of the pods' network namespace names.
     pub netns_prefix: String,
 }
 
@@ -35,7 +35,7 @@ impl HostNames {
         }
     }
 
-    /// What the network may use of the host, but for addresses.
+    /// Returns the pod network's configuration, without CIDRs.
     pub(crate) fn network_config(&self) -> coracle_network::Config {
         coracle_network::Config {
             bridge: self.bridge.clone(),
@@ -45,7 +45,7 @@ impl HostNames {
         }
     }
 
-    /// What service rules may use of the host, but for addresses.
+    /// Returns the service proxy's configuration, without CIDRs.
     pub(crate) fn proxy_config(&self, node_name: &str) -> coracle_proxy::Config {
         coracle_proxy::Config {
             node_name: node_name.to_owned(),
@@ -59,13 +59,13 @@ impl HostNames {
     }
 }
 
-/// Everything that is named after the instance or derived from its address ranges.
+/// A cluster's host resource names and well-known addresses.
 #[derive(Debug, Clone)]
 pub struct Names {
     pub host: HostNames,
     pub pod_cidr: IpNet,
     pub service_cidr: IpNet,
-    /// First address of the pod CIDR; the bridge has it.
+    /// First address of the pod CIDR, assigned to the bridge.
     pub gateway: IpAddr,
     /// Tenth address of the service CIDR.
     pub dns: IpAddr,
@@ -91,8 +91,8 @@ impl Names {
     }
 }
 
-fn network(what: &str, text: &str) -> Result<IpNet> {
-    text.parse().with_context(|| format!("{what} {text:?}"))
+fn network(description: &str, text: &str) -> Result<IpNet> {
+    text.parse().with_context(|| format!("{description} {text:?}"))
 }
 
 fn nth(cidr: &IpNet, n: u8) -> Result<IpAddr> {
@@ -104,13 +104,13 @@ fn nth(cidr: &IpNet, n: u8) -> Result<IpAddr> {
     Ok(address)
 }
 
-/// `coracle` for the default folder; elsewhere a name made from the folder's path.
+/// Returns `coracle` for the default data directory, otherwise a name derived from its path.
 #[must_use]
 pub fn instance_name(root: &Path) -> String {
     if root == Path::new("/var/lib/coracle") {
         return "coracle".to_owned();
     }
-    // FNV-1a, because the name must stay the same for ever.
+    // FNV-1a, because the name must be stable across releases.
     let hash = root
         .as_os_str()
         .as_encoded_bytes()
@@ -119,16 +119,16 @@ pub fn instance_name(root: &Path) -> String {
     format!("coracle-{:08x}", hash >> 32)
 }
 
-/// The host's name, as far as it can be a node's.
+/// Returns the hostname if it can be made a valid node name, otherwise `node`.
 #[must_use]
 pub fn default_node_name() -> String {
     let name = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
     let name = name.trim().to_ascii_lowercase().replace('_', "-");
-    let good = coracle_api_meta::names::is_dns1123_subdomain(&name).is_empty();
-    if good { name } else { "node".to_owned() }
+    let is_valid = coracle_api_meta::names::is_dns1123_subdomain(&name).is_empty();
+    if is_valid { name } else { "node".to_owned() }
 }
 
-/// Whether this process may do what running pods takes.
+/// Returns whether this process is root, which running pods requires.
 #[must_use]
 pub fn is_root() -> bool {
     rustix::process::geteuid().is_root()
@@ -139,7 +139,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_of_two_clusters_differ() {
+    fn instance_names_are_unique_and_stable() {
         assert_eq!(instance_name(Path::new("/var/lib/coracle")), "coracle");
         let other = instance_name(Path::new("/tmp/a"));
         assert_eq!(other, instance_name(Path::new("/tmp/a")));

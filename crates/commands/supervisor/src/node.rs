@@ -1,4 +1,4 @@
-//! Everything that runs pods on this machine: network, runtime, kubelet, service rules, DNS.
+//! Starts the node components: network, runtime, kubelet, service proxy, DNS and volume provisioner.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -22,13 +22,13 @@ use crate::claims::Claims;
 use crate::cluster::{Config, Registries, Scope};
 use crate::control_plane::{ControlPlane, system_account};
 
-/// The way into the kubelet of this process.
-pub(crate) use coracle_kubelet::Door as KubeletDoor;
+/// Opens in-process connections to the kubelet.
+pub(crate) use coracle_kubelet::Door as KubeletConnector;
 
 /// How long the node may take to become Ready.
-const READY_TIME_MAX: Duration = Duration::from_secs(60);
-/// How often it is looked whether the Service of cluster DNS is as it should be.
-const REPAIR_INTERVAL: Duration = Duration::from_secs(10);
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
+/// How often the cluster DNS Service is reconciled.
+const RECONCILE_INTERVAL: Duration = Duration::from_secs(10);
 const DNS_PORT: u16 = 53;
 /// Source: CoreDNS' plugin `prometheus`.
 const DNS_MONITOR_PORT: u16 = 9153;
@@ -46,10 +46,10 @@ pub(crate) struct NodeHost {
     pub ips: Vec<IpAddr>,
 }
 
-/// The folders and names of the runtime.
+/// Returns the runtime's directories and resource names.
 pub(crate) fn runtime_config(config: &Config, names: &Names) -> coracle_runtime::Config {
     coracle_runtime::Config {
-        data_dir: config.folder.node().join("runtime"),
+        data_dir: config.data_dir.node().join("runtime"),
         run_dir: names.host.run_dir.join("runtime"),
         shim_exe: config.shim.clone(),
         shim_cgroup: format!("{}/shims", names.host.cgroup_root),
@@ -57,7 +57,7 @@ pub(crate) fn runtime_config(config: &Config, names: &Names) -> coracle_runtime:
     }
 }
 
-/// What the network may use of the host.
+/// Returns the pod network's configuration.
 pub(crate) fn network_config(names: &Names) -> coracle_network::Config {
     coracle_network::Config {
         pod_cidrs: vec![names.pod_cidr],
@@ -74,19 +74,19 @@ pub(crate) fn proxy_config(node_name: &str, names: &Names) -> coracle_proxy::Con
     }
 }
 
-/// Keeps the host's way to the networks of Services that are added while the cluster runs.
-async fn follow_service_cidrs(network: Arc<Network>, client: Client, stop: CancellationToken) {
+/// Keeps the host's routes in sync with the ServiceCIDR objects.
+async fn sync_service_cidrs(network: Arc<Network>, client: Client, stop: CancellationToken) {
     let networks = Informer::<ServiceCIDR>::start(Api::all(&client), ListParams::default(), stop);
     let mut changes = networks.subscribe();
     loop {
         changes.next().await;
         if let Err(error) = network.set_service_cidrs(&coracle_proxy::service_cidrs(&networks)).await {
-            tracing::warn!(%error, "the host does not reach all Services");
+            tracing::warn!(%error, "failed to route the service CIDRs");
         }
     }
 }
 
-/// Makes the bridge, whose address the API server and DNS listen on.
+/// Creates the bridge, on whose address the API server and DNS listen.
 pub(crate) async fn start_network(config: &Config, names: &Names, api: SocketAddr) -> Result<Arc<Network>> {
     let host = Arc::new(Kernel::new().context("open netlink")?);
     let network =
@@ -94,27 +94,27 @@ pub(crate) async fn start_network(config: &Config, names: &Names, api: SocketAdd
     Network::start(network, host).await.context("set up the pod network")
 }
 
-/// Where this process answers over TCP at ports that no pod can have: the API server, which listens on `api` and on the
-/// bridge's address, the service proxy and the kubelet.
+/// Returns the TCP sockets whose ports no pod may use as a `hostPort`: those of the API server (`api` and the bridge's
+/// address), the service proxy and the kubelet.
 pub(crate) fn host_sockets(config: &Config, names: &Names, api: SocketAddr) -> Vec<SocketAddr> {
     let fixed = [api, SocketAddr::new(names.gateway, api.port()), config.proxy.healthz, config.proxy.metrics];
     fixed.into_iter().chain(names.kubelet).collect()
 }
 
-/// What no packet rule may lead elsewhere. A pod can have the ports of DNS, but not on the bridge's address.
+/// Returns the sockets that are exempt from DNAT. A pod may use the DNS ports, except on the bridge's address.
 fn guarded_sockets(config: &Config, names: &Names, api: SocketAddr) -> Vec<(Proto, SocketAddr)> {
     let [dns, monitor] = [DNS_PORT, DNS_MONITOR_PORT].map(|port| SocketAddr::new(names.gateway, port));
     let tcp = host_sockets(config, names, api).into_iter().chain([dns, monitor]);
     tcp.map(|socket| (Proto::Tcp, socket)).chain([(Proto::Udp, dns)]).collect()
 }
 
-/// Opens the images of a data folder.
+/// Opens the image store of a data directory.
 pub(crate) async fn open_images(
-    folder: &coracle_bootstrap::ClusterFolder,
+    data_dir: &coracle_bootstrap::ClusterFolder,
     registries: Registries,
 ) -> Result<ImageStore> {
     let config = coracle_image::Config {
-        dir: folder.node().join("images"),
+        dir: data_dir.node().join("images"),
         insecure_registries: registries.insecure,
         mirrors: registries.mirrors,
         proxies: registries.proxies,
@@ -135,14 +135,14 @@ impl Node {
         plane: &ControlPlane,
         scope: &Scope,
     ) -> Result<Self> {
-        // Mostly there is none. One that stays refuses a reset, which harms nothing.
-        let _ = std::fs::remove_file(crate::traces::released_mark(&config.folder));
-        let images = open_images(&config.folder, config.registries.clone()).await.context("open the images")?;
+        // Usually absent. If removal fails, `reset` refuses to run, which is harmless.
+        let _ = std::fs::remove_file(crate::traces::released_marker(&config.data_dir));
+        let images = open_images(&config.data_dir, config.registries.clone()).await.context("open the images")?;
         let pod_network: Arc<dyn PodNetwork> = host.network.clone();
         let runtime =
             Runtime::start(runtime_config(config, names), images, pod_network).await.context("start the runtime")?;
         let kubelet = start_kubelet(config, names, credentials, host, runtime.clone(), plane, scope).await?;
-        plane.kubelets.set_own(&config.settings.node_name, kubelet.door());
+        plane.kubelets.set_local(&config.settings.node_name, kubelet.door());
         let client = plane.client(UserInfo::authenticated("system:kube-proxy", &[]), "kube-proxy");
         let proxy = coracle_proxy::Config {
             host_sockets: guarded_sockets(config, names, plane.listen),
@@ -150,8 +150,8 @@ impl Node {
             metrics: Some(config.proxy.metrics),
             ..proxy_config(&config.settings.node_name, names)
         };
-        let follow = follow_service_cidrs(host.network.clone(), client.clone(), scope.stop.clone());
-        scope.tasks.spawn(scope.stop.clone().run_until_cancelled_owned(follow));
+        let sync = sync_service_cidrs(host.network.clone(), client.clone(), scope.stop.clone());
+        scope.tasks.spawn(scope.stop.clone().run_until_cancelled_owned(sync));
         scope.run("service rules", coracle_proxy::run(proxy, client, scope.stop.clone()));
         start_dns(config, names, plane, scope).await?;
         start_provisioner(config, plane, scope).await?;
@@ -162,17 +162,17 @@ impl Node {
         self.kubelet.updater()
     }
 
-    /// Waits until the kubelet has reported the node Ready and DNS answers.
+    /// Waits until the kubelet has reported the node Ready and DNS responds.
     pub async fn wait_ready(&self, names: &Names, config: &Config) -> Result<()> {
         let ready = async {
             if !self.kubelet.wait_ready().await {
                 bail!("the kubelet stopped before it was ready");
             }
             let name = format!("kubernetes.default.svc.{}", config.settings.cluster_domain);
-            crate::demo::resolve(SocketAddr::new(names.gateway, DNS_PORT), &name).await.context("ask cluster DNS")
+            crate::demo::resolve(SocketAddr::new(names.gateway, DNS_PORT), &name).await.context("query cluster DNS")
         };
-        let limit = tokio::time::timeout(READY_TIME_MAX, ready).await;
-        limit.with_context(|| format!("the node is not ready after {READY_TIME_MAX:?}"))?.map(drop)
+        let limit = tokio::time::timeout(READY_TIMEOUT, ready).await;
+        limit.with_context(|| format!("the node is not ready after {READY_TIMEOUT:?}"))?.map(drop)
     }
 }
 
@@ -186,16 +186,16 @@ async fn start_kubelet(
     scope: &Scope,
 ) -> Result<Kubelet> {
     let node_name = &config.settings.node_name;
-    let root_dir = crate::claims::kubelet_dir(&config.folder);
+    let root_dir = crate::claims::kubelet_dir(&config.data_dir);
     std::fs::create_dir_all(root_dir.join("pods")).with_context(|| format!("create {}", root_dir.display()))?;
-    host.claims.expose_root(&config.folder).await?;
+    host.claims.expose_root(&config.data_dir).await?;
     let (options, defaults) = (&config.node_options, coracle_kubelet::Config::default());
     let settings = coracle_kubelet::Config {
         node_name: node_name.clone(),
         node_ips: host.ips.clone(),
         root_dir,
         logs: host.claims.logs.clone(),
-        static_pod_dir: Some(config.folder.manifests()),
+        static_pod_dir: Some(config.data_dir.manifests()),
         listener: Some(host.claims.kubelet_listener.clone()),
         host_sockets: host_sockets(config, names, plane.listen),
         tls: Some(crate::refresh::kubelet_tls(credentials)),
@@ -220,7 +220,7 @@ async fn start_kubelet(
 }
 
 async fn start_dns(config: &Config, names: &Names, plane: &ControlPlane, scope: &Scope) -> Result<()> {
-    // Making its Service is a matter of whoever sets the cluster up.
+    // The Service is created by the cluster administrator, as with an add-on.
     let installer = plane.client(UserInfo::authenticated("kubernetes-admin", &["system:masters"]), "coracle-dns");
     let service = coracle_dns::DnsService {
         cluster_ip: names.dns,
@@ -230,15 +230,15 @@ async fn start_dns(config: &Config, names: &Names, plane: &ControlPlane, scope: 
         node_name: config.settings.node_name.clone(),
     };
     coracle_dns::ensure_service(&installer, &service).await?;
-    let keep = async move {
+    let reconcile = async move {
         loop {
-            tokio::time::sleep(REPAIR_INTERVAL).await;
+            tokio::time::sleep(RECONCILE_INTERVAL).await;
             if let Err(error) = coracle_dns::ensure_service(&installer, &service).await {
-                tracing::warn!(%error, "bring back the Service of cluster DNS");
+                tracing::warn!(%error, "failed to reconcile the cluster DNS Service");
             }
         }
     };
-    scope.tasks.spawn(scope.stop.clone().run_until_cancelled_owned(keep));
+    scope.tasks.spawn(scope.stop.clone().run_until_cancelled_owned(reconcile));
     let client = plane.client(system_account("coredns"), "coracle-dns");
     let dns = coracle_dns::Config {
         listen: vec![SocketAddr::new(names.gateway, DNS_PORT)],
@@ -252,12 +252,12 @@ async fn start_dns(config: &Config, names: &Names, plane: &ControlPlane, scope: 
     crate::dns::start(dns, monitor, feed, &names.host, scope).await
 }
 
-/// Volumes on this machine's disk. Like the other parts of a cluster, its class is made again when it is missing.
+/// Starts the local volume provisioner. Its StorageClass is recreated if it is missing.
 async fn start_provisioner(config: &Config, plane: &ControlPlane, scope: &Scope) -> Result<()> {
     let installer = plane.client(UserInfo::authenticated("kubernetes-admin", &["system:masters"]), "coracle");
-    coracle_provisioner::ensure_class(&installer).await.context("make the storage class")?;
+    coracle_provisioner::ensure_class(&installer).await.context("create the StorageClass")?;
     let volumes =
-        coracle_provisioner::Config { node_name: config.settings.node_name.clone(), folder: config.folder.volumes() };
+        coracle_provisioner::Config { node_name: config.settings.node_name.clone(), folder: config.data_dir.volumes() };
     let client = plane.client(system_account("local-path-provisioner"), "local-path-provisioner");
     scope.run("volumes", coracle_provisioner::run(volumes, client, scope.stop.clone()));
     Ok(())

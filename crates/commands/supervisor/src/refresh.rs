@@ -39,7 +39,7 @@ pub(crate) fn prepare_credentials(
     let served = node_ips().filter(|_| config.listen.ip().is_unspecified());
     add_ips(&mut server, [names.kubernetes, names.gateway, addresses.api].into_iter().chain(served));
     add_ips(&mut node, node_ips().chain([names.gateway]));
-    coracle_bootstrap::prepare(&config.folder, node_name, &server, &node, now, config.accept_data_loss)
+    coracle_bootstrap::prepare(&config.data_dir, node_name, &server, &node, now, config.accept_data_loss)
         .context("prepare credentials")
 }
 
@@ -121,7 +121,7 @@ impl Refresher {
         let (names, addresses, old_admin) = (self.names.clone(), self.addresses.clone(), self.admin.clone());
         let issue = move || {
             let credentials = prepare_credentials(&config, &names, &addresses, now)?;
-            anyhow::Ok((credentials, coracle_bootstrap::renew_admin(&config.folder, &old_admin, now)?))
+            anyhow::Ok((credentials, coracle_bootstrap::renew_admin(&config.data_dir, &old_admin, now)?))
         };
         let (credentials, admin) = tokio::task::spawn_blocking(issue).await??;
         self.admin = admin;
@@ -129,7 +129,7 @@ impl Refresher {
         ensure!(
             authorities(&credentials) == authorities(&self.credentials),
             "a CA in {} was replaced: restart Coracle",
-            self.config.folder.pki("").display()
+            self.config.data_dir.pki("").display()
         );
         let front_proxy = serving_certificate(&credentials.front_proxy_client);
         self.server.renew_certificates(&serving_certificate(&credentials.apiserver), &front_proxy)?;

@@ -25,8 +25,8 @@ async fn renews_certificates_without_a_restart() {
     let now = Timestamp::now();
     let issued_at = now - SignedDuration::from_hours(24 * 300);
     let plane = Plane::start_at(issued_at).await;
-    let (folder, ca_pem) = (&plane.config.folder, &plane.credentials.ca_cert_pem);
-    let admin = coracle_bootstrap::prepare_admin(folder, issued_at).expect("admin certificate");
+    let (data_dir, ca_pem) = (&plane.config.data_dir, &plane.credentials.ca_cert_pem);
+    let admin = coracle_bootstrap::prepare_admin(data_dir, issued_at).expect("admin certificate");
     let access = Access {
         name: "coracle",
         server: "https://127.0.0.1:1",
@@ -34,9 +34,9 @@ async fn renews_certificates_without_a_restart() {
         client_cert_pem: &admin.cert_pem,
         client_key_pem: &admin.key_pem,
         server_name: None,
-        data_dir: folder.root(),
+        data_dir: data_dir.root(),
     };
-    let kubeconfig = folder.admin_kubeconfig();
+    let kubeconfig = data_dir.admin_kubeconfig();
     coracle_bootstrap::merge_kubeconfig(&kubeconfig, &access).expect("kubeconfig");
     let kubeconfig_before = std::fs::read_to_string(&kubeconfig).expect("read");
     let mut refresher = Refresher {

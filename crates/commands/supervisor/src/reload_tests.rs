@@ -1,4 +1,4 @@
-//! Configuration files that change under a running control plane.
+//! Reloading of configuration files in a running control plane.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -21,13 +21,13 @@ const NEW: &str = "{secretbox: {keys: [{name: new, secret: AgICAgICAgICAgICAgICA
 const WAIT_MAX: Duration = Duration::from_secs(20);
 const SECRETS: &str = "/api/v1/namespaces/default/secrets";
 
-/// A control plane without nodes, controllers and scheduler, and the files that it follows.
+/// A control plane without node, controllers or scheduler, and the files it watches.
 pub(crate) struct Plane {
     pub plane: ControlPlane,
     pub config: Config,
     pub addresses: HostAddresses,
     pub credentials: Credentials,
-    folder: tempfile::TempDir,
+    dir: tempfile::TempDir,
     stop: CancellationToken,
 }
 
@@ -55,9 +55,9 @@ impl Plane {
 
     /// Starts with certificates that were issued at `issued_at`.
     pub async fn start_at(issued_at: jiff::Timestamp) -> Self {
-        let folder = tempfile::tempdir().expect("folder");
+        let dir = tempfile::tempdir().expect("directory");
         let file = |name: &str, text: String| -> Option<PathBuf> {
-            let path = folder.path().join(name);
+            let path = dir.path().join(name);
             std::fs::write(&path, text).expect("file");
             Some(path)
         };
@@ -78,13 +78,13 @@ impl Plane {
             root: Default::default(),
             begun: false,
         };
-        let data = ClusterFolder::new(&folder.path().join("data"));
-        std::fs::create_dir(data.root()).expect("folder");
+        let data = ClusterFolder::new(&dir.path().join("data"));
+        std::fs::create_dir(data.root()).expect("directory");
         let settings = coracle_bootstrap::settle(&data, &Asked::default(), settings).expect("settings");
         let any_port: SocketAddr = "127.0.0.1:0".parse().expect("address");
         let config = Config {
             resolv_conf: Default::default(),
-            folder: data,
+            data_dir: data,
             listen: any_port,
             node: false,
             node_options: Default::default(),
@@ -108,18 +108,18 @@ impl Plane {
         let plane = ControlPlane::start(&config, &names, &addresses, &credentials, listener, &scope)
             .await
             .expect("control plane");
-        Self { plane, config, addresses, credentials, folder, stop }
+        Self { plane, config, addresses, credentials, dir, stop }
     }
 
     fn admin(&self) -> Client {
         self.plane.client(UserInfo::authenticated("admin", &["system:masters"]), "test")
     }
 
-    /// Replaces a file as tools do: whole, by renaming.
+    /// Replaces a file atomically by renaming, as most tools do.
     fn replace(&self, name: &str, text: &str) {
-        let next = self.folder.path().join(format!("{name}.next"));
+        let next = self.dir.path().join(format!("{name}.next"));
         std::fs::write(&next, text).expect("file");
-        std::fs::rename(next, self.folder.path().join(name)).expect("renamed");
+        std::fs::rename(next, self.dir.path().join(name)).expect("renamed");
     }
 
     async fn metrics(&self) -> String {
@@ -135,77 +135,77 @@ impl Drop for Plane {
     }
 }
 
-/// Waits until it holds.
-async fn becomes(what: &str, mut holds: impl AsyncFnMut() -> bool) {
-    let waited = async {
-        while !holds().await {
+/// Waits until `condition` is true.
+async fn wait_until(description: &str, mut condition: impl AsyncFnMut() -> bool) {
+    let poll = async {
+        while !condition().await {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(WAIT_MAX, waited).await.unwrap_or_else(|_| panic!("{what}"));
+    tokio::time::timeout(WAIT_MAX, poll).await.unwrap_or_else(|_| panic!("{description}"));
 }
 
-async fn code(client: &Client, path: &str) -> u16 {
+async fn status_code(client: &Client, path: &str) -> u16 {
     match client.call(http::Method::GET, path, "", Vec::new()).await {
         Ok(_) => 200,
         Err(error) => error.status().map_or(0, |status| status.code),
     }
 }
 
-/// Whether the store's files hold the text.
-fn on_disk(folder: &Path, text: &str) -> bool {
-    let store = ClusterFolder::new(&folder.join("data")).store();
+/// Returns whether any file of the store contains `text`.
+fn on_disk(dir: &Path, text: &str) -> bool {
+    let store = ClusterFolder::new(&dir.join("data")).store();
     let files = std::fs::read_dir(store).expect("store").flatten().filter_map(|file| std::fs::read(file.path()).ok());
     files.into_iter().any(|bytes| bytes.windows(text.len()).any(|part| part == text.as_bytes()))
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn another_key_is_used_and_a_broken_file_is_not() {
+async fn reloads_encryption_config_and_ignores_an_invalid_one() {
     let plane = Plane::start().await;
     let admin = plane.admin();
     let secret = json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "a"}, "stringData": {"k": "v"}});
-    let made = admin.call(http::Method::POST, SECRETS, "application/json", secret.to_string().into_bytes()).await;
-    let made: Value = coracle_json::from_slice(&made.expect("a secret")).expect("JSON");
+    let created = admin.call(http::Method::POST, SECRETS, "application/json", secret.to_string().into_bytes()).await;
+    let created: Value = coracle_json::from_slice(&created.expect("a secret")).expect("JSON");
     let path = format!("{SECRETS}/a");
-    assert!(on_disk(plane.folder.path(), "k8s:enc:aescbc:v1:old:"));
+    assert!(on_disk(plane.dir.path(), "k8s:enc:aescbc:v1:old:"));
     plane.replace("encryption", &encryption(&format!("{NEW}, {OLD}")));
     let reloads = "apiserver_encryption_config_controller_automatic_reloads_total";
-    becomes("the new key", async || plane.metrics().await.contains(&format!("{reloads}{{status=\"success\"}} 1")))
+    wait_until("the new key", async || plane.metrics().await.contains(&format!("{reloads}{{status=\"success\"}} 1")))
         .await;
-    assert!(!on_disk(plane.folder.path(), "k8s:enc:secretbox:v1:new:"), "nothing was written yet");
-    // A write that changes nothing encrypts anew, and is a write.
-    let again = admin.call(http::Method::PUT, &path, "application/json", made.to_string().into_bytes()).await;
-    let again: Value = coracle_json::from_slice(&again.expect("written")).expect("JSON");
-    assert_ne!(again["metadata"]["resourceVersion"], made["metadata"]["resourceVersion"]);
-    assert!(on_disk(plane.folder.path(), "k8s:enc:secretbox:v1:new:"));
-    let same = admin.call(http::Method::PUT, &path, "application/json", again.to_string().into_bytes()).await;
-    let same: Value = coracle_json::from_slice(&same.expect("written")).expect("JSON");
-    assert_eq!(same["metadata"]["resourceVersion"], again["metadata"]["resourceVersion"], "now it is none");
+    assert!(!on_disk(plane.dir.path(), "k8s:enc:secretbox:v1:new:"), "nothing was written yet");
+    // A no-op update re-encrypts the object and so gets a new resource version.
+    let updated = admin.call(http::Method::PUT, &path, "application/json", created.to_string().into_bytes()).await;
+    let updated: Value = coracle_json::from_slice(&updated.expect("written")).expect("JSON");
+    assert_ne!(updated["metadata"]["resourceVersion"], created["metadata"]["resourceVersion"]);
+    assert!(on_disk(plane.dir.path(), "k8s:enc:secretbox:v1:new:"));
+    let unchanged = admin.call(http::Method::PUT, &path, "application/json", updated.to_string().into_bytes()).await;
+    let unchanged: Value = coracle_json::from_slice(&unchanged.expect("written")).expect("JSON");
+    assert_eq!(unchanged["metadata"]["resourceVersion"], updated["metadata"]["resourceVersion"], "a second no-op update writes nothing");
     plane.replace("encryption", "{kind: Nonsense}");
-    becomes("the failure", async || plane.metrics().await.contains(&format!("{reloads}{{status=\"failure\"}} 1")))
+    wait_until("the failure", async || plane.metrics().await.contains(&format!("{reloads}{{status=\"failure\"}} 1")))
         .await;
-    assert_eq!(code(&admin, &path).await, 200);
+    assert_eq!(status_code(&admin, &path).await, 200);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_may_ask_and_do_what_changes_with_the_files() {
+async fn reloads_authentication_and_authorization_config() {
     let plane = Plane::start().await;
     let server = format!("https://{}", plane.plane.listen);
-    let ca_pem = std::fs::read(ClusterFolder::new(&plane.folder.path().join("data")).pki("ca.crt")).expect("authority");
+    let ca_pem = std::fs::read(ClusterFolder::new(&plane.dir.path().join("data")).pki("ca.crt")).expect("authority");
     let config = ClientConfig { server, ca_pem: Some(ca_pem), ..ClientConfig::default() };
-    let nobody = Client::new(std::sync::Arc::new(HttpTransport::new(config).expect("transport")), "test");
-    assert_eq!(code(&nobody, "/version").await, 200);
+    let anonymous = Client::new(std::sync::Arc::new(HttpTransport::new(config).expect("transport")), "test");
+    assert_eq!(status_code(&anonymous, "/version").await, 200);
     plane.replace("authentication", &authentication("enabled: true, conditions: [{path: /livez}]"));
-    becomes("anonymous limits", async || code(&nobody, "/version").await == 401).await;
-    assert_eq!(code(&nobody, "/livez").await, 200);
+    wait_until("anonymous limits", async || status_code(&anonymous, "/version").await == 401).await;
+    assert_eq!(status_code(&anonymous, "/livez").await, 200);
     plane.replace("authentication", "{kind: Nonsense}");
     let jane = plane.plane.client(UserInfo::authenticated("jane", &[]), "test");
-    assert_eq!(code(&jane, SECRETS).await, 403);
+    assert_eq!(status_code(&jane, SECRETS).await, 403);
     plane.replace("authorization", &authorization(&["AlwaysAllow"]));
-    becomes("everything is allowed", async || code(&jane, SECRETS).await == 200).await;
+    wait_until("everything is allowed", async || status_code(&jane, SECRETS).await == 200).await;
     plane.replace("authorization", "{kind: Nonsense}");
     plane.replace("authorization", &authorization(&["RBAC", "RBAC"]));
     plane.replace("authorization", &authorization(&["AlwaysDeny"]));
-    becomes("nothing is allowed", async || code(&jane, SECRETS).await == 403).await;
-    assert_eq!(code(&nobody, "/version").await, 401, "what cannot be read changes nothing");
+    wait_until("nothing is allowed", async || status_code(&jane, SECRETS).await == 403).await;
+    assert_eq!(status_code(&anonymous, "/version").await, 401, "an invalid file is ignored");
 }

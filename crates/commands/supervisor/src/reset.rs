@@ -1,4 +1,4 @@
-//! Undoing everything a cluster did to the host.
+//! Removes a cluster from the host.
 
 use std::sync::Arc;
 
@@ -14,78 +14,80 @@ use crate::claims::{self, Logs};
 use crate::node::{network_config, open_images, proxy_config};
 use crate::{Names, Trace};
 
-/// Stops the pods of a cluster that is not running, and removes what it made. The caller holds the folder's lock.
-/// Returns what could not be removed.
-pub async fn reset(folder: &ClusterFolder) -> Result<Vec<String>> {
-    let settings = kept_settings(folder)?;
-    if is_copy(folder, &settings) {
-        return reset_copy(folder).await;
+/// Kills the pods of a stopped cluster and removes everything it created. The caller must hold the data directory's
+/// lock. Returns what could not be removed.
+pub async fn reset(data_dir: &ClusterFolder) -> Result<Vec<String>> {
+    let settings = kept_settings(data_dir)?;
+    if is_copy(data_dir, &settings) {
+        return reset_copied_dir(data_dir).await;
     }
-    crate::traces::check_volumes_unused(folder, &settings.instance)?;
+    crate::traces::check_volumes_unused(data_dir, &settings.instance)?;
     let names = Names::of(&settings)?;
-    let mut left = Vec::new();
-    // The bridge is made before the node's folder is.
-    if crate::is_root() && (folder.node().exists() || names.host.run_dir.exists()) {
-        left.extend(reset_node(folder, &settings, &names).await?);
+    let mut leftovers = Vec::new();
+    // The bridge is created before the node directory.
+    if crate::is_root() && (data_dir.node().exists() || names.host.run_dir.exists()) {
+        leftovers.extend(reset_node(data_dir, &settings, &names).await?);
     }
-    if crate::is_root() && (folder.claims().exists() || folder.node().exists() || names.host.run_dir.exists()) {
-        left.extend(claims::release(Some(folder), &settings.instance, Logs::Remove).await);
+    if crate::is_root() && (data_dir.claims().exists() || data_dir.node().exists() || names.host.run_dir.exists()) {
+        leftovers.extend(claims::release(Some(data_dir), &settings.instance, Logs::Remove).await);
     }
-    for known in remembered_kubeconfigs(folder)? {
-        if let Err(error) = remove_from_kubeconfig(&known, "coracle", folder.root()) {
-            left.push(format!("the context in {}: {error:#}", known.path.display()));
+    for record in remembered_kubeconfigs(data_dir)? {
+        if let Err(error) = remove_from_kubeconfig(&record, "coracle", data_dir.root()) {
+            leftovers.push(format!("the context in {}: {error:#}", record.path.display()));
         }
     }
-    left.extend(remove_folder(&names.host.run_dir));
-    left.extend(remove_data(folder));
-    Ok(left)
+    leftovers.extend(remove_dir(&names.host.run_dir));
+    leftovers.extend(remove_data(data_dir));
+    Ok(leftovers)
 }
 
-/// The same for a folder whose settings cannot be read: what is on the host is found by the names that a cluster in this
-/// folder gives to things, and of the folder itself goes what a cluster keeps there.
-pub async fn reset_unsettled(folder: &ClusterFolder) -> Result<Vec<String>> {
-    crate::traces::check_volumes_unused(folder, &crate::instance_name(folder.root()))?;
+/// Like [`reset`], for a data directory whose settings are unreadable. Host resources are found by the instance name
+/// derived from its path, and only the cluster's own entries are removed from the directory.
+// RENAME: reset_without_settings
+pub async fn reset_unsettled(data_dir: &ClusterFolder) -> Result<Vec<String>> {
+    crate::traces::check_volumes_unused(data_dir, &crate::instance_name(data_dir.root()))?;
     let mut contexts = Vec::new();
-    for known in remembered_kubeconfigs(folder).unwrap_or_default() {
-        if let Err(error) = remove_from_kubeconfig(&known, "coracle", folder.root()) {
-            contexts.push(format!("the context in {}: {error:#}", known.path.display()));
+    for record in remembered_kubeconfigs(data_dir).unwrap_or_default() {
+        if let Err(error) = remove_from_kubeconfig(&record, "coracle", data_dir.root()) {
+            contexts.push(format!("the context in {}: {error:#}", record.path.display()));
         }
     }
-    let mut left = reset_copy(folder).await?;
-    left.extend(contexts);
-    Ok(left)
+    let mut leftovers = reset_copied_dir(data_dir).await?;
+    leftovers.extend(contexts);
+    Ok(leftovers)
 }
 
-/// The same for a copy of another cluster's folder: the context in the kubeconfig is that cluster's.
-async fn reset_copy(folder: &ClusterFolder) -> Result<Vec<String>> {
-    let trace = Trace { instance: crate::instance_name(folder.root()), data_dir: Some(folder.root().to_owned()) };
-    let mut left = if crate::is_root() { crate::remove_traces(&trace).await? } else { Vec::new() };
-    left.extend(remove_data(folder));
-    Ok(left)
+/// Like [`reset`], for a copy of another cluster's data directory. The kubeconfig context belongs to the original and
+/// is kept.
+async fn reset_copied_dir(data_dir: &ClusterFolder) -> Result<Vec<String>> {
+    let trace = Trace { instance: crate::instance_name(data_dir.root()), data_dir: Some(data_dir.root().to_owned()) };
+    let mut leftovers = if crate::is_root() { crate::remove_traces(&trace).await? } else { Vec::new() };
+    leftovers.extend(remove_data(data_dir));
+    Ok(leftovers)
 }
 
-/// Kills the pods of a cluster that is not running and gives back its networks. Its data stays: for `up` it is as if the
-/// machine had been switched off. The caller holds the folder's lock. Returns what could not be removed.
-pub async fn release(folder: &ClusterFolder, settings: ClusterSettings) -> Result<Vec<String>> {
-    let instance = if is_copy(folder, &settings) { crate::instance_name(folder.root()) } else { settings.instance };
-    // What is mounted elsewhere in the folder is the user's: volumes may be on a disk of their own.
-    let trace = Trace { instance, data_dir: Some(folder.node()) };
-    let mut left = crate::traces::remove_node_traces(&trace).await?;
-    left.extend(claims::release(Some(folder), &trace.instance, Logs::Keep).await);
-    if folder.node().exists() {
-        let mark = crate::traces::released_mark(folder);
-        std::fs::write(&mark, "").with_context(|| format!("write {}", mark.display()))?;
+/// Kills the pods of a stopped cluster and frees its networks, ports and paths. Its data is kept, so the next `up`
+/// behaves as after a reboot. The caller must hold the data directory's lock. Returns what could not be removed.
+pub async fn release(data_dir: &ClusterFolder, settings: ClusterSettings) -> Result<Vec<String>> {
+    let instance = if is_copy(data_dir, &settings) { crate::instance_name(data_dir.root()) } else { settings.instance };
+    // Mounts outside the node directory are the user's: volumes may be on a separate disk.
+    let trace = Trace { instance, data_dir: Some(data_dir.node()) };
+    let mut leftovers = crate::traces::remove_node_traces(&trace).await?;
+    leftovers.extend(claims::release(Some(data_dir), &trace.instance, Logs::Keep).await);
+    if data_dir.node().exists() {
+        let marker = crate::traces::released_marker(data_dir);
+        std::fs::write(&marker, "").with_context(|| format!("write {}", marker.display()))?;
     }
-    Ok(left)
+    Ok(leftovers)
 }
 
-async fn reset_node(folder: &ClusterFolder, settings: &ClusterSettings, names: &Names) -> Result<Vec<String>> {
-    let mut left = Vec::new();
+async fn reset_node(data_dir: &ClusterFolder, settings: &ClusterSettings, names: &Names) -> Result<Vec<String>> {
+    let mut leftovers = Vec::new();
     let host = Arc::new(Kernel::new().context("open netlink")?);
     let network_config = network_config(names);
     let config = crate::cluster::Config {
         api: crate::ApiOptions::default(),
-        folder: folder.clone(),
+        data_dir: data_dir.clone(),
         settings: settings.clone(),
         listen: ([127, 0, 0, 1], 0).into(),
         node: true,
@@ -99,61 +101,61 @@ async fn reset_node(folder: &ClusterFolder, settings: &ClusterSettings, names: &
         accept_data_loss: false,
     };
     match Network::start(network_config.clone(), host.clone()).await {
-        Ok(_) if !folder.node().exists() => {}
+        Ok(_) if !data_dir.node().exists() => {}
         Ok(network) => {
-            let images = open_images(folder, Default::default()).await.context("open the images")?;
+            let images = open_images(data_dir, Default::default()).await.context("open the images")?;
             let runtime = Runtime::start(crate::node::runtime_config(&config, names), images, network).await;
             match runtime {
-                Ok(runtime) => left.extend(runtime.reset().await),
-                Err(error) => left.push(format!("pods: {error}")),
+                Ok(runtime) => leftovers.extend(runtime.reset().await),
+                Err(error) => leftovers.push(format!("pods: {error}")),
             }
         }
         Err(error) => {
-            // Another cluster may have the networks by now. Pods that are left end without theirs.
-            tracing::debug!(%error, "the network is not there");
-            let folders = [names.host.run_dir.clone(), folder.node()];
-            left.extend(coracle_runtime::remove_traces(&names.host.cgroup_root, &settings.instance, &folders));
+            // Another cluster may have taken the CIDRs. Remove the remaining pods without their network.
+            tracing::debug!(%error, "failed to start the pod network");
+            let dirs = [names.host.run_dir.clone(), data_dir.node()];
+            leftovers.extend(coracle_runtime::remove_traces(&names.host.cgroup_root, &settings.instance, &dirs));
         }
     }
-    // Nobody's processes are left in them: these are the groups of the classes of pods.
+    // Only the empty QoS cgroups remain.
     let group =
         coracle_host::cgroup::Cgroups::discover().and_then(|groups| groups.group(&names.host.cgroup_root)?.remove());
     if let Err(error) = group {
-        left.push(error.to_string());
+        leftovers.push(error.to_string());
     }
     if let Err(error) = coracle_proxy::reset(&proxy_config(&settings.node_name, names), &*host).await {
-        left.push(format!("service rules: {error:#}"));
+        leftovers.push(format!("service rules: {error:#}"));
     }
     let network = coracle_network::reset(&network_config, &*host).await;
-    left.extend(network.into_iter().map(|leftover| format!("{}: {}", leftover.what, leftover.why)));
-    let mounts = coracle_host::mount::umount_below(folder.root());
+    leftovers.extend(network.into_iter().map(|leftover| format!("{}: {}", leftover.what, leftover.why)));
+    let mounts = coracle_host::mount::umount_below(data_dir.root());
     match mounts {
-        Ok(failed) => left.extend(failed.into_iter().map(|(path, error)| format!("{}: {error}", path.display()))),
-        Err(error) => left.push(error.to_string()),
+        Ok(failed) => leftovers.extend(failed.into_iter().map(|(path, error)| format!("{}: {error}", path.display()))),
+        Err(error) => leftovers.push(error.to_string()),
     }
-    Ok(left)
+    Ok(leftovers)
 }
 
-/// What a cluster keeps in its folder, and the folder too unless something of the user's own is in it. The settings go last:
-/// with them, one that was killed on the way can be called again.
-fn remove_data(folder: &ClusterFolder) -> Vec<String> {
-    let settings = folder.settings();
-    let entries = folder.entries();
-    let left: Vec<String> =
-        entries.iter().filter(|path| **path != settings).filter_map(|path| remove_any(path)).collect();
-    if left.is_empty() {
-        let left = remove_any(&settings);
-        let _ = std::fs::remove_dir(folder.root());
-        return left.into_iter().collect();
+/// Removes the cluster's entries, and the data directory itself unless it holds other files. The settings go last, so
+/// that an interrupted reset can be rerun.
+fn remove_data(data_dir: &ClusterFolder) -> Vec<String> {
+    let settings = data_dir.settings();
+    let entries = data_dir.entries();
+    let leftovers: Vec<String> =
+        entries.iter().filter(|path| **path != settings).filter_map(|path| remove_path(path)).collect();
+    if leftovers.is_empty() {
+        let leftovers = remove_path(&settings);
+        let _ = std::fs::remove_dir(data_dir.root());
+        return leftovers.into_iter().collect();
     }
-    left
+    leftovers
 }
 
-fn remove_any(path: &std::path::Path) -> Option<String> {
+fn remove_path(path: &std::path::Path) -> Option<String> {
     coracle_host::fs::remove_all(path).err().map(|error| error.to_string())
 }
 
-pub(crate) fn remove_folder(path: &std::path::Path) -> Option<String> {
+pub(crate) fn remove_dir(path: &std::path::Path) -> Option<String> {
     match std::fs::remove_dir_all(path) {
         Ok(()) => None,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,

@@ -1,4 +1,4 @@
-//! Certificates that the user brings, and the files behind them.
+//! User-provided serving certificates and client CAs.
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -15,7 +15,7 @@ const KEY: &str = "--tls-private-key-file";
 const NAMED: &str = "--tls-sni-cert-key";
 const CLIENTS: &str = "--client-ca-file";
 
-/// Options of the API's certificates under upstream's names.
+/// The API server's certificate options, under upstream's names.
 #[derive(Debug, Clone, Default)]
 pub struct CertificateOptions {
     pub cert_file: Option<PathBuf>,
@@ -34,8 +34,8 @@ pub struct NamedFiles {
 }
 
 impl CertificateOptions {
-    /// A certificate that is not the cluster's own is shown.
-    pub(crate) fn is_foreign(&self) -> bool {
+    /// Returns whether the default serving certificate is user-provided.
+    pub(crate) fn has_custom_certificate(&self) -> bool {
         self.cert_file.is_some()
     }
 
@@ -43,11 +43,12 @@ impl CertificateOptions {
         match (&self.cert_file, &self.private_key_file) {
             (Some(certificate), Some(key)) => Ok(Some((certificate, key))),
             (None, None) => Ok(None),
-            _ => bail!("{CERTIFICATE} and {KEY} belong together"),
+            _ => bail!("{CERTIFICATE} and {KEY} must be specified together"),
         }
     }
 
-    /// What the server shows. Pods call `own_addresses`, and trust the cluster's certificate.
+    /// Loads the serving certificates. Pods connect to `cluster_addresses` and get the cluster's certificate there, the
+    /// only one they trust.
     pub(crate) fn tls(&self, own_addresses: Vec<IpAddr>) -> Result<TlsOptions> {
         let certificate = self.pair()?.map(|(certificate, key)| read(certificate, key)).transpose()?;
         let named = self.named.iter().map(|own| {
@@ -63,24 +64,24 @@ impl CertificateOptions {
         Ok(TlsOptions { certificate, named, own_addresses, cipher_suites: self.cipher_suites.clone() })
     }
 
-    /// The authorities of client certificates: the cluster's own, and those that the user adds.
-    pub(crate) fn client_authorities(&self, own: &str) -> Result<String> {
+    /// Returns the client CA bundle: the cluster CA and those of `--client-ca-file`.
+    pub(crate) fn client_ca_bundle(&self, own: &str) -> Result<String> {
         let Some(path) = &self.client_ca_file else { return Ok(own.to_owned()) };
-        let more = files::read(CLIENTS, path)?;
-        if !more.contains("-----BEGIN CERTIFICATE-----") {
-            bail!("{CLIENTS} {}: holds no certificate", path.display());
+        let extra = files::read(CLIENTS, path)?;
+        if !extra.contains("-----BEGIN CERTIFICATE-----") {
+            bail!("{CLIENTS} {}: contains no certificate", path.display());
         }
-        Ok(format!("{}\n{more}", own.trim_end()))
+        Ok(format!("{}\n{extra}", own.trim_end()))
     }
 
-    /// Shows a changed certificate for as long as the cluster runs.
-    pub(crate) fn follow(&self, server: &Arc<Server>, scope: &Scope) -> Result<()> {
+    /// Reloads the serving certificate whenever its files change.
+    pub(crate) fn watch_files(&self, server: &Arc<Server>, scope: &Scope) -> Result<()> {
         let Some((certificate, key)) = self.pair()? else { return Ok(()) };
         for (flag, path) in [(CERTIFICATE, certificate), (KEY, key)] {
             let (server, certificate, key) = (Arc::clone(server), certificate.clone(), key.clone());
-            let seen = files::read(flag, path)?;
-            files::watch(flag, path.clone(), seen, scope, move |_| {
-                // Both are read: while only one of them is new, they do not fit, and the next change brings the other.
+            let current = files::read(flag, path)?;
+            files::watch(flag, path.clone(), current, scope, move |_| {
+                // Read both files. While only one is new they do not match, and the next event brings the other.
                 let read = read(&certificate, &key).map_err(|error| format!("{error:#}"))?;
                 server.configure_certificate(&read).map_err(|error| error.to_string())
             })?;

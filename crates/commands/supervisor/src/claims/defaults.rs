@@ -33,10 +33,10 @@ impl Default for Defaults {
 }
 
 impl Defaults {
-    /// Finds free values for a new cluster in `folder`. Without a node, CIDRs cannot conflict.
-    pub async fn find(folder: &ClusterFolder, node: bool) -> Result<Self> {
+    /// Finds free values for a new cluster in `data_dir`. Without a node, CIDRs cannot conflict.
+    pub async fn find(data_dir: &ClusterFolder, node: bool) -> Result<Self> {
         let lock = super::lock_dir(Path::new("/run")).await;
-        let peers = super::peers(folder);
+        let peers = super::peers(data_dir);
         let port_of = |listen: &str| listen.rsplit(':').next()?.parse::<u16>().ok();
         let is_free = |address: &SocketAddr| {
             let reserved = peers.iter().any(|peer| port_of(&peer.settings.listen) == Some(address.port()));
@@ -47,7 +47,7 @@ impl Defaults {
         if !node {
             return Ok(Self { listen, _lock: lock, ..Self::default() });
         }
-        let bridge = HostNames::of(&crate::instance_name(folder.root())).bridge;
+        let bridge = HostNames::of(&crate::instance_name(data_dir.root())).bridge;
         let routes = Kernel::new().context("open netlink")?.routes().await?;
         let routed = routes.into_iter().filter(|route| route.device != bridge).map(|route| route.net);
         let cidrs = peers.iter().flat_map(|peer| [&peer.settings.pod_cidr, &peer.settings.service_cidr]);

@@ -42,7 +42,7 @@ impl HostPaths {
 
     /// Returns the instances and data directories of the clusters that hold a path.
     pub fn owners(&self) -> Vec<(String, PathBuf)> {
-        let root = self.root_owner().map(|folder| (crate::instance_name(folder.root()), folder.root().to_owned()));
+        let root = self.root_owner().map(|data_dir| (crate::instance_name(data_dir.root()), data_dir.root().to_owned()));
         let mut owners: Vec<_> = self.log_claim().and_then(|claim| claim.owner).into_iter().chain(root).collect();
         owners.dedup_by(|a, b| a.1 == b.1);
         owners
@@ -51,8 +51,8 @@ impl HostPaths {
     /// Returns the cluster that the symlink points into.
     fn root_owner(&self) -> Option<ClusterFolder> {
         let target = std::fs::read_link(&self.kubelet_root).ok()?;
-        let folder = ClusterFolder::new(target.parent()?.parent()?);
-        (target.is_absolute() && kubelet_dir(&folder) == target).then_some(folder)
+        let data_dir = ClusterFolder::new(target.parent()?.parent()?);
+        (target.is_absolute() && kubelet_dir(&data_dir) == target).then_some(data_dir)
     }
 
     /// Returns whether something other than Coracle's symlink or an empty directory is there.
@@ -64,22 +64,22 @@ impl HostPaths {
         }
     }
 
-    /// Returns whether `folder`'s cluster may use the kubelet's root.
-    pub fn claim_root(&self, folder: &ClusterFolder) -> bool {
-        let target = kubelet_dir(folder);
+    /// Returns whether `data_dir`'s cluster may use the kubelet's root.
+    pub fn claim_root(&self, data_dir: &ClusterFolder) -> bool {
+        let target = kubelet_dir(data_dir);
         if is_same_file(&self.kubelet_root, &target) {
             return true;
         }
         let linked = match self.root_owner() {
-            Some(owner) if owner == *folder => return true,
+            Some(owner) if owner == *data_dir => return true,
             Some(owner) if owner.exists() || kubelet_dir(&owner).exists() => return false,
             // Its cluster was deleted or moved.
             Some(_) => std::fs::remove_file(&self.kubelet_root),
             None if self.has_foreign_root() => return false,
             // An empty directory records no owner until it is mounted over, so it goes with the logs.
             None if self.kubelet_root.is_dir() => {
-                let is_other = |data_dir: &Path| data_dir != folder.root() && ClusterFolder::new(data_dir).exists();
-                return !self.owners().iter().any(|(_, data_dir)| is_other(data_dir));
+                let is_other = |path: &Path| path != data_dir.root() && ClusterFolder::new(path).exists();
+                return !self.owners().iter().any(|(_, path)| is_other(path));
             }
             None => Ok(()),
         };
@@ -88,8 +88,8 @@ impl HostPaths {
     }
 
     /// Bind-mounts the kubelet's root over the empty directory, as a peer so that volume mounts propagate.
-    pub fn mount_root(&self, folder: &ClusterFolder) -> Result<()> {
-        let source = kubelet_dir(folder);
+    pub fn mount_root(&self, data_dir: &ClusterFolder) -> Result<()> {
+        let source = kubelet_dir(data_dir);
         if is_same_file(&self.kubelet_root, &source) {
             return Ok(());
         }
@@ -101,8 +101,8 @@ impl HostPaths {
         Ok(mount::bind(&source, &self.kubelet_root, mount::BindOptions { recursive: true, ..Default::default() })?)
     }
 
-    pub fn shared_logs(&self, folder: &ClusterFolder, instance: &str) -> LogDirs {
-        let former_pods = Some(super::private_logs(folder, instance).pods);
+    pub fn shared_logs(&self, data_dir: &ClusterFolder, instance: &str) -> LogDirs {
+        let former_pods = Some(super::private_logs(data_dir, instance).pods);
         LogDirs { former_pods, ..self.logs_of(instance) }
     }
 
@@ -124,25 +124,25 @@ impl HostPaths {
         Ok(coracle_host::fs::replace(&self.log_claim_file(), &coracle_json::to_vec(claim)?, true)?)
     }
 
-    /// Returns whether `folder`'s cluster may use the log directories.
-    pub fn claim_logs(&self, folder: &ClusterFolder, instance: &str) -> bool {
+    /// Returns whether `data_dir`'s cluster may use the log directories.
+    pub fn claim_logs(&self, data_dir: &ClusterFolder, instance: &str) -> bool {
         let logs = self.logs_of(instance);
         let found = self.log_claim().unwrap_or_default();
         match &found.owner {
             Some((owner, _)) if owner == instance => {}
-            Some((_, data_dir)) if ClusterFolder::new(data_dir).exists() => return false,
+            Some((_, path)) if ClusterFolder::new(path).exists() => return false,
             _ if logs.has_foreign_logs() => return false,
             // A kubelet without pods, whose garbage collector would delete our logs.
             _ if logs.pods.exists()
                 && self.has_foreign_root()
-                && !is_same_file(&self.kubelet_root, &kubelet_dir(folder)) =>
+                && !is_same_file(&self.kubelet_root, &kubelet_dir(data_dir)) =>
             {
                 return false;
             }
             _ => {}
         }
         let created = [found.created[0] || !logs.pods.exists(), found.created[1] || !logs.containers.exists()];
-        let claim = LogClaim { owner: Some((instance.to_owned(), folder.root().to_owned())), created };
+        let claim = LogClaim { owner: Some((instance.to_owned(), data_dir.root().to_owned())), created };
         if claim == found {
             return true;
         }
@@ -156,9 +156,9 @@ impl HostPaths {
     }
 
     /// Returns what could not be removed.
-    pub fn release(&self, folder: Option<&ClusterFolder>, instance: &str, logs: Logs) -> Vec<String> {
+    pub fn release(&self, data_dir: Option<&ClusterFolder>, instance: &str, logs: Logs) -> Vec<String> {
         let mut errors: Vec<anyhow::Error> =
-            folder.and_then(|folder| self.release_root(folder).err()).into_iter().collect();
+            data_dir.and_then(|data_dir| self.release_root(data_dir).err()).into_iter().collect();
         if logs == Logs::Remove {
             errors.extend(self.logs_of(instance).remove_where(|_| true).into_iter().map(Into::into));
         }
@@ -166,11 +166,11 @@ impl HostPaths {
         errors.iter().map(|error| format!("{error:#}")).collect()
     }
 
-    fn release_root(&self, folder: &ClusterFolder) -> Result<()> {
-        let leads_here = is_same_file(&self.kubelet_root, &kubelet_dir(folder));
+    fn release_root(&self, data_dir: &ClusterFolder) -> Result<()> {
+        let leads_here = is_same_file(&self.kubelet_root, &kubelet_dir(data_dir));
         match self.root_owner() {
-            Some(owner) if owner == *folder || leads_here => coracle_host::fs::remove_all(&self.kubelet_root)?,
-            None if leads_here && !self.kubelet_root.is_symlink() && !kubelet_dir(folder).is_symlink() => {
+            Some(owner) if owner == *data_dir || leads_here => coracle_host::fs::remove_all(&self.kubelet_root)?,
+            None if leads_here && !self.kubelet_root.is_symlink() && !kubelet_dir(data_dir).is_symlink() => {
                 mount::umount_detach(&self.kubelet_root)?;
             }
             _ => {}
@@ -213,10 +213,10 @@ mod tests {
     }
 
     fn cluster(root: &Path, name: &str) -> ClusterFolder {
-        let folder = ClusterFolder::new(&root.join(name));
-        std::fs::create_dir(folder.root()).expect("directory");
-        std::fs::write(folder.settings(), "").expect("write");
-        folder
+        let data_dir = ClusterFolder::new(&root.join(name));
+        std::fs::create_dir(data_dir.root()).expect("directory");
+        std::fs::write(data_dir.settings(), "").expect("write");
+        data_dir
     }
 
     #[test]
@@ -224,7 +224,7 @@ mod tests {
         let root = tempfile::tempdir().expect("directory");
         let host = host(root.path());
         let [first, second, third] = ["first", "second", "third"].map(|name| cluster(root.path(), name));
-        let claim = |folder, instance| (host.claim_root(folder), host.claim_logs(folder, instance));
+        let claim = |data_dir, instance| (host.claim_root(data_dir), host.claim_logs(data_dir, instance));
         assert_eq!([claim(&first, "1"), claim(&second, "2")], [(true, true), (false, false)]);
         assert!(host.release(Some(&second), "2", Logs::Remove).is_empty());
         assert_eq!([claim(&second, "2"), claim(&first, "1")], [(false, false), (true, true)]);
@@ -241,13 +241,13 @@ mod tests {
     #[test]
     fn paths_of_another_kubelet_are_left_alone() {
         let root = tempfile::tempdir().expect("directory");
-        let (host, folder) = (host(root.path()), cluster(root.path(), "data"));
+        let (host, data_dir) = (host(root.path()), cluster(root.path(), "data"));
         let foreign = [host.kubelet_root.join("pki"), host.log_root.join("pods")];
         for dir in &foreign {
             std::fs::create_dir_all(dir).expect("directory");
         }
-        assert!(!host.claim_root(&folder) && !host.claim_logs(&folder, "1"));
-        assert!(host.release(Some(&folder), "1", Logs::Remove).is_empty());
+        assert!(!host.claim_root(&data_dir) && !host.claim_logs(&data_dir, "1"));
+        assert!(host.release(Some(&data_dir), "1", Logs::Remove).is_empty());
         assert!(foreign.iter().all(|dir| dir.exists()));
     }
 }

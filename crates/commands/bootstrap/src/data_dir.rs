@@ -1,4 +1,4 @@
-//! The folder of a cluster.
+//! Layout and lock of a cluster's data directory.
 
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io::{Read as _, Seek as _, Write as _};
@@ -6,50 +6,52 @@ use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use crate::before::Before;
-use crate::files::{failed, make_folder};
+use crate::snapshot::DirSnapshot;
+use crate::files::{failed, create_dir};
 use crate::{Error, Result};
 
-/// How long a process that has been killed may take to be gone.
-const ENDING_WAIT_MAX: Duration = Duration::from_secs(10);
-const ENDING_LOOK_EVERY: Duration = Duration::from_millis(20);
+/// How long to wait for a killed process to release the lock.
+const EXIT_WAIT_MAX: Duration = Duration::from_secs(10);
+const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// `PF_EXITING` of the kernel's `include/linux/sched.h`.
 const FLAG_EXITING: u64 = 0x4;
-/// SIGKILL, as a bit of a set of signals.
-const KILLED: u64 = 1 << 8;
+/// SIGKILL's bit in a signal mask.
+const SIGKILL_MASK: u64 = 1 << 8;
 
 const SETTINGS: &str = "cluster.json";
 
-/// Whether a process has been killed and is only being torn down.
-fn is_ending(pid: &str) -> bool {
+/// Returns whether a process is exiting or has a pending SIGKILL.
+fn is_exiting(pid: &str) -> bool {
     let read = |file: &str| std::fs::read_to_string(Path::new("/proc").join(pid).join(file)).unwrap_or_default();
     let (stat, status) = (read("stat"), read("status"));
-    // The name may hold anything, also parentheses: what follows the last one is fields.
+    // The command name may contain parentheses, so the fields start after the last one.
     let mut fields = stat.rsplit(')').next().unwrap_or_default().split_whitespace();
     let state = fields.next().unwrap_or("X");
     let flags: u64 = fields.nth(5).and_then(|field| field.parse().ok()).unwrap_or_default();
     let pending = |line: &str| {
         let set = line.strip_prefix("SigPnd:").or_else(|| line.strip_prefix("ShdPnd:"));
-        set.and_then(|set| u64::from_str_radix(set.trim(), 16).ok()).is_some_and(|set| set & KILLED != 0)
+        set.and_then(|set| u64::from_str_radix(set.trim(), 16).ok()).is_some_and(|set| set & SIGKILL_MASK != 0)
     };
     matches!(state, "Z" | "X") || flags & FLAG_EXITING != 0 || status.lines().any(pending)
 }
 
-/// Names of everything a cluster keeps.
+/// A cluster's data directory and the paths in it.
 #[derive(Debug, Clone, PartialEq, Eq)]
+// RENAME: DataDir
 pub struct ClusterFolder(PathBuf);
 
-/// Held by the one process that runs the cluster; ends with the process.
+/// Exclusive lock on a data directory. It is released when dropped or when the process exits.
 #[derive(Debug)]
+// RENAME: DataDirLock
 pub struct FolderLock {
     _file: File,
-    before: Before,
+    snapshot: DirSnapshot,
 }
 
 impl FolderLock {
-    /// After a start that failed: leaves the folder as it was, unless there is a cluster in it that has kept data.
+    /// Restores the directory after a failed start, unless its cluster has stored data.
     pub fn undo_first_start(self) -> Result<()> {
-        self.before.restore()
+        self.snapshot.restore()
     }
 }
 
@@ -59,7 +61,7 @@ impl ClusterFolder {
         Self(root.to_owned())
     }
 
-    /// `/var/lib/coracle` for root, else a folder of the user's own.
+    /// Returns `/var/lib/coracle` for root, and `~/.local/share/coracle` for other users.
     #[must_use]
     pub fn default_path(is_root: bool) -> PathBuf {
         if is_root {
@@ -95,7 +97,7 @@ impl ClusterFolder {
         self.0.join("node")
     }
 
-    /// Volumes of claims: what the users of the cluster keep.
+    /// Directories of provisioned PVs, which hold user data.
     #[must_use]
     pub fn volumes(&self) -> PathBuf {
         self.0.join("volumes")
@@ -107,7 +109,7 @@ impl ClusterFolder {
         self.0.join("host.json")
     }
 
-    /// Static pods.
+    /// Static pod manifests.
     #[must_use]
     pub fn manifests(&self) -> PathBuf {
         self.0.join("manifests")
@@ -128,7 +130,7 @@ impl ClusterFolder {
         self.settings().exists()
     }
 
-    /// What of a cluster is there, the settings last.
+    /// Returns the cluster's entries that exist, the settings last.
     #[must_use]
     pub fn entries(&self) -> Vec<PathBuf> {
         let names = [
@@ -144,35 +146,35 @@ impl ClusterFolder {
             "lock",
         ];
         let found = std::fs::read_dir(&self.0).into_iter().flatten().flatten();
-        let cut_off = found.map(|entry| entry.path()).filter(|path| {
-            crate::files::written_as(path).is_some_and(|name| names.contains(&name) || name == SETTINGS)
+        let interrupted_writes = found.map(|entry| entry.path()).filter(|path| {
+            crate::files::temporary_file_target(path).is_some_and(|name| names.contains(&name) || name == SETTINGS)
         });
         let all = names.iter().map(|name| self.0.join(name)).filter(|path| path.exists());
-        all.chain(cut_off).chain(Some(self.settings()).filter(|path| path.exists())).collect()
+        all.chain(interrupted_writes).chain(Some(self.settings()).filter(|path| path.exists())).collect()
     }
 
-    /// Makes the folder when it is missing, and takes it for this process.
+    /// Creates the directory if needed and locks it. Fails if another process holds the lock.
     pub fn lock(&self) -> Result<FolderLock> {
         if let Some(file) = self.0.ancestors().find(|path| path.exists()).filter(|path| !path.is_dir()) {
-            return Err(Error::NotAFolder(file.to_owned()));
+            return Err(Error::NotADirectory(file.to_owned()));
         }
-        let before = Before::of(self);
+        let snapshot = DirSnapshot::of(self);
         let path = self.0.join("lock");
         let mut file = self.open_lock(&path)?;
-        let end = Instant::now() + ENDING_WAIT_MAX;
+        let deadline = Instant::now() + EXIT_WAIT_MAX;
         loop {
             match file.try_lock() {
-                Ok(()) if is_at(&file, &path) => break,
-                // Who held it has removed the cluster with it.
+                Ok(()) if is_same_file(&file, &path) => break,
+                // The previous holder deleted the lock file along with the cluster.
                 Ok(()) => file = self.open_lock(&path)?,
                 Err(TryLockError::WouldBlock) => {
                     let mut pid = String::new();
                     let _ = file.rewind().and_then(|()| file.read_to_string(&mut pid));
                     let pid = pid.trim().to_owned();
-                    if !is_ending(&pid) || Instant::now() > end {
+                    if !is_exiting(&pid) || Instant::now() > deadline {
                         return Err(Error::InUse { path: self.0.clone(), pid });
                     }
-                    std::thread::sleep(ENDING_LOOK_EVERY);
+                    std::thread::sleep(EXIT_POLL_INTERVAL);
                 }
                 Err(TryLockError::Error(error)) => return Err(failed("lock", &path)(error)),
             }
@@ -183,7 +185,7 @@ impl ClusterFolder {
             .and_then(|()| write!(file, "{}", std::process::id()))
             .and_then(|()| file.flush());
         written.map_err(failed("write", &path))?;
-        Ok(FolderLock { _file: file, before })
+        Ok(FolderLock { _file: file, snapshot })
     }
 
     /// Returns the ID of the process that holds the lock, without taking it.
@@ -194,21 +196,21 @@ impl ClusterFolder {
         // The file outlives its holder, whose ID may have been reused.
         let mut descriptors = std::fs::read_dir(format!("/proc/{pid}/fd")).ok()?.flatten();
         let lock = File::open(&path).ok()?;
-        descriptors.any(|descriptor| is_at(&lock, &descriptor.path())).then_some(pid)
+        descriptors.any(|descriptor| is_same_file(&lock, &descriptor.path())).then_some(pid)
     }
 
     fn open_lock(&self, path: &Path) -> Result<File> {
-        make_folder(&self.0)?;
+        create_dir(&self.0)?;
         let mut options = OpenOptions::new();
         let options = options.read(true).write(true).create(true).truncate(false).mode(0o600);
         options.open(path).map_err(failed("open", path))
     }
 }
 
-/// Whether the open file is still the one of that name.
-fn is_at(file: &File, path: &Path) -> bool {
-    let number = |metadata: std::io::Result<std::fs::Metadata>| metadata.map(|found| (found.dev(), found.ino())).ok();
-    number(file.metadata()) == number(std::fs::metadata(path))
+/// Returns whether `path` still refers to the open file.
+fn is_same_file(file: &File, path: &Path) -> bool {
+    let identity = |metadata: std::io::Result<std::fs::Metadata>| metadata.map(|found| (found.dev(), found.ino())).ok();
+    identity(file.metadata()) == identity(std::fs::metadata(path))
 }
 
 #[cfg(test)]
@@ -216,14 +218,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn writes_that_were_cut_off_are_of_the_cluster() {
-        let temporary = tempfile::tempdir().expect("folder");
-        let folder = ClusterFolder::new(temporary.path());
+    fn entries_include_interrupted_writes() {
+        let temporary = tempfile::tempdir().expect("directory");
+        let data_dir = ClusterFolder::new(temporary.path());
         for name in ["cluster.json", ".cluster.json.12.new", ".admin.kubeconfig.7.new", ".mine.12.new", ".x", "mine"] {
             std::fs::write(temporary.path().join(name), "").expect("written");
         }
-        let mut entries = folder.entries();
-        assert_eq!(entries.pop(), Some(folder.settings()), "the settings last");
+        let mut entries = data_dir.entries();
+        assert_eq!(entries.pop(), Some(data_dir.settings()), "the settings last");
         entries.sort();
         assert_eq!(
             entries,
@@ -232,14 +234,14 @@ mod tests {
     }
 
     #[test]
-    fn who_has_been_killed_is_ending() {
-        assert!(!is_ending(&std::process::id().to_string()));
+    fn detects_killed_processes() {
+        assert!(!is_exiting(&std::process::id().to_string()));
         let mut child = std::process::Command::new("sleep").arg("100").spawn().expect("run");
         let pid = child.id().to_string();
-        assert!(!is_ending(&pid));
+        assert!(!is_exiting(&pid));
         child.kill().expect("killed");
-        assert!(is_ending(&pid), "until somebody waits for it");
+        assert!(is_exiting(&pid), "also before it is reaped");
         child.wait().expect("waited");
-        assert!(is_ending(&pid));
+        assert!(is_exiting(&pid));
     }
 }

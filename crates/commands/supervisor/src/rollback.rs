@@ -1,4 +1,4 @@
-//! What the host was like before a start, so that one that does not succeed can be undone.
+//! Rolls back the host network after a failed start.
 
 use std::sync::Arc;
 
@@ -10,16 +10,16 @@ use crate::cluster::Config;
 use crate::names::HostNames;
 use crate::node::{network_config, proxy_config};
 
-/// The host's network before a start.
+/// State of the host network before a start.
 #[expect(clippy::large_enum_variant, reason = "there is one")]
-pub(crate) enum Beginning {
-    /// Nothing of the cluster was there.
+pub(crate) enum NetworkRollback {
+    /// The cluster had no network on the host.
     Fresh { host: Arc<Kernel>, network: coracle_network::Config, proxy: coracle_proxy::Config, names: HostNames },
-    /// Pods may be running with what is there, or no pods run here at all.
+    /// Running pods may use the network, or the cluster has no node.
     Used,
 }
 
-impl Beginning {
+impl NetworkRollback {
     pub(crate) async fn of(config: &Config, names: &Names) -> Result<Self> {
         if !config.node {
             return Ok(Self::Used);
@@ -32,17 +32,17 @@ impl Beginning {
         Ok(Self::Fresh { host, network: network_config(names), proxy, names: names.host.clone() })
     }
 
-    /// Removes the network of a start that failed, unless it has got as far as to run pods.
+    /// Removes the network that a failed start created, unless pods are attached to it.
     pub(crate) async fn undo(self) {
         let Self::Fresh { host, network, proxy, names } = self else { return };
         if !host.bridge_ports(&network.bridge).await.is_ok_and(|ports| ports.is_empty()) {
             return;
         }
         if let Err(error) = coracle_proxy::reset(&proxy, &*host).await {
-            tracing::warn!(%error, "the service rules of a failed start are left");
+            tracing::warn!(%error, "failed to remove the Service rules after a failed start");
         }
         for left in coracle_network::reset(&network, &*host).await {
-            tracing::warn!(what = left.what, why = left.why, "a failed start leaves something on the host");
+            tracing::warn!(what = left.what, why = left.why, "failed to remove a host resource after a failed start");
         }
         if let Err(error) = crate::dns::remove(&names) {
             tracing::warn!(%error, "failed to stop the DNS server after a failed start");
