@@ -77,7 +77,10 @@ async fn reset_without_settings(data_dir: &ClusterFolder, options: &Options) -> 
     }
     let description = format!("what is left of the cluster in {}", data_dir.root().display());
     if trace.is_some_and(|trace| trace.is_running()) {
-        bail!("the cluster of {} is still running, though its settings are gone: stop it first", data_dir.root().display());
+        bail!(
+            "the cluster of {} is still running, though its settings are gone: stop it first",
+            data_dir.root().display()
+        );
     }
     if !options.yes && !confirm(&description)? {
         println!("Nothing was changed.");

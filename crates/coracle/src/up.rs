@@ -162,7 +162,11 @@ pub async fn run(options: Options) -> Result<ExitCode> {
     }
     let kubeconfig_path = crate::kubeconfigs::write(&started, &kubeconfigs, &data_dir);
     crate::service::notify_ready();
-    say!("Ready after {} ms. The context `coracle` is in {}.", started_at.elapsed().as_millis(), kubeconfig_path.display());
+    say!(
+        "Ready after {} ms. The context `coracle` is in {}.",
+        started_at.elapsed().as_millis(),
+        kubeconfig_path.display()
+    );
     say!();
     if !options.kubeconfigs.is_found_by_kubectl(&kubeconfig_path) {
         say!("  export KUBECONFIG={}", shell_word(&kubeconfig_path.to_string_lossy()));
@@ -263,7 +267,8 @@ fn api(options: &Options) -> Result<ApiOptions> {
 }
 
 fn flags() -> Vec<(String, String)> {
-    let arguments: Vec<String> = std::env::args_os().skip(2).map(|argument| argument.to_string_lossy().into_owned()).collect();
+    let arguments: Vec<String> =
+        std::env::args_os().skip(2).map(|argument| argument.to_string_lossy().into_owned()).collect();
     crate::upstream_flags::given(&arguments)
 }
 

@@ -20,7 +20,10 @@ fn what_is_no_folder_and_no_kubeconfig() {
     let file = folder.path("file");
     std::fs::write(&file, "precious").expect("write");
     let text = refused(&folder, &file);
-    assert_eq!(text, format!("coracle: data directory {} is a file: pass a directory with --data-dir\n", file.display()));
+    assert_eq!(
+        text,
+        format!("coracle: data directory {} is a file: pass a directory with --data-dir\n", file.display())
+    );
     std::fs::write(folder.path("kubeconfig"), "}garbage{").expect("write");
     let data = folder.path("data");
     let text = refused(&folder, &data);
@@ -210,7 +213,9 @@ fn a_copied_folder_is_another_cluster() {
     };
     let told = |data: &Path| {
         let data = data.display();
-        format!("Removed the cluster in {data}.\nThe directory was kept, as it holds something that is not Coracle's.\n")
+        format!(
+            "Removed the cluster in {data}.\nThe directory was kept, as it holds something that is not Coracle's.\n"
+        )
     };
     assert_eq!(reset(&copy), told(&copy));
     let context = std::fs::read_to_string(folder.path("kubeconfig")).expect("read");

@@ -4,7 +4,7 @@ use base64::Engine as _;
 use coracle_pki::{Authority, Issued, LeafParams, TokenKey, certificate_info, key_fits};
 use jiff::{SignedDuration, Timestamp};
 
-use crate::files::{failed, create_dir, read, write};
+use crate::files::{create_dir, failed, read, write};
 use crate::{ClusterFolder, Error, Result};
 
 const CA_VALIDITY: SignedDuration = SignedDuration::from_hours(24 * 3650);
@@ -88,7 +88,14 @@ pub fn is_renewal_due(leaf: &Issued, now: Timestamp) -> bool {
 }
 
 fn client(common_name: &str) -> LeafParams<'_> {
-    LeafParams { common_name, organizations: &[], alt_names: &[], client: true, server: false, valid_for: LEAF_VALIDITY }
+    LeafParams {
+        common_name,
+        organizations: &[],
+        alt_names: &[],
+        client: true,
+        server: false,
+        valid_for: LEAF_VALIDITY,
+    }
 }
 
 fn authority(data_dir: &ClusterFolder, now: Timestamp) -> Result<(Authority, Issued)> {
@@ -125,8 +132,10 @@ pub(crate) const RESTORE_HINT: &str = "put it back from a copy, or remove the cl
 
 /// Loads the cluster CA. Errors name the damaged file.
 fn load_authority(data_dir: &ClusterFolder, issued: &Issued) -> Result<Authority> {
-    let damaged =
-        |file: &str, reason: String| Error::Damaged { path: data_dir.pki(file), reason: format!("{reason}: {RESTORE_HINT}") };
+    let damaged = |file: &str, reason: String| Error::Damaged {
+        path: data_dir.pki(file),
+        reason: format!("{reason}: {RESTORE_HINT}"),
+    };
     if let Err(error) = certificate_info(&issued.cert_pem) {
         return Err(damaged("ca.crt", error.to_string()));
     }
@@ -135,7 +144,8 @@ fn load_authority(data_dir: &ClusterFolder, issued: &Issued) -> Result<Authority
         Ok(false) => return Err(damaged("ca.key", "it is not the key of ca.crt".to_owned())),
         Ok(true) => {}
     }
-    Authority::load(&issued.cert_pem, &issued.key_pem).map_err(|_| damaged("ca.crt", "it is not a CA certificate".to_owned()))
+    Authority::load(&issued.cert_pem, &issued.key_pem)
+        .map_err(|_| damaged("ca.crt", "it is not a CA certificate".to_owned()))
 }
 
 fn service_account_key(data_dir: &ClusterFolder) -> Result<String> {
@@ -147,8 +157,9 @@ fn service_account_key(data_dir: &ClusterFolder) -> Result<String> {
         return Ok(pem);
     }
     if data_dir.store().exists() {
-        let reason =
-            format!("the cluster has data, but the key that signs its service accounts' tokens is gone: {RESTORE_HINT}");
+        let reason = format!(
+            "the cluster has data, but the key that signs its service accounts' tokens is gone: {RESTORE_HINT}"
+        );
         return Err(Error::Damaged { path, reason });
     }
     let pem = TokenKey::generate_pem()?;

@@ -6,8 +6,8 @@ use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use crate::files::{create_dir, failed};
 use crate::snapshot::DirSnapshot;
-use crate::files::{failed, create_dir};
 use crate::{Error, Result};
 
 /// How long to wait for a killed process to release the lock.

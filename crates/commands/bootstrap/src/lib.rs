@@ -5,21 +5,21 @@
 //! no component.
 
 mod backup;
-mod snapshot;
 pub mod control;
 mod credentials;
+mod data_dir;
 mod error;
 mod files;
-mod data_dir;
 mod kubeconfig;
 mod renewal;
 mod settings;
+mod snapshot;
 mod user;
 
 pub use backup::copy_settings;
 pub use credentials::{Credentials, is_renewal_due, prepare, prepare_admin};
-pub use error::{Error, Result};
 pub use data_dir::{ClusterFolder, FolderLock};
+pub use error::{Error, Result};
 pub use kubeconfig::{
     Access, KubeconfigTarget, Remembered, check_kubeconfig, data_dir_of, merge_kubeconfig, merge_kubeconfig_into,
     remember_kubeconfig, remembered_kubeconfigs, remove_from_kubeconfig,

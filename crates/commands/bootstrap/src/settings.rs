@@ -75,7 +75,8 @@ pub fn settle(data_dir: &ClusterFolder, requested: &Asked<'_>, fresh: ClusterSet
 #[must_use]
 pub fn is_copy(data_dir: &ClusterFolder, settings: &ClusterSettings) -> bool {
     let origin = ClusterFolder::new(&settings.root);
-    let file = |data_dir: &ClusterFolder| std::fs::metadata(data_dir.settings()).map(|file| (file.dev(), file.ino())).ok();
+    let file =
+        |data_dir: &ClusterFolder| std::fs::metadata(data_dir.settings()).map(|file| (file.dev(), file.ino())).ok();
     let belongs_to_origin = || {
         !settings.root.as_os_str().is_empty()
             && file(&origin) != file(data_dir)
@@ -129,8 +130,10 @@ fn parse(path: &Path, text: &str) -> Result<ClusterSettings> {
     struct Version {
         format_version: u32,
     }
-    let damaged =
-        |error: coracle_json::Error| Error::Damaged { path: path.to_owned(), reason: format!("{error}: {RESTORE_HINT}") };
+    let damaged = |error: coracle_json::Error| Error::Damaged {
+        path: path.to_owned(),
+        reason: format!("{error}: {RESTORE_HINT}"),
+    };
     let Version { format_version: found } = coracle_json::from_str(text).map_err(damaged)?;
     if found > FORMAT_VERSION {
         let path = path.parent().unwrap_or(path).to_owned();

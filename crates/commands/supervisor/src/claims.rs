@@ -103,7 +103,8 @@ impl Claims {
             return Ok(());
         }
         let _lock = host.lock().await;
-        host.mount_root(data_dir).with_context(|| format!("mount the kubelet's root at {}", host.kubelet_root.display()))
+        host.mount_root(data_dir)
+            .with_context(|| format!("mount the kubelet's root at {}", host.kubelet_root.display()))
     }
 }
 

@@ -18,12 +18,12 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::api_options::ApiOptions;
-use crate::rollback::NetworkRollback;
 use crate::claims::{Claims, Logs};
 use crate::control_plane::{ControlPlane, listen};
 use crate::host_address::HostAddresses;
 use crate::node::{Node, NodeHost};
 use crate::refresh::{Refresher, prepare_credentials};
+use crate::rollback::NetworkRollback;
 use crate::{Names, NodeOptions, control};
 
 /// Components that take longer to stop are abandoned until the process exits.

@@ -67,7 +67,8 @@ impl Kubelets {
     }
 
     async fn dial(&self, node: &NodeTarget) -> Result<Box<dyn ByteStream>> {
-        let mut last_error = Error::other(format!("no preferred addresses found; known addresses: {:?}", node.addresses));
+        let mut last_error =
+            Error::other(format!("no preferred addresses found; known addresses: {:?}", node.addresses));
         for address in &node.addresses {
             match TcpStream::connect((*address, node.kubelet_port)).await {
                 Ok(stream) => {
@@ -140,7 +141,8 @@ mod tests {
             let acceptor = tokio_rustls::TlsAcceptor::from(Arc::new(tls));
             while let Ok((stream, _)) = listener.accept().await {
                 let Ok(mut stream) = acceptor.accept(stream).await else { continue };
-                let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first).cloned().expect("shown");
+                let certificate =
+                    stream.get_ref().1.peer_certificates().and_then(<[_]>::first).cloned().expect("shown");
                 let name = CertificateInfo::from_der(&certificate).expect("certificate").common_name;
                 stream.write_all(name.as_bytes()).await.expect("write");
                 stream.shutdown().await.expect("end");

@@ -8,7 +8,6 @@
 mod account_options;
 mod admission_options;
 mod api_options;
-mod rollback;
 mod claims;
 mod cluster;
 mod control;
@@ -30,6 +29,7 @@ mod refresh_tests;
 #[cfg(test)]
 mod reload_tests;
 mod reset;
+mod rollback;
 mod tls_options;
 mod traces;
 

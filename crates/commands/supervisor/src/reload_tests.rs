@@ -180,7 +180,10 @@ async fn reloads_encryption_config_and_ignores_an_invalid_one() {
     assert!(on_disk(plane.dir.path(), "k8s:enc:secretbox:v1:new:"));
     let unchanged = admin.call(http::Method::PUT, &path, "application/json", updated.to_string().into_bytes()).await;
     let unchanged: Value = coracle_json::from_slice(&unchanged.expect("written")).expect("JSON");
-    assert_eq!(unchanged["metadata"]["resourceVersion"], updated["metadata"]["resourceVersion"], "a second no-op update writes nothing");
+    assert_eq!(
+        unchanged["metadata"]["resourceVersion"], updated["metadata"]["resourceVersion"],
+        "a second no-op update writes nothing"
+    );
     plane.replace("encryption", "{kind: Nonsense}");
     wait_until("the failure", async || plane.metrics().await.contains(&format!("{reloads}{{status=\"failure\"}} 1")))
         .await;

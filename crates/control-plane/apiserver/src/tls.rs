@@ -227,7 +227,8 @@ impl ResolvesServerCert for CertificateResolver {
 impl Certificates {
     fn for_name(&self, name: &str) -> Option<Arc<CertifiedKey>> {
         let wildcard = name.split_once('.').map(|(_, rest)| format!("*.{rest}")).unwrap_or_default();
-        let find = |requested: &str| self.named.iter().find(|(names, _)| names.iter().any(|candidate| candidate == requested));
+        let find =
+            |requested: &str| self.named.iter().find(|(names, _)| names.iter().any(|candidate| candidate == requested));
         find(name).or_else(|| find(&wildcard)).map(|(_, key)| key.get())
     }
 }

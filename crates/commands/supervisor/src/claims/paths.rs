@@ -42,7 +42,8 @@ impl HostPaths {
 
     /// Returns the instances and data directories of the clusters that hold a path.
     pub fn owners(&self) -> Vec<(String, PathBuf)> {
-        let root = self.root_owner().map(|data_dir| (crate::instance_name(data_dir.root()), data_dir.root().to_owned()));
+        let root =
+            self.root_owner().map(|data_dir| (crate::instance_name(data_dir.root()), data_dir.root().to_owned()));
         let mut owners: Vec<_> = self.log_claim().and_then(|claim| claim.owner).into_iter().chain(root).collect();
         owners.dedup_by(|a, b| a.1 == b.1);
         owners

@@ -84,7 +84,9 @@ pub(super) fn client_config(to: &Destination, dialers: &Dialers, h2: bool) -> Re
     let front_proxy = dialers.front_proxy.as_ref().map(|current| current.borrow().clone());
     let identity = match (&to.identity, &front_proxy) {
         (Identity::Client(certificate), _) => Some((certificate.chain_pem.as_slice(), certificate.key_pem.as_slice())),
-        (Identity::FrontProxy, Some(certificate)) => Some((certificate.certificate_pem.as_bytes(), certificate.key_pem.as_bytes())),
+        (Identity::FrontProxy, Some(certificate)) => {
+            Some((certificate.certificate_pem.as_bytes(), certificate.key_pem.as_bytes()))
+        }
         _ => None,
     };
     let mut config = match identity {
