@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use clap::Args;
-use coracle_supervisor::{AccountOptions, ApiOptions, AuditWebhookOptions, OidcOptions};
+use coracle_supervisor::{ApiOptions, AuditWebhookOptions, OidcOptions, ServiceAccountOptions};
 
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "API server")]
@@ -196,7 +196,7 @@ impl ApiFlags {
             token_auth_file: file(own.token_auth_file)?,
             anonymous_auth: own.anonymous_auth,
             api_audiences: own.api_audiences,
-            accounts: AccountOptions {
+            accounts: ServiceAccountOptions {
                 key_files: own
                     .accounts
                     .service_account_key_file

@@ -6,7 +6,7 @@ use std::process::ExitCode;
 
 use anyhow::{Result, bail};
 use clap::Args;
-use coracle_bootstrap::ClusterFolder;
+use coracle_bootstrap::DataDir;
 use coracle_doctor::{Check, Finding, Port, PortUse, Protocol, Request, Severity};
 use coracle_supervisor::ProxyAddresses;
 
@@ -31,8 +31,8 @@ pub struct Options {
 
 /// Prints all findings; fails if one of them is an error.
 pub async fn run(options: Options) -> Result<ExitCode> {
-    let default = || ClusterFolder::default_path(coracle_supervisor::is_root());
-    let data_dir = ClusterFolder::new(&crate::up::absolute(&options.data_dir.clone().unwrap_or_else(default))?);
+    let default = || DataDir::default_path(coracle_supervisor::is_root());
+    let data_dir = DataDir::new(&crate::up::absolute(&options.data_dir.clone().unwrap_or_else(default))?);
     let mut findings = coracle_doctor::examine(&Request {
         data_dir: data_dir.root(),
         node: !options.no_node,
@@ -92,8 +92,8 @@ async fn check_firewall() -> Vec<Finding> {
     }
 }
 
-fn ports(options: &Options, data_dir: &ClusterFolder) -> Vec<Port> {
-    let settings = coracle_bootstrap::kept_settings(data_dir).ok();
+fn ports(options: &Options, data_dir: &DataDir) -> Vec<Port> {
+    let settings = coracle_bootstrap::load_settings(data_dir).ok();
     let port = |protocol, address, component, severity, remedy| Port {
         protocol,
         address,

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
 use clap::Args;
-use coracle_bootstrap::{ClusterFolder, KubeconfigTarget, User};
+use coracle_bootstrap::{DataDir, KubeconfigTarget, User};
 use coracle_client::Kubeconfig;
 use coracle_supervisor::Cluster;
 
@@ -98,7 +98,7 @@ fn belongs_to(path: &Path, user: &User) -> bool {
 
 /// Writes the context to all targets and returns the file to show to the user. A failure is only reported, as the cluster
 /// works and has a kubeconfig in its data directory.
-pub fn write(cluster: &Cluster, targets: &[KubeconfigTarget], data_dir: &ClusterFolder) -> PathBuf {
+pub fn write(cluster: &Cluster, targets: &[KubeconfigTarget], data_dir: &DataDir) -> PathBuf {
     let mut written = data_dir.admin_kubeconfig();
     for target in targets {
         match cluster.write_kubeconfigs(target) {

@@ -73,7 +73,7 @@ enum Command {
 
 fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args_os().map(|argument| argument.to_string_lossy().into_owned()).collect();
-    if let Some(code) = coracle_runtime::personality(&arguments) {
+    if let Some(code) = coracle_runtime::run_internal_command(&arguments) {
         return ExitCode::from(u8::try_from(code & 0xff).unwrap_or(1));
     }
     if arguments.get(1).is_some_and(|command| command == coracle_supervisor::DNS_SERVER_COMMAND) {
@@ -95,7 +95,7 @@ fn main() -> ExitCode {
     };
     if let Command::Cli(_) | Command::Bench(_) | Command::Completion { .. } = arguments.command {
         // Exit quietly when the output is piped into a program such as `head`.
-        coracle_host::process::end_with_reader();
+        coracle_host::process::restore_sigpipe();
     }
     match run(arguments, &matches).map_err(service::explain_lock_error) {
         Ok(code) => code,

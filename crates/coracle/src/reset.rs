@@ -5,8 +5,8 @@ use std::process::ExitCode;
 
 use anyhow::{Context as _, Result, bail};
 use clap::Args;
-use coracle_bootstrap::ClusterFolder;
-use coracle_supervisor::Trace;
+use coracle_bootstrap::DataDir;
+use coracle_supervisor::HostCluster;
 
 #[derive(Debug, Args)]
 pub struct Options {
@@ -39,8 +39,8 @@ pub async fn run(options: Options) -> Result<ExitCode> {
         println!("Nothing was changed.");
         return Ok(ExitCode::FAILURE);
     }
-    let leftovers = match coracle_bootstrap::kept_settings(&data_dir) {
-        Err(coracle_bootstrap::Error::Damaged { .. }) => coracle_supervisor::reset_unsettled(&data_dir).await?,
+    let leftovers = match coracle_bootstrap::load_settings(&data_dir) {
+        Err(coracle_bootstrap::Error::Damaged { .. }) => coracle_supervisor::reset_without_settings(&data_dir).await?,
         _ => coracle_supervisor::reset(&data_dir).await?,
     };
     drop(lock);
@@ -51,26 +51,27 @@ pub async fn run(options: Options) -> Result<ExitCode> {
     Ok(code)
 }
 
-async fn release(data_dir: &ClusterFolder) -> Result<ExitCode> {
+async fn release(data_dir: &DataDir) -> Result<ExitCode> {
     if !coracle_supervisor::is_root() {
         bail!("stopping pods needs root");
     }
     // Read before locking, which would create a missing directory.
-    let settings = coracle_bootstrap::kept_settings(data_dir)?;
+    let settings = coracle_bootstrap::load_settings(data_dir)?;
     let _lock = data_dir.lock()?;
     let leftovers = coracle_supervisor::release(data_dir, settings).await?;
     Ok(report(&format!("the pods and networks of the cluster in {}", data_dir.root().display()), &leftovers))
 }
 
 /// Resets a data directory without settings. It and the host may still hold the rest of a cluster.
-async fn reset_without_settings(data_dir: &ClusterFolder, options: &Options) -> Result<ExitCode> {
+async fn reset_without_settings(data_dir: &DataDir, options: &Options) -> Result<ExitCode> {
     if let Err(error) = std::fs::read_dir(data_dir.root())
         && error.kind() != std::io::ErrorKind::NotFound
     {
         return Err(error).with_context(|| format!("read {}", data_dir.root().display()));
     }
     let instance = coracle_supervisor::instance_name(data_dir.root());
-    let traces = if coracle_supervisor::is_root() { coracle_supervisor::find_traces().await? } else { Vec::new() };
+    let traces =
+        if coracle_supervisor::is_root() { coracle_supervisor::find_host_clusters().await? } else { Vec::new() };
     let trace = traces.into_iter().find(|trace| trace.instance == instance);
     if trace.is_none() && data_dir.entries().is_empty() {
         bail!("there is no cluster in {}: pass its data directory with --data-dir", data_dir.root().display());
@@ -86,10 +87,10 @@ async fn reset_without_settings(data_dir: &ClusterFolder, options: &Options) -> 
         println!("Nothing was changed.");
         return Ok(ExitCode::FAILURE);
     }
-    Ok(report(&description, &coracle_supervisor::reset_unsettled(data_dir).await?))
+    Ok(report(&description, &coracle_supervisor::reset_without_settings(data_dir).await?))
 }
 
-fn describe(trace: &Trace) -> String {
+fn describe(trace: &HostCluster) -> String {
     match &trace.data_dir {
         Some(path) if trace.existing_data_dir().is_some() => format!("the cluster in {}", path.display()),
         Some(path) => format!("what is left of the cluster in {}", path.display()),
@@ -102,7 +103,7 @@ async fn reset_all(options: &Options) -> Result<ExitCode> {
         bail!("finding every cluster of this host needs root");
     }
     let (running, traces): (Vec<_>, Vec<_>) =
-        coracle_supervisor::find_traces().await?.into_iter().partition(Trace::is_running);
+        coracle_supervisor::find_host_clusters().await?.into_iter().partition(HostCluster::is_running);
     for trace in &running {
         println!("Skipped {}, which is running.", trace.instance);
     }
@@ -130,8 +131,10 @@ async fn reset_all(options: &Options) -> Result<ExitCode> {
     Ok(if all_removed { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-async fn remove(trace: &Trace) -> Result<Vec<String>> {
-    let Some(data_dir) = trace.existing_data_dir() else { return coracle_supervisor::remove_traces(trace).await };
+async fn remove(trace: &HostCluster) -> Result<Vec<String>> {
+    let Some(data_dir) = trace.existing_data_dir() else {
+        return coracle_supervisor::remove_host_resources(trace).await;
+    };
     let _lock = data_dir.lock()?;
     coracle_supervisor::reset(&data_dir).await
 }

@@ -8,8 +8,8 @@ use std::time::Instant;
 
 use anyhow::{Context as _, Result, bail};
 use clap::Args;
-use coracle_bootstrap::{Asked, ClusterFolder, ClusterSettings, FORMAT_VERSION};
-use coracle_supervisor::{ApiOptions, Cluster, Config, Defaults, Parts, ProxyAddresses, ServingOptions};
+use coracle_bootstrap::{ClusterSettings, DataDir, FORMAT_VERSION, RequestedSettings};
+use coracle_supervisor::{ApiOptions, Cluster, Components, Config, Defaults, ProxyAddresses, ServingOptions};
 use tokio::signal::unix::{SignalKind, signal};
 
 /// Makes the OOM killer prefer pods to this process. Source: kubelet `--oom-score-adj`.
@@ -87,13 +87,13 @@ pub struct Options {
 
 impl Options {
     /// Returns the data directory, with an absolute path.
-    pub fn data_dir(&self) -> Result<ClusterFolder> {
-        let default = || ClusterFolder::default_path(coracle_supervisor::is_root());
-        Ok(ClusterFolder::new(&absolute(&self.data_dir.clone().unwrap_or_else(default))?))
+    pub fn data_dir(&self) -> Result<DataDir> {
+        let default = || DataDir::default_path(coracle_supervisor::is_root());
+        Ok(DataDir::new(&absolute(&self.data_dir.clone().unwrap_or_else(default))?))
     }
 
     /// Checks that the host can run pods, if it is to.
-    pub fn preflight(&self, data_dir: &ClusterFolder) -> Result<()> {
+    pub fn preflight(&self, data_dir: &DataDir) -> Result<()> {
         if self.no_node { Ok(()) } else { crate::doctor::preflight(data_dir.root(), &self.ignore_preflight_errors) }
     }
 
@@ -104,7 +104,7 @@ impl Options {
         pids_max(self.pod_max_pids)?;
         // An existing cluster's pod CIDR is only read at the start, so assume a large one.
         self.node.options(self.pod_cidr.as_deref().unwrap_or("10.0.0.0/8"))?;
-        self.registries.settle(|name| std::env::var(name).ok())?;
+        self.registries.settle(self.data_dir()?.root(), |name| std::env::var(name).ok())?;
         api(self).map(drop)
     }
 }
@@ -119,7 +119,7 @@ pub async fn run(options: Options) -> Result<ExitCode> {
     if !options.no_node && !coracle_supervisor::is_root() {
         bail!("running pods needs root: run this as root, or with --no-node for the control plane alone");
     }
-    coracle_host::process::avoid_huge_pages();
+    coracle_host::process::disable_transparent_huge_pages();
     // Pods inherit the limit, so raise it first.
     let open_files = coracle_host::process::raise_open_files();
     if !options.no_node {
@@ -209,7 +209,7 @@ fn shell_word(text: &str) -> String {
 /// Starts the cluster. Returns `None` if it was interrupted.
 async fn start(
     options: &Options,
-    data_dir: &ClusterFolder,
+    data_dir: &DataDir,
     interrupted: impl Future<Output = ()>,
 ) -> Result<Option<Cluster>> {
     let lacks_cidr = !options.no_node && (options.pod_cidr.is_none() || options.service_cidr.is_none());
@@ -232,7 +232,7 @@ async fn start(
         settings,
         node: !options.no_node,
         resolv_conf: crate::dns::resolv_conf(&options.resolv_conf)?,
-        parts: Parts { scheduler: !options.no_scheduler, controllers: !options.no_controllers },
+        parts: Components { scheduler: !options.no_scheduler, controllers: !options.no_controllers },
         api: api(options)?,
         shim: std::env::current_exe().context("find this binary")?,
         proxy: ProxyAddresses { healthz: options.healthz_bind_address, metrics: options.metrics_bind_address },
@@ -304,7 +304,7 @@ fn check_settings(options: &Options) -> Result<()> {
     Ok(())
 }
 
-fn resolve_settings(options: &Options, data_dir: &ClusterFolder, defaults: &Defaults) -> Result<ClusterSettings> {
+fn resolve_settings(options: &Options, data_dir: &DataDir, defaults: &Defaults) -> Result<ClusterSettings> {
     check_settings(options)?;
     let text = |value: &Option<String>, fallback: &str| value.clone().unwrap_or_else(|| fallback.to_owned());
     let fresh = ClusterSettings {
@@ -318,13 +318,13 @@ fn resolve_settings(options: &Options, data_dir: &ClusterFolder, defaults: &Defa
         root: Default::default(),
         begun: false,
     };
-    let requested = Asked {
+    let requested = RequestedSettings {
         node_name: options.node_name.as_deref(),
         pod_cidr: options.pod_cidr.as_deref(),
         service_cidr: options.service_cidr.as_deref(),
         listen: options.listen.as_deref(),
     };
-    let settings = coracle_bootstrap::settle(data_dir, &requested, fresh)?;
+    let settings = coracle_bootstrap::load_or_create_settings(data_dir, &requested, fresh)?;
     check_disjoint(&settings.pod_cidr, &settings.service_cidr)?;
     Ok(settings)
 }

@@ -9,7 +9,7 @@ pub mod node;
 mod rbac;
 mod rule;
 
-pub use rbac::{Binding, ClusterRbac, Namespaces, Rbac, Rules};
+pub use rbac::{Binding, ClusterRbac, NamespacedRbac, Rbac, Rules};
 pub use rule::{PolicyRule, compact, covers, rules_of};
 
 use coracle_api_meta::{UserInfo, go_quote};
@@ -76,8 +76,7 @@ impl<'a> Attributes<'a> {
 
     /// Returns the message that follows `is forbidden:`. Source: `responsewriters.ForbiddenStatusError`.
     #[must_use]
-    // RENAME: forbidden_message
-    pub fn refusal(&self) -> String {
+    pub fn forbidden_message(&self) -> String {
         let user = go_quote(&self.user.username);
         if let Some(path) = self.path {
             return format!("User {user} cannot {} path {}", self.verb, go_quote(path));

@@ -86,19 +86,16 @@ fn volume_references<'a>(volume: &'a Value, found: &mut Vec<(&'static str, &'a s
 }
 
 /// The graph of relationships between nodes and the objects that they may read.
-// RENAME: NodeGraph
-pub trait Paths {
+pub trait NodeGraph {
     /// Returns true if the object is reachable from the node, through its pods or the objects that belong to it.
-    // RENAME: has_path
-    fn lead(&self, node: &str, resource: &str, namespace: &str, name: &str) -> bool;
+    fn has_path(&self, node: &str, resource: &str, namespace: &str, name: &str) -> bool;
 }
 
 type Decision = Result<(), String>;
 
 /// Authorizes a request from a node. The error is the reason, which may be empty.
 /// Source: `NodeAuthorizer.Authorize`.
-// RENAME: authorize
-pub fn decide(node: &str, attributes: &Attributes<'_>, graph: &dyn Paths) -> Decision {
+pub fn authorize(node: &str, attributes: &Attributes<'_>, graph: &dyn NodeGraph) -> Decision {
     let request = NodeRequest { node, attributes, graph };
     if attributes.path.is_some() {
         return no_opinion("");
@@ -149,7 +146,7 @@ fn allowed_by_static_rules(attributes: &Attributes<'_>) -> bool {
 struct NodeRequest<'a> {
     node: &'a str,
     attributes: &'a Attributes<'a>,
-    graph: &'a dyn Paths,
+    graph: &'a dyn NodeGraph,
 }
 
 impl NodeRequest<'_> {
@@ -162,7 +159,7 @@ impl NodeRequest<'_> {
         if attributes.name.is_empty() {
             return no_opinion("No Object name found");
         }
-        if self.graph.lead(self.node, attributes.resource, attributes.namespace, attributes.name) {
+        if self.graph.has_path(self.node, attributes.resource, attributes.namespace, attributes.name) {
             return Ok(());
         }
         Err(format!("no relationship found between node '{}' and this object", self.node))
@@ -320,8 +317,8 @@ mod tests {
 
     struct SingleEdge(&'static str);
 
-    impl Paths for SingleEdge {
-        fn lead(&self, node: &str, resource: &str, namespace: &str, name: &str) -> bool {
+    impl NodeGraph for SingleEdge {
+        fn has_path(&self, node: &str, resource: &str, namespace: &str, name: &str) -> bool {
             node == "a" && format!("{resource}/{namespace}/{name}") == self.0
         }
     }
@@ -340,7 +337,7 @@ mod tests {
         let authorize_as_node = |verb, resource, subresource, name, selectors| {
             let base = Attributes::resource(&user, verb, "", resource);
             let attributes = Attributes { name, subresource, namespace: "n", selectors, ..base };
-            match decide("a", &attributes, &SingleEdge("secrets/n/known")) {
+            match authorize("a", &attributes, &SingleEdge("secrets/n/known")) {
                 Ok(()) => "allowed".to_owned(),
                 Err(reason) => reason,
             }
@@ -370,7 +367,7 @@ mod tests {
         assert_eq!(authorize_as_node("list", "deployments", "", "", None), "");
         let certificates = Attributes::resource(&user, "create", "certificates.k8s.io", "podcertificaterequests");
         assert!(
-            decide("a", &certificates, &SingleEdge("")).is_err(),
+            authorize("a", &certificates, &SingleEdge("")).is_err(),
             "the feature is disabled, and no admission plugin restricts these requests"
         );
     }

@@ -12,8 +12,7 @@ use crate::{Attributes, PolicyRule, rules_of};
 pub type Rules = Arc<Vec<PolicyRule>>;
 
 /// Lookup of Roles and RoleBindings by namespace.
-// RENAME: NamespacedRbac
-pub trait Namespaces {
+pub trait NamespacedRbac {
     fn role(&self, namespace: &str, name: &str) -> Option<Rules>;
     fn bindings(&self, namespace: &str) -> Vec<Arc<Binding>>;
 }
@@ -40,8 +39,7 @@ pub struct Binding {
 impl Binding {
     /// Parses a `RoleBinding` or `ClusterRoleBinding`.
     #[must_use]
-    // RENAME: from_value
-    pub fn read(binding: &Value) -> Self {
+    pub fn from_value(binding: &Value) -> Self {
         let (role_kind, role) = (binding.str_at(&["roleRef", "kind"]), binding.str_at(&["roleRef", "name"]));
         let namespace = binding.namespace();
         let (kind, name) = if namespace.is_empty() {
@@ -84,7 +82,7 @@ impl ClusterRbac {
     pub fn new(roles: &[Value], bindings: &[Value]) -> Self {
         let roles = roles.iter().map(|role| (role.name().to_owned(), Arc::new(rules_of(role)))).collect();
         let mut rbac = Self { roles, grants: HashMap::new() };
-        for binding in bindings.iter().map(Binding::read) {
+        for binding in bindings.iter().map(Binding::from_value) {
             let found = if binding.role_kind == "ClusterRole" { rbac.roles.get(&binding.role).cloned() } else { None };
             let rules = binding.resolve(found);
             for (subject, description) in binding.subjects {
@@ -103,7 +101,7 @@ pub struct Rbac<N> {
     namespaces: N,
 }
 
-impl<N: Namespaces> Rbac<N> {
+impl<N: NamespacedRbac> Rbac<N> {
     #[must_use]
     pub fn new(cluster: Arc<ClusterRbac>, namespaces: N) -> Self {
         Self { cluster, namespaces }
@@ -149,12 +147,11 @@ impl<N: Namespaces> Rbac<N> {
     /// Returns the reason why the request is allowed, or `None` if it is not.
     #[must_use]
     pub fn allows(&self, attributes: &Attributes<'_>) -> Option<String> {
-        self.decide(attributes).ok()
+        self.authorize(attributes).ok()
     }
 
     /// Authorizes a request. `Ok` has the reason why it is allowed; `Err` lists bound roles that do not exist, if any.
-    // RENAME: authorize
-    pub fn decide(&self, attributes: &Attributes<'_>) -> Result<String, String> {
+    pub fn authorize(&self, attributes: &Attributes<'_>) -> Result<String, String> {
         let (mut allowed, mut missing) = (None, Vec::<String>::new());
         self.visit(attributes.user, attributes.namespace, |rules, origin| {
             match rules {
@@ -187,8 +184,7 @@ impl<N: Namespaces> Rbac<N> {
 
     /// Returns a message for each role that is bound to the user but does not exist.
     #[must_use]
-    // RENAME: missing_roles_for
-    pub fn missing_for(&self, user: &UserInfo, namespace: &str) -> Vec<String> {
+    pub fn missing_roles_for(&self, user: &UserInfo, namespace: &str) -> Vec<String> {
         let mut missing = Vec::new();
         self.visit(user, namespace, |rules, _| {
             missing.extend(rules.as_ref().err().cloned());
@@ -227,7 +223,7 @@ mod tests {
     /// Has one RoleBinding, in the namespace `n`.
     struct OneBinding;
 
-    impl Namespaces for OneBinding {
+    impl NamespacedRbac for OneBinding {
         fn role(&self, _: &str, _: &str) -> Option<Rules> {
             None
         }
@@ -235,7 +231,7 @@ mod tests {
         fn bindings(&self, namespace: &str) -> Vec<Arc<Binding>> {
             let binding = json!({"metadata": {"name": "b", "namespace": "n"},
                 "subjects": [{"kind": "ServiceAccount", "name": "sa"}], "roleRef": {"kind": "ClusterRole", "name": "view"}});
-            if namespace == "n" { vec![Arc::new(Binding::read(&binding))] } else { Vec::new() }
+            if namespace == "n" { vec![Arc::new(Binding::from_value(&binding))] } else { Vec::new() }
         }
     }
 
@@ -277,7 +273,7 @@ mod tests {
         let dangling = UserInfo::authenticated("late", &[]);
         let attributes = Attributes::resource(&dangling, "get", "", "pods");
         assert_eq!(
-            rbac.decide(&attributes),
+            rbac.authorize(&attributes),
             Err(r#"RBAC: clusterrole.rbac.authorization.k8s.io "gone" not found"#.to_owned())
         );
     }

@@ -69,8 +69,7 @@ impl PolicyRule {
 
     /// Formats the rule in upstream's compact form. Source: `rbac/v1/evaluation_helpers.go`, `CompactString`.
     #[must_use]
-    // RENAME: compact_string
-    pub fn shown(&self) -> String {
+    pub fn compact_string(&self) -> String {
         let list = |items: &[String]| items.iter().map(|item| json!(item).to_string()).collect::<Vec<_>>().join(" ");
         let parts = [
             ("APIGroups", &self.api_groups),

@@ -70,7 +70,7 @@ pub(crate) fn pattern(bytes: usize) -> u64 {
 /// Cost of a newly allocated string or of decoded bytes. A comprehension can retain one per item.
 pub(crate) fn allocated_bytes(value: &Val<'_>) -> u64 {
     match value {
-        Val::Str(Text::Made(_)) | Val::Bytes(_) => {
+        Val::Str(Text::Owned(_)) | Val::Bytes(_) => {
             value.size().saturating_sub(ALLOCATED_BYTES_FREE) / ALLOCATED_BYTES_PER_UNIT
         }
         _ => 0,

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use coracle_api_meta::regexp::Room;
+use coracle_api_meta::regexp::SizeBudget;
 use regex::Regex;
 
 use crate::{
@@ -303,9 +303,9 @@ impl<'e, 'a> Evaluator<'_, 'e, 'a> {
         let (_, regex) = match self.last_pattern.take().filter(|(existing, _)| existing == pattern) {
             Some(existing) => self.last_pattern.insert(existing),
             None => {
-                let budget = Room::default();
+                let budget = SizeBudget::default();
                 let regex = strings::regex(pattern, &budget);
-                self.meter.charge(cost::pattern(budget.taken()))?;
+                self.meter.charge(cost::pattern(budget.used_bytes()))?;
                 self.last_pattern.insert((pattern.to_owned(), regex?))
             }
         };
@@ -516,7 +516,7 @@ fn literal_value<'a>(literal: &Literal) -> Val<'a> {
         Literal::Int(value) => Val::Int(*value),
         Literal::Uint(value) => Val::Uint(*value),
         Literal::Double(value) => Val::Double(*value),
-        Literal::String(text) => Val::Str(Text::Made(text.clone())),
+        Literal::String(text) => Val::Str(Text::Owned(text.clone())),
         Literal::Bytes(bytes) => Val::Bytes(bytes.clone()),
     }
 }

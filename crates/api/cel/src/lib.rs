@@ -27,14 +27,14 @@ mod val;
 
 use std::{fmt, sync::Arc};
 
-use coracle_api_meta::regexp::Room;
+use coracle_api_meta::regexp::SizeBudget;
 
 pub use error::{CompileError, EvalError, Issue};
 pub use eval::Meter;
 pub use names::unescape;
 pub use text::Text;
 pub use ty::{ObjectType, Order, REQUEST_BYTES_MAX, Size, Ty};
-pub use val::{Host, Val, read_duration};
+pub use val::{Host, Val, parse_duration_format};
 
 /// Cost limit for one evaluation (`PerCallLimit`).
 pub const CALL_COST_MAX: u64 = 1_000_000;
@@ -43,8 +43,7 @@ pub const REQUEST_COST_MAX: u64 = 10_000_000;
 /// Estimated cost limit for one rule (`StaticEstimatedCostLimit`).
 pub const RULE_COST_MAX: u64 = 10_000_000;
 /// Estimated cost limit for all rules of a CRD (`StaticEstimatedCRDCostLimit`).
-// RENAME: CRD_COST_MAX
-pub const DEFINITION_COST_MAX: u64 = 100_000_000;
+pub const CRD_COST_MAX: u64 = 100_000_000;
 
 /// Resolves the type that `Name{...}` constructs.
 pub type Objects = Arc<dyn Fn(&str) -> Option<Arc<dyn ObjectType>> + Send + Sync>;
@@ -55,10 +54,9 @@ pub struct Env {
     pub variables: Vec<(String, Ty)>,
     pub objects: Option<Objects>,
     /// Enables `cel.bind(name, value, expression)`.
-    // RENAME: allow_bind
-    pub binds: bool,
+    pub allow_bind: bool,
     /// The size budget for regular expressions, shared by all clones of this environment.
-    pub patterns: Arc<Room>,
+    pub patterns: Arc<SizeBudget>,
 }
 
 impl Env {
@@ -85,19 +83,24 @@ pub struct Program {
     /// The estimated maximum cost.
     pub cost_max: u64,
     /// The environment variables that the expression refers to.
-    // RENAME: used_variables
-    pub used: Vec<String>,
+    pub used_variables: Vec<String>,
 }
 
 /// Parses and type-checks an expression.
 pub fn compile(source: &str, env: &Env) -> Result<Program, CompileError> {
     let fail = |issues| CompileError { source_text: source.to_owned(), issues };
-    let expr = parse::parse(source, env.binds).map_err(fail)?;
+    let expr = parse::parse(source, env.allow_bind).map_err(fail)?;
     let checked = check::check(env, &expr);
     if !checked.issues.is_empty() {
         return Err(fail(checked.issues));
     }
-    Ok(Program { expr, patterns: checked.patterns, ty: checked.ty, cost_max: checked.cost, used: checked.used })
+    Ok(Program {
+        expr,
+        patterns: checked.patterns,
+        ty: checked.ty,
+        cost_max: checked.cost,
+        used_variables: checked.used,
+    })
 }
 
 /// Checks only the syntax of an expression.

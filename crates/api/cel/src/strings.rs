@@ -1,6 +1,6 @@
 //! The string, regular expression and named format libraries.
 
-use coracle_api_meta::regexp::Room;
+use coracle_api_meta::regexp::SizeBudget;
 use std::sync::OnceLock;
 
 use regex::Regex;
@@ -61,7 +61,7 @@ fn replace<'a>(text: &str, from: &str, to: &str, count: usize) -> Result<Val<'a>
     bounded(text.replacen(from, to, count))
 }
 
-pub(crate) fn regex(pattern: &str, budget: &Room) -> Result<Regex> {
+pub(crate) fn regex(pattern: &str, budget: &SizeBudget) -> Result<Regex> {
     budget.compile(pattern).map_err(EvalError::other)
 }
 

@@ -5,8 +5,7 @@ use std::{fmt, ops::Deref, sync::Arc};
 #[derive(Clone)]
 pub enum Text<'a> {
     Borrowed(&'a str),
-    // RENAME: Owned
-    Made(Arc<str>),
+    Owned(Arc<str>),
 }
 
 impl Deref for Text<'_> {
@@ -15,7 +14,7 @@ impl Deref for Text<'_> {
     fn deref(&self) -> &str {
         match self {
             Self::Borrowed(text) => text,
-            Self::Made(text) => text,
+            Self::Owned(text) => text,
         }
     }
 }
@@ -34,7 +33,7 @@ impl<'a> From<&'a str> for Text<'a> {
 
 impl From<String> for Text<'_> {
     fn from(text: String) -> Self {
-        Self::Made(text.into())
+        Self::Owned(text.into())
     }
 }
 

@@ -67,8 +67,7 @@ pub(crate) type ValueIter<'v, T> = Box<dyn Iterator<Item = T> + 'v>;
 impl<'a> Val<'a> {
     /// Wraps JSON as a value of the given type.
     #[must_use]
-    // RENAME: from_json
-    pub fn of(value: &'a Value, ty: &Ty) -> Self {
+    pub fn from_json(value: &'a Value, ty: &Ty) -> Self {
         match (value, ty) {
             (Value::Null, _) => Self::Null,
             (Value::Bool(set), _) => Self::Bool(*set),
@@ -86,7 +85,7 @@ impl<'a> Val<'a> {
                 Some(timestamp) => Self::Timestamp(timestamp),
                 None => Self::Str(Text::Borrowed(text)),
             },
-            (Value::String(text), Ty::Duration) => match read_duration(text) {
+            (Value::String(text), Ty::Duration) => match parse_duration_format(text) {
                 Some(duration) => Self::Duration(duration),
                 None => Self::Str(Text::Borrowed(text)),
             },
@@ -96,7 +95,7 @@ impl<'a> Val<'a> {
     }
 
     pub(crate) fn text(text: impl Into<Arc<str>>) -> Self {
-        Self::Str(Text::Made(text.into()))
+        Self::Str(Text::Owned(text.into()))
     }
 
     pub(crate) fn list(items: Vec<Self>) -> Self {
@@ -155,7 +154,7 @@ impl<'a> Val<'a> {
     pub(crate) fn item(&self, at: usize) -> Option<Self> {
         match self {
             Self::List(items) => items.get(at).cloned(),
-            Self::Json(Value::Array(items), ty) => items.get(at).map(|value| Self::of(value, &item_type(ty))),
+            Self::Json(Value::Array(items), ty) => items.get(at).map(|value| Self::from_json(value, &item_type(ty))),
             _ => None,
         }
     }
@@ -171,7 +170,7 @@ impl<'a> Val<'a> {
             Self::List(items) => Some(Box::new(items.iter().cloned())),
             Self::Json(Value::Array(items), ty) => {
                 let item = item_type(ty);
-                Some(Box::new(items.iter().map(move |value| Self::of(value, &item))))
+                Some(Box::new(items.iter().map(move |value| Self::from_json(value, &item))))
             }
             _ => None,
         }
@@ -188,7 +187,7 @@ impl<'a> Val<'a> {
             Self::Map(entries) => Some(Box::new(entries.iter().cloned())),
             Self::Json(Value::Object(fields), ty) => {
                 let entry = move |(key, value): (&'a String, &'a Value)| {
-                    (Self::Str(Text::Borrowed(key.as_str())), Self::of(value, &field_type(ty, key)))
+                    (Self::Str(Text::Borrowed(key.as_str())), Self::from_json(value, &field_type(ty, key)))
                 };
                 Some(Box::new(fields.iter().map(entry)))
             }
@@ -206,7 +205,7 @@ impl<'a> Val<'a> {
                 let name = if matches!(ty, Ty::Map(..)) { name.to_owned() } else { names::unescape(name) };
                 // A null field of a typed object counts as absent.
                 let found = fields.get(&name).filter(|value| !(value.is_null() && matches!(ty, Ty::Object(_))));
-                found.map(|value| Self::of(value, &field_type(ty, &name)))
+                found.map(|value| Self::from_json(value, &field_type(ty, &name)))
             }
             Self::Map(entries) => {
                 let found = entries.iter().find(|(key, _)| matches!(key, Self::Str(text) if **text == *name));
@@ -445,8 +444,7 @@ const DURATION_UNITS: [(&[&str], &str, i64); 8] = [
 
 /// Parses a string of format `duration` into nanoseconds: `1h30m`, `1d`, `2 weeks`. Source: `strfmt.ParseDuration`.
 #[must_use]
-// RENAME: parse_duration_format
-pub fn read_duration(text: &str) -> Option<i64> {
+pub fn parse_duration_format(text: &str) -> Option<i64> {
     static PARTS: LazyLock<Regex> =
         LazyLock::new(|| Regex::new(r"([0-9]+)[\t\n\r\x0C ]*([A-Za-zµ]+)").expect("valid pattern"));
     if let Some(nanos) = parse_duration(text) {

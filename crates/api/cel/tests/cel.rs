@@ -27,7 +27,8 @@ fn value(source: &str, object: &Value) -> Result<Value, String> {
     let env = Env::default().with("self", Ty::Dyn);
     let program = compile(source, &env).map_err(|error| error.to_string())?;
     let mut meter = Meter::new(CALL_COST_MAX);
-    let value = program.eval(&[("self", Val::of(object, &Ty::Dyn))], &mut meter).map_err(|error| error.to_string())?;
+    let value =
+        program.eval(&[("self", Val::from_json(object, &Ty::Dyn))], &mut meter).map_err(|error| error.to_string())?;
     Ok(value.to_json().unwrap_or_else(|| json!(format!("{value:?}"))))
 }
 
@@ -208,7 +209,7 @@ fn cost_is_bounded_and_estimated() {
     let large = json!((0..2000).collect::<Vec<i32>>());
     let error = value("self.all(x, self.all(y, y == y))", &large);
     assert_eq!(error, Err(EvalError::Cost.to_string()));
-    let used = compile("1 == 1", &Env::default()).expect("compiles").used;
+    let used = compile("1 == 1", &Env::default()).expect("compiles").used_variables;
     assert_eq!(used, Vec::<String>::new());
 }
 
@@ -392,7 +393,7 @@ fn runtime_costs_match_upstream() {
         let program = compile(source, &env).unwrap_or_else(|error| panic!("{source}: {error}"));
         let mut meter = Meter::new(CALL_COST_MAX);
         program
-            .eval(&[("self", Val::of(&object, &ty))], &mut meter)
+            .eval(&[("self", Val::from_json(&object, &ty))], &mut meter)
             .unwrap_or_else(|error| panic!("{source}: {error}"));
         assert_eq!(meter.spent(), expected, "{source}");
     }
@@ -475,7 +476,7 @@ proptest! {
         let env = Env::default().with("self", Ty::Dyn);
         if let Ok(program) = compile(&source, &env) {
             let object = json!({ "a": [1, "x", null], "b": { "c": 1.5 } });
-            let _ = program.eval(&[("self", Val::of(&object, &Ty::Dyn))], &mut Meter::new(10_000));
+            let _ = program.eval(&[("self", Val::from_json(&object, &Ty::Dyn))], &mut Meter::new(10_000));
         }
     }
 }

@@ -19,8 +19,7 @@ impl Value {
     /// Returns whether objects and arrays are nested at most `levels` deep. A lazy object is parsed only if it might
     /// exceed the limit.
     #[must_use]
-    // RENAME: is_within_depth
-    pub fn fits(&self, levels: usize) -> bool {
+    pub fn is_within_depth(&self, levels: usize) -> bool {
         match self {
             Self::Object(fields) => fields.fits(levels),
             Self::Array(items) => levels > 0 && items.iter().all(|item| item.fits(levels - 1)),

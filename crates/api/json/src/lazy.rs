@@ -65,8 +65,7 @@ impl Value {
     /// # Panics
     /// On first access, if `text` is not a JSON object.
     #[must_use]
-    // RENAME: lazy_object
-    pub fn object_of_text(text: &str) -> Self {
+    pub fn lazy_object(text: &str) -> Self {
         let (source, end): (Arc<str>, _) = (text.into(), text.len());
         Self::Object(Map::lazy(LazyObject { source, start: 0, end, fields: OnceLock::new() }))
     }
@@ -76,8 +75,7 @@ impl Value {
     ///
     /// # Errors
     /// If `text` is not valid JSON. Errors inside a lazy object are detected on access, and panic.
-    // RENAME: parse_lazy
-    pub fn open(text: &[u8], eager_field: &str) -> Result<Self> {
+    pub fn parse_lazy(text: &[u8], eager_field: &str) -> Result<Self> {
         let Ok(source) = std::str::from_utf8(text) else { return crate::from_slice(text) };
         let source: Arc<str> = source.into();
         Parser::lazy_at(&source, 0)

@@ -90,8 +90,8 @@ impl Map<String, Value> {
         }
         let Some(levels) = levels.checked_sub(1) else { return false };
         match self.parsed() {
-            Fields::Small(fields) => fields.iter().all(|(_, value)| value.fits(levels)),
-            Fields::Large(fields) => fields.values().all(|value| value.fits(levels)),
+            Fields::Small(fields) => fields.iter().all(|(_, value)| value.is_within_depth(levels)),
+            Fields::Large(fields) => fields.values().all(|value| value.is_within_depth(levels)),
         }
     }
 

@@ -48,7 +48,7 @@ proptest! {
     #[test]
     fn lazy_and_eager_parsing_agree(reference in reference(), name in "[a-z]") {
         let text = json!({"kept": reference, "changed": {"deep": reference, "text": "long enough to stay unread for a while"}}).to_string();
-        let (mut read, mut lazy) = (Value::read(text.as_bytes()).expect("JSON"), Value::open(text.as_bytes(), "changed").expect("JSON"));
+        let (mut read, mut lazy) = (Value::read(text.as_bytes()).expect("JSON"), Value::parse_lazy(text.as_bytes(), "changed").expect("JSON"));
         let before = lazy.clone();
         prop_assert_eq!(lazy.to_string(), text.as_str());
         prop_assert_eq!(&lazy, &before);
@@ -172,9 +172,9 @@ fn lazy_parsing_rejects_invalid_json() {
         "{}x",
     ] {
         let message = from_str::<Value>(text).expect_err("invalid JSON").to_string();
-        assert_eq!(Value::open(text.as_bytes(), "changed").expect_err(text).to_string(), message);
+        assert_eq!(Value::parse_lazy(text.as_bytes(), "changed").expect_err(text).to_string(), message);
     }
-    assert_eq!(Value::open(b" [1] ", "").expect("JSON"), json!([1]));
+    assert_eq!(Value::parse_lazy(b" [1] ", "").expect("JSON"), json!([1]));
 }
 
 #[test]

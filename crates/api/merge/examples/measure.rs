@@ -6,7 +6,7 @@ use std::hint::black_box;
 use std::time::Instant;
 
 use coracle_api_merge::{
-    FieldFilter, FieldManager, FieldSet, OneShape, json_patch, merge_patch, strategic_merge_patch,
+    FieldFilter, FieldManager, FieldSet, SameSchemaVersions, json_patch, merge_patch, strategic_merge_patch,
 };
 use coracle_api_meta::Gvk;
 use coracle_api_schema::builtin;
@@ -18,9 +18,9 @@ fn main() {
     let schemas = builtin();
     let gvk = Gvk::new("", "v1", "Pod");
     let ty = schemas.kind(&gvk);
-    let versions = OneShape { schemas, ty };
-    let filter = FieldFilter::Except(FieldSet::of_fields(&[&["status"]]));
-    let status_filter = FieldFilter::Except(FieldSet::of_fields(&[&["spec"]]));
+    let versions = SameSchemaVersions { schemas, ty };
+    let filter = FieldFilter::Except(FieldSet::from_field_paths(&[&["status"]]));
+    let status_filter = FieldFilter::Except(FieldSet::from_field_paths(&[&["spec"]]));
     let time = "2026-01-01T00:00:00Z";
     let manager = FieldManager { schemas, ty, gvk: &gvk, subresource: "", filter: &filter, versions: &versions, time };
     let status_manager = FieldManager { subresource: "status", filter: &status_filter, ..manager };

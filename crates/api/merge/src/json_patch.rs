@@ -92,7 +92,7 @@ fn operations(patch: &Value) -> Result<&Vec<Value>, PatchError> {
 /// Rejects a value that would exceed the depth limit at `path`.
 fn check_depth(path: &str, value: &Value) -> Result<(), String> {
     let depth_left = DEPTH_MAX.checked_sub(levels(path));
-    if depth_left.is_some_and(|depth_left| value.fits(depth_left)) {
+    if depth_left.is_some_and(|depth_left| value.is_within_depth(depth_left)) {
         Ok(())
     } else {
         Err("exceeded max depth".to_owned())

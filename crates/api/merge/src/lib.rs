@@ -25,7 +25,7 @@ pub use error::PatchError;
 pub use fields::{FieldFilter, FieldSet, PathElement, PathPattern};
 pub use json_patch::{COPIED_BYTES_MAX, OPERATIONS_MAX, json_patch, json_patch_unknown_fields};
 pub use manager::{
-    ApplyError, Conflict, Converted, FieldManager, OneShape, ScaleMapping, Versions, manager_of,
+    ApplyError, Conflict, Converted, FieldManager, SameSchemaVersions, ScaleMapping, VersionConverter, manager_name,
     revert_times_if_unchanged, scale_to_parent, scale_to_subresource, validate_managed_fields,
 };
 pub use merge_patch::{create_merge_patch, create_three_way_json_merge_patch, merge_patch};

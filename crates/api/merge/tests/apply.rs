@@ -3,7 +3,8 @@
 mod common;
 
 use coracle_api_merge::{
-    ApplyError, FieldFilter, FieldManager, FieldSet, OneShape, PathElement, manager_of, revert_times_if_unchanged,
+    ApplyError, FieldFilter, FieldManager, FieldSet, PathElement, SameSchemaVersions, manager_name,
+    revert_times_if_unchanged,
 };
 use coracle_api_meta::Gvk;
 use coracle_api_schema::{Schemas, TypeId};
@@ -38,7 +39,7 @@ impl Fixture {
     }
 
     fn run<T>(&self, work: impl FnOnce(&FieldManager<'_>) -> T) -> T {
-        let versions = OneShape { schemas: &self.schemas, ty: self.ty };
+        let versions = SameSchemaVersions { schemas: &self.schemas, ty: self.ty };
         work(&FieldManager {
             schemas: &self.schemas,
             ty: self.ty,
@@ -384,10 +385,10 @@ fn client_side_apply_is_taken_over() {
 #[test]
 fn filters_reset_fields_per_subresource() {
     let mut fixture = Fixture::new();
-    fixture.filter = FieldFilter::Except(FieldSet::of_fields(&[&["status"]]));
+    fixture.filter = FieldFilter::Except(FieldSet::from_field_paths(&[&["status"]]));
     fixture.apply("a", json!({"spec": {"replicas": 1}, "status": {"ready": 1}}));
     fixture.assert_owners(expect!["a Apply 00: .spec.replicas"]);
-    fixture.filter = FieldFilter::Except(FieldSet::of_fields(&[&["spec"]]));
+    fixture.filter = FieldFilter::Except(FieldSet::from_field_paths(&[&["spec"]]));
     fixture.subresource = "status";
     fixture.at(1).update("kubelet", |object| {
         object["spec"]["replicas"] = json!(9);
@@ -469,9 +470,9 @@ fn reverts_timestamp_only_changes() {
 
 #[test]
 fn managers_by_user_agent() {
-    assert_eq!(manager_of("given", "kubectl/v1.36"), "given");
-    assert_eq!(manager_of("", "kubectl/v1.36 (linux/amd64)"), "kubectl");
-    assert_eq!(manager_of("", &"é".repeat(100)).len(), 128);
+    assert_eq!(manager_name("given", "kubectl/v1.36"), "given");
+    assert_eq!(manager_name("", "kubectl/v1.36 (linux/amd64)"), "kubectl");
+    assert_eq!(manager_name("", &"é".repeat(100)).len(), 128);
 }
 
 #[test]

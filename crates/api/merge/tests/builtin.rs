@@ -1,7 +1,7 @@
 //! The managed fields of built-in kinds match what upstream records on create and update.
 
 use coracle_api_merge::{
-    FieldFilter, FieldManager, FieldSet, OneShape, ScaleMapping, scale_to_parent, scale_to_subresource,
+    FieldFilter, FieldManager, FieldSet, SameSchemaVersions, ScaleMapping, scale_to_parent, scale_to_subresource,
     strategic_merge_patch,
 };
 use coracle_api_meta::object::ObjectExt;
@@ -19,7 +19,7 @@ fn with_manager<T>(
     let gvk = object.gvk().expect("has a kind");
     let ty = schemas.kind(&gvk);
     assert!(ty.is_some(), "{gvk}");
-    let versions = OneShape { schemas, ty };
+    let versions = SameSchemaVersions { schemas, ty };
     work(&FieldManager {
         schemas,
         ty,
@@ -33,7 +33,7 @@ fn with_manager<T>(
 
 fn created(object: &Value, manager: &str) -> Value {
     let mut new = object.clone();
-    let filter = FieldFilter::Except(FieldSet::of_fields(&[&["status"]]));
+    let filter = FieldFilter::Except(FieldSet::from_field_paths(&[&["status"]]));
     with_manager(object, "", &filter, |fields| fields.update(None, &mut new, manager));
     new["metadata"]["uid"] = json!("u");
     new
@@ -209,7 +209,7 @@ fn tracks_pod_status_patch() {
     }});
     let ty = builtin().kind(&live.gvk().expect("a kind")).expect("a built-in kind");
     let mut new = strategic_merge_patch(builtin(), ty, live.clone(), &patch).expect("applies");
-    let filter = FieldFilter::Except(FieldSet::of_fields(&[&["spec"], &["metadata", "deletionTimestamp"]]));
+    let filter = FieldFilter::Except(FieldSet::from_field_paths(&[&["spec"], &["metadata", "deletionTimestamp"]]));
     with_manager(&pod, "status", &filter, |fields| fields.update(Some(&live), &mut new, "kubelet"));
     expect![[r#"{"manager":"kubelet","operation":"Update","apiVersion":"v1","time":"2026-01-01T00:00:00Z","fieldsType":"FieldsV1","fieldsV1":{"f:status":{"f:conditions":{".":{},"k:{\"type\":\"Ready\"}":{".":{},"f:lastTransitionTime":{},"f:status":{},"f:type":{}}},"f:containerStatuses":{},"f:phase":{},"f:podIP":{},"f:podIPs":{".":{},"k:{\"ip\":\"10.0.0.2\"}":{".":{},"f:ip":{}}},"f:startTime":{}}},"subresource":"status"}"#]].assert_eq(&new["metadata"]["managedFields"][1].to_string());
 }
@@ -217,7 +217,7 @@ fn tracks_pod_status_patch() {
 #[test]
 fn a_custom_resource_without_a_schema_has_typed_metadata() {
     let gvk = coracle_api_meta::Gvk::new("example.com", "v1", "Thing");
-    let versions = OneShape { schemas: builtin(), ty: None };
+    let versions = SameSchemaVersions { schemas: builtin(), ty: None };
     let filter = FieldFilter::All;
     let time = "2026-01-01T00:00:00Z";
     let fields = FieldManager {

@@ -4,7 +4,7 @@ mod common;
 
 use std::collections::BTreeSet;
 
-use coracle_api_merge::{FieldFilter, FieldManager, FieldSet, OneShape, PathElement};
+use coracle_api_merge::{FieldFilter, FieldManager, FieldSet, PathElement, SameSchemaVersions};
 use coracle_api_meta::Gvk;
 use coracle_api_schema::{ScalarKind, Schemas, Type, TypeId};
 use coracle_json::{Value, json};
@@ -12,7 +12,7 @@ use proptest::prelude::*;
 
 fn with_manager<T>(schemas: &Schemas, ty: Option<TypeId>, work: impl FnOnce(&FieldManager<'_>) -> T) -> T {
     let gvk = Gvk::new("apps", "v1", "Workload");
-    let versions = OneShape { schemas, ty };
+    let versions = SameSchemaVersions { schemas, ty };
     let filter = FieldFilter::All;
     let time = "2026-01-01T00:00:00Z";
     work(&FieldManager { schemas, ty, gvk: &gvk, subresource: "", filter: &filter, versions: &versions, time })
@@ -198,8 +198,8 @@ proptest! {
                 continue;
             }
             object["metadata"]["managedFields"] = Value::Null;
-            for filter in [FieldFilter::All, FieldFilter::Except(FieldSet::of_fields(&[&["status"], &["spec", "nodeName"]]))] {
-                let versions = OneShape { schemas, ty };
+            for filter in [FieldFilter::All, FieldFilter::Except(FieldSet::from_field_paths(&[&["status"], &["spec", "nodeName"]]))] {
+                let versions = SameSchemaVersions { schemas, ty };
                 let time = "2026-01-01T00:00:00Z";
                 let manager = FieldManager { schemas, ty, gvk, subresource: "", filter: &filter, versions: &versions, time };
                 let (mut new, mut compared) = (object.clone(), object.clone());
@@ -245,7 +245,7 @@ proptest! {
     fn lazy_parsing_does_not_affect_ownership(writes in prop::collection::vec((spec(), 0..3_u8, any::<bool>()), 2..7)) {
         let (schemas, ty) = common::workload();
         let read = |text: &str| Value::read(text.as_bytes()).expect("JSON");
-        let open = |text: &str| Value::open(text.as_bytes(), "metadata").expect("JSON");
+        let open = |text: &str| Value::parse_lazy(text.as_bytes(), "metadata").expect("JSON");
         with_manager(&schemas, Some(ty), |fields| {
             let mut text = None;
             for (object, manager, applies) in writes {

@@ -20,23 +20,22 @@ impl FieldPath {
 
     #[must_use]
     pub fn child(&self, name: &str) -> Self {
-        self.then(if self.0.is_empty() { "" } else { "." }, name, "")
+        self.join_segment(if self.0.is_empty() { "" } else { "." }, name, "")
     }
 
     #[must_use]
     pub fn index(&self, index: usize) -> Self {
-        self.then("[", &index.to_string(), "]")
+        self.join_segment("[", &index.to_string(), "]")
     }
 
     #[must_use]
     pub fn key(&self, key: &str) -> Self {
-        self.then("[", key, "]")
+        self.join_segment("[", key, "]")
     }
 
     /// Returns the path with one more segment. An overlong name is truncated, and later segments are dropped.
     #[must_use]
-    // RENAME: join_segment
-    pub fn then(&self, before: &str, name: &str, after: &str) -> Self {
+    pub fn join_segment(&self, before: &str, name: &str, after: &str) -> Self {
         if self.0.len() > PATH_BYTES_MAX {
             return self.clone();
         }
@@ -67,8 +66,7 @@ pub enum FieldErrorKind {
     Duplicate,
     Invalid,
     /// Like `Invalid`, but the message omits the value.
-    // RENAME: InvalidWithoutValue
-    InvalidUnshown,
+    InvalidWithoutValue,
     NotSupported,
     Forbidden,
     TooLong,
@@ -85,7 +83,7 @@ impl FieldErrorKind {
             Self::NotFound => "FieldValueNotFound",
             Self::Required => "FieldValueRequired",
             Self::Duplicate => "FieldValueDuplicate",
-            Self::Invalid | Self::InvalidUnshown => "FieldValueInvalid",
+            Self::Invalid | Self::InvalidWithoutValue => "FieldValueInvalid",
             Self::NotSupported => "FieldValueNotSupported",
             Self::Forbidden => "FieldValueForbidden",
             Self::TooLong => "FieldValueTooLong",
@@ -100,7 +98,7 @@ impl FieldErrorKind {
             Self::NotFound => "Not found",
             Self::Required => "Required value",
             Self::Duplicate => "Duplicate value",
-            Self::Invalid | Self::InvalidUnshown | Self::TypeInvalid => "Invalid value",
+            Self::Invalid | Self::InvalidWithoutValue | Self::TypeInvalid => "Invalid value",
             Self::NotSupported => "Unsupported value",
             Self::Forbidden => "Forbidden",
             Self::TooLong => "Too long",
@@ -110,7 +108,7 @@ impl FieldErrorKind {
     }
 
     fn shows_value(self) -> bool {
-        !matches!(self, Self::InvalidUnshown | Self::Required | Self::Forbidden | Self::TooLong | Self::Internal)
+        !matches!(self, Self::InvalidWithoutValue | Self::Required | Self::Forbidden | Self::TooLong | Self::Internal)
     }
 }
 
@@ -129,9 +127,8 @@ impl FieldError {
     }
 
     /// Creates an `Invalid value` error that omits the value.
-    // RENAME: invalid_without_value
-    pub fn invalid_unshown(path: &FieldPath, detail: impl Into<String>) -> Self {
-        Self::with(FieldErrorKind::InvalidUnshown, path, Value::Null, detail.into())
+    pub fn invalid_without_value(path: &FieldPath, detail: impl Into<String>) -> Self {
+        Self::with(FieldErrorKind::InvalidWithoutValue, path, Value::Null, detail.into())
     }
 
     pub fn type_invalid(path: &FieldPath, value: impl Into<Value>, detail: impl Into<String>) -> Self {

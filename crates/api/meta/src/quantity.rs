@@ -49,8 +49,7 @@ impl Quantity {
     /// Parses a quantity and returns it with the text that the API serves for it: the canonical form, or `text` itself
     /// where upstream treats it as canonical (`1.250`, `1.073741824e+09`). Clients compare this with what they sent.
     /// Source: `ParseQuantity`.
-    // RENAME: parse_with_text
-    pub fn parse_shown(text: &str) -> Result<(Self, Cow<'_, str>), ParseError> {
+    pub fn parse_with_text(text: &str) -> Result<(Self, Cow<'_, str>), ParseError> {
         let parts = Parts::parse(text)?;
         let quantity = parts.quantity();
         Ok((quantity, if parts.keeps_original_text() { text.into() } else { quantity.to_string().into() }))
@@ -342,7 +341,7 @@ mod tests {
 
     #[test]
     fn preserves_spellings_that_upstream_keeps() {
-        let display = |text| Quantity::parse_shown(text).expect("quantity").1;
+        let display = |text| Quantity::parse_with_text(text).expect("quantity").1;
         for text in ["1.073741824e+09", "1.250", "1.500G", "1e+06", "+1Gi", "01Gi", "5.", "100m"] {
             assert_eq!(display(text), text);
         }

@@ -47,24 +47,23 @@ type SyntaxError<'a> = (&'static str, &'a str);
 /// # Errors
 /// Returns Go's error message, as upstream does.
 pub fn compile(pattern: &str) -> Result<Regex, String> {
-    Room::default().compile(pattern)
+    SizeBudget::default().compile(pattern)
 }
 
 /// A size budget for the patterns of one document: enough for thousands of typical patterns or a few large ones.
 #[derive(Debug)]
-// RENAME: SizeBudget
-pub struct Room {
+pub struct SizeBudget {
     bytes_max: usize,
     taken: AtomicUsize,
 }
 
-impl Default for Room {
+impl Default for SizeBudget {
     fn default() -> Self {
         Self::new(DOCUMENT_BYTES_MAX)
     }
 }
 
-impl Room {
+impl SizeBudget {
     #[must_use]
     pub fn new(bytes_max: usize) -> Self {
         Self { bytes_max, taken: AtomicUsize::new(0) }
@@ -72,8 +71,7 @@ impl Room {
 
     /// Returns the bytes charged so far.
     #[must_use]
-    // RENAME: used_bytes
-    pub fn taken(&self) -> usize {
+    pub fn used_bytes(&self) -> usize {
         self.taken.load(Ordering::Relaxed)
     }
 
@@ -90,8 +88,7 @@ impl Room {
     ///
     /// # Errors
     /// See [`compile`].
-    // RENAME: compile_cached
-    pub fn compile_once(&self, pattern: &str) -> Result<Regex, String> {
+    pub fn compile_cached(&self, pattern: &str) -> Result<Regex, String> {
         static CACHE: LazyLock<Mutex<HashMap<String, (Regex, usize)>>> = LazyLock::new(Mutex::default);
         let cache = || CACHE.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some((regex, _)) = cache().get(pattern) {
@@ -466,7 +463,7 @@ mod tests {
             assert_eq!(error, format!("error parsing regexp: {wrong}"));
         }
         let repeated = r"^[\p{L}\p{N} ]{1,256}$";
-        assert!(compile(repeated).is_err() && Room::new(LARGE_BYTES_MAX * 2).compile_once(repeated).is_ok());
+        assert!(compile(repeated).is_err() && SizeBudget::new(LARGE_BYTES_MAX * 2).compile_cached(repeated).is_ok());
     }
 
     #[test]
@@ -491,11 +488,11 @@ mod tests {
     /// The author of a document controls how many patterns it has.
     #[test]
     fn budget_limits_total_size() {
-        let budget = Room::new(32 << 20);
+        let budget = SizeBudget::new(32 << 20);
         let large = |number: usize| format!(r"x{number}\pL{{50}}");
         let good = (0..100).take_while(|number| budget.compile(&large(*number)).is_ok()).count();
-        assert!((1..50).contains(&good) && budget.taken() <= 32 << 20, "{good}");
-        let budget = Room::new(32 << 20);
+        assert!((1..50).contains(&good) && budget.used_bytes() <= 32 << 20, "{good}");
+        let budget = SizeBudget::new(32 << 20);
         assert!((0..100).all(|number| budget.compile(&format!("^[a-z]([-a-z0-9]*[a-z0-9])?{number}$")).is_ok()));
         assert!(compile(&r"\pL".repeat(100_000)).is_err());
     }

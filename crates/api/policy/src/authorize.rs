@@ -8,8 +8,7 @@ use crate::Request;
 
 /// An authorization check made by an expression, for the user or a service account.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
-// RENAME: AuthorizerQuery
-pub struct Query {
+pub struct AuthorizerQuery {
     /// Namespace and name of the service account to check instead of the user.
     pub service_account: Option<(String, String)>,
     /// The path of a non-resource URL.
@@ -26,39 +25,37 @@ pub struct Query {
 
 /// The result of an authorization check.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-// RENAME: AuthorizerDecision
-pub struct Answer {
+pub struct AuthorizerDecision {
     pub allowed: bool,
     pub reason: String,
     /// An error from the authorizer.
     pub error: Option<String>,
 }
 
-// RENAME: AuthorizeFn
-pub type Ask<'a> = &'a (dyn Fn(&Query) -> Answer + Sync);
+pub type AuthorizeFn<'a> = &'a (dyn Fn(&AuthorizerQuery) -> AuthorizerDecision + Sync);
 
 /// Cost of one authorization check.
 const CHECK_COST: u64 = 350_000;
 
-pub(crate) fn authorizer<'a>(authorize: Ask<'a>, request: &Request<'_>) -> Val<'a> {
-    let request_resource = Query {
+pub(crate) fn authorizer<'a>(authorize: AuthorizeFn<'a>, request: &Request<'_>) -> Val<'a> {
+    let request_resource = AuthorizerQuery {
         group: request.resource.group.clone(),
         resource: request.resource.resource.clone(),
         subresource: request.subresource.to_owned(),
         namespace: request.namespace.to_owned(),
         name: request.name.to_owned(),
-        ..Query::default()
+        ..AuthorizerQuery::default()
     };
     Val::Host(Arc::new(CheckBuilder {
         authorizer: Authorizer(authorize),
-        query: Query::default(),
+        query: AuthorizerQuery::default(),
         request_resource: Some(request_resource),
         decision: None,
     }))
 }
 
 #[derive(Clone, Copy)]
-struct Authorizer<'a>(Ask<'a>);
+struct Authorizer<'a>(AuthorizeFn<'a>);
 
 impl fmt::Debug for Authorizer<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -69,10 +66,10 @@ impl fmt::Debug for Authorizer<'_> {
 #[derive(Debug, Clone)]
 struct CheckBuilder<'a> {
     authorizer: Authorizer<'a>,
-    query: Query,
+    query: AuthorizerQuery,
     /// The resource of the request, for `authorizer.requestResource`.
-    request_resource: Option<Query>,
-    decision: Option<Answer>,
+    request_resource: Option<AuthorizerQuery>,
+    decision: Option<AuthorizerDecision>,
 }
 
 impl<'a> Host<'a> for CheckBuilder<'a> {
@@ -92,7 +89,7 @@ impl<'a> Host<'a> for CheckBuilder<'a> {
             Some(Val::Str(text)) => Ok(text.to_string()),
             _ => Err(EvalError::Overload),
         };
-        if let Some(Answer { allowed, reason, error }) = &self.decision {
+        if let Some(AuthorizerDecision { allowed, reason, error }) = &self.decision {
             return match name {
                 "allowed" => Ok(Val::Bool(*allowed)),
                 "reason" => Ok(Val::Str(reason.clone().into())),

@@ -16,8 +16,7 @@ pub struct Conditions {
 
 /// The result of evaluating match conditions.
 #[derive(Debug, Clone, PartialEq, Eq)]
-// RENAME: MatchResult
-pub enum Verdict {
+pub enum MatchResult {
     Match,
     Skip,
     /// Evaluation failed; the failure policy applies.
@@ -45,30 +44,30 @@ impl Conditions {
 
     /// Evaluates the conditions. A false condition skips the request even if others fail.
     #[must_use]
-    pub fn evaluate(&self, request: &Request<'_>) -> Verdict {
+    pub fn evaluate(&self, request: &Request<'_>) -> MatchResult {
         if self.conditions.is_empty() {
-            return Verdict::Match;
+            return MatchResult::Match;
         }
         let request_json = request_value(request);
         self.evaluate_input(&Input::new(request, &request_json, None, &[]))
     }
 
-    pub(crate) fn evaluate_input(&self, input: &Input<'_>) -> Verdict {
+    pub(crate) fn evaluate_input(&self, input: &Input<'_>) -> MatchResult {
         let mut cost_left = CONDITIONS_COST_MAX;
         let mut errors = Vec::new();
         for condition in &self.conditions {
             match condition.eval(input, &mut cost_left).map(|value| value.as_bool()) {
                 Ok(Ok(true)) => {}
-                Ok(Ok(false)) => return Verdict::Skip,
+                Ok(Ok(false)) => return MatchResult::Skip,
                 Ok(Err(error)) => errors.push(condition.failed(&error).to_string()),
-                Err(error @ PolicyError::Budget) => return Verdict::Failed(error.to_string()),
+                Err(error @ PolicyError::Budget) => return MatchResult::Failed(error.to_string()),
                 Err(error) => errors.push(error.to_string()),
             }
         }
         match errors.as_slice() {
-            [] => Verdict::Match,
-            [error] => Verdict::Failed(error.clone()),
-            errors => Verdict::Failed(format!("[{}]", errors.join(", "))),
+            [] => MatchResult::Match,
+            [error] => MatchResult::Failed(error.clone()),
+            errors => MatchResult::Failed(format!("[{}]", errors.join(", "))),
         }
     }
 }

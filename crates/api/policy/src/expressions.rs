@@ -173,7 +173,7 @@ pub fn expression_errors(kind: &str, object: &Value) -> Vec<FieldError> {
 /// Source: `validateCELSelector`, `k8s.io/dynamic-resource-allocation/cel`.
 #[must_use]
 pub fn device_errors(object: &Value) -> Vec<FieldError> {
-    let env = Env { binds: true, ..Env::default() }.with("device", device());
+    let env = Env { allow_bind: true, ..Env::default() }.with("device", device());
     let mut errors = Vec::new();
     check_device_selectors(&object["spec"], &FieldPath::new("spec"), &env, &mut errors);
     errors

@@ -11,7 +11,7 @@ use coracle_json::json;
 
 use crate::{
     PolicyError,
-    authorize::{Ask, authorizer},
+    authorize::{AuthorizeFn, authorizer},
 };
 
 /// An admission request.
@@ -22,8 +22,7 @@ pub struct Request<'a> {
     pub kind: &'a Gvk,
     pub resource: &'a Gvr,
     /// The kind and resource of the original request, if the policy sees it converted to an equivalent one.
-    // RENAME: original
-    pub asked: Option<(&'a Gvk, &'a Gvr)>,
+    pub original: Option<(&'a Gvk, &'a Gvr)>,
     /// Empty for the main resource.
     pub subresource: &'a str,
     pub namespace: &'a str,
@@ -37,8 +36,7 @@ pub struct Request<'a> {
     pub dry_run: bool,
     pub user: &'a UserInfo,
     /// Performs the checks of `authorizer`.
-    // RENAME: authorize
-    pub ask: Option<Ask<'a>>,
+    pub authorize: Option<AuthorizeFn<'a>>,
 }
 
 /// An expression with its source.
@@ -97,7 +95,7 @@ pub(crate) struct Input<'a> {
 pub(crate) fn request_value(request: &Request<'_>) -> Value {
     let kind = |gvk: &Gvk| json!({ "group": gvk.group, "version": gvk.version, "kind": gvk.kind });
     let resource = |gvr: &Gvr| json!({ "group": gvr.group, "version": gvr.version, "resource": gvr.resource });
-    let (request_kind, request_resource) = request.asked.unwrap_or((request.kind, request.resource));
+    let (request_kind, request_resource) = request.original.unwrap_or((request.kind, request.resource));
     let user = coracle_json::to_value(request.user).unwrap_or_default();
     let mut request_json = json!({
         "kind": kind(request.kind), "requestKind": kind(request_kind),
@@ -125,15 +123,15 @@ impl<'a> Input<'a> {
         params: Option<&'a Value>,
         composed: &'a [(String, Expression)],
     ) -> Self {
-        let json = |value: Option<&'a Value>| value.map_or(Val::Null, |value| Val::of(value, &Ty::Dyn));
+        let json = |value: Option<&'a Value>| value.map_or(Val::Null, |value| Val::from_json(value, &Ty::Dyn));
         let mut variables = vec![
             ("object", json(request.object)),
             ("oldObject", json(request.old_object)),
-            ("request", Val::of(request_json, &Ty::Dyn)),
+            ("request", Val::from_json(request_json, &Ty::Dyn)),
             ("namespaceObject", json(request.namespace_object)),
             ("params", json(params)),
         ];
-        if let Some(authorize) = request.ask {
+        if let Some(authorize) = request.authorize {
             variables.push(("authorizer", authorizer(authorize, request)));
         }
         let base = variables.clone();

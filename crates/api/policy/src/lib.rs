@@ -16,12 +16,12 @@ mod merge;
 mod mutating;
 mod validating;
 
-pub use authorize::{Answer, Ask, Query};
-pub use conditions::{Conditions, Verdict};
+pub use authorize::{AuthorizeFn, AuthorizerDecision, AuthorizerQuery};
+pub use conditions::{Conditions, MatchResult};
 pub use expressions::{device_errors, expression_errors};
 pub use input::Request;
 pub use mutating::MutatingPolicy;
-pub use validating::{Action, Decision, Outcome, ValidatingPolicy, denial, type_check, warning_of};
+pub use validating::{Action, Decision, Outcome, ValidatingPolicy, denial_message, type_check, warning_message};
 
 /// Cost limit for all match conditions of one webhook or policy (`RuntimeCELCostBudgetMatchConditions`).
 pub const CONDITIONS_COST_MAX: u64 = 2_500_000;

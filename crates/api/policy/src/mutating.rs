@@ -9,7 +9,7 @@ use coracle_api_meta::Value;
 use coracle_api_schema::{Schemas, TypeId};
 
 use crate::{
-    Conditions, PolicyError, Request, Verdict,
+    Conditions, MatchResult, PolicyError, Request,
     input::{Expression, Input, composed, environment, request_value},
     merge::merge,
 };
@@ -18,8 +18,7 @@ use crate::{
 #[derive(Debug, Clone)]
 pub struct MutatingPolicy {
     /// Whether errors deny the request (`failurePolicy: Fail`).
-    // RENAME: fail_closed
-    pub fail: bool,
+    pub fail_closed: bool,
     /// Whether to run again after later mutations (`reinvocationPolicy: IfNeeded`).
     pub reinvoke: bool,
     compile_error: Option<PolicyError>,
@@ -75,7 +74,7 @@ impl MutatingPolicy {
         });
         let mutations = mutations.collect::<Result<_, _>>().map_err(&mut record_error);
         Self {
-            fail: spec["failurePolicy"] != "Ignore",
+            fail_closed: spec["failurePolicy"] != "Ignore",
             reinvoke: spec["reinvocationPolicy"] == "IfNeeded",
             conditions: conditions.unwrap_or_default(),
             variables: variables.unwrap_or_default(),
@@ -99,9 +98,9 @@ impl MutatingPolicy {
         let Some(object) = request.object else { return Ok(None) };
         let request_json = request_value(request);
         match self.conditions.evaluate_input(&Input::new(request, &request_json, params, &self.variables)) {
-            Verdict::Match => {}
-            Verdict::Skip => return Ok(None),
-            Verdict::Failed(error) => return Err(PolicyError::Patch(error)),
+            MatchResult::Match => {}
+            MatchResult::Skip => return Ok(None),
+            MatchResult::Failed(error) => return Err(PolicyError::Patch(error)),
         }
         let mut current = object.clone();
         for mutation in &self.mutations {
@@ -113,7 +112,7 @@ impl MutatingPolicy {
             };
             match changed {
                 Ok(changed) => current = changed,
-                Err(error) if self.fail => return Err(error),
+                Err(error) if self.fail_closed => return Err(error),
                 Err(_) => {}
             }
         }
@@ -144,7 +143,7 @@ fn apply(
         return Err(PolicyError::Patch(format!("type mismatch: {detail}")));
     }
     let value = json;
-    if !value.fits(DEPTH_MAX) {
+    if !value.is_within_depth(DEPTH_MAX) {
         return Err(PolicyError::Patch("exceeded max depth".to_owned()));
     }
     match mutation {

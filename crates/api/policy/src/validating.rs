@@ -7,7 +7,7 @@ use coracle_api_meta::Value;
 use coracle_json::json;
 
 use crate::{
-    Conditions, PolicyError, Request, Verdict,
+    Conditions, MatchResult, PolicyError, Request,
     input::{Expression, Input, composed, environment, request_value},
 };
 
@@ -67,8 +67,7 @@ pub struct Outcome {
 impl Action {
     /// Returns the `validationActions` of a binding.
     #[must_use]
-    // RENAME: from_binding
-    pub fn of(binding: &Value) -> Vec<Self> {
+    pub fn from_binding(binding: &Value) -> Vec<Self> {
         let actions = binding["spec"]["validationActions"].as_array().into_iter().flatten();
         let action = |action: &Value| match action.as_str() {
             Some("Deny") => Some(Self::Deny),
@@ -82,15 +81,13 @@ impl Action {
 
 /// Returns the Status message for a denied request.
 #[must_use]
-// RENAME: denial_message
-pub fn denial(policy: &str, binding: &str, decision: &Decision) -> String {
+pub fn denial_message(policy: &str, binding: &str, decision: &Decision) -> String {
     format!("ValidatingAdmissionPolicy '{policy}' with binding '{binding}' denied request: {}", decision.message)
 }
 
 /// Returns the warning for a failed validation with the `Warn` action.
 #[must_use]
-// RENAME: warning_message
-pub fn warning_of(policy: &str, binding: &str, decision: &Decision) -> String {
+pub fn warning_message(policy: &str, binding: &str, decision: &Decision) -> String {
     format!("Validation failed for ValidatingAdmissionPolicy '{policy}' with binding '{binding}': {}", decision.message)
 }
 
@@ -133,9 +130,9 @@ impl ValidatingPolicy {
         let request_json = request_value(request);
         let input = Input::new(request, &request_json, params, &self.variables);
         match self.conditions.evaluate_input(&input) {
-            Verdict::Match => {}
-            Verdict::Skip => return outcome,
-            Verdict::Failed(error) => {
+            MatchResult::Match => {}
+            MatchResult::Skip => return outcome,
+            MatchResult::Failed(error) => {
                 self.failure(0, error, &mut outcome);
                 return outcome;
             }

@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use coracle_api_cel::Ty;
 use coracle_api_meta::{Gvk, Gvr, UserInfo, Value};
 use coracle_api_policy::{
-    Answer, Conditions, Decision, MutatingPolicy, PolicyError, Query, Request, ValidatingPolicy, Verdict, denial,
-    matching, type_check,
+    AuthorizerDecision, AuthorizerQuery, Conditions, Decision, MatchResult, MutatingPolicy, PolicyError, Request,
+    ValidatingPolicy, denial_message, matching, type_check,
 };
 use coracle_api_schema::{builtin, cel::builtin_ty};
 use coracle_json::json;
@@ -37,7 +37,7 @@ impl Fixture {
             operation: "CREATE",
             kind: &self.kind,
             resource: &self.resource,
-            asked: None,
+            original: None,
             subresource: "",
             namespace: "ns",
             name: "d",
@@ -47,7 +47,7 @@ impl Fixture {
             options: None,
             dry_run: false,
             user: &self.user,
-            ask: None,
+            authorize: None,
         }
     }
 }
@@ -66,7 +66,7 @@ fn deployments_are_validated() {
     assert_eq!(messages(&policy, &Fixture::deployment(2)), Vec::<String>::new());
     assert_eq!(messages(&policy, &Fixture::deployment(1)), ["Invalid: failed expression: object.spec.replicas > 1"]);
     let decision = Decision { index: 0, message: "m".into(), reason: "Invalid".into() };
-    assert_eq!(denial("p", "b", &decision), "ValidatingAdmissionPolicy 'p' with binding 'b' denied request: m");
+    assert_eq!(denial_message("p", "b", &decision), "ValidatingAdmissionPolicy 'p' with binding 'b' denied request: m");
 }
 
 #[test]
@@ -140,12 +140,12 @@ fn audit_annotations_must_be_strings() {
 #[test]
 fn exposes_user_and_authorizer() {
     let fixture = Fixture::deployment(1);
-    let authorize = |query: &Query| Answer {
+    let authorize = |query: &AuthorizerQuery| AuthorizerDecision {
         allowed: query.verb == "create" && query.resource == "deployments",
         reason: "because".to_owned(),
         error: (query.verb == "fail").then(|| query.field_selector.clone() + &query.label_selector),
     };
-    let request = Request { ask: Some(&authorize), ..fixture.request() };
+    let request = Request { authorize: Some(&authorize), ..fixture.request() };
     let policy = json!({ "spec": {
         "validations": [
             { "expression": "request.userInfo.username == 'alice' && 'dev' in request.userInfo.groups && request.operation == 'CREATE'" },
@@ -172,8 +172,8 @@ fn exposes_user_and_authorizer() {
 #[test]
 fn enforces_per_call_and_total_cost_limits() {
     let fixture = Fixture::deployment(1);
-    let authorize = |_: &Query| Answer { allowed: true, ..Answer::default() };
-    let request = Request { ask: Some(&authorize), ..fixture.request() };
+    let authorize = |_: &AuthorizerQuery| AuthorizerDecision { allowed: true, ..AuthorizerDecision::default() };
+    let request = Request { authorize: Some(&authorize), ..fixture.request() };
     let denials = |spec: Value| -> Vec<String> {
         let outcome = ValidatingPolicy::compile(&json!({ "spec": spec })).evaluate(&request, None);
         outcome.decisions.into_iter().map(|decision| decision.message).collect()
@@ -208,11 +208,11 @@ fn stops_evaluating_when_budget_is_exhausted() {
     let check = "authorizer.group('').resource('pods').check('create').allowed()";
     let count_checks = |spec: Value| {
         let count = AtomicUsize::new(0);
-        let authorize = |_: &Query| {
+        let authorize = |_: &AuthorizerQuery| {
             count.fetch_add(1, Ordering::Relaxed);
-            Answer { allowed: true, ..Answer::default() }
+            AuthorizerDecision { allowed: true, ..AuthorizerDecision::default() }
         };
-        let request = Request { ask: Some(&authorize), ..fixture.request() };
+        let request = Request { authorize: Some(&authorize), ..fixture.request() };
         let outcome = ValidatingPolicy::compile(&json!({ "spec": spec })).evaluate(&request, None);
         assert!(outcome.decisions[0].message.contains("running out of cost budget"), "{:?}", outcome.decisions);
         count.load(Ordering::Relaxed)
@@ -347,9 +347,11 @@ fn conditions_skip_match_or_fail() {
         let conditions: Vec<Value> = expressions.iter().map(|e| json!({ "name": "c", "expression": e })).collect();
         Conditions::compile(&json!(conditions)).expect("compiles").evaluate(&fixture.request())
     };
-    assert_eq!(verdict(&["object.metadata.name != 'skip-me'"]), Verdict::Match);
-    assert_eq!(verdict(&["object.nope == 1", "object.metadata.name == 'skip-me'"]), Verdict::Skip);
-    assert!(matches!(verdict(&["object.nope == 1"]), Verdict::Failed(error) if error.contains("no such key: nope")));
+    assert_eq!(verdict(&["object.metadata.name != 'skip-me'"]), MatchResult::Match);
+    assert_eq!(verdict(&["object.nope == 1", "object.metadata.name == 'skip-me'"]), MatchResult::Skip);
+    assert!(
+        matches!(verdict(&["object.nope == 1"]), MatchResult::Failed(error) if error.contains("no such key: nope"))
+    );
     let (index, error) =
         Conditions::compile(&json!([{ "name": "c", "expression": "... [] bad expression" }])).expect_err("bad");
     assert!(index == 0 && error.to_string().contains("compilation failed"), "{error}");

@@ -243,7 +243,7 @@ impl<'v> Cursor<'v> {
 
     /// Reports `Invalid value` without printing the value.
     pub fn invalid_unshown(&self, errors: &mut Errors, detail: impl Into<String>) {
-        errors.push(FieldError::invalid_unshown(&self.path(), detail));
+        errors.push(FieldError::invalid_without_value(&self.path(), detail));
     }
 
     /// Reports one `Invalid value` error for each of `details`.

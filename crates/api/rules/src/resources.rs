@@ -45,7 +45,7 @@ pub fn to_value(amounts: &ResourceList) -> Value {
 pub fn canonical_list(owner: &mut Value, field: &str) {
     let Some(list) = object_mut(owner, field) else { return };
     for value in list.as_object_mut().into_iter().flat_map(Map::values_mut) {
-        let parsed = value.as_str().and_then(|text| Some((text, Quantity::parse_shown(text).ok()?)));
+        let parsed = value.as_str().and_then(|text| Some((text, Quantity::parse_with_text(text).ok()?)));
         if parsed.is_some_and(|(text, (amount, formatted))| formatted == text && canonical(&amount) == amount) {
             continue;
         }

@@ -23,8 +23,7 @@ pub trait Strategy: Send + Sync {
     /// Restores the fields that an update of the main resource cannot change.
     fn prepare_for_update(&self, new: &mut Value, old: &Value);
     /// Increments `metadata.generation` if the desired state changed. Not called for `status` updates.
-    // RENAME: update_generation
-    fn count_generation(&self, new: &mut Value, old: &Value);
+    fn update_generation(&self, new: &mut Value, old: &Value);
     /// Restores everything except `status` and the metadata that the kind lets status updates change.
     fn prepare_for_status_update(&self, new: &mut Value, old: &Value);
     /// Validates a new object.
@@ -69,8 +68,7 @@ pub trait Strategy: Send + Sync {
     fn reset_fields(&self, subresource: &str) -> &'static [&'static str];
     /// Returns the only dotted paths (`*` for any item) that a write to `subresource` can set. If empty, it can set all
     /// but `reset_fields`.
-    // RENAME: writable_fields
-    fn only_fields(&self, subresource: &str) -> &'static [&'static str];
+    fn writable_fields(&self, subresource: &str) -> &'static [&'static str];
 }
 
 /// Returns the strategy of a kind.
@@ -306,7 +304,7 @@ impl Strategy for KindStrategy {
         (self.update)(new, old);
     }
 
-    fn count_generation(&self, new: &mut Value, old: &Value) {
+    fn update_generation(&self, new: &mut Value, old: &Value) {
         copy_meta_field(new, old, "generation");
         if self.changed(new, old) {
             let generation = old.at(&[META, "generation"]).and_then(Value::as_i64).unwrap_or_default();
@@ -465,7 +463,7 @@ impl Strategy for KindStrategy {
         }
     }
 
-    fn only_fields(&self, subresource: &str) -> &'static [&'static str] {
+    fn writable_fields(&self, subresource: &str) -> &'static [&'static str] {
         match (self.kind, subresource) {
             ("Pod", "ephemeralcontainers") => &["spec.ephemeralContainers"],
             ("Pod", "resize") => &[

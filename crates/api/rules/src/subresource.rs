@@ -46,22 +46,18 @@ pub fn validate_token_request(request: &Value) -> Vec<FieldError> {
 
 /// The kind of an `authorization.k8s.io/v1` access review.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-// RENAME: ReviewKind
-pub enum Asks<'a> {
+pub enum ReviewKind<'a> {
     /// `SelfSubjectAccessReview`: about the caller.
-    // RENAME: SelfSubject
-    Caller,
+    SelfSubject,
     /// `SubjectAccessReview`: about any user or group.
-    // RENAME: Subject
-    Others,
+    Subject,
     /// `LocalSubjectAccessReview`: about any user or group, in the given namespace.
-    // RENAME: LocalSubject
-    Within(&'a str),
+    LocalSubject(&'a str),
 }
 
 /// Validates an `authorization.k8s.io/v1` access review.
 #[must_use]
-pub fn validate_access_review(review: &Value, kind: Asks<'_>) -> Vec<FieldError> {
+pub fn validate_access_review(review: &Value, kind: ReviewKind<'_>) -> Vec<FieldError> {
     let mut errors = Errors::new();
     let spec = Cursor::root(review).get("spec");
     let (resource, non_resource) = (spec.get("resourceAttributes"), spec.get("nonResourceAttributes"));
@@ -77,7 +73,7 @@ pub fn validate_access_review(review: &Value, kind: Asks<'_>) -> Vec<FieldError>
             "exactly one of nonResourceAttributes or resourceAttributes must be specified",
         );
     }
-    if kind != Asks::Caller && review.str_at(&["spec", "user"]).is_empty() && spec.get("groups").is_empty() {
+    if kind != Asks::SelfSubject && review.str_at(&["spec", "user"]).is_empty() && spec.get("groups").is_empty() {
         spec.get("user").invalid(&mut errors, "at least one of user or group must be specified");
     }
     for (name, is_label) in [("fieldSelector", false), ("labelSelector", true)] {
@@ -85,10 +81,10 @@ pub fn validate_access_review(review: &Value, kind: Asks<'_>) -> Vec<FieldError>
     }
     if let Some(metadata) = unexpected_metadata(review, kind) {
         let detail =
-            if matches!(kind, Asks::Within(_)) { "must be empty except for namespace" } else { "must be empty" };
+            if matches!(kind, Asks::LocalSubject(_)) { "must be empty except for namespace" } else { "must be empty" };
         Cursor::root(review).get("metadata").invalid_as(&mut errors, metadata, detail);
     }
-    if let Asks::Within(namespace) = kind {
+    if let Asks::LocalSubject(namespace) = kind {
         let requested = resource.get("namespace");
         if resource.exists() && requested.str() != namespace {
             requested.invalid(&mut errors, "must match metadata.namespace");
@@ -129,10 +125,10 @@ fn review_selector(selector: &Cursor<'_>, is_label: bool, errors: &mut Errors) {
 }
 
 /// Returns the review's metadata if it has fields that must be empty.
-fn unexpected_metadata(review: &Value, kind: Asks<'_>) -> Option<Value> {
+fn unexpected_metadata(review: &Value, kind: ReviewKind<'_>) -> Option<Value> {
     let mut metadata = review.get("metadata")?.as_object()?.clone();
     metadata.shift_remove("managedFields");
-    if matches!(kind, Asks::Within(_)) {
+    if matches!(kind, Asks::LocalSubject(_)) {
         metadata.shift_remove("namespace");
     }
     metadata.retain(|_, value| !value.is_null());

@@ -58,7 +58,7 @@ fn no_op_update_changes_nothing() {
         strategy.default(&mut new);
         assert_eq!(new, old, "{}: defaulting is not idempotent", name(&old));
         strategy.prepare_for_update(&mut new, &old);
-        strategy.count_generation(&mut new, &old);
+        strategy.update_generation(&mut new, &old);
         assert_eq!(new, old, "{}: preparation changed the object", name(&old));
         // Validation skips an unchanged object.
         new["metadata"]["annotations"]["example.com/a"] = "b".into();
@@ -170,7 +170,7 @@ fn errors_match_golden_file() {
                 strategy.validate_status_update(&new, &old)
             } else {
                 strategy.prepare_for_update(&mut new, &old);
-                strategy.count_generation(&mut new, &old);
+                strategy.update_generation(&mut new, &old);
                 strategy.validate_update(&new, &old)
             }
         } else {

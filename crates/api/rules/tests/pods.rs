@@ -510,7 +510,7 @@ fn validates_updates() {
     let old = created(pod());
     let mut new = old.clone();
     new["spec"]["containers"][0]["image"] = "nginx:2".into();
-    pod_strategy().count_generation(&mut new, &old);
+    pod_strategy().update_generation(&mut new, &old);
     assert_eq!(new["metadata"]["generation"], 2);
 }
 
@@ -584,7 +584,7 @@ fn validates_resizes() {
     new["spec"]["containers"][0]["resources"]["requests"]["cpu"] = "2".into();
     new["spec"]["hostname"] = "ignored".into();
     pod_strategy().prepare_for_subresource_update("resize", &mut new, &old);
-    pod_strategy().count_generation(&mut new, &old);
+    pod_strategy().update_generation(&mut new, &old);
     assert_eq!(render(&pod_strategy().validate_subresource_update("resize", &new, &old)), "");
     assert_eq!(new["metadata"]["generation"], 2);
     assert!(new["spec"].get("hostname").is_none());

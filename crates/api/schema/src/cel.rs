@@ -126,8 +126,8 @@ mod tests {
         let source = "object.spec.replicas > 1 && object.spec.template.spec.containers.all(c, c.image.startsWith('a')) \
                       && object.metadata.creationTimestamp < timestamp('2025-01-01T00:00:00Z')";
         let program = compile(source, &env).expect("compiles");
-        let value =
-            program.eval(&[("object", Val::of(&object, &builtin_ty(deployment())))], &mut Meter::new(CALL_COST_MAX));
+        let value = program
+            .eval(&[("object", Val::from_json(&object, &builtin_ty(deployment())))], &mut Meter::new(CALL_COST_MAX));
         assert_eq!(value.and_then(|value| value.as_bool()), Ok(true));
         for (source, expected) in [
             ("object.spec.nope", "undefined field 'nope'"),

@@ -39,15 +39,14 @@ impl Default for Limits {
 pub struct Decoded {
     pub value: Value,
     /// `unknown field "spec.foo"`, `duplicate field "spec.bar"`, in input order; at most 100.
-    // RENAME: strict_errors
-    pub strict: Vec<String>,
+    pub strict_errors: Vec<String>,
 }
 
 impl Decoded {
     /// Returns the error for strict field validation, if there is one.
     #[must_use]
     pub fn strict_error(&self) -> Option<String> {
-        strict_error(&self.strict)
+        strict_error(&self.strict_errors)
     }
 }
 
@@ -115,7 +114,7 @@ fn decode(bytes: &[u8], limits: Limits, schemas: &Schemas, ty: Option<TypeId>) -
     if let Some(error) = decoder.fatal.or(decoder.saved) {
         return Err(DecodeError::Type(error));
     }
-    Ok(Decoded { value, strict: decoder.strict })
+    Ok(Decoded { value, strict_errors: decoder.strict })
 }
 
 /// Like [`decode_json`], for the first document of a YAML body.
@@ -131,7 +130,7 @@ pub fn decode_yaml(
     let document = yaml::text(bytes).and_then(|text| yaml::first(&text)).map_err(DecodeError::Yaml)?;
     let mut decoded = decode_value(&document.value, limits, schemas, ty)?;
     if !document.duplicates.is_empty() {
-        decoded.strict.insert(0, format!("yaml: unmarshal errors:\n  {}", document.duplicates.join("\n  ")));
+        decoded.strict_errors.insert(0, format!("yaml: unmarshal errors:\n  {}", document.duplicates.join("\n  ")));
     }
     Ok(decoded)
 }
@@ -158,7 +157,7 @@ pub(crate) fn decode_part(value: &Value, schemas: &Schemas, ty: TypeId, path: &s
     let value = decoder.value(Some(ty)).map_err(DecodeError::Syntax)?;
     match decoder.fatal.or(decoder.saved) {
         Some(error) => Err(DecodeError::Type(error)),
-        None => Ok(Decoded { value, strict: decoder.strict }),
+        None => Ok(Decoded { value, strict_errors: decoder.strict }),
     }
 }
 
@@ -170,8 +169,7 @@ fn serialize(value: &Value) -> Vec<u8> {
 
 /// Normalizes a patched copy of the normalized object `base` as [`decode_value`] would, decoding only the parts that
 /// differ. Returns false on any error or strict error, in which case `value` must be discarded.
-// RENAME: normalize_changed
-pub fn settle_changed(value: &mut Value, base: &Value, limits: Limits, schemas: &Schemas, ty: TypeId) -> bool {
+pub fn normalize_changed(value: &mut Value, base: &Value, limits: Limits, schemas: &Schemas, ty: TypeId) -> bool {
     IncrementalDecoder { schemas, limits }.normalize(value, base, ty, 0)
 }
 

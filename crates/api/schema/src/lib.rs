@@ -26,7 +26,7 @@ mod zero;
 pub use builtin::builtin;
 pub use decode::{
     DecodeError, Decoded, Limits, VALUES_MAX, decode_json, decode_untyped, decode_value, decode_yaml, normalise,
-    settle_changed, strict_error,
+    normalize_changed, strict_error,
 };
 pub use model::{Field, ListKind, MapKind, PatchStrategy, ScalarKind, Schemas, Special, Type, TypeId};
 pub use text::{Scanner, Token};

@@ -82,7 +82,7 @@ pub(crate) fn number(text: &str) -> Option<Value> {
 }
 
 fn quantity(text: &str) -> Result<Value, ScalarError> {
-    match Quantity::parse_shown(text.trim()) {
+    match Quantity::parse_with_text(text.trim()) {
         Ok((_, display)) => Ok(display.into_owned().into()),
         Err(error) => Err(ScalarError::Value(error.to_string())),
     }

@@ -3,12 +3,12 @@
 use coracle_api_meta::{FieldError, FieldPath, Value};
 use coracle_api_schema::{
     ListKind, Type,
-    crd::{self, Compiled},
+    crd::{self, CompiledSchema},
 };
 use coracle_json::json;
 use expect_test::{Expect, expect};
 
-fn compiled(spec: Value) -> Compiled {
+fn compiled(spec: Value) -> CompiledSchema {
     let schema = json!({ "type": "object", "properties": { "spec": spec } });
     crd::compile(&schema, &FieldPath::new("openAPIV3Schema")).expect("compiles")
 }
@@ -18,18 +18,18 @@ fn assert_rejected(schema: Value, expect: Expect) {
     expect.assert_eq(&errors.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n"));
 }
 
-fn validate(compiled: &Compiled, object: &Value, old: Option<&Value>) -> Vec<FieldError> {
+fn validate(compiled: &CompiledSchema, object: &Value, old: Option<&Value>) -> Vec<FieldError> {
     let mut errors = compiled.validate(object, old);
     errors.extend(compiled.validate_rules(object, old, &errors, &mut Vec::new()));
     errors
 }
 
-fn errors(compiled: &Compiled, spec: Value, expect: Expect) {
+fn errors(compiled: &CompiledSchema, spec: Value, expect: Expect) {
     let errors = validate(compiled, &json!({ "spec": spec }), None);
     expect.assert_eq(&errors.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n"));
 }
 
-fn cron_tab() -> Compiled {
+fn cron_tab() -> CompiledSchema {
     compiled(json!({
         "type": "object",
         "required": ["cronSpec"],
@@ -122,7 +122,7 @@ fn admission_prunes_and_defaults() {
             "ports": [{ "name": "a", "nope": 2 }], "labels": { "k": "v" } },
         "more": true,
     });
-    let problems = cron_tab().admit(&mut object).expect("admits");
+    let problems = cron_tab().prune_and_default(&mut object).expect("admits");
     expect![[r#"{"apiVersion":"stable.example.com/v1","kind":"CronTab","metadata":{"name":"a"},"spec":{"cronSpec":"*","note":null,"replicas":3,"raw":{"x":{"y":1}},"ports":[{"name":"a","weight":1.5}],"labels":{"k":"v"}}}"#]]
         .assert_eq(&object.to_string());
     expect![[r#"["unknown field \"metadata.nonsense\"", "unknown field \"more\"", "unknown field \"spec.ports[0].nope\"", "unknown field \"spec.unknown\""]"#]]
@@ -136,7 +136,7 @@ fn bounds_errors_under_long_keys() {
     let maps = compiled(json!({ "type": "object", "additionalProperties": { "type": "object" } }));
     let unknown: Value = (0..100_000).map(|name| (format!("{name}"), json!(1))).collect();
     let mut object = json!({ "spec": { (&long): unknown } });
-    assert_eq!(maps.admit(&mut object).expect("admits").len(), 4);
+    assert_eq!(maps.prune_and_default(&mut object).expect("admits").len(), 4);
     let lists = json!({ "type": "object", "additionalProperties": { "type": "array", "items": { "type": "string" } } });
     let object = json!({ "spec": { (&long): vec![1; 100_000] } });
     assert_eq!(compiled(lists).validate(&object, None).len(), 3);
@@ -270,13 +270,13 @@ fn normalizes_embedded_metadata() {
         compiled(json!({ "type": "object", "properties": { "all": { "type": "array", "items": template } } }));
     let with = |metadata: Value| json!({ "spec": { "all": [{ "apiVersion": "v1", "kind": "Pod", "more": 1, "metadata": metadata }] } });
     let mut object = with(json!({ "name": "a", "odd": 1, "creationTimestamp": null }));
-    let problems = compiled.admit(&mut object).expect("admits");
+    let problems = compiled.prune_and_default(&mut object).expect("admits");
     assert_eq!(object, with(json!({ "name": "a" })));
     assert_eq!(problems, [r#"unknown field "spec.all[0].metadata.odd""#]);
     let mut stored = with(json!({ "name": "a", "odd": 1 }));
     compiled.prune(&mut stored);
     assert_eq!(stored, with(json!({ "name": "a" })));
-    let error = compiled.admit(&mut with(json!({ "labels": 5 }))).expect_err("rejected");
+    let error = compiled.prune_and_default(&mut with(json!({ "labels": 5 }))).expect_err("rejected");
     expect![[r#"spec.all[0].metadata: Invalid value: {"labels":5}: json: cannot unmarshal number into Go struct field ObjectMeta.labels of type map[string]string"#]].assert_eq(&error.to_string());
 }
 
@@ -296,7 +296,7 @@ fn ignores_embedded_resources_under_long_keys() {
 fn versions_without_schema_keep_everything() {
     let mut object = json!({ "metadata": { "name": "a" }, "spec": { "x": [null, { "y": null }] } });
     let before = object.clone();
-    assert_eq!(crd::schemaless().admit(&mut object), Ok(Vec::new()));
+    assert_eq!(crd::schemaless().prune_and_default(&mut object), Ok(Vec::new()));
     assert_eq!(object, before);
     assert_eq!(crd::schemaless().validate(&object, None), []);
 }

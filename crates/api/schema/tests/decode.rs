@@ -1,7 +1,9 @@
 //! Decoding of request bodies: canonical forms, strict errors and Go's error messages.
 
 use coracle_api_meta::Gvk;
-use coracle_api_schema::{Limits, builtin, decode_json, decode_value, decode_yaml, drop_empty_lists, settle_changed};
+use coracle_api_schema::{
+    Limits, builtin, decode_json, decode_value, decode_yaml, drop_empty_lists, normalize_changed,
+};
 use expect_test::{Expect, expect};
 
 fn ty(api_version: &str, kind: &str) -> Option<coracle_api_schema::TypeId> {
@@ -113,7 +115,7 @@ fn preserves_untyped_objects() {
     let body = br#"{"spec":{"a":null,"a":1.0,"b":1.5,"c":[{"d":1,"d":2}]},"kind":"X"}"#;
     let decoded = decode_json(body, Limits::default(), builtin(), None).expect("decodes");
     expect![[r#"{"spec":{"a":1,"b":1.5,"c":[{"d":2}]},"kind":"X"}"#]].assert_eq(&decoded.value.to_string());
-    assert_eq!(decoded.strict, [r#"duplicate field "spec.a""#, r#"duplicate field "spec.c[0].d""#]);
+    assert_eq!(decoded.strict_errors, [r#"duplicate field "spec.a""#, r#"duplicate field "spec.c[0].d""#]);
 }
 
 /// A client can repeat a duplicate field many times under a long key.
@@ -121,7 +123,7 @@ fn preserves_untyped_objects() {
 fn repeated_strict_errors_count_toward_limit() {
     let body = format!(r#"{{"{}":{{"a":1,"a":1,"a":1}},"b":1,"b":1}}"#, "x".repeat(600_000));
     let decoded = decode_json(body.as_bytes(), Limits::default(), builtin(), None).expect("decodes");
-    assert!(decoded.strict.len() == 1 && decoded.strict[0].ends_with(r#"x.a""#));
+    assert!(decoded.strict_errors.len() == 1 && decoded.strict_errors[0].ends_with(r#"x.a""#));
 }
 
 #[test]
@@ -290,11 +292,11 @@ fn incremental_decoding_matches_full_decoding() {
         let mut changed = base.clone();
         *changed.pointer_mut(pointer).expect(pointer) = coracle_json::from_str(new).expect("JSON");
         let full = decode_value(&changed, Limits::default(), builtin(), Some(ty));
-        let normalized = settle_changed(&mut changed, &base, Limits::default(), builtin(), ty);
+        let normalized = normalize_changed(&mut changed, &base, Limits::default(), builtin(), ty);
         match full {
             Ok(full) if normalized => assert_eq!(changed.to_string(), full.value.to_string(), "{pointer} {new}"),
             // Nulls in lists and all errors fall back to full decoding.
-            Ok(full) => assert!(!full.strict.is_empty() || new.contains("null"), "{pointer} {new}"),
+            Ok(full) => assert!(!full.strict_errors.is_empty() || new.contains("null"), "{pointer} {new}"),
             Err(_) => assert!(!normalized, "{pointer} {new}"),
         }
     }

@@ -60,17 +60,14 @@ pub struct ObjectList<K> {
     pub continue_token: String,
     pub items: Vec<K>,
     /// Items that failed to decode as `K`.
-    // RENAME: undecoded
-    pub unread: Vec<Unread>,
+    pub undecoded: Vec<UndecodedItem>,
 }
 
 /// The raw bytes of a list item that failed to decode, and the error.
 #[derive(Debug, Clone)]
-// RENAME: UndecodedItem
-pub struct Unread {
+pub struct UndecodedItem {
     pub bytes: Vec<u8>,
-    // RENAME: error
-    pub why: String,
+    pub error: String,
 }
 
 #[derive(Deserialize)]
@@ -93,12 +90,12 @@ impl<K: Object> ObjectList<K> {
     pub fn from_slice(bytes: &[u8]) -> coracle_json::Result<Self> {
         let RawList { metadata, items } = coracle_json::from_slice(bytes)?;
         let ListMeta { resource_version, continue_token } = metadata;
-        let mut list = Self { resource_version, continue_token, items: Vec::new(), unread: Vec::new() };
+        let mut list = Self { resource_version, continue_token, items: Vec::new(), undecoded: Vec::new() };
         for item in items.unwrap_or_default() {
             let bytes = item.get().as_bytes();
             match K::from_slice(bytes) {
                 Ok(object) => list.items.push(object),
-                Err(error) => list.unread.push(Unread { bytes: bytes.to_vec(), why: error.to_string() }),
+                Err(error) => list.undecoded.push(UndecodedItem { bytes: bytes.to_vec(), error: error.to_string() }),
             }
         }
         Ok(list)
@@ -254,7 +251,7 @@ mod tests {
         assert!(Pod::from_slice(br#"{"kind":"Node","apiVersion":"v1","metadata":{}}"#).is_err());
         let bytes = br#"{"items":[{"metadata":{"name":"a"},"spec":7},{"metadata":{"name":"b"}}]}"#;
         let list = ObjectList::<Pod>::from_slice(bytes).expect("list");
-        assert_eq!((list.unread.len(), list.items[0].name()), (1, "b"));
+        assert_eq!((list.undecoded.len(), list.items[0].name()), (1, "b"));
     }
 
     #[test]

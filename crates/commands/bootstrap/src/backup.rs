@@ -4,13 +4,13 @@ use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
 use std::path::Path;
 
 use crate::files::{failed, write};
-use crate::{ClusterFolder, ClusterSettings, Error, Result, kept_settings};
+use crate::{ClusterSettings, DataDir, Error, Result, load_settings};
 
 /// Copies a cluster's settings, PKI and static pod manifests to `target`. The store is copied by the `store` crate;
 /// images, logs and volumes are not copied. The instance name is cleared, so that both clusters can run side by side.
-pub fn copy_settings(data_dir: &ClusterFolder, target: &Path) -> Result<ClusterFolder> {
-    let settings = kept_settings(data_dir)?;
-    let copy = ClusterFolder::new(target);
+pub fn copy_settings(data_dir: &DataDir, target: &Path) -> Result<DataDir> {
+    let settings = load_settings(data_dir)?;
+    let copy = DataDir::new(target);
     if std::fs::read_dir(target).is_ok_and(|mut entries| entries.next().is_some()) {
         return Err(Error::NotEmpty(target.to_owned()));
     }

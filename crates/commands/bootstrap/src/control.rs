@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use crate::{ClusterFolder, Error, Result, kept_settings};
+use crate::{DataDir, Error, Result, load_settings};
 
 /// Bytes of one request or answer.
 pub const MESSAGE_BYTES_MAX: usize = 16 << 20;
@@ -70,15 +70,15 @@ pub fn socket_path(instance: &str) -> PathBuf {
 }
 
 /// Whether the process that the lock file names is a cluster without a node, which has no control socket.
-fn runs_without_node(folder: &ClusterFolder) -> bool {
+fn runs_without_node(folder: &DataDir) -> bool {
     let pid = std::fs::read_to_string(folder.root().join("lock")).ok().and_then(|text| text.trim().parse::<u32>().ok());
     let arguments = pid.and_then(|pid| std::fs::read(format!("/proc/{pid}/cmdline")).ok());
     arguments.is_some_and(|arguments| arguments.split(|byte| *byte == 0).any(|argument| argument == b"--no-node"))
 }
 
 /// Asks the cluster that runs from `folder`.
-pub fn ask(folder: &ClusterFolder, request: &Request) -> Result<Vec<ImageRow>> {
-    let path = socket_path(&kept_settings(folder)?.instance);
+pub fn ask(folder: &DataDir, request: &Request) -> Result<Vec<ImageRow>> {
+    let path = socket_path(&load_settings(folder)?.instance);
     let failed = |why: String| Error::Control { path: folder.root().to_owned(), why };
     let mut stream = UnixStream::connect(&path).map_err(|error| match error.kind() {
         ErrorKind::PermissionDenied => failed("only root may work on its images".to_owned()),

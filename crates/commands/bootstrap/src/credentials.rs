@@ -5,7 +5,7 @@ use coracle_pki::{Authority, Issued, LeafParams, TokenKey, certificate_info, key
 use jiff::{SignedDuration, Timestamp};
 
 use crate::files::{create_dir, failed, read, write};
-use crate::{ClusterFolder, Error, Result};
+use crate::{DataDir, Error, Result};
 
 const CA_VALIDITY: SignedDuration = SignedDuration::from_hours(24 * 3650);
 /// Common name of the front proxy's certificate. Source: kubeadm.
@@ -38,7 +38,7 @@ pub struct Credentials {
 /// Loads the credentials of a data directory, and issues those that are missing, near expiry or lack one of the given
 /// names. A lost encryption key is replaced only with `accept_data_loss`.
 pub fn prepare(
-    data_dir: &ClusterFolder,
+    data_dir: &DataDir,
     node_name: &str,
     server_names: &[String],
     node_names: &[String],
@@ -74,7 +74,7 @@ pub fn prepare(
 
 /// Loads or issues the certificate for kubeconfigs, `kubernetes-admin` in `system:masters`. Call [`prepare`] first. The
 /// key is RSA, like kubeadm's, because Java clients need extra libraries for other types; generating it is slow.
-pub fn prepare_admin(data_dir: &ClusterFolder, now: Timestamp) -> Result<Issued> {
+pub fn prepare_admin(data_dir: &DataDir, now: Timestamp) -> Result<Issued> {
     let (authority, _) = authority(data_dir, now)?;
     let leaf = LeafParams { organizations: &["system:masters"], ..client("kubernetes-admin") };
     LeafIssuer { data_dir, authority: &authority, issue: Authority::issue_rsa, now }.leaf("admin", &leaf)
@@ -98,7 +98,7 @@ fn client(common_name: &str) -> LeafParams<'_> {
     }
 }
 
-fn authority(data_dir: &ClusterFolder, now: Timestamp) -> Result<(Authority, Issued)> {
+fn authority(data_dir: &DataDir, now: Timestamp) -> Result<(Authority, Issued)> {
     if let Some(issued) = read_pair(data_dir, "ca")? {
         return Ok((load_authority(data_dir, &issued)?, issued));
     }
@@ -113,7 +113,7 @@ fn authority(data_dir: &ClusterFolder, now: Timestamp) -> Result<(Authority, Iss
 }
 
 /// No stored data depends on this CA, so a lost one is recreated.
-fn front_proxy_authority(data_dir: &ClusterFolder, now: Timestamp) -> Result<(Authority, Issued)> {
+fn front_proxy_authority(data_dir: &DataDir, now: Timestamp) -> Result<(Authority, Issued)> {
     if let Some(issued) = read_pair(data_dir, "front-proxy-ca")? {
         return Ok((Authority::load(&issued.cert_pem, &issued.key_pem)?, issued));
     }
@@ -131,7 +131,7 @@ fn front_proxy_authority(data_dir: &ClusterFolder, now: Timestamp) -> Result<(Au
 pub(crate) const RESTORE_HINT: &str = "put it back from a copy, or remove the cluster with `coracle reset`";
 
 /// Loads the cluster CA. Errors name the damaged file.
-fn load_authority(data_dir: &ClusterFolder, issued: &Issued) -> Result<Authority> {
+fn load_authority(data_dir: &DataDir, issued: &Issued) -> Result<Authority> {
     let damaged = |file: &str, reason: String| Error::Damaged {
         path: data_dir.pki(file),
         reason: format!("{reason}: {RESTORE_HINT}"),
@@ -148,7 +148,7 @@ fn load_authority(data_dir: &ClusterFolder, issued: &Issued) -> Result<Authority
         .map_err(|_| damaged("ca.crt", "it is not a CA certificate".to_owned()))
 }
 
-fn service_account_key(data_dir: &ClusterFolder) -> Result<String> {
+fn service_account_key(data_dir: &DataDir) -> Result<String> {
     let path = data_dir.pki("sa.key");
     if let Some(pem) = read(&path)? {
         if TokenKey::load(&pem).is_err() {
@@ -167,7 +167,7 @@ fn service_account_key(data_dir: &ClusterFolder) -> Result<String> {
     Ok(pem)
 }
 
-fn encryption_key(data_dir: &ClusterFolder, accept_data_loss: bool) -> Result<String> {
+fn encryption_key(data_dir: &DataDir, accept_data_loss: bool) -> Result<String> {
     let path = data_dir.pki("encryption.key");
     if let Some(text) = read(&path)? {
         let key = base64::engine::general_purpose::STANDARD.decode(text.trim());
@@ -194,20 +194,20 @@ fn encryption_key(data_dir: &ClusterFolder, accept_data_loss: bool) -> Result<St
     Ok(text)
 }
 
-fn read_pair(data_dir: &ClusterFolder, name: &str) -> Result<Option<Issued>> {
+fn read_pair(data_dir: &DataDir, name: &str) -> Result<Option<Issued>> {
     let key = read(&data_dir.pki(&format!("{name}.key")))?;
     let cert = read(&data_dir.pki(&format!("{name}.crt")))?;
     Ok(key.zip(cert).map(|(key_pem, cert_pem)| Issued { cert_pem, key_pem }))
 }
 
 /// The certificate is written last, so an interrupted write leads to a new pair.
-fn write_pair(data_dir: &ClusterFolder, name: &str, issued: &Issued) -> Result<()> {
+fn write_pair(data_dir: &DataDir, name: &str, issued: &Issued) -> Result<()> {
     write(&data_dir.pki(&format!("{name}.key")), issued.key_pem.as_bytes(), 0o600)?;
     write(&data_dir.pki(&format!("{name}.crt")), issued.cert_pem.as_bytes(), 0o644)
 }
 
 struct LeafIssuer<'a> {
-    data_dir: &'a ClusterFolder,
+    data_dir: &'a DataDir,
     authority: &'a Authority,
     issue: fn(&Authority, &LeafParams<'_>, Timestamp) -> coracle_pki::Result<Issued>,
     now: Timestamp,
@@ -248,7 +248,7 @@ mod tests {
     #[test]
     fn reuses_credentials_until_they_must_change() {
         let temporary = tempfile::tempdir().expect("directory");
-        let data_dir = ClusterFolder::new(temporary.path());
+        let data_dir = DataDir::new(temporary.path());
         let now: Timestamp = "2026-01-02T03:04:05Z".parse().expect("time");
         let names = ["localhost".to_owned()];
         let more = ["localhost".to_owned(), "10.0.0.1".to_owned()];
@@ -270,7 +270,7 @@ mod tests {
     #[test]
     fn admin_key_is_rsa() {
         let temporary = tempfile::tempdir().expect("directory");
-        let data_dir = ClusterFolder::new(temporary.path());
+        let data_dir = DataDir::new(temporary.path());
         let now: Timestamp = "2026-01-02T03:04:05Z".parse().expect("time");
         prepare(&data_dir, "n1", &[], &[], now, false).expect("credentials");
         let admin = prepare_admin(&data_dir, now).expect("credentials");
@@ -284,7 +284,7 @@ mod tests {
     #[test]
     fn recreates_a_lost_front_proxy_ca_and_its_leaf() {
         let temporary = tempfile::tempdir().expect("directory");
-        let data_dir = ClusterFolder::new(temporary.path());
+        let data_dir = DataDir::new(temporary.path());
         let now: Timestamp = "2026-01-02T03:04:05Z".parse().expect("time");
         let prepared = || prepare(&data_dir, "n1", &[], &[], now, false).expect("credentials");
         let (first, second) = (prepared(), prepared());
@@ -299,7 +299,7 @@ mod tests {
     #[test]
     fn does_not_replace_a_lost_ca() {
         let temporary = tempfile::tempdir().expect("directory");
-        let data_dir = ClusterFolder::new(temporary.path());
+        let data_dir = DataDir::new(temporary.path());
         let now: Timestamp = "2026-01-02T03:04:05Z".parse().expect("time");
         prepare(&data_dir, "n1", &[], &[], now, false).expect("credentials");
         std::fs::create_dir(data_dir.store()).expect("store");
@@ -315,7 +315,7 @@ mod tests {
     #[test]
     fn replaces_a_lost_encryption_key_only_if_data_loss_is_accepted() {
         let temporary = tempfile::tempdir().expect("directory");
-        let data_dir = ClusterFolder::new(temporary.path());
+        let data_dir = DataDir::new(temporary.path());
         let now: Timestamp = "2026-01-02T03:04:05Z".parse().expect("time");
         let prepared = |accept_data_loss| prepare(&data_dir, "n1", &[], &[], now, accept_data_loss);
         let first = prepared(false).expect("credentials").encryption_key;
@@ -332,7 +332,7 @@ mod tests {
     #[test]
     fn reports_damaged_keys_and_reissues_damaged_leaves() {
         let temporary = tempfile::tempdir().expect("directory");
-        let data_dir = ClusterFolder::new(temporary.path());
+        let data_dir = DataDir::new(temporary.path());
         let now: Timestamp = "2026-01-02T03:04:05Z".parse().expect("time");
         let first = prepare(&data_dir, "n1", &[], &[], now, false).expect("credentials");
         for leaf in ["kubelet.key", "kubelet.crt"] {

@@ -37,25 +37,23 @@ fn is_exiting(pid: &str) -> bool {
 
 /// A cluster's data directory and the paths in it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-// RENAME: DataDir
-pub struct ClusterFolder(PathBuf);
+pub struct DataDir(PathBuf);
 
 /// Exclusive lock on a data directory. It is released when dropped or when the process exits.
 #[derive(Debug)]
-// RENAME: DataDirLock
-pub struct FolderLock {
+pub struct DataDirLock {
     _file: File,
     snapshot: DirSnapshot,
 }
 
-impl FolderLock {
+impl DataDirLock {
     /// Restores the directory after a failed start, unless its cluster has stored data.
     pub fn undo_first_start(self) -> Result<()> {
         self.snapshot.restore()
     }
 }
 
-impl ClusterFolder {
+impl DataDir {
     #[must_use]
     pub fn new(root: &Path) -> Self {
         Self(root.to_owned())
@@ -154,7 +152,7 @@ impl ClusterFolder {
     }
 
     /// Creates the directory if needed and locks it. Fails if another process holds the lock.
-    pub fn lock(&self) -> Result<FolderLock> {
+    pub fn lock(&self) -> Result<DataDirLock> {
         if let Some(file) = self.0.ancestors().find(|path| path.exists()).filter(|path| !path.is_dir()) {
             return Err(Error::NotADirectory(file.to_owned()));
         }
@@ -185,7 +183,7 @@ impl ClusterFolder {
             .and_then(|()| write!(file, "{}", std::process::id()))
             .and_then(|()| file.flush());
         written.map_err(failed("write", &path))?;
-        Ok(FolderLock { _file: file, snapshot })
+        Ok(DataDirLock { _file: file, snapshot })
     }
 
     /// Returns the ID of the process that holds the lock, without taking it.
@@ -220,7 +218,7 @@ mod tests {
     #[test]
     fn entries_include_interrupted_writes() {
         let temporary = tempfile::tempdir().expect("directory");
-        let data_dir = ClusterFolder::new(temporary.path());
+        let data_dir = DataDir::new(temporary.path());
         for name in ["cluster.json", ".cluster.json.12.new", ".admin.kubeconfig.7.new", ".mine.12.new", ".x", "mine"] {
             std::fs::write(temporary.path().join(name), "").expect("written");
         }

@@ -9,12 +9,11 @@ use coracle_json::{Map, Value, json};
 use serde::{Deserialize, Serialize};
 
 use crate::files::{failed, read, write};
-use crate::{ClusterFolder, Error, Owner, Result};
+use crate::{DataDir, Error, Owner, Result};
 
 /// The content of a kubeconfig context.
 #[derive(Debug, Clone)]
-// RENAME: KubeconfigContext
-pub struct Access<'a> {
+pub struct KubeconfigContext<'a> {
     /// Name of the cluster, context and user entries, such as `coracle`.
     pub name: &'a str,
     /// `https://127.0.0.1:6443`
@@ -44,8 +43,7 @@ const EXTENSION: &str = "coracle";
 /// Record of a kubeconfig that a cluster's context was merged into.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "StoredRecord")]
-// RENAME: KubeconfigRecord
-pub struct Remembered {
+pub struct KubeconfigRecord {
     pub path: PathBuf,
     /// The previous current context; empty if there was none.
     pub former_context: String,
@@ -75,7 +73,7 @@ enum StoredRecord {
     },
 }
 
-impl From<StoredRecord> for Remembered {
+impl From<StoredRecord> for KubeconfigRecord {
     fn from(record: StoredRecord) -> Self {
         match record {
             StoredRecord::Path(path) => Self { path, ..Self::default() },
@@ -93,12 +91,12 @@ pub fn check_kubeconfig(path: &Path) -> Result<()> {
 
 /// Adds or replaces the context and makes it current, creating the file if needed. Entries of another cluster with the
 /// same name are renamed; everything else is kept. Returns the record needed to undo this.
-pub fn merge_kubeconfig(path: &Path, access: &Access<'_>) -> Result<Remembered> {
+pub fn merge_kubeconfig(path: &Path, access: &KubeconfigContext<'_>) -> Result<KubeconfigRecord> {
     merge_kubeconfig_into(&KubeconfigTarget { path: path.to_owned(), ..KubeconfigTarget::default() }, access)
 }
 
 /// Like [`merge_kubeconfig`], with the options of `target`.
-pub fn merge_kubeconfig_into(target: &KubeconfigTarget, access: &Access<'_>) -> Result<Remembered> {
+pub fn merge_kubeconfig_into(target: &KubeconfigTarget, access: &KubeconfigContext<'_>) -> Result<KubeconfigRecord> {
     let (path, owner) = (target.path.as_path(), target.owner);
     let found = as_owner(owner, path, load)?;
     let made = found.is_none();
@@ -111,7 +109,7 @@ pub fn merge_kubeconfig_into(target: &KubeconfigTarget, access: &Access<'_>) -> 
         remove_entries(&mut config, old);
     }
     let holder = data_dir_of(&config, Some(access.name));
-    let is_free = holder.is_some_and(|holder| holder == access.data_dir || !ClusterFolder::new(&holder).exists());
+    let is_free = holder.is_some_and(|holder| holder == access.data_dir || !DataDir::new(&holder).exists());
     let set_aside = if is_free { String::new() } else { set_aside(&mut config, access.name) };
     "v1".clone_into(&mut config.api_version);
     "Config".clone_into(&mut config.kind);
@@ -141,7 +139,7 @@ pub fn merge_kubeconfig_into(target: &KubeconfigTarget, access: &Access<'_>) -> 
         std::mem::replace(&mut config.current_context, access.name.to_owned())
     };
     as_owner(owner, path, |path| save(path, &config))?;
-    Ok(Remembered { path: path.to_owned(), former_context, set_aside, made, owner })
+    Ok(KubeconfigRecord { path: path.to_owned(), former_context, set_aside, made, owner })
 }
 
 /// Runs `work` on `path` with the permissions of `owner`.
@@ -219,7 +217,7 @@ fn rename(config: &mut Kubeconfig, name: &str, new: &str) {
 /// Removes the contexts of the cluster in `data_dir` with their clusters and users. Restores the previous current
 /// context if it still exists and the names of renamed entries, and deletes a file that was created for the context and
 /// is now empty. Returns whether anything was removed.
-pub fn remove_from_kubeconfig(record: &Remembered, name: &str, data_dir: &Path) -> Result<bool> {
+pub fn remove_from_kubeconfig(record: &KubeconfigRecord, name: &str, data_dir: &Path) -> Result<bool> {
     let Some(mut config) = as_owner(record.owner, &record.path, load)? else { return Ok(false) };
     let own = own_names(&config, data_dir);
     if own.is_empty() {
@@ -227,7 +225,7 @@ pub fn remove_from_kubeconfig(record: &Remembered, name: &str, data_dir: &Path) 
     }
     own.iter().for_each(|own| remove_entries(&mut config, own));
     for other in data_dirs(&config) {
-        if let Err(error) = transfer_record(&ClusterFolder::new(&other), record, &own) {
+        if let Err(error) = transfer_record(&DataDir::new(&other), record, &own) {
             tracing::warn!(%error, "failed to update another cluster's kubeconfig record");
         }
     }
@@ -254,8 +252,8 @@ fn data_dirs(config: &Kubeconfig) -> BTreeSet<PathBuf> {
 
 /// Passes a removed cluster's record on to a cluster that displaced its context, so that the last removal restores the
 /// original file.
-fn transfer_record(successor: &ClusterFolder, removed: &Remembered, own_names: &[String]) -> Result<()> {
-    let mut record = remembered_kubeconfigs(successor)?;
+fn transfer_record(successor: &DataDir, removed: &KubeconfigRecord, own_names: &[String]) -> Result<()> {
+    let mut record = recorded_kubeconfigs(successor)?;
     let before = record.clone();
     for file in record.iter_mut().filter(|file| file.path == removed.path) {
         let displaced = own_names.contains(&file.former_context) || own_names.contains(&file.set_aside);
@@ -270,16 +268,15 @@ fn transfer_record(successor: &ClusterFolder, removed: &Remembered, own_names: &
     if record == before { Ok(()) } else { write_records(successor, &record) }
 }
 
-fn write_records(dir: &ClusterFolder, record: &[Remembered]) -> Result<()> {
+fn write_records(dir: &DataDir, record: &[KubeconfigRecord]) -> Result<()> {
     let text = coracle_json::to_vec(record).expect("paths are plain data");
     write(&dir.root().join("kubeconfigs.json"), &text, 0o600)
 }
 
 /// Records in the data directory what [`merge_kubeconfig`] changed, so that a reset can undo it. The previous context
 /// is ignored if it is the cluster's own.
-// RENAME: record_kubeconfig
-pub fn remember_kubeconfig(dir: &ClusterFolder, mut new: Remembered, name: &str) -> Result<()> {
-    let mut record = remembered_kubeconfigs(dir)?;
+pub fn record_kubeconfig(dir: &DataDir, mut new: KubeconfigRecord, name: &str) -> Result<()> {
+    let mut record = recorded_kubeconfigs(dir)?;
     let before = record.clone();
     if new.former_context == name {
         new.former_context.clear();
@@ -304,8 +301,7 @@ pub fn remember_kubeconfig(dir: &ClusterFolder, mut new: Remembered, name: &str)
 }
 
 /// Returns the records of the kubeconfigs that hold this cluster's context.
-// RENAME: recorded_kubeconfigs
-pub fn remembered_kubeconfigs(dir: &ClusterFolder) -> Result<Vec<Remembered>> {
+pub fn recorded_kubeconfigs(dir: &DataDir) -> Result<Vec<KubeconfigRecord>> {
     let text = read(&dir.root().join("kubeconfigs.json"))?.unwrap_or_default();
     Ok(coracle_json::from_str(&text).unwrap_or_default())
 }
@@ -352,8 +348,8 @@ fn put(list: &mut Vec<coracle_client::Named>, name: &str, field: &str, fields: V
 mod tests {
     use super::*;
 
-    fn access<'a>(name: &'a str, data_dir: &'a Path) -> Access<'a> {
-        Access {
+    fn access<'a>(name: &'a str, data_dir: &'a Path) -> KubeconfigContext<'a> {
+        KubeconfigContext {
             name,
             server: "https://127.0.0.1:6443",
             ca_cert_pem: "ca",
@@ -377,10 +373,10 @@ mod tests {
         assert_eq!(data_dir_of(&config, None).as_deref(), Some(Path::new("/data")));
         let client = config.client_config(None, Path::new("/")).expect("context");
         assert_eq!(client.ca_pem.as_deref(), Some(&b"ca"[..]));
-        let record = |former: &str| Remembered {
+        let record = |former: &str| KubeconfigRecord {
             path: path.clone(),
             former_context: former.to_owned(),
-            ..Remembered::default()
+            ..KubeconfigRecord::default()
         };
         let own = Path::new("/data");
         assert!(remove_from_kubeconfig(&record("other"), "coracle", own).expect("remove"));
@@ -432,7 +428,7 @@ contexts: [{name: coracle, context: {cluster: coracle, user: coracle}}, {name: b
         let [first, second] = ["first", "second"].map(|name| {
             let dir = temporary.path().join(name);
             std::fs::create_dir(&dir).expect("directory");
-            std::fs::write(ClusterFolder::new(&dir).settings(), "{}").expect("written");
+            std::fs::write(DataDir::new(&dir).settings(), "{}").expect("written");
             dir
         });
         let merge = |data_dir: &Path| merge_kubeconfig(&path, &access("coracle", data_dir)).expect("merged");
@@ -462,15 +458,15 @@ contexts: [{name: coracle, context: {cluster: coracle, user: coracle}}, {name: b
                 }
                 let expected = load(&path).expect("read");
                 let dirs = ["a", "b", "c"].map(|name| {
-                    let dir = ClusterFolder::new(&temporary.path().join(name));
+                    let dir = DataDir::new(&temporary.path().join(name));
                     std::fs::create_dir(dir.root()).expect("directory");
                     std::fs::write(dir.settings(), "{}").expect("written");
                     let merged = merge_kubeconfig(&path, &access("coracle", dir.root())).expect("merged");
-                    remember_kubeconfig(&dir, merged, "coracle").expect("remembered");
+                    record_kubeconfig(&dir, merged, "coracle").expect("remembered");
                     dir
                 });
                 for dir in order.map(|at| &dirs[at]) {
-                    for record in remembered_kubeconfigs(dir).expect("known") {
+                    for record in recorded_kubeconfigs(dir).expect("known") {
                         assert!(remove_from_kubeconfig(&record, "coracle", dir.root()).expect("removed"));
                     }
                     std::fs::remove_dir_all(dir.root()).expect("reset");
@@ -499,13 +495,17 @@ contexts: [{name: coracle, context: {cluster: coracle, user: coracle}}, {name: b
     #[test]
     fn records_the_previous_context() {
         let temporary = tempfile::tempdir().expect("directory");
-        let dir = ClusterFolder::new(temporary.path());
+        let dir = DataDir::new(temporary.path());
         std::fs::write(temporary.path().join("kubeconfigs.json"), r#"["/a"]"#).expect("write");
         for former in ["work", "coracle", "", "home", "coracle"] {
-            let new = Remembered { path: "/b".into(), former_context: former.to_owned(), ..Remembered::default() };
-            remember_kubeconfig(&dir, new, "coracle").expect("remembered");
+            let new = KubeconfigRecord {
+                path: "/b".into(),
+                former_context: former.to_owned(),
+                ..KubeconfigRecord::default()
+            };
+            record_kubeconfig(&dir, new, "coracle").expect("remembered");
         }
-        let record = remembered_kubeconfigs(&dir).expect("known");
+        let record = recorded_kubeconfigs(&dir).expect("known");
         let record: Vec<_> =
             record.iter().map(|own| (own.path.to_string_lossy().into_owned(), own.former_context.as_str())).collect();
         assert_eq!(record, [("/a".to_owned(), ""), ("/b".to_owned(), "home")]);

@@ -18,14 +18,15 @@ mod user;
 
 pub use backup::copy_settings;
 pub use credentials::{Credentials, is_renewal_due, prepare, prepare_admin};
-pub use data_dir::{ClusterFolder, FolderLock};
+pub use data_dir::{DataDir, DataDirLock};
 pub use error::{Error, Result};
 pub use kubeconfig::{
-    Access, KubeconfigTarget, Remembered, check_kubeconfig, data_dir_of, merge_kubeconfig, merge_kubeconfig_into,
-    remember_kubeconfig, remembered_kubeconfigs, remove_from_kubeconfig,
+    KubeconfigContext, KubeconfigRecord, KubeconfigTarget, check_kubeconfig, data_dir_of, merge_kubeconfig,
+    merge_kubeconfig_into, record_kubeconfig, recorded_kubeconfigs, remove_from_kubeconfig,
 };
 pub use renewal::renew_admin;
 pub use settings::{
-    Asked, ClusterSettings, FORMAT_VERSION, check_not_lost, is_copy, kept_settings, note_begun, settle,
+    ClusterSettings, FORMAT_VERSION, RequestedSettings, check_not_lost, is_copy, load_or_create_settings,
+    load_settings, mark_has_data,
 };
 pub use user::{Owner, User};

@@ -7,13 +7,13 @@ use base64::Engine as _;
 use coracle_pki::Issued;
 use jiff::Timestamp;
 
-use crate::{ClusterFolder, Result, prepare_admin, remembered_kubeconfigs};
+use crate::{DataDir, Result, prepare_admin, recorded_kubeconfigs};
 
 const KUBECONFIG_BYTES_MAX: u64 = 16 << 20;
 
 /// Renews the admin certificate if it is due, and replaces `current` in the cluster's kubeconfigs.
-pub fn renew_admin(data_dir: &ClusterFolder, current: &Issued, now: Timestamp) -> Result<Issued> {
-    let users = remembered_kubeconfigs(data_dir)?.into_iter().map(|kubeconfig| kubeconfig.path);
+pub fn renew_admin(data_dir: &DataDir, current: &Issued, now: Timestamp) -> Result<Issued> {
+    let users = recorded_kubeconfigs(data_dir)?.into_iter().map(|kubeconfig| kubeconfig.path);
     let renewed = prepare_admin(data_dir, now)?;
     if renewed != *current {
         for path in users.chain([data_dir.admin_kubeconfig()]) {

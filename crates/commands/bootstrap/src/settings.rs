@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::credentials::RESTORE_HINT;
 use crate::files::{read, write};
-use crate::{ClusterFolder, Error, Result};
+use crate::{DataDir, Error, Result};
 
 /// Version of the data directory's format. A directory with a higher version is rejected.
 pub const FORMAT_VERSION: u32 = 1;
@@ -37,8 +37,11 @@ pub struct ClusterSettings {
 
 /// Returns the stored settings after checking that `requested` agrees with them, or stores and returns `fresh` for a
 /// new cluster.
-// RENAME: load_or_create_settings
-pub fn settle(data_dir: &ClusterFolder, requested: &Asked<'_>, fresh: ClusterSettings) -> Result<ClusterSettings> {
+pub fn load_or_create_settings(
+    data_dir: &DataDir,
+    requested: &RequestedSettings<'_>,
+    fresh: ClusterSettings,
+) -> Result<ClusterSettings> {
     let path = data_dir.settings();
     let mut settings = match read_settings(&path)? {
         None if data_dir.store().exists() => {
@@ -73,22 +76,20 @@ pub fn settle(data_dir: &ClusterFolder, requested: &Asked<'_>, fresh: ClusterSet
 /// Returns whether the settings' instance name does not belong to this data directory. A backup that was never started
 /// has no name, and a copy has that of its original, which still exists.
 #[must_use]
-pub fn is_copy(data_dir: &ClusterFolder, settings: &ClusterSettings) -> bool {
-    let origin = ClusterFolder::new(&settings.root);
-    let file =
-        |data_dir: &ClusterFolder| std::fs::metadata(data_dir.settings()).map(|file| (file.dev(), file.ino())).ok();
+pub fn is_copy(data_dir: &DataDir, settings: &ClusterSettings) -> bool {
+    let origin = DataDir::new(&settings.root);
+    let file = |data_dir: &DataDir| std::fs::metadata(data_dir.settings()).map(|file| (file.dev(), file.ino())).ok();
     let belongs_to_origin = || {
         !settings.root.as_os_str().is_empty()
             && file(&origin) != file(data_dir)
-            && kept_settings(&origin).is_ok_and(|own| own.instance == settings.instance)
+            && load_settings(&origin).is_ok_and(|own| own.instance == settings.instance)
     };
     settings.instance.is_empty() || belongs_to_origin()
 }
 
 /// Records that the cluster has stored data.
-// RENAME: mark_has_data
-pub fn note_begun(data_dir: &ClusterFolder) -> Result<()> {
-    let mut settings = kept_settings(data_dir)?;
+pub fn mark_has_data(data_dir: &DataDir) -> Result<()> {
+    let mut settings = load_settings(data_dir)?;
     if settings.begun {
         return Ok(());
     }
@@ -99,7 +100,7 @@ pub fn note_begun(data_dir: &ClusterFolder) -> Result<()> {
 
 /// Fails if the cluster has lost its store. Other files of the API server and the node prove that there was one even if
 /// the settings do not say so.
-pub fn check_not_lost(data_dir: &ClusterFolder, settings: &ClusterSettings, store_exists: bool) -> Result<()> {
+pub fn check_not_lost(data_dir: &DataDir, settings: &ClusterSettings, store_exists: bool) -> Result<()> {
     let traces = [data_dir.audit_log(), data_dir.node(), data_dir.admin_kubeconfig()];
     if !store_exists && (settings.begun || traces.iter().any(|path| path.exists())) {
         return Err(Error::Lost { root: data_dir.root().to_owned(), store: data_dir.store() });
@@ -108,8 +109,7 @@ pub fn check_not_lost(data_dir: &ClusterFolder, settings: &ClusterSettings, stor
 }
 
 /// Reads the settings of an existing cluster.
-// RENAME: load_settings
-pub fn kept_settings(data_dir: &ClusterFolder) -> Result<ClusterSettings> {
+pub fn load_settings(data_dir: &DataDir) -> Result<ClusterSettings> {
     let path = data_dir.settings();
     let text = read_settings(&path)?.ok_or_else(|| Error::NoCluster(data_dir.root().to_owned()))?;
     parse(&path, &text)
@@ -156,15 +156,14 @@ fn is_instance(name: &str) -> bool {
 
 /// Settings given on the command line; `None` for an absent flag.
 #[derive(Debug, Clone, Default)]
-// RENAME: RequestedSettings
-pub struct Asked<'a> {
+pub struct RequestedSettings<'a> {
     pub node_name: Option<&'a str>,
     pub pod_cidr: Option<&'a str>,
     pub service_cidr: Option<&'a str>,
     pub listen: Option<&'a str>,
 }
 
-impl Asked<'_> {
+impl RequestedSettings<'_> {
     fn check_against(&self, root: &Path, stored: &ClusterSettings) -> Result<()> {
         for (setting, requested, stored) in [
             ("node name", self.node_name, &stored.node_name),
@@ -201,11 +200,11 @@ mod tests {
     #[test]
     fn detects_a_lost_store() {
         let temporary = tempfile::tempdir().expect("directory");
-        let data_dir = ClusterFolder::new(temporary.path());
-        let settings = settle(&data_dir, &Asked::default(), fresh()).expect("settings");
+        let data_dir = DataDir::new(temporary.path());
+        let settings = load_or_create_settings(&data_dir, &RequestedSettings::default(), fresh()).expect("settings");
         check_not_lost(&data_dir, &settings, false).expect("an interrupted first start");
-        note_begun(&data_dir).expect("noted");
-        let settings = settle(&data_dir, &Asked::default(), fresh()).expect("settings");
+        mark_has_data(&data_dir).expect("noted");
+        let settings = load_or_create_settings(&data_dir, &RequestedSettings::default(), fresh()).expect("settings");
         check_not_lost(&data_dir, &settings, true).expect("the data is there");
         let error = check_not_lost(&data_dir, &settings, false).expect_err("lost").to_string();
         assert!(error.contains("has lost its data") && error.contains("coracle reset"), "{error}");
@@ -216,27 +215,37 @@ mod tests {
     #[test]
     fn keeps_the_initial_settings() {
         let temporary = tempfile::tempdir().expect("directory");
-        let data_dir = ClusterFolder::new(temporary.path());
+        let data_dir = DataDir::new(temporary.path());
         let _lock = data_dir.lock().expect("lock");
         let other = ClusterSettings { node_name: "n2".to_owned(), ..fresh() };
-        settle(&data_dir, &Asked::default(), other.clone()).expect("a first start that fails");
-        settle(&data_dir, &Asked::default(), fresh()).expect("settings");
-        note_begun(&data_dir).expect("data");
-        let listen = Asked { listen: Some("127.0.0.1:7443"), ..Asked::default() };
-        let again = settle(&data_dir, &listen, other.clone()).expect("settings");
+        load_or_create_settings(&data_dir, &RequestedSettings::default(), other.clone())
+            .expect("a first start that fails");
+        load_or_create_settings(&data_dir, &RequestedSettings::default(), fresh()).expect("settings");
+        mark_has_data(&data_dir).expect("data");
+        let listen = RequestedSettings { listen: Some("127.0.0.1:7443"), ..RequestedSettings::default() };
+        let again = load_or_create_settings(&data_dir, &listen, other.clone()).expect("settings");
         assert_eq!((again.node_name.as_str(), again.listen.as_str()), ("n1", "127.0.0.1:7443"));
-        let wrong = Asked { pod_cidr: Some("10.0.0.0/24"), ..Asked::default() };
-        assert!(matches!(settle(&data_dir, &wrong, other), Err(Error::Changed { setting: "pod CIDR", .. })));
+        let wrong = RequestedSettings { pod_cidr: Some("10.0.0.0/24"), ..RequestedSettings::default() };
+        assert!(matches!(
+            load_or_create_settings(&data_dir, &wrong, other),
+            Err(Error::Changed { setting: "pod CIDR", .. })
+        ));
     }
 
     #[test]
     fn rejects_a_newer_format() {
         let temporary = tempfile::tempdir().expect("directory");
-        let data_dir = ClusterFolder::new(temporary.path());
+        let data_dir = DataDir::new(temporary.path());
         std::fs::write(data_dir.settings(), r#"{"formatVersion": 99, "unknown": true}"#).expect("write");
-        assert!(matches!(settle(&data_dir, &Asked::default(), fresh()), Err(Error::Newer { found: 99, .. })));
+        assert!(matches!(
+            load_or_create_settings(&data_dir, &RequestedSettings::default(), fresh()),
+            Err(Error::Newer { found: 99, .. })
+        ));
         std::fs::write(data_dir.settings(), "{").expect("write");
-        assert!(matches!(settle(&data_dir, &Asked::default(), fresh()), Err(Error::Damaged { .. })));
+        assert!(matches!(
+            load_or_create_settings(&data_dir, &RequestedSettings::default(), fresh()),
+            Err(Error::Damaged { .. })
+        ));
     }
 
     #[test]
@@ -256,7 +265,7 @@ mod tests {
     #[test]
     fn lock_is_exclusive() {
         let temporary = tempfile::tempdir().expect("directory");
-        let data_dir = ClusterFolder::new(temporary.path());
+        let data_dir = DataDir::new(temporary.path());
         let lock = data_dir.lock().expect("lock");
         match data_dir.lock() {
             Err(Error::InUse { pid, .. }) => assert_eq!(pid, std::process::id().to_string()),
@@ -272,7 +281,7 @@ mod tests {
         let file = temporary.path().join("file");
         std::fs::write(&file, "").expect("write");
         for path in [file.clone(), file.join("below/it")] {
-            let error = ClusterFolder::new(&path).lock().expect_err("a file").to_string();
+            let error = DataDir::new(&path).lock().expect_err("a file").to_string();
             assert_eq!(error, format!("data directory {} is a file: pass a directory with --data-dir", file.display()));
         }
     }
@@ -281,11 +290,11 @@ mod tests {
     #[test]
     fn unstarted_backup_owns_no_host_resources() {
         let scratch = tempfile::tempdir().expect("directory");
-        let first = ClusterFolder::new(&scratch.path().join("first"));
+        let first = DataDir::new(&scratch.path().join("first"));
         std::fs::create_dir(first.root()).expect("directory");
-        settle(&first, &Asked::default(), fresh()).expect("settings");
+        load_or_create_settings(&first, &RequestedSettings::default(), fresh()).expect("settings");
         let copy = crate::copy_settings(&first, &scratch.path().join("copy")).expect("copied");
-        assert!(is_copy(&copy, &kept_settings(&copy).expect("settings")));
+        assert!(is_copy(&copy, &load_settings(&copy).expect("settings")));
     }
 
     #[test]
@@ -294,12 +303,12 @@ mod tests {
         let data_dir = |name: &str| {
             let root = scratch.path().join(name);
             std::fs::create_dir_all(root.join("store")).expect("directory");
-            ClusterFolder::new(&root)
+            DataDir::new(&root)
         };
         let [one, two, other] = ["coracle-00000001", "coracle-00000002", "coracle-00000003"];
         let named = |name: &str| ClusterSettings { instance: name.to_owned(), begun: true, ..fresh() };
-        let instance = |data_dir: &ClusterFolder, name: &str| {
-            settle(data_dir, &Asked::default(), named(name)).expect("settings").instance
+        let instance = |data_dir: &DataDir, name: &str| {
+            load_or_create_settings(data_dir, &RequestedSettings::default(), named(name)).expect("settings").instance
         };
         let (first, copy) = (data_dir("first"), data_dir("copy"));
         let text = coracle_json::to_string(&named(one)).expect("json");
@@ -309,6 +318,6 @@ mod tests {
         assert_eq!(instance(&copy, two), two);
         // A moved directory is the same cluster, with the same pods.
         std::fs::rename(first.root(), scratch.path().join("moved")).expect("moved");
-        assert_eq!(instance(&ClusterFolder::new(&scratch.path().join("moved")), other), one);
+        assert_eq!(instance(&DataDir::new(&scratch.path().join("moved")), other), one);
     }
 }

@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use crate::files::failed;
-use crate::{ClusterFolder, Result, kept_settings};
+use crate::{DataDir, Result, load_settings};
 
 #[derive(Debug)]
 pub(crate) struct DirSnapshot {
-    data_dir: ClusterFolder,
+    data_dir: DataDir,
     /// Directories that did not exist, the deepest first.
     missing: Vec<PathBuf>,
     /// Entries that existed, such as the user's manifests or CA.
@@ -16,7 +16,7 @@ pub(crate) struct DirSnapshot {
 }
 
 impl DirSnapshot {
-    pub fn of(data_dir: &ClusterFolder) -> Self {
+    pub fn of(data_dir: &DataDir) -> Self {
         let missing = data_dir.root().ancestors().take_while(|path| !path.exists()).map(PathBuf::from).collect();
         Self { data_dir: data_dir.clone(), missing, entries: entries(data_dir).into_iter().collect() }
     }
@@ -24,7 +24,7 @@ impl DirSnapshot {
     /// Removes what the start created, unless the cluster existed before or has stored data since.
     pub fn restore(&self) -> Result<()> {
         let had_cluster = self.entries.contains(&self.data_dir.settings());
-        if had_cluster || kept_settings(&self.data_dir).is_ok_and(|settings| settings.begun) {
+        if had_cluster || load_settings(&self.data_dir).is_ok_and(|settings| settings.begun) {
             return Ok(());
         }
         for path in entries(&self.data_dir).iter().filter(|path| !self.entries.contains(*path)) {
@@ -44,7 +44,7 @@ impl DirSnapshot {
 }
 
 /// Returns the cluster's entries and the individual files in `pki`.
-fn entries(data_dir: &ClusterFolder) -> Vec<PathBuf> {
+fn entries(data_dir: &DataDir) -> Vec<PathBuf> {
     let keys = std::fs::read_dir(data_dir.pki("")).into_iter().flatten().flatten().map(|entry| entry.path());
     keys.chain(data_dir.entries()).collect()
 }
@@ -52,9 +52,9 @@ fn entries(data_dir: &ClusterFolder) -> Vec<PathBuf> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Asked, ClusterSettings, FORMAT_VERSION, note_begun, settle};
+    use crate::{ClusterSettings, FORMAT_VERSION, RequestedSettings, load_or_create_settings, mark_has_data};
 
-    fn begin(data_dir: &ClusterFolder) {
+    fn begin(data_dir: &DataDir) {
         let fresh = ClusterSettings {
             format_version: FORMAT_VERSION,
             node_name: "n1".to_owned(),
@@ -66,7 +66,7 @@ mod tests {
             root: Default::default(),
             begun: false,
         };
-        settle(data_dir, &Asked::default(), fresh).expect("settings");
+        load_or_create_settings(data_dir, &RequestedSettings::default(), fresh).expect("settings");
         std::fs::create_dir_all(data_dir.pki("")).expect("directory");
         std::fs::write(data_dir.pki("sa.key"), "made").expect("write");
     }
@@ -74,7 +74,7 @@ mod tests {
     #[test]
     fn failed_first_start_leaves_nothing() {
         let temporary = tempfile::tempdir().expect("directory");
-        let data_dir = ClusterFolder::new(&temporary.path().join("a/b"));
+        let data_dir = DataDir::new(&temporary.path().join("a/b"));
         let lock = data_dir.lock().expect("lock");
         begin(&data_dir);
         lock.undo_first_start().expect("undone");
@@ -84,7 +84,7 @@ mod tests {
     #[test]
     fn rollback_keeps_existing_files() {
         let temporary = tempfile::tempdir().expect("directory");
-        let data_dir = ClusterFolder::new(temporary.path());
+        let data_dir = DataDir::new(temporary.path());
         std::fs::create_dir_all(data_dir.pki("")).expect("directory");
         std::fs::write(data_dir.pki("ca.key"), "mine").expect("write");
         let lock = data_dir.lock().expect("lock");
@@ -96,10 +96,10 @@ mod tests {
     #[test]
     fn rollback_keeps_a_cluster_with_data() {
         let temporary = tempfile::tempdir().expect("directory");
-        let data_dir = ClusterFolder::new(temporary.path());
+        let data_dir = DataDir::new(temporary.path());
         let lock = data_dir.lock().expect("lock");
         begin(&data_dir);
-        note_begun(&data_dir).expect("noted");
+        mark_has_data(&data_dir).expect("noted");
         lock.undo_first_start().expect("nothing to do");
         assert!(data_dir.exists() && data_dir.pki("sa.key").exists());
     }

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use anyhow::Result;
 use clap::Args;
-use coracle_bootstrap::{ClusterFolder, data_dir_of};
+use coracle_bootstrap::{DataDir, data_dir_of};
 use coracle_client::Kubeconfig;
 
 /// The folder of a cluster, named or found by the context that `coracle up` wrote.
@@ -24,9 +24,9 @@ pub struct Place {
 
 impl Place {
     /// The folder. What was asked for and is not there is an error; what was not asked for is left out.
-    pub fn folder(&self, is_root: bool) -> Result<ClusterFolder> {
+    pub fn folder(&self, is_root: bool) -> Result<DataDir> {
         if let Some(data_dir) = &self.data_dir {
-            return Ok(ClusterFolder::new(&std::path::absolute(data_dir)?));
+            return Ok(DataDir::new(&std::path::absolute(data_dir)?));
         }
         let asked = self.kubeconfig.is_some() || self.context.is_some();
         let path = self.kubeconfig.clone().unwrap_or_else(Kubeconfig::default_path);
@@ -36,13 +36,13 @@ impl Place {
             Err(_) => None,
         };
         match found {
-            Some(data_dir) => Ok(ClusterFolder::new(&data_dir)),
+            Some(data_dir) => Ok(DataDir::new(&data_dir)),
             None if asked => {
                 let named = self.context.as_ref().map(|name| format!("the context {name} in ")).unwrap_or_default();
                 let place = format!("{named}{}", path.display());
                 anyhow::bail!("{place} is of no cluster of this host, or not there: name the folder with --data-dir")
             }
-            None => Ok(ClusterFolder::new(&std::path::absolute(ClusterFolder::default_path(is_root))?)),
+            None => Ok(DataDir::new(&std::path::absolute(DataDir::default_path(is_root))?)),
         }
     }
 }

@@ -20,8 +20,7 @@ const EXPIRATION_MAX: Duration = Duration::from_secs(1 << 32);
 
 /// Service account token options. Unset fields use the cluster's key and defaults.
 #[derive(Debug, Clone, Default)]
-// RENAME: ServiceAccountOptions
-pub struct AccountOptions {
+pub struct ServiceAccountOptions {
     pub key_files: Vec<PathBuf>,
     pub signing_key_file: Option<PathBuf>,
     pub issuers: Vec<String>,
@@ -30,7 +29,7 @@ pub struct AccountOptions {
     pub extend_token_expiration: Option<bool>,
 }
 
-impl AccountOptions {
+impl ServiceAccountOptions {
     /// Returns the accepted issuers. The first is used for new tokens.
     pub(crate) fn issuers(&self) -> Vec<String> {
         if self.issuers.is_empty() { vec![ISSUER.to_owned()] } else { self.issuers.clone() }
@@ -106,15 +105,15 @@ fn has_valid_port(url: &str) -> bool {
 mod tests {
     use super::*;
 
-    fn rejection(change: impl FnOnce(&mut AccountOptions)) -> String {
-        let mut options = AccountOptions::default();
+    fn rejection(change: impl FnOnce(&mut ServiceAccountOptions)) -> String {
+        let mut options = ServiceAccountOptions::default();
         change(&mut options);
         options.config().expect_err("rejected").to_string()
     }
 
     #[test]
     fn validates_flags_like_upstream() {
-        let config = AccountOptions::default().config().expect("a configuration");
+        let config = ServiceAccountOptions::default().config().expect("a configuration");
         assert_eq!((config.issuers.as_slice(), config.extend_expiration), ([ISSUER.to_owned()].as_slice(), true));
         assert_eq!(
             rejection(|options| options.issuers = vec![String::new()]),
@@ -129,7 +128,7 @@ mod tests {
             "--service-account-issuer \"http://x:y:z\" contained a ':' but was not a valid URL"
         );
         let valid = ["https://a:1/b:c", "https://u:p@[::1]:2", "https://[::1]", "urn:a"].map(str::to_owned).to_vec();
-        AccountOptions { issuers: valid, ..AccountOptions::default() }.config().expect("good issuers");
+        ServiceAccountOptions { issuers: valid, ..ServiceAccountOptions::default() }.config().expect("good issuers");
         assert_eq!(
             rejection(|options| options.max_token_expiration = Some(Duration::from_secs(60))),
             "the service-account-max-token-expiration must be between 1 hour and 2^32 seconds"

@@ -18,7 +18,7 @@ use coracle_encryption::{ClusterKey, Encryption};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 
-use crate::account_options::AccountOptions;
+use crate::account_options::ServiceAccountOptions;
 use crate::admission_options::AdmissionOptions;
 use crate::cluster::{Config, Scope};
 use crate::files;
@@ -47,7 +47,7 @@ pub struct ApiOptions {
     pub token_auth_file: Option<PathBuf>,
     pub anonymous_auth: Option<bool>,
     pub api_audiences: Vec<String>,
-    pub accounts: AccountOptions,
+    pub accounts: ServiceAccountOptions,
     pub oidc: OidcOptions,
     pub requestheader_client_ca_file: Option<PathBuf>,
     pub requestheader_allowed_names: Vec<String>,
@@ -132,7 +132,7 @@ impl AuditWebhookOptions {
 pub(crate) struct EncryptionStatus(pub Arc<Encryption>);
 
 impl StorageEncryption for EncryptionStatus {
-    fn has_check(&self) -> bool {
+    fn has_health_check(&self) -> bool {
         self.0.has_plugins()
     }
 
@@ -343,7 +343,7 @@ impl ApiOptions {
 /// `anonymous` is `--anonymous-auth`, which conflicts with the file's `anonymous` field.
 fn parse_authentication(text: &str, issuers: &[String], anonymous: Option<bool>) -> Result<Authentication> {
     let authentication = Authentication::parse(text, issuers)?;
-    if anonymous.is_some() && authentication.is_about_anonymous() {
+    if anonymous.is_some() && authentication.configures_anonymous() {
         bail!("anonymous: Forbidden: --anonymous-auth flag cannot be set when anonymous field is configured");
     }
     Ok(authentication)
@@ -433,7 +433,7 @@ mod tests {
     #[test]
     fn client_ca_as_front_proxy_ca_needs_allowed_names() {
         let dir = tempfile::tempdir().expect("directory");
-        let data = coracle_bootstrap::ClusterFolder::new(dir.path());
+        let data = coracle_bootstrap::DataDir::new(dir.path());
         let credentials =
             coracle_bootstrap::prepare(&data, "n", &[], &[], jiff::Timestamp::now(), false).expect("credentials");
         let file = |name: &str, text: &str| {

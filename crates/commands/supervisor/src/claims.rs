@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
-use coracle_bootstrap::{ClusterFolder, ClusterSettings};
+use coracle_bootstrap::{ClusterSettings, DataDir};
 use coracle_kubelet::LogDirs;
 use serde::{Deserialize, Serialize};
 
@@ -45,7 +45,7 @@ struct Record {
 }
 
 impl Record {
-    fn read(data_dir: &ClusterFolder) -> Option<Self> {
+    fn read(data_dir: &DataDir) -> Option<Self> {
         coracle_json::from_slice(&std::fs::read(data_dir.claims()).ok()?).ok()
     }
 }
@@ -97,7 +97,7 @@ impl Claims {
     }
 
     /// Completes the claim on the kubelet's root once that directory exists in the data directory.
-    pub async fn expose_root(&self, data_dir: &ClusterFolder) -> Result<()> {
+    pub async fn expose_root(&self, data_dir: &DataDir) -> Result<()> {
         let host = HostPaths::standard();
         if self.kubelet_root != host.kubelet_root || host.kubelet_root.is_symlink() {
             return Ok(());
@@ -109,11 +109,11 @@ impl Claims {
 }
 
 /// Returns the real location of the kubelet's root directory.
-pub(crate) fn kubelet_dir(data_dir: &ClusterFolder) -> PathBuf {
+pub(crate) fn kubelet_dir(data_dir: &DataDir) -> PathBuf {
     data_dir.node().join("kubelet")
 }
 
-fn private_logs(data_dir: &ClusterFolder, instance: &str) -> LogDirs {
+fn private_logs(data_dir: &DataDir, instance: &str) -> LogDirs {
     let (pods, containers) = (data_dir.node().join("logs"), data_dir.node().join("container-logs"));
     LogDirs { pods, containers, former_pods: None, owner: instance.to_owned() }
 }
@@ -126,7 +126,7 @@ pub(crate) enum Logs {
 }
 
 /// Gives up the paths of a stopped cluster. Returns what could not be removed.
-pub(crate) async fn release(data_dir: Option<&ClusterFolder>, instance: &str, logs: Logs) -> Vec<String> {
+pub(crate) async fn release(data_dir: Option<&DataDir>, instance: &str, logs: Logs) -> Vec<String> {
     let host = HostPaths::standard();
     let _lock = host.lock().await;
     host.release(data_dir, instance, logs)
@@ -135,7 +135,7 @@ pub(crate) async fn release(data_dir: Option<&ClusterFolder>, instance: &str, lo
 /// Returns the instances and data directories of deleted clusters that still hold a path.
 pub(crate) fn abandoned() -> Vec<(String, PathBuf)> {
     let mut owners = HostPaths::standard().owners();
-    owners.retain(|(_, path)| !ClusterFolder::new(path).exists());
+    owners.retain(|(_, path)| !DataDir::new(path).exists());
     owners
 }
 
@@ -157,16 +157,16 @@ struct Peer {
     kubelet_port: Option<u16>,
 }
 
-fn peers(own: &ClusterFolder) -> Vec<Peer> {
+fn peers(own: &DataDir) -> Vec<Peer> {
     let owners = HostPaths::standard().owners().into_iter().map(|(_, path)| path);
     let paths = crate::traces::recorded_data_dirs().into_iter().chain(owners);
-    let data_dirs = paths.map(|path| ClusterFolder::new(&path)).filter(|data_dir| data_dir != own);
-    let peer = |data_dir: ClusterFolder| {
+    let data_dirs = paths.map(|path| DataDir::new(&path)).filter(|data_dir| data_dir != own);
+    let peer = |data_dir: DataDir| {
         let record = Record::read(&data_dir);
         if record.as_ref().is_some_and(|record| record.network_namespace != network_namespace()) {
             return None;
         }
-        let settings = coracle_bootstrap::kept_settings(&data_dir).ok()?;
+        let settings = coracle_bootstrap::load_settings(&data_dir).ok()?;
         Some(Peer { settings, kubelet_port: record.map(|record| record.kubelet_port) })
     };
     data_dirs.filter_map(peer).collect()

@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use anyhow::{Context as _, Result};
 use coracle_api_meta::UserInfo;
-use coracle_bootstrap::{Access, ClusterFolder, ClusterSettings, Credentials};
+use coracle_bootstrap::{ClusterSettings, Credentials, DataDir, KubeconfigContext};
 use coracle_client::Client;
 use coracle_network::Network;
 use coracle_pki::Issued;
@@ -35,13 +35,13 @@ const SLOW_STOP_THRESHOLD: std::time::Duration = std::time::Duration::from_secs(
 /// Configuration of a cluster.
 #[derive(Debug, Clone)]
 pub struct Config {
-    pub data_dir: ClusterFolder,
+    pub data_dir: DataDir,
     pub settings: ClusterSettings,
     pub listen: SocketAddr,
     /// Whether to run a node.
     pub node: bool,
     pub node_options: NodeOptions,
-    pub parts: Parts,
+    pub parts: Components,
     /// The binary that runs as the container shim.
     pub shim: PathBuf,
     /// The resolver configuration of pods and of cluster DNS.
@@ -57,8 +57,7 @@ pub struct Config {
 
 /// The control plane components that run in this process. The user must run the others separately.
 #[derive(Debug, Clone, Copy)]
-// RENAME: Components
-pub struct Parts {
+pub struct Components {
     pub scheduler: bool,
     pub controllers: bool,
 }
@@ -150,10 +149,10 @@ impl Cluster {
                 close(&**store).await;
             }
             if let Some(network) = opened.network.get() {
-                network.leave().await;
+                network.stop_repairing().await;
             }
             rollback.undo().await;
-            if node && !coracle_bootstrap::kept_settings(&data_dir).is_ok_and(|settings| settings.begun) {
+            if node && !coracle_bootstrap::load_settings(&data_dir).is_ok_and(|settings| settings.begun) {
                 for left in crate::claims::release(Some(&data_dir), &instance, Logs::Remove).await {
                     tracing::warn!("failed to clean up after the failed start: {left}");
                 }
@@ -240,7 +239,7 @@ impl Cluster {
     /// Writes the data directory's kubeconfig and merges the context into the user's.
     pub fn write_kubeconfigs(&self, user: &coracle_bootstrap::KubeconfigTarget) -> Result<()> {
         let server = format!("https://{}", reachable(self.control_plane.listen));
-        let access = Access {
+        let access = KubeconfigContext {
             name: "coracle",
             server: &server,
             ca_cert_pem: &self.credentials.ca_cert_pem,
@@ -252,7 +251,7 @@ impl Cluster {
         };
         coracle_bootstrap::merge_kubeconfig(&self.config.data_dir.admin_kubeconfig(), &access)?;
         let merged = coracle_bootstrap::merge_kubeconfig_into(user, &access)?;
-        coracle_bootstrap::remember_kubeconfig(&self.config.data_dir, merged, access.name)?;
+        coracle_bootstrap::record_kubeconfig(&self.config.data_dir, merged, access.name)?;
         Ok(())
     }
 

@@ -81,7 +81,7 @@ async fn carry_out(runtime: &Arc<Runtime>, request: Request) -> Result<Vec<Image
         Request::RemoveImage { image, force } => {
             let image = full_id(&images, image);
             let record = images.find(&image).with_context(|| format!("image {image:?} is not on this node"))?;
-            let pods = runtime.pods_of(record.id.as_str());
+            let pods = runtime.pods_using_image(record.id.as_str());
             let goes = record.tags.len() < 2 || record.is_id(&image);
             if let (true, false, Some(pod)) = (goes, force, pods.first()) {
                 let others = match pods.len() {

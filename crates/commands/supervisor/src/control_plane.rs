@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail};
 use coracle_api_meta::UserInfo;
 use coracle_apiserver::{DirectDialer, FrontProxy, Server, ServingOptions};
-use coracle_bootstrap::{ClusterFolder, Credentials};
+use coracle_bootstrap::{Credentials, DataDir};
 use coracle_client::{Client, Pool};
 use coracle_encryption::Encryption;
 use coracle_metrics::Metrics;
@@ -15,7 +15,7 @@ use coracle_store::{Embedded, Store};
 use tokio::net::TcpListener;
 
 use crate::Names;
-use crate::account_options::AccountOptions;
+use crate::account_options::ServiceAccountOptions;
 use crate::api_options::EncryptionStatus;
 use crate::cluster::{Config, Scope};
 use crate::host_address::HostAddresses;
@@ -63,7 +63,7 @@ impl ControlPlane {
                 token_keys: Arc::new(config.api.accounts.keys(credentials)?),
                 tokens: config.api.accounts.config()?,
                 advertise,
-                outside,
+                external_address: outside,
                 service_cidr: names.service_cidr,
                 node_ports: config.api.node_ports.clone().unwrap_or(NODE_PORTS),
                 static_tokens: config.api.static_tokens()?,
@@ -86,7 +86,7 @@ impl ControlPlane {
         config.api.watch_files(&server, scope)?;
         let plane = Self { server, listen: listen_address, kubelets, store, pool: Pool::default() };
         // Clients can write from here on.
-        coracle_bootstrap::note_begun(&config.data_dir)?;
+        coracle_bootstrap::mark_has_data(&config.data_dir)?;
         plane.serve(listener, scope);
         if config.node && !covers(listen_address, advertise) {
             plane.serve(listen(advertise).await?, scope);
@@ -128,7 +128,12 @@ impl ControlPlane {
         });
     }
 
-    fn start_controllers(&self, accounts: &AccountOptions, credentials: &Credentials, scope: &Scope) -> Result<()> {
+    fn start_controllers(
+        &self,
+        accounts: &ServiceAccountOptions,
+        credentials: &Credentials,
+        scope: &Scope,
+    ) -> Result<()> {
         let manager = UserInfo::authenticated("system:kube-controller-manager", &[]);
         let config = coracle_controllers::Config {
             root_ca_pem: credentials.ca_cert_pem.clone(),
@@ -195,7 +200,7 @@ async fn open_store(config: &Config, encryption: Arc<Encryption>, scope: &Scope)
 }
 
 /// Copies a cluster's store. The cluster may be running.
-pub fn copy_store(from: &ClusterFolder, to: &ClusterFolder) -> Result<()> {
+pub fn copy_store(from: &DataDir, to: &DataDir) -> Result<()> {
     Ok(Embedded::copy(&from.store(), &to.store())?)
 }
 

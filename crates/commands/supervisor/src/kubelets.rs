@@ -100,7 +100,7 @@ impl NodeConnector for Kubelets {
 
 #[cfg(test)]
 mod tests {
-    use coracle_bootstrap::ClusterFolder;
+    use coracle_bootstrap::DataDir;
     use coracle_pki::{Authority, CertificateInfo, LeafParams};
     use jiff::{SignedDuration, Timestamp};
     use rustls::pki_types::pem::PemObject;
@@ -157,7 +157,7 @@ mod tests {
     #[tokio::test]
     async fn authenticates_to_remote_kubelets_as_the_api_server() {
         let dir = tempfile::tempdir().expect("directory");
-        let local = ClusterFolder::new(dir.path());
+        let local = DataDir::new(dir.path());
         let now = Timestamp::now();
         let credentials = coracle_bootstrap::prepare(&local, "near", &[], &[], now, false).expect("credentials");
         let (authority, ca) = Authority::create("kubelets", now, SignedDuration::from_hours(1)).expect("authority");

@@ -33,11 +33,11 @@ mod rollback;
 mod tls_options;
 mod traces;
 
-pub use account_options::AccountOptions;
+pub use account_options::ServiceAccountOptions;
 pub use admission_options::AdmissionOptions;
 pub use api_options::{ApiOptions, AuditWebhookOptions, OidcOptions};
 pub use claims::Defaults;
-pub use cluster::{Cluster, Config, Parts, ProxyAddresses, Registries, Step};
+pub use cluster::{Cluster, Components, Config, ProxyAddresses, Registries, Step};
 pub use control_plane::copy_store;
 pub use coracle_apiserver::{
     AllowedOrigins, CipherSuites, GOAWAY_CHANCE_MAX, RuntimeConfig, ServingOptions, admission_plugins,
@@ -48,9 +48,9 @@ pub use dns::{DNS_SERVER_COMMAND, dns_server_main};
 pub use host_address::is_global_unicast;
 pub use names::{Names, default_node_name, instance_name, is_root};
 pub use node_options::NodeOptions;
-pub use reset::{release, reset, reset_unsettled};
+pub use reset::{release, reset, reset_without_settings};
 pub use tls_options::{CertificateOptions, NamedFiles};
-pub use traces::{Trace, find_traces, remove_traces};
+pub use traces::{HostCluster, find_host_clusters, remove_host_resources};
 
 /// The Kubernetes version that is served.
 pub const KUBERNETES_VERSION: &str = "v1.36.2";

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use coracle_host::memory::{give_back_program, processor_ticks};
+use coracle_host::memory::{cpu_ticks, drop_executable_pages};
 
 /// How often to check whether the process is idle.
 const CHECK_INTERVAL: Duration = Duration::from_secs(20);
@@ -11,15 +11,15 @@ const IDLE_TICKS_MAX: u64 = 20;
 
 /// Releases memory each time the process becomes idle. Runs until it is dropped.
 pub(crate) async fn release_when_idle() {
-    let mut ticks = processor_ticks();
+    let mut ticks = cpu_ticks();
     let mut was_busy = true;
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
-        let now = processor_ticks();
+        let now = cpu_ticks();
         let idle = now.saturating_sub(ticks) <= IDLE_TICKS_MAX;
         ticks = now;
         if idle && was_busy {
-            match tokio::task::spawn_blocking(give_back_program).await {
+            match tokio::task::spawn_blocking(drop_executable_pages).await {
                 Ok(Ok(bytes)) => tracing::debug!(bytes, "released memory after a burst"),
                 Ok(Err(error)) => tracing::debug!(%error, "failed to release memory"),
                 Err(error) => tracing::debug!(%error, "failed to release memory"),

@@ -23,7 +23,7 @@ use crate::cluster::{Config, Registries, Scope};
 use crate::control_plane::{ControlPlane, system_account};
 
 /// Opens in-process connections to the kubelet.
-pub(crate) use coracle_kubelet::Door as KubeletConnector;
+pub(crate) use coracle_kubelet::InProcessConnector as KubeletConnector;
 
 /// How long the node may take to become Ready.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -109,10 +109,7 @@ fn guarded_sockets(config: &Config, names: &Names, api: SocketAddr) -> Vec<(Prot
 }
 
 /// Opens the image store of a data directory.
-pub(crate) async fn open_images(
-    data_dir: &coracle_bootstrap::ClusterFolder,
-    registries: Registries,
-) -> Result<ImageStore> {
+pub(crate) async fn open_images(data_dir: &coracle_bootstrap::DataDir, registries: Registries) -> Result<ImageStore> {
     let config = coracle_image::Config {
         dir: data_dir.node().join("images"),
         insecure_registries: registries.insecure,
@@ -142,7 +139,7 @@ impl Node {
         let runtime =
             Runtime::start(runtime_config(config, names), images, pod_network).await.context("start the runtime")?;
         let kubelet = start_kubelet(config, names, credentials, host, runtime.clone(), plane, scope).await?;
-        plane.kubelets.set_local(&config.settings.node_name, kubelet.door());
+        plane.kubelets.set_local(&config.settings.node_name, kubelet.connector());
         let client = plane.client(UserInfo::authenticated("system:kube-proxy", &[]), "kube-proxy");
         let proxy = coracle_proxy::Config {
             host_sockets: guarded_sockets(config, names, plane.listen),
@@ -256,8 +253,10 @@ async fn start_dns(config: &Config, names: &Names, plane: &ControlPlane, scope: 
 async fn start_provisioner(config: &Config, plane: &ControlPlane, scope: &Scope) -> Result<()> {
     let installer = plane.client(UserInfo::authenticated("kubernetes-admin", &["system:masters"]), "coracle");
     coracle_provisioner::ensure_class(&installer).await.context("create the StorageClass")?;
-    let volumes =
-        coracle_provisioner::Config { node_name: config.settings.node_name.clone(), folder: config.data_dir.volumes() };
+    let volumes = coracle_provisioner::Config {
+        node_name: config.settings.node_name.clone(),
+        volumes_dir: config.data_dir.volumes(),
+    };
     let client = plane.client(system_account("local-path-provisioner"), "local-path-provisioner");
     scope.run("volumes", coracle_provisioner::run(volumes, client, scope.stop.clone()));
     Ok(())

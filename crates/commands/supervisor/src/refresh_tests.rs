@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use coracle_bootstrap::Access;
+use coracle_bootstrap::KubeconfigContext;
 use coracle_client::ClientConfig;
 use coracle_pki::CertificateInfo;
 use jiff::{SignedDuration, Timestamp};
@@ -27,7 +27,7 @@ async fn renews_certificates_without_a_restart() {
     let plane = Plane::start_at(issued_at).await;
     let (data_dir, ca_pem) = (&plane.config.data_dir, &plane.credentials.ca_cert_pem);
     let admin = coracle_bootstrap::prepare_admin(data_dir, issued_at).expect("admin certificate");
-    let access = Access {
+    let access = KubeconfigContext {
         name: "coracle",
         server: "https://127.0.0.1:1",
         ca_cert_pem: ca_pem,

@@ -5,13 +5,13 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use coracle_api_meta::UserInfo;
-use coracle_bootstrap::{Asked, ClusterFolder, ClusterSettings, Credentials, FORMAT_VERSION};
+use coracle_bootstrap::{ClusterSettings, Credentials, DataDir, FORMAT_VERSION, RequestedSettings};
 use coracle_client::{Client, ClientConfig, HttpTransport};
 use coracle_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::cluster::{Config, Parts, Scope};
+use crate::cluster::{Components, Config, Scope};
 use crate::control_plane::{ControlPlane, listen};
 use crate::host_address::HostAddresses;
 use crate::{ApiOptions, Names, ProxyAddresses, Registries};
@@ -78,9 +78,10 @@ impl Plane {
             root: Default::default(),
             begun: false,
         };
-        let data = ClusterFolder::new(&dir.path().join("data"));
+        let data = DataDir::new(&dir.path().join("data"));
         std::fs::create_dir(data.root()).expect("directory");
-        let settings = coracle_bootstrap::settle(&data, &Asked::default(), settings).expect("settings");
+        let settings = coracle_bootstrap::load_or_create_settings(&data, &RequestedSettings::default(), settings)
+            .expect("settings");
         let any_port: SocketAddr = "127.0.0.1:0".parse().expect("address");
         let config = Config {
             resolv_conf: Default::default(),
@@ -88,7 +89,7 @@ impl Plane {
             listen: any_port,
             node: false,
             node_options: Default::default(),
-            parts: Parts { scheduler: false, controllers: false },
+            parts: Components { scheduler: false, controllers: false },
             shim: PathBuf::new(),
             api,
             registries: Registries::default(),
@@ -154,7 +155,7 @@ async fn status_code(client: &Client, path: &str) -> u16 {
 
 /// Returns whether any file of the store contains `text`.
 fn on_disk(dir: &Path, text: &str) -> bool {
-    let store = ClusterFolder::new(&dir.join("data")).store();
+    let store = DataDir::new(&dir.join("data")).store();
     let files = std::fs::read_dir(store).expect("store").flatten().filter_map(|file| std::fs::read(file.path()).ok());
     files.into_iter().any(|bytes| bytes.windows(text.len()).any(|part| part == text.as_bytes()))
 }
@@ -194,7 +195,7 @@ async fn reloads_encryption_config_and_ignores_an_invalid_one() {
 async fn reloads_authentication_and_authorization_config() {
     let plane = Plane::start().await;
     let server = format!("https://{}", plane.plane.listen);
-    let ca_pem = std::fs::read(ClusterFolder::new(&plane.dir.path().join("data")).pki("ca.crt")).expect("authority");
+    let ca_pem = std::fs::read(DataDir::new(&plane.dir.path().join("data")).pki("ca.crt")).expect("authority");
     let config = ClientConfig { server, ca_pem: Some(ca_pem), ..ClientConfig::default() };
     let anonymous = Client::new(std::sync::Arc::new(HttpTransport::new(config).expect("transport")), "test");
     assert_eq!(status_code(&anonymous, "/version").await, 200);

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
 use coracle_bootstrap::{
-    ClusterFolder, ClusterSettings, is_copy, kept_settings, remembered_kubeconfigs, remove_from_kubeconfig,
+    ClusterSettings, DataDir, is_copy, load_settings, recorded_kubeconfigs, remove_from_kubeconfig,
 };
 use coracle_host_net::Kernel;
 use coracle_network::Network;
@@ -12,12 +12,12 @@ use coracle_runtime::Runtime;
 
 use crate::claims::{self, Logs};
 use crate::node::{network_config, open_images, proxy_config};
-use crate::{Names, Trace};
+use crate::{HostCluster, Names};
 
 /// Kills the pods of a stopped cluster and removes everything it created. The caller must hold the data directory's
 /// lock. Returns what could not be removed.
-pub async fn reset(data_dir: &ClusterFolder) -> Result<Vec<String>> {
-    let settings = kept_settings(data_dir)?;
+pub async fn reset(data_dir: &DataDir) -> Result<Vec<String>> {
+    let settings = load_settings(data_dir)?;
     if is_copy(data_dir, &settings) {
         return reset_copied_dir(data_dir).await;
     }
@@ -31,7 +31,7 @@ pub async fn reset(data_dir: &ClusterFolder) -> Result<Vec<String>> {
     if crate::is_root() && (data_dir.claims().exists() || data_dir.node().exists() || names.host.run_dir.exists()) {
         leftovers.extend(claims::release(Some(data_dir), &settings.instance, Logs::Remove).await);
     }
-    for record in remembered_kubeconfigs(data_dir)? {
+    for record in recorded_kubeconfigs(data_dir)? {
         if let Err(error) = remove_from_kubeconfig(&record, "coracle", data_dir.root()) {
             leftovers.push(format!("the context in {}: {error:#}", record.path.display()));
         }
@@ -43,11 +43,10 @@ pub async fn reset(data_dir: &ClusterFolder) -> Result<Vec<String>> {
 
 /// Like [`reset`], for a data directory whose settings are unreadable. Host resources are found by the instance name
 /// derived from its path, and only the cluster's own entries are removed from the directory.
-// RENAME: reset_without_settings
-pub async fn reset_unsettled(data_dir: &ClusterFolder) -> Result<Vec<String>> {
+pub async fn reset_without_settings(data_dir: &DataDir) -> Result<Vec<String>> {
     crate::traces::check_volumes_unused(data_dir, &crate::instance_name(data_dir.root()))?;
     let mut contexts = Vec::new();
-    for record in remembered_kubeconfigs(data_dir).unwrap_or_default() {
+    for record in recorded_kubeconfigs(data_dir).unwrap_or_default() {
         if let Err(error) = remove_from_kubeconfig(&record, "coracle", data_dir.root()) {
             contexts.push(format!("the context in {}: {error:#}", record.path.display()));
         }
@@ -59,19 +58,20 @@ pub async fn reset_unsettled(data_dir: &ClusterFolder) -> Result<Vec<String>> {
 
 /// Like [`reset`], for a copy of another cluster's data directory. The kubeconfig context belongs to the original and
 /// is kept.
-async fn reset_copied_dir(data_dir: &ClusterFolder) -> Result<Vec<String>> {
-    let trace = Trace { instance: crate::instance_name(data_dir.root()), data_dir: Some(data_dir.root().to_owned()) };
-    let mut leftovers = if crate::is_root() { crate::remove_traces(&trace).await? } else { Vec::new() };
+async fn reset_copied_dir(data_dir: &DataDir) -> Result<Vec<String>> {
+    let trace =
+        HostCluster { instance: crate::instance_name(data_dir.root()), data_dir: Some(data_dir.root().to_owned()) };
+    let mut leftovers = if crate::is_root() { crate::remove_host_resources(&trace).await? } else { Vec::new() };
     leftovers.extend(remove_data(data_dir));
     Ok(leftovers)
 }
 
 /// Kills the pods of a stopped cluster and frees its networks, ports and paths. Its data is kept, so the next `up`
 /// behaves as after a reboot. The caller must hold the data directory's lock. Returns what could not be removed.
-pub async fn release(data_dir: &ClusterFolder, settings: ClusterSettings) -> Result<Vec<String>> {
+pub async fn release(data_dir: &DataDir, settings: ClusterSettings) -> Result<Vec<String>> {
     let instance = if is_copy(data_dir, &settings) { crate::instance_name(data_dir.root()) } else { settings.instance };
     // Mounts outside the node directory are the user's: volumes may be on a separate disk.
-    let trace = Trace { instance, data_dir: Some(data_dir.node()) };
+    let trace = HostCluster { instance, data_dir: Some(data_dir.node()) };
     let mut leftovers = crate::traces::remove_node_traces(&trace).await?;
     leftovers.extend(claims::release(Some(data_dir), &trace.instance, Logs::Keep).await);
     if data_dir.node().exists() {
@@ -81,7 +81,7 @@ pub async fn release(data_dir: &ClusterFolder, settings: ClusterSettings) -> Res
     Ok(leftovers)
 }
 
-async fn reset_node(data_dir: &ClusterFolder, settings: &ClusterSettings, names: &Names) -> Result<Vec<String>> {
+async fn reset_node(data_dir: &DataDir, settings: &ClusterSettings, names: &Names) -> Result<Vec<String>> {
     let mut leftovers = Vec::new();
     let host = Arc::new(Kernel::new().context("open netlink")?);
     let network_config = network_config(names);
@@ -93,7 +93,7 @@ async fn reset_node(data_dir: &ClusterFolder, settings: &ClusterSettings, names:
         node: true,
         node_options: Default::default(),
         resolv_conf: Default::default(),
-        parts: crate::Parts { scheduler: true, controllers: true },
+        parts: crate::Components { scheduler: true, controllers: true },
         shim: std::env::current_exe().context("find this binary")?,
         registries: Default::default(),
         proxy: Default::default(),
@@ -114,7 +114,7 @@ async fn reset_node(data_dir: &ClusterFolder, settings: &ClusterSettings, names:
             // Another cluster may have taken the CIDRs. Remove the remaining pods without their network.
             tracing::debug!(%error, "failed to start the pod network");
             let dirs = [names.host.run_dir.clone(), data_dir.node()];
-            leftovers.extend(coracle_runtime::remove_traces(&names.host.cgroup_root, &settings.instance, &dirs));
+            leftovers.extend(coracle_runtime::remove_leftovers(&names.host.cgroup_root, &settings.instance, &dirs));
         }
     }
     // Only the empty QoS cgroups remain.
@@ -127,7 +127,7 @@ async fn reset_node(data_dir: &ClusterFolder, settings: &ClusterSettings, names:
         leftovers.push(format!("service rules: {error:#}"));
     }
     let network = coracle_network::reset(&network_config, &*host).await;
-    leftovers.extend(network.into_iter().map(|leftover| format!("{}: {}", leftover.what, leftover.why)));
+    leftovers.extend(network.into_iter().map(|leftover| format!("{}: {}", leftover.what, leftover.reason)));
     let mounts = coracle_host::mount::umount_below(data_dir.root());
     match mounts {
         Ok(failed) => leftovers.extend(failed.into_iter().map(|(path, error)| format!("{}: {error}", path.display()))),
@@ -138,7 +138,7 @@ async fn reset_node(data_dir: &ClusterFolder, settings: &ClusterSettings, names:
 
 /// Removes the cluster's entries, and the data directory itself unless it holds other files. The settings go last, so
 /// that an interrupted reset can be rerun.
-fn remove_data(data_dir: &ClusterFolder) -> Vec<String> {
+fn remove_data(data_dir: &DataDir) -> Vec<String> {
     let settings = data_dir.settings();
     let entries = data_dir.entries();
     let leftovers: Vec<String> =

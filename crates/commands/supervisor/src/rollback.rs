@@ -42,7 +42,11 @@ impl NetworkRollback {
             tracing::warn!(%error, "failed to remove the Service rules after a failed start");
         }
         for left in coracle_network::reset(&network, &*host).await {
-            tracing::warn!(what = left.what, why = left.why, "failed to remove a host resource after a failed start");
+            tracing::warn!(
+                what = left.what,
+                why = left.reason,
+                "failed to remove a host resource after a failed start"
+            );
         }
         if let Err(error) = crate::dns::remove(&names) {
             tracing::warn!(%error, "failed to stop the DNS server after a failed start");

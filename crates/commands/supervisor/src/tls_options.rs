@@ -61,7 +61,12 @@ impl CertificateOptions {
             })
         });
         let named = named.collect::<Result<_>>()?;
-        Ok(TlsOptions { certificate, named, own_addresses, cipher_suites: self.cipher_suites.clone() })
+        Ok(TlsOptions {
+            certificate,
+            sni_certificates: named,
+            in_cluster_addresses: own_addresses,
+            cipher_suites: self.cipher_suites.clone(),
+        })
     }
 
     /// Returns the client CA bundle: the cluster CA and those of `--client-ca-file`.
@@ -93,6 +98,6 @@ impl CertificateOptions {
 fn read(certificate: &Path, key: &Path) -> Result<ServingCertificate> {
     let pair =
         ServingCertificate { certificate_pem: files::read(CERTIFICATE, certificate)?, key_pem: files::read(KEY, key)? };
-    pair.check().with_context(|| format!("{CERTIFICATE} {} and {KEY} {}", certificate.display(), key.display()))?;
+    pair.validate().with_context(|| format!("{CERTIFICATE} {} and {KEY} {}", certificate.display(), key.display()))?;
     Ok(pair)
 }

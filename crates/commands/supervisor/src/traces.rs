@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
-use coracle_bootstrap::ClusterFolder;
+use coracle_bootstrap::DataDir;
 use coracle_bootstrap::control::socket_path;
 use coracle_host::cgroup::Cgroups;
 use coracle_host_net::{HostNet as _, Kernel};
@@ -21,14 +21,13 @@ const HASH_LENGTH: usize = 8;
 
 /// A cluster that has resources on this host.
 #[derive(Debug, Clone, PartialEq, Eq)]
-// RENAME: HostCluster
-pub struct Trace {
+pub struct HostCluster {
     pub instance: String,
     /// Path of its data directory, if known. It may have been deleted.
     pub data_dir: Option<PathBuf>,
 }
 
-impl Trace {
+impl HostCluster {
     /// Returns whether the cluster's process is running.
     #[must_use]
     pub fn is_running(&self) -> bool {
@@ -37,8 +36,8 @@ impl Trace {
 
     /// Returns the data directory if it still holds a cluster.
     #[must_use]
-    pub fn existing_data_dir(&self) -> Option<ClusterFolder> {
-        let data_dir = ClusterFolder::new(self.data_dir.as_deref()?);
+    pub fn existing_data_dir(&self) -> Option<DataDir> {
+        let data_dir = DataDir::new(self.data_dir.as_deref()?);
         data_dir.exists().then_some(data_dir)
     }
 }
@@ -71,17 +70,17 @@ pub(crate) fn recorded_data_dirs() -> Vec<PathBuf> {
 
 /// Marker that exists from [`crate::release`] until the next start: a copy of the cluster may have PVCs in these
 /// volumes.
-pub(crate) fn released_marker(data_dir: &ClusterFolder) -> PathBuf {
+pub(crate) fn released_marker(data_dir: &DataDir) -> PathBuf {
     data_dir.node().join("released")
 }
 
 /// Fails if pods of a cluster other than `instance` use volumes in `data_dir`, as a copy does with those of its
 /// original.
-pub(crate) fn check_volumes_unused(data_dir: &ClusterFolder, instance: &str) -> Result<()> {
+pub(crate) fn check_volumes_unused(data_dir: &DataDir, instance: &str) -> Result<()> {
     // Without cgroups there are no pods.
     let Ok(groups) = Cgroups::discover() else { return Ok(()) };
     let volumes = data_dir.volumes();
-    for other in groups.top() {
+    for other in groups.top_level_names() {
         if other == instance || instance_of(&other).as_ref() != Some(&other) {
             continue;
         }
@@ -104,23 +103,22 @@ pub(crate) fn check_volumes_unused(data_dir: &ClusterFolder, instance: &str) -> 
 }
 
 /// Returns every cluster that has resources on this host.
-// RENAME: find_host_clusters
-pub async fn find_traces() -> Result<Vec<Trace>> {
+pub async fn find_host_clusters() -> Result<Vec<HostCluster>> {
     let mut instances = BTreeMap::new();
     for name in names_on_host().await? {
         let Some(instance) = instance_of(&name) else { continue };
         let recorded = recorded_data_dir(&instance);
-        let default_dir = (instance == "coracle").then(|| ClusterFolder::default_path(true));
+        let default_dir = (instance == "coracle").then(|| DataDir::default_path(true));
         instances.insert(instance, recorded.or(default_dir));
     }
     for (instance, data_dir) in claims::abandoned() {
         instances.entry(instance).or_insert(None).get_or_insert(data_dir);
     }
-    let default_dir = ClusterFolder::default_path(true);
-    if ClusterFolder::new(&default_dir).exists() {
+    let default_dir = DataDir::default_path(true);
+    if DataDir::new(&default_dir).exists() {
         instances.insert("coracle".to_owned(), Some(default_dir));
     }
-    Ok(instances.into_iter().map(|(instance, data_dir)| Trace { instance, data_dir }).collect())
+    Ok(instances.into_iter().map(|(instance, data_dir)| HostCluster { instance, data_dir }).collect())
 }
 
 async fn names_on_host() -> Result<Vec<String>> {
@@ -129,7 +127,7 @@ async fn names_on_host() -> Result<Vec<String>> {
         let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
         names.extend(entries.map(|entry| entry.file_name().to_string_lossy().into_owned()));
     }
-    names.extend(Cgroups::discover()?.top());
+    names.extend(Cgroups::discover()?.top_level_names());
     let links = std::fs::read_to_string("/proc/thread-self/net/dev").unwrap_or_default();
     names.extend(links.lines().filter_map(|line| Some(line.split_once(':')?.0.trim().to_owned())));
     let host = Kernel::new().context("open netlink")?;
@@ -158,26 +156,25 @@ fn instance_of(name: &str) -> Option<String> {
 }
 
 /// Removes a stopped cluster's host resources, but not its data. Returns what could not be removed.
-// RENAME: remove_host_resources
-pub async fn remove_traces(trace: &Trace) -> Result<Vec<String>> {
+pub async fn remove_host_resources(trace: &HostCluster) -> Result<Vec<String>> {
     let mut leftovers = remove_node_traces(trace).await?;
-    let data_dir = trace.data_dir.as_deref().map(ClusterFolder::new);
+    let data_dir = trace.data_dir.as_deref().map(DataDir::new);
     leftovers.extend(claims::release(data_dir.as_ref(), &trace.instance, Logs::Remove).await);
     Ok(leftovers)
 }
 
 /// Removes a stopped cluster's pods, mounts and network. Returns what could not be removed.
-pub(crate) async fn remove_node_traces(trace: &Trace) -> Result<Vec<String>> {
+pub(crate) async fn remove_node_traces(trace: &HostCluster) -> Result<Vec<String>> {
     let names = HostNames::of(&trace.instance);
     let mut dirs = vec![names.run_dir.clone()];
     dirs.extend(trace.data_dir.clone());
-    let mut leftovers = coracle_runtime::remove_traces(&names.cgroup_root, &trace.instance, &dirs);
+    let mut leftovers = coracle_runtime::remove_leftovers(&names.cgroup_root, &trace.instance, &dirs);
     let host = Kernel::new().context("open netlink")?;
     if let Err(error) = coracle_proxy::reset(&names.proxy_config(""), &host).await {
         leftovers.push(format!("service rules: {error:#}"));
     }
     let network = coracle_network::reset(&names.network_config(), &host).await;
-    leftovers.extend(network.into_iter().map(|leftover| format!("{}: {}", leftover.what, leftover.why)));
+    leftovers.extend(network.into_iter().map(|leftover| format!("{}: {}", leftover.what, leftover.reason)));
     leftovers.extend(crate::reset::remove_dir(&names.run_dir));
     Ok(leftovers)
 }

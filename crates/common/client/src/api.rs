@@ -224,8 +224,8 @@ impl<K: Object> Api<K> {
     /// Every object, read in chunks; the resource version is the first chunk's. Fails when one of them cannot be read.
     pub async fn list(&self, params: &ListParams) -> Result<ObjectList<K>> {
         let whole = self.list_readable(params).await?;
-        match whole.unread.first() {
-            Some(unread) => Err(coracle_json::Error::custom(&unread.why).into()),
+        match whole.undecoded.first() {
+            Some(unread) => Err(coracle_json::Error::custom(&unread.error).into()),
             None => Ok(whole),
         }
     }
@@ -240,7 +240,7 @@ impl<K: Object> Api<K> {
             params.resource_version_match.clear();
             let page = self.list_page(&params).await?;
             whole.items.extend(page.items);
-            whole.unread.extend(page.unread);
+            whole.undecoded.extend(page.undecoded);
             whole.continue_token = page.continue_token;
         }
         Ok(whole)

@@ -266,7 +266,7 @@ impl<K: Object> Reflector<K> {
     /// Returns the resource version of the list.
     fn take(&self, mut list: ObjectList<K>) -> String {
         list.items.iter_mut().for_each(|object| object.metadata_mut().managed_fields = None);
-        let unread = list.unread.iter().filter_map(|own| pass_over(K::KIND, &own.bytes, &own.why));
+        let unread = list.undecoded.iter().filter_map(|own| pass_over(K::KIND, &own.bytes, &own.error));
         let unread = unread.map(|peek| peek.uid).collect();
         self.shared.replace(list.items, &unread, self.api.dynamic().client().pool());
         self.reached(&list.resource_version);

@@ -60,8 +60,7 @@ impl Caps {
 
     /// Parses a capability name, in any case and with or without the `CAP_` prefix.
     #[must_use]
-    // RENAME: from_name
-    pub fn of_name(name: &str) -> Option<Self> {
+    pub fn from_name(name: &str) -> Option<Self> {
         let upper = name.to_ascii_uppercase();
         let name = upper.strip_prefix("CAP_").unwrap_or(&upper);
         NAMES.iter().position(|candidate| *candidate == name).map(|bit| Self(1 << bit))
@@ -129,9 +128,9 @@ mod tests {
 
     #[test]
     fn names_are_found_in_every_spelling() {
-        assert_eq!(Caps::of_name("cap_net_admin"), Some(Caps(1 << 12)));
-        assert_eq!(Caps::of_name("CHECKPOINT_RESTORE"), Some(Caps(1 << 40)));
-        assert_eq!(Caps::of_name("FLY"), None);
+        assert_eq!(Caps::from_name("cap_net_admin"), Some(Caps(1 << 12)));
+        assert_eq!(Caps::from_name("CHECKPOINT_RESTORE"), Some(Caps(1 << 40)));
+        assert_eq!(Caps::from_name("FLY"), None);
         assert_eq!(Caps::ALL.0, 0x1ff_ffff_ffff);
     }
 }

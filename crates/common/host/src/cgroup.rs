@@ -83,8 +83,7 @@ impl Cgroups {
 
     /// Returns the names of the top-level cgroups of all hierarchies.
     #[must_use]
-    // RENAME: top_level_names
-    pub fn top(&self) -> Vec<String> {
+    pub fn top_level_names(&self) -> Vec<String> {
         let mounts = self.v1.iter().map(|(_, path)| path).chain(&self.unified);
         let entries = mounts.filter_map(|mount| std::fs::read_dir(mount).ok()).flatten().flatten();
         let dirs = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));

@@ -213,8 +213,7 @@ pub fn replace(path: &Path, content: &[u8], durable: bool) -> Result<()> {
 }
 
 /// Flushes the whole file system that holds `path` to disk.
-// RENAME: sync_file_system
-pub fn sync_of(path: &Path) -> Result<()> {
+pub fn sync_file_system(path: &Path) -> Result<()> {
     let file = File::open(path).context(|| format!("open {}", path.display()))?;
     rustix::fs::syncfs(&file).context(|| format!("sync {}", path.display()))
 }

@@ -99,8 +99,7 @@ pub fn cpu_usage_nanos() -> u64 {
 
 /// Returns the number of PIDs in use and the maximum. Each thread uses one.
 #[must_use]
-// RENAME: pid_usage
-pub fn process_ids() -> Option<(u64, u64)> {
+pub fn pid_usage() -> Option<(u64, u64)> {
     let limits = ["pid_max", "threads-max"].map(|file| read(&format!("/proc/sys/kernel/{file}")));
     let max = limits.iter().filter_map(|limit| limit.trim().parse().ok()).min()?;
     let load = read("/proc/loadavg");
@@ -164,7 +163,7 @@ mod tests {
 
     #[test]
     fn reads_machine_information() {
-        assert!(process_ids().is_some_and(|(used, max)| 0 < used && used < max));
+        assert!(pid_usage().is_some_and(|(used, max)| 0 < used && used < max));
         let machine = machine();
         assert!(machine.cpus > 0 && machine.memory > 0 && !machine.kernel_version.is_empty());
         assert!(statfs(Path::new("/")).unwrap().capacity > 0);

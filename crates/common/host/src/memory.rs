@@ -7,8 +7,7 @@ use crate::{Context, Result};
 /// Drops the resident pages of the executable's code and constants, because startup touches far more of them than an
 /// idle process needs. They are faulted in again from the page cache on demand. Returns the size of the mappings in
 /// bytes.
-// RENAME: drop_executable_pages
-pub fn give_back_program() -> Result<usize> {
+pub fn drop_executable_pages() -> Result<usize> {
     let smaps = std::fs::read_to_string("/proc/self/smaps").context(|| "read /proc/self/smaps".to_owned())?;
     let program = std::fs::read_link("/proc/self/exe").context(|| "resolve /proc/self/exe".to_owned())?;
     let mut bytes = 0;
@@ -55,8 +54,7 @@ fn mapping(line: &str) -> Option<(Range<usize>, &str, &str)> {
 
 /// Returns the CPU time of this process in clock ticks.
 #[must_use]
-// RENAME: cpu_ticks
-pub fn processor_ticks() -> u64 {
+pub fn cpu_ticks() -> u64 {
     let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
     // The second field is the name in parentheses and may hold anything; `utime` and `stime` are the 14th and 15th.
     let fields = stat.rsplit_once(')').map_or("", |(_, rest)| rest).split_whitespace();
@@ -89,8 +87,8 @@ Anonymous:             4 kB
 
     #[test]
     fn keeps_running_after_dropping_executable_pages() {
-        assert!(give_back_program().unwrap() > 0);
+        assert!(drop_executable_pages().unwrap() > 0);
         assert_eq!(std::hint::black_box("constants").len(), 9);
-        assert!(processor_ticks() < u64::MAX);
+        assert!(cpu_ticks() < u64::MAX);
     }
 }

@@ -174,15 +174,13 @@ pub fn reset_signals() {
 }
 
 /// Enables transparent huge pages for this process and its children.
-// RENAME: enable_transparent_huge_pages
-pub fn allow_huge_pages() {
+pub fn enable_transparent_huge_pages() {
     // Fails only on kernels without transparent huge pages.
     rustix::thread::disable_transparent_huge_pages(false).ok();
 }
 
 /// Restores the default action of SIGPIPE, so that the process exits quietly when the reader of its output is gone.
-// RENAME: restore_sigpipe
-pub fn end_with_reader() {
+pub fn restore_sigpipe() {
     // SAFETY: SIG_DFL installs no handler, so no code runs in signal context.
     unsafe {
         libc::signal(libc::SIGPIPE, libc::SIG_DFL);
@@ -190,8 +188,7 @@ pub fn end_with_reader() {
 }
 
 /// Disables transparent huge pages for this process and its children, to save memory.
-// RENAME: disable_transparent_huge_pages
-pub fn avoid_huge_pages() {
+pub fn disable_transparent_huge_pages() {
     // Fails only on kernels without transparent huge pages.
     rustix::thread::disable_transparent_huge_pages(true).ok();
 }

@@ -27,8 +27,7 @@ pub struct ServingCertificate {
 
 impl ServingCertificate {
     /// Checks that the certificate and the key parse and match.
-    // RENAME: validate
-    pub fn check(&self) -> Result<(), StartError> {
+    pub fn validate(&self) -> Result<(), StartError> {
         crate::tls::certified_key(self, &rustls::crypto::aws_lc_rs::default_provider()).map(drop)
     }
 }
@@ -224,8 +223,7 @@ pub trait ResourceMetrics: Send + Sync + 'static {
 /// Health and metrics of encryption at rest.
 pub trait StorageEncryption: Send + Sync + 'static {
     /// Returns whether the `kms-providers` health check applies.
-    // RENAME: has_health_check
-    fn has_check(&self) -> bool;
+    fn has_health_check(&self) -> bool;
     /// Runs the health check. May block, so it is called on a blocking thread.
     fn check(&self) -> Result<(), String>;
     /// Returns metric families for `/metrics`.
@@ -258,8 +256,7 @@ pub struct Config {
     /// The address at which pods reach this server (the endpoint of the `kubernetes` Service).
     pub advertise: SocketAddr,
     /// The address at which other machines reach this server, published in `cluster-info` for joining nodes.
-    // RENAME: external_address
-    pub outside: SocketAddr,
+    pub external_address: SocketAddr,
     pub service_cidr: IpNet,
     pub node_ports: RangeInclusive<u16>,
     /// Users by static bearer token.

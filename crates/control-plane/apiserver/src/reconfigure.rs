@@ -12,7 +12,7 @@ pub(crate) struct Addresses(watch::Sender<(SocketAddr, SocketAddr)>);
 
 impl Addresses {
     pub(crate) fn new(config: &Config) -> Self {
-        Self(watch::Sender::new((config.advertise, config.outside)))
+        Self(watch::Sender::new((config.advertise, config.external_address)))
     }
 
     pub(crate) fn advertised(&self) -> SocketAddr {

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use coracle_api_access::{Attributes, PolicyRule, Requirement, Selectors};
 use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{FieldSelector, Gvk, Gvr, LabelSelector, Status, UserInfo, Value};
-use coracle_api_rules::subresource::{Asks, validate_access_review};
+use coracle_api_rules::subresource::{ReviewKind, validate_access_review};
 use coracle_client::Body;
 use coracle_json::json;
 use http::{Request, StatusCode};
@@ -76,9 +76,9 @@ fn validate_review(target: &Target, review: &Value) -> Result<(), Status> {
         "selfsubjectrulesreviews" if lacks("namespace") => {
             return Err(Status::bad_request("no namespace on request"));
         }
-        "selfsubjectaccessreviews" => Asks::Caller,
-        "subjectaccessreviews" => Asks::Others,
-        "localsubjectaccessreviews" => Asks::Within(&target.namespace),
+        "selfsubjectaccessreviews" => Asks::SelfSubject,
+        "subjectaccessreviews" => Asks::Subject,
+        "localsubjectaccessreviews" => Asks::LocalSubject(&target.namespace),
         _ => return Ok(()),
     };
     let errors = validate_access_review(review, scope);
@@ -230,7 +230,7 @@ fn review_rules(ctx: &Ctx, review: &mut Value) {
     let attributes = Attributes::resource(&ctx.user, "", "", "");
     let mut errors = ctx.server.authorizer.unresolvable_rules(&attributes);
     let incomplete = !errors.is_empty();
-    errors.extend(ctx.server.authorizer.rbac(&*ctx.server.store).missing_for(&ctx.user, &namespace));
+    errors.extend(ctx.server.authorizer.rbac(&*ctx.server.store).missing_roles_for(&ctx.user, &namespace));
     review["status"] =
         json!({"resourceRules": values(resource), "nonResourceRules": values(other), "incomplete": incomplete});
     if !errors.is_empty() {

@@ -91,11 +91,9 @@ impl CaBundle {
 pub struct TlsOptions {
     /// Replaces the cluster's certificate, except for clients that use the in-cluster `kubernetes*` names.
     pub certificate: Option<ServingCertificate>,
-    // RENAME: sni_certificates
-    pub named: Vec<NamedCertificate>,
+    pub sni_certificates: Vec<NamedCertificate>,
     /// Addresses that pods connect to, which always get the cluster's own certificate.
-    // RENAME: in_cluster_addresses
-    pub own_addresses: Vec<IpAddr>,
+    pub in_cluster_addresses: Vec<IpAddr>,
     pub cipher_suites: CipherSuites,
 }
 
@@ -287,14 +285,14 @@ impl Certificates {
         let options = &config.options.tls;
         let cluster = Slot::new(certified_key(&config.serving, provider)?);
         let mut named = Vec::new();
-        for entry in &options.named {
+        for entry in &options.sni_certificates {
             let names = if entry.names.is_empty() { names_of(&entry.certificate) } else { entry.names.clone() };
             named.push((names, Slot::new(certified_key(&entry.certificate, provider)?)));
         }
         let Some(default) = &options.certificate else { return Ok(Self { named, default: cluster.clone(), cluster }) };
         let mut in_cluster_names = names_of(&config.serving);
         in_cluster_names.retain(|name| name.starts_with("kubernetes"));
-        in_cluster_names.extend(options.own_addresses.iter().map(ToString::to_string));
+        in_cluster_names.extend(options.in_cluster_addresses.iter().map(ToString::to_string));
         named.push((in_cluster_names, cluster.clone()));
         Ok(Self { named, default: Slot::new(certified_key(default, provider)?), cluster })
     }

@@ -757,7 +757,7 @@ async fn a_server_that_moved_starts_though_cluster_info_is_immutable() {
     let info = "/api/v1/namespaces/kube-public/configmaps/cluster-info";
     call(&cluster.admin(), Method::PATCH, info, MERGE, json!({"immutable": true})).await.expect("changed");
     let mut moved = cluster.config.clone();
-    moved.outside = "198.51.100.7:6443".parse().expect("address");
+    moved.external_address = "198.51.100.7:6443".parse().expect("address");
     Server::new(moved, cluster.store.clone()).await.expect("a start");
 }
 
@@ -783,7 +783,7 @@ async fn a_second_start_changes_nothing() {
     assert_eq!(cluster.store.local_revision(), before);
     let mut moved = cluster.config.clone();
     moved.advertise = "192.0.2.7:7443".parse().expect("address");
-    moved.outside = "198.51.100.7:6443".parse().expect("address");
+    moved.external_address = "198.51.100.7:6443".parse().expect("address");
     again.stop();
     let started = async |config: &coracle_apiserver::Config| {
         let server = coracle_apiserver::Server::new(config.clone(), cluster.store.clone()).await.expect("server");

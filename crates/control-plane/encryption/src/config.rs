@@ -246,13 +246,13 @@ fn validate_provider(provider: &ProviderConfiguration, path: &FieldPath) -> Opti
         0 => {
             let reason =
                 "provider does not contain any of the expected providers: KMS, AESGCM, AESCBC, Secretbox, Identity";
-            return Some(FieldError::invalid_unshown(path, reason));
+            return Some(FieldError::invalid_without_value(path, reason));
         }
         1 => {}
         _ => {
             let reason =
                 "more than one provider specified in a single element, should split into different list elements";
-            return Some(FieldError::invalid_unshown(path, reason));
+            return Some(FieldError::invalid_without_value(path, reason));
         }
     }
     let keys = [

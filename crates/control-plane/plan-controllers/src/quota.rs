@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_api_access::admission::quota::{Devices, MEASURED, limits, used};
+use coracle_api_access::admission::quota::{CONTENT_DEPENDENT, DeviceContext, limits, used};
 use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::quantity::Format;
 use coracle_api_meta::{Quantity, Value};
@@ -40,7 +40,7 @@ pub fn plan(view: &View<'_>, now: Timestamp) -> Plan {
         amounts.extend(counts.map(|(name, count)| (name, Quantity::from_units(count, Format::DecimalSi))));
     }
     let (measured, quota) = (measured(view.quota), view.quota.to_value());
-    let devices = if measured.contains(&CLAIMS) { devices(view) } else { Devices::default() };
+    let devices = if measured.contains(&CLAIMS) { devices(view) } else { DeviceContext::default() };
     for (group, resource) in measured {
         let mut objects = (view.objects)(group, resource);
         if resource == "pods" {
@@ -79,11 +79,11 @@ fn fail_overdue(pods: &mut [Value], now: Timestamp, plan: &mut Plan) {
     }
 }
 
-fn devices(view: &View<'_>) -> Devices {
+fn devices(view: &View<'_>) -> DeviceContext {
     let all = |(group, resource): (&str, &str)| -> Vec<Arc<Value>> {
         (view.objects)(group, resource).into_iter().map(Arc::new).collect()
     };
-    Devices::new(&all(CLASSES), all(("", "pods")), all(CLAIMS))
+    DeviceContext::new(&all(CLASSES), all(("", "pods")), all(CLAIMS))
 }
 
 fn same(a: &ResourceQuotaStatus, b: &ResourceQuotaStatus) -> bool {
@@ -110,7 +110,7 @@ pub fn needed(quota: &ResourceQuota) -> Vec<(&'static str, &'static str)> {
 /// Returns the resources whose quota usage depends on the contents of each object.
 fn measured(quota: &ResourceQuota) -> Vec<(&'static str, &'static str)> {
     let quota = quota.to_value();
-    MEASURED.into_iter().filter(|(group, resource)| !limits(&quota, group, resource).is_empty()).collect()
+    CONTENT_DEPENDENT.into_iter().filter(|(group, resource)| !limits(&quota, group, resource).is_empty()).collect()
 }
 
 /// Returns the resource that a quota key counts, if it is a plain object count.
@@ -118,7 +118,7 @@ fn measured(quota: &ResourceQuota) -> Vec<(&'static str, &'static str)> {
 pub fn counted_resource(name: &str) -> Option<String> {
     let counted = ["configmaps", "secrets", "replicationcontrollers", "resourcequotas"];
     let resource = name.strip_prefix("count/").or_else(|| counted.contains(&name).then_some(name))?;
-    let is_measured = MEASURED.iter().any(|(group, plural)| {
+    let is_measured = CONTENT_DEPENDENT.iter().any(|(group, plural)| {
         resource.strip_prefix(plural).is_some_and(|rest| rest.strip_prefix('.').unwrap_or(rest) == *group)
     });
     (!is_measured).then(|| resource.to_owned())

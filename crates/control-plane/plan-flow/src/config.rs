@@ -271,8 +271,7 @@ impl Config {
 
 /// Returns the `Dangling` condition to set on a FlowSchema, or `None` if it is up to date. `time` is RFC 3339.
 #[must_use]
-// RENAME: dangling_condition
-pub fn condition(schema: &Value, level_exists: bool, time: &str) -> Option<Value> {
+pub fn dangling_condition(schema: &Value, level_exists: bool, time: &str) -> Option<Value> {
     let level = schema.str_at(&["spec", "priorityLevelConfiguration", "name"]);
     let start = format!("This FlowSchema references the PriorityLevelConfiguration object named {level:?}");
     let (status, reason, message) = if level_exists {
@@ -310,11 +309,11 @@ mod tests {
     fn dangling_schemas_are_ignored_and_get_a_condition() {
         let dangling = json!({"metadata": {"name": "lost"}, "spec": {"priorityLevelConfiguration": {"name": "gone"}}});
         assert_eq!(Config::read(std::slice::from_ref(&dangling), &[]).schemas.len(), 2);
-        let expected = condition(&dangling, false, "2026-01-01T00:00:00Z").expect("a condition");
+        let expected = dangling_condition(&dangling, false, "2026-01-01T00:00:00Z").expect("a condition");
         expect![[r#"{"type":"Dangling","status":"True","lastTransitionTime":"2026-01-01T00:00:00Z","reason":"NotFound","message":"This FlowSchema references the PriorityLevelConfiguration object named \"gone\" but there is no such object"}"#]]
             .assert_eq(&expected.to_string());
         let updated = json!({"spec": dangling["spec"], "status": {"conditions": [expected]}});
-        assert_eq!(condition(&updated, false, "2027-01-01T00:00:00Z"), None);
-        assert!(condition(&updated, true, "2027-01-01T00:00:00Z").is_some());
+        assert_eq!(dangling_condition(&updated, false, "2027-01-01T00:00:00Z"), None);
+        assert!(dangling_condition(&updated, true, "2027-01-01T00:00:00Z").is_some());
     }
 }

@@ -18,7 +18,7 @@ mod share;
 mod work;
 
 pub use classify::{Classified, Request};
-pub use config::{Config, Distinguisher, LevelSpec, Response, Schema, condition};
+pub use config::{Config, Distinguisher, LevelSpec, Response, Schema, dangling_condition};
 pub use drops::Drops;
 pub use flow::{Counts, Flow, LevelReport, QueueReport, Rejected, WaitingReport};
 pub use level::Ticket;

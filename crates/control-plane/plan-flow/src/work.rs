@@ -29,8 +29,7 @@ pub struct Load {
     /// The list selects a single object.
     pub single: bool,
     /// The watch starts by sending the existing objects.
-    // RENAME: sends_initial_events
-    pub shows_present: bool,
+    pub sends_initial_events: bool,
 }
 
 /// The estimated cost of a request.
@@ -83,7 +82,7 @@ fn bound(level: u32, default_max: u32) -> u32 {
 }
 
 fn list(verb: &str, load: Load, seats_max: u32) -> Work {
-    if verb == "watch" && !load.shows_present {
+    if verb == "watch" && !load.sends_initial_events {
         return Work::ONE;
     }
     let object_bytes = load.bytes.checked_div(load.objects).unwrap_or(0);
@@ -139,7 +138,7 @@ mod tests {
         check("list", Load { single: true, ..pods }, 0, (1, 0, 0));
         check("list", Load::default(), 0, (1, 0, 0));
         check("watch", pods, 0, (1, 0, 0));
-        check("watch", Load { shows_present: true, ..pods }, 0, (10, 0, 0));
+        check("watch", Load { sends_initial_events: true, ..pods }, 0, (10, 0, 0));
         check("create", Load { watches: 9, ..pods }, 0, (1, 0, 0));
         check("create", Load { watches: 25, ..pods }, 0, (1, 3, 5));
         check("update", Load { watches: 1000, ..pods }, 0, (1, 10, 50));

@@ -134,7 +134,7 @@ impl Store for Embedded {
         self.memory.size(collection)
     }
 
-    fn trouble(&self) -> Option<StoreError> {
+    fn write_error(&self) -> Option<StoreError> {
         self.memory.write_error()
     }
 

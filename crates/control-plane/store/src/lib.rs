@@ -39,7 +39,7 @@ pub use embedded::{Embedded, Options};
 pub use error::StoreError;
 pub use memory::Limits;
 pub use model::{
-    Condition, Content, Durability, Entry, Event, Expectation, Held, Key, Outcome, Page, Range, Revision, Store,
+    Condition, Content, Durability, Entry, Event, Expectation, Guard, Key, Outcome, Page, Range, Revision, Store,
     Transaction, Write,
 };
 pub use seal::{Opened, Seal, SealId, Sealed};

@@ -65,8 +65,7 @@ fn splice(bytes: &[u8], at: usize, old_len: usize, revision: Revision) -> Bytes 
 }
 
 /// A cache slot for data that readers derive from a shared value, so that it is computed once.
-// RENAME: CacheSlot
-pub type Note = OnceLock<Arc<dyn Any + Send + Sync>>;
+pub type CacheSlot = OnceLock<Arc<dyn Any + Send + Sync>>;
 
 /// One version of one key, shared by the index, the history and all readers.
 #[derive(Default)]
@@ -79,7 +78,7 @@ pub struct Entry {
     /// Seconds since the Unix epoch.
     pub expires_at: Option<u64>,
     pub revision_at: Option<usize>,
-    pub note: Note,
+    pub note: CacheSlot,
     /// A bitset that a reader derives from the value, so that ranges can skip entries without parsing them. See
     /// [`Range::tags`].
     pub tags: OnceLock<u64>,
@@ -124,7 +123,7 @@ pub struct Event {
     pub prev: Option<Arc<Entry>>,
     pub at: Instant,
     /// Caches encodings of the event that all watchers share.
-    pub note: Note,
+    pub note: CacheSlot,
 }
 
 impl Event {
@@ -191,8 +190,7 @@ pub enum Durability {
 }
 
 /// A guard that is kept alive until a transaction completes.
-// RENAME: Guard
-pub type Held = Arc<dyn Any + Send + Sync>;
+pub type Guard = Arc<dyn Any + Send + Sync>;
 
 /// Writes that are applied atomically, at one revision, if all expectations hold.
 #[derive(Debug, Clone, Default)]
@@ -203,8 +201,7 @@ pub struct Transaction {
     /// The caller's thread may block on the disk, which is cheaper than handing the write to the writer thread.
     pub may_block: bool,
     /// Dropped when the transaction is committed or fails, which may be long after the caller was cancelled.
-    // RENAME: guard
-    pub held: Option<Held>,
+    pub guard: Option<Guard>,
 }
 
 /// The result of a transaction.
@@ -266,8 +263,7 @@ pub trait Store: Send + Sync + 'static {
     fn local_size(&self, collection: &str) -> (usize, usize);
     fn local_revision(&self) -> Revision;
     /// Returns the error that writes currently fail with, until one succeeds again.
-    // RENAME: write_error
-    fn trouble(&self) -> Option<StoreError>;
+    fn write_error(&self) -> Option<StoreError>;
     /// Returns the revision of the collection's last change.
     fn local_collection_revision(&self, collection: &str) -> Revision;
     /// Returns whether the entry is stored under an outdated key, so that rewriting it unchanged would re-encrypt it.

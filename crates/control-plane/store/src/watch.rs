@@ -45,7 +45,7 @@ impl Watch {
     pub async fn next(&mut self) -> Result<Batch, StoreError> {
         loop {
             self.changed.borrow_and_update();
-            let batch = self.now()?;
+            let batch = self.try_next()?;
             if !batch.events.is_empty() {
                 return Ok(batch);
             }
@@ -54,8 +54,7 @@ impl Watch {
     }
 
     /// Like [`Watch::next`] but does not wait. An empty batch still reports the watch's progress.
-    // RENAME: try_next
-    pub fn now(&mut self) -> Result<Batch, StoreError> {
+    pub fn try_next(&mut self) -> Result<Batch, StoreError> {
         let max = (BATCH_EVENTS_MAX, BATCH_BYTES_MAX);
         let (events, revision) = self.memory.events(&self.collection, &self.prefix, self.position, max)?;
         self.position = revision;

@@ -13,7 +13,7 @@ use crate::disk::{Disk, unix_now};
 use crate::memory::{Change, Memory};
 use crate::record::Row;
 use crate::seal::Sealed;
-use crate::{Condition, Durability, Entry, Held, Key, Outcome, Revision, Seal, StoreError, Transaction, Write};
+use crate::{Condition, Durability, Entry, Guard, Key, Outcome, Revision, Seal, StoreError, Transaction, Write};
 
 const BATCH_TRANSACTIONS_MAX: usize = 1024;
 const PRUNE_INTERVAL: Duration = Duration::from_secs(30);
@@ -30,13 +30,13 @@ const EXPIRED_PER_BATCH_MAX: usize = 512;
 /// The reply channel of a transaction. The caller may have gone away.
 pub(crate) struct Reply {
     sender: oneshot::Sender<Result<Outcome, StoreError>>,
-    held: Option<Held>,
+    held: Option<Guard>,
 }
 
 impl Reply {
     pub(crate) fn new(transaction: &mut Transaction) -> (Self, oneshot::Receiver<Result<Outcome, StoreError>>) {
         let (sender, response) = oneshot::channel();
-        (Self { sender, held: transaction.held.take() }, response)
+        (Self { sender, held: transaction.guard.take() }, response)
     }
 
     fn send(self, response: Result<Outcome, StoreError>) {

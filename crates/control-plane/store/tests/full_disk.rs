@@ -92,7 +92,7 @@ async fn deletes_succeed_on_full_disk() {
         assert!(created < 200, "the disk never gets full");
     };
     assert!(matches!(error, StoreError::DiskFull { .. }), "{error}");
-    assert!(matches!(store.trouble(), Some(StoreError::DiskFull { .. })));
+    assert!(matches!(store.write_error(), Some(StoreError::DiskFull { .. })));
     // The failed write is not visible.
     assert_eq!(store.local_count("things"), created);
     let error = store.commit(put("more", 10)).await.expect_err("disk full");
@@ -102,7 +102,7 @@ async fn deletes_succeed_on_full_disk() {
         assert!(matches!(outcome, Outcome::Committed { .. }));
     }
     assert_eq!(store.local_count("things"), 0);
-    wait_until("the store does not notice that space was freed", || store.trouble().is_none()).await;
+    wait_until("the store does not notice that space was freed", || store.write_error().is_none()).await;
     store.commit(put("again", 10)).await.expect("space available");
     store.close().await;
 }
@@ -166,7 +166,7 @@ async fn reserve_is_kept_for_deletions() {
     fill(&filler);
     // An update that does not grow the object may use the reserve. Other writes may not.
     store.commit(replace("a", LARGE_BYTES)).await.expect("the reserve is released");
-    assert!(matches!(store.trouble(), Some(StoreError::DiskFull { .. })));
+    assert!(matches!(store.write_error(), Some(StoreError::DiskFull { .. })));
     store.commit(put("c", 10)).await.expect_err("disk full");
     let mut updates = 0;
     while store.commit(replace("a", LARGE_BYTES)).await.is_ok() {
@@ -180,12 +180,12 @@ async fn reserve_is_kept_for_deletions() {
     store.close().await;
     // A reopened store detects the full disk by itself.
     let store = open(&disk);
-    wait_until("the store does not notice that the disk is full", || store.trouble().is_some()).await;
+    wait_until("the store does not notice that the disk is full", || store.write_error().is_some()).await;
     store.commit(put("c", 10)).await.expect_err("disk full");
     store.commit(delete("a")).await.expect("deleted");
     std::fs::remove_file(&filler).expect("removed");
     std::fs::remove_file(&greedy).expect("removed");
-    wait_until("the store does not notice that space was freed", || store.trouble().is_none()).await;
+    wait_until("the store does not notice that space was freed", || store.write_error().is_none()).await;
     store.commit(put("c", 10)).await.expect("space available");
     store.close().await;
 }
@@ -246,7 +246,7 @@ async fn deletions_free_disk_filled_by_updates() {
     for number in 0..created {
         store.commit(delete(&format!("n{number}"))).await.expect("deleted");
     }
-    wait_until("the store stays full", || store.trouble().is_none()).await;
+    wait_until("the store stays full", || store.write_error().is_none()).await;
     store.commit(put("again", LARGE_BYTES)).await.expect("space available");
     store.close().await;
 }

@@ -71,7 +71,7 @@ pub fn install(options: &Options, mut flags: Vec<String>) -> Result<()> {
     }
     let verb = if previous.is_some() { "Updated" } else { "Installed" };
     say!("{verb} {UNIT}. The cluster in {} is ready and starts at boot.", data_dir.root().display());
-    let written = coracle_bootstrap::remembered_kubeconfigs(&data_dir)?;
+    let written = coracle_bootstrap::recorded_kubeconfigs(&data_dir)?;
     for target in &kubeconfigs {
         if written.iter().any(|file| file.path == target.path) {
             say!("The context `coracle` is in {}.", target.path.display());

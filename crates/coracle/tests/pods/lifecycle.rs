@@ -104,7 +104,7 @@ pub fn pod_level_resize_updates_the_cgroup(kubectl: &Kubectl) {
         wait_for("the new resources in the status", TIMEOUT, || {
             (get_pod(kubectl, "resized")["status"]["resources"] == resources).then_some(())
         });
-        let limits = cgroup.limits_as_asked(expected.0);
+        let limits = cgroup.limits_with_shares(expected.0);
         assert_eq!((limits.cpu_shares, limits.cpu_quota, limits.memory), expected);
     }
     resize(&resources("50m", "300m", "10Ki"));

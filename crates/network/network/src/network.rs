@@ -103,8 +103,7 @@ impl Network {
     }
 
     /// Stops repairing the host's state, which is about to be removed.
-    // RENAME: stop_repairing
-    pub async fn leave(&self) {
+    pub async fn stop_repairing(&self) {
         *self.stopped.lock().await = true;
     }
 

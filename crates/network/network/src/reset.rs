@@ -12,8 +12,7 @@ use crate::names::VETH_PREFIX;
 pub struct Leftover {
     /// `link coracle0`, `nftables table ip coracle-network`, `sysctl net/ipv4/ip_forward`.
     pub what: String,
-    // RENAME: reason
-    pub why: String,
+    pub reason: String,
 }
 
 /// Removes the pods' links, the bridge with its routes, the tables and the firewall rules, and restores the sysctls. A
@@ -64,7 +63,7 @@ async fn restore_sysctls(config: &Config, host: &dyn HostNet, leftovers: &mut Ve
         return;
     }
     if let Err(error) = Journal::remove(dir) {
-        leftovers.push(Leftover { what: "network journal".to_owned(), why: error.to_string() });
+        leftovers.push(Leftover { what: "network journal".to_owned(), reason: error.to_string() });
     }
 }
 
@@ -82,6 +81,6 @@ async fn has_other_cluster(config: &Config, host: &dyn HostNet) -> bool {
 
 fn record_failure(leftovers: &mut Vec<Leftover>, what: String, result: coracle_host_net::Result<()>) {
     if let Err(error) = result {
-        leftovers.push(Leftover { what, why: error.chain() });
+        leftovers.push(Leftover { what, reason: error.chain() });
     }
 }

@@ -103,7 +103,7 @@ impl Lab {
     fn reset(&mut self) {
         let (config, network) = (self.config.clone(), self.network.take().expect("started"));
         self.with_kernel(async move |kernel| {
-            network.leave().await;
+            network.stop_repairing().await;
             assert_eq!(reset(&config, &kernel).await, []);
         });
     }

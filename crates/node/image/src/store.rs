@@ -454,7 +454,7 @@ impl ImageStore {
         if !unpacked.skipped_xattrs.is_empty() {
             tracing::warn!(layer = %expected, names = ?unpacked.skipped_xattrs, "skipped unsupported extended attributes");
         }
-        host_fs::sync_of(dir)?;
+        host_fs::sync_file_system(dir)?;
         let _guard = lock(&self.inner.unpacking);
         let destination = self.layer_dir(&chain.ids[index]);
         if !destination.exists() {

@@ -80,7 +80,7 @@ async fn observe(ctx: &Context) -> Observations {
     {
         add_disk(&mut found, stat, [Signal::ImageFsAvailable, Signal::ImageFsInodesFree]);
     }
-    if let Some((used, max)) = info::process_ids() {
+    if let Some((used, max)) = info::pid_usage() {
         let available = max.saturating_sub(used);
         found.insert(Signal::PidAvailable, Observation { available, capacity: max });
     }

@@ -49,4 +49,4 @@ pub use api::BoxIo;
 pub use config::{Config, Deps, Reserved, ServingTls};
 pub use error::{Error, Result};
 pub use log_dirs::LogDirs;
-pub use node::start::{Door, Kubelet, Updater};
+pub use node::start::{InProcessConnector, Kubelet, Updater};

@@ -66,7 +66,7 @@ pub(crate) fn config_for(ctx: &Context, pod: &Pod, attempt: u32) -> Result<PodSa
 
 /// Returns the pod's PID limit. It is 0, meaning unlimited, only if the host's limit is unknown.
 fn pids_max(ctx: &Context) -> i64 {
-    let of_machine = || coracle_host::info::process_ids().map(|(_, max)| max / 10 * 9);
+    let of_machine = || coracle_host::info::pid_usage().map(|(_, max)| max / 10 * 9);
     ctx.config.pod_pids_max.or_else(of_machine).and_then(|max| i64::try_from(max).ok()).unwrap_or_default()
 }
 

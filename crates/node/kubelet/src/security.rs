@@ -173,7 +173,7 @@ pub(crate) fn check_unsupported(
     }
     let capabilities = own.and_then(|own| own.capabilities.as_ref());
     let names = capabilities.into_iter().flat_map(|lists| lists.add.iter().chain(&lists.drop).flatten());
-    let unknown = names.filter(|name| !name.eq_ignore_ascii_case("ALL") && Caps::of_name(name).is_none());
+    let unknown = names.filter(|name| !name.eq_ignore_ascii_case("ALL") && Caps::from_name(name).is_none());
     let unknown = unknown.collect::<Vec<_>>();
     if !unknown.is_empty() {
         warnings.push(("UnknownCapability", format!("Ignoring unknown capabilities {unknown:?}")));

@@ -25,6 +25,5 @@ pub const PROVISIONER: &str = "coracle.local/local-path";
 pub struct Config {
     pub node_name: String,
     /// Holds one directory per volume.
-    // RENAME: volumes_dir
-    pub folder: PathBuf,
+    pub volumes_dir: PathBuf,
 }

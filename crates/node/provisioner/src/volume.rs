@@ -47,7 +47,7 @@ pub(crate) fn answer(claim: &PersistentVolumeClaim, class: Option<&StorageClass>
         return Answer::Refused(format!("failed to provision volume with StorageClass {:?}: {why}", class.name()));
     }
     let name = format!("pvc-{}", claim.uid());
-    let path = config.folder.join(format!("{name}_{}_{}", claim.namespace(), claim.name()));
+    let path = config.volumes_dir.join(format!("{name}_{}_{}", claim.namespace(), claim.name()));
     let object = object(&name, &path, claim, class, config);
     Answer::Volume { name, path, object }
 }
@@ -133,7 +133,7 @@ pub(crate) fn end(volume: &PersistentVolume, has_claim: bool, config: &Config) -
     }
     match own_folder(volume, config) {
         Some(path) => End::Removed(path),
-        None => End::Refused(format!("the path of the volume is not one of {}", config.folder.display())),
+        None => End::Refused(format!("the path of the volume is not one of {}", config.volumes_dir.display())),
     }
 }
 
@@ -177,7 +177,7 @@ fn is_of_node(volume: &PersistentVolume, node_name: &str) -> bool {
 fn own_folder(volume: &PersistentVolume, config: &Config) -> Option<PathBuf> {
     let path = PathBuf::from(&volume.spec.as_ref()?.local.as_ref()?.path);
     let name = path.file_name()?.to_str()?;
-    let is_ours = path.parent() == Some(&config.folder) && name.starts_with(&format!("{}_", volume.name()));
+    let is_ours = path.parent() == Some(&config.volumes_dir) && name.starts_with(&format!("{}_", volume.name()));
     is_ours.then_some(path)
 }
 
@@ -192,7 +192,7 @@ mod tests {
     }
 
     fn config() -> Config {
-        Config { node_name: "n1".to_owned(), folder: "/data/volumes".into() }
+        Config { node_name: "n1".to_owned(), volumes_dir: "/data/volumes".into() }
     }
 
     fn class(mode: &str) -> StorageClass {

@@ -29,8 +29,7 @@ fn netns_of(prefix: &str) -> impl Iterator<Item = PathBuf> + use<> {
 /// Removes the processes, cgroups, network namespaces and mounts of a runtime whose data directory is gone.
 /// `cgroup_root` contains all of its pods and shims. Returns what could not be removed.
 #[must_use]
-// RENAME: remove_leftovers
-pub fn remove_traces(cgroup_root: &str, netns_prefix: &str, dirs: &[PathBuf]) -> Vec<String> {
+pub fn remove_leftovers(cgroup_root: &str, netns_prefix: &str, dirs: &[PathBuf]) -> Vec<String> {
     let mut leftovers = Vec::new();
     let group = Cgroups::discover().and_then(|groups| groups.group(cgroup_root)?.remove());
     leftovers.extend(group.err().map(|error| error.to_string()));

@@ -24,7 +24,8 @@ pub(crate) fn main() -> i32 {
         return 0;
     }
     let remaining = Cgroups::discover().and_then(|cgroups| {
-        let shim_cgroups = cgroups.top().into_iter().map(|root| format!("/{root}/shims")).collect::<Vec<_>>();
+        let shim_cgroups =
+            cgroups.top_level_names().into_iter().map(|root| format!("/{root}/shims")).collect::<Vec<_>>();
         terminate_shims(&shim_cgroups, SHUTDOWN_WAIT_MAX)
     });
     match remaining {

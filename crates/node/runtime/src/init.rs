@@ -51,7 +51,7 @@ pub(crate) fn container(
 ) -> ! {
     process::reset_signals();
     // The shim disables them, and the setting is inherited.
-    process::allow_huge_pages();
+    process::enable_transparent_huge_pages();
     let result = start_container(spec, users, shared_pids, streams, &socket);
     fail(&socket, result)
 }
@@ -66,7 +66,7 @@ pub(crate) fn command(
 ) -> ! {
     process::reset_signals();
     // The shim disables them, and the setting is inherited.
-    process::allow_huge_pages();
+    process::enable_transparent_huge_pages();
     let result = start_command(spec, process, joined, streams, &socket);
     fail(&socket, result)
 }
@@ -213,7 +213,7 @@ fn fork_into_pid_namespace(
 fn drop_capabilities_early(process: &ProcessSpec) -> coracle_host::Result<()> {
     let filters = process.seccomp.is_some() && !process.no_new_privs;
     let names = INIT_CAPABILITIES.into_iter().chain(filters.then_some("SYS_ADMIN"));
-    let kept = names.filter_map(Caps::of_name).fold(process.caps, Caps::with);
+    let kept = names.filter_map(Caps::from_name).fold(process.caps, Caps::with);
     caps::apply(caps::effective()?.and(kept))
 }
 

@@ -34,7 +34,7 @@ mod stats;
 mod streams;
 mod users;
 
-pub use adopt::remove_traces;
+pub use adopt::remove_leftovers;
 pub use host_shutdown::terminate_shims;
 pub use runtime::{Config, Runtime};
 pub use sandbox::is_netns_name;
@@ -42,8 +42,7 @@ pub use sandbox::is_netns_name;
 /// Runs the internal subcommand that `arguments` (starting with the program name) select, and returns its exit code.
 /// Returns `None` for any other command line. Must be called before any thread is started.
 #[must_use]
-// RENAME: run_internal_command
-pub fn personality(arguments: &[String]) -> Option<i32> {
+pub fn run_internal_command(arguments: &[String]) -> Option<i32> {
     let rest = arguments.get(2..).unwrap_or_default();
     match arguments.get(1).map(String::as_str) {
         Some("shim") => Some(shim::main(rest)),

@@ -28,9 +28,9 @@ pub(crate) fn capabilities(context: &ContainerSecurityContext, own: Caps) -> Cap
     if context.privileged {
         return own;
     }
-    let mut caps = DEFAULT.iter().filter_map(|name| Caps::of_name(name)).fold(Caps::default(), Caps::with);
+    let mut caps = DEFAULT.iter().filter_map(|name| Caps::from_name(name)).fold(Caps::default(), Caps::with);
     let is_all = |name: &String| name.eq_ignore_ascii_case("ALL");
-    let named = |name: &String| Caps::of_name(name).unwrap_or_default();
+    let named = |name: &String| Caps::from_name(name).unwrap_or_default();
     // `ALL` is applied first regardless of order, and named capabilities are exceptions to it. Source: containerd
     // `WithCapabilities`.
     if context.add_capabilities.iter().any(is_all) {
@@ -60,7 +60,7 @@ mod tests {
             privileged,
             ..ContainerSecurityContext::default()
         };
-        let own = Caps::ALL.without(Caps::of_name("SYS_RESOURCE").unwrap());
+        let own = Caps::ALL.without(Caps::from_name("SYS_RESOURCE").unwrap());
         assert_eq!(capabilities(&context, own).0, expected, "{add:?} {drop:?}");
     }
 

@@ -176,8 +176,7 @@ impl Runtime {
 
     /// Returns the pods, as `namespace/name`, with a live container that runs or mounts the image.
     #[must_use]
-    // RENAME: pods_using_image
-    pub fn pods_of(&self, image_id: &str) -> BTreeSet<String> {
+    pub fn pods_using_image(&self, image_id: &str) -> BTreeSet<String> {
         let state = self.state();
         let uses = |record: &ContainerRecord| {
             let mut mounted = record.config.mounts.iter().filter_map(|mount| mount.image.as_deref());

@@ -94,7 +94,7 @@ pub fn apply(data: &[u8]) {
     let Some((live, applied)) = parts(data) else { return };
     let (schemas, gvk) = (builtin(), Gvk::new("", "v1", "Pod"));
     for ty in [None, Some(pod())] {
-        let versions = merge::OneShape { schemas, ty };
+        let versions = merge::SameSchemaVersions { schemas, ty };
         let manager = merge::FieldManager {
             schemas,
             ty,
@@ -122,7 +122,7 @@ pub fn expression(data: &[u8]) {
     let env = cel::Env::default().with("self", cel::Ty::Dyn).with("text", cel::Ty::text());
     let Ok(program) = cel::compile(source, &env) else { return };
     let object = coracle_json::json!({"a": 1, "b": [1, 2, 3], "c": {"d": "e"}, "f": 1.5, "g": null, "h": true});
-    let variables = [("self", cel::Val::of(&object, &cel::Ty::Dyn)), ("text", cel::Val::Str(source.into()))];
+    let variables = [("self", cel::Val::from_json(&object, &cel::Ty::Dyn)), ("text", cel::Val::Str(source.into()))];
     let mut meter = cel::Meter::new(COST_MAX);
     if let Ok(value) = program.eval(&variables, &mut meter) {
         let _ = value.to_json();
@@ -148,7 +148,7 @@ pub fn request_path(data: &[u8]) {
     let (path, raw_query) = text.split_once('?').unwrap_or((text, ""));
     let parsed = query::Query::parse(raw_query);
     for method in [http::Method::GET, http::Method::POST, http::Method::DELETE] {
-        let info = request_info::RequestInfo::read(&method, path, &parsed);
+        let info = request_info::RequestInfo::parse(&method, path, &parsed);
         let odd = path.contains('%') || path.contains("//");
         assert!(!info.is_resource || !info.resource.is_empty() || odd, "{path}");
         let _ = (info.is_long_running(), info.is_mutating());

@@ -12,11 +12,13 @@ const CLASS_ANNOTATION: &str = "kubernetes.io/ingress.class";
 
 pub(super) fn mutate(request: &Request<'_>, ingress: &mut Value, lookup: &dyn Lookup) {
     let has_class = ingress.at(&["spec", "ingressClassName"]).is_some_and(|name| !name.is_null());
-    if !request.is_new("networking.k8s.io", "ingresses") || has_class || annotation(ingress, CLASS_ANNOTATION).is_some()
+    if !request.is_create("networking.k8s.io", "ingresses")
+        || has_class
+        || annotation(ingress, CLASS_ANNOTATION).is_some()
     {
         return;
     }
-    let mut classes = lookup.all("networking.k8s.io", "ingressclasses", "");
+    let mut classes = lookup.list("networking.k8s.io", "ingressclasses", "");
     classes.retain(|class| annotation(class, DEFAULT) == Some("true"));
     if let (Some(class), Some(spec)) = (newest(classes), ingress.get_mut("spec")) {
         set(spec, "ingressClassName", class.name());

@@ -18,7 +18,7 @@ const QUANTITIES_MAX: usize = 100_000;
 
 /// Returns the LimitRanges of the request's namespace.
 fn ranges(request: &Request<'_>, lookup: &dyn Lookup) -> Vec<Arc<Value>> {
-    lookup.all("", "limitranges", request.namespace)
+    lookup.list("", "limitranges", request.namespace)
 }
 
 /// Returns true if applying the LimitRanges to this pod would exceed [`QUANTITIES_MAX`].
@@ -33,13 +33,14 @@ fn applies(request: &Request<'_>) -> bool {
     if request.old.is_some_and(|old| !old.meta_str("deletionTimestamp").is_empty()) || !request.is_write() {
         return false;
     }
-    let resize =
-        request.is_any("", "pods") && request.subresource == "resize" && request.operation == Operation::Update;
-    resize || request.is_new("", "pods") || request.is("", "persistentvolumeclaims")
+    let resize = request.is_or_subresource_of("", "pods")
+        && request.subresource == "resize"
+        && request.operation == Operation::Update;
+    resize || request.is_create("", "pods") || request.is("", "persistentvolumeclaims")
 }
 
 pub(super) fn mutate(request: &Request<'_>, pod: &mut Value, lookup: &dyn Lookup) {
-    if !applies(request) || !request.is_any("", "pods") {
+    if !applies(request) || !request.is_or_subresource_of("", "pods") {
         return;
     }
     let ranges = ranges(request, lookup);
@@ -111,7 +112,7 @@ pub(super) fn validate(request: &Request<'_>, object: &Value, lookup: &dyn Looku
     for range in ranges {
         let mut errors = Vec::new();
         for limit in list(&range, &["spec", "limits"]) {
-            if request.is_any("", "pods") {
+            if request.is_or_subresource_of("", "pods") {
                 pod_errors(limit, object, &mut errors);
             } else if limit.str_at(&["type"]) == "PersistentVolumeClaim" {
                 claim_errors(limit, object, &mut errors);

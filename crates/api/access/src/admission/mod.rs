@@ -99,20 +99,18 @@ impl Request<'_> {
     /// Returns true for a request on the given resource itself, not on a subresource.
     #[must_use]
     pub fn is(&self, group: &str, plural: &str) -> bool {
-        self.subresource.is_empty() && self.is_any(group, plural)
+        self.subresource.is_empty() && self.is_or_subresource_of(group, plural)
     }
 
     /// Returns true for a request on the given resource or any of its subresources.
     #[must_use]
-    // RENAME: is_or_subresource_of
-    pub fn is_any(&self, group: &str, plural: &str) -> bool {
+    pub fn is_or_subresource_of(&self, group: &str, plural: &str) -> bool {
         self.gvr.group == group && self.gvr.resource == plural
     }
 
     /// Returns true for a create of the given resource.
     #[must_use]
-    // RENAME: is_create
-    pub fn is_new(&self, group: &str, plural: &str) -> bool {
+    pub fn is_create(&self, group: &str, plural: &str) -> bool {
         self.operation == Operation::Create && self.is(group, plural)
     }
 
@@ -133,21 +131,18 @@ pub trait Lookup {
     /// Returns an object by group, resource and name. The namespace is empty for cluster-scoped objects.
     fn find(&self, group: &str, resource: &str, namespace: &str, name: &str) -> Option<Arc<Value>>;
     /// Returns all objects of a resource in a namespace (empty for cluster-scoped ones), sorted by name.
-    // RENAME: list
-    fn all(&self, group: &str, resource: &str, namespace: &str) -> Vec<Arc<Value>>;
+    fn list(&self, group: &str, resource: &str, namespace: &str) -> Vec<Arc<Value>>;
     /// Returns the resource that serves a kind, and whether it is namespaced.
     fn resource_of(&self, gvk: &Gvk) -> Option<(Gvr, bool)>;
     /// Returns true if the authorizer allows the request.
     fn allows(&self, attributes: &Attributes<'_>) -> bool;
     /// Returns five random characters that are valid in a name.
-    // RENAME: random_suffix
-    fn suffix(&self) -> String;
+    fn random_suffix(&self) -> String;
 }
 
 /// Warnings for the client and annotations for the audit log, collected during admission.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-// RENAME: AdmissionOutput
-pub struct Notes {
+pub struct AdmissionOutput {
     pub warnings: Vec<String>,
     /// Annotations of the audit event.
     pub audit: Vec<(String, String)>,
@@ -194,7 +189,7 @@ pub fn validate(
     object: &Value,
     lookup: &dyn Lookup,
     settings: &Settings,
-    output: &mut Notes,
+    output: &mut AdmissionOutput,
 ) -> Result<(), Status> {
     let deletes = request.operation == Operation::Delete;
     for plugin in settings.plugins() {

@@ -12,9 +12,9 @@ const IMMORTAL: [&str; 3] = ["default", "kube-system", "kube-public"];
 /// Rejects a create in a namespace that is missing or terminating.
 pub fn admit(request: &Request<'_>, lookup: &dyn Lookup) -> Result<(), Status> {
     let namespace = request.namespace;
-    let review = request.is_any("authorization.k8s.io", "localsubjectaccessreviews");
+    let review = request.is_or_subresource_of("authorization.k8s.io", "localsubjectaccessreviews");
     let new = request.operation == Operation::Create;
-    if !new || namespace.is_empty() || review || request.is_any("", "namespaces") {
+    if !new || namespace.is_empty() || review || request.is_or_subresource_of("", "namespaces") {
         return Ok(());
     }
     let missing = || Status::not_found(&Gvr::new("", "v1", "namespaces"), namespace);

@@ -11,8 +11,9 @@ const INIT_CONTAINERS: &str = "InPlacePodVerticalScalingInitContainers";
 
 pub(super) fn validate(request: &Request<'_>, pod: &Value, lookup: &dyn Lookup) -> Result<(), Status> {
     // Only a resize can change resources.
-    let resizes =
-        request.operation == Operation::Update && request.is_any("", "pods") && request.subresource == "resize";
+    let resizes = request.operation == Operation::Update
+        && request.is_or_subresource_of("", "pods")
+        && request.subresource == "resize";
     let node_name = pod.str_at(&["spec", "nodeName"]);
     let Some(old) = request.old.filter(|_| resizes && !node_name.is_empty()) else { return Ok(()) };
     let mut needed = required_features(old, pod);

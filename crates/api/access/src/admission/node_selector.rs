@@ -64,7 +64,7 @@ pub(super) fn mutate(
     lookup: &dyn Lookup,
     settings: &Settings,
 ) -> Result<(), Status> {
-    if !request.is_new("", "pods") {
+    if !request.is_create("", "pods") {
         return Ok(());
     }
     let required = namespace_selector(request, lookup, settings)?;
@@ -86,7 +86,7 @@ pub(super) fn validate(
     lookup: &dyn Lookup,
     settings: &Settings,
 ) -> Result<(), Status> {
-    if !request.is_new("", "pods") {
+    if !request.is_create("", "pods") {
         return Ok(());
     }
     check(request, &pod_selector(pod), &namespace_selector(request, lookup, settings)?, settings)

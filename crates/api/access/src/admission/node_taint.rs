@@ -10,7 +10,7 @@ const NOT_READY: &str = "node.kubernetes.io/not-ready";
 const EFFECT: &str = "NoSchedule";
 
 pub(super) fn mutate(request: &Request<'_>, node: &mut Value) {
-    if !request.is_new("", "nodes") {
+    if !request.is_create("", "nodes") {
         return;
     }
     let is_not_ready = |taint: &Value| taint.str_at(&["key"]) == NOT_READY && taint.str_at(&["effect"]) == EFFECT;

@@ -40,7 +40,10 @@ pub(super) fn external_ips(request: &Request<'_>, service: &Value) -> Result<(),
 /// NamespaceExists: rejects requests in a missing namespace. Source: `plugin/pkg/admission/namespace/exists`.
 pub(super) fn namespace_exists(request: &Request<'_>, lookup: &dyn Lookup) -> Result<(), Status> {
     let name = request.namespace;
-    if name.is_empty() || request.is_any("", "namespaces") || lookup.find("", "namespaces", "", name).is_some() {
+    if name.is_empty()
+        || request.is_or_subresource_of("", "namespaces")
+        || lookup.find("", "namespaces", "", name).is_some()
+    {
         return Ok(());
     }
     Err(Status::not_found(&Gvr::new("", "v1", "namespaces"), name))
@@ -92,7 +95,9 @@ mod tests {
     #[test]
     fn disabled_plugins_do_not_run() {
         let mut settings = super::super::Settings::default();
-        settings.choose(&["NamespaceExists".to_owned()], &["NamespaceLifecycle".to_owned()]).expect("known plugins");
+        settings
+            .select_plugins(&["NamespaceExists".to_owned()], &["NamespaceLifecycle".to_owned()])
+            .expect("known plugins");
         let object = json!({"metadata": {"name": "c", "namespace": "n"}});
         let outcome = |cluster: &Cluster, settings: &super::super::Settings| {
             Write::create("", "configmaps").outcome_with(cluster, &object, settings)
@@ -101,7 +106,7 @@ mod tests {
             Cluster::with(&[("namespaces", json!({"metadata": {"name": "n"}, "status": {"phase": "Terminating"}}))]);
         assert_eq!(outcome(&terminating, &settings), "admitted");
         assert_eq!(outcome(&Cluster::default(), &settings), r#"404 namespaces "n" not found"#);
-        settings.choose(&[], &["NamespaceExists".to_owned()]).expect("known plugins");
+        settings.select_plugins(&[], &["NamespaceExists".to_owned()]).expect("known plugins");
         assert_eq!(outcome(&Cluster::default(), &settings), "admitted");
     }
 }

@@ -15,7 +15,7 @@ fn blocks(reference: &Value) -> bool {
 }
 
 pub(super) fn validate(request: &Request<'_>, object: &Value, lookup: &dyn Lookup) -> Result<(), Status> {
-    let is_pod_status = request.is_any("", "pods") && request.subresource == "status";
+    let is_pod_status = request.is_or_subresource_of("", "pods") && request.subresource == "status";
     let old = request.old.unwrap_or(&Value::Null);
     if !request.is_write() || is_pod_status || list(object, &PATH).eq(list(old, &PATH)) {
         return Ok(());

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use coracle_api_meta::Value;
 
 use super::pod_security;
-use super::quota::Limited;
+use super::quota::LimitedResourceRule;
 
 macro_rules! plugins {
     ($($name:ident: $enabled:literal,)*) => {
@@ -102,7 +102,7 @@ pub struct Settings {
     pub node_selectors: BTreeMap<String, String>,
     pub tolerations: Tolerations,
     /// ResourceQuota: resources that may be consumed only under a quota.
-    pub limited: Vec<Limited>,
+    pub limited: Vec<LimitedResourceRule>,
 }
 
 impl Default for Settings {
@@ -120,8 +120,7 @@ impl Default for Settings {
 
 impl Settings {
     /// Enables and disables plugins by name. Errors use upstream's wording, without the program name.
-    // RENAME: select_plugins
-    pub fn choose(&mut self, enable: &[String], disable: &[String]) -> Result<(), String> {
+    pub fn select_plugins(&mut self, enable: &[String], disable: &[String]) -> Result<(), String> {
         for (flag, names) in [("enable", enable), ("disable", disable)] {
             let known = |name: &&String| Plugin::find(name).is_some() || NO_OP_PLUGINS.contains(&name.as_str());
             if let Some(name) = names.iter().find(|name| !known(name)) {
@@ -135,15 +134,14 @@ impl Settings {
         }
         let has = |names: &[String], name: &str| names.iter().any(|item| item == name);
         let is_selected = |(plugin, name, _): &&(Plugin, &str, bool)| {
-            has(enable, name) || (self.is_on(*plugin) && !has(disable, name))
+            has(enable, name) || (self.is_enabled(*plugin) && !has(disable, name))
         };
         self.enabled = ALL.iter().filter(is_selected).map(|(plugin, _, _)| *plugin).collect();
         Ok(())
     }
 
     #[must_use]
-    // RENAME: is_enabled
-    pub fn is_on(&self, plugin: Plugin) -> bool {
+    pub fn is_enabled(&self, plugin: Plugin) -> bool {
         self.enabled.contains(&plugin)
     }
 
@@ -167,10 +165,10 @@ mod tests {
         let choose = |enable: &str, disable: &str| {
             let names = |text: &str| text.split_whitespace().map(str::to_owned).collect::<Vec<_>>();
             let mut settings = Settings::default();
-            settings.choose(&names(enable), &names(disable)).map(|()| settings)
+            settings.select_plugins(&names(enable), &names(disable)).map(|()| settings)
         };
         let settings = choose("AlwaysPullImages JobValidation", "Priority").expect("known plugins");
-        assert!(settings.is_on(Plugin::AlwaysPullImages) && !settings.is_on(Plugin::Priority));
+        assert!(settings.is_enabled(Plugin::AlwaysPullImages) && !settings.is_enabled(Plugin::Priority));
         assert!(settings.plugins().is_sorted(), "plugins are in execution order");
         let rejected = |enable, disable| choose(enable, disable).expect_err("rejected");
         assert_eq!(rejected("X", ""), "enable-admission-plugins plugin \"X\" is unknown");

@@ -10,8 +10,9 @@ const UNSUPPORTED_PLATFORM: &str = "UnsupportedPlatform";
 const NODE_CAPACITY: &str = "NodeCapacity";
 
 pub(super) fn validate(request: &Request<'_>, pod: &Value, lookup: &dyn Lookup) -> Result<(), Status> {
-    let resize =
-        request.operation == Operation::Update && request.is_any("", "pods") && request.subresource == "resize";
+    let resize = request.operation == Operation::Update
+        && request.is_or_subresource_of("", "pods")
+        && request.subresource == "resize";
     let node_name = pod.str_at(&["spec", "nodeName"]);
     if !resize || node_name.is_empty() || request.old.is_some_and(|old| old.get("spec") == pod.get("spec")) {
         return Ok(());

@@ -9,7 +9,7 @@ use super::{Lookup, Operation, Request, ensure_object};
 const LABELS: [&str; 2] = ["topology.kubernetes.io/zone", "topology.kubernetes.io/region"];
 
 pub(super) fn mutate(request: &Request<'_>, object: &mut Value, lookup: &dyn Lookup) {
-    if !request.is_any("", "pods") || request.operation != Operation::Create {
+    if !request.is_or_subresource_of("", "pods") || request.operation != Operation::Create {
         return;
     }
     // The labels of a Binding are later copied to its pod.

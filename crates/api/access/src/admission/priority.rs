@@ -17,7 +17,7 @@ fn value_of(class: &Value) -> i64 {
 
 /// Returns the default class, or the one with the lowest value if there are several.
 fn default_class(lookup: &dyn Lookup) -> Option<Arc<Value>> {
-    let mut classes = lookup.all(GROUP, CLASSES, "");
+    let mut classes = lookup.list(GROUP, CLASSES, "");
     classes.retain(|class| class.get("globalDefault") == Some(&Value::Bool(true)));
     classes.into_iter().min_by_key(|class| value_of(class))
 }

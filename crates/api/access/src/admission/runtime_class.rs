@@ -23,7 +23,7 @@ fn mismatch(request: &Request<'_>) -> Status {
 }
 
 pub(super) fn mutate(request: &Request<'_>, pod: &mut Value, lookup: &dyn Lookup) -> Result<(), Status> {
-    if !request.is_new("", "pods") {
+    if !request.is_create("", "pods") {
         return Ok(());
     }
     let Some(class) = class(request, pod, lookup)? else { return Ok(()) };
@@ -64,7 +64,7 @@ fn apply_scheduling(request: &Request<'_>, pod: &mut Value, class: &Value) -> Re
 }
 
 pub(super) fn validate(request: &Request<'_>, pod: &Value, lookup: &dyn Lookup) -> Result<(), Status> {
-    if !request.is_new("", "pods") {
+    if !request.is_create("", "pods") {
         return Ok(());
     }
     let class = class(request, pod, lookup)?;

@@ -29,7 +29,7 @@ fn account(request: &Request<'_>, name: &str, lookup: &dyn Lookup) -> Result<Arc
 
 pub(super) fn mutate(request: &Request<'_>, pod: &mut Value, lookup: &dyn Lookup) -> Result<(), Status> {
     let has_spec = pod.get("spec").is_some_and(Value::is_object);
-    if !request.is_new("", "pods") || annotation(pod, MIRROR_POD).is_some() || !has_spec {
+    if !request.is_create("", "pods") || annotation(pod, MIRROR_POD).is_some() || !has_spec {
         return Ok(());
     }
     // `serviceAccount` is the deprecated name of the field; conversion keeps the two equal.
@@ -60,7 +60,7 @@ fn should_automount(pod: &Value, account: &Value) -> bool {
 fn mount(pod: &mut Value, lookup: &dyn Lookup) {
     let is_token = |volume: &&Value| volume.str_at(&["name"]).starts_with(VOLUME_PREFIX);
     let existing = list(pod, &["spec", "volumes"]).find(is_token).map(|volume| volume.str_at(&["name"]).to_owned());
-    let name = existing.clone().unwrap_or_else(|| format!("{VOLUME_PREFIX}{}", lookup.suffix()));
+    let name = existing.clone().unwrap_or_else(|| format!("{VOLUME_PREFIX}{}", lookup.random_suffix()));
     let Some(spec) = pod.get_mut("spec") else { return };
     let mut used = false;
     for kind in ["initContainers", "containers"] {
@@ -86,10 +86,10 @@ fn volume(name: &str) -> Value {
 }
 
 pub(super) fn validate(request: &Request<'_>, pod: &Value, lookup: &dyn Lookup) -> Result<(), Status> {
-    let ephemeral = request.is_any("", "pods")
+    let ephemeral = request.is_or_subresource_of("", "pods")
         && request.subresource == "ephemeralcontainers"
         && request.operation == Operation::Update;
-    if !request.is_new("", "pods") && !ephemeral {
+    if !request.is_create("", "pods") && !ephemeral {
         return Ok(());
     }
     let name = pod.str_at(&["spec", "serviceAccountName"]);

@@ -29,10 +29,10 @@ pub(super) fn newest(mut objects: Vec<Arc<Value>>) -> Option<Arc<Value>> {
 
 pub(super) fn default_class(request: &Request<'_>, claim: &mut Value, lookup: &dyn Lookup) {
     let has_class = claim.at(&["spec", "storageClassName"]).is_some_and(|name| !name.is_null());
-    if !request.is_new("", "persistentvolumeclaims") || has_class || annotation(claim, CLASS_ANNOTATION).is_some() {
+    if !request.is_create("", "persistentvolumeclaims") || has_class || annotation(claim, CLASS_ANNOTATION).is_some() {
         return;
     }
-    let mut classes = lookup.all("storage.k8s.io", "storageclasses", "");
+    let mut classes = lookup.list("storage.k8s.io", "storageclasses", "");
     classes.retain(|class| DEFAULT.iter().any(|key| annotation(class, key) == Some("true")));
     if let (Some(class), Some(spec)) = (newest(classes), claim.get_mut("spec")) {
         set(spec, "storageClassName", class.name());
@@ -40,7 +40,7 @@ pub(super) fn default_class(request: &Request<'_>, claim: &mut Value, lookup: &d
 }
 
 pub(super) fn protect(request: &Request<'_>, object: &mut Value) {
-    let row = PROTECTED.iter().find(|(group, resource, _)| request.is_new(group, resource));
+    let row = PROTECTED.iter().find(|(group, resource, _)| request.is_create(group, resource));
     let Some((_, _, finalizer)) = row else { return };
     if list(object, &["metadata", "finalizers"]).any(|item| item == finalizer) {
         return;

@@ -6,14 +6,14 @@ use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{Gvk, Gvr, Status, UserInfo, Value};
 use coracle_json::json;
 
-use super::{Lookup, Notes, Operation, Request, Settings, mutate, validate};
+use super::{AdmissionOutput, Lookup, Operation, Request, Settings, mutate, validate};
 use crate::Attributes;
 
 /// Returns the default settings with these plugins also enabled.
 pub(super) fn enabling(plugins: &[&str]) -> Settings {
     let mut settings = Settings::default();
     let names: Vec<String> = plugins.iter().map(|name| (*name).to_owned()).collect();
-    settings.choose(&names, &[]).expect("known plugins");
+    settings.select_plugins(&names, &[]).expect("known plugins");
     settings
 }
 
@@ -40,7 +40,7 @@ impl Lookup for Cluster {
         all.into_iter().find(|object| object.namespace() == namespace && object.name() == name).cloned().map(Arc::new)
     }
 
-    fn all(&self, _: &str, resource: &str, namespace: &str) -> Vec<Arc<Value>> {
+    fn list(&self, _: &str, resource: &str, namespace: &str) -> Vec<Arc<Value>> {
         let all = self.0.iter().filter(|(item, object)| *item == resource && object.namespace() == namespace);
         all.map(|(_, object)| Arc::new(object.clone())).collect()
     }
@@ -55,7 +55,7 @@ impl Lookup for Cluster {
         attributes.resource != "denied-audience" && (attributes.user.username != "bob" || attributes.verb == "get")
     }
 
-    fn suffix(&self) -> String {
+    fn random_suffix(&self) -> String {
         "abcde".to_owned()
     }
 }
@@ -113,7 +113,7 @@ impl Write {
     }
 
     /// Returns the admitted object with its warnings and audit annotations.
-    pub(super) fn run(&self, cluster: &Cluster, object: &Value) -> Result<(Value, Notes), Status> {
+    pub(super) fn run(&self, cluster: &Cluster, object: &Value) -> Result<(Value, AdmissionOutput), Status> {
         self.run_with(cluster, object, &Settings::default())
     }
 
@@ -122,13 +122,13 @@ impl Write {
         cluster: &Cluster,
         object: &Value,
         settings: &Settings,
-    ) -> Result<(Value, Notes), Status> {
+    ) -> Result<(Value, AdmissionOutput), Status> {
         let request = self.request(object);
         let mut admitted = object.clone();
         if self.operation != Operation::Delete {
             mutate(&request, &mut admitted, cluster, settings)?;
         }
-        let mut output = Notes::default();
+        let mut output = AdmissionOutput::default();
         validate(&request, &admitted, cluster, settings, &mut output)?;
         Ok((admitted, output))
     }

@@ -118,7 +118,10 @@ mod tests {
         let objects = [("namespaces", json!({"metadata": {"name": "n", "annotations": annotations}}))];
         let mut settings = Settings::default();
         settings
-            .choose(&[Plugin::PodTolerationRestriction.name().to_owned()], &["DefaultTolerationSeconds".to_owned()])
+            .select_plugins(
+                &[Plugin::PodTolerationRestriction.name().to_owned()],
+                &["DefaultTolerationSeconds".to_owned()],
+            )
             .expect("known plugins");
         settings.tolerations.default = cluster.as_array().cloned().unwrap_or_default();
         settings.tolerations.allowed = vec![toleration("cluster")];

@@ -24,8 +24,7 @@ impl FieldSet {
 
     /// Builds a set from paths of field names: `&[&["status"], &["metadata", "generation"]]`.
     #[must_use]
-    // RENAME: from_field_paths
-    pub fn of_fields(paths: &[&[&str]]) -> Self {
+    pub fn from_field_paths(paths: &[&[&str]]) -> Self {
         let mut set = Self::new();
         for path in paths {
             let path: Vec<PathElement> = path.iter().map(|name| PathElement::field(name)).collect();
@@ -275,7 +274,7 @@ impl FieldSet {
 
     /// Calls `visit` with the string form of every path. Each parent is formatted once, because names can be long.
     pub(crate) fn for_each_path_string(&self, parent: &FieldPath, visit: &mut impl FnMut(&FieldPath)) {
-        let below = |element: &PathElement| parent.then("", &element.to_string(), "");
+        let below = |element: &PathElement| parent.join_segment("", &element.to_string(), "");
         for member in &self.members {
             visit(&below(member));
         }

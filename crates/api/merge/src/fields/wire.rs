@@ -13,7 +13,7 @@ impl FieldSet {
     pub fn to_value(&self) -> Value {
         let mut text = Vec::with_capacity(256);
         self.write(false, &mut text);
-        Value::object_of_text(std::str::from_utf8(&text).expect("field names are UTF-8"))
+        Value::lazy_object(std::str::from_utf8(&text).expect("field names are UTF-8"))
     }
 
     fn write(&self, is_member: bool, out: &mut Vec<u8>) {

@@ -23,8 +23,8 @@ use entries::{Managed, ManagerId, Operation};
 pub use entries::{revert_times_if_unchanged, validate_managed_fields};
 pub use scale::{ScaleMapping, scale_to_parent, scale_to_subresource};
 use updater::Updater;
-pub use user_agent::manager_of;
-pub use versions::{Converted, OneShape, Versions};
+pub use user_agent::manager_name;
+pub use versions::{Converted, SameSchemaVersions, VersionConverter};
 
 use crate::fields::FieldFilter;
 use crate::typed::{Shape, Types};
@@ -41,7 +41,7 @@ pub struct FieldManager<'a> {
     pub subresource: &'a str,
     /// The fields that the strategy resets for this request.
     pub filter: &'a FieldFilter,
-    pub versions: &'a dyn Versions,
+    pub versions: &'a dyn VersionConverter,
     /// RFC 3339 in UTC with seconds: `2026-01-31T12:00:00Z`.
     pub time: &'a str,
 }

@@ -42,7 +42,7 @@ impl FieldManager<'_> {
             _ => &empty,
         };
         let fields = created(self.types(), self.shape(), new, excluded, &NEVER_MANAGED)?;
-        let set = LazyFieldSet::stored(&Value::object_of_text(&fields));
+        let set = LazyFieldSet::stored(&Value::lazy_object(&fields));
         let entry = Entry { set, api_version: self.gvk.api_version(), time: Some(self.time.to_owned()) };
         Some((self.id(manager, Operation::Update), entry))
     }

@@ -7,7 +7,7 @@ use coracle_api_meta::Value;
 
 use super::conflict::ConflictingFields;
 use super::entries::{Entry, Managed, ManagerId};
-use super::versions::Versions;
+use super::versions::VersionConverter;
 use crate::fields::{FieldFilter, FieldSet, PathElement};
 use crate::typed::{Delta, Form, Shape, Types, compare, reconcile};
 
@@ -20,7 +20,7 @@ pub(crate) struct Updater<'a> {
     pub shape: Shape,
     pub api_version: String,
     pub filter: &'a FieldFilter,
-    pub versions: &'a dyn Versions,
+    pub versions: &'a dyn VersionConverter,
 }
 
 impl Updater<'_> {
@@ -146,7 +146,7 @@ pub(crate) static NEVER_MANAGED: LazyLock<FieldSet> = LazyLock::new(|| {
         "managedFields",
         "resourceVersion",
     ];
-    let mut set = FieldSet::of_fields(&[&["apiVersion"], &["kind"], &["metadata"]]);
+    let mut set = FieldSet::from_field_paths(&[&["apiVersion"], &["kind"], &["metadata"]]);
     for field in metadata {
         set.insert(&[PathElement::field("metadata"), PathElement::field(field)]);
     }

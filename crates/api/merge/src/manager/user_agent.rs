@@ -5,8 +5,7 @@ const MANAGER_BYTES_MAX: usize = 128;
 
 /// Returns the request's `fieldManager`, or else the first part of its user agent.
 #[must_use]
-// RENAME: manager_name
-pub fn manager_of(field_manager: &str, user_agent: &str) -> String {
+pub fn manager_name(field_manager: &str, user_agent: &str) -> String {
     if !field_manager.is_empty() {
         return field_manager.to_owned();
     }

@@ -4,8 +4,7 @@ use coracle_api_meta::{GroupVersion, Value};
 use coracle_api_schema::{Schemas, TypeId};
 
 /// Converts an object to other versions of its group.
-// RENAME: VersionConverter
-pub trait Versions {
+pub trait VersionConverter {
     /// Returns `None` if the version is not served, which drops its managers.
     fn convert(&self, object: &Value, api_version: &str) -> Option<Converted<'_>>;
 }
@@ -18,13 +17,12 @@ pub struct Converted<'s> {
 }
 
 /// A converter for versions that differ only in `apiVersion`.
-// RENAME: SameSchemaVersions
-pub struct OneShape<'s> {
+pub struct SameSchemaVersions<'s> {
     pub schemas: &'s Schemas,
     pub ty: Option<TypeId>,
 }
 
-impl Versions for OneShape<'_> {
+impl VersionConverter for SameSchemaVersions<'_> {
     fn convert(&self, object: &Value, api_version: &str) -> Option<Converted<'_>> {
         let expected = GroupVersion::parse(api_version)?;
         let current = object.get("apiVersion").and_then(Value::as_str).and_then(GroupVersion::parse);

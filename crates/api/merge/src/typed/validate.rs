@@ -65,9 +65,9 @@ impl<'s> Validator<'s> {
         self.visit(shape, value, out);
         if out.len() > first {
             // Formatted once, because names can be long.
-            let element = FieldPath::default().then("", &element(), "");
+            let element = FieldPath::default().join_segment("", &element(), "");
             for validation_error in out.iter_mut().skip(first) {
-                validation_error.path = element.then("", validation_error.path.as_str(), "");
+                validation_error.path = element.join_segment("", validation_error.path.as_str(), "");
             }
         }
     }

@@ -497,7 +497,7 @@ fn conditions(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
     let at = FieldPath::new("status").child("conditions");
     let mut report = |failed: bool, message: String| {
         if failed {
-            errors.push(FieldError::invalid_unshown(&at, message));
+            errors.push(FieldError::invalid_without_value(&at, message));
         }
     };
     let pairs = [

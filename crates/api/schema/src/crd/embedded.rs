@@ -73,7 +73,7 @@ pub(super) fn coerce(object: &mut Value, path: &FieldPath) -> Result<Vec<String>
     let path = path.child("metadata");
     let decoded = read_metadata(metadata, &path).map_err(|error| invalid(&path, metadata, error.to_string()))?;
     *metadata = decoded.value;
-    Ok(decoded.strict)
+    Ok(decoded.strict_errors)
 }
 
 /// Decodes metadata as `ObjectMeta`, normalizing it as Go does.

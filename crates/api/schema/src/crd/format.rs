@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, net::IpAddr, sync::OnceLock};
 
-use coracle_api_cel::read_duration;
+use coracle_api_cel::parse_duration_format;
 use coracle_api_meta::Value;
 use regex::Regex;
 
@@ -86,7 +86,7 @@ pub(super) fn matches(format: &str, text: &str) -> bool {
         "cidr" => is_cidr(text),
         "date" => text.len() == 10 && time::parse(&format!("{text}T00:00:00Z"), false).is_ok(),
         "datetime" => time::parse(&text.to_uppercase(), false).is_ok(),
-        "duration" => read_duration(text).is_some(),
+        "duration" => parse_duration_format(text).is_some(),
         "isbn" => is_isbn(text, &ISBN10, 11) || is_isbn(text, &ISBN13, 10),
         "isbn10" => is_isbn(text, &ISBN10, 11),
         "isbn13" => is_isbn(text, &ISBN13, 10),

@@ -16,7 +16,7 @@ mod validate;
 use std::{collections::BTreeSet, sync::Arc};
 
 use coracle_api_cel::{Env, RULE_COST_MAX};
-use coracle_api_meta::{FieldError, FieldPath, Value, regexp::Room};
+use coracle_api_meta::{FieldError, FieldPath, Value, regexp::SizeBudget};
 
 use crate::{
     decode::{DecodeError, strict_problem},
@@ -26,8 +26,7 @@ use node::Node;
 
 /// The compiled schema of one CRD version.
 #[derive(Debug, Clone)]
-// RENAME: CompiledSchema
-pub struct Compiled {
+pub struct CompiledSchema {
     /// Types for patch and server-side apply; `root` is the type of the object.
     pub schemas: Arc<Schemas>,
     pub root: TypeId,
@@ -41,32 +40,31 @@ const PATTERNS_BYTES_MAX: usize = 512 << 20;
 
 /// State shared by the versions of a CRD: the size budgets for regular expressions in patterns and in rules.
 #[derive(Debug)]
-// RENAME: CompileContext
-pub struct Shared {
-    patterns: Room,
+pub struct CompileContext {
+    patterns: SizeBudget,
     rules: Env,
 }
 
-impl Default for Shared {
+impl Default for CompileContext {
     fn default() -> Self {
-        Self { patterns: Room::new(PATTERNS_BYTES_MAX), rules: Env::default() }
+        Self { patterns: SizeBudget::new(PATTERNS_BYTES_MAX), rules: Env::default() }
     }
 }
 
 /// Validates and compiles the schema of a version. Errors are those of CRD creation, under `path`
 /// (`...openAPIV3Schema`).
-pub fn compile(schema: &Value, path: &FieldPath) -> Result<Compiled, Vec<FieldError>> {
-    compile_with(&Shared::default(), schema, path, false)
+pub fn compile(schema: &Value, path: &FieldPath) -> Result<CompiledSchema, Vec<FieldError>> {
+    compile_with(&CompileContext::default(), schema, path, false)
 }
 
 /// Like [`compile`], for one of several versions. If the CRD already has this schema (`is_stored`), the cost limit for
 /// a single rule does not apply.
 pub fn compile_with(
-    shared: &Shared,
+    shared: &CompileContext,
     schema: &Value,
     path: &FieldPath,
     is_stored: bool,
-) -> Result<Compiled, Vec<FieldError>> {
+) -> Result<CompiledSchema, Vec<FieldError>> {
     let mut node = Node::read(schema, &shared.patterns);
     let mut errors = structural::check(&node, path);
     if errors.is_empty() {
@@ -79,7 +77,7 @@ pub fn compile_with(
     if errors.is_empty() {
         errors = rules::check_defaults(&node, path);
     }
-    if errors.is_empty() { Ok(Compiled::new(node)) } else { Err(errors) }
+    if errors.is_empty() { Ok(CompiledSchema::new(node)) } else { Err(errors) }
 }
 
 /// Returns the formats in a schema that are not recognized and therefore ignored.
@@ -92,20 +90,20 @@ pub fn unknown_formats(schema: &Value) -> BTreeSet<String> {
 
 /// Compiles the schema of a stored CRD without validating it. Unsupported constructs accept any value.
 #[must_use]
-pub fn compile_stored(schema: &Value) -> Compiled {
-    let shared = Shared::default();
+pub fn compile_stored(schema: &Value) -> CompiledSchema {
+    let shared = CompileContext::default();
     let mut node = Node::read(schema, &shared.patterns);
     rules::compile(&mut node, &FieldPath::default(), u64::MAX, &shared.rules);
-    Compiled::new(node)
+    CompiledSchema::new(node)
 }
 
 /// Returns the schema for a version that has none, which preserves all fields.
 #[must_use]
-pub fn schemaless() -> Compiled {
-    Compiled::new(Node { preserve_unknown: true, ty: "object".to_owned(), ..Node::default() })
+pub fn schemaless() -> CompiledSchema {
+    CompiledSchema::new(Node { preserve_unknown: true, ty: "object".to_owned(), ..Node::default() })
 }
 
-impl Compiled {
+impl CompiledSchema {
     fn new(node: Node) -> Self {
         let (schemas, root) = model::build(&node);
         Self { schemas: Arc::new(schemas), root, has_embedded: embedded::has_embedded(&node), node }
@@ -113,13 +111,12 @@ impl Compiled {
 
     /// Normalizes the metadata of a decoded object, prunes unknown fields and nulls, and applies defaults. Returns the
     /// strict decoding errors (`unknown field "spec.foo"`).
-    // RENAME: prune_and_default
-    pub fn admit(&self, object: &mut Value) -> Result<Vec<String>, DecodeError> {
+    pub fn prune_and_default(&self, object: &mut Value) -> Result<Vec<String>, DecodeError> {
         let mut problems = Vec::new();
         if let Some(metadata) = object.get_mut("metadata") {
             let decoded = embedded::read_metadata(metadata, &FieldPath::new("metadata"))?;
             *metadata = decoded.value;
-            problems = decoded.strict;
+            problems = decoded.strict_errors;
         }
         problems.extend(self.prune_schema(object));
         let mut inner = Vec::new();

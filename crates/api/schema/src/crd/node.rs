@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use coracle_api_meta::{Value, regexp::Room};
+use coracle_api_meta::{Value, regexp::SizeBudget};
 use coracle_json::json;
 use regex::Regex;
 
@@ -69,7 +69,7 @@ pub(crate) struct Checks {
 
 impl Node {
     /// Parses a JSON schema, ignoring unsupported keywords.
-    pub fn read(schema: &Value, budget: &Room) -> Self {
+    pub fn read(schema: &Value, budget: &SizeBudget) -> Self {
         let text = |key: &str| schema[key].as_str().unwrap_or_default().to_owned();
         let set = |key: &str| schema[key] == true;
         let ty = text("type");
@@ -126,7 +126,7 @@ impl Node {
 }
 
 impl Checks {
-    fn read(schema: &Value, budget: &Room) -> Option<Self> {
+    fn read(schema: &Value, budget: &SizeBudget) -> Option<Self> {
         const KEYWORDS: [&str; 17] = [
             "enum",
             "pattern",
@@ -155,7 +155,7 @@ impl Checks {
         let pattern = schema["pattern"].as_str().unwrap_or_default().to_owned();
         Some(Self {
             allowed: schema["enum"].as_array().cloned().unwrap_or_default(),
-            regex: (!pattern.is_empty()).then(|| budget.compile_once(&pattern)),
+            regex: (!pattern.is_empty()).then(|| budget.compile_cached(&pattern)),
             pattern,
             maximum: schema["maximum"].as_f64(),
             exclusive_maximum: schema["exclusiveMaximum"] == true,

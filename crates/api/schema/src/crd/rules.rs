@@ -5,7 +5,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use coracle_api_cel::{
-    CALL_COST_MAX, DEFINITION_COST_MAX, Env, EvalError, Meter, ObjectType, Order, Program, REQUEST_BYTES_MAX,
+    CALL_COST_MAX, CRD_COST_MAX, Env, EvalError, Meter, ObjectType, Order, Program, REQUEST_BYTES_MAX,
     REQUEST_COST_MAX, Size, Ty, Val, compile as compile_cel,
 };
 use coracle_api_meta::{FieldError, FieldErrorKind, FieldPath, Value};
@@ -70,16 +70,14 @@ pub(super) fn compile(node: &mut Node, path: &FieldPath, rule_cost_max: u64, env
     let env = env.clone();
     let mut compiler = Compiler { env, errors: Vec::new(), rule_cost_max, total: 0, costly: Vec::new() };
     compiler.node(node, path, Context { root: true, cardinality: Some(1), uncorrelatable_list: None });
-    if compiler.total > DEFINITION_COST_MAX {
+    if compiler.total > CRD_COST_MAX {
         compiler.costly.sort_by(|(one, _), (other, _)| other.cmp(one));
         for (_, path) in compiler.costly.drain(..).take(REPORTED_RULES_MAX) {
             let detail = "contributed to estimated rule cost total exceeding cost limit for entire OpenAPIv3 schema";
             compiler.errors.push(FieldError::forbidden(&path, detail));
         }
         let name = "x-kubernetes-validations estimated rule cost total for entire OpenAPIv3 schema";
-        compiler
-            .errors
-            .push(FieldError::forbidden(path, cost_exceeded_message(name, compiler.total, DEFINITION_COST_MAX)));
+        compiler.errors.push(FieldError::forbidden(path, cost_exceeded_message(name, compiler.total, CRD_COST_MAX)));
     }
     compiler.errors
 }
@@ -207,7 +205,8 @@ impl Compiler {
             Ty::Bool => Ok(program),
             _ => Err("cel expression must evaluate to a bool".to_owned()),
         });
-        let uses_old_self = program.as_ref().is_ok_and(|program| program.used.iter().any(|name| name == "oldSelf"));
+        let uses_old_self =
+            program.as_ref().is_ok_and(|program| program.used_variables.iter().any(|name| name == "oldSelf"));
         match &program {
             Ok(program) => {
                 let cost = program.cost_max.saturating_mul(cardinality);
@@ -261,7 +260,7 @@ impl Compiler {
 
     fn observe(&mut self, name: &str, cost: u64, path: &FieldPath) {
         self.total = self.total.saturating_add(cost);
-        if cost >= DEFINITION_COST_MAX / 100 {
+        if cost >= CRD_COST_MAX / 100 {
             self.costly.push((cost, path.clone()));
         }
         if cost > self.rule_cost_max {
@@ -539,11 +538,11 @@ impl Evaluator {
             return Ok(());
         }
         let old_self = match (old, rule.optional_old_self) {
-            (old, true) => Val::Optional(old.map(|old| Box::new(Val::of(old, &rules.ty)))),
-            (Some(old), false) => Val::of(old, &rules.ty),
+            (old, true) => Val::Optional(old.map(|old| Box::new(Val::from_json(old, &rules.ty)))),
+            (Some(old), false) => Val::from_json(old, &rules.ty),
             (None, false) => Val::Null,
         };
-        let variables = [("self", Val::of(value, &rules.ty)), ("oldSelf", old_self)];
+        let variables = [("self", Val::from_json(value, &rules.ty)), ("oldSelf", old_self)];
         let mut meter = Meter::new(CALL_COST_MAX);
         let outcome = program.eval(&variables, &mut meter).and_then(|value| value.as_bool());
         let label = if rule.message.is_empty() { &rule.source } else { &rule.message };
@@ -620,7 +619,7 @@ fn rule_error(node: &Node, rule: &Rule, value: &Value, path: &FieldPath, detail:
         "FieldValueForbidden" => FieldErrorKind::Forbidden,
         "FieldValueRequired" => FieldErrorKind::Required,
         "FieldValueDuplicate" => FieldErrorKind::Duplicate,
-        _ if is_resource => FieldErrorKind::InvalidUnshown,
+        _ if is_resource => FieldErrorKind::InvalidWithoutValue,
         _ => FieldErrorKind::Invalid,
     };
     FieldError { path, kind, value: if is_resource { Value::Null } else { value.clone() }, detail }

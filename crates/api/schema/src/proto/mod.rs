@@ -41,8 +41,7 @@ pub enum ProtoError {
 
 /// Returns whether a body starts with the protobuf prefix.
 #[must_use]
-// RENAME: is_protobuf
-pub fn recognise(body: &[u8]) -> bool {
+pub fn is_protobuf(body: &[u8]) -> bool {
     body.starts_with(&MAGIC)
 }
 

@@ -3,7 +3,7 @@
 use coracle_api_meta::{Map, Quantity, Value};
 
 use super::{
-    ProtoError, Unknown, recognise, set_kind,
+    ProtoError, Unknown, is_protobuf, set_kind,
     wire::{self, Fields, Payload, WireError},
 };
 use crate::{
@@ -172,7 +172,7 @@ impl<'s> Reader<'s> {
 
     fn raw(&mut self, json: Option<&[u8]>) -> Result<Value, ProtoError> {
         let Some(json) = json.filter(|json| !json.is_empty()) else { return Ok(Value::Null) };
-        if recognise(json) {
+        if is_protobuf(json) {
             let unknown = Unknown::read(json)?;
             let gvk = unknown.gvk().ok_or(ProtoError::NoKind)?;
             let mut value = self.message(super::message_type(self.schemas, &gvk)?, unknown.raw)?;
@@ -280,7 +280,7 @@ fn quantity(message: &[u8]) -> Result<Value, ProtoError> {
     if text.is_empty() {
         return Ok("0".into());
     }
-    let (_, display) = Quantity::parse_shown(&text).map_err(|error| ProtoError::Inner(error.to_string()))?;
+    let (_, display) = Quantity::parse_with_text(&text).map_err(|error| ProtoError::Inner(error.to_string()))?;
     Ok(display.into_owned().into())
 }
 

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
 use clap::Args;
-use coracle_bootstrap::ClusterFolder;
+use coracle_bootstrap::DataDir;
 use coracle_client::{Client, ClientConfig, Error, Kubeconfig};
 
 #[derive(Debug, Clone, Args)]
@@ -36,7 +36,7 @@ impl Connection {
     pub fn open(flags: &Flags) -> Result<Self> {
         let paths = match (&flags.kubeconfig, &flags.data_dir) {
             (Some(path), _) => vec![path.clone()],
-            (None, Some(folder)) => vec![ClusterFolder::new(folder).admin_kubeconfig()],
+            (None, Some(folder)) => vec![DataDir::new(folder).admin_kubeconfig()],
             (None, None) => Kubeconfig::default_paths(),
         };
         let kubeconfig = Kubeconfig::load_all(&paths)?;

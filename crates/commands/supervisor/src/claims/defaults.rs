@@ -5,7 +5,7 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::Path;
 
 use anyhow::{Context as _, Result};
-use coracle_bootstrap::ClusterFolder;
+use coracle_bootstrap::DataDir;
 use coracle_host_net::{HostNet as _, Kernel};
 use ipnet::{IpNet, Ipv4Net};
 
@@ -34,7 +34,7 @@ impl Default for Defaults {
 
 impl Defaults {
     /// Finds free values for a new cluster in `data_dir`. Without a node, CIDRs cannot conflict.
-    pub async fn find(data_dir: &ClusterFolder, node: bool) -> Result<Self> {
+    pub async fn find(data_dir: &DataDir, node: bool) -> Result<Self> {
         let lock = super::lock_dir(Path::new("/run")).await;
         let peers = super::peers(data_dir);
         let port_of = |listen: &str| listen.rsplit(':').next()?.parse::<u16>().ok();

@@ -9,7 +9,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::Result;
-use coracle_bootstrap::ClusterFolder;
+use coracle_bootstrap::DataDir;
 use coracle_host::mount;
 use coracle_kubelet::LogDirs;
 use serde::{Deserialize, Serialize};
@@ -50,9 +50,9 @@ impl HostPaths {
     }
 
     /// Returns the cluster that the symlink points into.
-    fn root_owner(&self) -> Option<ClusterFolder> {
+    fn root_owner(&self) -> Option<DataDir> {
         let target = std::fs::read_link(&self.kubelet_root).ok()?;
-        let data_dir = ClusterFolder::new(target.parent()?.parent()?);
+        let data_dir = DataDir::new(target.parent()?.parent()?);
         (target.is_absolute() && kubelet_dir(&data_dir) == target).then_some(data_dir)
     }
 
@@ -66,7 +66,7 @@ impl HostPaths {
     }
 
     /// Returns whether `data_dir`'s cluster may use the kubelet's root.
-    pub fn claim_root(&self, data_dir: &ClusterFolder) -> bool {
+    pub fn claim_root(&self, data_dir: &DataDir) -> bool {
         let target = kubelet_dir(data_dir);
         if is_same_file(&self.kubelet_root, &target) {
             return true;
@@ -79,7 +79,7 @@ impl HostPaths {
             None if self.has_foreign_root() => return false,
             // An empty directory records no owner until it is mounted over, so it goes with the logs.
             None if self.kubelet_root.is_dir() => {
-                let is_other = |path: &Path| path != data_dir.root() && ClusterFolder::new(path).exists();
+                let is_other = |path: &Path| path != data_dir.root() && DataDir::new(path).exists();
                 return !self.owners().iter().any(|(_, path)| is_other(path));
             }
             None => Ok(()),
@@ -89,7 +89,7 @@ impl HostPaths {
     }
 
     /// Bind-mounts the kubelet's root over the empty directory, as a peer so that volume mounts propagate.
-    pub fn mount_root(&self, data_dir: &ClusterFolder) -> Result<()> {
+    pub fn mount_root(&self, data_dir: &DataDir) -> Result<()> {
         let source = kubelet_dir(data_dir);
         if is_same_file(&self.kubelet_root, &source) {
             return Ok(());
@@ -102,7 +102,7 @@ impl HostPaths {
         Ok(mount::bind(&source, &self.kubelet_root, mount::BindOptions { recursive: true, ..Default::default() })?)
     }
 
-    pub fn shared_logs(&self, data_dir: &ClusterFolder, instance: &str) -> LogDirs {
+    pub fn shared_logs(&self, data_dir: &DataDir, instance: &str) -> LogDirs {
         let former_pods = Some(super::private_logs(data_dir, instance).pods);
         LogDirs { former_pods, ..self.logs_of(instance) }
     }
@@ -126,12 +126,12 @@ impl HostPaths {
     }
 
     /// Returns whether `data_dir`'s cluster may use the log directories.
-    pub fn claim_logs(&self, data_dir: &ClusterFolder, instance: &str) -> bool {
+    pub fn claim_logs(&self, data_dir: &DataDir, instance: &str) -> bool {
         let logs = self.logs_of(instance);
         let found = self.log_claim().unwrap_or_default();
         match &found.owner {
             Some((owner, _)) if owner == instance => {}
-            Some((_, path)) if ClusterFolder::new(path).exists() => return false,
+            Some((_, path)) if DataDir::new(path).exists() => return false,
             _ if logs.has_foreign_logs() => return false,
             // A kubelet without pods, whose garbage collector would delete our logs.
             _ if logs.pods.exists()
@@ -157,7 +157,7 @@ impl HostPaths {
     }
 
     /// Returns what could not be removed.
-    pub fn release(&self, data_dir: Option<&ClusterFolder>, instance: &str, logs: Logs) -> Vec<String> {
+    pub fn release(&self, data_dir: Option<&DataDir>, instance: &str, logs: Logs) -> Vec<String> {
         let mut errors: Vec<anyhow::Error> =
             data_dir.and_then(|data_dir| self.release_root(data_dir).err()).into_iter().collect();
         if logs == Logs::Remove {
@@ -167,7 +167,7 @@ impl HostPaths {
         errors.iter().map(|error| format!("{error:#}")).collect()
     }
 
-    fn release_root(&self, data_dir: &ClusterFolder) -> Result<()> {
+    fn release_root(&self, data_dir: &DataDir) -> Result<()> {
         let leads_here = is_same_file(&self.kubelet_root, &kubelet_dir(data_dir));
         match self.root_owner() {
             Some(owner) if owner == *data_dir || leads_here => coracle_host::fs::remove_all(&self.kubelet_root)?,
@@ -213,8 +213,8 @@ mod tests {
         HostPaths { kubelet_root: root.join("kubelet"), log_root: root.join("log") }
     }
 
-    fn cluster(root: &Path, name: &str) -> ClusterFolder {
-        let data_dir = ClusterFolder::new(&root.join(name));
+    fn cluster(root: &Path, name: &str) -> DataDir {
+        let data_dir = DataDir::new(&root.join(name));
         std::fs::create_dir(data_dir.root()).expect("directory");
         std::fs::write(data_dir.settings(), "").expect("write");
         data_dir

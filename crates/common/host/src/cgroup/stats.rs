@@ -96,7 +96,7 @@ impl Cgroup<'_> {
     #[must_use]
     pub fn stats(&self) -> Stats {
         let read = |controller: &str, file: &str| {
-            let path = self.folder_of(controller).map(|dir| dir.join(file));
+            let path = self.dir_of(controller).map(|dir| dir.join(file));
             path.and_then(|path| std::fs::read_to_string(path).ok()).unwrap_or_default()
         };
         // A hybrid host has pressure files in its unified hierarchy.

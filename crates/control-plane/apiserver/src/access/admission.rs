@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use coracle_api_access::admission::pod_security::{self, Level, LevelVersion, Policy, Version};
-use coracle_api_access::admission::quota::Limited;
+use coracle_api_access::admission::quota::LimitedResourceRule;
 use coracle_api_access::admission::{Plugin, Settings, TolerationSeconds, Tolerations, is_toleration};
 use coracle_api_meta::{FieldError, FieldPath, Value, names};
 use coracle_client::{ClientConfig, Kubeconfig};
@@ -264,7 +264,7 @@ impl Admission {
         files: &AdmissionFiles<'_>,
     ) -> Result<Self, AccessError> {
         let mut admission = Self::default();
-        admission.settings.choose(&flags.enable, &flags.disable).map_err(AccessError::new)?;
+        admission.settings.select_plugins(&flags.enable, &flags.disable).map_err(AccessError::new)?;
         let defaults = admission.settings.toleration_seconds;
         admission.settings.toleration_seconds = TolerationSeconds {
             not_ready: flags.not_ready_seconds.unwrap_or(defaults.not_ready),
@@ -281,7 +281,7 @@ impl Admission {
                 (None, "") => continue,
                 (None, path) => (files.text)(&dir.join(path)).map_err(AccessError::new)?,
             };
-            if admission.settings.is_on(plugin) {
+            if admission.settings.is_enabled(plugin) {
                 let result = admission.configure(plugin, &text, dir, files);
                 result.map_err(|error| AccessError::new(format!("admission plugin {:?}: {error}", entry.name)))?;
             }
@@ -292,7 +292,7 @@ impl Admission {
 
     /// Checks that plugins which require configuration have it.
     fn check(&self) -> Result<(), AccessError> {
-        let on = |plugin| self.settings.is_on(plugin);
+        let on = |plugin| self.settings.is_enabled(plugin);
         if on(Plugin::EventRateLimit) && self.event_limits.is_empty() {
             let message = "admission plugin \"EventRateLimit\": limits: Invalid value: []: must not be empty";
             return Err(AccessError::new(message));
@@ -397,7 +397,7 @@ fn check_names(field: &str, all: &[String], check: impl Fn(&str) -> Vec<String>)
     Ok(())
 }
 
-fn limited_resources(text: &str) -> Result<Vec<Limited>, AccessError> {
+fn limited_resources(text: &str) -> Result<Vec<LimitedResourceRule>, AccessError> {
     let config: Quota = read_either(text, ("ResourceQuotaConfiguration", &QUOTA_V1), ("Configuration", &QUOTA))?;
     let path = FieldPath::new("limitedResources");
     let convert = |(index, limit): (usize, LimitedResource)| {
@@ -406,7 +406,12 @@ fn limited_resources(text: &str) -> Result<Vec<Limited>, AccessError> {
         }
         let LimitedResource { api_group: group, resource, match_contains, match_scopes } = limit;
         let scope = |scope_config: Scope| coracle_json::json!({"scopeName": scope_config.scope_name, "operator": scope_config.operator, "values": scope_config.values});
-        Ok(Limited { group, resource, match_contains, match_scopes: match_scopes.into_iter().map(scope).collect() })
+        Ok(LimitedResourceRule {
+            group,
+            resource,
+            match_contains,
+            match_scopes: match_scopes.into_iter().map(scope).collect(),
+        })
     };
     config.limited_resources.into_iter().enumerate().map(convert).collect()
 }

@@ -201,8 +201,7 @@ impl Authentication {
 
     /// Returns whether the configuration has an `anonymous` section.
     #[must_use]
-    // RENAME: configures_anonymous
-    pub fn is_about_anonymous(&self) -> bool {
+    pub fn configures_anonymous(&self) -> bool {
         self.anonymous.is_some()
     }
 

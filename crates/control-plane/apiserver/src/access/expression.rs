@@ -97,7 +97,7 @@ impl Expression {
     /// Evaluates the expression and returns its value as JSON.
     pub(crate) fn eval(&self, value: &Value) -> Result<Value, String> {
         let mut meter = Meter::new(CALL_COST_MAX);
-        let variables = [(self.variable, Val::of(value, &Ty::Dyn))];
+        let variables = [(self.variable, Val::from_json(value, &Ty::Dyn))];
         let result = self.program.eval(&variables, &mut meter).map_err(|error| self.failed(&error.to_string()))?;
         result.to_json().ok_or_else(|| self.failed("the value has no JSON"))
     }

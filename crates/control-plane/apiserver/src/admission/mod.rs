@@ -22,7 +22,7 @@ use std::time::{Duration, Instant};
 pub(crate) use webhooks::Webhooks;
 
 use coracle_api_access::Attributes;
-use coracle_api_access::admission::{self as decide, Lookup, Notes, Plugin, Request, Settings};
+use coracle_api_access::admission::{self as decide, AdmissionOutput, Lookup, Plugin, Request, Settings};
 use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{Gvk, Gvr, Status, Value};
 use coracle_json::json;
@@ -75,7 +75,7 @@ impl Lookup for View<'_> {
         decoded(&served, &entry)
     }
 
-    fn all(&self, group: &str, resource: &str, namespace: &str) -> Vec<Arc<Value>> {
+    fn list(&self, group: &str, resource: &str, namespace: &str) -> Vec<Arc<Value>> {
         let Some(served) = self.0.server.resources().any_version(group, resource) else { return Vec::new() };
         entries(self.0, &served, namespace).iter().filter_map(|entry| decoded(&served, entry)).collect()
     }
@@ -88,7 +88,7 @@ impl Lookup for View<'_> {
         self.0.server.authorizer.allows(&*self.0.server.store, attributes).is_some()
     }
 
-    fn suffix(&self) -> String {
+    fn random_suffix(&self) -> String {
         time::random_suffix(5)
     }
 }
@@ -183,7 +183,7 @@ async fn run_dynamic<F: Future<Output = Result<(), Status>>>(
 
 /// Returns whether a plugin applies to this request.
 pub(crate) fn is_on(attempt: &Attempt<'_>, plugin: Plugin) -> bool {
-    !is_internal(attempt) && settings(attempt).is_on(plugin)
+    !is_internal(attempt) && settings(attempt).is_enabled(plugin)
 }
 
 /// Reinvocation state. If a policy or webhook changes the object, mutating admission runs a second time, so that
@@ -270,7 +270,7 @@ pub(crate) async fn validate(attempt: &Attempt<'_>, object: &Value) -> Result<()
     if is_internal(attempt) {
         return Ok(());
     }
-    let (settings, mut notes) = (settings(attempt), Notes::default());
+    let (settings, mut notes) = (settings(attempt), AdmissionOutput::default());
     let view = View(attempt.ctx);
     let result = with_request(attempt, |request| decide::validate(request, object, &view, settings, &mut notes));
     notes.warnings.into_iter().for_each(|warning| attempt.ctx.warn(warning));
@@ -306,7 +306,7 @@ pub(crate) async fn validate(attempt: &Attempt<'_>, object: &Value) -> Result<()
 /// terminating while webhooks ran, and an object created after its content was deleted would be orphaned.
 pub(crate) fn namespace_precondition(attempt: &Attempt<'_>) -> Result<Option<Expectation>, Status> {
     let namespace = attempt.target.namespace.as_str();
-    if namespace.is_empty() || !settings(attempt).is_on(Plugin::NamespaceLifecycle) {
+    if namespace.is_empty() || !settings(attempt).is_enabled(Plugin::NamespaceLifecycle) {
         return Ok(None);
     }
     let key = Key::new("namespaces", namespace);

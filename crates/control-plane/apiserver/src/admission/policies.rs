@@ -11,8 +11,8 @@ use coracle_api_access::admission::Lookup;
 use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{Cause, GroupVersion, Gvk, Gvr, LabelSelector, Status, Value};
 use coracle_api_policy::{
-    Action, Answer, Decision, MutatingPolicy, Outcome, Query, Request, ValidatingPolicy, denial as denial_of,
-    device_errors, expression_errors, matching, warning_of,
+    Action, AuthorizerDecision, AuthorizerQuery, Decision, MutatingPolicy, Outcome, Request, ValidatingPolicy,
+    denial_message as denial_of, device_errors, expression_errors, matching, warning_message,
 };
 use coracle_api_schema::{Limits, builtin, decode_value};
 use coracle_json::json;
@@ -47,7 +47,7 @@ pub(super) struct PolicyInput {
     /// The old object, converted to the version that the policy matched.
     old: Option<Value>,
     /// Cached results of `authorizer` checks. Source: `NewCachingAuthorizer`.
-    authorizations: Arc<Mutex<HashMap<Query, Answer>>>,
+    authorizations: Arc<Mutex<HashMap<AuthorizerQuery, AuthorizerDecision>>>,
 }
 
 impl PolicyInput {
@@ -89,7 +89,7 @@ impl PolicyInput {
     }
 
     /// Evaluates an `authorizer` check from an expression, once per distinct query.
-    pub(super) fn authorize(&self, attempt: &Attempt<'_>, query: &Query) -> Answer {
+    pub(super) fn authorize(&self, attempt: &Attempt<'_>, query: &AuthorizerQuery) -> AuthorizerDecision {
         let cache = || self.authorizations.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(decision) = cache().get(query) {
             return decision.clone();
@@ -104,7 +104,7 @@ impl PolicyInput {
             operation: attempt.operation.as_str(),
             kind: &self.kind,
             resource: &self.resource,
-            asked: self.original.as_ref().map(|(kind, resource)| (kind, resource)),
+            original: self.original.as_ref().map(|(kind, resource)| (kind, resource)),
             subresource: attempt.subresource,
             namespace: namespace_of(attempt),
             name: attempt.name,
@@ -114,7 +114,7 @@ impl PolicyInput {
             options: Some(&self.options).filter(|options| options.is_object()),
             dry_run: attempt.dry_run,
             user: &attempt.ctx.user,
-            ask: None,
+            authorize: None,
         }
     }
 }
@@ -136,7 +136,7 @@ fn kind_of(resource: &Resource, subresource: &str) -> Gvk {
     Gvk { group, version, kind: part.kind.clone() }
 }
 
-fn authorize_query(attempt: &Attempt<'_>, query: &Query) -> Answer {
+fn authorize_query(attempt: &Attempt<'_>, query: &AuthorizerQuery) -> AuthorizerDecision {
     let account = query
         .service_account
         .as_ref()
@@ -155,9 +155,9 @@ fn authorize_query(attempt: &Attempt<'_>, query: &Query) -> Answer {
         selectors: selectors.as_ref(),
     };
     match attempt.ctx.server.authorizer.decide_blocking(&*attempt.ctx.server.store, &attributes) {
-        Verdict::Allow(reason) => Answer { allowed: true, reason, error: None },
+        Verdict::Allow(reason) => AuthorizerDecision { allowed: true, reason, error: None },
         Verdict::Deny { reason, error } | Verdict::NoOpinion { reason, error } => {
-            Answer { allowed: false, reason, error }
+            AuthorizerDecision { allowed: false, reason, error }
         }
     }
 }
@@ -421,8 +421,8 @@ fn validate_with_policy(
     object: &Value,
     annotations: &mut BTreeMap<String, Vec<String>>,
 ) -> Result<(), Status> {
-    let ask = |query: &Query| input.authorize(attempt, query);
-    let request = Request { ask: Some(&ask), ..input.request(attempt, Some(object)) };
+    let ask = |query: &AuthorizerQuery| input.authorize(attempt, query);
+    let request = Request { authorize: Some(&ask), ..input.request(attempt, Some(object)) };
     let mut denial = Ok(());
     let deny = |binding: &Value, decision: &Decision| {
         let message = denial_of(bound.policy.name(), binding.name(), decision);
@@ -505,10 +505,10 @@ fn apply_actions<'a>(
     binding: &Value,
     decisions: &'a [Decision],
 ) -> Option<&'a Decision> {
-    let actions = Action::of(binding);
+    let actions = Action::from_binding(binding);
     for decision in decisions {
         if actions.contains(&Action::Warn) {
-            attempt.ctx.warn(warning_of(policy.name(), binding.name(), decision));
+            attempt.ctx.warn(warning_message(policy.name(), binding.name(), decision));
         }
     }
     if actions.contains(&Action::Audit) && !decisions.is_empty() {
@@ -597,7 +597,7 @@ async fn mutate_with_policy(
     if applies && object.kind() == target.kind {
         // Prune only after converting back: the policy's version may lack fields of this one.
         if let Some(compiled) = target.compiled() {
-            compiled.admit(object).map_err(Status::internal)?;
+            compiled.prune_and_default(object).map_err(Status::internal)?;
         }
         objects::default(target, object);
     }
@@ -631,7 +631,7 @@ fn mutate_with_binding(
     let (compiled, policy) = (&bound.compiled, &bound.policy);
     let failed = |error: String, reason: &str| {
         let message = format!("policy '{}' with binding '{}' denied request: {error}", policy.name(), binding.name());
-        if !compiled.fail {
+        if !compiled.fail_closed {
             return Ok(());
         }
         // The message and reason come from the policy, but the code is always 403.
@@ -655,8 +655,8 @@ fn mutate_with_binding(
         if reinvocation.is_second && !reinvocation.policies.contains(&key) {
             continue;
         }
-        let ask = |query: &Query| input.authorize(attempt, query);
-        let request = Request { ask: Some(&ask), ..input.request(attempt, Some(object)) };
+        let ask = |query: &AuthorizerQuery| input.authorize(attempt, query);
+        let request = Request { authorize: Some(&ask), ..input.request(attempt, Some(object)) };
         let changed = compiled.evaluate(&request, params.as_ref(), schemas, ty);
         if matches!(changed, Ok(Some(_))) {
             applies = true;

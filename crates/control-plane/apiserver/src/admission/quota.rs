@@ -63,7 +63,7 @@ async fn charge_quotas(attempt: &Attempt<'_>, object: &Value) -> Result<Charge, 
     let server = &attempt.ctx.server;
     let namespace = &attempt.target.namespace;
     let limited = &settings(attempt).limited;
-    if !with_request(attempt, |request| decide::counts(request, object)) {
+    if !with_request(attempt, |request| decide::may_consume(request, object)) {
         return Ok(Charge::default());
     }
     let guard = server.state.quotas.lock(namespace).await;

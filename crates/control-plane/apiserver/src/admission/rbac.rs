@@ -99,7 +99,7 @@ fn confirm_no_escalation(attempt: &Attempt<'_>, rules: &[PolicyRule]) -> Result<
     if missing.is_empty() {
         return Ok(());
     }
-    let mut lines: Vec<String> = compact(missing).iter().map(PolicyRule::shown).collect();
+    let mut lines: Vec<String> = compact(missing).iter().map(PolicyRule::compact_string).collect();
     lines.sort();
     lines.dedup();
     let groups: Vec<String> = ctx.user.groups.iter().map(|group| json!(group).to_string()).collect();
@@ -110,7 +110,7 @@ fn confirm_no_escalation(attempt: &Attempt<'_>, rules: &[PolicyRule]) -> Result<
         lines.join("\n")
     );
     let errors: Vec<String> =
-        rbac.missing_for(&ctx.user, namespace).iter().map(|error| pluralize_error(error)).collect();
+        rbac.missing_roles_for(&ctx.user, namespace).iter().map(|error| pluralize_error(error)).collect();
     match errors.as_slice() {
         [] => {}
         [one] => cause.push_str(&format!("; resolution errors: [{one}]")),

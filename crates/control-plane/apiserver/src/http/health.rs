@@ -56,7 +56,7 @@ fn failure(server: &Server, endpoint: &str, check: &str) -> Option<String> {
     match check {
         // A restart does not fix a full disk.
         "etcd" if endpoint == "livez" => None,
-        "etcd" | "etcd-readiness" => server.store.trouble().map(|error| error.to_string()),
+        "etcd" | "etcd-readiness" => server.store.write_error().map(|error| error.to_string()),
         "shutdown" => server.is_shutting_down().then(|| "process is shutting down".to_owned()),
         _ => None,
     }
@@ -72,8 +72,8 @@ async fn encryption_failure(server: &Server) -> Option<String> {
 /// Serves a health endpoint. `check` holds the path segments after it.
 pub(crate) async fn handle(ctx: &Ctx, endpoint: &str, check: &[&str]) -> Reply {
     // A restart does not fix an unresponsive KMS plugin either.
-    let plugins =
-        endpoint != "livez" && ctx.server.config.encryption.as_ref().is_some_and(|encryption| encryption.has_check());
+    let plugins = endpoint != "livez"
+        && ctx.server.config.encryption.as_ref().is_some_and(|encryption| encryption.has_health_check());
     let checks = CHECKS.iter().filter(|(_, excluded_from)| !excluded_from.contains(&endpoint)).map(|(name, _)| *name);
     let checks: Vec<&str> = checks.chain(plugins.then_some(KMS_CHECK)).collect();
     let requested = check.join("/");

@@ -149,7 +149,7 @@ async fn build_context(
         return Err(Status::bad_request("the path has a % that two hexadecimal digits do not follow"));
     }
     let query = Query::parse(raw_query);
-    let info = RequestInfo::read(&parts.method, parts.uri.path(), &query);
+    let info = RequestInfo::parse(&parts.method, parts.uri.path(), &query);
     let identified = server.authenticator.authenticate(server, parts).await;
     server.metrics.record_authentication(identified.is_ok());
     let (user, rejection) = match identified {
@@ -468,7 +468,7 @@ mod tests {
         for (method, uri, body_bytes, expected) in cases {
             let uri: http::Uri = uri.parse().expect("URI");
             let query = Query::parse(uri.query().unwrap_or_default());
-            let info = RequestInfo::read(&method.parse().expect("method"), uri.path(), &query);
+            let info = RequestInfo::parse(&method.parse().expect("method"), uri.path(), &query);
             assert_eq!(is_expensive(&info, body_bytes), expected, "{method} {uri} {body_bytes:?}");
         }
     }

@@ -36,8 +36,7 @@ impl RequestInfo {
 
     /// Parses a request line. An escaped slash separates segments like a literal one, as it does for the servers that
     /// requests are proxied to.
-    // RENAME: parse
-    pub(crate) fn read(method: &Method, raw_path: &str, query: &Query) -> Self {
+    pub(crate) fn parse(method: &Method, raw_path: &str, query: &Query) -> Self {
         let path = unescape(raw_path, false);
         let mut info = Self::default();
         let mut parts: Vec<&str> = path.trim_matches('/').split('/').collect();
@@ -129,7 +128,7 @@ mod tests {
 
     fn check(method: Method, url: &str, expected: &str) {
         let (path, query) = url.split_once('?').unwrap_or((url, ""));
-        let i = RequestInfo::read(&method, path, &Query::parse(query));
+        let i = RequestInfo::parse(&method, path, &Query::parse(query));
         let fields = [&i.verb, &i.group, &i.version, &i.namespace, &i.resource, &i.name, &i.subresource, &i.rest];
         let text = fields.map(String::as_str).join("|");
         assert_eq!(format!("{}|{text}", i.is_resource), expected, "{url}");
@@ -158,7 +157,7 @@ mod tests {
 
     #[test]
     fn detects_long_running_requests() {
-        let is_long_running = |path: &str| RequestInfo::read(&Method::GET, path, &Query::default()).is_long_running();
+        let is_long_running = |path: &str| RequestInfo::parse(&Method::GET, path, &Query::default()).is_long_running();
         assert!(is_long_running("/api/v1/watch/pods") && is_long_running("/api/v1/namespaces/a/pods/b/log"));
         assert!(!is_long_running("/api/v1/pods") && !is_long_running("/api/v1/namespaces/a/pods/log"));
     }

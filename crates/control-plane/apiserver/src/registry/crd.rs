@@ -6,7 +6,7 @@ use std::sync::OnceLock;
 use bytes::Bytes;
 use coracle_api_meta::Value;
 use coracle_api_meta::object::ObjectExt;
-use coracle_api_schema::crd::{self as schema, Compiled};
+use coracle_api_schema::crd::{self as schema, CompiledSchema};
 use coracle_store::{Entry, Revision};
 
 use crate::outgoing::Hook;
@@ -34,7 +34,7 @@ pub(crate) struct Version {
     pub api_version: String,
     /// The leading bytes of every object stored in this version.
     prefix: String,
-    compiled: OnceLock<Compiled>,
+    compiled: OnceLock<CompiledSchema>,
 }
 
 /// `spec.conversion.webhook`.
@@ -86,7 +86,7 @@ impl Crd {
     /// Returns whether `other` serves objects identically, differing at most in status and metadata.
     /// Source: `crdHandler.updateCustomResourceDefinition`.
     pub(crate) fn serves_like(&self, other: &Self) -> bool {
-        let read = |crd: &Self| Value::open(&crd.bytes, "metadata").unwrap_or_default();
+        let read = |crd: &Self| Value::parse_lazy(&crd.bytes, "metadata").unwrap_or_default();
         self.changed == other.changed || {
             let (this, other) = (read(self), read(other));
             this.uid() == other.uid() && this["spec"] == other["spec"]
@@ -101,7 +101,7 @@ impl Crd {
     }
 
     /// Returns the compiled schema of a version.
-    pub(crate) fn compiled(&self, version: usize) -> Option<&Compiled> {
+    pub(crate) fn compiled(&self, version: usize) -> Option<&CompiledSchema> {
         let item = self.versions.get(version)?;
         Some(item.compiled.get_or_init(|| match self.schema(version) {
             Value::Null => schema::schemaless(),

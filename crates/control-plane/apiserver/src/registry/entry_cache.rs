@@ -222,7 +222,7 @@ impl EntryCache {
 
     pub(crate) fn match_labels(&self, entry: &Entry, selector: &LabelSelector) -> bool {
         let read = || {
-            let object = Value::open(&entry.value, "metadata").unwrap_or_default();
+            let object = Value::parse_lazy(&entry.value, "metadata").unwrap_or_default();
             let labels = object.labels();
             let pairs = labels.into_iter().flatten().filter_map(|(key, value)| Some((key.as_str(), value.as_str()?)));
             let _ = entry.tags.set(tags(pairs));
@@ -235,7 +235,7 @@ impl EntryCache {
     /// Returns a selectable field of a built-in kind. Those of custom resources depend on the requested version.
     pub(crate) fn field(&self, resource: &Resource, entry: &Entry, name: &str) -> &str {
         let read = || {
-            let object = Value::open(&entry.value, "").unwrap_or_default();
+            let object = Value::parse_lazy(&entry.value, "").unwrap_or_default();
             objects::selectable_values(resource, &object)
         };
         let fields = self.fields.get_or_init(read);

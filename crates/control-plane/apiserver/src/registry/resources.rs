@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock};
 
 use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{Gvk, Gvr, Value};
-use coracle_api_schema::crd::Compiled;
+use coracle_api_schema::crd::CompiledSchema;
 use coracle_api_types::catalogue::{self, CATALOGUE};
 use coracle_store::Store;
 
@@ -95,7 +95,7 @@ impl Resource {
     }
 
     /// Returns the compiled schema, if this is a custom resource.
-    pub(crate) fn compiled(&self) -> Option<&Compiled> {
+    pub(crate) fn compiled(&self) -> Option<&CompiledSchema> {
         let custom = self.custom.as_ref()?;
         custom.crd.compiled(custom.version)
     }

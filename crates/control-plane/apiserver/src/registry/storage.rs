@@ -8,7 +8,7 @@ use bytes::Bytes;
 use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{Status, Value};
 use coracle_store::{
-    Condition, Durability, Entry, Expectation, Held, Key, Outcome, Revision, StoreError, Transaction, Write,
+    Condition, Durability, Entry, Expectation, Guard, Key, Outcome, Revision, StoreError, Transaction, Write,
 };
 
 use super::conversion;
@@ -107,7 +107,7 @@ pub(crate) fn object(resource: &Resource, entry: &Entry) -> Result<Value, Status
 }
 
 pub(crate) fn parse(bytes: &[u8]) -> Result<Value, Status> {
-    Value::open(bytes, "metadata").map_err(|error| Status::internal(format!("read a stored object: {error}")))
+    Value::parse_lazy(bytes, "metadata").map_err(|error| Status::internal(format!("read a stored object: {error}")))
 }
 
 /// Returns an entry's bytes in the version of `resource`, without copying if that is the storage version.
@@ -209,7 +209,7 @@ pub(crate) async fn written_bytes(server: &Server, resource: &Resource, entry: &
 pub(crate) struct Preconditions {
     pub expect: Vec<Expectation>,
     /// Locks and reservations to release once the write has been decided, and no earlier.
-    pub held: Option<Held>,
+    pub held: Option<Guard>,
     /// The write only renews a Lease.
     pub is_renewal: bool,
 }
@@ -263,7 +263,7 @@ pub(crate) async fn commit(
     let is_relaxed = preconditions.is_renewal || resource.is_event();
     let durability = if is_relaxed { Durability::Relaxed } else { Durability::Synced };
     let may_block = exclusive.is_some();
-    let transaction = Transaction { expect, writes, durability, may_block, held: preconditions.held };
+    let transaction = Transaction { expect, writes, durability, may_block, guard: preconditions.held };
     let operation = operation(condition, &transaction.writes);
     let started = std::time::Instant::now();
     let outcome = server.store.commit(transaction).await;

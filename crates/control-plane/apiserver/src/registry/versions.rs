@@ -65,7 +65,7 @@ pub(super) struct CrdVersions<'r> {
     pub conversions: &'r Conversions,
 }
 
-impl merge::Versions for CrdVersions<'_> {
+impl merge::VersionConverter for CrdVersions<'_> {
     fn convert(&self, object: &Value, api_version: &str) -> Option<merge::Converted<'_>> {
         let crd = &self.custom.crd;
         let index = crd.versions.iter().position(|candidate| candidate.api_version == api_version)?;

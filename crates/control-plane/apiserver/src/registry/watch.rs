@@ -401,7 +401,7 @@ impl WatchStream {
 
     /// Returns the events not yet sent, followed by a bookmark if `bookmark` is set.
     async fn catch_up(&mut self, bookmark: bool) -> Bytes {
-        match self.watch.now() {
+        match self.watch.try_next() {
             Ok(batch) => {
                 if let Err(status) = self.warm(&batch.events).await {
                     return self.fail(&status);

@@ -11,7 +11,7 @@ use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{FieldError, FieldPath, Status, Value};
 use coracle_api_rules::formats::parse_ip_sloppy;
 use coracle_json::json;
-use coracle_store::{Held, Store, Write};
+use coracle_store::{Guard, Store, Write};
 use ipnet::IpNet;
 
 use crate::bootstrap::{first_address, usable_ranges};
@@ -115,8 +115,8 @@ impl Allocated {
     }
 
     /// Returns the reservation for the store to hold, because a request can be cancelled during its commit.
-    pub(crate) fn held(&self) -> Option<Held> {
-        self.chosen.clone().map(|chosen| chosen as Held)
+    pub(crate) fn held(&self) -> Option<Guard> {
+        self.chosen.clone().map(|chosen| chosen as Guard)
     }
 }
 

@@ -9,7 +9,7 @@ use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{FieldError, FieldPath, Value};
 use coracle_api_schema::crd as schema;
 use coracle_json::json;
-use coracle_store::{Entry, Held};
+use coracle_store::{Entry, Guard};
 
 use crate::http::Ctx;
 use crate::outgoing;
@@ -154,7 +154,7 @@ pub(crate) fn schema_errors(crd: &Value, old: Option<&Value>) -> Vec<FieldError>
     // Upstream reports a schema that all versions share under `spec.validation`.
     let schema_of = |version: &Value| version.get("schema").cloned();
     let shared = versions.iter().all(|version| schema_of(version) == versions.first().and_then(schema_of));
-    let (mut errors, shared_state) = (Vec::new(), schema::Shared::default());
+    let (mut errors, shared_state) = (Vec::new(), schema::CompileContext::default());
     for (index, version) in versions.iter().enumerate().take(if shared { 1 } else { versions.len() }) {
         let holder =
             if shared { FieldPath::new("spec").child("validation") } else { root.index(index).child("schema") };
@@ -180,7 +180,7 @@ pub(crate) fn bundle_error(crd: &Value, old: &Value) -> Option<FieldError> {
         return None;
     }
     let path = FieldPath::new("spec").child("conversion").child("webhookClientConfig").child("caBundle");
-    ca_bundle_error(crd).map(|message| FieldError::invalid_unshown(&path, message))
+    ca_bundle_error(crd).map(|message| FieldError::invalid_without_value(&path, message))
 }
 
 /// Returns warnings about unrecognized formats that `old` did not have.
@@ -195,7 +195,7 @@ pub(crate) fn warnings(crd: &Value, old: Option<&Value>) -> Vec<String> {
 
 /// Sets the accepted names and conditions of a CRD that is being written. The returned guard blocks other CRDs in the
 /// group from claiming names until the write is decided.
-pub(crate) async fn prepare(ctx: &Ctx, resource: &Resource, crd: &mut Value) -> Option<Held> {
+pub(crate) async fn prepare(ctx: &Ctx, resource: &Resource, crd: &mut Value) -> Option<Guard> {
     if &*resource.collection != CRDS || !crd["spec"].is_object() {
         return None;
     }

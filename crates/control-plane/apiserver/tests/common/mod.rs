@@ -169,7 +169,7 @@ impl Cluster {
             )),
             tokens: TokenConfig::new("https://kubernetes.default.svc.cluster.local"),
             advertise: address,
-            outside: address,
+            external_address: address,
             service_cidr: "10.96.0.0/16".parse().expect("range"),
             node_ports: 30000..=32767,
             static_tokens: [("viewer-token".to_owned(), UserInfo::authenticated("viewer", &[]))].into(),

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, mpsc};
 
 use coracle_store::{
-    Content, Durability, Embedded, Held, Key, Limits, Opened, Options, Revision, Seal, SealId, Sealed, Store,
+    Content, Durability, Embedded, Guard, Key, Limits, Opened, Options, Revision, Seal, SealId, Sealed, Store,
     StoreError, Transaction, Write,
 };
 use expect_test::expect;
@@ -75,9 +75,9 @@ async fn guard_outlives_cancelled_caller() {
     let (release, receiver) = mpsc::channel();
     let options = Options { seal: Some(Arc::new(BlockingSeal(Mutex::new(receiver)))), ..Options::default() };
     let store = Embedded::open(dir.path(), options).expect("open");
-    let held: Held = Arc::new(());
+    let held: Guard = Arc::new(());
     let write = Write::Put { key: Key::new("pods", "a/b"), content: Content::plain("1"), ttl: None };
-    let transaction = Transaction { writes: vec![write], held: Some(Arc::clone(&held)), ..Transaction::default() };
+    let transaction = Transaction { writes: vec![write], guard: Some(Arc::clone(&held)), ..Transaction::default() };
     tokio::select! {
         biased;
         early = store.commit(transaction) => panic!("{early:?}"),
@@ -149,7 +149,7 @@ fn replay(store: &dyn Store, collection: &str, from: Revision) -> Result<Vec<Str
     let text = |entry: &Option<Arc<coracle_store::Entry>>| {
         entry.as_ref().map_or("-".to_owned(), |entry| String::from_utf8_lossy(&entry.value).into_owned())
     };
-    let events = watch.now()?.events;
+    let events = watch.try_next()?.events;
     Ok(events.iter().map(|event| format!("{event:?}: {} to {}", text(&event.prev), text(&event.entry))).collect())
 }
 

@@ -184,7 +184,7 @@ fn read_subjects(ctx: &Context, cgroups: &Cgroups, workloads: &Workloads) -> Vec
         Some(Subject {
             labels: identify(id, pod, container),
             stats: cgroup.stats(),
-            limits: Some(cgroup.limits_as_asked(container.map_or(0, |container| container.resources.cpu_shares))),
+            limits: Some(cgroup.limits_with_shares(container.map_or(0, |container| container.resources.cpu_shares))),
             processes: container.map(|_| cgroup.pids().len() as u64),
             started_at: container.map(|container| container.started_at),
             ..Subject::default()

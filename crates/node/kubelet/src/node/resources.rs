@@ -29,7 +29,7 @@ impl Capacity {
             cpu_millis: machine.cpus as u64 * 1000,
             memory: machine.memory,
             ephemeral_storage: coracle_host::info::statfs(&config.root_dir).map_or(0, |stat| stat.capacity),
-            pids: coracle_host::info::process_ids().map_or(u64::MAX, |(_, max)| max),
+            pids: coracle_host::info::pid_usage().map_or(u64::MAX, |(_, max)| max),
             huge_pages: read_huge_pages(HUGE_PAGES_DIR.as_ref()),
         }
     }

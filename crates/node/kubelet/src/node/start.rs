@@ -84,9 +84,8 @@ impl Kubelet {
 
     /// Returns a cloneable handle that opens in-process connections.
     #[must_use]
-    // RENAME: connector
-    pub fn door(&self) -> Door {
-        Door { ctx: self.ctx.clone() }
+    pub fn connector(&self) -> InProcessConnector {
+        InProcessConnector { ctx: self.ctx.clone() }
     }
 
     /// Waits for all tasks to finish after cancellation.
@@ -121,12 +120,11 @@ impl Updater {
 
 /// Opens connections to a kubelet in the same process.
 #[derive(Clone)]
-// RENAME: InProcessConnector
-pub struct Door {
+pub struct InProcessConnector {
     ctx: Ctx,
 }
 
-impl Door {
+impl InProcessConnector {
     /// Opens an HTTP/1.1 connection with the privileges of the API server.
     #[must_use]
     pub fn connect(&self) -> tokio::io::DuplexStream {

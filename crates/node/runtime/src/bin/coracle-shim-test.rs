@@ -2,5 +2,5 @@
 
 fn main() {
     let arguments = std::env::args().collect::<Vec<_>>();
-    std::process::exit(coracle_runtime::personality(&arguments).unwrap_or(2));
+    std::process::exit(coracle_runtime::run_internal_command(&arguments).unwrap_or(2));
 }

@@ -108,7 +108,7 @@ pub(super) fn profile(caps: Caps, abi: Abi) -> Profile {
     for name in ALWAYS.iter().chain(ALWAYS_32) {
         add(name, &[], Action::Allow);
     }
-    let has = |name: &str| Caps::of_name(name).is_some_and(|cap| caps.contains(cap));
+    let has = |name: &str| Caps::from_name(name).is_some_and(|cap| caps.contains(cap));
     for (_, names) in WITH_CAPABILITY.iter().filter(|(cap, _)| has(cap)) {
         names.iter().for_each(|name| add(name, &[], Action::Allow));
     }
@@ -140,7 +140,7 @@ mod tests {
         let unknown = |name: &&&str| [Abi::X86_64, Abi::X86, Abi::Arm].iter().all(|abi| abi.number(name).is_none());
         let unknown = names.filter(unknown).collect::<Vec<_>>();
         assert_eq!(unknown, Vec::<&&str>::new());
-        assert!(WITH_CAPABILITY.iter().all(|(cap, _)| Caps::of_name(cap).is_some()));
+        assert!(WITH_CAPABILITY.iter().all(|(cap, _)| Caps::from_name(cap).is_some()));
     }
 
     #[test]

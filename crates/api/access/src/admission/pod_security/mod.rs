@@ -20,7 +20,7 @@ use std::sync::Arc;
 use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{FieldError, Gvk, Status, Value};
 
-use super::{Lookup, Notes, Operation, Request, list};
+use super::{AdmissionOutput, Lookup, Operation, Request, list};
 
 /// Maximum number of existing pods checked when a namespace's level changes.
 const PODS_MAX: usize = 3000;
@@ -38,7 +38,7 @@ const CONTROLLERS: [(&str, &str, &[&str]); 8] = [
     ("batch", "cronjobs", &["spec", "jobTemplate", "spec", "template"]),
 ];
 
-impl Notes {
+impl AdmissionOutput {
     fn audit(&mut self, key: &str, value: impl Into<String>) {
         self.audit.push((format!("{PREFIX}{key}"), value.into()));
     }
@@ -49,7 +49,7 @@ pub(super) fn validate(
     object: &Value,
     lookup: &dyn Lookup,
     settings: &Settings,
-    output: &mut Notes,
+    output: &mut AdmissionOutput,
 ) -> Result<(), Status> {
     if !request.is_write() {
         return Ok(());
@@ -57,7 +57,7 @@ pub(super) fn validate(
     if request.is("", "namespaces") {
         return namespace(request, object, lookup, settings, output);
     }
-    let is_pod = request.is_any("", "pods") && !IGNORED_SUBRESOURCES.contains(&request.subresource);
+    let is_pod = request.is_or_subresource_of("", "pods") && !IGNORED_SUBRESOURCES.contains(&request.subresource);
     let template = CONTROLLERS.iter().find(|(group, resource, _)| request.is(group, resource));
     let pod = match template {
         Some((_, _, path)) => object.at(path),
@@ -105,7 +105,7 @@ fn evaluate_policy(
     policy: &Policy,
     pod: &Value,
     enforce: bool,
-    output: &mut Notes,
+    output: &mut AdmissionOutput,
 ) -> Result<(), Status> {
     let mut result = Ok(());
     if enforce {
@@ -161,7 +161,7 @@ fn namespace(
     namespace: &Value,
     lookup: &dyn Lookup,
     settings: &Settings,
-    output: &mut Notes,
+    output: &mut AdmissionOutput,
 ) -> Result<(), Status> {
     let (policy, errors) = Policy::from_labels(namespace, &settings.defaults);
     let invalid = || Err(Status::invalid(&Gvk::new("", "v1", "Namespace"), request.name, &errors));
@@ -205,7 +205,7 @@ fn prioritize(pods: Vec<Arc<Value>>) -> Vec<Arc<Value>> {
 
 /// Returns warnings about existing pods that violate a namespace's new enforce level.
 fn existing_pods(namespace: &str, enforce: LevelVersion, lookup: &dyn Lookup, settings: &Settings) -> Vec<String> {
-    let mut pods = lookup.all("", "pods", namespace);
+    let mut pods = lookup.list("", "pods", namespace);
     pods.retain(|pod| !settings.exempts_pod(pod));
     let pods = prioritize(pods);
     let mut found: BTreeMap<String, (String, usize)> = BTreeMap::new();

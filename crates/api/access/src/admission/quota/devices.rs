@@ -23,15 +23,14 @@ const ALL_DEVICES: i64 = 32;
 
 /// The cluster state needed to compute the usage of ResourceClaims.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-// RENAME: DeviceContext
-pub struct Devices {
+pub struct DeviceContext {
     /// Extended resource names by DeviceClass, for classes that have one.
     resources: BTreeMap<String, String>,
     pods: Vec<Arc<Value>>,
     claims: Vec<Arc<Value>>,
 }
 
-impl Devices {
+impl DeviceContext {
     /// Creates a context from the cluster's DeviceClasses and one namespace's pods and claims.
     #[must_use]
     pub fn new(classes: &[Arc<Value>], pods: Vec<Arc<Value>>, claims: Vec<Arc<Value>>) -> Self {
@@ -47,8 +46,8 @@ impl Devices {
         let owners = [Some(claim), request.old].into_iter().flatten().filter_map(owner_pod);
         let pods = owners.filter_map(|pod| lookup.find("", "pods", request.namespace, pod.str_at(&["name"])));
         let pods: Vec<Arc<Value>> = pods.collect();
-        let claims = if pods.is_empty() { Vec::new() } else { lookup.all(GROUP, "resourceclaims", request.namespace) };
-        Self::new(&lookup.all(GROUP, "deviceclasses", ""), pods, claims)
+        let claims = if pods.is_empty() { Vec::new() } else { lookup.list(GROUP, "resourceclaims", request.namespace) };
+        Self::new(&lookup.list(GROUP, "deviceclasses", ""), pods, claims)
     }
 
     pub(super) fn usage(&self, claim: &Value) -> ResourceList {

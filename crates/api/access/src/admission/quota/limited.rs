@@ -9,8 +9,7 @@ use super::{Selector, selector, selectors};
 
 /// One entry of `limitedResources`.
 #[derive(Debug, Clone, Default, PartialEq)]
-// RENAME: LimitedResourceRule
-pub struct Limited {
+pub struct LimitedResourceRule {
     pub group: String,
     pub resource: String,
     /// Substrings of quota resource names, such as `requests.cpu` or `.storageclass.storage.k8s.io/requests.storage`.
@@ -26,7 +25,7 @@ pub(super) fn check(
     object: &Value,
     (evaluator, usage): (&Evaluator, &ResourceList),
     (quotas, covered): (&[Value], &[&str]),
-    limited: &[Limited],
+    limited: &[LimitedResourceRule],
 ) -> Result<(), Status> {
     let gvr = request.gvr;
     let entries = limited.iter().filter(|entry| entry.group == gvr.group && entry.resource == gvr.resource);

@@ -11,8 +11,8 @@ mod scopes;
 mod tests;
 mod usage;
 
-pub use devices::Devices;
-pub use limited::Limited;
+pub use devices::DeviceContext;
+pub use limited::LimitedResourceRule;
 pub(super) use scopes::is_best_effort;
 pub(super) use usage::is_native;
 
@@ -39,16 +39,14 @@ const IGNORED: [(&str, &str); 10] = [
 
 /// Returns true if the request can consume quota, so that quotas need to be looked up.
 #[must_use]
-// RENAME: may_consume
-pub fn counts(request: &Request<'_>, object: &Value) -> bool {
+pub fn may_consume(request: &Request<'_>, object: &Value) -> bool {
     let gvr = request.gvr;
     let ignored = IGNORED.contains(&(gvr.group.as_str(), gvr.resource.as_str()));
     !ignored && !request.namespace.is_empty() && evaluator(&gvr.group, &gvr.resource).handles(request, object)
 }
 
 /// Resources (group and plural) whose usage depends on the object's contents, not only on the number of objects.
-// RENAME: CONTENT_DEPENDENT
-pub const MEASURED: [(&str, &str); 4] =
+pub const CONTENT_DEPENDENT: [(&str, &str); 4] =
     [("", "pods"), ("", "services"), ("", "persistentvolumeclaims"), ("resource.k8s.io", "resourceclaims")];
 
 /// Returns the hard limits of `quota` that apply to a resource.
@@ -60,7 +58,7 @@ pub fn limits(quota: &Value, group: &str, resource: &str) -> ResourceList {
 
 /// Returns the total usage of `quota` by `objects`, which are the objects of one resource in its namespace.
 #[must_use]
-pub fn used(quota: &Value, group: &str, resource: &str, objects: &[Value], devices: &Devices) -> ResourceList {
+pub fn used(quota: &Value, group: &str, resource: &str, objects: &[Value], devices: &DeviceContext) -> ResourceList {
     let limits = limits(quota, group, resource);
     let evaluator = evaluator(group, resource).with_devices(|| devices.clone());
     let mut used = ResourceList::default();
@@ -84,13 +82,13 @@ pub fn check(
     object: &Value,
     lookup: &dyn Lookup,
     quotas: &[Value],
-    limited: &[Limited],
+    limited: &[LimitedResourceRule],
 ) -> Result<Vec<Value>, Status> {
-    if !counts(request, object) {
+    if !may_consume(request, object) {
         return Ok(Vec::new());
     }
     let evaluator = evaluator(&request.gvr.group, &request.gvr.resource);
-    let evaluator = evaluator.with_devices(|| Devices::for_claim(request, object, lookup));
+    let evaluator = evaluator.with_devices(|| DeviceContext::for_claim(request, object, lookup));
     let mut matching = Vec::new();
     for quota in quotas {
         if let Some(found) = matching_quota(request, object, quota, &evaluator)? {

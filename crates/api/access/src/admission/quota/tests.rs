@@ -7,7 +7,7 @@ use expect_test::{Expect, expect};
 
 use super::super::testing::{Cluster, Write};
 use super::usage::evaluator;
-use super::{Limited, check};
+use super::{LimitedResourceRule, check};
 
 fn quota(hard: Value, used: Value) -> Value {
     json!({"metadata": {"name": "q", "namespace": "n"}, "spec": {"hard": hard}, "status": {"hard": hard, "used": used}})
@@ -194,15 +194,15 @@ fn scopes_select_pods() {
 /// Cases from upstream's `TestAdmitLimitedResource*` and `TestAdmitLimitedScopeWithCoverQuota`.
 #[test]
 fn limited_resources_need_a_covering_quota() {
-    let names = |parts: &[&str]| Limited {
+    let names = |parts: &[&str]| LimitedResourceRule {
         resource: "pods".to_owned(),
         match_contains: parts.iter().map(|part| (*part).to_owned()).collect(),
-        ..Limited::default()
+        ..LimitedResourceRule::default()
     };
-    let scope = |scope: &str, operator: &str, values: &[&str]| Limited {
+    let scope = |scope: &str, operator: &str, values: &[&str]| LimitedResourceRule {
         resource: "pods".to_owned(),
         match_scopes: vec![json!({"scopeName": scope, "operator": operator, "values": values})],
-        ..Limited::default()
+        ..LimitedResourceRule::default()
     };
     let mut requesting = pod(json!({"requests": {"cpu": "3", "memory": "2Gi"}}));
     requesting["spec"]["priorityClassName"] = "cluster-services".into();
@@ -213,7 +213,7 @@ fn limited_resources_need_a_covering_quota() {
     };
     let cpu = quota(json!({"requests.cpu": "10"}), json!({"requests.cpu": "1"}));
     let create = Write::create("", "pods");
-    let outcome = |write: &Write, quotas: &[Value], limited: &[Limited]| {
+    let outcome = |write: &Write, quotas: &[Value], limited: &[LimitedResourceRule]| {
         let found = check(&write.request(&requesting), &requesting, &Cluster::default(), quotas, limited);
         found.map_or_else(|status| status.message, |changed| format!("{} charged", changed.len()))
     };
@@ -222,7 +222,11 @@ fn limited_resources_need_a_covering_quota() {
     let by_class = scope("PriorityClass", "In", &["another", "cluster-services"]);
     for (quotas, limited, expected) in [
         (vec![], vec![names(&["cpu"])], insufficient("cpu,requests.cpu")),
-        (vec![], vec![Limited { resource: "services".to_owned(), ..names(&["cpu"]) }], "0 charged".to_owned()),
+        (
+            vec![],
+            vec![LimitedResourceRule { resource: "services".to_owned(), ..names(&["cpu"]) }],
+            "0 charged".to_owned(),
+        ),
         (vec![cpu.clone()], vec![names(&["requests.cpu"])], "1 charged".to_owned()),
         (vec![cpu.clone()], vec![names(&["requests.cpu", "memory"])], insufficient("memory,requests.memory")),
         (vec![], vec![by_class.clone()], uncovered("{PriorityClass In [another cluster-services]}")),

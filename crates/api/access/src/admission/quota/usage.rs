@@ -9,7 +9,7 @@ use coracle_api_meta::{Quantity, Value};
 use super::super::pod_resources::has_pod_level;
 use super::super::storage::class_of;
 use super::super::{Operation, Request, ResourceList, TotalMode, list, pod_limits, pod_requests};
-use super::devices::{self, Devices};
+use super::devices::{self, DeviceContext};
 use super::scopes::is_terminating;
 
 const POD_RESOURCES: [&str; 11] = [
@@ -38,7 +38,7 @@ pub(super) enum Evaluator {
     Pods,
     Services,
     VolumeClaims,
-    DeviceClaims(Devices),
+    DeviceClaims(DeviceContext),
     /// Only the object count, under these quota resource names.
     Objects(Vec<String>),
 }
@@ -48,7 +48,7 @@ pub(super) fn evaluator(group: &str, resource: &str) -> Evaluator {
         ("", "pods") => Evaluator::Pods,
         ("", "services") => Evaluator::Services,
         ("", "persistentvolumeclaims") => Evaluator::VolumeClaims,
-        (devices::GROUP, "resourceclaims") => Evaluator::DeviceClaims(Devices::default()),
+        (devices::GROUP, "resourceclaims") => Evaluator::DeviceClaims(DeviceContext::default()),
         _ => {
             let dot = if group.is_empty() { "" } else { "." };
             let mut names = vec![format!("count/{resource}{dot}{group}")];
@@ -68,7 +68,7 @@ fn count_quantity(count: usize) -> Quantity {
 
 impl Evaluator {
     /// Supplies the device context if this is the evaluator for ResourceClaims.
-    pub(super) fn with_devices(self, devices: impl FnOnce() -> Devices) -> Self {
+    pub(super) fn with_devices(self, devices: impl FnOnce() -> DeviceContext) -> Self {
         match self {
             Self::DeviceClaims(_) => Self::DeviceClaims(devices()),
             other => other,

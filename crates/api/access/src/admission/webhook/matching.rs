@@ -4,7 +4,7 @@ use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{Gvr, LabelSelector, Map, Status, Value};
 
 use super::super::{Lookup, Operation, Request, list};
-use super::Hook;
+use super::AdmissionWebhook;
 
 /// The result of matching a webhook that must be called.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -27,7 +27,7 @@ const EXEMPT: [&str; 6] = [
 /// Returns a match if the webhook must be called for the request. `equivalents` are the other resources that serve the
 /// same objects.
 pub fn matches(
-    hook: &Hook<'_>,
+    hook: &AdmissionWebhook<'_>,
     request: &Request<'_>,
     object: &Value,
     equivalents: &[Gvr],
@@ -41,7 +41,7 @@ pub fn matches(
     Ok(selected.then_some(matched))
 }
 
-fn match_rules(hook: &Hook<'_>, request: &Request<'_>, equivalents: &[Gvr]) -> Option<Matched> {
+fn match_rules(hook: &AdmissionWebhook<'_>, request: &Request<'_>, equivalents: &[Gvr]) -> Option<Matched> {
     if list(hook.0, &["rules"]).any(|rule| rule_matches(rule, request, request.gvr)) {
         return Some(Matched { gvr: request.gvr.clone() });
     }
@@ -74,7 +74,7 @@ fn rule_matches(rule: &Value, request: &Request<'_>, gvr: &Gvr) -> bool {
         && resource
 }
 
-fn selector(hook: &Hook<'_>, field: &str) -> Result<LabelSelector, Status> {
+fn selector(hook: &AdmissionWebhook<'_>, field: &str) -> Result<LabelSelector, Status> {
     match hook.0.get(field).filter(|selector| selector.is_object()) {
         Some(selector) => LabelSelector::from_value(selector).map_err(Status::internal),
         None => Ok(LabelSelector::everything()),
@@ -82,7 +82,7 @@ fn selector(hook: &Hook<'_>, field: &str) -> Result<LabelSelector, Status> {
 }
 
 fn selects_namespace(
-    hook: &Hook<'_>,
+    hook: &AdmissionWebhook<'_>,
     request: &Request<'_>,
     object: &Value,
     lookup: &dyn Lookup,
@@ -102,7 +102,7 @@ fn selects_namespace(
     Ok(selector.matches(namespace.labels()))
 }
 
-fn selects_object(hook: &Hook<'_>, request: &Request<'_>, object: &Value) -> Result<bool, Status> {
+fn selects_object(hook: &AdmissionWebhook<'_>, request: &Request<'_>, object: &Value) -> Result<bool, Status> {
     let selector = selector(hook, "objectSelector")?;
     let none = Map::new();
     // Objects without metadata, such as connect options, never match a non-empty selector.

@@ -8,7 +8,7 @@ mod review;
 mod tests;
 
 pub use matching::{Matched, matches};
-pub use review::{Answer, Asked, denied, no_dry_run, read, review};
+pub use review::{ReviewParams, ReviewResponse, denied, dry_run_unsupported, parse_response, review};
 
 use coracle_api_meta::Value;
 use coracle_api_meta::object::ObjectExt;
@@ -21,15 +21,14 @@ const TIMEOUT_SECONDS_MAX: u64 = 30;
 
 /// One webhook of a configuration.
 #[derive(Debug, Clone, Copy)]
-// RENAME: AdmissionWebhook
-pub struct Hook<'a>(&'a Value);
+pub struct AdmissionWebhook<'a>(&'a Value);
 
 /// Returns the webhooks of a configuration, in order.
-pub fn hooks(configuration: &Value) -> impl Iterator<Item = Hook<'_>> {
-    list(configuration, &["webhooks"]).map(Hook)
+pub fn hooks(configuration: &Value) -> impl Iterator<Item = AdmissionWebhook<'_>> {
+    list(configuration, &["webhooks"]).map(AdmissionWebhook)
 }
 
-impl<'a> Hook<'a> {
+impl<'a> AdmissionWebhook<'a> {
     #[must_use]
     pub fn name(&self) -> &'a str {
         self.0.str_at(&["name"])

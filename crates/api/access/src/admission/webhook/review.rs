@@ -9,8 +9,7 @@ use super::super::Request;
 
 /// The parameters of an AdmissionReview that the admission request does not carry.
 #[derive(Debug, Clone, Copy)]
-// RENAME: ReviewParams
-pub struct Asked<'a> {
+pub struct ReviewParams<'a> {
     /// The UID of this review.
     pub uid: &'a str,
     /// `v1` or `v1beta1`.
@@ -28,7 +27,7 @@ pub struct Asked<'a> {
 
 /// Builds the AdmissionReview to send to a webhook.
 #[must_use]
-pub fn review(request: &Request<'_>, params: &Asked<'_>) -> Value {
+pub fn review(request: &Request<'_>, params: &ReviewParams<'_>) -> Value {
     let kind = |gvk: &Gvk| json!({"group": gvk.group, "version": gvk.version, "kind": gvk.kind});
     let resource = |gvr: &Gvr| json!({"group": gvr.group, "version": gvr.version, "resource": gvr.resource});
     let mut fields = json!({
@@ -45,7 +44,7 @@ pub fn review(request: &Request<'_>, params: &Asked<'_>) -> Value {
         "options": params.options,
     });
     // For a Namespace, the request's namespace is its own name. Source: `ContextBasedNaming`, `createHandler`.
-    let namespace = if request.is_any("", "namespaces") { request.name } else { request.namespace };
+    let namespace = if request.is_or_subresource_of("", "namespaces") { request.name } else { request.namespace };
     let optional = [
         ("subResource", request.subresource),
         ("requestSubResource", request.subresource),
@@ -62,8 +61,7 @@ pub fn review(request: &Request<'_>, params: &Asked<'_>) -> Value {
 
 /// A webhook's response.
 #[derive(Debug, Clone, PartialEq)]
-// RENAME: ReviewResponse
-pub struct Answer {
+pub struct ReviewResponse {
     pub allowed: bool,
     pub warnings: Vec<String>,
     /// A base64-encoded JSON patch. Only mutating webhooks return one.
@@ -74,8 +72,7 @@ pub struct Answer {
 }
 
 /// Parses and validates the response to the review with this `uid` and `version`.
-// RENAME: parse_response
-pub fn read(review: &Value, uid: &str, version: &str, mutating: bool) -> Result<Answer, String> {
+pub fn parse_response(review: &Value, uid: &str, version: &str, mutating: bool) -> Result<ReviewResponse, String> {
     let response = review.get("response").filter(|response| response.is_object());
     let response = response.ok_or("webhook response was absent")?;
     check_types(response)?;
@@ -110,7 +107,7 @@ pub fn read(review: &Value, uid: &str, version: &str, mutating: bool) -> Result<
     let warnings = super::list(response, &["warnings"]).filter_map(Value::as_str).map(str::to_owned).collect();
     let annotations = response.get("auditAnnotations").and_then(Value::as_object).into_iter().flatten();
     let annotations = annotations.filter_map(|(key, value)| Some((key.clone(), value.as_str()?.to_owned()))).collect();
-    Ok(Answer {
+    Ok(ReviewResponse {
         annotations,
         allowed: response.get("allowed") == Some(&Value::Bool(true)),
         warnings,
@@ -162,7 +159,6 @@ fn without_nulls(value: &Value) -> Value {
 
 /// Returns the Status for a dry-run request that matches a webhook with side effects.
 #[must_use]
-// RENAME: dry_run_unsupported
-pub fn no_dry_run(hook: &str) -> Status {
+pub fn dry_run_unsupported(hook: &str) -> Status {
     Status::bad_request(format!("admission webhook {hook:?} does not support dry run"))
 }

@@ -5,7 +5,7 @@ use coracle_json::json;
 use expect_test::expect;
 
 use super::super::testing::{Cluster, Write};
-use super::{Asked, Hook, denied, hooks, matches, read, review};
+use super::{AdmissionWebhook, ReviewParams, denied, hooks, matches, parse_response, review};
 
 fn hook(rule: Value, more: Value) -> Value {
     let mut base =
@@ -44,17 +44,18 @@ fn matches_rules_and_selectors() {
         (json!({}), json!({"objectSelector": {"matchExpressions": [{"key": "z", "operator": "DoesNotExist"}]}}), true),
     ] {
         let hook = hook(rule, more);
-        let found = matches(&Hook(&hook), &write.request(&object), &object, &v2, &cluster).expect("matching succeeds");
+        let found = matches(&AdmissionWebhook(&hook), &write.request(&object), &object, &v2, &cluster)
+            .expect("matching succeeds");
         assert_eq!(found.is_some(), expected, "{hook}");
     }
     let unlabelled = json!({"objectSelector": {"matchExpressions": [{"key": "z", "operator": "DoesNotExist"}]}});
     let (unlabelled, options) = (hook(json!({}), unlabelled), json!({"kind": "PodExecOptions"}));
-    let found = matches(&Hook(&unlabelled), &write.request(&options), &options, &v2, &cluster);
+    let found = matches(&AdmissionWebhook(&unlabelled), &write.request(&options), &options, &v2, &cluster);
     assert_eq!(found.expect("matching succeeds"), None, "connect options have no labels");
     let exempt = Write::create("admissionregistration.k8s.io", "validatingwebhookconfigurations");
     let all = hook(json!({"apiGroups": ["*"], "resources": ["*"]}), json!({}));
     assert_eq!(
-        matches(&Hook(&all), &exempt.request(&object), &object, &[], &cluster).expect("matching succeeds"),
+        matches(&AdmissionWebhook(&all), &exempt.request(&object), &object, &[], &cluster).expect("matching succeeds"),
         None
     );
 }
@@ -64,7 +65,7 @@ fn builds_admission_review() {
     let write = Write::create("", "configmaps");
     let object = json!({"metadata": {"name": "c"}});
     let (gvr, gvk) = (Gvr::new("", "v1", "configmaps"), Gvk::new("", "v1", "ConfigMap"));
-    let params = Asked {
+    let params = ReviewParams {
         uid: "u",
         version: "v1",
         gvr: &gvr,
@@ -86,7 +87,8 @@ fn builds_admission_review() {
 fn validates_responses() {
     let review_with =
         |response: Value| json!({"apiVersion": "admission.k8s.io/v1", "kind": "AdmissionReview", "response": response});
-    let error_of = |review: Value, mutating| read(&review, "u", "v1", mutating).expect_err("invalid response");
+    let error_of =
+        |review: Value, mutating| parse_response(&review, "u", "v1", mutating).expect_err("invalid response");
     assert_eq!(error_of(json!({}), false), "webhook response was absent");
     assert_eq!(error_of(review_with(json!({"uid": "x"})), false), "expected response.uid=\"u\", got \"x\"");
     assert_eq!(
@@ -103,7 +105,7 @@ fn validates_responses() {
         response[field] = value;
         assert!(error_of(review_with(response), false).starts_with(&format!("response.{field} is no ")), "{field}");
     }
-    let parsed = read(&review_with(json!({"uid": "u", "allowed": true, "warnings": ["w"]})), "u", "v1", true)
+    let parsed = parse_response(&review_with(json!({"uid": "u", "allowed": true, "warnings": ["w"]})), "u", "v1", true)
         .expect("valid response");
     assert!(parsed.allowed && parsed.warnings == ["w"] && parsed.patch.is_none());
 }

@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use base64::Engine;
 use coracle_api_access::admission::Request;
-use coracle_api_access::admission::webhook::{self, Hook, Matched};
+use coracle_api_access::admission::webhook::{self, AdmissionWebhook, Matched};
 use coracle_api_merge::{json_patch, validate_managed_fields};
 use coracle_api_meta::{Gvr, Status, Value};
-use coracle_api_policy::{Conditions, Query, Request as PolicyRequest, Verdict};
+use coracle_api_policy::{AuthorizerQuery, Conditions, MatchResult, Request as PolicyRequest};
 use coracle_json::json;
 use futures::future::join_all;
 
@@ -87,7 +87,7 @@ impl Configurations {
     }
 
     /// Returns each hook with its compiled state.
-    fn hooks(&self) -> Vec<(Hook<'_>, &CompiledHook)> {
+    fn hooks(&self) -> Vec<(AdmissionWebhook<'_>, &CompiledHook)> {
         self.objects.iter().flat_map(webhook::hooks).zip(&self.compiled_hook).collect()
     }
 }
@@ -105,7 +105,7 @@ pub(super) fn equivalents(attempt: &Attempt<'_>) -> Vec<Arc<Resource>> {
 
 async fn matched(
     attempt: &Attempt<'_>,
-    (hook, compiled_hook): (&Hook<'_>, &CompiledHook),
+    (hook, compiled_hook): (&AdmissionWebhook<'_>, &CompiledHook),
     object: &Value,
     resources: &[Arc<Resource>],
 ) -> Result<Option<Matched>, Status> {
@@ -123,7 +123,7 @@ async fn matched(
 /// Evaluates a hook's match conditions. Source: `webhook/matchconditions/matcher.go`.
 fn conditions_hold(
     attempt: &Attempt<'_>,
-    hook: &Hook<'_>,
+    hook: &AdmissionWebhook<'_>,
     conditions: &Result<Conditions, String>,
     input: &PolicyInput,
     object: &Value,
@@ -135,12 +135,13 @@ fn conditions_hold(
         Ok(compiled) => compiled,
         Err(error) => return failed(error.clone()),
     };
-    let ask = |query: &Query| input.authorize(attempt, query);
-    let request = PolicyRequest { ask: Some(&ask), namespace_object: None, ..input.request(attempt, Some(object)) };
+    let ask = |query: &AuthorizerQuery| input.authorize(attempt, query);
+    let request =
+        PolicyRequest { authorize: Some(&ask), namespace_object: None, ..input.request(attempt, Some(object)) };
     match compiled.evaluate(&request) {
-        Verdict::Match => Ok(true),
-        Verdict::Skip => Ok(false),
-        Verdict::Failed(cause) => failed(cause),
+        MatchResult::Match => Ok(true),
+        MatchResult::Skip => Ok(false),
+        MatchResult::Failed(cause) => failed(cause),
     }
 }
 
@@ -173,11 +174,11 @@ pub(super) async fn converted<'a>(
 /// Calls one hook and records metrics.
 async fn call_and_record(
     attempt: &Attempt<'_>,
-    hook: &Hook<'_>,
+    hook: &AdmissionWebhook<'_>,
     resource: &Resource,
     object: &Value,
     mutating: bool,
-) -> Result<webhook::Answer, Failure> {
+) -> Result<webhook::ReviewResponse, Failure> {
     let started = std::time::Instant::now();
     let response = call(attempt, hook, resource, object, mutating).await;
     record_call(
@@ -191,7 +192,13 @@ async fn call_and_record(
 }
 
 /// Source: `k8s.io/apiserver/pkg/admission/metrics`.
-fn record_call(attempt: &Attempt<'_>, hook: &Hook<'_>, kind: &str, took: Duration, failure: Option<&Failure>) {
+fn record_call(
+    attempt: &Attempt<'_>,
+    hook: &AdmissionWebhook<'_>,
+    kind: &str,
+    took: Duration,
+    failure: Option<&Failure>,
+) {
     let metrics = &attempt.ctx.server.metrics;
     let admitted = failure.is_none_or(|failure| matches!(failure, Failure::Call(_)) && hook.ignores_failures());
     let (code, error) = match failure {
@@ -214,13 +221,13 @@ fn record_call(attempt: &Attempt<'_>, hook: &Hook<'_>, kind: &str, took: Duratio
 
 async fn call(
     attempt: &Attempt<'_>,
-    hook: &Hook<'_>,
+    hook: &AdmissionWebhook<'_>,
     served: &Resource,
     object: &Value,
     mutating: bool,
-) -> Result<webhook::Answer, Failure> {
+) -> Result<webhook::ReviewResponse, Failure> {
     if attempt.dry_run && !hook.is_free_of_side_effects() {
-        return Err(webhook::no_dry_run(hook.name()).into());
+        return Err(webhook::dry_run_unsupported(hook.name()).into());
     }
     let Some(version) = hook.review_version() else {
         return Err(Failure::Call(
@@ -241,7 +248,7 @@ async fn call(
     let old = converted(server, resource, served, attempt.old.unwrap_or(&nothing)).await?;
     let object = converted(server, resource, served, object).await?;
     let gvk = kind_of(&object).unwrap_or_else(|| gvk.clone());
-    let review_input = webhook::Asked {
+    let review_input = webhook::ReviewParams {
         uid: &uid,
         version,
         gvr,
@@ -259,7 +266,7 @@ async fn call(
     let timeout = Duration::from_secs(hook.timeout_seconds()).min(limits::time_left(attempt.ctx));
     let call = attempt.ctx.server.outgoing.call_hook(&client, &review, timeout, true);
     let response = call.await.map_err(|error| Failure::Call(format!("failed to call webhook: {error}")))?;
-    let response = webhook::read(&response, &uid, version, mutating)
+    let response = webhook::parse_response(&response, &uid, version, mutating)
         .map_err(|error| Failure::Call(format!("received invalid webhook response: {error}")))?;
     for warning in response.warnings.iter().filter(|text| !text.is_empty() && !text.contains(char::is_control)) {
         attempt.ctx.warn(warning.as_str());
@@ -273,7 +280,7 @@ async fn call(
 /// Turns a failure into an error, or ignores it, according to the hook's `failurePolicy`.
 fn apply_failure_policy(
     attempt: &Attempt<'_>,
-    hook: &Hook<'_>,
+    hook: &AdmissionWebhook<'_>,
     audit_key: &str,
     failure: Failure,
 ) -> Result<(), Status> {
@@ -367,7 +374,7 @@ async fn call_mutating_hooks(
 /// annotation.
 async fn invoke_mutating_hook(
     attempt: &Attempt<'_>,
-    (hook, compiled_hook): &(Hook<'_>, &CompiledHook),
+    (hook, compiled_hook): &(AdmissionWebhook<'_>, &CompiledHook),
     (round, index): (usize, usize),
     object: &mut Value,
     resources: &[Arc<Resource>],
@@ -399,7 +406,7 @@ fn decode_patch(text: &str) -> Option<Value> {
 
 async fn call_and_patch(
     attempt: &Attempt<'_>,
-    hook: &Hook<'_>,
+    hook: &AdmissionWebhook<'_>,
     compiled_hook: &CompiledHook,
     audit_key: &str,
     object: &mut Value,

@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering;
 
 use arc_swap::ArcSwap;
 use coracle_api_access::{
-    Attributes, Binding, ClusterRbac, Namespaces, Rbac, Requirement, Rules, Selectors, node, rules_of,
+    Attributes, Binding, ClusterRbac, NamespacedRbac, Rbac, Requirement, Rules, Selectors, node, rules_of,
 };
 use coracle_api_meta::{FieldSelector, LabelSelector, Status, Value, selector};
 use coracle_store::{Key, Store};
@@ -74,7 +74,7 @@ pub(crate) fn objects(store: &dyn Store, collection: &str) -> Vec<Value> {
 /// Looks up Roles and RoleBindings in the store, parsing each once.
 pub(crate) struct StoredRbac<'a>(&'a dyn Store);
 
-impl Namespaces for StoredRbac<'_> {
+impl NamespacedRbac for StoredRbac<'_> {
     fn role(&self, namespace: &str, name: &str) -> Option<Rules> {
         let entry = self.0.local_get(&Key::new(ROLES, format!("{namespace}/{name}")))?;
         Some(EntryCache::derived(&entry, rules_of))
@@ -82,7 +82,7 @@ impl Namespaces for StoredRbac<'_> {
 
     fn bindings(&self, namespace: &str) -> Vec<Arc<Binding>> {
         let entries = self.0.local_range(ROLE_BINDINGS, &format!("{namespace}/"));
-        entries.iter().map(|entry| EntryCache::derived(entry, Binding::read)).collect()
+        entries.iter().map(|entry| EntryCache::derived(entry, Binding::from_value)).collect()
     }
 }
 
@@ -170,13 +170,13 @@ impl Authorizer {
             Link::AlwaysAllow => Verdict::Allow(String::new()),
             Link::AlwaysDeny => no_opinion("Everything is forbidden.".to_owned()),
             Link::Node => match node::node_name(attributes.user) {
-                Some(name) => match node::decide(name, attributes, &self.graph.of(store)) {
+                Some(name) => match node::authorize(name, attributes, &self.graph.of(store)) {
                     Ok(()) => Verdict::Allow(String::new()),
                     Err(error) => no_opinion(error),
                 },
                 None => no_opinion(String::new()),
             },
-            Link::Rbac => self.rbac(store).decide(attributes).map_or_else(no_opinion, Verdict::Allow),
+            Link::Rbac => self.rbac(store).authorize(attributes).map_or_else(no_opinion, Verdict::Allow),
             Link::Webhook(_) => no_opinion(String::new()),
         }
     }
@@ -303,7 +303,7 @@ pub(crate) fn attributes_of<'a>(
 /// Returns the 403 Status, with the authorizer's reason if it gave one.
 /// Source: `responsewriters.ForbiddenStatusError`.
 pub(crate) fn forbidden_status(attributes: &Attributes<'_>, reason: &str) -> Status {
-    let mut error = attributes.refusal();
+    let mut error = attributes.forbidden_message();
     if !reason.is_empty() {
         error = format!("{error}: {reason}");
     }

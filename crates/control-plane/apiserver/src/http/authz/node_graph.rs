@@ -6,7 +6,7 @@ use std::collections::HashMap;
 use std::hash::Hash;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use coracle_api_access::node::{self, Paths};
+use coracle_api_access::node::{self, NodeGraph};
 use coracle_api_meta::Value;
 use coracle_api_meta::object::ObjectExt;
 use coracle_store::{Entry, Revision, Store, Watch};
@@ -133,7 +133,7 @@ impl Graph {
 impl Collection {
     /// Applies the changes since the last refresh.
     fn refresh(&mut self, store: &dyn Store, name: &str, read: Read, reachability: &mut Reachability) {
-        while let Some(Ok(batch)) = self.watch.as_mut().map(Watch::now) {
+        while let Some(Ok(batch)) = self.watch.as_mut().map(Watch::try_next) {
             if batch.events.is_empty() {
                 return;
             }
@@ -211,8 +211,8 @@ impl Reachability {
 /// The graph, locked for queries.
 pub(super) struct LockedGraph<'a>(MutexGuard<'a, State>);
 
-impl Paths for LockedGraph<'_> {
-    fn lead(&self, node: &str, resource: &str, namespace: &str, name: &str) -> bool {
+impl NodeGraph for LockedGraph<'_> {
+    fn has_path(&self, node: &str, resource: &str, namespace: &str, name: &str) -> bool {
         self.0.reachability.reaches(node, &object_id(resource, namespace, name))
     }
 }

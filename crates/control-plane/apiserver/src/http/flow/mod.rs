@@ -193,7 +193,7 @@ impl FlowController {
             watches: 0,
             limit: usize::try_from(query.number("limit").unwrap_or(0)).unwrap_or(0),
             single: !info.name.is_empty(),
-            shows_present: matches!(query.get("resourceVersion"), "" | "0") || query.flag("sendInitialEvents"),
+            sends_initial_events: matches!(query.get("resourceVersion"), "" | "0") || query.flag("sendInitialEvents"),
         }
     }
 

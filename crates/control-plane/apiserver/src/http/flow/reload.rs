@@ -4,7 +4,7 @@ use std::sync::{Arc, Weak};
 
 use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{Status, Value};
-use coracle_plan_flow::{Config, condition};
+use coracle_plan_flow::{Config, dangling_condition};
 
 use crate::bootstrap;
 use crate::http::{Ctx, authz};
@@ -48,7 +48,7 @@ pub(crate) async fn refresh(server: &Arc<Server>) {
     let updates = schemas.iter().map(async |schema| {
         let level = schema.str_at(&["spec", "priorityLevelConfiguration", "name"]);
         let exists = levels.iter().any(|item| item.name() == level);
-        if let Some(desired) = condition(schema, exists, &now)
+        if let Some(desired) = dangling_condition(schema, exists, &now)
             && let Err(status) = set_condition(server, schema, &desired).await
         {
             tracing::warn!(schema = schema.name(), error = %status.message, "failed to update FlowSchema status");

@@ -3,7 +3,7 @@
 use coracle_api_merge as merge;
 use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{FieldError, FieldPath, Gvk, Status, Value};
-use coracle_api_schema::crd::Compiled;
+use coracle_api_schema::crd::CompiledSchema;
 use coracle_api_schema::{self as schema, DecodeError, Decoded, Limits, builtin, proto};
 use coracle_json::json;
 
@@ -50,10 +50,10 @@ fn decode_text(content_type: &str, body: &[u8], expected: &Gvk) -> Result<Decode
         PROTOBUF => {
             let value = proto::decode_as(body, limits, schemas, Some(expected));
             return value
-                .map(|value| Decoded { value, strict: Vec::new() })
+                .map(|value| Decoded { value, strict_errors: Vec::new() })
                 .map_err(|error| unrecognized(&expected.kind, &error));
         }
-        "" | JSON | "*/*" if proto::recognise(body) => return decode_text(PROTOBUF, body, expected),
+        "" | JSON | "*/*" if proto::is_protobuf(body) => return decode_text(PROTOBUF, body, expected),
         "" | JSON | "*/*" => schema::decode_json(body, limits, schemas, ty),
         YAML | "application/x-yaml" | "text/yaml" => schema::decode_yaml(body, limits, schemas, ty),
         _ => return Err(Status::unsupported_media_type(&[JSON, YAML, PROTOBUF])),
@@ -69,7 +69,7 @@ fn decode_text(content_type: &str, body: &[u8], expected: &Gvk) -> Result<Decode
 
 /// Decodes a body that is not a stored object, such as `DeleteOptions`.
 pub(crate) fn decode_plain(content_type: &str, body: &[u8], kind: &str) -> Result<Value, Status> {
-    if content_type == PROTOBUF || proto::recognise(body) {
+    if content_type == PROTOBUF || proto::is_protobuf(body) {
         let fallback = Gvk::new("meta.k8s.io", "v1", kind);
         return proto::decode_as(body, LIMITS, builtin(), Some(&fallback)).map_err(|error| unrecognized(kind, &error));
     }
@@ -82,10 +82,10 @@ pub(crate) fn decode(
     content_type: &str,
     body: &[u8],
     expected: &Gvk,
-    custom: Option<&Compiled>,
+    custom: Option<&CompiledSchema>,
     validation: FieldValidation,
 ) -> Result<Value, Status> {
-    if custom.is_some() && (content_type == PROTOBUF || proto::recognise(body)) {
+    if custom.is_some() && (content_type == PROTOBUF || proto::is_protobuf(body)) {
         return Err(Status::unsupported_media_type(&[JSON, YAML]));
     }
     let mut decoded = decode_text(content_type, body, expected)?;
@@ -100,13 +100,13 @@ pub(crate) fn decode(
     }
     check_kind(&mut object, expected)?;
     if let Some(compiled) = custom {
-        let more = compiled.admit(&mut object).map_err(|error| decode_failed(expected, &error))?;
-        decoded.strict.extend(more);
+        let more = compiled.prune_and_default(&mut object).map_err(|error| decode_failed(expected, &error))?;
+        decoded.strict_errors.extend(more);
     }
-    if let Some(error) = schema::strict_error(&decoded.strict) {
+    if let Some(error) = schema::strict_error(&decoded.strict_errors) {
         match validation {
             FieldValidation::Strict => return Err(Status::bad_request(cannot_be_handled(expected, &error))),
-            FieldValidation::Warn => decoded.strict.into_iter().for_each(|problem| ctx.warn(problem)),
+            FieldValidation::Warn => decoded.strict_errors.into_iter().for_each(|problem| ctx.warn(problem)),
             FieldValidation::Ignore => {}
         }
     }
@@ -130,7 +130,7 @@ pub(crate) fn decode_applied(
     };
     // Most clients send JSON, which parses faster as such. On any problem, fall back to YAML for its error messages.
     let json = body.trim_ascii_start().starts_with(b"{").then(|| schema::decode_json(body, LIMITS, builtin(), None));
-    let json = json.and_then(Result::ok).filter(|decoded| decoded.strict.is_empty());
+    let json = json.and_then(Result::ok).filter(|decoded| decoded.strict_errors.is_empty());
     let decoded = match json {
         Some(decoded) => decoded,
         None => schema::decode_yaml(body, LIMITS, builtin(), None).map_err(failed)?,
@@ -146,7 +146,7 @@ pub(crate) fn decode_applied(
         }
     };
     // The apply itself checks the kind and the fields, and reports unknown fields by path.
-    for problem in decoded.strict {
+    for problem in decoded.strict_errors {
         match validation {
             FieldValidation::Strict => {
                 let problem = format!("error converting YAML to JSON: {problem}");
@@ -170,10 +170,10 @@ pub(crate) fn decode_any(body: &[u8]) -> Result<(Value, Vec<String>), String> {
     let limits = if is_patch { Limits { depth_max: DEPTH_MAX + 2, ..LIMITS } } else { LIMITS };
     let decoded = decode_within(body, limits)?;
     if !is_patch {
-        return Ok((decoded.value, decoded.strict));
+        return Ok((decoded.value, decoded.strict_errors));
     }
     let mut problems = merge::json_patch_unknown_fields(&decoded.value);
-    problems.extend(decoded.strict.iter().map(|problem| format!("json patch {problem}")));
+    problems.extend(decoded.strict_errors.iter().map(|problem| format!("json patch {problem}")));
     Ok((decoded.value, problems))
 }
 

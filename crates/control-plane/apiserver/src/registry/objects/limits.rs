@@ -11,7 +11,7 @@ pub(super) const LIMITS: Limits =
 
 /// Rejects an object that is too deep to be read back. Patches of custom resources have no earlier depth check.
 pub(crate) fn check_depth(object: &Value) -> Result<(), Status> {
-    if object.fits(DEPTH_MAX) { Ok(()) } else { Err(too_deep()) }
+    if object.is_within_depth(DEPTH_MAX) { Ok(()) } else { Err(too_deep()) }
 }
 
 /// Rejects an object, `bytes` long when encoded, that patches have grown beyond the values that a request body may
@@ -45,7 +45,7 @@ mod tests {
     fn depth_check_covers_lazily_parsed_values() {
         let deeper = |inner: Value| (0..DEPTH_MAX * 2 / 3).fold(inner, |inner, _| json!({"a": inner}));
         let text = deeper(json!({"b": "long enough to stay unread for a while"})).to_string();
-        let stored = Value::open(text.as_bytes(), "").expect("JSON");
+        let stored = Value::parse_lazy(text.as_bytes(), "").expect("JSON");
         assert!(check_depth(&stored).is_ok());
         assert!(check_depth(&deeper(stored)).is_err());
     }

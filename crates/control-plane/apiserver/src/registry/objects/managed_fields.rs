@@ -27,7 +27,7 @@ pub(crate) fn is_unchanged(new: &mut Value, old: &Value) -> bool {
 
 /// Returns the fields that a write to `subresource` may own.
 fn field_filter(resource: &Resource, subresource: &str) -> merge::FieldFilter {
-    let only = rules(resource).only_fields(subresource);
+    let only = rules(resource).writable_fields(subresource);
     if !only.is_empty() {
         let element = |part: &str| (part != "*").then(|| merge::PathElement::field(part));
         return merge::FieldFilter::Only(only.iter().map(|path| path.split('.').map(element).collect()).collect());
@@ -38,7 +38,7 @@ fn field_filter(resource: &Resource, subresource: &str) -> merge::FieldFilter {
     }
     let paths: Vec<Vec<&str>> = reset.iter().map(|path| path.split('.').collect()).collect();
     let paths: Vec<&[&str]> = paths.iter().map(Vec::as_slice).collect();
-    merge::FieldFilter::Except(merge::FieldSet::of_fields(&paths))
+    merge::FieldFilter::Except(merge::FieldSet::from_field_paths(&paths))
 }
 
 /// Calls `with` with the field manager for one request.
@@ -56,7 +56,7 @@ fn with_manager<T>(
     let filter = field_filter(resource, subresource);
     let crd_versions = resource.custom.as_deref().map(|custom| CrdVersions { custom, conversions });
     let built_in = BuiltIn(resource);
-    let versions: &dyn merge::Versions = match &crd_versions {
+    let versions: &dyn merge::VersionConverter = match &crd_versions {
         Some(crd_versions) => crd_versions,
         None => &built_in,
     };
@@ -67,7 +67,7 @@ fn with_manager<T>(
 /// Converts a built-in kind between its versions, whose fields may differ.
 struct BuiltIn<'r>(&'r Resource);
 
-impl merge::Versions for BuiltIn<'_> {
+impl merge::VersionConverter for BuiltIn<'_> {
     fn convert(&self, object: &Value, api_version: &str) -> Option<merge::Converted<'_>> {
         let GroupVersion { group, version } = GroupVersion::parse(api_version)?;
         let gvk = Gvk { group, version, kind: self.0.kind.clone() };
@@ -103,7 +103,7 @@ pub(crate) fn apply(
     if let Some(live) = live {
         // `managedFields` was just generated and needs no normalization.
         let entries = object.meta_mut().and_then(|meta| meta.shift_remove("managedFields"));
-        if schema::settle_changed(&mut object, live, LIMITS, builtin(), ty) {
+        if schema::normalize_changed(&mut object, live, LIMITS, builtin(), ty) {
             entries.into_iter().for_each(|entries| object.set_meta("managedFields", entries));
             return Ok(object);
         }
@@ -148,7 +148,7 @@ pub(crate) async fn track_managed_fields(
 pub(crate) fn change_scale(current: &Value, sent: &ScaleWrite, options: &WriteOptions) -> Result<Value, Status> {
     let gvk = Gvk::new("autoscaling", "v1", "Scale");
     let (schemas, ty) = (builtin(), type_of(&gvk));
-    let versions = merge::OneShape { schemas, ty };
+    let versions = merge::SameSchemaVersions { schemas, ty };
     let time = time::now_text();
     let filter = &merge::FieldFilter::All;
     let manager =

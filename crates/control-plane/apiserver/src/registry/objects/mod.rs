@@ -30,13 +30,13 @@ pub(crate) use validate::{error_kind, validate_create, validate_update, warnings
 
 use coracle_api_meta::{Gvk, Value};
 use coracle_api_rules::{Strategy, strategy};
-use coracle_api_schema::crd::Compiled;
+use coracle_api_schema::crd::CompiledSchema;
 use coracle_api_schema::{self as schema, Schemas, TypeId, builtin};
 use coracle_json::json;
 
 use super::resources::Resource;
 
-fn compiled(resource: &Resource) -> Option<&Compiled> {
+fn compiled(resource: &Resource) -> Option<&CompiledSchema> {
     resource.compiled()
 }
 

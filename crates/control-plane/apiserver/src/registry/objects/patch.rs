@@ -44,7 +44,7 @@ pub(crate) fn apply_patch(
     let mut patched = merged()?;
     if let Some(compiled) = compiled(resource) {
         let reported = patched.clone();
-        let found = compiled.admit(&mut patched).map_err(|error| reject(&reported, &error.to_string()))?;
+        let found = compiled.prune_and_default(&mut patched).map_err(|error| reject(&reported, &error.to_string()))?;
         let problems = [duplicates, &found].concat();
         return match schema::strict_error(&problems) {
             Some(error) if is_strict => Err(reject(&reported, &error)),
@@ -52,8 +52,8 @@ pub(crate) fn apply_patch(
         };
     }
     let Some(ty) = type_of(gvk).filter(|_| resource.custom.is_none()) else { return Ok((patched, Vec::new())) };
-    let mut decoded = if schema::settle_changed(&mut patched, current, LIMITS, builtin(), ty) {
-        Decoded { value: std::mem::take(&mut patched), strict: Vec::new() }
+    let mut decoded = if schema::normalize_changed(&mut patched, current, LIMITS, builtin(), ty) {
+        Decoded { value: std::mem::take(&mut patched), strict_errors: Vec::new() }
     } else {
         // Patch again, so that errors describe the object before any normalization.
         patched = merged()?;
@@ -61,9 +61,9 @@ pub(crate) fn apply_patch(
         decoded.map_err(|error| reject(&patched, &error.to_string()))?
     };
     if kind == PatchKind::Strategic {
-        decoded.strict.sort();
+        decoded.strict_errors.sort();
     }
-    let problems = [duplicates, &decoded.strict].concat();
+    let problems = [duplicates, &decoded.strict_errors].concat();
     match schema::strict_error(&problems) {
         Some(error) if is_strict => Err(reject(if patched.is_null() { &decoded.value } else { &patched }, &error)),
         _ => Ok((decoded.value, problems)),

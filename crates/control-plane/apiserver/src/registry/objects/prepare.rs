@@ -95,7 +95,7 @@ pub(crate) fn count_generation(resource: &Resource, subresource: &str, new: &mut
     if matches!(subresource, INTERNAL | "status") {
         return;
     }
-    rules(resource).count_generation(new, old);
+    rules(resource).update_generation(new, old);
     let generation = |object: &Value| object.at(&["metadata", "generation"]).and_then(Value::as_i64);
     let is_plain = subresource.is_empty() && has_plain_status(resource);
     if is_plain && new.get("status") != old.get("status") && generation(new) == generation(old) {

@@ -5,7 +5,7 @@ use base64::engine::general_purpose::STANDARD;
 use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{FieldError, Gvk, Value};
 use coracle_api_rules::validate_embedded;
-use coracle_api_schema::crd::Compiled;
+use coracle_api_schema::crd::CompiledSchema;
 
 use super::convert::for_validation;
 use super::prepare::INTERNAL;
@@ -39,7 +39,7 @@ fn validate_scale(resource: &Resource, object: &Value, spec: bool) -> Vec<FieldE
 
 /// Validates the embedded resources and CEL rules of a custom resource.
 fn validate_custom(
-    compiled: &Compiled,
+    compiled: &CompiledSchema,
     object: &Value,
     old: Option<&Value>,
     errors: &mut Vec<FieldError>,

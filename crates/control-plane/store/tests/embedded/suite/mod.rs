@@ -58,7 +58,7 @@ async fn transactions(store: &dyn Store) {
         writes: vec![write("pods", "a/b", "2"), write("nodes", "n", "3")],
         durability: Durability::Relaxed,
         may_block: true,
-        held: None,
+        guard: None,
     };
     let Ok(Outcome::Committed { revision: second, entries }) = store.commit(update(revision)).await else {
         panic!("updated")
@@ -122,7 +122,7 @@ async fn watches(store: &dyn Store) {
     assert_eq!(seen[1].prev.as_ref().map(|prev| prev.value[0]), Some(b'y'));
     let waiting = tokio::time::timeout(Duration::from_millis(20), watch.next()).await;
     assert!(waiting.is_err(), "nothing more happened");
-    assert_eq!(watch.now().expect("position").revision, store.local_revision());
+    assert_eq!(watch.try_next().expect("position").revision, store.local_revision());
     let mut other = store.watch("none-yet", "", start).expect("watch");
     put(store, "none-yet", "x", "y", Durability::Synced).await;
     assert_eq!(other.next().await.expect("batch").events.len(), 1);
