@@ -17,7 +17,7 @@ fn lease_changes_survive_sigkill() {
     // Any later synced write would flush the Lease too, so nothing else may write.
     let start = || folder.started_with(&data, &["--no-controllers", "--no-scheduler"]);
     let patch = |spec: Value| {
-        kubectl.ok(&["patch", "lease", "leader", "--type=merge", "-p", &json!({ "spec": spec }).to_string()]);
+        let _ = kubectl.ok(&["patch", "lease", "leader", "--type=merge", "-p", &json!({ "spec": spec }).to_string()]);
     };
     let lease = json!({
         "apiVersion": "coordination.k8s.io/v1", "kind": "Lease",
@@ -36,7 +36,7 @@ fn lease_changes_survive_sigkill() {
 
     let server = start();
     assert_eq!(kubectl.value("lease/leader", ".spec.holderIdentity"), "b");
-    kubectl.ok(&["delete", "lease", "leader"]);
+    let _ = kubectl.ok(&["delete", "lease", "leader"]);
     drop(server);
 
     let _server = start();

@@ -75,7 +75,7 @@ fn pods_of_the_format_1_release_are_adopted() {
     assert_data_is_whole(&kubectl);
     wait_for_output(&kubectl, "cat /scratch/note", "from the emptyDir");
     // The kubelet still updates the pod's volumes, and finds the log that the old shim writes.
-    kubectl.ok(&["patch", "secret", "password", "-p", r#"{"stringData":{"value":"changed"}}"#]);
+    let _ = kubectl.ok(&["patch", "secret", "password", "-p", r#"{"stringData":{"value":"changed"}}"#]);
     wait_for_output(&kubectl, "echo later >/proc/1/fd/1; cat /password/value", "changed");
     let log = kubectl.ok(&["logs", "web"]);
     assert!(log.starts_with("started\n") && log.contains("later"), "{log}");
@@ -85,5 +85,5 @@ fn pods_of_the_format_1_release_are_adopted() {
     let _ = kubectl.command(&["exec", "web", "--", "/busybox", "touch", "/exit"]).output();
     kubectl.wait("pod/web", ".status.containerStatuses[0].restartCount", "1", TIMEOUT);
     wait_for_output(&kubectl, "cat /scratch/note", "from the emptyDir");
-    kubectl.ok(&["delete", "pod", "web", "--timeout=180s"]);
+    let _ = kubectl.ok(&["delete", "pod", "web", "--timeout=180s"]);
 }

@@ -22,7 +22,7 @@ impl Value {
     pub fn is_within_depth(&self, levels: usize) -> bool {
         match self {
             Self::Object(fields) => fields.fits(levels),
-            Self::Array(items) => levels > 0 && items.iter().all(|item| item.fits(levels - 1)),
+            Self::Array(items) => levels > 0 && items.iter().all(|item| item.is_within_depth(levels - 1)),
             _ => true,
         }
     }

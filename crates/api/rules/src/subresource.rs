@@ -73,7 +73,7 @@ pub fn validate_access_review(review: &Value, kind: ReviewKind<'_>) -> Vec<Field
             "exactly one of nonResourceAttributes or resourceAttributes must be specified",
         );
     }
-    if kind != Asks::SelfSubject && review.str_at(&["spec", "user"]).is_empty() && spec.get("groups").is_empty() {
+    if kind != ReviewKind::SelfSubject && review.str_at(&["spec", "user"]).is_empty() && spec.get("groups").is_empty() {
         spec.get("user").invalid(&mut errors, "at least one of user or group must be specified");
     }
     for (name, is_label) in [("fieldSelector", false), ("labelSelector", true)] {
@@ -81,10 +81,10 @@ pub fn validate_access_review(review: &Value, kind: ReviewKind<'_>) -> Vec<Field
     }
     if let Some(metadata) = unexpected_metadata(review, kind) {
         let detail =
-            if matches!(kind, Asks::LocalSubject(_)) { "must be empty except for namespace" } else { "must be empty" };
+            if matches!(kind, ReviewKind::LocalSubject(_)) { "must be empty except for namespace" } else { "must be empty" };
         Cursor::root(review).get("metadata").invalid_as(&mut errors, metadata, detail);
     }
-    if let Asks::LocalSubject(namespace) = kind {
+    if let ReviewKind::LocalSubject(namespace) = kind {
         let requested = resource.get("namespace");
         if resource.exists() && requested.str() != namespace {
             requested.invalid(&mut errors, "must match metadata.namespace");
@@ -128,7 +128,7 @@ fn review_selector(selector: &Cursor<'_>, is_label: bool, errors: &mut Errors) {
 fn unexpected_metadata(review: &Value, kind: ReviewKind<'_>) -> Option<Value> {
     let mut metadata = review.get("metadata")?.as_object()?.clone();
     metadata.shift_remove("managedFields");
-    if matches!(kind, Asks::LocalSubject(_)) {
+    if matches!(kind, ReviewKind::LocalSubject(_)) {
         metadata.shift_remove("namespace");
     }
     metadata.retain(|_, value| !value.is_null());

@@ -76,9 +76,9 @@ fn validate_review(target: &Target, review: &Value) -> Result<(), Status> {
         "selfsubjectrulesreviews" if lacks("namespace") => {
             return Err(Status::bad_request("no namespace on request"));
         }
-        "selfsubjectaccessreviews" => Asks::SelfSubject,
-        "subjectaccessreviews" => Asks::Subject,
-        "localsubjectaccessreviews" => Asks::LocalSubject(&target.namespace),
+        "selfsubjectaccessreviews" => ReviewKind::SelfSubject,
+        "subjectaccessreviews" => ReviewKind::Subject,
+        "localsubjectaccessreviews" => ReviewKind::LocalSubject(&target.namespace),
         _ => return Ok(()),
     };
     let errors = validate_access_review(review, scope);

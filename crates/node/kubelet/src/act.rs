@@ -1,7 +1,7 @@
 //! Executes a pod's plan against the runtime.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use coracle_cri::{Image, RuntimeEvent};
 use coracle_plan_pods::resources::pod_resources;

@@ -1,6 +1,5 @@
 //! Plans the next actions for a pod that is not terminating.
 
-use std::time::Duration;
 
 use coracle_cri::{ContainerState, ContainerStatus, LinuxContainerResources, SandboxState};
 use jiff::Timestamp;
