@@ -1,4 +1,4 @@
-//! Flags of admission and of what the API serves, under upstream's names.
+//! Admission and API enablement flags, with kube-apiserver's names.
 
 use std::path::PathBuf;
 
@@ -9,25 +9,25 @@ use coracle_supervisor::{AdmissionOptions, RuntimeConfig};
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Admission")]
 pub struct AdmissionFlags {
-    /// Admission plugins that run beside the usual ones; the end of this help names them all.
+    /// Admission plugins to enable in addition to the defaults; all plugins are listed at the end of this help.
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
     enable_admission_plugins: Vec<String>,
-    /// Admission plugins that do not run.
+    /// Admission plugins to disable.
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
     disable_admission_plugins: Vec<String>,
-    /// The old flag: these plugins and no others.
+    /// Deprecated: enables exactly these plugins.
     #[arg(long, value_name = "NAMES", value_delimiter = ',', hide = true)]
     admission_control: Vec<String>,
-    /// Settings of plugins (AdmissionConfiguration).
+    /// Configuration of admission plugins (AdmissionConfiguration).
     #[arg(long, value_name = "FILE")]
     admission_control_config_file: Option<PathBuf>,
-    /// How long pods stay on a node that is not ready, unless they say so themselves [default: 300].
+    /// How long pods tolerate a node that is not ready, unless they have their own toleration [default: 300].
     #[arg(long, value_name = "SECONDS")]
     default_not_ready_toleration_seconds: Option<i64>,
-    /// The same for a node that cannot be reached [default: 300].
+    /// How long pods tolerate an unreachable node, unless they have their own toleration [default: 300].
     #[arg(long, value_name = "SECONDS")]
     default_unreachable_toleration_seconds: Option<i64>,
-    /// Versions of the API that are served or not: api/all=true, api/alpha=true, GROUP/VERSION=false and the like.
+    /// API versions to enable or disable, such as api/all=true, api/alpha=true or GROUP/VERSION=false.
     #[arg(long, value_name = "KEY=BOOL", value_delimiter = ',')]
     runtime_config: Vec<String>,
 }

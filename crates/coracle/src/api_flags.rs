@@ -1,4 +1,4 @@
-//! Flags of the API server, under upstream's names.
+//! API server flags, with kube-apiserver's names.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -10,78 +10,80 @@ use coracle_supervisor::{ApiOptions, AuditWebhookOptions, OidcOptions, ServiceAc
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "API server")]
 pub struct ApiFlags {
-    /// Which resources are encrypted on disk, and how (EncryptionConfiguration). Read again when it changes. Without
-    /// it, secrets are encrypted with a key of the cluster's own.
+    /// Configuration of encryption at rest (EncryptionConfiguration), reloaded on change. Without it, Secrets are
+    /// encrypted with the cluster's own key.
     #[arg(long, value_name = "FILE")]
     encryption_provider_config: Option<PathBuf>,
-    /// Whether it is read again when it changes [default: true].
+    /// Whether to reload the encryption configuration on change [default: true].
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     encryption_provider_config_automatic_reload: Option<bool>,
-    /// Issuers of tokens and limits of anonymous requests (AuthenticationConfiguration). Read again when it changes.
+    /// Token issuers and restrictions on anonymous requests (AuthenticationConfiguration), reloaded on change.
     #[arg(long, value_name = "FILE")]
     authentication_config: Option<PathBuf>,
-    /// Kubeconfig of a server that knows tokens (TokenReview).
+    /// Kubeconfig of the token authentication webhook (TokenReview).
     #[arg(long, value_name = "FILE")]
     authentication_token_webhook_config_file: Option<PathBuf>,
-    /// Version of the reviews that it gets [default: v1beta1].
+    /// API version of the TokenReviews sent to the webhook [default: v1beta1].
     #[arg(long, value_name = "VERSION", value_parser = ["v1", "v1beta1"])]
     authentication_token_webhook_version: Option<String>,
-    /// How long its answers hold [default: 2m].
+    /// How long to cache responses of the token webhook [default: 2m].
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     authentication_token_webhook_cache_ttl: Option<Duration>,
-    /// File of lines `token,user,uid,"group1,group2"`.
+    /// Static token file, with lines of the form `token,user,uid,"group1,group2"`.
     #[arg(long, value_name = "FILE")]
     token_auth_file: Option<PathBuf>,
-    /// Whether requests without credentials are let in as system:anonymous [default: true].
+    /// Whether requests without credentials are accepted as system:anonymous [default: true].
     #[arg(long, value_name = "BOOL")]
     anonymous_auth: Option<bool>,
-    /// Audiences of tokens for this API [default: the issuer of service account tokens].
+    /// Token audiences that the API server accepts [default: the service account issuer].
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
     api_audiences: Vec<String>,
     #[command(flatten)]
     accounts: AccountFlags,
     #[command(flatten)]
     oidc: OidcFlags,
-    /// Authorities of a proxy that vouches for users [default: the cluster's own front proxy].
+    /// CA bundle that verifies the client certificate of an authenticating proxy [default: the cluster's front proxy
+    /// CA].
     #[arg(long, value_name = "FILE")]
     requestheader_client_ca_file: Option<PathBuf>,
-    /// Common names of that proxy's certificate; any when none is given.
+    /// Common names allowed in the authenticating proxy's certificate; any if empty.
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
     requestheader_allowed_names: Vec<String>,
-    /// Who is asked whether requests are allowed (AuthorizationConfiguration). Read again when it changes.
+    /// Configuration of the authorizer chain (AuthorizationConfiguration), reloaded on change.
     #[arg(long, value_name = "FILE")]
     authorization_config: Option<PathBuf>,
-    /// The same in short: Node, RBAC, Webhook, AlwaysAllow, AlwaysDeny [default: Node,RBAC].
+    /// Authorizers, as a shorthand for --authorization-config: Node, RBAC, Webhook, AlwaysAllow, AlwaysDeny [default:
+    /// Node,RBAC].
     #[arg(long, value_name = "MODES", value_delimiter = ',')]
     authorization_mode: Vec<String>,
-    /// Kubeconfig of the server that mode Webhook asks (SubjectAccessReview).
+    /// Kubeconfig of the authorization webhook for mode Webhook (SubjectAccessReview).
     #[arg(long, value_name = "FILE")]
     authorization_webhook_config_file: Option<PathBuf>,
-    /// Version of the reviews that it gets [default: v1beta1].
+    /// API version of the SubjectAccessReviews sent to the webhook [default: v1beta1].
     #[arg(long, value_name = "VERSION", value_parser = ["v1", "v1beta1"])]
     authorization_webhook_version: Option<String>,
-    /// How long its permissions hold [default: 5m].
+    /// How long to cache authorized responses of the webhook [default: 5m].
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     authorization_webhook_cache_authorized_ttl: Option<Duration>,
-    /// How long its refusals hold [default: 30s].
+    /// How long to cache unauthorized responses of the webhook [default: 30s].
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     authorization_webhook_cache_unauthorized_ttl: Option<Duration>,
-    /// Which requests are written down, and how much of them (Policy) [default: who did what, without contents].
+    /// Audit policy: which requests are logged, and at what level (Policy) [default: metadata only, without bodies].
     #[arg(long, value_name = "FILE")]
     audit_policy_file: Option<PathBuf>,
-    /// Where they are written; `-` is standard output [default: audit/audit.log in the data folder].
+    /// Path of the audit log; `-` for standard output [default: audit/audit.log in the data directory].
     #[arg(long, value_name = "FILE")]
     audit_log_path: Option<PathBuf>,
-    /// Days that rotated files are kept.
+    /// Maximum number of days to keep rotated audit logs.
     #[arg(long, value_name = "DAYS")]
     audit_log_maxage: Option<u32>,
-    /// Rotated files that are kept; 0 for all [default: 2].
+    /// Maximum number of rotated audit logs to keep; 0 for all [default: 2].
     #[arg(long, value_name = "COUNT")]
     audit_log_maxbackup: Option<usize>,
-    /// Megabytes of one file; 0 for no rotation [default: 10].
+    /// Size in megabytes at which the audit log is rotated; 0 for no rotation [default: 10].
     #[arg(long, value_name = "MEGABYTES")]
     audit_log_maxsize: Option<u64>,
-    /// Authorities of other nodes' kubelets [default: their certificates are not verified].
+    /// CA bundle that verifies the kubelets of other nodes [default: their certificates are not verified].
     #[arg(long, value_name = "FILE")]
     kubelet_certificate_authority: Option<PathBuf>,
     #[command(flatten)]
@@ -90,90 +92,90 @@ pub struct ApiFlags {
 
 #[derive(Debug, Clone, Args)]
 struct AuditWebhookFlags {
-    /// Kubeconfig of a server that is told of audit events.
+    /// Kubeconfig of the audit webhook.
     #[arg(long, value_name = "FILE")]
     audit_webhook_config_file: Option<PathBuf>,
-    /// When it is told: many events at once, or before the client gets its answer [default: batch].
+    /// Whether audit events are sent in batches, or block the response to the client [default: batch].
     #[arg(long, value_name = "MODE", value_parser = ["batch", "blocking", "blocking-strict"])]
     audit_webhook_mode: Option<String>,
-    /// Pause before a failed call is made again; later ones are longer [default: 10s].
+    /// Delay before the first retry of a failed request; later delays are longer [default: 10s].
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     audit_webhook_initial_backoff: Option<Duration>,
-    /// Events that may wait [default: 10000].
+    /// Maximum number of buffered events [default: 10000].
     #[arg(long, value_name = "COUNT")]
     audit_webhook_batch_buffer_size: Option<usize>,
-    /// Events of one call [default: 400].
+    /// Maximum number of events per batch [default: 400].
     #[arg(long, value_name = "COUNT")]
     audit_webhook_batch_max_size: Option<usize>,
-    /// How long events wait for more [default: 30s].
+    /// How long to wait before sending a batch that is not full [default: 30s].
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     audit_webhook_batch_max_wait: Option<Duration>,
-    /// Whether calls are limited [default: true].
+    /// Whether batches are rate limited [default: true].
     #[arg(long, value_name = "BOOL")]
     audit_webhook_batch_throttle_enable: Option<bool>,
-    /// Calls per second [default: 10].
+    /// Maximum average number of batches per second [default: 10].
     #[arg(long, value_name = "RATE")]
     audit_webhook_batch_throttle_qps: Option<f64>,
-    /// Calls at once after a pause [default: 15].
+    /// Maximum burst of batches [default: 15].
     #[arg(long, value_name = "COUNT")]
     audit_webhook_batch_throttle_burst: Option<u32>,
 }
 
 #[derive(Debug, Clone, Args)]
 struct AccountFlags {
-    /// Keys whose service account tokens are believed beside those of the signing key: public or private ones, or
-    /// certificates; may be given again.
+    /// Public keys, private keys or certificates that verify service account tokens, in addition to the signing key.
+    /// May be repeated.
     #[arg(long, value_name = "FILE")]
     service_account_key_file: Vec<PathBuf>,
-    /// Private key that service account tokens are signed with [default: the cluster's own].
+    /// Private key that signs service account tokens [default: the cluster's own].
     #[arg(long, value_name = "FILE")]
     service_account_signing_key_file: Option<PathBuf>,
-    /// Issuer of service account tokens; may be given again, then the first one issues and all are believed.
+    /// Issuer of service account tokens. If repeated, the first is used for new tokens and all are accepted.
     #[arg(long, value_name = "URL")]
     service_account_issuer: Vec<String>,
-    /// Where clients find the keys, when it is not here.
+    /// URL of the JSON Web Key Set, if clients should not fetch it from this server.
     #[arg(long, value_name = "URL")]
     service_account_jwks_uri: Option<String>,
-    /// How long service account tokens may live.
+    /// Maximum lifetime of service account tokens.
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     service_account_max_token_expiration: Option<Duration>,
-    /// Whether tokens in pods live longer than they say, with a note of late use [default: true].
+    /// Whether to extend the lifetime of tokens in pods, and record their use after the nominal expiry [default: true].
     #[arg(long, value_name = "BOOL")]
     service_account_extend_token_expiration: Option<bool>,
 }
 
 #[derive(Debug, Clone, Args)]
 struct OidcFlags {
-    /// An issuer of tokens, in short for --authentication-config.
+    /// URL of an OpenID Connect issuer, as a shorthand for --authentication-config.
     #[arg(long, value_name = "URL")]
     oidc_issuer_url: Option<String>,
-    /// Audience that its tokens must have.
+    /// Audience that OIDC tokens must have.
     #[arg(long, value_name = "ID")]
     oidc_client_id: Option<String>,
-    /// Authorities of the issuer's certificate [default: the host's].
+    /// CA bundle that verifies the issuer's certificate [default: the host's].
     #[arg(long, value_name = "FILE")]
     oidc_ca_file: Option<PathBuf>,
-    /// Claim that names the user [default: sub].
+    /// Claim to use as the username [default: sub].
     #[arg(long, value_name = "CLAIM")]
     oidc_username_claim: Option<String>,
-    /// Put before user names; `-` for none.
+    /// Prefix for usernames; `-` for none.
     #[arg(long, value_name = "PREFIX")]
     oidc_username_prefix: Option<String>,
-    /// Claim that names the groups.
+    /// Claim to use as the user's groups.
     #[arg(long, value_name = "CLAIM")]
     oidc_groups_claim: Option<String>,
-    /// Put before names of groups.
+    /// Prefix for group names.
     #[arg(long, value_name = "PREFIX")]
     oidc_groups_prefix: Option<String>,
-    /// Algorithms that tokens may be signed with [default: RS256].
+    /// Accepted signing algorithms [default: RS256].
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
     oidc_signing_algs: Vec<String>,
-    /// `key=value` that tokens must claim; may be given again.
+    /// Claim that tokens must contain, as `key=value`. May be repeated.
     #[arg(long, value_name = "CLAIM")]
     oidc_required_claim: Vec<String>,
 }
 
-/// Go's notation: `2m0s`.
+/// Parses a duration in Go's notation, such as `2m0s`.
 pub fn duration(text: &str) -> Result<Duration, String> {
     coracle_api_meta::duration::parse_setting(text).ok_or_else(|| "not a duration such as 30s or 2m".to_owned())
 }

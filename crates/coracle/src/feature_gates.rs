@@ -1,7 +1,9 @@
-//! `--feature-gates`: what is on by default in Kubernetes 1.36 is on here, and nothing else. Saying so is accepted.
-//! Source: `pkg/features/kube_features.go` and the feature gates of `k8s.io/apiserver`, `client-go` and `component-base`.
+//! `--feature-gates`: exactly the features that Kubernetes 1.36 enables by default are enabled. The flag accepts only
+//! values that match those defaults.
+//! Source: `pkg/features/kube_features.go` and the feature gates of `k8s.io/apiserver`, `client-go` and
+//! `component-base`.
 
-/// Features that are on.
+/// Enabled features.
 const ON: &str = "\
     APIResponseCompression APIServerIdentity APIServerTracing AggregatedDiscoveryRemoveBetaType \
     AllowParsingUserUIDFromCertAuth AllowServiceExternalIPs AnonymousAuthConfigurableEndpoints \
@@ -52,7 +54,7 @@ const ON: &str = "\
     UserNamespacesSupport VolumeAttributesClass WatchCacheInitializationPostStartHook WatchList WatchListClient \
     WinDSR WinOverlay WindowsGracefulNodeShutdown";
 
-/// Features that are off.
+/// Disabled features.
 const OFF: &str = "\
     APIServingWithRoutine AllowDNSOnlyNodeCSR AllowInsecureKubeletCertificateSigningRequests \
     AllowOverwriteTerminationGracePeriodSeconds AllowUnsafeMalformedObjectDeletion CBORServingAndStorage \
@@ -73,7 +75,7 @@ const OFF: &str = "\
     UserNamespacesHostNetworkSupport VolumeLimitScaling WindowsCPUAndMemoryAffinity WindowsHostNetwork \
     WorkloadAwarePreemption WorkloadWithJob AllAlpha AllBeta";
 
-/// Checks `Name=true,Other=false`.
+/// Validates a flag value such as `Name=true,Other=false`.
 pub fn check(text: &str) -> Result<(), String> {
     for entry in text.split(',').map(str::trim).filter(|entry| !entry.is_empty()) {
         let Some((name, value)) = entry.split_once('=') else {

@@ -57,7 +57,7 @@ impl Options {
         Ok(flags)
     }
 
-    /// Returns whether the user's kubectl reads `path` without being told to.
+    /// Returns whether the user's kubectl reads `path` by default.
     pub fn is_found_by_kubectl(&self, path: &Path) -> bool {
         let users_default = self.user().ok().flatten().map(|user| user.home.join(".kube/config"));
         [users_default, absolute(&Kubeconfig::default_path()).ok()].iter().flatten().any(|default| default == path)

@@ -1,4 +1,4 @@
-//! How images are fetched, from flags and the environment.
+//! Image registry configuration, from flags and the environment.
 
 use std::path::{Path, PathBuf};
 
@@ -7,18 +7,18 @@ use clap::Args;
 use coracle_keyring::{ConfigFiles, ProviderConfig};
 use coracle_supervisor::{Proxies, Registries};
 
-/// Registry of images whose name has none.
+/// Registry for image names that do not specify one.
 const DEFAULT_REGISTRY: &str = "docker.io";
 const DEFAULT_HOSTS_DIRS: [&str; 3] = ["/etc/coracle/certs.d", "/etc/containerd/certs.d", "/etc/docker/certs.d"];
 
 #[derive(Debug, Clone, Default, Args)]
 #[group(id = "registries")]
 pub struct Options {
-    /// Asks URL before the registry itself: `docker.io=https://mirror.example`, `*=URL` for all registries; a URL alone is
-    /// for docker.io. May be given several times.
+    /// Mirror to try before the registry itself: `docker.io=https://mirror.example`, or `*=URL` for all registries; a
+    /// bare URL applies to docker.io. May be repeated.
     #[arg(long, value_name = "REGISTRY=URL")]
     registry_mirror: Vec<String>,
-    /// Speaks to this registry without TLS. May be given several times.
+    /// Registry to access without TLS. May be repeated.
     #[arg(long, value_name = "HOST:PORT")]
     insecure_registry: Vec<String>,
     /// Directory with a subdirectory HOST[:PORT] for each registry, which holds a containerd `hosts.toml` or
@@ -34,7 +34,8 @@ pub struct Options {
 }
 
 impl Options {
-    /// `environment` gives a variable of the process. Source: the proxy variables as Go programs read them.
+    /// Builds the registry configuration. `environment` looks up an environment variable.
+    /// Source: the proxy variables as Go programs read them.
     pub fn settle(&self, data_dir: &Path, environment: impl Fn(&str) -> Option<String>) -> Result<Registries> {
         for text in &self.insecure_registry {
             if text.is_empty() || text.contains(['/', ' ']) {

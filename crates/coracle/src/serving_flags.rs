@@ -1,4 +1,4 @@
-//! Flags of how the API server serves, under upstream's names.
+//! Serving flags of the API server, with kube-apiserver's names.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -12,45 +12,45 @@ use crate::api_flags::duration;
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Serving")]
 pub struct ServingFlags {
-    /// Requests that are not watches and the like are given up after this [default: 1m].
+    /// Timeout for requests, except long-running ones such as watches [default: 1m].
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     request_timeout: Option<Duration>,
-    /// Watches end after a random time between this and twice this [default: 1800].
+    /// Minimum watch timeout; each watch gets a random timeout of up to twice this value [default: 1800].
     #[arg(long, value_name = "SECONDS")]
     min_request_timeout: Option<u32>,
-    /// With the next one: the seats that priority and fairness gives to requests [default: 400].
+    /// Added to --max-mutating-requests-inflight to give the total seats of API Priority and Fairness [default: 400].
     #[arg(long, value_name = "COUNT")]
     max_requests_inflight: Option<u32>,
-    /// See above [default: 200].
+    /// Added to --max-requests-inflight to give the total seats of API Priority and Fairness [default: 200].
     #[arg(long, value_name = "COUNT")]
     max_mutating_requests_inflight: Option<u32>,
-    /// Requests that run at once on one HTTP/2 connection [default: 100].
+    /// Maximum number of concurrent streams per HTTP/2 connection [default: 100].
     #[arg(long, value_name = "COUNT")]
     http2_max_streams_per_connection: Option<u32>,
-    /// The part of requests after which a client is told to connect again, at most 0.02 [default: 0].
+    /// Fraction of requests that get a GOAWAY, which makes the client reconnect; at most 0.02 [default: 0].
     #[arg(long, value_name = "PART")]
     goaway_chance: Option<f64>,
-    /// From the signal to stop until requests are turned away; `/readyz` fails meanwhile [default: 0s].
+    /// How long to keep serving after the shutdown signal; `/readyz` fails during this time [default: 0s].
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     shutdown_delay_duration: Option<Duration>,
-    /// What the header Strict-Transport-Security says, such as max-age=31536000 [default: no such header].
+    /// Directives of the Strict-Transport-Security header, such as max-age=31536000 [default: no such header].
     #[arg(long, value_name = "DIRECTIVES", value_delimiter = ',')]
     strict_transport_security_directives: Vec<String>,
-    /// Patterns of origins whose pages may call the API, such as ^https://example\.com$ [default: none].
+    /// Regular expressions of allowed CORS origins, such as ^https://example\.com$ [default: none].
     #[arg(long, value_name = "PATTERNS", value_delimiter = ',')]
     cors_allowed_origins: Vec<String>,
-    /// Whether /debug/pprof is answered [default: true].
+    /// Whether to serve /debug/pprof [default: true].
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     profiling: Option<bool>,
-    /// How long events are kept [default: 1h].
+    /// How long to retain events [default: 1h].
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     event_ttl: Option<Duration>,
-    /// Ports that Services of type NodePort get [default: 30000-32767].
+    /// Port range for NodePort Services [default: 30000-32767].
     #[arg(long, value_name = "FIRST-LAST", value_parser = ports)]
     service_node_port_range: Option<RangeInclusive<u16>>,
 }
 
-/// `30000-32767`, or `30000+2767`.
+/// Parses a port range: `30000-32767` or `30000+2767`.
 fn ports(text: &str) -> Result<RangeInclusive<u16>, String> {
     let wrong = || "not a range of ports such as 30000-32767".to_owned();
     let number = |text: &str| text.trim().parse::<u16>().map_err(|_| wrong());
@@ -65,14 +65,14 @@ fn ports(text: &str) -> Result<RangeInclusive<u16>, String> {
     if first == 0 || last < first { Err(wrong()) } else { Ok(first..=last) }
 }
 
-/// Of the header Strict-Transport-Security. Source: `validateHSTSDirectives`.
+/// Returns whether `text` is a valid Strict-Transport-Security directive. Source: `validateHSTSDirectives`.
 fn is_directive(text: &str) -> bool {
     let is_age = || text.strip_prefix("max-age=").is_some_and(|age| !age.contains('='));
     matches!(text, "includeSubDomains" | "preload") || is_age()
 }
 
 impl ServingFlags {
-    /// `given` are the flags of the command line, for `/flagz`.
+    /// Validates the flags and builds the options. `given` holds the command-line flags, for `/flagz`.
     pub fn options(&self, given: Vec<(String, String)>) -> Result<ServingOptions> {
         let usual = ServingOptions::default();
         let goaway_chance = self.goaway_chance.unwrap_or(0.0);

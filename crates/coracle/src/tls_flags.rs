@@ -1,4 +1,4 @@
-//! Flags of the API's certificates, under upstream's names.
+//! TLS flags of the API server, with kube-apiserver's names.
 
 use std::path::PathBuf;
 
@@ -11,28 +11,28 @@ use crate::up::absolute;
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Certificates")]
 pub struct TlsFlags {
-    /// Certificate that clients are shown, with those between it and its authority. Read again when it changes. Pods and
-    /// who asks for `kubernetes` go on to see the cluster's own.
+    /// Serving certificate, followed by any intermediates; reloaded on change. Pods and clients that request the name
+    /// `kubernetes` still get the cluster's own certificate.
     #[arg(long, value_name = "FILE", requires = "tls_private_key_file")]
     tls_cert_file: Option<PathBuf>,
-    /// Its key.
+    /// Private key for --tls-cert-file.
     #[arg(long, value_name = "FILE", requires = "tls_cert_file")]
     tls_private_key_file: Option<PathBuf>,
-    /// A certificate and its key for who asks for these names, or for those in the certificate; may be given again.
+    /// Certificate and key to serve for these SNI names, or for the names in the certificate. May be repeated.
     #[arg(long, value_name = "CERT,KEY[:NAMES]", value_parser = named)]
     tls_sni_cert_key: Vec<NamedFiles>,
-    /// VersionTLS12 or VersionTLS13 [default: VersionTLS12].
+    /// Minimum TLS version: VersionTLS12 or VersionTLS13 [default: VersionTLS12].
     #[arg(long, value_name = "VERSION", default_value = "", hide_default_value = true)]
     tls_min_version: String,
-    /// Cipher suites of TLS 1.2 [default: all that are safe].
+    /// Cipher suites for TLS 1.2 [default: all secure ones].
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
     tls_cipher_suites: Vec<String>,
-    /// Authorities whose client certificates are believed, beside the cluster's own.
+    /// CA bundle that verifies client certificates, in addition to the cluster's own CA.
     #[arg(long, value_name = "FILE")]
     client_ca_file: Option<PathBuf>,
 }
 
-/// `cert,key` or `cert,key:name,name`.
+/// Parses `cert,key` or `cert,key:name,name`.
 fn named(text: &str) -> Result<NamedFiles, String> {
     let (files, names) = text.split_once(':').unwrap_or((text, ""));
     let (certificate, key) = files

@@ -1,9 +1,9 @@
-//! Flags of kube-apiserver that `coracle up` has no use for: each is known, and either says what is so anyway, or is refused
-//! with the reason. Source: `kube-apiserver --help` of 1.36.
+//! kube-apiserver flags that `coracle up` does not implement. Each is either accepted because its value matches
+//! Coracle's behavior, or rejected with a reason. Source: `kube-apiserver --help` of 1.36.
 
 use std::fmt::Write as _;
 
-/// Flags whose one value is how Coracle works.
+/// Flags that are accepted only with the value that matches Coracle's behavior.
 const FIXED: &[(&str, &str)] = &[
     ("aggregator-reject-forwarding-redirect", "true"),
     ("allow-privileged", "true"),
@@ -42,7 +42,7 @@ const FIXED: &[(&str, &str)] = &[
     ("watch-cache", "true"),
 ];
 
-/// Why flags are refused.
+/// Rejected flags, grouped by reason.
 const REFUSED: &[(&str, &[&str])] = &[
     (
         "pods reach the API at the address of the pod network's gateway, which is found out",
@@ -133,8 +133,8 @@ const REFUSED: &[(&str, &[&str])] = &[
     ("lists and watches are served from memory, whatever their size", &["watch-cache-sizes"]),
 ];
 
-/// The arguments of `up` without the flags of upstream that only say what is so anyway. Those that cannot be heeded are an
-/// error that says why.
+/// Returns the arguments of `up` without the upstream flags that have no effect. Fails with the reason if a flag is
+/// unsupported.
 pub fn settle(arguments: &[String]) -> Result<Vec<String>, String> {
     let mut kept = Vec::with_capacity(arguments.len());
     let mut rest = arguments.iter();
@@ -169,7 +169,7 @@ pub fn settle(arguments: &[String]) -> Result<Vec<String>, String> {
     Ok(kept)
 }
 
-/// The flags of the command line with their values, secrets aside: there are none among them.
+/// Returns the command-line flags with their values. Nothing is redacted, as no flag holds a secret.
 pub fn given(arguments: &[String]) -> Vec<(String, String)> {
     let mut given = Vec::new();
     for (index, argument) in arguments.iter().enumerate() {
@@ -184,7 +184,7 @@ pub fn given(arguments: &[String]) -> Vec<(String, String)> {
     given
 }
 
-/// The end of `coracle up --help`.
+/// Returns the trailing section of `coracle up --help`.
 pub fn help() -> String {
     let mut text = String::from("Flags of kube-apiserver that may be given and change nothing:\n");
     for (name, value) in FIXED {
