@@ -1,4 +1,4 @@
-//! `coracle image`: the images of the running node.
+//! `coracle image`: manages the images of the running node.
 
 use std::fs::File;
 use std::io::{IsTerminal as _, Read};
@@ -20,14 +20,14 @@ pub enum Command {
     /// Lists images.
     #[command(alias = "list")]
     Ls(Place),
-    /// Loads an OCI layout (folder or archive) or an archive of `docker save`; `-` reads standard input.
+    /// Loads an OCI layout (directory or archive) or a `docker save` archive; `-` reads standard input.
     Load {
         #[command(flatten)]
         common: Place,
-        /// File or folder. An image that brings a bare tag is called by its name.
+        /// File or directory. An image that has only a tag is named after it.
         #[arg(value_name = "FILE")]
         source: PathBuf,
-        /// What to call the image instead of what it brings. Without a tag it keeps its own.
+        /// Name for the image, overriding the one in the source. If TAG is omitted, the image keeps its tag.
         #[arg(long, value_name = "NAME[:TAG]")]
         name: Option<String>,
     },
@@ -39,20 +39,20 @@ pub enum Command {
         login: Login,
         image: String,
     },
-    /// Gives an image a further name.
+    /// Adds a name to an image.
     Tag {
         #[command(flatten)]
         common: Place,
         image: String,
         name: String,
     },
-    /// Removes a name, and the image with its last name, unless a pod runs from it.
+    /// Removes an image name, and the image itself if that was its last name. Fails if a pod uses the image.
     #[command(alias = "remove")]
     Rm {
         #[command(flatten)]
         common: Place,
         image: String,
-        /// Also when a pod runs from it: the pod goes on, but needs the image again to restart.
+        /// Removes the image even if a pod uses it. The pod keeps running, but needs the image to restart.
         #[arg(long, short)]
         force: bool,
     },
@@ -142,7 +142,7 @@ fn line(row: &ImageRow) -> String {
 /// A temporary copy of a stream, removed when dropped.
 struct Spool {
     path: PathBuf,
-    /// What to call the stream in messages.
+    /// Name of the stream in messages.
     source: String,
 }
 
@@ -170,7 +170,7 @@ impl Spool {
 
 impl Drop for Spool {
     fn drop(&mut self) {
-        // A temporary file that stays is no reason to fail.
+        // Failing to remove a temporary file is not an error.
         let _ = std::fs::remove_file(&self.path);
     }
 }

@@ -1,7 +1,7 @@
-//! The commands that talk to a cluster from outside: `kubectl`-compatible verbs and those of a container engine.
+//! Client commands: `kubectl`-compatible verbs and image management.
 //!
-//! Everything here goes through the API ([`coracle_client`]) or, for the node's images, through the running cluster's
-//! control socket. This crate never knows the server's inside.
+//! All commands use the API ([`coracle_client`]) or, for the node's images, the control socket of the running cluster.
+//! This crate never depends on server internals.
 
 mod image;
 mod kubectl;
@@ -13,13 +13,13 @@ use clap::Subcommand;
 
 pub use place::Place;
 
-/// The commands of this crate, to be flattened into the binary's own.
+/// The subcommands of this crate, flattened into those of the binary.
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Lists, loads, pulls, tags and removes the images of this node.
     #[command(subcommand)]
     Image(image::Command),
-    /// kubectl's most used verbs, for a machine that has no kubectl.
+    /// Runs the most common kubectl commands, for machines without kubectl.
     Kubectl(kubectl::Arguments),
 }
 

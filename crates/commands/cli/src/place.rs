@@ -1,4 +1,4 @@
-//! Which cluster of this host a command is about.
+//! Selects the local cluster that a command operates on.
 
 use std::path::PathBuf;
 
@@ -7,23 +7,23 @@ use clap::Args;
 use coracle_bootstrap::{DataDir, data_dir_of};
 use coracle_client::Kubeconfig;
 
-/// The folder of a cluster, named or found by the context that `coracle up` wrote.
+/// The data directory of a cluster, given directly or found through the context that `coracle up` wrote.
 #[derive(Debug, Clone, Default, Args)]
 pub struct Place {
-    /// Folder that holds the cluster [default: that of the kubeconfig's context, else /var/lib/coracle, or
+    /// Data directory of the cluster [default: that of the kubeconfig's context, else /var/lib/coracle, or
     /// ~/.local/share/coracle for users other than root].
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
-    /// Kubeconfig that has the cluster's context [default: $KUBECONFIG or ~/.kube/config].
+    /// Kubeconfig that contains the cluster's context [default: $KUBECONFIG or ~/.kube/config].
     #[arg(long, value_name = "FILE", conflicts_with = "data_dir")]
     kubeconfig: Option<PathBuf>,
-    /// Context of that kubeconfig [default: its current one].
+    /// Kubeconfig context to use [default: the current context].
     #[arg(long, value_name = "NAME", conflicts_with = "data_dir")]
     context: Option<String>,
 }
 
 impl Place {
-    /// The folder. What was asked for and is not there is an error; what was not asked for is left out.
+    /// Returns the data directory. A missing kubeconfig or context is an error only if it was specified explicitly.
     pub fn folder(&self, is_root: bool) -> Result<DataDir> {
         if let Some(data_dir) = &self.data_dir {
             return Ok(DataDir::new(&std::path::absolute(data_dir)?));

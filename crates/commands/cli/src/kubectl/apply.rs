@@ -1,4 +1,4 @@
-//! `apply`: the three-way merge of kubectl, or server-side.
+//! `kubectl apply`: client-side three-way merge, or server-side apply.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -15,9 +15,9 @@ use super::discovery::{Discovery, Resource};
 use super::manifest::{self, Document};
 use super::output::sorted;
 
-/// Where client-side apply keeps what it applied last.
+/// The annotation in which client-side apply stores the last applied configuration.
 const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
-/// What follows the fields that others manage.
+/// Advice printed after a list of field conflicts.
 const WAYS_OUT: &str = "\
 Please review the fields above--they currently have other managers. Here
 are the ways you can resolve this warning:
@@ -33,25 +33,25 @@ See https://kubernetes.io/docs/reference/using-api/server-side-apply/#conflicts"
 
 #[derive(Debug, Args)]
 pub struct Options {
-    /// Manifest: file, folder, or `-` for standard input.
+    /// Manifest file or directory, or `-` for standard input.
     #[arg(long = "filename", short = 'f', value_name = "FILE", required = true)]
     files: Vec<PathBuf>,
-    /// Folders inside folders too.
+    /// Reads directories recursively.
     #[arg(long, short = 'R')]
     recursive: bool,
-    /// The server merges and keeps track of who manages what.
+    /// Uses server-side apply, which tracks field ownership.
     #[arg(long)]
     server_side: bool,
-    /// Takes over what others manage; with --server-side.
+    /// Takes ownership of conflicting fields; use with --server-side.
     #[arg(long)]
     force_conflicts: bool,
-    /// Name to manage fields under; with --server-side.
+    /// Name of the field manager; use with --server-side.
     #[arg(long, default_value = "kubectl")]
     field_manager: String,
-    /// `server` asks the server and keeps nothing.
+    /// With `server`, submits the request without persisting anything.
     #[arg(long, value_name = "HOW", default_value = "none")]
     dry_run: String,
-    /// What to do about unknown fields: `strict`, `warn` or `ignore`.
+    /// How to handle unknown fields: `strict`, `warn` or `ignore`.
     #[arg(long, value_name = "HOW", default_value = "strict")]
     validate: String,
 }
@@ -111,7 +111,7 @@ fn on_deleting(object: &Value) -> Option<String> {
     (!object.meta_str("deletionTimestamp").is_empty()).then(text)
 }
 
-/// `resource`: `configmaps`
+/// Returns the warning for an object without the last-applied annotation. `resource` is a plural such as `configmaps`.
 fn on_not_applied(live: &Value, resource: &str) -> Option<String> {
     let text = || {
         format!(
@@ -165,7 +165,7 @@ fn patch_value(patch: &Patch) -> &Value {
     value
 }
 
-/// Writes the object's own text, without the annotation itself, into the annotation.
+/// Stores the object's JSON, excluding the last-applied annotation, in that annotation.
 fn annotate(object: &mut Value) -> Result<()> {
     let mut bare = object.clone();
     let annotations = |object: &mut Value| -> Option<coracle_json::Map<String, Value>> {
@@ -180,12 +180,12 @@ fn annotate(object: &mut Value) -> Result<()> {
     Ok(())
 }
 
-/// JSON as Go writes it, so that stock kubectl finds nothing to change. Source: `encoding/json.HTMLEscape`.
+/// Escapes JSON like Go, so that upstream kubectl sees no difference. Source: `encoding/json.HTMLEscape`.
 fn as_go(json: &str) -> String {
     let mut text = String::with_capacity(json.len());
     for letter in json.chars() {
         match letter {
-            // They stand in strings alone.
+            // These characters can only occur inside strings.
             '<' | '>' | '&' | '\u{2028}' | '\u{2029}' => text.push_str(&format!("\\u{:04x}", u32::from(letter))),
             other => text.push(other),
         }
@@ -193,7 +193,7 @@ fn as_go(json: &str) -> String {
     text
 }
 
-/// A strategic merge patch for built-in kinds, a merge patch for custom ones.
+/// Computes a strategic merge patch for built-in kinds, or a merge patch for custom resources.
 fn three_way(wanted: &Value, live: &Value) -> Result<Patch> {
     let last = live.annotations().and_then(|annotations| annotations.get(LAST_APPLIED)).and_then(Value::as_str);
     let last: Value = match last {

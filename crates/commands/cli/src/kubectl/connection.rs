@@ -1,4 +1,4 @@
-//! Which cluster, which namespace, as whom.
+//! Selection of the cluster, namespace and credentials.
 
 use std::path::{Path, PathBuf};
 
@@ -12,10 +12,10 @@ pub struct Flags {
     /// Kubeconfig file [default: $KUBECONFIG, ~/.kube/config, or that of --data-dir].
     #[arg(long, global = true, value_name = "FILE")]
     kubeconfig: Option<PathBuf>,
-    /// Context of the kubeconfig.
+    /// Kubeconfig context to use.
     #[arg(long, global = true, value_name = "NAME")]
     context: Option<String>,
-    /// Folder of a cluster of this host, instead of a kubeconfig.
+    /// Data directory of a local cluster, instead of a kubeconfig.
     #[arg(long, global = true, value_name = "DIR", conflicts_with = "kubeconfig")]
     data_dir: Option<PathBuf>,
     /// Namespace [default: the context's, or `default`].
@@ -28,7 +28,7 @@ pub struct Connection {
     pub client: Client,
     pub config: ClientConfig,
     pub namespace: String,
-    /// The user named it, so that nothing goes elsewhere.
+    /// Whether the user specified the namespace, in which case no other may be used.
     pub namespace_named: bool,
 }
 
@@ -51,7 +51,7 @@ impl Connection {
     }
 }
 
-/// The error as kubectl words it.
+/// Formats an error like kubectl.
 pub fn worded(error: Error) -> anyhow::Error {
     match error {
         Error::Api(status) if status.reason.is_empty() => anyhow::anyhow!("Error from server: {}", status.message),

@@ -14,16 +14,16 @@ use super::manifest;
 
 #[derive(Debug, Args)]
 pub struct Options {
-    /// Manifest: file, folder, or `-` for standard input.
+    /// Manifest file or directory, or `-` for standard input.
     #[arg(long = "filename", short = 'f', value_name = "FILE", required = true)]
     files: Vec<PathBuf>,
-    /// Folders inside folders too.
+    /// Reads directories recursively.
     #[arg(long, short = 'R')]
     recursive: bool,
-    /// `server` asks the server and keeps nothing.
+    /// With `server`, submits the request without persisting anything.
     #[arg(long, value_name = "HOW", default_value = "none")]
     dry_run: String,
-    /// What to do about unknown fields: `strict`, `warn` or `ignore`.
+    /// How to handle unknown fields: `strict`, `warn` or `ignore`.
     #[arg(long, value_name = "HOW", default_value = "strict")]
     validate: String,
 }
@@ -53,7 +53,7 @@ pub async fn run(connection: &Connection, options: &Options) -> Result<ExitCode>
     Ok(code)
 }
 
-/// `Error from server (AlreadyExists): error when creating "a.yaml": ...`
+/// Adds the file name to a server error: `Error from server (AlreadyExists): error when creating "a.yaml": ...`
 pub fn in_file(text: &str, verb: &str, origin: &str) -> String {
     let origin = if origin == "standard input" { "STDIN" } else { origin };
     match text.split_once(": ") {
@@ -64,7 +64,7 @@ pub fn in_file(text: &str, verb: &str, origin: &str) -> String {
     }
 }
 
-/// Options of a write from the flags that several verbs share.
+/// Builds write parameters from the flags that several verbs share.
 pub fn write_params(dry_run: &str, validate: &str, manager: &str) -> Result<WriteParams> {
     let field_validation = match validate.to_lowercase().as_str() {
         "strict" | "true" => "Strict",

@@ -16,29 +16,29 @@ use super::selection::select;
 
 #[derive(Debug, Args)]
 pub struct Options {
-    /// `pod NAME`, `deploy/web svc/web`.
+    /// Objects to delete, such as `pod NAME` or `deploy/web svc/web`.
     what: Vec<String>,
-    /// Manifests that name the objects.
+    /// Manifests of the objects to delete.
     #[arg(long = "filename", short = 'f', value_name = "FILE")]
     files: Vec<PathBuf>,
     /// Label selector.
     #[arg(long, short = 'l', default_value = "")]
     selector: String,
-    /// All objects of the resource in the namespace.
+    /// Deletes all objects of the resource type in the namespace.
     #[arg(long)]
     all: bool,
-    /// Seconds for the object to end by itself.
+    /// Seconds that the object is given to terminate gracefully.
     #[arg(long, allow_negative_numbers = true)]
     grace_period: Option<i64>,
-    /// Does not wait for the object to end; with --grace-period=0.
+    /// Skips graceful termination; use with --grace-period=0.
     #[arg(long)]
     force: bool,
-    /// `background`, `foreground` or `orphan`.
+    /// Cascading strategy: `background`, `foreground` or `orphan`.
     #[arg(long, default_value = "background")]
     cascade: String,
     #[arg(long)]
     ignore_not_found: bool,
-    /// Returns only when the objects are gone.
+    /// Waits until the objects are deleted.
     #[arg(long, default_value_t = true, action = clap::ArgAction::Set)]
     wait: bool,
 }
@@ -51,7 +51,7 @@ struct Target<'a> {
 }
 
 impl Target<'_> {
-    /// `pod "web" force deleted from default namespace`
+    /// Returns a message such as `pod "web" force deleted from default namespace`.
     fn deleted(&self, forced: bool) -> String {
         let kind = self.resource.named("").trim_end_matches('/').to_owned();
         let forced = if forced { " force" } else { "" };
@@ -104,7 +104,7 @@ fn delete_params(options: &Options) -> Result<DeleteParams> {
         other => bail!("error: invalid cascade value ({other}). Must be \"background\", \"foreground\", or \"orphan\""),
     };
     let mut params = DeleteParams::default().propagation(policy);
-    // Negative: as the object says.
+    // A negative value selects the object's own grace period.
     let grace = options.grace_period.filter(|seconds| *seconds >= 0);
     params.grace_period_seconds = match grace {
         Some(1..) if options.force => {
@@ -116,7 +116,7 @@ fn delete_params(options: &Options) -> Result<DeleteParams> {
             );
             Some(0)
         }
-        // Two pods of one name are an accident that takes --force.
+        // Immediate deletion can leave two pods running under one name, so it requires --force.
         Some(0) => Some(1),
         grace => grace,
     };
@@ -154,9 +154,9 @@ async fn targets<'a>(connection: &Connection, options: &Options, discovery: &'a 
     Ok(found)
 }
 
-/// Until the object with this uid is gone.
+/// Waits until the object with this UID is deleted.
 async fn wait_gone(target: &Target<'_>, answer: &Value) -> Result<()> {
-    /// A watch that the server ends is taken up again at most this often.
+    /// Maximum number of times to restart a watch that the server closed.
     const WATCHES_MAX: usize = 1000;
     let uid = if answer.kind() == "Status" { answer.str_at(&["details", "uid"]) } else { answer.uid() };
     for _ in 0..WATCHES_MAX {

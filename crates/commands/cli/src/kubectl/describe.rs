@@ -1,4 +1,4 @@
-//! `describe`: the kinds that are looked at most in kubectl's words, any other kind field by field; then the events.
+//! `kubectl describe`: common kinds use kubectl's format, other kinds are printed field by field. Events come last.
 
 mod core;
 mod generic;
@@ -24,7 +24,7 @@ use text::Text;
 
 #[derive(Debug, Args)]
 pub struct Options {
-    /// `pod NAME`, `deploy/web`.
+    /// Objects to describe, such as `pod NAME` or `deploy/web`.
     what: Vec<String>,
     /// Label selector.
     #[arg(long, short = 'l', default_value = "")]
@@ -62,25 +62,25 @@ pub async fn run(connection: &Connection, options: &Options) -> Result<ExitCode>
     Ok(ExitCode::SUCCESS)
 }
 
-/// What belongs to an object and is shown with it.
+/// Related objects that are shown with the described one.
 #[derive(Debug, Default)]
 struct Related {
     pods: Vec<Value>,
-    /// Of a deployment.
+    /// The ReplicaSets of a Deployment.
     sets: Vec<Value>,
-    /// Of a service, or of all that an ingress may name.
+    /// The EndpointSlices of a Service, or of all Services that an Ingress may refer to.
     slices: Vec<Value>,
     services: Vec<Value>,
     quotas: Vec<Value>,
     limits: Vec<Value>,
-    /// Of a service account.
+    /// The token Secrets of a ServiceAccount.
     tokens: Vec<Value>,
     lease: Option<Value>,
 }
 
 async fn objects(connection: &Connection, gvr: (&str, &str, &str), namespace: &str, params: ListParams) -> Vec<Value> {
     let api = DynamicApi::namespaced(&connection.client, &Gvr::new(gvr.0, gvr.1, gvr.2), namespace);
-    // What the user may not see is left out.
+    // Omit objects that the user is not allowed to list.
     api.list(&params).await.unwrap_or_default()
 }
 
@@ -208,7 +208,7 @@ async fn describe(connection: &Connection, resource: &Resource, object: &Value) 
     Ok(format!("{}{events}", text.finish()))
 }
 
-/// Empty when there are none.
+/// Formats the events of an object; returns an empty string if there are none.
 async fn events(connection: &Connection, resource: &Resource, object: &Value) -> Result<String> {
     let namespace = if object.namespace().is_empty() { "default" } else { object.namespace() };
     let api = DynamicApi::namespaced(&connection.client, &Gvr::new("", "v1", "events"), namespace);
@@ -247,7 +247,7 @@ fn last_seen(event: &Value) -> &str {
     }
 }
 
-/// `4m13s`, or `13s (x4 over 4m13s)`. Source: `DescribeEvents` of kubectl.
+/// Formats the age of an event: `4m13s` or `13s (x4 over 4m13s)`. Source: `DescribeEvents` of kubectl.
 fn event_age(event: &Value, now: Timestamp) -> String {
     let first = match event.str_at(&["eventTime"]) {
         "" => age(event.str_at(&["firstTimestamp"]), now),
@@ -261,7 +261,7 @@ fn event_age(event: &Value, now: Timestamp) -> String {
     if count > 1 { format!("{} (x{count} over {first})", age(event.str_at(&["lastTimestamp"]), now)) } else { first }
 }
 
-/// How long ago, in kubectl's short form.
+/// Formats the time elapsed since `time` in kubectl's short form.
 pub fn age(time: &str, now: Timestamp) -> String {
     let Ok(time) = time.parse::<Timestamp>() else { return "<unknown>".to_owned() };
     let seconds = now.duration_since(time).as_secs();

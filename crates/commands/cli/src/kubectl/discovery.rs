@@ -1,4 +1,4 @@
-//! What the server serves, and what the user means by a word.
+//! API discovery, and resolution of resource names given by the user.
 
 use anyhow::{Result, bail};
 use bytes::Bytes;
@@ -10,7 +10,7 @@ use super::connection::worded;
 
 const AGGREGATED: &str = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList,application/json;q=0.5";
 
-/// One resource of the server.
+/// An API resource.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Resource {
     pub gvr: Gvr,
@@ -31,7 +31,7 @@ impl Resource {
         }
     }
 
-    /// `deployment.apps/web`
+    /// Returns the qualified name of an object, such as `deployment.apps/web`.
     pub fn named(&self, name: &str) -> String {
         if self.gvr.group.is_empty() {
             format!("{}/{name}", self.singular)
@@ -48,7 +48,7 @@ impl Resource {
     }
 }
 
-/// Every resource, the preferred version of each group first, groups in the server's order.
+/// All API resources, in the server's group order, with each group's preferred version first.
 pub struct Discovery {
     resources: Vec<Resource>,
 }
@@ -73,7 +73,7 @@ impl Discovery {
         Ok(Self { resources })
     }
 
-    /// The resource that a word means: `deploy`, `deployments.apps`, `deployments.v1.apps`, `Deployment`.
+    /// Resolves a resource name such as `deploy`, `deployments.apps`, `deployments.v1.apps` or `Deployment`.
     pub fn find(&self, word: &str) -> Result<&Resource> {
         let word = &word.to_lowercase();
         let (name, rest) = word.split_once('.').unwrap_or((word, ""));
@@ -91,7 +91,7 @@ impl Discovery {
         })
     }
 
-    /// All resources of a category such as `all`, each group's preferred version only.
+    /// Returns the resources of a category such as `all`, in each group's preferred version only.
     pub fn category(&self, name: &str) -> Vec<&Resource> {
         let mut found: Vec<&Resource> = Vec::new();
         for resource in self.resources.iter().filter(|resource| resource.categories.iter().any(|own| own == name)) {

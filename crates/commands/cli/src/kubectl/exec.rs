@@ -25,23 +25,23 @@ const STDERR: u8 = 2;
 const ERROR: u8 = 3;
 const RESIZE: u8 = 4;
 const CLOSE: u8 = 255;
-/// Bytes of one message to the server.
+/// Maximum size of a message to the server.
 const CHUNK_BYTES: usize = 32 << 10;
 
 #[derive(Debug, Args)]
 pub struct Options {
-    /// `POD`, or what has pods: `deployment/NAME`.
+    /// `POD`, or an object that selects pods, such as `deployment/NAME`.
     pod: String,
     /// Command and its arguments.
     #[arg(last = true)]
     command: Vec<String>,
-    /// Container, where the pod has several.
+    /// Container name, if the pod has several.
     #[arg(long, short)]
     container: Option<String>,
-    /// Passes standard input on.
+    /// Passes standard input to the container.
     #[arg(long, short = 'i')]
     stdin: bool,
-    /// Gives the command a terminal.
+    /// Allocates a TTY for the command.
     #[arg(long, short)]
     tty: bool,
 }
@@ -56,7 +56,7 @@ pub async fn run(connection: &Connection, options: &Options) -> Result<ExitCode>
         bail!("error: cannot exec into a container in a completed pod; current phase is {phase}");
     }
     let container = pod::container(options.container.as_deref(), &pod)?;
-    // Without input there is nothing to type into a terminal.
+    // A TTY is useless without standard input.
     let wanted = options.tty && options.stdin;
     let tty = wanted && termios::isatty(std::io::stdin());
     if wanted && !tty {
@@ -195,7 +195,7 @@ fn finish(status: Option<Value>) -> Result<ExitCode> {
     bail!("error: {}", status.get("message").and_then(Value::as_str).unwrap_or("the command failed"))
 }
 
-/// Raw mode of this side's terminal for as long as the value lives.
+/// Keeps the local terminal in raw mode until dropped.
 struct RawTerminal(Termios);
 
 impl RawTerminal {
@@ -210,7 +210,7 @@ impl RawTerminal {
 
 impl Drop for RawTerminal {
     fn drop(&mut self) {
-        // Nothing can be done for a terminal that is gone.
+        // Ignore errors: the terminal may have been closed.
         let _ = termios::tcsetattr(std::io::stdin(), OptionalActions::Now, &self.0);
     }
 }

@@ -1,4 +1,4 @@
-//! `explain`, from the server's OpenAPI v3 documents, laid out as kubectl lays it out.
+//! `kubectl explain`: renders the server's OpenAPI v3 documents in kubectl's layout.
 
 use std::fmt::Write as _;
 use std::process::ExitCode;
@@ -10,19 +10,19 @@ use coracle_api_meta::{Value, object::ObjectExt as _};
 use super::connection::{Connection, worded};
 use super::discovery::Discovery;
 
-/// Columns of a description of the whole.
+/// Line width of the top-level description.
 const WIDTH: usize = 76;
-/// Values that a list of fields shows of an enumeration.
+/// Maximum number of enum values shown in a field list.
 const ENUM_SHOWN_MAX: usize = 4;
 
 #[derive(Debug, Args)]
 pub struct Options {
-    /// `pods`, `deployment.spec.template`.
+    /// Resource or field path, such as `pods` or `deployment.spec.template`.
     what: String,
-    /// All fields down the tree, without descriptions.
+    /// Lists all nested fields, without descriptions.
     #[arg(long, short = 'R')]
     recursive: bool,
-    /// Group and version, such as `apps/v1`, when not the preferred ones.
+    /// API version to use instead of the preferred one, such as `apps/v1`.
     #[arg(long, default_value = "")]
     api_version: String,
 }
@@ -31,7 +31,7 @@ pub async fn run(connection: &Connection, options: &Options) -> Result<ExitCode>
     let discovery = Discovery::load(&connection.client).await?;
     let mut words = options.what.split('.');
     let resource = discovery.find(words.next().unwrap_or_default());
-    // Here alone kubectl leaves the word out.
+    // kubectl omits the `error: ` prefix for this command only.
     let mut resource =
         resource.map_err(|error| anyhow::anyhow!(error.to_string().trim_start_matches("error: ").to_owned()))?.clone();
     if !options.api_version.is_empty() {
@@ -57,7 +57,7 @@ pub async fn run(connection: &Connection, options: &Options) -> Result<ExitCode>
     Ok(ExitCode::SUCCESS)
 }
 
-/// What is written about the schemas of one document.
+/// Renders the schemas of one OpenAPI document.
 struct Text<'a> {
     schemas: &'a Value,
     recursive: bool,
@@ -80,12 +80,12 @@ impl<'a> Text<'a> {
         found.with_context(|| format!("error: couldn't find resource for {kind:?}"))
     }
 
-    /// The schema itself, or the one that it only refers to.
+    /// Returns the target of the schema's `$ref`, or the schema itself.
     fn resolve(&self, schema: &'a Value) -> &'a Value {
         reference(schema).and_then(|name| self.schemas.get(name)).unwrap_or(schema)
     }
 
-    /// Goes down the fields and writes about the last of them. `false`: there is none.
+    /// Follows a field path and renders its last field. Returns `false` if the field does not exist.
     fn follow(&mut self, schema: &'a Value, fields: &[&str]) -> bool {
         let resolved = self.resolve(schema);
         let Some((first, rest)) = fields.split_first() else {
@@ -119,7 +119,7 @@ impl<'a> Text<'a> {
         }
     }
 
-    /// Its own words, and those of what it is made of.
+    /// Appends the descriptions of the schema and of its nested schemas.
     fn describe(&self, schema: &'a Value, to: &mut String) {
         let resolved = self.resolve(schema);
         let own = resolved.str_at(&["description"]);
@@ -130,7 +130,7 @@ impl<'a> Text<'a> {
         inner(resolved).for_each(|next| self.describe(next, to));
     }
 
-    /// `above` are the references on the way here: types that contain themselves end there.
+    /// Renders the field list. `above` holds the references on the current path, to stop at recursive types.
     fn fields(&mut self, schema: &'a Value, level: usize, above: &mut Vec<&'a str>) {
         let name = reference(schema);
         if name.is_some_and(|name| above.contains(&name)) {
@@ -173,7 +173,7 @@ impl<'a> Text<'a> {
         }
     }
 
-    /// `[]Container`, `map[string]string`, `IntOrString`
+    /// Returns the type name, such as `[]Container`, `map[string]string` or `IntOrString`.
     fn type_of(&self, schema: &'a Value) -> String {
         if let Some(items) = schema.get("items") {
             return format!("[]{}", self.type_of(items));
@@ -199,12 +199,12 @@ fn items<'a>(value: &'a Value, field: &str) -> impl Iterator<Item = &'a Value> {
     value.get(field).and_then(Value::as_array).into_iter().flatten()
 }
 
-/// The name of the schema that this one stands for.
+/// Returns the schema name in `$ref`.
 fn reference(schema: &Value) -> Option<&str> {
     schema.get("$ref")?.as_str()?.rsplit('/').next()
 }
 
-/// What a schema is made of beside its own fields: alternatives, items, values.
+/// Returns the nested schemas other than properties: `allOf`, array items and map values.
 fn inner(schema: &Value) -> impl Iterator<Item = &Value> {
     let values = schema.get("additionalProperties").filter(|values| values.is_object());
     items(schema, "allOf").chain(schema.get("items")).chain(values)
@@ -224,7 +224,7 @@ fn indented(text: &str, indent: usize) -> String {
     format!("{pad}{}", text.replace('\n', &format!("\n{pad}")))
 }
 
-/// Breaks lines at spaces, of which only those at breaks go.
+/// Wraps lines at spaces, removing only the spaces at line breaks.
 fn wrapped(text: &str, width: usize) -> String {
     text.split('\n').map(|line| wrapped_line(line, width)).collect::<Vec<_>>().join("\n")
 }

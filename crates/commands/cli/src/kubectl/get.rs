@@ -22,12 +22,12 @@ const TABLE: &str = "application/json;as=Table;v=v1;g=meta.k8s.io,application/js
 
 #[derive(Debug, Args)]
 pub struct Options {
-    /// `pods`, `pod NAME`, `deploy/web svc/web`, `pods,services` or `all`.
+    /// Objects to show: `pods`, `pod NAME`, `deploy/web svc/web`, `pods,services` or `all`.
     what: Vec<String>,
-    /// Files that name the objects.
+    /// Manifests of the objects to show.
     #[arg(long = "filename", short = 'f', value_name = "FILE")]
     files: Vec<PathBuf>,
-    /// wide, yaml, json, name, jsonpath=..., custom-columns=...
+    /// Output format: wide, yaml, json, name, jsonpath=..., custom-columns=...
     #[arg(long, short)]
     output: Option<String>,
     /// All namespaces.
@@ -49,19 +49,19 @@ pub struct Options {
     /// Shows the kind before each name.
     #[arg(long)]
     show_kind: bool,
-    /// Orders lists by a field: `.metadata.creationTimestamp`.
+    /// Sorts lists by a field, such as `.metadata.creationTimestamp`.
     #[arg(long, value_name = "JSONPATH")]
     sort_by: Option<String>,
     /// Keeps managedFields in YAML and JSON.
     #[arg(long)]
     show_managed_fields: bool,
-    /// Goes on with changes.
+    /// Watches for changes after listing.
     #[arg(long, short)]
     watch: bool,
-    /// A missing object is no error.
+    /// Does not treat a missing object as an error.
     #[arg(long)]
     ignore_not_found: bool,
-    /// A URI of the server instead of objects.
+    /// Raw URI to request from the server.
     #[arg(long, value_name = "URI")]
     raw: Option<String>,
 }
@@ -174,7 +174,7 @@ impl Getter<'_> {
         query
     }
 
-    /// Orders rows or items by the field that was named.
+    /// Sorts rows or items by the `--sort-by` field.
     fn sort(&self, answer: &mut Value) {
         let Some(order) = &self.order else { return };
         let rows = if self.format.is_table() { "rows" } else { "items" };
@@ -280,7 +280,7 @@ impl Getter<'_> {
             };
             let object: Value = coracle_json::from_slice(&object)?;
             if self.format.is_table() {
-                // The server prints the row; an object that is gone by now has none.
+                // The server renders the row, so an object that has since been deleted has none.
                 let path = resource.api(&self.connection.client, object.namespace()).path(object.name(), "");
                 if let Ok(table) = self.fetch(&path).await {
                     self.show(resource, &table, false)?;
@@ -298,7 +298,7 @@ fn braced(path: &str) -> String {
     if path.starts_with('.') { format!("{{{path}}}") } else { format!("{{.{path}}}") }
 }
 
-/// Numbers and quantities by their size, all else as text.
+/// Compares numbers and quantities by value, and everything else as text.
 fn compare(a: &str, b: &str) -> std::cmp::Ordering {
     match (Quantity::parse(a), Quantity::parse(b)) {
         (Ok(a), Ok(b)) => a.cmp(&b),

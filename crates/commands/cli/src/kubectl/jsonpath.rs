@@ -4,10 +4,10 @@
 use anyhow::{Result, bail};
 use coracle_api_meta::Value;
 
-/// Nesting of ranges and filters in one template.
+/// Maximum nesting depth of ranges and filters.
 const DEPTH_MAX: usize = 16;
 
-/// A template that was read.
+/// A parsed template.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Template(Vec<Node>);
 
@@ -65,7 +65,7 @@ impl Template {
         out
     }
 
-    /// What a template of one path finds, each by itself.
+    /// Returns each match of a single-path template separately.
     pub fn texts(&self, root: &Value) -> Vec<String> {
         match self.0.as_slice() {
             [Node::Path(path)] => walk(path, root).into_iter().map(shown).collect(),
@@ -111,7 +111,7 @@ fn nodes(rest: &mut &str, depth: usize) -> Result<Vec<Node>> {
     Ok(found)
 }
 
-/// Where the brace closes, passing over quoted text.
+/// Returns the position of the closing brace, skipping quoted text.
 fn closing(text: &str) -> Option<usize> {
     let mut quote = None;
     let mut escaped = false;

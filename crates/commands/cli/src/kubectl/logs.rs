@@ -14,31 +14,31 @@ use http_body_util::BodyExt as _;
 use super::connection::{Connection, worded};
 use super::pod;
 
-/// Lines of each pod that a selector finds, unless more are asked for. Source: `selectorTail`.
+/// Default number of lines per pod when a selector is used. Source: `selectorTail`.
 const SELECTED_LINES: i64 = 10;
 
 #[derive(Debug, Args)]
 pub struct Options {
-    /// `POD`, or what has pods: `deployment/NAME`.
+    /// `POD`, or an object that selects pods, such as `deployment/NAME`.
     pod: Option<String>,
-    /// Container, where the pod has several.
+    /// Container name, if the pod has several.
     #[arg(long, short)]
     container: Option<String>,
-    /// Goes on with what is written.
+    /// Streams new log output.
     #[arg(long, short)]
     follow: bool,
-    /// The container before the last restart.
+    /// Prints the logs of the previous container instance.
     #[arg(long, short)]
     previous: bool,
     #[arg(long)]
     timestamps: bool,
-    /// Lines from the end; -1 for all.
+    /// Number of recent lines to show; -1 for all.
     #[arg(long, allow_negative_numbers = true)]
     tail: Option<i64>,
-    /// Seconds, or a duration such as 5m.
+    /// Shows only logs newer than this: seconds, or a duration such as 5m.
     #[arg(long)]
     since: Option<String>,
-    /// Pods by label instead of by name.
+    /// Label selector, instead of a pod name.
     #[arg(long, short = 'l', default_value = "")]
     selector: String,
 }
@@ -100,13 +100,13 @@ async fn one(connection: &Connection, options: &Options, path: &str, container: 
     Ok(())
 }
 
-/// `90`, `90s`, `5m`, `1h30m`.
+/// Parses a duration such as `90`, `90s`, `5m` or `1h30m` into seconds.
 fn seconds(text: &str) -> Result<u64> {
     let parsed = text.parse().ok().or_else(|| Some(coracle_api_meta::duration::parse_setting(text)?.as_secs()));
     parsed.ok_or_else(|| anyhow::anyhow!("error: invalid duration {text:?}"))
 }
 
-/// kubectl looks pods up for logs in a way of its own, and says so.
+/// Converts a NotFound error to the message specific to `kubectl logs`.
 fn in_namespace(error: anyhow::Error, namespace: &str) -> anyhow::Error {
     match error.downcast_ref::<pod::Failed>().map(|failed| &*failed.0) {
         Some(Error::Api(status)) if status.code == 404 => {

@@ -1,4 +1,4 @@
-//! Manifests: files, folders, standard input; YAML or JSON, several documents each.
+//! Reads multi-document YAML or JSON manifests from files, directories and standard input.
 
 use std::io::Read;
 use std::path::{Path, PathBuf};
@@ -9,18 +9,18 @@ use coracle_api_meta::{Gvk, Value, object::ObjectExt as _, yaml};
 use super::connection::Connection;
 use super::discovery::{Discovery, Resource};
 
-/// Bytes of one manifest.
+/// Maximum size of a manifest.
 const MANIFEST_BYTES_MAX: u64 = 64 << 20;
 
 /// One document.
 #[derive(Debug)]
 pub struct Document {
     pub object: Value,
-    /// Where it came from, for messages.
+    /// The source of the document, for messages.
     pub origin: String,
 }
 
-/// Reads every document of every source, in order. Lists are taken apart.
+/// Reads all documents of all sources, in order. Lists are flattened.
 pub fn read(sources: &[PathBuf], recursive: bool) -> Result<Vec<Document>> {
     if sources.is_empty() {
         bail!("error: must specify one of -f");
@@ -89,7 +89,7 @@ fn parse(text: &str, origin: &str) -> Result<Vec<Document>> {
 }
 
 impl Document {
-    /// Its name, which only what is created may leave to the server.
+    /// Returns the object's name, or fails if it is empty. Only `create` may let the server generate a name.
     pub fn name(&self) -> Result<&str> {
         match self.object.name() {
             "" => bail!("error: resource name may not be empty"),
@@ -97,7 +97,7 @@ impl Document {
         }
     }
 
-    /// Its resource and the namespace it goes into.
+    /// Returns the object's resource and target namespace.
     pub fn place<'a>(&self, discovery: &'a Discovery, connection: &Connection) -> Result<(&'a Resource, String)> {
         let origin = &self.origin;
         let Some(gvk) = self.object.gvk() else {

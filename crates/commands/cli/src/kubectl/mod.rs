@@ -1,4 +1,4 @@
-//! `coracle kubectl`: the most used verbs of kubectl, with its flags and its words.
+//! `coracle kubectl`: the most common kubectl commands, with the same flags and messages.
 
 mod apply;
 mod connection;
@@ -37,15 +37,15 @@ pub struct Arguments {
 enum Verb {
     /// Shows objects.
     Get(get::Options),
-    /// Makes objects as a manifest says, whether or not they exist.
+    /// Creates or updates objects from a manifest.
     Apply(apply::Options),
     /// Creates objects from a manifest.
     Create(create::Options),
     /// Deletes objects.
     Delete(delete::Options),
-    /// Shows one object with what belongs to it and its events.
+    /// Shows details of an object, with related objects and events.
     Describe(describe::Options),
-    /// Shows what a container wrote.
+    /// Prints the logs of a container.
     Logs(logs::Options),
     /// Runs a command in a container.
     Exec(exec::Options),

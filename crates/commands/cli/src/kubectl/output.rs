@@ -1,4 +1,4 @@
-//! How objects are printed.
+//! Output formats.
 
 use std::fmt::Write as _;
 
@@ -38,7 +38,7 @@ impl Format {
         }
     }
 
-    /// Whether the server prints.
+    /// Returns whether the format is a table, which the server renders.
     pub fn is_table(&self) -> bool {
         matches!(self, Self::Table | Self::Wide)
     }
@@ -59,12 +59,12 @@ fn columns(text: &str) -> Result<Format> {
     Ok(Format::CustomColumns(columns))
 }
 
-/// Columns as kubectl's tables have them: at least six wide, three spaces between.
+/// Aligns rows like kubectl's tables: minimum column width 6, padding 3.
 pub fn padded(rows: &[Vec<String>]) -> String {
     columns_of(rows, 6, 3)
 }
 
-/// Columns of at least `width_min`, with `padding` spaces between.
+/// Aligns rows in columns at least `width_min` wide, separated by `padding` spaces.
 pub fn columns_of(rows: &[Vec<String>], width_min: usize, padding: usize) -> String {
     let count = rows.iter().map(Vec::len).max().unwrap_or_default();
     let width = |column: usize| rows.iter().filter_map(|row| row.get(column)).map(|cell| cell.chars().count()).max();
@@ -84,12 +84,12 @@ pub fn columns_of(rows: &[Vec<String>], width_min: usize, padding: usize) -> Str
     text
 }
 
-/// What others wrote into objects, so that it gives the reader's terminal no orders. Source: `terminalEscaper`.
+/// Escapes terminal control characters in untrusted text. Source: `terminalEscaper`.
 pub fn harmless(text: &str) -> String {
     text.replace('\u{1b}', "^[").replace('\r', "\\r")
 }
 
-/// Shows an object without what only machines read.
+/// Returns a copy of an object or list without `managedFields`.
 pub fn without_managed_fields(object: &Value) -> Value {
     let mut shown = object.clone();
     if let Some(meta) = shown.get_mut("metadata").and_then(Value::as_object_mut) {
@@ -103,7 +103,7 @@ pub fn without_managed_fields(object: &Value) -> Value {
     shown
 }
 
-/// Prints an object (or a `List` of them) in any format but tables.
+/// Renders an object or a `List` in any non-table format.
 pub fn print(format: &Format, object: &Value, name: impl Fn(&Value) -> String) -> Result<String> {
     match format {
         Format::Json => json(&sorted(object)),
@@ -125,7 +125,7 @@ pub fn print(format: &Format, object: &Value, name: impl Fn(&Value) -> String) -
     }
 }
 
-/// With four spaces, as kubectl prints it.
+/// Renders JSON indented by four spaces, like kubectl.
 fn json(object: &Value) -> Result<String> {
     let mut out = Vec::new();
     let formatter = coracle_json::ser::PrettyFormatter::with_indent(b"    ");
@@ -142,7 +142,7 @@ fn items(object: &Value) -> Vec<&Value> {
     }
 }
 
-/// Keys in order, as kubectl prints them.
+/// Returns a copy with sorted keys, as kubectl prints them.
 pub fn sorted(value: &Value) -> Value {
     match value {
         Value::Object(fields) => {

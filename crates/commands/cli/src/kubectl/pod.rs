@@ -1,4 +1,4 @@
-//! Which pod and container are meant: `web-1`, `pod/web-1`, `deployment/web`.
+//! Resolves an argument such as `web-1`, `pod/web-1` or `deployment/web` to a pod and container.
 //! Source: `kubectl/pkg/polymorphichelpers` and `kubectl/pkg/cmd/util/podcmd`.
 
 use anyhow::{Result, anyhow, bail};
@@ -8,7 +8,7 @@ use coracle_client::{DynamicApi, Error, ListParams};
 use super::connection::{Connection, worded};
 use super::discovery::Discovery;
 
-/// A pod, and how many would have done as well.
+/// The selected pod and the number of candidates.
 pub struct Picked {
     pub pod: Value,
     pub candidates: usize,
@@ -18,8 +18,8 @@ pub fn api(connection: &Connection) -> DynamicApi {
     DynamicApi::namespaced(&connection.client, &Gvr::new("", "v1", "pods"), &connection.namespace)
 }
 
-/// The pod that `word` names, or the liveliest of those that the named object selects. `action` stands in errors:
-/// `get the logs from`.
+/// Returns the pod that `word` names, or the healthiest pod that the named object selects. `action` is used in error
+/// messages, for example `get the logs from`.
 pub async fn pick(connection: &Connection, word: &str, action: &str) -> Result<Picked> {
     let api = api(connection);
     let Some((kind, name)) = word.split_once('/') else {
@@ -47,7 +47,7 @@ async fn pod(api: &DynamicApi, name: &str) -> Result<Value, anyhow::Error> {
     Ok(coracle_json::from_slice(&api.get(name).await.map_err(Failed::from)?)?)
 }
 
-/// Kept apart from its words, as each verb has its own.
+/// Preserves the client error, because each verb formats it differently.
 #[derive(Debug, thiserror::Error)]
 #[error("{}", worded_of(.0))]
 pub struct Failed(pub Box<Error>);
@@ -66,7 +66,7 @@ fn worded_of(error: &Error) -> String {
     }
 }
 
-/// `spec.selector`, a label selector or a map of labels, as a query has it.
+/// Converts `spec.selector`, a label selector or a label map, to query syntax.
 fn selector(object: &Value) -> Option<String> {
     let selector = object.at(&["spec", "selector"])?.as_object()?;
     let labels = match selector.get("matchLabels") {
@@ -89,7 +89,7 @@ fn selector(object: &Value) -> Option<String> {
     if parts.is_empty() { None } else { Some(parts.join(",")) }
 }
 
-/// On a node, running, ready: the more, the better.
+/// Returns a sort key that prefers scheduled, running and ready pods.
 fn liveliness(pod: &Value) -> (bool, u8, bool) {
     let phase = match pod.str_at(&["status", "phase"]) {
         "Running" => 2,
@@ -101,7 +101,7 @@ fn liveliness(pod: &Value) -> (bool, u8, bool) {
     (!pod.str_at(&["spec", "nodeName"]).is_empty(), phase, ready.any(|one| one.str_at(&["status"]) == "True"))
 }
 
-/// The named container, the annotated default one, or the first; says which when there was a choice.
+/// Returns the named container, else the annotated default, else the first. Prints the choice if there were several.
 pub fn container(named: Option<&str>, pod: &Value) -> Result<String> {
     if let Some(name) = named {
         return Ok(name.to_owned());

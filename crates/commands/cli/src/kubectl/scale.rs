@@ -14,12 +14,12 @@ use super::selection::select;
 
 #[derive(Debug, Args)]
 pub struct Options {
-    /// `deployment web`, `deploy/web rs/other`.
+    /// Objects to scale, such as `deployment web` or `deploy/web rs/other`.
     what: Vec<String>,
-    /// Wanted number.
+    /// Desired number of replicas.
     #[arg(long)]
     replicas: u32,
-    /// Only if this is the number now.
+    /// Scales only if the current number of replicas matches.
     #[arg(long)]
     current_replicas: Option<u64>,
     /// Label selector.
@@ -51,7 +51,7 @@ pub async fn run(connection: &Connection, options: &Options) -> Result<ExitCode>
                     bail!("error: Expected replicas to be {expected}, was {now}");
                 }
             }
-            // kubectl reads the objects first, and words what is missing in its own way.
+            // kubectl gets the objects first, and has its own message for missing ones.
             if let Err(Error::Api(status)) = api.get(&name).await
                 && status.code == 404
             {

@@ -1,17 +1,17 @@
-//! What the user named: `pods`, `pod a b`, `deploy/web svc/web`, `pods,services`, `all`.
+//! Parses resource arguments: `pods`, `pod a b`, `deploy/web svc/web`, `pods,services`, `all`.
 
 use anyhow::{Result, bail};
 
 use super::discovery::{Discovery, Resource};
 
-/// One resource and the names of it that are meant; none means all.
+/// A resource and the selected object names; no names means all objects.
 #[derive(Debug)]
 pub struct Selected<'a> {
     pub resource: &'a Resource,
     pub names: Vec<String>,
 }
 
-/// `by_selector`: objects are chosen by a selector or all are meant, which names would contradict.
+/// Parses resource arguments. `by_selector` means that a selector or all objects were requested, so names are rejected.
 pub fn select<'a>(discovery: &'a Discovery, words: &[String], by_selector: bool) -> Result<Vec<Selected<'a>>> {
     let Some(first) = words.first() else {
         bail!("error: you must specify the type of resource, such as `pods`");
@@ -23,7 +23,7 @@ pub fn select<'a>(discovery: &'a Discovery, words: &[String], by_selector: bool)
         return words.iter().map(|word| pair(discovery, word)).collect();
     }
     let names = words.get(1..).unwrap_or_default();
-    // An empty variable of a script must not mean everything.
+    // An empty shell variable must not select all objects.
     if names.iter().any(String::is_empty) {
         bail!("error: resource name may not be empty");
     }

@@ -1,4 +1,4 @@
-//! YAML as kubectl writes it. Source of the rules: the emitter of `sigs.k8s.io/yaml` (`goyaml.v2`).
+//! A YAML emitter that matches kubectl's output. Source: the emitter of `sigs.k8s.io/yaml` (`goyaml.v2`).
 
 use std::cmp::Ordering;
 
@@ -7,7 +7,7 @@ use coracle_api_meta::Value;
 /// Source: `best_width`.
 const WIDTH_BEST: usize = 80;
 
-/// A document, keys in order.
+/// Renders a YAML document with sorted keys.
 pub fn to_yaml(value: &Value) -> String {
     let mut out = String::new();
     match value {
@@ -21,7 +21,7 @@ pub fn to_yaml(value: &Value) -> String {
     out
 }
 
-/// `inline`: the first line goes on where a dash stands.
+/// Writes a mapping. With `inline`, the first entry continues the line of a sequence dash.
 fn mapping(out: &mut String, value: &Value, indent: usize, inline: bool) {
     let mut pairs: Vec<(&String, &Value)> = value.as_object().into_iter().flatten().collect();
     pairs.sort_by(|a, b| natural(a.0, b.0));
@@ -79,7 +79,7 @@ fn scalar(out: &mut String, value: &Value, indent: usize) {
     }
 }
 
-/// Numbers in keys count as numbers. Source: `keyList.Less`.
+/// Compares keys in natural order, with digit runs compared numerically. Source: `keyList.Less`.
 fn natural(a: &str, b: &str) -> Ordering {
     let (a, b): (Vec<char>, Vec<char>) = (a.chars().collect(), b.chars().collect());
     let mut at = 0;
@@ -129,7 +129,7 @@ fn text(out: &mut String, text: &str, indent: usize, key: bool) {
     }
 }
 
-/// Breaks a line at the first single space beyond the best width.
+/// Breaks a line at the first single space past the preferred width.
 fn wrapped(out: &mut String, text: &str, indent: usize, quoted: bool) {
     let line = out.rsplit('\n').next().unwrap_or_default();
     let mut column = line.chars().count();
@@ -198,7 +198,7 @@ fn is_printable(c: char) -> bool {
     matches!(u32::from(c), 0x0a | 0x20..=0x7e | 0x85 | 0xa0..=0xd7ff | 0xe000..=0xfefe | 0xff00..=0xfffd | 0x1_0000..)
 }
 
-/// Which styles a text can have. Source: `yaml_emitter_analyze_scalar`.
+/// The scalar styles allowed for a string. Source: `yaml_emitter_analyze_scalar`.
 struct Allowed {
     plain: bool,
     single: bool,
@@ -240,12 +240,12 @@ impl Allowed {
     }
 }
 
-/// Whether the text would be read as something else than text.
+/// Returns whether the unquoted text would parse as a type other than string.
 fn is_ambiguous(text: &str) -> bool {
     const WORDS: [&str; 14] =
         ["", "~", "null", "true", "false", ".nan", ".inf", "+.inf", "-.inf", "<<", "y", "n", "yes", "no"];
     let lower = text.to_ascii_lowercase();
-    // Only whole words in one of three ways of writing: `true`, `True`, `TRUE`.
+    // Keywords match only in three spellings: `true`, `True`, `TRUE`.
     let uniform = text == lower
         || text == text.to_ascii_uppercase()
         || text.get(1..).is_some_and(|rest| rest == rest.to_ascii_lowercase());
@@ -295,7 +295,7 @@ fn is_time(text: &str) -> bool {
         && clock_is_good
 }
 
-/// `190:20:30` was a number once.
+/// Returns whether the text is a YAML 1.1 base-60 number, such as `190:20:30`.
 fn is_base60(text: &str) -> bool {
     let text = text.strip_prefix(['+', '-']).unwrap_or(text);
     let mut parts = text.split(':');

@@ -1,4 +1,4 @@
-//! Services, nodes, namespaces and what pods are given.
+//! Describers for Services, Nodes, Namespaces and the resources that pods consume.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use super::Related;
 use super::pod::volume_source;
 use super::text::{Text, formatted_labels, is_true, list, moment, number, or, plain, plain_at};
 
-/// Endpoints shown of a port.
+/// Maximum number of endpoints shown per port.
 const ENDPOINTS_MAX: usize = 3;
 
 pub fn service(text: &mut Text, object: &Value, related: &Related) {
@@ -126,7 +126,7 @@ fn limits(text: &mut Text, related: &Related) {
     }
 }
 
-/// One row for each resource of a limit.
+/// Writes one row per resource of a LimitRange item.
 pub fn limit_rows(text: &mut Text, item: &Value, indent: &str) {
     let fields = ["min", "max", "defaultRequest", "default", "maxLimitRequestRatio"];
     let mut names: Vec<&String> =
@@ -279,7 +279,7 @@ fn phase(text: &mut Text, object: &Value) {
     }
 }
 
-/// As Go prints a list of words.
+/// Formats a list like a Go string slice.
 fn words(object: &Value, path: &[&str]) -> String {
     let all: Vec<String> = list(object, path).iter().map(|own| plain(Some(own))).collect();
     format!("[{}]", all.join(" "))
@@ -326,7 +326,7 @@ pub fn node(text: &mut Text, object: &Value, related: &Related) {
         ("Architecture", "architecture"),
         ("Container Runtime Version", "containerRuntimeVersion"),
         ("Kubelet Version", "kubeletVersion"),
-        // kubectl 1.32 still shows a version that no node reports any more.
+        // kubectl 1.32 still shows this field, which nodes no longer report.
         ("Kube-Proxy Version", "kubeProxyVersion"),
     ] {
         text.field(1, title, object.str_at(&["status", "nodeInfo", field]));
@@ -371,7 +371,7 @@ fn node_conditions(text: &mut Text, object: &Value) {
     }
 }
 
-/// Requests or limits of a pod. Source: `k8s.io/component-helpers/resource`.
+/// Returns the total requests or limits of a pod. Source: `k8s.io/component-helpers/resource`.
 fn of_pod(pod: &Value, kind: &str, resource: &str) -> Quantity {
     let of = |container: &Value| {
         Quantity::parse(&plain_at(container, &["resources", kind, resource])).unwrap_or(Quantity::ZERO)

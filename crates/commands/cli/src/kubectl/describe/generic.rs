@@ -1,10 +1,10 @@
-//! Any kind: every field, in kubectl's way of writing names.
+//! The fallback describer: prints every field, with names formatted like kubectl.
 
 use coracle_api_meta::{Value, object::ObjectExt as _};
 
 use super::text::Text;
 
-/// Fields of the metadata that only machines read.
+/// Metadata fields that the field listing omits.
 const HIDDEN: [&str; 5] = ["managedFields", "name", "namespace", "labels", "annotations"];
 
 /// Source: `commonAcronyms` of kubectl.
@@ -28,7 +28,8 @@ fn fields(text: &mut Text, level: usize, value: &Value) {
     pairs.iter().for_each(|(key, value)| field(text, level, &title(key), value));
 }
 
-/// `imagePullPolicy` is written `Image Pull Policy`, `apiVersion` `API Version`. Keys with other signs stay as they are.
+/// Converts `imagePullPolicy` to `Image Pull Policy` and `apiVersion` to `API Version`. Keys with characters other than
+/// letters and hyphens are unchanged.
 fn title(key: &str) -> String {
     if key.contains(|c: char| !c.is_alphabetic() && c != '-') {
         return key.to_owned();
@@ -36,7 +37,7 @@ fn title(key: &str) -> String {
     let mut words: Vec<String> = Vec::new();
     let mut previous = ' ';
     for (index, c) in key.char_indices() {
-        // Of several capitals the last begins a word, unless all that follows makes a plural: `nonResourceURLs`.
+        // The last capital of a run starts a new word, unless only a plural `s` follows: `nonResourceURLs`.
         let rest = key.get(index + c.len_utf8()..).unwrap_or_default();
         let ends_capitals = previous.is_uppercase() && rest.starts_with(char::is_lowercase) && rest != "s";
         if index == 0 || (c.is_uppercase() && (!previous.is_uppercase() || ends_capitals)) {

@@ -1,4 +1,4 @@
-//! Network policies and endpoint slices.
+//! Describers for NetworkPolicies and EndpointSlices.
 
 use coracle_api_meta::{LabelSelector, Value, object::ObjectExt as _};
 use jiff::Timestamp;
@@ -6,7 +6,7 @@ use jiff::tz::TimeZone;
 
 use super::text::{Text, list, number, or, plain, plain_at};
 
-/// What differs between what comes in and what goes out.
+/// The field names and labels that differ between ingress and egress.
 struct Direction {
     kind: &'static str,
     field: &'static str,

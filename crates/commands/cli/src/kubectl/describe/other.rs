@@ -1,4 +1,4 @@
-//! Rules, limits and whatever else is described in a way of its own.
+//! Describers for RBAC rules, limits and the remaining kinds with a dedicated format.
 
 use std::collections::BTreeMap;
 
@@ -47,7 +47,7 @@ pub fn priority_class(text: &mut Text, object: &Value) {
     text.field(0, "Annotations", annotations(object));
 }
 
-/// All on one line, which kubectl does for a few kinds only.
+/// Formats annotations on one line, as kubectl does for a few kinds.
 fn annotations(object: &Value) -> String {
     let pairs: BTreeMap<&String, String> =
         object.annotations().into_iter().flatten().map(|(key, value)| (key, plain(Some(value)))).collect();
@@ -155,7 +155,7 @@ fn backend(backend: &Value, related: &Related) -> String {
     format!("APIGroup: {group}, Kind: {kind}, Name: {name}")
 }
 
-/// The endpoints of a service's port.
+/// Formats the endpoints of a Service port.
 fn behind(name: &str, port: &str, related: &Related) -> String {
     let Some(service) = related.services.iter().find(|service| service.name() == name) else {
         return format!("<error: services {name:?} not found>");
@@ -175,7 +175,7 @@ pub fn role(text: &mut Text, object: &Value) {
     text.raw(0, "PolicyRule:");
     text.raw(1, "Resources\tNon-Resource URLs\tResource Names\tVerbs");
     text.raw(1, "---------\t-----------------\t--------------\t-----");
-    // One row for each resource, names and URLs; verbs of several rules are put together.
+    // One row per resource, name and URL; the verbs of several rules are merged.
     let mut rows: BTreeMap<[String; 4], Vec<String>> = BTreeMap::new();
     for rule in list(object, &["rules"]) {
         let words = |field: &str| -> Vec<String> { list(rule, &[field]).iter().map(|own| plain(Some(own))).collect() };
@@ -195,7 +195,7 @@ pub fn role(text: &mut Text, object: &Value) {
             }
         }
     }
-    // kubectl orders rules by how Go prints them.
+    // kubectl sorts rules by their Go string representation.
     let mut rows: Vec<(String, String)> = rows
         .into_iter()
         .map(|([group, resource, name, url], verbs)| {
@@ -208,7 +208,7 @@ pub fn role(text: &mut Text, object: &Value) {
     rows.iter().for_each(|(_, row)| text.raw(1, row));
 }
 
-/// `deployments.apps/scale`
+/// Formats a resource with its group, such as `deployments.apps/scale`.
 fn combined(resource: &str, group: &str) -> String {
     match (group, resource.split_once('/')) {
         ("", _) => resource.to_owned(),

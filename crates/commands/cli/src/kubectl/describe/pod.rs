@@ -1,4 +1,4 @@
-//! Pods and templates of pods.
+//! Describers for pods and pod templates.
 
 use coracle_api_meta::{Quantity, Value, object::ObjectExt as _};
 
@@ -54,7 +54,7 @@ pub fn describe(text: &mut Text, pod: &Value) {
     spreading(text, &list(pod, &["spec", "topologySpreadConstraints"]), "");
 }
 
-/// What a workload makes its pods from.
+/// Describes the pod template of a workload.
 pub fn template(text: &mut Text, template: &Value) {
     text.raw(0, "Pod Template:");
     let annotations = template.at(&["metadata", "annotations"]).and_then(Value::as_object);
@@ -261,7 +261,7 @@ fn one_variable(text: &mut Text, spec: &Value, variable: &Value, pod: Option<&Va
     }
 }
 
-/// Fields of the metadata are shown, others are known to the node only.
+/// Resolves a downward API field. Only metadata fields are shown; the others are resolved on the node.
 fn field_of(pod: &Value, path: &str) -> String {
     let Some(field) = path.strip_prefix("metadata.") else { return String::new() };
     match field.split_once("['") {
@@ -338,7 +338,7 @@ pub fn volumes(text: &mut Text, volumes: &[&Value], indent: &str) {
     }
 }
 
-/// The source of a volume or of a persistent volume.
+/// Describes the source of a volume or PV.
 pub fn volume_source(text: &mut Text, volume: &Value) {
     let flag = |own: &Value, field: &str| is_true(own.get(field)).to_string();
     if let Some(own) = volume.get("emptyDir") {

@@ -1,12 +1,12 @@
-//! Text in columns, as Go's `text/tabwriter` lays it out for kubectl: a cell ends with a tab, and cells that stand under
-//! one another without a gap have one width.
+//! Column alignment like Go's `text/tabwriter`, which kubectl uses: a tab ends a cell, and the cells of a column in
+//! consecutive lines share a width.
 
 use std::fmt::Write as _;
 
 /// Spaces between columns. Source: `tabbedString` of kubectl.
 const PADDING: usize = 2;
 
-/// Replaces the tabs by spaces.
+/// Replaces tabs with aligning spaces.
 pub fn tabbed(text: &str) -> String {
     let lines: Vec<Vec<&str>> = text.lines().map(|line| line.split('\t').collect()).collect();
     let mut out = String::new();
@@ -14,7 +14,7 @@ pub fn tabbed(text: &str) -> String {
     out
 }
 
-/// Writes lines whose first `widths.len()` columns are settled.
+/// Writes lines whose first `widths.len()` column widths are already known.
 fn block(lines: &[Vec<&str>], widths: &mut Vec<usize>, out: &mut String) {
     let column = widths.len();
     let has_cell = |line: &Vec<&str>| column + 1 < line.len();

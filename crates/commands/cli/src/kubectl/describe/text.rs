@@ -1,4 +1,4 @@
-//! The pieces that descriptions are made of.
+//! Formatting helpers for describers.
 
 use coracle_api_meta::{LabelSelector, Map, Value, object::ObjectExt as _};
 use jiff::Timestamp;
@@ -7,12 +7,12 @@ use jiff::tz::TimeZone;
 use super::super::output::harmless;
 use super::tabs::tabbed;
 
-/// Longest annotation on one line. Source: `maxAnnotationLen`.
+/// Maximum length of an annotation shown on one line. Source: `maxAnnotationLen`.
 const ANNOTATION_BYTES_MAX: usize = 140;
-/// What `apply` keeps for itself.
+/// The annotation of client-side apply, which is not shown.
 const HIDDEN_ANNOTATION: &str = "kubectl.kubernetes.io/last-applied-configuration";
 
-/// Lines with tabs, and the moment that ages are counted from.
+/// An output buffer of tab-separated lines, and the reference time for ages.
 pub struct Text {
     text: String,
     pub now: Timestamp,
@@ -27,7 +27,7 @@ impl Text {
         tabbed(&harmless(&self.text))
     }
 
-    /// A line as it is, two spaces deeper with each level.
+    /// Writes a line verbatim, indented by two spaces per level.
     pub fn raw(&mut self, level: usize, line: &str) {
         for _ in 0..level {
             self.text.push_str("  ");
@@ -40,27 +40,27 @@ impl Text {
         self.raw(level, &format!("{key}:\t{}", value.as_ref()));
     }
 
-    /// Nothing when the value is empty.
+    /// Writes a field unless its value is empty.
     pub fn optional(&mut self, level: usize, key: &str, value: &str) {
         if !value.is_empty() {
             self.field(level, key, value);
         }
     }
 
-    /// A field that shows a moment, unless there is none.
+    /// Writes a timestamp field unless it is empty.
     pub fn time(&mut self, level: usize, key: &str, time: &str) {
         if !time.is_empty() {
             self.field(level, key, moment(time));
         }
     }
 
-    /// `key=value` under one another.
+    /// Writes one `key=value` pair per line.
     pub fn labels(&mut self, title: &str, labels: Option<&Map>) {
         let pairs = sorted_pairs(labels).into_iter().map(|(key, value)| format!("{key}={value}"));
         self.lines(title, pairs.collect());
     }
 
-    /// The first line beside the title, the others below it.
+    /// Writes the first line next to the title and the others below it.
     pub fn lines(&mut self, title: &str, lines: Vec<String>) {
         let mut lines = lines.into_iter();
         self.raw(0, &format!("{title}:\t{}", lines.next().unwrap_or_else(|| "<none>".to_owned())));
@@ -81,7 +81,7 @@ impl Text {
         self.lines(title, lines);
     }
 
-    /// Name, namespace, labels and annotations.
+    /// Writes the name, namespace, labels and annotations.
     pub fn head(&mut self, object: &Value) {
         self.field(0, "Name", object.name());
         self.optional(0, "Namespace", object.namespace());
@@ -114,7 +114,7 @@ fn sorted_pairs(map: Option<&Map>) -> Vec<(String, String)> {
     pairs
 }
 
-/// `a=b,c=d`, or `<none>`.
+/// Formats labels as `a=b,c=d`, or `<none>`.
 pub fn formatted_labels(labels: Option<&Value>) -> String {
     let pairs = sorted_pairs(labels.and_then(Value::as_object));
     let all: Vec<String> = pairs.into_iter().map(|(key, value)| format!("{key}={value}")).collect();
@@ -126,7 +126,7 @@ pub fn selector(object: &Value) -> String {
     selector.map(|selector| selector.to_string()).ok().filter(|text| !text.is_empty()).unwrap_or("<none>".to_owned())
 }
 
-/// RFC 1123 in the local zone, as kubectl writes times.
+/// Formats a timestamp as RFC 1123 in the local time zone, like kubectl.
 pub fn moment(time: &str) -> String {
     match time.parse::<Timestamp>() {
         Ok(time) => time.to_zoned(TimeZone::system()).strftime("%a, %d %b %Y %H:%M:%S %z").to_string(),
@@ -138,7 +138,7 @@ pub fn list<'a>(value: &'a Value, path: &[&str]) -> Vec<&'a Value> {
     value.at(path).and_then(Value::as_array).into_iter().flatten().collect()
 }
 
-/// A scalar as text; empty when there is none.
+/// Formats a scalar; returns an empty string if it is absent or null.
 pub fn plain(value: Option<&Value>) -> String {
     match value {
         None | Some(Value::Null) => String::new(),

@@ -1,4 +1,4 @@
-//! What makes pods: deployments, sets, jobs.
+//! Describers for workloads such as Deployments, ReplicaSets and Jobs.
 
 use coracle_api_meta::{Value, object::ObjectExt as _};
 
@@ -10,7 +10,7 @@ fn template_of(object: &Value) -> &Value {
     object.at(&["spec", "template"]).unwrap_or(&Value::Null)
 }
 
-/// Counts of pods by phase.
+/// Writes the pod counts by phase.
 fn pods_status(text: &mut Text, related: &Related) {
     let count = |phase: &str| related.pods.iter().filter(|pod| pod.str_at(&["status", "phase"]) == phase).count();
     let (running, waiting) = (count("Running"), count("Pending"));
@@ -85,7 +85,7 @@ fn sets(text: &mut Text, object: &Value, related: &Related) {
     text.field(0, "NewReplicaSet", shown(&new));
 }
 
-/// Replica sets and replication controllers.
+/// Describes a ReplicaSet or ReplicationController.
 pub fn replicas(text: &mut Text, object: &Value, related: &Related) {
     text.field(0, "Name", object.name());
     text.field(0, "Namespace", object.namespace());
