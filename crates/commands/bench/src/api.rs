@@ -1,4 +1,4 @@
-//! Operations on objects, by parallel clients.
+//! Benchmarks operations on objects with concurrent clients.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -16,27 +16,28 @@ use crate::figures::{Figures, HEADING};
 use crate::place::Place;
 use crate::{Target, process};
 
-/// How much work.
+/// Options of the API benchmark.
 #[derive(Debug, Clone, Args)]
 pub struct Options {
     #[command(flatten)]
     pub(crate) target: Target,
-    /// Requests under way at once.
+    /// Number of concurrent requests.
     #[arg(long, default_value_t = 16)]
     clients: usize,
-    /// Objects to create, read, patch and delete.
+    /// Number of objects to create, read, patch and delete.
     #[arg(long, default_value_t = 2000)]
     objects: usize,
-    /// Whole lists to read.
+    /// Number of full lists to read.
     #[arg(long, default_value_t = 20)]
     lists: usize,
-    /// Whole lists that are read at once, in JSON and in protobuf, while the server's memory is watched; 0 for none.
+    /// Number of full lists to read concurrently, in JSON and in protobuf, while sampling the server's memory; 0 for
+    /// none.
     #[arg(long, default_value_t = 0)]
     parallel_lists: usize,
-    /// Watchers that each get every event.
+    /// Number of watchers; each receives every event.
     #[arg(long, default_value_t = 200)]
     watchers: usize,
-    /// Events that each watcher gets.
+    /// Number of events per watcher.
     #[arg(long, default_value_t = 300)]
     events: usize,
 }
@@ -67,7 +68,7 @@ fn bytes_to_mib(bytes: u64) -> f64 {
     bytes as f64 / f64::from(1 << 20)
 }
 
-/// Pods that have the same label, at least.
+/// Minimum number of pods that share a shard label.
 const SHARD_PODS: usize = 100;
 
 fn pod(name: &str, shard: usize) -> Value {
@@ -75,7 +76,7 @@ fn pod(name: &str, shard: usize) -> Value {
         "apiVersion": "v1", "kind": "Pod",
         "metadata": {"name": name, "labels": {"app": "bench", "shard": shard.to_string()}},
         "spec": {
-            // No scheduler of this name exists, so that the pods stay where they are.
+            // No scheduler has this name, so the pods stay unscheduled.
             "schedulerName": "coracle-bench-none",
             "automountServiceAccountToken": false,
             "containers": [{
@@ -89,10 +90,10 @@ fn pod(name: &str, shard: usize) -> Value {
     })
 }
 
-/// Most memory that the server was seen to hold during a step.
+/// Peak memory of the server observed during a step.
 static PEAK: std::sync::atomic::AtomicU64 = std::sync::atomic::AtomicU64::new(0);
 
-/// Reads a list without keeping it.
+/// Reads a list and discards the response body.
 async fn read_through(api: &DynamicApi, accept: &str) -> coracle_client::Result<()> {
     let request = http::Request::get(api.path("", "")).header("accept", accept).body(Default::default());
     let request = request.map_err(|error| coracle_client::Error::Config(error.to_string()))?;
@@ -151,7 +152,7 @@ impl Run {
         .await
     }
 
-    /// `count` operations by `clients` tasks.
+    /// Runs and measures `count` operations on `clients` tasks.
     async fn step<F, Fut>(self: &Arc<Self>, name: &str, clients: usize, count: usize, operation: F) -> Result<()>
     where
         F: Fn(Arc<Self>, usize) -> Fut + Copy + Send + Sync + 'static,
@@ -191,7 +192,7 @@ impl Run {
         Ok(())
     }
 
-    /// All lists at once, each thrown away piece by piece.
+    /// Reads all lists concurrently, discarding the data as it arrives.
     async fn parallel_lists(self: &Arc<Self>) -> Result<()> {
         let count = self.options.parallel_lists;
         if count == 0 {
@@ -224,7 +225,8 @@ impl Run {
         Ok(())
     }
 
-    /// Every watcher must see every event; latency is from the write's start to the last watcher's sight of it.
+    /// Measures the time from the start of a write until the last watcher receives it. Every watcher must receive every
+    /// event.
     async fn watch_step(self: &Arc<Self>) -> Result<()> {
         let (watchers, events) = (self.options.watchers, self.options.events);
         if watchers == 0 || events == 0 {

@@ -1,14 +1,14 @@
-//! Latencies and what to say of them.
+//! Latency statistics and their formatting.
 
 use std::time::Duration;
 
-/// What one measurement found.
+/// The results of one measurement.
 #[derive(Debug, Default)]
 pub struct Figures {
     latencies: Vec<Duration>,
     pub errors: usize,
     pub wall: Duration,
-    /// CPU seconds of the server, when its process is known.
+    /// CPU seconds used by the server, if its PID is known.
     pub server_cpu: Option<f64>,
 }
 
@@ -27,7 +27,7 @@ impl Figures {
         self.latencies.len()
     }
 
-    /// The latency that `share` (0 to 1) of the operations stay under.
+    /// Returns the latency at quantile `share` (0 to 1).
     #[must_use]
     pub fn percentile(&mut self, share: f64) -> Duration {
         self.latencies.sort_unstable();
@@ -37,7 +37,7 @@ impl Figures {
         self.latencies.get(index).copied().unwrap_or_default()
     }
 
-    /// One line: name, operations a second, percentiles in ms, server CPU in ms per operation.
+    /// Formats a result line: name, operations per second, percentiles in ms, and server CPU in ms per operation.
     #[must_use]
     pub fn line(&mut self, name: &str) -> String {
         #[allow(clippy::cast_precision_loss)]

@@ -1,8 +1,9 @@
-//! A load generator for any Kubernetes API server: the same work against ours and upstream's, so that figures compare.
+//! A load generator for any Kubernetes API server, so that Coracle and upstream can be compared under the same
+//! workload.
 //!
-//! [`api`] measures operations on objects, [`pods`] the way of a pod from POST to Running. Latency is taken at the
-//! client; with the server's process id the CPU that the server spent is read from its clock and divided by the operations,
-//! which is steadier than wall time on a shared machine. It never cleans up objects that it did not make.
+//! [`api`] measures operations on objects, and [`pods`] measures pod startup from POST to Running. Latency is measured
+//! at the client. Given the server's PID, CPU time per operation is also read from its CPU clock, which is more stable
+//! than wall time on a shared machine. The benchmark never deletes objects that it did not create.
 
 pub mod api;
 mod figures;
@@ -17,28 +18,28 @@ use clap::{Args, Subcommand};
 use coracle_client::{Client, Kubeconfig};
 use place::Place;
 
-/// What to measure.
+/// The benchmark to run.
 #[derive(Debug, Subcommand)]
 pub enum Bench {
     /// Creates, reads, lists, patches, applies, watches and deletes objects.
     Api(api::Options),
-    /// Creates pods one after another and waits until a watcher sees each Running.
+    /// Creates pods sequentially and measures the time until a watch reports each as Running.
     Pods(pods::Options),
 }
 
-/// Where the server is.
+/// The server to benchmark.
 #[derive(Debug, Clone, Args)]
 pub struct Target {
     /// Kubeconfig file [default: $KUBECONFIG or ~/.kube/config].
     #[arg(long)]
     kubeconfig: Option<PathBuf>,
-    /// Context of the kubeconfig [default: the current one].
+    /// Kubeconfig context to use [default: the current context].
     #[arg(long)]
     context: Option<String>,
-    /// Process id of the server on this machine, for CPU figures. May be given several times (etcd, for one).
+    /// PID of the server on this machine, to measure its CPU time. May be repeated, for example to include etcd.
     #[arg(long = "server-pid")]
     server_pids: Vec<u32>,
-    /// Namespace to work in; made when missing, and then removed in the end.
+    /// Namespace to use. If missing, it is created and then deleted after the run.
     #[arg(long, default_value = "coracle-bench")]
     namespace: String,
 }
@@ -52,7 +53,7 @@ impl Target {
     }
 }
 
-/// Runs one measurement and prints its figures. Whatever ends it, nothing of it stays on the server.
+/// Runs a benchmark and prints its results. Cleans up its objects however the run ends.
 pub async fn run(bench: Bench) -> Result<()> {
     let target = match &bench {
         Bench::Api(options) => &options.target,

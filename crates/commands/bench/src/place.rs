@@ -1,4 +1,4 @@
-//! The namespace that a measurement works in, from its making to its removal.
+//! Creation and cleanup of the benchmark namespace.
 
 use std::time::{Duration, Instant};
 
@@ -7,23 +7,23 @@ use coracle_api_meta::Gvr;
 use coracle_client::{Client, DeleteParams, DynamicApi, ListParams, WriteParams};
 use coracle_json::{Value, json};
 
-/// A namespace of an earlier run that has not gone after this long ends the run.
+/// The run fails if a terminating namespace is not deleted within this time.
 const GONE_WAIT_MAX: Duration = Duration::from_secs(60);
-/// Controllers that have not looked at a namespace to remove after this long do not exist: a bare API server.
+/// If no controller processes a terminating namespace within this time, assume a bare API server without controllers.
 const CONTROLLERS_WAIT_MAX: Duration = Duration::from_secs(10);
 const LOOK_EVERY: Duration = Duration::from_millis(50);
-/// Label of namespaces that a run may remove, also one that an earlier run had no time to.
+/// Label of namespaces that a run may delete, including those left by an interrupted run.
 const MADE_BY: (&str, &str) = ("app.kubernetes.io/managed-by", "coracle-bench");
 
 pub struct Place {
     client: Client,
     name: String,
-    /// Whether it is a bench's own, and not the user's.
+    /// Whether the benchmark, rather than the user, created the namespace.
     own: bool,
 }
 
 impl Place {
-    /// Makes the namespace when it is missing, after one that is just being removed.
+    /// Creates the namespace if it is missing, first waiting for a terminating one to be deleted.
     pub async fn take(client: &Client, name: &str) -> Result<Self> {
         let (key, value) = MADE_BY;
         let object =
@@ -63,7 +63,7 @@ impl Place {
         }
     }
 
-    /// Removes what runs have made in it.
+    /// Deletes the objects that benchmark runs created in the namespace.
     pub async fn sweep(&self) -> Result<()> {
         let now = DeleteParams::default().grace(0);
         let mine = ListParams::default().labels("app in (bench,bench-pods)");
@@ -74,7 +74,7 @@ impl Place {
         Ok(())
     }
 
-    /// Leaves the server as it was: without the namespace, or with one of the user's that holds nothing of ours.
+    /// Deletes the benchmark's objects, and the namespace too unless it is the user's.
     pub async fn leave(&self) -> Result<()> {
         self.sweep().await?;
         if !self.own {
@@ -86,7 +86,7 @@ impl Place {
         }
         let begin = Instant::now();
         while let Some(found) = self.found().await? {
-            // Who looks at it goes on without us.
+            // Conditions show that a controller is processing the namespace and will finish the deletion.
             let noticed = found.pointer("/status/conditions").is_some();
             if !noticed && begin.elapsed() > CONTROLLERS_WAIT_MAX {
                 return self.finalize(found).await;
@@ -99,7 +99,8 @@ impl Place {
         Ok(())
     }
 
-    /// What a controller would do. The namespace is empty: without controllers nobody else puts anything into it.
+    /// Finalizes the namespace in place of a controller. It is empty, since without controllers nothing else creates
+    /// objects in it.
     async fn finalize(&self, mut namespace: Value) -> Result<()> {
         if let Some(spec) = namespace.get_mut("spec") {
             *spec = json!({"finalizers": []});

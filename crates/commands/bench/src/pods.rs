@@ -1,4 +1,4 @@
-//! The way of a pod from POST to Running, as a watcher sees it.
+//! Measures pod startup latency from POST to Running, as seen by a watch.
 
 use std::time::{Duration, Instant};
 
@@ -11,29 +11,29 @@ use coracle_json::json;
 use crate::figures::{Figures, HEADING};
 use crate::{Target, process};
 
-/// A pod that is not Running after this long ends the run.
+/// The run fails if a pod is not Running within this time.
 const RUNNING_WAIT_MAX: Duration = Duration::from_secs(120);
 
-/// How many pods, of which image.
+/// Options of the pod startup benchmark.
 #[derive(Debug, Clone, Args)]
 pub struct Options {
     #[command(flatten)]
     pub(crate) target: Target,
-    /// Image that is on the node already.
+    /// Image to run; must already be on the node.
     #[arg(long)]
     image: String,
     /// Command of the container, split at spaces [default: the image's].
     #[arg(long)]
     command: Option<String>,
-    /// Pods, one after another.
+    /// Number of pods to start sequentially.
     #[arg(long, default_value_t = 50)]
     count: usize,
-    /// Pods of the first round, which are not counted.
+    /// Number of warm-up pods, which are not measured.
     #[arg(long, default_value_t = 3)]
     warm_up: usize,
 }
 
-/// Measures and prints one line.
+/// Runs the benchmark and prints one result line.
 pub(crate) async fn run(options: Options, client: &Client) -> Result<()> {
     let pods = DynamicApi::namespaced(client, &Gvr::new("", "v1", "pods"), &options.target.namespace);
     let page: Value = coracle_json::from_slice(&pods.list_page(&ListParams::default()).await?)?;
@@ -73,7 +73,7 @@ async fn start_one(pods: &DynamicApi, stream: &mut WatchStream, options: &Option
     });
     let start = Instant::now();
     pods.create(pod.to_string().into_bytes(), &WriteParams::default()).await?;
-    // For all of its events together: a pod that is tried again and again has one every few seconds.
+    // One deadline for all events, because a pod that is being retried produces an event every few seconds.
     let end = tokio::time::Instant::now() + RUNNING_WAIT_MAX;
     loop {
         match tokio::time::timeout_at(end, stream.next()).await.context("not Running in time")?? {

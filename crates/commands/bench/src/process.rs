@@ -6,8 +6,8 @@ use anyhow::{Context as _, Result};
 use nix::time::clock_getcpuclockid;
 use nix::unistd::Pid;
 
-/// User and system seconds of all the processes together, threads that ended included. Read from their CPU clocks:
-/// `/proc` counts in steps of 10 ms, a tenth of what some measurements take in all.
+/// Returns the total user and system CPU seconds of the processes, including exited threads. Uses their CPU clocks,
+/// because the 10 ms resolution of `/proc` is a tenth of the total of some measurements.
 pub fn cpu_seconds(pids: &[u32]) -> Result<Option<f64>> {
     if pids.is_empty() {
         return Ok(None);
@@ -20,14 +20,14 @@ pub fn cpu_seconds(pids: &[u32]) -> Result<Option<f64>> {
 }
 
 fn cpu_time(pid: u32) -> Result<Duration> {
-    /// No process has a higher id, and the id of a clock has no room for one. Source: `PID_MAX_LIMIT` of Linux.
+    /// The highest possible PID; a higher one would not fit into a clock ID. Source: `PID_MAX_LIMIT` of Linux.
     const PID_MAX: u32 = 1 << 22;
-    // 0 would be the caller.
+    // PID 0 would refer to the calling process.
     anyhow::ensure!((1..=PID_MAX).contains(&pid), "no such process");
     Ok(clock_getcpuclockid(Pid::from_raw(pid.cast_signed()))?.now()?.into())
 }
 
-/// Resident bytes of all the processes together.
+/// Returns the total resident memory of the processes, in bytes.
 pub fn resident_bytes(pids: &[u32]) -> Option<u64> {
     pids.iter()
         .map(|pid| {

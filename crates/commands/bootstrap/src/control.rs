@@ -1,4 +1,5 @@
-//! What a command asks of the running cluster: one JSON line each way over a socket that only root can open.
+//! The control protocol between commands and the running cluster: one JSON line in each direction over a root-only
+//! socket.
 
 use std::io::{BufRead as _, BufReader, ErrorKind, Write as _};
 use std::os::unix::net::UnixStream;
@@ -8,18 +9,18 @@ use serde::{Deserialize, Serialize};
 
 use crate::{DataDir, Error, Result, load_settings};
 
-/// Bytes of one request or answer.
+/// Maximum size of a request or response.
 pub const MESSAGE_BYTES_MAX: usize = 16 << 20;
 
-/// Work on the node's images.
+/// An operation on the node's images.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Request {
     ListImages,
-    /// An OCI layout (folder or archive) or what `docker save` wrote; an absolute path.
+    /// Loads an OCI layout (directory or archive) or a `docker save` archive from an absolute path.
     LoadImage {
         path: PathBuf,
-        /// What to call it instead of what it brings.
+        /// Name that overrides the one in the source.
         #[serde(default)]
         name: Option<String>,
     },
@@ -31,7 +32,7 @@ pub enum Request {
     },
     RemoveImage {
         image: String,
-        /// Also when containers run from it.
+        /// Removes the image even if containers use it.
         #[serde(default)]
         force: bool,
     },
@@ -56,27 +57,27 @@ pub struct ImageRow {
     pub name: String,
     /// `sha256:...`
     pub id: String,
-    /// Of the manifest, as registries know it: `sha256:...`.
+    /// The manifest digest as known to registries: `sha256:...`.
     #[serde(default)]
     pub digest: String,
-    /// Bytes.
+    /// Size in bytes.
     pub size: u64,
 }
 
-/// Where the cluster of an instance listens.
+/// Returns the path of an instance's control socket.
 #[must_use]
 pub fn socket_path(instance: &str) -> PathBuf {
     Path::new("/run").join(instance).join("control.sock")
 }
 
-/// Whether the process that the lock file names is a cluster without a node, which has no control socket.
+/// Returns whether the process in the lock file runs with `--no-node`, and so has no control socket.
 fn runs_without_node(folder: &DataDir) -> bool {
     let pid = std::fs::read_to_string(folder.root().join("lock")).ok().and_then(|text| text.trim().parse::<u32>().ok());
     let arguments = pid.and_then(|pid| std::fs::read(format!("/proc/{pid}/cmdline")).ok());
     arguments.is_some_and(|arguments| arguments.split(|byte| *byte == 0).any(|argument| argument == b"--no-node"))
 }
 
-/// Asks the cluster that runs from `folder`.
+/// Sends a request to the cluster that runs from the given data directory.
 pub fn ask(folder: &DataDir, request: &Request) -> Result<Vec<ImageRow>> {
     let path = socket_path(&load_settings(folder)?.instance);
     let failed = |why: String| Error::Control { path: folder.root().to_owned(), why };

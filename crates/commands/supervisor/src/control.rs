@@ -1,4 +1,4 @@
-//! The socket through which commands work on the node's images. Only root can open it.
+//! The root-only control socket through which commands manage the node's images.
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::sync::Arc;
@@ -14,16 +14,16 @@ use tokio::net::{UnixListener, UnixStream};
 use crate::cluster::Scope;
 use crate::node::Node;
 
-/// Fewer digits name no image: they could be meant as a name.
+/// Minimum length of an image ID prefix; a shorter string could be an image name.
 const ID_DIGITS_MIN: usize = 6;
 
-/// Answers until the cluster stops.
+/// Serves requests until the cluster stops.
 pub(crate) fn serve(instance: &str, node: &Node, scope: &Scope) -> Result<()> {
     let path = socket_path(instance);
     if let Some(folder) = path.parent() {
         std::fs::create_dir_all(folder).with_context(|| format!("create {}", folder.display()))?;
     }
-    // The lock on the data folder says that nobody else listens here.
+    // The data directory lock guarantees that no other process listens on this socket.
     let _ = std::fs::remove_file(&path);
     let listener = UnixListener::bind(&path).with_context(|| format!("listen on {}", path.display()))?;
     std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600))?;
@@ -62,7 +62,7 @@ async fn answer(runtime: Arc<Runtime>, stream: UnixStream) {
     };
     let mut bytes = coracle_json::to_vec(&answer).expect("answers are plain data");
     bytes.push(b'\n');
-    // Who asked may have gone away.
+    // The client may have disconnected.
     let _ = write.write_all(&bytes).await;
 }
 
@@ -113,7 +113,7 @@ async fn pull(images: &ImageStore, image: &str, mut candidates: Vec<Credentials>
     Ok(result?)
 }
 
-/// `image ls` shows the first digits of ids: they stand for the whole where nothing else begins so.
+/// Expands an unambiguous ID prefix, as shown by `image ls`, to the full ID.
 fn full_id(images: &ImageStore, image: String) -> String {
     let is_hex = image.len() >= ID_DIGITS_MIN && image.bytes().all(|byte| byte.is_ascii_hexdigit());
     if !is_hex || images.find(&image).is_some() {
@@ -127,7 +127,8 @@ fn full_id(images: &ImageStore, image: String) -> String {
     }
 }
 
-/// As the repository of a name knows it, which may be an index of several platforms; else that of the manifest.
+/// Returns the digest in the repository of `name`, which may be that of a multi-platform index, or else the manifest
+/// digest.
 fn digest_of(record: &ImageRecord, name: &str) -> String {
     let repository = name.rsplit_once(':').map_or(name, |(repository, _)| repository);
     let found = record.digests.iter().filter_map(|digest| digest.split_once('@'));
