@@ -1,4 +1,4 @@
-//! Calls on the objects of one resource.
+//! Typed and dynamic API calls for a single resource.
 
 use std::marker::PhantomData;
 
@@ -14,10 +14,10 @@ use crate::params::{Query, push_escaped};
 use crate::{Client, DeleteParams, Error, ListParams, Patch, PatchParams, Result, WatchStream, WriteParams};
 
 const JSON: &str = "application/json";
-/// Objects asked for at once when a whole list is read.
+/// Page size used when listing all objects.
 const CHUNK_OBJECTS: u32 = 500;
 
-/// Any resource, as JSON trees.
+/// Untyped access to any resource, as JSON values.
 #[derive(Clone)]
 pub struct DynamicApi {
     client: Client,
@@ -33,7 +33,7 @@ impl DynamicApi {
         Self { client: client.clone(), gvr: gvr.clone(), namespace: None }
     }
 
-    /// An empty namespace stands for all.
+    /// An empty namespace means all namespaces.
     #[must_use]
     pub fn namespaced(client: &Client, gvr: &Gvr, namespace: &str) -> Self {
         let namespace = Some(namespace.to_owned()).filter(|namespace| !namespace.is_empty());
@@ -62,7 +62,7 @@ impl DynamicApi {
         path.push_str(&self.gvr.resource);
         if !name.is_empty() {
             path.push('/');
-            // Roles may be called `a?b`, which is not `a`.
+            // Names need escaping: a Role may be named `a?b`.
             push_escaped(&mut path, name);
         }
         if !subresource.is_empty() {
@@ -72,7 +72,7 @@ impl DynamicApi {
         path
     }
 
-    /// Without a name the path would be that of all objects. Source: `Request.Name` of client-go.
+    /// Rejects an empty name, which would address the whole collection. Source: `Request.Name` of client-go.
     fn object_path(&self, name: &str, subresource: &str) -> Result<String> {
         if name.is_empty() {
             return Err(Error::Config("resource name may not be empty".to_owned()));
@@ -102,12 +102,12 @@ impl DynamicApi {
         self.call(Method::GET, &self.object_path(name, subresource)?, &Query::default(), "", Vec::new()).await
     }
 
-    /// One answer, as asked for.
+    /// Fetches a single page.
     pub async fn list_page(&self, params: &ListParams) -> Result<Bytes> {
         self.call(Method::GET, &self.path("", ""), &params.query(), "", Vec::new()).await
     }
 
-    /// Every object, read in chunks, each with its kind.
+    /// Lists all objects page by page and fills in their `kind`.
     pub async fn list(&self, params: &ListParams) -> Result<Vec<Value>> {
         let mut params = ListParams { limit: CHUNK_OBJECTS, ..params.clone() };
         let mut items = Vec::new();
@@ -150,7 +150,7 @@ impl DynamicApi {
         self.call(Method::DELETE, &self.path("", ""), &list.query(), JSON, params.body()).await
     }
 
-    /// Changes after `params.resource_version`, with bookmarks.
+    /// Watches from `params.resource_version`, with bookmarks.
     pub async fn watch(&self, params: &ListParams) -> Result<WatchStream> {
         let mut query = params.query();
         query.add("watch", "true");
@@ -161,7 +161,7 @@ impl DynamicApi {
     }
 }
 
-/// The items of a list. Built-in ones leave their kind to the list.
+/// Returns the items of a list with their `kind` set; items of built-in lists omit it.
 fn with_kind(items: Option<Value>, list_kind: &str, api_version: &str) -> Vec<Value> {
     let Some(Value::Array(mut items)) = items else { return Vec::new() };
     let kind = list_kind.strip_suffix("List").unwrap_or(list_kind);
@@ -172,7 +172,7 @@ fn with_kind(items: Option<Value>, list_kind: &str, api_version: &str) -> Vec<Va
     items
 }
 
-/// A built-in resource, as types.
+/// Typed access to a built-in resource.
 pub struct Api<K> {
     dynamic: DynamicApi,
     kind: PhantomData<fn() -> K>,
@@ -191,13 +191,13 @@ impl<K: Object> Api<K> {
         Self { dynamic: DynamicApi::all(client, &gvr::<K>()), kind: PhantomData }
     }
 
-    /// An empty namespace stands for all.
+    /// An empty namespace means all namespaces.
     #[must_use]
     pub fn namespaced(client: &Client, namespace: &str) -> Self {
         Self { dynamic: DynamicApi::namespaced(client, &gvr::<K>(), namespace), kind: PhantomData }
     }
 
-    /// The same resource without types.
+    /// Returns the untyped API for the same resource.
     #[must_use]
     pub fn dynamic(&self) -> &DynamicApi {
         &self.dynamic
@@ -216,12 +216,13 @@ impl<K: Object> Api<K> {
         }
     }
 
-    /// One answer, as asked for.
+    /// Fetches a single page.
     pub async fn list_page(&self, params: &ListParams) -> Result<ObjectList<K>> {
         Ok(ObjectList::from_slice(&self.dynamic.list_page(params).await?)?)
     }
 
-    /// Every object, read in chunks; the resource version is the first chunk's. Fails when one of them cannot be read.
+    /// Lists all objects page by page; the resource version is that of the first page. Fails if any object cannot be
+    /// decoded.
     pub async fn list(&self, params: &ListParams) -> Result<ObjectList<K>> {
         let whole = self.list_readable(params).await?;
         match whole.undecoded.first() {
@@ -230,7 +231,7 @@ impl<K: Object> Api<K> {
         }
     }
 
-    /// The same, with those apart that cannot be read.
+    /// Like `list`, but returns undecodable objects separately instead of failing.
     pub(crate) async fn list_readable(&self, params: &ListParams) -> Result<ObjectList<K>> {
         let mut params = ListParams { limit: CHUNK_OBJECTS, ..params.clone() };
         let mut whole = self.list_page(&params).await?;
@@ -275,7 +276,7 @@ impl<K: Object> Api<K> {
         Ok(K::from_slice(&self.dynamic.patch(name, "status", patch, params).await?)?)
     }
 
-    /// Succeeds also when the object stays for its finalizers or its grace period.
+    /// Also succeeds if finalizers or a grace period delay the removal.
     pub async fn delete(&self, name: &str, params: &DeleteParams) -> Result<()> {
         self.dynamic.delete(name, params).await.map(drop)
     }

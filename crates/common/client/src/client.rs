@@ -1,4 +1,4 @@
-//! One client for all resources.
+//! The API client, shared by all resources.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -11,7 +11,7 @@ use http_body_util::BodyExt;
 
 use crate::{Body, Error, HttpTransport, Pool, Result, Transport, TransportError, metrics};
 
-/// Bytes of one answer that are read at most.
+/// Maximum size of a response body.
 pub const RESPONSE_BYTES_MAX: usize = 512 << 20;
 
 /// A cheap handle; clones share the transport.
@@ -29,7 +29,7 @@ impl Client {
         Self { transport, user_agent, pool: Pool::default() }
     }
 
-    /// Over TLS.
+    /// Creates a client that connects over TLS.
     pub fn connect(config: crate::ClientConfig, user_agent: &str) -> Result<Self> {
         Ok(Self::new(Arc::new(HttpTransport::new(config)?), user_agent))
     }
@@ -39,13 +39,13 @@ impl Client {
         &self.transport
     }
 
-    /// The same server, under another name for the audit log and managed fields.
+    /// Returns a client for the same server with a different user agent, as seen in the audit log and managed fields.
     #[must_use]
     pub fn with_user_agent(&self, user_agent: &str) -> Self {
         Self::new(self.transport.clone(), user_agent).with_pool(&self.pool)
     }
 
-    /// Shares the objects of its informers with all others of `pool`.
+    /// Makes this client's informers share decoded objects through `pool`.
     #[must_use]
     pub fn with_pool(self, pool: &Pool) -> Self {
         Self { pool: pool.clone(), ..self }
@@ -55,7 +55,7 @@ impl Client {
         &self.pool
     }
 
-    /// Sends a request as it is and hands out the streamed answer. Answers of 400 and above become errors.
+    /// Sends a raw request and returns the streaming response. Status codes of 400 and above become errors.
     pub async fn send(&self, mut request: Request<Bytes>) -> Result<Response<Body>> {
         request.headers_mut().entry(header::USER_AGENT).or_insert_with(|| self.user_agent.clone());
         request.headers_mut().entry(header::ACCEPT).or_insert(HeaderValue::from_static("application/json"));
@@ -70,7 +70,7 @@ impl Client {
         Err(Error::Api(Box::new(read_status(response).await)))
     }
 
-    /// Sends a request and reads the whole answer.
+    /// Sends a request and reads the whole response body.
     pub async fn request(&self, request: Request<Bytes>) -> Result<Bytes> {
         let response = self.send(request).await?;
         read_body(response).await
@@ -90,7 +90,7 @@ impl Client {
     }
 }
 
-/// A request for [`Client::send`]. An empty content type sends none.
+/// Builds a request for [`Client::send`]. An empty content type omits the header.
 pub(crate) fn build(method: Method, path: &str, content_type: &str, body: Vec<u8>) -> Result<Request<Bytes>> {
     let mut builder = Request::builder().method(method).uri(path);
     if !content_type.is_empty() {
@@ -111,7 +111,7 @@ async fn read_body(response: Response<Body>) -> Result<Bytes> {
             let text = format!("the answer has more than {RESPONSE_BYTES_MAX} bytes");
             return Err(TransportError::plain(text).into());
         }
-        // Most answers are one frame, which needs no copy.
+        // Most responses are a single frame, which needs no copy.
         if bytes.is_empty() && body.is_end_stream() {
             return Ok(data);
         }

@@ -1,4 +1,4 @@
-//! Where the server is and who we are: kubeconfig files and service-account mounts.
+//! Server address and credentials, from kubeconfig files or the service account mount.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock};
@@ -9,26 +9,26 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Error, Result};
 
-/// What it takes to reach one server as one user.
+/// Connection settings and credentials for one server.
 #[derive(Clone, Default)]
 pub struct ClientConfig {
     /// `https://127.0.0.1:6443`
     pub server: String,
-    /// PEM. `None`: the host's own roots.
+    /// PEM. `None` uses the system root certificates.
     pub ca_pem: Option<Vec<u8>>,
     pub client_cert_pem: Option<Vec<u8>>,
     pub client_key_pem: Option<Vec<u8>>,
     pub token: Option<String>,
-    /// Read anew for each request, as projected tokens rotate.
+    /// Re-read for each request, because projected tokens rotate.
     pub token_file: Option<PathBuf>,
     pub tls_server_name: Option<String>,
     pub insecure_skip_tls_verify: bool,
-    /// Of the context.
+    /// Namespace of the kubeconfig context.
     pub namespace: Option<String>,
 }
 
 impl ClientConfig {
-    /// The mount that every pod has. Errors when a file is missing.
+    /// Loads the configuration from the pod's service account mount. Fails if a file is missing.
     pub fn in_cluster() -> Result<Self> {
         let folder = Path::new("/var/run/secrets/kubernetes.io/serviceaccount");
         let variable = |name: &str| {
@@ -48,7 +48,7 @@ impl ClientConfig {
         })
     }
 
-    /// The token of now.
+    /// Returns the current bearer token.
     #[must_use]
     pub fn bearer_token(&self) -> Option<String> {
         if let Some(path) = &self.token_file
@@ -59,10 +59,10 @@ impl ClientConfig {
         self.token.clone()
     }
 
-    /// The TLS side of a connection to the server. Errors when a certificate or key cannot be read.
+    /// Builds the TLS client configuration. Fails if a certificate or key cannot be parsed.
     pub fn tls(&self) -> Result<rustls::ClientConfig> {
         let mut provider = rustls::crypto::aws_lc_rs::default_provider();
-        // First what Go's clients ask for first, too: the key is shorter, and both sides have less to do.
+        // Prefer AES-128, as Go clients do: it is cheaper for both sides.
         provider.cipher_suites.sort_by_key(|suite| suite.suite() != rustls::CipherSuite::TLS13_AES_128_GCM_SHA256);
         let provider = Arc::new(provider);
         let builder = rustls::ClientConfig::builder_with_provider(provider.clone())
@@ -152,7 +152,7 @@ impl rustls::client::danger::ServerCertVerifier for AcceptAll {
     }
 }
 
-/// A kubeconfig file. Fields that are not named here are kept in `extra` when the file is written again.
+/// A kubeconfig file. Unknown fields are preserved in `extra` when it is written back.
 /// Source: `k8s.io/client-go/tools/clientcmd/api/v1 Config`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
@@ -185,8 +185,8 @@ impl Kubeconfig {
         serde_saphyr::from_str(&text).map_err(|error| Error::Config(format!("kubeconfig {}: {error}", path.display())))
     }
 
-    /// The entries of several files: what comes first wins, files that are not there are passed over. Relative file names
-    /// are made whole. Errors when there is none of them. Source: `clientcmd.ClientConfigLoadingRules`.
+    /// Merges several files: the first entry wins, missing files are skipped, and relative paths are resolved. Fails if
+    /// none of the files exists. Source: `clientcmd.ClientConfigLoadingRules`.
     pub fn load_all(paths: &[PathBuf]) -> Result<Self> {
         let mut all: Option<Self> = None;
         for path in paths.iter().filter(|path| path.exists()) {
@@ -244,7 +244,7 @@ impl Kubeconfig {
         vec![Path::new(&home).join(".kube/config")]
     }
 
-    /// The first of them: what is written goes there.
+    /// Returns the first default path, which is the one written to.
     #[must_use]
     pub fn default_path() -> PathBuf {
         Self::default_paths().swap_remove(0)
@@ -257,7 +257,8 @@ impl Kubeconfig {
             .map_err(|error| Error::Config(format!("kubeconfig: {error}")))
     }
 
-    /// The configuration of a context; `None`: the current one. Relative file names are taken from `folder`.
+    /// Returns the configuration of a context, or of the current one for `None`. Relative paths are resolved against
+    /// `folder`.
     pub fn client_config(&self, context: Option<&str>, folder: &Path) -> Result<ClientConfig> {
         let name = context.unwrap_or(&self.current_context);
         if name.is_empty() {
@@ -299,7 +300,7 @@ impl Kubeconfig {
 
 type Fields = coracle_json::Map<String, coracle_json::Value>;
 
-/// An entry that says nothing more than its name is there all the same.
+/// Looks up an entry by name. An entry with only a name counts as present and empty.
 fn entry<'a>(list: &'a [Named], name: &str, what: &str) -> Result<&'a Fields> {
     static NOTHING: LazyLock<Fields> = LazyLock::new(Fields::new);
     let found = list.iter().find(|entry| entry.name == name);
@@ -357,7 +358,7 @@ mod tests {
         assert!(error.to_string().contains("there is no kubeconfig: looked for"), "{error}");
     }
 
-    /// Scripts read certificates out of kubeconfigs line by line.
+    /// Scripts extract certificates from kubeconfigs line by line.
     #[test]
     fn long_values_stand_beside_their_keys() {
         let token = format!("token: {}", "t".repeat(200));

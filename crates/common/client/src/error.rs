@@ -1,15 +1,15 @@
-//! What a call can fail with.
+//! Client errors.
 
 use coracle_api_meta::{Status, reason};
 
 use crate::TransportError;
 
-/// Result of a call.
+/// Result of an API call.
 pub type Result<T> = std::result::Result<T, Error>;
 
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The server refused; the message is the server's.
+    /// The server rejected the request; the message comes from the server.
     #[error("{0}")]
     Api(Box<Status>),
     #[error("cannot reach the API server")]
@@ -54,7 +54,7 @@ impl Error {
         self.has_reason(reason::EXPIRED) || self.has_reason(reason::GONE)
     }
 
-    /// The namespace is being deleted, so nothing can be made in it.
+    /// The namespace is terminating, so nothing can be created in it.
     #[must_use]
     pub fn is_namespace_terminating(&self) -> bool {
         let causes = self.status().and_then(|status| status.details.as_ref()).map(|details| &details.causes);

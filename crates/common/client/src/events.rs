@@ -1,4 +1,4 @@
-//! Events: what happened to an object, for people to read.
+//! Recording of Kubernetes events.
 
 mod correlator;
 
@@ -11,14 +11,14 @@ use tokio::sync::{mpsc, oneshot};
 use crate::{Api, Client, Patch, PatchParams};
 use correlator::{Correlator, Decision, Notice};
 
-/// Notices that wait to be written; more are dropped.
+/// Maximum number of queued events; further ones are dropped.
 const QUEUE_MAX: usize = 1000;
-/// Bytes of a message. Source: `core/v1` event validation.
+/// Maximum message length. Source: `core/v1` event validation.
 const MESSAGE_BYTES_MAX: usize = 1024;
-/// Bytes of an object's name that go into the name of an event.
+/// Maximum length of the object name within an event name.
 const NAME_BYTES_MAX: usize = 253 - 1 - 16;
 
-/// Writes events in the background; calls never wait. Equal events raise a count, floods are dropped.
+/// Writes events in the background without blocking the caller. Duplicates increment a count and floods are dropped.
 /// Clones share the queue.
 #[derive(Clone)]
 pub struct EventRecorder {
@@ -31,8 +31,8 @@ enum Item {
 }
 
 impl EventRecorder {
-    /// `component` (`kubelet`) and `host` (the node's name, or empty) are shown as the source. Needs a runtime around
-    /// it; its task ends when the last clone is gone.
+    /// `component` (such as `kubelet`) and `host` (the node name, or empty) form the event source. Must be called
+    /// within a Tokio runtime; the background task ends when the last clone is dropped.
     #[must_use]
     pub fn new(client: &Client, component: &str, host: &str) -> Self {
         let (queue, items) = mpsc::channel(QUEUE_MAX);
@@ -68,7 +68,7 @@ impl EventRecorder {
         self.event(object, "Warning", reason, message);
     }
 
-    /// Waits until everything recorded so far has been written or given up.
+    /// Waits until all events recorded so far have been written or dropped.
     pub async fn flush(&self) {
         let (done, waiter) = oneshot::channel();
         if self.queue.send(Item::Flush(done)).await.is_ok() {
@@ -171,7 +171,7 @@ fn namespace_of(notice: &Notice) -> &str {
     notice.object.namespace.as_deref().filter(|namespace| !namespace.is_empty()).unwrap_or("default")
 }
 
-/// The longest beginning of at most `bytes_max` bytes.
+/// Truncates to at most `bytes_max` bytes at a character boundary.
 fn cut(text: &str, bytes_max: usize) -> &str {
     let mut end = text.len().min(bytes_max);
     while !text.is_char_boundary(end) {

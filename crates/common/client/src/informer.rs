@@ -1,4 +1,4 @@
-//! A cache of objects that follows the server.
+//! Informers: object caches kept up to date by list and watch.
 
 use std::collections::{HashMap, HashSet};
 use std::fmt::Display;
@@ -16,7 +16,7 @@ use crate::{Api, Error, ListParams, Pool, Result, WatchEvent};
 const BACKOFF_FIRST: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(10);
 
-/// Lists, then watches, for as long as its token lives. Clones share the cache. Objects come without `managedFields`.
+/// Lists, then watches, until its token is cancelled. Clones share the cache. `managedFields` is stripped from objects.
 pub struct Informer<K> {
     shared: Arc<Shared<K>>,
     synced: watch::Receiver<bool>,
@@ -38,13 +38,13 @@ struct State<K> {
     subscribers: Vec<Weak<Mailbox<K>>>,
 }
 
-/// What happened to one object since the subscriber last looked: several changes become one.
+/// The changes to one object since the subscriber last read, coalesced into one.
 #[derive(Debug, Clone)]
 pub struct Change<K> {
     pub key: ObjectKey,
-    /// As the subscriber last saw it; `None` when it is new to it.
+    /// The version that the subscriber last saw; `None` if it has not seen the object.
     pub old: Option<Arc<K>>,
-    /// `None` when it is gone.
+    /// `None` if the object was deleted.
     pub new: Option<Arc<K>>,
 }
 
@@ -68,7 +68,7 @@ fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl<K: Object> Informer<K> {
-    /// Begins to follow `api`; selectors of `params` are kept on every call.
+    /// Starts the informer. The selectors in `params` apply to every request.
     #[must_use]
     pub fn start(api: Api<K>, params: ListParams, stop: CancellationToken) -> Self {
         let state = Mutex::new(State { objects: HashMap::new(), subscribers: Vec::new() });
@@ -82,7 +82,7 @@ impl<K: Object> Informer<K> {
 
     /// Waits until the first list is in the cache.
     pub async fn wait_synced(&self) {
-        // An error means that the informer was stopped; there is nothing to wait for then.
+        // An error means that the informer was stopped, so there is nothing to wait for.
         let _ = self.synced.clone().wait_for(|synced| *synced).await;
     }
 
@@ -91,8 +91,8 @@ impl<K: Object> Informer<K> {
         *self.synced.borrow()
     }
 
-    /// The resource version up to which the cache follows the server; changes after each event. Lets a writer wait
-    /// until it reads its own writes. Closed when the informer is stopped.
+    /// The resource version that the cache has reached, updated after each event. Lets a writer wait until it can read
+    /// its own writes. Closed when the informer stops.
     #[must_use]
     pub fn version(&self) -> watch::Receiver<u64> {
         self.version.clone()
@@ -130,7 +130,7 @@ impl<K: Object> Informer<K> {
         found.into_iter().map(|(_, object)| object).collect()
     }
 
-    /// Changes from now on, beginning with every object that is in the cache.
+    /// Subscribes to changes, starting with every object already in the cache.
     #[must_use]
     pub fn subscribe(&self) -> Changes<K> {
         let mut state = locked(&self.shared.state);
@@ -144,7 +144,7 @@ impl<K: Object> Informer<K> {
 }
 
 impl<K> Changes<K> {
-    /// Waits for changes and takes all that are there, oldest first. Safe to cancel.
+    /// Waits for changes and returns all pending ones, oldest first. Cancel safe.
     pub async fn next(&mut self) -> Vec<Change<K>> {
         loop {
             let taken = self.take();
@@ -155,7 +155,7 @@ impl<K> Changes<K> {
         }
     }
 
-    /// Takes the changes that are there, without waiting.
+    /// Returns the pending changes without waiting.
     #[must_use]
     pub fn take(&self) -> Vec<Change<K>> {
         let mut pending = locked(&self.mailbox.pending);
@@ -200,7 +200,7 @@ impl<K: Object> Shared<K> {
         });
     }
 
-    /// Makes the cache equal to a list. Of objects that cannot be read, named by uid, it keeps what it has.
+    /// Replaces the cache contents with a list. Keeps the cached version of undecodable objects, identified by UID.
     fn replace(&self, items: Vec<K>, unread: &HashSet<&str>, pool: &Pool) {
         let fresh: HashMap<ObjectKey, Arc<K>> =
             items.into_iter().map(|object| (key_of(&object), pool.share(object))).collect();
@@ -229,7 +229,7 @@ fn failed(kind: &str, error: &Error) {
     tracing::debug!(kind, %error, "list and watch");
 }
 
-/// An object that its type has no room for must not hide all others. Says which one it is, where that can be seen.
+/// Logs and skips an undecodable object so that it does not block the others. Returns its identity, if readable.
 fn pass_over<'a>(kind: &str, bytes: &'a [u8], why: &dyn Display) -> Option<Peek<'a>> {
     let peek = Peek::read(bytes);
     let Peek { namespace, name, .. } = peek.unwrap_or_default();
@@ -242,7 +242,7 @@ struct Reflector<K> {
     params: ListParams,
     shared: Arc<Shared<K>>,
     synced: watch::Sender<bool>,
-    /// The resource version up to which the cache follows the server.
+    /// The resource version that the cache has reached.
     version: watch::Sender<u64>,
 }
 
@@ -292,7 +292,7 @@ impl<K: Object> Reflector<K> {
                         failed(K::KIND, &error);
                         break;
                     }
-                    // Before the first event this leaves the pause as long as it was.
+                    // A failure before the first event does not reset the backoff.
                     Err(error) => return Err(error),
                 }
             }
@@ -303,7 +303,7 @@ impl<K: Object> Reflector<K> {
         }
     }
 
-    /// Returns the resource version that the event brought.
+    /// Applies an event and returns its resource version.
     fn handle(&self, event: &WatchEvent) -> Result<String> {
         let (WatchEvent::Added(bytes)
         | WatchEvent::Modified(bytes)
@@ -336,7 +336,7 @@ impl<K: Object> Reflector<K> {
         Ok(version)
     }
 
-    /// Handles an event without decoding it: of an object that is gone, or that another informer has decoded already.
+    /// Handles an event without decoding it, if the object was deleted or another informer has already decoded it.
     fn handle_known(&self, event: &WatchEvent, peek: Peek<'_>) -> bool {
         match event {
             WatchEvent::Added(_) | WatchEvent::Modified(_) => {
@@ -383,7 +383,7 @@ mod tests {
         version.wait_for(|reached| *reached >= 1).await.expect_err("it never comes");
     }
 
-    /// Two pods of which one cannot be read, and then the other cannot either.
+    /// Serves two pods: one is undecodable from the start, the other after an update.
     struct Odd;
 
     #[async_trait::async_trait]

@@ -1,8 +1,8 @@
 //! Access to the API: typed ([`Api`]), dynamic ([`DynamicApi`]) and cached ([`Informer`]).
 //!
-//! A [`Client`] speaks HTTP-shaped requests through a [`Transport`]: over TLS ([`HttpTransport`]), or straight into an
-//! API server of the same process. Either way requests pass the same authentication, authorization and admission. This
-//! crate never knows what is inside the server.
+//! A [`Client`] sends HTTP requests through a [`Transport`], either over TLS ([`HttpTransport`]) or directly to an API
+//! server in the same process. Both go through the same authentication, authorization and admission. This crate does
+//! not depend on server internals.
 
 mod api;
 mod client;

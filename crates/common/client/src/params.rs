@@ -1,4 +1,4 @@
-//! Options of calls, as they stand in query strings and bodies.
+//! Request options, sent in query strings and bodies.
 
 use std::fmt::Write as _;
 
@@ -11,7 +11,7 @@ pub struct ListParams {
     pub label_selector: String,
     /// `spec.nodeName=n1`
     pub field_selector: String,
-    /// Objects of one answer; 0: no limit.
+    /// Page size; 0 means no limit.
     pub limit: u32,
     pub continue_token: String,
     pub resource_version: String,
@@ -97,12 +97,12 @@ impl Patch {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PatchParams {
     pub write: WriteParams,
-    /// Take fields over from other managers; for apply only.
+    /// Takes ownership of fields from other managers; for apply only.
     pub force: bool,
 }
 
 impl PatchParams {
-    /// Server-side apply as `manager`, taking over what conflicts.
+    /// Server-side apply as `manager`, forcing conflicts.
     #[must_use]
     pub fn apply(manager: &str) -> Self {
         let write = WriteParams { field_manager: manager.to_owned(), ..WriteParams::default() };
@@ -142,7 +142,7 @@ pub struct Preconditions {
 }
 
 impl DeleteParams {
-    /// Only the object with this uid.
+    /// Deletes the object only if it has this UID.
     #[must_use]
     pub fn uid(uid: &str) -> Self {
         let preconditions = Some(Preconditions { uid: Some(uid.to_owned()), resource_version: None });
@@ -171,7 +171,7 @@ impl DeleteParams {
     }
 }
 
-/// A query string in the making.
+/// A query string builder.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Query(String);
 
@@ -192,7 +192,7 @@ impl Query {
     }
 }
 
-/// Adds a text to a URI that must not end the part it stands in.
+/// Appends `text` to a URI, percent-encoding delimiters.
 pub(crate) fn push_escaped(uri: &mut String, text: &str) {
     for byte in text.bytes() {
         if byte.is_ascii_alphanumeric() || b"-._~:".contains(&byte) {

@@ -1,5 +1,4 @@
-//! What stands at the beginning of an object's bytes: enough to tell which version of which object they are, without
-//! decoding the rest.
+//! Reads an object's identity and resource version from the start of its JSON without decoding the rest.
 
 use std::borrow::Cow;
 use std::ops::Range;
@@ -14,7 +13,7 @@ pub(crate) struct Peek<'a> {
 }
 
 impl<'a> Peek<'a> {
-    /// `None` when the bytes begin another way than servers write objects.
+    /// Returns `None` if the JSON is not laid out as API servers write it.
     pub(crate) fn read(bytes: &'a [u8]) -> Option<Self> {
         let mut cursor = Cursor { bytes };
         cursor.expect(b'{')?;
@@ -29,8 +28,8 @@ impl<'a> Peek<'a> {
     }
 }
 
-/// The bytes of an object without `metadata.managedFields`, often half of them, which no cache needs. Nothing is taken away
-/// from bytes that look another way than servers write them.
+/// Strips `metadata.managedFields`, which is often half of an object and which no cache needs. JSON with an unexpected
+/// layout is returned unchanged.
 pub(crate) fn without_managed_fields(bytes: &[u8]) -> Cow<'_, [u8]> {
     match (Cursor { bytes }).managed_fields() {
         Some(place) => [&bytes[..place.start], &bytes[place.end..]].concat().into(),
@@ -49,7 +48,7 @@ impl<'a> Cursor<'a> {
         (*first == byte).then_some(())
     }
 
-    /// A string without escapes.
+    /// Reads a string that has no escapes.
     fn string(&mut self) -> Option<&'a str> {
         self.expect(b'"')?;
         let end = self.bytes.iter().position(|byte| matches!(byte, b'"' | b'\\'))?;
@@ -65,7 +64,7 @@ impl<'a> Cursor<'a> {
         Some(key)
     }
 
-    /// Passes over a value.
+    /// Skips a value.
     fn skip(&mut self) -> Option<()> {
         let mut depth = 0_usize;
         loop {
@@ -83,7 +82,7 @@ impl<'a> Cursor<'a> {
         }
     }
 
-    /// Passes over the rest of a string.
+    /// Skips the rest of a string.
     fn skip_text(&mut self) -> Option<()> {
         loop {
             let end = self.bytes.iter().position(|byte| matches!(byte, b'"' | b'\\'))?;
@@ -95,7 +94,7 @@ impl<'a> Cursor<'a> {
         }
     }
 
-    /// Where the field stands in the bytes, with the comma that goes when it goes.
+    /// Returns the byte range of the field, including the comma to remove with it.
     fn managed_fields(&mut self) -> Option<Range<usize>> {
         let total = self.bytes.len();
         self.expect(b'{')?;

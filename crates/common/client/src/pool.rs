@@ -1,4 +1,4 @@
-//! Decoded objects of one process, each version kept once however many caches hold it.
+//! Shares decoded objects between the caches of a process, so that each version is stored once.
 
 use std::any::{Any, TypeId};
 use std::collections::HashMap;
@@ -6,11 +6,11 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use coracle_api_types::Object;
 
-/// Entries below which nobody looks for those that are gone.
+/// Minimum number of entries before dead ones are swept.
 const SWEEP_AT_FIRST: usize = 256;
 
-/// What informers of the same pool hold is shared: each of them reads with the rights of its own client, and finds the
-/// object that another one has decoded already. Clones are the same pool.
+/// Shares objects between informers. Each informer reads with its own client's permissions but reuses objects that
+/// another has already decoded. Clones refer to the same pool.
 #[derive(Clone, Default)]
 pub struct Pool {
     known: Arc<Mutex<Known>>,
@@ -18,15 +18,15 @@ pub struct Pool {
 
 #[derive(Default)]
 struct Known {
-    /// By type and uid: the version that was seen last.
+    /// The latest version seen, by type and UID.
     latest: HashMap<TypeId, HashMap<String, Weak<dyn Any + Send + Sync>>>,
-    /// Insertions since the last sweep, and what was left by that.
+    /// Entries left by the last sweep plus insertions since.
     count: usize,
     sweep_at: usize,
 }
 
 impl Pool {
-    /// The object, or the one of the same version that somebody holds.
+    /// Returns the shared copy of this object version, adding `object` if there is none.
     pub(crate) fn share<K: Object>(&self, object: K) -> Arc<K> {
         if object.uid().is_empty() {
             return Arc::new(object);
@@ -43,7 +43,7 @@ impl Pool {
         object
     }
 
-    /// The object of this version, when somebody holds it.
+    /// Returns this version of the object if it is still referenced.
     pub(crate) fn find<K: Object>(&self, uid: &str, resource_version: &str) -> Option<Arc<K>> {
         self.known.lock().unwrap_or_else(PoisonError::into_inner).find(uid, resource_version)
     }
@@ -55,7 +55,7 @@ impl Known {
         (held.resource_version() == resource_version).then_some(held)
     }
 
-    /// An entry keeps the room of its object, so those that nobody holds must go. Costs a constant for each insertion.
+    /// Removes dead entries, since a weak reference keeps its allocation alive. Amortized constant cost per insertion.
     fn sweep(&mut self) {
         if self.count > self.sweep_at.max(SWEEP_AT_FIRST) {
             self.latest.values_mut().for_each(|of_type| of_type.retain(|_, held| held.strong_count() > 0));

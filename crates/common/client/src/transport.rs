@@ -1,4 +1,4 @@
-//! How requests reach the server.
+//! Transports that carry requests to the API server.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -16,15 +16,15 @@ use tokio::sync::Mutex;
 use crate::ClientConfig;
 
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
-/// The body of an answer, whole or streamed.
+/// A response body, buffered or streamed.
 pub type Body = UnsyncBoxBody<Bytes, BoxError>;
 
-/// A body that is there already.
+/// Creates a body from bytes in memory.
 pub fn full_body(bytes: impl Into<Bytes>) -> Body {
     Full::new(bytes.into()).map_err(|never| match never {}).boxed_unsync()
 }
 
-/// The request did not reach the server, or its answer did not come back.
+/// The request could not be sent or the response was not received.
 #[derive(Debug, thiserror::Error)]
 #[error("{context}")]
 pub struct TransportError {
@@ -48,13 +48,12 @@ impl TransportError {
 pub trait Transport: Send + Sync + 'static {
     async fn send(&self, request: Request<Bytes>) -> Result<Response<Body>, TransportError>;
 
-    /// The server, as metrics name it.
+    /// The server's host label in metrics.
     fn authority(&self) -> &str {
         "in-process"
     }
 
-    /// Sends a request that asks for a protocol upgrade. With status 101 the response carries
-    /// `hyper::upgrade::OnUpgrade` in its extensions.
+    /// Sends a protocol upgrade request. A 101 response carries `hyper::upgrade::OnUpgrade` in its extensions.
     async fn send_upgrade(&self, request: Request<Bytes>) -> Result<Response<Body>, TransportError> {
         self.send(request).await
     }
@@ -62,19 +61,19 @@ pub trait Transport: Send + Sync + 'static {
 
 type H2 = hyper::client::conn::http2::SendRequest<Full<Bytes>>;
 
-/// Requests that one connection carries at once: what servers usually allow.
+/// Maximum concurrent requests per connection; the usual server limit.
 const STREAMS_PER_CONNECTION_MAX: usize = 100;
-/// Connections that one request tries while servers end them.
+/// Maximum attempts per request when the server keeps closing connections.
 const ATTEMPTS_MAX: usize = 6;
 /// Source: `client-go/transport/cache.go`.
 const DIAL_TIME_MAX: Duration = Duration::from_secs(30);
-/// Source: the same.
+/// Source: `client-go/transport/cache.go`.
 const HANDSHAKE_TIME_MAX: Duration = Duration::from_secs(10);
-/// A server that says nothing for so long is asked whether it is there. Source: `apimachinery/pkg/util/net/http.go`.
+/// Idle time before a keep-alive ping. Source: `apimachinery/pkg/util/net/http.go`.
 const PING_INTERVAL: Duration = Duration::from_secs(30);
 const PING_TIME_MAX: Duration = Duration::from_secs(15);
 
-/// A connection and the requests that run on it: each holds the counter.
+/// A shared connection. Each in-flight request holds a clone of `running`.
 #[derive(Clone)]
 struct Shared {
     sender: H2,
@@ -87,8 +86,8 @@ impl Shared {
     }
 }
 
-/// HTTP/2 over TLS (as few connections as carry the requests, opened again when they break); HTTP/1.1 for upgrades and plain
-/// HTTP.
+/// HTTP/2 over TLS, using as few connections as needed and reconnecting on failure. Upgrades and plain HTTP use
+/// HTTP/1.1.
 pub struct HttpTransport {
     config: ClientConfig,
     authority: String,
@@ -119,7 +118,7 @@ impl HttpTransport {
         Ok(Self { config, authority, host, port, tls, handshake_time_max, shared: Mutex::default() })
     }
 
-    /// Lets somebody else judge the server's certificate.
+    /// Uses a custom verifier for the server certificate.
     #[must_use]
     pub fn with_verifier(mut self, verifier: Arc<dyn rustls::client::danger::ServerCertVerifier>) -> Self {
         if let Some(tls) = &mut self.tls {
@@ -138,7 +137,7 @@ impl HttpTransport {
             .map_err(|error| TransportError::new(format!("server name {name:?} is not valid"), error))?;
         let handshake = tokio_rustls::TlsConnector::from(Arc::new(tls)).connect(name, tcp);
         let failed = |error: BoxError| TransportError::new(format!("TLS with {}", self.authority), error);
-        // Others wait for this connection.
+        // Bounded, because other requests are waiting for this connection.
         let stream = tokio::time::timeout(self.handshake_time_max, handshake)
             .await
             .map_err(|late| failed(late.into()))?
@@ -154,7 +153,7 @@ impl HttpTransport {
             addresses.map_err(|error| TransportError::new(format!("connect to {}", self.authority), error))?;
         let sockets: Vec<SocketAddr> =
             addresses.into_iter().map(|address| SocketAddr::new(address, self.port)).collect();
-        // One after the other, until one answers.
+        // Tries each address in turn until one connects.
         let dialed = tokio::time::timeout(DIAL_TIME_MAX, TcpStream::connect(sockets.as_slice())).await;
         let tcp = dialed.map_err(std::io::Error::from).and_then(|dialed| dialed).map_err(failed)?;
         tcp.set_nodelay(true).map_err(failed)?;
@@ -179,7 +178,7 @@ impl HttpTransport {
         Ok(Request::from_parts(parts, Full::new(body)))
     }
 
-    /// The shared HTTP/2 connection, or a fresh HTTP/1.1 one when the server offers no more.
+    /// Returns a shared HTTP/2 connection, or a new HTTP/1.1 one if the server does not support HTTP/2.
     async fn acquire(&self) -> Result<Connection, TransportError> {
         let mut shared = self.shared.lock().await;
         shared.retain(|connection| !connection.sender.is_closed());
@@ -236,7 +235,7 @@ fn boxed(response: Response<hyper::body::Incoming>) -> Response<Body> {
     response.map(|body| body.map_err(BoxError::from).boxed_unsync())
 }
 
-/// Of the requests that run when a server says goodbye, those end that it has not begun (RFC 9113, section 6.8).
+/// Whether a graceful GOAWAY ended the request before the server began processing it (RFC 9113, section 6.8).
 fn is_left_out(error: &hyper::Error) -> bool {
     let cause = std::error::Error::source(error).and_then(|cause| cause.downcast_ref::<h2::Error>());
     cause.is_some_and(|cause| cause.is_go_away() && cause.is_remote() && cause.reason() == Some(h2::Reason::NO_ERROR))
@@ -260,7 +259,7 @@ impl Transport for HttpTransport {
             };
             match sender.try_send_request(self.prepare(request.clone(), true)?).await {
                 Ok(answer) => break (answer, running),
-                // The server said goodbye before it saw the request.
+                // The server closed the connection before processing the request, so it is safe to retry.
                 Err(error) if attempts < ATTEMPTS_MAX && (error.message().is_some() || is_left_out(error.error())) => {
                     attempts += 1;
                 }

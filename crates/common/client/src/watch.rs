@@ -1,4 +1,4 @@
-//! Streams of changes.
+//! Watch streams.
 
 use std::io::BufRead as _;
 
@@ -10,7 +10,7 @@ use serde::Deserialize;
 
 use crate::{Body, Error, Result, TransportError};
 
-/// Bytes of one event that are read at most.
+/// Maximum size of one watch event.
 pub const EVENT_BYTES_MAX: usize = 64 << 20;
 
 /// One change; the object is undecoded JSON.
@@ -19,16 +19,16 @@ pub enum WatchEvent {
     Added(Bytes),
     Modified(Bytes),
     Deleted(Bytes),
-    /// Nothing changed up to the resource version of this skeleton object.
+    /// No changes up to the resource version of this otherwise empty object.
     Bookmark(Bytes),
 }
 
 /// Events until the server ends the watch.
 pub struct WatchStream {
     body: Body,
-    /// What is left of the last piece of the body.
+    /// Unread remainder of the last body chunk.
     piece: Bytes,
-    /// The beginning of a line whose end is not there yet.
+    /// Start of an incomplete line.
     partial: BytesMut,
 }
 
@@ -68,7 +68,7 @@ impl WatchStream {
         }
     }
 
-    /// The next whole line: a part of the piece that it came in, where that holds all of it.
+    /// Returns the next complete line, without copying if it lies within one chunk.
     fn take_line(&mut self) -> Option<Bytes> {
         let mut rest: &[u8] = &self.piece;
         // Reading from memory does not fail.
@@ -83,7 +83,7 @@ impl WatchStream {
     }
 }
 
-/// The object of a line that looks as servers write it, and its type.
+/// Splits a line into event type and object if it has the layout that API servers write.
 fn split(line: &Bytes) -> Option<(&str, Bytes)> {
     let rest = line.strip_prefix(b"{\"type\":\"")?;
     let end = rest.iter().take(16).position(|byte| *byte == b'"')?;

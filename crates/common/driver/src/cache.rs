@@ -1,4 +1,4 @@
-//! Waiting until caches show what was written.
+//! Waits for informer caches to reflect a controller's own writes.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -9,14 +9,14 @@ use coracle_api_types::Object;
 use coracle_client::Informer;
 use tokio::sync::watch;
 
-/// How long a plan waits for its own writes to come back: a plan from an older view would make the same pods again.
+/// How long to wait for a plan's writes to reach the cache; planning from a stale cache would create duplicate pods.
 /// Source: `ExpectationsTimeout`.
 const WAIT_MAX: Duration = Duration::from_secs(5 * 60);
 
-/// A cache that follows one resource.
+/// The informer cache of one resource.
 pub trait Cache: Send + Sync + 'static {
     fn version(&self) -> watch::Receiver<u64>;
-    /// Whether the object is there and not being deleted.
+    /// Whether the object exists and is not being deleted.
     fn is_alive(&self, key: &ObjectKey, uid: &str) -> bool;
 }
 
@@ -37,12 +37,12 @@ pub struct Caches {
 }
 
 impl Caches {
-    /// The informer must follow all objects of the resource: others never show every write.
+    /// Registers an informer. It must watch all objects of the resource, or it would miss some writes.
     pub fn add<K: Object>(&mut self, informer: &Informer<K>) {
         self.by_gvr.insert(Gvr::new(K::GROUP, K::VERSION, K::PLURAL), Arc::new(informer.clone()));
     }
 
-    /// Waits, for a limited time, until the resource's cache has followed the server up to `version`.
+    /// Waits, with a timeout, until the resource's cache has reached `version`.
     pub async fn wait_version(&self, gvr: &Gvr, version: u64) {
         let Some(cache) = self.by_gvr.get(gvr) else { return };
         let mut reached = cache.version();
@@ -52,7 +52,7 @@ impl Caches {
         }
     }
 
-    /// Waits, for a limited time, until the cache shows the object gone or going.
+    /// Waits, with a timeout, until the cache shows the object as deleted or terminating.
     pub async fn wait_deleted(&self, gvr: &Gvr, key: &ObjectKey, uid: &str) {
         let Some(cache) = self.by_gvr.get(gvr) else { return };
         let mut reached = cache.version();

@@ -1,4 +1,4 @@
-//! From changes of objects to keys.
+//! Maps informer changes to work queue keys.
 
 use std::hash::Hash;
 
@@ -10,7 +10,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::Queue;
 
-/// Every changed object is a key.
+/// Enqueues the key of every changed object.
 pub fn feed<K: Object>(
     tasks: &TaskTracker,
     stop: &CancellationToken,
@@ -20,7 +20,7 @@ pub fn feed<K: Object>(
     feed_with(tasks, stop, informer, queue, |change| vec![change.key.clone()]);
 }
 
-/// `keys` names the keys that a change concerns.
+/// Enqueues the keys that `keys` returns for each change.
 pub fn feed_with<K, Q>(
     tasks: &TaskTracker,
     stop: &CancellationToken,

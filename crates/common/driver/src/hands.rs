@@ -1,4 +1,4 @@
-//! Carrying out plans.
+//! Plan execution.
 
 use std::fmt;
 use std::sync::Arc;
@@ -17,10 +17,10 @@ use serde::Deserialize;
 
 use crate::Caches;
 
-/// Creates that run at once at the start; doubles while they succeed. Source: `SlowStartInitialBatchSize`.
+/// Initial number of concurrent creates; doubles after each successful batch. Source: `SlowStartInitialBatchSize`.
 const BATCH_FIRST: usize = 1;
 const BATCH_MAX: usize = 64;
-/// Deletes that run at once.
+/// Maximum number of concurrent deletes.
 const DELETES_MAX: usize = 64;
 
 /// Why a plan ended early.
@@ -30,7 +30,7 @@ pub struct Failure {
     pub verb: &'static str,
     /// Plural of the resource.
     pub resource: String,
-    /// The server's words.
+    /// The server's error message.
     pub message: String,
     /// Status reason, empty when the server was not reached.
     pub reason: String,
@@ -51,14 +51,14 @@ impl Failure {
         Self { verb, resource: resource.to_owned(), message: describe(error), reason }
     }
 
-    /// An error of a read.
+    /// Creates a failure from a read error.
     #[must_use]
     pub fn read(resource: &str, error: &Error) -> Self {
         Self::new("read", resource, error)
     }
 }
 
-/// An error with its causes.
+/// Formats an error with its causes.
 fn describe(error: &Error) -> String {
     let mut text = error.to_string();
     let mut cause = std::error::Error::source(error);
@@ -70,7 +70,7 @@ fn describe(error: &Error) -> String {
     text
 }
 
-/// Carries out plans as one component. Clones are cheap.
+/// Executes plans on behalf of one component. Cheap to clone.
 #[derive(Clone)]
 pub struct Hands {
     client: Client,
@@ -100,7 +100,7 @@ fn text<'a>(object: &'a Value, pointer: &str) -> &'a str {
 }
 
 impl Hands {
-    /// `component` is shown as the source of events. Needs a runtime around it.
+    /// `component` is the source of recorded events. Must be called within a Tokio runtime.
     #[must_use]
     pub fn new(client: &Client, component: &str, caches: Arc<Caches>) -> Self {
         Self { client: client.clone(), recorder: EventRecorder::new(client, component, ""), caches }
@@ -111,7 +111,7 @@ impl Hands {
         &self.client
     }
 
-    /// The first failure ends the plan. Afterwards the caches show what was written.
+    /// Executes a plan up to its first failure, then waits for the caches to reflect its writes.
     pub async fn carry_out(&self, plan: &Plan) -> Result<(), Failure> {
         let mut latest: Vec<(Gvr, u64)> = Vec::new();
         let mut result = Ok(());
@@ -156,7 +156,7 @@ impl Hands {
         Ok(())
     }
 
-    /// Answers the resource version that was written.
+    /// Executes one action and returns the resource version written.
     async fn one(&self, action: &Action) -> Result<Option<(Gvr, u64)>, Failure> {
         match action {
             Action::Create { gvr, object, report, exists_is_fine } => {
@@ -167,7 +167,7 @@ impl Hands {
                 let name = text(object, "/metadata/name");
                 let body = object.to_string().into_bytes();
                 match api.update(name, subresource, body, &WriteParams::default()).await {
-                    // What is gone needs no update.
+                    // A deleted object needs no update.
                     Err(error) if error.is_not_found() => Ok(None),
                     answer => finish("update", gvr, answer),
                 }
@@ -213,7 +213,7 @@ impl Hands {
         }
     }
 
-    /// Fails when the owner is gone or going.
+    /// Fails if the owner is deleted or terminating.
     async fn check_owner(&self, owner: &OwnerReference, namespace: &str) -> Result<(), Failure> {
         let group_version = GroupVersion::parse(&owner.api_version).unwrap_or_default();
         let Some(kind) = find_kind(&group_version.group, &group_version.version, &owner.kind) else { return Ok(()) };
@@ -250,7 +250,7 @@ impl Hands {
                 finish("create", gvr, Ok(bytes))
             }
             Err(error) if error.is_already_exists() && exists_is_fine => Ok(None),
-            // The namespace goes, and with it whoever wanted this.
+            // The namespace is terminating, so the owner will be deleted too.
             Err(error) if error.is_namespace_terminating() => Ok(None),
             Err(error) => {
                 let failure = Failure::new("create", &gvr.resource, &error);
@@ -279,7 +279,8 @@ impl Hands {
                 self.caches.wait_deleted(&target.gvr, &target.key, uid).await;
                 finish("delete", &target.gvr, Ok(bytes))
             }
-            // Gone, or another object took its name: with a uid given, a conflict says so.
+            // Already deleted, or replaced by an object of the same name, which fails the UID precondition with a
+            // conflict.
             Err(error) if error.is_not_found() || (error.is_conflict() && !uid.is_empty() && !is_versioned) => Ok(None),
             Err(error) => {
                 let failure = Failure::new("delete", &target.gvr.resource, &error);
@@ -323,7 +324,7 @@ fn note(latest: &mut Vec<(Gvr, u64)>, gvr: Gvr, version: u64) {
     }
 }
 
-/// How many actions at the start are of the same verb and resource.
+/// Counts the leading actions that have the same verb and resource.
 fn neighbours(actions: &[Action]) -> usize {
     fn verb(action: &Action) -> Option<(&'static str, &Gvr)> {
         match action {
@@ -349,7 +350,7 @@ mod tests {
 
     use super::*;
 
-    /// Has one deployment, and notes what is asked.
+    /// A mock server that has one Deployment and records request methods.
     struct Server(Value, Arc<Mutex<Vec<Method>>>);
 
     #[async_trait::async_trait]

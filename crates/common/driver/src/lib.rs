@@ -1,9 +1,9 @@
-//! Runs deciders: keys come in through a [`Queue`], a [`Reconcile`] answers for each key, [`Hands`] carry plans out.
+//! Runs planners: a [`Queue`] supplies keys, a [`Reconcile`] handles each key, and [`Hands`] executes plans.
 //!
-//! A key is worked on by one worker at a time; changes that arrive meanwhile make it run once more. A plan counts as
-//! done when the caches show what it wrote ([`Caches`]), so that the next plan for the key never works on a view from
-//! before its own writes; this replaces upstream's expectations. Failures are retried with a growing delay per key and
-//! told to the next plan. Nothing here polls. This crate never knows what a decider decides.
+//! Each key is processed by one worker at a time; changes that arrive meanwhile requeue it once. A plan is complete
+//! when the [`Caches`] reflect its writes, so the next plan for the key never sees older state; this replaces
+//! upstream's expectations. Failures are retried with per-key exponential backoff and passed to the next plan. Nothing
+//! here polls, and this crate has no controller-specific logic.
 
 mod cache;
 mod feed;

@@ -1,4 +1,4 @@
-//! Keys that wait for work. Source of the rules: `k8s.io/client-go/util/workqueue`.
+//! The work queue. Source: `k8s.io/client-go/util/workqueue`.
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::hash::Hash;
@@ -11,12 +11,12 @@ use tokio::time::Instant;
 
 const BACKOFF_FIRST: Duration = Duration::from_millis(5);
 const BACKOFF_MAX: Duration = Duration::from_secs(1000);
-/// Doublings after which the delay no longer grows.
+/// Maximum number of times that the backoff doubles.
 const DOUBLINGS_MAX: u32 = 18;
-/// Users may name spans that no clock can hold.
+/// Caps delays, since user-supplied durations could overflow the clock.
 const DELAY_MAX: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 
-/// A queue in which a key waits at most once, and is handed to at most one worker. Clones share it.
+/// A work queue in which each key is queued at most once and processed by at most one worker. Clones share the queue.
 pub struct Queue<K> {
     shared: Arc<Shared<K>>,
 }
@@ -40,10 +40,10 @@ struct Shared<K> {
 
 struct State<K> {
     ready: VecDeque<K>,
-    /// In `ready`, or to be put there when its worker is done.
+    /// Keys in `ready`, or to be added to it when their worker finishes.
     dirty: HashSet<K>,
     working: HashSet<K>,
-    /// Ordered by when they become ready; the number tells equal moments apart.
+    /// Ordered by due time; the sequence number breaks ties.
     delayed: BTreeMap<(Instant, u64), K>,
     delayed_at: HashMap<K, (Instant, u64)>,
     delays: u64,
@@ -51,13 +51,13 @@ struct State<K> {
     counts: Counts<K>,
 }
 
-/// What `/metrics` tells of the queue.
+/// Queue metrics.
 struct Counts<K> {
     adds: u64,
     retries: u64,
-    /// Since when keys wait.
+    /// When each waiting key was queued.
     waiting: HashMap<K, Instant>,
-    /// Since when they are worked on.
+    /// When processing of each key began.
     working: HashMap<K, Instant>,
     waited: Histogram,
     worked: Histogram,
@@ -127,7 +127,7 @@ impl<K: Clone + Eq + Hash> Queue<K> {
         self.shared.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Shows the queue in `/metrics` under the name of the controller that works on it.
+    /// Exports the queue's metrics under its controller's name.
     pub(crate) fn register(&self, name: &str)
     where
         K: Send + 'static,
@@ -135,13 +135,13 @@ impl<K: Clone + Eq + Hash> Queue<K> {
         register_queue(name, &self.shared);
     }
 
-    /// Asks for work on the key as soon as possible.
+    /// Enqueues the key.
     pub fn add(&self, key: K) {
         self.state().add(key);
         self.shared.wake.notify_one();
     }
 
-    /// Asks for work on the key after a delay, or at the earlier moment that was asked for before.
+    /// Enqueues the key after a delay, unless it is already due earlier.
     pub fn add_after(&self, key: K, delay: Duration) {
         if delay.is_zero() {
             return self.add(key);
@@ -150,7 +150,7 @@ impl<K: Clone + Eq + Hash> Queue<K> {
         self.shared.wake.notify_one();
     }
 
-    /// Counts a failure of the key and asks for work after a delay that doubles with each.
+    /// Records a failure and requeues the key with exponential backoff.
     pub fn retry(&self, key: K) -> Duration {
         let delay = {
             let mut state = self.state();
@@ -164,12 +164,12 @@ impl<K: Clone + Eq + Hash> Queue<K> {
         delay
     }
 
-    /// Forgets the failures of the key.
+    /// Resets the key's backoff.
     pub fn forget(&self, key: &K) {
         self.state().failures.remove(key);
     }
 
-    /// Waits for a key to work on. [`Self::done`] must follow. Safe to cancel.
+    /// Waits for the next key. The caller must then call [`Self::done`]. Cancel safe.
     pub async fn next(&self) -> K {
         loop {
             let due = {
@@ -188,7 +188,7 @@ impl<K: Clone + Eq + Hash> Queue<K> {
         }
     }
 
-    /// The worker is finished with the key.
+    /// Marks the key as processed.
     pub fn done(&self, key: &K) {
         let mut state = self.state();
         state.working.remove(key);

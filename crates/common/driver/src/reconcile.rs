@@ -1,4 +1,4 @@
-//! Workers over a queue.
+//! The reconcile loop.
 
 use std::collections::HashMap;
 use std::fmt::{Debug, Display};
@@ -14,27 +14,27 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{Failure, Hands, Queue};
 
-/// One turn of work.
+/// Input of one reconcile.
 #[derive(Debug, Clone)]
 pub struct Request<K> {
     pub key: K,
     pub now: Timestamp,
-    /// Why the key's last turn failed.
+    /// Why the previous reconcile of this key failed.
     pub failure: Option<Failure>,
 }
 
-/// Makes the world fit for one key. It gets a key and never the event.
+/// Reconciles one key. Level-triggered: it receives the key, never the event.
 #[async_trait]
 pub trait Reconcile: Send + Sync + 'static {
     type Key: Clone + Eq + Hash + Display + Debug + Send + Sync + 'static;
 
     fn name(&self) -> &str;
 
-    /// Says when to look at the key again although nothing changed.
+    /// Returns the delay after which to requeue the key even if nothing changes.
     async fn reconcile(&self, request: Request<Self::Key>) -> Result<Option<Duration>, Failure>;
 }
 
-/// A decider with hands: carries out `plan(request)`.
+/// A reconciler that executes `plan(request)`.
 pub struct Planned<K, F> {
     name: &'static str,
     hands: Hands,
@@ -72,7 +72,7 @@ where
 
 type Failures<K> = Arc<Mutex<HashMap<K, Failure>>>;
 
-/// Works until `stop`, on at most `workers` keys at once. Turns under way are finished.
+/// Reconciles up to `workers` keys concurrently until `stop` is cancelled. Running reconciles are completed.
 pub async fn run<R: Reconcile>(reconciler: R, queue: Queue<R::Key>, workers: usize, stop: CancellationToken) {
     queue.register(reconciler.name());
     let reconciler = Arc::new(reconciler);
@@ -94,7 +94,7 @@ pub async fn run<R: Reconcile>(reconciler: R, queue: Queue<R::Key>, workers: usi
     while turns.join_next().await.is_some() {}
 }
 
-/// Gives the key back also when the turn panics.
+/// Marks the key as done even if the reconcile panics.
 struct Working<K: Clone + Eq + Hash>(Queue<K>, K);
 
 impl<K: Clone + Eq + Hash> Drop for Working<K> {

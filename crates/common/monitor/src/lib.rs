@@ -1,4 +1,4 @@
-//! What monitors and load balancers ask of components: as much HTTP as it takes, a request's path in, one answer out.
+//! A minimal HTTP server for monitoring and load balancer probes, which maps a request path to a response.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,13 +7,13 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 
-/// A probe's request is one line and few headers.
+/// A probe request is one line and a few headers.
 const REQUEST_BYTES_MAX: usize = 8 << 10;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-/// Requests answered at a time, per address.
+/// Maximum concurrent connections per listener.
 const CONNECTIONS_MAX: usize = 64;
 
-/// Status line and headers, without length and end; body.
+/// An HTTP response. `head` has the status line and headers, without `Content-Length` and the final blank line.
 pub struct Answer {
     pub head: String,
     pub body: String,
@@ -44,20 +44,20 @@ impl Answer {
     }
 }
 
-/// Answers every request by its path.
+/// Serves each request by passing its path to the handler.
 pub async fn serve(listener: TcpListener, answer: impl Fn(&str) -> Answer + Send + Sync + 'static) {
     let slots = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     let answer = Arc::new(answer);
     loop {
         let Ok(slot) = slots.clone().acquire_owned().await else { return };
         let Ok((connection, _)) = listener.accept().await else {
-            // Out of files, above all: they do not come back sooner for asking all the time.
+            // Usually out of file descriptors; back off instead of spinning.
             tokio::time::sleep(Duration::from_millis(100)).await;
             continue;
         };
         let answer = answer.clone();
         tokio::spawn(async move {
-            // A client that is slow or gone is its own problem.
+            // Errors from slow or disconnected clients are ignored.
             let _ = tokio::time::timeout(REQUEST_TIMEOUT, one(connection, &*answer)).await;
             drop(slot);
         });

@@ -1,4 +1,4 @@
-//! A certificate authority and what it issues.
+//! Certificate authorities and certificate issuance.
 
 use jiff::{SignedDuration, Timestamp};
 use rcgen::{
@@ -9,7 +9,7 @@ use rcgen::{
 use crate::signing::{self, Wanted};
 use crate::{Error, Result};
 
-/// Certificates begin to be valid this long before they are made, for hosts whose clocks are behind.
+/// How far `notBefore` is backdated, to tolerate clock skew.
 pub(crate) const BACKDATE: SignedDuration = SignedDuration::from_mins(5);
 
 /// A certificate authority with its key.
@@ -25,14 +25,14 @@ pub struct Issued {
     pub key_pem: String,
 }
 
-/// What stands in a leaf certificate.
+/// Contents of a leaf certificate.
 #[derive(Debug, Clone)]
 pub struct LeafParams<'a> {
-    /// The user name of clients.
+    /// The user name, in client certificates.
     pub common_name: &'a str,
-    /// The groups of clients; at most [`crate::request::ORGANIZATIONS_MAX`].
+    /// The groups, in client certificates; at most [`crate::request::ORGANIZATIONS_MAX`].
     pub organizations: &'a [&'a str],
-    /// DNS names and IP addresses of servers.
+    /// DNS names and IP addresses, in server certificates.
     pub alt_names: &'a [String],
     pub client: bool,
     pub server: bool,
@@ -40,7 +40,7 @@ pub struct LeafParams<'a> {
 }
 
 impl Authority {
-    /// Makes a new authority and its key (PEM).
+    /// Generates a CA and its key (PEM).
     pub fn create(common_name: &str, now: Timestamp, valid_for: SignedDuration) -> Result<(Self, Issued)> {
         let key = KeyPair::generate()?;
         let mut params = CertificateParams::default();
@@ -55,7 +55,7 @@ impl Authority {
         Ok((Self { cert_pem: certificate.pem(), issuer: Issuer::new(params, key) }, issued))
     }
 
-    /// Takes up an authority that was made before, here or elsewhere.
+    /// Loads an existing CA, which may be externally generated.
     pub fn load(cert_pem: &str, key_pem: &str) -> Result<Self> {
         let key = KeyPair::from_pem(key_pem)?;
         Ok(Self { cert_pem: cert_pem.to_owned(), issuer: Issuer::from_ca_cert_pem(cert_pem, key)? })
@@ -66,12 +66,12 @@ impl Authority {
         &self.cert_pem
     }
 
-    /// Makes a key and a certificate for it.
+    /// Generates a key and issues a certificate for it.
     pub fn issue(&self, leaf: &LeafParams<'_>, now: Timestamp) -> Result<Issued> {
         self.certify(&KeyPair::generate()?, leaf, now)
     }
 
-    /// The same with an RSA key of 2048 bits, which takes far longer to find.
+    /// Like `issue`, but with a 2048-bit RSA key, which is much slower to generate.
     pub fn issue_rsa(&self, leaf: &LeafParams<'_>, now: Timestamp) -> Result<Issued> {
         self.certify(&KeyPair::generate_for(&PKCS_RSA_SHA256)?, leaf, now)
     }
@@ -81,7 +81,7 @@ impl Authority {
         Ok(Issued { cert_pem: certificate.pem(), key_pem: key.serialize_pem() })
     }
 
-    /// Signs a request in PEM as it is. Who may ask for what is the caller's decision. Returns PEM.
+    /// Signs a PEM CSR unchanged and returns the PEM certificate. The caller must authorize the request.
     pub fn sign_request(&self, request_pem: &str, wanted: &Wanted<'_>) -> Result<String> {
         signing::sign(request_pem, &self.cert_pem, self.issuer.key(), wanted)
     }

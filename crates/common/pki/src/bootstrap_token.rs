@@ -22,7 +22,7 @@ impl BootstrapToken {
         }
     }
 
-    /// A JSON Web Signature of `text` without the text in it (RFC 7515 appendix F). Source: `jws.ComputeDetachedSignature`.
+    /// Returns a detached JSON Web Signature of `text` (RFC 7515 appendix F). Source: `jws.ComputeDetachedSignature`.
     #[must_use]
     pub fn sign_detached(&self, text: &str) -> String {
         use aws_lc_rs::hmac;
@@ -45,7 +45,7 @@ impl BootstrapToken {
     }
 }
 
-/// Shows the id only.
+/// Redacts the secret.
 impl std::fmt::Debug for BootstrapToken {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{}.****************", self.id)

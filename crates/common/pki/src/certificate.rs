@@ -1,4 +1,4 @@
-//! What stands in a certificate.
+//! Certificate parsing.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -10,16 +10,16 @@ use crate::{Error, Result};
 /// 1.3.6.1.4.1.57683.2. Source: `k8s.io/apimachinery/pkg/apis/asn1`.
 const UID: [u8; 9] = [0x2b, 6, 1, 4, 1, 0x83, 0xc2, 0x53, 2];
 
-/// Certificates count as good for this long after their end, for hosts whose clocks are ahead.
+/// Grace period after expiry, to tolerate clock skew.
 const EXPIRED_FOR_MAX: SignedDuration = SignedDuration::from_mins(5);
 const PEM_LINE_BYTES: usize = 64;
 
-/// The parts of a certificate that authentication and rotation look at.
+/// The certificate fields used for authentication and rotation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CertificateInfo {
-    /// The last one, as Go has it.
+    /// The last common name, as in Go.
     pub common_name: String,
-    /// Of the user, by Kubernetes' own attribute. One that is no text is empty.
+    /// User UIDs from the Kubernetes UID attribute. A non-string value is empty.
     pub uids: Vec<String>,
     pub organizations: Vec<String>,
     pub dns_names: Vec<String>,
@@ -32,7 +32,7 @@ pub struct CertificateInfo {
 }
 
 impl CertificateInfo {
-    /// From DER, as TLS hands it out.
+    /// Parses a DER certificate, as provided by TLS.
     pub fn from_der(der: &[u8]) -> Result<Self> {
         let (_, certificate) = X509Certificate::from_der(der).map_err(|error| Error::Read(error.to_string()))?;
         let (dns_names, ip_addresses) = alternative_names(&certificate);
@@ -52,7 +52,7 @@ impl CertificateInfo {
     }
 }
 
-/// The last one counts, as to everybody who reads certificates by Go's `pkix.Name`.
+/// Returns the last common name, matching Go's `pkix.Name`.
 pub(crate) fn common_name(subject: &X509Name<'_>) -> String {
     texts(subject.iter_common_name()).pop().unwrap_or_default()
 }
@@ -93,7 +93,7 @@ pub(crate) fn names(names: Option<&SubjectAlternativeName<'_>>) -> (Vec<String>,
     (dns, addresses)
 }
 
-/// DER of every certificate of a PEM text, in order. Other PEM blocks are passed over.
+/// Returns the DER of each certificate in `pem`, in order. Other PEM blocks are skipped.
 pub fn certificates_from_pem(pem: &str) -> Result<Vec<Vec<u8>>> {
     let mut found = Vec::new();
     for block in Pem::iter_from_buffer(pem.as_bytes()) {
@@ -105,7 +105,7 @@ pub fn certificates_from_pem(pem: &str) -> Result<Vec<Vec<u8>>> {
     Ok(found)
 }
 
-/// One PEM text of the certificates of many, each once and in their order. Those that expired and what cannot be read are left out.
+/// Merges PEM bundles in order, dropping duplicate, expired and unparsable certificates.
 #[must_use]
 pub fn unexpired_bundle(pems: &[&str], now: Timestamp) -> String {
     let mut found: Vec<Vec<u8>> = Vec::new();
@@ -128,14 +128,14 @@ pub(crate) fn to_pem(certificate: &[u8]) -> String {
     pem + "-----END CERTIFICATE-----\n"
 }
 
-/// Of the first certificate of a PEM text.
+/// Parses the first certificate in `pem`.
 pub fn certificate_info(pem: &str) -> Result<CertificateInfo> {
     let certificates = certificates_from_pem(pem)?;
     let first = certificates.first().ok_or_else(|| Error::Read("no certificate in the PEM text".to_owned()))?;
     CertificateInfo::from_der(first)
 }
 
-/// Whether the key is the one of the certificate. An error says which of the two cannot be read.
+/// Whether the key matches the certificate. An error says which of the two cannot be parsed.
 pub fn key_fits(cert_pem: &str, key_pem: &str) -> Result<bool> {
     use rcgen::PublicKeyData as _;
     let key = rcgen::KeyPair::from_pem(key_pem)?;

@@ -1,4 +1,4 @@
-//! What making or reading credentials can fail with.
+//! Errors from generating or parsing credentials.
 
 /// Result of a credential operation.
 pub type Result<T> = std::result::Result<T, Error>;

@@ -1,4 +1,4 @@
-//! JSON Web Tokens of other issuers, checked against their issuers' keys. Source: RFC 7515, 7517, 7518.
+//! Verification of JSON Web Tokens against their issuer's keys. Source: RFC 7515, 7517, 7518.
 
 use aws_lc_rs::signature::{
     self, ECDSA_P256_SHA256_FIXED, ECDSA_P384_SHA384_FIXED, ECDSA_P521_SHA512_FIXED, EcdsaVerificationAlgorithm,
@@ -10,10 +10,10 @@ use coracle_json::Value;
 
 use crate::token::TOKEN_BYTES_MAX;
 
-/// Keys of one set that are read.
+/// Maximum number of keys read from a key set.
 const KEYS_MAX: usize = 256;
 
-/// Why a token is not good.
+/// Why a token is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum JwtError {
     #[error("malformed token")]
@@ -26,7 +26,7 @@ pub enum JwtError {
     Signature,
 }
 
-/// A token that was read, but not believed yet.
+/// A parsed but unverified token.
 #[derive(Debug)]
 pub struct Jwt<'a> {
     algorithm: String,
@@ -37,7 +37,7 @@ pub struct Jwt<'a> {
 }
 
 impl<'a> Jwt<'a> {
-    /// Takes a token in compact form apart.
+    /// Parses a token in compact serialization.
     pub fn parse(token: &'a str) -> Result<Self, JwtError> {
         if token.len() > TOKEN_BYTES_MAX {
             return Err(JwtError::Malformed);
@@ -46,7 +46,7 @@ impl<'a> Jwt<'a> {
         let (header, payload) = signed.split_once('.').ok_or(JwtError::Malformed)?;
         let header: Value = object(header)?;
         let claims = object(payload)?;
-        // Extensions that must be understood are not.
+        // No critical header extensions are supported.
         if header.get("crit").is_some() {
             return Err(JwtError::Malformed);
         }
@@ -65,7 +65,7 @@ impl<'a> Jwt<'a> {
         &self.algorithm
     }
 
-    /// Not to be believed before [`Jwt::verify`].
+    /// Returns the claims, which are untrusted until [`Jwt::verify`] succeeds.
     #[must_use]
     pub fn claims(&self) -> &Value {
         &self.claims
@@ -76,7 +76,7 @@ impl<'a> Jwt<'a> {
         self.claims.get("iss").and_then(Value::as_str).unwrap_or_default()
     }
 
-    /// Checks the signature with the keys that fit the token.
+    /// Verifies the signature against the keys that match the token.
     pub fn verify(&self, keys: &JwkSet) -> Result<(), JwtError> {
         if !ALGORITHMS.contains(&self.algorithm.as_str()) {
             return Err(JwtError::Algorithm(self.algorithm.clone()));
@@ -97,7 +97,7 @@ impl<'a> Jwt<'a> {
     }
 }
 
-/// What signatures may be made with. Source: `oidc.AllValidSigningAlgorithms`.
+/// Supported signing algorithms. Source: `oidc.AllValidSigningAlgorithms`.
 pub const ALGORITHMS: [&str; 9] = ["RS256", "RS384", "RS512", "ES256", "ES384", "ES512", "PS256", "PS384", "PS512"];
 
 fn object(part: &str) -> Result<Value, JwtError> {
@@ -131,7 +131,7 @@ enum Material {
 }
 
 impl JwkSet {
-    /// Reads a key set; keys of kinds that are not known are left out. `None` when it is no key set.
+    /// Parses a key set, skipping unknown key types. Returns `None` if the value is not a key set.
     #[must_use]
     pub fn read(set: &Value) -> Option<Self> {
         let keys = set.get("keys")?.as_array()?;

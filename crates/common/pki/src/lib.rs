@@ -1,8 +1,8 @@
-//! Certificates, signing requests and service-account tokens.
+//! Certificates, certificate signing requests and service account tokens.
 //!
-//! Keys that are made here are ECDSA P-256, small and quick to make and to check, unless RSA is asked for; keys of tokens
-//! may be RSA too. Time is an argument everywhere ([`jiff::Timestamp`]); this crate never reads a clock or a file, so
-//! everything it makes can be made again in a test.
+//! Generated keys are ECDSA P-256, which is small and fast, unless RSA is requested; token keys may also be RSA. The
+//! current time is always an argument ([`jiff::Timestamp`]): this crate never reads a clock or a file, so tests can
+//! reproduce its behavior.
 
 mod authority;
 mod bootstrap_token;

@@ -8,8 +8,8 @@ use x509_parser::prelude::*;
 use crate::certificate::{common_name, names, texts};
 use crate::{Error, Result};
 
-/// Organizations of one subject: the certificate library keeps one value of each attribute type, and the second is
-/// written under the attribute's number.
+/// Maximum organizations per subject. The certificate library keeps one value per attribute type, so the second is
+/// written under the raw OID.
 pub const ORGANIZATIONS_MAX: usize = 2;
 
 /// The subject of a certificate or request.
@@ -30,10 +30,10 @@ pub(crate) fn subject(common_name: &str, organizations: &[&str]) -> Result<Disti
     Ok(subject)
 }
 
-/// What a request asks for. Its signature has been checked.
+/// Contents of a CSR whose signature has been verified.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RequestInfo {
-    /// The last one, as Go has it.
+    /// The last common name, as in Go.
     pub common_name: String,
     pub organizations: Vec<String>,
     pub dns_names: Vec<String>,
@@ -42,7 +42,7 @@ pub struct RequestInfo {
     pub uris: bool,
 }
 
-/// Makes a key and a request. Returns both in PEM.
+/// Generates a key and a CSR. Returns both in PEM.
 pub fn new_request(common_name: &str, organizations: &[&str], alt_names: &[String]) -> Result<(String, String)> {
     let key = KeyPair::generate()?;
     let mut params = CertificateParams::default();
@@ -56,8 +56,8 @@ pub fn new_request(common_name: &str, organizations: &[&str], alt_names: &[Strin
     Ok((params.serialize_request(&key)?.pem()?, key.serialize_pem()))
 }
 
-/// The extensions that a request asks for. Who looks at the first of a kind would not see the second: Go reads no such request
-/// either (`parseCSRExtensions`).
+/// Returns the requested extensions. Rejects duplicates, as Go does (`parseCSRExtensions`), because a check of the
+/// first would miss the second.
 pub(crate) fn asked_extensions<'r>(request: &'r X509CertificationRequest<'_>) -> Result<&'r [X509Extension<'r>]> {
     let mut lists = request.certification_request_info.iter_attributes().filter_map(|attribute| {
         match attribute.parsed_attribute() {
@@ -73,8 +73,8 @@ pub(crate) fn asked_extensions<'r>(request: &'r X509CertificationRequest<'_>) ->
     Ok(asked)
 }
 
-/// Refuses what is no request in PEM, and what is not signed with its own key. Signatures of kinds that are not known here
-/// are for whoever signs to check.
+/// Rejects input that is not a PEM CSR signed with its own key. Unknown signature algorithms are left for the signer to
+/// verify.
 pub fn check_request(pem: &str) -> Result<()> {
     let wrong = |error: &dyn std::fmt::Display| Error::Request(error.to_string());
     let (_, block) = x509_parser::pem::parse_x509_pem(pem.as_bytes()).map_err(|error| wrong(&error))?;
@@ -89,13 +89,13 @@ pub fn check_request(pem: &str) -> Result<()> {
     }
 }
 
-/// Reads a request in PEM.
+/// Parses a PEM CSR.
 pub fn request_info(pem: &str) -> Result<RequestInfo> {
     let wrong = |error: &dyn std::fmt::Display| Error::Request(error.to_string());
     let (_, block) = x509_parser::pem::parse_x509_pem(pem.as_bytes()).map_err(|error| wrong(&error))?;
     let (_, request) = X509CertificationRequest::from_der(&block.contents).map_err(|error| wrong(&error))?;
     let subject = &request.certification_request_info.subject;
-    // The subject is signed as it is. What is not seen here, others would see.
+    // The subject is signed unchanged, so an attribute that cannot be decoded here would go unchecked.
     if subject.iter_attributes().any(|attribute| attribute.as_str().is_err()) {
         return Err(Error::Request("the subject holds text in an encoding that is not known".to_owned()));
     }
@@ -161,7 +161,7 @@ mod tests {
     fn nobody_hides_a_name_behind_another() {
         let mut subject = DistinguishedName::new();
         subject.push(DnType::CommonName, "system:node:mine");
-        // The same attribute by its number.
+        // The same attribute, by OID.
         subject.push(DnType::CustomDnType(vec![2, 5, 4, 3]), "system:node:other");
         assert_eq!(info_of(subject.clone()).expect("readable").common_name, "system:node:other");
         let hidden = rcgen::DnValue::BmpString("system:masters".try_into().expect("text"));

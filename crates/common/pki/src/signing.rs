@@ -1,4 +1,4 @@
-//! Certificates for requests, with subject, key and names as they were asked for, byte for byte (RFC 5280).
+//! Signs CSRs, copying the subject, key and names byte for byte (RFC 5280).
 //! Source: `pkg/controller/certificates/authority`.
 
 use jiff::{SignedDuration, Timestamp};
@@ -10,7 +10,7 @@ use crate::certificate::to_pem;
 use crate::request::asked_extensions;
 use crate::{Error, Result};
 
-/// Certificates that live shorter are not shortened by the time that they begin early.
+/// For lifetimes below this, the backdate is not subtracted from the expiry.
 const SHORT: SignedDuration = SignedDuration::from_hours(8);
 const SERIAL_BYTES: usize = 16;
 
@@ -34,7 +34,7 @@ const BASIC_CONSTRAINTS: u8 = 19;
 const AUTHORITY_KEY: u8 = 35;
 const EXTENDED_KEY_USAGE: u8 = 37;
 
-/// Usages that are bits, by Kubernetes' names. Source: `keyUsageDict`.
+/// Key usage bits by Kubernetes name. Source: `keyUsageDict`.
 const BITS: [(&str, u32); 10] = [
     ("signing", 0),
     ("digital signature", 0),
@@ -48,7 +48,7 @@ const BITS: [(&str, u32); 10] = [
     ("decipher only", 8),
 ];
 
-/// Usages that are identifiers, in the order in which they stand. Source: `extKeyUsageDict`.
+/// Extended key usage OIDs, in encoding order. Source: `extKeyUsageDict`.
 const IDENTIFIERS: [(&str, &[u8]); 13] = [
     ("any", &[0x55, 0x1d, 0x25, 0x00]),
     ("server auth", &[0x2b, 6, 1, 5, 5, 7, 3, 1]),
@@ -65,17 +65,17 @@ const IDENTIFIERS: [(&str, &[u8]); 13] = [
     ("netscape sgc", &[0x60, 0x86, 0x48, 1, 0x86, 0xf8, 0x42, 4, 1]),
 ];
 
-/// How a certificate is to be.
+/// Signing options.
 #[derive(Debug, Clone, Copy)]
 pub struct Wanted<'a> {
-    /// As `spec.usages` of a CertificateSigningRequest has them.
+    /// As in `spec.usages` of a CertificateSigningRequest.
     pub usages: &'a [String],
     pub now: Timestamp,
-    /// At most as long as the authority itself lives.
+    /// Capped at the CA's expiry.
     pub valid_for: SignedDuration,
 }
 
-/// One value with its tag and length.
+/// Encodes a DER value with its tag and length.
 fn der(tag: u8, parts: &[&[u8]]) -> Vec<u8> {
     let length: usize = parts.iter().map(|part| part.len()).sum();
     let mut out = vec![tag];
@@ -90,7 +90,7 @@ fn der(tag: u8, parts: &[&[u8]]) -> Vec<u8> {
     out
 }
 
-/// `AlgorithmIdentifier` of what a key signs with.
+/// Returns the `AlgorithmIdentifier` of the key's signature algorithm.
 fn algorithm(key: &KeyPair) -> Result<Vec<u8>> {
     const ECDSA: [u8; 7] = [0x2a, 0x86, 0x48, 0xce, 0x3d, 4, 3];
     const RSA: [u8; 8] = [0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 1, 1];
@@ -125,7 +125,7 @@ fn extension(number: u8, critical: bool, value: &[u8]) -> Vec<u8> {
     der(SEQUENCE, &[&der(OID, &[&EXTENSIONS, &[number]]), critical, &der(OCTET_STRING, &[value])])
 }
 
-/// The extensions that say what the certificate is good for.
+/// Encodes the key usage and extended key usage extensions.
 fn usages(names: &[String]) -> Result<Vec<u8>> {
     let mut bits: u16 = 0;
     for name in names {
@@ -137,7 +137,7 @@ fn usages(names: &[String]) -> Result<Vec<u8>> {
     }
     let mut out = Vec::new();
     if bits != 0 {
-        // Bits that are not set at the end are left out.
+        // DER omits trailing zero bits.
         let bytes = bits.to_be_bytes();
         let bytes = if bytes[1] == 0 { &bytes[..1] } else { &bytes[..] };
         let unused = u8::try_from(bits.trailing_zeros() % 8).unwrap_or_default();
@@ -157,7 +157,7 @@ fn usages(names: &[String]) -> Result<Vec<u8>> {
     Ok(out)
 }
 
-/// An alternative name. Those of other kinds are left out, as by Go: who approves does not look at them.
+/// Encodes a subject alternative name. Other name types are dropped, as in Go, because approvers do not check them.
 fn name(name: &GeneralName<'_>) -> Option<Vec<u8>> {
     let text = |tag: u8, text: &str| text.is_ascii().then(|| der(tag, &[text.as_bytes()]));
     match name {
@@ -169,7 +169,7 @@ fn name(name: &GeneralName<'_>) -> Option<Vec<u8>> {
     }
 }
 
-/// When the certificate begins and ends. Source: `PermissiveSigningPolicy.apply`.
+/// Encodes the validity period. Source: `PermissiveSigningPolicy.apply`.
 fn validity(wanted: &Wanted<'_>, authority: &X509Certificate<'_>) -> Result<Vec<u8>> {
     let now = wanted.now;
     let end = Timestamp::from_second(authority.validity().not_after.timestamp()).map_err(|_| Error::Time(now))?;
@@ -182,7 +182,7 @@ fn validity(wanted: &Wanted<'_>, authority: &X509Certificate<'_>) -> Result<Vec<
     Ok(der(SEQUENCE, &[&time(begin), &time(until.min(end))]))
 }
 
-/// Signs a request in PEM with the key of the authority whose certificate is `authority_pem`. Returns PEM.
+/// Signs a PEM CSR with the CA certificate `authority_pem` and its key. Returns PEM.
 pub(crate) fn sign(request_pem: &str, authority_pem: &str, key: &KeyPair, wanted: &Wanted<'_>) -> Result<String> {
     let wrong = |error: &dyn std::fmt::Display| Error::Request(error.to_string());
     let (_, request) = x509_parser::pem::parse_x509_pem(request_pem.as_bytes()).map_err(|error| wrong(&error))?;
@@ -210,7 +210,7 @@ pub(crate) fn sign(request_pem: &str, authority_pem: &str, key: &KeyPair, wanted
     let algorithm = algorithm(key)?;
     let mut serial = [0; SERIAL_BYTES];
     aws_lc_rs::rand::fill(&mut serial).map_err(|_| Error::Request("no random serial number".to_owned()))?;
-    // Positive, and with a first byte that must not be left out.
+    // Keep the serial positive and its first byte non-zero.
     serial[0] = (serial[0] & 0x7f) | 0x40;
     let to_sign = der(
         SEQUENCE,
@@ -239,7 +239,7 @@ mod tests {
         list.iter().map(|name| (*name).to_owned()).collect()
     }
 
-    /// Nodes may not have names of their choice.
+    /// Nodes must not be able to obtain arbitrary names.
     #[test]
     fn no_names_hide_behind_others() {
         const SET: u8 = 0x31;
@@ -297,7 +297,7 @@ mod tests {
         );
         assert_eq!((info.client_auth, info.server_auth), (true, true));
         assert_eq!((info.not_before, info.not_after), (now - BACKDATE, now + SignedDuration::from_hours(1)));
-        // Never longer than the authority, and a little shorter when it is long.
+        // Capped at the CA's expiry; long lifetimes are shortened by the backdate.
         let end = |hours| certificate_info(&sign(hours).expect("signed")).expect("a certificate").not_after;
         assert_eq!(end(10), now + SignedDuration::from_hours(10) - BACKDATE);
         assert_eq!(end(48), now + SignedDuration::from_hours(24));

@@ -1,4 +1,4 @@
-//! Service-account tokens: JWTs in the shape of bound tokens (KEP-1205).
+//! Service account tokens: JWTs in the bound token format (KEP-1205).
 
 use aws_lc_rs::rand::SystemRandom;
 use base64::Engine as _;
@@ -10,13 +10,13 @@ use serde::{Deserialize, Serialize};
 use crate::token_key::{Public, Signer};
 use crate::{Error, JwkSet, Jwt, Result};
 
-/// Bytes of a token that are read at most.
+/// Maximum token size.
 pub const TOKEN_BYTES_MAX: usize = 16 << 10;
 
-/// `iss` of the tokens that are kept in secrets. Source: `pkg/serviceaccount/legacy.go`.
+/// `iss` of legacy tokens stored in Secrets. Source: `pkg/serviceaccount/legacy.go`.
 pub const LEGACY_ISSUER: &str = "kubernetes/serviceaccount";
 
-/// Clocks may differ by so much. Source: `jwt.DefaultLeeway`.
+/// Tolerated clock skew. Source: `jwt.DefaultLeeway`.
 const LEEWAY_SECONDS: i64 = 60;
 
 /// Signs tokens.
@@ -25,7 +25,7 @@ pub struct TokenKey {
     public: Public,
 }
 
-/// The key that signs, and all keys whose tokens are believed.
+/// The signing key and all verification keys.
 pub struct TokenKeys {
     signing: TokenKey,
     jwks: Value,
@@ -49,7 +49,7 @@ pub struct Claims {
     pub sub: String,
 }
 
-/// What the token is bound to: it dies with any of these.
+/// The objects that the token is bound to; deleting any of them invalidates it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct KubernetesClaims {
@@ -61,7 +61,7 @@ pub struct KubernetesClaims {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub secret: Option<ObjectRef>,
     pub serviceaccount: ObjectRef,
-    /// Seconds since the epoch after which use of the token is worth a warning.
+    /// Seconds since the epoch after which using the token causes a warning.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub warnafter: Option<i64>,
 }
@@ -73,7 +73,7 @@ pub struct ObjectRef {
     pub uid: String,
 }
 
-/// Which service account a token speaks for, and for how long.
+/// The service account and lifetime of a token to issue.
 #[derive(Debug, Clone)]
 pub struct TokenRef<'a> {
     pub issuer: &'a str,
@@ -87,7 +87,7 @@ pub struct TokenRef<'a> {
 }
 
 impl TokenKey {
-    /// A new private key in PEM.
+    /// Generates a private key in PEM.
     pub fn generate_pem() -> Result<String> {
         Ok(rcgen::KeyPair::generate()?.serialize_pem())
     }
@@ -119,7 +119,7 @@ impl TokenKey {
         self.sign_claims(&coracle_json::to_string(&claims).map_err(|error| Error::Token(error.to_string()))?)
     }
 
-    /// A token that never ends by itself, only with the secret that keeps it.
+    /// Signs a legacy token, which does not expire and is valid as long as its Secret exists.
     pub fn sign_legacy(&self, namespace: &str, secret: &str, account: &ObjectRef) -> Result<String> {
         let claims = json!({
             "iss": LEGACY_ISSUER,
@@ -147,13 +147,13 @@ impl From<TokenKey> for TokenKeys {
 }
 
 impl TokenKeys {
-    /// Believes the tokens of `signing` and of the keys in `more_pem`: public ones, private ones and certificates.
+    /// Trusts `signing` and the keys in `more_pem`, which may hold public keys, private keys and certificates.
     pub fn new(signing: TokenKey, more_pem: &[String]) -> Result<Self> {
         let more = more_pem.iter().map(|pem| Public::all_from_pem(pem)).collect::<Result<Vec<_>>>()?;
         Ok(Self::of(signing, &more.concat()))
     }
 
-    /// Whether a text holds keys that can be believed.
+    /// Checks that `pem` contains usable verification keys.
     pub fn check(pem: &str) -> Result<()> {
         Public::all_from_pem(pem).map(|_| ())
     }
@@ -174,8 +174,8 @@ impl TokenKeys {
         self.signing.sign(token)
     }
 
-    /// Checks signature, issuer, times and, when `audiences` is not empty, that one of them is meant. Whether what the
-    /// token is bound to still exists is the caller's to check.
+    /// Verifies the signature, issuer, times and, unless `audiences` is empty, the audience. The caller must check that
+    /// the bound objects still exist.
     pub fn verify(&self, token: &str, issuers: &[&str], audiences: &[&str], now: Timestamp) -> Result<Claims> {
         let invalid = |why: &str| Error::Token(why.to_owned());
         let jwt = Jwt::parse(token).map_err(|error| Error::Token(error.to_string()))?;
@@ -200,20 +200,20 @@ impl TokenKeys {
         Ok(claims)
     }
 
-    /// Checks the signature alone, and gives the claims: tokens of old have neither times nor audiences.
+    /// Verifies only the signature and returns the claims. For legacy tokens, which have no times or audiences.
     pub fn verify_signature(&self, token: &str) -> Result<Value> {
         let jwt = Jwt::parse(token).map_err(|error| Error::Token(error.to_string()))?;
         jwt.verify(&self.set).map_err(|error| Error::Token(error.to_string()))?;
         Ok(jwt.claims().clone())
     }
 
-    /// The public keys as `/openid/v1/jwks` shows them (RFC 7517).
+    /// Returns the public keys as served at `/openid/v1/jwks` (RFC 7517).
     #[must_use]
     pub fn jwks(&self) -> &Value {
         &self.jwks
     }
 
-    /// What the signatures of the keys are made with, each once.
+    /// Returns the distinct signing algorithms of the keys.
     #[must_use]
     pub fn algorithms(&self) -> Vec<String> {
         let keys = self.jwks["keys"].as_array().into_iter().flatten();

@@ -19,7 +19,7 @@ use x509_parser::x509::SubjectPublicKeyInfo;
 
 use crate::{Error, Result};
 
-/// Keys of one file that are read.
+/// Maximum number of keys read from one file.
 const KEYS_MAX: usize = 256;
 
 const CURVES: [(&str, &EcdsaSigningAlgorithm); 3] = [
@@ -34,14 +34,14 @@ pub(crate) enum Signer {
     Rsa(Box<RsaKeyPair>),
 }
 
-/// A public key under its name.
+/// A public key and its key ID.
 #[derive(Debug, Clone)]
 pub(crate) struct Public {
     pub id: String,
     pub jwk: Value,
 }
 
-/// A number without the zeros before it.
+/// Strips leading zero bytes.
 fn unpadded(number: &[u8]) -> &[u8] {
     let from = number.iter().position(|byte| *byte != 0).unwrap_or(number.len());
     number.get(from..).unwrap_or_default()
@@ -52,7 +52,7 @@ fn blocks(pem: &str) -> impl Iterator<Item = Pem> + '_ {
 }
 
 impl Signer {
-    /// The first private key of a text.
+    /// Parses the first private key in `pem`.
     pub(crate) fn from_pem(pem: &str) -> Result<Self> {
         let found = blocks(pem).find_map(|block| Self::from_block(&block));
         found.ok_or_else(|| Error::Key("data does not contain a valid RSA or ECDSA private key".to_owned()))
@@ -103,7 +103,7 @@ impl Signer {
 }
 
 impl Public {
-    /// All keys of a text: public keys, those of certificates, and the public halves of private ones.
+    /// Returns all public keys in `pem`, including those of certificates and private keys.
     pub(crate) fn all_from_pem(pem: &str) -> Result<Vec<Self>> {
         let found: Vec<Self> = blocks(pem).filter_map(|block| Self::from_block(&block)).collect();
         if found.is_empty() {
@@ -126,7 +126,7 @@ impl Public {
         }
     }
 
-    /// From a `SubjectPublicKeyInfo` in DER, whose digest is the key's name.
+    /// Parses a DER `SubjectPublicKeyInfo`; its digest is the key ID.
     fn from_info(der: &[u8]) -> Option<Self> {
         let (_, info) = SubjectPublicKeyInfo::from_der(der).ok()?;
         let digest = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, info.raw);
@@ -144,7 +144,7 @@ impl Public {
                     132 => ("P-521", "ES512"),
                     _ => return None,
                 };
-                // Only uncompressed points are read.
+                // Only uncompressed points are supported.
                 let (x, y) = coordinates.split_at((*tag == 4).then_some(coordinates.len() / 2)?);
                 json!({"use": "sig", "kty": "EC", "kid": id, "crv": curve, "alg": algorithm,
                     "x": URL_SAFE_NO_PAD.encode(x), "y": URL_SAFE_NO_PAD.encode(y)})

@@ -1,4 +1,4 @@
-//! The short hashes in names of replica sets, revisions and slices.
+//! Short hashes for the names of ReplicaSets, revisions and slices.
 
 /// FNV-1a, 32 bits.
 #[derive(Debug, Clone, Copy)]
@@ -23,7 +23,7 @@ impl Fnv32a {
     }
 }
 
-/// Letters and digits that form no words. Source: `k8s.io/apimachinery/pkg/util/rand`.
+/// An alphabet that cannot spell words. Source: `k8s.io/apimachinery/pkg/util/rand`.
 const SAFE: &[u8; 27] = b"bcdfghjklmnpqrstvwxz2456789";
 
 /// Maps each byte onto the safe alphabet.
@@ -32,7 +32,7 @@ pub fn safe_encode(text: &str) -> String {
     text.bytes().map(|byte| char::from(SAFE[usize::from(byte) % SAFE.len()])).collect()
 }
 
-/// Hash of an object's JSON and the count of collisions met so far.
+/// Hashes an object's JSON together with its collision count.
 pub fn short_hash(json: &[u8], collisions: Option<i32>) -> String {
     let mut hash = Fnv32a::default();
     hash.write(json);

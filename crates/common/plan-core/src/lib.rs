@@ -1,10 +1,9 @@
-//! The contract of deciders.
+//! Types and helpers shared by planners.
 //!
-//! A decider is a pure function from a view (what is known) and a moment to a [`Plan`]: a list of [`Action`]s that leave
-//! no choice to whoever carries them out, and a [`Why`] for each choice made. Plans are data: they can be printed,
-//! compared and kept. The price is that a decider never sees the outcome of an action: it learns of it from the next
-//! view. This crate also has the few facts about pods, owners and time that several deciders share.
-//! It never knows clients, tasks, clocks or randomness.
+//! A planner is a pure function from observed state and the current time to a [`Plan`]: a list of fully specified
+//! [`Action`]s and a [`Why`] for each decision. Plans are data, so they can be printed, compared and stored. In return,
+//! a planner never sees the result of an action directly, only in the next observed state. This crate also has shared
+//! helpers for pods, owners and time. It uses no clients, tasks, clocks or system randomness.
 
 pub mod hash;
 pub mod node;

@@ -1,4 +1,4 @@
-//! Which nodes pods may be on. Source: `k8s.io/component-helpers/scheduling/corev1`.
+//! Node affinity, tolerations and host ports. Source: `k8s.io/component-helpers/scheduling/corev1`.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -7,7 +7,7 @@ use coracle_api_types::k8s_openapi::api::core::v1::{
     Node, NodeSelector, NodeSelectorRequirement, NodeSelectorTerm, PodSpec, Taint, Toleration,
 };
 
-/// Whether a host port is one that the node itself answers at over TCP. A port without an address is wanted on all.
+/// Whether a host port conflicts with a TCP socket that the node itself listens on. No host IP means all addresses.
 #[must_use]
 pub fn is_of_host(sockets: &[SocketAddr], host_ip: &str, protocol: &str, port: i32) -> bool {
     let address = host_ip.parse::<IpAddr>().ok().filter(|address| !address.is_unspecified());

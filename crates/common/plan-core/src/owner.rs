@@ -1,4 +1,4 @@
-//! Controllers and what they own.
+//! Owner references, adoption and release.
 
 use coracle_api_types::Object;
 use coracle_api_types::k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
@@ -6,7 +6,7 @@ use coracle_json::json;
 
 use crate::Action;
 
-/// The owner that manages the object.
+/// Returns the object's controller reference.
 #[must_use]
 pub fn controller_of(meta: &ObjectMeta) -> Option<&OwnerReference> {
     meta.owner_references.as_deref().unwrap_or_default().iter().find(|owner| owner.controller == Some(true))
@@ -17,7 +17,7 @@ pub fn is_controlled_by(meta: &ObjectMeta, uid: &str) -> bool {
     controller_of(meta).is_some_and(|owner| owner.uid == uid)
 }
 
-/// The reference that makes `owner` the controller.
+/// Builds a controller reference to `owner`.
 pub fn controller_ref<K: Object>(owner: &K) -> OwnerReference {
     OwnerReference {
         api_version: K::API_VERSION.to_owned(),
@@ -29,16 +29,16 @@ pub fn controller_ref<K: Object>(owner: &K) -> OwnerReference {
     }
 }
 
-/// What a controller does about an object that its selector or its uid names.
+/// What a controller does with an object that matches its selector or references its UID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Claim {
-    /// It is ours.
+    /// Already owned by the controller.
     Owned,
-    /// It becomes ours: it matches and has no controller.
+    /// Matches the selector and has no controller.
     Adopt,
-    /// It was ours and does not match any more.
+    /// Owned, but does not match the selector.
     Release,
-    /// It is none of our business.
+    /// Needs no action from this controller.
     Ignore,
 }
 
@@ -56,13 +56,13 @@ pub fn claim<K: Object>(object: &K, owner: &ObjectMeta, matches: bool) -> Claim 
     }
 }
 
-/// The patch that adds a controller reference, guarded by the object's uid and by the owner's being there.
+/// Returns a patch that adds a controller reference, provided that the object's UID matches and the owner exists.
 pub fn adopt<K: Object>(object: &K, owner: &OwnerReference) -> Action {
     let patch = json!({"metadata": {"uid": object.uid(), "ownerReferences": [owner]}});
     Action::strategic(object, "", patch).while_there_is(owner)
 }
 
-/// The patch that takes an owner reference away, guarded by the object's uid.
+/// Returns a patch that removes an owner reference, provided that the object's UID matches.
 pub fn release<K: Object>(object: &K, owner_uid: &str) -> Action {
     let patch = json!({"metadata": {"uid": object.uid(), "ownerReferences": [{"$patch": "delete", "uid": owner_uid}]}});
     Action::strategic(object, "", patch)

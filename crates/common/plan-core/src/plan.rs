@@ -1,4 +1,4 @@
-//! What a decider answers.
+//! Plans: the output of a planner.
 
 use std::fmt;
 use std::time::Duration;
@@ -7,7 +7,7 @@ use coracle_api_meta::{Gvr, ObjectKey, Value};
 use coracle_api_types::Object;
 use coracle_api_types::k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 
-/// What to do now, in this order, and when to look again although nothing changed.
+/// Actions to execute in order, and when to requeue even if nothing changes.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Plan {
     pub actions: Vec<Action>,
@@ -15,29 +15,29 @@ pub struct Plan {
     pub why: Vec<Why>,
 }
 
-/// A choice and its reason.
+/// A decision and its reason.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Why {
     pub choice: String,
     pub because: String,
 }
 
-/// A resource's object.
+/// Identifies an object by resource and key.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Target {
     pub gvr: Gvr,
     pub key: ObjectKey,
 }
 
-/// One call. Neighbouring creates of one resource may be carried out in growing batches, neighbouring deletes at once;
-/// everything else strictly in order. The first failure ends the plan.
+/// One API call. Consecutive creates of one resource may run in growing batches and consecutive deletes concurrently;
+/// everything else runs in order. The first failure ends the plan.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Action {
     Create {
         gvr: Gvr,
         object: Value,
         report: Option<Report>,
-        /// An object of this name that is there already is as good.
+        /// Treats `AlreadyExists` as success.
         exists_is_fine: bool,
     },
     /// Replaces the object; its resource version guards against lost updates.
@@ -50,14 +50,15 @@ pub enum Action {
         target: Target,
         subresource: &'static str,
         patch: PlannedPatch,
-        /// The controller that the patch names: it must be there and stay, which a cache may not know yet.
+        /// The controller that the patch references. Checked against the server to exist and not be terminating, since
+        /// the cache may be stale.
         owner: Option<OwnerReference>,
     },
-    /// An object that is gone already is as good.
+    /// Deletes the object; `NotFound` counts as success.
     Delete {
         target: Target,
         uid: String,
-        /// Only as it was in this resource version.
+        /// Resource version precondition.
         version: Option<String>,
         grace_seconds: Option<i64>,
         propagation: Option<Propagation>,
@@ -113,7 +114,7 @@ impl EventKind {
     }
 }
 
-/// What an event is about.
+/// The object that an event refers to.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ObjectRef {
     pub api_version: String,
@@ -153,12 +154,12 @@ pub struct EventPlan {
 pub struct Report {
     pub about: ObjectRef,
     pub success: (String, String),
-    /// More than one where something else fails with it.
+    /// One event per entry, for failures that affect more than one operation.
     pub failures: Vec<(String, String)>,
 }
 
 impl Report {
-    /// As upstream's pod control words it.
+    /// Uses the messages of upstream's pod control.
     #[must_use]
     pub fn pod_create(about: ObjectRef) -> Self {
         Self::new(about, ("SuccessfulCreate", "Created pod: {name}"), ("FailedCreate", "Error creating: {error}"))
@@ -175,20 +176,20 @@ impl Report {
         Self { about, success: own(success), failures: vec![own(failure)] }
     }
 
-    /// Another event for a failure.
+    /// Adds another event to record on failure.
     #[must_use]
     pub fn and_failure(mut self, reason: &str, message: &str) -> Self {
         self.failures.push((reason.to_owned(), message.to_owned()));
         self
     }
 
-    /// The event of a success.
+    /// Returns the event to record on success.
     #[must_use]
     pub fn succeeded(&self, name: &str) -> EventPlan {
         self.event(EventKind::Normal, &self.success, name, "")
     }
 
-    /// The events of a failure.
+    /// Returns the events to record on failure.
     pub fn failed(&self, name: &str, error: &str) -> impl Iterator<Item = EventPlan> {
         self.failures.iter().map(move |failure| self.event(EventKind::Warning, failure, name, error))
     }
@@ -229,7 +230,7 @@ impl Action {
         Self::Create { gvr: gvr_of::<K>(), object: object.to_value(), report: None, exists_is_fine: false }
     }
 
-    /// A create that is content with an object of that name.
+    /// Creates the object unless one with that name exists.
     pub fn ensure<K: Object>(object: &K) -> Self {
         Self::Create { gvr: gvr_of::<K>(), object: object.to_value(), report: None, exists_is_fine: true }
     }
@@ -261,7 +262,7 @@ impl Action {
         Self::Patch { target: Target::of(object), subresource, patch: PlannedPatch::Strategic(patch), owner: None }
     }
 
-    /// Only when the owner is there, and not being deleted, at the moment of the patch.
+    /// Applies the patch only if the owner still exists and is not being deleted.
     /// Source: `RecheckDeletionTimestamp` of `pkg/controller/controller_ref_manager.go`.
     #[must_use]
     pub fn while_there_is(mut self, controller: &OwnerReference) -> Self {
@@ -298,7 +299,7 @@ impl Action {
         self
     }
 
-    /// Deletes the object only if nobody changed it meanwhile.
+    /// Deletes the object only if its resource version is unchanged.
     #[must_use]
     pub fn unchanged<K: Object>(mut self, object: &K) -> Self {
         if let Self::Delete { version, .. } = &mut self {
@@ -330,7 +331,7 @@ impl Plan {
         self.why.push(Why { choice: choice.into(), because: because.into() });
     }
 
-    /// Looks again after the shorter of what is asked for so far and `after`.
+    /// Requeues after `after`, unless an earlier requeue is already set.
     pub fn requeue(&mut self, after: Duration) {
         self.requeue_after = Some(self.requeue_after.map_or(after, |before| before.min(after)));
     }

@@ -1,4 +1,4 @@
-//! Facts about pods.
+//! Pod helpers.
 
 use coracle_api_types::k8s_openapi::api::core::v1::{Pod, PodCondition};
 use jiff::Timestamp;
@@ -51,7 +51,7 @@ pub fn is_available(pod: &Pod, min_ready_seconds: i32, now: Timestamp) -> bool {
                 .is_some_and(|since| time::left(since, time::from_seconds(min_ready_seconds.into()), now).is_none()))
 }
 
-/// Restarts of all containers.
+/// Returns the highest restart count among the containers.
 #[must_use]
 pub fn restarts(pod: &Pod) -> i32 {
     let statuses = pod.status.as_ref().and_then(|status| status.container_statuses.as_ref());

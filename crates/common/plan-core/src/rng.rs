@@ -1,4 +1,4 @@
-//! Pseudo-random numbers from a seed that the caller brings (SplitMix64).
+//! Pseudo-random numbers from a caller-supplied seed (SplitMix64).
 
 #[derive(Debug, Clone)]
 pub struct Rng(u64);
@@ -17,7 +17,7 @@ impl Rng {
         mixed ^ (mixed >> 31)
     }
 
-    /// Below `end`; 0 when `end` is 0.
+    /// Returns a number below `end`, or 0 if `end` is 0.
     pub fn below(&mut self, end: usize) -> usize {
         let end = u64::try_from(end).unwrap_or(u64::MAX);
         if end == 0 { 0 } else { usize::try_from(self.next_u64() % end).unwrap_or_default() }

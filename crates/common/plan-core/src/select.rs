@@ -7,7 +7,7 @@ use coracle_api_types::k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSele
 
 pub use coracle_api_meta::LabelSelector;
 
-/// Compiles a typed selector; one that cannot be understood selects nothing.
+/// Compiles a typed selector; an invalid one selects nothing.
 #[must_use]
 pub fn compile(selector: &TypedSelector) -> LabelSelector {
     let mut compiled = LabelSelector::everything();

@@ -1,23 +1,23 @@
-//! Moments and spans in objects.
+//! Timestamp and duration helpers.
 
 use std::time::Duration;
 
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
-/// The moment in whole seconds, as objects keep it.
+/// Truncates to whole seconds, the precision of API timestamps.
 #[must_use]
 pub fn seconds(now: Timestamp) -> Time {
     Time(Timestamp::from_second(now.as_second()).unwrap_or(now))
 }
 
-/// Time from `earlier` to `later`; zero when it has not come yet.
+/// Returns the time from `earlier` to `later`, or zero if it is negative.
 #[must_use]
 pub fn since(earlier: Timestamp, later: Timestamp) -> Duration {
     later.duration_since(earlier).try_into().unwrap_or_default()
 }
 
-/// Time until `earlier + span`; `None` when that is over.
+/// Returns the time until `earlier + span`, or `None` if that has passed.
 #[must_use]
 pub fn left(earlier: Timestamp, span: Duration, now: Timestamp) -> Option<Duration> {
     let left = span.checked_sub(since(earlier, now))?;

@@ -1,12 +1,12 @@
-//! Facts about volumes and claims.
+//! PV and PVC helpers.
 
 use coracle_api_types::Object;
 use coracle_api_types::k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 
-/// Older than the fields, and stronger.
+/// Legacy annotation that takes precedence over `storageClassName`.
 const CLASS: &str = "volume.beta.kubernetes.io/storage-class";
 
-/// `None` when the claim names no class. Source: `GetPersistentVolumeClaimClass`.
+/// Returns the PVC's storage class, if set. Source: `GetPersistentVolumeClaimClass`.
 #[must_use]
 pub fn class_of_claim(claim: &PersistentVolumeClaim) -> Option<&str> {
     claim.annotation(CLASS).or_else(|| claim.spec.as_ref()?.storage_class_name.as_deref())

@@ -1,4 +1,4 @@
-//! The client's side, over connections that the server has already switched.
+//! Clients for exec, attach and port-forward over already upgraded connections.
 
 use bytes::Bytes;
 use coracle_json::Value;
@@ -18,7 +18,7 @@ const CHUNK_BYTES: usize = 32 << 10;
 const PROTOCOL: &str = "v5.channel.k8s.io";
 const PORT_FORWARD: &str = "SPDY/3.1+portforward.k8s.io";
 
-/// Which streams are asked for.
+/// The streams to request.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct RemoteClientOptions {
     pub stdin: bool,
@@ -26,13 +26,13 @@ pub struct RemoteClientOptions {
 
 /// A running remote command.
 pub struct RemoteClient {
-    /// What is written here reaches the command; dropping it ends the command's input.
+    /// The command's stdin; dropping it sends EOF.
     pub stdin: Option<tokio::io::DuplexStream>,
     pub stdout: BoxRead,
     pub stderr: BoxRead,
     /// Width and height of the terminal.
     pub resize: mpsc::Sender<(u16, u16)>,
-    /// The `Status` with which the command ended; nothing when the connection broke.
+    /// The command's final `Status`; closed without a value if the connection fails.
     pub status: oneshot::Receiver<Value>,
 }
 
@@ -41,20 +41,20 @@ fn upgrade_headers(protocol: &'static str) -> HeaderMap {
     headers.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
     headers.insert(UPGRADE, HeaderValue::from_static("websocket"));
     headers.insert(SEC_WEBSOCKET_VERSION, HeaderValue::from_static("13"));
-    // The key only has to be different from what a cache could have seen; the answer is not a secret.
+    // The key only guards against cached responses and need not be secret.
     headers.insert(SEC_WEBSOCKET_KEY, HeaderValue::from_static("Y29yYWNsZS1jbGllbnQtMQ=="));
     headers.insert(SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static(protocol));
     headers
 }
 
 impl RemoteClient {
-    /// Headers of the request that asks for the switch.
+    /// Returns the headers of the upgrade request.
     #[must_use]
     pub fn request_headers() -> HeaderMap {
         upgrade_headers(PROTOCOL)
     }
 
-    /// Begins on a connection that was switched to `v5.channel.k8s.io`.
+    /// Starts on a connection upgraded to `v5.channel.k8s.io`.
     #[must_use]
     pub fn start(io: impl Io, options: RemoteClientOptions) -> Self {
         let (read, write) = tokio::io::split(io);
@@ -93,7 +93,7 @@ async fn receive<R: tokio::io::AsyncRead + Unpin>(
         let mut bytes = match message {
             Message::Binary(bytes) => bytes,
             Message::Ping(bytes) => {
-                // One that finds no room is not the last.
+                // If the queue is full, drop the pong; another ping will follow.
                 let _ = queue.upgrade().map(|queue| queue.try_send(Message::Pong(bytes)));
                 continue;
             }
@@ -150,7 +150,7 @@ async fn send_input(mut input: tokio::io::DuplexStream, queue: mpsc::Sender<Mess
             return;
         }
     }
-    // v5: channel 0 is closed.
+    // v5: close channel 0.
     let _ = queue.send(Message::Binary(Bytes::from_static(&[255, 0]))).await;
 }
 
@@ -163,7 +163,7 @@ pub struct PortForwardClient {
 /// One forwarded connection.
 pub struct Forwarded {
     pub data: Stream,
-    /// Text of an error, at the end.
+    /// Yields the error message, if any, when the connection ends.
     pub error: BoxRead,
 }
 
@@ -173,7 +173,7 @@ impl PortForwardClient {
         upgrade_headers(PORT_FORWARD)
     }
 
-    /// Begins on a connection that was switched to SPDY tunnelled in WebSocket.
+    /// Starts on a connection upgraded to SPDY tunneled over WebSocket.
     pub fn start(io: impl Io) -> Result<Self> {
         let session = Session::start(tunnel::over_websocket(io, Role::Client), SpdyRole::Client)?;
         Ok(Self { session, requests: std::sync::atomic::AtomicU64::new(0) })

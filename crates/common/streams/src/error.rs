@@ -1,4 +1,4 @@
-//! What a stream can fail with.
+//! Stream errors.
 
 /// Result of a stream operation.
 pub type Result<T> = std::result::Result<T, Error>;
@@ -7,13 +7,13 @@ pub type Result<T> = std::result::Result<T, Error>;
 pub enum Error {
     #[error("{0}")]
     Io(#[from] std::io::Error),
-    /// The peer broke the protocol.
+    /// The peer violated the protocol.
     #[error("protocol error: {0}")]
     Protocol(String),
-    /// The request does not ask for something that is served here.
+    /// The request is invalid or unsupported.
     #[error("{0}")]
     BadRequest(String),
-    /// The client speaks nothing that is spoken here.
+    /// The client offered no supported protocol.
     #[error(
         "unable to upgrade: unable to negotiate protocol: client supports [{offered}], server accepts [{accepted}]"
     )]

@@ -1,9 +1,9 @@
-//! Streams of exec, attach and port-forward, as Kubernetes clients speak them.
+//! The Kubernetes streaming protocols for exec, attach and port-forward.
 //!
 //! [`remote`] serves the remote command protocol (`channel.k8s.io` and its versions) over WebSocket or SPDY/3.1, and
-//! [`port_forward`] the port-forward protocol over SPDY, SPDY tunnelled in WebSocket, or plain WebSocket; both begin at
-//! an HTTP upgrade. [`RemoteClient`] is the other end, for the command line. Everything that comes from a peer is
-//! bounded, and malformed input ends the connection with an error, never with a panic. Streams know nothing of pods.
+//! [`port_forward`] the port-forward protocol over SPDY, SPDY tunneled over WebSocket, or plain WebSocket; both start
+//! with an HTTP upgrade. [`RemoteClient`] is the client, used by the CLI. All peer input is bounded, and malformed
+//! input closes the connection with an error, never a panic. This crate is independent of pods.
 
 mod client;
 mod error;
@@ -20,11 +20,11 @@ pub use error::{Error, Result};
 pub use translate::Translation;
 pub use upgrade::{UpgradeKind, accept_messages, is_upgrade};
 
-/// Input that nobody takes for so long ends a connection: whether its client is still there cannot be seen behind it. Source:
+/// Closes a connection whose input stays unread this long, since unread input hides a client disconnect. Source:
 /// `streamingConnectionIdleTimeout` of the kubelet.
 const READER_WAIT_MAX: std::time::Duration = std::time::Duration::from_secs(4 * 60 * 60);
 
-/// A byte stream in both directions.
+/// A bidirectional byte stream.
 pub trait Io: tokio::io::AsyncRead + tokio::io::AsyncWrite + Send + Unpin + 'static {}
 impl<T: tokio::io::AsyncRead + tokio::io::AsyncWrite + Send + Unpin + 'static> Io for T {}
 pub type BoxIo = Box<dyn Io>;

@@ -1,4 +1,4 @@
-//! Port-forward, on the server's side.
+//! The port-forward server.
 
 use std::collections::HashMap;
 use std::future::Future;
@@ -26,21 +26,21 @@ pub(crate) const SPDY: [&str; 1] = ["portforward.k8s.io"];
 pub(crate) const TUNNEL: &str = "SPDY/3.1+portforward.k8s.io";
 const WEBSOCKET: [&str; 5] =
     [TUNNEL, "v4.channel.k8s.io", "v4.base64.channel.k8s.io", "portforward.k8s.io", "base64.channel.k8s.io"];
-/// Halves of pairs that wait for the other one. The oldest goes for one more.
+/// Maximum streams waiting for the other half of their pair. The oldest is dropped when full.
 const UNPAIRED_MAX: usize = 256;
-/// Connections to the pod at once: a client may end its streams and open others while the pod goes on.
+/// Maximum concurrent pod connections per client; they can outlive the client's streams.
 const CONNECTIONS_MAX: usize = STREAMS_MAX / 2;
-/// The same for all clients of this process together: each is an open file, and of those others need some, too.
+/// Maximum pod connections across all clients, to leave file descriptors for the rest of the process.
 const ALL_CONNECTIONS_MAX: usize = 100_000;
 static PLACES: Semaphore = Semaphore::const_new(ALL_CONNECTIONS_MAX);
-/// Ports of one plain WebSocket request.
+/// Maximum ports in one plain WebSocket request.
 const PORTS_MAX: usize = 32;
 const CHUNK_BYTES: usize = 32 << 10;
 
-/// A connection to a port of the pod; pinned, as the runtime hands it out.
+/// A connection to a pod port, pinned as the runtime returns it.
 pub type Connection = Pin<Box<dyn Duplex>>;
 
-/// A byte stream in both directions that cannot be moved.
+/// A bidirectional byte stream that need not be `Unpin`.
 pub trait Duplex: AsyncRead + AsyncWrite + Send {}
 impl<T: AsyncRead + AsyncWrite + Send> Duplex for T {}
 
@@ -48,7 +48,7 @@ pub type Dialing = Pin<Box<dyn Future<Output = std::result::Result<Connection, S
 /// Opens a connection to a port; the error is shown to the client.
 pub type Dial = Arc<dyn Fn(u16) -> Dialing + Send + Sync>;
 
-/// A request that was answered with 101.
+/// An accepted port-forward upgrade request.
 pub struct PortForwardUpgrade {
     kind: UpgradeKind,
     protocol: &'static str,
@@ -56,7 +56,7 @@ pub struct PortForwardUpgrade {
     upgrade: hyper::upgrade::OnUpgrade,
 }
 
-/// Answers an upgrade request. `ports` come from the query; SPDY names them later.
+/// Accepts an upgrade request. `ports` come from the query; SPDY clients send them later, per stream.
 pub fn accept<B: Default>(request: &mut Request<Incoming>, ports: &[u16]) -> Result<(Response<B>, PortForwardUpgrade)> {
     let kind = is_upgrade(request.headers()).ok_or_else(|| Error::BadRequest("Upgrade request required".to_owned()))?;
     let protocol = match kind {
@@ -73,7 +73,7 @@ pub fn accept<B: Default>(request: &mut Request<Incoming>, ports: &[u16]) -> Res
 }
 
 impl PortForwardUpgrade {
-    /// Forwards until the client ends.
+    /// Forwards until the client disconnects.
     pub async fn serve(self, dial: Dial) -> Result<()> {
         let io = TokioIo::new(self.upgrade.await?);
         match (self.kind, self.protocol) {
@@ -93,7 +93,7 @@ pub async fn serve_spdy(io: impl Io, dial: Dial) -> Result<()> {
     let _guard = stop.clone().drop_guard();
     while let Some(stream) = session.accept().await {
         let id = match stream.headers.get("requestid") {
-            // Old clients have none: streams come in pairs, the error stream first.
+            // Old clients send no request ID; they open streams in pairs, the error stream first.
             "" if stream.headers.get("streamtype") == "error" => stream.id.to_string(),
             "" => stream.id.wrapping_sub(2).to_string(),
             id => id.to_owned(),
@@ -106,7 +106,8 @@ pub async fn serve_spdy(io: impl Io, dial: Dial) -> Result<()> {
             waiting.insert(id, stream);
             continue;
         };
-        // Without a place both streams end here, and without a word: kubectl ends all its connections at the first error it reads.
+        // At the limit, close both streams silently: kubectl closes all its connections on the first error that it
+        // reads.
         // Source: client-go `handleConnection`.
         let Ok(place) = Arc::clone(&places).try_acquire_owned() else { continue };
         let (error, data) = if other.headers.get("streamtype") == "error" { (other, stream) } else { (stream, other) };
@@ -119,7 +120,7 @@ pub async fn serve_spdy(io: impl Io, dial: Dial) -> Result<()> {
     Ok(())
 }
 
-/// A connection with its place among all.
+/// Connects to the port and takes a permit from the process-wide limit.
 async fn connect(dial: &Dial, port: u16) -> std::result::Result<(Connection, SemaphorePermit<'static>), String> {
     let place = PLACES.try_acquire().map_err(|_| "too many connections are forwarded".to_owned())?;
     Ok((dial(port).await?, place))
@@ -151,7 +152,7 @@ async fn copy(connection: Connection, data: Stream) -> std::io::Result<()> {
         let _ = writer.shutdown().await;
         result
     };
-    // The pod's end is the end: what the client still sends has nobody to read it.
+    // Stop when the pod closes the connection, since further client data has no reader.
     tokio::pin!(upward);
     tokio::pin!(downward);
     tokio::select! {
@@ -163,7 +164,7 @@ async fn copy(connection: Connection, data: Stream) -> std::io::Result<()> {
     }
 }
 
-/// The plain protocol: port `i` has channel `2i` for data and `2i+1` for errors; each begins with the port's number.
+/// The plain protocol: port `i` uses channel `2i` for data and `2i+1` for errors; each starts with the port number.
 async fn serve_websocket(io: impl Io, base64: bool, ports: &[u16], dial: &Dial) -> Result<()> {
     let (read, write) = tokio::io::split(io);
     let (out, queue) = mpsc::channel(UNPAIRED_MAX);
@@ -180,12 +181,12 @@ async fn serve_websocket(io: impl Io, base64: bool, ports: &[u16], dial: &Dial) 
         forwards.spawn(forward_channel(channel, *port, ours, dial.clone(), out.clone()));
     }
     drop(out);
-    // At the same time: a pod may take no more before somebody reads what it says.
+    // Run both directions concurrently: a pod may stop reading until its output is consumed.
     let result = tokio::select! {
         result = send_channels(Writer::new(write, ws::Role::Server), base64, queue, pinged) => result,
         result = take_channels(Reader::of_client(read), base64, inputs, pongs) => result,
     };
-    // What the client sent before its end still goes to the pod.
+    // Deliver what the client sent before it disconnected.
     let rest = async { while forwards.join_next().await.is_some() {} };
     let _ = tokio::time::timeout(READER_WAIT_MAX, rest).await;
     result
@@ -251,14 +252,14 @@ async fn forward_channel(channel: u8, port: u16, client: DuplexStream, dial: Dia
     let (mut from_client, _keep) = tokio::io::split(client);
     let upward = async {
         let _ = tokio::io::copy(&mut from_client, &mut to_pod).await;
-        // The pod takes no more, and may still have something to say. Other ports wait for what is sent here to go.
+        // The pod has stopped reading but may still write. Discard the input so that it does not block other ports.
         let _ = tokio::io::copy(&mut from_client, &mut tokio::io::sink()).await;
     };
     let downward = async {
         let mut buffer = vec![0; CHUNK_BYTES];
         while let Ok(count) = from_pod.read(&mut buffer).await {
             let Some(bytes) = buffer.get(..count).filter(|bytes| !bytes.is_empty()) else { return };
-            // A client that has gone hears no more, and may have sent something before.
+            // The client may have disconnected; its earlier input must still be delivered.
             let _ = out.send((channel, bytes.to_vec())).await;
         }
     };

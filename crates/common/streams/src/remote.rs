@@ -1,4 +1,4 @@
-//! Remote commands: exec and attach, on the server's side.
+//! The server for exec and attach.
 
 mod relay;
 mod spdy_side;
@@ -18,12 +18,12 @@ use crate::upgrade::{choose, is_upgrade, switching};
 use crate::{Error, Result, UpgradeKind};
 pub(crate) use relay::relay;
 
-/// Sizes of a terminal that wait to be applied.
+/// Maximum number of queued terminal resizes.
 pub(crate) const RESIZES_MAX: usize = 16;
 /// How long a SPDY client may take to open its streams. Source: kubelet `DefaultStreamCreationTimeout`.
 pub(crate) const STREAMS_WAIT_MAX: std::time::Duration = std::time::Duration::from_secs(30);
 
-/// Which streams a client asks for.
+/// The streams that a client requests.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct RemoteOptions {
     pub stdin: bool,
@@ -37,10 +37,10 @@ pub struct RemoteOptions {
 pub(crate) enum Version {
     /// No status: errors are plain text.
     V1,
-    /// Also has sizes of terminals over SPDY.
+    /// Adds terminal resizing over SPDY.
     V3,
     V4,
-    /// Also closes single streams.
+    /// Adds closing of individual streams.
     V5,
 }
 
@@ -72,35 +72,35 @@ pub type BoxWrite = Pin<Box<dyn AsyncWrite + Send>>;
 
 /// The streams of one client.
 pub struct RemoteStreams {
-    /// What the client types; ends when it closes the stream.
+    /// Client input; reaches EOF when the client closes the stream.
     pub stdin: Option<BoxRead>,
     pub stdout: Option<BoxWrite>,
     pub stderr: Option<BoxWrite>,
     /// Width and height of the client's terminal.
     pub resize: mpsc::Receiver<(u16, u16)>,
-    /// Cancelled when the client has gone.
+    /// Cancelled when the client disconnects.
     pub gone: tokio_util::sync::CancellationToken,
     pub outcome: Outcome,
 }
 
-/// Where the result goes, after all output.
+/// Reports the command's result, after all output.
 pub struct Outcome {
     pub(crate) version: Version,
     pub(crate) sink: mpsc::Sender<Finish>,
     pub(crate) done: tokio::sync::oneshot::Receiver<()>,
 }
 
-/// The last word of a session.
+/// The final message of a session.
 pub(crate) struct Finish(pub(crate) Vec<u8>);
 
 impl Outcome {
-    /// The command has ended with this code.
+    /// Reports the command's exit code.
     pub async fn exited(self, code: i32) {
         let status = if code == 0 { success() } else { exit_status(code) };
         self.send(&status).await;
     }
 
-    /// The command could not be run.
+    /// Reports that the command could not be run.
     pub async fn failed(self, message: &str) {
         self.send(&failure(message)).await;
     }
@@ -112,7 +112,7 @@ impl Outcome {
             _ => status.get("message").and_then(Value::as_str).unwrap_or_default().as_bytes().to_vec(),
         };
         if self.sink.send(Finish(bytes)).await.is_ok() {
-            // The connection must not end before the status is on its way.
+            // Keep the connection open until the status is sent.
             let _ = self.done.await;
         }
     }
@@ -138,7 +138,7 @@ fn exit_status(code: i32) -> Value {
     })
 }
 
-/// A request that was answered with 101; its streams follow.
+/// An accepted exec or attach upgrade request.
 pub struct RemoteUpgrade {
     kind: UpgradeKind,
     protocol: Protocol,
@@ -146,7 +146,7 @@ pub struct RemoteUpgrade {
     upgrade: hyper::upgrade::OnUpgrade,
 }
 
-/// Answers an upgrade request. The response has to be sent before the streams can come.
+/// Accepts an upgrade request. The response must be sent before the streams can be opened.
 pub fn accept<B: Default>(
     request: &mut Request<Incoming>,
     options: RemoteOptions,
@@ -163,7 +163,7 @@ pub fn accept<B: Default>(
 }
 
 impl RemoteUpgrade {
-    /// Waits for the switch and for the client's streams.
+    /// Waits for the upgrade and for the client's streams.
     pub async fn streams(self) -> Result<RemoteStreams> {
         let io = TokioIo::new(self.upgrade.await?);
         match self.kind {
@@ -184,7 +184,7 @@ pub(crate) fn parse_size(text: &[u8]) -> Option<(u16, u16)> {
     Some((number("Width")?, number("Height")?))
 }
 
-/// Reads from a channel of pieces.
+/// Reads from a channel of byte chunks.
 pub(crate) struct PieceReader {
     pub(crate) pieces: mpsc::Receiver<Bytes>,
     pub(crate) rest: Bytes,

@@ -1,8 +1,8 @@
-//! SPDY/3.1, as far as Kubernetes uses it: many streams in one connection.
+//! The subset of SPDY/3.1 that Kubernetes uses to multiplex streams over one connection.
 //!
-//! Windows are not enforced, and updates of them are ignored: the peers of Kubernetes never send any, so a sender that
-//! waited would wait for ever. What holds a fast sender back is the connection itself: a stream whose reader is slow
-//! stops the reading of the connection once its buffer is full.
+//! Flow control windows are not enforced and window updates are ignored: Kubernetes peers never send any, so a sender
+//! that waited for them would block forever. Backpressure comes from the connection instead: once the buffer of a slow
+//! stream is full, reading from the connection stops.
 
 mod dictionary;
 mod frame;

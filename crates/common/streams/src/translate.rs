@@ -1,4 +1,4 @@
-//! WebSocket towards the client, SPDY towards a kubelet that knows nothing newer: those before 1.36. Source: KEP-4006.
+//! Translates between WebSocket clients and kubelets before 1.36, which need SPDY. Source: KEP-4006.
 
 use http::header::{
     SEC_WEBSOCKET_EXTENSIONS, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_PROTOCOL, SEC_WEBSOCKET_VERSION, UPGRADE,
@@ -11,7 +11,7 @@ use crate::{BoxIo, Io, Result, UpgradeKind, is_upgrade, port_forward, tunnel, ws
 
 const PIPE_BYTES: usize = 64 << 10;
 
-/// What is translated.
+/// The kind of stream to translate.
 #[derive(Debug, Clone, Copy)]
 pub enum Translation {
     /// exec or attach.
@@ -20,7 +20,7 @@ pub enum Translation {
 }
 
 impl Translation {
-    /// Whether a request asks for the one protocol that such a kubelet lacks. It speaks all others itself.
+    /// Whether the request offers the one protocol that such a kubelet lacks. All others need no translation.
     #[must_use]
     pub fn is_needed(self, request: &HeaderMap) -> bool {
         let (of_client, _) = self.protocols();
@@ -28,8 +28,8 @@ impl Translation {
             && tokens(request, &SEC_WEBSOCKET_PROTOCOL).iter().any(|offered| offered == of_client)
     }
 
-    /// Makes the client's request one for the kubelet, and returns what the client is told once the kubelet has switched.
-    /// Fails for a request without `Sec-WebSocket-Key`.
+    /// Rewrites the client's request for the kubelet and returns the response to send once the kubelet has upgraded.
+    /// Fails if the request has no `Sec-WebSocket-Key`.
     pub fn rewrite<B: Default>(self, request: &mut HeaderMap) -> Result<Response<B>> {
         let (of_client, of_kubelet) = self.protocols();
         let answer = switching(request, UpgradeKind::WebSocket, of_client)?;
@@ -41,7 +41,7 @@ impl Translation {
         Ok(answer)
     }
 
-    /// The kubelet's switched connection as if it spoke the client's protocol, and the work that makes it so.
+    /// Adapts the upgraded kubelet connection to the client's protocol. The returned future drives the translation.
     pub fn adapt(self, mut kubelet: impl Io) -> (BoxIo, impl Future<Output = ()>) {
         let (outer, inner) = tokio::io::duplex(PIPE_BYTES);
         let work = async move {
@@ -49,7 +49,7 @@ impl Translation {
                 Self::Remote(options) => remote::relay(inner, kubelet, options).await,
                 Self::PortForward => {
                     let mut client = tunnel::over_websocket(inner, ws::Role::Server);
-                    // Either side may go at any time.
+                    // Either side may disconnect at any time.
                     let _ = tokio::io::copy_bidirectional(&mut client, &mut kubelet).await;
                 }
             }

@@ -7,10 +7,10 @@ use tokio::sync::mpsc;
 
 const PIPE_BYTES: usize = 64 << 10;
 const CHUNK_BYTES: usize = 32 << 10;
-/// Pings whose answers wait to be written; others get none.
+/// Maximum queued pongs; further pings get no reply.
 pub(crate) const PONGS_MAX: usize = 16;
 
-/// Wraps a WebSocket connection; messages of other kinds are answered or ignored.
+/// Wraps a WebSocket connection as a byte stream. Non-binary messages are handled internally or ignored.
 pub(crate) fn over_websocket(io: impl Io, role: Role) -> BoxIo {
     let (inner, outer) = tokio::io::duplex(PIPE_BYTES);
     let (read, write) = tokio::io::split(io);

@@ -1,4 +1,4 @@
-//! The HTTP side: which protocol a request asks for, and the answer that switches to it.
+//! HTTP upgrades and protocol negotiation.
 
 use base64::Engine as _;
 use http::header::{CONNECTION, HeaderName, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_PROTOCOL, UPGRADE};
@@ -7,7 +7,7 @@ use sha1::{Digest, Sha1};
 
 use crate::{Error, Result};
 
-/// Names the remote protocols that a SPDY client can speak, and the one that the server chose.
+/// Lists the protocols that a SPDY client offers or, in a response, the one that the server chose.
 pub(crate) const STREAM_PROTOCOL: HeaderName = HeaderName::from_static("x-stream-protocol-version");
 /// Source: RFC 6455, section 1.3.
 const WEBSOCKET_GUID: &str = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
@@ -18,7 +18,7 @@ pub enum UpgradeKind {
     Spdy,
 }
 
-/// Whether a request asks to switch, and to what.
+/// Returns the kind of upgrade requested, if any.
 #[must_use]
 pub fn is_upgrade(headers: &HeaderMap) -> Option<UpgradeKind> {
     if !has_token(headers, &CONNECTION, "upgrade") {
@@ -39,7 +39,7 @@ pub(crate) fn tokens(headers: &HeaderMap, name: &HeaderName) -> Vec<String> {
     values.flat_map(|value| value.split(',')).map(|token| token.trim().to_owned()).filter(|t| !t.is_empty()).collect()
 }
 
-/// The first protocol that the client offers and `supported` has; none offered is the empty string.
+/// Picks the first offered protocol that is in `supported`. Offering none counts as the empty string.
 pub(crate) fn choose(headers: &HeaderMap, kind: UpgradeKind, supported: &[&'static str]) -> Result<&'static str> {
     let header = match kind {
         UpgradeKind::WebSocket => &SEC_WEBSOCKET_PROTOCOL,
@@ -53,7 +53,7 @@ pub(crate) fn choose(headers: &HeaderMap, kind: UpgradeKind, supported: &[&'stat
     found.ok_or_else(|| Error::NoProtocol { offered: offered.join(" "), accepted: supported.join(" ") })
 }
 
-/// The answer that switches protocols.
+/// Builds the 101 Switching Protocols response.
 pub(crate) fn switching<B: Default>(headers: &HeaderMap, kind: UpgradeKind, protocol: &str) -> Result<Response<B>> {
     let mut response = Response::new(B::default());
     *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
@@ -80,11 +80,11 @@ pub(crate) fn switching<B: Default>(headers: &HeaderMap, kind: UpgradeKind, prot
     Ok(response)
 }
 
-/// A client's token travels as the name of a protocol, which is no protocol.
+/// Prefix of the pseudo-protocol that carries a client's bearer token.
 const BEARER: &str = "base64url.bearer.authorization.k8s.io.";
 
-/// Answers a request for a WebSocket whose messages carry one body, and names the protocol that was chosen: the first that the
-/// client offers and `supported` has, none if the client offers none or if `supported` is empty.
+/// Accepts a WebSocket upgrade whose messages carry a single body. Also returns the chosen protocol: the first offered
+/// one that is in `supported`, or none if either list is empty.
 pub fn accept_messages<B: Default>(
     headers: &HeaderMap,
     supported: &[&'static str],

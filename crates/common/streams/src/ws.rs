@@ -5,11 +5,11 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use crate::{Error, Result};
 
-/// Bytes of one message.
+/// Maximum message size.
 pub const MESSAGE_BYTES_MAX: usize = 16 << 20;
 const READ_BYTES: usize = 32 << 10;
 
-/// Which end we are: clients mask what they send.
+/// The local role; clients mask their frames.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {
     Client,
@@ -25,14 +25,14 @@ pub enum Message {
     Close,
 }
 
-/// One frame's head.
+/// A frame header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Head {
     last: bool,
     opcode: u8,
     mask: Option<[u8; 4]>,
     length: usize,
-    /// Bytes of the head itself.
+    /// Header length in bytes.
     size: usize,
 }
 
@@ -75,12 +75,12 @@ fn apply_mask(bytes: &mut [u8], mask: [u8; 4]) {
     }
 }
 
-/// Takes frames out of bytes and puts messages together.
+/// Decodes frames and reassembles messages.
 #[derive(Debug, Default)]
 pub struct Decoder {
     buffer: BytesMut,
     partial: Option<(u8, BytesMut)>,
-    /// The other end is a client, whose frames are masked (RFC 6455 section 5.1).
+    /// The peer is a client, so its frames must be masked (RFC 6455 section 5.1).
     of_client: bool,
 }
 
@@ -89,7 +89,7 @@ impl Decoder {
         self.buffer.extend_from_slice(bytes);
     }
 
-    /// The next whole message.
+    /// Returns the next complete message.
     #[allow(clippy::should_implement_trait, reason = "an end of input is no end of the stream")]
     pub fn next(&mut self) -> Result<Option<Message>> {
         loop {
@@ -176,7 +176,7 @@ pub fn encode(role: Role, opcode_of: &Message, parts: &[&[u8]], out: &mut BytesM
     }
 }
 
-/// The standard library's hasher keys are random for each one.
+/// Uses `RandomState`, whose keys differ per instance, as the source of randomness.
 fn random_mask() -> [u8; 4] {
     use std::hash::{BuildHasher, Hasher};
     let number = std::collections::hash_map::RandomState::new().build_hasher().finish();
@@ -195,7 +195,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         Self { inner, decoder: Decoder::default() }
     }
 
-    /// For what clients send.
+    /// Creates a server-side reader, which requires masked frames.
     pub fn of_client(inner: R) -> Self {
         Self { inner, decoder: Decoder { of_client: true, ..Decoder::default() } }
     }

@@ -16,7 +16,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 type Body = Full<Bytes>;
 
-/// Echoes input to stdout, says `bye` on stderr, and exits with 3.
+/// Echoes stdin to stdout, writes `bye` to stderr, and exits with 3.
 async fn command(mut streams: remote::RemoteStreams) {
     let (mut stdin, mut stdout) = (streams.stdin.take().expect("stdin"), streams.stdout.take().expect("stdout"));
     tokio::io::copy(&mut stdin, &mut stdout).await.expect("copy");
@@ -97,7 +97,7 @@ async fn a_command_over_websocket() {
     assert_eq!(status.pointer("/details/causes/0/message").and_then(|code| code.as_str()), Some("3"));
 }
 
-/// Some clients lose what comes before they read.
+/// Some clients drop output that arrives before they start reading.
 #[tokio::test]
 async fn output_comes_after_the_answer_to_a_ping() {
     let (read, write) = tokio::io::split(connect("/exec", RemoteClient::request_headers()).await);
@@ -158,7 +158,7 @@ async fn ports_are_forwarded_through_websocket() {
     forwarded.error.read_to_string(&mut error).await.expect("no error");
 }
 
-/// The port does not take more before somebody reads what it says, and that is more than waits anywhere.
+/// The port stops reading until its output is consumed, and the data exceeds all buffers.
 #[tokio::test]
 async fn a_port_answers_while_it_is_sent_to() {
     const SENT_BYTES: usize = 4 << 20;
@@ -170,7 +170,7 @@ async fn a_port_answers_while_it_is_sent_to() {
         writer.binary(&[&[0], &vec![7; SENT_BYTES]]).await.expect("write");
     });
     let mut reader = ws::Reader::new(read);
-    // The port's number comes first.
+    // The port number comes first.
     let mut left = SENT_BYTES + 2;
     while left > 0 {
         let message = tokio::time::timeout(Duration::from_secs(30), reader.next()).await.expect("it goes on");
@@ -189,9 +189,9 @@ async fn a_stream_without_its_pair_harms_nobody() {
     tokio::spawn(port_forward::serve_spdy(theirs, dial));
     let session = Session::start(ours, Role::Client).expect("session");
     let open = |headers: &[(&str, &str)]| session.open(Headers::of(headers));
-    // The first stream of all, and of an old client, whose error stream would have come before.
+    // A data stream as the very first stream, from an old client, which should have opened an error stream before it.
     let mut alone = vec![open(&[("streamtype", "data"), ("port", "80")]).await.expect("open")];
-    // More than are waited for.
+    // Exceed the limit of unpaired streams.
     for number in 0..300 {
         let id = format!("alone-{number}");
         alone.push(open(&[("streamtype", "error"), ("port", "80"), ("requestid", &id)]).await.expect("open"));

@@ -1,5 +1,6 @@
-//! Which events are written, which raise a count, and which are dropped.
-//! Source: client-go `tools/record` `EventCorrelator`: spam filter, aggregation of similar messages, counting of equal ones.
+//! Decides whether an event is created, counted as a duplicate or dropped.
+//! Source: client-go `tools/record` `EventCorrelator`: spam filter, aggregation of similar messages, counting of
+//! duplicates.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -7,18 +8,18 @@ use coracle_api_types::Object;
 use k8s_openapi::api::core::v1::{Event, ObjectReference};
 use k8s_openapi::jiff::Timestamp;
 
-/// Distinct things remembered of each sort; the least recently seen is forgotten first.
+/// Maximum entries per cache; the least recently used are evicted first.
 const REMEMBERED_MAX: usize = 4096;
-/// Messages that share object and reason before they are combined.
+/// Number of messages with the same object and reason at which they are aggregated.
 const SIMILAR_MESSAGES_MAX: usize = 10;
-/// Seconds without a similar event after which they are no longer combined.
+/// Aggregation ends after this many seconds without a similar event.
 const SIMILAR_SECONDS_MAX: i64 = 600;
-/// Events of one object and type that pass at once.
+/// Burst size of the rate limit per object and event type.
 const BURST_MAX: f64 = 25.0;
-/// Events of one object and type that pass for each second that goes by.
+/// Refill rate of the rate limit per object and event type.
 const REFILL_PER_SECOND: f64 = 1.0 / 300.0;
 
-/// Something to tell about an object.
+/// An event waiting to be recorded.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct Notice {
     pub(super) object: ObjectReference,
@@ -29,13 +30,13 @@ pub(super) struct Notice {
     pub(super) at: Timestamp,
 }
 
-/// What is to be done about a notice.
+/// How to record an event.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Decision {
     Create {
         message: String,
     },
-    /// The same again: `name` is the event that stands for it.
+    /// A duplicate of the existing event `name`.
     Count {
         name: String,
         count: i32,
@@ -49,7 +50,7 @@ type SimilarKey = (ObjectId, String, String);
 
 #[derive(Default)]
 pub(super) struct Correlator {
-    /// By object and type, so that a flood of warnings does not hide what was done about them.
+    /// Keyed by object and type, so that a flood of warnings does not suppress normal events.
     buckets: Remembered<(ObjectId, String), Bucket>,
     similar: Remembered<SimilarKey, Similar>,
     written: Remembered<(SimilarKey, String), Written>,
@@ -85,13 +86,13 @@ impl Correlator {
         }
     }
 
-    /// Remembers what the server stored.
+    /// Records the event that the server stored.
     pub(super) fn stored(&mut self, notice: &Notice, event: &Event) {
         let (key, _) = self.key_of(notice);
         self.written.insert(key, Written { name: event.name().to_owned(), count: event.count.unwrap_or(1) });
     }
 
-    /// The event that counted is gone from the server.
+    /// Forgets an event that was deleted from the server.
     pub(super) fn forget(&mut self, notice: &Notice) {
         let (key, _) = self.key_of(notice);
         self.written.remove(&key);
@@ -112,7 +113,7 @@ impl Correlator {
         true
     }
 
-    /// The key under which a notice is counted, and its message as it will be shown.
+    /// Returns the deduplication key and the message to record.
     fn key_of(&mut self, notice: &Notice) -> ((SimilarKey, String), String) {
         let similar_key = (object_id(&notice.object), notice.type_.clone(), notice.reason.clone());
         let fresh = || Similar { messages: BTreeMap::new(), at: notice.at };
@@ -138,7 +139,7 @@ fn object_id(object: &ObjectReference) -> ObjectId {
     [text(&object.api_version), text(&object.kind), text(&object.namespace), text(&object.name), path]
 }
 
-/// A map with a limit.
+/// A size-limited map.
 struct Remembered<K, V> {
     entries: HashMap<K, (u64, V)>,
     clock: u64,
@@ -180,7 +181,7 @@ impl<K: Clone + Eq + std::hash::Hash, V> Remembered<K, V> {
         self.entries.remove(key);
     }
 
-    /// Forgets the older half when full.
+    /// Evicts the older half when full.
     fn make_room(&mut self) {
         if self.entries.len() < REMEMBERED_MAX {
             return;

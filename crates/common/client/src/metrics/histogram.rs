@@ -1,13 +1,13 @@
-//! Counts of observations by size, and the text that shows them.
+//! Histograms and the Prometheus text format.
 
 use std::fmt::{Display, Write as _};
 use std::time::Duration;
 
-/// Observations by the first bound that they do not exceed.
+/// Counts each observation in the first bucket whose bound it does not exceed.
 #[derive(Debug, Clone)]
 pub struct Histogram {
     bounds: &'static [f64],
-    /// One more than bounds: what exceeds all of them.
+    /// One count per bound, plus an overflow bucket.
     counts: Vec<u64>,
     sum: f64,
     count: u64,
@@ -19,7 +19,7 @@ impl Histogram {
         Self { bounds, counts: vec![0; bounds.len() + 1], sum: 0.0, count: 0 }
     }
 
-    /// Counts what `other` counted too. Both have the same bounds.
+    /// Merges in `other`, which must have the same bounds.
     pub fn add(&mut self, other: &Self) {
         self.counts.iter_mut().zip(&other.counts).for_each(|(own, more)| *own += more);
         self.sum += other.sum;
@@ -45,7 +45,7 @@ impl Histogram {
     }
 }
 
-/// The text of `/metrics`, family by family.
+/// Builds the `/metrics` text one metric family at a time.
 #[derive(Debug, Default)]
 pub struct Text(String);
 
@@ -80,7 +80,7 @@ impl Text {
     }
 }
 
-/// The value of a label, escaped.
+/// Escapes a label value.
 #[must_use]
 pub fn label(value: &str) -> String {
     value.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n")

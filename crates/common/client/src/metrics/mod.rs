@@ -1,4 +1,4 @@
-//! What the clients and queues of this process count, under upstream's names. There is one register, as `/metrics` shows one
+//! Client and work queue metrics, under upstream's names. The registry is global because `/metrics` covers the whole
 //! process. Source: `k8s.io/component-base/metrics/prometheus/{restclient,workqueue}`.
 
 mod histogram;
@@ -15,29 +15,29 @@ pub use histogram::{Histogram, Text, label};
 const REQUEST_SECONDS: [f64; 10] = [0.005, 0.025, 0.1, 0.25, 0.5, 1.0, 2.0, 4.0, 8.0, 15.0];
 /// Seconds. Source: `workqueue_queue_duration_seconds`.
 pub const QUEUE_SECONDS: [f64; 12] = [1e-8, 1e-7, 1e-6, 1e-5, 1e-4, 1e-3, 1e-2, 0.1, 1.0, 10.0, 100.0, 1000.0];
-/// Hosts that are told apart.
+/// Maximum number of distinct host labels.
 const HOSTS_MAX: usize = 64;
 
-/// What a queue counted.
+/// A snapshot of a queue's metrics.
 #[derive(Debug, Clone)]
 pub struct QueueCounts {
     pub adds: u64,
     pub retries: u64,
-    /// Keys that wait.
+    /// Number of waiting keys.
     pub depth: usize,
-    /// Of keys that are worked on: all their times, and the longest.
+    /// Total and longest processing time of the keys in progress.
     pub unfinished: Duration,
     pub longest: Duration,
     pub waited: Histogram,
     pub worked: Histogram,
 }
 
-/// A queue that can be asked.
+/// A queue that reports metrics.
 pub trait CountedQueue: Send + Sync {
     fn counts(&self) -> QueueCounts;
 }
 
-/// A method as a label.
+/// An HTTP method as a label value.
 type MethodName = String;
 
 /// Requests to one server.
@@ -51,7 +51,7 @@ struct Host {
 static QUEUES: Mutex<Vec<(String, Weak<dyn CountedQueue>)>> = Mutex::new(Vec::new());
 static HOSTS: Mutex<Option<HashMap<String, Host>>> = Mutex::new(None);
 
-/// Shows a queue under the name of its controller for as long as it lives.
+/// Exports a queue's metrics under its controller's name until the queue is dropped.
 pub fn register_queue(name: &str, queue: &Arc<impl CountedQueue + 'static>) {
     let mut queues = QUEUES.lock().unwrap_or_else(PoisonError::into_inner);
     queues.retain(|(_, queue)| queue.strong_count() > 0);
@@ -59,7 +59,7 @@ pub fn register_queue(name: &str, queue: &Arc<impl CountedQueue + 'static>) {
     queues.push((name.to_owned(), queue));
 }
 
-/// Counts a request. `code` is `<error>` for one without an answer.
+/// Records a request. `code` is `<error>` if there was no response.
 pub(crate) fn count_request(host: &str, method: &Method, code: &str, took: Duration) {
     let mut hosts = HOSTS.lock().unwrap_or_else(PoisonError::into_inner);
     let hosts = hosts.get_or_insert_default();
@@ -90,7 +90,7 @@ fn render_requests(out: &mut Text) {
     }
 }
 
-/// Queues of one name are one.
+/// Collects queue metrics, merging queues with the same name.
 fn queues() -> BTreeMap<String, QueueCounts> {
     let queues = QUEUES.lock().unwrap_or_else(PoisonError::into_inner).clone();
     let mut all: BTreeMap<String, QueueCounts> = BTreeMap::new();
@@ -111,7 +111,7 @@ fn queues() -> BTreeMap<String, QueueCounts> {
     all
 }
 
-/// The families of `/metrics`.
+/// Writes the metric families for `/metrics`.
 pub fn render(out: &mut Text) {
     render_requests(out);
     let all = queues();

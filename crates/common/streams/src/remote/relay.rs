@@ -1,4 +1,4 @@
-//! A remote command that another server runs: its client speaks v5 over WebSocket, that server v4 over SPDY.
+//! Relays a remote command between a v5 WebSocket client and a v4 SPDY server.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ use crate::{Error, Io, Result};
 const PROTOCOL: Protocol = Protocol { version: Version::V5, base64: false };
 const STATUS_BYTES_MAX: u64 = 1 << 20;
 
-/// Ends with the command, or when either side has gone.
+/// Runs until the command exits or either side disconnects.
 pub(crate) async fn relay(client: impl Io, server: impl Io, options: RemoteOptions) {
     let mut client = websocket_side::serve(client, PROTOCOL, options);
     let gone = client.gone.clone();

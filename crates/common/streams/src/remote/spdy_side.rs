@@ -12,7 +12,7 @@ use super::{
 use crate::spdy::{Role, Session, Stream, StreamReader, StreamWriter};
 use crate::{Error, Io, Result};
 
-/// Bytes of one terminal size.
+/// Maximum size of a resize message.
 const SIZE_BYTES_MAX: u64 = 1024;
 
 pub(super) async fn serve(io: impl Io, protocol: Protocol, options: RemoteOptions) -> Result<RemoteStreams> {
@@ -30,7 +30,7 @@ pub(super) async fn serve(io: impl Io, protocol: Protocol, options: RemoteOption
     let gone = CancellationToken::new();
     let (sink, finish) = mpsc::channel(1);
     let (done_sender, done) = oneshot::channel();
-    // Its own half stays open until the end: clients take the end of it for the end of the command, and send no more.
+    // Keep the write half open: clients treat its closing as the end of the command and stop sending.
     let (stdin, held) = match stdin {
         Some(stream) => (Some(Box::pin(stream.reader) as super::BoxRead), Some(stream.writer)),
         None => (None, None),
@@ -69,7 +69,7 @@ async fn open(session: &mut Session, wanted: &[&str]) -> Result<BTreeMap<String,
     Ok(streams)
 }
 
-/// Sizes are JSON objects, one after the other.
+/// Reads terminal sizes, sent as consecutive JSON objects.
 async fn read_sizes(reader: StreamReader, sizes: mpsc::Sender<(u16, u16)>) {
     let mut reader = BufReader::new(reader);
     loop {
@@ -84,13 +84,13 @@ async fn read_sizes(reader: StreamReader, sizes: mpsc::Sender<(u16, u16)>) {
     }
 }
 
-/// What stays open for as long as the command runs.
+/// Streams kept open while the command runs.
 struct Held {
     error: Stream,
     _stdin: Option<StreamWriter>,
 }
 
-/// Keeps the connection until the result is told or the client has gone.
+/// Keeps the connection open until the result is sent or the client disconnects.
 async fn watch(
     mut session: Session,
     mut held: Held,
@@ -109,7 +109,7 @@ async fn watch(
     }
     drop(held);
     let _ = done.send(());
-    // The client ends the connection when it has read everything; one that does not is not waited for.
+    // Wait, with a timeout, for the client to read everything and close the connection.
     let rest = async { while session.accept().await.is_some() {} };
     let _ = tokio::time::timeout(STREAMS_WAIT_MAX, rest).await;
 }

@@ -17,14 +17,14 @@ const STDOUT: u8 = 1;
 const STDERR: u8 = 2;
 const ERROR: u8 = 3;
 const RESIZE: u8 = 4;
-/// v5: the next byte names a channel that is closed.
+/// v5: closes the channel given in the next byte.
 const CLOSE: u8 = 255;
 const PIPE_BYTES: usize = 64 << 10;
 const PIECES_MAX: usize = 16;
 const CHUNK_BYTES: usize = 32 << 10;
-/// Some clients never answer a ping.
+/// Some clients never reply to a ping.
 const PONG_WAIT_MAX: Duration = Duration::from_millis(300);
-/// What a client gets to make its streams once it reads, while its command starts.
+/// Time allowed for a client to create its streams after it starts reading; overlaps with command startup.
 const STREAMS_MADE_AFTER: Duration = Duration::from_millis(20);
 
 enum Output {
@@ -94,7 +94,7 @@ struct Inbound {
     stdin: Option<mpsc::Sender<Bytes>>,
     resize: mpsc::Sender<(u16, u16)>,
     output: mpsc::WeakSender<Output>,
-    /// Used up by the first pong.
+    /// Signaled by the first pong.
     reads: Option<oneshot::Sender<()>>,
 }
 
@@ -133,7 +133,7 @@ impl Inbound {
             bytes
         };
         match channel {
-            // In pieces, so that no more than a few of them wait for a command that does not read.
+            // Split into chunks to bound the memory buffered for a command that does not read.
             STDIN => {
                 for piece in bytes.chunks(CHUNK_BYTES) {
                     let Some(stdin) = &self.stdin else { return };
@@ -167,20 +167,20 @@ impl<W: tokio::io::AsyncWrite + Unpin> Outbound<W> {
         mut finish: mpsc::Receiver<Finish>,
         done: oneshot::Sender<()>,
     ) {
-        // kubectl before 1.35 begins to read while it makes its streams, and loses what comes for those that it has not
-        // made yet. It answers a ping when it reads.
+        // kubectl before 1.35 starts reading while it creates its streams and drops data for those not created yet. A
+        // pong shows that it has started reading.
         if self.writer.ping().await.is_ok() {
             let _ = tokio::time::timeout(PONG_WAIT_MAX, client_reads).await;
             tokio::time::sleep(STREAMS_MADE_AFTER).await;
         }
-        // An empty message tells the client that the streams are there.
+        // An empty message signals that the streams are ready.
         let mut fine = self.send(first, &[]).await.is_ok();
         while fine {
             tokio::select! {
                 Some(output) = queue.recv() => fine = self.output(output).await.is_ok(),
                 finish = finish.recv() => {
                     let Some(Finish(status)) = finish else { break };
-                    // The writers are dropped by now; what they left in their pipes still comes.
+                    // The writers have been dropped; flush what remains in their pipes.
                     let rest = async {
                         while let Some(output) = queue.recv().await {
                             if self.output(output).await.is_err() {

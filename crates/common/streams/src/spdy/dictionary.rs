@@ -1,4 +1,4 @@
-//! The dictionary that header compression begins with. Source: SPDY protocol draft 3.1, section 2.6.10.1.
+//! The initial dictionary for header compression. Source: SPDY protocol draft 3.1, section 2.6.10.1.
 
 use std::sync::LazyLock;
 
@@ -15,7 +15,7 @@ Not Implemented503 Service UnavailableJan Feb Mar Apr May Jun Jul Aug Sept Oct N
 GMTchunked,text/html,image/png,image/jpg,image/gif,application/xml,application/xhtml+xml,text/plain,text/javascript,\
 publicprivatemax-age=gzip,deflate,sdchcharset=utf-8charset=iso-8859-1,utf-,*,enq=0.";
 
-/// Each word after its length, then the rest as it is.
+/// Length-prefixed words, followed by the remaining text verbatim.
 pub(super) static DICTIONARY: LazyLock<Vec<u8>> = LazyLock::new(|| {
     let mut bytes = Vec::new();
     for word in WORDS.split(' ') {

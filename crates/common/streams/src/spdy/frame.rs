@@ -5,7 +5,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use super::headers::{HeaderReader, HeaderWriter, Headers};
 use crate::{Error, Result};
 
-/// Bytes of one frame's payload; the protocol's own limit is 24 bits.
+/// Maximum frame payload size; the protocol's length field has 24 bits.
 pub const FRAME_BYTES_MAX: usize = (1 << 24) - 1;
 const VERSION: u16 = 3;
 const FLAG_FIN: u8 = 1;
@@ -27,7 +27,7 @@ pub enum Frame {
     Data { id: u32, fin: bool, bytes: Bytes },
 }
 
-/// Takes frames out of bytes.
+/// Decodes frames from a byte stream.
 #[derive(Default)]
 pub struct Decoder {
     pub(super) buffer: BytesMut,
@@ -39,7 +39,7 @@ impl Decoder {
         self.buffer.extend_from_slice(bytes);
     }
 
-    /// The next whole frame. Frames of unknown type are skipped.
+    /// Returns the next complete frame. Frames of unknown type are skipped.
     #[allow(clippy::should_implement_trait, reason = "an end of input is no end of the stream")]
     pub fn next(&mut self) -> Result<Option<Frame>> {
         loop {

@@ -6,7 +6,7 @@ use flate2::{Compress, Compression, Decompress, FlushCompress, FlushDecompress, 
 use super::dictionary::DICTIONARY;
 use crate::{Error, Result};
 
-/// Bytes of one block, not compressed.
+/// Maximum uncompressed size of a header block.
 pub const HEADER_BYTES_MAX: usize = 64 << 10;
 const PAIRS_MAX: usize = 256;
 
@@ -86,7 +86,7 @@ impl HeaderWriter {
                 .compress_vec(input, &mut out, FlushCompress::Sync)
                 .map_err(|error| Error::protocol(error.to_string()))?;
             done += usize::try_from(self.0.total_in() - before).unwrap_or(0);
-            // Room that is left over means that the flush is complete.
+            // Spare output capacity means that the flush is complete.
             if done >= block.len() && out.len() < out.capacity() {
                 return Ok(out);
             }
@@ -94,7 +94,7 @@ impl HeaderWriter {
     }
 }
 
-/// Expands the blocks of one direction.
+/// Decompresses the blocks of one direction.
 pub struct HeaderReader {
     inflate: Decompress,
     ready: bool,

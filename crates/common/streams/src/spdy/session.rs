@@ -1,4 +1,4 @@
-//! One connection with its streams.
+//! A SPDY connection and its streams.
 
 use std::collections::HashMap;
 use std::pin::Pin;
@@ -15,24 +15,24 @@ use super::frame::{Decoder, Frame, encode};
 use super::headers::{HeaderWriter, Headers};
 use crate::{Error, Io, READER_WAIT_MAX, Result};
 
-/// Streams of one connection that are open at once.
+/// Maximum concurrent streams per connection.
 pub const STREAMS_MAX: usize = 1000;
-/// Pieces of data that wait for a stream's reader.
+/// Maximum chunks buffered per stream.
 pub const STREAM_PIECES_MAX: usize = 64;
-/// Bytes that wait for the readers of all streams of one connection.
+/// Maximum bytes buffered across all streams of a connection.
 const WAITING_BYTES_MAX: usize = 8 << 20;
-/// Bytes of one piece. What a piece was cut from does not wait with it.
+/// Maximum chunk size. A buffered chunk does not keep its source frame in memory.
 const PIECE_BYTES_MAX: u32 = 32 << 10;
-/// Frames that wait to be written.
+/// Maximum frames queued for writing.
 const WRITE_QUEUE_MAX: usize = 64;
-/// Bytes of one data frame that we send.
+/// Maximum payload of an outgoing data frame.
 const DATA_BYTES_MAX: usize = 32 << 10;
 const READ_BYTES: usize = 32 << 10;
 /// RST_STREAM status codes.
 const REFUSED: u32 = 3;
 const CANCEL: u32 = 5;
 
-/// Which end we are: clients open streams with odd numbers.
+/// The local role; clients use odd stream IDs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {
     Client,
@@ -55,7 +55,7 @@ struct State {
     next_id: u32,
 }
 
-/// Data on its way to a reader, with the room that it takes.
+/// A buffered chunk and the permit for its share of the buffer limit.
 struct Piece {
     bytes: Bytes,
     _room: OwnedSemaphorePermit,
@@ -104,7 +104,7 @@ impl Session {
         Ok(Self { frames, shared, incoming })
     }
 
-    /// The next stream that the peer opens; `None` at the end of the connection. It has been replied to.
+    /// Returns the next stream that the peer opens, already acknowledged, or `None` when the connection closes.
     pub async fn accept(&mut self) -> Option<Stream> {
         self.incoming.recv().await
     }
@@ -127,7 +127,7 @@ impl Session {
         Ok(Stream { id, headers, reader, writer: StreamWriter::new(id, &self.frames) })
     }
 
-    /// Says farewell.
+    /// Sends GOAWAY.
     pub async fn close(self) {
         let _ = self.frames.send(Frame::GoAway { last: 0, status: 0 }).await;
     }
@@ -142,7 +142,7 @@ async fn write_all(
     while let Some(frame) = queue.recv().await {
         buffer.clear();
         encode(&frame, &mut headers, &mut buffer)?;
-        // What else is there goes along in the same write.
+        // Batch other queued frames into the same write.
         while buffer.len() < DATA_BYTES_MAX {
             match queue.try_recv() {
                 Ok(frame) => encode(&frame, &mut headers, &mut buffer)?,
@@ -161,7 +161,7 @@ struct Receiver {
     frames: mpsc::WeakSender<Frame>,
     opened: mpsc::Sender<Stream>,
     role: Role,
-    /// For bytes that wait.
+    /// Limits the buffered bytes.
     room: Arc<Semaphore>,
     /// How long one frame may wait for its reader.
     patience: Duration,
@@ -187,12 +187,12 @@ impl Receiver {
                 Err(error) => break Err(error.into()),
             }
         };
-        // Every reader sees its end.
+        // Signal EOF to every reader.
         self.shared.locked().inbound.clear();
         result
     }
 
-    /// Returns whether to go on.
+    /// Returns whether to keep reading.
     async fn handle(&self, frame: Frame) -> Result<bool> {
         match frame {
             Frame::SynStream { id, fin, headers } => self.open(id, fin, headers).await?,
@@ -201,7 +201,7 @@ impl Receiver {
                 if let Some(sender) = sender {
                     let passed = tokio::time::timeout(self.patience, self.pass(&sender, &bytes)).await;
                     if passed.map_err(|_| Error::protocol("nobody takes the data of a stream"))?.is_none() {
-                        // Nobody reads it any more; the peer may go on, in vain.
+                        // The reader was dropped; further data for this stream is discarded.
                         self.shared.locked().inbound.remove(&id);
                     }
                 }
@@ -221,7 +221,7 @@ impl Receiver {
         Ok(true)
     }
 
-    /// Hands data to a reader; `None` when there is none any more.
+    /// Passes data to a stream's reader. Returns `None` if the reader was dropped.
     async fn pass(&self, sender: &mpsc::Sender<Piece>, bytes: &[u8]) -> Option<()> {
         for piece in bytes.chunks(PIECE_BYTES_MAX as usize) {
             let place = sender.reserve().await.ok()?;
@@ -281,7 +281,7 @@ impl Receiver {
 /// Reads a stream until its sender has finished.
 pub struct StreamReader {
     pieces: mpsc::Receiver<Piece>,
-    /// What is left of the last piece.
+    /// Unread remainder of the last chunk.
     rest: Option<Piece>,
 }
 
@@ -302,12 +302,12 @@ impl AsyncRead for StreamReader {
     }
 }
 
-/// Writes a stream; shutting it down tells the peer that no more comes. Dropping does so too.
+/// The write half of a stream. Shutting it down or dropping it sends FIN.
 pub struct StreamWriter {
     id: u32,
     frames: PollSender<Frame>,
     finished: bool,
-    /// For the last frame when the writer is dropped.
+    /// Sends the FIN frame on drop.
     farewell: mpsc::WeakSender<Frame>,
 }
 
