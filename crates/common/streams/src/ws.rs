@@ -242,7 +242,7 @@ impl<W: AsyncWrite + Unpin> Writer<W> {
         self.write(&Message::Pong(Bytes::new()), &[payload]).await
     }
 
-    /// Says farewell with status 1000.
+    /// Sends a close frame with status 1000.
     pub async fn close(&mut self) -> Result<()> {
         self.write(&Message::Close, &[&1000_u16.to_be_bytes()]).await?;
         self.inner.shutdown().await?;

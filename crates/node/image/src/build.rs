@@ -1,4 +1,4 @@
-//! Images made from what is in memory or in files of this machine.
+//! Builds images from in-memory content and local files.
 
 use std::fs::File;
 use std::path::PathBuf;
@@ -12,25 +12,25 @@ use crate::{Digest, Error, ImageRecord, ImageStore, ProcessConfig, Reference, Re
 /// A file of a new image.
 #[derive(Debug, Clone)]
 pub struct NewFile {
-    /// From the root: `bin/app`.
+    /// Relative to the root, such as `bin/app`.
     pub path: String,
     pub mode: u32,
     pub content: NewContent,
 }
 
-/// What is in a file of a new image.
+/// The content of a file in a new image.
 #[derive(Debug, Clone)]
 pub enum NewContent {
     Bytes(Vec<u8>),
-    /// What a file of this machine holds.
+    /// A copy of a local file.
     CopyOf(PathBuf),
-    /// Where a symbolic link leads.
+    /// A symlink to this target.
     Link(String),
     Folder,
 }
 
 impl ImageStore {
-    /// Makes an image of one layer. The same files give the same image. Blocks.
+    /// Builds a single-layer image. The same files produce the same image. Blocks.
     pub fn import_single_layer(&self, name: &str, files: &[NewFile], config: ProcessConfig) -> Result<ImageRecord> {
         let name = Reference::parse(name)?;
         let _arriving = self.pause_collection();
@@ -64,7 +64,7 @@ impl ImageStore {
     }
 }
 
-/// The manifest of a configuration and layers.
+/// Serializes the manifest for a configuration and its layers.
 pub(crate) fn manifest_of(config: &[u8], layers: Vec<Descriptor>) -> Result<Vec<u8>> {
     let config = Descriptor::new(OCI_CONFIG, Digest::of(config), config.len() as u64);
     to_json(&Manifest { schema_version: 2, media_type: OCI_MANIFEST.to_owned(), config, layers })
@@ -141,7 +141,7 @@ mod tests {
         let claim = store.claim(&wanted);
         assert!(store.collect(BTreeSet::new).unwrap() > 0);
         assert!(store.has_layer(&wanted[0]) && !store.has_layer(&old[0]));
-        // A container has been made of them just now, too late to be counted among those that use them.
+        // Simulates a container that is created from the layers too late to be reported as using them.
         let made = || {
             drop(claim);
             BTreeSet::new()

@@ -1,23 +1,23 @@
-//! What image operations fail with.
+//! Image errors.
 
 /// Result of an image operation.
 pub type Result<T> = std::result::Result<T, Error>;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    /// The name of an image breaks the rules.
+    /// The image reference is malformed.
     #[error("{0}")]
     InvalidReference(String),
     /// Not in the store, or not in the registry.
     #[error("{0}")]
     NotFound(String),
-    /// The registry refused the credentials.
+    /// The registry rejected the credentials.
     #[error("{0}")]
     Denied(String),
-    /// The registry cannot be reached or answers nonsense.
+    /// The registry is unreachable or sent an invalid response.
     #[error("{0}")]
     Registry(String),
-    /// Content that is not what it says it is.
+    /// The content is malformed or does not match its digest.
     #[error("{0}")]
     Corrupt(String),
     #[error(transparent)]
@@ -31,7 +31,7 @@ pub enum Error {
 }
 
 impl Error {
-    /// Puts what was being done in front, keeping the kind.
+    /// Prefixes the message with the failed operation, keeping the variant.
     #[must_use]
     pub(crate) fn during(self, what: &str) -> Self {
         let text = format!("{what}: {self}");

@@ -1,20 +1,21 @@
-//! What to call images that are loaded: by what they bring, by the user's word, or by the file they come from.
+//! Names loaded images from their embedded names, a user-supplied name or the source file name.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use crate::{Error, Reference, Result};
 
-/// Annotations that carry a name, the fuller first. Source: OCI image specification, annotations; containerd.
+/// Annotations that carry a name, the more complete one first. Source: OCI image specification, annotations;
+/// containerd.
 const NAME_ANNOTATIONS: [&str; 2] = ["io.containerd.image.name", "org.opencontainers.image.ref.name"];
-/// Ends of file names that say nothing of what is inside.
+/// File extensions to strip when deriving a repository name.
 const ARCHIVE_ENDINGS: [&str; 6] = [".gz", ".zst", ".tgz", ".tar", ".oci", ".docker"];
 
-/// What to call the images of one folder or archive.
+/// Naming rules for the images of one directory or archive.
 pub(crate) struct Naming {
-    /// What the user said, and whether with a tag.
+    /// The user-supplied name, and whether it has an explicit tag.
     asked: Option<(Reference, bool)>,
-    /// The repository of images that bring a bare tag.
+    /// The repository for images that have only a bare tag.
     repository: Option<Reference>,
 }
 
@@ -23,10 +24,10 @@ impl Naming {
         Ok(Self { asked: name.map(asked).transpose()?, repository: repository_of(source) })
     }
 
-    /// The name of an image of an OCI layout, if it has one.
+    /// Returns the name of an image in an OCI layout, if it has one.
     pub fn for_annotations(&self, annotations: &BTreeMap<String, String>) -> Option<Reference> {
         let brought = NAME_ANNOTATIONS.iter().find_map(|key| annotations.get(*key));
-        // Source: containerd, which puts a prefix of its own before a bare tag.
+        // Source: containerd, which adds its own prefix to a bare tag.
         let Some(tag) = brought.filter(|name| !name.contains(['/', ':', '@'])) else {
             return self.settle(brought.and_then(|name| Reference::parse(name).ok()));
         };
@@ -34,7 +35,7 @@ impl Naming {
         self.settle(Reference::parse(&format!("{}:{tag}", repository.name())).ok())
     }
 
-    /// The names of an image of `docker save`.
+    /// Returns the names of an image in a `docker save` archive.
     pub fn for_tags(&self, tags: &[String]) -> Result<Vec<Reference>> {
         let brought = tags.iter().map(|tag| Reference::parse(tag)).collect::<Result<Vec<_>>>()?;
         if brought.is_empty() {
@@ -44,7 +45,7 @@ impl Naming {
         Ok(names.into_iter().collect())
     }
 
-    /// Images that are all given one name would take it from each other.
+    /// Fails if the user-supplied name would apply to several images, which would overwrite each other's tag.
     pub fn check_distinct<'a>(&self, names: impl IntoIterator<Item = &'a Reference>) -> Result<()> {
         let mut seen = BTreeSet::new();
         match names.into_iter().find(|name| !seen.insert(*name)) {
@@ -55,7 +56,7 @@ impl Naming {
         }
     }
 
-    /// What the user said stands before what the image brings, whose tag is kept where the user named none.
+    /// The user-supplied name overrides the embedded one, whose tag is kept if the user gave none.
     fn settle(&self, brought: Option<Reference>) -> Option<Reference> {
         let Some((asked, tagged)) = &self.asked else { return brought };
         let tag = brought.and_then(|name| name.tag).filter(|_| !tagged).or_else(|| asked.tag.clone());
@@ -72,7 +73,7 @@ fn asked(name: &str) -> Result<(Reference, bool)> {
     Ok((parsed, tagged))
 }
 
-/// `web` for `web`, `web.tar` and `web.tar.gz`; none where that is no name for an image.
+/// Returns `web` for `web`, `web.tar` and `web.tar.gz`, or `None` if the result is not a valid image name.
 fn repository_of(source: &Path) -> Option<Reference> {
     let file = source.file_name()?.to_str()?.to_ascii_lowercase();
     let mut stem = file.as_str();

@@ -1,10 +1,10 @@
-//! Names of images, as users write them and in full.
+//! Parsing and normalization of image references.
 
 use std::fmt;
 
 use crate::{Digest, Error, Result};
 
-/// Longest repository with its registry. Source: distribution/reference `NameTotalLengthMax`.
+/// Maximum length of a repository name including its registry. Source: distribution/reference `NameTotalLengthMax`.
 const NAME_BYTES_MAX: usize = 255;
 const TAG_BYTES_MAX: usize = 128;
 const DEFAULT_REGISTRY: &str = "docker.io";
@@ -19,7 +19,7 @@ pub struct Reference {
 }
 
 impl Reference {
-    /// Reads a name; adds `docker.io`, `library/` and `:latest` where they are left out.
+    /// Parses a reference, applying the defaults `docker.io`, `library/` and `:latest`.
     pub fn parse(text: &str) -> Result<Self> {
         let invalid = |why: &str| Error::InvalidReference(format!("couldn't parse image name {text:?}: {why}"));
         let (rest, digest) = match text.split_once('@') {
@@ -57,7 +57,7 @@ impl Reference {
         format!("{}/{}", self.registry, self.repository)
     }
 
-    /// What to ask the registry for: the digest where there is one, else the tag.
+    /// Returns the reference to request from the registry: the digest if present, otherwise the tag.
     #[must_use]
     pub fn target(&self) -> &str {
         match (&self.digest, &self.tag) {

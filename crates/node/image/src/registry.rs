@@ -21,7 +21,7 @@ pub(crate) struct Repository<'a> {
     sessions: Vec<Session<'a>>,
 }
 
-/// What a reference stands for.
+/// The result of resolving a reference.
 pub(crate) struct Resolved {
     pub digest: Digest,
     /// The manifest or index, if it had to be downloaded to learn the digest.
@@ -63,7 +63,7 @@ impl<'a> Repository<'a> {
         if let Some(digest) = self.reference.digest.clone().or(reported).filter(|_| status.is_success()) {
             return Ok(Resolved { digest, content: None });
         }
-        // The server does not support `HEAD`, reports no digest, or refuses: only a body says why.
+        // The server does not support `HEAD`, reported no digest, or rejected the request; only a body has the reason.
         let content = self.document_at(session, &path, self.reference.digest.as_ref()).await?;
         let digest = self.reference.digest.clone().unwrap_or_else(|| Digest::of(&content));
         Ok(Resolved { digest, content: Some(content) })

@@ -73,7 +73,7 @@ impl<'a> Session<'a> {
         let scheme = *self.scheme.get().unwrap_or(&self.endpoint.scheme);
         let mut text = format!("{scheme}://{authority}{root}/{repository}/{path}");
         if !is_registry_itself(&Origin::new(scheme == "https", authority), registry) {
-            // A mirror of several registries learns from this which one is meant.
+            // Tells a mirror of several registries which one is meant.
             text += "?ns=";
             text.extend(form_urlencoded::byte_serialize(registry.as_bytes()));
         }

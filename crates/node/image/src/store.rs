@@ -1,4 +1,4 @@
-//! The store: an index of images, blobs by digest, one folder for each unpacked layer.
+//! The image store: an index of images, blobs by digest, and one directory per unpacked layer.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -16,23 +16,23 @@ use serde::{Deserialize, Serialize};
 use crate::manifest::Manifest;
 use crate::{Digest, Error, ImageConfig, Proxies, Reference, Result, go_json, layer};
 
-/// Version of the layout on disk; a newer one is refused.
+/// Version of the on-disk layout; newer versions are rejected.
 const LAYOUT_VERSION: u32 = 1;
-/// Largest manifest, index or configuration.
+/// Maximum size of a manifest, index or configuration.
 pub(crate) const DOCUMENT_BYTES_MAX: u64 = 8 << 20;
 
-/// How long half a download is kept to go on with.
+/// How long a partial download is kept for resuming.
 const PARTIAL_AGE_MAX: std::time::Duration = std::time::Duration::from_secs(24 * 60 * 60);
 
-/// Where the store is and whom it may ask.
+/// The store's location and registry settings.
 #[derive(Debug, Clone, Default)]
 pub struct Config {
     pub dir: PathBuf,
-    /// Registries (`host:port`) that are spoken to without TLS. Those on this machine need no entry.
+    /// Registries (`host:port`) that are accessed without TLS. Those on this machine need no entry.
     pub insecure_registries: Vec<String>,
-    /// Registry to the URLs that are asked before it: `docker.io` to `https://mirror.example`.
+    /// Mirror URLs to try before each registry, such as `https://mirror.example` for `docker.io`.
     pub mirrors: BTreeMap<String, Vec<String>>,
-    /// How to reach what is not reached directly.
+    /// HTTP proxy settings.
     pub proxies: Proxies,
     /// A PEM file of root certificates that are trusted in addition to the system's.
     pub ca_file: Option<PathBuf>,
@@ -42,13 +42,13 @@ pub struct Config {
     pub node_credentials: ConfigFiles,
 }
 
-/// One image of the store.
+/// An image in the store.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImageRecord {
     /// Digest of the configuration.
     pub id: Digest,
     pub manifest: Digest,
-    /// Bytes of the manifest, the configuration and the layers as they travel.
+    /// Total transfer size of the manifest, configuration and layers, in bytes.
     pub size: u64,
     /// Names of the layer directories, the lowest first: chain IDs, or diff IDs in records of release 0.1.
     pub layers: Vec<Digest>,
@@ -58,7 +58,7 @@ pub struct ImageRecord {
     pub digests: BTreeSet<String>,
     #[serde(default)]
     pub pinned: bool,
-    /// The numeric user of the configuration, or its name.
+    /// The configured user, as a UID or a name.
     #[serde(default)]
     pub user: String,
 }
@@ -86,20 +86,20 @@ pub struct ImageStore {
 struct Inner {
     config: Config,
     index: Mutex<Index>,
-    /// Locked while rubbish is looked for, which takes no longer than that.
+    /// Held while garbage collection scans for unreferenced content, but not while it deletes.
     arriving: Mutex<Arrivals>,
-    /// Held by who enters an image: its documents are rubbish until the index has them.
+    /// Held while registering an image, whose blobs are unreferenced until the index lists them.
     entering: Mutex<()>,
-    /// One fetches a layer at a time.
+    /// Per-layer locks, so that only one pull fetches a layer at a time.
     turns: Mutex<BTreeMap<Digest, Weak<tokio::sync::Mutex<()>>>>,
-    /// Bytes and inodes of layers, by folder.
+    /// Cached bytes and inodes of each layer directory.
     measured: Mutex<BTreeMap<OsString, (u64, u64)>>,
-    /// One unpacks a layer at a time: the same layer must not be unpacked twice at once.
+    /// Serializes unpacking, so that the same layer is never unpacked twice concurrently.
     unpacking: Mutex<()>,
     temporary: AtomicU64,
 }
 
-/// Layers that stay for as long as this is held, whatever becomes of their images.
+/// Protects layers from garbage collection while held, even if their images are removed.
 pub type Claim = Arc<Vec<Digest>>;
 
 /// The layers of an image that is being pulled or loaded.
@@ -113,16 +113,16 @@ pub(crate) struct LayerChain {
     pub ids: Claim,
 }
 
-/// Content that no image of the index has yet.
+/// Incoming content that the index does not reference yet.
 #[derive(Default)]
 struct Arrivals {
-    /// How many bring in what they cannot name beforehand.
+    /// Number of imports in progress whose layers are not known in advance.
     unnamed: usize,
-    /// The layers that each claim names, for as long as it lasts.
+    /// The layers of each live claim.
     layers: Vec<Weak<Vec<Digest>>>,
 }
 
-/// Content is on its way.
+/// A guard that pauses garbage collection during an import.
 pub(crate) struct Arriving(ImageStore);
 
 impl Drop for Arriving {
@@ -136,7 +136,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl ImageStore {
-    /// Opens or makes the store, and removes what a crash left half done.
+    /// Opens or creates the store and removes temporary files left by a crash.
     pub fn open(config: Config) -> Result<Self> {
         for folder in ["blobs/sha256", "layers", "tmp"] {
             let path = config.dir.join(folder);
@@ -168,13 +168,13 @@ impl ImageStore {
         &self.inner.config.dir
     }
 
-    /// Every image, by id.
+    /// Returns all images, sorted by ID.
     #[must_use]
     pub fn list(&self) -> Vec<ImageRecord> {
         self.index().images.values().cloned().collect()
     }
 
-    /// The image of an id (`sha256:...`, with or without the prefix) or a name.
+    /// Finds an image by name or ID (with or without the `sha256:` prefix).
     #[must_use]
     pub fn find(&self, image: &str) -> Option<ImageRecord> {
         let index = self.index();
@@ -192,15 +192,15 @@ impl ImageStore {
         index.images.values().find(fits).cloned()
     }
 
-    /// Gives an image one more name; the name leaves the image that had it.
+    /// Tags an image, moving the tag from any image that had it.
     pub fn tag(&self, image: &str, name: &str) -> Result<()> {
         let record = self.find(image).ok_or_else(|| not_found(image))?;
         let name = Reference::parse(name)?.to_string();
         self.change(|index| add_tag(index, &record.id, &name))
     }
 
-    /// Takes a name away, or with an id every name; an image without names is removed. Content goes with
-    /// [`Self::collect`]. Removing what is not there succeeds.
+    /// Removes a name, or all names if given an ID; an image without names is removed. [`Self::collect`] deletes the
+    /// content. Succeeds if the image does not exist.
     pub fn remove(&self, image: &str) -> Result<()> {
         let Some(record) = self.find(image) else { return Ok(()) };
         let by_id = record.is_id(image);
@@ -212,7 +212,7 @@ impl ImageStore {
                 if let Some(digest) = &name.digest {
                     found.digests.remove(&format!("{}@{digest}", name.name()));
                 }
-                // A digest belongs to the names of its repository.
+                // Keep a repository digest only while a tag of that repository remains.
                 let prefixes =
                     found.tags.iter().filter_map(|tag| tag.rsplit_once(':')).map(|(name, _)| name.to_owned());
                 let prefixes = prefixes.collect::<BTreeSet<_>>();
@@ -244,14 +244,14 @@ impl ImageStore {
         ImageConfig::parse(&self.read_blob(id, DOCUMENT_BYTES_MAX)?)
     }
 
-    /// The folders of layers, in the order given.
+    /// Returns the directories of `layers`, in the same order.
     #[must_use]
     pub fn layer_dirs(&self, layers: &[Digest]) -> Vec<PathBuf> {
         layers.iter().map(|diff_id| self.layer_dir(diff_id)).collect()
     }
 
-    /// Removes blobs and layers that no image has, other than those being pulled, those claimed, and those `in_use`. Does
-    /// nothing while images are loaded. Returns the bytes freed.
+    /// Removes unreferenced blobs and layers, except those that are being pulled, claimed or `in_use`. Does nothing
+    /// while images are being loaded. Returns the bytes freed.
     pub fn collect(&self, in_use: impl FnOnce() -> BTreeSet<Digest>) -> Result<u64> {
         let mut rubbish = Vec::new();
         let result = self.set_aside(in_use, &mut rubbish);
@@ -263,14 +263,15 @@ impl ImageStore {
         result.map(|()| freed)
     }
 
-    /// Moves rubbish out of its place: half a layer must not pass for a whole one, and nobody waits for its removal.
+    /// Moves garbage aside, so that a partly deleted layer is never taken for a complete one and deletion blocks
+    /// nothing.
     fn set_aside(&self, in_use: impl FnOnce() -> BTreeSet<Digest>, rubbish: &mut Vec<PathBuf>) -> Result<()> {
         let _nobody_enters = lock(&self.inner.entering);
         let arriving = lock(&self.inner.arriving);
         if arriving.unnamed > 0 {
             return Ok(());
         }
-        // First of all: a pull that has ended since is in the index, and a container that was made since is in use.
+        // Read the claims first: a pull that finishes later is then in the index, and a later container is in use.
         let claimed = arriving.layers.iter().filter_map(Weak::upgrade);
         let mut keep_layers = claimed.flat_map(|layers| layers.to_vec()).collect::<BTreeSet<_>>();
         keep_layers.extend(in_use());
@@ -294,7 +295,7 @@ impl ImageStore {
         Ok(())
     }
 
-    /// Bytes and inodes of all content. Layers do not change, so each is measured once.
+    /// Returns the bytes and inodes of all content. Layers are immutable, so each is measured once.
     #[must_use]
     pub fn usage(&self) -> (u64, u64) {
         let (mut bytes, mut inodes) = host_fs::disk_usage(&self.dir().join("blobs"));
@@ -311,13 +312,13 @@ impl ImageStore {
         (bytes, inodes)
     }
 
-    /// Keeps [`Self::collect`] away until what this returns is dropped.
+    /// Disables [`Self::collect`] until the returned guard is dropped.
     pub(crate) fn pause_collection(&self) -> Arriving {
         lock(&self.inner.arriving).unnamed += 1;
         Arriving(self.clone())
     }
 
-    /// Keeps [`Self::collect`] from removing these layers until what this returns is dropped.
+    /// Protects these layers from [`Self::collect`] until the returned claim is dropped.
     #[must_use]
     pub fn claim(&self, layers: &[Digest]) -> Claim {
         let claim = Arc::new(layers.to_vec());
@@ -327,7 +328,7 @@ impl ImageStore {
         claim
     }
 
-    /// Whoever holds the lock of this fetches the blob.
+    /// Returns the lock to hold while fetching this layer.
     pub(crate) fn layer_lock(&self, digest: &Digest) -> Arc<tokio::sync::Mutex<()>> {
         let mut turns = lock(&self.inner.turns);
         turns.retain(|_, turn| turn.strong_count() > 0);
@@ -343,7 +344,7 @@ impl ImageStore {
         lock(&self.inner.index)
     }
 
-    /// Changes the index, on disk first.
+    /// Updates the index, on disk first.
     fn change(&self, change: impl FnOnce(&mut Index)) -> Result<()> {
         let mut index = self.index();
         let mut next = index.clone();
@@ -383,7 +384,7 @@ impl ImageStore {
         self.dir().join("tmp").join(format!("{name}-{}-{number}", std::process::id()))
     }
 
-    /// Removes what an earlier process left; downloads that can go on stay.
+    /// Removes temporary files of an earlier process, except resumable downloads.
     fn clear_temporary(&self) -> Result<()> {
         let folder = self.dir().join("tmp");
         for entry in std::fs::read_dir(&folder).context(|| format!("list {}", folder.display()))?.flatten() {

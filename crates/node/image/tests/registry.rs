@@ -1,4 +1,4 @@
-//! Pulls from Debian's registry, filled by skopeo, and loads what other tools write.
+//! Pulls from Debian's docker-registry, populated by skopeo, and loads the output of other tools.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -19,7 +19,7 @@ struct Registry {
 
 impl Registry {
     fn start(dir: &Path, password_file: Option<&Path>) -> Self {
-        // Whoever takes a port that is free now may find it taken a moment later: try again then.
+        // Another process may take the free port before the registry binds it, so retry.
         for _ in 0..20 {
             let free = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
             let address = free.local_addr().unwrap().to_string();
@@ -194,7 +194,7 @@ async fn downloads_go_on_where_they_broke_off() {
         &format!("docker://{name}"),
     ]);
     let store = store(dir.path(), "store");
-    // What an earlier process left: the first half of a layer, and the whole of another with a wrong end.
+    // Simulate partial downloads left by an earlier process: half of a layer, and a complete one with a corrupt end.
     let blobs = std::fs::read_dir(layout.join("blobs/sha256")).unwrap().map(|entry| entry.unwrap().path());
     let big = blobs.max_by_key(|path| path.metadata().unwrap().len()).unwrap();
     let content = std::fs::read(&big).unwrap();
@@ -208,7 +208,7 @@ async fn downloads_go_on_where_they_broke_off() {
     std::fs::write(&partial, vec![0; content.len() / 2]).unwrap();
     let error = store.pull(&name, &Credentials::default()).await.unwrap_err().to_string();
     assert!(error.contains("does not match its digest"), "{error}");
-    // What was wrong is gone, and the next try is whole.
+    // The corrupt download was removed, so the next attempt succeeds.
     store.pull(&name, &Credentials::default()).await.unwrap();
 }
 
@@ -288,7 +288,7 @@ async fn a_full_disk_is_said_and_left_as_it_was() {
     coracle_host::mount::umount(&small).unwrap();
 }
 
-/// Its archives end with the last byte of the last file.
+/// umoci's archives end right after the last file's data, without padding or trailer.
 #[test]
 fn what_umoci_inserted_is_loaded() {
     let dir = tempfile::tempdir().unwrap();
@@ -327,7 +327,7 @@ fn junk_is_called_so() {
     assert_eq!(left, 0);
 }
 
-/// A proxy that knows one registry: what is asked of anybody is asked there. Returns its address.
+/// Starts a proxy that forwards every request to one registry. Returns its address.
 fn proxy(registry: &str) -> String {
     use std::io::{BufRead, BufReader, Write};
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
@@ -340,7 +340,7 @@ fn proxy(registry: &str) -> String {
                 let mut from_client = BufReader::new(client.try_clone().unwrap());
                 let mut first = String::new();
                 from_client.read_line(&mut first).unwrap();
-                // An address with its host, as proxies are told.
+                // Requests to a proxy use absolute URLs.
                 let (method, path) = first.split_once(" http://far.test:81/").unwrap();
                 let mut server = std::net::TcpStream::connect(&registry).unwrap();
                 server.write_all(format!("{method} /{path}").as_bytes()).unwrap();
@@ -380,7 +380,7 @@ async fn mirrors_and_proxies_lead_to_an_image() {
     assert!(record.tags.contains("far.test:81/library/app:v1"));
 }
 
-/// Nobody answers: the pull fails soon, says why, and leaves nothing.
+/// A pull from an unreachable registry fails quickly, reports the cause and leaves no files.
 #[tokio::test]
 async fn a_dead_registry_is_said() {
     let dir = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! A registry of our own: bearer tokens, redirects to another host, downloads that break off, several platforms.
+//! Tests against a mock registry: bearer tokens, cross-host redirects, interrupted downloads and multi-platform images.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};
@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 
 use coracle_image::{Config, Credentials, Digest, ImageStore};
 
-/// What was asked: method, path, and the headers that matter.
+/// Recorded requests: method, path and relevant headers.
 type Seen = Arc<Mutex<Vec<String>>>;
 
 struct Request {
@@ -19,7 +19,7 @@ struct Reply {
     status: &'static str,
     headers: Vec<(String, String)>,
     body: Vec<u8>,
-    /// Bytes of the body after which the connection breaks.
+    /// Number of body bytes after which the connection is closed.
     breaks_after: Option<usize>,
 }
 
@@ -139,7 +139,7 @@ async fn tokens_redirects_and_platforms() {
         "{seen:?}"
     );
     assert_eq!(seen.iter().filter(|line| line.starts_with("/token")).count(), 1, "{seen:?}");
-    // The other host hears no credentials, and goes on where it broke off.
+    // The redirect target receives no credentials, and the download resumes where it was interrupted.
     let expected = ["/blob".to_owned(), format!("/blob bytes={}-", layer.len() / 3)];
     assert_eq!(*elsewhere_seen.lock().unwrap(), expected);
 }

@@ -1,4 +1,4 @@
-//! Images for containers: present already, or pulled, a few at a time.
+//! Pulls container images that are not present, with limited concurrency.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -11,7 +11,7 @@ use tokio::sync::Semaphore;
 
 use crate::pull_records::{Access, Credential, PullRecords};
 
-/// One pull of an image serves everyone who waits for it with the same credentials.
+/// Concurrent requests for the same image and credentials share one pull.
 pub(crate) struct ImagePuller {
     service: Arc<dyn ImageService>,
     permits: Arc<Semaphore>,
@@ -28,7 +28,7 @@ type Pull = Shared<BoxFuture<'static, Result<Pulled, coracle_cri::Error>>>;
 #[derive(Debug, Clone)]
 pub(crate) struct Pulled {
     pub(crate) id: String,
-    /// Without the wait for a free place.
+    /// Excludes the wait for a pull slot.
     pub(crate) took: Duration,
 }
 
@@ -43,7 +43,7 @@ impl ImagePuller {
         &self.service
     }
 
-    /// Where images are kept.
+    /// Returns the mount point of the image file system.
     pub(crate) async fn folder(&self) -> Option<String> {
         let asked = self
             .folder
@@ -55,12 +55,13 @@ impl ImagePuller {
         self.service.image_status(image).await
     }
 
-    /// Who may use an image that is on the node.
+    /// Returns which pods may use an image that is present on the node.
     pub(crate) fn access(&self, image: &str, id: &str) -> Access {
         self.records.access(id, image)
     }
 
-    /// Tries the credentials in turn; without any, as nobody. May be dropped: the pull goes on for others.
+    /// Tries each credential in turn, or pulls anonymously if there are none. Cancel safe: the pull continues for other
+    /// callers.
     pub(crate) async fn pull(&self, image: &str, credentials: &[Credential]) -> coracle_cri::Result<Pulled> {
         let mut last = None;
         for credential in credentials {
@@ -109,7 +110,7 @@ impl ImagePuller {
     }
 }
 
-/// The reference with its default tag, or why it is none. Source: distribution reference grammar.
+/// Returns the reference with the default tag applied, or why it is invalid. Source: distribution reference grammar.
 pub(crate) fn with_default_tag(image: &str) -> Result<String, String> {
     let invalid = || format!("couldn't parse image name {image:?}: invalid reference format");
     let (rest, digest) = match image.split_once('@') {

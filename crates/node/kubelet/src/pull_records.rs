@@ -1,5 +1,5 @@
-//! Who may use an image that was pulled: everybody, or those whose pull secrets open its registry. Without it, a pod would
-//! get at private images that another one's secret has brought to the node. Source: KEP-2535, kubelet `images/pullmanager`.
+//! Records which pods may use a pulled image: all, or only those with pull secrets for its registry. Otherwise a pod
+//! could use a private image that was pulled with another pod's secret. Source: KEP-2535, kubelet `images/pullmanager`.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -19,7 +19,7 @@ pub(crate) struct Source {
     namespace: String,
     name: String,
     uid: String,
-    /// Of the credentials.
+    /// Hash of the credentials.
     hash: String,
 }
 
@@ -36,21 +36,21 @@ pub(crate) enum Access {
     Secrets(Vec<Source>),
 }
 
-/// By id of the image, then by repository.
+/// Keyed by image ID, then by repository.
 type Records = BTreeMap<String, BTreeMap<String, Access>>;
 
 #[derive(Debug, Default)]
 struct Known {
     records: Records,
-    /// Names of images that are being pulled. Should that be interrupted, nobody knows who may use them.
+    /// Images that are being pulled. If a pull is interrupted, its image's access is unknown.
     pulling: Vec<String>,
 }
 
-/// Kept in two files. Images without a record were brought to the node by its owner.
+/// Pull records, persisted in two files. Images without a record count as preloaded by the node's administrator.
 pub(crate) struct PullRecords {
     path: PathBuf,
     known: Mutex<Known>,
-    /// One writes at a time; readers do not wait for the disk.
+    /// Serializes writers, so that readers need not wait for disk IO.
     writing: Mutex<()>,
 }
 
@@ -85,7 +85,7 @@ fn hash(auth: &AuthConfig) -> String {
 }
 
 impl Access {
-    /// The same credentials open the same registry, and so does a secret whose content was renewed.
+    /// Whether any credential matches a recorded one, by hash or by coming from the same, possibly rotated, Secret.
     pub(crate) fn is_open_to(&self, credentials: &[Credential]) -> bool {
         let Self::Secrets(known) = self else { return true };
         let place = |source: &Source| (source.namespace.clone(), source.name.clone(), source.uid.clone());
@@ -95,7 +95,7 @@ impl Access {
 }
 
 impl PullRecords {
-    /// `present`: the images on the node. What is known of others is forgotten.
+    /// Loads the records and drops those of images that are not in `present`.
     pub(crate) fn open(path: PathBuf, present: &[Image]) -> Self {
         let mut known = Known { records: read(&path), pulling: Vec::new() };
         known.records.retain(|id, _| present.iter().any(|image| image.id == *id));
@@ -113,7 +113,7 @@ impl PullRecords {
         records
     }
 
-    /// Who may use an image that is on the node.
+    /// Returns which pods may use an image that is present on the node.
     pub(crate) fn access(&self, id: &str, image: &str) -> Access {
         let known = locked(&self.known);
         match known.records.get(id) {
@@ -125,7 +125,7 @@ impl PullRecords {
         }
     }
 
-    /// The pull of an image begins; [`Self::end`] must follow.
+    /// Records the start of a pull. The caller must then call [`Self::end`].
     pub(crate) fn begin(&self, image: &str) {
         self.change(|known| {
             known.pulling.push(image.to_owned());
@@ -133,7 +133,7 @@ impl PullRecords {
         });
     }
 
-    /// The pull has ended, with the image of that id unless it failed. `source`: of the credentials, if there were any.
+    /// Records the end of a pull. `id` is `None` if it failed; `source` identifies the credentials used, if any.
     pub(crate) fn end(&self, image: &str, id: Option<&str>, source: Option<Source>) {
         self.change(|known| {
             if let Some(at) = known.pulling.iter().position(|other| other == image) {
@@ -152,7 +152,7 @@ impl PullRecords {
         });
     }
 
-    /// `change` tells whether the records have changed.
+    /// Applies and persists `change`, which returns whether it modified the records.
     fn change(&self, change: impl FnOnce(&mut Known) -> bool) {
         let _one = locked(&self.writing);
         let (records, pulling) = {
@@ -183,7 +183,7 @@ fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Whether two names stand for the same version of an image.
+/// Whether two references name the same version of an image.
 fn is_same(one: &str, other: &str) -> bool {
     let version = |image: &str| match image.split_once('@') {
         Some((_, digest)) => digest.to_owned(),
