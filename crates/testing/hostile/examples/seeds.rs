@@ -1,4 +1,4 @@
-//! Writes the seeds of every target into `FOLDER/TARGET`, where the fuzzer finds them.
+//! Writes the seeds of every target to `FOLDER/TARGET`, the fuzzer's corpus directory.
 
 use std::path::PathBuf;
 

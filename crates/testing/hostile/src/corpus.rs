@@ -1,6 +1,6 @@
-//! Inputs made from seeds: the same ones each time, so that a failure can be seen again.
+//! Inputs generated from seeds. Generation is deterministic, so that failures are reproducible.
 
-/// What targets get, besides findings of the fuzzer that became seeds.
+/// Returns the built-in seeds of a target, which supplement the fuzzer findings kept as seeds.
 pub fn seeds(target: &str) -> Vec<Vec<u8>> {
     let pod = r#"{"kind":"Pod","apiVersion":"v1","metadata":{"name":"p","labels":{"a":"b"},"managedFields":[{"manager":"m","operation":"Update","apiVersion":"v1","fieldsType":"FieldsV1","fieldsV1":{"f:spec":{"f:containers":{"k:{\"name\":\"a\"}":{".":{},"f:image":{}}}}}}]},"spec":{"containers":[{"name":"a","image":"i","ports":[{"containerPort":80,"protocol":"TCP"}],"resources":{"limits":{"cpu":"100m"}}}],"tolerations":[{"key":"x"}]}}"#;
     let other = r#"{"kind":"Pod","apiVersion":"v1","metadata":{"name":"p","annotations":{"x":null},"$patch":"merge"},"spec":{"containers":[{"name":"a","$patch":"replace"},{"name":"b","image":"j"},{"$setElementOrder/ports":[{"containerPort":80}]}],"$retainKeys":["containers"],"$deleteFromPrimitiveList/finalizers":["f"]}}"#;
@@ -73,14 +73,14 @@ fn protobuf(json: &str) -> Vec<u8> {
     coracle_api_schema::proto::encode(&object, coracle_api_schema::builtin()).expect("seeds can be encoded")
 }
 
-/// Frames of both protocols.
+/// Returns WebSocket and SPDY frames.
 fn frames() -> Vec<Vec<u8>> {
     vec![
-        // A masked text of five bytes, a ping, a close.
+        // WebSocket: a masked five-byte text frame, a ping and a close.
         vec![0x81, 0x85, 1, 2, 3, 4, b'i' ^ 1, b'e' ^ 2, b'o' ^ 3, b'l' ^ 4, b'p' ^ 1, 0x89, 0x80, 0, 0, 0, 0, 0x88, 0],
         vec![0x02, 0x7f, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0],
         vec![0x82, 0x7e, 0, 4, 1, 2, 3, 4, 0x00, 0x00],
-        // SPDY: a stream with headers that are no zlib, data, settings, ping, goaway, window update.
+        // SPDY: a stream whose headers are not valid zlib, then data, settings, ping, goaway and window update frames.
         vec![0x80, 3, 0, 1, 1, 0, 0, 12, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0x78, 0x9c],
         vec![0, 0, 0, 1, 1, 0, 0, 3, 1, 2, 3, 0x80, 3, 0, 6, 0, 0, 0, 4, 0, 0, 0, 1],
         vec![0x80, 3, 0, 4, 0, 0, 0, 12, 0xff, 0xff, 0xff, 0xff, 0, 0, 0, 4, 0, 0, 0, 9],
@@ -88,7 +88,7 @@ fn frames() -> Vec<Vec<u8>> {
     ]
 }
 
-/// Small numbers that look random. Source: xorshift64*.
+/// A pseudorandom number generator. Source: xorshift64*.
 pub struct Dice(u64);
 
 impl Dice {
@@ -106,7 +106,7 @@ impl Dice {
     }
 }
 
-/// Pieces that decoders stumble over.
+/// Byte sequences that tend to trigger decoder bugs.
 const STUMBLES: [&[u8]; 16] = [
     b"\0",
     b"\xff\xff\xff\xff",
@@ -126,7 +126,7 @@ const STUMBLES: [&[u8]; 16] = [
     b"{\"\":",
 ];
 
-/// A seed, changed in a few places.
+/// Returns a random seed with a few mutations applied.
 #[must_use]
 pub fn mutated(seeds: &[Vec<u8>], dice: &mut Dice) -> Vec<u8> {
     let pick = |dice: &mut Dice| seeds.get(dice.roll(seeds.len())).cloned().unwrap_or_default();

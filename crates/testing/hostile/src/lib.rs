@@ -1,8 +1,9 @@
-//! Every decoder that meets bytes from outside, one function each: [`TARGETS`] names them.
+//! Fuzz targets, one for each decoder of untrusted input. [`TARGETS`] lists them.
 //!
-//! A target takes any bytes and returns; it panics when the decoder breaks a promise, such as reading back what it wrote.
-//! The fuzzer (`fuzz/`) calls targets with what it finds, the tests with what [`corpus`] makes, so that a finding
-//! becomes a seed and stays mended. Limits keep a target quick: one that hangs is a finding too.
+//! A target accepts arbitrary bytes and panics if the decoder violates an invariant, such as round-tripping its own
+//! output. The fuzzer (`fuzz/`) calls the targets with its inputs and the tests call them with inputs from [`corpus`],
+//! so a finding that is added as a seed becomes a regression test. Limits keep each target fast; a hang also counts as
+//! a finding.
 
 pub mod corpus;
 #[allow(dead_code)]
@@ -18,7 +19,7 @@ use coracle_api_meta::{FieldSelector, Gvk, LabelSelector, Quantity, Value};
 use coracle_api_schema::{self as schema, Limits, TypeId, builtin, proto};
 use coracle_streams::{spdy, ws};
 
-/// A decoder under a name.
+/// The name and function of a fuzz target.
 pub type Target = (&'static str, fn(&[u8]));
 
 pub const TARGETS: [Target; 10] = [
@@ -34,10 +35,10 @@ pub const TARGETS: [Target; 10] = [
     ("frames", frames),
 ];
 
-/// Between the parts of an input that needs several.
+/// Separates the parts of a multi-part input.
 pub const SEPARATOR: u8 = 0;
 const LIMITS: Limits = Limits { body_bytes_max: 64 * 1024, depth_max: 100, values_max: coracle_api_schema::VALUES_MAX };
-/// Steps of an evaluation.
+/// Cost limit of a CEL evaluation, in steps.
 const COST_MAX: u64 = 20_000;
 
 fn pod() -> TypeId {
@@ -50,7 +51,7 @@ fn parts(data: &[u8]) -> Option<(Value, Value)> {
     Some((coracle_json::from_slice(first).ok()?, coracle_json::from_slice(second).ok()?))
 }
 
-/// JSON bodies: with the types of a pod, and without any.
+/// Decodes a JSON body, with the Pod schema and without a schema.
 pub fn json(data: &[u8]) {
     for ty in [None, Some(pod())] {
         let Ok(decoded) = schema::decode_json(data, LIMITS, builtin(), ty) else { continue };
@@ -59,14 +60,14 @@ pub fn json(data: &[u8]) {
     }
 }
 
-/// YAML bodies, aliases and all.
+/// Decodes a YAML body, including aliases.
 pub fn yaml(data: &[u8]) {
     for ty in [None, Some(pod())] {
         let _ = schema::decode_yaml(data, LIMITS, builtin(), ty);
     }
 }
 
-/// Protobuf bodies in their envelope.
+/// Decodes a protobuf body in its envelope.
 pub fn protobuf(data: &[u8]) {
     let Ok(object) = proto::decode_as(data, LIMITS, builtin(), Some(&Gvk::new("", "v1", "Pod"))) else { return };
     if let Ok(bytes) = proto::encode(&object, builtin()) {
@@ -75,21 +76,21 @@ pub fn protobuf(data: &[u8]) {
     }
 }
 
-/// An object and a strategic merge patch.
+/// Applies a strategic merge patch to an object.
 pub fn strategic_merge(data: &[u8]) {
     let Some((object, patch)) = parts(data) else { return };
     let _ = merge::strategic_merge_patch(builtin(), pod(), object.clone(), &patch);
     let _ = merge::create_two_way_merge_patch(builtin(), pod(), &object, &patch);
 }
 
-/// An object and a JSON patch or merge patch.
+/// Applies a JSON patch and a merge patch to an object.
 pub fn patches(data: &[u8]) {
     let Some((object, patch)) = parts(data) else { return };
     let _ = merge::json_patch(object.clone(), &patch);
     let _ = merge::merge_patch(object, &patch);
 }
 
-/// A live object and an applied one.
+/// Runs server-side apply on a live object and an applied configuration.
 pub fn apply(data: &[u8]) {
     let Some((live, applied)) = parts(data) else { return };
     let (schemas, gvk) = (builtin(), Gvk::new("", "v1", "Pod"));
@@ -116,7 +117,7 @@ pub fn apply(data: &[u8]) {
     let _ = merge::validate_managed_fields(live.pointer("/metadata/managedFields").unwrap_or(&Value::Null));
 }
 
-/// An expression, evaluated against itself.
+/// Compiles a CEL expression and evaluates it with its own source as input.
 pub fn expression(data: &[u8]) {
     let Ok(source) = std::str::from_utf8(data) else { return };
     let env = cel::Env::default().with("self", cel::Ty::Dyn).with("text", cel::Ty::text());
@@ -129,7 +130,7 @@ pub fn expression(data: &[u8]) {
     }
 }
 
-/// Selectors of labels and fields, and quantities.
+/// Parses label selectors, field selectors and quantities.
 pub fn selectors(data: &[u8]) {
     let Ok(text) = std::str::from_utf8(data) else { return };
     if let Ok(selector) = LabelSelector::parse(text) {
@@ -142,7 +143,7 @@ pub fn selectors(data: &[u8]) {
     }
 }
 
-/// The path and query of a request.
+/// Parses the path and query of a request.
 pub fn request_path(data: &[u8]) {
     let Ok(text) = std::str::from_utf8(data) else { return };
     let (path, raw_query) = text.split_once('?').unwrap_or((text, ""));
@@ -156,7 +157,7 @@ pub fn request_path(data: &[u8]) {
     assert_eq!(query::decode(&query::encode(text), true), text);
 }
 
-/// Frames of WebSocket and of SPDY, in one piece and byte by byte.
+/// Decodes WebSocket and SPDY frames, both in one chunk and byte by byte.
 pub fn frames(data: &[u8]) {
     for size in [data.len().max(1), 1] {
         let mut decoder = ws::Decoder::default();

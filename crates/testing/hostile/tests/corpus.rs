@@ -1,4 +1,4 @@
-//! Every decoder against inputs made from seeds: none panics, none breaks a promise, none takes long.
+//! Runs every decoder on inputs generated from seeds, checking for panics, invariant violations and slow inputs.
 
 use std::panic::catch_unwind;
 use std::time::{Duration, Instant};
@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 use coracle_hostile::TARGETS;
 use coracle_hostile::corpus::{Dice, mutated, seeds};
 
-/// Inputs for each target. `HOSTILE_INPUTS` asks for more.
+/// Number of inputs per target. Set `HOSTILE_INPUTS` to run more.
 const INPUTS: u64 = 200;
-/// What one input may take in an unoptimised build on a busy machine.
+/// Time limit per input, allowing for an unoptimized build on a busy machine.
 const TIME_MAX: Duration = Duration::from_secs(60);
 
 fn check(name: &str, target: fn(&[u8]), input: &[u8]) {

@@ -1,4 +1,4 @@
-//! A real cluster: the binary, its own folder, stock kubectl.
+//! A test cluster: the real binary in its own directory, driven by stock kubectl.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::path::{Path, PathBuf};
@@ -14,10 +14,10 @@ use crate::{LOOK_EVERY, wait_for};
 const READY_WAIT_MAX: Duration = Duration::from_secs(90);
 
 const FOLDER_PREFIX: &str = "coracle-test-";
-/// Holds the process of the test that made the folder.
+/// File that holds the PID of the test that created the directory.
 const OWNER_FILE: &str = "owner";
 
-/// Removes the clusters of tests that were killed before they could do it.
+/// Removes clusters left behind by tests that were killed before cleanup.
 fn sweep(binary: &Path) {
     for entry in std::fs::read_dir(std::env::temp_dir()).into_iter().flatten().flatten() {
         if !entry.file_name().to_string_lossy().starts_with(FOLDER_PREFIX) {
@@ -43,7 +43,7 @@ fn remove(binary: &Path, data: &Path) -> bool {
             let _ = Command::new("kill").args(["-KILL", pid.trim()]).status();
         }
     }
-    // What was killed needs a moment to be gone.
+    // Killed processes take a moment to exit.
     (0..20).any(|attempt| {
         if attempt > 0 {
             std::thread::sleep(Duration::from_millis(100));
@@ -58,36 +58,37 @@ fn remove(binary: &Path, data: &Path) -> bool {
 #[derive(Debug, Clone, Default)]
 pub struct Options {
     pub binary: PathBuf,
-    /// `10.200.0.0/24`; must not meet that of another cluster of this host.
+    /// For example `10.200.0.0/24`. Must not overlap with that of another cluster on this host.
     pub pod_cidr: String,
     pub service_cidr: String,
-    /// Further arguments of `up`.
+    /// Extra arguments for `up`.
     pub arguments: Vec<String>,
-    /// Further variables of its environment.
+    /// Extra environment variables for `up`.
     pub environment: Vec<(String, String)>,
 }
 
-/// A cluster that ends, with all its pods, when this value is dropped.
+/// A cluster that is torn down on drop, including all its pods.
 pub struct Cluster {
     options: Options,
     folder: tempfile::TempDir,
     process: Option<Child>,
     output: Arc<Mutex<String>>,
     port: u16,
-    /// `ADDRESS:PORT` of what the service proxy tells of itself, as several clusters run side by side.
+    /// `ADDRESS:PORT` of the service proxy's health and metrics endpoints. They differ per cluster, because clusters
+    /// run in parallel.
     pub proxy_health: String,
     pub proxy_metrics: String,
 }
 
 impl Cluster {
-    /// Starts one and waits until it says that it is ready.
+    /// Starts a cluster and waits until it reports readiness.
     pub fn start(options: Options) -> Result<Self> {
         let mut cluster = Self::new(options)?;
         cluster.up()?;
         Ok(cluster)
     }
 
-    /// One that has not been started yet.
+    /// Creates a cluster without starting it.
     pub fn new(options: Options) -> Result<Self> {
         sweep(&options.binary);
         let folder = tempfile::Builder::new().prefix(FOLDER_PREFIX).tempdir()?;
@@ -98,7 +99,7 @@ impl Cluster {
         Ok(Self { options, folder, process: None, output: Arc::default(), port, proxy_health, proxy_metrics })
     }
 
-    /// Runs `coracle up` on the folder (again), and waits until it is ready.
+    /// Runs `coracle up` on the data directory, which may already exist, and waits until the cluster is ready.
     pub fn up(&mut self) -> Result<()> {
         self.begin()?;
         let ready = wait_for("the cluster", READY_WAIT_MAX, || {
@@ -146,13 +147,13 @@ impl Cluster {
         Ok(())
     }
 
-    /// What `up` printed.
+    /// Returns the standard output of `up`.
     #[must_use]
     pub fn output(&self) -> String {
         self.output.lock().unwrap_or_else(std::sync::PoisonError::into_inner).clone()
     }
 
-    /// What `up` logged.
+    /// Returns the log of `up`.
     #[must_use]
     pub fn log(&self) -> String {
         std::fs::read_to_string(self.folder.path().join("stderr.log")).unwrap_or_default()
@@ -189,7 +190,7 @@ impl Cluster {
         self.process.as_ref().map_or(0, Child::id)
     }
 
-    /// SIGKILL, as a crash would.
+    /// Sends SIGKILL, to simulate a crash.
     pub fn kill(&mut self) -> Result<()> {
         let Some(mut process) = self.process.take() else { bail!("not running") };
         process.kill()?;
@@ -197,7 +198,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// SIGINT, as Ctrl-C would; waits for the end.
+    /// Sends SIGINT, like Ctrl-C, and waits for the process to exit.
     pub fn interrupt(&mut self) -> Result<()> {
         let Some(mut process) = self.process.take() else { bail!("not running") };
         let pid = process.id().to_string();
@@ -206,7 +207,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// This cluster's binary with `arguments` and `--data-dir`.
+    /// Builds a command for this cluster's binary with `arguments` and `--data-dir`.
     #[must_use]
     pub fn command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new(&self.options.binary);
@@ -214,7 +215,7 @@ impl Cluster {
         command
     }
 
-    /// Runs it.
+    /// Runs [`Self::command`] and returns its output.
     pub fn coracle(&self, arguments: &[&str]) -> Result<Output> {
         self.command(arguments).output().with_context(|| format!("run coracle {arguments:?}"))
     }
@@ -226,7 +227,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Stock kubectl in a namespace of this cluster.
+    /// Returns a stock kubectl runner for a namespace of this cluster.
     #[must_use]
     pub fn kubectl(&self, namespace: &str) -> Kubectl {
         Kubectl { kubeconfig: self.kubeconfig(), namespace: namespace.to_owned() }
@@ -253,7 +254,7 @@ impl Drop for Cluster {
     }
 }
 
-/// Runs kubectl; a namespace is always given.
+/// Runs kubectl, always with an explicit namespace.
 #[derive(Debug, Clone)]
 pub struct Kubectl {
     pub kubeconfig: PathBuf,
@@ -261,21 +262,22 @@ pub struct Kubectl {
 }
 
 impl Kubectl {
-    /// A command to add to.
+    /// Builds a kubectl command that the caller can extend.
     #[must_use]
     pub fn command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new("kubectl");
         command.arg("--kubeconfig").arg(&self.kubeconfig).args(["--namespace", &self.namespace]).args(arguments);
         command.env_remove("KUBECONFIG").stdin(Stdio::null());
-        // Before 1.35 it may lose output over WebSocket when the machine is busy. Tests of `exec` itself use both ways.
+        // Before 1.35, kubectl may lose output over WebSocket on a busy machine. The tests of `exec` itself cover both
+        // protocols.
         command.env("KUBECTL_REMOTE_COMMAND_WEBSOCKETS", "false");
         command
     }
 
-    /// Standard output of a command that must succeed.
+    /// Runs a command and returns its standard output.
     ///
     /// # Panics
-    /// When it does not.
+    /// If the command fails.
     #[must_use]
     pub fn ok(&self, arguments: &[&str]) -> String {
         let output = self.command(arguments).output().expect("kubectl is installed");
@@ -285,10 +287,10 @@ impl Kubectl {
         text
     }
 
-    /// Standard error of a command that must fail.
+    /// Runs a command that must fail and returns its standard error.
     ///
     /// # Panics
-    /// When it succeeds.
+    /// If the command succeeds.
     #[must_use]
     pub fn fails(&self, arguments: &[&str]) -> String {
         let output = self.command(arguments).output().expect("kubectl is installed");
@@ -300,13 +302,13 @@ impl Kubectl {
         String::from_utf8_lossy(&output.stderr).into_owned()
     }
 
-    /// With a manifest on standard input; returns both outputs and whether it succeeded.
+    /// Runs a command with `input` on standard input. Returns whether it succeeded, and both outputs concatenated.
     pub fn with_input(&self, arguments: &[&str], input: &str) -> (bool, String) {
         let mut command = self.command(arguments);
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = command.spawn().expect("kubectl is installed");
         let mut stdin = child.stdin.take().expect("piped");
-        // A command that ends early closes its input.
+        // The write fails if the command exits early.
         let _ = stdin.write_all(input.as_bytes());
         drop(stdin);
         let output = child.wait_with_output().expect("kubectl ends");
@@ -314,16 +316,16 @@ impl Kubectl {
         (output.status.success(), String::from_utf8_lossy(&text).into_owned())
     }
 
-    /// `kubectl apply -f -` that must succeed.
+    /// Runs `kubectl apply -f -` with the manifest.
     ///
     /// # Panics
-    /// When it does not.
+    /// If the command fails.
     pub fn apply(&self, manifest: &str) {
         let (good, text) = self.with_input(&["apply", "-f", "-"], manifest);
         assert!(good, "apply: {text}\n{manifest}");
     }
 
-    /// One value of an object, by jsonpath without braces; empty when the object is not there.
+    /// Returns a field of an object by JSONPath (without braces), or an empty string if the object does not exist.
     #[must_use]
     pub fn value(&self, object: &str, jsonpath: &str) -> String {
         let path = format!("jsonpath={{{jsonpath}}}");
@@ -331,10 +333,11 @@ impl Kubectl {
         output.map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).unwrap_or_default()
     }
 
-    /// Waits until an object's description has all `parts`, and returns it. Events come later than the state that they tell of.
+    /// Waits until `kubectl describe` of an object contains all `parts`, and returns the output. Events lag behind the
+    /// state that they report.
     ///
     /// # Panics
-    /// When one is still missing after `limit`; the description is shown.
+    /// If a part is still missing after `limit`. The message includes the description.
     pub fn wait_described(&self, object: &str, parts: &[&str], limit: Duration) -> String {
         let end = std::time::Instant::now() + limit;
         loop {
@@ -345,10 +348,10 @@ impl Kubectl {
         }
     }
 
-    /// Waits until a value is as wanted.
+    /// Waits until a field of an object equals `wanted`.
     ///
     /// # Panics
-    /// When it does not become so within `limit`; the object's description is shown.
+    /// If it does not within `limit`. The message includes the object's description.
     pub fn wait(&self, object: &str, jsonpath: &str, wanted: &str, limit: Duration) {
         let end = std::time::Instant::now() + limit;
         let mut found = self.value(object, jsonpath);

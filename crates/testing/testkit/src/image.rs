@@ -1,4 +1,4 @@
-//! Images in an OCI layout, made without any other tool.
+//! Builds images in OCI layout without external tools.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -10,19 +10,19 @@ use sha2::{Digest as _, Sha256};
 /// Debian's `busybox-static`.
 pub const BUSYBOX: &str = "/bin/busybox";
 
-/// What an image holds.
+/// The contents of an image.
 #[derive(Debug, Clone, Default)]
 pub struct ImageSpec {
     /// Path in the image, contents, mode.
     pub files: Vec<(String, Vec<u8>, u32)>,
-    /// Path in the image, what it points at.
+    /// Symlinks: path in the image, target.
     pub links: Vec<(String, String)>,
     pub entrypoint: Vec<String>,
     pub cmd: Vec<String>,
     pub env: Vec<String>,
 }
 
-/// A small system around busybox, with every applet linked.
+/// Returns a minimal busybox root file system, with a symlink for every applet.
 pub fn busybox_files() -> Result<ImageSpec> {
     let binary = fs::read(BUSYBOX).with_context(|| format!("{BUSYBOX}: install busybox-static"))?;
     let applets = std::process::Command::new(BUSYBOX).arg("--list").output()?;
@@ -47,7 +47,7 @@ pub fn busybox_files() -> Result<ImageSpec> {
     })
 }
 
-/// Writes one image as an OCI layout. `name` is what `org.opencontainers.image.ref.name` says.
+/// Writes one image as an OCI layout. `name` is the value of `org.opencontainers.image.ref.name`.
 pub fn write_layout(folder: &Path, name: &str, spec: &ImageSpec) -> Result<PathBuf> {
     fs::create_dir_all(folder.join("blobs/sha256"))?;
     let layer = layer(spec)?;

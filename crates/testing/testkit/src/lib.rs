@@ -1,4 +1,5 @@
-//! What tests share: images made from this host's busybox, a real registry, a real cluster with stock kubectl, waiting.
+//! Shared test helpers: images built from the host's busybox, a real registry, a real cluster with stock kubectl, and
+//! polling.
 
 mod cluster;
 mod image;
@@ -10,13 +11,13 @@ pub use cluster::{Cluster, Kubectl, Options};
 pub use image::{BUSYBOX, ImageSpec, busybox_files, write_layout};
 pub use registry::Registry;
 
-/// How often a condition is looked at.
+/// Polling interval.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 
-/// Waits until `condition` gives something.
+/// Polls `condition` until it returns a value.
 ///
 /// # Panics
-/// When it does not within `limit`; `what` says what was waited for.
+/// If it does not within `limit`. `what` names the condition in the message.
 pub fn wait_for<T>(what: &str, limit: Duration, mut condition: impl FnMut() -> Option<T>) -> T {
     let end = Instant::now() + limit;
     loop {

@@ -1,4 +1,4 @@
-//! Debian's docker-registry on a port of its own.
+//! Runs Debian's docker-registry on a free port.
 
 use std::net::{TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
@@ -9,18 +9,18 @@ use anyhow::{Context as _, Result, ensure};
 
 use crate::wait_for;
 
-/// A registry that lives as long as this value.
+/// A registry process that is killed on drop.
 pub struct Registry {
     process: Child,
     port: u16,
     folder: tempfile::TempDir,
 }
 
-/// Whom a registry with a password lets in, and how it knows: a line of an htpasswd file.
+/// Credentials for a password-protected registry, and the matching htpasswd line.
 const USER: &str = "me:secret";
 const PASSWORD_LINE: &str = "me:$2y$05$abcdefghijklmnopqrstuuOQiyCxlgf/oeuTqixKmWdcYUh4Hjl0a\n";
 
-/// Files of one that speaks TLS.
+/// File names of the TLS certificate and key.
 const CERTIFICATE: &str = "certificate.pem";
 const KEY: &str = "key.pem";
 
@@ -29,7 +29,7 @@ impl Registry {
         Self::start_with(|_| Ok(String::new()))
     }
 
-    /// One that lets in only the user `me` with the password `secret`.
+    /// Starts a registry that accepts only the user `me` with the password `secret`.
     pub fn start_locked() -> Result<Self> {
         Self::start_with(|folder| {
             let passwords = folder.join("htpasswd");
@@ -38,7 +38,7 @@ impl Registry {
         })
     }
 
-    /// One that speaks TLS and says that it is `host`.
+    /// Starts a registry that serves TLS with a certificate for `host`.
     pub fn start_secure(host: &str) -> Result<Self> {
         Self::start_with(|folder| {
             make_certificate(folder, host)?;
@@ -47,13 +47,13 @@ impl Registry {
         })
     }
 
-    /// What a secure one is verified by.
+    /// Returns the path of the certificate that verifies a TLS registry.
     #[must_use]
     pub fn certificate(&self) -> PathBuf {
         self.folder.path().join(CERTIFICATE)
     }
 
-    /// `more` ends the configuration, whose last part is `http`.
+    /// Starts a registry. The result of `more` is appended to the configuration, whose last section is `http`.
     fn start_with(more: impl FnOnce(&Path) -> Result<String>) -> Result<Self> {
         let folder = tempfile::tempdir()?;
         let more = more(folder.path())?;
@@ -83,7 +83,7 @@ impl Registry {
         format!("127.0.0.1:{}/{name}", self.port)
     }
 
-    /// Copies an image of an OCI layout in, with skopeo.
+    /// Pushes an image from an OCI layout, using skopeo.
     pub fn push(&self, layout: &Path, reference: &str, name: &str) -> Result<()> {
         let output = Command::new("skopeo")
             .args(["copy", "--dest-tls-verify=false", "--insecure-policy", "--dest-creds", USER])
@@ -98,7 +98,7 @@ impl Registry {
 
 impl Drop for Registry {
     fn drop(&mut self) {
-        // It may be gone already.
+        // The process may have exited already.
         let _ = self.process.kill();
         let _ = self.process.wait();
     }
@@ -124,7 +124,7 @@ fn make_certificate(folder: &Path, host: &str) -> Result<()> {
     Ok(())
 }
 
-/// A port that nobody listens on right now.
+/// Returns a port that is currently unused.
 pub(crate) fn free_port() -> Result<u16> {
     Ok(TcpListener::bind("127.0.0.1:0")?.local_addr()?.port())
 }
