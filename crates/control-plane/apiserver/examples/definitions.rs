@@ -1,10 +1,10 @@
-//! What custom resource definitions cost in memory: `definitions 500` makes so many, each with a schema of some 20 KB, and
-//! prints resident memory before and after, and after the discovery and OpenAPI documents were read.
+//! Measures the memory cost of CRDs. `definitions 500` creates 500, each with a schema of about 20 KB, and prints
+//! resident memory before, after, and after reading the discovery and OpenAPI documents.
 
 #[path = "../tests/common/mod.rs"]
 mod common;
 
-/// As in the binary.
+/// The same allocator as in the binary.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
@@ -15,7 +15,7 @@ use coracle_json::{Value, json};
 use http::Method;
 
 const CRDS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
-/// Makes a schema of about 20 KB.
+/// Yields a schema of about 20 KB.
 const FIELDS: usize = 60;
 const SETTLE: Duration = Duration::from_secs(3);
 
@@ -68,7 +68,7 @@ async fn main() {
     let count: usize = std::env::args().nth(1).and_then(|count| count.parse().ok()).unwrap_or(500);
     let cluster = common::Cluster::start().await;
     let admin = cluster.admin();
-    // What the documents of built-in kinds take is not the definitions' doing.
+    // Include the documents of built-in kinds in the baseline, so that they are not attributed to the CRDs.
     read(&admin, &["/openapi/v3", "/openapi/v2"]).await;
     tokio::time::sleep(SETTLE).await;
     let before = resident_kib();

@@ -1,6 +1,6 @@
-//! What HTTP/2 and TLS alone take: a server of the same libraries and settings as ours that answers each request with the
-//! bytes of a pod and does nothing else. `floor [COUNT]` prints its CPU time for one answer; 16 clients ask from another
-//! process, as those of `coracle bench api` do.
+//! Measures the baseline cost of HTTP/2 and TLS, with a server that uses the API server's libraries and settings but
+//! only returns the bytes of a pod. `floor [COUNT]` prints its CPU time per response. 16 clients send requests from
+//! another process, as in `coracle bench api`.
 
 use std::convert::Infallible;
 use std::process::Stdio;
@@ -18,15 +18,15 @@ use hyper_util::server::conn::auto::Builder;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
-/// What the program itself uses.
+/// The same allocator as in the binary.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 const CLIENTS: usize = 16;
-/// Of a pod of `coracle bench api` as it is stored.
+/// Stored size of a pod from `coracle bench api`.
 const ANSWER_BYTES: usize = 1900;
 
-/// User and system seconds of this process.
+/// Returns the user and system CPU time of this process, in seconds.
 fn cpu() -> f64 {
     let stat = std::fs::read_to_string("/proc/self/stat").expect("proc");
     let fields: Vec<&str> = stat.rsplit_once(')').expect("name").1.split_whitespace().collect();

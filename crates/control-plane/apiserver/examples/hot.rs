@@ -1,6 +1,6 @@
-//! The hot paths of the server without sockets, for profilers: `hot OPERATION [COUNT]` with `create`, `configmap`, `get`,
-//! `patch`, `apply`, `list` or `delete`. Prints the CPU time of one operation, the caller's share included.
-//! `hot serve` runs the server alone until it is killed, and prints what `coracle bench api` needs to know.
+//! Runs the server's hot paths without sockets, for profiling: `hot OPERATION [COUNT]` with `create`, `configmap`,
+//! `get`, `patch`, `apply`, `list` or `delete`. Prints the CPU time per operation, including the client's share.
+//! `hot serve` runs only the server until it is killed, and prints the connection details for `coracle bench api`.
 
 #[path = "../tests/common/mod.rs"]
 mod common;
@@ -13,7 +13,7 @@ use coracle_json::{Value, json};
 use futures::StreamExt;
 use http::Method;
 
-/// What the program itself uses.
+/// The same allocator as in the binary.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
@@ -68,7 +68,7 @@ async fn many(client: &Client, operation: &str, count: usize) {
     }
 }
 
-/// User and system seconds of this process.
+/// Returns the user and system CPU time of this process, in seconds.
 fn cpu() -> f64 {
     let stat = std::fs::read_to_string("/proc/self/stat").expect("proc");
     let fields: Vec<&str> = stat.rsplit_once(')').expect("name").1.split_whitespace().collect();

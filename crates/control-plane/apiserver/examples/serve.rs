@@ -1,4 +1,4 @@
-//! An API server on its own, for trying requests by hand: prints its kubeconfig and serves until interrupted.
+//! A standalone API server for manual testing. Prints its kubeconfig and serves until interrupted.
 
 #[path = "../tests/common/mod.rs"]
 mod common;

@@ -1,4 +1,4 @@
-//! The built-in admission of a running server.
+//! Tests of the built-in admission plugins against a running server.
 
 mod common;
 
@@ -21,7 +21,7 @@ async fn create(client: &Client, path: &str, object: Value) -> Result<Value, Str
     call(client, Method::POST, path, &object).await
 }
 
-/// A namespace with its account.
+/// Creates a namespace and its default service account.
 async fn namespace(client: &Client, name: &str, labels: Value) -> String {
     let object = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name, "labels": labels}});
     create(client, "/api/v1/namespaces", object).await.expect("a namespace");
@@ -106,7 +106,7 @@ async fn limits_are_given_and_kept() {
         given["spec"]["containers"][0]["resources"],
         json!({"limits": {"cpu": "300m"}, "requests": {"cpu": "100m"}})
     );
-    // A limit alone is the request too, before defaults are given.
+    // A missing request defaults to the limit, before LimitRange defaults are applied.
     let limited = create(&admin, &pods, pod("q", json!({"limits": {"cpu": "300m"}}))).await.expect("a pod");
     assert_eq!(limited["spec"]["containers"][0]["resources"]["requests"]["cpu"], "300m");
     let low = create(&admin, &pods, pod("r", json!({"requests": {"cpu": "10m"}}))).await;

@@ -1,4 +1,4 @@
-//! Aggregated API servers behind a running one: registration, proxying as the user, discovery, OpenAPI, availability.
+//! Tests of API aggregation: registration, proxying with the user's identity, discovery, OpenAPI and availability.
 
 mod common;
 
@@ -21,7 +21,7 @@ use hyper::body::Incoming;
 const GROUP: &str = "wardle.example.com";
 const API_SERVICES: &str = "/apis/apiregistration.k8s.io/v1/apiservices";
 
-/// A small aggregated server; `healthy` false answers everything with 500.
+/// A minimal aggregated API server. Responds with 500 to every request while `healthy` is false.
 struct Wardle {
     server: TlsServer,
     healthy: Arc<AtomicBool>,
@@ -43,7 +43,7 @@ fn swagger() -> Value {
             "io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta": {"type": "object", "description": "of the other server"}}})
 }
 
-/// What the server was told about the user, and how.
+/// Returns the user identity that the aggregated server received, and how it was passed.
 fn told(request: &Request<Incoming>) -> Value {
     let header = |name: &str| -> Vec<String> {
         request.headers().get_all(name).iter().filter_map(|value| value.to_str().ok()).map(str::to_owned).collect()
@@ -139,8 +139,7 @@ fn condition(service: &Value) -> String {
     format!("{} {}", own["status"].as_str().unwrap_or_default(), own["reason"].as_str().unwrap_or_default())
 }
 
-/// Waits until an APIService says this of itself.
-/// The APIService once it is there and its condition is `wanted`.
+/// Waits until the APIService exists and its condition is `wanted`, and returns it.
 async fn service(client: &Client, name: &str, wanted: &str) -> Value {
     let path = format!("{API_SERVICES}/{name}");
     found(wanted, async || get(client, &path).await.ok().filter(|own| condition(own) == wanted)).await
@@ -157,7 +156,7 @@ async fn register(cluster: &Cluster, admin: &Client, port: u16, bundle: &str) {
     let _ = cluster;
 }
 
-/// Slices do not lead to loopback by the API; the store takes them.
+/// Writes an EndpointSlice directly to the store, because the API rejects loopback addresses.
 async fn add_slice(cluster: &Cluster, port: u16) {
     let slice = json!({"kind": "EndpointSlice", "apiVersion": "discovery.k8s.io/v1", "addressType": "IPv4",
         "metadata": {"name": "wardle-1", "namespace": "default", "labels": {"kubernetes.io/service-name": "wardle"}},
@@ -199,7 +198,7 @@ async fn requests_go_on_in_the_name_of_their_user() {
         json!({"method": "PUT", "path": path, "user": ["ann"], "groups": ["system:masters", "dev", "system:authenticated"],
             "token": [], "forwarded": [["https"], [path.trim_end_matches("?x=y")]], "certificate": FRONT_PROXY})
     );
-    // Who may not, does not get through.
+    // Unauthorized requests are not proxied.
     let nobody = cluster.client(UserInfo::authenticated("nobody", &[]));
     let (code, message) = call(&nobody, Method::PUT, path, &json!({})).await.expect_err("refused");
     assert_eq!(code, 403);
@@ -207,11 +206,11 @@ async fn requests_go_on_in_the_name_of_their_user() {
         message.starts_with(r#"flunders.wardle.example.com "a" is forbidden: User "nobody" cannot update"#),
         "{message}"
     );
-    // Discovery is for everybody, and what looks like it is not.
+    // Discovery is open to all users, but paths that only resemble it are not.
     let hidden = "/apis/wardle.example.com%2Fv1alpha1%2Fflunders";
     assert_eq!(get(&nobody, hidden).await.expect_err("refused").0, 403);
     assert_eq!(get(&ann, "/apis/wardle.example.com/v1alpha1/moved").await.expect_err("no redirects").0, 502);
-    // One connection carries it all.
+    // All requests share one connection.
     assert_eq!(wardle.server.count(), 1);
 }
 
@@ -228,7 +227,7 @@ async fn the_audit_log_waits_for_no_end_of_others_answers() {
     assert_eq!(answer.expect("an answer").status(), 200);
 }
 
-/// Also one that has told its length.
+/// This also applies to a response with a `Content-Length`.
 #[tokio::test]
 async fn an_answer_that_stalls_ends_with_the_time_of_its_request() {
     let (cluster, _wardle) = ready_with(|config| config.options.request_timeout = Duration::from_secs(1)).await;
@@ -255,7 +254,7 @@ async fn upgrades_are_tied_through() {
     let mut echo = [0; 5];
     stream.read_exact(&mut echo).await.expect("an echo");
     assert_eq!(&echo, b"hello");
-    // Nobody is led elsewhere by asking for an upgrade.
+    // Redirects are not passed on for upgrade requests either.
     let mut stream = cluster.dial_as_admin().await;
     let request = String::from_utf8_lossy(request).replace("/talk", "/moved");
     stream.write_all(request.as_bytes()).await.expect("sent");

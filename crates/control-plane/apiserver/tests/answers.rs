@@ -1,4 +1,4 @@
-//! How answers look, in upstream's words and forms.
+//! Tests that responses match upstream's wording and format.
 
 mod common;
 
@@ -203,7 +203,7 @@ async fn access_is_asked_with_whole_selectors() {
         let answer = admin.post(path, ask(attributes, metadata)).await;
         assert_eq!((answer.code, answer.message()), (422, format!(".authorization.k8s.io \"\" is invalid: {said}")));
     }
-    // Operators of later versions narrow nothing.
+    // Unknown operators from later versions do not narrow the selector.
     let later = ask(json!({"fieldSelector": {"requirements": term("Near", json!(["b"]))}}), json!({}));
     assert_eq!(admin.post(path, later).await.code, 201);
 }
@@ -332,7 +332,7 @@ async fn servers_say_that_they_are_there() {
         admin.get(&own, "").await.json()["items"].as_array().is_some_and(|own| own.len() == 1)
     })
     .await;
-    // Of a server that stopped long ago.
+    // The Lease of a server that stopped long ago.
     let old = json!({"metadata": {"name": "old", "labels": {"apiserver.kubernetes.io/identity": "kube-apiserver"}},
         "spec": {"holderIdentity": "old", "leaseDurationSeconds": 3600, "renewTime": "2026-02-09T03:00:00.000000Z"}});
     assert_eq!(admin.post(leases, old).await.code, 201);

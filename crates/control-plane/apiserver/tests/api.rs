@@ -1,4 +1,4 @@
-//! The server through its own client, without sockets.
+//! Tests of the server through the in-process client, without sockets.
 
 mod common;
 
@@ -176,7 +176,7 @@ async fn lists_come_in_pages_and_selections() {
     assert_eq!((names(&again).as_str(), names(&rest).as_str()), ("m3", "m4"), "again pages show one moment");
     assert_eq!(again["metadata"]["resourceVersion"], rest["metadata"]["resourceVersion"]);
     assert_eq!(names(&get("labelSelector=app%3D1").await.expect("list")), "m1 m3");
-    // The labels are known by now, and the store leaves out what cannot match.
+    // The labels are cached by now, so the store skips objects that cannot match.
     assert_eq!(names(&get("labelSelector=app%3D1").await.expect("list")), "m1 m3");
     assert_eq!(names(&get("labelSelector=app%3D1,other%3D1").await.expect("list")), "");
     assert_eq!(names(&get("labelSelector=app+notin+(1)&limit=1").await.expect("list")), "m0");
@@ -200,7 +200,7 @@ async fn lists_come_in_pages_and_selections() {
     }
 }
 
-/// Reads watch events until `count` have come.
+/// Reads `count` watch events.
 async fn events(client: &Client, path: &str, count: usize) -> Vec<String> {
     let request = Request::get(path).body(Bytes::new()).expect("request");
     let mut body = client.send(request).await.expect("watch").into_body();
@@ -317,7 +317,7 @@ async fn services_get_addresses_and_ports() {
     assert_eq!(headless["spec"]["clusterIPs"], json!(["None"]));
 }
 
-/// Holds up the store when it writes the Service `a`, as a slow disk does, until nobody is left who could let it go on.
+/// Simulates a slow disk: blocks the store's write of the Service `a` until the channel's senders are dropped.
 struct Slow {
     reached: tokio::sync::Notify,
     waits: Mutex<mpsc::Receiver<()>>,
@@ -518,7 +518,7 @@ async fn custom_resources_are_served() {
     assert_eq!(cluster.store.local_count("example.com/things"), 0);
 }
 
-/// What a server makes by itself has the form that it gives to what clients send.
+/// Objects that the server creates itself are normalized in the same way as objects from clients.
 #[tokio::test]
 async fn writing_back_what_was_read_changes_nothing() {
     let cluster = Cluster::start().await;
@@ -690,7 +690,7 @@ async fn kinds_of_several_versions_are_converted() {
     let new = call(&admin, Method::GET, &format!("{}/a", path("v2")), "", Value::Null).await.expect("read");
     assert_eq!(new["spec"]["metrics"][0]["resource"]["target"]["averageUtilization"], 60);
     let list = call(&admin, Method::GET, &path("v1"), "", Value::Null).await.expect("list");
-    // Items leave their kind to the list.
+    // List items omit their type metadata.
     assert_eq!((list.api_version(), list["items"][0].api_version()), ("autoscaling/v1", ""));
     assert_eq!(list["items"][0]["spec"]["targetCPUUtilizationPercentage"], 60);
     let noted = json!({
@@ -922,7 +922,7 @@ async fn routes_names_and_hashes_are_as_upstream_has_them() {
     let versionless = json!({"metadata": {"resourceVersion": null, "labels": {"a": "b"}}});
     let refused = call(&admin, Method::PATCH, &format!("{leases}/l"), MERGE, versionless).await.expect_err("refused");
     assert!(refused.0 == 422 && refused.1.ends_with("must be specified for an update"), "{refused:?}");
-    // An update of what was deleted meanwhile does not bring it back.
+    // An update does not recreate an object that was deleted in the meantime.
     let gone = json!({"metadata": {"name": "gone", "uid": "u"}});
     let refused = said(Method::PUT, &format!("{leases}/gone"), gone).await;
     assert!(refused.0 == 409 && refused.1.ends_with("UID in precondition: u, UID in object meta: "), "{refused:?}");

@@ -1,4 +1,4 @@
-//! What the audit log says of requests, under a policy and by default.
+//! Tests of the audit log, with an explicit policy and with the default one.
 
 mod common;
 
@@ -34,7 +34,7 @@ async fn start(policy: Option<&str>) -> (Cluster, tempfile::TempDir) {
     (Cluster::start_with("127.0.0.1:0", |own| own.audit = Some(config)).await, folder)
 }
 
-/// The events so far that match, at least so many.
+/// Waits for at least `count` matching events, and returns all that match.
 async fn events(folder: &Path, count: usize, wanted: impl Fn(&Value) -> bool) -> Vec<Value> {
     let read = || {
         let text = std::fs::read_to_string(folder.join("audit.log")).unwrap_or_default();
@@ -87,7 +87,7 @@ async fn the_policy_says_how_much_is_told() {
     assert_eq!(made["annotations"]["authorization.k8s.io/decision"], "allow");
     assert_eq!((&found[3]["requestObject"], &found[3]["requestURI"]), (&json!({"data": {"k": "w"}}), &json!(escaped)));
     assert_eq!(found[0]["auditID"], made["auditID"]);
-    // Refusals say why.
+    // Events for denied requests include the reason.
     let jane = cluster.client(UserInfo::authenticated("jane", &[]));
     assert_eq!(call(&jane, Method::POST, MAPS, JSON, &map("b")).await, Err(403));
     let of_jane = |event: &Value| event["user"]["username"] == "jane" && event["stage"] == "ResponseComplete";
@@ -97,7 +97,7 @@ async fn the_policy_says_how_much_is_told() {
         (&json!(403), &json!("Forbidden"))
     );
     assert_eq!(refused["annotations"]["authorization.k8s.io/decision"], "forbid");
-    // What no rule names is not told.
+    // Requests that match no rule are not logged.
     call(
         &admin,
         Method::POST,
@@ -114,7 +114,7 @@ async fn the_policy_says_how_much_is_told() {
     assert!(!text.contains("secrets") && !text.contains("hidden"));
 }
 
-/// Nobody reads unseen by asking for another encoding, and what nobody got is not told.
+/// Requesting another encoding does not evade the audit log, and data that was not sent is not logged.
 #[tokio::test(flavor = "multi_thread")]
 async fn answers_are_told_as_they_went_out() {
     let (cluster, folder) = start(Some(POLICY)).await;
@@ -233,7 +233,7 @@ async fn watches_begin_and_end() {
     assert_eq!(stages, ["RequestReceived", "ResponseStarted", "ResponseComplete"]);
 }
 
-/// Clients of WebSockets read a refusal only if it says its length.
+/// WebSocket clients read an error response only if it has a `Content-Length`.
 #[tokio::test(flavor = "multi_thread")]
 async fn refusals_of_endless_requests_say_their_length() {
     use tokio::io::AsyncReadExt;
@@ -321,7 +321,7 @@ async fn by_default_contents_are_not_told() {
     assert_eq!(found[0]["objectRef"]["name"], "s", "as sent");
     let text = std::fs::read_to_string(folder.path().join("audit.log")).expect("log");
     assert!(!text.contains("hidden") && !text.contains("requestObject"));
-    // Nobody who shows a bad token is told of as such.
+    // A request with an invalid token is logged as an authentication failure.
     let config = coracle_client::ClientConfig {
         server: format!("https://{}", cluster.address),
         ca_pem: Some(cluster.config.cluster_ca_pem.clone().into_bytes()),
@@ -339,7 +339,7 @@ async fn by_default_contents_are_not_told() {
     assert!(refused["sourceIPs"][0] == "127.0.0.1");
 }
 
-/// A server that is told of events: the lists that came, and the code that it answers with.
+/// Starts an audit webhook backend that responds with `code`. Also returns the event lists that it receives.
 async fn listener(code: u16) -> (common::tls::TlsServer, Arc<Mutex<Vec<Value>>>) {
     let lists = Arc::new(Mutex::new(Vec::new()));
     let log = Arc::clone(&lists);
@@ -354,7 +354,7 @@ async fn listener(code: u16) -> (common::tls::TlsServer, Arc<Mutex<Vec<Value>>>)
         }
         .boxed()
     });
-    // A name, which is looked up.
+    // Use a host name, to exercise name resolution.
     (common::tls::TlsServer::start(&["localhost"], handler).await, lists)
 }
 

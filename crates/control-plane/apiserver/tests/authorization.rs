@@ -1,4 +1,4 @@
-//! Who may do what: webhooks in the chain, nodes, reviews, and the words of refusals.
+//! Tests of authorization: webhooks in the chain, the Node authorizer, access reviews and denial messages.
 
 mod common;
 
@@ -16,7 +16,7 @@ use futures::FutureExt;
 use http::{Method, Response};
 use http_body_util::BodyExt;
 
-/// A server that is asked whether requests are allowed, and what it was asked.
+/// An authorization webhook server that records the reviews it receives.
 struct Judge {
     server: TlsServer,
     asked: Arc<Mutex<Vec<Value>>>,
@@ -138,7 +138,7 @@ async fn a_webhook_decides_first() {
     get(&other, SECRETS).await.expect_err("not asked about");
     get(&cluster.admin(), SECRETS).await.expect("masters are not asked about");
     assert_eq!(judge.count(), before, "remembered, or no matter of the webhook");
-    // Reviews ask the same chain.
+    // Access reviews use the same authorizer chain.
     let admin = cluster.admin();
     let review = async |resource: &str| {
         let review = json!({"apiVersion": "authorization.k8s.io/v1", "kind": "SubjectAccessReview",
@@ -154,7 +154,7 @@ async fn a_webhook_decides_first() {
     assert_eq!(review("services").await, json!({"allowed": false, "denied": true, "evaluationError": both}));
     let own = json!({"apiVersion": "authorization.k8s.io/v1", "kind": "SelfSubjectRulesReview", "spec": {"namespace": "default"}});
     let answer = call(&jane, Method::POST, "/apis/authorization.k8s.io/v1/selfsubjectrulesreviews", &own).await;
-    // Asking what one may do is a right that RBAC gives.
+    // RBAC grants the permission to review one's own rules.
     assert_eq!(answer.expect("rules")["status"]["incomplete"], true);
 }
 
@@ -194,7 +194,7 @@ async fn a_silent_webhook_fails_as_its_policy_says() {
         let cluster = Cluster::start_with("127.0.0.1:0", |config| config.access.authorization = chain).await;
         let jane = cluster.client(UserInfo::authenticated("jane", &[]));
         assert_eq!(get(&jane, MAPS).await.expect_err("refused").0, 500, "{policy}");
-        // What RBAC allows is not asked for after a refusal, but after no opinion.
+        // RBAC is consulted after `NoOpinion`, but not after a denial.
         assert_eq!(get(&jane, "/api").await.is_ok(), policy == "NoOpinion", "{policy}");
         let node = cluster.client(UserInfo::authenticated("jane", &["system:masters"]));
         get(&node, MAPS).await.expect("masters");
@@ -268,10 +268,10 @@ async fn nodes_reach_what_their_pods_name() {
         ("/api/v1/nodes/b", "node 'a' cannot read 'b', only its own Node object"),
         ("/api/v1/nodes", "node 'a' cannot read all nodes, only its own Node object"),
         ("/api/v1/namespaces/default/secrets/other", "no relationship found between node 'a' and this object"),
-        // A claim may name the volume of others; theirs it stays.
+        // A PVC that names a PV bound to another PVC grants no access to it.
         ("/api/v1/persistentvolumes/foreign", "no relationship found between node 'a' and this object"),
         ("/api/v1/namespaces/default/secrets/stage-foreign", "no relationship found between node 'a' and this object"),
-        // For controllers, not for nodes.
+        // This secret is for controllers, not for nodes.
         ("/api/v1/namespaces/default/secrets/expand", "no relationship found between node 'a' and this object"),
         ("/api/v1/namespaces/default/secrets", "No Object name found"),
         ("/api/v1/pods", "can only list/watch pods with spec.nodeName field selector"),
@@ -279,7 +279,7 @@ async fn nodes_reach_what_their_pods_name() {
         let (code, message) = get(&node, path).await.expect_err("refused");
         assert!(code == 403 && message.ends_with(why), "{path}: {message}");
     }
-    // A pod that goes takes its paths along.
+    // Deleting a pod revokes the access that it granted.
     call(&admin, Method::DELETE, "/api/v1/namespaces/default/pods/p", &json!({"gracePeriodSeconds": 0}))
         .await
         .expect("deleted");
@@ -390,7 +390,8 @@ async fn nobody_gives_more_than_they_have() {
     assert!(refused.1.ends_with("{APIGroups:[\"*\"], Resources:[\"*\"], Verbs:[\"*\"]}\n{NonResourceURLs:[\"*\"], Verbs:[\"*\"]}; resolution errors: [clusterroles.rbac.authorization.k8s.io \"gone\" not found]"), "{}", refused.1);
     let missing = post(&jane, &bindings, cluster_binding("b", "none", "jane")).await;
     assert_eq!(missing, Err((404, "clusterroles.rbac.authorization.k8s.io \"none\" not found".to_owned())));
-    // `bind` for one role, `escalate` for one name: the latter is for changes, as new roles have no name in the path.
+    // Grant `bind` for one role and `escalate` by name. The latter applies only to updates, because a create request
+    // has no name in its path.
     let more = json!([{"verbs": ["bind"], "apiGroups": ["rbac.authorization.k8s.io"], "resources": ["clusterroles"], "resourceNames": ["edit"]},
         {"verbs": ["escalate"], "apiGroups": ["rbac.authorization.k8s.io"], "resources": ["clusterroles"], "resourceNames": ["own", "new"]}]);
     post(&admin, &roles, cluster_role("bind", more)).await.expect("a role");
@@ -462,7 +463,7 @@ async fn the_public_sees_no_more_than_an_administrator_said() {
     assert_eq!(made["roleRef"]["name"], "system:public-info-viewer");
 }
 
-/// GET with headers of impersonation: the code and, of failures, the message.
+/// Sends a GET with impersonation headers. Returns the status code and, on failure, the message.
 async fn acting(client: &Client, path: &str, headers: &[(&str, &str)]) -> (u16, String) {
     let mut request = http::Request::get(path);
     for (name, value) in headers {
@@ -477,7 +478,7 @@ async fn acting(client: &Client, path: &str, headers: &[(&str, &str)]) -> (u16, 
     }
 }
 
-/// Gives `user` rules everywhere.
+/// Grants `rules` to `user` cluster-wide.
 async fn give(admin: &Client, user: &str, rules: Value) {
     let name = user.replace(':', "-");
     call(admin, Method::POST, &format!("{RBAC}/clusterroles"), &cluster_role(&name, rules)).await.expect("a role");
@@ -537,7 +538,7 @@ async fn who_may_not_create_does_not_create_by_other_verbs() {
     let ann = client("ann");
     ann.call(Method::PATCH, &apply, "application/apply-patch+yaml", secret.clone()).await.expect("made");
     call(&ann, Method::PUT, &put, &lease).await.expect("made");
-    // What is there may be changed.
+    // An existing object may be updated.
     eve.call(Method::PATCH, &apply, "application/apply-patch+yaml", secret).await.expect("applied");
 }
 
@@ -694,7 +695,7 @@ async fn nodes_and_accounts_are_impersonated_by_their_own_modes() {
     assert!(other.1.contains("cannot impersonate-on:arbitrary-node:list resource \"services\""), "{}", other.1);
     let robot = [("impersonate-user", "system:serviceaccount:default:robot")];
     assert_eq!(acting(&client, MAPS, &robot).await, (200, String::new()));
-    // The old way, which has no limits.
+    // Legacy impersonation, which is unconstrained.
     give(
         &admin,
         "old",

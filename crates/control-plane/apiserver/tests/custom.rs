@@ -1,4 +1,4 @@
-//! Custom resources: conversion by webhooks, defaults of what was stored before, names, and the end of definitions.
+//! Tests of custom resources: conversion webhooks, defaulting of stored objects, names and CRD deletion.
 
 mod common;
 
@@ -161,11 +161,11 @@ async fn objects_are_served_in_every_version() {
         list["items"].as_array().into_iter().flatten().filter_map(|own| own["port"].as_str()).collect();
     assert_eq!(ports, ["1", "2"]);
     assert_eq!(list["apiVersion"], "stable.example.com/v2");
-    // What was converted once is kept.
+    // Conversion results are cached.
     converter.count();
     get(&admin, &path("v2")).await.expect("a list");
     assert_eq!(converter.count(), 0);
-    // Who reads one may be about to change it, and the webhook may have changed.
+    // A GET of one object bypasses the cache: an update may follow, and the webhook may have changed.
     get(&admin, &format!("{}/a", path("v2"))).await.expect("a");
     assert_eq!(converter.count(), 1);
     let patched =
@@ -194,7 +194,7 @@ async fn fields_are_owned_in_the_version_that_they_were_written_in() {
     assert_eq!(owners, [(&json!("two"), &json!({"f:port": {}}))]);
 }
 
-/// A cluster whose hosts have a field in v2 that v1 does not know.
+/// Starts a cluster whose `hosts` CRD has a field in v2 that v1 lacks.
 async fn with_a_new_field() -> (Cluster, Client) {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
@@ -248,7 +248,7 @@ async fn watch(client: &Client, version: &str) -> Body {
     client.send(request).await.expect("a watch").into_body()
 }
 
-/// The next events of a watch.
+/// Reads the next `count` events of a watch.
 async fn events(watch: &mut Body, count: usize) -> Vec<Value> {
     let mut seen = Vec::new();
     while seen.iter().filter(|byte| **byte == b'\n').count() < count {
@@ -308,7 +308,7 @@ async fn the_stored_version_may_change() {
     let changed =
         call(&admin, Method::PATCH, &format!("{CRDS}/hosts.stable.example.com"), &change).await.expect("changed");
     assert_eq!(changed["status"]["storedVersions"], json!(["v1", "v2"]));
-    // Stored before, in the version of that time.
+    // The object is still stored in the previous storage version.
     assert_eq!(get(&admin, &format!("{}/a", path("v1"))).await.expect("a")["hostPort"], "h:1");
     assert_eq!(get(&admin, &format!("{}/a", path("v2"))).await.expect("a")["port"], "1");
     let stored = || {
@@ -316,7 +316,7 @@ async fn the_stored_version_may_change() {
         coracle_json::from_slice::<Value>(&entry.expect("an entry").value).expect("json")["apiVersion"].clone()
     };
     assert_eq!(stored(), "stable.example.com/v1");
-    // A write that changes nothing stores it anew.
+    // A no-op write rewrites it in the current storage version.
     call(&admin, Method::PATCH, &format!("{}/a", path("v1")), &json!({})).await.expect("patched");
     assert_eq!(stored(), "stable.example.com/v2");
 }
@@ -396,7 +396,7 @@ async fn writes_follow_a_definition_that_changes_while_a_hook_thinks() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
     make(&admin, &definition("hosts", "Host", json!([version("v1", true, &["a"])]))).await;
-    // Before it agrees, it gives objects a field that is named after what it is asked about.
+    // Before allowing a request, the webhook adds a field to objects that is named after the subject of the request.
     let own = admin.clone();
     let handler = Arc::new(move |request: Request<Incoming>| {
         let admin = own.clone();
@@ -586,7 +586,7 @@ async fn definitions_made_anew_keep_their_objects() {
     call(&admin, Method::PATCH, &first, &free).await.expect("given up");
     make(&admin, &definition("hosts", "Host", json!([version("v1", true, &["a"])]))).await;
     call(&admin, Method::POST, &path("v1"), &host("v1", "new", json!({}))).await.expect("created");
-    // Whoever still cleaned up after the first definition would be done before that is done for the second.
+    // Any remaining cleanup for the first CRD would finish before the cleanup for the second.
     call(&admin, Method::PATCH, &format!("{tubs}/held"), &free).await.expect("freed");
     until("the second definition stays", async || get(&admin, &second).await.is_err()).await;
     get(&admin, &format!("{}/new", path("v1"))).await.expect("still there");
@@ -655,7 +655,7 @@ async fn definitions_leave_built_in_resources_alone() {
     first["spec"]["names"]["shortNames"] = json!(["seconds"]);
     make(&admin, &first).await;
     make(&admin, &in_networking("seconds", "Second")).await;
-    // Its own name is taken, so the one that its status claims stays.
+    // Its requested name conflicts, so the accepted name in its status is kept.
     let claim = json!({"status": {"acceptedNames": {"plural": "networkpolicies", "kind": "Second"},
         "conditions": [{"type": "Established", "status": "True"}]}});
     let second = format!("{CRDS}/seconds.networking.k8s.io");
@@ -846,7 +846,7 @@ async fn resources_of_the_whole_cluster_are_scaled() {
 async fn defaults_that_multiply_have_an_end() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
-    // A million texts of 100 kB.
+    // The defaults expand to a million strings of 100 kB.
     let mut inner = json!({"type": "string", "default": "x".repeat(100_000)});
     for _ in 0..3 {
         inner = json!({"type": "array", "default": vec![json!({}); 100], "items": {"type": "object", "properties": {"a": inner}}});
@@ -858,7 +858,7 @@ async fn defaults_that_multiply_have_an_end() {
     assert_eq!(made.err(), Some((500, "etcdserver: request is too large".to_owned())));
 }
 
-/// Hosts that may hold anything, in two versions with a webhook between them.
+/// Creates a `hosts` CRD that preserves unknown fields, with two versions and a conversion webhook.
 async fn open_hosts(admin: &Client, converter: &Converter) {
     let open = |name: &str| {
         json!({"name": name, "served": true, "storage": name == "v1",

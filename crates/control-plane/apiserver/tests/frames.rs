@@ -1,4 +1,4 @@
-//! Frames as an attacker sends them, to the streams of a running server: watch, exec, attach and port-forward.
+//! Sends malicious frames to the streaming endpoints of a running server: watch, exec, attach and port-forward.
 
 mod common;
 
@@ -21,7 +21,7 @@ use tokio_rustls::client::TlsStream;
 
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// A kubelet whose containers echo, and whose ports do too.
+/// A fake kubelet whose containers and ports echo their input.
 struct Echo;
 
 async fn echo(io: tokio::io::DuplexStream) {
@@ -99,7 +99,7 @@ const EXEC: &str = "/api/v1/namespaces/default/pods/p/exec?command=cat&stdin=tru
 const ATTACH: &str = "/api/v1/namespaces/default/pods/p/attach?stdin=true&stdout=true";
 const FORWARD: &str = "/api/v1/namespaces/default/pods/p/portforward?ports=80";
 
-/// A connection after its upgrade.
+/// Opens a connection and upgrades it.
 async fn upgraded(cluster: &Cluster, path: &str, headers: &str) -> TlsStream<TcpStream> {
     let mut stream = cluster.dial_as_admin().await;
     let head = format!("GET {path} HTTP/1.1\r\nHost: x\r\nConnection: Upgrade\r\n{headers}\r\n");
@@ -120,9 +120,9 @@ fn websocket(protocol: &str) -> String {
     )
 }
 
-/// Sends bytes and waits until the server has had enough, which it must have when the client says no more.
+/// Sends `bytes`, shuts down the write side and waits for the server to close the connection.
 async fn endure(mut stream: TlsStream<TcpStream>, bytes: &[u8], what: &str) {
-    // The server may hang up before all of it is written.
+    // The server may close the connection before the write completes.
     let _ = stream.write_all(bytes).await;
     let _ = stream.shutdown().await;
     let mut rest = Vec::new();
@@ -131,7 +131,7 @@ async fn endure(mut stream: TlsStream<TcpStream>, bytes: &[u8], what: &str) {
     assert!(rest.len() < 1 << 20, "{what}: {} bytes came back", rest.len());
 }
 
-/// The server serves others as before.
+/// Asserts that the server still serves other clients.
 async fn serves(cluster: &Cluster) {
     let stream = upgraded(cluster, EXEC, &websocket("v5.channel.k8s.io")).await;
     let mut remote = RemoteClient::start(stream, RemoteClientOptions { stdin: true });
@@ -144,7 +144,7 @@ async fn serves(cluster: &Cluster) {
     assert_eq!(text, "still here");
 }
 
-/// One frame of a client: head, mask, payload.
+/// Encodes a WebSocket client frame: header, mask, payload.
 fn masked(first: u8, payload: &[u8]) -> Vec<u8> {
     let mut frame = vec![first, 0x80 | u8::try_from(payload.len()).expect("short"), 1, 2, 3, 4];
     frame.extend(payload.iter().zip([1, 2, 3, 4].into_iter().cycle()).map(|(byte, key)| byte ^ key));
@@ -184,7 +184,7 @@ async fn bad_websocket_frames_end_their_connection_alone() {
     serves(&cluster).await;
 }
 
-/// A control frame of SPDY/3.1.
+/// Encodes a SPDY/3.1 control frame.
 fn control(kind: u16, flags: u8, payload: &[u8]) -> Vec<u8> {
     let mut frame = vec![0x80, 3];
     frame.extend(kind.to_be_bytes());
@@ -194,12 +194,12 @@ fn control(kind: u16, flags: u8, payload: &[u8]) -> Vec<u8> {
     frame
 }
 
-/// Opens a stream with these bytes as its headers.
+/// Encodes a frame that opens a stream with the given header block.
 fn open(id: u32, headers: &[u8]) -> Vec<u8> {
     control(1, 0, &[&id.to_be_bytes()[..], &[0; 6], headers].concat())
 }
 
-/// Zeros that take a thousandth of their size.
+/// Returns a zlib bomb: zeros compressed about 1000:1.
 fn bomb() -> Vec<u8> {
     use std::io::Write as _;
     let mut packer = flate2::write::ZlibEncoder::new(Vec::new(), flate2::Compression::best());

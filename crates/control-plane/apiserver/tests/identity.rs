@@ -1,4 +1,4 @@
-//! Who callers are: tokens of issuers, webhooks and bootstrap secrets, the proxy in front, certificates of strangers.
+//! Tests of authentication: OIDC, webhook and bootstrap tokens, the front proxy, and certificates from other CAs.
 
 mod common;
 
@@ -30,7 +30,7 @@ fn key_pair(pem: &str, algorithm: &'static EcdsaSigningAlgorithm) -> EcdsaKeyPai
     EcdsaKeyPair::from_pkcs8(algorithm, &der).expect("key")
 }
 
-/// A key of an issuer.
+/// An issuer's signing key.
 struct Signer {
     id: &'static str,
     pair: EcdsaKeyPair,
@@ -56,12 +56,12 @@ impl Signer {
     }
 }
 
-/// An issuer with two keys, of which it shows the second when told so.
+/// An OIDC issuer with two keys. Publishes the second once `rotated` is set.
 struct Provider {
     server: TlsServer,
     keys: [Arc<Signer>; 2],
     rotated: Arc<AtomicBool>,
-    /// From one on it answers nothing, and counts who asks.
+    /// When nonzero, the issuer stops responding and counts requests here.
     silent: Arc<AtomicUsize>,
 }
 
@@ -148,7 +148,7 @@ fn who_am_i() -> http::request::Builder {
 
 const REVIEW: &str = r#"{"apiVersion":"authentication.k8s.io/v1","kind":"SelfSubjectReview"}"#;
 
-/// The code, and the user that the server sees.
+/// Returns the status code and the user that the server authenticated.
 async fn user(transport: &HttpTransport) -> (u16, Value) {
     let (code, answer) = send(transport, who_am_i().body(Bytes::from(REVIEW)).expect("request")).await;
     (code, answer["status"]["userInfo"].clone())
@@ -203,7 +203,7 @@ async fn tokens_of_an_issuer_name_users() {
         assert_eq!(user_of_token(&cluster, &with(field, value)).await.0, 401, "{field}");
     }
     assert_eq!(user_of_token(&cluster, &two.token(&good)).await.0, 401, "a key that is not shown");
-    // A token review tells what is wrong.
+    // A TokenReview reports the error.
     let review = json!({"apiVersion": "authentication.k8s.io/v1", "kind": "TokenReview",
         "spec": {"token": with("verified", json!(false))}});
     let path = "/apis/authentication.k8s.io/v1/tokenreviews";
@@ -211,10 +211,10 @@ async fn tokens_of_an_issuer_name_users() {
     let answer: Value = coracle_json::from_slice(&answer.expect("a review")).expect("JSON");
     let error = answer["status"]["error"].as_str().expect("an error");
     assert!(error.contains("claim validation expression") && error.contains("not verified"), "{error}");
-    // The issuer changes its key: found when a token asks for it, not more often than once a second.
+    // After a key rotation, a token with the new key triggers a refetch, at most once per second.
     provider.rotated.store(true, Ordering::SeqCst);
     until("the new key is found", async || user_of_token(&cluster, &two.token(&good)).await.0 == 201).await;
-    // An issuer that does not answer takes no one's place.
+    // A configuration whose issuer is unreachable does not replace the current one.
     let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let url = format!("https://{}", silent.local_addr().expect("an address"));
     let far = json!({"apiVersion": "apiserver.config.k8s.io/v1", "kind": "AuthenticationConfiguration", "jwt": [{
@@ -224,12 +224,12 @@ async fn tokens_of_an_issuer_name_users() {
     cluster.server.configure_authentication(&far);
     drop(silent.accept().await.expect("it is asked"));
     assert_eq!(user_of_token(&cluster, &two.token(&good)).await.1["username"], "oidc:jane");
-    // One that can does.
+    // A configuration whose issuer is reachable does.
     let other = json!({"claimMappings": {"username": {"claim": "sub", "prefix": "new:"}}});
     cluster.server.configure_authentication(&provider.authentication(&other));
     let renamed = async || user_of_token(&cluster, &two.token(&good)).await.1["username"] == "new:jane";
     until("the new configuration counts", renamed).await;
-    // Another configuration counts at once, whatever was remembered.
+    // A new configuration takes effect immediately, regardless of cached results.
     cluster.server.configure_authentication(&Authentication::default());
     assert_eq!(user_of_token(&cluster, &two.token(&good)).await.0, 401);
 }
@@ -299,7 +299,7 @@ async fn a_webhook_knows_tokens() {
         );
     }
     assert_eq!(user_of_token(&cluster, "unknown").await.0, 401);
-    // Who says nothing of audiences knows tokens for this API alone.
+    // If the webhook returns no audiences, the token is valid only for the API server's own.
     let elsewhere = json!({"apiVersion": "authentication.k8s.io/v1", "kind": "TokenReview",
         "spec": {"token": "known", "audiences": ["vault"]}});
     let answer = post(&cluster.admin(), "/apis/authentication.k8s.io/v1/tokenreviews", elsewhere).await;
@@ -344,7 +344,7 @@ async fn the_proxy_in_front_is_believed() {
     assert_eq!(send(&as_proxy, request).await.0, 403, "nobody is still nobody");
     let request = Request::get("/version").body(Bytes::new()).expect("request");
     assert_eq!(send(&as_proxy, request).await.0, 401, "a proxy that names no user is no client");
-    // Others may say what they like.
+    // The headers are ignored when other clients send them.
     let nobody = transport(&cluster, |_| {});
     let (_, answer) = send(&nobody, told(who_am_i())).await;
     assert_ne!(answer["status"]["userInfo"]["username"], "jane");
@@ -442,7 +442,7 @@ async fn nobody_may_ask_for_little() {
     assert_eq!(send(&nobody, get("/api/v1/pods")).await.0, 401);
 }
 
-/// The contents of the elements of a DER sequence, with their heads.
+/// Returns the elements of a DER sequence, including their headers.
 fn elements(der: &[u8]) -> Vec<&[u8]> {
     let length = |der: &[u8]| match der[1] {
         short @ 0..0x80 => (2, usize::from(short)),
@@ -469,7 +469,7 @@ fn sequence(parts: &[&[u8]]) -> Vec<u8> {
     [&[0x30, 0x82, size[0], size[1]], content.as_slice()].concat()
 }
 
-/// The same certificate without version and extensions, signed by `authority_key`.
+/// Returns the certificate without its version and extensions, signed by `authority_key`.
 fn version_1(certificate: &[u8], authority_key: &EcdsaKeyPair) -> Vec<u8> {
     let outer = elements(certificate);
     let kept: Vec<&[u8]> = elements(outer[0]).into_iter().filter(|part| !matches!(part[0], 0xa0 | 0xa3)).collect();
@@ -479,12 +479,12 @@ fn version_1(certificate: &[u8], authority_key: &EcdsaKeyPair) -> Vec<u8> {
     sequence(&[&content, outer[1], &[&head, signature.as_ref()].concat()])
 }
 
-/// What a caller with this certificate hears about itself.
+/// Returns the SelfSubjectReview response for a client with this certificate.
 async fn review_as(cluster: &Cluster, certificate: Vec<u8>, key_pem: &str) -> String {
     review_over(cluster, certificate, key_pem, rustls::ALL_VERSIONS, "").await
 }
 
-/// The same, over these versions of TLS and with more headers; empty if there is no answer.
+/// Like [`review_as`], with the given TLS versions and extra headers. Returns an empty string if there is no response.
 async fn review_over(
     cluster: &Cluster,
     certificate: Vec<u8>,
@@ -514,7 +514,7 @@ async fn review_over(
         "POST /apis/authentication.k8s.io/v1/selfsubjectreviews HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\nContent-Type: application/json\r\n{headers}Content-Length: {}\r\n\r\n{body}",
         body.len()
     );
-    // The server may close without a farewell.
+    // The server may close the connection without `close_notify`.
     let _ = stream.write_all(request.as_bytes()).await;
     let mut answer = Vec::new();
     let _ = stream.read_to_end(&mut answer).await;
@@ -549,7 +549,7 @@ async fn certificates_of_version_1_are_read() {
     assert!(answer.starts_with("HTTP/1.1 401"), "over: {answer}");
 }
 
-/// With an extension that nobody knows and that has to be understood.
+/// The certificate has an unknown critical extension.
 #[tokio::test(flavor = "multi_thread")]
 async fn certificates_that_are_good_for_nothing_leave_it_to_tokens() {
     let cluster = Cluster::start().await;
@@ -608,7 +608,7 @@ async fn who_is_named_badly_is_not_anonymous() {
     }
 }
 
-/// The token of a new account, asked for with this `spec`.
+/// Creates a service account and requests a token for it with `spec`.
 async fn account_token(admin: &Client, spec: Value) -> Value {
     let accounts = "/api/v1/namespaces/default/serviceaccounts";
     let account = json!({"apiVersion": "v1", "kind": "ServiceAccount", "metadata": {"generateName": "robot-"}});
@@ -646,7 +646,7 @@ async fn accounts_have_tokens_of_several_keys_and_issuers() {
     assert_eq!(made["spec"]["audiences"], json!(["https://new", "https://old"]));
     let token = made["status"]["token"].as_str().expect("token");
     assert_eq!(review(&admin, token).await["authenticated"], true);
-    // The same claims, signed with the older key by the older issuer.
+    // The same claims, signed with the previous key and issuer.
     let claims = coracle_pki::Jwt::parse(token).expect("token").claims().clone();
     let claims: coracle_pki::Claims = coracle_json::from_value(claims).expect("claims");
     let sign = |pem: &str, issuer: &str| {
@@ -682,7 +682,7 @@ async fn tokens_of_old_live_with_their_secrets() {
     let cluster = Cluster::start_with("127.0.0.1:0", |config| {
         config.audit = Some(AuditConfig::new(log.clone()));
         config.token_keys = Arc::new(TokenKeys::new(TokenKey::load(&pem).expect("key"), &[]).expect("keys"));
-        // As clusters of old name their issuer.
+        // The issuer name of legacy clusters.
         config.tokens.issuers = vec!["kubernetes/serviceaccount".to_owned()];
     })
     .await;
@@ -704,7 +704,7 @@ async fn tokens_of_old_live_with_their_secrets() {
         secret["metadata"]["labels"]["kubernetes.io/legacy-token-last-used"].is_string()
     })
     .await;
-    // Secrets that their account names were made by clusters of old, unasked.
+    // Secrets that their service account references were auto-generated by legacy clusters.
     let named = json!({"secrets": [{"name": "s"}]}).to_string().into_bytes();
     let path = "/api/v1/namespaces/default/serviceaccounts/robot";
     admin.call(Method::PATCH, path, "application/merge-patch+json", named).await.expect("named");
@@ -757,7 +757,7 @@ async fn a_token_behind_two_blanks_is_passed_over_with_a_warning() {
     assert!(answer.status() == 200 && warning.contains("extra space before the bearer token"), "{warning}");
 }
 
-/// Coracle once filled secrets with bound tokens, and these stay.
+/// Earlier Coracle versions stored bound tokens in Secrets, and those remain valid.
 #[tokio::test]
 async fn bound_tokens_in_secrets_live_with_them() {
     use coracle_pki::{Claims, Jwt, ObjectRef, TokenKey, TokenKeys, TokenRef};
@@ -791,7 +791,7 @@ async fn bound_tokens_in_secrets_live_with_them() {
     admin.call(Method::PATCH, path, "application/merge-patch+json", filled).await.expect("filled");
     let told = review(&admin, &token).await;
     assert_eq!(told["authenticated"], true, "{told}");
-    // One that was asked for stands nowhere, and lives as long.
+    // A token from a TokenRequest is not stored in the Secret, but has the same lifetime.
     let asked =
         account_token(&admin, json!({"boundObjectRef": {"apiVersion": "v1", "kind": "Secret", "name": "s"}})).await;
     let asked = asked["status"]["token"].as_str().expect("token");

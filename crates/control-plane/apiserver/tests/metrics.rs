@@ -1,4 +1,4 @@
-//! The objects of `metrics.k8s.io`, which are computed when they are asked for.
+//! Tests of the `metrics.k8s.io` objects, which are computed on request.
 
 mod common;
 

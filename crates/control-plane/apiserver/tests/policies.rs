@@ -1,4 +1,4 @@
-//! Admission policies and rules in CEL, through the server.
+//! Tests of CEL admission policies and validation rules against a running server.
 
 mod common;
 
@@ -143,7 +143,7 @@ async fn a_second_say_is_had_with_the_parameters_of_the_first() {
             "matchConditions": [condition], "mutations": [mutation] }),
     );
     post(&admin, &format!("{ADMISSION}/mutatingadmissionpolicies"), made).await.expect("policy");
-    // The first has its turn only after the second, and so none in the first round.
+    // The first binding matches only after the second has run, so it is not invoked in the first pass.
     for (name, at) in [("first", "1"), ("second", "0")] {
         let map = json!({ "metadata": { "name": name }, "data": { "at": at } });
         post(&admin, "/api/v1/namespaces/default/configmaps", map).await.expect("a map");
@@ -452,7 +452,7 @@ fn autoscaler(version: &str, name: &str) -> Value {
     made
 }
 
-/// What policies mean by `autoscaling/v2`, with or without the versions that are equivalent to it.
+/// Returns match constraints for `autoscaling/v2`. `match_policy` decides whether equivalent versions match.
 fn about_v2(match_policy: &str) -> Value {
     json!({ "matchPolicy": match_policy, "resourceRules": [{ "operations": ["CREATE"], "apiGroups": ["autoscaling"],
         "apiVersions": ["v2"], "resources": [HPAS] }] })

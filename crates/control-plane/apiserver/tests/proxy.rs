@@ -1,4 +1,4 @@
-//! `proxy` of pods, services and nodes, to real backends behind a pod network that is made up.
+//! Tests of the `proxy` subresource of pods, services and nodes, with real backends behind a fake pod network.
 
 mod common;
 
@@ -22,7 +22,7 @@ const POD_IP: &str = "10.1.2.3";
 const PAGE: &str = r#"<html><a href="/next">on</a><img src="pic.png"></html>"#;
 const PODS: &str = "/api/v1/namespaces/default/pods";
 
-/// Leads every address of the pod network here, by its port.
+/// Routes every pod network address to a local backend, chosen by port.
 struct Network {
     plain: SocketAddr,
     secure: SocketAddr,
@@ -98,7 +98,7 @@ fn put(collection: &str, name: &str, object: &Value) -> coracle_store::Write {
     coracle_store::Write::Put { key: coracle_store::Key::new(collection, name), content, ttl: None }
 }
 
-/// A pod with an address, a Service that leads to it, and one that leads elsewhere.
+/// Starts a cluster with a pod that has an IP, a Service that targets it, and a Service that points elsewhere.
 async fn start() -> Cluster {
     let secure =
         TlsServer::start(&["backend"], Arc::new(|request| answer(request).boxed() as BoxFuture<'static, _>)).await;
@@ -127,7 +127,7 @@ async fn start() -> Cluster {
     let slice = |name: &str, target: Value| {
         json!({"kind": "EndpointSlice", "apiVersion": "discovery.k8s.io/v1",
         "metadata": {"name": name, "namespace": "default", "labels": {"kubernetes.io/service-name": name}}, "addressType": "IPv4",
-        // Only the first is the pod's. Nobody is led to the other.
+        // Only the first address belongs to the pod. Requests are never proxied to the second.
         "endpoints": [{"addresses": [POD_IP, "10.9.9.9"], "conditions": {"ready": true}, "targetRef": target}],
         "ports": [{"name": "http", "port": 8080}, {"name": "tls", "port": 8443}]})
     };

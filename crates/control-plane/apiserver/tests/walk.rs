@@ -1,4 +1,5 @@
-//! Every endpoint, with nobody, the wrong user and bodies that are none: a Status each time, never a panic.
+//! Calls every endpoint anonymously, as an unauthorized user and with invalid bodies. Each must return a Status and
+//! never panic.
 
 mod common;
 
@@ -33,7 +34,7 @@ static CUSTOM: Resource = Resource {
     served_by_default: true,
 };
 
-/// A server that serves [`rows`].
+/// Starts a server that serves [`rows`].
 async fn start() -> Cluster {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
@@ -65,7 +66,7 @@ async fn send(transport: &dyn Transport, method: &str, path: &str, kind: &str, b
     (code, coracle_json::from_slice(&bytes).unwrap_or_default())
 }
 
-/// Asserts that the request was refused, in the shape that upstream gives to every refusal.
+/// Asserts that the request was rejected with a Status in upstream's format.
 #[track_caller]
 fn check_refused(code: u16, status: &Value, what: &str) {
     assert!((400..500).contains(&code), "{what}: {code} {status}");
@@ -76,7 +77,7 @@ fn check_refused(code: u16, status: &Value, what: &str) {
     assert!(is_told && status["metadata"].is_object() && status["code"] == code, "{what}: {code} {status}");
 }
 
-/// Method and path of everything that the row serves, watches aside.
+/// Returns the method and path of every endpoint of the resource, except watches.
 fn endpoints(row: &Resource) -> Vec<(&'static str, String)> {
     let root = row.gvr().root_path();
     let scope = if row.namespaced { "/namespaces/default" } else { "" };
@@ -157,7 +158,7 @@ async fn bodies_that_are_none_are_refused() {
         ("application/json-patch+json", patch_of(10_001)),
     ];
     for (method, path) in served().filter(|(method, _)| matches!(*method, "POST" | "PUT" | "PATCH")) {
-        // Without a manager, nothing is applied or read.
+        // Without a field manager, an apply is rejected before its body is read.
         let path = format!("{path}?fieldManager=walk");
         for (kind, body) in &bodies {
             let (code, status) = send(&admin, method, &path, kind, body.clone()).await;
@@ -284,7 +285,7 @@ async fn nobody_sees_more_than_health_and_version() {
     }
 }
 
-/// Methods that the path of an endpoint does not serve, with the path.
+/// Returns the method and path pairs for the methods that each endpoint's path does not serve.
 fn not_served() -> Vec<(&'static str, String)> {
     let mut by_path = std::collections::BTreeMap::<String, Vec<&str>>::new();
     for (method, path) in served() {
@@ -302,12 +303,12 @@ async fn wrong_methods_are_refused() {
     let cluster = start().await;
     let admin = cluster.server.in_process(UserInfo::authenticated("admin", &["system:masters"]));
     for (method, path) in not_served() {
-        // What passes a request on takes every method.
+        // Proxy endpoints accept every method.
         if path.ends_with("/proxy") {
             continue;
         }
         let (code, status) = send(&admin, method, &path, "application/json", Bytes::from_static(b"{}")).await;
-        // A patch of a whole collection is refused for what it is sent as, first of all.
+        // A PATCH of a collection is rejected for its content type first.
         let refused = matches!(code, 404 | 405) || (method == "PATCH" && code == 415);
         assert!(refused, "{method} {path}: {code} {status}");
         check_refused(code, &status, &format!("{method} {path}"));

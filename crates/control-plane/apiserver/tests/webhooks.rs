@@ -1,4 +1,4 @@
-//! Admission webhooks, asked by a running server over TLS.
+//! Tests of admission webhooks, which a running server calls over TLS.
 
 mod common;
 
@@ -16,14 +16,14 @@ use futures::future::BoxFuture;
 use http::{Method, Request, Response};
 use http_body_util::BodyExt;
 
-/// A server of hooks, and the authority that it is to be known by, in base64.
+/// A webhook server and its base64-encoded CA bundle.
 struct Hooks {
     address: SocketAddr,
     bundle: String,
     server: TlsServer,
 }
 
-/// What a hook says of a request; null: nothing, ever.
+/// Returns the webhook's response to a request. Null means that it never responds.
 fn judge(path: &str, request: &Value) -> Value {
     let uid = &request["uid"];
     let patch = |operations: Value| json!({"uid": uid, "allowed": true, "patchType": "JSONPatch", "patch": STANDARD.encode(operations.to_string())});
@@ -123,7 +123,7 @@ async fn call(client: &Client, method: Method, path: &str, object: &Value) -> Re
     }
 }
 
-/// Registers hooks of one kind, `Validating` or `Mutating`.
+/// Registers webhooks of one kind, `Validating` or `Mutating`.
 async fn register(client: &Client, kind: &str, name: &str, hooks: Value) {
     let object = json!({"apiVersion": "admissionregistration.k8s.io/v1", "kind": format!("{kind}WebhookConfiguration"),
         "metadata": {"name": name}, "webhooks": hooks});
@@ -344,7 +344,7 @@ async fn services_lead_to_their_endpoints() {
         "metadata": {"name": "hook-1", "labels": {"kubernetes.io/service-name": "hook"}},
         "endpoints": [{"addresses": ["127.0.0.1"], "conditions": {"ready": true}}], "ports": [{"name": "", "port": hooks.address.port(), "protocol": "TCP"}]});
     let store = &cluster.store;
-    // Slices do not lead to loopback by the API; the store takes them.
+    // Write the EndpointSlice directly to the store, because the API rejects loopback addresses.
     let content = coracle_store::Content { bytes: slice.to_string().into(), revision_at: None };
     let key = coracle_store::Key::new("discovery.k8s.io/endpointslices", "default/hook-1");
     let transaction = coracle_store::Transaction {
@@ -414,7 +414,7 @@ async fn hooks_say_how_evicted_pods_end() {
 async fn nothing_is_stored_where_all_was_removed_while_a_hook_thought() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
-    // Deletes what its path names before it agrees.
+    // The webhook deletes the object named by its path before allowing the request.
     let own = admin.clone();
     let handler = Arc::new(move |request: Request<hyper::body::Incoming>| {
         let (admin, path) = (own.clone(), request.uri().path().to_owned());
@@ -485,7 +485,7 @@ async fn hooks_say_how_to_connect() {
     let pod =
         json!({"metadata": {"name": "p"}, "spec": {"nodeName": "n", "containers": [{"name": "c", "image": "i"}]}});
     call(&admin, Method::POST, pods, &pod).await.expect("a pod");
-    // The node answers with the path that it was asked for.
+    // The fake kubelet responds with the request path.
     let asked = async |method: Method, path: &str| {
         let answer = admin.call(method, path, "application/json", Vec::new()).await.expect("an answer");
         String::from_utf8_lossy(&answer).into_owned()
@@ -599,7 +599,7 @@ async fn approvals_are_for_the_signer_that_is_there_at_last() {
     let (approved, ()) = tokio::join!(approve, replace);
     let refused = approved.expect_err("refused").status().map(|status| status.message.clone()).unwrap_or_default();
     assert!(refused.ends_with(r#"signerName "kubernetes.io/kube-apiserver-client""#), "{refused}");
-    // The second that the hook took is none of the server's own time.
+    // The second spent in the webhook is excluded from the server's own latency.
     let metrics = admin.get("/metrics").await.expect("metrics");
     let metrics = String::from_utf8_lossy(&metrics);
     let seconds = |name: &str| {

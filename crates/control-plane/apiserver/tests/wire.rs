@@ -223,7 +223,7 @@ async fn stock_kubectl_works() {
     assert_eq!(deleted.lines().count(), 2, "{deleted}");
 }
 
-/// Asks for a WebSocket by hand and gives back the messages.
+/// Sends a raw WebSocket upgrade request and returns a reader for the messages.
 async fn messages(
     cluster: &Cluster,
     path: &str,

@@ -1,4 +1,4 @@
-//! A server of a test's own: its authorities, store and address.
+//! A per-test API server with its own CAs, store and address.
 #![allow(dead_code)]
 
 pub mod tls;
@@ -22,7 +22,7 @@ use jiff::{SignedDuration, Timestamp};
 /// Common name of the front proxy's certificate.
 pub const FRONT_PROXY: &str = coracle_apiserver::FRONT_PROXY_NAME;
 
-/// What `find` finds in the end. For what nobody tells of.
+/// Polls `find` until it returns a value. For state changes that have no notification.
 pub async fn found<T>(what: &str, find: impl AsyncFn() -> Option<T>) -> T {
     let deadline = tokio::time::Instant::now() + Duration::from_secs(20);
     loop {
@@ -38,7 +38,7 @@ pub async fn until(what: &str, holds: impl AsyncFn() -> bool) {
     found(what, async || holds().await.then_some(())).await;
 }
 
-/// Makes the account that the pods of a namespace run as. In a whole cluster a controller does that.
+/// Creates the default service account of a namespace. In a full cluster, a controller does this.
 pub async fn default_account(client: &Client, namespace: &str) {
     let account = coracle_json::json!({"metadata": {"name": "default"}}).to_string().into_bytes();
     let path = format!("/api/v1/namespaces/{namespace}/serviceaccounts");
@@ -55,8 +55,8 @@ pub struct Cluster {
     admin_pem: (String, String),
 }
 
-/// A kubelet that answers with the path it was asked, and whether it had to prove who it is, and echoes what comes after an
-/// upgrade.
+/// A fake kubelet that responds with the request path and whether its certificate had to be verified. After an upgrade,
+/// it echoes its input.
 struct EchoNode;
 
 #[async_trait]
@@ -112,22 +112,22 @@ impl Cluster {
         Self::start_with(listen, |_| {}).await
     }
 
-    /// With a configuration that `change` had its say in.
+    /// Starts a server whose configuration is modified by `change`.
     pub async fn start_with(listen: &str, change: impl FnOnce(&mut Config)) -> Self {
         Self::start_on_store(listen, coracle_store::Limits::default(), change).await
     }
 
-    /// With other bounds of history.
+    /// Starts a server with custom limits on the store's history.
     pub async fn start_limited(limits: coracle_store::Limits) -> Self {
         Self::start_on_store("127.0.0.1:0", limits, |_| {}).await
     }
 
-    /// Stops the server and starts another one on what the store kept. It serves callers of this process.
+    /// Stops the server and starts a new one on the same store. The new server serves in-process clients.
     pub async fn restart(self) -> Self {
         self.restart_on("store").await
     }
 
-    /// The same with the store in another part of the folder.
+    /// Like [`Self::restart`], with the store in the subdirectory `store`.
     pub async fn restart_on(self, store: &str) -> Self {
         self.server.stop();
         self.store.close().await;
@@ -212,7 +212,8 @@ impl Cluster {
         Client::new(Arc::new(self.server.in_process(user)), "test/1")
     }
 
-    /// Asks for a WebSocket by hand: the connection behind the answer's head, and that in lower case.
+    /// Sends a raw WebSocket upgrade request. Returns the connection, positioned after the response head, and the head
+    /// in lower case.
     pub async fn ask_for_websocket(
         &self,
         path: &str,
@@ -231,17 +232,17 @@ impl Cluster {
         (stream, String::from_utf8(answer).expect("text").to_lowercase())
     }
 
-    /// A TLS connection of the administrator, for requests written by hand.
+    /// Opens a TLS connection as the administrator, for raw requests.
     pub async fn dial_as_admin(&self) -> tokio_rustls::client::TlsStream<tokio::net::TcpStream> {
         self.dial_speaking(&[]).await
     }
 
-    /// The same, with the protocols that the client offers.
+    /// Like [`Self::dial_as_admin`], offering the given ALPN protocols.
     pub async fn dial_speaking(&self, alpn: &[&[u8]]) -> tokio_rustls::client::TlsStream<tokio::net::TcpStream> {
         self.dial(alpn, true).await
     }
 
-    /// The same, with a certificate of the administrator or none.
+    /// Opens a TLS connection with the administrator's client certificate, or without one.
     pub async fn dial(&self, alpn: &[&[u8]], as_admin: bool) -> tokio_rustls::client::TlsStream<tokio::net::TcpStream> {
         use rustls::pki_types::pem::PemObject;
         use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -263,7 +264,7 @@ impl Cluster {
         tokio_rustls::TlsConnector::from(Arc::new(tls)).connect(name, stream).await.expect("handshake")
     }
 
-    /// Aggregated discovery of all groups.
+    /// Fetches aggregated discovery for all groups.
     pub async fn discover(&self, client: &Client) -> coracle_json::Value {
         let accept = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";
         let request = http::Request::get("/apis").header("accept", accept).body(bytes::Bytes::new()).expect("request");
@@ -274,7 +275,7 @@ impl Cluster {
     }
 }
 
-/// Says the same of every node and pod.
+/// Reports the same usage for every node and pod.
 pub struct Usage;
 
 #[async_trait::async_trait]

@@ -1,4 +1,4 @@
-//! Servers of the outside world: hooks, conversions, aggregated APIs. Real TLS with an authority of their own.
+//! Test servers for admission webhooks, conversion webhooks and aggregated APIs. Each serves real TLS with its own CA.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::WebPkiClientVerifier;
 
-/// Common name of the certificate that a client showed.
+/// Common name of the certificate that a client presented.
 #[derive(Clone, Default)]
 pub struct Shown(pub String);
 
@@ -26,9 +26,9 @@ pub type Handler = Arc<dyn Fn(Request<Incoming>) -> BoxFuture<'static, Response<
 
 pub struct TlsServer {
     pub address: SocketAddr,
-    /// The authority in base64, as a `caBundle`.
+    /// The base64-encoded CA certificate, for use as a `caBundle`.
     pub bundle: String,
-    /// Connections that were accepted.
+    /// Number of accepted connections.
     pub connections: Arc<AtomicUsize>,
 }
 
@@ -37,7 +37,7 @@ impl TlsServer {
         Self::start_with(names, handler, None, &["h2", "http/1.1"]).await
     }
 
-    /// With `client_ca`, clients must show a certificate.
+    /// Starts a server. If `client_ca` is set, clients must present a certificate.
     pub async fn start_with(names: &[&str], handler: Handler, client_ca: Option<&str>, protocols: &[&str]) -> Self {
         let (config, bundle) = server_config(names, client_ca, protocols);
         let acceptor = tokio_rustls::TlsAcceptor::from(Arc::new(config));

@@ -1,4 +1,4 @@
-//! Connections of clients that mean no good, that are told to go, and the end of the server.
+//! Tests of connection handling: abusive clients, GOAWAY and server shutdown.
 
 use std::time::Duration;
 
@@ -20,9 +20,9 @@ const PING: u8 = 6;
 const GOAWAY: u8 = 7;
 const WINDOW_UPDATE: u8 = 8;
 const CONTINUATION: u8 = 9;
-/// GET, https, `/`, and an authority.
+/// HPACK header block with GET, https, `/` and an authority.
 const HEAD: &[u8] = b"\x82\x87\x84\x41\x09localhost";
-/// However long something may take on a busy machine.
+/// A timeout that allows for a busy machine.
 const PATIENCE: Duration = Duration::from_secs(20);
 
 async fn with(options: ServingOptions) -> Cluster {
@@ -37,7 +37,7 @@ fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     frame
 }
 
-/// Kind, stream and payload of what the server says next; `None` at the end.
+/// Reads the next frame and returns its type, stream ID and payload, or `None` at EOF.
 async fn read_frame(stream: &mut TlsStream<TcpStream>) -> Option<(u8, u32, Vec<u8>)> {
     let mut head = [0; 9];
     let read = tokio::time::timeout(PATIENCE, stream.read_exact(&mut head)).await.expect("in time");
@@ -79,7 +79,7 @@ async fn streams_that_are_opened_and_given_up_end_the_connection() {
         attack.extend(frame(HEADERS, 0x5, stream, HEAD));
         attack.extend(frame(RST_STREAM, 0, stream, &8_u32.to_be_bytes()));
     }
-    // The server may be gone before all of it is written.
+    // The server may close the connection before the write completes.
     let _ = stream.write_all(&attack).await;
     let mut calmed = false;
     while let Some((kind, _, payload)) = read_frame(&mut stream).await {
@@ -108,7 +108,7 @@ async fn heads_without_end_are_refused() {
     let cluster = Cluster::start().await;
     let mut stream = h2(&cluster).await;
     let _ = stream.write_all(&frame(HEADERS, 0x1, 1, HEAD)).await;
-    // Header fields of 8 KiB each, over and over, and never the end.
+    // Send 8 KiB header fields repeatedly, without ever setting END_HEADERS.
     let mut field = vec![0x00, 0x01, b'x', 0x7f, 0x81, 0x3f];
     field.extend(vec![b'a'; 127 + 1 + 0x3f * 128]);
     for _ in 0..2000 {
@@ -120,7 +120,7 @@ async fn heads_without_end_are_refused() {
     answers(&cluster).await;
 }
 
-/// An answer: clients send again what is only reset.
+/// The server must send a response, because clients retry requests that are only reset.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_path_without_end_costs_its_own_request_alone() {
     let cluster = Cluster::start().await;
@@ -196,7 +196,7 @@ async fn heads_come_without_a_body() {
     let cluster = Cluster::start().await;
     let transport = over_tls(&cluster);
     let (code, body) = get(&transport, "/version").await;
-    // Upstream's router has no such method for objects.
+    // Upstream's router does not support HEAD on resources.
     for (path, wanted) in [("/version", 200), ("/livez", 200), ("/api/v1/namespaces", 405)] {
         let answer = send(&transport, Method::HEAD, path, "").await;
         assert_eq!((answer.status().as_u16(), answer.version()), (wanted, http::Version::HTTP_2), "{path}");
@@ -214,7 +214,7 @@ async fn those_who_say_nothing_are_let_go() {
     let cluster = with(ServingOptions { header_timeout: soon, idle_timeout: soon, ..ServingOptions::default() }).await;
     http1(&cluster, b"").await;
     http1(&cluster, b"GET /version HTTP/1.1\r\nhost: localh").await;
-    // Kept alive, but not for ever.
+    // The connection is kept alive, but only until the idle timeout.
     assert_eq!(http1(&cluster, b"GET /version HTTP/1.1\r\nhost: localhost\r\n\r\n").await, "HTTP/1.1 200 OK");
     let mut silent = cluster.dial_speaking(&[b"h2"]).await;
     let mut rest = Vec::new();
@@ -227,7 +227,7 @@ async fn those_who_say_nothing_are_let_go() {
         kinds.push(kind);
     }
     assert!(kinds.contains(&GOAWAY), "the client is told: {kinds:?}");
-    // A watch is not idle.
+    // A connection with a watch does not count as idle.
     let transport = over_tls(&cluster);
     let watch = send(&transport, Method::GET, &format!("{MAPS}?watch=1&timeoutSeconds=1&resourceVersion=0"), "").await;
     assert!(watch.into_body().collect().await.is_ok());
@@ -262,13 +262,13 @@ async fn strangers_are_told_to_go() {
     assert!(seen.contains(&(HEADERS, 1)) && seen.contains(&(GOAWAY, 0)), "{seen:?}");
 }
 
-/// Some clients lose an answer that RST_STREAM follows.
+/// Some clients discard a response that is followed by RST_STREAM.
 #[tokio::test(flavor = "multi_thread")]
 async fn who_still_sends_gets_a_whole_answer() {
     const ASKED: [u8; 8] = [7; 8];
     let cluster = Cluster::start().await;
     let mut stream = greet(cluster.dial(&[b"h2"], false).await).await;
-    // POST, with a token that nobody knows.
+    // POST with an unknown token.
     let head = b"\x83\x87\x84\x41\x09localhost\x0f\x08\x08Bearer x";
     stream.write_all(&frame(HEADERS, 0x4, 1, head)).await.expect("written");
     stream.write_all(&frame(PING, 0, 0, &ASKED)).await.expect("written");
@@ -276,14 +276,14 @@ async fn who_still_sends_gets_a_whole_answer() {
     while let Some((kind, id, payload)) = read_frame(&mut stream).await {
         seen.push((kind, id));
         if kind == PING && payload == ASKED {
-            // The server has the head by now: this is the body.
+            // The server has received the headers by now, so send the body.
             let _ = stream.write_all(&frame(0, 0x1, 1, b"{}")).await;
         }
     }
     assert!(seen.contains(&(HEADERS, 1)) && !seen.contains(&(RST_STREAM, 1)), "{seen:?}");
     let waits = "host: localhost\r\nconnection: close\r\nexpect: 100-continue\r\ncontent-length: 9\r\n\r\n";
     let waits = format!("POST /nowhere HTTP/1.1\r\n{waits}");
-    // A body that nobody reads is not asked for.
+    // The server does not send `100 Continue` for a body that it will not read.
     assert_eq!(http1(&cluster, waits.as_bytes()).await, "HTTP/1.1 405 Method Not Allowed");
 }
 
@@ -297,11 +297,11 @@ async fn strangers_who_send_too_much_get_a_whole_answer() {
     while let Some((kind, id, payload)) = read_frame(&mut stream).await {
         seen.push((kind, id));
         match (kind, id) {
-            // The window of a stream counts from here on.
+            // The stream's flow control window applies from here on.
             (SETTINGS, 0) if !payload.is_empty() => {
                 stream.write_all(&frame(SETTINGS, 0x1, 0, &[])).await.expect("written");
             }
-            // That of the connection is as large as it will be.
+            // The connection's window has reached its final size.
             (WINDOW_UPDATE, 0) if pieces == 512 => window = 1 << 20,
             (WINDOW_UPDATE, 1) => {
                 let more = u32::from_be_bytes(payload[..4].try_into().expect("four bytes"));
@@ -311,7 +311,7 @@ async fn strangers_who_send_too_much_get_a_whole_answer() {
         }
         while pieces > 0 && window >= PIECE {
             (pieces, window) = (pieces - 1, window - PIECE);
-            // The server may be gone.
+            // The server may have closed the connection.
             let _ = stream.write_all(&frame(DATA, u8::from(pieces == 0), 1, &[b' '; PIECE])).await;
         }
     }

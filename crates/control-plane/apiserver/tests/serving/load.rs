@@ -1,4 +1,4 @@
-//! Many at once: watchers that all see everything, lists that are not read.
+//! Load tests: many watchers that must each receive every event, and list responses that clients do not read.
 
 use std::time::Duration;
 
@@ -63,7 +63,7 @@ async fn watchers_of_one_connection_lose_nothing() {
     assert_eq!(complete, WATCHERS);
 }
 
-/// A number of `/metrics`.
+/// Returns the value of a metric from `/metrics`.
 async fn metric(client: &Client, name: &str) -> usize {
     let request = http::Request::get("/metrics").body(Bytes::new()).expect("request");
     let body = client.send(request).await.expect("metrics").into_body().collect().await.expect("a body").to_bytes();
@@ -76,7 +76,7 @@ async fn metric(client: &Client, name: &str) -> usize {
 async fn lists_that_nobody_reads_hold_little() {
     const LISTS: usize = 16;
     const OBJECTS: usize = 400;
-    /// Of one list: pieces that wait for the client.
+    /// Maximum bytes buffered for the client per list response.
     const HELD_BYTES_MAX: usize = 1024 * 1024;
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
@@ -89,11 +89,11 @@ async fn lists_that_nobody_reads_hold_little() {
     futures::stream::iter(posts).buffer_unordered(16).collect::<Vec<()>>().await;
     let mut bodies = Vec::new();
     for _ in 0..LISTS {
-        // A connection for each: what waits on a shared one would keep the others waiting.
+        // Use one connection per list: on a shared one, a stalled response would block the others.
         let transport = over_tls(&cluster);
         let request = http::Request::get(MAPS).body(Bytes::new()).expect("request");
         let mut body = transport.send(request).await.expect("sent").into_body();
-        // The list has begun, and now nobody reads on.
+        // Read the first chunk of the list, then stop reading.
         let first = body.frame().await.expect("a piece").expect("no error");
         assert!(first.into_data().expect("data").starts_with(b"{\"kind\":\"ConfigMapList\""));
         bodies.push(body);

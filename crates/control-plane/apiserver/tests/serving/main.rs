@@ -1,4 +1,4 @@
-//! What every request meets whatever it is about: priority and fairness, limits, health, metrics, the end.
+//! Tests of what applies to all requests: priority and fairness, limits, health, metrics and shutdown.
 
 #[path = "../common/mod.rs"]
 mod common;
@@ -83,7 +83,7 @@ async fn flow_schemas_decide_about_requests() {
     let path = format!("{FLOWS}/strict");
     let shows = async |wanted: &str| dangling(&get(&admin, &path).await.1).0 == wanted;
     until("its level does not exist", || shows("True")).await;
-    // Schemas without a level are passed over, even by those that take part in everything.
+    // FlowSchemas without a priority level are skipped, even for requests that they match.
     assert_eq!(get(&eve, "/api/v1/nodes/none").await.0, 403);
     let level = make(&admin, LEVELS, level("strict", 0, json!({"type": "Reject"}))).await;
     until("its level exists", || shows("False")).await;
@@ -230,7 +230,7 @@ async fn requests_have_a_time_limit() {
     assert_eq!((code, status["reason"].as_str()), (504, Some("Timeout")), "{status}");
     assert_eq!(status["message"], "Timeout: request did not complete within the allotted timeout");
     assert_eq!(get(&admin, "/api/v1/pods?timeout=30s").await.0, 200);
-    // The time begins when the request comes, not when it is worked on.
+    // The timeout starts when the request arrives, not when it is handled.
     assert_eq!(get(&admin, "/api/v1/namespaces/default?timeout=1ns").await.0, 504);
 }
 
@@ -246,7 +246,7 @@ async fn bodies_far_over_the_limit_get_an_answer() {
     let (code, status) = text(send(&transport, Method::POST, MAPS, vec![b' '; 20 << 20]).await).await;
     let status: Value = coracle_json::from_str(&status).expect("status");
     assert_eq!((code, status["reason"].as_str()), (413, Some("RequestEntityTooLarge")), "{status}");
-    // The connection is still good.
+    // The connection is still usable.
     assert_eq!(get(&transport, "/version").await.0, 200);
 }
 

@@ -1,4 +1,4 @@
-//! The text of `/metrics`, held against the format that scrapers read, and the pages about the server itself.
+//! Tests of `/metrics` against the Prometheus exposition format, and of the server's introspection endpoints.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,7 +8,7 @@ use coracle_json::{Value, json};
 use crate::common::Cluster;
 use crate::{MAPS, Method, get, make, send};
 
-/// What is wrong with a text by the rules of the exposition format.
+/// Returns the violations of the exposition format in `text`.
 fn problems(text: &str) -> Vec<String> {
     let mut problems = Vec::new();
     let mut kinds: BTreeMap<&str, &str> = BTreeMap::new();
@@ -77,7 +77,7 @@ async fn the_text_is_what_scrapers_read() {
     for path in ["/api/v1/pods", "/nothing", "/api/v1/namespaces/default/pods/none", "/readyz?verbose"] {
         get(&admin, path).await;
     }
-    // Nobody who speaks TLS.
+    // A plaintext client, which fails the TLS handshake.
     let mut stream = tokio::net::TcpStream::connect(cluster.address).await.expect("connected");
     tokio::io::AsyncWriteExt::write_all(&mut stream, b"GET / HTTP/1.1\r\n\r\n").await.expect("written");
     let shows = async |line: &str| get(&admin, "/metrics").await.1.contains(line);
@@ -125,7 +125,7 @@ async fn pages_about_the_server() {
     for path in ["/statusz", "/flagz", "/debug/pprof/", "/metrics", "/metrics/slis", "/logs"] {
         assert_eq!(get(&nobody, path).await.0, 403, "{path}");
     }
-    // Resource metrics are a group like any other for those who list them.
+    // The resource metrics API has an APIService like any other group.
     let own = get(&admin, "/apis/apiregistration.k8s.io/v1/apiservices/v1beta1.metrics.k8s.io").await.1;
     let own: Value = coracle_json::from_str(&own).expect("JSON");
     assert_eq!(own["status"]["conditions"][0]["status"], "True", "{own}");

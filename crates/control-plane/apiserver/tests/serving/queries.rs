@@ -1,4 +1,4 @@
-//! What is said about queries that cannot be: upstream's words, seen with kube-apiserver 1.36.2.
+//! Tests of the errors for invalid queries. The messages are upstream's, as observed with kube-apiserver 1.36.2.
 
 use coracle_api_meta::UserInfo;
 use coracle_json::Value;
@@ -47,7 +47,7 @@ async fn bad_queries_are_answered_in_upstreams_words() {
         expect!["400 invalid continue token: continue key is not valid: illegal base64 data at input byte 0"],
     )
     .await;
-    // The token is a good one.
+    // The continue token is valid.
     maps(
         "continue=eyJ2IjoibWV0YS5rOHMuaW8vdjEiLCJydiI6LTEsInN0YXJ0IjoiYSJ9&resourceVersion=x",
         expect!["400 specifying resource version is not allowed when using continue"],

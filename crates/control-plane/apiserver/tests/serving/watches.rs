@@ -1,4 +1,4 @@
-//! Watches that cannot begin where they are asked to, and watches over a restart.
+//! Tests of watches that cannot start at the requested resource version, and of watches across a restart.
 
 use coracle_api_meta::UserInfo;
 use coracle_client::Transport;
@@ -13,7 +13,7 @@ fn admin(cluster: &Cluster) -> impl Transport + use<> {
     cluster.server.in_process(UserInfo::authenticated("admin", &["system:masters"]))
 }
 
-/// The first event of a watch.
+/// Returns the first event of a watch.
 async fn first(transport: &dyn Transport, path: &str) -> Value {
     let answer = send(transport, Method::GET, path, "").await;
     assert_eq!(answer.status(), 200, "{path}");
@@ -96,7 +96,7 @@ async fn a_watch_without_a_revision_shows_what_is_there_and_where_that_ends() {
         assert_eq!(event["type"], "BOOKMARK");
         assert_eq!(event["object"]["metadata"]["annotations"]["k8s.io/initial-events-end"], "true");
     }
-    // A negative time is over at once.
+    // A negative timeout expires immediately.
     let (code, body) = get(&admin, "/api/v1/nodes?watch=1&timeoutSeconds=-1").await;
     assert_eq!((code, body.as_str()), (200, ""));
 }
@@ -138,7 +138,7 @@ async fn who_saw_more_than_a_copy_holds_lists_again() {
     assert_eq!((&event["type"], &event["object"]["code"]), (&json!("ERROR"), &json!(410)), "{event}");
     let exact = format!("{MAPS}?resourceVersion={seen}&resourceVersionMatch=Exact");
     assert_eq!(get(&transport, &exact).await.0, 410);
-    // Who holds a version of something that is still there, a lease for example, goes on with it.
+    // The resource version of an object that still exists, such as a Lease, remains valid for updates.
     let answer = send(&transport, Method::PUT, &format!("{MAPS}/kept"), kept.to_string()).await;
     assert_eq!(answer.status(), 200);
     let list: Value = coracle_json::from_str(&get(&transport, MAPS).await.1).expect("JSON");
