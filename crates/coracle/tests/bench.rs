@@ -1,4 +1,4 @@
-//! `coracle bench` on a control plane without a node: it leaves nothing behind, also when it is interrupted.
+//! Tests that `coracle bench` cleans up after itself, even when interrupted. Uses a control plane without a node.
 
 mod alone;
 
@@ -23,7 +23,7 @@ impl Bench {
         String::from_utf8_lossy(&output.stdout).into_owned()
     }
 
-    /// Interrupts a run that would be long, once it has made pods in `namespace`.
+    /// Starts a long run and interrupts it once it has created pods in `namespace`.
     fn interrupted(&self, namespace: &str) {
         let mut bench = self.command(&["bench", "api", "--objects", "1000000", "--namespace", namespace]);
         let bench = bench.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().expect("run");
@@ -46,7 +46,7 @@ fn a_bench_leaves_nothing() {
     let data = bench.folder.path("data");
     let _running = bench.folder.started(&data);
     let small = ["bench", "api", "--objects", "5", "--lists", "1", "--watchers", "2", "--events", "2"];
-    // The second run begins where the first has just ended.
+    // The second run starts immediately after the first one ends.
     for _ in 0..2 {
         let text = bench.shown(&small);
         assert!(text.contains("delete pod"), "{text}");
@@ -54,7 +54,7 @@ fn a_bench_leaves_nothing() {
     bench.interrupted("coracle-bench");
     let namespaces = bench.shown(&["kubectl", "get", "namespaces", "-o", "name"]);
     assert!(namespaces.contains("default") && !namespaces.contains("coracle-bench"), "{namespaces}");
-    // A namespace of the user's stays, without what the bench made in it.
+    // A user's namespace is kept, but the objects that the benchmark created in it are deleted.
     bench.interrupted("default");
     let left = bench.shown(&["kubectl", "get", "configmaps,pods", "-o", "name", "-n", "default"]);
     assert_eq!(left, "configmap/kube-root-ca.crt\n");

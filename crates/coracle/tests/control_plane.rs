@@ -1,4 +1,4 @@
-//! Promises of the control plane that need the real process: durable Leases, and warnings that reach kubectl.
+//! Control plane guarantees that need the real process: durable Leases, and warnings that reach kubectl.
 
 mod alone;
 

@@ -1,4 +1,4 @@
-//! Disks in trouble under the folder of a cluster: full ones and slow ones.
+//! Tests with a full or slow disk under the cluster's data directory.
 
 mod alone;
 
@@ -19,10 +19,10 @@ fn run(program: &str, arguments: &[&str]) -> String {
     String::from_utf8_lossy(&output.stdout).trim().to_owned()
 }
 
-/// A file system in a file. Without a journal, whoever syncs writes himself, and can be slowed down.
+/// A loop-mounted file system. It has no journal, so a process that syncs does the IO itself and can be throttled.
 struct Disk {
     path: PathBuf,
-    /// The control group of those for whom it is slow.
+    /// The cgroup of the throttled processes.
     group: PathBuf,
 }
 
@@ -39,7 +39,7 @@ impl Disk {
         Self { path: path.to_owned(), group: top.join(format!("coracle-test-{}", folder.trim_matches('.'))) }
     }
 
-    /// Writes of the process that the disk carries out in a second; `None` for all.
+    /// Limits the process to `writes` write operations per second. `None` removes the limit.
     fn slow_down(&self, process: u32, writes: Option<u32>) {
         let device = run("findmnt", &["-n", "-o", "MAJ:MIN", &self.path.display().to_string()]);
         let v1 = self.group.starts_with("/sys/fs/cgroup/blkio");
@@ -61,7 +61,7 @@ impl Disk {
 
 impl Drop for Disk {
     fn drop(&mut self) {
-        // The process that was in the group has been killed before; what fails here, a later run does not meet.
+        // The process in the cgroup has already been killed. A failure here does not affect later runs.
         let _ = Command::new("umount").arg("-l").arg(&self.path).status();
         let _ = std::fs::remove_dir(&self.group);
     }
@@ -90,7 +90,7 @@ impl Cluster {
         command
     }
 
-    /// What it says, whether or not it succeeds.
+    /// Runs kubectl and returns both outputs, whether or not it succeeds.
     fn says(&self, arguments: &[&str]) -> String {
         let output = self.kubectl(arguments).output().expect("run");
         String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned()
@@ -110,7 +110,7 @@ impl Cluster {
         String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned()
     }
 
-    /// The config maps that the test has made.
+    /// Returns the names of the ConfigMaps that the test has created.
     fn names(&self) -> Vec<String> {
         let names = self.says(&["get", "configmaps", "-o", "name"]);
         names.lines().filter_map(|line| line.strip_prefix("configmap/kept-")).map(str::to_owned).collect()
@@ -132,7 +132,7 @@ fn a_full_disk_takes_deletions_and_mends_itself() {
     let ballast = cluster.disk.path.join("ballast");
     assert_eq!(cluster.create("kept-0", VALUE_BYTES), "configmap/kept-0 created\n");
     assert_eq!(cluster.create("kept-1", VALUE_BYTES), "configmap/kept-1 created\n");
-    // Somebody else fills the disk; what the log still has room for is filled by the cluster.
+    // Fill the disk with an unrelated file. The cluster then uses up the space that remains in the WAL.
     let mut file = std::fs::File::create(&ballast).expect("a file");
     while file.write_all(&[1; 64 << 10]).is_ok() {}
     drop(file);
@@ -152,7 +152,7 @@ fn a_full_disk_takes_deletions_and_mends_itself() {
         cluster.says(&["delete", "configmap", "kept-0"]),
         "configmap \"kept-0\" deleted from default namespace\n"
     );
-    // Not even a crash changes what was acknowledged.
+    // Acknowledged writes survive a crash.
     drop(running);
     running = cluster.start();
     assert_eq!(cluster.names().len(), made - 1);

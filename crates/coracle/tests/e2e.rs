@@ -1,7 +1,7 @@
-//! The whole thing, as a user has it: the real binary, a registry from Debian's packages, stock kubectl.
+//! End-to-end tests with the real binary, Debian's registry and stock kubectl.
 //!
-//! One cluster serves all scenarios; each works in a namespace of its own, side by side with the others. Then the cluster is
-//! killed, started again, stopped and removed.
+//! The scenarios share one cluster and run in parallel, each in its own namespace. The cluster is then killed,
+//! restarted, stopped and reset.
 
 mod scenarios;
 
@@ -11,7 +11,7 @@ use std::sync::Mutex;
 use coracle_testkit::{Cluster, Options, Registry, busybox_files, write_layout};
 use scenarios::World;
 
-/// Each keeps starting kubectl. With many more, containers get so little of the CPU that their probes time out.
+/// Each scenario spawns kubectl continually. With many more, containers are starved of CPU and their probes time out.
 const SCENARIOS_PER_CORE: usize = 4;
 
 #[test]
@@ -38,7 +38,7 @@ fn a_cluster_from_start_to_reset() {
         cluster,
     };
 
-    // For who works on one scenario.
+    // Selects scenarios, for use during development.
     let only = std::env::var("CORACLE_TEST_ONLY").ok();
     let failures = failed_scenarios(&world, only.as_deref());
     if !failures.is_empty() {
@@ -55,7 +55,7 @@ fn a_cluster_from_start_to_reset() {
     scenarios::reset::leaves_nothing(&mut world);
 }
 
-/// Runs all scenarios, or those that `only` names between commas.
+/// Runs all scenarios, or those in the comma-separated list `only`. Returns the names of those that failed.
 fn failed_scenarios(world: &World, only: Option<&str>) -> Vec<&'static str> {
     let skipped = std::env::var("CORACLE_TEST_SKIP").unwrap_or_default();
     let wanted = |name: &str| name != skipped && only.is_none_or(|only| only.split(',').any(|one| one == name));

@@ -1,4 +1,4 @@
-//! Flags of upstream's API server that change what it does: the real binary and stock kubectl, without a node.
+//! Tests of kube-apiserver flags that change behavior, with the real binary and stock kubectl, without a node.
 
 mod alone;
 
@@ -16,7 +16,7 @@ fn text(path: &Path) -> &str {
     path.to_str().expect("a name without surprises")
 }
 
-/// A certificate for `api.example.test` that signs itself.
+/// Creates a self-signed certificate for `api.example.test`.
 fn certificate(folder: &Folder) -> (std::path::PathBuf, std::path::PathBuf) {
     let (certificate, key) = (folder.path("tls.crt"), folder.path("tls.key"));
     let made = run(
@@ -109,7 +109,7 @@ fn plugins_versions_certificates_and_origins() {
     assert!(resources.contains("storageversions.internal.apiserver.k8s.io"), "{resources}");
     assert!(resources.contains("jobs.batch") && !resources.contains("cronjobs.batch"), "{resources}");
 
-    // Others see the certificate that was given.
+    // Other clients are served the configured certificate.
     let server = kubectl(&["config", "view", "-o", "jsonpath={.clusters[0].cluster.server}"]);
     let port = server.rsplit(':').next().expect("a port");
     let resolve = format!("api.example.test:{port}:127.0.0.1");
@@ -142,7 +142,7 @@ fn audit_limits_of_zero_are_none() {
     let flags = ["--audit-log-path", text(&log), "--audit-log-maxsize=0", "--audit-log-maxbackup=0"];
     let mut running = folder.started_with(&folder.path("data"), &flags);
     folder.kubectl(&["get", "namespace", "last"]);
-    // It writes out its lines before it ends.
+    // The server flushes the log before it exits.
     run("kill", &[&running.0.id().to_string()]);
     running.0.wait().expect("ended");
     let lines = std::fs::read_to_string(&log).expect("the log");

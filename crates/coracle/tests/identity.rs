@@ -1,4 +1,4 @@
-//! Who is who: one cluster believes what another one says. The real binary and stock kubectl, without a node.
+//! Authentication tests in which one cluster trusts another. Uses the real binary and stock kubectl, without a node.
 
 mod alone;
 
@@ -9,7 +9,7 @@ use std::time::Duration;
 use alone::Folder;
 use coracle_testkit::wait_for;
 
-/// What a program prints, or what it complains of.
+/// Runs a program and returns its standard output, or its standard error on failure.
 fn run(program: &str, arguments: &[&str]) -> Result<String, String> {
     let output = Command::new(program).args(arguments).output().expect("run");
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
@@ -25,13 +25,13 @@ fn text(path: &Path) -> &str {
     path.to_str().expect("a name without surprises")
 }
 
-/// A port that nobody uses now.
+/// Returns a port that is currently unused.
 fn free_port() -> u16 {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("listen");
     listener.local_addr().expect("address").port()
 }
 
-/// Issues tokens, and knows petra.
+/// A cluster that issues tokens and has a static token for the user `petra`.
 struct Issuer {
     folder: Folder,
     url: String,
@@ -45,7 +45,7 @@ impl Issuer {
         let url = format!("https://{address}");
         let tokens = folder.path("tokens.csv");
         std::fs::write(&tokens, "petra-token,petra,7,\"readers,writers\"\n").expect("write");
-        // Its answers about tokens hold for those who are meant by them.
+        // Its TokenReview responses are valid for the audience of the trusting cluster.
         let flags =
             ["--service-account-issuer", &url, "--token-auth-file", text(&tokens), "--api-audiences", "believer"];
         let running = folder.started_on(&address, &folder.path("data"), &flags);
@@ -65,7 +65,7 @@ impl Issuer {
         self.folder.path("data").join("pki").join(name)
     }
 
-    /// A kubeconfig that leads to its reviews of tokens.
+    /// Writes a kubeconfig that points at the issuer's TokenReview endpoint.
     fn reviews(&self) -> std::path::PathBuf {
         let path = self.folder.path("reviews");
         std::fs::copy(self.folder.path("kubeconfig"), &path).expect("copy");
@@ -74,7 +74,7 @@ impl Issuer {
         path
     }
 
-    /// An AuthenticationConfiguration that believes it, and lets nobody see more than whether the server lives.
+    /// Returns an AuthenticationConfiguration that trusts the issuer and allows anonymous access only to `/livez`.
     fn configuration(&self) -> String {
         let authority = std::fs::read_to_string(self.file("ca.crt")).expect("an authority").replace('\n', "\\n");
         format!(
@@ -119,7 +119,7 @@ fn one_cluster_believes_another() {
 
     assert_eq!(who("tina-token").as_deref(), Ok(r#"tina ["system:authenticated"]"#));
     assert_eq!(who("petra-token").as_deref(), Ok(r#"petra ["readers","writers","system:authenticated"]"#));
-    // The account is made by a controller.
+    // A controller creates the service account asynchronously.
     let token = wait_for("a token", Duration::from_secs(30), || {
         issuer.kubectl(&["create", "token", "default", "--audience=believer"]).ok()
     });
@@ -133,7 +133,7 @@ fn one_cluster_believes_another() {
     assert_eq!(nobody("/livez").as_deref(), Ok("ok"));
     assert!(nobody("/version").expect("an answer").contains("Unauthorized"));
 
-    // The front proxy vouches for rosa.
+    // The front proxy authenticates the user `rosa`.
     let (certificate, key) = (issuer.file("front-proxy-client.crt"), issuer.file("front-proxy-client.key"));
     let url = format!("{server}/apis/authentication.k8s.io/v1/selfsubjectreviews");
     let review = r#"{"apiVersion":"authentication.k8s.io/v1","kind":"SelfSubjectReview"}"#;
@@ -158,7 +158,7 @@ fn one_cluster_believes_another() {
     drop(running);
 }
 
-/// Writes a key and asks for its certificate.
+/// Writes a private key and submits a CSR for it.
 fn ask_for_certificate(folder: &Folder, kubeconfig: &Path, name: &str, subject: &str, signer: &str) {
     let (key, request, file) = (
         folder.path(&format!("{name}.key")),
@@ -188,7 +188,7 @@ fn ask_for_certificate(folder: &Folder, kubeconfig: &Path, name: &str, subject: 
     kubectl(kubeconfig, &["create", "-f", text(&file)]).expect("the request is taken");
 }
 
-/// Who the certificate of a request stands for, once there is one.
+/// Waits until the CSR's certificate is issued, and returns the user that it authenticates as.
 fn user_of_certificate(folder: &Folder, kubeconfig: &Path, name: &str) -> String {
     let get = ["get", "csr", name, "-o", "jsonpath={.status.certificate}"];
     let encoded = wait_for("the certificate", Duration::from_secs(30), || {
@@ -223,7 +223,7 @@ fn nodes_join_by_a_token_and_users_by_approval() {
     create.extend(fields.iter().map(String::as_str));
     kubectl(&admin, &create).expect("a token");
 
-    // Whom to trust, signed with the token, for who is nobody yet.
+    // Anonymous clients can read the CA from `cluster-info`, signed with the bootstrap token.
     let get = ["config", "view", "-o", "jsonpath={.clusters[0].cluster.server}"];
     let server = kubectl(&admin, &get).expect("a server");
     let info = format!("{server}/api/v1/namespaces/kube-public/configmaps/cluster-info");

@@ -1,4 +1,4 @@
-//! `coracle kubectl` and stock kubectl say the same about the same objects.
+//! Tests that `coracle kubectl` and stock kubectl print the same output for the same objects.
 
 mod alone;
 
@@ -117,19 +117,19 @@ impl Both<'_> {
         command.output().expect("coracle")
     }
 
-    /// Both answer the same, but for ages and for what the looks themselves change.
+    /// Asserts that both print the same output, ignoring ages and changes caused by the commands themselves.
     fn agree(&self, line: &str) {
         let arguments: Vec<&str> = line.split(' ').collect();
         let mut told = String::new();
         let lines = |bytes: &[u8]| {
             let mut lines: Vec<String> = plain(bytes).lines().map(str::to_owned).collect();
-            // kubectl shows the data of config maps in any order.
+            // kubectl prints ConfigMap data in an unspecified order.
             if line.starts_with("describe cm") {
                 lines.sort();
             }
             lines
         };
-        // An object may change between the two looks.
+        // Retry, because an object may change between the two commands.
         for _ in 0..5 {
             let (stock, own) = (self.stock(&arguments), self.own(&arguments));
             let same = lines(&stock.stdout) == lines(&own.stdout)
@@ -152,7 +152,7 @@ impl Both<'_> {
     }
 }
 
-/// Without ages, and without widths that depend on them.
+/// Strips ages and the column widths that depend on them.
 fn plain(bytes: &[u8]) -> String {
     let is_age = |word: &str| {
         word.len() > 1
@@ -220,7 +220,7 @@ fn the_same_words() {
         "describe apiservice v1.apps",
         "scale deploy missing --replicas=1",
         "delete pod missing",
-        // The last argument is an empty one.
+        // The last argument is empty.
         "delete pod ",
         "get pod ",
         "delete pod alone -l app=web",

@@ -1,4 +1,4 @@
-//! What a control plane without a node holds in memory under load.
+//! Tests the memory use of a control plane without a node under load.
 
 mod alone;
 
@@ -12,7 +12,7 @@ use coracle_json::json;
 use http_body_util::BodyExt as _;
 use tokio::task::JoinSet;
 
-/// Half as many bytes as 10,000 usual pods have, and quicker made.
+/// In total half the size of 10,000 typical pods, and faster to create.
 const PODS: usize = 1_000;
 const POD_BYTES: usize = 10_000;
 const LISTS: usize = 64;
@@ -39,7 +39,7 @@ async fn create(pods: &Arc<DynamicApi>) {
     tasks.join_all().await;
 }
 
-/// Reads a list piece by piece and keeps none; its bytes.
+/// Streams a list response, discarding the chunks, and returns its size in bytes.
 async fn read_through(pods: &DynamicApi, accept: &str) -> usize {
     let request = http::Request::get(pods.path("", "")).header("accept", accept).body(Default::default());
     let mut body = pods.client().send(request.expect("request")).await.expect("answer").into_body();
@@ -50,14 +50,14 @@ async fn read_through(pods: &DynamicApi, accept: &str) -> usize {
     bytes
 }
 
-/// Most bytes that were resident since [`forget_peak`].
+/// Returns the peak resident memory in bytes since [`forget_peak`].
 fn peak(pid: u32) -> usize {
     let text = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("status");
     let line = text.lines().find_map(|line| line.strip_prefix("VmHWM:")).expect("line");
     line.trim().trim_end_matches(" kB").parse::<usize>().expect("number") * 1024
 }
 
-/// `man 5 proc_pid_clear_refs`
+/// Resets the peak resident memory. See `man 5 proc_pid_clear_refs`.
 fn forget_peak(pid: u32) {
     std::fs::write(format!("/proc/{pid}/clear_refs"), "5").expect("write");
 }

@@ -1,4 +1,5 @@
-//! Starts that are refused: one clear message, at once, and nothing is left behind. The real binary, and no node that runs.
+//! Tests that a rejected start fails immediately with one clear message and leaves nothing behind. Uses the real
+//! binary, without a running node.
 
 mod alone;
 
@@ -7,7 +8,7 @@ use std::process::Command;
 
 use alone::Folder;
 
-/// What a start that is refused says.
+/// Runs a start that must fail, and returns its standard error.
 fn refused(folder: &Folder, data: &Path) -> String {
     let output = folder.up(data).output().expect("run");
     assert_eq!(output.status.code(), Some(1), "{output:?}");
@@ -55,7 +56,7 @@ fn settings_that_cannot_work_together() {
     assert!(text.contains("is not HOST:PORT"), "{text}");
     let text = refused(&["--node-name", "Not_A_Name"]);
     assert!(text.contains("a lowercase RFC 1123 subdomain"), "{text}");
-    // Found out when the store is open already.
+    // This error is detected after the store has been opened.
     let text = refused(&["--token-auth-file", "/nonexistent"]);
     assert!(text.contains("/nonexistent"), "{text}");
     assert!(!data.exists(), "a first start that fails leaves no half of a cluster");
@@ -76,7 +77,7 @@ fn an_address_that_is_not_here() {
 fn a_place_without_cgroups() {
     let folder = Folder::new();
     let data = folder.path("data");
-    // As `ip netns exec` leaves it.
+    // Reproduces the mounts that `ip netns exec` leaves.
     let hidden = "umount -l /sys && mount -t tmpfs none /sys && exec \"$0\" \"$@\"";
     let mut up = Command::new("unshare");
     up.args(["--mount", "sh", "-c", hidden, env!("CARGO_BIN_EXE_coracle"), "up", "--listen", "127.0.0.1:0"]);
@@ -136,7 +137,7 @@ fn a_cluster_that_runs_and_one_that_lost_its_data() {
     std::fs::rename(folder.path("copy"), data.join("store")).expect("rename");
     drop(folder.started(&data));
 
-    // What cannot be mended can be removed, found by the context too.
+    // A cluster that cannot be repaired can still be reset, also when it is located by its kubeconfig context.
     std::fs::write(data.join("cluster.json"), "").expect("write");
     let text = refused(&folder, &data);
     assert!(text.contains("cluster.json is damaged") && text.contains("coracle reset"), "{text}");
@@ -163,7 +164,7 @@ fn a_store_that_lacks_writes() {
     let why = format!("{} is damaged: it is empty: writes up to revision ", log.display());
     assert!(text.contains(&why) && text.contains("start once with --accept-data-loss"), "{text}");
     std::fs::write(&log, good).expect("write");
-    // Killed, the log does not say itself that it is whole.
+    // After a kill, the WAL itself does not record that it is complete.
     drop(folder.started(&data));
     let mark = data.join("store/mark");
     std::fs::write(&mark, "").expect("write");
@@ -264,7 +265,7 @@ fn a_control_plane_whose_controllers_are_elsewhere() {
     std::fs::write(&manifest, "{apiVersion: v1, kind: Namespace, metadata: {name: left-alone}}").expect("write");
     assert_eq!(kubectl(&["create", "-f", &manifest.display().to_string()]), "namespace/left-alone created\n");
     drop(bare);
-    // Nobody gave it one, and it is the first thing that controllers do.
+    // The namespace has no default service account, which is the first thing that controllers would create.
     let bare = folder.started_with(&data, &["--no-controllers"]);
     let text = kubectl(&["get", "serviceaccounts", "-n", "left-alone"]);
     assert!(text.contains("No resources found in left-alone namespace."), "{text}");

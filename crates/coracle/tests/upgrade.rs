@@ -1,4 +1,5 @@
-//! Data format 1 (commit 250214d) opens whole, and the pods of that release are adopted without a restart.
+//! Tests that data format 1 (commit 250214d) opens without loss, and that pods of that release are adopted without a
+//! restart.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;

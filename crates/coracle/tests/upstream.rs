@@ -1,4 +1,4 @@
-//! Upstream's own programs as clients: a cluster in which nothing is ours but the API server.
+//! Runs upstream's components as clients, in a cluster where only the API server is Coracle's.
 
 use std::path::Path;
 use std::process::Command;
@@ -8,7 +8,7 @@ use coracle_testkit::{ImageSpec, busybox_files, write_layout};
 #[test]
 fn upstream_components_make_a_cluster() {
     let folder = tempfile::tempdir().expect("a folder");
-    // With this command it serves as the image `pause` too.
+    // With this command, the image also serves as the `pause` image.
     let image = ImageSpec { cmd: vec!["sleep".to_owned(), "3600".to_owned()], ..busybox_files().expect("busybox") };
     write_layout(&folder.path().join("image"), "1.0", &image).expect("layout");
     let here = Path::new(env!("CARGO_MANIFEST_DIR"));

@@ -1,4 +1,4 @@
-//! A control plane without a node, for tests that need no pods: nothing of the host is touched.
+//! A control plane without a node, for tests that need no pods. It does not modify the host.
 
 #![allow(dead_code, reason = "each test program uses a part")]
 
@@ -31,7 +31,7 @@ impl Folder {
         command
     }
 
-    /// What our own kubectl says.
+    /// Runs `coracle kubectl` and returns its output.
     pub fn kubectl(&self, arguments: &[&str]) -> String {
         let mut command = Command::new(env!("CARGO_BIN_EXE_coracle"));
         let output = command.arg("kubectl").args(arguments).arg("--kubeconfig").arg(self.path("kubeconfig")).output();
@@ -39,7 +39,7 @@ impl Folder {
         format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr))
     }
 
-    /// A control plane that is ready.
+    /// Starts a control plane and waits until it is ready.
     pub fn started(&self, data: &Path) -> Running {
         self.started_with(data, &[])
     }
@@ -58,12 +58,12 @@ impl Folder {
     }
 }
 
-/// Killed when it is dropped, also by a test that fails.
+/// A process that is killed on drop, including when a test fails.
 pub struct Running(pub Child);
 
 impl Drop for Running {
     fn drop(&mut self) {
-        // One that has ended by itself is as good.
+        // The process may have exited already.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }

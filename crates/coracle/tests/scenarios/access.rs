@@ -1,4 +1,4 @@
-//! Into a pod and out of it.
+//! Scenarios for accessing a pod, such as exec, logs and port-forward.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
@@ -39,7 +39,7 @@ fn exec(kubectl: &Kubectl) {
     assert_eq!((good, text.as_str()), (true, "THROUGH\n"));
     let missing = kubectl.fails(&["exec", "box", "--", "/no/such"]);
     assert!(missing.contains("no such file or directory"), "{missing}");
-    // A terminal, from `script`, which gives kubectl one on this side.
+    // Use `script` to give kubectl a local TTY.
     let inner = kubectl.command(&["exec", "-it", "box", "--", "sh", "-c", "tty; stty size"]);
     let words: Vec<String> = std::iter::once("kubectl".to_owned())
         .chain(inner.get_args().map(|argument| format!("'{}'", argument.to_string_lossy())))
@@ -53,7 +53,7 @@ fn exec(kubectl: &Kubectl) {
 }
 
 fn logs(kubectl: &Kubectl) {
-    // The container may write more between the look for the tail and the end of the answer.
+    // The container may write more lines between locating the tail and the end of the response.
     let text = wait_for("a log of one line", Duration::from_secs(20), || {
         let text = kubectl.ok(&["logs", "box", "--timestamps", "--tail=1"]);
         (text.lines().count() == 1).then_some(text)
@@ -102,7 +102,7 @@ fn forward(kubectl: &Kubectl) {
         let mut stream = TcpStream::connect(("127.0.0.1", port)).expect("forwarded");
         stream.set_read_timeout(Some(Duration::from_secs(10))).expect("timeout");
         stream.write_all(b"GET / HTTP/1.0\r\n\r\n").expect("sent");
-        // An end by reset after the answer is as good.
+        // A connection reset after the response is acceptable.
         let _ = stream.read_to_string(&mut answer);
     }
     assert_eq!(answer.matches("hello").count(), 2, "{answer}");

@@ -1,4 +1,4 @@
-//! Bad input: one clear message each, naming the object and the field.
+//! Scenarios for invalid input: each gives one clear message that names the object and the field.
 
 use coracle_testkit::{Kubectl, busybox_files, wait_for, write_layout};
 
@@ -65,7 +65,7 @@ pub fn images(world: &World, kubectl: &Kubectl) {
     let _ = kubectl.ok(&["delete", "pods", "--all"]);
 }
 
-/// An image that a pod runs from stays, unless it is insisted on.
+/// An image that a pod uses is not removed, unless the removal is forced.
 pub fn images_in_use(world: &World, kubectl: &Kubectl) {
     let layout = world.cluster.scratch().join("in-use");
     let mut spec = busybox_files().expect("busybox");

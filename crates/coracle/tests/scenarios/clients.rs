@@ -1,4 +1,4 @@
-//! Clients other than kubectl, from the folders that `scripts/setup` fills.
+//! Scenarios for clients other than kubectl, which `scripts/setup` installs.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -14,7 +14,7 @@ pub fn python(world: &World, kubectl: &Kubectl) {
     run(command.arg(script("client.py")), world, kubectl);
 }
 
-/// The official JavaScript client. What a script on standard input imports is looked for in the working directory.
+/// The official JavaScript client. Imports of a script on standard input are resolved from the working directory.
 pub fn javascript(world: &World, kubectl: &Kubectl) {
     let script = File::open(script("client.mjs")).expect("the script");
     let mut command = Command::new("node");
@@ -22,7 +22,7 @@ pub fn javascript(world: &World, kubectl: &Kubectl) {
     run(&mut command, world, kubectl);
 }
 
-/// Helm, with a chart of the tests.
+/// Helm, with a test chart.
 pub fn helm(world: &World, kubectl: &Kubectl) {
     run(Command::new(script("helm.sh")).current_dir(root().join("target")), world, kubectl);
 }

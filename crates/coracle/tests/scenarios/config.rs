@@ -1,4 +1,4 @@
-//! What reaches a container from outside.
+//! Scenarios for configuration that is passed into containers.
 
 use coracle_testkit::{Kubectl, wait_for};
 

@@ -1,4 +1,4 @@
-//! Registries and links that fail, and come back.
+//! Scenarios in which registries and network interfaces fail and recover.
 
 use std::io::{Read as _, Write as _};
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -20,7 +20,7 @@ const LIE: u8 = 4;
 const CUT_BYTES: usize = 3 << 20;
 const LARGE_BYTES: usize = 8 << 20;
 
-/// A way to the registry that fails as it is told.
+/// A TCP proxy to the registry that injects the faults selected by `mode`.
 struct Way {
     port: u16,
     mode: Arc<AtomicU8>,
@@ -32,7 +32,7 @@ impl Way {
         let port = listener.local_addr().expect("an address").port();
         let mode = Arc::new(AtomicU8::new(PASS));
         let (registry, shared) = (registry.to_owned(), mode.clone());
-        // Ends with the process of the test.
+        // The thread runs until the test process exits.
         std::thread::spawn(move || {
             for client in listener.incoming().flatten() {
                 let (registry, mode) = (registry.clone(), shared.clone());
@@ -50,7 +50,7 @@ impl Way {
 fn carry(mut client: TcpStream, registry: &str, mode: &AtomicU8) {
     match mode.load(Ordering::SeqCst) {
         HOLD => {
-            // Nothing is answered until the client gives up.
+            // Do not respond; wait for the client to disconnect.
             let mut buffer = [0; 1024];
             while client.read(&mut buffer).is_ok_and(|count| count > 0) {}
             return;
@@ -100,7 +100,7 @@ spec:
     ));
 }
 
-/// Whatever a registry does, it is said; nothing else waits for it, and the pull goes on when it is well again.
+/// Registry failures are reported and block nothing else, and the pull continues once the registry recovers.
 pub fn registries_in_trouble(world: &World, kubectl: &Kubectl) {
     let busybox = busybox_files().expect("busybox");
     let noise: Vec<u8> = (0..LARGE_BYTES as u64 / 8)
@@ -133,7 +133,7 @@ pub fn registries_in_trouble(world: &World, kubectl: &Kubectl) {
     wait_for("a pull", SOON, || kubectl.ok(&["get", "events"]).contains("Pulling image").then_some(()));
     apply(kubectl, "beside", &world.image);
     kubectl.wait("pod/beside", ".status.phase", "Running", SOON);
-    // A pull that hangs keeps no pod from being deleted.
+    // A hung pull does not block pod deletion.
     let _ = kubectl.ok(&["delete", "pod", "held", "--timeout=30s"]);
     way.set(CUT);
     apply(kubectl, "cut", &cut);
@@ -152,15 +152,15 @@ fn ip(arguments: &[&str]) -> bool {
     Command::new("ip").args(arguments).output().expect("installed").status.success()
 }
 
-/// Sets a link down and up. One of a pod that earlier scenarios left may go meanwhile.
+/// Sets an interface down and up. The interface of a pod from an earlier scenario may disappear meanwhile.
 fn flap(link: &str) {
     for state in ["down", "up"] {
         assert!(ip(&["link", "set", link, state]) || !ip(&["link", "show", link]), "set {link} {state}");
     }
 }
 
-/// Links that go down and come up: commands, logs and forwarded ports go on, and Services work again. No scenario runs
-/// beside this one.
+/// After interfaces flap, exec, log and port-forward streams continue and Services recover. This scenario must run
+/// alone.
 pub fn flapping_links(world: &World) {
     let kubectl = world.namespace("flapping");
     kubectl.apply(&format!(
@@ -188,7 +188,7 @@ spec:
     kubectl.wait("pod/web", ".status.phase", "Running", SOON);
     kubectl.wait("pod/client", ".status.phase", "Running", SOON);
     let service = kubectl.value("service/web", ".spec.clusterIP");
-    // A static busybox can neither find names nor fetch pages.
+    // A static busybox can neither resolve names nor fetch URLs.
     let fetch = format!("printf 'GET / HTTP/1.0\\r\\n\\r\\n' | nc -w 2 {service} 80");
     let ask = || kubectl.command(&["exec", "client", "--", "sh", "-c", &fetch]).output();
     let answers = || ask().is_ok_and(|output| output.stdout.ends_with(b"hello\n")).then_some(());
@@ -229,7 +229,7 @@ spec:
     let _ = kubectl.ok(&["delete", "pods,services", "--all"]);
 }
 
-/// A pod whose shim is killed comes back in a new sandbox, without a try in the dead one.
+/// A pod whose shim is killed restarts in a new sandbox, without an attempt in the dead one.
 pub fn killed_shim(world: &World, kubectl: &Kubectl) {
     kubectl.apply(&format!(
         "apiVersion: v1\nkind: Pod\nmetadata: {{name: orphan}}\nspec:\n  terminationGracePeriodSeconds: 0\n  containers: [{{name: main, image: '{}', command: [sleep, '860614']}}]\n",

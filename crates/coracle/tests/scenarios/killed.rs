@@ -1,5 +1,5 @@
-//! SIGKILL at any moment: of a first start, while pods come, run and go, while images are pulled and commands run, and
-//! while the cluster is removed. Moments are random, from a seed that is printed, or chosen by what is seen on disk.
+//! Sends SIGKILL at arbitrary points: during the first start, while pods start, run and terminate, during image pulls
+//! and exec, and during a reset. Kill points are either random, from a printed seed, or triggered by on-disk state.
 
 use std::collections::BTreeSet;
 use std::io::{BufRead as _, BufReader};
@@ -12,18 +12,18 @@ use coracle_testkit::{Cluster, ImageSpec, Kubectl, Registry, busybox_files, writ
 
 use super::SOON;
 
-/// How long a chosen moment is waited for, before the kill comes anyhow.
+/// How long to wait for a kill point before killing anyway.
 const MOMENT_WAIT_MAX: Duration = Duration::from_secs(3);
-/// Rounds whose moment is random, unless `CORACLE_TEST_ROUNDS` says otherwise.
+/// Number of rounds with a random kill point. `CORACLE_TEST_ROUNDS` overrides it.
 const RANDOM_ROUNDS: usize = 3;
-/// Bytes that do not compress, so that a pull takes a while.
+/// Size of the incompressible data that slows down a pull.
 const LARGE_BYTES: usize = 24 << 20;
 
-/// Xorshift: the same seed gives the same moments.
+/// An xorshift generator. The same seed gives the same kill points.
 struct Random(u64);
 
 impl Random {
-    /// From `CORACLE_TEST_SEED`, or another one each time.
+    /// Seeds the generator from `CORACLE_TEST_SEED`, or else from the clock.
     fn new() -> Self {
         let clock = SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970").subsec_nanos();
         let given = std::env::var("CORACLE_TEST_SEED").ok().and_then(|text| text.parse().ok());
@@ -44,7 +44,7 @@ impl Random {
     }
 }
 
-/// Something on disk that shows how far Coracle has come.
+/// A kill point, identified by on-disk state that shows Coracle's progress.
 #[derive(Debug, Clone, Copy)]
 enum Moment {
     Random,
@@ -90,7 +90,7 @@ pub fn at_any_moment(cluster: Cluster) {
 }
 
 impl Test {
-    /// A first start that is killed, several times.
+    /// Kills the first start several times.
     fn begin(mut cluster: Cluster) -> Self {
         let mut random = Random::new();
         for _ in 0..4 {
@@ -160,7 +160,7 @@ spec:
         parts.map(|part| self.kubectl.value(pod, &format!("{one}{part}"))).join(" ")
     }
 
-    /// Pods come and go, a rollout, a command and writes are under way; then the kill.
+    /// Kills the cluster while pod creations and deletions, a rollout, an exec and writes are in progress.
     fn round(&mut self, round: usize, moment: Moment) {
         let begin = Instant::now();
         let mut busy = vec![
@@ -196,14 +196,14 @@ spec:
         self.cluster.kill().expect("killed");
         self.written.extend(acknowledged(writer));
         for mut child in busy {
-            // It may have ended; what it began is looked at below.
+            // The process may have exited already. Its effects are checked below.
             let _ = child.kill();
             let _ = child.wait();
         }
         self.cluster.up().expect("it starts again");
         println!("round {round}, {moment:?}: killed and up again after {:?}", begin.elapsed());
         self.nothing_is_lost();
-        // What was not acknowledged is said again.
+        // Retry the writes that were not acknowledged.
         self.kubectl.apply(&pods);
         for name in [format!("pod/a{round}"), format!("pod/b{round}")] {
             self.kubectl.wait(&name, ".status.containerStatuses[0].ready", "true", SOON);
@@ -238,13 +238,13 @@ spec:
         let mut child =
             command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("kubectl");
         if let Some(mut stdin) = child.stdin.take() {
-            // A command that ends early closes its input.
+            // The write fails if the command exits early.
             let _ = std::io::Write::write_all(&mut stdin, input.as_bytes());
         }
         child
     }
 
-    /// Writes many objects, one after another; each line that it prints is a write that was acknowledged.
+    /// Spawns a process that writes many objects sequentially. Each line that it prints is an acknowledged write.
     fn writer(&self, round: usize) -> Child {
         let mut many = String::new();
         for number in 0..400 {
@@ -270,7 +270,7 @@ spec:
         assert!(ticks.iter().zip(0..).all(|(tick, wanted)| *tick == wanted), "{log}");
     }
 
-    /// Of each pod one sandbox runs, and in it one container of each name.
+    /// Asserts that each pod has one running sandbox, with one container of each name.
     fn no_twins(&self) {
         let runtime = self.cluster.data_dir().join("node/runtime");
         let mut seen = BTreeSet::new();
@@ -287,7 +287,7 @@ spec:
         }
     }
 
-    /// When all pods are deleted, nothing of theirs is on the host any more.
+    /// Deletes all pods and asserts that they leave nothing on the host.
     fn leaves_nothing_of_pods(&self) {
         self.kubectl.wait("deployment/web", ".status.updatedReplicas", "2", SOON);
         let _ = self.kubectl.ok(&["delete", "deployment/web", "--wait=false"]);
@@ -326,14 +326,14 @@ spec:
         left
     }
 
-    /// A reset that is killed is finished by the next one; then the host knows nothing of the cluster.
+    /// Asserts that a killed reset is completed by the next one, which leaves no trace of the cluster on the host.
     fn killed_while_it_is_removed(mut self) {
         let last = self.pod("last", &self.image, "sleep 1000") + &self.pod("last-too", &self.image, "sleep 1000");
         self.kubectl.apply(&last);
         self.kubectl.wait("pod/last", ".status.phase", "Running", SOON);
         self.kubectl.wait("pod/last-too", ".status.phase", "Running", SOON);
         self.cluster.kill().expect("killed");
-        // Asks, as there may be others on this host; what it would remove is in the question.
+        // `reset --all` prompts, because the host may have other clusters. The prompt lists what it would remove.
         let mut listed = std::process::Command::new(env!("CARGO_BIN_EXE_coracle"));
         let listed = listed.args(["reset", "--all"]).stdin(Stdio::null()).output().expect("run");
         let listed = String::from_utf8_lossy(&listed.stderr).into_owned();
@@ -352,7 +352,7 @@ spec:
         assert!(reset.status.success() || finished, "{said}");
         let left = self.traces_of_pods();
         assert!(left.is_empty() && cgroups(&self.instance).is_empty(), "{left:#?}");
-        // The folder itself goes last of all: killed just before, a reset leaves it empty.
+        // The directory itself is removed last, so a reset that is killed just before that leaves it empty.
         let in_folder = std::fs::read_dir(self.cluster.data_dir()).into_iter().flatten().flatten();
         assert_eq!(in_folder.map(|entry| entry.path()).collect::<Vec<_>>(), Vec::<PathBuf>::new());
         assert!(!Path::new("/run").join(&self.instance).exists());
@@ -360,7 +360,7 @@ spec:
     }
 }
 
-/// What was on disk before.
+/// A snapshot of the earlier on-disk state.
 struct Seen {
     data: PathBuf,
     sandboxes: BTreeSet<String>,
@@ -416,7 +416,7 @@ fn records(folder: &Path) -> impl Iterator<Item = (PathBuf, Value)> + use<> {
     })
 }
 
-/// Every control group of the cluster.
+/// Returns every cgroup of the cluster.
 fn cgroups(instance: &str) -> Vec<PathBuf> {
     let tops = names(Path::new("/sys/fs/cgroup")).map(|name| Path::new("/sys/fs/cgroup").join(name).join(instance));
     let mut all: Vec<PathBuf> = tops.filter(|path| path.exists()).collect();
@@ -430,7 +430,7 @@ fn cgroups(instance: &str) -> Vec<PathBuf> {
 
 fn acknowledged(mut writer: Child) -> BTreeSet<String> {
     let stdout = BufReader::new(writer.stdout.take().expect("piped"));
-    // Its server is gone; what it printed is in the pipe.
+    // The server is gone, and the writer's output is already in the pipe.
     let _ = writer.kill();
     let lines = stdout.lines().map_while(Result::ok);
     let names = lines.filter_map(|line| Some(line.strip_suffix(" created")?.to_owned())).collect();

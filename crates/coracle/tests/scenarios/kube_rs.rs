@@ -1,4 +1,4 @@
-//! kube-rs as operators use it: a controller with a finalizer, and the streams of a pod.
+//! Scenarios that use kube-rs as operators do: a controller with a finalizer, and pod streams.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -58,7 +58,7 @@ pub fn operator_and_streams(world: &World, kubectl: &Kubectl) {
     let _ = kubectl.ok(&["delete", "crd/notes.rust.example.com"]);
 }
 
-/// Keeps a config map with the text of each note.
+/// Maintains a ConfigMap with the text of each note.
 struct Operator {
     kind: ApiResource,
     notes: Api<DynamicObject>,
@@ -100,7 +100,7 @@ async fn operate(client: &Client) -> Result<()> {
         await_condition(maps.clone(), "one", has_it).await
     };
 
-    // What was there before comes by a streamed list, and by one in pages.
+    // Existing objects are delivered by a streaming list and by a paginated list.
     write("first").await?;
     let operator = Arc::new(Operator { kind: kind.clone(), notes: notes.clone(), maps: maps.clone() });
     let again = |_, error: &finalizer::Error<kube::Error>, _| {

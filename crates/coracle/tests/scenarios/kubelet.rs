@@ -1,4 +1,4 @@
-//! What the kubelet does beside starting and stopping.
+//! Scenarios for kubelet features other than starting and stopping containers.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
@@ -10,10 +10,10 @@ use coracle_testkit::{Kubectl, wait_for};
 
 use super::{SOON, World};
 
-/// Lines of the log: at 100 bytes each more than what a file may hold.
+/// Number of log lines. At 100 bytes each, they exceed the size limit of a log file.
 const LINES: usize = 130_000;
 
-/// A log that grows too large is cut into files, and who follows it loses no line.
+/// A log that grows too large is rotated, and a client that follows it loses no lines.
 pub fn rotated_logs(world: &World, kubectl: &Kubectl) {
     let padding = "x".repeat(90);
     kubectl.apply(&format!(
@@ -67,7 +67,7 @@ spec:
     let _ = kubectl.ok(&["delete", "pod", "chatty"]);
 }
 
-/// Each kind of hook does its work before the container ends.
+/// Each kind of lifecycle hook runs before the container exits.
 pub fn hooks(world: &World, kubectl: &Kubectl) {
     let folder = world.cluster.scratch().join("hooks");
     std::fs::create_dir_all(&folder).expect("folder");
@@ -114,7 +114,7 @@ spec:
     assert_eq!(told("server"), "asked\n");
 }
 
-/// A second look at a running pod.
+/// Debugs a running pod.
 pub fn debugged(world: &World, kubectl: &Kubectl) {
     kubectl.apply(&format!(
         "apiVersion: v1
@@ -138,7 +138,7 @@ spec:
     let _ = kubectl.ok(&["delete", "pod", "patient"]);
 }
 
-/// Profiles of the node, room for the runtime itself, and limits that are no whole pages.
+/// Localhost seccomp profiles, RuntimeClass overhead, and memory limits that are not a multiple of the page size.
 pub fn profiles_and_sizes(world: &World, kubectl: &Kubectl) {
     let profiles = world.cluster.data_dir().join("node/kubelet/seccomp");
     std::fs::create_dir_all(&profiles).expect("folder");
@@ -194,7 +194,7 @@ spec:
     let _ = kubectl.ok(&["delete", "runtimeclass", "roomy"]);
 }
 
-/// The older protocol with a terminal: what is typed arrives, and its size is known and follows.
+/// A TTY over SPDY: input is delivered, and the terminal size is set and follows resizes.
 pub fn older_terminal(world: &World, kubectl: &Kubectl) {
     kubectl.apply(&format!(
         "apiVersion: v1
@@ -242,7 +242,7 @@ spec:
             std::thread::sleep(Duration::from_millis(50));
         }
     };
-    // Asked again and again in the container: its size is set a moment after its start, and changes later.
+    // Poll in the container, because the terminal size is set shortly after the start and changes later.
     stdin.write_all(b"until stty size | grep -q 41.97; do sleep 0.1; done; echo fir''st\n").expect("written");
     until("first\r");
     std::fs::write(&go, "").expect("written");
@@ -263,7 +263,7 @@ fn get(address: &str, path: &str) -> Option<String> {
     Some(text)
 }
 
-/// What load balancers and monitors ask a node.
+/// The health and metrics endpoints that load balancers and monitoring query on a node.
 pub fn health_of_services(world: &World, kubectl: &Kubectl) {
     let (health, metrics) = (&*world.cluster.proxy_health, &*world.cluster.proxy_metrics);
     for (address, path, wanted) in [
@@ -272,7 +272,7 @@ pub fn health_of_services(world: &World, kubectl: &Kubectl) {
         (metrics, "/proxyMode", "nftables"),
         (metrics, "/metrics", "kubeproxy_sync_proxy_rules"),
     ] {
-        // The rules are made once the first Services are known.
+        // The rules are programmed once the first Services have been synced.
         wait_for(&format!("{wanted} at {address}{path}"), SOON, || {
             let text = get(address, path)?;
             (text.starts_with("HTTP/1.") && text.contains(" 200 ") && text.contains(wanted)).then_some(())

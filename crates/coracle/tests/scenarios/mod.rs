@@ -1,4 +1,4 @@
-//! What a user does, one scenario a module.
+//! End-to-end user scenarios, grouped into modules.
 
 mod access;
 mod bad_input;
@@ -22,23 +22,23 @@ use std::time::Duration;
 
 use coracle_testkit::{Cluster, Kubectl, Registry};
 
-/// What the scenarios share.
+/// State shared by the scenarios.
 pub struct World {
     pub cluster: Cluster,
-    /// busybox, in a registry of this host.
+    /// The busybox image, in a local registry.
     pub image: String,
-    /// The same under another tag.
+    /// The same image under another tag.
     pub other_image: String,
-    /// A third tag, for the one scenario that must see an image pulled.
+    /// A third tag, for the one scenario that must observe an image pull.
     pub own_image: String,
     pub registry: Registry,
 }
 
-/// For things that take a pod's start.
+/// Timeout for operations that include a pod start.
 pub const SOON: Duration = Duration::from_secs(180);
 
 impl World {
-    /// A namespace for one scenario.
+    /// Creates a namespace for one scenario.
     pub fn namespace(&self, name: &str) -> Kubectl {
         let namespace = name.replace('_', "-");
         let _ = self.cluster.kubectl("default").ok(&["create", "namespace", &namespace]);
@@ -47,12 +47,12 @@ impl World {
 }
 
 impl World {
-    /// Puts an image of a layout into the registry; its reference there is `1.0`.
+    /// Pushes the image with the reference `1.0` from an OCI layout to the registry.
     pub fn push(&self, layout: &std::path::Path, name: &str) {
         self.registry.push(layout, "1.0", name).expect("push");
     }
 
-    /// Name of the pods' bridge.
+    /// Returns the name of the pod bridge.
     pub fn bridge(&self) -> String {
         let settings = std::fs::read(self.cluster.data_dir().join("cluster.json")).expect("settings");
         let settings: coracle_json::Value = coracle_json::from_slice(&settings).expect("JSON");
@@ -62,7 +62,7 @@ impl World {
 
 type Scenario = fn(&World, &Kubectl);
 
-/// Every scenario that may run beside the others. Those that wait longest come first.
+/// The scenarios that can run in parallel, slowest first.
 pub const ALL: &[(&str, Scenario)] = &[
     ("registries", faults::registries_in_trouble),
     ("port_taken", pods::two_containers_want_one_port),

@@ -1,4 +1,4 @@
-//! Services, host ports and names, as the host sees them: it reaches all that pods reach.
+//! Scenarios for Services, host ports and DNS, tested from the host, which can reach everything that pods can.
 
 use std::collections::BTreeSet;
 use std::io::{Read as _, Write as _};
@@ -14,7 +14,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The tenth address of the Service CIDR.
 const DNS: &str = "10.113.0.10";
 
-/// A web server that says its name.
+/// Returns the manifest of a web server pod that responds with its name.
 fn pod(world: &World, name: &str, spec: &str, ports: &str) -> String {
     let image = &world.image;
     format!(
@@ -38,7 +38,7 @@ fn service(name: &str, spec: &str) -> String {
     format!("apiVersion: v1\nkind: Service\nmetadata: {{name: {name}}}\nspec: {{{spec}}}\n---\n")
 }
 
-/// The last line of what is at an address, or why not.
+/// Fetches from `address` and returns the last line of the response, or the error.
 fn get(address: &str) -> String {
     let fetch = || -> std::io::Result<String> {
         let address: SocketAddr = address.parse().map_err(std::io::Error::other)?;
@@ -120,7 +120,7 @@ fn names(kubectl: &Kubectl) {
     assert_eq!(dig(&[&format!("{}.{namespace}.pod.cluster.local", a.replace('.', "-"))]), a);
 }
 
-/// A Service without a selector serves what the user's own slices say.
+/// A Service without a selector uses manually created EndpointSlices.
 fn slices_by_hand(kubectl: &Kubectl) {
     let namespace = &kubectl.namespace;
     let slice = |name: &str, address: &str| {
@@ -166,10 +166,10 @@ fn types_change(kubectl: &Kubectl) {
     assert_eq!(dig(&[&name]), kubectl.value("service/moving", ".spec.clusterIP"));
 }
 
-/// Two pods on one port of the host, each on an address of its own.
+/// Two pods use the same host port on different host IPs.
 fn host_ports(world: &World, kubectl: &Kubectl) {
     let node_ip = kubectl.value("pod/a", ".status.hostIP");
-    // Other clusters of this host may be under test at the same time.
+    // Other test clusters may be running on this host at the same time.
     let port = 40_000 + std::process::id() % 10_000;
     let ports = |address: &str| format!(", hostPort: {port}, hostIP: {address}");
     kubectl.apply(&(pod(world, "local", "", &ports("127.0.0.1")) + &pod(world, "outer", "", &ports(&node_ip))));
@@ -178,7 +178,7 @@ fn host_ports(world: &World, kubectl: &Kubectl) {
         wait_for("the host port", SOON, || (get(&format!("{address}:{port}")) == name).then_some(()));
     }
     let _ = kubectl.ok(&["delete", "pod", "local", "outer", "--timeout=60s"]);
-    // Without a grace period the pod is gone from the API before it is gone from the node.
+    // Without a grace period, the pod is removed from the API before it is removed from the node.
     let closed = || (get(&format!("127.0.0.1:{port}")) == "ConnectionRefused").then_some(());
     wait_for("the end of the host port", SOON, closed);
 }

@@ -1,4 +1,4 @@
-//! What the node decides by itself: who is taken, and who may use how much.
+//! Scenarios for the kubelet's own decisions: pod admission and resource limits.
 
 use std::io::{Read as _, Write as _};
 use std::process::{Command, Stdio};
@@ -8,7 +8,7 @@ use coracle_testkit::{Kubectl, Registry, wait_for};
 
 use super::{SOON, World};
 
-/// Pods that are bound by hand meet nobody but the kubelet.
+/// Manually bound pods bypass the scheduler and are checked only by kubelet admission.
 pub fn bound_by_hand(world: &World, kubectl: &Kubectl) {
     let image = &world.image;
     let pod = |name: &str, spec: &str| {
@@ -68,7 +68,8 @@ spec:
             kubectl.ok(&["get", "events", &selector]).contains(message).then_some(())
         });
     }
-    // What somebody gives the node is there for pods, and for the next one as soon as the API has let go of the first.
+    // An extended resource added to the node is allocatable, and can be reused as soon as the first pod is deleted from
+    // the API.
     let given = r#"{"status": {"capacity": {"coracle.test/thing": "1"}}}"#;
     let _ = kubectl.ok(&["patch", "node", "node-1", "--subresource=status", "--type=merge", "-p", given]);
     let offered = || kubectl.value("node/node-1", r".status.allocatable.coracle\.test/thing");
@@ -81,7 +82,7 @@ spec:
     let _ = kubectl.ok(&["delete", "pods", "--all", "--timeout=60s"]);
 }
 
-/// A pod that does not heed SIGTERM and has an hour to stop.
+/// Creates a pod that ignores SIGTERM and has a grace period of one hour.
 pub fn stubborn(world: &World, kubectl: &Kubectl, name: &str) {
     kubectl.apply(&format!(
         "apiVersion: v1
@@ -109,7 +110,7 @@ pub fn ends_at_once(name: &str) {
     wait_for("the end of its processes", std::time::Duration::from_secs(20), || (!is_there(name)).then_some(()));
 }
 
-/// Force ends a pod at once, also when it was asked to stop before and takes its time.
+/// A force deletion kills a pod immediately, even if it is already terminating gracefully.
 pub fn removed_by_force(world: &World, kubectl: &Kubectl) {
     for name in ["forced", "asked-before"] {
         stubborn(world, kubectl, name);
@@ -122,7 +123,7 @@ pub fn removed_by_force(world: &World, kubectl: &Kubectl) {
     }
 }
 
-/// Resources change while the container runs; what does not fit waits.
+/// Resources are resized while the container runs. A resize that does not fit is deferred.
 pub fn resized_in_place(world: &World, kubectl: &Kubectl) {
     let image = &world.image;
     kubectl.apply(&format!(
@@ -178,7 +179,7 @@ spec:
     resize(r#"{"spec":{"containers":[{"name":"fresh","resources":{"limits":{"memory":"200Mi"}}}]}}"#);
     kubectl.wait("pod/stretch", ".status.containerStatuses[0].restartCount", "1", SOON);
     wait_for("the memory of the new container", SOON, || resources(0).contains("\"200Mi\"").then_some(()));
-    // More than the pod had before.
+    // Exceeds the pod's previous limit.
     let _ = kubectl.ok(&[
         "exec",
         "stretch",
@@ -191,7 +192,7 @@ spec:
         "bs=170M",
         "count=1",
     ]);
-    // What the node must say that it can follow.
+    // A pod-level resize, for which the node must declare support.
     kubectl.apply(&format!(
         "apiVersion: v1
 kind: Pod
@@ -207,7 +208,7 @@ spec:
     let _ = kubectl.ok(&["patch", "pod", "whole", "--subresource=resize", "-p", wider]);
     kubectl.wait("pod/whole", ".status.resources.limits.cpu", "300m", SOON);
     let _ = kubectl.ok(&["delete", "pod", "whole"]);
-    // Another pod has the room, until it goes.
+    // Another pod holds the capacity until it is deleted.
     let memory = kubectl.value("node/node-1", ".status.allocatable.memory");
     let memory: u64 = memory.trim_end_matches("Ki").parse().expect("a number of kibibytes");
     kubectl.apply(&format!(
@@ -239,7 +240,7 @@ spec:
     let _ = kubectl.ok(&["delete", "pod", "stretch"]);
 }
 
-/// What a volume may hold is looked at now and then.
+/// Volume size limits are checked periodically.
 pub fn full_volumes(world: &World, kubectl: &Kubectl) {
     kubectl.apply(&format!(
         "apiVersion: v1
@@ -263,7 +264,7 @@ spec:
     let _ = kubectl.ok(&["delete", "pod", "greedy"]);
 }
 
-/// An image that only some may pull.
+/// Pulls an image that requires credentials.
 pub fn pull_secrets(world: &World, kubectl: &Kubectl) {
     let registry = Registry::start_locked().expect("the registry starts");
     registry.push(&world.cluster.scratch().join("busybox"), "1.0", "locked:1.0").expect("push");
@@ -293,7 +294,7 @@ spec:
     let _ = kubectl.ok(&["delete", "pods", "--all"]);
 }
 
-/// A terminal that is attached, and the older protocol beside the newer.
+/// Attaches with a TTY, over both SPDY and WebSocket.
 pub fn attached(world: &World, kubectl: &Kubectl) {
     kubectl.apply(&format!(
         "apiVersion: v1
@@ -347,7 +348,7 @@ spec:
     runs_are_heard(world, kubectl);
 }
 
-/// `kubectl run` attaches to what it starts, and shows its output even when it ended before that.
+/// `kubectl run` attaches to the container, and shows its output even if it has already exited.
 fn runs_are_heard(world: &World, kubectl: &Kubectl) {
     let image = format!("--image={}", world.image);
     let run = |name: &str, flag: &str, script: &str| {
@@ -367,7 +368,7 @@ fn runs_are_heard(world: &World, kubectl: &Kubectl) {
     assert!(!err.contains("couldn't attach"), "the exit code is not an error of attaching: {err}");
 }
 
-/// Root of the pod is nobody outside.
+/// With a user namespace, root in the pod is unprivileged on the host.
 pub fn own_users(world: &World, kubectl: &Kubectl) {
     kubectl.apply(&format!(
         "apiVersion: v1
@@ -407,7 +408,7 @@ spec:
     }
 }
 
-/// A pod of a file: its mirror in the API may be deleted, which changes nothing but the mirror.
+/// Deleting the mirror pod of a static pod does not affect the static pod.
 pub fn of_a_file(world: &World, kubectl: &Kubectl) {
     let folder = world.cluster.data_dir().join("manifests");
     std::fs::create_dir_all(&folder).expect("folder");
@@ -422,7 +423,7 @@ spec:
 ",
         world.image
     );
-    // What the API server does not take must not keep others from being shown.
+    // A mirror pod that the API server rejects must not block the creation of others.
     let refused = text.replace("name: filed", "name: a-refused").replace("spec:", "spec:\n  restartPolicy: Sometimes");
     let refused_file = folder.join("a-refused.yaml");
     std::fs::write(&refused_file, refused).expect("manifest");
@@ -447,13 +448,14 @@ spec:
     wait_for("the end of the pod", SOON, || kubectl.ok(&["get", "pods", "-o", "name"]).is_empty().then_some(()));
 }
 
-/// A file that comes back, or changes, while its pod still ends: the next pod begins when that one is gone.
+/// If a manifest is restored or changed while its static pod is terminating, the new pod starts only after the old one
+/// is gone.
 pub fn file_comes_back(world: &World, kubectl: &Kubectl) {
     let folder = world.cluster.data_dir().join("manifests");
     std::fs::create_dir_all(&folder).expect("folder");
     let (file, seen) = (folder.join("back.yaml"), world.cluster.scratch().join("comes-back"));
     std::fs::create_dir_all(&seen).expect("folder");
-    // It ends when it is let go.
+    // After SIGTERM, the container exits only once the test creates the file `go`.
     let script = "mkdir /seen/alone || touch /seen/twice; echo >> /seen/begun; \
                   trap \"until rm /seen/go; do sleep 0.1; done; rmdir /seen/alone; exit 0\" TERM; \
                   while true; do sleep 0.1; done";
@@ -480,7 +482,7 @@ spec:
             (lines == count).then_some(())
         });
     };
-    // The kubelet has read the file by then.
+    // A new mirror pod shows that the kubelet has read the file.
     let other_mirror = |before: &str| {
         wait_for("another mirror", SOON, || {
             let uid = kubectl.value("pods", ".items[*].metadata.uid");
@@ -509,7 +511,7 @@ spec:
     no_mirror();
 }
 
-/// Volumes of the node, bound to claims, and parts of them.
+/// Local PVs bound to PVCs, and subpaths of them.
 pub fn local_volumes(world: &World, kubectl: &Kubectl) {
     let folder = world.cluster.scratch().join("local-volume");
     std::fs::create_dir_all(&folder).expect("folder");
@@ -555,7 +557,8 @@ spec:
     let _ = kubectl.ok(&["delete", "pv", "local-volume"]);
 }
 
-/// A claim that names no class gets a folder on the node's disk with its first pod, and gives it back.
+/// A PVC without a storage class gets a directory on the node's disk when its first pod is scheduled. The directory is
+/// later reclaimed.
 pub fn provisioned_volumes(world: &World, kubectl: &Kubectl) {
     let listed = kubectl.ok(&["get", "storageclass", "local-path"]);
     assert!(listed.contains("local-path (default)") && listed.contains("WaitForFirstConsumer"), "{listed}");
@@ -629,7 +632,7 @@ spec:
     });
 }
 
-/// What its owner says may go goes with the claim, below `/tmp` only.
+/// A hostPath PV with the `Delete` reclaim policy is deleted with its PVC, but only below `/tmp`.
 pub fn reclaimed_host_paths(_: &World, kubectl: &Kubectl) {
     let temporary = tempfile::Builder::new().prefix("coracle-reclaimed-").tempdir_in("/tmp").expect("folder");
     let below = temporary.path().join("volume");

@@ -1,4 +1,4 @@
-//! Pods by themselves.
+//! Scenarios for standalone pods.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use coracle_testkit::{Kubectl, wait_for};
 
 use super::{SOON, World};
 
-/// Both containers share one network, so the second cannot have the port.
+/// The containers share a network namespace, so the second cannot bind the port.
 pub fn two_containers_want_one_port(world: &World, kubectl: &Kubectl) {
     let image = &world.own_image;
     kubectl.apply(&format!(
@@ -138,7 +138,7 @@ spec:
     kubectl.wait_described("pod/probed", &["Liveness probe failed", "will be restarted"], SOON);
 }
 
-/// What a hook prints is for those who may read the pod, and not for those who read events.
+/// A hook's output is visible to readers of the pod, but not in events.
 pub fn failed_hook(world: &World, kubectl: &Kubectl) {
     kubectl.apply(&format!(
         "apiVersion: v1
@@ -160,7 +160,7 @@ spec:
         let waiting = kubectl.value("pod/talks", ".status.containerStatuses[0].state.waiting");
         (waiting.contains("PostStartHookError") && waiting.contains("S3CRET")).then_some(())
     });
-    // By then the first failure has been told of.
+    // By then, the first failure has been reported.
     kubectl.wait("pod/talks", ".status.containerStatuses[0].restartCount", "1", SOON);
     let events = wait_for("the event", SOON, || {
         let events = kubectl.value("events", ".items[*].message");
@@ -170,7 +170,7 @@ spec:
     let _ = kubectl.ok(&["delete", "pod", "talks"]);
 }
 
-/// The container that was killed was ready; the next one is not, and its hook does not end.
+/// The killed container was ready. Its replacement is not ready while its hook is still running.
 pub fn unready_while_a_hook_runs(world: &World, kubectl: &Kubectl) {
     kubectl.apply(&format!(
         "apiVersion: v1
@@ -264,7 +264,7 @@ spec:
     });
 }
 
-/// A container gets another image that is there; nobody sees the instant in which neither runs.
+/// Changes a container's image to one that is already present. The gap between the two containers is not observable.
 pub fn another_image(world: &World, kubectl: &Kubectl) {
     let change = |image: &str, restarts: &str| {
         let patch = format!("{{\"spec\":{{\"containers\":[{{\"name\":\"main\",\"image\":\"{image}\"}}]}}}}");

@@ -8,10 +8,10 @@ use coracle_testkit::{Cluster, Options, Registry, busybox_files, write_layout};
 
 use super::SOON;
 
-/// Nobody can look it up: only the proxy knows where it is.
+/// This name does not resolve; only the proxy can reach it.
 const HOST: &str = "registry.test";
 
-/// A proxy that carries connections to one server, and what it was asked.
+/// An HTTP proxy that tunnels connections to one server and records the requests.
 struct Proxy {
     port: u16,
     requests: Arc<Mutex<Vec<String>>>,
@@ -26,7 +26,7 @@ impl Proxy {
         std::thread::spawn(move || {
             for client in listener.incoming().flatten() {
                 let (server, noted) = (server.clone(), noted.clone());
-                // A side that leaves ends the connection, and no more.
+                // A disconnect by either side ends only this connection.
                 std::thread::spawn(move || drop(carry(client, &server, &noted)));
             }
         });

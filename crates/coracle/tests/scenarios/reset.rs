@@ -1,4 +1,4 @@
-//! After a reset the host is as it was.
+//! Checks that a reset restores the host to its original state.
 
 use std::process::Command;
 
@@ -11,7 +11,7 @@ fn output(program: &str, arguments: &[&str]) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
-/// A copy has the networks of its original, and claims that name the original's folders.
+/// A copied cluster has the same CIDRs as the original, and PVCs that refer to the original's directories.
 pub fn makes_room_for_a_copy(world: &mut World, mut copy: Cluster) {
     let volume = world.cluster.data_dir().join("volumes/kept");
     std::fs::create_dir_all(&volume).expect("folder");

@@ -1,4 +1,4 @@
-//! Coracle dies or is stopped; the pods do not notice and nothing acknowledged is lost.
+//! Scenarios in which Coracle crashes or is stopped. Pods are unaffected and no acknowledged write is lost.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -74,7 +74,7 @@ spec:
         assert!(present.lines().any(|line| line == format!("configmap/{name}")), "{name} was acknowledged and is lost");
     }
     still_the_same(&kubectl, &container);
-    // Who was turned down stays so.
+    // A rejected pod stays rejected.
     let refused = |path: &str| kubectl.value("pod/refused", path);
     assert_eq!((refused(".status.phase"), refused(".status.reason")), ("Failed".to_owned(), "OutOfcpu".to_owned()));
     assert_eq!(refused(".status.containerStatuses[0].containerID"), "");
@@ -100,7 +100,7 @@ spec: {{terminationGracePeriodSeconds: 0, containers: [{{name: main, image: {}, 
         String::from_utf8_lossy(&output.stdout).contains("Running").then_some(())
     });
     world.cluster.interrupt().expect("stopped");
-    // Nobody sees it go.
+    // Remove the manifest while Coracle is stopped.
     std::fs::remove_file(&manifest).expect("removed");
     let second = world.cluster.coracle(&["image", "ls"]).expect("run");
     assert!(!second.status.success() && String::from_utf8_lossy(&second.stderr).contains("is it running?"));

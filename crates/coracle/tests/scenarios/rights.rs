@@ -1,11 +1,11 @@
-//! Components come in with the rights of their own names, which must suffice.
+//! Checks that the RBAC permissions of each component's own identity are sufficient.
 
 use coracle_json::Value;
 
 use super::World;
 
-/// What the cluster's own components asked for was not refused to them. Creating in a namespace that ends is refused to
-/// everybody, and says nothing.
+/// Asserts that no request from the cluster's own components was forbidden. Creates in a terminating namespace are
+/// ignored, because they are forbidden for all users.
 pub fn nothing_of_ours_is_refused(world: &World) {
     let folder = world.cluster.data_dir().join("audit");
     let files = std::fs::read_dir(folder).expect("the audit log").flatten();

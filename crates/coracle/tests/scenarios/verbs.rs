@@ -48,14 +48,14 @@ pub fn reading(_: &World, kubectl: &Kubectl) {
     assert!(output.starts_with("configmap/c-"), "{output}");
 }
 
-/// The first line that a watch prints while something happens again and again.
+/// Calls `act` repeatedly until the watch prints a line, and returns that line.
 fn first_line(watch: &mut std::process::Command, mut act: impl FnMut(usize)) -> String {
     use std::io::{BufRead as _, BufReader};
     let mut child = watch.stdout(std::process::Stdio::piped()).spawn().expect("kubectl is installed");
     let stdout = child.stdout.take().expect("piped");
     let (sender, receiver) = std::sync::mpsc::channel();
     std::thread::spawn(move || {
-        // Nobody waits for a second line.
+        // The receiver is dropped after the first line.
         let _ = BufReader::new(stdout).lines().map_while(Result::ok).try_for_each(|line| sender.send(line));
     });
     let line = (0..20).find_map(|round| {

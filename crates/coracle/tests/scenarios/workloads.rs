@@ -1,4 +1,4 @@
-//! Deployments, Services and what owns what.
+//! Scenarios for Deployments, Services and owner references.
 
 use coracle_testkit::{Kubectl, wait_for};
 
@@ -67,7 +67,7 @@ pub fn scaled_rolled_and_rolled_back(world: &World, kubectl: &Kubectl) {
     wait_for("the pods' end", SOON, || kubectl.ok(&["get", "pods", "-o", "name"]).is_empty().then_some(()));
 }
 
-/// `coracle kubectl`, to add to. A missing file of the list is passed over.
+/// Builds a `coracle kubectl` command. A missing file in the `KUBECONFIG` list is skipped.
 fn own_kubectl(kubectl: &Kubectl) -> std::process::Command {
     let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_coracle"));
     command.args(["kubectl", "--namespace", &kubectl.namespace]);
@@ -97,7 +97,7 @@ spec: {type: ExternalName, externalName: web.services.svc.cluster.local}
     kubectl.apply(&format!("apiVersion: v1\nkind: Pod\nmetadata: {{name: client}}\nspec:\n  terminationGracePeriodSeconds: 0\n  containers: [{{name: main, image: '{}', command: [sleep, '3600']}}]\n", world.image));
     kubectl.wait("deployment/web", ".status.readyReplicas", "2", SOON);
     kubectl.wait("pod/client", ".status.phase", "Running", SOON);
-    // The image's programs are static and look names up with nslookup only.
+    // The image's programs are statically linked, so only nslookup can resolve names.
     const FETCH: &str = "fetch() { a=$(nslookup $1 | sed -n '/^Name/,$s/^Address: //p' | head -1); printf 'GET / HTTP/1.0\\r\\n\\r\\n' | nc -w 3 $a ${2:-80} 2>&1 | tail -1; }; ";
     let inside = |command: &str| {
         let command = &format!("{FETCH}{command}");
@@ -148,13 +148,13 @@ pub fn owners_take_their_objects_along(world: &World, kubectl: &Kubectl) {
     kubectl.wait(&set, ".metadata.ownerReferences", "", SOON);
     let _ = kubectl.ok(&["delete", &set, "--cascade=foreground", "--timeout=60s"]);
     wait_for("the pods' end", SOON, || kubectl.ok(&["get", "rs,pods", "-o", "name"]).is_empty().then_some(()));
-    // Whether the owner in a version that nobody serves is gone, nobody knows.
+    // The garbage collector cannot determine whether an owner with an unserved API version is gone.
     for (name, version) in [("left", "apps/v9"), ("lost", "apps/v1")] {
         let owner = format!("{{apiVersion: {version}, kind: Deployment, name: gone, uid: {name}}}");
         let metadata = format!("{{name: {name}, ownerReferences: [{owner}]}}");
         kubectl.apply(&format!("apiVersion: v1\nkind: ConfigMap\nmetadata: {metadata}\n"));
     }
-    // What belongs to no namespace cannot belong to something in one.
+    // A cluster-scoped object cannot have a namespaced owner.
     let class = format!("{}-kept", kubectl.namespace);
     let owner = "{apiVersion: v1, kind: ConfigMap, name: gone, uid: kept}";
     let metadata = format!("{{name: {class}, ownerReferences: [{owner}]}}");
@@ -168,7 +168,7 @@ pub fn owners_take_their_objects_along(world: &World, kubectl: &Kubectl) {
     assert!(kubectl.fails(&["get", "namespace", &kubectl.namespace]).contains("NotFound"));
 }
 
-/// An owner is found by kind and name in the object's own namespace, or is none.
+/// An owner reference is valid only if its kind and name resolve in the dependent's namespace.
 fn owners_are_more_than_a_uid(world: &World, kubectl: &Kubectl) {
     let other = world.namespace("garbage_elsewhere");
     let owner = |kubectl: &Kubectl| {
@@ -200,7 +200,7 @@ fn owners_are_more_than_a_uid(world: &World, kubectl: &Kubectl) {
     let _ = kubectl.ok(&["delete", "namespace", &other.namespace, "--wait=false"]);
 }
 
-/// Creations that come faster than the controllers' caches hear of them.
+/// Quotas are enforced even when pods are created faster than the controllers' caches update.
 pub fn quotas_hold_in_haste(_: &World, kubectl: &Kubectl) {
     kubectl.apply("apiVersion: v1\nkind: ResourceQuota\nmetadata: {name: few}\nspec: {hard: {pods: '3'}}\n");
     kubectl.wait("resourcequota/few", ".status.used.pods", "0", SOON);
@@ -243,7 +243,7 @@ spec:
         world.image
     ));
     let _ = kubectl.ok(&["autoscale", "deployment", "busy", "--cpu-percent=80", "--min=2", "--max=3"]);
-    // Below the minimum first, then by what the pods use, as soon as there are two samples.
+    // The HPA first scales up to the minimum, then by pod usage once there are two samples.
     kubectl.wait("deployment/busy", ".spec.replicas", "3", 3 * SOON);
     let parts =
         ["resource cpu on pods  (as a percentage of request):", "SuccessfulRescale", "ValidMetricFound", "New size: 3"];
