@@ -80,8 +80,11 @@ pub fn validate_access_review(review: &Value, kind: ReviewKind<'_>) -> Vec<Field
         review_selector(&resource.get(name), is_label, &mut errors);
     }
     if let Some(metadata) = unexpected_metadata(review, kind) {
-        let detail =
-            if matches!(kind, ReviewKind::LocalSubject(_)) { "must be empty except for namespace" } else { "must be empty" };
+        let detail = if matches!(kind, ReviewKind::LocalSubject(_)) {
+            "must be empty except for namespace"
+        } else {
+            "must be empty"
+        };
         Cursor::root(review).get("metadata").invalid_as(&mut errors, metadata, detail);
     }
     if let ReviewKind::LocalSubject(namespace) = kind {

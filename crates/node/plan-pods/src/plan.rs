@@ -1,6 +1,5 @@
 //! Plans the next actions for a pod that is not terminating.
 
-
 use coracle_cri::{ContainerState, ContainerStatus, LinuxContainerResources, SandboxState};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Container;
