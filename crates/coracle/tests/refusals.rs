@@ -215,7 +215,7 @@ fn a_copied_folder_is_another_cluster() {
     let told = |data: &Path| {
         let data = data.display();
         format!(
-            "Removed the cluster in {data}.\nThe directory was kept, as it holds something that is not Coracle's.\n"
+            "Removed the cluster in {data}.\nThe directory was kept because it contains other files.\n"
         )
     };
     assert_eq!(reset(&copy), told(&copy));

@@ -314,7 +314,8 @@ spec:
         left.extend(names(Path::new("/run/netns")).filter(|name| name.starts_with(&format!("{}-", self.instance))));
         let links = output("ip", &["-o", "link", "show", "master", &self.instance.replace("coracle-", "cor")]);
         left.extend(links.lines().map(str::to_owned));
-        for folder in cgroups(&self.instance) {
+        // The DNS server belongs to the cluster, not to a pod.
+        for folder in cgroups(&self.instance).into_iter().filter(|path| !path.ends_with("dns")) {
             let processes = std::fs::read_to_string(folder.join("cgroup.procs")).unwrap_or_default();
             if !processes.is_empty() || folder.to_string_lossy().contains("/pod") {
                 left.push(format!("{}: {processes}", folder.display()));

@@ -31,10 +31,15 @@ fn serves_a_private_image_across_a_reboot_with_a_new_address() {
     ];
     let start = Instant::now();
     let mut host = Host::boot();
+    // A run takes minutes, so it goes on after a failed step.
+    let mut failed = Vec::new();
     for (name, step) in steps {
         println!("{:>4} s  {name}", start.elapsed().as_secs());
-        step(&mut host);
+        if std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| step(&mut host))).is_err() {
+            failed.push(name);
+        }
     }
+    assert!(failed.is_empty(), "failed steps: {failed:?}");
 }
 
 fn doctor_accepts_the_host(host: &mut Host) {
@@ -130,7 +135,8 @@ fn run_pods_that_depend_on_the_kernel(host: &mut Host) {
         ("deep", "hostUsers: true", layers.to_owned(), "127\n126"),
         (
             "userns",
-            "hostUsers: false",
+            // The token's volume is a tmpfs, which Linux 6.1 cannot idmap.
+            "hostUsers: false\n  automountServiceAccountToken: false",
             format!("awk \"{{print \\$3}}\" /proc/self/uid_map; {layers}"),
             "65536\n127\n126",
         ),
