@@ -38,7 +38,7 @@ pub struct Options {
     #[arg(long, value_name = "CIDR", visible_alias = "service-cluster-ip-range")]
     service_cidr: Option<String>,
     /// Resolver configuration for pods and for the upstream servers of cluster DNS; "" for none.
-    #[arg(long, value_name = "FILE", default_value = crate::dns::HOST_RESOLV_CONF)]
+    #[arg(long, value_name = "FILE", value_hint = clap::ValueHint::FilePath, default_value = crate::dns::HOST_RESOLV_CONF)]
     resolv_conf: String,
     /// Runs only the control plane, which does not need root.
     #[arg(long)]

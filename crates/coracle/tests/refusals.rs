@@ -214,9 +214,7 @@ fn a_copied_folder_is_another_cluster() {
     };
     let told = |data: &Path| {
         let data = data.display();
-        format!(
-            "Removed the cluster in {data}.\nThe directory was kept because it contains other files.\n"
-        )
+        format!("Removed the cluster in {data}.\nThe directory was kept because it contains other files.\n")
     };
     assert_eq!(reset(&copy), told(&copy));
     let context = std::fs::read_to_string(folder.path("kubeconfig")).expect("read");

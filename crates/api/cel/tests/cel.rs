@@ -264,7 +264,7 @@ fn lists_cost_what_they_allocate() {
         assert_eq!(value(source, &object), Err(EvalError::Cost.to_string()), "{source}");
     }
     assert_eq!(value("[self, self].flatten().size()", &object), Ok(json!(8000)));
-    assert_eq!(value("[[1, [2]], 3, []].flatten(1)", &object), Ok(json!([1, [2], 3])));
+    assert_eq!(value("self.flatten(1)", &json!([[1, [2]], 3, []])), Ok(json!([1, [2], 3])));
 }
 
 /// Users control the contents of their lists.

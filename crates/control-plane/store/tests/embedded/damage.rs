@@ -129,7 +129,7 @@ fn error_names_missing_or_empty_file() {
     for name in [SNAPSHOT, LOG, MARK] {
         for broken in [without(&later, name), with(&later, name, Vec::clear)] {
             let text = open(&broken, options()).expect_err(name);
-            let (reason, _) = text.split_once(". Put").expect("a remedy");
+            let (reason, _) = text.split_once(". Restore").expect("a remedy");
             texts += &format!("{reason}\n");
         }
     }
