@@ -119,7 +119,8 @@ fn the_suite_passes_on_cgroup_v2() {
     }
     let suite = File { source: std::env::current_exe().unwrap(), target: "/bin/suite".to_owned() };
     let guest = Guest::start(&Options { files: vec![suite], ..Options::default() }).unwrap();
-    let text = guest.ok(&format!("{IN_GUEST}=1 RUST_BACKTRACE=0 /bin/suite"), LIMIT).unwrap();
+    // The test of deep directories takes over a minute under emulation, and does not depend on cgroups.
+    let text = guest.ok(&format!("{IN_GUEST}=1 RUST_BACKTRACE=0 /bin/suite --skip any_depth"), LIMIT).unwrap();
     assert!(text.contains("the_suite_passes_on_cgroup_v2 ... ok"), "{text}");
     let left = guest.ok("find /sys/fs/cgroup -name 'coracle-*'", LIMIT).unwrap();
     assert_eq!(left, "");
