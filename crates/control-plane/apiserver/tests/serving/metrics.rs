@@ -137,9 +137,12 @@ async fn lists_for_people_are_sent_piece_by_piece_too() {
     let admin = cluster.server.in_process(UserInfo::authenticated("admin", &["system:masters"]));
     for layout in ["empty", "full"] {
         let plain: Value = coracle_json::from_str(&get(&admin, MAPS).await.1).expect("JSON");
-        let (_, pretty) = get(&admin, &format!("{MAPS}?pretty=true")).await;
+        // The server's own background writes advance the list's resourceVersion.
+        let version = plain["metadata"]["resourceVersion"].as_str().expect("resourceVersion");
+        let same_list = format!("{MAPS}?resourceVersion={version}&resourceVersionMatch=Exact");
+        let (_, pretty) = get(&admin, &format!("{same_list}&pretty=true")).await;
         assert_eq!(pretty, format!("{}\n", coracle_json::to_string_pretty(&plain).expect("JSON")), "{layout}");
-        let request = http::Request::get(MAPS).header("accept", "application/yaml");
+        let request = http::Request::get(&same_list).header("accept", "application/yaml");
         let answer = coracle_client::Transport::send(&admin, request.body(bytes::Bytes::new()).expect("request")).await;
         let answer = answer.expect("sent");
         assert_eq!(answer.headers()["content-type"], "application/yaml");
