@@ -1,0 +1,1 @@
+//! Generated gRPC clients and servers.
