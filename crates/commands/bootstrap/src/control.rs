@@ -44,7 +44,7 @@ pub enum Request {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub enum Answer {
+pub enum Response {
     Images(Vec<ImageRow>),
     Failed(String),
 }
@@ -92,8 +92,8 @@ pub fn ask(folder: &DataDir, request: &Request) -> Result<Vec<ImageRow>> {
     let mut answer = String::new();
     BufReader::new(stream).read_line(&mut answer).map_err(|error| failed(error.to_string()))?;
     match coracle_json::from_str(&answer) {
-        Ok(Answer::Images(images)) => Ok(images),
-        Ok(Answer::Failed(why)) => Err(Error::Refused(why)),
+        Ok(Response::Images(images)) => Ok(images),
+        Ok(Response::Failed(why)) => Err(Error::Refused(why)),
         Err(error) => Err(failed(error.to_string())),
     }
 }

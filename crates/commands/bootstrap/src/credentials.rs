@@ -1,7 +1,7 @@
 //! Keys and certificates of a cluster.
 
 use base64::Engine as _;
-use coracle_pki::{Authority, Issued, LeafParams, TokenKey, certificate_info, key_fits};
+use coracle_pki::{Authority, Issued, LeafParams, TokenKey, certificate_info, key_matches};
 use jiff::{SignedDuration, Timestamp};
 
 use crate::files::{create_dir, failed, read, write};
@@ -139,7 +139,7 @@ fn load_authority(data_dir: &DataDir, issued: &Issued) -> Result<Authority> {
     if let Err(error) = certificate_info(&issued.cert_pem) {
         return Err(damaged("ca.crt", error.to_string()));
     }
-    match key_fits(&issued.cert_pem, &issued.key_pem) {
+    match key_matches(&issued.cert_pem, &issued.key_pem) {
         Err(_) => return Err(damaged("ca.key", "it holds no private key in PEM".to_owned())),
         Ok(false) => return Err(damaged("ca.key", "it is not the key of ca.crt".to_owned())),
         Ok(true) => {}
@@ -227,7 +227,7 @@ impl LeafIssuer<'_> {
 
     fn is_reusable(&self, issued: &Issued, leaf: &LeafParams<'_>) -> bool {
         let Ok(info) = certificate_info(&issued.cert_pem) else { return false };
-        if !key_fits(&issued.cert_pem, &issued.key_pem).unwrap_or(false) {
+        if !key_matches(&issued.cert_pem, &issued.key_pem).unwrap_or(false) {
             return false;
         }
         let covers = |name: &String| match name.parse() {

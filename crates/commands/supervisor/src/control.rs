@@ -4,7 +4,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
-use coracle_bootstrap::control::{Answer, ImageRow, MESSAGE_BYTES_MAX, Request, socket_path};
+use coracle_bootstrap::control::{ImageRow, MESSAGE_BYTES_MAX, Request, Response, socket_path};
 use coracle_cri::ImageService as _;
 use coracle_image::{Credentials, ImageRecord, ImageStore};
 use coracle_runtime::Runtime;
@@ -54,11 +54,11 @@ async fn answer(runtime: Arc<Runtime>, stream: UnixStream) {
         return;
     }
     let answer = match coracle_json::from_str(&line) {
-        Ok(request) => match carry_out(&runtime, request).await {
-            Ok(images) => Answer::Images(images),
-            Err(error) => Answer::Failed(format!("{error:#}")),
+        Ok(request) => match handle(&runtime, request).await {
+            Ok(images) => Response::Images(images),
+            Err(error) => Response::Failed(format!("{error:#}")),
         },
-        Err(error) => Answer::Failed(format!("not a request: {error}")),
+        Err(error) => Response::Failed(format!("not a request: {error}")),
     };
     let mut bytes = coracle_json::to_vec(&answer).expect("answers are plain data");
     bytes.push(b'\n');
@@ -66,7 +66,7 @@ async fn answer(runtime: Arc<Runtime>, stream: UnixStream) {
     let _ = write.write_all(&bytes).await;
 }
 
-async fn carry_out(runtime: &Arc<Runtime>, request: Request) -> Result<Vec<ImageRow>> {
+async fn handle(runtime: &Arc<Runtime>, request: Request) -> Result<Vec<ImageRow>> {
     let images = runtime.images().clone();
     match request {
         Request::ListImages => Ok(images.list().iter().flat_map(rows).collect()),

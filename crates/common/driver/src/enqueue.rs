@@ -11,17 +11,17 @@ use tokio_util::task::TaskTracker;
 use crate::Queue;
 
 /// Enqueues the key of every changed object.
-pub fn feed<K: Object>(
+pub fn enqueue_changes<K: Object>(
     tasks: &TaskTracker,
     stop: &CancellationToken,
     informer: &Informer<K>,
     queue: &Queue<ObjectKey>,
 ) {
-    feed_with(tasks, stop, informer, queue, |change| vec![change.key.clone()]);
+    enqueue_mapped(tasks, stop, informer, queue, |change| vec![change.key.clone()]);
 }
 
 /// Enqueues the keys that `keys` returns for each change.
-pub fn feed_with<K, Q>(
+pub fn enqueue_mapped<K, Q>(
     tasks: &TaskTracker,
     stop: &CancellationToken,
     informer: &Informer<K>,

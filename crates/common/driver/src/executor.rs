@@ -72,7 +72,7 @@ fn describe(error: &Error) -> String {
 
 /// Executes plans on behalf of one component. Cheap to clone.
 #[derive(Clone)]
-pub struct Hands {
+pub struct PlanExecutor {
     client: Client,
     recorder: EventRecorder,
     caches: Arc<Caches>,
@@ -99,7 +99,7 @@ fn text<'a>(object: &'a Value, pointer: &str) -> &'a str {
     object.pointer(pointer).and_then(Value::as_str).unwrap_or_default()
 }
 
-impl Hands {
+impl PlanExecutor {
     /// `component` is the source of recorded events. Must be called within a Tokio runtime.
     #[must_use]
     pub fn new(client: &Client, component: &str, caches: Arc<Caches>) -> Self {
@@ -112,7 +112,7 @@ impl Hands {
     }
 
     /// Executes a plan up to its first failure, then waits for the caches to reflect its writes.
-    pub async fn carry_out(&self, plan: &Plan) -> Result<(), Failure> {
+    pub async fn execute(&self, plan: &Plan) -> Result<(), Failure> {
         let mut latest: Vec<(Gvr, u64)> = Vec::new();
         let mut result = Ok(());
         let mut rest = plan.actions.as_slice();
@@ -378,7 +378,7 @@ mod tests {
         ] {
             let seen = Arc::default();
             let client = Client::new(Arc::new(Server(now, Arc::clone(&seen))), "test");
-            let result = Hands::new(&client, "test", Arc::default()).carry_out(&plan).await;
+            let result = PlanExecutor::new(&client, "test", Arc::default()).execute(&plan).await;
             assert_eq!((result.is_ok(), &*seen.lock().expect("lock")), (asked.len() == 2, &asked));
         }
     }

@@ -1,4 +1,4 @@
-//! Runs planners: a [`Queue`] supplies keys, a [`Reconcile`] handles each key, and [`Hands`] executes plans.
+//! Runs planners: a [`Queue`] supplies keys, a [`Reconcile`] handles each key, and [`PlanExecutor`] executes plans.
 //!
 //! Each key is processed by one worker at a time; changes that arrive meanwhile requeue it once. A plan is complete
 //! when the [`Caches`] reflect its writes, so the next plan for the key never sees older state; this replaces
@@ -6,13 +6,13 @@
 //! here polls, and this crate has no controller-specific logic.
 
 mod cache;
-mod feed;
-mod hands;
+mod enqueue;
+mod executor;
 mod queue;
 mod reconcile;
 
 pub use cache::{Cache, Caches};
-pub use feed::{feed, feed_with};
-pub use hands::{Failure, Hands};
+pub use enqueue::{enqueue_changes, enqueue_mapped};
+pub use executor::{Failure, PlanExecutor};
 pub use queue::Queue;
 pub use reconcile::{Planned, Reconcile, Request, run};

@@ -12,7 +12,7 @@ use jiff::Timestamp;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use crate::{Failure, Hands, Queue};
+use crate::{Failure, PlanExecutor, Queue};
 
 /// Input of one reconcile.
 #[derive(Debug, Clone)]
@@ -37,14 +37,14 @@ pub trait Reconcile: Send + Sync + 'static {
 /// A reconciler that executes `plan(request)`.
 pub struct Planned<K, F> {
     name: &'static str,
-    hands: Hands,
+    executor: PlanExecutor,
     plan: F,
     key: std::marker::PhantomData<fn() -> K>,
 }
 
 impl<K, F: Fn(&Request<K>) -> Plan> Planned<K, F> {
-    pub fn new(name: &'static str, hands: Hands, plan: F) -> Self {
-        Self { name, hands, plan, key: std::marker::PhantomData }
+    pub fn new(name: &'static str, executor: PlanExecutor, plan: F) -> Self {
+        Self { name, executor, plan, key: std::marker::PhantomData }
     }
 }
 
@@ -65,7 +65,7 @@ where
         for why in &plan.why {
             tracing::debug!(controller = self.name, key = %request.key, choice = why.choice, "because {}", why.because);
         }
-        self.hands.carry_out(&plan).await?;
+        self.executor.execute(&plan).await?;
         Ok(plan.requeue_after)
     }
 }

@@ -275,9 +275,10 @@ fn has_foreign_mount(table: &str, own: &[MountInfo], dir: &Path) -> bool {
     let ancestors = own.iter().filter(|info| dir.starts_with(&info.target));
     let Some(disk) = ancestors.max_by_key(|info| info.target.components().count()) else { return false };
     let inside = disk.root.join(dir.strip_prefix(&disk.target).unwrap_or(dir));
-    let is_of_host = |info: &MountInfo| own.iter().any(|own| own.target == info.target && own.root == info.root);
+    let conflicts_with_host =
+        |info: &MountInfo| own.iter().any(|own| own.target == info.target && own.root == info.root);
     let mut mounts = table.lines().filter_map(parse_mountinfo);
-    mounts.any(|info| info.device == disk.device && info.root.starts_with(&inside) && !is_of_host(&info))
+    mounts.any(|info| info.device == disk.device && info.root.starts_with(&inside) && !conflicts_with_host(&info))
 }
 
 /// Source: proc_pid_mountinfo(5): `36 35 98:0 /root /target options optional... - type source super`.

@@ -14,12 +14,12 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const CONNECTIONS_MAX: usize = 64;
 
 /// An HTTP response. `head` has the status line and headers, without `Content-Length` and the final blank line.
-pub struct Answer {
+pub struct Response {
     pub head: String,
     pub body: String,
 }
 
-impl Answer {
+impl Response {
     pub fn json(status: &str, body: &str) -> Self {
         let head =
             format!("HTTP/1.1 {status}\r\nContent-Type: application/json\r\nX-Content-Type-Options: nosniff\r\n");
@@ -45,7 +45,7 @@ impl Answer {
 }
 
 /// Serves each request by passing its path to the handler.
-pub async fn serve(listener: TcpListener, answer: impl Fn(&str) -> Answer + Send + Sync + 'static) {
+pub async fn serve(listener: TcpListener, answer: impl Fn(&str) -> Response + Send + Sync + 'static) {
     let slots = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     let answer = Arc::new(answer);
     loop {
@@ -64,7 +64,7 @@ pub async fn serve(listener: TcpListener, answer: impl Fn(&str) -> Answer + Send
     }
 }
 
-async fn one(mut connection: TcpStream, answer: &(impl Fn(&str) -> Answer + Send + Sync)) -> std::io::Result<()> {
+async fn one(mut connection: TcpStream, answer: &(impl Fn(&str) -> Response + Send + Sync)) -> std::io::Result<()> {
     let mut request = Vec::new();
     while !request.windows(4).any(|end| end == b"\r\n\r\n") {
         let read = connection.read_buf(&mut request).await?;
@@ -74,7 +74,7 @@ async fn one(mut connection: TcpStream, answer: &(impl Fn(&str) -> Answer + Send
     }
     let text = String::from_utf8_lossy(&request);
     let target = text.split(' ').nth(1).unwrap_or_default();
-    let Answer { head, body } = answer(target.split('?').next().unwrap_or_default());
+    let Response { head, body } = answer(target.split('?').next().unwrap_or_default());
     let whole = format!("{head}Content-Length: {}\r\nConnection: close\r\n\r\n{body}", body.len());
     connection.write_all(whole.as_bytes()).await?;
     connection.shutdown().await

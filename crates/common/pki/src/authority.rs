@@ -6,7 +6,7 @@ use rcgen::{
     KeyUsagePurpose, PKCS_RSA_SHA256, SanType,
 };
 
-use crate::signing::{self, Wanted};
+use crate::signing::{self, SigningOptions};
 use crate::{Error, Result};
 
 /// How far `notBefore` is backdated, to tolerate clock skew.
@@ -82,7 +82,7 @@ impl Authority {
     }
 
     /// Signs a PEM CSR unchanged and returns the PEM certificate. The caller must authorize the request.
-    pub fn sign_request(&self, request_pem: &str, wanted: &Wanted<'_>) -> Result<String> {
+    pub fn sign_request(&self, request_pem: &str, wanted: &SigningOptions<'_>) -> Result<String> {
         signing::sign(request_pem, &self.cert_pem, self.issuer.key(), wanted)
     }
 }

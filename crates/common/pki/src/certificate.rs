@@ -136,7 +136,7 @@ pub fn certificate_info(pem: &str) -> Result<CertificateInfo> {
 }
 
 /// Whether the key matches the certificate. An error says which of the two cannot be parsed.
-pub fn key_fits(cert_pem: &str, key_pem: &str) -> Result<bool> {
+pub fn key_matches(cert_pem: &str, key_pem: &str) -> Result<bool> {
     use rcgen::PublicKeyData as _;
     let key = rcgen::KeyPair::from_pem(key_pem)?;
     let certificates = certificates_from_pem(cert_pem)?;

@@ -17,10 +17,10 @@ mod token_key;
 pub use authority::{Authority, Issued, LeafParams};
 pub use bootstrap_token::BootstrapToken;
 pub use certificate::{
-    CertificateInfo, certificate_info, certificates_from_pem, key_fits, public_key_sha256, unexpired_bundle,
+    CertificateInfo, certificate_info, certificates_from_pem, key_matches, public_key_sha256, unexpired_bundle,
 };
 pub use error::{Error, Result};
 pub use jwt::{ALGORITHMS, JwkSet, Jwt, JwtError};
 pub use request::{RequestInfo, check_request, new_request, request_info};
-pub use signing::Wanted;
+pub use signing::SigningOptions;
 pub use token::{Claims, KubernetesClaims, LEGACY_ISSUER, ObjectRef, TokenKey, TokenKeys, TokenRef};

@@ -67,7 +67,7 @@ const IDENTIFIERS: [(&str, &[u8]); 13] = [
 
 /// Signing options.
 #[derive(Debug, Clone, Copy)]
-pub struct Wanted<'a> {
+pub struct SigningOptions<'a> {
     /// As in `spec.usages` of a CertificateSigningRequest.
     pub usages: &'a [String],
     pub now: Timestamp,
@@ -170,7 +170,7 @@ fn name(name: &GeneralName<'_>) -> Option<Vec<u8>> {
 }
 
 /// Encodes the validity period. Source: `PermissiveSigningPolicy.apply`.
-fn validity(wanted: &Wanted<'_>, authority: &X509Certificate<'_>) -> Result<Vec<u8>> {
+fn validity(wanted: &SigningOptions<'_>, authority: &X509Certificate<'_>) -> Result<Vec<u8>> {
     let now = wanted.now;
     let end = Timestamp::from_second(authority.validity().not_after.timestamp()).map_err(|_| Error::Time(now))?;
     if now >= end {
@@ -183,7 +183,12 @@ fn validity(wanted: &Wanted<'_>, authority: &X509Certificate<'_>) -> Result<Vec<
 }
 
 /// Signs a PEM CSR with the CA certificate `authority_pem` and its key. Returns PEM.
-pub(crate) fn sign(request_pem: &str, authority_pem: &str, key: &KeyPair, wanted: &Wanted<'_>) -> Result<String> {
+pub(crate) fn sign(
+    request_pem: &str,
+    authority_pem: &str,
+    key: &KeyPair,
+    wanted: &SigningOptions<'_>,
+) -> Result<String> {
     let wrong = |error: &dyn std::fmt::Display| Error::Request(error.to_string());
     let (_, request) = x509_parser::pem::parse_x509_pem(request_pem.as_bytes()).map_err(|error| wrong(&error))?;
     let (_, request) = X509CertificationRequest::from_der(&request.contents).map_err(|error| wrong(&error))?;
@@ -260,7 +265,7 @@ mod tests {
         };
         let now: Timestamp = "2026-01-02T03:04:05Z".parse().expect("time");
         let (authority, _) = Authority::create("kubernetes", now, SHORT).expect("authority");
-        let wanted = Wanted { usages: &[], now, valid_for: SHORT };
+        let wanted = SigningOptions { usages: &[], now, valid_for: SHORT };
         let is_good = |pem: &str| {
             let signed = authority.sign_request(pem, &wanted);
             [crate::check_request(pem).is_ok(), crate::request_info(pem).is_ok(), signed.is_ok()]
@@ -285,7 +290,7 @@ mod tests {
         let (request, _) = new_request("jane", &["dev", "ops"], &names(&["a.example", "10.0.0.1"])).expect("request");
         let usages = names(&["digital signature", "key encipherment", "server auth", "client auth"]);
         let sign = |hours| {
-            let wanted = Wanted { usages: &usages, now, valid_for: SignedDuration::from_hours(hours) };
+            let wanted = SigningOptions { usages: &usages, now, valid_for: SignedDuration::from_hours(hours) };
             authority.sign_request(&request, &wanted)
         };
         let signed = sign(1).expect("signed");
@@ -313,11 +318,11 @@ mod tests {
         let usage = certificate.key_usage().expect("readable").expect("there").value;
         assert!(usage.digital_signature() && usage.key_encipherment() && !usage.key_cert_sign());
         assert!(!certificate.is_ca());
-        let late = Wanted { usages: &usages, now: now + SignedDuration::from_hours(25), valid_for: SHORT };
+        let late = SigningOptions { usages: &usages, now: now + SignedDuration::from_hours(25), valid_for: SHORT };
         assert!(
             authority.sign_request(&request, &late).expect_err("refused").to_string().contains("expired in the past")
         );
-        let odd = Wanted { usages: &names(&["flying"]), now, valid_for: SHORT };
+        let odd = SigningOptions { usages: &names(&["flying"]), now, valid_for: SHORT };
         assert!(
             authority.sign_request(&request, &odd).expect_err("refused").to_string().contains("unrecognized usage")
         );

@@ -1,7 +1,7 @@
 //! Types and helpers shared by planners.
 //!
 //! A planner is a pure function from observed state and the current time to a [`Plan`]: a list of fully specified
-//! [`Action`]s and a [`Why`] for each decision. Plans are data, so they can be printed, compared and stored. In return,
+//! [`Action`]s and a [`Explanation`] for each decision. Plans are data, so they can be printed, compared and stored. In return,
 //! a planner never sees the result of an action directly, only in the next observed state. This crate also has shared
 //! helpers for pods, owners and time. It uses no clients, tasks, clocks or system randomness.
 
@@ -15,4 +15,4 @@ pub mod select;
 pub mod time;
 pub mod volume;
 
-pub use plan::{Action, EventKind, EventPlan, ObjectRef, Plan, PlannedPatch, Propagation, Report, Target, Why};
+pub use plan::{Action, EventKind, EventPlan, Explanation, ObjectRef, Plan, PlannedPatch, Propagation, Report, Target};

@@ -9,7 +9,7 @@ use coracle_api_types::k8s_openapi::api::core::v1::{
 
 /// Whether a host port conflicts with a TCP socket that the node itself listens on. No host IP means all addresses.
 #[must_use]
-pub fn is_of_host(sockets: &[SocketAddr], host_ip: &str, protocol: &str, port: i32) -> bool {
+pub fn conflicts_with_host(sockets: &[SocketAddr], host_ip: &str, protocol: &str, port: i32) -> bool {
     let address = host_ip.parse::<IpAddr>().ok().filter(|address| !address.is_unspecified());
     let meets = |socket: &SocketAddr| {
         let own = socket.ip();

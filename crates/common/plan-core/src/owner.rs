@@ -59,7 +59,7 @@ pub fn claim<K: Object>(object: &K, owner: &ObjectMeta, matches: bool) -> Claim 
 /// Returns a patch that adds a controller reference, provided that the object's UID matches and the owner exists.
 pub fn adopt<K: Object>(object: &K, owner: &OwnerReference) -> Action {
     let patch = json!({"metadata": {"uid": object.uid(), "ownerReferences": [owner]}});
-    Action::strategic(object, "", patch).while_there_is(owner)
+    Action::strategic(object, "", patch).if_controller_exists(owner)
 }
 
 /// Returns a patch that removes an owner reference, provided that the object's UID matches.

@@ -12,12 +12,12 @@ use coracle_api_types::k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerRefe
 pub struct Plan {
     pub actions: Vec<Action>,
     pub requeue_after: Option<Duration>,
-    pub why: Vec<Why>,
+    pub why: Vec<Explanation>,
 }
 
 /// A decision and its reason.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Why {
+pub struct Explanation {
     pub choice: String,
     pub because: String,
 }
@@ -265,7 +265,7 @@ impl Action {
     /// Applies the patch only if the owner still exists and is not being deleted.
     /// Source: `RecheckDeletionTimestamp` of `pkg/controller/controller_ref_manager.go`.
     #[must_use]
-    pub fn while_there_is(mut self, controller: &OwnerReference) -> Self {
+    pub fn if_controller_exists(mut self, controller: &OwnerReference) -> Self {
         if let Self::Patch { owner, .. } = &mut self {
             *owner = Some(controller.clone());
         }
@@ -328,7 +328,7 @@ impl Plan {
     }
 
     pub fn because(&mut self, choice: impl Into<String>, because: impl Into<String>) {
-        self.why.push(Why { choice: choice.into(), because: because.into() });
+        self.why.push(Explanation { choice: choice.into(), because: because.into() });
     }
 
     /// Requeues after `after`, unless an earlier requeue is already set.
@@ -337,7 +337,7 @@ impl Plan {
     }
 
     #[must_use]
-    pub fn is_nothing(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         self.actions.is_empty()
     }
 }

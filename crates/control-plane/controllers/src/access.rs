@@ -2,7 +2,7 @@
 
 use coracle_api_meta::ObjectKey;
 use coracle_api_types::Object;
-use coracle_driver::{Planned, Queue, Request, feed_with};
+use coracle_driver::{Planned, Queue, Request, enqueue_mapped};
 use coracle_plan_controllers::aggregation;
 use coracle_plan_core::Plan;
 
@@ -11,7 +11,7 @@ use crate::Context;
 pub fn start(context: &Context) {
     let queue = Queue::new();
     let roles = context.informers.cluster_roles.clone();
-    feed_with(&context.tasks, &context.stop, &roles, &queue, {
+    enqueue_mapped(&context.tasks, &context.stop, &roles, &queue, {
         let roles = roles.clone();
         move |_| {
             let aggregated = roles.list().into_iter().filter(|role| aggregation::aggregates(role));

@@ -8,7 +8,7 @@ use async_trait::async_trait;
 use coracle_api_meta::{GroupVersion, Gvr, LabelSelector, ObjectKey, Quantity, Value};
 use coracle_api_types::Object;
 use coracle_client::{Client, DynamicApi, Error, ListParams};
-use coracle_driver::{Failure, Hands, Queue, Reconcile, Request, feed_with};
+use coracle_driver::{Failure, PlanExecutor, Queue, Reconcile, Request, enqueue_mapped};
 use coracle_plan_controllers::autoscaling::{self, PodUsage, Sample, Scale, ScaleHistory, View};
 use coracle_plan_core::{Target, select};
 use jiff::Timestamp;
@@ -27,7 +27,7 @@ const WINDOW: Duration = Duration::from_secs(60);
 pub fn start(context: &Context) {
     let queue = Queue::new();
     // Ignore status updates: autoscalers are resynced periodically.
-    feed_with(&context.tasks, &context.stop, &context.informers.autoscalers, &queue, |change| {
+    enqueue_mapped(&context.tasks, &context.stop, &context.informers.autoscalers, &queue, |change| {
         let spec =
             |object: &Option<Arc<HorizontalPodAutoscaler>>| object.as_ref().map(|autoscaler| autoscaler.spec.clone());
         if change.new.is_some() && spec(&change.old) == spec(&change.new) {
@@ -46,7 +46,7 @@ pub fn start(context: &Context) {
 }
 
 struct Scaler {
-    executor: Hands,
+    executor: PlanExecutor,
     client: Client,
     informers: Informers,
     histories: Mutex<HashMap<ObjectKey, ScaleHistory>>,
@@ -82,7 +82,7 @@ impl Reconcile for Scaler {
             history: history.unwrap_or_default(),
         };
         let (plan, history) = autoscaling::plan(&view, request.now);
-        self.executor.carry_out(&plan).await?;
+        self.executor.execute(&plan).await?;
         self.histories.lock().unwrap_or_else(PoisonError::into_inner).insert(request.key, history);
         Ok(plan.requeue_after)
     }

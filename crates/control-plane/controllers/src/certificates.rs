@@ -7,9 +7,9 @@ use async_trait::async_trait;
 use coracle_api_meta::{Gvr, ObjectKey};
 use coracle_api_types::Object;
 use coracle_client::{Api, Change, DynamicApi, Informer, ListParams, WriteParams};
-use coracle_driver::{Failure, Hands, Planned, Queue, Reconcile, Request, feed, feed_with};
+use coracle_driver::{Failure, PlanExecutor, Planned, Queue, Reconcile, Request, enqueue_changes, enqueue_mapped};
 use coracle_json::json;
-use coracle_pki::{Authority, BootstrapToken, ObjectRef, TokenKey, Wanted};
+use coracle_pki::{Authority, BootstrapToken, ObjectRef, SigningOptions, TokenKey};
 use coracle_plan_controllers::bootstrap_tokens;
 use coracle_plan_controllers::certificates::{self, CsrInfo};
 use coracle_plan_core::{Action, Plan};
@@ -40,7 +40,7 @@ fn start_requests(context: &Context) {
         return;
     };
     let queue = Queue::new();
-    feed(&context.tasks, &context.stop, &context.informers.requests, &queue);
+    enqueue_changes(&context.tasks, &context.stop, &context.informers.requests, &queue);
     let signer = Signer {
         informers: context.informers.clone(),
         executor: context.executor("certificate-controller"),
@@ -51,7 +51,7 @@ fn start_requests(context: &Context) {
 
 struct Signer {
     informers: Informers,
-    executor: Hands,
+    executor: PlanExecutor,
     authority: Authority,
 }
 
@@ -94,7 +94,7 @@ impl Reconcile for Signer {
             Some(Ok(seconds)) => {
                 let usages = csr.spec.usages.as_deref().unwrap_or_default();
                 let valid_for = SignedDuration::from_secs(seconds);
-                let signed = self.authority.sign_request(&pem, &Wanted { usages, now: request.now, valid_for });
+                let signed = self.authority.sign_request(&pem, &SigningOptions { usages, now: request.now, valid_for });
                 let certificate = signed.map_err(|error| Failure {
                     verb: "sign",
                     resource: "certificatesigningrequests".to_owned(),
@@ -161,7 +161,7 @@ impl Signer {
 fn start_cleaner(context: &Context) {
     let queue = Queue::new();
     let requests = context.informers.requests.clone();
-    feed(&context.tasks, &context.stop, &requests, &queue);
+    enqueue_changes(&context.tasks, &context.stop, &requests, &queue);
     let plan = move |request: &Request<ObjectKey>| match requests.get_key(&request.key) {
         Some(csr) => certificates::plan_cleanup(&csr, expires(&csr), request.now),
         None => Plan::nothing(),
@@ -180,8 +180,8 @@ fn start_tokens(context: &Context) {
     let Ok(key) = TokenKey::load(&context.config.service_account_key_pem) else { return };
     let queue = Queue::new();
     let informers = context.informers.clone();
-    feed(&context.tasks, &context.stop, &informers.token_secrets, &queue);
-    feed_with(&context.tasks, &context.stop, &informers.service_accounts, &queue, {
+    enqueue_changes(&context.tasks, &context.stop, &informers.token_secrets, &queue);
+    enqueue_mapped(&context.tasks, &context.stop, &informers.service_accounts, &queue, {
         let secrets = informers.token_secrets.clone();
         move |change: &Change<ServiceAccount>| {
             let of_account = |secret: &Arc<Secret>| secret.annotation(ACCOUNT_NAME) == Some(change.key.name.as_str());
@@ -197,7 +197,7 @@ fn start_tokens(context: &Context) {
 /// Populates ServiceAccount token Secrets.
 struct TokenController {
     informers: Informers,
-    executor: Hands,
+    executor: PlanExecutor,
     key: TokenKey,
     ca_pem: String,
 }
@@ -221,7 +221,7 @@ impl Reconcile for TokenController {
             let account = accounts.get_opt(name).await.map_err(|error| Failure::read("serviceaccounts", &error))?;
             plan = plan_token(account.as_ref(), &secret, &self.key, &self.ca_pem);
         }
-        self.executor.carry_out(&plan).await?;
+        self.executor.execute(&plan).await?;
         Ok(plan.requeue_after)
     }
 }
@@ -229,7 +229,7 @@ impl Reconcile for TokenController {
 fn start_bootstrap_tokens(context: &Context) {
     let queue = Queue::new();
     let tokens = context.informers.token_secrets.clone();
-    feed(&context.tasks, &context.stop, &tokens, &queue);
+    enqueue_changes(&context.tasks, &context.stop, &tokens, &queue);
     let plan = move |request: &Request<ObjectKey>| match tokens.get_key(&request.key) {
         Some(secret) => bootstrap_tokens::plan(&secret, request.now),
         None => Plan::nothing(),
@@ -245,9 +245,9 @@ fn start_bootstrap_signer(context: &Context) {
     let (namespace, name) = bootstrap_tokens::CLUSTER_INFO;
     let only = ListParams::default().fields(&format!("metadata.name={name}"));
     let infos = Informer::start(Api::<ConfigMap>::namespaced(executor.client(), namespace), only, context.stop.clone());
-    feed(&context.tasks, &context.stop, &infos, &queue);
+    enqueue_changes(&context.tasks, &context.stop, &infos, &queue);
     let tokens = context.informers.token_secrets.clone();
-    feed_with(&context.tasks, &context.stop, &tokens, &queue, move |_| vec![ObjectKey::new(namespace, name)]);
+    enqueue_mapped(&context.tasks, &context.stop, &tokens, &queue, move |_| vec![ObjectKey::new(namespace, name)]);
     let plan = move |request: &Request<ObjectKey>| {
         let Some(info) = infos.get_key(&request.key) else { return Plan::nothing() };
         let secrets = tokens.list_namespace(bootstrap_tokens::NAMESPACE);

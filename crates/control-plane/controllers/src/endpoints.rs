@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use coracle_api_meta::ObjectKey;
 use coracle_api_types::Object;
 use coracle_client::Change;
-use coracle_driver::{Planned, Queue, Request, feed, feed_with};
+use coracle_driver::{Planned, Queue, Request, enqueue_changes, enqueue_mapped};
 use coracle_plan_controllers::{endpoints, endpointslice, service, topology};
 use coracle_plan_core::{Plan, pod};
 use k8s_openapi::api::core::v1::{Node, Pod};
@@ -63,9 +63,9 @@ fn had_service(known: &mut HashSet<ObjectKey>, key: &ObjectKey, exists: bool, ha
 fn start_endpoints(context: &Context) {
     let queue = Queue::new();
     let informers = context.informers.clone();
-    feed(&context.tasks, &context.stop, &informers.services, &queue);
-    feed(&context.tasks, &context.stop, &informers.endpoints, &queue);
-    feed_with(&context.tasks, &context.stop, &informers.pods, &queue, {
+    enqueue_changes(&context.tasks, &context.stop, &informers.services, &queue);
+    enqueue_changes(&context.tasks, &context.stop, &informers.endpoints, &queue);
+    enqueue_mapped(&context.tasks, &context.stop, &informers.pods, &queue, {
         let informers = informers.clone();
         move |change| services_of(&informers, change)
     });
@@ -118,13 +118,13 @@ fn services_of_node(informers: &Informers, change: &Change<Node>) -> Vec<ObjectK
 fn start_slices(context: &Context) {
     let queue = Queue::new();
     let informers = context.informers.clone();
-    feed(&context.tasks, &context.stop, &informers.services, &queue);
-    feed_with(&context.tasks, &context.stop, &informers.slices, &queue, service_of_slice);
-    feed_with(&context.tasks, &context.stop, &informers.pods, &queue, {
+    enqueue_changes(&context.tasks, &context.stop, &informers.services, &queue);
+    enqueue_mapped(&context.tasks, &context.stop, &informers.slices, &queue, service_of_slice);
+    enqueue_mapped(&context.tasks, &context.stop, &informers.pods, &queue, {
         let informers = informers.clone();
         move |change| services_of(&informers, change)
     });
-    feed_with(&context.tasks, &context.stop, &informers.nodes, &queue, {
+    enqueue_mapped(&context.tasks, &context.stop, &informers.nodes, &queue, {
         let informers = informers.clone();
         move |change| services_of_node(&informers, change)
     });
@@ -147,9 +147,9 @@ fn start_slices(context: &Context) {
 fn start_mirroring(context: &Context) {
     let queue = Queue::new();
     let informers = context.informers.clone();
-    feed(&context.tasks, &context.stop, &informers.endpoints, &queue);
-    feed(&context.tasks, &context.stop, &informers.services, &queue);
-    feed_with(&context.tasks, &context.stop, &informers.slices, &queue, service_of_slice);
+    enqueue_changes(&context.tasks, &context.stop, &informers.endpoints, &queue);
+    enqueue_changes(&context.tasks, &context.stop, &informers.services, &queue);
+    enqueue_mapped(&context.tasks, &context.stop, &informers.slices, &queue, service_of_slice);
     let plan = move |request: &Request<ObjectKey>| {
         let current = informers.endpoints.get_key(&request.key);
         let service = informers.services.get_key(&request.key);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use coracle_api_meta::ObjectKey;
 use coracle_api_types::Object;
 use coracle_client::Change;
-use coracle_driver::{Planned, Queue, Request, feed, feed_with};
+use coracle_driver::{Planned, Queue, Request, enqueue_changes, enqueue_mapped};
 use coracle_plan_controllers::{cronjob, job, ttl};
 use coracle_plan_core::Plan;
 use coracle_plan_core::owner::controller_of;
@@ -27,8 +27,8 @@ pub fn start(context: &Context) {
 fn start_jobs(context: &Context) {
     let queue = Queue::new();
     let informers = context.informers.clone();
-    feed(&context.tasks, &context.stop, &informers.jobs, &queue);
-    feed_with(&context.tasks, &context.stop, &informers.pods, &queue, {
+    enqueue_changes(&context.tasks, &context.stop, &informers.jobs, &queue);
+    enqueue_mapped(&context.tasks, &context.stop, &informers.pods, &queue, {
         let jobs = informers.jobs.clone();
         move |change| {
             owners_of(change, "Job", |pod: &Pod| {
@@ -42,7 +42,7 @@ fn start_jobs(context: &Context) {
         let exists = |uid: &str| current.as_ref().is_some_and(|job| job.uid() == uid);
         let orphans = job::plan_orphans(&pods, &request.key.name, exists);
         match &current {
-            Some(current) if orphans.is_nothing() => job::plan(&job::View { job: current, pods: &pods }, request.now),
+            Some(current) if orphans.is_empty() => job::plan(&job::View { job: current, pods: &pods }, request.now),
             _ => orphans,
         }
     };
@@ -53,7 +53,7 @@ fn start_jobs(context: &Context) {
 fn start_cron_jobs(context: &Context) {
     let queue = Queue::new();
     let informers = context.informers.clone();
-    feed_with(&context.tasks, &context.stop, &informers.cron_jobs, &queue, {
+    enqueue_mapped(&context.tasks, &context.stop, &informers.cron_jobs, &queue, {
         let queue = queue.clone();
         move |change: &Change<CronJob>| {
             let times = |cron_job: &Arc<CronJob>| (cron_job.spec.schedule.clone(), cron_job.spec.time_zone.clone());
@@ -67,7 +67,7 @@ fn start_cron_jobs(context: &Context) {
             vec![change.key.clone()]
         }
     });
-    feed_with(&context.tasks, &context.stop, &informers.jobs, &queue, |change| {
+    enqueue_mapped(&context.tasks, &context.stop, &informers.jobs, &queue, |change| {
         let owners = change.old.iter().chain(&change.new).filter_map(|job| {
             let owner = controller_of(&job.metadata).filter(|owner| owner.kind == "CronJob")?;
             Some(ObjectKey::new(job.namespace(), &owner.name))
@@ -86,7 +86,7 @@ fn start_cron_jobs(context: &Context) {
 fn start_ttl(context: &Context) {
     let queue = Queue::new();
     let jobs = context.informers.jobs.clone();
-    feed(&context.tasks, &context.stop, &jobs, &queue);
+    enqueue_changes(&context.tasks, &context.stop, &jobs, &queue);
     let plan = move |request: &Request<ObjectKey>| match jobs.get_key(&request.key) {
         Some(job) => ttl::plan(&job, request.now),
         None => Plan::nothing(),

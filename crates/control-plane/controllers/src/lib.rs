@@ -23,7 +23,7 @@ mod workloads;
 use std::sync::Arc;
 
 use coracle_client::Client;
-use coracle_driver::{Caches, Hands, Queue, Reconcile, run};
+use coracle_driver::{Caches, PlanExecutor, Queue, Reconcile, run};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -91,12 +91,12 @@ impl Context {
     }
 
     /// Returns the plan executor for a controller. `component` is the source of its events.
-    fn executor(&self, component: &str) -> Hands {
+    fn executor(&self, component: &str) -> PlanExecutor {
         let client = match account(component) {
             Some(account) => (self.clients.account)(account),
             None => self.clients.manager.clone(),
         };
-        Hands::new(&client, component, self.caches.clone())
+        PlanExecutor::new(&client, component, self.caches.clone())
     }
 
     /// Runs a controller over its queue.

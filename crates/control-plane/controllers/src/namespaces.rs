@@ -7,7 +7,7 @@ use async_trait::async_trait;
 use coracle_api_meta::{Gvr, ObjectExt, ObjectKey, Value};
 use coracle_api_types::Object;
 use coracle_client::{Api, Change, Client, DeleteParams, DynamicApi, ListParams};
-use coracle_driver::{Failure, Hands, Planned, Queue, Reconcile, Request, feed, feed_with};
+use coracle_driver::{Failure, PlanExecutor, Planned, Queue, Reconcile, Request, enqueue_changes, enqueue_mapped};
 use coracle_plan_controllers::namespace::{self, Content, Remaining};
 use coracle_plan_controllers::{root_ca, serviceaccount};
 use coracle_plan_core::Plan;
@@ -32,8 +32,8 @@ fn namespace_key<K>(change: &Change<K>) -> Vec<ObjectKey> {
 fn start_service_accounts(context: &Context) {
     let queue = Queue::new();
     let informers = context.informers.clone();
-    feed(&context.tasks, &context.stop, &informers.namespaces, &queue);
-    feed_with(&context.tasks, &context.stop, &informers.service_accounts, &queue, |change| {
+    enqueue_changes(&context.tasks, &context.stop, &informers.namespaces, &queue);
+    enqueue_mapped(&context.tasks, &context.stop, &informers.service_accounts, &queue, |change| {
         if change.new.is_none() { namespace_key(change) } else { Vec::new() }
     });
     let plan = move |request: &Request<ObjectKey>| {
@@ -51,8 +51,8 @@ fn start_root_ca(context: &Context) {
     let queue = Queue::new();
     let informers = context.informers.clone();
     let ca_pem = context.config.root_ca_pem.clone();
-    feed(&context.tasks, &context.stop, &informers.namespaces, &queue);
-    feed_with(&context.tasks, &context.stop, &informers.config_maps, &queue, namespace_key);
+    enqueue_changes(&context.tasks, &context.stop, &informers.namespaces, &queue);
+    enqueue_mapped(&context.tasks, &context.stop, &informers.config_maps, &queue, namespace_key);
     let plan = move |request: &Request<ObjectKey>| {
         let Some(namespace) = informers.namespaces.get_key(&request.key) else { return Plan::nothing() };
         let existing = informers.config_maps.get(&request.key.name, root_ca::NAME);
@@ -65,8 +65,8 @@ fn start_root_ca(context: &Context) {
 fn start_deletion(context: &Context) {
     let queue = Queue::new();
     let informers = context.informers.clone();
-    feed(&context.tasks, &context.stop, &informers.namespaces, &queue);
-    feed_with(&context.tasks, &context.stop, &informers.pods, &queue, {
+    enqueue_changes(&context.tasks, &context.stop, &informers.namespaces, &queue);
+    enqueue_mapped(&context.tasks, &context.stop, &informers.pods, &queue, {
         let informers = informers.clone();
         move |change: &Change<Pod>| {
             let terminating =
@@ -80,7 +80,7 @@ fn start_deletion(context: &Context) {
 
 /// Empties namespaces that are being deleted.
 struct Deletion {
-    executor: Hands,
+    executor: PlanExecutor,
     informers: Informers,
     client: Client,
 }
@@ -100,7 +100,7 @@ impl Reconcile for Deletion {
         }
         let Some(mut latest) = self.latest(&request.key).await? else { return Ok(None) };
         if let Some(plan) = namespace::mark(&latest) {
-            self.executor.carry_out(&plan).await?;
+            self.executor.execute(&plan).await?;
             match self.latest(&request.key).await? {
                 Some(marked) => latest = marked,
                 None => return Ok(None),
@@ -108,7 +108,7 @@ impl Reconcile for Deletion {
         }
         let content = self.empty(&request.key.name).await;
         let plan = namespace::plan(&latest, &content, request.now);
-        self.executor.carry_out(&plan).await?;
+        self.executor.execute(&plan).await?;
         Ok(plan.requeue_after)
     }
 }

@@ -8,7 +8,7 @@ use async_trait::async_trait;
 use coracle_api_meta::ObjectKey;
 use coracle_api_types::Object;
 use coracle_client::{Api, Change};
-use coracle_driver::{Failure, Hands, Planned, Queue, Reconcile, Request, feed, feed_with};
+use coracle_driver::{Failure, PlanExecutor, Planned, Queue, Reconcile, Request, enqueue_changes, enqueue_mapped};
 use coracle_plan_controllers::node_lifecycle::{self, EvictionMode};
 use coracle_plan_controllers::pod_gc;
 use coracle_plan_core::pod::{self, node_name};
@@ -86,13 +86,13 @@ fn pods_on(informers: &Informers, node: &str) -> Vec<Arc<Pod>> {
 fn start_lifecycle(context: &Context) {
     let queue = Queue::new();
     let informers = context.informers.clone();
-    feed(&context.tasks, &context.stop, &informers.nodes, &queue);
-    feed_with(&context.tasks, &context.stop, &informers.leases, &queue, |change| {
+    enqueue_changes(&context.tasks, &context.stop, &informers.nodes, &queue);
+    enqueue_mapped(&context.tasks, &context.stop, &informers.leases, &queue, |change| {
         let of_node = change.key.namespace == LEASES;
         if of_node { vec![ObjectKey::new("", &change.key.name)] } else { Vec::new() }
     });
     // A node's eviction mode depends on how many others are unhealthy.
-    feed_with(&context.tasks, &context.stop, &informers.nodes, &queue, {
+    enqueue_mapped(&context.tasks, &context.stop, &informers.nodes, &queue, {
         let nodes = informers.nodes.clone();
         move |change: &Change<Node>| {
             if change.old.as_deref().map(is_ready) == change.new.as_deref().map(is_ready) {
@@ -179,7 +179,7 @@ fn no_execute(node: &Node) -> Vec<String> {
 fn start_eviction(context: &Context) {
     let queue = Queue::new();
     let informers = context.informers.clone();
-    feed_with(&context.tasks, &context.stop, &informers.pods, &queue, |change| {
+    enqueue_mapped(&context.tasks, &context.stop, &informers.pods, &queue, |change| {
         let placed = |pod: &Arc<Pod>| !node_name(pod).is_empty();
         let moved = change.old.as_ref().is_none_or(|old| !placed(old)) && change.new.as_ref().is_some_and(placed);
         let tolerations = |pod: &Arc<Pod>| pod.spec.as_ref().and_then(|spec| spec.tolerations.clone());
@@ -189,7 +189,7 @@ fn start_eviction(context: &Context) {
         };
         if moved || other { vec![change.key.clone()] } else { Vec::new() }
     });
-    feed_with(&context.tasks, &context.stop, &informers.nodes, &queue, {
+    enqueue_mapped(&context.tasks, &context.stop, &informers.nodes, &queue, {
         let informers = informers.clone();
         move |change: &Change<Node>| {
             let taints = |node: &Option<Arc<Node>>| node.as_deref().map(no_execute).unwrap_or_default();
@@ -226,7 +226,7 @@ fn start_eviction(context: &Context) {
 fn start_pod_gc(context: &Context) {
     let queue = Queue::new();
     let informers = context.informers.clone();
-    feed_with(&context.tasks, &context.stop, &informers.pods, &queue, {
+    enqueue_mapped(&context.tasks, &context.stop, &informers.pods, &queue, {
         let informers = informers.clone();
         move |change: &Change<Pod>| {
             let is_orphaned = |pod: &Pod| match informers.nodes.get("", node_name(pod)) {
@@ -237,7 +237,7 @@ fn start_pod_gc(context: &Context) {
             if relevant { vec![change.key.clone()] } else { Vec::new() }
         }
     });
-    feed_with(&context.tasks, &context.stop, &informers.nodes, &queue, {
+    enqueue_mapped(&context.tasks, &context.stop, &informers.nodes, &queue, {
         let informers = informers.clone();
         move |change: &Change<Node>| {
             if change.new.as_ref().is_some_and(|node| !pod_gc::is_out_of_service(node)) {
@@ -254,7 +254,7 @@ fn start_pod_gc(context: &Context) {
 /// Deletes pods that no kubelet will finish.
 struct PodCollector {
     informers: Informers,
-    executor: Hands,
+    executor: PlanExecutor,
     /// When each pod's node was first seen to be missing.
     missing: FirstSeen,
 }
@@ -281,7 +281,7 @@ impl Reconcile for PodCollector {
         }
         let since = is_lost.then(|| self.missing.since(&key, name, request.now));
         let plan = pod_gc::plan(&pod, node.as_deref(), since, request.now);
-        if is_lost && !plan.is_nothing() {
+        if is_lost && !plan.is_empty() {
             // Confirm with the server: acting on a stale cache would delete a live pod.
             let found = Api::<Node>::all(self.executor.client()).get_opt(name).await;
             if found.map_err(|error| Failure::read("nodes", &error))?.is_some() {
@@ -289,7 +289,7 @@ impl Reconcile for PodCollector {
                 return Ok(Some(GC_PERIOD));
             }
         }
-        self.executor.carry_out(&plan).await?;
+        self.executor.execute(&plan).await?;
         Ok(plan.requeue_after)
     }
 }
@@ -298,7 +298,7 @@ impl Reconcile for PodCollector {
 fn start_finished_gc(context: &Context) {
     let queue: Queue<String> = Queue::new();
     let pods = context.informers.pods.clone();
-    feed_with(&context.tasks, &context.stop, &pods, &queue, {
+    enqueue_mapped(&context.tasks, &context.stop, &pods, &queue, {
         let queue = queue.clone();
         move |change: &Change<Pod>| {
             let is_finished = |pod: &Option<Arc<Pod>>| pod.as_deref().is_some_and(pod::is_finished);

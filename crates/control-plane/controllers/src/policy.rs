@@ -7,7 +7,7 @@ use async_trait::async_trait;
 use coracle_api_meta::{Gvr, ObjectKey, Value};
 use coracle_api_types::Object;
 use coracle_client::{Api, Change, DynamicApi, Informer, ListParams};
-use coracle_driver::{Failure, Hands, Planned, Queue, Reconcile, Request, feed, feed_with};
+use coracle_driver::{Failure, PlanExecutor, Planned, Queue, Reconcile, Request, enqueue_changes, enqueue_mapped};
 use coracle_plan_controllers::{disruption, quota};
 use coracle_plan_core::Plan;
 use coracle_plan_core::owner::controller_of;
@@ -69,8 +69,8 @@ fn budgets_of(informers: &Informers, change: &Change<Pod>) -> Vec<ObjectKey> {
 fn start_disruption(context: &Context, index: &ResourceIndex) {
     let queue = Queue::new();
     let informers = context.informers.clone();
-    feed(&context.tasks, &context.stop, &informers.budgets, &queue);
-    feed_with(&context.tasks, &context.stop, &informers.pods, &queue, {
+    enqueue_changes(&context.tasks, &context.stop, &informers.budgets, &queue);
+    enqueue_mapped(&context.tasks, &context.stop, &informers.pods, &queue, {
         let informers = informers.clone();
         move |change| budgets_of(&informers, change)
     });
@@ -83,7 +83,7 @@ fn start_disruption(context: &Context, index: &ResourceIndex) {
 struct DisruptionController {
     informers: Informers,
     index: ResourceIndex,
-    executor: Hands,
+    executor: PlanExecutor,
 }
 
 impl DisruptionController {
@@ -129,7 +129,7 @@ impl Reconcile for DisruptionController {
         let scale = |owner: &OwnerReference| scales.get(&owner.uid).cloned().flatten();
         let plan = disruption::plan(&disruption::View { budget: &budget, pods: &pods, scale: &scale }, request.now);
         // If a scale cannot be read, the plan allows no disruptions until a retry succeeds.
-        self.executor.carry_out(&plan).await?;
+        self.executor.execute(&plan).await?;
         failure.map_or(Ok(plan.requeue_after), Err)
     }
 }
@@ -137,7 +137,7 @@ impl Reconcile for DisruptionController {
 fn start_stale_disruption(context: &Context) {
     let queue = Queue::new();
     let pods = context.informers.pods.clone();
-    feed_with(&context.tasks, &context.stop, &pods, &queue, |change: &Change<Pod>| {
+    enqueue_mapped(&context.tasks, &context.stop, &pods, &queue, |change: &Change<Pod>| {
         let is_target = change.new.as_ref().is_some_and(|pod| condition(pod, "DisruptionTarget").is_some());
         if is_target { vec![change.key.clone()] } else { Vec::new() }
     });
@@ -178,8 +178,8 @@ fn has_same_usage(old: &Pod, new: &Pod) -> bool {
 fn start_quota(context: &Context, index: &ResourceIndex) {
     let queue = Queue::new();
     let informers = context.informers.clone();
-    feed(&context.tasks, &context.stop, &informers.quotas, &queue);
-    feed_with(&context.tasks, &context.stop, &informers.pods, &queue, {
+    enqueue_changes(&context.tasks, &context.stop, &informers.quotas, &queue);
+    enqueue_mapped(&context.tasks, &context.stop, &informers.pods, &queue, {
         let quotas = informers.quotas.clone();
         move |change: &Change<Pod>| {
             let same = match (&change.old, &change.new) {
@@ -189,11 +189,11 @@ fn start_quota(context: &Context, index: &ResourceIndex) {
             if same { Vec::new() } else { quotas_in(&quotas, &change.key.namespace) }
         }
     });
-    feed_with(&context.tasks, &context.stop, &informers.services, &queue, {
+    enqueue_mapped(&context.tasks, &context.stop, &informers.services, &queue, {
         let quotas = informers.quotas.clone();
         move |change| quotas_in(&quotas, &change.key.namespace)
     });
-    feed_with(&context.tasks, &context.stop, &informers.claims, &queue, {
+    enqueue_mapped(&context.tasks, &context.stop, &informers.claims, &queue, {
         let quotas = informers.quotas.clone();
         move |change| quotas_in(&quotas, &change.key.namespace)
     });
@@ -212,7 +212,7 @@ fn start_quota(context: &Context, index: &ResourceIndex) {
 struct QuotaController {
     informers: Informers,
     index: ResourceIndex,
-    executor: Hands,
+    executor: PlanExecutor,
 }
 
 impl QuotaController {
@@ -287,7 +287,7 @@ impl Reconcile for QuotaController {
             return Ok(plan.requeue_after);
         }
         let plan = self.recount(&request.key, request.now).await?;
-        self.executor.carry_out(&plan).await?;
+        self.executor.execute(&plan).await?;
         Ok(plan.requeue_after)
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use coracle_api_meta::{ObjectKey, reason};
 use coracle_api_types::Object;
 use coracle_client::Change;
-use coracle_driver::{Failure, Planned, Queue, Request, feed, feed_with};
+use coracle_driver::{Failure, Planned, Queue, Request, enqueue_changes, enqueue_mapped};
 use coracle_plan_controllers::{daemonset, statefulset};
 use coracle_plan_core::Plan;
 use coracle_plan_core::time::left;
@@ -71,8 +71,8 @@ impl Failures {
 fn start_daemon_sets(context: &Context) {
     let queue = Queue::new();
     let informers = context.informers.clone();
-    feed(&context.tasks, &context.stop, &informers.daemon_sets, &queue);
-    feed_with(&context.tasks, &context.stop, &informers.nodes, &queue, {
+    enqueue_changes(&context.tasks, &context.stop, &informers.daemon_sets, &queue);
+    enqueue_mapped(&context.tasks, &context.stop, &informers.nodes, &queue, {
         let sets = informers.daemon_sets.clone();
         move |change| {
             if !node_matters(change) {
@@ -81,7 +81,7 @@ fn start_daemon_sets(context: &Context) {
             sets.list().iter().map(|set| ObjectKey::new(set.namespace(), set.name())).collect()
         }
     });
-    feed_with(&context.tasks, &context.stop, &informers.pods, &queue, {
+    enqueue_mapped(&context.tasks, &context.stop, &informers.pods, &queue, {
         let sets = informers.daemon_sets.clone();
         move |change| {
             owners_of(change, "DaemonSet", |pod: &Pod| {
@@ -89,7 +89,7 @@ fn start_daemon_sets(context: &Context) {
             })
         }
     });
-    feed_with(&context.tasks, &context.stop, &informers.revisions, &queue, {
+    enqueue_mapped(&context.tasks, &context.stop, &informers.revisions, &queue, {
         let sets = informers.daemon_sets.clone();
         move |change| {
             owners_of(change, "DaemonSet", |revision: &ControllerRevision| {
@@ -118,8 +118,8 @@ fn start_daemon_sets(context: &Context) {
 fn start_stateful_sets(context: &Context) {
     let queue = Queue::new();
     let informers = context.informers.clone();
-    feed(&context.tasks, &context.stop, &informers.stateful_sets, &queue);
-    feed_with(&context.tasks, &context.stop, &informers.pods, &queue, {
+    enqueue_changes(&context.tasks, &context.stop, &informers.stateful_sets, &queue);
+    enqueue_mapped(&context.tasks, &context.stop, &informers.pods, &queue, {
         let sets = informers.stateful_sets.clone();
         move |change| {
             owners_of(change, "StatefulSet", |pod: &Pod| {
@@ -127,7 +127,7 @@ fn start_stateful_sets(context: &Context) {
             })
         }
     });
-    feed_with(&context.tasks, &context.stop, &informers.revisions, &queue, {
+    enqueue_mapped(&context.tasks, &context.stop, &informers.revisions, &queue, {
         let sets = informers.stateful_sets.clone();
         move |change| {
             owners_of(change, "StatefulSet", |revision: &ControllerRevision| {
@@ -135,7 +135,7 @@ fn start_stateful_sets(context: &Context) {
             })
         }
     });
-    feed_with(&context.tasks, &context.stop, &informers.claims, &queue, {
+    enqueue_mapped(&context.tasks, &context.stop, &informers.claims, &queue, {
         let sets = informers.stateful_sets.clone();
         move |change: &Change<PersistentVolumeClaim>| {
             // Pods wait for a PVC's deletion, and a new PVC may take its name immediately.

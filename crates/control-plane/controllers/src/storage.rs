@@ -7,7 +7,7 @@ use async_trait::async_trait;
 use coracle_api_meta::ObjectKey;
 use coracle_api_types::Object;
 use coracle_client::{Api, Change, ListParams};
-use coracle_driver::{Failure, Hands, Planned, Queue, Reconcile, Request, feed, feed_with};
+use coracle_driver::{Failure, PlanExecutor, Planned, Queue, Reconcile, Request, enqueue_changes, enqueue_mapped};
 use coracle_plan_controllers::volumes;
 use coracle_plan_core::Plan;
 use coracle_plan_core::volume::class_of_claim;
@@ -59,16 +59,16 @@ fn claims_of(change: &Change<Pod>, terminating: impl Fn(&str) -> Vec<ObjectKey>)
 fn start_claims(context: &Context) {
     let queue = Queue::new();
     let informers = context.informers.clone();
-    feed(&context.tasks, &context.stop, &informers.claims, &queue);
-    feed_with(&context.tasks, &context.stop, &informers.volumes, &queue, {
+    enqueue_changes(&context.tasks, &context.stop, &informers.claims, &queue);
+    enqueue_mapped(&context.tasks, &context.stop, &informers.volumes, &queue, {
         let informers = informers.clone();
         move |change| claims_for(&informers, change)
     });
-    feed_with(&context.tasks, &context.stop, &informers.classes, &queue, {
+    enqueue_mapped(&context.tasks, &context.stop, &informers.classes, &queue, {
         let claims = informers.claims.clone();
         move |_| claims.list().iter().filter(|claim| !is_bound(claim)).map(|claim| key_of(claim)).collect()
     });
-    feed_with(&context.tasks, &context.stop, &informers.pods, &queue, {
+    enqueue_mapped(&context.tasks, &context.stop, &informers.pods, &queue, {
         let claims = informers.claims.clone();
         move |change| {
             claims_of(change, |namespace| {
@@ -85,7 +85,7 @@ fn start_claims(context: &Context) {
 /// Binds PVCs, and releases deleted ones that are no longer in use.
 struct Binder {
     informers: Informers,
-    executor: Hands,
+    executor: PlanExecutor,
 }
 
 impl Binder {
@@ -111,13 +111,13 @@ impl Reconcile for Binder {
         let namespace = claim.namespace();
         let pods = if claim.is_deleting() { self.informers.pods.list_namespace(namespace) } else { Vec::new() };
         let mut plan = self.plan(&claim, &pods);
-        if claim.is_deleting() && !plan.is_nothing() {
+        if claim.is_deleting() && !plan.is_empty() {
             // Confirm with the server: the cache may lack a just scheduled pod, whose data would be lost.
             let pods = Api::<Pod>::namespaced(self.executor.client(), namespace).list(&ListParams::default()).await;
             let pods = pods.map_err(|error| Failure::read("pods", &error))?.items.into_iter().map(Arc::new);
             plan = self.plan(&claim, &pods.collect::<Vec<_>>());
         }
-        self.executor.carry_out(&plan).await?;
+        self.executor.execute(&plan).await?;
         Ok(plan.requeue_after)
     }
 }
@@ -125,8 +125,8 @@ impl Reconcile for Binder {
 fn start_volumes(context: &Context) {
     let queue = Queue::new();
     let informers = context.informers.clone();
-    feed(&context.tasks, &context.stop, &informers.volumes, &queue);
-    feed_with(&context.tasks, &context.stop, &informers.claims, &queue, |change| {
+    enqueue_changes(&context.tasks, &context.stop, &informers.volumes, &queue);
+    enqueue_mapped(&context.tasks, &context.stop, &informers.claims, &queue, |change| {
         let named = change.old.iter().chain(&change.new).filter_map(|claim| claim.spec.as_ref()?.volume_name.clone());
         named.filter(|name| !name.is_empty()).map(|name| ObjectKey::new("", name)).collect()
     });
@@ -137,7 +137,7 @@ fn start_volumes(context: &Context) {
 /// Maintains the phase of PersistentVolumes.
 struct VolumeController {
     informers: Informers,
-    executor: Hands,
+    executor: PlanExecutor,
 }
 
 #[async_trait]
@@ -155,7 +155,7 @@ impl Reconcile for VolumeController {
         let uid = owner.uid.unwrap_or_default();
         let mut claim = self.informers.claims.get(&namespace, &name).filter(|claim| claim.uid() == uid);
         let mut plan = volumes::plan_volume(&volume, claim.as_deref());
-        if claim.is_none() && !uid.is_empty() && !plan.is_nothing() {
+        if claim.is_none() && !uid.is_empty() && !plan.is_empty() {
             // Confirm with the server: the cache may lack the PVC, and a released volume may be deleted with its data.
             let found =
                 Api::<PersistentVolumeClaim>::namespaced(self.executor.client(), &namespace).get_opt(&name).await;
@@ -163,7 +163,7 @@ impl Reconcile for VolumeController {
             claim = found.filter(|claim| claim.uid() == uid).map(Arc::new);
             plan = volumes::plan_volume(&volume, claim.as_deref());
         }
-        self.executor.carry_out(&plan).await?;
+        self.executor.execute(&plan).await?;
         Ok(plan.requeue_after)
     }
 }
@@ -171,7 +171,7 @@ impl Reconcile for VolumeController {
 fn start_ephemeral(context: &Context) {
     let queue = Queue::new();
     let informers = context.informers.clone();
-    feed_with(&context.tasks, &context.stop, &informers.pods, &queue, |change: &Change<Pod>| {
+    enqueue_mapped(&context.tasks, &context.stop, &informers.pods, &queue, |change: &Change<Pod>| {
         let has_ephemeral = change.new.as_ref().is_some_and(|pod| {
             let volumes = pod.spec.as_ref().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default();
             volumes.iter().any(|volume| volume.ephemeral.is_some())
@@ -189,16 +189,16 @@ fn start_ephemeral(context: &Context) {
 fn start_attributes(context: &Context) {
     let queue = Queue::new();
     let informers = context.informers.clone();
-    feed(&context.tasks, &context.stop, &informers.attributes_classes, &queue);
+    enqueue_changes(&context.tasks, &context.stop, &informers.attributes_classes, &queue);
     let deleted = |informers: &Informers| {
         let classes = informers.attributes_classes.list().into_iter().filter(|class| class.is_deleting());
         classes.map(|class| ObjectKey::new("", class.name())).collect::<Vec<_>>()
     };
-    feed_with(&context.tasks, &context.stop, &informers.claims, &queue, {
+    enqueue_mapped(&context.tasks, &context.stop, &informers.claims, &queue, {
         let informers = informers.clone();
         move |_| deleted(&informers)
     });
-    feed_with(&context.tasks, &context.stop, &informers.volumes, &queue, {
+    enqueue_mapped(&context.tasks, &context.stop, &informers.volumes, &queue, {
         let informers = informers.clone();
         move |_| deleted(&informers)
     });

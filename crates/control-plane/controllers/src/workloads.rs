@@ -5,7 +5,7 @@ use std::sync::Arc;
 use coracle_api_meta::ObjectKey;
 use coracle_api_types::Object;
 use coracle_client::{Change, Informer};
-use coracle_driver::{Failure, Planned, Queue, Request, feed, feed_with};
+use coracle_driver::{Failure, Planned, Queue, Request, enqueue_changes, enqueue_mapped};
 use coracle_plan_controllers::{deployment, replicaset};
 use coracle_plan_core::owner::controller_of;
 use coracle_plan_core::select::{compile_opt, matches};
@@ -78,9 +78,9 @@ fn siblings_of(informers: &Informers, set: &ReplicaSet) -> Vec<Arc<ReplicaSet>> 
 fn start_replica_sets(context: &Context) {
     let queue = Queue::new();
     let informers = context.informers.clone();
-    feed(&context.tasks, &context.stop, &informers.replica_sets, &queue);
+    enqueue_changes(&context.tasks, &context.stop, &informers.replica_sets, &queue);
     let sets = informers.replica_sets.clone();
-    feed_with(&context.tasks, &context.stop, &informers.pods, &queue, move |change| {
+    enqueue_mapped(&context.tasks, &context.stop, &informers.pods, &queue, move |change| {
         owners_of(change, "ReplicaSet", |pod: &Pod| {
             adopters(&sets, pod, |set: &ReplicaSet| set.spec.as_ref().map(|spec| spec.selector.clone()))
         })
@@ -99,9 +99,9 @@ fn start_replica_sets(context: &Context) {
 fn start_replication_controllers(context: &Context) {
     let queue = Queue::new();
     let informers = context.informers.clone();
-    feed(&context.tasks, &context.stop, &informers.replication_controllers, &queue);
+    enqueue_changes(&context.tasks, &context.stop, &informers.replication_controllers, &queue);
     let controllers = informers.replication_controllers.clone();
-    feed_with(&context.tasks, &context.stop, &informers.pods, &queue, move |change| {
+    enqueue_mapped(&context.tasks, &context.stop, &informers.pods, &queue, move |change| {
         owners_of(change, "ReplicationController", |pod: &Pod| {
             adopters(&controllers, pod, |controller: &ReplicationController| {
                 let labels = controller.spec.as_ref()?.selector.clone();
@@ -132,16 +132,16 @@ fn start_replication_controllers(context: &Context) {
 fn start_deployments(context: &Context) {
     let queue = Queue::new();
     let informers = context.informers.clone();
-    feed(&context.tasks, &context.stop, &informers.deployments, &queue);
+    enqueue_changes(&context.tasks, &context.stop, &informers.deployments, &queue);
     let deployments = informers.deployments.clone();
-    feed_with(&context.tasks, &context.stop, &informers.replica_sets, &queue, move |change| {
+    enqueue_mapped(&context.tasks, &context.stop, &informers.replica_sets, &queue, move |change| {
         owners_of(change, "Deployment", |set: &ReplicaSet| {
             adopters(&deployments, set, |deployment: &Deployment| {
                 deployment.spec.as_ref().map(|spec| spec.selector.clone())
             })
         })
     });
-    feed_with(&context.tasks, &context.stop, &informers.pods, &queue, {
+    enqueue_mapped(&context.tasks, &context.stop, &informers.pods, &queue, {
         let informers = informers.clone();
         move |change| recreate_waiting(&informers, change)
     });

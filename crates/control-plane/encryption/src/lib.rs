@@ -1,6 +1,6 @@
 //! Encryption at rest.
 //!
-//! [`Encryption`] implements the store's [`Seal`]. It follows upstream's `EncryptionConfiguration` and on-disk format
+//! [`Encryption`] implements the store's [`Encryptor`]. It follows upstream's `EncryptionConfiguration` and on-disk format
 //! (`k8s:enc:aesgcm:v1:<key>:`...), so keys rotate the same way: a resource's first provider encrypts, and all of them
 //! decrypt. Without a configuration, Secrets are encrypted with the [`ClusterKey`], which can decrypt under every
 //! configuration. The configuration can be reloaded while the store is open.
@@ -23,7 +23,7 @@ use std::sync::{Mutex, PoisonError};
 
 use arc_swap::ArcSwap;
 use aws_lc_rs::digest::{SHA256, digest};
-use coracle_store::{Key, Opened, Seal, SealId, Sealed};
+use coracle_store::{Encryptor, Key, Opened, SealId, Sealed};
 
 pub use cipher::ClusterKey;
 use cipher::Provider;
@@ -108,7 +108,7 @@ fn check(rules: &Rules) -> Result<(), String> {
     }
 }
 
-impl Seal for Encryption {
+impl Encryptor for Encryption {
     fn seal(&self, key: &Key, value: &[u8]) -> Result<Sealed, String> {
         let rules = self.rules.load();
         match rules.of(&key.collection).and_then(|providers| providers.first()) {

@@ -87,16 +87,16 @@ pub fn plan(view: &View<'_>, now: Timestamp) -> Plan {
             _ => {}
         }
     }
-    if !plan.is_nothing() {
+    if !plan.is_empty() {
         return plan;
     }
     revisions.sort_by_key(|revision| (revision.revision, revision.name().to_owned()));
     let Some(hash) = reconciler.sync_revision(&revisions, view.name_taken, &mut plan) else { return plan };
     reconciler.manage(&hash, &mut plan);
-    if plan.is_nothing() && !is_on_delete(spec) {
+    if plan.is_empty() && !is_on_delete(spec) {
         reconciler.roll(&hash, &mut plan);
     }
-    if plan.is_nothing() {
+    if plan.is_empty() {
         reconciler.clean_up(&revisions, &hash, &mut plan);
     }
     reconciler.sync_status(&hash, &mut plan);

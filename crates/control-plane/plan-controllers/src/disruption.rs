@@ -215,6 +215,6 @@ mod tests {
             {"type": "DisruptionTarget", "status": "True", "lastTransitionTime": "2026-01-01T00:00:00Z"}]}});
         let pod: Pod = coracle_json::from_value(pod).expect("pod");
         let plan = |now: &str| plan_stale(&pod, now.parse().expect("time"));
-        assert!(plan("2026-01-01T00:01:00Z").is_nothing() && !plan("2026-01-01T00:02:01Z").is_nothing());
+        assert!(plan("2026-01-01T00:01:00Z").is_empty() && !plan("2026-01-01T00:02:01Z").is_empty());
     }
 }

@@ -178,7 +178,7 @@ mod tests {
         let endpoints = coracle_json::json!({"metadata": {"name": "s", "namespace": "d"}});
         let endpoints: Endpoints = coracle_json::from_value(endpoints).expect("endpoints");
         let is_deleted = |had_service| {
-            !plan(&View { service: None, had_service, endpoints: Some(&endpoints), pods: &[] }).is_nothing()
+            !plan(&View { service: None, had_service, endpoints: Some(&endpoints), pods: &[] }).is_empty()
         };
         assert!(is_deleted(true) && !is_deleted(false));
     }

@@ -105,8 +105,8 @@ mod tests {
         };
         let placed = pod(json!({"metadata": {"name": "p", "deletionTimestamp": "2026-01-01T00:00:00Z"},
             "spec": {"nodeName": "n", "containers": []}}));
-        assert!(plan(&placed, Some(&node("k")), None, now).is_nothing());
-        assert!(!plan(&placed, Some(&node(OUT_OF_SERVICE)), None, now).is_nothing());
+        assert!(plan(&placed, Some(&node("k")), None, now).is_empty());
+        assert!(!plan(&placed, Some(&node(OUT_OF_SERVICE)), None, now).is_empty());
     }
 
     #[test]
@@ -117,6 +117,6 @@ mod tests {
         };
         let pods: Vec<Arc<Pod>> = (0..=FINISHED_MAX).map(done).collect();
         assert_eq!(plan_finished(&pods).to_string(), "delete pods p7 grace 0\n");
-        assert!(plan_finished(&pods[1..]).is_nothing());
+        assert!(plan_finished(&pods[1..]).is_empty());
     }
 }

@@ -72,7 +72,7 @@ pub fn plan(view: &View<'_>, now: Timestamp) -> Plan {
             _ => {}
         }
     }
-    if !plan.is_nothing() {
+    if !plan.is_empty() {
         return plan;
     }
     revisions.sort_by_key(|revision| (revision.revision, revision.name().to_owned()));

@@ -14,7 +14,7 @@ use crate::record::{self, Checkpoint, Row};
 use crate::replay::History;
 use crate::reserve::Reserve;
 use crate::snapshot::{self, SnapshotJob, SnapshotTask, State};
-use crate::{Entry, Key, Limits, Options, Revision, Seal, StoreError};
+use crate::{Encryptor, Entry, Key, Limits, Options, Revision, StoreError};
 
 /// Number of revisions that may be issued between two commits. They are skipped after a crash, so none is issued twice.
 const RESERVED_REVISIONS: u64 = 100_000;
@@ -31,8 +31,8 @@ pub(crate) struct Disk {
     /// Whether the last update of the mark succeeded.
     mark_ok: bool,
     reserve: Reserve,
-    seal: Option<Arc<dyn Seal>>,
-    /// [`Seal::edition`] of the newest snapshot (`None` if the keys changed while the store was closed), and of the
+    seal: Option<Arc<dyn Encryptor>>,
+    /// [`Encryptor::edition`] of the newest snapshot (`None` if the keys changed while the store was closed), and of the
     /// snapshot in progress.
     edition: Option<u64>,
     pending_edition: u64,
@@ -108,7 +108,8 @@ impl Disk {
             generations.iter().rev().find(|(_, files)| files.snapshot).map_or(1, |(generation, _)| *generation);
         let older = generations.keys().filter(|files| **files < generation);
         let edition = options.seal.as_ref().map_or(0, |seal| seal.edition());
-        let is_stale = |seal: &dyn Seal| entries.iter().any(|(key, entry)| seal.current(&key.collection) != entry.seal);
+        let is_stale =
+            |seal: &dyn Encryptor| entries.iter().any(|(key, entry)| seal.current(&key.collection) != entry.seal);
         let mut disk = Self {
             log: log.map_err(io)?,
             generation,
@@ -420,7 +421,7 @@ mod tests {
     /// A seal whose keys are unavailable.
     struct UnavailableKeys;
 
-    impl Seal for UnavailableKeys {
+    impl Encryptor for UnavailableKeys {
         fn seal(&self, _: &Key, _: &[u8]) -> Result<Sealed, String> {
             Err("keys unavailable".to_owned())
         }

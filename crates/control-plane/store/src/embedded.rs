@@ -10,14 +10,14 @@ use crate::disk::{Disk, Loaded};
 use crate::lock::DirLock;
 use crate::memory::{Limits, Memory};
 use crate::writer::{self, Reply, Request, Writer};
-use crate::{Entry, Key, Outcome, Page, Range, Revision, Seal, Store, StoreError, Transaction, Watch};
+use crate::{Encryptor, Entry, Key, Outcome, Page, Range, Revision, Store, StoreError, Transaction, Watch};
 
 /// Options for [`Embedded::open`].
 #[derive(Clone, Default)]
 pub struct Options {
     pub limits: Limits,
     /// Encrypts values on disk. `None` stores them in plaintext.
-    pub seal: Option<Arc<dyn Seal>>,
+    pub seal: Option<Arc<dyn Encryptor>>,
     /// The directory is expected to contain data, so an empty one is an error and not a new store.
     pub must_exist: bool,
     /// Opens the store with the data that is still readable, even if acknowledged writes were lost.
@@ -29,7 +29,7 @@ pub struct Embedded {
     memory: Arc<Memory>,
     writer: Arc<Mutex<Writer>>,
     requests: mpsc::Sender<Request>,
-    seal: Option<Arc<dyn Seal>>,
+    seal: Option<Arc<dyn Encryptor>>,
 }
 
 impl Embedded {

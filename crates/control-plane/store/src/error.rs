@@ -32,7 +32,7 @@ pub enum StoreError {
     Locked { path: PathBuf, pid: String },
     /// A value could not be encrypted or decrypted.
     #[error("failed to encrypt or decrypt {}/{}: {detail}", key.collection, key.name)]
-    Seal { key: Key, detail: String },
+    Encryption { key: Key, detail: String },
     /// The write queue is full; nothing was written.
     #[error("too many writes are waiting")]
     Busy,

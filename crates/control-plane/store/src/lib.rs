@@ -9,7 +9,7 @@
 //! On startup the store verifies that it has every acknowledged write, and refuses to open otherwise: frame checksums
 //! are chained, and a separate mark file detects a truncated log.
 //!
-//! Values can be encrypted on disk ([`Seal`]); in memory they are plaintext.
+//! Values can be encrypted on disk ([`Encryptor`]); in memory they are plaintext.
 //!
 //! The on-disk format is private to this crate. Values are opaque to it, except for the offset of their revision.
 
@@ -42,5 +42,5 @@ pub use model::{
     Condition, Content, Durability, Entry, Event, Expectation, Guard, Key, Outcome, Page, Range, Revision, Store,
     Transaction, Write,
 };
-pub use seal::{Opened, Seal, SealId, Sealed};
+pub use seal::{Encryptor, Opened, SealId, Sealed};
 pub use watch::{Batch, Watch};

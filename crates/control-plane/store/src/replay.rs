@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::record::{Checkpoint, EntryMeta, Payload, Record};
-use crate::{Entry, Key, Limits, Revision, Seal, StoreError};
+use crate::{Encryptor, Entry, Key, Limits, Revision, StoreError};
 
 /// A change replayed from disk.
 pub(crate) struct ReplayedEvent {
@@ -28,7 +28,7 @@ pub(crate) struct History {
 
 /// The state accumulated while frames are read.
 pub(crate) struct Replay<'a> {
-    seal: Option<&'a dyn Seal>,
+    seal: Option<&'a dyn Encryptor>,
     age_max: Duration,
     bytes_max: u64,
     collections: HashSet<Arc<str>>,
@@ -44,7 +44,7 @@ pub(crate) struct Replay<'a> {
 }
 
 impl<'a> Replay<'a> {
-    pub(crate) fn new(seal: Option<&'a dyn Seal>, limits: &Limits) -> Self {
+    pub(crate) fn new(seal: Option<&'a dyn Encryptor>, limits: &Limits) -> Self {
         Self {
             seal,
             age_max: limits.history_disk_age_min,
@@ -187,7 +187,7 @@ impl<'a> Replay<'a> {
         if let Some((key, detail)) = self.undecryptable.into_iter().next() {
             let detail =
                 format!("{detail}; to continue without the objects it encrypted, start once with --accept-data-loss");
-            return Err(StoreError::Seal { key, detail });
+            return Err(StoreError::Encryption { key, detail });
         }
         let mut events: Vec<ReplayedEvent> = self.events.into_iter().map(|(_, event)| event).collect();
         // Relaxed writes may reach the disk out of revision order.

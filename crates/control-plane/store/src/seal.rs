@@ -23,14 +23,14 @@ pub struct Opened {
 }
 
 /// Encrypts and decrypts stored values. Called on the writer thread, so it may block only briefly.
-pub trait Seal: Send + Sync + 'static {
+pub trait Encryptor: Send + Sync + 'static {
     /// Encrypts a value for storage under `key`.
     fn seal(&self, key: &Key, value: &[u8]) -> Result<Sealed, String>;
 
     /// Decrypts a value stored under `key`.
     fn open(&self, key: &Key, stored: &[u8]) -> Result<Opened, String>;
 
-    /// Returns the ID of the key that [`Seal::seal`] currently uses for this collection.
+    /// Returns the ID of the key that [`Encryptor::seal`] currently uses for this collection.
     fn current(&self, collection: &str) -> SealId;
 
     /// Returns a number that changes whenever the keys may have changed. The store then rewrites all data, so that old

@@ -10,7 +10,7 @@ use std::thread::JoinHandle;
 
 use crate::frame::{End, Frame, Header, Kind};
 use crate::record::{self, Checkpoint, Row};
-use crate::{Entry, Key, Revision, Seal, StoreError, files};
+use crate::{Encryptor, Entry, Key, Revision, StoreError, files};
 
 /// A frame is finished once its payload reaches this size.
 const FRAME_BYTES: usize = 256 << 10;
@@ -25,7 +25,7 @@ pub(crate) struct SnapshotJob {
     /// Collections whose writes may be lost in a crash.
     pub(crate) relaxed: Vec<(Arc<str>, Revision)>,
     pub(crate) state: State,
-    pub(crate) seal: Option<Arc<dyn Seal>>,
+    pub(crate) seal: Option<Arc<dyn Encryptor>>,
 }
 
 /// A snapshot being written in the background.
@@ -66,7 +66,7 @@ impl SnapshotJob {
         let result = files::create(&path, |file| {
             self.write(file, cancelled).map_err(|error| match error {
                 WriteError::Io(error) => error,
-                WriteError::Seal(error) => {
+                WriteError::Encryption(error) => {
                     seal_error = Some(error);
                     io::Error::other("sealed")
                 }
@@ -116,7 +116,7 @@ impl SnapshotJob {
         let sealed = match &self.seal {
             Some(seal) => {
                 seal.seal(&key, &entry.value)
-                    .map_err(|detail| WriteError::Seal(StoreError::Seal { key: key.clone(), detail }))?
+                    .map_err(|detail| WriteError::Encryption(StoreError::Encryptor { key: key.clone(), detail }))?
                     .value
             }
             None => None,
@@ -128,7 +128,7 @@ impl SnapshotJob {
 
 enum WriteError {
     Io(io::Error),
-    Seal(StoreError),
+    Encryptor(StoreError),
 }
 
 impl From<io::Error> for WriteError {

@@ -13,7 +13,7 @@ use crate::disk::{Disk, unix_now};
 use crate::memory::{Change, Memory};
 use crate::record::Row;
 use crate::seal::Sealed;
-use crate::{Condition, Durability, Entry, Guard, Key, Outcome, Revision, Seal, StoreError, Transaction, Write};
+use crate::{Condition, Durability, Encryptor, Entry, Guard, Key, Outcome, Revision, StoreError, Transaction, Write};
 
 const BATCH_TRANSACTIONS_MAX: usize = 1024;
 const PRUNE_INTERVAL: Duration = Duration::from_secs(30);
@@ -62,7 +62,7 @@ pub(crate) struct Writer {
     pending_since: Option<Instant>,
     expiries: BinaryHeap<Reverse<(u64, Key)>>,
     pruned: Instant,
-    seal: Option<Arc<dyn Seal>>,
+    seal: Option<Arc<dyn Encryptor>>,
     /// Set while the disk is full, to the time of the last check. Only writes that free space are accepted.
     full_since: Option<Instant>,
     /// The last commit exceeded [`BLOCKING_TIME_MAX`].
@@ -107,7 +107,7 @@ impl Writer {
         disk: Disk,
         memory: Arc<Memory>,
         expiries: impl IntoIterator<Item = (u64, Key)>,
-        seal: Option<Arc<dyn Seal>>,
+        seal: Option<Arc<dyn Encryptor>>,
     ) -> Self {
         let revision = memory.read().revision;
         let reserve =
@@ -252,7 +252,9 @@ impl Writer {
         let revision_at = content.revision_at;
         let value = content.with_revision(revision);
         let sealed = match &self.seal {
-            Some(seal) => seal.seal(&key, &value).map_err(|detail| StoreError::Seal { key: key.clone(), detail })?,
+            Some(seal) => {
+                seal.seal(&key, &value).map_err(|detail| StoreError::Encryption { key: key.clone(), detail })?
+            }
             None => Sealed::default(),
         };
         let expires_at = ttl.map(|ttl| unix_now() + ttl.as_secs().max(1));

@@ -6,7 +6,7 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_monitor::Answer;
+use coracle_monitor::Response;
 use tokio_util::sync::CancellationToken;
 
 use crate::{Error, Server};
@@ -82,11 +82,11 @@ fn register(listener: &TcpListener) -> io::Result<tokio::net::TcpListener> {
 /// Serves on one port what CoreDNS serves on three. Source: its plugins `prometheus`, `health` and `ready`.
 async fn monitor(server: Arc<Server>, listener: tokio::net::TcpListener) {
     let respond = move |path: &str| match path {
-        "/metrics" => Answer::text(&server.metrics()),
-        "/health" => Answer::text("OK"),
-        "/ready" if server.is_complete() => Answer::text("OK"),
-        "/ready" => Answer::unavailable("kubernetes"),
-        _ => Answer::not_found(),
+        "/metrics" => Response::text(&server.metrics()),
+        "/health" => Response::text("OK"),
+        "/ready" if server.is_complete() => Response::text("OK"),
+        "/ready" => Response::unavailable("kubernetes"),
+        _ => Response::not_found(),
     };
     coracle_monitor::serve(listener, respond).await;
 }

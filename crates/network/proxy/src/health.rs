@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
-use coracle_monitor::{Answer, serve};
+use coracle_monitor::{Response, serve};
 use coracle_plan_network::HealthCheck;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
@@ -51,7 +51,7 @@ impl Servers {
 }
 
 /// Source: `hcInstance.ServeHTTP` of kube-proxy.
-fn response(check: &HealthCheck) -> Answer {
+fn response(check: &HealthCheck) -> Response {
     let HealthCheck { service, local_endpoints } = check;
     let (namespace, name) = (&service.namespace, &service.name);
     let body = format!(
@@ -59,7 +59,7 @@ fn response(check: &HealthCheck) -> Answer {
          \"localEndpoints\": {local_endpoints},\n\t\"serviceProxyHealthy\": true\n}}"
     );
     let status = if *local_endpoints == 0 { "503 Service Unavailable" } else { "200 OK" };
-    let mut response = Answer::json(status, &body);
+    let mut response = Response::json(status, &body);
     response.head.push_str(&format!("X-Load-Balancing-Endpoint-Weight: {local_endpoints}\r\n"));
     response
 }

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use coracle_json::{Value, json};
-use coracle_monitor::{Answer, serve};
+use coracle_monitor::{Response, serve};
 use jiff::Timestamp;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
@@ -66,7 +66,7 @@ impl Status {
         self.state().draining = draining;
     }
 
-    fn health(&self, with_node: bool) -> Answer {
+    fn health(&self, with_node: bool) -> Response {
         let now = Timestamp::now();
         let state = self.state();
         let failing_for =
@@ -81,7 +81,7 @@ impl Status {
         }
         body["healthy"] = Value::Bool(rules);
         body["status"] = json!({"IPv4": family});
-        Answer::json(if healthy { "200 OK" } else { "503 Service Unavailable" }, &body.to_string())
+        Response::json(if healthy { "200 OK" } else { "503 Service Unavailable" }, &body.to_string())
     }
 
     #[allow(clippy::cast_precision_loss)]
@@ -102,20 +102,20 @@ impl Status {
         out
     }
 
-    fn healthz(&self, path: &str) -> Answer {
+    fn healthz(&self, path: &str) -> Response {
         match path {
             "/healthz" => self.health(true),
             "/livez" => self.health(false),
-            _ => Answer::not_found(),
+            _ => Response::not_found(),
         }
     }
 
-    fn debug(&self, path: &str) -> Answer {
+    fn debug(&self, path: &str) -> Response {
         match path {
-            "/healthz" => Answer::text("ok"),
-            "/proxyMode" => Answer::text("nftables"),
-            "/metrics" => Answer::text(&self.metrics()),
-            _ => Answer::not_found(),
+            "/healthz" => Response::text("ok"),
+            "/proxyMode" => Response::text("nftables"),
+            "/metrics" => Response::text(&self.metrics()),
+            _ => Response::not_found(),
         }
     }
 }
@@ -136,7 +136,7 @@ pub(crate) fn start(
 fn listen(
     address: Option<SocketAddr>,
     stop: &CancellationToken,
-    handler: impl Fn(&str) -> Answer + Send + Sync + 'static,
+    handler: impl Fn(&str) -> Response + Send + Sync + 'static,
 ) {
     let Some(address) = address else { return };
     tokio::spawn(stop.clone().run_until_cancelled_owned(async move { serve(bind(address).await, handler).await }));

@@ -9,7 +9,7 @@ use std::net::SocketAddr;
 
 use coracle_api_meta::Quantity;
 use coracle_api_types::Object;
-use coracle_plan_core::node::{affinity_allows, is_of_host, taints, tolerates};
+use coracle_plan_core::node::{affinity_allows, conflicts_with_host, taints, tolerates};
 use k8s_openapi::api::core::v1::{AppArmorProfile, Container, ContainerPort, Node, Pod, PodSpec, Taint};
 
 use crate::is_sidecar;
@@ -294,7 +294,7 @@ fn check_ports(spec: &PodSpec, room: &Room<'_>) -> Result<(), Rejection> {
         room.others.iter().filter_map(|other| other.spec.as_ref()).flat_map(host_ports).collect();
     let of_host = |wanted: &ContainerPort| {
         let (address, port) = (wanted.host_ip.as_deref().unwrap_or_default(), wanted.host_port.unwrap_or_default());
-        is_of_host(room.host_sockets, address, protocol(wanted), port)
+        conflicts_with_host(room.host_sockets, address, protocol(wanted), port)
     };
     if host_ports(spec).any(|wanted| of_host(wanted) || taken.iter().any(|taken| conflict(wanted, taken))) {
         return Err(predicate("NodePorts", "node(s) didn't have free ports for the requested pod ports"));

@@ -9,7 +9,7 @@ use coracle_api_types::Object;
 use coracle_client::{
     Api, Client, DeleteParams, EventRecorder, Informer, ListParams, Patch, PatchParams, WriteParams, reference_to,
 };
-use coracle_driver::{Failure, Queue, Reconcile, Request, feed, feed_with, run as work};
+use coracle_driver::{Failure, Queue, Reconcile, Request, enqueue_changes, enqueue_mapped, run as work};
 use coracle_json::json;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
@@ -40,13 +40,13 @@ pub async fn run(config: Config, client: Client, stop: CancellationToken) -> Res
     }
     let tasks = TaskTracker::new();
     let (asking, owning) = (Queue::new(), Queue::new());
-    feed(&tasks, &stop, &claims, &asking);
-    feed(&tasks, &stop, &volumes, &owning);
-    feed_with(&tasks, &stop, &claims, &owning, |change| {
+    enqueue_changes(&tasks, &stop, &claims, &asking);
+    enqueue_changes(&tasks, &stop, &volumes, &owning);
+    enqueue_mapped(&tasks, &stop, &claims, &owning, |change| {
         let named = change.old.iter().chain(&change.new).filter_map(|claim| claim.spec.as_ref()?.volume_name.clone());
         named.filter(|name| !name.is_empty()).map(|name| ObjectKey::new("", name)).collect()
     });
-    feed_with(&tasks, &stop, &classes, &asking, {
+    enqueue_mapped(&tasks, &stop, &classes, &asking, {
         let claims = claims.clone();
         move |_| claims.list().iter().map(|claim| ObjectKey::new(claim.namespace(), claim.name())).collect()
     });

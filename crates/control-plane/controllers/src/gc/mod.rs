@@ -9,7 +9,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use coracle_api_meta::{GroupVersion, Gvr, ObjectKey, Status};
 use coracle_client::{Client, DynamicApi, Error};
-use coracle_driver::{Failure, Hands, Queue, Reconcile, Request};
+use coracle_driver::{Failure, PlanExecutor, Queue, Reconcile, Request};
 use coracle_plan_controllers::gc::{Graph, Item, OwnerState, Work};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 
@@ -98,7 +98,7 @@ struct Shared {
     resources: Arc<Mutex<BTreeMap<(String, String), Resource>>>,
     listener: Arc<Mutex<Option<Listener>>>,
     queue: Queue<Work>,
-    executor: Hands,
+    executor: PlanExecutor,
 }
 
 fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -166,7 +166,7 @@ impl Reconcile for Collector {
         };
         if let Work::Orphan(_) = request.key {
             let plan = locked(&self.shared.graph).orphan(&latest);
-            self.shared.executor.carry_out(&plan).await?;
+            self.shared.executor.execute(&plan).await?;
             return Ok(None);
         }
         // Key by the whole reference: two may share a UID while one of them is wrong.
@@ -180,7 +180,7 @@ impl Reconcile for Collector {
             states.iter().find(|(cached, _)| *cached == owner).map_or(OwnerState::Present, |(_, state)| *state)
         };
         let (plan, work) = locked(&self.shared.graph).attempt_delete(&latest, state);
-        self.shared.executor.carry_out(&plan).await?;
+        self.shared.executor.execute(&plan).await?;
         self.shared.add(work);
         Ok(None)
     }

@@ -69,7 +69,7 @@ pub fn plan(view: &View<'_>, now: Timestamp) -> Plan {
         return Plan::nothing();
     }
     let owned = claim_sets(view, &selector, &mut plan);
-    if !plan.is_nothing() {
+    if !plan.is_empty() {
         return plan;
     }
     let rollout = Rollout::new(deployment, spec, owned, now);

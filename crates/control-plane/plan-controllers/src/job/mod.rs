@@ -119,7 +119,7 @@ pub fn plan(view: &View<'_>, now: Timestamp) -> Plan {
             Claim::Adopt => {
                 let patch = json!({"metadata": {
                     "uid": pod.uid(), "ownerReferences": [owner], "finalizers": [TRACKING]}});
-                plan.push(Action::strategic(&**pod, "", patch).while_there_is(&owner));
+                plan.push(Action::strategic(&**pod, "", patch).if_controller_exists(&owner));
             }
             Claim::Release => {
                 plan.push(owner::release(&**pod, &owner.uid));
@@ -130,7 +130,7 @@ pub fn plan(view: &View<'_>, now: Timestamp) -> Plan {
             Claim::Ignore => {}
         }
     }
-    if !plan.is_nothing() {
+    if !plan.is_empty() {
         return plan;
     }
     if view.job.is_deleting() || is_finished(view.job) {

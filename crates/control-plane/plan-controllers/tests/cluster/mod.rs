@@ -72,7 +72,7 @@ impl FakeCluster {
             self.record(action);
             self.apply(action);
         }
-        !plan.is_nothing()
+        !plan.is_empty()
     }
 
     fn record(&mut self, action: &Action) {

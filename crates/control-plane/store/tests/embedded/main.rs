@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, mpsc};
 
 use coracle_store::{
-    Content, Durability, Embedded, Guard, Key, Limits, Opened, Options, Revision, Seal, SealId, Sealed, Store,
+    Content, Durability, Embedded, Encryptor, Guard, Key, Limits, Opened, Options, Revision, SealId, Sealed, Store,
     StoreError, Transaction, Write,
 };
 use expect_test::expect;
@@ -54,7 +54,7 @@ async fn survives_close_and_refuses_a_second_opener() {
 /// A seal that blocks the writer thread, like a slow disk, until the sender is dropped.
 struct BlockingSeal(Mutex<mpsc::Receiver<()>>);
 
-impl Seal for BlockingSeal {
+impl Encryptor for BlockingSeal {
     fn seal(&self, _: &Key, _: &[u8]) -> Result<Sealed, String> {
         let _ = self.0.lock().expect("lock").recv();
         Ok(Sealed::default())
@@ -94,7 +94,7 @@ async fn guard_outlives_cancelled_caller() {
 /// A seal whose edition the test can change.
 struct RotatingSeal(AtomicU64);
 
-impl Seal for RotatingSeal {
+impl Encryptor for RotatingSeal {
     fn seal(&self, _: &Key, _: &[u8]) -> Result<Sealed, String> {
         Ok(Sealed::default())
     }

@@ -131,7 +131,7 @@ pub(crate) fn warnings(resource: &Resource, subresource: &str, new: &Value, old:
 /// Returns whether a TLS Secret's private key does not match its certificate.
 fn has_mismatched_key(secret: &Value) -> bool {
     let pem = |name: &str| String::from_utf8(STANDARD.decode(secret.str_at(&["data", name])).ok()?).ok();
-    let fits = || coracle_pki::key_fits(&pem("tls.crt")?, &pem("tls.key")?).ok();
+    let fits = || coracle_pki::key_matches(&pem("tls.crt")?, &pem("tls.key")?).ok();
     secret.str_at(&["type"]) == "kubernetes.io/tls" && fits() == Some(false)
 }
 
