@@ -116,7 +116,7 @@ impl SnapshotJob {
         let sealed = match &self.seal {
             Some(seal) => {
                 seal.seal(&key, &entry.value)
-                    .map_err(|detail| WriteError::Encryption(StoreError::Encryptor { key: key.clone(), detail }))?
+                    .map_err(|detail| WriteError::Encryption(StoreError::Encryption { key: key.clone(), detail }))?
                     .value
             }
             None => None,
@@ -128,7 +128,7 @@ impl SnapshotJob {
 
 enum WriteError {
     Io(io::Error),
-    Encryptor(StoreError),
+    Encryption(StoreError),
 }
 
 impl From<io::Error> for WriteError {
