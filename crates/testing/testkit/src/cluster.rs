@@ -9,18 +9,18 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail, ensure};
 
 use crate::registry::free_port;
-use crate::{LOOK_EVERY, wait_for};
+use crate::{POLL_INTERVAL, wait_for};
 
 const READY_WAIT_MAX: Duration = Duration::from_secs(90);
 
-const FOLDER_PREFIX: &str = "coracle-test-";
+const DIR_PREFIX: &str = "coracle-test-";
 /// File that holds the PID of the test that created the directory.
 const OWNER_FILE: &str = "owner";
 
 /// Removes clusters left behind by tests that were killed before cleanup.
 fn sweep(binary: &Path) {
     for entry in std::fs::read_dir(std::env::temp_dir()).into_iter().flatten().flatten() {
-        if !entry.file_name().to_string_lossy().starts_with(FOLDER_PREFIX) {
+        if !entry.file_name().to_string_lossy().starts_with(DIR_PREFIX) {
             continue;
         }
         let owner = std::fs::read_to_string(entry.path().join(OWNER_FILE)).unwrap_or_default();
@@ -70,7 +70,7 @@ pub struct Options {
 /// A cluster that is torn down on drop, including all its pods.
 pub struct Cluster {
     options: Options,
-    folder: tempfile::TempDir,
+    dir: tempfile::TempDir,
     process: Option<Child>,
     output: Arc<Mutex<String>>,
     port: u16,
@@ -91,12 +91,12 @@ impl Cluster {
     /// Creates a cluster without starting it.
     pub fn new(options: Options) -> Result<Self> {
         sweep(&options.binary);
-        let folder = tempfile::Builder::new().prefix(FOLDER_PREFIX).tempdir()?;
-        std::fs::write(folder.path().join(OWNER_FILE), std::process::id().to_string())?;
+        let dir = tempfile::Builder::new().prefix(DIR_PREFIX).tempdir()?;
+        std::fs::write(dir.path().join(OWNER_FILE), std::process::id().to_string())?;
         let port = free_port()?;
         let local = |port: u16| format!("127.0.0.1:{port}");
         let (proxy_health, proxy_metrics) = (local(free_port()?), local(free_port()?));
-        Ok(Self { options, folder, process: None, output: Arc::default(), port, proxy_health, proxy_metrics })
+        Ok(Self { options, dir, process: None, output: Arc::default(), port, proxy_health, proxy_metrics })
     }
 
     /// Runs `coracle up` on the data directory, which may already exist, and waits until the cluster is ready.
@@ -117,7 +117,7 @@ impl Cluster {
 
     /// Runs `coracle up` and does not wait.
     pub fn begin(&mut self) -> Result<()> {
-        let log = std::fs::File::create(self.folder.path().join("stderr.log"))?;
+        let log = std::fs::File::create(self.dir.path().join("stderr.log"))?;
         let mut process = Command::new(&self.options.binary)
             .args(["up", "--node-name", "node-1", "--data-dir"])
             .arg(self.data_dir())
@@ -156,12 +156,12 @@ impl Cluster {
     /// Returns the log of `up`.
     #[must_use]
     pub fn log(&self) -> String {
-        std::fs::read_to_string(self.folder.path().join("stderr.log")).unwrap_or_default()
+        std::fs::read_to_string(self.dir.path().join("stderr.log")).unwrap_or_default()
     }
 
     #[must_use]
     pub fn data_dir(&self) -> PathBuf {
-        self.folder.path().join("data")
+        self.dir.path().join("data")
     }
 
     /// Returns the directory of pod logs, which is `/var/log/pods` for only one cluster of a host.
@@ -177,12 +177,12 @@ impl Cluster {
 
     #[must_use]
     pub fn kubeconfig(&self) -> PathBuf {
-        self.folder.path().join("kubeconfig")
+        self.dir.path().join("kubeconfig")
     }
 
     #[must_use]
     pub fn scratch(&self) -> &Path {
-        self.folder.path()
+        self.dir.path()
     }
 
     #[must_use]
@@ -321,8 +321,8 @@ impl Kubectl {
     /// # Panics
     /// If the command fails.
     pub fn apply(&self, manifest: &str) {
-        let (good, text) = self.with_input(&["apply", "-f", "-"], manifest);
-        assert!(good, "apply: {text}\n{manifest}");
+        let (succeeded, text) = self.with_input(&["apply", "-f", "-"], manifest);
+        assert!(succeeded, "apply: {text}\n{manifest}");
     }
 
     /// Returns a field of an object by JSONPath (without braces), or an empty string if the object does not exist.
@@ -339,27 +339,27 @@ impl Kubectl {
     /// # Panics
     /// If a part is still missing after `limit`. The message includes the description.
     pub fn wait_described(&self, object: &str, parts: &[&str], limit: Duration) -> String {
-        let end = std::time::Instant::now() + limit;
+        let deadline = std::time::Instant::now() + limit;
         loop {
             let described = self.ok(&["describe", object]);
             let Some(missing) = parts.iter().find(|part| !described.contains(**part)) else { return described };
-            assert!(std::time::Instant::now() < end, "{missing:?} is missing after {limit:?}:\n{described}");
-            std::thread::sleep(LOOK_EVERY);
+            assert!(std::time::Instant::now() < deadline, "{missing:?} is missing after {limit:?}:\n{described}");
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
 
-    /// Waits until a field of an object equals `wanted`.
+    /// Waits until a field of an object equals `expected`.
     ///
     /// # Panics
     /// If it does not within `limit`. The message includes the object's description.
-    pub fn wait(&self, object: &str, jsonpath: &str, wanted: &str, limit: Duration) {
-        let end = std::time::Instant::now() + limit;
+    pub fn wait(&self, object: &str, jsonpath: &str, expected: &str, limit: Duration) {
+        let deadline = std::time::Instant::now() + limit;
         let mut found = self.value(object, jsonpath);
-        while found != wanted {
-            if std::time::Instant::now() > end {
+        while found != expected {
+            if std::time::Instant::now() > deadline {
                 let described = self.command(&["describe", object]).output().map(|output| output.stdout);
                 let described = String::from_utf8_lossy(&described.unwrap_or_default()).into_owned();
-                panic!("{object} {jsonpath} is {found:?}, not {wanted:?}, after {limit:?}\n{described}");
+                panic!("{object} {jsonpath} is {found:?}, not {expected:?}, after {limit:?}\n{described}");
             }
             std::thread::sleep(Duration::from_millis(100));
             found = self.value(object, jsonpath);

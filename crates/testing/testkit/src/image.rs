@@ -48,47 +48,47 @@ pub fn busybox_files() -> Result<ImageSpec> {
 }
 
 /// Writes one image as an OCI layout. `name` is the value of `org.opencontainers.image.ref.name`.
-pub fn write_layout(folder: &Path, name: &str, spec: &ImageSpec) -> Result<PathBuf> {
-    fs::create_dir_all(folder.join("blobs/sha256"))?;
+pub fn write_layout(dir: &Path, name: &str, spec: &ImageSpec) -> Result<PathBuf> {
+    fs::create_dir_all(dir.join("blobs/sha256"))?;
     let layer = layer(spec)?;
-    let layer_digest = blob(folder, &layer)?;
+    let layer_digest = blob(dir, &layer)?;
     let config = json!({
         "architecture": "amd64", "os": "linux", "created": "2026-01-01T00:00:00Z",
         "config": {"Entrypoint": spec.entrypoint, "Cmd": spec.cmd, "Env": spec.env},
         "rootfs": {"type": "layers", "diff_ids": [layer_digest]},
     });
     let config = config.to_string().into_bytes();
-    let config_digest = blob(folder, &config)?;
+    let config_digest = blob(dir, &config)?;
     let manifest = json!({
         "schemaVersion": 2, "mediaType": "application/vnd.oci.image.manifest.v1+json",
         "config": {"mediaType": "application/vnd.oci.image.config.v1+json", "digest": config_digest, "size": config.len()},
         "layers": [{"mediaType": "application/vnd.oci.image.layer.v1.tar", "digest": layer_digest, "size": layer.len()}],
     });
     let manifest = manifest.to_string().into_bytes();
-    let digest = blob(folder, &manifest)?;
+    let digest = blob(dir, &manifest)?;
     let index: Value = json!({"schemaVersion": 2, "manifests": [{
         "mediaType": "application/vnd.oci.image.manifest.v1+json", "digest": digest, "size": manifest.len(),
         "annotations": {"org.opencontainers.image.ref.name": name},
     }]});
-    fs::write(folder.join("index.json"), index.to_string())?;
-    fs::write(folder.join("oci-layout"), r#"{"imageLayoutVersion":"1.0.0"}"#)?;
-    Ok(folder.to_owned())
+    fs::write(dir.join("index.json"), index.to_string())?;
+    fs::write(dir.join("oci-layout"), r#"{"imageLayoutVersion":"1.0.0"}"#)?;
+    Ok(dir.to_owned())
 }
 
-fn blob(folder: &Path, bytes: &[u8]) -> Result<String> {
+fn blob(dir: &Path, bytes: &[u8]) -> Result<String> {
     let hex: String = Sha256::digest(bytes).iter().map(|byte| format!("{byte:02x}")).collect();
-    fs::write(folder.join("blobs/sha256").join(&hex), bytes)?;
+    fs::write(dir.join("blobs/sha256").join(&hex), bytes)?;
     Ok(format!("sha256:{hex}"))
 }
 
 fn layer(spec: &ImageSpec) -> Result<Vec<u8>> {
     let mut archive = tar::Builder::new(Vec::new());
-    for folder in ["bin", "etc", "tmp", "root"] {
+    for dir in ["bin", "etc", "tmp", "root"] {
         let mut header = tar::Header::new_gnu();
         header.set_entry_type(tar::EntryType::Directory);
-        header.set_mode(if folder == "tmp" { 0o1777 } else { 0o755 });
+        header.set_mode(if dir == "tmp" { 0o1777 } else { 0o755 });
         header.set_size(0);
-        archive.append_data(&mut header, folder, std::io::empty())?;
+        archive.append_data(&mut header, dir, std::io::empty())?;
     }
     for (path, contents, mode) in &spec.files {
         let mut header = tar::Header::new_gnu();

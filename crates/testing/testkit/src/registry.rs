@@ -13,7 +13,7 @@ use crate::wait_for;
 pub struct Registry {
     process: Child,
     port: u16,
-    folder: tempfile::TempDir,
+    dir: tempfile::TempDir,
 }
 
 /// Credentials for a password-protected registry, and the matching htpasswd line.
@@ -31,8 +31,8 @@ impl Registry {
 
     /// Starts a registry that accepts only the user `me` with the password `secret`.
     pub fn start_locked() -> Result<Self> {
-        Self::start_with(|folder| {
-            let passwords = folder.join("htpasswd");
+        Self::start_with(|dir| {
+            let passwords = dir.join("htpasswd");
             std::fs::write(&passwords, PASSWORD_LINE)?;
             Ok(format!("auth:\n  htpasswd:\n    realm: test\n    path: {}\n", passwords.display()))
         })
@@ -40,9 +40,9 @@ impl Registry {
 
     /// Starts a registry that serves TLS with a certificate for `host`.
     pub fn start_secure(host: &str) -> Result<Self> {
-        Self::start_with(|folder| {
-            make_certificate(folder, host)?;
-            let (certificate, key) = (folder.join(CERTIFICATE), folder.join(KEY));
+        Self::start_with(|dir| {
+            make_certificate(dir, host)?;
+            let (certificate, key) = (dir.join(CERTIFICATE), dir.join(KEY));
             Ok(format!("  tls:\n    certificate: {}\n    key: {}\n", certificate.display(), key.display()))
         })
     }
@@ -50,16 +50,16 @@ impl Registry {
     /// Returns the path of the certificate that verifies a TLS registry.
     #[must_use]
     pub fn certificate(&self) -> PathBuf {
-        self.folder.path().join(CERTIFICATE)
+        self.dir.path().join(CERTIFICATE)
     }
 
     /// Starts a registry. The result of `more` is appended to the configuration, whose last section is `http`.
     fn start_with(more: impl FnOnce(&Path) -> Result<String>) -> Result<Self> {
-        let folder = tempfile::tempdir()?;
-        let more = more(folder.path())?;
+        let dir = tempfile::tempdir()?;
+        let more = more(dir.path())?;
         let port = free_port()?;
-        let config = folder.path().join("config.yml");
-        let storage = folder.path().join("data");
+        let config = dir.path().join("config.yml");
+        let storage = dir.path().join("data");
         let text = format!(
             "version: 0.1\nlog:\n  level: error\nstorage:\n  filesystem:\n    rootdirectory: {}\n  delete:\n    enabled: true\nhttp:\n  addr: 127.0.0.1:{port}\n{more}",
             storage.display()
@@ -72,7 +72,7 @@ impl Registry {
             .stderr(Stdio::null())
             .spawn()
             .context("docker-registry: install the package of that name")?;
-        let registry = Self { process, port, folder };
+        let registry = Self { process, port, dir };
         wait_for("the registry", Duration::from_secs(20), || TcpStream::connect(("127.0.0.1", port)).ok());
         Ok(registry)
     }
@@ -104,8 +104,8 @@ impl Drop for Registry {
     }
 }
 
-fn make_certificate(folder: &Path, host: &str) -> Result<()> {
-    let config = folder.join("openssl.cnf");
+fn make_certificate(dir: &Path, host: &str) -> Result<()> {
+    let config = dir.join("openssl.cnf");
     let text = format!(
         "[req]\nprompt = no\ndistinguished_name = name\nx509_extensions = more\n[name]\nCN = {host}\n[more]\nsubjectAltName = DNS:{host}\n"
     );
@@ -115,9 +115,9 @@ fn make_certificate(folder: &Path, host: &str) -> Result<()> {
         .arg("-config")
         .arg(&config)
         .arg("-keyout")
-        .arg(folder.join(KEY))
+        .arg(dir.join(KEY))
         .arg("-out")
-        .arg(folder.join(CERTIFICATE))
+        .arg(dir.join(CERTIFICATE))
         .output()
         .context("openssl: install the package of that name")?;
     ensure!(output.status.success(), "openssl: {}", String::from_utf8_lossy(&output.stderr));
