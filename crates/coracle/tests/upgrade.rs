@@ -56,9 +56,10 @@ fn format_1_fixture_opens() {
 }
 
 #[test]
+#[ignore = "slow: scripts/test-slow runs it"]
 fn pods_of_the_format_1_release_are_adopted() {
     let old = in_package("../../target/format-1/coracle");
-    assert!(old.exists(), "{} is missing: run scripts/setup", old.display());
+    assert!(old.exists(), "{} is missing: run scripts/test-slow", old.display());
     let mut cluster = Cluster::start(options(old.clone(), "10.232.0.0/24", "10.132.0.0/16")).expect("start");
     let mut populate = Command::new(in_package("tests/format-1/populate.sh"));
     run(populate.arg(old).arg(cluster.data_dir()).env("KUBECONFIG", cluster.kubeconfig()));
