@@ -81,7 +81,7 @@ pub fn check(text: &str) -> Result<(), String> {
         let Some((name, value)) = entry.split_once('=') else {
             return Err(format!("--feature-gates: missing bool value for {entry}"));
         };
-        let wanted = match value.trim() {
+        let requested = match value.trim() {
             "1" | "t" | "T" | "true" | "TRUE" | "True" => true,
             "0" | "f" | "F" | "false" | "FALSE" | "False" => false,
             other => return Err(format!("--feature-gates: invalid value of {name}={other}, use true or false")),
@@ -91,9 +91,9 @@ pub fn check(text: &str) -> Result<(), String> {
         if !is_on && !has(OFF) {
             return Err(format!("--feature-gates: unrecognized feature gate: {name}"));
         }
-        if is_on != wanted {
+        if is_on != requested {
             return Err(format!(
-                "--feature-gates {name}={value} is not for Coracle, where it is {is_on} as by default in 1.36"
+                "--feature-gates {name}={value} is not supported: the gate is fixed at its 1.36 default, {is_on}"
             ));
         }
     }
@@ -109,7 +109,7 @@ mod tests {
         assert_eq!(check("InPlacePodVerticalScaling=true, GangScheduling=false,AllAlpha=false"), Ok(()));
         assert_eq!(
             check("GangScheduling=true"),
-            Err("--feature-gates GangScheduling=true is not for Coracle, where it is false as by default in 1.36"
+            Err("--feature-gates GangScheduling=true is not supported: the gate is fixed at its 1.36 default, false"
                 .to_owned())
         );
         assert_eq!(check("Nothing=true"), Err("--feature-gates: unrecognized feature gate: Nothing".to_owned()));

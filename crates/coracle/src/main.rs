@@ -119,7 +119,7 @@ fn strip_upstream_flags(mut arguments: Vec<String>) -> Result<Vec<String>, Strin
         _ => return Ok(arguments),
     };
     let flags = arguments.split_off(first_flag);
-    arguments.extend(upstream_flags::settle(&flags)?);
+    arguments.extend(upstream_flags::strip(&flags)?);
     Ok(arguments)
 }
 

@@ -112,15 +112,15 @@ mod tests {
             "HOME" => Some("/home/me".to_owned()),
             _ => None,
         };
-        let found = options.settle(Path::new("/data"), environment).expect("settled");
-        assert_eq!(found.mirrors["docker.io"], ["https://a.test", "https://c.test/x=y"]);
-        assert_eq!(found.mirrors["ghcr.io"], ["http://b.test"]);
-        assert_eq!(found.insecure, ["d.test:5000"]);
-        assert_eq!((found.proxies.http.as_str(), found.proxies.https.as_str()), ("", "proxy:1"));
-        assert_eq!(found.proxies.except, ["x", "y"]);
-        assert_eq!(found.ca_file, Some("/roots.pem".into()));
+        let registries = options.settle(Path::new("/data"), environment).expect("valid options");
+        assert_eq!(registries.mirrors["docker.io"], ["https://a.test", "https://c.test/x=y"]);
+        assert_eq!(registries.mirrors["ghcr.io"], ["http://b.test"]);
+        assert_eq!(registries.insecure, ["d.test:5000"]);
+        assert_eq!((registries.proxies.http.as_str(), registries.proxies.https.as_str()), ("", "proxy:1"));
+        assert_eq!(registries.proxies.except, ["x", "y"]);
+        assert_eq!(registries.ca_file, Some("/roots.pem".into()));
         for path in ["/var/lib/kubelet/config.json", "/home/me/.docker/config.json", "/.dockercfg"] {
-            assert!(found.node_credentials.paths.contains(&path.into()), "{path}");
+            assert!(registries.node_credentials.paths.contains(&path.into()), "{path}");
         }
         let bad = Options { registry_mirror: vec!["a.test".into()], ..Options::default() };
         assert!(bad.settle(Path::new("/data"), |_| None).is_err());

@@ -46,15 +46,15 @@ fn named(text: &str) -> Result<NamedFiles, String> {
 impl TlsFlags {
     pub fn options(&self) -> Result<CertificateOptions> {
         let file = |path: &Option<PathBuf>| path.as_deref().map(absolute).transpose();
-        let whole = |own: &NamedFiles| {
-            let (cert_file, private_key_file) = (absolute(&own.cert_file)?, absolute(&own.private_key_file)?);
-            Ok(NamedFiles { cert_file, private_key_file, names: own.names.clone() })
+        let make_absolute = |files: &NamedFiles| {
+            let (cert_file, private_key_file) = (absolute(&files.cert_file)?, absolute(&files.private_key_file)?);
+            Ok(NamedFiles { cert_file, private_key_file, names: files.names.clone() })
         };
         let ciphers = CipherSuites::new(&self.tls_min_version, &self.tls_cipher_suites);
         Ok(CertificateOptions {
             cert_file: file(&self.tls_cert_file)?,
             private_key_file: file(&self.tls_private_key_file)?,
-            named: self.tls_sni_cert_key.iter().map(whole).collect::<Result<_>>()?,
+            named: self.tls_sni_cert_key.iter().map(make_absolute).collect::<Result<_>>()?,
             client_ca_file: file(&self.client_ca_file)?,
             cipher_suites: ciphers.map_err(anyhow::Error::msg)?,
         })

@@ -43,17 +43,17 @@ const FIXED: &[(&str, &str)] = &[
 ];
 
 /// Rejected flags, grouped by reason.
-const REFUSED: &[(&str, &[&str])] = &[
+const REJECTED: &[(&str, &[&str])] = &[
     (
-        "pods reach the API at the address of the pod network's gateway, which is found out",
+        "the advertised address is detected automatically",
         &["advertise-address", "external-hostname", "kubernetes-service-node-port"],
     ),
     (
-        "the metrics are what they are",
+        "the set of metrics is fixed",
         &["allow-metric-labels", "allow-metric-labels-manifest", "disabled-metrics", "show-hidden-metrics-for-version"],
     ),
     (
-        "the audit log is written in the background, bounded",
+        "the audit log's buffer and batch sizes are fixed",
         &[
             "audit-log-batch-buffer-size",
             "audit-log-batch-max-size",
@@ -65,13 +65,13 @@ const REFUSED: &[(&str, &[&str])] = &[
         ],
     ),
     (
-        "audit events are sent whole",
+        "audit events are never truncated",
         &["audit-webhook-truncate-max-batch-size", "audit-webhook-truncate-max-event-size"],
     ),
     ("ABAC is not supported; use RBAC or a webhook", &["authorization-policy-file"]),
-    ("--listen says where the API is served", &["bind-address", "secure-port"]),
+    ("use --listen", &["bind-address", "secure-port"]),
     (
-        "the cluster's own authority issues the certificates, which are in the folder pki of --data-dir",
+        "the cluster CA issues these certificates, in the pki directory of --data-dir",
         &[
             "cert-dir",
             "kubelet-client-certificate",
@@ -82,7 +82,7 @@ const REFUSED: &[(&str, &[&str])] = &[
         ],
     ),
     (
-        "there is one API server",
+        "coordinated leader election and peer proxying are not supported",
         &[
             "coordinated-leadership-lease-duration",
             "coordinated-leadership-renew-deadline",
@@ -93,7 +93,7 @@ const REFUSED: &[(&str, &[&str])] = &[
     ),
     ("there is no debugging socket", &["debug-socket-path"]),
     ("connections to pods and webhooks are direct", &["egress-selector-config-file"]),
-    ("1.36 is served as it is", &["emulated-version", "min-compatibility-version"]),
+    ("version emulation is not supported", &["emulated-version", "min-compatibility-version"]),
     (
         "the cluster's data is in the store of --data-dir, which needs no etcd",
         &[
@@ -114,28 +114,25 @@ const REFUSED: &[(&str, &[&str])] = &[
         ],
     ),
     (
-        "kubelets are of this process, or reached at the address that they report first",
+        "kubelets are reached in process, or at their first reported address",
         &["kubelet-preferred-address-types", "kubelet-timeout"],
     ),
-    ("the server answers when it is live", &["livez-grace-period"]),
-    (
-        "--log says what is logged",
-        &["log-flush-frequency", "log-json-info-buffer-size", "log-text-info-buffer-size", "vmodule"],
-    ),
+    ("/livez needs no grace period", &["livez-grace-period"]),
+    ("use --log", &["log-flush-frequency", "log-json-info-buffer-size", "log-text-info-buffer-size", "vmodule"]),
     ("connections are not throttled; --max-requests-inflight bounds the work", &["max-connection-bytes-per-sec"]),
     (
         "service account tokens are signed with a key of the cluster or with --service-account-signing-key-file",
         &["service-account-signing-endpoint"],
     ),
-    ("watches end with the server", &["shutdown-watch-termination-grace-period"]),
-    ("keys are agreed on by the safe curves", &["tls-curve-preferences"]),
+    ("watches are closed at once on shutdown", &["shutdown-watch-termination-grace-period"]),
+    ("the key exchange groups are fixed", &["tls-curve-preferences"]),
     ("traces are not exported", &["tracing-config-file"]),
     ("lists and watches are served from memory, whatever their size", &["watch-cache-sizes"]),
 ];
 
 /// Returns the arguments of `up` without the upstream flags that have no effect. Fails with the reason if a flag is
 /// unsupported.
-pub fn settle(arguments: &[String]) -> Result<Vec<String>, String> {
+pub fn strip(arguments: &[String]) -> Result<Vec<String>, String> {
     let mut kept = Vec::with_capacity(arguments.len());
     let mut rest = arguments.iter();
     while let Some(argument) = rest.next() {
@@ -149,8 +146,8 @@ pub fn settle(arguments: &[String]) -> Result<Vec<String>, String> {
             continue;
         };
         let (name, value) = flag.split_once('=').map_or((flag, None), |(name, value)| (name, Some(value.to_owned())));
-        if let Some((why, _)) = REFUSED.iter().find(|(_, names)| names.contains(&name)) {
-            return Err(format!("--{name} is not for Coracle: {why}"));
+        if let Some((reason, _)) = REJECTED.iter().find(|(_, names)| names.contains(&name)) {
+            return Err(format!("--{name} is not supported: {reason}"));
         }
         if name == "feature-gates" {
             crate::feature_gates::check(&value.or_else(|| rest.next().cloned()).unwrap_or_default())?;
@@ -186,21 +183,21 @@ pub fn given(arguments: &[String]) -> Vec<(String, String)> {
 
 /// Returns the trailing section of `coracle up --help`.
 pub fn help() -> String {
-    let mut text = String::from("Flags of kube-apiserver that may be given and change nothing:\n");
+    let mut text = String::from("Flags of kube-apiserver that are accepted with these values only:\n");
     for (name, value) in FIXED {
         let _ = writeln!(text, "      --{name}={value}");
     }
-    text.push_str("      --feature-gates=... (as they are by default in 1.36)\n");
-    text.push_str("\nFlags of kube-apiserver that are refused:\n");
-    for (why, names) in REFUSED {
-        let _ = writeln!(text, "      --{}\n          {why}", names.join(", --"));
+    text.push_str("      --feature-gates=... (with the defaults of 1.36)\n");
+    text.push_str("\nFlags of kube-apiserver that are rejected:\n");
+    for (reason, names) in REJECTED {
+        let _ = writeln!(text, "      --{}\n          {reason}", names.join(", --"));
     }
-    let plugins = |wanted: bool| {
-        let all = coracle_supervisor::admission_plugins().filter(|(_, on)| *on == wanted).map(|(name, _)| name);
+    let plugins = |enabled: bool| {
+        let all = coracle_supervisor::admission_plugins().filter(|(_, on)| *on == enabled).map(|(name, _)| name);
         all.collect::<Vec<_>>().join(", ")
     };
-    let _ = write!(text, "\nAdmission plugins that run:\n      {}\n", plugins(true));
-    let _ = write!(text, "\nAdmission plugins that run when they are asked for:\n      {}\n", plugins(false));
+    let _ = write!(text, "\nAdmission plugins that are enabled by default:\n      {}\n", plugins(true));
+    let _ = write!(text, "\nAdmission plugins that are disabled by default:\n      {}\n", plugins(false));
     text
 }
 
@@ -208,33 +205,33 @@ pub fn help() -> String {
 mod tests {
     use super::*;
 
-    fn settled(text: &str) -> Result<String, String> {
+    fn stripped(text: &str) -> Result<String, String> {
         let arguments: Vec<String> = text.split_whitespace().map(str::to_owned).collect();
-        settle(&arguments).map(|kept| kept.join(" "))
+        strip(&arguments).map(|kept| kept.join(" "))
     }
 
     #[test]
-    fn flags_of_upstream_are_known() {
-        assert_eq!(settled("--allow-privileged --listen 1:2 --watch-cache=true"), Ok("--listen 1:2".to_owned()));
-        assert_eq!(settled("--audit-log-format json --no-node"), Ok("--no-node".to_owned()));
-        assert_eq!(settled("--feature-gates AllAlpha=false --no-node"), Ok("--no-node".to_owned()));
+    fn accepts_or_rejects_upstream_flags() {
+        assert_eq!(stripped("--allow-privileged --listen 1:2 --watch-cache=true"), Ok("--listen 1:2".to_owned()));
+        assert_eq!(stripped("--audit-log-format json --no-node"), Ok("--no-node".to_owned()));
+        assert_eq!(stripped("--feature-gates AllAlpha=false --no-node"), Ok("--no-node".to_owned()));
         assert_eq!(
-            settled("--enable-priority-and-fairness=false"),
+            stripped("--enable-priority-and-fairness=false"),
             Err("--enable-priority-and-fairness is always true in Coracle".to_owned())
         );
         assert_eq!(
-            settled("--no-node --etcd-servers=http://x"),
-            Err("--etcd-servers is not for Coracle: the cluster's data is in the store of --data-dir, which needs no etcd"
+            stripped("--no-node --etcd-servers=http://x"),
+            Err("--etcd-servers is not supported: the cluster's data is in the store of --data-dir, which needs no etcd"
                 .to_owned())
         );
-        assert!(settled("--feature-gates=AllAlpha=true").is_err());
-        assert_eq!(settled("-- --etcd-servers"), Ok("-- --etcd-servers".to_owned()));
+        assert!(stripped("--feature-gates=AllAlpha=true").is_err());
+        assert_eq!(stripped("-- --etcd-servers"), Ok("-- --etcd-servers".to_owned()));
     }
 
     #[test]
-    fn help_tells_each() {
+    fn help_lists_every_flag() {
         let help = help();
-        let names = REFUSED.iter().flat_map(|(_, names)| names.iter().copied());
+        let names = REJECTED.iter().flat_map(|(_, names)| names.iter().copied());
         for name in names.chain(FIXED.iter().map(|(name, _)| *name)) {
             assert!(help.contains(&format!("--{name}")), "{name}");
         }

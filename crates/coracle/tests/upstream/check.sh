@@ -1,15 +1,15 @@
 #!/usr/bin/env bash
-# What upstream's scheduler, controller manager, kubelet, kube-proxy and an aggregated server do with our API server. To be run by isolated.sh.
+# Tests upstream's scheduler, controller manager, kubelet, kube-proxy and an aggregated server against our API server. Run it with isolated.sh.
 set -Eeuo pipefail
 source "$(dirname "$0")/cluster.sh"
 trap 'echo "failed in line $LINENO: $BASH_COMMAND" >&2' ERR
-trap '[ $? = 0 ] || { tail -n 25 ./*.log; kubectl get nodes,pods,events --request-timeout 10s; }' EXIT
+trap '[ $? = 0 ] || { tail -n 8 kubelet.log ./*.log | cut -c -400; kubectl get nodes,csr,pods,events --request-timeout 10s; }' EXIT
 
 # usage: prints PATTERN COMMAND...
 prints() {
-  local said
-  said=$("${@:2}" 2>&1) || true
-  [[ $said == $1 ]] || { echo "not $1: $said" && return 1; }
+  local output
+  output=$("${@:2}" 2>&1) || true
+  [[ $output == $1 ]] || { echo "not $1: $output" && return 1; }
 }
 value() { kubectl get "$1" -o "jsonpath={$2}"; }
 page() { curl --silent --max-time 2 "http://$1/"; }
@@ -68,14 +68,14 @@ for websockets in true false; do
   prints '' grep -i fallback kubectl.log
   head -c 1000000 /dev/zero | prints '1000000*exit code 3' timeout 60 kubectl exec -i kept-0 -- sh -c 'wc -c; exit 3'
 done
-# Ours knows nothing but WebSockets.
+# Our kubectl supports only WebSocket.
 echo typed | prints typed timeout 60 "$CORACLE" kubectl exec -i kept-0 -- cat
 
-step 'nobody may do more than their part'
+step 'authorization is enforced'
 kubectl --kubeconfig kubelet.conf get secret pages
 prints '*no relationship found*' kubectl --kubeconfig kubelet.conf get secret unused
 token=$(kubectl exec kept-0 -- cat /var/run/secrets/kubernetes.io/serviceaccount/token)
-# The scheduler has tokens and rights reviewed by the same library as any aggregated API server.
+# The scheduler delegates authentication and authorization with the same library as an aggregated API server.
 metrics() { curl --silent --insecure --header "Authorization: Bearer $token" https://127.0.0.1:10259/metrics; }
 soon prints '*system:serviceaccount:default:default*cannot get path*' metrics
 prints '*disruption budget*' kubectl create --raw /api/v1/namespaces/default/pods/kept-0/eviction -f - \
@@ -112,7 +112,7 @@ soon kubectl apply --server-side -f net.json
 prints 4 extension get net/fine -o 'jsonpath={.mesh}'
 soon prints '*In millimetres*' kubectl explain nets.mesh
 kubectl wait --for 'jsonpath={.mesh}=4' net/fine --timeout 180s
-# Both servers have their say, and know who asks.
+# Both servers authorize the original user.
 kubectl create clusterrole fisher --verb list --resource nets.boats.example.com
 kubectl create clusterrolebinding fisher --clusterrole fisher --user ann
 soon prints '*User "ann" cannot list*' kubectl get nets --as ann
@@ -124,7 +124,7 @@ kubectl delete endpointslice/extension
 kubectl wait --for condition=Available=false apiservice/v1.boats.example.com --timeout 180s
 kubectl delete apiservice/v1.boats.example.com
 
-step 'all go on after a crash of the API server'
+step 'components recover from a crash of the API server'
 kill -KILL "$api_server"
 wait "$api_server" || true
 start_api_server
@@ -133,8 +133,8 @@ kubectl rollout status deployment/web --timeout 180s
 soon prints two page "$service"
 prints 0 value pod/kept-0 '.status.containerStatuses[0].restartCount'
 
-step 'owners take their objects along'
+step 'dependents are garbage-collected'
 kubectl delete deployment/web --cascade=foreground --timeout 180s
 kubectl delete statefulset/kept daemonset/each job/once
 soon prints '' kubectl get pods,replicasets,controllerrevisions -o name
-step 'good'
+step 'passed'

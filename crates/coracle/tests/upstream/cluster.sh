@@ -10,10 +10,10 @@ start() { "$@" >>"$(basename "$1").log" 2>&1 & }
 
 # usage: soon COMMAND... ; runs it until it succeeds
 soon() {
-  local end=$((SECONDS + 180)) said
-  until said=$("$@" 2>&1); do
+  local end=$((SECONDS + 180)) output
+  until output=$("$@" 2>&1); do
     if [ $SECONDS -gt $end ]; then
-      echo "gave up waiting for: $*: $said"
+      echo "gave up waiting for: $*: $output"
       return 1
     fi
     sleep 0.3
@@ -41,11 +41,11 @@ start_api_server() {
 }
 
 start_control_plane() {
-  # Who cannot renew its lease ends: leave time for a restart of the API server on a busy machine.
-  local patient=(--leader-elect-lease-duration 120s --leader-elect-renew-deadline 100s) file
+  # A leader that cannot renew its lease exits: leave time for a restart of the API server on a busy machine.
+  local lease_flags=(--leader-elect-lease-duration 120s --leader-elect-renew-deadline 100s) file
   file=$(kubeconfig scheduler)
-  start kube-scheduler --{,authentication-,authorization-}kubeconfig="$file" "${patient[@]}"
-  start kube-controller-manager --kubeconfig "$(kubeconfig controller-manager)" "${patient[@]}" --secure-port 0 \
+  start kube-scheduler --{,authentication-,authorization-}kubeconfig="$file" "${lease_flags[@]}"
+  start kube-controller-manager --kubeconfig "$(kubeconfig controller-manager)" "${lease_flags[@]}" --secure-port 0 \
     --use-service-account-credentials --root-ca-file data/pki/ca.crt --flex-volume-plugin-dir /run/flex \
     --cluster-signing-cert-file data/pki/ca.crt --cluster-signing-key-file data/pki/ca.key
 }
@@ -69,7 +69,7 @@ END
   soon ctr --namespace k8s.io images import --snapshotter native --base-name "${image%:*}" image.tar
 }
 
-# The kubelet comes with a bootstrap token, and asks for its certificate.
+# The kubelet requests its certificate with a bootstrap token.
 start_node() {
   cat >kubelet.yaml <<END
 apiVersion: kubelet.config.k8s.io/v1beta1
@@ -89,8 +89,8 @@ END
   start kube-proxy --kubeconfig "$(kubeconfig proxy)" --hostname-override theirs --proxy-mode nftables --conntrack-max-per-core 0
 }
 
-# An API server of upstream's making, behind the Service `extension`. It believes nobody but the proxy that our server names to
-# all such servers, and its own administrator.
+# A kube-apiserver behind the Service `extension`. It trusts only its own administrator and the front proxy CA that our
+# server publishes.
 start_extension() {
   local published=(configmap/extension-apiserver-authentication --namespace kube-system)
   kubectl get "${published[@]}" -o 'jsonpath={.data.requestheader-client-ca-file}' >proxy-ca.crt

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Runs a command on a machine made of namespaces, with the address $ADDRESS and the cgroup $CGROUP. Nothing of it stays.
+# Runs a command on a machine made of namespaces, with the address $ADDRESS and the cgroup $CGROUP. It leaves nothing behind.
 set -euo pipefail
 
 if [ $$ != 1 ]; then
@@ -11,9 +11,9 @@ if [ $$ != 1 ]; then
   exit
 fi
 
-# Where kubelet, containerd and its plug-ins write, whatever they are told.
-for folder in /run /var/lib /var/log; do mount -t tmpfs tmpfs $folder; done
-# A kubelet insists on changing these for the whole kernel: it gets copies.
+# The kubelet, containerd and CNI plugins write here regardless of their configuration.
+for dir in /run /var/lib /var/log; do mount -t tmpfs tmpfs $dir; done
+# The kubelet sets these kernel-wide sysctls, so it gets copies.
 for setting in /proc/sys/{vm/{overcommit_memory,panic_on_oom},kernel/{panic,panic_on_oops,keys/root_max{keys,bytes}}}; do
   cat "$setting" >"/run/${setting##*/}"
   mount --bind "/run/${setting##*/}" "$setting"
