@@ -12,7 +12,7 @@ use coracle_api_meta::object::ObjectExt;
 use coracle_apiserver::Server;
 use coracle_client::{Client, Error};
 use coracle_json::{Value, json};
-use coracle_store::{Embedded, Key, Opened, Seal, SealId, Sealed};
+use coracle_store::{Embedded, Encryptor, Key, Opened, SealId, Sealed};
 use http::{Method, Request};
 use http_body_util::BodyExt;
 
@@ -323,7 +323,7 @@ struct Slow {
     waits: Mutex<mpsc::Receiver<()>>,
 }
 
-impl Seal for Slow {
+impl Encryptor for Slow {
     fn seal(&self, key: &Key, _: &[u8]) -> Result<Sealed, String> {
         if (&*key.collection, &*key.name) == ("services", "default/a") {
             self.reached.notify_one();
