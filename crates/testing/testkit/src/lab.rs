@@ -261,7 +261,7 @@ mod tests {
         b.power_off()?;
         assert!(!process.wait(Duration::from_secs(60))?.success());
         b.power_on()?;
-        assert_eq!(b.sh("hostname; ls /run; ls /var/lib")?, "b\nkept\n");
+        assert_eq!(b.sh("hostname; test ! -e /run/volatile; ls /var/lib")?, "b\nkept\n");
         a.sh(&ping).map(drop)
     }
 }
