@@ -1,0 +1,273 @@
+//! Go's `text/template` over JSON values, with Docker's functions. Named templates are not supported.
+
+mod functions;
+mod parse;
+
+use coracle_json::Value;
+
+use self::functions::{is_true, print};
+use crate::{Error, Result};
+
+/// Maximum size of the text rendered for one value.
+const OUTPUT_BYTES_MAX: usize = 64 << 20;
+
+/// A parsed template.
+#[derive(Debug)]
+pub struct Template(Vec<Node>);
+
+#[derive(Debug)]
+enum Node {
+    Text(String),
+    Action(Pipeline),
+    Block { kind: BlockKind, pipeline: Pipeline, body: Vec<Node>, otherwise: Vec<Node> },
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum BlockKind {
+    If,
+    With,
+    Range,
+}
+
+#[derive(Debug, Default)]
+struct Pipeline {
+    variables: Vec<String>,
+    /// `=` instead of `:=`.
+    is_assignment: bool,
+    commands: Vec<Vec<Operand>>,
+}
+
+#[derive(Debug)]
+enum Operand {
+    Literal(Value),
+    Function(String),
+    /// A value and the fields that are selected from it.
+    Path(Base, Vec<String>),
+}
+
+#[derive(Debug)]
+enum Base {
+    Dot,
+    Variable(String),
+    Pipeline(Pipeline),
+}
+
+impl Template {
+    /// Parses a template. Fails on invalid syntax and unknown functions.
+    pub fn parse(source: &str) -> Result<Self> {
+        parse::parse(source).map(Self)
+    }
+
+    /// Renders the template with `value` as dot. Fails on unknown fields and arguments of the wrong type.
+    pub fn render(&self, value: &Value) -> Result<String> {
+        self.execute(value, false)
+    }
+
+    /// Renders column titles, which functions leave unchanged.
+    pub(crate) fn render_header(&self, titles: &Value) -> Result<String> {
+        self.execute(titles, true)
+    }
+
+    fn execute(&self, value: &Value, is_header: bool) -> Result<String> {
+        let variables = vec![("$".to_owned(), value.clone())];
+        let mut renderer = Renderer { variables, output: String::new(), is_header };
+        renderer.nodes(&self.0, value)?;
+        Ok(renderer.output)
+    }
+}
+
+struct Renderer {
+    variables: Vec<(String, Value)>,
+    output: String,
+    is_header: bool,
+}
+
+impl Renderer {
+    fn nodes(&mut self, nodes: &[Node], dot: &Value) -> Result<()> {
+        let scope = self.variables.len();
+        for node in nodes {
+            match node {
+                Node::Text(text) => self.output.push_str(text),
+                Node::Action(pipeline) => {
+                    let value = self.pipeline(pipeline, dot)?;
+                    match (pipeline.variables.as_slice(), value) {
+                        ([], Value::Null) => self.output.push_str("<no value>"),
+                        ([], value) => self.output.push_str(&print(&value)),
+                        ([name, ..], value) => self.bind(name, value, pipeline.is_assignment)?,
+                    }
+                }
+                Node::Block { kind, pipeline, body, otherwise } => self.block(*kind, pipeline, body, otherwise, dot)?,
+            }
+            if self.output.len() > OUTPUT_BYTES_MAX {
+                return Err(Error::Execution(format!("the output exceeds {OUTPUT_BYTES_MAX} bytes")));
+            }
+        }
+        self.variables.truncate(scope);
+        Ok(())
+    }
+
+    fn block(&mut self, kind: BlockKind, head: &Pipeline, body: &[Node], other: &[Node], dot: &Value) -> Result<()> {
+        let (value, scope) = (self.pipeline(head, dot)?, self.variables.len());
+        if let Some(name) = head.variables.first().filter(|_| kind != BlockKind::Range) {
+            self.bind(name, value.clone(), head.is_assignment)?;
+        }
+        match kind {
+            _ if !is_true(&value) => self.nodes(other, dot)?,
+            BlockKind::If => self.nodes(body, dot)?,
+            BlockKind::With => self.nodes(body, &value)?,
+            BlockKind::Range => {
+                for (key, element) in elements(&value)? {
+                    for (name, value) in head.variables.iter().rev().zip([element.clone(), key]) {
+                        self.bind(name, value, head.is_assignment)?;
+                    }
+                    self.nodes(body, element)?;
+                    self.variables.truncate(scope);
+                }
+            }
+        }
+        self.variables.truncate(scope);
+        Ok(())
+    }
+
+    fn bind(&mut self, name: &str, value: Value, is_assignment: bool) -> Result<()> {
+        if is_assignment {
+            *self.variable(name)? = value;
+        } else {
+            self.variables.push((name.to_owned(), value));
+        }
+        Ok(())
+    }
+
+    fn variable(&mut self, name: &str) -> Result<&mut Value> {
+        let found = self.variables.iter_mut().rfind(|(candidate, _)| candidate == name);
+        found.map(|(_, value)| value).ok_or_else(|| Error::Execution(format!("undefined variable {name:?}")))
+    }
+
+    fn pipeline(&mut self, pipeline: &Pipeline, dot: &Value) -> Result<Value> {
+        let mut piped = None;
+        for command in &pipeline.commands {
+            piped = Some(self.command(command, piped, dot)?);
+        }
+        Ok(piped.unwrap_or_default())
+    }
+
+    fn command(&mut self, command: &[Operand], piped: Option<Value>, dot: &Value) -> Result<Value> {
+        let Some((first, rest)) = command.split_first() else { return Ok(Value::Null) };
+        let mut arguments = Vec::new();
+        for operand in rest {
+            let value = self.operand(operand, dot)?;
+            if matches!(first, Operand::Function(name) if name == if is_true(&value) { "or" } else { "and" }) {
+                return Ok(value);
+            }
+            arguments.push(value);
+        }
+        arguments.extend(piped);
+        match (first, arguments.as_slice()) {
+            (Operand::Function(name), [title, ..]) if self.is_header && functions::keeps_titles(name) => {
+                Ok(title.clone())
+            }
+            (Operand::Function(name), _) => functions::call(name, &arguments),
+            (_, []) => self.operand(first, dot),
+            (Operand::Path(Base::Dot, fields), [Value::String(key)]) if fields == &["Label"] => {
+                Ok(Value::String(if self.is_header { key.to_uppercase() } else { label(dot, key) }))
+            }
+            _ => Err(Error::Execution("only a function takes arguments".to_owned())),
+        }
+    }
+
+    fn operand(&mut self, operand: &Operand, dot: &Value) -> Result<Value> {
+        match operand {
+            Operand::Literal(value) => Ok(value.clone()),
+            Operand::Function(name) => functions::call(name, &[]),
+            Operand::Path(Base::Dot, fields) => select(dot, fields),
+            Operand::Path(Base::Variable(name), fields) => select(self.variable(name)?, fields),
+            Operand::Path(Base::Pipeline(pipeline), fields) => select(&self.pipeline(pipeline, dot)?, fields),
+        }
+    }
+}
+
+/// Looks a label up in a list row, whose `Labels` is `key=value,...`.
+fn label(row: &Value, key: &str) -> String {
+    let labels = row["Labels"].as_str().unwrap_or_default();
+    labels.split(',').find_map(|label| label.strip_prefix(key)?.strip_prefix('=')).unwrap_or_default().to_owned()
+}
+
+/// Returns the keys and elements of an array, or of an object in the order of its keys.
+fn elements(value: &Value) -> Result<Vec<(Value, &Value)>> {
+    match value {
+        Value::Array(items) => Ok((0_u64..).map(Value::from).zip(items).collect()),
+        Value::Object(map) => {
+            let mut entries = map.iter().collect::<Vec<_>>();
+            entries.sort_by_key(|(key, _)| *key);
+            Ok(entries.into_iter().map(|(key, value)| (Value::String(key.clone()), value)).collect())
+        }
+        other => Err(Error::Execution(format!("range can't iterate over {}", print(other)))),
+    }
+}
+
+/// A missing capitalized name is a misspelled field and an error; any other is an absent map key.
+fn select(mut value: &Value, fields: &[String]) -> Result<Value> {
+    for field in fields {
+        let Value::Object(map) = value else {
+            return Err(Error::Execution(format!("can't evaluate field {field} in {}", print(value))));
+        };
+        // Docker's structs name the field `ID`, and their JSON `Id`.
+        match map.get(field).or_else(|| map.get("Id").filter(|_| field == "ID")) {
+            Some(found) => value = found,
+            None if field.starts_with(char::is_uppercase) => {
+                return Err(Error::Execution(format!("map has no entry for key {field:?}")));
+            }
+            None => return Ok(Value::Null),
+        }
+    }
+    Ok(value.clone())
+}
+
+#[cfg(test)]
+mod tests {
+    use coracle_json::json;
+
+    use super::*;
+
+    fn render(source: &str) -> Result<String> {
+        let value = json!({
+            "Id": "abcdef", "State": {"Pid": 42, "Running": true}, "Env": ["A=1", "B=2"], "None": null,
+            "Ports": {"80/tcp": [{"HostPort": "8080"}], "53/udp": null}, "Labels": {"tier": "web"},
+        });
+        Template::parse(source)?.render(&value)
+    }
+
+    #[test]
+    fn renders_the_templates_of_dockers_manual() {
+        let cases = [
+            ("{{ .State.Pid }} {{.ID}}", "42 abcdef"),
+            ("{{.Env}} {{.Labels}} {{.Labels.other}}", "[A=1 B=2] map[tier:web] <no value>"),
+            ("{{json .State}}", r#"{"Pid":42,"Running":true}"#),
+            (r#"{{(index (index .Ports "80/tcp") 0).HostPort}}"#, "8080"),
+            ("{{range $p, $c := .Ports}}{{$p}}={{len $c}} {{end}}", "53/udp=0 80/tcp=1 "),
+            (r#"{{join .Env "}}"}} {{.Id | upper | printf "%-8s|%03d" 7}}"#, "A=1}}B=2 7       |%!d(ABCDEF)"),
+            ("{{if .None}}a{{else if gt .State.Pid 41}}b{{else}}c{{end}}", "b"),
+            ("{{with .State}}{{.Pid}}{{$.Id}}{{end}} {{range .None}}x{{else}}empty{{end}}", "42abcdef empty"),
+            ("a {{- /* note */ -}} b {{- 1 -}} c{{-1}}", "ab1c-1"),
+            ("{{$n := 0}}{{range .Env}}{{$n = .}}{{end}}{{$n}}", "B=2"),
+            ("{{and .None .None.X}} {{or 0 `x`}} {{not 0}} {{eq 1 2 1}}", "<no value> x true true"),
+            (r#"{{slice .Id 1 3}} {{index (split "a:b" ":") 1}} {{println "x" 1}}"#, "bc b x 1\n"),
+            (r#"{{printf "%.3s %q %5.1f %03d%%" .Id "a" 1.25 7}}"#, r#"abc "a"   1.2 007%"#),
+        ];
+        for (source, expected) in cases {
+            assert_eq!(render(source).as_deref(), Ok(expected), "{source}");
+        }
+    }
+
+    #[test]
+    fn rejects_invalid_templates() {
+        let deep = format!("{{{{{}1{}}}}}", "(".repeat(5000), ")".repeat(5000));
+        for source in ["{{.Id", "{{}}", "{{end}}", "{{if .Id}}", "{{nope}}", "{{\"a}}", "{{(.Id}}", "{{1 |}}", &deep] {
+            assert!(matches!(render(source), Err(Error::Syntax(_))), "{source}");
+        }
+        for source in ["{{.Nope}}", "{{.Id.X}}", "{{index .Env 2}}", "{{$x}}", "{{slice .Id 3 1}}", "{{pad .Id -1 0}}"]
+        {
+            assert!(matches!(render(source), Err(Error::Execution(_))), "{source}");
+        }
+    }
+}
