@@ -1,35 +1,35 @@
 //! Tests that `coracle bench` cleans up after itself, even when interrupted. Uses a control plane without a node.
 
-mod alone;
+mod no_node;
 
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use alone::Folder;
+use no_node::TestDir;
 
 struct Bench {
-    folder: Folder,
+    dir: TestDir,
 }
 
 impl Bench {
     fn command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new(env!("CARGO_BIN_EXE_coracle"));
-        command.args(arguments).arg("--kubeconfig").arg(self.folder.path("kubeconfig"));
+        command.args(arguments).arg("--kubeconfig").arg(self.dir.path("kubeconfig"));
         command
     }
 
-    fn shown(&self, arguments: &[&str]) -> String {
+    fn stdout(&self, arguments: &[&str]) -> String {
         let output = self.command(arguments).output().expect("run");
         String::from_utf8_lossy(&output.stdout).into_owned()
     }
 
     /// Starts a long run and interrupts it once it has created pods in `namespace`.
-    fn interrupted(&self, namespace: &str) {
+    fn run_and_interrupt(&self, namespace: &str) {
         let mut bench = self.command(&["bench", "api", "--objects", "1000000", "--namespace", namespace]);
         let bench = bench.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().expect("run");
         let end = Instant::now() + Duration::from_secs(60);
-        while !self.shown(&["kubectl", "get", "configmaps", "-o", "name", "-n", namespace]).contains("bench-") {
-            assert!(Instant::now() < end, "the bench makes objects");
+        while !self.stdout(&["kubectl", "get", "configmaps", "-o", "name", "-n", namespace]).contains("bench-") {
+            assert!(Instant::now() < end, "the benchmark creates objects");
             std::thread::sleep(Duration::from_millis(20));
         }
         let sent = Command::new("kill").args(["-INT", &bench.id().to_string()]).status().expect("run");
@@ -41,21 +41,21 @@ impl Bench {
 }
 
 #[test]
-fn a_bench_leaves_nothing() {
-    let bench = Bench { folder: Folder::new() };
-    let data = bench.folder.path("data");
-    let _running = bench.folder.started(&data);
+fn bench_cleans_up() {
+    let bench = Bench { dir: TestDir::new() };
+    let data = bench.dir.path("data");
+    let _running = bench.dir.start(&data);
     let small = ["bench", "api", "--objects", "5", "--lists", "1", "--watchers", "2", "--events", "2"];
     // The second run starts immediately after the first one ends.
     for _ in 0..2 {
-        let text = bench.shown(&small);
+        let text = bench.stdout(&small);
         assert!(text.contains("delete pod"), "{text}");
     }
-    bench.interrupted("coracle-bench");
-    let namespaces = bench.shown(&["kubectl", "get", "namespaces", "-o", "name"]);
+    bench.run_and_interrupt("coracle-bench");
+    let namespaces = bench.stdout(&["kubectl", "get", "namespaces", "-o", "name"]);
     assert!(namespaces.contains("default") && !namespaces.contains("coracle-bench"), "{namespaces}");
     // A user's namespace is kept, but the objects that the benchmark created in it are deleted.
-    bench.interrupted("default");
-    let left = bench.shown(&["kubectl", "get", "configmaps,pods", "-o", "name", "-n", "default"]);
+    bench.run_and_interrupt("default");
+    let left = bench.stdout(&["kubectl", "get", "configmaps,pods", "-o", "name", "-n", "default"]);
     assert_eq!(left, "configmap/kube-root-ca.crt\n");
 }

@@ -1,21 +1,21 @@
 //! Control plane guarantees that need the real process: durable Leases, and warnings that reach kubectl.
 
-mod alone;
+mod no_node;
 
-use alone::Folder;
 use coracle_json::{Value, json};
 use coracle_testkit::Kubectl;
+use no_node::TestDir;
 
-fn kubectl(folder: &Folder) -> Kubectl {
-    Kubectl { kubeconfig: folder.path("kubeconfig"), namespace: "default".to_owned() }
+fn kubectl(dir: &TestDir) -> Kubectl {
+    Kubectl { kubeconfig: dir.path("kubeconfig"), namespace: "default".to_owned() }
 }
 
 #[test]
 fn lease_changes_survive_sigkill() {
-    let folder = Folder::new();
-    let (data, kubectl) = (folder.path("data"), kubectl(&folder));
+    let dir = TestDir::new();
+    let (data, kubectl) = (dir.path("data"), kubectl(&dir));
     // Any later synced write would flush the Lease too, so nothing else may write.
-    let start = || folder.started_with(&data, &["--no-controllers", "--no-scheduler"]);
+    let start = || dir.start_with(&data, &["--no-controllers", "--no-scheduler"]);
     let patch = |spec: Value| {
         let _ = kubectl.ok(&["patch", "lease", "leader", "--type=merge", "-p", &json!({ "spec": spec }).to_string()]);
     };
@@ -45,12 +45,12 @@ fn lease_changes_survive_sigkill() {
 
 #[test]
 fn objects_without_effect_get_a_warning() {
-    let folder = Folder::new();
-    let _server = folder.started(&folder.path("data"));
-    let kubectl = kubectl(&folder);
+    let dir = TestDir::new();
+    let _server = dir.start(&dir.path("data"));
+    let kubectl = kubectl(&dir);
     let is_warned = |api_version: &str, kind: &str, name: &str, spec: Value| {
         let object = json!({"apiVersion": api_version, "kind": kind, "metadata": {"name": name}, "spec": spec});
-        let file = folder.path("object.json");
+        let file = dir.path("object.json");
         std::fs::write(&file, object.to_string()).expect("write the manifest");
         let output = kubectl.command(&["apply", "-f"]).arg(&file).output().expect("run kubectl");
         let stderr = String::from_utf8_lossy(&output.stderr);
@@ -75,11 +75,11 @@ fn objects_without_effect_get_a_warning() {
 
 #[test]
 fn utf16_manifests_are_applied() {
-    let folder = Folder::new();
-    let _server = folder.started(&folder.path("data"));
+    let dir = TestDir::new();
+    let _server = dir.start(&dir.path("data"));
     let manifest = "\u{feff}apiVersion: v1\r\nkind: ConfigMap\r\nmetadata: {name: greeting}\r\ndata: {text: 你好}\r\n";
-    let file = folder.path("manifest.yaml");
+    let file = dir.path("manifest.yaml");
     std::fs::write(&file, manifest.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<u8>>()).expect("write");
-    assert_eq!(folder.kubectl(&["apply", "-f", &file.to_string_lossy()]), "configmap/greeting created\n");
-    assert_eq!(kubectl(&folder).value("configmap/greeting", ".data.text"), "你好");
+    assert_eq!(dir.kubectl(&["apply", "-f", &file.to_string_lossy()]), "configmap/greeting created\n");
+    assert_eq!(kubectl(&dir).value("configmap/greeting", ".data.text"), "你好");
 }

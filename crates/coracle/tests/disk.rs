@@ -1,13 +1,13 @@
 //! Tests with a full or slow disk under the cluster's data directory.
 
-mod alone;
+mod no_node;
 
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use alone::{Folder, Running};
+use no_node::{Running, TestDir};
 
 const DISK_BYTES: u64 = 96 << 20;
 const VALUE_BYTES: usize = 200 << 10;
@@ -30,24 +30,24 @@ impl Disk {
     fn at(path: &Path) -> Self {
         let image = path.with_extension("img");
         std::fs::File::create(&image).and_then(|file| file.set_len(DISK_BYTES)).expect("a file");
-        std::fs::create_dir(path).expect("a folder");
+        std::fs::create_dir(path).expect("a directory");
         run("mkfs.ext4", &["-q", "-m", "0", "-O", "^has_journal", &image.display().to_string()]);
         run("mount", &["-o", "loop", &image.display().to_string(), &path.display().to_string()]);
-        let folder = path.parent().and_then(Path::file_name).unwrap_or_default().to_string_lossy().into_owned();
+        let dir = path.parent().and_then(Path::file_name).unwrap_or_default().to_string_lossy().into_owned();
         let v1 = Path::new("/sys/fs/cgroup/blkio");
         let top = if v1.exists() { v1 } else { Path::new("/sys/fs/cgroup") };
-        Self { path: path.to_owned(), group: top.join(format!("coracle-test-{}", folder.trim_matches('.'))) }
+        Self { path: path.to_owned(), group: top.join(format!("coracle-test-{}", dir.trim_matches('.'))) }
     }
 
     /// Limits the process to `writes` write operations per second. `None` removes the limit.
-    fn slow_down(&self, process: u32, writes: Option<u32>) {
+    fn throttle(&self, process: u32, writes: Option<u32>) {
         let device = run("findmnt", &["-n", "-o", "MAJ:MIN", &self.path.display().to_string()]);
         let v1 = self.group.starts_with("/sys/fs/cgroup/blkio");
         if !self.group.exists() {
             if !v1 {
-                std::fs::write("/sys/fs/cgroup/cgroup.subtree_control", "+io").expect("the controller of disks");
+                std::fs::write("/sys/fs/cgroup/cgroup.subtree_control", "+io").expect("enable the io controller");
             }
-            std::fs::create_dir(&self.group).expect("a control group");
+            std::fs::create_dir(&self.group).expect("a cgroup");
             std::fs::write(self.group.join("cgroup.procs"), process.to_string()).expect("moved");
         }
         let (file, rule) = match (v1, writes) {
@@ -68,35 +68,35 @@ impl Drop for Disk {
 }
 
 struct Cluster {
-    folder: Folder,
+    dir: TestDir,
     disk: Disk,
 }
 
 impl Cluster {
     fn new() -> Self {
-        let folder = Folder::new();
-        let disk = Disk::at(&folder.path("disk"));
-        Self { folder, disk }
+        let dir = TestDir::new();
+        let disk = Disk::at(&dir.path("disk"));
+        Self { dir, disk }
     }
 
     fn start(&self) -> Running {
-        self.folder.started(&self.disk.path.join("data"))
+        self.dir.start(&self.disk.path.join("data"))
     }
 
     fn kubectl(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new(env!("CARGO_BIN_EXE_coracle"));
-        command.arg("kubectl").args(arguments).arg("--kubeconfig").arg(self.folder.path("kubeconfig"));
+        command.arg("kubectl").args(arguments).arg("--kubeconfig").arg(self.dir.path("kubeconfig"));
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
         command
     }
 
     /// Runs kubectl and returns both outputs, whether or not it succeeds.
-    fn says(&self, arguments: &[&str]) -> String {
+    fn output(&self, arguments: &[&str]) -> String {
         let output = self.kubectl(arguments).output().expect("run");
         String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned()
     }
 
-    fn creating(&self, name: &str, bytes: usize) -> Child {
+    fn spawn_create(&self, name: &str, bytes: usize) -> Child {
         let value = "x".repeat(bytes);
         let manifest =
             format!("{{apiVersion: v1, kind: ConfigMap, metadata: {{name: {name}}}, data: {{key: {value}}}}}");
@@ -106,13 +106,13 @@ impl Cluster {
     }
 
     fn create(&self, name: &str, bytes: usize) -> String {
-        let output = self.creating(name, bytes).wait_with_output().expect("ends");
+        let output = self.spawn_create(name, bytes).wait_with_output().expect("ends");
         String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned()
     }
 
     /// Returns the names of the ConfigMaps that the test has created.
     fn names(&self) -> Vec<String> {
-        let names = self.says(&["get", "configmaps", "-o", "name"]);
+        let names = self.output(&["get", "configmaps", "-o", "name"]);
         names.lines().filter_map(|line| line.strip_prefix("configmap/kept-")).map(str::to_owned).collect()
     }
 }
@@ -120,13 +120,13 @@ impl Cluster {
 fn until(what: &str, mut condition: impl FnMut() -> bool) {
     let end = Instant::now() + WAIT_MAX;
     while !condition() {
-        assert!(Instant::now() < end, "waited in vain for {what}");
+        assert!(Instant::now() < end, "timed out waiting for {what}");
         std::thread::sleep(Duration::from_millis(50));
     }
 }
 
 #[test]
-fn a_full_disk_takes_deletions_and_mends_itself() {
+fn full_disk_allows_deletions_and_recovers() {
     let cluster = Cluster::new();
     let mut running = cluster.start();
     let ballast = cluster.disk.path.join("ballast");
@@ -136,50 +136,50 @@ fn a_full_disk_takes_deletions_and_mends_itself() {
     let mut file = std::fs::File::create(&ballast).expect("a file");
     while file.write_all(&[1; 64 << 10]).is_ok() {}
     drop(file);
-    let mut made = 2;
+    let mut created = 2;
     let error = loop {
-        let said = cluster.create(&format!("kept-{made}"), VALUE_BYTES);
-        if said != format!("configmap/kept-{made} created\n") {
-            break said;
+        let message = cluster.create(&format!("kept-{created}"), VALUE_BYTES);
+        if message != format!("configmap/kept-{created} created\n") {
+            break message;
         }
-        made += 1;
-        assert!(made < 500, "the disk never gets full");
+        created += 1;
+        assert!(created < 500, "the disk never gets full");
     };
     assert!(error.contains("no space left on the disk of ") && error.contains("free some and try again"), "{error}");
     assert_eq!(error.lines().count(), 1, "{error}");
-    assert_eq!(cluster.names().len(), made, "everything that was acknowledged, and nothing else");
+    assert_eq!(cluster.names().len(), created, "everything that was acknowledged, and nothing else");
     assert_eq!(
-        cluster.says(&["delete", "configmap", "kept-0"]),
+        cluster.output(&["delete", "configmap", "kept-0"]),
         "configmap \"kept-0\" deleted from default namespace\n"
     );
     // Acknowledged writes survive a crash.
     drop(running);
     running = cluster.start();
-    assert_eq!(cluster.names().len(), made - 1);
+    assert_eq!(cluster.names().len(), created - 1);
     std::fs::remove_file(&ballast).expect("removed");
     until("a write", || cluster.create("kept-again", VALUE_BYTES).contains("created"));
     drop(running);
     let _running = cluster.start();
     let names = cluster.names();
     assert!(
-        names.len() == made && names.contains(&"again".to_owned()) && !names.contains(&"0".to_owned()),
+        names.len() == created && names.contains(&"again".to_owned()) && !names.contains(&"0".to_owned()),
         "{names:?}"
     );
 }
 
 #[test]
-fn a_slow_disk_holds_up_nobody_who_reads() {
+fn slow_disk_does_not_block_reads() {
     let cluster = Cluster::new();
     let running = cluster.start();
     assert_eq!(cluster.create("kept-0", 10), "configmap/kept-0 created\n");
-    cluster.disk.slow_down(running.0.id(), Some(1));
-    let mut writes: Vec<Child> = (1..5).map(|number| cluster.creating(&format!("kept-{number}"), 10)).collect();
+    cluster.disk.throttle(running.0.id(), Some(1));
+    let mut writes: Vec<Child> = (1..5).map(|number| cluster.spawn_create(&format!("kept-{number}"), 10)).collect();
     for _ in 0..5 {
-        assert_eq!(cluster.says(&["get", "configmap", "kept-0", "-o", "jsonpath={.data.key}"]), "x".repeat(10));
+        assert_eq!(cluster.output(&["get", "configmap", "kept-0", "-o", "jsonpath={.data.key}"]), "x".repeat(10));
     }
     let waits = writes.iter_mut().any(|write| write.try_wait().expect("a child").is_none());
     assert!(waits, "a write is not acknowledged before it is on the disk");
-    cluster.disk.slow_down(running.0.id(), None);
+    cluster.disk.throttle(running.0.id(), None);
     for write in writes {
         let output = write.wait_with_output().expect("ends");
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));

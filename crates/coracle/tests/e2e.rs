@@ -47,19 +47,19 @@ fn a_cluster_from_start_to_reset() {
     }
     scenarios::faults::flapping_links(&world);
     if only.is_none() {
-        scenarios::rights::nothing_of_ours_is_refused(&world);
+        scenarios::rbac::components_are_never_forbidden(&world);
     }
     scenarios::restart::survives_sigkill(&mut world);
-    scenarios::restart::stops_and_goes_on(&mut world);
-    scenarios::reset::makes_room_for_a_copy(&mut world, Cluster::new(options).expect("a folder"));
+    scenarios::restart::resumes_after_stop(&mut world);
+    scenarios::reset::keep_data_frees_host_for_a_copy(&mut world, Cluster::new(options).expect("a directory"));
     scenarios::reset::leaves_nothing(&mut world);
 }
 
 /// Runs all scenarios, or those in the comma-separated list `only`. Returns the names of those that failed.
 fn failed_scenarios(world: &World, only: Option<&str>) -> Vec<&'static str> {
     let skipped = std::env::var("CORACLE_TEST_SKIP").unwrap_or_default();
-    let wanted = |name: &str| name != skipped && only.is_none_or(|only| only.split(',').any(|one| one == name));
-    let waiting = Mutex::new(scenarios::ALL.iter().filter(|(name, _)| wanted(name)));
+    let expected = |name: &str| name != skipped && only.is_none_or(|only| only.split(',').any(|one| one == name));
+    let waiting = Mutex::new(scenarios::ALL.iter().filter(|(name, _)| expected(name)));
     let work = || {
         let failed = std::iter::from_fn(|| waiting.lock().expect("no panic").next()).filter(|(name, scenario)| {
             let begin = std::time::Instant::now();
@@ -82,7 +82,7 @@ fn tail(log: &str) -> String {
 }
 
 #[test]
-fn killed_at_any_moment() {
+fn survives_sigkill_at_any_point() {
     let cluster = Cluster::new(Options {
         binary: env!("CARGO_BIN_EXE_coracle").into(),
         pod_cidr: "10.240.0.0/24".to_owned(),
@@ -90,13 +90,13 @@ fn killed_at_any_moment() {
         arguments: Vec::new(),
         ..Options::default()
     })
-    .expect("a folder");
-    scenarios::killed::at_any_moment(cluster);
+    .expect("a directory");
+    scenarios::killed::at_any_point(cluster);
 }
 
 #[test]
-fn images_come_through_a_proxy() {
-    scenarios::proxy::leads_to_a_registry(Options {
+fn pulls_images_through_a_proxy() {
+    scenarios::proxy::pulls_from_a_registry(Options {
         binary: env!("CARGO_BIN_EXE_coracle").into(),
         pod_cidr: "10.243.0.0/24".to_owned(),
         service_cidr: "10.115.0.0/16".to_owned(),
@@ -105,12 +105,12 @@ fn images_come_through_a_proxy() {
 }
 
 #[test]
-fn the_demo_answers() {
-    the_demo_answers_on("10.242.0.0/24", "10.114.0.0/16");
-    the_demo_answers_on("fd00:242::/64", "fd00:114::/112");
+fn demo_responds() {
+    demo_responds_on("10.242.0.0/24", "10.114.0.0/16");
+    demo_responds_on("fd00:242::/64", "fd00:114::/112");
 }
 
-fn the_demo_answers_on(pod_cidr: &str, service_cidr: &str) {
+fn demo_responds_on(pod_cidr: &str, service_cidr: &str) {
     let cluster = Cluster::start(Options {
         binary: env!("CARGO_BIN_EXE_coracle").into(),
         pod_cidr: pod_cidr.to_owned(),
@@ -119,11 +119,12 @@ fn the_demo_answers_on(pod_cidr: &str, service_cidr: &str) {
         ..Options::default()
     })
     .expect("the cluster starts");
-    let shown = coracle_testkit::wait_for("the demo's answer", std::time::Duration::from_secs(90), || {
+    let actual = coracle_testkit::wait_for("the demo's response", std::time::Duration::from_secs(90), || {
         let output = cluster.output();
         output.contains("answers:").then_some(output)
     });
-    assert!(shown.contains("http://demo.default.svc.cluster.local/ answers: Hello from demo-"), "{shown}");
-    let own = cluster.coracle(&["kubectl", "get", "deployment", "demo", "-o", "jsonpath={.status.availableReplicas}"]);
-    assert_eq!(String::from_utf8_lossy(&own.expect("kubectl").stdout), "2");
+    assert!(actual.contains("http://demo.default.svc.cluster.local/ answers: Hello from demo-"), "{actual}");
+    let available =
+        cluster.coracle(&["kubectl", "get", "deployment", "demo", "-o", "jsonpath={.status.availableReplicas}"]);
+    assert_eq!(String::from_utf8_lossy(&available.expect("kubectl").stdout), "2");
 }

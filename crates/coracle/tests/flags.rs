@@ -1,11 +1,11 @@
 //! Tests of kube-apiserver flags that change behavior, with the real binary and stock kubectl, without a node.
 
-mod alone;
+mod no_node;
 
 use std::path::Path;
 use std::process::Command;
 
-use alone::Folder;
+use no_node::TestDir;
 
 fn run(program: &str, arguments: &[&str]) -> String {
     let output = Command::new(program).args(arguments).output().expect("run");
@@ -13,13 +13,13 @@ fn run(program: &str, arguments: &[&str]) -> String {
 }
 
 fn text(path: &Path) -> &str {
-    path.to_str().expect("a name without surprises")
+    path.to_str().expect("a UTF-8 path")
 }
 
 /// Creates a self-signed certificate for `api.example.test`.
-fn certificate(folder: &Folder) -> (std::path::PathBuf, std::path::PathBuf) {
-    let (certificate, key) = (folder.path("tls.crt"), folder.path("tls.key"));
-    let made = run(
+fn certificate(dir: &TestDir) -> (std::path::PathBuf, std::path::PathBuf) {
+    let (certificate, key) = (dir.path("tls.crt"), dir.path("tls.key"));
+    let created = run(
         "openssl",
         &[
             "req",
@@ -39,7 +39,7 @@ fn certificate(folder: &Folder) -> (std::path::PathBuf, std::path::PathBuf) {
             text(&certificate),
         ],
     );
-    assert!(certificate.exists(), "{made}");
+    assert!(certificate.exists(), "{created}");
     (certificate, key)
 }
 
@@ -63,12 +63,12 @@ limitedResources: [{resource: persistentvolumeclaims, matchContains: [requests.s
 ";
 
 #[test]
-fn plugins_versions_certificates_and_origins() {
-    let folder = Folder::new();
-    let (certificate, key) = certificate(&folder);
-    let config = folder.path("admission.yaml");
+fn applies_admission_runtime_config_tls_and_cors_flags() {
+    let dir = TestDir::new();
+    let (certificate, key) = certificate(&dir);
+    let config = dir.path("admission.yaml");
     std::fs::write(&config, ADMISSION).expect("write");
-    std::fs::write(folder.path("quota.yaml"), QUOTA).expect("write");
+    std::fs::write(dir.path("quota.yaml"), QUOTA).expect("write");
     let flags = [
         ["--enable-admission-plugins", "AlwaysPullImages,DenyServiceExternalIPs"],
         ["--disable-admission-plugins", "ServiceAccount"],
@@ -81,11 +81,11 @@ fn plugins_versions_certificates_and_origins() {
         ["--cors-allowed-origins", "^https://console\\.example\\.test$"],
         ["--feature-gates", "AllAlpha=false"],
     ];
-    let _running = folder.started_with(&folder.path("data"), &flags.concat());
-    let kubeconfig = format!("--kubeconfig={}", folder.path("kubeconfig").display());
+    let _running = dir.start_with(&dir.path("data"), &flags.concat());
+    let kubeconfig = format!("--kubeconfig={}", dir.path("kubeconfig").display());
     let kubectl = |arguments: &[&str]| run("kubectl", &[&[kubeconfig.as_str()], arguments].concat());
 
-    let made = kubectl(&[
+    let created = kubectl(&[
         "run",
         "a",
         "--image=b",
@@ -93,17 +93,20 @@ fn plugins_versions_certificates_and_origins() {
         "-o",
         "jsonpath={.spec.containers[0].imagePullPolicy} {.spec.tolerations[0].tolerationSeconds}",
     ]);
-    assert_eq!(made, "Always 7");
+    assert_eq!(created, "Always 7");
     let host = r#"{"spec":{"hostPID":true}}"#;
-    let refused = kubectl(&["run", "c", "--image=b", "--overrides", host]);
-    assert!(refused.contains(r#"violates PodSecurity "baseline:latest": host namespaces (hostPID=true)"#), "{refused}");
+    let rejected = kubectl(&["run", "c", "--image=b", "--overrides", host]);
+    assert!(
+        rejected.contains(r#"violates PodSecurity "baseline:latest": host namespaces (hostPID=true)"#),
+        "{rejected}"
+    );
     assert_eq!(kubectl(&["run", "c", "--image=b", "--overrides", host, "-n", "kube-system"]), "pod/c created\n");
-    let manifest = folder.path("claim.yaml");
+    let manifest = dir.path("claim.yaml");
     let claim = r#"{"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": "v"},
         "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}}"#;
     std::fs::write(&manifest, claim).expect("write");
-    let refused = kubectl(&["create", "-f", text(&manifest)]);
-    assert!(refused.contains("insufficient quota to consume:") && refused.contains("requests.storage"), "{refused}");
+    let rejected = kubectl(&["create", "-f", text(&manifest)]);
+    assert!(rejected.contains("insufficient quota to consume:") && rejected.contains("requests.storage"), "{rejected}");
 
     let resources = kubectl(&["api-resources", "-o", "name"]);
     assert!(resources.contains("storageversions.internal.apiserver.k8s.io"), "{resources}");
@@ -117,35 +120,35 @@ fn plugins_versions_certificates_and_origins() {
     let curl = |more: &[&str]| {
         run("curl", &[&["-s", "-i", "--cacert", text(&certificate), "--resolve", &resolve, &url], more].concat())
     };
-    let answer = curl(&["-H", "Origin: https://console.example.test"]);
+    let response = curl(&["-H", "Origin: https://console.example.test"]);
     assert!(
-        answer.contains("200") && answer.contains("access-control-allow-origin: https://console.example.test"),
-        "{answer}"
+        response.contains("200") && response.contains("access-control-allow-origin: https://console.example.test"),
+        "{response}"
     );
-    let answer = curl(&["-X", "OPTIONS", "-H", "Origin: https://console.example.test"]);
-    assert!(answer.contains("204") && answer.contains("access-control-allow-methods"), "{answer}");
-    let answer = curl(&["-H", "Origin: https://other.example.test"]);
-    assert!(answer.contains("200") && !answer.contains("access-control"), "{answer}");
+    let response = curl(&["-X", "OPTIONS", "-H", "Origin: https://console.example.test"]);
+    assert!(response.contains("204") && response.contains("access-control-allow-methods"), "{response}");
+    let response = curl(&["-H", "Origin: https://other.example.test"]);
+    assert!(response.contains("200") && !response.contains("access-control"), "{response}");
     assert!(run("curl", &["-sS", "--tls-max", "1.2", "-k", &server]).contains("alert protocol version"));
 }
 
 #[test]
-fn audit_limits_of_zero_are_none() {
-    let folder = Folder::new();
-    let logs = folder.path("logs");
-    std::fs::create_dir(&logs).expect("a folder");
+fn zero_audit_limits_mean_unlimited() {
+    let dir = TestDir::new();
+    let logs = dir.path("logs");
+    std::fs::create_dir(&logs).expect("a directory");
     for year in 2001..2005 {
         std::fs::write(logs.join(format!("audit-{year}-01-01T00-00-00.000.log")), "old").expect("written");
     }
     let log = logs.join("audit.log");
     std::fs::write(&log, "first\n").expect("written");
     let flags = ["--audit-log-path", text(&log), "--audit-log-maxsize=0", "--audit-log-maxbackup=0"];
-    let mut running = folder.started_with(&folder.path("data"), &flags);
-    folder.kubectl(&["get", "namespace", "last"]);
+    let mut running = dir.start_with(&dir.path("data"), &flags);
+    dir.kubectl(&["get", "namespace", "last"]);
     // The server flushes the log before it exits.
     run("kill", &[&running.0.id().to_string()]);
     running.0.wait().expect("ended");
     let lines = std::fs::read_to_string(&log).expect("the log");
     assert!(lines.starts_with("first\n") && lines.contains("/namespaces/last"), "{lines}");
-    assert_eq!(std::fs::read_dir(&logs).expect("the folder").count(), 5);
+    assert_eq!(std::fs::read_dir(&logs).expect("the directory").count(), 5);
 }

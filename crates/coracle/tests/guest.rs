@@ -183,8 +183,8 @@ fn limits_are_enforced(cluster: &GuestCluster) {
         "6"
     );
     // A container sees only its own cgroup, and cannot change its limits.
-    let refused = cluster.in_container("guaranteed", "echo max > /sys/fs/cgroup/memory.max || echo refused");
-    assert!(refused.ends_with("refused"), "{refused}");
+    let rejected = cluster.in_container("guaranteed", "echo max > /sys/fs/cgroup/memory.max || echo refused");
+    assert!(rejected.ends_with("refused"), "{rejected}");
     let throttled = wait_for("throttling", TIMEOUT, || {
         let text = cluster.cgroup_file("busy", "cpu.stat");
         let count = text.lines().find_map(|line| line.strip_prefix("nr_throttled "))?.parse::<u64>().ok()?;

@@ -1,5 +1,5 @@
 //! `doctor`, `completion`, the kubeconfig under sudo, and `service` on hosts where it cannot work. No pods run here;
-//! `systemd.rs` tests the service itself.
+//! `systemd/` tests the service itself.
 
 use std::fs;
 use std::io::{BufRead as _, BufReader};

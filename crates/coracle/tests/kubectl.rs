@@ -1,11 +1,11 @@
 //! Tests that `coracle kubectl` and stock kubectl print the same output for the same objects.
 
-mod alone;
+mod no_node;
 
 use std::io::Write as _;
 use std::process::{Command, Output, Stdio};
 
-use alone::Folder;
+use no_node::TestDir;
 
 const OBJECTS: &str = r#"
 apiVersion: networking.k8s.io/v1
@@ -103,26 +103,26 @@ metadata: {name: alone}
 spec: {containers: [{name: main, image: registry.example/web:1}]}
 "#;
 
-struct Both<'a>(&'a Folder);
+struct Clients<'a>(&'a TestDir);
 
-impl Both<'_> {
+impl Clients<'_> {
     fn stock(&self, arguments: &[&str]) -> Output {
         let kubeconfig = self.0.path("kubeconfig");
         Command::new("kubectl").arg("--kubeconfig").arg(kubeconfig).args(arguments).output().expect("kubectl")
     }
 
-    fn own(&self, arguments: &[&str]) -> Output {
+    fn coracle(&self, arguments: &[&str]) -> Output {
         let mut command = Command::new(env!("CARGO_BIN_EXE_coracle"));
         let _ = command.arg("kubectl").args(arguments).arg("--kubeconfig").arg(self.0.path("kubeconfig"));
         command.output().expect("coracle")
     }
 
     /// Asserts that both print the same output, ignoring ages and changes caused by the commands themselves.
-    fn agree(&self, line: &str) {
+    fn assert_same_output(&self, line: &str) {
         let arguments: Vec<&str> = line.split(' ').collect();
-        let mut told = String::new();
+        let mut report = String::new();
         let lines = |bytes: &[u8]| {
-            let mut lines: Vec<String> = plain(bytes).lines().map(str::to_owned).collect();
+            let mut lines: Vec<String> = normalize(bytes).lines().map(str::to_owned).collect();
             // kubectl prints ConfigMap data in an unspecified order.
             if line.starts_with("describe cm") {
                 lines.sort();
@@ -131,29 +131,29 @@ impl Both<'_> {
         };
         // Retry, because an object may change between the two commands.
         for _ in 0..5 {
-            let (stock, own) = (self.stock(&arguments), self.own(&arguments));
-            let same = lines(&stock.stdout) == lines(&own.stdout)
-                && plain(&stock.stderr) == plain(&own.stderr)
-                && stock.status.code() == own.status.code();
+            let (stock, coracle) = (self.stock(&arguments), self.coracle(&arguments));
+            let same = lines(&stock.stdout) == lines(&coracle.stdout)
+                && normalize(&stock.stderr) == normalize(&coracle.stderr)
+                && stock.status.code() == coracle.status.code();
             if same {
                 return;
             }
-            told = format!(
+            report = format!(
                 "{line}: {:?} and {:?}\n--- kubectl\n{}{}\n--- coracle\n{}{}",
                 stock.status.code(),
-                own.status.code(),
-                plain(&stock.stdout),
-                plain(&stock.stderr),
-                plain(&own.stdout),
-                plain(&own.stderr)
+                coracle.status.code(),
+                normalize(&stock.stdout),
+                normalize(&stock.stderr),
+                normalize(&coracle.stdout),
+                normalize(&coracle.stderr)
             );
         }
-        panic!("{told}");
+        panic!("{report}");
     }
 }
 
 /// Strips ages and the column widths that depend on them.
-fn plain(bytes: &[u8]) -> String {
+fn normalize(bytes: &[u8]) -> String {
     let is_age = |word: &str| {
         word.len() > 1
             && word.starts_with(|c: char| c.is_ascii_digit())
@@ -171,12 +171,12 @@ fn plain(bytes: &[u8]) -> String {
 }
 
 #[test]
-fn the_same_words() {
-    let folder = Folder::new();
-    let data = folder.path("data");
-    let running = folder.started(&data);
-    let both = Both(&folder);
-    apply(&folder);
+fn output_matches_stock_kubectl() {
+    let dir = TestDir::new();
+    let data = dir.path("data");
+    let running = dir.start(&data);
+    let clients = Clients(&dir);
+    apply(&dir);
     for line in [
         "get all",
         "get pods,deploy -o wide",
@@ -249,19 +249,19 @@ fn the_same_words() {
         "explain pods.spec.nothing",
         "explain nothing",
     ] {
-        both.agree(line);
+        clients.assert_same_output(line);
     }
-    let raw = both.own(&["get", "--raw", "/api/v1/namespaces/default/pods/alone/log?tailLines=-1&limitBytes=0"]);
-    let told = String::from_utf8_lossy(&raw.stderr).into_owned();
-    let wanted = "PodLogOptions \"alone\" is invalid: [tailLines: Invalid value: -1: must be greater than or equal to 0, limitBytes: Invalid value: 0: must be greater than 0]";
-    assert!(told.contains("(Invalid)") && told.contains(wanted), "{told}");
+    let raw = clients.coracle(&["get", "--raw", "/api/v1/namespaces/default/pods/alone/log?tailLines=-1&limitBytes=0"]);
+    let report = String::from_utf8_lossy(&raw.stderr).into_owned();
+    let expected = "PodLogOptions \"alone\" is invalid: [tailLines: Invalid value: -1: must be greater than or equal to 0, limitBytes: Invalid value: 0: must be greater than 0]";
+    assert!(report.contains("(Invalid)") && report.contains(expected), "{report}");
     drop(running);
 }
 
-fn apply(folder: &Folder) {
-    let mut own = Command::new(env!("CARGO_BIN_EXE_coracle"));
-    let _ = own.args(["kubectl", "apply", "-f", "-", "--kubeconfig"]).arg(folder.path("kubeconfig"));
-    let mut child = own.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("run");
+fn apply(dir: &TestDir) {
+    let mut coracle = Command::new(env!("CARGO_BIN_EXE_coracle"));
+    let _ = coracle.args(["kubectl", "apply", "-f", "-", "--kubeconfig"]).arg(dir.path("kubeconfig"));
+    let mut child = coracle.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("run");
     child.stdin.take().expect("piped").write_all(OBJECTS.as_bytes()).expect("written");
     let output = child.wait_with_output().expect("run");
     assert!(output.status.success(), "{output:?}");

@@ -1,15 +1,15 @@
 //! Tests the memory use of a control plane without a node under load.
 
-mod alone;
+mod no_node;
 
 use std::path::Path;
 use std::sync::Arc;
 
-use alone::Folder;
 use coracle_api_meta::Gvr;
 use coracle_client::{Client, DynamicApi, Kubeconfig, WriteParams};
 use coracle_json::json;
 use http_body_util::BodyExt as _;
+use no_node::TestDir;
 use tokio::task::JoinSet;
 
 /// In total half the size of 10,000 typical pods, and faster to create.
@@ -40,17 +40,17 @@ async fn create(pods: &Arc<DynamicApi>) {
 }
 
 /// Streams a list response, discarding the chunks, and returns its size in bytes.
-async fn read_through(pods: &DynamicApi, accept: &str) -> usize {
+async fn drain_list(pods: &DynamicApi, accept: &str) -> usize {
     let request = http::Request::get(pods.path("", "")).header("accept", accept).body(Default::default());
-    let mut body = pods.client().send(request.expect("request")).await.expect("answer").into_body();
+    let mut body = pods.client().send(request.expect("request")).await.expect("response").into_body();
     let mut bytes = 0;
     while let Some(frame) = body.frame().await {
-        bytes += frame.expect("whole").data_ref().map_or(0, |data| data.len());
+        bytes += frame.expect("complete").data_ref().map_or(0, |data| data.len());
     }
     bytes
 }
 
-/// Returns the peak resident memory in bytes since [`forget_peak`].
+/// Returns the peak resident memory in bytes since [`reset_peak`].
 fn peak(pid: u32) -> usize {
     let text = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("status");
     let line = text.lines().find_map(|line| line.strip_prefix("VmHWM:")).expect("line");
@@ -58,18 +58,18 @@ fn peak(pid: u32) -> usize {
 }
 
 /// Resets the peak resident memory. See `man 5 proc_pid_clear_refs`.
-fn forget_peak(pid: u32) {
+fn reset_peak(pid: u32) {
     std::fs::write(format!("/proc/{pid}/clear_refs"), "5").expect("write");
 }
 
 #[test]
-fn lists_at_once_hold_no_copies() {
-    let folder = Folder::new();
-    let data = folder.path("data");
+fn concurrent_lists_use_bounded_memory() {
+    let dir = TestDir::new();
+    let data = dir.path("data");
     let alone = ["--no-scheduler", "--no-controllers", "--disable-admission-plugins", "ServiceAccount"];
-    let running = folder.started_with(&data, &alone);
+    let running = dir.start_with(&data, &alone);
     let pid = running.0.id();
-    let kubeconfig = Kubeconfig::load(&folder.path("kubeconfig")).expect("kubeconfig");
+    let kubeconfig = Kubeconfig::load(&dir.path("kubeconfig")).expect("kubeconfig");
     let config = kubeconfig.client_config(None, Path::new("/")).expect("config");
     let runtime = tokio::runtime::Runtime::new().expect("runtime");
     runtime.block_on(async {
@@ -77,12 +77,12 @@ fn lists_at_once_hold_no_copies() {
         let pods = Arc::new(DynamicApi::namespaced(&client, &Gvr::new("", "v1", "pods"), "default"));
         create(&pods).await;
         for accept in ["application/json", "application/vnd.kubernetes.protobuf"] {
-            forget_peak(pid);
+            reset_peak(pid);
             let before = peak(pid);
             let mut lists = JoinSet::new();
             for _ in 0..LISTS {
                 let pods = pods.clone();
-                lists.spawn(async move { read_through(&pods, accept).await });
+                lists.spawn(async move { drain_list(&pods, accept).await });
             }
             let bytes = lists.join_all().await;
             let grown = peak(pid) - before;

@@ -33,7 +33,7 @@ fn wait_for_output(kubectl: &Kubectl, script: &str, expected: &str) {
 }
 
 /// Checks everything that `format-1/populate.sh` stored.
-fn assert_data_is_whole(kubectl: &Kubectl) {
+fn assert_data_is_intact(kubectl: &Kubectl) {
     assert_eq!(kubectl.value("boat/small", ".spec.oars"), "2");
     assert_eq!(kubectl.value("secret/password", ".data.value"), "a2VwdC1lbmNyeXB0ZWQ=");
     assert_eq!(kubectl.value("pvc/data", ".status.phase"), "Bound");
@@ -50,7 +50,7 @@ fn format_1_fixture_opens() {
     run(Command::new("tar").args(["--xattrs", "-xzf"]).arg(fixture).arg("-C").arg(cluster.scratch()));
     run(Command::new("ln").arg("-sfn").arg(cluster.scratch()).arg(FIXTURE_ROOT));
     cluster.up().expect("start on the fixture");
-    assert_data_is_whole(&cluster.kubectl("default"));
+    assert_data_is_intact(&cluster.kubectl("default"));
     drop(cluster);
     std::fs::remove_file(FIXTURE_ROOT).expect("remove the link");
 }
@@ -74,7 +74,7 @@ fn pods_of_the_format_1_release_are_adopted() {
     cluster.set_binary(env!("CARGO_BIN_EXE_coracle").into());
     cluster.up().expect("start this release");
 
-    assert_data_is_whole(&kubectl);
+    assert_data_is_intact(&kubectl);
     wait_for_output(&kubectl, "cat /scratch/note", "from the emptyDir");
     // The kubelet still updates the pod's volumes, and finds the log that the old shim writes.
     let _ = kubectl.ok(&["patch", "secret", "password", "-p", r#"{"stringData":{"value":"changed"}}"#]);

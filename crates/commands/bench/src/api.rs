@@ -12,8 +12,8 @@ use coracle_json::{Value, json};
 use http_body_util::BodyExt as _;
 use tokio::task::JoinSet;
 
-use crate::figures::{Figures, HEADING};
-use crate::place::Place;
+use crate::namespace::BenchNamespace;
+use crate::stats::{HEADER, Stats};
 use crate::{Target, process};
 
 /// Options of the API benchmark.
@@ -49,14 +49,14 @@ struct Run {
 }
 
 /// Measures every operation in turn and prints a line for each.
-pub(crate) async fn run(options: Options, client: &Client, place: &Place) -> Result<()> {
+pub(crate) async fn run(options: Options, client: &Client, bench_namespace: &BenchNamespace) -> Result<()> {
     let namespace = options.target.namespace.clone();
     let api = |client: &Client, resource| DynamicApi::namespaced(client, &Gvr::new("", "v1", resource), &namespace);
     let run = Arc::new(Run { pods: api(client, "pods"), config_maps: api(client, "configmaps"), options });
-    place.sweep().await?;
-    println!("{HEADING}");
+    bench_namespace.delete_objects().await?;
+    println!("{HEADER}");
     run.measure().await?;
-    place.sweep().await?;
+    bench_namespace.delete_objects().await?;
     if let Some(bytes) = process::resident_bytes(&run.options.target.server_pids).filter(|bytes| *bytes > 0) {
         println!("server resident memory {:.1} MiB", bytes_to_mib(bytes));
     }
@@ -94,7 +94,7 @@ fn pod(name: &str, shard: usize) -> Value {
 static PEAK: std::sync::atomic::AtomicU64 = std::sync::atomic::AtomicU64::new(0);
 
 /// Reads a list and discards the response body.
-async fn read_through(api: &DynamicApi, accept: &str) -> coracle_client::Result<()> {
+async fn drain_list(api: &DynamicApi, accept: &str) -> coracle_client::Result<()> {
     let request = http::Request::get(api.path("", "")).header("accept", accept).body(Default::default());
     let request = request.map_err(|error| coracle_client::Error::Config(error.to_string()))?;
     let mut body = api.client().send(request).await?.into_body();
@@ -164,31 +164,31 @@ impl Run {
         for first in 0..clients {
             let run = self.clone();
             tasks.spawn(async move {
-                let mut figures = Figures::default();
+                let mut stats = Stats::default();
                 let mut index = first;
                 while index < count {
                     let start = Instant::now();
                     match operation(run.clone(), index).await {
-                        Ok(()) => figures.add(start.elapsed()),
-                        Err(_) => figures.errors += 1,
+                        Ok(()) => stats.add(start.elapsed()),
+                        Err(_) => stats.errors += 1,
                     }
                     index += clients;
                 }
-                figures
+                stats
             });
         }
-        let mut figures = Figures::default();
+        let mut stats = Stats::default();
         while let Some(part) = tasks.join_next().await {
-            figures.merge(part?);
+            stats.merge(part?);
         }
-        figures.wall = begin.elapsed();
-        self.report(name, figures, cpu)
+        stats.wall = begin.elapsed();
+        self.report(name, stats, cpu)
     }
 
-    fn report(&self, name: &str, mut figures: Figures, cpu_before: Option<f64>) -> Result<()> {
+    fn report(&self, name: &str, mut stats: Stats, cpu_before: Option<f64>) -> Result<()> {
         let after = process::cpu_seconds(&self.options.target.server_pids)?;
-        figures.server_cpu = after.zip(cpu_before).map(|(after, before)| after - before);
-        println!("{}", figures.line(name));
+        stats.server_cpu = after.zip(cpu_before).map(|(after, before)| after - before);
+        println!("{}", stats.line(name));
         Ok(())
     }
 
@@ -201,7 +201,7 @@ impl Run {
         for (name, accept) in [("json", "application/json"), ("protobuf", "application/vnd.kubernetes.protobuf")] {
             let pids = self.options.target.server_pids.clone();
             let before = process::resident_bytes(&pids).unwrap_or(0);
-            let watching = tokio::spawn(async move {
+            let sampler = tokio::spawn(async move {
                 let mut peak = 0;
                 loop {
                     peak = process::resident_bytes(&pids).unwrap_or(0).max(peak);
@@ -211,9 +211,9 @@ impl Run {
             });
             let title = format!("{count} lists at once, {name}");
             let step =
-                self.step(&title, count, count, move |run, _| async move { read_through(&run.pods, accept).await });
+                self.step(&title, count, count, move |run, _| async move { drain_list(&run.pods, accept).await });
             let result = step.await;
-            watching.abort();
+            sampler.abort();
             result?;
             let peak = PEAK.load(std::sync::atomic::Ordering::Relaxed);
             println!(
@@ -258,15 +258,15 @@ impl Run {
             let patch = Patch::Merge(json!({"data": {"key": index.to_string()}}));
             self.config_maps.patch("bench-0", "", &patch, &PatchParams::default()).await?;
         }
-        let mut figures = Figures::default();
+        let mut stats = Stats::default();
         while let Some(seen) = tasks.join_next().await {
             let seen = seen?;
-            figures.errors += events - seen.len();
+            stats.errors += events - seen.len();
             for (sent, seen) in sent.iter().zip(&seen) {
-                figures.add(seen.saturating_duration_since(*sent));
+                stats.add(seen.saturating_duration_since(*sent));
             }
         }
-        figures.wall = begin.elapsed();
-        self.report(&format!("watch ({watchers})"), figures, cpu)
+        stats.wall = begin.elapsed();
+        self.report(&format!("watch ({watchers})"), stats, cpu)
     }
 }

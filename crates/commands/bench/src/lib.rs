@@ -6,17 +6,17 @@
 //! than wall time on a shared machine. The benchmark never deletes objects that it did not create.
 
 pub mod api;
-mod figures;
-mod place;
+mod namespace;
 pub mod pods;
 mod process;
+mod stats;
 
 use std::path::{Path, PathBuf};
 
 use anyhow::Result;
 use clap::{Args, Subcommand};
 use coracle_client::{Client, Kubeconfig};
-use place::Place;
+use namespace::BenchNamespace;
 
 /// The benchmark to run.
 #[derive(Debug, Subcommand)]
@@ -48,8 +48,8 @@ impl Target {
     fn client(&self) -> Result<Client> {
         let path = self.kubeconfig.clone().unwrap_or_else(Kubeconfig::default_path);
         let kubeconfig = Kubeconfig::load(&path)?;
-        let folder = path.parent().unwrap_or(Path::new("."));
-        Ok(Client::connect(kubeconfig.client_config(self.context.as_deref(), folder)?, "coracle-bench")?)
+        let dir = path.parent().unwrap_or(Path::new("."));
+        Ok(Client::connect(kubeconfig.client_config(self.context.as_deref(), dir)?, "coracle-bench")?)
     }
 }
 
@@ -60,21 +60,21 @@ pub async fn run(bench: Bench) -> Result<()> {
         Bench::Pods(options) => &options.target,
     };
     let client = target.client()?;
-    let place = Place::take(&client, &target.namespace).await?;
-    let measured = tokio::select! {
-        measured = measure(bench, &client, &place) => measured,
+    let bench_namespace = BenchNamespace::acquire(&client, &target.namespace).await?;
+    let result = tokio::select! {
+        result = measure(bench, &client, &bench_namespace) => result,
         _ = tokio::signal::ctrl_c() => Err(anyhow::anyhow!("interrupted")),
     };
-    let left = tokio::select! {
-        left = place.leave() => left,
-        _ = tokio::signal::ctrl_c() => Err(anyhow::anyhow!("interrupted before everything was removed")),
+    let cleanup = tokio::select! {
+        cleanup = bench_namespace.clean_up() => cleanup,
+        _ = tokio::signal::ctrl_c() => Err(anyhow::anyhow!("interrupted before cleanup finished")),
     };
-    measured.and(left)
+    result.and(cleanup)
 }
 
-async fn measure(bench: Bench, client: &Client, place: &Place) -> Result<()> {
+async fn measure(bench: Bench, client: &Client, bench_namespace: &BenchNamespace) -> Result<()> {
     match bench {
-        Bench::Api(options) => api::run(options, client, place).await,
+        Bench::Api(options) => api::run(options, client, bench_namespace).await,
         Bench::Pods(options) => pods::run(options, client).await,
     }
 }

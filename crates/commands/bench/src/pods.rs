@@ -8,7 +8,7 @@ use coracle_api_meta::{Gvr, Value};
 use coracle_client::{Client, DeleteParams, DynamicApi, ListParams, WatchEvent, WatchStream, WriteParams};
 use coracle_json::json;
 
-use crate::figures::{Figures, HEADING};
+use crate::stats::{HEADER, Stats};
 use crate::{Target, process};
 
 /// The run fails if a pod is not Running within this time.
@@ -40,7 +40,7 @@ pub(crate) async fn run(options: Options, client: &Client) -> Result<()> {
     let version = page.pointer("/metadata/resourceVersion").and_then(Value::as_str).unwrap_or_default();
     let params = ListParams { resource_version: version.to_owned(), ..ListParams::default() }.labels("app=bench-pods");
     let mut stream = pods.watch(&params).await?;
-    let mut figures = Figures::default();
+    let mut stats = Stats::default();
     let (mut cpu, mut begin) = (None, Instant::now());
     for index in 0..options.warm_up + options.count {
         if index == options.warm_up {
@@ -50,14 +50,14 @@ pub(crate) async fn run(options: Options, client: &Client) -> Result<()> {
         let name = format!("bench-{}-{index}", std::process::id());
         let latency = start_one(&pods, &mut stream, &options, &name).await.with_context(|| format!("pod {name}"))?;
         if index >= options.warm_up {
-            figures.add(latency);
+            stats.add(latency);
         }
         pods.delete(&name, &DeleteParams::default().grace(0)).await?;
     }
-    figures.wall = begin.elapsed();
+    stats.wall = begin.elapsed();
     let after = process::cpu_seconds(&options.target.server_pids)?;
-    figures.server_cpu = after.zip(cpu).map(|(after, before)| after - before);
-    println!("{HEADING}\n{}", figures.line("pod to Running"));
+    stats.server_cpu = after.zip(cpu).map(|(after, before)| after - before);
+    println!("{HEADER}\n{}", stats.line("pod to Running"));
     Ok(())
 }
 
@@ -79,12 +79,12 @@ async fn start_one(pods: &DynamicApi, stream: &mut WatchStream, options: &Option
         match tokio::time::timeout_at(end, stream.next()).await.context("not Running in time")?? {
             Some(WatchEvent::Modified(bytes) | WatchEvent::Added(bytes)) => {
                 let seen: Value = coracle_json::from_slice(&bytes)?;
-                let is = |pointer, wanted| seen.pointer(pointer).and_then(Value::as_str) == Some(wanted);
+                let is = |pointer, expected| seen.pointer(pointer).and_then(Value::as_str) == Some(expected);
                 if is("/metadata/name", name) && is("/status/phase", "Running") {
                     return Ok(start.elapsed());
                 }
                 if is("/metadata/name", name) && is("/status/phase", "Failed") {
-                    bail!("it failed");
+                    bail!("the pod failed");
                 }
             }
             Some(_) => {}

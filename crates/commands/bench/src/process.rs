@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn own_figures_can_be_read() {
+    fn reads_cpu_and_memory_of_own_process() {
         let own = [std::process::id()];
         assert!(cpu_seconds(&own).expect("a clock").is_some_and(|seconds| seconds > 0.0));
         assert!(resident_bytes(&own).is_some_and(|bytes| bytes > 0));

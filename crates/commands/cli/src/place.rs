@@ -28,19 +28,21 @@ impl Place {
         if let Some(data_dir) = &self.data_dir {
             return Ok(DataDir::new(&std::path::absolute(data_dir)?));
         }
-        let asked = self.kubeconfig.is_some() || self.context.is_some();
+        let explicit = self.kubeconfig.is_some() || self.context.is_some();
         let path = self.kubeconfig.clone().unwrap_or_else(Kubeconfig::default_path);
         let found = match Kubeconfig::load(&path) {
             Ok(config) => data_dir_of(&config, self.context.as_deref()),
-            Err(error) if asked => return Err(error.into()),
+            Err(error) if explicit => return Err(error.into()),
             Err(_) => None,
         };
         match found {
             Some(data_dir) => Ok(DataDir::new(&data_dir)),
-            None if asked => {
+            None if explicit => {
                 let named = self.context.as_ref().map(|name| format!("the context {name} in ")).unwrap_or_default();
-                let place = format!("{named}{}", path.display());
-                anyhow::bail!("{place} is of no cluster of this host, or not there: name the folder with --data-dir")
+                let location = format!("{named}{}", path.display());
+                anyhow::bail!(
+                    "{location} does not exist or does not refer to a cluster on this host: specify the directory with --data-dir"
+                )
             }
             None => Ok(DataDir::new(&std::path::absolute(DataDir::default_path(is_root))?)),
         }

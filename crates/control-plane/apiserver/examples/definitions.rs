@@ -17,7 +17,7 @@ use http::Method;
 const CRDS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
 /// Yields a schema of about 20 KB.
 const FIELDS: usize = 60;
-const SETTLE: Duration = Duration::from_secs(3);
+const WARM_UP: Duration = Duration::from_secs(3);
 
 fn resident_kib() -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
@@ -49,10 +49,7 @@ async fn make(client: &Client, number: usize) -> usize {
         "metadata": {"name": format!("{plural}.example.com")}, "spec": {"group": "example.com", "scope": "Namespaced",
         "names": {"plural": plural, "kind": format!("Thing{number}")}, "versions": [{"name": "v1", "served": true, "storage": true,
         "subresources": {"status": {}}, "schema": {"openAPIV3Schema": schema}}]}});
-    client
-        .call(Method::POST, CRDS, "application/json", definition.to_string().into_bytes())
-        .await
-        .expect("a definition");
+    client.call(Method::POST, CRDS, "application/json", definition.to_string().into_bytes()).await.expect("a CRD");
     size
 }
 
@@ -70,7 +67,7 @@ async fn main() {
     let admin = cluster.admin();
     // Include the documents of built-in kinds in the baseline, so that they are not attributed to the CRDs.
     read(&admin, &["/openapi/v3", "/openapi/v2"]).await;
-    tokio::time::sleep(SETTLE).await;
+    tokio::time::sleep(WARM_UP).await;
     let before = resident_kib();
     let started = std::time::Instant::now();
     let mut bytes = 0;
@@ -78,7 +75,7 @@ async fn main() {
         bytes += make(&admin, number).await;
     }
     let took = started.elapsed();
-    tokio::time::sleep(SETTLE).await;
+    tokio::time::sleep(WARM_UP).await;
     let after = resident_kib();
     println!("{count} definitions of {} bytes of schema in {took:.1?}", bytes / count.max(1));
     println!(
@@ -86,7 +83,7 @@ async fn main() {
         after.saturating_sub(before) as f64 / count as f64
     );
     read(&admin, &["/apis/example.com/v1", "/openapi/v3", "/openapi/v3/apis/example.com/v1", "/openapi/v2"]).await;
-    tokio::time::sleep(SETTLE).await;
+    tokio::time::sleep(WARM_UP).await;
     println!(
         "after the documents were read: {:.1} KiB each",
         resident_kib().saturating_sub(before) as f64 / count as f64

@@ -24,7 +24,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 const CLIENTS: usize = 16;
 /// Stored size of a pod from `coracle bench api`.
-const ANSWER_BYTES: usize = 1900;
+const RESPONSE_BYTES: usize = 1900;
 
 /// Returns the user and system CPU time of this process, in seconds.
 fn cpu() -> f64 {
@@ -34,13 +34,13 @@ fn cpu() -> f64 {
     ticks / 100.0
 }
 
-async fn ask(address: &str, count: usize) {
+async fn send_requests(address: &str, count: usize) {
     let config =
         ClientConfig { server: format!("https://{address}"), insecure_skip_tls_verify: true, ..Default::default() };
     let client = &Client::connect(config, "floor").expect("client");
     let path = "/api/v1/namespaces/coracle-bench/pods/bench-1";
     let calls = futures::stream::iter(0..count).map(|_| client.call(Method::GET, path, "", Vec::new()));
-    calls.buffer_unordered(CLIENTS).for_each(async |answer| drop(answer.expect("answer"))).await;
+    calls.buffer_unordered(CLIENTS).for_each(async |response| drop(response.expect("response"))).await;
 }
 
 fn tls() -> rustls::ServerConfig {
@@ -59,21 +59,21 @@ fn tls() -> rustls::ServerConfig {
 async fn main() {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     if let [address, count] = &arguments[..] {
-        return ask(address, count.parse().expect("a number")).await;
+        return send_requests(address, count.parse().expect("a number")).await;
     }
     let count: u32 = arguments.first().map_or(100_000, |count| count.parse().expect("a number"));
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("port");
     let address = listener.local_addr().expect("address").to_string();
     let acceptor = tokio_rustls::TlsAcceptor::from(Arc::new(tls()));
-    let answer = Bytes::from(vec![b'x'; ANSWER_BYTES]);
+    let response = Bytes::from(vec![b'x'; RESPONSE_BYTES]);
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
-            let (acceptor, answer) = (acceptor.clone(), answer.clone());
+            let (acceptor, response) = (acceptor.clone(), response.clone());
             tokio::spawn(async move {
                 let stream = acceptor.accept(stream).await.expect("handshake");
                 let service = hyper::service::service_fn(|_: Request<Incoming>| {
-                    let answer = answer.clone();
-                    async { Ok::<_, Infallible>(Response::new(Full::new(answer))) }
+                    let response = response.clone();
+                    async { Ok::<_, Infallible>(Response::new(Full::new(response))) }
                 });
                 Builder::new(TokioExecutor::new()).http2_only().serve_connection(TokioIo::new(stream), service).await
             });

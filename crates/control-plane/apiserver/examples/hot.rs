@@ -81,7 +81,7 @@ async fn main() {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let operation = arguments.first().map_or("create", String::as_str);
     let count: usize = arguments.get(1).map_or(5000, |count| count.parse().expect("a number"));
-    let audit = tempfile::tempdir().expect("folder");
+    let audit = tempfile::tempdir().expect("directory");
     let audit = coracle_apiserver::AuditConfig::new(audit.path().join("audit.log"));
     let cluster = Cluster::start_with("127.0.0.1:0", |config| config.audit = Some(audit)).await;
     let client = Arc::new(cluster.admin());

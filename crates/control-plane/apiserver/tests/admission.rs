@@ -35,7 +35,7 @@ fn pod(name: &str, resources: Value) -> Value {
 }
 
 #[tokio::test]
-async fn pods_get_accounts_tolerations_and_priorities() {
+async fn pods_get_default_service_account_tolerations_and_priority() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
     let base = namespace(&admin, "one", json!({})).await;
@@ -48,20 +48,20 @@ async fn pods_get_accounts_tolerations_and_priorities() {
 }
 
 #[tokio::test]
-async fn pods_wait_for_the_account_of_a_new_namespace() {
+async fn pod_creation_waits_for_default_service_account() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
     create(&admin, "/api/v1/namespaces", json!({"metadata": {"name": "new"}})).await.expect("a namespace");
-    let (made, account) = tokio::join!(
+    let (created, account) = tokio::join!(
         create(&admin, "/api/v1/namespaces/new/pods", pod("p", json!({}))),
         create(&admin, "/api/v1/namespaces/new/serviceaccounts", json!({"metadata": {"name": "default"}})),
     );
-    account.expect("an account");
-    assert_eq!(made.expect("a pod")["spec"]["serviceAccountName"], "default");
+    account.expect("a service account");
+    assert_eq!(created.expect("a pod")["spec"]["serviceAccountName"], "default");
 }
 
 #[tokio::test]
-async fn refusals_are_worded_as_upstream() {
+async fn rejection_messages_match_upstream() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
     let base = namespace(&admin, "two", json!({"pod-security.kubernetes.io/enforce": "baseline"})).await;
@@ -69,31 +69,31 @@ async fn refusals_are_worded_as_upstream() {
     let mut host = pod("p", json!({}));
     host["spec"]["hostPID"] = true.into();
     assert_eq!(
-        create(&admin, &pods, host).await.expect_err("refused"),
+        create(&admin, &pods, host).await.expect_err("rejected"),
         r#"403 pods "p" is forbidden: violates PodSecurity "baseline:latest": host namespaces (hostPID=true)"#
     );
     let mut account = pod("p", json!({}));
     account["spec"]["serviceAccountName"] = "none".into();
     assert_eq!(
-        create(&admin, &pods, account).await.expect_err("refused"),
+        create(&admin, &pods, account).await.expect_err("rejected"),
         r#"403 pods "p" is forbidden: error looking up service account two/none: serviceaccount "none" not found"#
     );
     let mut unnamed = pod("", json!({}));
     unnamed["metadata"] = json!({"generateName": "p-"});
     unnamed["spec"]["serviceAccountName"] = "none".into();
-    let refused = create(&admin, &pods, unnamed).await.expect_err("refused");
-    assert!(refused.starts_with(r#"403 pods "p-" is forbidden: error looking up service account"#), "{refused}");
+    let rejected = create(&admin, &pods, unnamed).await.expect_err("rejected");
+    assert!(rejected.starts_with(r#"403 pods "p-" is forbidden: error looking up service account"#), "{rejected}");
     let lost = create(&admin, "/api/v1/namespaces/lost/pods", pod("p", json!({}))).await;
-    assert_eq!(lost.expect_err("refused"), r#"404 namespaces "lost" not found"#);
+    assert_eq!(lost.expect_err("rejected"), r#"404 namespaces "lost" not found"#);
     let gone = call(&admin, Method::DELETE, "/api/v1/namespaces/kube-system", &json!({})).await;
     assert_eq!(
-        gone.expect_err("refused"),
+        gone.expect_err("rejected"),
         r#"403 namespaces "kube-system" is forbidden: this namespace may not be deleted"#
     );
 }
 
 #[tokio::test]
-async fn limits_are_given_and_kept() {
+async fn limit_ranges_default_and_enforce_limits() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
     let base = namespace(&admin, "three", json!({})).await;
@@ -111,13 +111,13 @@ async fn limits_are_given_and_kept() {
     assert_eq!(limited["spec"]["containers"][0]["resources"]["requests"]["cpu"], "300m");
     let low = create(&admin, &pods, pod("r", json!({"requests": {"cpu": "10m"}}))).await;
     assert_eq!(
-        low.expect_err("refused"),
+        low.expect_err("rejected"),
         r#"403 pods "r" is forbidden: minimum cpu usage per Container is 50m, but request is 10m"#
     );
 }
 
 #[tokio::test]
-async fn quotas_are_reserved_at_once() {
+async fn quota_is_reserved_immediately() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
     let base = namespace(&admin, "four", json!({})).await;
@@ -129,16 +129,16 @@ async fn quotas_are_reserved_at_once() {
     call(&admin, Method::PATCH, &format!("{path}/status"), &status).await.expect("a status");
     let pods = format!("{base}/pods");
     let names = ["a", "b", "c", "d", "e"].map(|name| create(&admin, &pods, pod(name, json!({}))));
-    let answers = futures::future::join_all(names).await;
-    assert_eq!(answers.iter().filter(|answer| answer.is_ok()).count(), 3, "{answers:?}");
-    let refused = answers.into_iter().find_map(Result::err).expect("one too many");
+    let responses = futures::future::join_all(names).await;
+    assert_eq!(responses.iter().filter(|response| response.is_ok()).count(), 3, "{responses:?}");
+    let rejected = responses.into_iter().find_map(Result::err).expect("one too many");
     assert!(
-        refused.ends_with("is forbidden: exceeded quota: q, requested: pods=1, used: pods=3, limited: pods=3"),
-        "{refused}"
+        rejected.ends_with("is forbidden: exceeded quota: q, requested: pods=1, used: pods=3, limited: pods=3"),
+        "{rejected}"
     );
     let map = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "m"}});
     assert_eq!(
-        create(&admin, &format!("{base}/configmaps"), map).await.expect_err("refused"),
+        create(&admin, &format!("{base}/configmaps"), map).await.expect_err("rejected"),
         r#"403 configmaps "m" is forbidden: exceeded quota: q, requested: configmaps=1, used: configmaps=1, limited: configmaps=1"#
     );
     let quota = admin.get_json(&path).await.expect("the quota");
@@ -146,7 +146,7 @@ async fn quotas_are_reserved_at_once() {
 }
 
 #[tokio::test]
-async fn quotas_hold_for_updates_that_are_only_tried() {
+async fn quota_applies_to_dry_run_updates() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
     let base = namespace(&admin, "tried", json!({})).await;
@@ -159,29 +159,29 @@ async fn quotas_hold_for_updates_that_are_only_tried() {
         json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "s"}, "spec": {"ports": [{"port": 80}]}});
     create(&admin, &format!("{base}/services"), service).await.expect("a service");
     let change = json!({"spec": {"type": "NodePort"}});
-    let refused = call(&admin, Method::PATCH, &format!("{base}/services/s?dryRun=All"), &change).await;
-    assert!(refused.expect_err("refused").contains("exceeded quota: q"));
+    let rejected = call(&admin, Method::PATCH, &format!("{base}/services/s?dryRun=All"), &change).await;
+    assert!(rejected.expect_err("rejected").contains("exceeded quota: q"));
 }
 
 #[tokio::test]
-async fn nodes_keep_to_themselves() {
+async fn node_restriction_limits_nodes_to_their_own_objects() {
     let cluster = Cluster::start().await;
     let user =
         |name: &str| coracle_api_meta::UserInfo::authenticated(&format!("system:node:{name}"), &["system:nodes"]);
-    let own = cluster.client(user("a"));
+    let kubelet = cluster.client(user("a"));
     let node = json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "a"}});
-    let made = create(&own, "/api/v1/nodes", node.clone()).await.expect("a node");
-    assert_eq!(made["spec"]["taints"][0]["key"], "node.kubernetes.io/not-ready");
+    let created = create(&kubelet, "/api/v1/nodes", node.clone()).await.expect("a node");
+    assert_eq!(created["spec"]["taints"][0]["key"], "node.kubernetes.io/not-ready");
     let mut other = node;
     other["metadata"]["name"] = "b".into();
     assert_eq!(
-        create(&own, "/api/v1/nodes", other).await.expect_err("refused"),
+        create(&kubelet, "/api/v1/nodes", other).await.expect_err("rejected"),
         r#"403 nodes "b" is forbidden: node "a" is not allowed to modify node "b""#
     );
 }
 
 #[tokio::test]
-async fn who_asks_for_a_certificate_is_not_for_the_client_to_say() {
+async fn clients_cannot_set_csr_requester() {
     use base64::Engine as _;
     let cluster = Cluster::start().await;
     let ann = cluster.client(coracle_api_meta::UserInfo::authenticated("ann", &["system:masters"]));
@@ -190,14 +190,15 @@ async fn who_asks_for_a_certificate_is_not_for_the_client_to_say() {
         "spec": {"signerName": "kubernetes.io/kube-apiserver-client", "usages": ["client auth"],
             "request": base64::engine::general_purpose::STANDARD.encode(pem),
             "username": "root", "uid": "0", "groups": ["all"], "extra": {"scopes": ["all"]}}});
-    let made = create(&ann, "/apis/certificates.k8s.io/v1/certificatesigningrequests", request).await.expect("made");
-    assert_eq!(made["spec"]["username"], "ann");
-    assert_eq!(made["spec"]["groups"], json!(["system:masters", "system:authenticated"]));
-    assert_eq!((made["spec"].get("uid"), made["spec"].get("extra")), (None, None));
+    let created =
+        create(&ann, "/apis/certificates.k8s.io/v1/certificatesigningrequests", request).await.expect("created");
+    assert_eq!(created["spec"]["username"], "ann");
+    assert_eq!(created["spec"]["groups"], json!(["system:masters", "system:authenticated"]));
+    assert_eq!((created["spec"].get("uid"), created["spec"].get("extra")), (None, None));
 }
 
 #[tokio::test]
-async fn nobody_gives_what_they_have_not() {
+async fn rbac_prevents_privilege_escalation() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
     let base = "/apis/rbac.authorization.k8s.io/v1";
@@ -218,23 +219,24 @@ async fn nobody_gives_what_they_have_not() {
     let secrets = json!({"apiVersion": "rbac.authorization.k8s.io/v1", "kind": "ClusterRole", "metadata": {"name": "much"},
         "rules": [{"apiGroups": [""], "resources": ["secrets"], "verbs": ["get"]}]});
     assert_eq!(
-        create(&ann, &roles, secrets).await.expect_err("refused"),
+        create(&ann, &roles, secrets).await.expect_err("rejected"),
         "403 clusterroles.rbac.authorization.k8s.io \"much\" is forbidden: user \"ann\" (groups=[\"system:authenticated\"]) is attempting to grant RBAC permissions not currently held:\n{APIGroups:[\"\"], Resources:[\"secrets\"], Verbs:[\"get\"]}"
     );
 }
 
 #[tokio::test]
-async fn reviews_answer() {
+async fn access_reviews_return_decisions() {
     let cluster = Cluster::start().await;
     let viewer = cluster.client(coracle_api_meta::UserInfo::authenticated("viewer", &[]));
     let authorization = "/apis/authorization.k8s.io/v1";
-    let ask = json!({"apiVersion": "authorization.k8s.io/v1", "kind": "SelfSubjectAccessReview",
+    let access_review = json!({"apiVersion": "authorization.k8s.io/v1", "kind": "SelfSubjectAccessReview",
         "spec": {"resourceAttributes": {"verb": "get", "resource": "pods", "namespace": "default"}}});
     let path = format!("{authorization}/selfsubjectaccessreviews");
-    assert_eq!(create(&viewer, &path, ask.clone()).await.expect("a review")["status"]["allowed"], false);
-    assert_eq!(create(&cluster.admin(), &path, ask).await.expect("a review")["status"]["allowed"], true);
-    let own = json!({"apiVersion": "authentication.k8s.io/v1", "kind": "SelfSubjectReview"});
-    let review = create(&viewer, "/apis/authentication.k8s.io/v1/selfsubjectreviews", own).await.expect("a review");
+    assert_eq!(create(&viewer, &path, access_review.clone()).await.expect("a review")["status"]["allowed"], false);
+    assert_eq!(create(&cluster.admin(), &path, access_review).await.expect("a review")["status"]["allowed"], true);
+    let self_review = json!({"apiVersion": "authentication.k8s.io/v1", "kind": "SelfSubjectReview"});
+    let review =
+        create(&viewer, "/apis/authentication.k8s.io/v1/selfsubjectreviews", self_review).await.expect("a review");
     assert_eq!(review["status"]["userInfo"]["username"], "viewer");
     let token =
         json!({"apiVersion": "authentication.k8s.io/v1", "kind": "TokenReview", "spec": {"token": "viewer-token"}});
@@ -247,16 +249,16 @@ async fn reviews_answer() {
 }
 
 #[tokio::test]
-async fn requests_that_cannot_be_read_may_ask_for_everything() {
+async fn rejects_unparsable_csrs() {
     let spec = json!({"request": "LS0tLS1CRUdJTiBDRVJUSUZJQ0FURSBSRVFVRVNULS0tLS0K", "usages": ["client auth"],
         "signerName": "kubernetes.io/kube-apiserver-client"});
     let object = json!({"metadata": {"name": "r"}, "spec": spec});
     let path = "/apis/certificates.k8s.io/v1/certificatesigningrequests";
-    create(&Cluster::start().await.admin(), path, object).await.expect_err("refused");
+    create(&Cluster::start().await.admin(), path, object).await.expect_err("rejected");
 }
 
 #[tokio::test]
-async fn who_is_called_as_the_server_is_admitted_as_others() {
+async fn user_with_the_servers_name_does_not_bypass_admission() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
     let base = namespace(&admin, "named", json!({"pod-security.kubernetes.io/enforce": "baseline"})).await;
@@ -270,6 +272,6 @@ async fn who_is_called_as_the_server_is_admitted_as_others() {
     let named = cluster.client(coracle_api_meta::UserInfo::authenticated("system:apiserver", &[]));
     let mut host = pod("p", json!({}));
     host["spec"]["hostPID"] = true.into();
-    let refused = create(&named, &format!("{base}/pods"), host).await.expect_err("refused");
-    assert!(refused.contains("violates PodSecurity"), "{refused}");
+    let rejected = create(&named, &format!("{base}/pods"), host).await.expect_err("rejected");
+    assert!(rejected.contains("violates PodSecurity"), "{rejected}");
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use common::tls::{Shown, TlsServer};
+use common::tls::{ClientCommonName, TlsServer};
 use common::{Cluster, FRONT_PROXY, found, until};
 use coracle_api_meta::UserInfo;
 use coracle_apiserver::{AuditConfig, AuditPolicy, Config, RequestHeader};
@@ -44,29 +44,29 @@ fn swagger() -> Value {
 }
 
 /// Returns the user identity that the aggregated server received, and how it was passed.
-fn told(request: &Request<Incoming>) -> Value {
+fn echoed(request: &Request<Incoming>) -> Value {
     let header = |name: &str| -> Vec<String> {
         request.headers().get_all(name).iter().filter_map(|value| value.to_str().ok()).map(str::to_owned).collect()
     };
     json!({"method": request.method().as_str(), "path": request.uri().path_and_query().map(ToString::to_string),
         "user": header("x-remote-user"), "groups": header("x-remote-group"), "token": header("authorization"),
         "forwarded": [header("x-forwarded-proto"), header("x-forwarded-uri")],
-        "certificate": request.extensions().get::<Shown>().map(|shown| shown.0.clone())})
+        "certificate": request.extensions().get::<ClientCommonName>().map(|output| output.0.clone())})
 }
 
-async fn answer(mut request: Request<Incoming>, healthy: Arc<AtomicBool>) -> Response<Body> {
+async fn handle(mut request: Request<Incoming>, healthy: Arc<AtomicBool>) -> Response<Body> {
     let json = |value: &Value| Response::new(full_body(value.to_string()));
     if !healthy.load(Ordering::SeqCst) {
-        let mut answer = Response::new(full_body("broken"));
-        *answer.status_mut() = StatusCode::INTERNAL_SERVER_ERROR;
-        return answer;
+        let mut response = Response::new(full_body("broken"));
+        *response.status_mut() = StatusCode::INTERNAL_SERVER_ERROR;
+        return response;
     }
     match request.uri().path() {
         "/apis" => {
-            let mut answer = json(&discovery());
+            let mut response = json(&discovery());
             let kind = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";
-            answer.headers_mut().insert("content-type", kind.parse().expect("header"));
-            answer
+            response.headers_mut().insert("content-type", kind.parse().expect("header"));
+            response
         }
         "/openapi/v2" => json(&swagger()),
         "/openapi/v3" => json(
@@ -76,19 +76,19 @@ async fn answer(mut request: Request<Incoming>, healthy: Arc<AtomicBool>) -> Res
             json(&json!({"openapi": "3.0.0", "info": {"title": "Wardle"}}))
         }
         "/apis/wardle.example.com/v1alpha1/moved" => {
-            let mut answer = Response::new(full_body(""));
-            *answer.status_mut() = StatusCode::FOUND;
-            answer.headers_mut().insert("location", "https://elsewhere.example.com/".parse().expect("header"));
-            answer
+            let mut response = Response::new(full_body(""));
+            *response.status_mut() = StatusCode::FOUND;
+            response.headers_mut().insert("location", "https://elsewhere.example.com/".parse().expect("header"));
+            response
         }
         path @ ("/apis/wardle.example.com/v1alpha1/endless" | "/apis/wardle.example.com/v1alpha1/stalled") => {
             let never = futures::stream::pending::<Result<http_body::Frame<bytes::Bytes>, BoxError>>();
-            let mut answer = Response::new(StreamBody::new(never).boxed_unsync());
+            let mut response = Response::new(StreamBody::new(never).boxed_unsync());
             if path.ends_with("stalled") {
-                answer.headers_mut().insert("content-length", 1000.into());
+                response.headers_mut().insert("content-length", 1000.into());
             }
-            answer.headers_mut().insert("content-type", "application/json".parse().expect("header"));
-            answer
+            response.headers_mut().insert("content-type", "application/json".parse().expect("header"));
+            response
         }
         "/apis/wardle.example.com/v1alpha1/talk" => {
             let upgrade = hyper::upgrade::on(&mut request);
@@ -97,13 +97,13 @@ async fn answer(mut request: Request<Incoming>, healthy: Arc<AtomicBool>) -> Res
                 let (mut read, mut write) = tokio::io::split(stream);
                 let _ = tokio::io::copy(&mut read, &mut write).await;
             });
-            let mut answer = Response::new(full_body(""));
-            *answer.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
-            answer.headers_mut().insert("connection", "Upgrade".parse().expect("header"));
-            answer.headers_mut().insert("upgrade", "echo".parse().expect("header"));
-            answer
+            let mut response = Response::new(full_body(""));
+            *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
+            response.headers_mut().insert("connection", "Upgrade".parse().expect("header"));
+            response.headers_mut().insert("upgrade", "echo".parse().expect("header"));
+            response
         }
-        _ => json(&told(&request)),
+        _ => json(&echoed(&request)),
     }
 }
 
@@ -112,7 +112,7 @@ impl Wardle {
         let healthy = Arc::new(AtomicBool::new(true));
         let state = Arc::clone(&healthy);
         let handler = Arc::new(move |request: Request<Incoming>| {
-            answer(request, Arc::clone(&state)).boxed() as BoxFuture<'static, Response<Body>>
+            handle(request, Arc::clone(&state)).boxed() as BoxFuture<'static, Response<Body>>
         });
         let server =
             TlsServer::start_with(&["wardle.default.svc"], handler, Some(front_proxy_ca), &["h2", "http/1.1"]).await;
@@ -135,14 +135,14 @@ async fn call(client: &Client, method: Method, path: &str, body: &Value) -> Resu
 }
 
 fn condition(service: &Value) -> String {
-    let own = &service["status"]["conditions"][0];
-    format!("{} {}", own["status"].as_str().unwrap_or_default(), own["reason"].as_str().unwrap_or_default())
+    let first = &service["status"]["conditions"][0];
+    format!("{} {}", first["status"].as_str().unwrap_or_default(), first["reason"].as_str().unwrap_or_default())
 }
 
-/// Waits until the APIService exists and its condition is `wanted`, and returns it.
-async fn service(client: &Client, name: &str, wanted: &str) -> Value {
+/// Waits until the APIService exists and its condition is `expected`, and returns it.
+async fn service(client: &Client, name: &str, expected: &str) -> Value {
     let path = format!("{API_SERVICES}/{name}");
-    found(wanted, async || get(client, &path).await.ok().filter(|own| condition(own) == wanted)).await
+    found(expected, async || get(client, &path).await.ok().filter(|item| condition(item) == expected)).await
 }
 
 async fn register(cluster: &Cluster, admin: &Client, port: u16, bundle: &str) {
@@ -188,19 +188,19 @@ async fn ready_with(change: impl FnOnce(&mut Config)) -> (Cluster, Wardle) {
 }
 
 #[tokio::test]
-async fn requests_go_on_in_the_name_of_their_user() {
+async fn proxies_requests_with_user_identity() {
     let (cluster, wardle) = ready().await;
     let ann = cluster.client(UserInfo::authenticated("ann", &["system:masters", "dev"]));
     let path = "/apis/wardle.example.com/v1alpha1/namespaces/default/flunders/a?x=y";
-    let told = call(&ann, Method::PUT, path, &json!({"spec": {}})).await.expect("an answer");
+    let echoed = call(&ann, Method::PUT, path, &json!({"spec": {}})).await.expect("a response");
     assert_eq!(
-        told,
+        echoed,
         json!({"method": "PUT", "path": path, "user": ["ann"], "groups": ["system:masters", "dev", "system:authenticated"],
             "token": [], "forwarded": [["https"], [path.trim_end_matches("?x=y")]], "certificate": FRONT_PROXY})
     );
     // Unauthorized requests are not proxied.
-    let nobody = cluster.client(UserInfo::authenticated("nobody", &[]));
-    let (code, message) = call(&nobody, Method::PUT, path, &json!({})).await.expect_err("refused");
+    let anonymous = cluster.client(UserInfo::authenticated("nobody", &[]));
+    let (code, message) = call(&anonymous, Method::PUT, path, &json!({})).await.expect_err("rejected");
     assert_eq!(code, 403);
     assert!(
         message.starts_with(r#"flunders.wardle.example.com "a" is forbidden: User "nobody" cannot update"#),
@@ -208,38 +208,39 @@ async fn requests_go_on_in_the_name_of_their_user() {
     );
     // Discovery is open to all users, but paths that only resemble it are not.
     let hidden = "/apis/wardle.example.com%2Fv1alpha1%2Fflunders";
-    assert_eq!(get(&nobody, hidden).await.expect_err("refused").0, 403);
+    assert_eq!(get(&anonymous, hidden).await.expect_err("rejected").0, 403);
     assert_eq!(get(&ann, "/apis/wardle.example.com/v1alpha1/moved").await.expect_err("no redirects").0, 502);
     // All requests share one connection.
     assert_eq!(wardle.server.count(), 1);
 }
 
 #[tokio::test]
-async fn the_audit_log_waits_for_no_end_of_others_answers() {
-    let folder = tempfile::tempdir().expect("folder");
+async fn audit_does_not_buffer_proxied_responses() {
+    let dir = tempfile::tempdir().expect("directory");
     let policy = "{apiVersion: audit.k8s.io/v1, kind: Policy, rules: [{level: RequestResponse}]}";
     let policy = Some(AuditPolicy::parse(policy).expect("a policy"));
-    let audit = AuditConfig { policy, ..AuditConfig::new(folder.path().join("audit.log")) };
+    let audit = AuditConfig { policy, ..AuditConfig::new(dir.path().join("audit.log")) };
     let (cluster, _wardle) = ready_with(|config| config.audit = Some(audit)).await;
     let request = Request::get("/apis/wardle.example.com/v1alpha1/endless").body(bytes::Bytes::new()).expect("request");
     let admin = cluster.admin();
-    let answer = tokio::time::timeout(Duration::from_secs(10), admin.send(request)).await.expect("in time");
-    assert_eq!(answer.expect("an answer").status(), 200);
+    let response = tokio::time::timeout(Duration::from_secs(10), admin.send(request)).await.expect("no timeout");
+    assert_eq!(response.expect("a response").status(), 200);
 }
 
 /// This also applies to a response with a `Content-Length`.
 #[tokio::test]
-async fn an_answer_that_stalls_ends_with_the_time_of_its_request() {
+async fn stalled_response_ends_at_request_timeout() {
     let (cluster, _wardle) = ready_with(|config| config.options.request_timeout = Duration::from_secs(1)).await;
     let request = Request::get("/apis/wardle.example.com/v1alpha1/stalled").body(bytes::Bytes::new()).expect("request");
-    let answer = cluster.admin().send(request).await.expect("an answer");
-    assert_eq!(answer.headers()["content-length"], "1000");
-    let rest = tokio::time::timeout(Duration::from_secs(30), answer.into_body().collect()).await.expect("it ends");
-    rest.expect_err("not all of it came");
+    let response = cluster.admin().send(request).await.expect("a response");
+    assert_eq!(response.headers()["content-length"], "1000");
+    let rest =
+        tokio::time::timeout(Duration::from_secs(30), response.into_body().collect()).await.expect("the stream ends");
+    rest.expect_err("the body is truncated");
 }
 
 #[tokio::test]
-async fn upgrades_are_tied_through() {
+async fn proxies_connection_upgrades() {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     let (cluster, _wardle) = ready().await;
     let request = b"GET /apis/wardle.example.com/v1alpha1/talk HTTP/1.1\r\nhost: x\r\nconnection: Upgrade\r\nupgrade: echo\r\n\r\n";
@@ -247,7 +248,7 @@ async fn upgrades_are_tied_through() {
     stream.write_all(request).await.expect("sent");
     let mut seen = Vec::new();
     while !seen.ends_with(b"\r\n\r\n") {
-        seen.push(stream.read_u8().await.expect("a head"));
+        seen.push(stream.read_u8().await.expect("response headers"));
     }
     assert!(seen.starts_with(b"HTTP/1.1 101"), "{}", String::from_utf8_lossy(&seen));
     stream.write_all(b"hello").await.expect("sent");
@@ -264,22 +265,22 @@ async fn upgrades_are_tied_through() {
 }
 
 #[tokio::test]
-async fn documents_are_merged() {
+async fn merges_discovery_and_openapi() {
     let (cluster, _wardle) = ready().await;
     let admin = cluster.admin();
     let groups = get(&admin, "/apis").await.expect("groups");
     let names: Vec<&str> =
-        groups["groups"].as_array().into_iter().flatten().filter_map(|own| own["name"].as_str()).collect();
+        groups["groups"].as_array().into_iter().flatten().filter_map(|item| item["name"].as_str()).collect();
     assert_eq!((names[0], names[1]), ("apiregistration.k8s.io", "apps"));
-    let place = |name: &str| names.iter().position(|own| *own == name);
-    assert!(place(GROUP) > place("storagemigration.k8s.io") && place(GROUP).is_some());
+    let location = |name: &str| names.iter().position(|item| *item == name);
+    assert!(location(GROUP) > location("storagemigration.k8s.io") && location(GROUP).is_some());
     let group = get(&admin, "/apis/wardle.example.com").await.expect("a group");
     assert_eq!(group["preferredVersion"]["groupVersion"], "wardle.example.com/v1alpha1");
     let found = cluster.discover(&admin).await;
-    let own =
-        found["items"].as_array().into_iter().flatten().find(|own| own["metadata"]["name"] == GROUP).expect("group");
-    assert_eq!(own["versions"][0]["freshness"], "Current");
-    assert_eq!(own["versions"][0]["resources"][0]["resource"], "flunders");
+    let item =
+        found["items"].as_array().into_iter().flatten().find(|item| item["metadata"]["name"] == GROUP).expect("group");
+    assert_eq!(item["versions"][0]["freshness"], "Current");
+    assert_eq!(item["versions"][0]["resources"][0]["resource"], "flunders");
     let swagger = get(&admin, "/openapi/v2").await.expect("a document");
     assert!(swagger["paths"]["/apis/wardle.example.com/v1alpha1/flunders"].is_object());
     assert!(swagger["paths"]["/api/v1/pods"].is_object());
@@ -296,7 +297,7 @@ async fn documents_are_merged() {
 }
 
 #[tokio::test]
-async fn availability_follows_what_leads_to_the_server() {
+async fn availability_follows_service_and_endpoints() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
     let ca = cluster.config.front_proxy.as_ref().expect("front proxy").ca_pem.clone();
@@ -308,8 +309,8 @@ async fn availability_follows_what_leads_to_the_server() {
         found["status"]["conditions"][0]["message"],
         r#"cannot find endpointslices for service/wardle in "default""#
     );
-    let refused = get(&admin, "/apis/wardle.example.com/v1alpha1/flunders").await.expect_err("unavailable");
-    assert_eq!(refused, (503, "service unavailable".to_owned()));
+    let rejected = get(&admin, "/apis/wardle.example.com/v1alpha1/flunders").await.expect_err("unavailable");
+    assert_eq!(rejected, (503, "service unavailable".to_owned()));
     wardle.healthy.store(false, Ordering::SeqCst);
     add_slice(&cluster, port).await;
     let found = service(&admin, name, "False FailedDiscoveryCheck").await;
@@ -317,9 +318,9 @@ async fn availability_follows_what_leads_to_the_server() {
     let url = "https://wardle.default.svc:443/apis/wardle.example.com/v1alpha1";
     assert_eq!(message, format!("failing or missing response from {url}: bad status from {url}: 500"));
     let stale = cluster.discover(&admin).await;
-    let own =
-        stale["items"].as_array().into_iter().flatten().find(|own| own["metadata"]["name"] == GROUP).expect("group");
-    assert_eq!(own["versions"][0], json!({"version": "v1alpha1", "freshness": "Stale"}));
+    let item =
+        stale["items"].as_array().into_iter().flatten().find(|item| item["metadata"]["name"] == GROUP).expect("group");
+    assert_eq!(item["versions"][0], json!({"version": "v1alpha1", "freshness": "Stale"}));
     wardle.healthy.store(true, Ordering::SeqCst);
     service(&admin, name, "True Passed").await;
     call(&admin, Method::DELETE, "/api/v1/namespaces/default/services/wardle", &json!({})).await.expect("deleted");
@@ -329,7 +330,7 @@ async fn availability_follows_what_leads_to_the_server() {
 }
 
 #[tokio::test]
-async fn groups_of_our_own_have_services_too() {
+async fn local_groups_have_api_services() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
     let apps = get(&admin, &format!("{API_SERVICES}/v1.apps")).await.expect("an APIService");
@@ -341,7 +342,7 @@ async fn groups_of_our_own_have_services_too() {
         "names": {"plural": "tabs", "kind": "Tab"}, "versions": [{"name": "v1", "served": true, "storage": true,
         "schema": {"openAPIV3Schema": {"type": "object"}}}]}});
     let path = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
-    call(&admin, Method::POST, path, &definition).await.expect("a definition");
+    call(&admin, Method::POST, path, &definition).await.expect("a CRD");
     let found = service(&admin, "v1.stable.example.com", "True Local").await;
     assert_eq!(found["metadata"]["labels"]["kube-aggregator.kubernetes.io/automanaged"], "true");
     assert_eq!(
@@ -350,16 +351,16 @@ async fn groups_of_our_own_have_services_too() {
     );
     call(&admin, Method::DELETE, &format!("{path}/tabs.stable.example.com"), &json!({})).await.expect("deleted");
     let gone = async || get(&admin, &format!("{API_SERVICES}/v1.stable.example.com")).await.is_err();
-    until("the APIService goes", gone).await;
+    until("the APIService is deleted", gone).await;
     let map = get(&admin, "/api/v1/namespaces/kube-system/configmaps/extension-apiserver-authentication").await;
-    let data = map.expect("a map")["data"].clone();
+    let data = map.expect("a ConfigMap")["data"].clone();
     assert_eq!(data["requestheader-allowed-names"], json!([FRONT_PROXY]).to_string());
     assert_eq!(data["requestheader-username-headers"], r#"["X-Remote-User"]"#);
     assert!(data["requestheader-client-ca-file"].as_str().is_some_and(|pem| pem.contains("BEGIN CERTIFICATE")));
 }
 
 #[tokio::test]
-async fn aggregated_servers_hear_of_all_proxies() {
+async fn publishes_all_front_proxies_to_aggregated_servers() {
     let cluster = Cluster::start_with("127.0.0.1:0", |config| {
         let (now, hour) = (jiff::Timestamp::now(), jiff::SignedDuration::from_hours(1));
         let (_, ca) = coracle_pki::Authority::create("other-proxy-ca", now, hour).expect("authority");
@@ -367,7 +368,7 @@ async fn aggregated_servers_hear_of_all_proxies() {
     })
     .await;
     let path = "/api/v1/namespaces/kube-system/configmaps/extension-apiserver-authentication";
-    let data = get(&cluster.admin(), path).await.expect("a map")["data"].clone();
+    let data = get(&cluster.admin(), path).await.expect("a ConfigMap")["data"].clone();
     assert_eq!(data["requestheader-allowed-names"], json!([FRONT_PROXY, "other"]).to_string());
     let authorities = data["requestheader-client-ca-file"].as_str().unwrap_or_default();
     assert_eq!(authorities.matches("BEGIN CERTIFICATE").count(), 2, "{authorities}");

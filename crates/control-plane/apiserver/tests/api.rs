@@ -35,69 +35,70 @@ fn config_map(name: &str, value: &str) -> Value {
 const MAPS: &str = "/api/v1/namespaces/default/configmaps";
 
 #[tokio::test]
-async fn objects_live_and_die() {
+async fn creates_reads_updates_and_deletes_objects() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
-    let made = call(&admin, Method::POST, MAPS, JSON, config_map("a", "1")).await.expect("created");
-    assert!(!made.uid().is_empty() && made.resource_version().parse::<u64>().is_ok());
+    let created = call(&admin, Method::POST, MAPS, JSON, config_map("a", "1")).await.expect("created");
+    assert!(!created.uid().is_empty() && created.resource_version().parse::<u64>().is_ok());
     let again = call(&admin, Method::POST, MAPS, JSON, config_map("a", "1")).await;
     assert_eq!(again, Err((409, "configmaps \"a\" already exists".to_owned())));
     let path = format!("{MAPS}/a");
-    assert_eq!(call(&admin, Method::GET, &path, "", Value::Null).await.as_ref(), Ok(&made));
+    assert_eq!(call(&admin, Method::GET, &path, "", Value::Null).await.as_ref(), Ok(&created));
     let same = call(&admin, Method::PATCH, &path, MERGE, json!({"data": {"k": "1"}})).await.expect("patched");
-    assert_eq!(same.resource_version(), made.resource_version(), "a write that changes nothing is none");
+    assert_eq!(same.resource_version(), created.resource_version(), "an unchanged write is a no-op");
     let patched = call(&admin, Method::PATCH, &path, MERGE, json!({"data": {"k": "2"}})).await.expect("patched");
     assert!(
-        patched.resource_version().parse::<u64>().expect("number") > made.resource_version().parse().expect("number")
+        patched.resource_version().parse::<u64>().expect("number")
+            > created.resource_version().parse().expect("number")
     );
-    let mut stale = made.clone();
+    let mut stale = created.clone();
     stale["data"]["k"] = "3".into();
-    let refused = call(&admin, Method::PUT, &path, JSON, stale.clone()).await;
-    assert_eq!(refused.expect_err("stale").0, 409);
+    let rejected = call(&admin, Method::PUT, &path, JSON, stale.clone()).await;
+    assert_eq!(rejected.expect_err("stale").0, 409);
     stale.remove_meta("resourceVersion");
     let forced = call(&admin, Method::PUT, &path, JSON, stale).await.expect("unconditional");
     assert_eq!(forced["data"]["k"], "3");
     let dry = call(&admin, Method::DELETE, &format!("{path}?dryRun=All"), "", Value::Null).await.expect("dry");
     assert_eq!(dry["status"], "Success");
     let gone = call(&admin, Method::DELETE, &path, "", Value::Null).await.expect("deleted");
-    assert_eq!(gone["details"]["uid"], made["metadata"]["uid"]);
+    assert_eq!(gone["details"]["uid"], created["metadata"]["uid"]);
     let missing = call(&admin, Method::GET, &path, "", Value::Null).await;
     assert_eq!(missing, Err((404, "configmaps \"a\" not found".to_owned())));
 }
 
 #[tokio::test]
-async fn an_empty_list_is_no_change_where_there_is_none() {
+async fn replacing_absent_list_with_empty_list_is_a_no_op() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
     let roles = "/apis/rbac.authorization.k8s.io/v1/namespaces/default/roles";
     let role =
         json!({"apiVersion": "rbac.authorization.k8s.io/v1", "kind": "Role", "metadata": {"name": "r"}, "rules": []});
-    let made = call(&admin, Method::POST, roles, JSON, role.clone()).await.expect("created");
-    assert_eq!(made.get("rules"), Some(&Value::Null));
+    let created = call(&admin, Method::POST, roles, JSON, role.clone()).await.expect("created");
+    assert_eq!(created.get("rules"), Some(&Value::Null));
     let path = format!("{roles}/r");
-    assert_eq!(call(&admin, Method::PUT, &path, JSON, role).await.as_ref(), Ok(&made));
-    assert_eq!(call(&admin, Method::PATCH, &path, MERGE, json!({"rules": []})).await.as_ref(), Ok(&made));
+    assert_eq!(call(&admin, Method::PUT, &path, JSON, role).await.as_ref(), Ok(&created));
+    assert_eq!(call(&admin, Method::PATCH, &path, MERGE, json!({"rules": []})).await.as_ref(), Ok(&created));
 }
 
 #[tokio::test]
-async fn owners_of_fields_can_be_forgotten() {
+async fn managed_fields_can_be_cleared() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
-    for (name, nobody) in [("a", json!([])), ("b", json!([{}]))] {
+    for (name, empty) in [("a", json!([])), ("b", json!([{}]))] {
         let mut map = call(&admin, Method::POST, MAPS, JSON, config_map(name, "1")).await.expect("created");
         assert!(map["metadata"]["managedFields"].is_array());
-        map.set_meta("managedFields", nobody);
+        map.set_meta("managedFields", empty);
         let put = call(&admin, Method::PUT, &format!("{MAPS}/{name}"), JSON, map).await.expect("updated");
         assert_eq!(put["metadata"].get("managedFields"), None, "{name}");
     }
 }
 
 #[tokio::test]
-async fn bad_input_is_answered_as_upstream_does() {
+async fn invalid_input_errors_match_upstream() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
     let post = async |body: Value, query: &str| {
-        call(&admin, Method::POST, &format!("{MAPS}{query}"), JSON, body).await.expect_err("refused")
+        call(&admin, Method::POST, &format!("{MAPS}{query}"), JSON, body).await.expect_err("rejected")
     };
     let strict = post(
         json!({"kind": "ConfigMap", "apiVersion": "v1", "metadata": {"name": "a"}, "dat": {}}),
@@ -128,18 +129,18 @@ async fn bad_input_is_answered_as_upstream_does() {
 }
 
 #[tokio::test]
-async fn generated_names_that_are_taken_are_told_as_such() {
+async fn reports_generated_name_collisions() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
     let mut map = config_map("a", "1");
     map["metadata"]["generateName"] = "a".into();
-    call(&admin, Method::POST, MAPS, JSON, map.clone()).await.expect("a map");
+    call(&admin, Method::POST, MAPS, JSON, map.clone()).await.expect("a ConfigMap");
     let text = r#"configmaps "a" already exists, the server was not able to generate a unique name for the object"#;
     assert_eq!(call(&admin, Method::POST, MAPS, JSON, map).await, Err((409, text.to_owned())));
 }
 
 #[tokio::test]
-async fn lists_come_in_pages_and_selections() {
+async fn lists_support_pagination_and_selectors() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
     for number in 0..5 {
@@ -157,7 +158,7 @@ async fn lists_come_in_pages_and_selections() {
     let token = first["metadata"]["continue"].as_str().expect("token");
     assert_eq!(names(&get("limit=2&resourceVersion=0").await.expect("all")), "m0 m1 m3 m4");
     let second = get(&format!("limit=2&continue={token}")).await.expect("page");
-    assert_eq!(names(&second), "m2 m3", "pages show one moment");
+    assert_eq!(names(&second), "m2 m3", "pages come from one snapshot");
     assert_eq!(second["metadata"]["resourceVersion"], first["metadata"]["resourceVersion"]);
     let then = first["metadata"]["resourceVersion"].as_str().expect("a version");
     assert_eq!(names(&get(&format!("limit=9&resourceVersion={then}")).await.expect("page")), "m0 m1 m2 m3 m4");
@@ -169,11 +170,11 @@ async fn lists_come_in_pages_and_selections() {
         panic!("the token is too old")
     };
     assert_eq!(expired.code, 410);
-    let again = get(&format!("limit=1&continue={}", expired.metadata.continue_)).await.expect("goes on");
+    let again = get(&format!("limit=1&continue={}", expired.metadata.continue_)).await.expect("continues");
     call(&admin, Method::POST, MAPS, JSON, config_map("z", "2")).await.expect("created");
     let token = again["metadata"]["continue"].as_str().expect("token");
     let rest = get(&format!("limit=9&continue={token}")).await.expect("page");
-    assert_eq!((names(&again).as_str(), names(&rest).as_str()), ("m3", "m4"), "again pages show one moment");
+    assert_eq!((names(&again).as_str(), names(&rest).as_str()), ("m3", "m4"), "pages still come from one snapshot");
     assert_eq!(again["metadata"]["resourceVersion"], rest["metadata"]["resourceVersion"]);
     assert_eq!(names(&get("labelSelector=app%3D1").await.expect("list")), "m1 m3");
     // The labels are cached by now, so the store skips objects that cannot match.
@@ -189,9 +190,9 @@ async fn lists_come_in_pages_and_selections() {
     assert_eq!(ahead.0, 504);
     let next = format!("resourceVersion={}", cluster.store.local_revision().0 + 1);
     let make = call(&admin, Method::POST, MAPS, JSON, config_map("next", "2"));
-    let (listed, made) = futures::join!(get(&next), make);
-    listed.expect("a list that waits");
-    made.expect("created");
+    let (listed, created) = futures::join!(get(&next), make);
+    listed.expect("a pending list");
+    created.expect("created");
     let mut page = format!("{MAPS}?labelSelector=app%3D1&limit=1");
     for name in ["m1", "m3"] {
         let removed = call(&admin, Method::DELETE, &page, "", Value::Null).await.expect("deleted");
@@ -206,7 +207,7 @@ async fn events(client: &Client, path: &str, count: usize) -> Vec<String> {
     let mut body = client.send(request).await.expect("watch").into_body();
     let mut text = String::new();
     while text.lines().count() < count {
-        let frame = tokio::time::timeout(Duration::from_secs(10), body.frame()).await.expect("in time");
+        let frame = tokio::time::timeout(Duration::from_secs(10), body.frame()).await.expect("no timeout");
         let Some(frame) = frame else { break };
         text.push_str(std::str::from_utf8(&frame.expect("frame").into_data().expect("data")).expect("utf-8"));
     }
@@ -220,7 +221,7 @@ async fn events(client: &Client, path: &str, count: usize) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn watches_see_everything_in_order() {
+async fn watches_deliver_all_events_in_order() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
     let first = call(&admin, Method::POST, MAPS, JSON, config_map("a", "1")).await.expect("created");
@@ -243,13 +244,13 @@ async fn watches_see_everything_in_order() {
 }
 
 #[tokio::test]
-async fn rights_are_checked() {
+async fn enforces_authorization() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
     let user = cluster.client(UserInfo::authenticated("jane", &["devs"]));
-    let refused = call(&user, Method::GET, MAPS, "", Value::Null).await;
+    let rejected = call(&user, Method::GET, MAPS, "", Value::Null).await;
     let text = "configmaps is forbidden: User \"jane\" cannot list resource \"configmaps\" in API group \"\" in the namespace \"default\"";
-    assert_eq!(refused, Err((403, text.to_owned())));
+    assert_eq!(rejected, Err((403, text.to_owned())));
     let binding = json!({"apiVersion": "rbac.authorization.k8s.io/v1", "kind": "RoleBinding", "metadata": {"name": "devs"},
         "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": "edit"},
         "subjects": [{"kind": "Group", "apiGroup": "rbac.authorization.k8s.io", "name": "devs"}]});
@@ -260,9 +261,9 @@ async fn rights_are_checked() {
     more.set_meta("name", "more");
     more["roleRef"]["name"] = "admin".into();
     assert_eq!(call(&user, Method::POST, bindings, JSON, more).await.expect_err("escalation").0, 403);
-    let nobody = cluster.client(UserInfo::anonymous());
-    assert_eq!(call(&nobody, Method::GET, "/version", "", Value::Null).await.expect("public")["minor"], "36");
-    assert_eq!(call(&nobody, Method::GET, "/metrics", "", Value::Null).await.expect_err("closed").0, 403);
+    let anonymous = cluster.client(UserInfo::anonymous());
+    assert_eq!(call(&anonymous, Method::GET, "/version", "", Value::Null).await.expect("public")["minor"], "36");
+    assert_eq!(call(&anonymous, Method::GET, "/metrics", "", Value::Null).await.expect_err("closed").0, 403);
     let review = json!({"apiVersion": "authorization.k8s.io/v1", "kind": "SelfSubjectAccessReview",
         "spec": {"resourceAttributes": {"verb": "create", "resource": "pods", "namespace": "default"}}});
     let path = "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews";
@@ -270,27 +271,30 @@ async fn rights_are_checked() {
 }
 
 #[tokio::test]
-async fn tokens_speak_for_accounts() {
+async fn tokens_authenticate_service_accounts() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
     let accounts = "/api/v1/namespaces/default/serviceaccounts";
     let account = json!({"apiVersion": "v1", "kind": "ServiceAccount", "metadata": {"name": "robot"}});
     call(&admin, Method::POST, accounts, JSON, account).await.expect("account");
     let request = json!({"apiVersion": "authentication.k8s.io/v1", "kind": "TokenRequest", "spec": {}});
-    let made = call(&admin, Method::POST, &format!("{accounts}/robot/token"), JSON, request).await.expect("token");
-    let token = made["status"]["token"].as_str().expect("token").to_owned();
+    let created = call(&admin, Method::POST, &format!("{accounts}/robot/token"), JSON, request).await.expect("token");
+    let token = created["status"]["token"].as_str().expect("token").to_owned();
     let review = async || {
         let review = json!({"apiVersion": "authentication.k8s.io/v1", "kind": "TokenReview", "spec": {"token": token}});
         call(&admin, Method::POST, "/apis/authentication.k8s.io/v1/tokenreviews", JSON, review).await.expect("review")
     };
-    let answer = review().await;
-    assert_eq!(answer["status"]["user"]["username"], "system:serviceaccount:default:robot");
+    let response = review().await;
+    assert_eq!(response["status"]["user"]["username"], "system:serviceaccount:default:robot");
     call(&admin, Method::DELETE, &format!("{accounts}/robot"), "", Value::Null).await.expect("deleted");
-    assert!(review().await["status"]["authenticated"].is_null(), "the token dies with its account");
+    assert!(
+        review().await["status"]["authenticated"].is_null(),
+        "the token is invalid once its service account is deleted"
+    );
 }
 
 #[tokio::test]
-async fn services_get_addresses_and_ports() {
+async fn allocates_cluster_ips_and_node_ports() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
     let services = "/api/v1/namespaces/default/services";
@@ -342,12 +346,12 @@ impl Encryptor for Slow {
 }
 
 #[tokio::test]
-async fn addresses_of_who_hung_up_are_taken_while_they_are_written() {
+async fn cluster_ips_stay_allocated_when_client_disconnects_during_write() {
     let cluster = Cluster::start().await;
-    let (go_on, waits) = mpsc::channel();
+    let (resume, waits) = mpsc::channel();
     let slow = Arc::new(Slow { reached: Default::default(), waits: Mutex::new(waits) });
     let options = coracle_store::Options { seal: Some(slow.clone()), ..Default::default() };
-    let store = Embedded::open(&cluster.folder.path().join("slow"), options).expect("store");
+    let store = Embedded::open(&cluster.dir.path().join("slow"), options).expect("store");
     let server = Server::new(cluster.config.clone(), Arc::new(store)).await.expect("server");
     let admin =
         Client::new(Arc::new(server.in_process(UserInfo::authenticated("admin", &["system:masters"]))), "test/1");
@@ -361,14 +365,13 @@ async fn addresses_of_who_hung_up_are_taken_while_they_are_written() {
     slow.reached.notified().await;
     first.abort();
     assert!(first.await.expect_err("hung up").is_cancelled());
-    let second =
-        tokio::time::timeout(Duration::from_secs(20), create("b")).await.expect("refused before it is written");
+    let second = tokio::time::timeout(Duration::from_secs(20), create("b")).await.expect("rejected before the write");
     assert!(second.expect_err("taken").1.ends_with("provided IP is already allocated"));
-    drop(go_on);
+    drop(resume);
 }
 
 #[tokio::test]
-async fn added_ranges_give_addresses() {
+async fn allocates_from_added_service_cidrs() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
     let services = "/api/v1/namespaces/default/services";
@@ -383,11 +386,11 @@ async fn added_ranges_give_addresses() {
         "spec": {"cidrs": ["10.97.0.0/30"]}});
     call(&admin, Method::POST, &format!("{networking}/servicecidrs"), JSON, range).await.expect("range");
     let more = format!("{networking}/servicecidrs/more");
-    let says = async |status: &str| {
+    let has_status = async |status: &str| {
         let found = call(&admin, Method::GET, &more, "", Value::Null).await.expect("range");
         found["status"]["conditions"][0]["status"] == status
     };
-    common::until("the range is ready", async || says("True").await).await;
+    common::until("the range is ready", async || has_status("True").await).await;
     let gateway = json!({"apiVersion": "networking.k8s.io/v1", "kind": "IPAddress", "metadata": {"name": "10.97.0.2"},
         "spec": {"parentRef": {"group": "gateway.networking.k8s.io", "resource": "gateways", "namespace": "default", "name": "g"}}});
     call(&admin, Method::POST, &format!("{networking}/ipaddresses"), JSON, gateway).await.expect("address");
@@ -395,7 +398,7 @@ async fn added_ranges_give_addresses() {
     assert!(taken.is_err_and(|(_, text)| text.ends_with("provided IP is already allocated")));
     call(&admin, Method::POST, services, JSON, service("a", "10.97.0.1")).await.expect("an address of the range");
     call(&admin, Method::DELETE, &more, "", Value::Null).await.expect("marked");
-    common::until("the range stays for its Service", async || says("False").await).await;
+    common::until("the range stays for its Service", async || has_status("False").await).await;
 }
 
 #[tokio::test]
@@ -404,25 +407,25 @@ async fn pods_are_admitted_bound_and_deleted() {
     let admin = cluster.admin();
     let pods = "/api/v1/namespaces/default/pods";
     let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "p"}, "spec": {"containers": [{"name": "a", "image": "i"}]}});
-    let refused = call(&admin, Method::POST, pods, JSON, pod.clone()).await;
+    let rejected = call(&admin, Method::POST, pods, JSON, pod.clone()).await;
     let text = "pods \"p\" is forbidden: error looking up service account default/default: serviceaccount \"default\" not found";
-    assert_eq!(refused, Err((403, text.to_owned())));
+    assert_eq!(rejected, Err((403, text.to_owned())));
     default_account(&admin, "default").await;
-    let made = call(&admin, Method::POST, pods, JSON, pod).await.expect("pod");
-    let volume = made["spec"]["volumes"][0]["name"].as_str().expect("volume");
+    let created = call(&admin, Method::POST, pods, JSON, pod).await.expect("pod");
+    let volume = created["spec"]["volumes"][0]["name"].as_str().expect("volume");
     assert!(volume.starts_with("kube-api-access-"));
-    assert_eq!(made["spec"]["tolerations"][0]["tolerationSeconds"], 300);
-    assert_eq!((&made["spec"]["priority"], &made["status"]["phase"]), (&json!(0), &json!("Pending")));
+    assert_eq!(created["spec"]["tolerations"][0]["tolerationSeconds"], 300);
+    assert_eq!((&created["spec"]["priority"], &created["status"]["phase"]), (&json!(0), &json!("Pending")));
     let binding = json!({"apiVersion": "v1", "kind": "Binding", "metadata": {"name": "p"}, "target": {"kind": "Node", "name": "n"}});
     let path = format!("{pods}/p/binding");
     let nominated = json!({"status": {"nominatedNodeName": "m"}});
     call(&admin, Method::PATCH, &format!("{pods}/p/status"), MERGE, nominated).await.expect("nominated");
     let mut unnamed = binding.clone();
     unnamed["metadata"] = json!({});
-    let refused = call(&admin, Method::POST, &path, JSON, unnamed).await;
-    assert_eq!(refused, Err((400, "name in URL does not match name in Binding object".to_owned())));
+    let rejected = call(&admin, Method::POST, &path, JSON, unnamed).await;
+    assert_eq!(rejected, Err((400, "name in URL does not match name in Binding object".to_owned())));
     let mut stale = binding.clone();
-    stale["metadata"]["resourceVersion"] = made.resource_version().into();
+    stale["metadata"]["resourceVersion"] = created.resource_version().into();
     assert_eq!(call(&admin, Method::POST, &path, JSON, stale).await.expect_err("changed meanwhile").0, 409);
     call(&admin, Method::POST, &path, JSON, binding.clone()).await.expect("bound");
     assert_eq!(call(&admin, Method::POST, &path, JSON, binding).await.expect_err("once").0, 409);
@@ -435,8 +438,8 @@ async fn pods_are_admitted_bound_and_deleted() {
     assert_eq!((&patched["status"]["phase"], &patched["spec"]["nodeName"]), (&json!("Running"), &json!("n")));
     let mut eviction = json!({"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": "p"}});
     eviction["deleteOptions"] = json!({"dryRun": ["All", "All"]});
-    let refused = call(&admin, Method::POST, &format!("{pods}/p/eviction?dryRun=All"), JSON, eviction.clone()).await;
-    assert_eq!(refused.expect_err("said twice").0, 500);
+    let rejected = call(&admin, Method::POST, &format!("{pods}/p/eviction?dryRun=All"), JSON, eviction.clone()).await;
+    assert_eq!(rejected.expect_err("specified twice").0, 500);
     eviction["deleteOptions"] = json!({});
     call(&admin, Method::POST, &format!("{pods}/p/eviction"), JSON, eviction).await.expect("evicted");
     let deleting = call(&admin, Method::GET, &format!("{pods}/p"), "", Value::Null).await.expect("marked");
@@ -449,7 +452,7 @@ async fn pods_are_admitted_bound_and_deleted() {
     let seconds = |pod: &Value| end(pod).expect("a time").expect("a time").as_second();
     assert_eq!(seconds(&deleting) - seconds(&shorter), 10, "counted from the first deletion");
     let conditions = deleting["status"]["conditions"].as_array().cloned().unwrap_or_default();
-    let target = conditions.iter().find(|own| own["type"] == "DisruptionTarget").expect("condition");
+    let target = conditions.iter().find(|item| item["type"] == "DisruptionTarget").expect("condition");
     assert_eq!((&target["status"], &target["reason"]), (&json!("True"), &json!("EvictionByEvictionAPI")));
     call(&admin, Method::DELETE, &format!("{pods}/p?gracePeriodSeconds=0"), "", Value::Null).await.expect("gone");
     assert_eq!(call(&admin, Method::GET, &format!("{pods}/p"), "", Value::Null).await.expect_err("gone").0, 404);
@@ -467,13 +470,13 @@ async fn custom_resources_are_served() {
                 "spec": {"type": "object", "properties": {"size": {"type": "integer", "default": 3}}},
                 "status": {"type": "object", "x-kubernetes-preserve-unknown-fields": true}}}}}]}});
     let crds = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
-    let made = call(&admin, Method::POST, crds, JSON, crd).await.expect("definition");
-    assert_eq!(made["status"]["conditions"][1]["type"], "Established");
+    let created = call(&admin, Method::POST, crds, JSON, crd).await.expect("definition");
+    assert_eq!(created["status"]["conditions"][1]["type"], "Established");
     let things = "/apis/example.com/v1/namespaces/default/things";
     let thing = |size: Value| json!({"apiVersion": "example.com/v1", "kind": "Thing", "metadata": {"name": "t"}, "spec": {"size": size, "no": 1}});
     assert_eq!(call(&admin, Method::POST, things, JSON, thing(json!("x"))).await.expect_err("type").0, 422);
-    let made = call(&admin, Method::POST, things, JSON, thing(json!(5))).await.expect("thing");
-    assert_eq!((&made["spec"], &made["metadata"]["generation"]), (&json!({"size": 5}), &json!(1)));
+    let created = call(&admin, Method::POST, things, JSON, thing(json!(5))).await.expect("thing");
+    assert_eq!((&created["spec"], &created["metadata"]["generation"]), (&json!({"size": 5}), &json!(1)));
     let applied = json!({"apiVersion": "example.com/v1", "kind": "Thing", "metadata": {"name": "u"}, "spec": {}});
     for size in [json!(3), json!(4), json!(3)] {
         let mut applied = applied.clone();
@@ -481,16 +484,18 @@ async fn custom_resources_are_served() {
             applied["spec"]["size"] = size.clone();
         }
         let path = format!("{things}/u?fieldManager=m");
-        let made = call(&admin, Method::PATCH, &path, "application/apply-patch+yaml", applied).await.expect("applied");
-        assert_eq!(made["spec"], json!({"size": size}), "what nobody applies has its default");
+        let created =
+            call(&admin, Method::PATCH, &path, "application/apply-patch+yaml", applied).await.expect("applied");
+        assert_eq!(created["spec"], json!({"size": size}), "fields that no manager applies have their defaults");
     }
     let mut versions = Vec::new();
     for _ in 0..3 {
         let mut applied = applied.clone();
         applied["metadata"]["annotations"] = Value::Null;
         let path = format!("{things}/u?fieldManager=m");
-        let made = call(&admin, Method::PATCH, &path, "application/apply-patch+yaml", applied).await.expect("applied");
-        versions.push(made["metadata"]["resourceVersion"].clone());
+        let created =
+            call(&admin, Method::PATCH, &path, "application/apply-patch+yaml", applied).await.expect("applied");
+        versions.push(created["metadata"]["resourceVersion"].clone());
     }
     assert_eq!(versions[1], versions[2], "nulls change nothing");
     let status = json!({"status": {"ok": true}});
@@ -520,7 +525,7 @@ async fn custom_resources_are_served() {
 
 /// Objects that the server creates itself are normalized in the same way as objects from clients.
 #[tokio::test]
-async fn writing_back_what_was_read_changes_nothing() {
+async fn unchanged_update_is_a_no_op() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
     let kinds = [
@@ -548,7 +553,7 @@ async fn writing_back_what_was_read_changes_nothing() {
 }
 
 #[tokio::test]
-async fn patches_leave_what_the_server_sets() {
+async fn patches_preserve_server_set_fields() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
     for labels in [json!({"kubernetes.io/metadata.name": "other"}), Value::Null] {
@@ -558,12 +563,12 @@ async fn patches_leave_what_the_server_sets() {
     }
     let patch = json!([{"op": "add", "path": "/metadata/labels/a", "vlaue": "b"}]);
     let path = "/api/v1/namespaces/default?fieldValidation=Strict";
-    let refused = call(&admin, Method::PATCH, path, "application/json-patch+json", patch).await.expect_err("a typo");
-    assert!(refused.0 == 422 && refused.1.contains("json patch unknown field"), "{refused:?}");
+    let rejected = call(&admin, Method::PATCH, path, "application/json-patch+json", patch).await.expect_err("a typo");
+    assert!(rejected.0 == 422 && rejected.1.contains("json patch unknown field"), "{rejected:?}");
     let policies = "/apis/networking.k8s.io/v1/namespaces/default/networkpolicies";
     let rule = |selector: &str| json!({"podSelector": {}, "ingress": [{"from": [{selector: {}}]}]});
     let policy = json!({"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": {"name": "p"}, "spec": rule("podSelector")});
-    call(&admin, Method::POST, policies, JSON, policy).await.expect("made");
+    call(&admin, Method::POST, policies, JSON, policy).await.expect("created");
     for (selector, generation) in [("podSelector", 1), ("namespaceSelector", 2)] {
         let patch = json!({"spec": rule(selector)});
         let patched = call(&admin, Method::PATCH, &format!("{policies}/p"), MERGE, patch).await.expect("patched");
@@ -572,7 +577,7 @@ async fn patches_leave_what_the_server_sets() {
 }
 
 #[tokio::test]
-async fn applies_own_fields() {
+async fn apply_tracks_field_ownership() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
     let apply = async |manager: &str, value: &str, force: bool| {
@@ -580,8 +585,8 @@ async fn applies_own_fields() {
         let body = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "a"}, "data": {"k": value}});
         call(&admin, Method::PATCH, &path, "application/apply-patch+yaml", body).await
     };
-    let made = apply("one", "1", false).await.expect("created");
-    assert_eq!(made["metadata"]["managedFields"][0]["manager"], "one");
+    let created = apply("one", "1", false).await.expect("created");
+    assert_eq!(created["metadata"]["managedFields"][0]["manager"], "one");
     let conflict = apply("two", "2", false).await.expect_err("conflict");
     assert_eq!(conflict, (409, "Apply failed with 1 conflict: conflict with \"one\": .data.k".to_owned()));
     let taken = apply("two", "2", true).await.expect("forced");
@@ -591,76 +596,76 @@ async fn applies_own_fields() {
 }
 
 #[tokio::test]
-async fn applies_name_what_is_wrong() {
+async fn apply_errors_name_the_problem() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
     let path = format!("{MAPS}/a?fieldManager=m&fieldValidation=Strict");
     let apply = async |body: &str| {
-        let answer = admin.call(Method::PATCH, &path, "application/apply-patch+yaml", body.as_bytes().to_vec()).await;
-        match answer {
+        let response = admin.call(Method::PATCH, &path, "application/apply-patch+yaml", body.as_bytes().to_vec()).await;
+        match response {
             Err(Error::Api(status)) => (status.code, status.message.clone()),
             other => panic!("{other:?}"),
         }
     };
     let head = "apiVersion: v1\nkind: ConfigMap\nmetadata:\n  name: a\n";
     let twice = apply(&format!("{head}data:\n  k: x\n  k: y\n")).await;
-    let why = "error strict decoding YAML: error converting YAML to JSON: yaml: unmarshal errors:\n  line 7: key \"k\" already set in map";
-    assert_eq!(twice, (400, why.to_owned()));
+    let reason = "error strict decoding YAML: error converting YAML to JSON: yaml: unmarshal errors:\n  line 7: key \"k\" already set in map";
+    assert_eq!(twice, (400, reason.to_owned()));
     let unknown = apply(&format!("{head}dato: {{}}\n")).await;
     assert!(unknown.1.ends_with(".dato: field not declared in schema"), "{unknown:?}");
 }
 
 #[tokio::test]
-async fn patches_of_many_never_conflict() {
+async fn concurrent_patches_never_conflict() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
     call(&admin, Method::POST, MAPS, JSON, config_map("a", "1")).await.expect("created");
     let path = format!("{MAPS}/a");
     let patches =
         (0..32).map(|index| call(&admin, Method::PATCH, &path, MERGE, json!({"data": {(format!("k{index}")): "v"}})));
-    for answer in futures::future::join_all(patches).await {
-        answer.expect("patched");
+    for response in futures::future::join_all(patches).await {
+        response.expect("patched");
     }
     let whole = call(&admin, Method::GET, &path, "", Value::Null).await.expect("map");
     assert_eq!(whole["data"].as_object().map(|data| data.len()), Some(33));
 }
 
 #[tokio::test]
-async fn updates_without_a_version_never_conflict() {
+async fn unconditional_updates_never_conflict() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
     call(&admin, Method::POST, MAPS, JSON, config_map("a", "0")).await.expect("created");
     let path = format!("{MAPS}/a");
     let updates = (0..640).map(|index| call(&admin, Method::PUT, &path, JSON, config_map("a", &index.to_string())));
-    for answer in futures::future::join_all(updates).await {
-        answer.expect("updated");
+    for response in futures::future::join_all(updates).await {
+        response.expect("updated");
     }
 }
 
 #[tokio::test]
-async fn deletions_that_wait() {
+async fn deletions_wait_for_finalizers() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
     call(&admin, Method::POST, "/api/v1/namespaces", JSON, json!({"metadata": {"name": "a"}})).await.expect("created");
     let path = "/api/v1/namespaces/a";
     let first = call(&admin, Method::DELETE, path, "", Value::Null).await.expect("marked");
     let again = call(&admin, Method::DELETE, path, JSON, json!({"propagationPolicy": "Orphan"})).await.expect("marked");
-    assert_eq!(again, first, "what becomes of dependents was said");
+    assert_eq!(again, first, "the first propagation policy is kept");
     for (name, query, code) in [("b", "", 200), ("c", "?orphanDependents=false", 202)] {
         let kept = json!({"metadata": {"name": name, "finalizers": ["example.com/a"]}});
         call(&admin, Method::POST, MAPS, JSON, kept).await.expect("created");
         let request = Request::builder().method(Method::DELETE).uri(format!("{MAPS}/{name}{query}")).body(Bytes::new());
-        let answer = admin.transport().send(request.expect("request")).await.expect("answer");
-        assert_eq!(answer.status().as_u16(), code, "{query}");
+        let response = admin.transport().send(request.expect("request")).await.expect("response");
+        assert_eq!(response.status().as_u16(), code, "{query}");
     }
 }
 
 #[tokio::test]
-async fn reviews_are_no_tables() {
+async fn reviews_cannot_be_rendered_as_tables() {
     let cluster = Cluster::start().await;
     let review = json!({"apiVersion": "authorization.k8s.io/v1", "kind": "SelfSubjectAccessReview",
         "spec": {"nonResourceAttributes": {"path": "/", "verb": "get"}}});
-    let ask = async |accept: &str| {
+    let submit = async |accept: &str| {
         let request = Request::builder()
             .method(Method::POST)
             .uri("/apis/authorization.k8s.io/v1/selfsubjectaccessreviews")
@@ -668,14 +673,14 @@ async fn reviews_are_no_tables() {
             .header("accept", accept)
             .body(Bytes::from(review.to_string()))
             .expect("request");
-        cluster.admin().transport().send(request).await.expect("answer").status().as_u16()
+        cluster.admin().transport().send(request).await.expect("response").status().as_u16()
     };
-    assert_eq!(ask("application/json;as=Table;v=v1;g=meta.k8s.io").await, 406);
-    assert_eq!(ask("application/json;as=Table;v=v1;g=meta.k8s.io,application/json").await, 201);
+    assert_eq!(submit("application/json;as=Table;v=v1;g=meta.k8s.io").await, 406);
+    assert_eq!(submit("application/json;as=Table;v=v1;g=meta.k8s.io,application/json").await, 201);
 }
 
 #[tokio::test]
-async fn kinds_of_several_versions_are_converted() {
+async fn converts_multi_version_kinds() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
     let scaler = json!({"apiVersion": "autoscaling/v2", "kind": "HorizontalPodAutoscaler", "metadata": {"name": "a"}, "spec": {
@@ -693,14 +698,14 @@ async fn kinds_of_several_versions_are_converted() {
     // List items omit their type metadata.
     assert_eq!((list.api_version(), list["items"][0].api_version()), ("autoscaling/v1", ""));
     assert_eq!(list["items"][0]["spec"]["targetCPUUtilizationPercentage"], 60);
-    let noted = json!({
+    let recorded = json!({
         "autoscaling.alpha.kubernetes.io/behavior": "\"x\"",
         "autoscaling.alpha.kubernetes.io/conditions": r#"[{"type": "mine"}]"#,
         "autoscaling.alpha.kubernetes.io/metrics": r#"[{"type": "Pods", "pods": {"metricName": "m", "selector": 5}}]"#,
     });
     let target = json!({"apiVersion": "apps/v1", "kind": "Deployment", "name": "web"});
     let scaler = json!({"apiVersion": "autoscaling/v1", "kind": "HorizontalPodAutoscaler",
-        "metadata": {"name": "b", "annotations": noted}, "spec": {"scaleTargetRef": target, "maxReplicas": 3}});
+        "metadata": {"name": "b", "annotations": recorded}, "spec": {"scaleTargetRef": target, "maxReplicas": 3}});
     call(&admin, Method::POST, &path("v1"), JSON, scaler).await.expect("created");
     let new = call(&admin, Method::GET, &format!("{}/b", path("v2")), "", Value::Null).await.expect("read");
     assert_eq!((new["spec"].get("behavior"), new["status"].get("conditions")), (None, None), "others must read it");
@@ -708,7 +713,7 @@ async fn kinds_of_several_versions_are_converted() {
 }
 
 #[tokio::test]
-async fn the_first_objects_are_there() {
+async fn creates_bootstrap_objects() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
     let services =
@@ -729,7 +734,7 @@ async fn the_first_objects_are_there() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn many_watchers_lose_no_event() {
+async fn concurrent_watchers_lose_no_events() {
     const WATCHERS: usize = 200;
     const OBJECTS: usize = 50;
     let cluster = Cluster::start().await;
@@ -745,14 +750,14 @@ async fn many_watchers_lose_no_event() {
     for number in 0..OBJECTS {
         call(&admin, Method::POST, MAPS, JSON, config_map(&format!("m{number:02}"), "x")).await.expect("created");
     }
-    let wanted: Vec<String> = (0..OBJECTS).map(|number| format!("ADDED m{number:02}")).collect();
+    let expected: Vec<String> = (0..OBJECTS).map(|number| format!("ADDED m{number:02}")).collect();
     for watcher in watchers {
-        assert_eq!(watcher.await.expect("watcher"), wanted);
+        assert_eq!(watcher.await.expect("watcher"), expected);
     }
 }
 
 #[tokio::test]
-async fn a_server_that_moved_starts_though_cluster_info_is_immutable() {
+async fn starts_on_new_address_despite_immutable_cluster_info() {
     let cluster = Cluster::start().await;
     let info = "/api/v1/namespaces/kube-public/configmaps/cluster-info";
     call(&cluster.admin(), Method::PATCH, info, MERGE, json!({"immutable": true})).await.expect("changed");
@@ -762,18 +767,18 @@ async fn a_server_that_moved_starts_though_cluster_info_is_immutable() {
 }
 
 #[tokio::test]
-async fn a_server_without_what_clusters_are_made_of_says_what_is_missing() {
+async fn startup_error_names_disabled_required_resource() {
     let cluster = Cluster::start().await;
     let mut config = cluster.config.clone();
     config.options.runtime_config =
         coracle_apiserver::RuntimeConfig::parse(&["scheduling.k8s.io/v1=false".to_owned()]).expect("a configuration");
-    let why = Server::new(config, cluster.store.clone()).await.err().map(|error| error.to_string());
-    let wanted = "failed to create bootstrap objects: the cluster needs PriorityClass of scheduling.k8s.io/v1, which --runtime-config turns off";
-    assert_eq!(why.as_deref(), Some(wanted));
+    let reason = Server::new(config, cluster.store.clone()).await.err().map(|error| error.to_string());
+    let expected = "failed to create bootstrap objects: the cluster needs PriorityClass of scheduling.k8s.io/v1, which --runtime-config turns off";
+    assert_eq!(reason.as_deref(), Some(expected));
 }
 
 #[tokio::test]
-async fn a_second_start_changes_nothing() {
+async fn restart_changes_nothing() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
     call(&admin, Method::POST, MAPS, JSON, config_map("a", "1")).await.expect("created");
@@ -811,17 +816,17 @@ async fn a_second_start_changes_nothing() {
 }
 
 #[tokio::test]
-async fn options_and_patches_are_refused_as_upstream_does() {
+async fn option_and_patch_errors_match_upstream() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
     call(&admin, Method::POST, MAPS, JSON, config_map("a", "1")).await.expect("created");
     let one = format!("{MAPS}/a");
-    let said = async |method: Method, path: &str, kind: &str, body: Value| {
-        call(&admin, method, path, kind, body).await.expect_err("refused")
+    let message = async |method: Method, path: &str, kind: &str, body: Value| {
+        call(&admin, method, path, kind, body).await.expect_err("rejected")
     };
     let options = |kind: &str, rest: &str| format!("{kind}.meta.k8s.io \"\" is invalid: {rest}");
     assert_eq!(
-        said(Method::POST, &format!("{MAPS}?fieldValidation=Odd"), JSON, config_map("b", "1")).await,
+        message(Method::POST, &format!("{MAPS}?fieldValidation=Odd"), JSON, config_map("b", "1")).await,
         (
             422,
             options(
@@ -831,7 +836,7 @@ async fn options_and_patches_are_refused_as_upstream_does() {
         ),
     );
     assert_eq!(
-        said(Method::PATCH, &format!("{one}?dryRun=x&force=true"), MERGE, json!({})).await,
+        message(Method::PATCH, &format!("{one}?dryRun=x&force=true"), MERGE, json!({})).await,
         (
             422,
             options(
@@ -841,7 +846,7 @@ async fn options_and_patches_are_refused_as_upstream_does() {
         ),
     );
     assert_eq!(
-        said(Method::DELETE, &format!("{one}?propagationPolicy=x"), "", Value::Null).await,
+        message(Method::DELETE, &format!("{one}?propagationPolicy=x"), "", Value::Null).await,
         (
             422,
             options(
@@ -851,35 +856,35 @@ async fn options_and_patches_are_refused_as_upstream_does() {
         ),
     );
     assert_eq!(
-        said(Method::DELETE, &format!("{one}?gracePeriodSeconds=x"), "", Value::Null).await,
+        message(Method::DELETE, &format!("{one}?gracePeriodSeconds=x"), "", Value::Null).await,
         (400, "strconv.ParseInt: parsing \"x\": invalid syntax".to_owned()),
     );
     assert_eq!(
-        said(Method::PATCH, &one, MERGE, json!({"metadata": {"namespace": "other"}})).await,
+        message(Method::PATCH, &one, MERGE, json!({"metadata": {"namespace": "other"}})).await,
         (400, "the namespace of the provided object does not match the namespace sent on the request".to_owned()),
     );
     assert_eq!(
-        said(Method::PATCH, &one, MERGE, json!({"metadata": {"uid": "x"}})).await,
+        message(Method::PATCH, &one, MERGE, json!({"metadata": {"uid": "x"}})).await,
         (422, "ConfigMap \"a\" is invalid: metadata.uid: Invalid value: \"x\": field is immutable".to_owned()),
     );
     assert_eq!(
-        said(Method::PATCH, &one, "application/strategic-merge-patch+json", json!({"metadata": {"name": ""}})).await,
+        message(Method::PATCH, &one, "application/strategic-merge-patch+json", json!({"metadata": {"name": ""}})).await,
         (400, "the name of the object (a based on URL) was undeterminable: name must be provided".to_owned()),
     );
     assert_eq!(
-        said(Method::PATCH, &one, "text/plain", json!({})).await,
+        message(Method::PATCH, &one, "text/plain", json!({})).await,
         (415, "415: Unsupported Media Type".to_owned())
     );
     let mut versioned = config_map("c", "1");
     versioned["metadata"]["resourceVersion"] = "5".into();
     assert_eq!(
-        said(Method::POST, MAPS, JSON, versioned).await,
+        message(Method::POST, MAPS, JSON, versioned).await,
         (500, "resourceVersion should not be set on objects to be created".to_owned())
     );
 }
 
 #[tokio::test]
-async fn appliers_meet_whatever_versions_they_speak() {
+async fn apply_detects_conflicts_across_versions() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
     let apply = async |version: &str, manager: &str, field: &str, value: Value| {
@@ -891,7 +896,7 @@ async fn appliers_meet_whatever_versions_they_speak() {
         scaler["spec"][field] = value;
         call(&admin, Method::PATCH, &path, "application/apply-patch+yaml", scaler).await
     };
-    apply("v1", "a", "targetCPUUtilizationPercentage", json!(50)).await.expect("made");
+    apply("v1", "a", "targetCPUUtilizationPercentage", json!(50)).await.expect("created");
     let target = json!({"type": "Utilization", "averageUtilization": 70});
     let metrics = json!([{"type": "Resource", "resource": {"name": "cpu", "target": target}}]);
     let text = "Apply failed with 1 conflict: conflict with \"a\": .spec.targetCPUUtilizationPercentage";
@@ -899,49 +904,53 @@ async fn appliers_meet_whatever_versions_they_speak() {
 }
 
 #[tokio::test]
-async fn routes_names_and_hashes_are_as_upstream_has_them() {
+async fn routes_names_and_hashes_match_upstream() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
-    let said = async |method: Method, path: &str, body: Value| {
-        call(&admin, method, path, JSON, body).await.expect_err("refused")
+    let message = async |method: Method, path: &str, body: Value| {
+        call(&admin, method, path, JSON, body).await.expect_err("rejected")
     };
     let no_method = (405, "the server does not allow this method on the requested resource".to_owned());
-    assert_eq!(said(Method::PUT, MAPS, config_map("a", "1")).await, no_method);
-    assert_eq!(said(Method::DELETE, "/api/v1/namespaces/default/pods/a/status", Value::Null).await, no_method);
+    assert_eq!(message(Method::PUT, MAPS, config_map("a", "1")).await, no_method);
+    assert_eq!(message(Method::DELETE, "/api/v1/namespaces/default/pods/a/status", Value::Null).await, no_method);
     assert_eq!(
-        said(Method::PUT, &format!("{MAPS}/a"), json!({})).await,
+        message(Method::PUT, &format!("{MAPS}/a"), json!({})).await,
         (400, "the name of the object (a based on URL) was undeterminable: name must be provided".to_owned())
     );
     let lease = json!({"metadata": {"name": "l"}});
     let leases = "/apis/coordination.k8s.io/v1/namespaces/default/leases";
     call(&admin, Method::POST, leases, JSON, lease.clone()).await.expect("created");
     assert_eq!(
-        said(Method::PUT, &format!("{leases}/l"), lease).await.1,
+        message(Method::PUT, &format!("{leases}/l"), lease).await.1,
         "leases.coordination.k8s.io \"l\" is invalid: metadata.resourceVersion: Invalid value: 0: must be specified for an update"
     );
     let versionless = json!({"metadata": {"resourceVersion": null, "labels": {"a": "b"}}});
-    let refused = call(&admin, Method::PATCH, &format!("{leases}/l"), MERGE, versionless).await.expect_err("refused");
-    assert!(refused.0 == 422 && refused.1.ends_with("must be specified for an update"), "{refused:?}");
+    let rejected = call(&admin, Method::PATCH, &format!("{leases}/l"), MERGE, versionless).await.expect_err("rejected");
+    assert!(rejected.0 == 422 && rejected.1.ends_with("must be specified for an update"), "{rejected:?}");
     // An update does not recreate an object that was deleted in the meantime.
     let gone = json!({"metadata": {"name": "gone", "uid": "u"}});
-    let refused = said(Method::PUT, &format!("{leases}/gone"), gone).await;
-    assert!(refused.0 == 409 && refused.1.ends_with("UID in precondition: u, UID in object meta: "), "{refused:?}");
+    let rejected = message(Method::PUT, &format!("{leases}/gone"), gone).await;
+    assert!(rejected.0 == 409 && rejected.1.ends_with("UID in precondition: u, UID in object meta: "), "{rejected:?}");
     let budget = "/apis/policy/v1/namespaces/default/poddisruptionbudgets/b";
-    assert_eq!(said(Method::PUT, budget, json!({"metadata": {"name": "b"}})).await.0, 404);
+    assert_eq!(message(Method::PUT, budget, json!({"metadata": {"name": "b"}})).await.0, 404);
     let event = json!({"metadata": {"name": "e"}, "regarding": {"namespace": "default"}});
-    let refused = said(Method::POST, "/apis/events.k8s.io/v1/namespaces/default/events", event).await;
-    assert!(refused.1.starts_with("Event \"e\" is invalid: "), "{refused:?}");
+    let rejected = message(Method::POST, "/apis/events.k8s.io/v1/namespaces/default/events", event).await;
+    assert!(rejected.1.starts_with("Event \"e\" is invalid: "), "{rejected:?}");
     let kept = json!({"metadata": {"name": "kept", "finalizers": ["example.com/a"]}});
     call(&admin, Method::POST, MAPS, JSON, kept.clone()).await.expect("created");
     call(&admin, Method::DELETE, &format!("{MAPS}/kept"), "", Value::Null).await.expect("marked");
     let taken = "object is being deleted: configmaps \"kept\" already exists";
-    assert_eq!(said(Method::POST, MAPS, kept).await, (409, taken.to_owned()));
+    assert_eq!(message(Method::POST, MAPS, kept).await, (409, taken.to_owned()));
     let events = "/api/v1/namespaces/default/events";
     let event = json!({"metadata": {"name": "e"}, "involvedObject": {"namespace": "default"}});
     call(&admin, Method::POST, events, JSON, event).await.expect("an event");
     let path = format!("{events}/e?propagationPolicy=Foreground");
     call(&admin, Method::DELETE, &path, "", Value::Null).await.expect("deleted");
-    assert_eq!(said(Method::GET, &format!("{events}/e"), Value::Null).await.0, 404, "it waits for no dependents");
+    assert_eq!(
+        message(Method::GET, &format!("{events}/e"), Value::Null).await.0,
+        404,
+        "deletion does not wait for dependents"
+    );
     let core = call(&admin, Method::GET, "/api/v1", "", Value::Null).await.expect("resources");
     let hash = |name: &str| {
         let rows = core["resources"].as_array().into_iter().flatten();
@@ -951,7 +960,7 @@ async fn routes_names_and_hashes_are_as_upstream_has_them() {
 }
 
 #[tokio::test]
-async fn volumes_say_since_when_they_are_in_their_phase() {
+async fn pvs_record_last_phase_transition_time() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
     let volume = json!({"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": "v"},
@@ -962,41 +971,41 @@ async fn volumes_say_since_when_they_are_in_their_phase() {
         let changed = call(&admin, Method::PATCH, path, MERGE, json!({ "status": status })).await.expect("changed");
         changed["status"]["lastPhaseTransitionTime"].as_str().expect("a time").to_owned()
     };
-    let told = "2020-01-01T00:00:00Z";
-    assert_eq!(since(json!({"phase": "Available", "lastPhaseTransitionTime": told})).await, told);
-    assert_eq!(since(json!({"message": "x"})).await, told);
-    assert_ne!(since(json!({"phase": "Released"})).await, told);
+    let reported = "2020-01-01T00:00:00Z";
+    assert_eq!(since(json!({"phase": "Available", "lastPhaseTransitionTime": reported})).await, reported);
+    assert_eq!(since(json!({"message": "x"})).await, reported);
+    assert_ne!(since(json!({"phase": "Released"})).await, reported);
 }
 
 #[tokio::test]
-async fn a_job_without_labels_has_all_of_its_template() {
+async fn job_without_labels_inherits_template_labels() {
     let cluster = Cluster::start().await;
     for (name, labels, count) in [("none", json!({}), 5), ("own", json!({"a": "b"}), 1)] {
         let pod = json!({"restartPolicy": "Never", "containers": [{"name": "c", "image": "i"}]});
         let job = json!({"metadata": {"name": name, "labels": labels}, "spec": {"template": {"metadata": {"labels": {"a": "b"}}, "spec": pod}}});
-        let made =
+        let created =
             call(&cluster.admin(), Method::POST, "/apis/batch/v1/namespaces/default/jobs", "application/json", job)
                 .await
                 .expect("a job");
-        assert_eq!(made["metadata"]["labels"].as_object().map(|labels| labels.len()), Some(count), "{made}");
+        assert_eq!(created["metadata"]["labels"].as_object().map(|labels| labels.len()), Some(count), "{created}");
     }
 }
 
 #[tokio::test]
-async fn an_autoscaler_read_as_v1_has_the_fields_that_v1_requires() {
+async fn hpa_read_as_v1_has_required_fields() {
     let cluster = Cluster::start().await;
     let path = |version| format!("/apis/autoscaling/{version}/namespaces/default/horizontalpodautoscalers");
     let target = json!({"apiVersion": "apps/v1", "kind": "Deployment", "name": "a"});
     let autoscaler = json!({"metadata": {"name": "a"}, "spec": {"maxReplicas": 2, "scaleTargetRef": target}});
-    call(&cluster.admin(), Method::POST, &path("v2"), "application/json", autoscaler).await.expect("made");
+    call(&cluster.admin(), Method::POST, &path("v2"), "application/json", autoscaler).await.expect("created");
     let list = call(&cluster.admin(), Method::GET, &path("v1"), "", Value::Null).await.expect("a list");
     assert_eq!(list["items"][0]["status"], json!({"currentReplicas": 0, "desiredReplicas": 0}));
 }
 
 #[tokio::test]
-async fn a_command_has_no_dry_run() {
+async fn exec_rejects_dry_run() {
     let cluster = Cluster::start().await;
     let path = "/api/v1/namespaces/default/pods/p/exec?command=reboot&dryRun=All";
-    let answer = call(&cluster.admin(), Method::POST, path, "", Value::Null).await;
-    assert_eq!(answer, Err((400, "dryRun is not supported".to_owned())));
+    let response = call(&cluster.admin(), Method::POST, path, "", Value::Null).await;
+    assert_eq!(response, Err((400, "dryRun is not supported".to_owned())));
 }

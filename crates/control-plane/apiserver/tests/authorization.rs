@@ -17,15 +17,15 @@ use http::{Method, Response};
 use http_body_util::BodyExt;
 
 /// An authorization webhook server that records the reviews it receives.
-struct Judge {
+struct AuthzWebhook {
     server: TlsServer,
-    asked: Arc<Mutex<Vec<Value>>>,
+    reviews: Arc<Mutex<Vec<Value>>>,
 }
 
-impl Judge {
+impl AuthzWebhook {
     async fn start() -> Self {
-        let asked = Arc::new(Mutex::new(Vec::new()));
-        let log = Arc::clone(&asked);
+        let reviews = Arc::new(Mutex::new(Vec::new()));
+        let log = Arc::clone(&reviews);
         let handler: Handler = Arc::new(move |request| {
             let log = Arc::clone(&log);
             async move {
@@ -42,13 +42,13 @@ impl Judge {
                     _ => json!({"allowed": false, "reason": "not mine"}),
                 };
                 log.lock().expect("lock").push(review["spec"].clone());
-                let answer =
+                let response =
                     json!({"apiVersion": "authorization.k8s.io/v1", "kind": "SubjectAccessReview", "status": status});
-                Response::new(full_body(answer.to_string()))
+                Response::new(full_body(response.to_string()))
             }
             .boxed()
         });
-        Self { server: TlsServer::start(&["127.0.0.1"], handler).await, asked }
+        Self { server: TlsServer::start(&["127.0.0.1"], handler).await, reviews }
     }
 
     fn config(&self) -> ClientConfig {
@@ -60,7 +60,7 @@ impl Judge {
     }
 
     fn count(&self) -> usize {
-        self.asked.lock().expect("lock").len()
+        self.reviews.lock().expect("lock").len()
     }
 }
 
@@ -100,12 +100,12 @@ const MAPS: &str = "/api/v1/namespaces/default/configmaps";
 const SECRETS: &str = "/api/v1/namespaces/default/secrets";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_webhook_decides_first() {
-    let judge = Judge::start().await;
+async fn webhook_decides_first() {
+    let authorizer = AuthzWebhook::start().await;
     let conditions = json!([{"expression": "has(request.resourceAttributes)"},
         {"expression": "request.user == 'jane'"}]);
     let chain = configuration(
-        &judge.config(),
+        &authorizer.config(),
         json!({"timeout": "3s", "failurePolicy": "NoOpinion", "matchConditions": conditions}),
     );
     let cluster = Cluster::start_with("127.0.0.1:0", |config| config.access.authorization = chain).await;
@@ -113,9 +113,9 @@ async fn a_webhook_decides_first() {
     get(&jane, &format!("{MAPS}?fieldSelector=metadata.name%3Da&labelSelector=x%20in%20(b,c),!z"))
         .await
         .expect("allowed");
-    let asked = judge.asked.lock().expect("lock")[0].clone();
+    let reviews = authorizer.reviews.lock().expect("lock")[0].clone();
     assert_eq!(
-        asked,
+        reviews,
         json!({"resourceAttributes": {"namespace": "default", "verb": "list", "version": "v1", "resource": "configmaps",
                 "name": "a",
                 "fieldSelector": {"requirements": [{"key": "metadata.name", "operator": "In", "values": ["a"]}]},
@@ -131,13 +131,13 @@ async fn a_webhook_decides_first() {
         get(&jane, "/api/v1/namespaces/default/pods").await.expect_err("no opinion"),
         (403, r#"pods is forbidden: User "jane" cannot list resource "pods" in API group "" in the namespace "default": not mine"#.to_owned())
     );
-    let before = judge.count();
+    let before = authorizer.count();
     get(&jane, SECRETS).await.expect_err("denied again");
     get(&jane, "/healthz").await.ok();
     let other = cluster.client(UserInfo::authenticated("other", &[]));
-    get(&other, SECRETS).await.expect_err("not asked about");
-    get(&cluster.admin(), SECRETS).await.expect("masters are not asked about");
-    assert_eq!(judge.count(), before, "remembered, or no matter of the webhook");
+    get(&other, SECRETS).await.expect_err("the webhook is not called");
+    get(&cluster.admin(), SECRETS).await.expect("system:masters bypasses the webhook");
+    assert_eq!(authorizer.count(), before, "cached, or not matched by the webhook");
     // Access reviews use the same authorizer chain.
     let admin = cluster.admin();
     let review = async |resource: &str| {
@@ -148,52 +148,53 @@ async fn a_webhook_decides_first() {
         call(&admin, Method::POST, path, &review).await.expect("a review")["status"].clone()
     };
     assert_eq!(review("secrets").await, json!({"allowed": false, "denied": true, "reason": "never secrets"}));
-    let last = judge.asked.lock().expect("lock").last().cloned().expect("asked");
+    let last = authorizer.reviews.lock().expect("lock").last().cloned().expect("called");
     assert_eq!(last["resourceAttributes"]["version"], "*");
     let both = "webhook subject access review returned both allow and deny response";
     assert_eq!(review("services").await, json!({"allowed": false, "denied": true, "evaluationError": both}));
-    let own = json!({"apiVersion": "authorization.k8s.io/v1", "kind": "SelfSubjectRulesReview", "spec": {"namespace": "default"}});
-    let answer = call(&jane, Method::POST, "/apis/authorization.k8s.io/v1/selfsubjectrulesreviews", &own).await;
+    let rules_review = json!({"apiVersion": "authorization.k8s.io/v1", "kind": "SelfSubjectRulesReview", "spec": {"namespace": "default"}});
+    let response =
+        call(&jane, Method::POST, "/apis/authorization.k8s.io/v1/selfsubjectrulesreviews", &rules_review).await;
     // RBAC grants the permission to review one's own rules.
-    assert_eq!(answer.expect("rules")["status"]["incomplete"], true);
+    assert_eq!(response.expect("rules")["status"]["incomplete"], true);
 }
 
 /// Source: `TestAuthorizationDecisionCaching`.
 #[tokio::test(flavor = "multi_thread")]
-async fn policies_ask_once_and_hear_what_went_wrong() {
-    let judge = Judge::start().await;
+async fn policy_authorizer_checks_are_cached_and_report_errors() {
+    let authorizer = AuthzWebhook::start().await;
     let forgets = json!({"timeout": "3s", "failurePolicy": "NoOpinion", "cacheAuthorizedRequests": false});
-    let chain = configuration(&judge.config(), forgets);
+    let chain = configuration(&authorizer.config(), forgets);
     let cluster = Cluster::start_with("127.0.0.1:0", |config| config.access.authorization = chain).await;
     let (admin, jane) = (cluster.admin(), cluster.client(UserInfo::authenticated("jane", &[])));
-    let own = "authorizer.requestResource.check('test')";
+    let check = "authorizer.requestResource.check('test')";
     let both = "authorizer.group('').resource('services').check('test')";
     let policy = json!({"metadata": {"name": "p"}, "spec": {
         "matchConstraints": {"resourceRules": [{"operations": ["CREATE"], "apiGroups": [""], "apiVersions": ["v1"],
             "resources": ["configmaps"]}]},
-        "validations": [{"expression": format!("{own}.allowed() && !{own}.errored()")},
-            {"expression": format!("{own}.reason() == 'maps are free'")},
+        "validations": [{"expression": format!("{check}.allowed() && !{check}.errored()")},
+            {"expression": format!("{check}.reason() == 'maps are free'")},
             {"expression": format!("{both}.errored() && {both}.error().contains('both allow and deny')")}]}});
     let binding = json!({"metadata": {"name": "b"}, "spec": {"policyName": "p", "validationActions": ["Deny"]}});
     for (plural, object) in [("validatingadmissionpolicies", policy), ("validatingadmissionpolicybindings", binding)] {
         let path = format!("/apis/admissionregistration.k8s.io/v1/{plural}");
-        call(&admin, Method::POST, &path, &object).await.expect("made");
+        call(&admin, Method::POST, &path, &object).await.expect("created");
     }
     call(&jane, Method::POST, MAPS, &json!({"metadata": {"name": "a"}})).await.expect("allowed");
-    let asked = judge.asked.lock().expect("lock");
-    let tests = asked.iter().filter(|spec| spec["resourceAttributes"]["verb"] == "test");
-    assert_eq!(tests.count(), 2, "one question for each resource");
+    let reviews = authorizer.reviews.lock().expect("lock");
+    let tests = reviews.iter().filter(|spec| spec["resourceAttributes"]["verb"] == "test");
+    assert_eq!(tests.count(), 2, "one review per resource");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_silent_webhook_fails_as_its_policy_says() {
-    let nobody =
+async fn unresponsive_webhook_follows_failure_policy() {
+    let anonymous =
         ClientConfig { server: "https://127.0.0.1:1/".to_owned(), ca_pem: Some(Vec::new()), ..ClientConfig::default() };
     for policy in ["Deny", "NoOpinion"] {
-        let chain = configuration(&nobody, json!({"timeout": "1s", "failurePolicy": policy}));
+        let chain = configuration(&anonymous, json!({"timeout": "1s", "failurePolicy": policy}));
         let cluster = Cluster::start_with("127.0.0.1:0", |config| config.access.authorization = chain).await;
         let jane = cluster.client(UserInfo::authenticated("jane", &[]));
-        assert_eq!(get(&jane, MAPS).await.expect_err("refused").0, 500, "{policy}");
+        assert_eq!(get(&jane, MAPS).await.expect_err("rejected").0, 500, "{policy}");
         // RBAC is consulted after `NoOpinion`, but not after a denial.
         assert_eq!(get(&jane, "/api").await.is_ok(), policy == "NoOpinion", "{policy}");
         let node = cluster.client(UserInfo::authenticated("jane", &["system:masters"]));
@@ -204,12 +205,12 @@ async fn a_silent_webhook_fails_as_its_policy_says() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nodes_reach_what_their_pods_name() {
+async fn nodes_can_read_objects_referenced_by_their_pods() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
     let post = |path: &'static str, object: Value| {
         let admin = admin.clone();
-        async move { call(&admin, Method::POST, path, &object).await.expect("made") }
+        async move { call(&admin, Method::POST, path, &object).await.expect("created") }
     };
     for name in ["a", "b"] {
         post("/api/v1/nodes", json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": name}})).await;
@@ -262,9 +263,9 @@ async fn nodes_reach_what_their_pods_name() {
         "/api/v1/namespaces/default/secrets?fieldSelector=metadata.name%3Dmine",
     ];
     for path in allowed {
-        get(&node, path).await.unwrap_or_else(|refused| panic!("{path}: {refused:?}"));
+        get(&node, path).await.unwrap_or_else(|rejected| panic!("{path}: {rejected:?}"));
     }
-    for (path, why) in [
+    for (path, reason) in [
         ("/api/v1/nodes/b", "node 'a' cannot read 'b', only its own Node object"),
         ("/api/v1/nodes", "node 'a' cannot read all nodes, only its own Node object"),
         ("/api/v1/namespaces/default/secrets/other", "no relationship found between node 'a' and this object"),
@@ -276,8 +277,8 @@ async fn nodes_reach_what_their_pods_name() {
         ("/api/v1/namespaces/default/secrets", "No Object name found"),
         ("/api/v1/pods", "can only list/watch pods with spec.nodeName field selector"),
     ] {
-        let (code, message) = get(&node, path).await.expect_err("refused");
-        assert!(code == 403 && message.ends_with(why), "{path}: {message}");
+        let (code, message) = get(&node, path).await.expect_err("rejected");
+        assert!(code == 403 && message.ends_with(reason), "{path}: {message}");
     }
     // Deleting a pod revokes the access that it granted.
     call(&admin, Method::DELETE, "/api/v1/namespaces/default/pods/p", &json!({"gracePeriodSeconds": 0}))
@@ -287,12 +288,12 @@ async fn nodes_reach_what_their_pods_name() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn tokens_are_bound_to_objects_of_the_core_group() {
+async fn tokens_bind_only_to_core_objects() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
     let accounts = "/api/v1/namespaces/default/serviceaccounts";
     let account = json!({"apiVersion": "v1", "kind": "ServiceAccount", "metadata": {"name": "robot"}});
-    call(&admin, Method::POST, accounts, &account).await.expect("an account");
+    call(&admin, Method::POST, accounts, &account).await.expect("a service account");
     let secret = json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "s"}});
     call(&admin, Method::POST, SECRETS, &secret).await.expect("a secret");
     let bind = async |version: &str| {
@@ -301,12 +302,12 @@ async fn tokens_are_bound_to_objects_of_the_core_group() {
         call(&admin, Method::POST, &format!("{accounts}/robot/token"), &request).await
     };
     bind("v1").await.expect("a token");
-    let refused = (400, "cannot bind token to object of type example.com/v1, Kind=Secret".to_owned());
-    assert_eq!(bind("example.com/v1").await.expect_err("another kind"), refused);
+    let rejected = (400, "cannot bind token to object of type example.com/v1, Kind=Secret".to_owned());
+    assert_eq!(bind("example.com/v1").await.expect_err("another kind"), rejected);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn reviews_take_selectors_and_tell_what_is_missing() {
+async fn reviews_accept_selectors_and_report_evaluation_errors() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
     let review = |selector: Value| {
@@ -322,8 +323,8 @@ async fn reviews_take_selectors_and_tell_what_is_missing() {
         (json!({"rawSelector": "spec.nodeName=b"}), false),
         (json!({"rawSelector": "spec.nodeName!=a"}), false),
     ] {
-        let answer = call(&admin, Method::POST, path, &review(selector.clone())).await.expect("a review");
-        assert_eq!(answer["status"]["allowed"], allowed, "{selector}");
+        let response = call(&admin, Method::POST, path, &review(selector.clone())).await.expect("a review");
+        assert_eq!(response["status"]["allowed"], allowed, "{selector}");
     }
     let binding = json!({"apiVersion": "rbac.authorization.k8s.io/v1", "kind": "ClusterRoleBinding", "metadata": {"name": "late"},
         "subjects": [{"kind": "User", "apiGroup": "rbac.authorization.k8s.io", "name": "late"}],
@@ -332,17 +333,17 @@ async fn reviews_take_selectors_and_tell_what_is_missing() {
         .await
         .expect("bound");
     let late = cluster.client(UserInfo::authenticated("late", &[]));
-    let (_, message) = get(&late, MAPS).await.expect_err("refused");
+    let (_, message) = get(&late, MAPS).await.expect_err("rejected");
     assert!(message.ends_with(r#": RBAC: clusterrole.rbac.authorization.k8s.io "gone" not found"#), "{message}");
     let role = json!({"apiVersion": "rbac.authorization.k8s.io/v1", "kind": "ClusterRole", "metadata": {"name": "gone"},
         "rules": [{"verbs": ["list"], "apiGroups": [""], "resources": ["configmaps"]}]});
     call(&admin, Method::POST, "/apis/rbac.authorization.k8s.io/v1/clusterroles", &role).await.expect("a role");
     get(&late, MAPS).await.expect("allowed now");
-    let asked = json!({"apiVersion": "authorization.k8s.io/v1", "kind": "SubjectAccessReview",
+    let reviews = json!({"apiVersion": "authorization.k8s.io/v1", "kind": "SubjectAccessReview",
         "spec": {"user": "late", "resourceAttributes": {"verb": "list", "resource": "configmaps"}}});
-    let answer = call(&admin, Method::POST, path, &asked).await.expect("a review");
+    let response = call(&admin, Method::POST, path, &reviews).await.expect("a review");
     assert_eq!(
-        answer["status"],
+        response["status"],
         json!({"allowed": true, "reason": r#"RBAC: allowed by ClusterRoleBinding "late" of ClusterRole "gone" to User "late""#})
     );
 }
@@ -360,7 +361,7 @@ fn cluster_binding(name: &str, role: &str, user: &str) -> Value {
 }
 
 #[tokio::test]
-async fn nobody_gives_more_than_they_have() {
+async fn prevents_privilege_escalation() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
     let (roles, bindings) = (format!("{RBAC}/clusterroles"), format!("{RBAC}/clusterrolebindings"));
@@ -372,22 +373,24 @@ async fn nobody_gives_more_than_they_have() {
     post(&admin, &bindings, cluster_binding("lost", "gone", "jane")).await.expect("a binding");
     let jane = cluster.client(UserInfo::authenticated("jane", &["ops"]));
     let pods = |verbs: Value| json!([{"verbs": verbs, "apiGroups": ["", "apps"], "resources": ["pods"]}]);
-    let refused = post(&jane, &roles, cluster_role("more", pods(json!(["get", "delete"])))).await;
+    let rejected = post(&jane, &roles, cluster_role("more", pods(json!(["get", "delete"])))).await;
     let text = "clusterroles.rbac.authorization.k8s.io \"more\" is forbidden: user \"jane\" (groups=[\"ops\" \"system:authenticated\"]) is attempting to grant RBAC permissions not currently held:\n\
         {APIGroups:[\"\"], Resources:[\"pods\"], Verbs:[\"delete\"]}\n\
         {APIGroups:[\"apps\"], Resources:[\"pods\"], Verbs:[\"get\" \"delete\"]}; resolution errors: [clusterroles.rbac.authorization.k8s.io \"gone\" not found]";
-    assert_eq!(refused, Err((403, text.to_owned())));
-    let own = json!([{"verbs": ["list"], "apiGroups": [""], "resources": ["pods"]}]);
-    post(&jane, &roles, cluster_role("own", own.clone())).await.expect("what she has she may give");
+    assert_eq!(rejected, Err((403, text.to_owned())));
+    let held_rules = json!([{"verbs": ["list"], "apiGroups": [""], "resources": ["pods"]}]);
+    post(&jane, &roles, cluster_role("own", held_rules.clone()))
+        .await
+        .expect("users can grant permissions that they hold");
     let mut gathering = cluster_role("gathering", json!([]));
     gathering["aggregationRule"] = json!({"clusterRoleSelectors": [{"matchLabels": {"a": "b"}}]});
-    let refused = post(&jane, &roles, gathering).await.expect_err("it may gather anything");
+    let rejected = post(&jane, &roles, gathering).await.expect_err("aggregation can select any role");
     assert_eq!(
-        refused.1,
+        rejected.1,
         "clusterroles.rbac.authorization.k8s.io \"gathering\" is forbidden: must have cluster-admin privileges to use the aggregationRule"
     );
-    let refused = post(&jane, &bindings, cluster_binding("b", "cluster-admin", "jane")).await.expect_err("too much");
-    assert!(refused.1.ends_with("{APIGroups:[\"*\"], Resources:[\"*\"], Verbs:[\"*\"]}\n{NonResourceURLs:[\"*\"], Verbs:[\"*\"]}; resolution errors: [clusterroles.rbac.authorization.k8s.io \"gone\" not found]"), "{}", refused.1);
+    let rejected = post(&jane, &bindings, cluster_binding("b", "cluster-admin", "jane")).await.expect_err("too much");
+    assert!(rejected.1.ends_with("{APIGroups:[\"*\"], Resources:[\"*\"], Verbs:[\"*\"]}\n{NonResourceURLs:[\"*\"], Verbs:[\"*\"]}; resolution errors: [clusterroles.rbac.authorization.k8s.io \"gone\" not found]"), "{}", rejected.1);
     let missing = post(&jane, &bindings, cluster_binding("b", "none", "jane")).await;
     assert_eq!(missing, Err((404, "clusterroles.rbac.authorization.k8s.io \"none\" not found".to_owned())));
     // Grant `bind` for one role and `escalate` by name. The latter applies only to updates, because a create request
@@ -406,7 +409,7 @@ async fn nobody_gives_more_than_they_have() {
 }
 
 #[tokio::test]
-async fn bootstrap_roles_come_back_at_the_next_start() {
+async fn restores_bootstrap_roles_on_restart() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
     let paths = ["clusterroles/view", "clusterroles/system:basic-user", "clusterrolebindings/cluster-admin"];
@@ -425,7 +428,7 @@ async fn bootstrap_roles_come_back_at_the_next_start() {
         "metadata": {"name": "cluster-admin"}, "subjects": [],
         "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": "view"}});
     call(&admin, Method::DELETE, bound, &json!({})).await.expect("deleted");
-    call(&admin, Method::POST, &format!("{RBAC}/clusterrolebindings"), &other).await.expect("made anew");
+    call(&admin, Method::POST, &format!("{RBAC}/clusterrolebindings"), &other).await.expect("recreated");
     let again =
         coracle_apiserver::Server::new(cluster.config.clone(), Arc::clone(&cluster.store)).await.expect("a server");
     let admin =
@@ -441,36 +444,36 @@ async fn bootstrap_roles_come_back_at_the_next_start() {
 }
 
 #[tokio::test]
-async fn the_public_sees_no_more_than_an_administrator_said() {
+async fn reconciliation_does_not_widen_public_access() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
     let [discovery, public] =
         ["discovery", "public-info-viewer"].map(|name| format!("{RBAC}/clusterrolebindings/system:{name}"));
-    let mut own = get(&admin, &discovery).await.expect("a binding");
-    own["metadata"]["annotations"] = json!({"rbac.authorization.kubernetes.io/autoupdate": "false"});
-    own["subjects"] = json!([{"kind": "User", "apiGroup": "rbac.authorization.k8s.io", "name": "ann"}]);
-    call(&admin, Method::PUT, &discovery, &own).await.expect("changed");
+    let mut edited = get(&admin, &discovery).await.expect("a binding");
+    edited["metadata"]["annotations"] = json!({"rbac.authorization.kubernetes.io/autoupdate": "false"});
+    edited["subjects"] = json!([{"kind": "User", "apiGroup": "rbac.authorization.k8s.io", "name": "ann"}]);
+    call(&admin, Method::PUT, &discovery, &edited).await.expect("changed");
     call(&admin, Method::DELETE, &public, &json!({})).await.expect("deleted");
     let again =
         coracle_apiserver::Server::new(cluster.config.clone(), Arc::clone(&cluster.store)).await.expect("a server");
     let admin =
         Client::new(Arc::new(again.in_process(UserInfo::authenticated("admin", &["system:masters"]))), "test/1");
-    let made = get(&admin, &public).await.expect("a binding");
+    let created = get(&admin, &public).await.expect("a binding");
     assert_eq!(
-        (&made["subjects"], &made["metadata"]["annotations"]),
-        (&own["subjects"], &own["metadata"]["annotations"])
+        (&created["subjects"], &created["metadata"]["annotations"]),
+        (&edited["subjects"], &edited["metadata"]["annotations"])
     );
-    assert_eq!(made["roleRef"]["name"], "system:public-info-viewer");
+    assert_eq!(created["roleRef"]["name"], "system:public-info-viewer");
 }
 
 /// Sends a GET with impersonation headers. Returns the status code and, on failure, the message.
-async fn acting(client: &Client, path: &str, headers: &[(&str, &str)]) -> (u16, String) {
+async fn get_impersonating(client: &Client, path: &str, headers: &[(&str, &str)]) -> (u16, String) {
     let mut request = http::Request::get(path);
     for (name, value) in headers {
         request = request.header(*name, *value);
     }
     match client.send(request.body(bytes::Bytes::new()).expect("request")).await {
-        Ok(answer) => (answer.status().as_u16(), String::new()),
+        Ok(response) => (response.status().as_u16(), String::new()),
         Err(error) => {
             let status = error.status().expect("a status");
             (status.code, status.message.clone())
@@ -479,7 +482,7 @@ async fn acting(client: &Client, path: &str, headers: &[(&str, &str)]) -> (u16, 
 }
 
 /// Grants `rules` to `user` cluster-wide.
-async fn give(admin: &Client, user: &str, rules: Value) {
+async fn grant(admin: &Client, user: &str, rules: Value) {
     let name = user.replace(':', "-");
     call(admin, Method::POST, &format!("{RBAC}/clusterroles"), &cluster_role(&name, rules)).await.expect("a role");
     let binding = cluster_binding(&name, &name, user);
@@ -487,14 +490,14 @@ async fn give(admin: &Client, user: &str, rules: Value) {
 }
 
 #[tokio::test]
-async fn rights_to_one_object_are_rights_to_that_one() {
+async fn resource_names_limit_access_to_named_objects() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
     for name in ["mine", "theirs"] {
         let secret = json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": name}});
         call(&admin, Method::POST, SECRETS, &secret).await.expect("a secret");
     }
-    give(
+    grant(
         &admin,
         "eve",
         json!([{"apiGroups": [""], "resources": ["secrets"], "resourceNames": ["mine"], "verbs": ["watch", "list"]}]),
@@ -507,68 +510,68 @@ async fn rights_to_one_object_are_rights_to_that_one() {
         let seen = String::from_utf8_lossy(&seen).into_owned();
         assert!(seen.contains("\"mine\"") && !seen.contains("theirs"), "{path}: {seen}");
     }
-    let other = get(&eve, &format!("{old}&fieldSelector=metadata.name%3Dtheirs")).await.expect_err("refused");
+    let other = get(&eve, &format!("{old}&fieldSelector=metadata.name%3Dtheirs")).await.expect_err("rejected");
     assert_eq!(other, (400, "fieldSelector metadata.name doesn't match requested name".to_owned()));
     assert_eq!(call(&admin, Method::POST, old, &json!({})).await.expect_err("no method").0, 405);
     let one = format!("{SECRETS}?fieldSelector=metadata.name%3Dmine");
-    assert_eq!(call(&eve, Method::DELETE, &one, &json!({})).await.expect_err("refused").0, 403);
+    assert_eq!(call(&eve, Method::DELETE, &one, &json!({})).await.expect_err("rejected").0, 403);
 }
 
 #[tokio::test]
-async fn who_may_not_create_does_not_create_by_other_verbs() {
+async fn create_through_other_verbs_requires_create_permission() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
     const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/default/leases";
     let mut rules = json!([{"apiGroups": ["", "coordination.k8s.io"], "resources": ["secrets", "leases"],
         "verbs": ["get", "patch", "update"]}]);
-    give(&admin, "eve", rules.clone()).await;
+    grant(&admin, "eve", rules.clone()).await;
     rules[0]["verbs"] = json!(["patch", "update", "create"]);
-    give(&admin, "ann", rules).await;
+    grant(&admin, "ann", rules).await;
     let secret = json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "s"}}).to_string().into_bytes();
     let lease = json!({"metadata": {"name": "l"}});
     let (apply, put) = (format!("{SECRETS}/s?fieldManager=x"), format!("{LEASES}/l"));
     let client = |user: &str| cluster.client(UserInfo::authenticated(user, &[]));
     let eve = client("eve");
-    let refused = eve.call(Method::PATCH, &apply, "application/apply-patch+yaml", secret.clone()).await;
+    let rejected = eve.call(Method::PATCH, &apply, "application/apply-patch+yaml", secret.clone()).await;
     assert_eq!(
-        refused.expect_err("refused").status().expect("a status").message,
+        rejected.expect_err("rejected").status().expect("a status").message,
         r#"secrets "s" is forbidden: User "eve" cannot create resource "secrets" in API group "" in the namespace "default""#
     );
-    assert_eq!(call(&eve, Method::PUT, &put, &lease).await.expect_err("refused").0, 403);
+    assert_eq!(call(&eve, Method::PUT, &put, &lease).await.expect_err("rejected").0, 403);
     let ann = client("ann");
-    ann.call(Method::PATCH, &apply, "application/apply-patch+yaml", secret.clone()).await.expect("made");
-    call(&ann, Method::PUT, &put, &lease).await.expect("made");
+    ann.call(Method::PATCH, &apply, "application/apply-patch+yaml", secret.clone()).await.expect("created");
+    call(&ann, Method::PUT, &put, &lease).await.expect("created");
     // An existing object may be updated.
     eve.call(Method::PATCH, &apply, "application/apply-patch+yaml", secret).await.expect("applied");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn streams_that_are_opened_by_get_need_the_right_to_create() {
-    let judge = Judge::start().await;
-    let chain = configuration(&judge.config(), json!({"timeout": "3s", "failurePolicy": "NoOpinion"}));
+async fn streams_opened_with_get_require_create_permission() {
+    let authorizer = AuthzWebhook::start().await;
+    let chain = configuration(&authorizer.config(), json!({"timeout": "3s", "failurePolicy": "NoOpinion"}));
     let cluster = Cluster::start_with("127.0.0.1:0", |config| config.access.authorization = chain).await;
-    give(&cluster.admin(), "eve", json!([{"apiGroups": [""], "resources": ["pods/exec"], "verbs": ["get"]}])).await;
+    grant(&cluster.admin(), "eve", json!([{"apiGroups": [""], "resources": ["pods/exec"], "verbs": ["get"]}])).await;
     let eve = cluster.client(UserInfo::authenticated("eve", &[]));
     let both = "webhook subject access review returned both allow and deny response";
-    for (pod, code, why) in [("p", 403, r#"pods "p" is forbidden: not mine"#), ("odd", 500, both)] {
+    for (pod, code, reason) in [("p", 403, r#"pods "p" is forbidden: not mine"#), ("odd", 500, both)] {
         let exec = get(&eve, &format!("/api/v1/namespaces/default/pods/{pod}/exec?command=x")).await;
-        assert_eq!(exec.expect_err("refused"), (code, why.to_owned()));
+        assert_eq!(exec.expect_err("rejected"), (code, reason.to_owned()));
     }
 }
 
 #[tokio::test]
-async fn who_cannot_read_parameters_makes_no_policy_of_them() {
+async fn policies_require_read_access_to_params() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
     const GROUP: &str = "/apis/admissionregistration.k8s.io/v1";
     let rules = json!([{"apiGroups": ["admissionregistration.k8s.io"], "resources": ["*"], "verbs": ["*"]},
         {"apiGroups": [""], "resources": ["configmaps"], "verbs": ["get"]}]);
-    give(&admin, "eve", rules).await;
+    grant(&admin, "eve", rules).await;
     let eve = cluster.client(UserInfo::authenticated("eve", &[]));
     let create = async |client: &Client, plural: &str, object: Value| {
-        call(client, Method::POST, &format!("{GROUP}/{plural}"), &object).await.map_err(|(code, why)| {
-            assert_eq!(code, 422, "{why}");
-            why
+        call(client, Method::POST, &format!("{GROUP}/{plural}"), &object).await.map_err(|(code, reason)| {
+            assert_eq!(code, 422, "{reason}");
+            reason
         })
     };
     let rule = json!({"apiGroups": [""], "apiVersions": ["v1"], "operations": ["CREATE"], "resources": ["pods"]});
@@ -581,24 +584,24 @@ async fn who_cannot_read_parameters_makes_no_policy_of_them() {
             "paramRef": {"name": "x", "namespace": "default", "parameterNotFoundAction": "Deny"}}})
     };
     let (policies, bindings) = ("validatingadmissionpolicies", "validatingadmissionpolicybindings");
-    let why = create(&eve, policies, policy("secrets", "Secret")).await.expect_err("refused");
-    let said = r#"spec.paramKind: Forbidden: user eve must have "get" permission on all objects of the referenced paramKind (kind=Secret, apiVersion=v1)"#;
-    assert!(why.ends_with(said), "{why}");
-    create(&eve, policies, policy("maps", "ConfigMap")).await.expect("she reads maps");
-    create(&eve, bindings, binding("maps", "maps")).await.expect("she reads maps");
+    let reason = create(&eve, policies, policy("secrets", "Secret")).await.expect_err("rejected");
+    let message = r#"spec.paramKind: Forbidden: user eve must have "get" permission on all objects of the referenced paramKind (kind=Secret, apiVersion=v1)"#;
+    assert!(reason.ends_with(message), "{reason}");
+    create(&eve, policies, policy("maps", "ConfigMap")).await.expect("the user can read ConfigMaps");
+    create(&eve, bindings, binding("maps", "maps")).await.expect("the user can read ConfigMaps");
     let widened = json!({"spec": {"paramKind": {"kind": "Secret"}}}).to_string().into_bytes();
     let path = format!("{GROUP}/{policies}/maps");
     let changed = eve.call(Method::PATCH, &path, "application/merge-patch+json", widened);
-    assert_eq!(changed.await.expect_err("refused").status().expect("a status").code, 422);
-    create(&admin, policies, policy("secrets", "Secret")).await.expect("masters may");
-    let why = create(&eve, bindings, binding("secrets", "secrets")).await.expect_err("refused");
-    let said =
+    assert_eq!(changed.await.expect_err("rejected").status().expect("a status").code, 422);
+    create(&admin, policies, policy("secrets", "Secret")).await.expect("system:masters is allowed");
+    let reason = create(&eve, bindings, binding("secrets", "secrets")).await.expect_err("rejected");
+    let message =
         r#"spec.paramRef: Forbidden: user eve does not have "get" permission on the object referenced by paramRef"#;
-    assert!(why.ends_with(said), "{why}");
+    assert!(reason.ends_with(message), "{reason}");
 }
 
 #[tokio::test]
-async fn devices_are_given_by_those_who_may() {
+async fn device_allocation_requires_permission() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
     const CLAIMS: &str = "/apis/resource.k8s.io/v1/namespaces/default/resourceclaims";
@@ -606,20 +609,20 @@ async fn devices_are_given_by_those_who_may() {
         let exactly = json!({"deviceClassName": "gpu", "adminAccess": admin.then_some(true)});
         json!({"metadata": {"name": name}, "spec": {"devices": {"requests": [{"name": "r", "exactly": exactly}]}}})
     };
-    let (code, why) = call(&admin, Method::POST, CLAIMS, &claim("all", true)).await.expect_err("refused");
-    let said = "spec.devices.requests[0].adminAccess: Forbidden: admin access to devices requires the `resource.kubernetes.io/admin-access: true` label on the containing namespace";
-    assert!(code == 422 && why.ends_with(said), "{code} {why}");
+    let (code, reason) = call(&admin, Method::POST, CLAIMS, &claim("all", true)).await.expect_err("rejected");
+    let message = "spec.devices.requests[0].adminAccess: Forbidden: admin access to devices requires the `resource.kubernetes.io/admin-access: true` label on the containing namespace";
+    assert!(code == 422 && reason.ends_with(message), "{code} {reason}");
     let label = json!({"metadata": {"labels": {"resource.kubernetes.io/admin-access": "true"}}}).to_string();
     let labelled =
         admin.call(Method::PATCH, "/api/v1/namespaces/default", "application/merge-patch+json", label.into());
     labelled.await.expect("labelled");
-    call(&admin, Method::POST, CLAIMS, &claim("all", true)).await.expect("made");
-    call(&admin, Method::POST, CLAIMS, &claim("one", false)).await.expect("made");
+    call(&admin, Method::POST, CLAIMS, &claim("all", true)).await.expect("created");
+    call(&admin, Method::POST, CLAIMS, &claim("one", false)).await.expect("created");
     let mut rules =
         json!([{"apiGroups": ["resource.k8s.io"], "resources": ["resourceclaims/status"], "verbs": ["patch"]}]);
-    give(&admin, "eve", rules.clone()).await;
+    grant(&admin, "eve", rules.clone()).await;
     rules[0]["resources"] = json!(["resourceclaims/status", "resourceclaims/binding"]);
-    give(&admin, "ann", rules).await;
+    grant(&admin, "ann", rules).await;
     let result = json!({"request": "r", "driver": "gpu.example.com", "pool": "p", "device": "d"});
     let status = json!({"status": {"allocation": {"devices": {"results": [result]}}}}).to_string().into_bytes();
     let allocate = async |user: &str| {
@@ -627,38 +630,38 @@ async fn devices_are_given_by_those_who_may() {
         let path = format!("{CLAIMS}/one/status");
         client.call(Method::PATCH, &path, "application/merge-patch+json", status.clone()).await.map(|_| ())
     };
-    let refused = allocate("eve").await.expect_err("refused").status().expect("a status").message.clone();
-    let said = r#"status.allocation: Forbidden: changing status.allocation or status.reservedFor requires resource="resourceclaims/binding", verb="patch" permission: resourceclaims.resource.k8s.io is forbidden: User "eve" cannot patch resource "resourceclaims/binding" in API group "resource.k8s.io" at the cluster scope"#;
-    assert!(refused.contains(said), "{refused}");
+    let rejected = allocate("eve").await.expect_err("rejected").status().expect("a status").message.clone();
+    let message = r#"status.allocation: Forbidden: changing status.allocation or status.reservedFor requires resource="resourceclaims/binding", verb="patch" permission: resourceclaims.resource.k8s.io is forbidden: User "eve" cannot patch resource "resourceclaims/binding" in API group "resource.k8s.io" at the cluster scope"#;
+    assert!(rejected.contains(message), "{rejected}");
     allocate("ann").await.expect("allocated");
 }
 
 #[tokio::test]
-async fn impersonation_is_limited_to_what_is_done() {
+async fn constrained_impersonation_is_limited_to_allowed_actions() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
     let authentication = "authentication.k8s.io";
-    give(&admin, "jane", json!([
+    grant(&admin, "jane", json!([
         {"verbs": ["impersonate:user-info"], "apiGroups": [authentication], "resources": ["users"], "resourceNames": ["bob"]},
         {"verbs": ["impersonate:user-info"], "apiGroups": [authentication], "resources": ["groups", "userextras/acme.io/x"]},
         {"verbs": ["impersonate-on:user-info:list"], "apiGroups": [""], "resources": ["configmaps"]}])).await;
-    give(&admin, "bob", json!([{"verbs": ["*"], "apiGroups": [""], "resources": ["configmaps", "secrets"]}])).await;
+    grant(&admin, "bob", json!([{"verbs": ["*"], "apiGroups": [""], "resources": ["configmaps", "secrets"]}])).await;
     let jane = cluster.client(UserInfo::authenticated("jane", &[]));
-    assert_eq!(acting(&jane, MAPS, &[("impersonate-user", "bob")]).await.0, 200);
+    assert_eq!(get_impersonating(&jane, MAPS, &[("impersonate-user", "bob")]).await.0, 200);
     let more = [("impersonate-user", "bob"), ("impersonate-group", "g"), ("impersonate-extra-acme.io%2fx", "v")];
-    assert_eq!(acting(&jane, MAPS, &more).await, (200, String::new()));
-    let refused = acting(&jane, SECRETS, &[("impersonate-user", "bob")]).await;
+    assert_eq!(get_impersonating(&jane, MAPS, &more).await, (200, String::new()));
+    let rejected = get_impersonating(&jane, SECRETS, &[("impersonate-user", "bob")]).await;
     let text = r#"secrets is forbidden: User "jane" cannot impersonate-on:user-info:list resource "secrets" in API group "" in the namespace "default""#;
-    assert_eq!(refused, (403, text.to_owned()));
-    let refused = acting(&jane, MAPS, &[("impersonate-user", "eve")]).await;
+    assert_eq!(rejected, (403, text.to_owned()));
+    let rejected = get_impersonating(&jane, MAPS, &[("impersonate-user", "eve")]).await;
     let text = r#"users.authentication.k8s.io "eve" is forbidden: User "jane" cannot impersonate:user-info resource "users" in API group "authentication.k8s.io" at the cluster scope"#;
-    assert_eq!(refused, (403, text.to_owned()));
+    assert_eq!(rejected, (403, text.to_owned()));
     let masters = [("impersonate-user", "bob"), ("impersonate-group", "system:masters")];
-    let refused = acting(&jane, MAPS, &masters).await;
-    assert!(refused.1.ends_with("impersonating the system:masters group is not allowed"), "{}", refused.1);
-    let nobody = acting(&jane, MAPS, &[("impersonate-uid", "7")]).await;
+    let rejected = get_impersonating(&jane, MAPS, &masters).await;
+    assert!(rejected.1.ends_with("impersonating the system:masters group is not allowed"), "{}", rejected.1);
+    let anonymous = get_impersonating(&jane, MAPS, &[("impersonate-uid", "7")]).await;
     let text = r#"requested &user.DefaultInfo{Name:"", UID:"7", Groups:[]string(nil), Extra:map[string][]string(nil)} without impersonating a user name"#;
-    assert_eq!(nobody, (400, text.to_owned()));
+    assert_eq!(anonymous, (400, text.to_owned()));
     let metrics = admin.call(Method::GET, "/metrics", "", Vec::new()).await.expect("metrics");
     let metrics = String::from_utf8_lossy(&metrics).into_owned();
     assert!(
@@ -668,17 +671,17 @@ async fn impersonation_is_limited_to_what_is_done() {
 }
 
 #[tokio::test]
-async fn nodes_and_accounts_are_impersonated_by_their_own_modes() {
+async fn nodes_and_service_accounts_have_own_impersonation_modes() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
     let authentication = "authentication.k8s.io";
     let agent = "system:serviceaccount:default:agent";
-    give(&admin, agent, json!([
+    grant(&admin, agent, json!([
         {"verbs": ["impersonate:associated-node"], "apiGroups": [authentication], "resources": ["nodes"]},
         {"verbs": ["impersonate-on:associated-node:list"], "apiGroups": [""], "resources": ["services"]},
         {"verbs": ["impersonate:serviceaccount"], "apiGroups": [authentication], "resources": ["serviceaccounts"], "resourceNames": ["robot"]},
         {"verbs": ["impersonate-on:serviceaccount:*", "impersonate-on:serviceaccount:list"], "apiGroups": [""], "resources": ["configmaps"]}])).await;
-    give(
+    grant(
         &admin,
         "system:serviceaccount:default:robot",
         json!([{"verbs": ["list"], "apiGroups": [""], "resources": ["configmaps"]}]),
@@ -688,15 +691,15 @@ async fn nodes_and_accounts_are_impersonated_by_their_own_modes() {
     user.extra.insert("authentication.kubernetes.io/node-name".to_owned(), vec!["n1".to_owned()]);
     let client = cluster.client(user);
     assert_eq!(
-        acting(&client, "/api/v1/services", &[("impersonate-user", "system:node:n1")]).await,
+        get_impersonating(&client, "/api/v1/services", &[("impersonate-user", "system:node:n1")]).await,
         (200, String::new())
     );
-    let other = acting(&client, "/api/v1/services", &[("impersonate-user", "system:node:n2")]).await;
+    let other = get_impersonating(&client, "/api/v1/services", &[("impersonate-user", "system:node:n2")]).await;
     assert!(other.1.contains("cannot impersonate-on:arbitrary-node:list resource \"services\""), "{}", other.1);
     let robot = [("impersonate-user", "system:serviceaccount:default:robot")];
-    assert_eq!(acting(&client, MAPS, &robot).await, (200, String::new()));
+    assert_eq!(get_impersonating(&client, MAPS, &robot).await, (200, String::new()));
     // Legacy impersonation, which is unconstrained.
-    give(
+    grant(
         &admin,
         "old",
         json!([{"verbs": ["impersonate"], "apiGroups": [""], "resources": ["users", "groups", "serviceaccounts"]},
@@ -710,17 +713,17 @@ async fn nodes_and_accounts_are_impersonated_by_their_own_modes() {
         ("impersonate-group", "system:masters"),
         ("impersonate-extra-scopes", "a"),
     ];
-    assert_eq!(acting(&old, SECRETS, &all).await, (200, String::new()));
-    let refused = acting(&old, MAPS, &[("impersonate-user", "x"), ("impersonate-extra-other", "a")]).await;
+    assert_eq!(get_impersonating(&old, SECRETS, &all).await, (200, String::new()));
+    let rejected = get_impersonating(&old, MAPS, &[("impersonate-user", "x"), ("impersonate-extra-other", "a")]).await;
     assert_eq!(
-        refused.1,
+        rejected.1,
         r#"userextras.authentication.k8s.io "a" is forbidden: User "old" cannot impersonate resource "userextras/other" in API group "authentication.k8s.io" at the cluster scope"#
     );
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_answer_that_is_no_review_is_a_failure_of_the_webhook() {
-    for (answer, passes) in [
+async fn invalid_review_response_is_a_webhook_failure() {
+    for (response, passes) in [
         (r#"{"status": {"allowed": false}}"#, true),
         (r#"{"status": {"denied": "true"}}"#, false),
         (r#"{"kind": "Status", "status": "Failure"}"#, false),
@@ -729,14 +732,15 @@ async fn an_answer_that_is_no_review_is_a_failure_of_the_webhook() {
         let handler: Handler = Arc::new(move |request| {
             async move {
                 request.into_body().collect().await.expect("body");
-                Response::new(full_body(answer))
+                Response::new(full_body(response))
             }
             .boxed()
         });
-        let judge = Judge { server: TlsServer::start(&["127.0.0.1"], handler).await, asked: Arc::default() };
-        let chain = configuration(&judge.config(), json!({"timeout": "30s", "failurePolicy": "Deny"}));
+        let authorizer =
+            AuthzWebhook { server: TlsServer::start(&["127.0.0.1"], handler).await, reviews: Arc::default() };
+        let chain = configuration(&authorizer.config(), json!({"timeout": "30s", "failurePolicy": "Deny"}));
         let cluster = Cluster::start_with("127.0.0.1:0", |config| config.access.authorization = chain).await;
         let jane = cluster.client(UserInfo::authenticated("jane", &[]));
-        assert_eq!(get(&jane, "/api").await.is_ok(), passes, "{answer}");
+        assert_eq!(get(&jane, "/api").await.is_ok(), passes, "{response}");
     }
 }

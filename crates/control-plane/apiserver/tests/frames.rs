@@ -19,7 +19,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio_rustls::client::TlsStream;
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A fake kubelet whose containers and ports echo their input.
 struct Echo;
@@ -30,8 +30,8 @@ async fn echo(io: tokio::io::DuplexStream) {
     let _ = write.shutdown().await;
 }
 
-fn answer(mut request: Request<Incoming>) -> Response<Body> {
-    let refused = |error: coracle_streams::Error| {
+fn handle(mut request: Request<Incoming>) -> Response<Body> {
+    let rejected = |error: coracle_streams::Error| {
         let mut response = Response::new(full_body(error.to_string()));
         *response.status_mut() = http::StatusCode::BAD_REQUEST;
         response
@@ -47,7 +47,7 @@ fn answer(mut request: Request<Incoming>) -> Response<Body> {
                 tokio::spawn(async move { drop(upgrade.serve(dial).await) });
                 response.map(|()| full_body(""))
             }
-            Err(error) => refused(error),
+            Err(error) => rejected(error),
         };
     }
     let options = RemoteOptions { stdin: true, stdout: true, stderr: false, tty: false };
@@ -64,7 +64,7 @@ fn answer(mut request: Request<Incoming>) -> Response<Body> {
             });
             response.map(|()| full_body(""))
         }
-        Err(error) => refused(error),
+        Err(error) => rejected(error),
     }
 }
 
@@ -73,7 +73,7 @@ impl NodeConnector for Echo {
     async fn connect(&self, _: &NodeTarget) -> std::io::Result<Box<dyn ByteStream>> {
         let (near, far) = tokio::io::duplex(64 * 1024);
         let service =
-            hyper::service::service_fn(|request| async { Ok::<_, std::convert::Infallible>(answer(request)) });
+            hyper::service::service_fn(|request| async { Ok::<_, std::convert::Infallible>(handle(request)) });
         let connection = hyper::server::conn::http1::Builder::new().serve_connection(TokioIo::new(far), service);
         tokio::spawn(connection.with_upgrades());
         Ok(Box::new(near))
@@ -104,12 +104,12 @@ async fn upgraded(cluster: &Cluster, path: &str, headers: &str) -> TlsStream<Tcp
     let mut stream = cluster.dial_as_admin().await;
     let head = format!("GET {path} HTTP/1.1\r\nHost: x\r\nConnection: Upgrade\r\n{headers}\r\n");
     stream.write_all(head.as_bytes()).await.expect("send");
-    let mut answer = Vec::new();
-    while !answer.ends_with(b"\r\n\r\n") {
-        answer.push(stream.read_u8().await.expect("an answer"));
+    let mut response = Vec::new();
+    while !response.ends_with(b"\r\n\r\n") {
+        response.push(stream.read_u8().await.expect("a response"));
     }
-    let answer = String::from_utf8_lossy(&answer).into_owned();
-    assert!(answer.starts_with("HTTP/1.1 101"), "{path}: {answer}");
+    let response = String::from_utf8_lossy(&response).into_owned();
+    assert!(response.starts_with("HTTP/1.1 101"), "{path}: {response}");
     stream
 }
 
@@ -121,26 +121,26 @@ fn websocket(protocol: &str) -> String {
 }
 
 /// Sends `bytes`, shuts down the write side and waits for the server to close the connection.
-async fn endure(mut stream: TlsStream<TcpStream>, bytes: &[u8], what: &str) {
+async fn send_until_closed(mut stream: TlsStream<TcpStream>, bytes: &[u8], what: &str) {
     // The server may close the connection before the write completes.
     let _ = stream.write_all(bytes).await;
     let _ = stream.shutdown().await;
     let mut rest = Vec::new();
-    let ended = tokio::time::timeout(PATIENCE, stream.read_to_end(&mut rest)).await;
-    assert!(ended.is_ok(), "{what}: the connection goes on");
+    let ended = tokio::time::timeout(TIMEOUT, stream.read_to_end(&mut rest)).await;
+    assert!(ended.is_ok(), "{what}: the connection stayed open");
     assert!(rest.len() < 1 << 20, "{what}: {} bytes came back", rest.len());
 }
 
 /// Asserts that the server still serves other clients.
-async fn serves(cluster: &Cluster) {
+async fn assert_serving(cluster: &Cluster) {
     let stream = upgraded(cluster, EXEC, &websocket("v5.channel.k8s.io")).await;
     let mut remote = RemoteClient::start(stream, RemoteClientOptions { stdin: true });
     let mut stdin = remote.stdin.take().expect("stdin");
     stdin.write_all(b"still here").await.expect("written");
     drop(stdin);
     let mut text = String::new();
-    let read = tokio::time::timeout(PATIENCE, remote.stdout.read_to_string(&mut text)).await;
-    read.expect("in time").expect("read");
+    let read = tokio::time::timeout(TIMEOUT, remote.stdout.read_to_string(&mut text)).await;
+    read.expect("no timeout").expect("read");
     assert_eq!(text, "still here");
 }
 
@@ -152,22 +152,22 @@ fn masked(first: u8, payload: &[u8]) -> Vec<u8> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn bad_websocket_frames_end_their_connection_alone() {
+async fn invalid_websocket_frames_close_only_their_connection() {
     let cluster = start().await;
     let cases: Vec<(&str, Vec<u8>)> = vec![
         ("not masked", vec![0x82, 3, 0, b'h', b'i']),
-        ("longer than anything", [&[0x82, 0xff][..], &[0xff; 8], &[0; 64]].concat()),
+        ("maximum length", [&[0x82, 0xff][..], &[0xff; 8], &[0; 64]].concat()),
         ("longer than allowed", [&[0x82, 0xff][..], &(1_u64 << 30).to_be_bytes(), &[0; 64]].concat()),
         ("cut off", vec![0x82, 0xfe, 0xff]),
         ("reserved bits", masked(0xf2, &[0, b'x'])),
         ("an unknown kind", masked(0x85, &[0])),
-        ("a part of nothing", masked(0x80, &[0, b'x'])),
+        ("continuation without a first frame", masked(0x80, &[0, b'x'])),
         ("a long ping", [&[0x89, 0xfe, 0x01, 0x00, 1, 2, 3, 4][..], &[0; 256]].concat()),
         ("no channel", masked(0x82, &[])),
-        ("a channel that is not there", masked(0x82, &[99, b'x'])),
-        ("the channel of answers", masked(0x82, &[3, b'x'])),
-        ("a size that is none", masked(0x82, &[4, b'{', b'"'])),
-        ("parts without end", [masked(0x02, &[0]), masked(0x00, &[0; 100]).repeat(2000)].concat()),
+        ("an unknown channel", masked(0x82, &[99, b'x'])),
+        ("the error channel", masked(0x82, &[3, b'x'])),
+        ("an invalid resize", masked(0x82, &[4, b'{', b'"'])),
+        ("endless fragments", [masked(0x02, &[0]), masked(0x00, &[0; 100]).repeat(2000)].concat()),
         (
             "noise",
             (0..4000_u32).map(|at| u8::try_from(at.wrapping_mul(2_654_435_761) >> 24).expect("a byte")).collect(),
@@ -178,10 +178,10 @@ async fn bad_websocket_frames_end_their_connection_alone() {
     {
         for (what, bytes) in &cases {
             let stream = upgraded(&cluster, path, &websocket(protocol)).await;
-            endure(stream, bytes, &format!("{what} on {path}")).await;
+            send_until_closed(stream, bytes, &format!("{what} on {path}")).await;
         }
     }
-    serves(&cluster).await;
+    assert_serving(&cluster).await;
 }
 
 /// Encodes a SPDY/3.1 control frame.
@@ -208,22 +208,22 @@ fn bomb() -> Vec<u8> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn bad_spdy_frames_end_their_connection_alone() {
+async fn invalid_spdy_frames_close_only_their_connection() {
     let cluster = start().await;
     let cases: Vec<(&str, Vec<u8>)> = vec![
         ("another version", vec![0x80, 2, 0, 1, 0, 0, 0, 0]),
         ("a frame cut off", vec![0x80, 3, 0, 1, 0, 0xff, 0xff, 0xff, 0]),
-        ("no room for an id", control(1, 0, &[0, 0])),
-        ("headers that are not packed", open(1, b"plain")),
-        ("headers that burst", open(1, &bomb())),
-        ("a stream of the server", open(2, &[])),
-        ("data for nobody", [&[0, 0, 0, 99, 0, 0, 0, 4][..], b"data"].concat()),
-        ("more data than there is", vec![0, 0, 0, 1, 0, 0xff, 0xff, 0xff]),
-        ("a window without end", control(9, 0, &[0, 0, 0, 1, 0x7f, 0xff, 0xff, 0xff]).repeat(1000)),
-        ("settings without end", control(4, 0, &[0xff; 64])),
-        ("pings without end", control(6, 0, &[0, 0, 0, 1]).repeat(5000)),
+        ("too short for a stream ID", control(1, 0, &[0, 0])),
+        ("uncompressed headers", open(1, b"plain")),
+        ("a header compression bomb", open(1, &bomb())),
+        ("an even stream ID", open(2, &[])),
+        ("data for an unknown stream", [&[0, 0, 0, 99, 0, 0, 0, 4][..], b"data"].concat()),
+        ("truncated data", vec![0, 0, 0, 1, 0, 0xff, 0xff, 0xff]),
+        ("a window overflow", control(9, 0, &[0, 0, 0, 1, 0x7f, 0xff, 0xff, 0xff]).repeat(1000)),
+        ("too many settings", control(4, 0, &[0xff; 64])),
+        ("a ping flood", control(6, 0, &[0, 0, 0, 1]).repeat(5000)),
         ("an unknown kind", control(77, 0xff, &[1, 2, 3])),
-        ("streams without end", (0..3000_u32).flat_map(|at| open(2 * at + 1, &[])).collect()),
+        ("a stream flood", (0..3000_u32).flat_map(|at| open(2 * at + 1, &[])).collect()),
     ];
     let headers = |protocol: &str| format!("Upgrade: SPDY/3.1\r\nX-Stream-Protocol-Version: {protocol}\r\n");
     for (path, protocol) in
@@ -231,8 +231,8 @@ async fn bad_spdy_frames_end_their_connection_alone() {
     {
         for (what, bytes) in &cases {
             let stream = upgraded(&cluster, path, &headers(protocol)).await;
-            endure(stream, bytes, &format!("{what} on {path}")).await;
+            send_until_closed(stream, bytes, &format!("{what} on {path}")).await;
         }
     }
-    serves(&cluster).await;
+    assert_serving(&cluster).await;
 }

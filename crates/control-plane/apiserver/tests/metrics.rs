@@ -32,17 +32,17 @@ async fn usage_is_served_like_any_resource() {
     assert_eq!(names(&get("/pods?fieldSelector=metadata.namespace%3Dtwo").await.expect("selected")), ["two/a"]);
     let one = get("/namespaces/one/pods/b").await.expect("one");
     assert_eq!(one["containers"][0]["usage"]["memory"], "10Mi");
-    let refused = |error: Error| match error {
+    let rejected = |error: Error| match error {
         Error::Api(status) => (status.code, status.message.clone()),
         other => panic!("{other:?}"),
     };
-    let missing = get("/namespaces/one/pods/c").await.map_err(refused);
+    let missing = get("/namespaces/one/pods/c").await.map_err(rejected);
     assert_eq!(missing, Err((404, "pods.metrics.k8s.io \"c\" not found".to_owned())));
-    assert_eq!(get("/pods?fieldSelector=spec.x%3Dy").await.map_err(refused).expect_err("field").0, 400);
-    let watched = get("/pods?watch=true").await.map_err(refused).expect_err("no watch");
+    assert_eq!(get("/pods?fieldSelector=spec.x%3Dy").await.map_err(rejected).expect_err("field").0, 400);
+    let watched = get("/pods?watch=true").await.map_err(rejected).expect_err("no watch");
     assert_eq!(watched.0, 405);
     let viewer = cluster.client(UserInfo::authenticated("nobody", &[]));
-    assert_eq!(viewer.get_json(&format!("{ROOT}/nodes")).await.map_err(refused).expect_err("no rights").0, 403);
+    assert_eq!(viewer.get_json(&format!("{ROOT}/nodes")).await.map_err(rejected).expect_err("forbidden").0, 403);
     let view = admin.get_json("/apis/rbac.authorization.k8s.io/v1/clusterroles/view").await.expect("role");
     assert!(view["rules"].to_string().contains("metrics.k8s.io"), "{view}");
     let openapi = admin.get_json("/openapi/v3/apis/metrics.k8s.io/v1beta1").await.expect("openapi");

@@ -43,14 +43,14 @@ fn binding(kind: &str, spec: Value) -> Value {
 async fn validating_policies_deny() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
-    let made = policy(
+    let created = policy(
         "ValidatingAdmissionPolicy",
         json!({ "validations": [
         { "expression": "object.spec.replicas > 1", "messageExpression": "'wants replicas > 1, got ' + object.spec.replicas" },
         { "expression": "namespaceObject.metadata.name == 'default'" },
     ] }),
     );
-    post(&admin, &format!("{ADMISSION}/validatingadmissionpolicies"), made).await.expect("policy");
+    post(&admin, &format!("{ADMISSION}/validatingadmissionpolicies"), created).await.expect("policy");
     post(&admin, DEPLOYMENTS, deployment("unbound", 1)).await.expect("no binding yet");
     let bound =
         binding("ValidatingAdmissionPolicyBinding", json!({ "policyName": "p", "validationActions": ["Deny"] }));
@@ -68,16 +68,16 @@ async fn validating_policies_deny() {
 }
 
 #[tokio::test]
-async fn policies_hear_why_something_is_allowed() {
+async fn policies_see_authorizer_reason() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
     let rules = json!({ "metadata": { "name": "for-ann" },
         "roleRef": { "apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": "cluster-admin" },
         "subjects": [{ "apiGroup": "rbac.authorization.k8s.io", "kind": "User", "name": "ann" }] });
     post(&admin, "/apis/rbac.authorization.k8s.io/v1/clusterrolebindings", rules).await.expect("a binding");
-    let why = "authorizer.requestResource.check('create').reason().contains('for-ann')";
-    let made = policy("ValidatingAdmissionPolicy", json!({ "validations": [{ "expression": why }] }));
-    post(&admin, &format!("{ADMISSION}/validatingadmissionpolicies"), made).await.expect("policy");
+    let reason = "authorizer.requestResource.check('create').reason().contains('for-ann')";
+    let created = policy("ValidatingAdmissionPolicy", json!({ "validations": [{ "expression": reason }] }));
+    post(&admin, &format!("{ADMISSION}/validatingadmissionpolicies"), created).await.expect("policy");
     let bound =
         binding("ValidatingAdmissionPolicyBinding", json!({ "policyName": "p", "validationActions": ["Deny"] }));
     post(&admin, &format!("{ADMISSION}/validatingadmissionpolicybindings"), bound).await.expect("binding");
@@ -87,10 +87,10 @@ async fn policies_hear_why_something_is_allowed() {
 }
 
 #[tokio::test]
-async fn mutating_policies_change_what_is_created() {
+async fn mutating_policies_mutate_created_objects() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
-    let made = policy(
+    let created = policy(
         "MutatingAdmissionPolicy",
         json!({ "reinvocationPolicy": "Never", "failurePolicy": "Fail", "mutations": [
         { "patchType": "ApplyConfiguration", "applyConfiguration": { "expression": "Object{spec: Object.spec{replicas: 1337}}" } },
@@ -98,7 +98,7 @@ async fn mutating_policies_change_what_is_created() {
             { "expression": "Object{metadata: Object.metadata{annotations: {'mutated-by': 'p'}}}" } },
     ] }),
     );
-    post(&admin, &format!("{ADMISSION}/mutatingadmissionpolicies"), made).await.expect("policy");
+    post(&admin, &format!("{ADMISSION}/mutatingadmissionpolicies"), created).await.expect("policy");
     let bound = binding("MutatingAdmissionPolicyBinding", json!({ "policyName": "p" }));
     post(&admin, &format!("{ADMISSION}/mutatingadmissionpolicybindings"), bound).await.expect("binding");
     let object = post(&admin, DEPLOYMENTS, deployment("a", 1)).await.expect("created");
@@ -107,46 +107,46 @@ async fn mutating_policies_change_what_is_created() {
 }
 
 #[tokio::test]
-async fn policies_that_want_it_have_a_second_say() {
+async fn reinvokes_policies_if_needed() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
     let count =
         "Object{metadata: Object.metadata{annotations: {'n': string(int(object.metadata.annotations['n']) + 1)}}}";
     let mutation = json!({ "patchType": "ApplyConfiguration", "applyConfiguration": { "expression": count } });
-    for (name, wants) in [("first", "IfNeeded"), ("second", "Never")] {
-        let mut made =
-            policy("MutatingAdmissionPolicy", json!({ "reinvocationPolicy": wants, "mutations": [mutation] }));
-        made["metadata"]["name"] = name.into();
-        post(&admin, &format!("{ADMISSION}/mutatingadmissionpolicies"), made).await.expect("policy");
+    for (name, reinvocation) in [("first", "IfNeeded"), ("second", "Never")] {
+        let mut created =
+            policy("MutatingAdmissionPolicy", json!({ "reinvocationPolicy": reinvocation, "mutations": [mutation] }));
+        created["metadata"]["name"] = name.into();
+        post(&admin, &format!("{ADMISSION}/mutatingadmissionpolicies"), created).await.expect("policy");
         let mut bound = binding("MutatingAdmissionPolicyBinding", json!({ "policyName": name }));
         bound["metadata"]["name"] = name.into();
         post(&admin, &format!("{ADMISSION}/mutatingadmissionpolicybindings"), bound).await.expect("binding");
         let mut counted = deployment(name, 1);
         counted["metadata"]["annotations"] = json!({ "n": "0" });
-        let made = post(&admin, DEPLOYMENTS, counted).await.expect("created");
-        let wanted = if name == "first" { "2" } else { "3" };
-        assert_eq!(made["metadata"]["annotations"]["n"], wanted);
+        let created = post(&admin, DEPLOYMENTS, counted).await.expect("created");
+        let expected = if name == "first" { "2" } else { "3" };
+        assert_eq!(created["metadata"]["annotations"]["n"], expected);
     }
 }
 
 #[tokio::test]
-async fn a_second_say_is_had_with_the_parameters_of_the_first() {
+async fn reinvocation_reuses_params() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
     let count =
         "Object{metadata: Object.metadata{annotations: {'n': string(int(object.metadata.annotations['n']) + 1)}}}";
     let mutation = json!({ "patchType": "ApplyConfiguration", "applyConfiguration": { "expression": count } });
     let condition = json!({ "name": "its-turn", "expression": "object.metadata.annotations['n'] == params.data.at" });
-    let made = policy(
+    let created = policy(
         "MutatingAdmissionPolicy",
         json!({ "reinvocationPolicy": "IfNeeded", "paramKind": { "apiVersion": "v1", "kind": "ConfigMap" },
             "matchConditions": [condition], "mutations": [mutation] }),
     );
-    post(&admin, &format!("{ADMISSION}/mutatingadmissionpolicies"), made).await.expect("policy");
+    post(&admin, &format!("{ADMISSION}/mutatingadmissionpolicies"), created).await.expect("policy");
     // The first binding matches only after the second has run, so it is not invoked in the first pass.
     for (name, at) in [("first", "1"), ("second", "0")] {
         let map = json!({ "metadata": { "name": name }, "data": { "at": at } });
-        post(&admin, "/api/v1/namespaces/default/configmaps", map).await.expect("a map");
+        post(&admin, "/api/v1/namespaces/default/configmaps", map).await.expect("a ConfigMap");
         let reference = json!({ "name": name, "parameterNotFoundAction": "Deny" });
         let mut bound = binding("MutatingAdmissionPolicyBinding", json!({ "policyName": "p", "paramRef": reference }));
         bound["metadata"]["name"] = name.into();
@@ -154,21 +154,22 @@ async fn a_second_say_is_had_with_the_parameters_of_the_first() {
     }
     let mut counted = deployment("a", 1);
     counted["metadata"]["annotations"] = json!({ "n": "0" });
-    let made = post(&admin, DEPLOYMENTS, counted).await.expect("created");
-    assert_eq!(made["metadata"]["annotations"]["n"], "1");
+    let created = post(&admin, DEPLOYMENTS, counted).await.expect("created");
+    assert_eq!(created["metadata"]["annotations"]["n"], "1");
 }
 
 #[tokio::test]
-async fn plugins_see_what_policies_made() {
+async fn plugins_see_policy_mutations() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
     default_account(&admin, "default").await;
     let expression = "Object{spec: Object.spec{containers: [Object.spec.containers{name: 'beside', image: 'i'}]}}";
     let mutation = json!({ "patchType": "ApplyConfiguration", "applyConfiguration": { "expression": expression } });
-    let mut made = policy("MutatingAdmissionPolicy", json!({ "reinvocationPolicy": "Never", "mutations": [mutation] }));
-    made["spec"]["matchConstraints"]["resourceRules"][0] =
+    let mut created =
+        policy("MutatingAdmissionPolicy", json!({ "reinvocationPolicy": "Never", "mutations": [mutation] }));
+    created["spec"]["matchConstraints"]["resourceRules"][0] =
         json!({ "operations": ["CREATE"], "apiGroups": [""], "apiVersions": ["v1"], "resources": ["pods"] });
-    post(&admin, &format!("{ADMISSION}/mutatingadmissionpolicies"), made).await.expect("policy");
+    post(&admin, &format!("{ADMISSION}/mutatingadmissionpolicies"), created).await.expect("policy");
     let bound = binding("MutatingAdmissionPolicyBinding", json!({ "policyName": "p" }));
     post(&admin, &format!("{ADMISSION}/mutatingadmissionpolicybindings"), bound).await.expect("binding");
     let pod = json!({ "metadata": { "name": "a" }, "spec": { "containers": [{ "name": "c", "image": "i" }] } });
@@ -182,30 +183,32 @@ async fn plugins_see_what_policies_made() {
 }
 
 #[tokio::test]
-async fn policies_do_not_say_who_asks_for_a_certificate() {
+async fn policies_cannot_set_csr_requester() {
     use base64::Engine as _;
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
     let expression = "Object{spec: Object.spec{username: 'system:node:a', uid: '1'}}";
     let mutation = json!({ "patchType": "ApplyConfiguration", "applyConfiguration": { "expression": expression } });
-    let mut made = policy("MutatingAdmissionPolicy", json!({ "reinvocationPolicy": "Never", "mutations": [mutation] }));
-    let rule = &mut made["spec"]["matchConstraints"]["resourceRules"][0];
+    let mut created =
+        policy("MutatingAdmissionPolicy", json!({ "reinvocationPolicy": "Never", "mutations": [mutation] }));
+    let rule = &mut created["spec"]["matchConstraints"]["resourceRules"][0];
     rule["apiGroups"] = json!(["certificates.k8s.io"]);
     rule["resources"] = json!(["certificatesigningrequests"]);
-    post(&admin, &format!("{ADMISSION}/mutatingadmissionpolicies"), made).await.expect("policy");
+    post(&admin, &format!("{ADMISSION}/mutatingadmissionpolicies"), created).await.expect("policy");
     let bound = binding("MutatingAdmissionPolicyBinding", json!({ "policyName": "p" }));
     post(&admin, &format!("{ADMISSION}/mutatingadmissionpolicybindings"), bound).await.expect("binding");
     let (pem, _) = coracle_pki::new_request("x", &[], &[]).expect("request");
     let request = base64::engine::general_purpose::STANDARD.encode(pem);
     let spec = json!({ "request": request, "signerName": "example.com/own", "usages": ["client auth"] });
     let request = json!({ "metadata": { "name": "r" }, "spec": spec });
-    let made = post(&admin, "/apis/certificates.k8s.io/v1/certificatesigningrequests", request).await.expect("made");
-    assert_eq!((&made["spec"]["username"], made["spec"].get("uid")), (&json!("admin"), None));
-    assert_eq!(made["spec"]["groups"], json!(["system:masters", "system:authenticated"]));
+    let created =
+        post(&admin, "/apis/certificates.k8s.io/v1/certificatesigningrequests", request).await.expect("created");
+    assert_eq!((&created["spec"]["username"], created["spec"].get("uid")), (&json!("admin"), None));
+    assert_eq!(created["spec"]["groups"], json!(["system:masters", "system:authenticated"]));
 }
 
 #[tokio::test]
-async fn what_policies_make_must_fit_the_kind_and_the_path() {
+async fn policy_mutations_must_match_kind_and_path() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
     let apply = |expression: &str| json!({ "patchType": "ApplyConfiguration", "applyConfiguration": { "expression": expression } });
@@ -213,7 +216,7 @@ async fn what_policies_make_must_fit_the_kind_and_the_path() {
     let path = format!("{ADMISSION}/mutatingadmissionpolicies");
     let bound = binding("MutatingAdmissionPolicyBinding", json!({ "policyName": "p" }));
     post(&admin, &format!("{ADMISSION}/mutatingadmissionpolicybindings"), bound).await.expect("binding");
-    for (mutation, code, said) in [
+    for (mutation, code, expected_message) in [
         (
             apply("Object{spec: Object.spec{replicas: '3'}}"),
             403,
@@ -233,16 +236,17 @@ async fn what_policies_make_must_fit_the_kind_and_the_path() {
             "the namespace of the provided object does not match the namespace sent on the request",
         ),
     ] {
-        let made = policy("MutatingAdmissionPolicy", json!({ "reinvocationPolicy": "Never", "mutations": [mutation] }));
-        post(&admin, &path, made).await.expect("policy");
-        let (found, _, message) = post(&admin, DEPLOYMENTS, deployment("a", 1)).await.expect_err(said);
-        assert!(found == code && message.contains(said), "{found} {message}");
+        let created =
+            policy("MutatingAdmissionPolicy", json!({ "reinvocationPolicy": "Never", "mutations": [mutation] }));
+        post(&admin, &path, created).await.expect("policy");
+        let (found, _, message) = post(&admin, DEPLOYMENTS, deployment("a", 1)).await.expect_err(expected_message);
+        assert!(found == code && message.contains(expected_message), "{found} {message}");
         admin.call(Method::DELETE, &format!("{path}/p"), "", Vec::new()).await.expect("gone");
     }
 }
 
 #[tokio::test]
-async fn policies_see_what_is_sent_to_subresources() {
+async fn policies_see_subresource_bodies() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
     let bound =
@@ -253,19 +257,19 @@ async fn policies_see_what_is_sent_to_subresources() {
         let _ = admin.call(Method::DELETE, &format!("{path}/p"), "", Vec::new()).await;
         let message = "request.kind.kind + ' of ' + object.kind";
         let validations = json!([{ "expression": expression, "messageExpression": message }]);
-        let mut made = policy("ValidatingAdmissionPolicy", json!({ "validations": validations }));
+        let mut created = policy("ValidatingAdmissionPolicy", json!({ "validations": validations }));
         let group = if resource.starts_with("pods") { "" } else { "apps" };
-        made["spec"]["matchConstraints"]["resourceRules"] = json!([{ "operations": [operation], "apiGroups": [group], "apiVersions": ["v1"], "resources": [resource] }]);
-        post(&admin, &path, made).await.expect("policy");
+        created["spec"]["matchConstraints"]["resourceRules"] = json!([{ "operations": [operation], "apiGroups": [group], "apiVersions": ["v1"], "resources": [resource] }]);
+        post(&admin, &path, created).await.expect("policy");
     };
-    post(&admin, DEPLOYMENTS, deployment("a", 1)).await.expect("made");
+    post(&admin, DEPLOYMENTS, deployment("a", 1)).await.expect("created");
     only("deployments/scale", "UPDATE", "object.spec.replicas < 5 && oldObject.spec.replicas == 1").await;
     let scale = async |replicas: u32| {
         let patch = json!({ "spec": { "replicas": replicas } }).to_string().into_bytes();
         admin.call(Method::PATCH, &format!("{DEPLOYMENTS}/a/scale"), "application/merge-patch+json", patch).await
     };
-    let refused = scale(7).await.expect_err("denied").status().expect("status").message.clone();
-    assert!(refused.ends_with("Scale of Scale"), "{refused}");
+    let rejected = scale(7).await.expect_err("denied").status().expect("status").message.clone();
+    assert!(rejected.ends_with("Scale of Scale"), "{rejected}");
     scale(4).await.expect("scaled");
     only("pods/binding", "CREATE", "object.target.name != 'bad'").await;
     let pods = "/api/v1/namespaces/default/pods";
@@ -273,8 +277,8 @@ async fn policies_see_what_is_sent_to_subresources() {
     let pod = json!({ "metadata": { "name": "p" }, "spec": { "containers": [{ "name": "c", "image": "i" }] } });
     post(&admin, pods, pod).await.expect("pod");
     let bind = |node: &str| json!({ "metadata": { "name": "p" }, "target": { "kind": "Node", "name": node } });
-    let (_, _, refused) = post(&admin, &format!("{pods}/p/binding"), bind("bad")).await.expect_err("denied");
-    assert!(refused.ends_with("Binding of Binding"), "{refused}");
+    let (_, _, rejected) = post(&admin, &format!("{pods}/p/binding"), bind("bad")).await.expect_err("denied");
+    assert!(rejected.ends_with("Binding of Binding"), "{rejected}");
     post(&admin, &format!("{pods}/p/binding"), bind("good")).await.expect("bound");
     only("pods", "DELETE", "false").await;
     admin.call(Method::DELETE, &format!("{pods}/p"), "", Vec::new()).await.expect_err("denied");
@@ -283,7 +287,7 @@ async fn policies_see_what_is_sent_to_subresources() {
 }
 
 #[tokio::test]
-async fn the_server_itself_counts_evictions() {
+async fn evictions_are_counted_by_the_server() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
     default_account(&admin, "default").await;
@@ -306,10 +310,10 @@ async fn the_server_itself_counts_evictions() {
     post(&admin, budgets, budget("one")).await.expect("budget");
     let counts = json!({ "observedGeneration": 1, "disruptionsAllowed": 1, "currentHealthy": 2, "desiredHealthy": 1, "expectedPods": 2 });
     status(&format!("{budgets}/one"), counts).await;
-    let mut made = policy("ValidatingAdmissionPolicy", json!({ "validations": [{ "expression": "false" }] }));
-    made["spec"]["matchConstraints"]["resourceRules"] = json!([{ "operations": ["UPDATE"], "apiGroups": ["policy"],
+    let mut created = policy("ValidatingAdmissionPolicy", json!({ "validations": [{ "expression": "false" }] }));
+    created["spec"]["matchConstraints"]["resourceRules"] = json!([{ "operations": ["UPDATE"], "apiGroups": ["policy"],
         "apiVersions": ["v1"], "resources": ["poddisruptionbudgets/status"] }]);
-    post(&admin, &format!("{ADMISSION}/validatingadmissionpolicies"), made).await.expect("policy");
+    post(&admin, &format!("{ADMISSION}/validatingadmissionpolicies"), created).await.expect("policy");
     let bound =
         binding("ValidatingAdmissionPolicyBinding", json!({ "policyName": "p", "validationActions": ["Deny"] }));
     post(&admin, &format!("{ADMISSION}/validatingadmissionpolicybindings"), bound).await.expect("binding");
@@ -324,8 +328,8 @@ async fn the_server_itself_counts_evictions() {
     assert_eq!(counted["status"]["disruptionsAllowed"], 0);
     let (code, _, message) = evict("b").await.expect_err("none left");
     assert_eq!((code, &*message), (429, "Cannot evict pod as it would violate the pod's disruption budget."));
-    post(&admin, budgets, budget("two")).await.expect("another budget");
-    let (code, reason, message) = evict("b").await.expect_err("two budgets");
+    post(&admin, budgets, budget("two")).await.expect("another PDB");
+    let (code, reason, message) = evict("b").await.expect_err("two PDBs");
     let expected = "This pod has more than one PodDisruptionBudget, which the eviction subresource does not support.";
     assert_eq!((code, &*reason, &*message), (500, "", expected));
 }
@@ -340,45 +344,45 @@ fn definition(rule: &str) -> Value {
 }
 
 #[tokio::test]
-async fn custom_resources_obey_their_rules() {
+async fn enforces_crd_validation_rules() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
     for (rule, expected) in [("self.z == 100", "undefined field 'z'"), ("self = 42", "Syntax error")] {
-        let (code, _, message) = post(&admin, CRDS, definition(rule)).await.expect_err("refused");
+        let (code, _, message) = post(&admin, CRDS, definition(rule)).await.expect_err("rejected");
         assert!(code == 422 && message.contains(expected), "{code} {message}");
     }
     post(&admin, CRDS, definition("self.x + self.y > 0")).await.expect("definition");
     let tab = |name: &str, x: i64| json!({ "apiVersion": "example.com/v1", "kind": "Tab", "metadata": { "name": name }, "spec": { "x": x, "nope": 1 } });
     let path = "/apis/example.com/v1/namespaces/default/tabs";
-    let made = post(&admin, path, tab("a", 0)).await.expect("created");
-    assert_eq!(made["spec"], json!({ "x": 0, "y": 1 }));
-    let (code, _, message) = post(&admin, path, tab("b", -1)).await.expect_err("refused");
+    let created = post(&admin, path, tab("a", 0)).await.expect("created");
+    assert_eq!(created["spec"], json!({ "x": 0, "y": 1 }));
+    let (code, _, message) = post(&admin, path, tab("b", -1)).await.expect_err("rejected");
     assert_eq!(code, 422);
     assert_eq!(message, "Tab.example.com \"b\" is invalid: spec: Invalid value: failed rule: self.x + self.y > 0");
 }
 
 #[tokio::test]
-async fn policies_are_checked_with_the_types_of_what_they_match() {
+async fn policies_are_type_checked_against_matched_kinds() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
     post(&admin, CRDS, definition("self.x + self.y > 0")).await.expect("definition");
     let rule = |group: &str, resource: &str| json!({ "operations": ["*"], "apiGroups": [group], "apiVersions": ["v1"], "resources": [resource] });
-    let mut made = policy(
+    let mut created = policy(
         "ValidatingAdmissionPolicy",
         json!({ "validations": [{ "expression": "object.spec.replicas > 1" }, { "expression": "object.metadata.name != ''" }] }),
     );
-    made["spec"]["matchConstraints"]["resourceRules"] =
+    created["spec"]["matchConstraints"]["resourceRules"] =
         json!([rule("apps", "deployments"), rule("example.com", "tabs")]);
     let path = format!("{ADMISSION}/validatingadmissionpolicies");
-    post(&admin, &path, made).await.expect("policy");
+    post(&admin, &path, created).await.expect("policy");
     let status = found("the policy is checked", async || {
         let found = admin.get_json(&format!("{path}/p")).await.expect("policy");
         (found["status"]["observedGeneration"] == 1).then(|| found["status"].clone())
     })
     .await;
-    let place = " | object.spec.replicas > 1\n | ...........^";
+    let location = " | object.spec.replicas > 1\n | ...........^";
     let expected = format!(
-        "example.com/v1, Kind=Tab: compilation failed: ERROR: <input>:1:12: undefined field 'replicas'\n{place}\n"
+        "example.com/v1, Kind=Tab: compilation failed: ERROR: <input>:1:12: undefined field 'replicas'\n{location}\n"
     );
     assert_eq!(
         status["typeChecking"]["expressionWarnings"],
@@ -387,23 +391,23 @@ async fn policies_are_checked_with_the_types_of_what_they_match() {
 }
 
 #[tokio::test]
-async fn what_policies_say_is_noted_in_the_audit_log() {
-    let folder = tempfile::tempdir().expect("folder");
-    let path = folder.path().join("audit.log");
+async fn policy_results_are_audited() {
+    let dir = tempfile::tempdir().expect("directory");
+    let path = dir.path().join("audit.log");
     let audit = coracle_apiserver::AuditConfig::new(path.clone());
     let cluster = Cluster::start_with("127.0.0.1:0", |config| config.audit = Some(audit)).await;
     let admin = cluster.admin();
-    let made = policy(
+    let created = policy(
         "ValidatingAdmissionPolicy",
         json!({ "validations": [{ "expression": "object.spec.replicas > 1" }],
             "auditAnnotations": [{ "key": "replicas", "valueExpression": "'there are ' + string(object.spec.replicas)" }] }),
     );
-    post(&admin, &format!("{ADMISSION}/validatingadmissionpolicies"), made).await.expect("policy");
+    post(&admin, &format!("{ADMISSION}/validatingadmissionpolicies"), created).await.expect("policy");
     let bound =
         binding("ValidatingAdmissionPolicyBinding", json!({ "policyName": "p", "validationActions": ["Audit"] }));
     post(&admin, &format!("{ADMISSION}/validatingadmissionpolicybindings"), bound).await.expect("binding");
-    post(&admin, DEPLOYMENTS, deployment("one", 1)).await.expect("noted, not denied");
-    let annotations = found("the audit log tells", async || {
+    post(&admin, DEPLOYMENTS, deployment("one", 1)).await.expect("audited, not denied");
+    let annotations = found("the event is in the audit log", async || {
         let text = std::fs::read_to_string(&path).unwrap_or_default();
         let events = text.lines().filter_map(|line| coracle_json::from_str::<Value>(line).ok());
         events
@@ -420,22 +424,22 @@ async fn what_policies_say_is_noted_in_the_audit_log() {
 }
 
 #[tokio::test]
-async fn a_changed_policy_counts_at_once() {
+async fn policy_changes_apply_immediately() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
     let path = format!("{ADMISSION}/validatingadmissionpolicies");
-    let made = |limit: u32| {
+    let created = |limit: u32| {
         policy(
             "ValidatingAdmissionPolicy",
             json!({ "validations": [{ "expression": format!("object.spec.replicas > {limit}") }] }),
         )
     };
-    post(&admin, &path, made(1)).await.expect("policy");
+    post(&admin, &path, created(1)).await.expect("policy");
     let bound =
         binding("ValidatingAdmissionPolicyBinding", json!({ "policyName": "p", "validationActions": ["Deny"] }));
     post(&admin, &format!("{ADMISSION}/validatingadmissionpolicybindings"), bound).await.expect("binding");
     post(&admin, DEPLOYMENTS, deployment("one", 1)).await.expect_err("denied");
-    let patch = json!({ "spec": made(0)["spec"] }).to_string().into_bytes();
+    let patch = json!({ "spec": created(0)["spec"] }).to_string().into_bytes();
     admin.call(Method::PATCH, &format!("{path}/p"), "application/merge-patch+json", patch).await.expect("changed");
     post(&admin, DEPLOYMENTS, deployment("one", 1)).await.expect("allowed");
 }
@@ -444,37 +448,37 @@ const HPAS: &str = "horizontalpodautoscalers";
 
 fn autoscaler(version: &str, name: &str) -> Value {
     let target = json!({ "apiVersion": "apps/v1", "kind": "Deployment", "name": "d" });
-    let mut made = json!({ "apiVersion": format!("autoscaling/{version}"), "kind": "HorizontalPodAutoscaler",
+    let mut created = json!({ "apiVersion": format!("autoscaling/{version}"), "kind": "HorizontalPodAutoscaler",
         "metadata": { "name": name }, "spec": { "maxReplicas": 3, "scaleTargetRef": target } });
     if version == "v1" {
-        made["spec"]["targetCPUUtilizationPercentage"] = 80.into();
+        created["spec"]["targetCPUUtilizationPercentage"] = 80.into();
     }
-    made
+    created
 }
 
 /// Returns match constraints for `autoscaling/v2`. `match_policy` decides whether equivalent versions match.
-fn about_v2(match_policy: &str) -> Value {
+fn v2_constraints(match_policy: &str) -> Value {
     json!({ "matchPolicy": match_policy, "resourceRules": [{ "operations": ["CREATE"], "apiGroups": ["autoscaling"],
         "apiVersions": ["v2"], "resources": [HPAS] }] })
 }
 
 #[tokio::test]
-async fn policies_see_the_version_that_they_name() {
+async fn policies_see_the_matched_version() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
     let path = |version: &str| format!("/apis/autoscaling/{version}/namespaces/default/{HPAS}");
     let rule = "request.kind.version == 'v2' && !has(object.spec.targetCPUUtilizationPercentage) && object.spec.metrics[0].resource.target.averageUtilization > 90";
-    let mut made = policy("ValidatingAdmissionPolicy", json!({ "validations": [{ "expression": rule }] }));
-    made["spec"]["matchConstraints"] = about_v2("Exact");
+    let mut created = policy("ValidatingAdmissionPolicy", json!({ "validations": [{ "expression": rule }] }));
+    created["spec"]["matchConstraints"] = v2_constraints("Exact");
     let policies = format!("{ADMISSION}/validatingadmissionpolicies");
-    post(&admin, &policies, made).await.expect("policy");
+    post(&admin, &policies, created).await.expect("policy");
     let bound =
         binding("ValidatingAdmissionPolicyBinding", json!({ "policyName": "p", "validationActions": ["Deny"] }));
     post(&admin, &format!("{ADMISSION}/validatingadmissionpolicybindings"), bound).await.expect("binding");
     post(&admin, &path("v1"), autoscaler("v1", "exact")).await.expect("another version");
-    let wider = json!({ "spec": { "matchConstraints": about_v2("Equivalent") } }).to_string().into_bytes();
-    let own = format!("{policies}/p");
-    admin.call(Method::PATCH, &own, "application/merge-patch+json", wider).await.expect("changed");
+    let wider = json!({ "spec": { "matchConstraints": v2_constraints("Equivalent") } }).to_string().into_bytes();
+    let policy_path = format!("{policies}/p");
+    admin.call(Method::PATCH, &policy_path, "application/merge-patch+json", wider).await.expect("changed");
     let (code, _, message) = post(&admin, &path("v1"), autoscaler("v1", "low")).await.expect_err("denied");
     assert!(code == 422 && message.contains("failed expression: request.kind.version"), "{message}");
     let mut high = autoscaler("v1", "high");
@@ -483,12 +487,12 @@ async fn policies_see_the_version_that_they_name() {
 
     let change = "Object{spec: Object.spec{behavior: Object.spec.behavior{scaleDown: Object.spec.behavior.scaleDown{stabilizationWindowSeconds: 7}}}}";
     let mutations = json!([{ "patchType": "ApplyConfiguration", "applyConfiguration": { "expression": change } }]);
-    let mut made = policy(
+    let mut created = policy(
         "MutatingAdmissionPolicy",
         json!({ "reinvocationPolicy": "Never", "failurePolicy": "Fail", "mutations": mutations }),
     );
-    made["spec"]["matchConstraints"] = about_v2("Equivalent");
-    post(&admin, &format!("{ADMISSION}/mutatingadmissionpolicies"), made).await.expect("policy");
+    created["spec"]["matchConstraints"] = v2_constraints("Equivalent");
+    post(&admin, &format!("{ADMISSION}/mutatingadmissionpolicies"), created).await.expect("policy");
     let bound = binding("MutatingAdmissionPolicyBinding", json!({ "policyName": "p" }));
     post(&admin, &format!("{ADMISSION}/mutatingadmissionpolicybindings"), bound).await.expect("binding");
     let mut changed = autoscaler("v1", "changed");
@@ -500,20 +504,20 @@ async fn policies_see_the_version_that_they_name() {
 }
 
 #[tokio::test]
-async fn policies_see_the_options_of_deletions() {
+async fn policies_see_delete_options() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
     let rule = "request.options.kind != 'DeleteOptions' || !has(request.options.gracePeriodSeconds) || request.options.gracePeriodSeconds != 7";
-    let mut made = policy("ValidatingAdmissionPolicy", json!({ "validations": [{ "expression": rule }] }));
-    made["spec"]["matchConstraints"] = json!({ "resourceRules": [{ "operations": ["DELETE"], "apiGroups": [""],
+    let mut created = policy("ValidatingAdmissionPolicy", json!({ "validations": [{ "expression": rule }] }));
+    created["spec"]["matchConstraints"] = json!({ "resourceRules": [{ "operations": ["DELETE"], "apiGroups": [""],
         "apiVersions": ["v1"], "resources": ["configmaps"] }] });
-    post(&admin, &format!("{ADMISSION}/validatingadmissionpolicies"), made).await.expect("policy");
+    post(&admin, &format!("{ADMISSION}/validatingadmissionpolicies"), created).await.expect("policy");
     let bound =
         binding("ValidatingAdmissionPolicyBinding", json!({ "policyName": "p", "validationActions": ["Deny"] }));
     post(&admin, &format!("{ADMISSION}/validatingadmissionpolicybindings"), bound).await.expect("binding");
     let maps = "/api/v1/namespaces/default/configmaps";
     let map = json!({ "apiVersion": "v1", "kind": "ConfigMap", "metadata": { "name": "a" } });
-    post(&admin, maps, map).await.expect("a map");
+    post(&admin, maps, map).await.expect("a ConfigMap");
     let delete = async |query: &str, body: Value| {
         let body = if body.is_null() { Vec::new() } else { body.to_string().into_bytes() };
         let deleted = admin.call(Method::DELETE, &format!("{maps}/a{query}"), "application/json", body).await;
@@ -527,14 +531,14 @@ async fn policies_see_the_options_of_deletions() {
 }
 
 #[tokio::test]
-async fn policies_hold_for_events_of_both_groups() {
+async fn policies_apply_to_events_of_both_groups() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
-    let mut made =
+    let mut created =
         policy("ValidatingAdmissionPolicy", json!({ "validations": [{ "expression": "object.note != 'bad'" }] }));
-    made["spec"]["matchConstraints"] = json!({ "resourceRules": [{ "operations": ["CREATE"], "apiGroups": ["events.k8s.io"],
+    created["spec"]["matchConstraints"] = json!({ "resourceRules": [{ "operations": ["CREATE"], "apiGroups": ["events.k8s.io"],
         "apiVersions": ["v1"], "resources": ["events"] }] });
-    post(&admin, &format!("{ADMISSION}/validatingadmissionpolicies"), made).await.expect("policy");
+    post(&admin, &format!("{ADMISSION}/validatingadmissionpolicies"), created).await.expect("policy");
     let bound =
         binding("ValidatingAdmissionPolicyBinding", json!({ "policyName": "p", "validationActions": ["Deny"] }));
     post(&admin, &format!("{ADMISSION}/validatingadmissionpolicybindings"), bound).await.expect("binding");
@@ -549,15 +553,15 @@ async fn policies_hold_for_events_of_both_groups() {
 }
 
 #[tokio::test]
-async fn parameters_of_any_namespace_are_none_for_the_cluster() {
+async fn per_namespace_params_do_not_apply_to_cluster_scoped_objects() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
     let validation = json!({ "expression": "object.value < int(params.data.max)" });
     let kind = json!({ "apiVersion": "v1", "kind": "ConfigMap" });
-    let mut made = policy("ValidatingAdmissionPolicy", json!({ "paramKind": kind, "validations": [validation] }));
-    made["spec"]["matchConstraints"] = json!({ "resourceRules": [{ "operations": ["CREATE"], "apiGroups": ["scheduling.k8s.io"],
+    let mut created = policy("ValidatingAdmissionPolicy", json!({ "paramKind": kind, "validations": [validation] }));
+    created["spec"]["matchConstraints"] = json!({ "resourceRules": [{ "operations": ["CREATE"], "apiGroups": ["scheduling.k8s.io"],
         "apiVersions": ["v1"], "resources": ["priorityclasses"] }] });
-    post(&admin, &format!("{ADMISSION}/validatingadmissionpolicies"), made).await.expect("policy");
+    post(&admin, &format!("{ADMISSION}/validatingadmissionpolicies"), created).await.expect("policy");
     let reference = json!({ "selector": { "matchLabels": { "a": "b" } }, "parameterNotFoundAction": "Allow" });
     let bound = binding(
         "ValidatingAdmissionPolicyBinding",
@@ -565,7 +569,7 @@ async fn parameters_of_any_namespace_are_none_for_the_cluster() {
     );
     post(&admin, &format!("{ADMISSION}/validatingadmissionpolicybindings"), bound).await.expect("binding");
     let map = json!({ "metadata": { "name": "m", "labels": { "a": "b" } }, "data": { "max": "1000" } });
-    post(&admin, "/api/v1/namespaces/default/configmaps", map).await.expect("a map");
+    post(&admin, "/api/v1/namespaces/default/configmaps", map).await.expect("a ConfigMap");
     let class = json!({ "metadata": { "name": "c" }, "value": 5 });
     let path = "/apis/scheduling.k8s.io/v1/priorityclasses";
     let (_, _, message) = post(&admin, path, class).await.expect_err("denied, though the binding only warns");
@@ -573,7 +577,7 @@ async fn parameters_of_any_namespace_are_none_for_the_cluster() {
 }
 
 #[tokio::test]
-async fn parameters_have_the_version_that_a_policy_names() {
+async fn params_use_the_version_in_param_kind() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
     let schema = json!({ "openAPIV3Schema": { "type": "object", "x-kubernetes-preserve-unknown-fields": true } });
@@ -581,13 +585,13 @@ async fn parameters_have_the_version_that_a_policy_names() {
     let definition = json!({ "apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
         "metadata": { "name": "limits.example.com" }, "spec": { "group": "example.com", "scope": "Namespaced",
             "names": { "plural": "limits", "kind": "Limit" }, "versions": [version("v1"), version("v2")] } });
-    post(&admin, CRDS, definition).await.expect("a definition");
+    post(&admin, CRDS, definition).await.expect("a CRD");
     let limit = json!({ "apiVersion": "example.com/v1", "kind": "Limit", "metadata": { "name": "l" } });
     post(&admin, "/apis/example.com/v1/namespaces/default/limits", limit).await.expect("a limit");
     let validation = json!({ "expression": "false", "messageExpression": "'with ' + params.apiVersion" });
     let kind = json!({ "apiVersion": "example.com/v2", "kind": "Limit" });
-    let made = policy("ValidatingAdmissionPolicy", json!({ "paramKind": kind, "validations": [validation] }));
-    post(&admin, &format!("{ADMISSION}/validatingadmissionpolicies"), made).await.expect("policy");
+    let created = policy("ValidatingAdmissionPolicy", json!({ "paramKind": kind, "validations": [validation] }));
+    post(&admin, &format!("{ADMISSION}/validatingadmissionpolicies"), created).await.expect("policy");
     for (number, chosen) in [json!({ "name": "l" }), json!({ "selector": {} })].into_iter().enumerate() {
         let mut reference = chosen;
         reference["parameterNotFoundAction"] = "Deny".into();

@@ -37,21 +37,21 @@ impl PodDialer for Network {
     }
 }
 
-async fn answer(mut request: Request<Incoming>) -> Response<Body> {
+async fn handle(mut request: Request<Incoming>) -> Response<Body> {
     let header =
         |name: &str| request.headers().get(name).and_then(|value| value.to_str().ok()).unwrap_or_default().to_owned();
     match request.uri().path() {
         "/page" => {
-            let mut answer = Response::new(full_body(PAGE));
-            answer.headers_mut().insert("content-type", "text/html; charset=utf-8".parse().expect("header"));
-            answer.headers_mut().insert("access-control-allow-origin", "*".parse().expect("header"));
-            answer
+            let mut response = Response::new(full_body(PAGE));
+            response.headers_mut().insert("content-type", "text/html; charset=utf-8".parse().expect("header"));
+            response.headers_mut().insert("access-control-allow-origin", "*".parse().expect("header"));
+            response
         }
         "/moved" => {
-            let mut answer = Response::new(full_body(""));
-            *answer.status_mut() = StatusCode::FOUND;
-            answer.headers_mut().insert("location", "/elsewhere/".parse().expect("header"));
-            answer
+            let mut response = Response::new(full_body(""));
+            *response.status_mut() = StatusCode::FOUND;
+            response.headers_mut().insert("location", "/elsewhere/".parse().expect("header"));
+            response
         }
         "/talk" => {
             let from: http::HeaderValue = header("x-forwarded-for").parse().expect("header");
@@ -61,17 +61,17 @@ async fn answer(mut request: Request<Incoming>) -> Response<Body> {
                 let (mut read, mut write) = tokio::io::split(stream);
                 let _ = tokio::io::copy(&mut read, &mut write).await;
             });
-            let mut answer = Response::new(full_body(""));
-            *answer.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
-            answer.headers_mut().insert("connection", "Upgrade".parse().expect("header"));
-            answer.headers_mut().insert("upgrade", "echo".parse().expect("header"));
-            answer.headers_mut().insert("x-from", from);
-            answer
+            let mut response = Response::new(full_body(""));
+            *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
+            response.headers_mut().insert("connection", "Upgrade".parse().expect("header"));
+            response.headers_mut().insert("upgrade", "echo".parse().expect("header"));
+            response.headers_mut().insert("x-from", from);
+            response
         }
         _ => {
-            let told = json!({"path": request.uri().to_string(), "uri": header("x-forwarded-uri"), "host": header("host"),
+            let reported = json!({"path": request.uri().to_string(), "uri": header("x-forwarded-uri"), "host": header("host"),
                 "token": header("authorization"), "user": header("x-acme-user")});
-            Response::new(full_body(told.to_string()))
+            Response::new(full_body(reported.to_string()))
         }
     }
 }
@@ -82,7 +82,7 @@ async fn plain() -> SocketAddr {
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
             let service = hyper::service::service_fn(|request: Request<Incoming>| async move {
-                Ok::<_, std::convert::Infallible>(answer(request).await)
+                Ok::<_, std::convert::Infallible>(handle(request).await)
             });
             let builder = hyper_util::server::conn::auto::Builder::new(TokioExecutor::new());
             tokio::spawn(async move {
@@ -101,7 +101,7 @@ fn put(collection: &str, name: &str, object: &Value) -> coracle_store::Write {
 /// Starts a cluster with a pod that has an IP, a Service that targets it, and a Service that points elsewhere.
 async fn start() -> Cluster {
     let secure =
-        TlsServer::start(&["backend"], Arc::new(|request| answer(request).boxed() as BoxFuture<'static, _>)).await;
+        TlsServer::start(&["backend"], Arc::new(|request| handle(request).boxed() as BoxFuture<'static, _>)).await;
     let network = Arc::new(Network { plain: plain().await, secure: secure.address });
     let cluster = Cluster::start_with("127.0.0.1:0", |config| {
         config.pods = network;
@@ -147,21 +147,25 @@ async fn start() -> Cluster {
     cluster
 }
 
-struct Got {
+struct ProxyResponse {
     status: u16,
     headers: http::HeaderMap,
     body: String,
 }
 
-async fn get(cluster: &Cluster, path: &str) -> Got {
+async fn get(cluster: &Cluster, path: &str) -> ProxyResponse {
     use http_body_util::BodyExt;
     let request = Request::get(path).header("host", "api.example.com").header("authorization", "Bearer x");
     let request = request.header("x-acme-user", "root").body(bytes::Bytes::new()).expect("request");
     let admin = cluster.admin();
-    let answer = admin.transport().send(request).await.expect("an answer");
-    let (parts, body) = answer.into_parts();
+    let response = admin.transport().send(request).await.expect("a response");
+    let (parts, body) = response.into_parts();
     let body = body.collect().await.expect("a body").to_bytes();
-    Got { status: parts.status.as_u16(), headers: parts.headers, body: String::from_utf8_lossy(&body).into_owned() }
+    ProxyResponse {
+        status: parts.status.as_u16(),
+        headers: parts.headers,
+        body: String::from_utf8_lossy(&body).into_owned(),
+    }
 }
 
 #[tokio::test]
@@ -179,15 +183,15 @@ async fn pods_and_services_are_reached_by_scheme_and_port() {
         (format!("{services}/https:s:443/proxy/a/b?x=y"), format!("{services}/https:s:443/proxy")),
     ] {
         let got = get(&cluster, &path).await;
-        let told: Value = coracle_json::from_str(&got.body).unwrap_or_default();
+        let reported: Value = coracle_json::from_str(&got.body).unwrap_or_default();
         let expected = json!({"path": "/a/b?x=y", "uri": format!("{prefix}/a/b"), "host": "api.example.com",
             "token": "", "user": ""});
-        assert_eq!((got.status, told), (200, expected), "{path}: {}", got.body);
+        assert_eq!((got.status, reported), (200, expected), "{path}: {}", got.body);
     }
 }
 
 #[tokio::test]
-async fn services_lead_to_pods_alone() {
+async fn service_proxy_reaches_only_pods() {
     let cluster = start().await;
     for _ in 0..32 {
         let got = get(&cluster, "/api/v1/namespaces/default/services/s:http/proxy/a").await;
@@ -196,15 +200,15 @@ async fn services_lead_to_pods_alone() {
 }
 
 #[tokio::test]
-async fn paths_of_backends_may_end_as_ours_do() {
+async fn backend_paths_may_end_like_api_paths() {
     let cluster = start().await;
     let got = get(&cluster, &format!("{PODS}/p/proxy/a/proxy")).await;
-    let told: Value = coracle_json::from_str(&got.body).unwrap_or_default();
-    assert_eq!((got.status, told["path"].as_str()), (200, Some("/a/proxy")));
+    let reported: Value = coracle_json::from_str(&got.body).unwrap_or_default();
+    assert_eq!((got.status, reported["path"].as_str()), (200, Some("/a/proxy")));
 }
 
 #[tokio::test]
-async fn what_cannot_be_is_told() {
+async fn reports_proxy_errors() {
     let cluster = start().await;
     for (path, code, message) in [
         ("pods/local/proxy/", 400, "address not allowed"),
@@ -223,7 +227,7 @@ async fn what_cannot_be_is_told() {
 }
 
 #[tokio::test]
-async fn places_lead_back_through_the_proxy() {
+async fn rewrites_urls_to_go_through_the_proxy() {
     let cluster = start().await;
     let bare = get(&cluster, &format!("{PODS}/p/proxy?x=y")).await;
     assert_eq!((bare.status, bare.headers["location"].to_str().ok()), (301, Some(&*format!("{PODS}/p/proxy/?x=y"))));
@@ -239,7 +243,7 @@ async fn places_lead_back_through_the_proxy() {
 }
 
 #[tokio::test]
-async fn upgrades_pass() {
+async fn proxies_connection_upgrades() {
     let cluster = start().await;
     for pod in ["p", "https:p:8443"] {
         let mut stream = cluster.dial_as_admin().await;
@@ -250,7 +254,7 @@ async fn upgrades_pass() {
         stream.write_all(request.as_bytes()).await.expect("sent");
         let mut seen = Vec::new();
         while !seen.ends_with(b"\r\n\r\n") {
-            seen.push(stream.read_u8().await.expect("a head"));
+            seen.push(stream.read_u8().await.expect("response headers"));
         }
         let seen = String::from_utf8_lossy(&seen);
         assert!(seen.starts_with("HTTP/1.1 101") && seen.contains("x-from: 1.2.3.4, 127.0.0.1\r\n"), "{seen}");
@@ -262,9 +266,9 @@ async fn upgrades_pass() {
 }
 
 #[tokio::test]
-async fn options_are_for_the_backend() {
+async fn forwards_options_requests_to_the_backend() {
     let cluster = start().await;
     let request = Request::options(format!("{PODS}/p/proxy/a")).body(bytes::Bytes::new()).expect("request");
-    let answer = cluster.admin().transport().send(request).await.expect("an answer");
-    assert_eq!(answer.status().as_u16(), 200);
+    let response = cluster.admin().transport().send(request).await.expect("a response");
+    assert_eq!(response.status().as_u16(), 200);
 }

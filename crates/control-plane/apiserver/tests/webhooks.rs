@@ -24,7 +24,7 @@ struct Hooks {
 }
 
 /// Returns the webhook's response to a request. Null means that it never responds.
-fn judge(path: &str, request: &Value) -> Value {
+fn admit(path: &str, request: &Value) -> Value {
     let uid = &request["uid"];
     let patch = |operations: Value| json!({"uid": uid, "allowed": true, "patchType": "JSONPatch", "patch": STANDARD.encode(operations.to_string())});
     match path {
@@ -75,14 +75,14 @@ fn judge(path: &str, request: &Value) -> Value {
     }
 }
 
-async fn answer(request: Request<hyper::body::Incoming>) -> Response<Body> {
+async fn handle(request: Request<hyper::body::Incoming>) -> Response<Body> {
     let path = request.uri().path().to_owned();
     let body = request.into_body().collect().await.expect("a body").to_bytes();
     let review: Value = coracle_json::from_slice(&body).unwrap_or_default();
     if path == "/garbled" {
         return Response::new(full_body("{\"kind\":"));
     }
-    let response = judge(&path, &review["request"]);
+    let response = admit(&path, &review["request"]);
     if response.is_null() {
         std::future::pending::<()>().await;
     }
@@ -96,7 +96,7 @@ impl Hooks {
     }
 
     async fn start_with(protocols: &[&str]) -> Self {
-        let handler = Arc::new(|request| answer(request).boxed() as BoxFuture<'static, Response<Body>>);
+        let handler = Arc::new(|request| handle(request).boxed() as BoxFuture<'static, Response<Body>>);
         let names = ["127.0.0.1", "localhost", "hook.default.svc"];
         let server = TlsServer::start_with(&names, handler, None, protocols).await;
         Self { address: server.address, bundle: server.bundle.clone(), server }
@@ -140,30 +140,30 @@ async fn create(client: &Client, path: &str, name: &str) -> Result<Value, String
 }
 
 #[tokio::test]
-async fn hooks_refuse_where_their_selectors_say() {
+async fn webhooks_deny_requests_matching_their_selectors() {
     let (cluster, hooks) = (Cluster::start().await, Hooks::start().await);
     let admin = cluster.admin();
     register(&admin, "Validating", "v", json!([hook("deny", json!(["CREATE"]), hooks.url("/deny"))])).await;
     assert_eq!(
-        create(&admin, MAPS, "a").await.expect_err("refused"),
+        create(&admin, MAPS, "a").await.expect_err("rejected"),
         r#"400 admission webhook "deny.example.com" denied the request: the configmap contains unwanted key and value"#
     );
     create(&admin, "/api/v1/namespaces/kube-system/configmaps", "a").await.expect("another namespace");
 }
 
 #[tokio::test]
-async fn hooks_change_objects_one_after_the_other() {
+async fn mutating_webhooks_run_in_order() {
     let (cluster, hooks) = (Cluster::start().await, Hooks::start().await);
     let admin = cluster.admin();
     let all = json!(["CREATE"]);
     let two = json!([hook("first", all.clone(), hooks.url("/first")), hook("second", all, hooks.url("/second"))]);
     register(&admin, "Mutating", "m", two).await;
-    let made = create(&admin, MAPS, "a").await.expect("a map");
-    assert_eq!(made["data"], json!({"k": "v", "first": "yes", "second": "yes"}));
+    let created = create(&admin, MAPS, "a").await.expect("a ConfigMap");
+    assert_eq!(created["data"], json!({"k": "v", "first": "yes", "second": "yes"}));
 }
 
 #[tokio::test]
-async fn hooks_change_no_more_than_the_request_may() {
+async fn mutations_are_limited_to_what_the_request_may_change() {
     let (cluster, hooks) = (Cluster::start().await, Hooks::start().await);
     let admin = cluster.admin();
     let mut reach = hook("reach", json!(["UPDATE"]), hooks.url("/reach"));
@@ -173,17 +173,17 @@ async fn hooks_change_no_more_than_the_request_may() {
     let all = "/apis/policy/v1/namespaces/default/poddisruptionbudgets";
     let budget = json!({"apiVersion": "policy/v1", "kind": "PodDisruptionBudget", "metadata": {"name": "b"},
         "spec": {"minAvailable": 1, "selector": {"matchLabels": {"a": "b"}}}});
-    let mut budget = call(&admin, Method::POST, all, &budget).await.expect("a budget");
-    for (path, wanted) in [("b", (5, 0)), ("b/status", (5, 9))] {
+    let mut budget = call(&admin, Method::POST, all, &budget).await.expect("a PDB");
+    for (path, expected) in [("b", (5, 0)), ("b/status", (5, 9))] {
         budget = call(&admin, Method::PUT, &format!("{all}/{path}"), &budget).await.expect("an update");
         let number = |value: &Value| value.as_i64().unwrap_or_default();
         let found = (number(&budget["spec"]["minAvailable"]), number(&budget["status"]["disruptionsAllowed"]));
-        assert_eq!(found, wanted, "{path}");
+        assert_eq!(found, expected, "{path}");
     }
 }
 
 #[tokio::test]
-async fn reviews_are_asked_about() {
+async fn webhooks_are_called_for_reviews() {
     let (cluster, hooks) = (Cluster::start().await, Hooks::start().await);
     let admin = cluster.admin();
     let about = |name: &str, group: &str, resource: &str| {
@@ -195,67 +195,67 @@ async fn reviews_are_asked_about() {
     let (access, tokens) = ("authorization.k8s.io", "authentication.k8s.io");
     register(&admin, "Mutating", "m", about("promote", access, "subjectaccessreviews")).await;
     register(&admin, "Validating", "v", about("deny", tokens, "tokenreviews")).await;
-    let asked = json!({"user": "nobody", "resourceAttributes": {"verb": "delete", "resource": "nodes"}});
-    let review = json!({"apiVersion": format!("{access}/v1"), "kind": "SubjectAccessReview", "spec": asked});
+    let request = json!({"user": "nobody", "resourceAttributes": {"verb": "delete", "resource": "nodes"}});
+    let review = json!({"apiVersion": format!("{access}/v1"), "kind": "SubjectAccessReview", "spec": request});
     let path = format!("/apis/{access}/v1/subjectaccessreviews");
-    let answer = call(&admin, Method::POST, &path, &review).await.expect("a review");
-    assert_eq!(answer["status"]["allowed"], true, "the hook made a master of nobody: {answer}");
+    let response = call(&admin, Method::POST, &path, &review).await.expect("a review");
+    assert_eq!(response["status"]["allowed"], true, "the webhook elevated an unprivileged user: {response}");
     let review =
         json!({"apiVersion": format!("{tokens}/v1"), "kind": "TokenReview", "spec": {"token": "viewer-token"}});
-    let answer = call(&admin, Method::POST, &format!("/apis/{tokens}/v1/tokenreviews"), &review).await;
-    assert!(answer.expect_err("refused").contains("\"deny.example.com\" denied the request"));
+    let response = call(&admin, Method::POST, &format!("/apis/{tokens}/v1/tokenreviews"), &review).await;
+    assert!(response.expect_err("rejected").contains("\"deny.example.com\" denied the request"));
 }
 
 #[tokio::test]
-async fn names_are_made_after_hooks_were_asked() {
+async fn names_are_generated_after_mutation() {
     let (cluster, hooks) = (Cluster::start().await, Hooks::start().await);
     let admin = cluster.admin();
     register(&admin, "Mutating", "m", json!([hook("unnamed", json!(["CREATE"]), hooks.url("/unnamed"))])).await;
     let map = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"generateName": "a-"}, "data": {"k": "v"}});
-    let made = call(&admin, Method::POST, MAPS, &map).await.expect("a map");
-    assert_eq!(made["data"], json!({"k": "v", "unnamed": "yes"}));
-    assert!(made["metadata"]["name"].as_str().is_some_and(|name| name.starts_with("a-")), "{made}");
+    let created = call(&admin, Method::POST, MAPS, &map).await.expect("a ConfigMap");
+    assert_eq!(created["data"], json!({"k": "v", "unnamed": "yes"}));
+    assert!(created["metadata"]["name"].as_str().is_some_and(|name| name.starts_with("a-")), "{created}");
 }
 
 #[tokio::test]
-async fn hooks_do_not_spoil_who_owns_what() {
+async fn webhooks_do_not_corrupt_managed_fields() {
     let (cluster, hooks) = (Cluster::start().await, Hooks::start().await);
     let admin = cluster.admin();
     register(&admin, "Mutating", "m", json!([hook("owners", json!(["CREATE"]), hooks.url("/owners"))])).await;
-    let made = create(&admin, MAPS, "a").await.expect("a map");
-    assert_eq!(made["metadata"]["managedFields"][0]["operation"], "Update");
+    let created = create(&admin, MAPS, "a").await.expect("a ConfigMap");
+    assert_eq!(created["metadata"]["managedFields"][0]["operation"], "Update");
 }
 
 #[tokio::test]
-async fn deletions_are_asked_about() {
+async fn webhooks_are_called_for_deletions() {
     let (cluster, hooks) = (Cluster::start().await, Hooks::start().await);
     let admin = cluster.admin();
     for name in ["kept", "free"] {
-        create(&admin, MAPS, name).await.expect("a map");
+        create(&admin, MAPS, name).await.expect("a ConfigMap");
     }
     register(&admin, "Validating", "v", json!([hook("keep", json!(["DELETE"]), hooks.url("/keep"))])).await;
     let delete = |name: &str| format!("{MAPS}/{name}");
     assert_eq!(
-        call(&admin, Method::DELETE, &delete("kept"), &json!({})).await.expect_err("refused"),
+        call(&admin, Method::DELETE, &delete("kept"), &json!({})).await.expect_err("rejected"),
         r#"403 admission webhook "keep.example.com" denied the request: it is kept"#
     );
     call(&admin, Method::DELETE, &delete("free"), &json!({})).await.expect("deleted");
 }
 
 #[tokio::test]
-async fn who_deletes_a_collection_names_no_object() {
+async fn delete_collection_review_has_no_name() {
     let (cluster, hooks) = (Cluster::start().await, Hooks::start().await);
     let admin = cluster.admin();
-    create(&admin, MAPS, "a").await.expect("a map");
-    create(&admin, MAPS, "b").await.expect("a map");
+    create(&admin, MAPS, "a").await.expect("a ConfigMap");
+    create(&admin, MAPS, "b").await.expect("a ConfigMap");
     register(&admin, "Validating", "v", json!([hook("whole", json!(["DELETE"]), hooks.url("/whole"))])).await;
-    let refused = call(&admin, Method::DELETE, MAPS, &json!({})).await.expect_err("refused");
-    assert_eq!(refused, r#"400 admission webhook "whole.example.com" denied the request: 'a' stays"#);
+    let rejected = call(&admin, Method::DELETE, MAPS, &json!({})).await.expect_err("rejected");
+    assert_eq!(rejected, r#"400 admission webhook "whole.example.com" denied the request: 'a' stays"#);
     call(&admin, Method::DELETE, &format!("{MAPS}/a"), &json!({})).await.expect("deleted");
 }
 
 #[tokio::test]
-async fn failures_are_told_or_ignored() {
+async fn failures_follow_failure_policy() {
     let (cluster, hooks) = (Cluster::start().await, Hooks::start().await);
     let admin = cluster.admin();
     let ignoring = |mut hook: Value| {
@@ -268,7 +268,7 @@ async fn failures_are_told_or_ignored() {
     register(&admin, "Validating", "counted", json!([hang])).await;
     let url = format!("https://{}/hang?timeout=1s", hooks.address);
     assert_eq!(
-        create(&admin, MAPS, "b").await.expect_err("refused"),
+        create(&admin, MAPS, "b").await.expect_err("rejected"),
         format!(
             "500 Internal error occurred: failed calling webhook \"hang.example.com\": failed to call webhook: Post \"{url}\": context deadline exceeded"
         )
@@ -276,18 +276,18 @@ async fn failures_are_told_or_ignored() {
 }
 
 #[tokio::test]
-async fn answers_that_are_no_json_are_told_of() {
+async fn reports_non_json_responses() {
     let (cluster, hooks) = (Cluster::start().await, Hooks::start().await);
     let admin = cluster.admin();
     register(&admin, "Validating", "v", json!([hook("garbled", json!(["CREATE"]), hooks.url("/garbled"))])).await;
     assert_eq!(
-        create(&admin, MAPS, "a").await.expect_err("refused"),
+        create(&admin, MAPS, "a").await.expect_err("rejected"),
         "500 Internal error occurred: failed calling webhook \"garbled.example.com\": failed to call webhook: couldn't get version/kind; json parse error: unexpected end of JSON input"
     );
 }
 
 #[tokio::test]
-async fn strangers_are_not_trusted() {
+async fn rejects_untrusted_webhook_certificates() {
     let (cluster, hooks) = (Cluster::start().await, Hooks::start().await);
     let admin = cluster.admin();
     let mut client = hooks.url("/x");
@@ -295,7 +295,7 @@ async fn strangers_are_not_trusted() {
     register(&admin, "Validating", "v", json!([hook("x", json!(["CREATE"]), client)])).await;
     let url = format!("https://{}/x?timeout=1s", hooks.address);
     assert_eq!(
-        create(&admin, MAPS, "a").await.expect_err("refused"),
+        create(&admin, MAPS, "a").await.expect_err("rejected"),
         format!(
             "500 Internal error occurred: failed calling webhook \"x.example.com\": failed to call webhook: Post \"{url}\": tls: failed to verify certificate: x509: certificate signed by unknown authority"
         )
@@ -303,43 +303,43 @@ async fn strangers_are_not_trusted() {
 }
 
 #[tokio::test]
-async fn hooks_have_no_more_time_than_the_request() {
+async fn webhook_timeout_is_capped_by_request_timeout() {
     let (cluster, hooks) = (Cluster::start().await, Hooks::start().await);
     let admin = cluster.admin();
-    let mut stranger = hook("x", json!(["CREATE"]), json!({"url": format!("https://{}/x", hooks.address)}));
-    stranger["timeoutSeconds"] = 30.into();
-    register(&admin, "Validating", "v", json!([stranger])).await;
-    let refused = create(&admin, &format!("{MAPS}?timeout=15s"), "a").await.expect_err("refused");
-    let told = refused.split_once("?timeout=").and_then(|(_, rest)| rest.split_once("s\""));
-    assert!(matches!(told.map(|(seconds, _)| seconds.parse::<u64>()), Some(Ok(1..=15))), "{refused}");
+    let mut untrusted = hook("x", json!(["CREATE"]), json!({"url": format!("https://{}/x", hooks.address)}));
+    untrusted["timeoutSeconds"] = 30.into();
+    register(&admin, "Validating", "v", json!([untrusted])).await;
+    let rejected = create(&admin, &format!("{MAPS}?timeout=15s"), "a").await.expect_err("rejected");
+    let reported = rejected.split_once("?timeout=").and_then(|(_, rest)| rest.split_once("s\""));
+    assert!(matches!(reported.map(|(seconds, _)| seconds.parse::<u64>()), Some(Ok(1..=15))), "{rejected}");
 }
 
 #[tokio::test]
-async fn a_request_whose_time_ends_in_a_hook_has_timed_out() {
+async fn request_deadline_during_webhook_call_is_a_timeout() {
     let (cluster, hooks) = (Cluster::start().await, Hooks::start().await);
     let admin = cluster.admin();
     register(&admin, "Validating", "v", json!([hook("hang", json!(["CREATE"]), hooks.url("/hang"))])).await;
-    let refused = create(&admin, &format!("{MAPS}?timeout=300ms"), "a").await.expect_err("refused");
-    assert!(refused.starts_with("504 "), "{refused}");
+    let rejected = create(&admin, &format!("{MAPS}?timeout=300ms"), "a").await.expect_err("rejected");
+    assert!(rejected.starts_with("504 "), "{rejected}");
 }
 
 #[tokio::test]
-async fn services_lead_to_their_endpoints() {
+async fn resolves_webhook_services_to_endpoints() {
     let (cluster, hooks) = (Cluster::start().await, Hooks::start().await);
     let admin = cluster.admin();
     let client = json!({"service": {"namespace": "default", "name": "hook", "path": "/deny", "port": 8443}, "caBundle": hooks.bundle});
     register(&admin, "Validating", "v", json!([hook("deny", json!(["CREATE"]), client)])).await;
-    let failed = |why: &str| {
+    let failed = |reason: &str| {
         format!(
-            "500 Internal error occurred: failed calling webhook \"deny.example.com\": failed to call webhook: Post \"https://hook.default.svc:8443/deny?timeout=1s\": {why}"
+            "500 Internal error occurred: failed calling webhook \"deny.example.com\": failed to call webhook: Post \"https://hook.default.svc:8443/deny?timeout=1s\": {reason}"
         )
     };
-    let refused = create(&admin, MAPS, "a").await.expect_err("refused");
-    assert_eq!(refused, failed("service \"hook\" not found"));
+    let rejected = create(&admin, MAPS, "a").await.expect_err("rejected");
+    assert_eq!(rejected, failed("service \"hook\" not found"));
     let service = json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "hook"}, "spec": {"ports": [{"port": 8443, "targetPort": hooks.address.port()}]}});
     call(&admin, Method::POST, "/api/v1/namespaces/default/services", &service).await.expect("a service");
-    let refused = create(&admin, MAPS, "a").await.expect_err("refused");
-    assert_eq!(refused, failed("no endpoints available for service \"hook\""));
+    let rejected = create(&admin, MAPS, "a").await.expect_err("rejected");
+    assert_eq!(rejected, failed("no endpoints available for service \"hook\""));
     let slice = json!({"apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice", "addressType": "IPv4",
         "metadata": {"name": "hook-1", "labels": {"kubernetes.io/service-name": "hook"}},
         "endpoints": [{"addresses": ["127.0.0.1"], "conditions": {"ready": true}}], "ports": [{"name": "", "port": hooks.address.port(), "protocol": "TCP"}]});
@@ -352,11 +352,11 @@ async fn services_lead_to_their_endpoints() {
         ..Default::default()
     };
     store.commit(transaction).await.expect("a slice");
-    assert!(create(&admin, MAPS, "a").await.expect_err("refused").contains("denied the request"));
+    assert!(create(&admin, MAPS, "a").await.expect_err("rejected").contains("denied the request"));
 }
 
 #[tokio::test]
-async fn what_is_only_tried_needs_hooks_without_side_effects() {
+async fn dry_run_requires_webhooks_without_side_effects() {
     let (cluster, hooks) = (Cluster::start().await, Hooks::start().await);
     let admin = cluster.admin();
     let mut some = hook("some", json!(["CREATE"]), hooks.url("/allow"));
@@ -369,31 +369,31 @@ async fn what_is_only_tried_needs_hooks_without_side_effects() {
         "metadata": {"name": "some"}, "webhooks": [some]});
     let path = "/apis/admissionregistration.k8s.io/v1/validatingwebhookconfigurations";
     // Only NoneOnDryRun and None are accepted since v1.
-    assert!(call(&admin, Method::POST, path, &object).await.expect_err("refused").starts_with("422 "));
+    assert!(call(&admin, Method::POST, path, &object).await.expect_err("rejected").starts_with("422 "));
 }
 
 #[tokio::test]
-async fn conditions_decide_who_is_asked() {
+async fn match_conditions_select_webhooks() {
     let (cluster, hooks) = (Cluster::start().await, Hooks::start().await);
     let admin = cluster.admin();
     let mut deny = hook("deny", json!(["CREATE"]), hooks.url("/deny"));
     deny["matchConditions"] = json!([{"name": "skip", "expression": "object.metadata.name != 'skip-me'"}]);
     register(&admin, "Validating", "v", json!([deny])).await;
-    create(&admin, MAPS, "skip-me").await.expect("not asked");
-    assert!(create(&admin, MAPS, "a").await.expect_err("refused").contains("denied the request"));
+    create(&admin, MAPS, "skip-me").await.expect("the webhook is not called");
+    assert!(create(&admin, MAPS, "a").await.expect_err("rejected").contains("denied the request"));
 }
 
 #[tokio::test]
-async fn what_hooks_add_is_read_as_if_a_client_had_sent_it() {
+async fn mutations_are_decoded_like_client_input() {
     let (cluster, hooks) = (Cluster::start().await, Hooks::start().await);
     let admin = cluster.admin();
     register(&admin, "Mutating", "m", json!([hook("odd", json!(["CREATE"]), hooks.url("/odd"))])).await;
-    let made = create(&admin, MAPS, "a").await.expect("a map");
-    assert_eq!((&made["data"]["odd"], made.get("nothing")), (&json!("yes"), None));
+    let created = create(&admin, MAPS, "a").await.expect("a ConfigMap");
+    assert_eq!((&created["data"]["odd"], created.get("nothing")), (&json!("yes"), None));
 }
 
 #[tokio::test]
-async fn hooks_say_how_evicted_pods_end() {
+async fn webhooks_can_mutate_eviction_options() {
     let (cluster, hooks) = (Cluster::start().await, Hooks::start().await);
     let admin = cluster.admin();
     let mut hurry = hook("hurry", json!(["CREATE"]), hooks.url("/hurry"));
@@ -406,33 +406,33 @@ async fn hooks_say_how_evicted_pods_end() {
     call(&admin, Method::POST, pods, &pod).await.expect("a pod");
     let eviction = json!({"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": "p"}});
     call(&admin, Method::POST, &format!("{pods}/p/eviction"), &eviction).await.expect("evicted");
-    let pod = admin.get_json(&format!("{pods}/p")).await.expect("it ends");
+    let pod = admin.get_json(&format!("{pods}/p")).await.expect("the stream ends");
     assert_eq!(pod["metadata"]["deletionGracePeriodSeconds"], 5);
 }
 
 #[tokio::test]
-async fn nothing_is_stored_where_all_was_removed_while_a_hook_thought() {
+async fn nothing_is_stored_if_parent_is_deleted_during_webhook_call() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
     // The webhook deletes the object named by its path before allowing the request.
-    let own = admin.clone();
+    let shared = admin.clone();
     let handler = Arc::new(move |request: Request<hyper::body::Incoming>| {
-        let (admin, path) = (own.clone(), request.uri().path().to_owned());
+        let (admin, path) = (shared.clone(), request.uri().path().to_owned());
         let work = async move {
             call(&admin, Method::DELETE, &path, &json!({})).await.expect("deleted");
-            answer(request).await
+            handle(request).await
         };
         work.boxed() as BoxFuture<'static, Response<Body>>
     });
     let server = TlsServer::start_with(&["127.0.0.1"], handler, None, &["h2"]).await;
     let remove = |name: &str, path: &str, group: &str, resource: &str| {
         let client = json!({"url": format!("https://{}{path}", server.address), "caBundle": server.bundle});
-        let mut own = hook(name, json!(["CREATE"]), client);
-        own["namespaceSelector"] = json!({});
-        own["timeoutSeconds"] = 20.into();
-        own["rules"][0]["apiGroups"] = json!([group]);
-        own["rules"][0]["resources"] = json!([resource]);
-        own
+        let mut webhook = hook(name, json!(["CREATE"]), client);
+        webhook["namespaceSelector"] = json!({});
+        webhook["timeoutSeconds"] = 20.into();
+        webhook["rules"][0]["apiGroups"] = json!([group]);
+        webhook["rules"][0]["resources"] = json!([resource]);
+        webhook
     };
     let namespace = "/api/v1/namespaces/brief";
     let definitions = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
@@ -442,21 +442,21 @@ async fn nothing_is_stored_where_all_was_removed_while_a_hook_thought() {
     call(&admin, Method::POST, "/api/v1/namespaces", &json!({"metadata": {"name": "brief"}}))
         .await
         .expect("a namespace");
-    let refused = create(&admin, &format!("{namespace}/configmaps"), "a").await.expect_err("refused");
-    assert!(refused.ends_with("because it is being terminated"), "{refused}");
+    let rejected = create(&admin, &format!("{namespace}/configmaps"), "a").await.expect_err("rejected");
+    assert!(rejected.ends_with("because it is being terminated"), "{rejected}");
     let version =
         json!({"name": "v1", "served": true, "storage": true, "schema": {"openAPIV3Schema": {"type": "object"}}});
     let hosts = json!({"metadata": {"name": "hosts.example.com"}, "spec": {"group": "example.com", "scope": "Namespaced",
         "names": {"plural": "hosts", "kind": "Host"}, "versions": [version]}});
-    call(&admin, Method::POST, definitions, &hosts).await.expect("a definition");
+    call(&admin, Method::POST, definitions, &hosts).await.expect("a CRD");
     let host = json!({"apiVersion": "example.com/v1", "kind": "Host", "metadata": {"name": "a"}});
-    let made = call(&admin, Method::POST, "/apis/example.com/v1/namespaces/default/hosts", &host).await;
-    made.expect_err("refused");
+    let created = call(&admin, Method::POST, "/apis/example.com/v1/namespaces/default/hosts", &host).await;
+    created.expect_err("rejected");
     assert_eq!(cluster.store.local_count("example.com/hosts"), 0);
 }
 
 #[tokio::test]
-async fn connections_are_asked_about() {
+async fn webhooks_are_called_for_connect() {
     let (cluster, hooks) = (Cluster::start().await, Hooks::start().await);
     let admin = cluster.admin();
     let mut attach = hook("attach", json!(["CONNECT"]), hooks.url("/attach"));
@@ -465,15 +465,15 @@ async fn connections_are_asked_about() {
     default_account(&admin, "default").await;
     let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "p"}, "spec": {"containers": [{"name": "c", "image": "i"}]}});
     call(&admin, Method::POST, "/api/v1/namespaces/default/pods", &pod).await.expect("a pod");
-    let refused = call(&admin, Method::POST, "/api/v1/namespaces/default/pods/p/attach?stdin=true", &json!({})).await;
+    let rejected = call(&admin, Method::POST, "/api/v1/namespaces/default/pods/p/attach?stdin=true", &json!({})).await;
     assert_eq!(
-        refused.expect_err("refused"),
+        rejected.expect_err("rejected"),
         r#"400 admission webhook "attach.example.com" denied the request: attaching to pod 'p' is not allowed"#
     );
 }
 
 #[tokio::test]
-async fn hooks_say_how_to_connect() {
+async fn webhooks_can_mutate_connect_options() {
     let (cluster, hooks) = (Cluster::start().await, Hooks::start().await);
     let admin = cluster.admin();
     let mut lead = hook("lead", json!(["CONNECT"]), hooks.url("/lead"));
@@ -486,40 +486,40 @@ async fn hooks_say_how_to_connect() {
         json!({"metadata": {"name": "p"}, "spec": {"nodeName": "n", "containers": [{"name": "c", "image": "i"}]}});
     call(&admin, Method::POST, pods, &pod).await.expect("a pod");
     // The fake kubelet responds with the request path.
-    let asked = async |method: Method, path: &str| {
-        let answer = admin.call(method, path, "application/json", Vec::new()).await.expect("an answer");
-        String::from_utf8_lossy(&answer).into_owned()
+    let request = async |method: Method, path: &str| {
+        let response = admin.call(method, path, "application/json", Vec::new()).await.expect("a response");
+        String::from_utf8_lossy(&response).into_owned()
     };
-    let exec = asked(Method::POST, &format!("{pods}/p/exec?command=rm&command=x&stdout=true")).await;
+    let exec = request(Method::POST, &format!("{pods}/p/exec?command=rm&command=x&stdout=true")).await;
     assert_eq!(exec, "/exec/default/p/c?output=1&command=true&command=x");
-    assert_eq!(asked(Method::GET, "/api/v1/nodes/n/proxy/metrics").await, "/health%20z");
+    assert_eq!(request(Method::GET, "/api/v1/nodes/n/proxy/metrics").await, "/health%20z");
 }
 
 #[tokio::test]
-async fn connections_to_hooks_are_used_again() {
+async fn reuses_webhook_connections() {
     for protocols in [&["h2"], &["http/1.1"]] {
         let (cluster, hooks) = (Cluster::start().await, Hooks::start_with(protocols).await);
         let admin = cluster.admin();
         register(&admin, "Validating", "v", json!([hook("allow", json!(["CREATE"]), hooks.url("/allow"))])).await;
         for name in ["a", "b", "c"] {
-            create(&admin, MAPS, name).await.expect("a map");
+            create(&admin, MAPS, name).await.expect("a ConfigMap");
         }
         assert_eq!(hooks.server.count(), 1, "{protocols:?}");
     }
 }
 
 #[tokio::test]
-async fn hosts_are_found_by_name() {
+async fn resolves_webhook_host_names() {
     let (cluster, hooks) = (Cluster::start().await, Hooks::start().await);
     let admin = cluster.admin();
     let url =
         |host: &str| json!({"url": format!("https://{host}:{}/deny", hooks.address.port()), "caBundle": hooks.bundle});
     register(&admin, "Validating", "v", json!([hook("deny", json!(["CREATE"]), url("localhost"))])).await;
-    assert!(create(&admin, MAPS, "a").await.expect_err("refused").contains("denied the request"));
+    assert!(create(&admin, MAPS, "a").await.expect_err("rejected").contains("denied the request"));
 }
 
 #[tokio::test]
-async fn certificates_must_be_for_the_service() {
+async fn webhook_certificate_must_match_service_name() {
     let (cluster, hooks) = (Cluster::start().await, Hooks::start().await);
     let admin = cluster.admin();
     let service = json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "other"},
@@ -527,30 +527,30 @@ async fn certificates_must_be_for_the_service() {
     call(&admin, Method::POST, "/api/v1/namespaces/default/services", &service).await.expect("a service");
     let client = json!({"service": {"namespace": "default", "name": "other", "port": hooks.address.port()}, "caBundle": hooks.bundle});
     register(&admin, "Validating", "v", json!([hook("deny", json!(["CREATE"]), client)])).await;
-    let refused = create(&admin, MAPS, "a").await.expect_err("refused");
+    let rejected = create(&admin, MAPS, "a").await.expect_err("rejected");
     let expected = "tls: failed to verify certificate: x509: certificate is valid for localhost, hook.default.svc, not other.default.svc";
-    assert!(refused.ends_with(expected), "{refused}");
+    assert!(rejected.ends_with(expected), "{rejected}");
 }
 
 #[tokio::test]
-async fn what_hooks_change_is_written_down_where_requests_are() {
+async fn webhook_mutations_are_audited() {
     let policy = "apiVersion: audit.k8s.io/v1\nkind: Policy\nrules:\n- {level: Request, resources: [{group: '', resources: [configmaps]}]}\n";
-    let folder = tempfile::tempdir().expect("folder");
-    let log = folder.path().join("audit.log");
+    let dir = tempfile::tempdir().expect("directory");
+    let log = dir.path().join("audit.log");
     let policy = Some(coracle_apiserver::AuditPolicy::parse(policy).expect("a policy"));
     let audit = coracle_apiserver::AuditConfig { policy, ..coracle_apiserver::AuditConfig::new(log.clone()) };
     let cluster = Cluster::start_with("127.0.0.1:0", |config| config.audit = Some(audit)).await;
     let hooks = Hooks::start().await;
     let admin = cluster.admin();
     register(&admin, "Mutating", "m", json!([hook("first", json!(["CREATE"]), hooks.url("/first"))])).await;
-    create(&admin, MAPS, "a").await.expect("a map");
+    create(&admin, MAPS, "a").await.expect("a ConfigMap");
     let note = async || {
         let text = std::fs::read_to_string(&log).unwrap_or_default();
         let mut events = text.lines().filter_map(|line| coracle_json::from_str::<Value>(line).ok());
         let key = "patch.webhook.admission.k8s.io/round_0_index_0";
         events.find_map(|event| event["annotations"][key].as_str().map(str::to_owned))
     };
-    let note = found("the patch is written down", note).await;
+    let note = found("the patch is audited", note).await;
     let note: Value = coracle_json::from_str(&note).expect("JSON");
     assert_eq!(
         note,
@@ -560,7 +560,7 @@ async fn what_hooks_change_is_written_down_where_requests_are() {
 }
 
 #[tokio::test]
-async fn approvals_are_for_the_signer_that_is_there_at_last() {
+async fn csr_approval_is_checked_against_the_final_signer() {
     let (cluster, hooks) = (Cluster::start().await, Hooks::start().await);
     let admin = cluster.admin();
     let rbac = "/apis/rbac.authorization.k8s.io/v1";
@@ -580,25 +580,25 @@ async fn approvals_are_for_the_signer_that_is_there_at_last() {
 
     let path = "/apis/certificates.k8s.io/v1/certificatesigningrequests";
     let (pem, _) = coracle_pki::new_request("x", &[], &[]).expect("a request");
-    let ask = async |signer: &str| {
+    let submit = async |signer: &str| {
         let spec = json!({"request": STANDARD.encode(&pem), "signerName": signer, "usages": ["client auth"]});
         let request = json!({"metadata": {"name": "r"}, "spec": spec});
         call(&admin, Method::POST, path, &request).await.expect("a request");
     };
-    ask("example.com/own").await;
+    submit("example.com/own").await;
     let ann = cluster.client(coracle_api_meta::UserInfo::authenticated("ann", &[]));
-    let own = format!("{path}/r/approval");
+    let approval_path = format!("{path}/r/approval");
     let condition = json!({"type": "Approved", "status": "True", "reason": "Mine"});
     let patch = json!({"status": {"conditions": [condition]}}).to_string().into_bytes();
-    let approve = ann.call(Method::PATCH, &own, "application/merge-patch+json", patch);
+    let approve = ann.call(Method::PATCH, &approval_path, "application/merge-patch+json", patch);
     let replace = async {
-        until("the hook is asked", async || hooks.server.count() > 0).await;
+        until("the webhook is called", async || hooks.server.count() > 0).await;
         call(&admin, Method::DELETE, &format!("{path}/r"), &json!({})).await.expect("deleted");
-        ask("kubernetes.io/kube-apiserver-client").await;
+        submit("kubernetes.io/kube-apiserver-client").await;
     };
     let (approved, ()) = tokio::join!(approve, replace);
-    let refused = approved.expect_err("refused").status().map(|status| status.message.clone()).unwrap_or_default();
-    assert!(refused.ends_with(r#"signerName "kubernetes.io/kube-apiserver-client""#), "{refused}");
+    let rejected = approved.expect_err("rejected").status().map(|status| status.message.clone()).unwrap_or_default();
+    assert!(rejected.ends_with(r#"signerName "kubernetes.io/kube-apiserver-client""#), "{rejected}");
     // The second spent in the webhook is excluded from the server's own latency.
     let metrics = admin.get("/metrics").await.expect("metrics");
     let metrics = String::from_utf8_lossy(&metrics);
@@ -607,13 +607,13 @@ async fn approvals_are_for_the_signer_that_is_there_at_last() {
         let sum = metrics.lines().find(is_sum).and_then(|line| line.rsplit_once(' ')?.1.parse::<f64>().ok());
         sum.unwrap_or_else(|| panic!("{name} is not in {metrics}"))
     };
-    let (whole, own) =
+    let (total, in_server) =
         (seconds("apiserver_request_duration_seconds"), seconds("apiserver_request_sli_duration_seconds"));
-    assert!(whole - own > 0.9, "{whole} and {own}");
+    assert!(total - in_server > 0.9, "{total} and {in_server}");
 }
 
 #[tokio::test]
-async fn hooks_see_where_a_proxy_is_to_lead() {
+async fn webhooks_see_the_proxy_path() {
     let (cluster, hooks) = (Cluster::start().await, Hooks::start().await);
     let admin = cluster.admin();
     let mut deny = hook("deny", json!(["CONNECT"]), hooks.url("/deny"));
@@ -626,12 +626,12 @@ async fn hooks_see_where_a_proxy_is_to_lead() {
     let service = json!({"metadata": {"name": "s"}, "spec": {"ports": [{"port": 80}]}});
     let services = "/api/v1/namespaces/proxy-of-all/services";
     call(&admin, Method::POST, services, &service).await.expect("a service");
-    let refused = call(&admin, Method::GET, &format!("{services}/s/proxy/secret/?timeout=5"), &json!({})).await;
-    assert!(refused.expect_err("refused").contains("denied the request"));
+    let rejected = call(&admin, Method::GET, &format!("{services}/s/proxy/secret/?timeout=5"), &json!({})).await;
+    assert!(rejected.expect_err("rejected").contains("denied the request"));
 }
 
 #[tokio::test]
-async fn conditions_are_about_the_version_that_a_hook_names() {
+async fn match_conditions_see_the_matched_version() {
     let (cluster, hooks) = (Cluster::start().await, Hooks::start().await);
     let admin = cluster.admin();
     let mut deny = hook("deny", json!(["CREATE"]), hooks.url("/deny"));
@@ -644,12 +644,12 @@ async fn conditions_are_about_the_version_that_a_hook_names() {
     let scaler = json!({"metadata": {"name": "a"},
         "spec": {"maxReplicas": 3, "scaleTargetRef": target, "targetCPUUtilizationPercentage": 80}});
     let path = "/apis/autoscaling/v1/namespaces/default/horizontalpodautoscalers";
-    let refused = call(&admin, Method::POST, path, &scaler).await.expect_err("refused");
-    assert!(refused.contains("denied the request"), "{refused}");
+    let rejected = call(&admin, Method::POST, path, &scaler).await.expect_err("rejected");
+    assert!(rejected.contains("denied the request"), "{rejected}");
 }
 
 #[tokio::test]
-async fn hooks_for_one_version_keep_the_fields_of_another() {
+async fn webhooks_for_one_version_preserve_fields_of_another() {
     let (cluster, hooks) = (Cluster::start().await, Hooks::start().await);
     let admin = cluster.admin();
     let data = json!({"type": "object", "additionalProperties": {"type": "string"}});
@@ -662,19 +662,19 @@ async fn hooks_for_one_version_keep_the_fields_of_another() {
     let definition = json!({"metadata": {"name": "tabs.example.com"}, "spec": {"group": "example.com", "scope": "Namespaced",
         "names": {"plural": "tabs", "kind": "Tab"}, "versions": versions}});
     let definitions = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
-    call(&admin, Method::POST, definitions, &definition).await.expect("a definition");
+    call(&admin, Method::POST, definitions, &definition).await.expect("a CRD");
     let mut first = hook("first", json!(["CREATE"]), hooks.url("/first"));
     first["rules"][0] =
         json!({"operations": ["CREATE"], "apiGroups": ["example.com"], "apiVersions": ["v2"], "resources": ["tabs"]});
     register(&admin, "Mutating", "m", json!([first])).await;
     let tab = json!({"apiVersion": "example.com/v1", "kind": "Tab", "metadata": {"name": "t"}, "data": {"k": "v"}, "more": "x"});
     let path = "/apis/example.com/v1/namespaces/default/tabs";
-    let made = call(&admin, Method::POST, path, &tab).await.expect("a tab");
-    assert_eq!((&made["data"]["first"], &made["more"]), (&json!("yes"), &json!("x")));
+    let created = call(&admin, Method::POST, path, &tab).await.expect("a tab");
+    assert_eq!((&created["data"]["first"], &created["more"]), (&json!("yes"), &json!("x")));
 }
 
 #[tokio::test]
-async fn policies_see_what_hooks_made() {
+async fn policies_see_webhook_mutations() {
     let (cluster, hooks) = (Cluster::start().await, Hooks::start().await);
     let admin = cluster.admin();
     register(&admin, "Mutating", "m", json!([hook("first", json!(["CREATE"]), hooks.url("/first"))])).await;
@@ -687,12 +687,12 @@ async fn policies_see_what_hooks_made() {
     call(&admin, Method::POST, &format!("{group}/mutatingadmissionpolicies"), &policy).await.expect("a policy");
     let binding = json!({"metadata": {"name": "b"}, "spec": {"policyName": "p"}});
     call(&admin, Method::POST, &format!("{group}/mutatingadmissionpolicybindings"), &binding).await.expect("a binding");
-    let made = create(&admin, MAPS, "a").await.expect("a map");
-    assert_eq!(made["metadata"]["annotations"]["keys"], "2");
+    let created = create(&admin, MAPS, "a").await.expect("a ConfigMap");
+    assert_eq!(created["metadata"]["annotations"]["keys"], "2");
 }
 
 #[tokio::test]
-async fn hooks_change_no_more_than_a_write_can() {
+async fn mutations_cannot_set_status_through_the_main_resource() {
     let (cluster, hooks) = (Cluster::start().await, Hooks::start().await);
     let admin = cluster.admin();
     let mut far = hook("far", json!(["UPDATE"]), hooks.url("/far"));
@@ -703,14 +703,14 @@ async fn hooks_change_no_more_than_a_write_can() {
     let deployment =
         json!({"metadata": {"name": "d"}, "spec": {"selector": {"matchLabels": {"a": "b"}}, "template": template}});
     let path = "/apis/apps/v1/namespaces/default/deployments";
-    let mut made = call(&admin, Method::POST, path, &deployment).await.expect("a deployment");
-    made["spec"]["replicas"] = 3.into();
-    let changed = call(&admin, Method::PUT, &format!("{path}/d"), &made).await.expect("changed");
+    let mut created = call(&admin, Method::POST, path, &deployment).await.expect("a deployment");
+    created["spec"]["replicas"] = 3.into();
+    let changed = call(&admin, Method::PUT, &format!("{path}/d"), &created).await.expect("changed");
     assert_eq!((&changed["spec"]["replicas"], changed["status"].get("observedGeneration")), (&json!(3), None));
 }
 
 #[tokio::test]
-async fn null_is_an_empty_patch_and_what_is_no_patch_is_a_failure_of_the_hook() {
+async fn null_patch_is_empty_and_invalid_patch_is_a_webhook_failure() {
     let (cluster, hooks) = (Cluster::start().await, Hooks::start().await);
     let admin = cluster.admin();
     let with = |name: &str, policy: &str| {
@@ -719,20 +719,20 @@ async fn null_is_an_empty_patch_and_what_is_no_patch_is_a_failure_of_the_hook() 
         hook
     };
     register(&admin, "Mutating", "a", json!([with("null", "Fail"), with("no-list", "Ignore")])).await;
-    create(&admin, MAPS, "a").await.expect("let in");
+    create(&admin, MAPS, "a").await.expect("admitted");
     register(&admin, "Mutating", "b", json!([with("no-list", "Fail")])).await;
-    let refused = create(&admin, MAPS, "b").await.expect_err("refused");
-    assert!(refused.contains(r#"webhook "no-list.example.com": received undecodable patch"#), "{refused}");
+    let rejected = create(&admin, MAPS, "b").await.expect_err("rejected");
+    assert!(rejected.contains(r#"webhook "no-list.example.com": received undecodable patch"#), "{rejected}");
     register(&admin, "Mutating", "ab", json!([with("plain", "Fail")])).await;
-    let refused = create(&admin, MAPS, "b").await.expect_err("refused");
-    assert!(refused.ends_with("response.patch is no text in base64"), "{refused}");
+    let rejected = create(&admin, MAPS, "b").await.expect_err("rejected");
+    assert!(rejected.ends_with("response.patch is no text in base64"), "{rejected}");
 }
 
 #[tokio::test]
-async fn match_conditions_see_no_namespace() {
+async fn match_conditions_do_not_see_namespace_object() {
     let (cluster, hooks) = (Cluster::start().await, Hooks::start().await);
     let mut deny = hook("deny", json!(["CREATE"]), hooks.url("/deny"));
     deny["matchConditions"] = json!([{"name": "always", "expression": "namespaceObject == null"}]);
     register(&cluster.admin(), "Validating", "v", json!([deny])).await;
-    create(&cluster.admin(), MAPS, "a").await.expect_err("the hook is asked");
+    create(&cluster.admin(), MAPS, "a").await.expect_err("the webhook is called");
 }

@@ -1,4 +1,4 @@
-"""What the official Python client does with a cluster. Arguments: kubeconfig, namespace, image."""
+"""Exercises a cluster with the official Python client. Arguments: kubeconfig, namespace, image."""
 
 import sys
 import time
@@ -20,27 +20,27 @@ def until(what, condition, limit=60):
         if found:
             return found
         time.sleep(0.2)
-    raise SystemExit(f"gave up waiting for {what}")
+    raise SystemExit(f"timed out waiting for {what}")
 
 
 # Objects.
-made = core.create_namespaced_config_map(namespace, {"metadata": {"generateName": "made-"}, "data": {"a": "1"}})
-assert made.metadata.name.startswith("made-") and len(made.metadata.name) == 10, made.metadata.name
-patched = core.patch_namespaced_config_map(made.metadata.name, namespace, {"data": {"b": "2"}})
+created = core.create_namespaced_config_map(namespace, {"metadata": {"generateName": "made-"}, "data": {"a": "1"}})
+assert created.metadata.name.startswith("made-") and len(created.metadata.name) == 10, created.metadata.name
+patched = core.patch_namespaced_config_map(created.metadata.name, namespace, {"data": {"b": "2"}})
 assert patched.data == {"a": "1", "b": "2"}, patched.data
-made.data = {"c": "3"}
+created.data = {"c": "3"}
 try:
-    core.replace_namespaced_config_map(made.metadata.name, namespace, made)
-    raise SystemExit("a stale update was taken")
+    core.replace_namespaced_config_map(created.metadata.name, namespace, created)
+    raise SystemExit("a stale update was accepted")
 except ApiException as error:
     assert error.status == 409, error
 try:
     core.read_namespaced_config_map("nope", namespace)
-    raise SystemExit("found what is not there")
+    raise SystemExit("read a ConfigMap that does not exist")
 except ApiException as error:
     assert error.status == 404 and "NotFound" in error.body, error
 
-# Lists in chunks, and a watch that goes on from there.
+# Paginated lists, and a watch from the list's resourceVersion.
 for index in range(5):
     core.create_namespaced_config_map(namespace, {"metadata": {"name": f"chunk-{index}", "labels": {"chunk": "yes"}}})
 first = core.list_namespaced_config_map(namespace, label_selector="chunk=yes", limit=2)
@@ -57,7 +57,7 @@ for event in watch.Watch().stream(
     break
 assert kinds == [("DELETED", "chunk-0")], kinds
 
-# A pod: run, look at its log, run a command in it.
+# Pod logs and exec.
 core.create_namespaced_pod(namespace, {
     "metadata": {"name": "box"},
     "spec": {"terminationGracePeriodSeconds": 0, "containers": [
@@ -65,27 +65,27 @@ core.create_namespaced_pod(namespace, {
 })
 until("the pod", lambda: core.read_namespaced_pod("box", namespace).status.phase == "Running")
 until("its log", lambda: "hello from python" in core.read_namespaced_pod_log("box", namespace))
-answer = stream(core.connect_get_namespaced_pod_exec, "box", namespace, command=["echo", "through", "a", "websocket"],
+output = stream(core.connect_get_namespaced_pod_exec, "box", namespace, command=["echo", "through", "a", "websocket"],
                 stdout=True, stderr=True, stdin=False, tty=False)
-assert answer.strip() == "through a websocket", answer
+assert output.strip() == "through a websocket", output
 
-# What a command says comes while it runs, also when it says all at once.
+# Output arrives while the command runs, even if it is all written at once.
 running = stream(core.connect_get_namespaced_pod_exec, "box", namespace, command=["sh", "-c", "echo out; echo err >&2; sleep 600"],
                  stdout=True, stderr=True, stdin=False, tty=False, _preload_content=False)
-said = running.readline_stdout(timeout=60), running.readline_stderr(timeout=60)
-assert said == ("out", "err"), said
+lines = running.readline_stdout(timeout=60), running.readline_stderr(timeout=60)
+assert lines == ("out", "err"), lines
 running.close()
 
-# A refusal says why. Version 36 of the client stumbles over its own ApiException, which is then the context of what it raises.
+# A rejected exec includes the reason. Client version 36 fails while handling its ApiException, which becomes the context.
 try:
     stream(core.connect_get_namespaced_pod_exec, "nope", namespace, command=["ls"], stdout=True)
-    raise SystemExit("ran a command in a pod that is not there")
+    raise SystemExit("ran a command in a pod that does not exist")
 except Exception as error:
-    refused = error if isinstance(error, ApiException) else error.__context__
-    assert isinstance(refused, ApiException), error
-    assert "Handshake status 404" in refused.reason and '"reason":"NotFound"' in refused.reason, refused.reason
+    rejection = error if isinstance(error, ApiException) else error.__context__
+    assert isinstance(rejection, ApiException), error
+    assert "Handshake status 404" in rejection.reason and '"reason":"NotFound"' in rejection.reason, rejection.reason
 
-# What is written before the connection ends arrives, and the command comes to its end.
+# Input written before the connection closes is delivered, and the command completes.
 upload = stream(core.connect_get_namespaced_pod_exec, "box", namespace, command=["sh", "-c", "cat > /part; mv /part /whole"],
                 stdin=True, stdout=True, stderr=True, tty=False, _preload_content=False)
 for _ in range(100):
@@ -94,7 +94,7 @@ upload.close()
 until("the file", lambda: stream(core.connect_get_namespaced_pod_exec, "box", namespace, command=["wc", "-c", "/whole"],
                                  stdout=True, stderr=True, stdin=False, tty=False).startswith("1000000 "))
 
-# A deployment, and who may do what.
+# A Deployment and an access review.
 apps.create_namespaced_deployment(namespace, {
     "metadata": {"name": "web"},
     "spec": {"replicas": 2, "selector": {"matchLabels": {"app": "web"}}, "template": {

@@ -41,11 +41,11 @@ fn exec(kubectl: &Kubectl) {
     assert!(missing.contains("no such file or directory"), "{missing}");
     // Use `script` to give kubectl a local TTY.
     let inner = kubectl.command(&["exec", "-it", "box", "--", "sh", "-c", "tty; stty size"]);
-    let words: Vec<String> = std::iter::once("kubectl".to_owned())
+    let args: Vec<String> = std::iter::once("kubectl".to_owned())
         .chain(inner.get_args().map(|argument| format!("'{}'", argument.to_string_lossy())))
         .collect();
     let output = std::process::Command::new("script")
-        .args(["-qec", &words.join(" "), "/dev/null"])
+        .args(["-qec", &args.join(" "), "/dev/null"])
         .stdin(Stdio::null())
         .output()
         .expect("script is part of bsdutils");
@@ -63,7 +63,7 @@ fn logs(kubectl: &Kubectl) {
     let mut child = follow.stdout(Stdio::piped()).spawn().expect("kubectl");
     let mut seen = String::new();
     let mut stdout = child.stdout.take().expect("piped");
-    wait_for("lines that come while following", Duration::from_secs(30), || {
+    wait_for("new lines in the followed log", Duration::from_secs(30), || {
         let mut buffer = [0; 1024];
         let count = stdout.read(&mut buffer).ok()?;
         seen.push_str(&String::from_utf8_lossy(&buffer[..count]));
@@ -97,15 +97,15 @@ fn forward(kubectl: &Kubectl) {
         text.push_str(&String::from_utf8_lossy(&buffer[..count]));
         text.split("127.0.0.1:").nth(1)?.split(' ').next()?.parse().ok()
     });
-    let mut answer = String::new();
+    let mut response = String::new();
     for _ in 0..2 {
         let mut stream = TcpStream::connect(("127.0.0.1", port)).expect("forwarded");
         stream.set_read_timeout(Some(Duration::from_secs(10))).expect("timeout");
         stream.write_all(b"GET / HTTP/1.0\r\n\r\n").expect("sent");
         // A connection reset after the response is acceptable.
-        let _ = stream.read_to_string(&mut answer);
+        let _ = stream.read_to_string(&mut response);
     }
-    assert_eq!(answer.matches("hello").count(), 2, "{answer}");
+    assert_eq!(response.matches("hello").count(), 2, "{response}");
     let _ = child.kill();
     let _ = child.wait();
 }

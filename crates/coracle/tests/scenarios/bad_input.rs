@@ -34,9 +34,9 @@ pub fn manifests(_: &World, kubectl: &Kubectl) {
         ),
         ("apiVersion: nope/v1\nkind: Nope\nmetadata: {name: a}\n", "no matches for kind"),
     ];
-    for (manifest, wanted) in cases {
+    for (manifest, expected) in cases {
         let (good, text) = kubectl.with_input(&["create", "-f", "-"], manifest);
-        assert!(!good && text.contains(wanted), "wanted {wanted:?} of\n{manifest}\ngot {text}");
+        assert!(!good && text.contains(expected), "expected {expected:?} for\n{manifest}\ngot {text}");
     }
     assert_eq!(kubectl.ok(&["get", "pods,deployments,services", "-o", "name"]), "");
     kubectl.apply("apiVersion: v1\nkind: ConfigMap\nmetadata: {name: fixed}\nimmutable: true\ndata: {a: b}\n");
@@ -82,10 +82,10 @@ pub fn images_in_use(world: &World, kubectl: &Kubectl) {
     let row = listed.lines().find(|line| line.starts_with("in-use.test/web:1")).expect("the image");
     let short_id = row.split_whitespace().nth(2).expect("an id");
     for image in ["in-use.test/web:1", short_id] {
-        let (removed, said) = remove(&[image]);
-        assert!(!removed && said.contains("is used by pod images-in-use/web: delete it first"), "{said}");
+        let (removed, message) = remove(&[image]);
+        assert!(!removed && message.contains("is used by pod images-in-use/web: delete it first"), "{message}");
     }
     assert_eq!(remove(&["--force", short_id]), (true, String::new()));
-    assert_eq!(kubectl.ok(&["exec", "web", "--", "cat", "/in-use"]), "yes", "the pod goes on");
+    assert_eq!(kubectl.ok(&["exec", "web", "--", "cat", "/in-use"]), "yes", "the pod keeps running");
     let _ = kubectl.ok(&["delete", "pods", "--all"]);
 }

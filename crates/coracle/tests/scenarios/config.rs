@@ -117,7 +117,7 @@ spec:
         "--clusterrole=view",
         "--serviceaccount=service-accounts:default",
     ]);
-    wait_for("the right to read", SOON, || {
+    wait_for("permission to list pods", SOON, || {
         (kubectl.ok(&["auth", "can-i", "list", "pods", "--as=system:serviceaccount:service-accounts:default"]).trim()
             == "yes")
             .then_some(())

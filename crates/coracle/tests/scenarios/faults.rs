@@ -12,21 +12,21 @@ use coracle_testkit::{ImageSpec, Kubectl, busybox_files, wait_for, write_layout}
 use super::{SOON, World};
 
 const PASS: u8 = 0;
-const HOLD: u8 = 1;
+const HANG: u8 = 1;
 const FAIL: u8 = 2;
 const CUT: u8 = 3;
-const LIE: u8 = 4;
+const CORRUPT: u8 = 4;
 /// Bytes after which a connection is cut.
 const CUT_BYTES: usize = 3 << 20;
 const LARGE_BYTES: usize = 8 << 20;
 
 /// A TCP proxy to the registry that injects the faults selected by `mode`.
-struct Way {
+struct FaultProxy {
     port: u16,
     mode: Arc<AtomicU8>,
 }
 
-impl Way {
+impl FaultProxy {
     fn to(registry: &str) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
         let port = listener.local_addr().expect("an address").port();
@@ -36,7 +36,7 @@ impl Way {
         std::thread::spawn(move || {
             for client in listener.incoming().flatten() {
                 let (registry, mode) = (registry.clone(), shared.clone());
-                std::thread::spawn(move || carry(client, &registry, &mode));
+                std::thread::spawn(move || relay(client, &registry, &mode));
             }
         });
         Self { port, mode }
@@ -47,9 +47,9 @@ impl Way {
     }
 }
 
-fn carry(mut client: TcpStream, registry: &str, mode: &AtomicU8) {
+fn relay(mut client: TcpStream, registry: &str, mode: &AtomicU8) {
     match mode.load(Ordering::SeqCst) {
-        HOLD => {
+        HANG => {
             // Do not respond; wait for the client to disconnect.
             let mut buffer = [0; 1024];
             while client.read(&mut buffer).is_ok_and(|count| count > 0) {}
@@ -70,16 +70,16 @@ fn carry(mut client: TcpStream, registry: &str, mode: &AtomicU8) {
         let _ = std::io::copy(&mut from_client, &mut to_server);
         let _ = to_server.shutdown(Shutdown::Write);
     });
-    let (mut buffer, mut carried) = (vec![0; 64 << 10], 0);
+    let (mut buffer, mut relayed) = (vec![0; 64 << 10], 0);
     while let Ok(count) = server.read(&mut buffer) {
         let mode = mode.load(Ordering::SeqCst);
-        if count == 0 || (mode == CUT && carried > CUT_BYTES) {
+        if count == 0 || (mode == CUT && relayed > CUT_BYTES) {
             break;
         }
-        if mode == LIE && carried > CUT_BYTES {
+        if mode == CORRUPT && relayed > CUT_BYTES {
             buffer[0] ^= 1;
         }
-        carried += count;
+        relayed += count;
         if client.write_all(&buffer[..count]).is_err() {
             break;
         }
@@ -101,7 +101,7 @@ spec:
 }
 
 /// Registry failures are reported and block nothing else, and the pull continues once the registry recovers.
-pub fn registries_in_trouble(world: &World, kubectl: &Kubectl) {
+pub fn registry_failures(world: &World, kubectl: &Kubectl) {
     let busybox = busybox_files().expect("busybox");
     let noise: Vec<u8> = (0..LARGE_BYTES as u64 / 8)
         .flat_map(|number| {
@@ -109,36 +109,36 @@ pub fn registries_in_trouble(world: &World, kubectl: &Kubectl) {
         })
         .collect();
     let (server, _) = world.image.split_once('/').expect("a registry");
-    let way = Way::to(server);
+    let proxy = FaultProxy::to(server);
     let push = |name: &str, salt: u8| {
         let mut files = busybox.files.clone();
         files.push(("root/noise".to_owned(), [&[salt], noise.as_slice()].concat(), 0o644));
         let layout = world.cluster.scratch().join(name);
         write_layout(&layout, "1.0", &ImageSpec { files, ..busybox.clone() }).expect("layout");
         world.push(&layout, &format!("{name}:1.0"));
-        format!("127.0.0.1:{}/{name}:1.0", way.port)
+        format!("127.0.0.1:{}/{name}:1.0", proxy.port)
     };
-    let (held, cut, lied) = (push("held", 1), push("cut", 2), push("lied", 3));
+    let (held, cut, corrupted) = (push("held", 1), push("cut", 2), push("lied", 3));
     let waiting =
         |pod: &str| kubectl.value(&format!("pod/{pod}"), ".status.containerStatuses[0].state.waiting.message");
 
-    way.set(FAIL);
+    proxy.set(FAIL);
     apply(kubectl, "failed", &held);
-    wait_for("a refusal", SOON, || waiting("failed").contains("500").then_some(()));
-    way.set(LIE);
-    apply(kubectl, "lied", &lied);
-    wait_for("a lie found out", SOON, || waiting("lied").contains("does not match its digest").then_some(()));
-    way.set(HOLD);
+    wait_for("a rejection", SOON, || waiting("failed").contains("500").then_some(()));
+    proxy.set(CORRUPT);
+    apply(kubectl, "lied", &corrupted);
+    wait_for("a digest mismatch", SOON, || waiting("lied").contains("does not match its digest").then_some(()));
+    proxy.set(HANG);
     apply(kubectl, "held", &held);
     wait_for("a pull", SOON, || kubectl.ok(&["get", "events"]).contains("Pulling image").then_some(()));
     apply(kubectl, "beside", &world.image);
     kubectl.wait("pod/beside", ".status.phase", "Running", SOON);
     // A hung pull does not block pod deletion.
     let _ = kubectl.ok(&["delete", "pod", "held", "--timeout=30s"]);
-    way.set(CUT);
+    proxy.set(CUT);
     apply(kubectl, "cut", &cut);
     kubectl.wait("pod/cut", ".status.phase", "Running", 2 * SOON);
-    way.set(PASS);
+    proxy.set(PASS);
     kubectl.wait("pod/failed", ".status.phase", "Running", 2 * SOON);
     kubectl.wait("pod/lied", ".status.phase", "Running", 2 * SOON);
     for pod in ["failed", "lied", "cut"] {
@@ -190,8 +190,8 @@ spec:
     let service = kubectl.value("service/web", ".spec.clusterIP");
     // A static busybox can neither resolve names nor fetch URLs.
     let fetch = format!("printf 'GET / HTTP/1.0\\r\\n\\r\\n' | nc -w 2 {service} 80");
-    let ask = || kubectl.command(&["exec", "client", "--", "sh", "-c", &fetch]).output();
-    let answers = || ask().is_ok_and(|output| output.stdout.ends_with(b"hello\n")).then_some(());
+    let request = || kubectl.command(&["exec", "client", "--", "sh", "-c", &fetch]).output();
+    let responds = || request().is_ok_and(|output| output.stdout.ends_with(b"hello\n")).then_some(());
     let from_host = || {
         let mut stream =
             TcpStream::connect_timeout(&format!("{service}:80").parse().ok()?, Duration::from_secs(2)).ok()?;
@@ -201,7 +201,7 @@ spec:
         stream.read_to_string(&mut text).ok()?;
         text.contains("hello").then_some(())
     };
-    wait_for("the Service", SOON, answers);
+    wait_for("the Service", SOON, responds);
     let follow = kubectl.command(&["logs", "-f", "web"]).stdout(std::process::Stdio::piped()).spawn().expect("kubectl");
     let command = kubectl
         .command(&["exec", "web", "--", "sh", "-c", "sleep 6; echo survived"])
@@ -216,7 +216,7 @@ spec:
     for _ in 0..2 {
         ports.iter().copied().chain([bridge.as_str()]).for_each(flap);
     }
-    wait_for("the Service from a pod", SOON, answers);
+    wait_for("the Service from a pod", SOON, responds);
     wait_for("the Service from the host", SOON, from_host);
     let output = command.wait_with_output().expect("kubectl");
     assert_eq!(String::from_utf8_lossy(&output.stdout), "survived\n");

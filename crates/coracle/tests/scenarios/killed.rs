@@ -13,7 +13,7 @@ use coracle_testkit::{Cluster, ImageSpec, Kubectl, Registry, busybox_files, writ
 use super::SOON;
 
 /// How long to wait for a kill point before killing anyway.
-const MOMENT_WAIT_MAX: Duration = Duration::from_secs(3);
+const KILL_POINT_WAIT_MAX: Duration = Duration::from_secs(3);
 /// Number of rounds with a random kill point. `CORACLE_TEST_ROUNDS` overrides it.
 const RANDOM_ROUNDS: usize = 3;
 /// Size of the incompressible data that slows down a pull.
@@ -46,7 +46,7 @@ impl Random {
 
 /// A kill point, identified by on-disk state that shows Coracle's progress.
 #[derive(Debug, Clone, Copy)]
-enum Moment {
+enum KillPoint {
     Random,
     Sandbox,
     Shim,
@@ -57,14 +57,14 @@ enum Moment {
     Stopped,
 }
 
-const CHOSEN: [Moment; 7] = [
-    Moment::Sandbox,
-    Moment::Shim,
-    Moment::Container,
-    Moment::Started,
-    Moment::Pulling,
-    Moment::Unpacking,
-    Moment::Stopped,
+const KILL_POINTS: [KillPoint; 7] = [
+    KillPoint::Sandbox,
+    KillPoint::Shim,
+    KillPoint::Container,
+    KillPoint::Started,
+    KillPoint::Pulling,
+    KillPoint::Unpacking,
+    KillPoint::Stopped,
 ];
 
 struct Test {
@@ -78,15 +78,15 @@ struct Test {
     written: BTreeSet<String>,
 }
 
-pub fn at_any_moment(cluster: Cluster) {
+pub fn at_any_point(cluster: Cluster) {
     let mut test = Test::begin(cluster);
-    test.start_what_must_last();
+    test.start_long_lived_pods();
     let rounds = std::env::var("CORACLE_TEST_ROUNDS").ok().and_then(|text| text.parse().ok()).unwrap_or(RANDOM_ROUNDS);
-    for (round, moment) in CHOSEN.into_iter().chain(std::iter::repeat_n(Moment::Random, rounds)).enumerate() {
-        test.round(round, moment);
+    for (round, point) in KILL_POINTS.into_iter().chain(std::iter::repeat_n(KillPoint::Random, rounds)).enumerate() {
+        test.round(round, point);
     }
-    test.leaves_nothing_of_pods();
-    test.killed_while_it_is_removed();
+    test.assert_pods_are_cleaned_up();
+    test.kill_during_reset();
 }
 
 impl Test {
@@ -98,7 +98,7 @@ impl Test {
             random.pause(400);
             cluster.kill().expect("killed");
         }
-        cluster.up().expect("it starts");
+        cluster.up().expect("the cluster starts");
         let registry = Registry::start().expect("the registry starts");
         let layout = cluster.scratch().join("busybox");
         write_layout(&layout, "1.0", &busybox_files().expect("busybox")).expect("layout");
@@ -131,7 +131,7 @@ spec:
         )
     }
 
-    fn start_what_must_last(&mut self) {
+    fn start_long_lived_pods(&mut self) {
         let ticks = self.pod("steady", &self.image, "i=0; while true; do echo beat $i; i=$((i+1)); sleep 1; done");
         self.kubectl.apply(&ticks);
         self.kubectl.apply(&format!(
@@ -161,18 +161,18 @@ spec:
     }
 
     /// Kills the cluster while pod creations and deletions, a rollout, an exec and writes are in progress.
-    fn round(&mut self, round: usize, moment: Moment) {
+    fn round(&mut self, round: usize, point: KillPoint) {
         let begin = Instant::now();
         let mut busy = vec![
             self.spawn(&["exec", "steady", "--", "sleep", "1000"], ""),
             self.spawn(&["set", "env", "deployment/web", &format!("ROUND={round}")], ""),
         ];
-        let image = if matches!(moment, Moment::Pulling | Moment::Unpacking) {
+        let image = if matches!(point, KillPoint::Pulling | KillPoint::Unpacking) {
             self.push_large(round)
         } else {
             self.image.clone()
         };
-        let seen = Seen::now(&self.cluster.data_dir());
+        let seen = DiskSnapshot::now(&self.cluster.data_dir());
         let mut pods = String::new();
         for name in [format!("a{round}"), format!("b{round}")] {
             pods += &self.pod(&name, &image, "sleep 1000");
@@ -183,11 +183,11 @@ spec:
             busy.push(self.spawn(&["delete", "pod", &names[0], &names[1], "--wait=false"], ""));
         }
         let writer = self.writer(round);
-        match moment {
-            Moment::Random => self.random.pause(900),
+        match point {
+            KillPoint::Random => self.random.pause(900),
             chosen => {
-                let end = begin + MOMENT_WAIT_MAX;
-                while !seen.has_come(chosen) && Instant::now() < end {
+                let end = begin + KILL_POINT_WAIT_MAX;
+                while !seen.has_reached(chosen) && Instant::now() < end {
                     std::thread::sleep(Duration::from_millis(1));
                 }
                 self.random.pause(4);
@@ -200,9 +200,9 @@ spec:
             let _ = child.kill();
             let _ = child.wait();
         }
-        self.cluster.up().expect("it starts again");
-        println!("round {round}, {moment:?}: killed and up again after {:?}", begin.elapsed());
-        self.nothing_is_lost();
+        self.cluster.up().expect("the cluster restarts");
+        println!("round {round}, {point:?}: killed and up again after {:?}", begin.elapsed());
+        self.assert_nothing_lost();
         // Retry the writes that were not acknowledged.
         self.kubectl.apply(&pods);
         for name in [format!("pod/a{round}"), format!("pod/b{round}")] {
@@ -214,7 +214,7 @@ spec:
             let names = [format!("a{before}"), format!("b{before}")];
             let _ = self.kubectl.ok(&["delete", "pod", &names[0], &names[1], "--ignore-not-found", "--wait=false"]);
         }
-        self.no_twins();
+        self.assert_no_duplicates();
     }
 
     fn push_large(&mut self, round: usize) -> String {
@@ -256,30 +256,30 @@ spec:
         command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().expect("kubectl")
     }
 
-    fn nothing_is_lost(&self) {
+    fn assert_nothing_lost(&self) {
         let present = self.kubectl.ok(&["get", "configmaps", "-o", "name"]);
         let present: BTreeSet<String> = present.lines().map(str::to_owned).collect();
         let lost: Vec<&String> = self.written.difference(&present).collect();
-        assert!(lost.is_empty(), "acknowledged and lost: {lost:?}");
+        assert!(lost.is_empty(), "acknowledged writes were lost: {lost:?}");
         assert_eq!(self.kubectl.value("node/node-1", ".status.conditions[?(@.type==\"Ready\")].status"), "True");
         for (pod, identity) in &self.kept {
-            assert_eq!(&self.identity(pod), identity, "{pod} was disturbed");
+            assert_eq!(&self.identity(pod), identity, "{pod} was restarted");
         }
         let log = self.kubectl.ok(&["logs", "steady"]);
         let ticks: Vec<u32> = log.lines().filter_map(|line| line.strip_prefix("beat ")?.parse().ok()).collect();
-        assert!(ticks.iter().zip(0..).all(|(tick, wanted)| *tick == wanted), "{log}");
+        assert!(ticks.iter().zip(0..).all(|(tick, expected)| *tick == expected), "{log}");
     }
 
     /// Asserts that each pod has one running sandbox, with one container of each name.
-    fn no_twins(&self) {
+    fn assert_no_duplicates(&self) {
         let runtime = self.cluster.data_dir().join("node/runtime");
         let mut seen = BTreeSet::new();
         for (_, record) in records(&runtime.join("sandboxes")).filter(|(_, record)| record["phase"] == "Ready") {
             let uid = record["config"]["metadata"]["uid"].to_string();
             assert!(seen.insert(uid), "two sandboxes of one pod: {record}");
         }
-        for (folder, record) in records(&runtime.join("containers")) {
-            let state = std::fs::read(folder.join("state.json")).unwrap_or_default();
+        for (dir, record) in records(&runtime.join("containers")) {
+            let state = std::fs::read(dir.join("state.json")).unwrap_or_default();
             let state: Value = coracle_json::from_slice(&state).unwrap_or_default();
             let runs = state["started_at"].as_i64().unwrap_or(0) != 0 && state["finished_at"].as_i64() == Some(0);
             let name = format!("{} {}", record["sandbox_id"], record["config"]["metadata"]["name"]);
@@ -288,47 +288,48 @@ spec:
     }
 
     /// Deletes all pods and asserts that they leave nothing on the host.
-    fn leaves_nothing_of_pods(&self) {
+    fn assert_pods_are_cleaned_up(&self) {
         self.kubectl.wait("deployment/web", ".status.updatedReplicas", "2", SOON);
         let _ = self.kubectl.ok(&["delete", "deployment/web", "--wait=false"]);
         let _ = self.kubectl.ok(&["delete", "pods", "--all", "--timeout=60s"]);
         let end = Instant::now() + SOON;
-        let mut left = self.traces_of_pods();
-        while !left.is_empty() {
-            assert!(Instant::now() < end, "left of pods: {left:#?}\n{}", self.cluster.log());
+        let mut leftovers = self.pod_leftovers();
+        while !leftovers.is_empty() {
+            assert!(Instant::now() < end, "pod leftovers: {leftovers:#?}\n{}", self.cluster.log());
             std::thread::sleep(Duration::from_millis(200));
-            left = self.traces_of_pods();
+            leftovers = self.pod_leftovers();
         }
     }
 
-    fn traces_of_pods(&self) -> Vec<String> {
+    fn pod_leftovers(&self) -> Vec<String> {
         let data = self.cluster.data_dir();
-        let mut left = Vec::new();
+        let mut leftovers = Vec::new();
         let run = Path::new("/run").join(&self.instance).join("runtime");
-        let mut folders = vec![run.clone(), data.join("node/images/tmp")];
-        folders.extend(["sandboxes", "containers"].map(|name| data.join("node/runtime").join(name)));
-        folders.push(data.join("node/kubelet/pods"));
-        for folder in folders {
-            left.extend(names(&folder).map(|name| folder.join(name).display().to_string()));
+        let mut dirs = vec![run.clone(), data.join("node/images/tmp")];
+        dirs.extend(["sandboxes", "containers"].map(|name| data.join("node/runtime").join(name)));
+        dirs.push(data.join("node/kubelet/pods"));
+        for dir in dirs {
+            leftovers.extend(names(&dir).map(|name| dir.join(name).display().to_string()));
         }
-        left.extend(names(Path::new("/run/netns")).filter(|name| name.starts_with(&format!("{}-", self.instance))));
+        leftovers
+            .extend(names(Path::new("/run/netns")).filter(|name| name.starts_with(&format!("{}-", self.instance))));
         let links = output("ip", &["-o", "link", "show", "master", &self.instance.replace("coracle-", "cor")]);
-        left.extend(links.lines().map(str::to_owned));
+        leftovers.extend(links.lines().map(str::to_owned));
         // The DNS server belongs to the cluster, not to a pod.
-        for folder in cgroups(&self.instance).into_iter().filter(|path| !path.ends_with("dns")) {
-            let processes = std::fs::read_to_string(folder.join("cgroup.procs")).unwrap_or_default();
-            if !processes.is_empty() || folder.to_string_lossy().contains("/pod") {
-                left.push(format!("{}: {processes}", folder.display()));
+        for dir in cgroups(&self.instance).into_iter().filter(|path| !path.ends_with("dns")) {
+            let processes = std::fs::read_to_string(dir.join("cgroup.procs")).unwrap_or_default();
+            if !processes.is_empty() || dir.to_string_lossy().contains("/pod") {
+                leftovers.push(format!("{}: {processes}", dir.display()));
             }
         }
         let mounts = std::fs::read_to_string("/proc/self/mountinfo").expect("mounts");
         let ours = [data.display().to_string(), run.display().to_string()];
-        left.extend(mounts.lines().filter(|line| ours.iter().any(|path| line.contains(path))).map(str::to_owned));
-        left
+        leftovers.extend(mounts.lines().filter(|line| ours.iter().any(|path| line.contains(path))).map(str::to_owned));
+        leftovers
     }
 
     /// Asserts that a killed reset is completed by the next one, which leaves no trace of the cluster on the host.
-    fn killed_while_it_is_removed(mut self) {
+    fn kill_during_reset(mut self) {
         let last = self.pod("last", &self.image, "sleep 1000") + &self.pod("last-too", &self.image, "sleep 1000");
         self.kubectl.apply(&last);
         self.kubectl.wait("pod/last", ".status.phase", "Running", SOON);
@@ -338,8 +339,8 @@ spec:
         let mut listed = std::process::Command::new(env!("CARGO_BIN_EXE_coracle"));
         let listed = listed.args(["reset", "--all"]).stdin(Stdio::null()).output().expect("run");
         let listed = String::from_utf8_lossy(&listed.stderr).into_owned();
-        let folder = self.cluster.data_dir().display().to_string();
-        assert!(listed.contains(&format!("the cluster in {folder}")), "{listed}");
+        let dir = self.cluster.data_dir().display().to_string();
+        assert!(listed.contains(&format!("the cluster in {dir}")), "{listed}");
         let mut finished = false;
         for _ in 0..4 {
             let mut reset = self.cluster.command(&["reset", "--yes"]).stdout(Stdio::null()).spawn().expect("run");
@@ -349,26 +350,26 @@ spec:
             let _ = reset.wait();
         }
         let reset = self.cluster.coracle(&["reset", "--yes"]).expect("run");
-        let said = String::from_utf8_lossy(&[reset.stdout, reset.stderr].concat()).into_owned();
-        assert!(reset.status.success() || finished, "{said}");
-        let left = self.traces_of_pods();
-        assert!(left.is_empty() && cgroups(&self.instance).is_empty(), "{left:#?}");
+        let message = String::from_utf8_lossy(&[reset.stdout, reset.stderr].concat()).into_owned();
+        assert!(reset.status.success() || finished, "{message}");
+        let leftovers = self.pod_leftovers();
+        assert!(leftovers.is_empty() && cgroups(&self.instance).is_empty(), "{leftovers:#?}");
         // The directory itself is removed last, so a reset that is killed just before that leaves it empty.
-        let in_folder = std::fs::read_dir(self.cluster.data_dir()).into_iter().flatten().flatten();
-        assert_eq!(in_folder.map(|entry| entry.path()).collect::<Vec<_>>(), Vec::<PathBuf>::new());
+        let entries = std::fs::read_dir(self.cluster.data_dir()).into_iter().flatten().flatten();
+        assert_eq!(entries.map(|entry| entry.path()).collect::<Vec<_>>(), Vec::<PathBuf>::new());
         assert!(!Path::new("/run").join(&self.instance).exists());
         assert!(!output("nft", &["list", "tables"]).contains(&self.instance));
     }
 }
 
 /// A snapshot of the earlier on-disk state.
-struct Seen {
+struct DiskSnapshot {
     data: PathBuf,
     sandboxes: BTreeSet<String>,
     containers: BTreeSet<String>,
 }
 
-impl Seen {
+impl DiskSnapshot {
     fn now(data: &Path) -> Self {
         let runtime = data.join("node/runtime");
         Self {
@@ -378,42 +379,42 @@ impl Seen {
         }
     }
 
-    fn has_come(&self, moment: Moment) -> bool {
+    fn has_reached(&self, point: KillPoint) -> bool {
         let runtime = self.data.join("node/runtime");
         let tmp = self.data.join("node/images/tmp");
-        let fresh = |folder: &str, known: &BTreeSet<String>| {
-            let folder = runtime.join(folder);
-            names(&folder).filter(|name| !known.contains(name)).map(|name| folder.join(name)).collect::<Vec<_>>()
+        let fresh = |dir: &str, existing: &BTreeSet<String>| {
+            let dir = runtime.join(dir);
+            names(&dir).filter(|name| !existing.contains(name)).map(|name| dir.join(name)).collect::<Vec<_>>()
         };
-        match moment {
-            Moment::Random => true,
-            Moment::Sandbox => !fresh("sandboxes", &self.sandboxes).is_empty(),
-            Moment::Shim => fresh("sandboxes", &self.sandboxes).iter().any(|folder| folder.join("shim.json").exists()),
-            Moment::Container => !fresh("containers", &self.containers).is_empty(),
-            Moment::Started => {
-                fresh("containers", &self.containers).iter().any(|folder| folder.join("state.json").exists())
+        match point {
+            KillPoint::Random => true,
+            KillPoint::Sandbox => !fresh("sandboxes", &self.sandboxes).is_empty(),
+            KillPoint::Shim => fresh("sandboxes", &self.sandboxes).iter().any(|dir| dir.join("shim.json").exists()),
+            KillPoint::Container => !fresh("containers", &self.containers).is_empty(),
+            KillPoint::Started => {
+                fresh("containers", &self.containers).iter().any(|dir| dir.join("state.json").exists())
             }
-            Moment::Pulling => names(&tmp).any(|name| name.ends_with(".partial")),
-            Moment::Unpacking => names(&tmp).any(|name| !name.ends_with(".partial")),
-            Moment::Stopped => {
-                let (now, known) = (names(&runtime.join("containers")).collect::<BTreeSet<_>>(), &self.containers);
-                known.iter().any(|name| !now.contains(name))
+            KillPoint::Pulling => names(&tmp).any(|name| name.ends_with(".partial")),
+            KillPoint::Unpacking => names(&tmp).any(|name| !name.ends_with(".partial")),
+            KillPoint::Stopped => {
+                let (now, existing) = (names(&runtime.join("containers")).collect::<BTreeSet<_>>(), &self.containers);
+                existing.iter().any(|name| !now.contains(name))
             }
         }
     }
 }
 
-fn names(folder: &Path) -> impl Iterator<Item = String> + use<> {
-    let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
+fn names(dir: &Path) -> impl Iterator<Item = String> + use<> {
+    let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
     entries.map(|entry| entry.file_name().to_string_lossy().into_owned())
 }
 
-fn records(folder: &Path) -> impl Iterator<Item = (PathBuf, Value)> + use<> {
-    let folder = folder.to_owned();
-    names(&folder.clone()).filter_map(move |name| {
-        let folder = folder.join(name);
-        let text = std::fs::read(folder.join("record.json")).ok()?;
-        Some((folder, coracle_json::from_slice(&text).ok()?))
+fn records(dir: &Path) -> impl Iterator<Item = (PathBuf, Value)> + use<> {
+    let dir = dir.to_owned();
+    names(&dir.clone()).filter_map(move |name| {
+        let dir = dir.join(name);
+        let text = std::fs::read(dir.join("record.json")).ok()?;
+        Some((dir, coracle_json::from_slice(&text).ok()?))
     })
 }
 
@@ -422,9 +423,9 @@ fn cgroups(instance: &str) -> Vec<PathBuf> {
     let tops = names(Path::new("/sys/fs/cgroup")).map(|name| Path::new("/sys/fs/cgroup").join(name).join(instance));
     let mut all: Vec<PathBuf> = tops.filter(|path| path.exists()).collect();
     let mut next = 0;
-    while let Some(folder) = all.get(next).cloned() {
+    while let Some(dir) = all.get(next).cloned() {
         next += 1;
-        all.extend(names(&folder).map(|name| folder.join(name)).filter(|path| path.is_dir()));
+        all.extend(names(&dir).map(|name| dir.join(name)).filter(|path| path.is_dir()));
     }
     all
 }

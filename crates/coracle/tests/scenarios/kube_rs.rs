@@ -119,8 +119,8 @@ async fn operate(client: &Client) -> Result<()> {
     maps.delete("one", &DeleteParams::default()).await?;
     let map = copied("second").await?.and_then(|map| map.uid()).context("a new config map")?;
 
-    let refused = write("far too long a text").await;
-    assert!(matches!(&refused, Err(kube::Error::Api(status)) if status.code == 422), "{refused:?}");
+    let rejected = write("far too long a text").await;
+    assert!(matches!(&rejected, Err(kube::Error::Api(status)) if status.code == 422), "{rejected:?}");
     let listed = notes.list_metadata(&ListParams::default()).await?;
     assert_eq!(listed.items[0].finalizers(), ["rust.example.com/copy"]);
 

@@ -46,8 +46,8 @@ spec:
     };
     touch("go");
     let uid = kubectl.value("pod/chatty", ".metadata.uid");
-    let folder = world.cluster.pod_logs_dir().join(format!("{}_chatty_{uid}/main", kubectl.namespace));
-    wait_for("a rotated log", SOON, || (std::fs::read_dir(&folder).ok()?.count() > 1).then_some(()));
+    let dir = world.cluster.pod_logs_dir().join(format!("{}_chatty_{uid}/main", kubectl.namespace));
+    wait_for("a rotated log", SOON, || (std::fs::read_dir(&dir).ok()?.count() > 1).then_some(()));
     touch("on");
     let last = format!("{}", LINES + 50);
     wait_for("the last line", SOON, || {
@@ -56,8 +56,8 @@ spec:
     });
     let text = std::fs::read_to_string(&seen).expect("followed");
     let numbers = text.lines().map(|line| line.split(' ').next().unwrap_or_default().parse::<usize>().unwrap_or(0));
-    let gap = numbers.zip(1..).find(|(found, wanted)| found != wanted);
-    assert_eq!(gap, None, "a line is missing or twice");
+    let gap = numbers.zip(1..).find(|(found, expected)| found != expected);
+    assert_eq!(gap, None, "a line is missing or duplicated");
     touch("end");
     kubectl.wait("pod/chatty", ".status.containerStatuses[0].restartCount", "1", SOON);
     assert!(follow.wait().expect("kubectl").success(), "following ends with the container");
@@ -69,8 +69,8 @@ spec:
 
 /// Each kind of lifecycle hook runs before the container exits.
 pub fn hooks(world: &World, kubectl: &Kubectl) {
-    let folder = world.cluster.scratch().join("hooks");
-    std::fs::create_dir_all(&folder).expect("folder");
+    let dir = world.cluster.scratch().join("hooks");
+    std::fs::create_dir_all(&dir).expect("directory");
     let container = |name: &str, lifecycle: &str| {
         format!(
             "  - name: {name}
@@ -82,7 +82,7 @@ pub fn hooks(world: &World, kubectl: &Kubectl) {
             world.image
         )
     };
-    let told = |name: &str| std::fs::read_to_string(folder.join(name)).unwrap_or_default();
+    let read_marker = |name: &str| std::fs::read_to_string(dir.join(name)).unwrap_or_default();
     kubectl.apply(&format!(
         "apiVersion: v1
 kind: Pod
@@ -100,22 +100,22 @@ spec:
         container("exec", "{postStart: {exec: {command: [sh, -c, 'echo post >> /told/exec']}}, preStop: {exec: {command: [sh, -c, 'echo pre >> /told/exec']}}}"),
         container("http", "{preStop: {httpGet: {path: /cgi-bin/tell, port: 8080}}}"),
         container("sleep", "{preStop: {sleep: {seconds: 2}}}"),
-        folder.display()
+        dir.display()
     ));
     kubectl.wait("pod/hooked", ".status.phase", "Running", SOON);
-    wait_for("the hook after the start", SOON, || (told("exec") == "post\n").then_some(()));
+    wait_for("the postStart hook", SOON, || (read_marker("exec") == "post\n").then_some(()));
     let begin = std::time::Instant::now();
     let _ = kubectl.ok(&["delete", "pod", "hooked", "--timeout=60s"]);
-    assert!(begin.elapsed() >= Duration::from_secs(2), "the sleep before the end");
+    assert!(begin.elapsed() >= Duration::from_secs(2), "the preStop sleep delays termination");
     assert_eq!(
-        (told("exec"), told("http"), told("sleep")),
+        (read_marker("exec"), read_marker("http"), read_marker("sleep")),
         ("post\npre\nterm\n".into(), "term\n".into(), "term\n".into())
     );
-    assert_eq!(told("server"), "asked\n");
+    assert_eq!(read_marker("server"), "asked\n");
 }
 
 /// Debugs a running pod.
-pub fn debugged(world: &World, kubectl: &Kubectl) {
+pub fn ephemeral_container(world: &World, kubectl: &Kubectl) {
     kubectl.apply(&format!(
         "apiVersion: v1
 kind: Pod
@@ -141,7 +141,7 @@ spec:
 /// Localhost seccomp profiles, RuntimeClass overhead, and memory limits that are not a multiple of the page size.
 pub fn profiles_and_sizes(world: &World, kubectl: &Kubectl) {
     let profiles = world.cluster.data_dir().join("node/kubelet/seccomp");
-    std::fs::create_dir_all(&profiles).expect("folder");
+    std::fs::create_dir_all(&profiles).expect("directory");
     let profile =
         r#"{"defaultAction":"SCMP_ACT_ALLOW","syscalls":[{"names":["mkdir","mkdirat"],"action":"SCMP_ACT_ERRNO"}]}"#;
     std::fs::write(profiles.join("no-folders.json"), profile).expect("profile");
@@ -185,7 +185,7 @@ spec:
     assert!(log.contains("refused\n29999104\n"), "limits are whole pages: {log}");
     assert_eq!(kubectl.value("pod/profiled", ".spec.overhead.memory"), "8Mi");
     assert!(!kubectl.value("pod/profiled", ".status.conditions[*].type").contains("Resize"));
-    wait_for("a refusal", SOON, || {
+    wait_for("a rejection", SOON, || {
         let reason = kubectl.value("pod/unknown", ".status.containerStatuses[0].state.waiting.reason");
         (reason == "CreateContainerError").then_some(())
     });
@@ -195,7 +195,7 @@ spec:
 }
 
 /// A TTY over SPDY: input is delivered, and the terminal size is set and follows resizes.
-pub fn older_terminal(world: &World, kubectl: &Kubectl) {
+pub fn tty_over_spdy(world: &World, kubectl: &Kubectl) {
     kubectl.apply(&format!(
         "apiVersion: v1
 kind: Pod
@@ -208,14 +208,14 @@ spec:
     ));
     kubectl.wait("pod/shell", ".status.phase", "Running", SOON);
     let inner = kubectl.command(&["exec", "-it", "shell", "--", "sh"]);
-    let words: Vec<String> = std::iter::once("kubectl".to_owned())
+    let args: Vec<String> = std::iter::once("kubectl".to_owned())
         .chain(inner.get_args().map(|argument| format!("'{}'", argument.to_string_lossy())))
         .collect();
     let go = world.cluster.scratch().join("resize");
     let script = format!(
         "stty rows 41 cols 97; (while [ ! -e {} ]; do sleep 0.1; done; stty rows 43 cols 99 < /dev/tty) & {}",
         go.display(),
-        words.join(" ")
+        args.join(" ")
     );
     let mut child = Command::new("script")
         .args(["-qec", &script, "/dev/null"])
@@ -235,10 +235,10 @@ spec:
             shared.lock().expect("not poisoned").push_str(&String::from_utf8_lossy(&buffer[..count]));
         }
     });
-    let until = |wanted: &str| {
+    let until = |expected: &str| {
         let end = std::time::Instant::now() + SOON;
-        while !seen.lock().expect("not poisoned").contains(wanted) {
-            assert!(std::time::Instant::now() < end, "{wanted:?} did not come: {:?}", seen.lock());
+        while !seen.lock().expect("not poisoned").contains(expected) {
+            assert!(std::time::Instant::now() < end, "timed out waiting for {expected:?}: {:?}", seen.lock());
             std::thread::sleep(Duration::from_millis(50));
         }
     };
@@ -264,18 +264,18 @@ fn get(address: &str, path: &str) -> Option<String> {
 }
 
 /// The health and metrics endpoints that load balancers and monitoring query on a node.
-pub fn health_of_services(world: &World, kubectl: &Kubectl) {
+pub fn proxy_health_and_metrics(world: &World, kubectl: &Kubectl) {
     let (health, metrics) = (&*world.cluster.proxy_health, &*world.cluster.proxy_metrics);
-    for (address, path, wanted) in [
+    for (address, path, expected) in [
         (health, "/healthz", "\"lastUpdated\""),
         (health, "/livez", "\"lastUpdated\""),
         (metrics, "/proxyMode", "nftables"),
         (metrics, "/metrics", "kubeproxy_sync_proxy_rules"),
     ] {
         // The rules are programmed once the first Services have been synced.
-        wait_for(&format!("{wanted} at {address}{path}"), SOON, || {
+        wait_for(&format!("{expected} at {address}{path}"), SOON, || {
             let text = get(address, path)?;
-            (text.starts_with("HTTP/1.") && text.contains(" 200 ") && text.contains(wanted)).then_some(())
+            (text.starts_with("HTTP/1.") && text.contains(" 200 ") && text.contains(expected)).then_some(())
         });
     }
     kubectl.apply(&format!(
@@ -309,5 +309,5 @@ spec:
     assert!(system.ok(&["get", "svc", "kube-dns"]).contains("53/UDP,53/TCP,9153/TCP"));
     let dns = format!("{}:9153", system.value("service/kube-dns", ".spec.clusterIP"));
     wait_for("metrics of DNS", SOON, || get(&dns, "/metrics")?.contains("coredns_dns_requests_total{").then_some(()));
-    assert!(get(&dns, "/ready").is_some_and(|answer| answer.contains(" 200 ")));
+    assert!(get(&dns, "/ready").is_some_and(|response| response.contains(" 200 ")));
 }

@@ -12,9 +12,9 @@ mod network;
 mod node;
 mod pods;
 pub mod proxy;
+pub mod rbac;
 pub mod reset;
 pub mod restart;
-pub mod rights;
 mod verbs;
 mod workloads;
 
@@ -64,9 +64,9 @@ type Scenario = fn(&World, &Kubectl);
 
 /// The scenarios that can run in parallel, slowest first.
 pub const ALL: &[(&str, Scenario)] = &[
-    ("registries", faults::registries_in_trouble),
-    ("port_taken", pods::two_containers_want_one_port),
-    ("autoscaling", workloads::scaled_by_load),
+    ("registries", faults::registry_failures),
+    ("port_taken", pods::port_conflict_between_containers),
+    ("autoscaling", workloads::autoscaling),
     ("discovery", verbs::discovery),
     ("reading", verbs::reading),
     ("writing", verbs::writing),
@@ -75,34 +75,34 @@ pub const ALL: &[(&str, Scenario)] = &[
     ("probes", pods::probes_and_hooks),
     ("failed_hook", pods::failed_hook),
     ("unready", pods::unready_while_a_hook_runs),
-    ("another_image", pods::another_image),
+    ("another_image", pods::image_update),
     ("limits", pods::limits_and_security),
-    ("by_hand", node::bound_by_hand),
-    ("removed_by_force", node::removed_by_force),
+    ("by_hand", node::kubelet_admission),
+    ("removed_by_force", node::force_deletion),
     ("resize", node::resized_in_place),
     ("full_volumes", node::full_volumes),
     ("pull_secrets", node::pull_secrets),
-    ("attached", node::attached),
-    ("own_users", node::own_users),
-    ("of_a_file", node::of_a_file),
-    ("file_comes_back", node::file_comes_back),
+    ("attached", node::attach),
+    ("own_users", node::user_namespaces),
+    ("of_a_file", node::static_pod),
+    ("file_comes_back", node::static_pod_restored),
     ("local_volumes", node::local_volumes),
     ("provisioned_volumes", node::provisioned_volumes),
     ("reclaimed_host_paths", node::reclaimed_host_paths),
     ("configuration", config::every_source_of_configuration),
     ("service_accounts", config::pods_call_the_api),
-    ("deployments", workloads::scaled_rolled_and_rolled_back),
-    ("services", workloads::services_by_every_way),
+    ("deployments", workloads::scale_rollout_and_rollback),
+    ("services", workloads::service_types),
     ("networking", network::services_names_and_host_ports),
-    ("quotas", workloads::quotas_hold_in_haste),
-    ("garbage", workloads::owners_take_their_objects_along),
+    ("quotas", workloads::quota_under_rapid_creation),
+    ("garbage", workloads::garbage_collection),
     ("exec", access::exec_logs_copy_and_forward),
     ("rotated_logs", kubelet::rotated_logs),
     ("hooks", kubelet::hooks),
-    ("debugged", kubelet::debugged),
+    ("debugged", kubelet::ephemeral_container),
     ("profiles", kubelet::profiles_and_sizes),
-    ("older_terminal", kubelet::older_terminal),
-    ("health", kubelet::health_of_services),
+    ("older_terminal", kubelet::tty_over_spdy),
+    ("health", kubelet::proxy_health_and_metrics),
     ("killed_shim", faults::killed_shim),
     ("python", clients::python),
     ("javascript", clients::javascript),

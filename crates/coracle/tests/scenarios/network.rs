@@ -52,7 +52,7 @@ fn get(address: &str) -> String {
     fetch().unwrap_or_else(|error| format!("{:?}", error.kind()))
 }
 
-fn answers(address: &str, calls: usize) -> BTreeSet<String> {
+fn responses(address: &str, calls: usize) -> BTreeSet<String> {
     (0..calls).map(|_| get(address)).collect()
 }
 
@@ -79,8 +79,8 @@ pub fn services_names_and_host_ports(world: &World, kubectl: &Kubectl) {
     }
     affinity(kubectl);
     names(kubectl);
-    slices_by_hand(kubectl);
-    types_change(kubectl);
+    manual_endpoint_slices(kubectl);
+    service_type_change(kubectl);
     host_ports(world, kubectl);
 }
 
@@ -93,15 +93,15 @@ fn affinity(kubectl: &Kubectl) {
         let _ = kubectl.ok(&["patch", "service", "web", "-p", &patch]);
     };
     for address in [&cluster_ip, &node_port] {
-        wait_for("both pods", SOON, || (answers(address, 20) == both).then_some(()));
+        wait_for("both pods", SOON, || (responses(address, 20) == both).then_some(()));
     }
     set("ClientIP");
     for address in [&cluster_ip, &node_port] {
-        wait_for("one pod", SOON, || (answers(address, 20).len() == 1).then_some(()));
+        wait_for("one pod", SOON, || (responses(address, 20).len() == 1).then_some(()));
     }
     set("None");
     for address in [&cluster_ip, &node_port] {
-        wait_for("both pods again", SOON, || (answers(address, 20) == both).then_some(()));
+        wait_for("both pods again", SOON, || (responses(address, 20) == both).then_some(()));
     }
 }
 
@@ -121,7 +121,7 @@ fn names(kubectl: &Kubectl) {
 }
 
 /// A Service without a selector uses manually created EndpointSlices.
-fn slices_by_hand(kubectl: &Kubectl) {
+fn manual_endpoint_slices(kubectl: &Kubectl) {
     let namespace = &kubectl.namespace;
     let slice = |name: &str, address: &str| {
         format!(
@@ -140,15 +140,15 @@ endpoints: [{{addresses: [{address}]}}]
     kubectl.apply(&[service, slice("one", &a), slice("two", &b)].concat());
     let address = format!("{}:80", kubectl.value("service/by-hand", ".spec.clusterIP"));
     let both: BTreeSet<String> = ["a", "b"].map(str::to_owned).into();
-    wait_for("both slices", SOON, || (answers(&address, 20) == both).then_some(()));
+    wait_for("both slices", SOON, || (responses(&address, 20) == both).then_some(()));
     let _ = kubectl.ok(&["delete", "endpointslice", "two"]);
-    wait_for("one slice", SOON, || (answers(&address, 20) == ["a".to_owned()].into()).then_some(()));
+    wait_for("one slice", SOON, || (responses(&address, 20) == ["a".to_owned()].into()).then_some(()));
     let _ = kubectl.ok(&["delete", "service", "by-hand"]);
     let name = format!("by-hand.{namespace}.svc.cluster.local");
-    wait_for("the name's end", SOON, || dig(&[&name]).is_empty().then_some(()));
+    wait_for("the DNS record to disappear", SOON, || dig(&[&name]).is_empty().then_some(()));
 }
 
-fn types_change(kubectl: &Kubectl) {
+fn service_type_change(kubectl: &Kubectl) {
     let zone = format!("{}.svc.cluster.local", kubectl.namespace);
     kubectl.apply(&service("moving", &format!("type: ExternalName, externalName: web.{zone}")));
     let web = kubectl.value("service/web", ".spec.clusterIP");
@@ -180,5 +180,5 @@ fn host_ports(world: &World, kubectl: &Kubectl) {
     let _ = kubectl.ok(&["delete", "pod", "local", "outer", "--timeout=60s"]);
     // Without a grace period, the pod is removed from the API before it is removed from the node.
     let closed = || (get(&format!("127.0.0.1:{port}")) == "ConnectionRefused").then_some(());
-    wait_for("the end of the host port", SOON, closed);
+    wait_for("the host port to close", SOON, closed);
 }

@@ -9,7 +9,7 @@ use coracle_testkit::{Kubectl, Registry, wait_for};
 use super::{SOON, World};
 
 /// Manually bound pods bypass the scheduler and are checked only by kubelet admission.
-pub fn bound_by_hand(world: &World, kubectl: &Kubectl) {
+pub fn kubelet_admission(world: &World, kubectl: &Kubectl) {
     let image = &world.image;
     let pod = |name: &str, spec: &str| {
         kubectl.apply(&format!(
@@ -61,8 +61,8 @@ spec:
         let pod = format!("pod/{name}");
         kubectl.wait(&pod, ".status.phase", "Failed", SOON);
         assert_eq!(kubectl.value(&pod, ".status.reason"), reason);
-        let shown = kubectl.value(&pod, ".status.message");
-        assert!(shown.starts_with(&format!("Pod was rejected: {message}")), "{shown}");
+        let output = kubectl.value(&pod, ".status.message");
+        assert!(output.starts_with(&format!("Pod was rejected: {message}")), "{output}");
         wait_for("the event", SOON, || {
             let selector = format!("--field-selector=involvedObject.name={name},reason={reason}");
             kubectl.ok(&["get", "events", &selector]).contains(message).then_some(())
@@ -73,7 +73,7 @@ spec:
     let given = r#"{"status": {"capacity": {"coracle.test/thing": "1"}}}"#;
     let _ = kubectl.ok(&["patch", "node", "node-1", "--subresource=status", "--type=merge", "-p", given]);
     let offered = || kubectl.value("node/node-1", r".status.allocatable.coracle\.test/thing");
-    wait_for("the thing is there for pods", SOON, || (offered() == "1").then_some(()));
+    wait_for("the extended resource to be allocatable", SOON, || (offered() == "1").then_some(()));
     for name in ["first", "second"] {
         pod(name, &container(", resources: {limits: {coracle.test/thing: 1}}"));
         kubectl.wait(&format!("pod/{name}"), ".status.phase", "Running", SOON);
@@ -83,7 +83,7 @@ spec:
 }
 
 /// Creates a pod that ignores SIGTERM and has a grace period of one hour.
-pub fn stubborn(world: &World, kubectl: &Kubectl, name: &str) {
+pub fn start_pod_ignoring_sigterm(world: &World, kubectl: &Kubectl, name: &str) {
     kubectl.apply(&format!(
         "apiVersion: v1
 kind: Pod
@@ -98,28 +98,28 @@ spec:
         world.image
     ));
     kubectl.wait(&format!("pod/{name}"), ".status.phase", "Running", SOON);
-    assert!(is_there(name));
+    assert!(is_running(name));
 }
 
-fn is_there(name: &str) -> bool {
+fn is_running(name: &str) -> bool {
     let found = std::process::Command::new("pgrep").args(["-f", &format!("stubborn-{name}")]).output().expect("pgrep");
     !found.stdout.is_empty()
 }
 
-pub fn ends_at_once(name: &str) {
-    wait_for("the end of its processes", std::time::Duration::from_secs(20), || (!is_there(name)).then_some(()));
+pub fn wait_killed(name: &str) {
+    wait_for("the pod's processes to exit", std::time::Duration::from_secs(20), || (!is_running(name)).then_some(()));
 }
 
 /// A force deletion kills a pod immediately, even if it is already terminating gracefully.
-pub fn removed_by_force(world: &World, kubectl: &Kubectl) {
+pub fn force_deletion(world: &World, kubectl: &Kubectl) {
     for name in ["forced", "asked-before"] {
-        stubborn(world, kubectl, name);
+        start_pod_ignoring_sigterm(world, kubectl, name);
         if name == "asked-before" {
             let _ = kubectl.ok(&["delete", "pod", name, "--wait=false"]);
             kubectl.wait(&format!("pod/{name}"), ".metadata.deletionGracePeriodSeconds", "3600", SOON);
         }
         let _ = kubectl.ok(&["delete", "pod", name, "--force", "--grace-period=0"]);
-        ends_at_once(name);
+        wait_killed(name);
     }
 }
 
@@ -154,8 +154,8 @@ spec:
         r#"{"spec":{"containers":[{"name":"main","resources":{"requests":{"cpu":"20m"},"limits":{"cpu":"300m","memory":"96Mi"}}}]}}"#,
     );
     wait_for("the new limits", SOON, || {
-        let shown = resources(1);
-        (shown.contains("\"300m\"") && shown.contains("\"96Mi\"")).then_some(())
+        let output = resources(1);
+        (output.contains("\"300m\"") && output.contains("\"96Mi\"")).then_some(())
     });
     let limit = kubectl.ok(&[
         "exec",
@@ -172,7 +172,7 @@ spec:
     assert_eq!(kubectl.value("pod/stretch", ".status.containerStatuses[1].allocatedResources.cpu"), "20m");
     let condition =
         |kind: &str| kubectl.value("pod/stretch", &format!(".status.conditions[?(@.type==\"{kind}\")].reason"));
-    wait_for("the end of the resize", SOON, || {
+    wait_for("the resize to complete", SOON, || {
         let all = kubectl.value("pod/stretch", ".status.conditions[*].type");
         (!all.contains("PodResize")).then_some(())
     });
@@ -231,7 +231,7 @@ spec:
     assert_eq!(kubectl.value("pod/stretch", ".status.containerStatuses[1].allocatedResources.memory"), "20Mi");
     let _ = kubectl.ok(&["delete", "pod", "hog"]);
     kubectl.wait("pod/stretch", ".status.containerStatuses[1].allocatedResources.memory", &half, SOON);
-    wait_for("the end of waiting", SOON, || condition("PodResizePending").is_empty().then_some(()));
+    wait_for("PodResizePending to clear", SOON, || condition("PodResizePending").is_empty().then_some(()));
     let events = wait_for("events", Duration::from_secs(30), || {
         let events = kubectl.ok(&["get", "events", "-o", "jsonpath={.items[*].reason}"]);
         ["ResizeStarted", "ResizeCompleted", "ResizeDeferred"].iter().all(|one| events.contains(one)).then_some(events)
@@ -283,9 +283,9 @@ spec:
         ));
     };
     pod("stranger", "");
-    wait_for("a refusal", SOON, || {
-        let shown = kubectl.value("pod/stranger", ".status.containerStatuses[0].state.waiting.message");
-        shown.contains("pull access denied").then_some(())
+    wait_for("a rejection", SOON, || {
+        let output = kubectl.value("pod/stranger", ".status.containerStatuses[0].state.waiting.message");
+        output.contains("pull access denied").then_some(())
     });
     let secret = ["create", "secret", "docker-registry", "key", "--docker-username=me", "--docker-password=secret"];
     let _ = kubectl.ok(&[&secret[..], &[&format!("--docker-server={server}")]].concat());
@@ -295,7 +295,7 @@ spec:
 }
 
 /// Attaches with a TTY, over both SPDY and WebSocket.
-pub fn attached(world: &World, kubectl: &Kubectl) {
+pub fn attach(world: &World, kubectl: &Kubectl) {
     kubectl.apply(&format!(
         "apiVersion: v1
 kind: Pod
@@ -308,13 +308,13 @@ spec:
     ));
     kubectl.wait("pod/shell", ".status.phase", "Running", SOON);
     for websockets in ["true", "false"] {
-        let told = format!("said{websockets}");
+        let marker = format!("said{websockets}");
         let inner = kubectl.command(&["attach", "-it", "shell"]);
-        let words: Vec<String> = std::iter::once("kubectl".to_owned())
+        let args: Vec<String> = std::iter::once("kubectl".to_owned())
             .chain(inner.get_args().map(|argument| format!("'{}'", argument.to_string_lossy())))
             .collect();
         let mut child = Command::new("script")
-            .args(["-qec", &words.join(" "), "/dev/null"])
+            .args(["-qec", &args.join(" "), "/dev/null"])
             .env("KUBECTL_REMOTE_COMMAND_WEBSOCKETS", websockets)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
@@ -322,13 +322,13 @@ spec:
             .expect("script is part of bsdutils");
         let mut stdin = child.stdin.take().expect("piped");
         let mut stdout = child.stdout.take().expect("piped");
-        stdin.write_all(format!("echo ${{X}}{told}\n").as_bytes()).expect("written");
+        stdin.write_all(format!("echo ${{X}}{marker}\n").as_bytes()).expect("written");
         let mut seen = String::new();
-        wait_for("the answer of the shell", SOON, || {
+        wait_for("the shell's output", SOON, || {
             let mut buffer = [0; 1024];
             let count = stdout.read(&mut buffer).ok()?;
             seen.push_str(&String::from_utf8_lossy(&buffer[..count]));
-            seen.lines().any(|line| line.trim() == told).then_some(())
+            seen.lines().any(|line| line.trim() == marker).then_some(())
         });
         let _ = child.kill();
         let _ = child.wait();
@@ -342,14 +342,14 @@ spec:
         command.env("KUBECTL_REMOTE_COMMAND_WEBSOCKETS", websockets);
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::null()).spawn().expect("kubectl");
         child.stdin.take().expect("piped").write_all(b"true\n").expect("written");
-        wait_for("the end of the input", SOON, || child.try_wait().expect("kubectl"));
+        wait_for("kubectl to exit after EOF", SOON, || child.try_wait().expect("kubectl"));
     }
     assert_eq!(kubectl.value("pod/shell", ".status.containerStatuses[0].restartCount"), "0");
-    runs_are_heard(world, kubectl);
+    run_shows_output(world, kubectl);
 }
 
 /// `kubectl run` attaches to the container, and shows its output even if it has already exited.
-fn runs_are_heard(world: &World, kubectl: &Kubectl) {
+fn run_shows_output(world: &World, kubectl: &Kubectl) {
     let image = format!("--image={}", world.image);
     let run = |name: &str, flag: &str, script: &str| {
         let output = kubectl
@@ -365,11 +365,11 @@ fn runs_are_heard(world: &World, kubectl: &Kubectl) {
     }
     let (out, err) = run("failing", "--attach", "sleep 2; echo heard once; exit 5");
     assert_eq!(out.matches("heard once").count(), 1, "{out}");
-    assert!(!err.contains("couldn't attach"), "the exit code is not an error of attaching: {err}");
+    assert!(!err.contains("couldn't attach"), "a non-zero exit code is not an attach error: {err}");
 }
 
 /// With a user namespace, root in the pod is unprivileged on the host.
-pub fn own_users(world: &World, kubectl: &Kubectl) {
+pub fn user_namespaces(world: &World, kubectl: &Kubectl) {
     kubectl.apply(&format!(
         "apiVersion: v1
 kind: Pod
@@ -403,16 +403,16 @@ spec:
         ),
         ("metrics/cadvisor", "container_cpu_usage_seconds_total{container=\"main\","),
     ] {
-        let shown = kubectl.ok(&["get", "--raw", &format!("/api/v1/nodes/node-1/proxy/{path}")]);
-        assert!(shown.contains(part), "{path}: {shown}");
+        let output = kubectl.ok(&["get", "--raw", &format!("/api/v1/nodes/node-1/proxy/{path}")]);
+        assert!(output.contains(part), "{path}: {output}");
     }
 }
 
 /// Deleting the mirror pod of a static pod does not affect the static pod.
-pub fn of_a_file(world: &World, kubectl: &Kubectl) {
-    let folder = world.cluster.data_dir().join("manifests");
-    std::fs::create_dir_all(&folder).expect("folder");
-    let file = folder.join("filed.yaml");
+pub fn static_pod(world: &World, kubectl: &Kubectl) {
+    let dir = world.cluster.data_dir().join("manifests");
+    std::fs::create_dir_all(&dir).expect("directory");
+    let file = dir.join("filed.yaml");
     let text = format!(
         "apiVersion: v1
 kind: Pod
@@ -424,18 +424,18 @@ spec:
         world.image
     );
     // A mirror pod that the API server rejects must not block the creation of others.
-    let refused = text.replace("name: filed", "name: a-refused").replace("spec:", "spec:\n  restartPolicy: Sometimes");
-    let refused_file = folder.join("a-refused.yaml");
-    std::fs::write(&refused_file, refused).expect("manifest");
+    let rejected = text.replace("name: filed", "name: a-refused").replace("spec:", "spec:\n  restartPolicy: Sometimes");
+    let refused_file = dir.join("a-refused.yaml");
+    std::fs::write(&refused_file, rejected).expect("manifest");
     std::fs::write(&file, text).expect("manifest");
-    wait_for("the mirror", SOON, || {
+    wait_for("the mirror pod", SOON, || {
         let output = kubectl.command(&["get", "pod", "filed-node-1"]).output().ok()?;
         String::from_utf8_lossy(&output.stdout).contains("Running").then_some(())
     });
     let of = |path: &str| kubectl.value("pod/filed-node-1", path);
     let (uid, container) = (of(".metadata.uid"), of(".status.containerStatuses[0].containerID"));
     let _ = kubectl.ok(&["delete", "pod", "filed-node-1", "--timeout=30s"]);
-    wait_for("another mirror", SOON, || {
+    wait_for("a new mirror pod", SOON, || {
         let output =
             kubectl.command(&["get", "pod", "filed-node-1", "-o", "jsonpath={.metadata.uid}"]).output().ok()?;
         let fresh = String::from_utf8_lossy(&output.stdout).into_owned();
@@ -445,16 +445,16 @@ spec:
     assert_eq!(of(".status.containerStatuses[0].restartCount"), "0");
     std::fs::remove_file(&file).expect("removed");
     std::fs::remove_file(&refused_file).expect("removed");
-    wait_for("the end of the pod", SOON, || kubectl.ok(&["get", "pods", "-o", "name"]).is_empty().then_some(()));
+    wait_for("the deletion of the pod", SOON, || kubectl.ok(&["get", "pods", "-o", "name"]).is_empty().then_some(()));
 }
 
 /// If a manifest is restored or changed while its static pod is terminating, the new pod starts only after the old one
 /// is gone.
-pub fn file_comes_back(world: &World, kubectl: &Kubectl) {
-    let folder = world.cluster.data_dir().join("manifests");
-    std::fs::create_dir_all(&folder).expect("folder");
-    let (file, seen) = (folder.join("back.yaml"), world.cluster.scratch().join("comes-back"));
-    std::fs::create_dir_all(&seen).expect("folder");
+pub fn static_pod_restored(world: &World, kubectl: &Kubectl) {
+    let dir = world.cluster.data_dir().join("manifests");
+    std::fs::create_dir_all(&dir).expect("directory");
+    let (file, seen) = (dir.join("back.yaml"), world.cluster.scratch().join("comes-back"));
+    std::fs::create_dir_all(&seen).expect("directory");
     // After SIGTERM, the container exits only once the test creates the file `go`.
     let script = "mkdir /seen/alone || touch /seen/twice; echo >> /seen/begun; \
                   trap \"until rm /seen/go; do sleep 0.1; done; rmdir /seen/alone; exit 0\" TERM; \
@@ -475,46 +475,48 @@ spec:
         seen.display()
     );
     let write = |text: &str| std::fs::write(&file, text).expect("manifest");
-    let let_go = || std::fs::write(seen.join("go"), "").expect("file");
-    let begun = |count: usize| {
-        wait_for("a beginning", SOON, || {
+    let allow_exit = || std::fs::write(seen.join("go"), "").expect("file");
+    let wait_started = |count: usize| {
+        wait_for("the container to start", SOON, || {
             let lines = std::fs::read_to_string(seen.join("begun")).ok()?.lines().count();
             (lines == count).then_some(())
         });
     };
     // A new mirror pod shows that the kubelet has read the file.
     let other_mirror = |before: &str| {
-        wait_for("another mirror", SOON, || {
+        wait_for("a new mirror pod", SOON, || {
             let uid = kubectl.value("pods", ".items[*].metadata.uid");
             (!uid.is_empty() && uid != before).then_some(uid)
         })
     };
     let no_mirror = || {
-        wait_for("the end of the mirror", SOON, || kubectl.ok(&["get", "pods", "-o", "name"]).is_empty().then_some(()));
+        wait_for("the deletion of the mirror pod", SOON, || {
+            kubectl.ok(&["get", "pods", "-o", "name"]).is_empty().then_some(())
+        });
     };
     write(&text);
-    begun(1);
+    wait_started(1);
     let _ = other_mirror("");
     std::fs::remove_file(&file).expect("removed");
     no_mirror();
     write(&text);
     let mirror = other_mirror("");
-    let_go();
-    begun(2);
+    allow_exit();
+    wait_started(2);
     write(&format!("{text}# Changed.\n"));
     let _ = other_mirror(&mirror);
-    let_go();
-    begun(3);
+    allow_exit();
+    wait_started(3);
     assert!(!seen.join("twice").exists(), "two ran at once");
     std::fs::remove_file(&file).expect("removed");
-    let_go();
+    allow_exit();
     no_mirror();
 }
 
 /// Local PVs bound to PVCs, and subpaths of them.
 pub fn local_volumes(world: &World, kubectl: &Kubectl) {
-    let folder = world.cluster.scratch().join("local-volume");
-    std::fs::create_dir_all(&folder).expect("folder");
+    let dir = world.cluster.scratch().join("local-volume");
+    std::fs::create_dir_all(&dir).expect("directory");
     kubectl.apply(&format!(
         "apiVersion: v1
 kind: PersistentVolume
@@ -545,15 +547,15 @@ spec:
     volumeMounts: [{{name: data, mountPath: /whole}}]
   volumes: [{{name: data, persistentVolumeClaim: {{claimName: claim}}}}]
 ",
-        folder.display(),
+        dir.display(),
         world.image
     ));
     kubectl.wait("pod/writer", ".status.phase", "Succeeded", SOON);
     assert_eq!(kubectl.ok(&["logs", "writer"]), "4321\n4321\n");
-    assert_eq!(std::fs::read_to_string(folder.join("file")).expect("file"), "kept\n");
+    assert_eq!(std::fs::read_to_string(dir.join("file")).expect("file"), "kept\n");
     let _ = kubectl.ok(&["delete", "pod/writer", "pvc/claim"]);
     kubectl.wait("pv/local-volume", ".status.phase", "Released", SOON);
-    assert!(folder.join("file").exists());
+    assert!(dir.join("file").exists());
     let _ = kubectl.ok(&["delete", "pv", "local-volume"]);
 }
 
@@ -607,7 +609,7 @@ spec:
     let logs = world.cluster.coracle(&["kubectl", "-n", &kubectl.namespace, "logs", "statefulset/db"]).expect("run");
     assert!(logs.status.success() && logs.stderr.starts_with(b"Found 2 pods, using pod/db-"), "{logs:?}");
     let _ = kubectl.ok(&["delete", "pod", "db-0"]);
-    wait_for("the second pod of the name", SOON, || {
+    wait_for("the recreated pod", SOON, || {
         let output = kubectl.command(&["exec", "db-0", "--", "cat", "/data/names"]).output().ok()?;
         (output.stdout == b"db-0\ndb-0\n").then_some(())
     });
@@ -615,28 +617,28 @@ spec:
         kubectl.ok(&["exec", "db-0", "--", "stat", "-c", "%g %a", "/data/names"]).split(' ').next(),
         Some("4321")
     );
-    let events = wait_for("a refusal", SOON, || {
+    let events = wait_for("a rejection", SOON, || {
         let events = kubectl.ok(&["describe", "pvc", "shared"]);
         events.contains("ProvisioningFailed").then_some(events)
     });
     assert!(events.contains("only support ReadWriteOnce and ReadWriteOncePod access modes"), "{events}");
     let _ = kubectl.ok(&["delete", "pod/waits", "pvc/shared", "statefulset/db"]);
     let volume = kubectl.value("pvc/data-db-1", ".spec.volumeName");
-    let folder = kubectl.value(&format!("pv/{volume}"), ".spec.local.path");
-    assert!(std::path::Path::new(&folder).join("names").exists(), "{folder}");
-    wait_for("the end of the pods", SOON, || kubectl.ok(&["get", "pods", "-o", "name"]).is_empty().then_some(()));
+    let dir = kubectl.value(&format!("pv/{volume}"), ".spec.local.path");
+    assert!(std::path::Path::new(&dir).join("names").exists(), "{dir}");
+    wait_for("the deletion of the pods", SOON, || kubectl.ok(&["get", "pods", "-o", "name"]).is_empty().then_some(()));
     let _ = kubectl.ok(&["delete", "pvc", "--all", "--timeout=60s"]);
-    wait_for("the end of the volume", SOON, || {
+    wait_for("the deletion of the PV", SOON, || {
         let gone = kubectl.command(&["get", "pv", &volume]).output().is_ok_and(|output| !output.status.success());
-        (gone && !std::path::Path::new(&folder).exists()).then_some(())
+        (gone && !std::path::Path::new(&dir).exists()).then_some(())
     });
 }
 
 /// A hostPath PV with the `Delete` reclaim policy is deleted with its PVC, but only below `/tmp`.
 pub fn reclaimed_host_paths(_: &World, kubectl: &Kubectl) {
-    let temporary = tempfile::Builder::new().prefix("coracle-reclaimed-").tempdir_in("/tmp").expect("folder");
+    let temporary = tempfile::Builder::new().prefix("coracle-reclaimed-").tempdir_in("/tmp").expect("directory");
     let below = temporary.path().join("volume");
-    std::fs::create_dir(&below).expect("folder");
+    std::fs::create_dir(&below).expect("directory");
     for (name, path) in [("reclaimed", below.to_str().expect("text")), ("refused", "/var/empty-of-coracle")] {
         kubectl.apply(&format!(
             "apiVersion: v1
@@ -659,9 +661,9 @@ spec: {{accessModes: [ReadWriteOnce], storageClassName: {name}, resources: {{req
     }
     let _ = kubectl.ok(&["delete", "pvc", "--all"]);
     kubectl.wait("pv/refused", ".status.phase", "Failed", SOON);
-    let why = kubectl.value("pv/refused", ".status.message");
-    assert_eq!(why, "host_path deleter only supports /tmp/.+ but received provided /var/empty-of-coracle");
-    wait_for("the end of the volume", SOON, || {
+    let reason = kubectl.value("pv/refused", ".status.message");
+    assert_eq!(reason, "host_path deleter only supports /tmp/.+ but received provided /var/empty-of-coracle");
+    wait_for("the deletion of the PV", SOON, || {
         let gone = kubectl.command(&["get", "pv", "reclaimed"]).output().is_ok_and(|output| !output.status.success());
         (gone && !below.exists()).then_some(())
     });

@@ -7,7 +7,7 @@ use coracle_testkit::{Kubectl, wait_for};
 use super::{SOON, World};
 
 /// The containers share a network namespace, so the second cannot bind the port.
-pub fn two_containers_want_one_port(world: &World, kubectl: &Kubectl) {
+pub fn port_conflict_between_containers(world: &World, kubectl: &Kubectl) {
     let image = &world.own_image;
     kubectl.apply(&format!(
         "apiVersion: v1
@@ -85,7 +85,7 @@ spec:
 "
     ));
     wait_for("Init:0/2", SOON, || kubectl.ok(&["get", "pod", "app"]).contains("Init:0/2").then_some(()));
-    wait_for("the log of the first", SOON, || {
+    wait_for("the log of the first init container", SOON, || {
         let output = kubectl.command(&["logs", "app", "-c", "init-myservice"]).output().ok()?;
         String::from_utf8_lossy(&output.stdout).contains("waiting for myservice").then_some(())
     });
@@ -156,7 +156,7 @@ spec:
 ",
         world.image
     ));
-    wait_for("the hook's words", SOON, || {
+    wait_for("the hook's output", SOON, || {
         let waiting = kubectl.value("pod/talks", ".status.containerStatuses[0].state.waiting");
         (waiting.contains("PostStartHookError") && waiting.contains("S3CRET")).then_some(())
     });
@@ -259,13 +259,13 @@ spec:
     let log = kubectl.ok(&["logs", "forking"]);
     assert!(log.contains("can't fork") && !log.contains("all of them"), "{log}");
     let _ = kubectl.ok(&["delete", "pod", "hungry", "locked", "forking"]);
-    wait_for("their end", Duration::from_secs(30), || {
+    wait_for("the deletion of the pods", Duration::from_secs(30), || {
         kubectl.ok(&["get", "pods", "-o", "name"]).is_empty().then_some(())
     });
 }
 
 /// Changes a container's image to one that is already present. The gap between the two containers is not observable.
-pub fn another_image(world: &World, kubectl: &Kubectl) {
+pub fn image_update(world: &World, kubectl: &Kubectl) {
     let change = |image: &str, restarts: &str| {
         let patch = format!("{{\"spec\":{{\"containers\":[{{\"name\":\"main\",\"image\":\"{image}\"}}]}}}}");
         let _ = kubectl.ok(&["patch", "pod", "swap", "-p", &patch]);
@@ -284,14 +284,14 @@ spec:
     let _ = kubectl.ok(&["wait", "--for=condition=Ready", "pod/swap", "--timeout=180s"]);
     change(&world.other_image, "1");
     let seen = world.cluster.scratch().join("swapped");
-    let shown = "jsonpath={.status.containerStatuses[0].restartCount}{.status.conditions[?(@.type==\"Ready\")].status}{\"\\n\"}";
-    let mut watch = kubectl.command(&["get", "pod", "swap", "--watch", "-o", shown]);
+    let output_format = "jsonpath={.status.containerStatuses[0].restartCount}{.status.conditions[?(@.type==\"Ready\")].status}{\"\\n\"}";
+    let mut watch = kubectl.command(&["get", "pod", "swap", "--watch", "-o", output_format]);
     let mut watch = watch.stdout(std::fs::File::create(&seen).expect("file")).spawn().expect("kubectl");
-    let told =
+    let wait_for_output =
         |what: &str| wait_for(what, SOON, || std::fs::read_to_string(&seen).ok().filter(|text| text.contains(what)));
-    let _ = told("1True");
+    let _ = wait_for_output("1True");
     change(&world.image, "2");
-    let text = told("2True");
+    let text = wait_for_output("2True");
     let _ = (watch.kill(), watch.wait());
     assert!(!text.contains("False"), "{text}");
     let _ = kubectl.ok(&["delete", "pod", "swap"]);

@@ -22,19 +22,19 @@ impl Proxy {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
         let port = listener.local_addr().expect("bound").port();
         let requests = Arc::new(Mutex::new(Vec::new()));
-        let noted = requests.clone();
+        let recorded = requests.clone();
         std::thread::spawn(move || {
             for client in listener.incoming().flatten() {
-                let (server, noted) = (server.clone(), noted.clone());
+                let (server, recorded) = (server.clone(), recorded.clone());
                 // A disconnect by either side ends only this connection.
-                std::thread::spawn(move || drop(carry(client, &server, &noted)));
+                std::thread::spawn(move || drop(relay(client, &server, &recorded)));
             }
         });
         Self { port, requests }
     }
 }
 
-fn carry(mut client: TcpStream, server: &str, noted: &Mutex<Vec<String>>) -> std::io::Result<()> {
+fn relay(mut client: TcpStream, server: &str, recorded: &Mutex<Vec<String>>) -> std::io::Result<()> {
     let mut from_client = BufReader::new(client.try_clone()?);
     let mut request = String::new();
     while !request.ends_with("\r\n\r\n") {
@@ -42,7 +42,7 @@ fn carry(mut client: TcpStream, server: &str, noted: &Mutex<Vec<String>>) -> std
             return Ok(());
         }
     }
-    noted.lock().expect("no panic").push(request);
+    recorded.lock().expect("no panic").push(request);
     let mut server = TcpStream::connect(server)?;
     client.write_all(b"HTTP/1.1 200 Connection established\r\n\r\n")?;
     let mut to_server = server.try_clone()?;
@@ -54,10 +54,10 @@ fn carry(mut client: TcpStream, server: &str, noted: &Mutex<Vec<String>>) -> std
     client.shutdown(Shutdown::Write)
 }
 
-pub fn leads_to_a_registry(options: Options) {
-    let folder = tempfile::tempdir().expect("folder");
+pub fn pulls_from_a_registry(options: Options) {
+    let dir = tempfile::tempdir().expect("directory");
     let registry = Registry::start_secure(HOST).expect("the registry starts");
-    let layout = folder.path().join("busybox");
+    let layout = dir.path().join("busybox");
     write_layout(&layout, "1.0", &busybox_files().expect("busybox")).expect("layout");
     registry.push(&layout, "1.0", "busybox:1.0").expect("push");
     let address = registry.image("");
@@ -79,7 +79,7 @@ spec:
     ));
     kubectl.wait("pod/far", ".status.phase", "Running", SOON);
     let requests = proxy.requests.lock().expect("no panic");
-    let asked = format!("CONNECT {HOST}:443 HTTP/1.1\r\n");
-    assert!(!requests.is_empty() && requests.iter().all(|request| request.starts_with(&asked)), "{requests:?}");
+    let requested = format!("CONNECT {HOST}:443 HTTP/1.1\r\n");
+    assert!(!requests.is_empty() && requests.iter().all(|request| request.starts_with(&requested)), "{requests:?}");
     assert!(requests.iter().all(|request| request.contains("Proxy-Authorization: Basic bWU6c2VjcmV0\r\n")));
 }

@@ -12,17 +12,17 @@ fn output(program: &str, arguments: &[&str]) -> String {
 }
 
 /// A copied cluster has the same CIDRs as the original, and PVCs that refer to the original's directories.
-pub fn makes_room_for_a_copy(world: &mut World, mut copy: Cluster) {
+pub fn keep_data_frees_host_for_a_copy(world: &mut World, mut copy: Cluster) {
     let volume = world.cluster.data_dir().join("volumes/kept");
-    std::fs::create_dir_all(&volume).expect("folder");
+    std::fs::create_dir_all(&volume).expect("directory");
     world.cluster.interrupt().expect("stopped");
     let succeeds = |arguments: &[&str]| {
         let output = world.cluster.coracle(arguments).expect("run");
         assert!(output.status.success(), "{arguments:?}: {output:?}");
     };
     succeeds(&["backup", &copy.data_dir().to_string_lossy()]);
-    let refused = copy.up().expect_err("the pods of the original run").to_string();
-    assert!(refused.contains("`coracle reset --keep-data --data-dir FOLDER`"), "{refused}");
+    let rejected = copy.up().expect_err("the pods of the original run").to_string();
+    assert!(rejected.contains("`coracle reset --keep-data --data-dir FOLDER`"), "{rejected}");
     succeeds(&["reset", "--keep-data"]);
     assert_eq!(output("pgrep", &["-f", "echo tick"]), "");
     copy.up().expect("the copy starts");
@@ -44,18 +44,21 @@ spec:
         volume.display()
     ));
     kubectl.wait("pod/reader", ".status.phase", "Running", SOON);
-    let refused = world.cluster.coracle(&["reset", "--yes"]).expect("run");
-    assert!(!refused.status.success(), "{refused:?}");
-    assert!(String::from_utf8_lossy(&refused.stderr).contains("use volumes in"), "{refused:?}");
+    let rejected = world.cluster.coracle(&["reset", "--yes"]).expect("run");
+    assert!(!rejected.status.success(), "{rejected:?}");
+    assert!(String::from_utf8_lossy(&rejected.stderr).contains("use volumes in"), "{rejected:?}");
     assert!(volume.exists(), "the data of the original stays");
     copy.interrupt().expect("stopped");
     let released = copy.coracle(&["reset", "--keep-data"]).expect("run");
     assert!(released.status.success(), "{released:?}");
-    let refused = world.cluster.coracle(&["reset", "--yes"]).expect("run");
-    assert!(!refused.status.success() && volume.exists(), "no pod uses it, but the copy may have claims: {refused:?}");
+    let rejected = world.cluster.coracle(&["reset", "--yes"]).expect("run");
+    assert!(
+        !rejected.status.success() && volume.exists(),
+        "no pod uses it, but the copy may have claims: {rejected:?}"
+    );
     world.cluster.up().expect("the original starts again");
     let reset = copy.coracle(&["reset", "--yes"]).expect("run");
-    assert!(reset.status.success(), "the original has the networks: {reset:?}");
+    assert!(reset.status.success(), "the original owns the CIDRs: {reset:?}");
     wait_for("its pods", SOON, || (!output("pgrep", &["-f", "echo tick"]).is_empty()).then_some(()));
 }
 
@@ -66,11 +69,11 @@ pub fn leaves_nothing(world: &mut World) {
     let instance = settings["instance"].as_str().expect("instance").to_owned();
     let running = world.cluster.coracle(&["reset", "--yes"]).expect("run");
     assert!(!running.status.success(), "reset of a running cluster");
-    let asking = {
+    let unconfirmed = {
         world.cluster.interrupt().expect("stopped");
         world.cluster.coracle(&["reset"]).expect("run")
     };
-    assert!(!asking.status.success() && data.exists(), "reset without a terminal must ask for --yes");
+    assert!(!unconfirmed.status.success() && data.exists(), "reset without a terminal must ask for --yes");
     let reset = world.cluster.coracle(&["reset", "--yes"]).expect("run");
     assert!(
         reset.status.success(),
@@ -88,5 +91,5 @@ pub fn leaves_nothing(world: &mut World) {
     for controller in ["memory", "cpu", "pids"] {
         assert!(!std::path::Path::new("/sys/fs/cgroup").join(controller).join(&instance).exists(), "{controller}");
     }
-    assert!(!world.cluster.kubeconfig().exists(), "it was made for the cluster's context");
+    assert!(!world.cluster.kubeconfig().exists(), "the kubeconfig held only this cluster's context");
 }

@@ -25,7 +25,7 @@ spec:
     kubectl.value("pod/steady", ".status.containerStatuses[0].containerID")
 }
 
-fn still_the_same(kubectl: &Kubectl, container: &str) {
+fn assert_not_restarted(kubectl: &Kubectl, container: &str) {
     kubectl.wait("pod/steady", ".status.containerStatuses[0].containerID", container, SOON);
     kubectl.wait("pod/steady", ".status.containerStatuses[0].ready", "true", SOON);
     assert_eq!(kubectl.value("pod/steady", ".status.containerStatuses[0].restartCount"), "0");
@@ -45,7 +45,7 @@ spec:
         world.image
     ));
     kubectl.wait("pod/refused", ".status.reason", "OutOfcpu", SOON);
-    node::stubborn(world, &kubectl, "forgotten");
+    node::start_pod_ignoring_sigterm(world, &kubectl, "forgotten");
     let stop = AtomicBool::new(false);
     let acknowledged = std::thread::scope(|scope| {
         let writer = scope.spawn(|| {
@@ -67,24 +67,24 @@ spec:
         stop.store(true, Ordering::Relaxed);
         writer.join().expect("the writer ends")
     });
-    world.cluster.up().expect("it starts again");
-    node::ends_at_once("forgotten");
+    world.cluster.up().expect("the cluster restarts");
+    node::wait_killed("forgotten");
     let present = kubectl.ok(&["get", "configmaps", "-o", "name"]);
     for name in &acknowledged {
         assert!(present.lines().any(|line| line == format!("configmap/{name}")), "{name} was acknowledged and is lost");
     }
-    still_the_same(&kubectl, &container);
+    assert_not_restarted(&kubectl, &container);
     // A rejected pod stays rejected.
-    let refused = |path: &str| kubectl.value("pod/refused", path);
-    assert_eq!((refused(".status.phase"), refused(".status.reason")), ("Failed".to_owned(), "OutOfcpu".to_owned()));
-    assert_eq!(refused(".status.containerStatuses[0].containerID"), "");
+    let rejected = |path: &str| kubectl.value("pod/refused", path);
+    assert_eq!((rejected(".status.phase"), rejected(".status.reason")), ("Failed".to_owned(), "OutOfcpu".to_owned()));
+    assert_eq!(rejected(".status.containerStatuses[0].containerID"), "");
     // Lines that the container wrote meanwhile are in its log.
     let log = kubectl.ok(&["logs", "steady"]);
     let ticks: Vec<u32> = log.lines().filter_map(|line| line.strip_prefix("tick ")?.parse().ok()).collect();
-    assert!(ticks.iter().zip(0..).all(|(tick, wanted)| *tick == wanted), "{log}");
+    assert!(ticks.iter().zip(0..).all(|(tick, expected)| *tick == expected), "{log}");
 }
 
-pub fn stops_and_goes_on(world: &mut World) {
+pub fn resumes_after_stop(world: &mut World) {
     let kubectl = world.cluster.kubectl("sigkill");
     let container = kubectl.value("pod/steady", ".status.containerStatuses[0].containerID");
     let manifest = world.cluster.data_dir().join("manifests/left.yaml");
@@ -95,7 +95,7 @@ spec: {{terminationGracePeriodSeconds: 0, containers: [{{name: main, image: {}, 
         world.image
     );
     std::fs::write(&manifest, text).expect("manifest");
-    wait_for("a pod of a file", SOON, || {
+    wait_for("the static pod", SOON, || {
         let output = kubectl.command(&["get", "pod", "left-node-1"]).output().ok()?;
         String::from_utf8_lossy(&output.stdout).contains("Running").then_some(())
     });
@@ -104,9 +104,9 @@ spec: {{terminationGracePeriodSeconds: 0, containers: [{{name: main, image: {}, 
     std::fs::remove_file(&manifest).expect("removed");
     let second = world.cluster.coracle(&["image", "ls"]).expect("run");
     assert!(!second.status.success() && String::from_utf8_lossy(&second.stderr).contains("is it running?"));
-    world.cluster.up().expect("it starts again");
-    still_the_same(&kubectl, &container);
-    wait_for("the end of the pod of a file", SOON, || {
+    world.cluster.up().expect("the cluster restarts");
+    assert_not_restarted(&kubectl, &container);
+    wait_for("the deletion of the static pod", SOON, || {
         let output = kubectl.command(&["get", "pod", "left-node-1"]).output().ok()?;
         String::from_utf8_lossy(&output.stderr).contains("NotFound").then_some(())
     });

@@ -26,22 +26,22 @@ spec:
     )
 }
 
-pub fn scaled_rolled_and_rolled_back(world: &World, kubectl: &Kubectl) {
+pub fn scale_rollout_and_rollback(world: &World, kubectl: &Kubectl) {
     kubectl.apply(&web(&world.image, 2));
     let status = kubectl.ok(&["rollout", "status", "deployment/web", "--timeout=90s"]);
     assert!(status.contains("successfully rolled out"), "{status}");
     let _ = kubectl.ok(&["scale", "deployment", "web", "--replicas=3"]);
     kubectl.wait("deployment/web", ".status.readyReplicas", "3", SOON);
     let pods = kubectl.ok(&["get", "pods", "-l", "app=web", "-o", "name"]);
-    for own in [false, true] {
-        let mut command = if own { own_kubectl(kubectl) } else { kubectl.command(&[]) };
+    for use_coracle in [false, true] {
+        let mut command = if use_coracle { coracle_kubectl(kubectl) } else { kubectl.command(&[]) };
         let output = command.args(["exec", "deployment/web", "--", "cat", "/www/index.html"]).output().expect("run");
         let host = String::from_utf8_lossy(&output.stdout).trim().to_owned();
         assert!(pods.lines().any(|pod| pod == format!("pod/{host}")), "{output:?} {pods}");
     }
-    let output = own_kubectl(kubectl).args(["logs", "deployment/web"]).output().expect("run");
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success() && said.starts_with("Found 3 pods, using pod/web-"), "{said}");
+    let output = coracle_kubectl(kubectl).args(["logs", "deployment/web"]).output().expect("run");
+    let message = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success() && message.starts_with("Found 3 pods, using pod/web-"), "{message}");
     let _ = kubectl.ok(&["set", "image", "deployment/web", &format!("web={}", world.other_image)]);
     let _ = kubectl.ok(&["rollout", "status", "deployment/web", "--timeout=90s"]);
     let images = kubectl.ok(&[
@@ -64,18 +64,18 @@ pub fn scaled_rolled_and_rolled_back(world: &World, kubectl: &Kubectl) {
     counts.sort_unstable();
     assert_eq!(counts, ["0", "3"]);
     let _ = kubectl.ok(&["scale", "deployment", "web", "--replicas=0"]);
-    wait_for("the pods' end", SOON, || kubectl.ok(&["get", "pods", "-o", "name"]).is_empty().then_some(()));
+    wait_for("the deletion of the pods", SOON, || kubectl.ok(&["get", "pods", "-o", "name"]).is_empty().then_some(()));
 }
 
 /// Builds a `coracle kubectl` command. A missing file in the `KUBECONFIG` list is skipped.
-fn own_kubectl(kubectl: &Kubectl) -> std::process::Command {
+fn coracle_kubectl(kubectl: &Kubectl) -> std::process::Command {
     let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_coracle"));
     command.args(["kubectl", "--namespace", &kubectl.namespace]);
     command.env("KUBECONFIG", format!("/missing/kubeconfig:{}", kubectl.kubeconfig.display()));
     command
 }
 
-pub fn services_by_every_way(world: &World, kubectl: &Kubectl) {
+pub fn service_types(world: &World, kubectl: &Kubectl) {
     kubectl.apply(&web(&world.image, 2));
     kubectl.apply(
         "apiVersion: v1
@@ -106,19 +106,19 @@ spec: {type: ExternalName, externalName: web.services.svc.cluster.local}
     };
     let mut seen = std::collections::BTreeSet::new();
     wait_for("both pods behind the Service", SOON, || {
-        let answer = inside("fetch web.services.svc.cluster.local");
-        if answer.starts_with("web-") {
-            seen.insert(answer);
+        let response = inside("fetch web.services.svc.cluster.local");
+        if response.starts_with("web-") {
+            seen.insert(response);
         }
         (seen.len() == 2).then_some(())
     });
     assert!(inside("fetch web").starts_with("web-"));
     wait_for("the headless Service", SOON, || {
-        let answer = inside("nslookup headless.services.svc.cluster.local");
-        (answer.matches("10.241.0.").count() >= 2).then_some(())
+        let response = inside("nslookup headless.services.svc.cluster.local");
+        (response.matches("10.241.0.").count() >= 2).then_some(())
     });
-    let answer = inside("nslookup outside.services.svc.cluster.local 2>&1");
-    assert!(answer.contains("web.services.svc.cluster.local"), "{answer:?}");
+    let response = inside("nslookup outside.services.svc.cluster.local 2>&1");
+    assert!(response.contains("web.services.svc.cluster.local"), "{response:?}");
     let port = kubectl.value("service/web", ".spec.ports[0].nodePort");
     let gateway = inside("ip route | grep default | cut -d' ' -f3");
     assert!(
@@ -139,7 +139,7 @@ spec: {type: ExternalName, externalName: web.services.svc.cluster.local}
     wait_for("a refused connection", SOON, || inside("fetch web").contains("refused").then_some(()));
 }
 
-pub fn owners_take_their_objects_along(world: &World, kubectl: &Kubectl) {
+pub fn garbage_collection(world: &World, kubectl: &Kubectl) {
     kubectl.apply(&web(&world.image, 1));
     kubectl.wait("deployment/web", ".status.readyReplicas", "1", SOON);
     let _ = kubectl.ok(&["delete", "deployment", "web", "--cascade=orphan"]);
@@ -147,7 +147,9 @@ pub fn owners_take_their_objects_along(world: &World, kubectl: &Kubectl) {
     assert!(set.starts_with("replicaset.apps/web-"), "{set}");
     kubectl.wait(&set, ".metadata.ownerReferences", "", SOON);
     let _ = kubectl.ok(&["delete", &set, "--cascade=foreground", "--timeout=60s"]);
-    wait_for("the pods' end", SOON, || kubectl.ok(&["get", "rs,pods", "-o", "name"]).is_empty().then_some(()));
+    wait_for("the deletion of the pods", SOON, || {
+        kubectl.ok(&["get", "rs,pods", "-o", "name"]).is_empty().then_some(())
+    });
     // The garbage collector cannot determine whether an owner with an unserved API version is gone.
     for (name, version) in [("left", "apps/v9"), ("lost", "apps/v1")] {
         let owner = format!("{{apiVersion: {version}, kind: Deployment, name: gone, uid: {name}}}");
@@ -160,16 +162,16 @@ pub fn owners_take_their_objects_along(world: &World, kubectl: &Kubectl) {
     let metadata = format!("{{name: {class}, ownerReferences: [{owner}]}}");
     kubectl.apply(&format!("apiVersion: scheduling.k8s.io/v1\nkind: PriorityClass\nmetadata: {metadata}\nvalue: 1\n"));
     let maps = || kubectl.ok(&["get", "configmap", "-o", "name"]);
-    wait_for("the end of the map without an owner", SOON, || (!maps().contains("/lost")).then_some(()));
+    wait_for("the deletion of the orphaned ConfigMap", SOON, || (!maps().contains("/lost")).then_some(()));
     assert!(maps().contains("/left"));
     let _ = kubectl.ok(&["delete", "priorityclass", &class]);
-    owners_are_more_than_a_uid(world, kubectl);
+    invalid_owner_references(world, kubectl);
     let _ = kubectl.ok(&["delete", "namespace", &kubectl.namespace, "--timeout=60s"]);
     assert!(kubectl.fails(&["get", "namespace", &kubectl.namespace]).contains("NotFound"));
 }
 
 /// An owner reference is valid only if its kind and name resolve in the dependent's namespace.
-fn owners_are_more_than_a_uid(world: &World, kubectl: &Kubectl) {
+fn invalid_owner_references(world: &World, kubectl: &Kubectl) {
     let other = world.namespace("garbage_elsewhere");
     let owner = |kubectl: &Kubectl| {
         kubectl.apply("apiVersion: v1\nkind: ConfigMap\nmetadata: {name: own}\n");
@@ -201,7 +203,7 @@ fn owners_are_more_than_a_uid(world: &World, kubectl: &Kubectl) {
 }
 
 /// Quotas are enforced even when pods are created faster than the controllers' caches update.
-pub fn quotas_hold_in_haste(_: &World, kubectl: &Kubectl) {
+pub fn quota_under_rapid_creation(_: &World, kubectl: &Kubectl) {
     kubectl.apply("apiVersion: v1\nkind: ResourceQuota\nmetadata: {name: few}\nspec: {hard: {pods: '3'}}\n");
     kubectl.wait("resourcequota/few", ".status.used.pods", "0", SOON);
     let pods: Vec<String> = (0..8)
@@ -214,7 +216,7 @@ pub fn quotas_hold_in_haste(_: &World, kubectl: &Kubectl) {
         .collect();
     for _ in 0..5 {
         let (good, _) = kubectl.with_input(&["create", "-f", "-"], &pods.join("---\n"));
-        assert!(!good, "the quota refuses some");
+        assert!(!good, "the quota rejects some pods");
         assert_eq!(kubectl.ok(&["get", "pods", "-o", "name"]).lines().count(), 3);
         kubectl.wait("resourcequota/few", ".status.used.pods", "3", SOON);
         let deleted = kubectl.ok(&["delete", "pods", "--all", "--force", "--grace-period=0"]);
@@ -223,7 +225,7 @@ pub fn quotas_hold_in_haste(_: &World, kubectl: &Kubectl) {
     }
 }
 
-pub fn scaled_by_load(world: &World, kubectl: &Kubectl) {
+pub fn autoscaling(world: &World, kubectl: &Kubectl) {
     kubectl.apply(&format!(
         "apiVersion: apps/v1
 kind: Deployment

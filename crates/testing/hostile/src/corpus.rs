@@ -89,25 +89,25 @@ fn frames() -> Vec<Vec<u8>> {
 }
 
 /// A pseudorandom number generator. Source: xorshift64*.
-pub struct Dice(u64);
+pub struct Rng(u64);
 
-impl Dice {
+impl Rng {
     #[must_use]
     pub fn new(seed: u64) -> Self {
         Self(seed | 1)
     }
 
-    fn roll(&mut self, sides: usize) -> usize {
+    fn below(&mut self, bound: usize) -> usize {
         self.0 ^= self.0 >> 12;
         self.0 ^= self.0 << 25;
         self.0 ^= self.0 >> 27;
         let high = self.0.wrapping_mul(0x2545_f491_4f6c_dd1d) >> 33;
-        usize::try_from(high).unwrap_or(0) % sides.max(1)
+        usize::try_from(high).unwrap_or(0) % bound.max(1)
     }
 }
 
 /// Byte sequences that tend to trigger decoder bugs.
-const STUMBLES: [&[u8]; 16] = [
+const INTERESTING_BYTES: [&[u8]; 16] = [
     b"\0",
     b"\xff\xff\xff\xff",
     b"null",
@@ -128,30 +128,30 @@ const STUMBLES: [&[u8]; 16] = [
 
 /// Returns a random seed with a few mutations applied.
 #[must_use]
-pub fn mutated(seeds: &[Vec<u8>], dice: &mut Dice) -> Vec<u8> {
-    let pick = |dice: &mut Dice| seeds.get(dice.roll(seeds.len())).cloned().unwrap_or_default();
-    let mut data = pick(dice);
-    for _ in 0..=dice.roll(6) {
-        let at = dice.roll(data.len() + 1);
-        match dice.roll(6) {
-            0 if at < data.len() => data[at] ^= 1 << dice.roll(8),
+pub fn mutated(seeds: &[Vec<u8>], rng: &mut Rng) -> Vec<u8> {
+    let pick = |rng: &mut Rng| seeds.get(rng.below(seeds.len())).cloned().unwrap_or_default();
+    let mut data = pick(rng);
+    for _ in 0..=rng.below(6) {
+        let at = rng.below(data.len() + 1);
+        match rng.below(6) {
+            0 if at < data.len() => data[at] ^= 1 << rng.below(8),
             1 => {
-                let end = (at + 1 + dice.roll(16)).min(data.len());
+                let end = (at + 1 + rng.below(16)).min(data.len());
                 data.drain(at.min(end)..end);
             }
-            2 => drop(data.splice(at..at, STUMBLES[dice.roll(STUMBLES.len())].iter().copied())),
+            2 => drop(data.splice(at..at, INTERESTING_BYTES[rng.below(INTERESTING_BYTES.len())].iter().copied())),
             3 => {
-                let other = pick(dice);
-                let from = dice.roll(other.len() + 1);
+                let other = pick(rng);
+                let from = rng.below(other.len() + 1);
                 data.truncate(at);
                 data.extend_from_slice(&other[from..]);
             }
             4 => {
-                let end = (at + dice.roll(64)).min(data.len());
-                let piece: Vec<u8> = data[at.min(end)..end].repeat(1 + dice.roll(4));
-                drop(data.splice(at..at, piece));
+                let end = (at + rng.below(64)).min(data.len());
+                let chunk: Vec<u8> = data[at.min(end)..end].repeat(1 + rng.below(4));
+                drop(data.splice(at..at, chunk));
             }
-            _ => data.truncate(data.len().max(1) - dice.roll(data.len().max(1)).min(8)),
+            _ => data.truncate(data.len().max(1) - rng.below(data.len().max(1)).min(8)),
         }
     }
     data

@@ -55,8 +55,8 @@ fn parts(data: &[u8]) -> Option<(Value, Value)> {
 pub fn json(data: &[u8]) {
     for ty in [None, Some(pod())] {
         let Ok(decoded) = schema::decode_json(data, LIMITS, builtin(), ty) else { continue };
-        let again = schema::decode_value(&decoded.value, LIMITS, builtin(), ty).expect("what was read can be read");
-        assert_eq!(again.value, decoded.value, "reading twice changes nothing");
+        let again = schema::decode_value(&decoded.value, LIMITS, builtin(), ty).expect("a decoded value decodes again");
+        assert_eq!(again.value, decoded.value, "decoding is idempotent");
     }
 }
 
@@ -72,7 +72,7 @@ pub fn protobuf(data: &[u8]) {
     let Ok(object) = proto::decode_as(data, LIMITS, builtin(), Some(&Gvk::new("", "v1", "Pod"))) else { return };
     if let Ok(bytes) = proto::encode(&object, builtin()) {
         let limits = Limits { body_bytes_max: usize::MAX, ..LIMITS };
-        proto::decode(&bytes, limits, builtin()).expect("what was written can be read");
+        proto::decode(&bytes, limits, builtin()).expect("an encoded object decodes");
     }
 }
 
@@ -110,7 +110,7 @@ pub fn apply(data: &[u8]) {
         for force in [false, true] {
             if let Ok(merged) = manager.apply(Some(&live), &applied, "applier", force) {
                 let again = manager.apply(Some(&merged), &applied, "applier", false);
-                assert!(again.is_ok(), "applying twice conflicts with oneself: {:?}", again.err());
+                assert!(again.is_ok(), "reapplying conflicts with the same manager: {:?}", again.err());
             }
         }
     }
@@ -161,8 +161,8 @@ pub fn request_path(data: &[u8]) {
 pub fn frames(data: &[u8]) {
     for size in [data.len().max(1), 1] {
         let mut decoder = ws::Decoder::default();
-        'pieces: for piece in data.chunks(size) {
-            decoder.feed(piece);
+        'pieces: for chunk in data.chunks(size) {
+            decoder.feed(chunk);
             loop {
                 match decoder.next() {
                     Ok(Some(_)) => {}
@@ -172,8 +172,8 @@ pub fn frames(data: &[u8]) {
             }
         }
         let mut decoder = spdy::Decoder::default();
-        'pieces: for piece in data.chunks(size) {
-            decoder.feed(piece);
+        'pieces: for chunk in data.chunks(size) {
+            decoder.feed(chunk);
             loop {
                 match decoder.next() {
                     Ok(Some(_)) => {}

@@ -4,7 +4,7 @@ use std::panic::catch_unwind;
 use std::time::{Duration, Instant};
 
 use coracle_hostile::TARGETS;
-use coracle_hostile::corpus::{Dice, mutated, seeds};
+use coracle_hostile::corpus::{Rng, mutated, seeds};
 
 /// Number of inputs per target. Set `HOSTILE_INPUTS` to run more.
 const INPUTS: u64 = 200;
@@ -26,7 +26,7 @@ fn decoders_survive_hostile_input() {
             let seeds = seeds(name);
             seeds.iter().for_each(|seed| check(name, target, seed));
             for number in 0..inputs {
-                check(name, target, &mutated(&seeds, &mut Dice::new(number.wrapping_mul(0x9e37_79b9_7f4a_7c15))));
+                check(name, target, &mutated(&seeds, &mut Rng::new(number.wrapping_mul(0x9e37_79b9_7f4a_7c15))));
             }
         })
     });

@@ -9,8 +9,8 @@ use coracle_api_meta::{Value, object::ObjectExt as _, reason};
 use coracle_api_schema::builtin;
 use coracle_client::{Error, Patch, PatchParams, WriteParams};
 
-use super::connection::{Connection, worded};
-use super::create::{in_file, write_params};
+use super::connection::{Connection, kubectl_error};
+use super::create::{with_file_name, write_params};
 use super::discovery::{Discovery, Resource};
 use super::manifest::{self, Document};
 use super::output::sorted;
@@ -18,7 +18,7 @@ use super::output::sorted;
 /// The annotation in which client-side apply stores the last applied configuration.
 const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
 /// Advice printed after a list of field conflicts.
-const WAYS_OUT: &str = "\
+const CONFLICT_ADVICE: &str = "\
 Please review the fields above--they currently have other managers. Here
 are the ways you can resolve this warning:
 * If you intend to manage all of these fields, please re-run the apply
@@ -60,16 +60,16 @@ pub async fn run(connection: &Connection, options: &Options) -> Result<ExitCode>
     let discovery = Discovery::load(&connection.client).await?;
     let mut code = ExitCode::SUCCESS;
     for document in manifest::read(&options.files, options.recursive)? {
-        let (resource, namespace) = document.place(&discovery, connection)?;
+        let (resource, namespace) = document.resolve(&discovery, connection)?;
         let applied = if options.server_side {
             server_side(connection, options, &document, resource, &namespace).await
         } else {
             client_side(connection, options, &document, resource, &namespace).await
         };
         match applied {
-            Ok(what) => println!("{} {what}", resource.named(document.object.name())),
+            Ok(what) => println!("{} {what}", resource.qualified_name(document.object.name())),
             Err(error) => {
-                eprintln!("{}", in_file(&format!("{error:#}"), "applying", &document.origin));
+                eprintln!("{}", with_file_name(&format!("{error:#}"), "applying", &document.origin));
                 code = ExitCode::FAILURE;
             }
         }
@@ -88,15 +88,17 @@ async fn server_side(
     let params = PatchParams { write, force: options.force_conflicts };
     let api = resource.api(&connection.client, namespace);
     let patch = Patch::Apply(document.object.clone());
-    let after = api.patch(document.object.name(), "", &patch, &params).await.map_err(refused)?;
-    warn(on_deleting(&coracle_json::from_slice(&after)?));
+    let after = api.patch(document.object.name(), "", &patch, &params).await.map_err(apply_error)?;
+    warn(deletion_warning(&coracle_json::from_slice(&after)?));
     Ok("serverside-applied")
 }
 
-fn refused(error: Error) -> anyhow::Error {
+fn apply_error(error: Error) -> anyhow::Error {
     match error {
-        Error::Api(status) if status.is(reason::CONFLICT) => anyhow::anyhow!("error: {}\n{WAYS_OUT}", status.message),
-        other => worded(other),
+        Error::Api(status) if status.is(reason::CONFLICT) => {
+            anyhow::anyhow!("error: {}\n{CONFLICT_ADVICE}", status.message)
+        }
+        other => kubectl_error(other),
     }
 }
 
@@ -106,13 +108,13 @@ fn warn(text: Option<String>) {
     }
 }
 
-fn on_deleting(object: &Value) -> Option<String> {
+fn deletion_warning(object: &Value) -> Option<String> {
     let text = || format!("Detected changes to resource {} which is currently being deleted.", object.name());
     (!object.meta_str("deletionTimestamp").is_empty()).then(text)
 }
 
 /// Returns the warning for an object without the last-applied annotation. `resource` is a plural such as `configmaps`.
-fn on_not_applied(live: &Value, resource: &str) -> Option<String> {
+fn missing_annotation_warning(live: &Value, resource: &str) -> Option<String> {
     let text = || {
         format!(
             "resource {resource}/{} is missing the {LAST_APPLIED} annotation which is required by kubectl apply. kubectl apply should only be used on resources created declaratively by either kubectl create --save-config or kubectl apply. The missing annotation will be patched automatically.",
@@ -132,31 +134,32 @@ async fn client_side(
 ) -> Result<&'static str> {
     let write: WriteParams = write_params(&options.dry_run, &options.validate, "kubectl-client-side-apply")?;
     let api = resource.api(&connection.client, namespace);
-    let mut wanted = document.object.clone();
+    let mut desired = document.object.clone();
     if resource.namespaced {
-        wanted.set_meta("namespace", namespace);
+        desired.set_meta("namespace", namespace);
     }
-    annotate(&mut wanted)?;
-    let name = wanted.name().to_owned();
+    annotate(&mut desired)?;
+    let name = desired.name().to_owned();
     let live: Value = match api.get(&name).await {
         Ok(bytes) => coracle_json::from_slice(&bytes)?,
         Err(error) if error.is_not_found() => {
-            let made = api.create(wanted.to_string().into_bytes(), &write).await.map_err(worded);
-            made.map_err(|error| anyhow::anyhow!(in_file(&error.to_string(), "creating", &document.origin)))?;
+            let created = api.create(desired.to_string().into_bytes(), &write).await.map_err(kubectl_error);
+            created
+                .map_err(|error| anyhow::anyhow!(with_file_name(&error.to_string(), "creating", &document.origin)))?;
             return Ok("created");
         }
-        Err(error) => return Err(worded(error)),
+        Err(error) => return Err(kubectl_error(error)),
     };
-    warn(on_not_applied(&live, &resource.gvr.resource));
-    let patch = three_way(&wanted, &live)?;
+    warn(missing_annotation_warning(&live, &resource.gvr.resource));
+    let patch = three_way(&desired, &live)?;
     if patch_value(&patch).as_object().is_none_or(coracle_json::Map::is_empty) {
-        warn(on_deleting(&live));
+        warn(deletion_warning(&live));
         return Ok("unchanged");
     }
     let before = live.resource_version().to_owned();
     let params = PatchParams { write, force: false };
-    let after: Value = coracle_json::from_slice(&api.patch(&name, "", &patch, &params).await.map_err(worded)?)?;
-    warn(on_deleting(&after));
+    let after: Value = coracle_json::from_slice(&api.patch(&name, "", &patch, &params).await.map_err(kubectl_error)?)?;
+    warn(deletion_warning(&after));
     Ok(if after.resource_version() == before && !params.write.dry_run { "unchanged" } else { "configured" })
 }
 
@@ -167,26 +170,26 @@ fn patch_value(patch: &Patch) -> &Value {
 
 /// Stores the object's JSON, excluding the last-applied annotation, in that annotation.
 fn annotate(object: &mut Value) -> Result<()> {
-    let mut bare = object.clone();
+    let mut stripped = object.clone();
     let annotations = |object: &mut Value| -> Option<coracle_json::Map<String, Value>> {
         object.get("metadata")?.get("annotations")?.as_object().cloned()
     };
-    let mut own = annotations(&mut bare).unwrap_or_default();
-    own.shift_remove(LAST_APPLIED);
-    bare.set_meta("annotations", own.clone());
-    let text = format!("{}\n", as_go(&coracle_json::to_string(&sorted(&bare))?));
-    own.insert(LAST_APPLIED.to_owned(), text.into());
-    object.set_meta("annotations", own);
+    let mut entries = annotations(&mut stripped).unwrap_or_default();
+    entries.shift_remove(LAST_APPLIED);
+    stripped.set_meta("annotations", entries.clone());
+    let text = format!("{}\n", escape_like_go(&coracle_json::to_string(&sorted(&stripped))?));
+    entries.insert(LAST_APPLIED.to_owned(), text.into());
+    object.set_meta("annotations", entries);
     Ok(())
 }
 
 /// Escapes JSON like Go, so that upstream kubectl sees no difference. Source: `encoding/json.HTMLEscape`.
-fn as_go(json: &str) -> String {
+fn escape_like_go(json: &str) -> String {
     let mut text = String::with_capacity(json.len());
-    for letter in json.chars() {
-        match letter {
+    for c in json.chars() {
+        match c {
             // These characters can only occur inside strings.
-            '<' | '>' | '&' | '\u{2028}' | '\u{2029}' => text.push_str(&format!("\\u{:04x}", u32::from(letter))),
+            '<' | '>' | '&' | '\u{2028}' | '\u{2029}' => text.push_str(&format!("\\u{:04x}", u32::from(c))),
             other => text.push(other),
         }
     }
@@ -194,21 +197,21 @@ fn as_go(json: &str) -> String {
 }
 
 /// Computes a strategic merge patch for built-in kinds, or a merge patch for custom resources.
-fn three_way(wanted: &Value, live: &Value) -> Result<Patch> {
+fn three_way(desired: &Value, live: &Value) -> Result<Patch> {
     let last = live.annotations().and_then(|annotations| annotations.get(LAST_APPLIED)).and_then(Value::as_str);
     let last: Value = match last {
         Some(text) => coracle_json::from_str(text).context("read the last applied configuration")?,
         None => Value::Null,
     };
     let schemas = builtin();
-    match wanted.gvk().and_then(|gvk| schemas.kind(&gvk)) {
+    match desired.gvk().and_then(|gvk| schemas.kind(&gvk)) {
         Some(ty) => {
-            let how = coracle_api_merge::ThreeWay::Overwrite;
-            let patch = coracle_api_merge::create_three_way_merge_patch(schemas, ty, &last, wanted, live, how)
+            let mode = coracle_api_merge::ThreeWay::Overwrite;
+            let patch = coracle_api_merge::create_three_way_merge_patch(schemas, ty, &last, desired, live, mode)
                 .map_err(|error| anyhow::anyhow!("create the patch: {error}"))?;
             Ok(Patch::Strategic(patch))
         }
-        None => Ok(Patch::Merge(coracle_api_merge::create_three_way_json_merge_patch(&last, wanted, live))),
+        None => Ok(Patch::Merge(coracle_api_merge::create_three_way_json_merge_patch(&last, desired, live))),
     }
 }
 
@@ -220,22 +223,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn users_are_warned() {
+    fn warns_about_missing_annotation_and_pending_deletion() {
         let live = json!({"metadata": {"name": "a"}});
-        let text = on_not_applied(&live, "configmaps").expect("a warning");
+        let text = missing_annotation_warning(&live, "configmaps").expect("a warning");
         assert!(text.starts_with("resource configmaps/a is missing the kubectl.kubernetes.io/last-applied-"), "{text}");
-        assert_eq!(on_deleting(&live), None);
-        let ends = json!({"metadata": {"name": "a", "deletionTimestamp": "2026-01-01T00:00:00Z",
+        assert_eq!(deletion_warning(&live), None);
+        let terminating = json!({"metadata": {"name": "a", "deletionTimestamp": "2026-01-01T00:00:00Z",
             "annotations": {LAST_APPLIED: "{}"}}});
-        assert_eq!(on_not_applied(&ends, "configmaps"), None);
-        let text = on_deleting(&ends).expect("a warning");
+        assert_eq!(missing_annotation_warning(&terminating, "configmaps"), None);
+        let text = deletion_warning(&terminating).expect("a warning");
         assert_eq!(text, "Detected changes to resource a which is currently being deleted.");
     }
 
     #[test]
-    fn conflicts_come_with_ways_out_of_them() {
+    fn conflict_errors_include_advice() {
         let status = Status { reason: reason::CONFLICT.into(), message: "Apply failed".into(), ..Status::default() };
-        let text = refused(Error::Api(Box::new(status))).to_string();
+        let text = apply_error(Error::Api(Box::new(status))).to_string();
         assert!(text.starts_with("error: Apply failed\nPlease review the fields above--"), "{text}");
     }
 }

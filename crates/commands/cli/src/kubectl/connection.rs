@@ -29,14 +29,14 @@ pub struct Connection {
     pub config: ClientConfig,
     pub namespace: String,
     /// Whether the user specified the namespace, in which case no other may be used.
-    pub namespace_named: bool,
+    pub explicit_namespace: bool,
 }
 
 impl Connection {
     pub fn open(flags: &Flags) -> Result<Self> {
         let paths = match (&flags.kubeconfig, &flags.data_dir) {
             (Some(path), _) => vec![path.clone()],
-            (None, Some(folder)) => vec![DataDir::new(folder).admin_kubeconfig()],
+            (None, Some(dir)) => vec![DataDir::new(dir).admin_kubeconfig()],
             (None, None) => Kubeconfig::default_paths(),
         };
         let kubeconfig = Kubeconfig::load_all(&paths)?;
@@ -46,13 +46,13 @@ impl Connection {
             client: Client::connect(config.clone(), "coracle-kubectl").context("connect")?,
             config,
             namespace: namespace.unwrap_or_else(|| "default".to_owned()),
-            namespace_named: flags.namespace.is_some(),
+            explicit_namespace: flags.namespace.is_some(),
         })
     }
 }
 
 /// Formats an error like kubectl.
-pub fn worded(error: Error) -> anyhow::Error {
+pub fn kubectl_error(error: Error) -> anyhow::Error {
     match error {
         Error::Api(status) if status.reason.is_empty() => anyhow::anyhow!("Error from server: {}", status.message),
         Error::Api(status) => anyhow::anyhow!("Error from server ({}): {}", status.reason, status.message),

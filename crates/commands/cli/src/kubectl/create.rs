@@ -8,7 +8,7 @@ use clap::Args;
 use coracle_api_meta::{Value, object::ObjectExt as _};
 use coracle_client::WriteParams;
 
-use super::connection::{Connection, worded};
+use super::connection::{Connection, kubectl_error};
 use super::discovery::Discovery;
 use super::manifest;
 
@@ -33,19 +33,19 @@ pub async fn run(connection: &Connection, options: &Options) -> Result<ExitCode>
     let params = write_params(&options.dry_run, &options.validate, "kubectl-create")?;
     let mut code = ExitCode::SUCCESS;
     for document in manifest::read(&options.files, options.recursive)? {
-        let (resource, namespace) = document.place(&discovery, connection)?;
+        let (resource, namespace) = document.resolve(&discovery, connection)?;
         let api = resource.api(&connection.client, &namespace);
         match api.create(document.object.to_string().into_bytes(), &params).await {
-            Ok(answer) => {
-                let made: Value = coracle_json::from_slice(&answer)?;
+            Ok(response) => {
+                let created: Value = coracle_json::from_slice(&response)?;
                 println!(
                     "{} created{}",
-                    resource.named(made.name()),
+                    resource.qualified_name(created.name()),
                     if params.dry_run { " (server dry run)" } else { "" }
                 );
             }
             Err(error) => {
-                eprintln!("{}", in_file(&worded(error).to_string(), "creating", &document.origin));
+                eprintln!("{}", with_file_name(&kubectl_error(error).to_string(), "creating", &document.origin));
                 code = ExitCode::FAILURE;
             }
         }
@@ -54,7 +54,7 @@ pub async fn run(connection: &Connection, options: &Options) -> Result<ExitCode>
 }
 
 /// Adds the file name to a server error: `Error from server (AlreadyExists): error when creating "a.yaml": ...`
-pub fn in_file(text: &str, verb: &str, origin: &str) -> String {
+pub fn with_file_name(text: &str, verb: &str, origin: &str) -> String {
     let origin = if origin == "standard input" { "STDIN" } else { origin };
     match text.split_once(": ") {
         Some((head, rest)) if head.starts_with("Error from server") && !rest.starts_with("error when") => {

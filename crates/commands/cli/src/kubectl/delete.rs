@@ -9,7 +9,7 @@ use clap::Args;
 use coracle_api_meta::{Value, object::ObjectExt as _};
 use coracle_client::{DeleteParams, DynamicApi, ListParams, WatchEvent};
 
-use super::connection::{Connection, worded};
+use super::connection::{Connection, kubectl_error};
 use super::discovery::{Discovery, Resource};
 use super::manifest;
 use super::selection::select;
@@ -53,7 +53,7 @@ struct Target<'a> {
 impl Target<'_> {
     /// Returns a message such as `pod "web" force deleted from default namespace`.
     fn deleted(&self, forced: bool) -> String {
-        let kind = self.resource.named("").trim_end_matches('/').to_owned();
+        let kind = self.resource.qualified_name("").trim_end_matches('/').to_owned();
         let forced = if forced { " force" } else { "" };
         let from = if self.resource.namespaced { format!(" from {} namespace", self.namespace) } else { String::new() };
         format!("{kind} {:?}{forced} deleted{from}", self.name)
@@ -67,26 +67,26 @@ pub async fn run(connection: &Connection, options: &Options) -> Result<ExitCode>
     if targets.is_empty() {
         println!("No resources found");
     }
-    let missing_is_fine = options.ignore_not_found || by_selector(options);
+    let ignore_missing = options.ignore_not_found || by_selector(options);
     let mut code = ExitCode::SUCCESS;
     let mut gone = Vec::new();
     for target in targets {
         match target.api.delete(&target.name, &params).await {
-            Ok(answer) => {
+            Ok(response) => {
                 println!("{}", target.deleted(options.force));
-                let answer: Value = coracle_json::from_slice(&answer)?;
-                gone.push((target, answer));
+                let response: Value = coracle_json::from_slice(&response)?;
+                gone.push((target, response));
             }
-            Err(error) if error.is_not_found() && missing_is_fine => {}
+            Err(error) if error.is_not_found() && ignore_missing => {}
             Err(error) => {
-                eprintln!("{}", worded(error));
+                eprintln!("{}", kubectl_error(error));
                 code = ExitCode::FAILURE;
             }
         }
     }
     if options.wait && !options.force {
-        for (target, answer) in gone {
-            wait_gone(&target, &answer).await?;
+        for (target, response) in gone {
+            wait_deleted(&target, &response).await?;
         }
     }
     Ok(code)
@@ -127,7 +127,7 @@ async fn targets<'a>(connection: &Connection, options: &Options, discovery: &'a 
     let mut found = Vec::new();
     if !options.files.is_empty() {
         for document in manifest::read(&options.files, false)? {
-            let (resource, namespace) = document.place(discovery, connection)?;
+            let (resource, namespace) = document.resolve(discovery, connection)?;
             let api = resource.api(&connection.client, &namespace);
             found.push(Target { resource, namespace, api, name: document.name()?.to_owned() });
         }
@@ -136,16 +136,16 @@ async fn targets<'a>(connection: &Connection, options: &Options, discovery: &'a 
     if options.all && !options.selector.is_empty() {
         bail!("error: setting 'all' parameter but found a non empty selector. ");
     }
-    for one in select(discovery, &options.what, by_selector(options))? {
-        let resource = one.resource;
+    for selection in select(discovery, &options.what, by_selector(options))? {
+        let resource = selection.resource;
         let api = resource.api(&connection.client, &connection.namespace);
-        let mut names = one.names;
+        let mut names = selection.names;
         if names.is_empty() {
             if !by_selector(options) {
                 bail!("error: resource(s) were provided, but no name was specified");
             }
             let params = ListParams::default().labels(&options.selector);
-            let objects = api.list(&params).await.map_err(worded)?;
+            let objects = api.list(&params).await.map_err(kubectl_error)?;
             names = objects.iter().map(|object| object.name().to_owned()).collect();
         }
         let target = |name| Target { resource, namespace: connection.namespace.clone(), api: api.clone(), name };
@@ -155,10 +155,10 @@ async fn targets<'a>(connection: &Connection, options: &Options, discovery: &'a 
 }
 
 /// Waits until the object with this UID is deleted.
-async fn wait_gone(target: &Target<'_>, answer: &Value) -> Result<()> {
+async fn wait_deleted(target: &Target<'_>, response: &Value) -> Result<()> {
     /// Maximum number of times to restart a watch that the server closed.
     const WATCHES_MAX: usize = 1000;
-    let uid = if answer.kind() == "Status" { answer.str_at(&["details", "uid"]) } else { answer.uid() };
+    let uid = if response.kind() == "Status" { response.str_at(&["details", "uid"]) } else { response.uid() };
     for _ in 0..WATCHES_MAX {
         match target.api.get(&target.name).await {
             Ok(bytes) => {
@@ -168,15 +168,15 @@ async fn wait_gone(target: &Target<'_>, answer: &Value) -> Result<()> {
                 }
                 let mut params = ListParams::default().fields(&format!("metadata.name={}", target.name));
                 live.resource_version().clone_into(&mut params.resource_version);
-                let mut stream = target.api.watch(&params).await.map_err(worded)?;
-                while let Some(event) = stream.next().await.map_err(worded)? {
+                let mut stream = target.api.watch(&params).await.map_err(kubectl_error)?;
+                while let Some(event) = stream.next().await.map_err(kubectl_error)? {
                     if matches!(event, WatchEvent::Deleted(_)) {
                         return Ok(());
                     }
                 }
             }
             Err(error) if error.is_not_found() => return Ok(()),
-            Err(error) => return Err(worded(error)),
+            Err(error) => return Err(kubectl_error(error)),
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
@@ -194,13 +194,13 @@ mod tests {
     }
 
     #[test]
-    fn numbers_may_be_negative() {
+    fn accepts_negative_grace_period() {
         let line = <Line as clap::Parser>::try_parse_from(["delete", "pods", "a", "--grace-period", "-1"]);
         assert_eq!(line.expect("options").options.grace_period, Some(-1));
     }
 
     #[test]
-    fn nothing_ends_at_once_without_force() {
+    fn immediate_deletion_requires_force() {
         let grace = |grace_period, force| {
             let options = Options {
                 what: Vec::new(),

@@ -17,7 +17,7 @@ use coracle_api_meta::{Gvr, LabelSelector, Value, object::ObjectExt as _};
 use coracle_client::{DynamicApi, ListParams};
 use jiff::Timestamp;
 
-use super::connection::{Connection, worded};
+use super::connection::{Connection, kubectl_error};
 use super::discovery::{Discovery, Resource};
 use super::selection::select;
 use text::Text;
@@ -37,15 +37,15 @@ pub struct Options {
 pub async fn run(connection: &Connection, options: &Options) -> Result<ExitCode> {
     let discovery = Discovery::load(&connection.client).await?;
     let mut first = true;
-    for one in select(&discovery, &options.what, !options.selector.is_empty())? {
+    for selection in select(&discovery, &options.what, !options.selector.is_empty())? {
         let namespace = if options.all_namespaces { "" } else { connection.namespace.as_str() };
-        let api = one.resource.api(&connection.client, namespace);
-        let objects = if one.names.is_empty() {
-            api.list(&ListParams::default().labels(&options.selector)).await.map_err(worded)?
+        let api = selection.resource.api(&connection.client, namespace);
+        let objects = if selection.names.is_empty() {
+            api.list(&ListParams::default().labels(&options.selector)).await.map_err(kubectl_error)?
         } else {
             let mut objects = Vec::new();
-            for name in &one.names {
-                objects.push(coracle_json::from_slice(&api.get(name).await.map_err(worded)?)?);
+            for name in &selection.names {
+                objects.push(coracle_json::from_slice(&api.get(name).await.map_err(kubectl_error)?)?);
             }
             objects
         };
@@ -53,7 +53,7 @@ pub async fn run(connection: &Connection, options: &Options) -> Result<ExitCode>
             if !std::mem::take(&mut first) {
                 println!("\n");
             }
-            print!("{}", describe(connection, one.resource, &object).await?);
+            print!("{}", describe(connection, selection.resource, &object).await?);
         }
     }
     if first {
@@ -146,7 +146,7 @@ impl Related {
 fn is_controlled(object: &Value, owner: &Value) -> bool {
     let owners = object.at(&["metadata", "ownerReferences"]).and_then(Value::as_array);
     let controls =
-        |own: &Value| own.get("controller") == Some(&Value::Bool(true)) && own.str_at(&["uid"]) == owner.uid();
+        |value: &Value| value.get("controller") == Some(&Value::Bool(true)) && value.str_at(&["uid"]) == owner.uid();
     owners.into_iter().flatten().any(controls)
 }
 
@@ -217,7 +217,7 @@ async fn events(connection: &Connection, resource: &Resource, object: &Value) ->
         object.name(),
         resource.kind
     ));
-    let mut events = api.list(&params).await.map_err(worded)?;
+    let mut events = api.list(&params).await.map_err(kubectl_error)?;
     events.retain(
         |event| matches!(event.str_at(&["involvedObject", "uid"]), uid if uid.is_empty() || uid == object.uid() || resource.kind == "Node"),
     );
@@ -281,9 +281,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ages() {
+    fn formats_ages() {
         let now: Timestamp = "2026-01-02T00:00:00Z".parse().expect("time");
-        for (time, wanted) in [
+        for (time, expected) in [
             ("2026-01-01T23:59:47Z", "13s"),
             ("2026-01-01T23:55:47Z", "4m13s"),
             ("2026-01-01T23:00:00Z", "60m"),
@@ -291,7 +291,7 @@ mod tests {
             ("2025-12-25T00:00:00Z", "8d"),
             ("", "<unknown>"),
         ] {
-            assert_eq!(age(time, now), wanted, "{time}");
+            assert_eq!(age(time, now), expected, "{time}");
         }
     }
 }

@@ -6,7 +6,7 @@ use coracle_api_meta::{Gvk, Gvr, Value};
 use coracle_client::{Client, DynamicApi};
 use http::{Request, header};
 
-use super::connection::worded;
+use super::connection::kubectl_error;
 
 const AGGREGATED: &str = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList,application/json;q=0.5";
 
@@ -32,7 +32,7 @@ impl Resource {
     }
 
     /// Returns the qualified name of an object, such as `deployment.apps/web`.
-    pub fn named(&self, name: &str) -> String {
+    pub fn qualified_name(&self, name: &str) -> String {
         if self.gvr.group.is_empty() {
             format!("{}/{name}", self.singular)
         } else {
@@ -40,11 +40,11 @@ impl Resource {
         }
     }
 
-    fn answers_to(&self, word: &str) -> bool {
-        word == self.gvr.resource
-            || word == self.singular
-            || self.short_names.iter().any(|short| short == word)
-            || word.eq_ignore_ascii_case(&self.kind)
+    fn matches_name(&self, arg: &str) -> bool {
+        arg == self.gvr.resource
+            || arg == self.singular
+            || self.short_names.iter().any(|short| short == arg)
+            || arg.eq_ignore_ascii_case(&self.kind)
     }
 }
 
@@ -58,7 +58,7 @@ impl Discovery {
         let mut resources = Vec::new();
         for path in ["/api", "/apis"] {
             let request = Request::get(path).header(header::ACCEPT, AGGREGATED).body(Bytes::new())?;
-            let document: Value = coracle_json::from_slice(&client.request(request).await.map_err(worded)?)?;
+            let document: Value = coracle_json::from_slice(&client.request(request).await.map_err(kubectl_error)?)?;
             for group in list(&document, "items") {
                 let name = text(group.get("metadata"), "name");
                 for version in list(group, "versions") {
@@ -74,14 +74,14 @@ impl Discovery {
     }
 
     /// Resolves a resource name such as `deploy`, `deployments.apps`, `deployments.v1.apps` or `Deployment`.
-    pub fn find(&self, word: &str) -> Result<&Resource> {
-        let word = &word.to_lowercase();
-        let (name, rest) = word.split_once('.').unwrap_or((word, ""));
+    pub fn find(&self, arg: &str) -> Result<&Resource> {
+        let arg = &arg.to_lowercase();
+        let (name, rest) = arg.split_once('.').unwrap_or((arg, ""));
         let fits = |resource: &&Resource| {
             let gvr = &resource.gvr;
             rest.is_empty() || rest == gvr.group || rest == format!("{}.{}", gvr.version, gvr.group)
         };
-        let found = self.resources.iter().find(|resource| resource.answers_to(name) && fits(resource));
+        let found = self.resources.iter().find(|resource| resource.matches_name(name) && fits(resource));
         found.ok_or_else(|| anyhow::anyhow!("error: the server doesn't have a resource type {name:?}"))
     }
 
@@ -94,11 +94,11 @@ impl Discovery {
     /// Returns the resources of a category such as `all`, in each group's preferred version only.
     pub fn category(&self, name: &str) -> Vec<&Resource> {
         let mut found: Vec<&Resource> = Vec::new();
-        for resource in self.resources.iter().filter(|resource| resource.categories.iter().any(|own| own == name)) {
-            let known = |other: &&Resource| {
+        for resource in self.resources.iter().filter(|resource| resource.categories.iter().any(|value| value == name)) {
+            let is_duplicate = |other: &&Resource| {
                 other.gvr.group == resource.gvr.group && other.gvr.resource == resource.gvr.resource
             };
-            if !found.iter().any(known) {
+            if !found.iter().any(is_duplicate) {
                 found.push(resource);
             }
         }

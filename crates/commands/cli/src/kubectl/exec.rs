@@ -16,7 +16,7 @@ use rustix::termios::{self, OptionalActions, Termios};
 use tokio::io::{AsyncReadExt as _, ReadHalf, WriteHalf};
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::connection::{Connection, worded};
+use super::connection::{Connection, kubectl_error};
 use super::pod;
 
 const STDIN: u8 = 0;
@@ -57,9 +57,9 @@ pub async fn run(connection: &Connection, options: &Options) -> Result<ExitCode>
     }
     let container = pod::container(options.container.as_deref(), &pod)?;
     // A TTY is useless without standard input.
-    let wanted = options.tty && options.stdin;
-    let tty = wanted && termios::isatty(std::io::stdin());
-    if wanted && !tty {
+    let enabled = options.tty && options.stdin;
+    let tty = enabled && termios::isatty(std::io::stdin());
+    if enabled && !tty {
         eprintln!("Unable to use a TTY - input is not a terminal or the right kind of file");
     }
     let socket = open(connection, &uri(connection, options, tty, (pod.name(), &container))).await?;
@@ -76,13 +76,13 @@ fn uri(connection: &Connection, options: &Options, tty: bool, (pod, container): 
     let escape = |text: &str| -> String { text.bytes().map(|byte| format!("%{byte:02X}")).collect() };
     let path = pod::api(connection).path(pod, "exec");
     let mut uri = format!("{path}?stdout=true&container={}", escape(container));
-    for (name, wanted) in [("stderr", !tty), ("stdin", options.stdin), ("tty", tty)] {
-        if wanted {
+    for (name, enabled) in [("stderr", !tty), ("stdin", options.stdin), ("tty", tty)] {
+        if enabled {
             uri.push_str(&format!("&{name}=true"));
         }
     }
-    for word in &options.command {
-        uri.push_str(&format!("&command={}", escape(word)));
+    for arg in &options.command {
+        uri.push_str(&format!("&command={}", escape(arg)));
     }
     uri
 }
@@ -104,7 +104,7 @@ async fn open(connection: &Connection, uri: &str) -> Result<WebSocket<TokioIo<Up
             http_body_util::BodyExt::collect(response.into_body()).await.map_err(|error| anyhow!(error))?.to_bytes();
         let status = coracle_json::from_slice::<Status>(&body)
             .unwrap_or_else(|_| Status::failure(code, "", String::from_utf8_lossy(&body).into_owned()));
-        return Err(worded(Error::Api(Box::new(status))));
+        return Err(kubectl_error(Error::Api(Box::new(status))));
     }
     let upgrade: OnUpgrade = response.extensions_mut().remove().context("the connection cannot be upgraded")?;
     let mut socket = WebSocket::after_handshake(TokioIo::new(upgrade.await?), Role::Client);
@@ -118,9 +118,9 @@ type Writer = WebSocketWrite<WriteHalf<TokioIo<Upgraded>>>;
 
 async fn receive(mut read: Reader) -> Result<Option<Value>> {
     read.set_auto_pong(false);
-    let mut refuse = |_: Frame<'_>| async { Ok::<(), std::convert::Infallible>(()) };
+    let mut ignore_reply = |_: Frame<'_>| async { Ok::<(), std::convert::Infallible>(()) };
     loop {
-        let frame = match read.read_frame(&mut refuse).await {
+        let frame = match read.read_frame(&mut ignore_reply).await {
             Ok(frame) => frame,
             Err(_) => return Ok(None),
         };

@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, bail};
 use clap::Args;
 use coracle_api_meta::{Value, object::ObjectExt as _};
 
-use super::connection::{Connection, worded};
+use super::connection::{Connection, kubectl_error};
 use super::discovery::Discovery;
 
 /// Line width of the top-level description.
@@ -39,7 +39,7 @@ pub async fn run(connection: &Connection, options: &Options) -> Result<ExitCode>
         (resource.gvr.group, resource.gvr.version) = (group.to_owned(), version.to_owned());
     }
     let path = resource.gvr.root_path();
-    let document = connection.client.get_json(&format!("/openapi/v3{path}")).await.map_err(worded)?;
+    let document = connection.client.get_json(&format!("/openapi/v3{path}")).await.map_err(kubectl_error)?;
     let schemas = document.pointer("/components/schemas").context("the document has no schemas")?;
     let mut text = Text { schemas, recursive: options.recursive, out: String::new() };
     if !resource.gvr.group.is_empty() {
@@ -71,12 +71,12 @@ impl<'a> Text<'a> {
     }
 
     fn of_kind(&self, group: &str, version: &str, kind: &str) -> Result<&'a Value> {
-        let is_it = |schema: &&Value| {
+        let is_match = |schema: &&Value| {
             items(schema, "x-kubernetes-group-version-kind").any(|gvk| {
                 gvk.str_at(&["group"]) == group && gvk.str_at(&["version"]) == version && gvk.str_at(&["kind"]) == kind
             })
         };
-        let found = self.schemas.as_object().and_then(|all| all.values().find(is_it));
+        let found = self.schemas.as_object().and_then(|all| all.values().find(is_match));
         found.with_context(|| format!("error: couldn't find resource for {kind:?}"))
     }
 
@@ -89,7 +89,7 @@ impl<'a> Text<'a> {
     fn follow(&mut self, schema: &'a Value, fields: &[&str]) -> bool {
         let resolved = self.resolve(schema);
         let Some((first, rest)) = fields.split_first() else {
-            self.whole(resolved);
+            self.render_schema(resolved);
             return true;
         };
         if let Some(next) = resolved.get("properties").and_then(|fields| fields.get(*first)) {
@@ -106,7 +106,7 @@ impl<'a> Text<'a> {
         inner(resolved).any(|next| self.follow(next, fields))
     }
 
-    fn whole(&mut self, schema: &'a Value) {
+    fn render_schema(&mut self, schema: &'a Value) {
         let mut description = String::new();
         self.describe(schema, &mut description);
         let description = if description.is_empty() { "<empty>" } else { &description };
@@ -122,21 +122,21 @@ impl<'a> Text<'a> {
     /// Appends the descriptions of the schema and of its nested schemas.
     fn describe(&self, schema: &'a Value, to: &mut String) {
         let resolved = self.resolve(schema);
-        let own = resolved.str_at(&["description"]);
-        if !own.is_empty() {
-            to.push_str(own);
+        let value = resolved.str_at(&["description"]);
+        if !value.is_empty() {
+            to.push_str(value);
             to.push('\n');
         }
         inner(resolved).for_each(|next| self.describe(next, to));
     }
 
-    /// Renders the field list. `above` holds the references on the current path, to stop at recursive types.
-    fn fields(&mut self, schema: &'a Value, level: usize, above: &mut Vec<&'a str>) {
+    /// Renders the field list. `ancestors` holds the references on the current path, to stop at recursive types.
+    fn fields(&mut self, schema: &'a Value, level: usize, ancestors: &mut Vec<&'a str>) {
         let name = reference(schema);
-        if name.is_some_and(|name| above.contains(&name)) {
+        if name.is_some_and(|name| ancestors.contains(&name)) {
             return;
         }
-        above.extend(name);
+        ancestors.extend(name);
         let resolved = self.resolve(schema);
         let mut fields: Vec<_> = resolved.get("properties").and_then(Value::as_object).into_iter().flatten().collect();
         fields.sort_by(|a, b| a.0.cmp(b.0));
@@ -144,13 +144,13 @@ impl<'a> Text<'a> {
             let required = items(resolved, "required").any(|required| required.as_str() == Some(field));
             self.field(field, schema, required, level * 2);
             if self.recursive {
-                self.fields(schema, level + 1, above);
+                self.fields(schema, level + 1, ancestors);
             }
         }
         for next in inner(resolved) {
-            self.fields(next, level, above);
+            self.fields(next, level, ancestors);
         }
-        above.truncate(above.len() - usize::from(name.is_some()));
+        ancestors.truncate(ancestors.len() - usize::from(name.is_some()));
     }
 
     fn field(&mut self, name: &str, schema: &'a Value, required: bool, indent: usize) {
@@ -158,15 +158,15 @@ impl<'a> Text<'a> {
         let mut line = format!("{:indent$}{name}\t<{}>{needed}", "", self.type_of(schema));
         let values = enumeration(schema);
         if !values.is_empty() {
-            let shown = values.get(..ENUM_SHOWN_MAX).unwrap_or(&values).join(", ");
+            let visible = values.get(..ENUM_SHOWN_MAX).unwrap_or(&values).join(", ");
             let more = if values.len() > ENUM_SHOWN_MAX { ", ...." } else { "" };
-            let _ = write!(line, "\n{:indent$}enum: {shown}{more}", "");
+            let _ = write!(line, "\n{:indent$}enum: {visible}{more}", "");
         }
         self.line(&line);
         if !self.recursive {
             let description = match schema.str_at(&["description"]) {
                 "" => "<no description>",
-                own => own,
+                value => value,
             };
             let text = indented(&wrapped(description, WIDTH + 2 - indent), indent + 2);
             self.line(&format!("{text}\n"));
@@ -181,16 +181,16 @@ impl<'a> Text<'a> {
         if let Some(values) = schema.get("additionalProperties").filter(|values| values.is_object()) {
             return format!("map[string]{}", self.type_of(values));
         }
-        if let (Some([one]), None) =
+        if let (Some([item]), None) =
             (schema.get("allOf").and_then(Value::as_array).map(Vec::as_slice), schema.get("properties"))
         {
-            return self.type_of(one);
+            return self.type_of(item);
         }
-        let own = self.resolve(schema).str_at(&["type"]);
+        let value = self.resolve(schema).str_at(&["type"]);
         match reference(schema) {
-            Some(name) if matches!(own, "" | "object") => name.rsplit('.').next().unwrap_or(name).to_owned(),
-            _ if matches!(own, "" | "object") => "Object".to_owned(),
-            _ => own.to_owned(),
+            Some(name) if matches!(value, "" | "object") => name.rsplit('.').next().unwrap_or(name).to_owned(),
+            _ if matches!(value, "" | "object") => "Object".to_owned(),
+            _ => value.to_owned(),
         }
     }
 }
@@ -211,12 +211,12 @@ fn inner(schema: &Value) -> impl Iterator<Item = &Value> {
 }
 
 fn enumeration(schema: &Value) -> Vec<String> {
-    let shown = |value: &Value| match value.as_str() {
+    let visible = |value: &Value| match value.as_str() {
         Some("") => "\"\"".to_owned(),
         Some(text) => text.to_owned(),
         None => value.to_string(),
     };
-    items(schema, "enum").map(shown).collect()
+    items(schema, "enum").map(visible).collect()
 }
 
 fn indented(text: &str, indent: usize) -> String {

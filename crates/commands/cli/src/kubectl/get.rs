@@ -11,11 +11,11 @@ use coracle_client::{ListParams, WatchEvent};
 use coracle_json::json;
 use http::{Request, header};
 
-use super::connection::{Connection, worded};
+use super::connection::{Connection, kubectl_error};
 use super::discovery::{Discovery, Resource};
 use super::jsonpath::Template;
 use super::manifest;
-use super::output::{Format, harmless, padded, print, without_managed_fields};
+use super::output::{Format, escape_control, padded, print, without_managed_fields};
 use super::selection::{Selected, select};
 
 const TABLE: &str = "application/json;as=Table;v=v1;g=meta.k8s.io,application/json";
@@ -68,8 +68,8 @@ pub struct Options {
 
 pub async fn run(connection: &Connection, options: &Options) -> Result<ExitCode> {
     if let Some(uri) = &options.raw {
-        let answer = connection.client.get(uri).await.map_err(worded)?;
-        print!("{}", String::from_utf8_lossy(&answer));
+        let response = connection.client.get(uri).await.map_err(kubectl_error)?;
+        print!("{}", String::from_utf8_lossy(&response));
         return Ok(ExitCode::SUCCESS);
     }
     let format = Format::parse(options.output.as_deref())?;
@@ -89,15 +89,17 @@ pub async fn run(connection: &Connection, options: &Options) -> Result<ExitCode>
     let mut getter = Getter { connection, options, format, order, failed: false, printed: false };
     if options.files.is_empty() {
         let selected = select(&discovery, &options.what, !options.selector.is_empty())?;
-        if options.all_namespaces && selected.iter().any(|one| one.resource.namespaced && !one.names.is_empty()) {
+        if options.all_namespaces
+            && selected.iter().any(|selection| selection.resource.namespaced && !selection.names.is_empty())
+        {
             anyhow::bail!("error: a resource cannot be retrieved by name across all namespaces");
         }
         getter.get(&selected).await?;
     } else {
         for document in manifest::read(&options.files, false)? {
-            let (resource, namespace) = document.place(&discovery, connection)?;
+            let (resource, namespace) = document.resolve(&discovery, connection)?;
             let names = vec![document.name()?.to_owned()];
-            getter.one_resource(&Selected { resource, names }, &namespace, false).await?;
+            getter.get_resource(&Selected { resource, names }, &namespace, false).await?;
         }
     }
     Ok(if getter.failed { ExitCode::FAILURE } else { ExitCode::SUCCESS })
@@ -115,8 +117,8 @@ struct Getter<'a> {
 impl Getter<'_> {
     async fn get(&mut self, selected: &[Selected<'_>]) -> Result<()> {
         let namespace = if self.options.all_namespaces { "" } else { &self.connection.namespace };
-        for one in selected {
-            self.one_resource(one, namespace, selected.len() > 1).await?;
+        for selection in selected {
+            self.get_resource(selection, namespace, selected.len() > 1).await?;
         }
         if !self.printed
             && !self.failed
@@ -124,7 +126,7 @@ impl Getter<'_> {
             && self.format.is_table()
             && !self.options.watch
         {
-            if namespace.is_empty() || selected.iter().all(|one| !one.resource.namespaced) {
+            if namespace.is_empty() || selected.iter().all(|selection| !selection.resource.namespaced) {
                 eprintln!("No resources found");
             } else {
                 eprintln!("No resources found in {namespace} namespace.");
@@ -133,20 +135,20 @@ impl Getter<'_> {
         Ok(())
     }
 
-    async fn one_resource(&mut self, one: &Selected<'_>, namespace: &str, several: bool) -> Result<()> {
+    async fn get_resource(&mut self, selection: &Selected<'_>, namespace: &str, multiple_kinds: bool) -> Result<()> {
         if self.options.watch {
-            return self.watch(one.resource, namespace, one.names.first()).await;
+            return self.watch(selection.resource, namespace, selection.names.first()).await;
         }
-        if one.names.is_empty() {
-            let path = one.resource.api(&self.connection.client, namespace).path("", "");
-            let mut answer = self.fetch(&format!("{path}{}", self.query())).await?;
-            self.sort(&mut answer);
-            return self.show(one.resource, &answer, several);
+        if selection.names.is_empty() {
+            let path = selection.resource.api(&self.connection.client, namespace).path("", "");
+            let mut response = self.fetch(&format!("{path}{}", self.query())).await?;
+            self.sort(&mut response);
+            return self.show(selection.resource, &response, multiple_kinds);
         }
-        for name in &one.names {
-            let path = one.resource.api(&self.connection.client, namespace).path(name, "");
+        for name in &selection.names {
+            let path = selection.resource.api(&self.connection.client, namespace).path(name, "");
             match self.fetch(&path).await {
-                Ok(answer) => self.show(one.resource, &answer, several)?,
+                Ok(response) => self.show(selection.resource, &response, multiple_kinds)?,
                 Err(error) => {
                     if !(self.options.ignore_not_found && error.to_string().contains("(NotFound)")) {
                         eprintln!("{error:#}");
@@ -175,11 +177,11 @@ impl Getter<'_> {
     }
 
     /// Sorts rows or items by the `--sort-by` field.
-    fn sort(&self, answer: &mut Value) {
+    fn sort(&self, response: &mut Value) {
         let Some(order) = &self.order else { return };
         let rows = if self.format.is_table() { "rows" } else { "items" };
         let key = |item: &Value| order.evaluate(item.get("object").unwrap_or(item));
-        if let Some(items) = answer.get_mut(rows).and_then(Value::as_array_mut) {
+        if let Some(items) = response.get_mut(rows).and_then(Value::as_array_mut) {
             items.sort_by(|a, b| compare(&key(a), &key(b)));
         }
     }
@@ -187,27 +189,27 @@ impl Getter<'_> {
     async fn fetch(&self, path: &str) -> Result<Value> {
         let accept = if self.format.is_table() { TABLE } else { "application/json" };
         let request = Request::get(path).header(header::ACCEPT, accept).body(Bytes::new())?;
-        let answer = self.connection.client.request(request).await.map_err(worded)?;
-        Ok(coracle_json::from_slice(&answer)?)
+        let response = self.connection.client.request(request).await.map_err(kubectl_error)?;
+        Ok(coracle_json::from_slice(&response)?)
     }
 
-    fn show(&mut self, resource: &Resource, answer: &Value, several: bool) -> Result<()> {
+    fn show(&mut self, resource: &Resource, response: &Value, multiple_kinds: bool) -> Result<()> {
         if !self.format.is_table() {
             // kubectl prints lists of any kind as a plain List.
-            let plain = match answer.get("items") {
+            let plain = match response.get("items") {
                 Some(items) => {
                     json!({"apiVersion": "v1", "kind": "List", "items": typed(resource, items), "metadata": {"resourceVersion": ""}})
                 }
-                None => answer.clone(),
+                None => response.clone(),
             };
             let plain = if self.options.show_managed_fields { plain } else { without_managed_fields(&plain) };
-            print!("{}", print(&self.format, &plain, |item| resource.named(item.name()))?);
+            print!("{}", print(&self.format, &plain, |item| resource.qualified_name(item.name()))?);
             self.printed = true;
             return Ok(());
         }
-        let rows = self.rows(resource, answer, several);
+        let rows = self.rows(resource, response, multiple_kinds);
         if rows.len() > usize::from(!self.options.no_headers) {
-            if self.printed && several {
+            if self.printed && multiple_kinds {
                 println!();
             }
             print!("{}", padded(&rows));
@@ -216,11 +218,11 @@ impl Getter<'_> {
         Ok(())
     }
 
-    fn rows(&self, resource: &Resource, table: &Value, several: bool) -> Vec<Vec<String>> {
+    fn rows(&self, resource: &Resource, table: &Value, multiple_kinds: bool) -> Vec<Vec<String>> {
         let wide = matches!(self.format, Format::Wide);
         let columns: Vec<&Value> =
             table.get("columnDefinitions").and_then(Value::as_array).into_iter().flatten().collect();
-        let shown: Vec<usize> = (0..columns.len())
+        let visible: Vec<usize> = (0..columns.len())
             .filter(|index| {
                 wide || columns
                     .get(*index)
@@ -235,7 +237,7 @@ impl Getter<'_> {
         if !self.options.no_headers {
             let mut heading = if with_namespace { vec!["NAMESPACE".to_owned()] } else { Vec::new() };
             heading.extend(
-                shown
+                visible
                     .iter()
                     .filter_map(|index| columns.get(*index))
                     .map(|column| column.str_at(&["name"]).to_uppercase()),
@@ -253,14 +255,14 @@ impl Getter<'_> {
             let object = row.get("object").unwrap_or(&Value::Null);
             let mut cells = if with_namespace { vec![object.namespace().to_owned()] } else { Vec::new() };
             let all = row.get("cells").and_then(Value::as_array);
-            cells.extend(shown.iter().map(|index| cell(all.and_then(|all| all.get(*index)))));
-            if (several || self.options.show_kind)
+            cells.extend(visible.iter().map(|index| cell(all.and_then(|all| all.get(*index)))));
+            if (multiple_kinds || self.options.show_kind)
                 && let Some(name) = cells.get_mut(usize::from(with_namespace))
             {
-                *name = resource.named(name);
+                *name = resource.qualified_name(name);
             }
-            let label = |label: &String| object.labels().and_then(|own| own.get(label)).and_then(Value::as_str);
-            cells.extend(self.options.label_columns.iter().map(|own| label(own).unwrap_or_default().to_owned()));
+            let label = |label: &String| object.labels().and_then(|value| value.get(label)).and_then(Value::as_str);
+            cells.extend(self.options.label_columns.iter().map(|value| label(value).unwrap_or_default().to_owned()));
             cells.extend(self.options.show_labels.then(|| labels(object)));
             rows.push(cells);
         }
@@ -273,8 +275,8 @@ impl Getter<'_> {
         if let Some(name) = name {
             params = params.fields(&format!("metadata.name={name}"));
         }
-        let mut stream = api.watch(&params).await.map_err(worded)?;
-        while let Some(event) = stream.next().await.map_err(worded)? {
+        let mut stream = api.watch(&params).await.map_err(kubectl_error)?;
+        while let Some(event) = stream.next().await.map_err(kubectl_error)? {
             let (WatchEvent::Added(object) | WatchEvent::Modified(object) | WatchEvent::Deleted(object)) = event else {
                 continue;
             };
@@ -286,7 +288,7 @@ impl Getter<'_> {
                     self.show(resource, &table, false)?;
                 }
             } else {
-                print!("{}", print(&self.format, &object, |item| resource.named(item.name()))?);
+                print!("{}", print(&self.format, &object, |item| resource.qualified_name(item.name()))?);
             }
         }
         Ok(())
@@ -321,8 +323,8 @@ fn typed(resource: &Resource, items: &Value) -> Value {
 fn cell(value: Option<&Value>) -> String {
     match value {
         Some(Value::String(text)) => match text.split_once(['\u{c}', '\n', '\r']) {
-            Some((line, _)) => format!("{}...", harmless(line)),
-            None => harmless(text),
+            Some((line, _)) => format!("{}...", escape_control(line)),
+            None => escape_control(text),
         },
         Some(Value::Null) | None => String::new(),
         Some(other) => other.to_string(),
@@ -344,8 +346,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cells_are_one_line_without_orders_to_the_terminal() {
-        for (value, shown) in [
+    fn cells_are_single_line_and_escape_control_characters() {
+        for (value, visible) in [
             (json!("plain"), "plain"),
             (json!("\u{1b}]0;title\u{7}"), "^[]0;title\u{7}"),
             (json!("first\rsecond"), "first..."),
@@ -353,7 +355,7 @@ mod tests {
             (json!(7), "7"),
             (json!(null), ""),
         ] {
-            assert_eq!(cell(Some(&value)), shown);
+            assert_eq!(cell(Some(&value)), visible);
         }
     }
 }

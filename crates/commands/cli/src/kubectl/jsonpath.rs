@@ -68,7 +68,7 @@ impl Template {
     /// Returns each match of a single-path template separately.
     pub fn texts(&self, root: &Value) -> Vec<String> {
         match self.0.as_slice() {
-            [Node::Path(path)] => walk(path, root).into_iter().map(shown).collect(),
+            [Node::Path(path)] => walk(path, root).into_iter().map(to_text).collect(),
             _ => vec![self.evaluate(root)],
         }
     }
@@ -76,14 +76,14 @@ impl Template {
 
 fn nodes(rest: &mut &str, depth: usize) -> Result<Vec<Node>> {
     if depth > DEPTH_MAX {
-        bail!("error: jsonpath: more than {DEPTH_MAX} ranges inside each other");
+        bail!("error: jsonpath: more than {DEPTH_MAX} nested ranges");
     }
     let mut found = Vec::new();
     while let Some(open) = rest.find('{') {
         if open > 0 {
             found.push(Node::Text(rest[..open].to_owned()));
         }
-        let Some(close) = closing(&rest[open..]) else { bail!("error: error parsing jsonpath: unclosed action") };
+        let Some(close) = closing_brace(&rest[open..]) else { bail!("error: error parsing jsonpath: unclosed action") };
         let inside = rest[open + 1..open + close].trim();
         *rest = &rest[open + close + 1..];
         if inside == "end" {
@@ -112,7 +112,7 @@ fn nodes(rest: &mut &str, depth: usize) -> Result<Vec<Node>> {
 }
 
 /// Returns the position of the closing brace, skipping quoted text.
-fn closing(text: &str) -> Option<usize> {
+fn closing_brace(text: &str) -> Option<usize> {
     let mut quote = None;
     let mut escaped = false;
     for (index, c) in text.char_indices() {
@@ -148,7 +148,7 @@ fn steps(path: &str) -> Result<Vec<Step>> {
         } else if let Some(after) = rest.strip_prefix('.') {
             rest = if after.is_empty() { after } else { field(after, &mut found)? };
         } else if let Some(after) = rest.strip_prefix('[') {
-            let Some(close) = bracket(after) else {
+            let Some(close) = closing_bracket(after) else {
                 bail!("error: error parsing jsonpath: unterminated array in {path:?}")
             };
             found.push(inside(after[..close].trim())?);
@@ -185,7 +185,7 @@ fn field<'a>(text: &'a str, found: &mut Vec<Step>) -> Result<&'a str> {
     Ok(&text[end..])
 }
 
-fn bracket(text: &str) -> Option<usize> {
+fn closing_bracket(text: &str) -> Option<usize> {
     let (mut depth, mut quote) = (0_usize, None);
     for (index, c) in text.char_indices() {
         match (quote, c) {
@@ -256,7 +256,7 @@ fn write_nodes(nodes: &[Node], current: &Value, out: &mut String) {
         match node {
             Node::Text(text) => out.push_str(text),
             Node::Path(path) => {
-                let texts: Vec<String> = walk(path, current).into_iter().map(shown).collect();
+                let texts: Vec<String> = walk(path, current).into_iter().map(to_text).collect();
                 out.push_str(&texts.join(" "));
             }
             Node::Range(path, body) => walk(path, current).into_iter().for_each(|item| write_nodes(body, item, out)),
@@ -264,7 +264,7 @@ fn write_nodes(nodes: &[Node], current: &Value, out: &mut String) {
     }
 }
 
-fn shown(value: &Value) -> String {
+fn to_text(value: &Value) -> String {
     match value {
         Value::String(text) => text.clone(),
         Value::Null => String::new(),
@@ -275,18 +275,18 @@ fn shown(value: &Value) -> String {
 fn walk<'a>(path: &[Step], from: &'a Value) -> Vec<&'a Value> {
     let mut current = vec![from];
     for step in path {
-        current = current.into_iter().flat_map(|value| take(step, value)).collect();
+        current = current.into_iter().flat_map(|value| apply_step(step, value)).collect();
     }
     current
 }
 
-fn take<'a>(step: &Step, value: &'a Value) -> Vec<&'a Value> {
+fn apply_step<'a>(step: &Step, value: &'a Value) -> Vec<&'a Value> {
     match step {
         Step::Field(name) => value.get(name).into_iter().collect(),
         Step::All => children(value),
         Step::Descend => {
             let mut all = vec![value];
-            all.extend(children(value).into_iter().flat_map(|child| take(&Step::Descend, child)));
+            all.extend(children(value).into_iter().flat_map(|child| apply_step(&Step::Descend, child)));
             all
         }
         Step::Index(index) => {
@@ -301,7 +301,7 @@ fn take<'a>(step: &Step, value: &'a Value) -> Vec<&'a Value> {
         }
         Step::Filter(left, comparison, right) => children(value)
             .into_iter()
-            .filter(|item| holds(resolve(left, item), *comparison, resolve(right, item)))
+            .filter(|item| compare(resolve(left, item), *comparison, resolve(right, item)))
             .collect(),
         Step::Exists(operand) => children(value).into_iter().filter(|item| resolve(operand, item).is_some()).collect(),
     }
@@ -327,11 +327,11 @@ fn resolve<'a>(operand: &'a Operand, item: &'a Value) -> Option<&'a Value> {
     }
 }
 
-fn holds(left: Option<&Value>, comparison: Comparison, right: Option<&Value>) -> bool {
+fn compare(left: Option<&Value>, comparison: Comparison, right: Option<&Value>) -> bool {
     let (Some(left), Some(right)) = (left, right) else { return false };
     let order = match (left.as_f64(), right.as_f64()) {
         (Some(left), Some(right)) => left.partial_cmp(&right),
-        _ => Some(shown(left).cmp(&shown(right))),
+        _ => Some(to_text(left).cmp(&to_text(right))),
     };
     order.is_some_and(|order| match comparison {
         Comparison::Equal => order.is_eq(),
@@ -347,7 +347,7 @@ fn holds(left: Option<&Value>, comparison: Comparison, right: Option<&Value>) ->
 mod tests {
     use super::*;
 
-    fn check(template: &str, wanted: &str) {
+    fn check(template: &str, expected: &str) {
         let object = coracle_json::json!({
             "items": [
                 {"metadata": {"name": "a", "labels": {"x.y/z": "1"}}, "n": 1, "ok": true},
@@ -355,11 +355,11 @@ mod tests {
             ],
         });
         let found = Template::parse(template).unwrap_or_else(|error| panic!("{template}: {error}"));
-        assert_eq!(found.evaluate(&object), wanted, "{template}");
+        assert_eq!(found.evaluate(&object), expected, "{template}");
     }
 
     #[test]
-    fn templates() {
+    fn evaluates_templates() {
         check("{.items[*].metadata.name}", "a b");
         check(".items[0].n", "1");
         check("{.items[-1].metadata.name}", "b");
@@ -376,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn bad_templates_are_refused() {
+    fn rejects_invalid_templates() {
         for bad in ["{", "{end}", "{range .a}", "{.a[}", "{.a[x]}", "{\"x}"] {
             assert!(Template::parse(bad).is_err(), "{bad}");
         }

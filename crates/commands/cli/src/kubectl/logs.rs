@@ -11,11 +11,11 @@ use coracle_client::{Error, ListParams};
 use http::{Request, header};
 use http_body_util::BodyExt as _;
 
-use super::connection::{Connection, worded};
+use super::connection::{Connection, kubectl_error};
 use super::pod;
 
 /// Default number of lines per pod when a selector is used. Source: `selectorTail`.
-const SELECTED_LINES: i64 = 10;
+const SELECTOR_TAIL_LINES: i64 = 10;
 
 #[derive(Debug, Args)]
 pub struct Options {
@@ -45,8 +45,8 @@ pub struct Options {
 
 pub async fn run(connection: &Connection, options: &Options) -> Result<ExitCode> {
     let pods = match &options.pod {
-        Some(word) => {
-            let picked = pod::pick(connection, word, "get the logs from").await;
+        Some(arg) => {
+            let picked = pod::pick(connection, arg, "get the logs from").await;
             let picked = picked.map_err(|error| in_namespace(error, &connection.namespace))?;
             if picked.candidates > 1 {
                 eprintln!("Found {} pods, using pod/{}", picked.candidates, picked.pod.name());
@@ -55,7 +55,7 @@ pub async fn run(connection: &Connection, options: &Options) -> Result<ExitCode>
         }
         None if !options.selector.is_empty() => {
             let params = ListParams::default().labels(&options.selector);
-            let pods = pod::api(connection).list(&params).await.map_err(worded)?;
+            let pods = pod::api(connection).list(&params).await.map_err(kubectl_error)?;
             if pods.is_empty() {
                 eprintln!("No resources found in {} namespace.", connection.namespace);
             }
@@ -67,21 +67,21 @@ pub async fn run(connection: &Connection, options: &Options) -> Result<ExitCode>
     };
     for pod in pods {
         let container = pod::container(options.container.as_deref(), &pod)?;
-        one(connection, options, &pod::api(connection).path(pod.name(), "log"), &container).await?;
+        print_logs(connection, options, &pod::api(connection).path(pod.name(), "log"), &container).await?;
     }
     Ok(ExitCode::SUCCESS)
 }
 
-async fn one(connection: &Connection, options: &Options, path: &str, container: &str) -> Result<()> {
+async fn print_logs(connection: &Connection, options: &Options, path: &str, container: &str) -> Result<()> {
     let mut uri = format!("{path}?container={container}");
-    for (name, wanted) in
+    for (name, enabled) in
         [("follow", options.follow), ("previous", options.previous), ("timestamps", options.timestamps)]
     {
-        if wanted {
+        if enabled {
             uri.push_str(&format!("&{name}=true"));
         }
     }
-    let selected = Some(SELECTED_LINES).filter(|_| !options.selector.is_empty());
+    let selected = Some(SELECTOR_TAIL_LINES).filter(|_| !options.selector.is_empty());
     if let Some(tail) = options.tail.or(selected).filter(|tail| *tail >= 0) {
         uri.push_str(&format!("&tailLines={tail}"));
     }
@@ -89,7 +89,7 @@ async fn one(connection: &Connection, options: &Options, path: &str, container: 
         uri.push_str(&format!("&sinceSeconds={}", seconds(since)?));
     }
     let request = Request::get(uri).header(header::ACCEPT, "*/*").body(Bytes::new())?;
-    let mut body = connection.client.send(request).await.map_err(worded)?.into_body();
+    let mut body = connection.client.send(request).await.map_err(kubectl_error)?.into_body();
     let mut out = std::io::stdout().lock();
     while let Some(frame) = body.frame().await {
         if let Ok(data) = frame.map_err(|error| anyhow::anyhow!(error))?.into_data() {
@@ -108,7 +108,7 @@ fn seconds(text: &str) -> Result<u64> {
 
 /// Converts a NotFound error to the message specific to `kubectl logs`.
 fn in_namespace(error: anyhow::Error, namespace: &str) -> anyhow::Error {
-    match error.downcast_ref::<pod::Failed>().map(|failed| &*failed.0) {
+    match error.downcast_ref::<pod::RequestError>().map(|failed| &*failed.0) {
         Some(Error::Api(status)) if status.code == 404 => {
             anyhow::anyhow!("error: error from server (NotFound): {} in namespace {namespace:?}", status.message)
         }
@@ -127,15 +127,15 @@ mod tests {
     }
 
     #[test]
-    fn all_lines_may_be_asked_for() {
+    fn accepts_negative_tail() {
         let line = <Line as clap::Parser>::try_parse_from(["logs", "-l", "app=web", "--tail", "-1"]);
         assert_eq!(line.expect("options").options.tail, Some(-1));
     }
 
     #[test]
-    fn durations() {
-        for (text, wanted) in [("90", 90), ("90s", 90), ("5m", 300), ("1h30m", 5400)] {
-            assert_eq!(seconds(text).expect("duration"), wanted, "{text}");
+    fn parses_durations() {
+        for (text, expected) in [("90", 90), ("90s", 90), ("5m", 300), ("1h30m", 5400)] {
+            assert_eq!(seconds(text).expect("duration"), expected, "{text}");
         }
         assert!(seconds("x").is_err());
     }

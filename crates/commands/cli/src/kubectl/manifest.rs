@@ -98,7 +98,7 @@ impl Document {
     }
 
     /// Returns the object's resource and target namespace.
-    pub fn place<'a>(&self, discovery: &'a Discovery, connection: &Connection) -> Result<(&'a Resource, String)> {
+    pub fn resolve<'a>(&self, discovery: &'a Discovery, connection: &Connection) -> Result<(&'a Resource, String)> {
         let origin = &self.origin;
         let Some(gvk) = self.object.gvk() else {
             bail!("error: error validating {origin:?}: error validating data: apiVersion or kind not set");
@@ -112,12 +112,12 @@ impl Document {
                 gvk.api_version()
             )
         })?;
-        let (own, wanted) = (self.object.namespace(), &connection.namespace);
-        if resource.namespaced && connection.namespace_named && !own.is_empty() && own != wanted {
+        let (value, requested) = (self.object.namespace(), &connection.namespace);
+        if resource.namespaced && connection.explicit_namespace && !value.is_empty() && value != requested {
             bail!(
-                "error: the namespace from the provided object {own:?} does not match the namespace {wanted:?}. You must pass '--namespace={own}' to perform this operation."
+                "error: the namespace from the provided object {value:?} does not match the namespace {requested:?}. You must pass '--namespace={value}' to perform this operation."
             );
         }
-        Ok((resource, if own.is_empty() { wanted.clone() } else { own.to_owned() }))
+        Ok((resource, if value.is_empty() { requested.clone() } else { value.to_owned() }))
     }
 }

@@ -75,8 +75,8 @@ pub fn columns_of(rows: &[Vec<String>], width_min: usize, padding: usize) -> Str
             if column + 1 == row.len() {
                 text.push_str(cell);
             } else {
-                let wanted = (widths.get(column).copied().unwrap_or_default() + padding).max(width_min);
-                let _ = write!(text, "{cell:<wanted$}");
+                let column_width = (widths.get(column).copied().unwrap_or_default() + padding).max(width_min);
+                let _ = write!(text, "{cell:<column_width$}");
             }
         }
         text.push('\n');
@@ -85,22 +85,22 @@ pub fn columns_of(rows: &[Vec<String>], width_min: usize, padding: usize) -> Str
 }
 
 /// Escapes terminal control characters in untrusted text. Source: `terminalEscaper`.
-pub fn harmless(text: &str) -> String {
+pub fn escape_control(text: &str) -> String {
     text.replace('\u{1b}', "^[").replace('\r', "\\r")
 }
 
 /// Returns a copy of an object or list without `managedFields`.
 pub fn without_managed_fields(object: &Value) -> Value {
-    let mut shown = object.clone();
-    if let Some(meta) = shown.get_mut("metadata").and_then(Value::as_object_mut) {
+    let mut visible = object.clone();
+    if let Some(meta) = visible.get_mut("metadata").and_then(Value::as_object_mut) {
         meta.shift_remove("managedFields");
     }
-    for item in shown.get_mut("items").and_then(Value::as_array_mut).into_iter().flatten() {
+    for item in visible.get_mut("items").and_then(Value::as_array_mut).into_iter().flatten() {
         if let Some(meta) = item.get_mut("metadata").and_then(Value::as_object_mut) {
             meta.shift_remove("managedFields");
         }
     }
-    shown
+    visible
 }
 
 /// Renders an object or a `List` in any non-table format.
@@ -115,13 +115,13 @@ pub fn print(format: &Format, object: &Value, name: impl Fn(&Value) -> String) -
             for item in items(object) {
                 let cell = |(_, template): &(String, Template)| match template.texts(item) {
                     texts if texts.is_empty() => "<none>".to_owned(),
-                    texts => harmless(&texts.join(",")),
+                    texts => escape_control(&texts.join(",")),
                 };
                 rows.push(columns.iter().map(cell).collect());
             }
             Ok(padded(&rows))
         }
-        Format::Table | Format::Wide => bail!("tables come from the server"),
+        Format::Table | Format::Wide => bail!("tables are rendered by the server"),
     }
 }
 
@@ -160,7 +160,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn columns_line_up() {
+    fn aligns_columns() {
         let row = |cells: &[&str]| cells.iter().map(|&cell| cell.to_owned()).collect::<Vec<_>>();
         let text = padded(&[row(&["NAME", "READY", "AGE"]), row(&["a-long-name", "1/1", "3s"])]);
         expect_test::expect![[r"
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn custom_columns() {
+    fn prints_custom_columns() {
         let format = Format::parse(Some("custom-columns=NAME:.metadata.name,NONE:spec.x")).expect("format");
         let object = coracle_json::json!({"kind": "Pod", "metadata": {"name": "a"}});
         assert_eq!(print(&format, &object, |_| String::new()).expect("text"), "NAME   NONE\na      <none>\n");

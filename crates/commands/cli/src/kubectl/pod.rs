@@ -5,11 +5,11 @@ use anyhow::{Result, anyhow, bail};
 use coracle_api_meta::{Gvr, Value, object::ObjectExt as _};
 use coracle_client::{DynamicApi, Error, ListParams};
 
-use super::connection::{Connection, worded};
+use super::connection::{Connection, kubectl_error};
 use super::discovery::Discovery;
 
 /// The selected pod and the number of candidates.
-pub struct Picked {
+pub struct SelectedPod {
     pub pod: Value,
     pub candidates: usize,
 }
@@ -20,45 +20,45 @@ pub fn api(connection: &Connection) -> DynamicApi {
 
 /// Returns the pod that `word` names, or the healthiest pod that the named object selects. `action` is used in error
 /// messages, for example `get the logs from`.
-pub async fn pick(connection: &Connection, word: &str, action: &str) -> Result<Picked> {
+pub async fn pick(connection: &Connection, arg: &str, action: &str) -> Result<SelectedPod> {
     let api = api(connection);
-    let Some((kind, name)) = word.split_once('/') else {
-        return Ok(Picked { pod: pod(&api, word).await?, candidates: 1 });
+    let Some((kind, name)) = arg.split_once('/') else {
+        return Ok(SelectedPod { pod: pod(&api, arg).await?, candidates: 1 });
     };
     let discovery = Discovery::load(&connection.client).await?;
     let resource = discovery.find(kind)?;
     if resource.gvr.group.is_empty() && resource.gvr.resource == "pods" {
-        return Ok(Picked { pod: pod(&api, name).await?, candidates: 1 });
+        return Ok(SelectedPod { pod: pod(&api, name).await?, candidates: 1 });
     }
-    let object = resource.api(&connection.client, &connection.namespace).get(name).await.map_err(Failed::from)?;
+    let object = resource.api(&connection.client, &connection.namespace).get(name).await.map_err(RequestError::from)?;
     let object: Value = coracle_json::from_slice(&object)?;
     let selector = selector(&object).ok_or_else(|| {
         let (version, kind) = (&resource.gvr.version, &resource.kind);
         anyhow!("error: cannot {action} *{version}.{kind}: selector for *{version}.{kind} not implemented")
     })?;
-    let pods = api.list(&ListParams::default().labels(&selector)).await.map_err(worded)?;
-    let Some(best) = pods.iter().max_by_key(|pod| liveliness(pod)) else {
+    let pods = api.list(&ListParams::default().labels(&selector)).await.map_err(kubectl_error)?;
+    let Some(best) = pods.iter().max_by_key(|pod| readiness_rank(pod)) else {
         bail!("error: no pods found in namespace {:?} matching selector {selector:?}", connection.namespace);
     };
-    Ok(Picked { pod: best.clone(), candidates: pods.len() })
+    Ok(SelectedPod { pod: best.clone(), candidates: pods.len() })
 }
 
 async fn pod(api: &DynamicApi, name: &str) -> Result<Value, anyhow::Error> {
-    Ok(coracle_json::from_slice(&api.get(name).await.map_err(Failed::from)?)?)
+    Ok(coracle_json::from_slice(&api.get(name).await.map_err(RequestError::from)?)?)
 }
 
 /// Preserves the client error, because each verb formats it differently.
 #[derive(Debug, thiserror::Error)]
-#[error("{}", worded_of(.0))]
-pub struct Failed(pub Box<Error>);
+#[error("{}", kubectl_message(.0))]
+pub struct RequestError(pub Box<Error>);
 
-impl From<Error> for Failed {
+impl From<Error> for RequestError {
     fn from(error: Error) -> Self {
         Self(Box::new(error))
     }
 }
 
-fn worded_of(error: &Error) -> String {
+fn kubectl_message(error: &Error) -> String {
     match error {
         Error::Api(status) if status.reason.is_empty() => format!("Error from server: {}", status.message),
         Error::Api(status) => format!("Error from server ({}): {}", status.reason, status.message),
@@ -90,7 +90,7 @@ fn selector(object: &Value) -> Option<String> {
 }
 
 /// Returns a sort key that prefers scheduled, running and ready pods.
-fn liveliness(pod: &Value) -> (bool, u8, bool) {
+fn readiness_rank(pod: &Value) -> (bool, u8, bool) {
     let phase = match pod.str_at(&["status", "phase"]) {
         "Running" => 2,
         "Unknown" => 1,
@@ -98,7 +98,7 @@ fn liveliness(pod: &Value) -> (bool, u8, bool) {
     };
     let conditions = pod.at(&["status", "conditions"]).and_then(Value::as_array).into_iter().flatten();
     let mut ready = conditions.filter(|condition| condition.str_at(&["type"]) == "Ready");
-    (!pod.str_at(&["spec", "nodeName"]).is_empty(), phase, ready.any(|one| one.str_at(&["status"]) == "True"))
+    (!pod.str_at(&["spec", "nodeName"]).is_empty(), phase, ready.any(|item| item.str_at(&["status"]) == "True"))
 }
 
 /// Returns the named container, else the annotated default, else the first. Prints the choice if there were several.
@@ -108,18 +108,18 @@ pub fn container(named: Option<&str>, pod: &Value) -> Result<String> {
     }
     let names = |field: &str, mark: &str| -> Vec<String> {
         let list = pod.at(&["spec", field]).and_then(Value::as_array).into_iter().flatten();
-        list.map(|one| format!("{}{mark}", one.str_at(&["name"]))).collect()
+        list.map(|item| format!("{}{mark}", item.str_at(&["name"]))).collect()
     };
-    let own = names("containers", "");
+    let value = names("containers", "");
     let default = pod.annotations().and_then(|annotations| annotations.get("kubectl.kubernetes.io/default-container"));
     if let Some(name) = default.and_then(Value::as_str) {
-        if own.iter().any(|one| one == name) {
+        if value.iter().any(|item| item == name) {
             return Ok(name.to_owned());
         }
         eprintln!("Default container name {name:?} not found in pod {}", pod.name());
     }
-    let Some(first) = own.first().cloned() else { bail!("error: pod {} has no containers", pod.name()) };
-    let all = [own, names("ephemeralContainers", " (ephem)"), names("initContainers", " (init)")].concat();
+    let Some(first) = value.first().cloned() else { bail!("error: pod {} has no containers", pod.name()) };
+    let all = [value, names("ephemeralContainers", " (ephem)"), names("initContainers", " (init)")].concat();
     if all.len() > 1 {
         eprintln!("Defaulted container {first:?} out of: {}", all.join(", "));
     }
@@ -133,8 +133,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn selectors() {
-        for (spec, wanted) in [
+    fn converts_selectors_to_query_syntax() {
+        for (spec, expected) in [
             (json!({"selector": {"matchLabels": {"a": "b", "c": "d"}}}), Some("a=b,c=d")),
             (json!({"selector": {"a": "b"}}), Some("a=b")),
             (
@@ -143,12 +143,12 @@ mod tests {
             ),
             (json!({}), None),
         ] {
-            assert_eq!(selector(&json!({"spec": spec})).as_deref(), wanted);
+            assert_eq!(selector(&json!({"spec": spec})).as_deref(), expected);
         }
     }
 
     #[test]
-    fn a_ready_pod_goes_before_one_that_waits() {
+    fn prefers_ready_pods() {
         let pod = |node: &str, phase: &str, ready: &str| {
             json!({"spec": {"nodeName": node},
                 "status": {"phase": phase, "conditions": [{"type": "Ready", "status": ready}]}})
@@ -159,11 +159,11 @@ mod tests {
             pod("n", "Running", "False"),
             pod("n", "Running", "True"),
         ];
-        assert!(order.is_sorted_by_key(liveliness));
+        assert!(order.is_sorted_by_key(readiness_rank));
     }
 
     #[test]
-    fn containers_of_a_pod() {
+    fn selects_default_container() {
         let pod = json!({"metadata": {"name": "p"}, "spec": {"containers": [{"name": "a"}, {"name": "b"}]}});
         assert_eq!(container(None, &pod).expect("first"), "a");
         assert_eq!(container(Some("b"), &pod).expect("named"), "b");

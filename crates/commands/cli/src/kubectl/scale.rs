@@ -8,7 +8,7 @@ use coracle_api_meta::{Value, object::ObjectExt as _};
 use coracle_client::{Error, ListParams, Patch, PatchParams};
 use coracle_json::json;
 
-use super::connection::{Connection, worded};
+use super::connection::{Connection, kubectl_error};
 use super::discovery::Discovery;
 use super::selection::select;
 
@@ -29,15 +29,16 @@ pub struct Options {
 
 pub async fn run(connection: &Connection, options: &Options) -> Result<ExitCode> {
     let discovery = Discovery::load(&connection.client).await?;
-    for one in select(&discovery, &options.what, !options.selector.is_empty())? {
-        if !one.resource.subresources.iter().any(|name| name == "scale") {
-            bail!("error: {} cannot be scaled", one.resource.gvr.resource);
+    for selection in select(&discovery, &options.what, !options.selector.is_empty())? {
+        if !selection.resource.subresources.iter().any(|name| name == "scale") {
+            bail!("error: {} cannot be scaled", selection.resource.gvr.resource);
         }
-        let api = one.resource.api(&connection.client, &connection.namespace);
-        let mut names = one.names;
+        let api = selection.resource.api(&connection.client, &connection.namespace);
+        let mut names = selection.names;
         if names.is_empty() && !options.selector.is_empty() {
             let params = ListParams::default().labels(&options.selector);
-            names = api.list(&params).await.map_err(worded)?.iter().map(|object| object.name().to_owned()).collect();
+            names =
+                api.list(&params).await.map_err(kubectl_error)?.iter().map(|object| object.name().to_owned()).collect();
         }
         if names.is_empty() {
             bail!("error: no objects passed to scale");
@@ -45,7 +46,7 @@ pub async fn run(connection: &Connection, options: &Options) -> Result<ExitCode>
         for name in names {
             if let Some(expected) = options.current_replicas {
                 let scale: Value =
-                    coracle_json::from_slice(&api.get_subresource(&name, "scale").await.map_err(worded)?)?;
+                    coracle_json::from_slice(&api.get_subresource(&name, "scale").await.map_err(kubectl_error)?)?;
                 let now = scale.pointer("/spec/replicas").and_then(Value::as_u64).unwrap_or_default();
                 if now != expected {
                     bail!("error: Expected replicas to be {expected}, was {now}");
@@ -58,8 +59,8 @@ pub async fn run(connection: &Connection, options: &Options) -> Result<ExitCode>
                 bail!("error: no objects passed to scale {}", status.message);
             }
             let patch = Patch::Merge(json!({"spec": {"replicas": options.replicas}}));
-            api.patch(&name, "scale", &patch, &PatchParams::default()).await.map_err(worded)?;
-            println!("{} scaled", one.resource.named(&name));
+            api.patch(&name, "scale", &patch, &PatchParams::default()).await.map_err(kubectl_error)?;
+            println!("{} scaled", selection.resource.qualified_name(&name));
         }
     }
     Ok(ExitCode::SUCCESS)

@@ -12,45 +12,45 @@ pub struct Selected<'a> {
 }
 
 /// Parses resource arguments. `by_selector` means that a selector or all objects were requested, so names are rejected.
-pub fn select<'a>(discovery: &'a Discovery, words: &[String], by_selector: bool) -> Result<Vec<Selected<'a>>> {
-    let Some(first) = words.first() else {
+pub fn select<'a>(discovery: &'a Discovery, args: &[String], by_selector: bool) -> Result<Vec<Selected<'a>>> {
+    let Some(first) = args.first() else {
         bail!("error: you must specify the type of resource, such as `pods`");
     };
     if first.contains('/') {
         if by_selector {
             bail!("error: selectors and the all flag cannot be used when passing resource/name arguments");
         }
-        return words.iter().map(|word| pair(discovery, word)).collect();
+        return args.iter().map(|arg| pair(discovery, arg)).collect();
     }
-    let names = words.get(1..).unwrap_or_default();
+    let names = args.get(1..).unwrap_or_default();
     // An empty shell variable must not select all objects.
     if names.iter().any(String::is_empty) {
         bail!("error: resource name may not be empty");
     }
-    if let Some(word) = names.iter().find(|name| name.contains('/')) {
+    if let Some(arg) = names.iter().find(|name| name.contains('/')) {
         bail!(
-            "error: there is no need to specify a resource type as a separate argument when passing arguments in resource/name form: {word:?}"
+            "error: there is no need to specify a resource type as a separate argument when passing arguments in resource/name form: {arg:?}"
         );
     }
     if by_selector && !names.is_empty() {
         bail!("error: name cannot be provided when a selector is specified");
     }
     let mut found = Vec::new();
-    for word in first.split(',').filter(|word| !word.is_empty()) {
-        if word == "all" {
+    for arg in first.split(',').filter(|arg| !arg.is_empty()) {
+        if arg == "all" {
             found.extend(discovery.category("all"));
         } else {
-            found.push(discovery.find(word)?);
+            found.push(discovery.find(arg)?);
         }
     }
     Ok(found.into_iter().map(|resource| Selected { resource, names: names.to_vec() }).collect())
 }
 
-fn pair<'a>(discovery: &'a Discovery, word: &str) -> Result<Selected<'a>> {
-    match word.split_once('/') {
+fn pair<'a>(discovery: &'a Discovery, arg: &str) -> Result<Selected<'a>> {
+    match arg.split_once('/') {
         Some((kind, name)) if !kind.is_empty() && !name.is_empty() => {
             Ok(Selected { resource: discovery.find(kind)?, names: vec![name.to_owned()] })
         }
-        _ => bail!("error: arguments in resource/name form must have a single resource and name, not {word:?}"),
+        _ => bail!("error: arguments in resource/name form must have a single resource and name, not {arg:?}"),
     }
 }

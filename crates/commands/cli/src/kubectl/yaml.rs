@@ -5,7 +5,7 @@ use std::cmp::Ordering;
 use coracle_api_meta::Value;
 
 /// Source: `best_width`.
-const WIDTH_BEST: usize = 80;
+const BEST_WIDTH: usize = 80;
 
 /// Renders a YAML document with sorted keys.
 pub fn to_yaml(value: &Value) -> String {
@@ -72,7 +72,7 @@ fn spaces(out: &mut String, count: usize) {
 
 fn scalar(out: &mut String, value: &Value, indent: usize) {
     match value {
-        Value::String(own) => text(out, own, indent, false),
+        Value::String(item) => text(out, item, indent, false),
         Value::Object(_) => out.push_str("{}"),
         Value::Array(_) => out.push_str("[]"),
         other => out.push_str(&other.to_string()),
@@ -138,7 +138,7 @@ fn wrapped(out: &mut String, text: &str, indent: usize, quoted: bool) {
         let near = |at: Option<usize>| at.and_then(|at| chars.get(at)) == Some(&' ');
         let single = *c == ' ' && !near(at.checked_sub(1)) && !near(Some(at + 1));
         let inside = !quoted || (at > 0 && at + 1 < chars.len());
-        if single && inside && column > WIDTH_BEST {
+        if single && inside && column > BEST_WIDTH {
             out.push('\n');
             spaces(out, indent);
             column = indent;
@@ -315,7 +315,7 @@ mod tests {
     use coracle_json::json;
 
     #[test]
-    fn as_kubectl_writes_it() {
+    fn matches_kubectl_output() {
         let value = json!({
             "kind": "X", "a10": 1, "a9": null, "empty": {}, "none": [], "list": [{"b": 1, "a": [1, ["x", "y"]]}, "z"],
             "time": "2026-01-01T00:00:00Z", "number": "50", "float": "1e3", "bool": "true", "yes": "Yes", "ip": "10.0.0.1",

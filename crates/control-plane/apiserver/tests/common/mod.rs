@@ -29,7 +29,7 @@ pub async fn found<T>(what: &str, find: impl AsyncFn() -> Option<T>) -> T {
         if let Some(found) = find().await {
             return found;
         }
-        assert!(tokio::time::Instant::now() < deadline, "{what}: it does not happen");
+        assert!(tokio::time::Instant::now() < deadline, "timed out waiting for: {what}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
@@ -42,7 +42,7 @@ pub async fn until(what: &str, holds: impl AsyncFn() -> bool) {
 pub async fn default_account(client: &Client, namespace: &str) {
     let account = coracle_json::json!({"metadata": {"name": "default"}}).to_string().into_bytes();
     let path = format!("/api/v1/namespaces/{namespace}/serviceaccounts");
-    client.call(http::Method::POST, &path, "application/json", account).await.expect("an account");
+    client.call(http::Method::POST, &path, "application/json", account).await.expect("a service account");
 }
 
 pub struct Cluster {
@@ -50,7 +50,7 @@ pub struct Cluster {
     pub address: SocketAddr,
     pub kubeconfig: PathBuf,
     pub store: Arc<dyn Store>,
-    pub folder: tempfile::TempDir,
+    pub dir: tempfile::TempDir,
     pub config: Config,
     admin_pem: (String, String),
 }
@@ -131,14 +131,14 @@ impl Cluster {
     pub async fn restart_on(self, store: &str) -> Self {
         self.server.stop();
         self.store.close().await;
-        let opened = Embedded::open(&self.folder.path().join(store), Default::default());
+        let opened = Embedded::open(&self.dir.path().join(store), Default::default());
         let store: Arc<dyn Store> = Arc::new(opened.expect("store"));
         let server = Server::new(self.config.clone(), Arc::clone(&store)).await.expect("server");
         Self { server, store, ..self }
     }
 
     async fn start_on_store(listen: &str, limits: coracle_store::Limits, change: impl FnOnce(&mut Config)) -> Self {
-        let folder = tempfile::tempdir().expect("folder");
+        let dir = tempfile::tempdir().expect("directory");
         let listener = tokio::net::TcpListener::bind(listen).await.expect("listen");
         let address = listener.local_addr().expect("address");
         let now = Timestamp::now();
@@ -158,7 +158,7 @@ impl Cluster {
         let serving = leaf("apiserver", &[], true);
         let admin = leaf("admin", &["system:masters"], false);
         let options = coracle_store::Options { limits, ..Default::default() };
-        let store: Arc<dyn Store> = Arc::new(Embedded::open(&folder.path().join("store"), options).expect("store"));
+        let store: Arc<dyn Store> = Arc::new(Embedded::open(&dir.path().join("store"), options).expect("store"));
         let mut config = Config {
             serving: ServingCertificate { certificate_pem: serving.cert_pem, key_pem: serving.key_pem },
             client_ca_pem: ca.cert_pem.clone(),
@@ -187,7 +187,7 @@ impl Cluster {
         let server = Server::new(config.clone(), Arc::clone(&store)).await.expect("server");
         let serving = Arc::clone(&server);
         tokio::spawn(async move { serving.serve(listener).await });
-        let kubeconfig = folder.path().join("kubeconfig");
+        let kubeconfig = dir.path().join("kubeconfig");
         let encode = |pem: &str| {
             use base64::Engine;
             base64::engine::general_purpose::STANDARD.encode(pem)
@@ -201,7 +201,7 @@ impl Cluster {
                 {"name": "viewer", "context": {"cluster": "test", "user": "viewer"}}],
         });
         std::fs::write(&kubeconfig, text.to_string()).expect("kubeconfig");
-        Self { server, address, kubeconfig, store, folder, config, admin_pem: (admin.cert_pem, admin.key_pem) }
+        Self { server, address, kubeconfig, store, dir, config, admin_pem: (admin.cert_pem, admin.key_pem) }
     }
 
     pub fn admin(&self) -> Client {
@@ -214,7 +214,7 @@ impl Cluster {
 
     /// Sends a raw WebSocket upgrade request. Returns the connection, positioned after the response head, and the head
     /// in lower case.
-    pub async fn ask_for_websocket(
+    pub async fn request_websocket(
         &self,
         path: &str,
     ) -> (tokio_rustls::client::TlsStream<tokio::net::TcpStream>, String) {
@@ -225,20 +225,20 @@ impl Cluster {
              Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n\r\n"
         );
         stream.write_all(head.as_bytes()).await.expect("send");
-        let mut answer = Vec::new();
-        while !answer.ends_with(b"\r\n\r\n") {
-            answer.push(stream.read_u8().await.expect("answer"));
+        let mut response = Vec::new();
+        while !response.ends_with(b"\r\n\r\n") {
+            response.push(stream.read_u8().await.expect("response"));
         }
-        (stream, String::from_utf8(answer).expect("text").to_lowercase())
+        (stream, String::from_utf8(response).expect("text").to_lowercase())
     }
 
     /// Opens a TLS connection as the administrator, for raw requests.
     pub async fn dial_as_admin(&self) -> tokio_rustls::client::TlsStream<tokio::net::TcpStream> {
-        self.dial_speaking(&[]).await
+        self.dial_with_alpn(&[]).await
     }
 
     /// Like [`Self::dial_as_admin`], offering the given ALPN protocols.
-    pub async fn dial_speaking(&self, alpn: &[&[u8]]) -> tokio_rustls::client::TlsStream<tokio::net::TcpStream> {
+    pub async fn dial_with_alpn(&self, alpn: &[&[u8]]) -> tokio_rustls::client::TlsStream<tokio::net::TcpStream> {
         self.dial(alpn, true).await
     }
 
@@ -268,9 +268,9 @@ impl Cluster {
     pub async fn discover(&self, client: &Client) -> coracle_json::Value {
         let accept = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";
         let request = http::Request::get("/apis").header("accept", accept).body(bytes::Bytes::new()).expect("request");
-        let answer = client.send(request).await.expect("an answer");
+        let response = client.send(request).await.expect("a response");
         use http_body_util::BodyExt;
-        let body = answer.into_body().collect().await.expect("a body").to_bytes();
+        let body = response.into_body().collect().await.expect("a body").to_bytes();
         coracle_json::from_slice(&body).expect("a document")
     }
 }
@@ -301,7 +301,7 @@ impl coracle_apiserver::ResourceMetrics for Usage {
                 object("PodMetrics", "two", "a", "containers", containers),
             ],
         };
-        let inside = |own: &coracle_json::Value| namespace.is_empty() || own["metadata"]["namespace"] == namespace;
+        let inside = |item: &coracle_json::Value| namespace.is_empty() || item["metadata"]["namespace"] == namespace;
         Ok(all.into_iter().filter(inside).collect())
     }
 }

@@ -20,7 +20,7 @@ use rustls::server::WebPkiClientVerifier;
 
 /// Common name of the certificate that a client presented.
 #[derive(Clone, Default)]
-pub struct Shown(pub String);
+pub struct ClientCommonName(pub String);
 
 pub type Handler = Arc<dyn Fn(Request<Incoming>) -> BoxFuture<'static, Response<Body>> + Send + Sync>;
 
@@ -53,11 +53,11 @@ impl TlsServer {
                     counter.fetch_add(1, Ordering::SeqCst);
                     let leaf = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
                     let info = leaf.and_then(|leaf| CertificateInfo::from_der(leaf).ok());
-                    let shown = Shown(info.map(|info| info.common_name).unwrap_or_default());
+                    let output = ClientCommonName(info.map(|info| info.common_name).unwrap_or_default());
                     let service = hyper::service::service_fn(move |mut request: Request<Incoming>| {
-                        request.extensions_mut().insert(shown.clone());
-                        let answer = handler(request);
-                        async move { Ok::<_, std::convert::Infallible>(answer.await) }
+                        request.extensions_mut().insert(output.clone());
+                        let response = handler(request);
+                        async move { Ok::<_, std::convert::Infallible>(response.await) }
                     });
                     let builder = hyper_util::server::conn::auto::Builder::new(TokioExecutor::new());
                     let _ = builder.serve_connection_with_upgrades(TokioIo::new(stream), service).await;

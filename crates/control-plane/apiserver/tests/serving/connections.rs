@@ -23,7 +23,7 @@ const CONTINUATION: u8 = 9;
 /// HPACK header block with GET, https, `/` and an authority.
 const HEAD: &[u8] = b"\x82\x87\x84\x41\x09localhost";
 /// A timeout that allows for a busy machine.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 async fn with(options: ServingOptions) -> Cluster {
     Cluster::start_with("127.0.0.1:0", |config| config.options = options).await
@@ -40,7 +40,7 @@ fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
 /// Reads the next frame and returns its type, stream ID and payload, or `None` at EOF.
 async fn read_frame(stream: &mut TlsStream<TcpStream>) -> Option<(u8, u32, Vec<u8>)> {
     let mut head = [0; 9];
-    let read = tokio::time::timeout(PATIENCE, stream.read_exact(&mut head)).await.expect("in time");
+    let read = tokio::time::timeout(TIMEOUT, stream.read_exact(&mut head)).await.expect("no timeout");
     read.ok()?;
     let length = u32::from_be_bytes([0, head[0], head[1], head[2]]);
     let mut payload = vec![0; usize::try_from(length).expect("short")];
@@ -53,21 +53,21 @@ async fn read_frame(stream: &mut TlsStream<TcpStream>) -> Option<(u8, u32, Vec<u
 }
 
 async fn h2(cluster: &Cluster) -> TlsStream<TcpStream> {
-    greet(cluster.dial_speaking(&[b"h2"]).await).await
+    handshake(cluster.dial_with_alpn(&[b"h2"]).await).await
 }
 
-async fn greet(mut stream: TlsStream<TcpStream>) -> TlsStream<TcpStream> {
+async fn handshake(mut stream: TlsStream<TcpStream>) -> TlsStream<TcpStream> {
     stream.write_all(PREFACE).await.expect("written");
     stream.write_all(&frame(SETTINGS, 0, 0, &[])).await.expect("written");
     stream
 }
 
-async fn answers(cluster: &Cluster) {
-    assert_eq!(get(&over_tls(cluster), "/version").await.0, 200, "the server lives");
+async fn assert_responds(cluster: &Cluster) {
+    assert_eq!(get(&over_tls(cluster), "/version").await.0, 200, "the server still responds");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn streams_that_are_opened_and_given_up_end_the_connection() {
+async fn rapid_stream_resets_close_the_connection() {
     let cluster = Cluster::start().await;
     let mut stream = h2(&cluster).await;
     let (kind, _, settings) = read_frame(&mut stream).await.expect("settings");
@@ -81,30 +81,30 @@ async fn streams_that_are_opened_and_given_up_end_the_connection() {
     }
     // The server may close the connection before the write completes.
     let _ = stream.write_all(&attack).await;
-    let mut calmed = false;
+    let mut got_goaway = false;
     while let Some((kind, _, payload)) = read_frame(&mut stream).await {
         const ENHANCE_YOUR_CALM: [u8; 4] = 11_u32.to_be_bytes();
-        calmed |= kind == GOAWAY && payload[4..8] == ENHANCE_YOUR_CALM;
+        got_goaway |= kind == GOAWAY && payload[4..8] == ENHANCE_YOUR_CALM;
     }
-    assert!(calmed, "the connection ended for the right reason");
-    answers(&cluster).await;
+    assert!(got_goaway, "the connection ended for the right reason");
+    assert_responds(&cluster).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_speaks_http_without_tls_is_told() {
+async fn plain_http_gets_an_error_response() {
     let cluster = Cluster::start().await;
     let mut stream = TcpStream::connect(cluster.address).await.expect("connected");
     stream.write_all(b"GET /version HTTP/1.1\r\nHost: x\r\n\r\n").await.expect("written");
     stream.shutdown().await.expect("no more");
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).await.expect("an answer");
-    assert!(answer.starts_with("HTTP/1.0 400 Bad Request\r\n"), "{answer}");
-    assert!(answer.ends_with("Client sent an HTTP request to an HTTPS server.\n"), "{answer}");
-    answers(&cluster).await;
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await.expect("a response");
+    assert!(response.starts_with("HTTP/1.0 400 Bad Request\r\n"), "{response}");
+    assert!(response.ends_with("Client sent an HTTP request to an HTTPS server.\n"), "{response}");
+    assert_responds(&cluster).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn heads_without_end_are_refused() {
+async fn rejects_endless_headers() {
     let cluster = Cluster::start().await;
     let mut stream = h2(&cluster).await;
     let _ = stream.write_all(&frame(HEADERS, 0x1, 1, HEAD)).await;
@@ -117,12 +117,12 @@ async fn heads_without_end_are_refused() {
         }
     }
     while read_frame(&mut stream).await.is_some() {}
-    answers(&cluster).await;
+    assert_responds(&cluster).await;
 }
 
 /// The server must send a response, because clients retry requests that are only reset.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_path_without_end_costs_its_own_request_alone() {
+async fn oversized_path_fails_only_its_request() {
     let cluster = Cluster::start().await;
     let mut stream = h2(&cluster).await;
     // `:path` of 70,000 bytes, as a literal.
@@ -134,27 +134,27 @@ async fn a_path_without_end_costs_its_own_request_alone() {
         stream.write_all(&frame(kind, ends_stream | ends_head, 1, part)).await.expect("written");
     }
     stream.write_all(&frame(HEADERS, 0x5, 3, HEAD)).await.expect("written");
-    let mut answers = Vec::new();
-    while answers.len() < 2 {
-        let (kind, id, _) = read_frame(&mut stream).await.expect("the connection lives");
+    let mut assert_responds = Vec::new();
+    while assert_responds.len() < 2 {
+        let (kind, id, _) = read_frame(&mut stream).await.expect("the connection stays open");
         if matches!(kind, HEADERS | RST_STREAM) {
-            answers.push((id, kind));
+            assert_responds.push((id, kind));
         }
     }
-    answers.sort_unstable();
-    assert_eq!(answers, [(1, HEADERS), (3, HEADERS)]);
+    assert_responds.sort_unstable();
+    assert_eq!(assert_responds, [(1, HEADERS), (3, HEADERS)]);
 }
 
 async fn http1(cluster: &Cluster, head: &[u8]) -> String {
-    let mut stream = cluster.dial_speaking(&[b"http/1.1"]).await;
+    let mut stream = cluster.dial_with_alpn(&[b"http/1.1"]).await;
     let _ = stream.write_all(head).await;
-    let mut answer = Vec::new();
-    let _ = tokio::time::timeout(PATIENCE, stream.read_to_end(&mut answer)).await.expect("in time");
-    String::from_utf8_lossy(&answer).lines().next().unwrap_or_default().to_owned()
+    let mut response = Vec::new();
+    let _ = tokio::time::timeout(TIMEOUT, stream.read_to_end(&mut response)).await.expect("no timeout");
+    String::from_utf8_lossy(&response).lines().next().unwrap_or_default().to_owned()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn heads_of_http1_are_bounded() {
+async fn http1_header_size_is_bounded() {
     let cluster = Cluster::start().await;
     let end = " HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n";
     let long = format!("GET /api/v1/pods?labelSelector={}{end}\r\n", "a".repeat(70_000));
@@ -181,44 +181,48 @@ async fn heads_of_http1_are_bounded() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn heads_of_http2_are_bounded() {
+async fn http2_header_size_is_bounded() {
     let cluster = Cluster::start().await;
     let transport = over_tls(&cluster);
-    for (length, wanted) in [(60_000, 200), (66_000, 431)] {
+    for (length, expected) in [(60_000, 200), (66_000, 431)] {
         let request = http::Request::get("/version").header("x", "a".repeat(length)).body(bytes::Bytes::new());
-        let answer = coracle_client::Transport::send(&transport, request.expect("request")).await.expect("an answer");
-        assert_eq!((answer.status().as_u16(), answer.version()), (wanted, http::Version::HTTP_2));
+        let response =
+            coracle_client::Transport::send(&transport, request.expect("request")).await.expect("a response");
+        assert_eq!((response.status().as_u16(), response.version()), (expected, http::Version::HTTP_2));
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn heads_come_without_a_body() {
+async fn head_responses_have_no_body() {
     let cluster = Cluster::start().await;
     let transport = over_tls(&cluster);
     let (code, body) = get(&transport, "/version").await;
     // Upstream's router does not support HEAD on resources.
-    for (path, wanted) in [("/version", 200), ("/livez", 200), ("/api/v1/namespaces", 405)] {
-        let answer = send(&transport, Method::HEAD, path, "").await;
-        assert_eq!((answer.status().as_u16(), answer.version()), (wanted, http::Version::HTTP_2), "{path}");
+    for (path, expected) in [("/version", 200), ("/livez", 200), ("/api/v1/namespaces", 405)] {
+        let response = send(&transport, Method::HEAD, path, "").await;
+        assert_eq!((response.status().as_u16(), response.version()), (expected, http::Version::HTTP_2), "{path}");
         if path == "/version" {
-            assert_eq!((code, answer.headers()["content-length"].to_str().ok()), (200, Some(&*body.len().to_string())));
+            assert_eq!(
+                (code, response.headers()["content-length"].to_str().ok()),
+                (200, Some(&*body.len().to_string()))
+            );
         }
-        let rest = answer.into_body().collect().await.expect("the stream ends well");
+        let rest = response.into_body().collect().await.expect("the stream ends cleanly");
         assert!(rest.to_bytes().is_empty());
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn those_who_say_nothing_are_let_go() {
+async fn closes_silent_connections() {
     let soon = Duration::from_millis(200);
     let cluster = with(ServingOptions { header_timeout: soon, idle_timeout: soon, ..ServingOptions::default() }).await;
     http1(&cluster, b"").await;
     http1(&cluster, b"GET /version HTTP/1.1\r\nhost: localh").await;
     // The connection is kept alive, but only until the idle timeout.
     assert_eq!(http1(&cluster, b"GET /version HTTP/1.1\r\nhost: localhost\r\n\r\n").await, "HTTP/1.1 200 OK");
-    let mut silent = cluster.dial_speaking(&[b"h2"]).await;
+    let mut silent = cluster.dial_with_alpn(&[b"h2"]).await;
     let mut rest = Vec::new();
-    let ended = tokio::time::timeout(PATIENCE, silent.read_to_end(&mut rest)).await;
+    let ended = tokio::time::timeout(TIMEOUT, silent.read_to_end(&mut rest)).await;
     assert!(ended.is_ok(), "a connection without a preface ends");
     let mut idle = h2(&cluster).await;
     idle.write_all(&frame(HEADERS, 0x5, 1, HEAD)).await.expect("written");
@@ -226,7 +230,7 @@ async fn those_who_say_nothing_are_let_go() {
     while let Some((kind, ..)) = read_frame(&mut idle).await {
         kinds.push(kind);
     }
-    assert!(kinds.contains(&GOAWAY), "the client is told: {kinds:?}");
+    assert!(kinds.contains(&GOAWAY), "the client receives GOAWAY: {kinds:?}");
     // A connection with a watch does not count as idle.
     let transport = over_tls(&cluster);
     let watch = send(&transport, Method::GET, &format!("{MAPS}?watch=1&timeoutSeconds=1&resourceVersion=0"), "").await;
@@ -234,7 +238,7 @@ async fn those_who_say_nothing_are_let_go() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn clients_that_are_told_to_go_come_back() {
+async fn clients_reconnect_after_goaway() {
     let cluster = with(ServingOptions { goaway_chance: 1.0, ..ServingOptions::default() }).await;
     let mut stream = h2(&cluster).await;
     stream.write_all(&frame(HEADERS, 0x5, 1, HEAD)).await.expect("written");
@@ -242,18 +246,18 @@ async fn clients_that_are_told_to_go_come_back() {
     while let Some((kind, id, _)) = read_frame(&mut stream).await {
         seen.push((kind, id));
     }
-    assert!(seen.contains(&(HEADERS, 1)), "the request was answered: {seen:?}");
+    assert!(seen.contains(&(HEADERS, 1)), "the request got a response: {seen:?}");
     assert!(seen.iter().any(|(kind, _)| *kind == GOAWAY), "{seen:?}");
     let transport = over_tls(&cluster);
     for _ in 0..20 {
-        assert_eq!(get(&transport, "/version").await.0, 200, "the next connection answers");
+        assert_eq!(get(&transport, "/version").await.0, 200, "the next connection works");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn strangers_are_told_to_go() {
+async fn unauthenticated_clients_get_goaway() {
     let cluster = Cluster::start().await;
-    let mut stream = greet(cluster.dial(&[b"h2"], false).await).await;
+    let mut stream = handshake(cluster.dial(&[b"h2"], false).await).await;
     stream.write_all(&frame(HEADERS, 0x5, 1, HEAD)).await.expect("written");
     let mut seen = Vec::new();
     while let Some((kind, id, _)) = read_frame(&mut stream).await {
@@ -264,18 +268,18 @@ async fn strangers_are_told_to_go() {
 
 /// Some clients discard a response that is followed by RST_STREAM.
 #[tokio::test(flavor = "multi_thread")]
-async fn who_still_sends_gets_a_whole_answer() {
-    const ASKED: [u8; 8] = [7; 8];
+async fn client_still_sending_gets_complete_response() {
+    const PING_PAYLOAD: [u8; 8] = [7; 8];
     let cluster = Cluster::start().await;
-    let mut stream = greet(cluster.dial(&[b"h2"], false).await).await;
+    let mut stream = handshake(cluster.dial(&[b"h2"], false).await).await;
     // POST with an unknown token.
     let head = b"\x83\x87\x84\x41\x09localhost\x0f\x08\x08Bearer x";
     stream.write_all(&frame(HEADERS, 0x4, 1, head)).await.expect("written");
-    stream.write_all(&frame(PING, 0, 0, &ASKED)).await.expect("written");
+    stream.write_all(&frame(PING, 0, 0, &PING_PAYLOAD)).await.expect("written");
     let mut seen = Vec::new();
     while let Some((kind, id, payload)) = read_frame(&mut stream).await {
         seen.push((kind, id));
-        if kind == PING && payload == ASKED {
+        if kind == PING && payload == PING_PAYLOAD {
             // The server has received the headers by now, so send the body.
             let _ = stream.write_all(&frame(0, 0x1, 1, b"{}")).await;
         }
@@ -288,10 +292,10 @@ async fn who_still_sends_gets_a_whole_answer() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn strangers_who_send_too_much_get_a_whole_answer() {
-    const PIECE: usize = 16 * 1024;
+async fn unauthenticated_oversized_request_gets_complete_response() {
+    const CHUNK_BYTES: usize = 16 * 1024;
     let cluster = Cluster::start().await;
-    let mut stream = greet(cluster.dial(&[b"h2"], false).await).await;
+    let mut stream = handshake(cluster.dial(&[b"h2"], false).await).await;
     stream.write_all(&frame(HEADERS, 0x4, 1, b"\x83\x87\x84\x41\x09localhost")).await.expect("written");
     let (mut pieces, mut window, mut seen) = (512, 0, Vec::new());
     while let Some((kind, id, payload)) = read_frame(&mut stream).await {
@@ -309,17 +313,17 @@ async fn strangers_who_send_too_much_get_a_whole_answer() {
             }
             _ => {}
         }
-        while pieces > 0 && window >= PIECE {
-            (pieces, window) = (pieces - 1, window - PIECE);
+        while pieces > 0 && window >= CHUNK_BYTES {
+            (pieces, window) = (pieces - 1, window - CHUNK_BYTES);
             // The server may have closed the connection.
-            let _ = stream.write_all(&frame(DATA, u8::from(pieces == 0), 1, &[b' '; PIECE])).await;
+            let _ = stream.write_all(&frame(DATA, u8::from(pieces == 0), 1, &[b' '; CHUNK_BYTES])).await;
         }
     }
     assert!(seen.contains(&(HEADERS, 1)) && !seen.contains(&(RST_STREAM, 1)), "{seen:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn more_requests_than_one_connection_takes_run() {
+async fn serves_more_requests_than_the_stream_limit() {
     let options = ServingOptions { http2_max_streams_per_connection: 100, ..ServingOptions::default() };
     let cluster = with(options).await;
     let transport = over_tls(&cluster);
@@ -327,39 +331,39 @@ async fn more_requests_than_one_connection_takes_run() {
     for _ in 0..150 {
         watches.push(send(&transport, Method::GET, &format!("{MAPS}?watch=1&resourceVersion=0"), "").await);
     }
-    answers(&cluster).await;
+    assert_responds(&cluster).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_end_is_announced_and_what_runs_ends_well() {
+async fn shutdown_is_announced_and_drains_requests() {
     let delay = Duration::from_millis(1500);
     let cluster = with(ServingOptions { shutdown_delay_duration: delay, ..ServingOptions::default() }).await;
     let transport = over_tls(&cluster);
     let watch = send(&transport, Method::GET, "/api/v1/configmaps?watch=1", "").await;
     let server = cluster.server.clone();
     let ending = tokio::spawn(async move { server.shut_down().await });
-    until("it is said that the end is near", async || get(&transport, "/readyz").await.0 == 500).await;
+    until("shutdown is announced", async || get(&transport, "/readyz").await.0 == 500).await;
     assert_eq!(get(&transport, "/livez").await.0, 200);
-    assert_eq!(get(&transport, MAPS).await.0, 200, "requests are answered as long as others may not know");
+    assert_eq!(get(&transport, MAPS).await.0, 200, "requests are served during the shutdown delay");
     let mut silent = TcpStream::connect(cluster.address).await.expect("connected");
     ending.await.expect("ended");
     assert!(watch.into_body().collect().await.is_ok(), "watches end cleanly");
-    until("nobody listens", async || TcpStream::connect(cluster.address).await.is_err()).await;
+    until("the listener is closed", async || TcpStream::connect(cluster.address).await.is_err()).await;
     let still = tokio::time::timeout(Duration::from_millis(500), silent.read_u8()).await;
-    assert!(still.is_err(), "new clients are refused while others still have time");
+    assert!(still.is_err(), "new connections are refused while draining");
 }
 
 #[tokio::test]
-async fn strict_transport_security_is_said_when_wanted() {
+async fn sends_strict_transport_security_when_configured() {
     let cluster = Cluster::start().await;
-    let nobody = cluster.server.in_process(coracle_api_meta::UserInfo::anonymous());
-    let answer = send(&nobody, Method::GET, "/version", "").await;
-    assert!(!answer.headers().contains_key("strict-transport-security"));
-    assert_eq!(answer.headers()["cache-control"], "no-cache, private");
+    let anonymous = cluster.server.in_process(coracle_api_meta::UserInfo::anonymous());
+    let response = send(&anonymous, Method::GET, "/version", "").await;
+    assert!(!response.headers().contains_key("strict-transport-security"));
+    assert_eq!(response.headers()["cache-control"], "no-cache, private");
     let directives = vec!["max-age=31536000".to_owned(), "includeSubDomains".to_owned()];
     let options = ServingOptions { strict_transport_security_directives: directives, ..ServingOptions::default() };
     let cluster = with(options).await;
-    let nobody = cluster.server.in_process(coracle_api_meta::UserInfo::anonymous());
-    let answer = send(&nobody, Method::GET, "/version", "").await;
-    assert_eq!(answer.headers()["strict-transport-security"], "max-age=31536000; includeSubDomains");
+    let anonymous = cluster.server.in_process(coracle_api_meta::UserInfo::anonymous());
+    let response = send(&anonymous, Method::GET, "/version", "").await;
+    assert_eq!(response.headers()["strict-transport-security"], "max-age=31536000; includeSubDomains");
 }

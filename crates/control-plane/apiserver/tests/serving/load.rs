@@ -15,7 +15,7 @@ const TIME_MAX: Duration = Duration::from_secs(60);
 
 fn over_tls(cluster: &Cluster) -> HttpTransport {
     let config = Kubeconfig::load(&cluster.kubeconfig).expect("kubeconfig");
-    HttpTransport::new(config.client_config(Some("test"), cluster.folder.path()).expect("config")).expect("transport")
+    HttpTransport::new(config.client_config(Some("test"), cluster.dir.path()).expect("config")).expect("transport")
 }
 
 async fn write(client: &Client, method: Method, path: &str, kind: &str, body: Value) {
@@ -23,7 +23,7 @@ async fn write(client: &Client, method: Method, path: &str, kind: &str, body: Va
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn watchers_of_one_connection_lose_nothing() {
+async fn watchers_sharing_a_connection_lose_no_events() {
     const WATCHERS: usize = 200;
     const EVENTS: usize = 50;
     let cluster = Cluster::start().await;
@@ -42,7 +42,7 @@ async fn watchers_of_one_connection_lose_nothing() {
         watchers.spawn(async move {
             let mut seen = Vec::new();
             while seen.len() < EVENTS {
-                let event = tokio::time::timeout(TIME_MAX, stream.next()).await.expect("in time").expect("an event");
+                let event = tokio::time::timeout(TIME_MAX, stream.next()).await.expect("no timeout").expect("an event");
                 let Some(WatchEvent::Modified(bytes)) = event else { panic!("{event:?}") };
                 let object: Value = coracle_json::from_slice(&bytes).expect("json");
                 seen.push(object["data"]["k"].as_str().expect("text").to_owned());
@@ -54,10 +54,10 @@ async fn watchers_of_one_connection_lose_nothing() {
         let patch = json!({"data": {"k": number.to_string()}});
         write(&client, Method::PATCH, &format!("{MAPS}/m"), "application/merge-patch+json", patch).await;
     }
-    let wanted: Vec<String> = (0..EVENTS).map(|number| number.to_string()).collect();
+    let expected: Vec<String> = (0..EVENTS).map(|number| number.to_string()).collect();
     let mut complete = 0;
     while let Some(seen) = watchers.join_next().await {
-        assert_eq!(seen.expect("watcher"), wanted);
+        assert_eq!(seen.expect("watcher"), expected);
         complete += 1;
     }
     assert_eq!(complete, WATCHERS);
@@ -73,7 +73,7 @@ async fn metric(client: &Client, name: &str) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn lists_that_nobody_reads_hold_little() {
+async fn unread_lists_buffer_little_memory() {
     const LISTS: usize = 16;
     const OBJECTS: usize = 400;
     /// Maximum bytes buffered for the client per list response.
@@ -94,20 +94,21 @@ async fn lists_that_nobody_reads_hold_little() {
         let request = http::Request::get(MAPS).body(Bytes::new()).expect("request");
         let mut body = transport.send(request).await.expect("sent").into_body();
         // Read the first chunk of the list, then stop reading.
-        let first = body.frame().await.expect("a piece").expect("no error");
+        let first = body.frame().await.expect("a chunk").expect("no error");
         assert!(first.into_data().expect("data").starts_with(b"{\"kind\":\"ConfigMapList\""));
         bodies.push(body);
     }
     let most = metric(&admin, "coracle_list_bytes_max").await;
     assert!(most > 0 && most <= LISTS * HELD_BYTES_MAX, "{most} bytes were held for {LISTS} lists");
     for body in bodies {
-        let rest = tokio::time::timeout(TIME_MAX, body.collect()).await.expect("in time").expect("a body").to_bytes();
+        let rest =
+            tokio::time::timeout(TIME_MAX, body.collect()).await.expect("no timeout").expect("a body").to_bytes();
         assert!(rest.len() > OBJECTS * filler.len() - (1 << 20), "{} bytes came", rest.len());
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn writers_of_one_object_all_get_their_turn() {
+async fn concurrent_writers_of_one_object_do_not_starve() {
     const WRITES: usize = 800;
     let cluster = Cluster::start().await;
     let client = Client::new(std::sync::Arc::new(over_tls(&cluster)), "test/1");

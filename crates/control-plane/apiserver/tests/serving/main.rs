@@ -64,36 +64,36 @@ fn level(name: &str, shares: u32, response: Value) -> Value {
 fn dangling(schema: &str) -> (Value, Value) {
     let schema: Value = coracle_json::from_str(schema).expect("json");
     let all = schema["status"]["conditions"].as_array().cloned().unwrap_or_default();
-    let condition = all.into_iter().find(|own| own["type"] == "Dangling").unwrap_or_default();
+    let condition = all.into_iter().find(|item| item["type"] == "Dangling").unwrap_or_default();
     (condition["status"].clone(), condition["reason"].clone())
 }
 
 #[tokio::test]
-async fn flow_schemas_decide_about_requests() {
+async fn flow_schemas_classify_requests() {
     let cluster = Cluster::start().await;
     let admin = cluster.server.in_process(UserInfo::authenticated("admin", &["system:masters"]));
     let eve = cluster.server.in_process(UserInfo::authenticated("eve", &[]));
     let (_, usual) = get(&admin, &format!("{FLOWS}/global-default")).await;
     assert_eq!(dangling(&usual), (json!("False"), json!("Found")));
     let usual: Value = coracle_json::from_str(&usual).expect("json");
-    let answer = send(&eve, Method::GET, "/api/v1/nodes/none", Bytes::new()).await;
-    assert_eq!(answer.headers()["x-kubernetes-pf-flowschema-uid"], usual["metadata"]["uid"].as_str().expect("uid"));
+    let response = send(&eve, Method::GET, "/api/v1/nodes/none", Bytes::new()).await;
+    assert_eq!(response.headers()["x-kubernetes-pf-flowschema-uid"], usual["metadata"]["uid"].as_str().expect("uid"));
 
-    let made = make(&admin, FLOWS, schema("strict", "strict", "eve")).await;
+    let created = make(&admin, FLOWS, schema("strict", "strict", "eve")).await;
     let path = format!("{FLOWS}/strict");
-    let shows = async |wanted: &str| dangling(&get(&admin, &path).await.1).0 == wanted;
+    let shows = async |expected: &str| dangling(&get(&admin, &path).await.1).0 == expected;
     until("its level does not exist", || shows("True")).await;
     // FlowSchemas without a priority level are skipped, even for requests that they match.
     assert_eq!(get(&eve, "/api/v1/nodes/none").await.0, 403);
     let level = make(&admin, LEVELS, level("strict", 0, json!({"type": "Reject"}))).await;
     until("its level exists", || shows("False")).await;
 
-    let answer = send(&eve, Method::GET, "/api/v1/nodes/none", Bytes::new()).await;
+    let response = send(&eve, Method::GET, "/api/v1/nodes/none", Bytes::new()).await;
     let uid = |object: &Value| object["metadata"]["uid"].as_str().expect("uid").to_owned();
-    assert_eq!(answer.headers()["x-kubernetes-pf-flowschema-uid"], uid(&made).as_str());
-    assert_eq!(answer.headers()["x-kubernetes-pf-prioritylevel-uid"], uid(&level).as_str());
-    assert_eq!(answer.headers()["retry-after"], "1");
-    assert_eq!(text(answer).await, (429, "Too many requests, please try again later.\n".to_owned()));
+    assert_eq!(response.headers()["x-kubernetes-pf-flowschema-uid"], uid(&created).as_str());
+    assert_eq!(response.headers()["x-kubernetes-pf-prioritylevel-uid"], uid(&level).as_str());
+    assert_eq!(response.headers()["retry-after"], "1");
+    assert_eq!(text(response).await, (429, "Too many requests, please try again later.\n".to_owned()));
     assert_eq!(get(&admin, "/api/v1/nodes/none").await.0, 404);
     let metrics = get(&admin, "/metrics").await.1;
     let rejected = "apiserver_flowcontrol_rejected_requests_total{flow_schema=\"strict\",priority_level=\"strict\",reason=\"concurrency-limit\"} 1\n";
@@ -103,21 +103,22 @@ async fn flow_schemas_decide_about_requests() {
 }
 
 #[tokio::test]
-async fn requests_wait_for_their_turn_in_queues() {
+async fn queues_requests_over_the_limit() {
     let cluster = Cluster::start().await;
     let admin = cluster.server.in_process(UserInfo::authenticated("admin", &["system:masters"]));
     let queue = json!({"type": "Queue", "queuing": {"queues": 1, "handSize": 1, "queueLengthLimit": 200}});
     make(&admin, LEVELS, level("slow", 1, queue)).await;
     make(&admin, FLOWS, schema("slow", "slow", "bob")).await;
-    let shown = async || dangling(&get(&admin, &format!("{FLOWS}/slow")).await.1).0 == "False";
-    until("the level is known", shown).await;
+    let output = async || dangling(&get(&admin, &format!("{FLOWS}/slow")).await.1).0 == "False";
+    until("the level is known", output).await;
     allow(&admin, "bob").await;
     let bob = cluster.server.in_process(UserInfo::authenticated("bob", &[]));
     let object = |number: usize| {
         json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": format!("m{number}")}}).to_string()
     };
     let all = (0..100).map(|number| send(&bob, Method::POST, MAPS, object(number)));
-    let codes: Vec<u16> = futures::future::join_all(all).await.iter().map(|answer| answer.status().as_u16()).collect();
+    let codes: Vec<u16> =
+        futures::future::join_all(all).await.iter().map(|response| response.status().as_u16()).collect();
     assert!(codes.iter().all(|code| *code == 201), "{codes:?}");
     let metrics = get(&admin, "/metrics").await.1;
     let value = |name: &str| {
@@ -130,18 +131,18 @@ async fn requests_wait_for_their_turn_in_queues() {
 }
 
 #[tokio::test]
-async fn health_says_what_is_wrong() {
+async fn health_endpoints_report_failed_checks() {
     let cluster = Cluster::start().await;
-    let nobody = cluster.server.in_process(UserInfo::anonymous());
+    let anonymous = cluster.server.in_process(UserInfo::anonymous());
     for endpoint in ["/healthz", "/livez", "/readyz"] {
-        assert_eq!(get(&nobody, endpoint).await, (200, "ok".to_owned()));
-        let (_, verbose) = get(&nobody, &format!("{endpoint}?verbose&exclude=ping&exclude=nothing")).await;
+        assert_eq!(get(&anonymous, endpoint).await, (200, "ok".to_owned()));
+        let (_, verbose) = get(&anonymous, &format!("{endpoint}?verbose&exclude=ping&exclude=nothing")).await;
         assert!(verbose.starts_with("[+]ping excluded: ok\n[+]log ok\n"), "{verbose}");
         let end = format!("no matches for \"nothing\"\n{} check passed\n", &endpoint[1..]);
         assert!(verbose.ends_with(&end), "{verbose}");
     }
     let admin = cluster.server.in_process(UserInfo::authenticated("admin", &["system:masters"]));
-    assert_eq!(get(&nobody, "/readyz/etcd").await.0, 403);
+    assert_eq!(get(&anonymous, "/readyz/etcd").await.0, 403);
     assert_eq!(get(&admin, "/readyz/etcd").await, (200, "ok".to_owned()));
     assert_eq!(get(&admin, "/livez/etcd-readiness").await.0, 404);
     for (method, path) in [(Method::POST, "/healthz"), (Method::PUT, "/livez"), (Method::DELETE, "/readyz/etcd")] {
@@ -158,14 +159,17 @@ async fn health_says_what_is_wrong() {
     }
     assert_eq!(get(&admin, "/readyz/none").await, (404, "404 page not found\n".to_owned()));
     cluster.server.stop();
-    let (code, why) = get(&nobody, "/readyz").await;
+    let (code, reason) = get(&anonymous, "/readyz").await;
     assert_eq!(code, 500);
-    assert!(why.contains("[-]shutdown failed: reason withheld\n") && why.ends_with("readyz check failed\n"), "{why}");
-    assert_eq!(get(&nobody, "/livez").await.0, 200);
+    assert!(
+        reason.contains("[-]shutdown failed: reason withheld\n") && reason.ends_with("readyz check failed\n"),
+        "{reason}"
+    );
+    assert_eq!(get(&anonymous, "/livez").await.0, 200);
 }
 
 #[tokio::test]
-async fn metrics_have_the_names_of_the_objectives() {
+async fn exposes_slo_metrics() {
     let cluster = Cluster::start().await;
     let admin = cluster.server.in_process(UserInfo::authenticated("admin", &["system:masters"]));
     let map = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "a"}});
@@ -178,13 +182,16 @@ async fn metrics_have_the_names_of_the_objectives() {
     assert_eq!(admin.send(apply.expect("request")).await.expect("sent").status(), 201);
     assert_eq!(send(&admin, Method::DELETE, &format!("{MAPS}?dryRun=All"), "").await.status(), 200);
     let watch = send(&admin, Method::GET, &format!("{MAPS}?watch=1"), Bytes::new()).await;
-    let nobody = cluster.server.in_process(UserInfo::anonymous());
+    let anonymous = cluster.server.in_process(UserInfo::anonymous());
     for path in ["/apis/made-up/v1/things", "/api/v1/namespaces/a/pods/b/made-up"] {
-        assert_eq!((get(&nobody, path).await.0, get(&admin, path).await.0), (403, 404));
+        assert_eq!((get(&anonymous, path).await.0, get(&admin, path).await.0), (403, 404));
     }
     let (_, metrics) = get(&admin, "/metrics").await;
-    assert!(!metrics.contains("made-up"), "anybody may name anything: {metrics}");
-    assert!(!metrics.contains("apiserver_request_total{code=\"403\""), "who may not ask does not count: {metrics}");
+    assert!(!metrics.contains("made-up"), "client-chosen names must not become labels: {metrics}");
+    assert!(
+        !metrics.contains("apiserver_request_total{code=\"403\""),
+        "unauthorized requests are not counted: {metrics}"
+    );
     let watched = "\napiserver_request_total{code=\"200\",component=\"apiserver\",dry_run=\"\",group=\"\",resource=\"configmaps\",scope=\"namespace\",subresource=\"\",verb=\"WATCH\",version=\"v1\"} 1\n";
     assert!(!metrics.contains(watched), "a watch counts when it ends");
     for line in [
@@ -212,7 +219,7 @@ async fn metrics_have_the_names_of_the_objectives() {
 }
 
 #[tokio::test]
-async fn requests_have_a_time_limit() {
+async fn requests_time_out() {
     let cluster = Cluster::start().await;
     let admin = cluster.server.in_process(UserInfo::authenticated("admin", &["system:masters"]));
     let (code, status) = get(&admin, "/api/v1/pods?timeout=soon").await;
@@ -236,11 +243,11 @@ async fn requests_have_a_time_limit() {
 
 fn over_tls(cluster: &Cluster) -> HttpTransport {
     let config = Kubeconfig::load(&cluster.kubeconfig).expect("kubeconfig");
-    HttpTransport::new(config.client_config(Some("test"), cluster.folder.path()).expect("config")).expect("transport")
+    HttpTransport::new(config.client_config(Some("test"), cluster.dir.path()).expect("config")).expect("transport")
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn bodies_far_over_the_limit_get_an_answer() {
+async fn oversized_bodies_get_a_response() {
     let cluster = Cluster::start().await;
     let transport = over_tls(&cluster);
     let (code, status) = text(send(&transport, Method::POST, MAPS, vec![b' '; 20 << 20]).await).await;
@@ -251,7 +258,7 @@ async fn bodies_far_over_the_limit_get_an_answer() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn stopping_ends_watches_cleanly() {
+async fn shutdown_ends_watches_cleanly() {
     let cluster = Cluster::start().await;
     let transport = over_tls(&cluster);
     let watch = send(&transport, Method::GET, "/api/v1/configmaps?watch=1", Bytes::new()).await;

@@ -66,7 +66,7 @@ fn problems(text: &str) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_text_is_what_scrapers_read() {
+async fn metrics_use_valid_exposition_format() {
     let cluster = Cluster::start().await;
     let admin = cluster.server.in_process(UserInfo::authenticated("admin", &["system:masters"]));
     make(&admin, MAPS, json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "a"}})).await;
@@ -104,7 +104,7 @@ async fn the_text_is_what_scrapers_read() {
 }
 
 #[tokio::test]
-async fn pages_about_the_server() {
+async fn serves_diagnostic_pages() {
     let options = coracle_apiserver::ServingOptions {
         flags: vec![("request-timeout".to_owned(), "30s".to_owned())],
         ..Default::default()
@@ -121,18 +121,18 @@ async fn pages_about_the_server() {
     for path in ["/logs/", "/metrics/", "/readyz/", "/readyz/ping/", "/statusz/"] {
         assert_eq!(get(&admin, path).await.0, 404, "{path}");
     }
-    let nobody = cluster.server.in_process(UserInfo::authenticated("eve", &[]));
+    let anonymous = cluster.server.in_process(UserInfo::authenticated("eve", &[]));
     for path in ["/statusz", "/flagz", "/debug/pprof/", "/metrics", "/metrics/slis", "/logs"] {
-        assert_eq!(get(&nobody, path).await.0, 403, "{path}");
+        assert_eq!(get(&anonymous, path).await.0, 403, "{path}");
     }
     // The resource metrics API has an APIService like any other group.
-    let own = get(&admin, "/apis/apiregistration.k8s.io/v1/apiservices/v1beta1.metrics.k8s.io").await.1;
-    let own: Value = coracle_json::from_str(&own).expect("JSON");
-    assert_eq!(own["status"]["conditions"][0]["status"], "True", "{own}");
+    let api_service = get(&admin, "/apis/apiregistration.k8s.io/v1/apiservices/v1beta1.metrics.k8s.io").await.1;
+    let api_service: Value = coracle_json::from_str(&api_service).expect("JSON");
+    assert_eq!(api_service["status"]["conditions"][0]["status"], "True", "{api_service}");
 }
 
 #[tokio::test]
-async fn lists_for_people_are_sent_piece_by_piece_too() {
+async fn pretty_printed_lists_are_streamed() {
     let cluster = Cluster::start().await;
     let admin = cluster.server.in_process(UserInfo::authenticated("admin", &["system:masters"]));
     for layout in ["empty", "full"] {
@@ -143,10 +143,11 @@ async fn lists_for_people_are_sent_piece_by_piece_too() {
         let (_, pretty) = get(&admin, &format!("{same_list}&pretty=true")).await;
         assert_eq!(pretty, format!("{}\n", coracle_json::to_string_pretty(&plain).expect("JSON")), "{layout}");
         let request = http::Request::get(&same_list).header("accept", "application/yaml");
-        let answer = coracle_client::Transport::send(&admin, request.body(bytes::Bytes::new()).expect("request")).await;
-        let answer = answer.expect("sent");
-        assert_eq!(answer.headers()["content-type"], "application/yaml");
-        let (_, yaml) = crate::text(answer).await;
+        let response =
+            coracle_client::Transport::send(&admin, request.body(bytes::Bytes::new()).expect("request")).await;
+        let response = response.expect("sent");
+        assert_eq!(response.headers()["content-type"], "application/yaml");
+        let (_, yaml) = crate::text(response).await;
         let read: Value = serde_saphyr::from_str(&yaml).expect("YAML");
         assert_eq!(read, plain, "{yaml}");
         for name in ["a", "b"] {
@@ -158,8 +159,8 @@ async fn lists_for_people_are_sent_piece_by_piece_too() {
         }
     }
     let curl = http::Request::get(MAPS).header("user-agent", "curl/8.0").body(bytes::Bytes::new()).expect("request");
-    let answer = coracle_client::Transport::send(&admin, curl).await.expect("sent");
-    assert!(crate::text(answer).await.1.starts_with("{\n  \"kind\": \"ConfigMapList\",\n"));
+    let response = coracle_client::Transport::send(&admin, curl).await.expect("sent");
+    assert!(crate::text(response).await.1.starts_with("{\n  \"kind\": \"ConfigMapList\",\n"));
     let metrics = get(&admin, "/metrics").await.1;
     let is_size = |line: &&str| line.starts_with("apiserver_response_sizes_count{") && line.contains("verb=\"LIST\"");
     let sizes: Vec<&str> = metrics.lines().filter(is_size).filter(|line| line.contains("=\"configmaps\"")).collect();

@@ -16,7 +16,7 @@ async fn check(cluster: &Cluster, path: &str, expected: Expect) {
 }
 
 #[tokio::test]
-async fn bad_queries_are_answered_in_upstreams_words() {
+async fn invalid_query_errors_match_upstream() {
     let cluster = Cluster::start().await;
     let maps = async |query: &str, expected| check(&cluster, &format!("{MAPS}?{query}"), expected).await;
     maps("limit=x", expect![[r#"400 strconv.ParseInt: parsing "x": invalid syntax"#]]).await;

@@ -15,13 +15,13 @@ fn admin(cluster: &Cluster) -> impl Transport + use<> {
 
 /// Returns the first event of a watch.
 async fn first(transport: &dyn Transport, path: &str) -> Value {
-    let answer = send(transport, Method::GET, path, "").await;
-    assert_eq!(answer.status(), 200, "{path}");
-    event(answer).await
+    let response = send(transport, Method::GET, path, "").await;
+    assert_eq!(response.status(), 200, "{path}");
+    event(response).await
 }
 
-async fn event(answer: Response<Body>) -> Value {
-    let frame = answer.into_body().frame().await.expect("an event").expect("no error");
+async fn event(response: Response<Body>) -> Value {
+    let frame = response.into_body().frame().await.expect("an event").expect("no error");
     let bytes = frame.into_data().expect("data");
     coracle_json::from_slice(bytes.split(|byte| *byte == b'\n').next().unwrap_or_default()).expect("JSON")
 }
@@ -31,14 +31,14 @@ fn version(object: &Value) -> u64 {
 }
 
 #[tokio::test]
-async fn a_watch_that_cannot_begin_is_an_event() {
+async fn watch_start_failure_is_an_error_event() {
     let cluster = Cluster::start().await;
     let admin = admin(&cluster);
     let ahead = format!("{MAPS}?watch=1&resourceVersion=99999999");
     let with_list = format!("{ahead}&sendInitialEvents=1&resourceVersionMatch=NotOlderThan");
     let with_bookmarks = format!("{ahead}&allowWatchBookmarks=1&timeoutSeconds=3");
     let (old, silence) = futures::join!(first(&admin, &with_list), get(&admin, &with_bookmarks));
-    assert_eq!((silence.0, silence.1.as_str()), (200, ""), "nobody can go on from what did not happen");
+    assert_eq!((silence.0, silence.1.as_str()), (200, ""), "a watch cannot resume from a lost revision");
     assert_eq!(
         (&old["type"], &old["object"]["code"], &old["object"]["reason"]),
         (&json!("ERROR"), &json!(504), &json!("Timeout"))
@@ -50,22 +50,22 @@ async fn a_watch_that_cannot_begin_is_an_event() {
 }
 
 #[tokio::test]
-async fn a_watch_from_a_revision_yet_to_come_shows_what_is_behind_it() {
+async fn watch_from_future_revision_returns_only_later_events() {
     let cluster = Cluster::start().await;
     let admin = admin(&cluster);
     let ahead = cluster.store.local_revision().0 + 5;
-    let answer = send(&admin, Method::GET, &format!("{MAPS}?watch=1&resourceVersion={ahead}"), "").await;
-    let mut made = Value::Null;
-    while made.is_null() || version(&made) <= ahead {
+    let response = send(&admin, Method::GET, &format!("{MAPS}?watch=1&resourceVersion={ahead}"), "").await;
+    let mut created = Value::Null;
+    while created.is_null() || version(&created) <= ahead {
         let map = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"generateName": "a-"}});
-        made = make(&admin, MAPS, map).await;
+        created = make(&admin, MAPS, map).await;
     }
-    let event = event(answer).await;
-    assert_eq!((&event["type"], &event["object"]["metadata"]["name"]), (&json!("ADDED"), &made["metadata"]["name"]));
+    let event = event(response).await;
+    assert_eq!((&event["type"], &event["object"]["metadata"]["name"]), (&json!("ADDED"), &created["metadata"]["name"]));
 }
 
 #[tokio::test]
-async fn a_watch_from_a_forgotten_revision_is_an_event() {
+async fn watch_from_compacted_revision_is_an_error_event() {
     let limits = coracle_store::Limits {
         history_events_max: 2,
         history_age_min: std::time::Duration::ZERO,
@@ -87,7 +87,7 @@ async fn a_watch_from_a_forgotten_revision_is_an_event() {
 }
 
 #[tokio::test]
-async fn a_watch_without_a_revision_shows_what_is_there_and_where_that_ends() {
+async fn watch_without_revision_sends_initial_events_and_bookmark() {
     let cluster = Cluster::start().await;
     let admin = admin(&cluster);
     let nodes = "/api/v1/nodes?watch=1&allowWatchBookmarks=1";
@@ -102,7 +102,7 @@ async fn a_watch_without_a_revision_shows_what_is_there_and_where_that_ends() {
 }
 
 #[tokio::test]
-async fn watches_and_lists_go_on_over_a_restart() {
+async fn watches_and_lists_resume_after_restart() {
     let cluster = Cluster::start().await;
     let transport = admin(&cluster);
     let map = |name: &str| json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name, "labels": {"a": name}}});
@@ -123,13 +123,13 @@ async fn watches_and_lists_go_on_over_a_restart() {
 }
 
 #[tokio::test]
-async fn who_saw_more_than_a_copy_holds_lists_again() {
+async fn clients_ahead_of_restored_backup_must_relist() {
     let cluster = Cluster::start().await;
     let transport = admin(&cluster);
     let map = |name: &str| json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}});
     let kept = make(&transport, MAPS, map("kept")).await;
-    let folder = cluster.folder.path();
-    Embedded::copy(&folder.join("store"), &folder.join("copy")).expect("copied");
+    let dir = cluster.dir.path();
+    Embedded::copy(&dir.join("store"), &dir.join("copy")).expect("copied");
     let seen = version(&make(&transport, MAPS, map("lost")).await);
     drop(transport);
     let cluster = cluster.restart_on("copy").await;
@@ -139,14 +139,14 @@ async fn who_saw_more_than_a_copy_holds_lists_again() {
     let exact = format!("{MAPS}?resourceVersion={seen}&resourceVersionMatch=Exact");
     assert_eq!(get(&transport, &exact).await.0, 410);
     // The resource version of an object that still exists, such as a Lease, remains valid for updates.
-    let answer = send(&transport, Method::PUT, &format!("{MAPS}/kept"), kept.to_string()).await;
-    assert_eq!(answer.status(), 200);
+    let response = send(&transport, Method::PUT, &format!("{MAPS}/kept"), kept.to_string()).await;
+    assert_eq!(response.status(), 200);
     let list: Value = coracle_json::from_str(&get(&transport, MAPS).await.1).expect("JSON");
     assert!(version(&list) > seen && version(&list) < 1 << 53, "{list}");
 }
 
 #[tokio::test]
-async fn bookmarks_have_the_fields_that_their_kind_requires() {
+async fn bookmarks_have_required_fields() {
     let cluster = Cluster::start().await;
     let admin = admin(&cluster);
     let bookmark =

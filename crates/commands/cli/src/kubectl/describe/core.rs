@@ -7,16 +7,17 @@ use coracle_api_meta::{Quantity, Value, object::ObjectExt as _};
 
 use super::Related;
 use super::pod::volume_source;
-use super::text::{Text, formatted_labels, is_true, list, moment, number, or, plain, plain_at};
+use super::text::{Text, format_time, formatted_labels, is_true, list, number, or, plain, scalar_at};
 
 /// Maximum number of endpoints shown per port.
 const ENDPOINTS_MAX: usize = 3;
 
 pub fn service(text: &mut Text, object: &Value, related: &Related) {
     text.head(object);
-    let spec = |field: &str| plain_at(object, &["spec", field]);
-    let joined =
-        |field: &str| list(object, &["spec", field]).iter().map(|own| plain(Some(own))).collect::<Vec<_>>().join(",");
+    let spec = |field: &str| scalar_at(object, &["spec", field]);
+    let joined = |field: &str| {
+        list(object, &["spec", field]).iter().map(|value| plain(Some(value))).collect::<Vec<_>>().join(",")
+    };
     text.field(0, "Selector", formatted_labels(object.at(&["spec", "selector"])));
     text.field(0, "Type", spec("type"));
     text.optional(0, "IP Family Policy", &spec("ipFamilyPolicy"));
@@ -31,7 +32,7 @@ pub fn service(text: &mut Text, object: &Value, related: &Related) {
     for port in list(object, &["spec", "ports"]) {
         let (name, protocol) = (port.str_at(&["name"]), port.str_at(&["protocol"]));
         text.field(0, "Port", format!("{}\t{}/{protocol}", or(name, "<unset>"), number(port, &["port"])));
-        text.field(0, "TargetPort", format!("{}/{protocol}", plain_at(port, &["targetPort"])));
+        text.field(0, "TargetPort", format!("{}/{protocol}", scalar_at(port, &["targetPort"])));
         text.optional(0, "AppProtocol", port.str_at(&["appProtocol"]));
         if number(port, &["nodePort"]) != 0 {
             text.field(0, "NodePort", format!("{}\t{}/{protocol}", or(name, "<unset>"), number(port, &["nodePort"])));
@@ -46,8 +47,8 @@ pub fn service(text: &mut Text, object: &Value, related: &Related) {
     text.optional(0, "Traffic Distribution", &spec("trafficDistribution"));
 }
 
-fn ingress(own: &Value) -> String {
-    match (own.str_at(&["ip"]), own.str_at(&["hostname"]), own.str_at(&["ipMode"])) {
+fn ingress(value: &Value) -> String {
+    match (value.str_at(&["ip"]), value.str_at(&["hostname"]), value.str_at(&["ipMode"])) {
         ("", name, _) => name.to_owned(),
         (ip, _, "") => ip.to_owned(),
         (ip, _, mode) => format!("{ip} ({mode})"),
@@ -64,12 +65,13 @@ pub fn endpoints(slices: &[Value], name: &str) -> String {
         let numbers: Vec<String> = if ports.is_empty() {
             vec![String::new()]
         } else {
-            let own = ports.into_iter().filter(|port| port.str_at(&["name"]) == name);
-            own.map(|port| format!(":{}", number(port, &["port"]))).collect()
+            let matching = ports.into_iter().filter(|port| port.str_at(&["name"]) == name);
+            matching.map(|port| format!(":{}", number(port, &["port"]))).collect()
         };
         for number in numbers {
             for endpoint in list(slice, &["endpoints"]) {
-                let address = list(endpoint, &["addresses"]).first().map(|own| plain(Some(own))).unwrap_or_default();
+                let address =
+                    list(endpoint, &["addresses"]).first().map(|value| plain(Some(value))).unwrap_or_default();
                 if endpoint.at(&["conditions", "ready"]) != Some(&Value::Bool(false)) {
                     let bare = number.is_empty() || !address.contains(':');
                     all.push(if bare { format!("{address}{number}") } else { format!("[{address}]{number}") });
@@ -91,10 +93,13 @@ pub fn namespace(text: &mut Text, object: &Value, related: &Related) {
         text.raw(1, "Type\tStatus\tLastTransitionTime\tReason\tMessage");
         text.raw(1, "----\t------\t------------------\t------\t-------");
     }
-    for own in conditions {
-        let since = moment(own.str_at(&["lastTransitionTime"]));
-        let (kind, status) = (own.str_at(&["type"]), own.str_at(&["status"]));
-        text.raw(1, &format!("{kind}\t{status}\t{since}\t{}\t{}", own.str_at(&["reason"]), own.str_at(&["message"])));
+    for value in conditions {
+        let since = format_time(value.str_at(&["lastTransitionTime"]));
+        let (kind, status) = (value.str_at(&["type"]), value.str_at(&["status"]));
+        text.raw(
+            1,
+            &format!("{kind}\t{status}\t{since}\t{}\t{}", value.str_at(&["reason"]), value.str_at(&["message"])),
+        );
     }
     text.raw(0, "");
     if related.quotas.is_empty() {
@@ -130,23 +135,23 @@ fn limits(text: &mut Text, related: &Related) {
 pub fn limit_rows(text: &mut Text, item: &Value, indent: &str) {
     let fields = ["min", "max", "defaultRequest", "default", "maxLimitRequestRatio"];
     let mut names: Vec<&String> =
-        fields.iter().filter_map(|field| item.get(field)?.as_object()).flat_map(|own| own.keys()).collect();
+        fields.iter().filter_map(|field| item.get(field)?.as_object()).flat_map(|value| value.keys()).collect();
     names.sort();
     names.dedup();
     for name in names {
         let cells: Vec<String> =
-            fields.iter().map(|field| or(&plain_at(item, &[field, name]), "-").to_owned()).collect();
+            fields.iter().map(|field| or(&scalar_at(item, &[field, name]), "-").to_owned()).collect();
         text.raw(0, &format!("{indent}{}\t{name}\t{}", item.str_at(&["type"]), cells.join("\t")));
     }
 }
 
 fn amounts(quota: &Value) -> Vec<(String, String, String)> {
     let hard = quota.at(&["status", "hard"]).and_then(Value::as_object);
-    let one = |(name, hard): (&String, &Value)| {
-        let used = plain_at(quota, &["status", "used", name]);
+    let format_item = |(name, hard): (&String, &Value)| {
+        let used = scalar_at(quota, &["status", "used", name]);
         (name.clone(), or(&used, "0").to_owned(), plain(Some(hard)))
     };
-    let mut all: Vec<_> = hard.into_iter().flatten().map(one).collect();
+    let mut all: Vec<_> = hard.into_iter().flatten().map(format_item).collect();
     all.sort();
     all
 }
@@ -154,7 +159,7 @@ fn amounts(quota: &Value) -> Vec<(String, String, String)> {
 pub fn quota(text: &mut Text, object: &Value) {
     text.field(0, "Name", object.name());
     text.field(0, "Namespace", object.namespace());
-    let mut scopes: Vec<String> = list(object, &["spec", "scopes"]).iter().map(|own| plain(Some(own))).collect();
+    let mut scopes: Vec<String> = list(object, &["spec", "scopes"]).iter().map(|value| plain(Some(value))).collect();
     scopes.sort();
     text.optional(0, "Scopes", &scopes.join(", "));
     text.raw(0, "Resource\tUsed\tHard");
@@ -205,12 +210,12 @@ fn decoded(text: &str) -> Vec<u8> {
 pub fn service_account(text: &mut Text, object: &Value, related: &Related) {
     text.head(object);
     let names = |field: &str| -> Vec<String> {
-        list(object, &[field]).iter().map(|own| own.str_at(&["name"]).to_owned()).collect()
+        list(object, &[field]).iter().map(|value| value.str_at(&["name"]).to_owned()).collect()
     };
     // Source: `describeServiceAccount` of kubectl 1.32.
     text.lines("Image pull secrets", names("imagePullSecrets"));
     text.lines("Mountable secrets", names("secrets"));
-    text.lines("Tokens", related.tokens.iter().map(|own| own.name().to_owned()).collect());
+    text.lines("Tokens", related.tokens.iter().map(|value| value.name().to_owned()).collect());
 }
 
 pub fn claim(text: &mut Text, object: &Value, related: &Related) {
@@ -222,14 +227,14 @@ pub fn claim(text: &mut Text, object: &Value, related: &Related) {
     text.field(0, "Volume", volume);
     text.labels("Labels", object.labels());
     text.annotations("Annotations", object.annotations());
-    text.field(0, "Finalizers", words(object, &["metadata", "finalizers"]));
+    text.field(0, "Finalizers", go_slice(object, &["metadata", "finalizers"]));
     let bound = !volume.is_empty();
     text.field(0, "Capacity", if bound { object.str_at(&["status", "capacity", "storage"]) } else { "" });
     text.field(0, "Access Modes", if bound { modes(object, &["status", "accessModes"]) } else { String::new() });
     text.optional(0, "VolumeMode", object.str_at(&["spec", "volumeMode"]));
     let uses = |pod: &&Value| {
         let volumes = list(pod, &["spec", "volumes"]);
-        volumes.iter().any(|own| own.str_at(&["persistentVolumeClaim", "claimName"]) == object.name())
+        volumes.iter().any(|value| value.str_at(&["persistentVolumeClaim", "claimName"]) == object.name())
     };
     text.lines("Used By", related.pods.iter().filter(uses).map(|pod| pod.name().to_owned()).collect());
 }
@@ -238,19 +243,19 @@ pub fn volume(text: &mut Text, object: &Value) {
     text.field(0, "Name", object.name());
     text.labels("Labels", object.labels());
     text.annotations("Annotations", object.annotations());
-    text.field(0, "Finalizers", words(object, &["metadata", "finalizers"]));
+    text.field(0, "Finalizers", go_slice(object, &["metadata", "finalizers"]));
     text.field(0, "StorageClass", object.str_at(&["spec", "storageClassName"]));
     phase(text, object);
     let claim = object.at(&["spec", "claimRef"]);
     text.field(
         0,
         "Claim",
-        claim.map(|own| format!("{}/{}", own.str_at(&["namespace"]), own.str_at(&["name"]))).unwrap_or_default(),
+        claim.map(|value| format!("{}/{}", value.str_at(&["namespace"]), value.str_at(&["name"]))).unwrap_or_default(),
     );
     text.field(0, "Reclaim Policy", object.str_at(&["spec", "persistentVolumeReclaimPolicy"]));
     text.field(0, "Access Modes", modes(object, &["spec", "accessModes"]));
     text.optional(0, "VolumeMode", object.str_at(&["spec", "volumeMode"]));
-    text.field(0, "Capacity", plain_at(object, &["spec", "capacity", "storage"]));
+    text.field(0, "Capacity", scalar_at(object, &["spec", "capacity", "storage"]));
     node_affinity(text, object);
     text.field(0, "Message", object.str_at(&["status", "message"]));
     text.raw(0, "Source:");
@@ -258,17 +263,20 @@ pub fn volume(text: &mut Text, object: &Value) {
 }
 
 fn node_affinity(text: &mut Text, object: &Value) {
-    let terms = object.at(&["spec", "nodeAffinity", "required"]).map(|own| list(own, &["nodeSelectorTerms"]));
+    let terms = object.at(&["spec", "nodeAffinity", "required"]).map(|item| list(item, &["nodeSelectorTerms"]));
     let Some(terms) = terms else { return text.field(0, "Node Affinity", "<none>") };
     text.field(0, "Node Affinity", "");
     text.field(1, "Required Terms", "");
     for (index, term) in terms.into_iter().enumerate() {
-        let one = |own: &Value| {
-            let values: Vec<String> = list(own, &["values"]).iter().map(|value| plain(Some(value))).collect();
-            let operator = own.str_at(&["operator"]).to_lowercase();
-            format!("{} {operator} [{}]", own.str_at(&["key"]), values.join(", "))
+        let format_item = |item: &Value| {
+            let values: Vec<String> = list(item, &["values"]).iter().map(|value| plain(Some(value))).collect();
+            let operator = item.str_at(&["operator"]).to_lowercase();
+            format!("{} {operator} [{}]", item.str_at(&["key"]), values.join(", "))
         };
-        text.lines(&format!("    Term {index}"), list(term, &["matchExpressions"]).into_iter().map(one).collect());
+        text.lines(
+            &format!("    Term {index}"),
+            list(term, &["matchExpressions"]).into_iter().map(format_item).collect(),
+        );
     }
 }
 
@@ -280,8 +288,8 @@ fn phase(text: &mut Text, object: &Value) {
 }
 
 /// Formats a list like a Go string slice.
-fn words(object: &Value, path: &[&str]) -> String {
-    let all: Vec<String> = list(object, path).iter().map(|own| plain(Some(own))).collect();
+fn go_slice(object: &Value, path: &[&str]) -> String {
+    let all: Vec<String> = list(object, path).iter().map(|value| plain(Some(value))).collect();
     format!("[{}]", all.join(" "))
 }
 
@@ -289,7 +297,7 @@ fn modes(object: &Value, path: &[&str]) -> String {
     let all = list(object, path);
     let short =
         [("ReadWriteOnce", "RWO"), ("ReadOnlyMany", "ROX"), ("ReadWriteMany", "RWX"), ("ReadWriteOncePod", "RWOP")];
-    let has = |name: &str| all.iter().any(|own| own.as_str() == Some(name));
+    let has = |name: &str| all.iter().any(|value| value.as_str() == Some(name));
     short.iter().filter(|(name, _)| has(name)).map(|(_, short)| *short).collect::<Vec<_>>().join(",")
 }
 
@@ -302,7 +310,7 @@ pub fn node(text: &mut Text, object: &Value, related: &Related) {
     text.field(0, "Roles", or(&roles.join(","), "<none>"));
     text.labels("Labels", object.labels());
     text.annotations("Annotations", object.annotations());
-    text.field(0, "CreationTimestamp", moment(object.meta_str("creationTimestamp")));
+    text.field(0, "CreationTimestamp", format_time(object.meta_str("creationTimestamp")));
     text.lines("Taints", taints(object));
     text.field(0, "Unschedulable", is_true(object.at(&["spec", "unschedulable"])).to_string());
     lease(text, related);
@@ -310,7 +318,7 @@ pub fn node(text: &mut Text, object: &Value, related: &Related) {
     text.raw(0, "Addresses:");
     list(object, &["status", "addresses"])
         .iter()
-        .for_each(|own| text.field(1, own.str_at(&["type"]), own.str_at(&["address"])));
+        .for_each(|value| text.field(1, value.str_at(&["type"]), value.str_at(&["address"])));
     for (title, field) in [("Capacity", "capacity"), ("Allocatable", "allocatable")] {
         text.raw(0, &format!("{title}:"));
         sorted(object.at(&["status", field])).iter().for_each(|(name, amount)| text.field(1, name, amount));
@@ -332,7 +340,7 @@ pub fn node(text: &mut Text, object: &Value, related: &Related) {
         text.field(1, title, object.str_at(&["status", "nodeInfo", field]));
     }
     text.optional(0, "PodCIDR", object.str_at(&["spec", "podCIDR"]));
-    let cidrs: Vec<String> = list(object, &["spec", "podCIDRs"]).iter().map(|own| plain(Some(own))).collect();
+    let cidrs: Vec<String> = list(object, &["spec", "podCIDRs"]).iter().map(|value| plain(Some(value))).collect();
     text.optional(0, "PodCIDRs", &cidrs.join(","));
     text.optional(0, "ProviderID", object.str_at(&["spec", "providerID"]));
     usage(text, object, related);
@@ -340,12 +348,12 @@ pub fn node(text: &mut Text, object: &Value, related: &Related) {
 
 fn taints(object: &Value) -> Vec<String> {
     let mut taints = list(object, &["spec", "taints"]);
-    taints.sort_by_key(|own| format!("{},{}", own.str_at(&["effect"]), own.str_at(&["key"])));
-    let one = |own: &&Value| match (own.str_at(&["key"]), own.str_at(&["value"]), own.str_at(&["effect"])) {
+    taints.sort_by_key(|item| format!("{},{}", item.str_at(&["effect"]), item.str_at(&["key"])));
+    let format_item = |item: &&Value| match (item.str_at(&["key"]), item.str_at(&["value"]), item.str_at(&["effect"])) {
         (key, "", effect) => format!("{key}:{effect}"),
         (key, value, effect) => format!("{key}={value}:{effect}"),
     };
-    taints.iter().map(one).collect()
+    taints.iter().map(format_item).collect()
 }
 
 fn lease(text: &mut Text, related: &Related) {
@@ -354,7 +362,7 @@ fn lease(text: &mut Text, related: &Related) {
     let spec = |field: &str| lease.str_at(&["spec", field]);
     text.field(1, "HolderIdentity", or(spec("holderIdentity"), "<unset>"));
     for (title, field) in [("AcquireTime", "acquireTime"), ("RenewTime", "renewTime")] {
-        let time = if spec(field).is_empty() { "<unset>".to_owned() } else { moment(spec(field)) };
+        let time = if spec(field).is_empty() { "<unset>".to_owned() } else { format_time(spec(field)) };
         text.field(1, title, time);
     }
 }
@@ -363,18 +371,18 @@ fn node_conditions(text: &mut Text, object: &Value) {
     text.raw(0, "Conditions:");
     text.raw(0, "  Type\tStatus\tLastHeartbeatTime\tLastTransitionTime\tReason\tMessage");
     text.raw(1, "----\t------\t-----------------\t------------------\t------\t-------");
-    for own in list(object, &["status", "conditions"]) {
-        let field = |name: &str| own.str_at(&[name]);
-        let (heartbeat, since) = (moment(field("lastHeartbeatTime")), moment(field("lastTransitionTime")));
+    for value in list(object, &["status", "conditions"]) {
+        let field = |name: &str| value.str_at(&[name]);
+        let (heartbeat, since) = (format_time(field("lastHeartbeatTime")), format_time(field("lastTransitionTime")));
         let (kind, status) = (field("type"), field("status"));
         text.raw(1, &format!("{kind} \t{status} \t{heartbeat} \t{since} \t{} \t{}", field("reason"), field("message")));
     }
 }
 
 /// Returns the total requests or limits of a pod. Source: `k8s.io/component-helpers/resource`.
-fn of_pod(pod: &Value, kind: &str, resource: &str) -> Quantity {
+fn pod_total(pod: &Value, kind: &str, resource: &str) -> Quantity {
     let of = |container: &Value| {
-        Quantity::parse(&plain_at(container, &["resources", kind, resource])).unwrap_or(Quantity::ZERO)
+        Quantity::parse(&scalar_at(container, &["resources", kind, resource])).unwrap_or(Quantity::ZERO)
     };
     let mut sum = Quantity::ZERO;
     for container in list(pod, &["spec", "containers"]) {
@@ -390,7 +398,7 @@ fn of_pod(pod: &Value, kind: &str, resource: &str) -> Quantity {
             peak = peak.max(sidecars.plus(&of(container)));
         }
     }
-    let overhead = Quantity::parse(&plain_at(pod, &["spec", "overhead", resource])).unwrap_or(Quantity::ZERO);
+    let overhead = Quantity::parse(&scalar_at(pod, &["spec", "overhead", resource])).unwrap_or(Quantity::ZERO);
     let total = sum.plus(&sidecars).max(peak);
     if total.is_zero() && kind == "limits" { total } else { total.plus(&overhead) }
 }
@@ -399,9 +407,9 @@ fn usage(text: &mut Text, object: &Value, related: &Related) {
     let running = |pod: &&Value| !matches!(pod.str_at(&["status", "phase"]), "Succeeded" | "Failed");
     let pods: Vec<&Value> = related.pods.iter().filter(running).collect();
     let allocatable = |resource: &str| {
-        Quantity::parse(&plain_at(object, &["status", "allocatable", resource])).unwrap_or(Quantity::ZERO)
+        Quantity::parse(&scalar_at(object, &["status", "allocatable", resource])).unwrap_or(Quantity::ZERO)
     };
-    let share = |amount: &Quantity, resource: &str| {
+    let with_percent = |amount: &Quantity, resource: &str| {
         let whole = allocatable(resource).milli_value();
         let percent = if whole == 0 { 0 } else { i128::from(amount.milli_value()) * 100 / i128::from(whole) };
         format!("{amount} ({percent}%)")
@@ -412,7 +420,7 @@ fn usage(text: &mut Text, object: &Value, related: &Related) {
     let kinds = [("requests", "cpu"), ("limits", "cpu"), ("requests", "memory"), ("limits", "memory")];
     for pod in &pods {
         let cells: Vec<String> =
-            kinds.iter().map(|(kind, resource)| share(&of_pod(pod, kind, resource), resource)).collect();
+            kinds.iter().map(|(kind, resource)| with_percent(&pod_total(pod, kind, resource), resource)).collect();
         let age = text.age(pod.meta_str("creationTimestamp"));
         text.raw(1, &format!("{}\t{}\t\t{}\t{age}", pod.namespace(), pod.name(), cells.join("\t")));
     }
@@ -420,19 +428,19 @@ fn usage(text: &mut Text, object: &Value, related: &Related) {
     text.raw(1, "Resource\tRequests\tLimits");
     text.raw(1, "--------\t--------\t------");
     let total = |kind: &str, resource: &str| {
-        pods.iter().fold(Quantity::ZERO, |sum, pod| sum.plus(&of_pod(pod, kind, resource)))
+        pods.iter().fold(Quantity::ZERO, |sum, pod| sum.plus(&pod_total(pod, kind, resource)))
     };
-    let known = sorted(object.at(&["status", "allocatable"]));
+    let capacity = sorted(object.at(&["status", "allocatable"]));
     let plain_resources = ["cpu", "memory", "ephemeral-storage"];
-    let huge = known.keys().filter(|name| name.starts_with("hugepages-")).map(String::as_str);
+    let huge = capacity.keys().filter(|name| name.starts_with("hugepages-")).map(String::as_str);
     for resource in plain_resources.into_iter().chain(huge) {
         let (requests, limits) = (total("requests", resource), total("limits", resource));
-        text.raw(1, &format!("{resource}\t{}\t{}", share(&requests, resource), share(&limits, resource)));
+        text.raw(1, &format!("{resource}\t{}\t{}", with_percent(&requests, resource), with_percent(&limits, resource)));
     }
     let other = |name: &&String| {
         !plain_resources.contains(&name.as_str()) && !name.starts_with("hugepages-") && *name != "pods"
     };
-    for resource in known.keys().filter(other) {
+    for resource in capacity.keys().filter(other) {
         text.raw(1, &format!("{resource}\t{}\t{}", total("requests", resource), total("limits", resource)));
     }
 }

@@ -15,11 +15,11 @@ pub fn describe(text: &mut Text, object: &Value) {
     text.field(0, "Namespace", object.namespace());
     text.labels("Labels", object.labels());
     text.annotations("Annotations", object.annotations());
-    let mut shown = object.clone();
-    if let Some(meta) = shown.get_mut("metadata").and_then(Value::as_object_mut) {
+    let mut visible = object.clone();
+    if let Some(meta) = visible.get_mut("metadata").and_then(Value::as_object_mut) {
         HIDDEN.iter().for_each(|hidden| drop(meta.shift_remove(*hidden)));
     }
-    fields(text, 0, &shown);
+    fields(text, 0, &visible);
 }
 
 fn fields(text: &mut Text, level: usize, value: &Value) {
@@ -39,17 +39,17 @@ fn title(key: &str) -> String {
     for (index, c) in key.char_indices() {
         // The last capital of a run starts a new word, unless only a plural `s` follows: `nonResourceURLs`.
         let rest = key.get(index + c.len_utf8()..).unwrap_or_default();
-        let ends_capitals = previous.is_uppercase() && rest.starts_with(char::is_lowercase) && rest != "s";
-        if index == 0 || (c.is_uppercase() && (!previous.is_uppercase() || ends_capitals)) {
+        let ends_acronym = previous.is_uppercase() && rest.starts_with(char::is_lowercase) && rest != "s";
+        if index == 0 || (c.is_uppercase() && (!previous.is_uppercase() || ends_acronym)) {
             words.push(c.to_uppercase().collect());
         } else if let Some(word) = words.last_mut() {
             word.push(c);
         }
         previous = c;
     }
-    let shown =
+    let words =
         words.into_iter().map(|word| if ACRONYMS.contains(&word.as_str()) { word.to_uppercase() } else { word });
-    shown.collect::<Vec<_>>().join(" ")
+    words.collect::<Vec<_>>().join(" ")
 }
 
 fn field(text: &mut Text, level: usize, title: &str, value: &Value) {
@@ -84,10 +84,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn titles() {
+    fn formats_field_titles() {
         let keys =
             ["imagePullPolicy", "apiVersion", "uid", "nonResourceURLs", "podIPs", "clusterIP", "hostIPC", "a.b/cD"];
-        let wanted = [
+        let expected = [
             "Image Pull Policy",
             "API Version",
             "UID",
@@ -97,6 +97,6 @@ mod tests {
             "Host IPC",
             "a.b/cD",
         ];
-        assert_eq!(keys.map(title), wanted);
+        assert_eq!(keys.map(title), expected);
     }
 }

@@ -4,20 +4,20 @@ use coracle_api_meta::{LabelSelector, Value, object::ObjectExt as _};
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 
-use super::text::{Text, list, number, or, plain, plain_at};
+use super::text::{Text, list, number, or, plain, scalar_at};
 
 /// The field names and labels that differ between ingress and egress.
 struct Direction {
     kind: &'static str,
     field: &'static str,
     peers: &'static str,
-    word: &'static str,
+    label: &'static str,
     end: &'static str,
 }
 
 const DIRECTIONS: [Direction; 2] = [
-    Direction { kind: "Ingress", field: "ingress", peers: "from", word: "From", end: "source" },
-    Direction { kind: "Egress", field: "egress", peers: "to", word: "To", end: "destination" },
+    Direction { kind: "Ingress", field: "ingress", peers: "from", label: "From", end: "source" },
+    Direction { kind: "Egress", field: "egress", peers: "to", label: "To", end: "destination" },
 ];
 
 pub fn policy(text: &mut Text, object: &Value) {
@@ -51,7 +51,7 @@ fn created(time: &str) -> String {
 }
 
 fn rules(text: &mut Text, rules: &[&Value], direction: &Direction) {
-    let Direction { field, peers, word, end, .. } = direction;
+    let Direction { field, peers, label, end, .. } = direction;
     if rules.is_empty() {
         return text.raw(2, &format!("<none> (Selected pods are isolated for {field} connectivity)"));
     }
@@ -64,7 +64,7 @@ fn rules(text: &mut Text, rules: &[&Value], direction: &Direction) {
             text.raw(2, "To Port: <any> (traffic allowed to all ports)");
         }
         for port in ports {
-            let (first, protocol) = (plain_at(port, &["port"]), or(port.str_at(&["protocol"]), "TCP"));
+            let (first, protocol) = (scalar_at(port, &["port"]), or(port.str_at(&["protocol"]), "TCP"));
             match number(port, &["endPort"]) {
                 0 => text.raw(2, &format!("To Port: {first}/{protocol}")),
                 last => text.raw(2, &format!("To Port Range: {first}-{last}/{protocol}")),
@@ -72,10 +72,10 @@ fn rules(text: &mut Text, rules: &[&Value], direction: &Direction) {
         }
         let all = list(rule, &[peers]);
         if all.is_empty() {
-            text.raw(2, &format!("{word}: <any> (traffic not restricted by {end})"));
+            text.raw(2, &format!("{label}: <any> (traffic not restricted by {end})"));
         }
         for peer in all {
-            text.raw(2, &format!("{word}:"));
+            text.raw(2, &format!("{label}:"));
             self::peer(text, peer);
         }
     }
@@ -83,8 +83,8 @@ fn rules(text: &mut Text, rules: &[&Value], direction: &Direction) {
 
 fn peer(text: &mut Text, peer: &Value) {
     for (title, field) in [("NamespaceSelector", "namespaceSelector"), ("PodSelector", "podSelector")] {
-        if let Some(own) = peer.get(field) {
-            text.raw(3, &format!("{title}: {}", selector(Some(own))));
+        if let Some(value) = peer.get(field) {
+            text.raw(3, &format!("{title}: {}", selector(Some(value))));
         }
     }
     if let Some(block) = peer.get("ipBlock") {
@@ -115,7 +115,7 @@ pub fn slice(text: &mut Text, object: &Value) {
         text.raw(1, "----\t----\t--------");
     }
     for port in ports {
-        let (name, number) = (port.str_at(&["name"]), plain_at(port, &["port"]));
+        let (name, number) = (port.str_at(&["name"]), scalar_at(port, &["port"]));
         let (name, number) = (or(name, "<unset>"), or(&number, "<unset>"));
         text.raw(1, &format!("{name}\t{number}\t{}", port.str_at(&["protocol"])));
     }
@@ -125,15 +125,15 @@ pub fn slice(text: &mut Text, object: &Value) {
 }
 
 fn endpoint(text: &mut Text, endpoint: &Value) {
-    let addresses: Vec<String> = list(endpoint, &["addresses"]).into_iter().map(|own| plain(Some(own))).collect();
+    let addresses: Vec<String> = list(endpoint, &["addresses"]).into_iter().map(|value| plain(Some(value))).collect();
     text.field(1, "- Addresses", or(&addresses.join(", "), "<none>"));
     text.raw(2, "Conditions:");
-    let shown = |path: &[&str]| or(&plain_at(endpoint, path), "<unset>").to_owned();
-    text.field(3, "Ready", shown(&["conditions", "ready"]));
-    text.field(2, "Hostname", shown(&["hostname"]));
+    let or_unset = |path: &[&str]| or(&scalar_at(endpoint, path), "<unset>").to_owned();
+    text.field(3, "Ready", or_unset(&["conditions", "ready"]));
+    text.field(2, "Hostname", or_unset(&["hostname"]));
     if let Some(target) = endpoint.get("targetRef") {
         text.field(2, "TargetRef", format!("{}/{}", target.kind(), target.str_at(&["name"])));
     }
-    text.field(2, "NodeName", shown(&["nodeName"]));
-    text.field(2, "Zone", shown(&["zone"]));
+    text.field(2, "NodeName", or_unset(&["nodeName"]));
+    text.field(2, "Zone", or_unset(&["zone"]));
 }

@@ -6,7 +6,7 @@ use coracle_api_meta::{LabelSelector, Value, object::ObjectExt as _};
 
 use super::Related;
 use super::core::limit_rows;
-use super::text::{Text, is_true, list, number, or, plain, plain_at};
+use super::text::{Text, is_true, list, number, or, plain, scalar_at};
 
 pub fn limit_range(text: &mut Text, object: &Value) {
     text.field(0, "Name", object.name());
@@ -21,7 +21,7 @@ pub fn endpoints(text: &mut Text, object: &Value) {
     text.raw(0, "Subsets:");
     for subset in list(object, &["subsets"]) {
         for (title, field) in [("Addresses", "addresses"), ("NotReadyAddresses", "notReadyAddresses")] {
-            let all: Vec<&str> = list(subset, &[field]).iter().map(|own| own.str_at(&["ip"])).collect();
+            let all: Vec<&str> = list(subset, &[field]).iter().map(|value| value.str_at(&["ip"])).collect();
             text.field(1, title, or(&all.join(","), "<none>"));
         }
         let ports = list(subset, &["ports"]);
@@ -78,7 +78,7 @@ pub fn storage_class(text: &mut Text, object: &Value) {
         text.field(0, "MountOptions", "<none>");
     } else {
         text.raw(0, "MountOptions:");
-        options.iter().for_each(|own| text.raw(1, &plain(Some(own))));
+        options.iter().for_each(|value| text.raw(1, &plain(Some(value))));
     }
     text.optional(0, "ReclaimPolicy", object.str_at(&["reclaimPolicy"]));
     text.optional(0, "VolumeBindingMode", object.str_at(&["volumeBindingMode"]));
@@ -87,10 +87,10 @@ pub fn storage_class(text: &mut Text, object: &Value) {
 pub fn disruption_budget(text: &mut Text, object: &Value) {
     text.field(0, "Name", object.name());
     text.field(0, "Namespace", object.namespace());
-    text.optional(0, "Min available", &plain_at(object, &["spec", "minAvailable"]));
-    text.optional(0, "Max unavailable", &plain_at(object, &["spec", "maxUnavailable"]));
+    text.optional(0, "Min available", &scalar_at(object, &["spec", "minAvailable"]));
+    text.optional(0, "Max unavailable", &scalar_at(object, &["spec", "maxUnavailable"]));
     let selector = object.at(&["spec", "selector"]).map(LabelSelector::from_value);
-    let selector = selector.and_then(Result::ok).map_or("<unset>".to_owned(), |own| own.to_string());
+    let selector = selector.and_then(Result::ok).map_or("<unset>".to_owned(), |value| value.to_string());
     text.field(0, "Selector", selector);
     text.raw(0, "Status:");
     for (title, field) in [
@@ -104,12 +104,12 @@ pub fn disruption_budget(text: &mut Text, object: &Value) {
 }
 
 pub fn ingress(text: &mut Text, object: &Value, related: &Related) {
-    let backend = |own: &Value| backend(own, related);
+    let backend = |value: &Value| backend(value, related);
     text.field(0, "Name", object.name());
     text.labels("Labels", object.labels());
     text.field(0, "Namespace", object.namespace());
-    let one = |own: &&Value| or(own.str_at(&["ip"]), own.str_at(&["hostname"])).to_owned();
-    let addresses: Vec<String> = list(object, &["status", "loadBalancer", "ingress"]).iter().map(one).collect();
+    let format_item = |value: &&Value| or(value.str_at(&["ip"]), value.str_at(&["hostname"])).to_owned();
+    let addresses: Vec<String> = list(object, &["status", "loadBalancer", "ingress"]).iter().map(format_item).collect();
     text.field(0, "Address", addresses.join(","));
     text.field(0, "Ingress Class", or(object.str_at(&["spec", "ingressClassName"]), "<none>"));
     let default = object.at(&["spec", "defaultBackend"]).map_or("<default>".to_owned(), backend);
@@ -118,9 +118,9 @@ pub fn ingress(text: &mut Text, object: &Value, related: &Related) {
     if !secrets.is_empty() {
         text.raw(0, "TLS:");
     }
-    for own in secrets {
-        let hosts: Vec<String> = list(own, &["hosts"]).iter().map(|host| plain(Some(host))).collect();
-        match own.str_at(&["secretName"]) {
+    for value in secrets {
+        let hosts: Vec<String> = list(value, &["hosts"]).iter().map(|host| plain(Some(host))).collect();
+        match value.str_at(&["secretName"]) {
             "" => text.raw(1, &format!("SNI routes {}", hosts.join(","))),
             secret => text.raw(1, &format!("{secret} terminates {}", hosts.join(","))),
         }
@@ -148,7 +148,7 @@ fn backend(backend: &Value, related: &Related) -> String {
     if let Some(service) = backend.get("service") {
         let (name, number) = (service.str_at(&["name"]), number(service, &["port", "number"]));
         let port = if number == 0 { service.str_at(&["port", "name"]).to_owned() } else { number.to_string() };
-        return format!("{name}:{port} ({})", behind(name, &port, related));
+        return format!("{name}:{port} ({})", service_endpoints(name, &port, related));
     }
     let resource = backend.get("resource").unwrap_or(&Value::Null);
     let (group, kind, name) = (resource.str_at(&["apiGroup"]), resource.kind(), resource.str_at(&["name"]));
@@ -156,13 +156,13 @@ fn backend(backend: &Value, related: &Related) -> String {
 }
 
 /// Formats the endpoints of a Service port.
-fn behind(name: &str, port: &str, related: &Related) -> String {
+fn service_endpoints(name: &str, port: &str, related: &Related) -> String {
     let Some(service) = related.services.iter().find(|service| service.name() == name) else {
         return format!("<error: services {name:?} not found>");
     };
     let ports = list(service, &["spec", "ports"]);
-    let is_it = |own: &&&Value| own.str_at(&["name"]) == port || plain_at(own, &["port"]) == port;
-    let port = ports.iter().find(is_it).map(|own| own.str_at(&["name"])).unwrap_or_default();
+    let is_match = |value: &&&Value| value.str_at(&["name"]) == port || scalar_at(value, &["port"]) == port;
+    let port = ports.iter().find(is_match).map(|value| value.str_at(&["name"])).unwrap_or_default();
     let of = |slice: &&Value| slice.str_at(&["metadata", "labels", "kubernetes.io/service-name"]) == name;
     let slices: Vec<Value> = related.slices.iter().filter(of).cloned().collect();
     super::core::endpoints(&slices, port)
@@ -178,20 +178,21 @@ pub fn role(text: &mut Text, object: &Value) {
     // One row per resource, name and URL; the verbs of several rules are merged.
     let mut rows: BTreeMap<[String; 4], Vec<String>> = BTreeMap::new();
     for rule in list(object, &["rules"]) {
-        let words = |field: &str| -> Vec<String> { list(rule, &[field]).iter().map(|own| plain(Some(own))).collect() };
-        let names = words("resourceNames");
+        let values =
+            |field: &str| -> Vec<String> { list(rule, &[field]).iter().map(|value| plain(Some(value))).collect() };
+        let names = values("resourceNames");
         let mut keys = Vec::new();
-        for group in words("apiGroups") {
-            for resource in words("resources") {
+        for group in values("apiGroups") {
+            for resource in values("resources") {
                 keys.push((group.clone(), resource.clone(), String::new()));
             }
         }
-        keys.extend(words("nonResourceURLs").into_iter().map(|url| (String::new(), String::new(), url)));
+        keys.extend(values("nonResourceURLs").into_iter().map(|url| (String::new(), String::new(), url)));
         let names = if names.is_empty() { vec![String::new()] } else { names };
         for (group, resource, url) in keys {
             for name in &names {
                 let verbs = rows.entry([group.clone(), resource.clone(), name.clone(), url.clone()]).or_default();
-                verbs.extend(words("verbs").into_iter().filter(|verb| !verbs.contains(verb)).collect::<Vec<_>>());
+                verbs.extend(values("verbs").into_iter().filter(|verb| !verbs.contains(verb)).collect::<Vec<_>>());
             }
         }
     }
@@ -201,7 +202,7 @@ pub fn role(text: &mut Text, object: &Value) {
         .map(|([group, resource, name, url], verbs)| {
             let verbs = verbs.join(" ");
             let order = format!("[{verbs}],[{group}],[{resource}],[{name}],[{url}]");
-            (order, format!("{}\t[{url}]\t[{name}]\t[{verbs}]", combined(&resource, &group)))
+            (order, format!("{}\t[{url}]\t[{name}]\t[{verbs}]", qualified_resource(&resource, &group)))
         })
         .collect();
     rows.sort();
@@ -209,7 +210,7 @@ pub fn role(text: &mut Text, object: &Value) {
 }
 
 /// Formats a resource with its group, such as `deployments.apps/scale`.
-fn combined(resource: &str, group: &str) -> String {
+fn qualified_resource(resource: &str, group: &str) -> String {
     match (group, resource.split_once('/')) {
         ("", _) => resource.to_owned(),
         (group, Some((resource, sub))) => format!("{resource}.{group}/{sub}"),
@@ -227,7 +228,7 @@ pub fn role_binding(text: &mut Text, object: &Value) {
     text.raw(0, "Subjects:");
     text.raw(1, "Kind\tName\tNamespace");
     text.raw(1, "----\t----\t---------");
-    for own in list(object, &["subjects"]) {
-        text.raw(1, &format!("{}\t{}\t{}", own.kind(), own.str_at(&["name"]), own.str_at(&["namespace"])));
+    for value in list(object, &["subjects"]) {
+        text.raw(1, &format!("{}\t{}\t{}", value.kind(), value.str_at(&["name"]), value.str_at(&["namespace"])));
     }
 }

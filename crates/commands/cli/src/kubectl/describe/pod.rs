@@ -2,12 +2,12 @@
 
 use coracle_api_meta::{Quantity, Value, object::ObjectExt as _};
 
-use super::text::{Text, is_true, list, moment, number, or, plain, plain_at};
+use super::text::{Text, format_time, is_true, list, number, or, plain, scalar_at};
 
 pub fn describe(text: &mut Text, pod: &Value) {
     text.field(0, "Name", pod.name());
     text.field(0, "Namespace", pod.namespace());
-    text.optional(0, "Priority", &plain_at(pod, &["spec", "priority"]));
+    text.optional(0, "Priority", &scalar_at(pod, &["spec", "priority"]));
     text.optional(0, "Priority Class Name", pod.str_at(&["spec", "priorityClassName"]));
     text.optional(0, "Runtime Class Name", pod.str_at(&["spec", "runtimeClassName"]));
     text.optional(0, "Service Account", pod.str_at(&["spec", "serviceAccountName"]));
@@ -51,7 +51,7 @@ pub fn describe(text: &mut Text, pod: &Value) {
     text.field(0, "QoS Class", pod.str_at(&["status", "qosClass"]));
     text.labels("Node-Selectors", pod.at(&["spec", "nodeSelector"]).and_then(Value::as_object));
     tolerations(text, "Tolerations", &list(pod, &["spec", "tolerations"]));
-    spreading(text, &list(pod, &["spec", "topologySpreadConstraints"]), "");
+    topology_spread(text, &list(pod, &["spec", "topologySpreadConstraints"]), "");
 }
 
 /// Describes the pod template of a workload.
@@ -72,7 +72,7 @@ pub fn template(text: &mut Text, template: &Value) {
         specs.into_iter().for_each(|spec| container(text, spec, None, None, " "));
     }
     volumes(text, &list(template, &["spec", "volumes"]), "  ");
-    spreading(text, &list(template, &["spec", "topologySpreadConstraints"]), "  ");
+    topology_spread(text, &list(template, &["spec", "topologySpreadConstraints"]), "  ");
     text.optional(1, "Priority Class Name", template.str_at(&["spec", "priorityClassName"]));
     text.labels("  Node-Selectors", template.at(&["spec", "nodeSelector"]).and_then(Value::as_object));
     tolerations(text, "  Tolerations", &list(template, &["spec", "tolerations"]));
@@ -111,13 +111,13 @@ fn container(text: &mut Text, spec: &Value, status: Option<&Value>, pod: Option<
     ports(text, spec);
     seccomp(text, 2, spec.at(&["securityContext", "seccompProfile"]));
     for (key, field) in [("Command", "command"), ("Args", "args")] {
-        let words = list(spec, &[field]);
-        if !words.is_empty() {
+        let values = list(spec, &[field]);
+        if !values.is_empty() {
             text.raw(2, &format!("{key}:"));
-            words
+            values
                 .iter()
-                .filter_map(|word| word.as_str())
-                .flat_map(|word| word.split('\n'))
+                .filter_map(|part| part.as_str())
+                .flat_map(|part| part.split('\n'))
                 .for_each(|line| text.raw(3, line));
         }
     }
@@ -131,8 +131,8 @@ fn container(text: &mut Text, spec: &Value, status: Option<&Value>, pod: Option<
     }
     amounts(text, 2, spec.get("resources").unwrap_or(&Value::Null));
     for (key, field) in [("Liveness", "livenessProbe"), ("Readiness", "readinessProbe"), ("Startup", "startupProbe")] {
-        if let Some(own) = spec.get(field) {
-            text.field(2, key, probe(own));
+        if let Some(value) = spec.get(field) {
+            text.field(2, key, probe(value));
         }
     }
     environment(text, spec, pod);
@@ -144,10 +144,10 @@ fn ports(text: &mut Text, spec: &Value) {
         "" => String::new(),
         name => format!(" ({name})"),
     };
-    let one =
+    let format_item =
         |port: &Value, field: &str| format!("{}/{}{}", number(port, &[field]), port.str_at(&["protocol"]), named(port));
     for (key, field) in [("Port", "containerPort"), ("Host Port", "hostPort")] {
-        let all: Vec<String> = list(spec, &["ports"]).into_iter().map(|port| one(port, field)).collect();
+        let all: Vec<String> = list(spec, &["ports"]).into_iter().map(|port| format_item(port, field)).collect();
         let plural = if all.len() > 1 { "s" } else { "" };
         text.field(2, &format!("{key}{plural}"), or(&all.join(", "), "<none>"));
     }
@@ -157,7 +157,7 @@ fn state(text: &mut Text, key: &str, state: Option<&Value>) {
     let of = |name: &str| state.and_then(|state| state.get(name)).filter(|detail| detail.is_object());
     if let Some(running) = of("running") {
         text.field(2, key, "Running");
-        text.field(3, "Started", moment(running.str_at(&["startedAt"])));
+        text.field(3, "Started", format_time(running.str_at(&["startedAt"])));
     } else if let Some(ended) = of("terminated") {
         text.field(2, key, "Terminated");
         text.optional(3, "Reason", ended.str_at(&["reason"]));
@@ -166,8 +166,8 @@ fn state(text: &mut Text, key: &str, state: Option<&Value>) {
         if number(ended, &["signal"]) > 0 {
             text.field(3, "Signal", number(ended, &["signal"]).to_string());
         }
-        text.field(3, "Started", moment(ended.str_at(&["startedAt"])));
-        text.field(3, "Finished", moment(ended.str_at(&["finishedAt"])));
+        text.field(3, "Started", format_time(ended.str_at(&["startedAt"])));
+        text.field(3, "Finished", format_time(ended.str_at(&["finishedAt"])));
     } else {
         text.field(2, key, "Waiting");
         text.optional(3, "Reason", of("waiting").map(|waiting| waiting.str_at(&["reason"])).unwrap_or_default());
@@ -176,7 +176,7 @@ fn state(text: &mut Text, key: &str, state: Option<&Value>) {
 
 fn amounts(text: &mut Text, level: usize, resources: &Value) {
     for (key, field) in [("Limits", "limits"), ("Requests", "requests")] {
-        let Some(amounts) = resources.get(field).and_then(Value::as_object).filter(|own| !own.is_empty()) else {
+        let Some(amounts) = resources.get(field).and_then(Value::as_object).filter(|value| !value.is_empty()) else {
             continue;
         };
         text.raw(level, &format!("{key}:"));
@@ -199,16 +199,16 @@ fn probe(probe: &Value) -> String {
         seconds("failureThreshold")
     );
     let action = if let Some(exec) = probe.get("exec") {
-        let words: Vec<&str> = list(exec, &["command"]).into_iter().filter_map(Value::as_str).collect();
-        format!("exec [{}]", words.join(" "))
+        let values: Vec<&str> = list(exec, &["command"]).into_iter().filter_map(Value::as_str).collect();
+        format!("exec [{}]", values.join(" "))
     } else if let Some(get) = probe.get("httpGet") {
         let scheme = get.str_at(&["scheme"]).to_lowercase();
-        let (host, port) = (get.str_at(&["host"]), plain_at(get, &["port"]));
+        let (host, port) = (get.str_at(&["host"]), scalar_at(get, &["port"]));
         format!("http-get {scheme}://{host}:{port}{}", get.str_at(&["path"]))
     } else if let Some(tcp) = probe.get("tcpSocket") {
-        format!("tcp-socket {}:{}", tcp.str_at(&["host"]), plain_at(tcp, &["port"]))
+        format!("tcp-socket {}:{}", tcp.str_at(&["host"]), scalar_at(tcp, &["port"]))
     } else if let Some(grpc) = probe.get("grpc") {
-        format!("grpc <pod>:{} {}", plain_at(grpc, &["port"]), grpc.str_at(&["service"]))
+        format!("grpc <pod>:{} {}", scalar_at(grpc, &["port"]), grpc.str_at(&["service"]))
     } else {
         "unknown".to_owned()
     };
@@ -221,41 +221,41 @@ fn environment(text: &mut Text, spec: &Value, pod: Option<&Value>) {
         text.raw(2, "Environment Variables from:");
     }
     for source in from {
-        let (kind, own) = match source.get("configMapRef") {
-            Some(own) => ("ConfigMap", own),
+        let (kind, value) = match source.get("configMapRef") {
+            Some(value) => ("ConfigMap", value),
             None => ("Secret", source.get("secretRef").unwrap_or(&Value::Null)),
         };
         let kind = match source.str_at(&["prefix"]) {
             "" => kind.to_owned(),
             prefix => format!("{kind} with prefix '{prefix}'"),
         };
-        text.raw(3, &format!("{}\t{kind}\tOptional: {}", own.str_at(&["name"]), is_true(own.get("optional"))));
+        text.raw(3, &format!("{}\t{kind}\tOptional: {}", value.str_at(&["name"]), is_true(value.get("optional"))));
     }
     let variables = list(spec, &["env"]);
     text.raw(2, if variables.is_empty() { "Environment:\t<none>" } else { "Environment:" });
-    variables.into_iter().for_each(|variable| one_variable(text, spec, variable, pod));
+    variables.into_iter().for_each(|variable| env_var(text, spec, variable, pod));
 }
 
-fn one_variable(text: &mut Text, spec: &Value, variable: &Value, pod: Option<&Value>) {
+fn env_var(text: &mut Text, spec: &Value, variable: &Value, pod: Option<&Value>) {
     let name = variable.str_at(&["name"]);
     let Some(from) = variable.get("valueFrom").filter(|from| from.is_object()) else {
         let mut lines = variable.str_at(&["value"]).split('\n');
         text.field(3, name, lines.next().unwrap_or_default());
         return lines.for_each(|line| text.raw(3, &format!("\t{line}")));
     };
-    if let Some(own) = from.get("fieldRef") {
-        let path = own.str_at(&["fieldPath"]);
+    if let Some(item) = from.get("fieldRef") {
+        let path = item.str_at(&["fieldPath"]);
         let value = pod.map(|pod| field_of(pod, path)).unwrap_or_default();
-        text.field(3, name, format!("{value} ({}:{path})", own.str_at(&["apiVersion"])));
-    } else if let Some(own) = from.get("resourceFieldRef") {
-        let resource = own.str_at(&["resource"]);
-        text.field(3, name, format!("{} ({resource})", resource_of(spec, own)));
+        text.field(3, name, format!("{value} ({}:{path})", item.str_at(&["apiVersion"])));
+    } else if let Some(item) = from.get("resourceFieldRef") {
+        let resource = item.str_at(&["resource"]);
+        text.field(3, name, format!("{} ({resource})", resource_of(spec, item)));
     } else {
-        for (field, word) in [("secretKeyRef", "in secret"), ("configMapKeyRef", "of config map")] {
-            if let Some(own) = from.get(field) {
+        for (field, part) in [("secretKeyRef", "in secret"), ("configMapKeyRef", "of config map")] {
+            if let Some(item) = from.get(field) {
                 let (key, object, optional) =
-                    (own.str_at(&["key"]), own.str_at(&["name"]), is_true(own.get("optional")));
-                text.field(3, name, format!("<set to the key '{key}' {word} '{object}'>\tOptional: {optional}"));
+                    (item.str_at(&["key"]), item.str_at(&["name"]), is_true(item.get("optional")));
+                text.field(3, name, format!("<set to the key '{key}' {part} '{object}'>\tOptional: {optional}"));
             }
         }
     }
@@ -275,11 +275,11 @@ fn resource_of(spec: &Value, reference: &Value) -> String {
     let Some((kind, name)) = resource.split_once('.') else { return String::new() };
     let quantity = |text: &str| Quantity::parse(text).ok();
     let amount = quantity(spec.str_at(&["resources", kind, name]));
-    let divisor = quantity(&plain_at(reference, &["divisor"])).filter(|own| !own.is_zero());
+    let divisor = quantity(&scalar_at(reference, &["divisor"])).filter(|value| !value.is_zero());
     let Some(amount) = amount else {
         return if matches!(resource, "limits.cpu" | "limits.memory") { "node allocatable" } else { "0" }.to_owned();
     };
-    let divisor = divisor.map_or(1000, |own| own.milli_value()).max(1);
+    let divisor = divisor.map_or(1000, |value| value.milli_value()).max(1);
     let parts = amount.milli_value();
     (parts / divisor + i64::from(parts % divisor > 0)).to_string()
 }
@@ -299,9 +299,9 @@ fn mounts(text: &mut Text, spec: &Value) {
     let devices = list(spec, &["volumeDevices"]);
     if !devices.is_empty() {
         text.raw(2, "Devices:");
-        devices
-            .iter()
-            .for_each(|own| text.raw(3, &format!("{} from {}", own.str_at(&["devicePath"]), own.str_at(&["name"]))));
+        devices.iter().for_each(|value| {
+            text.raw(3, &format!("{} from {}", value.str_at(&["devicePath"]), value.str_at(&["name"])))
+        });
     }
 }
 
@@ -340,45 +340,45 @@ pub fn volumes(text: &mut Text, volumes: &[&Value], indent: &str) {
 
 /// Describes the source of a volume or PV.
 pub fn volume_source(text: &mut Text, volume: &Value) {
-    let flag = |own: &Value, field: &str| is_true(own.get(field)).to_string();
-    if let Some(own) = volume.get("emptyDir") {
+    let flag = |value: &Value, field: &str| is_true(value.get(field)).to_string();
+    if let Some(value) = volume.get("emptyDir") {
         text.field(2, "Type", "EmptyDir (a temporary directory that shares a pod's lifetime)");
-        text.field(2, "Medium", own.str_at(&["medium"]));
-        text.field(2, "SizeLimit", or(&plain_at(own, &["sizeLimit"]), "<unset>"));
-    } else if let Some(own) = volume.get("hostPath") {
+        text.field(2, "Medium", value.str_at(&["medium"]));
+        text.field(2, "SizeLimit", or(&scalar_at(value, &["sizeLimit"]), "<unset>"));
+    } else if let Some(value) = volume.get("hostPath") {
         text.field(2, "Type", "HostPath (bare host directory volume)");
-        text.field(2, "Path", own.str_at(&["path"]));
-        text.field(2, "HostPathType", if own.get("type").is_some() { own.str_at(&["type"]) } else { "<none>" });
-    } else if let Some(own) = volume.get("secret") {
+        text.field(2, "Path", value.str_at(&["path"]));
+        text.field(2, "HostPathType", if value.get("type").is_some() { value.str_at(&["type"]) } else { "<none>" });
+    } else if let Some(value) = volume.get("secret") {
         text.field(2, "Type", "Secret (a volume populated by a Secret)");
-        text.field(2, "SecretName", own.str_at(&["secretName"]));
-        text.field(2, "Optional", flag(own, "optional"));
-    } else if let Some(own) = volume.get("configMap") {
+        text.field(2, "SecretName", value.str_at(&["secretName"]));
+        text.field(2, "Optional", flag(value, "optional"));
+    } else if let Some(value) = volume.get("configMap") {
         text.field(2, "Type", "ConfigMap (a volume populated by a ConfigMap)");
-        text.field(2, "Name", own.str_at(&["name"]));
-        text.field(2, "Optional", flag(own, "optional"));
-    } else if let Some(own) = volume.get("persistentVolumeClaim") {
+        text.field(2, "Name", value.str_at(&["name"]));
+        text.field(2, "Optional", flag(value, "optional"));
+    } else if let Some(value) = volume.get("persistentVolumeClaim") {
         text.field(2, "Type", "PersistentVolumeClaim (a reference to a PersistentVolumeClaim in the same namespace)");
-        text.field(2, "ClaimName", own.str_at(&["claimName"]));
-        text.field(2, "ReadOnly", flag(own, "readOnly"));
-    } else if let Some(own) = volume.get("downwardAPI") {
+        text.field(2, "ClaimName", value.str_at(&["claimName"]));
+        text.field(2, "ReadOnly", flag(value, "readOnly"));
+    } else if let Some(value) = volume.get("downwardAPI") {
         text.field(2, "Type", "DownwardAPI (a volume populated by information about the pod)");
         text.raw(2, "Items:");
-        for item in list(own, &["items"]) {
+        for item in list(value, &["items"]) {
             let from = [item.str_at(&["fieldRef", "fieldPath"]), item.str_at(&["resourceFieldRef", "resource"])];
             let from = from.into_iter().find(|from| !from.is_empty()).unwrap_or_default();
             text.raw(3, &format!("{from} -> {}", item.str_at(&["path"])));
         }
-    } else if let Some(own) = volume.get("projected") {
+    } else if let Some(value) = volume.get("projected") {
         text.field(2, "Type", "Projected (a volume that contains injected data from multiple sources)");
-        list(own, &["sources"]).into_iter().for_each(|source| projected(text, source));
-    } else if let Some(own) = volume.get("local") {
+        list(value, &["sources"]).into_iter().for_each(|source| projected(text, source));
+    } else if let Some(value) = volume.get("local") {
         text.field(2, "Type", "LocalVolume (a persistent volume backed by local storage on a node)");
-        text.field(2, "Path", own.str_at(&["path"]));
-    } else if let Some(own) = volume.get("image") {
+        text.field(2, "Path", value.str_at(&["path"]));
+    } else if let Some(value) = volume.get("image") {
         text.field(2, "Type", "Image (a container image or OCI artifact)");
-        text.field(2, "Reference", own.str_at(&["reference"]));
-        text.field(2, "PullPolicy", own.str_at(&["pullPolicy"]));
+        text.field(2, "Reference", value.str_at(&["reference"]));
+        text.field(2, "PullPolicy", value.str_at(&["pullPolicy"]));
     } else if volume.get("ephemeral").is_some() {
         text.field(
             2,
@@ -391,57 +391,58 @@ pub fn volume_source(text: &mut Text, volume: &Value) {
 }
 
 fn projected(text: &mut Text, source: &Value) {
-    if let Some(own) = source.get("secret") {
-        text.field(2, "SecretName", own.str_at(&["name"]));
-        text.field(2, "Optional", is_true(own.get("optional")).to_string());
+    if let Some(value) = source.get("secret") {
+        text.field(2, "SecretName", value.str_at(&["name"]));
+        text.field(2, "Optional", is_true(value.get("optional")).to_string());
     } else if source.get("downwardAPI").is_some() {
         text.field(2, "DownwardAPI", "true");
-    } else if let Some(own) = source.get("configMap") {
-        text.field(2, "ConfigMapName", own.str_at(&["name"]));
-        let optional = own.get("optional").map_or("<nil>".to_owned(), |own| plain(Some(own)));
+    } else if let Some(value) = source.get("configMap") {
+        text.field(2, "ConfigMapName", value.str_at(&["name"]));
+        let optional = value.get("optional").map_or("<nil>".to_owned(), |value| plain(Some(value)));
         text.field(2, "ConfigMapOptional", optional);
-    } else if let Some(own) = source.get("serviceAccountToken") {
-        text.field(2, "TokenExpirationSeconds", number(own, &["expirationSeconds"]).to_string());
+    } else if let Some(value) = source.get("serviceAccountToken") {
+        text.field(2, "TokenExpirationSeconds", number(value, &["expirationSeconds"]).to_string());
     }
 }
 
 pub fn tolerations(text: &mut Text, title: &str, tolerations: &[&Value]) {
     let mut sorted = tolerations.to_vec();
-    sorted.sort_by_key(|own| own.str_at(&["key"]).to_owned());
-    let one = |own: &&Value| {
-        let mut line = own.str_at(&["key"]).to_owned();
-        if !own.str_at(&["value"]).is_empty() {
-            line.push_str(&format!("={}", own.str_at(&["value"])));
+    sorted.sort_by_key(|value| value.str_at(&["key"]).to_owned());
+    let format_item = |value: &&Value| {
+        let mut line = value.str_at(&["key"]).to_owned();
+        if !value.str_at(&["value"]).is_empty() {
+            line.push_str(&format!("={}", value.str_at(&["value"])));
         }
-        if !own.str_at(&["effect"]).is_empty() {
-            line.push_str(&format!(":{}", own.str_at(&["effect"])));
+        if !value.str_at(&["effect"]).is_empty() {
+            line.push_str(&format!(":{}", value.str_at(&["effect"])));
         }
         // kubectl shows the operator where there is no value.
-        if own.str_at(&["operator"]) == "Exists" && own.str_at(&["value"]).is_empty() {
-            let space = if own.str_at(&["key"]).is_empty() && own.str_at(&["effect"]).is_empty() { "" } else { " " };
+        if value.str_at(&["operator"]) == "Exists" && value.str_at(&["value"]).is_empty() {
+            let space =
+                if value.str_at(&["key"]).is_empty() && value.str_at(&["effect"]).is_empty() { "" } else { " " };
             line.push_str(&format!("{space}op=Exists"));
         }
-        if let Some(seconds) = own.get("tolerationSeconds") {
+        if let Some(seconds) = value.get("tolerationSeconds") {
             line.push_str(&format!(" for {seconds}s"));
         }
         line
     };
-    text.lines(title, sorted.iter().map(one).collect());
+    text.lines(title, sorted.iter().map(format_item).collect());
 }
 
-fn spreading(text: &mut Text, constraints: &[&Value], indent: &str) {
+fn topology_spread(text: &mut Text, constraints: &[&Value], indent: &str) {
     if constraints.is_empty() {
         return;
     }
-    let one = |own: &&Value| {
-        let skew = number(own, &["maxSkew"]);
-        let when = own.str_at(&["whenUnsatisfiable"]);
-        let mut line = format!("{}:{when} when max skew {skew} is exceeded", own.str_at(&["topologyKey"]));
-        if let Some(selector) = own.get("labelSelector") {
+    let format_item = |value: &&Value| {
+        let skew = number(value, &["maxSkew"]);
+        let when = value.str_at(&["whenUnsatisfiable"]);
+        let mut line = format!("{}:{when} when max skew {skew} is exceeded", value.str_at(&["topologyKey"]));
+        if let Some(selector) = value.get("labelSelector") {
             let selector = coracle_api_meta::LabelSelector::from_value(selector);
-            line.push_str(&format!(" for selector {}", selector.map(|own| own.to_string()).unwrap_or_default()));
+            line.push_str(&format!(" for selector {}", selector.map(|value| value.to_string()).unwrap_or_default()));
         }
         line
     };
-    text.lines(&format!("{indent}Topology Spread Constraints"), constraints.iter().map(one).collect());
+    text.lines(&format!("{indent}Topology Spread Constraints"), constraints.iter().map(format_item).collect());
 }

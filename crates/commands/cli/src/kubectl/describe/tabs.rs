@@ -48,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn columns_end_where_a_line_has_none() {
+    fn line_without_tab_ends_column() {
         let text = "Name:\ta\nLong Name:\tb\nplain\n  X:\tc\n  Type\tStatus\n  ReadyToStart \tTrue \n";
         assert_eq!(
             tabbed(text),

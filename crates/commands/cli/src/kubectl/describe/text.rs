@@ -4,7 +4,7 @@ use coracle_api_meta::{LabelSelector, Map, Value, object::ObjectExt as _};
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 
-use super::super::output::harmless;
+use super::super::output::escape_control;
 use super::tabs::tabbed;
 
 /// Maximum length of an annotation shown on one line. Source: `maxAnnotationLen`.
@@ -24,7 +24,7 @@ impl Text {
     }
 
     pub fn finish(self) -> String {
-        tabbed(&harmless(&self.text))
+        tabbed(&escape_control(&self.text))
     }
 
     /// Writes a line verbatim, indented by two spaces per level.
@@ -50,7 +50,7 @@ impl Text {
     /// Writes a timestamp field unless it is empty.
     pub fn time(&mut self, level: usize, key: &str, time: &str) {
         if !time.is_empty() {
-            self.field(level, key, moment(time));
+            self.field(level, key, format_time(time));
         }
     }
 
@@ -127,7 +127,7 @@ pub fn selector(object: &Value) -> String {
 }
 
 /// Formats a timestamp as RFC 1123 in the local time zone, like kubectl.
-pub fn moment(time: &str) -> String {
+pub fn format_time(time: &str) -> String {
     match time.parse::<Timestamp>() {
         Ok(time) => time.to_zoned(TimeZone::system()).strftime("%a, %d %b %Y %H:%M:%S %z").to_string(),
         Err(_) => "Mon, 01 Jan 0001 00:00:00 +0000".to_owned(),
@@ -147,7 +147,7 @@ pub fn plain(value: Option<&Value>) -> String {
     }
 }
 
-pub fn plain_at(value: &Value, path: &[&str]) -> String {
+pub fn scalar_at(value: &Value, path: &[&str]) -> String {
     plain(value.at(path))
 }
 

@@ -4,7 +4,7 @@ use coracle_api_meta::{Value, object::ObjectExt as _};
 
 use super::Related;
 use super::pod::template;
-use super::text::{Text, formatted_labels, is_true, list, moment, number, or, plain_at, selector};
+use super::text::{Text, format_time, formatted_labels, is_true, list, number, or, scalar_at, selector};
 
 fn template_of(object: &Value) -> &Value {
     object.at(&["spec", "template"]).unwrap_or(&Value::Null)
@@ -27,8 +27,8 @@ fn conditions(text: &mut Text, object: &Value) {
     text.raw(0, "Conditions:");
     text.raw(0, "  Type\tStatus\tReason");
     text.raw(1, "----\t------\t------");
-    for own in conditions {
-        let (kind, status, reason) = (own.str_at(&["type"]), own.str_at(&["status"]), own.str_at(&["reason"]));
+    for value in conditions {
+        let (kind, status, reason) = (value.str_at(&["type"]), value.str_at(&["status"]), value.str_at(&["reason"]));
         text.raw(1, &format!("{kind} \t{status}\t{reason}"));
     }
 }
@@ -36,7 +36,7 @@ fn conditions(text: &mut Text, object: &Value) {
 pub fn deployment(text: &mut Text, object: &Value, related: &Related) {
     text.field(0, "Name", object.name());
     text.field(0, "Namespace", object.namespace());
-    text.field(0, "CreationTimestamp", moment(object.meta_str("creationTimestamp")));
+    text.field(0, "CreationTimestamp", format_time(object.meta_str("creationTimestamp")));
     text.labels("Labels", object.labels());
     text.annotations("Annotations", object.annotations());
     text.field(0, "Selector", selector(object));
@@ -53,7 +53,7 @@ pub fn deployment(text: &mut Text, object: &Value, related: &Related) {
     text.field(0, "StrategyType", object.str_at(&["spec", "strategy", "type"]));
     text.field(0, "MinReadySeconds", number(object, &["spec", "minReadySeconds"]).to_string());
     if let Some(rolling) = object.at(&["spec", "strategy", "rollingUpdate"]) {
-        let (unavailable, surge) = (plain_at(rolling, &["maxUnavailable"]), plain_at(rolling, &["maxSurge"]));
+        let (unavailable, surge) = (scalar_at(rolling, &["maxUnavailable"]), scalar_at(rolling, &["maxSurge"]));
         text.field(0, "RollingUpdateStrategy", format!("{unavailable} max unavailable, {surge} max surge"));
     }
     template(text, template_of(object));
@@ -73,16 +73,16 @@ fn sets(text: &mut Text, object: &Value, related: &Related) {
         return;
     }
     old.sort_by_key(|set| (set.meta_str("creationTimestamp").to_owned(), set.name().to_owned()));
-    let shown = |sets: &[&Value]| {
-        let one = |set: &&Value| {
-            let (made, wanted) = (number(set, &["status", "replicas"]), number(set, &["spec", "replicas"]));
-            format!("{} ({made}/{wanted} replicas created)", set.name())
+    let format_sets = |sets: &[&Value]| {
+        let format_item = |set: &&Value| {
+            let (created, desired) = (number(set, &["status", "replicas"]), number(set, &["spec", "replicas"]));
+            format!("{} ({created}/{desired} replicas created)", set.name())
         };
-        let all: Vec<String> = sets.iter().map(one).collect();
+        let all: Vec<String> = sets.iter().map(format_item).collect();
         or(&all.join(", "), "<none>").to_owned()
     };
-    text.field(0, "OldReplicaSets", shown(&old));
-    text.field(0, "NewReplicaSet", shown(&new));
+    text.field(0, "OldReplicaSets", format_sets(&old));
+    text.field(0, "NewReplicaSet", format_sets(&new));
 }
 
 /// Describes a ReplicaSet or ReplicationController.
@@ -95,8 +95,8 @@ pub fn replicas(text: &mut Text, object: &Value, related: &Related) {
     text.labels("Labels", object.labels());
     text.annotations("Annotations", object.annotations());
     text.controlled_by(object);
-    let (current, wanted) = (number(object, &["status", "replicas"]), number(object, &["spec", "replicas"]));
-    text.field(0, "Replicas", format!("{current} current / {wanted} desired"));
+    let (current, desired) = (number(object, &["status", "replicas"]), number(object, &["spec", "replicas"]));
+    text.field(0, "Replicas", format!("{current} current / {desired} desired"));
     pods_status(text, related);
     template(text, template_of(object));
     conditions(text, object);
@@ -105,14 +105,14 @@ pub fn replicas(text: &mut Text, object: &Value, related: &Related) {
 pub fn stateful_set(text: &mut Text, object: &Value, related: &Related) {
     text.field(0, "Name", object.name());
     text.field(0, "Namespace", object.namespace());
-    text.field(0, "CreationTimestamp", moment(object.meta_str("creationTimestamp")));
+    text.field(0, "CreationTimestamp", format_time(object.meta_str("creationTimestamp")));
     text.field(0, "Selector", selector(object));
     text.labels("Labels", object.labels());
     text.annotations("Annotations", object.annotations());
-    let (wanted, total) = (number(object, &["spec", "replicas"]), number(object, &["status", "replicas"]));
-    text.field(0, "Replicas", format!("{wanted} desired | {total} total"));
+    let (desired, total) = (number(object, &["spec", "replicas"]), number(object, &["status", "replicas"]));
+    text.field(0, "Replicas", format!("{desired} desired | {total} total"));
     text.field(0, "Update Strategy", object.str_at(&["spec", "updateStrategy", "type"]));
-    let partition = plain_at(object, &["spec", "updateStrategy", "rollingUpdate", "partition"]);
+    let partition = scalar_at(object, &["spec", "updateStrategy", "rollingUpdate", "partition"]);
     text.optional(1, "Partition", &partition);
     pods_status(text, related);
     template(text, template_of(object));
@@ -128,7 +128,8 @@ pub fn stateful_set(text: &mut Text, object: &Value, related: &Related) {
         text.labels("  Annotations", claim.annotations());
         let capacity = claim.str_at(&["spec", "resources", "requests", "storage"]);
         text.field(1, "Capacity", or(capacity, "<default>"));
-        let modes: Vec<String> = list(claim, &["spec", "accessModes"]).iter().map(|mode| plain_at(mode, &[])).collect();
+        let modes: Vec<String> =
+            list(claim, &["spec", "accessModes"]).iter().map(|mode| scalar_at(mode, &[])).collect();
         text.field(1, "Access Modes", format!("[{}]", modes.join(" ")));
     }
 }
@@ -160,7 +161,7 @@ pub fn job(text: &mut Text, object: &Value) {
     text.labels("Labels", object.labels());
     text.annotations("Annotations", object.annotations());
     text.controlled_by(object);
-    let spec = |field: &str| plain_at(object, &["spec", field]);
+    let spec = |field: &str| scalar_at(object, &["spec", field]);
     text.optional(0, "Parallelism", &spec("parallelism"));
     text.field(0, "Completions", or(&spec("completions"), "<unset>"));
     text.optional(0, "Completion Mode", &spec("completionMode"));
@@ -191,7 +192,7 @@ pub fn job(text: &mut Text, object: &Value) {
 
 pub fn cron_job(text: &mut Text, object: &Value) {
     text.head(object);
-    let spec = |field: &str| plain_at(object, &["spec", field]);
+    let spec = |field: &str| scalar_at(object, &["spec", field]);
     text.field(0, "Schedule", spec("schedule"));
     text.field(0, "Concurrency Policy", spec("concurrencyPolicy"));
     text.field(0, "Suspend", if is_true(object.at(&["spec", "suspend"])) { "True" } else { "False" });
@@ -204,16 +205,16 @@ pub fn cron_job(text: &mut Text, object: &Value) {
     let job = object.at(&["spec", "jobTemplate"]).unwrap_or(&Value::Null);
     let selects = if job.at(&["spec", "selector"]).is_some() { selector(job) } else { "<unset>".to_owned() };
     text.field(0, "Selector", selects);
-    text.field(0, "Parallelism", or(&plain_at(job, &["spec", "parallelism"]), "<unset>"));
-    text.field(0, "Completions", or(&plain_at(job, &["spec", "completions"]), "<unset>"));
-    let deadline = plain_at(job, &["spec", "activeDeadlineSeconds"]);
+    text.field(0, "Parallelism", or(&scalar_at(job, &["spec", "parallelism"]), "<unset>"));
+    text.field(0, "Completions", or(&scalar_at(job, &["spec", "completions"]), "<unset>"));
+    let deadline = scalar_at(job, &["spec", "activeDeadlineSeconds"]);
     if !deadline.is_empty() {
         text.field(0, "Active Deadline Seconds", format!("{deadline}s"));
     }
     template(text, template_of(job));
     match object.str_at(&["status", "lastScheduleTime"]) {
         "" => text.field(0, "Last Schedule Time", "<unset>"),
-        time => text.field(0, "Last Schedule Time", moment(time)),
+        time => text.field(0, "Last Schedule Time", format_time(time)),
     }
     let active: Vec<&str> = list(object, &["status", "active"]).iter().map(|job| job.str_at(&["name"])).collect();
     text.field(0, "Active Jobs", or(&active.join(", "), "<none>"));
@@ -221,16 +222,16 @@ pub fn cron_job(text: &mut Text, object: &Value) {
 
 pub fn autoscaler(text: &mut Text, object: &Value) {
     text.head(object);
-    text.field(0, "CreationTimestamp", moment(object.meta_str("creationTimestamp")));
+    text.field(0, "CreationTimestamp", format_time(object.meta_str("creationTimestamp")));
     let kind = object.str_at(&["spec", "scaleTargetRef", "kind"]);
     text.field(0, "Reference", format!("{kind}/{}", object.str_at(&["spec", "scaleTargetRef", "name"])));
     text.field(0, "Metrics", "( current / target )");
     let current = list(object, &["status", "currentMetrics"]);
     for (index, metric) in list(object, &["spec", "metrics"]).into_iter().enumerate() {
-        measured(text, metric, current.get(index).copied().unwrap_or(&Value::Null));
+        describe_metric(text, metric, current.get(index).copied().unwrap_or(&Value::Null));
     }
-    text.field(0, "Min replicas", or(&plain_at(object, &["spec", "minReplicas"]), "<unset>"));
-    text.field(0, "Max replicas", plain_at(object, &["spec", "maxReplicas"]));
+    text.field(0, "Min replicas", or(&scalar_at(object, &["spec", "minReplicas"]), "<unset>"));
+    text.field(0, "Max replicas", scalar_at(object, &["spec", "maxReplicas"]));
     if object.at(&["spec", "behavior"]).is_some() {
         text.raw(0, "Behavior:");
         direction(text, "Scale Up", object.at(&["spec", "behavior", "scaleUp"]));
@@ -246,24 +247,24 @@ pub fn autoscaler(text: &mut Text, object: &Value) {
     text.raw(0, "Conditions:");
     text.raw(1, "Type\tStatus\tReason\tMessage");
     text.raw(1, "----\t------\t------\t-------");
-    for own in conditions {
-        let all = ["type", "status", "reason", "message"].map(|field| own.str_at(&[field]));
+    for value in conditions {
+        let all = ["type", "status", "reason", "message"].map(|field| value.str_at(&[field]));
         text.raw(1, &all.join("\t"));
     }
 }
 
-fn measured(text: &mut Text, metric: &Value, current: &Value) {
+fn describe_metric(text: &mut Text, metric: &Value, current: &Value) {
     let (source, field, subject) = match (metric.get("resource"), metric.get("containerResource")) {
-        (Some(own), _) => (own, "resource", format!("resource {} on pods", own.str_at(&["name"]))),
-        (None, Some(own)) => {
-            let (name, container) = (own.str_at(&["name"]), own.str_at(&["container"]));
-            (own, "containerResource", format!("resource {name} of container {container:?} on pods"))
+        (Some(item), _) => (item, "resource", format!("resource {} on pods", item.str_at(&["name"]))),
+        (None, Some(item)) => {
+            let (name, container) = (item.str_at(&["name"]), item.str_at(&["container"]));
+            (item, "containerResource", format!("resource {name} of container {container:?} on pods"))
         }
         _ => return text.raw(1, &format!("<unknown metric type {:?}>", metric.str_at(&["type"]))),
     };
-    let now = |path: &[&str]| current.get(field).map(|own| plain_at(own, path)).filter(|text| !text.is_empty());
+    let now = |path: &[&str]| current.get(field).map(|item| scalar_at(item, path)).filter(|text| !text.is_empty());
     let unknown = || "<unknown>".to_owned();
-    let target = plain_at(source, &["target", "averageValue"]);
+    let target = scalar_at(source, &["target", "averageValue"]);
     if !target.is_empty() {
         let value = now(&["current", "averageValue"]).unwrap_or_else(unknown);
         return text.raw(1, &format!("{subject}:\t{value} / {target}"));
@@ -272,7 +273,7 @@ fn measured(text: &mut Text, metric: &Value, current: &Value) {
         (Some(percent), Some(value)) => format!("{percent}% ({value})"),
         _ => unknown(),
     };
-    let target = format!("{}%", plain_at(source, &["target", "averageUtilization"]));
+    let target = format!("{}%", scalar_at(source, &["target", "averageUtilization"]));
     text.raw(1, &format!("{subject}  (as a percentage of request):\t{value} / {target}"));
 }
 
@@ -288,8 +289,9 @@ fn direction(text: &mut Text, title: &str, rules: Option<&Value>) {
     }
     text.raw(2, &format!("Select Policy: {}", or(rules.str_at(&["selectPolicy"]), "Max")));
     text.raw(2, "Policies:");
-    for own in policies {
-        let (kind, value, period) = (own.str_at(&["type"]), number(own, &["value"]), number(own, &["periodSeconds"]));
+    for item in policies {
+        let (kind, value, period) =
+            (item.str_at(&["type"]), number(item, &["value"]), number(item, &["periodSeconds"]));
         text.raw(3, &format!("- Type: {kind}\tValue: {value}\tPeriod: {period} seconds"));
     }
 }

@@ -1,13 +1,13 @@
 //! Authentication tests in which one cluster trusts another. Uses the real binary and stock kubectl, without a node.
 
-mod alone;
+mod no_node;
 
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use alone::Folder;
 use coracle_testkit::wait_for;
+use no_node::TestDir;
 
 /// Runs a program and returns its standard output, or its standard error on failure.
 fn run(program: &str, arguments: &[&str]) -> Result<String, String> {
@@ -22,7 +22,7 @@ fn kubectl(kubeconfig: &Path, arguments: &[&str]) -> Result<String, String> {
 }
 
 fn text(path: &Path) -> &str {
-    path.to_str().expect("a name without surprises")
+    path.to_str().expect("a UTF-8 path")
 }
 
 /// Returns a port that is currently unused.
@@ -33,23 +33,23 @@ fn free_port() -> u16 {
 
 /// A cluster that issues tokens and has a static token for the user `petra`.
 struct Issuer {
-    folder: Folder,
+    dir: TestDir,
     url: String,
-    _running: alone::Running,
+    _running: no_node::Running,
 }
 
 impl Issuer {
     fn start() -> Self {
-        let folder = Folder::new();
+        let dir = TestDir::new();
         let address = format!("127.0.0.1:{}", free_port());
         let url = format!("https://{address}");
-        let tokens = folder.path("tokens.csv");
+        let tokens = dir.path("tokens.csv");
         std::fs::write(&tokens, "petra-token,petra,7,\"readers,writers\"\n").expect("write");
         // Its TokenReview responses are valid for the audience of the trusting cluster.
         let flags =
             ["--service-account-issuer", &url, "--token-auth-file", text(&tokens), "--api-audiences", "believer"];
-        let running = folder.started_on(&address, &folder.path("data"), &flags);
-        let issuer = Self { folder, url, _running: running };
+        let running = dir.start_on(&address, &dir.path("data"), &flags);
+        let issuer = Self { dir, url, _running: running };
         let role = "--clusterrole=system:service-account-issuer-discovery";
         issuer
             .kubectl(&["create", "clusterrolebinding", "keys", role, "--group=system:unauthenticated"])
@@ -58,17 +58,17 @@ impl Issuer {
     }
 
     fn kubectl(&self, arguments: &[&str]) -> Result<String, String> {
-        kubectl(&self.folder.path("kubeconfig"), arguments)
+        kubectl(&self.dir.path("kubeconfig"), arguments)
     }
 
     fn file(&self, name: &str) -> std::path::PathBuf {
-        self.folder.path("data").join("pki").join(name)
+        self.dir.path("data").join("pki").join(name)
     }
 
     /// Writes a kubeconfig that points at the issuer's TokenReview endpoint.
     fn reviews(&self) -> std::path::PathBuf {
-        let path = self.folder.path("reviews");
-        std::fs::copy(self.folder.path("kubeconfig"), &path).expect("copy");
+        let path = self.dir.path("reviews");
+        std::fs::copy(self.dir.path("kubeconfig"), &path).expect("copy");
         let server = format!("--server={}/apis/authentication.k8s.io/v1/tokenreviews", self.url);
         kubectl(&path, &["config", "set-cluster", "coracle", &server]).expect("a cluster");
         path
@@ -76,7 +76,7 @@ impl Issuer {
 
     /// Returns an AuthenticationConfiguration that trusts the issuer and allows anonymous access only to `/livez`.
     fn configuration(&self) -> String {
-        let authority = std::fs::read_to_string(self.file("ca.crt")).expect("an authority").replace('\n', "\\n");
+        let authority = std::fs::read_to_string(self.file("ca.crt")).expect("a CA").replace('\n', "\\n");
         format!(
             "{{apiVersion: apiserver.config.k8s.io/v1, kind: AuthenticationConfiguration,
   anonymous: {{enabled: true, conditions: [{{path: /livez}}]}},
@@ -88,10 +88,10 @@ impl Issuer {
 }
 
 #[test]
-fn one_cluster_believes_another() {
+fn cluster_trusts_tokens_and_front_proxy_of_another() {
     let issuer = Issuer::start();
-    let folder = Folder::new();
-    let (config, tokens) = (folder.path("authentication.yaml"), folder.path("tokens.csv"));
+    let dir = TestDir::new();
+    let (config, tokens) = (dir.path("authentication.yaml"), dir.path("tokens.csv"));
     std::fs::write(&config, issuer.configuration()).expect("write");
     std::fs::write(&tokens, "tina-token,tina,1\n").expect("write");
     let (reviews, proxies) = (issuer.reviews(), issuer.file("front-proxy-ca.crt"));
@@ -103,42 +103,47 @@ fn one_cluster_believes_another() {
         ["--api-audiences", "believer"],
         ["--requestheader-client-ca-file", text(&proxies)],
     ];
-    let running = folder.started_with(&folder.path("data"), &flags.concat());
-    let server =
-        kubectl(&folder.path("kubeconfig"), &["config", "view", "-o", "jsonpath={.clusters[0].cluster.server}"]);
+    let running = dir.start_with(&dir.path("data"), &flags.concat());
+    let server = kubectl(&dir.path("kubeconfig"), &["config", "view", "-o", "jsonpath={.clusters[0].cluster.server}"]);
     let server = server.expect("a server");
-    let authority = folder.path("data").join("pki/ca.crt");
+    let authority = dir.path("data").join("pki/ca.crt");
     let (to, trust) = (format!("--server={server}"), format!("--certificate-authority={}", authority.display()));
-    let ask = |token: &str, arguments: &[&str]| {
+    let run_with_token = |token: &str, arguments: &[&str]| {
         let token = format!("--token={token}");
         kubectl(Path::new("/dev/null"), &[&[to.as_str(), &trust, &token], arguments].concat())
     };
-    let who = |token: &str| {
-        ask(token, &["auth", "whoami", "-o", "jsonpath={.status.userInfo.username} {.status.userInfo.groups}"])
+    let whoami = |token: &str| {
+        run_with_token(
+            token,
+            &["auth", "whoami", "-o", "jsonpath={.status.userInfo.username} {.status.userInfo.groups}"],
+        )
     };
 
-    assert_eq!(who("tina-token").as_deref(), Ok(r#"tina ["system:authenticated"]"#));
-    assert_eq!(who("petra-token").as_deref(), Ok(r#"petra ["readers","writers","system:authenticated"]"#));
+    assert_eq!(whoami("tina-token").as_deref(), Ok(r#"tina ["system:authenticated"]"#));
+    assert_eq!(whoami("petra-token").as_deref(), Ok(r#"petra ["readers","writers","system:authenticated"]"#));
     // A controller creates the service account asynchronously.
     let token = wait_for("a token", Duration::from_secs(30), || {
         issuer.kubectl(&["create", "token", "default", "--audience=believer"]).ok()
     });
-    assert_eq!(who(&token).as_deref(), Ok(r#"issuer:system:serviceaccount:default:default ["system:authenticated"]"#));
+    assert_eq!(
+        whoami(&token).as_deref(),
+        Ok(r#"issuer:system:serviceaccount:default:default ["system:authenticated"]"#)
+    );
     let other = issuer.kubectl(&["create", "token", "default", "--audience=somebody"]).expect("a token");
     for wrong in [other.as_str(), "nonsense"] {
-        assert!(who(wrong).expect_err("refused").contains("Unauthorized"), "{wrong}");
+        assert!(whoami(wrong).expect_err("rejected").contains("Unauthorized"), "{wrong}");
     }
 
-    let nobody = |path: &str| run("curl", &["-s", "--cacert", text(&authority), &format!("{server}{path}")]);
-    assert_eq!(nobody("/livez").as_deref(), Ok("ok"));
-    assert!(nobody("/version").expect("an answer").contains("Unauthorized"));
+    let anonymous = |path: &str| run("curl", &["-s", "--cacert", text(&authority), &format!("{server}{path}")]);
+    assert_eq!(anonymous("/livez").as_deref(), Ok("ok"));
+    assert!(anonymous("/version").expect("a response").contains("Unauthorized"));
 
     // The front proxy authenticates the user `rosa`.
     let (certificate, key) = (issuer.file("front-proxy-client.crt"), issuer.file("front-proxy-client.key"));
     let url = format!("{server}/apis/authentication.k8s.io/v1/selfsubjectreviews");
     let review = r#"{"apiVersion":"authentication.k8s.io/v1","kind":"SelfSubjectReview"}"#;
     let curl = |identity: &[&str]| {
-        let own = [
+        let common = [
             "-s",
             "--cacert",
             text(&authority),
@@ -150,21 +155,18 @@ fn one_cluster_believes_another() {
             review,
             &url,
         ];
-        run("curl", &[&own, identity].concat()).expect("an answer")
+        run("curl", &[&common, identity].concat()).expect("a response")
     };
-    let answer = curl(&["--cert", text(&certificate), "--key", text(&key)]);
-    assert!(answer.contains(r#""username": "rosa""#), "{answer}");
-    assert!(curl(&[]).contains("Unauthorized"), "nobody else may say so");
+    let response = curl(&["--cert", text(&certificate), "--key", text(&key)]);
+    assert!(response.contains(r#""username": "rosa""#), "{response}");
+    assert!(curl(&[]).contains("Unauthorized"), "only the front proxy may set the user");
     drop(running);
 }
 
 /// Writes a private key and submits a CSR for it.
-fn ask_for_certificate(folder: &Folder, kubeconfig: &Path, name: &str, subject: &str, signer: &str) {
-    let (key, request, file) = (
-        folder.path(&format!("{name}.key")),
-        folder.path(&format!("{name}.csr")),
-        folder.path(&format!("{name}.json")),
-    );
+fn submit_csr(dir: &TestDir, kubeconfig: &Path, name: &str, subject: &str, signer: &str) {
+    let (key, request, file) =
+        (dir.path(&format!("{name}.key")), dir.path(&format!("{name}.csr")), dir.path(&format!("{name}.json")));
     let new = [
         "req",
         "-new",
@@ -185,31 +187,32 @@ fn ask_for_certificate(folder: &Folder, kubeconfig: &Path, name: &str, subject: 
         "spec": {{"request": "{encoded}", "signerName": "kubernetes.io/{signer}", "usages": ["digital signature", "client auth"]}}}}"#
     );
     std::fs::write(&file, object).expect("write");
-    kubectl(kubeconfig, &["create", "-f", text(&file)]).expect("the request is taken");
+    kubectl(kubeconfig, &["create", "-f", text(&file)]).expect("the CSR is created");
 }
 
 /// Waits until the CSR's certificate is issued, and returns the user that it authenticates as.
-fn user_of_certificate(folder: &Folder, kubeconfig: &Path, name: &str) -> String {
+fn user_of_certificate(dir: &TestDir, kubeconfig: &Path, name: &str) -> String {
     let get = ["get", "csr", name, "-o", "jsonpath={.status.certificate}"];
     let encoded = wait_for("the certificate", Duration::from_secs(30), || {
         kubectl(kubeconfig, &get).ok().filter(|text| !text.is_empty())
     });
-    let (coded, certificate) = (folder.path("coded"), folder.path(&format!("{name}.crt")));
+    let (coded, certificate) = (dir.path("coded"), dir.path(&format!("{name}.crt")));
     std::fs::write(&coded, encoded).expect("write");
     std::fs::write(&certificate, run("base64", &["-d", text(&coded)]).expect("base64")).expect("write");
-    let own = folder.path(&format!("{name}.kubeconfig"));
-    std::fs::copy(kubeconfig, &own).expect("copy");
-    let key = folder.path(&format!("{name}.key"));
+    let user_kubeconfig = dir.path(&format!("{name}.kubeconfig"));
+    std::fs::copy(kubeconfig, &user_kubeconfig).expect("copy");
+    let key = dir.path(&format!("{name}.key"));
     let user = [format!("--client-certificate={}", certificate.display()), format!("--client-key={}", key.display())];
-    kubectl(&own, &["config", "set-credentials", name, &user[0], &user[1]]).expect("a user");
-    kubectl(&own, &["--user", name, "auth", "whoami", "-o", "jsonpath={.status.userInfo.username}"]).expect("believed")
+    kubectl(&user_kubeconfig, &["config", "set-credentials", name, &user[0], &user[1]]).expect("a user");
+    kubectl(&user_kubeconfig, &["--user", name, "auth", "whoami", "-o", "jsonpath={.status.userInfo.username}"])
+        .expect("authenticated")
 }
 
 #[test]
-fn nodes_join_by_a_token_and_users_by_approval() {
-    let folder = Folder::new();
-    let running = folder.started_with(&folder.path("data"), &[]);
-    let admin = folder.path("kubeconfig");
+fn nodes_join_with_bootstrap_token_and_users_with_approved_csr() {
+    let dir = TestDir::new();
+    let running = dir.start_with(&dir.path("data"), &[]);
+    let admin = dir.path("kubeconfig");
     let fields = [
         "token-id=abcdef",
         "token-secret=0123456789abcdef",
@@ -232,22 +235,16 @@ fn nodes_join_by_a_token_and_users_by_approval() {
     });
     assert!(info.contains("certificate-authority-data"), "{info}");
 
-    let joining = folder.path("joining");
+    let joining = dir.path("joining");
     std::fs::copy(&admin, &joining).expect("copy");
     let token = "--token=abcdef.0123456789abcdef";
     kubectl(&joining, &["config", "set-credentials", "node", token]).expect("a user");
     kubectl(&joining, &["config", "set-context", "--current", "--user=node"]).expect("a context");
-    ask_for_certificate(
-        &folder,
-        &joining,
-        "far",
-        "/O=system:nodes/CN=system:node:far",
-        "kube-apiserver-client-kubelet",
-    );
-    assert_eq!(user_of_certificate(&folder, &admin, "far"), "system:node:far");
+    submit_csr(&dir, &joining, "far", "/O=system:nodes/CN=system:node:far", "kube-apiserver-client-kubelet");
+    assert_eq!(user_of_certificate(&dir, &admin, "far"), "system:node:far");
 
-    ask_for_certificate(&folder, &admin, "carla", "/CN=carla", "kube-apiserver-client");
+    submit_csr(&dir, &admin, "carla", "/CN=carla", "kube-apiserver-client");
     kubectl(&admin, &["certificate", "approve", "carla"]).expect("approved");
-    assert_eq!(user_of_certificate(&folder, &admin, "carla"), "carla");
+    assert_eq!(user_of_certificate(&dir, &admin, "carla"), "carla");
     drop(running);
 }

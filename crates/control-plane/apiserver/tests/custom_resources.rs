@@ -18,7 +18,7 @@ use http_body_util::BodyExt;
 use hyper::body::Incoming;
 
 const CRDS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 async fn call(client: &Client, method: Method, path: &str, body: &Value) -> Result<Value, (u16, String)> {
     let kind = if method == Method::PATCH { "application/merge-patch+json" } else { "application/json" };
@@ -36,11 +36,11 @@ async fn get(client: &Client, path: &str) -> Result<Value, (u16, String)> {
 }
 
 /// `hostPort: a:1` in v1 is `host: a, port: 1` in v2.
-fn convert(object: &Value, wanted: &str) -> Value {
+fn convert(object: &Value, expected: &str) -> Value {
     let mut object = object.clone();
-    object["apiVersion"] = wanted.into();
+    object["apiVersion"] = expected.into();
     let fields = object.as_object_mut().expect("an object");
-    if wanted.ends_with("/v2") {
+    if expected.ends_with("/v2") {
         let text = fields.shift_remove("hostPort").unwrap_or_default();
         let (host, port) = text.as_str().and_then(|text| text.split_once(':')).unwrap_or_default();
         fields.insert("host".to_owned(), host.into());
@@ -58,14 +58,14 @@ struct Converter {
     reviews: Arc<AtomicUsize>,
 }
 
-async fn answer(request: Request<Incoming>, reviews: Arc<AtomicUsize>) -> Response<Body> {
+async fn handle(request: Request<Incoming>, reviews: Arc<AtomicUsize>) -> Response<Body> {
     reviews.fetch_add(1, Ordering::SeqCst);
     let path = request.uri().path().to_owned();
     let body = request.into_body().collect().await.expect("a body").to_bytes();
     let review: Value = coracle_json::from_slice(&body).expect("a review");
-    let wanted = review["request"]["desiredAPIVersion"].as_str().unwrap_or_default();
+    let expected = review["request"]["desiredAPIVersion"].as_str().unwrap_or_default();
     let objects = review["request"]["objects"].as_array().cloned().unwrap_or_default();
-    let mut converted: Vec<Value> = objects.iter().map(|object| convert(object, wanted)).collect();
+    let mut converted: Vec<Value> = objects.iter().map(|object| convert(object, expected)).collect();
     let mut result = json!({"status": "Success"});
     match path.as_str() {
         "/fails" => result = json!({"status": "Failure", "message": "it cannot be done"}),
@@ -74,9 +74,9 @@ async fn answer(request: Request<Incoming>, reviews: Arc<AtomicUsize>) -> Respon
         "/hangs" => std::future::pending::<()>().await,
         _ => converted.iter_mut().for_each(|object| object["metadata"]["labels"]["seen"] = "yes".into()),
     }
-    let answer = json!({"apiVersion": review["apiVersion"], "kind": "ConversionReview",
+    let response = json!({"apiVersion": review["apiVersion"], "kind": "ConversionReview",
         "response": {"uid": review["request"]["uid"], "convertedObjects": converted, "result": result}});
-    Response::new(full_body(answer.to_string()))
+    Response::new(full_body(response.to_string()))
 }
 
 impl Converter {
@@ -84,7 +84,7 @@ impl Converter {
         let reviews = Arc::new(AtomicUsize::new(0));
         let counter = Arc::clone(&reviews);
         let handler = Arc::new(move |request: Request<Incoming>| {
-            answer(request, Arc::clone(&counter)).boxed() as BoxFuture<'static, Response<Body>>
+            handle(request, Arc::clone(&counter)).boxed() as BoxFuture<'static, Response<Body>>
         });
         Self { server: TlsServer::start(&["localhost"], handler).await, reviews }
     }
@@ -114,7 +114,7 @@ fn definition(plural: &str, kind: &str, versions: Value) -> Value {
 }
 
 async fn make(client: &Client, definition: &Value) {
-    call(client, Method::POST, CRDS, definition).await.expect("a definition");
+    call(client, Method::POST, CRDS, definition).await.expect("a CRD");
 }
 
 fn path(version: &str) -> String {
@@ -158,7 +158,7 @@ async fn objects_are_served_in_every_version() {
     );
     let list = get(&admin, &path("v2")).await.expect("a list");
     let ports: Vec<&str> =
-        list["items"].as_array().into_iter().flatten().filter_map(|own| own["port"].as_str()).collect();
+        list["items"].as_array().into_iter().flatten().filter_map(|item| item["port"].as_str()).collect();
     assert_eq!(ports, ["1", "2"]);
     assert_eq!(list["apiVersion"], "stable.example.com/v2");
     // Conversion results are cached.
@@ -177,18 +177,18 @@ async fn objects_are_served_in_every_version() {
 }
 
 #[tokio::test]
-async fn fields_are_owned_in_the_version_that_they_were_written_in() {
+async fn managed_fields_keep_the_version_of_the_write() {
     let converter = Converter::start().await;
     let (_cluster, admin) = with_hosts(&converter, "/").await;
-    let made = host("v1", "a", json!({"hostPort": "h:1"}));
-    call(&admin, Method::POST, &format!("{}?fieldManager=one", path("v1")), &made).await.expect("created");
-    let place = format!("{}/a?fieldManager=two", path("v2"));
+    let created = host("v1", "a", json!({"hostPort": "h:1"}));
+    call(&admin, Method::POST, &format!("{}?fieldManager=one", path("v1")), &created).await.expect("created");
+    let location = format!("{}/a?fieldManager=two", path("v2"));
     let applied = host("v2", "a", json!({"port": "2"})).to_string().into_bytes();
-    let refused = admin.call(Method::PATCH, &place, "application/apply-patch+yaml", applied).await;
-    let why = refused.expect_err("a conflict").status().map(|status| status.message.clone());
+    let rejected = admin.call(Method::PATCH, &location, "application/apply-patch+yaml", applied).await;
+    let reason = rejected.expect_err("a conflict").status().map(|status| status.message.clone());
     let expected = "Apply failed with 1 conflict: conflict with \"one\" using stable.example.com/v1: .hostPort";
-    assert_eq!(why.as_deref(), Some(expected));
-    let patched = call(&admin, Method::PATCH, &place, &json!({"port": "2"})).await.expect("patched");
+    assert_eq!(reason.as_deref(), Some(expected));
+    let patched = call(&admin, Method::PATCH, &location, &json!({"port": "2"})).await.expect("patched");
     let owners = patched["metadata"]["managedFields"].as_array().cloned().unwrap_or_default();
     let owners: Vec<(&Value, &Value)> = owners.iter().map(|owner| (&owner["manager"], &owner["fieldsV1"])).collect();
     assert_eq!(owners, [(&json!("two"), &json!({"f:port": {}}))]);
@@ -204,18 +204,18 @@ async fn with_a_new_field() -> (Cluster, Client) {
 }
 
 #[tokio::test]
-async fn who_goes_on_in_a_newer_version_applies_all_of_its_fields() {
+async fn apply_in_newer_version_covers_all_fields_of_the_manager() {
     let (_cluster, admin) = with_a_new_field().await;
     for (at, fields) in [("v1", json!({"a": "1"})), ("v2", json!({"a": "1", "b": "2"}))] {
         let applied = host(at, "h", fields).to_string().into_bytes();
-        let place = format!("{}/h?fieldManager=m", path(at));
-        admin.call(Method::PATCH, &place, "application/apply-patch+yaml", applied).await.expect("applied");
+        let location = format!("{}/h?fieldManager=m", path(at));
+        admin.call(Method::PATCH, &location, "application/apply-patch+yaml", applied).await.expect("applied");
     }
     assert_eq!(get(&admin, &format!("{}/h", path("v2"))).await.expect("a host")["b"], "2");
 }
 
 #[tokio::test]
-async fn policies_for_one_version_keep_the_fields_of_another() {
+async fn policies_for_one_version_preserve_fields_of_another() {
     let (_cluster, admin) = with_a_new_field().await;
     let rule = json!({"operations": ["CREATE"], "apiGroups": ["stable.example.com"], "apiVersions": ["v1"], "resources": ["hosts"]});
     let change = "Object{metadata: Object.metadata{labels: {'seen': 'yes'}}}";
@@ -226,13 +226,13 @@ async fn policies_for_one_version_keep_the_fields_of_another() {
     call(&admin, Method::POST, &format!("{group}/mutatingadmissionpolicies"), &policy).await.expect("a policy");
     let binding = json!({"metadata": {"name": "b"}, "spec": {"policyName": "p"}});
     call(&admin, Method::POST, &format!("{group}/mutatingadmissionpolicybindings"), &binding).await.expect("a binding");
-    let made = host("v2", "h", json!({"a": "1", "b": "2"}));
-    let made = call(&admin, Method::POST, &path("v2"), &made).await.expect("created");
-    assert_eq!((&made["metadata"]["labels"]["seen"], &made["b"]), (&json!("yes"), &json!("2")));
+    let created = host("v2", "h", json!({"a": "1", "b": "2"}));
+    let created = call(&admin, Method::POST, &path("v2"), &created).await.expect("created");
+    assert_eq!((&created["metadata"]["labels"]["seen"], &created["b"]), (&json!("yes"), &json!("2")));
 }
 
 #[tokio::test]
-async fn lists_are_converted_together() {
+async fn lists_are_converted_in_one_batch() {
     let converter = Converter::start().await;
     let (_cluster, admin) = with_hosts(&converter, "/").await;
     for number in 0..20 {
@@ -253,7 +253,7 @@ async fn events(watch: &mut Body, count: usize) -> Vec<Value> {
     let mut seen = Vec::new();
     while seen.iter().filter(|byte| **byte == b'\n').count() < count {
         let frame =
-            tokio::time::timeout(PATIENCE, watch.frame()).await.expect("in time").expect("a frame").expect("good");
+            tokio::time::timeout(TIMEOUT, watch.frame()).await.expect("no timeout").expect("a frame").expect("good");
         seen.extend_from_slice(&frame.into_data().expect("data"));
     }
     seen.split(|byte| *byte == b'\n')
@@ -263,18 +263,18 @@ async fn events(watch: &mut Body, count: usize) -> Vec<Value> {
 }
 
 #[tokio::test]
-async fn watches_show_the_version_that_they_ask_for() {
+async fn watches_return_the_requested_version() {
     let converter = Converter::start().await;
     let (_cluster, admin) = with_hosts(&converter, "/").await;
     let mut watch = watch(&admin, "v2").await;
     call(&admin, Method::POST, &path("v1"), &host("v1", "a", json!({"hostPort": "h:1"}))).await.expect("created");
     call(&admin, Method::DELETE, &format!("{}/a", path("v1")), &json!({})).await.expect("deleted");
     let events = events(&mut watch, 2).await;
-    let shown: Vec<String> = events
+    let output: Vec<String> = events
         .iter()
         .map(|event| format!("{} {} {}", event["type"], event["object"]["apiVersion"], event["object"]["port"]))
         .collect();
-    assert_eq!(shown, [r#""ADDED" "stable.example.com/v2" "1""#, r#""DELETED" "stable.example.com/v2" "1""#]);
+    assert_eq!(output, [r#""ADDED" "stable.example.com/v2" "1""#, r#""DELETED" "stable.example.com/v2" "1""#]);
     let version = |event: &Value| {
         event["object"]["metadata"]["resourceVersion"].as_str().and_then(|text| text.parse::<u64>().ok())
     };
@@ -282,12 +282,12 @@ async fn watches_show_the_version_that_they_ask_for() {
 }
 
 #[tokio::test]
-async fn watches_end_with_the_definition_that_they_began_with() {
+async fn watches_end_when_their_crd_changes() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
     make(&admin, &definition("hosts", "Host", json!([version("v1", true, &["hostPort"])]))).await;
     let mut watch = watch(&admin, "v1").await;
-    let mut next = async || tokio::time::timeout(PATIENCE, watch.frame()).await.expect("in time");
+    let mut next = async || tokio::time::timeout(TIMEOUT, watch.frame()).await.expect("no timeout");
     let hosts = format!("{CRDS}/hosts.stable.example.com");
     let note = json!({"metadata": {"annotations": {"a": "b"}}});
     call(&admin, Method::PATCH, &hosts, &note).await.expect("annotated");
@@ -299,7 +299,7 @@ async fn watches_end_with_the_definition_that_they_began_with() {
 }
 
 #[tokio::test]
-async fn the_stored_version_may_change() {
+async fn storage_version_can_change() {
     let converter = Converter::start().await;
     let (cluster, admin) = with_hosts(&converter, "/").await;
     call(&admin, Method::POST, &path("v1"), &host("v1", "a", json!({"hostPort": "h:1"}))).await.expect("created");
@@ -322,24 +322,24 @@ async fn the_stored_version_may_change() {
 }
 
 #[tokio::test]
-async fn bad_conversions_are_told() {
+async fn reports_invalid_conversions() {
     let converter = Converter::start().await;
     let (_cluster, admin) = with_hosts(&converter, "/").await;
     call(&admin, Method::POST, &path("v1"), &host("v1", "a", json!({"hostPort": "h:1"}))).await.expect("created");
     let start = "conversion webhook for stable.example.com/v1, Kind=Host";
-    for (at, told) in [
+    for (at, reported) in [
         ("/fails", format!("{start} failed: it cannot be done")),
         ("/renames", format!("{start} returned invalid object: must have the same name: a != other")),
         ("/loses", format!("{start} returned 0 objects, expected 1")),
     ] {
         let change = json!({"spec": {"conversion": converter.conversion(at)}});
         call(&admin, Method::PATCH, &format!("{CRDS}/hosts.stable.example.com"), &change).await.expect("changed");
-        assert_eq!(get(&admin, &format!("{}/a", path("v2"))).await.expect_err("refused"), (500, told));
+        assert_eq!(get(&admin, &format!("{}/a", path("v2"))).await.expect_err("rejected"), (500, reported));
     }
 }
 
 #[tokio::test]
-async fn policies_that_ignore_failures_pass_over_parameters_that_nobody_can_convert() {
+async fn ignore_failure_policy_skips_unconvertible_params() {
     let converter = Converter::start().await;
     let (_cluster, admin) = with_hosts(&converter, "/fails").await;
     call(&admin, Method::POST, &path("v1"), &host("v1", "a", json!({"hostPort": "h:1"}))).await.expect("created");
@@ -354,11 +354,11 @@ async fn policies_that_ignore_failures_pass_over_parameters_that_nobody_can_conv
     let bindings = format!("{admission}/validatingadmissionpolicybindings");
     call(&admin, Method::POST, &bindings, &binding).await.expect("a binding");
     let map = json!({"metadata": {"name": "m"}});
-    call(&admin, Method::POST, "/api/v1/namespaces/default/configmaps", &map).await.expect("a map");
+    call(&admin, Method::POST, "/api/v1/namespaces/default/configmaps", &map).await.expect("a ConfigMap");
 }
 
 #[tokio::test]
-async fn slow_conversions_hold_up_nobody_else() {
+async fn slow_conversions_do_not_block_other_requests() {
     let converter = Converter::start().await;
     let (_cluster, admin) = with_hosts(&converter, "/hangs").await;
     let core = "/api/v1/namespaces/default";
@@ -366,17 +366,17 @@ async fn slow_conversions_hold_up_nobody_else() {
     call(&admin, Method::POST, &format!("{core}/resourcequotas"), &quota).await.expect("a quota");
     let (at, host) = (path("v2"), host("v2", "a", json!({"host": "h", "port": "1"})));
     let others = async {
-        until("the webhook is asked", async || converter.reviews.load(Ordering::SeqCst) > 0).await;
+        until("the webhook is called", async || converter.reviews.load(Ordering::SeqCst) > 0).await;
         call(&admin, Method::POST, &format!("{core}/configmaps"), &json!({"metadata": {"name": "m"}})).await
     };
     tokio::select! {
-        made = call(&admin, Method::POST, &at, &host) => panic!("{made:?}"),
-        made = tokio::time::timeout(Duration::from_secs(10), others) => drop(made.expect("in time").expect("a map")),
+        created = call(&admin, Method::POST, &at, &host) => panic!("{created:?}"),
+        created = tokio::time::timeout(Duration::from_secs(10), others) => drop(created.expect("no timeout").expect("a ConfigMap")),
     }
 }
 
 #[tokio::test]
-async fn defaults_reach_what_was_stored_before() {
+async fn defaults_apply_to_stored_objects() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
     make(&admin, &definition("hosts", "Host", json!([version("v1", true, &["a", "b"])]))).await;
@@ -392,14 +392,14 @@ async fn defaults_reach_what_was_stored_before() {
 }
 
 #[tokio::test]
-async fn writes_follow_a_definition_that_changes_while_a_hook_thinks() {
+async fn writes_follow_crd_changed_during_webhook_call() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
     make(&admin, &definition("hosts", "Host", json!([version("v1", true, &["a"])]))).await;
     // Before allowing a request, the webhook adds a field to objects that is named after the subject of the request.
-    let own = admin.clone();
+    let shared = admin.clone();
     let handler = Arc::new(move |request: Request<Incoming>| {
-        let admin = own.clone();
+        let admin = shared.clone();
         let work = async move {
             let body = request.into_body().collect().await.expect("a body").to_bytes();
             let review: Value = coracle_json::from_slice(&body).expect("a review");
@@ -409,8 +409,8 @@ async fn writes_follow_a_definition_that_changes_while_a_hook_thinks() {
             let crd = format!("{CRDS}/hosts.stable.example.com");
             call(&admin, Method::PATCH, &crd, &json!({"spec": {"versions": versions}})).await.expect("changed");
             let response = json!({"uid": review["request"]["uid"], "allowed": true});
-            let answer = json!({"apiVersion": "admission.k8s.io/v1", "kind": "AdmissionReview", "response": response});
-            Response::new(full_body(answer.to_string()))
+            let reply = json!({"apiVersion": "admission.k8s.io/v1", "kind": "AdmissionReview", "response": response});
+            Response::new(full_body(reply.to_string()))
         };
         work.boxed() as BoxFuture<'static, Response<Body>>
     });
@@ -434,7 +434,7 @@ async fn writes_follow_a_definition_that_changes_while_a_hook_thinks() {
 }
 
 #[tokio::test]
-async fn what_came_in_another_version_has_the_defaults_of_the_stored_one() {
+async fn converted_objects_get_storage_version_defaults() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
     let mut versions = json!([version("v1", true, &["a", "b"]), version("v2", false, &["a", "b"])]);
@@ -447,7 +447,7 @@ async fn what_came_in_another_version_has_the_defaults_of_the_stored_one() {
 }
 
 #[tokio::test]
-async fn new_objects_have_the_status_that_is_there_by_default() {
+async fn new_objects_get_default_status() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
     let mut versions = json!([version("v1", true, &["a"]), version("v2", false, &["a"])]);
@@ -459,26 +459,29 @@ async fn new_objects_have_the_status_that_is_there_by_default() {
     make(&admin, &definition("hosts", "Host", versions)).await;
     for version in ["v1", "v2"] {
         let object = host(version, version, json!({"status": {"seen": 5}}));
-        let made = call(&admin, Method::POST, &path(version), &object).await.expect("created");
-        assert_eq!(made["status"], json!({"seen": -1}), "{version}");
-        assert_eq!(get(&admin, &format!("{}/{version}", path("v1"))).await.expect("made")["status"], made["status"]);
+        let created = call(&admin, Method::POST, &path(version), &object).await.expect("created");
+        assert_eq!(created["status"], json!({"seen": -1}), "{version}");
+        assert_eq!(
+            get(&admin, &format!("{}/{version}", path("v1"))).await.expect("created")["status"],
+            created["status"]
+        );
     }
 }
 
 #[tokio::test]
-async fn another_kind_is_an_invalid_one() {
+async fn rejects_mismatched_kind() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
     make(&admin, &definition("hosts", "Host", json!([version("v1", true, &["a"])]))).await;
     let mut object = host("v1", "x", json!({}));
     object["kind"] = "Guest".into();
-    let why = r#"Guest.stable.example.com "x" is invalid: kind: Invalid value: "Guest": must be Host"#;
-    let refused = call(&admin, Method::POST, &path("v1"), &object).await.expect_err("refused");
-    assert_eq!(refused, (422, why.to_owned()));
+    let reason = r#"Guest.stable.example.com "x" is invalid: kind: Invalid value: "Guest": must be Host"#;
+    let rejected = call(&admin, Method::POST, &path("v1"), &object).await.expect_err("rejected");
+    assert_eq!(rejected, (422, reason.to_owned()));
 }
 
 #[tokio::test]
-async fn owners_at_versions_that_are_no_more_are_forgotten() {
+async fn drops_managed_fields_of_removed_versions() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
     make(&admin, &definition("hosts", "Host", json!([version("v1", true, &["a"]), version("v2", false, &["a"])])))
@@ -486,14 +489,14 @@ async fn owners_at_versions_that_are_no_more_are_forgotten() {
     let owner = |version: &str| json!({"manager": version, "operation": "Update", "apiVersion": format!("stable.example.com/{version}"), "fieldsType": "FieldsV1", "fieldsV1": {"f:b": {}}});
     let mut object = host("v1", "x", json!({"a": "1"}));
     object["metadata"]["managedFields"] = json!([owner("v2"), owner("v9")]);
-    let made = call(&admin, Method::POST, &path("v1"), &object).await.expect("created");
-    let entries = made["metadata"]["managedFields"].as_array().expect("entries");
+    let created = call(&admin, Method::POST, &path("v1"), &object).await.expect("created");
+    let entries = created["metadata"]["managedFields"].as_array().expect("entries");
     let names: Vec<_> = entries.iter().filter_map(|entry| entry["manager"].as_str()).collect();
     assert!(names.contains(&"v2") && !names.contains(&"v9"), "{names:?}");
 }
 
 #[tokio::test]
-async fn definitions_whose_webhook_nobody_could_know_are_not_served() {
+async fn crds_with_invalid_ca_bundle_are_not_served() {
     let (converter, cluster) = (Converter::start().await, Cluster::start().await);
     let admin = cluster.admin();
     let conversion = |bundle: &str| {
@@ -503,23 +506,23 @@ async fn definitions_whose_webhook_nobody_could_know_are_not_served() {
     };
     let established = |definition: &Value| {
         let conditions = definition["status"]["conditions"].as_array().cloned().unwrap_or_default();
-        let own = conditions.into_iter().find(|own| own["type"] == "Established").unwrap_or_default();
-        (own["status"] == "True", own["reason"].as_str().unwrap_or_default().to_owned())
+        let item = conditions.into_iter().find(|item| item["type"] == "Established").unwrap_or_default();
+        (item["status"] == "True", item["reason"].as_str().unwrap_or_default().to_owned())
     };
     let mut hosts = definition("hosts", "Host", json!([version("v1", true, &["a"])]));
     hosts["spec"]["conversion"] = conversion("Cg==");
-    let made = call(&admin, Method::POST, CRDS, &hosts).await.expect("a definition");
-    assert_eq!(established(&made), (false, "InvalidCABundle".to_owned()));
+    let created = call(&admin, Method::POST, CRDS, &hosts).await.expect("a CRD");
+    assert_eq!(established(&created), (false, "InvalidCABundle".to_owned()));
     let crd = format!("{CRDS}/hosts.stable.example.com");
     let patch = |bundle: &str| json!({"spec": {"conversion": conversion(bundle)}});
-    let mended = call(&admin, Method::PATCH, &crd, &patch(&converter.server.bundle)).await.expect("patched");
-    assert_eq!(established(&mended), (true, "InitialNamesAccepted".to_owned()));
-    let (code, why) = call(&admin, Method::PATCH, &crd, &patch("Cg==")).await.expect_err("refused");
-    assert!(code == 422 && why.contains("caBundle: Invalid value"), "{code} {why}");
+    let fixed = call(&admin, Method::PATCH, &crd, &patch(&converter.server.bundle)).await.expect("patched");
+    assert_eq!(established(&fixed), (true, "InitialNamesAccepted".to_owned()));
+    let (code, reason) = call(&admin, Method::PATCH, &crd, &patch("Cg==")).await.expect_err("rejected");
+    assert!(code == 422 && reason.contains("caBundle: Invalid value"), "{code} {reason}");
 }
 
 #[tokio::test]
-async fn definitions_wait_for_their_objects() {
+async fn crd_deletion_waits_for_its_objects() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
     make(&admin, &definition("hosts", "Host", json!([version("v1", true, &["a"])]))).await;
@@ -536,21 +539,22 @@ async fn definitions_wait_for_their_objects() {
     until("the free object stays", async || get(&admin, &format!("{}/free", path("v1"))).await.is_err()).await;
     let found = get(&admin, &crd).await.expect("still there");
     let conditions = found["status"]["conditions"].as_array().cloned().unwrap_or_default();
-    let own = conditions.iter().find(|own| own["type"] == "Terminating").expect("a condition");
-    assert_eq!((&own["status"], &own["reason"]), (&json!("True"), &json!("InstanceDeletionInProgress")));
-    let refused = call(&admin, Method::POST, &path("v1"), &host("v1", "late", json!({}))).await.expect_err("refused");
-    assert_eq!(refused, (403, "hosts.stable.example.com \"late\" is forbidden: create not allowed while custom resource definition is terminating".to_owned()));
+    let item = conditions.iter().find(|item| item["type"] == "Terminating").expect("a condition");
+    assert_eq!((&item["status"], &item["reason"]), (&json!("True"), &json!("InstanceDeletionInProgress")));
+    let rejected = call(&admin, Method::POST, &path("v1"), &host("v1", "late", json!({}))).await.expect_err("rejected");
+    assert_eq!(rejected, (403, "hosts.stable.example.com \"late\" is forbidden: create not allowed while custom resource definition is terminating".to_owned()));
     let applied = host("v1", "late", json!({})).to_string().into_bytes();
-    let place = format!("{}/late?fieldManager=one&dryRun=All", path("v1"));
-    let error = admin.call(Method::PATCH, &place, "application/apply-patch+yaml", applied).await.expect_err("refused");
-    assert_eq!(error.status().map(|status| (status.code, status.message.clone())), Some(refused));
+    let location = format!("{}/late?fieldManager=one&dryRun=All", path("v1"));
+    let error =
+        admin.call(Method::PATCH, &location, "application/apply-patch+yaml", applied).await.expect_err("rejected");
+    assert_eq!(error.status().map(|status| (status.code, status.message.clone())), Some(rejected));
     let free = json!({"metadata": {"finalizers": null}});
     call(&admin, Method::PATCH, &format!("{}/kept", path("v1")), &free).await.expect("freed");
-    until("the definition stays", async || get(&admin, &crd).await.is_err()).await;
+    until("the CRD stays", async || get(&admin, &crd).await.is_err()).await;
 }
 
 #[tokio::test]
-async fn definitions_end_without_their_webhook() {
+async fn crd_deletion_does_not_need_conversion_webhook() {
     let converter = Converter::start().await;
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
@@ -561,11 +565,11 @@ async fn definitions_end_without_their_webhook() {
     call(&admin, Method::POST, &path("v2"), &host("v2", "a", json!({"host": "h"}))).await.expect("created");
     let crd = format!("{CRDS}/hosts.stable.example.com");
     call(&admin, Method::DELETE, &crd, &json!({})).await.expect("marked");
-    until("the definition stays", async || get(&admin, &crd).await.is_err()).await;
+    until("the CRD stays", async || get(&admin, &crd).await.is_err()).await;
 }
 
 #[tokio::test]
-async fn definitions_made_anew_keep_their_objects() {
+async fn recreated_crds_keep_their_objects() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
     let tubs = "/apis/stable.example.com/v1/namespaces/default/tubs";
@@ -588,15 +592,15 @@ async fn definitions_made_anew_keep_their_objects() {
     call(&admin, Method::POST, &path("v1"), &host("v1", "new", json!({}))).await.expect("created");
     // Any remaining cleanup for the first CRD would finish before the cleanup for the second.
     call(&admin, Method::PATCH, &format!("{tubs}/held"), &free).await.expect("freed");
-    until("the second definition stays", async || get(&admin, &second).await.is_err()).await;
+    until("the second CRD stays", async || get(&admin, &second).await.is_err()).await;
     get(&admin, &format!("{}/new", path("v1"))).await.expect("still there");
     call(&admin, Method::DELETE, &first, &json!({})).await.expect("marked");
     call(&admin, Method::PATCH, &format!("{}/held", path("v1")), &free).await.expect("freed");
-    until("the first definition stays", async || get(&admin, &first).await.is_err()).await;
+    until("the first CRD stays", async || get(&admin, &first).await.is_err()).await;
 }
 
 #[tokio::test]
-async fn definitions_that_others_hold_are_cleaned_up_once() {
+async fn crds_with_other_finalizers_are_cleaned_up_once() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
     let (first, second) = (format!("{CRDS}/hosts.stable.example.com"), format!("{CRDS}/tubs.stable.example.com"));
@@ -607,20 +611,20 @@ async fn definitions_that_others_hold_are_cleaned_up_once() {
     call(&admin, Method::DELETE, &first, &json!({})).await.expect("marked");
     let is_done =
         async || get(&admin, &first).await.expect("held")["metadata"]["finalizers"] == json!(["example.com/wait"]);
-    until("it is not cleaned up", is_done).await;
+    until("the object is not cleaned up", is_done).await;
     let done = get(&admin, &first).await.expect("held");
     call(&admin, Method::DELETE, &second, &json!({})).await.expect("marked");
-    until("the second definition stays", async || get(&admin, &second).await.is_err()).await;
+    until("the second CRD stays", async || get(&admin, &second).await.is_err()).await;
     assert_eq!(get(&admin, &first).await.expect("held"), done);
 }
 
 #[tokio::test]
-async fn definitions_end_that_would_be_refused_today() {
+async fn crds_that_fail_current_validation_can_be_deleted() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
     make(&admin, &definition("hosts", "Host", json!([version("v1", true, &["a"])]))).await;
     let crd = format!("{CRDS}/hosts.stable.example.com");
-    let mut stored = get(&admin, &crd).await.expect("a definition");
+    let mut stored = get(&admin, &crd).await.expect("a CRD");
     stored["spec"]["versions"][0]["selectableFields"] = json!([{"jsonPath": "no path"}]);
     let key = coracle_store::Key::new("apiextensions.k8s.io/customresourcedefinitions", "hosts.stable.example.com");
     let content = coracle_store::Content::plain(stored.to_string());
@@ -630,27 +634,27 @@ async fn definitions_end_that_would_be_refused_today() {
     };
     cluster.store.commit(transaction).await.expect("stored");
     call(&admin, Method::DELETE, &crd, &json!({})).await.expect("marked");
-    until("the definition stays", async || get(&admin, &crd).await.is_err()).await;
+    until("the CRD stays", async || get(&admin, &crd).await.is_err()).await;
 }
 
 fn in_networking(plural: &str, kind: &str) -> Value {
-    let mut own = definition(plural, kind, json!([version("v1", true, &["a"]), version("v7", false, &["a"])]));
-    own["metadata"] = json!({"name": format!("{plural}.networking.k8s.io"),
+    let mut crd = definition(plural, kind, json!([version("v1", true, &["a"]), version("v7", false, &["a"])]));
+    crd["metadata"] = json!({"name": format!("{plural}.networking.k8s.io"),
         "annotations": {"api-approved.kubernetes.io": "unapproved, for a test"}});
-    own["spec"]["group"] = "networking.k8s.io".into();
-    own
+    crd["spec"]["group"] = "networking.k8s.io".into();
+    crd
 }
 
 #[tokio::test]
-async fn definitions_leave_built_in_resources_alone() {
+async fn crds_do_not_affect_built_in_resources() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
     let policies = "/apis/networking.k8s.io/v1/namespaces/default/networkpolicies";
     let policy = json!({"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": {"name": "a"},
         "spec": {"podSelector": {"matchLabels": {"a": "b"}}}});
-    let made = call(&admin, Method::POST, policies, &policy).await.expect("created");
+    let created = call(&admin, Method::POST, policies, &policy).await.expect("created");
     make(&admin, &in_networking("networkpolicies", "NetworkPolicy")).await;
-    assert_eq!(get(&admin, &format!("{policies}/a")).await, Ok(made.clone()));
+    assert_eq!(get(&admin, &format!("{policies}/a")).await, Ok(created.clone()));
     let mut first = in_networking("firsts", "First");
     first["spec"]["names"]["shortNames"] = json!(["seconds"]);
     make(&admin, &first).await;
@@ -662,8 +666,8 @@ async fn definitions_leave_built_in_resources_alone() {
     call(&admin, Method::PATCH, &format!("{second}/status"), &claim).await.expect("claimed");
     for crd in [format!("{CRDS}/networkpolicies.networking.k8s.io"), second] {
         call(&admin, Method::DELETE, &crd, &json!({})).await.expect("marked");
-        until("the definition stays", async || get(&admin, &crd).await.is_err()).await;
-        assert_eq!(get(&admin, &format!("{policies}/a")).await, Ok(made.clone()));
+        until("the CRD stays", async || get(&admin, &crd).await.is_err()).await;
+        assert_eq!(get(&admin, &format!("{policies}/a")).await, Ok(created.clone()));
     }
     let firsts = async |version: &str| {
         let group = format!("/apis/networking.k8s.io/{version}");
@@ -671,21 +675,21 @@ async fn definitions_leave_built_in_resources_alone() {
         (listed, get(&admin, &format!("{group}/namespaces/default/firsts")).await.is_ok())
     };
     assert_eq!(firsts("v7").await, (true, true), "a version of its own");
-    assert_eq!(firsts("v1").await, (false, false), "the version is the built-in resources' alone");
+    assert_eq!(firsts("v1").await, (false, false), "the version serves only built-in resources");
 }
 
 #[tokio::test]
-async fn names_go_to_who_waits_for_them() {
+async fn released_names_go_to_waiting_crd() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
     make(&admin, &definition("hosts", "Host", json!([version("v1", true, &["a"])]))).await;
     make(&admin, &definition("others", "Host", json!([version("v1", true, &["a"])]))).await;
     let crd = format!("{CRDS}/others.stable.example.com");
     let condition = async |kind: &str| {
-        let found = get(&admin, &crd).await.expect("a definition");
+        let found = get(&admin, &crd).await.expect("a CRD");
         let conditions = found["status"]["conditions"].as_array().cloned().unwrap_or_default();
-        let own = conditions.into_iter().find(|own| own["type"] == kind).unwrap_or_default();
-        format!("{} {}", own["status"].as_str().unwrap_or_default(), own["reason"].as_str().unwrap_or_default())
+        let item = conditions.into_iter().find(|item| item["type"] == kind).unwrap_or_default();
+        format!("{} {}", item["status"].as_str().unwrap_or_default(), item["reason"].as_str().unwrap_or_default())
     };
     assert_eq!(condition("NamesAccepted").await, "False ListKindConflict");
     assert_eq!(condition("Established").await, "False NotAccepted");
@@ -697,21 +701,21 @@ async fn names_go_to_who_waits_for_them() {
 }
 
 #[tokio::test]
-async fn names_go_to_one_of_those_that_want_them_at_once() {
+async fn contested_names_go_to_exactly_one_crd() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
     let create = async |plural: &str| {
-        let own = definition(plural, "Host", json!([version("v1", true, &["a"])]));
-        let made = call(&admin, Method::POST, CRDS, &own).await.expect("a definition");
-        let conditions = made["status"]["conditions"].as_array().cloned().unwrap_or_default();
-        conditions.iter().any(|own| own["type"] == "NamesAccepted" && own["status"] == "True")
+        let crd = definition(plural, "Host", json!([version("v1", true, &["a"])]));
+        let created = call(&admin, Method::POST, CRDS, &crd).await.expect("a CRD");
+        let conditions = created["status"]["conditions"].as_array().cloned().unwrap_or_default();
+        conditions.iter().any(|item| item["type"] == "NamesAccepted" && item["status"] == "True")
     };
     let (first, second) = tokio::join!(create("hosts"), create("others"));
     assert!(first != second, "{first} {second}");
 }
 
 #[tokio::test]
-async fn findings_about_metadata_and_objects_inside_keep_rules_from_being_looked_at() {
+async fn metadata_and_embedded_object_errors_skip_cel_rules() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
     let inner =
@@ -721,23 +725,24 @@ async fn findings_about_metadata_and_objects_inside_keep_rules_from_being_looked
     let version = json!({"name": "v1", "served": true, "storage": true, "schema": {"openAPIV3Schema": schema},
         "subresources": {"scale": {"specReplicasPath": ".spec.count", "statusReplicasPath": ".status.count"}}});
     make(&admin, &definition("hosts", "Host", json!([version]))).await;
-    until("it is served", async || get(&admin, &path("v1")).await.is_ok()).await;
-    let said = async |object: Value| call(&admin, Method::POST, &path("v1"), &object).await.expect_err("a refusal").1;
+    until("the resource is served", async || get(&admin, &path("v1")).await.is_ok()).await;
+    let message =
+        async |object: Value| call(&admin, Method::POST, &path("v1"), &object).await.expect_err("a rejection").1;
     let unchecked = "<nil>: Invalid value: null: some validation rules were not checked because the object was invalid; correct the existing errors to complete validation]";
     let nameless = json!({"apiVersion": "stable.example.com/v1", "kind": "Host", "metadata": {}});
     let expected =
         "Host.stable.example.com \"\" is invalid: [metadata.name: Required value: name or generateName is required, ";
-    assert_eq!(said(nameless).await, format!("{expected}{unchecked}"));
+    assert_eq!(message(nameless).await, format!("{expected}{unchecked}"));
     let expected = "Host.stable.example.com \"a\" is invalid: [inner.kind: Required value, ";
     let kindless = host("v1", "a", json!({"inner": {"apiVersion": "v1"}}));
-    assert_eq!(said(kindless).await, format!("{expected}{unchecked}"));
+    assert_eq!(message(kindless).await, format!("{expected}{unchecked}"));
     let expected =
         "Host.stable.example.com \"a\" is invalid: .spec.count: Invalid value: -1: should be a non-negative integer";
-    assert_eq!(said(host("v1", "a", json!({"spec": {"count": -1}}))).await, expected);
+    assert_eq!(message(host("v1", "a", json!({"spec": {"count": -1}}))).await, expected);
 }
 
 #[tokio::test]
-async fn a_scale_needs_a_number() {
+async fn scale_requires_numeric_replicas() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
     let with = |name: &str, kind: &str| {
@@ -749,9 +754,9 @@ async fn a_scale_needs_a_number() {
     first["subresources"] =
         json!({"scale": {"specReplicasPath": ".spec.count", "statusReplicasPath": ".status.count"}});
     make(&admin, &definition("hosts", "Host", json!([first, with("v2", "string")]))).await;
-    until("it is served", async || get(&admin, &path("v2")).await.is_ok()).await;
+    until("the resource is served", async || get(&admin, &path("v2")).await.is_ok()).await;
     for (name, fields) in [("a", json!({})), ("b", json!({"spec": {"count": "x"}}))] {
-        call(&admin, Method::POST, &path("v2"), &host("v2", name, fields)).await.expect("made");
+        call(&admin, Method::POST, &path("v2"), &host("v2", name, fields)).await.expect("created");
     }
     let scale = |name: &str| format!("{}/{name}/scale", path("v1"));
     let patch = async |name: &str, patch: Value| call(&admin, Method::PATCH, &scale(name), &patch).await;
@@ -763,35 +768,35 @@ async fn a_scale_needs_a_number() {
 }
 
 #[tokio::test]
-async fn objects_have_no_protobuf_and_old_versions_name_a_newer_one() {
+async fn protobuf_is_unsupported_and_deprecated_versions_name_a_replacement() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
     let mut old = version("v1beta1", false, &[]);
     old["deprecated"] = true.into();
     make(&admin, &definition("hosts", "Host", json!([version("v1", true, &[]), version("v2alpha1", false, &[]), old])))
         .await;
-    until("it is served", async || get(&admin, &path("v1")).await.is_ok()).await;
+    until("the resource is served", async || get(&admin, &path("v1")).await.is_ok()).await;
     let transport = cluster.server.in_process(UserInfo::authenticated("admin", &["system:masters"]));
     let list = async |version: &str, accept: &str| {
         let request = Request::get(path(version)).header("accept", accept).body(bytes::Bytes::new()).expect("request");
-        let answer = transport.send(request).await.expect("sent");
-        let text = |name: &str| answer.headers().get(name).and_then(|value| value.to_str().ok()).map(str::to_owned);
-        (answer.status().as_u16(), text("content-type").unwrap_or_default(), text("warning").unwrap_or_default())
+        let response = transport.send(request).await.expect("sent");
+        let text = |name: &str| response.headers().get(name).and_then(|value| value.to_str().ok()).map(str::to_owned);
+        (response.status().as_u16(), text("content-type").unwrap_or_default(), text("warning").unwrap_or_default())
     };
     let protobuf = "application/vnd.kubernetes.protobuf";
-    for made in 0..2 {
-        assert_eq!(list("v1", protobuf).await.0, 406, "with {made} objects");
+    for created in 0..2 {
+        assert_eq!(list("v1", protobuf).await.0, 406, "with {created} objects");
         let both = list("v1", &format!("{protobuf},application/json")).await;
         assert_eq!((both.0, &*both.1), (200, "application/json"));
-        let host = host("v1", &format!("a{made}"), json!({}));
-        call(&admin, Method::POST, &path("v1"), &host).await.expect("made");
+        let host = host("v1", &format!("a{created}"), json!({}));
+        call(&admin, Method::POST, &path("v1"), &host).await.expect("created");
     }
     let warned = list("v1beta1", "*/*").await.2;
     assert_eq!(warned, r#"299 - "stable.example.com/v1beta1 Host is deprecated; use stable.example.com/v1 Host""#);
 }
 
 #[tokio::test]
-async fn openapi_has_all_that_it_refers_to() {
+async fn openapi_has_no_dangling_references() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
     let mut scaled = version("v1", true, &[]);
@@ -810,21 +815,21 @@ async fn openapi_has_all_that_it_refers_to() {
 }
 
 #[tokio::test]
-async fn replicas_that_lie_too_deep_are_not_written() {
+async fn rejects_too_deeply_nested_replicas_path() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
     let mut scaled = version("v1", true, &[]);
     scaled["subresources"] =
         json!({"scale": {"specReplicasPath": ".spec".repeat(30_000), "statusReplicasPath": ".status.count"}});
     make(&admin, &definition("hosts", "Host", json!([scaled]))).await;
-    call(&admin, Method::POST, &path("v1"), &host("v1", "a", json!({}))).await.expect("made");
-    let answer =
+    call(&admin, Method::POST, &path("v1"), &host("v1", "a", json!({}))).await.expect("created");
+    let response =
         call(&admin, Method::PATCH, &format!("{}/a/scale", path("v1")), &json!({"spec": {"replicas": 1}})).await;
-    assert_eq!(answer, Err((400, "the object is nested deeper than 100 levels".to_owned())));
+    assert_eq!(response, Err((400, "the object is nested deeper than 100 levels".to_owned())));
 }
 
 #[tokio::test]
-async fn resources_of_the_whole_cluster_are_scaled() {
+async fn scales_cluster_scoped_resources() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
     let mut scaled = version("v1", true, &[]);
@@ -835,7 +840,7 @@ async fn resources_of_the_whole_cluster_are_scaled() {
     hosts["spec"]["scope"] = "Cluster".into();
     make(&admin, &hosts).await;
     let all = "/apis/stable.example.com/v1/hosts";
-    call(&admin, Method::POST, all, &host("v1", "a", json!({}))).await.expect("made");
+    call(&admin, Method::POST, all, &host("v1", "a", json!({}))).await.expect("created");
     let scale = call(&admin, Method::PATCH, &format!("{all}/a/scale"), &json!({"spec": {"replicas": 2}}))
         .await
         .expect("scaled");
@@ -843,7 +848,7 @@ async fn resources_of_the_whole_cluster_are_scaled() {
 }
 
 #[tokio::test]
-async fn defaults_that_multiply_have_an_end() {
+async fn default_expansion_is_bounded() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
     // The defaults expand to a million strings of 100 kB.
@@ -854,8 +859,8 @@ async fn defaults_that_multiply_have_an_end() {
     let mut only = version("v1", true, &[]);
     only["schema"]["openAPIV3Schema"]["properties"]["a"] = inner;
     make(&admin, &definition("hosts", "Host", json!([only]))).await;
-    let made = call(&admin, Method::POST, &path("v1"), &host("v1", "a", json!({}))).await;
-    assert_eq!(made.err(), Some((500, "etcdserver: request is too large".to_owned())));
+    let created = call(&admin, Method::POST, &path("v1"), &host("v1", "a", json!({}))).await;
+    assert_eq!(created.err(), Some((500, "etcdserver: request is too large".to_owned())));
 }
 
 /// Creates a `hosts` CRD that preserves unknown fields, with two versions and a conversion webhook.
@@ -870,7 +875,7 @@ async fn open_hosts(admin: &Client, converter: &Converter) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn all_that_is_stored_can_be_converted_together() {
+async fn all_stored_objects_fit_in_one_conversion() {
     let (cluster, converter) = (Cluster::start().await, Converter::start().await);
     let admin = cluster.admin();
     open_hosts(&admin, &converter).await;
@@ -884,19 +889,19 @@ async fn all_that_is_stored_can_be_converted_together() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nothing_is_stored_that_could_not_be_sent_back() {
+async fn rejects_objects_that_could_not_be_written_back() {
     let (cluster, converter) = (Cluster::start().await, Converter::start().await);
     let admin = cluster.admin();
     open_hosts(&admin, &converter).await;
     let create =
         async |name, spec| call(&admin, Method::POST, &path("v1"), &host("v1", name, json!({"spec": spec}))).await;
     let deep = |levels| (0..levels).fold(json!(1), |inner, _| json!({"a": inner}));
-    let made = create("deep", deep(94)).await.expect("made");
-    call(&admin, Method::PUT, &format!("{}/deep", path("v1")), &made).await.expect("sent back");
-    let refused = create("deeper", deep(95)).await;
-    assert_eq!(refused.err(), Some((400, "the object is nested deeper than 100 levels".to_owned())));
-    create("many", json!({"a": vec![0; 110_000]})).await.expect("made");
+    let created = create("deep", deep(94)).await.expect("created");
+    call(&admin, Method::PUT, &format!("{}/deep", path("v1")), &created).await.expect("sent back");
+    let rejected = create("deeper", deep(95)).await;
+    assert_eq!(rejected.err(), Some((400, "the object is nested deeper than 100 levels".to_owned())));
+    create("many", json!({"a": vec![0; 110_000]})).await.expect("created");
     let more = json!({"spec": {"b": vec![0; 110_000]}});
-    let refused = call(&admin, Method::PATCH, &format!("{}/many", path("v1")), &more).await;
-    assert_eq!(refused.err(), Some((400, "the object holds more than 200000 values".to_owned())));
+    let rejected = call(&admin, Method::PATCH, &format!("{}/many", path("v1")), &more).await;
+    assert_eq!(rejected.err(), Some((400, "the object holds more than 200000 values".to_owned())));
 }

@@ -70,10 +70,10 @@ impl Provider {
         let keys = [Arc::new(Signer::new("one")), Arc::new(Signer::new("two"))];
         let rotated = Arc::new(AtomicBool::new(false));
         let silent = Arc::new(AtomicUsize::new(0));
-        let (shown, flag, asked) = (keys.clone(), Arc::clone(&rotated), Arc::clone(&silent));
+        let (signing_keys, flag, requested) = (keys.clone(), Arc::clone(&rotated), Arc::clone(&silent));
         let handler: Handler = Arc::new(move |request| {
-            if asked.load(Ordering::SeqCst) > 0 {
-                asked.fetch_add(1, Ordering::SeqCst);
+            if requested.load(Ordering::SeqCst) > 0 {
+                requested.fetch_add(1, Ordering::SeqCst);
                 return std::future::pending().boxed();
             }
             let host = request
@@ -83,23 +83,23 @@ impl Provider {
                 .or(request.uri().authority().map(|authority| authority.as_str()))
                 .unwrap_or_default()
                 .to_owned();
-            let own = if flag.load(Ordering::SeqCst) { &shown[1] } else { &shown[0] };
-            let answer = match request.uri().path() {
+            let signer = if flag.load(Ordering::SeqCst) { &signing_keys[1] } else { &signing_keys[0] };
+            let response = match request.uri().path() {
                 "/.well-known/openid-configuration" => {
                     json!({"issuer": format!("https://{host}"), "jwks_uri": format!("https://{host}/keys")})
                 }
-                "/keys" => json!({"keys": [own.jwk()]}),
+                "/keys" => json!({"keys": [signer.jwk()]}),
                 "/groups" => {
                     let known = request.headers().get("authorization").is_some_and(|token| token == "Bearer f005");
                     let now = Timestamp::now().as_second();
                     let claims = json!({"iss": format!("https://{host}"), "aud": if known { "kubernetes" } else { "nobody" },
                         "exp": now + 600, "groups": ["far"]});
-                    let token = own.token(&claims);
+                    let token = signer.token(&claims);
                     return async move { Response::new(full_body(token)) }.boxed();
                 }
                 _ => Value::Null,
             };
-            async move { Response::new(full_body(answer.to_string())) }.boxed()
+            async move { Response::new(full_body(response.to_string())) }.boxed()
         });
         Self { server: TlsServer::start(&["127.0.0.1"], handler).await, keys, rotated, silent }
     }
@@ -136,13 +136,13 @@ fn transport(cluster: &Cluster, adjust: impl FnOnce(&mut ClientConfig)) -> HttpT
 }
 
 async fn send(transport: &HttpTransport, request: Request<Bytes>) -> (u16, Value) {
-    let answer = transport.send(request).await.expect("an answer");
-    let code = answer.status().as_u16();
-    let body = answer.into_body().collect().await.expect("body").to_bytes();
+    let response = transport.send(request).await.expect("a response");
+    let code = response.status().as_u16();
+    let body = response.into_body().collect().await.expect("body").to_bytes();
     (code, coracle_json::from_slice(&body).unwrap_or_default())
 }
 
-fn who_am_i() -> http::request::Builder {
+fn self_review_request() -> http::request::Builder {
     Request::post("/apis/authentication.k8s.io/v1/selfsubjectreviews").header("content-type", "application/json")
 }
 
@@ -150,8 +150,8 @@ const REVIEW: &str = r#"{"apiVersion":"authentication.k8s.io/v1","kind":"SelfSub
 
 /// Returns the status code and the user that the server authenticated.
 async fn user(transport: &HttpTransport) -> (u16, Value) {
-    let (code, answer) = send(transport, who_am_i().body(Bytes::from(REVIEW)).expect("request")).await;
-    (code, answer["status"]["userInfo"].clone())
+    let (code, response) = send(transport, self_review_request().body(Bytes::from(REVIEW)).expect("request")).await;
+    (code, response["status"]["userInfo"].clone())
 }
 
 async fn user_of_token(cluster: &Cluster, token: &str) -> (u16, Value) {
@@ -171,7 +171,7 @@ fn mapped() -> Value {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn tokens_of_an_issuer_name_users() {
+async fn oidc_tokens_authenticate_users() {
     let provider = Provider::start().await;
     let authentication = provider.authentication(&mapped());
     let cluster = Cluster::start_with("127.0.0.1:0", |config| config.access.authentication = authentication).await;
@@ -202,14 +202,14 @@ async fn tokens_of_an_issuer_name_users() {
     ] {
         assert_eq!(user_of_token(&cluster, &with(field, value)).await.0, 401, "{field}");
     }
-    assert_eq!(user_of_token(&cluster, &two.token(&good)).await.0, 401, "a key that is not shown");
+    assert_eq!(user_of_token(&cluster, &two.token(&good)).await.0, 401, "an unpublished key");
     // A TokenReview reports the error.
     let review = json!({"apiVersion": "authentication.k8s.io/v1", "kind": "TokenReview",
         "spec": {"token": with("verified", json!(false))}});
     let path = "/apis/authentication.k8s.io/v1/tokenreviews";
-    let answer = cluster.admin().call(Method::POST, path, "application/json", review.to_string().into_bytes()).await;
-    let answer: Value = coracle_json::from_slice(&answer.expect("a review")).expect("JSON");
-    let error = answer["status"]["error"].as_str().expect("an error");
+    let response = cluster.admin().call(Method::POST, path, "application/json", review.to_string().into_bytes()).await;
+    let response: Value = coracle_json::from_slice(&response.expect("a review")).expect("JSON");
+    let error = response["status"]["error"].as_str().expect("an error");
     assert!(error.contains("claim validation expression") && error.contains("not verified"), "{error}");
     // After a key rotation, a token with the new key triggers a refetch, at most once per second.
     provider.rotated.store(true, Ordering::SeqCst);
@@ -222,20 +222,20 @@ async fn tokens_of_an_issuer_name_users() {
         "claimMappings": {"username": {"claim": "sub", "prefix": "far:"}}}]});
     let far = Authentication::parse(&far.to_string(), &["own".to_owned()]).expect("a configuration");
     cluster.server.configure_authentication(&far);
-    drop(silent.accept().await.expect("it is asked"));
+    drop(silent.accept().await.expect("the server is called"));
     assert_eq!(user_of_token(&cluster, &two.token(&good)).await.1["username"], "oidc:jane");
     // A configuration whose issuer is reachable does.
     let other = json!({"claimMappings": {"username": {"claim": "sub", "prefix": "new:"}}});
     cluster.server.configure_authentication(&provider.authentication(&other));
     let renamed = async || user_of_token(&cluster, &two.token(&good)).await.1["username"] == "new:jane";
-    until("the new configuration counts", renamed).await;
+    until("the new configuration takes effect", renamed).await;
     // A new configuration takes effect immediately, regardless of cached results.
     cluster.server.configure_authentication(&Authentication::default());
     assert_eq!(user_of_token(&cluster, &two.token(&good)).await.0, 401);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn bad_tokens_of_a_silent_issuer_hold_up_no_good_ones() {
+async fn unresponsive_issuer_does_not_block_valid_tokens() {
     let provider = Provider::start().await;
     let authentication = provider.authentication(&mapped());
     let cluster = Cluster::start_with("127.0.0.1:0", |config| config.access.authentication = authentication).await;
@@ -245,25 +245,25 @@ async fn bad_tokens_of_a_silent_issuer_hold_up_no_good_ones() {
     provider.silent.store(1, Ordering::SeqCst);
     let bad = two.token(&claims);
     claims["jti"] = "t2".into();
-    let strangers = async {
+    let untrusted_config = async {
         while provider.silent.load(Ordering::SeqCst) > 0 {
             user_of_token(&cluster, &bad).await;
         }
     };
     let good = async {
-        until("the issuer is asked", async || provider.silent.load(Ordering::SeqCst) > 1).await;
+        until("the issuer is called", async || provider.silent.load(Ordering::SeqCst) > 1).await;
         tokio::time::timeout(Duration::from_secs(5), user_of_token(&cluster, &one.token(&claims))).await
     };
     tokio::select! {
-        () = strangers => panic!("the issuer speaks"),
-        told = good => assert_eq!(told.expect("in time").0, 201),
+        () = untrusted_config => panic!("the issuer responds"),
+        reported = good => assert_eq!(reported.expect("no timeout").0, 201),
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_webhook_knows_tokens() {
-    let asked = Arc::new(std::sync::Mutex::new(Vec::<Value>::new()));
-    let log = Arc::clone(&asked);
+async fn webhook_authenticates_tokens() {
+    let requested = Arc::new(std::sync::Mutex::new(Vec::<Value>::new()));
+    let log = Arc::clone(&requested);
     let handler: Handler = Arc::new(move |request| {
         let log = Arc::clone(&log);
         async move {
@@ -275,8 +275,8 @@ async fn a_webhook_knows_tokens() {
             } else {
                 json!({"authenticated": false})
             };
-            let answer = json!({"apiVersion": "authentication.k8s.io/v1", "kind": "TokenReview", "status": status});
-            Response::new(full_body(answer.to_string()))
+            let response = json!({"apiVersion": "authentication.k8s.io/v1", "kind": "TokenReview", "status": status});
+            Response::new(full_body(response.to_string()))
         }
         .boxed()
     });
@@ -302,16 +302,16 @@ async fn a_webhook_knows_tokens() {
     // If the webhook returns no audiences, the token is valid only for the API server's own.
     let elsewhere = json!({"apiVersion": "authentication.k8s.io/v1", "kind": "TokenReview",
         "spec": {"token": "known", "audiences": ["vault"]}});
-    let answer = post(&cluster.admin(), "/apis/authentication.k8s.io/v1/tokenreviews", elsewhere).await;
-    assert_eq!(answer["status"]["authenticated"], Value::Null);
-    let asked = asked.lock().expect("lock");
-    assert_eq!(asked.len(), 3, "answers are remembered");
-    assert_eq!(asked[0]["apiVersion"], "authentication.k8s.io/v1");
-    assert_eq!(asked[0]["spec"]["audiences"], json!(cluster.config.tokens.issuers));
+    let response = post(&cluster.admin(), "/apis/authentication.k8s.io/v1/tokenreviews", elsewhere).await;
+    assert_eq!(response["status"]["authenticated"], Value::Null);
+    let requested = requested.lock().expect("lock");
+    assert_eq!(requested.len(), 3, "responses are cached");
+    assert_eq!(requested[0]["apiVersion"], "authentication.k8s.io/v1");
+    assert_eq!(requested[0]["spec"]["audiences"], json!(cluster.config.tokens.issuers));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_proxy_in_front_is_believed() {
+async fn trusts_front_proxy_headers() {
     let cluster = Cluster::start_with("127.0.0.1:0", |config| {
         let proxy = config.front_proxy.as_ref().expect("a front proxy");
         config.access.request_header = Some(RequestHeader::new(proxy.ca_pem.clone(), vec![FRONT_PROXY.to_owned()]));
@@ -323,7 +323,7 @@ async fn the_proxy_in_front_is_believed() {
         config.client_cert_pem = Some(certificate.into_bytes());
         config.client_key_pem = Some(key.into_bytes());
     });
-    let told = |builder: http::request::Builder| {
+    let reported = |builder: http::request::Builder| {
         builder
             .header("x-remote-user", "jane")
             .header("x-remote-group", "a")
@@ -333,28 +333,29 @@ async fn the_proxy_in_front_is_believed() {
             .body(Bytes::from(REVIEW))
             .expect("request")
     };
-    let (code, answer) = send(&as_proxy, told(who_am_i())).await;
+    let (code, response) = send(&as_proxy, reported(self_review_request())).await;
     assert_eq!(code, 201);
     assert_eq!(
-        answer["status"]["userInfo"],
+        response["status"]["userInfo"],
         json!({"username": "jane", "uid": "u1", "groups": ["a", "büro", "system:authenticated"],
             "extra": {"example.com/team": ["blue"]}})
     );
-    let request = who_am_i().header("x-remote-user", "system:anonymous").body(Bytes::from(REVIEW)).expect("request");
-    assert_eq!(send(&as_proxy, request).await.0, 403, "nobody is still nobody");
+    let request =
+        self_review_request().header("x-remote-user", "system:anonymous").body(Bytes::from(REVIEW)).expect("request");
+    assert_eq!(send(&as_proxy, request).await.0, 403, "an anonymous client stays anonymous");
     let request = Request::get("/version").body(Bytes::new()).expect("request");
-    assert_eq!(send(&as_proxy, request).await.0, 401, "a proxy that names no user is no client");
+    assert_eq!(send(&as_proxy, request).await.0, 401, "a proxy without a user header is not authenticated");
     // The headers are ignored when other clients send them.
-    let nobody = transport(&cluster, |_| {});
-    let (_, answer) = send(&nobody, told(who_am_i())).await;
-    assert_ne!(answer["status"]["userInfo"]["username"], "jane");
+    let anonymous = transport(&cluster, |_| {});
+    let (_, response) = send(&anonymous, reported(self_review_request())).await;
+    assert_ne!(response["status"]["userInfo"]["username"], "jane");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn certificates_of_strangers_are_answered() {
+async fn untrusted_certificates_get_an_http_response() {
     let cluster = Cluster::start().await;
     let now = Timestamp::now();
-    let (stranger, _) = Authority::create("kubernetes", now, SignedDuration::from_hours(1)).expect("authority");
+    let (untrusted, _) = Authority::create("kubernetes", now, SignedDuration::from_hours(1)).expect("authority");
     let leaf = LeafParams {
         common_name: "admin",
         organizations: &["system:masters"],
@@ -363,12 +364,12 @@ async fn certificates_of_strangers_are_answered() {
         server: false,
         valid_for: SignedDuration::from_hours(1),
     };
-    let issued = stranger.issue(&leaf, now).expect("certificate");
-    let as_stranger = transport(&cluster, |config| {
+    let issued = untrusted.issue(&leaf, now).expect("certificate");
+    let as_untrusted = transport(&cluster, |config| {
         config.client_cert_pem = Some(issued.cert_pem.into_bytes());
         config.client_key_pem = Some(issued.key_pem.into_bytes());
     });
-    let (code, status) = send(&as_stranger, Request::get("/version").body(Bytes::new()).expect("request")).await;
+    let (code, status) = send(&as_untrusted, Request::get("/version").body(Bytes::new()).expect("request")).await;
     assert_eq!((code, &status["kind"], &status["reason"]), (401, &json!("Status"), &json!("Unauthorized")));
 }
 
@@ -377,7 +378,7 @@ fn jane<'a>(organizations: &'a [&'a str], valid_for: SignedDuration) -> LeafPara
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn connections_outlive_no_certificate() {
+async fn certificate_expiry_applies_to_open_connections() {
     let now = Timestamp::now();
     let (authority, ca) = Authority::create("clients", now, SignedDuration::from_hours(1)).expect("authority");
     let cluster = Cluster::start_with("127.0.0.1:0", |config| config.client_ca_pem = ca.cert_pem).await;
@@ -388,7 +389,7 @@ async fn connections_outlive_no_certificate() {
         config.client_key_pem = Some(issued.key_pem.into_bytes());
     });
     assert_eq!(user(&jane).await.0, 201);
-    until("the certificate is over", async || user(&jane).await.0 == 401).await;
+    until("the certificate has expired", async || user(&jane).await.0 == 401).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -431,15 +432,15 @@ async fn bootstrap_tokens_come_from_secrets() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nobody_may_ask_for_little() {
+async fn anonymous_access_can_be_limited() {
     let config = "apiVersion: apiserver.config.k8s.io/v1\nkind: AuthenticationConfiguration\nanonymous: {enabled: true, conditions: [{path: /livez}]}\n";
     let authentication = Authentication::parse(config, &["own".to_owned()]).expect("a configuration");
     let cluster = Cluster::start_with("127.0.0.1:0", |config| config.access.authentication = authentication).await;
-    let nobody = transport(&cluster, |_| {});
+    let anonymous = transport(&cluster, |_| {});
     let get = |path: &str| Request::get(path).body(Bytes::new()).expect("request");
-    assert_eq!(send(&nobody, get("/livez")).await.0, 200);
-    assert_eq!(send(&nobody, get("/readyz")).await.0, 401);
-    assert_eq!(send(&nobody, get("/api/v1/pods")).await.0, 401);
+    assert_eq!(send(&anonymous, get("/livez")).await.0, 200);
+    assert_eq!(send(&anonymous, get("/readyz")).await.0, 401);
+    assert_eq!(send(&anonymous, get("/api/v1/pods")).await.0, 401);
 }
 
 /// Returns the elements of a DER sequence, including their headers.
@@ -516,13 +517,13 @@ async fn review_over(
     );
     // The server may close the connection without `close_notify`.
     let _ = stream.write_all(request.as_bytes()).await;
-    let mut answer = Vec::new();
-    let _ = stream.read_to_end(&mut answer).await;
-    String::from_utf8_lossy(&answer).into_owned()
+    let mut response = Vec::new();
+    let _ = stream.read_to_end(&mut response).await;
+    String::from_utf8_lossy(&response).into_owned()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn certificates_of_version_1_are_read() {
+async fn accepts_x509_v1_certificates() {
     let now = Timestamp::now();
     let hour = SignedDuration::from_hours(1);
     let (authority, ca) = Authority::create("kubernetes", now, hour).expect("authority");
@@ -536,22 +537,22 @@ async fn certificates_of_version_1_are_read() {
     };
     let pair = |pem: &str| key_pair(pem, &ECDSA_P256_SHA256_ASN1_SIGNING);
     let (der, key) = issue(hour + hour);
-    let answer = review_as(&cluster, version_1(&der, &pair(&ca.key_pem)), &key).await;
-    assert!(answer.starts_with("HTTP/1.1 201"), "{answer}");
-    assert!(answer.contains(r#""username":"jane""#) && answer.contains(r#""team-a""#), "{answer}");
+    let response = review_as(&cluster, version_1(&der, &pair(&ca.key_pem)), &key).await;
+    assert!(response.starts_with("HTTP/1.1 201"), "{response}");
+    assert!(response.contains(r#""username":"jane""#) && response.contains(r#""team-a""#), "{response}");
 
-    let (stranger, stranger_key) = Authority::create("kubernetes", now, hour).expect("authority");
-    drop(stranger);
-    let answer = review_as(&cluster, version_1(&der, &pair(&stranger_key.key_pem)), &key).await;
-    assert!(answer.starts_with("HTTP/1.1 401"), "signed by a stranger: {answer}");
+    let (untrusted, untrusted_key) = Authority::create("kubernetes", now, hour).expect("authority");
+    drop(untrusted);
+    let response = review_as(&cluster, version_1(&der, &pair(&untrusted_key.key_pem)), &key).await;
+    assert!(response.starts_with("HTTP/1.1 401"), "signed by an untrusted CA: {response}");
     let (over, key) = issue(SignedDuration::from_mins(30));
-    let answer = review_as(&cluster, version_1(&over, &pair(&ca.key_pem)), &key).await;
-    assert!(answer.starts_with("HTTP/1.1 401"), "over: {answer}");
+    let response = review_as(&cluster, version_1(&over, &pair(&ca.key_pem)), &key).await;
+    assert!(response.starts_with("HTTP/1.1 401"), "over: {response}");
 }
 
 /// The certificate has an unknown critical extension.
 #[tokio::test(flavor = "multi_thread")]
-async fn certificates_that_are_good_for_nothing_leave_it_to_tokens() {
+async fn unusable_certificates_fall_back_to_tokens() {
     let cluster = Cluster::start().await;
     let mut params = rcgen::CertificateParams::new([]).expect("params");
     params.distinguished_name.push(rcgen::DnType::CommonName, "jane");
@@ -564,47 +565,49 @@ async fn certificates_that_are_good_for_nothing_leave_it_to_tokens() {
         let review = async |key: &rcgen::KeyPair, headers: &str| {
             review_over(&cluster, der.clone(), &key.serialize_pem(), &[*version], headers).await
         };
-        let answer = review(&key, "").await;
-        assert!(answer.starts_with("HTTP/1.1 401"), "{version:?}: {answer}");
-        let answer = review(&key, "Authorization: Bearer viewer-token\r\n").await;
-        assert!(answer.contains(r#""username":"viewer""#), "{version:?}: {answer}");
-        let answer = review(&other, "Authorization: Bearer viewer-token\r\n").await;
-        assert_eq!(answer, "", "{version:?}: the key is somebody else's");
+        let response = review(&key, "").await;
+        assert!(response.starts_with("HTTP/1.1 401"), "{version:?}: {response}");
+        let response = review(&key, "Authorization: Bearer viewer-token\r\n").await;
+        assert!(response.contains(r#""username":"viewer""#), "{version:?}: {response}");
+        let response = review(&other, "Authorization: Bearer viewer-token\r\n").await;
+        assert_eq!(response, "", "{version:?}: the key does not match the certificate");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn authorities_that_are_over_vouch_for_nobody() {
+async fn expired_cas_authenticate_no_one() {
     let (now, hour) = (Timestamp::now(), SignedDuration::from_hours(1));
-    for (made, heard) in [(now, "HTTP/1.1 201"), (now - hour - hour, "HTTP/1.1 401")] {
-        let (authority, ca) = Authority::create("kubernetes", made, hour).expect("authority");
+    for (created, expected_status) in [(now, "HTTP/1.1 201"), (now - hour - hour, "HTTP/1.1 401")] {
+        let (authority, ca) = Authority::create("kubernetes", created, hour).expect("authority");
         let cluster = Cluster::start_with("127.0.0.1:0", |config| config.client_ca_pem = ca.cert_pem).await;
         let leaf = jane(&[], hour);
         let issued = authority.issue(&leaf, now).expect("certificate");
         let der = coracle_pki::certificates_from_pem(&issued.cert_pem).expect("pem").remove(0);
-        let answer = review_as(&cluster, der, &issued.key_pem).await;
-        assert!(answer.starts_with(heard), "{answer}");
+        let response = review_as(&cluster, der, &issued.key_pem).await;
+        assert!(response.starts_with(expected_status), "{response}");
     }
 }
 
 /// Source: `parseUIDFromCert`.
 #[tokio::test(flavor = "multi_thread")]
-async fn who_is_named_badly_is_not_anonymous() {
+async fn invalid_identity_does_not_fall_back_to_anonymous() {
     let (_, ca) = Authority::create("clients", Timestamp::now(), SignedDuration::from_hours(1)).expect("authority");
     let client_ca_pem = ca.cert_pem.clone();
     let cluster = Cluster::start_with("127.0.0.1:0", |config| config.client_ca_pem = client_ca_pem).await;
     let key = rcgen::KeyPair::from_pem(&ca.key_pem).expect("key");
     let issuer = rcgen::Issuer::from_ca_cert_pem(&ca.cert_pem, key).expect("issuer");
-    let strange = rcgen::DnValue::UniversalString("u1".try_into().expect("text"));
-    for (uid, heard) in [("u1".into(), "HTTP/1.1 201"), ("".into(), "HTTP/1.1 401"), (strange, "HTTP/1.1 401")] {
+    let unsupported = rcgen::DnValue::UniversalString("u1".try_into().expect("text"));
+    for (uid, expected_status) in
+        [("u1".into(), "HTTP/1.1 201"), ("".into(), "HTTP/1.1 401"), (unsupported, "HTTP/1.1 401")]
+    {
         let mut params = rcgen::CertificateParams::new([]).expect("params");
         params.distinguished_name.push(rcgen::DnType::CommonName, "jane");
         params.distinguished_name.push(rcgen::DnType::CustomDnType(vec![1, 3, 6, 1, 4, 1, 57683, 2]), uid.clone());
         params.extended_key_usages = vec![rcgen::ExtendedKeyUsagePurpose::ClientAuth];
-        let own = rcgen::KeyPair::generate().expect("key");
-        let der = params.signed_by(&own, &issuer).expect("signed").der().to_vec();
-        let answer = review_as(&cluster, der, &own.serialize_pem()).await;
-        assert!(answer.starts_with(heard), "{uid:?}: {answer}");
+        let leaf_key = rcgen::KeyPair::generate().expect("key");
+        let der = params.signed_by(&leaf_key, &issuer).expect("signed").der().to_vec();
+        let response = review_as(&cluster, der, &leaf_key.serialize_pem()).await;
+        assert!(response.starts_with(expected_status), "{uid:?}: {response}");
     }
 }
 
@@ -612,14 +615,14 @@ async fn who_is_named_badly_is_not_anonymous() {
 async fn account_token(admin: &Client, spec: Value) -> Value {
     let accounts = "/api/v1/namespaces/default/serviceaccounts";
     let account = json!({"apiVersion": "v1", "kind": "ServiceAccount", "metadata": {"generateName": "robot-"}});
-    let made = post(admin, accounts, account).await;
-    let path = format!("{accounts}/{}/token", made["metadata"]["name"].as_str().expect("a name"));
+    let created = post(admin, accounts, account).await;
+    let path = format!("{accounts}/{}/token", created["metadata"]["name"].as_str().expect("a name"));
     post(admin, &path, json!({"apiVersion": "authentication.k8s.io/v1", "kind": "TokenRequest", "spec": spec})).await
 }
 
 async fn post(client: &Client, path: &str, object: Value) -> Value {
-    let made = client.call(Method::POST, path, "application/json", object.to_string().into_bytes()).await;
-    coracle_json::from_slice(&made.expect("made")).expect("JSON")
+    let created = client.call(Method::POST, path, "application/json", object.to_string().into_bytes()).await;
+    coracle_json::from_slice(&created.expect("created")).expect("JSON")
 }
 
 async fn review(client: &Client, token: &str) -> Value {
@@ -628,7 +631,7 @@ async fn review(client: &Client, token: &str) -> Value {
 }
 
 #[tokio::test]
-async fn accounts_have_tokens_of_several_keys_and_issuers() {
+async fn service_account_tokens_support_multiple_keys_and_issuers() {
     use coracle_pki::{TokenKey, TokenKeys};
     let pem = || TokenKey::generate_pem().expect("key");
     let (old, new) = (pem(), pem());
@@ -641,10 +644,10 @@ async fn accounts_have_tokens_of_several_keys_and_issuers() {
     })
     .await;
     let admin = cluster.admin();
-    let made = account_token(&admin, json!({"expirationSeconds": 90_000})).await;
-    assert_eq!(made["spec"]["expirationSeconds"], 7200);
-    assert_eq!(made["spec"]["audiences"], json!(["https://new", "https://old"]));
-    let token = made["status"]["token"].as_str().expect("token");
+    let created = account_token(&admin, json!({"expirationSeconds": 90_000})).await;
+    assert_eq!(created["spec"]["expirationSeconds"], 7200);
+    assert_eq!(created["spec"]["audiences"], json!(["https://new", "https://old"]));
+    let token = created["status"]["token"].as_str().expect("token");
     assert_eq!(review(&admin, token).await["authenticated"], true);
     // The same claims, signed with the previous key and issuer.
     let claims = coracle_pki::Jwt::parse(token).expect("token").claims().clone();
@@ -673,12 +676,12 @@ async fn accounts_have_tokens_of_several_keys_and_issuers() {
 }
 
 #[tokio::test]
-async fn tokens_of_old_live_with_their_secrets() {
+async fn legacy_tokens_require_their_secret() {
     use coracle_pki::{TokenKey, TokenKeys};
     let pem = TokenKey::generate_pem().expect("key");
     let signer = Signer { id: "", pair: key_pair(&pem, &ECDSA_P256_SHA256_FIXED_SIGNING) };
-    let folder = tempfile::tempdir().expect("folder");
-    let log = folder.path().join("audit.log");
+    let dir = tempfile::tempdir().expect("directory");
+    let log = dir.path().join("audit.log");
     let cluster = Cluster::start_with("127.0.0.1:0", |config| {
         config.audit = Some(AuditConfig::new(log.clone()));
         config.token_keys = Arc::new(TokenKeys::new(TokenKey::load(&pem).expect("key"), &[]).expect("keys"));
@@ -697,9 +700,9 @@ async fn tokens_of_old_live_with_their_secrets() {
     let secret = json!({"metadata": {"name": "s", "annotations": {"kubernetes.io/service-account.name": "robot"}},
         "type": "kubernetes.io/service-account-token", "stringData": {"token": token}});
     post(&admin, "/api/v1/namespaces/default/secrets", secret).await;
-    let told = review(&admin, &token).await;
-    assert_eq!(told["user"]["username"], "system:serviceaccount:default:robot", "{told}");
-    until("the use is noted", async || {
+    let reported = review(&admin, &token).await;
+    assert_eq!(reported["user"]["username"], "system:serviceaccount:default:robot", "{reported}");
+    until("the use is recorded", async || {
         let secret = admin.get_json("/api/v1/namespaces/default/secrets/s").await.expect("secret");
         secret["metadata"]["labels"]["kubernetes.io/legacy-token-last-used"].is_string()
     })
@@ -708,42 +711,42 @@ async fn tokens_of_old_live_with_their_secrets() {
     let named = json!({"secrets": [{"name": "s"}]}).to_string().into_bytes();
     let path = "/api/v1/namespaces/default/serviceaccounts/robot";
     admin.call(Method::PATCH, path, "application/merge-patch+json", named).await.expect("named");
-    let asked = json!({"apiVersion": "authentication.k8s.io/v1", "kind": "TokenReview", "spec": {"token": token}});
-    let asked = Request::post("/apis/authentication.k8s.io/v1/tokenreviews")
+    let request = json!({"apiVersion": "authentication.k8s.io/v1", "kind": "TokenReview", "spec": {"token": token}});
+    let request = Request::post("/apis/authentication.k8s.io/v1/tokenreviews")
         .header("content-type", "application/json")
-        .body(Bytes::from(asked.to_string()));
-    let answer = admin.send(asked.expect("request")).await.expect("an answer");
-    let warning = answer.headers()["warning"].to_str().expect("text");
+        .body(Bytes::from(request.to_string()));
+    let response = admin.send(request.expect("request")).await.expect("a response");
+    let warning = response.headers()["warning"].to_str().expect("text");
     assert!(warning.contains("instead of auto-generated secret-based tokens"), "{warning}");
-    for noted in [
+    for recorded in [
         r#""authentication.k8s.io/legacy-token":"system:serviceaccount:default:robot""#,
         r#""authentication.k8s.io/legacy-token-manual-secret":"s""#,
         r#""authentication.k8s.io/legacy-token-autogenerated-secret":"s""#,
     ] {
-        until(noted, async || std::fs::read_to_string(&log).unwrap_or_default().contains(noted)).await;
+        until(recorded, async || std::fs::read_to_string(&log).unwrap_or_default().contains(recorded)).await;
     }
     let mark = json!({"metadata": {"labels": {"kubernetes.io/legacy-token-invalid-since": "2026-01-01"}}}).to_string();
     let path = "/api/v1/namespaces/default/secrets/s";
     admin.call(Method::PATCH, path, "application/merge-patch+json", mark.into_bytes()).await.expect("marked");
-    let why = review(&admin, &token).await["error"].to_string();
-    assert!(why.contains("has been marked invalid"), "{why}");
+    let reason = review(&admin, &token).await["error"].to_string();
+    assert!(reason.contains("has been marked invalid"), "{reason}");
     let metrics = admin.call(Method::GET, "/metrics", "", Vec::new()).await.expect("metrics");
     let metrics = String::from_utf8_lossy(&metrics);
-    for wanted in [
+    for expected in [
         "legacy_tokens_total 4",
         "legacy_manual_token_uses_total 1",
         "legacy_auto_token_uses_total 1",
         "invalid_legacy_auto_token_uses_total 1",
     ] {
-        assert!(metrics.contains(&format!("\nserviceaccount_{wanted}\n")), "{wanted}");
+        assert!(metrics.contains(&format!("\nserviceaccount_{expected}\n")), "{expected}");
     }
     let bound = account_token(&admin, json!({})).await;
     let bound = bound["status"]["token"].as_str().expect("token");
-    assert_eq!(review(&admin, bound).await["authenticated"], true, "the issuer's other tokens are good, too");
+    assert_eq!(review(&admin, bound).await["authenticated"], true, "the issuer's other tokens are valid too");
 }
 
 #[tokio::test]
-async fn a_token_behind_two_blanks_is_passed_over_with_a_warning() {
+async fn ignores_bearer_token_after_two_spaces_with_warning() {
     let cluster = Cluster::start().await;
     let config = ClientConfig {
         server: format!("https://{}", cluster.address),
@@ -752,14 +755,14 @@ async fn a_token_behind_two_blanks_is_passed_over_with_a_warning() {
     };
     let transport = HttpTransport::new(config).expect("transport");
     let request = Request::get("/version").header("authorization", "Bearer  viewer-token").body(Bytes::new());
-    let answer = transport.send(request.expect("request")).await.expect("an answer");
-    let warning = answer.headers()["warning"].to_str().expect("text");
-    assert!(answer.status() == 200 && warning.contains("extra space before the bearer token"), "{warning}");
+    let response = transport.send(request.expect("request")).await.expect("a response");
+    let warning = response.headers()["warning"].to_str().expect("text");
+    assert!(response.status() == 200 && warning.contains("extra space before the bearer token"), "{warning}");
 }
 
 /// Earlier Coracle versions stored bound tokens in Secrets, and those remain valid.
 #[tokio::test]
-async fn bound_tokens_in_secrets_live_with_them() {
+async fn bound_tokens_in_secrets_require_the_secret() {
     use coracle_pki::{Claims, Jwt, ObjectRef, TokenKey, TokenKeys, TokenRef};
     let pem = TokenKey::generate_pem().expect("key");
     let cluster = Cluster::start_with("127.0.0.1:0", |config| {
@@ -789,21 +792,21 @@ async fn bound_tokens_in_secrets_live_with_them() {
     let path = "/api/v1/namespaces/default/secrets/s";
     let filled = json!({"stringData": {"token": token}}).to_string().into_bytes();
     admin.call(Method::PATCH, path, "application/merge-patch+json", filled).await.expect("filled");
-    let told = review(&admin, &token).await;
-    assert_eq!(told["authenticated"], true, "{told}");
+    let reported = review(&admin, &token).await;
+    assert_eq!(reported["authenticated"], true, "{reported}");
     // A token from a TokenRequest is not stored in the Secret, but has the same lifetime.
-    let asked =
+    let request =
         account_token(&admin, json!({"boundObjectRef": {"apiVersion": "v1", "kind": "Secret", "name": "s"}})).await;
-    let asked = asked["status"]["token"].as_str().expect("token");
-    let told = review(&admin, asked).await;
-    assert_eq!(told["authenticated"], true, "{told}");
+    let request = request["status"]["token"].as_str().expect("token");
+    let reported = review(&admin, request).await;
+    assert_eq!(reported["authenticated"], true, "{reported}");
     admin.call(Method::DELETE, path, "", Vec::new()).await.expect("deleted");
     assert_eq!(review(&admin, &token).await["authenticated"], Value::Null);
-    assert_eq!(review(&admin, asked).await["authenticated"], Value::Null);
+    assert_eq!(review(&admin, request).await["authenticated"], Value::Null);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn groups_may_be_elsewhere() {
+async fn resolves_distributed_group_claims() {
     let provider = Provider::start().await;
     let far = Provider::start().await;
     let ca = STANDARD.decode(&provider.server.bundle).expect("bundle");
@@ -827,20 +830,20 @@ async fn groups_may_be_elsewhere() {
     claims["tenant"] = "acme".into();
     claims["_claim_names"] = json!({"groups": "src1"});
     claims["_claim_sources"] = json!({"src1": {"endpoint": format!("{}/groups", far.url()), "access_token": "f005"}});
-    let told = review(&admin, &provider.keys[0].token(&claims)).await;
-    assert_eq!(told["user"]["username"], "oidc:jane", "{told}");
-    assert_eq!(told["user"]["groups"], json!(["far:far", "system:authenticated"]));
+    let reported = review(&admin, &provider.keys[0].token(&claims)).await;
+    assert_eq!(reported["user"]["username"], "oidc:jane", "{reported}");
+    assert_eq!(reported["user"]["groups"], json!(["far:far", "system:authenticated"]));
     let mut other = claims.clone();
     other["_claim_sources"]["src1"]["access_token"] = "wrong".into();
-    let told = review(&admin, &provider.keys[0].token(&other)).await;
-    assert_eq!(told["authenticated"], Value::Null);
-    let error = told["error"].as_str().unwrap_or_default();
+    let reported = review(&admin, &provider.keys[0].token(&other)).await;
+    assert_eq!(reported["authenticated"], Value::Null);
+    let error = reported["error"].as_str().unwrap_or_default();
     assert!(error.contains("oidc: could not expand distributed claims: verify distributed claim token"), "{error}");
     let mut other = claims.clone();
     other["tenant"] = "umbrella".into();
-    let told = review(&admin, &provider.keys[0].token(&other)).await;
+    let reported = review(&admin, &provider.keys[0].token(&other)).await;
     assert!(
-        told["error"].as_str().unwrap_or_default().contains("required claim tenant value does not match"),
-        "{told}"
+        reported["error"].as_str().unwrap_or_default().contains("required claim tenant value does not match"),
+        "{reported}"
     );
 }

@@ -8,45 +8,45 @@ use coracle_client::{Client, DeleteParams, DynamicApi, ListParams, WriteParams};
 use coracle_json::{Value, json};
 
 /// The run fails if a terminating namespace is not deleted within this time.
-const GONE_WAIT_MAX: Duration = Duration::from_secs(60);
+const DELETION_WAIT_MAX: Duration = Duration::from_secs(60);
 /// If no controller processes a terminating namespace within this time, assume a bare API server without controllers.
 const CONTROLLERS_WAIT_MAX: Duration = Duration::from_secs(10);
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Label of namespaces that a run may delete, including those left by an interrupted run.
-const MADE_BY: (&str, &str) = ("app.kubernetes.io/managed-by", "coracle-bench");
+const MANAGED_BY_LABEL: (&str, &str) = ("app.kubernetes.io/managed-by", "coracle-bench");
 
-pub struct Place {
+pub struct BenchNamespace {
     client: Client,
     name: String,
     /// Whether the benchmark, rather than the user, created the namespace.
-    own: bool,
+    owned: bool,
 }
 
-impl Place {
+impl BenchNamespace {
     /// Creates the namespace if it is missing, first waiting for a terminating one to be deleted.
-    pub async fn take(client: &Client, name: &str) -> Result<Self> {
-        let (key, value) = MADE_BY;
+    pub async fn acquire(client: &Client, name: &str) -> Result<Self> {
+        let (key, value) = MANAGED_BY_LABEL;
         let object =
             json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name, "labels": {key: value}}});
-        let mut place = Self { client: client.clone(), name: name.to_owned(), own: true };
+        let mut bench_namespace = Self { client: client.clone(), name: name.to_owned(), owned: true };
         let begin = Instant::now();
         loop {
-            match place.namespaces().create(object.to_string().into_bytes(), &WriteParams::default()).await {
-                Ok(_) => return Ok(place),
+            match bench_namespace.namespaces().create(object.to_string().into_bytes(), &WriteParams::default()).await {
+                Ok(_) => return Ok(bench_namespace),
                 Err(error) if error.is_already_exists() => {}
                 Err(error) => return Err(error).context("create the namespace"),
             }
-            match place.found().await? {
+            match bench_namespace.get().await? {
                 None => {}
-                Some(found) if found.pointer("/metadata/deletionTimestamp").is_none() => {
-                    let labels = found.pointer("/metadata/labels").and_then(|labels| labels.get(key));
-                    place.own = labels.and_then(Value::as_str) == Some(value);
-                    return Ok(place);
+                Some(namespace) if namespace.pointer("/metadata/deletionTimestamp").is_none() => {
+                    let labels = namespace.pointer("/metadata/labels").and_then(|labels| labels.get(key));
+                    bench_namespace.owned = labels.and_then(Value::as_str) == Some(value);
+                    return Ok(bench_namespace);
                 }
-                Some(_) if begin.elapsed() > GONE_WAIT_MAX => {
-                    bail!("namespace {name} is being removed and does not go: choose another with --namespace")
+                Some(_) if begin.elapsed() > DELETION_WAIT_MAX => {
+                    bail!("namespace {name} is stuck terminating: choose another with --namespace")
                 }
-                Some(_) => tokio::time::sleep(LOOK_EVERY).await,
+                Some(_) => tokio::time::sleep(POLL_INTERVAL).await,
             }
         }
     }
@@ -55,7 +55,7 @@ impl Place {
         DynamicApi::all(&self.client, &Gvr::new("", "v1", "namespaces"))
     }
 
-    async fn found(&self) -> Result<Option<Value>> {
+    async fn get(&self) -> Result<Option<Value>> {
         match self.namespaces().get(&self.name).await {
             Ok(bytes) => Ok(Some(coracle_json::from_slice(&bytes)?)),
             Err(error) if error.is_not_found() => Ok(None),
@@ -64,20 +64,20 @@ impl Place {
     }
 
     /// Deletes the objects that benchmark runs created in the namespace.
-    pub async fn sweep(&self) -> Result<()> {
+    pub async fn delete_objects(&self) -> Result<()> {
         let now = DeleteParams::default().grace(0);
-        let mine = ListParams::default().labels("app in (bench,bench-pods)");
+        let selector = ListParams::default().labels("app in (bench,bench-pods)");
         for resource in ["pods", "configmaps"] {
             let api = DynamicApi::namespaced(&self.client, &Gvr::new("", "v1", resource), &self.name);
-            api.delete_collection(&now, &mine).await.context("remove the objects of a run")?;
+            api.delete_collection(&now, &selector).await.context("delete the benchmark objects")?;
         }
         Ok(())
     }
 
     /// Deletes the benchmark's objects, and the namespace too unless it is the user's.
-    pub async fn leave(&self) -> Result<()> {
-        self.sweep().await?;
-        if !self.own {
+    pub async fn clean_up(&self) -> Result<()> {
+        self.delete_objects().await?;
+        if !self.owned {
             return Ok(());
         }
         match self.namespaces().delete(&self.name, &DeleteParams::default()).await {
@@ -85,16 +85,16 @@ impl Place {
             _ => {}
         }
         let begin = Instant::now();
-        while let Some(found) = self.found().await? {
+        while let Some(namespace) = self.get().await? {
             // Conditions show that a controller is processing the namespace and will finish the deletion.
-            let noticed = found.pointer("/status/conditions").is_some();
-            if !noticed && begin.elapsed() > CONTROLLERS_WAIT_MAX {
-                return self.finalize(found).await;
+            let has_controller = namespace.pointer("/status/conditions").is_some();
+            if !has_controller && begin.elapsed() > CONTROLLERS_WAIT_MAX {
+                return self.finalize(namespace).await;
             }
-            if begin.elapsed() > GONE_WAIT_MAX {
-                bail!("namespace {} is still being removed", self.name);
+            if begin.elapsed() > DELETION_WAIT_MAX {
+                bail!("namespace {} is still terminating", self.name);
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }

@@ -13,7 +13,7 @@ use http::{Method, Request};
 use http_body_util::BodyExt;
 
 /// Protobuf with a field that is longer than its message.
-const CUT_OFF: &[u8] = b"k8s\0\x12\x04\x0a\x82\x10x";
+const TRUNCATED_PROTOBUF: &[u8] = b"k8s\0\x12\x04\x0a\x82\x10x";
 const CHANGES: &[&str] = &["get", "patch", "update"];
 
 /// A custom resource, which is served as the built-in ones are.
@@ -48,9 +48,9 @@ async fn start() -> Cluster {
             "versions": [version]}});
     let definitions = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
     let body = definition.to_string().into_bytes();
-    admin.call(Method::POST, definitions, "application/json", body).await.expect("a definition");
+    admin.call(Method::POST, definitions, "application/json", body).await.expect("a CRD");
     let walks = format!("{}/{}", CUSTOM.gvr().root_path(), CUSTOM.plural);
-    until("it is served", async || admin.call(Method::GET, &walks, "", Vec::new()).await.is_ok()).await;
+    until("the resource is served", async || admin.call(Method::GET, &walks, "", Vec::new()).await.is_ok()).await;
     cluster
 }
 
@@ -68,13 +68,13 @@ async fn send(transport: &dyn Transport, method: &str, path: &str, kind: &str, b
 
 /// Asserts that the request was rejected with a Status in upstream's format.
 #[track_caller]
-fn check_refused(code: u16, status: &Value, what: &str) {
+fn assert_rejected(code: u16, status: &Value, what: &str) {
     assert!((400..500).contains(&code), "{what}: {code} {status}");
     let shape = ["kind", "apiVersion", "status"].map(|field| status[field].as_str().unwrap_or_default());
     assert_eq!(shape, ["Status", "v1", "Failure"], "{what}: {code} {status}");
-    let is_told =
+    let is_reported =
         ["reason", "message"].iter().all(|field| status[*field].as_str().is_some_and(|text| !text.is_empty()));
-    assert!(is_told && status["metadata"].is_object() && status["code"] == code, "{what}: {code} {status}");
+    assert!(is_reported && status["metadata"].is_object() && status["code"] == code, "{what}: {code} {status}");
 }
 
 /// Returns the method and path of every endpoint of the resource, except watches.
@@ -114,20 +114,20 @@ fn is_public(path: &str) -> bool {
 }
 
 #[tokio::test]
-async fn nobody_and_the_wrong_user_get_nothing() {
+async fn rejects_anonymous_and_unauthorized_users() {
     let cluster = start().await;
     for user in [UserInfo::anonymous(), UserInfo::authenticated("eve", &[])] {
         let transport = cluster.server.in_process(user.clone());
         for (method, path) in served().filter(|(_, path)| !is_public(path)) {
             let (code, status) = send(&transport, method, &path, "application/json", Bytes::from_static(b"{}")).await;
-            check_refused(code, &status, &format!("{method} {path} as {}", user.username));
+            assert_rejected(code, &status, &format!("{method} {path} as {}", user.username));
             assert_eq!((code, &status["reason"]), (403, &"Forbidden".into()), "{method} {path}");
         }
     }
 }
 
 #[tokio::test]
-async fn bodies_that_are_none_are_refused() {
+async fn rejects_malformed_bodies() {
     let cluster = start().await;
     let admin = cluster.server.in_process(UserInfo::authenticated("admin", &["system:masters"]));
     let deep = Bytes::from("[".repeat(200_000));
@@ -154,7 +154,7 @@ async fn bodies_that_are_none_are_refused() {
         ("image/png", Bytes::from_static(b"x")),
         ("application/cbor", Bytes::from_static(b"\xd9\xd9\xf7\x9f\x9f\x9f")),
         ("application/apply-patch+cbor", Bytes::from_static(b"\xd9\xd9\xf7\xbf")),
-        ("application/vnd.kubernetes.protobuf", Bytes::from_static(CUT_OFF)),
+        ("application/vnd.kubernetes.protobuf", Bytes::from_static(TRUNCATED_PROTOBUF)),
         ("application/json-patch+json", patch_of(10_001)),
     ];
     for (method, path) in served().filter(|(method, _)| matches!(*method, "POST" | "PUT" | "PATCH")) {
@@ -162,13 +162,13 @@ async fn bodies_that_are_none_are_refused() {
         let path = format!("{path}?fieldManager=walk");
         for (kind, body) in &bodies {
             let (code, status) = send(&admin, method, &path, kind, body.clone()).await;
-            check_refused(code, &status, &format!("{method} {path} with {kind} ({} bytes)", body.len()));
+            assert_rejected(code, &status, &format!("{method} {path} with {kind} ({} bytes)", body.len()));
         }
     }
 }
 
 #[tokio::test]
-async fn deletions_with_bodies_that_are_none_are_refused() {
+async fn rejects_malformed_delete_bodies() {
     let cluster = start().await;
     let admin = cluster.server.in_process(UserInfo::authenticated("admin", &["system:masters"]));
     let bodies = [
@@ -177,12 +177,12 @@ async fn deletions_with_bodies_that_are_none_are_refused() {
         ("application/json", Bytes::from("[".repeat(200_000))),
         ("application/json", Bytes::from(vec![b' '; 4 << 20])),
         ("application/merge-patch+json", Bytes::from_static(b"{}")),
-        ("application/vnd.kubernetes.protobuf", Bytes::from_static(CUT_OFF)),
+        ("application/vnd.kubernetes.protobuf", Bytes::from_static(TRUNCATED_PROTOBUF)),
     ];
     for (method, path) in served().filter(|(method, _)| *method == "DELETE") {
         for (kind, body) in &bodies {
             let (code, status) = send(&admin, method, &path, kind, body.clone()).await;
-            check_refused(code, &status, &format!("{method} {path} with {kind} ({} bytes)", body.len()));
+            assert_rejected(code, &status, &format!("{method} {path} with {kind} ({} bytes)", body.len()));
         }
     }
 }
@@ -193,7 +193,7 @@ fn patch_of(operations: usize) -> Bytes {
 }
 
 #[tokio::test]
-async fn patches_that_do_not_fit_are_refused() {
+async fn rejects_invalid_patches() {
     let cluster = start().await;
     let admin = cluster.server.in_process(UserInfo::authenticated("admin", &["system:masters"]));
     let copies = |to: &dyn Fn(usize) -> String| {
@@ -218,13 +218,13 @@ async fn patches_that_do_not_fit_are_refused() {
         for (kind, patch) in &patches {
             let path = format!("{all}/x?fieldManager=walk");
             let (code, status) = send(&admin, "PATCH", &path, kind, patch.clone()).await;
-            check_refused(code, &status, &format!("{plural} with {kind} ({} bytes)", patch.len()));
+            assert_rejected(code, &status, &format!("{plural} with {kind} ({} bytes)", patch.len()));
         }
     }
 }
 
 #[tokio::test]
-async fn watches_that_cannot_be_are_refused() {
+async fn rejects_invalid_watches() {
     let cluster = start().await;
     let admin = cluster.server.in_process(UserInfo::authenticated("admin", &["system:masters"]));
     let many: Vec<String> = (0..2000).map(|number| format!("a{number}")).collect();
@@ -244,15 +244,15 @@ async fn watches_that_cannot_be_are_refused() {
         let path = format!("{}/{}", row.gvr().root_path(), row.plural);
         for option in &options {
             let (code, status) = send(&admin, "GET", &format!("{path}?watch=1&{option}"), "", Bytes::new()).await;
-            check_refused(code, &status, &format!("{path} {option:.60}"));
+            assert_rejected(code, &status, &format!("{path} {option:.60}"));
         }
     }
 }
 
 #[tokio::test]
-async fn nobody_sees_more_than_health_and_version() {
+async fn anonymous_users_see_only_health_and_version() {
     let cluster = Cluster::start().await;
-    let nobody = cluster.server.in_process(UserInfo::anonymous());
+    let anonymous = cluster.server.in_process(UserInfo::anonymous());
     let open = ["/healthz", "/livez", "/readyz", "/version"];
     let closed = [
         "/",
@@ -275,11 +275,11 @@ async fn nobody_sees_more_than_health_and_version() {
         "/statusz",
     ];
     for path in open {
-        assert_eq!(send(&nobody, "GET", path, "", Bytes::new()).await.0, 200, "{path}");
+        assert_eq!(send(&anonymous, "GET", path, "", Bytes::new()).await.0, 200, "{path}");
     }
     for path in closed {
         for method in ["GET", "POST", "DELETE"] {
-            let (code, status) = send(&nobody, method, path, "application/json", Bytes::from_static(b"{}")).await;
+            let (code, status) = send(&anonymous, method, path, "application/json", Bytes::from_static(b"{}")).await;
             assert_eq!((code, &status["reason"]), (403, &"Forbidden".into()), "{method} {path}: {status}");
         }
     }
@@ -291,15 +291,16 @@ fn not_served() -> Vec<(&'static str, String)> {
     for (method, path) in served() {
         by_path.entry(path).or_default().push(method);
     }
-    let wrong = |(path, own): (String, Vec<&str>)| {
-        let others = ["GET", "POST", "PUT", "PATCH", "DELETE"].into_iter().filter(move |method| !own.contains(method));
+    let wrong = |(path, supported): (String, Vec<&str>)| {
+        let others =
+            ["GET", "POST", "PUT", "PATCH", "DELETE"].into_iter().filter(move |method| !supported.contains(method));
         others.map(move |method| (method, path.clone())).collect::<Vec<_>>()
     };
     by_path.into_iter().flat_map(wrong).collect()
 }
 
 #[tokio::test]
-async fn wrong_methods_are_refused() {
+async fn rejects_unsupported_methods() {
     let cluster = start().await;
     let admin = cluster.server.in_process(UserInfo::authenticated("admin", &["system:masters"]));
     for (method, path) in not_served() {
@@ -309,21 +310,21 @@ async fn wrong_methods_are_refused() {
         }
         let (code, status) = send(&admin, method, &path, "application/json", Bytes::from_static(b"{}")).await;
         // A PATCH of a collection is rejected for its content type first.
-        let refused = matches!(code, 404 | 405) || (method == "PATCH" && code == 415);
-        assert!(refused, "{method} {path}: {code} {status}");
-        check_refused(code, &status, &format!("{method} {path}"));
+        let rejected = matches!(code, 404 | 405) || (method == "PATCH" && code == 415);
+        assert!(rejected, "{method} {path}: {code} {status}");
+        assert_rejected(code, &status, &format!("{method} {path}"));
     }
     for path in ["/api", "/api/v1", "/apis/apps/v1", "/version"] {
         for method in ["POST", "PUT", "PATCH", "DELETE"] {
             let (code, status) = send(&admin, method, path, "application/json", Bytes::from_static(b"{}")).await;
-            check_refused(code, &status, &format!("{method} {path}"));
+            assert_rejected(code, &status, &format!("{method} {path}"));
             assert_eq!((code, &status["details"]), (405, &json!({})), "{method} {path}");
         }
     }
 }
 
 #[tokio::test]
-async fn bodies_that_break_off_are_refused() {
+async fn rejects_truncated_bodies() {
     let cluster = start().await;
     let admin = cluster.server.in_process(UserInfo::authenticated("admin", &["system:masters"]));
     let binding = json!({"apiVersion": "rbac.authorization.k8s.io/v1", "kind": "ClusterRoleBinding",
@@ -342,12 +343,12 @@ async fn bodies_that_break_off_are_refused() {
         let code = response.status().as_u16();
         let bytes = response.into_body().collect().await.expect("body").to_bytes();
         let status: Value = coracle_json::from_slice(&bytes).unwrap_or_default();
-        check_refused(code, &status, &format!("{method} {path}"));
+        assert_rejected(code, &status, &format!("{method} {path}"));
     }
 }
 
 #[tokio::test]
-async fn paths_and_queries_of_all_sorts_are_answered() {
+async fn responds_to_unusual_paths_and_queries() {
     let cluster = Cluster::start().await;
     let admin = cluster.server.in_process(UserInfo::authenticated("admin", &["system:masters"]));
     let paths = [
@@ -392,7 +393,7 @@ async fn paths_and_queries_of_all_sorts_are_answered() {
         let (code, status) = send(&admin, "GET", path, "", Bytes::new()).await;
         assert!(code < 500 || code == 503, "{path}: {code}");
         if path.starts_with("/api/v1/") && (400..500).contains(&code) {
-            check_refused(code, &status, path);
+            assert_rejected(code, &status, path);
         }
     }
     let (code, _) = send(&admin, "BREW", "/api/v1/pods", "", Bytes::new()).await;

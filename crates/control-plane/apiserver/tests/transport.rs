@@ -17,7 +17,7 @@ const PROTOBUF: &str = "application/vnd.kubernetes.protobuf";
 
 fn transport(cluster: &Cluster, context: &str) -> HttpTransport {
     let config = Kubeconfig::load(&cluster.kubeconfig).expect("kubeconfig");
-    HttpTransport::new(config.client_config(Some(context), cluster.folder.path()).expect("config")).expect("transport")
+    HttpTransport::new(config.client_config(Some(context), cluster.dir.path()).expect("config")).expect("transport")
 }
 
 async fn text(response: http::Response<coracle_client::Body>) -> (u16, Bytes) {
@@ -38,7 +38,7 @@ async fn make_pod(cluster: &Cluster) {
 }
 
 #[tokio::test]
-async fn kubelets_are_reached_through_the_server() {
+async fn proxies_to_kubelets() {
     let cluster = Cluster::start().await;
     make_pod(&cluster).await;
     let transport = transport(&cluster, "test");
@@ -81,20 +81,20 @@ async fn kubelets_are_reached_through_the_server() {
 }
 
 #[tokio::test]
-async fn callers_are_who_they_prove_to_be() {
+async fn authenticates_clients_over_tls() {
     let cluster = Cluster::start().await;
     let path = "/apis/authentication.k8s.io/v1/selfsubjectreviews";
     let review = || {
         let body = json!({"apiVersion": "authentication.k8s.io/v1", "kind": "SelfSubjectReview"}).to_string();
         Request::post(path).header("content-type", "application/json").body(Bytes::from(body)).expect("request")
     };
-    for (context, wanted) in [("test", "admin"), ("viewer", "viewer")] {
+    for (context, expected) in [("test", "admin"), ("viewer", "viewer")] {
         let (code, body) = text(transport(&cluster, context).send(review()).await.expect("sent")).await;
-        let answer: Value = coracle_json::from_slice(&body).expect("json");
-        assert_eq!((code, answer["status"]["userInfo"]["username"].as_str()), (201, Some(wanted)));
+        let response: Value = coracle_json::from_slice(&body).expect("json");
+        assert_eq!((code, response["status"]["userInfo"]["username"].as_str()), (201, Some(expected)));
     }
     let config = Kubeconfig::load(&cluster.kubeconfig).expect("kubeconfig");
-    let mut config = config.client_config(Some("viewer"), cluster.folder.path()).expect("config");
+    let mut config = config.client_config(Some("viewer"), cluster.dir.path()).expect("config");
     config.token = Some("wrong".to_owned());
     let (code, body) = text(HttpTransport::new(config).expect("transport").send(review()).await.expect("sent")).await;
     let status: Value = coracle_json::from_slice(&body).expect("json");
@@ -102,7 +102,7 @@ async fn callers_are_who_they_prove_to_be() {
 }
 
 #[tokio::test]
-async fn protobuf_goes_in_and_out() {
+async fn accepts_and_returns_protobuf() {
     let cluster = Cluster::start().await;
     let transport = transport(&cluster, "test");
     let object = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "a"}, "data": {"k": "v"}});
@@ -112,8 +112,8 @@ async fn protobuf_goes_in_and_out() {
     let response = transport.send(post.expect("request")).await.expect("sent");
     assert_eq!(response.headers()["content-type"], PROTOBUF);
     let (code, body) = text(response).await;
-    let made = proto::decode(&body, Limits::default(), builtin()).expect("decoded");
-    assert_eq!((code, &made["data"]["k"]), (201, &json!("v")));
+    let created = proto::decode(&body, Limits::default(), builtin()).expect("decoded");
+    assert_eq!((code, &created["data"]["k"]), (201, &json!("v")));
     let list = Request::get(path).header("accept", format!("{PROTOBUF},application/json")).body(Bytes::new());
     let response = transport.send(list.expect("request")).await.expect("sent");
     assert_eq!(response.headers()["content-type"], PROTOBUF);
@@ -131,7 +131,7 @@ async fn protobuf_goes_in_and_out() {
 }
 
 #[tokio::test]
-async fn long_lists_come_in_pieces() {
+async fn streams_long_lists() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
     let path = "/api/v1/namespaces/default/configmaps";
@@ -160,12 +160,16 @@ async fn long_lists_come_in_pieces() {
         let list: Value = coracle_json::from_slice(&plain).expect("json");
         let items = list["items"].as_array().expect("items");
         assert_eq!((items.len(), items[99]["metadata"]["name"].as_str()), (100, Some("m099")));
-        assert_eq!((items[0].get("kind"), items[99].get("apiVersion")), (None, None), "the list says it for all");
+        assert_eq!(
+            (items[0].get("kind"), items[99].get("apiVersion")),
+            (None, None),
+            "only the list has type information"
+        );
     }
     let get = async |accept: &str| {
         let request = Request::get(path).header("accept", accept).body(Bytes::new()).expect("request");
         let response = transport.send(request).await.expect("sent");
-        assert!(response.headers().get("content-length").is_none(), "it is made while it is sent");
+        assert!(response.headers().get("content-length").is_none(), "the list is streamed");
         text(response).await.1
     };
     let list = proto::decode(&get(PROTOBUF).await, Limits::default(), builtin()).expect("a list");
@@ -188,7 +192,7 @@ async fn kubectl(cluster: &Cluster, arguments: &[&str]) -> String {
     let child = tokio::process::Command::new("kubectl")
         .args(arguments)
         .env("KUBECONFIG", &cluster.kubeconfig)
-        .env("HOME", cluster.folder.path())
+        .env("HOME", cluster.dir.path())
         .stdin(Stdio::null())
         .output();
     let output = child.await.expect("kubectl is installed");
@@ -198,7 +202,7 @@ async fn kubectl(cluster: &Cluster, arguments: &[&str]) -> String {
 #[tokio::test(flavor = "multi_thread")]
 async fn stock_kubectl_works() {
     let cluster = Cluster::start().await;
-    let manifest = cluster.folder.path().join("map.yaml");
+    let manifest = cluster.dir.path().join("map.yaml");
     let write = |value: &str| {
         let text = format!("apiVersion: v1\nkind: ConfigMap\nmetadata: {{name: a}}\ndata: {{k: {value}}}\n");
         std::fs::write(&manifest, text).expect("manifest");
@@ -228,20 +232,20 @@ async fn messages(
     cluster: &Cluster,
     path: &str,
 ) -> coracle_streams::ws::Reader<tokio_rustls::client::TlsStream<tokio::net::TcpStream>> {
-    let (stream, answer) = cluster.ask_for_websocket(path).await;
-    assert!(answer.starts_with("http/1.1 101"), "{answer}");
-    assert!(answer.contains("sec-websocket-accept: s3pplmbitxaq9kygzzhzrbk+xoo="), "{answer}");
+    let (stream, response) = cluster.request_websocket(path).await;
+    assert!(response.starts_with("http/1.1 101"), "{response}");
+    assert!(response.contains("sec-websocket-accept: s3pplmbitxaq9kygzzhzrbk+xoo="), "{response}");
     coracle_streams::ws::Reader::new(stream)
 }
 
 #[tokio::test]
-async fn watches_come_as_messages() {
+async fn serves_watches_over_websocket() {
     let cluster = Cluster::start_on("127.0.0.1:0").await;
     let mut messages =
         messages(&cluster, "/api/v1/namespaces?watch=true&resourceVersion=0&fieldSelector=metadata.name%3Dlate").await;
     let body = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "late"}}).to_string().into_bytes();
-    cluster.admin().call(http::Method::POST, "/api/v1/namespaces", "application/json", body).await.expect("made");
-    let next = tokio::time::timeout(std::time::Duration::from_secs(10), messages.next()).await.expect("in time");
+    cluster.admin().call(http::Method::POST, "/api/v1/namespaces", "application/json", body).await.expect("created");
+    let next = tokio::time::timeout(std::time::Duration::from_secs(10), messages.next()).await.expect("no timeout");
     let Ok(Some(coracle_streams::ws::Message::Text(event))) = next else { panic!("{next:?}") };
     let event: Value = coracle_json::from_slice(&event).expect("event");
     assert_eq!((&event["type"], &event["object"]["metadata"]["name"]), (&json!("ADDED"), &json!("late")));

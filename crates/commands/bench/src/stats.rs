@@ -4,7 +4,7 @@ use std::time::Duration;
 
 /// The results of one measurement.
 #[derive(Debug, Default)]
-pub struct Figures {
+pub struct Stats {
     latencies: Vec<Duration>,
     pub errors: usize,
     pub wall: Duration,
@@ -12,7 +12,7 @@ pub struct Figures {
     pub server_cpu: Option<f64>,
 }
 
-impl Figures {
+impl Stats {
     pub fn add(&mut self, latency: Duration) {
         self.latencies.push(latency);
     }
@@ -27,13 +27,13 @@ impl Figures {
         self.latencies.len()
     }
 
-    /// Returns the latency at quantile `share` (0 to 1).
+    /// Returns the latency at `quantile` (0 to 1).
     #[must_use]
-    pub fn percentile(&mut self, share: f64) -> Duration {
+    pub fn percentile(&mut self, quantile: f64) -> Duration {
         self.latencies.sort_unstable();
         let last = self.latencies.len().saturating_sub(1);
         #[allow(clippy::cast_precision_loss, clippy::cast_possible_truncation, clippy::cast_sign_loss)]
-        let index = (last as f64 * share).round() as usize;
+        let index = (last as f64 * quantile).round() as usize;
         self.latencies.get(index).copied().unwrap_or_default()
     }
 
@@ -57,20 +57,20 @@ impl Figures {
 }
 
 /// Heading of [`Figures::line`].
-pub const HEADING: &str = "operation                  ops/s    p50 ms    p90 ms    p99 ms  cpu ms/op  errors";
+pub const HEADER: &str = "operation                  ops/s    p50 ms    p90 ms    p99 ms  cpu ms/op  errors";
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn percentiles() {
-        let mut figures = Figures::default();
+    fn computes_percentiles() {
+        let mut stats = Stats::default();
         for ms in (1..=100).rev() {
-            figures.add(Duration::from_millis(ms));
+            stats.add(Duration::from_millis(ms));
         }
-        assert_eq!(figures.percentile(0.5), Duration::from_millis(51));
-        assert_eq!(figures.percentile(1.0), Duration::from_millis(100));
-        assert_eq!(Figures::default().percentile(0.5), Duration::ZERO);
+        assert_eq!(stats.percentile(0.5), Duration::from_millis(51));
+        assert_eq!(stats.percentile(1.0), Duration::from_millis(100));
+        assert_eq!(Stats::default().percentile(0.5), Duration::ZERO);
     }
 }

@@ -6,11 +6,11 @@ use std::io::{BufRead as _, BufReader};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
-pub struct Folder(tempfile::TempDir);
+pub struct TestDir(tempfile::TempDir);
 
-impl Folder {
+impl TestDir {
     pub fn new() -> Self {
-        Self(tempfile::tempdir().expect("folder"))
+        Self(tempfile::tempdir().expect("directory"))
     }
 
     pub fn path(&self, name: &str) -> std::path::PathBuf {
@@ -40,15 +40,15 @@ impl Folder {
     }
 
     /// Starts a control plane and waits until it is ready.
-    pub fn started(&self, data: &Path) -> Running {
-        self.started_with(data, &[])
+    pub fn start(&self, data: &Path) -> Running {
+        self.start_with(data, &[])
     }
 
-    pub fn started_with(&self, data: &Path, more: &[&str]) -> Running {
-        self.started_on("127.0.0.1:0", data, more)
+    pub fn start_with(&self, data: &Path, more: &[&str]) -> Running {
+        self.start_on("127.0.0.1:0", data, more)
     }
 
-    pub fn started_on(&self, listen: &str, data: &Path, more: &[&str]) -> Running {
+    pub fn start_on(&self, listen: &str, data: &Path, more: &[&str]) -> Running {
         let mut child = self.up_on(listen, data).args(more).stdout(Stdio::piped()).spawn().expect("run");
         let stdout = BufReader::new(child.stdout.take().expect("piped"));
         let ready = stdout.lines().map_while(Result::ok).any(|line| line.starts_with("Ready after"));

@@ -15,13 +15,13 @@ const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/default/deployments";
 const MERGE: &str = "application/merge-patch+json";
 const APPLY: &str = "application/apply-patch+yaml";
 
-struct Answer {
+struct TestResponse {
     code: u16,
     headers: HeaderMap,
     text: String,
 }
 
-impl Answer {
+impl TestResponse {
     fn json(&self) -> Value {
         coracle_json::from_str(&self.text).unwrap_or_default()
     }
@@ -42,29 +42,29 @@ impl Admin {
         Self(Box::new(cluster.server.in_process(UserInfo::authenticated("admin", &["system:masters"]))))
     }
 
-    async fn send(&self, request: http::request::Builder, body: Bytes) -> Answer {
+    async fn send(&self, request: http::request::Builder, body: Bytes) -> TestResponse {
         let response = self.0.send(request.body(body).expect("request")).await.expect("sent");
         let (code, headers) = (response.status().as_u16(), response.headers().clone());
         let bytes = response.into_body().collect().await.expect("body").to_bytes();
-        Answer { code, headers, text: String::from_utf8_lossy(&bytes).into_owned() }
+        TestResponse { code, headers, text: String::from_utf8_lossy(&bytes).into_owned() }
     }
 
-    async fn get(&self, path: &str, accept: &str) -> Answer {
+    async fn get(&self, path: &str, accept: &str) -> TestResponse {
         self.send(Request::get(path).header("accept", accept), Bytes::new()).await
     }
 
-    async fn write(&self, method: &str, path: &str, kind: &str, body: Value) -> Answer {
+    async fn write(&self, method: &str, path: &str, kind: &str, body: Value) -> TestResponse {
         let request = Request::builder().method(method).uri(path).header("content-type", kind);
         self.send(request, body.to_string().into()).await
     }
 
-    async fn post(&self, path: &str, body: Value) -> Answer {
+    async fn post(&self, path: &str, body: Value) -> TestResponse {
         self.write("POST", path, "application/json", body).await
     }
 }
 
 #[tokio::test]
-async fn failures_come_in_the_encoding_that_the_client_reads() {
+async fn errors_use_the_accepted_encoding() {
     let cluster = Cluster::start().await;
     let admin = Admin::of(&cluster);
     let missing = format!("{CONFIG_MAPS}/nope");
@@ -84,7 +84,7 @@ async fn failures_come_in_the_encoding_that_the_client_reads() {
 }
 
 #[tokio::test]
-async fn nothing_is_written_for_who_reads_no_answer() {
+async fn unacceptable_media_type_prevents_the_write() {
     let cluster = Cluster::start().await;
     let admin = Admin::of(&cluster);
     let write = async |method: &str, path: &str, accept: &str, body: Value| {
@@ -107,27 +107,27 @@ async fn nothing_is_written_for_who_reads_no_answer() {
 }
 
 #[tokio::test]
-async fn paths_that_nothing_is_behind_have_no_page() {
+async fn unknown_paths_return_404() {
     let cluster = Cluster::start().await;
     let admin = Admin::of(&cluster);
     for path in ["/nope", "/apis/nope", "/apis/nope/v1"] {
-        let answer = admin.get(path, "*/*").await;
-        assert_eq!((answer.code, answer.text.as_str()), (404, "404 page not found\n"), "{path}");
+        let response = admin.get(path, "*/*").await;
+        assert_eq!((response.code, response.text.as_str()), (404, "404 page not found\n"), "{path}");
     }
     for path in ["/apis/apps/v2", "/api/v1/nope", "/api/v1/namespaces/default/bindings/a"] {
-        let answer = admin.get(path, "*/*").await;
-        assert_eq!((answer.code, answer.json()["reason"].as_str()), (404, Some("NotFound")), "{path}");
+        let response = admin.get(path, "*/*").await;
+        assert_eq!((response.code, response.json()["reason"].as_str()), (404, Some("NotFound")), "{path}");
     }
 }
 
 #[tokio::test]
-async fn scale_knows_the_owners_of_replicas() {
+async fn scale_tracks_field_managers_of_replicas() {
     let cluster = Cluster::start().await;
     let admin = Admin::of(&cluster);
-    let made = json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "web"}, "spec": {
+    let created = json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "web"}, "spec": {
         "selector": {"matchLabels": {"app": "a"}}, "template": {"metadata": {"labels": {"app": "a"}},
             "spec": {"containers": [{"name": "a", "image": "nginx"}]}}}});
-    assert_eq!(admin.post(DEPLOYMENTS, made).await.code, 201);
+    assert_eq!(admin.post(DEPLOYMENTS, created).await.code, 201);
     let scale = format!("{DEPLOYMENTS}/web/scale");
     let wrong = admin.write("PATCH", &scale, MERGE, json!({"spec": {"replicas": "x"}})).await;
     assert_eq!((wrong.code, wrong.json()["reason"].as_str()), (422, Some("Invalid")), "{}", wrong.text);
@@ -137,24 +137,24 @@ async fn scale_knows_the_owners_of_replicas() {
     assert_eq!(table["columnDefinitions"][1]["name"], "Desired");
     assert_eq!(table["rows"][0]["cells"].as_array().expect("cells")[..3], [json!("web"), json!(4), json!(0)]);
     let five = json!({"kind": "Scale", "apiVersion": "autoscaling/v1", "spec": {"replicas": 5}});
-    let refused = admin.write("PATCH", &format!("{scale}?fieldManager=m"), APPLY, five.clone()).await;
-    assert_eq!(refused.code, 409);
+    let rejected = admin.write("PATCH", &format!("{scale}?fieldManager=m"), APPLY, five.clone()).await;
+    assert_eq!(rejected.code, 409);
     let expected = "Apply failed with 1 conflict: conflict with \"hand\" with subresource \"scale\" using autoscaling/v1: .spec.replicas";
-    assert_eq!(refused.message(), expected);
+    assert_eq!(rejected.message(), expected);
     let forced = admin.write("PATCH", &format!("{scale}?fieldManager=m&force=true"), APPLY, five).await;
     assert_eq!((forced.code, &forced.json()["spec"]["replicas"]), (200, &json!(5)), "{}", forced.text);
     let seven = json!({"kind": "Deployment", "apiVersion": "apps/v1", "spec": {"replicas": 7}});
-    let refused = admin.write("PATCH", &format!("{DEPLOYMENTS}/web?fieldManager=q"), APPLY, seven).await;
+    let rejected = admin.write("PATCH", &format!("{DEPLOYMENTS}/web?fieldManager=q"), APPLY, seven).await;
     let expected = "Apply failed with 1 conflict: conflict with \"m\" with subresource \"scale\": .spec.replicas";
-    assert_eq!((refused.code, refused.message().as_str()), (409, expected));
+    assert_eq!((rejected.code, rejected.message().as_str()), (409, expected));
 }
 
 #[tokio::test]
-async fn reviews_of_a_namespace_stay_in_it() {
+async fn local_access_reviews_are_limited_to_their_namespace() {
     let cluster = Cluster::start().await;
     let admin = Admin::of(&cluster);
     let path = "/apis/authorization.k8s.io/v1/namespaces/default/localsubjectaccessreviews";
-    for (asked, said) in [
+    for (request, message) in [
         (
             json!({"resourceAttributes": {"verb": "get", "resource": "pods"}}),
             "spec.resourceAttributes.namespace: Invalid value: \"\": must match metadata.namespace",
@@ -164,25 +164,28 @@ async fn reviews_of_a_namespace_stay_in_it() {
             "spec.nonResourceAttributes: Invalid value: {\"Path\":\"/\",\"Verb\":\"get\"}: disallowed on this kind of request",
         ),
     ] {
-        let mut spec = asked;
+        let mut spec = request;
         spec["user"] = "x".into();
-        let answer = admin.post(path, json!({"spec": spec})).await;
-        assert_eq!((answer.code, answer.message()), (422, format!(".authorization.k8s.io \"\" is invalid: {said}")));
+        let response = admin.post(path, json!({"spec": spec})).await;
+        assert_eq!(
+            (response.code, response.message()),
+            (422, format!(".authorization.k8s.io \"\" is invalid: {message}"))
+        );
     }
 }
 
 #[tokio::test]
-async fn access_is_asked_with_whole_selectors() {
+async fn access_reviews_validate_selectors() {
     let cluster = Cluster::start().await;
     let admin = Admin::of(&cluster);
     let path = "/apis/authorization.k8s.io/v1/subjectaccessreviews";
-    let ask = |attributes: Value, metadata: Value| {
+    let submit = |attributes: Value, metadata: Value| {
         let mut attributes = attributes;
         (attributes["verb"], attributes["resource"]) = ("list".into(), "pods".into());
         json!({"metadata": metadata, "spec": {"user": "x", "resourceAttributes": attributes}})
     };
     let term = |operator: &str, values: Value| json!([{"key": "a", "operator": operator, "values": values}]);
-    for (attributes, metadata, said) in [
+    for (attributes, metadata, message) in [
         (
             json!({"fieldSelector": {}}),
             json!({}),
@@ -200,32 +203,35 @@ async fn access_is_asked_with_whole_selectors() {
         ),
         (json!({}), json!({"name": "a"}), "metadata: Invalid value: {\"name\":\"a\"}: must be empty"),
     ] {
-        let answer = admin.post(path, ask(attributes, metadata)).await;
-        assert_eq!((answer.code, answer.message()), (422, format!(".authorization.k8s.io \"\" is invalid: {said}")));
+        let response = admin.post(path, submit(attributes, metadata)).await;
+        assert_eq!(
+            (response.code, response.message()),
+            (422, format!(".authorization.k8s.io \"\" is invalid: {message}"))
+        );
     }
     // Unknown operators from later versions do not narrow the selector.
-    let later = ask(json!({"fieldSelector": {"requirements": term("Near", json!(["b"]))}}), json!({}));
+    let later = submit(json!({"fieldSelector": {"requirements": term("Near", json!(["b"]))}}), json!({}));
     assert_eq!(admin.post(path, later).await.code, 201);
 }
 
 #[tokio::test]
-async fn all_namespaces_together_are_only_read() {
+async fn cross_namespace_collections_are_read_only() {
     let cluster = Cluster::start().await;
     let admin = Admin::of(&cluster);
     assert_eq!(admin.post(CONFIG_MAPS, json!({"metadata": {"name": "a"}})).await.code, 201);
     for method in ["DELETE", "POST", "PUT", "PATCH"] {
-        let refused = admin.write(method, "/api/v1/configmaps", MERGE, json!({})).await;
-        let said = "the server does not allow this method on the requested resource";
-        assert_eq!((refused.code, &*refused.message()), (405, said), "{method}");
+        let rejected = admin.write(method, "/api/v1/configmaps", MERGE, json!({})).await;
+        let message = "the server does not allow this method on the requested resource";
+        assert_eq!((rejected.code, &*rejected.message()), (405, message), "{method}");
     }
     assert_eq!(admin.get(&format!("{CONFIG_MAPS}/a"), "").await.code, 200);
     let class = "/apis/scheduling.k8s.io/v1/priorityclasses/system-node-critical";
-    let refused = admin.write("DELETE", class, "application/json", json!({})).await;
-    assert!(refused.code == 403 && refused.message().ends_with("cannot be deleted"), "{}", refused.text);
+    let rejected = admin.write("DELETE", class, "application/json", json!({})).await;
+    assert!(rejected.code == 403 && rejected.message().ends_with("cannot be deleted"), "{}", rejected.text);
 }
 
 #[tokio::test]
-async fn betas_on_request_are_other_forms_of_the_same_objects() {
+async fn enabled_beta_versions_serve_the_same_objects() {
     let served = ["resource.k8s.io/v1beta1=true".to_owned(), "resource.k8s.io/v1beta2=true".to_owned()];
     let served = coracle_apiserver::RuntimeConfig::parse(&served).expect("versions");
     let cluster = Cluster::start_with("127.0.0.1:0", |config| config.options.runtime_config = served).await;
@@ -233,13 +239,13 @@ async fn betas_on_request_are_other_forms_of_the_same_objects() {
     let path = |version: &str| format!("/apis/resource.k8s.io/{version}/namespaces/default/resourceclaims");
     let requests = json!([{"name": "r", "deviceClassName": "gpu"}]);
     let claim = json!({"metadata": {"name": "c"}, "spec": {"devices": {"requests": requests}}});
-    let made = admin.post(&path("v1beta1"), claim).await;
-    assert_eq!(made.code, 201, "{}", made.text);
-    for (version, place) in [("v1", "exactly"), ("v1beta2", "exactly"), ("v1beta1", "")] {
+    let created = admin.post(&path("v1beta1"), claim).await;
+    assert_eq!(created.code, 201, "{}", created.text);
+    for (version, location) in [("v1", "exactly"), ("v1beta2", "exactly"), ("v1beta1", "")] {
         let read = admin.get(&format!("{}/c", path(version)), "").await.json();
         assert_eq!(read["apiVersion"], format!("resource.k8s.io/{version}"));
         let request = &read["spec"]["devices"]["requests"][0];
-        let inner = if place.is_empty() { request } else { &request[place] };
+        let inner = if location.is_empty() { request } else { &request[location] };
         assert_eq!((&inner["deviceClassName"], &inner["count"]), (&json!("gpu"), &json!(1)), "{version}: {read}");
         let label = json!({"metadata": {"labels": {"by": version}}});
         let changed = admin.write("PATCH", &format!("{}/c", path(version)), MERGE, label).await;
@@ -248,7 +254,7 @@ async fn betas_on_request_are_other_forms_of_the_same_objects() {
 }
 
 #[tokio::test]
-async fn nodes_do_not_lead_back_to_the_server() {
+async fn node_proxy_does_not_loop_back_to_the_server() {
     let cluster = Cluster::start().await;
     let admin = Admin::of(&cluster);
     for (name, addresses) in [("here", json!(["127.0.0.1"])), ("both", json!(["169.254.1.1", "::1"]))] {
@@ -256,17 +262,17 @@ async fn nodes_do_not_lead_back_to_the_server() {
             .as_array()
             .into_iter()
             .flatten()
-            .map(|own| json!({"type": "InternalIP", "address": own}))
+            .map(|address| json!({"type": "InternalIP", "address": address}))
             .collect();
         let node = json!({"metadata": {"name": name}, "status": {"addresses": list}});
         assert_eq!(admin.post("/api/v1/nodes", node).await.code, 201);
-        let refused = admin.get(&format!("/api/v1/nodes/{name}/proxy/api/v1/secrets"), "").await;
-        assert_eq!((refused.code, &*refused.message()), (400, "address not allowed"), "{name}");
+        let rejected = admin.get(&format!("/api/v1/nodes/{name}/proxy/api/v1/secrets"), "").await;
+        assert_eq!((rejected.code, &*rejected.message()), (400, "address not allowed"), "{name}");
     }
 }
 
 #[tokio::test]
-async fn what_a_cluster_needs_comes_back() {
+async fn recreates_required_system_objects() {
     let cluster = Cluster::start().await;
     let admin = Admin::of(&cluster);
     let needed = [
@@ -284,7 +290,7 @@ async fn what_a_cluster_needs_comes_back() {
 }
 
 #[tokio::test]
-async fn discovery_is_sent_once() {
+async fn discovery_supports_etags() {
     let cluster = Cluster::start().await;
     let admin = Admin::of(&cluster);
     let accept = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";
@@ -295,14 +301,14 @@ async fn discovery_is_sent_once() {
     let again = admin.send(again, Bytes::new()).await;
     assert_eq!((again.code, &*again.text, again.headers.get("content-type")), (304, "", None));
     let old = admin.get("/openapi/v3/apis/apps/v1?hash=old", "application/json").await;
-    let place = old.headers["location"].to_str().expect("text").to_owned();
-    assert!(old.code == 301 && place.starts_with("/openapi/v3/apis/apps/v1?hash="), "{} {place}", old.code);
-    assert_eq!(admin.get(&place, "application/json").await.code, 200);
+    let location = old.headers["location"].to_str().expect("text").to_owned();
+    assert!(old.code == 301 && location.starts_with("/openapi/v3/apis/apps/v1?hash="), "{} {location}", old.code);
+    assert_eq!(admin.get(&location, "application/json").await.code, 200);
     for (path, version) in [("/openapi/v2", "v2"), ("/openapi/v3/apis/apps/v1", "v3")] {
         let accept = format!("application/com.github.proto-openapi.spec.{version}@v1.0+protobuf");
-        let answer = admin.get(path, &accept).await;
-        let told = answer.headers["content-type"].to_str().expect("text").to_owned();
-        assert_eq!((answer.code, told), (200, accept.replace('@', ".")));
+        let response = admin.get(path, &accept).await;
+        let reported = response.headers["content-type"].to_str().expect("text").to_owned();
+        assert_eq!((response.code, reported), (200, accept.replace('@', ".")));
         assert_eq!(admin.get(path, "text/plain").await.code, 406, "{path}");
         let json = admin.get(path, "text/plain;q=0.1,*/*;q=0.2").await;
         assert_eq!((json.code, &json.headers["content-type"]), (200, &"application/json".parse().expect("a value")));
@@ -310,33 +316,33 @@ async fn discovery_is_sent_once() {
 }
 
 #[tokio::test]
-async fn keys_of_tokens_may_be_kept_for_a_while() {
+async fn service_account_keys_are_cacheable() {
     let cluster = Cluster::start().await;
     let admin = Admin::of(&cluster);
     for (path, content_type) in
         [("/.well-known/openid-configuration", "application/json"), ("/openid/v1/jwks", "application/jwk-set+json")]
     {
-        let answer = admin.get(path, "").await;
-        assert_eq!((answer.code, answer.content_type()), (200, content_type));
-        assert_eq!(answer.headers["cache-control"], "public, max-age=3600", "{path}");
+        let response = admin.get(path, "").await;
+        assert_eq!((response.code, response.content_type()), (200, content_type));
+        assert_eq!(response.headers["cache-control"], "public, max-age=3600", "{path}");
     }
 }
 
 #[tokio::test]
-async fn servers_say_that_they_are_there() {
+async fn servers_maintain_identity_leases() {
     let cluster = Cluster::start().await;
     let admin = Admin::of(&cluster);
     let leases = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases";
-    let own = format!("{leases}?labelSelector=apiserver.kubernetes.io/identity=kube-apiserver");
+    let identity_leases = format!("{leases}?labelSelector=apiserver.kubernetes.io/identity=kube-apiserver");
     common::until("a Lease", async || {
-        admin.get(&own, "").await.json()["items"].as_array().is_some_and(|own| own.len() == 1)
+        admin.get(&identity_leases, "").await.json()["items"].as_array().is_some_and(|item| item.len() == 1)
     })
     .await;
     // The Lease of a server that stopped long ago.
     let old = json!({"metadata": {"name": "old", "labels": {"apiserver.kubernetes.io/identity": "kube-apiserver"}},
         "spec": {"holderIdentity": "old", "leaseDurationSeconds": 3600, "renewTime": "2026-02-09T03:00:00.000000Z"}});
     assert_eq!(admin.post(leases, old).await.code, 201);
-    let lease = admin.get(&own, "").await.json()["items"][0].clone();
+    let lease = admin.get(&identity_leases, "").await.json()["items"][0].clone();
     let name = lease["metadata"]["name"].as_str().expect("a name").to_owned();
     assert!(name.starts_with("apiserver-") && name.len() == 36, "{name}");
     let path = format!("{leases}/{name}");
@@ -346,7 +352,7 @@ async fn servers_say_that_they_are_there() {
 }
 
 #[tokio::test]
-async fn patches_and_expressions_of_single_kinds() {
+async fn applies_kind_specific_patch_and_cel_rules() {
     let cluster = Cluster::start().await;
     let admin = Admin::of(&cluster);
     let budgets = "/apis/policy/v1/namespaces/default/poddisruptionbudgets";
@@ -363,32 +369,32 @@ async fn patches_and_expressions_of_single_kinds() {
         "cel.bind(x, device.attributes['x'], x.on && x.size > 3)",
         "device.capacity['x'].memory.compareTo(quantity('1Gi')) >= 0",
     ] {
-        let made = admin.post(classes, class(good)).await;
-        assert_eq!(made.code, 201, "{good}: {}", made.text);
+        let created = admin.post(classes, class(good)).await;
+        assert_eq!(created.code, 201, "{good}: {}", created.text);
     }
     for bad in ["device.driver == 'x' &&", "1", "device.foo"] {
-        let refused = admin.post(classes, class(bad)).await;
-        let place = "spec.selectors[0].cel.expression: Invalid value";
-        assert!(refused.code == 422 && refused.message().contains(place), "{bad}: {}", refused.text);
+        let rejected = admin.post(classes, class(bad)).await;
+        let location = "spec.selectors[0].cel.expression: Invalid value";
+        assert!(rejected.code == 422 && rejected.message().contains(location), "{bad}: {}", rejected.text);
     }
 }
 
 #[tokio::test]
-async fn what_admission_undoes_is_no_change() {
+async fn update_reverted_by_admission_is_a_no_op() {
     let cluster = Cluster::start().await;
     let admin = Admin::of(&cluster);
     let pods = "/api/v1/namespaces/default/pods";
     default_account(&cluster.admin(), "default").await;
     let pod = json!({"metadata": {"name": "p"}, "spec": {"containers": [{"name": "a", "image": "nginx"}]}});
-    let made = admin.post(pods, pod).await;
-    assert_eq!(made.code, 201, "{}", made.text);
+    let created = admin.post(pods, pod).await;
+    assert_eq!(created.code, 201, "{}", created.text);
     let same = admin.write("PATCH", &format!("{pods}/p"), MERGE, json!({"spec": {"tolerations": []}})).await;
-    let version = |answer: &Answer| answer.json()["metadata"]["resourceVersion"].clone();
-    assert_eq!((same.code, version(&same)), (200, version(&made)), "{}", same.text);
+    let version = |response: &TestResponse| response.json()["metadata"]["resourceVersion"].clone();
+    assert_eq!((same.code, version(&same)), (200, version(&created)), "{}", same.text);
 }
 
 #[tokio::test]
-async fn yaml_is_read_as_upstream_does() {
+async fn yaml_decoding_matches_upstream() {
     let cluster = Cluster::start().await;
     let admin = Admin::of(&cluster);
     let path = "/api/v1/namespaces/default/configmaps";
@@ -396,18 +402,18 @@ async fn yaml_is_read_as_upstream_does() {
         let request = Request::post(path).header("content-type", "application/yaml");
         admin.send(request, Bytes::copy_from_slice(text.as_bytes())).await
     };
-    let made = send("metadata: {name: a}\ndata:\n  on: 'x'\n  0x10: tRue\n---\nkind: Other\n").await;
-    assert_eq!((made.code, &made.json()["data"]), (201, &json!({"16": "tRue", "true": "x"})), "{}", made.text);
-    let refused = send("metadata:\n  name: b: c\n").await;
-    let said = "the object provided is unrecognized (must be of type ConfigMap): yaml: line 2: mapping values are not allowed in this context (6d657461646174613a0a20206e616d653a20623a20630a)";
-    assert_eq!((refused.code, refused.message().as_str()), (400, said));
+    let created = send("metadata: {name: a}\ndata:\n  on: 'x'\n  0x10: tRue\n---\nkind: Other\n").await;
+    assert_eq!((created.code, &created.json()["data"]), (201, &json!({"16": "tRue", "true": "x"})), "{}", created.text);
+    let rejected = send("metadata:\n  name: b: c\n").await;
+    let message = "the object provided is unrecognized (must be of type ConfigMap): yaml: line 2: mapping values are not allowed in this context (6d657461646174613a0a20206e616d653a20623a20630a)";
+    assert_eq!((rejected.code, rejected.message().as_str()), (400, message));
 }
 
 #[tokio::test]
-async fn services_ask_for_what_the_cluster_has() {
+async fn services_must_request_what_the_cluster_supports() {
     let cluster = Cluster::start().await;
     let admin = Admin::of(&cluster);
-    for (spec, said) in [
+    for (spec, message) in [
         (
             json!({"clusterIPs": ["10.96.0.9"]}),
             "spec.clusterIPs: Invalid value: [\"10.96.0.9\"]: must be empty when `clusterIP` is not specified",
@@ -428,51 +434,51 @@ async fn services_ask_for_what_the_cluster_has() {
         let mut spec = spec;
         spec["ports"] = json!([{"port": 80}]);
         let service = json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "a"}, "spec": spec});
-        let answer = admin.post("/api/v1/namespaces/default/services", service).await;
-        assert_eq!((answer.code, answer.message()), (422, format!("Service \"a\" is invalid: {said}")));
+        let response = admin.post("/api/v1/namespaces/default/services", service).await;
+        assert_eq!((response.code, response.message()), (422, format!("Service \"a\" is invalid: {message}")));
     }
     let spec = json!({"clusterIP": "None", "ports": [{"port": 80}]});
     let service = json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "a"}, "spec": spec});
-    let made = admin.post("/api/v1/namespaces/default/services", service).await;
-    assert_eq!(made.json()["spec"]["ipFamilies"], json!(["IPv4", "IPv6"]), "its endpoints are somebody else's");
+    let created = admin.post("/api/v1/namespaces/default/services", service).await;
+    assert_eq!(created.json()["spec"]["ipFamilies"], json!(["IPv4", "IPv6"]), "its endpoints belong to another owner");
 }
 
 #[tokio::test]
-async fn owners_are_there_once_after_updates_too() {
+async fn updates_deduplicate_owner_references() {
     let cluster = Cluster::start().await;
     let admin = Admin::of(&cluster);
     let map = |owners: Value| json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "a", "ownerReferences": owners}});
     assert_eq!(admin.post(CONFIG_MAPS, map(json!([]))).await.code, 201);
     let owner = json!({"apiVersion": "v1", "kind": "Node", "name": "n", "uid": "u"});
     let twice = map(json!([owner, owner]));
-    let answer = admin.write("PUT", &format!("{CONFIG_MAPS}/a"), "application/json", twice).await;
-    assert_eq!(answer.json()["metadata"]["ownerReferences"], json!([owner]));
-    let warning = answer.headers["warning"].to_str().expect("text");
+    let response = admin.write("PUT", &format!("{CONFIG_MAPS}/a"), "application/json", twice).await;
+    assert_eq!(response.json()["metadata"]["ownerReferences"], json!([owner]));
+    let warning = response.headers["warning"].to_str().expect("text");
     assert!(warning.contains("duplicate UID(s) observed: u"), "{warning}");
 }
 
 #[tokio::test]
-async fn who_stores_the_key_of_another_certificate_is_warned() {
+async fn warns_about_mismatched_tls_key() {
     use base64::{Engine, engine::general_purpose::STANDARD};
     let cluster = Cluster::start().await;
     let admin = Admin::of(&cluster);
     let [one, other] = ["one", "other"].map(|name| {
         let hour = jiff::SignedDuration::from_hours(1);
-        coracle_pki::Authority::create(name, jiff::Timestamp::now(), hour).expect("an authority").1
+        coracle_pki::Authority::create(name, jiff::Timestamp::now(), hour).expect("a CA").1
     });
     for (name, key, is_warned) in [("own", &one.key_pem, false), ("strange", &other.key_pem, true)] {
         let data = json!({"tls.crt": STANDARD.encode(&one.cert_pem), "tls.key": STANDARD.encode(key)});
         let secret = json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": name},
             "type": "kubernetes.io/tls", "data": data});
-        let answer = admin.post("/api/v1/namespaces/default/secrets", secret).await;
-        let warning = answer.headers.get("warning").map(|text| text.to_str().expect("text"));
-        let said = warning.is_some_and(|text| text.contains("tls: private key does not match public key"));
-        assert_eq!((answer.code, said), (201, is_warned), "{name}: {warning:?}");
+        let response = admin.post("/api/v1/namespaces/default/secrets", secret).await;
+        let warning = response.headers.get("warning").map(|text| text.to_str().expect("text"));
+        let message = warning.is_some_and(|text| text.contains("tls: private key does not match public key"));
+        assert_eq!((response.code, message), (201, is_warned), "{name}: {warning:?}");
     }
 }
 
 #[tokio::test]
-async fn component_statuses_are_a_table() {
+async fn component_statuses_render_as_table() {
     let cluster = Cluster::start().await;
     let admin = Admin::of(&cluster);
     let table = admin.get("/api/v1/componentstatuses", "application/json;as=Table;v=v1;g=meta.k8s.io").await.json();
@@ -483,16 +489,16 @@ async fn component_statuses_are_a_table() {
 }
 
 #[tokio::test]
-async fn rows_of_tables_hold_what_is_asked_for() {
+async fn table_rows_honor_include_object() {
     let cluster = Cluster::start().await;
     let admin = Admin::of(&cluster);
     let table = "application/json;as=Table;v=v1;g=meta.k8s.io";
     let nodes = "/api/v1/nodes?watch=1&timeoutSeconds=-1&allowWatchBookmarks=1&includeObject";
-    let said = "Unable to convert to Table as requested: includeObject: Invalid value: \"all\": \
+    let message = "Unable to convert to Table as requested: includeObject: Invalid value: \"all\": \
                 must be 'Metadata', 'Object', 'None', or empty";
     for path in [format!("{nodes}=all"), format!("{CONFIG_MAPS}?includeObject=all")] {
-        let refused = admin.get(&path, table).await;
-        assert_eq!((refused.code, &*refused.message()), (400, said), "{path}");
+        let rejected = admin.get(&path, table).await;
+        assert_eq!((rejected.code, &*rejected.message()), (400, message), "{path}");
         assert_eq!(admin.get(&path, "").await.code, 200, "{path}: only tables have rows");
     }
     let end = admin.get(&format!("{nodes}=None"), table).await.json();
@@ -501,7 +507,7 @@ async fn rows_of_tables_hold_what_is_asked_for() {
 }
 
 #[tokio::test]
-async fn metadata_is_asked_for_by_the_kind_of_the_answer() {
+async fn partial_metadata_kind_must_match_the_response() {
     let cluster = Cluster::start().await;
     let admin = Admin::of(&cluster);
     let map = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "a"}});
@@ -509,7 +515,7 @@ async fn metadata_is_asked_for_by_the_kind_of_the_answer() {
     let metadata = |kind: &str| format!("application/json;as={kind};g=meta.k8s.io;v=v1");
     let (one, list) = (metadata("PartialObjectMetadata"), metadata("PartialObjectMetadataList"));
     let object = format!("{CONFIG_MAPS}/a");
-    for (path, accept, said) in [
+    for (path, accept, message) in [
         (
             CONFIG_MAPS,
             &one,
@@ -526,9 +532,9 @@ async fn metadata_is_asked_for_by_the_kind_of_the_answer() {
             "you requested PartialObjectMetadata, but the requested object is a list (*core.ComponentStatusList)",
         ),
     ] {
-        let answer = admin.get(path, accept).await;
-        assert_eq!((answer.code, answer.message().as_str()), (406, said));
-        assert_eq!(answer.json()["reason"], "NotAcceptable");
+        let response = admin.get(path, accept).await;
+        assert_eq!((response.code, response.message().as_str()), (406, message));
+        assert_eq!(response.json()["reason"], "NotAcceptable");
     }
     assert_eq!(admin.get(&object, &one).await.json()["kind"], "PartialObjectMetadata");
     let listed = admin.get(CONFIG_MAPS, &list).await.json();
@@ -536,35 +542,38 @@ async fn metadata_is_asked_for_by_the_kind_of_the_answer() {
         (&listed["kind"], &listed["items"][0]["metadata"]["name"]),
         (&"PartialObjectMetadataList".into(), &"a".into())
     );
-    assert_eq!(admin.get(DEPLOYMENTS, &list).await.json().get("items"), Some(&Value::Null), "as Go writes none");
+    assert_eq!(admin.get(DEPLOYMENTS, &list).await.json().get("items"), Some(&Value::Null), "omitted, as in Go");
 }
 
 #[tokio::test]
-async fn updates_leave_who_and_when_alone() {
+async fn updates_preserve_uid_and_timestamps() {
     let cluster = Cluster::start().await;
     let admin = Admin::of(&cluster);
     let map = |metadata: Value| json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata});
-    let made = admin.post(CONFIG_MAPS, map(json!({"name": "a"}))).await.json();
+    let created = admin.post(CONFIG_MAPS, map(json!({"name": "a"}))).await.json();
     let path = format!("{CONFIG_MAPS}/a");
     let put = async |metadata: Value| admin.write("PUT", &path, "application/json", map(metadata)).await;
     let later = put(json!({"name": "a", "creationTimestamp": "2020-01-01T00:00:00Z"})).await.json();
-    assert_eq!(later["metadata"]["creationTimestamp"], made["metadata"]["creationTimestamp"]);
-    let uid = made["metadata"]["uid"].as_str().expect("a uid");
+    assert_eq!(later["metadata"]["creationTimestamp"], created["metadata"]["creationTimestamp"]);
+    let uid = created["metadata"]["uid"].as_str().expect("a uid");
     let other = put(json!({"name": "a", "uid": "b"})).await;
-    let said = format!(
+    let message = format!(
         "Operation cannot be fulfilled on configmaps \"a\": StorageError: invalid object, Code: 4, Key: /configmaps/default/a, \
          ResourceVersion: 0, AdditionalErrorMsg: Precondition failed: UID in precondition: b, UID in object meta: {uid}"
     );
-    assert_eq!((other.code, other.message()), (409, said));
-    let asked = json!({"preconditions": {"resourceVersion": "1"}});
-    let refused = admin.write("DELETE", &path, "application/json", asked).await;
-    let said = refused.message();
-    assert!(said.starts_with("Operation cannot be fulfilled on ConfigMap \"a\": the ResourceVersion in"), "{said}");
-    assert!(said.ends_with("The object might have been modified"), "{said}");
+    assert_eq!((other.code, other.message()), (409, message));
+    let request = json!({"preconditions": {"resourceVersion": "1"}});
+    let rejected = admin.write("DELETE", &path, "application/json", request).await;
+    let message = rejected.message();
+    assert!(
+        message.starts_with("Operation cannot be fulfilled on ConfigMap \"a\": the ResourceVersion in"),
+        "{message}"
+    );
+    assert!(message.ends_with("The object might have been modified"), "{message}");
 }
 
 #[tokio::test]
-async fn deletions_read_nothing_but_their_options() {
+async fn delete_body_must_be_delete_options() {
     let cluster = Cluster::start().await;
     let admin = Admin::of(&cluster);
     let map = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "a"}});
@@ -574,26 +583,26 @@ async fn deletions_read_nothing_but_their_options() {
     let scheme = r#"in scheme "k8s.io/apimachinery/pkg/apis/meta/internalversion/scheme/register.go:27""#;
     for (path, body, version) in [(&*object, map, "v1"), (CONFIG_MAPS, json!({"kind": "ConfigMap"}), "meta.k8s.io/v1")]
     {
-        let refused = delete(path, body).await;
-        let said = format!("no kind \"ConfigMap\" is registered for version \"{version}\" {scheme}");
-        assert_eq!((refused.code, refused.message()), (400, said));
+        let rejected = delete(path, body).await;
+        let message = format!("no kind \"ConfigMap\" is registered for version \"{version}\" {scheme}");
+        assert_eq!((rejected.code, rejected.message()), (400, message));
     }
-    let refused = delete(&object, json!({"dryRun": "All"})).await;
-    let said = "json: cannot unmarshal string into Go struct field DeleteOptions.dryRun of type []string";
-    assert_eq!((refused.code, &*refused.message()), (400, said));
+    let rejected = delete(&object, json!({"dryRun": "All"})).await;
+    let message = "json: cannot unmarshal string into Go struct field DeleteOptions.dryRun of type []string";
+    assert_eq!((rejected.code, &*rejected.message()), (400, message));
     assert_eq!(admin.write("DELETE", &object, MERGE, json!({})).await.code, 415);
     assert_eq!(admin.get(&object, "*/*").await.code, 200);
     assert_eq!(delete(&object, json!({"kind": "DeleteOptions", "apiVersion": "apps/v1"})).await.code, 200);
 }
 
 #[tokio::test]
-async fn what_is_sent_to_subresources_stays_where_the_path_says() {
+async fn subresource_bodies_must_match_the_path() {
     let cluster = Cluster::start().await;
     let admin = Admin::of(&cluster);
     let template = json!({"metadata": {"labels": {"a": "b"}}, "spec": {"containers": [{"name": "a", "image": "b"}]}});
     let spec = json!({"replicas": 1, "selector": {"matchLabels": {"a": "b"}}, "template": template});
-    let made = admin.post(DEPLOYMENTS, json!({"metadata": {"name": "a"}, "spec": spec})).await;
-    assert_eq!(made.code, 201, "{}", made.text);
+    let created = admin.post(DEPLOYMENTS, json!({"metadata": {"name": "a"}, "spec": spec})).await;
+    assert_eq!(created.code, 201, "{}", created.text);
     let path = format!("{DEPLOYMENTS}/a/scale");
     let put = async |metadata: Value| {
         admin.write("PUT", &path, "application/json", json!({"metadata": metadata, "spec": {"replicas": 2}})).await
@@ -614,15 +623,15 @@ async fn what_is_sent_to_subresources_stays_where_the_path_says() {
         "/api/v1/namespaces/default/serviceaccounts/default/token",
         "/apis/authorization.k8s.io/v1/namespaces/default/localsubjectaccessreviews",
     ] {
-        let refused = admin.post(path, elsewhere.clone()).await;
-        assert_eq!((refused.code, refused.message()), (400, other_place.clone()), "{path}");
+        let rejected = admin.post(path, elsewhere.clone()).await;
+        assert_eq!((rejected.code, rejected.message()), (400, other_place.clone()), "{path}");
     }
     let unnamed = admin.post("/api/v1/namespaces/default/pods/a/eviction", json!({"metadata": {}})).await;
     assert_eq!((unnamed.code, &*unnamed.message()), (400, "name in URL does not match name in Eviction object"));
 }
 
 #[tokio::test]
-async fn use_of_what_is_deprecated_is_counted() {
+async fn counts_deprecated_api_requests() {
     let cluster = Cluster::start().await;
     let admin = Admin::of(&cluster);
     let used = r#"apiserver_requested_deprecated_apis{group="",removed_release="",resource="endpoints",subresource="",version="v1"} 1"#;
@@ -632,7 +641,7 @@ async fn use_of_what_is_deprecated_is_counted() {
 }
 
 #[tokio::test]
-async fn requests_for_certificates_say_who_asks() {
+async fn csrs_record_the_requester() {
     use base64::Engine;
     let cluster = Cluster::start().await;
     let admin = Admin::of(&cluster);
@@ -642,20 +651,20 @@ async fn requests_for_certificates_say_who_asks() {
         json!({"metadata": {"name": "a"}, "spec": {"request": text, "signerName": "example.com/x", "usages": ["client auth"],
             "username": "other", "uid": "other", "extra": {"other": ["other"]}}})
     };
-    let refused = admin.post(path, request("-----BEGIN CERTIFICATE REQUEST-----\nx")).await;
-    assert_eq!(refused.code, 422, "{}", refused.text);
+    let rejected = admin.post(path, request("-----BEGIN CERTIFICATE REQUEST-----\nx")).await;
+    assert_eq!(rejected.code, 422, "{}", rejected.text);
     let (pem, _) = coracle_pki::new_request("a", &[], &[]).expect("request");
-    let made = admin.post(path, request(&pem)).await;
-    assert_eq!(made.code, 201, "{}", made.text);
-    let spec = &made.json()["spec"];
+    let created = admin.post(path, request(&pem)).await;
+    assert_eq!(created.code, 201, "{}", created.text);
+    let spec = &created.json()["spec"];
     assert_eq!((&spec["username"], &spec["uid"], &spec["extra"]), (&json!("admin"), &Value::Null, &Value::Null));
     let approved = json!({"status": {"conditions": [{"type": "Approved", "status": "True"}]}});
-    let answer = admin.write("PATCH", &format!("{path}/a/approval"), MERGE, approved).await;
-    assert!(answer.json()["status"]["conditions"][0]["lastTransitionTime"].is_string(), "{}", answer.text);
+    let response = admin.write("PATCH", &format!("{path}/a/approval"), MERGE, approved).await;
+    assert!(response.json()["status"]["conditions"][0]["lastTransitionTime"].is_string(), "{}", response.text);
 }
 
 #[tokio::test]
-async fn taints_of_devices_say_since_when() {
+async fn device_taints_get_time_added() {
     let cluster = Cluster::start().await;
     let admin = Admin::of(&cluster);
     let path = "/apis/resource.k8s.io/v1/resourceslices";
@@ -663,25 +672,29 @@ async fn taints_of_devices_say_since_when() {
         json!({"metadata": {"name": "a"}, "spec": {"driver": "d.example.com", "allNodes": true, "devices": [device],
             "pool": {"name": "p", "generation": 1, "resourceSliceCount": 1}}})
     };
-    let made = admin.post(path, slice(json!({"name": "x"}))).await;
-    assert_eq!(made.code, 201, "{}", made.text);
+    let created = admin.post(path, slice(json!({"name": "x"}))).await;
+    assert_eq!(created.code, 201, "{}", created.text);
     let tainted = slice(json!({"name": "x", "taints": [{"key": "a", "effect": "NoSchedule"}]}));
-    let answer = admin.write("PUT", &format!("{path}/a"), "application/json", tainted).await;
-    assert!(answer.json()["spec"]["devices"][0]["taints"][0]["timeAdded"].is_string(), "{}", answer.text);
+    let response = admin.write("PUT", &format!("{path}/a"), "application/json", tainted).await;
+    assert!(response.json()["spec"]["devices"][0]["taints"][0]["timeAdded"].is_string(), "{}", response.text);
 }
 
 #[tokio::test]
-async fn an_autoscaler_that_wants_no_policies_does_not_get_the_default_ones() {
+async fn hpa_with_empty_policies_is_not_defaulted() {
     let cluster = Cluster::start().await;
     let target = json!({"apiVersion": "apps/v1", "kind": "Deployment", "name": "web"});
     let spec = json!({"scaleTargetRef": target, "maxReplicas": 2, "behavior": {"scaleUp": {"policies": []}}});
     let path = "/apis/autoscaling/v2/namespaces/default/horizontalpodautoscalers";
-    let refused = Admin::of(&cluster).post(path, json!({"metadata": {"name": "a"}, "spec": spec})).await;
-    assert!(refused.code == 422 && refused.message().ends_with("must specify at least one Policy"), "{}", refused.text);
+    let rejected = Admin::of(&cluster).post(path, json!({"metadata": {"name": "a"}, "spec": spec})).await;
+    assert!(
+        rejected.code == 422 && rejected.message().ends_with("must specify at least one Policy"),
+        "{}",
+        rejected.text
+    );
 }
 
 #[tokio::test]
-async fn a_rule_that_came_after_its_object_is_warned_of() {
+async fn warns_when_existing_object_violates_new_rule() {
     const CRDS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
     let cluster = Cluster::start().await;
     let admin = Admin::of(&cluster);
