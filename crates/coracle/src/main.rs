@@ -12,6 +12,7 @@ macro_rules! say {
 }
 
 mod admission_flags;
+mod agent_flags;
 mod api_flags;
 mod backup;
 mod demo;

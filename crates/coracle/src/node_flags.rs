@@ -12,27 +12,31 @@ use ipnet::IpNet;
 
 const TAINT_EFFECTS: [&str; 3] = ["NoSchedule", "PreferNoSchedule", "NoExecute"];
 
+/// The IDs of the flags, which conflict with `--no-node`.
+pub const IDS: [&str; 6] =
+    ["max_pods", "node_ip", "node_labels", "register_with_taints", "kube_reserved", "system_reserved"];
+
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Node")]
 pub struct NodeFlags {
     /// Maximum number of pods on this node; must fit into the pod CIDR [default: 110].
-    #[arg(long, value_name = "NUMBER", allow_negative_numbers = true, conflicts_with = "no_node")]
+    #[arg(long, value_name = "NUMBER", allow_negative_numbers = true)]
     max_pods: Option<i32>,
     /// Address that the Node publishes, or one of each IP family. 0.0.0.0 or :: selects the family only [default: the
     /// address of the default route, following changes].
-    #[arg(long, value_name = "IP[,IP]", conflicts_with = "no_node")]
+    #[arg(long, value_name = "IP[,IP]")]
     node_ip: Option<String>,
     /// Labels to set on the Node, such as disk=ssd,topology.kubernetes.io/zone=a.
-    #[arg(long, value_name = "KEY=VALUE,...", value_delimiter = ',', conflicts_with = "no_node")]
+    #[arg(long, value_name = "KEY=VALUE,...", value_delimiter = ',')]
     node_labels: Vec<String>,
     /// Taints to set when the Node is first registered, such as gpu=true:NoSchedule.
-    #[arg(long, value_name = "KEY=VALUE:EFFECT,...", value_delimiter = ',', conflicts_with = "no_node")]
+    #[arg(long, value_name = "KEY=VALUE:EFFECT,...", value_delimiter = ',')]
     register_with_taints: Vec<String>,
     /// Resources reserved for Coracle itself, such as cpu=200m,memory=500Mi,ephemeral-storage=1Gi,pid=100.
-    #[arg(long, value_name = "RESOURCE=QUANTITY,...", value_delimiter = ',', conflicts_with = "no_node")]
+    #[arg(long, value_name = "RESOURCE=QUANTITY,...", value_delimiter = ',')]
     kube_reserved: Vec<String>,
     /// Resources reserved for the rest of the host, in the same form.
-    #[arg(long, value_name = "RESOURCE=QUANTITY,...", value_delimiter = ',', conflicts_with = "no_node")]
+    #[arg(long, value_name = "RESOURCE=QUANTITY,...", value_delimiter = ',')]
     system_reserved: Vec<String>,
 }
 
@@ -169,7 +173,7 @@ mod tests {
 
     #[derive(Parser)]
     struct Command {
-        #[arg(long)]
+        #[arg(long, conflicts_with_all = IDS)]
         no_node: bool,
         #[command(flatten)]
         node: NodeFlags,

@@ -9,7 +9,7 @@ use std::time::Instant;
 use anyhow::{Context as _, Result, bail};
 use clap::Args;
 use coracle_bootstrap::{ClusterSettings, DataDir, FORMAT_VERSION, RequestedSettings};
-use coracle_supervisor::{ApiOptions, Cluster, Components, Config, Defaults, ProxyAddresses, ServingOptions};
+use coracle_supervisor::{ApiOptions, Cluster, Components, Config, Defaults, ServingOptions};
 use tokio::signal::unix::{SignalKind, signal};
 
 /// Makes the OOM killer prefer pods to this process. Source: kubelet `--oom-score-adj`.
@@ -37,11 +37,8 @@ pub struct Options {
     /// IP range of Services [default: 10.96.0.0/16, or the next free /16].
     #[arg(long, value_name = "CIDR", visible_alias = "service-cluster-ip-range")]
     service_cidr: Option<String>,
-    /// Resolver configuration for pods and for the upstream servers of cluster DNS; "" for none.
-    #[arg(long, value_name = "FILE", value_hint = clap::ValueHint::FilePath, default_value = crate::dns::HOST_RESOLV_CONF)]
-    resolv_conf: String,
     /// Runs only the control plane, which does not need root.
-    #[arg(long)]
+    #[arg(long, conflicts_with_all = crate::node_flags::IDS)]
     no_node: bool,
     /// Disables the scheduler, for use with an external one.
     #[arg(long)]
@@ -52,17 +49,6 @@ pub struct Options {
     /// Also deploys a small web application, calls it through its Service and prints the response.
     #[arg(long, conflicts_with_all = ["no_node", "no_scheduler", "no_controllers"])]
     demo: bool,
-    #[command(flatten)]
-    registries: crate::registries::Options,
-    /// Address of the service proxy's health check, as in kube-proxy.
-    #[arg(long, value_name = "ADDRESS:PORT", default_value_t = ProxyAddresses::default().healthz)]
-    healthz_bind_address: SocketAddr,
-    /// Address of the service proxy's metrics, as in kube-proxy.
-    #[arg(long, value_name = "ADDRESS:PORT", default_value_t = ProxyAddresses::default().metrics)]
-    metrics_bind_address: SocketAddr,
-    /// Maximum number of processes and threads per pod; -1 for 90% of the host's limit.
-    #[arg(long, value_name = "NUMBER", default_value_t = -1, allow_negative_numbers = true)]
-    pod_max_pids: i64,
     /// Starts with the readable part of a store that is damaged, lacks writes or cannot be decrypted. Without this flag
     /// such a store is rejected.
     #[arg(long)]
@@ -74,7 +60,7 @@ pub struct Options {
     #[arg(long, value_name = "FILTER", default_value = "warn,nlink=error")]
     log: String,
     #[command(flatten)]
-    node: crate::node_flags::NodeFlags,
+    agent: crate::agent_flags::AgentFlags,
     #[command(flatten)]
     api: crate::api_flags::ApiFlags,
     #[command(flatten)]
@@ -101,10 +87,7 @@ impl Options {
     pub fn validate(&self) -> Result<()> {
         tracing_subscriber::EnvFilter::try_new(&self.log).context("--log")?;
         check_settings(self)?;
-        pids_max(self.pod_max_pids)?;
-        // An existing cluster's pod CIDR is only read at the start, so assume a large one.
-        self.node.options(self.pod_cidr.as_deref().unwrap_or("10.0.0.0/8"))?;
-        self.registries.settle(self.data_dir()?.root(), |name| std::env::var(name).ok())?;
+        self.agent.options(&self.data_dir()?, self.pod_cidr.as_deref())?;
         api(self).map(drop)
     }
 }
@@ -228,29 +211,14 @@ async fn start(
     let config = Config {
         listen: address(&settings.listen)?,
         data_dir: data_dir.clone(),
-        node_options: options.node.options(&settings.pod_cidr)?,
+        agent: options.agent.options(data_dir, Some(&settings.pod_cidr))?,
         settings,
         node: !options.no_node,
-        resolv_conf: crate::dns::resolv_conf(&options.resolv_conf)?,
         parts: Components { scheduler: !options.no_scheduler, controllers: !options.no_controllers },
         api: api(options)?,
-        shim: std::env::current_exe().context("find this binary")?,
-        proxy: ProxyAddresses { healthz: options.healthz_bind_address, metrics: options.metrics_bind_address },
-        pod_pids_max: pids_max(options.pod_max_pids)?,
         accept_data_loss: options.accept_data_loss,
-        registries: options.registries.settle(data_dir.root(), |name| std::env::var(name).ok())?,
     };
     Cluster::start(config, interrupted).await
-}
-
-/// Source: `--pod-max-pids` of the kubelet.
-fn pids_max(requested: i64) -> Result<Option<u64>> {
-    match u64::try_from(requested) {
-        Ok(0) => bail!("--pod-max-pids 0: must be positive, or -1"),
-        Ok(max) => Ok(Some(max)),
-        Err(_) if requested == -1 => Ok(None),
-        Err(_) => bail!("--pod-max-pids {requested}: must be positive, or -1"),
-    }
 }
 
 fn api(options: &Options) -> Result<ApiOptions> {
@@ -315,8 +283,7 @@ fn resolve_settings(options: &Options, data_dir: &DataDir, defaults: &Defaults) 
         cluster_domain: "cluster.local".to_owned(),
         listen: text(&options.listen, &defaults.listen.to_string()),
         instance: coracle_supervisor::instance_name(data_dir.root()),
-        root: Default::default(),
-        begun: false,
+        ..ClusterSettings::default()
     };
     let requested = RequestedSettings {
         node_name: options.node_name.as_deref(),

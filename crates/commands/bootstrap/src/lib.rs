@@ -26,7 +26,7 @@ pub use kubeconfig::{
 };
 pub use renewal::renew_admin;
 pub use settings::{
-    ClusterSettings, FORMAT_VERSION, RequestedSettings, check_not_lost, is_copy, load_or_create_settings,
-    load_settings, mark_has_data,
+    ClusterSettings, FORMAT_VERSION, InitSettings, NetworkSettings, RequestedSettings, check_not_lost, is_copy,
+    load_or_create_settings, load_settings, mark_has_data, save_settings,
 };
 pub use user::{Owner, User};

@@ -13,12 +13,12 @@ use crate::{DataDir, Error, Result};
 pub const FORMAT_VERSION: u32 = 1;
 
 /// Content of `cluster.json`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ClusterSettings {
     pub format_version: u32,
     pub node_name: String,
-    /// Such as `10.244.0.0/24`.
+    /// This node's range, such as `10.244.0.0/24`. Empty on a worker that has not been assigned one yet.
     pub pod_cidr: String,
     /// Such as `10.96.0.0/16`.
     pub service_cidr: String,
@@ -33,6 +33,47 @@ pub struct ClusterSettings {
     /// Whether the cluster has stored data. From then on a missing store means data loss, not a new cluster.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub begun: bool,
+    /// The range from which nodes get their pod CIDRs. `None`: derived from `pod_cidr`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cluster_cidr: Option<String>,
+    /// How pod traffic travels between nodes.
+    #[serde(default, skip_serializing_if = "NetworkSettings::is_default")]
+    pub network: NetworkSettings,
+    /// Set by `coracle init`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub init: Option<InitSettings>,
+    /// On a worker, the URL of the API server that it has joined.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub server: Option<String>,
+}
+
+/// Settings of the network between nodes, the same in the whole cluster.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct NetworkSettings {
+    /// Such as `host-gw`. `None` for the default.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub backend: Option<String>,
+    /// Whether nodes of one subnet exchange packets without encapsulation.
+    pub cross_subnet: bool,
+}
+
+impl NetworkSettings {
+    fn is_default(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
+/// How other machines reach the control plane.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct InitSettings {
+    /// `HOST` or `HOST:PORT`.
+    pub control_plane_endpoint: Option<String>,
+    /// `None`: the node's address.
+    pub advertise_address: Option<std::net::IpAddr>,
+    /// Further names and addresses in the API server's certificate.
+    pub extra_sans: Vec<String>,
 }
 
 /// Returns the stored settings after checking that `requested` agrees with them, or stores and returns `fresh` for a
@@ -66,11 +107,18 @@ pub fn load_or_create_settings(
         listen.clone_into(&mut settings.listen);
     }
     data_dir.root().clone_into(&mut settings.root);
-    let text = coracle_json::to_string_pretty(&settings).expect("settings are plain data");
+    save_settings(data_dir, &settings)?;
+    Ok(settings)
+}
+
+/// Writes the settings if they differ from the stored ones. The caller must hold the data directory's lock.
+pub fn save_settings(data_dir: &DataDir, settings: &ClusterSettings) -> Result<()> {
+    let path = data_dir.settings();
+    let text = coracle_json::to_string_pretty(settings).expect("settings are plain data");
     if read(&path)?.as_deref() != Some(&text) {
         write(&path, text.as_bytes(), 0o600)?;
     }
-    Ok(settings)
+    Ok(())
 }
 
 /// Returns whether the settings' instance name does not belong to this data directory. A backup that was never started
@@ -192,8 +240,7 @@ mod tests {
             cluster_domain: "cluster.local".to_owned(),
             listen: "127.0.0.1:6443".to_owned(),
             instance: "coracle".to_owned(),
-            root: PathBuf::new(),
-            begun: false,
+            ..ClusterSettings::default()
         }
     }
 

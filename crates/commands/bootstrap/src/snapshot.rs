@@ -63,8 +63,7 @@ mod tests {
             cluster_domain: "cluster.local".to_owned(),
             listen: "127.0.0.1:6443".to_owned(),
             instance: "coracle".to_owned(),
-            root: Default::default(),
-            begun: false,
+            ..ClusterSettings::default()
         };
         load_or_create_settings(data_dir, &RequestedSettings::default(), fresh).expect("settings");
         std::fs::create_dir_all(data_dir.pki("")).expect("directory");

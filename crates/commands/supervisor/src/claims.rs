@@ -22,8 +22,6 @@ use serde::{Deserialize, Serialize};
 pub use defaults::Defaults;
 use paths::HostPaths;
 
-use crate::cluster::Config;
-
 /// Source: `ports.KubeletPort`.
 const KUBELET_PORT: u16 = 10250;
 /// Kubelet ports of further clusters, clear of those of other Kubernetes components.
@@ -59,11 +57,10 @@ pub(crate) struct Claims {
 }
 
 impl Claims {
-    pub async fn acquire(config: &Config, ipv6: bool) -> Result<Self> {
-        let (data_dir, instance) = (&config.data_dir, &config.settings.instance);
+    pub async fn acquire(data_dir: &DataDir, instance: &str, ipv6: bool) -> Result<Self> {
         let host = HostPaths::standard();
         let _lock = host.lock().await;
-        let recorded = Record::read(data_dir).filter(|record| record.instance == *instance);
+        let recorded = Record::read(data_dir).filter(|record| record.instance == instance);
         let standard_root = recorded.as_ref().is_none_or(|record| record.standard_root) && host.claim_root(data_dir);
         let standard_logs =
             recorded.as_ref().is_none_or(|record| record.standard_logs) && host.claim_logs(data_dir, instance);
@@ -80,7 +77,7 @@ impl Claims {
 
         let (kubelet_port, network_namespace) = (listener.local_addr()?.port(), network_namespace());
         let current =
-            Record { instance: instance.clone(), network_namespace, kubelet_port, standard_root, standard_logs };
+            Record { instance: instance.to_owned(), network_namespace, kubelet_port, standard_root, standard_logs };
         // A fallback lasts for one run: the next start tries the recorded choice again.
         let record = recorded.clone().map_or_else(|| current.clone(), |record| Record { network_namespace, ..record });
         if record != current {

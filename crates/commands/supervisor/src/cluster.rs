@@ -1,36 +1,25 @@
-//! Lifecycle of a single-node cluster.
+//! Lifecycle of a control plane and of the agent that runs in its process.
 
-use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
-use std::path::PathBuf;
-use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use anyhow::{Context as _, Result};
 use coracle_api_meta::UserInfo;
 use coracle_bootstrap::{ClusterSettings, Credentials, DataDir, KubeconfigContext};
 use coracle_client::Client;
-use coracle_network::Network;
 use coracle_pki::Issued;
-use coracle_store::{Embedded, Store};
-use tokio::sync::watch;
-use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
+use coracle_store::Store;
 
+use crate::agent::{Agent, AgentConfig, NodeHost};
 use crate::api_options::ApiOptions;
-use crate::claims::{Claims, Logs};
+use crate::claims::Claims;
 use crate::control_plane::{ControlPlane, listen};
 use crate::host_address::HostAddresses;
-use crate::node::{Node, NodeHost};
-use crate::refresh::{Refresher, prepare_credentials};
-use crate::rollback::NetworkRollback;
-use crate::{Names, NodeOptions, control};
-
-/// Components that take longer to stop are abandoned until the process exits.
-const STOP_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(5);
-
-/// Components that take longer than this to stop are logged.
-const SLOW_STOP_THRESHOLD: std::time::Duration = std::time::Duration::from_secs(2);
+use crate::refresh::{Refresher, kubelet_tls, prepare_credentials};
+use crate::rollback::NodeRollback;
+use crate::scope::STOP_TIMEOUT;
+pub(crate) use crate::scope::Scope;
+use crate::{AgentOptions, Names};
 
 /// Configuration of a cluster.
 #[derive(Debug, Clone)]
@@ -40,19 +29,23 @@ pub struct Config {
     pub listen: SocketAddr,
     /// Whether to run a node.
     pub node: bool,
-    pub node_options: NodeOptions,
+    pub agent: AgentOptions,
     pub parts: Components,
-    /// The binary that runs as the container shim.
-    pub shim: PathBuf,
-    /// The resolver configuration of pods and of cluster DNS.
-    pub resolv_conf: PathBuf,
     pub api: ApiOptions,
-    pub registries: Registries,
-    pub proxy: ProxyAddresses,
-    /// PID limit per pod; `None` for the kubelet's default.
-    pub pod_pids_max: Option<u64>,
     /// Start with the readable part of a damaged store, or without the objects that a lost key encrypted.
     pub accept_data_loss: bool,
+}
+
+impl Config {
+    fn agent_config(&self, api: SocketAddr) -> AgentConfig {
+        let api = Some(api);
+        AgentConfig {
+            data_dir: self.data_dir.clone(),
+            settings: self.settings.clone(),
+            options: self.agent.clone(),
+            api,
+        }
+    }
 }
 
 /// The control plane components that run in this process. The user must run the others separately.
@@ -62,45 +55,18 @@ pub struct Components {
     pub controllers: bool,
 }
 
-/// Health and metrics addresses of the service proxy.
-#[derive(Debug, Clone, Copy)]
-pub struct ProxyAddresses {
-    /// `/healthz` and `/livez`.
-    pub healthz: SocketAddr,
-    /// `/metrics` and `/proxyMode`.
-    pub metrics: SocketAddr,
-}
-
-impl Default for ProxyAddresses {
-    /// kube-proxy's defaults.
-    fn default() -> Self {
-        Self { healthz: ([0, 0, 0, 0], 10256).into(), metrics: ([127, 0, 0, 1], 10249).into() }
-    }
-}
-
-/// Registry settings for image pulls.
-#[derive(Debug, Clone, Default)]
-pub struct Registries {
-    /// Mirror URLs by registry, tried before the registry itself; `*` matches every registry.
-    pub mirrors: BTreeMap<String, Vec<String>>,
-    /// `host:port` of registries that are accessed over plain HTTP.
-    pub insecure: Vec<String>,
-    pub proxies: coracle_image::Proxies,
-    /// A PEM file of root certificates that are trusted in addition to the system's.
-    pub ca_file: Option<PathBuf>,
-    /// Directories in the layout of containerd's `certs.d`, in order of precedence.
-    pub hosts_dirs: Vec<PathBuf>,
-    /// Docker configuration files whose credentials every pod may use.
-    pub node_credentials: coracle_keyring::ConfigFiles,
-    pub credential_providers: Vec<coracle_keyring::ProviderConfig>,
-}
-
 /// A completed step of the start-up.
 #[derive(Debug, Clone)]
 pub struct Step {
     pub name: &'static str,
     pub at: Instant,
     pub detail: String,
+}
+
+impl Step {
+    pub(crate) fn done(name: &'static str, detail: String) -> Self {
+        Self { name, at: Instant::now(), detail }
+    }
 }
 
 /// A running cluster.
@@ -112,10 +78,8 @@ pub struct Cluster {
     admin: Issued,
     steps: Vec<Step>,
     control_plane: ControlPlane,
-    node: Option<Node>,
-    stop: CancellationToken,
-    tasks: TaskTracker,
-    failure: watch::Receiver<Option<String>>,
+    agent: Option<Agent>,
+    scope: Scope,
 }
 
 impl Cluster {
@@ -125,81 +89,63 @@ impl Cluster {
         let names = Names::of(&config.settings)?;
         if config.node {
             // Fail before any data is stored, because that would fix the settings too.
-            coracle_host::cgroup::Cgroups::discover()?;
-            crate::host_address::validate_node_ips(&config.node_options.ips)?;
+            config.agent.check_host()?;
         }
         let store_exists = coracle_store::Embedded::exists(&config.data_dir.store());
         coracle_bootstrap::check_not_lost(&config.data_dir, &config.settings, store_exists)?;
-        let rollback = NetworkRollback::of(&config, &names).await?;
-        if config.node {
-            crate::traces::record_data_dir(&names.host.run_dir, config.data_dir.root())?;
-        }
-        let stop = CancellationToken::new();
-        let tasks = TaskTracker::new();
-        let opened = Arc::new(OpenedResources::default());
-        let (data_dir, instance, node) = (config.data_dir.clone(), config.settings.instance.clone(), config.node);
-        let startup = Startup { config, names, stop: stop.clone(), tasks: tasks.clone(), opened: opened.clone() };
+        let rollback = match config.node {
+            true => Some(NodeRollback::begin(&config.data_dir, &config.settings).await?),
+            false => None,
+        };
+        let scope = Scope::default();
         let started = tokio::select! {
-            started = Self::start_components(startup) => started.map(Some),
+            started = Self::start_components(config, names, scope.clone()) => started.map(Some),
             () = interrupted => Ok(None),
         };
         if !matches!(started, Ok(Some(_))) {
-            stop_tasks(&stop, &tasks).await;
-            if let Some(store) = opened.store.get() {
+            scope.shut_down().await;
+            if let Some(store) = scope.opened.store.get() {
                 close(&**store).await;
             }
-            if let Some(network) = opened.network.get() {
-                network.stop_repairing().await;
-            }
-            rollback.undo().await;
-            if node && !coracle_bootstrap::load_settings(&data_dir).is_ok_and(|settings| settings.begun) {
-                for left in crate::claims::release(Some(&data_dir), &instance, Logs::Remove).await {
-                    tracing::warn!("failed to clean up after the failed start: {left}");
-                }
+            if let Some(rollback) = rollback {
+                rollback.undo(&scope).await;
             }
         }
         started
     }
 
-    async fn start_components(startup: Startup) -> Result<Self> {
-        let Startup { config, mut names, stop, tasks, opened } = startup;
+    async fn start_components(config: Config, mut names: Names, scope: Scope) -> Result<Self> {
         let addresses = HostAddresses::detect(&config, &names, None).await;
         let credentials = prepare_credentials(&config, &names, &addresses, jiff::Timestamp::now())?;
         // Generating the RSA key is slow, and it is only needed at the end.
         let data_dir = config.data_dir.clone();
-        let admin = tasks.spawn_blocking(move || coracle_bootstrap::prepare_admin(&data_dir, jiff::Timestamp::now()));
-        let (failed, failure) = watch::channel(None);
-        let scope = Scope { stop: stop.clone(), tasks: tasks.clone(), failed, opened };
+        let admin =
+            scope.tasks.spawn_blocking(move || coracle_bootstrap::prepare_admin(&data_dir, jiff::Timestamp::now()));
         let mut steps = Vec::new();
         // Bind before changing the host, so that a port conflict leaves nothing behind.
         let listener = listen(config.listen).await?;
+        let agent_config = config.agent_config(listener.local_addr()?);
         let mut host = None;
         if config.node {
             let ipv6 =
-                names.gateway.is_ipv6() || addresses.node.iter().chain(&config.node_options.ips).any(IpAddr::is_ipv6);
-            let claims = Claims::acquire(&config, ipv6).await?;
-            names.kubelet = Some(claims.kubelet_listener.local_addr()?);
-            let network = crate::node::start_network(&config, &names, listener.local_addr()?).await?;
-            let _ = scope.opened.network.set(network.clone());
-            steps.push(step("network", format!("pods {}, services {}", names.pod_cidr, names.service_cidr)));
-            host = Some(NodeHost { network, claims, ips: addresses.node.clone() });
+                names.gateway.is_ipv6() || addresses.node.iter().chain(&config.agent.node.ips).any(IpAddr::is_ipv6);
+            let claims = Claims::acquire(&config.data_dir, &config.settings.instance, ipv6).await?;
+            host = Some(NodeHost::prepare(&agent_config, &mut names, claims, addresses.node.clone(), &scope).await?);
+            steps.push(Step::done("network", format!("pods {}, services {}", names.pod_cidr, names.service_cidr)));
         }
         let control_plane = ControlPlane::start(&config, &names, &addresses, &credentials, listener, &scope).await?;
-        steps.push(step("API server", format!("https://{}", control_plane.listen)));
-        let node = match host {
-            Some(host) => {
-                let node = Node::start(&config, &names, &credentials, &host, &control_plane, &scope).await?;
-                steps.extend(node_steps(&config, &host)?);
-                node.wait_ready(&names, &config).await?;
-                steps.push(step("DNS", format!("{} at {}", config.settings.cluster_domain, names.dns)));
-                Some(node)
-            }
-            None => None,
-        };
-        if let Some(node) = &node {
-            control::serve(&config.settings.instance, node, &scope)?;
+        steps.push(Step::done("API server", format!("https://{}", control_plane.listen)));
+        let mut agent = None;
+        if let Some(host) = host {
+            let clients = control_plane.agent_clients(&config.settings.node_name);
+            let started =
+                Agent::start(&agent_config, &names, &host, kubelet_tls(&credentials), &clients, &scope).await?;
+            control_plane.kubelets.set_local(&config.settings.node_name, started.kubelet.connector());
+            steps.extend(host.steps(&agent_config)?);
+            steps.push(started.wait_ready(&agent_config, &names).await?);
+            agent = Some(started);
         }
-        tasks.spawn(stop.clone().run_until_cancelled_owned(crate::memory::release_when_idle()));
+        scope.spawn(crate::memory::release_when_idle());
         let admin = admin.await?.context("prepare credentials")?;
         let refresher = Refresher {
             config: config.clone(),
@@ -210,10 +156,10 @@ impl Cluster {
             api_port: control_plane.listen.port(),
             server: control_plane.server.clone(),
             kubelets: control_plane.kubelets.clone(),
-            kubelet: node.as_ref().map(Node::kubelet_updater),
+            kubelet: agent.as_ref().map(|agent| agent.kubelet.updater()),
         };
-        tasks.spawn(stop.clone().run_until_cancelled_owned(refresher.run()));
-        Ok(Self { config, names, credentials, admin, steps, control_plane, node, stop, tasks, failure })
+        scope.spawn(refresher.run());
+        Ok(Self { config, names, credentials, admin, steps, control_plane, agent, scope })
     }
 
     #[must_use]
@@ -226,8 +172,8 @@ impl Cluster {
         &self.names
     }
 
-    pub(crate) fn node(&self) -> Option<&Node> {
-        self.node.as_ref()
+    pub(crate) fn agent(&self) -> Option<&Agent> {
+        self.agent.as_ref()
     }
 
     /// Returns a client with administrator permissions.
@@ -257,17 +203,13 @@ impl Cluster {
 
     /// Waits until a component fails, and returns its error message.
     pub async fn failed(&self) -> String {
-        let mut failure = self.failure.clone();
-        match failure.wait_for(Option::is_some).await {
-            Ok(message) => message.clone().unwrap_or_default(),
-            Err(_) => std::future::pending().await,
-        }
+        self.scope.failure().await
     }
 
     /// Stops all components. Pods keep running.
     pub async fn stop(self) {
         self.control_plane.shut_down().await;
-        stop_tasks(&self.stop, &self.tasks).await;
+        self.scope.shut_down().await;
         close(&*self.control_plane.store).await;
         if tokio::time::timeout(STOP_TIMEOUT, self.control_plane.server.close_audit()).await.is_err() {
             tracing::warn!("timed out flushing audit events");
@@ -281,83 +223,7 @@ async fn close(store: &dyn Store) {
     }
 }
 
-/// Inputs of [`Cluster::start_components`].
-struct Startup {
-    config: Config,
-    names: Names,
-    stop: CancellationToken,
-    tasks: TaskTracker,
-    opened: Arc<OpenedResources>,
-}
-
-async fn stop_tasks(stop: &CancellationToken, tasks: &TaskTracker) {
-    stop.cancel();
-    tasks.close();
-    if tokio::time::timeout(STOP_TIMEOUT, tasks.wait()).await.is_err() {
-        tracing::warn!("some components did not stop in time");
-    }
-}
-
-fn step(name: &'static str, detail: String) -> Step {
-    Step { name, at: Instant::now(), detail }
-}
-
-fn node_steps(config: &Config, host: &NodeHost) -> Result<[Step; 3]> {
-    let Claims { kubelet_listener, kubelet_root, logs } = &host.claims;
-    let address = SocketAddr::new(host.ips[0], kubelet_listener.local_addr()?.port());
-    Ok([
-        step("node", config.settings.node_name.clone()),
-        step("kubelet", format!("https://{address}, root {}", kubelet_root.display())),
-        step("pod logs", format!("{}, links in {}", logs.pods.display(), logs.containers.display())),
-    ])
-}
-
 /// Returns an address at which local clients reach `listen`.
 fn reachable(listen: SocketAddr) -> SocketAddr {
     if listen.ip().is_unspecified() { SocketAddr::new([127, 0, 0, 1].into(), listen.port()) } else { listen }
-}
-
-/// Tracks the tasks of components and collects their fatal errors.
-#[derive(Clone)]
-pub(crate) struct Scope {
-    pub stop: CancellationToken,
-    pub tasks: TaskTracker,
-    pub failed: watch::Sender<Option<String>>,
-    pub opened: Arc<OpenedResources>,
-}
-
-/// Resources that an aborted start must close, set as soon as they are opened.
-#[derive(Default)]
-pub(crate) struct OpenedResources {
-    pub store: OnceLock<Arc<Embedded>>,
-    pub network: OnceLock<Arc<Network>>,
-}
-
-impl Scope {
-    /// Runs a component until the cluster stops. An error from it fails the cluster.
-    pub fn run<E: std::fmt::Display>(
-        &self,
-        name: &'static str,
-        component: impl Future<Output = std::result::Result<(), E>> + Send + 'static,
-    ) {
-        let failed = self.failed.clone();
-        let component = async move {
-            if let Err(error) = component.await {
-                failed.send_replace(Some(format!("{name}: {error:#}")));
-            }
-        };
-        let stop = self.stop.clone();
-        self.tasks.spawn(async move {
-            let mut component = std::pin::pin!(component);
-            let slow_stop = async {
-                stop.cancelled().await;
-                tokio::time::sleep(SLOW_STOP_THRESHOLD).await;
-            };
-            tokio::select! {
-                () = &mut component => return,
-                () = slow_stop => tracing::warn!("{name} is slow to stop"),
-            }
-            component.await;
-        });
-    }
 }

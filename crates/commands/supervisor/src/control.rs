@@ -12,13 +12,12 @@ use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, Buf
 use tokio::net::{UnixListener, UnixStream};
 
 use crate::cluster::Scope;
-use crate::node::Node;
 
 /// Minimum length of an image ID prefix; a shorter string could be an image name.
 const ID_DIGITS_MIN: usize = 6;
 
 /// Serves requests until the cluster stops.
-pub(crate) fn serve(instance: &str, node: &Node, scope: &Scope) -> Result<()> {
+pub(crate) fn serve(instance: &str, runtime: &Arc<Runtime>, scope: &Scope) -> Result<()> {
     let path = socket_path(instance);
     if let Some(folder) = path.parent() {
         std::fs::create_dir_all(folder).with_context(|| format!("create {}", folder.display()))?;
@@ -27,7 +26,7 @@ pub(crate) fn serve(instance: &str, node: &Node, scope: &Scope) -> Result<()> {
     let _ = std::fs::remove_file(&path);
     let listener = UnixListener::bind(&path).with_context(|| format!("listen on {}", path.display()))?;
     std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600))?;
-    let runtime = node.runtime.clone();
+    let runtime = runtime.clone();
     let tasks = scope.tasks.clone();
     let accept = async move {
         loop {

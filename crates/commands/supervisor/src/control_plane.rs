@@ -1,4 +1,4 @@
-//! Store, API server, controllers and scheduler.
+//! The control plane: store, API server, controllers, scheduler and add-ons.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -17,6 +17,7 @@ use tokio::net::TcpListener;
 use crate::Names;
 use crate::account_options::ServiceAccountOptions;
 use crate::api_options::EncryptionStatus;
+use crate::clients::Clients;
 use crate::cluster::{Config, Scope};
 use crate::host_address::HostAddresses;
 use crate::kubelets::Kubelets;
@@ -92,13 +93,25 @@ impl ControlPlane {
             plane.serve(listen(advertise).await?, scope);
         }
         plane.start_metrics(&metrics, scope);
+        plane.start_components(config, names, credentials, scope).await?;
+        Ok(plane)
+    }
+
+    /// Starts the components that run beside the API server.
+    async fn start_components(
+        &self,
+        config: &Config,
+        names: &Names,
+        credentials: &Credentials,
+        scope: &Scope,
+    ) -> Result<()> {
         if config.parts.controllers {
-            plane.start_controllers(&config.api.accounts, credentials, scope)?;
+            self.start_controllers(&config.api.accounts, credentials, scope)?;
         }
         if config.parts.scheduler {
-            plane.start_scheduler(config, names, scope);
+            self.start_scheduler(scope);
         }
-        Ok(plane)
+        crate::addons::start(config, names, self, scope).await
     }
 
     fn serve(&self, listener: TcpListener, scope: &Scope) {
@@ -152,21 +165,21 @@ impl ControlPlane {
         Ok(())
     }
 
-    fn start_scheduler(&self, config: &Config, names: &Names, scope: &Scope) {
+    fn start_scheduler(&self, scope: &Scope) {
         let scheduler = UserInfo::authenticated("system:kube-scheduler", &[]);
         let client = self.client(scheduler, "kube-scheduler");
-        let mut settings = coracle_scheduler::Config::default();
-        if config.node {
-            let sockets = crate::node::host_sockets(config, names, self.listen);
-            settings.host_sockets.insert(config.settings.node_name.clone(), sockets);
-        }
-        let scheduler = coracle_scheduler::start(settings, client, scope.stop.clone());
+        let scheduler = coracle_scheduler::start(coracle_scheduler::Config::default(), client, scope.stop.clone());
         scope.run("scheduler", scheduler);
     }
 
     /// Returns an in-process client that is authenticated as `user`.
     pub fn client(&self, user: UserInfo, user_agent: &str) -> Client {
         Client::new(Arc::new(self.server.in_process(user)), user_agent).with_pool(&self.pool)
+    }
+
+    /// Returns the clients of an agent in this process.
+    pub fn agent_clients(&self, node_name: &str) -> Clients {
+        Clients::InProcess { server: self.server.clone(), pool: self.pool.clone(), node_name: node_name.to_owned() }
     }
 
     /// Stops the API server after `--shutdown-delay-duration`.

@@ -29,7 +29,7 @@ pub struct DemoResult {
 
 /// Deploys the demo and calls it.
 pub async fn deploy(cluster: &Cluster) -> Result<DemoResult> {
-    let node = cluster.node().context("the cluster has no node")?;
+    let node = cluster.agent().context("the cluster has no node")?;
     let mut timings = Vec::new();
     let mut lap = Lap(Instant::now());
     let images = node.runtime.images().clone();

@@ -35,7 +35,7 @@ pub(crate) struct HostAddresses {
 impl HostAddresses {
     /// Looks at the host. `current` is kept where it is as good a choice as any other.
     pub async fn detect(config: &Config, names: &Names, current: Option<&Self>) -> Self {
-        let node = match config.node_options.ips.as_slice() {
+        let node = match config.agent.node.ips.as_slice() {
             // Nothing depends on the host's address.
             _ if !config.node && !config.listen.ip().is_unspecified() => vec![names.gateway],
             [] => vec![detect_ip(names.gateway.is_ipv4(), current.map(Self::primary)).await.unwrap_or(names.gateway)],

@@ -9,12 +9,11 @@ use async_trait::async_trait;
 use coracle_apiserver::{ByteStream, NodeConnector, NodeTarget};
 use coracle_bootstrap::Credentials;
 use coracle_client::ClientConfig;
+use coracle_kubelet::InProcessConnector as KubeletConnector;
 use rustls::pki_types::ServerName;
 use tokio::net::TcpStream;
 use tokio::sync::{OnceCell, watch};
 use tokio_rustls::TlsConnector;
-
-use crate::node::KubeletConnector;
 
 /// Timeout for connecting and the TLS handshake. Source: kube-apiserver `--kubelet-timeout`.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);

@@ -6,9 +6,12 @@
 //! Kubernetes.
 
 mod account_options;
+mod addons;
 mod admission_options;
+mod agent;
 mod api_options;
 mod claims;
+mod clients;
 mod cluster;
 mod control;
 mod control_plane;
@@ -21,7 +24,6 @@ mod kubelets;
 mod memory;
 mod metrics;
 mod names;
-mod node;
 mod node_options;
 mod refresh;
 #[cfg(test)]
@@ -30,6 +32,7 @@ mod refresh_tests;
 mod reload_tests;
 mod reset;
 mod rollback;
+mod scope;
 mod tls_options;
 mod traces;
 
@@ -37,7 +40,7 @@ pub use account_options::ServiceAccountOptions;
 pub use admission_options::AdmissionOptions;
 pub use api_options::{ApiOptions, AuditWebhookOptions, OidcOptions};
 pub use claims::Defaults;
-pub use cluster::{Cluster, Components, Config, ProxyAddresses, Registries, Step};
+pub use cluster::{Cluster, Components, Config, Step};
 pub use control_plane::copy_store;
 pub use coracle_apiserver::{
     AllowedOrigins, CipherSuites, GOAWAY_CHANCE_MAX, RuntimeConfig, ServingOptions, admission_plugins,
@@ -47,7 +50,7 @@ pub use coracle_kubelet::Reserved;
 pub use dns::{DNS_SERVER_COMMAND, dns_server_main};
 pub use host_address::is_global_unicast;
 pub use names::{Names, default_node_name, instance_name, is_root};
-pub use node_options::NodeOptions;
+pub use node_options::{AgentOptions, NodeOptions, ProxyAddresses, Registries};
 pub use reset::{release, reset, reset_without_settings};
 pub use tls_options::{CertificateOptions, NamedFiles};
 pub use traces::{HostCluster, find_host_clusters, remove_host_resources};

@@ -4,6 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
 
 use anyhow::{Context as _, Result};
+use coracle_api_types::k8s_openapi::api::core::v1::Node;
 use coracle_bootstrap::ClusterSettings;
 use ipnet::IpNet;
 
@@ -81,7 +82,7 @@ impl Names {
         let service_cidr = network("service CIDR", &settings.service_cidr)?;
         Ok(Self {
             host: HostNames::of(&settings.instance),
-            gateway: nth(&pod_cidr, 1)?,
+            gateway: gateway_of(&pod_cidr)?,
             dns: nth(&service_cidr, 10)?,
             kubernetes: nth(&service_cidr, 1)?,
             kubelet: None,
@@ -89,6 +90,17 @@ impl Names {
             service_cidr,
         })
     }
+}
+
+/// Returns the address of the bridge of the node that has this pod CIDR.
+pub(crate) fn gateway_of(pod_cidr: &IpNet) -> Result<IpAddr> {
+    nth(pod_cidr, 1)
+}
+
+/// Returns the Node's pod CIDR in the IP family of `family`.
+pub(crate) fn pod_cidr_of(node: &Node, family: IpAddr) -> Option<IpNet> {
+    let mut cidrs = node.spec.as_ref()?.pod_cidrs.iter().flatten().filter_map(|cidr| cidr.parse::<IpNet>().ok());
+    cidrs.find(|cidr| cidr.addr().is_ipv4() == family.is_ipv4())
 }
 
 fn network(description: &str, text: &str) -> Result<IpNet> {
@@ -152,8 +164,7 @@ mod tests {
             cluster_domain: "cluster.local".to_owned(),
             listen: String::new(),
             instance: other,
-            root: Default::default(),
-            begun: false,
+            ..ClusterSettings::default()
         };
         let names = Names::of(&settings).expect("names");
         assert!(names.host.bridge.len() <= 15, "{}", names.host.bridge);

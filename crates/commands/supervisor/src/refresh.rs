@@ -154,7 +154,7 @@ impl Refresher {
 
     /// Returns the configured addresses that the host lacks, and warns about those not in `reported`.
     fn warn_about_missing_addresses(&self, reported: &[IpAddr]) -> Vec<IpAddr> {
-        let node_ips = self.config.node_options.ips.iter().map(|ip| ("--node-ip", *ip));
+        let node_ips = self.config.agent.node.ips.iter().map(|ip| ("--node-ip", *ip));
         let missing = node_ips.chain([("--listen", self.config.listen.ip())]).filter(|(_, ip)| !is_local(*ip));
         let warn = |(flag, ip): (&str, IpAddr)| {
             if !reported.contains(&ip) {

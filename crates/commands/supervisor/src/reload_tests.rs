@@ -9,12 +9,11 @@ use coracle_bootstrap::{ClusterSettings, Credentials, DataDir, FORMAT_VERSION, R
 use coracle_client::{Client, ClientConfig, HttpTransport};
 use coracle_json::{Value, json};
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 
 use crate::cluster::{Components, Config, Scope};
 use crate::control_plane::{ControlPlane, listen};
 use crate::host_address::HostAddresses;
-use crate::{ApiOptions, Names, ProxyAddresses, Registries};
+use crate::{ApiOptions, Names};
 
 const OLD: &str = "{aescbc: {keys: [{name: old, secret: AQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQE=}]}}";
 const NEW: &str = "{secretbox: {keys: [{name: new, secret: AgICAgICAgICAgICAgICAgICAgICAgICAgICAgICAgI=}]}}";
@@ -75,8 +74,7 @@ impl Plane {
             cluster_domain: "cluster.local".to_owned(),
             listen: "127.0.0.1:0".to_owned(),
             instance: "coracle-00000000".to_owned(),
-            root: Default::default(),
-            begun: false,
+            ..ClusterSettings::default()
         };
         let data = DataDir::new(&dir.path().join("data"));
         std::fs::create_dir(data.root()).expect("directory");
@@ -84,17 +82,12 @@ impl Plane {
             .expect("settings");
         let any_port: SocketAddr = "127.0.0.1:0".parse().expect("address");
         let config = Config {
-            resolv_conf: Default::default(),
             data_dir: data,
             listen: any_port,
             node: false,
-            node_options: Default::default(),
+            agent: Default::default(),
             parts: Components { scheduler: false, controllers: false },
-            shim: PathBuf::new(),
             api,
-            registries: Registries::default(),
-            proxy: ProxyAddresses { healthz: any_port, metrics: any_port },
-            pod_pids_max: None,
             accept_data_loss: false,
             settings,
         };
@@ -102,9 +95,8 @@ impl Plane {
         let addresses = HostAddresses { node: vec![names.gateway], api: any_port.ip() };
         let credentials =
             crate::refresh::prepare_credentials(&config, &names, &addresses, issued_at).expect("credentials");
-        let (stop, tasks) = (CancellationToken::new(), TaskTracker::new());
-        let (failed, _) = tokio::sync::watch::channel(None);
-        let scope = Scope { stop: stop.clone(), tasks, failed, opened: Default::default() };
+        let scope = Scope::default();
+        let stop = scope.stop.clone();
         let listener = listen(config.listen).await.expect("socket");
         let plane = ControlPlane::start(&config, &names, &addresses, &credentials, listener, &scope)
             .await

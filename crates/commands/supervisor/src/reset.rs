@@ -10,8 +10,8 @@ use coracle_host_net::Kernel;
 use coracle_network::Network;
 use coracle_runtime::Runtime;
 
+use crate::agent::{network_config, open_images, proxy_config, runtime_config};
 use crate::claims::{self, Logs};
-use crate::node::{network_config, open_images, proxy_config};
 use crate::{HostCluster, Names};
 
 /// Kills the pods of a stopped cluster and removes everything it created. The caller must hold the data directory's
@@ -85,26 +85,12 @@ async fn reset_node(data_dir: &DataDir, settings: &ClusterSettings, names: &Name
     let mut leftovers = Vec::new();
     let host = Arc::new(Kernel::new().context("open netlink")?);
     let network_config = network_config(names);
-    let config = crate::cluster::Config {
-        api: crate::ApiOptions::default(),
-        data_dir: data_dir.clone(),
-        settings: settings.clone(),
-        listen: ([127, 0, 0, 1], 0).into(),
-        node: true,
-        node_options: Default::default(),
-        resolv_conf: Default::default(),
-        parts: crate::Components { scheduler: true, controllers: true },
-        shim: std::env::current_exe().context("find this binary")?,
-        registries: Default::default(),
-        proxy: Default::default(),
-        pod_pids_max: None,
-        accept_data_loss: false,
-    };
+    let shim = std::env::current_exe().context("find this binary")?;
     match Network::start(network_config.clone(), host.clone()).await {
         Ok(_) if !data_dir.node().exists() => {}
         Ok(network) => {
             let images = open_images(data_dir, Default::default()).await.context("open the images")?;
-            let runtime = Runtime::start(crate::node::runtime_config(&config, names), images, network).await;
+            let runtime = Runtime::start(runtime_config(data_dir, &shim, names), images, network).await;
             match runtime {
                 Ok(runtime) => leftovers.extend(runtime.reset().await),
                 Err(error) => leftovers.push(format!("pods: {error}")),

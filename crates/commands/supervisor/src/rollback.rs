@@ -1,47 +1,56 @@
-//! Rolls back the host network after a failed start.
-
-use std::sync::Arc;
+//! Rolls back a node's changes to the host after a failed start.
 
 use anyhow::{Context as _, Result};
+use coracle_bootstrap::{ClusterSettings, DataDir};
 use coracle_host_net::{HostNet as _, Kernel};
 
-use crate::Names;
-use crate::cluster::Config;
+use crate::claims::Logs;
 use crate::names::HostNames;
-use crate::node::{network_config, proxy_config};
+use crate::scope::Scope;
 
-/// State of the host network before a start.
-#[expect(clippy::large_enum_variant, reason = "there is one")]
-pub(crate) enum NetworkRollback {
-    /// The cluster had no network on the host.
-    Fresh { host: Arc<Kernel>, network: coracle_network::Config, proxy: coracle_proxy::Config, names: HostNames },
-    /// Running pods may use the network, or the cluster has no node.
-    Used,
+/// State of the host before a node starts.
+pub(crate) struct NodeRollback {
+    data_dir: DataDir,
+    instance: String,
+    host: Kernel,
+    /// Whether the node's network existed, in which case running pods may use it.
+    had_network: bool,
 }
 
-impl NetworkRollback {
-    pub(crate) async fn of(config: &Config, names: &Names) -> Result<Self> {
-        if !config.node {
-            return Ok(Self::Used);
-        }
-        let host = Arc::new(Kernel::new().context("open netlink")?);
-        if host.routes().await?.iter().any(|route| route.device == names.host.bridge) {
-            return Ok(Self::Used);
-        }
-        let proxy = proxy_config(&config.settings.node_name, names);
-        Ok(Self::Fresh { host, network: network_config(names), proxy, names: names.host.clone() })
+impl NodeRollback {
+    pub async fn begin(data_dir: &DataDir, settings: &ClusterSettings) -> Result<Self> {
+        let names = HostNames::of(&settings.instance);
+        let host = Kernel::new().context("open netlink")?;
+        let had_network = host.routes().await?.iter().any(|route| route.device == names.bridge);
+        crate::traces::record_data_dir(&names.run_dir, data_dir.root())?;
+        Ok(Self { data_dir: data_dir.clone(), instance: settings.instance.clone(), host, had_network })
     }
 
-    /// Removes the network that a failed start created, unless pods are attached to it.
-    pub(crate) async fn undo(self) {
-        let Self::Fresh { host, network, proxy, names } = self else { return };
-        if !host.bridge_ports(&network.bridge).await.is_ok_and(|ports| ports.is_empty()) {
+    /// Call it after the tasks of `scope` have stopped.
+    pub async fn undo(self, scope: &Scope) {
+        if let Some(network) = scope.opened.network.get() {
+            network.stop_repairing().await;
+        }
+        if !self.had_network {
+            self.remove_network().await;
+        }
+        if !coracle_bootstrap::load_settings(&self.data_dir).is_ok_and(|settings| settings.begun) {
+            for left in crate::claims::release(Some(&self.data_dir), &self.instance, Logs::Remove).await {
+                tracing::warn!("failed to clean up after the failed start: {left}");
+            }
+        }
+    }
+
+    /// Removes the network that the start created, unless pods are attached to it.
+    async fn remove_network(&self) {
+        let names = HostNames::of(&self.instance);
+        if !self.host.bridge_ports(&names.bridge).await.is_ok_and(|ports| ports.is_empty()) {
             return;
         }
-        if let Err(error) = coracle_proxy::reset(&proxy, &*host).await {
+        if let Err(error) = coracle_proxy::reset(&names.proxy_config(""), &self.host).await {
             tracing::warn!(%error, "failed to remove the Service rules after a failed start");
         }
-        for left in coracle_network::reset(&network, &*host).await {
+        for left in coracle_network::reset(&names.network_config(), &self.host).await {
             tracing::warn!(
                 what = left.what,
                 why = left.reason,

@@ -1,7 +1,6 @@
 //! The scheduler's cache of the cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
 use std::sync::Arc;
 
 use coracle_api_meta::ObjectKey;
@@ -17,8 +16,6 @@ use crate::info::{NamespaceLabels, NodeInfo, PodInfo};
 #[derive(Debug, Clone, Default)]
 pub struct Cluster {
     nodes: BTreeMap<String, NodeInfo>,
-    /// The TCP addresses that each node itself listens on, by node name.
-    host_sockets: BTreeMap<String, Vec<SocketAddr>>,
     /// The node of each cached pod, by UID.
     assigned: BTreeMap<String, String>,
     /// UIDs of pods that are counted on a node before their binding is observed.
@@ -37,12 +34,6 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Creates an empty cache. `host_sockets` holds the TCP addresses that each node itself listens on.
-    #[must_use]
-    pub fn new(host_sockets: BTreeMap<String, Vec<SocketAddr>>) -> Self {
-        Self { host_sockets, ..Self::default() }
-    }
-
     #[must_use]
     pub fn node(&self, name: &str) -> Option<&NodeInfo> {
         self.nodes.get(name)
@@ -58,7 +49,7 @@ impl Cluster {
         if let Some(info) = self.nodes.get_mut(&name) {
             return info.set_node(node);
         }
-        let mut info = NodeInfo::new(node, self.host_sockets.get(&name).cloned().unwrap_or_default());
+        let mut info = NodeInfo::new(node);
         let adopted: Vec<String> = self
             .awaiting_node
             .iter()

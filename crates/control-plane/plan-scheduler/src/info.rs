@@ -11,6 +11,10 @@ use coracle_plan_core::select::{LabelSelector, compile_opt};
 
 use crate::resources::{Resources, pod_nonzero_requests, pod_requests};
 
+/// The Node annotation that lists, separated by commas, the TCP addresses on which the node's own components listen. Pods
+/// cannot use them as host ports.
+pub const HOST_SOCKETS_ANNOTATION: &str = "coracle.local/host-sockets";
+
 /// A host port that a pod requests.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HostPort {
@@ -186,9 +190,15 @@ pub struct NodeInfo {
     pub host_sockets: Vec<SocketAddr>,
 }
 
+fn host_sockets(node: &Node) -> Vec<SocketAddr> {
+    let sockets = node.annotation(HOST_SOCKETS_ANNOTATION).unwrap_or_default().split(',');
+    sockets.filter_map(|socket| socket.parse().ok()).collect()
+}
+
 impl NodeInfo {
     #[must_use]
-    pub fn new(node: Arc<Node>, host_sockets: Vec<SocketAddr>) -> Self {
+    pub fn new(node: Arc<Node>) -> Self {
+        let host_sockets = host_sockets(&node);
         let allocatable = Resources::of(node.status.as_ref().and_then(|status| status.allocatable.as_ref()));
         let (requested, nonzero) = (Resources::default(), Resources::default());
         Self { node, allocatable, requested, nonzero, pods: Vec::new(), host_sockets }
@@ -201,6 +211,7 @@ impl NodeInfo {
 
     pub fn set_node(&mut self, node: Arc<Node>) {
         self.allocatable = Resources::of(node.status.as_ref().and_then(|status| status.allocatable.as_ref()));
+        self.host_sockets = host_sockets(&node);
         self.node = node;
     }
 

@@ -17,6 +17,6 @@ pub mod status;
 
 pub use cluster::Cluster;
 pub use framework::{Decision, SchedulingFailure, schedule};
-pub use info::PodInfo;
+pub use info::{HOST_SOCKETS_ANNOTATION, PodInfo};
 pub use preemption::{Nomination, Preemption};
 pub use queue::{ClusterEvent, Queue};

@@ -162,9 +162,8 @@ fn resize_counts_until_done_unless_infeasible() {
 
 #[test]
 fn rejects_host_port_used_by_node() {
-    let sockets = vec![std::net::SocketAddr::from(([127, 0, 0, 1], 6443))];
-    let mut cluster = Cluster::new([("a".to_owned(), sockets)].into());
-    cluster.set_node(node("a", &json!({})));
+    let annotations = json!({"coracle.local/host-sockets": "0.0.0.0:10250,127.0.0.1:6443"});
+    let cluster = cluster(&[node("a", &json!({"metadata": {"annotations": annotations}}))], &[]);
     let requesting = |port: i32| {
         pod("p", &json!({"spec": {"containers": [{"name": "c", "ports": [{"containerPort": 1, "hostPort": port}]}]}}))
     };

@@ -189,5 +189,8 @@ impl Scheduler {
 fn affects_scheduling(old: &Node, new: &Node) -> bool {
     let capabilities =
         |node: &Node| node.status.as_ref().map(|status| (status.allocatable.clone(), status.declared_features.clone()));
-    old.spec != new.spec || old.metadata.labels != new.metadata.labels || capabilities(old) != capabilities(new)
+    old.annotation(crate::HOST_SOCKETS_ANNOTATION) != new.annotation(crate::HOST_SOCKETS_ANNOTATION)
+        || old.spec != new.spec
+        || old.metadata.labels != new.metadata.labels
+        || capabilities(old) != capabilities(new)
 }

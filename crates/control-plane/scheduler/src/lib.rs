@@ -7,8 +7,6 @@
 mod changes;
 mod executor;
 
-use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::sync::Arc;
 
 use coracle_client::{Api, Client, EventRecorder, Informer, ListParams};
@@ -24,6 +22,7 @@ use tokio_util::task::TaskTracker;
 
 use changes::Subscriptions;
 use coracle_api_types::Object;
+pub use coracle_plan_scheduler::HOST_SOCKETS_ANNOTATION;
 use executor::{Executor, Outcome};
 
 /// Capacity of the channel for binding results.
@@ -36,13 +35,11 @@ pub struct Config {
     pub scheduler_name: String,
     /// Seeds tie-breaking: the same seed and events give the same placements.
     pub seed: u64,
-    /// The TCP addresses that each node itself listens on, by node name. Pods cannot use them as host ports.
-    pub host_sockets: BTreeMap<String, Vec<SocketAddr>>,
 }
 
 impl Default for Config {
     fn default() -> Self {
-        Self { scheduler_name: "default-scheduler".to_owned(), seed: 0, host_sockets: BTreeMap::new() }
+        Self { scheduler_name: "default-scheduler".to_owned(), seed: 0 }
     }
 }
 
@@ -59,7 +56,7 @@ async fn run(config: Config, client: Client, stop: CancellationToken) {
     let executor = Executor::new(client, recorder, &config.scheduler_name, sender, tasks.clone(), stop.clone());
     if stop.run_until_cancelled(informers.wait_synced()).await.is_some() {
         let subscriptions = Subscriptions::new(&informers);
-        let cluster = Cluster::new(config.host_sockets.clone());
+        let cluster = Cluster::default();
         let scheduler = Scheduler { cluster, queue: Queue::default(), rng: Rng::new(config.seed), config, executor };
         stop.run_until_cancelled(scheduler.run(subscriptions, outcomes)).await;
     }

@@ -38,5 +38,5 @@ pub use error::Error;
 pub use feed::{Feed, FeedReader};
 pub use index::Index;
 pub use server::Server;
-pub use service::{DnsService, ensure_service};
+pub use service::{DnsService, ensure_service, prune_endpoints};
 pub use sockets::Sockets;

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use coracle_api_types::Object;
 use coracle_api_types::k8s_openapi::api::core::v1::Service;
 use coracle_api_types::k8s_openapi::api::discovery::v1::EndpointSlice;
-use coracle_client::{Api, Client};
+use coracle_client::{Api, Client, DeleteParams, ListParams};
 use coracle_json::{Value, json};
 
 use crate::Error;
@@ -13,6 +13,7 @@ use crate::Error;
 const NAMESPACE: &str = "kube-system";
 /// Source: the name that every installer uses and that tools look for.
 const NAME: &str = "kube-dns";
+const MANAGED_BY: &str = "dns.coracle";
 
 /// The desired state of the `kube-dns` Service.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -33,6 +34,24 @@ pub async fn ensure_service(client: &Client, desired: &DnsService) -> Result<(),
     ensure(&Api::<Service>::namespaced(client, NAMESPACE), &service(desired), keep_assigned).await.map_err(failed)?;
     let slices = Api::<EndpointSlice>::namespaced(client, NAMESPACE);
     ensure(&slices, &slice(desired), |_, _| {}).await.map_err(failed)
+}
+
+/// Deletes the EndpointSlices of the nodes that `keep` rejects.
+pub async fn prune_endpoints(client: &Client, keep: impl Fn(&str) -> bool) -> Result<(), Error> {
+    let failed = |source| Error::Service { name: format!("{NAMESPACE}/{NAME}"), source };
+    let slices = Api::<EndpointSlice>::namespaced(client, NAMESPACE);
+    let ours = ListParams::default().labels(&format!("endpointslice.kubernetes.io/managed-by={MANAGED_BY}"));
+    let prefix = format!("{NAME}-");
+    for slice in slices.list(&ours).await.map_err(failed)?.items {
+        if slice.name().strip_prefix(&prefix).is_none_or(&keep) {
+            continue;
+        }
+        match slices.delete(slice.name(), &DeleteParams::default()).await {
+            Err(error) if !error.is_not_found() => return Err(failed(error)),
+            _ => {}
+        }
+    }
+    Ok(())
 }
 
 fn service(desired: &DnsService) -> Value {
@@ -70,6 +89,8 @@ fn slice(desired: &DnsService) -> Value {
             json!({
                 "addresses": [address.to_string()],
                 "nodeName": desired.node_name,
+                // Pods query their own node, so that DNS survives a network partition.
+                "hints": {"forNodes": [{"name": desired.node_name}]},
                 "conditions": {"ready": true, "serving": true, "terminating": false},
             })
         })
@@ -82,7 +103,7 @@ fn slice(desired: &DnsService) -> Value {
             "namespace": NAMESPACE,
             "labels": {
                 "kubernetes.io/service-name": NAME,
-                "endpointslice.kubernetes.io/managed-by": "dns.coracle",
+                "endpointslice.kubernetes.io/managed-by": MANAGED_BY,
             },
         },
         "addressType": if desired.cluster_ip.is_ipv4() { "IPv4" } else { "IPv6" },

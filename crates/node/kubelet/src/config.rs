@@ -39,6 +39,8 @@ pub struct Config {
     /// For example, `v1.36.2`.
     pub version: String,
     pub labels: BTreeMap<String, String>,
+    /// Annotations to set on the Node at every start.
+    pub annotations: BTreeMap<String, String>,
     /// Taints to register the node with.
     pub taints: Vec<Taint>,
     pub pods_max: u32,
@@ -87,6 +89,7 @@ impl Default for Config {
             resolv_conf: PathBuf::from("/etc/resolv.conf"),
             version: "v1.36.2".to_owned(),
             labels: BTreeMap::new(),
+            annotations: BTreeMap::new(),
             taints: Vec::new(),
             pods_max: 110,
             reserved: Reserved::default(),

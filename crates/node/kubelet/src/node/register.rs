@@ -48,10 +48,11 @@ async fn try_register(ctx: &Context, port: u16) -> coracle_client::Result<Node> 
         .into_iter()
         .filter(|(key, value)| found.label(key) != Some(value.as_str()))
         .collect();
-    if missing.is_empty() {
+    let annotations = &ctx.config.annotations;
+    if missing.is_empty() && annotations.iter().all(|(key, value)| found.annotation(key) == Some(value.as_str())) {
         return Ok(found);
     }
-    let patch = Patch::Strategic(coracle_json::json!({"metadata": {"labels": missing}}));
+    let patch = Patch::Strategic(coracle_json::json!({"metadata": {"labels": missing, "annotations": annotations}}));
     api.patch(&ctx.config.node_name, &patch, &PatchParams::default()).await
 }
 
@@ -88,7 +89,7 @@ async fn initial(ctx: &Context, port: u16) -> Node {
         metadata: ObjectMeta {
             name: Some(ctx.config.node_name.clone()),
             labels: Some(labels(&ctx.config, &ctx.machine)),
-            annotations: Some(annotations.into()),
+            annotations: Some(ctx.config.annotations.clone().into_iter().chain(annotations).collect()),
             ..ObjectMeta::default()
         },
         spec: Some(NodeSpec {

@@ -1,0 +1,53 @@
+//! The API clients of the agent's components: the only link between an agent and the control plane.
+
+use std::sync::Arc;
+
+use coracle_api_meta::UserInfo;
+use coracle_apiserver::Server;
+use coracle_client::{Client, Pool};
+
+use crate::control_plane::system_account;
+
+/// The group of an agent that runs in the API server's process.
+pub(crate) const LOCAL_AGENT_GROUP: &str = "system:coracle:local-agent";
+
+/// The permissions that a component needs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Identity {
+    Kubelet,
+    Proxy,
+    Dns,
+    Provisioner,
+    /// Those of the node, and the rules in [`crate::addons::rbac`].
+    Agent,
+}
+
+/// Creates clients for the components of an agent.
+#[derive(Clone)]
+pub(crate) enum Clients {
+    /// Each component calls the API server of this process as the user it has upstream.
+    InProcess { server: Arc<Server>, pool: Pool, node_name: String },
+}
+
+impl Clients {
+    pub fn client(&self, identity: Identity, user_agent: &str) -> Client {
+        match self {
+            Self::InProcess { server, pool, node_name } => {
+                Client::new(Arc::new(server.in_process(identity.user(node_name))), user_agent).with_pool(pool)
+            }
+        }
+    }
+}
+
+impl Identity {
+    fn user(self, node_name: &str) -> UserInfo {
+        let node = |groups: &[&str]| UserInfo::authenticated(&format!("system:node:{node_name}"), groups);
+        match self {
+            Self::Kubelet => node(&["system:nodes"]),
+            Self::Proxy => UserInfo::authenticated("system:kube-proxy", &[]),
+            Self::Dns => system_account("coredns"),
+            Self::Provisioner => system_account("local-path-provisioner"),
+            Self::Agent => node(&["system:nodes", LOCAL_AGENT_GROUP]),
+        }
+    }
+}

@@ -1,0 +1,52 @@
+//! Flags of the components that run on every node.
+
+use std::net::SocketAddr;
+
+use anyhow::{Context as _, Result, bail};
+use clap::Args;
+use coracle_bootstrap::DataDir;
+use coracle_supervisor::{AgentOptions, ProxyAddresses};
+
+#[derive(Debug, Args)]
+pub struct AgentFlags {
+    /// Resolver configuration for pods and for the upstream servers of cluster DNS; "" for none.
+    #[arg(long, value_name = "FILE", value_hint = clap::ValueHint::FilePath, default_value = crate::dns::HOST_RESOLV_CONF)]
+    resolv_conf: String,
+    #[command(flatten)]
+    registries: crate::registries::Options,
+    /// Address of the service proxy's health check, as in kube-proxy.
+    #[arg(long, value_name = "ADDRESS:PORT", default_value_t = ProxyAddresses::default().healthz)]
+    healthz_bind_address: SocketAddr,
+    /// Address of the service proxy's metrics, as in kube-proxy.
+    #[arg(long, value_name = "ADDRESS:PORT", default_value_t = ProxyAddresses::default().metrics)]
+    metrics_bind_address: SocketAddr,
+    /// Maximum number of processes and threads per pod; -1 for 90% of the host's limit.
+    #[arg(long, value_name = "NUMBER", default_value_t = -1, allow_negative_numbers = true)]
+    pod_max_pids: i64,
+    #[command(flatten)]
+    node: crate::node_flags::NodeFlags,
+}
+
+impl AgentFlags {
+    /// Parses and validates the flags. The node's `pod_cidr` is `None` if it is not known yet.
+    pub fn options(&self, data_dir: &DataDir, pod_cidr: Option<&str>) -> Result<AgentOptions> {
+        Ok(AgentOptions {
+            node: self.node.options(pod_cidr.unwrap_or("10.0.0.0/8"))?,
+            resolv_conf: crate::dns::resolv_conf(&self.resolv_conf)?,
+            shim: std::env::current_exe().context("find this binary")?,
+            proxy: ProxyAddresses { healthz: self.healthz_bind_address, metrics: self.metrics_bind_address },
+            pod_pids_max: pids_max(self.pod_max_pids)?,
+            registries: self.registries.settle(data_dir.root(), |name| std::env::var(name).ok())?,
+        })
+    }
+}
+
+/// Source: `--pod-max-pids` of the kubelet.
+fn pids_max(requested: i64) -> Result<Option<u64>> {
+    match u64::try_from(requested) {
+        Ok(0) => bail!("--pod-max-pids 0: must be positive, or -1"),
+        Ok(max) => Ok(Some(max)),
+        Err(_) if requested == -1 => Ok(None),
+        Err(_) => bail!("--pod-max-pids {requested}: must be positive, or -1"),
+    }
+}
