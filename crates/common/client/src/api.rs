@@ -78,8 +78,8 @@ impl DynamicApi {
             return Err(Error::Config("resource name may not be empty".to_owned()));
         }
         match names::is_path_segment(name).join(" ") {
-            why if why.is_empty() => Ok(self.path(name, subresource)),
-            why => Err(Error::Config(format!("invalid resource name {name:?}: [{why}]"))),
+            problems if problems.is_empty() => Ok(self.path(name, subresource)),
+            problems => Err(Error::Config(format!("invalid resource name {name:?}: [{problems}]"))),
         }
     }
 
@@ -224,27 +224,27 @@ impl<K: Object> Api<K> {
     /// Lists all objects page by page; the resource version is that of the first page. Fails if any object cannot be
     /// decoded.
     pub async fn list(&self, params: &ListParams) -> Result<ObjectList<K>> {
-        let whole = self.list_readable(params).await?;
-        match whole.undecoded.first() {
-            Some(unread) => Err(coracle_json::Error::custom(&unread.error).into()),
-            None => Ok(whole),
+        let list = self.list_readable(params).await?;
+        match list.undecoded.first() {
+            Some(undecodable) => Err(coracle_json::Error::custom(&undecodable.error).into()),
+            None => Ok(list),
         }
     }
 
     /// Like `list`, but returns undecodable objects separately instead of failing.
     pub(crate) async fn list_readable(&self, params: &ListParams) -> Result<ObjectList<K>> {
         let mut params = ListParams { limit: CHUNK_OBJECTS, ..params.clone() };
-        let mut whole = self.list_page(&params).await?;
-        while !whole.continue_token.is_empty() {
-            params.continue_token = std::mem::take(&mut whole.continue_token);
+        let mut list = self.list_page(&params).await?;
+        while !list.continue_token.is_empty() {
+            params.continue_token = std::mem::take(&mut list.continue_token);
             params.resource_version.clear();
             params.resource_version_match.clear();
             let page = self.list_page(&params).await?;
-            whole.items.extend(page.items);
-            whole.undecoded.extend(page.undecoded);
-            whole.continue_token = page.continue_token;
+            list.items.extend(page.items);
+            list.undecoded.extend(page.undecoded);
+            list.continue_token = page.continue_token;
         }
-        Ok(whole)
+        Ok(list)
     }
 
     pub async fn create(&self, object: &K) -> Result<K> {
@@ -299,18 +299,18 @@ mod tests {
     use super::*;
     use crate::{Body, Transport, TransportError};
 
-    struct Nobody;
+    struct Unused;
 
     #[async_trait::async_trait]
-    impl Transport for Nobody {
+    impl Transport for Unused {
         async fn send(&self, request: Request<Bytes>) -> std::result::Result<Response<Body>, TransportError> {
             panic!("{} {} is sent", request.method(), request.uri())
         }
     }
 
     #[tokio::test]
-    async fn one_object_is_never_all_of_them() {
-        let client = Client::new(Arc::new(Nobody), "test");
+    async fn rejects_names_that_are_not_path_segments() {
+        let client = Client::new(Arc::new(Unused), "test");
         let pods = DynamicApi::namespaced(&client, &Gvr::new("", "v1", "pods"), "default");
         for name in ["", ".", "..", "a/b", "a%2Fb"] {
             assert!(pods.delete(name, &DeleteParams::default()).await.is_err(), "{name:?}");
@@ -319,8 +319,8 @@ mod tests {
     }
 
     #[test]
-    fn a_name_is_one_part_of_the_path() {
-        let client = Client::new(Arc::new(Nobody), "test");
+    fn escapes_names() {
+        let client = Client::new(Arc::new(Unused), "test");
         let roles = DynamicApi::namespaced(&client, &Gvr::new("", "v1", "roles"), "x");
         assert_eq!(roles.path("system:a", ""), "/api/v1/namespaces/x/roles/system:a");
         assert_eq!(roles.path("a?b#c d", "status"), "/api/v1/namespaces/x/roles/a%3Fb%23c%20d/status");

@@ -1,7 +1,7 @@
 //! The API client, shared by all resources.
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
 use coracle_api_meta::Status;
@@ -9,10 +9,14 @@ use http::{HeaderValue, Method, Request, Response, header};
 use http_body::Body as _;
 use http_body_util::BodyExt;
 
-use crate::{Body, Error, HttpTransport, Pool, Result, Transport, TransportError, metrics};
+use crate::{Body, Error, HttpTransport, Pool, Result, Transport, TransportError, jitter, metrics};
 
 /// Maximum size of a response body.
 pub const RESPONSE_BYTES_MAX: usize = 512 << 20;
+/// Maximum number of retries after `Retry-After`. Source: `maxRetries` of `client-go/rest`.
+const RETRIES_MAX: usize = 10;
+/// A longer `Retry-After` fails the request.
+const RETRY_AFTER_MAX: Duration = Duration::from_secs(60);
 
 /// A cheap handle; clones share the transport.
 #[derive(Clone)]
@@ -56,18 +60,31 @@ impl Client {
     }
 
     /// Sends a raw request and returns the streaming response. Status codes of 400 and above become errors.
+    /// A request that is rejected with `Retry-After` is retried up to ten times.
     pub async fn send(&self, mut request: Request<Bytes>) -> Result<Response<Body>> {
         request.headers_mut().entry(header::USER_AGENT).or_insert_with(|| self.user_agent.clone());
         request.headers_mut().entry(header::ACCEPT).or_insert(HeaderValue::from_static("application/json"));
-        let (method, begun) = (request.method().clone(), Instant::now());
+        let mut retries = 0;
+        loop {
+            let response = self.send_once(request.clone()).await?;
+            if response.status().as_u16() < 400 {
+                return Ok(response);
+            }
+            let Some(delay) = retry_after(&response).filter(|_| retries < RETRIES_MAX) else {
+                return Err(Error::Api(Box::new(read_status(response).await)));
+            };
+            drop(response);
+            retries += 1;
+            tokio::time::sleep(jitter(delay, 0.2)).await;
+        }
+    }
+
+    async fn send_once(&self, request: Request<Bytes>) -> Result<Response<Body>> {
+        let (method, started) = (request.method().clone(), Instant::now());
         let response = self.transport.send(request).await;
         let code = response.as_ref().map_or("<error>".into(), |response| response.status().as_str().to_owned());
-        metrics::count_request(self.transport.authority(), &method, &code, begun.elapsed());
-        let response = response?;
-        if response.status().as_u16() < 400 {
-            return Ok(response);
-        }
-        Err(Error::Api(Box::new(read_status(response).await)))
+        metrics::count_request(self.transport.authority(), &method, &code, started.elapsed());
+        Ok(response?)
     }
 
     /// Sends a request and reads the whole response body.
@@ -101,14 +118,22 @@ pub(crate) fn build(method: Method, path: &str, content_type: &str, body: Vec<u8
         .map_err(|error| Error::Transport(TransportError::new(format!("path {path:?}"), error)))
 }
 
+/// Returns the delay that the server requests before a retry. A 504 is not retried: the server has waited already, and
+/// informers must relist.
+fn retry_after(response: &Response<Body>) -> Option<Duration> {
+    let seconds = response.headers().get(header::RETRY_AFTER)?.to_str().ok()?.trim().parse().ok()?;
+    let delay = Duration::from_secs(seconds);
+    (matches!(response.status().as_u16(), 429 | 500..=503) && delay <= RETRY_AFTER_MAX).then_some(delay)
+}
+
 async fn read_body(response: Response<Body>) -> Result<Bytes> {
     let mut body = response.into_body();
     let mut bytes = BytesMut::new();
     while let Some(frame) = body.frame().await {
-        let frame = frame.map_err(|error| TransportError::new("read the answer", error))?;
+        let frame = frame.map_err(|error| TransportError::new("read the response", error))?;
         let Ok(data) = frame.into_data() else { continue };
         if bytes.len() + data.len() > RESPONSE_BYTES_MAX {
-            let text = format!("the answer has more than {RESPONSE_BYTES_MAX} bytes");
+            let text = format!("the response has more than {RESPONSE_BYTES_MAX} bytes");
             return Err(TransportError::plain(text).into());
         }
         // Most responses are a single frame, which needs no copy.
@@ -127,7 +152,50 @@ async fn read_status(response: Response<Body>) -> Status {
         Ok(status) if !status.status.is_empty() => status,
         _ => {
             let text = String::from_utf8_lossy(&bytes).trim().to_owned();
-            Status::failure(code, "", if text.is_empty() { format!("the server answered {code}") } else { text })
+            Status::failure(code, "", if text.is_empty() { format!("the server responded with {code}") } else { text })
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use super::*;
+    use crate::full_body;
+
+    /// Rejects the first `rejections` requests.
+    struct Busy {
+        code: u16,
+        retry_after: &'static str,
+        rejections: usize,
+        requests: AtomicUsize,
+    }
+
+    #[async_trait::async_trait]
+    impl Transport for Busy {
+        async fn send(&self, _: Request<Bytes>) -> std::result::Result<Response<Body>, TransportError> {
+            let code = if self.requests.fetch_add(1, Ordering::Relaxed) < self.rejections { self.code } else { 200 };
+            let response = Response::builder().status(code).header(header::RETRY_AFTER, self.retry_after);
+            Ok(response.body(full_body("")).expect("response"))
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn honors_retry_after() {
+        for (code, retry_after, rejections, expected) in [
+            (429, "2", 3, (true, 4)),
+            (503, "2", 1, (true, 2)),
+            (429, "2", 99, (false, 11)),
+            (429, "3600", 1, (false, 1)),
+            (429, "", 1, (false, 1)),
+            (409, "2", 1, (false, 1)),
+        ] {
+            let server = Arc::new(Busy { code, retry_after, rejections, requests: AtomicUsize::new(0) });
+            let started = tokio::time::Instant::now();
+            let succeeded = Client::new(server.clone(), "test").get("/").await.is_ok();
+            assert_eq!((succeeded, server.requests.load(Ordering::Relaxed)), expected, "{code} {retry_after:?}");
+            assert!(started.elapsed().as_secs() >= 2 * (expected.1 as u64 - 1));
         }
     }
 }

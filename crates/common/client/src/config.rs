@@ -7,17 +7,22 @@ use base64::Engine as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject};
 use serde::{Deserialize, Serialize};
 
-use crate::{Error, Result};
+use crate::{Error, Result, Servers};
 
-/// Connection settings and credentials for one server.
+/// Connection settings and credentials for one cluster.
 #[derive(Clone, Default)]
 pub struct ClientConfig {
     /// `https://127.0.0.1:6443`
     pub server: String,
+    /// Further servers of the same cluster, which are tried when the one in use fails.
+    pub fallback_servers: Servers,
     /// PEM. `None` uses the system root certificates.
     pub ca_pem: Option<Vec<u8>>,
     pub client_cert_pem: Option<Vec<u8>>,
     pub client_key_pem: Option<Vec<u8>>,
+    /// With `client_key_file`, replaces the two fields above in a transport, which reloads the files when they change.
+    pub client_cert_file: Option<PathBuf>,
+    pub client_key_file: Option<PathBuf>,
     pub token: Option<String>,
     /// Re-read for each request, because projected tokens rotate.
     pub token_file: Option<PathBuf>,
@@ -30,7 +35,7 @@ pub struct ClientConfig {
 impl ClientConfig {
     /// Loads the configuration from the pod's service account mount. Fails if a file is missing.
     pub fn in_cluster() -> Result<Self> {
-        let folder = Path::new("/var/run/secrets/kubernetes.io/serviceaccount");
+        let dir = Path::new("/var/run/secrets/kubernetes.io/serviceaccount");
         let variable = |name: &str| {
             std::env::var(name).map_err(|_| Error::Config(format!("{name} is not set: not inside a cluster")))
         };
@@ -41,11 +46,18 @@ impl ClientConfig {
         );
         Ok(Self {
             server,
-            ca_pem: Some(read(&folder.join("ca.crt"))?),
-            token_file: Some(folder.join("token")),
-            namespace: read(&folder.join("namespace")).ok().and_then(|bytes| String::from_utf8(bytes).ok()),
+            ca_pem: Some(read(&dir.join("ca.crt"))?),
+            token_file: Some(dir.join("token")),
+            namespace: read(&dir.join("namespace")).ok().and_then(|bytes| String::from_utf8(bytes).ok()),
             ..Self::default()
         })
+    }
+
+    /// Replaces the credentials with those of `user`.
+    #[must_use]
+    pub fn with_credentials(self, user: Self) -> Self {
+        let Self { client_cert_pem, client_key_pem, client_cert_file, client_key_file, token, token_file, .. } = user;
+        Self { client_cert_pem, client_key_pem, client_cert_file, client_key_file, token, token_file, ..self }
     }
 
     /// Returns the current bearer token.
@@ -103,13 +115,13 @@ fn bracketed(host: &str) -> String {
     if host.contains(':') { format!("[{host}]") } else { host.to_owned() }
 }
 
-fn certificates(pem: &[u8], what: &str) -> Result<Vec<CertificateDer<'static>>> {
+fn certificates(pem: &[u8], kind: &str) -> Result<Vec<CertificateDer<'static>>> {
     CertificateDer::pem_slice_iter(pem)
         .collect::<std::result::Result<_, _>>()
-        .map_err(|error| Error::Config(format!("{what}: {error}")))
+        .map_err(|error| Error::Config(format!("{kind}: {error}")))
 }
 
-fn read(path: &Path) -> Result<Vec<u8>> {
+pub(crate) fn read(path: &Path) -> Result<Vec<u8>> {
     std::fs::read(path).map_err(|error| Error::Config(format!("read {}: {error}", path.display())))
 }
 
@@ -191,7 +203,7 @@ impl Kubeconfig {
         let mut all: Option<Self> = None;
         for path in paths.iter().filter(|path| path.exists()) {
             let mut one = Self::load(path)?;
-            one.settle(path.parent().unwrap_or(Path::new(".")));
+            one.resolve_paths(path.parent().unwrap_or(Path::new(".")));
             match &mut all {
                 Some(all) => all.add(one),
                 None => all = Some(one),
@@ -207,10 +219,10 @@ impl Kubeconfig {
             (&mut self.contexts, other.contexts),
             (&mut self.users, other.users),
         ];
-        for (own, more) in lists {
-            for entry in more {
-                if own.iter().all(|known| known.name != entry.name) {
-                    own.push(entry);
+        for (entries, others) in lists {
+            for entry in others {
+                if entries.iter().all(|existing| existing.name != entry.name) {
+                    entries.push(entry);
                 }
             }
         }
@@ -219,14 +231,14 @@ impl Kubeconfig {
         }
     }
 
-    fn settle(&mut self, folder: &Path) {
+    fn resolve_paths(&mut self, dir: &Path) {
         let bodies = self.clusters.iter_mut().chain(&mut self.users).flat_map(|entry| entry.body.values_mut());
         for body in bodies.filter_map(coracle_json::Value::as_object_mut) {
             for key in ["certificate-authority", "client-certificate", "client-key", "tokenFile"] {
                 if let Some(coracle_json::Value::String(file)) = body.get_mut(key)
                     && !file.is_empty()
                 {
-                    *file = folder.join(&*file).display().to_string();
+                    *file = dir.join(&*file).display().to_string();
                 }
             }
         }
@@ -235,10 +247,10 @@ impl Kubeconfig {
     /// The files of `$KUBECONFIG`, else `~/.kube/config`.
     #[must_use]
     pub fn default_paths() -> Vec<PathBuf> {
-        let named = std::env::var_os("KUBECONFIG").unwrap_or_default();
-        let named: Vec<PathBuf> = std::env::split_paths(&named).filter(|path| !path.as_os_str().is_empty()).collect();
-        if !named.is_empty() {
-            return named;
+        let paths = std::env::var_os("KUBECONFIG").unwrap_or_default();
+        let paths: Vec<PathBuf> = std::env::split_paths(&paths).filter(|path| !path.as_os_str().is_empty()).collect();
+        if !paths.is_empty() {
+            return paths;
         }
         let home = std::env::var("HOME").unwrap_or_else(|_| "/root".to_owned());
         vec![Path::new(&home).join(".kube/config")]
@@ -258,8 +270,8 @@ impl Kubeconfig {
     }
 
     /// Returns the configuration of a context, or of the current one for `None`. Relative paths are resolved against
-    /// `folder`.
-    pub fn client_config(&self, context: Option<&str>, folder: &Path) -> Result<ClientConfig> {
+    /// `dir`.
+    pub fn client_config(&self, context: Option<&str>, dir: &Path) -> Result<ClientConfig> {
         let name = context.unwrap_or(&self.current_context);
         if name.is_empty() {
             return Err(Error::Config("kubeconfig: current-context is not set".to_owned()));
@@ -271,7 +283,7 @@ impl Kubeconfig {
             namespace: Some(text("namespace").to_owned()).filter(|ns| !ns.is_empty()),
             ..ClientConfig::default()
         };
-        let reader = Reader { body: cluster, folder };
+        let reader = Reader { body: cluster, dir };
         config.server = reader.text("server").unwrap_or_default();
         config.ca_pem = reader.data("certificate-authority")?;
         config.tls_server_name = reader.text("tls-server-name");
@@ -280,19 +292,19 @@ impl Kubeconfig {
         if text("user").is_empty() {
             return Ok(config);
         }
-        let ClientConfig { client_cert_pem, client_key_pem, token, token_file, .. } =
-            self.user(text("user"), folder)?;
-        Ok(ClientConfig { client_cert_pem, client_key_pem, token, token_file, ..config })
+        Ok(config.with_credentials(self.user(text("user"), dir)?))
     }
 
     /// The credentials of a user, without a server.
-    pub fn user(&self, name: &str, folder: &Path) -> Result<ClientConfig> {
-        let reader = Reader { body: entry(&self.users, name, "user")?, folder };
+    pub fn user(&self, name: &str, dir: &Path) -> Result<ClientConfig> {
+        let reader = Reader { body: entry(&self.users, name, "user")?, dir };
         Ok(ClientConfig {
             client_cert_pem: reader.data("client-certificate")?,
             client_key_pem: reader.data("client-key")?,
+            client_cert_file: reader.file("client-certificate"),
+            client_key_file: reader.file("client-key"),
             token: reader.text("token"),
-            token_file: reader.text("tokenFile").map(|file| folder.join(file)),
+            token_file: reader.text("tokenFile").map(|file| dir.join(file)),
             ..ClientConfig::default()
         })
     }
@@ -301,22 +313,27 @@ impl Kubeconfig {
 type Fields = coracle_json::Map<String, coracle_json::Value>;
 
 /// Looks up an entry by name. An entry with only a name counts as present and empty.
-fn entry<'a>(list: &'a [Named], name: &str, what: &str) -> Result<&'a Fields> {
-    static NOTHING: LazyLock<Fields> = LazyLock::new(Fields::new);
+fn entry<'a>(list: &'a [Named], name: &str, kind: &str) -> Result<&'a Fields> {
+    static EMPTY: LazyLock<Fields> = LazyLock::new(Fields::new);
     let found = list.iter().find(|entry| entry.name == name);
     found
-        .map(|entry| entry.body.get(what).and_then(coracle_json::Value::as_object).unwrap_or(&NOTHING))
-        .ok_or_else(|| Error::Config(format!("kubeconfig: no {what} named {name:?}")))
+        .map(|entry| entry.body.get(kind).and_then(coracle_json::Value::as_object).unwrap_or(&EMPTY))
+        .ok_or_else(|| Error::Config(format!("kubeconfig: no {kind} named {name:?}")))
 }
 
 struct Reader<'a> {
     body: &'a Fields,
-    folder: &'a Path,
+    dir: &'a Path,
 }
 
 impl Reader<'_> {
     fn text(&self, key: &str) -> Option<String> {
         self.body.get(key)?.as_str().filter(|text| !text.is_empty()).map(str::to_owned)
+    }
+
+    /// The file that `<key>` names, unless `<key>-data` overrides it.
+    fn file(&self, key: &str) -> Option<PathBuf> {
+        self.text(key).filter(|_| self.text(&format!("{key}-data")).is_none()).map(|file| self.dir.join(file))
     }
 
     /// `<key>-data` in base64, or the file that `<key>` names.
@@ -327,7 +344,7 @@ impl Reader<'_> {
                 .map_err(|error| Error::Config(format!("kubeconfig: {key}-data: {error}")))?;
             return Ok(Some(bytes));
         }
-        self.text(key).map(|file| read(&self.folder.join(file))).transpose()
+        self.text(key).map(|file| read(&self.dir.join(file))).transpose()
     }
 }
 
@@ -336,9 +353,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn several_kubeconfigs_are_one() {
-        let folder = tempfile::tempdir().expect("folder");
-        let path = |name: &str| folder.path().join(name);
+    fn merges_several_kubeconfigs() {
+        let dir = tempfile::tempdir().expect("directory");
+        let path = |name: &str| dir.path().join(name);
         let write = |name: &str, cluster: &str, context: &str| {
             let text = format!(
                 "current-context: {context}\nclusters:\n- name: c\n  cluster: {{server: {cluster}, certificate-authority: ca.crt}}\ncontexts:\n- name: {name}x\n  context: {{cluster: c}}\n"
@@ -349,7 +366,7 @@ mod tests {
         write("two", "https://two", "b");
         std::fs::write(path("ca.crt"), "authority").expect("write");
         let all = Kubeconfig::load_all(&[path("missing"), path("one"), path("two")]).expect("merged");
-        assert_eq!(all.current_context, "b", "the first one names none");
+        assert_eq!(all.current_context, "b", "the first file has no current context");
         let names: Vec<&str> = all.contexts.iter().map(|context| context.name.as_str()).collect();
         assert_eq!(names, ["onex", "twox"]);
         let client = all.client_config(Some("twox"), Path::new("/nowhere")).expect("context");
@@ -360,7 +377,7 @@ mod tests {
 
     /// Scripts extract certificates from kubeconfigs line by line.
     #[test]
-    fn long_values_stand_beside_their_keys() {
+    fn writes_long_values_on_one_line() {
         let token = format!("token: {}", "t".repeat(200));
         let text = format!("users:\n- name: u\n  user:\n    {token}\n");
         let config: Kubeconfig = serde_saphyr::from_str(&text).expect("kubeconfig");
@@ -368,7 +385,7 @@ mod tests {
     }
 
     #[test]
-    fn kubeconfigs_keep_what_they_do_not_know() {
+    fn preserves_unknown_fields() {
         let text = "apiVersion: v1\nkind: Config\ncurrent-context: a\nclusters:\n- name: c\n  cluster:\n    server: https://h:1\n    proxy-url: x\ncontexts:\n- name: a\n  context:\n    cluster: c\n    user: u\n    namespace: ns\nusers:\n- name: u\n  user:\n    token: t\npreferences: {}\n";
         let config: Kubeconfig = serde_saphyr::from_str(text).expect("kubeconfig");
         let again: Kubeconfig = serde_saphyr::from_str(&config.to_yaml().expect("yaml")).expect("kubeconfig");

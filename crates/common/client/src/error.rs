@@ -14,7 +14,7 @@ pub enum Error {
     Api(Box<Status>),
     #[error("cannot reach the API server")]
     Transport(#[from] TransportError),
-    #[error("cannot read the server's answer")]
+    #[error("cannot decode the server's response")]
     Decode(#[from] coracle_json::Error),
     #[error("{0}")]
     Config(String),
@@ -29,8 +29,15 @@ impl Error {
         }
     }
 
-    fn has_reason(&self, wanted: &str) -> bool {
-        self.status().is_some_and(|status| status.is(wanted))
+    /// Formats the error with its causes.
+    #[must_use]
+    pub fn with_causes(&self) -> String {
+        let chain = std::iter::successors(Some(self as &dyn std::error::Error), |error| error.source());
+        chain.map(ToString::to_string).collect::<Vec<_>>().join(": ")
+    }
+
+    fn has_reason(&self, reason: &str) -> bool {
+        self.status().is_some_and(|status| status.is(reason))
     }
 
     #[must_use]

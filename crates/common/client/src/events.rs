@@ -9,7 +9,7 @@ use k8s_openapi::jiff::Timestamp;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::{Api, Client, Patch, PatchParams};
-use correlator::{Correlator, Decision, Notice};
+use correlator::{Correlator, Decision, PendingEvent};
 
 /// Maximum number of queued events; further ones are dropped.
 const QUEUE_MAX: usize = 1000;
@@ -26,7 +26,7 @@ pub struct EventRecorder {
 }
 
 enum Item {
-    Notice(Box<Notice>),
+    PendingEvent(Box<PendingEvent>),
     Flush(oneshot::Sender<()>),
 }
 
@@ -48,14 +48,14 @@ impl EventRecorder {
 
     /// `type_` is `Normal` or `Warning`.
     pub fn event(&self, object: &ObjectReference, type_: &str, reason: &str, message: &str) {
-        let notice = Notice {
+        let pending = PendingEvent {
             object: object.clone(),
             type_: type_.to_owned(),
             reason: reason.to_owned(),
-            message: cut(message, MESSAGE_BYTES_MAX).to_owned(),
+            message: truncate(message, MESSAGE_BYTES_MAX).to_owned(),
             at: Timestamp::now(),
         };
-        if self.queue.try_send(Item::Notice(Box::new(notice))).is_err() {
+        if self.queue.try_send(Item::PendingEvent(Box::new(pending))).is_err() {
             tracing::debug!(reason, "event dropped, the queue is full");
         }
     }
@@ -102,63 +102,63 @@ impl Writer {
     async fn run(mut self, mut items: mpsc::Receiver<Item>) {
         while let Some(item) = items.recv().await {
             match item {
-                Item::Notice(notice) => self.write(&notice).await,
+                Item::PendingEvent(pending) => self.write(&pending).await,
                 Item::Flush(done) => drop(done.send(())),
             }
         }
     }
 
-    async fn write(&mut self, notice: &Notice) {
-        match self.correlator.decide(notice) {
-            Decision::Create { message } => self.create(notice, &message).await,
+    async fn write(&mut self, pending: &PendingEvent) {
+        match self.correlator.decide(pending) {
+            Decision::Create { message } => self.create(pending, &message).await,
             Decision::Count { name, count, message } => {
                 let patch = Patch::Strategic(coracle_json::json!({
                     "count": count,
-                    "lastTimestamp": Time(notice.at),
+                    "lastTimestamp": Time(pending.at),
                     "message": message,
                 }));
-                let result = self.api(notice).patch(&name, &patch, &PatchParams::default()).await;
+                let result = self.api(pending).patch(&name, &patch, &PatchParams::default()).await;
                 match result {
                     Ok(_) => {}
                     Err(error) if error.is_not_found() => {
-                        self.correlator.forget(notice);
-                        self.create(notice, &message).await;
+                        self.correlator.forget(pending);
+                        self.create(pending, &message).await;
                     }
-                    Err(error) => tracing::debug!(%error, reason = notice.reason, "count an event"),
+                    Err(error) => tracing::debug!(%error, reason = pending.reason, "failed to update an event"),
                 }
             }
-            Decision::Drop => tracing::debug!(reason = notice.reason, "event dropped, too many of one object"),
+            Decision::Drop => tracing::debug!(reason = pending.reason, "event dropped, the object is rate limited"),
         }
     }
 
-    async fn create(&mut self, notice: &Notice, message: &str) {
-        match self.api(notice).create(&self.event_of(notice, message)).await {
-            Ok(event) => self.correlator.stored(notice, &event),
-            Err(error) => tracing::debug!(%error, reason = notice.reason, "create an event"),
+    async fn create(&mut self, pending: &PendingEvent, message: &str) {
+        match self.api(pending).create(&self.event_of(pending, message)).await {
+            Ok(event) => self.correlator.stored(pending, &event),
+            Err(error) => tracing::debug!(%error, reason = pending.reason, "failed to create an event"),
         }
     }
 
-    fn api(&self, notice: &Notice) -> Api<Event> {
-        Api::namespaced(&self.client, namespace_of(notice))
+    fn api(&self, pending: &PendingEvent) -> Api<Event> {
+        Api::namespaced(&self.client, namespace_of(pending))
     }
 
-    fn event_of(&self, notice: &Notice, message: &str) -> Event {
-        let object_name = notice.object.name.as_deref().unwrap_or_default();
-        let name = format!("{}.{:x}", cut(object_name, NAME_BYTES_MAX), notice.at.as_nanosecond());
+    fn event_of(&self, pending: &PendingEvent, message: &str) -> Event {
+        let object_name = pending.object.name.as_deref().unwrap_or_default();
+        let name = format!("{}.{:x}", truncate(object_name, NAME_BYTES_MAX), pending.at.as_nanosecond());
         let host = Some(self.host.clone()).filter(|host| !host.is_empty());
         Event {
             metadata: ObjectMeta {
                 name: Some(name),
-                namespace: Some(namespace_of(notice).to_owned()),
+                namespace: Some(namespace_of(pending).to_owned()),
                 ..ObjectMeta::default()
             },
-            involved_object: notice.object.clone(),
-            type_: Some(notice.type_.clone()),
-            reason: Some(notice.reason.clone()),
-            message: Some(cut(message, MESSAGE_BYTES_MAX).to_owned()),
+            involved_object: pending.object.clone(),
+            type_: Some(pending.type_.clone()),
+            reason: Some(pending.reason.clone()),
+            message: Some(truncate(message, MESSAGE_BYTES_MAX).to_owned()),
             count: Some(1),
-            first_timestamp: Some(Time(notice.at)),
-            last_timestamp: Some(Time(notice.at)),
+            first_timestamp: Some(Time(pending.at)),
+            last_timestamp: Some(Time(pending.at)),
             reporting_component: Some(self.component.clone()),
             reporting_instance: Some(self.host.clone()),
             source: Some(EventSource { component: Some(self.component.clone()), host }),
@@ -167,12 +167,12 @@ impl Writer {
     }
 }
 
-fn namespace_of(notice: &Notice) -> &str {
-    notice.object.namespace.as_deref().filter(|namespace| !namespace.is_empty()).unwrap_or("default")
+fn namespace_of(pending: &PendingEvent) -> &str {
+    pending.object.namespace.as_deref().filter(|namespace| !namespace.is_empty()).unwrap_or("default")
 }
 
 /// Truncates to at most `bytes_max` bytes at a character boundary.
-fn cut(text: &str, bytes_max: usize) -> &str {
+fn truncate(text: &str, bytes_max: usize) -> &str {
     let mut end = text.len().min(bytes_max);
     while !text.is_char_boundary(end) {
         end -= 1;

@@ -1,20 +1,18 @@
 //! Informers: object caches kept up to date by list and watch.
 
 use std::collections::{HashMap, HashSet};
+use std::convert::Infallible;
 use std::fmt::Display;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
-use std::time::Duration;
 
 use coracle_api_meta::ObjectKey;
 use coracle_api_types::{Object, ObjectList};
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
+use crate::backoff::{Backoff, DELAY_FIRST, jitter};
 use crate::peek::{Peek, without_managed_fields};
 use crate::{Api, Error, ListParams, Pool, Result, WatchEvent};
-
-const BACKOFF_FIRST: Duration = Duration::from_millis(50);
-const BACKOFF_MAX: Duration = Duration::from_secs(10);
 
 /// Lists, then watches, until its token is cancelled. Clones share the cache. `managedFields` is stripped from objects.
 pub struct Informer<K> {
@@ -74,8 +72,8 @@ impl<K: Object> Informer<K> {
         let state = Mutex::new(State { objects: HashMap::new(), subscribers: Vec::new() });
         let shared = Arc::new(Shared { state });
         let (sender, synced) = watch::channel(false);
-        let (reached, version) = watch::channel(0);
-        let reflector = Reflector { api, params, shared: shared.clone(), synced: sender, version: reached };
+        let (current, version) = watch::channel(0);
+        let reflector = Reflector { api, params, shared: shared.clone(), synced: sender, version: current };
         tokio::spawn(stop.run_until_cancelled_owned(reflector.run()));
         Self { shared, synced, version }
     }
@@ -201,20 +199,20 @@ impl<K: Object> Shared<K> {
     }
 
     /// Replaces the cache contents with a list. Keeps the cached version of undecodable objects, identified by UID.
-    fn replace(&self, items: Vec<K>, unread: &HashSet<&str>, pool: &Pool) {
+    fn replace(&self, items: Vec<K>, undecodable: &HashSet<&str>, pool: &Pool) {
         let fresh: HashMap<ObjectKey, Arc<K>> =
             items.into_iter().map(|object| (key_of(&object), pool.share(object))).collect();
-        let gone: Vec<ObjectKey> = {
+        let removed: Vec<ObjectKey> = {
             let state = locked(&self.state);
-            let gone = state.objects.iter().filter(|(key, _)| !fresh.contains_key(*key));
-            gone.filter(|(_, old)| !unread.contains(old.uid())).map(|(key, _)| key.clone()).collect()
+            let removed = state.objects.iter().filter(|(key, _)| !fresh.contains_key(*key));
+            removed.filter(|(_, old)| !undecodable.contains(old.uid())).map(|(key, _)| key.clone()).collect()
         };
-        for key in gone {
+        for key in removed {
             self.set(key, None);
         }
         for (key, object) in fresh {
-            let known = locked(&self.state).objects.get(&key).cloned();
-            if known.is_none_or(|known| known.resource_version() != object.resource_version()) {
+            let cached = locked(&self.state).objects.get(&key).cloned();
+            if cached.is_none_or(|cached| cached.resource_version() != object.resource_version()) {
                 self.set(key, Some(object));
             }
         }
@@ -225,15 +223,11 @@ fn key_of<K: Object>(object: &K) -> ObjectKey {
     ObjectKey::new(object.namespace(), object.name())
 }
 
-fn failed(kind: &str, error: &Error) {
-    tracing::debug!(kind, %error, "list and watch");
-}
-
 /// Logs and skips an undecodable object so that it does not block the others. Returns its identity, if readable.
-fn pass_over<'a>(kind: &str, bytes: &'a [u8], why: &dyn Display) -> Option<Peek<'a>> {
+fn skip_undecodable<'a>(kind: &str, bytes: &'a [u8], error: &dyn Display) -> Option<Peek<'a>> {
     let peek = Peek::read(bytes);
     let Peek { namespace, name, .. } = peek.unwrap_or_default();
-    tracing::warn!(kind, namespace, name, %why, "go on without what cannot be read");
+    tracing::warn!(kind, namespace, name, %error, "skipping an object that cannot be decoded");
     peek
 }
 
@@ -248,33 +242,30 @@ struct Reflector<K> {
 
 impl<K: Object> Reflector<K> {
     async fn run(self) {
-        let mut backoff = BACKOFF_FIRST;
+        let mut backoff = Backoff::default();
         loop {
-            if let Err(error) = self.list_and_watch(&mut backoff).await {
-                failed(K::KIND, &error);
-            }
-            tokio::time::sleep(backoff).await;
-            backoff = (backoff * 2).min(BACKOFF_MAX);
+            let Err(error) = self.list_and_watch(&mut backoff).await;
+            tokio::time::sleep(backoff.failed(K::KIND, &error)).await;
         }
     }
 
-    fn reached(&self, version: &str) {
+    fn advance(&self, version: &str) {
         let version: u64 = version.parse().unwrap_or_default();
-        self.version.send_modify(|reached| *reached = version.max(*reached));
+        self.version.send_modify(|current| *current = version.max(*current));
     }
 
     /// Returns the resource version of the list.
     fn take(&self, mut list: ObjectList<K>) -> String {
         list.items.iter_mut().for_each(|object| object.metadata_mut().managed_fields = None);
-        let unread = list.undecoded.iter().filter_map(|own| pass_over(K::KIND, &own.bytes, &own.error));
-        let unread = unread.map(|peek| peek.uid).collect();
-        self.shared.replace(list.items, &unread, self.api.dynamic().client().pool());
-        self.reached(&list.resource_version);
+        let undecodable = list.undecoded.iter().filter_map(|item| skip_undecodable(K::KIND, &item.bytes, &item.error));
+        let undecodable = undecodable.map(|peek| peek.uid).collect();
+        self.shared.replace(list.items, &undecodable, self.api.dynamic().client().pool());
+        self.advance(&list.resource_version);
         self.synced.send_replace(true);
         list.resource_version
     }
 
-    async fn list_and_watch(&self, backoff: &mut Duration) -> Result<()> {
+    async fn list_and_watch(&self, backoff: &mut Backoff) -> Result<Infallible> {
         let mut version = self.take(self.api.list_readable(&self.params).await?);
         loop {
             let params = ListParams { resource_version: version.clone(), ..self.params.clone() };
@@ -285,20 +276,20 @@ impl<K: Object> Reflector<K> {
                     Ok(Some(event)) => {
                         version = self.handle(&event)?;
                         seen = true;
-                        *backoff = BACKOFF_FIRST;
+                        backoff.succeeded(K::KIND);
                     }
                     Ok(None) => break,
                     Err(error @ Error::Transport(_)) => {
-                        failed(K::KIND, &error);
+                        tracing::debug!(kind = K::KIND, %error, "watch was interrupted");
                         break;
                     }
                     // A failure before the first event does not reset the backoff.
                     Err(error) => return Err(error),
                 }
             }
-            *backoff = BACKOFF_FIRST;
+            backoff.succeeded(K::KIND);
             if !seen {
-                tokio::time::sleep(BACKOFF_FIRST).await;
+                tokio::time::sleep(jitter(DELAY_FIRST, 1.0)).await;
             }
         }
     }
@@ -310,16 +301,16 @@ impl<K: Object> Reflector<K> {
         | WatchEvent::Deleted(bytes)
         | WatchEvent::Bookmark(bytes)) = event;
         if let Some(peek) = Peek::read(bytes)
-            && self.handle_known(event, peek)
+            && self.handle_without_decoding(event, peek)
         {
-            self.reached(peek.resource_version);
+            self.advance(peek.resource_version);
             return Ok(peek.resource_version.to_owned());
         }
         let object = match K::from_slice(&without_managed_fields(bytes)) {
             Ok(object) => object,
             Err(error) => {
-                let Some(peek) = pass_over(K::KIND, bytes, &error) else { return Err(error.into()) };
-                self.reached(peek.resource_version);
+                let Some(peek) = skip_undecodable(K::KIND, bytes, &error) else { return Err(error.into()) };
+                self.advance(peek.resource_version);
                 return Ok(peek.resource_version.to_owned());
             }
         };
@@ -332,12 +323,12 @@ impl<K: Object> Reflector<K> {
             WatchEvent::Deleted(_) => self.shared.set(key_of(&object), None),
             WatchEvent::Bookmark(_) => {}
         }
-        self.reached(&version);
+        self.advance(&version);
         Ok(version)
     }
 
     /// Handles an event without decoding it, if the object was deleted or another informer has already decoded it.
-    fn handle_known(&self, event: &WatchEvent, peek: Peek<'_>) -> bool {
+    fn handle_without_decoding(&self, event: &WatchEvent, peek: Peek<'_>) -> bool {
         match event {
             WatchEvent::Added(_) | WatchEvent::Modified(_) => {
                 let pool = self.api.dynamic().client().pool();
@@ -356,6 +347,8 @@ impl<K: Object> Reflector<K> {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use bytes::Bytes;
     use http::{Request, Response};
     use k8s_openapi::api::core::v1::Pod;
@@ -363,31 +356,31 @@ mod tests {
     use super::*;
     use crate::{Body, Client, Transport, TransportError, full_body};
 
-    struct Silent;
+    struct Unresponsive;
 
     #[async_trait::async_trait]
-    impl Transport for Silent {
+    impl Transport for Unresponsive {
         async fn send(&self, _: Request<Bytes>) -> std::result::Result<Response<Body>, TransportError> {
             std::future::pending().await
         }
     }
 
     #[tokio::test]
-    async fn nobody_waits_for_what_was_stopped() {
+    async fn stopping_ends_waits() {
         let stop = CancellationToken::new();
-        let client = Client::new(Arc::new(Silent), "test");
+        let client = Client::new(Arc::new(Unresponsive), "test");
         let informer = Informer::<Pod>::start(Api::all(&client), ListParams::default(), stop.clone());
         let mut version = informer.version();
         stop.cancel();
         informer.wait_synced().await;
-        version.wait_for(|reached| *reached >= 1).await.expect_err("it never comes");
+        version.wait_for(|advance| *advance >= 1).await.expect_err("the informer has stopped");
     }
 
     /// Serves two pods: one is undecodable from the start, the other after an update.
-    struct Odd;
+    struct Undecodable;
 
     #[async_trait::async_trait]
-    impl Transport for Odd {
+    impl Transport for Undecodable {
         async fn send(&self, request: Request<Bytes>) -> std::result::Result<Response<Body>, TransportError> {
             let pod = |name: &str, version: u8, spec: &str| {
                 format!(
@@ -395,7 +388,7 @@ mod tests {
                 )
             };
             let query = request.uri().query().unwrap_or_default();
-            let answer = if query.contains("resourceVersion=7") {
+            let body = if query.contains("resourceVersion=7") {
                 format!("{{\"type\":\"MODIFIED\",\"object\":{}}}\n", pod("good", 8, "7"))
             } else if query.contains("watch=true") {
                 return std::future::pending().await;
@@ -403,20 +396,20 @@ mod tests {
                 let (odd, good) = (pod("odd", 5, "7"), pod("good", 6, r#"{"containers":[]}"#));
                 format!(r#"{{"metadata":{{"resourceVersion":"7"}},"items":[{odd},{good}]}}"#)
             };
-            Ok(Response::new(full_body(answer)))
+            Ok(Response::new(full_body(body)))
         }
     }
 
     #[tokio::test]
-    async fn what_cannot_be_read_hides_nothing_else() {
+    async fn skips_undecodable_objects() {
         let stop = CancellationToken::new();
         let _guard = stop.clone().drop_guard();
-        let client = Client::new(Arc::new(Odd), "test");
+        let client = Client::new(Arc::new(Undecodable), "test");
         let informer = Informer::<Pod>::start(Api::all(&client), ListParams::default(), stop);
         let mut version = informer.version();
-        let reached = tokio::time::timeout(Duration::from_secs(30), version.wait_for(|reached| *reached >= 8)).await;
-        reached.expect("it goes on").expect("it was not stopped");
-        let held: Vec<_> = informer.list().iter().map(|pod| pod.resource_version().to_owned()).collect();
-        assert_eq!(held, ["6"]);
+        let current = tokio::time::timeout(Duration::from_secs(30), version.wait_for(|current| *current >= 8)).await;
+        current.expect("the version advances").expect("the informer runs");
+        let cached: Vec<_> = informer.list().iter().map(|pod| pod.resource_version().to_owned()).collect();
+        assert_eq!(cached, ["6"]);
     }
 }

@@ -5,25 +5,34 @@
 //! not depend on server internals.
 
 mod api;
+mod backoff;
 mod client;
 mod config;
 mod error;
 mod events;
+mod http_transport;
 mod informer;
 pub mod metrics;
 mod params;
 mod peek;
 mod pool;
+mod servers;
+mod service_account;
+mod tls;
 mod transport;
 mod watch;
 
 pub use api::{Api, DynamicApi};
+pub use backoff::jitter;
 pub use client::Client;
 pub use config::{ClientConfig, Kubeconfig, Named};
 pub use error::{Error, Result};
 pub use events::{EventRecorder, reference_to};
+pub use http_transport::HttpTransport;
 pub use informer::{Change, Changes, Informer};
 pub use params::{DeleteParams, ListParams, Patch, PatchParams, Preconditions, WriteParams};
 pub use pool::Pool;
-pub use transport::{Body, BoxError, HttpTransport, Transport, TransportError, full_body};
+pub use servers::Servers;
+pub use service_account::ServiceAccounts;
+pub use transport::{Body, BoxError, Transport, TransportError, full_body};
 pub use watch::{WatchEvent, WatchStream};

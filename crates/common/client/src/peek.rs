@@ -32,7 +32,7 @@ impl<'a> Peek<'a> {
 /// layout is returned unchanged.
 pub(crate) fn without_managed_fields(bytes: &[u8]) -> Cow<'_, [u8]> {
     match (Cursor { bytes }).managed_fields() {
-        Some(place) => [&bytes[..place.start], &bytes[place.end..]].concat().into(),
+        Some(range) => [&bytes[..range.start], &bytes[range.end..]].concat().into(),
         None => bytes.into(),
     }
 }
@@ -71,7 +71,7 @@ impl<'a> Cursor<'a> {
             let (first, rest) = self.bytes.split_first()?;
             self.bytes = rest;
             match first {
-                b'"' => self.skip_text()?,
+                b'"' => self.skip_string()?,
                 b'{' | b'[' => depth += 1,
                 b'}' | b']' => depth = depth.checked_sub(1)?,
                 _ => {}
@@ -83,12 +83,12 @@ impl<'a> Cursor<'a> {
     }
 
     /// Skips the rest of a string.
-    fn skip_text(&mut self) -> Option<()> {
+    fn skip_string(&mut self) -> Option<()> {
         loop {
             let end = self.bytes.iter().position(|byte| matches!(byte, b'"' | b'\\'))?;
-            let is_over = self.bytes[end] == b'"';
-            self.bytes = self.bytes.get(end + if is_over { 1 } else { 2 }..)?;
-            if is_over {
+            let is_end = self.bytes[end] == b'"';
+            self.bytes = self.bytes.get(end + if is_end { 1 } else { 2 }..)?;
+            if is_end {
                 return Some(());
             }
         }
@@ -105,11 +105,11 @@ impl<'a> Cursor<'a> {
         self.expect(b'{')?;
         loop {
             let start = total - self.bytes.len();
-            let is_it = self.key()? == "managedFields";
+            let is_match = self.key()? == "managedFields";
             self.skip()?;
             let end = total - self.bytes.len();
             let is_last = self.bytes.first() != Some(&b',');
-            if is_it {
+            if is_match {
                 return Some(if is_last { start - 1..end } else { start..end + 1 });
             }
             self.expect(b',')?;
@@ -140,14 +140,14 @@ impl<'a> Cursor<'a> {
 mod tests {
     use super::*;
 
-    fn check(text: &str, wanted: Option<(&str, &str, &str, &str)>) {
+    fn check(text: &str, expected: Option<(&str, &str, &str, &str)>) {
         let peek = Peek::read(text.as_bytes());
         let found = peek.map(|peek| (peek.name, peek.namespace, peek.uid, peek.resource_version));
-        assert_eq!(found, wanted, "{text}");
+        assert_eq!(found, expected, "{text}");
     }
 
     #[test]
-    fn objects_are_told_apart_by_their_beginning() {
+    fn reads_identity_from_prefix() {
         check(
             r#"{"kind":"Pod","apiVersion":"v1","metadata":{"name":"a","generateName":"x","namespace":"b","uid":"u","resourceVersion":"7","labels":{}},"spec":{}}"#,
             Some(("a", "b", "u", "7")),
@@ -162,10 +162,10 @@ mod tests {
     }
 
     #[test]
-    fn managed_fields_are_cut_out_and_nothing_else() {
-        let check = |text: &str, wanted: &str| {
-            let cut = without_managed_fields(text.as_bytes());
-            assert_eq!(std::str::from_utf8(&cut), Ok(wanted), "{text}");
+    fn strips_only_managed_fields() {
+        let check = |text: &str, expected: &str| {
+            let stripped = without_managed_fields(text.as_bytes());
+            assert_eq!(std::str::from_utf8(&stripped), Ok(expected), "{text}");
         };
         let managed = r#""managedFields":[{"fieldsV1":{"k:{\"a\":\"]\\\"}":{}},"n":1}]"#;
         check(
@@ -176,14 +176,14 @@ mod tests {
             &format!(r#"{{"spec":[1,{{"a":"}}"}}],"metadata":{{"name":"a",{managed},"x":null}}}}"#),
             r#"{"spec":[1,{"a":"}"}],"metadata":{"name":"a","x":null}}"#,
         );
-        for whole in [
+        for unchanged in [
             format!(r#"{{"metadata":{{"name":"a"}},"template":{{"metadata":{{"name":"b",{managed}}}}}}}"#),
             r#"{"metadata":{"annotations":{"managedFields":"[]"}}}"#.to_owned(),
             format!(r#"{{ "metadata":{{"name":"a",{managed}}}}}"#),
             r#"{"metadata":{"name":"a","managedFields":[{"#.to_owned(),
             String::new(),
         ] {
-            check(&whole, &whole);
+            check(&unchanged, &unchanged);
         }
     }
 }

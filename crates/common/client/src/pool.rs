@@ -7,17 +7,17 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use coracle_api_types::Object;
 
 /// Minimum number of entries before dead ones are swept.
-const SWEEP_AT_FIRST: usize = 256;
+const SWEEP_ENTRIES_MIN: usize = 256;
 
 /// Shares objects between informers. Each informer reads with its own client's permissions but reuses objects that
 /// another has already decoded. Clones refer to the same pool.
 #[derive(Clone, Default)]
 pub struct Pool {
-    known: Arc<Mutex<Known>>,
+    entries: Arc<Mutex<Entries>>,
 }
 
 #[derive(Default)]
-struct Known {
+struct Entries {
     /// The latest version seen, by type and UID.
     latest: HashMap<TypeId, HashMap<String, Weak<dyn Any + Send + Sync>>>,
     /// Entries left by the last sweep plus insertions since.
@@ -31,34 +31,34 @@ impl Pool {
         if object.uid().is_empty() {
             return Arc::new(object);
         }
-        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(held) = known.find::<K>(object.uid(), object.resource_version()) {
-            return held;
+        let mut entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(object_ref) = entries.find::<K>(object.uid(), object.resource_version()) {
+            return object_ref;
         }
         let object = Arc::new(object);
         let weak: Weak<dyn Any + Send + Sync> = Arc::downgrade(&object) as _;
-        known.latest.entry(TypeId::of::<K>()).or_default().insert(object.uid().to_owned(), weak);
-        known.count += 1;
-        known.sweep();
+        entries.latest.entry(TypeId::of::<K>()).or_default().insert(object.uid().to_owned(), weak);
+        entries.count += 1;
+        entries.sweep();
         object
     }
 
     /// Returns this version of the object if it is still referenced.
     pub(crate) fn find<K: Object>(&self, uid: &str, resource_version: &str) -> Option<Arc<K>> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner).find(uid, resource_version)
+        self.entries.lock().unwrap_or_else(PoisonError::into_inner).find(uid, resource_version)
     }
 }
 
-impl Known {
+impl Entries {
     fn find<K: Object>(&self, uid: &str, resource_version: &str) -> Option<Arc<K>> {
-        let held = self.latest.get(&TypeId::of::<K>())?.get(uid)?.upgrade()?.downcast::<K>().ok()?;
-        (held.resource_version() == resource_version).then_some(held)
+        let object_ref = self.latest.get(&TypeId::of::<K>())?.get(uid)?.upgrade()?.downcast::<K>().ok()?;
+        (object_ref.resource_version() == resource_version).then_some(object_ref)
     }
 
     /// Removes dead entries, since a weak reference keeps its allocation alive. Amortized constant cost per insertion.
     fn sweep(&mut self) {
-        if self.count > self.sweep_at.max(SWEEP_AT_FIRST) {
-            self.latest.values_mut().for_each(|of_type| of_type.retain(|_, held| held.strong_count() > 0));
+        if self.count > self.sweep_at.max(SWEEP_ENTRIES_MIN) {
+            self.latest.values_mut().for_each(|of_type| of_type.retain(|_, object_ref| object_ref.strong_count() > 0));
             self.count = self.latest.values().map(HashMap::len).sum();
             self.sweep_at = self.count * 2;
         }
@@ -77,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn the_same_version_is_kept_once() {
+    fn shares_equal_versions() {
         let pool = Pool::default();
         let first = pool.share(object::<ConfigMap>("u", "1"));
         assert!(Arc::ptr_eq(&first, &pool.clone().share(object::<ConfigMap>("u", "1"))));
@@ -89,15 +89,15 @@ mod tests {
     }
 
     #[test]
-    fn what_nobody_holds_is_forgotten() {
+    fn sweeps_unreferenced_objects() {
         let pool = Pool::default();
-        let held: Vec<_> = (0..10).map(|n| pool.share(object::<ConfigMap>(&format!("held-{n}"), "1"))).collect();
-        for n in 0..10 * SWEEP_AT_FIRST {
+        let object_ref: Vec<_> = (0..10).map(|n| pool.share(object::<ConfigMap>(&format!("held-{n}"), "1"))).collect();
+        for n in 0..10 * SWEEP_ENTRIES_MIN {
             drop(pool.share(object::<ConfigMap>(&format!("gone-{n}"), "1")));
         }
-        let known = pool.known.lock().expect("no panic");
-        let kept: usize = known.latest.values().map(HashMap::len).sum();
-        assert!(kept <= SWEEP_AT_FIRST + 1, "{kept}");
-        assert_eq!(held.iter().filter(|held| Arc::weak_count(held) == 1).count(), 10);
+        let entries = pool.entries.lock().expect("lock");
+        let kept: usize = entries.latest.values().map(HashMap::len).sum();
+        assert!(kept <= SWEEP_ENTRIES_MIN + 1, "{kept}");
+        assert_eq!(object_ref.iter().filter(|object_ref| Arc::weak_count(object_ref) == 1).count(), 10);
     }
 }

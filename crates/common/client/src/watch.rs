@@ -27,7 +27,7 @@ pub enum WatchEvent {
 pub struct WatchStream {
     body: Body,
     /// Unread remainder of the last body chunk.
-    piece: Bytes,
+    chunk: Bytes,
     /// Start of an incomplete line.
     partial: BytesMut,
 }
@@ -42,7 +42,7 @@ struct Envelope<'a> {
 
 impl WatchStream {
     pub(crate) fn new(body: Body) -> Self {
-        Self { body, piece: Bytes::new(), partial: BytesMut::new() }
+        Self { body, chunk: Bytes::new(), partial: BytesMut::new() }
     }
 
     /// The next event; `None` at the end. A server's `ERROR` event becomes [`Error::Api`].
@@ -60,9 +60,9 @@ impl WatchStream {
                 );
             }
             match self.body.frame().await {
-                None if !self.partial.is_empty() => self.piece = Bytes::from_static(b"\n"),
+                None if !self.partial.is_empty() => self.chunk = Bytes::from_static(b"\n"),
                 None => return Ok(None),
-                Some(Ok(frame)) => self.piece = frame.into_data().unwrap_or_default(),
+                Some(Ok(frame)) => self.chunk = frame.into_data().unwrap_or_default(),
                 Some(Err(error)) => return Err(TransportError::new("read the watch", error).into()),
             }
         }
@@ -70,16 +70,16 @@ impl WatchStream {
 
     /// Returns the next complete line, without copying if it lies within one chunk.
     fn take_line(&mut self) -> Option<Bytes> {
-        let mut rest: &[u8] = &self.piece;
+        let mut rest: &[u8] = &self.chunk;
         // Reading from memory does not fail.
         let length = rest.skip_until(b'\n').unwrap_or_default();
-        let whole = self.piece.get(..length).is_some_and(|line| line.ends_with(b"\n"));
-        let line = self.piece.split_to(length);
-        if whole && self.partial.is_empty() {
+        let is_complete = self.chunk.get(..length).is_some_and(|line| line.ends_with(b"\n"));
+        let line = self.chunk.split_to(length);
+        if is_complete && self.partial.is_empty() {
             return Some(line);
         }
         self.partial.extend_from_slice(&line);
-        whole.then(|| self.partial.split().freeze())
+        is_complete.then(|| self.partial.split().freeze())
     }
 }
 
@@ -89,8 +89,8 @@ fn split(line: &Bytes) -> Option<(&str, Bytes)> {
     let end = rest.iter().take(16).position(|byte| *byte == b'"')?;
     let (kind, rest) = rest.split_at_checked(end)?;
     let object = rest.strip_prefix(b"\",\"object\":")?.strip_suffix(b"}\n")?;
-    let whole = object.starts_with(b"{") && object.ends_with(b"}");
-    whole.then_some((std::str::from_utf8(kind).ok()?, line.slice_ref(object)))
+    let is_complete = object.starts_with(b"{") && object.ends_with(b"}");
+    is_complete.then_some((std::str::from_utf8(kind).ok()?, line.slice_ref(object)))
 }
 
 fn decode(line: &Bytes) -> Result<WatchEvent> {

@@ -48,7 +48,7 @@ impl Caches {
         let mut reached = cache.version();
         let waited = tokio::time::timeout(WAIT_MAX, reached.wait_for(|reached| *reached >= version)).await;
         if waited.is_err() {
-            tracing::debug!(resource = gvr.group_resource(), version, "the cache is behind");
+            tracing::debug!(resource = gvr.group_resource(), version, "timed out waiting for the cache");
         }
     }
 
@@ -58,7 +58,7 @@ impl Caches {
         let mut reached = cache.version();
         let gone = reached.wait_for(|_| !cache.is_alive(key, uid));
         if tokio::time::timeout(WAIT_MAX, gone).await.is_err() {
-            tracing::debug!(resource = gvr.group_resource(), %key, "the cache still shows what was deleted");
+            tracing::debug!(resource = gvr.group_resource(), %key, "timed out waiting for a deletion to reach the cache");
         }
     }
 }
@@ -69,9 +69,9 @@ mod tests {
 
     use super::*;
 
-    struct Late(watch::Receiver<u64>);
+    struct Lagging(watch::Receiver<u64>);
 
-    impl Cache for Late {
+    impl Cache for Lagging {
         fn version(&self) -> watch::Receiver<u64> {
             self.0.clone()
         }
@@ -82,10 +82,10 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_write_is_waited_for_while_the_cache_is_far_behind() {
+    async fn waits_for_a_lagging_cache() {
         let (reached, version) = watch::channel(1);
         let gvr = Gvr::new(Pod::GROUP, Pod::VERSION, Pod::PLURAL);
-        let caches = Caches { by_gvr: HashMap::from([(gvr.clone(), Arc::new(Late(version)) as Arc<dyn Cache>)]) };
+        let caches = Caches { by_gvr: HashMap::from([(gvr.clone(), Arc::new(Lagging(version)) as Arc<dyn Cache>)]) };
         let later = async {
             tokio::time::sleep(Duration::from_secs(60)).await;
             reached.send_replace(7);

@@ -48,7 +48,7 @@ impl Failure {
     #[must_use]
     pub fn new(verb: &'static str, resource: &str, error: &Error) -> Self {
         let reason = error.status().map(|status| status.reason.clone()).unwrap_or_default();
-        Self { verb, resource: resource.to_owned(), message: describe(error), reason }
+        Self { verb, resource: resource.to_owned(), message: error.with_causes(), reason }
     }
 
     /// Creates a failure from a read error.
@@ -56,18 +56,6 @@ impl Failure {
     pub fn read(resource: &str, error: &Error) -> Self {
         Self::new("read", resource, error)
     }
-}
-
-/// Formats an error with its causes.
-fn describe(error: &Error) -> String {
-    let mut text = error.to_string();
-    let mut cause = std::error::Error::source(error);
-    while let Some(inner) = cause {
-        text.push_str(": ");
-        text.push_str(&inner.to_string());
-        cause = inner.source();
-    }
-    text
 }
 
 /// Executes plans on behalf of one component. Cheap to clone.
@@ -118,7 +106,7 @@ impl PlanExecutor {
         let mut rest = plan.actions.as_slice();
         while let Some(first) = rest.first() {
             let group = match first {
-                Action::Create { .. } | Action::Delete { .. } => neighbours(rest),
+                Action::Create { .. } | Action::Delete { .. } => batch_len(rest),
                 _ => 1,
             };
             let (now, later) = rest.split_at(group);
@@ -142,9 +130,9 @@ impl PlanExecutor {
             rest = later;
             size = (size * 2).min(BATCH_MAX);
             let mut failed = None;
-            for outcome in join_all(batch.iter().map(|action| self.one(action))).await {
+            for outcome in join_all(batch.iter().map(|action| self.execute_action(action))).await {
                 match outcome {
-                    Ok(Some((gvr, version))) => note(latest, gvr, version),
+                    Ok(Some((gvr, version))) => record_version(latest, gvr, version),
                     Ok(None) => {}
                     Err(failure) => failed = failed.or(Some(failure)),
                 }
@@ -157,7 +145,7 @@ impl PlanExecutor {
     }
 
     /// Executes one action and returns the resource version written.
-    async fn one(&self, action: &Action) -> Result<Option<(Gvr, u64)>, Failure> {
+    async fn execute_action(&self, action: &Action) -> Result<Option<(Gvr, u64)>, Failure> {
         match action {
             Action::Create { gvr, object, report, exists_is_fine } => {
                 self.create(gvr, object, report.as_ref(), *exists_is_fine).await
@@ -169,7 +157,7 @@ impl PlanExecutor {
                 match api.update(name, subresource, body, &WriteParams::default()).await {
                     // A deleted object needs no update.
                     Err(error) if error.is_not_found() => Ok(None),
-                    answer => finish("update", gvr, answer),
+                    response => finish("update", gvr, response),
                 }
             }
             Action::Patch { target, subresource, patch, owner } => {
@@ -181,11 +169,11 @@ impl PlanExecutor {
                     PlannedPatch::Merge(value) => Patch::Merge(value.clone()),
                     PlannedPatch::Strategic(value) => Patch::Strategic(value.clone()),
                 };
-                let answer =
+                let response =
                     self.api(target).patch(&target.key.name, subresource, &patch, &PatchParams::default()).await;
-                match answer {
+                match response {
                     Err(error) if error.is_not_found() => Ok(None),
-                    answer => finish("patch", &target.gvr, answer),
+                    response => finish("patch", &target.gvr, response),
                 }
             }
             Action::Delete { target, uid, version, grace_seconds, propagation, report } => {
@@ -203,8 +191,8 @@ impl PlanExecutor {
             }
             Action::Post { target, subresource, object } => {
                 let body = object.to_string().into_bytes();
-                let answer = self.api(target).create_subresource(&target.key.name, subresource, body).await;
-                finish("post", &target.gvr, answer)
+                let response = self.api(target).create_subresource(&target.key.name, subresource, body).await;
+                finish("post", &target.gvr, response)
             }
             Action::Event(event) => {
                 self.record(event);
@@ -226,7 +214,7 @@ impl PlanExecutor {
         if text(&found, "/metadata/uid") == owner.uid && found.pointer("/metadata/deletionTimestamp").is_none() {
             return Ok(());
         }
-        let message = format!("{} {} is gone or being deleted, and adopts nothing", owner.kind, owner.name);
+        let message = format!("{} {} is deleted or terminating and cannot adopt", owner.kind, owner.name);
         Err(Failure { verb: "adopt for", resource: gvr.resource, message, reason: String::new() })
     }
 
@@ -270,7 +258,8 @@ impl PlanExecutor {
         params: &DeleteParams,
         report: Option<&Report>,
     ) -> Result<Option<(Gvr, u64)>, Failure> {
-        let is_versioned = params.preconditions.as_ref().is_some_and(|own| own.resource_version.is_some());
+        let is_versioned =
+            params.preconditions.as_ref().is_some_and(|preconditions| preconditions.resource_version.is_some());
         match self.api(target).delete(&target.key.name, params).await {
             Ok(bytes) => {
                 if let Some(report) = report {
@@ -311,21 +300,25 @@ fn reference(about: &ObjectRef) -> ObjectReference {
     }
 }
 
-fn finish(verb: &'static str, gvr: &Gvr, answer: coracle_client::Result<Bytes>) -> Result<Option<(Gvr, u64)>, Failure> {
-    let bytes = answer.map_err(|error| Failure::new(verb, &gvr.resource, &error))?;
+fn finish(
+    verb: &'static str,
+    gvr: &Gvr,
+    response: coracle_client::Result<Bytes>,
+) -> Result<Option<(Gvr, u64)>, Failure> {
+    let bytes = response.map_err(|error| Failure::new(verb, &gvr.resource, &error))?;
     let version = written(&bytes).resource_version.parse().ok();
     Ok(version.map(|version| (gvr.clone(), version)))
 }
 
-fn note(latest: &mut Vec<(Gvr, u64)>, gvr: Gvr, version: u64) {
-    match latest.iter_mut().find(|(known, _)| *known == gvr) {
+fn record_version(latest: &mut Vec<(Gvr, u64)>, gvr: Gvr, version: u64) {
+    match latest.iter_mut().find(|(recorded, _)| *recorded == gvr) {
         Some((_, highest)) => *highest = version.max(*highest),
         None => latest.push((gvr, version)),
     }
 }
 
 /// Counts the leading actions that have the same verb and resource.
-fn neighbours(actions: &[Action]) -> usize {
+fn batch_len(actions: &[Action]) -> usize {
     fn verb(action: &Action) -> Option<(&'static str, &Gvr)> {
         match action {
             Action::Create { gvr, .. } => Some(("create", gvr)),
@@ -362,7 +355,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_owner_that_goes_adopts_nothing() {
+    async fn deleted_owner_does_not_adopt() {
         let metadata = |more: Value| {
             let mut metadata = json!({"name": "web", "namespace": "ns", "uid": "1"});
             metadata.as_object_mut().expect("object").extend(more.as_object().expect("object").clone());
@@ -371,7 +364,7 @@ mod tests {
         let cached: Deployment = coracle_json::from_value(metadata(json!({}))).expect("deployment");
         let orphan: ReplicaSet = coracle_json::from_value(metadata(json!({"uid": "2"}))).expect("replica set");
         let plan = Plan::from(vec![owner::adopt(&orphan, &owner::controller_ref(&cached))]);
-        for (now, asked) in [
+        for (now, expected) in [
             (metadata(json!({})), vec![Method::GET, Method::PATCH]),
             (metadata(json!({"uid": "another"})), vec![Method::GET]),
             (metadata(json!({"deletionTimestamp": "2026-01-01T00:00:00Z"})), vec![Method::GET]),
@@ -379,7 +372,7 @@ mod tests {
             let seen = Arc::default();
             let client = Client::new(Arc::new(Server(now, Arc::clone(&seen))), "test");
             let result = PlanExecutor::new(&client, "test", Arc::default()).execute(&plan).await;
-            assert_eq!((result.is_ok(), &*seen.lock().expect("lock")), (asked.len() == 2, &asked));
+            assert_eq!((result.is_ok(), &*seen.lock().expect("lock")), (expected.len() == 2, &expected));
         }
     }
 }

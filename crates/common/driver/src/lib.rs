@@ -2,16 +2,20 @@
 //!
 //! Each key is processed by one worker at a time; changes that arrive meanwhile requeue it once. A plan is complete
 //! when the [`Caches`] reflect its writes, so the next plan for the key never sees older state; this replaces
-//! upstream's expectations. Failures are retried with per-key exponential backoff and passed to the next plan. Nothing
-//! here polls, and this crate has no controller-specific logic.
+//! upstream's expectations. Failures are retried with per-key exponential backoff and passed to the next plan. This
+//! crate has no controller-specific logic.
+//!
+//! [`LeaderElection`] makes sure that only one of several processes runs its controllers.
 
 mod cache;
+mod election;
 mod enqueue;
 mod executor;
 mod queue;
 mod reconcile;
 
 pub use cache::{Cache, Caches};
+pub use election::{LeaderElection, Leadership};
 pub use enqueue::{enqueue_changes, enqueue_mapped};
 pub use executor::{Failure, PlanExecutor};
 pub use queue::Queue;

@@ -93,16 +93,16 @@ impl<K: Clone + Eq + Hash> Counts<K> {
 impl<K: Send + Eq + Hash> CountedQueue for Shared<K> {
     fn counts(&self) -> QueueCounts {
         let state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
-        let own = &state.counts;
-        let times = || own.working.values().map(Instant::elapsed);
+        let counts = &state.counts;
+        let times = || counts.working.values().map(Instant::elapsed);
         QueueCounts {
-            adds: own.adds,
-            retries: own.retries,
+            adds: counts.adds,
+            retries: counts.retries,
             depth: state.ready.len(),
             unfinished: times().sum(),
             longest: times().max().unwrap_or_default(),
-            waited: own.waited.clone(),
-            worked: own.worked.clone(),
+            waited: counts.waited.clone(),
+            worked: counts.worked.clone(),
         }
     }
 }
@@ -254,7 +254,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_key_waits_once_and_runs_again_when_it_changed_meanwhile() {
+    async fn deduplicates_and_requeues_dirty_keys() {
         let queue = Queue::new();
         queue.add("a");
         queue.add("b");
@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn delays_keep_the_earlier_moment_and_failures_double() {
+    async fn keeps_earliest_delay_and_doubles_backoff() {
         let queue = Queue::new();
         let start = Instant::now();
         queue.add_after("a", Duration::MAX);

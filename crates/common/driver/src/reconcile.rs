@@ -77,34 +77,39 @@ pub async fn run<R: Reconcile>(reconciler: R, queue: Queue<R::Key>, workers: usi
     queue.register(reconciler.name());
     let reconciler = Arc::new(reconciler);
     let failures: Failures<R::Key> = Arc::default();
-    let mut turns = JoinSet::new();
+    let mut running = JoinSet::new();
     loop {
         tokio::select! {
             () = stop.cancelled() => break,
-            key = queue.next(), if turns.len() < workers => {
-                turns.spawn(turn(reconciler.clone(), queue.clone(), failures.clone(), key));
+            key = queue.next(), if running.len() < workers => {
+                running.spawn(reconcile_key(reconciler.clone(), queue.clone(), failures.clone(), key));
             }
-            Some(ended) = turns.join_next(), if !turns.is_empty() => {
-                if let Err(error) = ended {
-                    tracing::error!(controller = reconciler.name(), %error, "a turn broke off");
+            Some(result) = running.join_next(), if !running.is_empty() => {
+                if let Err(error) = result {
+                    tracing::error!(controller = reconciler.name(), %error, "reconcile panicked");
                 }
             }
         }
     }
-    while turns.join_next().await.is_some() {}
+    while running.join_next().await.is_some() {}
 }
 
 /// Marks the key as done even if the reconcile panics.
-struct Working<K: Clone + Eq + Hash>(Queue<K>, K);
+struct DoneGuard<K: Clone + Eq + Hash>(Queue<K>, K);
 
-impl<K: Clone + Eq + Hash> Drop for Working<K> {
+impl<K: Clone + Eq + Hash> Drop for DoneGuard<K> {
     fn drop(&mut self) {
         self.0.done(&self.1);
     }
 }
 
-async fn turn<R: Reconcile>(reconciler: Arc<R>, queue: Queue<R::Key>, failures: Failures<R::Key>, key: R::Key) {
-    let working = Working(queue.clone(), key.clone());
+async fn reconcile_key<R: Reconcile>(
+    reconciler: Arc<R>,
+    queue: Queue<R::Key>,
+    failures: Failures<R::Key>,
+    key: R::Key,
+) {
+    let guard = DoneGuard(queue.clone(), key.clone());
     let failure = failures.lock().unwrap_or_else(PoisonError::into_inner).remove(&key);
     let request = Request { key: key.clone(), now: Timestamp::now(), failure };
     match reconciler.reconcile(request).await {
@@ -115,10 +120,10 @@ async fn turn<R: Reconcile>(reconciler: Arc<R>, queue: Queue<R::Key>, failures: 
             }
         }
         Err(failure) => {
-            tracing::debug!(controller = reconciler.name(), %key, %failure, "will try again");
+            tracing::debug!(controller = reconciler.name(), %key, %failure, "reconcile failed; retrying");
             failures.lock().unwrap_or_else(PoisonError::into_inner).insert(key.clone(), failure);
             queue.retry(key);
         }
     }
-    drop(working);
+    drop(guard);
 }

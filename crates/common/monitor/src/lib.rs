@@ -1,81 +1,13 @@
-//! A minimal HTTP server for monitoring and load balancer probes, which maps a request path to a response.
+//! Health and metrics endpoints of components.
+//!
+//! A component registers its metrics in a [`metrics::Registry`], and passes [`Endpoints::respond`] to [`serve`].
+//! The API server and the kubelet, which compute thousands of series at each scrape, write them through [`text`].
 
-use std::sync::Arc;
-use std::time::Duration;
+mod endpoints;
+pub mod metrics;
+pub mod process;
+mod server;
+pub mod text;
 
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::Semaphore;
-
-/// A probe request is one line and a few headers.
-const REQUEST_BYTES_MAX: usize = 8 << 10;
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum concurrent connections per listener.
-const CONNECTIONS_MAX: usize = 64;
-
-/// An HTTP response. `head` has the status line and headers, without `Content-Length` and the final blank line.
-pub struct Response {
-    pub head: String,
-    pub body: String,
-}
-
-impl Response {
-    pub fn json(status: &str, body: &str) -> Self {
-        let head =
-            format!("HTTP/1.1 {status}\r\nContent-Type: application/json\r\nX-Content-Type-Options: nosniff\r\n");
-        Self { head, body: body.to_owned() }
-    }
-
-    pub fn text(body: &str) -> Self {
-        let head = "HTTP/1.1 200 OK\r\nContent-Type: text/plain; charset=utf-8\r\nX-Content-Type-Options: nosniff\r\n";
-        Self { head: head.to_owned(), body: body.to_owned() }
-    }
-
-    pub fn unavailable(body: &str) -> Self {
-        let head = "HTTP/1.1 503 Service Unavailable\r\nContent-Type: text/plain; charset=utf-8\r\n";
-        Self { head: head.to_owned(), body: body.to_owned() }
-    }
-
-    pub fn not_found() -> Self {
-        Self {
-            head: "HTTP/1.1 404 Not Found\r\nContent-Type: text/plain; charset=utf-8\r\n".to_owned(),
-            body: "404 page not found\n".to_owned(),
-        }
-    }
-}
-
-/// Serves each request by passing its path to the handler.
-pub async fn serve(listener: TcpListener, answer: impl Fn(&str) -> Response + Send + Sync + 'static) {
-    let slots = Arc::new(Semaphore::new(CONNECTIONS_MAX));
-    let answer = Arc::new(answer);
-    loop {
-        let Ok(slot) = slots.clone().acquire_owned().await else { return };
-        let Ok((connection, _)) = listener.accept().await else {
-            // Usually out of file descriptors; back off instead of spinning.
-            tokio::time::sleep(Duration::from_millis(100)).await;
-            continue;
-        };
-        let answer = answer.clone();
-        tokio::spawn(async move {
-            // Errors from slow or disconnected clients are ignored.
-            let _ = tokio::time::timeout(REQUEST_TIMEOUT, one(connection, &*answer)).await;
-            drop(slot);
-        });
-    }
-}
-
-async fn one(mut connection: TcpStream, answer: &(impl Fn(&str) -> Response + Send + Sync)) -> std::io::Result<()> {
-    let mut request = Vec::new();
-    while !request.windows(4).any(|end| end == b"\r\n\r\n") {
-        let read = connection.read_buf(&mut request).await?;
-        if read == 0 || request.len() > REQUEST_BYTES_MAX {
-            return Ok(());
-        }
-    }
-    let text = String::from_utf8_lossy(&request);
-    let target = text.split(' ').nth(1).unwrap_or_default();
-    let Response { head, body } = answer(target.split('?').next().unwrap_or_default());
-    let whole = format!("{head}Content-Length: {}\r\nConnection: close\r\n\r\n{body}", body.len());
-    connection.write_all(whole.as_bytes()).await?;
-    connection.shutdown().await
-}
+pub use endpoints::Endpoints;
+pub use server::{Response, serve};

@@ -1,137 +1,98 @@
 //! Prometheus metrics, under CoreDNS's names so that its dashboards and alerts work.
 
-use std::collections::BTreeMap;
-use std::fmt::Write as _;
 use std::net::IpAddr;
-use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
+use coracle_monitor::metrics::{self, Counter, Family, Gauge, Histogram, Registry, exponential_buckets};
 use hickory_proto::rr::RecordType;
 
 use crate::message::Transport;
 
-/// Upper bound of the first bucket in seconds; each further bucket doubles it. Source: CoreDNS `TimeBuckets`.
-const FIRST_BUCKET: f64 = 0.000_25;
-const BUCKETS: usize = 16;
-/// Source: CoreDNS' labels of the server in kubeadm's configuration.
-const SERVER: &str = r#"server="dns://:53",zone=".",view="""#;
+type Labels<const N: usize> = [(&'static str, &'static str); N];
 
-#[derive(Debug, Default)]
-pub(crate) struct Metrics(Mutex<Counters>);
-
-#[derive(Debug, Default)]
-struct Counters {
+#[derive(Debug)]
+pub(crate) struct Metrics {
+    registry: Registry,
     /// By protocol, family and type.
-    requests: BTreeMap<(&'static str, u8, String), u64>,
+    requests: Family<Labels<3>, Counter>,
     /// By response code.
-    responses: BTreeMap<&'static str, u64>,
-    /// The count of each bucket, the last being `+Inf`. Not cumulative.
-    durations: [u64; BUCKETS + 1],
-    seconds: f64,
-    autopath_successes: u64,
-    cache_hits: u64,
-    cache_misses: u64,
+    responses: Family<Labels<1>, Counter>,
+    durations: Histogram,
+    autopath_successes: Counter,
+    cache_hits: Counter,
+    cache_misses: Counter,
+    cache_entries: Gauge,
+}
+
+impl Default for Metrics {
+    fn default() -> Self {
+        let (requests, responses) = (Family::<Labels<3>, Counter>::default(), Family::<Labels<1>, Counter>::default());
+        // Source: CoreDNS `TimeBuckets`.
+        let durations = Histogram::new(exponential_buckets(0.000_25, 2.0, 16));
+        let [autopath_successes, cache_hits, cache_misses] = <[Counter; 3]>::default();
+        let [build, cache_entries] = <[Gauge; 2]>::default();
+        build.set(1);
+        let label = |name: &'static str, value: &'static str| (name.into(), value.into());
+        let mut registry = Registry::with_prefix("coredns");
+        let version = label("version", concat!("coracle-", env!("CARGO_PKG_VERSION")));
+        registry.sub_registry_with_label(version).register("build_info", "Version of the server", build);
+        // Source: CoreDNS' labels of the server in kubeadm's configuration.
+        let server = registry.sub_registry_with_label(label("server", "dns://:53"));
+        server.register("autopath_success", "Queries resolved along the search path", autopath_successes.clone());
+        server.register("cache_hits", "Cache hits", cache_hits.clone());
+        server.register("cache_misses", "Cache misses", cache_misses.clone());
+        server.register("cache_entries", "Entries in the cache", cache_entries.clone());
+        let zone = server.sub_registry_with_labels([label("zone", "."), label("view", "")].into_iter());
+        zone.register("dns_requests", "Requests by protocol, family and type", requests.clone());
+        zone.register("dns_responses", "Responses by code", responses.clone());
+        zone.register("dns_request_duration_seconds", "Duration of requests", durations.clone());
+        Self { registry, requests, responses, durations, autopath_successes, cache_hits, cache_misses, cache_entries }
+    }
 }
 
 impl Metrics {
-    fn counters(&self) -> MutexGuard<'_, Counters> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub fn record_request(&self, transport: Transport, client: IpAddr, kind: RecordType) {
         let protocol = if transport == Transport::Udp { "udp" } else { "tcp" };
-        let family = if client.to_canonical().is_ipv4() { 1 } else { 2 };
-        *self.counters().requests.entry((protocol, family, type_name(kind))).or_default() += 1;
+        let family = if client.to_canonical().is_ipv4() { "1" } else { "2" };
+        self.requests.get_or_create(&[("proto", protocol), ("family", family), ("type", type_name(kind))]).inc();
     }
 
     pub fn record_response(&self, response: &[u8], start: Instant) {
         let Some(code) = response.get(3) else { return };
-        let elapsed = start.elapsed();
-        let mut counters = self.counters();
-        *counters.responses.entry(code_name(code & 0x0f)).or_default() += 1;
-        if let Some(bucket) = counters.durations.get_mut(bucket(elapsed)) {
-            *bucket += 1;
-        }
-        counters.seconds += elapsed.as_secs_f64();
+        self.responses.get_or_create(&[("rcode", code_name(code & 0x0f))]).inc();
+        self.durations.observe(start.elapsed().as_secs_f64());
     }
 
     /// Counts a query that was resolved by walking the pod's search path.
     pub fn record_autopath(&self) {
-        self.counters().autopath_successes += 1;
+        self.autopath_successes.inc();
     }
 
     pub fn cache(&self, hit: bool) {
-        let mut counters = self.counters();
-        *(if hit { &mut counters.cache_hits } else { &mut counters.cache_misses }) += 1;
+        let counter = if hit { &self.cache_hits } else { &self.cache_misses };
+        counter.inc();
     }
 
     pub fn render(&self, cache_entries: usize) -> String {
-        let counters = self.counters();
-        let mut out = String::new();
-        let mut put = |name: &str, kind: &str, samples: &[(String, String)]| {
-            let _ = writeln!(out, "# TYPE coredns_{name} {kind}");
-            for (labels, value) in samples {
-                let _ = writeln!(out, "coredns_{name}{labels} {value}");
-            }
-        };
-        let version = env!("CARGO_PKG_VERSION");
-        put("build_info", "gauge", &[(format!(r#"{{version="coracle-{version}"}}"#), "1".to_owned())]);
-        let requests = counters.requests.iter().map(|((protocol, family, kind), count)| {
-            let labels = format!(r#"{{{SERVER},proto="{protocol}",family="{family}",type="{kind}"}}"#);
-            (labels, count.to_string())
-        });
-        put("dns_requests_total", "counter", &requests.collect::<Vec<_>>());
-        let responses = counters.responses.iter();
-        let responses = responses.map(|(code, count)| (format!(r#"{{{SERVER},rcode="{code}"}}"#), count.to_string()));
-        put("dns_responses_total", "counter", &responses.collect::<Vec<_>>());
-        let own = |value: u64| [(r#"{server="dns://:53"}"#.to_owned(), value.to_string())];
-        put("autopath_success_total", "counter", &own(counters.autopath_successes));
-        put("cache_hits_total", "counter", &own(counters.cache_hits));
-        put("cache_misses_total", "counter", &own(counters.cache_misses));
-        put("cache_entries", "gauge", &own(cache_entries as u64));
-        counters.render_durations(&mut out);
-        out
+        self.cache_entries.set(i64::try_from(cache_entries).unwrap_or(i64::MAX));
+        metrics::encode(&self.registry) + &metrics::encode_global()
     }
-}
-
-impl Counters {
-    fn render_durations(&self, out: &mut String) {
-        let name = "coredns_dns_request_duration_seconds";
-        let _ = writeln!(out, "# TYPE {name} histogram");
-        let (mut total, mut bound) = (0, FIRST_BUCKET);
-        for (index, count) in self.durations.iter().enumerate() {
-            total += count;
-            let le = if index < BUCKETS { bound.to_string() } else { "+Inf".to_owned() };
-            let _ = writeln!(out, r#"{name}_bucket{{{SERVER},le="{le}"}} {total}"#);
-            bound *= 2.0;
-        }
-        let _ = writeln!(out, "{name}_sum{{{SERVER}}} {}\n{name}_count{{{SERVER}}} {total}", self.seconds);
-    }
-}
-
-fn bucket(elapsed: Duration) -> usize {
-    let (mut bound, mut index) = (FIRST_BUCKET, 0);
-    while index < BUCKETS && elapsed.as_secs_f64() > bound {
-        bound *= 2.0;
-        index += 1;
-    }
-    index
 }
 
 /// Only common types get their own label, which bounds the cardinality. Source: CoreDNS `monitorType`.
-fn type_name(kind: RecordType) -> String {
+fn type_name(kind: RecordType) -> &'static str {
     match kind {
-        RecordType::A
-        | RecordType::AAAA
-        | RecordType::CNAME
-        | RecordType::MX
-        | RecordType::NS
-        | RecordType::PTR
-        | RecordType::SOA
-        | RecordType::SRV
-        | RecordType::TXT
-        | RecordType::HTTPS => kind.to_string(),
-        _ => "other".to_owned(),
+        RecordType::A => "A",
+        RecordType::AAAA => "AAAA",
+        RecordType::CNAME => "CNAME",
+        RecordType::MX => "MX",
+        RecordType::NS => "NS",
+        RecordType::PTR => "PTR",
+        RecordType::SOA => "SOA",
+        RecordType::SRV => "SRV",
+        RecordType::TXT => "TXT",
+        RecordType::HTTPS => "HTTPS",
+        _ => "other",
     }
 }
 
@@ -144,16 +105,5 @@ fn code_name(code: u8) -> &'static str {
         4 => "NOTIMP",
         5 => "REFUSED",
         _ => "other",
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn buckets_double() {
-        let of = |micros| bucket(Duration::from_micros(micros));
-        assert_eq!([of(0), of(250), of(251), of(500), of(9_000_000)], [0, 0, 1, 1, BUCKETS]);
     }
 }

@@ -83,9 +83,9 @@ fn register(listener: &TcpListener) -> io::Result<tokio::net::TcpListener> {
 async fn monitor(server: Arc<Server>, listener: tokio::net::TcpListener) {
     let respond = move |path: &str| match path {
         "/metrics" => Response::text(&server.metrics()),
-        "/health" => Response::text("OK"),
-        "/ready" if server.is_complete() => Response::text("OK"),
-        "/ready" => Response::unavailable("kubernetes"),
+        "/health" | "/healthz" => Response::text("OK"),
+        "/ready" | "/readyz" if server.is_complete() => Response::text("OK"),
+        "/ready" | "/readyz" => Response::unavailable("kubernetes"),
         _ => Response::not_found(),
     };
     coracle_monitor::serve(listener, respond).await;

@@ -1,12 +1,12 @@
 //! The proxy's own endpoints: `/healthz`, `/livez`, `/proxyMode` and `/metrics`.
 //! Source: `pkg/proxy/healthcheck/proxy_health.go`, `cmd/kube-proxy/app/server.go`.
 
-use std::fmt::Write as _;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use coracle_json::{Value, json};
+use coracle_monitor::metrics::{self, Counter, FloatGauge, Histogram, Registry, exponential_buckets};
 use coracle_monitor::{Response, serve};
 use jiff::Timestamp;
 use tokio::net::TcpListener;
@@ -29,11 +29,31 @@ struct State {
     failing_since: Option<Timestamp>,
     /// A node that is being removed takes no new connections.
     draining: bool,
-    syncs: u64,
-    failures: u64,
-    sync_seconds: f64,
-    services: usize,
-    endpoints: usize,
+    metrics: Metrics,
+}
+
+/// Source: `pkg/proxy/metrics/metrics.go`.
+struct Metrics {
+    registry: Registry,
+    last_sync: FloatGauge,
+    sync_seconds: Histogram,
+    failures: Counter,
+    services: Counter,
+    endpoints: Counter,
+}
+
+impl Default for Metrics {
+    fn default() -> Self {
+        let (failures, services, endpoints) = (Counter::default(), Counter::default(), Counter::default());
+        let (last_sync, sync_seconds) = (FloatGauge::default(), Histogram::new(exponential_buckets(0.001, 2.0, 15)));
+        let mut registry = Registry::with_prefix("kubeproxy_sync_proxy_rules");
+        registry.register("last_timestamp_seconds", "Time of the last successful sync", last_sync.clone());
+        registry.register("service_changes", "Changes of Services", services.clone());
+        registry.register("endpoint_changes", "Changes of EndpointSlices", endpoints.clone());
+        registry.register("nftables_sync_failures", "Failed syncs", failures.clone());
+        registry.register("duration_seconds", "Duration of syncs", sync_seconds.clone());
+        Self { registry, last_sync, sync_seconds, failures, services, endpoints }
+    }
 }
 
 impl Status {
@@ -45,21 +65,21 @@ impl Status {
     pub(crate) fn synced(&self, succeeded: bool, elapsed: Duration) {
         let now = Timestamp::now();
         let mut state = self.state();
-        state.syncs += 1;
-        state.sync_seconds += elapsed.as_secs_f64();
+        state.metrics.sync_seconds.observe(elapsed.as_secs_f64());
         if succeeded {
             state.updated = Some(now);
+            state.metrics.last_sync.set(now.as_duration().as_secs_f64());
             state.failing_since = None;
         } else {
-            state.failures += 1;
+            state.metrics.failures.inc();
             state.failing_since.get_or_insert(now);
         }
     }
 
     pub(crate) fn changed(&self, services: usize, slices: usize) {
-        let mut state = self.state();
-        state.services += services;
-        state.endpoints += slices;
+        let state = self.state();
+        state.metrics.services.inc_by(services as u64);
+        state.metrics.endpoints.inc_by(slices as u64);
     }
 
     pub(crate) fn set_draining(&self, draining: bool) {
@@ -84,22 +104,9 @@ impl Status {
         Response::json(if healthy { "200 OK" } else { "503 Service Unavailable" }, &body.to_string())
     }
 
-    #[allow(clippy::cast_precision_loss)]
     fn metrics(&self) -> String {
-        let state = self.state();
-        let mut out = String::new();
-        let mut put = |name: &str, kind: &str, value: f64| {
-            let _ = writeln!(out, "# TYPE kubeproxy_{name} {kind}\nkubeproxy_{name} {value}");
-        };
-        let last = state.updated.map_or(0.0, |time| time.as_millisecond() as f64 / 1000.0);
-        put("sync_proxy_rules_last_timestamp_seconds", "gauge", last);
-        put("sync_proxy_rules_service_changes_total", "counter", state.services as f64);
-        put("sync_proxy_rules_endpoint_changes_total", "counter", state.endpoints as f64);
-        put("sync_proxy_rules_nftables_sync_failures_total", "counter", state.failures as f64);
-        let name = "kubeproxy_sync_proxy_rules_duration_seconds";
-        let (count, sum) = (state.syncs, state.sync_seconds);
-        let _ = writeln!(out, "# TYPE {name} summary\n{name}_sum {sum}\n{name}_count {count}");
-        out
+        let own = metrics::encode(&self.state().metrics.registry);
+        own + &coracle_client::metrics::encode() + &metrics::encode_global()
     }
 
     fn healthz(&self, path: &str) -> Response {

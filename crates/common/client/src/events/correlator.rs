@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::{Event, ObjectReference};
 use k8s_openapi::jiff::Timestamp;
 
 /// Maximum entries per cache; the least recently used are evicted first.
-const REMEMBERED_MAX: usize = 4096;
+const CACHE_ENTRIES_MAX: usize = 4096;
 /// Number of messages with the same object and reason at which they are aggregated.
 const SIMILAR_MESSAGES_MAX: usize = 10;
 /// Aggregation ends after this many seconds without a similar event.
@@ -21,7 +21,7 @@ const REFILL_PER_SECOND: f64 = 1.0 / 300.0;
 
 /// An event waiting to be recorded.
 #[derive(Debug, Clone, PartialEq)]
-pub(super) struct Notice {
+pub(super) struct PendingEvent {
     pub(super) object: ObjectReference,
     /// `Normal` or `Warning`.
     pub(super) type_: String,
@@ -51,9 +51,9 @@ type SimilarKey = (ObjectId, String, String);
 #[derive(Default)]
 pub(super) struct Correlator {
     /// Keyed by object and type, so that a flood of warnings does not suppress normal events.
-    buckets: Remembered<(ObjectId, String), Bucket>,
-    similar: Remembered<SimilarKey, Similar>,
-    written: Remembered<(SimilarKey, String), Written>,
+    buckets: LruMap<(ObjectId, String), Bucket>,
+    similar: LruMap<SimilarKey, Similar>,
+    written: LruMap<(SimilarKey, String), Written>,
 }
 
 struct Bucket {
@@ -72,11 +72,11 @@ struct Written {
 }
 
 impl Correlator {
-    pub(super) fn decide(&mut self, notice: &Notice) -> Decision {
-        if !self.take_token(notice) {
+    pub(super) fn decide(&mut self, pending: &PendingEvent) -> Decision {
+        if !self.take_token(pending) {
             return Decision::Drop;
         }
-        let (key, message) = self.key_of(notice);
+        let (key, message) = self.key_of(pending);
         match self.written.get(&key) {
             Some(written) => {
                 written.count = written.count.saturating_add(1);
@@ -87,25 +87,25 @@ impl Correlator {
     }
 
     /// Records the event that the server stored.
-    pub(super) fn stored(&mut self, notice: &Notice, event: &Event) {
-        let (key, _) = self.key_of(notice);
+    pub(super) fn stored(&mut self, pending: &PendingEvent, event: &Event) {
+        let (key, _) = self.key_of(pending);
         self.written.insert(key, Written { name: event.name().to_owned(), count: event.count.unwrap_or(1) });
     }
 
     /// Forgets an event that was deleted from the server.
-    pub(super) fn forget(&mut self, notice: &Notice) {
-        let (key, _) = self.key_of(notice);
+    pub(super) fn forget(&mut self, pending: &PendingEvent) {
+        let (key, _) = self.key_of(pending);
         self.written.remove(&key);
     }
 
-    fn take_token(&mut self, notice: &Notice) -> bool {
-        let key = (object_id(&notice.object), notice.type_.clone());
-        let bucket = self.buckets.get_or_insert(key, || Bucket { tokens: BURST_MAX, at: notice.at });
-        let seconds = (notice.at.as_second() - bucket.at.as_second()).max(0);
+    fn take_token(&mut self, pending: &PendingEvent) -> bool {
+        let key = (object_id(&pending.object), pending.type_.clone());
+        let bucket = self.buckets.get_or_insert(key, || Bucket { tokens: BURST_MAX, at: pending.at });
+        let seconds = (pending.at.as_second() - bucket.at.as_second()).max(0);
         #[allow(clippy::cast_precision_loss)]
         let refill = seconds as f64 * REFILL_PER_SECOND;
         bucket.tokens = (bucket.tokens + refill).min(BURST_MAX);
-        bucket.at = notice.at;
+        bucket.at = pending.at;
         if bucket.tokens < 1.0 {
             return false;
         }
@@ -114,21 +114,21 @@ impl Correlator {
     }
 
     /// Returns the deduplication key and the message to record.
-    fn key_of(&mut self, notice: &Notice) -> ((SimilarKey, String), String) {
-        let similar_key = (object_id(&notice.object), notice.type_.clone(), notice.reason.clone());
-        let fresh = || Similar { messages: BTreeMap::new(), at: notice.at };
+    fn key_of(&mut self, pending: &PendingEvent) -> ((SimilarKey, String), String) {
+        let similar_key = (object_id(&pending.object), pending.type_.clone(), pending.reason.clone());
+        let fresh = || Similar { messages: BTreeMap::new(), at: pending.at };
         let similar = self.similar.get_or_insert(similar_key.clone(), fresh);
-        if notice.at.as_second() - similar.at.as_second() > SIMILAR_SECONDS_MAX {
+        if pending.at.as_second() - similar.at.as_second() > SIMILAR_SECONDS_MAX {
             similar.messages.clear();
         }
-        similar.at = notice.at;
+        similar.at = pending.at;
         if similar.messages.len() <= SIMILAR_MESSAGES_MAX {
-            similar.messages.insert(notice.message.clone(), ());
+            similar.messages.insert(pending.message.clone(), ());
         }
         if similar.messages.len() < SIMILAR_MESSAGES_MAX {
-            return ((similar_key, notice.message.clone()), notice.message.clone());
+            return ((similar_key, pending.message.clone()), pending.message.clone());
         }
-        let message = format!("(combined from similar events): {}", notice.message);
+        let message = format!("(combined from similar events): {}", pending.message);
         ((similar_key, String::new()), message)
     }
 }
@@ -140,18 +140,18 @@ fn object_id(object: &ObjectReference) -> ObjectId {
 }
 
 /// A size-limited map.
-struct Remembered<K, V> {
+struct LruMap<K, V> {
     entries: HashMap<K, (u64, V)>,
     clock: u64,
 }
 
-impl<K, V> Default for Remembered<K, V> {
+impl<K, V> Default for LruMap<K, V> {
     fn default() -> Self {
         Self { entries: HashMap::new(), clock: 0 }
     }
 }
 
-impl<K: Clone + Eq + std::hash::Hash, V> Remembered<K, V> {
+impl<K: Clone + Eq + std::hash::Hash, V> LruMap<K, V> {
     fn get(&mut self, key: &K) -> Option<&mut V> {
         self.clock += 1;
         let clock = self.clock;
@@ -163,7 +163,7 @@ impl<K: Clone + Eq + std::hash::Hash, V> Remembered<K, V> {
 
     fn get_or_insert(&mut self, key: K, make: impl FnOnce() -> V) -> &mut V {
         if !self.entries.contains_key(&key) {
-            self.make_room();
+            self.evict_if_full();
         }
         self.clock += 1;
         let entry = self.entries.entry(key).or_insert_with(|| (0, make()));
@@ -172,7 +172,7 @@ impl<K: Clone + Eq + std::hash::Hash, V> Remembered<K, V> {
     }
 
     fn insert(&mut self, key: K, value: V) {
-        self.make_room();
+        self.evict_if_full();
         self.clock += 1;
         self.entries.insert(key, (self.clock, value));
     }
@@ -182,8 +182,8 @@ impl<K: Clone + Eq + std::hash::Hash, V> Remembered<K, V> {
     }
 
     /// Evicts the older half when full.
-    fn make_room(&mut self) {
-        if self.entries.len() < REMEMBERED_MAX {
+    fn evict_if_full(&mut self) {
+        if self.entries.len() < CACHE_ENTRIES_MAX {
             return;
         }
         let mut seen: Vec<u64> = self.entries.values().map(|(seen, _)| *seen).collect();
@@ -197,8 +197,8 @@ impl<K: Clone + Eq + std::hash::Hash, V> Remembered<K, V> {
 mod tests {
     use super::*;
 
-    fn notice(message: &str, second: i64) -> Notice {
-        Notice {
+    fn pending(message: &str, second: i64) -> PendingEvent {
+        PendingEvent {
             object: ObjectReference { name: Some("web".into()), ..ObjectReference::default() },
             type_: "Normal".into(),
             reason: "BackOff".into(),
@@ -207,55 +207,55 @@ mod tests {
         }
     }
 
-    fn store(correlator: &mut Correlator, notice: &Notice, name: &str) {
+    fn store(correlator: &mut Correlator, pending: &PendingEvent, name: &str) {
         let mut event = Event { count: Some(1), ..Event::default() };
         event.metadata.name = Some(name.to_owned());
-        correlator.stored(notice, &event);
+        correlator.stored(pending, &event);
     }
 
     #[test]
     fn equal_messages_are_counted() {
         let mut correlator = Correlator::default();
-        let first = notice("again", 0);
+        let first = pending("again", 0);
         assert_eq!(correlator.decide(&first), Decision::Create { message: "again".into() });
         store(&mut correlator, &first, "web.1");
         let counted = Decision::Count { name: "web.1".into(), count: 2, message: "again".into() };
-        assert_eq!(correlator.decide(&notice("again", 1)), counted);
+        assert_eq!(correlator.decide(&pending("again", 1)), counted);
         correlator.forget(&first);
-        assert_eq!(correlator.decide(&notice("again", 2)), Decision::Create { message: "again".into() });
+        assert_eq!(correlator.decide(&pending("again", 2)), Decision::Create { message: "again".into() });
     }
 
     #[test]
     fn similar_messages_are_combined() {
         let mut correlator = Correlator::default();
         for number in 0..9 {
-            let decision = correlator.decide(&notice(&format!("m{number}"), 0));
+            let decision = correlator.decide(&pending(&format!("m{number}"), 0));
             assert_eq!(decision, Decision::Create { message: format!("m{number}") });
         }
-        let tenth = notice("m9", 0);
+        let tenth = pending("m9", 0);
         assert_eq!(
             correlator.decide(&tenth),
             Decision::Create { message: "(combined from similar events): m9".into() }
         );
         store(&mut correlator, &tenth, "web.9");
-        assert!(matches!(correlator.decide(&notice("m10", 0)), Decision::Count { count: 2, .. }));
-        assert_eq!(correlator.decide(&notice("m10", 601)), Decision::Create { message: "m10".into() });
+        assert!(matches!(correlator.decide(&pending("m10", 0)), Decision::Count { count: 2, .. }));
+        assert_eq!(correlator.decide(&pending("m10", 601)), Decision::Create { message: "m10".into() });
     }
 
     #[test]
-    fn a_flood_of_warnings_leaves_room_for_normal_events() {
+    fn rate_limits_warnings_and_normal_events_separately() {
         let mut correlator = Correlator::default();
-        let warning = Notice { type_: "Warning".into(), ..notice("probe failed", 0) };
+        let warning = PendingEvent { type_: "Warning".into(), ..pending("probe failed", 0) };
         assert_eq!((0..100).filter(|_| correlator.decide(&warning) != Decision::Drop).count(), 25);
-        assert_eq!(correlator.decide(&notice("restarted", 0)), Decision::Create { message: "restarted".into() });
+        assert_eq!(correlator.decide(&pending("restarted", 0)), Decision::Create { message: "restarted".into() });
     }
 
     #[test]
-    fn one_object_cannot_flood() {
+    fn rate_limits_per_object() {
         let mut correlator = Correlator::default();
-        let passed = (0..100).filter(|_| correlator.decide(&notice("x", 0)) != Decision::Drop).count();
+        let passed = (0..100).filter(|_| correlator.decide(&pending("x", 0)) != Decision::Drop).count();
         assert_eq!(passed, 25);
-        assert_ne!(correlator.decide(&notice("x", 300)), Decision::Drop);
-        assert_eq!(correlator.decide(&notice("x", 301)), Decision::Drop);
+        assert_ne!(correlator.decide(&pending("x", 300)), Decision::Drop);
+        assert_eq!(correlator.decide(&pending("x", 301)), Decision::Drop);
     }
 }

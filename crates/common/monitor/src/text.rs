@@ -1,4 +1,4 @@
-//! Histograms and the Prometheus text format.
+//! Writes series that are computed at each scrape, and so have no place in a registry.
 
 use std::fmt::{Display, Write as _};
 use std::time::Duration;
@@ -21,14 +21,14 @@ impl Histogram {
 
     /// Merges in `other`, which must have the same bounds.
     pub fn add(&mut self, other: &Self) {
-        self.counts.iter_mut().zip(&other.counts).for_each(|(own, more)| *own += more);
+        self.counts.iter_mut().zip(&other.counts).for_each(|(count, added)| *count += added);
         self.sum += other.sum;
         self.count += other.count;
     }
 
     pub fn observe(&mut self, value: f64) {
-        let place = self.bounds.partition_point(|bound| *bound < value);
-        if let Some(count) = self.counts.get_mut(place) {
+        let index = self.bounds.partition_point(|bound| *bound < value);
+        if let Some(count) = self.counts.get_mut(index) {
             *count += 1;
         }
         self.sum += value;
@@ -64,14 +64,19 @@ impl Text {
 
     pub fn histogram(&mut self, name: &str, labels: &str, histogram: &Histogram) {
         let comma = if labels.is_empty() { "" } else { "," };
-        let mut below = 0;
+        let mut cumulative = 0;
         for (count, bound) in histogram.counts.iter().zip(histogram.bounds) {
-            below += count;
-            let _ = writeln!(self.0, "{name}_bucket{{{labels}{comma}le=\"{bound}\"}} {below}");
+            cumulative += count;
+            let _ = writeln!(self.0, "{name}_bucket{{{labels}{comma}le=\"{bound}\"}} {cumulative}");
         }
         let _ = writeln!(self.0, "{name}_bucket{{{labels}{comma}le=\"+Inf\"}} {}", histogram.count);
         self.sample(&format!("{name}_sum"), labels, histogram.sum);
         self.sample(&format!("{name}_count"), labels, histogram.count);
+    }
+
+    /// Appends families that are already encoded.
+    pub fn append(&mut self, encoded: &str) {
+        self.0.push_str(encoded);
     }
 
     #[must_use]

@@ -1,15 +1,13 @@
 //! Client and work queue metrics, under upstream's names. The registry is global because `/metrics` covers the whole
 //! process. Source: `k8s.io/component-base/metrics/prometheus/{restclient,workqueue}`.
 
-mod histogram;
-
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
 use http::Method;
 
-pub use histogram::{Histogram, Text, label};
+pub use coracle_monitor::text::{Histogram, Text, label};
 
 /// Seconds. Source: `rest_client_request_duration_seconds`.
 const REQUEST_SECONDS: [f64; 10] = [0.005, 0.025, 0.1, 0.25, 0.5, 1.0, 2.0, 4.0, 8.0, 15.0];
@@ -44,8 +42,8 @@ type MethodName = String;
 #[derive(Default)]
 struct Host {
     /// By status code and method.
-    answers: BTreeMap<(String, MethodName), u64>,
-    times: BTreeMap<MethodName, Histogram>,
+    responses: BTreeMap<(String, MethodName), u64>,
+    durations: BTreeMap<MethodName, Histogram>,
 }
 
 static QUEUES: Mutex<Vec<(String, Weak<dyn CountedQueue>)>> = Mutex::new(Vec::new());
@@ -60,32 +58,32 @@ pub fn register_queue(name: &str, queue: &Arc<impl CountedQueue + 'static>) {
 }
 
 /// Records a request. `code` is `<error>` if there was no response.
-pub(crate) fn count_request(host: &str, method: &Method, code: &str, took: Duration) {
+pub(crate) fn count_request(host: &str, method: &Method, code: &str, elapsed: Duration) {
     let mut hosts = HOSTS.lock().unwrap_or_else(PoisonError::into_inner);
     let hosts = hosts.get_or_insert_default();
     if hosts.len() >= HOSTS_MAX && !hosts.contains_key(host) {
         return;
     }
-    let own = hosts.entry(host.to_owned()).or_default();
-    *own.answers.entry((code.to_owned(), method.to_string())).or_default() += 1;
-    own.times.entry(method.to_string()).or_insert_with(|| Histogram::new(&REQUEST_SECONDS)).took(took);
+    let stats = hosts.entry(host.to_owned()).or_default();
+    *stats.responses.entry((code.to_owned(), method.to_string())).or_default() += 1;
+    stats.durations.entry(method.to_string()).or_insert_with(|| Histogram::new(&REQUEST_SECONDS)).elapsed(elapsed);
 }
 
 fn render_requests(out: &mut Text) {
     let hosts = HOSTS.lock().unwrap_or_else(PoisonError::into_inner);
     let hosts: BTreeMap<&String, &Host> = hosts.iter().flatten().collect();
     let total = "rest_client_requests_total";
-    out.family(total, "counter", "Requests of clients by status code, method and host.");
-    for (host, own) in &hosts {
-        for ((code, method), count) in &own.answers {
+    out.family(total, "counter", "Client requests by status code, method and host.");
+    for (host, stats) in &hosts {
+        for ((code, method), count) in &stats.responses {
             out.sample(total, &format!("code=\"{code}\",host=\"{}\",method=\"{method}\"", label(host)), count);
         }
     }
     let time = "rest_client_request_duration_seconds";
-    out.family(time, "histogram", "Time until the answers to clients' requests began, by verb and host.");
-    for (host, own) in &hosts {
-        for (verb, times) in &own.times {
-            out.histogram(time, &format!("host=\"{}\",verb=\"{verb}\"", label(host)), times);
+    out.family(time, "histogram", "Time until the response headers of client requests, by verb and host.");
+    for (host, stats) in &hosts {
+        for (verb, durations) in &stats.durations {
+            out.histogram(time, &format!("host=\"{}\",verb=\"{verb}\"", label(host)), durations);
         }
     }
 }
@@ -96,52 +94,62 @@ fn queues() -> BTreeMap<String, QueueCounts> {
     let mut all: BTreeMap<String, QueueCounts> = BTreeMap::new();
     for (name, queue) in queues {
         let Some(counts) = queue.upgrade().map(|queue| queue.counts()) else { continue };
-        let Some(own) = all.get_mut(&name) else {
+        let Some(stats) = all.get_mut(&name) else {
             all.insert(name, counts);
             continue;
         };
-        own.adds += counts.adds;
-        own.retries += counts.retries;
-        own.depth += counts.depth;
-        own.unfinished += counts.unfinished;
-        own.longest = own.longest.max(counts.longest);
-        own.waited.add(&counts.waited);
-        own.worked.add(&counts.worked);
+        stats.adds += counts.adds;
+        stats.retries += counts.retries;
+        stats.depth += counts.depth;
+        stats.unfinished += counts.unfinished;
+        stats.longest = stats.longest.max(counts.longest);
+        stats.waited.add(&counts.waited);
+        stats.worked.add(&counts.worked);
     }
     all
+}
+
+/// Returns what [`render`] writes.
+#[must_use]
+pub fn encode() -> String {
+    let mut text = Text::default();
+    render(&mut text);
+    text.finish()
 }
 
 /// Writes the metric families for `/metrics`.
 pub fn render(out: &mut Text) {
     render_requests(out);
     let all = queues();
-    type Number = fn(&QueueCounts) -> f64;
+    type ValueOf = fn(&QueueCounts) -> f64;
     #[allow(clippy::cast_precision_loss)]
-    let numbers: [(&str, &str, &str, Number); 5] = [
-        ("workqueue_adds_total", "counter", "Keys that were put into a queue.", |own| own.adds as f64),
-        ("workqueue_depth", "gauge", "Keys that wait in a queue.", |own| own.depth as f64),
-        ("workqueue_retries_total", "counter", "Keys that were put into a queue again after a failure.", |own| {
-            own.retries as f64
+    let scalars: [(&str, &str, &str, ValueOf); 5] = [
+        ("workqueue_adds_total", "counter", "Keys added to a work queue.", |stats| stats.adds as f64),
+        ("workqueue_depth", "gauge", "Current depth of a work queue.", |stats| stats.depth as f64),
+        ("workqueue_retries_total", "counter", "Keys requeued after a failure.", |stats| stats.retries as f64),
+        ("workqueue_unfinished_work_seconds", "gauge", "Total processing time of the keys in progress.", |stats| {
+            stats.unfinished.as_secs_f64()
         }),
-        ("workqueue_unfinished_work_seconds", "gauge", "Time that keys under work have taken so far.", |own| {
-            own.unfinished.as_secs_f64()
-        }),
-        ("workqueue_longest_running_processor_seconds", "gauge", "The longest of these times.", |own| {
-            own.longest.as_secs_f64()
-        }),
+        (
+            "workqueue_longest_running_processor_seconds",
+            "gauge",
+            "Longest processing time of a key in progress.",
+            |stats| stats.longest.as_secs_f64(),
+        ),
     ];
-    for (name, kind, help, number) in numbers {
+    for (name, kind, help, value) in scalars {
         out.family(name, kind, help);
-        all.iter().for_each(|(queue, own)| out.sample(name, &format!("name=\"{}\"", label(queue)), number(own)));
+        all.iter().for_each(|(queue, stats)| out.sample(name, &format!("name=\"{}\"", label(queue)), value(stats)));
     }
-    type Times = fn(&QueueCounts) -> &Histogram;
-    let times: [(&str, &str, Times); 2] = [
-        ("workqueue_queue_duration_seconds", "Time that keys waited in a queue.", |own| &own.waited),
-        ("workqueue_work_duration_seconds", "Time that keys were worked on.", |own| &own.worked),
+    type HistogramOf = fn(&QueueCounts) -> &Histogram;
+    let durations: [(&str, &str, HistogramOf); 2] = [
+        ("workqueue_queue_duration_seconds", "Time that keys waited in a queue.", |stats| &stats.waited),
+        ("workqueue_work_duration_seconds", "Time taken to process a key.", |stats| &stats.worked),
     ];
-    for (name, help, times) in times {
+    for (name, help, durations) in durations {
         out.family(name, "histogram", help);
-        all.iter().for_each(|(queue, own)| out.histogram(name, &format!("name=\"{}\"", label(queue)), times(own)));
+        all.iter()
+            .for_each(|(queue, stats)| out.histogram(name, &format!("name=\"{}\"", label(queue)), durations(stats)));
     }
 }
 
@@ -161,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn queues_of_one_name_are_shown_once() {
+    fn merges_queues_with_the_same_name() {
         let queues = [Arc::new(Fixed), Arc::new(Fixed)];
         queues.iter().for_each(|queue| register_queue("deployment", queue));
         count_request("10.0.0.1:6443", &Method::GET, "200", Duration::from_millis(7));
@@ -175,11 +183,11 @@ mod tests {
             "rest_client_requests_total{code=\"200\",host=\"10.0.0.1:6443\",method=\"GET\"} 1",
             "rest_client_request_duration_seconds_count{host=\"10.0.0.1:6443\",verb=\"GET\"} 1",
         ] {
-            assert!(text.lines().any(|own| own == line), "{line} in\n{text}");
+            assert!(text.lines().any(|stats| stats == line), "{line} in\n{text}");
         }
         drop(queues);
         let mut text = Text::default();
         render(&mut text);
-        assert!(!text.finish().contains("deployment"), "a queue that is gone");
+        assert!(!text.finish().contains("deployment"), "dropped queues are not reported");
     }
 }

@@ -1,0 +1,312 @@
+//! Leader election through a Lease. Candidates may be mixed with those of client-go.
+//! Source: `k8s.io/client-go/tools/leaderelection`.
+
+mod state;
+
+use std::sync::LazyLock;
+use std::time::Duration;
+
+use coracle_client::{Api, Client, Error, jitter};
+use coracle_monitor::metrics::{Family, Gauge, register_global};
+use jiff::Timestamp;
+use k8s_openapi::api::coordination::v1::Lease;
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use state::{Candidate, Step};
+
+/// Source: `JitterFactor`.
+const JITTER_FACTOR: f64 = 1.2;
+const LEASE_DURATION_MAX: Duration = Duration::from_secs(24 * 60 * 60);
+/// Bounds the delay of a shutdown while the API server is unreachable.
+const RELEASE_TIME_MAX: Duration = Duration::from_secs(3);
+const WARNING_INTERVAL: Duration = Duration::from_secs(30);
+
+static STATUS: LazyLock<Family<[(&str, String); 1], Gauge>> = LazyLock::new(|| {
+    let status = Family::<[(&str, String); 1], Gauge>::default();
+    register_global("leader_election_master_status", "Whether this process holds the Lease", status.clone());
+    status
+});
+
+/// The settings of one candidate.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LeaderElection {
+    pub namespace: String,
+    pub name: String,
+    /// Must differ between all candidates that can run at the same time.
+    pub identity: String,
+    /// How long other candidates wait after the last renewal that they saw.
+    pub lease_duration: Duration,
+    /// How long the leader retries a renewal before it gives up.
+    pub renew_deadline: Duration,
+    /// Time between attempts to acquire or renew.
+    pub retry_period: Duration,
+}
+
+/// A term as leader. The Lease is renewed in the background until this is released or dropped.
+pub struct Leadership {
+    token: CancellationToken,
+    release: DropGuard,
+    renewals: JoinHandle<()>,
+}
+
+impl LeaderElection {
+    /// An election for the Lease `name` in `kube-system`, with upstream's default durations.
+    #[must_use]
+    pub fn new(name: &str, identity: &str) -> Self {
+        Self {
+            namespace: "kube-system".to_owned(),
+            name: name.to_owned(),
+            identity: identity.to_owned(),
+            lease_duration: Duration::from_secs(15),
+            renew_deadline: Duration::from_secs(10),
+            retry_period: Duration::from_secs(2),
+        }
+    }
+
+    /// Fails if the durations would let two leaders overlap, or leave no time for a renewal.
+    pub fn validate(&self) -> Result<(), Error> {
+        let problem = if self.identity.is_empty() || self.name.is_empty() || self.namespace.is_empty() {
+            "the identity, and the Lease's name and namespace, must not be empty"
+        } else if self.lease_duration > LEASE_DURATION_MAX {
+            "leaseDuration must be at most 24h"
+        } else if self.lease_duration <= self.renew_deadline {
+            "leaseDuration must be greater than renewDeadline"
+        } else if self.retry_period.is_zero() {
+            "retryPeriod must be greater than zero"
+        } else if self.renew_deadline.div_f64(JITTER_FACTOR) <= self.retry_period {
+            "renewDeadline must be greater than 1.2 times retryPeriod"
+        } else {
+            return Ok(());
+        };
+        Err(Error::Config(format!("leader election: {problem}")))
+    }
+
+    /// Waits until this candidate is the leader. Returns `None` if `stop` is cancelled first.
+    pub async fn acquire(&self, client: &Client, stop: &CancellationToken) -> Option<Leadership> {
+        let api = Api::namespaced(client, &self.namespace);
+        let mut elector = Elector { api, candidate: Candidate::new(self.clone()) };
+        elector.report(false);
+        let acquired = stop.run_until_cancelled(elector.acquire()).await?;
+        tracing::info!(lease = self.name, identity = self.identity, "became the leader");
+        elector.report(true);
+        let (token, release) = (stop.child_token(), CancellationToken::new());
+        let renewals = tokio::spawn(elector.lead(acquired, token.clone().drop_guard(), release.clone()));
+        Some(Leadership { token, release: release.drop_guard(), renewals })
+    }
+
+    /// How long a term lasts after a renewal was sent. It ends before any other candidate can take over.
+    fn term(&self) -> Duration {
+        (self.retry_period + self.renew_deadline).min((self.renew_deadline + self.lease_duration) / 2)
+    }
+}
+
+impl Leadership {
+    /// Cancelled when the Lease is lost, or with the token passed to [`LeaderElection::acquire`].
+    #[must_use]
+    pub fn token(&self) -> &CancellationToken {
+        &self.token
+    }
+
+    /// Lets another candidate take over at once. Call it after the leader's work has stopped.
+    pub async fn release(self) {
+        drop(self.release);
+        if let Err(error) = self.renewals.await {
+            tracing::error!(%error, "leader election panicked");
+        }
+    }
+}
+
+struct Elector {
+    api: Api<Lease>,
+    candidate: Candidate,
+}
+
+impl Elector {
+    /// Returns when the successful attempt began.
+    async fn acquire(&mut self) -> Instant {
+        let (lease, retry_period) = (self.candidate.config.name.clone(), self.candidate.config.retry_period);
+        let (mut reported, mut warned) = (String::new(), None::<Instant>);
+        loop {
+            let started = Instant::now();
+            match self.attempt().await {
+                Ok(None) => return started,
+                Ok(Some(holder)) if holder != reported => {
+                    tracing::info!(lease, holder, "waiting for the leader's Lease");
+                    reported = holder;
+                }
+                Err(error) if warned.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) => {
+                    tracing::warn!(lease, error = %error.with_causes(), "failed to acquire the Lease; retrying");
+                    warned = Some(started);
+                }
+                Ok(Some(_)) | Err(_) => {}
+            }
+            sleep(jitter(retry_period, JITTER_FACTOR)).await;
+        }
+    }
+
+    /// Dropping `term` stops the leader's work.
+    async fn lead(mut self, acquired: Instant, term: DropGuard, release: CancellationToken) {
+        let lost = release.run_until_cancelled(self.renew_until_lost(acquired)).await;
+        drop(term);
+        self.report(false);
+        let lease = self.candidate.config.name.clone();
+        if let Some(reason) = lost {
+            tracing::warn!(lease, reason, "lost the leadership");
+        } else if !matches!(timeout(RELEASE_TIME_MAX, self.release()).await, Ok(Ok(()))) {
+            tracing::info!(lease, "failed to release the Lease; it will expire");
+        }
+    }
+
+    /// Returns why the leadership ended.
+    async fn renew_until_lost(&mut self, mut renewed: Instant) -> String {
+        let (term, retry_period) = (self.candidate.config.term(), self.candidate.config.retry_period);
+        let mut failure = "timed out".to_owned();
+        loop {
+            let attempt = async {
+                sleep(retry_period).await;
+                (Instant::now(), self.attempt().await)
+            };
+            match timeout_at(renewed + term, attempt).await {
+                Ok((started, Ok(None))) => renewed = started,
+                Ok((_, Ok(Some(holder)))) => return format!("the Lease is held by {holder}"),
+                Ok((_, Err(error))) => failure = error.with_causes(),
+                Err(_) => return format!("failed to renew the Lease: {failure}"),
+            }
+        }
+    }
+
+    /// Acquires or renews the Lease, or else returns its holder.
+    async fn attempt(&mut self) -> Result<Option<String>, Error> {
+        // Half the deadline, so that there is time to try another server.
+        let time_max = self.candidate.config.renew_deadline / 2;
+        let result = timeout(time_max, self.read_and_write()).await;
+        let result = result.unwrap_or_else(|_| Err(coracle_client::TransportError::plain("timed out").into()));
+        if result.as_ref().is_err_and(|error| error.status().is_none_or(|status| status.code >= 500)) {
+            self.api.dynamic().client().transport().fail_over();
+        }
+        result
+    }
+
+    async fn read_and_write(&mut self) -> Result<Option<String>, Error> {
+        // The holder need not read first: a change by another candidate fails the update with a conflict.
+        if !self.candidate.is_holder() {
+            self.read().await?;
+        }
+        match self.write().await {
+            Err(error) if error.is_conflict() || error.is_already_exists() || error.is_not_found() => {
+                self.read().await?;
+                self.write().await
+            }
+            result => result,
+        }
+    }
+
+    async fn read(&mut self) -> Result<(), Error> {
+        let lease = self.api.get_opt(&self.candidate.config.name).await?;
+        self.candidate.observe(lease, Instant::now().into_std());
+        Ok(())
+    }
+
+    async fn write(&mut self) -> Result<Option<String>, Error> {
+        let stored = match self.candidate.plan(Instant::now().into_std(), Timestamp::now()) {
+            Step::Create(lease) => self.api.create(&lease).await?,
+            Step::Update(lease) => self.api.update(&lease).await?,
+            Step::Wait { holder } => return Ok(Some(holder)),
+        };
+        self.candidate.observe(Some(stored), Instant::now().into_std());
+        Ok(None)
+    }
+
+    async fn release(&mut self) -> Result<(), Error> {
+        self.read().await?;
+        if let Some(lease) = self.candidate.plan_release(Timestamp::now()) {
+            self.api.update(&lease).await?;
+        }
+        Ok(())
+    }
+
+    fn report(&self, is_leader: bool) {
+        STATUS.get_or_create(&[("name", self.candidate.config.name.clone())]).set(is_leader.into());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicBool, Ordering};
+    use std::sync::{Arc, Mutex};
+
+    use bytes::Bytes;
+    use coracle_client::{Body, Transport, TransportError, full_body};
+    use coracle_json::{Value, json};
+    use http::{Method, Request, Response};
+
+    use super::*;
+
+    /// One candidate's connection to a server that stores one Lease.
+    struct Link {
+        lease: Arc<Mutex<Option<Value>>>,
+        is_down: AtomicBool,
+    }
+
+    #[async_trait::async_trait]
+    impl Transport for Link {
+        async fn send(&self, request: Request<Bytes>) -> Result<Response<Body>, TransportError> {
+            if self.is_down.load(Ordering::Relaxed) {
+                std::future::pending::<()>().await;
+            }
+            let mut stored = self.lease.lock().expect("lock");
+            let version = |lease: &Value| lease["metadata"]["resourceVersion"].as_str().unwrap_or_default().to_owned();
+            let failure = |code: u16, reason: &str| (code, json!({"status": "Failure", "reason": reason}));
+            let (code, body) = if request.method() == Method::GET {
+                stored.clone().map_or(failure(404, "NotFound"), |lease| (200, lease))
+            } else {
+                let mut new: Value = coracle_json::from_slice(request.body()).expect("Lease");
+                if stored.as_ref().map(version).unwrap_or_default() == version(&new) {
+                    new["metadata"]["resourceVersion"] = (version(&new) + "1").into();
+                    (200, stored.insert(new).clone())
+                } else {
+                    failure(409, "Conflict")
+                }
+            };
+            Ok(Response::builder().status(code).body(full_body(body.to_string())).expect("response"))
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn terms_never_overlap() {
+        let (lease, stop) = (Arc::new(Mutex::new(None)), CancellationToken::new());
+        let links = [(); 2].map(|()| Arc::new(Link { lease: lease.clone(), is_down: AtomicBool::new(false) }));
+        let acquire = async |index: usize| {
+            let client = Client::new(links[index].clone(), "test");
+            LeaderElection::new("lock", &index.to_string()).acquire(&client, &stop).await.expect("not stopped")
+        };
+        let first = acquire(0).await;
+        let mut second = std::pin::pin!(acquire(1));
+        assert!(timeout(Duration::from_secs(100), &mut second).await.is_err(), "the Lease is renewed");
+        assert!(!first.token().is_cancelled());
+
+        links[0].is_down.store(true, Ordering::Relaxed);
+        let second = second.await;
+        assert!(first.token().is_cancelled(), "the old leader has stopped");
+
+        links[0].is_down.store(false, Ordering::Relaxed);
+        second.release().await;
+        let third = timeout(Duration::from_secs(1), acquire(0)).await.expect("a released Lease is free");
+        if let Some(lease) = lease.lock().expect("lock").as_mut() {
+            assert_eq!(lease["spec"]["leaseTransitions"].as_u64(), Some(2));
+            lease["spec"]["holderIdentity"] = "other".into();
+            lease["metadata"]["resourceVersion"] = "2".into();
+        }
+        timeout(Duration::from_secs(3), third.token().cancelled()).await.expect("another holder ends the term");
+    }
+
+    #[test]
+    fn rejects_unsafe_durations() {
+        let valid = LeaderElection::new("lock", "a");
+        assert!(valid.validate().is_ok());
+        assert!(LeaderElection { renew_deadline: valid.lease_duration, ..valid.clone() }.validate().is_err());
+        assert!(LeaderElection { retry_period: valid.renew_deadline, ..valid.clone() }.validate().is_err());
+    }
+}
