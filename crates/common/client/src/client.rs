@@ -8,7 +8,9 @@ use coracle_api_meta::Status;
 use http::{HeaderValue, Method, Request, Response, header};
 use http_body::Body as _;
 use http_body_util::BodyExt;
+use tokio_util::sync::CancellationToken;
 
+use crate::transport::Fenced;
 use crate::{Body, Error, HttpTransport, Pool, Result, Transport, TransportError, jitter, metrics};
 
 /// Maximum size of a response body.
@@ -53,6 +55,12 @@ impl Client {
     #[must_use]
     pub fn with_pool(self, pool: &Pool) -> Self {
         Self { pool: pool.clone(), ..self }
+    }
+
+    /// Returns a client whose requests fail once `token` is cancelled, so that a former leader writes nothing more.
+    #[must_use]
+    pub fn until(&self, token: &CancellationToken) -> Self {
+        Self { transport: Arc::new(Fenced { inner: self.transport.clone(), token: token.clone() }), ..self.clone() }
     }
 
     pub(crate) fn pool(&self) -> &Pool {
@@ -179,6 +187,17 @@ mod tests {
             let response = Response::builder().status(code).header(header::RETRY_AFTER, self.retry_after);
             Ok(response.body(full_body("")).expect("response"))
         }
+    }
+
+    #[tokio::test]
+    async fn sends_nothing_after_cancellation() {
+        let server = Arc::new(Busy { code: 200, retry_after: "", rejections: 0, requests: AtomicUsize::new(0) });
+        let token = CancellationToken::new();
+        let client = Client::new(server.clone(), "test").until(&token);
+        assert!(client.get("/").await.is_ok());
+        token.cancel();
+        assert!(client.get("/").await.is_err());
+        assert_eq!(server.requests.load(Ordering::Relaxed), 1);
     }
 
     #[tokio::test(start_paused = true)]

@@ -373,7 +373,7 @@ mod tests {
         let mut version = informer.version();
         stop.cancel();
         informer.wait_synced().await;
-        version.wait_for(|advance| *advance >= 1).await.expect_err("the informer has stopped");
+        version.wait_for(|current| *current >= 1).await.expect_err("the informer has stopped");
     }
 
     /// Serves two pods: one is undecodable from the start, the other after an update.

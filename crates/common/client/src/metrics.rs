@@ -66,7 +66,7 @@ pub(crate) fn count_request(host: &str, method: &Method, code: &str, elapsed: Du
     }
     let stats = hosts.entry(host.to_owned()).or_default();
     *stats.responses.entry((code.to_owned(), method.to_string())).or_default() += 1;
-    stats.durations.entry(method.to_string()).or_insert_with(|| Histogram::new(&REQUEST_SECONDS)).elapsed(elapsed);
+    stats.durations.entry(method.to_string()).or_insert_with(|| Histogram::new(&REQUEST_SECONDS)).took(elapsed);
 }
 
 fn render_requests(out: &mut Text) {
@@ -183,7 +183,7 @@ mod tests {
             "rest_client_requests_total{code=\"200\",host=\"10.0.0.1:6443\",method=\"GET\"} 1",
             "rest_client_request_duration_seconds_count{host=\"10.0.0.1:6443\",verb=\"GET\"} 1",
         ] {
-            assert!(text.lines().any(|stats| stats == line), "{line} in\n{text}");
+            assert!(text.lines().any(|found| found == line), "{line} in\n{text}");
         }
         drop(queues);
         let mut text = Text::default();

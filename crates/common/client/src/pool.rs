@@ -32,8 +32,8 @@ impl Pool {
             return Arc::new(object);
         }
         let mut entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(object_ref) = entries.find::<K>(object.uid(), object.resource_version()) {
-            return object_ref;
+        if let Some(shared) = entries.find::<K>(object.uid(), object.resource_version()) {
+            return shared;
         }
         let object = Arc::new(object);
         let weak: Weak<dyn Any + Send + Sync> = Arc::downgrade(&object) as _;
@@ -51,14 +51,14 @@ impl Pool {
 
 impl Entries {
     fn find<K: Object>(&self, uid: &str, resource_version: &str) -> Option<Arc<K>> {
-        let object_ref = self.latest.get(&TypeId::of::<K>())?.get(uid)?.upgrade()?.downcast::<K>().ok()?;
-        (object_ref.resource_version() == resource_version).then_some(object_ref)
+        let shared = self.latest.get(&TypeId::of::<K>())?.get(uid)?.upgrade()?.downcast::<K>().ok()?;
+        (shared.resource_version() == resource_version).then_some(shared)
     }
 
     /// Removes dead entries, since a weak reference keeps its allocation alive. Amortized constant cost per insertion.
     fn sweep(&mut self) {
         if self.count > self.sweep_at.max(SWEEP_ENTRIES_MIN) {
-            self.latest.values_mut().for_each(|of_type| of_type.retain(|_, object_ref| object_ref.strong_count() > 0));
+            self.latest.values_mut().for_each(|of_type| of_type.retain(|_, shared| shared.strong_count() > 0));
             self.count = self.latest.values().map(HashMap::len).sum();
             self.sweep_at = self.count * 2;
         }
@@ -91,13 +91,13 @@ mod tests {
     #[test]
     fn sweeps_unreferenced_objects() {
         let pool = Pool::default();
-        let object_ref: Vec<_> = (0..10).map(|n| pool.share(object::<ConfigMap>(&format!("held-{n}"), "1"))).collect();
+        let shared: Vec<_> = (0..10).map(|n| pool.share(object::<ConfigMap>(&format!("held-{n}"), "1"))).collect();
         for n in 0..10 * SWEEP_ENTRIES_MIN {
             drop(pool.share(object::<ConfigMap>(&format!("gone-{n}"), "1")));
         }
         let entries = pool.entries.lock().expect("lock");
         let kept: usize = entries.latest.values().map(HashMap::len).sum();
         assert!(kept <= SWEEP_ENTRIES_MIN + 1, "{kept}");
-        assert_eq!(object_ref.iter().filter(|object_ref| Arc::weak_count(object_ref) == 1).count(), 10);
+        assert_eq!(shared.iter().filter(|shared| Arc::weak_count(shared) == 1).count(), 10);
     }
 }

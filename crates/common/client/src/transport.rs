@@ -1,9 +1,12 @@
 //! Transports that carry requests to the API server.
 
+use std::sync::Arc;
+
 use async_trait::async_trait;
 use bytes::Bytes;
 use http::{Request, Response};
 use http_body_util::{BodyExt, Full, combinators::UnsyncBoxBody};
+use tokio_util::sync::CancellationToken;
 
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
 /// A response body, buffered or streamed.
@@ -50,5 +53,29 @@ pub trait Transport: Send + Sync + 'static {
     /// Sends a protocol upgrade request. A 101 response carries `hyper::upgrade::OnUpgrade` in its extensions.
     async fn send_upgrade(&self, request: Request<Bytes>) -> Result<Response<Body>, TransportError> {
         self.send(request).await
+    }
+}
+
+/// Fails all requests once its token is cancelled.
+pub(crate) struct Fenced {
+    pub inner: Arc<dyn Transport>,
+    pub token: CancellationToken,
+}
+
+#[async_trait]
+impl Transport for Fenced {
+    async fn send(&self, request: Request<Bytes>) -> Result<Response<Body>, TransportError> {
+        if self.token.is_cancelled() {
+            return Err(TransportError::plain("the component has stopped"));
+        }
+        self.inner.send(request).await
+    }
+
+    fn authority(&self) -> &str {
+        self.inner.authority()
+    }
+
+    fn fail_over(&self) {
+        self.inner.fail_over();
     }
 }

@@ -20,6 +20,12 @@ pub struct Response {
 }
 
 impl Response {
+    /// Returns the status code.
+    #[must_use]
+    pub fn status(&self) -> u16 {
+        self.head.split(' ').nth(1).and_then(|code| code.parse().ok()).unwrap_or(500)
+    }
+
     pub fn json(status: &str, body: &str) -> Self {
         let head =
             format!("HTTP/1.1 {status}\r\nContent-Type: application/json\r\nX-Content-Type-Options: nosniff\r\n");

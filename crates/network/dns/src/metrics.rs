@@ -75,7 +75,7 @@ impl Metrics {
 
     pub fn render(&self, cache_entries: usize) -> String {
         self.cache_entries.set(i64::try_from(cache_entries).unwrap_or(i64::MAX));
-        metrics::encode(&self.registry) + &metrics::encode_global()
+        metrics::encode(&self.registry)
     }
 }
 

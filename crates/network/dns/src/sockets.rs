@@ -82,7 +82,7 @@ fn register(listener: &TcpListener) -> io::Result<tokio::net::TcpListener> {
 /// Serves on one port what CoreDNS serves on three. Source: its plugins `prometheus`, `health` and `ready`.
 async fn monitor(server: Arc<Server>, listener: tokio::net::TcpListener) {
     let respond = move |path: &str| match path {
-        "/metrics" => Response::text(&server.metrics()),
+        "/metrics" => Response::text(&(server.metrics() + &coracle_monitor::metrics::encode_global())),
         "/health" | "/healthz" => Response::text("OK"),
         "/ready" | "/readyz" if server.is_complete() => Response::text("OK"),
         "/ready" | "/readyz" => Response::unavailable("kubernetes"),
