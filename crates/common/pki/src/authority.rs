@@ -82,8 +82,8 @@ impl Authority {
     }
 
     /// Signs a PEM CSR unchanged and returns the PEM certificate. The caller must authorize the request.
-    pub fn sign_request(&self, request_pem: &str, wanted: &SigningOptions<'_>) -> Result<String> {
-        signing::sign(request_pem, &self.cert_pem, self.issuer.key(), wanted)
+    pub fn sign_request(&self, request_pem: &str, options: &SigningOptions<'_>) -> Result<String> {
+        signing::sign(request_pem, &self.cert_pem, self.issuer.key(), options)
     }
 }
 
@@ -135,9 +135,9 @@ mod tests {
     }
 
     #[test]
-    fn leaves_carry_user_and_groups() {
-        let (authority, kept) = Authority::create("kubernetes", now(), DAY).expect("authority");
-        let again = Authority::load(&kept.cert_pem, &kept.key_pem).expect("the same authority");
+    fn leaf_certificates_carry_user_and_groups() {
+        let (authority, ca) = Authority::create("kubernetes", now(), DAY).expect("authority");
+        let reloaded = Authority::load(&ca.cert_pem, &ca.key_pem).expect("load the CA");
         let names = ["localhost".to_owned(), "10.96.0.1".to_owned(), "::1".to_owned()];
         let leaf = LeafParams {
             common_name: "admin",
@@ -147,7 +147,7 @@ mod tests {
             server: true,
             valid_for: DAY,
         };
-        for issuer in [&authority, &again] {
+        for issuer in [&authority, &reloaded] {
             let issued = issuer.issue(&leaf, now()).expect("certificate");
             let info = certificate_info(&issued.cert_pem).expect("certificate");
             assert_eq!(info.common_name, "admin");

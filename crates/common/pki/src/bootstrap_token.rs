@@ -12,10 +12,10 @@ pub struct BootstrapToken {
 impl BootstrapToken {
     pub fn parse(text: &str) -> Result<Self> {
         let (id, secret) = text.split_once('.').ok_or(Error::BootstrapToken)?;
-        let good = |part: &str, len| {
+        let is_valid = |part: &str, len| {
             part.len() == len && part.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit())
         };
-        if good(id, 6) && good(secret, 16) {
+        if is_valid(id, 6) && is_valid(secret, 16) {
             Ok(Self { id: id.to_owned(), secret: secret.to_owned() })
         } else {
             Err(Error::BootstrapToken)
@@ -64,7 +64,7 @@ mod tests {
 
     /// The values are those of upstream's `TestSign`.
     #[test]
-    fn tokens_sign() {
+    fn signs_detached_jws() {
         let token = BootstrapToken { id: "joshua".to_owned(), secret: "my voice is my passcode".to_owned() };
         assert_eq!(
             token.sign_detached("Hello from the other side. I must have called a thousand times."),
@@ -73,9 +73,9 @@ mod tests {
     }
 
     #[test]
-    fn tokens_are_read_and_made() {
-        let made = BootstrapToken::from_random(&[7; 22]);
-        assert_eq!(BootstrapToken::parse(&made.to_string()).expect("token"), made);
+    fn generates_and_parses_tokens() {
+        let generated = BootstrapToken::from_random(&[7; 22]);
+        assert_eq!(BootstrapToken::parse(&generated.to_string()).expect("token"), generated);
         for bad in ["", "abcdef", "abcdef.0123456789abcde", "ABCDEF.0123456789abcdef", "abcdef.0123456789abcdef.x"] {
             assert!(BootstrapToken::parse(bad).is_err(), "{bad}");
         }

@@ -40,7 +40,7 @@ impl CertificateInfo {
         Ok(Self {
             common_name: common_name(certificate.subject()),
             uids: uids(certificate.subject()),
-            organizations: texts(certificate.subject().iter_organization()),
+            organizations: attribute_strings(certificate.subject().iter_organization()),
             dns_names,
             ip_addresses,
             serial: certificate.raw_serial_as_string(),
@@ -54,15 +54,15 @@ impl CertificateInfo {
 
 /// Returns the last common name, matching Go's `pkix.Name`.
 pub(crate) fn common_name(subject: &X509Name<'_>) -> String {
-    texts(subject.iter_common_name()).pop().unwrap_or_default()
+    attribute_strings(subject.iter_common_name()).pop().unwrap_or_default()
 }
 
 fn uids(subject: &X509Name<'_>) -> Vec<String> {
-    let own = subject.iter_attributes().filter(|own| own.attr_type().as_bytes() == UID);
-    own.map(|own| own.as_str().unwrap_or_default().to_owned()).collect()
+    let attribute = subject.iter_attributes().filter(|attribute| attribute.attr_type().as_bytes() == UID);
+    attribute.map(|attribute| attribute.as_str().unwrap_or_default().to_owned()).collect()
 }
 
-pub(crate) fn texts<'a>(attributes: impl Iterator<Item = &'a AttributeTypeAndValue<'a>>) -> Vec<String> {
+pub(crate) fn attribute_strings<'a>(attributes: impl Iterator<Item = &'a AttributeTypeAndValue<'a>>) -> Vec<String> {
     attributes.filter_map(|attribute| attribute.as_str().ok()).map(str::to_owned).collect()
 }
 
@@ -81,10 +81,10 @@ pub(crate) fn names(names: Option<&SubjectAlternativeName<'_>>) -> (Vec<String>,
         match name {
             GeneralName::DNSName(name) => dns.push((*name).to_owned()),
             GeneralName::IPAddress(bytes) => {
-                if let Ok(four) = <[u8; 4]>::try_from(*bytes) {
-                    addresses.push(four.into());
-                } else if let Ok(sixteen) = <[u8; 16]>::try_from(*bytes) {
-                    addresses.push(sixteen.into());
+                if let Ok(v4) = <[u8; 4]>::try_from(*bytes) {
+                    addresses.push(v4.into());
+                } else if let Ok(v6) = <[u8; 16]>::try_from(*bytes) {
+                    addresses.push(v6.into());
                 }
             }
             _ => {}
@@ -95,27 +95,27 @@ pub(crate) fn names(names: Option<&SubjectAlternativeName<'_>>) -> (Vec<String>,
 
 /// Returns the DER of each certificate in `pem`, in order. Other PEM blocks are skipped.
 pub fn certificates_from_pem(pem: &str) -> Result<Vec<Vec<u8>>> {
-    let mut found = Vec::new();
+    let mut certificates = Vec::new();
     for block in Pem::iter_from_buffer(pem.as_bytes()) {
         let block = block.map_err(|error| Error::Read(error.to_string()))?;
         if block.label == "CERTIFICATE" {
-            found.push(block.contents);
+            certificates.push(block.contents);
         }
     }
-    Ok(found)
+    Ok(certificates)
 }
 
 /// Merges PEM bundles in order, dropping duplicate, expired and unparsable certificates.
 #[must_use]
 pub fn unexpired_bundle(pems: &[&str], now: Timestamp) -> String {
-    let mut found: Vec<Vec<u8>> = Vec::new();
+    let mut certificates: Vec<Vec<u8>> = Vec::new();
     for certificate in pems.iter().filter_map(|pem| certificates_from_pem(pem).ok()).flatten() {
         let info = CertificateInfo::from_der(&certificate);
-        if info.is_ok_and(|info| info.not_after > now - EXPIRED_FOR_MAX) && !found.contains(&certificate) {
-            found.push(certificate);
+        if info.is_ok_and(|info| info.not_after > now - EXPIRED_FOR_MAX) && !certificates.contains(&certificate) {
+            certificates.push(certificate);
         }
     }
-    found.iter().map(|certificate| to_pem(certificate)).collect()
+    certificates.iter().map(|certificate| to_pem(certificate)).collect()
 }
 
 pub(crate) fn to_pem(certificate: &[u8]) -> String {
@@ -159,22 +159,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bundles_have_each_certificate_once_and_none_that_expired() {
+    fn bundle_drops_duplicate_and_expired_certificates() {
         let now = Timestamp::UNIX_EPOCH + SignedDuration::from_hours(24);
         let authority = |hours| {
-            let made = crate::Authority::create("ca", now, SignedDuration::from_hours(hours)).expect("authority");
-            made.1.cert_pem
+            let created = crate::Authority::create("ca", now, SignedDuration::from_hours(hours)).expect("authority");
+            created.1.cert_pem
         };
         let (short, long) = (authority(1), authority(9));
         let both = unexpired_bundle(&[&short, "", &long, &short], now);
-        let of = |pem: &str| certificates_from_pem(pem).expect("PEM");
-        assert_eq!(of(&both), [of(&short), of(&long)].concat());
+        let parse = |pem: &str| certificates_from_pem(pem).expect("PEM");
+        assert_eq!(parse(&both), [parse(&short), parse(&long)].concat());
         let later = now + SignedDuration::from_hours(2);
-        assert_eq!(of(&unexpired_bundle(&[&both], later)), of(&long));
+        assert_eq!(parse(&unexpired_bundle(&[&both], later)), parse(&long));
     }
 
     #[test]
-    fn users_are_named_as_go_names_them() {
+    fn uses_the_last_common_name_like_go() {
         let mut params = rcgen::CertificateParams::default();
         params.distinguished_name = rcgen::DistinguishedName::new();
         let common_name = rcgen::DnType::CustomDnType(vec![2, 5, 4, 3]);

@@ -81,19 +81,19 @@ impl<'a> Jwt<'a> {
         if !ALGORITHMS.contains(&self.algorithm.as_str()) {
             return Err(JwtError::Algorithm(self.algorithm.clone()));
         }
-        let named = |key: &&Jwk| match (&self.key_id, &key.id) {
-            (Some(wanted), Some(own)) => wanted == own,
+        let id_matches = |key: &&Jwk| match (&self.key_id, &key.id) {
+            (Some(token_id), Some(declared)) => token_id == declared,
             _ => true,
         };
-        let fits = |key: &&Jwk| key.algorithm.as_ref().is_none_or(|own| *own == self.algorithm);
-        let mut found = false;
-        for key in keys.0.iter().filter(named).filter(fits) {
-            found = true;
+        let algorithm_matches = |key: &&Jwk| key.algorithm.as_ref().is_none_or(|declared| *declared == self.algorithm);
+        let mut has_candidate = false;
+        for key in keys.0.iter().filter(id_matches).filter(algorithm_matches) {
+            has_candidate = true;
             if key.material.verify(&self.algorithm, self.signed, &self.signature) {
                 return Ok(());
             }
         }
-        Err(if found { JwtError::Signature } else { JwtError::NoKey })
+        Err(if has_candidate { JwtError::Signature } else { JwtError::NoKey })
     }
 }
 
@@ -114,11 +114,11 @@ pub struct JwkSet(Vec<Jwk>);
 struct Jwk {
     id: Option<String>,
     algorithm: Option<String>,
-    material: Material,
+    material: KeyMaterial,
 }
 
 #[derive(Debug, Clone)]
-enum Material {
+enum KeyMaterial {
     Rsa {
         n: Vec<u8>,
         e: Vec<u8>,
@@ -147,7 +147,7 @@ impl Jwk {
             return None;
         }
         let material = match text("kty")? {
-            "RSA" => Material::Rsa { n: bytes("n")?, e: bytes("e")? },
+            "RSA" => KeyMaterial::Rsa { n: bytes("n")?, e: bytes("e")? },
             "EC" => {
                 let (curve, len) = match text("crv")? {
                     "P-256" => ("P-256", 32),
@@ -159,7 +159,7 @@ impl Jwk {
                 if x.len() != len || y.len() != len {
                     return None;
                 }
-                Material::Ec { curve, point: [vec![4], x, y].concat() }
+                KeyMaterial::Ec { curve, point: [vec![4], x, y].concat() }
             }
             _ => return None,
         };
@@ -167,7 +167,7 @@ impl Jwk {
     }
 }
 
-impl Material {
+impl KeyMaterial {
     fn verify(&self, algorithm: &str, signed: &[u8], signature: &[u8]) -> bool {
         match self {
             Self::Rsa { n, e } => {
@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn rsa_keys_sign() {
+    fn verifies_rsa_signatures() {
         let pair = RsaKeyPair::generate(KeySize::Rsa2048).expect("key");
         let public: PublicKeyComponents<Vec<u8>> = pair.public_key().into();
         let set = json!({"keys": [{"kty": "RSA", "use": "sig", "kid": "k", "n": URL_SAFE_NO_PAD.encode(&public.n), "e": URL_SAFE_NO_PAD.encode(&public.e)}]});
@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn elliptic_keys_sign() {
+    fn verifies_ecdsa_signatures() {
         let kinds: [(&str, &str, &'static EcdsaSigningAlgorithm); 3] = [
             ("ES256", "P-256", &ECDSA_P256_SHA256_FIXED_SIGNING),
             ("ES384", "P-384", &ECDSA_P384_SHA384_FIXED_SIGNING),
@@ -271,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_token_is_refused() {
+    fn rejects_malformed_and_unsigned_tokens() {
         let none = format!("{}.", unsigned("none"));
         let none = Jwt::parse(&none).expect("a token");
         assert_eq!(none.verify(&JwkSet::default()), Err(JwtError::Algorithm("none".to_owned())));

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use rcgen::{CertificateParams, DistinguishedName, DnType, KeyPair, SanType};
 use x509_parser::prelude::*;
 
-use crate::certificate::{common_name, names, texts};
+use crate::certificate::{attribute_strings, common_name, names};
 use crate::{Error, Result};
 
 /// Maximum organizations per subject. The certificate library keeps one value per attribute type, so the second is
@@ -58,58 +58,59 @@ pub fn new_request(common_name: &str, organizations: &[&str], alt_names: &[Strin
 
 /// Returns the requested extensions. Rejects duplicates, as Go does (`parseCSRExtensions`), because a check of the
 /// first would miss the second.
-pub(crate) fn asked_extensions<'r>(request: &'r X509CertificationRequest<'_>) -> Result<&'r [X509Extension<'r>]> {
+pub(crate) fn requested_extensions<'r>(request: &'r X509CertificationRequest<'_>) -> Result<&'r [X509Extension<'r>]> {
     let mut lists = request.certification_request_info.iter_attributes().filter_map(|attribute| {
         match attribute.parsed_attribute() {
-            ParsedCriAttribute::ExtensionRequest(asked) => Some(asked.extensions.as_slice()),
+            ParsedCriAttribute::ExtensionRequest(requested) => Some(requested.extensions.as_slice()),
             _ => None,
         }
     });
-    let asked = lists.next().unwrap_or_default();
+    let requested = lists.next().unwrap_or_default();
     let mut seen = BTreeSet::new();
-    if lists.next().is_some() || !asked.iter().all(|own| seen.insert(own.oid.as_bytes())) {
+    if lists.next().is_some() || !requested.iter().all(|extension| seen.insert(extension.oid.as_bytes())) {
         return Err(Error::Request("certificate request contains duplicate requested extensions".to_owned()));
     }
-    Ok(asked)
+    Ok(requested)
 }
 
 /// Rejects input that is not a PEM CSR signed with its own key. Unknown signature algorithms are left for the signer to
 /// verify.
 pub fn check_request(pem: &str) -> Result<()> {
-    let wrong = |error: &dyn std::fmt::Display| Error::Request(error.to_string());
-    let (_, block) = x509_parser::pem::parse_x509_pem(pem.as_bytes()).map_err(|error| wrong(&error))?;
+    let invalid = |error: &dyn std::fmt::Display| Error::Request(error.to_string());
+    let (_, block) = x509_parser::pem::parse_x509_pem(pem.as_bytes()).map_err(|error| invalid(&error))?;
     if block.label != "CERTIFICATE REQUEST" {
-        return Err(wrong(&"PEM block type must be CERTIFICATE REQUEST"));
+        return Err(invalid(&"PEM block type must be CERTIFICATE REQUEST"));
     }
-    let (_, request) = X509CertificationRequest::from_der(&block.contents).map_err(|error| wrong(&error))?;
-    asked_extensions(&request)?;
+    let (_, request) = X509CertificationRequest::from_der(&block.contents).map_err(|error| invalid(&error))?;
+    requested_extensions(&request)?;
     match request.verify_signature() {
-        Err(error @ X509Error::SignatureVerificationError) => Err(wrong(&error)),
+        Err(error @ X509Error::SignatureVerificationError) => Err(invalid(&error)),
         _ => Ok(()),
     }
 }
 
 /// Parses a PEM CSR.
 pub fn request_info(pem: &str) -> Result<RequestInfo> {
-    let wrong = |error: &dyn std::fmt::Display| Error::Request(error.to_string());
-    let (_, block) = x509_parser::pem::parse_x509_pem(pem.as_bytes()).map_err(|error| wrong(&error))?;
-    let (_, request) = X509CertificationRequest::from_der(&block.contents).map_err(|error| wrong(&error))?;
+    let invalid = |error: &dyn std::fmt::Display| Error::Request(error.to_string());
+    let (_, block) = x509_parser::pem::parse_x509_pem(pem.as_bytes()).map_err(|error| invalid(&error))?;
+    let (_, request) = X509CertificationRequest::from_der(&block.contents).map_err(|error| invalid(&error))?;
     let subject = &request.certification_request_info.subject;
     // The subject is signed unchanged, so an attribute that cannot be decoded here would go unchecked.
     if subject.iter_attributes().any(|attribute| attribute.as_str().is_err()) {
         return Err(Error::Request("the subject holds text in an encoding that is not known".to_owned()));
     }
-    let alternative = asked_extensions(&request)?.iter().find_map(|own| match own.parsed_extension() {
+    let alternative = requested_extensions(&request)?.iter().find_map(|extension| match extension.parsed_extension() {
         ParsedExtension::SubjectAlternativeName(names) => Some(names),
         _ => None,
     });
     let (dns_names, ip_addresses) = names(alternative);
-    let has =
-        |wanted: fn(&GeneralName<'_>) -> bool| alternative.is_some_and(|names| names.general_names.iter().any(wanted));
-    request.verify_signature().map_err(|error| wrong(&error))?;
+    let has = |predicate: fn(&GeneralName<'_>) -> bool| {
+        alternative.is_some_and(|names| names.general_names.iter().any(predicate))
+    };
+    request.verify_signature().map_err(|error| invalid(&error))?;
     Ok(RequestInfo {
         common_name: common_name(subject),
-        organizations: texts(subject.iter_organization()),
+        organizations: attribute_strings(subject.iter_organization()),
         dns_names,
         ip_addresses,
         email_addresses: has(|name| matches!(name, GeneralName::RFC822Name(_))),
@@ -122,10 +123,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn requests_are_signed_with_their_own_key() {
+    fn verifies_the_csr_signature() {
         use base64::Engine;
         let (pem, _) = new_request("jane", &[], &[]).expect("request");
-        check_request(&pem).expect("well signed");
+        check_request(&pem).expect("valid signature");
         let (_, block) = x509_parser::pem::parse_x509_pem(pem.as_bytes()).expect("PEM");
         let (_, request) = X509CertificationRequest::from_der(&block.contents).expect("request");
         let name = block.contents.windows(4).position(|part| part == b"jane").expect("the name");
@@ -134,21 +135,21 @@ mod tests {
         other[name] = b'm';
         let text = base64::engine::general_purpose::STANDARD.encode(other);
         let pem = format!("-----BEGIN CERTIFICATE REQUEST-----\n{text}\n-----END CERTIFICATE REQUEST-----\n");
-        assert!(check_request(&pem).is_err(), "somebody else's request");
+        assert!(check_request(&pem).is_err(), "a tampered CSR must be rejected");
         assert!(check_request("").is_err());
     }
 
     #[test]
-    fn requests_say_what_they_ask_for() {
+    fn parses_subject_and_alt_names() {
         let (request, _) = new_request("jane", &["dev", "ops"], &["n1".to_owned()]).expect("request");
-        let asked = request_info(&request).expect("readable");
+        let info = request_info(&request).expect("readable");
         assert_eq!(
-            (asked.common_name.as_str(), asked.organizations.as_slice()),
+            (info.common_name.as_str(), info.organizations.as_slice()),
             ("jane", &["dev".to_owned(), "ops".to_owned()][..])
         );
-        assert_eq!(asked.dns_names, ["n1"]);
-        let wrong = "-----BEGIN CERTIFICATE REQUEST-----\nAAAA\n-----END CERTIFICATE REQUEST-----\n";
-        assert!(request_info(wrong).is_err());
+        assert_eq!(info.dns_names, ["n1"]);
+        let malformed = "-----BEGIN CERTIFICATE REQUEST-----\nAAAA\n-----END CERTIFICATE REQUEST-----\n";
+        assert!(request_info(malformed).is_err());
     }
 
     fn info_of(subject: DistinguishedName) -> Result<RequestInfo> {
@@ -158,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_hides_a_name_behind_another() {
+    fn uses_last_common_name_and_rejects_unknown_encodings() {
         let mut subject = DistinguishedName::new();
         subject.push(DnType::CommonName, "system:node:mine");
         // The same attribute, by OID.

@@ -7,11 +7,11 @@ use x509_parser::prelude::*;
 
 use crate::authority::BACKDATE;
 use crate::certificate::to_pem;
-use crate::request::asked_extensions;
+use crate::request::requested_extensions;
 use crate::{Error, Result};
 
 /// For lifetimes below this, the backdate is not subtracted from the expiry.
-const SHORT: SignedDuration = SignedDuration::from_hours(8);
+const SHORT_VALIDITY: SignedDuration = SignedDuration::from_hours(8);
 const SERIAL_BYTES: usize = 16;
 
 const INTEGER: u8 = 0x02;
@@ -35,7 +35,7 @@ const AUTHORITY_KEY: u8 = 35;
 const EXTENDED_KEY_USAGE: u8 = 37;
 
 /// Key usage bits by Kubernetes name. Source: `keyUsageDict`.
-const BITS: [(&str, u32); 10] = [
+const KEY_USAGE_BITS: [(&str, u32); 10] = [
     ("signing", 0),
     ("digital signature", 0),
     ("content commitment", 1),
@@ -49,7 +49,7 @@ const BITS: [(&str, u32); 10] = [
 ];
 
 /// Extended key usage OIDs, in encoding order. Source: `extKeyUsageDict`.
-const IDENTIFIERS: [(&str, &[u8]); 13] = [
+const EXTENDED_KEY_USAGE_OIDS: [(&str, &[u8]); 13] = [
     ("any", &[0x55, 0x1d, 0x25, 0x00]),
     ("server auth", &[0x2b, 6, 1, 5, 5, 7, 3, 1]),
     ("client auth", &[0x2b, 6, 1, 5, 5, 7, 3, 2]),
@@ -94,17 +94,17 @@ fn der(tag: u8, parts: &[&[u8]]) -> Vec<u8> {
 fn algorithm(key: &KeyPair) -> Result<Vec<u8>> {
     const ECDSA: [u8; 7] = [0x2a, 0x86, 0x48, 0xce, 0x3d, 4, 3];
     const RSA: [u8; 8] = [0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 1, 1];
-    let own = key.algorithm();
+    let key_algorithm = key.algorithm();
     let ecdsa =
         [(&rcgen::PKCS_ECDSA_P256_SHA256, 2), (&rcgen::PKCS_ECDSA_P384_SHA384, 3), (&rcgen::PKCS_ECDSA_P521_SHA512, 4)];
     let rsa = [(&rcgen::PKCS_RSA_SHA256, 11), (&rcgen::PKCS_RSA_SHA384, 12), (&rcgen::PKCS_RSA_SHA512, 13)];
-    if let Some((_, last)) = ecdsa.iter().find(|(known, _)| *known == own) {
+    if let Some((_, last)) = ecdsa.iter().find(|(candidate, _)| *candidate == key_algorithm) {
         return Ok(der(SEQUENCE, &[&der(OID, &[&ECDSA, &[*last]])]));
     }
-    if let Some((_, last)) = rsa.iter().find(|(known, _)| *known == own) {
+    if let Some((_, last)) = rsa.iter().find(|(candidate, _)| *candidate == key_algorithm) {
         return Ok(der(SEQUENCE, &[&der(OID, &[&RSA, &[*last]]), &[NULL, 0]]));
     }
-    if *own == rcgen::PKCS_ED25519 {
+    if *key_algorithm == rcgen::PKCS_ED25519 {
         return Ok(der(SEQUENCE, &[&der(OID, &[&[0x2b, 0x65, 0x70]])]));
     }
     Err(Error::Request("the authority's key signs by an algorithm that is not known".to_owned()))
@@ -129,9 +129,9 @@ fn extension(number: u8, critical: bool, value: &[u8]) -> Vec<u8> {
 fn usages(names: &[String]) -> Result<Vec<u8>> {
     let mut bits: u16 = 0;
     for name in names {
-        match BITS.iter().find(|(own, _)| own == name) {
+        match KEY_USAGE_BITS.iter().find(|(usage, _)| usage == name) {
             Some((_, bit)) => bits |= 0x8000 >> bit,
-            None if IDENTIFIERS.iter().any(|(own, _)| own == name) => {}
+            None if EXTENDED_KEY_USAGE_OIDS.iter().any(|(usage, _)| usage == name) => {}
             None => return Err(Error::Request(format!("unrecognized usage values: [{name:?}]"))),
         }
     }
@@ -144,7 +144,7 @@ fn usages(names: &[String]) -> Result<Vec<u8>> {
         out.extend(extension(KEY_USAGE, true, &der(BIT_STRING, &[&[unused], bytes])));
     }
     let mut identifiers: Vec<Vec<u8>> = Vec::new();
-    for (_, oid) in IDENTIFIERS.iter().filter(|(own, _)| names.iter().any(|name| name == own)) {
+    for (_, oid) in EXTENDED_KEY_USAGE_OIDS.iter().filter(|(usage, _)| names.iter().any(|name| name == usage)) {
         let oid = der(OID, &[oid]);
         if !identifiers.contains(&oid) {
             identifiers.push(oid);
@@ -170,16 +170,16 @@ fn name(name: &GeneralName<'_>) -> Option<Vec<u8>> {
 }
 
 /// Encodes the validity period. Source: `PermissiveSigningPolicy.apply`.
-fn validity(wanted: &SigningOptions<'_>, authority: &X509Certificate<'_>) -> Result<Vec<u8>> {
-    let now = wanted.now;
+fn validity(options: &SigningOptions<'_>, authority: &X509Certificate<'_>) -> Result<Vec<u8>> {
+    let now = options.now;
     let end = Timestamp::from_second(authority.validity().not_after.timestamp()).map_err(|_| Error::Time(now))?;
     if now >= end {
         return Err(Error::Request(format!("refusing to sign a certificate that expired in the past: NotAfter={end}")));
     }
-    let valid_for = if wanted.valid_for < SHORT { wanted.valid_for } else { wanted.valid_for - BACKDATE };
-    let begin = now.checked_sub(BACKDATE).map_err(|_| Error::Time(now))?;
+    let valid_for = if options.valid_for < SHORT_VALIDITY { options.valid_for } else { options.valid_for - BACKDATE };
+    let not_before = now.checked_sub(BACKDATE).map_err(|_| Error::Time(now))?;
     let until = now.checked_add(valid_for).map_err(|_| Error::Time(now))?;
-    Ok(der(SEQUENCE, &[&time(begin), &time(until.min(end))]))
+    Ok(der(SEQUENCE, &[&time(not_before), &time(until.min(end))]))
 }
 
 /// Signs a PEM CSR with the CA certificate `authority_pem` and its key. Returns PEM.
@@ -187,28 +187,28 @@ pub(crate) fn sign(
     request_pem: &str,
     authority_pem: &str,
     key: &KeyPair,
-    wanted: &SigningOptions<'_>,
+    options: &SigningOptions<'_>,
 ) -> Result<String> {
-    let wrong = |error: &dyn std::fmt::Display| Error::Request(error.to_string());
-    let (_, request) = x509_parser::pem::parse_x509_pem(request_pem.as_bytes()).map_err(|error| wrong(&error))?;
-    let (_, request) = X509CertificationRequest::from_der(&request.contents).map_err(|error| wrong(&error))?;
-    request.verify_signature().map_err(|error| wrong(&error))?;
-    let asked = &request.certification_request_info;
-    let (_, authority) = x509_parser::pem::parse_x509_pem(authority_pem.as_bytes()).map_err(|error| wrong(&error))?;
-    let (_, authority) = X509Certificate::from_der(&authority.contents).map_err(|error| wrong(&error))?;
+    let invalid = |error: &dyn std::fmt::Display| Error::Request(error.to_string());
+    let (_, request) = x509_parser::pem::parse_x509_pem(request_pem.as_bytes()).map_err(|error| invalid(&error))?;
+    let (_, request) = X509CertificationRequest::from_der(&request.contents).map_err(|error| invalid(&error))?;
+    request.verify_signature().map_err(|error| invalid(&error))?;
+    let request_info = &request.certification_request_info;
+    let (_, authority) = x509_parser::pem::parse_x509_pem(authority_pem.as_bytes()).map_err(|error| invalid(&error))?;
+    let (_, authority) = X509Certificate::from_der(&authority.contents).map_err(|error| invalid(&error))?;
 
-    let mut extensions = usages(wanted.usages)?;
+    let mut extensions = usages(options.usages)?;
     extensions.extend(extension(BASIC_CONSTRAINTS, true, &der(SEQUENCE, &[])));
-    for own in authority.iter_extensions() {
-        if let ParsedExtension::SubjectKeyIdentifier(id) = own.parsed_extension() {
+    for ext in authority.iter_extensions() {
+        if let ParsedExtension::SubjectKeyIdentifier(id) = ext.parsed_extension() {
             extensions.extend(extension(AUTHORITY_KEY, false, &der(SEQUENCE, &[&der(0x80, &[id.0])])));
         }
     }
-    for own in asked_extensions(&request)? {
-        let ParsedExtension::SubjectAlternativeName(names) = own.parsed_extension() else { continue };
+    for ext in requested_extensions(&request)? {
+        let ParsedExtension::SubjectAlternativeName(names) = ext.parsed_extension() else { continue };
         let names: Vec<Vec<u8>> = names.general_names.iter().filter_map(name).collect();
         if !names.is_empty() {
-            extensions.extend(extension(ALTERNATIVE_NAMES, own.critical, &der(SEQUENCE, &[&names.concat()])));
+            extensions.extend(extension(ALTERNATIVE_NAMES, ext.critical, &der(SEQUENCE, &[&names.concat()])));
         }
     }
 
@@ -224,9 +224,9 @@ pub(crate) fn sign(
             &der(INTEGER, &[&serial]),
             &algorithm,
             authority.subject().as_raw(),
-            &validity(wanted, &authority)?,
-            asked.subject.as_raw(),
-            asked.subject_pki.raw,
+            &validity(options, &authority)?,
+            request_info.subject.as_raw(),
+            request_info.subject_pki.raw,
             &der(0xa3, &[&der(SEQUENCE, &[&extensions])]),
         ],
     );
@@ -246,7 +246,7 @@ mod tests {
 
     /// Nodes must not be able to obtain arbitrary names.
     #[test]
-    fn no_names_hide_behind_others() {
+    fn rejects_duplicate_extensions_and_drops_other_names() {
         const SET: u8 = 0x31;
         const UTF8: u8 = 0x0c;
         const KEY_ID: u8 = 14;
@@ -264,34 +264,38 @@ mod tests {
             request.and_then(|request| request.pem()).expect("request")
         };
         let now: Timestamp = "2026-01-02T03:04:05Z".parse().expect("time");
-        let (authority, _) = Authority::create("kubernetes", now, SHORT).expect("authority");
-        let wanted = SigningOptions { usages: &[], now, valid_for: SHORT };
-        let is_good = |pem: &str| {
-            let signed = authority.sign_request(pem, &wanted);
+        let (authority, _) = Authority::create("kubernetes", now, SHORT_VALIDITY).expect("authority");
+        let options = SigningOptions { usages: &[], now, valid_for: SHORT_VALIDITY };
+        let accepted = |pem: &str| {
+            let signed = authority.sign_request(pem, &options);
             [crate::check_request(pem).is_ok(), crate::request_info(pem).is_ok(), signed.is_ok()]
         };
-        assert_eq!(is_good(&request(&[], &[&[&hidden]])), [true; 3]);
-        assert_eq!(is_good(&request(&[], &[&[&hidden, &hidden]])), [false; 3], "two of one list");
-        assert_eq!(is_good(&request(&["a.example"], &[&[&hidden]])), [false; 3], "two lists");
+        assert_eq!(accepted(&request(&[], &[&[&hidden]])), [true; 3]);
+        assert_eq!(accepted(&request(&[], &[&[&hidden, &hidden]])), [false; 3], "duplicate extension");
+        assert_eq!(accepted(&request(&["a.example"], &[&[&hidden]])), [false; 3], "duplicate extension request");
         let key_id = extension(KEY_ID, false, &der(OCTET_STRING, &[b"id"]));
-        assert_eq!(is_good(&request(&[], &[&[&key_id, &hidden]])), [true; 3], "Java asks for a name of the key");
+        assert_eq!(
+            accepted(&request(&[], &[&[&key_id, &hidden]])),
+            [true; 3],
+            "Java requests a subject key identifier"
+        );
         let text = der(0xa0, &[&der(UTF8, &[b"upn@other"])]);
         let other = der(SEQUENCE, &[&der(0xa0, &[&der(OID, &[&[0x2a, 3]]), &text])]);
         let pem = request(&[], &[&[&extension(ALTERNATIVE_NAMES, false, &other)]]);
-        let signed = authority.sign_request(&pem, &wanted).expect("signed");
+        let signed = authority.sign_request(&pem, &options).expect("signed");
         let (_, block) = x509_parser::pem::parse_x509_pem(signed.as_bytes()).expect("PEM");
-        assert!(!block.contents.windows(9).any(|part| part == b"upn@other"), "nobody looks at such names");
+        assert!(!block.contents.windows(9).any(|part| part == b"upn@other"), "otherName entries must be dropped");
     }
 
     #[test]
-    fn a_request_is_signed_as_it_is() {
+    fn signs_the_requested_subject_and_usages() {
         let now: Timestamp = "2026-01-02T03:04:05Z".parse().expect("time");
         let (authority, ca) = Authority::create("kubernetes", now, SignedDuration::from_hours(24)).expect("authority");
         let (request, _) = new_request("jane", &["dev", "ops"], &names(&["a.example", "10.0.0.1"])).expect("request");
         let usages = names(&["digital signature", "key encipherment", "server auth", "client auth"]);
         let sign = |hours| {
-            let wanted = SigningOptions { usages: &usages, now, valid_for: SignedDuration::from_hours(hours) };
-            authority.sign_request(&request, &wanted)
+            let options = SigningOptions { usages: &usages, now, valid_for: SignedDuration::from_hours(hours) };
+            authority.sign_request(&request, &options)
         };
         let signed = sign(1).expect("signed");
         let info = certificate_info(&signed).expect("a certificate");
@@ -310,21 +314,29 @@ mod tests {
         let (_, block) = x509_parser::pem::parse_x509_pem(signed.as_bytes()).expect("PEM");
         let (_, certificate) = X509Certificate::from_der(&block.contents).expect("DER");
         let (_, block) = x509_parser::pem::parse_x509_pem(ca.cert_pem.as_bytes()).expect("PEM");
-        let (_, own) = X509Certificate::from_der(&block.contents).expect("DER");
+        let (_, ca_certificate) = X509Certificate::from_der(&block.contents).expect("DER");
         use aws_lc_rs::signature::{ECDSA_P256_SHA256_ASN1, UnparsedPublicKey};
-        let key = UnparsedPublicKey::new(&ECDSA_P256_SHA256_ASN1, own.public_key().subject_public_key.data.as_ref());
+        let key = UnparsedPublicKey::new(
+            &ECDSA_P256_SHA256_ASN1,
+            ca_certificate.public_key().subject_public_key.data.as_ref(),
+        );
         key.verify(certificate.tbs_certificate.as_ref(), certificate.signature_value.data.as_ref())
             .expect("the authority's signature");
         let usage = certificate.key_usage().expect("readable").expect("there").value;
         assert!(usage.digital_signature() && usage.key_encipherment() && !usage.key_cert_sign());
         assert!(!certificate.is_ca());
-        let late = SigningOptions { usages: &usages, now: now + SignedDuration::from_hours(25), valid_for: SHORT };
+        let late =
+            SigningOptions { usages: &usages, now: now + SignedDuration::from_hours(25), valid_for: SHORT_VALIDITY };
         assert!(
             authority.sign_request(&request, &late).expect_err("refused").to_string().contains("expired in the past")
         );
-        let odd = SigningOptions { usages: &names(&["flying"]), now, valid_for: SHORT };
+        let unknown_usage = SigningOptions { usages: &names(&["flying"]), now, valid_for: SHORT_VALIDITY };
         assert!(
-            authority.sign_request(&request, &odd).expect_err("refused").to_string().contains("unrecognized usage")
+            authority
+                .sign_request(&request, &unknown_usage)
+                .expect_err("refused")
+                .to_string()
+                .contains("unrecognized usage")
         );
     }
 }

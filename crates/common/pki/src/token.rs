@@ -7,7 +7,7 @@ use coracle_json::{Value, json};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use crate::token_key::{Public, Signer};
+use crate::token_key::{Signer, VerificationKey};
 use crate::{Error, JwkSet, Jwt, Result};
 
 /// Maximum token size.
@@ -22,7 +22,7 @@ const LEEWAY_SECONDS: i64 = 60;
 /// Signs tokens.
 pub struct TokenKey {
     signer: Signer,
-    public: Public,
+    public: VerificationKey,
 }
 
 /// The signing key and all verification keys.
@@ -147,21 +147,22 @@ impl From<TokenKey> for TokenKeys {
 }
 
 impl TokenKeys {
-    /// Trusts `signing` and the keys in `more_pem`, which may hold public keys, private keys and certificates.
-    pub fn new(signing: TokenKey, more_pem: &[String]) -> Result<Self> {
-        let more = more_pem.iter().map(|pem| Public::all_from_pem(pem)).collect::<Result<Vec<_>>>()?;
-        Ok(Self::of(signing, &more.concat()))
+    /// Trusts `signing` and the keys in `additional_pem`, which may hold public keys, private keys and certificates.
+    pub fn new(signing: TokenKey, additional_pem: &[String]) -> Result<Self> {
+        let additional =
+            additional_pem.iter().map(|pem| VerificationKey::all_from_pem(pem)).collect::<Result<Vec<_>>>()?;
+        Ok(Self::of(signing, &additional.concat()))
     }
 
     /// Checks that `pem` contains usable verification keys.
     pub fn check(pem: &str) -> Result<()> {
-        Public::all_from_pem(pem).map(|_| ())
+        VerificationKey::all_from_pem(pem).map(|_| ())
     }
 
-    fn of(signing: TokenKey, more: &[Public]) -> Self {
+    fn of(signing: TokenKey, additional: &[VerificationKey]) -> Self {
         let mut keys: Vec<Value> = Vec::new();
-        for key in [&signing.public].into_iter().chain(more) {
-            if !keys.iter().any(|known| known["kid"] == key.id.as_str()) {
+        for key in [&signing.public].into_iter().chain(additional) {
+            if !keys.iter().any(|existing| existing["kid"] == key.id.as_str()) {
                 keys.push(key.jwk.clone());
             }
         }
@@ -177,7 +178,7 @@ impl TokenKeys {
     /// Verifies the signature, issuer, times and, unless `audiences` is empty, the audience. The caller must check that
     /// the bound objects still exist.
     pub fn verify(&self, token: &str, issuers: &[&str], audiences: &[&str], now: Timestamp) -> Result<Claims> {
-        let invalid = |why: &str| Error::Token(why.to_owned());
+        let invalid = |message: &str| Error::Token(message.to_owned());
         let jwt = Jwt::parse(token).map_err(|error| Error::Token(error.to_string()))?;
         jwt.verify(&self.set).map_err(|error| Error::Token(error.to_string()))?;
         let claims: Claims =
@@ -229,7 +230,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tokens_live_as_long_as_they_say() {
+    fn verifies_expiry_issuer_audience_and_signature() {
         let key = TokenKeys::from(TokenKey::load(&TokenKey::generate_pem().expect("key")).expect("key"));
         let now: Timestamp = "2026-01-02T03:04:05Z".parse().expect("time");
         let issuer = "https://kubernetes.default.svc";
@@ -237,7 +238,7 @@ mod tests {
         let read = key.verify(&token, &["a", issuer], &["api"], now).expect("claims");
         assert_eq!(read.sub, "system:serviceaccount:default:web");
         let after = |seconds| key.verify(&token, &[issuer], &["api"], now + jiff::SignedDuration::from_secs(seconds));
-        assert!(after(659).is_ok(), "clocks may differ");
+        assert!(after(659).is_ok(), "clock skew is tolerated");
         assert!(after(660).is_err() && after(-61).is_err());
         assert!(key.verify(&token, &["other"], &["api"], now).is_err());
         assert!(key.verify(&token, &[issuer], &["other"], now).is_err());
@@ -256,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_of_all_kinds_sign_and_are_believed_by_their_public_half() {
+    fn verifies_tokens_with_each_public_key_format() {
         use aws_lc_rs::encoding::AsDer as _;
         use aws_lc_rs::signature::KeyPair as _;
         let pem = |label: &str, der: &[u8]| {
@@ -281,14 +282,14 @@ mod tests {
             let signing = TokenKey::load(&private).expect("key");
             let kid = signing.kid().to_owned();
             let token = signing.sign(&reference("i", now)).expect("token");
-            let own = TokenKey::load(&TokenKey::generate_pem().expect("key")).expect("key");
-            let keys = TokenKeys::new(own, &[public]).expect("keys");
-            keys.verify(&token, &["i"], &[], now).expect("believed");
-            assert_eq!(keys.jwks()["keys"][1]["kid"], kid.as_str(), "both halves have one name");
+            let primary = TokenKey::load(&TokenKey::generate_pem().expect("key")).expect("key");
+            let keys = TokenKeys::new(primary, &[public]).expect("keys");
+            keys.verify(&token, &["i"], &[], now).expect("verify");
+            assert_eq!(keys.jwks()["keys"][1]["kid"], kid.as_str(), "private and public key must have the same ID");
             assert_eq!(keys.jwks()["keys"][1]["alg"], algorithm);
         }
-        let own = TokenKey::load(&TokenKey::generate_pem().expect("key")).expect("key");
-        let refused = TokenKeys::new(own, &["nothing".to_owned()]).err().expect("refused");
-        assert_eq!(refused.to_string(), "data does not contain any valid RSA or ECDSA public keys");
+        let primary = TokenKey::load(&TokenKey::generate_pem().expect("key")).expect("key");
+        let error = TokenKeys::new(primary, &["nothing".to_owned()]).err().expect("refused");
+        assert_eq!(error.to_string(), "data does not contain any valid RSA or ECDSA public keys");
     }
 }

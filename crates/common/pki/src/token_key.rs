@@ -36,7 +36,7 @@ pub(crate) enum Signer {
 
 /// A public key and its key ID.
 #[derive(Debug, Clone)]
-pub(crate) struct Public {
+pub(crate) struct VerificationKey {
     pub id: String,
     pub jwk: Value,
 }
@@ -92,17 +92,17 @@ impl Signer {
         }
     }
 
-    pub(crate) fn public(&self) -> Result<Public> {
+    pub(crate) fn public(&self) -> Result<VerificationKey> {
         let der: aws_lc_rs::encoding::PublicKeyX509Der<'static> = match self {
             Self::Ec { pair, .. } => pair.public_key().as_der(),
             Self::Rsa(pair) => pair.public_key().as_der(),
         }
-        .map_err(|_| Error::Key("the key has no public half".to_owned()))?;
-        Public::from_info(der.as_ref()).ok_or_else(|| Error::Key("the key is of no known kind".to_owned()))
+        .map_err(|_| Error::Key("failed to encode the public key".to_owned()))?;
+        VerificationKey::from_spki(der.as_ref()).ok_or_else(|| Error::Key("unsupported key type".to_owned()))
     }
 }
 
-impl Public {
+impl VerificationKey {
     /// Returns all public keys in `pem`, including those of certificates and private keys.
     pub(crate) fn all_from_pem(pem: &str) -> Result<Vec<Self>> {
         let found: Vec<Self> = blocks(pem).filter_map(|block| Self::from_block(&block)).collect();
@@ -114,20 +114,20 @@ impl Public {
 
     fn from_block(block: &Pem) -> Option<Self> {
         match block.label.as_str() {
-            "PUBLIC KEY" => Self::from_info(&block.contents),
+            "PUBLIC KEY" => Self::from_spki(&block.contents),
             "RSA PUBLIC KEY" => {
                 let (_, key) = RSAPublicKey::from_der(&block.contents).ok()?;
                 let components = PublicKeyComponents { n: unpadded(key.modulus), e: unpadded(key.exponent) };
                 let info: PublicKeyX509Der<'static> = components.as_der().ok()?;
-                Self::from_info(info.as_ref())
+                Self::from_spki(info.as_ref())
             }
-            "CERTIFICATE" => Self::from_info(block.parse_x509().ok()?.public_key().raw),
+            "CERTIFICATE" => Self::from_spki(block.parse_x509().ok()?.public_key().raw),
             _ => Signer::from_block(block)?.public().ok(),
         }
     }
 
     /// Parses a DER `SubjectPublicKeyInfo`; its digest is the key ID.
-    fn from_info(der: &[u8]) -> Option<Self> {
+    fn from_spki(der: &[u8]) -> Option<Self> {
         let (_, info) = SubjectPublicKeyInfo::from_der(der).ok()?;
         let digest = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, info.raw);
         let id = URL_SAFE_NO_PAD.encode(digest);

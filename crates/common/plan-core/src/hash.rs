@@ -47,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn known_values() {
+    fn matches_upstream_values() {
         let mut hash = Fnv32a::default();
         hash.write(b"hello");
         assert_eq!(hash.finish(), 0x4f9f_2cab);

@@ -11,16 +11,17 @@ use coracle_api_types::k8s_openapi::api::core::v1::{
 #[must_use]
 pub fn conflicts_with_host(sockets: &[SocketAddr], host_ip: &str, protocol: &str, port: i32) -> bool {
     let address = host_ip.parse::<IpAddr>().ok().filter(|address| !address.is_unspecified());
-    let meets = |socket: &SocketAddr| {
-        let own = socket.ip();
-        i32::from(socket.port()) == port && (own.is_unspecified() || address.is_none_or(|address| address == own))
+    let overlaps = |socket: &SocketAddr| {
+        let bound_ip = socket.ip();
+        i32::from(socket.port()) == port
+            && (bound_ip.is_unspecified() || address.is_none_or(|address| address == bound_ip))
     };
-    protocol == "TCP" && sockets.iter().any(meets)
+    protocol == "TCP" && sockets.iter().any(overlaps)
 }
 
-fn holds(requirement: &NodeSelectorRequirement, value: Option<&str>) -> bool {
+fn requirement_matches(requirement: &NodeSelectorRequirement, value: Option<&str>) -> bool {
     let values = requirement.values.as_deref().unwrap_or_default();
-    let listed = |value: &str| values.iter().any(|own| own == value);
+    let listed = |value: &str| values.iter().any(|candidate| candidate == value);
     let number = |text: &str| text.parse::<i64>().ok();
     match (requirement.operator.as_str(), value) {
         ("In", Some(value)) => listed(value),
@@ -41,9 +42,10 @@ fn holds(requirement: &NodeSelectorRequirement, value: Option<&str>) -> bool {
 pub fn term_matches(term: &NodeSelectorTerm, node: &Node) -> bool {
     let expressions = term.match_expressions.as_deref().unwrap_or_default();
     let fields = term.match_fields.as_deref().unwrap_or_default();
-    let by_label = |requirement: &NodeSelectorRequirement| holds(requirement, node.label(&requirement.key));
+    let by_label =
+        |requirement: &NodeSelectorRequirement| requirement_matches(requirement, node.label(&requirement.key));
     let by_field = |requirement: &NodeSelectorRequirement| {
-        requirement.key == "metadata.name" && holds(requirement, Some(node.name()))
+        requirement.key == "metadata.name" && requirement_matches(requirement, Some(node.name()))
     };
     !(expressions.is_empty() && fields.is_empty()) && expressions.iter().all(by_label) && fields.iter().all(by_field)
 }
@@ -59,7 +61,8 @@ pub fn selector_matches(selector: &NodeSelector, node: &Node) -> bool {
 pub fn affinity_allows(spec: &PodSpec, node: &Node) -> bool {
     let selected = spec.node_selector.iter().flatten().all(|(key, value)| node.label(key) == Some(value));
     let affinity = spec.affinity.as_ref().and_then(|affinity| affinity.node_affinity.as_ref());
-    let required = affinity.and_then(|own| own.required_during_scheduling_ignored_during_execution.as_ref());
+    let required =
+        affinity.and_then(|node_affinity| node_affinity.required_during_scheduling_ignored_during_execution.as_ref());
     selected && required.is_none_or(|selector| selector_matches(selector, node))
 }
 
@@ -71,14 +74,14 @@ pub fn tolerates_one(toleration: &Toleration, taint: &Taint) -> bool {
     if (!effect.is_empty() && effect != taint.effect) || (!key.is_empty() && key != taint.key) {
         return false;
     }
-    let own = toleration.value.as_deref().unwrap_or_default();
-    let other = taint.value.as_deref().unwrap_or_default();
+    let tolerated = toleration.value.as_deref().unwrap_or_default();
+    let actual = taint.value.as_deref().unwrap_or_default();
     match toleration.operator.as_deref().unwrap_or_default() {
-        "" | "Equal" => own == other,
+        "" | "Equal" => tolerated == actual,
         "Exists" => true,
-        "Gt" | "Lt" => match (own.parse::<i64>(), other.parse::<i64>()) {
-            (Ok(own), Ok(other)) if toleration.operator.as_deref() == Some("Gt") => other > own,
-            (Ok(own), Ok(other)) => other < own,
+        "Gt" | "Lt" => match (tolerated.parse::<i64>(), actual.parse::<i64>()) {
+            (Ok(tolerated), Ok(actual)) if toleration.operator.as_deref() == Some("Gt") => actual > tolerated,
+            (Ok(tolerated), Ok(actual)) => actual < tolerated,
             _ => false,
         },
         _ => false,

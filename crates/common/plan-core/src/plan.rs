@@ -172,8 +172,8 @@ impl Report {
 
     #[must_use]
     pub fn new(about: ObjectRef, success: (&str, &str), failure: (&str, &str)) -> Self {
-        let own = |(reason, message): (&str, &str)| (reason.to_owned(), message.to_owned());
-        Self { about, success: own(success), failures: vec![own(failure)] }
+        let to_owned = |(reason, message): (&str, &str)| (reason.to_owned(), message.to_owned());
+        Self { about, success: to_owned(success), failures: vec![to_owned(failure)] }
     }
 
     /// Adds another event to record on failure.
@@ -284,9 +284,9 @@ impl Action {
 
     /// Adds events for the outcome of a create or delete.
     #[must_use]
-    pub fn reported(mut self, wanted: Report) -> Self {
+    pub fn reported(mut self, events: Report) -> Self {
         if let Self::Create { report, .. } | Self::Delete { report, .. } = &mut self {
-            *report = Some(wanted);
+            *report = Some(events);
         }
         self
     }

@@ -7,12 +7,12 @@ use http::{HeaderMap, HeaderValue};
 use tokio::io::AsyncReadExt;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::remote::{BoxRead, PieceReader, size_text};
+use crate::remote::{BoxRead, ChunkReader, size_text};
 use crate::spdy::{Headers, Role as SpdyRole, Session, Stream};
 use crate::ws::{Message, Reader, Role, Writer};
 use crate::{Io, Result, tunnel};
 
-const PIECES_MAX: usize = 16;
+const CHUNKS_MAX: usize = 16;
 const PIPE_BYTES: usize = 64 << 10;
 const CHUNK_BYTES: usize = 32 << 10;
 const PROTOCOL: &str = "v5.channel.k8s.io";
@@ -58,23 +58,23 @@ impl RemoteClient {
     #[must_use]
     pub fn start(io: impl Io, options: RemoteClientOptions) -> Self {
         let (read, write) = tokio::io::split(io);
-        let (out_sender, stdout) = mpsc::channel(PIECES_MAX);
-        let (err_sender, stderr) = mpsc::channel(PIECES_MAX);
+        let (out_sender, stdout) = mpsc::channel(CHUNKS_MAX);
+        let (err_sender, stderr) = mpsc::channel(CHUNKS_MAX);
         let (status_sender, status) = oneshot::channel();
-        let (queue, messages) = mpsc::channel(PIECES_MAX);
-        let (resize, sizes) = mpsc::channel(PIECES_MAX);
+        let (queue, messages) = mpsc::channel(CHUNKS_MAX);
+        let (resize, sizes) = mpsc::channel(CHUNKS_MAX);
         tokio::spawn(receive(Reader::new(read), queue.downgrade(), out_sender, err_sender, status_sender));
         tokio::spawn(send(Writer::new(write, Role::Client), messages));
         tokio::spawn(send_sizes(sizes, queue.clone()));
         let stdin = options.stdin.then(|| {
-            let (ours, theirs) = tokio::io::duplex(PIPE_BYTES);
-            tokio::spawn(send_input(theirs, queue));
-            ours
+            let (local, remote) = tokio::io::duplex(PIPE_BYTES);
+            tokio::spawn(send_input(remote, queue));
+            local
         });
         Self {
             stdin,
-            stdout: Box::pin(PieceReader::new(stdout)),
-            stderr: Box::pin(PieceReader::new(stderr)),
+            stdout: Box::pin(ChunkReader::new(stdout)),
+            stderr: Box::pin(ChunkReader::new(stderr)),
             resize,
             status,
         }

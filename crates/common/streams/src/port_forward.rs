@@ -18,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::spdy::{Role, STREAMS_MAX, Session, Stream};
 use crate::tunnel::PONGS_MAX;
-use crate::upgrade::{choose, is_upgrade, switching};
+use crate::upgrade::{choose, is_upgrade, switching_protocols};
 use crate::ws::{Message, Reader, Writer};
 use crate::{Error, Io, READER_WAIT_MAX, Result, UpgradeKind, tunnel, ws};
 
@@ -32,7 +32,7 @@ const UNPAIRED_MAX: usize = 256;
 const CONNECTIONS_MAX: usize = STREAMS_MAX / 2;
 /// Maximum pod connections across all clients, to leave file descriptors for the rest of the process.
 const ALL_CONNECTIONS_MAX: usize = 100_000;
-static PLACES: Semaphore = Semaphore::const_new(ALL_CONNECTIONS_MAX);
+static CONNECTION_PERMITS: Semaphore = Semaphore::const_new(ALL_CONNECTIONS_MAX);
 /// Maximum ports in one plain WebSocket request.
 const PORTS_MAX: usize = 32;
 const CHUNK_BYTES: usize = 32 << 10;
@@ -67,7 +67,7 @@ pub fn accept<B: Default>(request: &mut Request<Incoming>, ports: &[u16]) -> Res
     if plain && (ports.is_empty() || ports.len() > PORTS_MAX) {
         return Err(Error::BadRequest("query parameter \"port\" is required".to_owned()));
     }
-    let response = switching(request.headers(), kind, protocol)?;
+    let response = switching_protocols(request.headers(), kind, protocol)?;
     let upgrade = hyper::upgrade::on(request);
     Ok((response, PortForwardUpgrade { kind, protocol, ports: ports.to_vec(), upgrade }))
 }
@@ -88,7 +88,7 @@ impl PortForwardUpgrade {
 pub async fn serve_spdy(io: impl Io, dial: Dial) -> Result<()> {
     let mut session = Session::start(io, Role::Server)?;
     let mut waiting: HashMap<String, Stream> = HashMap::new();
-    let places = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+    let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     let stop = CancellationToken::new();
     let _guard = stop.clone().drop_guard();
     while let Some(stream) = session.accept().await {
@@ -109,12 +109,12 @@ pub async fn serve_spdy(io: impl Io, dial: Dial) -> Result<()> {
         // At the limit, close both streams silently: kubectl closes all its connections on the first error that it
         // reads.
         // Source: client-go `handleConnection`.
-        let Ok(place) = Arc::clone(&places).try_acquire_owned() else { continue };
+        let Ok(permit) = Arc::clone(&permits).try_acquire_owned() else { continue };
         let (error, data) = if other.headers.get("streamtype") == "error" { (other, stream) } else { (stream, other) };
         let work = forward(error, data, dial.clone());
         tokio::spawn(stop.clone().run_until_cancelled_owned(async move {
             work.await;
-            drop(place);
+            drop(permit);
         }));
     }
     Ok(())
@@ -122,14 +122,14 @@ pub async fn serve_spdy(io: impl Io, dial: Dial) -> Result<()> {
 
 /// Connects to the port and takes a permit from the process-wide limit.
 async fn connect(dial: &Dial, port: u16) -> std::result::Result<(Connection, SemaphorePermit<'static>), String> {
-    let place = PLACES.try_acquire().map_err(|_| "too many connections are forwarded".to_owned())?;
-    Ok((dial(port).await?, place))
+    let permit = CONNECTION_PERMITS.try_acquire().map_err(|_| "too many connections are forwarded".to_owned())?;
+    Ok((dial(port).await?, permit))
 }
 
 async fn forward(mut error: Stream, data: Stream, dial: Dial) {
     let port = data.headers.get("port").parse::<u16>().unwrap_or(0);
     let failure = match connect(&dial, port).await {
-        Ok((connection, _place)) => copy(connection, data).await.err().map(|error| error.to_string()),
+        Ok((connection, _permit)) => copy(connection, data).await.err().map(|error| error.to_string()),
         Err(failure) => Some(failure),
     };
     if let Some(failure) = failure {
@@ -142,24 +142,24 @@ async fn forward(mut error: Stream, data: Stream, dial: Dial) {
 async fn copy(connection: Connection, data: Stream) -> std::io::Result<()> {
     let (mut from_pod, mut to_pod) = tokio::io::split(connection);
     let Stream { mut reader, mut writer, .. } = data;
-    let upward = async {
+    let to_pod_copy = async {
         let result = tokio::io::copy(&mut reader, &mut to_pod).await;
         let _ = to_pod.shutdown().await;
         result
     };
-    let downward = async {
+    let to_client_copy = async {
         let result = tokio::io::copy(&mut from_pod, &mut writer).await;
         let _ = writer.shutdown().await;
         result
     };
     // Stop when the pod closes the connection, since further client data has no reader.
-    tokio::pin!(upward);
-    tokio::pin!(downward);
+    tokio::pin!(to_pod_copy);
+    tokio::pin!(to_client_copy);
     tokio::select! {
-        result = &mut downward => result.map(drop),
-        result = &mut upward => {
+        result = &mut to_client_copy => result.map(drop),
+        result = &mut to_pod_copy => {
             result?;
-            downward.await.map(drop)
+            to_client_copy.await.map(drop)
         }
     }
 }
@@ -168,7 +168,7 @@ async fn copy(connection: Connection, data: Stream) -> std::io::Result<()> {
 async fn serve_websocket(io: impl Io, base64: bool, ports: &[u16], dial: &Dial) -> Result<()> {
     let (read, write) = tokio::io::split(io);
     let (out, queue) = mpsc::channel(UNPAIRED_MAX);
-    let (pongs, pinged) = mpsc::channel(PONGS_MAX);
+    let (pongs, pings) = mpsc::channel(PONGS_MAX);
     let mut forwards = JoinSet::new();
     let mut inputs = Vec::new();
     for (index, port) in ports.iter().enumerate() {
@@ -176,15 +176,15 @@ async fn serve_websocket(io: impl Io, base64: bool, ports: &[u16], dial: &Dial) 
         for channel in [channel, channel + 1] {
             let _ = out.try_send((channel, port.to_le_bytes().to_vec()));
         }
-        let (ours, theirs) = tokio::io::duplex(CHUNK_BYTES * 2);
-        inputs.push(theirs);
-        forwards.spawn(forward_channel(channel, *port, ours, dial.clone(), out.clone()));
+        let (local, remote) = tokio::io::duplex(CHUNK_BYTES * 2);
+        inputs.push(remote);
+        forwards.spawn(forward_channel(channel, *port, local, dial.clone(), out.clone()));
     }
     drop(out);
     // Run both directions concurrently: a pod may stop reading until its output is consumed.
     let result = tokio::select! {
-        result = send_channels(Writer::new(write, ws::Role::Server), base64, queue, pinged) => result,
-        result = take_channels(Reader::of_client(read), base64, inputs, pongs) => result,
+        result = send_channels(Writer::new(write, ws::Role::Server), base64, queue, pings) => result,
+        result = receive_channels(Reader::of_client(read), base64, inputs, pongs) => result,
     };
     // Deliver what the client sent before it disconnected.
     let rest = async { while forwards.join_next().await.is_some() {} };
@@ -196,11 +196,11 @@ async fn send_channels(
     mut writer: Writer<impl AsyncWrite + Unpin>,
     base64: bool,
     mut queue: mpsc::Receiver<(u8, Vec<u8>)>,
-    mut pinged: mpsc::Receiver<Bytes>,
+    mut pings: mpsc::Receiver<Bytes>,
 ) -> Result<()> {
     loop {
         tokio::select! {
-            Some(bytes) = pinged.recv() => writer.pong(&bytes).await?,
+            Some(bytes) = pings.recv() => writer.pong(&bytes).await?,
             item = queue.recv() => match item {
                 Some((channel, bytes)) if base64 => {
                     writer.text(&[&[b'0' + channel], BASE64.encode(bytes).as_bytes()]).await?;
@@ -212,7 +212,7 @@ async fn send_channels(
     }
 }
 
-async fn take_channels(
+async fn receive_channels(
     mut reader: Reader<impl AsyncRead + Unpin>,
     base64: bool,
     mut inputs: Vec<DuplexStream>,
@@ -227,8 +227,9 @@ async fn take_channels(
                 if channel % 2 == 0
                     && let Some(input) = inputs.get_mut(usize::from(channel / 2))
                 {
-                    let taken = tokio::time::timeout(READER_WAIT_MAX, input.write_all(&rest)).await;
-                    let _ = taken.map_err(|_| Error::protocol("nobody takes the data of a port"))?;
+                    let written = tokio::time::timeout(READER_WAIT_MAX, input.write_all(&rest)).await;
+                    let _ = written
+                        .map_err(|_| Error::protocol("timed out waiting for a forwarded port to accept data"))?;
                 }
             }
             Message::Ping(bytes) => drop(pongs.try_send(bytes)),
@@ -240,7 +241,7 @@ async fn take_channels(
 }
 
 async fn forward_channel(channel: u8, port: u16, client: DuplexStream, dial: Dial, out: mpsc::Sender<(u8, Vec<u8>)>) {
-    let (connection, _place) = match connect(&dial, port).await {
+    let (connection, _permit) = match connect(&dial, port).await {
         Ok(connected) => connected,
         Err(failure) => {
             let text = format!("error forwarding port {port} to pod: {failure}");
@@ -250,12 +251,12 @@ async fn forward_channel(channel: u8, port: u16, client: DuplexStream, dial: Dia
     };
     let (mut from_pod, mut to_pod) = tokio::io::split(connection);
     let (mut from_client, _keep) = tokio::io::split(client);
-    let upward = async {
+    let to_pod_copy = async {
         let _ = tokio::io::copy(&mut from_client, &mut to_pod).await;
         // The pod has stopped reading but may still write. Discard the input so that it does not block other ports.
         let _ = tokio::io::copy(&mut from_client, &mut tokio::io::sink()).await;
     };
-    let downward = async {
+    let to_client_copy = async {
         let mut buffer = vec![0; CHUNK_BYTES];
         while let Ok(count) = from_pod.read(&mut buffer).await {
             let Some(bytes) = buffer.get(..count).filter(|bytes| !bytes.is_empty()) else { return };
@@ -264,8 +265,8 @@ async fn forward_channel(channel: u8, port: u16, client: DuplexStream, dial: Dia
         }
     };
     tokio::select! {
-        () = upward => {}
-        () = downward => {}
+        () = to_pod_copy => {}
+        () = to_client_copy => {}
     }
 }
 
@@ -279,7 +280,7 @@ mod tests {
     use crate::spdy::{Decoder, Frame, HeaderWriter, Headers, encode};
 
     #[tokio::test]
-    async fn what_a_client_sent_before_its_end_goes_to_the_pod() {
+    async fn forwards_data_sent_before_close() {
         let (client, server) = tokio::io::duplex(1 << 20);
         let (mut pod, connection) = tokio::io::duplex(16);
         let connection = std::sync::Mutex::new(Some(connection));
@@ -291,30 +292,30 @@ mod tests {
         let mut client = Writer::new(client, ws::Role::Client);
         client.binary(&[&[0], &[7; 1000]]).await.expect("sent");
         client.close().await.expect("sent");
-        let mut heard = Vec::new();
-        pod.read_to_end(&mut heard).await.expect("read");
-        assert_eq!(heard, [7; 1000]);
+        let mut received = Vec::new();
+        pod.read_to_end(&mut received).await.expect("read");
+        assert_eq!(received, [7; 1000]);
     }
 
     #[tokio::test]
-    async fn connections_have_a_limit_though_their_streams_end() {
-        let (mut ours, theirs) = tokio::io::duplex(1 << 20);
+    async fn limits_connections_after_their_streams_close() {
+        let (mut local, remote) = tokio::io::duplex(1 << 20);
         let dial: Dial = Arc::new(|_| Box::pin(std::future::pending::<std::result::Result<Connection, String>>()));
-        tokio::spawn(serve_spdy(theirs, dial));
+        tokio::spawn(serve_spdy(remote, dial));
         let mut writer = HeaderWriter::new().expect("writer");
-        let mut asked = BytesMut::new();
+        let mut frames = BytesMut::new();
         let last = u32::try_from(4 * CONNECTIONS_MAX + 3).expect("a number");
         for id in (1..=last).step_by(2) {
             let kind = if id % 4 == 1 { "error" } else { "data" };
             let headers = Headers::of(&[("streamtype", kind), ("port", "80")]);
-            encode(&Frame::SynStream { id, fin: true, headers }, &mut writer, &mut asked).expect("a frame");
+            encode(&Frame::SynStream { id, fin: true, headers }, &mut writer, &mut frames).expect("a frame");
         }
-        ours.write_all(&asked).await.expect("sent");
-        let refused = async {
+        local.write_all(&frames).await.expect("sent");
+        let rejected = async {
             let (mut decoder, mut buffer) = (Decoder::default(), vec![0; 1 << 16]);
             loop {
-                let count = ours.read(&mut buffer).await.expect("read");
-                assert!(count > 0, "the server has ended");
+                let count = local.read(&mut buffer).await.expect("read");
+                assert!(count > 0, "the server closed the connection");
                 decoder.feed(&buffer[..count]);
                 while let Some(frame) = decoder.next().expect("a frame") {
                     if let Frame::Data { id, fin: true, .. } = frame {
@@ -323,13 +324,15 @@ mod tests {
                 }
             }
         };
-        let refused = tokio::time::timeout(Duration::from_secs(30), refused).await.expect("an end");
-        assert!(refused > last - 4, "{refused} of {last}");
+        let rejected = tokio::time::timeout(Duration::from_secs(30), rejected).await.expect("a rejected stream");
+        assert!(rejected > last - 4, "{rejected} of {last}");
         let counted = async {
-            while PLACES.available_permits() > ALL_CONNECTIONS_MAX - CONNECTIONS_MAX {
+            while CONNECTION_PERMITS.available_permits() > ALL_CONNECTIONS_MAX - CONNECTIONS_MAX {
                 tokio::task::yield_now().await;
             }
         };
-        tokio::time::timeout(Duration::from_secs(30), counted).await.expect("those of all clients are counted");
+        tokio::time::timeout(Duration::from_secs(30), counted)
+            .await
+            .expect("connections count against the global limit");
     }
 }

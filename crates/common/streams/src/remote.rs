@@ -14,7 +14,7 @@ use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::mpsc;
 
-use crate::upgrade::{choose, is_upgrade, switching};
+use crate::upgrade::{choose, is_upgrade, switching_protocols};
 use crate::{Error, Result, UpgradeKind};
 pub(crate) use relay::relay;
 
@@ -157,7 +157,7 @@ pub fn accept<B: Default>(
     }
     let supported = if kind == UpgradeKind::WebSocket { &WEBSOCKET } else { &SPDY };
     let protocol = choose(request.headers(), kind, supported)?;
-    let response = switching(request.headers(), kind, protocol)?;
+    let response = switching_protocols(request.headers(), kind, protocol)?;
     let upgrade = hyper::upgrade::on(request);
     Ok((response, RemoteUpgrade { kind, protocol: Protocol::of(protocol), options, upgrade }))
 }
@@ -185,18 +185,18 @@ pub(crate) fn parse_size(text: &[u8]) -> Option<(u16, u16)> {
 }
 
 /// Reads from a channel of byte chunks.
-pub(crate) struct PieceReader {
-    pub(crate) pieces: mpsc::Receiver<Bytes>,
+pub(crate) struct ChunkReader {
+    pub(crate) chunks: mpsc::Receiver<Bytes>,
     pub(crate) rest: Bytes,
 }
 
-impl PieceReader {
-    pub(crate) fn new(pieces: mpsc::Receiver<Bytes>) -> Self {
-        Self { pieces, rest: Bytes::new() }
+impl ChunkReader {
+    pub(crate) fn new(chunks: mpsc::Receiver<Bytes>) -> Self {
+        Self { chunks, rest: Bytes::new() }
     }
 }
 
-impl AsyncRead for PieceReader {
+impl AsyncRead for ChunkReader {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut std::task::Context<'_>,
@@ -204,10 +204,10 @@ impl AsyncRead for PieceReader {
     ) -> std::task::Poll<std::io::Result<()>> {
         use std::task::Poll;
         while self.rest.is_empty() {
-            match self.pieces.poll_recv(cx) {
+            match self.chunks.poll_recv(cx) {
                 Poll::Pending => return Poll::Pending,
                 Poll::Ready(None) => return Poll::Ready(Ok(())),
-                Poll::Ready(Some(piece)) => self.rest = piece,
+                Poll::Ready(Some(chunk)) => self.rest = chunk,
             }
         }
         let length = self.rest.len().min(buf.remaining());
@@ -221,20 +221,20 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn failures_are_told_as_upstream_tells_them() {
-        let told = async |version: Version| {
+    async fn reports_failures_in_upstream_format() {
+        let final_message = async |version: Version| {
             let (sink, mut finished) = mpsc::channel(1);
             let (sent, done) = tokio::sync::oneshot::channel();
             drop(sent);
             Outcome { version, sink, done }.failed("it broke").await;
-            finished.recv().await.expect("a last word").0
+            finished.recv().await.expect("final status").0
         };
-        assert_eq!(told(Version::V1).await, b"Internal error occurred: it broke");
-        let status: Value = coracle_json::from_slice(&told(Version::V5).await).expect("JSON");
-        let wanted = json!({
+        assert_eq!(final_message(Version::V1).await, b"Internal error occurred: it broke");
+        let status: Value = coracle_json::from_slice(&final_message(Version::V5).await).expect("JSON");
+        let expected = json!({
             "metadata": {}, "status": "Failure", "message": "Internal error occurred: it broke",
             "reason": "InternalError", "code": 500,
         });
-        assert_eq!(status, wanted);
+        assert_eq!(status, expected);
     }
 }

@@ -11,4 +11,4 @@ mod session;
 
 pub use frame::{Decoder, FRAME_BYTES_MAX, Frame, Settings, encode};
 pub use headers::{HEADER_BYTES_MAX, HeaderReader, HeaderWriter, Headers};
-pub use session::{Role, STREAM_PIECES_MAX, STREAMS_MAX, Session, Stream, StreamReader, StreamWriter};
+pub use session::{Role, STREAM_CHUNKS_MAX, STREAMS_MAX, Session, Stream, StreamReader, StreamWriter};

@@ -6,7 +6,7 @@ use http::header::{
 use http::{HeaderMap, HeaderValue, Response};
 
 use crate::remote::{self, RemoteOptions};
-use crate::upgrade::{STREAM_PROTOCOL, switching, tokens};
+use crate::upgrade::{STREAM_PROTOCOL, switching_protocols, tokens};
 use crate::{BoxIo, Io, Result, UpgradeKind, is_upgrade, port_forward, tunnel, ws};
 
 const PIPE_BYTES: usize = 64 << 10;
@@ -23,22 +23,22 @@ impl Translation {
     /// Whether the request offers the one protocol that such a kubelet lacks. All others need no translation.
     #[must_use]
     pub fn is_needed(self, request: &HeaderMap) -> bool {
-        let (of_client, _) = self.protocols();
+        let (client_protocol, _) = self.protocols();
         is_upgrade(request) == Some(UpgradeKind::WebSocket)
-            && tokens(request, &SEC_WEBSOCKET_PROTOCOL).iter().any(|offered| offered == of_client)
+            && tokens(request, &SEC_WEBSOCKET_PROTOCOL).iter().any(|offered| offered == client_protocol)
     }
 
     /// Rewrites the client's request for the kubelet and returns the response to send once the kubelet has upgraded.
     /// Fails if the request has no `Sec-WebSocket-Key`.
     pub fn rewrite<B: Default>(self, request: &mut HeaderMap) -> Result<Response<B>> {
-        let (of_client, of_kubelet) = self.protocols();
-        let answer = switching(request, UpgradeKind::WebSocket, of_client)?;
+        let (client_protocol, kubelet_protocol) = self.protocols();
+        let response = switching_protocols(request, UpgradeKind::WebSocket, client_protocol)?;
         for name in [SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_VERSION, SEC_WEBSOCKET_PROTOCOL, SEC_WEBSOCKET_EXTENSIONS] {
             request.remove(name);
         }
         request.insert(UPGRADE, HeaderValue::from_static("SPDY/3.1"));
-        request.insert(STREAM_PROTOCOL, HeaderValue::from_static(of_kubelet));
-        Ok(answer)
+        request.insert(STREAM_PROTOCOL, HeaderValue::from_static(kubelet_protocol));
+        Ok(response)
     }
 
     /// Adapts the upgraded kubelet connection to the client's protocol. The returned future drives the translation.

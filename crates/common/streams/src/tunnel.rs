@@ -15,7 +15,7 @@ pub(crate) fn over_websocket(io: impl Io, role: Role) -> BoxIo {
     let (inner, outer) = tokio::io::duplex(PIPE_BYTES);
     let (read, write) = tokio::io::split(io);
     let (mut out, mut into) = tokio::io::split(inner);
-    let (pongs, mut pinged) = mpsc::channel(PONGS_MAX);
+    let (pongs, mut pings) = mpsc::channel(PONGS_MAX);
     tokio::spawn(async move {
         let mut reader = if role == Role::Server { Reader::of_client(read) } else { Reader::new(read) };
         while let Ok(Some(message)) = reader.next().await {
@@ -37,7 +37,7 @@ pub(crate) fn over_websocket(io: impl Io, role: Role) -> BoxIo {
         let mut buffer = vec![0; CHUNK_BYTES];
         loop {
             let written = tokio::select! {
-                Some(bytes) = pinged.recv() => writer.pong(&bytes).await,
+                Some(bytes) = pings.recv() => writer.pong(&bytes).await,
                 count = out.read(&mut buffer) => {
                     let bytes = buffer.get(..count.unwrap_or_default()).unwrap_or_default();
                     if bytes.is_empty() {
@@ -65,15 +65,15 @@ mod tests {
     use crate::ws::encode;
 
     #[tokio::test]
-    async fn pings_are_answered() {
-        let (ours, theirs) = tokio::io::duplex(PIPE_BYTES);
-        let _tunnel = over_websocket(theirs, Role::Server);
-        let (read, mut write) = tokio::io::split(ours);
+    async fn replies_to_pings() {
+        let (local, remote) = tokio::io::duplex(PIPE_BYTES);
+        let _tunnel = over_websocket(remote, Role::Server);
+        let (read, mut write) = tokio::io::split(local);
         let mut ping = BytesMut::new();
         encode(Role::Client, &Message::Ping(Bytes::new()), &[b"there?"], &mut ping);
         write.write_all(&ping).await.expect("sent");
         let mut reader = Reader::new(read);
-        let answer = tokio::time::timeout(Duration::from_secs(30), reader.next()).await.expect("an answer");
-        assert_eq!(answer.expect("a message"), Some(Message::Pong(Bytes::from_static(b"there?"))));
+        let reply = tokio::time::timeout(Duration::from_secs(30), reader.next()).await.expect("response");
+        assert_eq!(reply.expect("a message"), Some(Message::Pong(Bytes::from_static(b"there?"))));
     }
 }

@@ -49,33 +49,38 @@ pub(crate) fn choose(headers: &HeaderMap, kind: UpgradeKind, supported: &[&'stat
     if offered.is_empty() {
         return Ok("");
     }
-    let found = offered.iter().find_map(|own| supported.iter().copied().find(|name| name == own));
+    let found = offered.iter().find_map(|offer| supported.iter().copied().find(|name| name == offer));
     found.ok_or_else(|| Error::NoProtocol { offered: offered.join(" "), accepted: supported.join(" ") })
 }
 
 /// Builds the 101 Switching Protocols response.
-pub(crate) fn switching<B: Default>(headers: &HeaderMap, kind: UpgradeKind, protocol: &str) -> Result<Response<B>> {
+pub(crate) fn switching_protocols<B: Default>(
+    headers: &HeaderMap,
+    kind: UpgradeKind,
+    protocol: &str,
+) -> Result<Response<B>> {
     let mut response = Response::new(B::default());
     *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
-    let answer = response.headers_mut();
-    answer.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
+    let response_headers = response.headers_mut();
+    response_headers.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
     let name = match kind {
         UpgradeKind::WebSocket => {
             let key = headers.get(SEC_WEBSOCKET_KEY).ok_or_else(|| Error::BadRequest("no Sec-WebSocket-Key".into()))?;
-            answer.insert(UPGRADE, HeaderValue::from_static("websocket"));
+            response_headers.insert(UPGRADE, HeaderValue::from_static("websocket"));
             let accept = HeaderValue::from_str(&accept_key(key.as_bytes()));
-            answer.insert(SEC_WEBSOCKET_ACCEPT, accept.map_err(|error| Error::BadRequest(error.to_string()))?);
+            response_headers
+                .insert(SEC_WEBSOCKET_ACCEPT, accept.map_err(|error| Error::BadRequest(error.to_string()))?);
             SEC_WEBSOCKET_PROTOCOL
         }
         UpgradeKind::Spdy => {
-            answer.insert(UPGRADE, HeaderValue::from_static("SPDY/3.1"));
+            response_headers.insert(UPGRADE, HeaderValue::from_static("SPDY/3.1"));
             STREAM_PROTOCOL
         }
     };
     if let Ok(value) = HeaderValue::from_str(protocol)
         && !protocol.is_empty()
     {
-        answer.insert(name, value);
+        response_headers.insert(name, value);
     }
     Ok(response)
 }
@@ -93,7 +98,7 @@ pub fn accept_messages<B: Default>(
     let named = offered.iter().any(|name| !name.starts_with(BEARER));
     let protocol =
         if named && !supported.is_empty() { choose(headers, UpgradeKind::WebSocket, supported)? } else { "" };
-    Ok((switching(headers, UpgradeKind::WebSocket, protocol)?, protocol))
+    Ok((switching_protocols(headers, UpgradeKind::WebSocket, protocol)?, protocol))
 }
 
 pub(crate) fn accept_key(key: &[u8]) -> String {
@@ -108,25 +113,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_example_of_the_rfc() {
+    fn accept_key_matches_rfc_6455() {
         assert_eq!(accept_key(b"dGhlIHNhbXBsZSBub25jZQ=="), "s3pPLMBiTxaQ9kYGzzhZRbK+xOo=");
     }
 
     #[test]
-    fn clients_say_which_protocol_they_like_best() {
+    fn prefers_the_clients_protocol_order() {
         let choose = |offered| {
             let headers = HeaderMap::from_iter([(STREAM_PROTOCOL, HeaderValue::from_static(offered))]);
             choose(&headers, UpgradeKind::Spdy, &["v5", "v4", "v1"]).map_err(|error| error.to_string())
         };
         assert_eq!(choose("v9, v1, v5"), Ok("v1"));
         assert_eq!(choose(""), Ok(""));
-        let refused =
+        let expected =
             "unable to upgrade: unable to negotiate protocol: client supports [v8 v9], server accepts [v5 v4 v1]";
-        assert_eq!(choose("v8,v9"), Err(refused.to_owned()));
+        assert_eq!(choose("v8,v9"), Err(expected.to_owned()));
     }
 
     #[test]
-    fn upgrades_are_recognised() {
+    fn detects_upgrade_requests() {
         let mut headers = HeaderMap::new();
         assert_eq!(is_upgrade(&headers), None);
         headers.insert(CONNECTION, HeaderValue::from_static("keep-alive, Upgrade"));

@@ -27,7 +27,7 @@ pub enum Message {
 
 /// A frame header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Head {
+struct FrameHeader {
     last: bool,
     opcode: u8,
     mask: Option<[u8; 4]>,
@@ -37,7 +37,7 @@ struct Head {
 }
 
 /// `None` when more bytes are needed.
-fn parse_head(bytes: &[u8]) -> Result<Option<Head>> {
+fn parse_header(bytes: &[u8]) -> Result<Option<FrameHeader>> {
     let [first, second, rest @ ..] = bytes else { return Ok(None) };
     if first & 0x70 != 0 {
         return Err(Error::protocol("reserved bits are set"));
@@ -63,10 +63,10 @@ fn parse_head(bytes: &[u8]) -> Result<Option<Head>> {
     };
     let opcode = first & 0x0f;
     if opcode >= 8 && (length > 125 || first & 0x80 == 0) {
-        return Err(Error::protocol("a control frame is too long or in parts"));
+        return Err(Error::protocol("control frame is too long or fragmented"));
     }
     let size = 2 + extra + if masked { 4 } else { 0 };
-    Ok(Some(Head { last: first & 0x80 != 0, opcode, mask, length, size }))
+    Ok(Some(FrameHeader { last: first & 0x80 != 0, opcode, mask, length, size }))
 }
 
 fn apply_mask(bytes: &mut [u8], mask: [u8; 4]) {
@@ -90,29 +90,29 @@ impl Decoder {
     }
 
     /// Returns the next complete message.
-    #[allow(clippy::should_implement_trait, reason = "an end of input is no end of the stream")]
+    #[allow(clippy::should_implement_trait, reason = "`None` means that more input is needed")]
     pub fn next(&mut self) -> Result<Option<Message>> {
         loop {
-            let Some(head) = parse_head(&self.buffer)? else { return Ok(None) };
-            if self.of_client && head.mask.is_none() {
-                return Err(Error::protocol("a frame of a client is not masked"));
+            let Some(header) = parse_header(&self.buffer)? else { return Ok(None) };
+            if self.of_client && header.mask.is_none() {
+                return Err(Error::protocol("client frame is not masked"));
             }
-            if self.buffer.len() < head.size + head.length {
+            if self.buffer.len() < header.size + header.length {
                 return Ok(None);
             }
-            self.buffer.advance(head.size);
-            let mut payload = self.buffer.split_to(head.length);
-            if let Some(mask) = head.mask {
+            self.buffer.advance(header.size);
+            let mut payload = self.buffer.split_to(header.length);
+            if let Some(mask) = header.mask {
                 apply_mask(&mut payload, mask);
             }
-            if let Some(message) = self.assemble(head, payload)? {
+            if let Some(message) = self.assemble(header, payload)? {
                 return Ok(Some(message));
             }
         }
     }
 
-    fn assemble(&mut self, head: Head, payload: BytesMut) -> Result<Option<Message>> {
-        match (head.opcode, self.partial.take()) {
+    fn assemble(&mut self, header: FrameHeader, payload: BytesMut) -> Result<Option<Message>> {
+        match (header.opcode, self.partial.take()) {
             (8, _) => return Ok(Some(Message::Close)),
             (9, partial) => {
                 self.partial = partial;
@@ -132,7 +132,7 @@ impl Decoder {
             (opcode @ (1 | 2), None) => self.partial = Some((opcode, payload)),
             _ => return Err(Error::protocol("unexpected frame")),
         }
-        if !head.last {
+        if !header.last {
             return Ok(None);
         }
         let whole = self.partial.take().map(|(opcode, whole)| (opcode, whole.freeze()));
@@ -141,8 +141,8 @@ impl Decoder {
 }
 
 /// Writes one message as one frame. `parts` are joined.
-pub fn encode(role: Role, opcode_of: &Message, parts: &[&[u8]], out: &mut BytesMut) {
-    let opcode = match opcode_of {
+pub fn encode(role: Role, kind: &Message, parts: &[&[u8]], out: &mut BytesMut) {
+    let opcode = match kind {
         Message::Text(_) => 1,
         Message::Binary(_) => 2,
         Message::Close => 8,
@@ -264,15 +264,15 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn messages_survive_the_way() {
+    fn messages_round_trip() {
         for role in [Role::Client, Role::Server] {
             for length in [0_usize, 1, 125, 126, 65_535, 65_536] {
                 let payload = vec![7; length];
                 let mut bytes = BytesMut::new();
                 encode(role, &Message::Binary(Bytes::new()), &[&payload], &mut bytes);
                 let mut decoder = Decoder::default();
-                for piece in bytes.chunks(1000) {
-                    decoder.feed(piece);
+                for chunk in bytes.chunks(1000) {
+                    decoder.feed(chunk);
                 }
                 assert_eq!(decoder.next().expect("message"), Some(Message::Binary(payload.into())));
             }
@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn parts_are_joined_around_control_frames() {
+    fn reassembles_fragments_around_control_frames() {
         let mut decoder = Decoder::default();
         decoder.feed(&[0x01, 1, b'a', 0x89, 0, 0x80, 1, b'b']);
         assert_eq!(decoder.next().expect("ping"), Some(Message::Ping(Bytes::new())));
@@ -289,7 +289,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_bytes_are_survived(bytes in proptest::collection::vec(any::<u8>(), 0..400)) {
+        fn arbitrary_input_does_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..400)) {
             let mut decoder = Decoder::default();
             decoder.feed(&bytes);
             for _ in 0..500 {

@@ -37,13 +37,13 @@ fn serve(mut request: Request<Incoming>) -> Response<Body> {
                 if port != 80 {
                     return Err("connection refused".to_owned());
                 }
-                let (ours, theirs) = tokio::io::duplex(4096);
+                let (local_io, remote_io) = tokio::io::duplex(4096);
                 tokio::spawn(async move {
-                    let (mut read, mut write) = tokio::io::split(ours);
+                    let (mut read, mut write) = tokio::io::split(local_io);
                     tokio::io::copy(&mut read, &mut write).await.expect("echo");
                     write.shutdown().await.expect("end");
                 });
-                Ok(Box::pin(theirs) as port_forward::Connection)
+                Ok(Box::pin(remote_io) as port_forward::Connection)
             })
         });
         tokio::spawn(async move { upgrade.serve(dial).await.expect("serve") });
@@ -56,12 +56,13 @@ fn serve(mut request: Request<Incoming>) -> Response<Body> {
 }
 
 async fn connect(path: &str, headers: HeaderMap) -> TokioIo<hyper::upgrade::Upgraded> {
-    let (ours, theirs) = tokio::io::duplex(64 << 10);
+    let (local_io, remote_io) = tokio::io::duplex(64 << 10);
     let service = service_fn(|request| async { Ok::<_, std::convert::Infallible>(serve(request)) });
     tokio::spawn(
-        hyper::server::conn::http1::Builder::new().serve_connection(TokioIo::new(theirs), service).with_upgrades(),
+        hyper::server::conn::http1::Builder::new().serve_connection(TokioIo::new(remote_io), service).with_upgrades(),
     );
-    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(ours)).await.expect("handshake");
+    let (mut sender, connection) =
+        hyper::client::conn::http1::handshake(TokioIo::new(local_io)).await.expect("handshake");
     tokio::spawn(connection.with_upgrades());
     let mut request = Request::post(path).header("host", "x").body(Body::default()).expect("request");
     request.headers_mut().extend(headers);
@@ -83,7 +84,7 @@ fn payload() -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn a_command_over_websocket() {
+async fn runs_a_command_over_websocket() {
     let io = connect("/exec", RemoteClient::request_headers()).await;
     let mut client = RemoteClient::start(io, RemoteClientOptions { stdin: true });
     let mut stdin = client.stdin.take().expect("stdin");
@@ -99,7 +100,7 @@ async fn a_command_over_websocket() {
 
 /// Some clients drop output that arrives before they start reading.
 #[tokio::test]
-async fn output_comes_after_the_answer_to_a_ping() {
+async fn output_waits_for_the_first_pong() {
     let (read, write) = tokio::io::split(connect("/exec", RemoteClient::request_headers()).await);
     let (mut reader, mut writer) = (ws::Reader::new(read), ws::Writer::new(write, ws::Role::Client));
     writer.binary(&[&[0], b"echoed"]).await.expect("input");
@@ -110,7 +111,7 @@ async fn output_comes_after_the_answer_to_a_ping() {
 }
 
 #[tokio::test]
-async fn a_command_over_spdy() {
+async fn runs_a_command_over_spdy() {
     let io = connect("/exec", spdy_headers("v4.channel.k8s.io")).await;
     let session = Session::start(io, Role::Client).expect("session");
     let open = |kind: &'static str| session.open(Headers::of(&[("streamtype", kind)]));
@@ -160,7 +161,7 @@ async fn ports_are_forwarded_through_websocket() {
 
 /// The port stops reading until its output is consumed, and the data exceeds all buffers.
 #[tokio::test]
-async fn a_port_answers_while_it_is_sent_to() {
+async fn port_forward_is_full_duplex() {
     const SENT_BYTES: usize = 4 << 20;
     let mut headers = PortForwardClient::request_headers();
     headers.insert("sec-websocket-protocol", HeaderValue::from_static("v4.channel.k8s.io"));
@@ -173,7 +174,7 @@ async fn a_port_answers_while_it_is_sent_to() {
     // The port number comes first.
     let mut left = SENT_BYTES + 2;
     while left > 0 {
-        let message = tokio::time::timeout(Duration::from_secs(30), reader.next()).await.expect("it goes on");
+        let message = tokio::time::timeout(Duration::from_secs(30), reader.next()).await.expect("transfer stalled");
         match message.expect("read") {
             Some(ws::Message::Binary(bytes)) if bytes.first() == Some(&0) => left -= bytes.len() - 1,
             Some(ws::Message::Binary(_)) => {}
@@ -183,22 +184,22 @@ async fn a_port_answers_while_it_is_sent_to() {
 }
 
 #[tokio::test]
-async fn a_stream_without_its_pair_harms_nobody() {
-    let (ours, theirs) = tokio::io::duplex(4096);
+async fn unpaired_streams_do_not_block_others() {
+    let (local_io, remote_io) = tokio::io::duplex(4096);
     let dial: port_forward::Dial = Arc::new(|_| Box::pin(async { Err("refused".to_owned()) }));
-    tokio::spawn(port_forward::serve_spdy(theirs, dial));
-    let session = Session::start(ours, Role::Client).expect("session");
+    tokio::spawn(port_forward::serve_spdy(remote_io, dial));
+    let session = Session::start(local_io, Role::Client).expect("session");
     let open = |headers: &[(&str, &str)]| session.open(Headers::of(headers));
     // A data stream as the very first stream, from an old client, which should have opened an error stream before it.
-    let mut alone = vec![open(&[("streamtype", "data"), ("port", "80")]).await.expect("open")];
+    let mut unpaired = vec![open(&[("streamtype", "data"), ("port", "80")]).await.expect("open")];
     // Exceed the limit of unpaired streams.
     for number in 0..300 {
         let id = format!("alone-{number}");
-        alone.push(open(&[("streamtype", "error"), ("port", "80"), ("requestid", &id)]).await.expect("open"));
+        unpaired.push(open(&[("streamtype", "error"), ("port", "80"), ("requestid", &id)]).await.expect("open"));
     }
     let mut error = open(&[("streamtype", "error"), ("port", "80"), ("requestid", "1")]).await.expect("open");
     let _data = open(&[("streamtype", "data"), ("port", "80"), ("requestid", "1")]).await.expect("open");
     let mut text = String::new();
-    error.reader.read_to_string(&mut text).await.expect("an answer");
+    error.reader.read_to_string(&mut text).await.expect("response");
     assert_eq!(text, "error forwarding port 80 to pod: refused");
 }

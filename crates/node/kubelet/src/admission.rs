@@ -11,7 +11,7 @@ use coracle_api_types::Object;
 use coracle_client::Informer;
 use coracle_host::lsm::is_apparmor_enabled;
 use coracle_plan_pods::Ended;
-use coracle_plan_pods::admission::{Rejection, Room, admit, make_room};
+use coracle_plan_pods::admission::{NodeState, Rejection, admit, preemption_victims};
 use coracle_plan_pods::resize::{same_resources, with_reported_resources, with_resources_of};
 use coracle_plan_pods::resources::pod_requests;
 use k8s_openapi::api::core::v1::{Node, Pod};
@@ -23,13 +23,13 @@ use crate::source::Workers;
 pub(crate) struct Admission {
     node: Informer<Node>,
     /// Used until the Node object is available from the API server.
-    stand_in: Node,
+    initial_node: Node,
     workers: Workers,
     state: Mutex<State>,
     /// The pressure conditions that are true.
     pressure: watch::Sender<Vec<&'static str>>,
     /// Incremented whenever a pod is released.
-    left: watch::Sender<u64>,
+    releases: watch::Sender<u64>,
 }
 
 #[derive(Default)]
@@ -46,17 +46,22 @@ struct State {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Resized {
     /// The resources are unchanged.
-    Same,
-    Granted,
+    Unchanged,
+    Allocated,
     /// The resize does not fit on the node, for this reason.
     Deferred(String),
 }
 
 impl Admission {
-    pub(crate) fn new(node: Informer<Node>, stand_in: Node, workers: Workers, host_sockets: Vec<SocketAddr>) -> Self {
-        let (pressure, left) = (watch::Sender::default(), watch::Sender::default());
+    pub(crate) fn new(
+        node: Informer<Node>,
+        initial_node: Node,
+        workers: Workers,
+        host_sockets: Vec<SocketAddr>,
+    ) -> Self {
+        let (pressure, releases) = (watch::Sender::default(), watch::Sender::default());
         let state = Mutex::new(State { host_sockets, ..State::default() });
-        Self { node, stand_in, workers, state, pressure, left }
+        Self { node, initial_node, workers, state, pressure, releases }
     }
 
     fn locked(&self) -> MutexGuard<'_, State> {
@@ -65,13 +70,13 @@ impl Admission {
 
     /// Returns the Node object from the informer's cache.
     pub(crate) fn node(&self) -> Arc<Node> {
-        self.node.get("", self.stand_in.name()).unwrap_or_else(|| Arc::new(self.stand_in.clone()))
+        self.node.get("", self.initial_node.name()).unwrap_or_else(|| Arc::new(self.initial_node.clone()))
     }
 
     /// Admits a pod that is already running, without any checks.
     pub(crate) fn adopt(&self, pod: &Pod) {
-        let granted = Arc::new(with_reported_resources(pod));
-        self.locked().pods.insert(pod.uid().to_owned(), granted);
+        let allocated = Arc::new(with_reported_resources(pod));
+        self.locked().pods.insert(pod.uid().to_owned(), allocated);
     }
 
     /// Admits a new pod if it fits, preempting others if it is critical.
@@ -79,17 +84,17 @@ impl Admission {
         let node = self.node();
         let pressure = self.pressure();
         let mut state = self.locked();
-        let leaving = match state.check(pod, &node, &pressure) {
+        let victims = match state.check(pod, &node, &pressure) {
             Ok(()) => Vec::new(),
-            Err(rejection) => state.make_room(pod, &node, &pressure).ok_or(rejection)?,
+            Err(rejection) => state.preemption_victims(pod, &node, &pressure).ok_or(rejection)?,
         };
         state.pods.insert(pod.uid().to_owned(), pod.clone());
-        for uid in &leaving {
+        for uid in &victims {
             state.pods.remove(uid);
         }
         drop(state);
-        for inbox in leaving.iter().filter_map(|uid| self.workers.get(uid)) {
-            inbox.post(|news| news.evict = Some(preempted()));
+        for inbox in victims.iter().filter_map(|uid| self.workers.get(uid)) {
+            inbox.post(|updates| updates.evict = Some(preempted()));
         }
         Ok(())
     }
@@ -99,23 +104,23 @@ impl Admission {
         let (node, pressure) = (self.node(), self.pressure());
         let mut state = self.locked();
         let uid = pod.uid().to_owned();
-        let Some(granted) = state.pods.get(&uid).cloned() else { return (pod.clone(), Resized::Same) };
+        let Some(allocated) = state.pods.get(&uid).cloned() else { return (pod.clone(), Resized::Unchanged) };
         state.deferred.remove(&uid);
-        if same_resources(pod, &granted) {
+        if same_resources(pod, &allocated) {
             state.pods.insert(uid, pod.clone());
-            return (pod.clone(), Resized::Same);
+            return (pod.clone(), Resized::Unchanged);
         }
         if let Err(rejection) = state.check(pod, &node, &pressure) {
-            let kept = Arc::new(with_resources_of(pod, &granted));
-            state.pods.insert(uid.clone(), kept.clone());
+            let unchanged = Arc::new(with_resources_of(pod, &allocated));
+            state.pods.insert(uid.clone(), unchanged.clone());
             state.deferred.insert(uid);
-            return (kept, Resized::Deferred(rejection.message));
+            return (unchanged, Resized::Deferred(rejection.message));
         }
         state.pods.insert(uid, pod.clone());
-        let waiting = if pod_requests(pod) == pod_requests(&granted) { Vec::new() } else { state.waiting() };
+        let waiting = if pod_requests(pod) == pod_requests(&allocated) { Vec::new() } else { state.waiting() };
         drop(state);
         self.retry(&waiting);
-        (pod.clone(), Resized::Granted)
+        (pod.clone(), Resized::Allocated)
     }
 
     /// Frees a pod's resources and retries deferred resizes.
@@ -127,7 +132,7 @@ impl Admission {
         }
         let waiting = state.waiting();
         drop(state);
-        self.left.send_modify(|count| *count += 1);
+        self.releases.send_modify(|count| *count += 1);
         self.retry(&waiting);
     }
 
@@ -138,13 +143,13 @@ impl Admission {
 
     /// Waits until the pod's resources are freed.
     pub(crate) async fn wait_released(&self, uid: &str) {
-        let mut left = self.left.subscribe();
-        while self.holds(uid) && left.changed().await.is_ok() {}
+        let mut releases = self.releases.subscribe();
+        while self.holds(uid) && releases.changed().await.is_ok() {}
     }
 
     /// Sets the pressure conditions that are true.
     pub(crate) fn set_pressure(&self, pressure: Vec<&'static str>) {
-        self.pressure.send_if_modified(|known| std::mem::replace(known, pressure.clone()) != pressure);
+        self.pressure.send_if_modified(|current| std::mem::replace(current, pressure.clone()) != pressure);
     }
 
     pub(crate) fn pressure(&self) -> Vec<&'static str> {
@@ -158,7 +163,7 @@ impl Admission {
 
     fn retry(&self, waiting: &[String]) {
         for inbox in waiting.iter().filter_map(|uid| self.workers.get(uid)) {
-            inbox.post(|news| news.room = true);
+            inbox.post(|updates| updates.resources_freed = true);
         }
     }
 }
@@ -178,7 +183,7 @@ impl State {
         let others: Vec<&Pod> = self.pods.values().map(Arc::as_ref).filter(|other| other.uid() != pod.uid()).collect();
         admit(
             pod,
-            &Room {
+            &NodeState {
                 node,
                 others: &others,
                 pressure,
@@ -188,11 +193,11 @@ impl State {
         )
     }
 
-    fn make_room(&self, pod: &Pod, node: &Node, pressure: &[&str]) -> Option<Vec<String>> {
+    fn preemption_victims(&self, pod: &Pod, node: &Node, pressure: &[&str]) -> Option<Vec<String>> {
         let others: Vec<&Pod> = self.pods.values().map(Arc::as_ref).filter(|other| other.uid() != pod.uid()).collect();
-        make_room(
+        preemption_victims(
             pod,
-            &Room {
+            &NodeState {
                 node,
                 others: &others,
                 pressure,

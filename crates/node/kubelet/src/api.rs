@@ -66,27 +66,27 @@ pub(crate) fn listen(socket: &std::net::TcpListener, tls: &ServingTls) -> Result
 }
 
 pub(crate) fn server_config(tls: &ServingTls) -> Result<rustls::ServerConfig> {
-    let bad = |what: &str, error: &dyn std::fmt::Display| Error::message(format!("{what}: {error}"));
+    let failed = |action: &str, error: &dyn std::fmt::Display| Error::message(format!("{action}: {error}"));
     let chain: Vec<CertificateDer<'static>> = CertificateDer::pem_slice_iter(&tls.cert_chain_pem)
         .collect::<std::result::Result<_, _>>()
-        .map_err(|error| bad("read the serving certificate", &error))?;
-    let key = PrivateKeyDer::from_pem_slice(&tls.key_pem).map_err(|error| bad("read the serving key", &error))?;
+        .map_err(|error| failed("read the serving certificate", &error))?;
+    let key = PrivateKeyDer::from_pem_slice(&tls.key_pem).map_err(|error| failed("read the serving key", &error))?;
     let mut roots = rustls::RootCertStore::empty();
     for certificate in CertificateDer::pem_slice_iter(&tls.client_ca_pem) {
-        let certificate = certificate.map_err(|error| bad("read the client CA", &error))?;
-        roots.add(certificate).map_err(|error| bad("read the client CA", &error))?;
+        let certificate = certificate.map_err(|error| failed("read the client CA", &error))?;
+        roots.add(certificate).map_err(|error| failed("read the client CA", &error))?;
     }
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider.clone())
         .allow_unauthenticated()
         .build()
-        .map_err(|error| bad("use the client CA", &error))?;
+        .map_err(|error| failed("use the client CA", &error))?;
     let mut config = rustls::ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
-        .map_err(|error| bad("set up TLS", &error))?
+        .map_err(|error| failed("set up TLS", &error))?
         .with_client_cert_verifier(verifier)
         .with_single_cert(chain, key)
-        .map_err(|error| bad("use the serving certificate", &error))?;
+        .map_err(|error| failed("use the serving certificate", &error))?;
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
     Ok(config)
 }
@@ -119,8 +119,8 @@ async fn accept<F>(listener: &TcpListener, connections_max: usize, work: impl Fn
 where
     F: Future<Output = ()> + Send + 'static,
 {
-    let places = Arc::new(Semaphore::new(connections_max));
-    while let Ok(place) = Arc::clone(&places).acquire_owned().await {
+    let permits = Arc::new(Semaphore::new(connections_max));
+    while let Ok(permit) = Arc::clone(&permits).acquire_owned().await {
         let Ok((tcp, _)) = listener.accept().await else {
             tokio::time::sleep(std::time::Duration::from_millis(50)).await;
             continue;
@@ -128,7 +128,7 @@ where
         let work = work(tcp);
         tokio::spawn(async move {
             work.await;
-            drop(place);
+            drop(permit);
         });
     }
 }
@@ -183,7 +183,7 @@ async fn handle(ctx: &Ctx, request: Request<Incoming>, peer: &Peer) -> Response<
     {
         return text(status, message);
     }
-    let reads = matches!(*request.method(), Method::GET | Method::HEAD);
+    let is_read = matches!(*request.method(), Method::GET | Method::HEAD);
     match parts.as_slice() {
         ["exec", namespace, pod, container] => {
             exec::remote_command(ctx, exec::Verb::Exec, [namespace, pod, container], "", request)
@@ -200,16 +200,16 @@ async fn handle(ctx: &Ctx, request: Request<Incoming>, peer: &Peer) -> Response<
         ["portForward", namespace, pod] => exec::forward_ports(ctx, [namespace, pod], "", request),
         ["portForward", namespace, pod, uid] => exec::forward_ports(ctx, [namespace, pod], uid, request),
         ["healthz"] => text(StatusCode::OK, "ok"),
-        ["pods"] if reads => pods(ctx),
-        ["containerLogs", namespace, pod, container] if reads => {
+        ["pods"] if is_read => pods(ctx),
+        ["containerLogs", namespace, pod, container] if is_read => {
             let query = request.uri().query().unwrap_or_default();
             let served = logs::serve(ctx, namespace, pod, container, query).await;
             served.unwrap_or_else(|(status, message)| text(status, message))
         }
-        ["stats", "summary"] if reads => stats::summary(ctx).await,
-        ["configz"] if reads => configz(ctx),
-        ["metrics", rest @ ..] if reads => metrics::serve(ctx, rest).await,
-        ["logs", ..] if reads => node_logs::serve(request.uri(), request.headers()).await,
+        ["stats", "summary"] if is_read => stats::summary(ctx).await,
+        ["configz"] if is_read => configz(ctx),
+        ["metrics", rest @ ..] if is_read => metrics::serve(ctx, rest).await,
+        ["logs", ..] if is_read => node_logs::serve(request.uri(), request.headers()).await,
         _ => text(StatusCode::NOT_FOUND, "404 page not found\n"),
     }
 }
@@ -289,14 +289,14 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_crowd_waits_for_places() {
+    async fn limits_concurrent_connections() {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("bound");
         let address = listener.local_addr().expect("address");
-        let (begun, mut seen) = tokio::sync::mpsc::channel(8);
+        let (started, mut seen) = tokio::sync::mpsc::channel(8);
         let work = move |mut tcp: TcpStream| {
-            let begun = begun.clone();
+            let started = started.clone();
             async move {
-                begun.send(()).await.expect("the receiver is open");
+                started.send(()).await.expect("the receiver is open");
                 let _ = tcp.read_u8().await;
             }
         };

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use coracle_client::{Client, EventRecorder, Informer};
 use coracle_cri::RuntimeService;
-use coracle_plan_pods::{NodeFacts, pod_reference};
+use coracle_plan_pods::{NodeInfo, pod_reference};
 use k8s_openapi::api::core::v1::{ConfigMap, Container, Pod, Secret, Service};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -32,8 +32,8 @@ pub(crate) struct Context {
     pub(crate) secrets: ObjectCache<Secret>,
     pub(crate) tokens: TokenCache,
     pub(crate) runtime_version: String,
-    /// The facts that never change. [`Context::node_facts`] adds the addresses.
-    pub(crate) facts: NodeFacts,
+    /// Node properties that never change. [`Context::node_info`] adds the addresses.
+    pub(crate) node: NodeInfo,
     /// Current addresses of the node, the primary one first.
     pub(crate) node_ips: watch::Sender<Vec<IpAddr>>,
     pub(crate) machine: coracle_host::info::Machine,
@@ -55,8 +55,8 @@ impl Context {
         self.config.root_dir.join("pods")
     }
 
-    pub(crate) fn node_facts(&self) -> NodeFacts {
-        NodeFacts { ips: self.node_ips.borrow().iter().map(ToString::to_string).collect(), ..self.facts.clone() }
+    pub(crate) fn node_info(&self) -> NodeInfo {
+        NodeInfo { ips: self.node_ips.borrow().iter().map(ToString::to_string).collect(), ..self.node.clone() }
     }
 
     pub(crate) fn pod_log_dir(&self, pod: &Pod) -> PathBuf {

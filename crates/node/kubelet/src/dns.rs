@@ -92,8 +92,8 @@ pub(crate) fn config_for(pod: &Pod, cluster_dns: &[IpAddr], cluster_domain: &str
         _ if cluster_dns.is_empty() => inherited(),
         _ => cluster_first(pod.namespace(), cluster_dns, cluster_domain, &host.conf),
     };
-    if let Some(own) = &spec.dns_config {
-        append(&mut config, own);
+    if let Some(pod_dns) = &spec.dns_config {
+        append(&mut config, pod_dns);
     }
     limit(&mut config);
     config
@@ -109,10 +109,10 @@ fn cluster_first(namespace: &str, cluster_dns: &[IpAddr], domain: &str, host: &R
     }
 }
 
-fn append(config: &mut DnsConfig, own: &PodDNSConfig) {
-    config.servers.extend(own.nameservers.iter().flatten().cloned());
-    config.searches.extend(own.searches.iter().flatten().cloned());
-    for option in own.options.iter().flatten() {
+fn append(config: &mut DnsConfig, pod_dns: &PodDNSConfig) {
+    config.servers.extend(pod_dns.nameservers.iter().flatten().cloned());
+    config.searches.extend(pod_dns.searches.iter().flatten().cloned());
+    for option in pod_dns.options.iter().flatten() {
         let Some(name) = &option.name else { continue };
         config.options.retain(|other| other.split(':').next() != Some(name));
         config.options.push(match option.value.as_deref().filter(|value| !value.is_empty()) {
@@ -151,9 +151,14 @@ mod tests {
         config_for(&pod, &["10.96.0.10".parse().expect("ip")], "cluster.local", &host)
     }
 
-    fn check(spec: &str, want: Expect) {
+    fn check(spec: &str, expected: Expect) {
         let dns = config(spec, "# host\nnameserver 9.9.9.9\nsearch corp.example.\noptions timeout:2\n", "");
-        want.assert_eq(&format!("{} | {} | {}", dns.servers.join(" "), dns.searches.join(" "), dns.options.join(" ")));
+        expected.assert_eq(&format!(
+            "{} | {} | {}",
+            dns.servers.join(" "),
+            dns.searches.join(" "),
+            dns.options.join(" ")
+        ));
     }
 
     #[test]
@@ -176,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn policies() {
+    fn applies_each_dns_policy() {
         check(
             r#""dnsPolicy":"ClusterFirst""#,
             expect!["10.96.0.10 | n.svc.cluster.local svc.cluster.local cluster.local corp.example | ndots:5"],

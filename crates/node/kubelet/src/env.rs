@@ -8,8 +8,8 @@ use coracle_host::fs as host_fs;
 use k8s_openapi::api::core::v1::{Container, EnvVarSource, FileKeySelector, Pod, Service};
 
 use crate::context::Context;
-use crate::fieldpath::{self, PodFacts};
-use crate::volumes::{Place, Volumes};
+use crate::fieldpath::{self, DownwardApiValues};
+use crate::volumes::{PreparedVolume, Volumes};
 use crate::{Error, Result, env_file};
 
 /// The size limit of an env file.
@@ -23,52 +23,52 @@ pub(crate) async fn environment(
     ctx: &Context,
     pod: &Pod,
     container: &Container,
-    facts: &PodFacts,
+    downward_values: &DownwardApiValues,
     volumes: &Volumes,
 ) -> Result<Environment> {
     let links = pod.spec.as_ref().and_then(|spec| spec.enable_service_links).unwrap_or(true);
     ctx.services.wait_synced().await;
     let services = service_environment(&ctx.services.list(), pod.namespace(), links);
-    let mut own = Environment::new();
+    let mut variables = Environment::new();
     for source in container.env_from.iter().flatten() {
         let prefix = source.prefix.as_deref().unwrap_or_default();
         if let Some(reference) = &source.config_map_ref {
             if let Some(map) = config_map(ctx, pod, &reference.name, reference.optional).await? {
                 let pairs = map.data.iter().flatten();
-                own.extend(pairs.map(|(key, value)| (format!("{prefix}{key}"), value.clone())));
+                variables.extend(pairs.map(|(key, value)| (format!("{prefix}{key}"), value.clone())));
             }
         } else if let Some(reference) = &source.secret_ref
             && let Some(secret) = secret(ctx, pod, &reference.name, reference.optional).await?
         {
             let pairs = secret.data.iter().flatten();
             let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-            own.extend(pairs.map(|(key, value)| (format!("{prefix}{key}"), text(&value.0))));
+            variables.extend(pairs.map(|(key, value)| (format!("{prefix}{key}"), text(&value.0))));
         }
     }
     for variable in container.env.iter().flatten() {
         let value = match (variable.value.as_deref().filter(|value| !value.is_empty()), &variable.value_from) {
-            (Some(value), _) => Some(expand(value, &[&own, &services])),
-            (None, Some(EnvVarSource { file_key_ref: Some(selector), .. })) => of_file(volumes, selector)?,
-            (None, Some(source)) => referenced(ctx, pod, container, source, facts).await?,
+            (Some(value), _) => Some(expand(value, &[&variables, &services])),
+            (None, Some(EnvVarSource { file_key_ref: Some(selector), .. })) => file_key_value(volumes, selector)?,
+            (None, Some(source)) => referenced(ctx, pod, container, source, downward_values).await?,
             (None, None) => Some(String::new()),
         };
         if let Some(value) = value {
-            own.insert(variable.name.clone(), value);
+            variables.insert(variable.name.clone(), value);
         }
     }
     for (name, value) in services {
-        own.entry(name).or_insert(value);
+        variables.entry(name).or_insert(value);
     }
-    Ok(own)
+    Ok(variables)
 }
 
 /// Reads a `fileKeyRef`. Another container wrote the file, so its path is resolved inside the volume.
-fn of_file(volumes: &Volumes, selector: &FileKeySelector) -> Result<Option<String>> {
+fn file_key_value(volumes: &Volumes, selector: &FileKeySelector) -> Result<Option<String>> {
     let FileKeySelector { key, optional, path, volume_name } = selector;
-    let Some(Place::Folder { path: folder, .. }) = volumes.places.get(volume_name) else {
+    let Some(PreparedVolume::Directory { path: volume_dir, .. }) = volumes.by_name.get(volume_name) else {
         return Err(Error::message(format!("cannot find the volume {volume_name:?} referenced by FileKeyRef")));
     };
-    let file = host_fs::read_in_root(host_fs::open_dir(folder)?, Path::new(path), FILE_BYTES_MAX)?;
+    let file = host_fs::read_in_root(host_fs::open_dir(volume_dir)?, Path::new(path), FILE_BYTES_MAX)?;
     let text = file.and_then(|bytes| String::from_utf8(bytes).ok());
     let value = text.and_then(|text| env_file::value_of(&text, key));
     let value = value.ok_or_else(|| Error::message("couldn't parse env file"))?;
@@ -78,7 +78,7 @@ fn of_file(volumes: &Volumes, selector: &FileKeySelector) -> Result<Option<Strin
     if *optional == Some(true) {
         return Ok(None);
     }
-    let path = folder.join(path);
+    let path = volume_dir.join(path);
     Err(Error::message(format!("environment variable key {key:?} not found in file {path:?}")))
 }
 
@@ -88,13 +88,13 @@ async fn referenced(
     pod: &Pod,
     container: &Container,
     source: &EnvVarSource,
-    facts: &PodFacts,
+    downward_values: &DownwardApiValues,
 ) -> Result<Option<String>> {
     if let Some(selector) = &source.field_ref {
-        return fieldpath::field(pod, selector, facts).map(Some);
+        return fieldpath::field(pod, selector, downward_values).map(Some);
     }
     if let Some(selector) = &source.resource_field_ref {
-        return fieldpath::resource(pod, container, selector, facts).map(Some);
+        return fieldpath::resource(pod, container, selector, downward_values).map(Some);
     }
     if let Some(selector) = &source.config_map_key_ref {
         let Some(map) = config_map(ctx, pod, &selector.name, selector.optional).await? else { return Ok(None) };
@@ -186,17 +186,17 @@ pub(crate) fn expand_with(text: &str, lookup: impl Fn(&str) -> Option<String>) -
 
 /// Returns the variables of the `kubernetes` Service and, if `links` is set, of the Services in the pod's namespace.
 fn service_environment(services: &[std::sync::Arc<Service>], namespace: &str, links: bool) -> Environment {
-    let mut chosen: BTreeMap<&str, &Service> = BTreeMap::new();
+    let mut linked: BTreeMap<&str, &Service> = BTreeMap::new();
     for service in services {
         let is_master = service.namespace() == "default" && service.name() == "kubernetes";
         if is_master {
-            chosen.entry(service.name()).or_insert(service);
+            linked.entry(service.name()).or_insert(service);
         }
         if links && service.namespace() == namespace {
-            chosen.insert(service.name(), service);
+            linked.insert(service.name(), service);
         }
     }
-    chosen.values().flat_map(|service| variables_of(service)).collect()
+    linked.values().flat_map(|service| variables_of(service)).collect()
 }
 
 fn variables_of(service: &Service) -> Vec<(String, String)> {
@@ -237,7 +237,7 @@ mod tests {
     #[test]
     fn references_are_expanded() {
         let scope: Environment = [("A".to_owned(), "1".to_owned())].into();
-        for (text, want) in [
+        for (text, expected) in [
             ("$(A)", "1"),
             ("x$(A)y$(B)", "x1y$(B)"),
             ("$$(A)", "$(A)"),
@@ -245,7 +245,7 @@ mod tests {
             ("$A $( $", "$A $( $"),
             ("", ""),
         ] {
-            assert_eq!(expand(text, &[&scope]), want, "{text}");
+            assert_eq!(expand(text, &[&scope]), expected, "{text}");
         }
     }
 

@@ -45,8 +45,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn values_stand_in_quotes() {
-        for (file, want) in [
+    fn values_must_be_quoted() {
+        for (file, expected) in [
             ("# c\n\n  A='1' # one\nB='x'", Some("x")),
             ("A='1\n2'\nB='3\n $4'", Some("3\n $4")),
             ("B= '1'", Some("")),
@@ -57,7 +57,7 @@ mod tests {
             ("B='1", None),
             ("B", None),
         ] {
-            assert_eq!(value_of(file, "B").as_deref(), want, "{file}");
+            assert_eq!(value_of(file, "B").as_deref(), expected, "{file}");
         }
     }
 }

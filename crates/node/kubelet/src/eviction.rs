@@ -23,31 +23,31 @@ use crate::source::Snapshot;
 use crate::{Config, gc};
 
 /// Source: kubelet `evictionMonitoringPeriod`.
-const LOOK_INTERVAL: Duration = Duration::from_secs(10);
+const MONITOR_INTERVAL: Duration = Duration::from_secs(10);
 /// The percentage of PIDs that must stay free.
 const PIDS_FREE_PERCENT_MIN: u64 = 5;
 const INODES_FREE_PERCENT_MIN: u64 = 5;
 /// How long to wait for an evicted pod before evicting another. Source: kubelet `podCleanupTimeout`.
-const LEAVE_WAIT_MAX: Duration = Duration::from_secs(30);
+const TERMINATION_WAIT_MAX: Duration = Duration::from_secs(30);
 
 pub(crate) async fn run(ctx: Ctx) {
     let mut pressure = Pressure::default();
     // Pods that have been evicted and are still terminating.
-    let mut told: BTreeSet<String> = BTreeSet::new();
+    let mut evicted: BTreeSet<String> = BTreeSet::new();
     let thresholds = thresholds(&ctx.config);
-    let mut ticks = tokio::time::interval(LOOK_INTERVAL);
+    let mut ticks = tokio::time::interval(MONITOR_INTERVAL);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
         let found = shortages(&thresholds, &observe(&ctx).await);
         let transition = ctx.config.eviction_pressure_transition;
         ctx.admission.set_pressure(pressure.conditions(&found, transition, Timestamp::now()));
-        told.retain(|uid| ctx.admission.holds(uid));
-        if enforce_limits(&ctx, &mut told).await {
+        evicted.retain(|uid| ctx.admission.holds(uid));
+        if enforce_limits(&ctx, &mut evicted).await {
             continue;
         }
         if let Some(shortage) = found.first() {
-            relieve(&ctx, shortage, &thresholds).await;
+            reclaim(&ctx, shortage, &thresholds).await;
         }
     }
 }
@@ -74,7 +74,7 @@ async fn observe(ctx: &Context) -> Observations {
     let mut found = Observations::from([(Signal::MemoryAvailable, memory)]);
     let node = info::statfs(&ctx.config.root_dir).unwrap_or_default();
     add_disk(&mut found, node, [Signal::NodeFsAvailable, Signal::NodeFsInodesFree]);
-    if let Some(path) = ctx.images.folder().await
+    if let Some(path) = ctx.images.fs_path().await
         && !host_fs::same_file_system(Path::new(&path), &ctx.config.root_dir)
         && let Ok(stat) = info::statfs(Path::new(&path))
     {
@@ -105,13 +105,13 @@ fn active(ctx: &Context) -> BTreeMap<String, Snapshot> {
 }
 
 /// Evicts pods that exceed their ephemeral storage limits. Returns whether any pod does.
-async fn enforce_limits(ctx: &Ctx, told: &mut BTreeSet<String>) -> bool {
+async fn enforce_limits(ctx: &Ctx, evicted: &mut BTreeSet<String>) -> bool {
     let mut any = false;
     for (uid, snapshot) in active(ctx) {
         let Some(pod) = snapshot.pod.clone().filter(|pod| has_storage_limits(pod)) else { continue };
         let usage = measure(ctx, &pod, &snapshot).await;
         if let Some(ended) = over_limit(&Candidate { pod: &pod, usage: &usage }) {
-            if told.insert(uid.clone()) {
+            if evicted.insert(uid.clone()) {
                 evict(ctx, &uid, &pod, ended);
             }
             any = true;
@@ -120,16 +120,16 @@ async fn enforce_limits(ctx: &Ctx, told: &mut BTreeSet<String>) -> bool {
     any
 }
 
-async fn relieve(ctx: &Ctx, shortage: &Shortage, thresholds: &[Threshold]) {
+async fn reclaim(ctx: &Ctx, shortage: &Shortage, thresholds: &[Threshold]) {
     let name = Some(ctx.config.node_name.clone());
     let node =
         ObjectReference { kind: Some("Node".to_owned()), name: name.clone(), uid: name, ..ObjectReference::default() };
     let message = format!("Attempting to reclaim {}", shortage.signal.resource());
     ctx.events.warning(&node, "EvictionThresholdMet", &message);
-    if shortage.signal.is_of_disk() {
+    if shortage.signal.is_disk() {
         gc::remove_unused_images(ctx).await;
-        let again = shortages(thresholds, &observe(ctx).await);
-        if !again.iter().any(|other| other.signal == shortage.signal) {
+        let remaining = shortages(thresholds, &observe(ctx).await);
+        if !remaining.iter().any(|other| other.signal == shortage.signal) {
             return;
         }
     }
@@ -147,8 +147,8 @@ async fn relieve(ctx: &Ctx, shortage: &Shortage, thresholds: &[Threshold]) {
     if let Some((_, pod, _)) = measured.iter().find(|(other, ..)| *other == uid) {
         evict(ctx, &uid, pod, ended);
         ctx.metrics.increment(EVICTIONS, &[("eviction_signal", signal_name(shortage.signal))]);
-        let left = ctx.admission.wait_released(&uid);
-        if tokio::time::timeout(LEAVE_WAIT_MAX, left).await.is_err() {
+        let released = ctx.admission.wait_released(&uid);
+        if tokio::time::timeout(TERMINATION_WAIT_MAX, released).await.is_err() {
             tracing::warn!(pod = pod.name(), "timed out waiting for evicted pod to terminate");
         }
     }
@@ -169,7 +169,7 @@ fn signal_name(signal: Signal) -> &'static str {
 fn evict(ctx: &Ctx, uid: &str, pod: &Pod, ended: Ended) {
     let Some(inbox) = ctx.workers.get(uid) else { return };
     tracing::info!(pod = pod.name(), namespace = pod.namespace(), message = ended.message, "evicting pod");
-    inbox.post(|news| news.evict = Some(ended));
+    inbox.post(|updates| updates.evict = Some(ended));
 }
 
 /// Measures a pod's usage of memory, processes and disk.
@@ -183,9 +183,9 @@ async fn measure(ctx: &Ctx, pod: &Pod, snapshot: &Snapshot) -> PodUsage {
         usage.disk += stats.writable_layer.used_bytes;
         usage.inodes += stats.writable_layer.inodes_used;
         let log = disk_usage(&logs.join(&stats.name)).await;
-        match usage.containers.iter_mut().find(|known| known.name == stats.name) {
+        match usage.containers.iter_mut().find(|existing| existing.name == stats.name) {
             // An earlier run of the same container: its logs are already counted.
-            Some(known) => known.disk += stats.writable_layer.used_bytes,
+            Some(existing) => existing.disk += stats.writable_layer.used_bytes,
             None => {
                 usage.disk += log.0;
                 usage.inodes += log.1;
@@ -197,7 +197,8 @@ async fn measure(ctx: &Ctx, pod: &Pod, snapshot: &Snapshot) -> PodUsage {
     }
     let volumes = ctx.pod_dir(pod.uid()).join("volumes").join("kubernetes.io~empty-dir");
     for volume in pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten()) {
-        if volume.empty_dir.as_ref().is_none_or(|own| !own.medium.as_deref().unwrap_or_default().is_empty()) {
+        if volume.empty_dir.as_ref().is_none_or(|empty_dir| !empty_dir.medium.as_deref().unwrap_or_default().is_empty())
+        {
             continue;
         }
         let (bytes, inodes) = disk_usage(&volumes.join(&volume.name)).await;

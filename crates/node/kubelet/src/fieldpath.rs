@@ -9,7 +9,7 @@ use crate::{Error, Result};
 
 /// Values that may not be in the pod object yet.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct PodFacts {
+pub(crate) struct DownwardApiValues {
     pub(crate) pod_ips: Vec<String>,
     pub(crate) host_ips: Vec<String>,
     /// The node's allocatable resources, which are the default for a container without limits.
@@ -17,7 +17,7 @@ pub(crate) struct PodFacts {
 }
 
 /// Resolves a `fieldRef`.
-pub(crate) fn field(pod: &Pod, selector: &ObjectFieldSelector, facts: &PodFacts) -> Result<String> {
+pub(crate) fn field(pod: &Pod, selector: &ObjectFieldSelector, downward_values: &DownwardApiValues) -> Result<String> {
     let path = selector.field_path.as_str();
     let spec = pod.spec.as_ref();
     let text = |value: Option<&str>| Ok(value.unwrap_or_default().to_owned());
@@ -29,10 +29,10 @@ pub(crate) fn field(pod: &Pod, selector: &ObjectFieldSelector, facts: &PodFacts)
         "metadata.annotations" => return Ok(map_lines(pod.metadata.annotations.as_ref())),
         "spec.nodeName" => return text(spec.and_then(|spec| spec.node_name.as_deref())),
         "spec.serviceAccountName" => return text(spec.and_then(|spec| spec.service_account_name.as_deref())),
-        "status.hostIP" => return text(facts.host_ips.first().map(String::as_str)),
-        "status.hostIPs" => return Ok(facts.host_ips.join(",")),
-        "status.podIP" => return text(facts.pod_ips.first().map(String::as_str)),
-        "status.podIPs" => return Ok(facts.pod_ips.join(",")),
+        "status.hostIP" => return text(downward_values.host_ips.first().map(String::as_str)),
+        "status.hostIPs" => return Ok(downward_values.host_ips.join(",")),
+        "status.podIP" => return text(downward_values.pod_ips.first().map(String::as_str)),
+        "status.podIPs" => return Ok(downward_values.pod_ips.join(",")),
         _ => {}
     }
     if let Some(key) = subscript(path, "metadata.labels") {
@@ -59,7 +59,7 @@ pub(crate) fn resource(
     pod: &Pod,
     container: &Container,
     selector: &ResourceFieldSelector,
-    facts: &PodFacts,
+    downward_values: &DownwardApiValues,
 ) -> Result<String> {
     let named = selector.container_name.as_deref().filter(|name| !name.is_empty());
     let container = match named {
@@ -73,22 +73,22 @@ pub(crate) fn resource(
     let resources = container.resources.as_ref();
     let limit = resources.and_then(|resources| resources.limits.as_ref()).and_then(|limits| limits.get(name));
     let request = resources.and_then(|resources| resources.requests.as_ref()).and_then(|list| list.get(name));
-    let asked = match list {
+    let declared = match list {
         "limits" => limit,
         "requests" => request,
         _ => return Err(Error::message(format!("unsupported container resource : {}", selector.resource))),
     };
-    let quantity = match asked.and_then(|quantity| Quantity::parse(&quantity.0).ok()) {
+    let quantity = match declared.and_then(|quantity| Quantity::parse(&quantity.0).ok()) {
         Some(quantity) if !(list == "limits" && quantity.is_zero()) => quantity,
-        _ if list == "limits" => default_limit(name, facts),
+        _ if list == "limits" => default_limit(name, downward_values),
         _ => Quantity::ZERO,
     };
     let divisor = selector.divisor.as_ref().and_then(|divisor| Quantity::parse(&divisor.0).ok());
     Ok(divide_up(name, &quantity, divisor).to_string())
 }
 
-fn default_limit(name: &str, facts: &PodFacts) -> Quantity {
-    quantity(Some(&facts.allocatable), name).unwrap_or(Quantity::ZERO)
+fn default_limit(name: &str, downward_values: &DownwardApiValues) -> Quantity {
+    quantity(Some(&downward_values.allocatable), name).unwrap_or(Quantity::ZERO)
 }
 
 fn divide_up(name: &str, quantity: &Quantity, divisor: Option<Quantity>) -> i64 {
@@ -113,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn maps_are_quoted_and_amounts_rounded_up() {
+    fn quotes_map_values_and_rounds_quantities_up() {
         let map = [("a".to_owned(), "x\"y\n".to_owned()), ("b".to_owned(), String::new())].into();
         assert_eq!(map_lines(Some(&map)), "a=\"x\\\"y\\n\"\nb=\"\"");
         let cpu = Quantity::parse("1250m").expect("quantity");

@@ -23,7 +23,7 @@ pub(crate) async fn run(ctx: Ctx) {
         logs::rotate_all(&ctx).await;
         if round.is_multiple_of(ROUNDS_PER_IMAGE_GC) {
             collect_images(&ctx).await;
-            collect_folders(&ctx).await;
+            remove_orphaned_dirs(&ctx).await;
         }
     }
 }
@@ -76,7 +76,7 @@ async fn unused_images(ctx: &Context) -> Vec<Image> {
 }
 
 /// Removes pod directories that a crash left behind.
-async fn collect_folders(ctx: &Context) {
+async fn remove_orphaned_dirs(ctx: &Context) {
     for error in ctx.config.logs.remove_where(|uid| ctx.workers.is_gone(uid)) {
         tracing::warn!(%error, "failed to remove the logs of a deleted pod");
     }

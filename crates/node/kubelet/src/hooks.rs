@@ -23,19 +23,19 @@ pub(crate) async fn run(
     let text = coracle_plan_pods::pod_text(pod);
     if let Some(exec) = &handler.exec {
         let command = exec.command.clone().unwrap_or_default();
-        let shown = command.join(" ");
+        let command_line = command.join(" ");
         let failed = |error: String, output: String| {
             format!(
-                "Exec lifecycle hook ([{shown}]) for Container {name:?} in Pod {text:?} failed - error: {error}, message: {output:?}"
+                "Exec lifecycle hook ([{command_line}]) for Container {name:?} in Pod {text:?} failed - error: {error}, message: {output:?}"
             )
         };
         return match ctx.runtime.exec_sync(container_id, &command, None).await {
-            Ok(done) if done.exit_code == 0 => Ok(()),
-            Ok(done) => {
-                let mut output = done.stdout;
-                output.extend_from_slice(&done.stderr);
+            Ok(result) if result.exit_code == 0 => Ok(()),
+            Ok(result) => {
+                let mut output = result.stdout;
+                output.extend_from_slice(&result.stderr);
                 let output = String::from_utf8_lossy(&output).into_owned();
-                Err(failed(format!("command '{shown}' exited with {}: {output}", done.exit_code), output))
+                Err(failed(format!("command '{command_line}' exited with {}: {output}", result.exit_code), output))
             }
             Err(error) => Err(failed(error.to_string(), String::new())),
         };

@@ -14,8 +14,8 @@ pub(crate) fn name_and_domain(pod: &Pod, cluster_domain: &str) -> (String, Strin
     if let Some(name) = &spec.hostname_override {
         return (truncated(name), String::new());
     }
-    let own = spec.hostname.as_deref().filter(|name| !name.is_empty());
-    let name = truncated(own.unwrap_or(pod.name()));
+    let hostname = spec.hostname.as_deref().filter(|name| !name.is_empty());
+    let name = truncated(hostname.unwrap_or(pod.name()));
     let domain = match spec.subdomain.as_deref().filter(|name| !name.is_empty()) {
         Some(subdomain) => format!("{subdomain}.{}.svc.{cluster_domain}", pod.namespace()),
         None => String::new(),
@@ -65,7 +65,7 @@ pub(crate) fn managed(ips: &[String], name: &str, domain: &str, aliases: &[HostA
 }
 
 /// Returns `/etc/hosts` for a `hostNetwork` pod.
-pub(crate) fn of_host(host_file: &str, aliases: &[HostAlias]) -> String {
+pub(crate) fn for_host_network(host_file: &str, aliases: &[HostAlias]) -> String {
     format!("{HEADER_HOST_NETWORK}{host_file}{}", alias_lines(aliases))
 }
 
@@ -87,7 +87,7 @@ mod tests {
     use expect_test::expect;
 
     #[test]
-    fn a_pod_of_a_subdomain_has_a_full_name() {
+    fn hosts_file_has_the_fqdn_of_a_subdomain_pod() {
         let pod = Pod::from_slice(
             br#"{"apiVersion":"v1","kind":"Pod","metadata":{"name":"p","namespace":"n"},
             "spec":{"containers":[],"hostname":"h","subdomain":"s"}}"#,

@@ -16,7 +16,7 @@ pub(crate) struct ImagePuller {
     service: Arc<dyn ImageService>,
     permits: Arc<Semaphore>,
     running: Arc<Mutex<HashMap<PullKey, Pull>>>,
-    folder: tokio::sync::OnceCell<String>,
+    fs_path: tokio::sync::OnceCell<String>,
     records: Arc<PullRecords>,
 }
 
@@ -35,8 +35,8 @@ pub(crate) struct Pulled {
 impl ImagePuller {
     pub(crate) fn new(service: Arc<dyn ImageService>, parallel_max: usize, records: PullRecords) -> Self {
         let permits = Arc::new(Semaphore::new(parallel_max.max(1)));
-        let (folder, records) = (tokio::sync::OnceCell::new(), Arc::new(records));
-        Self { service, permits, running: Arc::default(), folder, records }
+        let (fs_path, records) = (tokio::sync::OnceCell::new(), Arc::new(records));
+        Self { service, permits, running: Arc::default(), fs_path, records }
     }
 
     pub(crate) fn service(&self) -> &Arc<dyn ImageService> {
@@ -44,11 +44,11 @@ impl ImagePuller {
     }
 
     /// Returns the mount point of the image file system.
-    pub(crate) async fn folder(&self) -> Option<String> {
-        let asked = self
-            .folder
+    pub(crate) async fn fs_path(&self) -> Option<String> {
+        let path = self
+            .fs_path
             .get_or_try_init(|| async { Ok::<_, coracle_cri::Error>(self.service.image_fs_info().await?.mountpoint) });
-        asked.await.ok().cloned()
+        path.await.ok().cloned()
     }
 
     pub(crate) async fn status(&self, image: &str) -> coracle_cri::Result<Option<Image>> {
@@ -90,11 +90,11 @@ impl ImagePuller {
         let records = self.records.clone();
         let task = tokio::spawn(async move {
             let permit = permits.acquire_owned().await;
-            let (noted, image) = (records.clone(), key.0.clone());
-            let _ = tokio::task::spawn_blocking(move || noted.begin(&image)).await;
-            let begun = Instant::now();
+            let (pending_records, image) = (records.clone(), key.0.clone());
+            let _ = tokio::task::spawn_blocking(move || pending_records.begin(&image)).await;
+            let started = Instant::now();
             let result = service.pull_image(&key.0, credential.as_ref().map(|credential| &credential.auth)).await;
-            let took = begun.elapsed();
+            let took = started.elapsed();
             drop(permit);
             let (image, id) = (key.0.clone(), result.as_ref().ok().cloned());
             let source = credential.and_then(|credential| credential.source);
@@ -126,27 +126,27 @@ pub(crate) fn with_default_tag(image: &str) -> Result<String, String> {
         Some((host, path)) if host.contains(['.', ':']) || host == "localhost" => (Some(host), path),
         _ => (None, name),
     };
-    let part_is_fine = |part: &str| {
+    let is_valid_component = |part: &str| {
         let inside = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || "._-".contains(c);
         let edge = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
         !part.is_empty() && part.chars().all(inside) && part.starts_with(edge) && part.ends_with(edge)
     };
-    let tag_is_fine = |tag: &str| {
+    let is_valid_tag = |tag: &str| {
         let inside = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
         (1..=128).contains(&tag.len()) && tag.chars().all(inside) && !tag.starts_with(['.', '-'])
     };
-    let host_is_fine = |host: &str| host.chars().all(|c| c.is_ascii_alphanumeric() || ".-:[]".contains(c));
-    let digest_is_fine = |digest: &str| {
+    let is_valid_host = |host: &str| host.chars().all(|c| c.is_ascii_alphanumeric() || ".-:[]".contains(c));
+    let is_valid_digest = |digest: &str| {
         digest.split_once(':').is_some_and(|(algorithm, hex)| {
             !algorithm.is_empty() && hex.len() >= 32 && hex.chars().all(|c| c.is_ascii_hexdigit())
         })
     };
-    let fine = path.split('/').all(part_is_fine)
-        && host.is_none_or(host_is_fine)
-        && tag.is_none_or(tag_is_fine)
-        && digest.is_none_or(digest_is_fine)
+    let is_valid = path.split('/').all(is_valid_component)
+        && host.is_none_or(is_valid_host)
+        && tag.is_none_or(is_valid_tag)
+        && digest.is_none_or(is_valid_digest)
         && image.len() <= 4096;
-    match fine {
+    match is_valid {
         false => Err(invalid()),
         true if tag.is_none() && digest.is_none() => Ok(format!("{image}:latest")),
         true => Ok(image.to_owned()),
@@ -158,8 +158,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn references_get_a_tag() {
-        for (image, want) in [
+    fn adds_the_default_tag() {
+        for (image, expected) in [
             ("nginx", Some("nginx:latest")),
             ("nginx:1.2", Some("nginx:1.2")),
             ("r.example:5000/a/b", Some("r.example:5000/a/b:latest")),
@@ -169,7 +169,7 @@ mod tests {
             ("a:", None),
             ("", None),
         ] {
-            assert_eq!(with_default_tag(image).ok().as_deref(), want, "{image}");
+            assert_eq!(with_default_tag(image).ok().as_deref(), expected, "{image}");
         }
     }
 }

@@ -18,7 +18,7 @@ use crate::hooks;
 
 /// One container to stop.
 #[derive(Clone)]
-struct Victim {
+struct KillTarget {
     id: String,
     name: String,
     container: Container,
@@ -40,9 +40,9 @@ pub(crate) async fn kill_one(
         container.lifecycle = None;
     }
     let seconds = grace_seconds(pod, Some(&container), reason);
-    let victim = Victim { id: id.to_owned(), name: name.to_owned(), container, message: message.to_owned() };
+    let target = KillTarget { id: id.to_owned(), name: name.to_owned(), container, message: message.to_owned() };
     let (_sender, deadline) = watch::channel(deadline_in(seconds));
-    stop(ctx.clone(), pod.clone(), victim, pod_ip.to_owned(), deadline, None).await
+    stop(ctx.clone(), pod.clone(), target, pod_ip.to_owned(), deadline, None).await
 }
 
 /// Returns a pod's grace period in seconds. `evicted` is the eviction's grace period, which also shortens that of a pod
@@ -85,9 +85,9 @@ pub(crate) async fn kill_pod(
         for container in running.iter().filter(|container| group.contains(&container.metadata.name)) {
             let name = container.metadata.name.clone();
             let message = format!("Stopping container {name}");
-            let victim = Victim { id: container.id.clone(), container: container_of(pod, &name), name, message };
-            let turn = before.clone();
-            members.spawn(stop(ctx.clone(), pod.clone(), victim, pod_ip.to_owned(), deadline.clone(), turn));
+            let target = KillTarget { id: container.id.clone(), container: container_of(pod, &name), name, message };
+            let predecessor = before.clone();
+            members.spawn(stop(ctx.clone(), pod.clone(), target, pod_ip.to_owned(), deadline.clone(), predecessor));
         }
         let finished = done.clone();
         tasks.spawn(async move {
@@ -103,56 +103,56 @@ pub(crate) async fn kill_pod(
     Ok(())
 }
 
-/// Stops a container and returns whether that succeeded. The signal is not sent until `turn` is cancelled.
+/// Stops a container and returns whether that succeeded. The signal is not sent until `predecessor` is cancelled.
 async fn stop(
     ctx: Ctx,
     pod: Arc<Pod>,
-    victim: Victim,
+    target: KillTarget,
     pod_ip: String,
     mut deadline: watch::Receiver<Instant>,
-    turn: Option<CancellationToken>,
+    predecessor: Option<CancellationToken>,
 ) -> bool {
-    ctx.normal(&pod, Some(&victim.container), "Killing", &victim.message);
-    let lifecycle = victim.container.lifecycle.as_ref();
+    ctx.normal(&pod, Some(&target.container), "Killing", &target.message);
+    let lifecycle = target.container.lifecycle.as_ref();
     if let Some(hook) = lifecycle.and_then(|lifecycle| lifecycle.pre_stop.as_ref()) {
-        let run = hooks::run(&ctx, &pod, &victim.container, &victim.id, &pod_ip, hook);
+        let run = hooks::run(&ctx, &pod, &target.container, &target.id, &pod_ip, hook);
         tokio::select! {
             result = run => if let Err(error) = result {
-                tracing::debug!(error, container = victim.name, "preStop hook failed");
-                ctx.warning(&pod, Some(&victim.container), "FailedPreStopHook", "PreStopHook failed");
+                tracing::debug!(error, container = target.name, "preStop hook failed");
+                ctx.warning(&pod, Some(&target.container), "FailedPreStopHook", "PreStopHook failed");
             },
-            () = passed(deadline.clone()) => {}
+            () = deadline_passed(deadline.clone()) => {}
         }
     }
-    if let Some(turn) = turn {
+    if let Some(predecessor) = predecessor {
         tokio::select! {
-            () = turn.cancelled() => {}
-            () = passed(deadline.clone()) => {}
+            () = predecessor.cancelled() => {}
+            () = deadline_passed(deadline.clone()) => {}
         }
     }
     loop {
-        let patience = patience(*deadline.borrow_and_update());
-        let (runtime, id) = (ctx.runtime.clone(), victim.id.clone());
+        let stop_timeout = stop_timeout(*deadline.borrow_and_update());
+        let (runtime, id) = (ctx.runtime.clone(), target.id.clone());
         // Spawned, so that the call completes even if the deadline changes.
-        let call = tokio::spawn(async move { runtime.stop_container(&id, patience).await });
+        let call = tokio::spawn(async move { runtime.stop_container(&id, stop_timeout).await });
         tokio::select! {
             result = call => {
                 let Ok(Err(error)) = result else { return true };
-                tracing::warn!(%error, container = victim.name, id = victim.id, "failed to stop container");
+                tracing::warn!(%error, container = target.name, id = target.id, "failed to stop container");
                 return false;
             }
-            () = moved_earlier(&mut deadline, patience) => {}
+            () = deadline_shortened(&mut deadline, stop_timeout) => {}
         }
     }
 }
 
-fn patience(deadline: Instant) -> Duration {
-    let least = Duration::from_secs(MINIMUM_GRACE_SECONDS.unsigned_abs());
-    deadline.saturating_duration_since(Instant::now()).max(least)
+fn stop_timeout(deadline: Instant) -> Duration {
+    let minimum = Duration::from_secs(MINIMUM_GRACE_SECONDS.unsigned_abs());
+    deadline.saturating_duration_since(Instant::now()).max(minimum)
 }
 
 /// Waits for a deadline, following changes to it.
-async fn passed(mut deadline: watch::Receiver<Instant>) {
+async fn deadline_passed(mut deadline: watch::Receiver<Instant>) {
     loop {
         let at = *deadline.borrow_and_update();
         tokio::select! {
@@ -165,7 +165,7 @@ async fn passed(mut deadline: watch::Receiver<Instant>) {
     }
 }
 
-async fn moved_earlier(deadline: &mut watch::Receiver<Instant>, given: Duration) {
+async fn deadline_shortened(deadline: &mut watch::Receiver<Instant>, given: Duration) {
     let before = Instant::now() + given;
     loop {
         if deadline.changed().await.is_err() {
@@ -182,7 +182,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pod_that_is_being_deleted_leaves_as_fast_as_the_node_needs() {
+    fn eviction_shortens_the_deletion_grace_period() {
         let mut pod = Pod::default();
         assert_eq!([grace_of(&pod, None), grace_of(&pod, Some(1))], [30, 1]);
         pod.metadata.deletion_grace_period_seconds = Some(9000);
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn no_grace_is_too_long() {
+    fn extreme_grace_periods_do_not_overflow() {
         let left = |seconds| deadline_in(seconds).saturating_duration_since(Instant::now()).as_secs();
         assert!(left(i64::MAX) > 1_000_000_000 && left(-1) == 0);
     }

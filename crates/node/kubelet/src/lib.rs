@@ -6,10 +6,8 @@
 //! never polls. A second task sends the pod's status, so that a slow API server delays no container. The runtime is
 //! used only through the CRI traits.
 
-mod act;
 mod admission;
 mod api;
-mod classes;
 mod config;
 mod container;
 mod context;
@@ -18,6 +16,7 @@ mod env;
 mod env_file;
 mod error;
 mod eviction;
+mod execute;
 mod failures;
 mod fieldpath;
 mod gc;
@@ -34,6 +33,7 @@ mod objects;
 mod probes;
 mod pull_records;
 mod pull_secrets;
+mod qos_cgroups;
 mod reporter;
 mod resize;
 mod sandbox;

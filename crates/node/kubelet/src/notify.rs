@@ -14,8 +14,8 @@ impl Watcher {
     /// Returns `None` if the inotify limits are reached or a path does not exist.
     pub(crate) fn new(paths: &[(&Path, WatchFlags)]) -> Option<Self> {
         let fd = inotify::init(inotify::CreateFlags::CLOEXEC | inotify::CreateFlags::NONBLOCK).ok()?;
-        for (path, what) in paths {
-            inotify::add_watch(&fd, *path, *what).ok()?;
+        for (path, flags) in paths {
+            inotify::add_watch(&fd, *path, *flags).ok()?;
         }
         // The suggested replacement is unsafe. This is sound because the watcher owns the descriptor.
         #[allow(deprecated)]

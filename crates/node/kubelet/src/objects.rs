@@ -50,13 +50,13 @@ impl<K: Object> ObjectCache<K> {
             let entry = entries.entry(key).or_insert_with(|| self.start(namespace, name));
             locked(&entry.users).insert(pod_uid.to_owned());
         }
-        let wanted = |key: &ObjectKey| key.namespace == namespace && names.contains(&key.name);
-        entries.retain(|key, entry| wanted(key) || !entry.leave(pod_uid));
+        let is_referenced = |key: &ObjectKey| key.namespace == namespace && names.contains(&key.name);
+        entries.retain(|key, entry| is_referenced(key) || !entry.remove_user(pod_uid));
     }
 
     /// Drops a pod's references.
     pub(crate) fn release(&self, pod_uid: &str) {
-        locked(&self.entries).retain(|_, entry| !entry.leave(pod_uid));
+        locked(&self.entries).retain(|_, entry| !entry.remove_user(pod_uid));
     }
 
     fn start(&self, namespace: &str, name: &str) -> Entry<K> {
@@ -65,11 +65,11 @@ impl<K: Object> ObjectCache<K> {
         let informer = Informer::start(Api::<K>::namespaced(&self.client, namespace), params, stop.clone());
         let users: Arc<Mutex<BTreeSet<String>>> = Arc::default();
         let mut changes = informer.subscribe();
-        let (woken, workers) = (users.clone(), self.workers.clone());
+        let (subscribers, workers) = (users.clone(), self.workers.clone());
         tokio::spawn(stop.clone().run_until_cancelled_owned(async move {
             loop {
                 changes.next().await;
-                for uid in locked(&woken).clone() {
+                for uid in locked(&subscribers).clone() {
                     workers.wake(&uid);
                 }
             }
@@ -96,7 +96,7 @@ impl<K: Object> ObjectCache<K> {
 
 impl<K> Entry<K> {
     /// Removes a pod's reference. If it was the last, stops the watch and returns true.
-    fn leave(&self, pod_uid: &str) -> bool {
+    fn remove_user(&self, pod_uid: &str) -> bool {
         let mut users = locked(&self.users);
         users.remove(pod_uid);
         let empty = users.is_empty();

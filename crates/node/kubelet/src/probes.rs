@@ -31,7 +31,7 @@ pub(crate) struct ProbeSet {
 }
 
 /// A container to probe.
-pub(crate) struct Subject<'a> {
+pub(crate) struct ProbeTarget<'a> {
     pub(crate) container: &'a Container,
     pub(crate) id: &'a str,
     /// Nanoseconds since the epoch.
@@ -57,42 +57,42 @@ enum Outcome {
 }
 
 impl ProbeSet {
-    /// Starts the probes of `subjects` and stops all others. A terminating pod keeps only its readiness probes.
+    /// Starts the probes of `targets` and stops all others. A terminating pod keeps only its readiness probes.
     pub(crate) fn adjust(
         &mut self,
         ctx: &Ctx,
         pod: &Arc<Pod>,
         inbox: &Arc<Inbox>,
         pod_ip: &str,
-        subjects: &[Subject<'_>],
+        targets: &[ProbeTarget<'_>],
         ending: bool,
     ) {
-        let wanted = |id: &str, kind: ProbeKind| {
-            subjects.iter().any(|subject| {
-                let due = (kind == ProbeKind::Startup) != subject.started;
-                subject.id == id && due && (!ending || kind == ProbeKind::Readiness)
+        let should_run = |id: &str, kind: ProbeKind| {
+            targets.iter().any(|probed| {
+                let due = (kind == ProbeKind::Startup) != probed.started;
+                probed.id == id && due && (!ending || kind == ProbeKind::Readiness)
             })
         };
-        self.tasks.retain(|(id, kind), _| wanted(id, *kind));
-        for subject in subjects {
+        self.tasks.retain(|(id, kind), _| should_run(id, *kind));
+        for probed in targets {
             for kind in ProbeKind::ALL {
-                let Some(probe) = probe_of(subject.container, kind) else { continue };
-                let key = (subject.id.to_owned(), kind);
-                if !wanted(subject.id, kind) || self.tasks.contains_key(&key) {
+                let Some(probe) = probe_of(probed.container, kind) else { continue };
+                let key = (probed.id.to_owned(), kind);
+                if !should_run(probed.id, kind) || self.tasks.contains_key(&key) {
                     continue;
                 }
                 let prober = Prober {
                     ctx: ctx.clone(),
                     pod: pod.clone(),
-                    container: subject.container.clone(),
+                    container: probed.container.clone(),
                     probe: probe.clone(),
                     kind,
-                    id: subject.id.to_owned(),
+                    id: probed.id.to_owned(),
                     pod_ip: pod_ip.to_owned(),
                     inbox: inbox.clone(),
                 };
                 let stop = CancellationToken::new();
-                tokio::spawn(stop.clone().run_until_cancelled_owned(prober.run(subject.started_at)));
+                tokio::spawn(stop.clone().run_until_cancelled_owned(prober.run(probed.started_at)));
                 self.tasks.insert(key, stop.drop_guard());
             }
         }
@@ -132,7 +132,7 @@ impl Prober {
             let Some(success) = success else { continue };
             let ProbeVerdict::Set { success, hold } = run.record(self.kind, &self.probe, success) else { continue };
             let verdict = (self.id.clone(), self.kind, success);
-            self.inbox.post(|news| news.verdicts.push(verdict));
+            self.inbox.post(|updates| updates.verdicts.push(verdict));
             if hold {
                 return;
             }
@@ -141,22 +141,22 @@ impl Prober {
 
     /// Probes once and emits an event on failure. Returns `None` if the probe could not be run.
     async fn attempt(&self) -> Option<bool> {
-        let mut outcome = self.once().await;
+        let mut outcome = self.probe_once().await;
         for _ in 1..ATTEMPTS_ON_ERROR {
             if !matches!(outcome, Outcome::Error(_)) {
                 break;
             }
-            outcome = self.once().await;
+            outcome = self.probe_once().await;
         }
         let title = self.kind.title();
         match outcome {
             Outcome::Success => Some(true),
             Outcome::Warning(output) => {
-                self.event("ProbeWarning", &format!("{title} probe warning: {}", cut(&output)));
+                self.event("ProbeWarning", &format!("{title} probe warning: {}", truncate(&output)));
                 Some(true)
             }
             Outcome::Failure(output) => {
-                self.event("Unhealthy", &format!("{title} probe failed: {}", cut(&output)));
+                self.event("Unhealthy", &format!("{title} probe failed: {}", truncate(&output)));
                 Some(false)
             }
             Outcome::Error(error) => {
@@ -170,7 +170,7 @@ impl Prober {
         self.ctx.warning(&self.pod, Some(&self.container), reason, message);
     }
 
-    async fn once(&self) -> Outcome {
+    async fn probe_once(&self) -> Outcome {
         let limit = Duration::from_secs(u64::try_from(self.probe.timeout_seconds.unwrap_or(1).max(1)).unwrap_or(1));
         if let Some(exec) = &self.probe.exec {
             return self
@@ -205,11 +205,11 @@ impl Prober {
 
     async fn exec(&self, command: &[String], limit: Duration) -> Outcome {
         match self.ctx.runtime.exec_sync(&self.id, command, Some(limit)).await {
-            Ok(done) => {
-                let mut output = done.stdout;
-                output.extend_from_slice(&done.stderr);
+            Ok(result) => {
+                let mut output = result.stdout;
+                output.extend_from_slice(&result.stderr);
                 let output = String::from_utf8_lossy(&output).into_owned();
-                if done.exit_code == 0 { Outcome::Success } else { Outcome::Failure(output) }
+                if result.exit_code == 0 { Outcome::Success } else { Outcome::Failure(output) }
             }
             Err(coracle_cri::Error::DeadlineExceeded(_)) => {
                 let seconds = limit.as_secs();
@@ -230,11 +230,11 @@ fn expand_command(command: &[String], container: &Container) -> Vec<String> {
 
 async fn http_outcome(target: &Target, limit: Duration) -> Outcome {
     match http::get(target, limit).await {
-        Ok(answer) if (200..300).contains(&answer.status) => Outcome::Success,
-        Ok(answer) if (300..400).contains(&answer.status) => {
-            Outcome::Warning(format!("Probe terminated redirects, Response body: {}", answer.body))
+        Ok(response) if (200..300).contains(&response.status) => Outcome::Success,
+        Ok(response) if (300..400).contains(&response.status) => {
+            Outcome::Warning(format!("Probe terminated redirects, Response body: {}", response.body))
         }
-        Ok(answer) => Outcome::Failure(format!("HTTP probe failed with statuscode: {}", answer.status)),
+        Ok(response) => Outcome::Failure(format!("HTTP probe failed with statuscode: {}", response.status)),
         Err(error) => Outcome::Failure(error),
     }
 }
@@ -255,7 +255,7 @@ pub(crate) fn port_number(port: &IntOrString, container: &Container) -> Result<u
     })
 }
 
-fn cut(text: &str) -> &str {
+fn truncate(text: &str) -> &str {
     let mut end = text.len().min(OUTPUT_BYTES_MAX);
     while !text.is_char_boundary(end) {
         end -= 1;

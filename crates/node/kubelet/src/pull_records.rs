@@ -32,7 +32,8 @@ pub(crate) struct Credential {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Access {
-    Everybody,
+    #[serde(rename = "Everybody")]
+    Public,
     Secrets(Vec<Source>),
 }
 
@@ -40,7 +41,7 @@ pub(crate) enum Access {
 type Records = BTreeMap<String, BTreeMap<String, Access>>;
 
 #[derive(Debug, Default)]
-struct Known {
+struct State {
     records: Records,
     /// Images that are being pulled. If a pull is interrupted, its image's access is unknown.
     pulling: Vec<String>,
@@ -49,7 +50,7 @@ struct Known {
 /// Pull records, persisted in two files. Images without a record count as preloaded by the node's administrator.
 pub(crate) struct PullRecords {
     path: PathBuf,
-    known: Mutex<Known>,
+    state: Mutex<State>,
     /// Serializes writers, so that readers need not wait for disk IO.
     writing: Mutex<()>,
 }
@@ -87,26 +88,28 @@ fn hash(auth: &AuthConfig) -> String {
 impl Access {
     /// Whether any credential matches a recorded one, by hash or by coming from the same, possibly rotated, Secret.
     pub(crate) fn is_open_to(&self, credentials: &[Credential]) -> bool {
-        let Self::Secrets(known) = self else { return true };
-        let place = |source: &Source| (source.namespace.clone(), source.name.clone(), source.uid.clone());
-        let mut own = credentials.iter().filter_map(|credential| credential.source.as_ref());
-        own.any(|own| known.iter().any(|known| known.hash == own.hash || place(known) == place(own)))
+        let Self::Secrets(allowed) = self else { return true };
+        let identity = |source: &Source| (source.namespace.clone(), source.name.clone(), source.uid.clone());
+        let mut offered = credentials.iter().filter_map(|credential| credential.source.as_ref());
+        offered.any(|offered| {
+            allowed.iter().any(|allowed| allowed.hash == offered.hash || identity(allowed) == identity(offered))
+        })
     }
 }
 
 impl PullRecords {
     /// Loads the records and drops those of images that are not in `present`.
     pub(crate) fn open(path: PathBuf, present: &[Image]) -> Self {
-        let mut known = Known { records: read(&path), pulling: Vec::new() };
-        known.records.retain(|id, _| present.iter().any(|image| image.id == *id));
+        let mut state = State { records: read(&path), pulling: Vec::new() };
+        state.records.retain(|id, _| present.iter().any(|image| image.id == *id));
         let interrupted = read::<Vec<String>>(&pulling_path(&path));
         for image in present {
             let mut names = image.repo_tags.iter().chain(&image.repo_digests);
-            if names.any(|name| interrupted.iter().any(|other| is_same(name, other))) {
-                known.records.entry(image.id.clone()).or_default();
+            if names.any(|name| interrupted.iter().any(|other| is_same_image(name, other))) {
+                state.records.entry(image.id.clone()).or_default();
             }
         }
-        let records = Self { path, known: Mutex::new(known), writing: Mutex::default() };
+        let records = Self { path, state: Mutex::new(state), writing: Mutex::default() };
         if !interrupted.is_empty() {
             records.change(|_| true);
         }
@@ -115,54 +118,54 @@ impl PullRecords {
 
     /// Returns which pods may use an image that is present on the node.
     pub(crate) fn access(&self, id: &str, image: &str) -> Access {
-        let known = locked(&self.known);
-        match known.records.get(id) {
+        let state = locked(&self.state);
+        match state.records.get(id) {
             Some(by_repository) => {
                 by_repository.get(&repository(image)).cloned().unwrap_or(Access::Secrets(Vec::new()))
             }
-            None if known.pulling.iter().any(|other| is_same(image, other)) => Access::Secrets(Vec::new()),
-            None => Access::Everybody,
+            None if state.pulling.iter().any(|other| is_same_image(image, other)) => Access::Secrets(Vec::new()),
+            None => Access::Public,
         }
     }
 
     /// Records the start of a pull. The caller must then call [`Self::end`].
     pub(crate) fn begin(&self, image: &str) {
-        self.change(|known| {
-            known.pulling.push(image.to_owned());
+        self.change(|state| {
+            state.pulling.push(image.to_owned());
             false
         });
     }
 
     /// Records the end of a pull. `id` is `None` if it failed; `source` identifies the credentials used, if any.
     pub(crate) fn end(&self, image: &str, id: Option<&str>, source: Option<Source>) {
-        self.change(|known| {
-            if let Some(at) = known.pulling.iter().position(|other| other == image) {
-                known.pulling.swap_remove(at);
+        self.change(|state| {
+            if let Some(at) = state.pulling.iter().position(|other| other == image) {
+                state.pulling.swap_remove(at);
             }
             let Some(id) = id else { return false };
-            let by_repository = known.records.entry(id.to_owned()).or_default();
+            let by_repository = state.records.entry(id.to_owned()).or_default();
             let access = by_repository.entry(repository(image)).or_insert(Access::Secrets(Vec::new()));
             let Access::Secrets(secrets) = access else { return false };
             match source {
                 Some(source) if secrets.contains(&source) => return false,
                 Some(source) => secrets.push(source),
-                None => *access = Access::Everybody,
+                None => *access = Access::Public,
             }
             true
         });
     }
 
     /// Applies and persists `change`, which returns whether it modified the records.
-    fn change(&self, change: impl FnOnce(&mut Known) -> bool) {
-        let _one = locked(&self.writing);
+    fn change(&self, change: impl FnOnce(&mut State) -> bool) {
+        let _guard = locked(&self.writing);
         let (records, pulling) = {
-            let mut known = locked(&self.known);
-            let records = change(&mut known).then(|| coracle_json::to_vec(&known.records).unwrap_or_default());
-            (records, coracle_json::to_vec(&known.pulling).unwrap_or_default())
+            let mut state = locked(&self.state);
+            let records = change(&mut state).then(|| coracle_json::to_vec(&state.records).unwrap_or_default());
+            (records, coracle_json::to_vec(&state.pulling).unwrap_or_default())
         };
         let written = records.map_or(Ok(()), |text| replace(&self.path, &text, true));
         if let Err(error) = written.and_then(|()| replace(&pulling_path(&self.path), &pulling, false)) {
-            tracing::warn!(%error, "remember who may use an image");
+            tracing::warn!(%error, "failed to write image pull records");
         }
     }
 }
@@ -174,7 +177,7 @@ fn pulling_path(path: &Path) -> PathBuf {
 fn read<T: DeserializeOwned + Default>(path: &Path) -> T {
     let Ok(text) = std::fs::read(path) else { return T::default() };
     coracle_json::from_slice(&text).unwrap_or_else(|error| {
-        tracing::warn!(%error, path = %path.display(), "read who may use which image");
+        tracing::warn!(%error, path = %path.display(), "failed to parse image pull records");
         T::default()
     })
 }
@@ -184,7 +187,7 @@ fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 /// Whether two references name the same version of an image.
-fn is_same(one: &str, other: &str) -> bool {
+fn is_same_image(one: &str, other: &str) -> bool {
     let version = |image: &str| match image.split_once('@') {
         Some((_, digest)) => digest.to_owned(),
         None => image.get(name_of(image).len()..).unwrap_or_default().to_owned(),
@@ -212,13 +215,13 @@ mod tests {
     }
 
     #[test]
-    fn images_are_for_those_who_can_pull_them() {
-        let folder = tempfile::tempdir().expect("folder");
-        let path = folder.path().join("records");
+    fn access_requires_matching_credentials() {
+        let dir = tempfile::tempdir().expect("create directory");
+        let path = dir.path().join("records");
         let present = [Image { id: "i".to_owned(), ..Image::default() }];
         let records = PullRecords::open(path.clone(), &present);
         let image = "r.example:5000/a";
-        assert_eq!(records.access("i", image), Access::Everybody);
+        assert_eq!(records.access("i", image), Access::Public);
         records.end(&format!("{image}:1"), Some("i"), credential("s", "p").source);
         let check = |records: &PullRecords, image: &str, credentials: &[Credential], open: bool| {
             assert_eq!(records.access("i", image).is_open_to(credentials), open, "{image} {credentials:?}");
@@ -231,13 +234,13 @@ mod tests {
         records.end(image, Some("i"), None);
         check(&records, image, &[], true);
         check(&records, "elsewhere/a", &[], false);
-        assert_eq!(PullRecords::open(path, &[]).access("i", image), Access::Everybody);
+        assert_eq!(PullRecords::open(path, &[]).access("i", image), Access::Public);
     }
 
     #[test]
-    fn images_of_interrupted_pulls_are_for_nobody() {
-        let folder = tempfile::tempdir().expect("folder");
-        let path = folder.path().join("records");
+    fn interrupted_pulls_grant_no_access() {
+        let dir = tempfile::tempdir().expect("create directory");
+        let path = dir.path().join("records");
         let image = |id: &str| Image {
             id: id.to_owned(),
             repo_tags: vec![format!("docker.io/library/a:{id}")],
@@ -247,9 +250,8 @@ mod tests {
         let records = PullRecords::open(path.clone(), &present);
         records.begin("a:1");
         records.begin("a:2");
-        let open = |records: &PullRecords| {
-            ["1", "2", "3"].map(|id| records.access(id, &format!("a:{id}")) == Access::Everybody)
-        };
+        let open =
+            |records: &PullRecords| ["1", "2", "3"].map(|id| records.access(id, &format!("a:{id}")) == Access::Public);
         assert_eq!(open(&records), [false, false, true]);
         records.end("a:1", Some("1"), None);
         assert_eq!(open(&records), [true, false, true]);

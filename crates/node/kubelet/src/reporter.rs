@@ -17,7 +17,7 @@ const RETRY_MAX: Duration = Duration::from_secs(10);
 
 /// The state to write to the API server.
 #[derive(Debug, Clone, Default)]
-struct Wanted {
+struct Desired {
     status: Option<Arc<PodStatus>>,
     /// The resource version and status of the pod, as last seen by the informer.
     seen: Option<(u64, Arc<Value>)>,
@@ -25,67 +25,67 @@ struct Wanted {
     delete: bool,
 }
 
-impl Wanted {
+impl Desired {
     /// Returns whether to give up at this retry delay. A deletion is never abandoned, or the pod would stay forever.
-    fn may_be_left(&self, retry: Duration) -> bool {
+    fn can_give_up(&self, retry: Duration) -> bool {
         !self.delete && retry == RETRY_MAX
     }
 }
 
 /// Passes statuses to a per-pod task. Only the latest one is sent.
 pub(crate) struct Reporter {
-    wanted: watch::Sender<Wanted>,
+    desired: watch::Sender<Desired>,
     task: tokio::task::JoinHandle<()>,
 }
 
 impl Reporter {
     pub(crate) fn start(client: &Client, pod: &Pod) -> Self {
-        let (wanted, receiver) = watch::channel(Wanted::default());
+        let (desired, receiver) = watch::channel(Desired::default());
         let sender = Sender {
             api: Api::namespaced(client, pod.namespace()),
             namespace: pod.namespace().to_owned(),
             name: pod.name().to_owned(),
             uid: Some(pod.uid().to_owned()),
             version: 0,
-            known: coracle_json::to_value(pod.status.clone().unwrap_or_default()).unwrap_or_default(),
+            server_status: coracle_json::to_value(pod.status.clone().unwrap_or_default()).unwrap_or_default(),
         };
-        Self { wanted, task: tokio::spawn(sender.run(receiver)) }
+        Self { desired, task: tokio::spawn(sender.run(receiver)) }
     }
 
     /// Creates a reporter for a static pod. Its mirror pod has a different UID and may be recreated.
     pub(crate) fn for_mirror(client: &Client, pod: &Pod) -> Self {
-        let (wanted, receiver) = watch::channel(Wanted::default());
+        let (desired, receiver) = watch::channel(Desired::default());
         let sender = Sender {
             api: Api::namespaced(client, pod.namespace()),
             namespace: pod.namespace().to_owned(),
             name: pod.name().to_owned(),
             uid: None,
             version: 0,
-            known: Value::Null,
+            server_status: Value::Null,
         };
-        Self { wanted, task: tokio::spawn(sender.run(receiver)) }
+        Self { desired, task: tokio::spawn(sender.run(receiver)) }
     }
 
     pub(crate) fn report(&self, status: &PodStatus) {
-        self.wanted.send_modify(|wanted| wanted.status = Some(Arc::new(status.clone())));
+        self.desired.send_modify(|desired| desired.status = Some(Arc::new(status.clone())));
     }
 
     /// Records the pod as the API server has it, so that changes by others to the kubelet's fields are reverted.
     pub(crate) fn seen(&self, pod: &Pod) {
         let Ok(version) = pod.resource_version().parse::<u64>() else { return };
         let status = coracle_json::to_value(pod.status.clone().unwrap_or_default()).unwrap_or_default();
-        self.wanted.send_modify(|wanted| wanted.seen = Some((version, Arc::new(status))));
+        self.desired.send_modify(|desired| desired.seen = Some((version, Arc::new(status))));
     }
 
     /// Deletes the pod once its final status is written.
     pub(crate) fn delete(&self) {
-        self.wanted.send_modify(|wanted| wanted.delete = true);
+        self.desired.send_modify(|desired| desired.delete = true);
     }
 
     /// Waits until the status is written and any requested deletion is done, or until the kubelet stops.
     pub(crate) async fn finish(self, stop: &CancellationToken) {
-        let Self { wanted, mut task } = self;
-        drop(wanted);
+        let Self { desired, mut task } = self;
+        drop(desired);
         if stop.run_until_cancelled(&mut task).await.is_none() {
             task.abort();
         }
@@ -98,29 +98,29 @@ struct Sender {
     name: String,
     uid: Option<String>,
     /// The status in the API server, as of resource version `version`.
-    known: Value,
+    server_status: Value,
     version: u64,
 }
 
 impl Sender {
-    async fn run(mut self, mut wanted: watch::Receiver<Wanted>) {
+    async fn run(mut self, mut desired: watch::Receiver<Desired>) {
         let mut retry = RETRY_FIRST;
         let mut failures = Failures::default();
         loop {
-            let now = wanted.borrow_and_update().clone();
-            match self.bring_about(&now).await {
-                Ok(()) if now.delete => return,
+            let snapshot = desired.borrow_and_update().clone();
+            match self.sync(&snapshot).await {
+                Ok(()) if snapshot.delete => return,
                 Ok(()) => {
                     retry = RETRY_FIRST;
                     failures.reset();
-                    if wanted.changed().await.is_err() {
+                    if desired.changed().await.is_err() {
                         return;
                     }
                 }
                 Err(error) if error.is_not_found() || error.is_conflict() => {
                     // The pod is gone or has been replaced by one of the same name, so there is nothing to report.
                     tracing::debug!(pod = self.name, %error, "failed to update pod status");
-                    if now.delete || wanted.changed().await.is_err() {
+                    if snapshot.delete || desired.changed().await.is_err() {
                         return;
                     }
                 }
@@ -131,7 +131,7 @@ impl Sender {
                     }
                     tokio::time::sleep(retry).await;
                     retry = (retry * 2).min(RETRY_MAX);
-                    if wanted.has_changed().is_err() && now.may_be_left(retry) {
+                    if desired.has_changed().is_err() && snapshot.can_give_up(retry) {
                         return;
                     }
                 }
@@ -139,16 +139,16 @@ impl Sender {
         }
     }
 
-    async fn bring_about(&mut self, wanted: &Wanted) -> coracle_client::Result<()> {
-        if let Some((version, seen)) = &wanted.seen
+    async fn sync(&mut self, desired: &Desired) -> coracle_client::Result<()> {
+        if let Some((version, seen)) = &desired.seen
             && *version > self.version
         {
             self.version = *version;
-            self.known = seen.as_ref().clone();
+            self.server_status = seen.as_ref().clone();
         }
-        if let Some(status) = &wanted.status {
+        if let Some(status) = &desired.status {
             let new = coracle_json::to_value(status.as_ref()).unwrap_or_default();
-            if let Some(patch) = status_patch(&self.known, &new) {
+            if let Some(patch) = status_patch(&self.server_status, &new) {
                 let mut body = coracle_json::json!({"status": patch});
                 if let Some(uid) = &self.uid {
                     body["metadata"] = coracle_json::json!({"uid": uid});
@@ -156,10 +156,10 @@ impl Sender {
                 match self.api.patch_status(&self.name, &Patch::Strategic(body), &PatchParams::default()).await {
                     Ok(written) => {
                         self.version = written.resource_version().parse().unwrap_or(self.version);
-                        self.known = new;
+                        self.server_status = new;
                     }
                     // An invalid status stays invalid, and must not keep the pod in Terminating.
-                    Err(coracle_client::Error::Api(error)) if wanted.delete && error.code == 422 => {
+                    Err(coracle_client::Error::Api(error)) if desired.delete && error.code == 422 => {
                         let (namespace, pod) = (&self.namespace, &self.name);
                         tracing::warn!(namespace, pod, error = error.message, "failed to write the final pod status");
                     }
@@ -167,7 +167,7 @@ impl Sender {
                 }
             }
         }
-        if wanted.delete {
+        if desired.delete {
             let uid = self.uid.as_deref().unwrap_or_default();
             self.api.delete(&self.name, &DeleteParams::uid(uid).grace(0)).await?;
         }
@@ -213,12 +213,12 @@ pub(crate) fn replacing_list(list: &Value) -> Value {
 /// Returns the changed items of a list and directives to delete removed ones. Conditions of other owners are left
 /// alone.
 fn merged_list(old: Option<&Value>, new: &Value, key: &str) -> Value {
-    let ours = |item: &&Value| match item.get("type").and_then(Value::as_str) {
+    let is_kubelet_owned = |item: &&Value| match item.get("type").and_then(Value::as_str) {
         Some(kind) => coracle_plan_pods::is_kubelet_condition(kind),
         None => true,
     };
     let items = |list: Option<&Value>| -> Vec<Value> {
-        list.and_then(Value::as_array).into_iter().flatten().filter(ours).cloned().collect()
+        list.and_then(Value::as_array).into_iter().flatten().filter(is_kubelet_owned).cloned().collect()
     };
     let (old, new) = (&items(old), &items(Some(new)));
     let find = |list: &[Value], item: &Value| list.iter().find(|other| other.get(key) == item.get(key)).cloned();
@@ -264,13 +264,13 @@ mod tests {
     use coracle_json::json;
 
     #[test]
-    fn a_deletion_is_never_given_up() {
-        let waits = |delete, retry| !Wanted { delete, ..Wanted::default() }.may_be_left(retry);
+    fn retries_deletion_indefinitely() {
+        let waits = |delete, retry| !Desired { delete, ..Desired::default() }.can_give_up(retry);
         assert!(waits(true, RETRY_MAX) && waits(false, RETRY_FIRST) && !waits(false, RETRY_MAX));
     }
 
     #[test]
-    fn patches_hold_only_what_changed() {
+    fn patches_contain_only_changes() {
         let old = json!({"phase": "Pending", "reason": "x", "conditions": [
             {"type": "Ready", "status": "False", "reason": "r"}, {"type": "Other", "status": "True"}]});
         let new = json!({"phase": "Running", "conditions": [

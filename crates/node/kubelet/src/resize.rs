@@ -9,17 +9,17 @@ pub(crate) enum Step {
     /// Raise limits without lowering any.
     Grow,
     /// Set exactly the desired limits.
-    Settle,
+    Finalize,
 }
 
 /// Applies one step of a resize to the pod's cgroup at `path`.
-pub(crate) fn resize(path: &str, wanted: &LinuxContainerResources, step: Step) -> coracle_host::Result<()> {
+pub(crate) fn resize(path: &str, desired: &LinuxContainerResources, step: Step) -> coracle_host::Result<()> {
     let groups = Cgroups::discover()?;
     let group = groups.group(path)?;
     if !group.exists() {
         return Ok(());
     }
-    let limits = limits(wanted, &group.limits(), step);
+    let limits = limits(desired, &group.limits(), step);
     if !groups.is_v2() && limits.cpu_quota > 0 {
         // cgroup v1 rejects a quota below that of a child, even the leftover cgroup of an exited container.
         for name in group.children() {
@@ -41,17 +41,17 @@ pub(crate) fn usage_above_new_limit(path: &str, limit: i64) -> coracle_host::Res
     Ok(Some(group.usage().memory).filter(|usage| decreases && *usage >= limit.unsigned_abs()))
 }
 
-fn limits(wanted: &LinuxContainerResources, now: &Limits, step: Step) -> Limits {
+fn limits(desired: &LinuxContainerResources, current: &Limits, step: Step) -> Limits {
     let or_none = |limit: i64| if limit > 0 { limit } else { -1 };
-    let larger = |wanted: i64, now: i64| match (or_none(wanted), or_none(now)) {
+    let larger = |desired: i64, current: i64| match (or_none(desired), or_none(current)) {
         (-1, _) | (_, -1) => -1,
-        (wanted, now) => wanted.max(now),
+        (desired, current) => desired.max(current),
     };
     let (cpu_quota, memory) = match step {
-        Step::Grow => (larger(wanted.cpu_quota, now.cpu_quota), larger(wanted.memory_limit, now.memory)),
-        Step::Settle => (or_none(wanted.cpu_quota), or_none(wanted.memory_limit)),
+        Step::Grow => (larger(desired.cpu_quota, current.cpu_quota), larger(desired.memory_limit, current.memory)),
+        Step::Finalize => (or_none(desired.cpu_quota), or_none(desired.memory_limit)),
     };
-    Limits { cpu_shares: wanted.cpu_shares, cpu_quota, cpu_period: wanted.cpu_period, memory, ..Limits::default() }
+    Limits { cpu_shares: desired.cpu_shares, cpu_quota, cpu_period: desired.cpu_period, memory, ..Limits::default() }
 }
 
 #[cfg(test)]
@@ -59,12 +59,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pod_grows_first_and_shrinks_last() {
-        let wanted = LinuxContainerResources { cpu_quota: 20, memory_limit: 5, ..LinuxContainerResources::default() };
-        let now = Limits { cpu_quota: 10, memory: 9, ..Limits::default() };
-        let grown = limits(&wanted, &now, Step::Grow);
+    fn pod_cgroup_grows_first_and_shrinks_last() {
+        let desired = LinuxContainerResources { cpu_quota: 20, memory_limit: 5, ..LinuxContainerResources::default() };
+        let current = Limits { cpu_quota: 10, memory: 9, ..Limits::default() };
+        let grown = limits(&desired, &current, Step::Grow);
         assert_eq!((grown.cpu_quota, grown.memory), (20, 9));
-        let settled = limits(&LinuxContainerResources { cpu_quota: 0, ..wanted }, &now, Step::Settle);
-        assert_eq!((settled.cpu_quota, settled.memory), (-1, 5));
+        let finalized = limits(&LinuxContainerResources { cpu_quota: 0, ..desired }, &current, Step::Finalize);
+        assert_eq!((finalized.cpu_quota, finalized.memory), (-1, 5));
     }
 }

@@ -20,8 +20,8 @@ pub(crate) const LABEL_CONTAINER_NAME: &str = "io.kubernetes.container.name";
 
 /// Returns the labels by which a restarted kubelet finds a pod's sandboxes and containers.
 pub(crate) fn labels(pod: &Pod) -> BTreeMap<String, String> {
-    let own = [(LABEL_POD_NAME, pod.name()), (LABEL_POD_NAMESPACE, pod.namespace()), (LABEL_POD_UID, pod.uid())];
-    own.into_iter().map(|(key, value)| (key.to_owned(), value.to_owned())).collect()
+    let pairs = [(LABEL_POD_NAME, pod.name()), (LABEL_POD_NAMESPACE, pod.namespace()), (LABEL_POD_UID, pod.uid())];
+    pairs.into_iter().map(|(key, value)| (key.to_owned(), value.to_owned())).collect()
 }
 
 /// Returns the directory of `Localhost` seccomp profiles.
@@ -57,7 +57,7 @@ pub(crate) fn config_for(ctx: &Context, pod: &Pod, attempt: u32) -> Result<PodSa
         annotations: pod.metadata.annotations.clone().unwrap_or_default(),
         linux: LinuxPodSandboxConfig {
             cgroup_parent: cgroup_parent(ctx, pod),
-            security_context: security::sandbox_context(spec, &seccomp_dir(ctx), users_of(ctx, pod)?)?,
+            security_context: security::sandbox_context(spec, &seccomp_dir(ctx), user_namespace(ctx, pod)?)?,
             sysctls: sysctls(spec),
             resources: Some(LinuxContainerResources { pids_limit: pids_max(ctx), ..resources::pod_resources(pod) }),
         },
@@ -66,12 +66,12 @@ pub(crate) fn config_for(ctx: &Context, pod: &Pod, attempt: u32) -> Result<PodSa
 
 /// Returns the pod's PID limit. It is 0, meaning unlimited, only if the host's limit is unknown.
 fn pids_max(ctx: &Context) -> i64 {
-    let of_machine = || coracle_host::info::pid_usage().map(|(_, max)| max / 10 * 9);
-    ctx.config.pod_pids_max.or_else(of_machine).and_then(|max| i64::try_from(max).ok()).unwrap_or_default()
+    let machine_default = || coracle_host::info::pid_usage().map(|(_, max)| max / 10 * 9);
+    ctx.config.pod_pids_max.or_else(machine_default).and_then(|max| i64::try_from(max).ok()).unwrap_or_default()
 }
 
 /// Allocates a user namespace if the pod requests one. Source: `PodSpec.hostUsers`.
-fn users_of(ctx: &Context, pod: &Pod) -> Result<Option<UserNamespace>> {
+fn user_namespace(ctx: &Context, pod: &Pod) -> Result<Option<UserNamespace>> {
     if pod.spec.as_ref().and_then(|spec| spec.host_users) != Some(false) {
         return Ok(None);
     }

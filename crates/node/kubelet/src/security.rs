@@ -25,17 +25,17 @@ const MASKED_PATHS: [&str; 10] = [
     "/proc/sched_debug",
     "/proc/scsi",
 ];
-const MASKED_MORE: [&str; 2] = ["/sys/firmware", "/sys/devices/virtual/powercap"];
+const MASKED_SYS_PATHS: [&str; 2] = ["/sys/firmware", "/sys/devices/virtual/powercap"];
 /// CPU thermal counters are a side channel on the activity of other pods.
 static THERMAL_PATHS: LazyLock<Vec<String>> = LazyLock::new(|| thermal_paths(Path::new("/sys/devices/system/cpu")));
 const READONLY_PATHS: [&str; 5] = ["/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger"];
 
 /// Returns the namespace modes of a pod.
 pub(crate) fn namespaces(spec: &PodSpec, users: Option<UserNamespace>) -> NamespaceOptions {
-    let of_host = |host: Option<bool>| if host == Some(true) { NamespaceMode::Node } else { NamespaceMode::Pod };
+    let mode = |host: Option<bool>| if host == Some(true) { NamespaceMode::Node } else { NamespaceMode::Pod };
     NamespaceOptions {
-        network: of_host(spec.host_network),
-        ipc: of_host(spec.host_ipc),
+        network: mode(spec.host_network),
+        ipc: mode(spec.host_ipc),
         pid: match (spec.host_pid, spec.share_process_namespace) {
             (Some(true), _) => NamespaceMode::Node,
             (_, Some(true)) => NamespaceMode::Pod,
@@ -51,7 +51,7 @@ pub(crate) fn sandbox_context(
     profiles: &Path,
     users: Option<UserNamespace>,
 ) -> Result<SandboxSecurityContext> {
-    let own = spec.security_context.as_ref();
+    let pod_context = spec.security_context.as_ref();
     let init = spec.init_containers.as_deref().unwrap_or_default();
     let privileged = spec
         .containers
@@ -60,17 +60,17 @@ pub(crate) fn sandbox_context(
         .any(|container| container.security_context.as_ref().and_then(|context| context.privileged) == Some(true));
     Ok(SandboxSecurityContext {
         namespaces: namespaces(spec, users),
-        run_as_user: own.and_then(|own| own.run_as_user),
-        run_as_group: own.and_then(|own| own.run_as_group),
-        supplemental_groups: groups(own),
+        run_as_user: pod_context.and_then(|pod_context| pod_context.run_as_user),
+        run_as_group: pod_context.and_then(|pod_context| pod_context.run_as_group),
+        supplemental_groups: groups(pod_context),
         privileged,
-        seccomp: seccomp(own.and_then(|own| own.seccomp_profile.as_ref()), profiles)?,
+        seccomp: seccomp(pod_context.and_then(|pod_context| pod_context.seccomp_profile.as_ref()), profiles)?,
     })
 }
 
-fn groups(own: Option<&PodSecurityContext>) -> Vec<i64> {
-    let Some(own) = own else { return Vec::new() };
-    own.fs_group.into_iter().chain(own.supplemental_groups.iter().flatten().copied()).collect()
+fn groups(pod_context: Option<&PodSecurityContext>) -> Vec<i64> {
+    let Some(pod_context) = pod_context else { return Vec::new() };
+    pod_context.fs_group.into_iter().chain(pod_context.supplemental_groups.iter().flatten().copied()).collect()
 }
 
 fn seccomp(profile: Option<&SeccompProfile>, profiles: &Path) -> Result<SecurityProfile> {
@@ -97,31 +97,32 @@ pub(crate) fn container_context(
     profiles: &Path,
 ) -> Result<ContainerSecurityContext> {
     let spec = pod.spec.as_ref().ok_or_else(|| Error::message("pod without spec"))?;
-    let of_pod = spec.security_context.as_ref();
-    let own = container.security_context.as_ref();
-    let run_as_user = own.and_then(|own| own.run_as_user).or(of_pod.and_then(|pod| pod.run_as_user));
+    let pod_context = spec.security_context.as_ref();
+    let context = container.security_context.as_ref();
+    let run_as_user = context.and_then(|context| context.run_as_user).or(pod_context.and_then(|pod| pod.run_as_user));
     verify_non_root(pod, container, run_as_user, image)?;
-    let profile = own.and_then(|own| own.seccomp_profile.as_ref());
-    let profile = profile.or(of_pod.and_then(|pod| pod.seccomp_profile.as_ref()));
-    let privileged = own.and_then(|own| own.privileged) == Some(true);
-    let unmasked = own.and_then(|own| own.proc_mount.as_deref()) == Some("Unmasked") || privileged;
+    let profile = context.and_then(|context| context.seccomp_profile.as_ref());
+    let profile = profile.or(pod_context.and_then(|pod| pod.seccomp_profile.as_ref()));
+    let privileged = context.and_then(|context| context.privileged) == Some(true);
+    let unmasked = context.and_then(|context| context.proc_mount.as_deref()) == Some("Unmasked") || privileged;
     let (masked, readonly) = if unmasked { (Vec::new(), Vec::new()) } else { default_paths() };
-    let capabilities = own.and_then(|own| own.capabilities.as_ref());
+    let capabilities = context.and_then(|context| context.capabilities.as_ref());
     let image_user = if run_as_user.is_none() { image.uid } else { None };
     Ok(ContainerSecurityContext {
         add_capabilities: capabilities.and_then(|list| list.add.clone()).unwrap_or_default(),
         drop_capabilities: capabilities.and_then(|list| list.drop.clone()).unwrap_or_default(),
         privileged,
         run_as_user: run_as_user.or(image_user),
-        run_as_group: own.and_then(|own| own.run_as_group).or(of_pod.and_then(|pod| pod.run_as_group)),
+        run_as_group: context.and_then(|context| context.run_as_group).or(pod_context.and_then(|pod| pod.run_as_group)),
         run_as_username: match run_as_user {
             None if image.uid.is_none() => Some(image.username.clone()).filter(|name| !name.is_empty()),
             _ => None,
         },
-        readonly_rootfs: own.and_then(|own| own.read_only_root_filesystem) == Some(true),
-        supplemental_groups: groups(of_pod),
-        supplemental_groups_strict: of_pod.and_then(|pod| pod.supplemental_groups_policy.as_deref()) == Some("Strict"),
-        no_new_privs: no_new_privs(own),
+        readonly_rootfs: context.and_then(|context| context.read_only_root_filesystem) == Some(true),
+        supplemental_groups: groups(pod_context),
+        supplemental_groups_strict: pod_context.and_then(|pod| pod.supplemental_groups_policy.as_deref())
+            == Some("Strict"),
+        no_new_privs: no_new_privs(context),
         masked_paths: masked,
         readonly_paths: readonly,
         seccomp: if privileged { SecurityProfile::Unconfined } else { seccomp(profile, profiles)? },
@@ -150,16 +151,16 @@ pub(crate) fn check_unsupported(
     container: &Container,
     selinux: bool,
 ) -> Result<Vec<(&'static str, String)>> {
-    let own = container.security_context.as_ref();
-    let of_pod = pod.spec.as_ref().and_then(|spec| spec.security_context.as_ref()?.se_linux_options.as_ref());
-    let options = own.and_then(|own| own.se_linux_options.as_ref()).or(of_pod).filter(|options| {
+    let context = container.security_context.as_ref();
+    let pod_context = pod.spec.as_ref().and_then(|spec| spec.security_context.as_ref()?.se_linux_options.as_ref());
+    let options = context.and_then(|context| context.se_linux_options.as_ref()).or(pod_context).filter(|options| {
         let fields = [&options.user, &options.role, &options.type_, &options.level];
         fields.into_iter().flatten().any(|field| !field.is_empty())
     });
     let mut warnings = Vec::new();
     if let Some(options) = options {
         let is_unconfined =
-            own.and_then(|own| own.privileged) == Some(true) || options.type_.as_deref() == Some("spc_t");
+            context.and_then(|context| context.privileged) == Some(true) || options.type_.as_deref() == Some("spc_t");
         let reason = match (selinux, is_unconfined) {
             (false, _) => "SELinux is not enabled on this node",
             (true, true) => "the container runs unconfined",
@@ -171,7 +172,7 @@ pub(crate) fn check_unsupported(
         };
         warnings.push(("SELinuxOptionsIgnored", format!("seLinuxOptions have no effect: {reason}")));
     }
-    let capabilities = own.and_then(|own| own.capabilities.as_ref());
+    let capabilities = context.and_then(|context| context.capabilities.as_ref());
     let names = capabilities.into_iter().flat_map(|lists| lists.add.iter().chain(&lists.drop).flatten());
     let unknown = names.filter(|name| !name.eq_ignore_ascii_case("ALL") && Caps::from_name(name).is_none());
     let unknown = unknown.collect::<Vec<_>>();
@@ -182,7 +183,7 @@ pub(crate) fn check_unsupported(
 }
 
 fn default_paths() -> (Vec<String>, Vec<String>) {
-    let masked = MASKED_PATHS.iter().chain(&MASKED_MORE).map(ToString::to_string);
+    let masked = MASKED_PATHS.iter().chain(&MASKED_SYS_PATHS).map(ToString::to_string);
     let masked = masked.chain(THERMAL_PATHS.iter().cloned()).collect();
     (masked, READONLY_PATHS.iter().map(ToString::to_string).collect())
 }
@@ -194,28 +195,29 @@ fn thermal_paths(cpus: &Path) -> Vec<String> {
 }
 
 /// Source: `allowPrivilegeEscalation`.
-fn no_new_privs(own: Option<&SecurityContext>) -> bool {
-    own.and_then(|own| own.allow_privilege_escalation) == Some(false)
+fn no_new_privs(context: Option<&SecurityContext>) -> bool {
+    context.and_then(|context| context.allow_privilege_escalation) == Some(false)
 }
 
 /// Source: kubelet `verifyRunAsNonRoot`.
 fn verify_non_root(pod: &Pod, container: &Container, run_as_user: Option<i64>, image: &Image) -> Result<()> {
-    let of_pod = pod.spec.as_ref().and_then(|spec| spec.security_context.as_ref());
-    let own = container.security_context.as_ref();
-    let asked = own.and_then(|own| own.run_as_non_root).or(of_pod.and_then(|pod| pod.run_as_non_root));
-    if asked != Some(true) {
+    let pod_context = pod.spec.as_ref().and_then(|spec| spec.security_context.as_ref());
+    let context = container.security_context.as_ref();
+    let non_root =
+        context.and_then(|context| context.run_as_non_root).or(pod_context.and_then(|pod| pod.run_as_non_root));
+    if non_root != Some(true) {
         return Ok(());
     }
     let text = coracle_plan_pods::pod_text(pod);
-    let place = format!("(pod: {:?}, container: {})", text, container.name);
+    let location = format!("(pod: {:?}, container: {})", text, container.name);
     match (run_as_user, image.uid, image.username.as_str()) {
-        (Some(0), _, _) => Err(Error::message(format!("container's runAsUser breaks non-root policy {place}"))),
+        (Some(0), _, _) => Err(Error::message(format!("container's runAsUser breaks non-root policy {location}"))),
         (Some(_), _, _) => Ok(()),
         (None, Some(0), _) | (None, None, "") => {
-            Err(Error::message(format!("container has runAsNonRoot and image will run as root {place}")))
+            Err(Error::message(format!("container has runAsNonRoot and image will run as root {location}")))
         }
         (None, None, name) => Err(Error::message(format!(
-            "container has runAsNonRoot and image has non-numeric user ({name}), cannot verify user is non-root {place}"
+            "container has runAsNonRoot and image has non-numeric user ({name}), cannot verify user is non-root {location}"
         ))),
         (None, Some(_), _) => Ok(()),
     }
@@ -226,7 +228,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_heat_of_processors_is_masked() {
+    fn masks_thermal_throttle_paths() {
         let cpus = tempfile::tempdir().unwrap();
         let path = cpus.path().join("cpu1/thermal_throttle");
         std::fs::create_dir_all(&path).unwrap();

@@ -33,7 +33,7 @@ pub(crate) struct Inbox {
 
 #[derive(Default)]
 struct InboxState {
-    news: News,
+    updates: PendingUpdates,
     /// The state that the worker last published.
     pod: Option<Arc<Pod>>,
     status: Option<Arc<PodStatus>>,
@@ -45,7 +45,7 @@ pub(crate) type Verdict = (String, coracle_plan_pods::ProbeKind, bool);
 
 /// The updates since the worker last checked.
 #[derive(Debug, Default)]
-pub(crate) struct News {
+pub(crate) struct PendingUpdates {
     pub(crate) pod: Option<Arc<Pod>>,
     /// The mirror pod of a static pod.
     pub(crate) mirror: Option<Arc<Pod>>,
@@ -56,7 +56,7 @@ pub(crate) struct News {
     pub(crate) containers: Vec<String>,
     pub(crate) verdicts: Vec<Verdict>,
     /// Resources were freed, so a deferred resize may fit.
-    pub(crate) room: bool,
+    pub(crate) resources_freed: bool,
     pub(crate) evict: Option<coracle_plan_pods::Ended>,
     /// A ConfigMap or Secret that the pod uses has changed.
     pub(crate) objects: bool,
@@ -67,25 +67,25 @@ impl Inbox {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) fn post(&self, change: impl FnOnce(&mut News)) {
-        change(&mut self.locked().news);
+    pub(crate) fn post(&self, change: impl FnOnce(&mut PendingUpdates)) {
+        change(&mut self.locked().updates);
         self.wake.notify_one();
     }
 
-    pub(crate) fn take(&self) -> News {
-        std::mem::take(&mut self.locked().news)
+    pub(crate) fn take(&self) -> PendingUpdates {
+        std::mem::take(&mut self.locked().updates)
     }
 
     /// Takes only the probe results, leaving other updates pending.
     pub(crate) fn take_verdicts(&self) -> Vec<Verdict> {
-        std::mem::take(&mut self.locked().news.verdicts)
+        std::mem::take(&mut self.locked().updates.verdicts)
     }
 
     /// Returns whether a pending update requires the pod to terminate.
-    pub(crate) fn has_end(&self) -> bool {
+    pub(crate) fn has_termination_request(&self) -> bool {
         let state = self.locked();
-        let deleting = state.news.pod.as_ref().is_some_and(|pod| pod.is_deleting());
-        state.news.gone || deleting || state.news.evict.is_some()
+        let deleting = state.updates.pod.as_ref().is_some_and(|pod| pod.is_deleting());
+        state.updates.gone || deleting || state.updates.evict.is_some()
     }
 
     pub(crate) async fn woken(&self) {
@@ -169,14 +169,14 @@ impl Workers {
 
     pub(crate) fn wake(&self, uid: &str) {
         if let Some(inbox) = self.get(uid) {
-            inbox.post(|news| news.objects = true);
+            inbox.post(|updates| updates.objects = true);
         }
     }
 
     pub(crate) fn wake_all(&self) {
         let inboxes: Vec<_> = self.locked().values().cloned().collect();
         for inbox in inboxes {
-            inbox.post(|news| news.objects = true);
+            inbox.post(|updates| updates.objects = true);
         }
     }
 
@@ -187,7 +187,7 @@ impl Workers {
 
     /// Finds a pod by name and, unless `uid` is empty, by UID.
     pub(crate) fn find(&self, namespace: &str, name: &str, uid: &str) -> Option<Snapshot> {
-        let is_it = |snapshot: &Snapshot| {
+        let is_match = |snapshot: &Snapshot| {
             let Some(pod) = &snapshot.pod else { return false };
             pod.namespace() == namespace && pod.name() == name && (uid.is_empty() || pod.uid() == uid)
         };
@@ -196,7 +196,7 @@ impl Workers {
             let meta = snapshot.pod.as_ref().map(|pod| &pod.metadata)?;
             Some((meta.deletion_timestamp.is_none(), meta.creation_timestamp.as_ref().map(|time| time.0)))
         };
-        self.snapshots().into_values().filter(is_it).max_by_key(age)
+        self.snapshots().into_values().filter(is_match).max_by_key(age)
     }
 }
 
@@ -205,7 +205,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_pod_is_gone_before_all_are_known() {
+    fn no_pod_is_gone_before_the_initial_sync() {
         let workers = Workers::default();
         assert!(!workers.is_gone("a"));
         assert!(workers.open("b").is_some());

@@ -13,7 +13,7 @@ const LOG_BYTES_MAX: usize = 2048;
 
 /// Returns the content of the termination message file. With `FallbackToLogsOnError`, a failed container with an empty
 /// file gets the end of its log.
-pub(crate) async fn last_words(status: &ContainerStatus) -> String {
+pub(crate) async fn read_message(status: &ContainerStatus) -> String {
     let annotation = |name: &str| status.annotations.get(name).map(String::as_str).unwrap_or_default();
     let path = annotation(ANNOTATION_MESSAGE_PATH);
     let mount = status.mounts.iter().find(|mount| mount.container_path == path && !path.is_empty());
@@ -54,10 +54,10 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn only_files_are_read() {
+    async fn reads_only_regular_files() {
         assert_eq!(read_end("/dev/zero".to_owned()).await, "");
-        let folder = tempfile::tempdir().expect("create directory");
-        let path = folder.path().join("message");
+        let dir = tempfile::tempdir().expect("create directory");
+        let path = dir.path().join("message");
         std::fs::write(&path, "a".repeat(MESSAGE_BYTES_MAX) + "b").expect("write");
         let read = read_end(path.to_string_lossy().into_owned()).await;
         assert_eq!((read.len(), read.ends_with("ab")), (MESSAGE_BYTES_MAX, true));

@@ -48,11 +48,11 @@ impl TokenCache {
         let key =
             Key { pod_uid: pod.uid().to_owned(), account: account.to_owned(), audience: audience.to_owned(), seconds };
         let now = Timestamp::now();
-        let known = self.locked().get(&key).cloned();
-        if let Some(token) = known.as_ref().filter(|token| now < token.renew) {
+        let cached = self.locked().get(&key).cloned();
+        if let Some(token) = cached.as_ref().filter(|token| now < token.renew) {
             return Ok((token.text.clone(), token.renew));
         }
-        match (self.request(pod, &key, now).await, known) {
+        match (self.request(pod, &key, now).await, cached) {
             (Ok(token), _) => {
                 self.locked().insert(key, token.clone());
                 Ok((token.text, token.renew))
@@ -85,18 +85,18 @@ impl TokenCache {
             },
         });
         let api = DynamicApi::namespaced(&self.client, &Gvr::new("", "v1", "serviceaccounts"), pod.namespace());
-        let answer = api.create_subresource(&key.account, "token", request.to_string().into_bytes()).await;
-        let answer = answer.map_err(|error| Error::message(format!("failed to fetch token: {error}")))?;
-        let answer: coracle_json::Value = coracle_json::from_slice(&answer).map_err(coracle_client::Error::from)?;
-        let text = |path: &str| answer.pointer(path).and_then(coracle_json::Value::as_str).unwrap_or_default();
+        let response = api.create_subresource(&key.account, "token", request.to_string().into_bytes()).await;
+        let response = response.map_err(|error| Error::message(format!("failed to fetch token: {error}")))?;
+        let response: coracle_json::Value = coracle_json::from_slice(&response).map_err(coracle_client::Error::from)?;
+        let text = |path: &str| response.pointer(path).and_then(coracle_json::Value::as_str).unwrap_or_default();
         let token = text("/status/token").to_owned();
         if token.is_empty() {
             return Err(Error::message("failed to fetch token: the response has no token"));
         }
-        let asked = later(now, key.seconds);
-        let expires = text("/status/expirationTimestamp").parse::<Timestamp>().unwrap_or(asked);
-        let life = (expires.as_second() - now.as_second()).max(1);
-        let renew = later(now, (life * 4 / 5).min(AGE_SECONDS_MAX));
+        let requested_expiry = later(now, key.seconds);
+        let expires = text("/status/expirationTimestamp").parse::<Timestamp>().unwrap_or(requested_expiry);
+        let lifetime = (expires.as_second() - now.as_second()).max(1);
+        let renew = later(now, (lifetime * 4 / 5).min(AGE_SECONDS_MAX));
         Ok(Token { text: token, expires, renew })
     }
 }

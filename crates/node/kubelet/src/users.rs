@@ -51,14 +51,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ranges_do_not_meet_and_are_used_again() {
+    fn ranges_are_disjoint_and_reused() {
         let ranges = UserRanges::default();
         let host_id = |uid: &str| ranges.of(uid).and_then(|users| users.uids.first().map(|first| first.host_id));
         assert_eq!([host_id("a"), host_id("b"), host_id("a")], [Some(65536), Some(131_072), Some(65536)]);
         ranges.release("a");
         assert_eq!(host_id("c"), Some(65536));
-        let known = UserNamespace { uids: vec![IdMapping { host_id: 196_608, ..IdMapping::default() }], gids: vec![] };
-        ranges.remember("d", &known);
+        let existing =
+            UserNamespace { uids: vec![IdMapping { host_id: 196_608, ..IdMapping::default() }], gids: vec![] };
+        ranges.remember("d", &existing);
         assert_eq!(host_id("e"), Some(262_144));
     }
 }

@@ -22,7 +22,7 @@ use k8s_openapi::api::core::v1::{Pod, Volume};
 
 use crate::context::Context;
 use crate::error::IoContext;
-use crate::fieldpath::PodFacts;
+use crate::fieldpath::DownwardApiValues;
 use crate::metrics::STORAGE_OPERATION_DURATION;
 use crate::{Error, Result};
 
@@ -32,8 +32,8 @@ const HOST_PATH_PLUGIN: &str = "kubernetes.io/host-path";
 
 /// Where a volume's content is on the node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Place {
-    Folder {
+pub(crate) enum PreparedVolume {
+    Directory {
         path: PathBuf,
         readonly: bool,
     },
@@ -52,7 +52,7 @@ pub(crate) enum Place {
 /// The volumes of a pod, by name.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Volumes {
-    pub(crate) places: BTreeMap<String, Place>,
+    pub(crate) by_name: BTreeMap<String, PreparedVolume>,
     /// When a projected token must next be refreshed.
     pub(crate) refresh: Option<Timestamp>,
 }
@@ -60,7 +60,7 @@ pub(crate) struct Volumes {
 impl Volumes {
     /// Merges the volumes that were refreshed. Those that failed are retried at `retry`, and no earlier.
     pub(crate) fn renew_partly(&mut self, renewed: Self, retry: Timestamp) {
-        self.places.extend(renewed.places);
+        self.by_name.extend(renewed.by_name);
         self.refresh = Some(retry);
     }
 }
@@ -98,7 +98,7 @@ pub(crate) struct References {
 }
 
 /// Sets up or refreshes every volume that a container mounts or uses as a device.
-pub(crate) async fn set_up(ctx: &Context, pod: &Pod, facts: &PodFacts) -> (Volumes, Vec<Failure>) {
+pub(crate) async fn set_up(ctx: &Context, pod: &Pod, downward_values: &DownwardApiValues) -> (Volumes, Vec<Failure>) {
     let mut volumes = Volumes::default();
     let (mut failures, mut infos) = (Vec::new(), Vec::new());
     let (mounted, devices) = used_names(pod);
@@ -110,15 +110,15 @@ pub(crate) async fn set_up(ctx: &Context, pod: &Pod, facts: &PodFacts) -> (Volum
         let mut info =
             VolumeInfo { name: volume.name.clone(), plugin: plugin_name(volume), mounted: false, claim: None };
         let started = Instant::now();
-        let result = set_up_one(ctx, pod, volume, is_device, facts, &mut volumes.refresh, &mut info).await;
+        let result = set_up_one(ctx, pod, volume, is_device, downward_values, &mut volumes.refresh, &mut info).await;
         info.mounted = result.is_ok();
         let status = if info.mounted { "success" } else { "fail-unknown" };
         let labels = [("operation_name", "volume_mount"), ("status", status), ("volume_plugin", info.plugin)];
         ctx.metrics.observe(STORAGE_OPERATION_DURATION, &labels, started.elapsed());
         infos.push(info);
         match result {
-            Ok(place) => {
-                volumes.places.insert(volume.name.clone(), place);
+            Ok(prepared) => {
+                volumes.by_name.insert(volume.name.clone(), prepared);
             }
             Err(error) => failures.push(Failure { volume: volume.name.clone(), error }),
         }
@@ -160,9 +160,9 @@ fn used_names(pod: &Pod) -> (BTreeSet<&str>, BTreeSet<&str>) {
     let containers = containers.map(|container| (&container.volume_mounts, &container.volume_devices));
     let ephemeral = spec.ephemeral_containers.iter().flatten();
     let ephemeral = ephemeral.map(|container| (&container.volume_mounts, &container.volume_devices));
-    for (own_mounts, own_devices) in containers.chain(ephemeral) {
-        mounted.extend(own_mounts.iter().flatten().map(|mount| mount.name.as_str()));
-        devices.extend(own_devices.iter().flatten().map(|device| device.name.as_str()));
+    for (volume_mounts, volume_devices) in containers.chain(ephemeral) {
+        mounted.extend(volume_mounts.iter().flatten().map(|mount| mount.name.as_str()));
+        devices.extend(volume_devices.iter().flatten().map(|device| device.name.as_str()));
     }
     (mounted, devices)
 }
@@ -172,43 +172,43 @@ async fn set_up_one(
     pod: &Pod,
     volume: &Volume,
     is_device: bool,
-    facts: &PodFacts,
+    downward_values: &DownwardApiValues,
     refresh: &mut Option<Timestamp>,
     info: &mut VolumeInfo,
-) -> Result<Place> {
+) -> Result<PreparedVolume> {
     if let Some(source) = &volume.empty_dir {
-        let path = folder_of(ctx, pod, "kubernetes.io~empty-dir", &volume.name);
-        let medium = empty_dir::Medium::of(source, pod, ctx.facts.memory_capacity)?;
+        let path = volume_dir(ctx, pod, "kubernetes.io~empty-dir", &volume.name);
+        let medium = empty_dir::Medium::of(source, pod, ctx.node.memory_capacity)?;
         let (target, group) = (path.clone(), fs_group(pod));
         blocking(move || empty_dir::set_up(&target, medium, group)).await?;
-        return Ok(Place::Folder { path, readonly: false });
+        return Ok(PreparedVolume::Directory { path, readonly: false });
     }
     if let Some(source) = &volume.host_path {
         let (path, kind) = (source.path.clone(), source.type_.clone().unwrap_or_default());
         blocking(move || host_path::check(Path::new(&path), &kind)).await?;
-        return Ok(Place::Folder { path: PathBuf::from(&source.path), readonly: false });
+        return Ok(PreparedVolume::Directory { path: PathBuf::from(&source.path), readonly: false });
     }
     if let Some(source) = &volume.image {
         let reference = source.reference.clone().unwrap_or_default();
         let pull_policy = source.pull_policy.clone().unwrap_or_default();
-        return Ok(Place::Image { reference, pull_policy });
+        return Ok(PreparedVolume::Image { reference, pull_policy });
     }
-    if let Some(place) = claims::set_up(ctx, pod, volume, is_device, info).await? {
-        return Ok(place);
+    if let Some(prepared) = claims::set_up(ctx, pod, volume, is_device, info).await? {
+        return Ok(prepared);
     }
-    if let Some(payload) = payload::of(ctx, pod, volume, facts, refresh).await? {
-        let path = folder_of(ctx, pod, payload.plugin, &volume.name);
+    if let Some(payload) = payload::of(ctx, pod, volume, downward_values, refresh).await? {
+        let path = volume_dir(ctx, pod, payload.plugin, &volume.name);
         let (target, group) = (path.clone(), fs_group(pod));
         blocking(move || {
-            make_folder(&target)?;
+            create_volume_dir(&target)?;
             if payload.in_memory {
-                keep_in_memory(&target)?;
+                mount_tmpfs(&target)?;
             }
-            let own = || ownership::apply(&target, group, ownership::Access::ReadOnly);
-            atomic::write(&target, payload.files, own).map(drop)
+            let set_ownership = || ownership::apply(&target, group, ownership::Access::ReadOnly);
+            atomic::write(&target, payload.files, set_ownership).map(drop)
         })
         .await?;
-        return Ok(Place::Folder { path, readonly: true });
+        return Ok(PreparedVolume::Directory { path, readonly: true });
     }
     Err(unsupported(volume, &[]))
 }
@@ -225,20 +225,20 @@ pub(super) fn fs_group(pod: &Pod) -> Option<u32> {
     u32::try_from(group).ok()
 }
 
-fn folder_of(ctx: &Context, pod: &Pod, plugin: &str, name: &str) -> PathBuf {
+fn volume_dir(ctx: &Context, pod: &Pod, plugin: &str, name: &str) -> PathBuf {
     ctx.pod_dir(pod.uid()).join("volumes").join(plugin).join(name)
 }
 
 /// Creates a directory with mode 0777, as upstream does; containers mount it read-only. Keeps the bits set for
 /// `fsGroup`.
-fn make_folder(path: &Path) -> Result<()> {
+fn create_volume_dir(path: &Path) -> Result<()> {
     std::fs::create_dir_all(path).context(|| format!("create {}", path.display()))?;
     let metadata = std::fs::metadata(path).context(|| format!("stat {}", path.display()))?;
     if metadata.mode() & 0o777 == 0o777 { Ok(()) } else { set_mode(path, 0o777) }
 }
 
 /// Mounts a tmpfs on an empty directory. One that has files is left on disk, because containers may be using it.
-fn keep_in_memory(path: &Path) -> Result<()> {
+fn mount_tmpfs(path: &Path) -> Result<()> {
     let mut entries = std::fs::read_dir(path).context(|| format!("read {}", path.display()))?;
     if entries.next().is_none() && !coracle_host::mount::is_mountpoint(path)? {
         coracle_host::mount::tmpfs(path, 0, 0o1777)?;
@@ -253,8 +253,8 @@ fn set_mode(path: &Path, mode: u32) -> Result<()> {
 
 /// Tears down the volumes of a terminated pod. Termination messages are kept, because a restarted kubelet rereads them.
 pub(crate) async fn tear_down_volumes(pod_dir: &Path) -> Result<()> {
-    for folder in ["volume-subpaths", "volumes"] {
-        tear_down(pod_dir.join(folder)).await?;
+    for dir in ["volume-subpaths", "volumes"] {
+        tear_down(pod_dir.join(dir)).await?;
     }
     Ok(())
 }
@@ -313,27 +313,27 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn last_words_outlive_volumes() {
-        let folder = tempfile::tempdir().expect("create directory");
+    async fn termination_messages_outlive_volumes() {
+        let dir = tempfile::tempdir().expect("create directory");
         for name in ["volumes/a", "volume-subpaths/a", "containers/c"] {
-            std::fs::create_dir_all(folder.path().join(name)).expect("create directory");
+            std::fs::create_dir_all(dir.path().join(name)).expect("create directory");
         }
-        tear_down_volumes(folder.path()).await.expect("tear down");
-        let left = std::fs::read_dir(folder.path()).expect("list").flatten().map(|entry| entry.file_name());
+        tear_down_volumes(dir.path()).await.expect("tear down");
+        let left = std::fs::read_dir(dir.path()).expect("list").flatten().map(|entry| entry.file_name());
         assert_eq!(left.collect::<Vec<_>>(), ["containers"]);
     }
 
     #[test]
-    fn folders_are_open_and_keep_the_rights_of_the_group() {
-        let folder = tempfile::tempdir().expect("create directory");
-        let path = folder.path().join("a");
-        let made = || {
-            make_folder(&path).expect("create");
+    fn volume_dirs_are_world_writable_and_keep_setgid() {
+        let dir = tempfile::tempdir().expect("create directory");
+        let path = dir.path().join("a");
+        let created_mode = || {
+            create_volume_dir(&path).expect("create");
             path.metadata().expect("stat").mode() & 0o7777
         };
-        assert_eq!(made(), 0o777);
+        assert_eq!(created_mode(), 0o777);
         set_mode(&path, 0o2777).expect("mode");
-        assert_eq!(made(), 0o2777);
+        assert_eq!(created_mode(), 0o2777);
     }
 
     #[test]
@@ -357,11 +357,11 @@ mod tests {
 
     /// Otherwise an overdue token would make the worker spin while another volume keeps failing.
     #[test]
-    fn what_failed_is_not_due_at_once() {
+    fn failed_refresh_is_retried_later() {
         let at = |second| Timestamp::from_second(second).expect("time");
-        let place = |name: &str| (name.to_owned(), Place::Folder { path: name.into(), readonly: false });
-        let mut volumes = Volumes { places: [place("a")].into(), refresh: Some(at(1)) };
-        volumes.renew_partly(Volumes { places: [place("b")].into(), refresh: None }, at(9));
-        assert_eq!(volumes, Volumes { places: [place("a"), place("b")].into(), refresh: Some(at(9)) });
+        let prepared = |name: &str| (name.to_owned(), PreparedVolume::Directory { path: name.into(), readonly: false });
+        let mut volumes = Volumes { by_name: [prepared("a")].into(), refresh: Some(at(1)) };
+        volumes.renew_partly(Volumes { by_name: [prepared("b")].into(), refresh: None }, at(9));
+        assert_eq!(volumes, Volumes { by_name: [prepared("a"), prepared("b")].into(), refresh: Some(at(9)) });
     }
 }

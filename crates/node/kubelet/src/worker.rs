@@ -17,15 +17,15 @@ use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Container, Pod, PodStatus};
 use tokio::sync::watch;
 
-use crate::act::Interrupted;
 use crate::admission::Resized;
 use crate::context::Ctx;
-use crate::fieldpath::{PodFacts, find_container};
+use crate::execute::Interrupted;
+use crate::fieldpath::{DownwardApiValues, find_container};
 use crate::log_dirs::LogLinks;
 use crate::metrics::{POD_START_DURATION, POD_WORKER_DURATION};
-use crate::probes::{ProbeSet, Subject};
+use crate::probes::{ProbeSet, ProbeTarget};
 use crate::reporter::Reporter;
-use crate::source::{Inbox, News, Verdict};
+use crate::source::{Inbox, PendingUpdates, Verdict};
 use crate::volumes::{self, Volumes};
 use crate::{kill, termination};
 
@@ -34,11 +34,11 @@ const VOLUME_BACKOFF: (Duration, Duration) = (Duration::from_millis(500), Durati
 /// The delay after a sandbox or container fails to start. Source: kubelet `backOffPeriod`.
 const RETRY_SECONDS: i64 = 10;
 /// The limit of plans executed in one sync.
-const PLANS_IN_A_ROW_MAX: usize = 32;
+const CONSECUTIVE_PLANS_MAX: usize = 32;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stage {
-    Living,
+    Active,
     /// All containers have stopped; files may remain.
     Ended,
 }
@@ -55,7 +55,7 @@ pub(crate) struct Worker {
     /// The pod with its allocated resources.
     pub(crate) pod: Arc<Pod>,
     /// The pod as it is in the API, with its desired resources.
-    asked: Arc<Pod>,
+    desired_pod: Arc<Pod>,
     pub(crate) resize: Resize,
     pub(crate) runtime: RuntimePod,
     pub(crate) known_sandboxes: Vec<String>,
@@ -79,13 +79,13 @@ pub(crate) struct Worker {
     gone: bool,
     volumes_stale: bool,
     volume_backoff: Backoff,
-    last_words: BTreeMap<String, ContainerStatus>,
+    terminated_statuses: BTreeMap<String, ContainerStatus>,
     /// After a failure, nothing is retried before this time unless something changes.
     retry_at: Option<Timestamp>,
     /// When the worker got the pod, until the pod leaves the Pending phase.
     pending_since: Option<Instant>,
     /// The end of the last back-off that an event was emitted for, by container name.
-    pub(crate) told_holds: BTreeMap<String, Timestamp>,
+    pub(crate) reported_backoffs: BTreeMap<String, Timestamp>,
 }
 
 impl Worker {
@@ -110,19 +110,19 @@ impl Worker {
             log_links: LogLinks::default(),
             status,
             reporter,
-            stage: Stage::Living,
+            stage: Stage::Active,
             ended: None,
             rejected: false,
             gone: false,
             volumes_stale: true,
             volume_backoff: Backoff::new(VOLUME_BACKOFF.0, VOLUME_BACKOFF.1),
-            last_words: BTreeMap::new(),
+            terminated_statuses: BTreeMap::new(),
             retry_at: None,
             pending_since,
-            told_holds: BTreeMap::new(),
+            reported_backoffs: BTreeMap::new(),
             // A restart of the kubelet may have interrupted a resize.
             resize: Resize { pod_cgroup_stale: true, ..Resize::default() },
-            asked: pod.clone(),
+            desired_pod: pod.clone(),
             pod,
         }
     }
@@ -154,7 +154,7 @@ impl Worker {
         let stop = self.ctx.stop.clone();
         self.ctx.metrics.add_pod(&uid);
         // Containers keep running when the kubelet stops.
-        let _ = stop.run_until_cancelled(self.live_and_die()).await;
+        let _ = stop.run_until_cancelled(self.sync_loop()).await;
         if stop.is_cancelled() {
             return;
         }
@@ -174,11 +174,11 @@ impl Worker {
         }
     }
 
-    async fn live_and_die(&mut self) {
+    async fn sync_loop(&mut self) {
         let mut operation = "create";
         loop {
-            self.absorb();
-            if self.must_end() {
+            self.drain_inbox();
+            if self.should_terminate() {
                 operation = "kill";
             }
             let started = Instant::now();
@@ -198,23 +198,24 @@ impl Worker {
         }
     }
 
-    fn absorb(&mut self) {
-        let News { pod, mirror, gone, sandboxes, containers, verdicts, room, evict, objects } = self.inbox.take();
-        let mut meaningful = objects || !sandboxes.is_empty() || !containers.is_empty() || !verdicts.is_empty();
+    fn drain_inbox(&mut self) {
+        let PendingUpdates { pod, mirror, gone, sandboxes, containers, verdicts, resources_freed, evict, objects } =
+            self.inbox.take();
+        let mut needs_sync = objects || !sandboxes.is_empty() || !containers.is_empty() || !verdicts.is_empty();
         if let Some(pod) = pod {
             if let Some(reporter) = &self.reporter {
                 reporter.seen(&pod);
             }
-            let changed = pod.metadata.labels != self.asked.metadata.labels
-                || pod.metadata.annotations != self.asked.metadata.annotations
-                || pod.spec != self.asked.spec;
+            let changed = pod.metadata.labels != self.desired_pod.metadata.labels
+                || pod.metadata.annotations != self.desired_pod.metadata.annotations
+                || pod.spec != self.desired_pod.spec;
             self.volumes_stale |= changed;
-            meaningful |= changed;
-            self.asked = pod;
-            self.take_resources();
-        } else if room {
-            self.take_resources();
-            meaningful = true;
+            needs_sync |= changed;
+            self.desired_pod = pod;
+            self.allocate_resources();
+        } else if resources_freed {
+            self.allocate_resources();
+            needs_sync = true;
         }
         if let (Some(mirror), Some(reporter)) = (mirror, &self.reporter) {
             reporter.seen(&mirror);
@@ -227,14 +228,16 @@ impl Worker {
         if let Some(ended) = evict {
             match &mut self.ended {
                 // It is already terminating, so only shorten the grace period.
-                Some(known) => known.grace_seconds = known.grace_seconds.into_iter().chain(ended.grace_seconds).min(),
+                Some(existing) => {
+                    existing.grace_seconds = existing.grace_seconds.into_iter().chain(ended.grace_seconds).min()
+                }
                 None => {
                     self.ctx.warning(&self.pod, None, &ended.reason, &ended.message);
                     self.ended = Some(ended);
                 }
             }
         }
-        if meaningful {
+        if needs_sync {
             self.retry_at = None;
         }
     }
@@ -245,29 +248,30 @@ impl Worker {
     }
 
     /// Requests an allocation for the pod's desired resources, and updates the resize state.
-    fn take_resources(&mut self) {
-        if self.stage == Stage::Ended || self.asked.is_deleting() {
-            self.pod = self.asked.clone();
+    fn allocate_resources(&mut self) {
+        if self.stage == Stage::Ended || self.desired_pod.is_deleting() {
+            self.pod = self.desired_pod.clone();
             return;
         }
-        let (granted, resized) = self.ctx.admission.resize(&self.asked);
-        self.pod = granted;
-        let (generation, since) = (self.asked.metadata.generation, Timestamp::now());
+        let (allocated, resized) = self.ctx.admission.resize(&self.desired_pod);
+        self.pod = allocated;
+        let (generation, since) = (self.desired_pod.metadata.generation, Timestamp::now());
         match resized {
-            Resized::Same => self.resize.pending = None,
-            Resized::Granted => {
+            Resized::Unchanged => self.resize.pending = None,
+            Resized::Allocated => {
                 let in_progress = Some(InProgress { generation, since, error: None });
                 self.resize = Resize { pending: None, in_progress, pod_cgroup_stale: true };
                 let message = format!("Pod resize started: {}", summary(&self.pod, generation, ""));
                 self.ctx.normal(&self.pod, None, "ResizeStarted", &message);
             }
-            Resized::Deferred(why) => {
-                let known = self.resize.pending.as_ref().is_some_and(|pending| pending.generation == generation);
-                if !known {
-                    let message = format!("Pod resize Deferred: {}", summary(&self.asked, generation, &why));
+            Resized::Deferred(reason) => {
+                let already_reported =
+                    self.resize.pending.as_ref().is_some_and(|pending| pending.generation == generation);
+                if !already_reported {
+                    let message = format!("Pod resize Deferred: {}", summary(&self.desired_pod, generation, &reason));
                     self.ctx.warning(&self.pod, None, "ResizeDeferred", &message);
                 }
-                self.resize.pending = Some(Pending { message: why, generation, since });
+                self.resize.pending = Some(Pending { message: reason, generation, since });
             }
         }
     }
@@ -293,18 +297,18 @@ impl Worker {
         self.ctx.warning(&self.pod, None, "ResizeError", &message);
     }
 
-    fn must_end(&self) -> bool {
+    fn should_terminate(&self) -> bool {
         self.gone || self.pod.is_deleting() || self.ended.is_some()
     }
 
     async fn step(&mut self) -> Result<Next, Interrupted> {
-        self.gather().await;
-        if self.stage == Stage::Living {
+        self.refresh_runtime_status().await;
+        if self.stage == Stage::Active {
             let deadline = self.check_deadline();
             self.publish();
             let phase_ended = matches!(self.status.phase.as_deref(), Some("Succeeded" | "Failed"));
-            if !self.must_end() && !phase_ended {
-                let wake = self.live().await?;
+            if !self.should_terminate() && !phase_ended {
+                let wake = self.sync_running().await?;
                 return Ok(Next::At(earliest(wake, deadline)));
             }
             self.end().await;
@@ -335,7 +339,7 @@ impl Worker {
     }
 
     /// Syncs a pod that should be running. Returns when to sync again if no event arrives.
-    async fn live(&mut self) -> Result<Option<Timestamp>, Interrupted> {
+    async fn sync_running(&mut self) -> Result<Option<Timestamp>, Interrupted> {
         if let Err(wake) = self.ensure_volumes().await? {
             return Ok(Some(wake));
         }
@@ -345,17 +349,17 @@ impl Worker {
         }
         self.retry_at = None;
         let mut retry = None;
-        for _ in 0..PLANS_IN_A_ROW_MAX {
+        for _ in 0..CONSECUTIVE_PLANS_MAX {
             let plan = self.with_view(plan);
             let holds = plan.start.iter().any(|start| start.hold.is_some());
             if plan.is_idle() && !holds {
                 break;
             }
-            let well = self.act(&plan).await?;
-            self.gather().await;
-            self.absorb();
+            let succeeded = self.execute(&plan).await?;
+            self.refresh_runtime_status().await;
+            self.drain_inbox();
             self.publish();
-            if !well {
+            if !succeeded {
                 self.retry_at = Some(seconds_from_now(RETRY_SECONDS));
                 retry = self.retry_at;
                 break;
@@ -364,7 +368,7 @@ impl Worker {
                 retry = plan.wake_at();
                 break;
             }
-            if self.must_end() || matches!(self.status.phase.as_deref(), Some("Succeeded" | "Failed")) {
+            if self.should_terminate() || matches!(self.status.phase.as_deref(), Some("Succeeded" | "Failed")) {
                 // The next sync terminates the pod.
                 return Ok(Some(Timestamp::now()));
             }
@@ -384,11 +388,11 @@ impl Worker {
         self.ctx.config_maps.follow(&uid, &namespace, &references.config_maps);
         self.ctx.secrets.follow(&uid, &namespace, &references.secrets);
         self.volumes_stale = false;
-        let (ctx, pod, facts) = (self.ctx.clone(), self.pod.clone(), self.facts());
-        let (made, failures) = self.unless_ending(volumes::set_up(&ctx, &pod, &facts)).await?;
+        let (ctx, pod, downward_values) = (self.ctx.clone(), self.pod.clone(), self.downward_values());
+        let (prepared, failures) = self.unless_terminating(volumes::set_up(&ctx, &pod, &downward_values)).await?;
         if failures.is_empty() {
             self.volume_backoff.forget("");
-            self.volumes = made;
+            self.volumes = prepared;
             return Ok(Ok(()));
         }
         for failure in &failures {
@@ -402,12 +406,12 @@ impl Worker {
             return Ok(Err(wake));
         }
         // A failed refresh does not stop running containers.
-        self.volumes.renew_partly(made, wake);
+        self.volumes.renew_partly(prepared, wake);
         Ok(Ok(()))
     }
 
     /// Awaits `work` unless the pod must terminate first. Probe results are still published in the meantime.
-    pub(crate) async fn unless_ending<T>(&mut self, work: impl Future<Output = T>) -> Result<T, Interrupted> {
+    pub(crate) async fn unless_terminating<T>(&mut self, work: impl Future<Output = T>) -> Result<T, Interrupted> {
         tokio::pin!(work);
         let mut woken = false;
         let result = loop {
@@ -416,7 +420,7 @@ impl Worker {
                 done = &mut work => break Ok(done),
                 () = self.inbox.woken() => {
                     woken = true;
-                    if self.inbox.has_end() {
+                    if self.inbox.has_termination_request() {
                         break Err(Interrupted);
                     }
                     if self.take_verdicts(self.inbox.take_verdicts()) {
@@ -448,8 +452,8 @@ impl Worker {
                     break;
                 }
                 () = self.inbox.woken() => {
-                    self.absorb();
-                    self.gather().await;
+                    self.drain_inbox();
+                    self.refresh_runtime_status().await;
                     self.publish();
                     let sooner = kill::deadline_in(self.grace());
                     sender.send_if_modified(|at| {
@@ -463,7 +467,7 @@ impl Worker {
             }
         }
         self.probe_set.clear();
-        self.gather().await;
+        self.refresh_runtime_status().await;
         self.stage = Stage::Ended;
         self.publish();
         self.ctx.metrics.set_volumes(self.pod.uid(), Vec::new());
@@ -473,11 +477,11 @@ impl Worker {
     }
 
     fn grace(&self) -> i64 {
-        let asked = kill::grace_of(&self.pod, self.ended.as_ref().and_then(|ended| ended.grace_seconds));
+        let requested = kill::grace_of(&self.pod, self.ended.as_ref().and_then(|ended| ended.grace_seconds));
         // A pod that left the API before its containers stopped was force-deleted, so its grace period does not apply.
         let is_static = self.pod.annotation("kubernetes.io/config.source").is_some_and(|source| source != "api");
         let forced = self.gone && !is_static;
-        if forced { MINIMUM_GRACE_SECONDS } else { asked }
+        if forced { MINIMUM_GRACE_SECONDS } else { requested }
     }
 
     /// Removes the containers, sandboxes, volumes and logs of a deleted pod.
@@ -502,7 +506,7 @@ impl Worker {
 
     /// Stops all containers and sandboxes without terminating the worker: before a new sandbox, or when nothing is left
     /// to run.
-    pub(crate) fn kill_everything(&self) -> impl Future<Output = ()> + use<> {
+    pub(crate) fn kill_all_containers(&self) -> impl Future<Output = ()> + use<> {
         let (ctx, pod, runtime, pod_ip) = (self.ctx.clone(), self.pod.clone(), self.runtime.clone(), self.pod_ip());
         async move {
             let seconds = coracle_plan_pods::grace_seconds(&pod, None, coracle_plan_pods::KillReason::Other);
@@ -514,7 +518,7 @@ impl Worker {
     }
 
     /// Refreshes the statuses of the pod's sandboxes and containers from the runtime.
-    pub(crate) async fn gather(&mut self) {
+    pub(crate) async fn refresh_runtime_status(&mut self) {
         let mut found = RuntimePod::default();
         let mut sandboxes = Vec::new();
         for id in std::mem::take(&mut self.known_sandboxes) {
@@ -544,8 +548,8 @@ impl Worker {
         self.known_containers = containers;
         found.sort();
         self.runtime = found;
-        self.forget_what_is_gone();
-        self.collect_dead().await;
+        self.prune_caches();
+        self.remove_dead_containers().await;
         self.log_links.sync(&self.ctx.config.logs, &self.pod, &self.runtime.containers);
     }
 
@@ -556,34 +560,34 @@ impl Worker {
         if status.state != ContainerState::Exited {
             return Ok(status);
         }
-        if let Some(known) = self.last_words.get(id) {
-            return Ok(known.clone());
+        if let Some(cached) = self.terminated_statuses.get(id) {
+            return Ok(cached.clone());
         }
         if status.message.is_empty() {
-            status.message = termination::last_words(&status).await;
+            status.message = termination::read_message(&status).await;
         }
-        self.last_words.insert(id.to_owned(), status.clone());
+        self.terminated_statuses.insert(id.to_owned(), status.clone());
         Ok(status)
     }
 
-    fn forget_what_is_gone(&mut self) {
+    fn prune_caches(&mut self) {
         let known = &self.known_containers;
-        self.last_words.retain(|id, _| known.contains(id));
+        self.terminated_statuses.retain(|id, _| known.contains(id));
         self.probes.retain(|id| known.iter().any(|other| other == id));
     }
 
     /// Removes exited containers, keeping the two newest of each name.
-    async fn collect_dead(&mut self) {
+    async fn remove_dead_containers(&mut self) {
         let mut seen: BTreeMap<String, usize> = BTreeMap::new();
-        let mut surplus = Vec::new();
+        let mut excess = Vec::new();
         for container in &self.runtime.containers {
             let count = seen.entry(container.metadata.name.clone()).or_default();
             *count += 1;
             if *count > 2 && container.state == ContainerState::Exited {
-                surplus.push((container.id.clone(), container.log_path.clone()));
+                excess.push((container.id.clone(), container.log_path.clone()));
             }
         }
-        for (id, log_path) in surplus {
+        for (id, log_path) in excess {
             if let Err(error) = self.ctx.runtime.remove_container(&id).await {
                 tracing::warn!(%error, id, "failed to remove dead container");
                 continue;
@@ -594,15 +598,15 @@ impl Worker {
         }
     }
 
-    fn with_view<T>(&self, look: impl FnOnce(&View<'_>) -> T) -> T {
-        look(&View {
+    fn with_view<T>(&self, inspect: impl FnOnce(&View<'_>) -> T) -> T {
+        inspect(&View {
             pod: &self.pod,
             runtime: &self.runtime,
             probes: &self.probes,
             waiting: &self.waiting,
             backoff: &self.backoff,
             resize: &self.resize,
-            node: &self.ctx.node_facts(),
+            node: &self.ctx.node_info(),
             now: Timestamp::now(),
         })
     }
@@ -612,12 +616,12 @@ impl Worker {
         let terminal = self.stage == Stage::Ended;
         self.check_resize();
         let status = match &self.ended {
-            Some(ended) if self.rejected => rejected_status(&self.asked, &self.status, ended, Timestamp::now()),
+            Some(ended) if self.rejected => rejected_status(&self.desired_pod, &self.status, ended, Timestamp::now()),
             ended => self.with_view(|view| pod_status(view, &self.status, terminal, ended.as_ref())),
         };
         if matches!(status.phase.as_deref(), Some("Succeeded" | "Failed")) {
             // Release before reporting, because the scheduler may then bind another pod.
-            self.ctx.admission.release(self.asked.uid());
+            self.ctx.admission.release(self.desired_pod.uid());
         }
         if let Some(since) = self.pending_since.take_if(|_| status.phase.as_deref() == Some("Running")) {
             self.ctx.metrics.observe(POD_START_DURATION, &[], since.elapsed());
@@ -633,7 +637,7 @@ impl Worker {
     }
 
     fn adjust_probes(&mut self) {
-        let mut subjects = Vec::new();
+        let mut targets = Vec::new();
         let pod = self.pod.clone();
         let lists = [&self.status.init_container_statuses, &self.status.container_statuses];
         for status in lists.into_iter().flat_map(|list| list.as_deref().unwrap_or_default()) {
@@ -643,7 +647,7 @@ impl Worker {
             if latest.state != ContainerState::Running || !(regular || is_sidecar(container)) {
                 continue;
             }
-            subjects.push(Subject {
+            targets.push(ProbeTarget {
                 container,
                 id: &latest.id,
                 started_at: latest.started_at,
@@ -657,7 +661,7 @@ impl Worker {
             self.probe_set.clear();
             self.probed_ip.clone_from(&pod_ip);
         }
-        self.probe_set.adjust(&self.ctx, &pod, &self.inbox, &pod_ip, &subjects, ending);
+        self.probe_set.adjust(&self.ctx, &pod, &self.inbox, &pod_ip, &targets, ending);
     }
 
     pub(crate) fn pod_ip(&self) -> String {
@@ -666,16 +670,16 @@ impl Worker {
 
     fn pod_ips(&self) -> Vec<String> {
         if self.pod.spec.as_ref().and_then(|spec| spec.host_network) == Some(true) {
-            return self.ctx.node_facts().ips;
+            return self.ctx.node_info().ips;
         }
         self.runtime.sandboxes.first().map(|sandbox| sandbox.ips.clone()).unwrap_or_default()
     }
 
-    pub(crate) fn facts(&self) -> PodFacts {
+    pub(crate) fn downward_values(&self) -> DownwardApiValues {
         let node = self.ctx.admission.node();
-        PodFacts {
+        DownwardApiValues {
             pod_ips: self.pod_ips(),
-            host_ips: self.ctx.node_facts().ips,
+            host_ips: self.ctx.node_info().ips,
             allocatable: node.status.as_ref().and_then(|status| status.allocatable.clone()).unwrap_or_default(),
         }
     }

@@ -51,7 +51,7 @@ pub struct Rejection {
 
 /// The node and the pods that it has already admitted.
 #[derive(Debug, Clone, Copy)]
-pub struct Room<'a> {
+pub struct NodeState<'a> {
     pub node: &'a Node,
     /// The other pods that hold resources, with their allocations.
     pub others: &'a [&'a Pod],
@@ -67,27 +67,27 @@ pub struct Room<'a> {
 ///
 /// # Errors
 /// The reason and message of the first check that fails.
-pub fn admit(pod: &Pod, room: &Room<'_>) -> Result<(), Rejection> {
+pub fn admit(pod: &Pod, node_state: &NodeState<'_>) -> Result<(), Rejection> {
     let default = PodSpec::default();
     let spec = pod.spec.as_ref().unwrap_or(&default);
-    check_pressure(pod, spec, room.pressure)?;
+    check_pressure(pod, spec, node_state.pressure)?;
     check_sysctls(spec)?;
     check_os(pod, spec)?;
-    check_resources(pod, room)?;
-    if !affinity_allows(spec, room.node) {
+    check_resources(pod, node_state)?;
+    if !affinity_allows(spec, node_state.node) {
         return Err(predicate("NodeAffinity", "node(s) didn't match Pod's node affinity/selector"));
     }
-    if spec.node_name.as_deref().is_some_and(|name| !name.is_empty() && name != room.node.name()) {
+    if spec.node_name.as_deref().is_some_and(|name| !name.is_empty() && name != node_state.node.name()) {
         return Err(predicate("NodeName", "node(s) didn't match the requested node name"));
     }
-    check_ports(spec, room)?;
-    if !room.apparmor && requires_apparmor(pod, spec) {
+    check_ports(spec, node_state)?;
+    if !node_state.apparmor && requires_apparmor(pod, spec) {
         let message = "Cannot enforce AppArmor: AppArmor is not enabled on the host";
         return Err(rejection("AppArmor", message));
     }
     let tolerations = spec.tolerations.as_deref().unwrap_or_default();
     let evicts = |taint: &&Taint| taint.effect == "NoExecute" && !tolerates(tolerations, taint);
-    if !is_static(pod) && taints(room.node).iter().any(|taint| evicts(&taint)) {
+    if !is_static(pod) && taints(node_state.node).iter().any(|taint| evicts(&taint)) {
         return Err(predicate("TaintToleration", "node(s) had untolerated taint(s)"));
     }
     Ok(())
@@ -119,28 +119,29 @@ pub fn is_critical(pod: &Pod) -> bool {
 /// Returns the UIDs of the pods to preempt so that a critical pod fits: lowest QoS class first, then those that free
 /// the most. Returns `None` if preemption would not get the pod admitted. Source: kubelet `preemption/preemption.go`.
 #[must_use]
-pub fn make_room(pod: &Pod, room: &Room<'_>) -> Option<Vec<String>> {
+pub fn preemption_victims(pod: &Pod, node_state: &NodeState<'_>) -> Option<Vec<String>> {
     if !is_critical(pod) {
         return None;
     }
-    let mut others: Vec<&Pod> = room.others.to_vec();
-    let mut leaving = Vec::new();
+    let mut others: Vec<&Pod> = node_state.others.to_vec();
+    let mut victims = Vec::new();
     loop {
-        let rejection = match admit(pod, &Room { others: &others, ..*room }) {
-            Ok(()) => return Some(leaving),
+        let rejection = match admit(pod, &NodeState { others: &others, ..*node_state }) {
+            Ok(()) => return Some(victims),
             Err(rejection) => rejection,
         };
-        let short = rejection.reason.strip_prefix("OutOf")?.to_owned();
-        let freed =
-            |other: &Pod| amounts(&pod_requests(other)).get(&short).copied().unwrap_or(i64::from(short == "pods"));
-        let may_leave = others.iter().enumerate().filter(|(_, other)| yields_to(pod, other) && freed(other) > 0);
-        let (index, _) = may_leave.min_by_key(|(_, other)| (class_rank(other), std::cmp::Reverse(freed(other))))?;
-        leaving.push(others.remove(index).uid().to_owned());
+        let resource = rejection.reason.strip_prefix("OutOf")?.to_owned();
+        let freed = |other: &Pod| {
+            amounts(&pod_requests(other)).get(&resource).copied().unwrap_or(i64::from(resource == "pods"))
+        };
+        let preemptible = others.iter().enumerate().filter(|(_, other)| can_preempt(pod, other) && freed(other) > 0);
+        let (index, _) = preemptible.min_by_key(|(_, other)| (class_rank(other), std::cmp::Reverse(freed(other))))?;
+        victims.push(others.remove(index).uid().to_owned());
     }
 }
 
 /// Source: kubelet `types.Preemptable`.
-fn yields_to(pod: &Pod, other: &Pod) -> bool {
+fn can_preempt(pod: &Pod, other: &Pod) -> bool {
     let priority = |pod: &Pod| pod.spec.as_ref().and_then(|spec| spec.priority).unwrap_or_default();
     !is_critical(other) || (!is_static(other) && is_static(pod)) || priority(pod) > priority(other)
 }
@@ -173,7 +174,7 @@ fn check_sysctls(spec: &PodSpec) -> Result<(), Rejection> {
     for sysctl in listed {
         let name = sysctl_name(&sysctl.name);
         let namespace = SAFE_SYSCTLS.iter().find(|(safe, _)| *safe == name).map(|(_, namespace)| *namespace);
-        let why = match namespace {
+        let reason = match namespace {
             None => format!("{name:?} not allowlisted"),
             Some(SysctlNamespace::Ipc) if spec.host_ipc == Some(true) => {
                 format!("{name:?} not allowed with host IPC enabled")
@@ -183,7 +184,7 @@ fn check_sysctls(spec: &PodSpec) -> Result<(), Rejection> {
             }
             Some(_) => continue,
         };
-        return Err(rejection("SysctlForbidden", format!("forbidden sysctl: {why}")));
+        return Err(rejection("SysctlForbidden", format!("forbidden sysctl: {reason}")));
     }
     Ok(())
 }
@@ -215,17 +216,17 @@ fn check_os(pod: &Pod, spec: &PodSpec) -> Result<(), Rejection> {
 
 /// Source: kubelet `apparmor.isRequired`.
 fn requires_apparmor(pod: &Pod, spec: &PodSpec) -> bool {
-    let of_pod = spec.security_context.iter().filter_map(|context| context.app_armor_profile.clone());
+    let from_pod = spec.security_context.iter().filter_map(|context| context.app_armor_profile.clone());
     let containers = spec.containers.iter().chain(spec.init_containers.iter().flatten());
-    let of_containers = containers.filter_map(|container| apparmor_profile(pod, container));
-    of_pod.chain(of_containers).any(|profile| profile.type_ != "Unconfined")
+    let from_containers = containers.filter_map(|container| apparmor_profile(pod, container));
+    from_pod.chain(from_containers).any(|profile| profile.type_ != "Unconfined")
 }
 
 /// Returns the AppArmor profile of a container: its own, that of the deprecated annotation (static pods), or the pod's.
 /// Source: kubelet `apparmor.GetProfile`.
 #[must_use]
 pub fn apparmor_profile(pod: &Pod, container: &Container) -> Option<AppArmorProfile> {
-    let of_annotation = || {
+    let from_annotation = || {
         let key = format!("container.apparmor.security.beta.kubernetes.io/{}", container.name);
         let (type_, name) = match pod.annotation(&key)? {
             "runtime/default" => ("RuntimeDefault", None),
@@ -234,9 +235,9 @@ pub fn apparmor_profile(pod: &Pod, container: &Container) -> Option<AppArmorProf
         };
         Some(AppArmorProfile { type_: type_.to_owned(), localhost_profile: name })
     };
-    let of_pod = || pod.spec.as_ref()?.security_context.as_ref()?.app_armor_profile.clone();
-    let own = container.security_context.as_ref().and_then(|context| context.app_armor_profile.clone());
-    own.or_else(of_annotation).or_else(of_pod)
+    let from_pod = || pod.spec.as_ref()?.security_context.as_ref()?.app_armor_profile.clone();
+    let from_container = container.security_context.as_ref().and_then(|context| context.app_armor_profile.clone());
+    from_container.or_else(from_annotation).or_else(from_pod)
 }
 
 /// Millicores for CPU, and whole units for other resources.
@@ -250,27 +251,27 @@ fn amounts(list: &ResourceList) -> Amounts {
     parsed.collect()
 }
 
-fn check_resources(pod: &Pod, room: &Room<'_>) -> Result<(), Rejection> {
-    let status = room.node.status.as_ref();
+fn check_resources(pod: &Pod, node_state: &NodeState<'_>) -> Result<(), Rejection> {
+    let status = node_state.node.status.as_ref();
     let capacity = status.and_then(|status| status.allocatable.as_ref()).map(amounts).unwrap_or_default();
     let has = |name: &str| capacity.get(name).copied().unwrap_or(0);
-    let count = i64::try_from(room.others.len()).unwrap_or(i64::MAX);
+    let count = i64::try_from(node_state.others.len()).unwrap_or(i64::MAX);
     if count + 1 > has("pods") {
         return Err(insufficient("pods", 1, count, has("pods")));
     }
     let mut used = Amounts::new();
-    for (name, amount) in room.others.iter().flat_map(|other| amounts(&pod_requests(other))) {
+    for (name, amount) in node_state.others.iter().flat_map(|other| amounts(&pod_requests(other))) {
         *used.entry(name).or_default() += amount;
     }
-    let wanted = amounts(&pod_requests(pod));
+    let requested = amounts(&pod_requests(pod));
     let first = ["cpu", "memory", "ephemeral-storage"];
-    let rest = wanted.keys().map(String::as_str).filter(|name| !first.contains(name));
+    let rest = requested.keys().map(String::as_str).filter(|name| !first.contains(name));
     for name in first.into_iter().chain(rest) {
-        let amount = wanted.get(name).copied().unwrap_or(0);
+        let amount = requested.get(name).copied().unwrap_or(0);
         // Extended resources that the node does not advertise are managed at cluster level.
-        let foreign = name.contains('/') && !capacity.contains_key(name);
+        let is_unknown_extended = name.contains('/') && !capacity.contains_key(name);
         let used = used.get(name).copied().unwrap_or(0);
-        if amount > 0 && !foreign && amount > has(name) - used {
+        if amount > 0 && !is_unknown_extended && amount > has(name) - used {
             return Err(insufficient(name, amount, used, has(name)));
         }
     }
@@ -289,14 +290,16 @@ fn host_ports(spec: &PodSpec) -> impl Iterator<Item = &ContainerPort> {
     ports.filter(|port| port.host_port.is_some_and(|port| port > 0))
 }
 
-fn check_ports(spec: &PodSpec, room: &Room<'_>) -> Result<(), Rejection> {
+fn check_ports(spec: &PodSpec, node_state: &NodeState<'_>) -> Result<(), Rejection> {
     let taken: Vec<&ContainerPort> =
-        room.others.iter().filter_map(|other| other.spec.as_ref()).flat_map(host_ports).collect();
-    let of_host = |wanted: &ContainerPort| {
-        let (address, port) = (wanted.host_ip.as_deref().unwrap_or_default(), wanted.host_port.unwrap_or_default());
-        conflicts_with_host(room.host_sockets, address, protocol(wanted), port)
+        node_state.others.iter().filter_map(|other| other.spec.as_ref()).flat_map(host_ports).collect();
+    let used_by_host = |requested: &ContainerPort| {
+        let (address, port) =
+            (requested.host_ip.as_deref().unwrap_or_default(), requested.host_port.unwrap_or_default());
+        conflicts_with_host(node_state.host_sockets, address, protocol(requested), port)
     };
-    if host_ports(spec).any(|wanted| of_host(wanted) || taken.iter().any(|taken| conflict(wanted, taken))) {
+    if host_ports(spec).any(|requested| used_by_host(requested) || taken.iter().any(|taken| conflict(requested, taken)))
+    {
         return Err(predicate("NodePorts", "node(s) didn't have free ports for the requested pod ports"));
     }
     Ok(())
@@ -332,7 +335,7 @@ mod tests {
         json!({"containers": [{"name": "c", "resources": {"requests": {"cpu": cpu, "memory": memory}}}]})
     }
 
-    fn check(spec: &Value, pressure: &[&str], want: Expect) {
+    fn check(spec: &Value, pressure: &[&str], expected: Expect) {
         let node = Node::from_value(&json!({"apiVersion": "v1", "kind": "Node",
             "metadata": {"name": "n1", "labels": {"disk": "ssd"}},
             "spec": {"taints": [{"key": "t", "effect": "NoExecute"}]},
@@ -352,12 +355,13 @@ mod tests {
         );
         let others = [&other, &ports];
         let host_sockets = [([127, 0, 0, 1], 6443), ([0, 0, 0, 0], 10256)].map(SocketAddr::from);
-        let room = Room { node: &node, others: &others, pressure, host_sockets: &host_sockets, apparmor: false };
-        let text = match admit(&pod("p", &tolerant(spec.clone())), &room) {
+        let node_state =
+            NodeState { node: &node, others: &others, pressure, host_sockets: &host_sockets, apparmor: false };
+        let text = match admit(&pod("p", &tolerant(spec.clone())), &node_state) {
             Ok(()) => "admitted".to_owned(),
             Err(Rejection { reason, message }) => format!("{reason}: {message}"),
         };
-        want.assert_eq(&text);
+        expected.assert_eq(&text);
     }
 
     #[test]
@@ -387,8 +391,8 @@ mod tests {
         let node = Node::from_value(&json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "n1"},
             "status": {"allocatable": {"pods": "0"}}}))
         .expect("node");
-        let room = Room { node: &node, others: &[], pressure: &[], host_sockets: &[], apparmor: false };
-        let full = admit(&pod("p", &json!({"containers": []})), &room);
+        let node_state = NodeState { node: &node, others: &[], pressure: &[], host_sockets: &[], apparmor: false };
+        let full = admit(&pod("p", &json!({"containers": []})), &node_state);
         assert_eq!(
             full.map_err(|rejection| rejection.message),
             Err("Node didn't have enough resource: pods, requested: 1, used: 0, capacity: 0".to_owned())
@@ -396,7 +400,7 @@ mod tests {
     }
 
     #[test]
-    fn places_ports_and_systems_are_checked() {
+    fn checks_affinity_ports_and_os() {
         let with = |field: &str, value: Value| json!({"containers": [{"name": "c"}], field: value});
         check(
             &with("nodeSelector", json!({"disk": "hdd"})),
@@ -434,13 +438,13 @@ mod tests {
         );
         check(&port(json!({"containerPort": 1, "hostPort": 80, "protocol": "UDP"})), &[], expect!["admitted"]);
         check(&port(json!({"containerPort": 1, "hostPort": 81, "hostIP": "10.0.0.2"})), &[], expect!["admitted"]);
-        for of_host in [
+        for used_by_host in [
             json!({"containerPort": 1, "hostPort": 6443}),
             json!({"containerPort": 1, "hostPort": 6443, "hostIP": "127.0.0.1"}),
             json!({"containerPort": 1, "hostPort": 10256, "hostIP": "10.0.0.2"}),
         ] {
             check(
-                &port(of_host),
+                &port(used_by_host),
                 &[],
                 expect![
                     "NodePorts: Predicate NodePorts failed: node(s) didn't have free ports for the requested pod ports"
@@ -474,7 +478,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_node_needs_takes_the_room_of_others() {
+    fn critical_pods_preempt_others() {
         let node = Node::from_value(&json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "n1"},
             "status": {"allocatable": {"cpu": "2", "memory": "1Gi", "pods": "3"}}}))
         .expect("node");
@@ -487,20 +491,20 @@ mod tests {
         let large = named("large", &requests("1200m", "1Mi"));
         let idle = named("idle", &json!({"containers": [{"name": "c"}]}));
         let others = [&small, &large, &idle];
-        let room = Room { node: &node, others: &others, pressure: &[], host_sockets: &[], apparmor: false };
+        let node_state = NodeState { node: &node, others: &others, pressure: &[], host_sockets: &[], apparmor: false };
         let critical = |cpu: &str| {
             let mut spec = requests(cpu, "1Mi");
             spec["priority"] = json!(2_000_001_000);
             named("critical", &spec)
         };
-        assert_eq!(make_room(&critical("100m"), &room), Some(vec!["idle".to_owned()]));
-        assert_eq!(make_room(&critical("1"), &room), Some(vec!["idle".to_owned(), "large".to_owned()]));
-        assert_eq!(make_room(&critical("3"), &room), None);
-        assert_eq!(make_room(&named("plain", &requests("1", "1Mi")), &room), None);
+        assert_eq!(preemption_victims(&critical("100m"), &node_state), Some(vec!["idle".to_owned()]));
+        assert_eq!(preemption_victims(&critical("1"), &node_state), Some(vec!["idle".to_owned(), "large".to_owned()]));
+        assert_eq!(preemption_victims(&critical("3"), &node_state), None);
+        assert_eq!(preemption_victims(&named("plain", &requests("1", "1Mi")), &node_state), None);
     }
 
     #[test]
-    fn a_node_under_pressure_takes_little() {
+    fn node_pressure_rejects_non_critical_pods() {
         let best_effort = json!({"containers": [{"name": "c"}]});
         check(&best_effort, &["MemoryPressure"], expect!["Evicted: The node had condition: [MemoryPressure]. "]);
         check(&requests("1m", "1Mi"), &["MemoryPressure"], expect!["admitted"]);
@@ -517,7 +521,7 @@ mod tests {
         let mut pod = pod("p", &json!({"containers": [{"name": "c"}]}));
         let key = "container.apparmor.security.beta.kubernetes.io/c";
         pod.metadata.annotations = Some([(key.to_owned(), "localhost/custom".to_owned())].into());
-        let room = |apparmor| Room { node: &node, others: &[], pressure: &[], host_sockets: &[], apparmor };
-        assert_eq!([true, false].map(|apparmor| admit(&pod, &room(apparmor)).is_ok()), [true, false]);
+        let node_state = |apparmor| NodeState { node: &node, others: &[], pressure: &[], host_sockets: &[], apparmor };
+        assert_eq!([true, false].map(|apparmor| admit(&pod, &node_state(apparmor)).is_ok()), [true, false]);
     }
 }

@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn delays_double_up_to_the_longest_and_begin_anew() {
+    fn delay_doubles_up_to_the_maximum_and_resets() {
         let mut backoff = Backoff::default();
         assert_eq!(backoff.hold("a", at(0), at(0)), None);
         let mut seen = Vec::new();

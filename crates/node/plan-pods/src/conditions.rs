@@ -35,18 +35,18 @@ fn is_owned(kind: &str) -> bool {
     )
 }
 
-struct Verdict {
+struct ConditionValue {
     status: bool,
     reason: &'static str,
     message: String,
 }
 
-impl Verdict {
-    fn yes() -> Self {
+impl ConditionValue {
+    fn met() -> Self {
         Self { status: true, reason: "", message: String::new() }
     }
 
-    fn no(reason: &'static str, message: String) -> Self {
+    fn unmet(reason: &'static str, message: String) -> Self {
         Self { status: false, reason, message }
     }
 }
@@ -66,7 +66,7 @@ pub(crate) fn conditions(view: &View<'_>, old: &PodStatus, new: &PodStatus) -> V
         .collect();
     let phase = new.phase.as_deref().unwrap_or_default();
     let spec = view.spec();
-    let start = Verdict { status: crate::plan::sandbox_is_ready(view), ..Verdict::yes() };
+    let start = ConditionValue { status: crate::plan::sandbox_is_ready(view), ..ConditionValue::met() };
     let containers = containers_ready(spec, &statuses, phase);
     let ready = if containers.status { gates(spec, &all) } else { containers_ready(spec, &statuses, phase) };
     let owned = [
@@ -74,7 +74,7 @@ pub(crate) fn conditions(view: &View<'_>, old: &PodStatus, new: &PodStatus) -> V
         (INITIALIZED, initialized(spec, &statuses, phase, old)),
         (READY, ready),
         (CONTAINERS_READY, containers),
-        (SCHEDULED, Verdict::yes()),
+        (SCHEDULED, ConditionValue::met()),
     ];
     let generation = view.pod.metadata.generation;
     all.extend(owned.into_iter().map(|(kind, verdict)| condition(kind, verdict, generation)));
@@ -84,7 +84,7 @@ pub(crate) fn conditions(view: &View<'_>, old: &PodStatus, new: &PodStatus) -> V
     if !matches!(phase, "Succeeded" | "Failed") {
         all.extend(view.resize.conditions());
     }
-    stamp(&mut all, old.conditions.as_deref(), view.now);
+    set_transition_times(&mut all, old.conditions.as_deref(), view.now);
     all
 }
 
@@ -101,16 +101,16 @@ pub(crate) fn is_restarting_all(status: &PodStatus) -> bool {
     find(status.conditions.as_deref(), ALL_RESTARTING).is_some_and(|condition| condition.status == "True")
 }
 
-fn restarting_all(view: &View<'_>, phase: &str) -> Verdict {
+fn restarting_all(view: &View<'_>, phase: &str) -> ConditionValue {
     match phase {
-        "Succeeded" => Verdict::no("PodCompleted", String::new()),
-        "Failed" => Verdict::no("PodFailed", String::new()),
-        _ if view.restarts_all() => Verdict {
+        "Succeeded" => ConditionValue::unmet("PodCompleted", String::new()),
+        "Failed" => ConditionValue::unmet("PodFailed", String::new()),
+        _ if view.restarts_all() => ConditionValue {
             reason: "RestartAllContainersStarted",
             message: "container exited with restart policy rule".to_owned(),
-            ..Verdict::yes()
+            ..ConditionValue::met()
         },
-        _ => Verdict::no("", String::new()),
+        _ => ConditionValue::unmet("", String::new()),
     }
 }
 
@@ -118,7 +118,7 @@ fn find<'a>(conditions: Option<&'a [PodCondition]>, kind: &str) -> Option<&'a Po
     conditions?.iter().find(|condition| condition.type_ == kind)
 }
 
-fn condition(kind: &str, verdict: Verdict, generation: Option<i64>) -> PodCondition {
+fn condition(kind: &str, verdict: ConditionValue, generation: Option<i64>) -> PodCondition {
     let text = |value: &str| Some(value.to_owned()).filter(|value| !value.is_empty());
     PodCondition {
         type_: kind.to_owned(),
@@ -131,7 +131,7 @@ fn condition(kind: &str, verdict: Verdict, generation: Option<i64>) -> PodCondit
 }
 
 /// Sets `lastTransitionTime`, keeping the old one for conditions whose status is unchanged.
-fn stamp(conditions: &mut [PodCondition], old: Option<&[PodCondition]>, now: Timestamp) {
+fn set_transition_times(conditions: &mut [PodCondition], old: Option<&[PodCondition]>, now: Timestamp) {
     for condition in conditions.iter_mut() {
         let before = find(old, &condition.type_);
         match before.filter(|before| before.status == condition.status) {
@@ -146,7 +146,7 @@ fn names(list: &[&str]) -> String {
     format!("[{}]", list.join(" "))
 }
 
-fn containers_ready(spec: &PodSpec, statuses: &[&ContainerStatus], phase: &str) -> Verdict {
+fn containers_ready(spec: &PodSpec, statuses: &[&ContainerStatus], phase: &str) -> ConditionValue {
     let sidecars = spec.init_containers.as_deref().unwrap_or_default().iter().filter(|container| is_sidecar(container));
     let (mut unknown, mut unready) = (Vec::new(), Vec::new());
     for container in sidecars.chain(&spec.containers) {
@@ -157,10 +157,10 @@ fn containers_ready(spec: &PodSpec, statuses: &[&ContainerStatus], phase: &str) 
         }
     }
     if phase == "Succeeded" && unknown.is_empty() {
-        return Verdict::no("PodCompleted", String::new());
+        return ConditionValue::unmet("PodCompleted", String::new());
     }
     if phase == "Failed" {
-        return Verdict::no("PodFailed", String::new());
+        return ConditionValue::unmet("PodFailed", String::new());
     }
     let mut messages = Vec::new();
     if !unknown.is_empty() {
@@ -169,10 +169,14 @@ fn containers_ready(spec: &PodSpec, statuses: &[&ContainerStatus], phase: &str) 
     if !unready.is_empty() {
         messages.push(format!("containers with unready status: {}", names(&unready)));
     }
-    if messages.is_empty() { Verdict::yes() } else { Verdict::no("ContainersNotReady", messages.join(", ")) }
+    if messages.is_empty() {
+        ConditionValue::met()
+    } else {
+        ConditionValue::unmet("ContainersNotReady", messages.join(", "))
+    }
 }
 
-fn gates(spec: &PodSpec, conditions: &[PodCondition]) -> Verdict {
+fn gates(spec: &PodSpec, conditions: &[PodCondition]) -> ConditionValue {
     let mut messages = Vec::new();
     for gate in spec.readiness_gates.as_deref().unwrap_or_default() {
         let kind = &gate.condition_type;
@@ -183,10 +187,14 @@ fn gates(spec: &PodSpec, conditions: &[PodCondition]) -> Verdict {
             Some(_) => {}
         }
     }
-    if messages.is_empty() { Verdict::yes() } else { Verdict::no("ReadinessGatesNotReady", messages.join(", ")) }
+    if messages.is_empty() {
+        ConditionValue::met()
+    } else {
+        ConditionValue::unmet("ReadinessGatesNotReady", messages.join(", "))
+    }
 }
 
-fn initialized(spec: &PodSpec, statuses: &[&ContainerStatus], phase: &str, old: &PodStatus) -> Verdict {
+fn initialized(spec: &PodSpec, statuses: &[&ContainerStatus], phase: &str, old: &PodStatus) -> ConditionValue {
     let (mut unknown, mut incomplete) = (Vec::new(), Vec::new());
     for container in spec.init_containers.as_deref().unwrap_or_default() {
         match statuses.iter().find(|status| status.name == container.name) {
@@ -200,14 +208,14 @@ fn initialized(spec: &PodSpec, statuses: &[&ContainerStatus], phase: &str, old: 
         }
     }
     if phase == "Succeeded" && unknown.is_empty() {
-        return Verdict { reason: "PodCompleted", ..Verdict::yes() };
+        return ConditionValue { reason: "PodCompleted", ..ConditionValue::met() };
     }
-    let began = |name: &str| {
+    let has_started = |name: &str| {
         let state = statuses.iter().find(|status| status.name == name).and_then(|status| status.state.as_ref());
         state.is_some_and(|state| state.running.is_some() || state.terminated.is_some())
     };
-    if spec.containers.iter().any(|container| began(&container.name)) {
-        return Verdict::yes();
+    if spec.containers.iter().any(|container| has_started(&container.name)) {
+        return ConditionValue::met();
     }
     let mut messages = Vec::new();
     if !unknown.is_empty() {
@@ -216,23 +224,25 @@ fn initialized(spec: &PodSpec, statuses: &[&ContainerStatus], phase: &str, old: 
     if !incomplete.is_empty() {
         messages.push(format!("containers with incomplete status: {}", names(&incomplete)));
     }
-    let was = find(old.conditions.as_deref(), INITIALIZED).is_some_and(|condition| condition.status == "True");
-    if messages.is_empty() || was {
-        Verdict::yes()
+    let was_initialized =
+        find(old.conditions.as_deref(), INITIALIZED).is_some_and(|condition| condition.status == "True");
+    if messages.is_empty() || was_initialized {
+        ConditionValue::met()
     } else {
-        Verdict::no("ContainersNotInitialized", messages.join(", "))
+        ConditionValue::unmet("ContainersNotInitialized", messages.join(", "))
     }
 }
 
 /// Adds the `DisruptionTarget` condition to a pod that the kubelet terminates.
-pub(crate) fn disrupt(view: &View<'_>, status: &mut PodStatus, message: &str) {
+pub(crate) fn set_disruption_target(view: &View<'_>, status: &mut PodStatus, message: &str) {
     if find(status.conditions.as_deref(), "DisruptionTarget").is_some() {
         return;
     }
-    let verdict = Verdict { reason: "TerminationByKubelet", message: message.to_owned(), ..Verdict::yes() };
-    let mut made = condition("DisruptionTarget", verdict, view.pod.metadata.generation);
-    made.last_transition_time = Some(Time(view.now));
-    merge_conditions(status, made);
+    let verdict =
+        ConditionValue { reason: "TerminationByKubelet", message: message.to_owned(), ..ConditionValue::met() };
+    let mut target = condition("DisruptionTarget", verdict, view.pod.metadata.generation);
+    target.last_transition_time = Some(Time(view.now));
+    merge_conditions(status, target);
 }
 
 /// Adds or replaces one condition of a status.

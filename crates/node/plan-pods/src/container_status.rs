@@ -40,9 +40,9 @@ pub(crate) fn statuses(
             && view.runtime.latest(&container.name).is_none();
         let mut status = match old.filter(|_| removed).and_then(removed_for_restart) {
             Some(status) => status,
-            None => one(view, container, old, kind, lifecycle == Lifecycle::Terminal),
+            None => container_status(view, container, old, kind, lifecycle == Lifecycle::Terminal),
         };
-        judge(view, container, old, kind, &mut status);
+        set_started_and_ready(view, container, old, kind, &mut status);
         status
     });
     let mut all: Vec<ContainerStatus> = each.collect();
@@ -52,23 +52,24 @@ pub(crate) fn statuses(
     all
 }
 
-fn one(
+fn container_status(
     view: &View<'_>,
     container: &Container,
     old: Option<&ContainerStatus>,
     kind: ContainerKind,
     terminal: bool,
 ) -> ContainerStatus {
-    let mut known = view.runtime.containers.iter().filter(|status| status.metadata.name == container.name);
-    let mut status = match known.next() {
+    let mut runs = view.runtime.containers.iter().filter(|status| status.metadata.name == container.name);
+    let mut status = match runs.next() {
         Some(latest) => from_runtime(view, container, latest, old),
         None => without_runtime(view, container, old, kind),
     };
-    if let Some(previous) = known.next() {
-        status.last_state = Some(ContainerState { terminated: ended(view, previous), ..ContainerState::default() })
-            .filter(|state| state.terminated.is_some());
+    if let Some(previous) = runs.next() {
+        status.last_state =
+            Some(ContainerState { terminated: terminated_state(view, previous), ..ContainerState::default() })
+                .filter(|state| state.terminated.is_some());
     } else if status.last_state.is_none() {
-        status.last_state = inherited_end(&status, old);
+        status.last_state = inherited_last_state(&status, old);
     }
     if terminal || (kind == ContainerKind::Ephemeral && status.container_id.is_some()) {
         return status;
@@ -82,7 +83,7 @@ fn one(
         && view.wants_start(container)
         && let Some(waiting) = view.waiting.get(&container.name)
     {
-        put_on_wait(&mut status, &waiting.reason, &waiting.message);
+        set_waiting(&mut status, &waiting.reason, &waiting.message);
     }
     status
 }
@@ -112,7 +113,7 @@ fn removed_for_restart(old: &ContainerStatus) -> Option<ContainerStatus> {
 }
 
 /// Carries over the previous termination from the old status, for when the runtime no longer has that container.
-fn inherited_end(status: &ContainerStatus, old: Option<&ContainerStatus>) -> Option<ContainerState> {
+fn inherited_last_state(status: &ContainerStatus, old: Option<&ContainerStatus>) -> Option<ContainerState> {
     let old = old?;
     let end = |state: &Option<ContainerState>| state.as_ref().and_then(|state| state.terminated.clone());
     let terminated = match end(&old.state) {
@@ -122,7 +123,7 @@ fn inherited_end(status: &ContainerStatus, old: Option<&ContainerStatus>) -> Opt
     terminated.map(|terminated| ContainerState { terminated: Some(terminated), ..ContainerState::default() })
 }
 
-fn put_on_wait(status: &mut ContainerStatus, reason: &str, message: &str) {
+fn set_waiting(status: &mut ContainerStatus, reason: &str, message: &str) {
     if let Some(state) = status.state.take()
         && state.terminated.is_some()
     {
@@ -152,7 +153,7 @@ fn without_runtime(
         volume_mounts: volume_mounts(container),
         ..ContainerStatus::default()
     };
-    let Some(old) = old else { return finished_unseen(view, container, kind, status) };
+    let Some(old) = old else { return assume_init_completed(view, container, kind, status) };
     let old_state = old.state.clone().unwrap_or_default();
     if old_state.terminated.is_some() {
         return old.clone();
@@ -176,11 +177,11 @@ fn without_runtime(
             status.restart_count += 1;
         }
     }
-    finished_unseen(view, container, kind, status)
+    assume_init_completed(view, container, kind, status)
 }
 
 /// Marks a missing init container as completed if regular containers exist, because it must have succeeded.
-fn finished_unseen(
+fn assume_init_completed(
     view: &View<'_>,
     container: &Container,
     kind: ContainerKind,
@@ -212,8 +213,8 @@ fn from_runtime(
             ContainerState { running: Some(running), ..ContainerState::default() }
         }
         State::Created => waiting("", ""),
-        State::Exited => ContainerState { terminated: ended(view, found), ..ContainerState::default() },
-        State::Unknown => lost(old),
+        State::Exited => ContainerState { terminated: terminated_state(view, found), ..ContainerState::default() },
+        State::Unknown => unknown_state(old),
     };
     let attempt = i32::try_from(found.metadata.attempt).unwrap_or(i32::MAX);
     ContainerStatus {
@@ -237,7 +238,7 @@ fn from_runtime(
     }
 }
 
-fn lost(old: Option<&ContainerStatus>) -> ContainerState {
+fn unknown_state(old: Option<&ContainerStatus>) -> ContainerState {
     let ran = old.and_then(|old| old.state.as_ref()).is_some_and(|state| state.running.is_some());
     if !ran {
         return waiting("", "");
@@ -259,7 +260,7 @@ fn time(nanos: i64) -> Option<Time> {
     (nanos > 0).then(|| Timestamp::from_nanosecond(i128::from(nanos)).ok().map(Time)).flatten()
 }
 
-fn ended(view: &View<'_>, found: &RuntimeStatus) -> Option<ContainerStateTerminated> {
+fn terminated_state(view: &View<'_>, found: &RuntimeStatus) -> Option<ContainerStateTerminated> {
     if !matches!(found.state, State::Exited | State::Unknown) {
         return None;
     }
@@ -300,25 +301,25 @@ fn reported_resources(container: &Container, found: &RuntimeStatus) -> Option<Re
     if let Some(limits) = &mut resources.limits {
         if actual.cpu_quota > 0 && actual.cpu_period > 0 {
             let milli = actual.cpu_quota.saturating_mul(1000) / i64::try_from(actual.cpu_period).unwrap_or(i64::MAX);
-            let asked = quantity(Some(limits), "cpu").map_or(0, |quantity| quantity.milli_value());
+            let desired = quantity(Some(limits), "cpu").map_or(0, |quantity| quantity.milli_value());
             if limits.contains_key("cpu")
-                && (milli > MILLI_CPU_LIMIT_MIN || asked > MILLI_CPU_LIMIT_MIN)
-                && milli != asked
+                && (milli > MILLI_CPU_LIMIT_MIN || desired > MILLI_CPU_LIMIT_MIN)
+                && milli != desired
             {
                 limits.insert("cpu".to_owned(), milli_quantity(milli));
             }
         }
         if actual.memory_limit > 0 && limits.contains_key("memory") {
-            let asked = quantity(Some(limits), "memory").map_or(0, |quantity| quantity.value());
-            if !is_same_memory(actual.memory_limit, asked) {
+            let desired = quantity(Some(limits), "memory").map_or(0, |quantity| quantity.value());
+            if !is_same_memory(actual.memory_limit, desired) {
                 limits.insert("memory".to_owned(), byte_quantity(actual.memory_limit));
             }
         }
     }
     if let Some(requests) = &mut resources.requests
-        && let Some(asked) = quantity(Some(requests), "cpu").map(|quantity| quantity.milli_value())
+        && let Some(desired) = quantity(Some(requests), "cpu").map(|quantity| quantity.milli_value())
         && actual.cpu_shares > 0
-        && cpu_shares(asked) != actual.cpu_shares
+        && cpu_shares(desired) != actual.cpu_shares
     {
         let milli = i64::try_from(actual.cpu_shares.saturating_mul(1000).div_ceil(1024)).unwrap_or(0);
         requests.insert("cpu".to_owned(), milli_quantity(milli));
@@ -336,7 +337,7 @@ fn byte_quantity(bytes: i64) -> ApiQuantity {
 }
 
 /// Sets `started` and `ready` from probe results.
-fn judge(
+fn set_started_and_ready(
     view: &View<'_>,
     container: &Container,
     old: Option<&ContainerStatus>,

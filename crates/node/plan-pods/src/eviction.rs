@@ -56,7 +56,7 @@ impl Signal {
 
     /// Returns whether removing images can relieve the signal.
     #[must_use]
-    pub fn is_of_disk(self) -> bool {
+    pub fn is_disk(self) -> bool {
         self.condition() == "DiskPressure"
     }
 
@@ -144,8 +144,8 @@ impl Pressure {
 pub fn shortages(thresholds: &[Threshold], observations: &Observations) -> Vec<Shortage> {
     let met = thresholds.iter().filter_map(|threshold| {
         let Observation { available, capacity } = *observations.get(&threshold.signal)?;
-        let least = (capacity / 100 * threshold.percent).min(threshold.max);
-        (available < least).then_some(Shortage { signal: threshold.signal, threshold: least, available })
+        let minimum = (capacity / 100 * threshold.percent).min(threshold.max);
+        (available < minimum).then_some(Shortage { signal: threshold.signal, threshold: minimum, available })
     });
     let mut met: Vec<Shortage> = met.collect();
     met.sort_by_key(|shortage| shortage.signal);
@@ -155,8 +155,8 @@ pub fn shortages(thresholds: &[Threshold], observations: &Observations) -> Vec<S
 /// Returns the UID of the pod to evict, and its termination reason. Critical pods are never evicted.
 #[must_use]
 pub fn choose(shortage: &Shortage, candidates: &[Candidate<'_>]) -> Option<(String, Ended)> {
-    let may_leave = candidates.iter().filter(|candidate| !is_critical(candidate.pod));
-    let chosen = may_leave.min_by_key(|candidate| rank(shortage.signal, candidate))?;
+    let evictable = candidates.iter().filter(|candidate| !is_critical(candidate.pod));
+    let chosen = evictable.min_by_key(|candidate| rank(shortage.signal, candidate))?;
     let ended = Ended {
         reason: EVICTED.to_owned(),
         message: message(shortage, chosen),
@@ -173,13 +173,13 @@ fn rank(signal: Signal, candidate: &Candidate<'_>) -> (bool, i32, Reverse<i128>,
     let priority = pod.spec.as_ref().and_then(|spec| spec.priority).unwrap_or_default();
     let requests = pod_requests(pod);
     let request = |name: &str| i128::from(quantity(Some(&requests), name).map_or(0, |quantity| quantity.value()));
-    let (used, asked) = match signal.resource() {
+    let (used, requested) = match signal.resource() {
         "memory" => (usage.memory, request("memory")),
         "pids" => (usage.processes, 0),
         "inodes" => (usage.inodes, 0),
         _ => (usage.disk, request(EPHEMERAL_STORAGE)),
     };
-    let above = i128::from(used) - asked;
+    let above = i128::from(used) - requested;
     let within = signal != Signal::PidAvailable && above <= 0;
     (within, priority, Reverse(above), pod.uid().to_owned())
 }
@@ -202,9 +202,9 @@ fn message(shortage: &Shortage, candidate: &Candidate<'_>) -> String {
         let request = quantity(requests, resource).map_or(0, |quantity| u64::try_from(quantity.value()).unwrap_or(0));
         let used = if resource == "memory" { usage.memory } else { usage.disk };
         if used > request {
-            let asked = requests.and_then(|list| list.get(resource)).map_or("0", |quantity| quantity.0.as_str());
+            let requested = requests.and_then(|list| list.get(resource)).map_or("0", |quantity| quantity.0.as_str());
             text.push_str(&format!(
-                "Container {} was using {}, request is {asked}, has larger consumption of {resource}. ",
+                "Container {} was using {}, request is {requested}, has larger consumption of {resource}. ",
                 usage.name,
                 signal.text(used)
             ));
@@ -227,7 +227,8 @@ fn storage_limit(container: &Container) -> Option<&ResourceList> {
 #[must_use]
 pub fn has_storage_limits(pod: &Pod) -> bool {
     let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
-    let mut sized = volumes.filter_map(|volume| volume.empty_dir.as_ref()).filter_map(|own| own.size_limit.as_ref());
+    let mut sized =
+        volumes.filter_map(|volume| volume.empty_dir.as_ref()).filter_map(|empty_dir| empty_dir.size_limit.as_ref());
     sized.next().is_some() || containers(pod).any(|container| storage_limit(container).is_some())
 }
 
@@ -237,8 +238,14 @@ pub fn over_limit(candidate: &Candidate<'_>) -> Option<Ended> {
     if is_critical(candidate.pod) {
         return None;
     }
-    let why = empty_dir_over(candidate).or_else(|| pod_over(candidate)).or_else(|| container_over(candidate))?;
-    Some(Ended { reason: EVICTED.to_owned(), message: why, grace_seconds: Some(GRACE_SECONDS), disrupted: false })
+    let description =
+        empty_dir_over(candidate).or_else(|| pod_over(candidate)).or_else(|| container_over(candidate))?;
+    Some(Ended {
+        reason: EVICTED.to_owned(),
+        message: description,
+        grace_seconds: Some(GRACE_SECONDS),
+        disrupted: false,
+    })
 }
 
 fn bytes(list: &ResourceList) -> u64 {
@@ -249,10 +256,11 @@ fn empty_dir_over(candidate: &Candidate<'_>) -> Option<String> {
     let volumes = candidate.pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
     volumes.into_iter().find_map(|volume| {
         let limit = volume.empty_dir.as_ref()?.size_limit.as_ref()?;
-        let most = u64::try_from(Quantity::parse(&limit.0).ok()?.value()).ok().filter(|most| *most > 0)?;
+        let max_bytes =
+            u64::try_from(Quantity::parse(&limit.0).ok()?.value()).ok().filter(|max_bytes| *max_bytes > 0)?;
         let used = *candidate.usage.volumes.get(&volume.name)?;
         let text = || format!("Usage of EmptyDir volume {:?} exceeds the limit {:?}. ", volume.name, limit.0);
-        (used > most).then(text)
+        (used > max_bytes).then(text)
     })
 }
 
@@ -262,9 +270,9 @@ fn pod_over(candidate: &Candidate<'_>) -> Option<String> {
     let sidecars = init.iter().filter(|container| is_sidecar(container));
     let running: u64 = spec.containers.iter().chain(sidecars).filter_map(storage_limit).map(bytes).sum();
     let first = init.iter().filter(|container| !is_sidecar(container)).filter_map(storage_limit).map(bytes).max();
-    let most = running.max(first.unwrap_or(0));
-    (most > 0 && candidate.usage.disk > most).then(|| {
-        let limit = Signal::NodeFsAvailable.text(most);
+    let max_bytes = running.max(first.unwrap_or(0));
+    (max_bytes > 0 && candidate.usage.disk > max_bytes).then(|| {
+        let limit = Signal::NodeFsAvailable.text(max_bytes);
         format!("Pod ephemeral local storage usage exceeds the total limit of containers {limit}. ")
     })
 }
@@ -274,8 +282,8 @@ fn container_over(candidate: &Candidate<'_>) -> Option<String> {
     candidate.usage.containers.iter().find_map(|usage| {
         let container = spec.containers.iter().find(|container| container.name == usage.name)?;
         let limits = storage_limit(container)?;
-        let shown = limits.get(EPHEMERAL_STORAGE)?;
-        let text = || format!("Container {} exceeded its local ephemeral storage limit {:?}. ", usage.name, shown.0);
+        let limit = limits.get(EPHEMERAL_STORAGE)?;
+        let text = || format!("Container {} exceeded its local ephemeral storage limit {:?}. ", usage.name, limit.0);
         (usage.disk > bytes(limits)).then(text)
     })
 }
@@ -304,7 +312,7 @@ mod tests {
         PodUsage { memory, disk, inodes: disk / 10, processes, containers, volumes: BTreeMap::new() }
     }
 
-    fn check(observation: (Signal, u64, u64), want: Expect) {
+    fn check(observation: (Signal, u64, u64), expected: Expect) {
         let thresholds = [
             Threshold { signal: Signal::PidAvailable, percent: 5, max: u64::MAX },
             Threshold { signal: Signal::MemoryAvailable, percent: 100, max: 100 * MIB },
@@ -326,11 +334,11 @@ mod tests {
             Some(None) => "no candidate".to_owned(),
             Some(Some((uid, ended))) => format!("{uid}: {}", ended.message),
         };
-        want.assert_eq(&text);
+        expected.assert_eq(&text);
     }
 
     #[test]
-    fn the_greediest_of_the_least_important_leaves() {
+    fn ranks_pods_by_priority_and_usage_above_requests() {
         check((Signal::MemoryAvailable, 100 * MIB, 8192 * MIB), expect!["enough"]);
         check(
             (Signal::MemoryAvailable, 50 * MIB, 8192 * MIB),
@@ -356,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn pressure_lasts_a_while() {
+    fn pressure_persists_for_the_transition_period() {
         let at = |second| Timestamp::from_second(second).expect("time");
         let transition = Duration::from_secs(300);
         let shortage = Shortage { signal: Signal::ImageFsAvailable, threshold: 2, available: 1 };
@@ -368,12 +376,12 @@ mod tests {
     }
 
     #[test]
-    fn own_limits_hold() {
-        let check = |more: &Value, usage: &PodUsage, want: Expect| {
+    fn enforces_local_storage_limits() {
+        let check = |more: &Value, usage: &PodUsage, expected: Expect| {
             let pod = pod("p", 0, "1Mi", more);
             assert!(has_storage_limits(&pod));
             let ended = over_limit(&Candidate { pod: &pod, usage });
-            want.assert_eq(&ended.map_or_else(|| "fine".to_owned(), |ended| ended.message));
+            expected.assert_eq(&ended.map_or_else(|| "fine".to_owned(), |ended| ended.message));
         };
         let sized = json!({"volumes": [{"name": "v", "emptyDir": {"sizeLimit": "1Mi"}}]});
         let with = |used| PodUsage { volumes: [("v".to_owned(), used)].into(), ..usage(0, 0, 0) };

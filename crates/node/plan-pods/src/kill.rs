@@ -27,14 +27,14 @@ pub fn grace_seconds(pod: &Pod, container: Option<&Container>, reason: KillReaso
     let Some(seconds) = pod.spec.as_ref().and_then(|spec| spec.termination_grace_period_seconds) else {
         return MINIMUM_GRACE_SECONDS;
     };
-    let own = |probe: &Option<Probe>| probe.as_ref().and_then(|probe| probe.termination_grace_period_seconds);
-    let of_probe = match reason {
+    let probe_grace = |probe: &Option<Probe>| probe.as_ref().and_then(|probe| probe.termination_grace_period_seconds);
+    let overridden = match reason {
         KillReason::Other => None,
         KillReason::RestartAll => Some(0),
-        KillReason::StartupProbe => container.and_then(|container| own(&container.startup_probe)),
-        KillReason::LivenessProbe => container.and_then(|container| own(&container.liveness_probe)),
+        KillReason::StartupProbe => container.and_then(|container| probe_grace(&container.startup_probe)),
+        KillReason::LivenessProbe => container.and_then(|container| probe_grace(&container.liveness_probe)),
     };
-    of_probe.unwrap_or(seconds)
+    overridden.unwrap_or(seconds)
 }
 
 /// Containers that are signaled together. The preStop hooks of all groups run concurrently.

@@ -33,4 +33,4 @@ pub use probe::{ProbeKind, ProbeRun, ProbeVerdict};
 pub use resize::Resize;
 pub use restart::should_restart;
 pub use status::{Ended, pod_status, rejected_status};
-pub use view::{NodeFacts, Probes, RuntimePod, View, Waiting, is_sidecar};
+pub use view::{NodeInfo, Probes, RuntimePod, View, Waiting, is_sidecar};

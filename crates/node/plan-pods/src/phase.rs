@@ -15,89 +15,89 @@ pub(crate) fn phase(
     is_static: bool,
 ) -> &'static str {
     let policy = spec.restart_policy.as_deref();
-    let init = InitTally::of(spec, statuses, policy);
-    let tally = Tally::of(spec, statuses, policy);
-    if init.failed_for_good > 0 {
+    let init = InitCounts::of(spec, statuses, policy);
+    let counts = ContainerCounts::of(spec, statuses, policy);
+    if init.failed_permanently > 0 {
         return "Failed";
     }
-    let waits = init.pending > 0 || (tally.pending_sidecars > 0 && !initialized) || tally.waiting > 0;
+    let waits = init.pending > 0 || (counts.pending_sidecars > 0 && !initialized) || counts.waiting > 0;
     if waits {
         return "Pending";
     }
-    if tally.running > 0 && tally.unknown == 0 {
+    if counts.running > 0 && counts.unknown == 0 {
         return "Running";
     }
-    if tally.running > 0 || tally.stopped == 0 || tally.unknown > 0 {
+    if counts.running > 0 || counts.stopped == 0 || counts.unknown > 0 {
         return "Pending";
     }
-    let all_stay = terminal && !is_static;
-    if !all_stay && tally.stopped != tally.stopped_for_good {
+    let no_restarts = terminal && !is_static;
+    if !no_restarts && counts.stopped != counts.stopped_permanently {
         return "Running";
     }
-    if tally.stopped == tally.succeeded { "Succeeded" } else { "Failed" }
+    if counts.stopped == counts.succeeded { "Succeeded" } else { "Failed" }
 }
 
 fn status_of<'a>(statuses: &[&'a ContainerStatus], name: &str) -> Option<&'a ContainerState> {
     statuses.iter().find(|status| status.name == name)?.state.as_ref()
 }
 
-fn last_end<'a>(statuses: &[&'a ContainerStatus], name: &str) -> Option<&'a ContainerStateTerminated> {
+fn last_termination<'a>(statuses: &[&'a ContainerStatus], name: &str) -> Option<&'a ContainerStateTerminated> {
     statuses.iter().find(|status| status.name == name)?.last_state.as_ref()?.terminated.as_ref()
 }
 
-fn for_good(container: &Container, policy: Option<&str>, end: &ContainerStateTerminated) -> bool {
+fn is_final(container: &Container, policy: Option<&str>, end: &ContainerStateTerminated) -> bool {
     !should_restart(container, policy, end.exit_code) && end.reason.as_deref() != Some(RESTARTING_ALL)
 }
 
 #[derive(Default)]
-struct InitTally {
+struct InitCounts {
     pending: usize,
-    failed_for_good: usize,
+    failed_permanently: usize,
 }
 
-impl InitTally {
+impl InitCounts {
     fn of(spec: &PodSpec, statuses: &[&ContainerStatus], policy: Option<&str>) -> Self {
-        let mut tally = Self::default();
+        let mut counts = Self::default();
         let init = spec.init_containers.as_deref().unwrap_or_default();
         for container in init.iter().filter(|container| !is_sidecar(container)) {
             let state = status_of(statuses, &container.name);
             let end = match state {
                 Some(ContainerState { terminated: Some(end), .. }) => Some(end),
-                Some(ContainerState { waiting: Some(_), .. }) => last_end(statuses, &container.name),
+                Some(ContainerState { waiting: Some(_), .. }) => last_termination(statuses, &container.name),
                 _ => None,
             };
             match end {
-                None => tally.pending += 1,
-                Some(end) if end.exit_code != 0 && for_good(container, policy, end) => tally.failed_for_good += 1,
+                None => counts.pending += 1,
+                Some(end) if end.exit_code != 0 && is_final(container, policy, end) => counts.failed_permanently += 1,
                 Some(_) => {}
             }
         }
-        tally
+        counts
     }
 }
 
 #[derive(Default)]
-struct Tally {
+struct ContainerCounts {
     unknown: usize,
     running: usize,
     waiting: usize,
     stopped: usize,
-    stopped_for_good: usize,
+    stopped_permanently: usize,
     succeeded: usize,
     pending_sidecars: usize,
 }
 
-impl Tally {
+impl ContainerCounts {
     fn of(spec: &PodSpec, statuses: &[&ContainerStatus], policy: Option<&str>) -> Self {
-        let mut tally = Self::default();
+        let mut counts = Self::default();
         let init = spec.init_containers.as_deref().unwrap_or_default();
         for container in init.iter().filter(|container| is_sidecar(container)) {
-            tally.count_sidecar(statuses, &container.name);
+            counts.count_sidecar(statuses, &container.name);
         }
         for container in &spec.containers {
-            tally.count(statuses, container, policy);
+            counts.count(statuses, container, policy);
         }
-        tally
+        counts
     }
 
     fn count_sidecar(&mut self, statuses: &[&ContainerStatus], name: &str) {
@@ -110,7 +110,7 @@ impl Tally {
             self.pending_sidecars += usize::from(!started);
             self.running += 1;
         } else if state.waiting.is_some() {
-            if last_end(statuses, name).is_none() {
+            if last_termination(statuses, name).is_none() {
                 self.pending_sidecars += 1;
                 self.waiting += 1;
             }
@@ -126,13 +126,13 @@ impl Tally {
             Some(ContainerState { running: Some(_), .. }) => self.running += 1,
             Some(ContainerState { terminated: Some(end), .. }) => {
                 self.stopped += 1;
-                self.stopped_for_good += usize::from(for_good(container, policy, end));
+                self.stopped_permanently += usize::from(is_final(container, policy, end));
                 self.succeeded += usize::from(end.exit_code == 0);
             }
-            Some(ContainerState { waiting: Some(_), .. }) => match last_end(statuses, &container.name) {
+            Some(ContainerState { waiting: Some(_), .. }) => match last_termination(statuses, &container.name) {
                 Some(end) => {
                     self.stopped += 1;
-                    self.stopped_for_good += usize::from(for_good(container, policy, end));
+                    self.stopped_permanently += usize::from(is_final(container, policy, end));
                 }
                 None => self.waiting += 1,
             },

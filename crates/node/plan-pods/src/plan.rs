@@ -103,19 +103,19 @@ pub(crate) const HASH_ANNOTATION: &str = "io.kubernetes.container.hash";
 /// Computes the next actions for a pod. Source: kubelet `computePodActions`.
 #[must_use]
 pub fn plan(view: &View<'_>) -> Plan {
-    let sandbox = SandboxNeed::of(view);
-    if view.restarts_all() && sandbox == SandboxNeed::Fine {
+    let sandbox = SandboxAction::of(view);
+    if view.restarts_all() && sandbox == SandboxAction::Ready {
         return plan_reset(view);
     }
     let mut plan = Plan::default();
-    if let SandboxNeed::New { attempt, had } = sandbox {
-        plan_sandbox(view, &mut plan, attempt, had);
+    if let SandboxAction::New { attempt, existed } = sandbox {
+        plan_sandbox(view, &mut plan, attempt, existed);
         return plan;
     }
     plan.resize_pod = crate::resize::pod_cgroup_needs_update(view);
     for container in view.ephemeral_containers() {
         if view.runtime.latest(&container.name).is_none() {
-            plan.start.push(fresh(ContainerKind::Ephemeral, &container.name));
+            plan.start.push(first_start(ContainerKind::Ephemeral, &container.name));
         }
     }
     let initialized = crate::init::plan_init(view, &mut plan);
@@ -127,33 +127,33 @@ pub fn plan(view: &View<'_>) -> Plan {
 }
 
 #[derive(Debug, PartialEq, Eq)]
-enum SandboxNeed {
-    Fine,
-    New { attempt: u32, had: bool },
+enum SandboxAction {
+    Ready,
+    New { attempt: u32, existed: bool },
 }
 
-impl SandboxNeed {
+impl SandboxAction {
     fn of(view: &View<'_>) -> Self {
-        let Some(latest) = view.runtime.sandboxes.first() else { return Self::New { attempt: 0, had: false } };
+        let Some(latest) = view.runtime.sandboxes.first() else { return Self::New { attempt: 0, existed: false } };
         let ready = view.runtime.sandboxes.iter().filter(|sandbox| sandbox.state == SandboxState::Ready).count();
         let without_address = !view.host_network() && latest.ips.is_empty();
         if ready == 1 && latest.state == SandboxState::Ready && !without_address {
-            return Self::Fine;
+            return Self::Ready;
         }
-        Self::New { attempt: latest.metadata.attempt + 1, had: true }
+        Self::New { attempt: latest.metadata.attempt + 1, existed: true }
     }
 }
 
 /// Returns whether the pod has a sandbox in which containers can start.
 pub(crate) fn sandbox_is_ready(view: &View<'_>) -> bool {
-    SandboxNeed::of(view) == SandboxNeed::Fine
+    SandboxAction::of(view) == SandboxAction::Ready
 }
 
 /// Plans a new sandbox, unless the pod has nothing left to run.
-fn plan_sandbox(view: &View<'_>, plan: &mut Plan, attempt: u32, had: bool) {
+fn plan_sandbox(view: &View<'_>, plan: &mut Plan, attempt: u32, existed: bool) {
     // The remains of the broken sandbox must be stopped first.
-    plan.kill_pod = had && (view.runtime.has_running() || view.runtime.ready_sandbox().is_some());
-    plan.sandbox_changed = had;
+    plan.kill_pod = existed && (view.runtime.has_running() || view.runtime.ready_sandbox().is_some());
+    plan.sandbox_changed = existed;
     if !view.restarts_on_failure() && attempt != 0 && !view.runtime.containers.is_empty() {
         plan.kill_pod = true;
         plan.sandbox_changed = false;
@@ -176,7 +176,7 @@ fn plan_sandbox(view: &View<'_>, plan: &mut Plan, attempt: u32, had: bool) {
         Some(first) => plan.start.push(start_of(view, ContainerKind::Init, first)),
         None => plan.start.extend(runnable.iter().map(|container| start_of(view, ContainerKind::Regular, container))),
     }
-    if had {
+    if existed {
         // Containers that exited with their sandbox did not fail, so they do not back off.
         plan.start.iter_mut().for_each(|start| start.hold = None);
     }
@@ -234,7 +234,7 @@ fn plan_regular(view: &View<'_>, plan: &mut Plan) {
             }
             continue;
         };
-        let Some((mut message, reason, restart)) = why_kill(view, container, status) else {
+        let Some((mut message, reason, restart)) = kill_reason(view, container, status) else {
             kept += 1;
             plan_update(view, plan, container, status);
             continue;
@@ -264,7 +264,7 @@ fn kill_unknown(plan: &mut Plan, status: Option<&ContainerStatus>, container: &C
 }
 
 /// Returns the event message, the reason and whether to restart, if a running container must be killed.
-fn why_kill(view: &View<'_>, container: &Container, status: &ContainerStatus) -> Option<(String, KillReason, bool)> {
+fn kill_reason(view: &View<'_>, container: &Container, status: &ContainerStatus) -> Option<(String, KillReason, bool)> {
     let name = &container.name;
     if has_changed(container, status) {
         return Some((format!("Container {name} definition changed"), KillReason::Other, true));
@@ -287,40 +287,40 @@ pub(crate) fn has_changed(container: &Container, status: &ContainerStatus) -> bo
     status.annotations.get(HASH_ANNOTATION).is_some_and(|hash| *hash != spec_hash(container))
 }
 
-fn wanted(view: &View<'_>, container: &Container) -> LinuxContainerResources {
+fn desired_resources(view: &View<'_>, container: &Container) -> LinuxContainerResources {
     resources::container_resources(view.pod, container, view.node.memory_capacity)
 }
 
 fn needs_restart_to_resize(view: &View<'_>, container: &Container, status: &ContainerStatus) -> bool {
-    let wanted = wanted(view, container);
-    if !resources::differs(&status.resources, &wanted) {
+    let desired = desired_resources(view, container);
+    if !resources::differs(&status.resources, &desired) {
         return false;
     }
     let policies = container.resize_policy.as_deref().unwrap_or_default();
     let restarts = |name: &str| {
         policies.iter().any(|policy| policy.resource_name == name && policy.restart_policy == "RestartContainer")
     };
-    let memory_differs = !resources::is_same_memory(status.resources.memory_limit.max(0), wanted.memory_limit.max(0));
-    let cpu_differs = status.resources.cpu_quota.max(0) != wanted.cpu_quota.max(0)
-        || status.resources.cpu_shares != wanted.cpu_shares;
+    let memory_differs = !resources::is_same_memory(status.resources.memory_limit.max(0), desired.memory_limit.max(0));
+    let cpu_differs = status.resources.cpu_quota.max(0) != desired.cpu_quota.max(0)
+        || status.resources.cpu_shares != desired.cpu_shares;
     (memory_differs && restarts("memory")) || (cpu_differs && restarts("cpu"))
 }
 
 pub(crate) fn plan_update(view: &View<'_>, plan: &mut Plan, container: &Container, status: &ContainerStatus) {
-    let resources = wanted(view, container);
+    let resources = desired_resources(view, container);
     if resources::differs(&status.resources, &resources) {
-        let resources = resources::lifting(resources, &status.resources);
+        let resources = resources::with_removed_limits(resources, &status.resources);
         plan.update.push(Update { id: status.id.clone(), name: container.name.clone(), resources });
     }
 }
 
-fn fresh(kind: ContainerKind, name: &str) -> Start {
+fn first_start(kind: ContainerKind, name: &str) -> Start {
     Start { kind, name: name.to_owned(), attempt: 0, backoff_key: String::new(), ended: None, hold: None }
 }
 
 /// Plans the start of a container, either now or after its crash back-off.
 pub(crate) fn start_of(view: &View<'_>, kind: ContainerKind, container: &Container) -> Start {
-    let mut start = fresh(kind, &container.name);
+    let mut start = first_start(kind, &container.name);
     if let Some(latest) = view.runtime.latest(&container.name) {
         // A container that was created but never started, because the kubelet was killed, does not count as a restart.
         start.attempt = latest.metadata.attempt + u32::from(latest.state != ContainerState::Created);

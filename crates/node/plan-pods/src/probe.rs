@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn thresholds_count_results_in_a_row() {
+    fn thresholds_count_consecutive_results() {
         let probe = Probe { failure_threshold: Some(2), success_threshold: Some(2), ..Probe::default() };
         let mut run = ProbeRun::default();
         let results = [true, true, false, true, false, false];

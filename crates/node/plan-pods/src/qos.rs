@@ -129,8 +129,8 @@ fn burstable_score(pod: &Pod, container: &Container, capacity: i64) -> i64 {
     let mut score = score_of(memory_request(container) + share);
     if is_sidecar(container) {
         let regular = pod.spec.as_ref().map(|spec| spec.containers.as_slice()).unwrap_or_default();
-        let least = regular.iter().map(memory_request).min().unwrap_or(0);
-        score = score.min(score_of(least + share));
+        let smallest = regular.iter().map(memory_request).min().unwrap_or(0);
+        score = score.min(score_of(smallest + share));
     }
     score.clamp(1000 + GUARANTEED_SCORE, BEST_EFFORT_SCORE - 1)
 }
@@ -139,10 +139,10 @@ fn burstable_score(pod: &Pod, container: &Container, capacity: i64) -> i64 {
 fn unassigned_share(pod: &Pod) -> i64 {
     let Some(spec) = &pod.spec else { return 0 };
     let requests = spec.resources.as_ref().and_then(|resources| resources.requests.as_ref());
-    let Some(whole) = amount(requests, "memory") else { return 0 };
+    let Some(pod_request) = amount(requests, "memory") else { return 0 };
     let sidecars = spec.init_containers.as_deref().unwrap_or_default().iter().filter(|container| is_sidecar(container));
     let all: Vec<&Container> = spec.containers.iter().chain(sidecars).collect();
     let assigned: i64 = all.iter().map(|container| memory_request(container)).sum();
     let count = i64::try_from(all.len()).unwrap_or(1).max(1);
-    (whole.value() - assigned).max(0) / count
+    (pod_request.value() - assigned).max(0) / count
 }

@@ -83,15 +83,15 @@ pub fn same_resources(a: &Pod, b: &Pod) -> bool {
     level(a) == level(b) && resizable(a).all(|container| of(b, &container.name) == container.resources)
 }
 
-/// Returns `pod` with the resources of `granted`.
+/// Returns `pod` with the resources of `allocated`.
 #[must_use]
-pub fn with_resources_of(pod: &Pod, granted: &Pod) -> Pod {
+pub fn with_resources_of(pod: &Pod, allocated: &Pod) -> Pod {
     let mut pod = pod.clone();
     let Some(spec) = &mut pod.spec else { return pod };
-    spec.resources = granted.spec.as_ref().and_then(|spec| spec.resources.clone());
+    spec.resources = allocated.spec.as_ref().and_then(|spec| spec.resources.clone());
     for container in spec.containers.iter_mut().chain(spec.init_containers.iter_mut().flatten()) {
-        if let Some(known) = resizable(granted).find(|known| known.name == container.name) {
-            container.resources.clone_from(&known.resources);
+        if let Some(source) = resizable(allocated).find(|source| source.name == container.name) {
+            container.resources.clone_from(&source.resources);
         }
     }
     pod
@@ -102,17 +102,17 @@ pub fn with_resources_of(pod: &Pod, granted: &Pod) -> Pod {
 pub fn with_reported_resources(pod: &Pod) -> Pod {
     let Some(status) = &pod.status else { return pod.clone() };
     let lists = [&status.container_statuses, &status.init_container_statuses];
-    let mut granted = pod.clone();
-    let Some(spec) = &mut granted.spec else { return granted };
+    let mut allocated = pod.clone();
+    let Some(spec) = &mut allocated.spec else { return allocated };
     for container in spec.containers.iter_mut().chain(spec.init_containers.iter_mut().flatten()) {
         let mut reported = lists.iter().flat_map(|list| list.iter().flatten());
-        let Some(own) = reported.find(|status| status.name == container.name) else { continue };
-        let (Some(requests), Some(resources)) = (&own.allocated_resources, &own.resources) else { continue };
+        let Some(current) = reported.find(|status| status.name == container.name) else { continue };
+        let (Some(requests), Some(resources)) = (&current.allocated_resources, &current.resources) else { continue };
         let claims = container.resources.as_ref().and_then(|resources| resources.claims.clone());
         let (requests, limits) = (Some(requests.clone()), resources.limits.clone());
         container.resources = Some(ResourceRequirements { claims, limits, requests });
     }
-    granted
+    allocated
 }
 
 /// Returns whether the pod has a cgroup that may lack the allocated resources. A new sandbox gets them when created.
@@ -129,8 +129,8 @@ pub fn is_in_progress(view: &View<'_>) -> bool {
     resizable(view.pod).any(|container| {
         let running = view.runtime.latest(&container.name).filter(|status| status.state == ContainerState::Running);
         running.is_some_and(|status| {
-            let wanted = container_resources(view.pod, container, view.node.memory_capacity);
-            differs(&status.resources, &wanted)
+            let desired = container_resources(view.pod, container, view.node.memory_capacity);
+            differs(&status.resources, &desired)
         })
     })
 }
@@ -151,9 +151,9 @@ pub fn summary(pod: &Pod, generation: Option<i64>, error: &str) -> String {
         ("initContainers", spec.and_then(|spec| spec.init_containers.as_ref())),
         ("containers", spec.map(|spec| &spec.containers)),
     ] {
-        let shown = list(containers);
-        if !shown.is_empty() {
-            all.insert(field.to_owned(), Value::Array(shown));
+        let entries = list(containers);
+        if !entries.is_empty() {
+            all.insert(field.to_owned(), Value::Array(entries));
         }
     }
     all.insert("generation".to_owned(), generation.unwrap_or_default().into());
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn init_containers_that_end_are_resized_too() {
+    fn init_containers_are_resizable() {
         let pod = |cpu: &str| {
             let init = json!([{"name": "i", "resources": {"requests": {"cpu": cpu}}}]);
             Pod::from_value(&json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "p"},
@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn granted_resources_take_the_place_of_those_asked() {
+    fn allocated_resources_replace_desired_ones() {
         let (old, new) = (pod("1"), pod("2"));
         assert!(!same_resources(&old, &new));
         assert!(same_resources(&with_resources_of(&new, &old), &old));

@@ -59,14 +59,14 @@ fn value(list: Option<&ResourceList>, name: &str) -> i64 {
 /// Returns the CRI resources of a container.
 #[must_use]
 pub fn container_resources(pod: &Pod, container: &Container, memory_capacity: i64) -> LinuxContainerResources {
-    let own = container.resources.as_ref();
+    let declared = container.resources.as_ref();
     let pod_level = pod.spec.as_ref().and_then(|spec| spec.resources.as_ref());
-    let cpu_limit = milli(limits(own), "cpu").or_else(|| milli(limits(pod_level), "cpu")).unwrap_or(0);
-    let memory_limit = match value(limits(own), "memory") {
+    let cpu_limit = milli(limits(declared), "cpu").or_else(|| milli(limits(pod_level), "cpu")).unwrap_or(0);
+    let memory_limit = match value(limits(declared), "memory") {
         0 => value(limits(pod_level), "memory"),
         bytes => bytes,
     };
-    let shares_from = milli(requests(own), "cpu").or_else(|| milli(limits(own), "cpu")).unwrap_or(0);
+    let shares_from = milli(requests(declared), "cpu").or_else(|| milli(limits(declared), "cpu")).unwrap_or(0);
     LinuxContainerResources {
         cpu_period: CPU_PERIOD,
         cpu_quota: cpu_quota(cpu_limit),
@@ -74,7 +74,7 @@ pub fn container_resources(pod: &Pod, container: &Container, memory_capacity: i6
         memory_limit,
         oom_score_adj: qos::oom_score_adj(pod, container, memory_capacity),
         // Later entries win, so a container without a limit of its own gets the pod's.
-        hugepage_limits: [hugepages(limits(pod_level)), hugepages(limits(own))].concat(),
+        hugepage_limits: [hugepages(limits(pod_level)), hugepages(limits(declared))].concat(),
         ..LinuxContainerResources::default()
     }
 }
@@ -98,13 +98,13 @@ fn hugepages(limits: Option<&ResourceList>) -> Vec<(String, u64)> {
 /// Returns the values for the pod's cgroup. Source: kubelet `ResourceConfigForPod`.
 #[must_use]
 pub fn pod_resources(pod: &Pod) -> LinuxContainerResources {
-    let asked = pod_requests(pod);
+    let requested = pod_requests(pod);
     let limit = pod_limits(pod);
-    let cpu_request = milli(Some(&asked), "cpu").unwrap_or(0);
+    let cpu_request = milli(Some(&requested), "cpu").unwrap_or(0);
     let mut resources = LinuxContainerResources {
         cpu_period: CPU_PERIOD,
         cpu_shares: cpu_shares(cpu_request),
-        hugepage_limits: hugepages(Some(&asked)),
+        hugepage_limits: hugepages(Some(&requested)),
         ..LinuxContainerResources::default()
     };
     if let Some(cpu) = limit.cpu {
@@ -130,7 +130,7 @@ fn pod_limits(pod: &Pod) -> PodLimits {
     let pod_level = limits(spec.resources.as_ref());
     let init = spec.init_containers.as_deref().unwrap_or_default();
     let limit_of = |list: Option<&ResourceList>, name: &str| quantity(list, name).filter(|limit| !limit.is_zero());
-    let of_containers = |name: &str| -> Option<Quantity> {
+    let container_total = |name: &str| -> Option<Quantity> {
         let (mut sidecars, mut init_max) = (Quantity::ZERO, Quantity::ZERO);
         for container in init {
             let with_sidecars = sidecars.plus(&limit_of(limits(container.resources.as_ref()), name)?);
@@ -145,11 +145,11 @@ fn pod_limits(pod: &Pod) -> PodLimits {
         }
         Some(running.max(init_max))
     };
-    let whole = |name: &str| -> Option<Quantity> {
-        let limit = limit_of(pod_level, name).or_else(|| of_containers(name))?;
+    let pod_total = |name: &str| -> Option<Quantity> {
+        let limit = limit_of(pod_level, name).or_else(|| container_total(name))?;
         Some(quantity(spec.overhead.as_ref(), name).map_or(limit, |overhead| limit.plus(&overhead)))
     };
-    PodLimits { cpu: whole("cpu").map(|q| q.milli_value()), memory: whole("memory").map(|q| q.value()) }
+    PodLimits { cpu: pod_total("cpu").map(|q| q.milli_value()), memory: pod_total("memory").map(|q| q.value()) }
 }
 
 /// Returns a pod's effective requests: the larger of its long-running containers' sum and any init container's needs,
@@ -164,14 +164,14 @@ pub fn pod_requests(pod: &Pod) -> ResourceList {
     let mut init_max = Sums::default();
     let mut sidecars = Sums::default();
     for container in spec.init_containers.as_deref().unwrap_or_default() {
-        let asked = requests(container.resources.as_ref());
+        let requested = requests(container.resources.as_ref());
         if is_sidecar(container) {
-            running.add(asked);
-            sidecars.add(asked);
+            running.add(requested);
+            sidecars.add(requested);
             init_max.max(&sidecars);
         } else {
             let mut together = sidecars.clone();
-            together.add(asked);
+            together.add(requested);
             init_max.max(&together);
         }
     }
@@ -199,7 +199,7 @@ impl Sums {
 
     fn max(&mut self, other: &Self) {
         for (name, quantity) in &other.0 {
-            let larger = self.0.get(name).map_or(*quantity, |own| (*own).max(*quantity));
+            let larger = self.0.get(name).map_or(*quantity, |current| (*current).max(*quantity));
             self.0.insert(name.clone(), larger);
         }
     }
@@ -207,36 +207,36 @@ impl Sums {
 
 /// Returns whether the actual resources differ from the desired ones in a way that a resize can change.
 #[must_use]
-pub fn differs(actual: &LinuxContainerResources, wanted: &LinuxContainerResources) -> bool {
+pub fn differs(actual: &LinuxContainerResources, desired: &LinuxContainerResources) -> bool {
     // There is nothing to compare if the runtime reports no resources.
     if actual.cpu_shares == 0 && actual.cpu_quota == 0 && actual.memory_limit == 0 {
         return false;
     }
     let quota = |resources: &LinuxContainerResources| resources.cpu_quota.max(0);
     let memory = |resources: &LinuxContainerResources| resources.memory_limit.max(0);
-    (actual.cpu_shares != 0 && actual.cpu_shares != wanted.cpu_shares)
-        || quota(actual) != quota(wanted)
-        || !is_same_memory(memory(actual), memory(wanted))
+    (actual.cpu_shares != 0 && actual.cpu_shares != desired.cpu_shares)
+        || quota(actual) != quota(desired)
+        || !is_same_memory(memory(actual), memory(desired))
 }
 
 /// Compares memory limits, allowing for the kernel's rounding to pages of up to 64 KiB.
-pub(crate) fn is_same_memory(actual: i64, wanted: i64) -> bool {
+pub(crate) fn is_same_memory(actual: i64, desired: i64) -> bool {
     const PAGE_BYTES_MAX: u64 = 64 << 10;
-    actual == wanted || (actual > 0 && wanted > 0 && actual.abs_diff(wanted) < PAGE_BYTES_MAX)
+    actual == desired || (actual > 0 && desired > 0 && actual.abs_diff(desired) < PAGE_BYTES_MAX)
 }
 
 /// Sets limits that are being removed to -1, because 0 leaves a limit unchanged.
-pub(crate) fn lifting(
-    mut wanted: LinuxContainerResources,
+pub(crate) fn with_removed_limits(
+    mut desired: LinuxContainerResources,
     actual: &LinuxContainerResources,
 ) -> LinuxContainerResources {
-    if wanted.cpu_quota == 0 && actual.cpu_quota > 0 {
-        wanted.cpu_quota = -1;
+    if desired.cpu_quota == 0 && actual.cpu_quota > 0 {
+        desired.cpu_quota = -1;
     }
-    if wanted.memory_limit == 0 && actual.memory_limit > 0 {
-        wanted.memory_limit = -1;
+    if desired.memory_limit == 0 && actual.memory_limit > 0 {
+        desired.memory_limit = -1;
     }
-    wanted
+    desired
 }
 
 #[cfg(test)]
@@ -244,16 +244,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn small_changes_of_shares_count() {
+    fn detects_small_cpu_share_changes() {
         let shares = |cpu_shares| LinuxContainerResources { cpu_shares, ..LinuxContainerResources::default() };
         assert!(differs(&shares(20), &shares(25)));
         assert!(!differs(&shares(20), &shares(20)));
     }
 
     #[test]
-    fn limits_of_memory_are_whole_pages() {
+    fn memory_limits_compare_within_a_page() {
         let with = |memory_limit| LinuxContainerResources { memory_limit, ..LinuxContainerResources::default() };
-        let check = |actual, wanted| differs(&with(actual), &with(wanted));
+        let check = |actual, desired| differs(&with(actual), &with(desired));
         assert!(!check(12_290_844 << 10, 12_290_846 << 10));
         assert!(check(64 << 20, 65 << 20) && check(64 << 20, 0));
     }
@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn kernel_units() {
+    fn converts_millicores_to_shares_and_quota() {
         assert_eq!([0, 1, 2, 100, 1000, 1_000_000].map(cpu_shares), [2, 2, 2, 102, 1024, 262_144]);
         assert_eq!([0, 1, 10, 100, 1500].map(cpu_quota), [0, 1000, 1000, 10_000, 150_000]);
     }

@@ -49,7 +49,7 @@ pub fn pod_status(view: &View<'_>, old: &PodStatus, terminal: bool, ended: Optio
             "Preempting" => "Pod was preempted by Kubelet to accommodate a critical pod.",
             _ => &ended.message,
         };
-        crate::conditions::disrupt(view, &mut new, message);
+        crate::conditions::set_disruption_target(view, &mut new, message);
     }
     set_resources(view, old, &mut new);
     new
@@ -134,16 +134,16 @@ fn set_phase(view: &View<'_>, old: &PodStatus, terminal: bool, new: &mut PodStat
     let phase = [api, old.phase.as_deref()].into_iter().flatten().find(|phase| is_terminal(Some(phase)));
     let phase = phase.unwrap_or(computed);
     // A terminal phase is not reported while a container is still running.
-    let told = if is_terminal(Some(phase)) && view.runtime.has_running() && !is_terminal(old.phase.as_deref()) {
+    let reported = if is_terminal(Some(phase)) && view.runtime.has_running() && !is_terminal(old.phase.as_deref()) {
         old.phase.as_deref().unwrap_or("Running")
     } else {
         phase
     };
-    if Some(told) == old.phase.as_deref() {
+    if Some(reported) == old.phase.as_deref() {
         new.reason.clone_from(&old.reason);
         new.message.clone_from(&old.message);
     }
-    new.phase = Some(told.to_owned());
+    new.phase = Some(reported.to_owned());
 }
 
 /// `allocatedResources` is what the node admitted; `resources` is what the pod's cgroup enforces.

@@ -19,7 +19,7 @@ pub struct View<'a> {
     pub waiting: &'a BTreeMap<String, Waiting>,
     pub backoff: &'a Backoff,
     pub resize: &'a Resize,
-    pub node: &'a NodeFacts,
+    pub node: &'a NodeInfo,
     pub now: Timestamp,
 }
 
@@ -32,7 +32,7 @@ pub struct RuntimePod {
 
 /// Properties of the node that affect its pods.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct NodeFacts {
+pub struct NodeInfo {
     /// The node's IP addresses, primary first.
     pub ips: Vec<String>,
     /// The runtime's name, which prefixes container IDs.

@@ -7,27 +7,27 @@ use coracle_api_types::Object;
 use coracle_cri::{ContainerState, ContainerStatus, PodSandboxStatus};
 use coracle_json::json;
 use coracle_plan_pods::{
-    Backoff, NodeFacts, Plan, ProbeKind, Probes, Resize, RuntimePod, View, Waiting, plan, pod_status,
+    Backoff, NodeInfo, Plan, ProbeKind, Probes, Resize, RuntimePod, View, Waiting, plan, pod_status,
 };
 use expect_test::{Expect, expect};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 
 /// A fake runtime that executes plans immediately.
-struct World {
+struct Simulation {
     pod: Pod,
     runtime: RuntimePod,
     probes: Probes,
     waiting: BTreeMap<String, Waiting>,
     backoff: Backoff,
     resize: Resize,
-    node: NodeFacts,
+    node: NodeInfo,
     status: PodStatus,
     second: i64,
     log: String,
 }
 
-impl World {
+impl Simulation {
     fn new(spec: &str) -> Self {
         let text = format!(
             r#"{{"apiVersion":"v1","kind":"Pod","metadata":{{"name":"p","namespace":"n","uid":"u"}},"spec":{spec}}}"#
@@ -39,7 +39,7 @@ impl World {
             waiting: BTreeMap::new(),
             backoff: Backoff::default(),
             resize: Resize::default(),
-            node: NodeFacts { runtime_name: "coracle".into(), memory_capacity: 1 << 30, ..NodeFacts::default() },
+            node: NodeInfo { runtime_name: "coracle".into(), memory_capacity: 1 << 30, ..NodeInfo::default() },
             status: PodStatus::default(),
             second: 0,
             log: String::new(),
@@ -64,12 +64,12 @@ impl World {
     }
 
     /// Plans, executes and records until there is nothing left to do.
-    fn settle(&mut self) {
+    fn sync(&mut self) {
         for _ in 0..10 {
             let next = plan(&self.view());
-            self.tell(&next);
+            self.log_plan(&next);
             let idle = next.is_idle();
-            self.carry_out(&next);
+            self.execute(&next);
             if idle || next.kill_pod {
                 break;
             }
@@ -80,20 +80,20 @@ impl World {
             .flat_map(|list| list.as_deref().unwrap_or_default())
             .map(|status| {
                 let state = status.state.clone().unwrap_or_default();
-                let shown = match (&state.running, &state.terminated, &state.waiting) {
+                let summary = match (&state.running, &state.terminated, &state.waiting) {
                     (Some(_), ..) => if status.ready { "ready" } else { "running" }.to_owned(),
                     (_, Some(end), _) => format!("exit {}", end.exit_code),
                     (_, _, Some(waiting)) => waiting.reason.clone().unwrap_or_default(),
                     _ => String::new(),
                 };
-                format!("{} {shown} x{}", status.name, status.restart_count)
+                format!("{} {summary} x{}", status.name, status.restart_count)
             })
             .collect();
         let phase = self.status.phase.clone().unwrap_or_default();
         writeln!(self.log, "{}s {phase}: {}", self.second, states.join(", ")).expect("write");
     }
 
-    fn tell(&mut self, next: &Plan) {
+    fn log_plan(&mut self, next: &Plan) {
         let mut line = |text: String| writeln!(self.log, "  {text}").expect("write");
         if next.kill_pod {
             line("kill the pod".into());
@@ -112,11 +112,11 @@ impl World {
         }
     }
 
-    fn carry_out(&mut self, next: &Plan) {
+    fn execute(&mut self, next: &Plan) {
         if next.kill_pod {
-            let names: Vec<String> = self.runtime.containers.iter().map(|one| one.metadata.name.clone()).collect();
+            let names: Vec<String> = self.runtime.containers.iter().map(|item| item.metadata.name.clone()).collect();
             names.iter().for_each(|name| self.exit(name, 137));
-            self.runtime.sandboxes.iter_mut().for_each(|one| one.state = coracle_cri::SandboxState::NotReady);
+            self.runtime.sandboxes.iter_mut().for_each(|item| item.state = coracle_cri::SandboxState::NotReady);
         }
         for kill in &next.kill {
             self.exit(&kill.name, 137);
@@ -143,7 +143,7 @@ impl World {
 
     fn exit(&mut self, name: &str, code: i32) {
         let second = self.second;
-        let running = |one: &&mut ContainerStatus| one.metadata.name == name && one.state == ContainerState::Running;
+        let running = |item: &&mut ContainerStatus| item.metadata.name == name && item.state == ContainerState::Running;
         if let Some(status) = self.runtime.containers.iter_mut().find(running) {
             status.state = ContainerState::Exited;
             status.exit_code = code;
@@ -156,8 +156,8 @@ impl World {
         self.probes.set(&id, kind, success);
     }
 
-    fn check(&self, want: Expect) {
-        want.assert_eq(&self.log);
+    fn check(&self, expected: Expect) {
+        expected.assert_eq(&self.log);
     }
 }
 
@@ -184,15 +184,15 @@ fn container(name: &str, attempt: u32, second: i64) -> ContainerStatus {
 }
 
 #[test]
-fn a_crashing_container_waits_longer_each_time() {
-    let mut world = World::new(r#"{"containers":[{"name":"a"},{"name":"b"}]}"#);
-    world.settle();
+fn crash_loop_backoff_doubles() {
+    let mut sim = Simulation::new(r#"{"containers":[{"name":"a"},{"name":"b"}]}"#);
+    sim.sync();
     for second in [1, 1, 12, 12, 40] {
-        world.second = second;
-        world.exit("b", 1);
-        world.settle();
+        sim.second = second;
+        sim.exit("b", 1);
+        sim.sync();
     }
-    world.check(expect![[r#"
+    sim.check(expect![[r#"
           make sandbox 0
           start a #0
           start b #0
@@ -211,17 +211,17 @@ fn a_crashing_container_waits_longer_each_time() {
 }
 
 #[test]
-fn a_container_that_was_never_started_is_no_restart() {
-    let mut world = World::new(r#"{"containers":[{"name":"a"}]}"#);
-    world.settle();
-    let made = world.runtime.containers.first_mut().expect("create");
-    (made.state, made.started_at) = (ContainerState::Created, 0);
-    world.second = 1;
-    world.settle();
-    world.exit("a", 1);
-    world.second = 2;
-    world.settle();
-    world.check(expect![[r#"
+fn never_started_container_does_not_count_as_a_restart() {
+    let mut sim = Simulation::new(r#"{"containers":[{"name":"a"}]}"#);
+    sim.sync();
+    let created = sim.runtime.containers.first_mut().expect("create");
+    (created.state, created.started_at) = (ContainerState::Created, 0);
+    sim.second = 1;
+    sim.sync();
+    sim.exit("a", 1);
+    sim.second = 2;
+    sim.sync();
+    sim.check(expect![[r#"
           make sandbox 0
           start a #0
         0s Running: a ready x0
@@ -236,13 +236,13 @@ fn a_container_that_was_never_started_is_no_restart() {
 fn init_containers_run_in_order_and_a_failed_one_ends_the_pod() {
     let spec =
         r#"{"restartPolicy":"Never","initContainers":[{"name":"i1"},{"name":"i2"}],"containers":[{"name":"a"}]}"#;
-    let mut world = World::new(spec);
-    world.settle();
-    world.exit("i1", 0);
-    world.settle();
-    world.exit("i2", 1);
-    world.settle();
-    world.check(expect![[r#"
+    let mut sim = Simulation::new(spec);
+    sim.sync();
+    sim.exit("i1", 0);
+    sim.sync();
+    sim.exit("i2", 1);
+    sim.sync();
+    sim.check(expect![[r#"
           make sandbox 0
           start i1 #0
         0s Pending: i1 running x0, i2 PodInitializing x0, a PodInitializing x0
@@ -254,22 +254,22 @@ fn init_containers_run_in_order_and_a_failed_one_ends_the_pod() {
 }
 
 #[test]
-fn a_sidecar_is_waited_for_and_does_not_keep_the_pod() {
+fn sidecar_gates_startup_but_not_completion() {
     let spec = r#"{"restartPolicy":"OnFailure","initContainers":[{"name":"s","restartPolicy":"Always",
         "startupProbe":{"tcpSocket":{"port":1}}},{"name":"i"}],"containers":[{"name":"a"}]}"#;
-    let mut world = World::new(spec);
-    world.settle();
-    world.probe("s", ProbeKind::Startup, true);
-    world.settle();
-    world.exit("i", 0);
-    world.settle();
-    world.exit("s", 1);
-    world.second = 30;
-    world.settle();
-    world.probe("s", ProbeKind::Startup, true);
-    world.exit("a", 0);
-    world.settle();
-    world.check(expect![[r#"
+    let mut sim = Simulation::new(spec);
+    sim.sync();
+    sim.probe("s", ProbeKind::Startup, true);
+    sim.sync();
+    sim.exit("i", 0);
+    sim.sync();
+    sim.exit("s", 1);
+    sim.second = 30;
+    sim.sync();
+    sim.probe("s", ProbeKind::Startup, true);
+    sim.exit("a", 0);
+    sim.sync();
+    sim.check(expect![[r#"
           make sandbox 0
           start s #0
         0s Pending: s running x0, i PodInitializing x0, a PodInitializing x0
@@ -285,17 +285,17 @@ fn a_sidecar_is_waited_for_and_does_not_keep_the_pod() {
 }
 
 #[test]
-fn probes_decide_readiness_and_life() {
+fn probes_control_readiness_and_restarts() {
     let spec = r#"{"containers":[{"name":"a","readinessProbe":{"tcpSocket":{"port":1}},
         "livenessProbe":{"tcpSocket":{"port":1}}}]}"#;
-    let mut world = World::new(spec);
-    world.settle();
-    world.probe("a", ProbeKind::Readiness, true);
-    world.settle();
-    world.second = 20;
-    world.probe("a", ProbeKind::Liveness, false);
-    world.settle();
-    world.check(expect![[r#"
+    let mut sim = Simulation::new(spec);
+    sim.sync();
+    sim.probe("a", ProbeKind::Readiness, true);
+    sim.sync();
+    sim.second = 20;
+    sim.probe("a", ProbeKind::Liveness, false);
+    sim.sync();
+    sim.check(expect![[r#"
           make sandbox 0
           start a #0
         0s Running: a running x0
@@ -307,28 +307,28 @@ fn probes_decide_readiness_and_life() {
 }
 
 #[test]
-fn a_container_that_has_to_restart_does_whatever_it_ends_with() {
+fn liveness_failure_restarts_regardless_of_exit_code() {
     let spec = r#"{"restartPolicy":"OnFailure","containers":[{"name":"a","livenessProbe":{"tcpSocket":{"port":1}}}]}"#;
-    let mut world = World::new(spec);
-    world.settle();
-    world.probe("a", ProbeKind::Liveness, false);
-    let next = plan(&world.view());
+    let mut sim = Simulation::new(spec);
+    sim.sync();
+    sim.probe("a", ProbeKind::Liveness, false);
+    let next = plan(&sim.view());
     assert_eq!(next.kill.len(), 1);
     assert_eq!(next.start.iter().map(|start| start.attempt).collect::<Vec<_>>(), [1]);
 }
 
 #[test]
-fn a_lost_sandbox_is_made_anew() {
-    let mut world = World::new(r#"{"containers":[{"name":"a"}]}"#);
-    world.settle();
+fn recreates_a_lost_sandbox() {
+    let mut sim = Simulation::new(r#"{"containers":[{"name":"a"}]}"#);
+    sim.sync();
     // There is no back-off, because containers that exit with their sandbox did not fail.
     for second in [5, 7] {
-        world.second = second;
-        world.exit("a", 137);
-        world.runtime.sandboxes.iter_mut().for_each(|one| one.state = coracle_cri::SandboxState::NotReady);
-        world.settle();
+        sim.second = second;
+        sim.exit("a", 137);
+        sim.runtime.sandboxes.iter_mut().for_each(|item| item.state = coracle_cri::SandboxState::NotReady);
+        sim.sync();
     }
-    world.check(expect![[r#"
+    sim.check(expect![[r#"
           make sandbox 0
           start a #0
         0s Running: a ready x0
@@ -342,13 +342,13 @@ fn a_lost_sandbox_is_made_anew() {
 }
 
 #[test]
-fn a_container_can_restart_all_of_them() {
+fn restart_rule_restarts_all_containers() {
     let spec = r#"{"restartPolicy":"Never","containers":[{"name":"a","restartPolicy":"Never","restartPolicyRules":
         [{"action":"RestartAllContainers","exitCodes":{"operator":"In","values":[42]}}]},{"name":"b"}]}"#;
-    let mut world = World::new(spec);
-    world.settle();
-    world.exit("a", 42);
-    let next = plan(&world.view());
+    let mut sim = Simulation::new(spec);
+    sim.sync();
+    sim.exit("a", 42);
+    let next = plan(&sim.view());
     assert_eq!((next.kill.len(), next.remove.as_slice()), (1, &["b0".to_owned(), "a0".to_owned()][..]));
 }
 
@@ -357,20 +357,20 @@ fn restart_all_gives_every_container_a_last_state() {
     let spec = r#"{"restartPolicy":"Never","initContainers":[{"name":"i"},{"name":"s","restartPolicy":"Always"}],
         "containers":[{"name":"a","restartPolicy":"Never","restartPolicyRules":
         [{"action":"RestartAllContainers","exitCodes":{"operator":"In","values":[42]}}]},{"name":"b"}]}"#;
-    let mut world = World::new(spec);
-    world.settle();
-    world.exit("i", 0);
-    world.settle();
-    world.exit("b", 1);
-    world.exit("a", 42);
-    world.status = pod_status(&world.view(), &world.status, false, None);
-    let Plan { kill, remove: removed, .. } = plan(&world.view());
-    world.pod.spec.as_mut().expect("spec").termination_grace_period_seconds = Some(30);
+    let mut sim = Simulation::new(spec);
+    sim.sync();
+    sim.exit("i", 0);
+    sim.sync();
+    sim.exit("b", 1);
+    sim.exit("a", 42);
+    sim.status = pod_status(&sim.view(), &sim.status, false, None);
+    let Plan { kill, remove: removed, .. } = plan(&sim.view());
+    sim.pod.spec.as_mut().expect("spec").termination_grace_period_seconds = Some(30);
     let grace: Vec<i64> =
-        kill.iter().map(|kill| coracle_plan_pods::grace_seconds(&world.pod, None, kill.reason)).collect();
+        kill.iter().map(|kill| coracle_plan_pods::grace_seconds(&sim.pod, None, kill.reason)).collect();
     assert_eq!(grace, [0], "the sidecar is killed without a grace period");
-    world.runtime.containers.retain(|container| !removed.contains(&container.id));
-    world.status = pod_status(&world.view(), &world.status, false, None);
+    sim.runtime.containers.retain(|container| !removed.contains(&container.id));
+    sim.status = pod_status(&sim.view(), &sim.status, false, None);
     let check = |status: &PodStatus| {
         assert_ne!(status.phase.as_deref(), Some("Failed"));
         for container in [&status.init_container_statuses, &status.container_statuses].into_iter().flatten().flatten() {
@@ -379,26 +379,26 @@ fn restart_all_gives_every_container_a_last_state() {
             assert_eq!((container.restart_count, reason), (1, Some("RestartingAllContainers")), "{}", container.name);
         }
     };
-    check(&world.status);
-    world.settle();
-    check(&world.status);
-    world.exit("i", 0);
-    world.settle();
-    check(&world.status);
+    check(&sim.status);
+    sim.sync();
+    check(&sim.status);
+    sim.exit("i", 0);
+    sim.sync();
+    check(&sim.status);
 }
 
 #[test]
 fn pod_level_resize_is_planned_without_container_changes() {
-    let mut world = World::new(r#"{"resources":{"requests":{"cpu":"1"}},"containers":[{"name":"a"}]}"#);
-    world.settle();
-    let before = world.status.resources.clone();
-    world.pod = World::new(r#"{"resources":{"requests":{"cpu":"2"}},"containers":[{"name":"a"}]}"#).pod;
-    let in_progress = coracle_plan_pods::resize::InProgress { generation: None, since: world.now(), error: None };
-    world.resize = Resize { pending: None, in_progress: Some(in_progress), pod_cgroup_stale: true };
-    let next = plan(&world.view());
+    let mut sim = Simulation::new(r#"{"resources":{"requests":{"cpu":"1"}},"containers":[{"name":"a"}]}"#);
+    sim.sync();
+    let before = sim.status.resources.clone();
+    sim.pod = Simulation::new(r#"{"resources":{"requests":{"cpu":"2"}},"containers":[{"name":"a"}]}"#).pod;
+    let in_progress = coracle_plan_pods::resize::InProgress { generation: None, since: sim.now(), error: None };
+    sim.resize = Resize { pending: None, in_progress: Some(in_progress), pod_cgroup_stale: true };
+    let next = plan(&sim.view());
     assert!(next.resize_pod && next.update.is_empty() && !next.is_idle());
-    assert_eq!(pod_status(&world.view(), &world.status, false, None).resources, before);
-    world.resize.pod_cgroup_stale = false;
-    assert!(plan(&world.view()).is_idle());
-    assert_ne!(pod_status(&world.view(), &world.status, false, None).resources, before);
+    assert_eq!(pod_status(&sim.view(), &sim.status, false, None).resources, before);
+    sim.resize.pod_cgroup_stale = false;
+    assert!(plan(&sim.view()).is_idle());
+    assert_ne!(pod_status(&sim.view(), &sim.status, false, None).resources, before);
 }

@@ -16,13 +16,13 @@ use k8s_openapi::api::storage::v1::StorageClass;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::volume::{Answer, End, FINALIZER, answer, end};
-use crate::{Config, PROVISIONER, folders};
+use crate::volume::{FINALIZER, Provision, Reclaim, plan_provision, plan_reclaim};
+use crate::{Config, PROVISIONER, dirs};
 
 /// The number of PVCs, and of PVs, that are reconciled concurrently.
 const WORKERS: usize = 4;
 /// The deprecated annotation, which takes precedence over `spec.storageClassName`.
-const OLD_CLASS: &str = "volume.beta.kubernetes.io/storage-class";
+const BETA_CLASS_ANNOTATION: &str = "volume.beta.kubernetes.io/storage-class";
 
 /// Runs the provisioner until `stop` is cancelled.
 pub async fn run(config: Config, client: Client, stop: CancellationToken) -> Result<(), std::convert::Infallible> {
@@ -39,21 +39,21 @@ pub async fn run(config: Config, client: Client, stop: CancellationToken) -> Res
         return Ok(());
     }
     let tasks = TaskTracker::new();
-    let (asking, owning) = (Queue::new(), Queue::new());
-    enqueue_changes(&tasks, &stop, &claims, &asking);
-    enqueue_changes(&tasks, &stop, &volumes, &owning);
-    enqueue_mapped(&tasks, &stop, &claims, &owning, |change| {
+    let (claim_queue, volume_queue) = (Queue::new(), Queue::new());
+    enqueue_changes(&tasks, &stop, &claims, &claim_queue);
+    enqueue_changes(&tasks, &stop, &volumes, &volume_queue);
+    enqueue_mapped(&tasks, &stop, &claims, &volume_queue, |change| {
         let named = change.old.iter().chain(&change.new).filter_map(|claim| claim.spec.as_ref()?.volume_name.clone());
         named.filter(|name| !name.is_empty()).map(|name| ObjectKey::new("", name)).collect()
     });
-    enqueue_mapped(&tasks, &stop, &classes, &asking, {
+    enqueue_mapped(&tasks, &stop, &classes, &claim_queue, {
         let claims = claims.clone();
         move |_| claims.list().iter().map(|claim| ObjectKey::new(claim.namespace(), claim.name())).collect()
     });
     let recorder = EventRecorder::new(&client, PROVISIONER, &config.node_name);
     let shared = Shared { config, client, claims, volumes, classes, recorder };
-    tasks.spawn(work(Claims(shared.clone()), asking, WORKERS, stop.clone()));
-    tasks.spawn(work(Volumes(shared), owning, WORKERS, stop));
+    tasks.spawn(work(Claims(shared.clone()), claim_queue, WORKERS, stop.clone()));
+    tasks.spawn(work(Volumes(shared), volume_queue, WORKERS, stop));
     tasks.close();
     tasks.wait().await;
     Ok(())
@@ -90,32 +90,33 @@ impl Reconcile for Claims {
     async fn reconcile(&self, request: Request<ObjectKey>) -> Result<Option<Duration>, Failure> {
         let Shared { config, client, classes, claims, recorder, .. } = &self.0;
         let Some(claim) = claims.get_key(&request.key) else { return Ok(None) };
-        let named = claim.annotation(OLD_CLASS).or_else(|| claim.spec.as_ref()?.storage_class_name.as_deref());
+        let named =
+            claim.annotation(BETA_CLASS_ANNOTATION).or_else(|| claim.spec.as_ref()?.storage_class_name.as_deref());
         let class = named.and_then(|name| classes.get("", name));
-        let about = reference_to(&*claim);
-        let (name, path, object) = match answer(&claim, class.as_deref(), config) {
-            Answer::Nothing => return Ok(None),
-            Answer::Refused(why) => {
-                recorder.warning(&about, "ProvisioningFailed", &why);
+        let reference = reference_to(&*claim);
+        let (name, path, object) = match plan_provision(&claim, class.as_deref(), config) {
+            Provision::Skip => return Ok(None),
+            Provision::Reject(reason) => {
+                recorder.warning(&reference, "ProvisioningFailed", &reason);
                 return Ok(None);
             }
-            Answer::Volume { name, path, object } => (name, path, object),
+            Provision::Volume { name, path, object } => (name, path, object),
         };
         if self.0.volumes.get("", &name).is_some() {
             return Ok(None);
         }
         let message = format!("External provisioner is provisioning volume for claim \"{}\"", request.key);
-        recorder.normal(&about, "Provisioning", &message);
-        make(path).await.inspect_err(|failure| {
+        recorder.normal(&reference, "Provisioning", &message);
+        create_dir(path).await.inspect_err(|failure| {
             let class = class.as_ref().map_or("", |class| class.name());
             let message = format!("failed to provision volume with StorageClass {class:?}: {}", failure.message);
-            recorder.warning(&about, "ProvisioningFailed", &message);
+            recorder.warning(&reference, "ProvisioningFailed", &message);
         })?;
         let api = Api::<PersistentVolume>::all(client);
         match api.dynamic().create(object.to_string().into_bytes(), &WriteParams::default()).await {
             Ok(_) => {
                 let message = format!("Successfully provisioned volume {name}");
-                recorder.normal(&about, "ProvisioningSucceeded", &message);
+                recorder.normal(&reference, "ProvisioningSucceeded", &message);
                 Ok(None)
             }
             Err(error) if error.is_already_exists() => Ok(None),
@@ -134,15 +135,15 @@ impl Reconcile for Volumes {
 
     async fn reconcile(&self, request: Request<ObjectKey>) -> Result<Option<Duration>, Failure> {
         let Some(volume) = self.0.volumes.get_key(&request.key) else { return Ok(None) };
-        match end(&volume, self.has_claim(&volume).await?, &self.0.config) {
-            End::Stays => Ok(None),
-            End::Unguarded => self.unguard(&volume).await,
-            End::Refused(why) => self.fail(&volume, &why).await,
-            End::Removed(path) => {
+        match plan_reclaim(&volume, self.has_claim(&volume).await?, &self.0.config) {
+            Reclaim::Keep => Ok(None),
+            Reclaim::RemoveFinalizer => self.remove_finalizer(&volume).await,
+            Reclaim::Reject(reason) => self.fail(&volume, &reason).await,
+            Reclaim::Delete(path) => {
                 remove(path).await.inspect_err(|failure| {
                     self.0.recorder.warning(&reference_to(&*volume), "VolumeFailedDelete", &failure.message);
                 })?;
-                self.give_up(&volume).await
+                self.delete_volume(&volume).await
             }
         }
     }
@@ -158,20 +159,20 @@ impl Volumes {
         Ok(found.is_some_and(|claim| Some(claim.uid()) == owner.uid.as_deref()))
     }
 
-    async fn fail(&self, volume: &PersistentVolume, why: &str) -> Result<Option<Duration>, Failure> {
+    async fn fail(&self, volume: &PersistentVolume, reason: &str) -> Result<Option<Duration>, Failure> {
         if volume.status.as_ref().and_then(|status| status.phase.as_deref()) == Some("Failed") {
             return Ok(None);
         }
-        self.0.recorder.warning(&reference_to(volume), "VolumeFailedDelete", why);
+        self.0.recorder.warning(&reference_to(volume), "VolumeFailedDelete", reason);
         let api = Api::<PersistentVolume>::all(&self.0.client);
-        let patch = Patch::Merge(json!({"status": {"phase": "Failed", "message": why}}));
+        let patch = Patch::Merge(json!({"status": {"phase": "Failed", "message": reason}}));
         match api.patch_status(volume.name(), &patch, &PatchParams::default()).await {
             Err(error) if !error.is_not_found() => Err(Failure::new("patch", "persistentvolumes", &error)),
             _ => Ok(None),
         }
     }
 
-    async fn give_up(&self, volume: &PersistentVolume) -> Result<Option<Duration>, Failure> {
+    async fn delete_volume(&self, volume: &PersistentVolume) -> Result<Option<Duration>, Failure> {
         if !volume.is_deleting() {
             let api = Api::<PersistentVolume>::all(&self.0.client);
             match api.delete(volume.name(), &DeleteParams::default()).await {
@@ -181,12 +182,13 @@ impl Volumes {
                 _ => {}
             }
         }
-        self.unguard(volume).await
+        self.remove_finalizer(volume).await
     }
 
     /// Removes the provisioner's finalizer.
-    async fn unguard(&self, volume: &PersistentVolume) -> Result<Option<Duration>, Failure> {
-        let kept: Vec<&String> = volume.metadata.finalizers.iter().flatten().filter(|own| *own != FINALIZER).collect();
+    async fn remove_finalizer(&self, volume: &PersistentVolume) -> Result<Option<Duration>, Failure> {
+        let kept: Vec<&String> =
+            volume.metadata.finalizers.iter().flatten().filter(|finalizer| *finalizer != FINALIZER).collect();
         if kept.len() == volume.metadata.finalizers.as_ref().map_or(0, Vec::len) {
             return Ok(None);
         }
@@ -200,16 +202,16 @@ impl Volumes {
     }
 }
 
-async fn make(path: PathBuf) -> Result<(), Failure> {
-    let shown = path.display().to_string();
-    let made = tokio::task::spawn_blocking(move || folders::make(&path)).await;
-    let failed = |error: &dyn std::fmt::Display| failed("create", "directory", format!("create {shown}: {error}"));
-    made.map_err(|error| failed(&error))?.map_err(|error| failed(&error))
+async fn create_dir(path: PathBuf) -> Result<(), Failure> {
+    let display = path.display().to_string();
+    let created = tokio::task::spawn_blocking(move || dirs::create(&path)).await;
+    let failed = |error: &dyn std::fmt::Display| failed("create", "directory", format!("create {display}: {error}"));
+    created.map_err(|error| failed(&error))?.map_err(|error| failed(&error))
 }
 
 async fn remove(path: PathBuf) -> Result<(), Failure> {
-    let shown = path.display().to_string();
-    let removed = tokio::task::spawn_blocking(move || folders::remove(&path)).await;
-    let failed = |error: &dyn std::fmt::Display| failed("delete", "directory", format!("remove {shown}: {error}"));
+    let display = path.display().to_string();
+    let removed = tokio::task::spawn_blocking(move || dirs::remove(&path)).await;
+    let failed = |error: &dyn std::fmt::Display| failed("delete", "directory", format!("remove {display}: {error}"));
     removed.map_err(|error| failed(&error))?.map_err(|error| failed(&error))
 }

@@ -11,7 +11,7 @@ use k8s_openapi::api::storage::v1::StorageClass;
 use crate::{Config, PROVISIONER};
 
 const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
-const ASKED_PROVISIONER: &str = "volume.kubernetes.io/storage-provisioner";
+const STORAGE_PROVISIONER: &str = "volume.kubernetes.io/storage-provisioner";
 const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
 /// Keeps a PV until its directory is removed, even if the PV is deleted first.
 pub(crate) const FINALIZER: &str = "external-provisioner.volume.kubernetes.io/finalizer";
@@ -19,40 +19,44 @@ const HOST_NAME: &str = "kubernetes.io/hostname";
 
 /// What to do for a PVC.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) enum Answer {
+pub(crate) enum Provision {
     /// The PVC is for another provisioner or node, or is not ready to be provisioned.
-    Nothing,
+    Skip,
     Volume {
         name: String,
         path: PathBuf,
         object: Value,
     },
     /// The PVC cannot be provisioned, for this reason.
-    Refused(String),
+    Reject(String),
 }
 
-pub(crate) fn answer(claim: &PersistentVolumeClaim, class: Option<&StorageClass>, config: &Config) -> Answer {
-    let (Some(spec), Some(class)) = (&claim.spec, class) else { return Answer::Nothing };
+pub(crate) fn plan_provision(
+    claim: &PersistentVolumeClaim,
+    class: Option<&StorageClass>,
+    config: &Config,
+) -> Provision {
+    let (Some(spec), Some(class)) = (&claim.spec, class) else { return Provision::Skip };
     let is_bound = spec.volume_name.as_deref().is_some_and(|name| !name.is_empty());
     let waits = class.volume_binding_mode.as_deref() == Some("WaitForFirstConsumer");
-    let is_turn = match claim.annotation(SELECTED_NODE) {
+    let is_selected = match claim.annotation(SELECTED_NODE) {
         Some(node) => node == config.node_name,
         None => !waits,
     };
-    let is_ours = class.provisioner == PROVISIONER && claim.annotation(ASKED_PROVISIONER) == Some(PROVISIONER);
-    if claim.is_deleting() || is_bound || !is_turn || !is_ours {
-        return Answer::Nothing;
+    let is_ours = class.provisioner == PROVISIONER && claim.annotation(STORAGE_PROVISIONER) == Some(PROVISIONER);
+    if claim.is_deleting() || is_bound || !is_selected || !is_ours {
+        return Provision::Skip;
     }
-    if let Some(why) = refusal(claim) {
-        return Answer::Refused(format!("failed to provision volume with StorageClass {:?}: {why}", class.name()));
+    if let Some(reason) = unsupported_reason(claim) {
+        return Provision::Reject(format!("failed to provision volume with StorageClass {:?}: {reason}", class.name()));
     }
     let name = format!("pvc-{}", claim.uid());
     let path = config.volumes_dir.join(format!("{name}_{}_{}", claim.namespace(), claim.name()));
     let object = object(&name, &path, claim, class, config);
-    Answer::Volume { name, path, object }
+    Provision::Volume { name, path, object }
 }
 
-fn refusal(claim: &PersistentVolumeClaim) -> Option<String> {
+fn unsupported_reason(claim: &PersistentVolumeClaim) -> Option<String> {
     let spec = claim.spec.as_ref()?;
     let modes = spec.access_modes.as_deref().unwrap_or_default();
     if spec.selector.is_some() {
@@ -104,69 +108,69 @@ fn object(name: &str, path: &Path, claim: &PersistentVolumeClaim, class: &Storag
 
 /// How to reclaim a PV.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum End {
+pub(crate) enum Reclaim {
     /// Leave it unchanged.
-    Stays,
+    Keep,
     /// Let the PV be deleted, and keep its data.
-    Unguarded,
+    RemoveFinalizer,
     /// Remove the directory, then the PV.
-    Removed(PathBuf),
-    Refused(String),
+    Delete(PathBuf),
+    Reject(String),
 }
 
 /// `has_claim` is whether the PVC in the PV's `claimRef` still exists.
-pub(crate) fn end(volume: &PersistentVolume, has_claim: bool, config: &Config) -> End {
-    let Some(spec) = &volume.spec else { return End::Stays };
+pub(crate) fn plan_reclaim(volume: &PersistentVolume, has_claim: bool, config: &Config) -> Reclaim {
+    let Some(spec) = &volume.spec else { return Reclaim::Keep };
     if volume.annotation(PROVISIONED_BY).is_none() {
-        return end_of_host_path(volume, has_claim);
+        return plan_host_path_reclaim(volume, has_claim);
     }
-    if volume.annotation(PROVISIONED_BY) != Some(PROVISIONER) || !is_of_node(volume, &config.node_name) {
-        return End::Stays;
+    if volume.annotation(PROVISIONED_BY) != Some(PROVISIONER) || !is_on_node(volume, &config.node_name) {
+        return Reclaim::Keep;
     }
     let phase = volume.status.as_ref().and_then(|status| status.phase.as_deref()).unwrap_or_default();
     let is_free = !has_claim && (matches!(phase, "Released" | "Failed") || volume.is_deleting());
     if spec.persistent_volume_reclaim_policy.as_deref() != Some("Delete") {
-        return if volume.is_deleting() { End::Unguarded } else { End::Stays };
+        return if volume.is_deleting() { Reclaim::RemoveFinalizer } else { Reclaim::Keep };
     }
     if !is_free {
-        return End::Stays;
+        return Reclaim::Keep;
     }
-    match own_folder(volume, config) {
-        Some(path) => End::Removed(path),
-        None => End::Refused(format!("the path of the volume is not one of {}", config.volumes_dir.display())),
+    match managed_dir(volume, config) {
+        Some(path) => Reclaim::Delete(path),
+        None => Reclaim::Reject(format!("the path of the volume is not one of {}", config.volumes_dir.display())),
     }
 }
 
 /// Reclaims a manually created `hostPath` PV. Source: `hostPathDeleter` and the PV controller.
-fn end_of_host_path(volume: &PersistentVolume, has_claim: bool) -> End {
-    let Some(spec) = &volume.spec else { return End::Stays };
+fn plan_host_path_reclaim(volume: &PersistentVolume, has_claim: bool) -> Reclaim {
+    let Some(spec) = &volume.spec else { return Reclaim::Keep };
     let is_released = volume.status.as_ref().and_then(|status| status.phase.as_deref()) == Some("Released");
     let deletes = spec.persistent_volume_reclaim_policy.as_deref() == Some("Delete");
     if !is_released || !deletes || has_claim || volume.is_deleting() {
-        return End::Stays;
+        return Reclaim::Keep;
     }
     match &spec.host_path {
-        None if spec.csi.is_some() => End::Stays,
+        None if spec.csi.is_some() => Reclaim::Keep,
         None => {
-            let why = format!(
+            let reason = format!(
                 "error getting deleter volume plugin for volume {:?}: no deletable volume plugin matched",
                 volume.name()
             );
-            End::Refused(why)
+            Reclaim::Reject(reason)
         }
         Some(source) => {
             let path = PathBuf::from(&source.path);
             let is_plain = path.components().all(|part| !matches!(part, std::path::Component::ParentDir));
             if is_plain && path.starts_with("/tmp") && path != Path::new("/tmp") {
-                return End::Removed(path);
+                return Reclaim::Delete(path);
             }
             let only = "host_path deleter only supports /tmp/.+ but received provided";
-            End::Refused(format!("{only} {}", source.path))
+            Reclaim::Reject(format!("{only} {}", source.path))
         }
     }
 }
 
-fn is_of_node(volume: &PersistentVolume, node_name: &str) -> bool {
+fn is_on_node(volume: &PersistentVolume, node_name: &str) -> bool {
     let terms = || Some(&volume.spec.as_ref()?.node_affinity.as_ref()?.required.as_ref()?.node_selector_terms);
     let expressions = terms().into_iter().flatten().filter_map(|term| term.match_expressions.as_ref()).flatten();
     let names = |values: &Option<Vec<String>>| values.iter().flatten().any(|value| value == node_name);
@@ -174,7 +178,7 @@ fn is_of_node(volume: &PersistentVolume, node_name: &str) -> bool {
 }
 
 /// Returns the PV's path if it is directly inside the volumes directory and named after the PV.
-fn own_folder(volume: &PersistentVolume, config: &Config) -> Option<PathBuf> {
+fn managed_dir(volume: &PersistentVolume, config: &Config) -> Option<PathBuf> {
     let path = PathBuf::from(&volume.spec.as_ref()?.local.as_ref()?.path);
     let name = path.file_name()?.to_str()?;
     let is_ours = path.parent() == Some(&config.volumes_dir) && name.starts_with(&format!("{}_", volume.name()));
@@ -201,7 +205,7 @@ mod tests {
 
     fn claim(node: Option<&str>, spec: Value) -> PersistentVolumeClaim {
         let mut object = json!({
-            "metadata": {"name": "c", "namespace": "a", "uid": "u1", "resourceVersion": "7", "annotations": {ASKED_PROVISIONER: PROVISIONER}},
+            "metadata": {"name": "c", "namespace": "a", "uid": "u1", "resourceVersion": "7", "annotations": {STORAGE_PROVISIONER: PROVISIONER}},
             "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}},
         });
         if let Some(node) = node {
@@ -214,15 +218,15 @@ mod tests {
     }
 
     #[test]
-    fn a_claim_gets_a_folder_on_the_node_of_its_pod() {
+    fn provisions_on_the_selected_node() {
         let waits = class("WaitForFirstConsumer");
-        let given = |node, class: &StorageClass| answer(&claim(node, json!({})), Some(class), &config());
-        assert_eq!(given(None, &waits), Answer::Nothing);
-        assert_eq!(given(Some("n2"), &waits), Answer::Nothing);
-        assert!(matches!(given(None, &class("Immediate")), Answer::Volume { .. }));
+        let plan = |node, class: &StorageClass| plan_provision(&claim(node, json!({})), Some(class), &config());
+        assert_eq!(plan(None, &waits), Provision::Skip);
+        assert_eq!(plan(Some("n2"), &waits), Provision::Skip);
+        assert!(matches!(plan(None, &class("Immediate")), Provision::Volume { .. }));
         let bound = claim(Some("n1"), json!({"volumeName": "v"}));
-        assert_eq!(answer(&bound, Some(&waits), &config()), Answer::Nothing);
-        let Answer::Volume { name, path, object } = given(Some("n1"), &waits) else { panic!("no volume") };
+        assert_eq!(plan_provision(&bound, Some(&waits), &config()), Provision::Skip);
+        let Provision::Volume { name, path, object } = plan(Some("n1"), &waits) else { panic!("no volume") };
         assert_eq!((name.as_str(), path.to_str()), ("pvc-u1", Some("/data/volumes/pvc-u1_a_c")));
         expect![[r#"{"accessModes":["ReadWriteOnce"],"capacity":{"storage":"1Gi"},"claimRef":{"apiVersion":"v1","kind":"PersistentVolumeClaim","name":"c","namespace":"a","resourceVersion":"7","uid":"u1"},"local":{"path":"/data/volumes/pvc-u1_a_c"},"nodeAffinity":{"required":{"nodeSelectorTerms":[{"matchExpressions":[{"key":"kubernetes.io/hostname","operator":"In","values":["n1"]}]}]}},"persistentVolumeReclaimPolicy":"Delete","storageClassName":"local-path","volumeMode":"Filesystem"}"#]]
         .assert_eq(&sorted(&object["spec"]));
@@ -245,64 +249,68 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_served_is_said() {
-        let said = |spec: Value| match answer(&claim(Some("n1"), spec), Some(&class("WaitForFirstConsumer")), &config())
-        {
-            Answer::Refused(why) => why,
+    fn rejects_unsupported_pvcs() {
+        let rejection = |spec: Value| match plan_provision(
+            &claim(Some("n1"), spec),
+            Some(&class("WaitForFirstConsumer")),
+            &config(),
+        ) {
+            Provision::Reject(reason) => reason,
             other => panic!("{other:?}"),
         };
-        let begin = "failed to provision volume with StorageClass \"local-path\": ";
-        for (spec, why) in [
+        let prefix = "failed to provision volume with StorageClass \"local-path\": ";
+        for (spec, reason) in [
             (json!({"accessModes": ["ReadWriteMany"]}), "only support ReadWriteOnce and ReadWriteOncePod access modes"),
             (json!({"volumeMode": "Block"}), "coracle.local/local-path does not support block volume provisioning"),
             (json!({"selector": {"matchLabels": {"a": "b"}}}), "claim.Spec.Selector is not supported"),
         ] {
-            assert_eq!(said(spec), format!("{begin}{why}"));
+            assert_eq!(rejection(spec), format!("{prefix}{reason}"));
         }
     }
 
     #[test]
-    fn paths_of_the_host_go_below_tmp_only() {
-        let check = |path: &str, policy: &str, wanted: End| {
+    fn deletes_host_paths_only_below_tmp() {
+        let check = |path: &str, policy: &str, expected: Reclaim| {
             let volume = json!({
                 "metadata": {"name": "v"},
                 "spec": {"hostPath": {"path": path}, "persistentVolumeReclaimPolicy": policy},
                 "status": {"phase": "Released"},
             });
-            assert_eq!(end(&read(volume), false, &config()), wanted, "{path}");
+            assert_eq!(plan_reclaim(&read(volume), false, &config()), expected, "{path}");
         };
-        let only =
-            |path: &str| End::Refused(format!("host_path deleter only supports /tmp/.+ but received provided {path}"));
-        check("/tmp/a", "Delete", End::Removed("/tmp/a".into()));
-        check("/tmp/a", "Retain", End::Stays);
+        let only = |path: &str| {
+            Reclaim::Reject(format!("host_path deleter only supports /tmp/.+ but received provided {path}"))
+        };
+        check("/tmp/a", "Delete", Reclaim::Delete("/tmp/a".into()));
+        check("/tmp/a", "Retain", Reclaim::Keep);
         for path in ["/tmp", "/tmp/", "/data/a", "/tmp/../etc"] {
             check(path, "Delete", only(path));
         }
     }
 
     #[test]
-    fn only_our_own_folders_are_removed() {
-        let Answer::Volume { object, .. } =
-            answer(&claim(Some("n1"), json!({})), Some(&class("WaitForFirstConsumer")), &config())
+    fn deletes_only_provisioned_directories() {
+        let Provision::Volume { object, .. } =
+            plan_provision(&claim(Some("n1"), json!({})), Some(&class("WaitForFirstConsumer")), &config())
         else {
             panic!("no volume")
         };
-        let check = |change: &[(&str, Value)], has_claim, wanted: End| {
+        let check = |change: &[(&str, Value)], has_claim, expected: Reclaim| {
             let mut object = object.clone();
             object["status"] = json!({"phase": "Released"});
             for (pointer, value) in change {
                 *object.pointer_mut(pointer).expect("field") = value.clone();
             }
-            assert_eq!(end(&read(object), has_claim, &config()), wanted, "{change:?}");
+            assert_eq!(plan_reclaim(&read(object), has_claim, &config()), expected, "{change:?}");
         };
         let path = PathBuf::from("/data/volumes/pvc-u1_a_c");
-        check(&[], false, End::Removed(path.clone()));
-        check(&[], true, End::Stays);
-        check(&[("/status/phase", json!("Bound"))], false, End::Stays);
-        check(&[("/spec/persistentVolumeReclaimPolicy", json!("Retain"))], false, End::Stays);
+        check(&[], false, Reclaim::Delete(path.clone()));
+        check(&[], true, Reclaim::Keep);
+        check(&[("/status/phase", json!("Bound"))], false, Reclaim::Keep);
+        check(&[("/spec/persistentVolumeReclaimPolicy", json!("Retain"))], false, Reclaim::Keep);
         let node = "/spec/nodeAffinity/required/nodeSelectorTerms/0/matchExpressions/0/values/0";
-        check(&[(node, json!("n2"))], false, End::Stays);
-        let refused = End::Refused("the path of the volume is not one of /data/volumes".to_owned());
+        check(&[(node, json!("n2"))], false, Reclaim::Keep);
+        let refused = Reclaim::Reject("the path of the volume is not one of /data/volumes".to_owned());
         for other in
             ["/etc", "/data/volumes", "/data/volumes/../x", "/data/volumes/pvc-u2_a_c", "/data/volumes/pvc-u1_a_c/.."]
         {
@@ -310,9 +318,9 @@ mod tests {
         }
         let mut deleted = object.clone();
         deleted["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
-        assert_eq!(end(&read(deleted.clone()), false, &config()), End::Removed(path));
-        assert_eq!(end(&read(deleted.clone()), true, &config()), End::Stays);
+        assert_eq!(plan_reclaim(&read(deleted.clone()), false, &config()), Reclaim::Delete(path));
+        assert_eq!(plan_reclaim(&read(deleted.clone()), true, &config()), Reclaim::Keep);
         deleted["spec"]["persistentVolumeReclaimPolicy"] = json!("Retain");
-        assert_eq!(end(&read(deleted), true, &config()), End::Unguarded);
+        assert_eq!(plan_reclaim(&read(deleted), true, &config()), Reclaim::RemoveFinalizer);
     }
 }

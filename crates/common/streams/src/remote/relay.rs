@@ -16,21 +16,21 @@ const STATUS_BYTES_MAX: u64 = 1 << 20;
 pub(crate) async fn relay(client: impl Io, server: impl Io, options: RemoteOptions) {
     let mut client = websocket_side::serve(client, PROTOCOL, options);
     let gone = client.gone.clone();
-    let Some(status) = gone.run_until_cancelled(carry(&mut client, server, options)).await else { return };
+    let Some(status) = gone.run_until_cancelled(relay_streams(&mut client, server, options)).await else { return };
     drop((client.stdin, client.stdout, client.stderr));
     client.outcome.send(&status.unwrap_or_else(|error| failure(&error.to_string()))).await;
 }
 
 /// Returns the command's Status, after all its output.
-async fn carry(client: &mut RemoteStreams, server: impl Io, options: RemoteOptions) -> Result<Value> {
+async fn relay_streams(client: &mut RemoteStreams, server: impl Io, options: RemoteOptions) -> Result<Value> {
     let session = Session::start(server, Role::Client)?;
     let mut streams = BTreeMap::new();
-    for name in spdy_side::wanted(options, PROTOCOL) {
+    for name in spdy_side::expected_streams(options, PROTOCOL) {
         streams.insert(name, session.open(Headers::of(&[("streamtype", name)])).await?);
     }
     let [error, stdin, stdout, stderr, resize] =
         ["error", "stdin", "stdout", "stderr", "resize"].map(|name| streams.remove(name));
-    let typed = async {
+    let forward_stdin = async {
         if let (Some(mut from), Some(mut to)) = (client.stdin.take(), stdin) {
             // A command need not read its input.
             let _ = copy(&mut from, &mut to.writer).await;
@@ -43,18 +43,23 @@ async fn carry(client: &mut RemoteStreams, server: impl Io, options: RemoteOptio
         }
     };
     let input = async {
-        tokio::join!(typed, sizes);
+        tokio::join!(forward_stdin, sizes);
         std::future::pending().await
     };
-    let output =
-        async { tokio::try_join!(status(error), pass(stdout, &mut client.stdout), pass(stderr, &mut client.stderr)) };
+    let output = async {
+        tokio::try_join!(
+            status(error),
+            copy_output(stdout, &mut client.stdout),
+            copy_output(stderr, &mut client.stderr)
+        )
+    };
     tokio::select! {
-        ended = output => ended.map(|(status, (), ())| status),
+        result = output => result.map(|(status, (), ())| status),
         never = input => never,
     }
 }
 
-async fn pass(from: Option<Stream>, to: &mut Option<BoxWrite>) -> Result<()> {
+async fn copy_output(from: Option<Stream>, to: &mut Option<BoxWrite>) -> Result<()> {
     if let (Some(mut from), Some(to)) = (from, to) {
         copy(&mut from.reader, to).await?;
     }
@@ -74,7 +79,7 @@ mod tests {
     use super::*;
     use crate::{RemoteClient, RemoteClientOptions};
 
-    async fn both_ends(tty: bool) -> (RemoteClient, RemoteStreams) {
+    async fn connected_pair(tty: bool) -> (RemoteClient, RemoteStreams) {
         let options = RemoteOptions { stdin: true, stdout: true, stderr: true, tty };
         let ((client, front), (back, server)) = (tokio::io::duplex(1024), tokio::io::duplex(1024));
         tokio::spawn(relay(front, back, options));
@@ -83,8 +88,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_end_of_the_input_arrives_and_all_output_comes_back() {
-        let (client, server) = both_ends(false).await;
+    async fn relays_stdin_eof_and_all_output() {
+        let (client, server) = connected_pair(false).await;
         let RemoteClient { stdin, mut stdout, mut stderr, status, resize: _held } = client;
         tokio::spawn(async move { stdin.expect("input").write_all(&vec![7; 1 << 20]).await });
         tokio::spawn(async move {
@@ -99,8 +104,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn sizes_arrive_and_a_lost_kubelet_is_no_success() {
-        let (client, mut server) = both_ends(true).await;
+    async fn relays_resizes_and_fails_when_the_kubelet_disconnects() {
+        let (client, mut server) = connected_pair(true).await;
         client.resize.send((97, 41)).await.expect("sent");
         assert_eq!(server.resize.recv().await, Some((97, 41)));
         drop(server);

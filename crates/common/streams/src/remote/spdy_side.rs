@@ -17,8 +17,8 @@ const SIZE_BYTES_MAX: u64 = 1024;
 
 pub(super) async fn serve(io: impl Io, protocol: Protocol, options: RemoteOptions) -> Result<RemoteStreams> {
     let mut session = Session::start(io, Role::Server)?;
-    let wanted = wanted(options, protocol);
-    let opened = tokio::time::timeout(STREAMS_WAIT_MAX, open(&mut session, &wanted)).await;
+    let expected = expected_streams(options, protocol);
+    let opened = tokio::time::timeout(STREAMS_WAIT_MAX, open(&mut session, &expected)).await;
     let mut streams = opened.map_err(|_| Error::protocol("timed out waiting for client to create streams"))??;
     let mut take = |name: &str| streams.remove(name);
     let error = take("error").ok_or_else(|| Error::protocol("no error stream"))?;
@@ -35,7 +35,7 @@ pub(super) async fn serve(io: impl Io, protocol: Protocol, options: RemoteOption
         Some(stream) => (Some(Box::pin(stream.reader) as super::BoxRead), Some(stream.writer)),
         None => (None, None),
     };
-    tokio::spawn(watch(session, Held { error, _stdin: held }, finish, done_sender, gone.clone()));
+    tokio::spawn(watch(session, ControlStreams { error, _stdin: held }, finish, done_sender, gone.clone()));
     Ok(RemoteStreams {
         stdin,
         stdout: stdout.map(|stream| Box::pin(stream.writer) as super::BoxWrite),
@@ -46,7 +46,7 @@ pub(super) async fn serve(io: impl Io, protocol: Protocol, options: RemoteOption
     })
 }
 
-pub(super) fn wanted(options: RemoteOptions, protocol: Protocol) -> Vec<&'static str> {
+pub(super) fn expected_streams(options: RemoteOptions, protocol: Protocol) -> Vec<&'static str> {
     let all = [
         ("error", true),
         ("stdin", options.stdin),
@@ -54,15 +54,15 @@ pub(super) fn wanted(options: RemoteOptions, protocol: Protocol) -> Vec<&'static
         ("stderr", options.stderr && !options.tty),
         ("resize", options.tty && protocol.version != Version::V1),
     ];
-    all.into_iter().filter(|(_, wanted)| *wanted).map(|(name, _)| name).collect()
+    all.into_iter().filter(|(_, expected)| *expected).map(|(name, _)| name).collect()
 }
 
-async fn open(session: &mut Session, wanted: &[&str]) -> Result<BTreeMap<String, Stream>> {
+async fn open(session: &mut Session, expected: &[&str]) -> Result<BTreeMap<String, Stream>> {
     let mut streams = BTreeMap::new();
-    while streams.len() < wanted.len() {
-        let stream = session.accept().await.ok_or_else(|| Error::protocol("the client has gone"))?;
+    while streams.len() < expected.len() {
+        let stream = session.accept().await.ok_or_else(|| Error::protocol("the client disconnected"))?;
         let name = stream.headers.get("streamtype").to_owned();
-        if wanted.contains(&name.as_str()) {
+        if expected.contains(&name.as_str()) {
             streams.insert(name, stream);
         }
     }
@@ -85,7 +85,7 @@ async fn read_sizes(reader: StreamReader, sizes: mpsc::Sender<(u16, u16)>) {
 }
 
 /// Streams kept open while the command runs.
-struct Held {
+struct ControlStreams {
     error: Stream,
     _stdin: Option<StreamWriter>,
 }
@@ -93,7 +93,7 @@ struct Held {
 /// Keeps the connection open until the result is sent or the client disconnects.
 async fn watch(
     mut session: Session,
-    mut held: Held,
+    mut held: ControlStreams,
     mut finish: mpsc::Receiver<Finish>,
     done: oneshot::Sender<()>,
     gone: CancellationToken,
@@ -119,10 +119,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn terminals_have_a_size_since_v3() {
+    fn resize_stream_requires_v3() {
         let options = RemoteOptions { stdin: true, stdout: true, stderr: true, tty: true };
-        let wanted = |name| wanted(options, Protocol::of(name));
-        assert_eq!(wanted("v2.channel.k8s.io"), ["error", "stdin", "stdout"]);
-        assert_eq!(wanted("v3.channel.k8s.io"), ["error", "stdin", "stdout", "resize"]);
+        let expected = |name| expected_streams(options, Protocol::of(name));
+        assert_eq!(expected("v2.channel.k8s.io"), ["error", "stdin", "stdout"]);
+        assert_eq!(expected("v3.channel.k8s.io"), ["error", "stdin", "stdout", "resize"]);
     }
 }

@@ -8,7 +8,7 @@ use tokio::io::AsyncReadExt;
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
-use super::{Finish, Outcome, PieceReader, Protocol, RESIZES_MAX, RemoteOptions, RemoteStreams, Version, parse_size};
+use super::{ChunkReader, Finish, Outcome, Protocol, RESIZES_MAX, RemoteOptions, RemoteStreams, Version, parse_size};
 use crate::ws::{Message, Reader, Role, Writer};
 use crate::{Io, READER_WAIT_MAX};
 
@@ -20,12 +20,12 @@ const RESIZE: u8 = 4;
 /// v5: closes the channel given in the next byte.
 const CLOSE: u8 = 255;
 const PIPE_BYTES: usize = 64 << 10;
-const PIECES_MAX: usize = 16;
+const CHUNKS_MAX: usize = 16;
 const CHUNK_BYTES: usize = 32 << 10;
 /// Some clients never reply to a ping.
 const PONG_WAIT_MAX: Duration = Duration::from_millis(300);
 /// Time allowed for a client to create its streams after it starts reading; overlaps with command startup.
-const STREAMS_MADE_AFTER: Duration = Duration::from_millis(20);
+const STREAM_SETUP_DELAY: Duration = Duration::from_millis(20);
 
 enum Output {
     Data(u8, Bytes),
@@ -34,9 +34,9 @@ enum Output {
 
 pub(super) fn serve(io: impl Io, protocol: Protocol, options: RemoteOptions) -> RemoteStreams {
     let (read, write) = tokio::io::split(io);
-    let (stdin_sender, stdin) = mpsc::channel(PIECES_MAX);
+    let (stdin_sender, stdin) = mpsc::channel(CHUNKS_MAX);
     let (resize_sender, resize) = mpsc::channel(RESIZES_MAX);
-    let (output, queue) = mpsc::channel(PIECES_MAX);
+    let (output, queue) = mpsc::channel(CHUNKS_MAX);
     let (sink, finish) = mpsc::channel(1);
     let (done_sender, done) = oneshot::channel();
     let (reads, client_reads) = oneshot::channel();
@@ -48,10 +48,10 @@ pub(super) fn serve(io: impl Io, protocol: Protocol, options: RemoteOptions) -> 
         output: output.downgrade(),
         reads: Some(reads),
     };
-    let left = gone.clone();
+    let disconnected = gone.clone();
     tokio::spawn(async move {
         inbound.run(Reader::of_client(read)).await;
-        left.cancel();
+        disconnected.cancel();
     });
     let first = if options.stdout {
         STDOUT
@@ -62,9 +62,9 @@ pub(super) fn serve(io: impl Io, protocol: Protocol, options: RemoteOptions) -> 
     };
     let writer = Outbound { writer: Writer::new(write, Role::Server), base64: protocol.base64 };
     tokio::spawn(writer.run(first, client_reads, queue, finish, done_sender));
-    let pipe = |wanted: bool, channel: u8| wanted.then(|| output_pipe(channel, output.clone()));
+    let pipe = |enabled: bool, channel: u8| enabled.then(|| output_pipe(channel, output.clone()));
     RemoteStreams {
-        stdin: options.stdin.then(|| Box::pin(PieceReader::new(stdin)) as super::BoxRead),
+        stdin: options.stdin.then(|| Box::pin(ChunkReader::new(stdin)) as super::BoxRead),
         stdout: pipe(options.stdout, STDOUT),
         stderr: pipe(options.stderr && !options.tty, STDERR),
         resize,
@@ -75,18 +75,18 @@ pub(super) fn serve(io: impl Io, protocol: Protocol, options: RemoteOptions) -> 
 
 /// A writer whose bytes become messages of one channel.
 fn output_pipe(channel: u8, output: mpsc::Sender<Output>) -> super::BoxWrite {
-    let (ours, theirs) = tokio::io::duplex(PIPE_BYTES);
+    let (local, remote) = tokio::io::duplex(PIPE_BYTES);
     tokio::spawn(async move {
-        let mut ours = ours;
+        let mut local = local;
         let mut buffer = vec![0; CHUNK_BYTES];
-        while let Ok(count) = ours.read(&mut buffer).await {
+        while let Ok(count) = local.read(&mut buffer).await {
             let Some(bytes) = buffer.get(..count).filter(|bytes| !bytes.is_empty()) else { return };
             if output.send(Output::Data(channel, Bytes::copy_from_slice(bytes))).await.is_err() {
                 return;
             }
         }
     });
-    Box::pin(theirs)
+    Box::pin(remote)
 }
 
 struct Inbound {
@@ -103,7 +103,7 @@ impl Inbound {
         loop {
             match reader.next().await {
                 Ok(Some(Message::Binary(bytes) | Message::Text(bytes))) => {
-                    if tokio::time::timeout(READER_WAIT_MAX, self.take(bytes)).await.is_err() {
+                    if tokio::time::timeout(READER_WAIT_MAX, self.dispatch(bytes)).await.is_err() {
                         return;
                     }
                 }
@@ -115,14 +115,14 @@ impl Inbound {
                 Ok(Some(Message::Pong(_))) => drop(self.reads.take()),
                 Ok(Some(Message::Close) | None) => return,
                 Err(error) => {
-                    tracing::debug!(%error, "read a remote command's WebSocket");
+                    tracing::debug!(%error, "failed to read from a remote command WebSocket");
                     return;
                 }
             }
         }
     }
 
-    async fn take(&mut self, mut bytes: Bytes) {
+    async fn dispatch(&mut self, mut bytes: Bytes) {
         let Some(&first) = bytes.first() else { return };
         bytes.advance(1);
         let channel = if self.protocol.base64 { first.wrapping_sub(b'0') } else { first };
@@ -135,9 +135,9 @@ impl Inbound {
         match channel {
             // Split into chunks to bound the memory buffered for a command that does not read.
             STDIN => {
-                for piece in bytes.chunks(CHUNK_BYTES) {
+                for chunk in bytes.chunks(CHUNK_BYTES) {
                     let Some(stdin) = &self.stdin else { return };
-                    if stdin.send(Bytes::copy_from_slice(piece)).await.is_err() {
+                    if stdin.send(Bytes::copy_from_slice(chunk)).await.is_err() {
                         self.stdin = None;
                     }
                 }
@@ -171,13 +171,13 @@ impl<W: tokio::io::AsyncWrite + Unpin> Outbound<W> {
         // pong shows that it has started reading.
         if self.writer.ping().await.is_ok() {
             let _ = tokio::time::timeout(PONG_WAIT_MAX, client_reads).await;
-            tokio::time::sleep(STREAMS_MADE_AFTER).await;
+            tokio::time::sleep(STREAM_SETUP_DELAY).await;
         }
         // An empty message signals that the streams are ready.
-        let mut fine = self.send(first, &[]).await.is_ok();
-        while fine {
+        let mut is_open = self.send(first, &[]).await.is_ok();
+        while is_open {
             tokio::select! {
-                Some(output) = queue.recv() => fine = self.output(output).await.is_ok(),
+                Some(output) = queue.recv() => is_open = self.output(output).await.is_ok(),
                 finish = finish.recv() => {
                     let Some(Finish(status)) = finish else { break };
                     // The writers have been dropped; flush what remains in their pipes.

@@ -40,7 +40,7 @@ impl Decoder {
     }
 
     /// Returns the next complete frame. Frames of unknown type are skipped.
-    #[allow(clippy::should_implement_trait, reason = "an end of input is no end of the stream")]
+    #[allow(clippy::should_implement_trait, reason = "`None` means that more input is needed")]
     pub fn next(&mut self) -> Result<Option<Frame>> {
         loop {
             let Some(head) = self.buffer.first_chunk::<8>().copied() else { return Ok(None) };
@@ -73,7 +73,7 @@ impl Decoder {
             1 => {
                 let id = stream_id(&mut rest)?;
                 take_u32(&mut rest)?;
-                let block = rest.get(2..).ok_or_else(short)?;
+                let block = rest.get(2..).ok_or_else(truncated)?;
                 Frame::SynStream { id, fin, headers: self.headers.read(block)? }
             }
             2 => Frame::SynReply { id: stream_id(&mut rest)?, fin, headers: self.headers.read(rest)? },
@@ -89,12 +89,12 @@ impl Decoder {
     }
 }
 
-fn short() -> Error {
-    Error::protocol("a frame ends early")
+fn truncated() -> Error {
+    Error::protocol("truncated frame")
 }
 
 fn take_u32(rest: &mut &[u8]) -> Result<u32> {
-    let (head, tail) = rest.split_first_chunk::<4>().ok_or_else(short)?;
+    let (head, tail) = rest.split_first_chunk::<4>().ok_or_else(truncated)?;
     *rest = tail;
     Ok(u32::from_be_bytes(*head))
 }
@@ -180,7 +180,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn frames_survive_the_way() {
+    fn frames_round_trip() {
         let headers = Headers::of(&[("streamtype", "data"), ("port", "80")]);
         let frames = [
             Frame::SynStream { id: 1, fin: false, headers: headers.clone() },
@@ -200,8 +200,8 @@ mod tests {
         }
         let mut decoder = Decoder::default();
         let mut read = Vec::new();
-        for piece in bytes.chunks(3) {
-            decoder.feed(piece);
+        for chunk in bytes.chunks(3) {
+            decoder.feed(chunk);
             while let Some(frame) = decoder.next().expect("frame") {
                 read.push(frame);
             }
@@ -211,7 +211,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_bytes_are_survived(bytes in proptest::collection::vec(any::<u8>(), 0..400)) {
+        fn arbitrary_input_does_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..400)) {
             let mut decoder = Decoder::default();
             decoder.feed(&bytes);
             for _ in 0..100 {

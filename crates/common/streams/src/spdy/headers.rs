@@ -52,14 +52,14 @@ impl Headers {
 }
 
 fn take_u32(rest: &mut &[u8]) -> Result<usize> {
-    let (head, tail) = rest.split_first_chunk::<4>().ok_or_else(|| Error::protocol("a header block ends early"))?;
+    let (head, tail) = rest.split_first_chunk::<4>().ok_or_else(|| Error::protocol("truncated header block"))?;
     *rest = tail;
     usize::try_from(u32::from_be_bytes(*head)).map_err(|_| Error::protocol("a header is too long"))
 }
 
 fn take_text(rest: &mut &[u8]) -> Result<String> {
     let length = take_u32(rest)?;
-    let text = rest.get(..length).ok_or_else(|| Error::protocol("a header block ends early"))?;
+    let text = rest.get(..length).ok_or_else(|| Error::protocol("truncated header block"))?;
     *rest = &rest[length..];
     Ok(String::from_utf8_lossy(text).into_owned())
 }
@@ -112,7 +112,7 @@ impl HeaderReader {
         let mut done = 0;
         loop {
             block.reserve(1024);
-            let (room, before) = (block.capacity(), self.inflate.total_in());
+            let (capacity, before) = (block.capacity(), self.inflate.total_in());
             let input = compressed.get(done..).unwrap_or_default();
             let result = self.inflate.decompress_vec(input, &mut block, FlushDecompress::Sync);
             done += usize::try_from(self.inflate.total_in() - before).unwrap_or(0);
@@ -122,14 +122,14 @@ impl HeaderReader {
                     self.ready = true;
                     continue;
                 }
-                Err(error) => return Err(Error::protocol(format!("a header block cannot be expanded: {error}"))),
+                Err(error) => return Err(Error::protocol(format!("failed to decompress a header block: {error}"))),
                 Ok(Status::StreamEnd) => return Err(Error::protocol("the header stream has ended")),
                 Ok(Status::Ok | Status::BufError) => {}
             }
             if block.len() > HEADER_BYTES_MAX {
                 return Err(Error::protocol("a header block is too long"));
             }
-            if done >= compressed.len() && block.len() < room {
+            if done >= compressed.len() && block.len() < capacity {
                 return Headers::from_bytes(&block);
             }
         }
@@ -142,7 +142,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn blocks_survive_the_way() {
+    fn header_blocks_round_trip() {
         let mut writer = HeaderWriter::new().expect("writer");
         let mut reader = HeaderReader::default();
         for round in 0..50 {
@@ -155,7 +155,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_bytes_are_survived(bytes in proptest::collection::vec(any::<u8>(), 0..300)) {
+        fn arbitrary_input_does_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..300)) {
             let _ = HeaderReader::default().read(&bytes);
             let _ = Headers::from_bytes(&bytes);
         }

@@ -18,11 +18,11 @@ use crate::{Error, Io, READER_WAIT_MAX, Result};
 /// Maximum concurrent streams per connection.
 pub const STREAMS_MAX: usize = 1000;
 /// Maximum chunks buffered per stream.
-pub const STREAM_PIECES_MAX: usize = 64;
+pub const STREAM_CHUNKS_MAX: usize = 64;
 /// Maximum bytes buffered across all streams of a connection.
-const WAITING_BYTES_MAX: usize = 8 << 20;
+const BUFFERED_BYTES_MAX: usize = 8 << 20;
 /// Maximum chunk size. A buffered chunk does not keep its source frame in memory.
-const PIECE_BYTES_MAX: u32 = 32 << 10;
+const CHUNK_BYTES_MAX: u32 = 32 << 10;
 /// Maximum frames queued for writing.
 const WRITE_QUEUE_MAX: usize = 64;
 /// Maximum payload of an outgoing data frame.
@@ -51,14 +51,14 @@ struct Shared {
 }
 
 struct State {
-    inbound: HashMap<u32, mpsc::Sender<Piece>>,
+    inbound: HashMap<u32, mpsc::Sender<Chunk>>,
     next_id: u32,
 }
 
 /// A buffered chunk and the permit for its share of the buffer limit.
-struct Piece {
+struct Chunk {
     bytes: Bytes,
-    _room: OwnedSemaphorePermit,
+    _budget: OwnedSemaphorePermit,
 }
 
 impl Shared {
@@ -85,7 +85,7 @@ impl Session {
         let headers = HeaderWriter::new()?;
         tokio::spawn(async move {
             if let Err(error) = write_all(write, queue, headers).await {
-                tracing::debug!(%error, "write a SPDY connection");
+                tracing::debug!(%error, "failed to write to a SPDY connection");
             }
         });
         let receiver = Receiver {
@@ -93,12 +93,12 @@ impl Session {
             frames: frames.downgrade(),
             opened,
             role,
-            room: Arc::new(Semaphore::new(WAITING_BYTES_MAX)),
-            patience: READER_WAIT_MAX,
+            budget: Arc::new(Semaphore::new(BUFFERED_BYTES_MAX)),
+            read_timeout: READER_WAIT_MAX,
         };
         tokio::spawn(async move {
             if let Err(error) = receiver.run(read).await {
-                tracing::debug!(%error, "read a SPDY connection");
+                tracing::debug!(%error, "failed to read from a SPDY connection");
             }
         });
         Ok(Self { frames, shared, incoming })
@@ -118,9 +118,9 @@ impl Session {
             }
             let id = state.next_id;
             state.next_id += 2;
-            let (sender, receiver) = mpsc::channel(STREAM_PIECES_MAX);
+            let (sender, receiver) = mpsc::channel(STREAM_CHUNKS_MAX);
             state.inbound.insert(id, sender);
-            (id, StreamReader { pieces: receiver, rest: None })
+            (id, StreamReader { chunks: receiver, rest: None })
         };
         let syn = Frame::SynStream { id, fin: false, headers: headers.clone() };
         self.frames.send(syn).await.map_err(|_| Error::protocol("the connection has ended"))?;
@@ -162,9 +162,9 @@ struct Receiver {
     opened: mpsc::Sender<Stream>,
     role: Role,
     /// Limits the buffered bytes.
-    room: Arc<Semaphore>,
+    budget: Arc<Semaphore>,
     /// How long one frame may wait for its reader.
-    patience: Duration,
+    read_timeout: Duration,
 }
 
 impl Receiver {
@@ -199,8 +199,8 @@ impl Receiver {
             Frame::Data { id, fin, bytes } => {
                 let sender = self.shared.locked().inbound.get(&id).cloned();
                 if let Some(sender) = sender {
-                    let passed = tokio::time::timeout(self.patience, self.pass(&sender, &bytes)).await;
-                    if passed.map_err(|_| Error::protocol("nobody takes the data of a stream"))?.is_none() {
+                    let delivered = tokio::time::timeout(self.read_timeout, self.deliver(&sender, &bytes)).await;
+                    if delivered.map_err(|_| Error::protocol("timed out waiting for a stream's reader"))?.is_none() {
                         // The reader was dropped; further data for this stream is discarded.
                         self.shared.locked().inbound.remove(&id);
                     }
@@ -210,8 +210,8 @@ impl Receiver {
             Frame::SynReply { id, fin, .. } | Frame::Headers { id, fin, .. } => self.end(id, fin),
             Frame::RstStream { id, .. } => self.end(id, true),
             Frame::Ping { id } => {
-                let ours = (id % 2 == 1) == (self.role == Role::Client);
-                if !ours {
+                let is_local = (id % 2 == 1) == (self.role == Role::Client);
+                if !is_local {
                     self.send(Frame::Ping { id }).await;
                 }
             }
@@ -222,12 +222,12 @@ impl Receiver {
     }
 
     /// Passes data to a stream's reader. Returns `None` if the reader was dropped.
-    async fn pass(&self, sender: &mpsc::Sender<Piece>, bytes: &[u8]) -> Option<()> {
-        for piece in bytes.chunks(PIECE_BYTES_MAX as usize) {
-            let place = sender.reserve().await.ok()?;
-            let length = u32::try_from(piece.len()).unwrap_or(PIECE_BYTES_MAX);
-            let room = Arc::clone(&self.room).acquire_many_owned(length).await.ok()?;
-            place.send(Piece { bytes: Bytes::copy_from_slice(piece), _room: room });
+    async fn deliver(&self, sender: &mpsc::Sender<Chunk>, bytes: &[u8]) -> Option<()> {
+        for chunk in bytes.chunks(CHUNK_BYTES_MAX as usize) {
+            let slot = sender.reserve().await.ok()?;
+            let length = u32::try_from(chunk.len()).unwrap_or(CHUNK_BYTES_MAX);
+            let budget = Arc::clone(&self.budget).acquire_many_owned(length).await.ok()?;
+            slot.send(Chunk { bytes: Bytes::copy_from_slice(chunk), _budget: budget });
         }
         Some(())
     }
@@ -245,11 +245,11 @@ impl Receiver {
     }
 
     async fn open(&self, id: u32, fin: bool, headers: Headers) -> Result<()> {
-        let theirs = (id % 2 == 1) == (self.role == Role::Server);
-        if !theirs || id == 0 {
-            return Err(Error::protocol("a stream number of the wrong side"));
+        let is_remote = (id % 2 == 1) == (self.role == Role::Server);
+        if !is_remote || id == 0 {
+            return Err(Error::protocol("invalid stream ID for the peer's role"));
         }
-        let (sender, receiver) = mpsc::channel(STREAM_PIECES_MAX);
+        let (sender, receiver) = mpsc::channel(STREAM_CHUNKS_MAX);
         let full = {
             let mut state = self.shared.locked();
             let full = state.inbound.len() >= STREAMS_MAX || state.inbound.contains_key(&id);
@@ -267,7 +267,7 @@ impl Receiver {
         let stream = Stream {
             id,
             headers,
-            reader: StreamReader { pieces: receiver, rest: None },
+            reader: StreamReader { chunks: receiver, rest: None },
             writer: StreamWriter::new(id, &frames),
         };
         if self.opened.try_send(stream).is_err() {
@@ -280,24 +280,24 @@ impl Receiver {
 
 /// Reads a stream until its sender has finished.
 pub struct StreamReader {
-    pieces: mpsc::Receiver<Piece>,
+    chunks: mpsc::Receiver<Chunk>,
     /// Unread remainder of the last chunk.
-    rest: Option<Piece>,
+    rest: Option<Chunk>,
 }
 
 impl AsyncRead for StreamReader {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<std::io::Result<()>> {
-        let mut piece = match self.rest.take() {
-            Some(piece) => piece,
-            None => match self.pieces.poll_recv(cx) {
+        let mut chunk = match self.rest.take() {
+            Some(chunk) => chunk,
+            None => match self.chunks.poll_recv(cx) {
                 Poll::Pending => return Poll::Pending,
                 Poll::Ready(None) => return Poll::Ready(Ok(())),
-                Poll::Ready(Some(piece)) => piece,
+                Poll::Ready(Some(chunk)) => chunk,
             },
         };
-        let length = piece.bytes.len().min(buf.remaining());
-        buf.put_slice(&piece.bytes.split_to(length));
-        self.rest = Some(piece).filter(|piece| !piece.bytes.is_empty());
+        let length = chunk.bytes.len().min(buf.remaining());
+        buf.put_slice(&chunk.bytes.split_to(length));
+        self.rest = Some(chunk).filter(|chunk| !chunk.bytes.is_empty());
         Poll::Ready(Ok(()))
     }
 }
@@ -308,27 +308,27 @@ pub struct StreamWriter {
     frames: PollSender<Frame>,
     finished: bool,
     /// Sends the FIN frame on drop.
-    farewell: mpsc::WeakSender<Frame>,
+    fin_sender: mpsc::WeakSender<Frame>,
 }
 
 impl StreamWriter {
     fn new(id: u32, frames: &mpsc::Sender<Frame>) -> Self {
-        Self { id, frames: PollSender::new(frames.clone()), finished: false, farewell: frames.downgrade() }
+        Self { id, frames: PollSender::new(frames.clone()), finished: false, fin_sender: frames.downgrade() }
     }
 }
 
-fn broken() -> std::io::Error {
+fn broken_pipe() -> std::io::Error {
     std::io::Error::from(std::io::ErrorKind::BrokenPipe)
 }
 
 impl AsyncWrite for StreamWriter {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<std::io::Result<usize>> {
         if self.finished {
-            return Poll::Ready(Err(broken()));
+            return Poll::Ready(Err(broken_pipe()));
         }
         match self.frames.poll_reserve(cx) {
             Poll::Pending => return Poll::Pending,
-            Poll::Ready(Err(_)) => return Poll::Ready(Err(broken())),
+            Poll::Ready(Err(_)) => return Poll::Ready(Err(broken_pipe())),
             Poll::Ready(Ok(())) => {}
         }
         let length = buf.len().min(DATA_BYTES_MAX);
@@ -336,7 +336,7 @@ impl AsyncWrite for StreamWriter {
         let id = self.id;
         match self.frames.send_item(Frame::Data { id, fin: false, bytes }) {
             Ok(()) => Poll::Ready(Ok(length)),
-            Err(_) => Poll::Ready(Err(broken())),
+            Err(_) => Poll::Ready(Err(broken_pipe())),
         }
     }
 
@@ -362,7 +362,7 @@ impl AsyncWrite for StreamWriter {
 
 impl Drop for StreamWriter {
     fn drop(&mut self) {
-        let Some(frames) = self.farewell.upgrade().filter(|_| !self.finished) else { return };
+        let Some(frames) = self.fin_sender.upgrade().filter(|_| !self.finished) else { return };
         let last = Frame::Data { id: self.id, fin: true, bytes: Bytes::new() };
         if let Err(mpsc::error::TrySendError::Full(last)) = frames.try_send(last)
             && let Ok(runtime) = tokio::runtime::Handle::try_current()
@@ -377,27 +377,27 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn what_nobody_reads_does_not_pile_up() {
+    async fn limits_buffered_unread_data() {
         let (frames, _queue) = mpsc::channel(WRITE_QUEUE_MAX);
         let (opened, _incoming) = mpsc::channel(STREAMS_MAX);
         let shared = Arc::new(Shared { state: Mutex::new(State { inbound: HashMap::new(), next_id: 2 }) });
-        let room = Arc::new(Semaphore::new(WAITING_BYTES_MAX));
-        let (frames, patience) = (frames.downgrade(), Duration::from_millis(500));
-        let receiver = Receiver { shared, frames, opened, role: Role::Server, room, patience };
-        let mut taken = 0;
+        let budget = Arc::new(Semaphore::new(BUFFERED_BYTES_MAX));
+        let (frames, read_timeout) = (frames.downgrade(), Duration::from_millis(500));
+        let receiver = Receiver { shared, frames, opened, role: Role::Server, budget, read_timeout };
+        let mut buffered = 0;
         for id in (1..99).step_by(2) {
             receiver.handle(Frame::SynStream { id, fin: false, headers: Headers::default() }).await.expect("open");
             let data = Frame::Data { id, fin: false, bytes: vec![7; 1 << 20].into() };
             if receiver.handle(data).await.is_err() {
                 break;
             }
-            taken += 1;
+            buffered += 1;
         }
-        assert_eq!(taken, WAITING_BYTES_MAX >> 20);
+        assert_eq!(buffered, BUFFERED_BYTES_MAX >> 20);
     }
 
     #[tokio::test]
-    async fn streams_carry_both_ways_and_end() {
+    async fn streams_are_bidirectional_and_close() {
         let (a, b) = tokio::io::duplex(1024);
         let client = Session::start(a, Role::Client).expect("client");
         let mut server = Session::start(b, Role::Server).expect("server");

@@ -10,7 +10,7 @@ use http::{HeaderMap, Method, StatusCode};
 use crate::context::Context;
 
 /// The status and message of a rejected request.
-type Refusal = (StatusCode, String);
+type HttpError = (StatusCode, String);
 
 /// Returns the user of a client certificate, in the form that reviews use.
 pub(super) fn user_of(certificate: &CertificateInfo) -> Value {
@@ -25,10 +25,10 @@ pub(super) async fn check(
     method: &Method,
     path: &str,
     headers: &HeaderMap,
-) -> Result<(), Refusal> {
+) -> Result<(), HttpError> {
     let user = match (user, token(headers)) {
         (Some(user), _) => user.clone(),
-        (None, Some(token)) => owner_of(ctx, token).await?,
+        (None, Some(token)) => authenticate_token(ctx, token).await?,
         (None, None) => return Err(unauthorized()),
     };
     let name = user.get("username").and_then(Value::as_str).unwrap_or_default();
@@ -41,19 +41,19 @@ pub(super) async fn check(
             },
         });
         let Some(status) = review(ctx, "authorization.k8s.io", "SubjectAccessReview", &spec).await else {
-            let why = format!("Authorization error (user={name}, verb={verb}, resource=nodes, subresource={part})");
-            return Err((StatusCode::INTERNAL_SERVER_ERROR, why));
+            let message = format!("Authorization error (user={name}, verb={verb}, resource=nodes, subresource={part})");
+            return Err((StatusCode::INTERNAL_SERVER_ERROR, message));
         };
         if status.get("allowed") == Some(&Value::Bool(true)) {
             return Ok(());
         }
     }
     let parts = parts.join(" ");
-    let why = format!("Forbidden (user={name}, verb={verb}, resource=nodes, subresource(s)=[{parts}])\n");
-    Err((StatusCode::FORBIDDEN, why))
+    let message = format!("Forbidden (user={name}, verb={verb}, resource=nodes, subresource(s)=[{parts}])\n");
+    Err((StatusCode::FORBIDDEN, message))
 }
 
-fn unauthorized() -> Refusal {
+fn unauthorized() -> HttpError {
     (StatusCode::UNAUTHORIZED, "Unauthorized".to_owned())
 }
 
@@ -62,7 +62,7 @@ fn token(headers: &HeaderMap) -> Option<&str> {
     Some(token.trim()).filter(|token| scheme.eq_ignore_ascii_case("bearer") && !token.is_empty())
 }
 
-async fn owner_of(ctx: &Context, token: &str) -> Result<Value, Refusal> {
+async fn authenticate_token(ctx: &Context, token: &str) -> Result<Value, HttpError> {
     let status = review(ctx, "authentication.k8s.io", "TokenReview", &json!({"token": token})).await;
     let status = status.filter(|status| status.get("authenticated") == Some(&Value::Bool(true)));
     status.and_then(|status| status.get("user").cloned()).ok_or_else(unauthorized)
@@ -73,7 +73,7 @@ async fn review(ctx: &Context, group: &str, kind: &str, spec: &Value) -> Option<
     let review = json!({"apiVersion": format!("{group}/v1"), "kind": kind, "spec": spec});
     let api = DynamicApi::all(&ctx.client, &Gvr::new(group, "v1", format!("{}s", kind.to_lowercase())));
     match api.create(review.to_string().into_bytes(), &WriteParams::default()).await {
-        Ok(answer) => coracle_json::from_slice::<Value>(&answer).ok()?.get("status").cloned(),
+        Ok(response) => coracle_json::from_slice::<Value>(&response).ok()?.get("status").cloned(),
         Err(error) => {
             tracing::warn!(%error, kind, "failed to create an access review");
             None
@@ -110,8 +110,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn requests_are_put_as_rights_to_the_node() {
-        for (path, want) in [
+    fn maps_paths_to_node_subresources() {
+        for (path, expected) in [
             ("/metrics/cadvisor", "metrics"),
             ("/stats/summary", "stats"),
             ("/logs/syslog", "log"),
@@ -120,7 +120,7 @@ mod tests {
             ("/metricsx", "proxy"),
             ("//metrics", "metrics"),
         ] {
-            assert_eq!(subresources(path).join(" "), want, "{path}");
+            assert_eq!(subresources(path).join(" "), expected, "{path}");
         }
         let with = |value: &'static str| {
             let headers = [(http::header::AUTHORIZATION, http::HeaderValue::from_static(value))];

@@ -21,20 +21,20 @@ const CHUNK_BYTES: usize = 32 << 10;
 /// How long to wait for remaining output after a command exits.
 const OUTPUT_WAIT_MAX: std::time::Duration = std::time::Duration::from_secs(10);
 /// How much output is discarded after the client disconnects. The command may still be processing its input.
-const UNHEARD_BYTES_MAX: usize = 1 << 20;
+const DISCARDED_BYTES_MAX: usize = 1 << 20;
 
 /// Attaching to a container that started longer ago than this is expected to show only new output.
-const YOUNG: std::time::Duration = std::time::Duration::from_secs(5);
+const RECENT_START_MAX: std::time::Duration = std::time::Duration::from_secs(5);
 
 /// The empty body of a `101 Switching Protocols` response.
 #[derive(Default)]
-pub(super) struct Nothing;
+pub(super) struct EmptyBody;
 
-fn switched(response: Response<Nothing>) -> Response<Body> {
-    response.map(|Nothing| full_body(bytes::Bytes::new()))
+fn upgrade_response(response: Response<EmptyBody>) -> Response<Body> {
+    response.map(|EmptyBody| full_body(bytes::Bytes::new()))
 }
 
-fn refused(error: &Error) -> Response<Body> {
+fn upgrade_error(error: &Error) -> Response<Body> {
     let status = if matches!(error, Error::BadRequest(_)) { StatusCode::BAD_REQUEST } else { StatusCode::FORBIDDEN };
     text(status, error.to_string())
 }
@@ -48,10 +48,10 @@ pub(super) enum Verb {
 
 impl Verb {
     /// Formats the error for the client. Source: `ServeExec`, `ServeAttach`.
-    fn failure(self, why: impl std::fmt::Display) -> String {
+    fn failure(self, cause: impl std::fmt::Display) -> String {
         match self {
-            Self::Exec => format!("error executing command in container: {why}"),
-            Self::Attach => format!("error attaching to container: {why}"),
+            Self::Exec => format!("error executing command in container: {cause}"),
+            Self::Attach => format!("error attaching to container: {cause}"),
         }
     }
 }
@@ -73,14 +73,14 @@ pub(super) fn remote_command(
     let Some((running, spec)) = running_container(ctx, namespace, pod, uid, container) else {
         return text(StatusCode::NOT_FOUND, format!("container not found ({container:?})\n"));
     };
-    let leaves_with_input = leaves_with_input(&spec, options);
+    let detach_on_stdin_eof = detach_on_stdin_eof(&spec, options);
     let command = query_all(&query, "command");
     if verb == Verb::Exec && command.is_empty() {
         return text(StatusCode::BAD_REQUEST, "you must specify a command");
     }
-    let (response, upgrade) = match remote::accept::<Nothing>(&mut request, options) {
+    let (response, upgrade) = match remote::accept::<EmptyBody>(&mut request, options) {
         Ok(accepted) => accepted,
-        Err(error) => return refused(&error),
+        Err(error) => return upgrade_error(&error),
     };
     let ctx = ctx.clone();
     let id = running.id.clone();
@@ -92,16 +92,16 @@ pub(super) fn remote_command(
                 return;
             }
         };
-        let begun = match verb {
+        let session = match verb {
             Verb::Exec => ctx.runtime.exec(&id, &exec_request(command, options)).await,
             Verb::Attach => {
                 let AttachOptions { stdin, stdout, stderr } = options.into();
                 ctx.runtime.attach(&id, &AttachRequest { stdin, stdout, stderr }).await
             }
         };
-        match begun {
+        match session {
             Ok(command) => {
-                let attached = (verb == Verb::Attach).then(|| Attached::to(&running, leaves_with_input));
+                let attached = (verb == Verb::Attach).then(|| Attached::to(&running, detach_on_stdin_eof));
                 join(streams, command, attached, options.tty).await
             }
             Err(error) => {
@@ -111,7 +111,7 @@ pub(super) fn remote_command(
             }
         }
     });
-    switched(response)
+    upgrade_response(response)
 }
 
 struct AttachOptions {
@@ -150,7 +150,7 @@ fn running_container(
 
 /// Returns whether an attach session ends when its stdin closes, while the container keeps running. Source: containerd
 /// `ContainerIO.Attach`.
-fn leaves_with_input(container: &Container, options: RemoteOptions) -> bool {
+fn detach_on_stdin_eof(container: &Container, options: RemoteOptions) -> bool {
     let ends_input = container.stdin_once == Some(true) && !options.tty;
     options.stdin && container.stdin == Some(true) && !ends_input
 }
@@ -159,22 +159,22 @@ fn leaves_with_input(container: &Container, options: RemoteOptions) -> bool {
 struct Attached {
     log_path: String,
     /// The container started so recently that it may have written its output before the client could attach.
-    is_young: bool,
-    leaves_with_input: bool,
+    started_recently: bool,
+    detach_on_stdin_eof: bool,
 }
 
 impl Attached {
-    fn to(container: &ContainerStatus, leaves_with_input: bool) -> Self {
+    fn to(container: &ContainerStatus, detach_on_stdin_eof: bool) -> Self {
         let age = jiff::Timestamp::now().as_nanosecond() - i128::from(container.started_at);
-        let is_young = u128::try_from(age).is_ok_and(|age| age < YOUNG.as_nanos());
-        Self { log_path: container.log_path.clone(), is_young, leaves_with_input }
+        let started_recently = u128::try_from(age).is_ok_and(|age| age < RECENT_START_MAX.as_nanos());
+        Self { log_path: container.log_path.clone(), started_recently, detach_on_stdin_eof }
     }
 
     /// Returns whether the container wrote output and exited before any of it was relayed. Clients fall back to the log
     /// when they get that error.
-    async fn missed_all(&self, heard_bytes: u64) -> bool {
+    async fn missed_all_output(&self, output_bytes: u64) -> bool {
         let wrote = || async { tokio::fs::metadata(&self.log_path).await.is_ok_and(|log| log.len() > 0) };
-        heard_bytes == 0 && self.is_young && wrote().await
+        output_bytes == 0 && self.started_recently && wrote().await
     }
 }
 
@@ -183,17 +183,17 @@ async fn join(client: RemoteStreams, command: ExecStreams, attached: Option<Atta
     let RemoteStreams { stdin, stdout, stderr, resize, gone, outcome } = client;
     let ExecStreams { stdin: command_stdin, stdout: command_stdout, stderr: command_stderr, resize: sizes, mut exit } =
         command;
-    let takes_files = stdin.is_some() && !tty;
-    let mut input = tokio::spawn(feed(stdin, command_stdin));
-    let resizing = tokio::spawn(follow_sizes(resize, sizes));
+    let has_piped_stdin = stdin.is_some() && !tty;
+    let mut input = tokio::spawn(copy_stdin(stdin, command_stdin));
+    let resizing = tokio::spawn(forward_resizes(resize, sizes));
     let mut output = tokio::spawn(async move {
         let (out, err) = tokio::join!(drain(command_stdout, stdout), drain(command_stderr, stderr));
         out + err
     });
-    let leaves_with_input = attached.as_ref().is_some_and(|attached| attached.leaves_with_input);
+    let detach_on_stdin_eof = attached.as_ref().is_some_and(|attached| attached.detach_on_stdin_eof);
     let code = tokio::select! {
         code = &mut exit => code,
-        _ = &mut input, if leaves_with_input => {
+        _ = &mut input, if detach_on_stdin_eof => {
             resizing.abort();
             output.abort();
             let _ = output.await;
@@ -202,7 +202,7 @@ async fn join(client: RemoteStreams, command: ExecStreams, attached: Option<Atta
         () = gone.cancelled() => {
             // Before protocol v5, clients close stdin by closing the connection. Deliver all input and let the command
             // finish. The connection stays open until the input is delivered, because clients rely on that.
-            if takes_files {
+            if has_piped_stdin {
                 let has_ended = tokio::select! {
                     _ = &mut input => false,
                     _ = &mut exit => true,
@@ -219,8 +219,8 @@ async fn join(client: RemoteStreams, command: ExecStreams, attached: Option<Atta
             return;
         }
     };
-    let heard_bytes = match tokio::time::timeout(OUTPUT_WAIT_MAX, &mut output).await {
-        Ok(heard) => heard.unwrap_or_default(),
+    let output_bytes = match tokio::time::timeout(OUTPUT_WAIT_MAX, &mut output).await {
+        Ok(copied) => copied.unwrap_or_default(),
         Err(_) => {
             output.abort();
             u64::MAX
@@ -230,7 +230,7 @@ async fn join(client: RemoteStreams, command: ExecStreams, attached: Option<Atta
     resizing.abort();
     let verb = if attached.is_some() { Verb::Attach } else { Verb::Exec };
     match (code, attached) {
-        (Ok(Ok(_)), Some(attached)) if attached.missed_all(heard_bytes).await => {
+        (Ok(Ok(_)), Some(attached)) if attached.missed_all_output(output_bytes).await => {
             outcome.failed(&verb.failure("it ended before its output could be attached")).await;
         }
         // The exit code is reported in the pod's status.
@@ -241,7 +241,7 @@ async fn join(client: RemoteStreams, command: ExecStreams, attached: Option<Atta
     }
 }
 
-async fn feed(from: Option<coracle_streams::remote::BoxRead>, to: Option<BoxWrite>) {
+async fn copy_stdin(from: Option<coracle_streams::remote::BoxRead>, to: Option<BoxWrite>) {
     let (Some(mut from), Some(mut to)) = (from, to) else { return };
     let _ = tokio::io::copy(&mut from, &mut to).await;
     let _ = to.shutdown().await;
@@ -252,7 +252,7 @@ async fn drain(from: Option<BoxRead>, to: Option<coracle_streams::remote::BoxWri
     let Some(mut from) = from else { return 0 };
     let mut to = to;
     let mut total = 0;
-    let mut unheard = 0;
+    let mut discarded = 0;
     let mut buffer = vec![0; CHUNK_BYTES];
     while let Ok(count) = from.read(&mut buffer).await {
         let Some(bytes) = buffer.get(..count).filter(|bytes| !bytes.is_empty()) else { break };
@@ -264,8 +264,8 @@ async fn drain(from: Option<BoxRead>, to: Option<coracle_streams::remote::BoxWri
             to = None;
         }
         if to.is_none() {
-            unheard += bytes.len();
-            if unheard > UNHEARD_BYTES_MAX {
+            discarded += bytes.len();
+            if discarded > DISCARDED_BYTES_MAX {
                 break;
             }
         }
@@ -276,7 +276,10 @@ async fn drain(from: Option<BoxRead>, to: Option<coracle_streams::remote::BoxWri
     total
 }
 
-async fn follow_sizes(mut from: tokio::sync::mpsc::Receiver<(u16, u16)>, to: tokio::sync::mpsc::Sender<TerminalSize>) {
+async fn forward_resizes(
+    mut from: tokio::sync::mpsc::Receiver<(u16, u16)>,
+    to: tokio::sync::mpsc::Sender<TerminalSize>,
+) {
     while let Some((width, height)) = from.recv().await {
         if to.send(TerminalSize { width, height }).await.is_err() {
             return;
@@ -295,13 +298,14 @@ pub(super) fn forward_ports(
     let ports: Vec<u16> =
         named.flat_map(|list| list.split(',').filter_map(|port| port.parse().ok()).collect::<Vec<_>>()).collect();
     let snapshot = ctx.workers.find(namespace, pod, uid);
-    let sandbox = snapshot.as_ref().and_then(|snapshot| snapshot.runtime.ready_sandbox()).map(|one| one.id.clone());
+    let sandbox =
+        snapshot.as_ref().and_then(|snapshot| snapshot.runtime.ready_sandbox()).map(|sandbox| sandbox.id.clone());
     let Some(sandbox) = sandbox else {
         return text(StatusCode::NOT_FOUND, format!("pod {pod:?} is not running\n"));
     };
-    let (response, upgrade) = match port_forward::accept::<Nothing>(&mut request, &ports) {
+    let (response, upgrade) = match port_forward::accept::<EmptyBody>(&mut request, &ports) {
         Ok(accepted) => accepted,
-        Err(error) => return refused(&error),
+        Err(error) => return upgrade_error(&error),
     };
     let runtime = ctx.runtime.clone();
     let dial: port_forward::Dial = Arc::new(move |port| {
@@ -318,7 +322,7 @@ pub(super) fn forward_ports(
             tracing::debug!(%error, "port forwarding failed");
         }
     });
-    switched(response)
+    upgrade_response(response)
 }
 
 #[cfg(test)]
@@ -326,26 +330,26 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_command_does_not_write_for_ever_to_a_client_that_has_gone() {
-        let written = 4 * UNHEARD_BYTES_MAX as u64;
+    async fn stops_draining_output_after_the_client_disconnects() {
+        let written = 4 * DISCARDED_BYTES_MAX as u64;
         let (sink, _) = tokio::io::duplex(1);
         let read = drain(Some(Box::pin(tokio::io::repeat(b'y').take(written))), Some(Box::pin(sink))).await;
-        assert!(read > UNHEARD_BYTES_MAX as u64 && read < written, "{read}");
+        assert!(read > DISCARDED_BYTES_MAX as u64 && read < written, "{read}");
     }
 
     #[test]
-    fn failures_say_what_did_not_work() {
+    fn failure_messages_name_the_operation() {
         assert_eq!(Verb::Exec.failure("gone"), "error executing command in container: gone");
         assert_eq!(Verb::Attach.failure("gone"), "error attaching to container: gone");
     }
 
     #[test]
-    fn who_attaches_stays_until_the_end_only_where_his_input_was_the_last() {
-        let leaves = |stdin, stdin_once, tty| {
+    fn attach_detaches_on_stdin_eof_unless_stdin_once() {
+        let detaches = |stdin, stdin_once, tty| {
             let container = Container { stdin: Some(stdin), stdin_once: Some(stdin_once), ..Container::default() };
-            leaves_with_input(&container, RemoteOptions { stdin: true, tty, ..RemoteOptions::default() })
+            detach_on_stdin_eof(&container, RemoteOptions { stdin: true, tty, ..RemoteOptions::default() })
         };
-        assert_eq!([leaves(true, false, false), leaves(true, true, true)], [true, true]);
-        assert_eq!([leaves(true, true, false), leaves(false, false, false)], [false, false]);
+        assert_eq!([detaches(true, false, false), detaches(true, true, true)], [true, true]);
+        assert_eq!([detaches(true, true, false), detaches(false, false, false)], [false, false]);
     }
 }

@@ -20,10 +20,10 @@ use crate::fieldpath::find_container;
 use crate::logs::{LogQuery, stream};
 
 /// The number of chunks buffered for a slow client.
-const PIECES_MAX: usize = 16;
+const CHUNKS_MAX: usize = 16;
 
 /// The status and message of a failed request.
-type Refusal = (StatusCode, String);
+type HttpError = (StatusCode, String);
 
 pub(super) async fn serve(
     ctx: &Ctx,
@@ -31,7 +31,7 @@ pub(super) async fn serve(
     pod: &str,
     container: &str,
     query: &str,
-) -> Result<Response<Body>, Refusal> {
+) -> Result<Response<Body>, HttpError> {
     let parsed = parse(query).map_err(|error| (StatusCode::BAD_REQUEST, error))?;
     let found = find(ctx, namespace, pod, container, query_flag(query, "previous"))?;
     let LogFile { pod_uid: uid, container_id: id, path } = found;
@@ -42,11 +42,11 @@ pub(super) async fn serve(
         );
         return Err((StatusCode::INTERNAL_SERVER_ERROR, message));
     }
-    let (sender, receiver) = mpsc::channel(PIECES_MAX);
+    let (sender, receiver) = mpsc::channel(CHUNKS_MAX);
     let workers = ctx.workers.clone();
-    let own = uid.clone();
+    let worker_uid = uid.clone();
     let ended = move || {
-        let snapshot = workers.get(&own).map(|inbox| inbox.snapshot());
+        let snapshot = workers.get(&worker_uid).map(|inbox| inbox.snapshot());
         let alive = |status: &ContainerStatus| status.id == id && status.state == ContainerState::Running;
         !snapshot.is_some_and(|snapshot| snapshot.runtime.containers.iter().any(alive))
     };
@@ -64,11 +64,11 @@ pub(super) async fn serve(
 }
 
 fn streamed(receiver: mpsc::Receiver<Bytes>) -> Response<Body> {
-    let pieces = futures::stream::unfold(receiver, |mut receiver| async {
-        let piece = receiver.recv().await?;
-        Some((piece, receiver))
+    let chunks = futures::stream::unfold(receiver, |mut receiver| async {
+        let chunk = receiver.recv().await?;
+        Some((chunk, receiver))
     });
-    let frames = pieces.map(|piece| Ok::<_, BoxError>(Frame::data(piece)));
+    let frames = chunks.map(|chunk| Ok::<_, BoxError>(Frame::data(chunk)));
     let mut response = Response::new(StreamBody::new(frames).boxed_unsync());
     let kind = http::HeaderValue::from_static("text/plain");
     response.headers_mut().insert(http::header::CONTENT_TYPE, kind);
@@ -83,7 +83,7 @@ struct LogFile {
 }
 
 /// Finds the log of the run that the pod's status names. Source: kubelet `GetKubeletContainerLogs`.
-fn find(ctx: &Ctx, namespace: &str, pod_name: &str, container: &str, previous: bool) -> Result<LogFile, Refusal> {
+fn find(ctx: &Ctx, namespace: &str, pod_name: &str, container: &str, previous: bool) -> Result<LogFile, HttpError> {
     let not_found = |message: String| Err((StatusCode::NOT_FOUND, message));
     let Some(snapshot) = ctx.workers.find(namespace, pod_name, "") else {
         return not_found(format!("pod \"{namespace}/{pod_name}\" not found\n"));

@@ -28,11 +28,11 @@ pub(super) async fn summary(ctx: &Ctx) -> Response<Body> {
     let sandboxes = ctx.runtime.list_pod_sandbox_stats().await.unwrap_or_default();
     let started = start_times(ctx).await;
     let uid_of_sandbox: BTreeMap<&str, &str> =
-        sandboxes.iter().map(|one| (one.id.as_str(), one.metadata.uid.as_str())).collect();
-    let mut of_pod: BTreeMap<String, Vec<Value>> = BTreeMap::new();
+        sandboxes.iter().map(|sandbox| (sandbox.id.as_str(), sandbox.metadata.uid.as_str())).collect();
+    let mut by_pod: BTreeMap<String, Vec<Value>> = BTreeMap::new();
     for stats in &containers {
         let uid = uid_of_sandbox.get(stats.sandbox_id.as_str()).copied().unwrap_or_default();
-        of_pod.entry(uid.to_owned()).or_default().push(json!({
+        by_pod.entry(uid.to_owned()).or_default().push(json!({
             "name": stats.name,
             "startTime": time(started.get(&stats.id).copied().unwrap_or_default()),
             "cpu": {"time": time(stats.timestamp), "usageCoreNanoSeconds": stats.cpu_usage_core_nanos},
@@ -58,7 +58,7 @@ pub(super) async fn summary(ctx: &Ctx) -> Response<Body> {
             let claims: Vec<Value> = volumes.filter_map(|volume| claim_usage(&at, volume)).collect();
             json!({
                 "podRef": {"name": stats.metadata.name, "namespace": stats.metadata.namespace, "uid": stats.metadata.uid},
-                "containers": of_pod.remove(&stats.metadata.uid).unwrap_or_default(),
+                "containers": by_pod.remove(&stats.metadata.uid).unwrap_or_default(),
                 "cpu": {"time": at, "usageCoreNanoSeconds": stats.cpu_usage_core_nanos},
                 "memory": {"time": at, "workingSetBytes": stats.memory_working_set},
                 "network": network(&at, &stats.interfaces),

@@ -18,7 +18,7 @@ const CHUNK_BYTES: usize = 64 << 10;
 /// Longer lines are dropped.
 const LINE_BYTES_MAX: usize = 1 << 20;
 /// The polling interval when inotify is unavailable, because the kernel limits the number of watches.
-const LOOK_INTERVAL: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Source: `PodLogOptions`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -53,7 +53,7 @@ pub(crate) async fn stream(
     loop {
         changes.mark_unchanged();
         // Check both before reading: after an exit or a rotation, nothing more is written to this file.
-        let over = !reader.query.follow || ended();
+        let finished = !reader.query.follow || ended();
         let next = if reader.query.follow { next_file(&path, &file).await } else { None };
         loop {
             let count = file.read(&mut buffer).await?;
@@ -69,13 +69,13 @@ pub(crate) async fn stream(
             watcher = self::watcher(&path);
             continue;
         }
-        if over {
+        if finished {
             return Ok(());
         }
         tokio::select! {
-            () = grown(watcher.as_ref()) => {}
+            () = wait_for_change(watcher.as_ref()) => {}
             // The pod's worker is gone, so fall back to polling.
-            known = changes.changed() => if known.is_err() { tokio::time::sleep(LOOK_INTERVAL).await },
+            result = changes.changed() => if result.is_err() { tokio::time::sleep(POLL_INTERVAL).await },
             () = reader.sender.closed() => return Ok(()),
         }
     }
@@ -86,25 +86,25 @@ fn watcher(path: &Path) -> Option<Watcher> {
     Watcher::new(&[(path, WatchFlags::MODIFY), (path.parent()?, WatchFlags::CREATE | WatchFlags::MOVED_TO)])
 }
 
-async fn grown(watcher: Option<&Watcher>) {
+async fn wait_for_change(watcher: Option<&Watcher>) {
     match watcher {
         Some(watcher) => watcher.changed().await,
-        None => tokio::time::sleep(LOOK_INTERVAL).await,
+        None => tokio::time::sleep(POLL_INTERVAL).await,
     }
 }
 
 /// Returns the file that follows `file` if it has been rotated or removed. A slow reader may be several files behind.
 async fn next_file(path: &Path, file: &File) -> Option<File> {
-    let own = identity(file).await?;
+    let current = identity(file).await?;
     let newest = File::open(path).await.ok()?;
-    if identity(&newest).await? == own {
+    if identity(&newest).await? == current {
         return None;
     }
     // List after opening the newest file, so that none in between is missed.
     let mut after = None;
     for older in super::rotated(path) {
         let Ok(older) = File::open(older).await else { continue };
-        if identity(&older).await? == own {
+        if identity(&older).await? == current {
             after = None;
         } else if after.is_none() {
             after = Some(older);
@@ -125,7 +125,7 @@ async fn start_of_tail(file: &mut File, lines: u64) -> std::io::Result<u64> {
     if lines == 0 {
         return Ok(size);
     }
-    let mut wanted = lines;
+    let mut remaining = lines;
     let mut end = size;
     let mut buffer = vec![0; CHUNK_BYTES];
     let mut first = true;
@@ -139,8 +139,8 @@ async fn start_of_tail(file: &mut File, lines: u64) -> std::io::Result<u64> {
             if byte != b'\n' || (first && index + 1 == chunk.len()) {
                 continue;
             }
-            wanted -= 1;
-            if wanted == 0 {
+            remaining -= 1;
+            if remaining == 0 {
                 return Ok(start + index as u64 + 1);
             }
         }
@@ -217,22 +217,22 @@ mod tests {
     const LOG: &str = "2026-11-20T13:00:00.1Z stdout F one\n2026-11-20T13:00:01.1Z stderr P tw\n\
         2026-11-20T13:00:01.2Z stderr F o\n2026-11-20T13:00:02.1Z stdout F three\n";
 
-    async fn check(query: LogQuery, want: Expect) {
-        let folder = tempfile::tempdir().expect("create directory");
-        let path = folder.path().join("0.log");
+    async fn check(query: LogQuery, expected: Expect) {
+        let dir = tempfile::tempdir().expect("create directory");
+        let path = dir.path().join("0.log");
         std::fs::write(&path, LOG).expect("write");
         let (sender, mut receiver) = mpsc::channel(16);
         let (_changes, changed) = watch::channel(0);
         stream(path, query, || true, changed, sender).await.expect("stream");
         let mut all = Vec::new();
-        while let Some(piece) = receiver.recv().await {
-            all.extend_from_slice(&piece);
+        while let Some(chunk) = receiver.recv().await {
+            all.extend_from_slice(&chunk);
         }
-        want.assert_eq(&String::from_utf8_lossy(&all));
+        expected.assert_eq(&String::from_utf8_lossy(&all));
     }
 
     #[tokio::test]
-    async fn queries() {
+    async fn applies_log_options() {
         let query = LogQuery::default();
         check(
             query.clone(),
@@ -272,16 +272,16 @@ mod tests {
 
     /// Lines arrive as they are written, across rotations, and the stream ends with the container.
     #[tokio::test]
-    async fn a_log_is_followed_through_its_rotation() {
-        let folder = tempfile::tempdir().expect("create directory");
-        let path = folder.path().join("0.log");
+    async fn follows_a_log_across_rotations() {
+        let dir = tempfile::tempdir().expect("create directory");
+        let path = dir.path().join("0.log");
         std::fs::write(&path, LOG).expect("write");
         let (sender, mut receiver) = mpsc::channel(16);
         let (changes, changed) = watch::channel(0);
-        let over = std::sync::Arc::new(std::sync::atomic::AtomicBool::new(false));
+        let finished = std::sync::Arc::new(std::sync::atomic::AtomicBool::new(false));
         let ended = {
-            let over = over.clone();
-            move || over.load(std::sync::atomic::Ordering::SeqCst)
+            let finished = finished.clone();
+            move || finished.load(std::sync::atomic::Ordering::SeqCst)
         };
         let query = LogQuery { follow: true, tail_lines: Some(1), ..LogQuery::default() };
         let following = tokio::spawn(stream(path.clone(), query, ended, changed, sender));
@@ -290,20 +290,20 @@ mod tests {
         let line = |text: &str| format!("2026-11-20T13:00:03.1Z stdout F {text}\n");
         std::fs::write(&path, format!("{LOG}{}", line("four"))).expect("write");
         assert_eq!(next().await, "four\n");
-        std::fs::rename(&path, folder.path().join("0.log.1")).expect("rename");
+        std::fs::rename(&path, dir.path().join("0.log.1")).expect("rename");
         std::fs::write(&path, line("five")).expect("write");
         assert_eq!(next().await, "five\n");
         let writing = std::fs::File::options().append(true).open(&path).expect("open");
-        std::fs::rename(&path, folder.path().join("0.log.2")).expect("rename");
+        std::fs::rename(&path, dir.path().join("0.log.2")).expect("rename");
         std::io::Write::write_all(&mut &writing, line("six").as_bytes()).expect("write");
-        std::fs::write(folder.path().join("0.log.3"), line("seven")).expect("write");
+        std::fs::write(dir.path().join("0.log.3"), line("seven")).expect("write");
         std::fs::write(&path, line("eight")).expect("write");
         let mut rest = String::new();
         while !rest.ends_with("eight\n") {
             rest.push_str(&next().await);
         }
         assert_eq!(rest, "six\nseven\neight\n", "expected the rest of the old file and every rotated file");
-        over.store(true, std::sync::atomic::Ordering::SeqCst);
+        finished.store(true, std::sync::atomic::Ordering::SeqCst);
         changes.send_modify(|count| *count += 1);
         following.await.expect("join").expect("followed");
         assert_eq!(receiver.recv().await, None);

@@ -36,7 +36,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_are_taken_apart() {
+    fn parses_cri_log_lines() {
         let full = parse(b"2026-11-20T13:00:00.1Z stdout F hello world\n").expect("entry");
         assert_eq!((full.stderr, full.text, full.ends_line), (false, &b"hello world\n"[..], true));
         let partial = parse(b"2026-11-20T13:00:00.1Z stderr P part\n").expect("entry");

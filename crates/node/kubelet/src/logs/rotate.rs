@@ -11,7 +11,9 @@ use crate::context::Context;
 /// Rotates the log of every running container that has reached the size limit.
 pub(crate) async fn rotate_all(ctx: &Context) {
     for snapshot in ctx.workers.snapshots().into_values() {
-        for container in snapshot.runtime.containers.iter().filter(|one| one.state == ContainerState::Running) {
+        for container in
+            snapshot.runtime.containers.iter().filter(|container| container.state == ContainerState::Running)
+        {
             let path = PathBuf::from(&container.log_path);
             let size = tokio::fs::metadata(&path).await.map_or(0, |metadata| metadata.len());
             if size < ctx.config.container_log_bytes_max {
@@ -27,8 +29,8 @@ pub(crate) async fn rotate_all(ctx: &Context) {
 async fn rotate(ctx: &Context, id: &str, path: &Path) -> crate::Result<()> {
     let keep = ctx.config.container_log_files_max.max(2) - 2;
     let old = rotated(path);
-    let surplus = old.len().saturating_sub(keep);
-    for file in old.iter().take(surplus) {
+    let excess = old.len().saturating_sub(keep);
+    for file in old.iter().take(excess) {
         let _ = std::fs::remove_file(file);
     }
     let stamp = Timestamp::now().strftime("%Y%m%d-%H%M%S").to_string();

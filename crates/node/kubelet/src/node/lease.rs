@@ -14,12 +14,12 @@ const NAMESPACE: &str = "kube-node-lease";
 const RETRY: Duration = Duration::from_millis(200);
 
 /// Renews the Lease every quarter of its duration.
-pub(super) async fn keep(ctx: Ctx) {
-    let mut known = None;
+pub(super) async fn run(ctx: Ctx) {
+    let mut cached = None;
     loop {
-        let wait = match renew(&ctx, known.take()).await {
+        let wait = match renew(&ctx, cached.take()).await {
             Ok(lease) => {
-                known = Some(lease);
+                cached = Some(lease);
                 ctx.config.lease_duration / 4
             }
             Err(error) => {
@@ -31,14 +31,14 @@ pub(super) async fn keep(ctx: Ctx) {
     }
 }
 
-async fn renew(ctx: &Ctx, known: Option<Lease>) -> coracle_client::Result<Lease> {
+async fn renew(ctx: &Ctx, cached: Option<Lease>) -> coracle_client::Result<Lease> {
     let api = Api::<Lease>::namespaced(&ctx.client, NAMESPACE);
     let name = &ctx.config.node_name;
-    let known = match known {
-        Some(known) => Some(known),
+    let cached = match cached {
+        Some(cached) => Some(cached),
         None => api.get_opt(name).await?,
     };
-    let Some(mut lease) = known else { return api.create(&fresh(ctx).await?).await };
+    let Some(mut lease) = cached else { return api.create(&new_lease(ctx).await?).await };
     lease.spec = Some(spec(ctx));
     api.update(&lease).await
 }
@@ -52,7 +52,7 @@ fn spec(ctx: &Ctx) -> LeaseSpec {
     }
 }
 
-async fn fresh(ctx: &Ctx) -> coracle_client::Result<Lease> {
+async fn new_lease(ctx: &Ctx) -> coracle_client::Result<Lease> {
     let name = ctx.config.node_name.clone();
     let node = Api::<Node>::all(&ctx.client).get(&name).await?;
     let owner = OwnerReference {

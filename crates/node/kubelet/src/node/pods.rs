@@ -13,8 +13,8 @@ use futures::FutureExt;
 use k8s_openapi::api::core::v1::{Container, Pod};
 use tokio::task::JoinSet;
 
-use crate::act::event_target;
 use crate::context::Ctx;
+use crate::execute::event_target;
 use crate::reporter::Reporter;
 use crate::sandbox::{LABEL_CONTAINER_NAME, LABEL_POD_UID};
 use crate::source::Inbox;
@@ -27,7 +27,7 @@ const REPLACE_WAIT: Duration = Duration::from_secs(10);
 
 /// The sandboxes and containers that the runtime has for one pod.
 #[derive(Debug, Default)]
-struct Found {
+struct RuntimeIds {
     namespace: String,
     name: String,
     sandboxes: Vec<String>,
@@ -49,15 +49,15 @@ pub(super) async fn run(ctx: Ctx) {
         let watch = static_pods::watch(dir, ctx.config.node_name.clone(), static_sender);
         tokio::spawn(stop.clone().run_until_cancelled_owned(watch))
     });
-    let found = survey(&ctx).await;
+    let found = list_runtime_pods(&ctx).await;
     let mirrors = Mirrors::start(&ctx, &stop);
-    let known = ctx.workers.clone();
-    let (files, ending) = (BTreeMap::new(), Vec::new());
-    let mut source = Source { found, workers: JoinSet::new(), files, ending, mirrors, ctx };
+    let registry = ctx.workers.clone();
+    let (manifests, ending) = (BTreeMap::new(), Vec::new());
+    let mut manager = PodManager { found, workers: JoinSet::new(), manifests, ending, mirrors, ctx };
     // Static pods run without the API server.
     if watching.is_some() {
         match stop.run_until_cancelled(static_pods.recv()).await {
-            Some(Some(list)) => source.set_files(list),
+            Some(Some(list)) => manager.set_static_pods(list),
             Some(None) => {}
             None => return,
         }
@@ -66,9 +66,9 @@ pub(super) async fn run(ctx: Ctx) {
         loop {
             tokio::select! {
                 () = pods.wait_synced() => return,
-                Some(list) = static_pods.recv() => source.set_files(list),
-                () = known.closed() => source.open_files(),
-                Some(event) = events.recv() => source.tell(&event).await,
+                Some(list) = static_pods.recv() => manager.set_static_pods(list),
+                () = registry.closed() => manager.start_static_pods(),
+                Some(event) = events.recv() => manager.dispatch_event(&event).await,
             }
         }
     };
@@ -76,97 +76,98 @@ pub(super) async fn run(ctx: Ctx) {
         return;
     }
     let mut changes = pods.subscribe();
-    source.first(&pods);
+    manager.initial_sync(&pods);
     loop {
         tokio::select! {
             () = stop.cancelled() => break,
-            Some(list) = static_pods.recv() => source.set_files(list),
-            () = known.closed() => source.open_files(),
-            batch = changes.next() => batch.into_iter().for_each(|change| source.handle(change)),
+            Some(list) = static_pods.recv() => manager.set_static_pods(list),
+            () = registry.closed() => manager.start_static_pods(),
+            batch = changes.next() => batch.into_iter().for_each(|change| manager.handle(change)),
             event = events.recv() => match event {
-                Some(event) => source.tell(&event).await,
+                Some(event) => manager.dispatch_event(&event).await,
                 None => break,
             },
-            Some(ended) = source.workers.join_next() => {
+            Some(ended) = manager.workers.join_next() => {
                 if let Ok(Some(uid)) = ended {
-                    source.replace_worker(&uid, &pods).await;
+                    manager.replace_worker(&uid, &pods).await;
                 }
             }
         }
     }
-    while source.workers.join_next().await.is_some() {}
+    while manager.workers.join_next().await.is_some() {}
 }
 
-struct Source {
+struct PodManager {
     ctx: Ctx,
-    found: BTreeMap<String, Found>,
+    found: BTreeMap<String, RuntimeIds>,
     /// A task returns its pod's UID if it panicked.
     workers: JoinSet<Option<String>>,
     /// Static pods by UID.
-    files: BTreeMap<String, Arc<Pod>>,
+    manifests: BTreeMap<String, Arc<Pod>>,
     /// Static pods whose manifest is gone and that may still be terminating.
     ending: Vec<Arc<Pod>>,
     mirrors: Mirrors,
 }
 
-impl Source {
+impl PodManager {
     /// Replaces the set of static pods.
-    fn set_files(&mut self, list: Vec<Pod>) {
-        let fresh = list.into_iter().map(|pod| (pod.uid().to_owned(), Arc::new(pod))).collect();
-        for (uid, pod) in std::mem::replace(&mut self.files, fresh) {
-            if self.files.contains_key(&uid) {
+    fn set_static_pods(&mut self, list: Vec<Pod>) {
+        let updated = list.into_iter().map(|pod| (pod.uid().to_owned(), Arc::new(pod))).collect();
+        for (uid, pod) in std::mem::replace(&mut self.manifests, updated) {
+            if self.manifests.contains_key(&uid) {
                 continue;
             }
             if let Some(inbox) = self.ctx.workers.get(&uid) {
                 // Release its resources now, so that its replacement can be admitted.
                 self.ctx.admission.release(&uid);
-                inbox.post(|news| news.gone = true);
+                inbox.post(|updates| updates.gone = true);
                 self.ending.push(pod);
             }
         }
-        self.mirrors.set(self.files.values().cloned().collect());
-        self.open_files();
+        self.mirrors.set(self.manifests.values().cloned().collect());
+        self.start_static_pods();
     }
 
     /// Starts the static pods that have no worker. One waits while a pod of the same name terminates, which may be the
     /// same pod if its manifest was briefly missing. Source: kubelet `allowStaticPodStart`.
-    fn open_files(&mut self) {
+    fn start_static_pods(&mut self) {
         self.ending.retain(|pod| self.ctx.workers.get(pod.uid()).is_some());
-        for (uid, pod) in self.files.clone() {
-            let is_taken = |other: &Arc<Pod>| (other.namespace(), other.name()) == (pod.namespace(), pod.name());
-            if self.ending.iter().any(is_taken) {
+        for (uid, pod) in self.manifests.clone() {
+            let has_same_name = |other: &Arc<Pod>| (other.namespace(), other.name()) == (pod.namespace(), pod.name());
+            if self.ending.iter().any(has_same_name) {
                 continue;
             }
             if let Some(inbox) = self.ctx.workers.open(&uid) {
                 let reporter = Reporter::for_mirror(&self.ctx.client, &pod);
-                self.begin(&inbox, pod, reporter);
+                self.start_worker(&inbox, pod, reporter);
             }
         }
     }
 
     /// Starts workers for the pods in the API, and terminates pods that exist only in the runtime.
-    fn first(&mut self, pods: &Informer<Pod>) {
-        let mut all: Vec<Arc<Pod>> = pods.list().into_iter().filter(|pod| !is_mirror(pod)).map(of_api).collect();
+    fn initial_sync(&mut self, pods: &Informer<Pod>) {
+        let mut all: Vec<Arc<Pod>> =
+            pods.list().into_iter().filter(|pod| !is_mirror(pod)).map(mark_api_source).collect();
         // Admit running pods first, then the rest from oldest to newest.
         let runs = |pod: &Arc<Pod>| self.found.contains_key(pod.uid());
         all.sort_by_key(|pod| (!runs(pod), pod.metadata.creation_timestamp.as_ref().map(|time| time.0)));
         for pod in all {
             self.open(pod);
         }
-        self.end_unknown();
+        self.terminate_orphans();
         self.ctx.workers.set_complete();
     }
 
     /// Terminates pods that exist only in the runtime.
-    fn end_unknown(&mut self) {
+    fn terminate_orphans(&mut self) {
         for (uid, found) in std::mem::take(&mut self.found) {
             let containers = found.container_names.iter();
             let containers = containers.map(|name| Container { name: name.clone(), ..Container::default() });
             let pod = Worker::orphan(&found.namespace, &found.name, &uid, containers.collect());
             tracing::info!(pod = found.name, namespace = found.namespace, uid, "terminating orphaned pod");
             let Some(inbox) = self.ctx.workers.open(&uid) else { continue };
-            post_found(&inbox, found);
-            inbox.post(|news| news.gone = true);
+            post_runtime_ids(&inbox, found);
+            inbox.post(|updates| updates.gone = true);
             self.spawn(uid, Worker::new(self.ctx.clone(), inbox, pod, None));
         }
     }
@@ -176,35 +177,35 @@ impl Source {
         let pause = async move {
             let _ = stop.run_until_cancelled(tokio::time::sleep(REPLACE_WAIT)).await;
         };
-        self.workers.spawn(watched(uid, worker.run(), pause));
+        self.workers.spawn(catch_panic(uid, worker.run(), pause));
     }
 
     /// Replaces a worker that panicked, recovering the pod as after a kubelet restart.
     async fn replace_worker(&mut self, uid: &str, pods: &Informer<Pod>) {
-        self.found = survey(&self.ctx).await;
+        self.found = list_runtime_pods(&self.ctx).await;
         self.found.retain(|other, _| other == uid);
         // No await may follow: the directory of a pod without a worker is garbage collected.
         self.ctx.workers.close(uid);
         self.ctx.admission.release(uid);
-        if let Some(pod) = self.files.get(uid).cloned() {
+        if let Some(pod) = self.manifests.get(uid).cloned() {
             if let Some(inbox) = self.ctx.workers.open(uid) {
                 let reporter = Reporter::for_mirror(&self.ctx.client, &pod);
-                self.begin(&inbox, pod, reporter);
+                self.start_worker(&inbox, pod, reporter);
             }
         } else if let Some(pod) = pods.list().into_iter().find(|pod| pod.uid() == uid) {
-            self.open(of_api(pod));
+            self.open(mark_api_source(pod));
         }
-        self.end_unknown();
+        self.terminate_orphans();
     }
 
     fn handle(&mut self, change: Change<Pod>) {
         if change.new.as_ref().or(change.old.as_ref()).is_some_and(|pod| is_mirror(pod)) {
-            self.mirrors.look();
+            self.mirrors.request_sync();
             if let Some(mirror) = change.new
-                && let Some((uid, _)) = self.files.iter().find(|(_, pod)| static_pods::mirrors(&mirror, pod))
+                && let Some((uid, _)) = self.manifests.iter().find(|(_, pod)| static_pods::mirrors(&mirror, pod))
                 && let Some(inbox) = self.ctx.workers.get(uid)
             {
-                inbox.post(|news| news.mirror = Some(mirror));
+                inbox.post(|updates| updates.mirror = Some(mirror));
             }
             return;
         }
@@ -214,12 +215,12 @@ impl Source {
             // The scheduler already considers its resources free, even while it terminates.
             self.ctx.admission.release(&uid);
             if let Some(inbox) = self.ctx.workers.get(&uid) {
-                inbox.post(|news| news.gone = true);
+                inbox.post(|updates| updates.gone = true);
             }
         }
-        let Some(pod) = change.new.map(of_api) else { return };
+        let Some(pod) = change.new.map(mark_api_source) else { return };
         match self.ctx.workers.get(pod.uid()) {
-            Some(inbox) => inbox.post(|news| news.pod = Some(pod)),
+            Some(inbox) => inbox.post(|updates| updates.pod = Some(pod)),
             None => self.open(pod),
         }
     }
@@ -227,56 +228,56 @@ impl Source {
     fn open(&mut self, pod: Arc<Pod>) {
         let Some(inbox) = self.ctx.workers.open(pod.uid()) else { return };
         let reporter = Reporter::start(&self.ctx.client, &pod);
-        self.begin(&inbox, pod, reporter);
+        self.start_worker(&inbox, pod, reporter);
     }
 
     /// Runs admission and starts a worker. A rejected pod also gets one, to report its status.
-    fn begin(&mut self, inbox: &Arc<Inbox>, pod: Arc<Pod>, reporter: Reporter) {
+    fn start_worker(&mut self, inbox: &Arc<Inbox>, pod: Arc<Pod>, reporter: Reporter) {
         let ctx = self.ctx.clone();
         let found = self.found.remove(pod.uid());
         let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
-        let over = matches!(phase, Some("Succeeded" | "Failed"));
+        let is_terminal = matches!(phase, Some("Succeeded" | "Failed"));
         let (runs, uid) = (found.is_some(), pod.uid().to_owned());
-        let judged = match &found {
+        let admission = match &found {
             Some(_) => {
                 ctx.admission.adopt(&pod);
                 Ok(())
             }
-            None if over || pod.is_deleting() => Ok(()),
+            None if is_terminal || pod.is_deleting() => Ok(()),
             None => ctx.admission.admit(&pod),
         };
         if let Some(found) = found {
-            post_found(inbox, found);
+            post_runtime_ids(inbox, found);
         }
         let mut worker = Worker::new(ctx, inbox.clone(), pod, Some(reporter));
-        if let Err(rejection) = judged {
+        if let Err(rejection) = admission {
             worker.reject(rejection);
-        } else if over && !runs {
+        } else if is_terminal && !runs {
             worker.stay_rejected();
         }
         self.spawn(uid, worker);
     }
 
-    async fn tell(&mut self, event: &RuntimeEvent) {
+    async fn dispatch_event(&mut self, event: &RuntimeEvent) {
         let Some((uid, sandbox, container)) = event_target(event) else {
-            for (uid, found) in survey(&self.ctx).await {
+            for (uid, found) in list_runtime_pods(&self.ctx).await {
                 if let Some(inbox) = self.ctx.workers.get(&uid) {
-                    post_found(&inbox, found);
+                    post_runtime_ids(&inbox, found);
                 }
             }
             return;
         };
         if let Some(inbox) = self.ctx.workers.get(uid) {
-            inbox.post(|news| {
-                news.sandboxes.push(sandbox.to_owned());
-                news.containers.extend(container.map(str::to_owned));
+            inbox.post(|updates| {
+                updates.sandboxes.push(sandbox.to_owned());
+                updates.containers.extend(container.map(str::to_owned));
             });
         }
     }
 }
 
 /// Runs a worker to completion. If it panics, waits for `pause` and returns the pod's UID.
-async fn watched(uid: String, work: impl Future<Output = ()>, pause: impl Future<Output = ()>) -> Option<String> {
+async fn catch_panic(uid: String, work: impl Future<Output = ()>, pause: impl Future<Output = ()>) -> Option<String> {
     if AssertUnwindSafe(work).catch_unwind().await.is_ok() {
         return None;
     }
@@ -287,7 +288,7 @@ async fn watched(uid: String, work: impl Future<Output = ()>, pause: impl Future
 
 /// Overwrites a forged source annotation on a pod from the API. Static pods preempt others and are exempt from
 /// eviction.
-fn of_api(mut pod: Arc<Pod>) -> Arc<Pod> {
+fn mark_api_source(mut pod: Arc<Pod>) -> Arc<Pod> {
     if is_static(&pod) {
         let annotations = Arc::make_mut(&mut pod).metadata.annotations.get_or_insert_default();
         annotations.insert(static_pods::SOURCE.to_owned(), "api".to_owned());
@@ -295,17 +296,17 @@ fn of_api(mut pod: Arc<Pod>) -> Arc<Pod> {
     pod
 }
 
-fn post_found(inbox: &Inbox, found: Found) {
-    inbox.post(|news| {
-        news.sandboxes.extend(found.sandboxes);
-        news.containers.extend(found.containers);
+fn post_runtime_ids(inbox: &Inbox, found: RuntimeIds) {
+    inbox.post(|updates| {
+        updates.sandboxes.extend(found.sandboxes);
+        updates.containers.extend(found.containers);
     });
 }
 
 /// Lists the runtime's sandboxes and containers by pod UID, retrying until it succeeds.
-async fn survey(ctx: &Ctx) -> BTreeMap<String, Found> {
+async fn list_runtime_pods(ctx: &Ctx) -> BTreeMap<String, RuntimeIds> {
     loop {
-        match try_survey(ctx).await {
+        match try_list_runtime_pods(ctx).await {
             Ok(found) => return found,
             Err(error) => tracing::warn!(%error, "failed to list sandboxes and containers"),
         }
@@ -313,8 +314,8 @@ async fn survey(ctx: &Ctx) -> BTreeMap<String, Found> {
     }
 }
 
-async fn try_survey(ctx: &Ctx) -> coracle_cri::Result<BTreeMap<String, Found>> {
-    let mut all: BTreeMap<String, Found> = BTreeMap::new();
+async fn try_list_runtime_pods(ctx: &Ctx) -> coracle_cri::Result<BTreeMap<String, RuntimeIds>> {
+    let mut all: BTreeMap<String, RuntimeIds> = BTreeMap::new();
     for sandbox in ctx.runtime.list_pod_sandboxes().await? {
         if let Some(users) = &sandbox.namespaces.user {
             ctx.users.remember(&sandbox.metadata.uid, users);
@@ -338,15 +339,15 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_worker_that_panicked_is_told_of() {
-        let run = |is_well: bool| watched("u".to_owned(), async move { assert!(is_well) }, async {});
+    async fn reports_a_panicked_worker() {
+        let run = |succeeds: bool| catch_panic("u".to_owned(), async move { assert!(succeeds) }, async {});
         assert_eq!((run(true).await, run(false).await), (None, Some("u".to_owned())));
     }
 
     #[test]
-    fn a_pod_of_the_api_cannot_pass_for_a_static_one() {
+    fn api_pods_cannot_claim_to_be_static() {
         let mut pod = Pod::default();
         pod.metadata.annotations = Some([(static_pods::SOURCE.to_owned(), "file".to_owned())].into());
-        assert!(is_static(&pod) && !is_static(&of_api(Arc::new(pod))));
+        assert!(is_static(&pod) && !is_static(&mark_api_source(Arc::new(pod))));
     }
 }

@@ -37,20 +37,20 @@ pub(super) async fn register(ctx: &Context, port: u16) -> Node {
 
 async fn try_register(ctx: &Context, port: u16) -> coracle_client::Result<Node> {
     let api = Api::<Node>::all(&ctx.client);
-    let wanted = initial(ctx, port).await;
-    match api.create(&wanted).await {
+    let desired = initial(ctx, port).await;
+    match api.create(&desired).await {
         Err(error) if error.is_already_exists() => {}
         other => return other,
     }
-    let found = api.get(&ctx.config.node_name).await?;
-    warn_about_missing_taints(&ctx.config, &found);
+    let existing = api.get(&ctx.config.node_name).await?;
+    warn_about_missing_taints(&ctx.config, &existing);
     let missing: BTreeMap<_, _> = labels(&ctx.config, &ctx.machine)
         .into_iter()
-        .filter(|(key, value)| found.label(key) != Some(value.as_str()))
+        .filter(|(key, value)| existing.label(key) != Some(value.as_str()))
         .collect();
     let annotations = &ctx.config.annotations;
-    if missing.is_empty() && annotations.iter().all(|(key, value)| found.annotation(key) == Some(value.as_str())) {
-        return Ok(found);
+    if missing.is_empty() && annotations.iter().all(|(key, value)| existing.annotation(key) == Some(value.as_str())) {
+        return Ok(existing);
     }
     let patch = Patch::Strategic(coracle_json::json!({"metadata": {"labels": missing, "annotations": annotations}}));
     api.patch(&ctx.config.node_name, &patch, &PatchParams::default()).await
@@ -68,7 +68,7 @@ fn warn_about_missing_taints(config: &Config, node: &Node) {
 }
 
 /// Builds a Node from local information, for admitting pods before the API server is reachable.
-pub(super) fn stand_in(config: &Config, machine: &Machine) -> Node {
+pub(super) fn placeholder_node(config: &Config, machine: &Machine) -> Node {
     Node {
         metadata: ObjectMeta {
             name: Some(config.node_name.clone()),
@@ -102,14 +102,15 @@ async fn initial(ctx: &Context, port: u16) -> Node {
 
 fn labels(config: &Config, machine: &Machine) -> BTreeMap<String, String> {
     let arch = machine.architecture.as_str();
-    let own = [
+    let defaults = [
         ("beta.kubernetes.io/arch", arch),
         ("beta.kubernetes.io/os", "linux"),
         ("kubernetes.io/arch", arch),
         ("kubernetes.io/hostname", config.node_name.as_str()),
         ("kubernetes.io/os", "linux"),
     ];
-    let mut labels: BTreeMap<_, _> = own.into_iter().map(|(key, value)| (key.to_owned(), value.to_owned())).collect();
+    let mut labels: BTreeMap<_, _> =
+        defaults.into_iter().map(|(key, value)| (key.to_owned(), value.to_owned())).collect();
     labels.extend(config.labels.clone());
     labels
 }

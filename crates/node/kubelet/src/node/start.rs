@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use coracle_api_types::Object;
 use coracle_client::{Api, EventRecorder, Informer, ListParams};
-use coracle_plan_pods::NodeFacts;
+use coracle_plan_pods::NodeInfo;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -21,7 +21,7 @@ use crate::objects::ObjectCache;
 use crate::pull_records::PullRecords;
 use crate::source::Workers;
 use crate::tokens::TokenCache;
-use crate::{BoxIo, Config, Deps, Result, ServingTls, api, classes, eviction, gc};
+use crate::{BoxIo, Config, Deps, Result, ServingTls, api, eviction, gc, qos_cgroups};
 
 /// A running kubelet. Its tasks stop when its cancellation token is cancelled; containers keep running.
 pub struct Kubelet {
@@ -52,10 +52,10 @@ impl Kubelet {
         }
         let port = address.map_or(0, |address| address.port());
         tasks.spawn(stop.clone().run_until_cancelled_owned(node_loop(ctx.clone(), port, ready_sender)).discard());
-        tasks.spawn(stop.clone().run_until_cancelled_owned(lease::keep(ctx.clone())).discard());
+        tasks.spawn(stop.clone().run_until_cancelled_owned(lease::run(ctx.clone())).discard());
         tasks.spawn(pods::run(ctx.clone()));
         tasks.spawn(stop.clone().run_until_cancelled_owned(gc::run(ctx.clone())).discard());
-        tasks.spawn(stop.clone().run_until_cancelled_owned(classes::keep(ctx.clone())).discard());
+        tasks.spawn(stop.clone().run_until_cancelled_owned(qos_cgroups::run(ctx.clone())).discard());
         tasks.spawn(stop.clone().run_until_cancelled_owned(eviction::run(ctx.clone())).discard());
         Ok(Self { ctx, address, updater, ready, tasks })
     }
@@ -128,9 +128,9 @@ impl InProcessConnector {
     /// Opens an HTTP/1.1 connection with the privileges of the API server.
     #[must_use]
     pub fn connect(&self) -> tokio::io::DuplexStream {
-        let (ours, theirs) = tokio::io::duplex(api::PIPE_BYTES);
-        tokio::spawn(api::serve(self.ctx.clone(), ours, api::Peer::ApiServer));
-        theirs
+        let (server, client) = tokio::io::duplex(api::PIPE_BYTES);
+        tokio::spawn(api::serve(self.ctx.clone(), server, api::Peer::ApiServer));
+        client
     }
 }
 
@@ -145,7 +145,7 @@ impl<F: Future> Discard for F {}
 async fn context(config: Config, deps: &Deps, stop: CancellationToken) -> Result<Ctx> {
     let version = deps.runtime.version().await?;
     let machine = coracle_host::info::machine();
-    let facts = NodeFacts {
+    let node_info = NodeInfo {
         ips: Vec::new(),
         runtime_name: version.runtime_name,
         memory_capacity: i64::try_from(machine.memory).unwrap_or(i64::MAX),
@@ -153,8 +153,8 @@ async fn context(config: Config, deps: &Deps, stop: CancellationToken) -> Result
     let client = deps.client.with_user_agent("kubelet");
     let workers = Workers::default();
     let metrics = Arc::new(Metrics::default());
-    let own = ListParams::default().fields(&format!("metadata.name={}", config.node_name));
-    let node = Informer::start(Api::all(&client), own, stop.clone());
+    let params = ListParams::default().fields(&format!("metadata.name={}", config.node_name));
+    let node = Informer::start(Api::all(&client), params, stop.clone());
     let services = Informer::start(Api::all(&client), ListParams::default(), stop.clone());
     let pulls = PullRecords::open(config.root_dir.join("pulled-images.json"), &deps.images.list_images().await?);
     Ok(Arc::new(Context {
@@ -168,11 +168,11 @@ async fn context(config: Config, deps: &Deps, stop: CancellationToken) -> Result
         runtime: Arc::new(InstrumentedRuntime::new(deps.runtime.clone(), metrics.clone())),
         metrics,
         runtime_version: version.runtime_version,
-        facts,
+        node: node_info,
         node_ips: watch::Sender::new(config.node_ips.clone()),
         admission: Admission::new(
             node,
-            register::stand_in(&config, &machine),
+            register::placeholder_node(&config, &machine),
             workers.clone(),
             config.host_sockets.clone(),
         ),

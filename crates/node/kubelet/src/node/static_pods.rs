@@ -34,7 +34,7 @@ const MIRROR: &str = "kubernetes.io/config.mirror";
 const FILE_BYTES_MAX: u64 = 10 << 20;
 const FILES_MAX: usize = 256;
 /// File changes within this time lead to one read.
-const SETTLE: Duration = Duration::from_millis(100);
+const DEBOUNCE: Duration = Duration::from_millis(100);
 /// The polling interval if the directory cannot be watched. Source: kubelet `fileCheckFrequency`.
 const READ_INTERVAL: Duration = Duration::from_secs(20);
 const RETRY: Duration = Duration::from_secs(1);
@@ -51,16 +51,16 @@ pub(super) fn is_mirror(pod: &Pod) -> bool {
 /// Sends the pods of a manifest directory, initially and whenever it changes.
 pub(super) async fn watch(dir: PathBuf, node_name: String, sender: mpsc::Sender<Vec<Pod>>) {
     let watcher = watcher(&dir);
-    let mut told: BTreeMap<PathBuf, String> = BTreeMap::new();
+    let mut reported: BTreeMap<PathBuf, String> = BTreeMap::new();
     loop {
-        let (folder, node) = (dir.clone(), node_name.clone());
-        let read = tokio::task::spawn_blocking(move || read_folder(&folder, &node)).await;
-        let (list, refused) = read.unwrap_or_default();
+        let (manifest_dir, node) = (dir.clone(), node_name.clone());
+        let read = tokio::task::spawn_blocking(move || read_manifests(&manifest_dir, &node)).await;
+        let (list, rejected) = read.unwrap_or_default();
         // Log each error once, however often the directory is read.
-        for (path, error) in refused.iter().filter(|(path, error)| told.get(*path) != Some(*error)) {
+        for (path, error) in rejected.iter().filter(|(path, error)| reported.get(*path) != Some(*error)) {
             tracing::warn!(error, path = %path.display(), "failed to read static pod manifest");
         }
-        told = refused;
+        reported = rejected;
         if sender.send(list).await.is_err() {
             return;
         }
@@ -68,38 +68,38 @@ pub(super) async fn watch(dir: PathBuf, node_name: String, sender: mpsc::Sender<
             Some(watcher) => watcher.changed().await,
             None => tokio::time::sleep(READ_INTERVAL).await,
         }
-        tokio::time::sleep(SETTLE).await;
+        tokio::time::sleep(DEBOUNCE).await;
     }
 }
 
 fn watcher(dir: &Path) -> Option<Watcher> {
     let _ = std::fs::create_dir_all(dir);
-    let what = WatchFlags::CLOSE_WRITE | WatchFlags::MOVED_FROM | WatchFlags::MOVED_TO | WatchFlags::DELETE;
-    Watcher::new(&[(dir, what)])
+    let flags = WatchFlags::CLOSE_WRITE | WatchFlags::MOVED_FROM | WatchFlags::MOVED_TO | WatchFlags::DELETE;
+    Watcher::new(&[(dir, flags)])
 }
 
 /// Returns the pods of a directory, and the errors of skipped files. As upstream, the last file that defines a pod
 /// wins.
-fn read_folder(dir: &Path, node_name: &str) -> (Vec<Pod>, BTreeMap<PathBuf, String>) {
+fn read_manifests(dir: &Path, node_name: &str) -> (Vec<Pod>, BTreeMap<PathBuf, String>) {
     let mut files: Vec<PathBuf> =
         std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path()).collect();
     files.sort();
     let hidden = |path: &PathBuf| path.file_name().is_none_or(|name| name.to_string_lossy().starts_with('.'));
     files.retain(|path| !hidden(path) && path.is_file());
-    let (mut pods, mut refused) = (BTreeMap::new(), BTreeMap::new());
+    let (mut pods, mut rejected) = (BTreeMap::new(), BTreeMap::new());
     for path in files.into_iter().take(FILES_MAX) {
         match read_file(&path, node_name) {
             Ok(pod) => {
                 let error = format!("{} has a pod of the same name", path.display());
                 let name = (pod.namespace().to_owned(), pod.name().to_owned());
                 if let Some((earlier, _)) = pods.insert(name, (path, pod)) {
-                    refused.insert(earlier, error);
+                    rejected.insert(earlier, error);
                 }
             }
-            Err(error) => drop(refused.insert(path, error)),
+            Err(error) => drop(rejected.insert(path, error)),
         }
     }
-    (pods.into_values().map(|(_, pod)| pod).collect(), refused)
+    (pods.into_values().map(|(_, pod)| pod).collect(), rejected)
 }
 
 fn read_file(path: &Path, node_name: &str) -> Result<Pod, String> {
@@ -115,13 +115,13 @@ fn read_file(path: &Path, node_name: &str) -> Result<Pod, String> {
         return Err("not a pod: metadata.name and spec are required".to_owned());
     }
     check(&pod)?;
-    Ok(complete(pod, &text, path, node_name))
+    Ok(apply_defaults(pod, &text, path, node_name))
 }
 
 /// Validates what a pod needs in order to run. The API server validates the rest when the mirror pod is created.
 fn check(pod: &Pod) -> Result<(), String> {
-    if let Some(why) = is_dns1123_subdomain(pod.name()).first() {
-        return Err(format!("metadata.name: Invalid value: {:?}: {why}", pod.name()));
+    if let Some(reason) = is_dns1123_subdomain(pod.name()).first() {
+        return Err(format!("metadata.name: Invalid value: {:?}: {reason}", pod.name()));
     }
     let spec = pod.spec.clone().unwrap_or_default();
     if spec.containers.is_empty() {
@@ -130,12 +130,12 @@ fn check(pod: &Pod) -> Result<(), String> {
     for (field, list) in [("containers", spec.containers), ("initContainers", spec.init_containers.unwrap_or_default())]
     {
         for (index, container) in list.iter().enumerate() {
-            let place = format!("spec.{field}[{index}]");
-            if let Some(why) = is_dns1123_label(&container.name).first() {
-                return Err(format!("{place}.name: Invalid value: {:?}: {why}", container.name));
+            let field_path = format!("spec.{field}[{index}]");
+            if let Some(reason) = is_dns1123_label(&container.name).first() {
+                return Err(format!("{field_path}.name: Invalid value: {:?}: {reason}", container.name));
             }
             if container.image.as_deref().unwrap_or_default().is_empty() {
-                return Err(format!("{place}.image: Required value"));
+                return Err(format!("{field_path}.image: Required value"));
             }
         }
     }
@@ -148,7 +148,7 @@ fn check(pod: &Pod) -> Result<(), String> {
 }
 
 /// Applies API defaults and the annotations of a static pod.
-fn complete(mut pod: Pod, text: &str, path: &Path, node_name: &str) -> Pod {
+fn apply_defaults(mut pod: Pod, text: &str, path: &Path, node_name: &str) -> Pod {
     let mut hash = Sha256::new();
     hash.update(node_name);
     hash.update(path.as_os_str().as_encoded_bytes());
@@ -183,42 +183,42 @@ fn complete(mut pod: Pod, text: &str, path: &Path, node_name: &str) -> Pod {
 /// Keeps the mirror pods in the API up to date.
 pub(super) struct Mirrors {
     /// `None` until the manifests have been read.
-    wanted: watch::Sender<Option<Vec<Arc<Pod>>>>,
+    desired: watch::Sender<Option<Vec<Arc<Pod>>>>,
     wake: Arc<Notify>,
 }
 
 impl Mirrors {
     pub(super) fn start(ctx: &Ctx, stop: &CancellationToken) -> Self {
-        let (wanted, receiver) = watch::channel(None);
+        let (desired, receiver) = watch::channel(None);
         let wake = Arc::new(Notify::new());
-        let keeper = Keeper { ctx: ctx.clone(), wanted: receiver, wake: wake.clone(), refused: HashSet::new() };
-        tokio::spawn(stop.clone().run_until_cancelled_owned(keeper.run()));
-        Self { wanted, wake }
+        let syncer = MirrorSyncer { ctx: ctx.clone(), desired: receiver, wake: wake.clone(), rejected: HashSet::new() };
+        tokio::spawn(stop.clone().run_until_cancelled_owned(syncer.run()));
+        Self { desired, wake }
     }
 
     pub(super) fn set(&self, pods: Vec<Arc<Pod>>) {
-        self.wanted.send_replace(Some(pods));
+        self.desired.send_replace(Some(pods));
         self.wake.notify_one();
     }
 
     /// Requests a sync, because a mirror pod has changed.
-    pub(super) fn look(&self) {
+    pub(super) fn request_sync(&self) {
         self.wake.notify_one();
     }
 }
 
-struct Keeper {
+struct MirrorSyncer {
     ctx: Ctx,
-    wanted: watch::Receiver<Option<Vec<Arc<Pod>>>>,
+    desired: watch::Receiver<Option<Vec<Arc<Pod>>>>,
     wake: Arc<Notify>,
     /// The UIDs of static pods whose mirror pod the API server rejects.
-    refused: HashSet<String>,
+    rejected: HashSet<String>,
 }
 
-impl Keeper {
+impl MirrorSyncer {
     async fn run(mut self) {
         loop {
-            match self.bring_about().await {
+            match self.sync().await {
                 Ok(()) => self.wake.notified().await,
                 Err(error) => {
                     tracing::debug!(%error, "failed to sync mirror pods");
@@ -228,33 +228,33 @@ impl Keeper {
         }
     }
 
-    async fn bring_about(&mut self) -> coracle_client::Result<()> {
-        let Some(wanted) = self.wanted.borrow_and_update().clone() else { return Ok(()) };
+    async fn sync(&mut self) -> coracle_client::Result<()> {
+        let Some(desired) = self.desired.borrow_and_update().clone() else { return Ok(()) };
         let mut failed = None;
-        for pod in &wanted {
+        for pod in &desired {
             match self.ensure(pod).await {
                 Err(error) if error.status().is_some_and(|status| status.is("Invalid")) => {
                     // The static pod runs regardless.
-                    if self.refused.insert(pod.uid().to_owned()) {
+                    if self.rejected.insert(pod.uid().to_owned()) {
                         tracing::warn!(%error, pod = pod.name(), "API server rejected mirror pod");
                     }
                 }
                 Err(error) => failed = Some(error),
-                Ok(()) => drop(self.refused.remove(pod.uid())),
+                Ok(()) => drop(self.rejected.remove(pod.uid())),
             }
         }
-        self.remove_orphans(&wanted).await?;
+        self.remove_orphans(&desired).await?;
         failed.map_or(Ok(()), Err)
     }
 
     /// Deletes mirror pods whose manifest is gone, including those removed while the kubelet was stopped.
-    async fn remove_orphans(&self, wanted: &[Arc<Pod>]) -> coracle_client::Result<()> {
-        let own = ListParams::default().fields(&format!("spec.nodeName={}", self.ctx.config.node_name));
-        let shown = Api::<Pod>::all(&self.ctx.client).list(&own).await?;
-        let is_wanted = |mirror: &Pod| {
-            wanted.iter().any(|pod| (pod.namespace(), pod.name()) == (mirror.namespace(), mirror.name()))
+    async fn remove_orphans(&self, desired: &[Arc<Pod>]) -> coracle_client::Result<()> {
+        let params = ListParams::default().fields(&format!("spec.nodeName={}", self.ctx.config.node_name));
+        let listed = Api::<Pod>::all(&self.ctx.client).list(&params).await?;
+        let is_desired = |mirror: &Pod| {
+            desired.iter().any(|pod| (pod.namespace(), pod.name()) == (mirror.namespace(), mirror.name()))
         };
-        for mirror in shown.items.iter().filter(|pod| is_mirror(pod) && !is_wanted(pod)) {
+        for mirror in listed.items.iter().filter(|pod| is_mirror(pod) && !is_desired(pod)) {
             let api = Api::<Pod>::namespaced(&self.ctx.client, mirror.namespace());
             ignore_gone(api.delete(mirror.name(), &DeleteParams::uid(mirror.uid()).grace(0)).await)?;
         }
@@ -310,60 +310,60 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_manifest_becomes_a_pod_of_this_node() {
-        let folder = tempfile::tempdir().expect("create directory");
+    fn reads_a_manifest_as_a_pod_of_this_node() {
+        let dir = tempfile::tempdir().expect("create directory");
         let text = "apiVersion: v1\nkind: Pod\nmetadata: {name: a}\nspec: {containers: [{name: c, image: i}]}\n";
         // UTF-16 with a byte order mark, as Windows tools write it.
         let bytes: Vec<u8> = format!("\u{feff}{text}").encode_utf16().flat_map(u16::to_le_bytes).collect();
-        std::fs::write(folder.path().join("a.yaml"), bytes).expect("write");
-        std::fs::write(folder.path().join("b.yaml"), "no: pod").expect("write");
-        std::fs::write(folder.path().join(".c.yaml"), text).expect("write");
-        let (pods, refused) = read_folder(folder.path(), "n1");
-        assert_eq!(refused.into_keys().collect::<Vec<_>>(), [folder.path().join("b.yaml")]);
+        std::fs::write(dir.path().join("a.yaml"), bytes).expect("write");
+        std::fs::write(dir.path().join("b.yaml"), "no: pod").expect("write");
+        std::fs::write(dir.path().join(".c.yaml"), text).expect("write");
+        let (pods, rejected) = read_manifests(dir.path(), "n1");
+        assert_eq!(rejected.into_keys().collect::<Vec<_>>(), [dir.path().join("b.yaml")]);
         let [pod] = pods.as_slice() else { panic!("one pod, not {}", pods.len()) };
         assert_eq!((pod.name(), pod.namespace(), pod.uid().len()), ("a-n1", "default", 32));
-        assert_eq!(pods.first().map(Pod::uid), read_folder(folder.path(), "n1").0.first().map(Pod::uid));
+        assert_eq!(pods.first().map(Pod::uid), read_manifests(dir.path(), "n1").0.first().map(Pod::uid));
     }
 
     #[test]
-    fn what_cannot_run_is_told_with_its_field() {
-        let folder = tempfile::tempdir().expect("create directory");
-        let path = folder.path().join("a.yaml");
-        for (name, container, why) in [
+    fn validation_errors_name_the_field() {
+        let dir = tempfile::tempdir().expect("create directory");
+        let path = dir.path().join("a.yaml");
+        for (name, container, reason) in [
             ("Bad_", "{name: c, image: i}", r#"metadata.name: Invalid value: "Bad_": "#),
             ("a", "{name: c}", "spec.containers[0].image: Required value"),
             ("a", "{name: '', image: i}", r#"spec.containers[0].name: Invalid value: "": "#),
         ] {
             let text = format!("metadata: {{name: {name}}}\nspec: {{containers: [{container}]}}\n");
             std::fs::write(&path, text).expect("write");
-            let error = read_file(&path, "n1").expect_err(why);
-            assert!(error.starts_with(why), "{error}");
+            let error = read_file(&path, "n1").expect_err(reason);
+            assert!(error.starts_with(reason), "{error}");
         }
     }
 
     /// For example, an editor's backup file.
     #[test]
-    fn one_name_is_one_pod() {
-        let folder = tempfile::tempdir().expect("create directory");
+    fn last_manifest_wins_on_duplicate_names() {
+        let dir = tempfile::tempdir().expect("create directory");
         let write = |file: &str, name: &str, image: &str| {
             let text = format!("metadata: {{name: {name}}}\nspec: {{containers: [{{name: c, image: {image}}}]}}\n");
-            std::fs::write(folder.path().join(file), text).expect("write");
+            std::fs::write(dir.path().join(file), text).expect("write");
         };
         write("a.yaml", "a", "new");
         write("a.yaml.bak", "a", "old");
         write("b.yaml", "b", "other");
-        let (pods, refused) = read_folder(folder.path(), "n1");
+        let (pods, rejected) = read_manifests(dir.path(), "n1");
         let image = |pod: &Pod| pod.spec.as_ref()?.containers.first()?.image.clone();
         let found: Vec<_> = pods.iter().map(|pod| (pod.name(), image(pod).unwrap_or_default())).collect();
         assert_eq!(found, [("a-n1", "old".to_owned()), ("b-n1", "other".to_owned())]);
-        assert_eq!(refused.into_keys().collect::<Vec<_>>(), [folder.path().join("a.yaml")]);
+        assert_eq!(rejected.into_keys().collect::<Vec<_>>(), [dir.path().join("a.yaml")]);
     }
 
     /// Such pods could not run without the API server, which would also reject their mirror pods.
     #[test]
-    fn what_needs_the_api_is_refused() {
-        let folder = tempfile::tempdir().expect("create directory");
-        let path = folder.path().join("a.yaml");
+    fn rejects_references_to_api_objects() {
+        let dir = tempfile::tempdir().expect("create directory");
+        let path = dir.path().join("a.yaml");
         let read = |container: &str, spec: &str| {
             let text =
                 format!("metadata: {{name: a}}\nspec: {{containers: [{{name: c, image: i{container}}}]{spec}}}\n");

@@ -19,9 +19,9 @@ use crate::failures::Failures;
 use crate::reporter::replacing_list;
 
 /// How often the status is recomputed. Source: kubelet `nodeStatusUpdateFrequency`.
-const LOOK_INTERVAL: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// The interval while the node is not Ready.
-const LOOK_INTERVAL_UNREADY: Duration = Duration::from_millis(100);
+const POLL_INTERVAL_UNREADY: Duration = Duration::from_millis(100);
 /// How often an unchanged status is reported. Source: kubelet `nodeStatusReportFrequency`.
 const REPORT_SECONDS: i64 = 300;
 /// Source: kubelet `nodeStatusMaxImages`.
@@ -68,26 +68,26 @@ async fn handler(ctx: &Context) -> NodeRuntimeHandler {
 pub(super) async fn report(ctx: &Context, node: Node, port: u16, ready: watch::Sender<bool>) {
     let reference = reference(ctx);
     ctx.events.normal(&reference, "Starting", "Starting kubelet.");
-    let mut known = node.status.unwrap_or_default();
+    let mut reported = node.status.unwrap_or_default();
     let mut sent = Timestamp::UNIX_EPOCH;
     let mut failures = Failures::default();
     let mut node_ips = ctx.node_ips.subscribe();
     loop {
-        let fresh = current(ctx, port, Some(&known)).await;
+        let latest = current(ctx, port, Some(&reported)).await;
         let due = Timestamp::now().as_second() - sent.as_second() >= REPORT_SECONDS;
-        if due || without_heartbeats(&fresh) != without_heartbeats(&known) {
-            match send(ctx, &known, &fresh).await {
+        if due || without_heartbeats(&latest) != without_heartbeats(&reported) {
+            match send(ctx, &reported, &latest).await {
                 Ok(()) => {
-                    tell_changes(ctx, &reference, &known, &fresh);
+                    record_condition_events(ctx, &reference, &reported, &latest);
                     sent = Timestamp::now();
-                    known = fresh;
+                    reported = latest;
                     failures.reset();
                 }
                 Err(error) => {
                     if failures.record(Instant::now()) {
                         tracing::warn!(%error, "failed to update node status; retrying");
                     }
-                    tokio::time::sleep(LOOK_INTERVAL_UNREADY).await;
+                    tokio::time::sleep(POLL_INTERVAL_UNREADY).await;
                     continue;
                 }
             }
@@ -97,19 +97,19 @@ pub(super) async fn report(ctx: &Context, node: Node, port: u16, ready: watch::S
         {
             tracing::debug!(%error, "failed to update allocatable extended resources");
         }
-        let is_ready = condition(&known, "Ready").is_some_and(|condition| condition.status == "True");
+        let is_ready = condition(&reported, "Ready").is_some_and(|condition| condition.status == "True");
         ready.send_if_modified(|ready| std::mem::replace(ready, is_ready) != is_ready);
         tokio::select! {
-            () = tokio::time::sleep(if is_ready { LOOK_INTERVAL } else { LOOK_INTERVAL_UNREADY }) => {}
+            () = tokio::time::sleep(if is_ready { POLL_INTERVAL } else { POLL_INTERVAL_UNREADY }) => {}
             () = ctx.admission.pressure_changed() => {}
             Ok(()) = node_ips.changed() => {}
         }
     }
 }
 
-async fn send(ctx: &Context, known: &NodeStatus, fresh: &NodeStatus) -> coracle_client::Result<()> {
+async fn send(ctx: &Context, reported: &NodeStatus, latest: &NodeStatus) -> coracle_client::Result<()> {
     let value = |status: &NodeStatus| coracle_json::to_value(status).unwrap_or_default();
-    let (old, new) = (value(known), value(fresh));
+    let (old, new) = (value(reported), value(latest));
     let mut patch = coracle_json::Map::new();
     for (field, value) in new.as_object().into_iter().flatten() {
         if old.get(field) == Some(value) {
@@ -126,7 +126,7 @@ async fn send(ctx: &Context, known: &NodeStatus, fresh: &NodeStatus) -> coracle_
     patch_status(ctx, patch.into()).await
 }
 
-/// Adds deletions for resources that the machine has lost, such as a huge page size. Extended resources are not ours.
+/// Adds deletions for resources that the machine has lost, such as a huge page size. Extended resources are skipped.
 fn without_stale_resources(old: Option<&Value>, new: &Value) -> Value {
     let mut patch = new.clone();
     for (name, _) in old.and_then(Value::as_object).into_iter().flatten() {
@@ -165,8 +165,8 @@ fn without_heartbeats(status: &NodeStatus) -> NodeStatus {
         condition.last_heartbeat_time = None;
     }
     // Other clients own the extended resources.
-    status.capacity = status.capacity.map(own_resources);
-    status.allocatable = status.allocatable.map(own_resources);
+    status.capacity = status.capacity.map(native_resources);
+    status.allocatable = status.allocatable.map(native_resources);
     NodeStatus {
         addresses: status.addresses,
         capacity: status.capacity,
@@ -182,7 +182,7 @@ fn without_heartbeats(status: &NodeStatus) -> NodeStatus {
     }
 }
 
-fn own_resources(mut map: QuantityMap) -> QuantityMap {
+fn native_resources(mut map: QuantityMap) -> QuantityMap {
     map.retain(|name, _| !name.contains('/'));
     map
 }
@@ -197,7 +197,7 @@ fn reference(ctx: &Context) -> ObjectReference {
 }
 
 /// Emits an event for each condition whose status changed.
-fn tell_changes(ctx: &Context, reference: &ObjectReference, old: &NodeStatus, new: &NodeStatus) {
+fn record_condition_events(ctx: &Context, reference: &ObjectReference, old: &NodeStatus, new: &NodeStatus) {
     for condition in new.conditions.iter().flatten() {
         let before = self::condition(old, &condition.type_).map(|before| before.status.as_str());
         let now = condition.status.as_str();
@@ -221,7 +221,7 @@ fn tell_changes(ctx: &Context, reference: &ObjectReference, old: &NodeStatus, ne
 }
 
 fn addresses(ctx: &Context) -> Vec<NodeAddress> {
-    let ips = ctx.node_facts().ips;
+    let ips = ctx.node_info().ips;
     let internal = ips.into_iter().map(|ip| ("InternalIP", ip));
     let all = internal.chain([("Hostname", ctx.config.node_name.clone())]);
     all.map(|(kind, address)| NodeAddress { type_: kind.to_owned(), address }).collect()
@@ -232,7 +232,7 @@ fn node_info(ctx: &Context) -> NodeSystemInfo {
     NodeSystemInfo {
         architecture: machine.architecture.clone(),
         boot_id: machine.boot_id.clone(),
-        container_runtime_version: format!("{}://{}", ctx.facts.runtime_name, ctx.runtime_version),
+        container_runtime_version: format!("{}://{}", ctx.node.runtime_name, ctx.runtime_version),
         kernel_version: machine.kernel_version.clone(),
         kube_proxy_version: String::new(),
         kubelet_version: ctx.config.version.clone(),
@@ -257,27 +257,27 @@ async fn images(ctx: &Context) -> Vec<ContainerImage> {
 
 async fn conditions(ctx: &Context, old: Option<&NodeStatus>) -> Vec<NodeCondition> {
     let pressure = ctx.admission.pressure();
-    let short = |name: &str| pressure.contains(&name);
+    let has_pressure = |name: &str| pressure.contains(&name);
     let text = |yes: bool, when: [&'static str; 2], otherwise: [&'static str; 2]| {
         let [reason, message] = if yes { when } else { otherwise };
         (yes, reason, message.to_owned())
     };
     let memory = text(
-        short("MemoryPressure"),
+        has_pressure("MemoryPressure"),
         ["KubeletHasInsufficientMemory", "kubelet has insufficient memory available"],
         ["KubeletHasSufficientMemory", "kubelet has sufficient memory available"],
     );
     let disk = text(
-        short("DiskPressure"),
+        has_pressure("DiskPressure"),
         ["KubeletHasDiskPressure", "kubelet has disk pressure"],
         ["KubeletHasNoDiskPressure", "kubelet has no disk pressure"],
     );
     let pids = text(
-        short("PIDPressure"),
+        has_pressure("PIDPressure"),
         ["KubeletHasInsufficientPID", "kubelet has insufficient PID available"],
         ["KubeletHasSufficientPID", "kubelet has sufficient PID available"],
     );
-    let ready = match why_unready(ctx).await {
+    let ready = match not_ready_reason(ctx).await {
         None => (true, "KubeletReady", "kubelet is posting ready status".to_owned()),
         Some(message) => (false, "KubeletNotReady", message),
     };
@@ -298,7 +298,7 @@ async fn conditions(ctx: &Context, old: Option<&NodeStatus>) -> Vec<NodeConditio
     each.collect()
 }
 
-async fn why_unready(ctx: &Context) -> Option<String> {
+async fn not_ready_reason(ctx: &Context) -> Option<String> {
     let status = match ctx.runtime.status().await {
         Ok(status) => status,
         Err(error) => return Some(format!("container runtime is down: {error}")),
@@ -326,7 +326,7 @@ mod tests {
     use coracle_json::json;
 
     #[test]
-    fn resources_that_somebody_gave_the_node_are_there_for_pods() {
+    fn extended_resources_become_allocatable() {
         let changes = |capacity: Value, allocatable: Value| {
             let node = json!({"metadata": {}, "status": {"capacity": capacity, "allocatable": allocatable}});
             extended_resources(&coracle_json::from_value(node).expect("a node"))

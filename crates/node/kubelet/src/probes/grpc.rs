@@ -12,26 +12,28 @@ const SERVING: u64 = 1;
 
 /// Sends one health check. Error messages match upstream's prober.
 pub(crate) async fn probe(host: &str, port: u16, service: &str, limit: Duration) -> Result<(), String> {
-    let shown = if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
-    let slow =
-        format!("timeout: failed to connect service {shown:?} within {}s: context deadline exceeded", limit.as_secs());
+    let address = if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
+    let timed_out = format!(
+        "timeout: failed to connect service {address:?} within {}s: context deadline exceeded",
+        limit.as_secs()
+    );
     match tokio::time::timeout(limit, check(host, port, service, limit)).await {
         Ok(result) => result,
-        Err(_) => Err(slow),
+        Err(_) => Err(timed_out),
     }
 }
 
 async fn check(host: &str, port: u16, service: &str, limit: Duration) -> Result<(), String> {
-    let shown = if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
-    let failed = |what: String| format!("error: health rpc probe failed: {what}");
+    let address = if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
+    let failed = |cause: String| format!("error: health rpc probe failed: {cause}");
     let tcp = tcp::dial(host, port, limit).await.map_err(|_| {
-        format!("timeout: failed to connect service {shown:?} within {}s: context deadline exceeded", limit.as_secs())
+        format!("timeout: failed to connect service {address:?} within {}s: context deadline exceeded", limit.as_secs())
     })?;
     let text = |error: hyper::Error| failed(error.to_string());
     let (mut sender, connection) =
         hyper::client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(tcp)).await.map_err(text)?;
     let connection = tokio::spawn(connection);
-    let request = http::Request::post(format!("http://{shown}/grpc.health.v1.Health/Check"))
+    let request = http::Request::post(format!("http://{address}/grpc.health.v1.Health/Check"))
         .header("content-type", "application/grpc")
         .header("te", "trailers")
         .header("user-agent", "kube-probe/1.36 grpc-go/1.0")
@@ -106,10 +108,10 @@ mod tests {
     use super::*;
 
     /// Reports the service `good` as serving, `bad` as not serving, and others as not found.
-    async fn health(request: http::Request<Incoming>) -> Result<http::Response<Answer>, Infallible> {
+    async fn health(request: http::Request<Incoming>) -> Result<http::Response<ResponseBody>, Infallible> {
         assert_eq!(request.uri().path(), "/grpc.health.v1.Health/Check");
-        let asked = request.into_body().collect().await.expect("body").to_bytes();
-        let (data, status) = match asked.get(7..) {
+        let body = request.into_body().collect().await.expect("body").to_bytes();
+        let (data, status) = match body.get(7..) {
             Some(b"good") => (vec![0, 0, 0, 0, 2, 8, 1], "0"),
             Some(b"bad") => (vec![0, 0, 0, 0, 2, 8, 2], "0"),
             _ => (Vec::new(), "5"),
@@ -122,10 +124,10 @@ mod tests {
         Ok(http::Response::new(StreamBody::new(futures::stream::iter(frames))))
     }
 
-    type Answer = StreamBody<futures::stream::Iter<std::array::IntoIter<Result<Frame<Bytes>, Infallible>, 2>>>;
+    type ResponseBody = StreamBody<futures::stream::Iter<std::array::IntoIter<Result<Frame<Bytes>, Infallible>, 2>>>;
 
     #[tokio::test]
-    async fn a_server_tells_of_its_services() {
+    async fn reports_the_serving_status() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("listen");
         let port = listener.local_addr().expect("address").port();
         let server = tokio::spawn(async move {
@@ -135,13 +137,13 @@ mod tests {
                 tokio::spawn(server.serve_connection(TokioIo::new(tcp), service));
             }
         });
-        let ask = async |service| probe("127.0.0.1", port, service, Duration::from_secs(10)).await;
-        assert_eq!(ask("good").await, Ok(()));
-        assert_eq!(ask("bad").await, Err("service unhealthy (responded with \"NOT_SERVING\")".to_owned()));
-        assert_eq!(ask("other").await, Err("error: health rpc probe failed: rpc error: code = 5".to_owned()));
+        let check_service = async |service| probe("127.0.0.1", port, service, Duration::from_secs(10)).await;
+        assert_eq!(check_service("good").await, Ok(()));
+        assert_eq!(check_service("bad").await, Err("service unhealthy (responded with \"NOT_SERVING\")".to_owned()));
+        assert_eq!(check_service("other").await, Err("error: health rpc probe failed: rpc error: code = 5".to_owned()));
         server.abort();
         let _ = server.await;
-        let gone = probe("127.0.0.1", port, "", Duration::from_secs(1)).await.expect_err("the server is stopped");
-        assert!(gone.starts_with("timeout: failed to connect service \"127.0.0.1:"), "{gone}");
+        let error = probe("127.0.0.1", port, "", Duration::from_secs(1)).await.expect_err("the server is stopped");
+        assert!(error.starts_with("timeout: failed to connect service \"127.0.0.1:"), "{error}");
     }
 }

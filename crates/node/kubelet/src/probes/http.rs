@@ -28,7 +28,7 @@ pub(crate) struct Target {
     pub(crate) headers: Vec<(String, String)>,
 }
 
-pub(crate) struct Answer {
+pub(crate) struct ProbeResponse {
     pub(crate) status: u16,
     pub(crate) body: String,
     location: Option<String>,
@@ -74,27 +74,28 @@ impl Target {
 }
 
 /// Sends a GET request. Error messages match those of Go's HTTP client.
-pub(crate) async fn get(target: &Target, limit: Duration) -> Result<Answer, String> {
+pub(crate) async fn get(target: &Target, limit: Duration) -> Result<ProbeResponse, String> {
     let deadline = tokio::time::Instant::now() + limit;
     let mut target = target.clone();
     for _ in 0..=REDIRECTS_MAX {
-        let failed = |what: String| format!("Get {:?}: {what}", target.url());
-        let slow = || failed("context deadline exceeded (Client.Timeout exceeded while awaiting headers)".to_owned());
-        let left = deadline.saturating_duration_since(tokio::time::Instant::now());
-        let answer = match tokio::time::timeout_at(deadline, once(&target, left)).await {
-            Ok(answer) => answer.map_err(&failed)?,
-            Err(_) => return Err(slow()),
+        let failed = |cause: String| format!("Get {:?}: {cause}", target.url());
+        let timed_out =
+            || failed("context deadline exceeded (Client.Timeout exceeded while awaiting headers)".to_owned());
+        let remaining = deadline.saturating_duration_since(tokio::time::Instant::now());
+        let response = match tokio::time::timeout_at(deadline, get_once(&target, remaining)).await {
+            Ok(response) => response.map_err(&failed)?,
+            Err(_) => return Err(timed_out()),
         };
-        let next = answer.location.as_deref().and_then(|location| target.redirected(location));
-        match next.filter(|_| matches!(answer.status, 301 | 302 | 303 | 307 | 308)) {
+        let next = response.location.as_deref().and_then(|location| target.redirected(location));
+        match next.filter(|_| matches!(response.status, 301 | 302 | 303 | 307 | 308)) {
             Some(next) => target = next,
-            None => return Ok(answer),
+            None => return Ok(response),
         }
     }
     Err(format!("Get {:?}: stopped after {REDIRECTS_MAX} redirects", target.url()))
 }
 
-async fn once(target: &Target, limit: Duration) -> Result<Answer, String> {
+async fn get_once(target: &Target, limit: Duration) -> Result<ProbeResponse, String> {
     let tcp = tcp::dial(&target.host, target.port, limit).await?;
     if !target.secure {
         return exchange(target, TokioIo::new(tcp)).await;
@@ -105,7 +106,7 @@ async fn once(target: &Target, limit: Duration) -> Result<Answer, String> {
     exchange(target, TokioIo::new(tls)).await
 }
 
-async fn exchange<I>(target: &Target, io: I) -> Result<Answer, String>
+async fn exchange<I>(target: &Target, io: I) -> Result<ProbeResponse, String>
 where
     I: hyper::rt::Read + hyper::rt::Write + Unpin + Send + 'static,
 {
@@ -123,7 +124,11 @@ where
         }
     }
     body.truncate(BODY_BYTES_MAX);
-    Ok(Answer { status: response.status().as_u16(), body: String::from_utf8_lossy(&body).into_owned(), location })
+    Ok(ProbeResponse {
+        status: response.status().as_u16(),
+        body: String::from_utf8_lossy(&body).into_owned(),
+        location,
+    })
 }
 
 fn request(target: &Target) -> Result<http::Request<Empty<Bytes>>, String> {
@@ -228,7 +233,7 @@ mod tests {
         tokio_rustls::TlsAcceptor::from(Arc::new(config))
     }
 
-    async fn answer(request: http::Request<Incoming>) -> Result<http::Response<String>, http::Error> {
+    async fn respond(request: http::Request<Incoming>) -> Result<http::Response<String>, http::Error> {
         let agent = request.headers().get("user-agent").and_then(|agent| agent.to_str().ok()).unwrap_or_default();
         let response = http::Response::builder();
         match request.uri().path() {
@@ -241,7 +246,7 @@ mod tests {
 
     /// The certificate is not verified, and only redirects to the same host are followed.
     #[tokio::test]
-    async fn https_is_asked_without_trust() {
+    async fn https_skips_certificate_verification() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("listen");
         let port = listener.local_addr().expect("address").port();
         let acceptor = acceptor();
@@ -250,22 +255,22 @@ mod tests {
                 let acceptor = acceptor.clone();
                 tokio::spawn(async move {
                     let Ok(tls) = acceptor.accept(tcp).await else { return };
-                    let service = hyper::service::service_fn(answer);
+                    let service = hyper::service::service_fn(respond);
                     let server = hyper::server::conn::http1::Builder::new();
                     let _ = server.serve_connection(TokioIo::new(tls), service).await;
                 });
             }
         });
-        let ask = async |path: &str| {
+        let fetch = async |path: &str| {
             let target =
                 Target { secure: true, host: "127.0.0.1".to_owned(), port, path: path.to_owned(), headers: Vec::new() };
-            let answer = get(&target, Duration::from_secs(10)).await.expect("response");
-            (answer.status, answer.body)
+            let response = get(&target, Duration::from_secs(10)).await.expect("response");
+            (response.status, response.body)
         };
-        assert_eq!(ask("/good").await, (200, "hello kube-probe/1.36".to_owned()));
-        assert_eq!(ask("/moved").await, (200, "hello kube-probe/1.36".to_owned()));
-        assert_eq!(ask("/away").await, (302, String::new()));
-        assert_eq!(ask("/bad").await, (503, "not yet".to_owned()));
+        assert_eq!(fetch("/good").await, (200, "hello kube-probe/1.36".to_owned()));
+        assert_eq!(fetch("/moved").await, (200, "hello kube-probe/1.36".to_owned()));
+        assert_eq!(fetch("/away").await, (302, String::new()));
+        assert_eq!(fetch("/bad").await, (503, "not yet".to_owned()));
         server.abort();
     }
 }

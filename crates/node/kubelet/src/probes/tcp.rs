@@ -13,14 +13,14 @@ pub(super) async fn probe(host: &str, port: u16, limit: Duration) -> Result<(), 
 
 /// Opens a connection. Host names are resolved by the node's resolver, not the pod's.
 pub(crate) async fn dial(host: &str, port: u16, limit: Duration) -> Result<TcpStream, String> {
-    let end = Instant::now() + limit;
-    let found = timeout_at(end, coracle_resolve::lookup(host)).await;
+    let deadline = Instant::now() + limit;
+    let found = timeout_at(deadline, coracle_resolve::lookup(host)).await;
     let found = found.map_err(|_| format!("dial tcp: lookup {host}: i/o timeout"))?;
     let found = found.map_err(|error| format!("dial tcp: {error}"))?;
     let addresses = found.into_iter().map(|address| SocketAddr::new(address, port)).collect::<Vec<_>>();
-    let shown = addresses.first().map(ToString::to_string).unwrap_or_default();
-    let failed = |what: String| format!("dial tcp {shown}: {what}");
-    match timeout_at(end, TcpStream::connect(addresses.as_slice())).await {
+    let first_address = addresses.first().map(ToString::to_string).unwrap_or_default();
+    let failed = |cause: String| format!("dial tcp {first_address}: {cause}");
+    match timeout_at(deadline, TcpStream::connect(addresses.as_slice())).await {
         Ok(Ok(stream)) => Ok(stream),
         Ok(Err(error)) => Err(failed(format!("connect: {}", describe(&error)))),
         Err(_) => Err(failed("i/o timeout".to_owned())),
@@ -39,7 +39,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn names_of_the_node_are_known() {
+    async fn resolves_local_host_names() {
         let listener = tokio::net::TcpListener::bind(("127.0.0.1", 0)).await.expect("listen");
         let port = listener.local_addr().expect("address").port();
         let limit = Duration::from_secs(10);

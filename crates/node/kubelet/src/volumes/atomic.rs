@@ -26,31 +26,32 @@ pub(crate) type Files = BTreeMap<String, File>;
 
 const DATA: &str = "..data";
 
-/// Makes `folder` contain exactly `files`, and returns whether anything changed. `own` is called before the new files
-/// become visible.
-pub(crate) fn write(folder: &Path, files: Files, own: impl FnOnce() -> Result<()>) -> Result<bool> {
+/// Makes `dir` contain exactly `files`, and returns whether anything changed. `set_ownership` is called before the
+/// new files become visible.
+pub(crate) fn write(dir: &Path, files: Files, set_ownership: impl FnOnce() -> Result<()>) -> Result<bool> {
     let clean = |(path, file): (String, File)| clean_path(&path).map(|path| (path, file));
     let files = files.into_iter().map(clean).collect::<Result<Files>>()?;
-    let link = folder.join(DATA);
-    let current = std::fs::read_link(&link).ok().map(|name| folder.join(name));
-    if current.as_ref().is_some_and(|current| holds(current, &files)) {
+    let link = dir.join(DATA);
+    let current = std::fs::read_link(&link).ok().map(|name| dir.join(name));
+    if current.as_ref().is_some_and(|current| has_contents(current, &files)) {
         // An earlier write may have been interrupted before it created the symlinks.
-        show(folder, &files)?;
+        sync_links(dir, &files)?;
         return Ok(false);
     }
-    let fresh = new_folder(folder)?;
-    let written = files.iter().try_for_each(|(path, file)| write_file(&fresh, path, file)).and_then(|()| own());
+    let new_dir = create_timestamped_dir(dir)?;
+    let written =
+        files.iter().try_for_each(|(path, file)| write_file(&new_dir, path, file)).and_then(|()| set_ownership());
     if let Err(error) = written {
-        coracle_host::fs::remove_all(&fresh)?;
+        coracle_host::fs::remove_all(&new_dir)?;
         return Err(error);
     }
-    let temporary = folder.join("..data_tmp");
+    let temporary = dir.join("..data_tmp");
     let _ = std::fs::remove_file(&temporary);
-    let name = fresh.file_name().map(PathBuf::from).unwrap_or_default();
+    let name = new_dir.file_name().map(PathBuf::from).unwrap_or_default();
     std::os::unix::fs::symlink(&name, &temporary).context(|| format!("link {}", temporary.display()))?;
     std::fs::rename(&temporary, &link).context(|| format!("replace {}", link.display()))?;
-    show(folder, &files)?;
-    if let Some(old) = current.filter(|old| old.starts_with(folder) && *old != fresh) {
+    sync_links(dir, &files)?;
+    if let Some(old) = current.filter(|old| old.starts_with(dir) && *old != new_dir) {
         coracle_host::fs::remove_all(&old)?;
     }
     Ok(true)
@@ -67,18 +68,18 @@ fn clean_path(path: &str) -> Result<String> {
 }
 
 /// Returns whether a directory has exactly these files and contents. Modes are ignored, because `fsGroup` changes them.
-fn holds(folder: &Path, files: &Files) -> bool {
+fn has_contents(dir: &Path, files: &Files) -> bool {
     let mut seen = 0;
-    let mut folders = vec![folder.to_owned()];
-    while let Some(next) = folders.pop() {
+    let mut pending = vec![dir.to_owned()];
+    while let Some(next) = pending.pop() {
         let Ok(entries) = std::fs::read_dir(&next) else { return false };
         for entry in entries.flatten() {
             let path = entry.path();
             if path.is_dir() {
-                folders.push(path);
+                pending.push(path);
                 continue;
             }
-            let relative = path.strip_prefix(folder).ok().and_then(Path::to_str).unwrap_or_default();
+            let relative = path.strip_prefix(dir).ok().and_then(Path::to_str).unwrap_or_default();
             let same =
                 files.get(relative).is_some_and(|file| std::fs::read(&path).is_ok_and(|bytes| bytes == file.bytes));
             if !same {
@@ -90,21 +91,21 @@ fn holds(folder: &Path, files: &Files) -> bool {
     seen == files.len()
 }
 
-fn new_folder(folder: &Path) -> Result<PathBuf> {
+fn create_timestamped_dir(dir: &Path) -> Result<PathBuf> {
     let now = Timestamp::now();
     let stamp = now.strftime("%Y_%m_%d_%H_%M_%S");
-    let path = folder.join(format!("..{stamp}.{}", now.as_nanosecond() % 10_000_000_000));
+    let path = dir.join(format!("..{stamp}.{}", now.as_nanosecond() % 10_000_000_000));
     std::fs::create_dir(&path).context(|| format!("create {}", path.display()))?;
     super::set_mode(&path, 0o755)?;
     Ok(path)
 }
 
-fn write_file(folder: &Path, path: &str, file: &File) -> Result<()> {
-    let target = folder.join(path);
+fn write_file(dir: &Path, path: &str, file: &File) -> Result<()> {
+    let target = dir.join(path);
     if let Some(parent) = target.parent() {
         std::fs::create_dir_all(parent).context(|| format!("create {}", parent.display()))?;
         let mut inner = parent;
-        while inner != folder {
+        while inner != dir {
             super::set_mode(inner, 0o755)?;
             let Some(up) = inner.parent() else { break };
             inner = up;
@@ -120,18 +121,18 @@ fn write_file(folder: &Path, path: &str, file: &File) -> Result<()> {
 }
 
 /// Creates a symlink for the first component of every path, and removes stale ones.
-fn show(folder: &Path, files: &Files) -> Result<()> {
-    let wanted: BTreeSet<&str> = files.keys().filter_map(|path| path.split('/').next()).collect();
-    for name in &wanted {
-        let link = folder.join(name);
+fn sync_links(dir: &Path, files: &Files) -> Result<()> {
+    let top_level: BTreeSet<&str> = files.keys().filter_map(|path| path.split('/').next()).collect();
+    for name in &top_level {
+        let link = dir.join(name);
         if std::fs::symlink_metadata(&link).is_err() {
             std::os::unix::fs::symlink(Path::new(DATA).join(name), &link)
                 .context(|| format!("link {}", link.display()))?;
         }
     }
-    for entry in std::fs::read_dir(folder).context(|| format!("read {}", folder.display()))?.flatten() {
+    for entry in std::fs::read_dir(dir).context(|| format!("read {}", dir.display()))?.flatten() {
         let name = entry.file_name();
-        let stale = name.to_str().is_some_and(|name| !name.starts_with("..") && !wanted.contains(name));
+        let stale = name.to_str().is_some_and(|name| !name.starts_with("..") && !top_level.contains(name));
         if stale {
             coracle_host::fs::remove_all(&entry.path())?;
         }
@@ -149,24 +150,24 @@ mod tests {
         list.iter().map(|(path, text)| ((*path).to_owned(), file(text))).collect()
     }
 
-    fn check(folder: &Path, list: &[(&str, &str)], want: Expect) {
-        let changed = write(folder, files(list), || Ok(())).expect("write");
+    fn check(dir: &Path, list: &[(&str, &str)], expected: Expect) {
+        let changed = write(dir, files(list), || Ok(())).expect("write");
         let mut lines = vec![format!("changed: {changed}")];
         for (path, _) in list {
-            lines.push(format!("{path}: {}", std::fs::read_to_string(folder.join(path)).expect("read")));
+            lines.push(format!("{path}: {}", std::fs::read_to_string(dir.join(path)).expect("read")));
         }
-        let names = std::fs::read_dir(folder).expect("list").flatten().map(|entry| entry.file_name());
+        let names = std::fs::read_dir(dir).expect("list").flatten().map(|entry| entry.file_name());
         let mut names: Vec<String> = names.filter_map(|name| name.into_string().ok()).collect();
         names.retain(|name| !name.starts_with("..2"));
         names.sort();
         lines.push(names.join(" "));
-        want.assert_eq(&lines.join("\n"));
+        expected.assert_eq(&lines.join("\n"));
     }
 
     #[test]
-    fn files_change_together_and_vanish() {
-        let folder = tempfile::tempdir().expect("create directory");
-        let path = folder.path();
+    fn updates_and_removes_files_atomically() {
+        let dir = tempfile::tempdir().expect("create directory");
+        let path = dir.path();
         check(
             path,
             &[("a", "1"), ("d/e", "2")],
@@ -214,9 +215,9 @@ mod tests {
     }
 
     #[test]
-    fn files_without_their_owner_are_not_shown() {
-        let folder = tempfile::tempdir().expect("create directory");
-        let path = folder.path();
+    fn publishes_nothing_if_ownership_fails() {
+        let dir = tempfile::tempdir().expect("create directory");
+        let path = dir.path();
         let failed = write(path, files(&[("a", "1")]), || Err(Error::message("no owner")));
         assert!(failed.is_err() && std::fs::read_dir(path).expect("list").next().is_none());
         assert!(write(path, files(&[("a", "1")]), || Ok(())).expect("write"));

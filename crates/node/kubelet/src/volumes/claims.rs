@@ -7,7 +7,7 @@ use coracle_client::Api;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod, Volume};
 
 use super::mount_options::MountOptions;
-use super::{HOST_PATH_PLUGIN, MountedClaim, Place, VolumeInfo, blocking, host_path, local, unsupported};
+use super::{HOST_PATH_PLUGIN, MountedClaim, PreparedVolume, VolumeInfo, blocking, host_path, local, unsupported};
 use crate::context::Context;
 use crate::{Error, Result};
 
@@ -22,21 +22,22 @@ pub(super) async fn set_up(
     volume: &Volume,
     is_device: bool,
     info: &mut VolumeInfo,
-) -> Result<Option<Place>> {
+) -> Result<Option<PreparedVolume>> {
     let (name, readonly) = match (&volume.persistent_volume_claim, &volume.ephemeral) {
         (Some(source), _) => (source.claim_name.clone(), source.read_only == Some(true)),
         (None, Some(_)) => (format!("{}-{}", pod.name(), volume.name), false),
         (None, None) => return Ok(None),
     };
-    let failed = |why: String| Error::message(format!("error processing PVC {}/{name}: {why}", pod.namespace()));
+    let failed =
+        |message: String| Error::message(format!("error processing PVC {}/{name}: {message}", pod.namespace()));
     let claims = Api::<PersistentVolumeClaim>::namespaced(&ctx.client, pod.namespace());
     let claim =
         claims.get(&name).await.map_err(|error| failed(format!("failed to fetch PVC from API server: {error}")))?;
     let bound_to = volume_of(&claim).map_err(failed)?;
-    if volume.ephemeral.is_some() && !is_for(&claim, pod) {
+    if volume.ephemeral.is_some() && !is_owned_by(&claim, pod) {
         let (namespace, pod) = (pod.namespace(), pod.name());
-        let why = format!("PVC {namespace}/{name} was not created for pod {namespace}/{pod} (pod is not owner)");
-        return Err(Error::message(why));
+        let message = format!("PVC {namespace}/{name} was not created for pod {namespace}/{pod} (pod is not owner)");
+        return Err(Error::message(message));
     }
     let found = Api::<PersistentVolume>::all(&ctx.client).get(&bound_to).await;
     let found = found.map_err(|error| failed(format!("failed to fetch PV {bound_to} from API server: {error}")))?;
@@ -51,7 +52,7 @@ pub(super) async fn set_up(
         }
         let path = PathBuf::from(&source.path);
         blocking(move || host_path::check(Path::new(&source.path), &source.type_.unwrap_or_default())).await?;
-        return Ok(Some(Place::Folder { path, readonly }));
+        return Ok(Some(PreparedVolume::Directory { path, readonly }));
     }
     let Some(source) = spec.local.clone() else {
         return Err(unsupported(&spec, &["capacity", "claimRef", "nodeAffinity"]));
@@ -60,13 +61,13 @@ pub(super) async fn set_up(
     if is_device {
         let path = PathBuf::from(&source.path);
         blocking(move || host_path::check(Path::new(&source.path), "BlockDevice")).await?;
-        return Ok(Some(Place::Device { path, readonly }));
+        return Ok(Some(PreparedVolume::Device { path, readonly }));
     }
     let options = MountOptions::parse(mount_options, readonly);
     let readonly = options.is_read_only();
     let path = local::set_up(ctx, pod, &volume.name, &name, source, options).await?;
     info.claim = Some(MountedClaim { namespace: pod.namespace().to_owned(), name, path: path.clone() });
-    Ok(Some(Place::Folder { path, readonly }))
+    Ok(Some(PreparedVolume::Directory { path, readonly }))
 }
 
 fn check_mode(volume: &str, mode: Option<&str>, is_device: bool) -> std::result::Result<(), String> {
@@ -80,7 +81,7 @@ fn check_mode(volume: &str, mode: Option<&str>, is_device: bool) -> std::result:
 
 /// Returns the name of the PV that a PVC is bound to.
 fn volume_of(claim: &PersistentVolumeClaim) -> std::result::Result<String, String> {
-    let is_protected = claim.metadata.finalizers.iter().flatten().any(|own| own == PROTECTION);
+    let is_protected = claim.metadata.finalizers.iter().flatten().any(|finalizer| finalizer == PROTECTION);
     if claim.is_deleting() && !is_protected {
         return Err("PVC is being deleted".to_owned());
     }
@@ -98,7 +99,7 @@ fn volume_of(claim: &PersistentVolumeClaim) -> std::result::Result<String, Strin
 }
 
 /// Returns whether the PVC was created for an ephemeral volume of the pod.
-fn is_for(claim: &PersistentVolumeClaim, pod: &Pod) -> bool {
+fn is_owned_by(claim: &PersistentVolumeClaim, pod: &Pod) -> bool {
     let mut owners = claim.metadata.owner_references.iter().flatten();
     owners.any(|owner| owner.controller == Some(true) && owner.uid == pod.uid())
 }
@@ -124,16 +125,16 @@ mod tests {
     use coracle_json::json;
 
     #[test]
-    fn devices_have_no_file_system() {
+    fn volume_mode_must_match_usage() {
         assert_eq!([check_mode("v", None, false), check_mode("v", Some("Block"), true)], [Ok(()), Ok(())]);
-        let why = "volume v has volumeMode Filesystem, but is specified in volumeDevices";
-        assert_eq!(check_mode("v", None, true).unwrap_err(), why);
-        let why = "volume v has volumeMode Block, but is specified in volumeMounts";
-        assert_eq!(check_mode("v", Some("Block"), false).unwrap_err(), why);
+        let message = "volume v has volumeMode Filesystem, but is specified in volumeDevices";
+        assert_eq!(check_mode("v", None, true).unwrap_err(), message);
+        let message = "volume v has volumeMode Block, but is specified in volumeMounts";
+        assert_eq!(check_mode("v", Some("Block"), false).unwrap_err(), message);
     }
 
     #[test]
-    fn a_claim_has_the_volume_that_names_it() {
+    fn requires_a_mutual_pvc_and_pv_binding() {
         let claim = |status: coracle_json::Value, deleted: coracle_json::Value, finalizers: &[&str]| {
             let meta = json!({"name": "c", "uid": "u", "deletionTimestamp": deleted, "finalizers": finalizers});
             let value = json!({"metadata": meta, "spec": {"volumeName": "v"}, "status": status});

@@ -8,17 +8,18 @@ use crate::{Error, Result};
 
 /// Creates the path for the `OrCreate` types, and fails if it exists with another type.
 pub(crate) fn check(path: &Path, kind: &str) -> Result<()> {
-    let shown = path.display();
+    let display = path.display();
     let found = std::fs::metadata(path).ok().map(|metadata| metadata.file_type());
-    let wrong = |what: &str| Err(Error::message(format!("hostPath type check failed: {shown} is not {what}")));
+    let mismatch =
+        |expected: &str| Err(Error::message(format!("hostPath type check failed: {display} is not {expected}")));
     match (kind, found) {
         ("", _) => Ok(()),
         ("DirectoryOrCreate", None) => {
-            std::fs::create_dir_all(path).context(|| format!("create {shown}"))?;
+            std::fs::create_dir_all(path).context(|| format!("create {display}"))?;
             set_mode(path, 0o755)
         }
         ("FileOrCreate", None) => {
-            std::fs::File::create(path).context(|| format!("create {shown}"))?;
+            std::fs::File::create(path).context(|| format!("create {display}"))?;
             set_mode(path, 0o644)
         }
         ("DirectoryOrCreate" | "Directory", Some(found)) if found.is_dir() => Ok(()),
@@ -26,11 +27,11 @@ pub(crate) fn check(path: &Path, kind: &str) -> Result<()> {
         ("Socket", Some(found)) if found.is_socket() => Ok(()),
         ("CharDevice", Some(found)) if found.is_char_device() => Ok(()),
         ("BlockDevice", Some(found)) if found.is_block_device() => Ok(()),
-        ("DirectoryOrCreate" | "Directory", _) => wrong("a directory"),
-        ("FileOrCreate" | "File", _) => wrong("a file"),
-        ("Socket", _) => wrong("a socket file"),
-        ("CharDevice", _) => wrong("a character device"),
-        ("BlockDevice", _) => wrong("a block device"),
+        ("DirectoryOrCreate" | "Directory", _) => mismatch("a directory"),
+        ("FileOrCreate" | "File", _) => mismatch("a file"),
+        ("Socket", _) => mismatch("a socket file"),
+        ("CharDevice", _) => mismatch("a character device"),
+        ("BlockDevice", _) => mismatch("a block device"),
         (other, _) => Err(Error::message(format!("{other} is an invalid volume type"))),
     }
 }

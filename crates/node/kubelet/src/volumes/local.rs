@@ -8,7 +8,7 @@ use coracle_api_types::Object;
 use k8s_openapi::api::core::v1::{LocalVolumeSource, Pod};
 
 use super::mount_options::MountOptions;
-use super::{blocking, device, folder_of, fs_group, ownership};
+use super::{blocking, device, fs_group, ownership, volume_dir};
 use crate::context::Context;
 use crate::error::IoContext;
 use crate::{Error, Result};
@@ -29,7 +29,7 @@ pub(super) async fn set_up(
     let on_root_mismatch =
         context.and_then(|context| context.fs_group_change_policy.as_deref()) == Some("OnRootMismatch");
     let shared = is_used_by_another_pod(ctx, pod, claim);
-    let (target, marker) = (folder_of(ctx, pod, PLUGIN_DIR, name), ready_marker(ctx, pod, name));
+    let (target, marker) = (volume_dir(ctx, pod, PLUGIN_DIR, name), ready_marker(ctx, pod, name));
     let (path, other_group) = blocking(move || {
         let path = mount(&source, target, &options)?;
         if marker.exists() {
@@ -90,7 +90,7 @@ fn create_dir(path: &Path) -> Result<()> {
 
 /// Returns the path of a file that exists from the pod's first use of the volume until teardown.
 fn ready_marker(ctx: &Context, pod: &Pod, volume: &str) -> PathBuf {
-    folder_of(ctx, pod, PLUGIN_DIR, volume).with_extension("ready")
+    volume_dir(ctx, pod, PLUGIN_DIR, volume).with_extension("ready")
 }
 
 fn is_used_by_another_pod(ctx: &Context, pod: &Pod, claim: &str) -> bool {

@@ -17,12 +17,12 @@ pub(crate) enum Access {
 }
 
 impl Access {
-    fn bits(self, folder: bool) -> u32 {
+    fn bits(self, is_dir: bool) -> u32 {
         let bits = match self {
             Self::ReadOnly => 0o440,
             Self::ReadWrite => 0o660,
         };
-        if folder { bits | 0o2110 } else { bits }
+        if is_dir { bits | 0o2110 } else { bits }
     }
 }
 
@@ -40,45 +40,45 @@ pub(crate) fn belongs_to(root: &Path, group: Option<u32>) -> bool {
 /// symlink cannot redirect the change to a host file.
 pub(crate) fn apply(root: &Path, group: Option<u32>, access: Access) -> Result<()> {
     let Some(group) = group else { return Ok(()) };
-    let held = open_dir(root)?;
+    let root_dir = open_dir(root)?;
     // Keep one open directory per level, because the names of all files may not fit in memory.
-    let mut open = vec![(PathBuf::new(), entries(&held, root)?)];
-    while let Some((folder, inside)) = open.last_mut() {
-        match inside.next() {
+    let mut stack = vec![(PathBuf::new(), entries(&root_dir, root)?)];
+    while let Some((dir, children)) = stack.last_mut() {
+        match children.next() {
             Some(Ok(entry)) => {
-                let path = folder.join(entry.file_name());
-                let file = match open_in_root(&held, &path, OFlags::PATH | OFlags::NOFOLLOW, 0) {
+                let path = dir.join(entry.file_name());
+                let file = match open_in_root(&root_dir, &path, OFlags::PATH | OFlags::NOFOLLOW, 0) {
                     Err(error) if error.is_not_found() => continue,
                     file => file?,
                 };
-                if give(&file, &path, group, access)? == FileType::Directory {
-                    let inside = entries(&file, &path)?;
-                    open.push((path, inside));
+                if set_group(&file, &path, group, access)? == FileType::Directory {
+                    let children = entries(&file, &path)?;
+                    stack.push((path, children));
                 }
             }
             Some(Err(_)) => {}
-            None => drop(open.pop()),
+            None => drop(stack.pop()),
         }
     }
-    give(&held, root, group, access).map(drop)
+    set_group(&root_dir, root, group, access).map(drop)
 }
 
-fn place(file: &OwnedFd) -> PathBuf {
+fn proc_path(file: &OwnedFd) -> PathBuf {
     format!("/proc/self/fd/{}", file.as_raw_fd()).into()
 }
 
-fn entries(folder: &OwnedFd, path: &Path) -> Result<std::fs::ReadDir> {
-    std::fs::read_dir(place(folder)).context(|| format!("read {}", path.display()))
+fn entries(dir: &OwnedFd, path: &Path) -> Result<std::fs::ReadDir> {
+    std::fs::read_dir(proc_path(dir)).context(|| format!("read {}", path.display()))
 }
 
-fn give(file: &OwnedFd, path: &Path, group: u32, access: Access) -> Result<FileType> {
+fn set_group(file: &OwnedFd, path: &Path, group: u32, access: Access) -> Result<FileType> {
     let stat = fstat(file).map_err(std::io::Error::from).context(|| format!("stat {}", path.display()))?;
     let kind = FileType::from_raw_mode(stat.st_mode);
     let owned = chownat(file, "", None, Some(Gid::from_raw(group)), AtFlags::EMPTY_PATH);
     owned.map_err(std::io::Error::from).context(|| format!("chown {}", path.display()))?;
     if kind != FileType::Symlink {
         let mode = stat.st_mode & 0o7777 | access.bits(kind == FileType::Directory);
-        std::fs::set_permissions(place(file), std::fs::Permissions::from_mode(mode))
+        std::fs::set_permissions(proc_path(file), std::fs::Permissions::from_mode(mode))
             .context(|| format!("set the mode of {}", path.display()))?;
     }
     Ok(kind)
@@ -89,10 +89,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_but_what_links_lead_to_gets_the_rights() {
-        let (folder, outside) =
+    fn applies_fs_group_without_following_symlinks() {
+        let (dir, outside) =
             (tempfile::tempdir().expect("create directory"), tempfile::NamedTempFile::new().expect("file"));
-        let root = folder.path();
+        let root = dir.path();
         let mode = |path: &Path| path.metadata().expect("stat").mode() & 0o7777;
         let set = |path: &Path, mode: u32| {
             std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode)).expect("mode");

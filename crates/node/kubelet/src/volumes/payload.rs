@@ -10,7 +10,7 @@ use k8s_openapi::api::core::v1::{
 
 use super::atomic::{File, Files};
 use crate::context::Context;
-use crate::fieldpath::{self, PodFacts};
+use crate::fieldpath::{self, DownwardApiValues};
 use crate::{Error, Result};
 
 const MODE_DEFAULT: i32 = 0o644;
@@ -30,7 +30,7 @@ pub(crate) async fn of(
     ctx: &Context,
     pod: &Pod,
     volume: &Volume,
-    facts: &PodFacts,
+    downward_values: &DownwardApiValues,
     refresh: &mut Option<Timestamp>,
 ) -> Result<Option<Payload>> {
     if let Some(source) = &volume.config_map {
@@ -46,11 +46,11 @@ pub(crate) async fn of(
     }
     if let Some(source) = &volume.downward_api {
         let mode = source.default_mode.unwrap_or(MODE_DEFAULT);
-        let files = downward(pod, source.items.as_deref(), facts, mode)?;
+        let files = downward(pod, source.items.as_deref(), downward_values, mode)?;
         return Ok(Some(Payload { plugin: "kubernetes.io~downward-api", files, in_memory: true }));
     }
     if let Some(source) = &volume.projected {
-        let files = projected(ctx, pod, source, facts, refresh).await?;
+        let files = projected(ctx, pod, source, downward_values, refresh).await?;
         return Ok(Some(Payload { plugin: "kubernetes.io~projected", files, in_memory: true }));
     }
     Ok(None)
@@ -60,14 +60,14 @@ async fn projected(
     ctx: &Context,
     pod: &Pod,
     volume: &ProjectedVolumeSource,
-    facts: &PodFacts,
+    downward_values: &DownwardApiValues,
     refresh: &mut Option<Timestamp>,
 ) -> Result<Files> {
     let mode = volume.default_mode.unwrap_or(MODE_DEFAULT);
     let mut files = Files::new();
     let mut errors = Vec::new();
     for source in volume.sources.iter().flatten() {
-        match project(ctx, pod, source, facts, mode, refresh).await {
+        match project(ctx, pod, source, downward_values, mode, refresh).await {
             Ok(more) => files.extend(more),
             Err(error) => errors.push(error.to_string()),
         }
@@ -83,7 +83,7 @@ async fn project(
     ctx: &Context,
     pod: &Pod,
     source: &VolumeProjection,
-    facts: &PodFacts,
+    downward_values: &DownwardApiValues,
     mode: i32,
     refresh: &mut Option<Timestamp>,
 ) -> Result<Files> {
@@ -94,7 +94,7 @@ async fn project(
         return secret(ctx, pod, &source.name, source.items.as_deref(), source.optional, mode).await;
     }
     if let Some(source) = &source.downward_api {
-        return downward(pod, source.items.as_deref(), facts, mode);
+        return downward(pod, source.items.as_deref(), downward_values, mode);
     }
     if let Some(source) = &source.service_account_token {
         return token(ctx, pod, source, mode, refresh).await;
@@ -126,9 +126,10 @@ async fn token(
 /// Returns the UID that all containers run as, if there is one. Tokens are then readable only by that user.
 fn common_user(pod: &Pod) -> Option<u32> {
     let spec = pod.spec.as_ref()?;
-    let of_pod = spec.security_context.as_ref().and_then(|context| context.run_as_user);
-    let user =
-        |container: &Container| container.security_context.as_ref().and_then(|context| context.run_as_user).or(of_pod);
+    let pod_user = spec.security_context.as_ref().and_then(|context| context.run_as_user);
+    let user = |container: &Container| {
+        container.security_context.as_ref().and_then(|context| context.run_as_user).or(pod_user)
+    };
     let init = spec.init_containers.as_deref().unwrap_or_default();
     let mut users = spec.containers.iter().chain(init).map(user);
     let first = users.next()??;
@@ -155,7 +156,7 @@ async fn config_map(
     let binary = map.binary_data.iter().flatten().map(|(key, value)| (key.clone(), value.0.clone()));
     let text = map.data.iter().flatten().map(|(key, value)| (key.clone(), value.clone().into_bytes()));
     let missing = |key: &str| format!("configmap references non-existent config key: {key}");
-    choose(binary.chain(text).collect(), items, optional, mode, missing)
+    select_items(binary.chain(text).collect(), items, optional, mode, missing)
 }
 
 async fn secret(
@@ -172,14 +173,14 @@ async fn secret(
     };
     let secret: &Secret = &secret;
     let data = secret.data.iter().flatten().map(|(key, ByteString(value))| (key.clone(), value.clone()));
-    choose(data.collect(), items, optional, mode, |key| format!("references non-existent secret key: {key}"))
+    select_items(data.collect(), items, optional, mode, |key| format!("references non-existent secret key: {key}"))
 }
 
 fn absent(optional: bool, message: String) -> Result<Files> {
     if optional { Ok(Files::new()) } else { Err(Error::message(message)) }
 }
 
-fn choose(
+fn select_items(
     data: std::collections::BTreeMap<String, Vec<u8>>,
     items: Option<&[KeyToPath]>,
     optional: bool,
@@ -204,13 +205,18 @@ fn choose(
     Ok(files)
 }
 
-fn downward(pod: &Pod, items: Option<&[DownwardAPIVolumeFile]>, facts: &PodFacts, mode: i32) -> Result<Files> {
+fn downward(
+    pod: &Pod,
+    items: Option<&[DownwardAPIVolumeFile]>,
+    downward_values: &DownwardApiValues,
+    mode: i32,
+) -> Result<Files> {
     let mut files = Files::new();
     for item in items.unwrap_or_default() {
         let text = if let Some(selector) = &item.field_ref {
-            fieldpath::field(pod, selector, facts)?
+            fieldpath::field(pod, selector, downward_values)?
         } else if let Some(selector) = &item.resource_field_ref {
-            fieldpath::resource(pod, &Container::default(), selector, facts)?
+            fieldpath::resource(pod, &Container::default(), selector, downward_values)?
         } else {
             continue;
         };

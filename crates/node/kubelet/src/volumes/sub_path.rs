@@ -12,14 +12,14 @@ use crate::{Error, Result};
 pub(crate) fn prepare(volume: &Path, sub_path: &str, target: &Path) -> Result<PathBuf> {
     let found = open(volume, sub_path)?;
     let path = format!("/proc/self/fd/{}", std::os::fd::AsRawFd::as_raw_fd(&found));
-    let is_folder = std::fs::metadata(&path).context(|| format!("stat {sub_path}"))?.is_dir();
+    let is_directory = std::fs::metadata(&path).context(|| format!("stat {sub_path}"))?.is_dir();
     if coracle_host::mount::is_mountpoint(target).unwrap_or(false) {
         coracle_host::mount::umount_detach(target)?;
     }
     if let Some(parent) = target.parent() {
         std::fs::create_dir_all(parent).context(|| format!("create {}", parent.display()))?;
     }
-    if is_folder {
+    if is_directory {
         std::fs::create_dir_all(target).context(|| format!("create {}", target.display()))?;
     } else {
         std::fs::File::create(target).context(|| format!("create {}", target.display()))?;
@@ -33,16 +33,16 @@ pub(crate) fn prepare(volume: &Path, sub_path: &str, target: &Path) -> Result<Pa
 /// creates nothing. Source: `pkg/volume/util/subpath`.
 fn open(volume: &Path, sub_path: &str) -> Result<OwnedFd> {
     let volume = volume.canonicalize().context(|| format!("resolve {}", volume.display()))?;
-    let wanted = volume.join(sub_path);
-    let known = wanted.ancestors().find(|path| path.exists()).unwrap_or(&volume);
-    let real = known.canonicalize().context(|| format!("resolve {}", known.display()))?;
+    let requested = volume.join(sub_path);
+    let existing = requested.ancestors().find(|path| path.exists()).unwrap_or(&volume);
+    let real = existing.canonicalize().context(|| format!("resolve {}", existing.display()))?;
     let Ok(inner) = real.strip_prefix(&volume) else {
         let (path, volume) = (real.display(), volume.display());
         return Err(Error::message(format!("subpath \"{path}\" not within volume path \"{volume}\"")));
     };
     // The path has no symlinks left, so this fails if one is swapped in concurrently.
     let found = open_without_links(open_dir(&volume)?, inner)?;
-    match wanted.strip_prefix(known) {
+    match requested.strip_prefix(existing) {
         Ok(missing) if missing != Path::new("") => Ok(mkdir_all_without_links(&found, missing, mode_of(&volume))?),
         _ => Ok(found),
     }
@@ -69,9 +69,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn links_lead_to_parts_of_the_volume_only() {
-        let folder = tempfile::tempdir().expect("create directory");
-        let (volume, outside) = (folder.path().join("volume"), folder.path().join("outside"));
+    fn symlinks_cannot_escape_the_volume() {
+        let dir = tempfile::tempdir().expect("create directory");
+        let (volume, outside) = (dir.path().join("volume"), dir.path().join("outside"));
         std::fs::create_dir_all(volume.join("inner")).expect("volume");
         std::fs::create_dir(&outside).expect("outside");
         let link = |target: &Path, name: &str| std::os::unix::fs::symlink(target, volume.join(name)).expect("link");

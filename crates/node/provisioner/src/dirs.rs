@@ -10,14 +10,14 @@ const MODE: u32 = 0o777;
 const PARENT_MODE: u32 = 0o711;
 
 /// Creates a volume directory, or reuses an existing one.
-pub(crate) fn make(path: &Path) -> Result<()> {
+pub(crate) fn create(path: &Path) -> Result<()> {
     if let Some(parent) = path.parent() {
         std::fs::DirBuilder::new().recursive(true).mode(PARENT_MODE).create(parent)?;
     }
     match std::fs::create_dir(path) {
         // The umask applies to the mode of a new directory.
         Ok(()) => std::fs::set_permissions(path, std::fs::Permissions::from_mode(MODE)),
-        Err(error) if error.kind() == ErrorKind::AlreadyExists && is_folder(path) => Ok(()),
+        Err(error) if error.kind() == ErrorKind::AlreadyExists && is_real_dir(path) => Ok(()),
         Err(error) => Err(error),
     }
 }
@@ -27,14 +27,14 @@ pub(crate) fn remove(path: &Path) -> Result<()> {
     match std::fs::symlink_metadata(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
         Err(error) => Err(error),
-        Ok(_) if is_folder(path) => {
+        Ok(_) if is_real_dir(path) => {
             coracle_host::fs::remove_all(path).map_err(|error| Error::from_raw_os_error(error.errno()))
         }
         Ok(_) => Err(Error::new(ErrorKind::NotADirectory, format!("{} is not a directory", path.display()))),
     }
 }
 
-fn is_folder(path: &Path) -> bool {
+fn is_real_dir(path: &Path) -> bool {
     std::fs::symlink_metadata(path).is_ok_and(|metadata| metadata.is_dir())
 }
 
@@ -43,17 +43,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn folders_come_and_go() {
+    fn creates_and_removes_directories_idempotently() {
         let temporary = tempfile::tempdir().expect("create directory");
         let path = temporary.path().join("volumes/a");
-        make(&path).expect("create");
+        create(&path).expect("create");
         std::fs::write(path.join("file"), "kept").expect("write");
-        make(&path).expect("create again");
+        create(&path).expect("create again");
         assert_eq!(std::fs::read_to_string(path.join("file")).expect("read"), "kept");
         assert_eq!(path.metadata().expect("create directory").permissions().mode() & 0o777, MODE);
         let link = temporary.path().join("volumes/b");
         std::os::unix::fs::symlink(&path, &link).expect("link");
-        assert!(make(&link).is_err() && remove(&link).is_err());
+        assert!(create(&link).is_err() && remove(&link).is_err());
         remove(&path).expect("removed");
         remove(&path).expect("remove again");
         assert!(!path.exists());

@@ -9,11 +9,11 @@ use coracle_plan_pods::{ContainerKind, Plan, Start, Update, Waiting, is_sidecar}
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Container;
 
-use crate::container::{self, Recipe, from_ephemeral};
+use crate::container::{self, ContainerInputs, from_ephemeral};
 use crate::fieldpath::find_container;
 use crate::images::with_default_tag;
 use crate::metrics::CGROUP_MANAGER_DURATION;
-use crate::volumes::Place;
+use crate::volumes::PreparedVolume;
 use crate::worker::Worker;
 use crate::{hooks, kill, pull_secrets, resize, sandbox};
 
@@ -21,27 +21,27 @@ use crate::{hooks, kill, pull_secrets, resize, sandbox};
 pub(crate) struct Interrupted;
 
 /// An image that is present on the node.
-struct Ready {
+struct ResolvedImage {
     id: String,
     image: Image,
 }
 
 impl Worker {
     /// Executes a plan. Returns `false` if a step failed, which delays the next attempt.
-    pub(crate) async fn act(&mut self, plan: &Plan) -> Result<bool, Interrupted> {
+    pub(crate) async fn execute(&mut self, plan: &Plan) -> Result<bool, Interrupted> {
         if plan.sandbox_changed && plan.create_sandbox.is_some() {
             let message = "Pod sandbox changed, it will be killed and re-created.";
             self.ctx.normal(&self.pod, None, "SandboxChanged", message);
         }
         if plan.kill_pod {
-            self.unless_ending(self.kill_everything()).await?;
+            self.unless_terminating(self.kill_all_containers()).await?;
             return Ok(true);
         }
         for victim in &plan.kill {
             let pod_ip = self.pod_ip();
             let (ctx, pod) = (self.ctx.clone(), self.pod.clone());
             let call = kill::kill_one(&ctx, &pod, &victim.id, &victim.name, &victim.message, victim.reason, &pod_ip);
-            if !self.unless_ending(call).await? {
+            if !self.unless_terminating(call).await? {
                 // It may still be running, so its replacement must wait.
                 return Ok(false);
             }
@@ -67,7 +67,7 @@ impl Worker {
         if !plan.resize_pod && plan.update.is_empty() {
             return Ok(());
         }
-        self.may_shrink(&plan.update).await?;
+        self.check_memory_decrease(&plan.update).await?;
         self.resize_pod(resize::Step::Grow).await?;
         for update in &plan.update {
             if let Err(error) = self.ctx.runtime.update_container_resources(&update.id, &update.resources).await {
@@ -75,21 +75,21 @@ impl Worker {
                 return Err(format!("failed to update resources for container {:?}: {error}", update.name));
             }
         }
-        self.resize_pod(resize::Step::Settle).await?;
+        self.resize_pod(resize::Step::Finalize).await?;
         self.resize.pod_cgroup_stale = false;
         Ok(())
     }
 
     /// Rejects memory limits below current usage, which would trigger the OOM killer.
-    async fn may_shrink(&self, updates: &[Update]) -> Result<(), String> {
+    async fn check_memory_decrease(&self, updates: &[Update]) -> Result<(), String> {
         let mut errors = Vec::new();
         let limit = pod_resources(&self.pod).memory_limit;
         if let Some(usage) = self.with_pod_cgroup(move |path| resize::usage_above_new_limit(path, limit)).await? {
             errors.push(format!("attempting to set pod memory limit ({limit}) below current usage ({usage})"));
         }
         for update in updates.iter().filter(|update| update.resources.memory_limit > 0) {
-            let now = self.runtime.latest(&update.name).map_or(0, |status| status.resources.memory_limit);
-            if now > 0 && update.resources.memory_limit >= now {
+            let current = self.runtime.latest(&update.name).map_or(0, |status| status.resources.memory_limit);
+            if current > 0 && update.resources.memory_limit >= current {
                 continue;
             }
             let Ok(stats) = self.ctx.runtime.container_stats(&update.id).await else {
@@ -135,16 +135,16 @@ impl Worker {
             return Ok(true);
         }
         let image_volumes = self.image_volumes().await?;
-        let mut all_well = true;
+        let mut all_started = true;
         for start in &plan.start {
             let Some(container) = self.container_of(start) else { continue };
-            let well = self.start_one(start, &container, &image_volumes).await?;
-            all_well &= well;
-            if !well && start.kind == ContainerKind::Init && !is_sidecar(&container) {
+            let succeeded = self.start_one(start, &container, &image_volumes).await?;
+            all_started &= succeeded;
+            if !succeeded && start.kind == ContainerKind::Init && !is_sidecar(&container) {
                 break;
             }
         }
-        Ok(all_well)
+        Ok(all_started)
     }
 
     fn container_of(&self, start: &Start) -> Option<Container> {
@@ -156,7 +156,7 @@ impl Worker {
     }
 
     async fn create_sandbox(&mut self, attempt: u32) -> bool {
-        let made = match sandbox::config_for(&self.ctx, &self.pod, attempt) {
+        let prepared = match sandbox::config_for(&self.ctx, &self.pod, attempt) {
             Ok(config) => {
                 let handler = match self.runtime_handler().await {
                     Ok(handler) => handler,
@@ -171,15 +171,15 @@ impl Worker {
             }
             Err(error) => Err(error.to_string()),
         };
-        let (config, handler) = match made {
-            Ok(made) => made,
+        let (config, handler) = match prepared {
+            Ok(prepared) => prepared,
             Err(error) => return self.sandbox_failed(&error),
         };
         match self.ctx.runtime.run_pod_sandbox(&config, &handler).await {
             Ok(id) => {
                 self.known_sandboxes.push(id);
                 self.resize.pod_cgroup_stale = false;
-                self.gather().await;
+                self.refresh_runtime_status().await;
                 self.publish();
                 true
             }
@@ -188,7 +188,7 @@ impl Worker {
     }
 
     fn sandbox_failed(&self, error: &str) -> bool {
-        if !self.inbox.has_end() {
+        if !self.inbox.has_termination_request() {
             let message = format!("Failed to create pod sandbox: {error}");
             self.ctx.warning(&self.pod, None, "FailedCreatePodSandBox", &message);
         }
@@ -198,12 +198,12 @@ impl Worker {
     /// Pulls the images of image volumes. A failed pull leaves the containers that mount it waiting.
     async fn image_volumes(&mut self) -> Result<BTreeMap<String, String>, Interrupted> {
         let mut ids = BTreeMap::new();
-        for (name, place) in self.volumes.places.clone() {
-            let Place::Image { reference, pull_policy } = place else { continue };
-            let stand_in =
+        for (name, prepared) in self.volumes.by_name.clone() {
+            let PreparedVolume::Image { reference, pull_policy } = prepared else { continue };
+            let placeholder =
                 Container { image: Some(reference), image_pull_policy: Some(pull_policy), ..Container::default() };
-            if let Ok(ready) = self.ensure_image(&stand_in, None).await? {
-                ids.insert(name, ready.id);
+            if let Ok(resolved) = self.ensure_image(&placeholder, None).await? {
+                ids.insert(name, resolved.id);
             }
         }
         Ok(ids)
@@ -222,26 +222,26 @@ impl Worker {
         if let Some(ended) = start.ended {
             self.backoff.raise(&start.backoff_key, ended, Timestamp::now());
         }
-        let ready = match self.ensure_image(container, Some(container)).await? {
-            Ok(ready) => ready,
+        let resolved = match self.ensure_image(container, Some(container)).await? {
+            Ok(resolved) => resolved,
             Err(waiting) => return Ok(self.set_waiting(container, waiting, true)),
         };
         if let Err(waiting) = self.missing_image_volume(container, image_volumes) {
             return Ok(self.set_waiting(container, waiting, true));
         }
         let attempt = self.attempt_of(start, container);
-        let id = match self.create_and_start(container, attempt, ready, image_volumes).await {
+        let id = match self.create_and_start(container, attempt, resolved, image_volumes).await {
             Ok(id) => id,
             Err(waiting) => return Ok(self.set_waiting(container, waiting, false)),
         };
         let hook = self.post_start(container, &id).await?;
-        let well = hook.is_ok();
+        let succeeded = hook.is_ok();
         match hook {
             Ok(()) => self.waiting.remove(&container.name),
             // Hook output goes only to the status, because it may be secret and events have a wider audience.
             Err(waiting) => self.waiting.insert(container.name.clone(), waiting),
         };
-        Ok(well)
+        Ok(succeeded)
     }
 
     /// Returns the restart count for a new container. If the runtime has no earlier run, as after a reboot, the log
@@ -260,7 +260,7 @@ impl Worker {
     fn hold(&mut self, container: &Container, until: Timestamp, message: &str) {
         let waiting = Waiting { reason: "CrashLoopBackOff".to_owned(), message: message.to_owned() };
         self.waiting.insert(container.name.clone(), waiting);
-        if self.told_holds.insert(container.name.clone(), until) == Some(until) {
+        if self.reported_backoffs.insert(container.name.clone(), until) == Some(until) {
             return;
         }
         let event = format!(
@@ -272,16 +272,16 @@ impl Worker {
     }
 
     /// Records why a container is waiting and emits an event. Always returns `false`, for the caller to pass on.
-    fn set_waiting(&mut self, container: &Container, waiting: Waiting, of_image: bool) -> bool {
-        let shown = if of_image { &waiting.reason } else { &waiting.message };
-        self.ctx.warning(&self.pod, Some(container), "Failed", &format!("Error: {shown}"));
+    fn set_waiting(&mut self, container: &Container, waiting: Waiting, is_image_error: bool) -> bool {
+        let detail = if is_image_error { &waiting.reason } else { &waiting.message };
+        self.ctx.warning(&self.pod, Some(container), "Failed", &format!("Error: {detail}"));
         self.waiting.insert(container.name.clone(), waiting);
         false
     }
 
     fn missing_image_volume(&self, container: &Container, ids: &BTreeMap<String, String>) -> Result<(), Waiting> {
         for mount in container.volume_mounts.iter().flatten() {
-            if let Some(Place::Image { reference, .. }) = self.volumes.places.get(&mount.name)
+            if let Some(PreparedVolume::Image { reference, .. }) = self.volumes.by_name.get(&mount.name)
                 && !ids.contains_key(&mount.name)
             {
                 return Err(Waiting {
@@ -298,25 +298,25 @@ impl Worker {
         &mut self,
         container: &Container,
         attempt: u32,
-        ready: Ready,
+        resolved: ResolvedImage,
         image_volumes: &BTreeMap<String, String>,
     ) -> Result<String, Waiting> {
         let failed = |reason: &str, message: String| Err(Waiting { reason: reason.to_owned(), message });
         let Some(sandbox) = self.runtime.ready_sandbox().cloned() else {
             return failed("CreateContainerError", "the pod's sandbox is gone".to_owned());
         };
-        let facts = self.facts();
-        let recipe = Recipe {
+        let downward_values = self.downward_values();
+        let inputs = ContainerInputs {
             pod: &self.pod,
             container,
             attempt,
-            image_id: ready.id,
-            image: ready.image,
+            image_id: resolved.id,
+            image: resolved.image,
             volumes: &self.volumes,
             image_volumes,
-            facts: &facts,
+            downward_values: &downward_values,
         };
-        let config = match container::config_for(&self.ctx, &recipe).await {
+        let config = match container::config_for(&self.ctx, &inputs).await {
             Ok(config) => config,
             Err(error) => return failed("CreateContainerConfigError", error.to_string()),
         };
@@ -341,61 +341,61 @@ impl Worker {
         let lifecycle = container.lifecycle.as_ref();
         let Some(hook) = lifecycle.and_then(|lifecycle| lifecycle.post_start.clone()) else { return Ok(Ok(())) };
         let (ctx, pod, pod_ip) = (self.ctx.clone(), self.pod.clone(), self.pod_ip());
-        let result = self.unless_ending(hooks::run(&ctx, &pod, container, id, &pod_ip, &hook)).await?;
+        let result = self.unless_terminating(hooks::run(&ctx, &pod, container, id, &pod_ip, &hook)).await?;
         let Err(message) = result else { return Ok(Ok(())) };
         ctx.warning(&pod, Some(container), "FailedPostStartHook", "PostStartHook failed");
         let reason = coracle_plan_pods::KillReason::Other;
         let kill = kill::kill_one(&ctx, &pod, id, &container.name, "FailedPostStartHook", reason, &pod_ip);
-        self.unless_ending(kill).await?;
+        self.unless_terminating(kill).await?;
         Ok(Err(Waiting { reason: "PostStartHookError".to_owned(), message }))
     }
 
-    /// Pulls an image if its pull policy requires it. Events refer to the container `of`, or to the pod for an image
+    /// Pulls an image if its pull policy requires it. Events refer to `event_container`, or to the pod for an image
     /// volume.
     async fn ensure_image(
         &mut self,
-        wanted: &Container,
-        of: Option<&Container>,
-    ) -> Result<Result<Ready, Waiting>, Interrupted> {
-        let asked = wanted.image.clone().unwrap_or_default();
+        spec: &Container,
+        event_container: Option<&Container>,
+    ) -> Result<Result<ResolvedImage, Waiting>, Interrupted> {
+        let requested = spec.image.clone().unwrap_or_default();
         let failed = |reason: &str, message: String| Ok(Err(Waiting { reason: reason.to_owned(), message }));
-        let image = match with_default_tag(&asked) {
+        let image = match with_default_tag(&requested) {
             Ok(image) => image,
             Err(error) => {
-                let message = format!("Failed to apply default image tag {asked:?}: {error}");
-                self.ctx.warning(&self.pod, of, "InspectFailed", &message);
+                let message = format!("Failed to apply default image tag {requested:?}: {error}");
+                self.ctx.warning(&self.pod, event_container, "InspectFailed", &message);
                 return failed("InvalidImageName", message);
             }
         };
-        let policy = wanted.image_pull_policy.as_deref().filter(|policy| !policy.is_empty());
+        let policy = spec.image_pull_policy.as_deref().filter(|policy| !policy.is_empty());
         let policy = policy.unwrap_or(if image.ends_with(":latest") { "Always" } else { "IfNotPresent" });
         if policy != "Always" {
             let found = match self.ctx.images.status(&image).await {
                 Ok(found) => found,
                 Err(error) => {
-                    let message = format!("Failed to inspect image {asked:?}: {error}");
-                    self.ctx.warning(&self.pod, of, "InspectFailed", &message);
+                    let message = format!("Failed to inspect image {requested:?}: {error}");
+                    self.ctx.warning(&self.pod, event_container, "InspectFailed", &message);
                     return failed("ImageInspectError", message);
                 }
             };
             if let Some(found) = found
-                && self.may_use(&image, &found.id).await
+                && self.can_access_image(&image, &found.id).await
             {
                 let message =
-                    format!("Container image {asked:?} already present on machine and can be accessed by the pod");
-                self.ctx.normal(&self.pod, of, "Pulled", &message);
-                return Ok(Ok(Ready { id: found.id.clone(), image: found }));
+                    format!("Container image {requested:?} already present on machine and can be accessed by the pod");
+                self.ctx.normal(&self.pod, event_container, "Pulled", &message);
+                return Ok(Ok(ResolvedImage { id: found.id.clone(), image: found }));
             }
             if policy == "Never" {
-                let message = format!("Container image {asked:?} is not present with pull policy of Never");
-                self.ctx.warning(&self.pod, of, "ErrImageNeverPull", &message);
+                let message = format!("Container image {requested:?} is not present with pull policy of Never");
+                self.ctx.warning(&self.pod, event_container, "ErrImageNeverPull", &message);
                 return failed("ErrImageNeverPull", message);
             }
         }
-        self.pull(&image, &asked, of).await
+        self.pull(&image, &requested, event_container).await
     }
 
-    async fn may_use(&self, image: &str, id: &str) -> bool {
+    async fn can_access_image(&self, image: &str, id: &str) -> bool {
         let access = self.ctx.images.access(image, id);
         access.is_open_to(&[]) || access.is_open_to(&pull_secrets::credentials(&self.ctx, &self.pod, image).await)
     }
@@ -403,32 +403,32 @@ impl Worker {
     async fn pull(
         &mut self,
         image: &str,
-        asked: &str,
-        of: Option<&Container>,
-    ) -> Result<Result<Ready, Waiting>, Interrupted> {
+        requested: &str,
+        event_container: Option<&Container>,
+    ) -> Result<Result<ResolvedImage, Waiting>, Interrupted> {
         let failed = |reason: &str, message: String| Ok(Err(Waiting { reason: reason.to_owned(), message }));
         if self.pull_backoff.hold_since_raised(image, Timestamp::now()).is_some() {
-            let mut message = format!("Back-off pulling image {asked:?}");
-            self.ctx.normal(&self.pod, of, "BackOff", &message);
+            let mut message = format!("Back-off pulling image {requested:?}");
+            self.ctx.normal(&self.pod, event_container, "BackOff", &message);
             if let Some(previous) = self.pull_errors.get(image) {
                 message = format!("{message}: {previous}");
             }
             return failed("ImagePullBackOff", message);
         }
-        self.ctx.normal(&self.pod, of, "Pulling", &format!("Pulling image {asked:?}"));
-        let begun = Instant::now();
+        self.ctx.normal(&self.pod, event_container, "Pulling", &format!("Pulling image {requested:?}"));
+        let started = Instant::now();
         let (ctx, pod) = (self.ctx.clone(), self.pod.clone());
         let pull = async {
             let credentials = pull_secrets::credentials(&ctx, &pod, image).await;
             ctx.images.pull(image, &credentials).await
         };
-        let result = self.unless_ending(pull).await?;
-        self.ctx.metrics.record_runtime_operation("pull_image", begun.elapsed(), result.is_err());
+        let result = self.unless_terminating(pull).await?;
+        self.ctx.metrics.record_runtime_operation("pull_image", started.elapsed(), result.is_err());
         let pulled = match result {
             Ok(pulled) => pulled,
             Err(error) => {
-                let message = format!("Failed to pull image {asked:?}: {error}");
-                self.ctx.warning(&self.pod, of, "Failed", &message);
+                let message = format!("Failed to pull image {requested:?}: {error}");
+                self.ctx.warning(&self.pod, event_container, "Failed", &message);
                 let now = Timestamp::now();
                 self.pull_backoff.raise(image, now, now);
                 self.pull_errors.insert(image.to_owned(), format!("ErrImagePull: {error}"));
@@ -441,15 +441,15 @@ impl Worker {
             Err(error) => return failed("ImageInspectError", error.to_string()),
         };
         // Another pod may have started the pull.
-        let waited = begun.elapsed();
+        let waited = started.elapsed();
         let message = format!(
-            "Successfully pulled image {asked:?} in {} ({} including waiting). Image size: {} bytes.",
+            "Successfully pulled image {requested:?} in {} ({} including waiting). Image size: {} bytes.",
             coracle_api_meta::duration::format(pulled.took.min(waited)),
             coracle_api_meta::duration::format(waited),
             found.size
         );
-        self.ctx.normal(&self.pod, of, "Pulled", &message);
-        Ok(Ok(Ready { id: pulled.id, image: found }))
+        self.ctx.normal(&self.pod, event_container, "Pulled", &message);
+        Ok(Ok(ResolvedImage { id: pulled.id, image: found }))
     }
 }
 

@@ -16,30 +16,30 @@ use crate::node::resources::Capacity;
 use crate::source::Snapshot;
 
 /// Pod changes within this time lead to one update.
-const SETTLE: Duration = Duration::from_secs(1);
+const DEBOUNCE: Duration = Duration::from_secs(1);
 
 /// Keeps the shares up to date as pods change.
-pub(crate) async fn keep(ctx: Ctx) {
+pub(crate) async fn run(ctx: Ctx) {
     if let Err(error) = enforce_allocatable(&ctx) {
         tracing::warn!(%error, "failed to limit the cgroup of pods to the node's allocatable resources");
     }
-    let mut in_force = None;
+    let mut applied = None;
     loop {
         let snapshots = ctx.workers.snapshots();
-        let wanted = burstable_shares(snapshots.values());
-        if in_force != Some(wanted) {
+        let desired = burstable_shares(snapshots.values());
+        if applied != Some(desired) {
             let root = ctx.config.cgroup_root.trim_matches('/').to_owned();
             let started = Instant::now();
-            let result = tokio::task::spawn_blocking(move || set(&root, wanted)).await;
+            let result = tokio::task::spawn_blocking(move || set(&root, desired)).await;
             ctx.metrics.observe(CGROUP_MANAGER_DURATION, &[("operation_type", "update")], started.elapsed());
             match result {
-                Ok(Ok(())) => in_force = Some(wanted),
+                Ok(Ok(())) => applied = Some(desired),
                 Ok(Err(error)) => tracing::warn!(%error, "failed to set CPU shares of QoS cgroups"),
                 Err(error) => tracing::warn!(%error, "failed to set CPU shares of QoS cgroups"),
             }
         }
         ctx.workers.changed().await;
-        tokio::time::sleep(SETTLE).await;
+        tokio::time::sleep(DEBOUNCE).await;
     }
 }
 
@@ -66,12 +66,12 @@ fn burstable_shares<'a>(snapshots: impl Iterator<Item = &'a Snapshot>) -> u64 {
     let milli = snapshots.filter_map(|snapshot| {
         let phase = snapshot.status.as_ref().and_then(|status| status.phase.as_deref()).unwrap_or_default();
         let pod = snapshot.pod.as_deref()?;
-        (!matches!(phase, "Succeeded" | "Failed")).then(|| milli_of(pod))
+        (!matches!(phase, "Succeeded" | "Failed")).then(|| burstable_cpu_millis(pod))
     });
     cpu_shares(milli.sum())
 }
 
-fn milli_of(pod: &Pod) -> i64 {
+fn burstable_cpu_millis(pod: &Pod) -> i64 {
     if qos_class(pod) != QosClass::Burstable {
         return 0;
     }
@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn burstable_pods_that_run_count() {
+    fn counts_only_active_burstable_pods() {
         let burstable = json!({"requests": {"cpu": "500m"}});
         let all = [
             snapshot("Running", &burstable),
