@@ -152,6 +152,7 @@ impl ControlPlane {
             root_ca_pem: credentials.ca_cert_pem.clone(),
             ca_key_pem: credentials.ca_key_pem.clone(),
             service_account_key_pem: accounts.signing_key(credentials)?,
+            node_ipam: Default::default(),
         };
         let server = self.server.clone();
         let account =

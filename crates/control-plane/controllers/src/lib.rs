@@ -14,6 +14,7 @@ mod gc;
 mod informers;
 mod jobs;
 mod namespaces;
+mod node_ipam;
 mod nodes;
 mod policy;
 mod sets;
@@ -28,6 +29,7 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+pub use coracle_plan_controllers::node_ipam::NodeIpam;
 use informers::Informers;
 
 /// Controller configuration.
@@ -39,6 +41,8 @@ pub struct Config {
     pub ca_key_pem: String,
     /// PEM of the key that signs ServiceAccount tokens. If empty, token Secrets are not populated.
     pub service_account_key_pem: String,
+    /// The ranges from which nodes get their pod CIDRs.
+    pub node_ipam: NodeIpam,
 }
 
 /// The identities that the controllers use with the API server.
@@ -62,6 +66,7 @@ pub fn start(config: Config, clients: Clients, stop: CancellationToken) -> JoinH
             endpoints::start(&context);
             namespaces::start(&context);
             nodes::start(&context);
+            node_ipam::start(&context);
             jobs::start(&context);
             storage::start(&context);
             certificates::start(&context);
@@ -120,7 +125,7 @@ fn account(component: &str) -> Option<&str> {
         "persistentvolume-controller" => "persistent-volume-binder",
         "root-ca-certificate-publisher" => "root-ca-cert-publisher",
         "serviceaccount-controller" => "service-account-controller",
-        "taint-eviction-controller" => "node-controller",
+        "taint-eviction-controller" | "cidrAllocator" => "node-controller",
         other => other,
     })
 }
