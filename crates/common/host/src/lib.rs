@@ -10,6 +10,7 @@
 //! - [`caps`], [`seccomp`], [`lsm`]: capabilities, system call filters, AppArmor and SELinux
 //! - [`netns`], [`userns`]: named network namespaces, user namespaces
 //! - [`pty`], [`unix`]: pseudo-terminals, and sockets that pass descriptors
+//! - [`tun`]: TUN devices
 //! - [`info`]: information about the host
 //! - [`Allocator`]: the global allocator
 //!
@@ -30,6 +31,7 @@ pub mod netns;
 pub mod process;
 pub mod pty;
 pub mod seccomp;
+pub mod tun;
 pub mod unix;
 pub mod userns;
 

@@ -7,7 +7,7 @@ use async_trait::async_trait;
 use coracle_nft::{Change, Family};
 use ipnet::IpNet;
 
-use crate::{Result, RulesetEvents};
+use crate::{Opening, Result, RouteEntry, RouteTable, RulesetEvents};
 
 /// A host's network. Every operation is idempotent: creating what exists and deleting what is absent succeed.
 #[async_trait]
@@ -41,6 +41,10 @@ pub trait HostNet: Send + Sync + 'static {
     /// Routes `net` to the device, with `source` as the source address of the host's own packets.
     async fn replace_route(&self, net: IpNet, device: &str, source: IpAddr) -> Result<()>;
     async fn delete_route(&self, net: IpNet, device: &str) -> Result<()>;
+    /// The main table, with the routes that the bridge's cluster has to other nodes set apart.
+    async fn route_table(&self, bridge: &str) -> Result<RouteTable>;
+    /// Deletes one of [`RouteTable::peers`].
+    async fn delete_peer_route(&self, entry: &RouteEntry) -> Result<()>;
     /// Reads a sysctl such as `net/ipv4/ip_forward`; `None` if the kernel does not have it.
     async fn sysctl(&self, key: &str) -> Result<Option<String>>;
     /// Sets a sysctl. Fails if the kernel does not have it.
@@ -59,6 +63,9 @@ pub trait HostNet: Send + Sync + 'static {
     async fn admit(&self, interface: &str) -> Result<Admitted>;
     /// Undoes `admit`. Returns the number of rules removed.
     async fn withdraw(&self, interface: &str) -> Result<usize>;
+    /// Allows exactly this traffic for `owner` in the firewalls that drop by default. firewalld does not record
+    /// owners, so it needs the `previous` openings.
+    async fn set_openings(&self, owner: &str, desired: &[Opening], previous: &[Opening]) -> Result<Admitted>;
     /// The UDP flows in conntrack.
     async fn udp_flows(&self, family: Family) -> Result<Vec<UdpFlow>>;
     /// Deletes UDP flows from conntrack, so that their next packet is translated again. Returns how many existed.

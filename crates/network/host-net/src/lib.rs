@@ -15,13 +15,17 @@ mod host;
 mod kernel;
 #[cfg(feature = "lab")]
 pub mod lab;
+mod peers;
 mod recorder;
 mod ruleset_events;
+mod tun;
 
 pub use error::{Error, Result};
 pub use host::{
     Admitted, BridgeSpec, DeviceRoute, FirewallFinding, HostNet, PodAttachment, PodInterface, Port, UdpFlow, VethSpec,
 };
 pub use kernel::Kernel;
+pub use peers::{Mac, Opening, RouteEntry, RouteTable, TunnelKind, TunnelSpec, VxlanPeers};
 pub use recorder::Recorder;
 pub use ruleset_events::{RulesetEvent, RulesetEvents};
+pub use tun::Tun;

@@ -11,7 +11,7 @@ use ipnet::IpNet;
 use tokio::sync::mpsc;
 
 use crate::host::{Admitted, BridgeSpec, DeviceRoute, HostNet, PodAttachment, PodInterface, Port, UdpFlow, VethSpec};
-use crate::{Result, RulesetEvent, RulesetEvents};
+use crate::{Opening, Result, RouteEntry, RouteTable, RulesetEvent, RulesetEvents};
 
 /// Succeeds at everything and logs a line for each call that changes something.
 #[derive(Default)]
@@ -148,6 +148,20 @@ impl HostNet for Recorder {
     async fn delete_route(&self, net: IpNet, device: &str) -> Result<()> {
         self.record(format!("delete route {net} dev {device}"));
         Ok(())
+    }
+
+    async fn route_table(&self, _bridge: &str) -> Result<RouteTable> {
+        Ok(RouteTable::default())
+    }
+
+    async fn delete_peer_route(&self, entry: &RouteEntry) -> Result<()> {
+        self.record(format!("delete route {entry}"));
+        Ok(())
+    }
+
+    async fn set_openings(&self, owner: &str, desired: &[Opening], _previous: &[Opening]) -> Result<Admitted> {
+        self.record(format!("open {desired:?} for {owner}"));
+        Ok(Admitted::default())
     }
 
     async fn sysctl(&self, key: &str) -> Result<Option<String>> {

@@ -21,6 +21,8 @@ pub enum Error {
     Exhausted(ipnet::IpNet),
     #[error("host port {host_port}/{protocol} of pod {pod}: only {max} ports of one sandbox are mapped")]
     TooManyHostPorts { pod: String, host_port: u16, protocol: &'static str, max: usize },
+    #[error("{0}")]
+    Overlay(String),
     #[error("write the network journal {}: {source}", path.display())]
     Journal { path: PathBuf, source: std::io::Error },
 }
@@ -39,7 +41,7 @@ impl From<Error> for coracle_cri::Error {
             Error::InvalidPodCidr { .. } | Error::TooManyHostPorts { .. } => coracle_cri::Error::InvalidArgument(text),
             Error::PodCidrInUse { .. } | Error::CidrInUse { .. } => coracle_cri::Error::FailedPrecondition(text),
             Error::Exhausted(_) => coracle_cri::Error::ResourceExhausted(text),
-            Error::Host(_) | Error::Journal { .. } => coracle_cri::Error::Internal(text),
+            Error::Host(_) | Error::Overlay(_) | Error::Journal { .. } => coracle_cri::Error::Internal(text),
         }
     }
 }

@@ -27,7 +27,7 @@
 //! Host ports are elements of one map in this crate's nftables table; the `proxy` crate has its own table for Services.
 //! The original values of changed sysctls are journaled in `state_dir`, for [`reset`].
 //!
-//! This crate never uses the API and knows nothing of Services.
+//! Only [`overlay`], which connects the nodes, uses the API. This crate knows nothing of Services.
 
 mod config;
 mod error;
@@ -35,6 +35,7 @@ mod host_ports;
 mod journal;
 mod names;
 mod network;
+pub mod overlay;
 mod pool;
 mod reset;
 mod rules;

@@ -7,10 +7,12 @@ pub(crate) const VETH_PREFIX: &str = "cor";
 
 /// Derived from the sandbox ID, so that the link can be deleted without any record. FNV-1a, truncated to fit.
 pub(crate) fn veth_name(sandbox_id: &str) -> String {
-    let hash = sandbox_id
-        .bytes()
-        .fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3));
-    format!("{VETH_PREFIX}{:012x}", hash >> 16)
+    format!("{VETH_PREFIX}{:012x}", fnv1a(sandbox_id) >> 16)
+}
+
+/// A hash that is stable across releases.
+pub(crate) fn fnv1a(text: &str) -> u64 {
+    text.bytes().fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3))
 }
 
 /// Derived from the IP address, so that no neighbor entry goes stale when the address is reused.

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
@@ -18,9 +19,12 @@ use ipnet::IpNet;
 use crate::host_ports::{host_ports, is_addressed_to, is_translated_to};
 use crate::journal::Journal;
 use crate::names::{VETH_PREFIX, pod_mac, veth_name};
+use crate::overlay::names::Names;
 use crate::pool::Pool;
 use crate::rules::{self, HostPort};
 use crate::{Config, Error};
+
+mod peers;
 
 /// The name of a pod's interface.
 const POD_INTERFACE: &str = "eth0";
@@ -34,7 +38,8 @@ const BRIDGE_CHECK_INTERVAL: Duration = Duration::from_secs(3);
 /// The pod network of a node. It repairs the host's state in the background until it is dropped.
 pub struct Network {
     config: Config,
-    mtu: u32,
+    /// The MTU of new pods.
+    mtu: AtomicU32,
     host: Arc<dyn HostNet>,
     state: Mutex<State>,
     /// The current contents of the kernel's tables. The lock serializes transactions, so that each diff has the right
@@ -51,6 +56,8 @@ struct State {
     sandboxes: BTreeMap<String, Sandbox>,
     /// Service CIDRs added to the configured ones by ServiceCIDR objects.
     extra_service_cidrs: Vec<IpNet>,
+    /// The networks behind other nodes, aggregated.
+    peer_cidrs: Vec<IpNet>,
     /// Already logged.
     unhandled_firewalls: Vec<FirewallFinding>,
 }
@@ -79,10 +86,13 @@ impl Network {
             Some(mtu) => mtu,
             None => host.default_mtu().await?.unwrap_or(MTU_DEFAULT),
         };
-        let state = Mutex::new(State { pools, ..State::default() });
+        // Running pods must keep their source addresses until the overlay has listed the Nodes.
+        let peer_routes = host.route_table(&config.bridge).await?.peers;
+        let peer_cidrs = peers::exemptions(&config, peer_routes.iter().map(|route| route.net).collect());
+        let state = Mutex::new(State { pools, peer_cidrs, ..State::default() });
         let network = Network {
             config,
-            mtu,
+            mtu: AtomicU32::new(mtu),
             host,
             state,
             tables: tokio::sync::Mutex::default(),
@@ -129,7 +139,9 @@ impl Network {
         let addresses =
             pools.iter().filter_map(|pool| IpNet::new(pool.gateway(), pool.cidr().prefix_len()).ok()).collect();
         let bridge = &self.config.bridge;
-        self.host.ensure_bridge(&BridgeSpec { name: bridge.clone(), addresses, mtu: self.mtu }).await?;
+        self.host
+            .ensure_bridge(&BridgeSpec { name: bridge.clone(), addresses, mtu: self.mtu.load(Ordering::Relaxed) })
+            .await?;
         self.set_sysctls(&pools).await?;
         self.route_services(&self.config.service_cidrs).await?;
         let extra = self.state().extra_service_cidrs.clone();
@@ -174,8 +186,9 @@ impl Network {
         let pods = pools.iter().map(|pool| ("pod CIDR", pool.cidr()));
         let services = self.config.service_cidrs.iter().map(|net| ("service CIDR", net.trunc()));
         let ours: Vec<(&str, IpNet)> = pods.chain(services).collect();
+        let tunnels = Names::of(&self.config).devices();
         for route in self.host.routes().await? {
-            if route.device == self.config.bridge {
+            if route.device == self.config.bridge || tunnels.contains(&route.device) {
                 continue;
             }
             if let Some((what, cidr)) = ours.iter().find(|(_, cidr)| cidr.contains(&route.net)) {
@@ -345,7 +358,7 @@ impl Network {
         rules::table(&rules::Inputs {
             bridge: &self.config.bridge,
             pod_cidr: pool.cidr(),
-            non_masquerade_cidrs: &self.config.non_masquerade_cidrs,
+            non_masquerade_cidrs: &[&self.config.non_masquerade_cidrs[..], &state.peer_cidrs].concat(),
             host_sockets: &self.config.host_sockets,
             host_ports: &host_ports,
         })
@@ -461,7 +474,7 @@ impl Network {
             let veth = VethSpec {
                 name: veth_name(&request.sandbox_id),
                 bridge: self.config.bridge.clone(),
-                mtu: self.mtu,
+                mtu: self.mtu.load(Ordering::Relaxed),
                 netns: PathBuf::from(netns),
                 peer_name: POD_INTERFACE.to_owned(),
                 peer_mac: pod_mac(ips),

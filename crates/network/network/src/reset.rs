@@ -3,9 +3,9 @@
 use coracle_host_net::HostNet;
 use coracle_nft::{Change, Family};
 
-use crate::Config;
 use crate::journal::Journal;
 use crate::names::VETH_PREFIX;
+use crate::{Config, overlay};
 
 /// Something that could not be removed or restored.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -15,11 +15,14 @@ pub struct Leftover {
     pub reason: String,
 }
 
-/// Removes the pods' links, the bridge with its routes, the tables and the firewall rules, and restores the sysctls. A
-/// failure is reported and does not stop the remaining steps. Only the names and the state directory of the config are
-/// used.
+/// Removes the pods' links, the tunnels, the bridge, the routes, the tables and the firewall rules, and restores the
+/// sysctls. A failure is reported and does not stop the remaining steps. Only the names and the state directory of the
+/// config are used.
 pub async fn reset(config: &Config, host: &dyn HostNet) -> Vec<Leftover> {
     let mut leftovers = Vec::new();
+    for error in overlay::firewall::remove_all(host, &overlay::names::Names::of(config)).await {
+        leftovers.push(Leftover { what: "the network between nodes".to_owned(), reason: error.to_string() });
+    }
     for family in [Family::Ip, Family::Ip6] {
         let removed = host.apply(family, &config.table, &[Change::DeleteTable]).await;
         record_failure(&mut leftovers, format!("nftables table {family} {}", config.table), removed);

@@ -107,6 +107,8 @@ pub enum Expr {
     },
     /// `meta l4proto x`.
     L4Proto(Proto),
+    /// `meta l4proto x`, for a protocol without ports.
+    IpProtocol(u8),
     /// `th dport x`.
     DestinationPort(u16),
     /// `fib saddr type local`, or `!=`.

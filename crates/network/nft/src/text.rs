@@ -98,6 +98,7 @@ fn expr_text(family: Family, expr: &Expr) -> String {
         Expr::OutInterface { name, not } => format!("oifname {}\"{name}\"", ne(*not)),
         Expr::Source { net, not } => format!("{family} saddr {}{net}", ne(*not)),
         Expr::Destination { net, not } => format!("{family} daddr {}{net}", ne(*not)),
+        Expr::IpProtocol(number) => format!("meta l4proto {number}"),
         Expr::L4Proto(proto) => format!("meta l4proto {}", proto.name()),
         Expr::DestinationPort(port) => format!("th dport {port}"),
         Expr::SourceLocal { not } => format!("fib saddr type {}local", ne(*not)),

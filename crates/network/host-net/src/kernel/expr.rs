@@ -62,6 +62,10 @@ fn lower_one(family: Family, expr: &Expr, anonymous_map: u32, out: &mut Vec<nl::
         Expr::OutInterface { name, not } => interface(MetaKey::OifName, name, *not, out),
         Expr::Source { net, not } => address(Field::Source, *net, *not, out),
         Expr::Destination { net, not } => address(Field::Destination, *net, *not, out),
+        Expr::IpProtocol(number) => {
+            out.push(nl::Expr::Meta { dreg: R1, key: MetaKey::L4Proto });
+            out.push(equal(vec![*number], false));
+        }
         Expr::L4Proto(proto) => {
             out.push(nl::Expr::Meta { dreg: R1, key: MetaKey::L4Proto });
             out.push(equal(vec![proto.number()], false));

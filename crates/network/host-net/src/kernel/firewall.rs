@@ -8,6 +8,7 @@ mod classify;
 mod firewalld;
 mod legacy;
 mod nftables;
+mod openings;
 mod plan;
 mod program;
 
@@ -15,7 +16,7 @@ use nlink::netlink::{Connection, Nftables};
 
 use self::nftables::Table;
 use crate::host::{Admitted, FirewallFinding};
-use crate::{Error, Result};
+use crate::{Error, Opening, Result};
 
 const ADDS_RULES: &str = "Coracle inserts rules that accept the traffic of its bridge";
 const RULES_BY_HAND: &str = "accept traffic from and to the bridge in its input, forward and output chains";
@@ -69,6 +70,34 @@ pub(super) async fn withdraw(connection: &Connection<Nftables>, interface: &str)
         results.push(family.withdraw(interface).await);
     }
     results.into_iter().sum()
+}
+
+/// Allows exactly this traffic for the owner. A firewall that cannot be changed is a finding, not an error.
+pub(super) async fn set_openings(
+    connection: &Connection<Nftables>,
+    owner: &str,
+    desired: &[Opening],
+    previous: &[Opening],
+) -> Result<Admitted> {
+    let remedy = || format!("accept {}", desired.iter().map(Opening::to_string).collect::<Vec<_>>().join(", "));
+    let mut admitted = Admitted::default();
+    for table in nftables::foreign_tables(connection, None).await? {
+        let edits = openings::plan(&table.chains, table.ip_family(), owner, desired);
+        let by_firewalld = match table.is_firewalld() {
+            true => Some(firewalld::set_openings(desired, previous).await),
+            false => None,
+        };
+        let result = match by_firewalld {
+            Some(result) if result.is_ok() || table.owned => result,
+            _ if table.owned && !edits.is_empty() => Err(Error::Invalid("another process owns it".to_owned())),
+            _ => nftables::apply_openings(connection, &table, owner, &edits).await,
+        };
+        admitted.record(&table.describe(), remedy(), result);
+    }
+    for family in legacy::loaded_families() {
+        admitted.record(&family.describe(), remedy(), family.set_openings(owner, desired).await);
+    }
+    Ok(admitted)
 }
 
 /// Reports every firewall that drops by default, without changing anything.

@@ -49,7 +49,7 @@ fn skip_duplicate_detection(bridge: &str) {
     }
 }
 
-async fn add_address(route: &Connection<Route>, index: u32, net: IpNet) -> nlink::Result<()> {
+pub(super) async fn add_address(route: &Connection<Route>, index: u32, net: IpNet) -> nlink::Result<()> {
     match net {
         IpNet::V4(net) => route.replace_address(Ipv4Address::with_index(index, net.addr(), net.prefix_len())).await,
         // Skips duplicate address detection: pods need the address at once, and no other host is on the bridge.
@@ -170,6 +170,11 @@ pub(super) async fn default_mtu(route: &Connection<Route>) -> Result<Option<u32>
 
 pub(super) async fn addresses(route: &Connection<Route>) -> Result<Vec<IpAddr>> {
     let messages = route.get_addresses().await.context(|| "list addresses".to_owned())?;
+    Ok(messages.iter().filter_map(|message| message.primary_address().copied()).collect())
+}
+
+pub(super) async fn link_addresses(route: &Connection<Route>, index: u32) -> Result<Vec<IpAddr>> {
+    let messages = route.get_addresses_by_index(index).await.context(|| format!("list addresses of link {index}"))?;
     Ok(messages.iter().filter_map(|message| message.primary_address().copied()).collect())
 }
 

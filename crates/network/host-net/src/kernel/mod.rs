@@ -5,8 +5,10 @@ mod expr;
 mod firewall;
 mod links;
 mod monitor;
+mod peer_routes;
 mod pod;
 mod tables;
+mod tunnels;
 mod wire;
 
 use std::net::IpAddr;
@@ -24,7 +26,7 @@ use crate::error::Context;
 use crate::host::{
     Admitted, BridgeSpec, DeviceRoute, FirewallFinding, HostNet, PodAttachment, PodInterface, Port, UdpFlow, VethSpec,
 };
-use crate::{Error, Result, RulesetEvents};
+use crate::{Error, Opening, Result, RouteEntry, RouteTable, RulesetEvents};
 
 /// A transaction is sent as one datagram, so the send buffer must hold all of it.
 const TRANSACTION_BYTES_MAX: usize = 256 << 20;
@@ -126,6 +128,14 @@ impl HostNet for Kernel {
         links::delete_route(&self.route, net, device).await
     }
 
+    async fn route_table(&self, bridge: &str) -> Result<RouteTable> {
+        peer_routes::table(&self.route, bridge).await
+    }
+
+    async fn delete_peer_route(&self, entry: &RouteEntry) -> Result<()> {
+        peer_routes::delete(&self.route, entry).await
+    }
+
     async fn sysctl(&self, key: &str) -> Result<Option<String>> {
         match std::fs::read_to_string(sysctl_path(key)?) {
             Ok(value) => Ok(Some(value.trim().to_owned())),
@@ -166,6 +176,10 @@ impl HostNet for Kernel {
 
     async fn withdraw(&self, interface: &str) -> Result<usize> {
         firewall::withdraw(&self.nftables, interface).await
+    }
+
+    async fn set_openings(&self, owner: &str, desired: &[Opening], previous: &[Opening]) -> Result<Admitted> {
+        firewall::set_openings(&self.nftables, owner, desired, previous).await
     }
 
     async fn udp_flows(&self, family: Family) -> Result<Vec<UdpFlow>> {

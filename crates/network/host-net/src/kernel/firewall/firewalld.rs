@@ -4,7 +4,7 @@
 //! table, which makes the network bind the bridge again.
 
 use super::program;
-use crate::Result;
+use crate::{Opening, Result};
 
 const PROGRAM: &str = "firewall-cmd";
 const ZONE: &str = "--zone=trusted";
@@ -29,4 +29,21 @@ pub(super) async fn distrust(interface: &str) -> Result<()> {
 
 pub(super) fn remedy(interface: &str) -> String {
     format!("run `{PROGRAM} {ZONE} --change-interface={interface}`")
+}
+
+/// Opens ports and protocols in the default zone, and binds networks to the trusted zone. Returns the number of changes.
+pub(super) async fn set_openings(desired: &[Opening], previous: &[Opening]) -> Result<usize> {
+    let removed = previous.iter().filter(|opening| !desired.contains(opening)).map(|opening| ("remove", opening));
+    let mut changes = 0;
+    for (verb, opening) in removed.chain(desired.iter().map(|opening| ("add", opening))).collect::<Vec<_>>() {
+        let arguments = match opening {
+            Opening::Udp(port) => format!("--{verb}-port={port}/udp"),
+            Opening::Tcp(port) => format!("--{verb}-port={port}/tcp"),
+            Opening::Protocol(number) => format!("--{verb}-protocol={number}"),
+            Opening::Network(net) => format!("{ZONE} --{verb}-source={net}"),
+        };
+        let output = program::run(&program::find(PROGRAM)?, &arguments.split(' ').collect::<Vec<_>>()).await?;
+        changes += usize::from(output.stderr.is_empty());
+    }
+    Ok(changes)
 }

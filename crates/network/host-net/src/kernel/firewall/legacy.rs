@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 
 use super::plan::{self, Action, Chains, Edit, Hook, Rule, Side};
-use super::program;
-use crate::Result;
+use super::{openings, program};
+use crate::{Opening, Result};
 
 /// Waits for the xtables lock.
 const WAIT: &str = "-w";
@@ -62,6 +62,23 @@ impl Family {
             return Ok(0);
         }
         self.apply(interface, &plan::withdraw(&self.chains(Some(interface)).await?, interface)).await
+    }
+
+    pub(super) async fn set_openings(self, owner: &str, desired: &[Opening]) -> Result<usize> {
+        // Without the program no rule was added.
+        if desired.is_empty() && self.find_program().await.is_err() {
+            return Ok(0);
+        }
+        let family = if self.program == "iptables" { coracle_nft::Family::Ip } else { coracle_nft::Family::Ip6 };
+        let chains = self.chains(None).await?;
+        let edits = openings::plan(&chains, Some(family), owner, desired);
+        for edit in &edits {
+            let (matches, comment) = (edit.rule.iptables_matches(), edit.rule.comment(owner));
+            let mut rule = vec![WAIT, if edit.delete.is_some() { "-D" } else { "-I" }, edit.chain];
+            rule.extend(matches.split(' ').chain(["-m", "comment", "--comment", &comment, "-j", "ACCEPT"]));
+            program::run(&self.find_program().await?, &rule).await?;
+        }
+        Ok(edits.len())
     }
 
     async fn apply(self, interface: &str, edits: &[Edit<'_>]) -> Result<usize> {

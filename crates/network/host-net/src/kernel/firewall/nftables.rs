@@ -6,6 +6,7 @@ use nlink::netlink::nftables::{
 use nlink::netlink::{Connection, Nftables};
 
 use super::classify::classify;
+use super::openings;
 use super::plan::{Chain, Chains, Edit, Hook, Rule, Side};
 use crate::Result;
 use crate::error::Context;
@@ -37,6 +38,15 @@ pub(super) struct Table {
 impl Table {
     pub(super) fn is_firewalld(&self) -> bool {
         self.name == FIREWALLD
+    }
+
+    /// `None` for a table of both families.
+    pub(super) fn ip_family(&self) -> Option<coracle_nft::Family> {
+        match self.family {
+            Family::Ip => Some(coracle_nft::Family::Ip),
+            Family::Ip6 => Some(coracle_nft::Family::Ip6),
+            _ => None,
+        }
     }
 
     pub(super) fn describe(&self) -> String {
@@ -103,33 +113,61 @@ pub(super) async fn apply(
         return Ok(0);
     }
     let transaction = edits.iter().fold(connection.transaction(), |transaction, edit| match *edit {
-        Edit::Insert { chain, side } => transaction.raw(accept_rule(table, chain, interface, side)),
+        Edit::Insert { chain, side } => {
+            transaction.raw(accept_rule(table, chain, interface_matches(interface, side), side.comment(interface)))
+        }
         Edit::Delete { chain, handle, .. } => transaction.del_rule(&table.name, chain, table.family, handle),
     });
     transaction.commit(connection).await.context(|| format!("change the rules for {interface}"))?;
     Ok(edits.len())
 }
 
-/// A rule for the head of the chain: without `NLM_F_APPEND` the kernel puts it there, and the library can only append. It has
-/// the expressions that iptables-nft writes itself, so that iptables can still list and save the table.
-fn accept_rule(table: &Table, chain: &str, interface: &str, side: Side) -> RawMessage {
+/// Like [`apply`], for openings.
+pub(super) async fn apply_openings(
+    connection: &Connection<Nftables>,
+    table: &Table,
+    owner: &str,
+    edits: &[openings::Edit<'_>],
+) -> Result<usize> {
+    if edits.is_empty() {
+        return Ok(0);
+    }
+    let transaction = edits.iter().fold(connection.transaction(), |transaction, edit| match edit.delete {
+        Some(handle) => transaction.del_rule(&table.name, edit.chain, table.family, handle),
+        None => {
+            let matches = edit.rule.nft_matches(table.ip_family());
+            transaction.raw(accept_rule(table, edit.chain, matches, edit.rule.comment(owner)))
+        }
+    });
+    transaction.commit(connection).await.context(|| format!("change the rules for {owner}"))?;
+    Ok(edits.len())
+}
+
+fn interface_matches(interface: &str, side: Side) -> Vec<(&'static str, Attrs)> {
     const REGISTER_1: u32 = 1;
-    const REGISTER_VERDICT: u32 = 0;
     const EQUAL: u32 = 0;
     // `NFT_META_IIFNAME`, `NFT_META_OIFNAME`.
     let key = if side == Side::In { 6 } else { 7 };
     let mut name = interface.as_bytes().to_vec();
     name.resize((name.len() + 1).min(INTERFACE_NAME_BYTES), 0);
-    let expressions = [
+    vec![
         ("meta", Attrs::new().number(1, REGISTER_1).number(2, key)),
         ("cmp", Attrs::new().number(1, REGISTER_1).number(2, EQUAL).nest(3, Attrs::new().bytes(1, &name))),
+    ]
+}
+
+/// A rule for the head of the chain: without `NLM_F_APPEND` the kernel puts it there, and the library can only append. It has
+/// the expressions that iptables-nft writes itself, so that iptables can still list and save the table.
+fn accept_rule(table: &Table, chain: &str, mut expressions: Vec<(&str, Attrs)>, comment: String) -> RawMessage {
+    const REGISTER_VERDICT: u32 = 0;
+    expressions.extend([
         ("counter", Attrs::new()),
         ("immediate", Attrs::new().number(1, REGISTER_VERDICT).nest(2, wire::verdict(&coracle_nft::Verdict::Accept))),
-    ];
+    ]);
     let expressions = expressions
         .into_iter()
         .fold(Attrs::new(), |list, (name, data)| list.nest(1, Attrs::new().text(1, name).nest(2, data)));
-    let mut comment = side.comment(interface).into_bytes();
+    let mut comment = comment.into_bytes();
     comment.push(0);
     let mut userdata = vec![USERDATA_COMMENT, u8::try_from(comment.len()).unwrap_or(0)];
     userdata.extend(comment);

@@ -41,7 +41,7 @@ pub(super) enum Action {
 }
 
 /// Whether the bridge is the input or the output interface of a packet.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Side {
     In,
     Out,
@@ -113,7 +113,7 @@ fn deletions<'a>(chain: &'a str, rules: &[Rule], side: Side, interface: &str) ->
 }
 
 /// The index of the first rule that leads to a catch-all drop; the number of rules if only the policy drops.
-fn first_drop(chains: &Chains, chain: &Chain) -> Option<usize> {
+pub(super) fn first_drop(chains: &Chains, chain: &Chain) -> Option<usize> {
     let mut visited = BTreeSet::new();
     let by_rule = chain.rules.iter().position(|rule| leads_to_drop(chains, rule, &mut visited));
     by_rule.or(chain.policy_drop.then_some(chain.rules.len()))

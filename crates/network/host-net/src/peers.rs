@@ -1,0 +1,114 @@
+//! What connects this host to other nodes: routes, tunnel devices and openings in firewalls.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::str::FromStr;
+
+use ipnet::IpNet;
+
+use crate::Error;
+
+/// An Ethernet address.
+pub type Mac = [u8; 6];
+
+/// A route of the main table.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RouteEntry {
+    pub net: IpNet,
+    pub gateway: Option<IpAddr>,
+    /// Empty for a route that has none or several.
+    pub device: String,
+    /// Whether the gateway is on the device's link even without a route to it.
+    pub onlink: bool,
+}
+
+impl fmt::Display for RouteEntry {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "{}", self.net)?;
+        if let Some(gateway) = self.gateway {
+            write!(formatter, " via {gateway}")?;
+        }
+        write!(formatter, " dev {}{}", self.device, if self.onlink { " onlink" } else { "" })
+    }
+}
+
+/// The main table, as one cluster sees it.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct RouteTable {
+    /// The cluster's routes to the pods of other nodes.
+    pub peers: Vec<RouteEntry>,
+    /// All other routes.
+    pub foreign: Vec<RouteEntry>,
+}
+
+/// The settings of a tunnel device that can only change by replacing it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TunnelKind {
+    Vxlan {
+        vni: u32,
+        port: u16,
+        local: IpAddr,
+        mac: Mac,
+    },
+    Ipip {
+        local: Ipv4Addr,
+    },
+    /// Created by [`crate::Tun::open`].
+    Tun,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct TunnelSpec {
+    pub name: String,
+    pub kind: TunnelKind,
+    pub mtu: u32,
+    /// Each is set as a single address (/32, /128).
+    pub addresses: Vec<IpAddr>,
+}
+
+/// The static entries of a VXLAN device.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct VxlanPeers {
+    /// The MAC address of each next hop.
+    pub neighbors: BTreeMap<IpAddr, Mac>,
+    /// The tunnel endpoint of each MAC address.
+    pub fdb: BTreeMap<Mac, SocketAddr>,
+}
+
+/// Traffic between nodes that the firewalls of other programs must accept.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Opening {
+    Udp(u16),
+    Tcp(u16),
+    /// An IP protocol, by number.
+    Protocol(u8),
+    /// Everything from and to a network.
+    Network(IpNet),
+}
+
+impl fmt::Display for Opening {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Opening::Udp(port) => write!(formatter, "UDP port {port}"),
+            Opening::Tcp(port) => write!(formatter, "TCP port {port}"),
+            Opening::Protocol(number) => write!(formatter, "IP protocol {number}"),
+            Opening::Network(net) => write!(formatter, "network {net}"),
+        }
+    }
+}
+
+impl FromStr for Opening {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Opening, Error> {
+        let parsed = match text.rsplit_once(' ') {
+            Some(("UDP port", port)) => port.parse().ok().map(Opening::Udp),
+            Some(("TCP port", port)) => port.parse().ok().map(Opening::Tcp),
+            Some(("IP protocol", number)) => number.parse().ok().map(Opening::Protocol),
+            Some(("network", net)) => net.parse().ok().map(Opening::Network),
+            _ => None,
+        };
+        parsed.ok_or_else(|| Error::Invalid(format!("not a firewall opening: {text:?}")))
+    }
+}

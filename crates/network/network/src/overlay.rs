@@ -1,0 +1,20 @@
+//! The pod network between nodes.
+//!
+//! [`run`] watches the Nodes and keeps a route to each other node's pod CIDRs. The [`Backend`] decides how packets get
+//! there. Nodes publish their tunnel endpoints in flannel's annotations. Nothing is created while the cluster has one
+//! node, and everything stays in place when the agent stops; [`crate::reset`] removes it.
+//!
+//! `nodes` parses Nodes, `plan` and `rules` decide, and `sync` applies the result to the kernel.
+
+mod config;
+pub(crate) mod firewall;
+pub(crate) mod names;
+mod nodes;
+mod plan;
+mod rules;
+mod sync;
+mod udp;
+mod watch;
+
+pub use config::{Backend, Config, preflight};
+pub use watch::run;

@@ -1,0 +1,137 @@
+//! The choice of backend, and what each needs from the host.
+
+use std::fmt;
+use std::str::FromStr;
+
+use coracle_host_net::{Opening, Tun};
+use coracle_nft::Family;
+use serde::{Deserialize, Serialize};
+
+use crate::Error;
+
+/// How packets travel between nodes. All nodes of a cluster use the same backend.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Backend {
+    /// VXLAN in the kernel, compatible with flannel.
+    #[default]
+    Vxlan,
+    /// Plain routes, for nodes on one link.
+    HostGw,
+    /// IP packets in UDP datagrams, forwarded by the agent. Compatible with flannel.
+    Udp,
+}
+
+/// The settings of one node.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Config {
+    pub node_name: String,
+    pub backend: Backend,
+    /// Uses the tunnel only for nodes in other subnets, and plain routes for the rest.
+    pub cross_subnet: bool,
+}
+
+impl Backend {
+    pub const ALL: [Backend; 3] = [Backend::Vxlan, Backend::HostGw, Backend::Udp];
+
+    /// The value of `--network`.
+    pub fn name(self) -> &'static str {
+        match self {
+            Backend::Vxlan => "vxlan",
+            Backend::HostGw => "host-gw",
+            Backend::Udp => "udp",
+        }
+    }
+
+    /// The bytes that the tunnel adds to a packet on an underlay of this family.
+    pub(super) fn overhead(self, underlay: Family) -> u32 {
+        const UDP: u32 = 8;
+        const VXLAN: u32 = 8;
+        const ETHERNET: u32 = 14;
+        let ip = if underlay == Family::Ip { 20 } else { 40 };
+        match self {
+            Backend::Vxlan => ip + UDP + VXLAN + ETHERNET,
+            Backend::HostGw => 0,
+            Backend::Udp => ip + UDP,
+        }
+    }
+
+    /// The port that a node listens on unless it publishes another.
+    pub(super) fn default_port(self) -> Option<u16> {
+        match self {
+            Backend::Vxlan => Some(8472),
+            Backend::HostGw => None,
+            Backend::Udp => Some(8285),
+        }
+    }
+
+    /// What a node that listens on `port` receives from other nodes, apart from plain pod traffic.
+    pub(super) fn openings(self, port: Option<u16>) -> Vec<Opening> {
+        port.map(Opening::Udp).into_iter().collect()
+    }
+}
+
+impl fmt::Display for Backend {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str(self.name())
+    }
+}
+
+impl FromStr for Backend {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Backend, Error> {
+        Backend::ALL.into_iter().find(|backend| backend.name() == text).ok_or_else(|| {
+            let names = Backend::ALL.map(Backend::name).join(", ");
+            Error::Overlay(format!("unknown network backend {text:?}: choose one of {names}"))
+        })
+    }
+}
+
+impl Config {
+    /// Fails if the settings contradict each other.
+    pub fn validate(&self) -> Result<(), Error> {
+        if self.cross_subnet && self.backend != Backend::Vxlan {
+            return Err(Error::Overlay(format!(
+                "--network-cross-subnet does not apply to --network {}: omit it, or choose vxlan",
+                self.backend
+            )));
+        }
+        Ok(())
+    }
+}
+
+/// Fails if this host cannot run the backend.
+pub async fn preflight(backend: Backend) -> Result<(), Error> {
+    let (checked, module) = match backend {
+        Backend::Vxlan | Backend::HostGw => return Ok(()),
+        Backend::Udp => (Tun::check_support(), "tun"),
+    };
+    checked.map_err(|error| {
+        Error::Overlay(format!(
+            "this host cannot run --network {backend} ({}): load the kernel module with `modprobe {module}`, or use --network vxlan",
+            error.chain()
+        ))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn flag_and_stored_names_agree() {
+        for backend in Backend::ALL {
+            assert_eq!(backend.to_string().parse::<Backend>().expect("a backend"), backend);
+            assert_eq!(coracle_json::json!(backend).as_str(), Some(backend.name()));
+        }
+        assert!("weave".parse::<Backend>().expect_err("unknown").to_string().contains("vxlan, host-gw"));
+    }
+
+    #[test]
+    fn cross_subnet_needs_a_kernel_tunnel() {
+        let config = |backend| Config { backend, cross_subnet: true, ..Config::default() };
+        assert!(config(Backend::Vxlan).validate().is_ok());
+        assert!(config(Backend::HostGw).validate().is_err());
+    }
+}

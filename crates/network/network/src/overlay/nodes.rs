@@ -1,0 +1,172 @@
+//! What the overlay reads from a Node, and the annotations that it publishes. Source: flannel's `pkg/subnet/kube`.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use coracle_api_types::Object as _;
+use coracle_api_types::k8s_openapi::api::core::v1::Node;
+use coracle_host_net::Mac;
+use coracle_json::{Value, json};
+use coracle_nft::Family;
+use ipnet::IpNet;
+
+use super::Backend;
+
+/// flannel's default.
+pub(super) const VNI: u32 = 1;
+
+const MANAGED: &str = "flannel.alpha.coreos.com/kube-subnet-manager";
+const BACKEND_TYPE: &str = "flannel.alpha.coreos.com/backend-type";
+/// The annotations of the underlay address and the backend's data, by family.
+const ENDPOINT_KEYS: [(Family, &str, &str); 2] = [
+    (Family::Ip, "flannel.alpha.coreos.com/public-ip", "flannel.alpha.coreos.com/backend-data"),
+    (Family::Ip6, "flannel.alpha.coreos.com/public-ipv6", "flannel.alpha.coreos.com/backend-v6-data"),
+];
+/// Set when the backend's default port is taken, as by another cluster on the host.
+const PORT: &str = "coracle.local/network-port";
+
+/// The parts of a Node that affect routing.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct NodeInfo {
+    pub(super) name: String,
+    /// The internal addresses, then the external ones.
+    pub(super) addresses: Vec<IpAddr>,
+    pub(super) pod_cidrs: Vec<IpNet>,
+    pub(super) published: Published,
+}
+
+/// What a node's agent has published. Unreadable values count as absent.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Published {
+    pub(super) backend: Option<String>,
+    pub(super) addresses: BTreeMap<Family, IpAddr>,
+    /// The VNI and the MAC address of the VXLAN device.
+    pub(super) vteps: BTreeMap<Family, (u32, Mac)>,
+    pub(super) port: Option<u16>,
+}
+
+impl NodeInfo {
+    pub(super) fn of(node: &Node) -> NodeInfo {
+        let listed = node.status.as_ref().and_then(|status| status.addresses.as_deref()).unwrap_or_default();
+        let of_type = |type_| listed.iter().filter(move |address| address.type_ == type_);
+        let addresses = of_type("InternalIP").chain(of_type("ExternalIP"));
+        let cidrs = node.spec.as_ref().map(|spec| spec.pod_cidrs.as_deref().unwrap_or(spec.pod_cidr.as_slice()));
+        let cidrs = cidrs.unwrap_or_default().iter().filter_map(|cidr| cidr.parse::<IpNet>().ok());
+        NodeInfo {
+            name: node.name().to_owned(),
+            addresses: addresses.filter_map(|address| address.address.parse().ok()).collect(),
+            pod_cidrs: cidrs.map(|cidr| cidr.trunc()).collect(),
+            published: node.metadata.annotations.as_ref().map(Published::parse).unwrap_or_default(),
+        }
+    }
+
+    /// The first address of each family.
+    pub(super) fn primary_addresses(&self) -> BTreeMap<Family, IpAddr> {
+        self.addresses.iter().rev().map(|address| (Family::of(*address), *address)).collect()
+    }
+
+    /// Where other nodes reach this one.
+    pub(super) fn endpoint(&self, family: Family) -> Option<IpAddr> {
+        let listed = || self.addresses.iter().find(|address| Family::of(**address) == family);
+        self.published.addresses.get(&family).or_else(listed).copied()
+    }
+
+    /// Every address that the node's packets may come from.
+    pub(super) fn sources(&self) -> impl Iterator<Item = IpAddr> {
+        self.addresses.iter().chain(self.published.addresses.values()).copied()
+    }
+}
+
+impl Published {
+    fn parse(annotations: &BTreeMap<String, String>) -> Published {
+        let mut published = Published {
+            backend: annotations.get(BACKEND_TYPE).cloned(),
+            port: annotations.get(PORT).and_then(|port| port.parse().ok()).filter(|port| *port != 0),
+            ..Published::default()
+        };
+        for (family, address_key, data_key) in ENDPOINT_KEYS {
+            let address = annotations.get(address_key).and_then(|address| address.parse::<IpAddr>().ok());
+            let address = address.filter(|address| Family::of(*address) == family);
+            published.addresses.extend(address.map(|address| (family, address)));
+            published
+                .vteps
+                .extend(annotations.get(data_key).and_then(|data| parse_vtep(data)).map(|vtep| (family, vtep)));
+        }
+        published
+    }
+
+    /// A merge patch of the Node that sets these annotations and removes the others.
+    pub(super) fn patch(&self) -> Value {
+        let mut annotations: BTreeMap<&str, Option<String>> = BTreeMap::from([
+            (MANAGED, Some("true".to_owned())),
+            (BACKEND_TYPE, self.backend.clone()),
+            (PORT, self.port.map(|port| port.to_string())),
+        ]);
+        for (family, address_key, data_key) in ENDPOINT_KEYS {
+            let address = self.addresses.get(&family);
+            let data = match self.vteps.get(&family) {
+                Some((vni, mac)) => json!({"VNI": vni, "VtepMAC": mac.map(|byte| format!("{byte:02x}")).join(":")}),
+                None => Value::Null,
+            };
+            annotations.insert(address_key, address.map(IpAddr::to_string));
+            annotations.insert(data_key, address.map(|_| data.to_string()));
+        }
+        json!({"metadata": {"annotations": annotations}})
+    }
+
+    pub(super) fn port_for(&self, backend: Backend) -> u16 {
+        self.port.or(backend.default_port()).unwrap_or(0)
+    }
+}
+
+fn parse_vtep(data: &str) -> Option<(u32, Mac)> {
+    let data: Value = coracle_json::from_slice(data.as_bytes()).ok()?;
+    let bytes = data.get("VtepMAC")?.as_str()?.split(':').map(|byte| u8::from_str_radix(byte, 16).ok());
+    let mac: Mac = bytes.collect::<Option<Vec<u8>>>()?.try_into().ok()?;
+    let vni = data.get("VNI").map_or(Some(VNI), |vni| u32::try_from(vni.as_u64()?).ok())?;
+    // An FDB entry for the zero or a multicast address would receive the traffic of other nodes.
+    (mac != [0; 6] && mac[0] & 1 == 0).then_some((vni, mac))
+}
+
+/// A MAC address that survives reboots, so that peers need no update. It changes with the port, which makes peers
+/// replace their FDB entry.
+pub(super) fn vtep_mac(node_name: &str, port: u16) -> Mac {
+    let [a, b, c, d, e, ..] = crate::names::fnv1a(&format!("{node_name}:{port}")).to_le_bytes();
+    [0x0e, a, b, c, d, e]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn published(node: Value) -> Published {
+        NodeInfo::of(&coracle_json::from_value(node).expect("a node")).published
+    }
+
+    #[test]
+    fn reads_and_writes_flannel_annotations() {
+        let annotations = json!({
+            "flannel.alpha.coreos.com/backend-data": r#"{"VNI":1,"VtepMAC":"6a:0b:00:41:f2:9c"}"#,
+            "flannel.alpha.coreos.com/backend-type": "vxlan",
+            "flannel.alpha.coreos.com/kube-subnet-manager": "true",
+            "flannel.alpha.coreos.com/public-ip": "192.0.2.7",
+        });
+        let read = published(json!({"metadata": {"annotations": annotations}}));
+        assert_eq!(read.vteps[&Family::Ip], (1, [0x6a, 0x0b, 0, 0x41, 0xf2, 0x9c]));
+        let mut written = read.patch()["metadata"]["annotations"].clone();
+        written.as_object_mut().expect("an object").retain(|_, value| !value.is_null());
+        assert_eq!(written, annotations);
+    }
+
+    #[test]
+    fn ignores_malformed_annotations() {
+        for data in ["", "null", r#"{"VtepMAC":"00:00:00:00:00:00"}"#, r#"{"VtepMAC":"ff:ff"}"#, r#"{"VtepMAC":7}"#] {
+            let annotations = json!({
+                "flannel.alpha.coreos.com/backend-data": data,
+                "flannel.alpha.coreos.com/public-ip": "fd00::1",
+                "coracle.local/network-port": "70000",
+            });
+            assert_eq!(published(json!({"metadata": {"annotations": annotations}})), Published::default());
+        }
+    }
+}

@@ -1,0 +1,190 @@
+//! The sync loop: watches the Nodes, publishes the local endpoint and reports problems.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use coracle_api_types::k8s_openapi::api::core::v1::Node;
+use coracle_client::{Api, Change, Client, EventRecorder, Informer, ListParams, Patch, PatchParams, reference_to};
+use coracle_host_net::{HostNet as _, Kernel, RulesetEvents};
+use tokio::time::{Instant, sleep_until, timeout};
+use tokio_util::sync::CancellationToken;
+
+use super::names::Names;
+use super::nodes::{NodeInfo, Published};
+use super::sync::Overlay;
+use super::{Config, firewall};
+use crate::{Error, Network};
+
+/// Interval of the check for routes and devices that were removed, as happens when a link goes down.
+const REPAIR_INTERVAL: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// How often a node with peers checks whether its own pod CIDR has been set up.
+const POD_CIDR_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// An unreachable API server must not hold up repairs.
+const PUBLISH_TIMEOUT: Duration = Duration::from_secs(5);
+/// The reason of the Events on the local Node.
+const REASON: &str = "PodNetworkProblem";
+
+/// Connects the node's pods with those of the other nodes until `stop`. Routes and devices stay in place afterwards.
+///
+/// The client must be allowed to list and watch Nodes, to patch the status of its own, and to create Events. Fails only
+/// if the configuration is invalid; other errors are retried and reported as Events.
+pub async fn run(config: Config, network: Arc<Network>, client: Client, stop: CancellationToken) -> Result<(), Error> {
+    config.validate()?;
+    let informer = Informer::start(Api::all(&client), ListParams::default(), stop.clone());
+    let watcher = Watcher {
+        events: EventRecorder::new(&client, "coracle-network", &config.node_name),
+        config,
+        network,
+        client,
+        informer,
+        nodes: BTreeMap::new(),
+        state: State::Unknown,
+        ruleset_events: RulesetEvents::never(),
+        reported: BTreeSet::new(),
+    };
+    // Boxed, so that the caller's future stays small.
+    stop.run_until_cancelled(Box::pin(watcher.run())).await;
+    Ok(())
+}
+
+struct Watcher {
+    config: Config,
+    network: Arc<Network>,
+    client: Client,
+    events: EventRecorder,
+    informer: Informer<Node>,
+    nodes: BTreeMap<String, NodeInfo>,
+    state: State,
+    ruleset_events: RulesetEvents,
+    reported: BTreeSet<String>,
+}
+
+enum State {
+    /// A previous run may have left routes.
+    Unknown,
+    /// There are no peers, and nothing exists on the host.
+    Idle,
+    Active(Box<Overlay>),
+}
+
+impl Watcher {
+    async fn run(mut self) {
+        self.informer.wait_synced().await;
+        let mut changes = self.informer.subscribe();
+        self.update_nodes(changes.take());
+        let mut next_sync = Some(Instant::now());
+        loop {
+            tokio::select! {
+                changes = changes.next() => {
+                    if !self.update_nodes(changes) {
+                        continue;
+                    }
+                }
+                event = self.ruleset_events.next() => {
+                    if let State::Active(overlay) = &mut self.state {
+                        overlay.note_ruleset_event(&event);
+                    }
+                }
+                () = sleep_until(next_sync.unwrap_or_else(Instant::now)), if next_sync.is_some() => {}
+            }
+            let network = self.network.clone();
+            let Some(_repairing) = network.begin_repair().await else { return };
+            let delay = self.sync().await.unwrap_or_else(|error| {
+                let problem = format!("Failed to set up the network between nodes: {error}");
+                self.report(self.reported.iter().cloned().chain([problem]).collect());
+                Some(RETRY_DELAY)
+            });
+            next_sync = delay.map(|delay| Instant::now() + delay);
+        }
+    }
+
+    /// Returns whether anything changed that affects routing.
+    fn update_nodes(&mut self, changes: Vec<Change<Node>>) -> bool {
+        let mut changed = false;
+        for change in changes {
+            let name = change.key.name;
+            let new = change.new.as_deref().map(NodeInfo::of);
+            changed |= self.nodes.get(&name) != new.as_ref();
+            match new {
+                Some(node) => self.nodes.insert(name, node),
+                None => self.nodes.remove(&name),
+            };
+        }
+        changed
+    }
+
+    /// Returns when to sync again even if nothing changes.
+    async fn sync(&mut self) -> Result<Option<Duration>, Error> {
+        let Some(local) = self.nodes.get(&self.config.node_name).filter(|local| !local.addresses.is_empty()) else {
+            return Ok(None);
+        };
+        let is_peer = |node: &&NodeInfo| node.name != local.name && !node.addresses.is_empty();
+        let peers: Vec<&NodeInfo> = self.nodes.values().filter(is_peer).collect();
+        if peers.iter().all(|peer| peer.pod_cidrs.is_empty()) {
+            return self.deactivate().await.map(|()| None);
+        }
+        if self.network.pod_cidrs().is_empty() {
+            return Ok(Some(POD_CIDR_POLL_INTERVAL).filter(|_| !local.pod_cidrs.is_empty()));
+        }
+        let mut overlay = match std::mem::replace(&mut self.state, State::Unknown) {
+            State::Active(overlay) => overlay,
+            State::Unknown | State::Idle => {
+                let kernel = Kernel::new()?;
+                self.ruleset_events = kernel.ruleset_events();
+                Box::new(Overlay::new(self.config.clone(), self.network.clone(), kernel))
+            }
+        };
+        let synced = overlay.sync(local, &peers).await;
+        self.state = State::Active(overlay);
+        let synced = synced?;
+        if local.published != synced.published {
+            self.publish(&synced.published).await?;
+        }
+        self.report(synced.problems);
+        Ok(Some(REPAIR_INTERVAL))
+    }
+
+    /// Removes everything once the last peer is gone.
+    async fn deactivate(&mut self) -> Result<(), Error> {
+        // Every run that creates anything publishes its backend.
+        let was_active = self.nodes.get(&self.config.node_name).is_some_and(|local| local.published.backend.is_some());
+        match std::mem::replace(&mut self.state, State::Unknown) {
+            State::Idle => {}
+            State::Unknown if !was_active => {}
+            previous => {
+                drop(previous);
+                self.ruleset_events = RulesetEvents::never();
+                let errors = firewall::remove_all(&Kernel::new()?, &Names::of(self.network.config())).await;
+                errors.into_iter().next().map_or(Ok(()), Err)?;
+                self.network.set_peer_cidrs(Vec::new()).await?;
+            }
+        }
+        self.state = State::Idle;
+        self.reported.clear();
+        Ok(())
+    }
+
+    async fn publish(&self, published: &Published) -> Result<(), Error> {
+        let (nodes, patch) = (Api::<Node>::all(&self.client), Patch::Merge(published.patch()));
+        let params = PatchParams::default();
+        let reason = match timeout(PUBLISH_TIMEOUT, nodes.patch_status(&self.config.node_name, &patch, &params)).await {
+            Ok(Ok(_)) => return Ok(()),
+            Ok(Err(error)) => error.to_string(),
+            Err(elapsed) => elapsed.to_string(),
+        };
+        Err(Error::Overlay(format!("failed to annotate the Node: {reason}")))
+    }
+
+    /// Logs each problem once, and records it as an Event.
+    fn report(&mut self, problems: BTreeSet<String>) {
+        for problem in problems.difference(&self.reported) {
+            tracing::warn!("{problem}");
+            if let Some(node) = self.informer.get("", &self.config.node_name) {
+                self.events.warning(&reference_to(&*node), REASON, problem);
+            }
+        }
+        self.reported = problems;
+    }
+}

@@ -1,0 +1,221 @@
+//! Real traffic between the pods of several nodes, each a network namespace.
+
+mod api;
+mod site;
+
+use std::io::{Read as _, Write as _};
+use std::net::{TcpListener, TcpStream, UdpSocket};
+use std::time::Duration;
+
+use coracle_host_net::lab::Namespace;
+use coracle_json::json;
+use coracle_network::overlay::Backend;
+use site::{Cluster, Node, Switch, check, sh, wait, wait_connected};
+
+/// Drops by default at every hook. Neighbor discovery and replies pass, as in any usable firewall.
+const NFT_FIREWALL: &str = "for hook in input forward output; do
+    nft add table inet host; nft add chain inet host $hook \"{ type filter hook $hook priority 0; policy drop; }\"
+    nft add rule inet host $hook ct state established,related accept; nft add rule inet host $hook meta l4proto icmpv6 accept
+done";
+
+fn iptables_firewall(program: &str) -> String {
+    format!(
+        "for chain in INPUT FORWARD OUTPUT; do
+             {program} -P $chain DROP; {program} -A $chain -m conntrack --ctstate ESTABLISHED,RELATED -j ACCEPT
+         done"
+    )
+}
+
+/// The life of a cluster whose hosts have three kinds of firewall.
+fn lifecycle(cluster: &Cluster, pod_mtu: u32) {
+    let switch = Switch::new();
+    let hosts = [1, 2, 3].map(|number| switch.host(number));
+    let firewalls =
+        [NFT_FIREWALL.to_owned(), iptables_firewall("iptables-nft"), iptables_firewall("iptables-legacy -w")];
+    let before: Vec<String> =
+        hosts.iter().zip(&firewalls).map(|(host, script)| host.sh(script) + &host.dump()).collect();
+    let mut a = cluster.join(&hosts[0]);
+    let alone = a.host.dump();
+    let (mut b, mut c) = (cluster.join(&hosts[1]), cluster.join(&hosts[2]));
+    wait_connected(&[&a, &b, &c]);
+    b.host.sh("iptables-nft -S");
+
+    // Hosts and the pods of other nodes reach each other.
+    a.wait_reply(&a.host.netns, "10.244.2.2:80", "node2 10.244.1.1");
+    c.host.netns.serve_tcp(81, "host");
+    b.wait_reply(&b.pod, "10.244.3.1:81", "host 10.244.2.2");
+
+    // The pod on `a` predates the tunnel and has the larger MTU.
+    transfer(&a, &b);
+    let new_pod = Namespace::new();
+    a.add_pod("new", &new_pod);
+    let link = sh(&new_pod, "ip link show eth0");
+    assert!(link.contains(&format!("mtu {pod_mtu} ")), "{link}");
+
+    b.stop();
+    if cluster.backend != Backend::Udp {
+        wait_connected(&[&a, &b]);
+    }
+    // The restarted agent removes the node that left meanwhile.
+    c.reset();
+    cluster.api.delete("nodes", "node3");
+    b.start();
+    for node in [&a, &b] {
+        node.wait_route("10.244.3.0/24", false);
+        node.wait_route("fd00:244:3::/64", false);
+        wait("the entries of the removed node to go", || {
+            let entries = node.host.sh("bridge fdb; ip neigh show nud permanent; nft list ruleset 2>/dev/null");
+            check(!entries.contains("192.0.2.3") && !entries.contains("10.244.3.0"), entries)
+        });
+    }
+    wait_connected(&[&a, &b]);
+
+    b.host.sh("ip addr del 192.0.2.2/24 dev eth0; ip addr add 192.0.2.22/24 dev eth0");
+    let addresses = ["192.0.2.22", "2001:db8::2"].map(|address| json!({"type": "InternalIP", "address": address}));
+    cluster.api.merge("nodes", "node2", &json!({"status": {"addresses": addresses}}));
+    wait_connected(&[&a, &b]);
+
+    b.reset();
+    b.host.sh("ip addr del 192.0.2.22/24 dev eth0; ip addr add 192.0.2.2/24 dev eth0");
+    cluster.api.delete("nodes", "node2");
+    let is_overlay =
+        |line: &str| ["proto 67", "-overlay", "cor244-", "coracle: cor244"].iter().any(|mark| line.contains(mark));
+    assert!(!is_overlay(&alone), "{alone}");
+    wait("the last node to remove its overlay", || {
+        let dump = a.host.dump();
+        check(!is_overlay(&dump), dump)
+    });
+    a.reset();
+    assert_eq!(hosts.map(|host| host.dump()).to_vec(), before);
+}
+
+/// Sends many full-sized packets.
+fn transfer(from: &Node, to: &Node) {
+    const BYTES: usize = 200_000;
+    let listener = to.pod.run(|| TcpListener::bind("0.0.0.0:90").expect("a free port"));
+    let address = format!("{}:90", to.pod_ips()[0]);
+    let mut sender = from.pod.run(move || TcpStream::connect(address).expect("a connection"));
+    std::thread::spawn(move || sender.write_all(&vec![7; BYTES]));
+    let (mut receiver, _) = listener.accept().expect("a connection");
+    receiver.set_read_timeout(Some(Duration::from_secs(120))).expect("a timeout");
+    assert_eq!(receiver.read_to_end(&mut Vec::new()).expect("the data"), BYTES);
+}
+
+#[test]
+fn vxlan_lifecycle() {
+    lifecycle(&Cluster::new(Backend::Vxlan), 1430);
+}
+
+#[test]
+fn host_gw_lifecycle() {
+    lifecycle(&Cluster::new(Backend::HostGw), 1500);
+}
+
+#[test]
+fn udp_lifecycle() {
+    lifecycle(&Cluster::new(Backend::Udp), 1452);
+}
+
+#[test]
+fn restores_what_other_programs_remove() {
+    for backend in [Backend::Vxlan, Backend::Udp] {
+        let (switch, cluster) = (Switch::new(), Cluster::new(backend));
+        let [a, b] = [1, 2].map(|number| cluster.join(&switch.host(number)));
+        wait_connected(&[&a, &b]);
+        a.host.sh("ip link del cor244-vx4 || ip link del cor244-tun; nft flush ruleset");
+        a.host.sh(NFT_FIREWALL);
+        wait_connected(&[&a, &b]);
+        wait("the table", || check(a.host.dump().contains("not from a node"), a.host.dump()));
+    }
+}
+
+#[test]
+fn cross_subnet_tunnels_only_through_the_router() {
+    let (switch, cluster) = (Switch::new(), Cluster { cross_subnet: true, ..Cluster::new(Backend::Vxlan) });
+    let [router, a, b, far] = [9, 1, 2, 3].map(|number| switch.host(number));
+    router.sh("echo 1 > /proc/sys/net/ipv4/ip_forward; echo 0 | tee /proc/sys/net/ipv4/conf/*/send_redirects
+               ip addr add 198.51.100.9/24 dev eth0");
+    a.sh("ip route add default via 192.0.2.9");
+    far.sh("ip -4 addr flush eth0; ip addr add 198.51.100.3/24 dev eth0; ip route add default via 198.51.100.9");
+    let [a, b, far] = [a, b, far].map(|host| cluster.join(&host));
+    let addresses = ["198.51.100.3", "2001:db8::3"].map(|address| json!({"type": "InternalIP", "address": address}));
+    cluster.api.merge("nodes", "node3", &json!({"status": {"addresses": addresses}}));
+    wait_connected(&[&a, &b]);
+    wait_connected(&[&a, &far]);
+    a.wait_route("10.244.2.0/24 via 192.0.2.2 dev eth0", true);
+    a.wait_route("10.244.3.0/24 via 10.244.3.0 dev cor244-vx4", true);
+}
+
+#[test]
+fn clusters_share_hosts() {
+    let switch = Switch::new();
+    let hosts = [1, 2].map(|number| switch.host(number));
+    let (first, second) = (Cluster::new(Backend::Vxlan), Cluster { id: 245, ..Cluster::new(Backend::Vxlan) });
+    let [mut a1, b1] = hosts.each_ref().map(|host| first.join(host));
+    wait_connected(&[&a1, &b1]);
+    // Only the first host is shared, so the second cluster's nodes listen on different ports.
+    let [a2, b2] = [&hosts[0], &switch.host(3)].map(|host| second.join(host));
+    wait_connected(&[&a2, &b2]);
+    wait_connected(&[&a1, &b1]);
+    a1.reset();
+    assert!(a2.host.sh("ip route").contains("10.245.3.0/24"));
+    wait_connected(&[&a2, &b2]);
+}
+
+/// The other node is configured with the commands that flannel's VXLAN backend amounts to.
+#[test]
+fn exchanges_packets_with_a_flannel_node() {
+    let (switch, cluster) = (Switch::new(), Cluster::new(Backend::Vxlan));
+    let (node, flannel) = (cluster.join(&switch.host(1)), switch.host(2));
+    cluster.register(2);
+    let annotations = json!({
+        "flannel.alpha.coreos.com/backend-type": "vxlan",
+        "flannel.alpha.coreos.com/backend-data": r#"{"VNI":1,"VtepMAC":"02:00:00:00:00:02"}"#,
+        "flannel.alpha.coreos.com/public-ip": "192.0.2.2",
+    });
+    cluster.api.merge("nodes", "node2", &json!({"metadata": {"annotations": annotations}}));
+    let annotation = |name: &str| {
+        let nodes = cluster.api.list("nodes");
+        nodes[0]["metadata"]["annotations"][&format!("flannel.alpha.coreos.com/{name}")[..]].as_str().map(str::to_owned)
+    };
+    wait("the annotations", || check(annotation("backend-data").is_some(), String::new()));
+    let data: coracle_json::Value =
+        coracle_json::from_slice(annotation("backend-data").expect("set").as_bytes()).expect("JSON");
+    let (mac, address) = (data["VtepMAC"].as_str().expect("a MAC address"), annotation("public-ip").expect("set"));
+    flannel.sh(&format!(
+        "ip link add flannel.1 address 02:00:00:00:00:02 type vxlan id 1 local 192.0.2.2 dev eth0 dstport 8472 nolearning
+         ip addr add 10.244.2.0/32 dev flannel.1; ip addr add 10.244.2.2/32 dev lo; ip link set flannel.1 up
+         ip neigh add 10.244.1.0 lladdr {mac} dev flannel.1 nud permanent; bridge fdb add {mac} dev flannel.1 dst {address}
+         ip route add 10.244.1.0/24 via 10.244.1.0 dev flannel.1 onlink"
+    ));
+    flannel.netns.serve_tcp(80, "flannel");
+    node.wait_reply(&node.pod, "10.244.2.2:80", "flannel 10.244.1.2");
+    node.wait_reply(&flannel.netns, "10.244.1.2:80", "node1 10.244.2.0");
+}
+
+#[test]
+fn drops_tunnel_packets_that_are_not_from_a_node() {
+    let (switch, cluster) = (Switch::new(), Cluster::new(Backend::Vxlan));
+    let [a, b] = [1, 2].map(|number| cluster.join(&switch.host(number)));
+    wait_connected(&[&a, &b]);
+    let other_host = switch.host(9);
+    for (sender, filter, rule) in [(&*other_host.netns, &a, "not from a node"), (&b.pod, &b, "from a pod")] {
+        wait(&format!("a packet to be dropped as {rule}"), || {
+            let send = || UdpSocket::bind("0.0.0.0:0").and_then(|socket| socket.send_to(b"test", "192.0.2.1:8472"));
+            sender.run(send).expect("a datagram is sent");
+            let rules = filter.host.sh("nft list table ip coracle-244-network-overlay");
+            let dropped = |line: &str| line.contains(&format!("drop comment \"{rule}")) && !line.contains("packets 0");
+            check(rules.lines().any(dropped), rules)
+        });
+    }
+}
+
+#[test]
+fn reports_a_node_that_it_cannot_route_to() {
+    let (switch, cluster) = (Switch::new(), Cluster::new(Backend::HostGw));
+    let [a, b] = [1, 2].map(|number| cluster.join(&switch.host(number)));
+    let status = json!({"addresses": [{"type": "InternalIP", "address": "203.0.113.7"}]});
+    cluster.api.merge("nodes", "far", &json!({"spec": {"podCIDR": "10.244.7.0/24"}, "status": status}));
+    cluster.wait_event("No route to the pods of node far (10.244.7.0/24): it has no address in a subnet");
+    wait_connected(&[&a, &b]);
+}
