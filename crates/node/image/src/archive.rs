@@ -17,10 +17,11 @@ const BLOCK_BYTES: usize = 512;
 /// Limit of one long name, PAX header or sparse map, which are held in memory.
 const METADATA_BYTES_MAX: u64 = 4 << 20;
 const COPY_BYTES: usize = 64 << 10;
-const XATTR_PREFIX: &[u8] = b"SCHILY.xattr.";
+pub(crate) const XATTR_PREFIX: &[u8] = b"SCHILY.xattr.";
 
+/// The type of an entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub enum Kind {
     File,
     Directory,
     Symlink,
@@ -32,7 +33,7 @@ pub(crate) enum Kind {
 
 /// The attributes of an inode.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Metadata {
+pub struct Metadata {
     pub uid: u32,
     pub gid: u32,
     pub mode: u32,
@@ -42,7 +43,7 @@ pub(crate) struct Metadata {
 
 /// An entry of an archive, with its PAX and GNU extension headers applied.
 #[derive(Debug, Clone)]
-pub(crate) struct Entry {
+pub struct Entry {
     pub kind: Kind,
     pub path: Vec<u8>,
     pub link_target: Vec<u8>,

@@ -6,12 +6,24 @@ use std::io::{BufReader, Cursor, Read};
 
 use coracle_host::Context;
 
+use crate::manifest::{OCI_LAYER, OCI_LAYER_GZIP, OCI_LAYER_ZSTD};
 use crate::{Error, Result};
 
 pub(crate) const BUFFER_BYTES: usize = 256 << 10;
 /// The largest window that a zstd stream may use, as a power of two. Source: klauspost/compress `MaxWindowSize`.
 const ZSTD_WINDOW_LOG_MAX: u32 = 29;
 const MAGIC_BYTES: u64 = 10;
+
+/// Returns the OCI media type of a layer, judging by its first bytes.
+pub(crate) fn layer_media_type(layer: impl Read) -> Result<&'static str> {
+    let mut magic = Vec::new();
+    layer.take(MAGIC_BYTES).read_to_end(&mut magic).context(|| "read a layer".into())?;
+    Ok(match magic.as_slice() {
+        [0x1f, 0x8b, ..] => OCI_LAYER_GZIP,
+        [0x28, 0xb5, 0x2f, 0xfd, ..] | [0x50..=0x5f, 0x2a, 0x4d, 0x18, ..] => OCI_LAYER_ZSTD,
+        _ => OCI_LAYER,
+    })
+}
 
 /// Returns the uncompressed stream. The content decides, because media types and file names are often wrong.
 pub(crate) fn decompress<'a>(mut stream: impl Read + Send + 'a) -> Result<Box<dyn Read + Send + 'a>> {

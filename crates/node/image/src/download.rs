@@ -13,6 +13,7 @@ use hyper::body::Incoming;
 use crate::digest::{Hasher, Hashing};
 use crate::http::next_chunk;
 use crate::manifest::Descriptor;
+use crate::progress::{Progress, Transfer};
 use crate::registry::Repository;
 use crate::retry::Backoff;
 use crate::{Error, Result, blocking};
@@ -37,11 +38,12 @@ pub(crate) async fn download(
     layer: &Descriptor,
     path: &Path,
     first_error: &FirstError,
+    progress: &Progress,
 ) -> Result<()> {
     if let Some(content) = layer.inline_content() {
         return Ok(std::fs::write(path, content).context(|| format!("write {}", path.display()))?);
     }
-    let mut partial = Partial::open(path.to_owned(), layer.digest.hasher()).await?;
+    let mut partial = Partial::open(path.to_owned(), layer.digest.hasher(), progress.clone()).await?;
     let mut result = partial.complete(repository, layer, first_error).await;
     let is_empty = partial.length == 0;
     if result.is_ok() && partial.hasher.finish() != layer.digest {
@@ -60,16 +62,17 @@ struct Partial {
     file: File,
     length: u64,
     hasher: Hasher,
+    progress: Progress,
 }
 
 impl Partial {
-    async fn open(path: PathBuf, hasher: Hasher) -> Result<Self> {
+    async fn open(path: PathBuf, hasher: Hasher, progress: Progress) -> Result<Self> {
         blocking(move || {
             let action = || format!("open {}", path.display());
             let file = File::options().read(true).write(true).create(true).truncate(false).open(&path);
             let mut reader = Hashing::new(file.context(action)?, hasher);
             std::io::copy(&mut reader, &mut std::io::sink()).context(action)?;
-            Ok(Self { path, file: reader.inner, length: reader.bytes, hasher: reader.hasher })
+            Ok(Self { path, file: reader.inner, length: reader.bytes, hasher: reader.hasher, progress })
         })
         .await
     }
@@ -123,6 +126,7 @@ impl Partial {
             self.file.write_all(&chunk).context(action)?;
             self.hasher.update(&chunk);
             self.length += chunk.len() as u64;
+            self.progress.report(&layer.digest, Transfer::Bytes { done: self.length, total: layer.size });
         }
         if self.length < layer.size {
             return Err(Error::Registry(format!("layer {} is shorter than its manifest says", layer.digest)));

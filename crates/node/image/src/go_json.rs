@@ -19,7 +19,7 @@ enum Shape {
 }
 
 /// The fields of indexes, manifests and configurations that this crate reads. Others are skipped.
-const FIELDS: [(&str, Shape); 29] = [
+const FIELDS: [(&str, Shape); 44] = [
     ("schemaVersion", Shape::Plain),
     ("mediaType", Shape::Plain),
     ("artifactType", Shape::Plain),
@@ -49,6 +49,21 @@ const FIELDS: [(&str, Shape); 29] = [
     ("Labels", Shape::StringMap),
     ("Volumes", Shape::KeySet),
     ("ExposedPorts", Shape::KeySet),
+    ("Shell", Shape::Strings),
+    ("OnBuild", Shape::Strings),
+    ("Test", Shape::Strings),
+    ("Healthcheck", Shape::Plain),
+    ("Interval", Shape::Plain),
+    ("Timeout", Shape::Plain),
+    ("StartPeriod", Shape::Plain),
+    ("StartInterval", Shape::Plain),
+    ("Retries", Shape::Plain),
+    ("created", Shape::Plain),
+    ("author", Shape::Plain),
+    ("history", Shape::Plain),
+    ("created_by", Shape::Plain),
+    ("comment", Shape::Plain),
+    ("empty_layer", Shape::Plain),
 ];
 
 pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> coracle_json::Result<T> {

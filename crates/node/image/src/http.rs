@@ -2,12 +2,13 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::header::{HOST, HeaderValue, PROXY_AUTHORIZATION, USER_AGENT};
+use http::header::{CONTENT_LENGTH, HOST, HeaderValue, PROXY_AUTHORIZATION, USER_AGENT};
 use http::{HeaderMap, Method, Request, Response, Uri};
-use http_body_util::{BodyExt, Full};
+use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
 use rustls::ClientConfig;
@@ -18,6 +19,7 @@ use tokio::sync::OnceCell;
 use tokio::time::timeout;
 
 use crate::hosts::Endpoint;
+use crate::payload::Payload;
 use crate::proxy::{self, Proxy};
 use crate::tls::TlsOptions;
 use crate::url::{self, Origin};
@@ -101,11 +103,12 @@ impl Client {
         method: &Method,
         uri: &Uri,
         headers: HeaderMap,
-        body: Bytes,
+        body: Payload,
     ) -> SendResult<Response<Incoming>> {
         let verb = match method.as_str() {
             "GET" => "Get",
             "HEAD" => "Head",
+            "PUT" => "Put",
             _ => "Post",
         };
         let result = self.exchange(method, uri, headers, body).await;
@@ -117,7 +120,7 @@ impl Client {
         method: &Method,
         uri: &Uri,
         mut headers: HeaderMap,
-        body: Bytes,
+        body: Payload,
     ) -> SendResult<Response<Incoming>> {
         let origin = Origin::of(uri);
         let proxy = self.proxies.select(&origin).map_err(|error| SendError::new(Stage::Fatal, error))?;
@@ -146,12 +149,22 @@ impl Client {
         let authority = url::split_userinfo(uri.authority().map_or("", http::uri::Authority::as_str)).1;
         headers.entry(HOST).or_insert(HeaderValue::from_str(authority).map_err(|error| invalid(&error))?);
         headers.entry(USER_AGENT).or_insert(HeaderValue::from_static(concat!("coracle/", env!("CARGO_PKG_VERSION"))));
-        let request = Request::builder().method(method).uri(target).body(Full::new(body));
+        if ![Method::GET, Method::HEAD].contains(method) {
+            headers.insert(CONTENT_LENGTH, body.length().into());
+        }
+        let (body, sent) = body.open().await.map_err(|error| invalid(&error))?;
+        let request = Request::builder().method(method).uri(target).body(body);
         let mut request = request.map_err(|error| invalid(&error))?;
         *request.headers_mut() = headers;
-        match timeout(RESPONSE_TIMEOUT, sender.send_request(request)).await {
-            Ok(response) => response.map_err(broken),
-            Err(_) => Err(SendError::new(Stage::Timeout, "net/http: timeout awaiting response headers")),
+        let mut response = std::pin::pin!(sender.send_request(request));
+        loop {
+            let sent_before = sent.load(Ordering::Relaxed);
+            match timeout(RESPONSE_TIMEOUT, &mut response).await {
+                Ok(response) => return response.map_err(broken),
+                // An upload may take any time while it makes progress.
+                Err(_) if sent.load(Ordering::Relaxed) > sent_before => {}
+                Err(_) => return Err(SendError::new(Stage::Timeout, "net/http: timeout awaiting response headers")),
+            }
         }
     }
 

@@ -101,6 +101,12 @@ impl Node<'_> {
             .context(|| format!("set attribute {OPAQUE_XATTR}"))
     }
 
+    /// Whether overlayfs keeps part of this file under another name or in a lower layer.
+    pub fn is_redirected(&self) -> bool {
+        let has = |name: &str| rustix::fs::lgetxattr(self.proc_path(), name, &mut [0_u8; 0][..]).is_ok();
+        has("trusted.overlay.redirect") || has("trusted.overlay.metacopy")
+    }
+
     pub fn is_opaque(&self) -> bool {
         rustix::fs::lgetxattr(self.proc_path(), OPAQUE_XATTR, &mut [0_u8; 1][..]).is_ok()
     }

@@ -27,8 +27,8 @@ const PATH_BYTES_MAX: usize = 4096;
 /// Limit of the paths of all directories in a layer, which are held in memory until its end.
 const DIRECTORY_PATHS_BYTES_MAX: usize = 256 << 20;
 
-const WHITEOUT_PREFIX: &[u8] = b".wh.";
-const OPAQUE_WHITEOUT: &str = ".wh..wh..opq";
+pub(crate) const WHITEOUT_PREFIX: &[u8] = b".wh.";
+pub(crate) const OPAQUE_WHITEOUT: &str = ".wh..wh..opq";
 
 /// The outcome of [`unpack`].
 pub(crate) struct Unpacked {

@@ -3,49 +3,74 @@
 //! [`ImageStore`] keeps manifests and configurations by digest, unpacks each layer into a directory that is shared by
 //! all images with the same layers up to it, and finds images by name or ID. The runtime mounts those directories as
 //! an overlay. Images come from registries ([`ImageStore::pull`]), from OCI layouts and `docker save` archives
-//! ([`ImageStore::load`]) and from memory ([`ImageStore::import_single_layer`]).
+//! ([`ImageStore::load`]) and from memory ([`ImageStore::import_single_layer`]), or are built layer by layer
+//! ([`Draft`]). The archive of each layer is kept too, so that [`ImageStore::push`] and [`ImageStore::save`] preserve
+//! digests. Several processes may use one store at a time.
 //!
 //! Everything is written under a temporary name, synced and renamed, and the index is replaced last. A crash therefore
 //! leaves only unreferenced files, which [`ImageStore::collect`] removes.
 //!
-//! This crate contacts a registry only for a pull, and never follows a symlink out of a layer.
+//! This crate contacts a registry only for a pull, a push or a login, and never follows a symlink out of a layer.
 
 mod archive;
-mod build;
+mod cache;
 mod challenge;
 mod compression;
+mod diff;
 mod digest;
 mod download;
+mod draft;
 mod error;
+mod gc;
 mod go_json;
 mod hosts;
 mod http;
+mod import;
+mod index;
 mod inode;
 mod layer;
 mod load;
+mod locks;
 mod manifest;
 mod naming;
+mod payload;
 mod platform;
+mod progress;
 mod proxy;
 mod pull;
+mod push;
 mod reference;
 mod registry;
 mod retry;
+mod save;
 mod session;
 mod stack;
 mod store;
 mod tls;
 mod token;
+mod tree;
 mod url;
+mod writer;
 
-pub use build::{NewContent, NewFile};
+pub use archive::{Entry, Kind, Metadata};
+pub use cache::CacheMount;
 pub use coracle_keyring::Credentials;
+pub use diff::{Change, ChangeKind, changes};
 pub use digest::Digest;
+pub use draft::{Commit, Draft};
 pub use error::{Error, Result};
-pub use manifest::{ImageConfig, ProcessConfig};
+pub use gc::Claim;
+pub use import::{NewContent, NewFile};
+pub use index::ImageRecord;
+pub use manifest::{Healthcheck, History, ImageConfig, ProcessConfig};
+pub use progress::{Progress, Transfer};
 pub use proxy::Proxies;
+pub use pull::{PullOptions, Pulled};
+pub use push::Pushed;
 pub use reference::Reference;
-pub use store::{Claim, Config, ImageRecord, ImageStore};
+pub use store::{Config, ImageStore, Temporary};
+pub use tree::{Tree, TreeNode};
+pub use writer::LayerWriter;
 
 /// Runs blocking work outside the async executor.
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {

@@ -11,9 +11,10 @@ use coracle_host::{Context, fs as host_fs};
 use serde::Deserialize;
 
 use crate::archive::{Kind, Reader, unreadable};
-use crate::build::manifest_of;
-use crate::compression::decompress;
-use crate::manifest::{Descriptor, Document, INDEX_DEPTH_MAX, Index, LAYERS_MAX, Manifest, OCI_LAYER};
+use crate::compression::{decompress, layer_media_type};
+use crate::digest::Hasher;
+use crate::import::manifest_of;
+use crate::manifest::{Descriptor, Document, INDEX_DEPTH_MAX, Index, LAYERS_MAX, Manifest};
 use crate::naming::Naming;
 use crate::store::DOCUMENT_BYTES_MAX;
 use crate::{Digest, Error, ImageConfig, ImageRecord, ImageStore, Reference, Result, go_json, layer};
@@ -40,16 +41,24 @@ impl ImageStore {
     pub fn load(&self, source: &Path, name: Option<&str>) -> Result<Vec<ImageRecord>> {
         let naming = Naming::new(source, name)?;
         let action = format!("load {}", source.display());
-        let _guard = self.pause_collection();
+        let _guard = self.pause_collection()?;
         if source.is_dir() {
             return self.load_dir(source, &naming).map_err(|error| error.during(&action));
         }
         let archive = File::open(source).context(|| format!("open {}", source.display()))?;
-        let dir = self.temporary_path("load");
-        let result = decompress(archive).and_then(|archive| extract(archive, &dir));
-        let result = result.and_then(|()| self.load_dir(&dir, &naming));
-        host_fs::remove_all(&dir)?;
-        result.map_err(|error| error.during(&action))
+        self.load_archive(archive, &naming).map_err(|error| error.during(&action))
+    }
+
+    /// Like [`Self::load`], for an archive that has no file name.
+    pub fn load_stream(&self, archive: impl Read + Send) -> Result<Vec<ImageRecord>> {
+        let _guard = self.pause_collection()?;
+        self.load_archive(archive, &Naming::new(Path::new(""), None)?)
+    }
+
+    fn load_archive(&self, archive: impl Read + Send, naming: &Naming) -> Result<Vec<ImageRecord>> {
+        let dir = self.temporary("load");
+        extract(decompress(archive)?, dir.path())?;
+        self.load_dir(dir.path(), naming)
     }
 
     fn load_dir(&self, dir: &Path, naming: &Naming) -> Result<Vec<ImageRecord>> {
@@ -87,16 +96,19 @@ impl ImageStore {
         let config = read_blob(dir, &manifest.config)?;
         let diff_ids = ImageConfig::parse(&config)?.rootfs.diff_ids;
         let layers = manifest.filesystem_layers(diff_ids.len())?;
-        let chain = self.layer_chain(&Digest::of(&config), diff_ids);
+        let chain = self.layer_chain(&Digest::of(&config), diff_ids)?;
         for (index, layer) in layers.into_iter().enumerate() {
-            match layer.inline_content() {
-                Some(content) => self.put_layer(content.as_slice(), &chain, index)?,
-                None => self.put_layer(open_inside(dir, &blob_path(&layer.digest))?, &chain, index)?,
+            self.put_layer(open_blob(dir, layer)?, &chain, index)?;
+        }
+        for layer in manifest.layers.iter().filter(|layer| !self.has_blob(&layer.digest)) {
+            // Only file system layers must be present.
+            if let Ok(content) = open_blob(dir, layer) {
+                self.copy_blob(content, layer.digest.hasher())?;
             }
         }
         let by_digest = name.clone().map(|name| Reference { tag: None, digest: Some(entry.digest.clone()), ..name });
         let names: Vec<_> = by_digest.into_iter().chain(name).collect();
-        Ok(retain_tags(self.register(&bytes, &config, &chain, &names)?, &names))
+        Ok(retain_tags(self.register(&bytes, &config, &chain, &names, false)?, &names))
     }
 
     fn load_saved(&self, dir: &Path, naming: &Naming) -> Result<Vec<ImageRecord>> {
@@ -112,17 +124,43 @@ impl ImageStore {
         if diff_ids.len() != image.layers.len() || diff_ids.len() > LAYERS_MAX {
             return Err(Error::Corrupt(format!("image {} has the wrong number of layers", image.config)));
         }
-        let chain = self.layer_chain(&Digest::of(&config), diff_ids);
+        let chain = self.layer_chain(&Digest::of(&config), diff_ids)?;
         let mut layers = Vec::new();
-        for (index, (path, diff_id)) in image.layers.iter().zip(&chain.diff_ids).enumerate() {
-            let file = open_inside(dir, path)?;
-            let size = file.metadata().map_or(0, |metadata| metadata.len());
-            self.put_layer(file, &chain, index)?;
-            layers.push(Descriptor::new(OCI_LAYER, diff_id.clone(), size));
+        for (index, path) in image.layers.iter().enumerate() {
+            self.put_layer(open_inside(dir, path)?, &chain, index)?;
+            let (digest, size) = self.copy_blob(open_inside(dir, path)?, Hasher::default())?;
+            layers.push(Descriptor::new(layer_media_type(open_inside(dir, path)?)?, digest, size));
         }
-        let manifest = manifest_of(&config, layers)?;
-        Ok(retain_tags(self.register(&manifest, &config, &chain, names)?, names))
+        let mut all_names = names.to_vec();
+        let manifest = match original_manifest(dir, &Digest::of(&config), &layers) {
+            Some(manifest) => {
+                let digest = Some(Digest::of(&manifest));
+                all_names.extend(names.iter().map(|name| Reference {
+                    tag: None,
+                    digest: digest.clone(),
+                    ..name.clone()
+                }));
+                manifest
+            }
+            None => manifest_of(&config, layers)?,
+        };
+        Ok(retain_tags(self.register(&manifest, &config, &chain, &all_names, false)?, names))
     }
+}
+
+/// Returns the manifest of an image in a `docker save` archive that is an OCI layout too, so that it keeps its digest.
+fn original_manifest(dir: &Path, config: &Digest, layers: &[Descriptor]) -> Option<Vec<u8>> {
+    let index: Index = parse_index(&read_document(dir, "index.json").ok()?).ok()?;
+    let mut manifests = index.manifests.into_iter().filter_map(|entry| platform_manifest(dir, entry).ok());
+    let has_layers = |it: &Manifest| it.layers.iter().map(|it| &it.digest).eq(layers.iter().map(|it| &it.digest));
+    manifests.find(|(_, manifest)| manifest.config.digest == *config && has_layers(manifest)).map(|(bytes, _)| bytes)
+}
+
+fn open_blob(dir: &Path, descriptor: &Descriptor) -> Result<Box<dyn Read + Send>> {
+    Ok(match descriptor.inline_content() {
+        Some(content) => Box::new(std::io::Cursor::new(content)),
+        None => Box::new(open_inside(dir, &blob_path(&descriptor.digest))?),
+    })
 }
 
 /// Follows indexes to the manifest for this machine. An export may hold only some of the platforms that it lists.
@@ -147,7 +185,7 @@ fn retain_tags(mut record: ImageRecord, names: &[Reference]) -> ImageRecord {
     record
 }
 
-fn blob_path(digest: &Digest) -> String {
+pub(crate) fn blob_path(digest: &Digest) -> String {
     format!("blobs/{}/{}", digest.algorithm(), digest.hex())
 }
 

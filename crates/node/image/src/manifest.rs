@@ -14,6 +14,8 @@ pub(crate) const OCI_INDEX: &str = "application/vnd.oci.image.index.v1+json";
 pub(crate) const OCI_MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
 pub(crate) const OCI_CONFIG: &str = "application/vnd.oci.image.config.v1+json";
 pub(crate) const OCI_LAYER: &str = "application/vnd.oci.image.layer.v1.tar";
+pub(crate) const OCI_LAYER_GZIP: &str = "application/vnd.oci.image.layer.v1.tar+gzip";
+pub(crate) const OCI_LAYER_ZSTD: &str = "application/vnd.oci.image.layer.v1.tar+zstd";
 pub(crate) const DOCKER_LIST: &str = "application/vnd.docker.distribution.manifest.list.v2+json";
 pub(crate) const DOCKER_MANIFEST: &str = "application/vnd.docker.distribution.manifest.v2+json";
 const LAYER_TYPE_PREFIXES: [&str; 2] = ["application/vnd.oci.image.layer.", "application/vnd.docker.image.rootfs."];
@@ -113,6 +115,11 @@ pub(crate) struct Manifest {
 }
 
 impl Manifest {
+    /// Returns the media type, which OCI manifests may leave out.
+    pub fn content_type(&self) -> &str {
+        if self.media_type.is_empty() { OCI_MANIFEST } else { &self.media_type }
+    }
+
     /// Returns the `count` layers that the configuration has diff IDs for. Other blobs may be listed among them.
     pub fn filesystem_layers(&self, count: usize) -> Result<Vec<&Descriptor>> {
         let mut layers: Vec<_> = self.layers.iter().collect();
@@ -164,10 +171,59 @@ impl Document {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ImageConfig {
+    /// An RFC 3339 time.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub created: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub author: String,
     pub architecture: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub variant: String,
     pub os: String,
     pub config: ProcessConfig,
     pub rootfs: RootFs,
+    /// The steps that made the image, the oldest first.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub history: Vec<History>,
+}
+
+/// One step in the making of an image.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct History {
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub created: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub created_by: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub author: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub comment: String,
+    /// Whether the step changed only the configuration.
+    #[serde(skip_serializing_if = "is_default")]
+    pub empty_layer: bool,
+}
+
+/// Docker's `HEALTHCHECK`. Durations are in nanoseconds; 0 stands for the default.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Healthcheck {
+    /// `["NONE"]`, `["CMD", program, ...]` or `["CMD-SHELL", command]`.
+    pub test: Vec<String>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub interval: i64,
+    #[serde(skip_serializing_if = "is_default")]
+    pub timeout: i64,
+    #[serde(skip_serializing_if = "is_default")]
+    pub start_period: i64,
+    #[serde(skip_serializing_if = "is_default")]
+    pub start_interval: i64,
+    #[serde(skip_serializing_if = "is_default")]
+    pub retries: i64,
+}
+
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
 }
 
 /// The layers of an image.
@@ -199,6 +255,14 @@ pub struct ProcessConfig {
     pub volumes: BTreeMap<String, coracle_json::Value>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub exposed_ports: BTreeMap<String, coracle_json::Value>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub healthcheck: Option<Healthcheck>,
+    /// Runs the shell form of Dockerfile instructions.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub shell: Vec<String>,
+    /// Instructions that run when the image is the base of a build.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub on_build: Vec<String>,
 }
 
 impl ImageConfig {

@@ -65,10 +65,7 @@ impl Naming {
 }
 
 fn asked(name: &str) -> Result<(Reference, bool)> {
-    let parsed = Reference::parse(name)?;
-    if parsed.digest.is_some() {
-        return Err(Error::InvalidReference(format!("image name {name:?} has a digest, which nobody can choose")));
-    }
+    let parsed = Reference::parse_tag(name)?;
     let tagged = name.rsplit('/').next().is_some_and(|last| last.contains(':'));
     Ok((parsed, tagged))
 }

@@ -1,23 +1,47 @@
 //! Pulls an image: resolves the reference, downloads the missing layers concurrently and unpacks them in order.
 
 use std::fs::File;
+use std::path::PathBuf;
+use std::time::Duration;
 
 use coracle_host::{Context, fs as host_fs};
 use futures::{FutureExt, StreamExt};
 use tokio::sync::watch;
 
 use crate::download::{FirstError, download};
+use crate::locks::{Key, Locks};
 use crate::manifest::{Descriptor, Document, INDEX_DEPTH_MAX, Manifest};
+use crate::progress::{Progress, Transfer};
 use crate::registry::{Repository, Resolved};
 use crate::store::{DOCUMENT_BYTES_MAX, LayerChain};
 use crate::{Credentials, Digest, Error, ImageConfig, ImageRecord, ImageStore, Reference, Result, blocking, hosts};
 
 const CONCURRENT_DOWNLOADS_MAX: usize = 3;
+const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// How an image is pulled.
+#[derive(Clone, Default)]
+pub struct PullOptions {
+    /// Pins the image, and downloads even the archives of layers that are unpacked, so that it can be pushed.
+    pub keep: bool,
+    pub progress: Progress,
+}
+
+/// The result of a pull.
+#[derive(Debug, Clone)]
+pub struct Pulled {
+    pub image: ImageRecord,
+    /// The digest of the manifest or index that the name resolved to.
+    pub digest: Digest,
+    /// Whether the store had the image already.
+    pub up_to_date: bool,
+}
 
 /// The state that the layers of one pull share.
 struct LayerPull<'a> {
     store: &'a ImageStore,
     repository: &'a Repository<'a>,
+    options: &'a PullOptions,
     chain: LayerChain,
     /// How many layers, from the lowest, are unpacked or have failed.
     finished: watch::Sender<usize>,
@@ -27,20 +51,35 @@ struct LayerPull<'a> {
 impl ImageStore {
     /// Pulls and unpacks an image, or the parts of it that are missing. `credentials` are for the registry in `name`.
     pub async fn pull(&self, name: &str, credentials: &Credentials) -> Result<ImageRecord> {
-        let reference = Reference::parse(name)?;
-        let action = format!("failed to pull and unpack image \"{reference}\"");
-        self.pull_reference(&reference, credentials).await.map_err(|error| error.during(&action))
+        Ok(self.pull_with(name, credentials, &PullOptions::default()).await?.image)
     }
 
-    async fn pull_reference(&self, reference: &Reference, credentials: &Credentials) -> Result<ImageRecord> {
+    /// Like [`Self::pull`], with options.
+    pub async fn pull_with(&self, name: &str, credentials: &Credentials, options: &PullOptions) -> Result<Pulled> {
+        let reference = Reference::parse(name)?;
+        let action = format!("failed to pull and unpack image \"{reference}\"");
+        self.pull_reference(&reference, credentials, options).await.map_err(|error| error.during(&action))
+    }
+
+    async fn pull_reference(
+        &self,
+        reference: &Reference,
+        credentials: &Credentials,
+        options: &PullOptions,
+    ) -> Result<Pulled> {
         let (store, registry) = (self.clone(), reference.registry.clone());
         let endpoints = blocking(move || hosts::endpoints(store.config(), &registry)).await?;
         let repository = Repository::new(endpoints, self.config(), reference, credentials);
         let unresolved = |error: Error| error.during(&format!("failed to resolve reference \"{reference}\""));
         let resolved = repository.resolve().await.map_err(unresolved)?;
-        let (store, names) = (self.clone(), names_of(reference, &resolved.digest));
-        if let Some(record) = blocking(move || store.add_names_if_present(&names)).await? {
-            return Ok(record);
+        let (store, names, keep) = (self.clone(), names_of(reference, &resolved.digest), options.keep);
+        if let Some(mut image) = blocking(move || store.add_names_if_present(&names, keep)).await? {
+            if keep {
+                let (store, id) = (self.clone(), image.id.clone());
+                blocking(move || store.pin(id.as_str())).await?;
+                image.pinned = true;
+            }
+            return Ok(Pulled { image, digest: resolved.digest, up_to_date: true });
         }
         let (digest, root) = root_document(&repository, reference, resolved).await.map_err(unresolved)?;
         let (manifest_bytes, manifest) = platform_manifest(&repository, root).await?;
@@ -51,10 +90,19 @@ impl ImageStore {
         };
         let diff_ids = ImageConfig::parse(&config)?.rootfs.diff_ids;
         let layers = manifest.filesystem_layers(diff_ids.len())?;
-        let chain = self.layer_chain(&Digest::of(&config), diff_ids);
+        let chain = self.layer_chain(&Digest::of(&config), diff_ids)?;
+        for layer in &layers {
+            chain.claim.add(&layer.digest)?;
+        }
         let finished = watch::Sender::new(0);
-        let pull =
-            LayerPull { store: self, repository: &repository, chain, finished, first_error: FirstError::default() };
+        let pull = LayerPull {
+            store: self,
+            repository: &repository,
+            options,
+            chain,
+            finished,
+            first_error: FirstError::default(),
+        };
         let mut tasks = Vec::new();
         for (index, layer) in layers.into_iter().enumerate() {
             tasks.push(pull.run(index, layer).boxed());
@@ -63,23 +111,48 @@ impl ImageStore {
         futures::stream::iter(tasks).buffer_unordered(CONCURRENT_DOWNLOADS_MAX).for_each(|()| async {}).await;
         pull.first_error.check()?;
         let (store, names, chain) = (self.clone(), names_of(reference, &digest), pull.chain);
-        blocking(move || store.register(&manifest_bytes, &config, &chain, &names)).await
+        let image = blocking(move || store.register(&manifest_bytes, &config, &chain, &names, keep)).await?;
+        Ok(Pulled { image, digest, up_to_date: false })
     }
 }
 
 impl LayerPull<'_> {
     async fn run(&self, index: usize, layer: &Descriptor) {
-        // Another pull may be fetching the same layer. Its holder waits only for lower layers, so this cannot deadlock.
-        let lock = self.store.layer_lock(&self.chain.ids[index]);
-        let guard = lock.lock().await;
-        if !self.store.has_layer(&self.chain.ids[index])
-            && let Err(error) = self.fetch(index, layer).await
-        {
+        if let Err(error) = self.fetch_if_missing(index, layer).await {
             self.first_error.record(error);
         }
-        drop(guard);
         self.wait_for_lower_layers(index).await;
         self.finished.send_replace(index + 1);
+    }
+
+    async fn fetch_if_missing(&self, index: usize, layer: &Descriptor) -> Result<()> {
+        // Another pull may be fetching the same layer. It waits only for lower layers, so this cannot deadlock.
+        let locks = Locks::new(self.store.dir())?;
+        while !locks.try_lock(Key::Download(self.chain.ids[index].hex()))? {
+            tokio::time::sleep(LOCK_POLL_INTERVAL).await;
+        }
+        let has_blob = self.store.has_blob(&layer.digest);
+        if self.store.has_layer(&self.chain.ids[index]) && (has_blob || !self.options.keep) {
+            self.options.progress.report(&layer.digest, Transfer::Exists);
+            return Ok(());
+        }
+        self.first_error.check()?;
+        if has_blob {
+            self.wait_for_lower_layers(index).await;
+            self.first_error.check()?;
+            let path = self.store.blob_path(&layer.digest);
+            // Without a damaged blob, the next attempt downloads it again.
+            let remove_damaged = |error: &Error| {
+                if matches!(error, Error::Corrupt(_)) {
+                    std::fs::remove_file(&path).ok();
+                }
+            };
+            self.unpack(index, layer, path.clone()).await.inspect_err(remove_damaged)?;
+        } else {
+            self.fetch(index, layer).await?;
+        }
+        self.options.progress.report(&layer.digest, Transfer::Done);
+        Ok(())
     }
 
     async fn wait_for_lower_layers(&self, index: usize) {
@@ -88,24 +161,29 @@ impl LayerPull<'_> {
     }
 
     async fn fetch(&self, index: usize, layer: &Descriptor) -> Result<()> {
-        self.first_error.check()?;
         let parent = index.checked_sub(1).map(|parent| &self.chain.ids[parent]);
         let path = self.store.partial_path(&layer.digest.chained_to(parent));
-        download(self.repository, layer, &path, &self.first_error).await?;
+        download(self.repository, layer, &path, &self.first_error, &self.options.progress).await?;
         self.wait_for_lower_layers(index).await;
-        let result = match self.first_error.check() {
+        let mut result = match self.first_error.check() {
             // The next attempt of the pull will use this download.
             Err(error @ Error::Registry(_)) => return Err(error),
             Err(error) => Err(error),
-            Ok(()) => {
-                let (store, chain, path) = (self.store.clone(), self.chain.clone(), path.clone());
-                blocking(move || {
-                    store.put_layer(File::open(&path).context(|| format!("open {}", path.display()))?, &chain, index)
-                })
-                .await
-            }
+            Ok(()) => self.unpack(index, layer, path.clone()).await,
         };
+        if result.is_ok() {
+            let (store, path, digest) = (self.store.clone(), path.clone(), layer.digest.clone());
+            result = blocking(move || store.adopt_blob(&path, &digest)).await;
+        }
         host_fs::remove_all(&path)?;
+        result
+    }
+
+    async fn unpack(&self, index: usize, layer: &Descriptor, path: PathBuf) -> Result<()> {
+        self.options.progress.report(&layer.digest, Transfer::Extracting);
+        let (store, chain) = (self.store.clone(), self.chain.clone());
+        let open = move || File::open(&path).context(|| format!("open {}", path.display()));
+        let result = blocking(move || store.put_layer(open()?, &chain, index)).await;
         result.map_err(|error| error.during(&format!("failed to extract layer {}", layer.digest)))
     }
 }

@@ -21,7 +21,7 @@ pub struct Reference {
 impl Reference {
     /// Parses a reference, applying the defaults `docker.io`, `library/` and `:latest`.
     pub fn parse(text: &str) -> Result<Self> {
-        let invalid = |why: &str| Error::InvalidReference(format!("couldn't parse image name {text:?}: {why}"));
+        let invalid = |reason: &str| Error::InvalidReference(format!("couldn't parse image name {text:?}: {reason}"));
         let (rest, digest) = match text.split_once('@') {
             Some((rest, digest)) => {
                 let digest = Digest::parse(digest).map_err(|_| invalid("invalid reference format"))?;
@@ -49,6 +49,23 @@ impl Reference {
         }
         let tag = if digest.is_none() { Some(tag.unwrap_or_else(|| "latest".to_owned())) } else { tag };
         Ok(Self { registry, repository, tag, digest })
+    }
+
+    /// Parses a name that an image is to be given. Fails if it has a digest.
+    pub fn parse_tag(text: &str) -> Result<Self> {
+        let reference = Self::parse(text)?;
+        if reference.digest.is_some() {
+            return Err(Error::InvalidReference(format!("image name {text:?} has a digest, which cannot be assigned")));
+        }
+        Ok(reference)
+    }
+
+    /// Returns the reference as Docker prints it, without `docker.io/` and `library/`.
+    #[must_use]
+    pub fn familiar(&self) -> String {
+        let text = self.to_string();
+        let Some(path) = text.strip_prefix("docker.io/") else { return text };
+        path.strip_prefix("library/").filter(|name| !name.contains('/')).unwrap_or(path).to_owned()
     }
 
     /// `registry/repository`.
@@ -157,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_completed() {
+    fn applies_defaults() {
         let digest = Digest::of(b"");
         check("busybox", "docker.io/library/busybox:latest");
         check("busybox:1.36", "docker.io/library/busybox:1.36");
@@ -173,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn bad_names_are_refused() {
+    fn rejects_invalid_names() {
         check("", "couldn't parse image name \"\": invalid reference format");
         check("a:b c", "couldn't parse image name \"a:b c\": invalid reference format");
         check("a..b", "couldn't parse image name \"a..b\": invalid reference format");

@@ -8,7 +8,7 @@ use crate::hosts::Endpoint;
 use crate::http::read_body;
 use crate::manifest::{DOCKER_LIST, DOCKER_MANIFEST, Descriptor, OCI_INDEX, OCI_MANIFEST};
 use crate::retry::{self, Backoff};
-use crate::session::{Session, header_value};
+use crate::session::{Access, Session, header_value};
 use crate::store::DOCUMENT_BYTES_MAX;
 use crate::{Config, Credentials, Digest, Error, Reference, Result, url};
 
@@ -57,7 +57,7 @@ impl<'a> Repository<'a> {
         let response = session.request(&Method::HEAD, &path, &accept_manifests()?).await?;
         let status = response.status();
         if status == StatusCode::NOT_FOUND || retry::is_transient(status, true) {
-            return Err(self.status_error(session, &Method::HEAD, &path, response).await);
+            return Err(session.status_error(&Method::HEAD, &path, response).await);
         }
         let reported = response.headers().get(DIGEST_HEADER).and_then(|value| Digest::parse(value.to_str().ok()?).ok());
         if let Some(digest) = self.reference.digest.clone().or(reported).filter(|_| status.is_success()) {
@@ -152,27 +152,24 @@ impl<'a> Repository<'a> {
         if response.status().is_success() {
             return Ok(response);
         }
-        Err(self.status_error(session, &Method::GET, path, response).await)
+        Err(session.status_error(&Method::GET, path, response).await)
     }
+}
 
+impl Session<'_> {
     /// Turns an unsuccessful response into an error that includes the server's explanation.
-    async fn status_error(
-        &self,
-        session: &Session<'_>,
-        method: &Method,
-        path: &str,
-        response: Response<Incoming>,
-    ) -> Error {
+    pub async fn status_error(&self, method: &Method, path: &str, response: Response<Incoming>) -> Error {
         let (head, body) = response.into_parts();
         let message = read_body(body, ERROR_BODY_BYTES_MAX).await.ok().and_then(|body| server_message(&body));
         match head.status {
             StatusCode::NOT_FOUND => Error::NotFound(format!("{}: not found", self.reference)),
             StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => Error::Denied(format!(
-                "pull access denied, repository does not exist or may require authorization: server message: {}",
+                "{} access denied, repository does not exist or may require authorization: server message: {}",
+                if self.access == Access::Push { "push" } else { "pull" },
                 message.unwrap_or_else(|| "insufficient_scope: authorization failed".to_owned())
             )),
             status => {
-                let uri = session.uri(path).map_or_else(|_| path.to_owned(), |uri| url::redacted(&uri));
+                let uri = self.uri(path).map_or_else(|_| path.to_owned(), |uri| url::redacted(&uri));
                 let mut text = format!("unexpected status from {method} request to {uri}: {status}");
                 text.extend(message.map(|message| format!(": {message}")));
                 let retry_after = head.headers.get(RETRY_AFTER).and_then(|value| value.to_str().ok());

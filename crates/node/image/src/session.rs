@@ -1,4 +1,4 @@
-//! The requests of one pull to one endpoint: choice of scheme, redirects, authentication and retries.
+//! The requests of one pull or push to one endpoint: choice of scheme, redirects, authentication and retries.
 //!
 //! Credentials and tokens are kept per origin. A mirror or the target of a redirect gets only the credentials that
 //! name it, never those of the registry.
@@ -8,7 +8,6 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::SystemTime;
 
-use bytes::Bytes;
 use http::header::{AUTHORIZATION, HeaderValue, LOCATION};
 use http::{HeaderMap, Method, Response, StatusCode, Uri};
 use hyper::body::Incoming;
@@ -17,6 +16,7 @@ use tokio::sync::Mutex;
 use crate::challenge::Challenge;
 use crate::hosts::{Endpoint, is_registry_itself};
 use crate::http::{Client, SendResult, Stage};
+use crate::payload::Payload;
 use crate::retry::{self, Backoff};
 use crate::token::TokenRequest;
 use crate::url::{self, Origin};
@@ -24,10 +24,19 @@ use crate::{Config, Credentials, Error, Reference, Result};
 
 pub(crate) const REDIRECTS_MAX: usize = 10;
 
+/// What a session's tokens must permit.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Access {
+    Pull,
+    Push,
+    Login,
+}
+
 pub(crate) struct Session<'a> {
     pub endpoint: Endpoint,
+    pub access: Access,
     config: &'a Config,
-    reference: &'a Reference,
+    pub reference: &'a Reference,
     /// For the registry that the reference names.
     credentials: &'a Credentials,
     client: Client,
@@ -51,6 +60,7 @@ impl<'a> Session<'a> {
         Self {
             client: Client::new(config, &endpoint),
             endpoint,
+            access: Access::Pull,
             config,
             reference,
             credentials,
@@ -86,13 +96,24 @@ impl<'a> Session<'a> {
     }
 
     /// Like [`Self::request`], for any URL.
-    pub async fn request_uri(&self, method: &Method, mut uri: Uri, headers: &HeaderMap) -> Result<Response<Incoming>> {
+    pub async fn request_uri(&self, method: &Method, uri: Uri, headers: &HeaderMap) -> Result<Response<Incoming>> {
+        self.request_with_body(method, uri, headers, &Payload::default()).await
+    }
+
+    /// Like [`Self::request_uri`], with a body that is sent again at each attempt.
+    pub async fn request_with_body(
+        &self,
+        method: &Method,
+        mut uri: Uri,
+        headers: &HeaderMap,
+        body: &Payload,
+    ) -> Result<Response<Incoming>> {
         let (mut redirects, mut backoff, mut challenged) = (0, Backoff::default(), Vec::new());
         loop {
             let authorization = self.authorizations.lock().await.get(&Origin::of(&uri)).cloned();
             let mut headers = headers.clone();
             headers.extend(authorization.clone().map(|value| (AUTHORIZATION, value)));
-            let response = match self.send(method, &mut uri, headers).await {
+            let response = match self.send(method, &mut uri, headers, body).await {
                 Ok(response) => response,
                 Err(error) if self.may_retry(error.stage) && backoff.wait(None).await => continue,
                 Err(error) => {
@@ -145,9 +166,15 @@ impl<'a> Session<'a> {
     }
 
     /// Sends one request. The first to the endpoint finds out its scheme, and changes `uri` if it is the fallback.
-    async fn send(&self, method: &Method, uri: &mut Uri, mut headers: HeaderMap) -> SendResult<Response<Incoming>> {
+    async fn send(
+        &self,
+        method: &Method,
+        uri: &mut Uri,
+        mut headers: HeaderMap,
+        body: &Payload,
+    ) -> SendResult<Response<Incoming>> {
         if !self.is_endpoint(&Origin::of(uri)) {
-            return self.client.send(method, uri, headers, Bytes::new()).await;
+            return self.client.send(method, uri, headers, body.clone()).await;
         }
         for (name, value) in &self.endpoint.headers {
             // A token from a challenge replaces a configured `Authorization`.
@@ -155,14 +182,14 @@ impl<'a> Session<'a> {
                 headers.append(name, value.clone());
             }
         }
-        let result = self.client.send(method, uri, headers.clone(), Bytes::new()).await;
+        let result = self.client.send(method, uri, headers.clone(), body.clone()).await;
         if self.scheme.get().is_none()
             && let Some(scheme) = self.endpoint.fallback_scheme
             && self.suggests_other_scheme(&result)
             && let Some((_, rest)) = uri.to_string().split_once("://")
             && let Ok(fallback) = url::parse(&format!("{scheme}://{rest}"))
         {
-            match self.client.send(method, &fallback, headers, Bytes::new()).await {
+            match self.client.send(method, &fallback, headers, body.clone()).await {
                 // A TLS server's reply to plain HTTP, after a handshake that failed for another reason.
                 Ok(response) if scheme == "http" && response.status() == StatusCode::BAD_REQUEST => {}
                 Ok(response) => {
@@ -218,7 +245,7 @@ impl<'a> Session<'a> {
     }
 
     async fn fetch_token(&self, origin: &Origin, challenge: &Challenge, credentials: &Credentials) -> Result<String> {
-        let request = TokenRequest::new(&self.client, credentials, challenge, &self.reference.repository)?;
+        let request = TokenRequest::new(&self.client, credentials, challenge, &self.reference.repository, self.access)?;
         let realm = Origin::of(&request.realm);
         let insecure = self.config.insecure_registries.iter().any(|authority| realm.has_authority(authority));
         if origin.tls && !realm.tls && !credentials.is_anonymous() && !url::is_loopback(&realm.host) && !insecure {

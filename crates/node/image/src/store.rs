@@ -1,28 +1,26 @@
-//! The image store: an index of images, blobs by digest, and one directory per unpacked layer.
+//! The image store: blobs by digest, and one directory per unpacked layer.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fs::File;
+use std::hash::{BuildHasher, RandomState};
 use std::io::Read;
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use coracle_host::{Context, fs as host_fs};
 use coracle_keyring::ConfigFiles;
-use serde::{Deserialize, Serialize};
 
+use crate::digest::{Hasher, Hashing};
+use crate::index::{CachedIndex, add_names, not_found};
+use crate::locks::{Key, Locks};
 use crate::manifest::Manifest;
-use crate::{Digest, Error, ImageConfig, Proxies, Reference, Result, go_json, layer};
+use crate::{Claim, Digest, Error, ImageConfig, ImageRecord, Proxies, Reference, Result, go_json, layer};
 
-/// Version of the on-disk layout; newer versions are rejected.
-const LAYOUT_VERSION: u32 = 1;
 /// Maximum size of a manifest, index or configuration.
 pub(crate) const DOCUMENT_BYTES_MAX: u64 = 8 << 20;
-
-/// How long a partial download is kept for resuming.
-const PARTIAL_AGE_MAX: std::time::Duration = std::time::Duration::from_secs(24 * 60 * 60);
 
 /// The store's location and registry settings.
 #[derive(Debug, Clone, Default)]
@@ -42,119 +40,93 @@ pub struct Config {
     pub node_credentials: ConfigFiles,
 }
 
-/// An image in the store.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ImageRecord {
-    /// Digest of the configuration.
-    pub id: Digest,
-    pub manifest: Digest,
-    /// Total transfer size of the manifest, configuration and layers, in bytes.
-    pub size: u64,
-    /// Names of the layer directories, the lowest first: chain IDs, or diff IDs in records of release 0.1.
-    pub layers: Vec<Digest>,
-    /// Full names with a tag.
-    pub tags: BTreeSet<String>,
-    /// `repository@sha256:...`.
-    pub digests: BTreeSet<String>,
-    #[serde(default)]
-    pub pinned: bool,
-    /// The configured user, as a UID or a name.
-    #[serde(default)]
-    pub user: String,
-}
-
-impl ImageRecord {
-    /// Whether `image` is this image's id, with or without `sha256:`, and not one of its names.
-    #[must_use]
-    pub fn is_id(&self, image: &str) -> bool {
-        self.id.hex() == image.trim_start_matches("sha256:")
-    }
-}
-
-#[derive(Debug, Clone, Serialize, Deserialize)]
-struct Index {
-    version: u32,
-    images: BTreeMap<Digest, ImageRecord>,
-}
-
-/// The images of this machine. Cheap to clone.
+/// The images of this machine. Cheap to clone. Several processes may have the same directory open.
 #[derive(Clone)]
 pub struct ImageStore {
-    inner: Arc<Inner>,
+    pub(crate) inner: Arc<Inner>,
 }
 
-struct Inner {
+pub(crate) struct Inner {
     config: Config,
-    index: Mutex<Index>,
-    /// Held while garbage collection scans for unreferenced content, but not while it deletes.
-    arriving: Mutex<Arrivals>,
-    /// Held while registering an image, whose blobs are unreferenced until the index lists them.
-    entering: Mutex<()>,
-    /// Per-layer locks, so that only one pull fetches a layer at a time.
-    turns: Mutex<BTreeMap<Digest, Weak<tokio::sync::Mutex<()>>>>,
+    pub index: Mutex<CachedIndex>,
     /// Cached bytes and inodes of each layer directory.
-    measured: Mutex<BTreeMap<OsString, (u64, u64)>>,
-    /// Serializes unpacking, so that the same layer is never unpacked twice concurrently.
-    unpacking: Mutex<()>,
-    temporary: AtomicU64,
+    pub measured: Mutex<BTreeMap<OsString, (u64, u64)>>,
+    /// Part of the name of each temporary file. Process IDs are not unique across PID namespaces.
+    owner: String,
+    /// Shows other processes that the temporary files of `owner` are in use.
+    _owner_lock: Locks,
+    temporary_count: AtomicU64,
 }
 
-/// Protects layers from garbage collection while held, even if their images are removed.
-pub type Claim = Arc<Vec<Digest>>;
-
-/// The layers of an image that is being pulled or loaded.
+/// The layers of an image that is being pulled, loaded or built.
 ///
 /// The directory of a layer depends on the layers below it, through implicit parents, hard links and whiteouts. So it
 /// is named by its chain ID.
 #[derive(Clone)]
 pub(crate) struct LayerChain {
     pub diff_ids: Vec<Digest>,
-    /// Names of the directories. They are protected from garbage collection while the chain exists.
-    pub ids: Claim,
+    /// Names of the directories.
+    pub ids: Vec<Digest>,
+    pub claim: Claim,
 }
 
-/// Incoming content that the index does not reference yet.
-#[derive(Default)]
-struct Arrivals {
-    /// Number of imports in progress whose layers are not known in advance.
-    unnamed: usize,
-    /// The layers of each live claim.
-    layers: Vec<Weak<Vec<Digest>>>,
-}
+/// A path in the store's file system. What is there is removed on drop, or after a crash by the next process.
+#[derive(Debug)]
+pub struct Temporary(PathBuf);
 
-/// A guard that pauses garbage collection during an import.
-pub(crate) struct Arriving(ImageStore);
+impl Temporary {
+    #[must_use]
+    pub fn path(&self) -> &Path {
+        &self.0
+    }
 
-impl Drop for Arriving {
-    fn drop(&mut self) {
-        lock(&self.0.inner.arriving).unnamed -= 1;
+    /// Creates a file at this path, for reading and writing.
+    pub fn create_file(&self) -> Result<File> {
+        let file = File::options().read(true).write(true).create_new(true).open(&self.0);
+        Ok(file.context(|| format!("create {}", self.0.display()))?)
+    }
+
+    /// Creates a directory at this path that only its owner can enter.
+    pub fn create_dir(&self) -> Result<()> {
+        Ok(std::fs::DirBuilder::new().mode(0o700).create(&self.0).context(|| format!("create {}", self.0.display()))?)
     }
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+impl Drop for Temporary {
+    fn drop(&mut self) {
+        if let Err(error) = host_fs::remove_all(&self.0) {
+            tracing::warn!(%error, "failed to remove temporary files");
+        }
+    }
+}
+
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+pub(crate) fn to_json(value: &impl serde::Serialize) -> Result<Vec<u8>> {
+    coracle_json::to_vec(value).map_err(|error| Error::Corrupt(format!("encode an image document: {error}")))
 }
 
 impl ImageStore {
     /// Opens or creates the store and removes temporary files left by a crash.
     pub fn open(config: Config) -> Result<Self> {
-        for folder in ["blobs/sha256", "layers", "tmp"] {
-            let path = config.dir.join(folder);
+        for name in ["blobs/sha256", "layers", "leases", "tmp"] {
+            let path = config.dir.join(name);
             std::fs::create_dir_all(&path).context(|| format!("create {}", path.display()))?;
         }
-        let index = read_index(&config.dir)?;
+        let (owner, owner_lock) = (format!("{:016x}", RandomState::new().hash_one(())), Locks::new(&config.dir)?);
+        owner_lock.share(Key::Temporary(&owner))?;
         let inner = Inner {
+            index: Mutex::new(CachedIndex::read(&config.dir)?),
             config,
-            index: Mutex::new(index),
-            arriving: Mutex::default(),
-            entering: Mutex::default(),
-            turns: Mutex::default(),
             measured: Mutex::default(),
-            unpacking: Mutex::default(),
-            temporary: AtomicU64::new(0),
+            owner,
+            _owner_lock: owner_lock,
+            temporary_count: AtomicU64::new(0),
         };
         let store = Self { inner: Arc::new(inner) };
-        store.clear_temporary()?;
+        store.remove_stale_temporary_files()?;
         Ok(store)
     }
 
@@ -168,77 +140,6 @@ impl ImageStore {
         &self.inner.config.dir
     }
 
-    /// Returns all images, sorted by ID.
-    #[must_use]
-    pub fn list(&self) -> Vec<ImageRecord> {
-        self.index().images.values().cloned().collect()
-    }
-
-    /// Finds an image by name or ID (with or without the `sha256:` prefix).
-    #[must_use]
-    pub fn find(&self, image: &str) -> Option<ImageRecord> {
-        let index = self.index();
-        let id = if image.contains(':') { Digest::parse(image) } else { Digest::parse(&format!("sha256:{image}")) };
-        if let Some(record) = id.ok().and_then(|id| index.images.get(&id)) {
-            return Some(record.clone());
-        }
-        let reference = Reference::parse(image).ok()?;
-        let name = reference.to_string();
-        let by_digest = reference.digest.as_ref().map(|digest| format!("{}@{digest}", reference.name()));
-        let fits = |record: &&ImageRecord| match &by_digest {
-            Some(digest) => record.digests.contains(digest),
-            None => record.tags.contains(&name),
-        };
-        index.images.values().find(fits).cloned()
-    }
-
-    /// Tags an image, moving the tag from any image that had it.
-    pub fn tag(&self, image: &str, name: &str) -> Result<()> {
-        let record = self.find(image).ok_or_else(|| not_found(image))?;
-        let name = Reference::parse(name)?.to_string();
-        self.change(|index| add_tag(index, &record.id, &name))
-    }
-
-    /// Removes a name, or all names if given an ID; an image without names is removed. [`Self::collect`] deletes the
-    /// content. Succeeds if the image does not exist.
-    pub fn remove(&self, image: &str) -> Result<()> {
-        let Some(record) = self.find(image) else { return Ok(()) };
-        let by_id = record.is_id(image);
-        let name = Reference::parse(image).ok();
-        self.change(|index| {
-            let Some(found) = index.images.get_mut(&record.id) else { return };
-            if let (false, Some(name)) = (by_id, name) {
-                found.tags.remove(&name.to_string());
-                if let Some(digest) = &name.digest {
-                    found.digests.remove(&format!("{}@{digest}", name.name()));
-                }
-                // Keep a repository digest only while a tag of that repository remains.
-                let prefixes =
-                    found.tags.iter().filter_map(|tag| tag.rsplit_once(':')).map(|(name, _)| name.to_owned());
-                let prefixes = prefixes.collect::<BTreeSet<_>>();
-                let named = |digest: &String| digest.split_once('@').is_some_and(|(name, _)| prefixes.contains(name));
-                if found.tags.is_empty() && name.digest.is_none() {
-                    found.digests.clear();
-                } else if name.digest.is_none() {
-                    found.digests.retain(named);
-                }
-            }
-            if by_id || (found.tags.is_empty() && found.digests.is_empty()) {
-                index.images.remove(&record.id);
-            }
-        })
-    }
-
-    /// Keeps an image from being removed by garbage collection.
-    pub fn pin(&self, image: &str) -> Result<()> {
-        let record = self.find(image).ok_or_else(|| not_found(image))?;
-        self.change(|index| {
-            if let Some(found) = index.images.get_mut(&record.id) {
-                found.pinned = true;
-            }
-        })
-    }
-
     /// The configuration of an image.
     pub fn image_config(&self, id: &Digest) -> Result<ImageConfig> {
         ImageConfig::parse(&self.read_blob(id, DOCUMENT_BYTES_MAX)?)
@@ -247,121 +148,37 @@ impl ImageStore {
     /// Returns the directories of `layers`, in the same order.
     #[must_use]
     pub fn layer_dirs(&self, layers: &[Digest]) -> Vec<PathBuf> {
-        layers.iter().map(|diff_id| self.layer_dir(diff_id)).collect()
+        layers.iter().map(|id| self.layer_dir(id)).collect()
     }
 
-    /// Removes unreferenced blobs and layers, except those that are being pulled, claimed or `in_use`. Does nothing
-    /// while images are being loaded. Returns the bytes freed.
-    pub fn collect(&self, in_use: impl FnOnce() -> BTreeSet<Digest>) -> Result<u64> {
-        let mut rubbish = Vec::new();
-        let result = self.set_aside(in_use, &mut rubbish);
-        let mut freed = 0;
-        for path in rubbish {
-            freed += host_fs::disk_usage(&path).0 + path.metadata().map_or(0, |metadata| metadata.len());
-            host_fs::remove_all(&path)?;
-        }
-        result.map(|()| freed)
-    }
-
-    /// Moves garbage aside, so that a partly deleted layer is never taken for a complete one and deletion blocks
-    /// nothing.
-    fn set_aside(&self, in_use: impl FnOnce() -> BTreeSet<Digest>, rubbish: &mut Vec<PathBuf>) -> Result<()> {
-        let _nobody_enters = lock(&self.inner.entering);
-        let arriving = lock(&self.inner.arriving);
-        if arriving.unnamed > 0 {
-            return Ok(());
-        }
-        // Read the claims first: a pull that finishes later is then in the index, and a later container is in use.
-        let claimed = arriving.layers.iter().filter_map(Weak::upgrade);
-        let mut keep_layers = claimed.flat_map(|layers| layers.to_vec()).collect::<BTreeSet<_>>();
-        keep_layers.extend(in_use());
-        let mut keep_blobs = BTreeSet::new();
-        for record in self.list() {
-            keep_blobs.extend([record.id.clone(), record.manifest.clone()]);
-            keep_layers.extend(record.layers.iter().cloned());
-        }
-        for (folder, keep) in [("blobs/sha256", &keep_blobs), ("layers", &keep_layers)] {
-            let folder = self.dir().join(folder);
-            let keep: BTreeSet<_> = keep.iter().map(Digest::hex).collect();
-            for entry in std::fs::read_dir(&folder).context(|| format!("list {}", folder.display()))?.flatten() {
-                if entry.file_name().to_str().is_some_and(|name| keep.contains(name)) {
-                    continue;
-                }
-                let place = self.temporary_path("rubbish");
-                std::fs::rename(entry.path(), &place).context(|| format!("remove {}", entry.path().display()))?;
-                rubbish.push(place);
-            }
-        }
-        Ok(())
-    }
-
-    /// Returns the bytes and inodes of all content. Layers are immutable, so each is measured once.
+    /// Returns the bytes that the unpacked layers of an image use, the lowest first.
     #[must_use]
-    pub fn usage(&self) -> (u64, u64) {
-        let (mut bytes, mut inodes) = host_fs::disk_usage(&self.dir().join("blobs"));
+    pub fn layer_sizes(&self, image: &ImageRecord) -> Vec<u64> {
         let mut measured = lock(&self.inner.measured);
-        let mut still_there = BTreeMap::new();
-        for entry in std::fs::read_dir(self.dir().join("layers")).into_iter().flatten().flatten() {
-            let name = entry.file_name();
-            let usage = measured.get(&name).copied().unwrap_or_else(|| host_fs::disk_usage(&entry.path()));
-            bytes += usage.0;
-            inodes += usage.1;
-            still_there.insert(name, usage);
-        }
-        *measured = still_there;
-        (bytes, inodes)
+        let size =
+            |id: &Digest| measured.entry(id.hex().into()).or_insert_with(|| host_fs::disk_usage(&self.layer_dir(id))).0;
+        image.layers.iter().map(size).collect()
     }
 
-    /// Disables [`Self::collect`] until the returned guard is dropped.
-    pub(crate) fn pause_collection(&self) -> Arriving {
-        lock(&self.inner.arriving).unnamed += 1;
-        Arriving(self.clone())
+    pub(crate) fn manifest(&self, image: &ImageRecord) -> Result<Manifest> {
+        parse_manifest(&self.read_blob(&image.manifest, DOCUMENT_BYTES_MAX)?)
     }
 
-    /// Protects these layers from [`Self::collect`] until the returned claim is dropped.
-    #[must_use]
-    pub fn claim(&self, layers: &[Digest]) -> Claim {
-        let claim = Arc::new(layers.to_vec());
-        let mut arriving = lock(&self.inner.arriving);
-        arriving.layers.retain(|layers| layers.strong_count() > 0);
-        arriving.layers.push(Arc::downgrade(&claim));
-        claim
+    /// Whether the archives of all layers are kept, which a push or a save needs.
+    pub(crate) fn has_archives(&self, manifest: &Manifest) -> bool {
+        manifest.layers.iter().all(|layer| self.has_blob(&layer.digest))
     }
 
-    /// Returns the lock to hold while fetching this layer.
-    pub(crate) fn layer_lock(&self, digest: &Digest) -> Arc<tokio::sync::Mutex<()>> {
-        let mut turns = lock(&self.inner.turns);
-        turns.retain(|_, turn| turn.strong_count() > 0);
-        if let Some(turn) = turns.get(digest).and_then(Weak::upgrade) {
-            return turn;
-        }
-        let turn = Arc::default();
-        turns.insert(digest.clone(), Arc::downgrade(&turn));
-        turn
+    pub(crate) fn has_blob(&self, digest: &Digest) -> bool {
+        self.blob_path(digest).is_file()
     }
 
-    fn index(&self) -> MutexGuard<'_, Index> {
-        lock(&self.inner.index)
+    fn layer_dir(&self, id: &Digest) -> PathBuf {
+        self.dir().join("layers").join(id.hex())
     }
 
-    /// Updates the index, on disk first.
-    fn change(&self, change: impl FnOnce(&mut Index)) -> Result<()> {
-        let mut index = self.index();
-        let mut next = index.clone();
-        change(&mut next);
-        let text =
-            coracle_json::to_vec(&next).map_err(|error| Error::Corrupt(format!("write the image index: {error}")))?;
-        host_fs::replace(&self.dir().join("index.json"), &text, true)?;
-        *index = next;
-        Ok(())
-    }
-
-    fn layer_dir(&self, diff_id: &Digest) -> PathBuf {
-        self.dir().join("layers").join(diff_id.hex())
-    }
-
-    pub(crate) fn has_layer(&self, diff_id: &Digest) -> bool {
-        self.layer_dir(diff_id).is_dir()
+    pub(crate) fn has_layer(&self, id: &Digest) -> bool {
+        self.layer_dir(id).is_dir()
     }
 
     pub(crate) fn blob_path(&self, digest: &Digest) -> PathBuf {
@@ -379,27 +196,37 @@ impl ImageStore {
         Ok(content)
     }
 
+    /// Returns an unused path. `name` must not end in `.partial`.
+    #[must_use]
+    pub fn temporary(&self, name: &str) -> Temporary {
+        Temporary(self.temporary_path(name))
+    }
+
     pub(crate) fn temporary_path(&self, name: &str) -> PathBuf {
-        let number = self.inner.temporary.fetch_add(1, Ordering::Relaxed);
-        self.dir().join("tmp").join(format!("{name}-{}-{number}", std::process::id()))
+        let number = self.inner.temporary_count.fetch_add(1, Ordering::Relaxed);
+        self.dir().join("tmp").join(format!("{name}-{}-{number}", self.inner.owner))
     }
 
-    /// Removes temporary files of an earlier process, except resumable downloads.
-    fn clear_temporary(&self) -> Result<()> {
-        let folder = self.dir().join("tmp");
-        for entry in std::fs::read_dir(&folder).context(|| format!("list {}", folder.display()))?.flatten() {
-            let age =
-                entry.metadata().and_then(|metadata| metadata.modified()).ok().and_then(|time| time.elapsed().ok());
-            let is_fresh = age.is_some_and(|age| age < PARTIAL_AGE_MAX);
-            if !is_fresh || entry.path().extension().is_none_or(|extension| extension != "partial") {
-                host_fs::remove_all(&entry.path())?;
-            }
-        }
-        Ok(())
+    /// Makes a complete file in the store's file system the blob `digest`, which must be claimed.
+    pub(crate) fn adopt_blob(&self, path: &Path, digest: &Digest) -> Result<()> {
+        let action = || format!("write {}", self.blob_path(digest).display());
+        File::open(path).and_then(|file| file.sync_all()).context(action)?;
+        Ok(std::fs::rename(path, self.blob_path(digest)).context(action)?)
     }
 
-    /// Stores content; returns its digest.
-    pub(crate) fn put_blob(&self, content: &[u8]) -> Result<Digest> {
+    /// Copies a stream into a blob while garbage collection is paused. Returns its digest and size.
+    pub(crate) fn copy_blob(&self, mut content: impl Read, hasher: Hasher) -> Result<(Digest, u64)> {
+        let temporary = self.temporary("blob");
+        let mut writer = Hashing::new(temporary.create_file()?, hasher);
+        let mut reader = std::io::BufReader::with_capacity(crate::compression::BUFFER_BYTES, &mut content);
+        std::io::copy(&mut reader, &mut writer).context(|| format!("write {}", temporary.path().display()))?;
+        let digest = writer.hasher.finish();
+        self.adopt_blob(temporary.path(), &digest)?;
+        Ok((digest, writer.bytes))
+    }
+
+    /// Stores a document while the index is locked; returns its digest.
+    fn put_blob(&self, content: &[u8]) -> Result<Digest> {
         let digest = Digest::of(content);
         let path = self.blob_path(&digest);
         if !path.exists() {
@@ -414,20 +241,18 @@ impl ImageStore {
     }
 
     /// Returns the layer directories for the image `id`. An image that is already in the store keeps its own.
-    pub(crate) fn layer_chain(&self, id: &Digest, diff_ids: Vec<Digest>) -> LayerChain {
-        let existing = self.find(id.as_str()).map(|record| self.claim(&record.layers));
-        if let Some(ids) = existing.filter(|ids| self.is_unpacked(ids) && ids.len() == diff_ids.len()) {
-            return LayerChain { diff_ids, ids };
+    pub(crate) fn layer_chain(&self, id: &Digest, diff_ids: Vec<Digest>) -> Result<LayerChain> {
+        if let Some(ImageRecord { layers: ids, .. }) = self.find(id.as_str()) {
+            let claim = self.try_claim(&ids)?;
+            if self.is_unpacked(&ids) && ids.len() == diff_ids.len() {
+                return Ok(LayerChain { diff_ids, ids, claim });
+            }
         }
         let mut ids: Vec<Digest> = Vec::new();
         for diff_id in &diff_ids {
             ids.push(diff_id.chained_to(ids.last()));
         }
-        if ids.is_empty() {
-            // An overlay needs a lower directory.
-            ids.push(Digest::of(b""));
-        }
-        LayerChain { diff_ids, ids: self.claim(&ids) }
+        Ok(LayerChain { claim: self.try_claim(&ids)?, diff_ids, ids })
     }
 
     fn is_unpacked(&self, layers: &[Digest]) -> bool {
@@ -439,11 +264,9 @@ impl ImageStore {
         if self.has_layer(&chain.ids[index]) {
             return Ok(());
         }
-        let dir = self.temporary_path("layer");
-        create_layer_dir(&dir)?;
-        let result = self.unpack_layer(archive, chain, index, &dir);
-        host_fs::remove_all(&dir)?;
-        result
+        let dir = self.temporary("layer");
+        create_layer_dir(dir.path())?;
+        self.unpack_layer(archive, chain, index, dir.path())
     }
 
     fn unpack_layer(&self, archive: impl Read + Send, chain: &LayerChain, index: usize, dir: &Path) -> Result<()> {
@@ -456,13 +279,14 @@ impl ImageStore {
             tracing::warn!(layer = %expected, names = ?unpacked.skipped_xattrs, "skipped unsupported extended attributes");
         }
         host_fs::sync_file_system(dir)?;
-        let _guard = lock(&self.inner.unpacking);
         let destination = self.layer_dir(&chain.ids[index]);
-        if !destination.exists() {
-            std::fs::rename(dir, &destination).context(|| format!("create {}", destination.display()))?;
-            host_fs::sync_dir(&self.dir().join("layers"))?;
+        let (cwd, flags) = (rustix::fs::CWD, rustix::fs::RenameFlags::NOREPLACE);
+        match rustix::fs::renameat_with(cwd, dir, cwd, &destination, flags) {
+            // Another thread or process has unpacked the same layer.
+            Err(rustix::io::Errno::EXIST) => {}
+            result => result.context(|| format!("create {}", destination.display()))?,
         }
-        Ok(())
+        Ok(host_fs::sync_dir(&self.dir().join("layers"))?)
     }
 
     /// Adds an image whose layers are unpacked to the index, under the tags and digests `names`.
@@ -472,48 +296,66 @@ impl ImageStore {
         config: &[u8],
         chain: &LayerChain,
         names: &[Reference],
+        pin: bool,
     ) -> Result<ImageRecord> {
-        let user = ImageConfig::parse(config)?.config.user;
-        let document: Manifest =
-            go_json::decode(manifest).map_err(|error| Error::Corrupt(format!("unreadable image manifest: {error}")))?;
+        let (user, document) = (ImageConfig::parse(config)?.config.user, parse_manifest(manifest)?);
         let layers_size = document.layers.iter().fold(0_u64, |sum, layer| sum.saturating_add(layer.size));
-        let _guard = lock(&self.inner.entering);
-        let id = self.put_blob(config)?;
-        if chain.diff_ids.is_empty() {
-            create_layer_dir(&self.layer_dir(&chain.ids[0]))?;
+        let lock = self.lock_index()?;
+        let (id, mut layers) = (self.put_blob(config)?, chain.ids.clone());
+        if layers.is_empty() {
+            // An overlay needs a lower directory.
+            layers.push(Digest::of(b""));
+            create_layer_dir(&self.layer_dir(&layers[0]))?;
             host_fs::sync_dir(&self.dir().join("layers"))?;
         }
-        if let Some(missing) = chain.ids.iter().find(|layer| !self.has_layer(layer)) {
+        if let Some(missing) = layers.iter().find(|layer| !self.has_layer(layer)) {
             return Err(Error::Corrupt(format!("image {id} lacks layer {missing}")));
         }
-        let record = ImageRecord {
+        let new = ImageRecord {
             id: id.clone(),
             manifest: self.put_blob(manifest)?,
             size: layers_size.saturating_add((manifest.len() + config.len()) as u64),
-            layers: Vec::new(),
-            tags: BTreeSet::new(),
-            digests: BTreeSet::new(),
-            pinned: false,
+            layers,
+            tags: Default::default(),
+            digests: Default::default(),
+            pinned: pin,
             user,
         };
-        self.change(|index| {
-            index.images.entry(id.clone()).or_insert(record).layers = chain.ids.to_vec();
+        // One configuration may come with several manifests. Prefer one that can be pushed, then one known by digest.
+        let is_complete = |record: &ImageRecord| self.manifest(record).is_ok_and(|it| self.has_archives(&it));
+        let has_digest = names.iter().any(|name| name.digest.is_some());
+        self.update_locked_index(&lock, |index| {
+            let record = index.images.entry(id.clone()).or_insert_with(|| new.clone());
+            if self.has_archives(&document) && (has_digest || !is_complete(record)) {
+                (record.manifest, record.size) = (new.manifest, new.size);
+            }
+            record.layers = new.layers;
+            record.pinned |= pin;
             add_names(index, &id, names);
         })?;
         self.find(id.as_str()).ok_or_else(|| not_found(id.as_str()))
     }
 
     /// If the store has a complete image under the first of `names`, gives it the others too and returns it.
-    pub(crate) fn add_names_if_present(&self, names: &[Reference]) -> Result<Option<ImageRecord>> {
+    pub(crate) fn add_names_if_present(
+        &self,
+        names: &[Reference],
+        needs_archives: bool,
+    ) -> Result<Option<ImageRecord>> {
         let found = names.first().and_then(|name| self.find(&name.to_string()));
-        let is_complete =
-            |record: &ImageRecord| self.is_unpacked(&record.layers) && self.image_config(&record.id).is_ok();
+        let is_complete = |record: &ImageRecord| {
+            self.is_unpacked(&record.layers)
+                && self.image_config(&record.id).is_ok()
+                && (!needs_archives || self.manifest(record).is_ok_and(|manifest| self.has_archives(&manifest)))
+        };
         let Some(record) = found.filter(is_complete) else { return Ok(None) };
-        if names.iter().any(|name| name.digest.is_none() && !record.tags.contains(&name.to_string())) {
-            self.change(|index| add_names(index, &record.id, names))?;
-        }
+        self.update_index(|index| add_names(index, &record.id, names))?;
         Ok(self.find(record.id.as_str()))
     }
+}
+
+pub(crate) fn parse_manifest(bytes: &[u8]) -> Result<Manifest> {
+    go_json::decode(bytes).map_err(|error| Error::Corrupt(format!("unreadable image manifest: {error}")))
 }
 
 /// Creates the root of a layer with mode 0755, whatever the umask.
@@ -521,50 +363,4 @@ fn create_layer_dir(dir: &Path) -> Result<()> {
     let created =
         std::fs::create_dir_all(dir).and_then(|()| std::fs::set_permissions(dir, PermissionsExt::from_mode(0o755)));
     Ok(created.context(|| format!("create {}", dir.display()))?)
-}
-
-fn add_names(index: &mut Index, id: &Digest, names: &[Reference]) {
-    for name in names {
-        if let (Some(digest), Some(record)) = (&name.digest, index.images.get_mut(id)) {
-            record.digests.insert(format!("{}@{digest}", name.name()));
-        }
-        if let Some(tag) = &name.tag {
-            add_tag(index, id, &format!("{}:{tag}", name.name()));
-        }
-    }
-}
-
-fn add_tag(index: &mut Index, id: &Digest, name: &str) {
-    for record in index.images.values_mut() {
-        record.tags.remove(name);
-    }
-    if let Some(record) = index.images.get_mut(id) {
-        record.tags.insert(name.to_owned());
-    }
-}
-
-fn not_found(image: &str) -> Error {
-    Error::NotFound(format!("image {image:?}: not found"))
-}
-
-fn read_index(dir: &Path) -> Result<Index> {
-    let path = dir.join("index.json");
-    let text = match std::fs::read(&path) {
-        Ok(text) => text,
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-            return Ok(Index { version: LAYOUT_VERSION, images: BTreeMap::new() });
-        }
-        Err(error) => return Err(error).context(|| format!("read {}", path.display()))?,
-    };
-    #[derive(Deserialize)]
-    struct Version {
-        version: u32,
-    }
-    let corrupt = |error: coracle_json::Error| Error::Corrupt(format!("read {}: {error}", path.display()));
-    let Version { version } = coracle_json::from_slice(&text).map_err(corrupt)?;
-    if version > LAYOUT_VERSION {
-        let path = path.display();
-        return Err(Error::Corrupt(format!("{path} is of version {version}, this program reads {LAYOUT_VERSION}")));
-    }
-    coracle_json::from_slice(&text).map_err(corrupt)
 }

@@ -9,8 +9,9 @@ use hyper::body::Incoming;
 
 use crate::challenge::Challenge;
 use crate::http::{Client, Stage, read_body};
+use crate::payload::Payload;
 use crate::retry::{self, Backoff};
-use crate::session::{REDIRECTS_MAX, header_value, redirect_target};
+use crate::session::{Access, REDIRECTS_MAX, header_value, redirect_target};
 use crate::url::{self, Origin};
 use crate::{Credentials, Error, Result};
 
@@ -31,13 +32,21 @@ impl<'a> TokenRequest<'a> {
         credentials: &'a Credentials,
         challenge: &'a Challenge,
         repository: &str,
+        access: Access,
     ) -> Result<Self> {
         let realm = challenge.parameter("realm");
         let realm = realm.ok_or_else(|| Error::Registry("no realm in the registry's challenge".into()))?;
         let scopes = challenge.parameter("scope").unwrap_or_default().split_whitespace();
         let mut scopes: Vec<_> = scopes.map(str::to_owned).collect();
-        if !scopes.iter().any(|scope| scope.starts_with("repository:")) {
-            scopes.push(format!("repository:{repository}:pull"));
+        match access {
+            Access::Pull if scopes.iter().any(|scope| scope.starts_with("repository:")) => {}
+            Access::Pull => scopes.push(format!("repository:{repository}:pull")),
+            // The requests of a push share one token, and the first of them only reads.
+            Access::Push => {
+                scopes.retain(|scope| !scope.starts_with(&format!("repository:{repository}:")));
+                scopes.push(format!("repository:{repository}:pull,push"));
+            }
+            Access::Login => {}
         }
         Ok(Self { client, credentials, realm: url::parse(realm)?, service: challenge.parameter("service"), scopes })
     }
@@ -76,7 +85,7 @@ impl<'a> TokenRequest<'a> {
         let is_realm = |uri: &Uri| Origin::of(uri) == Origin::of(&self.realm);
         loop {
             let headers = if is_realm(&uri) { headers.clone() } else { HeaderMap::new() };
-            let response = match self.client.send(method, &uri, headers, body.clone()).await {
+            let response = match self.client.send(method, &uri, headers, Payload::Bytes(body.clone())).await {
                 Err(error) if error.stage == Stage::Protocol && backoff.wait(None).await => continue,
                 result => result?,
             };

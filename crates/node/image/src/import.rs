@@ -1,13 +1,14 @@
 //! Builds images from in-memory content and local files.
 
 use std::fs::File;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
-use coracle_host::{Context, fs as host_fs};
+use coracle_host::Context;
 
 use crate::digest::{Hasher, Hashing};
 use crate::manifest::{Descriptor, ImageConfig, Manifest, OCI_CONFIG, OCI_LAYER, OCI_MANIFEST, RootFs};
-use crate::{Digest, Error, ImageRecord, ImageStore, ProcessConfig, Reference, Result};
+use crate::store::to_json;
+use crate::{Digest, ImageRecord, ImageStore, ProcessConfig, Reference, Result};
 
 /// A file of a new image.
 #[derive(Debug, Clone)]
@@ -33,34 +34,26 @@ impl ImageStore {
     /// Builds a single-layer image. The same files produce the same image. Blocks.
     pub fn import_single_layer(&self, name: &str, files: &[NewFile], config: ProcessConfig) -> Result<ImageRecord> {
         let name = Reference::parse(name)?;
-        let _arriving = self.pause_collection();
-        let archive = self.temporary_path("import");
-        let result = self.import_through(&name, files, config, &archive);
-        host_fs::remove_all(&archive)?;
-        result
-    }
-
-    fn import_through(
-        &self,
-        name: &Reference,
-        files: &[NewFile],
-        config: ProcessConfig,
-        archive: &PathBuf,
-    ) -> Result<ImageRecord> {
-        let (layer, size) = write_archive(files, archive)?;
-        let opened = File::open(archive).context(|| format!("open {}", archive.display()))?;
+        let _guard = self.pause_collection()?;
+        let archive = self.temporary("import");
+        let (layer, size) = write_archive(files, archive.path())?;
         let config = ImageConfig {
             architecture: coracle_host::info::architecture().to_owned(),
             os: "linux".to_owned(),
             config,
             rootfs: RootFs { kind: "layers".to_owned(), diff_ids: vec![layer.clone()] },
+            ..ImageConfig::default()
         };
         let config = to_json(&config)?;
-        let chain = self.layer_chain(&Digest::of(&config), vec![layer.clone()]);
-        self.put_layer(opened, &chain, 0)?;
+        let chain = self.layer_chain(&Digest::of(&config), vec![layer.clone()])?;
+        if !self.has_layer(&chain.ids[0]) || !self.has_blob(&layer) {
+            let opened = File::open(archive.path()).context(|| format!("open {}", archive.path().display()))?;
+            self.put_layer(opened, &chain, 0)?;
+            self.adopt_blob(archive.path(), &layer)?;
+        }
         let manifest = manifest_of(&config, vec![Descriptor::new(OCI_LAYER, layer, size)])?;
         let by_digest = Reference { tag: None, digest: Some(Digest::of(&manifest)), ..name.clone() };
-        self.register(&manifest, &config, &chain, &[name.clone(), by_digest])
+        self.register(&manifest, &config, &chain, &[name.clone(), by_digest], false)
     }
 }
 
@@ -70,23 +63,19 @@ pub(crate) fn manifest_of(config: &[u8], layers: Vec<Descriptor>) -> Result<Vec<
     to_json(&Manifest { schema_version: 2, media_type: OCI_MANIFEST.to_owned(), config, layers })
 }
 
-fn to_json(value: &impl serde::Serialize) -> Result<Vec<u8>> {
-    coracle_json::to_vec(value).map_err(|error| Error::Corrupt(format!("encode an image document: {error}")))
-}
-
-fn write_archive(files: &[NewFile], path: &PathBuf) -> Result<(Digest, u64)> {
-    let what = || format!("write {}", path.display());
-    let file = File::create(path).context(what)?;
+fn write_archive(files: &[NewFile], path: &Path) -> Result<(Digest, u64)> {
+    let action = || format!("write {}", path.display());
+    let file = File::create(path).context(action)?;
     let mut builder = tar::Builder::new(Hashing::new(file, Hasher::default()));
     for file in files {
         append(&mut builder, file)?;
     }
-    let writer = builder.into_inner().context(what)?;
+    let writer = builder.into_inner().context(action)?;
     Ok((writer.hasher.finish(), writer.bytes))
 }
 
 fn append(builder: &mut tar::Builder<Hashing<File>>, file: &NewFile) -> Result<()> {
-    let what = || format!("add {} to an image", file.path);
+    let action = || format!("add {} to an image", file.path);
     let mut header = tar::Header::new_gnu();
     header.set_mode(file.mode);
     header.set_uid(0);
@@ -102,7 +91,7 @@ fn append(builder: &mut tar::Builder<Hashing<File>>, file: &NewFile) -> Result<(
         NewContent::CopyOf(source) => {
             let opened = File::open(source).context(|| format!("open {}", source.display()))?;
             header.set_entry_type(tar::EntryType::Regular);
-            header.set_size(opened.metadata().context(what)?.len());
+            header.set_size(opened.metadata().context(action)?.len());
             builder.append_data(&mut header, &file.path, opened)
         }
         NewContent::Link(target) => {
@@ -114,7 +103,7 @@ fn append(builder: &mut tar::Builder<Hashing<File>>, file: &NewFile) -> Result<(
             builder.append_data(&mut header, &file.path, std::io::empty())
         }
     };
-    Ok(result.context(what)?)
+    Ok(result.context(action)?)
 }
 
 #[cfg(test)]
@@ -129,32 +118,32 @@ mod tests {
     }
 
     #[test]
-    fn a_pull_keeps_its_own_layers_only() {
+    fn claims_protect_only_their_layers() {
         let dir = tempfile::tempdir().unwrap();
         let store = ImageStore::open(Config { dir: dir.path().into(), ..Config::default() }).unwrap();
-        let make = |name: &str| {
+        let import = |name: &str| {
             let record = store.import_single_layer(name, &[file("app", name)], ProcessConfig::default()).unwrap();
             store.remove(name).unwrap();
             record.layers
         };
-        let (wanted, old) = (make("wanted:1"), make("old:1"));
-        let claim = store.claim(&wanted);
+        let (claimed, old) = (import("claimed:1"), import("old:1"));
+        let claim = store.claim(&claimed);
         assert!(store.collect(BTreeSet::new).unwrap() > 0);
-        assert!(store.has_layer(&wanted[0]) && !store.has_layer(&old[0]));
+        assert!(store.has_layer(&claimed[0]) && !store.has_layer(&old[0]));
         // Simulates a container that is created from the layers too late to be reported as using them.
-        let made = || {
+        let in_use = || {
             drop(claim);
             BTreeSet::new()
         };
-        store.collect(made).unwrap();
-        assert!(store.has_layer(&wanted[0]));
+        store.collect(in_use).unwrap();
+        assert!(store.has_layer(&claimed[0]));
         store.collect(BTreeSet::new).unwrap();
-        assert!(!store.has_layer(&wanted[0]));
+        assert!(!store.has_layer(&claimed[0]));
         assert_eq!(std::fs::read_dir(dir.path().join("tmp")).unwrap().count(), 0);
     }
 
     #[test]
-    fn images_are_made_found_and_removed() {
+    fn imports_finds_and_removes_images() {
         let dir = tempfile::tempdir().unwrap();
         let store = ImageStore::open(Config { dir: dir.path().into(), ..Config::default() }).unwrap();
         let config = ProcessConfig { cmd: vec!["/app".into()], ..ProcessConfig::default() };

@@ -1,0 +1,106 @@
+//! The build cache: the layer that each build step produced, and the directories of `RUN --mount=type=cache`.
+
+use std::fs::File;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+use coracle_host::{Context, fs as host_fs};
+use serde::{Deserialize, Serialize};
+
+use crate::draft::Layer;
+use crate::gc::{is_older_than, list};
+use crate::locks::{Key, Locks};
+use crate::store::to_json;
+use crate::{Digest, ImageStore, Result};
+
+/// Steps that no build has used for this long are forgotten.
+const UNUSED_MAX: Duration = Duration::from_secs(14 * 24 * 60 * 60);
+const STEPS_DIR: &str = "cache/steps";
+const MOUNTS_DIR: &str = "cache/mounts";
+
+/// The result of a build step.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct CacheEntry {
+    /// `None` if the step changed no files.
+    pub layer: Option<Layer>,
+    pub created: String,
+}
+
+/// A directory that outlives builds. It is not pruned while this value exists.
+pub struct CacheMount {
+    path: PathBuf,
+    _lock: Locks,
+}
+
+impl CacheMount {
+    /// Returns the path of the directory. Its first user creates it.
+    #[must_use]
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+}
+
+impl ImageStore {
+    /// Waits until the cache directory `id` can be used: together with other builds, or `exclusively`.
+    pub fn cache_mount(&self, id: &str, exclusively: bool) -> Result<CacheMount> {
+        let (name, lock) = (Digest::of(id.as_bytes()), Locks::new(self.dir())?);
+        let key = Key::CacheMount(name.hex());
+        if exclusively { lock.lock(key) } else { lock.share(key) }?;
+        Ok(CacheMount { path: self.cache_dir(MOUNTS_DIR)?.join(name.hex()), _lock: lock })
+    }
+
+    /// Forgets all build steps, whose layers [`Self::collect`] can then remove, and removes the cache directories that
+    /// are not in use. Returns the bytes of those.
+    pub fn prune_build_cache(&self) -> Result<u64> {
+        for entry in list(&self.dir().join(STEPS_DIR))? {
+            host_fs::remove_all(&entry.path())?;
+        }
+        let (locks, mut freed) = (Locks::new(self.dir())?, 0);
+        for entry in list(&self.dir().join(MOUNTS_DIR))? {
+            if locks.try_lock(Key::CacheMount(&entry.file_name().to_string_lossy()))? {
+                freed += host_fs::disk_usage(&entry.path()).0;
+                host_fs::remove_all(&entry.path())?;
+            }
+        }
+        Ok(freed)
+    }
+
+    /// Returns an entry and marks it as used. One that is unreadable is a cache miss.
+    pub(crate) fn cache_entry(&self, key: &Digest) -> Option<CacheEntry> {
+        let path = self.dir().join(STEPS_DIR).join(key.hex());
+        File::open(&path).and_then(|file| file.set_modified(SystemTime::now())).ok()?;
+        read_entry(&path)
+    }
+
+    pub(crate) fn put_cache_entry(&self, key: &Digest, entry: &CacheEntry) -> Result<()> {
+        let (temporary, path) = (self.temporary("step"), self.cache_dir(STEPS_DIR)?.join(key.hex()));
+        let written = std::fs::write(temporary.path(), to_json(entry)?);
+        Ok(written
+            .and_then(|()| std::fs::rename(temporary.path(), &path))
+            .context(|| format!("write {}", path.display()))?)
+    }
+
+    pub(crate) fn expire_cache(&self) -> Result<()> {
+        for entry in list(&self.dir().join(STEPS_DIR))?.iter().filter(|entry| is_older_than(entry, UNUSED_MAX)) {
+            host_fs::remove_all(&entry.path())?;
+        }
+        Ok(())
+    }
+
+    pub(crate) fn cached_layers(&self) -> Result<Vec<Layer>> {
+        self.expire_cache()?;
+        Ok(list(&self.dir().join(STEPS_DIR))?.iter().filter_map(|entry| read_entry(&entry.path())?.layer).collect())
+    }
+
+    fn cache_dir(&self, name: &str) -> Result<PathBuf> {
+        let path = self.dir().join(name);
+        let created = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&path);
+        created.context(|| format!("create {}", path.display()))?;
+        Ok(path)
+    }
+}
+
+fn read_entry(path: &Path) -> Option<CacheEntry> {
+    coracle_json::from_slice(&std::fs::read(path).ok()?).ok()
+}

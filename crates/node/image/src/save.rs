@@ -1,0 +1,65 @@
+//! Writes images as `docker save` does: one archive that is both an OCI layout and Docker's older format.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{BufWriter, Read, Write};
+
+use coracle_host::Context;
+use coracle_json::json;
+
+use crate::compression::BUFFER_BYTES;
+use crate::load::blob_path;
+use crate::store::to_json;
+use crate::{ImageRecord, ImageStore, Reference, Result};
+
+impl ImageStore {
+    /// Writes the images, each with the given tags. Nothing is written if a layer's archive is missing. Blocks.
+    pub fn save(&self, images: &[(ImageRecord, Vec<Reference>)], output: impl Write) -> Result<()> {
+        let _guard = self.pause_collection()?;
+        let (mut blobs, mut descriptors, mut saved) = (BTreeMap::new(), Vec::new(), Vec::new());
+        for (image, tags) in images {
+            let manifest = self.manifest(image)?;
+            let layers = manifest.filesystem_layers(self.image_config(&image.id)?.rootfs.diff_ids.len())?;
+            for digest in layers.iter().map(|layer| &layer.digest).chain([&image.id, &image.manifest]) {
+                blobs.insert(digest.clone(), self.archive_size(digest)?);
+            }
+            let descriptor =
+                json!({"mediaType": manifest.content_type(), "digest": image.manifest, "size": blobs[&image.manifest]});
+            for tag in tags {
+                let mut named = descriptor.clone();
+                named["annotations"] = json!({
+                    "io.containerd.image.name": tag.to_string(),
+                    "org.opencontainers.image.ref.name": tag.target(),
+                });
+                descriptors.push(named);
+            }
+            descriptors.extend(tags.is_empty().then_some(descriptor));
+            let tags: Vec<_> = tags.iter().map(Reference::familiar).collect();
+            let layers: Vec<_> = layers.iter().map(|layer| blob_path(&layer.digest)).collect();
+            saved.push(json!({"Config": blob_path(&image.id), "RepoTags": tags, "Layers": layers}));
+        }
+        let mut archive = tar::Builder::new(BufWriter::with_capacity(BUFFER_BYTES, output));
+        for (digest, size) in &blobs {
+            let path = self.blob_path(digest);
+            let file = File::open(&path).context(|| format!("open {}", path.display()))?;
+            append(&mut archive, &blob_path(digest), *size, file)?;
+        }
+        let index = json!({"schemaVersion": 2, "mediaType": crate::manifest::OCI_INDEX, "manifests": descriptors});
+        let layout = json!({"imageLayoutVersion": "1.0.0"});
+        for (name, document) in [("index.json", index), ("manifest.json", json!(saved)), ("oci-layout", layout)] {
+            let content = to_json(&document)?;
+            append(&mut archive, name, content.len() as u64, content.as_slice())?;
+        }
+        Ok(archive.into_inner().and_then(|mut output| output.flush()).context(|| "write the archive".into())?)
+    }
+}
+
+fn append(archive: &mut tar::Builder<impl Write>, path: &str, size: u64, content: impl Read) -> Result<()> {
+    let mut header = tar::Header::new_gnu();
+    header.set_entry_type(tar::EntryType::Regular);
+    header.set_mode(0o644);
+    header.set_uid(0);
+    header.set_gid(0);
+    header.set_size(size);
+    Ok(archive.append_data(&mut header, path, content).context(|| "write the archive".into())?)
+}
