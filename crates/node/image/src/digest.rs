@@ -32,6 +32,13 @@ impl Digest {
         hasher.finish()
     }
 
+    /// Returns the SHA-256 digest of a stream.
+    pub fn of_stream(stream: impl Read) -> io::Result<Self> {
+        let mut sink = Hashing::new(io::sink(), Hasher::default());
+        io::copy(&mut io::BufReader::with_capacity(64 << 10, stream), &mut sink)?;
+        Ok(sink.hasher.finish())
+    }
+
     /// Returns the hex digits without the algorithm.
     #[must_use]
     pub fn hex(&self) -> &str {

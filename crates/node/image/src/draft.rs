@@ -101,18 +101,17 @@ impl Draft {
         self.layers.iter().fold(None, |parent, layer| Some(layer.diff_id.chained_to(parent.as_ref())))
     }
 
-    /// Adds the layer that `write` produces, unless it is empty, and remembers it under `cache_key`. Blocks.
+    /// Adds the layer that `write` produces, unless it is empty. `write` may return a key to cache it under. Blocks.
     pub fn add_layer<E: From<Error>>(
         &mut self,
         history: History,
-        cache_key: Option<&Digest>,
-        write: impl FnOnce(&mut LayerWriter) -> std::result::Result<(), E>,
+        write: impl FnOnce(&mut LayerWriter) -> std::result::Result<Option<Digest>, E>,
     ) -> std::result::Result<(), E> {
         let archive = self.store.temporary("archive");
         let mut writer = LayerWriter::new(archive.create_file()?);
-        write(&mut writer)?;
+        let cache_key = write(&mut writer)?;
         let entry = CacheEntry { layer: self.store_layer(writer, archive.path())?, created: now() };
-        if let Some(key) = cache_key {
+        if let Some(key) = &cache_key {
             self.store.put_cache_entry(&self.scoped(key), &entry)?;
         }
         Ok(self.push(history, entry)?)
@@ -127,7 +126,7 @@ impl Draft {
         exclude: &[PathBuf],
     ) -> Result<()> {
         let lower = self.tree().0;
-        self.add_layer(history, cache_key, |writer| write_diff(writer, upper, &lower, exclude))
+        self.add_layer(history, |writer| write_diff(writer, upper, &lower, exclude).map(|()| cache_key.cloned()))
     }
 
     /// Adds the layer that was made under `cache_key` on top of the same layers. Returns `false` if there is none.

@@ -36,6 +36,8 @@ pub(crate) struct Unpacked {
     pub diff_id: Digest,
     /// Names of extended attributes that could not be set.
     pub skipped_xattrs: BTreeSet<String>,
+    /// The directories whose metadata comes from the archive or a lower layer.
+    pub directories: BTreeSet<PathBuf>,
 }
 
 /// Unpacks a plain, gzip or zstd archive into the empty directory `dir`, on top of the layers `lower`, the lowest first.
@@ -66,7 +68,8 @@ pub(crate) fn unpack(archive: impl Read + Send, dir: &Path, lower: &[PathBuf], h
     unpacker.finish()?;
     // The digest covers whatever follows the trailer.
     io::copy(&mut stream, &mut io::sink()).map_err(unreadable)?;
-    Ok(Unpacked { diff_id: stream.into_inner().hasher.finish(), skipped_xattrs: unpacker.skipped_xattrs })
+    let (skipped_xattrs, directories) = (unpacker.skipped_xattrs, unpacker.directory_times.into_keys().collect());
+    Ok(Unpacked { diff_id: stream.into_inner().hasher.finish(), skipped_xattrs, directories })
 }
 
 /// Returns a path relative to the root, without `.` and `..`. As in a chroot, `..` stops at the root.

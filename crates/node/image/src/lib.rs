@@ -12,6 +12,7 @@
 //!
 //! This crate contacts a registry only for a pull, a push or a login, and never follows a symlink out of a layer.
 
+mod add;
 mod archive;
 mod cache;
 mod challenge;
@@ -46,12 +47,15 @@ mod save;
 mod session;
 mod stack;
 mod store;
+#[cfg(test)]
+mod tests;
 mod tls;
 mod token;
 mod tree;
 mod url;
 mod writer;
 
+pub use add::extract_archive;
 pub use archive::{Entry, Kind, Metadata};
 pub use cache::CacheMount;
 pub use coracle_keyring::Credentials;

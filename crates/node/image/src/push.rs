@@ -43,7 +43,7 @@ impl ImageStore {
         let mut session = Session::new(self.server(reference).await?, self.config(), reference, credentials, true);
         session.access = Access::Push;
 
-        // The first request settles the scheme and the token for the others.
+        // The first request determines the scheme and the token for the others.
         self.push_blob(&session, &Descriptor::new("", image.id.clone(), 0), &Progress::default()).await?;
         let mut uploads = Vec::new();
         for (index, layer) in manifest.layers.iter().enumerate() {

@@ -5,7 +5,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use coracle_image::{Config, Credentials, ImageStore, NewContent, NewFile, ProcessConfig, Proxies};
+use coracle_image::{
+    Config, Credentials, ImageStore, NewContent, NewFile, ProcessConfig, Progress, Proxies, PullOptions, Reference,
+};
 
 const UNREACHABLE: &str = "127.0.0.1:1";
 const WAIT_MAX: Duration = Duration::from_secs(30);
@@ -388,4 +390,77 @@ async fn a_dead_registry_is_said() {
     let error = store.pull("127.0.0.1:1/app:v1", &Credentials::default()).await.unwrap_err().to_string();
     assert!(error.ends_with("dial tcp 127.0.0.1:1: connect: connection refused"), "{error}");
     assert_eq!(std::fs::read_dir(dir.path().join("store/tmp")).unwrap().count(), 0);
+}
+
+#[tokio::test]
+async fn digests_survive_pull_push_save_and_load() {
+    let dir = tempfile::tempdir().unwrap();
+    let source = format!("oci:{}:latest", layout(dir.path()).display());
+    let registry = Registry::start(dir.path(), None);
+    let anonymous = Credentials::default();
+    for format in ["oci", "v2s2"] {
+        let [name, copy] = ["from", "to"].map(|name| format!("{}/{format}/{name}:v1", registry.address));
+        skopeo(&["copy", "--dest-tls-verify=false", "--format", format, &source, &format!("docker://{name}")]);
+        let (first, second) = (store(dir.path(), &format!("{format}-1")), store(dir.path(), &format!("{format}-2")));
+        let pulled = first.pull_with(&name, &anonymous, &PullOptions::default()).await.unwrap();
+        let mut archive = Vec::new();
+        first.save(&[(pulled.image, vec![Reference::parse(&copy).unwrap()])], &mut archive).unwrap();
+        second.load_stream(archive.as_slice()).unwrap();
+        second.collect(Default::default).unwrap();
+        assert_eq!(second.push(&copy, &anonymous, &Progress::default()).await.unwrap().digest, pulled.digest);
+        let third = store(dir.path(), &format!("{format}-3"));
+        assert_eq!(third.pull_with(&copy, &anonymous, &PullOptions::default()).await.unwrap().digest, pulled.digest);
+        check_content(&third, &copy);
+    }
+}
+
+#[tokio::test]
+async fn an_image_without_archives_must_be_pulled_again_before_a_push() {
+    let dir = tempfile::tempdir().unwrap();
+    let source = format!("oci:{}:latest", layout(dir.path()).display());
+    let registry = Registry::start(dir.path(), None);
+    let [name, copy] = ["from", "to"].map(|name| format!("{}/{name}:v1", registry.address));
+    skopeo(&["copy", "--dest-tls-verify=false", &source, &format!("docker://{name}")]);
+    let (store, anonymous, silent) = (store(dir.path(), "store"), Credentials::default(), Progress::default());
+    let record = store.pull(&name, &anonymous).await.unwrap();
+    // Data format 1 kept only these two blobs.
+    for blob in std::fs::read_dir(store.dir().join("blobs/sha256")).unwrap().flatten() {
+        if ![record.id.hex(), record.manifest.hex()].contains(&blob.file_name().to_str().unwrap()) {
+            std::fs::remove_file(blob.path()).unwrap();
+        }
+    }
+    check_content(&store, &name);
+    store.tag(&name, &copy).unwrap();
+    let error = store.push(&copy, &anonymous, &silent).await.unwrap_err().to_string();
+    assert!(error.ends_with("pull or load the image, or its base image, again"), "{error}");
+    let pulled =
+        store.pull_with(&name, &anonymous, &PullOptions { keep: true, progress: silent.clone() }).await.unwrap();
+    assert!(pulled.image.pinned && !record.pinned);
+    assert_eq!(store.push(&copy, &anonymous, &silent).await.unwrap().digest, record.manifest);
+}
+
+#[tokio::test]
+async fn a_push_needs_credentials_and_a_live_registry() {
+    let dir = tempfile::tempdir().unwrap();
+    let passwords = dir.path().join("htpasswd");
+    std::fs::write(&passwords, HTPASSWD).unwrap();
+    let registry = Registry::start(dir.path(), Some(&passwords));
+    let (store, name) = (store(dir.path(), "store"), format!("{}/app:v1", registry.address));
+    let files = [NewFile { path: "x".into(), mode: 0o644, content: NewContent::Bytes(random(1 << 20)) }];
+    store.import_single_layer(&name, &files, ProcessConfig::default()).unwrap();
+    let (valid, invalid) = (Credentials::basic("me", "secret"), Credentials::basic("me", "wrong"));
+    store.login(&registry.address, &valid).await.unwrap();
+    assert!(store.login(&registry.address, &invalid).await.unwrap_err().to_string().ends_with("401 Unauthorized"));
+    let error = store.push(&name, &invalid, &Progress::default()).await.unwrap_err().to_string();
+    assert!(error.contains("push access denied"), "{error}");
+
+    let running = std::sync::Mutex::new(Some(registry));
+    let kill_registry = Progress::new(move |_, _| drop(running.lock().unwrap().take()));
+    let error = store.push(&name, &valid, &kill_registry).await.unwrap_err().to_string();
+    assert!(error.starts_with("failed to push image") && error.ends_with("connection refused"), "{error}");
+    let registry = Registry::start(dir.path(), Some(&passwords));
+    let moved = format!("{}/app:v1", registry.address);
+    assert!(store.pull(&moved, &valid).await.unwrap_err().to_string().ends_with("not found"));
+    store.tag(&name, &moved).unwrap();
+    store.push(&moved, &valid, &Progress::default()).await.unwrap();
 }
