@@ -1,0 +1,184 @@
+//! The files that `COPY` and bind mounts read: the build context, a stage or an image.
+
+use std::ffi::OsString;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+
+use coracle_host::Context;
+use coracle_image::{Digest, Draft, Kind, Metadata, Tree, TreeNode};
+
+use super::cache_key;
+use crate::Result;
+use crate::error::invalid;
+use crate::parse::decode;
+use crate::pattern::{Ignore, clean, compile, has_wildcard, leaves_root};
+
+/// Each level of directories takes a stack frame and open files.
+const DEPTH_MAX: usize = 200;
+
+#[derive(Clone)]
+pub(super) struct Files {
+    tree: Tree,
+    ignore: Rc<Ignore>,
+    origin: Origin,
+}
+
+#[derive(Clone)]
+enum Origin {
+    Context,
+    Image { name: String },
+}
+
+/// A file or directory that a source names.
+pub(super) struct Match {
+    /// Its own name, or that of the symlink to it.
+    pub name: OsString,
+    /// Without symlinks.
+    pub path: PathBuf,
+}
+
+impl Files {
+    pub fn context(dir: Option<&Path>, ignore_file: Option<&Path>) -> Result<Self> {
+        let open = |dir: &Path| dir.canonicalize().context(|| format!("open the build context {}", dir.display()));
+        let tree = Tree(dir.map(open).transpose()?.into_iter().collect());
+        let mut ignore = Ignore::default();
+        for path in ignore_file.map(Path::to_owned).into_iter().chain(dir.map(|dir| dir.join(".dockerignore"))) {
+            match std::fs::read(&path) {
+                Err(error) if error.kind() == ErrorKind::NotFound => {}
+                content => {
+                    let text = decode(&content.context(|| format!("read {}", path.display()))?);
+                    ignore = Ignore::parse(&path.display().to_string(), &text)?;
+                    break;
+                }
+            }
+        }
+        Ok(Self { tree, ignore: Rc::new(ignore), origin: Origin::Context })
+    }
+
+    pub fn image(name: &str, draft: &Draft) -> Self {
+        let origin = Origin::Image { name: name.to_owned() };
+        Self { tree: draft.tree(), ignore: Rc::default(), origin }
+    }
+
+    /// Returns all files of a directory, with their owners.
+    pub fn extracted(dir: &Path) -> Self {
+        let origin = Origin::Image { name: "the archive".to_owned() };
+        Self { tree: Tree(vec![dir.to_owned()]), ignore: Rc::default(), origin }
+    }
+
+    /// Files of the context belong to root in an image; others keep their owner.
+    pub fn is_context(&self) -> bool {
+        matches!(self.origin, Origin::Context)
+    }
+
+    /// Returns what a source names. A wildcard may match nothing.
+    pub fn find(&self, source: &str) -> Result<Vec<Match>> {
+        if self.is_context() && leaves_root(Path::new(source)) {
+            return Err(invalid!("{source:?} is outside the build context: choose a context that contains it"));
+        }
+        let cleaned = clean(Path::new(source));
+        // A name such as `[id].js` stands for itself if the file exists.
+        if let Some(found) = self.follow(&cleaned)? {
+            return Ok(vec![found]);
+        } else if !has_wildcard(source) {
+            return Err(match &self.origin {
+                Origin::Image { name } => invalid!("{source:?} not found in {name}"),
+                Origin::Context
+                    if self.ignore.excludes(&self.tree.resolve(&cleaned)?) || self.ignore.excludes(&cleaned) =>
+                {
+                    invalid!("{source:?} not found in the build context: .dockerignore excludes it")
+                }
+                Origin::Context => invalid!("{source:?} not found in the build context"),
+            });
+        }
+        let mut paths = vec![PathBuf::new()];
+        for component in &cleaned {
+            let (pattern, mut matched) = (compile(&component.to_string_lossy())?, Vec::new());
+            for path in &paths {
+                let Some(dir) = self.tree.get(&self.tree.resolve(path)?)? else { continue };
+                let names = dir.names()?.into_iter().filter(|name| pattern.is_match(&name.to_string_lossy()));
+                matched.extend(names.map(|name| path.join(name)));
+            }
+            paths = matched;
+        }
+        paths.iter().filter_map(|path| self.follow(path).transpose()).collect()
+    }
+
+    fn follow(&self, path: &Path) -> Result<Option<Match>> {
+        let resolved = self.tree.resolve(path)?;
+        if resolved != path && self.ignore.excludes(path) {
+            return Ok(None);
+        }
+        if let (true, Some(root)) = (self.is_context(), self.tree.0.first())
+            && root.join(path).canonicalize().is_ok_and(|target| !target.starts_with(root))
+        {
+            return Err(invalid!("{path:?} leads through a symlink out of the build context: copy the file into it"));
+        }
+        let Some(node) = self.tree.get(&resolved)? else { return Ok(None) };
+        let name = path.file_name().unwrap_or_default().to_owned();
+        Ok(self.is_visible(&resolved, &node)?.then_some(Match { name, path: resolved }))
+    }
+
+    pub fn node(&self, path: &Path) -> Result<TreeNode> {
+        self.tree.get(path)?.ok_or_else(|| invalid!("{path:?} was removed during the build"))
+    }
+
+    /// Calls `visit` with the name and node of each entry of a directory that is not ignored.
+    pub fn for_each_child(
+        &self,
+        path: &Path,
+        dir: &TreeNode,
+        mut visit: impl FnMut(&Path, &TreeNode) -> Result<()>,
+    ) -> Result<()> {
+        if path.iter().count() > DEPTH_MAX {
+            return Err(invalid!("directories are nested more than {DEPTH_MAX} levels deep"));
+        }
+        for name in dir.names()? {
+            if let Some(child) = dir.child(&name)?
+                && self.is_visible(&path.join(&name), &child)?
+            {
+                visit(Path::new(&name), &child)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn is_visible(&self, path: &Path, node: &TreeNode) -> Result<bool> {
+        if !self.ignore.excludes(path) {
+            return Ok(node.kind().is_some());
+        }
+        let mut has_exception = false;
+        if node.is_dir() && self.ignore.may_include_below(path) {
+            self.for_each_child(path, node, |_, _| {
+                has_exception = true;
+                Ok(())
+            })?;
+        }
+        Ok(has_exception)
+    }
+
+    /// Returns a digest that changes when the names, contents or permissions of the matches do, but not their times.
+    pub fn fingerprint(&self, matches: &[Match]) -> Result<Digest> {
+        let mut parts = Vec::new();
+        for Match { name, path } in matches {
+            parts.push((name, self.fingerprint_node(path, &self.node(path)?)?));
+        }
+        Ok(cache_key(&parts))
+    }
+
+    fn fingerprint_node(&self, path: &Path, node: &TreeNode) -> Result<Digest> {
+        let entry = node.entry(path)?;
+        let mut content = Vec::new();
+        if entry.kind == Kind::File {
+            content.push(Digest::of_stream(node.open()?).context(|| format!("read {}", path.display()))?);
+        }
+        self.for_each_child(path, node, |name, child| {
+            content.push(self.fingerprint_node(&path.join(name), child)?);
+            Ok(())
+        })?;
+        let Metadata { uid, gid, mode, xattrs, .. } = entry.metadata;
+        let owner = (!self.is_context()).then_some((uid, gid));
+        Ok(cache_key(&(path, entry.kind, entry.link_target, entry.device, owner, mode, xattrs, content)))
+    }
+}

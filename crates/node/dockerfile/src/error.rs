@@ -1,0 +1,39 @@
+//! Build errors.
+
+pub type Result<T> = std::result::Result<T, Error>;
+
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// An instruction or its input is invalid or not supported.
+    #[error("{0}")]
+    Invalid(String),
+    /// A `RUN` instruction failed.
+    #[error("process {command:?} did not complete successfully: exit code: {code}")]
+    Command { command: String, code: i32 },
+    /// The [`crate::Backend`] failed.
+    #[error("{0}")]
+    Backend(Box<dyn std::error::Error + Send + Sync>),
+    #[error(transparent)]
+    Image(#[from] coracle_image::Error),
+    #[error(transparent)]
+    Host(#[from] coracle_host::Error),
+    /// Another error, with the place that caused it.
+    #[error("{file}:{line}: {error}")]
+    At { file: String, line: usize, error: Box<Error> },
+}
+
+impl Error {
+    /// Adds the file and line, unless the error has them.
+    pub(crate) fn at(self, file: &str, line: usize) -> Self {
+        match self {
+            Self::At { .. } => self,
+            _ => Self::At { file: file.to_owned(), line, error: Box::new(self) },
+        }
+    }
+}
+
+/// Returns an [`Error::Invalid`] with a formatted message.
+macro_rules! invalid {
+    ($($text:tt)*) => { $crate::Error::Invalid(format!($($text)*)) };
+}
+pub(crate) use invalid;

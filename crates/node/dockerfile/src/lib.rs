@@ -1,0 +1,20 @@
+//! Builds images from Dockerfiles.
+//!
+//! [`Dockerfile::parse`] splits the text into stages and instructions. The planner expands each instruction, applies
+//! it to the image configuration and returns what must be done to the files. Neither does IO. [`build`] executes the
+//! steps against an image store, and leaves pulling images and running commands to a [`Backend`].
+//!
+//! Source: Docker's Dockerfile reference; BuildKit `frontend/dockerfile`.
+
+mod build;
+mod error;
+mod expand;
+mod parse;
+mod pattern;
+mod plan;
+mod stages;
+
+pub use build::{Backend, BackendResult, Command, Event, Mount, MountSource, Options, build};
+pub use error::{Error, Result};
+pub use plan::{Network, apply_changes, check_platform};
+pub use stages::Dockerfile;

@@ -1,0 +1,124 @@
+//! Wildcards in `COPY` sources, and `.dockerignore`. Source: Go `filepath.Match`; moby/patternmatcher.
+
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Component, Path, PathBuf};
+
+use regex::Regex;
+
+use crate::Result;
+use crate::error::invalid;
+
+const WILDCARDS: [char; 4] = ['*', '?', '[', '\\'];
+
+pub(crate) fn has_wildcard(text: &str) -> bool {
+    text.contains(WILDCARDS)
+}
+
+/// Removes `.`, `..` and the leading slash without looking at files. `..` stops at the root.
+pub(crate) fn clean(path: &Path) -> PathBuf {
+    let mut cleaned = PathBuf::new();
+    for component in path.components() {
+        match component {
+            Component::Normal(name) => cleaned.push(name),
+            Component::ParentDir => _ = cleaned.pop(),
+            _ => {}
+        }
+    }
+    cleaned
+}
+
+/// Whether a path has more `..` than names before them.
+pub(crate) fn leaves_root(path: &Path) -> bool {
+    let step = |depth: usize, component: Component<'_>| match component {
+        Component::Normal(_) => Some(depth + 1),
+        Component::ParentDir => depth.checked_sub(1),
+        _ => Some(depth),
+    };
+    path.components().try_fold(0, step).is_none()
+}
+
+/// Compiles a pattern that matches a path and everything below it.
+pub(crate) fn compile(pattern: &str) -> Result<Regex> {
+    let (mut regex, mut characters, mut in_class) = (String::from("(?s)^"), pattern.chars().peekable(), false);
+    let literal = |character: char| regex::escape(character.encode_utf8(&mut [0; 4]));
+    while let Some(character) = characters.next() {
+        match character {
+            '\\' => regex += &literal(characters.next().unwrap_or('\\')),
+            '[' | ']' if in_class == (character == ']') => {
+                in_class = !in_class;
+                regex.push(character);
+                regex.extend(characters.next_if(|next| in_class && *next == '^'));
+            }
+            '-' if in_class => regex.push('-'),
+            _ if in_class => regex += &literal(character),
+            '*' if characters.next_if_eq(&'*').is_some() => {
+                regex += if characters.next_if_eq(&'/').is_some() { "(.*/)?" } else { ".*" };
+            }
+            '*' => regex += "[^/]*",
+            '?' => regex += "[^/]",
+            _ => regex += &literal(character),
+        }
+    }
+    Regex::new(&(regex + "(/|$)")).map_err(|_| invalid!("invalid pattern {pattern:?}"))
+}
+
+/// The rules of a `.dockerignore` file.
+#[derive(Debug, Default)]
+pub(crate) struct Ignore(Vec<Rule>);
+
+#[derive(Debug)]
+struct Rule {
+    regex: Regex,
+    is_exception: bool,
+    /// The pattern up to its first wildcard.
+    prefix: String,
+}
+
+impl Ignore {
+    pub fn parse(file: &str, text: &str) -> Result<Self> {
+        let mut rules = Vec::new();
+        for (line, number) in text.lines().zip(1..).filter(|(line, _)| !line.starts_with('#')) {
+            let is_exception = line.trim().starts_with('!');
+            let pattern = clean(Path::new(line.trim()[usize::from(is_exception)..].trim()));
+            let pattern = pattern.to_string_lossy();
+            if !pattern.is_empty() {
+                let regex = compile(&pattern).map_err(|error| error.at(file, number))?;
+                let prefix = pattern.split(WILDCARDS).next().unwrap_or_default().to_owned();
+                rules.push(Rule { regex, is_exception, prefix });
+            }
+        }
+        Ok(Self(rules))
+    }
+
+    /// Whether the last rule that matches the path or one of its parents excludes it.
+    pub fn excludes(&self, path: &Path) -> bool {
+        let path = path.to_string_lossy();
+        !path.is_empty() && self.0.iter().rfind(|rule| rule.regex.is_match(&path)).is_some_and(|it| !it.is_exception)
+    }
+
+    /// Whether an exception could match something in the directory `dir`.
+    pub fn may_include_below(&self, dir: &Path) -> bool {
+        let dir = [dir.as_os_str().as_bytes(), b"/"].concat();
+        let mut prefixes = self.0.iter().filter(|rule| rule.is_exception).map(|rule| rule.prefix.as_bytes());
+        prefixes.any(|prefix| prefix.starts_with(&dir) || dir.starts_with(prefix))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_last_matching_rule_decides() {
+        let text = "# comment\n/build/\n*.md\n ! README.md \n**/*.py[co]\ndocs\n!docs/api/*.txt\ntemp?\n";
+        let ignore = Ignore::parse(".dockerignore", text).unwrap();
+        for path in ["build", "build/a/b", "a.md", "a.pyc", "a/b/c.pyo", "docs/api/a.html", "temp1"] {
+            assert!(ignore.excludes(Path::new(path)), "{path}");
+        }
+        for path in ["builder", "src/build", "README.md", "sub/a.md", "a.py", "docs/api/a.txt", "temp", "# comment"] {
+            assert!(!ignore.excludes(Path::new(path)), "{path}");
+        }
+        assert!(ignore.may_include_below(Path::new("docs")) && !ignore.may_include_below(Path::new("build")));
+        assert_eq!(Ignore::parse("f", "a\n[b").unwrap_err().to_string(), "f:2: invalid pattern \"[b\"");
+    }
+}
