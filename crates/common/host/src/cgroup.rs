@@ -7,6 +7,7 @@
 
 #[cfg(test)]
 mod enforced;
+mod io;
 mod limits;
 pub mod stats;
 mod usage;
@@ -16,6 +17,7 @@ use std::time::{Duration, Instant};
 
 use crate::{Context, Error, Result};
 
+pub use io::{IoLimit, IoLimitKind};
 pub use limits::{DeviceRule, Limits};
 pub use usage::Usage;
 
@@ -200,6 +202,17 @@ impl Cgroup<'_> {
             Some(mount) => write(&mount.join(&self.path).join("cgroup.freeze"), if frozen { "1" } else { "0" }),
             None => Err(Error::new("freeze without a freezer", libc::ENOENT)),
         }
+    }
+
+    /// Returns whether [`Self::freeze`] is in effect.
+    #[must_use]
+    pub fn is_frozen(&self) -> bool {
+        let file = match (self.all.v1_mount("freezer"), &self.all.unified) {
+            (Some(mount), _) => mount.join(&self.path).join("freezer.self_freezing"),
+            (None, Some(mount)) => mount.join(&self.path).join("cgroup.freeze"),
+            (None, None) => return false,
+        };
+        read(&file).is_ok_and(|state| state.trim() == "1")
     }
 
     /// On cgroup v1 a frozen process cannot be killed.

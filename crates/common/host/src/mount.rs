@@ -397,7 +397,7 @@ mod tests {
         std::fs::write(low.join("a"), "low").unwrap();
         std::fs::write(low.join("b"), "low").unwrap();
         std::fs::write(high.join("a"), "high").unwrap();
-        let upper = OverlayUpper { upper: &subdir("upper"), work: &subdir("work") };
+        let upper = OverlayUpper { upper: &subdir("upper"), work: &subdir("work"), options: &[] };
         let tree = overlay(&[low.clone(), high], Some(upper)).unwrap();
         attach_at(&tree, &target).unwrap();
         drop(tree);

@@ -95,6 +95,22 @@ pub(crate) fn in_thread<T: Send>(work: impl FnOnce() -> Result<T> + Send) -> Res
     })
 }
 
+/// Brings up the loopback interface of the calling thread's network namespace.
+pub fn set_loopback_up() -> Result<()> {
+    use rustix::net::{AddressFamily, SocketFlags, SocketType};
+    let operation = || "bring up the loopback interface".to_owned();
+    let socket = rustix::net::socket_with(AddressFamily::INET, SocketType::DGRAM, SocketFlags::CLOEXEC, None);
+    let socket = socket.context(operation)?;
+    // SAFETY: all zeros are a valid `ifreq`, and SIOCSIFFLAGS only reads the one that lives through the call.
+    let result = unsafe {
+        let mut request = std::mem::zeroed::<libc::ifreq>();
+        request.ifr_name[..2].copy_from_slice(&[b'l' as libc::c_char, b'o' as libc::c_char]);
+        request.ifr_ifru.ifru_flags = libc::IFF_UP as libc::c_short;
+        libc::ioctl(std::os::fd::AsRawFd::as_raw_fd(&socket), libc::SIOCSIFFLAGS as _, &raw const request)
+    };
+    if result == 0 { Ok(()) } else { Err(std::io::Error::last_os_error()).context(operation) }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

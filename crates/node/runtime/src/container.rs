@@ -146,7 +146,7 @@ impl Runtime {
             return Err(Error::FailedPrecondition(format!("container {id:?} is not in created state")));
         }
         let shim = self.shim_of(&container)?;
-        match shim.call(Call::Start { container: id.to_owned() }).await {
+        match shim.call(Call::Start { container: id.to_owned(), attach: [false; 3] }).await {
             Ok(Response::Started(run)) => {
                 self.container_started(id, run);
                 Ok(())

@@ -7,7 +7,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
 
 use coracle_cri::ContainerConfig;
-use coracle_host::{Result, fs as host_fs, mount};
+use coracle_host::{Result, fs as host_fs};
 use coracle_image::ImageConfig;
 
 use crate::prepare::clean_path;
@@ -28,10 +28,7 @@ pub(crate) fn create(
     if paths.is_empty() {
         return Ok(Vec::new());
     }
-    let root = match layers {
-        [only] => host_fs::open_dir(only)?,
-        layers => mount::overlay(layers, None)?,
-    };
+    let root = crate::users::open_root(layers)?;
     let mut mounts = Vec::new();
     for (number, target) in paths.into_iter().enumerate() {
         let dir = container.join(VOLUMES_DIR).join(number.to_string());
@@ -57,7 +54,8 @@ fn targets(image: &ImageConfig, config: &ContainerConfig) -> BTreeSet<PathBuf> {
     targets
 }
 
-fn populate(root: &OwnedFd, target: &Path, dir: &Path) -> Result<()> {
+/// Copies the directory `target` of an image into `dir`, if the image has it.
+pub(crate) fn populate(root: &OwnedFd, target: &Path, dir: &Path) -> Result<()> {
     let flags = rustix::fs::OFlags::RDONLY | rustix::fs::OFlags::DIRECTORY;
     match host_fs::open_in_root(root, target, flags, 0) {
         Ok(source) => host_fs::copy_tree(source.as_fd(), dir),

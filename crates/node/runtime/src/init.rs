@@ -19,7 +19,8 @@ use coracle_host::process::{self, Cloned, Namespace};
 use coracle_host::{fs as host_fs, lsm, pty, unix};
 
 use self::cgroups::CgroupFiles;
-pub(crate) use self::rootfs::mount_idmapped_layers;
+pub(crate) use self::identity::enter_user_namespace;
+pub(crate) use self::rootfs::{enter_files, mount_idmapped_layers};
 use crate::shim::Streams;
 use crate::spec::{ContainerSpec, InitMessage, ProcessSpec};
 
@@ -288,6 +289,9 @@ fn open_terminal(spec: &ContainerSpec, process: &ProcessSpec, socket: &OwnedFd) 
     let pty::Pty { controller, terminal } = pty::open().map_err(failed)?;
     let (uid, gid) = owner(spec, process);
     host_fs::chown(&terminal, uid, gid).ok();
+    if let Some((width, height)) = process.terminal_size {
+        pty::resize(&controller, width, height).map_err(failed)?;
+    }
     let bytes = coracle_json::to_vec(&InitMessage::Terminal).map_err(|error| error.to_string())?;
     unix::send(socket, &bytes, &[controller.as_fd()]).map_err(failed)?;
     Ok(terminal)

@@ -5,6 +5,8 @@
 //! its records and reconnects to the shims. This costs one process per pod; in return no state is lost when the runtime
 //! exits, and no pause container is needed.
 //!
+//! [`standalone`] runs single containers outside of pods, for the container engine.
+//!
 //! The shim is the same executable, so the binary must call [`run_internal_command`] first thing in `main`.
 //!
 //! The runtime never talks to the Kubernetes API, and never touches a cgroup or process that it did not create. The
@@ -30,6 +32,7 @@ mod service;
 mod shim;
 mod signals;
 mod spec;
+pub mod standalone;
 mod stats;
 mod streams;
 mod users;

@@ -59,7 +59,12 @@ pub(crate) fn container(request: Request<'_>) -> Result<Prepared> {
     let user = tables.resolve(context, &request.image.config.user).map_err(invalid)?;
     let (devices, device_rules) = devices(request.config)?;
     let dir = request.dirs.container(request.id);
-    let process = process(&request, &user)?;
+    let hostname = match request.sandbox.hostname.as_str() {
+        "" => coracle_host::info::machine().hostname,
+        name => name.to_owned(),
+    };
+    let host = ProcessHost { hostname: &hostname, own_caps: request.own_caps, instance: request.instance };
+    let process = process(request.config, request.image, &user, host)?;
     let spec = ContainerSpec {
         id: request.id.to_owned(),
         upper: dir.join("upper"),
@@ -122,20 +127,27 @@ fn internal(error: impl std::fmt::Display) -> Error {
     Error::Internal(error.to_string())
 }
 
-fn process(request: &Request<'_>, user: &User) -> Result<ProcessSpec> {
-    let (config, image) = (request.config, &request.image.config);
+/// What a process takes from its surroundings. The fields are those of [`Request`].
+pub(crate) struct ProcessHost<'a> {
+    pub hostname: &'a str,
+    pub own_caps: Caps,
+    pub instance: &'a str,
+}
+
+pub(crate) fn process(
+    config: &ContainerConfig,
+    image: &ImageConfig,
+    user: &User,
+    host: ProcessHost<'_>,
+) -> Result<ProcessSpec> {
     let context = &config.linux.security_context;
     let seccomp = if context.privileged { &cri::SecurityProfile::Unconfined } else { &context.seccomp };
-    let caps = privileges::capabilities(context, request.own_caps);
-    let working_dir = [&config.working_dir, &image.working_dir].into_iter().find(|dir| !dir.is_empty());
+    let caps = privileges::capabilities(context, host.own_caps);
+    let working_dir = [&config.working_dir, &image.config.working_dir].into_iter().find(|dir| !dir.is_empty());
     let working_dir = working_dir.cloned().unwrap_or_else(|| "/".to_owned());
-    let hostname = match request.sandbox.hostname.as_str() {
-        "" => coracle_host::info::machine().hostname,
-        name => name.to_owned(),
-    };
     Ok(ProcessSpec {
-        arguments: arguments(config, request.image)?,
-        environment: environment(config, request.image, &hostname, &user.home),
+        arguments: arguments(config, image)?,
+        environment: environment(config, image, host.hostname, &user.home),
         working_dir: Path::new("/").join(working_dir).to_string_lossy().into_owned(),
         uid: user.uid,
         gid: user.gid,
@@ -143,8 +155,9 @@ fn process(request: &Request<'_>, user: &User) -> Result<ProcessSpec> {
         caps,
         no_new_privs: context.no_new_privs,
         seccomp: seccomp::filter(seccomp, caps).map_err(Error::InvalidArgument)?,
-        apparmor_profile: apparmor::profile_for(context, request.instance)?,
+        apparmor_profile: apparmor::profile_for(context, host.instance)?,
         tty: config.tty,
+        terminal_size: None,
         oom_score_adj: config.linux.resources.oom_score_adj,
     })
 }
@@ -248,7 +261,7 @@ fn mount_spec(mount: &cri::Mount, request: &Request<'_>) -> Result<MountSpec> {
 }
 
 /// Rejects mounts inside `/proc`, except on the files that tools like LXCFS override. Source: runc `checkProcMount`.
-fn check_target(target: &Path, source: &MountSource) -> Result<()> {
+pub(crate) fn check_target(target: &Path, source: &MountSource) -> Result<()> {
     const OVERRIDABLE: [&str; 10] = [
         "cpuinfo",
         "diskstats",
@@ -265,7 +278,7 @@ fn check_target(target: &Path, source: &MountSource) -> Result<()> {
     let Ok(inside) = plain.strip_prefix("/proc") else { return Ok(()) };
     let is_proc = match source {
         MountSource::Path(path) => host_fs::is_proc(path),
-        MountSource::Image { .. } => false,
+        MountSource::Image { .. } | MountSource::Tmpfs { .. } => false,
     };
     if OVERRIDABLE.iter().any(|name| inside == Path::new(name)) || (inside.as_os_str().is_empty() && is_proc) {
         return Ok(());
@@ -301,7 +314,7 @@ fn host_source(path: &str) -> Result<PathBuf> {
     path.canonicalize().context(|| format!("failed to resolve symlink {}", path.display())).map_err(internal)
 }
 
-fn devices(config: &ContainerConfig) -> Result<(Vec<DeviceSpec>, Vec<DeviceRule>)> {
+pub(crate) fn devices(config: &ContainerConfig) -> Result<(Vec<DeviceSpec>, Vec<DeviceRule>)> {
     let (mut specs, mut rules) = (Vec::new(), DeviceRule::defaults());
     for device in &config.devices {
         let host_path = Path::new(&device.host_path);

@@ -200,7 +200,7 @@ impl Runtime {
     }
 }
 
-fn read_only(program: &Path) -> coracle_host::Result<OwnedFd> {
+pub(crate) fn read_only(program: &Path) -> coracle_host::Result<OwnedFd> {
     let program = program.canonicalize().context(|| format!("resolve {}", program.display()))?;
     let tree = mount::clone_tree(&program, false)?;
     let attributes = Attributes { readonly: true, recursive: false, propagation: Some(mount::Propagation::Private) };

@@ -20,7 +20,7 @@ use crate::spec::{Call, SHIM_FILE, ShimSpec};
 /// Valid values of `RuntimeClass.handler`.
 pub(crate) const HANDLERS: [&str; 3] = ["", "coracle", "runc"];
 /// Stops mimalloc from holding megabytes in a process that needs a few pages.
-const SHIM_ENVIRONMENT: [(&str, &str); 2] = [("MIMALLOC_ALLOW_THP", "0"), ("MIMALLOC_PURGE_DELAY", "0")];
+pub(crate) const SHIM_ENVIRONMENT: [(&str, &str); 2] = [("MIMALLOC_ALLOW_THP", "0"), ("MIMALLOC_PURGE_DELAY", "0")];
 /// Number of digits of the sandbox ID in the name of its network namespace.
 const NETNS_ID_LENGTH: usize = 24;
 /// How long to wait for a shim to become ready.
@@ -29,7 +29,7 @@ const SHIM_START_WAIT_MAX: std::time::Duration = std::time::Duration::from_secs(
 const SHM_BYTES: u64 = 64 << 20;
 /// Default sysctls of a pod's network namespace, which let unprivileged programs bind low ports and ping. Source:
 /// containerd `enable_unprivileged_ports` and `enable_unprivileged_icmp`, on by default since 2.0.
-const NETWORK_SYSCTLS: [(&str, &str); 2] =
+pub(crate) const NETWORK_SYSCTLS: [(&str, &str); 2] =
     [("net.ipv4.ip_unprivileged_port_start", "0"), ("net.ipv4.ping_group_range", "0 2147483647")];
 
 impl Runtime {
@@ -138,6 +138,7 @@ impl Runtime {
             socket: self.dirs.socket(&record.id),
             cgroup_procs: shims.procs_files(),
             containers: self.dirs.containers(),
+            standalone: None,
         };
         save(&dir.join(SHIM_FILE), &spec).map_err(internal)
     }

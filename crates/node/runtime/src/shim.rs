@@ -136,9 +136,10 @@ fn enter_pod(spec: &ShimSpec) -> Result<Option<OwnedFd>, Failure> {
     if spec.own_ipc {
         own.push(Namespace::Ipc);
     }
-    if spec.netns.is_some() {
-        own.push(Namespace::Uts);
-    }
+    let own_uts = spec.netns.is_some() || spec.standalone.is_some();
+    let own_network = spec.standalone.is_some_and(|standalone| standalone.own_network);
+    own.extend(own_uts.then_some(Namespace::Uts));
+    own.extend(own_network.then_some(Namespace::Network));
     let users = match (&spec.users, &spec.netns) {
         (Some(map), netns) => Some(enter_user_namespace(map, netns.as_deref(), &own)?),
         (None, netns) => {
@@ -151,7 +152,10 @@ fn enter_pod(spec: &ShimSpec) -> Result<Option<OwnedFd>, Failure> {
             None
         }
     };
-    if spec.netns.is_some() && !spec.hostname.is_empty() {
+    if own_network {
+        coracle_host::netns::set_loopback_up()?;
+    }
+    if own_uts && !spec.hostname.is_empty() {
         process::set_hostname(&spec.hostname)?;
     }
     for (name, value) in &spec.sysctls {

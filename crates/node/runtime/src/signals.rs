@@ -10,7 +10,8 @@ const NAMES: [&str; 31] = [
 const REAL_TIME: (i32, i32) = (34, 64);
 
 /// Parses a signal such as `SIGTERM`, `term`, `15` or `SIGRTMIN+3`.
-pub(crate) fn number(text: &str) -> Option<i32> {
+#[must_use]
+pub fn number(text: &str) -> Option<i32> {
     let upper = text.trim().to_ascii_uppercase();
     let name = upper.strip_prefix("SIG").unwrap_or(&upper);
     if let Ok(number) = name.parse::<i32>() {

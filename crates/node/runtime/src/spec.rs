@@ -36,6 +36,18 @@ pub(crate) struct ShimSpec {
     pub cgroup_procs: Vec<PathBuf>,
     /// The parent of all container directories.
     pub containers: PathBuf,
+    /// Set if the shim runs a standalone container instead of a pod.
+    #[serde(default)]
+    pub standalone: Option<StandaloneSpec>,
+}
+
+/// A standalone shim has its own UTS namespace, saves no state, and delivers all output to its clients before it exits.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct StandaloneSpec {
+    /// The shim kills its container when this process exits.
+    pub owner_pid: i32,
+    /// Whether to create an unnamed network namespace.
+    pub own_network: bool,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -56,6 +68,9 @@ pub(crate) struct ContainerSpec {
     pub layers: Vec<PathBuf>,
     pub upper: PathBuf,
     pub work: PathBuf,
+    /// Further mount options of the overlay.
+    #[serde(default)]
+    pub overlay_options: Vec<String>,
     /// The mount point of the root file system, in the container's mount namespace.
     pub rootfs: PathBuf,
     pub readonly_rootfs: bool,
@@ -122,7 +137,39 @@ pub(crate) struct ProcessSpec {
     #[serde(default)]
     pub apparmor_profile: Option<String>,
     pub tty: bool,
+    /// The initial width and height of the terminal.
+    #[serde(default)]
+    pub terminal_size: Option<(u16, u16)>,
     pub oom_score_adj: i32,
+}
+
+/// How an exec differs from the container's first process.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(crate) struct ExecOverrides {
+    /// Entries that replace or extend the environment.
+    pub environment: Vec<String>,
+    pub working_dir: Option<String>,
+    /// UID, GID and supplementary groups.
+    pub user: Option<(u32, u32, Vec<u32>)>,
+    pub terminal_size: Option<(u16, u16)>,
+    /// Keeps the exec running when its connection closes.
+    pub detached: bool,
+}
+
+impl ExecOverrides {
+    pub fn apply(self, process: &mut ProcessSpec) {
+        for entry in self.environment {
+            process.environment.retain(|existing| existing.split('=').next() != entry.split('=').next());
+            process.environment.push(entry);
+        }
+        if let Some(dir) = self.working_dir {
+            process.working_dir = dir;
+        }
+        if let Some(user) = self.user {
+            (process.uid, process.gid, process.groups) = user;
+        }
+        process.terminal_size = self.terminal_size;
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -132,6 +179,11 @@ pub(crate) enum MountSource {
     Image {
         layers: Vec<PathBuf>,
         sub_path: String,
+    },
+    /// A new tmpfs with these options.
+    Tmpfs {
+        options: Vec<(String, String)>,
+        exec: bool,
     },
 }
 
@@ -175,6 +227,9 @@ pub(crate) struct RunState {
     pub exit_code: i32,
     pub signal: i32,
     pub oom_killed: bool,
+    /// Whether the shim stopped the container because it received SIGTERM.
+    #[serde(default)]
+    pub shim_terminated: bool,
     /// The reason why the container failed to start.
     pub error: Option<String>,
 }
@@ -192,6 +247,9 @@ pub(crate) enum Call {
     List,
     Start {
         container: String,
+        /// The streams of a client that is attached from the start. The request carries a pipe for each.
+        #[serde(default)]
+        attach: [bool; 3],
     },
     /// Signals the first process or, with `all`, every process of the container.
     Kill {
@@ -209,6 +267,8 @@ pub(crate) enum Call {
         stdin: bool,
         stdout: bool,
         stderr: bool,
+        #[serde(default)]
+        overrides: ExecOverrides,
     },
     KillExec {
         exec: u64,

@@ -18,7 +18,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::client::{ShimClient, into_result};
 use crate::runtime::{Container, Runtime, internal};
-use crate::spec::{Call, Response};
+use crate::spec::{Call, ExecOverrides, Response};
 
 /// How long an exec may take to exit on SIGHUP after its client disconnected.
 pub(crate) const HANGUP_WAIT: Duration = Duration::from_secs(2);
@@ -127,6 +127,7 @@ impl Runtime {
             stdin: child_stdin.is_some(),
             stdout: child_stdout.is_some(),
             stderr: child_stderr.is_some(),
+            overrides: ExecOverrides::default(),
         };
         let files = [child_stdin, child_stdout, child_stderr].into_iter().flatten().collect::<Vec<_>>();
         let reply = shim.call_with(call, &files).await;

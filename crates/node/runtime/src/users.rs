@@ -33,9 +33,13 @@ pub(crate) struct Tables {
 impl Tables {
     /// Reads both files from the merged layers of an image.
     pub fn read(layers: &[PathBuf]) -> coracle_host::Result<Self> {
-        let root = open_root(layers)?;
+        Self::read_in(&open_root(layers)?)
+    }
+
+    /// Reads both files below a root directory.
+    pub fn read_in(root: &OwnedFd) -> coracle_host::Result<Self> {
         let text = |path: &str| -> coracle_host::Result<String> {
-            let bytes = host_fs::read_in_root(&root, Path::new(path), FILE_BYTES_MAX)?.unwrap_or_default();
+            let bytes = host_fs::read_in_root(root, Path::new(path), FILE_BYTES_MAX)?.unwrap_or_default();
             Ok(String::from_utf8_lossy(&bytes).into_owned())
         };
         Ok(Self { passwd: text("/etc/passwd")?, group: text("/etc/group")? })
@@ -101,7 +105,7 @@ impl Tables {
         }
     }
 
-    fn group(&self, name: &str) -> Result<u32, String> {
+    pub fn group(&self, name: &str) -> Result<u32, String> {
         if let Some(gid) = parse_id(name) {
             return Ok(gid);
         }
@@ -128,7 +132,7 @@ impl Tables {
 }
 
 /// Opens the root of an image as a detached, read-only mount.
-fn open_root(layers: &[PathBuf]) -> coracle_host::Result<OwnedFd> {
+pub(crate) fn open_root(layers: &[PathBuf]) -> coracle_host::Result<OwnedFd> {
     match layers {
         [only] => host_fs::open_dir(only),
         layers => mount::overlay(layers, None),

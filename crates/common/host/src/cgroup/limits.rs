@@ -207,6 +207,32 @@ impl Cgroup<'_> {
         write(&memory, &number)
     }
 
+    /// Lets the cgroup use `swap` bytes of swap, or any amount, beyond its limit of `memory` bytes. Call it after
+    /// [`Self::set`].
+    pub fn allow_swap(&self, memory: u64, swap: Option<u64>) -> Result<()> {
+        let (file, value) = if self.all.is_v2() {
+            ("memory.swap.max", swap.map_or_else(|| "max".to_owned(), |swap| swap.to_string()))
+        } else {
+            let total = swap.map(|swap| memory.saturating_add(swap));
+            ("memory.memsw.limit_in_bytes", total.map_or_else(|| "-1".to_owned(), |total| total.to_string()))
+        };
+        write(&self.existing_file("memory", file)?, &value)
+    }
+
+    /// Sets the amount of memory that the cgroup keeps while the host reclaims memory.
+    pub fn reserve_memory(&self, bytes: u64) -> Result<()> {
+        let file = if self.all.is_v2() { "memory.low" } else { "memory.soft_limit_in_bytes" };
+        write(&self.existing_file("memory", file)?, &bytes.to_string())
+    }
+
+    /// Returns the path of a controller's file. Fails if the kernel does not provide it.
+    pub(super) fn existing_file(&self, controller: &str, file: &str) -> Result<PathBuf> {
+        let path = self.dir_of(controller).map(|dir| dir.join(file)).filter(|path| path.exists());
+        path.ok_or_else(|| {
+            Error::new(format!("cannot enforce the limit: cgroups have no {file} here"), libc::EOPNOTSUPP)
+        })
+    }
+
     fn set_number(&self, controller: &str, file: &str, value: i64) -> Result<()> {
         match self.controller_dir(controller) {
             Some(dir) if value != 0 => {

@@ -9,7 +9,8 @@ use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
 
 use rustix::mount::{
-    FsMountFlags, FsOpenFlags, MountAttrFlags, MountFlags, fsconfig_create, fsconfig_set_string, fsmount, fsopen,
+    FsMountFlags, FsOpenFlags, MountAttrFlags, MountFlags, fsconfig_create, fsconfig_set_flag, fsconfig_set_string,
+    fsmount, fsopen,
 };
 use rustix::thread::UnshareFlags;
 
@@ -27,6 +28,8 @@ const MOUNT_DATA_BYTES_MAX: usize = 4095;
 pub struct OverlayUpper<'a> {
     pub upper: &'a Path,
     pub work: &'a Path,
+    /// Further mount options, as `name` or `name=value`.
+    pub options: &'a [String],
 }
 
 /// Removes repeated layers, which overlayfs rejects. `layers` are ordered from the lowest.
@@ -85,10 +88,16 @@ fn create_with_fsconfig(layers: &[PathBuf], upper: Option<OverlayUpper<'_>>) -> 
         fsconfig_set_string(&context, "lowerdir+", layer.as_path())
             .context(|| format!("add layer {} to an overlay", layer.display()))?;
     }
-    if let Some(OverlayUpper { upper, work }) = upper {
+    if let Some(OverlayUpper { upper, work, options }) = upper {
         fsconfig_set_string(&context, "upperdir", escaped(upper).as_str()).context(operation)?;
         fsconfig_set_string(&context, "workdir", escaped(work).as_str()).context(operation)?;
         fsconfig_set_string(&context, "index", "off").context(operation)?;
+        for option in options {
+            match option.split_once('=') {
+                Some((name, value)) => fsconfig_set_string(&context, name, value).context(operation)?,
+                None => fsconfig_set_flag(&context, option.as_str()).context(operation)?,
+            }
+        }
     }
     fsconfig_create(&context).context(operation)?;
     fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::empty()).context(operation)
@@ -109,8 +118,9 @@ fn mount_legacy(layers: &[PathBuf], upper: Option<OverlayUpper<'_>>, target: &Pa
     };
     let lowers = layers.iter().rev().map(|layer| short_name(layer)).collect::<Result<Vec<_>>>()?;
     let mut data = format!("lowerdir={}", lowers.join(":"));
-    if let Some(OverlayUpper { upper, work }) = upper {
+    if let Some(OverlayUpper { upper, work, options }) = upper {
         data += &format!(",upperdir={},workdir={},index=off", short_name(upper)?, short_name(work)?);
+        data.extend(options.iter().map(|option| format!(",{option}")));
     }
     if data.len() > MOUNT_DATA_BYTES_MAX {
         return Err(Error::new(format!("mount an overlay of {} layers", layers.len()), libc::E2BIG));
@@ -162,7 +172,7 @@ mod tests {
                 let layers = create_layers(&root, 127);
                 let [upper, work, target] = ["upper", "work", "target"].map(|name| root.join(name));
                 [&upper, &work, &target].iter().for_each(|path| std::fs::create_dir(path).unwrap());
-                mount(&layers, Some(OverlayUpper { upper: &upper, work: &work }), &target).unwrap();
+                mount(&layers, Some(OverlayUpper { upper: &upper, work: &work, options: &[] }), &target).unwrap();
                 let top = std::fs::read_to_string(target.join("top"));
                 let entries = std::fs::read_dir(&target).map(Iterator::count);
                 let written = std::fs::write(target.join("0"), "new");

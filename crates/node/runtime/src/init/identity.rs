@@ -13,7 +13,7 @@ use crate::spec::ProcessSpec;
 pub(crate) const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 /// Joins the pod's user namespace as its root user.
-pub(super) fn enter_user_namespace(users: &OwnedFd) -> coracle_host::Result<()> {
+pub(crate) fn enter_user_namespace(users: &OwnedFd) -> coracle_host::Result<()> {
     process::enter(users, process::Namespace::User)?;
     process::set_identity(0, 0, &[])
 }

@@ -23,6 +23,7 @@ pub(super) fn enter(
     // Host paths are cloned first, while the mounts of this namespace are still peers of the host's.
     let host_trees = spec.mounts.iter().map(|volume| match &volume.source {
         MountSource::Path(path) => open_host_path(volume, path, users).map(Some),
+        MountSource::Tmpfs { options, exec } => open_tmpfs(volume, options, *exec).map(Some),
         MountSource::Image { .. } => Ok(None),
     });
     let host_trees = host_trees.collect::<std::result::Result<Vec<_>, _>>()?;
@@ -37,7 +38,7 @@ pub(super) fn enter(
             volumes.push(open_image(layers, sub_path, spec, users).map_err(failed)?);
         }
     }
-    let upper = OverlayUpper { upper: &spec.upper, work: &spec.work };
+    let upper = OverlayUpper { upper: &spec.upper, work: &spec.work, options: &spec.overlay_options };
     mount_layers(&spec.layers, Some(upper), spec, users).map_err(|error| format!("mount the root: {error}"))?;
     let root = host_fs::open_dir(&spec.rootfs).map_err(to_failure)?;
     mount_system_file_systems(&root, spec, shm, &proc).map_err(to_failure)?;
@@ -46,6 +47,7 @@ pub(super) fn enter(
             let source = match &volume.source {
                 MountSource::Path(path) => path.display().to_string(),
                 MountSource::Image { .. } => "image".to_owned(),
+                MountSource::Tmpfs { .. } => "tmpfs".to_owned(),
             };
             format!("error mounting {source:?} to rootfs at {:?}: {error}", volume.target.display().to_string())
         })?;
@@ -59,6 +61,22 @@ pub(super) fn enter(
     }
     drop(root);
     process::pivot_root(&spec.rootfs).map_err(to_failure)
+}
+
+/// Moves this process into a new mount namespace whose root has only the layers and host paths of a stopped container.
+pub(crate) fn enter_files(spec: &ContainerSpec, users: Option<&OwnedFd>) -> std::result::Result<(), Failure> {
+    process::unshare(&[process::Namespace::Mount]).map_err(to_failure)?;
+    mount::set_propagation(Path::new("/"), mount::Propagation::Slave, true).map_err(to_failure)?;
+    let upper = OverlayUpper { upper: &spec.upper, work: &spec.work, options: &spec.overlay_options };
+    mount_layers(&spec.layers, Some(upper), spec, users).map_err(to_failure)?;
+    let root = host_fs::open_dir(&spec.rootfs).map_err(to_failure)?;
+    for volume in &spec.mounts {
+        if let MountSource::Path(path) = &volume.source {
+            attach_volume(&root, volume, &open_host_path(volume, path, users)?).map_err(to_failure)?;
+        }
+    }
+    process::pivot_root(&spec.rootfs).map_err(to_failure)?;
+    if spec.readonly_rootfs { make_readonly().map_err(to_failure) } else { Ok(()) }
 }
 
 fn to_failure(error: Error) -> Failure {
@@ -219,6 +237,13 @@ fn open_host_path(volume: &MountSpec, path: &Path, users: Option<&OwnedFd>) -> s
         mount::set_attributes(&tree, attributes).map_err(to_failure)?;
     }
     Ok(tree)
+}
+
+fn open_tmpfs(volume: &MountSpec, options: &[(String, String)], exec: bool) -> std::result::Result<OwnedFd, Failure> {
+    let options = options.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect::<Vec<_>>();
+    let attributes = NewAttributes { readonly: volume.readonly, noexec: !exec, ..RESTRICTED };
+    mount::filesystem("tmpfs", &options, attributes)
+        .map_err(|error| format!("error mounting \"tmpfs\" to rootfs at {:?}: {error}", volume.target))
 }
 
 /// Returns a detached, read-only mount of an image volume. `spec.rootfs` serves as a temporary mount point.

@@ -7,13 +7,14 @@ use coracle_host::process::{Cloned, Exit, Namespace};
 use coracle_host::{Context, Error, Result, fs as host_fs, info, process, unix};
 use rustix::event::epoll::EventFlags;
 
-use super::events::{Shim, Source};
+use super::events::{NO_CONNECTION, Shim, Source};
 use super::io::Sink;
 use super::log::{Lines, Log};
 use super::{End, pipe, proc_of, set_nonblocking};
 use crate::init;
 use crate::spec::{
-    ContainerSpec, InitMessage, PidMode, ProcessSpec, Response, RunState, SPEC_FILE, STATE_FILE, ShimMessage, StopSpec,
+    ContainerSpec, ExecOverrides, InitMessage, PidMode, ProcessSpec, Response, RunState, SPEC_FILE, STATE_FILE,
+    ShimMessage, StopSpec,
 };
 use crate::streams::HANGUP_WAIT;
 
@@ -157,7 +158,7 @@ impl Shim {
     }
 
     /// Forks the first process of a container. The response is sent once it has executed its program.
-    pub(super) fn start(&mut self, id: &str, requester: (u64, u64)) -> Result<()> {
+    pub(super) fn start(&mut self, id: &str, client: Streams, requester: (u64, u64)) -> Result<()> {
         if self.containers.contains_key(id) {
             return Err(Error::new(format!("start container {id} again"), libc::EALREADY));
         }
@@ -179,6 +180,7 @@ impl Shim {
             terminal: None,
         };
         let streams = self.streams(&spec, &mut container)?;
+        container.attached.extend(self.first_client(id, client)?);
         let (socket, child_socket) = unix::pair()?;
         let namespaces: &[Namespace] =
             if spec.pid == PidMode::Own { &[Namespace::Pid, Namespace::Mount] } else { &[Namespace::Mount] };
@@ -211,6 +213,33 @@ impl Shim {
         self.containers.insert(id.to_owned(), container);
         let registered = self.await_launch(socket, requester, LaunchKind::Container(id.to_owned()));
         registered.inspect_err(|_| drop(process::kill(pid, libc::SIGKILL)))
+    }
+
+    /// Registers the outputs of a client that is attached from the start. Its input waits for [`Self::accept_input`].
+    fn first_client(&mut self, id: &str, client: Streams) -> Result<Option<Attached>> {
+        let mut attached = Attached { outputs: [None, None], input: client.stdin, input_token: None };
+        for (output, file) in attached.outputs.iter_mut().zip([client.stdout, client.stderr]) {
+            let Some(file) = file else { continue };
+            set_nonblocking(&file)?;
+            let token = self.token(Source::Attached(id.to_owned()));
+            self.add(&file, token, EventFlags::empty())?;
+            *output = Some(Sink::new(file, token));
+        }
+        Ok((attached.input.is_some() || attached.outputs.iter().any(Option::is_some)).then_some(attached))
+    }
+
+    /// Starts to read the input of the first client. A terminal to write it to exists only after the launch.
+    fn accept_input(&mut self, id: &str) {
+        let Some(mut container) = self.containers.remove(id) else { return };
+        for attached in container.attached.iter_mut().filter(|attached| attached.input_token.is_none()) {
+            let Some(file) = &attached.input else { continue };
+            let token = self.token(Source::AttachedInput(id.to_owned()));
+            match set_nonblocking(file).and_then(|()| self.add(file, token, EventFlags::IN)) {
+                Ok(()) => attached.input_token = Some(token),
+                Err(_) => attached.input = None,
+            }
+        }
+        self.containers.insert(id.to_owned(), container);
     }
 
     /// Returns the PID of a container whose program is running. Before that, the process may still be in the host's
@@ -270,14 +299,16 @@ impl Shim {
         &mut self,
         id: &str,
         exec: u64,
-        process: (Vec<String>, bool),
+        process: (Vec<String>, bool, ExecOverrides),
         streams: Streams,
         requester: (u64, u64),
     ) -> Result<()> {
         let target = self.running_pid(id)?;
         let spec = self.read_spec(id)?;
-        let (arguments, tty) = process;
+        let (arguments, tty, overrides) = process;
         let mut process = ProcessSpec { arguments, tty, ..spec.process.clone() };
+        let connection = if overrides.detached { NO_CONNECTION } else { requester.0 };
+        overrides.apply(&mut process);
         if tty && !process.environment.iter().any(|entry| entry.starts_with("TERM=")) {
             process.environment.push("TERM=xterm".to_owned());
         }
@@ -292,7 +323,7 @@ impl Shim {
         let message = unix::receive(&socket)?.and_then(|message| coracle_json::from_slice(&message.bytes).ok());
         match message {
             Some(InitMessage::Process(pid)) => {
-                self.execs.insert(exec, Exec { pid, requester: requester.0, kill_at: None });
+                self.execs.insert(exec, Exec { pid, requester: connection, kill_at: None });
                 let registered = self.await_launch(socket, requester, LaunchKind::Exec);
                 registered.inspect_err(|_| drop(process::kill(pid, libc::SIGKILL)))
             }
@@ -329,8 +360,11 @@ impl Shim {
 
     pub(super) fn command_exited(&mut self, exit: Exit) {
         let Some(exec) = self.execs.iter().find(|(_, exec)| exec.pid == exit.pid).map(|(id, _)| *id) else { return };
-        self.execs.remove(&exec);
-        self.broadcast(&ShimMessage::ExecExited { exec, code: exit.code });
+        let message = ShimMessage::ExecExited { exec, code: exit.code };
+        match self.execs.remove(&exec).filter(|_| self.spec.standalone.is_some()) {
+            Some(Exec { requester, .. }) => self.send(requester, &message, &[]),
+            None => self.broadcast(&message),
+        }
     }
 
     /// Handles messages from a launching process, whose socket closes on exec. `ended` is a PID that was just reaped
@@ -386,6 +420,7 @@ impl Shim {
 
     fn container_launched(&mut self, id: &str, launch: Launch) {
         let terminal = launch.terminal.and_then(|terminal| self.adopt_terminal(id, terminal).ok());
+        self.accept_input(id);
         let Some(container) = self.containers.get_mut(id) else { return };
         container.state.started_at = info::now_nanos();
         container.terminal = terminal;
@@ -434,6 +469,7 @@ impl Shim {
         container.state.exit_code = if container.state.error.is_some() { START_ERROR_CODE } else { exit.code };
         container.state.signal = if container.state.error.is_some() { 0 } else { exit.signal };
         container.state.oom_killed = oom_killed;
+        container.state.shim_terminated = self.termination.is_some();
         container.terminal = None;
         let state = container.state.clone();
         if let Some(input) = container.input.take() {
@@ -458,6 +494,9 @@ impl Shim {
     }
 
     fn save(&self, container: &Container) -> Result<()> {
+        if self.spec.standalone.is_some() {
+            return Ok(());
+        }
         let path = self.spec.containers.join(&container.id).join(STATE_FILE);
         let text = coracle_json::to_vec(&container.state)
             .map_err(|_| Error::new(format!("encode the state of {}", container.id), libc::EINVAL))?;

@@ -14,6 +14,8 @@ use crate::spec::{ShimMessage, ShimSpec};
 
 /// Maximum number of connections. There is normally one, or two while a new runtime takes over.
 const CONNECTIONS_MAX: usize = 16;
+/// A standalone shim has a connection for each exec.
+const STANDALONE_CONNECTIONS_MAX: usize = 1024;
 /// Longer timeouts do not fit `epoll_pwait`.
 const POLL_WAIT_MAX: std::time::Duration = std::time::Duration::from_secs(3600);
 /// Maximum number of events per `epoll_wait`.
@@ -22,11 +24,16 @@ const EVENTS_MAX: usize = 64;
 /// needed because other processes may keep writing.
 const DRAINED_BYTES_MAX: usize = 4 << 20;
 
+/// A token that no connection has.
+pub(super) const NO_CONNECTION: u64 = 0;
+
 /// The owner of a descriptor that is registered with epoll.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Source {
     Listener,
     Signals,
+    /// The process that owns a standalone shim.
+    Owner,
     Connection,
     /// The socket to a process that is being started.
     Launch,
@@ -46,6 +53,8 @@ pub(crate) struct Shim {
     epoll: OwnedFd,
     listener: OwnedFd,
     signals: nix::sys::signalfd::SignalFd,
+    /// A pidfd of the process that owns a standalone shim.
+    owner: Option<OwnedFd>,
     sources: BTreeMap<u64, Source>,
     next_token: u64,
     pub(super) connections: BTreeMap<u64, OwnedFd>,
@@ -76,6 +85,7 @@ impl Shim {
     ) -> Result<Self> {
         let operation = || "create an epoll descriptor".to_owned();
         let mut shim = Self {
+            owner: spec.standalone.map(|standalone| process::pidfd(standalone.owner_pid)).transpose()?,
             spec,
             epoll: epoll::create(epoll::CreateFlags::CLOEXEC).context(operation)?,
             listener,
@@ -98,13 +108,17 @@ impl Shim {
         let (listener, signals) = (shim.token(Source::Listener), shim.token(Source::Signals));
         shim.add(&shim.listener, listener, epoll::EventFlags::IN)?;
         shim.add(&shim.signals, signals, epoll::EventFlags::IN)?;
+        let token = shim.token(Source::Owner);
+        if let Some(owner) = &shim.owner {
+            shim.add(owner, token, epoll::EventFlags::IN | epoll::EventFlags::ONESHOT)?;
+        }
         Ok(shim)
     }
 
     /// Runs the event loop until shutdown.
     pub(super) fn run(mut self) -> Result<()> {
         let mut buffer = Vec::with_capacity(EVENTS_MAX);
-        while !self.exiting {
+        while !self.exiting || self.has_undelivered_output() {
             buffer.clear();
             let deadline = self.next_kill().into_iter().chain(self.next_termination_deadline()).min();
             let limit = deadline.and_then(|wait| wait.min(POLL_WAIT_MAX).try_into().ok());
@@ -122,14 +136,22 @@ impl Shim {
             self.kill_overdue();
             self.advance_termination();
         }
-        std::fs::remove_file(&self.spec.socket).ok();
+        // The socket of a standalone shim may already belong to its successor.
+        if self.owner.is_none() {
+            std::fs::remove_file(&self.spec.socket).ok();
+        }
         Ok(())
+    }
+
+    fn has_undelivered_output(&self) -> bool {
+        self.owner.is_some() && self.containers.values().any(|container| !container.attached.is_empty())
     }
 
     fn serve(&mut self, token: u64, source: Source) {
         match source {
             Source::Listener => self.accept(),
             Source::Signals => self.reap(),
+            Source::Owner => self.begin_shutdown((NO_CONNECTION, 0)),
             Source::Connection => self.requests(token),
             Source::Launch => self.launched(token, None),
             Source::Output(container, stream) => self.output(&container, stream),
@@ -162,7 +184,8 @@ impl Shim {
 
     fn accept(&mut self) {
         while let Ok(Some(connection)) = unix::accept(&self.listener) {
-            if self.connections.len() >= CONNECTIONS_MAX {
+            let limit = if self.owner.is_some() { STANDALONE_CONNECTIONS_MAX } else { CONNECTIONS_MAX };
+            if self.connections.len() >= limit {
                 continue;
             }
             let token = self.token(Source::Connection);

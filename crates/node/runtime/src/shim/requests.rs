@@ -34,18 +34,18 @@ impl Shim {
         let requester = (connection, id);
         let response = match call {
             Call::List => Response::States(self.states()),
-            Call::Start { container } => match self.start(&container, requester) {
+            Call::Start { container, attach } => match self.start(&container, take_streams(files, attach), requester) {
                 Ok(()) => return,
                 Err(error) => Response::Failed(error.to_string()),
             },
-            Call::Exec { container, exec, arguments, tty, stdin, stdout, stderr } => {
+            Call::Exec { container, exec, arguments, tty, stdin, stdout, stderr, overrides } => {
                 if !self.is_running(&container) {
                     Response::NotRunning(container)
                 } else if self.execs.len() >= EXECS_MAX {
                     Response::Failed(format!("more than {EXECS_MAX} concurrent execs in the pod"))
                 } else {
                     let streams = take_streams(files, [stdin, stdout, stderr]);
-                    match self.exec(&container, exec, (arguments, tty), streams, requester) {
+                    match self.exec(&container, exec, (arguments, tty, overrides), streams, requester) {
                         Ok(()) => return,
                         Err(error) => Response::Failed(error.to_string()),
                     }
@@ -55,11 +55,7 @@ impl Shim {
                 return self.attach(&container, [stdin, stdout, stderr], requester);
             }
             Call::Connect { port } => return self.connect(port, requester),
-            Call::Shutdown => {
-                self.shutdown = Some(requester);
-                self.kill_all();
-                return self.finish_shutdown();
-            }
+            Call::Shutdown => return self.begin_shutdown(requester),
             other => self.simple(other),
         };
         self.send(connection, &ShimMessage::Response { id, response }, &[]);
@@ -118,6 +114,12 @@ impl Shim {
         for exec in self.execs.values() {
             exec.signal(libc::SIGKILL).ok();
         }
+    }
+
+    pub(super) fn begin_shutdown(&mut self, requester: (u64, u64)) {
+        self.shutdown = Some(requester);
+        self.kill_all();
+        self.finish_shutdown();
     }
 
     pub(super) fn finish_shutdown(&mut self) {

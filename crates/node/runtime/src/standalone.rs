@@ -1,0 +1,154 @@
+//! Containers outside of pods, for the container engine.
+//!
+//! A standalone container has a shim of its own, which kills it when the process that called [`Shim::spawn`] exits. Its
+//! namespaces have no names and its mounts are private, so only its cgroup has to be removed afterwards. All calls block.
+
+mod client;
+mod root;
+
+use std::os::fd::{AsRawFd as _, OwnedFd};
+use std::os::unix::process::CommandExt as _;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use coracle_cri::{ContainerConfig, Error, NamespaceMode, Result};
+use coracle_host::cgroup::Cgroups;
+use coracle_host::{Context as _, caps};
+use coracle_image::ImageConfig;
+
+pub use self::client::{Exec, Exit, Shim, Streams};
+pub use self::root::{Mount, MountSource, Root, enter_running};
+use crate::prepare::{self, ProcessHost};
+use crate::records::{SOCKET_FILE, save};
+use crate::runtime::{internal, read_only};
+use crate::sandbox::{NETWORK_SYSCTLS, SHIM_ENVIRONMENT};
+pub use crate::signals::number as signal_number;
+use crate::spec::{ContainerSpec, PidMode, SHIM_FILE, SPEC_FILE, ShimSpec, StandaloneSpec, StopSpec};
+
+/// The network namespace of a container.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Network {
+    /// A new namespace with only a loopback interface. It is the network namespace of [`Shim::pid`].
+    New,
+    Host,
+    /// The namespace at this path.
+    Existing(PathBuf),
+}
+
+/// Everything needed to run a container once.
+#[derive(Debug, Clone)]
+pub struct Container {
+    pub root: Root,
+    /// The process, its streams, devices and security context. Mounts, resources and the image are not read from it.
+    pub config: ContainerConfig,
+    /// `user[:group]`, as names or numbers.
+    pub user: String,
+    /// Supplementary groups, as names or numbers.
+    pub groups: Vec<String>,
+    pub hostname: String,
+    pub network: Network,
+    pub sysctls: Vec<(String, String)>,
+    /// An existing cgroup.
+    pub cgroup: String,
+    /// The initial width and height of the terminal.
+    pub terminal_size: Option<(u16, u16)>,
+    /// The signal and grace period in seconds when the host shuts down.
+    pub stop: (i32, u64),
+    /// Prefix of the name of the default AppArmor profile.
+    pub instance: String,
+}
+
+/// A read-only mount of this executable, which containers can reach through `/proc/self/exe` and must not overwrite.
+#[derive(Debug)]
+pub struct ShimProgram(OwnedFd);
+
+impl ShimProgram {
+    /// Mounts this executable. It stays usable if the file is replaced later.
+    pub fn open() -> Result<Self> {
+        read_only(Path::new("/proc/self/exe")).map(Self).map_err(internal)
+    }
+}
+
+impl Shim {
+    /// Prepares the container and starts its shim. The container runs once [`Shim::start`] is called.
+    pub fn spawn(program: &ShimProgram, container: &Container, cgroups: &Cgroups) -> Result<Self> {
+        let dir = &container.root.dir;
+        save(&dir.join(SPEC_FILE), &container_spec(container, cgroups)?).map_err(internal)?;
+        save(&dir.join(SHIM_FILE), &shim_spec(container)).map_err(internal)?;
+        let mut command = Command::new(format!("/proc/self/fd/{}", program.0.as_raw_fd()));
+        command.arg0("coracle").arg("shim").arg(dir).env_clear().envs(SHIM_ENVIRONMENT).stdin(Stdio::null());
+        let output = command.output().context(|| "start the shim".to_owned()).map_err(internal)?;
+        // Each run writes it anew, and replacing a file makes ext4 write it to disk.
+        std::fs::remove_file(dir.join(SHIM_FILE)).ok();
+        if !output.status.success() {
+            return Err(internal(String::from_utf8_lossy(&output.stderr).trim()));
+        }
+        Self::connect(dir)
+    }
+}
+
+fn container_spec(container: &Container, cgroups: &Cgroups) -> Result<ContainerSpec> {
+    let Container { root, config, .. } = container;
+    let context = &config.linux.security_context;
+    let base = root.prepare()?;
+    let tables = root.user_tables().map_err(internal)?;
+    let mut user = tables.resolve(context, &container.user).map_err(Error::InvalidArgument)?;
+    for group in &container.groups {
+        user.groups.push(tables.group(group).map_err(Error::InvalidArgument)?);
+    }
+    let own_caps = caps::effective().map_err(internal)?;
+    let host = ProcessHost { hostname: &container.hostname, own_caps, instance: &container.instance };
+    let mut process = prepare::process(config, &ImageConfig::default(), &user, host)?;
+    process.terminal_size = container.terminal_size;
+    let (devices, device_rules) = prepare::devices(config)?;
+    let group = cgroups.group(&container.cgroup).map_err(internal)?;
+    group.set_devices(&device_rules).map_err(internal)?;
+    Ok(ContainerSpec {
+        devices,
+        privileged: context.privileged,
+        pid: if context.namespaces.pid == NamespaceMode::Node { PidMode::Host } else { PidMode::Own },
+        masked_paths: context.masked_paths.clone(),
+        readonly_paths: context.readonly_paths.clone(),
+        shm: (context.namespaces.ipc == NamespaceMode::Node).then(|| "/dev/shm".into()),
+        process,
+        cgroup: container.cgroup.clone(),
+        cgroup_procs: group.procs_files(),
+        hierarchies: cgroups.hierarchies(),
+        log_path: (!config.log_path.is_empty()).then(|| config.log_path.clone().into()),
+        stdin: config.stdin,
+        stdin_once: config.stdin_once,
+        stop: StopSpec { signal: container.stop.0, grace_seconds: container.stop.1 },
+        ..base
+    })
+}
+
+fn shim_spec(container: &Container) -> ShimSpec {
+    let (dir, own_network) = (&container.root.dir, container.network == Network::New);
+    let has_users = container.root.users.is_some();
+    // The default range of groups that may ping has IDs that a user namespace does not map.
+    let defaults = NETWORK_SYSCTLS.iter().filter(|(name, _)| own_network && !(has_users && name.contains("ping")));
+    let defaults = defaults.map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
+    ShimSpec {
+        sandbox_id: id_of(dir),
+        netns: if let Network::Existing(path) = &container.network { Some(path.clone()) } else { None },
+        own_ipc: container.config.linux.security_context.namespaces.ipc != NamespaceMode::Node,
+        hostname: container.hostname.clone(),
+        shared_pid: false,
+        sysctls: defaults.chain(container.sysctls.iter().cloned()).collect(),
+        users: container.root.users.clone(),
+        socket: dir.join(SOCKET_FILE),
+        cgroup_procs: Vec::new(),
+        containers: dir.parent().unwrap_or(dir).to_owned(),
+        standalone: Some(StandaloneSpec { owner_pid: rustix::process::getpid().as_raw_pid(), own_network }),
+    }
+}
+
+/// A container's directory is named after its ID.
+fn id_of(dir: &Path) -> String {
+    dir.file_name().unwrap_or_default().to_string_lossy().into_owned()
+}
+
+/// Generates a random ID of 64 hex digits.
+pub fn new_id() -> Result<String> {
+    crate::runtime::new_id()
+}
