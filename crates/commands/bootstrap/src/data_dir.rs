@@ -133,6 +133,7 @@ impl DataDir {
     pub fn entries(&self) -> Vec<PathBuf> {
         let names = [
             "node",
+            "engine",
             "volumes",
             "store",
             "pki",

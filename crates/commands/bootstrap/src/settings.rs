@@ -149,7 +149,9 @@ pub fn mark_has_data(data_dir: &DataDir) -> Result<()> {
 /// Fails if the cluster has lost its store. Other files of the API server and the node prove that there was one even if
 /// the settings do not say so.
 pub fn check_not_lost(data_dir: &DataDir, settings: &ClusterSettings, store_exists: bool) -> Result<()> {
-    let traces = [data_dir.audit_log(), data_dir.node(), data_dir.admin_kubeconfig()];
+    // The container engine creates the node directory too, for its images.
+    let [kubelet, runtime] = ["kubelet", "runtime"].map(|name| data_dir.node().join(name));
+    let traces = [data_dir.audit_log(), kubelet, runtime, data_dir.admin_kubeconfig()];
     if !store_exists && (settings.begun || traces.iter().any(|path| path.exists())) {
         return Err(Error::Lost { root: data_dir.root().to_owned(), store: data_dir.store() });
     }
@@ -255,7 +257,9 @@ mod tests {
         check_not_lost(&data_dir, &settings, true).expect("the data is there");
         let error = check_not_lost(&data_dir, &settings, false).expect_err("lost").to_string();
         assert!(error.contains("has lost its data") && error.contains("coracle reset"), "{error}");
-        std::fs::create_dir(data_dir.node()).expect("directory");
+        std::fs::create_dir_all(data_dir.node().join("images")).expect("directory");
+        check_not_lost(&data_dir, &fresh(), false).expect("images without a cluster");
+        std::fs::create_dir(data_dir.node().join("kubelet")).expect("directory");
         assert!(check_not_lost(&data_dir, &fresh(), false).is_err(), "a cluster whose settings do not record its data");
     }
 

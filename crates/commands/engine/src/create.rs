@@ -1,0 +1,108 @@
+//! Creates containers.
+
+mod merge;
+mod validate;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use coracle_host::{Context as _, fs as host_fs, info};
+use coracle_image::{ImageRecord, ImageStore};
+use coracle_runtime::standalone::{Root, new_id};
+
+use crate::container::USER_NAMESPACE_IDS;
+use crate::store::{CONFIG_FILE, create_private_dir};
+use crate::{Config, Container, Engine, Error, MountSource, NetworkMode, Record, Result, Status, names};
+
+/// The host IDs of user namespaces, far above those of pods and of `/etc/subuid`.
+const HOST_IDS: std::ops::Range<u32> = 0x4000_0000..0x6000_0000;
+/// The number of digits of a container's ID in its default hostname.
+const SHORT_ID_LENGTH: usize = 12;
+
+impl Engine {
+    /// Creates a container from an image of `images`. Nothing is left behind on failure, except new named volumes.
+    pub fn create(&self, config: Config, images: &ImageStore, image: &ImageRecord) -> Result<Container> {
+        let config = merge::with_image(config, &images.image_config(&image.id)?.config);
+        let mut record = self.new_record(config)?;
+        record.image_id = image.id.to_string();
+        let _lock = self.lock()?;
+        record.config.name = self.choose_name(&record)?;
+        if record.config.security.user_namespace {
+            record.first_host_id = Some(self.free_host_ids()?);
+        }
+        let dir = self.container_dir(&record.id);
+        create_private_dir(&dir)?;
+        if let Err(error) = self.create_files(&mut record, images, image) {
+            // The first error is the one to report.
+            host_fs::remove_all(&self.name_link(&record.config.name)).ok();
+            self.delete_files(&record.id).and_then(|()| self.remove_anonymous_volumes(&record.config)).ok();
+            return Err(error);
+        }
+        Ok(Container { record, status: Status::default(), dir })
+    }
+
+    /// Validates a complete configuration and gives it an ID.
+    pub(crate) fn new_record(&self, mut config: Config) -> Result<Record> {
+        validate::config(&config, &info::machine())?;
+        validate::host_paths(&config)?;
+        let id = new_id()?;
+        if let NetworkMode::Container(reference) = &mut config.network {
+            let other = self.container(reference)?;
+            config.hostname.clone_from(&other.config().hostname);
+            *reference = other.record.id;
+        } else if config.hostname.is_empty() && config.network == NetworkMode::Host {
+            config.hostname = info::machine().hostname;
+        } else if config.hostname.is_empty() {
+            config.hostname = id[..SHORT_ID_LENGTH].to_owned();
+        }
+        Ok(Record { id, created_at: info::now_nanos(), config, ..Record::default() })
+    }
+
+    /// Makes the container exist.
+    pub(crate) fn save_record(&self, record: &Record) -> Result<()> {
+        let path = self.container_dir(&record.id).join(CONFIG_FILE);
+        Ok(host_fs::replace(&path, &coracle_json::to_vec(record)?, !record.config.auto_remove)?)
+    }
+
+    fn choose_name(&self, record: &Record) -> Result<String> {
+        let name = record.config.name.strip_prefix('/').unwrap_or(&record.config.name);
+        if record.config.name.is_empty() {
+            let free = names::suggestions(&record.id).find(|name| self.id_named(name).is_none());
+            return Ok(free.unwrap_or_else(|| record.id.clone()));
+        }
+        names::validate("container", name)?;
+        match self.id_named(name) {
+            None => Ok(name.to_owned()),
+            Some(id) => Err(Error::Conflict(format!(
+                "the container name \"/{name}\" is already in use by container {id:?}: remove that container or choose another name"
+            ))),
+        }
+    }
+
+    fn free_host_ids(&self) -> Result<u32> {
+        let used: BTreeSet<u32> = self.records()?.iter().filter_map(|record| record.first_host_id).collect();
+        let free = HOST_IDS.step_by(USER_NAMESPACE_IDS as usize).find(|first| !used.contains(first));
+        free.ok_or_else(|| Error::Conflict("no IDs are left for a user namespace: remove some containers".to_owned()))
+    }
+
+    fn create_files(&self, record: &mut Record, images: &ImageStore, image: &ImageRecord) -> Result<()> {
+        images.add_lease(&record.id, image)?;
+        let root = Root { layers: images.layer_dirs(&image.layers), ..Root::default() };
+        for mount in &mut record.config.mounts {
+            let MountSource::Volume { name, populate } = &mut mount.source else { continue };
+            *name = self.ensure_volume(name, BTreeMap::new())?.name;
+            let path = self.volume_path(name);
+            if *populate && std::fs::read_dir(&path).is_ok_and(|mut entries| entries.next().is_none()) {
+                root.copy_from_layers(&mount.target, &path).inspect_err(|_| {
+                    // A partly filled volume would not be filled again.
+                    for entry in std::fs::read_dir(&path).into_iter().flatten().flatten() {
+                        host_fs::remove_all(&entry.path()).ok();
+                    }
+                })?;
+            }
+        }
+        let link = self.name_link(&record.config.name);
+        host_fs::remove_all(&link)?;
+        std::os::unix::fs::symlink(&record.id, &link).context(|| format!("create {}", link.display()))?;
+        self.save_record(record)
+    }
+}

@@ -1,0 +1,174 @@
+//! Checks a container's configuration before anything is created.
+
+use std::collections::BTreeSet;
+use std::path::{Component, Path};
+
+use coracle_host::caps::Caps;
+use coracle_host::fs as host_fs;
+use coracle_host::info::Machine;
+
+use crate::{Config, Dns, Error, MountSource, NetworkMode, Resources, RestartPolicy, Result, names, signal_number};
+
+/// Source: Docker's `linuxMinMemory`.
+const MEMORY_BYTES_MIN: u64 = 6 << 20;
+/// Each published port takes a descriptor of the monitor and a rule.
+const PORTS_MAX: usize = 1024;
+/// Source: linux `HOST_NAME_MAX`.
+const HOSTNAME_BYTES_MAX: usize = 64;
+
+/// Fails with the message of the first problem that is present.
+fn reject(problems: &[(bool, &str)]) -> Result<()> {
+    problems.iter().find(|(is_present, _)| *is_present).map_or(Ok(()), |(_, text)| Err(Error::Invalid((*text).into())))
+}
+
+pub(super) fn config(config: &Config, machine: &Machine) -> Result<()> {
+    let security = &config.security;
+    let has_stop_signal = config.stop_signal.is_empty() || signal_number(&config.stop_signal).is_some();
+    let shares_namespace =
+        security.host_pid || security.host_ipc || matches!(config.network, NetworkMode::Container(_));
+    reject(&[
+        (config.arguments().first().is_none_or(String::is_empty), "no command specified"),
+        (config.auto_remove && config.restart != RestartPolicy::No, "conflicting options: --restart and --rm"),
+        (!has_stop_signal, &format!("invalid stop signal {:?}", config.stop_signal)),
+        (security.user_namespace && security.privileged, "conflicting options: --userns and --privileged"),
+        (
+            security.user_namespace && shares_namespace,
+            "--userns conflicts with --pid host, --ipc host and --network container:",
+        ),
+        (security.host_ipc && config.shm_size.is_some(), "conflicting options: --shm-size and --ipc host"),
+    ])?;
+    let is_capability = |name: &&String| name.eq_ignore_ascii_case("ALL") || Caps::from_name(name).is_some();
+    if let Some(name) = security.cap_add.iter().chain(&security.cap_drop).find(|name| !is_capability(name)) {
+        return Err(Error::Invalid(format!("unknown capability {name:?}: capabilities(7) lists the names")));
+    }
+    network(config)?;
+    sysctls(config)?;
+    mounts(config)?;
+    resources(&config.resources, machine)
+}
+
+fn network(config: &Config) -> Result<()> {
+    let sets_files = !config.hostname.is_empty() || config.dns != Dns::default() || !config.extra_hosts.is_empty();
+    reject(&[
+        (
+            config.network != NetworkMode::Bridge && !config.ports.is_empty(),
+            &format!("conflicting options: published ports and --network {}", config.network),
+        ),
+        (
+            matches!(config.network, NetworkMode::Container(_)) && sets_files,
+            "--network container: conflicts with --hostname, --add-host and the DNS options",
+        ),
+        (config.ports.len() > PORTS_MAX, &format!("more than {PORTS_MAX} published ports: use --network host")),
+        (config.hostname.len() > HOSTNAME_BYTES_MAX, "the hostname is longer than 64 bytes"),
+    ])?;
+    // These become fields in /etc/hosts and /etc/resolv.conf.
+    let hosts = config.extra_hosts.iter().map(|(name, _)| name).chain([&config.hostname]);
+    let mut fields = hosts.chain(&config.dns.searches).chain(&config.dns.options);
+    match fields.find(|field| !field.chars().all(|c| c.is_ascii_alphanumeric() || "-_.:".contains(c))) {
+        Some(field) => Err(Error::Invalid(format!("invalid host name or DNS option {field:?}"))),
+        None => Ok(()),
+    }
+}
+
+/// Only sysctls of the container's own namespaces are allowed. Source: runc `validate.sysctl`.
+fn sysctls(config: &Config) -> Result<()> {
+    let own_network = matches!(config.network, NetworkMode::Bridge | NetworkMode::None);
+    for name in config.sysctls.keys() {
+        let is_ipc =
+            ["kernel.msg", "kernel.sem", "kernel.shm", "fs.mqueue."].iter().any(|start| name.starts_with(start));
+        let is_own = (is_ipc && !config.security.host_ipc) || (name.starts_with("net.") && own_network);
+        reject(&[(!is_own, &format!("sysctl {name:?} is not allowed: it would change more than this container"))])?;
+    }
+    Ok(())
+}
+
+fn mounts(config: &Config) -> Result<()> {
+    let mut targets = BTreeSet::new();
+    for mount in &config.mounts {
+        let target = &mount.target;
+        let is_clean = target.is_absolute() && !target.components().any(|part| part == Component::ParentDir);
+        reject(&[
+            (!is_clean, &format!("invalid mount path {target:?}: it must be absolute and without \"..\"")),
+            (target == Path::new("/"), "invalid mount path: it cannot be \"/\""),
+            (!targets.insert(target), &format!("duplicate mount point {target:?}")),
+        ])?;
+        if let MountSource::Volume { name, .. } = &mount.source
+            && !name.is_empty()
+        {
+            let hint = |error| Error::Invalid(format!("{error}; for a directory of the host, use an absolute path"));
+            names::validate("volume", name).map_err(hint)?;
+        }
+    }
+    Ok(())
+}
+
+fn resources(resources: &Resources, machine: &Machine) -> Result<()> {
+    let Resources { memory, memory_swap, memory_reservation, nano_cpus, cpu_period, cpu_quota, .. } = *resources;
+    let is_outside = |value: u64, range: std::ops::RangeInclusive<u64>| value != 0 && !range.contains(&value);
+    let cpus = machine.cpus as u64;
+    reject(&[
+        (is_outside(memory, MEMORY_BYTES_MIN..=u64::MAX), "the minimum memory limit is 6MB"),
+        (memory_swap != 0 && memory == 0, "--memory-swap needs --memory"),
+        (memory_swap > 0 && memory_swap.unsigned_abs() < memory, "--memory-swap must not be less than --memory"),
+        (memory != 0 && memory_reservation > memory, "--memory-reservation must not be more than --memory"),
+        (nano_cpus != 0 && (cpu_period != 0 || cpu_quota != 0), "--cpus conflicts with --cpu-period and --cpu-quota"),
+        (is_outside(nano_cpus, 10_000_000..=cpus * 1_000_000_000), &format!("--cpus must be from 0.01 to {cpus}")),
+        (is_outside(cpu_period, 1000..=1_000_000), "--cpu-period must be from 1000 to 1000000 microseconds"),
+        (cpu_quota < -1 || (1..1000).contains(&cpu_quota), "--cpu-quota must be at least 1000 microseconds"),
+        (is_outside(resources.cpu_shares, 2..=262_144), "--cpu-shares must be from 2 to 262144"),
+        (is_outside(resources.io_weight.into(), 10..=1000), "--blkio-weight must be from 10 to 1000"),
+        (!(-1000..=1000).contains(&resources.oom_score_adj), "--oom-score-adj must be from -1000 to 1000"),
+    ])
+}
+
+/// Checks that the files and devices of the host exist.
+pub(super) fn host_paths(config: &Config) -> Result<()> {
+    for mount in &config.mounts {
+        if let MountSource::Bind(path) = &mount.source {
+            reject(&[(!path.exists(), &format!("the bind source {path:?} does not exist"))])?;
+        }
+    }
+    for path in config.devices.iter().map(|device| Path::new(&device.source)) {
+        reject(&[(host_fs::device_node(path).is_none(), &format!("{path:?} is not a device"))])?;
+    }
+    for path in config.resources.io_rates.iter().map(|rate| &rate.device) {
+        let is_block_device = host_fs::device_node(path).is_some_and(|node| !node.character);
+        reject(&[(!is_block_device, &format!("{path:?} is not a block device"))])?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Mount;
+
+    fn bind(target: &str) -> Mount {
+        Mount { source: MountSource::Bind("/".into()), target: target.into(), read_only: false }
+    }
+
+    #[test]
+    fn rejects_invalid_configurations() {
+        let cases: [(fn(&mut Config), &str); 10] = [
+            (|config| config.command.clear(), "no command"),
+            (|config| config.hostname = "a\n1.2.3.4 b".into(), "invalid host name"),
+            (|config| config.security.cap_add.push("FLY".into()), "unknown capability"),
+            (|config| config.mounts = vec![bind("data")], "must be absolute"),
+            (|config| config.mounts = vec![bind("/a"), bind("/a/")], "duplicate mount point"),
+            (|config| config.resources.memory = 1024, "6MB"),
+            (|config| config.resources.nano_cpus = 3_000_000_000, "from 0.01 to 2"),
+            (|config| config.sysctls = [("vm.swappiness".into(), "1".into())].into(), "not allowed"),
+            (|config| (config.auto_remove, config.restart) = (true, RestartPolicy::Always), "--restart and --rm"),
+            (|config| config.stop_signal = "SIGNOPE".into(), "invalid stop signal"),
+        ];
+        let machine = Machine { cpus: 2, ..Machine::default() };
+        let valid = Config { command: vec!["true".into()], ..Config::default() };
+        config(&valid, &machine).expect("a valid configuration");
+        for (change, expected) in cases {
+            let mut invalid = valid.clone();
+            change(&mut invalid);
+            let error = config(&invalid, &machine).expect_err(expected).to_string();
+            assert!(error.contains(expected), "{error}");
+        }
+    }
+}

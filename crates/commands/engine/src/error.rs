@@ -1,0 +1,50 @@
+//! Errors of the engine.
+
+/// The result of an engine call.
+pub type Result<T> = std::result::Result<T, Error>;
+
+/// A failed engine call.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    #[error("No such container: {0}")]
+    NoSuchContainer(String),
+    #[error("No such volume: {0}")]
+    NoSuchVolume(String),
+    /// The request cannot be met as given.
+    #[error("{0}")]
+    Invalid(String),
+    /// A name or port is taken, or the container is in the wrong state.
+    #[error("{0}")]
+    Conflict(String),
+    /// A failure in another process or in the network, as text.
+    #[error("{0}")]
+    Failed(String),
+    #[error(transparent)]
+    Host(#[from] coracle_host::Error),
+    #[error(transparent)]
+    Runtime(#[from] coracle_cri::Error),
+    #[error(transparent)]
+    Image(#[from] coracle_image::Error),
+}
+
+impl From<coracle_host_net::Error> for Error {
+    fn from(error: coracle_host_net::Error) -> Self {
+        Self::Failed(error.chain())
+    }
+}
+
+impl From<coracle_json::Error> for Error {
+    fn from(error: coracle_json::Error) -> Self {
+        Self::Failed(error.to_string())
+    }
+}
+
+impl Error {
+    /// Returns 127 if the container's program does not exist, and 126 if it cannot be executed.
+    #[must_use]
+    pub fn program_exit_code(&self) -> Option<u8> {
+        let text = self.to_string();
+        let is_missing = text.ends_with("no such file or directory") || text.ends_with("not found in $PATH");
+        (text.starts_with("exec: ") || text.starts_with("exec ")).then_some(if is_missing { 127 } else { 126 })
+    }
+}

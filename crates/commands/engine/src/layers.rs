@@ -1,0 +1,131 @@
+//! A container's root file system: its layers and mounts, its changes, and images made from it.
+
+use std::os::fd::{AsRawFd as _, OwnedFd};
+use std::path::PathBuf;
+
+use coracle_host::userns::{self, IdMap, IdRange};
+use coracle_host::{Context as _, mount};
+use coracle_image::{Change, Commit, History, ImageConfig, ImageRecord, Reference};
+use coracle_json::json;
+use coracle_runtime::standalone::{self, Root};
+
+use crate::container::USER_NAMESPACE_IDS;
+use crate::{Container, Engine, MountSource, Phase, Result};
+
+/// The mount points that every container gets in its writable layer, unless its image has them.
+pub const MOUNT_POINTS: [&str; 6] = ["/dev", "/proc", "/sys", "/etc/hostname", "/etc/hosts", "/etc/resolv.conf"];
+
+impl Engine {
+    /// Returns the layers and the user's mounts of a container.
+    pub(crate) fn root(&self, container: &Container) -> Result<Root> {
+        let config = container.config();
+        let (layers, work) = match &container.record.step {
+            Some(step) => (step.layers.clone(), step.work.clone()),
+            None => (self.layer_dirs(container)?, container.dir.join("work")),
+        };
+        let mounts = config.mounts.iter().map(|mount| standalone::Mount {
+            source: self.mount_source(&mount.source),
+            target: mount.target.clone(),
+            read_only: mount.read_only,
+        });
+        Ok(Root {
+            dir: container.dir.clone(),
+            layers,
+            upper: container.upper_dir(),
+            work,
+            volatile: config.auto_remove,
+            read_only: config.security.read_only,
+            mounts: mounts.collect(),
+            users: container.id_map(),
+        })
+    }
+
+    fn mount_source(&self, source: &MountSource) -> standalone::MountSource {
+        match source {
+            MountSource::Bind(path) => standalone::MountSource::Path(path.clone()),
+            MountSource::Volume { name, .. } => standalone::MountSource::Path(self.volume_path(name)),
+            MountSource::Tmpfs { size, mode, exec } => {
+                let mut options = vec![("mode".to_owned(), format!("{:o}", mode.unwrap_or(0o1777)))];
+                options.extend(size.map(|size| ("size".to_owned(), size.to_string())));
+                standalone::MountSource::Tmpfs { options, exec: *exec }
+            }
+        }
+    }
+
+    /// Returns the directories of the layers of a container's image, the lowest first.
+    pub fn layer_dirs(&self, container: &Container) -> Result<Vec<PathBuf>> {
+        let images = self.images()?;
+        Ok(images.layer_dirs(&images.leased_image(container.id())?.layers))
+    }
+
+    /// Returns the files that differ from the container's image, sorted by path.
+    pub fn diff(&self, container: &Container) -> Result<Vec<Change>> {
+        if !container.upper_dir().exists() {
+            return Ok(Vec::new());
+        }
+        Ok(coracle_image::changes(&container.upper_dir(), &self.layer_dirs(container)?, &mount_points(container))?)
+    }
+
+    /// Returns the configuration of the container's image, with the container's own settings applied.
+    pub fn image_config(&self, container: &Container) -> Result<ImageConfig> {
+        let images = self.images()?;
+        let mut image = ImageConfig::clone(&images.image_config(&images.leased_image(container.id())?.id)?);
+        let (config, process) = (container.config().clone(), &mut image.config);
+        let volumes = config.mounts.iter().filter(|mount| match &mount.source {
+            MountSource::Volume { name, .. } => self.volume(name).is_ok_and(|volume| volume.is_anonymous()),
+            _ => false,
+        });
+        process.volumes.extend(volumes.map(|mount| (mount.target.to_string_lossy().into_owned(), json!({}))));
+        process.exposed_ports.extend(config.exposed_ports.into_iter().map(|port| (port, json!({}))));
+        (process.entrypoint, process.cmd) = (config.entrypoint.unwrap_or_default(), config.command);
+        (process.env, process.labels) = (config.environment, config.labels);
+        (process.user, process.working_dir, process.stop_signal) =
+            (config.user, config.working_dir, config.stop_signal);
+        Ok(image)
+    }
+
+    /// Makes an image of the container's files, without its mounts. With `pause`, a running container is paused meanwhile.
+    /// The process must have one thread.
+    pub fn commit(
+        &self,
+        container: &Container,
+        (config, history): (ImageConfig, History),
+        names: &[Reference],
+        pause: bool,
+    ) -> Result<ImageRecord> {
+        let images = self.images()?;
+        let parent = images.leased_image(container.id())?;
+        let mut upper = container.upper_dir();
+        let mut _mapped = None;
+        if !upper.exists() {
+            upper = container.dir.join("empty");
+            std::fs::create_dir_all(&upper).context(|| format!("create {}", upper.display()))?;
+        } else if let Some(first_host_id) = container.record.first_host_id {
+            let mapped = _mapped.insert(with_container_ids(&upper, first_host_id)?);
+            upper = format!("/proc/self/fd/{}/.", mapped.as_raw_fd()).into();
+        }
+        let group = self.cgroups()?.group(&self.names.cgroup(container.id()))?;
+        let pauses = pause && container.status.phase == Phase::Running;
+        if pauses {
+            group.freeze(true)?;
+        }
+        let exclude = mount_points(container);
+        let image = images.commit(Commit { parent: &parent, upper: &upper, exclude: &exclude, config, history, names });
+        if pauses {
+            group.freeze(false)?;
+        }
+        Ok(image?)
+    }
+}
+
+/// Returns a mount of `dir` in which files have the owners that the container's user namespace sees.
+fn with_container_ids(dir: &std::path::Path, first_host_id: u32) -> Result<OwnedFd> {
+    let reversed = vec![IdRange { inside: first_host_id, outside: 0, length: USER_NAMESPACE_IDS }];
+    let users = userns::create(&IdMap { uids: reversed.clone(), gids: reversed }, &[])?;
+    Ok(mount::clone_mapped(dir, &users.user)?)
+}
+
+fn mount_points(container: &Container) -> Vec<PathBuf> {
+    let targets = container.config().mounts.iter().map(|mount| mount.target.clone());
+    MOUNT_POINTS.iter().map(PathBuf::from).chain(targets).collect()
+}

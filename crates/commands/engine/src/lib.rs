@@ -1,0 +1,80 @@
+//! The container engine: containers and volumes outside of pods, with Docker's semantics.
+//!
+//! There is no daemon. Containers are directories below `<data-dir>/engine`, which commands share under file locks. A running
+//! container has a monitor process, which holds its address and ports, applies its restart policy and cleans up after it,
+//! and a shim of the runtime, which is its parent. The monitor is this executable, so the binary must call
+//! [`run_internal_command`] first thing in `main`.
+//!
+//! The engine shares only the image store with a cluster. Its cgroups, bridge and nftables tables are its own, so the kubelet
+//! never sees its containers. All calls block.
+
+mod config;
+mod container;
+mod control;
+mod copy;
+mod create;
+mod error;
+mod layers;
+mod monitor;
+mod names;
+mod network;
+mod reset;
+mod step;
+mod store;
+mod usage;
+mod volumes;
+
+use std::path::{Path, PathBuf};
+
+pub use config::{
+    Config, Device, Dns, IoRate, Mount, MountSource, NetworkMode, PortBinding, Protocol, Resources, RestartPolicy,
+    Seccomp, Security,
+};
+pub use container::{Address, Container, Phase, Record, Status};
+pub use control::{Started, Waiter};
+pub use copy::CopyOptions;
+pub use coracle_host::cgroup::IoLimitKind;
+use coracle_image::ImageStore;
+pub use coracle_runtime::standalone::{Exec, Shim, Streams, signal_number};
+pub use error::{Error, Result};
+pub use layers::MOUNT_POINTS;
+use names::HostNames;
+pub use reset::{data_dirs_on_host, reset};
+pub use step::Step;
+pub use usage::Usage;
+pub use volumes::Volume;
+
+/// The containers and volumes of one data directory.
+#[derive(Debug, Clone)]
+pub struct Engine {
+    data_dir: PathBuf,
+    names: HostNames,
+}
+
+impl Engine {
+    /// Opens the engine of a data directory, which need not exist yet. Fails unless this process is root.
+    pub fn open(data_dir: &Path) -> Result<Self> {
+        if !rustix::process::geteuid().is_root() {
+            return Err(Error::Invalid("containers need root: run this command with sudo".to_owned()));
+        }
+        let data_dir = names::canonical(data_dir);
+        Ok(Self { names: HostNames::of(&data_dir), data_dir })
+    }
+
+    /// Opens the image store that the engine shares with the node.
+    pub fn images(&self) -> Result<ImageStore> {
+        let dir = self.data_dir.join("node/images");
+        store::create_private_dir(&self.data_dir)?;
+        Ok(ImageStore::open(coracle_image::Config { dir, ..coracle_image::Config::default() })?)
+    }
+}
+
+/// Runs the internal subcommand that `arguments` (starting with the program name) select, and returns its exit code.
+/// Returns `None` for any other command line. Must be called before any thread is started.
+#[must_use]
+pub fn run_internal_command(arguments: &[String]) -> Option<i32> {
+    match arguments {
+        [_, command, data_dir, id] if command == monitor::COMMAND => Some(monitor::main(Path::new(data_dir), id)),
+        _ => None,
+    }
+}

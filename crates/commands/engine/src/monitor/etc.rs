@@ -1,0 +1,72 @@
+//! A container's `/etc/hostname`, `/etc/hosts` and `/etc/resolv.conf`, which are written anew at each start.
+
+use std::net::{IpAddr, Ipv4Addr};
+
+use coracle_host::Context as _;
+
+use crate::{Container, Dns, NetworkMode, Result};
+
+pub(super) const FILES: [&str; 3] = ["hostname", "hosts", "resolv.conf"];
+const LOCALHOST: &str = "127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-loopback\n";
+/// The servers behind systemd-resolved's stub, which a container cannot reach.
+const SYSTEMD_RESOLV_CONF: &str = "/run/systemd/resolve/resolv.conf";
+
+/// Writes the files into the container's directory. `peer` is the container whose network it shares.
+pub(super) fn write(container: &Container, ip: Option<Ipv4Addr>, peer: Option<&Container>) -> Result<()> {
+    let config = container.config();
+    let on_host = config.network == NetworkMode::Host;
+    let mut hosts = if on_host { read_optional("/etc/hosts") + "\n" } else { LOCALHOST.to_owned() };
+    let own = ip.map(|ip| (config.hostname.clone(), IpAddr::V4(ip)));
+    hosts.extend(config.extra_hosts.iter().chain(&own).map(|(name, ip)| format!("{ip}\t{name}\n")));
+    let mut of_host = read_optional("/etc/resolv.conf");
+    if !on_host && of_host.contains("127.0.0.53") {
+        of_host = Some(read_optional(SYSTEMD_RESOLV_CONF)).filter(|text| !text.is_empty()).unwrap_or(of_host);
+    }
+    let contents = [format!("{}\n", config.hostname), hosts, resolv_conf(&of_host, &config.dns, on_host)];
+    for (name, content) in FILES.iter().zip(contents) {
+        let path = container.dir.join(name);
+        let written = match peer {
+            Some(peer) => std::fs::copy(peer.dir.join(name), &path).map(drop),
+            None => std::fs::write(&path, content),
+        };
+        written.context(|| format!("write {}", path.display()))?;
+    }
+    Ok(())
+}
+
+/// A host need not have these files.
+fn read_optional(path: &str) -> String {
+    std::fs::read_to_string(path).unwrap_or_default()
+}
+
+/// Applies `dns` to the host's file. Off the host's network, only IPv4 servers that are not on its loopback are reachable.
+fn resolv_conf(of_host: &str, dns: &Dns, on_host: bool) -> String {
+    let is_reachable = |server: &str| on_host || server.parse::<Ipv4Addr>().is_ok_and(|ip| !ip.is_loopback());
+    let is_kept = |line: &&str| match line.split_whitespace().collect::<Vec<_>>().as_slice() {
+        ["nameserver", server, ..] => dns.servers.is_empty() && is_reachable(server),
+        ["search" | "domain", ..] => dns.searches.is_empty(),
+        ["options", ..] => dns.options.is_empty(),
+        _ => false,
+    };
+    let mut lines: Vec<String> = dns.servers.iter().map(|server| format!("nameserver {server}")).collect();
+    lines.extend(of_host.lines().filter(is_kept).map(str::to_owned));
+    // `--dns-search .` asks for no search domain.
+    lines.extend((dns.searches.iter().any(|name| name != ".")).then(|| format!("search {}", dns.searches.join(" "))));
+    lines.extend((!dns.options.is_empty()).then(|| format!("options {}", dns.options.join(" "))));
+    lines.into_iter().map(|line| line + "\n").collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn drops_unreachable_servers_and_applies_overrides() {
+        let of_host = "# comment\nnameserver 127.0.0.1\nnameserver 192.0.2.53\nsearch a.test\n";
+        assert_eq!(resolv_conf(of_host, &Dns::default(), false), "nameserver 192.0.2.53\nsearch a.test\n");
+        assert!(resolv_conf(of_host, &Dns::default(), true).contains("127.0.0.1"));
+        let servers = vec![Ipv4Addr::new(192, 0, 2, 1).into()];
+        let dns = Dns { servers, searches: vec![".".into()], options: vec!["ndots:2".into()] };
+        assert_eq!(resolv_conf(of_host, &dns, false), "nameserver 192.0.2.1\noptions ndots:2\n");
+    }
+}

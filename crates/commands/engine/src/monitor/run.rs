@@ -1,0 +1,146 @@
+//! One run of a container: its cgroup, shim and network.
+
+use std::path::PathBuf;
+
+use coracle_host::cgroup::{Cgroup, IoLimit, Limits};
+use coracle_host::{fs as host_fs, info};
+use coracle_runtime::standalone::{Network, ShimProgram};
+
+use super::{etc, spec};
+use crate::network::{self, Attachment};
+use crate::{Container, Engine, Error, NetworkMode, Phase, Resources, Result, Shim, Status, Streams};
+
+/// The CFS period for `--cpus`, in microseconds.
+const CPU_PERIOD: u64 = 100_000;
+
+pub(super) struct Run {
+    pub shim: Shim,
+    cgroup: String,
+    network: Option<Attachment>,
+}
+
+impl Run {
+    /// Starts the container and saves its status. Leaves nothing on the host on failure.
+    pub fn start(
+        engine: &Engine,
+        container: &mut Container,
+        program: &ShimProgram,
+        streams: &Streams,
+        terminal_size: Option<(u16, u16)>,
+    ) -> Result<Self> {
+        let (network, peer) = network_of(engine, container)?;
+        let (cgroups, cgroup) = (engine.cgroups()?, engine.names.cgroup(container.id()));
+        let resources = &container.config().resources;
+        if resources.pids > 0 && !cgroups.has_controller("pids") {
+            return Err(Error::Invalid("cannot enforce --pids-limit: this host has no pids cgroup controller".into()));
+        }
+        let spec = spec::container(engine, container, network, terminal_size)?;
+        let group = cgroups.group(&cgroup)?;
+        let spawned = set_up_cgroup(&group, resources).and_then(|()| Ok(Shim::spawn(program, &spec, cgroups)?));
+        let shim = spawned.inspect_err(|_| drop(group.remove()))?;
+        let mut run = Self { shim, cgroup, network: None };
+        match run.launch(engine, container, peer.as_ref(), streams) {
+            Ok(()) => Ok(run),
+            Err(error) => {
+                // The first error is the one to report.
+                run.tear_down(engine).ok();
+                Err(error)
+            }
+        }
+    }
+
+    fn launch(
+        &mut self,
+        engine: &Engine,
+        container: &mut Container,
+        peer: Option<&Container>,
+        streams: &Streams,
+    ) -> Result<()> {
+        let shim_pid = self.shim.pid()?;
+        if container.config().network == NetworkMode::Bridge {
+            self.network = Some(network::attach(&engine.names, &netns_of(shim_pid), &container.config().ports)?);
+        }
+        let address = self.network.as_ref().map(|network| network.address);
+        etc::write(container, address.map(|address| address.ip), peer)?;
+        let started_at = info::now_nanos();
+        container.status = Status {
+            phase: Phase::Running,
+            pid: self.shim.start(streams)?,
+            shim_pid,
+            started_at,
+            finished_at: container.status.finished_at,
+            restart_count: container.status.restart_count,
+            address,
+            ports: self.network.iter().flat_map(|network| network.ports.iter().copied()).collect(),
+            ..Status::default()
+        };
+        engine.save_status(container)
+    }
+
+    /// Lets a paused container handle its stop signal.
+    pub fn thaw(&self, engine: &Engine) {
+        if let Some(group) = engine.cgroups().ok().and_then(|cgroups| cgroups.group(&self.cgroup).ok()) {
+            // If this fails, SIGKILL follows after the grace period.
+            group.freeze(false).ok();
+        }
+    }
+
+    /// Kills what is left of the container, and removes its network and cgroup.
+    pub fn tear_down(self, engine: &Engine) -> Result<()> {
+        // The link goes while the shim still holds its namespace, which the kernel would destroy only later.
+        let detached = self.network.map_or(Ok(()), |network| network.detach(&engine.names));
+        // A shim that has died needs no shutdown.
+        self.shim.shut_down().ok();
+        engine.cgroups()?.group(&self.cgroup)?.remove()?;
+        detached
+    }
+}
+
+fn netns_of(pid: i32) -> PathBuf {
+    format!("/proc/{pid}/ns/net").into()
+}
+
+/// Returns the container's network namespace, and the container that it shares it with.
+fn network_of(engine: &Engine, container: &Container) -> Result<(Network, Option<Container>)> {
+    match &container.config().network {
+        NetworkMode::Bridge | NetworkMode::None => Ok((Network::New, None)),
+        NetworkMode::Host => Ok((Network::Host, None)),
+        NetworkMode::Container(id) => {
+            let peer = engine.load(id)?;
+            if !peer.status.phase.has_processes() {
+                return Err(peer.conflict("is not running, so its network cannot be joined: start it first"));
+            }
+            Ok((Network::Existing(netns_of(peer.status.shim_pid)), Some(peer)))
+        }
+    }
+}
+
+fn set_up_cgroup(group: &Cgroup<'_>, resources: &Resources) -> Result<()> {
+    group.create()?;
+    let (cpu_period, cpu_quota) = match resources.nano_cpus {
+        0 => (resources.cpu_period, resources.cpu_quota),
+        nano_cpus => (CPU_PERIOD, (nano_cpus * CPU_PERIOD / 1_000_000_000).cast_signed()),
+    };
+    let memory = resources.memory.cast_signed();
+    let (cpu_shares, pids) = (resources.cpu_shares, resources.pids);
+    group.set(&Limits { cpu_shares, cpu_quota, cpu_period, memory, pids, ..Limits::default() })?;
+    let (cpuset_cpus, cpuset_mems) = (resources.cpuset_cpus.clone(), resources.cpuset_mems.clone());
+    group.set(&Limits { cpuset_cpus, cpuset_mems, ..Limits::default() }).map_err(|error| {
+        Error::Invalid(format!("the requested CPUs or memory nodes are not available on this host: {error}"))
+    })?;
+    if resources.memory_swap < 0 || resources.memory_swap > memory {
+        group.allow_swap(resources.memory, u64::try_from(resources.memory_swap.saturating_sub(memory)).ok())?;
+    }
+    if resources.memory_reservation > 0 {
+        group.reserve_memory(resources.memory_reservation)?;
+    }
+    if resources.io_weight > 0 {
+        group.set_io_weight(resources.io_weight)?;
+    }
+    for rate in &resources.io_rates {
+        let node = host_fs::device_node(&rate.device);
+        let node = node.ok_or_else(|| Error::Invalid(format!("{:?} is not a block device", rate.device)))?;
+        group.limit_io(IoLimit { kind: rate.kind, device: (node.major, node.minor), rate: rate.rate })?;
+    }
+    Ok(())
+}

@@ -1,0 +1,112 @@
+//! Translates a container into what the runtime runs.
+
+use std::path::Path;
+
+use coracle_cri::{self as cri, NamespaceMode, SecurityProfile};
+use coracle_runtime::standalone::{self, Mount, MountSource, Network};
+
+use super::etc;
+use crate::{Container, Engine, Result, Seccomp, Security};
+
+/// Source: Docker's `oci/defaults.go`.
+const MASKED_PATHS: [&str; 12] = [
+    "/proc/asound",
+    "/proc/acpi",
+    "/proc/interrupts",
+    "/proc/kcore",
+    "/proc/keys",
+    "/proc/latency_stats",
+    "/proc/timer_list",
+    "/proc/timer_stats",
+    "/proc/sched_debug",
+    "/proc/scsi",
+    "/sys/firmware",
+    "/sys/devices/virtual/powercap",
+];
+const READONLY_PATHS: [&str; 5] = ["/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger"];
+
+pub(super) fn container(
+    engine: &Engine,
+    container: &Container,
+    network: Network,
+    terminal_size: Option<(u16, u16)>,
+) -> Result<standalone::Container> {
+    let config = container.config();
+    let mut root = engine.root(container)?;
+    for name in etc::FILES {
+        let target = Path::new("/etc").join(name);
+        if !config.mounts.iter().any(|mount| mount.target == target) {
+            let source = MountSource::Path(container.dir.join(name));
+            root.mounts.push(Mount { source, target, read_only: config.security.read_only });
+        }
+    }
+    if let Some(size) = config.shm_size {
+        let options = vec![("size".to_owned(), size.to_string()), ("mode".to_owned(), "1777".to_owned())];
+        let source = MountSource::Tmpfs { options, exec: false };
+        root.mounts.insert(0, Mount { source, target: "/dev/shm".into(), read_only: false });
+    }
+    Ok(standalone::Container {
+        root,
+        config: process(container),
+        user: config.user.clone(),
+        groups: config.groups.clone(),
+        hostname: config.hostname.clone(),
+        network,
+        sysctls: config.sysctls.clone().into_iter().collect(),
+        cgroup: engine.names.cgroup(container.id()),
+        terminal_size,
+        stop: (config.stop_signal_number(), config.stop_seconds(None).unwrap_or(u64::MAX)),
+        instance: engine.names.instance.clone(),
+    })
+}
+
+fn process(container: &Container) -> cri::ContainerConfig {
+    let config = container.config();
+    let variables = config.environment.iter().filter_map(|entry| entry.split_once('='));
+    let devices = config.devices.iter().map(|device| cri::Device {
+        container_path: device.target.clone(),
+        host_path: device.source.clone(),
+        permissions: device.permissions.clone(),
+    });
+    let log_path = container.record.step.is_none().then(|| container.log_path().to_string_lossy().into_owned());
+    let resources =
+        cri::LinuxContainerResources { oom_score_adj: config.resources.oom_score_adj, ..Default::default() };
+    cri::ContainerConfig {
+        command: config.arguments(),
+        working_dir: config.working_dir.clone(),
+        envs: variables.map(|(name, value)| (name.to_owned(), value.to_owned())).collect(),
+        devices: devices.collect(),
+        log_path: log_path.unwrap_or_default(),
+        stdin: config.open_stdin,
+        stdin_once: config.stdin_once,
+        tty: config.tty,
+        linux: cri::LinuxContainerConfig { resources, security_context: security_context(&config.security) },
+        ..cri::ContainerConfig::default()
+    }
+}
+
+fn security_context(security: &Security) -> cri::ContainerSecurityContext {
+    let restricted = |paths: &[&str]| paths.iter().filter(|_| !security.privileged).map(ToString::to_string).collect();
+    let mode = |of_host: bool| if of_host { NamespaceMode::Node } else { NamespaceMode::Container };
+    let apparmor = security.apparmor.as_deref().map(|name| match name {
+        "unconfined" => SecurityProfile::Unconfined,
+        name => SecurityProfile::Localhost(name.to_owned()),
+    });
+    let (pid, ipc) = (mode(security.host_pid), mode(security.host_ipc));
+    cri::ContainerSecurityContext {
+        add_capabilities: security.cap_add.clone(),
+        drop_capabilities: security.cap_drop.clone(),
+        privileged: security.privileged,
+        no_new_privs: security.no_new_privileges,
+        masked_paths: restricted(&MASKED_PATHS),
+        readonly_paths: restricted(&READONLY_PATHS),
+        seccomp: match &security.seccomp {
+            Seccomp::Default => SecurityProfile::RuntimeDefault,
+            Seccomp::Unconfined => SecurityProfile::Unconfined,
+            Seccomp::File(path) => SecurityProfile::Localhost(path.clone()),
+        },
+        apparmor,
+        namespaces: cri::NamespaceOptions { pid, ipc, ..cri::NamespaceOptions::default() },
+        ..cri::ContainerSecurityContext::default()
+    }
+}

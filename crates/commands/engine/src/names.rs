@@ -1,0 +1,77 @@
+//! Names: those of an engine's host resources, and those of containers and volumes.
+
+use std::path::{Path, PathBuf};
+
+use crate::{Error, Result};
+
+const DEFAULT_DATA_DIR: &str = "/var/lib/coracle";
+/// The limit of a file name.
+const NAME_BYTES_MAX: usize = 255;
+const ADJECTIVES: [&str; 16] = [
+    "brave", "bright", "calm", "eager", "fair", "gentle", "happy", "jolly", "keen", "lively", "merry", "nimble",
+    "proud", "quiet", "steady", "swift",
+];
+const NOUNS: [&str; 16] = [
+    "avocet", "curlew", "dunlin", "egret", "fulmar", "gannet", "grebe", "heron", "osprey", "otter", "petrel", "plover",
+    "puffin", "salmon", "teal", "tern",
+];
+
+/// The host resources of an engine, unique to its data directory.
+#[derive(Debug, Clone)]
+pub(crate) struct HostNames {
+    /// Names the top-level cgroup and the directory in `/run`, and prefixes the nftables tables.
+    pub instance: String,
+    pub bridge: String,
+    /// 0 for the default data directory.
+    pub hash: u32,
+}
+
+impl HostNames {
+    pub fn of(data_dir: &Path) -> Self {
+        if data_dir == Path::new(DEFAULT_DATA_DIR) {
+            return Self { instance: "coracle-engine".to_owned(), bridge: "ceng0".to_owned(), hash: 0 };
+        }
+        // FNV-1a, because the names must be stable across releases.
+        let bytes = data_dir.as_os_str().as_encoded_bytes().iter();
+        let hash = bytes.fold(0x811c_9dc5_u32, |hash, byte| (hash ^ u32::from(*byte)).wrapping_mul(0x0100_0193));
+        Self { instance: format!("coracle-engine-{hash:08x}"), bridge: format!("ceng{hash:08x}"), hash }
+    }
+
+    pub fn run_dir(&self) -> PathBuf {
+        Path::new("/run").join(&self.instance)
+    }
+
+    pub fn cgroup(&self, child: &str) -> String {
+        format!("/{}/{child}", self.instance)
+    }
+}
+
+/// Resolves the symlinks in the part of an absolute path that exists.
+pub(crate) fn canonical(path: &Path) -> PathBuf {
+    match (path.canonicalize(), path.parent(), path.file_name()) {
+        (Ok(resolved), ..) => resolved,
+        (Err(_), Some(parent), Some(name)) => canonical(parent).join(name),
+        _ => path.to_owned(),
+    }
+}
+
+pub(crate) fn is_valid(name: &str) -> bool {
+    name.len() <= NAME_BYTES_MAX
+        && name.starts_with(|c: char| c.is_ascii_alphanumeric())
+        && name.chars().all(|c| c.is_ascii_alphanumeric() || "_.-".contains(c))
+}
+
+/// Checks the name of a container or volume.
+pub(crate) fn validate(kind: &str, name: &str) -> Result<()> {
+    if is_valid(name) {
+        return Ok(());
+    }
+    Err(Error::Invalid(format!("invalid {kind} name {name:?}: only [a-zA-Z0-9][a-zA-Z0-9_.-]* is allowed")))
+}
+
+/// Returns names for the container with this random ID, each less likely to be taken than the one before.
+pub(crate) fn suggestions(id: &str) -> impl Iterator<Item = String> {
+    let digit = |index: usize| id.chars().nth(index).and_then(|c| c.to_digit(16)).unwrap_or(0) as usize;
+    let base = format!("{}_{}", ADJECTIVES[digit(0)], NOUNS[digit(1)]);
+    (2..id.len()).map(move |end| format!("{base}{}", &id[2..end]))
+}

@@ -1,0 +1,73 @@
+//! Published ports: a socket reserves each, and DNAT rules forward it.
+
+use std::io::ErrorKind;
+use std::net::{IpAddr, Ipv4Addr, SocketAddrV4, TcpListener, UdpSocket};
+use std::os::fd::OwnedFd;
+
+use coracle_host_net::{HostNet as _, Kernel};
+use coracle_nft::{ChainHook, Expr, Family, Hook, Parts, Proto, Rule};
+use ipnet::IpNet;
+
+use crate::{Error, PortBinding, Protocol, Result};
+
+/// After the host ports of pods and before the Service rules.
+const PRIORITY_DESTINATION_NAT: i32 = -103;
+const PRIORITY_SOURCE_NAT: i32 = 100;
+
+/// Binds the host ports, so that no other program can take them. Returns the bindings with the ports that the kernel chose.
+pub(super) fn reserve(ports: &[PortBinding]) -> Result<(Vec<PortBinding>, Vec<OwnedFd>)> {
+    let reserve_one = |port: &PortBinding| {
+        let address = SocketAddrV4::new(port.host_ip, port.host_port);
+        let bound = match port.protocol {
+            Protocol::Tcp => TcpListener::bind(address).and_then(|socket| Ok((socket.local_addr()?, socket.into()))),
+            Protocol::Udp => UdpSocket::bind(address).and_then(|socket| Ok((socket.local_addr()?, socket.into()))),
+        };
+        let (local, socket): (_, OwnedFd) = bound.map_err(|error| {
+            let cause = match error.kind() {
+                ErrorKind::AddrInUse => "address already in use; choose another host port".to_owned(),
+                ErrorKind::AddrNotAvailable => "the host has no such address".to_owned(),
+                _ => error.to_string(),
+            };
+            Error::Conflict(format!("failed to bind host port {address}/{}: {cause}", port.protocol))
+        })?;
+        Ok((PortBinding { host_port: local.port(), ..*port }, socket))
+    };
+    ports.iter().map(reserve_one).collect()
+}
+
+/// Returns the table that forwards `ports` to the container at `ip`.
+pub(super) fn table(ip: Ipv4Addr, ports: &[PortBinding]) -> Parts {
+    let single = |ip: Ipv4Addr| IpNet::from(IpAddr::V4(ip));
+    let forward = |port: &PortBinding| {
+        let destination = if port.host_ip.is_unspecified() {
+            Expr::DestinationLocal { not: false }
+        } else {
+            Expr::Destination { net: single(port.host_ip), not: false }
+        };
+        let protocol = Expr::L4Proto(if port.protocol == Protocol::Tcp { Proto::Tcp } else { Proto::Udp });
+        let target = Expr::Dnat { address: ip.into(), port: port.container_port };
+        Rule::new(vec![protocol, Expr::DestinationPort(port.host_port), destination, target])
+    };
+    let mut parts = Parts::default();
+    // A neighbor can send packets to 127.0.0.1, and DNAT comes before the check that would drop them.
+    let external = ports.iter().filter(|port| !port.host_ip.is_loopback()).map(forward).collect();
+    parts.base_chain("prerouting", ChainHook::nat(Hook::Prerouting, PRIORITY_DESTINATION_NAT), external);
+    let local = ports.iter().map(forward).collect();
+    parts.base_chain("output", ChainHook::nat(Hook::Output, PRIORITY_DESTINATION_NAT), local);
+    let (from, to) = (Expr::Source { net: single(ip), not: false }, Expr::Destination { net: single(ip), not: false });
+    let hairpin = Rule::new(vec![from, to, Expr::Masquerade]).comment("a container that calls its own published port");
+    parts.base_chain("postrouting", ChainHook::nat(Hook::Postrouting, PRIORITY_SOURCE_NAT), vec![hairpin]);
+    parts
+}
+
+/// Makes clients that keep sending to a published UDP port follow a change of its rules.
+pub(super) async fn delete_udp_flows(host: &Kernel, ports: &[PortBinding]) -> Result<()> {
+    let udp: Vec<u16> = ports.iter().filter(|port| port.protocol == Protocol::Udp).map(|port| port.host_port).collect();
+    if udp.is_empty() {
+        return Ok(());
+    }
+    let (mut flows, local) = (host.udp_flows(Family::Ip).await?, host.addresses().await?);
+    flows.retain(|flow| udp.contains(&flow.destination.port()) && local.contains(&flow.destination.ip()));
+    host.delete_udp_flows(&flows).await?;
+    Ok(())
+}

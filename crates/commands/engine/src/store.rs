@@ -1,0 +1,244 @@
+//! The containers on disk: lookup, locks, removal, and recovery after a monitor died.
+//!
+//! A container exists while its `config.json` does. Its directory is locked while it starts, finishes or is removed. The
+//! engine's directory is locked while names and volumes change, and may be locked second but never first.
+
+use std::fs::File;
+use std::io::ErrorKind;
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::{Path, PathBuf};
+
+use coracle_host::cgroup::Cgroups;
+use coracle_host::{Context as _, fs as host_fs, info, unix};
+use serde::de::DeserializeOwned;
+
+use crate::{Container, Engine, Error, Phase, Record, Result, Status, names, network};
+
+pub(crate) const CONFIG_FILE: &str = "config.json";
+const STATUS_FILE: &str = "status.json";
+/// The socket on which the monitor listens for as long as it lives.
+pub(crate) const MONITOR_SOCKET: &str = "monitor.sock";
+/// The exit code of a container whose exit was not observed, as after a reboot.
+pub(crate) const UNKNOWN_EXIT_CODE: i32 = 255;
+/// A build step that has not started after this long was abandoned.
+const STEP_START_NANOS_MAX: i64 = 600 * 1_000_000_000;
+
+impl Engine {
+    pub(crate) fn dir(&self) -> PathBuf {
+        self.data_dir.join("engine")
+    }
+
+    pub(crate) fn container_dir(&self, id: &str) -> PathBuf {
+        self.dir().join("containers").join(id)
+    }
+
+    /// Returns the symlink from a container's name to its ID.
+    pub(crate) fn name_link(&self, name: &str) -> PathBuf {
+        self.dir().join("names").join(name)
+    }
+
+    /// Creates the engine's directories if needed, and locks its names and volumes.
+    pub(crate) fn lock(&self) -> Result<File> {
+        ["containers", "names", "volumes"].iter().try_for_each(|name| create_private_dir(&self.dir().join(name)))?;
+        lock_dir(&self.dir())
+    }
+
+    /// Locks a container and loads it.
+    pub(crate) fn lock_container(&self, id: &str) -> Result<(File, Container)> {
+        let lock = lock_dir(&self.container_dir(id)).map_err(|error| match error {
+            Error::Host(error) if error.is_not_found() => Error::NoSuchContainer(id.to_owned()),
+            other => other,
+        })?;
+        let mut container = self.read(id)?;
+        if is_abandoned(&container) {
+            self.recover(&mut container)?;
+        }
+        Ok((lock, container))
+    }
+
+    /// Finds a container by its ID, its name, or a unique prefix of its ID.
+    pub fn container(&self, reference: &str) -> Result<Container> {
+        self.load(&self.resolve(reference)?).map_err(|error| match error {
+            Error::NoSuchContainer(_) => Error::NoSuchContainer(reference.to_owned()),
+            other => other,
+        })
+    }
+
+    fn resolve(&self, reference: &str) -> Result<String> {
+        let name = reference.strip_prefix('/').unwrap_or(reference);
+        if !names::is_valid(name) {
+            return Err(Error::NoSuchContainer(reference.to_owned()));
+        }
+        if self.container_dir(name).exists() {
+            return Ok(name.to_owned());
+        }
+        if let Some(id) = self.id_named(name) {
+            return Ok(id);
+        }
+        let mut matches = self.ids()?.into_iter().filter(|id| id.starts_with(name));
+        match (matches.next(), matches.next()) {
+            (Some(id), None) => Ok(id),
+            (None, _) => Err(Error::NoSuchContainer(reference.to_owned())),
+            _ => Err(Error::Invalid(format!("several container IDs start with {name}: use a longer prefix"))),
+        }
+    }
+
+    pub(crate) fn id_named(&self, name: &str) -> Option<String> {
+        let id = std::fs::read_link(self.name_link(name)).ok()?.to_string_lossy().into_owned();
+        self.container_dir(&id).join(CONFIG_FILE).exists().then_some(id)
+    }
+
+    /// Returns all containers, the newest first, and an error for each that cannot be read.
+    pub fn containers(&self) -> Result<(Vec<Container>, Vec<Error>)> {
+        let (mut containers, mut errors) = (Vec::new(), Vec::new());
+        for id in self.ids()? {
+            match self.load(&id) {
+                Ok(container) if container.record.step.is_some() => {}
+                Ok(container) => containers.push(container),
+                Err(Error::NoSuchContainer(_)) => errors.extend(self.remove_incomplete(&id).err()),
+                Err(error) => errors.push(error),
+            }
+        }
+        containers.sort_by_key(|container| std::cmp::Reverse(container.record.created_at));
+        Ok((containers, errors))
+    }
+
+    /// Returns the readable records of all containers, without locking any.
+    pub(crate) fn records(&self) -> Result<Vec<Record>> {
+        let read = |id: &String| read_json(&self.container_dir(id).join(CONFIG_FILE)).ok().flatten();
+        Ok(self.ids()?.iter().filter_map(read).collect())
+    }
+
+    fn ids(&self) -> Result<Vec<String>> {
+        entry_names(&self.dir().join("containers"))
+    }
+
+    pub(crate) fn load(&self, id: &str) -> Result<Container> {
+        let mut container = self.read(id)?;
+        if is_abandoned(&container) {
+            container = self.lock_container(id)?.1;
+        }
+        if container.status.phase == Phase::Running && self.cgroups()?.group(&self.names.cgroup(id))?.is_frozen() {
+            container.status.phase = Phase::Paused;
+        }
+        Ok(container)
+    }
+
+    pub(crate) fn cgroups(&self) -> Result<&'static Cgroups> {
+        static CGROUPS: std::sync::OnceLock<coracle_host::Result<Cgroups>> = std::sync::OnceLock::new();
+        CGROUPS.get_or_init(Cgroups::discover).as_ref().map_err(|error| error.clone().into())
+    }
+
+    fn read(&self, id: &str) -> Result<Container> {
+        let dir = self.container_dir(id);
+        // The status is not synced, so a power failure may leave it empty.
+        let lost = || Status { phase: Phase::Running, ..Status::default() };
+        let status = read_json(&dir.join(STATUS_FILE)).unwrap_or_else(|_| Some(lost())).unwrap_or_default();
+        let record = read_json(&dir.join(CONFIG_FILE))?.ok_or_else(|| Error::NoSuchContainer(id.to_owned()))?;
+        Ok(Container { record, status, dir })
+    }
+
+    pub(crate) fn save_status(&self, container: &Container) -> Result<()> {
+        Ok(host_fs::replace(&container.dir.join(STATUS_FILE), &coracle_json::to_vec(&container.status)?, false)?)
+    }
+
+    /// Does what the monitor of a locked container would have done at its exit.
+    fn recover(&self, container: &mut Container) -> Result<()> {
+        self.cgroups()?.group(&self.names.cgroup(container.id()))?.remove()?;
+        network::release_abandoned(&self.names)?;
+        if container.config().auto_remove {
+            self.delete(container, true)?;
+            return Err(Error::NoSuchContainer(container.id().to_owned()));
+        }
+        container.status.end(Phase::Exited, UNKNOWN_EXIT_CODE);
+        container.status.error = "the host restarted or the container's monitor was killed".to_owned();
+        // On a full disk the container must still be removable.
+        self.save_status(container).ok();
+        Ok(())
+    }
+
+    /// Removes a container that is not running, and with `volumes` its anonymous volumes.
+    pub fn remove(&self, container: &Container, volumes: bool) -> Result<()> {
+        let (_lock, current) = match self.lock_container(container.id()) {
+            Err(Error::NoSuchContainer(_)) => return Ok(()),
+            other => other?,
+        };
+        if current.status.phase.is_active() {
+            let state = container.status.phase.name();
+            return Err(current.conflict(&format!("is {state}: stop it before removing it, or use --force")));
+        }
+        self.delete(&current, volumes)
+    }
+
+    /// Deletes a locked container without processes.
+    pub(crate) fn delete(&self, container: &Container, volumes: bool) -> Result<()> {
+        {
+            let _lock = self.lock()?;
+            host_fs::remove_all(&container.dir.join(CONFIG_FILE))?;
+            if container.record.step.is_none() {
+                host_fs::remove_all(&self.name_link(&container.config().name))?;
+            }
+            if volumes {
+                self.remove_anonymous_volumes(container.config())?;
+            }
+        }
+        self.delete_files(container.id())
+    }
+
+    pub(crate) fn delete_files(&self, id: &str) -> Result<()> {
+        // It exists only if a monitor was killed while it started the container.
+        self.cgroups()?.group(&self.names.cgroup(id))?.remove()?;
+        self.images()?.remove_lease(id)?;
+        Ok(host_fs::remove_all(&self.container_dir(id))?)
+    }
+
+    /// Removes what an interrupted creation or removal left behind.
+    fn remove_incomplete(&self, id: &str) -> Result<()> {
+        let (_lock, dir) = (self.lock()?, self.container_dir(id));
+        let Ok(file) = File::open(&dir) else { return Ok(()) };
+        if file.try_lock().is_ok() && !dir.join(CONFIG_FILE).exists() { self.delete_files(id) } else { Ok(()) }
+    }
+}
+
+fn is_abandoned(container: &Container) -> bool {
+    let is_overdue = container.record.step.is_some()
+        && info::now_nanos().saturating_sub(container.record.created_at) > STEP_START_NANOS_MAX;
+    let has_monitor = || match unix::connect(&container.dir.join(MONITOR_SOCKET)) {
+        Ok(_) => true,
+        Err(error) => ![libc::ENOENT, libc::ECONNREFUSED].contains(&error.errno()),
+    };
+    (container.status.phase.is_active() || is_overdue) && !has_monitor()
+}
+
+pub(crate) fn lock_dir(dir: &Path) -> Result<File> {
+    let operation = || format!("lock {}", dir.display());
+    let file = File::open(dir).context(operation)?;
+    file.lock().context(operation)?;
+    Ok(file)
+}
+
+pub(crate) fn create_private_dir(dir: &Path) -> Result<()> {
+    let created = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir);
+    Ok(created.context(|| format!("create {}", dir.display()))?)
+}
+
+/// Returns the sorted names in a directory, which may be missing.
+pub(crate) fn entry_names(dir: &Path) -> Result<Vec<String>> {
+    let entries = match std::fs::read_dir(dir) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
+        other => other.context(|| format!("read {}", dir.display()))?,
+    };
+    let mut names: Vec<_> = entries.flatten().map(|entry| entry.file_name().to_string_lossy().into_owned()).collect();
+    names.sort();
+    Ok(names)
+}
+
+/// Returns `None` if the file does not exist.
+pub(crate) fn read_json<T: DeserializeOwned>(path: &Path) -> Result<Option<T>> {
+    let bytes = match std::fs::read(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+        other => other.context(|| format!("read {}", path.display()))?,
+    };
+    let damaged = |error| Error::Failed(format!("{} is damaged ({error}): delete that file", path.display()));
+    coracle_json::from_slice(&bytes).map(Some).map_err(damaged)
+}

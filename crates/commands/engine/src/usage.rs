@@ -1,0 +1,56 @@
+//! The processes and resource usage of a container.
+
+use std::time::Duration;
+
+use coracle_cri::InterfaceStats;
+use coracle_host::info;
+
+use crate::{Container, Engine, NetworkMode, Result};
+
+/// The counters of a container's current run. All are zero if it has no processes.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Usage {
+    pub cpu: Duration,
+    /// The working set, in bytes.
+    pub memory: u64,
+    /// The host's memory if the container has no limit.
+    pub memory_limit: u64,
+    pub received_bytes: u64,
+    pub sent_bytes: u64,
+    pub read_bytes: u64,
+    pub written_bytes: u64,
+    pub threads: u64,
+}
+
+impl Engine {
+    /// Returns the host's PIDs of the container's processes.
+    pub fn pids(&self, container: &Container) -> Result<Vec<i32>> {
+        if !container.status.phase.has_processes() {
+            container.require_running()?;
+        }
+        Ok(self.cgroups()?.group(&self.names.cgroup(container.id()))?.pids())
+    }
+
+    /// Reads the container's counters from the kernel.
+    pub fn usage(&self, container: &Container) -> Result<Usage> {
+        if !container.status.phase.has_processes() {
+            return Ok(Usage::default());
+        }
+        let stats = self.cgroups()?.group(&self.names.cgroup(container.id()))?.stats();
+        let counters = std::fs::read_to_string(format!("/proc/{}/net/dev", container.status.pid)).ok();
+        let counters = counters.filter(|_| container.config().network != NetworkMode::Host);
+        let interfaces = counters.as_deref().map(InterfaceStats::parse_all).unwrap_or_default();
+        let external = interfaces.iter().filter(|interface| interface.name != "lo");
+        let limit = Some(container.config().resources.memory).filter(|limit| *limit > 0);
+        Ok(Usage {
+            cpu: stats.cpu.total.unwrap_or_default(),
+            memory: stats.memory.working_set().unwrap_or(0),
+            memory_limit: limit.unwrap_or_else(|| info::machine().memory),
+            received_bytes: external.clone().map(|interface| interface.receive.bytes).sum(),
+            sent_bytes: external.map(|interface| interface.transmit.bytes).sum(),
+            read_bytes: stats.io.values().map(|io| io.read_bytes).sum(),
+            written_bytes: stats.io.values().map(|io| io.write_bytes).sum(),
+            threads: stats.threads.unwrap_or(0),
+        })
+    }
+}

@@ -1,0 +1,118 @@
+//! Named and anonymous volumes: directories that outlive containers.
+
+use std::collections::BTreeMap;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::PathBuf;
+
+use coracle_host::{Context as _, fs as host_fs, info};
+use coracle_runtime::standalone::new_id;
+use serde::{Deserialize, Serialize};
+
+use crate::store::{entry_names, read_json};
+use crate::{Config, Engine, Error, Result, names};
+
+const VOLUME_FILE: &str = "volume.json";
+/// Source: Docker's `volume/service` `AnonymousLabel`.
+const ANONYMOUS_LABEL: &str = "com.docker.volume.anonymous";
+
+/// A volume.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Volume {
+    pub name: String,
+    /// Nanoseconds since the epoch.
+    pub created_at: i64,
+    pub labels: BTreeMap<String, String>,
+}
+
+impl Volume {
+    /// Returns whether the volume was created without a name.
+    #[must_use]
+    pub fn is_anonymous(&self) -> bool {
+        self.labels.contains_key(ANONYMOUS_LABEL)
+    }
+}
+
+impl Engine {
+    fn volume_dir(&self, name: &str) -> PathBuf {
+        self.dir().join("volumes").join(name)
+    }
+
+    /// Returns the directory that holds a volume's files.
+    #[must_use]
+    pub fn volume_path(&self, name: &str) -> PathBuf {
+        self.volume_dir(name).join("_data")
+    }
+
+    /// Finds a volume by its name.
+    pub fn volume(&self, name: &str) -> Result<Volume> {
+        let found = if names::is_valid(name) { read_json(&self.volume_dir(name).join(VOLUME_FILE))? } else { None };
+        found.ok_or_else(|| Error::NoSuchVolume(name.to_owned()))
+    }
+
+    /// Returns all volumes, sorted by name.
+    pub fn volumes(&self) -> Result<Vec<Volume>> {
+        let volumes = entry_names(&self.dir().join("volumes"))?.into_iter().map(|name| self.volume(&name));
+        volumes.filter(|volume| !matches!(volume, Err(Error::NoSuchVolume(_)))).collect()
+    }
+
+    /// Creates a volume, or returns the existing one of that name. An empty name creates an anonymous volume.
+    pub fn create_volume(&self, name: &str, labels: BTreeMap<String, String>) -> Result<Volume> {
+        let _lock = self.lock()?;
+        self.ensure_volume(name, labels)
+    }
+
+    /// Like [`Self::create_volume`], with the engine locked.
+    pub(crate) fn ensure_volume(&self, name: &str, mut labels: BTreeMap<String, String>) -> Result<Volume> {
+        let name = if name.is_empty() {
+            labels.insert(ANONYMOUS_LABEL.to_owned(), String::new());
+            new_id()?
+        } else {
+            names::validate("volume", name)?;
+            name.to_owned()
+        };
+        match self.volume(&name) {
+            Err(Error::NoSuchVolume(_)) => {}
+            existing => return existing,
+        }
+        let path = self.volume_path(&name);
+        std::fs::create_dir_all(&path)
+            .and_then(|()| std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o755)))
+            .context(|| format!("create {}", path.display()))?;
+        let volume = Volume { name, created_at: info::now_nanos(), labels };
+        host_fs::replace(&self.volume_dir(&volume.name).join(VOLUME_FILE), &coracle_json::to_vec(&volume)?, true)?;
+        Ok(volume)
+    }
+
+    /// Returns the IDs of the containers that mount a volume, running or not.
+    pub fn volume_users(&self, name: &str) -> Result<Vec<String>> {
+        let users = self.records()?.into_iter().filter(|record| record.config.volume_names().any(|used| used == name));
+        Ok(users.map(|record| record.id).collect())
+    }
+
+    /// Removes a volume and its files. Fails if a container mounts it.
+    pub fn remove_volume(&self, name: &str) -> Result<()> {
+        self.volume(name)?;
+        let _lock = self.lock()?;
+        match self.volume_users(name)?.as_slice() {
+            [] => self.delete_volume(name),
+            ids => Err(Error::Conflict(format!("remove {name}: volume is in use - [{}]", ids.join(", ")))),
+        }
+    }
+
+    /// Removes the anonymous volumes in `config` that no container mounts. The engine must be locked.
+    pub(crate) fn remove_anonymous_volumes(&self, config: &Config) -> Result<()> {
+        for name in config.volume_names() {
+            if self.volume(name).is_ok_and(|volume| volume.is_anonymous()) && self.volume_users(name)?.is_empty() {
+                self.delete_volume(name)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn delete_volume(&self, name: &str) -> Result<()> {
+        // The files go first, so that an interrupted removal leaves a volume that can be removed again.
+        host_fs::remove_all(&self.volume_path(name))?;
+        Ok(host_fs::remove_all(&self.volume_dir(name))?)
+    }
+}
